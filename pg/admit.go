@@ -6,12 +6,13 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// Admit is a Boundary for a program that wants certain ranks back, and waits for them in a loop or looks for them in each step.
-// Newcomers enter only if there is one for each of these slots that has no member; then they do for all members, at the same place of
-// the program. It returns those of the slots that have a member then; if some have not, also those for which somebody asks: they wait.
+// Admit is a Boundary for a program that wants certain world ranks back, and polls for them in a loop or in each step. Joiners are
+// admitted only if there is one for each of the given ranks that has no member. All members then see the admission at the same point of
+// the program. Admit returns those of the ranks that have a member. If some have none, it also includes those whose joiner is still
+// waiting.
 //
-// All members call it alike, as Boundary. Who calls it again and has done nothing else in between is still at the same place, so
-// each may do so at its own pace. Where a member does not come, the others wait for it only for some time (seconds), and nobody enters.
+// All members must call it at the same points, like Boundary. Repeated calls with no operation in between count as one point, so each
+// member may poll at its own pace. If a member does not arrive, the others wait for some seconds, and no joiner is admitted.
 func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 	n, again := w.boundaries.enterAdmit()
 	for {
@@ -26,7 +27,7 @@ func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 		}
 		if !late.Empty() {
 			if at := w.gate.boundary(); at != 0 && n >= at {
-				w.agent.Post(fault.Entered{Count: n}) // they enter at a later one
+				w.agent.Post(fault.Entered{Count: n}) // the joiners must wait for a later Boundary
 			}
 			return ranks.And(there), nil
 		}
@@ -50,8 +51,8 @@ func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 	}
 }
 
-// membersAt are the members with which Boundary n ended, at which newcomers entered. One may have died since: some members know that
-// already and some do not, and all are to go on alike.
+// ranksAfterBoundary returns the ranks of the view that admitted joiners at Boundary n. Admit cannot use the current view: a joiner may
+// have died since, only some members may know that yet, and all must return the same.
 func (w *World) ranksAfterBoundary(n uint64) Set {
 	w.mu.Lock()
 	defer w.mu.Unlock()

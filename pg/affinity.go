@@ -8,27 +8,34 @@ import (
 	"github.com/serry-project/serry/device/topo"
 )
 
-// Ranks that wake each other are often put on one core while another has nothing to do. There they yield to each other, never
-// sleep, and so stay for milliseconds, at a fraction of their speed. So who yields shows its core, and moves on if the ranks before
-// it fill that one already. It is bound to nothing, and stays where it is if other work wants the cores too.
+// The kernel often puts ranks that wake each other on one core while another core is idle. They then yield to each other and never
+// sleep, so they stay there for milliseconds, and a small torch all_reduce takes 60 to 80 µs instead of 15.
+//
+// So a rank that yields publishes its core, and moves away if the ranks before it fill that core already. It removes the core from its
+// affinity and restores that at once. Pinning would be inherited by the program's threads. The rank stays if other work wants the cores
+// too, or with SERRY_SPREAD=off. It prefers a whole core that shares its last-level cache, and stays on the NUMA node that its segment
+// prefers. The kernel may still move it, which numactl can prevent.
+//
+// The topology logic is tested on sysfs trees recorded by the hwloc project (BSD licence, in device/topo/testdata), and has not been
+// timed on such machines.
 
-// spreading is the driver's own.
+// spreading is the state of a group's attempts to leave a crowded core. It belongs to the driver.
 type spreading struct {
-	seq                 uint64 // of the last look at the cores
+	seq                 uint64 // the operation in which the cores were last checked
 	at                  time.Duration
 	cores, full, beyond []int         // scratch
-	next, pause         time.Duration // of attempts to move: each waits twice as long as the one before, while the core is crowded
+	next, pause         time.Duration // the next attempt to move; the pause doubles while the core stays crowded
 	taken               int           // yields in a row in which another thread ran
 }
 
 const (
-	spreadEvery      = 200 * time.Microsecond // it takes a system call, and a cache line of each rank
+	spreadEvery      = 200 * time.Microsecond // a check costs a system call, and a cache line from each rank
 	leastSpreadPause = 100 * time.Microsecond
 	mostSpreadPause  = time.Second
-	takenYield       = 4 * time.Microsecond // longer than one that finds nobody, shorter than a turn that sends a frame
+	takenYield       = 4 * time.Microsecond // longer than a yield on an idle core, shorter than another rank needs to send a frame
 )
 
-// spread is called by who begins to yield in operation seq.
+// spread moves the thread off a crowded core. The driver calls it when it starts to yield in operation seq.
 func (g *Group) spread(seq uint64, now time.Duration) {
 	s, cores, ranks := &g.spreading, int(g.w.cores.Load()), int(g.w.localRanks.Load())
 	if g.w.cfg.NoSpread || cores < 2 || ranks < 2 {
@@ -55,7 +62,8 @@ func (g *Group) spread(seq uint64, now time.Duration) {
 	}
 }
 
-// move goes to the nearest core that is not full and that the thread may use: of its last-level cache if it can, never of another node.
+// move moves the thread to the nearest allowed core that is not full. It prefers the same last-level cache, and never leaves the NUMA
+// node.
 func (s *spreading) move(t topo.Topology, from int, avoid func([]int) bool) bool {
 	for _, reach := range topo.Reaches {
 		s.beyond = t.Beyond(s.beyond[:0], from, s.full, reach)
@@ -66,8 +74,8 @@ func (s *spreading) move(t topo.Topology, from int, avoid func([]int) bool) bool
 	return false
 }
 
-// yield is that of a caller who reads frames. Ranks that share no memory show each other no cores, so it goes by how long its
-// yields take. Ranks differ in their patience, or they would move together.
+// yield yields the core for a caller that reads frames. Ranks without shared memory cannot see each other's cores, so it detects
+// crowding by how long its yields take. The threshold depends on the rank, or both ranks would move at once.
 func (g *Group) yield() {
 	s, begin := &g.spreading, g.w.ground.Now()
 	g.w.ground.Yield()
@@ -88,7 +96,8 @@ func (g *Group) yield() {
 	}
 }
 
-// crowded appends the cores that have their share of ranks, if that of the rank at index mine has it of those before it alone.
+// crowded appends to full the cores that have at least share ranks. It appends nothing unless the ranks before index mine already fill
+// that rank's core.
 func crowded(full, cores []int, mine, share int) []int {
 	on := func(cores []int, core int) (n int) {
 		for _, c := range cores {

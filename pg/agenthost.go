@@ -15,10 +15,11 @@ import (
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
-// host is the World as the agent sees it; its methods run on the loop thread.
+// worldHost implements agent.Host, through which the membership protocol acts on a World. Its methods run on the event loop.
 type worldHost struct{ *World }
 
-// Close implements agent.Host.
+// Close implements agent.Host. It closes the control words of the groups for a view change, and returns the progress of this host's
+// members in each.
 func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 	w := h.World
 	for _, id := range groups {
@@ -57,7 +58,7 @@ func (h worldHost) Reopen(installed uint64, groups []uint64) {
 	}
 }
 
-// Install implements agent.Host.
+// Install implements agent.Host. It records the view, gives each affected group its cut, and then tells the gate and the observers.
 func (h worldHost) Install(in fault.Install) {
 	w := h.World
 	w.mu.Lock()
@@ -122,8 +123,8 @@ func (h worldHost) Install(in fault.Install) {
 	w.events.put(e)
 }
 
-// remaining is what a view that lost members changes in a group that is failed for good, of which the machine says nothing
-// more: they need nothing of it any more. No members: nothing changes.
+// failedGroupChange returns the cut and the remaining members of a failed group that has lost members in this view change. The protocol
+// issues no more cuts for such a group, but it must stop keeping data for the lost. ms is nil if nothing changes.
 func (g *Group) failedGroupChange(in *fault.Install) (c fault.Cut, ms []collectives.Member) {
 	v := g.comm.Current()
 	if v.Fail == "" || cuts(in, g.id) {
@@ -175,7 +176,7 @@ func (h worldHost) Data(from fault.ID, f *device.Frame) {
 	h.routes.Frame(from, f)
 }
 
-// route has the frames of a new group delivered to it, beginning with those that came before it. It runs on the loop.
+// route starts delivering frames to a new group, beginning with those that arrived before it existed. It runs on the event loop.
 func (w *World) route(g *Group) { w.routes.Add(g.id, g.worldRanks, g.onFrame) }
 
 func (g *Group) onFrame(rank int, f *device.Frame) {

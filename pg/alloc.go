@@ -2,15 +2,15 @@ package pg
 
 import "sync"
 
-// allocated has the World of each piece that Alloc has given, by its first byte: an arena is unmapped when nothing refers to
-// its World any more, and a slice of it does not.
+// allocated maps the first byte of each live allocation to its World. That keeps the World reachable: its arena is unmapped once it is
+// not, and a slice of the arena does not count as a reference.
 var allocated sync.Map
 
-// Alloc gives n bytes of zeroes in memory that the processes of this host share. They read a large input of an operation
-// where it lies there, unless it must be copied anyway: AllReduce in place under Continue, AllToAll in place, PremulSum.
+// Alloc returns n zeroed bytes of memory that the processes of this host share. They read a large input in this memory without a copy,
+// unless the operation needs one anyway: an in-place AllReduce under Continue, an in-place AllToAll, or PremulSum.
 //
-// If Config.ArenaBytes is set there is room for so much, less such copies of the operations under way; beyond it the error
-// is a *collectives.ErrNoRoom. The memory is there until Free, also after the end of the World.
+// If Config.ArenaBytes is set, it limits these allocations plus such copies of running operations. Beyond it, the error is a
+// *collectives.ErrNoRoom. The memory is valid until Free, even after the World has ended.
 func (w *World) Alloc(n int) ([]byte, error) {
 	b, err := w.arena.Heap.Alloc(n)
 	if err == nil {
@@ -20,7 +20,7 @@ func (w *World) Alloc(n int) ([]byte, error) {
 	return b, err
 }
 
-// Free takes back what Alloc has given.
+// Free frees memory from Alloc.
 func (w *World) Free(b []byte) {
 	if cap(b) > 0 && allocated.CompareAndDelete(&b[:1][0], w) {
 		w.arena.Heap.Free(b)

@@ -8,12 +8,12 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// leastArena is the address space that groups, and World.Alloc, have at least if the user sets no cap.
+// minArena is the least address space for groups, and for World.Alloc, if the user sets no limit.
 const minArena = 64 << 20
 
 // arenaSizes divides a process's shared memory. The sizes are of address ranges: pages exist only while they are used.
 type arenaSizes struct {
-	groups int64 // slots of groups, and the rows of package ep
+	groups int64 // staging buffers of groups, and the rows of package ep
 	heap   int64 // World.Alloc
 	kept   int64 // of the heap: pages that stay after Free, for the copies that operations make
 }
@@ -52,8 +52,8 @@ func (m meshPages) Decommit(off, n int)     { m.ReleaseAt(off, n) }
 // anySlotBytes is the Options.SlotBytes of a group whose exchanges have no limit.
 const anySlotBytes = min(maxSlotBytes, math.MaxInt&^8191)
 
-// committedSlotBytes is the size of the slots that a group of so many ranks commits when it is made. A larger dispatch or
-// combine gets memory for as long as it lasts, and other operations never use more than 1 MiB of a slot.
+// committedSlotBytes returns the size of the staging buffers that a group commits when it is created. A larger dispatch or combine gets
+// memory while it lasts, and other operations never use more than 1 MiB of a staging buffer.
 func (o Options) committedSlotBytes(ranks int) int {
 	switch {
 	case !o.Pairs:

@@ -6,24 +6,24 @@ import (
 	"slices"
 )
 
-// What members attach for a newcomer, before the caller's own bytes:
+// groupState is what a joiner needs to create one of its rank's groups. The members send it ahead of the program's attached bytes:
 //
-//	count (4), then for each group {id (8), born (8), use (8), options (26), losses (1), then for each {epoch (8), slots (2), slot (2) each,
+//	count (4), then for each group {id (8), creation time (8), use (8), options (26), losses (1), then for each {epoch (8), lost ranks (2), rank (2) each,
 //	length of the reason (2), reason}, ranks (2), host (8) each, length of the state (4), state}
 //
-// The losses are those that no member has returned to its caller yet: they stand at the same place of the program, which
-// lies after the Boundary, and the newcomer returns them there too.
+// The losses are those that the members have not reported to their callers yet. They will do so after the Boundary, and the joiner must
+// report them at the same point.
 type groupState struct {
-	createdAt uint64 // the place in the order of creation
-	use       uint64 // see Group.use
+	createdAt uint64 // see groupDirectory
+	use       uint64 // Group.nameUse
 	opts      Options
 	losses    []*RankLost
 	hosts     []uint64 // Group.hosts
-	state     []byte   // Group.state
-	unknown   bool     // nobody is left who knows: all members fail it
+	state     []byte   // Group.joinerState
+	unknown   bool     // every member that knew the group has died, so it must be failed
 }
 
-// unreported lists the losses that the next calls will return. The caller drives the group, and its queue is empty.
+// unreportedLosses returns the losses that the next calls will report. The caller holds the progress lock, and the queue is empty.
 func (g *Group) unreportedLosses() []*RankLost {
 	if g.opts.Mode != Raise {
 		return nil

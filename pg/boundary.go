@@ -12,13 +12,13 @@ import (
 	"github.com/serry-project/serry/pg/internal/flight"
 )
 
-// MaxAttach is how much a member can attach for a newcomer at a Boundary.
+// MaxAttach is the most bytes that a member can attach for a joiner at a Boundary.
 const MaxAttach = 16 << 20
 
-// Passed says what a Boundary came to, alike on all members.
+// Passed is the result of a Boundary. It is equal on all members.
 type Passed struct {
-	Count  uint64 // Boundaries entered, this one included; a newcomer's World.Joined().Boundary continues it
-	Joined []int  // slots of the newcomers that entered here
+	Count  uint64 // the number of this Boundary; a joiner counts on from World.Joined().Boundary
+	Joined []int  // the world ranks that were admitted here
 }
 
 // Entered implements agent.Host.
@@ -33,23 +33,24 @@ func (h worldHost) Release() { h.gate.release() }
 // Newcomers returns the ranks for which processes are asking to join. They are admitted when all members have reached the next Boundary.
 func (w *World) Newcomers() Set { return w.gate.waitingJoiners() }
 
-// Boundary is where newcomers enter: every member calls it at the same places of its program, once in a step say. When
-// nobody waits to come in it costs a counter. Otherwise everything that this process has issued is completed, the members
-// agree, and the group's Active set and version change before it returns. attach (or nil) gives the bytes that a newcomer
-// gets, the step number say; it is called only when one is about to enter, perhaps more than once. If it cannot give them it ends
-// ctx: then nobody enters here.
+// Boundary marks a point at which joiners may be admitted. All members must call it at the same points of the program, for example once
+// in each step. If no joiner is waiting, it only increments a counter. Otherwise it completes everything that this process has issued
+// and waits for the members to agree, so Active includes the joiners when it returns.
 //
-// A newcomer whose Join has returned stands in the Boundary at which it entered: it goes on as the members do after that
-// one. So if it calls Boundary before its first operation, because that is how the step begins, the call is that Boundary:
-// it returns at once what it returned to the others.
+// attach may be nil. It returns the bytes that a joiner receives, such as the step number. It is called only when a joiner is about to
+// be admitted, possibly more than once. If it cannot produce them it should cancel ctx, and no joiner is admitted here.
 //
-// After an error, of ctx say, the process stands there still: if it calls Boundary again before anything else, that is the same one.
+// When a joiner's Join returns, it is in the Boundary at which it was admitted, and continues as the members do after that. If it calls
+// Boundary before its first operation, because its step begins that way, the call counts as that same Boundary, and at once returns what
+// the members got.
+//
+// After an error, such as the end of ctx, the process is still in the Boundary. Calling Boundary again before anything else repeats it.
 //
 // A member that keeps the others waiting here for Options.Timeout is late, and is evicted as in any operation.
 //
-// It does not report a RankLost: the next operation does.
+// Boundary never returns a RankLost. The next operation does.
 //
-// What attach gives is at most MaxAttach bytes.
+// attach may return at most MaxAttach bytes.
 func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, error) {
 	if w.boundaries.takeJustJoined() {
 		n := w.boundaries.count()
@@ -75,7 +76,7 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 	return p, err
 }
 
-// stop is Boundary n while somebody waits to come in.
+// waitInBoundary is the slow path of Boundary n, while a joiner is waiting. It follows the steps of admissionGate.
 func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []byte) (_ Passed, err error) {
 	reported, due, warned := uint64(0), w.ground.Now()+w.opts.Timeout, w.ground.Now()
 	defer func() {
@@ -91,7 +92,7 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 		if wait == nil {
 			return Passed{n, w.gate.admittedAt(n)}, nil
 		}
-		if hold != reported && hold != 0 { // another coordinator may have taken over before we looked
+		if hold != reported && hold != 0 { // a new leader needs a new report
 			losses, err := w.drain(ctx)
 			if err != nil {
 				return Passed{Count: n}, err
@@ -131,8 +132,8 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 	}
 }
 
-// goesOn is called by every operation, whatever comes of it: also one that only returned a loss was called after the Boundary. The
-// error is that of a process that leaves.
+// beginCall records that the program has left its last Boundary. Every operation calls it first, even one that then only returns a loss.
+// It fails if this process is leaving.
 func (w *World) beginCall() error {
 	w.boundaries.moveOn()
 	if w.leaving.Load() && w.overErr() == nil {
@@ -141,7 +142,7 @@ func (w *World) beginCall() error {
 	return nil
 }
 
-// drain completes everything that this process has issued, and returns the losses that its next calls will return.
+// drain completes everything that this process has issued. It returns, by group, the losses that the next calls will report.
 func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 	losses := map[uint64][]*RankLost{}
 	for _, g := range w.Groups() {
@@ -171,7 +172,7 @@ func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 	return losses, nil
 }
 
-// quiet tells the machine, on the loop, that the caller stands in Boundary n with everything complete.
+// reportReady tells the protocol that the caller waits in Boundary n with all operations complete. It runs on the event loop.
 func (w *World) reportReady(n uint64, losses map[uint64][]*RankLost, attach []byte) {
 	ev := fault.Quiet{Count: n, Attach: w.encodeAttach(losses, attach)}
 	for _, g := range w.Groups() {
@@ -181,8 +182,8 @@ func (w *World) reportReady(n uint64, losses map[uint64][]*RankLost, attach []by
 	w.agent.Step(ev)
 }
 
-// unquiet takes quiet back, before the caller issues anything: a newcomer enters where all members stand, or not at all. Where the
-// machine has promised to let it in, the words of its groups are closed, and what is issued now comes after its entry.
+// withdrawReady undoes reportReady before the caller can issue anything, because a joiner may be admitted only while all members wait.
+// If this process has already promised the admission, its groups are closed, and new operations come after the admission.
 func (w *World) withdrawReady() {
 	heard := make(chan struct{})
 	w.agent.Do(func() {
@@ -192,5 +193,5 @@ func (w *World) withdrawReady() {
 	w.ground.Await(context.Background(), loopTimeout, heard, w.isOver)
 }
 
-// warnEvery is how often a Boundary that takes long says what it waits for.
+// warnEvery is how often a long wait in a Boundary is logged.
 const warnEvery = 5 * time.Second

@@ -16,8 +16,8 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// What Options may ask for at most: the bytes of an area, depth x lanes x (slot + what stands before it), are then far
-// from the end of an int64, and the arena says what it has room for.
+// Upper limits of the settings. They keep a group's size, depth x lanes x (staging buffer + header), far from overflowing an int64. The
+// arena then decides whether it fits.
 const (
 	maxSlotBytes = 1 << 40
 	maxDepth     = 1024 // in lanes
@@ -25,7 +25,7 @@ const (
 	maxOperations = 1 << 20
 )
 
-// check names the first field that makes no sense. It looks at what was given: zero means the default.
+// check returns an error for the first invalid field. It runs before the defaults are filled in, so zero is valid.
 func (o *Options) check() error {
 	switch {
 	case o.Mode > Raise:
@@ -52,7 +52,7 @@ func negative(field string, x any) error {
 	return fmt.Errorf("%s is %v: it cannot be negative (0 means the default)", field, x)
 }
 
-// check is that of Options, for what else was given.
+// check is like Options.check, for the whole Config.
 func (c *Config) check() error {
 	switch {
 	case c.ArenaBytes < 0:
@@ -74,40 +74,40 @@ func (c *Config) check() error {
 	return nil
 }
 
-// Config says who joins what. The zero value of a field means its default.
+// Config configures Join. A zero field means its default.
 type Config struct {
-	// Rank asks for a slot; -1 (with Rejoin) takes any free one, or a new one within Capacity.
+	// Rank is the world rank to take. With Rejoin, -1 takes any free one, or a new one within Capacity.
 	Rank int
-	// Size is the number of founders. Capacity (default Size) is how many ranks there can ever be.
+	// Size is the number of ranks that found the world. Capacity (default Size) is the most ranks that it can grow to.
 	Size, Capacity int
-	// Store is where the ranks meet. It is used until Join returns.
+	// Store is the rendezvous at which the ranks find each other. It is used until Join returns.
 	Store rendezvous.Store
-	// Hosts, from FromEnv, says that this process serves Store to the others, which ends with its Close. Else the caller may close Store
-	// when Join has returned.
+	// Hosts is set by FromEnv if this process serves Store to the others, so that closing Store would stop the server. Otherwise the
+	// caller may close Store once Join has returned.
 	Hosts bool
-	// Keep calls register with that store now and whenever its server was away and is back, until ctx ends: one that was
-	// started again has forgotten the world, and newcomers would not find the members. FromEnv sets it. Nil: who comes later
-	// needs the Store as it was, or Peers.
+	// Keep calls register with the store at once, and again whenever its server returns after an outage, until ctx ends. A restarted
+	// server has forgotten the world, and joiners would not find the members. FromEnv sets it. If it is nil, later joiners need the
+	// original Store or Peers.
 	Keep func(ctx context.Context, register func(context.Context, rendezvous.Store) error)
 	// Name tells worlds in one Store apart (default "world").
 	Name string
-	// Rejoin: this process takes its place in a running world also if another one has it and lives, and never begins a
-	// world. Without it the place must be free.
+	// Rejoin makes this process join a running world, replacing even a live member of its rank, and never found one. Without it, the
+	// rank must be free.
 	Rejoin bool
-	// Peers are invitations (World.Invite) of living members. With one no Store is needed to join them.
+	// Peers are invitations from live members (World.Invite). With one of them, joining needs no Store.
 	Peers []string
 
-	// Options of the world's group, equal on all ranks: Join compares them. A newcomer takes over those that it leaves zero.
+	// Options configures the world's group. Join checks that it is equal on all ranks. A joiner inherits the fields that it leaves zero.
 	Options Options
 
-	// Witness is the URL of what decides between two halves of the world that do not reach each other, or of which one is
-	// dead: etcd://host:2379 (package witness/etcd, which the program imports). Without one the half with the lowest rank
-	// goes on, and the other never does. It is equal on all ranks; a newcomer takes it over.
+	// Witness is the URL of a tie-breaker, which decides which half of the world continues if the halves cannot reach each other or one
+	// has died. An example is etcd://host:2379, for which the program must import package witness/etcd. Without a witness, only the half
+	// with the lowest rank can continue. It must be equal on all ranks, and a joiner inherits it.
 	Witness string
 
 	Links      string // "auto": shared memory on the same host, else RDMA or TCP; "tcp": TCP only; "rdma": RDMA is required, also within a host
-	NoSpread   bool   // a thread that waits never moves itself off a core that other ranks fill; no sched_setaffinity at all
-	ArenaBytes int64  // caps the shared memory of this process: so much for groups and ep, and as much for World.Alloc (default: no cap)
+	NoSpread   bool   // stops a waiting thread from moving off a crowded core, so sched_setaffinity is never called
+	ArenaBytes int64  // limits shared memory: this much for groups and ep, and as much for World.Alloc (default: no limit)
 	Listen     string // address or interface to listen on (default: that of the route to Via)
 	Via        string // "host:port" of the rendezvous; with port 0, the address to listen on
 	SocketDir  string // for unix sockets where a host's processes share no network namespace (default: abstract names)
@@ -116,44 +116,47 @@ type Config struct {
 	// ignored then. Leaving the world, or being evicted from it, does not affect the endpoint's other users.
 	Endpoint *endpoint.Endpoint
 
-	// CMA says when ranks of one host read each other's inputs in a single copy, by process_vm_readv. "auto" (default): where the kernel
-	// permits it and it is measured to be faster; "always": also where it is slower; "any": as auto, and every process of
-	// this user may read and trace this one (PR_SET_PTRACER), which is needed where kernel.yama.ptrace_scope is 1. "off": this rank
-	// neither lends nor borrows, and never makes that call: the way out under a seccomp filter that kills for it.
+	// CMA says when ranks of one host read each other's inputs in a single copy, with process_vm_readv:
+	//   - "auto" (default): if the kernel permits it, and it is measured to be faster.
+	//   - "always": even if it is slower.
+	//   - "any": like auto, but lets every process of this user read and trace this one (PR_SET_PTRACER). This is needed if
+	//     kernel.yama.ptrace_scope is 1.
+	//   - "off": this rank neither offers its memory nor makes the call. Use it under a seccomp filter that kills the process for that
+	//     call.
 	CMA string
 
-	// Retain is the bytes up to which a result is kept for others instead of an extra hop between hosts (default 64 KiB;
-	// negative: none). It is equal on all ranks, as Options are.
+	// Retain is the largest result, in bytes, that a rank keeps for its peers to save a round of messages between hosts (default 64 KiB;
+	// negative: none). It must be equal on all ranks.
 	Retain int
 
-	// HeartbeatLimit (default 1 s) is the silence after which a process of another host is suspected; HeartbeatEvery
-	// (default a tenth of it) is how often this one is heard.
+	// HeartbeatLimit (default 1 s) is how long a process on another host may be silent before it is suspected. HeartbeatEvery (default:
+	// a tenth of that) is the interval between this process's heartbeats.
 	HeartbeatEvery, HeartbeatLimit time.Duration
 	// QuorumTimeout (default 30 s) is how long this rank waits for the network to return when it cannot reach a quorum. It then
 	// fails with ErrNoQuorum. It fails sooner if the timeout of an operation expires, or if it learns that no quorum can return.
 	QuorumTimeout time.Duration
-	// NoChecksum saves that of frames between hosts. A link has none if either of its sides wants none.
+	// NoChecksum turns off the checksums of frames between hosts. A link has none if either side sets it.
 	NoChecksum bool
-	// Streams is the number of sockets of a TCP link that carries much (default: by route and measurement). ZeroCopy says whether
-	// large messages go by MSG_ZEROCOPY: "auto" (default: where a probe shows that it wins), "on" or "off".
+	// Streams is the number of sockets that a busy TCP link uses (default: chosen by route and measurement). ZeroCopy says whether large
+	// messages use MSG_ZEROCOPY: "auto" (default: if a probe shows that it is faster), "on" or "off".
 	Streams  int
 	ZeroCopy string
-	// MetricsAddr ("host:port"; port 0: any free one, see World.MetricsAddr) is where this process answers Prometheus at
-	// /metrics, says at /healthz whether it is a member, and gives its last operations at /debug/flight. Each process of a
-	// host needs its own. Empty: nothing is counted, unless Metrics is set: then World.Metrics is for a server of the caller's.
+	// MetricsAddr ("host:port") is where this process serves Prometheus metrics at /metrics, its membership at /healthz, and its last
+	// operations at /debug/flight. Port 0 picks a free one (see World.MetricsAddr). Each process of a host needs its own address. If it
+	// is empty, metrics are collected only if Metrics is set, for the caller to serve from World.Metrics.
 	MetricsAddr string
 	Metrics     bool
-	// Operations is how many are remembered of each group, 64 bytes for each (default 2048; negative: none). When this
-	// process is out, a group is failed for good, or a rank was dropped for being late, they are written to DumpDir (see
-	// World.Dump), at most every 10 s; those of the last 16 such events stay. Empty: only when World.Dump is called.
+	// Operations is how many operations of each group the flight recorder keeps, at 64 bytes each (default 2048; negative: none). They
+	// are written to DumpDir (see World.Dump) when this process loses its membership, a group fails, or a rank is evicted for being
+	// late. That happens at most every 10 s, and the last 16 dumps are kept. With an empty DumpDir, only World.Dump writes them.
 	Operations int
 	DumpDir    string
 
-	// Wrap puts something around each link: faults, in tests.
+	// Wrap wraps each link. Tests use it to inject faults.
 	Wrap func(device.Link) device.Link
-	// Log gets what happens (default: nothing is logged).
+	// Log receives the log messages (default: none are written).
 	Log *slog.Logger
-	// Tape gets each step of the machine that decides who is a member, for `serry replay`: a file, as it must not block.
+	// Tape receives each step of the membership protocol, for `serry replay`. It must not block, so use a file.
 	Tape io.Writer
 }
 
@@ -200,12 +203,12 @@ func (c *Config) setDefaults() error {
 		return bad("creating a world needs a Store")
 	}
 	if c.Rejoin {
-		return nil // the members' options count
+		return nil // the members' options apply
 	}
 	return c.fits()
 }
 
-// fits says whether the world's slots have room in the arena.
+// fits returns an error if the world's staging buffers do not fit into the arena.
 func (c *Config) fits() error {
 	if n, room := int64(c.shape().Bytes())+64<<10, arenaSizesOf(c).groups; n > room {
 		return &JoinError{Rank: c.Rank, Err: collectives.NoRoom("the world's slots need %d bytes, but shared memory is capped at %d", n, room)}
@@ -213,5 +216,5 @@ func (c *Config) fits() error {
 	return nil
 }
 
-// shape is that of the world's own group.
+// shape returns the layout of the world's group.
 func (c *Config) shape() collectives.Shape { return c.Options.shape(max(c.Capacity, 1)) }

@@ -9,11 +9,10 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// turnFor is how long a driver keeps its turn while another has a pair to step.
+// pairTimeSlice is how long a driver keeps the progress lock while another caller has a Pair to step.
 const pairTimeSlice = time.Millisecond
 
-// acquire makes the caller the one that drives the group. It waits for at most a step of another one, or until ctx or the
-// world is over.
+// acquire takes the progress lock. It waits for at most one step of the current driver, and fails if ctx or the world ends first.
 func (g *Group) acquire(ctx context.Context) error {
 	if g.lock.tryLockFair() {
 		return nil
@@ -27,7 +26,7 @@ func (g *Group) acquireSlow(ctx context.Context) error {
 	return err
 }
 
-// acquireIn is acquire for a caller without a context.
+// acquireIn is acquire with a timeout, for a caller without a context.
 func (g *Group) acquireIn(d time.Duration) error {
 	if g.lock.tryLockFair() {
 		return nil
@@ -41,7 +40,7 @@ func (g *Group) acquireIn(d time.Duration) error {
 	return err
 }
 
-// await waits for the turn, or for the end of w: then the turn is not taken.
+// awaitLock waits for the progress lock. If w is not nil and ends first, it returns without the lock.
 func (g *Group) awaitLock(ctx context.Context, n need, w *Work) (held bool, err error) {
 	for range 10 {
 		g.w.ground.Yield()
@@ -74,11 +73,12 @@ func (g *Group) awaitLock(ctx context.Context, n need, w *Work) (held bool, err 
 	}
 }
 
-// letGoWithin is how long the last step of a world that is over may take.
+// releaseTimeout is how long a driver's last step may take after the world has ended.
 const releaseTimeout = time.Second
 
-// letGo ends the operations of a world that is over, or waits until who drives has ended w, if that is not nil. Until then peers
-// and links may read their buffers, so its error is not that of the world, which would be taken for the operation's.
+// releaseBuffers fails the group's operations after the world has ended, or waits until the current driver has failed w, if that is not
+// nil. Until then, peers and links may still read their buffers. Its error therefore does not wrap the world's, which the caller would
+// take for the end of the operation.
 func (g *Group) releaseBuffers(ctx context.Context, w *Work) error {
 	c := g.addWaiter(needLock, w)
 	for end := g.w.ground.Now() + releaseTimeout; !g.lock.tryLock(); {
@@ -100,7 +100,8 @@ func (g *Group) releaseBuffers(ctx context.Context, w *Work) error {
 	return nil
 }
 
-// wanted says that who drives should hand its turn over. turn is since when it has it, from the first question on.
+// shouldHandOver reports whether the driver should give the progress lock to a waiter. *turn is when it first saw a waiter with
+// needPair, and starts as 0.
 func (g *Group) shouldHandOver(turn *time.Duration) bool {
 	if g.lock.hasUrgentWaiters() {
 		return true
@@ -115,7 +116,7 @@ func (g *Group) shouldHandOver(turn *time.Duration) bool {
 	return now-*turn >= pairTimeSlice
 }
 
-// handOver gives the turn to another caller and waits until it is back, ctx is over, or w has ended (over).
+// handOver releases the progress lock to a waiter. It returns when it has the lock again (held), w has ended (over), or ctx has.
 func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err error) {
 	n := needEnd
 	if w.pair != nil {
@@ -126,7 +127,7 @@ func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err err
 	for end := (<-chan struct{})(g.w.isOver); ; {
 		g.w.ground.Await(ctx, 0, c.wake, end)
 		err = ctx.Err()
-		if end != nil && isClosed(end) { // the next step finds it
+		if end != nil && isClosed(end) { // the world has ended: take the lock, so that the next step fails w
 			end = nil
 			g.makeUrgent(c)
 		}
@@ -139,7 +140,7 @@ func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err err
 	}
 }
 
-// retake waits for the turn, whatever happens: a step of another one is bounded.
+// reacquire takes the progress lock, and cannot be cancelled. The wait is bounded by one step of the current driver.
 func (g *Group) reacquire() {
 	if g.lock.tryLockFair() {
 		return
@@ -198,13 +199,15 @@ func (g *Group) wakeNext(workLeft bool) {
 	}
 }
 
-// quiet says that what is left to drive can wait: no peer needs a step of it, and nobody has asked to be told of its end.
+// queueCanWait reports whether the queue, which must not be empty, can go without a driver for a while. That is so if it holds only one
+// asynchronous operation, which has no listener and of which no peer needs a step.
 func (g *Group) queueCanWait() bool {
 	w := g.queue.head()
 	return g.queue.len() == 1 && w.async && w.listeners.Load() == nil && g.comm.Quiet(&w.op)
 }
 
-// progress drives what callers have issued and do not wait for, until the group is closed. Then it ends what was issued last.
+// progressLoop is the progress goroutine. It drives the operations that no caller waits for until the group is closed, and then fails
+// those that are left.
 func (g *Group) progressLoop() {
 	defer g.w.guard()
 	g.runWorker()
@@ -213,7 +216,7 @@ func (g *Group) progressLoop() {
 	g.release()
 }
 
-// attend stays away while a caller drives.
+// runWorker steps the queue whenever it has operations and no caller wants the progress lock. It returns when the group is closed.
 func (g *Group) runWorker() {
 	alarm := time.NewTimer(dozeFor)
 	defer alarm.Stop()
@@ -223,7 +226,7 @@ func (g *Group) runWorker() {
 		}
 		if g.lock.hasWaiters() || !g.lock.tryLock() {
 			g.worker.setAwaitingLock(true)
-			// Who gives the word up from here on wakes us.
+			// From here on, a driver that releases the lock wakes this goroutine. Try again, in case one has just done so.
 			if g.lock.hasWaiters() || !g.lock.tryLock() {
 				ok := g.worker.park(alarm)
 				g.worker.setAwaitingLock(false)
@@ -244,7 +247,8 @@ func (g *Group) runWorker() {
 	}
 }
 
-// lastLook says whether the progress goroutine should stay awake: who has moved before it said that it sleeps does not wake it.
+// shouldStayAwake is the progress goroutine's last check before it sleeps. A peer that moved before the sleep was announced does not
+// wake it.
 func (g *Group) shouldStayAwake() bool {
 	if g.lock.hasWaiters() || !g.lock.tryLockFair() {
 		return true
@@ -253,7 +257,7 @@ func (g *Group) shouldStayAwake() bool {
 	return g.backgroundStep() || g.queue.empty()
 }
 
-// serve takes what nobody waits for on by a step.
+// backgroundStep advances the queue by one step while no caller waits.
 func (g *Group) backgroundStep() (moved bool) {
 	moved = g.advance()
 	g.meterBackground(moved)

@@ -21,9 +21,9 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// FromEnv is the Config that the environment describes, as `serry run` and torchrun set it: RANK, WORLD_SIZE and where
-// the rendezvous is, and the SERRY_ variables that `serry env` lists. The caller may change it before Join. Where `serry run`
-// reads the output, the process goes on from here on when that launcher has died.
+// FromEnv returns the Config that the environment describes, as `serry run` and torchrun set it: RANK, WORLD_SIZE, the rendezvous, and
+// the SERRY_ variables that `serry env` lists. The caller may change it before Join. If `serry run` reads this process's output, FromEnv
+// also makes the process survive that launcher's death.
 func FromEnv(ctx context.Context) (Config, error) {
 	var cfg Config
 	rank, _ := knob.Rank.Get()
@@ -48,14 +48,13 @@ func FromEnv(ctx context.Context) (Config, error) {
 	return cfg, nil
 }
 
-// Settings is the part of FromEnv that says nothing of who joins whom: what the SERRY_ variables set, for a program that
-// knows its rank and its Store itself.
+// Settings is like FromEnv, but reads only the SERRY_ settings. It is for a program that knows its rank and its Store.
 func Settings(rank int) (Config, error) {
 	cfg := Config{Rank: rank}
 	if err := checkEnv(rank); err != nil {
 		return cfg, err
 	}
-	// knob.Check has seen that the values can be read.
+	// knob.Check has validated the values.
 	cfg.Links, _ = knob.Links.Get()
 	if cfg.Links == "shm" {
 		cfg.Links = "auto"
@@ -162,11 +161,11 @@ func checkEnv(rank int) error {
 	return errors.Join(knob.Check()...)
 }
 
-// outliveOutput has this process go on when nobody reads its output any more: the launcher has died, which is no reason for a
-// member to die. Go ends a process that prints then, unless somebody has asked for the signal. Its children are not concerned.
+// outliveOutput keeps this process running when its output has no reader, because a member should survive its launcher. Go ends a
+// process that writes to a broken stdout or stderr, unless it handles SIGPIPE. Child processes are unaffected.
 var outliveOutput = sync.OnceFunc(func() { signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE) })
 
-// logger is what SERRY_LOG asks for, on stderr, with the rank.
+// logger returns a logger to stderr, at the level of SERRY_LOG, that adds the rank.
 func logger(rank int) *slog.Logger {
 	name, _ := knob.Log.Get()
 	if name == "off" {

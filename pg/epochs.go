@@ -15,7 +15,8 @@ func (g *Group) recordOf(v *collectives.Version) epochRecord {
 	return t
 }
 
-// settle takes notice of new versions, and returns what stands in the way of a new operation.
+// checkIssue applies new epochs, and returns the error that prevents a new operation, if any. Without ManualResume, returning a loss
+// acknowledges it.
 func (g *Group) checkIssue() error {
 	if err := g.applyEpochs(); err != nil {
 		g.w.recorder.Wait()
@@ -34,12 +35,13 @@ func (g *Group) checkIssue() error {
 	return g.losses.failure()
 }
 
-// notice takes notice of new versions and of the end.
+// applyEpochs catches up with the epochs that the event loop has installed. If the world has ended or the group is closed, it fails all
+// operations and returns the error. The caller holds the progress lock.
 //
-// A version that lost members is taken notice of only once the loss before it has been returned to somebody, or if an
-// operation of the queue needs it: so every survivor returns the same losses at the same places of its program, however
-// many versions it finds at once. Where operations begin, none is left in news. The versions before a newcomer's entry are taken
-// at once: the newcomer starts with all of their losses pending, and the members must be in the same state.
+// While a loss is pending, later epochs stay in the backlog, unless one of them cuts off a queued operation. Every survivor therefore
+// returns the same losses at the same points of its program, however many epochs it finds at once. An operation is issued only with no
+// loss pending, and so with an empty backlog. Epochs up to the last admission are applied at once: the joiner starts with all of their
+// losses pending, and the members must be in the same state.
 func (g *Group) applyEpochs() error {
 	if err := g.w.overErr(); err != nil {
 		g.fatal = err
@@ -67,7 +69,7 @@ func (g *Group) backlogCutsQueue() bool {
 	return !g.queue.empty() && g.losses.backlogCuts(g.queue.tail().op.Seq)
 }
 
-// moved applies one epoch. If it fails the group, or is a loss in a Raise group, the operations after its cut fail.
+// applyEpoch applies one epoch. If it fails the group, or is a loss in a Raise group, the operations after its cut fail.
 func (g *Group) applyEpoch(t epochRecord) {
 	if g.losses.failure() != nil {
 		return // later epochs of a failed group only remove members
@@ -107,7 +109,8 @@ func (g *Group) resume(match func(*RankLost) bool) {
 	}
 }
 
-// place is where sends and receives stand after what was taken notice of.
+// appliedPosition returns the position of sends and receives once no loss is pending: the applied epoch, advanced through the backlog as
+// far as messages may go.
 func (g *Group) appliedPosition() *messagePosition {
 	p := &messagePosition{epoch: g.losses.epoch(), ver: g.losses.newest()}
 	for _, t := range g.losses.allBacklog() {
@@ -118,7 +121,7 @@ func (g *Group) appliedPosition() *messagePosition {
 	return p
 }
 
-// report returns w's error to the caller; a loss is reported by that.
+// report returns w's error for the caller. Without ManualResume, that acknowledges a loss.
 func (g *Group) report(w *Work) error {
 	if w.err != nil {
 		g.w.recorder.Wait()
@@ -129,8 +132,8 @@ func (g *Group) report(w *Work) error {
 	return w.err
 }
 
-// idle lets go of the versions that nobody is in any more. It changes nothing that a call would not find by itself: the
-// losses stay to be reported. It runs on the loop.
+// releaseOldEpochs drops an idle group's references to old versions, so that dead members' memory can be unmapped. The next call would
+// do the same, and losses are still reported. It runs on the event loop.
 func (g *Group) releaseOldEpochs() {
 	_, _ = g.cursor.Epoch()
 	if g.lock.tryLock() {
@@ -139,7 +142,7 @@ func (g *Group) releaseOldEpochs() {
 	}
 }
 
-// install ends a version of the group.
+// install begins the group's next version, after the cut c and with the members ms. It runs on the event loop.
 func (g *Group) install(in *fault.Install, c fault.Cut, ms []collectives.Member) {
 	var active Set
 	for _, m := range ms {

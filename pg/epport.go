@@ -33,7 +33,7 @@ func (p epPort) ListenHost() string {
 }
 
 // Private makes a group of the same ranks for exchanges of any size, as a collective call of the group's active members.
-// A replacement gets the group that its slot already has, and found is true. Ranks that die meanwhile do not matter.
+// A replacement gets the group that its rank already has, and found is true. Ranks that die meanwhile do not matter.
 func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bool, err error) {
 	w, name := p.g.w, fmt.Sprintf("ep %s of group %x", purpose, p.g.id)
 	if p.g.closedHere.Load() {
@@ -63,7 +63,7 @@ func (p epPort) Refuse() { p.g.outOfStep.Store(true) }
 // Hosts returns an id of each rank's host. It is the same on all ranks, also after losses and replacements; 0 is unknown.
 func (p epPort) Hosts() []uint64 { return p.g.firstHosts() }
 
-// Bequeath sets the function that gives what a newcomer inherits with the group. It is called on another goroutine, in a Boundary.
+// Bequeath sets the function that gives what a joiner inherits with the group. It is called on another goroutine, in a Boundary.
 func (p epPort) Bequeath(state func() []byte) { p.g.joinerState.Store(&state) }
 
 // Inherited returns what a member's function has given when this process entered.
@@ -88,7 +88,7 @@ func (p epPort) Timeout() time.Duration {
 // GPUFailed makes this process leave the world because of err, and returns the error for the caller.
 func (p epPort) GPUFailed(err error) error { return p.g.w.gpuFailed(err) }
 
-// Uncombined adds to the number of steps between dispatch and combine. No newcomer can enter while there is one.
+// Uncombined adds to the number of steps between dispatch and combine. No joiner is admitted while there is one.
 func (p epPort) Uncombined(delta int) { p.g.uncombined.Add(int32(delta)) }
 
 // SetTimeout sets the timeout of the exchanges that start from now on; 0 is the group's.
@@ -117,7 +117,7 @@ func (p epPort) GrownAt() uint64 {
 	return max(p.g.reports.admitted.Load(), p.g.w.Group.reports.admitted.Load())
 }
 
-// WorldAt returns the slots that are active in the world's view of an epoch.
+// WorldAt returns the ranks that are active in the world's view of an epoch.
 func (p epPort) WorldAt(epoch uint64) (active Set) {
 	w := p.g.w
 	w.mu.Lock()

@@ -15,31 +15,30 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// Errors that can be asked for with errors.Is.
+// Errors to test for with errors.Is.
 var (
-	// ErrEvicted: the others have gone on without this process. Its last results may have been redone without it and
-	// must not be published.
+	// ErrEvicted means that the other ranks have continued without this process. They may have repeated its last operations without it,
+	// so their results must not be published.
 	ErrEvicted = errors.New("serry: evicted")
-	// ErrNoQuorum: too few of the members can be reached to go on, and they did not return in time (Config.QuorumTimeout).
+	// ErrNoQuorum means that too few members were reachable, and they did not return within Config.QuorumTimeout.
 	ErrNoQuorum = errors.New("serry: no quorum")
-	// ErrFailed: the group is failed for good, alike on all its members. errors.As a *GroupFailed for the reason.
+	// ErrFailed means that the group has failed permanently, on all members. The error is a *GroupFailed, which has the reason.
 	ErrFailed = errors.New("serry: group failed")
-	// ErrAllGone: no member lives any more whom this process could join, and it may not begin a world (Config.Rejoin): all
-	// ranks have to be started without that.
+	// ErrAllGone means that no member is left to join, and Config.Rejoin forbids founding a world. Restart all ranks without Rejoin.
 	ErrAllGone = errs.ErrAllGone
-	// ErrClosed: the world or group was closed, left or aborted here.
+	// ErrClosed means that this process has closed, left or aborted the world or the group.
 	ErrClosed = errors.New("serry: closed")
-	// ErrMoved: the group has another version than the caller has computed for.
+	// ErrMoved means that the group's epoch is no longer Exchange.Version.
 	ErrMoved = errors.New("serry: the group has a new version")
-	// ErrOutOfStep: the call does not fit what is open in the group (a pair that is not combined yet).
+	// ErrOutOfStep means that the call is not allowed in the group's current state, for example while a dispatch awaits its combine.
 	ErrOutOfStep = errors.New("serry: out of step")
 )
 
-// RankLost is what all survivors get alike for the first operation after a cut of a Raise group. The call after the one
-// that returned it goes on over the survivors.
+// RankLost is the error of the first operation after a cut in a Raise group. All survivors get the same one. The next call continues
+// with the survivors.
 type RankLost struct {
-	Lost  []int // ranks of the group
-	Slots []int // slots of the world
+	Lost  []int // group ranks
+	Slots []int // the same as world ranks
 	Epoch uint64
 	Why   string
 }
@@ -54,7 +53,7 @@ func (e *RankLost) Error() string {
 	return fmt.Sprintf("serry: lost %s (group %s) in epoch %d: %s", slots.Ranks(e.Slots), slots.Ranks(e.Lost), e.Epoch, e.Why)
 }
 
-// GroupFailed says why a group is failed for good: a mismatch between ranks, a deadlock, an Abort.
+// GroupFailed is the error of a group that has failed permanently, because of a mismatch between ranks, a deadlock or an Abort.
 type GroupFailed struct {
 	Group  uint64
 	Epoch  uint64
@@ -65,7 +64,7 @@ func (e *GroupFailed) Error() string {
 	return fmt.Sprintf("serry: group %x failed permanently in epoch %d: %s", e.Group, e.Epoch, e.Reason)
 }
 
-// Is makes errors.Is(err, ErrFailed) true, and ErrMismatch or ErrDeadlock by the kind of reason.
+// Is matches ErrFailed, and also ErrMismatch or ErrDeadlock if that is the reason.
 func (e *GroupFailed) Is(target error) bool {
 	switch target {
 	case ErrFailed:
@@ -78,20 +77,20 @@ func (e *GroupFailed) Is(target error) bool {
 	return false
 }
 
-// mismatchReason is what an Abort for a mismatch begins with; the machine puts in front who aborted.
+// mismatchReason begins the reason of an abort for a mismatch. The protocol prefixes it with the rank that aborted.
 const mismatchReason = "mismatch: "
 
 var reasonOf = regexp.MustCompile(`^(aborted by rank \d+: )?` + mismatchReason)
 
 // Kinds of GroupFailed, for errors.Is.
 var (
-	// ErrMismatch: the ranks do not run the same program; the reason names rank and field.
+	// ErrMismatch means that the ranks made different calls. The reason names the rank and the field.
 	ErrMismatch = errs.ErrMismatch
-	// ErrDeadlock: ranks wait for each other in a cycle, which the reason names.
+	// ErrDeadlock means that ranks wait for each other in a cycle, which the reason names.
 	ErrDeadlock = errors.New("serry: deadlock")
 )
 
-// JoinError says what stopped a Join, and what to do.
+// JoinError says why Join failed, and what to do about it.
 type JoinError struct {
 	Rank int
 	What string
@@ -111,7 +110,7 @@ func (e *JoinError) Error() string {
 
 func (e *JoinError) Unwrap() error { return e.Err }
 
-// tellLauncher says that this rank cannot join because it was started wrongly, so that it is not started again and again.
+// tellLauncher reports that this rank is misconfigured, so that the launcher does not keep restarting it.
 func tellLauncher(c *Config, why error) {
 	if !errors.As(why, new(*bootstrap.Mismatch)) && !errors.As(why, new(*JoinError)) || c.Store == nil || c.Rank < 0 {
 		return

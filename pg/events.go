@@ -6,20 +6,20 @@ import (
 	"time"
 )
 
-// Event is a change of the view, or the end of this process's membership.
+// Event is a view change, or the end of this process's membership.
 type Event struct {
 	Epoch  uint64
 	Active Set
-	Lost   []int // slots
+	Lost   []int // world ranks
 	Joined []int
 	Why    string
-	Over   bool // this process is out: left, closed, or without the others. No more events come
+	Over   bool // the membership has ended; this is the last event
 	At     time.Time
 }
 
 const keptEvents = 256
 
-// events keeps the last of them for who reads them late.
+// events buffers the latest events for a slow reader. put never blocks: it drops the oldest.
 type events struct {
 	mu sync.Mutex
 	ch chan Event
@@ -41,8 +41,8 @@ func (e *events) put(ev Event) {
 	}
 }
 
-// Events delivers every new view, oldest first, and at last the end (Over); the channel stays open. Who does not read loses the
-// oldest beyond 256.
+// Events returns a channel with every new view, oldest first, and finally an Event with Over set. The channel is never closed. It
+// buffers 256 events, and drops the oldest beyond that.
 func (w *World) Events() <-chan Event {
 	w.seenEpoch.raise(math.MaxUint64) // from now on the program may read any view from the channel
 	return w.events.ch

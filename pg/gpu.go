@@ -32,7 +32,7 @@ func (g *Group) leaveIfSticky(err error) error {
 	return err
 }
 
-// breakDown ends all operations of the group after gpuFailed. The caller has the turn.
+// failOnGPUError calls gpuFailed, and fails all operations of the group. The caller holds the progress lock.
 func (g *Group) failOnGPUError(cause error) {
 	g.fatal = g.w.gpuFailed(cause)
 	g.failAll(g.fatal)

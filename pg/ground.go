@@ -17,24 +17,25 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// Ground is what a World stands on: its process among the others, and how callers wait in it. Join makes one of a
-// mesh.Mesh and the operating system; a simulation brings its own (Simulate).
+// Ground is a World's environment: its links to other processes, its shared memory, its clock, and its ways to wait. Join builds one
+// from a mesh.Mesh and the operating system. A simulation passes its own to Simulate.
 type Ground interface {
 	agent.Mesh
 	Host() uint64 // equal for processes of one host
 	Nonce() mesh.Nonce
-	Arena() []byte        // of this process
-	Reserve(n int) error  // makes the first n bytes of it exist
+	Arena() []byte        // this process's shared memory
+	Reserve(n int) error  // commits the first n bytes of the arena
 	Peer(mesh.Nonce) Peer // nil: not linked
-	// Link links to all of them that can be linked to; the error is of the others, context.DeadlineExceeded if some may live.
+	// Link connects to as many of the members as it can. Its error describes the others, and wraps context.DeadlineExceeded if some of
+	// them may be alive.
 	Link(context.Context, []fault.Member) error
-	// Describe is what plans are chosen by, but for the rank: the same wherever it is asked.
+	// Describe returns the properties of a member by which algorithms are chosen, without its rank. They are equal in all processes.
 	Describe(*fault.Member) plan.Member
 	Memory() collectives.Memory
 	Waits
 }
 
-// Peer is another process, in one incarnation.
+// Peer is one incarnation of another process.
 type Peer interface {
 	agent.Peer
 	Arena() []byte // nil: no memory is shared with it
@@ -42,28 +43,28 @@ type Peer interface {
 	Silent() bool // nothing has come from it for the heartbeat limit
 }
 
-// Waits is how a caller waits where it does not sleep on a shared word (collectives.Memory).
+// Waits has the ways in which a caller waits, apart from sleeping on shared memory (collectives.Memory).
 type Waits interface {
-	// Cores is how many processes of this host can run at once.
+	// Cores returns how many processes of this host can run at once.
 	Cores() int
-	// Spin waits some nanoseconds, Yield until the others of this core have had a turn.
+	// Spin waits for some nanoseconds. Yield lets the other threads of this core run.
 	Spin()
 	Yield()
-	// Await waits until something comes from one of the channels (at most two; it takes it) or one is closed, ctx is over,
-	// or d has passed (0: never). The caller looks what it was.
+	// Await waits until it receives from one of at most two channels, ctx ends, or d has passed. A d of 0 means no limit. The caller
+	// must check which it was.
 	Await(ctx context.Context, d time.Duration, chs ...<-chan struct{})
-	// Go runs what drives operations for which nobody waits.
+	// Go runs f in the background. It starts the progress goroutines, among others.
 	Go(f func())
 }
 
-// Asked is a context that may end without its Done: who waits has to ask its Err that often, on his own thread. It is that
-// of a caller whose program wants to be asked.
+// Asked is a context that may end without closing its Done channel. A waiting caller polls its Err method on its own thread, at the
+// interval that Every returns. It is for programs that must be polled for cancellation.
 type Asked interface {
 	context.Context
 	Every() time.Duration
 }
 
-// machine is the Ground that Join makes.
+// realGround is the Ground that Join builds.
 type realGround struct {
 	*mesh.Mesh
 }
@@ -106,7 +107,7 @@ func (realGround) Describe(x *fault.Member) plan.Member {
 	return d
 }
 
-func (m realGround) Memory() collectives.Memory { return nil } // the machine's own
+func (m realGround) Memory() collectives.Memory { return nil } // real shared memory
 func (m realGround) Cores() int                 { return host.Cores() }
 func (m realGround) Spin()                      { host.Spin(1) }
 func (m realGround) Yield()                     { m.Expect(); host.SchedYield() }

@@ -14,52 +14,55 @@ import (
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
-// Set is a set of slots of the world.
+// Set is a set of ranks. They are world ranks unless stated otherwise.
 type Set = fault.Set
 
-// Result says how an operation ended: its place, and the version and set that it used, equal on all survivors.
+// Result describes a completed operation. Its sequence number, epoch and contributors are equal on all survivors.
 type Result struct {
 	Seq    uint64
 	Epoch  uint64
-	Active Set // slots of the world
+	Active Set // the world ranks that contributed
 
 	Plan      plan.ID // the algorithm
-	Reordered bool    // it did not keep the fixed order of summation (Options.AnyOrder)
+	Reordered bool    // the algorithm did not keep the fixed order of summation (see Options.AnyOrder)
 }
 
-// Group runs operations among its ranks. Rank i is the i-th of its slots, ascending, and never moves. Operations are
-// issued in the same order on all ranks; methods may be called from any goroutine, but two goroutines that race have no
-// order.
+// Group runs operations among a fixed set of world ranks. Group rank i is the i-th lowest of them, and failures never renumber it. All
+// ranks must issue operations in the same order. Any goroutine may call the methods, but the order of concurrent calls is undefined.
 //
-// Every operation has a deadline (Options.Timeout), which limits how late a rank may be: when it is over, the rank that
-// everybody waits for is proposed for exclusion. Cancelling the context of a blocking operation aborts the group, unless
-// it has issued nothing yet.
+// Every operation has a timeout (Options.Timeout), which limits how late a rank may be. When it expires, the rank that the others are
+// waiting for is proposed for eviction. Cancelling the context of a blocking operation aborts the group, unless the operation has not
+// been issued yet.
 //
-// An operation is issued at once, also while others of this process are under way: it waits for no peer, but for the other
-// goroutine to end the step that it is in (a copy, a reduction, a call of Fill or Take).
+// Issuing an operation waits for no peer, even while other goroutines are in operations. It waits only until the goroutine that drives
+// the group has finished its current step: a copy, a reduction, or a call of Fill or Take.
 //
-// Errors of operations: *RankLost (Raise), alike on all survivors; *GroupFailed (ErrFailed, ErrMismatch, ErrDeadlock),
-// alike on all members, for good: Close such a group, or its memory stays; ErrClosed, ErrEvicted, ErrNoQuorum: this
-// process is out of the group or the world; *collectives.ErrBadCall: nothing was issued.
+// Operations return these errors:
+//
+//   - [*RankLost], in Raise mode. All survivors get the same one.
+//   - [*GroupFailed], which matches ErrFailed and possibly ErrMismatch or ErrDeadlock. It is permanent, and all members get the same
+//     one. Close the group to free its memory.
+//   - [ErrClosed], [ErrEvicted] or [ErrNoQuorum]: this process is no longer in the group or the world.
+//   - [*collectives.ErrBadCall]: the arguments are invalid, and nothing was issued.
 type Group struct {
 	w          *World
 	id         uint64
-	nameUse    uint64 // of its name (firstUse); 0: it has none (Named)
+	nameUse    uint64 // see firstUse; 0 unless Named created the group
 	rank       int
 	worldRanks []int
 	opts       Options
 	comm       *collectives.Comm
-	size       atomic.Int64 // of the world: grows
+	size       atomic.Int64 // see Size; used only by the world's group
 
 	lock   progressLock
 	worker progressWorker
 
-	// The driver's own.
+	// These belong to the driver, the holder of lock.
 	queue        opQueue
 	losses       lossLog
-	fatal        error         // nothing completes any more
-	overdueAt    time.Duration // when we last reported an overdue operation
-	shownAt      time.Duration // when we last showed people what we wait for; 0: we do not
+	fatal        error         // once set, no operation completes any more
+	overdueAt    time.Duration // when an overdue operation was last reported
+	shownAt      time.Duration // when the current wait was last published for `serry status`; 0: it is not
 	mismatchSent bool
 	ctxWaker     contextWaker
 
@@ -68,26 +71,27 @@ type Group struct {
 
 	waiting    opWait
 	usedAfter  atomic.Uint64               // the last wait of the process that began before the last call in this group
-	aborted    atomic.Pointer[GroupFailed] // by Abort here, agreed or not
+	aborted    atomic.Pointer[GroupFailed] // set by a local Abort, before the members have agreed on it
 	outOfStep  atomic.Bool                 // see epPort.Refuse
-	uncombined atomic.Int32                // of an ep.Buffer that are between their dispatch and their combine
+	uncombined atomic.Int32                // steps of an ep.Buffer that are between dispatch and combine
 
 	exchangeTimeout atomic.Int64 // set by ep.Buffer.SetTimeout; 0: opts.Timeout
 	closed          atomic.Bool
-	closedHere      atomic.Bool // closed here
-	closedByAll     atomic.Bool // and by all, as an operation
+	closedHere      atomic.Bool // Close or quit has finished in this process
+	closedByAll     atomic.Bool // the barrier in Close has succeeded, so all members have closed the group
 
 	quitting quitting
 
 	hosts       atomic.Pointer[[]uint64]      // see noteHosts
-	joinerState atomic.Pointer[func() []byte] // gives what a newcomer inherits with the group
-	inherited   []byte                        // what the members gave this process when it entered
+	joinerState atomic.Pointer[func() []byte] // returns the state that a joiner inherits with the group
+	inherited   []byte                        // the state that this process inherited as a joiner
 
 	p2p    *p2p.Mailbox
 	cursor cursor
 	track  telemetry.Group
 }
 
+// newGroup creates a group in the given epoch. Its first operation has the sequence number done+1.
 func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
 	gpu.Probe()
 	g := &Group{w: w, id: id, worldRanks: ranks, opts: opts, rank: -1}
@@ -116,13 +120,13 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 	return g, nil
 }
 
-// ID is equal on all members, and no other group's.
+// ID returns the group's identifier. It is equal on all members, and unique in the world.
 func (g *Group) ID() uint64 { return g.id }
 
-// Rank is this process's.
+// Rank returns this process's rank in the group.
 func (g *Group) Rank() int { return g.rank }
 
-// Size is the number of ranks, active or not. In the world it grows at a Boundary, up to Capacity.
+// Size returns the number of ranks, active or not. The world's size can grow at a Boundary, up to Capacity.
 func (g *Group) Size() int {
 	if g.id == worldID {
 		return int(g.size.Load())
@@ -130,21 +134,21 @@ func (g *Group) Size() int {
 	return len(g.worldRanks)
 }
 
-// Slots are the world's slots of the ranks, ascending.
+// Slots returns the world rank of each group rank, in ascending order. The caller must not modify the slice.
 func (g *Group) Slots() []int { return g.worldRanks[:g.Size()] }
 
-// Options are the group's, with the defaults filled in.
+// Options returns the group's options, with the defaults filled in.
 func (g *Group) Options() Options { return g.opts }
 
-// Active is the set of the last version, as slots of the world, and that version's epoch. Ranks learn of a loss at different
-// times, so a decision that all must make alike needs Result.Active.
+// Active returns the active world ranks of the group's latest version, and its epoch. Ranks learn of a loss at different times, so use
+// Result.Active for a decision that must be equal on all of them.
 func (g *Group) Active() (Set, uint64) {
 	v := g.comm.Current()
 	g.w.seenEpoch.raise(v.Epoch)
 	return v.Active, v.Epoch
 }
 
-// IsActive says whether a rank is in the last version.
+// IsActive reports whether a group rank is active in the latest version.
 func (g *Group) IsActive(rank int) bool {
 	v := g.comm.Current()
 	g.w.seenEpoch.raise(v.Epoch)
@@ -159,13 +163,13 @@ func (g *Group) newWork() *Work {
 	return &Work{g: g}
 }
 
-// do runs one operation to its end on the calling goroutine.
+// do runs one operation to completion on the calling goroutine.
 func (g *Group) do(ctx context.Context, call *collectives.Call) (Result, error) {
 	res, _, err := g.doSplit(ctx, call, nil)
 	return res, err
 }
 
-// doIn is do, and says in which version the operation was.
+// doSplit is do with the sizes of the ranks' parts. It also returns the version in which the operation completed.
 func (g *Group) doSplit(ctx context.Context, call *collectives.Call, s *split) (Result, *collectives.Version, error) {
 	if err := g.w.beginCall(); err != nil {
 		return Result{}, nil, err
@@ -205,9 +209,9 @@ func (g *Group) doSplit(ctx context.Context, call *collectives.Call, s *split) (
 	return res, ver, nil
 }
 
-// giveUp fails the group because a caller's context is over in the middle of an operation, and says so to all. Nothing touches the
-// caller's buffers any more, because nobody drives the group again. The error is for that caller; what the others get, now and later,
-// only tells of err: their contexts are not over.
+// giveUp fails the group on all members, because a caller's context has ended during an operation. The group is never driven again, so
+// nothing touches the caller's buffers any more. Only the returned error wraps err. Other callers get its text alone, since their
+// contexts have not ended.
 func (g *Group) giveUp(what string, err error) error {
 	g.fatal = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, g.w.worldRank, what, err)
 	g.failAll(g.fatal)
@@ -215,7 +219,7 @@ func (g *Group) giveUp(what string, err error) error {
 	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, g.w.worldRank, what, err)
 }
 
-// issue puts an operation into the order. It does not wait.
+// issue numbers and queues a blocking operation, without waiting. The caller holds the progress lock.
 func (g *Group) issue(call *collectives.Call, s *split) (*Work, error) {
 	if err := g.checkIssue(); err != nil {
 		return nil, err
@@ -239,11 +243,12 @@ func (g *Group) issue(call *collectives.Call, s *split) (*Work, error) {
 	return w, nil
 }
 
+// begin starts w as the next operation in the newest version, and queues it.
 func (g *Group) begin(w *Work) error {
 	if w.op.Deadline <= 0 {
 		w.op.Deadline = g.opts.Timeout
 	}
-	w.op.Keep = g.opts.Mode == Continue || g.w.gate.isHolding() // a growth redoes what follows a Boundary that was given up
+	w.op.Keep = g.opts.Mode == Continue || g.w.gate.isHolding() // an admission repeats what follows a cancelled Boundary
 	if err := g.comm.Start(&w.op, g.queue.lastSeq()+1, g.losses.newest()); err != nil {
 		return g.leaveIfSticky(err)
 	}
@@ -256,13 +261,13 @@ func (g *Group) begin(w *Work) error {
 	return nil
 }
 
-// cutOff fails the operations after the cut.
+// failAfter fails the operations after the cut.
 func (g *Group) failAfter(cut uint64, err error) {
 	g.queue.failAfter(cut, err)
 	g.publishOwedCombine()
 }
 
-// drop fails all queued operations.
+// failAll fails all queued operations.
 func (g *Group) failAll(err error) {
 	g.queue.failAll(err)
 	g.publishOwedCombine()
@@ -274,7 +279,7 @@ func (g *Group) pop() {
 	g.queue.pop()
 }
 
-// mismatch asks for the group to be failed for good, once.
+// reportMismatch asks, once, for the group to be failed because the ranks' calls differ.
 func (g *Group) reportMismatch(err error) {
 	if !g.mismatchSent {
 		g.mismatchSent = true
@@ -282,26 +287,27 @@ func (g *Group) reportMismatch(err error) {
 	}
 }
 
-// post asks for the group to be failed on all members. A process that has left the world does not: they go on without it.
+// requestFailure asks the members to fail the group. It does nothing once this process is out of the world, since they continue without
+// it.
 func (g *Group) requestFailure(reason string) {
 	if g.w.overErr() == nil {
 		g.w.agent.Post(fault.Abort{Group: g.id, Reason: reason})
 	}
 }
 
-// abort fails the group for good on all members, which takes an agreement; here nothing is issued any more from now on.
+// abort fails the group permanently on all members. That takes a view change, but this process issues nothing from now on.
 func (g *Group) abort(reason string) {
 	g.aborted.CompareAndSwap(nil, &GroupFailed{g.id, g.comm.Current().Epoch, fmt.Sprintf("aborted by rank %d: %s", g.w.worldRank, reason)})
 	g.requestFailure(reason)
 }
 
-// refused waits, in a group that was aborted here, until that is agreed: so that the error is the same as the others'.
-// Where it is not in time, it returns that of abort.
+// awaitAbort waits until the members have agreed on a local abort, so that the caller gets the same error as they do. After the group's
+// timeout it returns the local error instead.
 func (g *Group) awaitAbort(ctx context.Context) error {
 	for begin := g.w.ground.Now(); !g.comm.Failed(); {
 		switch {
 		case g.w.overErr() != nil || g.closed.Load():
-			return nil // the next step says that
+			return nil // applyEpochs reports this
 		case ctx.Err() != nil:
 			return ctx.Err()
 		case g.w.ground.Now()-begin > g.opts.Timeout:

@@ -15,7 +15,7 @@ func (g *Group) firstHosts() []uint64 {
 	return nil
 }
 
-// noteHosts extends firstHosts to the ranks that a view has room for.
+// noteHosts extends firstHosts to all of the group's ranks below the view's size.
 func (g *Group) noteHosts(v *fault.View) {
 	hosts := slices.Clip(g.firstHosts())
 	for _, rank := range g.worldRanks[len(hosts):] {

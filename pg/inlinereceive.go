@@ -5,8 +5,8 @@ import "time"
 // receiveFor is how long a caller reads frames before it looks at its context again.
 const receiveFor = 20 * time.Millisecond
 
-// receives says that the caller who waits for w may read the frames of other hosts itself: no step takes long, or runs code of
-// the program.
+// canReceiveInline reports whether the caller that waits for w may read the frames from other hosts in place of the event loop. It may
+// if no step can take long or run the program's code.
 func (g *Group) canReceiveInline(w *Work) bool {
 	if !w.op.Brief() || w.pair != nil || g.w.mesh == nil {
 		return false
@@ -19,10 +19,11 @@ func (g *Group) canReceiveInline(w *Work) bool {
 	return true
 }
 
-// receive does so, and drives, until nothing has moved for as long as a caller would yield.
+// receiveInline reads frames and drives the group, until w ends, another caller needs the progress lock, or nothing has moved for
+// yieldFor.
 func (g *Group) receiveInline(w *Work) {
 	m := g.w.mesh
-	m.Attend(true) // before anything is sent: the answer would wake the loop
+	m.Attend(true) // before anything is sent, or the answer would wake the event loop
 	defer func() {
 		if w.done.Load() {
 			m.Linger()

@@ -27,9 +27,13 @@ import (
 	"github.com/serry-project/serry/witness"
 )
 
-// Join makes this process a member of a world. If one runs it takes its rank's place there, at the members' next Boundary;
-// if not it founds one with all the other ranks, for which it waits. With Config.Rejoin it does not begin a world, and takes
-// the place also from a process that lives. It ends with ctx at the latest.
+// Join makes this process a member of a world. If the world is running, the process is admitted at the members' next Boundary. Otherwise
+// it waits for all other ranks, and founds the world with them. With Config.Rejoin it never founds a world, and replaces even a live
+// member of its rank. Join returns when ctx ends at the latest.
+//
+// A torchrun worker needs no round number, which is just as well, since each agent counts its own restarts. A world starts only with
+// every rank, so a started world whose members do not answer must be from an earlier round, and the worker replaces it. `serry run`
+// restarts single ranks, and turns this off with SERRY_LAUNCHED.
 func Join(ctx context.Context, cfg Config) (*World, error) {
 	joinreport.Write(joinreport.Joining)
 	for over := []byte(nil); ; {
@@ -41,7 +45,7 @@ func Join(ctx context.Context, cfg Config) (*World, error) {
 		}
 		over = e.Over
 		if cfg.Store != nil {
-			cfg.Peers = nil // they led to a world that is over
+			cfg.Peers = nil // they belong to a world that has ended
 		}
 	}
 }
@@ -57,7 +61,7 @@ func joinOutcome(err error) joinreport.State {
 	return joinreport.Failed
 }
 
-// join is one attempt. over is the identity of a world of which nobody is left.
+// join is one attempt of Join. over identifies a world whose members are known to be gone, or is nil.
 func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	given := cfg
 	wrong := cfg.setDefaults()
@@ -98,7 +102,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	}
 	differs := w.cfg.reconcile(&t.Identity, !t.Founds, &given)
 	w.identity, w.cfg.Capacity, w.noTakeover = t.Identity, t.Capacity, !cfg.Rejoin
-	if differs != nil && (t.Founds || cfg.Rejoin) { // otherwise it counts only if a member lives
+	if differs != nil && (t.Founds || cfg.Rejoin) { // otherwise the mismatch matters only if a member is alive
 		return fail("rendezvous", differs)
 	}
 	if err := w.cfg.fits(); err != nil {
@@ -126,7 +130,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		}
 	}
 	if err == nil {
-		err = w.overErr() // evicted already, say
+		err = w.overErr() // it may have been evicted already
 	}
 	if err != nil {
 		return fail("", err)
@@ -199,7 +203,7 @@ func (w *World) found(ctx context.Context, t *bootstrap.Target) error {
 	return w.startMember(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
 }
 
-// share gets the shared words of this host.
+// shareControlWords maps the control words of this host.
 func (w *World) shareControlWords(ctx context.Context, ms []fault.Member) (err error) {
 	if err := checkRDMA(ms); err != nil {
 		return err
@@ -212,7 +216,7 @@ func (w *World) shareControlWords(ctx context.Context, ms []fault.Member) (err e
 	return err
 }
 
-// decline tells the launcher and the other founders why this process does not come.
+// declineJoin tells the launcher and the other founders why this process cannot join.
 func declineJoin(finder *bootstrap.Finder, c *Config, why error) {
 	tellLauncher(c, why)
 	if j, ok := errors.AsType[*JoinError](why); !ok {
@@ -224,7 +228,7 @@ func declineJoin(finder *bootstrap.Finder, c *Config, why error) {
 	}
 }
 
-// keep has the rendezvous know this member as long as it is one.
+// keepRegistered keeps this member's address registered at the rendezvous until the membership ends.
 func (w *World) keepRegistered() {
 	if w.cfg.Keep == nil {
 		return
@@ -242,8 +246,8 @@ func (w *World) keepRegistered() {
 	})
 }
 
-// Invite is what a newcomer without a Store puts in Config.Peers: the address of this member, and the world's key.
-// If SERRY_SECRET is set, the newcomer needs that too: an invitation does not contain it.
+// Invite returns an invitation for the Config.Peers of a joiner without a Store. It contains this member's address and the world's key.
+// If SERRY_SECRET is set, the joiner needs that too, since an invitation does not contain it.
 func (w *World) Invite() string { return w.identity.Invite(w.mesh.Addr()) }
 
 func newWorld(cfg Config, eventCapacity int) *World {
@@ -277,7 +281,8 @@ func worldGroup(v fault.View) fault.Group {
 	return g
 }
 
-// begin makes the groups and starts the machine, on the loop. entry is how a newcomer came in.
+// startMember creates the initial groups and starts the membership protocol, both on the event loop. opts and entry are empty for a
+// founder.
 func (w *World) startMember(ctx context.Context, view fault.View, groups []fault.Group, opts map[uint64]groupState, entry fault.Welcome) error {
 	var shapes []collectives.Shape
 	for _, fg := range groups {
@@ -287,7 +292,7 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 			shapes = append(shapes, w.cfg.shape())
 		}
 	}
-	w.arena.Prepare(shapes...) // here, not on the loop: it takes its time
+	w.arena.Prepare(shapes...) // too slow for the event loop
 	var err error
 	made := make(chan struct{})
 	w.mu.Lock()
@@ -331,7 +336,7 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 	return ctx.Err()
 }
 
-// add makes one of the groups that this process starts with.
+// addInitialGroup creates one of the groups that this process starts with.
 func (w *World) addInitialGroup(fg fault.Group, x groupState, view *fault.View) error {
 	ranks := fg.Slots.Slots()
 	w.mu.Lock()
@@ -360,7 +365,7 @@ func (w *World) addInitialGroup(fg fault.Group, x groupState, view *fault.View) 
 			at.losses = append(at.losses, e.forMessages())
 		}
 		g.cursor.at.Store(&at)
-	} else if len(x.losses) > 0 { // the others' sends and receives fail until it is returned: so do ours
+	} else if len(x.losses) > 0 { // messages fail until the loss is reported, as on the other members
 		g.cursor.at.Store(&messagePosition{epoch: x.losses[0].Epoch - 1, err: x.losses[0]})
 	}
 	if fg.ID == worldID {
@@ -371,12 +376,13 @@ func (w *World) addInitialGroup(fg fault.Group, x groupState, view *fault.View) 
 	return nil
 }
 
-// find is the peer with that nonce, nil if there is none. It counts from when its handshake is done here: the newcomer
-// takes itself for linked then, and a view with it may come before our loop has got the connection.
+// peerByNonce returns the peer with a nonce, or nil. A peer is found as soon as its handshake is complete here. A joiner considers
+// itself linked from then on, so a view with it may arrive before the event loop has the connection.
 func (w *World) peerByNonce(n fault.Nonce) Peer { return w.ground.Peer(mesh.Nonce(n)) }
 
-// Close ends this process's membership without a word to the others: to them it is lost. Leave is the polite way. Collective
-// operations have let go of their buffers then, unless a Fill or Take does not return: Work.Done tells.
+// Close ends this process's membership without telling the others, which see a lost rank. Use Leave for an orderly exit. When Close
+// returns, collective operations no longer use their buffers, unless a Fill or Take callback is blocked. Work.Done tells whether one
+// still does.
 func (w *World) Close() error {
 	w.end(fmt.Errorf("%w: the world", ErrClosed))
 	w.registration.Wait()
@@ -397,7 +403,7 @@ func (w *World) Close() error {
 	return w.mesh.Close()
 }
 
-// endWitness ends the use of the witness, after last (or nil).
+// endWitness closes the witness client, after calling last with it if last is not nil.
 func (w *World) endWitness(last func(witness.Witness)) {
 	w.mu.Lock()
 	x := w.witness

@@ -11,35 +11,35 @@ import (
 	"github.com/serry-project/serry/witness"
 )
 
-// leaveFailed is how long Leave waits for a group that is failed for good: who gave up in it completes nothing any more.
+// failedGroupWait limits how long Leave waits for a failed group, in which a rank that gave up completes nothing more.
 const failedGroupWait = time.Second
 
 var errLeaving = fmt.Errorf("%w: this rank is leaving; call Leave again until it succeeds", ErrClosed)
 
-// Leave takes this process out of the world in order: everything that it issued completes first, the others get what they
-// still need of it, and go on without it. It must not be called while an operation is under way.
+// Leave takes this process out of the world in an orderly way, and closes the World. It first completes everything that was issued, and
+// waits until the other members need none of its data. It must not be called during another call's operation.
 //
-// If ctx ends before the others have what they need, this process is a member still. If it ends after that, before they agree, it is
-// leaving: they go on without it at some time, nothing new can be issued here (ErrClosed), and Leave may be called again to wait for it.
+// If ctx ends during that wait, this process is still a member. If it ends later, before the others have agreed on the new view, the
+// process is leaving: they will continue without it, new operations fail with ErrClosed, and Leave may be called again to wait.
 func (w *World) Leave(ctx context.Context) error {
 	if !isClosed(w.left) {
 		if err := w.requestLeave(ctx); err != nil {
 			return err
 		}
 	}
-	w.ground.Await(context.Background(), time.Millisecond) // the last frames are on their way
+	w.ground.Await(context.Background(), time.Millisecond) // lets the last frames go out
 	if w.leftLast.Load() {
 		w.endWitness(func(x witness.Witness) { bootstrap.RemoveRegister(ctx, x, w.log) })
 	}
 	return w.Close()
 }
 
-// takeLeave returns when the others have gone on.
+// requestLeave returns when the other members have agreed on a view without this process.
 func (w *World) requestLeave(ctx context.Context) error {
 	if err := w.overErr(); err != nil {
 		return err
 	}
-	for _, g := range w.Groups() { // who has closed a group, also meanwhile, may have forgotten it, and does not answer
+	for _, g := range w.Groups() { // a peer that has closed a group, even meanwhile, may no longer answer for it
 		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.p2p.Sending() && w.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
 			if err := ctx.Err(); err != nil {
 				return errs.During("leaving: sent messages have not been delivered yet", err)
@@ -71,7 +71,7 @@ func (w *World) requestLeave(ctx context.Context) error {
 	return nil
 }
 
-// acknowledged waits until all members have completed what this process has, in every group.
+// awaitAcks waits until, in every group, all members have completed the operations that this process has.
 func (w *World) awaitAcks(ctx context.Context) error {
 	begin := w.ground.Now()
 	for _, g := range w.allGroups() {
@@ -91,8 +91,9 @@ func (w *World) awaitAcks(ctx context.Context) error {
 	return nil
 }
 
-// Abort gives up at once, from any goroutine: of a subgroup, it fails it for good on all its members; of the world it is
-// this process's loss. From its return on this process issues nothing in the group.
+// Abort gives up at once, and may be called from any goroutine. On a subgroup, it fails the group permanently for all members. On the
+// world's group, it ends this process's membership, and the others see a lost rank. After it returns, this process issues nothing in the
+// group.
 func (g *Group) Abort(reason string) {
 	if g.id == worldID {
 		g.w.abort(reason, fmt.Errorf("%w: aborted: %s", ErrClosed, reason))

@@ -6,10 +6,10 @@ import (
 	"github.com/serry-project/serry/collectives"
 )
 
-// note summarizes one epoch of a group. The collectives.Version itself is not kept, because it keeps the shared memory of its members
-// mapped, even of dead ones.
+// epochRecord summarizes one epoch of a group. The collectives.Version itself is not kept, because it keeps the shared memory of its
+// members mapped, even of dead ones.
 type epochRecord struct {
-	epoch, cut uint64 // from is the cut: the last operation before this epoch
+	epoch, cut uint64 // cut is the last operation before this epoch
 	active     Set
 	fail       string    // if not empty, the group has failed for this reason
 	loss       *RankLost // the error to report in a Raise group, or nil
@@ -27,7 +27,7 @@ func newEpochRecord(v *collectives.Version) epochRecord {
 //  2. It is applied: the operations after its cut have failed, if they must.
 //  3. Its loss, if it has one to report, is pending until the program acknowledges it. No operation is issued meanwhile.
 //
-// Group.notice decides when an epoch is applied. The log belongs to the holder of the progress lock.
+// Group.applyEpochs decides when an epoch is applied. The log belongs to the holder of the progress lock.
 type lossLog struct {
 	version  *collectives.Version // the newest that was added
 	backlog  []epochRecord        // oldest first

@@ -30,24 +30,24 @@ func (g *Group) openMailbox() {
 	g.p2p = p2p.New(cfg, v.Epoch)
 }
 
-// congested has the loop retry what a link had no room for.
+// requestRetry asks the event loop to resend the frames that met a full link.
 func (w *World) requestRetry() {
 	if w.retryTimer.request() {
 		w.ground.Post()
 	}
 }
 
-// p2pPlace is the version that sends and receives are in: the last, or the one before a loss that was not returned to
-// anybody.
+// messagePosition is the epoch that sends and receives are in: the latest, or the one before a loss that has not been reported. It is
+// immutable once a cursor points to it.
 type messagePosition struct {
 	epoch uint64
-	ver   *collectives.Version // nil if err is not: it would hold the memory of the dead
-	err   error                // what comes next
+	ver   *collectives.Version // nil if err is set, so that dead members' memory can be unmapped
+	err   error                // the loss or failure that ends this epoch
 
-	losses []p2p.Loss // KeepMessages: passed, and not resumed from
+	losses []p2p.Loss // with KeepMessages: the losses that were passed, but not acknowledged
 }
 
-// pass is the next version; it returns false if the place is before it for good, or until Resume.
+// advance moves to the next epoch. It returns false if messages must stop before that, permanently or until the loss is acknowledged.
 func (p *messagePosition) advance(g *Group, t epochRecord) bool {
 	switch {
 	case t.fail != "":
@@ -117,7 +117,7 @@ func (c *cursor) LossEpoch(err error) uint64 {
 	return 0
 }
 
-// overErr is why nothing can be called any more in the group; nil if something can.
+// overErr returns an error if the world has ended or the group is closed.
 func (g *Group) overErr() error {
 	if err := g.w.overErr(); err != nil {
 		return err

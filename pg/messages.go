@@ -9,9 +9,9 @@ import (
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
-// Window is how many bytes of messages a rank holds at most, of one process and group, before it receives them (see
-// Group.Send), and as many of all the dead ones before that process (see Group.Recv). A message of any size may go when
-// none is held. Each counts for 256 bytes more than it has.
+// Window is the most bytes of unreceived messages that a rank buffers from one process in one group (see Group.Send). It buffers as many
+// again from all of that process's dead predecessors together (see Group.Recv). A message of any size may be sent when nothing is
+// buffered. Each message counts as its length plus 256 bytes.
 const Window = p2p.Window
 
 // MessageOptions changes how one send or receive ends. With the zero value it ends as those of StartSend and StartRecv do.
@@ -40,51 +40,51 @@ func timeoutOption(limit []time.Duration) (o MessageOptions) {
 	return o
 }
 
-// Send gives buf (any dtype; its bytes travel) to rank to, which takes it with Recv under the same tag. It returns when buf
-// may be reused, which says nothing about its arrival. Messages to one rank under one tag arrive in the order sent.
+// Send sends the bytes of buf to rank to, which receives them with Recv and the same tag. It returns when buf may be reused, which does
+// not mean that the message has arrived. Messages to one rank with one tag arrive in the order in which they were sent.
 //
-// A message goes at once if a receive waits for it, or if of what rank to has not received yet at most Window bytes are
-// then under way from this rank in the group, whatever the tags. Else Send waits until one of both is so. So a rank that
-// sends more than Window before it receives needs a peer that receives; what that never receives keeps its room, in a Raise
-// group until the next loss. Send waits at most Options.Timeout in all, for its turn (one message to a rank at a time), for
-// the receiver, and for room in the link.
+// A message is sent at once if a receive is waiting for it, or if this rank's unreceived messages to that rank in the group, with any
+// tags, stay within Window. Otherwise Send waits for one of these conditions. A rank that sends more than Window before it receives
+// therefore needs a peer that is receiving. A message that is never received keeps its share of Window, in a Raise group until the next
+// loss. Send waits at most Options.Timeout in total: for earlier messages to that rank, for the receiver, and for room in the link.
 //
 // The buffer of either side may be GPU memory. A message from GPU memory stays on the sender's GPU until it is received. If the
 // sender is lost before that, the receive reports the loss. World.Leave waits up to Options.Timeout for such messages.
 //
-// Errors: ctx's, or context.DeadlineExceeded after Options.Timeout: the message was not sent, and nothing happens to the
-// group. *RankLost: rank to is not active, or (Raise) one that did not just leave was lost, and no operation has returned
-// that yet (but see Options.KeepMessages). ErrFailed, ErrClosed, ErrEvicted: the group or the world is over.
+// After ctx's error, or context.DeadlineExceeded after Options.Timeout, the message was not sent and the group is unaffected. A
+// *RankLost means that rank to is not active. In a Raise group it may also mean that another rank was lost, other than by Leave, and
+// that no operation has reported that yet (but see Options.KeepMessages). ErrFailed, ErrClosed and ErrEvicted mean that the group or the
+// world has ended.
 func (g *Group) Send(ctx context.Context, buf Buffer, to int, tag uint32) (err error) {
 	_, err = g.runMessage(ctx, ops.Send, buf, to, tag)
 	return err
 }
 
-// Recv takes the next message of rank from under tag into buf, which must have its length in bytes: else the message
-// stays, and the error says how long it is. Of several receives for a message the one that was called first gets it. What a
-// rank sent before it was lost can still be received, in a Raise group until the loss is returned, and before what its
-// replacement sends. Of the processes that a rank has had at most Window bytes are kept: when another one sends its first
-// message, those of the oldest are dropped, all that one process has sent or nothing.
+// Recv receives the next message from rank from with the given tag. buf must have the message's length in bytes. Otherwise the message
+// stays queued, and the error gives its length. If several receives match a message, the oldest gets it.
 //
-// It waits at most Options.Timeout. Errors are those of Send; *RankLost: nothing more comes from that rank.
+// Messages that a rank sent before it was lost can still be received, ahead of those from its replacement. In a Raise group that holds
+// until the loss is reported. At most Window bytes are kept from a rank's earlier processes. When a new one sends its first message, the
+// oldest are dropped, always all messages of a process together.
+//
+// Recv waits at most Options.Timeout. Its errors are those of Send, and a *RankLost means that nothing more will come from that rank.
 func (g *Group) Recv(ctx context.Context, buf Buffer, from int, tag uint32) error {
 	_, err := g.runMessage(ctx, ops.Recv, buf, from, tag)
 	return err
 }
 
-// RecvAny is Recv from whomever a message under tag comes first, and says from whom. It goes on if one of them is lost (in a
-// Continue group), as long as another one is active.
+// RecvAny is like Recv, but takes the first message with the tag from any rank, and returns that rank. In a Continue group it keeps
+// waiting after a loss, as long as another rank is active.
 func (g *Group) RecvAny(ctx context.Context, buf Buffer, tag uint32) (from int, err error) {
 	return g.runMessage(ctx, ops.Recv, buf, p2p.Anybody, tag)
 }
 
-// StartSend is Send that waits for nothing: buf belongs to the Work until that has ended. Several to one rank under one tag
-// arrive in the order of the calls, also among those of Send. Any number of them may be under way: a program that starts its
-// sends, then its receives, and then waits for all, comes to an end, whatever their sizes and order, if each has its
-// counterpart.
+// StartSend is like Send, but does not wait. buf belongs to the Work until it has ended. Messages to one rank with one tag arrive in the
+// order of the calls, including calls of Send. Any number may be outstanding. A program that starts its sends and receives and then
+// waits for them cannot deadlock, whatever their sizes and order, if each has its counterpart.
 //
-// The Work ends as Send would return: after limit (one, or none: Options.Timeout) at the latest. StartSend itself fails only if the
-// call makes no sense, or the group or the world is over here.
+// The Work ends as Send would return, after at most limit (default: Options.Timeout). StartSend itself fails only if the arguments are
+// invalid, or the group or the world has ended in this process.
 func (g *Group) StartSend(buf Buffer, to int, tag uint32, limit ...time.Duration) (*Work, error) {
 	return g.StartSendWith(buf, to, tag, timeoutOption(limit))
 }
@@ -94,11 +94,11 @@ func (g *Group) StartSendWith(buf Buffer, to int, tag uint32, opts MessageOption
 	return g.startMessage(ops.Send, buf, to, tag, opts)
 }
 
-// StartRecv is Recv, or (from -1) RecvAny, that waits for nothing: buf belongs to the Work until that has ended, and Work.From
-// says then who has sent it. Receives that are posted before their messages come take them as they come: nothing is kept
-// for them, and Window does not hold their senders up. Receives for the same messages get them in the order of the calls.
+// StartRecv is like Recv, or like RecvAny if from is -1, but does not wait. buf belongs to the Work until it has ended, and Work.From
+// then returns the sender. A receive that is posted before its message arrives takes it without buffering, so Window does not delay the
+// sender. Receives that match the same messages get them in the order of the calls.
 //
-// Its end and its errors are as StartSend has them.
+// It ends and fails as StartSend does.
 func (g *Group) StartRecv(buf Buffer, from int, tag uint32, limit ...time.Duration) (*Work, error) {
 	return g.StartRecvWith(buf, from, tag, timeoutOption(limit))
 }

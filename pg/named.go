@@ -15,12 +15,12 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// proposal is what the first member that makes a named group says of it, for all:
+// proposal is one member's description of a named group. It is encoded as:
 //
-//	epoch (8), slot of who says it (2), options (optionsBytes), slots (2 each)
+//	epoch (8), proposer's rank (2), options (optionsBytes), ranks (2 each)
 //
-// The machine wants one epoch for a group on all members, and those who come later may have seen other views since. Which
-// one is the first: register.go.
+// The members create the group at different times, and may have seen different views by then, but must all date it from one epoch. They
+// therefore agree on one proposal (see registry).
 type proposal struct {
 	epoch uint64
 	by    int
@@ -28,15 +28,15 @@ type proposal struct {
 	ranks []int
 }
 
-// Named makes a group of some of the world's slots that only its members know of: each of them calls it with the same
-// arguments, no other rank does. It returns when all active ones have. Options and errors are those of Sub; *RankLost
-// (Raise): one of them was lost meanwhile, and no group was made.
+// Named creates a group of the given world ranks. Only its members call Named, all with the same arguments, and it returns when all
+// active ones have. Options and errors are as for Sub. In Raise mode, a *RankLost means that a member was lost meanwhile, and that no
+// group was created.
 //
-// It needs no store, and no rank that is not a member. A replacement finds the group of its slot by the name. A name may come
-// again after its group was closed on all members: that is another group.
+// It involves no store and no other rank. A replacement finds its rank's group by calling Named with the same name. After all members
+// have closed the group, the name may be used again for a new one.
 //
-// It waits for a growth for which this process has stood in a Boundary: one that was given up is to be repeated first, and none may
-// be under way in another goroutine.
+// Named waits for the end of any admission for which this process has waited in a Boundary. So repeat a cancelled Boundary first, and do
+// not call Named while another goroutine is in one.
 func (w *World) Named(ctx context.Context, name string, ranks []int, opts Options) (*Group, error) {
 	ranks, opts, err := w.checkSubgroup(ranks, opts)
 	if err == nil && !slices.Contains(ranks, w.worldRank) {
@@ -70,7 +70,7 @@ func (w *World) Named(ctx context.Context, name string, ranks []int, opts Option
 	return w.createNamed(ctx, name, b, &mine)
 }
 
-// keepOut waits for the end of a growth for which this process has stood in a Boundary, and holds the next one up.
+// blockAdmission waits for the end of an admission that this process has reported ready for, and blocks further ones until gate.unblock.
 func (w *World) blockAdmission(ctx context.Context, timeout time.Duration) error {
 	w.gate.beginWait()
 	defer w.gate.endWait()
@@ -87,8 +87,7 @@ func (w *World) blockAdmission(ctx context.Context, timeout time.Duration) error
 	return nil
 }
 
-// assemble makes the group and waits in it for the others, so that no member ever does anything in a group that another one has
-// not made yet.
+// createNamed creates the group and waits in it for the other members, so that none of them uses it before all have created it.
 func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *proposal) (*Group, error) {
 	what := fmt.Sprintf("new group %q", name)
 	for begin := w.ground.Now(); w.epoch() < b.epoch; w.ground.Await(ctx, abortPoll, w.isOver) {
@@ -113,13 +112,13 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 	if err != nil {
 		return nil, err
 	}
-	// The place in the order of creation comes after all that any of them has made, as of Sub.
+	// As in Sub, the group's creation time follows the clocks of all members, and the largest timeout applies.
 	in, out := make([]byte, 16), make([]byte, 16*len(p.ranks))
 	binary.LittleEndian.PutUint64(in, w.advanceClock(0))
 	binary.LittleEndian.PutUint64(in[8:], uint64(p.opts.Timeout))
 	if _, err := g.do(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: slices.Repeat([]int{16}, len(p.ranks))}); err != nil {
-		if w.overErr() == nil { // else the others lose this rank, and keep the group
-			_ = g.Close(ctx) // it is of no use to anybody, and the error says why
+		if w.overErr() == nil { // otherwise the others lose this rank, and keep the group
+			_ = g.Close(ctx) // the group is useless, and err says why
 		}
 		if lost := (*RankLost)(nil); errors.As(err, &lost) {
 			return nil, w.withEvictionReason(*lost)
@@ -139,7 +138,8 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 	return g, nil
 }
 
-// explained gives a loss the reason of the view that dropped the rank: a group that nobody had made by then is cut by a later one.
+// withEvictionReason gives a loss the reason of the view change that evicted the rank. A group that did not exist then gets its cut from
+// a later view change, which has another reason.
 func (w *World) withEvictionReason(e RankLost) *RankLost {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -147,27 +147,28 @@ func (w *World) withEvictionReason(e RankLost) *RankLost {
 	return &e
 }
 
-// uses is the number of the last group of a name that was made or found here, 0: none.
+// lastUse is groupDirectory.lastUse under the lock.
 func (w *World) lastUse(name string) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.groups.lastUse(name)
 }
 
-// firstUse is the number of a name's first group after the growth of an epoch: a newcomer cannot know how many there were before.
+// firstUse returns the use number of a name's first group after the admission in an epoch. Use numbers tell the groups of one name
+// apart. They restart at each admission, because a joiner cannot know how many there were before.
 func firstUse(grown uint64) uint64 { return grown<<32 + 1 }
 
-// nextUse is the number of a name's next group, the same on all its members.
+// nextUse returns the use number of a name's next group. It is equal on all of the group's members.
 func (w *World) nextUse(name string) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return max(w.groups.lastUse(name)+1, firstUse(max(w.views.lastAdmission(), w.joined.Epoch)))
 }
 
-// Given says that Named would find a group which this process was given as a newcomer, and make none.
+// Given reports whether Named would return a group that this process inherited as a joiner, instead of creating one.
 func (w *World) Given(name string) bool { return w.inheritedGroup(name) != nil }
 
-// given is the oldest group of a name that this process was given as a newcomer and has not asked for yet, or nil.
+// inheritedGroup returns the oldest group of a name that this process inherited as a joiner and Named has not returned yet, or nil.
 func (w *World) inheritedGroup(name string) *Group {
 	last := w.lastUse(name)
 	for _, g := range w.Groups() {
@@ -184,7 +185,8 @@ func (w *World) setLastUse(name string, n uint64) {
 	w.groups.setLastUse(name, n)
 }
 
-// namedID is that of group number n of a name. Groups without a common member do not hear of each other: their slots keep them apart.
+// namedID returns the ID for use n of a name. It includes the ranks, because disjoint groups may use the same name without knowing of
+// each other.
 func (w *World) namedID(name string, n uint64, ranks []int) uint64 {
 	le := binary.LittleEndian
 	h := wire.Hash(wire.Hash(n, le.Uint64(w.identity.World[:])), le.Uint64(w.identity.World[8:]))
@@ -192,7 +194,7 @@ func (w *World) namedID(name string, n uint64, ranks []int) uint64 {
 		h = wire.Hash(h, uint64(c))
 	}
 	for _, s := range ranks {
-		h = wire.Hash(h, 256+uint64(s)) // no byte of a name
+		h = wire.Hash(h, 256+uint64(s)) // cannot be a byte of the name
 	}
 	h &^= 1 << 63
 	if h <= worldID {
@@ -224,7 +226,7 @@ func decodeProposal(b []byte) (p proposal, err error) {
 	return p, nil
 }
 
-// differs is ErrMismatch if two members do not make the same group.
+// differs returns ErrMismatch if two proposals have different ranks or options.
 func (p *proposal) differs(name string, o *proposal) error {
 	if slices.Equal(p.ranks, o.ranks) && p.opts.shared() == o.opts.shared() {
 		return nil

@@ -7,12 +7,12 @@ import (
 	"github.com/serry-project/serry/collectives"
 )
 
-// Operations: each is collective, and every active rank issues it at the same place of its order, with equal dtype and
-// lengths (else *GroupFailed with ErrMismatch). Buffers are the caller's again when it returns; on an error the output holds
-// nothing that can be used. Errors: see Group.
+// All operations are collective: every active rank must issue them in the same order, with equal dtypes and lengths. Otherwise the group
+// fails with ErrMismatch. The caller may reuse the buffers when a call returns. After an error the output is undefined. Group lists the
+// errors.
 
-// Do runs an operation that the named methods do not cover. Its buffers are described in collectives.Call. There InParts and
-// OutParts may be nil, for equal parts, or have Size() entries.
+// Do runs an operation that the other methods do not cover. collectives.Call describes its buffers. InParts and OutParts must have
+// Size() entries, or be nil for equal parts.
 func (g *Group) Do(ctx context.Context, call *collectives.Call) (Result, error) {
 	return g.do(ctx, call)
 }
@@ -31,14 +31,14 @@ func (g *Group) AllReduce(ctx context.Context, out, in Buffer, op ReduceOp) (Res
 	return g.do(ctx, &collectives.Call{Kind: collectives.AllReduce, DType: in.DType, Reduce: op, In: in.Data, Out: out.Data})
 }
 
-// Broadcast copies root's buffer to every rank; root is a rank of the group. If it is lost, the others get
-// *collectives.ErrSourceLost (Continue) or *RankLost (Raise), alike.
+// Broadcast copies the buffer of group rank root to every rank. If root is lost, all others get a *collectives.ErrSourceLost (Continue)
+// or a *RankLost (Raise).
 func (g *Group) Broadcast(ctx context.Context, buf Buffer, root int) (Result, error) {
 	return g.do(ctx, &collectives.Call{Kind: collectives.Broadcast, DType: buf.DType, Root: root, In: buf.Data, Out: buf.Data})
 }
 
-// AllGather collects every rank's in, in rank order, in out of every rank. counts[r] is the number of elements of rank r,
-// equal on all ranks; nil: all have len(in). The place of a rank that is not active is zero.
+// AllGather concatenates every rank's in, in rank order, into out on every rank. counts[r] is the number of elements from rank r, and
+// must be equal on all ranks. If counts is nil, all ranks have as many as in. The part of an inactive rank is zeroed.
 func (g *Group) AllGather(ctx context.Context, out, in Buffer, counts []int) (Result, error) {
 	if err := sameType(collectives.AllGather, out, in); err != nil {
 		return Result{}, err
@@ -46,8 +46,8 @@ func (g *Group) AllGather(ctx context.Context, out, in Buffer, counts []int) (Re
 	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.AllGather, DType: in.DType, In: in.Data, Out: out.Data}, nil, counts)
 }
 
-// AllToAll gives sendCounts[r] elements of in to rank r and takes recvCounts[r] from it, both in rank order; nil: equal
-// parts. What a rank gives must be what the other takes. The place of a rank that is not active is zero.
+// AllToAll sends sendCounts[r] elements of in to rank r, and receives recvCounts[r] elements from it into out. The parts are in rank
+// order, and nil counts mean equal parts. Each pair of ranks must agree on their counts. The part of an inactive rank is zeroed.
 func (g *Group) AllToAll(ctx context.Context, out, in Buffer, recvCounts, sendCounts []int) (Result, error) {
 	if err := sameType(collectives.AllToAll, out, in); err != nil {
 		return Result{}, err
@@ -55,9 +55,9 @@ func (g *Group) AllToAll(ctx context.Context, out, in Buffer, recvCounts, sendCo
 	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.AllToAll, DType: in.DType, In: in.Data, Out: out.Data}, sendCounts, recvCounts)
 }
 
-// Reduce reduces the elements of in over the active ranks into out on root, with the bits that AllReduce gives. There out
-// has the length and dtype of in and may be the same memory; elsewhere out is not looked at, and in keeps what it holds. If
-// root is lost, Result.Active lacks it and nobody has the result.
+// Reduce reduces in over the active ranks into out on root, with the same bits as AllReduce. On root, out has the length and dtype of
+// in, and may be the same memory. Other ranks ignore out, and their in is unchanged. If root is lost, Result.Active lacks it and no rank
+// has the result.
 func (g *Group) Reduce(ctx context.Context, out, in Buffer, op ReduceOp, root int) (Result, error) {
 	if root == g.rank {
 		if err := sameType(collectives.Reduce, out, in); err != nil {
@@ -67,9 +67,9 @@ func (g *Group) Reduce(ctx context.Context, out, in Buffer, op ReduceOp, root in
 	return g.do(ctx, &collectives.Call{Kind: collectives.Reduce, DType: in.DType, Reduce: op, Root: root, In: in.Data, Out: out.Data})
 }
 
-// ReduceScatter reduces the elements of in over the active ranks and gives each rank its part of the result in out, with
-// the bits that AllReduce gives. counts[r] is the number of elements of the part of rank r, equal on all ranks; nil: equal
-// parts. out may be this rank's part of in.
+// ReduceScatter reduces in over the active ranks, with the same bits as AllReduce, and stores each rank's part of the result in its out.
+// counts[r] is the number of elements for rank r, and must be equal on all ranks. nil means equal parts. out may be this rank's part of
+// in.
 func (g *Group) ReduceScatter(ctx context.Context, out, in Buffer, op ReduceOp, counts []int) (Result, error) {
 	if err := sameType(collectives.ReduceScatter, out, in); err != nil {
 		return Result{}, err
@@ -77,9 +77,9 @@ func (g *Group) ReduceScatter(ctx context.Context, out, in Buffer, op ReduceOp, 
 	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.ReduceScatter, DType: in.DType, Reduce: op, In: in.Data, Out: out.Data}, counts, nil)
 }
 
-// Gather collects every rank's in, in rank order, in out of root; elsewhere out is not looked at. counts[r] is the number of
-// elements of rank r, equal on all ranks; nil: all have len(in). in of root may be its place in out. The place of a rank that
-// is not active is zero. If root is lost, Result.Active lacks it and nobody has the result.
+// Gather concatenates every rank's in, in rank order, into out on root. Other ranks ignore out. counts is as for AllGather. On root, in
+// may be its own part of out. The part of an inactive rank is zeroed. If root is lost, Result.Active lacks it and no rank has the
+// result.
 func (g *Group) Gather(ctx context.Context, out, in Buffer, counts []int, root int) (Result, error) {
 	if root == g.rank {
 		if err := sameType(collectives.Gather, out, in); err != nil {
@@ -89,9 +89,9 @@ func (g *Group) Gather(ctx context.Context, out, in Buffer, counts []int, root i
 	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.Gather, DType: in.DType, Root: root, In: in.Data, Out: out.Data}, nil, counts)
 }
 
-// Scatter gives each rank its part of in of root in out; elsewhere in is not looked at. counts[r] is the number of elements
-// for rank r, equal on all ranks; nil: all have len(out). out of root may be its part of in. If root is lost, the others get
-// *collectives.ErrSourceLost (Continue) or *RankLost (Raise), alike.
+// Scatter copies each rank's part of root's in to that rank's out. Other ranks ignore in. counts[r] is the number of elements for rank
+// r, and must be equal on all ranks. If counts is nil, all ranks get as many as out holds. On root, out may be its own part of in. If
+// root is lost, all others get a *collectives.ErrSourceLost (Continue) or a *RankLost (Raise).
 func (g *Group) Scatter(ctx context.Context, out, in Buffer, counts []int, root int) (Result, error) {
 	if root == g.rank {
 		if err := sameType(collectives.Scatter, out, in); err != nil {
@@ -101,21 +101,20 @@ func (g *Group) Scatter(ctx context.Context, out, in Buffer, counts []int, root 
 	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.Scatter, DType: out.DType, Root: root, In: in.Data, Out: out.Data}, counts, nil)
 }
 
-// parted runs a call whose parts are given in elements.
+// doWithCounts runs a call whose parts are given as numbers of elements.
 func (g *Group) doWithCounts(ctx context.Context, call *collectives.Call, in, out []int) (Result, error) {
 	res, _, err := g.doSplit(ctx, call, &split{in, out, call.DType.Size(), g.Size()})
 	return res, err
 }
 
-// split is how the buffers of a call are parted, by rank; nil: equally.
+// split says how a call's buffers are divided among the ranks. A nil slice means equal parts.
 type split struct {
 	in, out []int
-	unit    int // bytes of what they count
-	size    int // of the group, when it was called
+	unit    int // bytes for each counted element
+	size    int // the group's size at the time of the call
 }
 
-// part gives a call the parts that its operation needs, for all slots that the group can ever have. s nil: the call has
-// them in bytes, or none.
+// setParts sets the call's InParts and OutParts, in bytes and padded to the group's capacity. If s is nil, it takes them from the call.
 func (w *Work) setParts(s *split) (err error) {
 	o, in, out := &w.op, false, false
 	switch o.Kind {
@@ -152,7 +151,7 @@ func (w *Work) setParts(s *split) (err error) {
 	return err
 }
 
-// parts turns counts into bytes for each slot.
+// partBytes converts counts to bytes for each rank up to the group's capacity. If counts is nil, every rank gets each bytes.
 func (g *Group) partBytes(scratch *[]int, s *split, k collectives.Kind, counts []int, each int) ([]int, error) {
 	if counts != nil && len(counts) == len(g.worldRanks) && s.unit == 1 {
 		return counts, nil
@@ -169,7 +168,7 @@ func (g *Group) partBytes(scratch *[]int, s *split, k collectives.Kind, counts [
 		switch {
 		case counts == nil:
 			p[r] = each
-		case r < len(counts): // a rank that has come since gets nothing
+		case r < len(counts): // a rank that was admitted since the call gets nothing
 			p[r] = counts[r] * s.unit
 		}
 	}

@@ -9,13 +9,13 @@ import (
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
 
-// Mode says what a loss does to the operations after the cut.
+// Mode says what happens to the operations after the cut when a rank is lost.
 type Mode uint8
 
 // The modes.
 const (
-	Continue Mode = iota // they are redone over the survivors (inference)
-	Raise                // they fail with RankLost, alike on all; the call after that resumes (training)
+	Continue Mode = iota // they are repeated over the survivors (inference)
+	Raise                // they fail with the same RankLost on all survivors, and the next call continues (training)
 )
 
 func (m Mode) String() string {
@@ -25,23 +25,26 @@ func (m Mode) String() string {
 	return "continue"
 }
 
-// Options of a group, equal on all its members except for Timeout. The zero value of a field means its default.
+// Options configures a group. All members must pass the same values, except for Timeout. A zero field means its default.
+//
+// The largest Timeout of the members applies, because torch sets it for each process. With the smallest, an impatient rank would evict
+// one that was promised more time.
 type Options struct {
 	Mode         Mode
-	Timeout      time.Duration // deadline of an operation (default 30 s): how late a rank may be; the largest of the members counts
-	SlotBytes    int           // shared memory for one contribution (default 1 MiB in the world, 256 KiB in others)
-	Depth        int           // operations that may have bytes in flight (default 4)
-	Pairs        bool          // the group runs dispatch and combine: its slots have two halves
-	ManualResume bool          // Raise: go on only after Resume
+	Timeout      time.Duration // how late a rank may be for an operation (default 30 s)
+	SlotBytes    int           // size of one staging buffer (default 1 MiB in the world, 256 KiB in subgroups)
+	Depth        int           // how many operations may move data at once (default 4)
+	Pairs        bool          // allows StartPair; each staging buffer then has two halves
+	ManualResume bool          // in Raise mode, operations keep failing after a loss until Resume is called
 
 	// KeepMessages lets sends and receives between living ranks of a Raise group outlast the loss of another rank, as they do in
 	// a Continue group. A call that is blocked then reports the loss once, and transfers nothing. Without KeepMessages all
 	// messages fail until the group has resumed, and those not received by then are dropped. See also DiscardMessages.
 	KeepMessages bool
 
-	// Plan is the algorithm for every operation that it can do (default: the cheapest by measured costs; see `serry plan`).
-	// AnyOrder allows those that sum in another order than the fixed tree: all ranks still get the same bits, but these depend on
-	// hosts and costs. A group without a Plan has the world's, and AnyOrder if the world has it.
+	// Plan forces an algorithm for every operation that it supports. The default is the cheapest by measured costs (see `serry plan`).
+	// AnyOrder allows algorithms that sum in another order than the fixed tree. All ranks still get the same bits, but those then depend
+	// on hosts and costs. A subgroup inherits the world's Plan if it has none, and the world's AnyOrder.
 	Plan     plan.ID
 	AnyOrder bool
 }
@@ -67,7 +70,7 @@ func (o Options) lanes() int {
 	return 1
 }
 
-// shape is that of a group of size ranks.
+// shape returns the layout of the shared memory of a group with size ranks.
 func (o Options) shape(size int) collectives.Shape {
 	return collectives.Shape{Size: size, SlotBytes: o.committedSlotBytes(size), Depth: o.Depth, Lanes: o.lanes()}
 }

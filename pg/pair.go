@@ -8,32 +8,32 @@ import (
 	"github.com/serry-project/serry/collectives"
 )
 
-// Exchange is one half of a Pair: what this rank gives to each member, and what it takes from each. Every active member
-// runs it, also with nothing to give. A rank gives at most Options.SlotBytes in each half; memory is committed for what it really gives.
+// Exchange describes one half of a Pair: what this rank sends to each member, and how it reads what they send. Every active member must
+// run it, even with nothing to send. A rank sends at most Options.SlotBytes in each half, and memory is committed only for what it
+// sends.
 type Exchange struct {
-	// Version is that of the group for which Sizes were computed (0: any). If it is another by now, and no loss has to be
-	// returned first, StartPair sends nothing and returns ErrMoved. StartCombine ignores it.
+	// Version is the group's epoch for which Sizes were computed, or 0 for any. If the epoch has changed, and no loss must be reported
+	// first, StartPair sends nothing and returns ErrMoved. StartCombine ignores it.
 	Version uint64
-	// Sizes[r] is the bytes for rank r (len: Size of the group). That of a rank that is not active is ignored. Parts begin
-	// where the sizes before them end: multiples of 16 keep them aligned.
+	// Sizes[r] is the number of bytes for rank r, and is ignored if that rank is not active. Its length is the group's Size. The parts
+	// lie back to back, so multiples of 16 keep them aligned.
 	Sizes []int
 	// Fill writes the part for rank r into dst, straight into shared memory. It is called once for each active rank, in
 	// rank order, before Start returns.
 	Fill func(r int, dst []byte)
-	// Take reads what the ranks gave, straight from where they have published it: parts[r] is rank r's for us, nil if it
-	// is not active. It is called on the waiting goroutine once all have arrived; parts are valid during the call. If they
-	// changed under its hands it is called again: the last call counts. An error says that the data makes no sense, and
-	// fails the group for all.
+	// Take reads the received parts in place: parts[r] is from rank r, or nil if that rank is not active. It runs on the waiting
+	// goroutine once all parts have arrived, and they are valid only during the call. If they change meanwhile, Take is called again,
+	// and only the last call counts. An error means that the data is invalid, and fails the group on all members.
 	Take func(parts [][]byte) error
 	// Digest must be equal on all ranks, else the group fails with ErrMismatch.
 	Digest uint64
 }
 
-// Pair is a dispatch and its combine: one operation of the group, with one outcome. What Dispatched gave is provisional
-// until Combined has returned. All survivors get success from Combined, or all get *RankLost for the pair.
+// Pair is a dispatch and its combine, which together are one operation of the group. The data from Dispatched is provisional until
+// Combined has returned. Either Combined succeeds on all survivors, or all of them get a *RankLost.
 //
-// Each half has the group's deadline: a rank that stays in its own code between the two, longer than that after another has
-// combined, is as late as one that does not dispatch.
+// Each half has the group's timeout. A rank that delays its combine for longer than that after another rank's is late, like one that
+// does not dispatch.
 type Pair struct {
 	g         *Group
 	w         *Work
@@ -43,11 +43,11 @@ type Pair struct {
 	taken     bool
 	combining bool
 	sent      bool
-	single    bool // it has no dispatch half: it is one exchange, decided by itself (epPort.Start)
+	single    bool // a single exchange in w.op, without a dispatch half (epPort.Start)
 }
 
-// StartPair publishes the dispatch half; it waits for no peer, but for room in the slots. Raise groups with
-// Options.Pairs only.
+// StartPair publishes the dispatch half. It waits only for a free staging buffer, not for the peers' data. The group must have Mode
+// Raise and Options.Pairs.
 func (g *Group) StartPair(ctx context.Context, x *Exchange) (*Pair, error) {
 	return g.startPair(ctx, x, false)
 }
@@ -113,7 +113,7 @@ func (g *Group) newPair() *Pair {
 	return &Pair{g: g, w: &Work{g: g}}
 }
 
-// exchange is the call of a half, with sizes for all slots that the group can ever have.
+// exchange returns the call for one half, with Sizes padded to the group's capacity.
 func (p *Pair) exchange(half int, x *Exchange) collectives.Call {
 	sizes, n := x.Sizes, len(p.g.worldRanks)
 	if len(sizes) < n {
@@ -127,7 +127,8 @@ func (p *Pair) exchange(half int, x *Exchange) collectives.Call {
 	return collectives.Call{Kind: collectives.Exchange, InParts: sizes, Fill: x.Fill, Take: x.Take, Digest: x.Digest, Deadline: timeout}
 }
 
-// publish moves the half that has begun as far as it goes without its caller.
+// publish steps the current half until its data is sent, and reports whether it moved. Any driver may do that, but only the Pair's own
+// caller takes the received parts.
 func (p *Pair) publish() bool {
 	o := &p.half
 	if p.combining {
@@ -143,10 +144,10 @@ func (p *Pair) publish() bool {
 	return p.sent
 }
 
-// Active is the set (slots of the world) and version that the pair runs with, fixed when it started.
+// Active returns the world ranks and the epoch of the pair. They are fixed when it starts.
 func (p *Pair) Active() (Set, uint64) { return p.active, p.epoch }
 
-// Dispatched waits until all active ranks have dispatched, and takes what is for us.
+// Dispatched waits until all active ranks have dispatched, and calls Take with their parts for this rank.
 func (p *Pair) Dispatched(ctx context.Context) error {
 	if p.combining || p.taken {
 		return fmt.Errorf("%w: Dispatched was called before", ErrOutOfStep)
@@ -158,11 +159,11 @@ func (p *Pair) Dispatched(ctx context.Context) error {
 	return p.end(ctx, p.g.stepAndRelock(ctx, func() bool { return p.step(&p.half, true) }, func() bool { return p.taken || p.w.done.Load() }, p.w))
 }
 
-// step drives a half of which the caller waits for the end.
+// step advances the queue, and the half o for which the caller is waiting.
 func (p *Pair) step(o *collectives.Op, head bool) bool {
 	g := p.g
 	moved := g.advance()
-	if p.w.done.Load() || o == &p.half && p.taken { // it may have ended in the last look before a sleep
+	if p.w.done.Load() || o == &p.half && p.taken { // it may have ended in the last check before a sleep
 		return true
 	}
 	switch g.comm.Step(o, head) {
@@ -170,7 +171,7 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 		return true
 	case collectives.Done:
 		if o == &p.half {
-			p.taken = true // it ends with the pair: other hosts may still read it
+			p.taken = true // the half is released only with the pair, since other hosts may still read it
 			return true
 		}
 		p.w.finish(nil)
@@ -218,11 +219,11 @@ func (p *Pair) StartCombine(ctx context.Context, x *Exchange) error {
 	return p.end(ctx, err)
 }
 
-// owe publishes the first pair whose combine this rank has not published yet, for the peers that wait for it.
+// publishOwedCombine publishes the first pair whose combine this rank has not published yet, for the peers that wait for it.
 func (g *Group) publishOwedCombine() { g.comm.Owe(g.queue.firstUncombined()) }
 
-// Combined waits until all active ranks have combined and the outcome is decided, and takes what is for us. When it has
-// returned without an error the Pair is over, and must not be used any more.
+// Combined waits until all active ranks have combined and the outcome is decided, and calls Take with their parts for this rank. After
+// it has succeeded, the Pair must not be used again.
 func (p *Pair) Combined(ctx context.Context) (Result, error) {
 	if !p.combining && !p.w.done.Load() {
 		return Result{}, fmt.Errorf("%w: Combined before StartCombine", ErrOutOfStep)
@@ -237,7 +238,7 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 			return Result{}, fmt.Errorf("%w: operation %d must be combined before operation %d", ErrOutOfStep, first.op.Seq, p.w.op.Seq)
 		}
 	}
-	// What was started before the pair completes first.
+	// Operations that were issued before the pair complete first.
 	err := g.stepAndRelock(ctx, func() bool { return p.step(&p.w.op, g.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
 	res := p.w.res
 	err = p.end(ctx, err)
@@ -257,7 +258,7 @@ func (p *Pair) what() string {
 	return "dispatch"
 }
 
-// end turns what ended a wait into what the caller gets.
+// end returns the caller's error after a wait that ended with err. If ctx ended the wait, it aborts the group.
 func (p *Pair) end(ctx context.Context, err error) error {
 	if p.w.done.Load() {
 		return p.g.report(p.w)

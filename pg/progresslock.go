@@ -31,7 +31,7 @@ type need uint8
 
 const (
 	needLock need = iota // the lock, after the driver's current step
-	needPair             // the lock, within turnFor: only its own caller can step a Pair
+	needPair             // the lock, within pairTimeSlice: only its own caller can step a Pair
 	needEnd              // the end of its operation, under any driver
 )
 

@@ -25,8 +25,8 @@ const departAfter = 5 * time.Second
 // quitting is what a group knows of members that quit it. The fields that are not atomic belong to the loop.
 type quitting struct {
 	here        atomic.Bool // this rank has quit
-	announced   atomic.Bool // and has passed step 2
-	hasDeparted atomic.Bool // and has departed
+	announced   atomic.Bool // this rank has passed step 2
+	hasDeparted atomic.Bool // a copy of departed for other goroutines
 	newQuitter  atomic.Bool // another rank has quit, and no view without it was asked for yet
 
 	since    time.Duration // when this rank quit
@@ -61,7 +61,7 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 	return abandoned, nil
 }
 
-// goOnQuitting takes the next step for a group that this rank has quit, and reports whether its memory can be freed.
+// advanceQuit takes the next step for a group that this rank has quit, and reports whether its memory can be freed.
 func (g *Group) advanceQuit() bool {
 	q, w := &g.quitting, g.w
 	v := g.comm.Current()
@@ -95,7 +95,7 @@ func (g *Group) advanceQuit() bool {
 	return false
 }
 
-// heardQuit notes that a member has quit in a version. It runs on the loop.
+// onQuit records that a member has quit in an epoch. It runs on the event loop.
 func (g *Group) onQuit(rank int, epoch uint64) {
 	q := &g.quitting
 	q.quitters.Add(rank)
@@ -115,7 +115,7 @@ func (g *Group) dropQuitters() {
 	}
 }
 
-// staysAfter takes notice of a cut, and reports whether this rank is a member after it. It runs on the loop.
+// staysAfter records a cut, and reports whether this rank is still a member of the group after it. It runs on the event loop.
 func (g *Group) staysAfter(c *fault.Cut, in *fault.Install) bool {
 	q := &g.quitting
 	if q.departed {

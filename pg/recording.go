@@ -14,10 +14,10 @@ import (
 
 // This file describes the operations of a group to its telemetry.Group.
 
-// brief is how many looks an operation may take to count as one that ended at once: a few microseconds.
+// briefPolls is the number of polls, a few microseconds, within which an operation counts as having ended at once.
 const briefPolls = 64
 
-// sizeIn is the group's size in a view.
+// sizeIn returns the group's size in a view.
 func (g *Group) sizeIn(v *fault.View) int {
 	if g.id == worldID {
 		return v.Size
@@ -75,7 +75,7 @@ func (w *Work) opKind() ops.Op {
 	return ops.Op(w.op.Kind)
 }
 
-// given is the bytes that this rank gives.
+// inputBytes returns the number of bytes that this rank contributes.
 func (w *Work) inputBytes() int {
 	if w.pair == nil || w.pair.single {
 		return w.op.Given()
@@ -87,7 +87,7 @@ func (w *Work) inputBytes() int {
 	return n
 }
 
-// outcomeOf is how an operation with that error has ended.
+// outcomeOf classifies an operation's error for the metrics and the flight recorder.
 func outcomeOf(err error) ops.Outcome {
 	if err == nil {
 		return ops.OK

@@ -14,25 +14,26 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// How the members of a named group agree on one proposal.
+// registry is this process's part in the agreement on a named group's proposal.
 //
-// Each process has a register for the group, which keeps the first proposal that it is offered. Its loop answers, wherever its
-// program is. A member walks over the registers of all members, lowest slot first: it offers what it carries, and carries on what
-// it finds. It passes one by only if a view has dropped its process. So all come through the register of each survivor, and behind
-// the first of these there is one proposal, whoever dies when.
+// Each process has a register for the group, which keeps the first proposal that it is offered. Its event loop answers offers, whatever
+// the program is doing. A member visits the registers of all members in rank order. It offers the proposal that it carries, and carries
+// on with the one that it finds. It skips a register only if a view change has evicted its process. All members thus pass through every
+// survivor's register, and after the first of those they carry the same proposal, whichever ranks die.
 //
-// A replacement's register is empty, so an agreement must not outlast a growth: nobody enters while a process is in Named, and
-// after a growth all count the uses of a name anew.
-
-// registry is this process's part in that.
+// That costs one round trip for each member, and a death needs no recovery. A store would die with its host, a leader's successor would
+// have to reconstruct what it said, and a view change for each group would involve all ranks.
+//
+// A replacement's register is empty, so an agreement must not span an admission. No joiner is admitted while a process is in Named, and
+// use numbers restart after each admission.
 type registry struct {
-	held map[registerKey][]byte // the loop's own
+	held map[registerKey][]byte // the registers; they belong to the event loop
 
 	mu     sync.Mutex
-	offers []*offer // that wait for their answer
+	offers []*offer // unanswered, oldest first; guarded by mu
 }
 
-// registerKey is one use of a name. The slots are no part of it: who gives other ones is to find out.
+// registerKey identifies one use of a name. It leaves out the ranks, so that a member that passes different ones detects the mismatch.
 type registerKey struct{ id, use uint64 }
 
 type offer struct {
@@ -45,11 +46,11 @@ type offer struct {
 // flagFound marks the frame of KindName that answers an offer.
 const flagFound = 1
 
-// blameLimits is how many heartbeat limits it may take to find a late rank and drop it.
+// evictionHeartbeats is how many heartbeat limits it may take to find a late rank and evict it.
 const evictionHeartbeats = 5
 
-// walk returns the proposal that counts, or the first one that it finds of other slots. That is not carried on: it would get round
-// registers of its own members.
+// agreeOnProposal visits the members' registers, and returns the agreed proposal. If it finds one with different ranks, it returns that
+// at once. Carrying it on would let it bypass the registers of its own members.
 func (w *World) agreeOnProposal(ctx context.Context, key registerKey, mine proposal) (proposal, error) {
 	p, due := mine, w.ground.Now()+mine.opts.Timeout
 	for _, rank := range mine.ranks {
@@ -67,14 +68,15 @@ func (w *World) agreeOnProposal(ctx context.Context, key registerKey, mine propo
 	return p, nil
 }
 
-// offer returns what a slot's register holds after it, nil if the slot has no member. Who has not answered when it is due is late,
-// as for an operation. If no view drops it for that, as it waits for us too over a link that stays full, we give up.
+// offer offers a value to a rank's register, and returns the register's contents, or nil if the rank has no member. A rank that has not
+// answered by due is reported as late, as in an operation. It may escape eviction, if it is also waiting for us over a link that stays
+// full. offer then gives up.
 func (w *World) offer(ctx context.Context, key registerKey, rank int, value []byte, due time.Duration) ([]byte, error) {
 	r, o := &w.registers, &offer{key: key, to: rank, answered: make(chan struct{})}
 	r.add(o)
 	defer r.answer(func(x *offer) bool { return x == o }, nil)
 	end := max(due, w.ground.Now()) + evictionHeartbeats*max(w.cfg.HeartbeatLimit, 2*overdueInterval)
-	for again := false; !isClosed(o.answered); again = true { // again: a link may have had no room
+	for again := false; !isClosed(o.answered); again = true { // resend, since a link may have been full
 		if err := cmp.Or(w.overErr(), ctx.Err()); err != nil {
 			return nil, err
 		}
@@ -88,7 +90,7 @@ func (w *World) offer(ctx context.Context, key registerKey, rank int, value []by
 	return o.found, nil
 }
 
-// present sends an offer; it runs on the loop, which installs views.
+// sendOffer sends an offer to the current member of its rank. It runs on the event loop, so the view cannot change meanwhile.
 func (w *World) sendOffer(o *offer, value []byte, late bool) {
 	if isClosed(o.answered) {
 		return
@@ -106,7 +108,7 @@ func (w *World) sendOffer(o *offer, value []byte, late bool) {
 	}
 }
 
-// wait is an offer in the wait-for graph.
+// wait describes the offer as an edge of the wait-for graph.
 func (o *offer) wait() fault.Overdue {
 	x := fault.Overdue{Group: o.key.id, Seq: 1}
 	x.Missing.Add(o.to)
@@ -120,11 +122,11 @@ func (w *World) sendName(to fault.ID, key registerKey, flags uint8, value []byte
 	if to.Slot == w.worldRank {
 		w.onNameFrame(to, &f)
 	} else if p := w.peerOf(to); p != nil {
-		_ = p.Send(&f) // the offer is made again
+		_ = p.Send(&f) // offer resends after an error
 	}
 }
 
-// nameFrame takes a frame of KindName; it runs on the loop.
+// onNameFrame handles an offer or its answer. It runs on the event loop.
 func (w *World) onNameFrame(from fault.ID, f *device.Frame) {
 	r, key := &w.registers, registerKey{f.Group, f.Seq}
 	value := append([]byte{}, f.Payload...)
@@ -153,7 +155,7 @@ func (r *registry) add(o *offer) {
 	r.offers = append(r.offers, o)
 }
 
-// answer ends the waiting of some offers.
+// answer completes the offers that match, with found as the register's contents.
 func (r *registry) answer(which func(*offer) bool, found []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -167,7 +169,7 @@ func (r *registry) answer(which func(*offer) bool, found []byte) {
 	})
 }
 
-// waiting is the oldest offer without an answer, or nil.
+// waiting returns the oldest unanswered offer, or nil.
 func (r *registry) waiting() *offer {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -177,7 +179,8 @@ func (r *registry) waiting() *offer {
 	return r.offers[0]
 }
 
-// install passes the lost by, and forgets what nobody asks for after a growth; it runs on the loop.
+// install ends the offers to lost ranks. After an admission it also deletes the registers of earlier use numbers. It runs on the event
+// loop.
 func (r *registry) install(in *fault.Install) {
 	for _, m := range in.Lost {
 		r.answer(func(o *offer) bool { return o.to == m.Slot }, nil)

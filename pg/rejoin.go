@@ -17,7 +17,8 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// rejoin asks a living member to be let in, until it is. differs, if not nil, is why that cannot be if one lives.
+// rejoin asks live members for admission until one grants it. If differs is not nil, this process's settings do not match the world's,
+// and that is the error if a member is alive.
 func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) error {
 	w.card.Asking(w.worldRank)
 	answers := w.collectAnswers()
@@ -35,7 +36,7 @@ func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) 
 		r, final := err.(*refused)
 		switch {
 		case final && strings.HasPrefix(r.why, fault.WasMember):
-			return true, &bootstrap.Restart{Why: r.why} // as another process it can come in
+			return true, &bootstrap.Restart{Why: r.why} // it can be admitted under a new identity
 		case err != nil:
 			return final, err
 		}
@@ -43,29 +44,29 @@ func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) 
 	})
 }
 
-// link links to all of these that can be linked to (see Ground).
+// link is Ground.Link with a timeout.
 func (w *World) link(ctx context.Context, ms []fault.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, bootstrap.LinkTime)
 	defer cancel()
 	return w.ground.Link(ctx, ms)
 }
 
-// answer is what a member says to a newcomer.
+// answer is a member's message to a joiner.
 type answer struct {
 	from mesh.Nonce
 	msg  fault.Msg
 }
 
-// answers are those that were not looked at yet.
+// answers passes the members' messages from the event loop to the goroutine in Join. mu guards all fields.
 type answers struct {
 	mu        sync.Mutex
 	q         []answer
 	ch        chan struct{}
-	admitter  mesh.Nonce // who takes this process for a member; zero: nobody
-	suspected []fault.ID // whom the members are about to drop
+	admitter  mesh.Nonce // a member whose view includes this process; zero: none is known
+	suspected []fault.ID // the members that are about to be evicted
 }
 
-// asking makes the answers to this newcomer come in.
+// collectAnswers starts collecting the members' messages to this joiner.
 func (w *World) collectAnswers() *answers {
 	a := &answers{}
 	w.agent.Asking(func(from mesh.Nonce, m fault.Msg) { a.put(answer{from, m}) })
@@ -83,7 +84,7 @@ func (a *answers) put(x answer) {
 		return
 	}
 	if len(a.q) >= 64 {
-		return // it is asked again
+		return // the joiner repeats its request
 	}
 	a.q = append(a.q, x)
 	if a.ch != nil {
@@ -92,7 +93,7 @@ func (a *answers) put(x answer) {
 	}
 }
 
-// take returns the next one, or a channel that is closed when there is one.
+// take returns the next answer, or else a channel that is closed when there is one.
 func (a *answers) take() (x answer, ok bool, wait <-chan struct{}) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -106,21 +107,21 @@ func (a *answers) take() (x answer, ok bool, wait <-chan struct{}) {
 	return x, false, a.ch
 }
 
-// knows is who takes this process for a member.
+// admittedBy returns a member whose view includes this process, or the zero Nonce.
 func (a *answers) admittedBy() mesh.Nonce {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.admitter
 }
 
-// goes says that the members are about to drop one of them.
+// isSuspected reports whether the members are about to evict id.
 func (a *answers) isSuspected(id fault.ID) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return slices.Contains(a.suspected, id)
 }
 
-// next waits for the next one until ctx is over or the time has come; ok false: none came.
+// nextAnswer waits for the next answer. ok is false if ctx ends or the time until passes first.
 func (w *World) nextAnswer(ctx context.Context, a *answers, until time.Duration) (x answer, ok bool) {
 	for {
 		x, ok, wait := a.take()
@@ -132,15 +133,16 @@ func (w *World) nextAnswer(ctx context.Context, a *answers, until time.Duration)
 	}
 }
 
-// askEvery is how often a newcomer asks again.
+// askEvery is how often a joiner repeats its request.
 const askEvery = 50 * time.Millisecond
 
 type refused struct{ why string }
 
 func (r *refused) Error() string { return "refused: " + r.why }
 
-// ask asks one member until it answers for good or not at all. Who is in the view by now, we link to first. One that has let us in
-// and died may have told the others, and not us: then they can.
+// requestAdmission asks one member until it admits or refuses this process, or stops responding. If the member answers with a newer
+// view, the joiner first connects to that view's members. A member may admit it and die before it says so. The request therefore also
+// goes to any member whose view is known to include this process.
 func (w *World) requestAdmission(ctx context.Context, p Peer, me fault.Member, answers *answers) (*fault.Welcome, error) {
 	epoch := uint64(0)
 	silent := 0
@@ -173,7 +175,7 @@ func (w *World) requestAdmission(ctx context.Context, p Peer, me fault.Member, a
 				return nil, fmt.Errorf("connecting to the members of epoch %d: %w", m.View.Epoch, err)
 			}
 			for i := range m.View.Members {
-				if x := &m.View.Members[i]; w.noTakeover && x.Slot == me.Slot { // we have linked to it, so it lives
+				if x := &m.View.Members[i]; w.noTakeover && x.Slot == me.Slot { // it is alive, since the link succeeded
 					return nil, &refused{bootstrap.Taken(me.Slot, x.Addr).Error()}
 				}
 			}
@@ -182,7 +184,7 @@ func (w *World) requestAdmission(ctx context.Context, p Peer, me fault.Member, a
 	}
 }
 
-// enter makes us the member that the welcome says we are.
+// completeJoin makes this process the member that the Welcome describes.
 func (w *World) completeJoin(ctx context.Context, t *bootstrap.Target, m *fault.Welcome, me fault.Member, answers *answers) error {
 	faultpoint.Hit(faultpoint.JoinWelcome)
 	w.worldRank, w.inc = m.Self.Slot, m.Self.Inc
@@ -195,15 +197,15 @@ func (w *World) completeJoin(ctx context.Context, t *bootstrap.Target, m *fault.
 	if err := w.becomeMember(ctx, m, me, answers); err != nil {
 		return err
 	}
-	if err := t.Publish(ctx, w.worldRank, w.mesh.Addr()); err != nil { // we are a member: that the next newcomer does not find us there is no reason to die
+	if err := t.Publish(ctx, w.worldRank, w.mesh.Addr()); err != nil { // not fatal: this process is a member already
 		w.log.Warn("cannot register this rank's address at the rendezvous; joining ranks will use other members", "err", err)
 	}
 	return nil
 }
 
-// reach links to the members that we are not linked to yet: those who came in with us, of whom nobody could tell us before.
-// One that cannot be reached for good has ended, and the others see that; it is no reason not to begin. Of two that live and do
-// not reach each other the higher one gives up first, and the other begins.
+// connectMembers connects to the members that are not linked yet: those admitted together with this process, which it could not know of
+// earlier. A member that is definitely unreachable has ended, and the others will notice, so that is no error. If two live members
+// cannot reach each other, the higher rank gives up first, and the lower one starts.
 func (w *World) connectMembers(ctx context.Context, ms []fault.Member) error {
 	for begun := w.ground.Now(); ctx.Err() == nil; {
 		err := w.link(ctx, ms)
@@ -225,13 +227,13 @@ func (w *World) connectMembers(ctx context.Context, ms []fault.Member) error {
 			}
 		}
 	}
-	return nil // whose ctx is over is told by what comes next
+	return nil // the next step reports the end of ctx
 }
 
-// reachFor is how long the members wait for one that they have let in and that does not reach another one.
+// connectTimeout is how long an admitted joiner tries to reach a lower rank, while the members wait for it.
 const connectTimeout = 10 * time.Second
 
-// become makes us the member, once we are linked to the others and have the words of the host.
+// becomeMember creates the groups and starts the protocol. The links and the host's control words must be ready.
 func (w *World) becomeMember(ctx context.Context, m *fault.Welcome, me fault.Member, answers *answers) error {
 	opts, user, err := decodeAttach(m.Attach)
 	if err == nil {
@@ -253,9 +255,10 @@ func (w *World) becomeMember(ctx context.Context, m *fault.Welcome, me fault.Mem
 	return nil
 }
 
-// askOptions completes opts: who let us in knows only its own groups. A group that its members do not know any more was
-// closed. Of one that is silent we cannot tell: to go on without a group that it has would be a deadlock, so we wait for it,
-// and begin anew if it stays silent. Whom the others are about to drop, and wait for our word, we ask once.
+// askOptions fetches the groups that opts lacks, since the member that sent the Welcome knows only its own. A group that its members no
+// longer know has been closed. A silent member may still have the group, and continuing without it would deadlock, so the joiner waits,
+// and fails if the silence lasts. A member that is about to be evicted is asked only once, because that view change is waiting for this
+// process.
 func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Member, opts map[uint64]groupState, answers *answers) error {
 	answered := map[mesh.Nonce]bool{}
 	for begun, n := w.ground.Now(), 0; ; n++ {
@@ -303,7 +306,8 @@ func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Membe
 	}
 }
 
-// hearOptions takes the answer of a member that was asked for options. One that refuses has dropped us since we were let in.
+// mergeOptions adds the groups in a member's answer to opts, and reports whether it was an answer. A refusal means that this process has
+// been evicted since its admission.
 func mergeOptions(m fault.Msg, opts map[uint64]groupState) (told bool, err error) {
 	switch m := m.(type) {
 	case fault.Refused:
@@ -319,8 +323,8 @@ func mergeOptions(m fault.Msg, opts map[uint64]groupState) (told bool, err error
 	return false, nil
 }
 
-// untold marks the groups of which nobody has told us, neither what they are nor that they were closed: who knew them has died.
-// It may have told others who come in with us, and they would wait for us there.
+// markUnknownGroups marks the groups that no member has described or reported as closed, because all that knew them have died. Such a
+// group must be failed: another joiner may have been told of it, and would wait there for this process.
 func markUnknownGroups(m *fault.Welcome, opts map[uint64]groupState, answered map[mesh.Nonce]bool) {
 	for _, g := range m.Groups {
 		if _, ok := opts[g.ID]; !ok && g.ID != worldID && !slices.ContainsFunc(m.View.Members, func(x fault.Member) bool {

@@ -20,6 +20,9 @@ import (
 // A failed message and those queries show one rank's view. A program that calls Resume because of them must do so on every survivor,
 // after that rank has seen the loss and before its next collective.
 //
+// Resume cannot acknowledge more, because a later loss may have reached only some ranks. A rank that skipped it would run its next step
+// together with the others' step after that. Nor does Resume run an agreement, which would wait for ranks that have no reason to call it.
+//
 // In a Continue group Resume changes nothing, and returns what Active does.
 func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
 	if err := g.acquire(ctx); err != nil {
@@ -89,8 +92,8 @@ func (g *Group) messageFailed(err error) {
 	g.w.seenEpoch.raise(epoch)
 }
 
-// rankEntered records a version in which a rank has entered. All members stand in a Boundary and have no operation in flight. They
-// forget the last failure, since the newcomer does not know of it.
+// onAdmission records an epoch in which a rank was admitted. All members wait in a Boundary, with no operation in flight. They forget
+// the last failure, since the joiner does not know of it.
 func (g *Group) onAdmission(epoch uint64) {
 	g.reports.admitted.Store(epoch)
 	g.reports.collective.Store(0)

@@ -11,22 +11,22 @@ import (
 	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
-// Seat is a process of a simulated world: the World whose callers the simulation runs, and the agent whose loop it is.
-// Everything above the Ground is what production runs; only how processes find each other (Join) is not.
+// Seat is one process of a simulated world. The simulation runs the World's callers and the Agent's event loop. Everything above the
+// Ground is production code, except for how processes find each other in Join.
 type Seat struct {
 	World   *World
 	Agent   *agent.Agent
-	answers *answers // of all that it has asked
+	answers *answers // from all members that it has asked to join
 }
 
-// Simulate makes a process that stands on ground, and is no member yet. words are the shared words of its host, world
-// names the world, and cfg.Rank is the slot (or -1).
+// Simulate creates a process on the given Ground that is not a member yet. words are its host's control words, world identifies the
+// world, and cfg.Rank is its rank or -1.
 func Simulate(cfg Config, ground Ground, words []byte, world [16]byte) (*Seat, error) {
-	cfg.Size, cfg.Operations = max(cfg.Size, 1), -1 // what is simulated is seen from outside
+	cfg.Size, cfg.Operations = max(cfg.Size, 1), -1 // the simulation observes from outside, without a flight recorder
 	cfg.ArenaBytes = cmp.Or(cfg.ArenaBytes, minArena)
 	cfg.NoSpread = true    // it has no cores
-	_ = cfg.setDefaults()  // who sits here needs no rendezvous
-	w := newWorld(cfg, 16) // they are read at each turn
+	_ = cfg.setDefaults()  // its error is about the rendezvous, which a simulation does not use
+	w := newWorld(cfg, 16) // the simulation reads the events at every step
 	w.ground, w.words, w.identity.World = ground, words, world
 	w.identity.Capacity = cfg.Capacity
 	var err error
@@ -40,16 +40,16 @@ func Simulate(cfg Config, ground Ground, words []byte, world [16]byte) (*Seat, e
 	return &Seat{World: w, Agent: w.agent}, nil
 }
 
-// Witness gives the world a witness, which vote asks, before Found or Join.
+// Witness gives the world a witness, which is asked through vote. Call it before Found or Join.
 func (s *Seat) Witness(vote agent.Vote) { s.World.vote = vote }
 
-// Found makes the process a founder: a member of the first view, with all others linked.
+// Found makes the process a member of the first view. It must be linked to all other members.
 func (s *Seat) Found(ctx context.Context, view fault.View) error {
 	s.World.inc = 1
 	return s.World.startMember(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
 }
 
-// Join asks a member, which this process is linked to, until it is let in. It returns without an error only then.
+// Join asks a linked member for admission, and returns nil once this process is a member.
 func (s *Seat) Join(ctx context.Context, by Peer, me fault.Member) error {
 	w := s.World
 	if s.answers == nil {
@@ -67,14 +67,14 @@ func (s *Seat) Join(ctx context.Context, by Peer, me fault.Member) error {
 	return w.becomeMember(ctx, m, me, answers)
 }
 
-// Shared is World.Alloc for as long as the Ground's arena lives; nil if there is no room.
+// Shared is like World.Alloc, for memory that lives as long as the Ground's arena. It returns nil if there is no room.
 func (s *Seat) Shared(n int) []byte {
 	b, _ := s.World.arena.Heap.Alloc(n)
 	clear(b)
 	return b
 }
 
-// Serve does what the progress goroutine of each group does in one turn, and says whether something moved.
+// Serve runs one step of each group's progress goroutine, and reports whether anything moved.
 func (s *Seat) Serve() (moved bool) {
 	for _, g := range s.World.allGroups() {
 		if g.queue.empty() || !g.lock.tryLockFair() {
@@ -86,8 +86,8 @@ func (s *Seat) Serve() (moved bool) {
 	return moved
 }
 
-// Locked says that a lock of this process is held, by one who was stopped between two accesses to shared memory: nobody
-// else of the process can run then.
+// Locked reports whether the simulation has paused a goroutine of this process while it holds a lock. No other goroutine of the process
+// may run then.
 func (s *Seat) Locked() bool {
 	w := s.World
 	if !w.mu.TryLock() {
@@ -103,7 +103,7 @@ func (s *Seat) Locked() bool {
 	return w.arena.Locked()
 }
 
-// Where says what the caller waits for, and in which versions its groups are: for a trace.
+// Where describes what the caller waits for and the state of each group, for a trace.
 func (s *Seat) Where() string {
 	x := worldHost{s.World}.Waiting(0)
 	b := fmt.Sprintf("waits in %v for slots %v", waitfor.Op{Group: x.Group, Seq: x.Seq}, x.Missing.Slots())

@@ -8,15 +8,14 @@ import (
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
-// What people see of this process (`serry status`) lies in its shared memory: who it is and the view in its card, what it
-// does in a group in front of the group's slots. The words of the slots say already at which operation it has arrived and
-// how large that is, so only a caller that waits for long has to write something.
+// `serry status` reads a process's shared memory. The card has its identity and view, and each group's header has its current wait. The
+// staging buffers already show which operation it has reached and its size, so only a caller that waits long writes anything more.
 
-// showFor is how long a caller has waited when it shows that, and how often it does again: shorter waits cost nothing.
+// showFor is how long a caller waits before it publishes its wait, and how often it refreshes that. Shorter waits cost nothing.
 const showFor = 50 * time.Millisecond
 
-// waitsOn shows people and the recorder that it has waited since then, and for whom. It reads the words of others, which in
-// a simulation would be steps.
+// showWait tells `serry status`, the metrics and the flight recorder which ranks w has been waiting for. It does nothing in a
+// simulation, where reading the peers' shared memory would add steps.
 func (g *Group) showWait(w *Work, since, now time.Duration) {
 	if !g.w.card.On() {
 		return
@@ -30,13 +29,13 @@ func (g *Group) showWait(w *Work, since, now time.Duration) {
 	}
 }
 
-// waitsNot says, to our loop and to people, that who drives the group does not wait any more. It has the turn.
+// endWait tells the event loop and `serry status` that the driver no longer waits. The caller holds the progress lock.
 func (g *Group) endWait() {
 	g.leaveWait()
 	g.clearShownWait()
 }
 
-// moves takes back what waitsOn has shown.
+// clearShownWait undoes showWait.
 func (g *Group) clearShownWait() {
 	if g.waiting.meter.sampled {
 		g.meterMoved()
@@ -47,7 +46,7 @@ func (g *Group) clearShownWait() {
 	}
 }
 
-// Invited is where a picture of the world begins for who has an invitation (World.Invite): `serry status` asks there.
+// Invited returns the member at which `serry status` starts to query a world, given an invitation from World.Invite.
 func Invited(invite string) (from probe.Source, err error) {
 	id, addr, err := bootstrap.ParseInvite(invite)
 	if err != nil {

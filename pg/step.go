@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 )
 
-// advance steps everything that may have bytes in flight.
+// advance gives one step to each of the first Options.Depth operations, and reports whether anything changed.
 func (g *Group) advance() (moved bool) {
 	if g.applyEpochs() != nil {
 		return true
@@ -40,7 +40,7 @@ func (g *Group) advance() (moved bool) {
 			g.failOnGPUError(w.op.Err)
 			return true
 		case collectives.Mismatch:
-			if g.losses.failure() != nil { // it was decided, and fits only others
+			if g.losses.failure() != nil { // the group has failed already, and the operation was decided with other ranks' calls
 				w.finish(g.losses.failure())
 				g.pop()
 				return true
@@ -52,8 +52,8 @@ func (g *Group) advance() (moved bool) {
 }
 
 const (
-	spinSteps       = 50                    // some microseconds: as long as it takes to give the core to another and get it back
-	holdFor         = 20 * time.Microsecond // a few turns of the ranks of another core
+	spinSteps       = 50                    // a few microseconds: about the cost of yielding the core and getting it back
+	holdFor         = 20 * time.Microsecond // long enough for the ranks of another core to run a few times
 	yieldFor        = 200 * time.Microsecond
 	sleepAtMost     = 100 * time.Millisecond
 	overdueInterval = 200 * time.Millisecond
@@ -63,12 +63,12 @@ const (
 	longOperation = 8
 )
 
-// drive advances until w is done, or the context is over: that is the error.
+// drive advances the queue until w has ended or ctx has, and returns ctx's error. The progress lock is held before and after.
 func (g *Group) drive(ctx context.Context, w *Work) error {
 	return g.stepAndRelock(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
 }
 
-// until is steps for a caller that goes on with the turn, whatever has happened.
+// stepAndRelock is stepUntil for a caller that needs the progress lock afterwards in any case.
 func (g *Group) stepAndRelock(ctx context.Context, step, done func() bool, w *Work) error {
 	held, err := g.stepUntil(ctx, step, done, w)
 	if !held {
@@ -77,11 +77,17 @@ func (g *Group) stepAndRelock(ctx context.Context, step, done func() bool, w *Wo
 	return err
 }
 
-// steps steps until done, waiting in three stages: spin while the host's ranks fit on its cores, yield for a bounded
-// time, then sleep on the group's generation word. Meanwhile others may have the turn, and w may end in theirs: then the
-// turn is not held any more. The error is that of ctx.
+// stepUntil calls step until done returns true or ctx ends, and returns ctx's error. The caller holds the progress lock. While nothing
+// moves it waits in three stages: it spins if the host has a core for each rank, then yields for a bounded time, and then sleeps on the
+// group's futex.
+//
+// It hands the lock to other callers that need it. If w or ctx ends meanwhile, it returns without the lock, and held is false.
+//
+// A rank does not yield while all ranks on its core wait in the same operation. Together with reading the core number only every 16th
+// operation, that takes a 4-rank barrier on 2 cores from 6.3 to 4.3 µs. Small data in the header's page, caching peers' progress and
+// recording waits later each gained 3% or less.
 func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) (held bool, err error) {
-	var since, first, turn time.Duration // since, first: the wait, with this turn and with those before
+	var since, first, turn time.Duration // first is when the wait began; since restarts after each handover
 	for n, moves := 0, 0; ; n++ {
 		moved := step()
 		if done() {
@@ -139,7 +145,7 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 		}
 		g.reportOverdue(now, w)
 		if now-since < holdFor && !g.w.canSpin() && w.pair == nil && g.comm.LastOfCore(&w.op) {
-			continue // to yield would only have the core in the middle of a switch when the last rank comes
+			continue // after a yield, the core would be in mid-switch when the last rank arrives
 		}
 		if now-since < yieldFor && !w.bulk() {
 			if g.w.mesh == nil || !g.w.mesh.PollRDMA() {
@@ -153,7 +159,7 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 			return true, err
 		}
 		g.showWait(w, first, now)
-		g.lock.setHolderAsleep(true) // who comes from here on wakes us
+		g.lock.setHolderAsleep(true) // from here on, new waiters wake this goroutine
 		d := sleepAtMost
 		if g.lock.hasPairWaiters() {
 			d = pairTimeSlice

@@ -18,25 +18,25 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// proposalBytes is what each rank says of a group that is to be made: {digest of slots and options (8), its clock (8), its timeout (8)}.
+// proposalBytes is the size of each rank's contribution to Sub: a digest of ranks and options (8), its clock (8) and its timeout (8).
 const proposalBytes = 24
 
-// birth is how a group came to be.
+// groupOrigin is a new group's identity, and the point at which it was created.
 type groupOrigin struct {
 	id        uint64
-	createdAt uint64 // its place in the order of creation (World.Groups)
-	use       uint64 // see Group.use
-	epoch     uint64 // of the parent's version in which the operation that made it completed
-	since     uint64 // the epoch here when this process had not taken part in that: nobody can have made it yet
+	createdAt uint64 // see groupDirectory
+	use       uint64 // Group.nameUse
+	epoch     uint64 // the epoch in which the creating operation completed
+	since     uint64 // the local epoch before this process took part; no member can have created the group earlier
 }
 
-// Sub makes a group of some of g's slots (of the world, in any order, each once; nil: all of g's). It is an operation of g:
-// every active member of g calls it with the same arguments, also one that will not be in it (it gets nil, nil). Close the
-// group when it is not needed any more, also after it has failed: its memory is this process's arena (Config.ArenaBytes).
+// Sub creates a subgroup of the given world ranks, which must be distinct ranks of g, in any order. nil means all of g's. Sub is an
+// operation of g: every active member of g calls it with the same arguments, and those outside the subgroup get nil, nil. Close the
+// subgroup when it is no longer needed, even after it has failed, to free its shared memory (Config.ArenaBytes).
 //
-// Errors are those of an operation of g; ErrMismatch: the ranks gave other slots or options, and no group was made. If one
-// of the members has no memory for it, or gives up (ctx) while the others make it, the group is failed for good on all of
-// them.
+// The errors are those of an operation of g. ErrMismatch means that the ranks passed different ranks or options, and that no group was
+// created. If a member has no memory for the subgroup, or its ctx ends while the others create it, the subgroup fails permanently on all
+// members.
 func (g *Group) Sub(ctx context.Context, ranks []int, opts Options) (*Group, error) {
 	if err := g.w.beginCall(); err != nil {
 		return nil, err
@@ -59,7 +59,7 @@ func (g *Group) Sub(ctx context.Context, ranks []int, opts Options) (*Group, err
 	return g.w.create(ctx, b, ranks, opts, g.membersAmong(ranks, p.ver))
 }
 
-// among lists those of a version that are in a group of some of its slots.
+// membersAmong returns the members of a version that hold the given world ranks, renumbered for a group of those ranks.
 func (g *Group) membersAmong(ranks []int, v *collectives.Version) (ms []collectives.Member) {
 	for _, m := range g.comm.Members(v) {
 		if r := slices.Index(ranks, m.Slot); r >= 0 {
@@ -70,7 +70,7 @@ func (g *Group) membersAmong(ranks []int, v *collectives.Version) (ms []collecti
 	return ms
 }
 
-// plan is what a group of some of g's slots will be: the slots in order, and the options whole.
+// checkSubgroup validates the arguments for a new subgroup of g. It returns the ranks sorted, and the options with their defaults.
 func (g *Group) checkSubgroup(ranks []int, opts Options) ([]int, Options, error) {
 	bad := func(f string, a ...any) ([]int, Options, error) {
 		return nil, opts, &collectives.ErrBadCall{Kind: collectives.AllGather, Why: "new group: " + fmt.Sprintf(f, a...)}
@@ -92,7 +92,7 @@ func (g *Group) checkSubgroup(ranks []int, opts Options) ([]int, Options, error)
 	return ranks, opts.withDefaults(256 << 10), nil
 }
 
-// agree is the operation that makes a group.
+// agreeOnSubgroup runs the all_gather in which the ranks compare their arguments, and agree on the creation time and the timeout.
 func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) (b groupOrigin, p subResult, err error) {
 	d, shared := uint64(0), opts.shared()
 	for _, s := range ranks {
@@ -113,7 +113,7 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 	p = g.propose(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: parts})
 	b = groupOrigin{id: g.childID(p.seq, p.epoch), epoch: p.epoch, since: p.since}
 	if p.err != nil {
-		if p.alone && slices.Contains(ranks, g.w.worldRank) && g.id != worldID { // in the world that is the loss of this rank
+		if p.alone && slices.Contains(ranks, g.w.worldRank) && g.id != worldID { // giving up in the world's group evicts this rank instead
 			g.w.abandonGroup(b, ranks, p.err)
 		}
 		return b, p, p.err
@@ -136,9 +136,10 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 	return b, p, nil
 }
 
-// childID names the group that operation seq makes. Nobody has to complete it for that, so that one who gave it up can say
-// what it will not be in. In a Raise group a number comes again after a loss, but an operation stays in the version in
-// which it was issued; in a Continue group it may be redone in a later one, but its number does not come again.
+// childID returns the ID of the group that operation seq creates. It does not depend on the operation's result, so a rank that gave up
+// can name the group that it will be missing from. In a Raise group, sequence numbers are reused after a loss but an operation never
+// changes its epoch, so the ID includes the epoch. In a Continue group, an operation may be repeated in a later epoch but its number is
+// never reused, so the ID leaves the epoch out.
 func (g *Group) childID(seq, epoch uint64) uint64 {
 	if g.opts.Mode != Raise {
 		epoch = 0
@@ -152,7 +153,7 @@ func (g *Group) childID(seq, epoch uint64) uint64 {
 	return h
 }
 
-// proposed is how the operation that makes a group ended.
+// subResult is the outcome of the operation that creates a subgroup.
 type subResult struct {
 	seq, epoch uint64 // 0: it was not issued
 	since      uint64
@@ -160,10 +161,10 @@ type subResult struct {
 	ver        *collectives.Version
 	timeout    time.Duration // the largest among the members of the new group
 	err        error
-	alone      bool // it ended so here, whatever it did for the others
+	alone      bool // err is local: the operation may have succeeded on the other ranks
 }
 
-// propose is doIn for the operation that makes a group.
+// propose is doSplit for the operation that creates a subgroup.
 func (g *Group) propose(ctx context.Context, call *collectives.Call) (p subResult) {
 	if g.aborted.Load() != nil {
 		p.err = g.awaitAbort(ctx)
@@ -197,7 +198,7 @@ func (g *Group) propose(ctx context.Context, call *collectives.Call) (p subResul
 	return p
 }
 
-// group is what the machine is told.
+// group describes the new group to the membership protocol.
 func (b *groupOrigin) group(ranks []int) fault.Group {
 	fg := fault.Group{ID: b.id, Version: b.epoch}
 	for _, s := range ranks {
@@ -206,23 +207,24 @@ func (b *groupOrigin) group(ranks []int) fault.Group {
 	return fg
 }
 
-// forsake fails a group that the others may make, or have made, and this process does not.
+// abandonGroup fails a group that the other members may create, but this process will not.
 func (w *World) abandonGroup(b groupOrigin, ranks []int, why error) {
 	fg := b.group(ranks)
 	w.agent.Do(func() { w.failMissingGroup(fg, b.epoch, why) })
 }
 
-// create registers the group with the machine and makes its memory, on the loop, so that no view comes between. ms are its
-// members in the version b.epoch. Views since then may have cut it already: others made it earlier.
+// create allocates a group and registers it with the membership protocol. Both happen on the event loop, so no view change can come
+// between them. ms are the members in b.epoch. Other members may have created the group earlier, so create also installs the cuts that
+// later view changes have for it.
 func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Options, ms []collectives.Member) (*Group, error) {
 	fg := b.group(ranks)
 	for _, m := range ms {
 		fg.Active.Add(m.Slot)
 	}
-	w.arena.Prepare(opts.shape(len(ranks))) // here, not on the loop: it takes its time
+	w.arena.Prepare(opts.shape(len(ranks))) // too slow for the event loop
 	var n *Group
 	var err error
-	var state atomic.Int32 // 1: the loop is done, or 2: we do not wait any more
+	var state atomic.Int32 // 1: the loop has created the group; 2: the caller has given up
 	ch := make(chan struct{})
 	w.agent.Do(func() {
 		defer close(ch)
@@ -286,7 +288,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 	return n, nil
 }
 
-// loopAnswers is how long the loop may take to make a group.
+// loopTimeout is how long a caller waits for the event loop to run its request.
 const loopTimeout = 10 * time.Second
 
 func isClosed(ch <-chan struct{}) bool {
@@ -298,7 +300,7 @@ func isClosed(ch <-chan struct{}) bool {
 	}
 }
 
-// makeGroup is newGroup. If there is no room, that may be because groups that all have closed were not yet forgotten.
+// makeGroup calls newGroup. After an error it frees closed groups, which may be holding the memory, and tries once more.
 func (w *World) makeGroup(id uint64, ranks []int, opts Options, epoch uint64, ms []collectives.Member) (*Group, error) {
 	n, err := newGroup(w, id, ranks, opts, epoch, 0, ms)
 	if err != nil {
@@ -308,8 +310,7 @@ func (w *World) makeGroup(id uint64, ranks []int, opts Options, epoch uint64, ms
 	return n, err
 }
 
-// unmade fails for good, on all its members alike, a group that the others have and this process has not; it runs on the
-// loop. Until that is agreed the group counts as one in which this process has returned from nothing.
+// failMissingGroup fails, on all members, a group that the others have and this process does not. It runs on the event loop.
 func (w *World) failMissingGroup(fg fault.Group, epoch uint64, why error) {
 	if w.markMissing(fg.ID) {
 		w.agent.Step(fault.Created{Group: fg, Epoch: epoch})
@@ -317,7 +318,8 @@ func (w *World) failMissingGroup(fg fault.Group, epoch uint64, why error) {
 	}
 }
 
-// lacks notes that this process has not a group that others have, and says that it has to be failed.
+// markMissing records that this process lacks a group that others have, and reports whether the group still has to be failed. Until it
+// is, this process reports a progress of 0 for it in view changes.
 func (w *World) markMissing(id uint64) bool {
 	w.mu.Lock()
 	failed := w.views.hasFailed(id)
@@ -333,12 +335,11 @@ func (w *World) markMissing(id uint64) bool {
 	return true
 }
 
-// closeWait is how long Close waits until those of other hosts have returned from it too.
+// closeWait is how long Close waits for the members on other hosts to complete it too.
 const closeWait = 50 * time.Millisecond
 
-// Close gives a subgroup up, in order: it is an operation of the group, after which nobody uses it any more. Its memory
-// is free once all members have returned from it. If it cannot wait for them, for the end of ctx say, the group fails for
-// good on all its members.
+// Close closes a subgroup. It is the group's last operation, and all members must call it. The memory is freed once all of them have
+// returned. If Close cannot wait for them, for example because ctx ends, the group fails permanently on all members.
 func (g *Group) Close(ctx context.Context) error {
 	if g.id == worldID {
 		return fmt.Errorf("serry: cannot close the world group; use World.Leave or World.Close")
@@ -347,17 +348,17 @@ func (g *Group) Close(ctx context.Context) error {
 		return fmt.Errorf("%w: group %x", ErrClosed, g.id)
 	}
 	if err := g.w.beginCall(); err != nil {
-		return err // the others lose this rank in order, and keep the group
+		return err // this rank is leaving, and the others keep the group
 	}
 	_, err := g.Barrier(ctx)
-	for lost := (*RankLost)(nil); errors.As(err, &lost); { // alike on all: those who are left close it
+	for lost := (*RankLost)(nil); errors.As(err, &lost); { // all survivors get the same loss, and try again
 		_, _, err = g.Resume(ctx)
 		if err == nil {
 			_, err = g.Barrier(ctx)
 		}
 	}
 	g.stop()
-	if err != nil { // nobody may wait for this rank, or use its memory when it is given back
+	if err != nil { // peers must not wait for this rank, or read its memory after it is freed
 		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.w.worldRank, errs.Bare(err))})
 	}
 	g.closedByAll.Store(err == nil)
@@ -366,7 +367,7 @@ func (g *Group) Close(ctx context.Context) error {
 		g.comm.Tell()
 		g.w.tidyTimer.set(g.w.ground.Now())
 	})
-	if err == nil && g.comm.Remote() { // so that a group made next finds its memory free
+	if err == nil && g.comm.Remote() { // so that the next new group can reuse the memory
 		for end := g.w.ground.Now() + closeWait; !g.comm.Finished() && ctx.Err() == nil && g.w.ground.Now() < end; {
 			g.w.ground.Await(ctx, 200*time.Microsecond)
 		}
@@ -374,7 +375,7 @@ func (g *Group) Close(ctx context.Context) error {
 	return err
 }
 
-// stop ends the progress goroutine.
+// stop marks the group as closed, wakes its callers, and ends the progress goroutine.
 func (g *Group) stop() {
 	if g.closed.CompareAndSwap(false, true) {
 		g.worker.stop()

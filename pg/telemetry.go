@@ -10,19 +10,19 @@ import (
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
-// Metrics is what this process tells Prometheus, for who serves it together with metrics of his own (Config.Metrics). It is
-// empty where nobody has asked for metrics.
+// Metrics returns this process's Prometheus metrics, for a program that serves them with its own (Config.Metrics). It is empty unless
+// Config.Metrics or Config.MetricsAddr is set.
 func (w *World) Metrics() prometheus.Gatherer { return w.metrics.Gatherer() }
 
-// MetricsAddr is where this process answers Prometheus, "" if it does not.
+// MetricsAddr returns the address at which this process serves metrics, or "".
 func (w *World) MetricsAddr() string { return w.metrics.Addr() }
 
-// Dump writes the last operations of each group to a directory, and returns the paths of the files: one for
-// `python -m torch.distributed.flight_recorder.fr_trace DIR`, which wants those of all ranks, and one with a line of JSON
-// for each operation. Who runs the program can ask for them at /debug/flight of Config.MetricsAddr.
+// Dump writes the last operations of each group to a directory, and returns the paths of the files. One is for `python -m
+// torch.distributed.flight_recorder.fr_trace DIR`, which needs the files of all ranks. The other has a line of JSON for each operation.
+// The operations are also served at /debug/flight on Config.MetricsAddr.
 func (w *World) Dump(dir string) (paths []string, err error) { return w.recorder.Write(dir) }
 
-// startMetrics begins to count, if that is asked for.
+// startMetrics starts collecting metrics, if the Config asks for them.
 func (w *World) startMetrics() error {
 	if w.cfg.MetricsAddr == "" && !w.cfg.Metrics {
 		return nil
@@ -32,7 +32,7 @@ func (w *World) startMetrics() error {
 	})
 }
 
-// reportMember starts the telemetry that needs to know who this process is.
+// reportMember starts the telemetry that needs this process's rank and incarnation.
 func (w *World) reportMember() {
 	if w.cfg.Operations > 0 {
 		w.recorder.Start(telemetry.RecorderConfig{
@@ -49,7 +49,7 @@ func (w *World) stopTelemetry() {
 	w.launcher.Close()
 }
 
-// snapshot is this process as a scrape shows it, between two views.
+// snapshot returns this process's state for a scrape. It holds w.mu, so all values belong to one view.
 func (w *World) snapshot() metrics.Snapshot {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -7,9 +7,7 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// Idle implements agent.Host. 10 ms after an operation those who retain it are told; versions that every member has left
-// behind, and groups that every member has closed, are forgotten; what a link had no room for about messages is
-// said again.
+// Idle implements agent.Host. It does the work of the timers that are due, and returns the next deadline, or 0.
 func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 	w := h.World
 	if w.Group == nil {
@@ -47,7 +45,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 	return next
 }
 
-// tidy forgets what nobody needs any more, and says whether something is kept.
+// tidy frees the versions and closed groups that no member needs any more, and reports whether anything is left to free later.
 func (w *World) tidy() (more bool) {
 	for _, g := range w.allGroups() {
 		switch {
@@ -57,7 +55,7 @@ func (w *World) tidy() (more bool) {
 		case !g.canFree():
 			more = true
 		case !g.detachMemory():
-			more = true // a caller is in it
+			more = true // a caller holds the progress lock
 		default:
 			w.mu.Lock()
 			w.groups.remove(g.id)
@@ -72,7 +70,7 @@ func (w *World) tidy() (more bool) {
 	return more
 }
 
-// unused reports whether the other members need nothing more of a group that is closed here.
+// canFree reports whether the other members need nothing more of a group that this process has closed.
 func (g *Group) canFree() bool {
 	if g.quitting.here.Load() && g.comm.Current().Fail == "" {
 		return g.advanceQuit()
@@ -80,7 +78,8 @@ func (g *Group) canFree() bool {
 	return g.comm.Finished() && (g.closedByAll.Load() || g.comm.Current().Fail != "" && g.comm.Quit())
 }
 
-// hide has the calls of a closed group touch its memory no more, which is given back next.
+// detachMemory makes later calls on a closed group stay away from its memory, which is about to be freed. It fails if the progress lock
+// is held.
 func (g *Group) detachMemory() bool {
 	if !g.lock.tryLock() {
 		return false
@@ -90,7 +89,7 @@ func (g *Group) detachMemory() bool {
 	return true
 }
 
-// finished tells the loop that an operation is complete, if others wait for that.
+// requestAck asks the event loop to acknowledge a completed operation, if the group has members on other hosts.
 func (g *Group) requestAck() {
 	if g.comm.Remote() && g.w.ackTimer.request() {
 		g.w.ground.Post()

@@ -2,13 +2,13 @@ package pg
 
 import "github.com/serry-project/serry/internal/base/dtype"
 
-// DType is the type of a buffer's elements; Size() is an element's bytes. Buffers get it from F32, I64 and their like.
+// DType is the type of a buffer's elements. Its Size method returns the bytes of one element. Constructors such as F32 and I64 set it.
 type DType = dtype.DType
 
-// ReduceOp is how the elements of several ranks become one.
+// ReduceOp is the function that combines the ranks' elements.
 type ReduceOp = dtype.ReduceOp
 
-// The reductions, made in the fixed tree order of the ranks; bf16, f16 and f8 in f32, rounded once. Integers wrap.
+// The reductions. They combine the ranks in a fixed tree order. bf16, f16 and f8 are computed in f32 and rounded once. Integers wrap.
 //
 //	                        floating point   complex   integers   bool
 //	Sum                     x                x         x          or
@@ -18,8 +18,8 @@ type ReduceOp = dtype.ReduceOp
 //	BAnd, BOr, BXor                                    x          x
 //	PremulSum               x                x
 //
-// Avg divides by the number of contributors. Max and Min are NaN if any element is. PremulSum is the sum of what each rank
-// gives times the Factor of its own call, for which there is Do.
+// Avg divides by the number of contributors. Max and Min are NaN if any element is. PremulSum multiplies each rank's input by the Factor
+// of its own call before summing. Use Group.Do to set that.
 const (
 	Sum       = dtype.Sum
 	Avg       = dtype.Avg

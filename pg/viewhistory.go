@@ -6,7 +6,7 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// keepPast is the number of view changes that a viewHistory keeps.
+// keptViews is the number of view changes that a viewHistory keeps.
 const keptViews = 64
 
 // viewHistory holds the current view and the last view changes. A group dates from an agreed epoch, which may be over by the time this

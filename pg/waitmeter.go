@@ -7,7 +7,7 @@ import "time"
 // yields counts for no particular rank. It belongs to the driver.
 type waitMeter struct {
 	from    time.Duration // the time before it is counted; 0: the group is not waiting
-	missing Set           // who was missing at the last sample
+	missing Set           // the ranks that were missing at the last sample
 	sampled bool          // nothing has moved since
 }
 

@@ -25,8 +25,8 @@ func (l *waitLog) end(d time.Duration) { l.total.Add(int64(d)) }
 type opWait struct {
 	seq, epoch atomic.Uint64 // seq is a waitfor.Half; 0: none
 	number     atomic.Uint64 // in the waitLog
-	since      time.Duration // the driver's own
-	meter      waitMeter     // too
+	since      time.Duration // belongs to the driver
+	meter      waitMeter     // belongs to the driver
 }
 
 // enterWait publishes that the driver is held in w.
@@ -107,7 +107,7 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 	return 0
 }
 
-// overdue reports the head of the queue when its deadline is over, and again as long as it is.
+// reportOverdue tells the protocol when the oldest operation has exceeded its timeout, and repeats that every overdueInterval.
 func (g *Group) reportOverdue(now time.Duration, w *Work) {
 	if g.queue.empty() {
 		return
@@ -132,7 +132,7 @@ func (g *Group) reportOverdue(now time.Duration, w *Work) {
 	}
 	g.abortIfStalled(timeout)
 	epoch, seq, phase, trace := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.trace
-	// On the loop, which installs views: an operation that a view has moved on meanwhile is nobody's fault.
+	// This runs on the event loop, which installs views, so no rank is blamed for an operation that a view change has just moved on.
 	g.w.agent.Do(func() {
 		if missing := g.comm.Missing(epoch, seq, phase); !missing.Empty() {
 			g.track.Waited(trace, missing)

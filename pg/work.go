@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
-// Work is an operation that Start has issued. Wait for it, or ask whether it is Done; its buffers belong to it until then.
+// Work is an asynchronous operation, send or receive. Its buffers belong to it until it has ended: see Wait and Done.
 type Work struct {
 	g         *Group
 	op        collectives.Op
@@ -21,25 +21,25 @@ type Work struct {
 	started   time.Duration
 	err       error
 	res       Result
-	async     bool // by Start: nobody asks for its Version afterwards
+	async     bool // issued by Start, so its Version is not needed after the end
 	kind      collectives.Kind
 	seq       uint64
 	done      atomic.Bool
 	listeners atomic.Pointer[listener]
-	parts     [2][]int  // scratch for those of a call: in, out
-	msg       *p2p.Call // a send or a receive, and no operation
+	parts     [2][]int  // storage for the call's InParts and OutParts
+	msg       *p2p.Call // not nil for a send or receive, which does not use op
 	from      int
 	trace     telemetry.Trace
 }
 
-// ear hears of the end of a Work.
+// listener is notified when a Work ends: ch is closed, or else f is called.
 type listener struct {
 	f    func()
 	ch   chan struct{}
 	next *listener
 }
 
-// listen adds one.
+// addListener registers e. If the Work has already ended, e is notified at once.
 func (w *Work) addListener(e *listener) {
 	for e.next = w.listeners.Load(); !w.listeners.CompareAndSwap(e.next, e); e.next = w.listeners.Load() {
 	}
@@ -62,7 +62,7 @@ func (w *Work) notifyListeners() {
 	}
 }
 
-// over says that the Work has ended. Its outcome is there already.
+// markDone publishes the end of the Work. Its result and error must be set before.
 func (w *Work) markDone() {
 	w.done.Store(true)
 	if w.listeners.Load() != nil {
@@ -70,8 +70,8 @@ func (w *Work) markDone() {
 	}
 }
 
-// Then has f called once when the Work has ended, well or not: here, if it has, else on a goroutine of its own, so that f may
-// wait and call what it likes. Nobody needs to wait for the Work.
+// Then calls f once when the Work has ended, with or without an error. If it has ended already, f runs before Then returns. Otherwise f
+// runs on its own goroutine, and may block or call the group. The Work makes progress without a call of Wait.
 func (w *Work) Then(f func()) {
 	if w.done.Load() {
 		f()
@@ -81,14 +81,14 @@ func (w *Work) Then(f func()) {
 	w.wakeWorker()
 }
 
-// hurry has the progress goroutine attend to an operation whose caller wants to know of its end, but does not drive it.
+// wakeWorker wakes a dozing progress goroutine, because a caller is interested in the operation's end but does not drive it.
 func (w *Work) wakeWorker() {
 	if w.msg == nil && w.g.worker.isDozing() {
 		w.g.worker.wake()
 	}
 }
 
-// From is the rank that has sent what a receive has got, once it has ended; -1 of anything else.
+// From returns the sender's rank for a receive that has ended, and -1 for any other Work.
 func (w *Work) From() int {
 	if w.msg == nil || !w.done.Load() {
 		return p2p.Anybody
@@ -103,7 +103,7 @@ func (w *Work) phase() uint8 {
 	return 0
 }
 
-// finish ends the operation, and its waits in other goroutines; who calls it has the turn.
+// finish ends the operation, and wakes its waiters. The caller holds the progress lock.
 func (w *Work) finish(err error) {
 	if w.done.Load() {
 		return
@@ -126,7 +126,7 @@ func (w *Work) finish(err error) {
 		w.pair.half.Ver = nil
 	}
 	if w.async || w.pair != nil {
-		w.op.Ver = nil // with it goes the memory of its dead
+		w.op.Ver = nil // a Version keeps the memory of dead members mapped
 	}
 	w.markDone()
 	if w.g.lock.hasWaiters() {
@@ -135,11 +135,11 @@ func (w *Work) finish(err error) {
 }
 
 func (w *Work) recycle() {
-	w.pair, w.started, w.err, w.res, w.op.Ver = nil, 0, nil, Result{}, nil // with a Version goes the memory of its dead
+	w.pair, w.started, w.err, w.res, w.op.Ver = nil, 0, nil, Result{}, nil // a Version keeps dead members' memory mapped
 	w.done.Store(false)
 }
 
-// Done says that the operation has ended, well or not, without waiting.
+// Done reports whether the operation has ended, with or without an error. It does not wait.
 func (w *Work) Done() bool {
 	if w.done.Load() {
 		return true
@@ -148,21 +148,22 @@ func (w *Work) Done() bool {
 	return false
 }
 
-// Outcome is how a Work that is Done has ended, without waiting. It returns a loss without taking notice of it: the group goes on
-// only after a call that waits has returned that (see Options.ManualResume).
+// Outcome returns the result of a Work that is Done, without waiting. It does not acknowledge a RankLost: the group continues only after
+// a waiting call has returned that loss, or after Resume.
 func (w *Work) Outcome() (Result, error) { return w.res, w.err }
 
-// Cancel ends a send or a receive that still waits, with why; from its return on nothing touches the buffer. What has begun to go
-// goes on as long as the link has room.
+// Cancel ends a send or receive that is still waiting, with the error why. After it returns, nothing touches the buffer. A message that
+// is partly sent continues as long as the link has room.
 func (w *Work) Cancel(why error) {
 	w.msg.Cancel(why)
 	_, _ = w.Wait(context.Background())
 }
 
-// Wait waits until the operation has ended, and drives the group meanwhile, unless another goroutine does. If ctx ends
-// first, only the waiting ends. Errors of the operation are those of a blocking one (Group); they stay. Several goroutines
-// may wait for the same Work. That of a message has no Result. If the world is over and a Fill or Take does not return, the
-// waiting ends too, with context.DeadlineExceeded.
+// Wait waits until the operation has ended. It drives the group meanwhile, unless another goroutine does. If ctx ends first, Wait
+// returns and the operation continues. Several goroutines may wait for the same Work.
+//
+// The errors are those of a blocking operation (see [Group]), and later calls return the same one. A send or receive has no Result. If
+// the world has ended and a Fill or Take callback does not return, Wait fails with context.DeadlineExceeded.
 func (w *Work) Wait(ctx context.Context) (Result, error) {
 	g := w.g
 	if w.msg != nil {
@@ -178,7 +179,7 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 			return w.res, w.err
 		}
 		err = g.acquire(ctx)
-		if err == nil { // the loss is returned by this call: the group goes on
+		if err == nil { // returning the loss acknowledges it
 			defer g.release()
 			return w.res, g.report(w)
 		}
@@ -213,14 +214,14 @@ func (w *Work) wait(ctx context.Context) (err error) {
 	return err
 }
 
-// Start issues an operation and returns, without waiting for peers. Its buffers are described in collectives.Call (the parts
-// as in Do), and belong to the Work until that is done.
+// Start issues an operation without waiting for peers. The buffers and parts are as for Do, and belong to the Work until it has ended.
 //
-// Any number may be outstanding; those beyond the first Options.Depth have no bytes in flight. If another goroutine is in
-// an operation of the group, Start waits until that has ended the step that it is in (see Group). Only if that does not end
-// in Options.Timeout, because a Fill or Take does not return, the error wraps context.DeadlineExceeded, and nothing was
-// issued. ErrClosed, ErrEvicted, ErrNoQuorum: the world is over. *collectives.ErrBadCall: the call makes no sense, and
-// nothing was issued. For what else happened to the group the Work fails, not Start.
+// Any number of operations may be outstanding, but only the first Options.Depth move data. If another goroutine drives the group, Start
+// waits for the end of its current step (see [Group]).
+//
+// If Start returns an error, nothing was issued. The error is a *collectives.ErrBadCall for invalid arguments, and ErrClosed, ErrEvicted
+// or ErrNoQuorum if the world has ended. It wraps context.DeadlineExceeded if a Fill or Take callback of another call has blocked the
+// group for Options.Timeout. Any other failure of the group is reported by the Work.
 func (g *Group) Start(call *collectives.Call) (*Work, error) {
 	if err := g.w.beginCall(); err != nil {
 		return nil, err
@@ -254,7 +255,7 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		w.op.End()
 		return nil, err
 	}
-	w.kind, w.seq = call.Kind, w.op.Seq // what its op says may end with it
+	w.kind, w.seq = call.Kind, w.op.Seq // copied, because op may be cleared when it ends
 	g.worker.startOnce(func() { g.w.ground.Go(g.progressLoop) })
 	g.advance()
 	if w.done.Load() && g.queue.empty() {

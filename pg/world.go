@@ -24,42 +24,42 @@ import (
 // worldID is the id of the group of all ranks.
 const worldID = 1
 
-// World is this process's membership: its embedded Group is that of all ranks. Make it with Join.
+// World is this process's membership. Its embedded Group has all ranks. Create it with [Join].
 type World struct {
 	*Group
 	cfg           Config
 	worldRank     int
 	inc           uint32
-	noTakeover    bool // takes no place from a process that lives
+	noTakeover    bool // never replaces a live member (Config.Rejoin is off)
 	ground        Ground
 	mesh          *mesh.Mesh // nil in a simulation
 	agent         *agent.Agent
 	arena         *collectives.Arena
 	words         []byte
-	localRanks    atomic.Int32 // ranks of this host
-	cores         atomic.Int32 // that they may use
+	localRanks    atomic.Int32 // ranks on this host
+	cores         atomic.Int32 // cores that they may use
 	vote          agent.Vote   // nil: the world has no witness
 	log           *slog.Logger
 	joined        Joined
 	identity      bootstrap.Identity
 	life          context.Context // ends with the membership
 	endLife       context.CancelFunc
-	registration  sync.WaitGroup      // see keep
-	routes        demux.Groups        // the loop's own
-	missingGroups map[uint64]struct{} // groups that the others have, and that will be failed for it; the loop's own
+	registration  sync.WaitGroup      // the goroutine of keepRegistered
+	routes        demux.Groups        // belongs to the event loop
+	missingGroups map[uint64]struct{} // see markMissing; belongs to the event loop
 
-	mu       sync.Mutex
+	mu       sync.Mutex // guards groups, views, peers and witness
 	groups   groupDirectory
 	views    viewHistory
-	peers    map[fault.ID]Peer // also of earlier views
+	peers    map[fault.ID]Peer // the links to the members
 	over     atomic.Pointer[error]
-	isOver   chan struct{} // closed when it is
+	isOver   chan struct{} // closed when over is set
 	left     chan struct{}
-	leftLast atomic.Bool     // this process was the last member that left
+	leftLast atomic.Bool     // this process was the last member when it left
 	witness  witness.Witness // nil: the world has none, or is over, or is simulated
 
 	boundaries boundaryCounter
-	leaving    atomic.Bool // it has asked the others to go on without it
+	leaving    atomic.Bool // Leave has asked the others for a view without this process
 	gate       admissionGate
 	waits      waitLog
 	seenEpoch  maxEpoch // the newest view that the program may have seen; see Group.Resume
@@ -79,21 +79,21 @@ type World struct {
 	unmap      unmapTimer
 }
 
-// Joined says how this process came in.
+// Joined describes how this process became a member.
 type Joined struct {
-	Replacement bool   // it took a slot in a running world (Attach and Boundary say where)
-	Boundary    uint64 // the number of the Boundary at which it entered, and in which it stands (see World.Boundary)
-	Attach      []byte // what a member attached for it there
+	Replacement bool   // it joined a running world
+	Boundary    uint64 // the number of the Boundary at which it was admitted (see World.Boundary)
+	Attach      []byte // what a member's attach function returned in that Boundary
 	Epoch       uint64
 }
 
-// Joined says how this process came in.
+// Joined returns how this process became a member.
 func (w *World) Joined() Joined { return w.joined }
 
-// Incarnation is how many processes have held this slot, this one included.
+// Incarnation returns how many processes have held this world rank, including this one.
 func (w *World) Incarnation() uint32 { return w.inc }
 
-// Epoch is that of the last view.
+// Epoch returns the epoch of the latest view.
 func (w *World) Epoch() uint64 {
 	epoch := w.epoch()
 	w.seenEpoch.raise(epoch)
@@ -107,15 +107,15 @@ func (w *World) epoch() uint64 {
 	return w.views.current().Epoch
 }
 
-// Capacity is how many ranks the world can ever have.
+// Capacity returns the largest size to which the world can grow.
 func (w *World) Capacity() int { return w.cfg.Capacity }
 
-// Groups are this process's groups in the order of creation, the world first. A replacement finds those of its slot here,
-// in the same order as the other members have them.
+// Groups returns this process's open groups in the order of their creation, starting with the world's. A replacement finds the groups of
+// its rank here, in the same order as the other members.
 //
-// The order is that of a logical clock: each rank that takes part in Sub tells the highest place that it knows of, and the
-// new group gets the next one after all of these. So it is the order in which each member has made them; of groups that
-// were made at once, by calls that had no order, the lower id comes first, on all members.
+// The order comes from a logical clock: the ranks that take part in Sub exchange their clocks, and the new group's time follows all of
+// them. It therefore agrees with the order in which each member created its groups. Groups that were created concurrently are ordered by
+// ID.
 func (w *World) Groups() []*Group {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -128,23 +128,24 @@ func (w *World) createdAt(group uint64) uint64 {
 	return w.groups.createdAt(group)
 }
 
-// tick brings the clock of creation to at least a time, and reads it.
+// advanceClock raises the clock of group creation to at least the given time, and returns it.
 func (w *World) advanceClock(least uint64) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.groups.advanceClock(least)
 }
 
-// missed is how many views have come since an epoch if the first of them are forgotten, and else 0.
+// missed is viewHistory.missed under the lock.
 func (w *World) missed(since uint64) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.views.missed(since)
 }
 
-// Links describes each peer's link, and why it is that one.
+// Links describes the link to each peer, and why its transport was chosen.
 func (w *World) Links() []mesh.PeerStatus { return w.mesh.Status() }
 
+// overErr returns why the membership has ended, or nil.
 func (w *World) overErr() error {
 	if p := w.over.Load(); p != nil {
 		return *p
@@ -152,7 +153,7 @@ func (w *World) overErr() error {
 	return nil
 }
 
-// end ends everything here for good, once.
+// end ends this process's membership with err, and wakes all callers. Only the first call has an effect.
 func (w *World) end(err error) {
 	if w.over.CompareAndSwap(nil, &err) {
 		w.events.put(Event{Epoch: w.Epoch(), Why: err.Error(), Over: true, At: time.Now()})
@@ -170,7 +171,7 @@ func (w *World) abort(reason string, err error) {
 	w.agent.Post(fault.Abort{Group: worldID, Reason: reason})
 }
 
-// all are the groups, also those that are closed here and not everywhere.
+// allGroups is like Groups, but includes closed groups whose memory is not freed yet.
 func (w *World) allGroups() []*Group {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -185,7 +186,7 @@ func (w *World) wakeAll() {
 	w.gate.wake()
 }
 
-// guard turns a panic of one of our goroutines into the end of the world here.
+// guard, when deferred, ends the world on a panic and then panics again.
 func (w *World) guard() {
 	if r := recover(); r != nil {
 		e := bug.Of(r)
@@ -200,7 +201,7 @@ func (w *World) epochReason(epoch uint64) string {
 	return w.views.reason(epoch)
 }
 
-// allLeft says that whom a view has lost had asked to leave.
+// allLeft is viewHistory.allLeft under the lock.
 func (w *World) allLeft(epoch uint64) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -213,7 +214,7 @@ func (w *World) group(id uint64) *Group {
 	return w.groups.get(id)
 }
 
-// member is how collectives reaches a member of a view.
+// member describes a member of a view, and its link, to package collectives. rank is its group rank. The caller holds w.mu.
 func (w *World) member(rank int, x *fault.Member) collectives.Member {
 	id, d := x.ID, w.ground.Describe(x)
 	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc, Host: d.Host, Cores: d.Cores, Costs: d.Costs, RDMA: d.RDMA}
@@ -232,7 +233,7 @@ func (w *World) member(rank int, x *fault.Member) collectives.Member {
 	return m
 }
 
-// membersOf lists those of a group's slots that a view has, except the absent ones. The caller holds w.mu.
+// membersOf returns the members of a view that hold the given world ranks, apart from the absent ones. The caller holds w.mu.
 func (w *World) membersOf(ranks []int, v *fault.View, absent Set) (ms []collectives.Member) {
 	at := 0
 	for i, m := range v.Members {
@@ -246,6 +247,7 @@ func (w *World) membersOf(ranks []int, v *fault.View, absent Set) (ms []collecti
 	return ms
 }
 
+// addPeers records the links to the members of a view, and counts the ranks on this host. The caller holds w.mu.
 func (w *World) addPeers(v *fault.View) {
 	local := 0
 	for _, m := range v.Members {
@@ -262,7 +264,7 @@ func (w *World) addPeers(v *fault.View) {
 	w.cores.Store(int32(w.ground.Cores()))
 }
 
-// canSpin says that the ranks of this host fit on its cores.
+// canSpin reports whether this host has a core for each of its ranks.
 func (w *World) canSpin() bool { return w.localRanks.Load() <= w.cores.Load() }
 
 func (w *World) peerOf(id fault.ID) Peer {

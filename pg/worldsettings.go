@@ -7,13 +7,13 @@ import (
 	"github.com/serry-project/serry/witness"
 )
 
-// terms returns what this process proposes for a new world.
+// terms returns the settings that this process proposes for a new world.
 func (c *Config) terms() bootstrap.Terms {
 	return bootstrap.Terms{Options: [optionsBytes]byte(c.Options.encode(nil)), Retain: c.Retain, Witness: witness.Shared(c.Witness)}
 }
 
-// agree compares the size and terms of this process with those of the world. The error names the first that differs. A
-// newcomer takes over what was not given to it.
+// reconcile compares this process's size and settings with the world's, and adopts the world's. The error names the first one that
+// differs. A joiner is checked only for the settings that it was given explicitly.
 func (c *Config) reconcile(id *bootstrap.Identity, joiner bool, given *Config) error {
 	if !(joiner && c.Rejoin) && id.Size != c.Size || !c.Rejoin && id.Capacity != c.Capacity {
 		return &bootstrap.Mismatch{Why: fmt.Sprintf("this rank has world size %d (capacity %d), but the others have %d (capacity %d): use the same on all ranks",
