@@ -21,19 +21,19 @@ import (
 )
 
 // quiet is a Ground whose only other process is silent. Who waits there lets time pass.
-type quiet struct {
+type silentGround struct {
 	Ground
 	now time.Duration
 }
 
-func (q *quiet) Now() time.Duration   { return q.now }
-func (q *quiet) Post()                {}
-func (q *quiet) Peer(mesh.Nonce) Peer { return silent{} }
-func (q *quiet) Await(_ context.Context, d time.Duration, _ ...<-chan struct{}) {
+func (q *silentGround) Now() time.Duration   { return q.now }
+func (q *silentGround) Post()                {}
+func (q *silentGround) Peer(mesh.Nonce) Peer { return silent{} }
+func (q *silentGround) Await(_ context.Context, d time.Duration, _ ...<-chan struct{}) {
 	q.now += d
 }
 
-func (q *quiet) Link(context.Context, []fault.Member) error {
+func (q *silentGround) Link(context.Context, []fault.Member) error {
 	return fmt.Errorf("rank 2: %w", syscall.ECONNREFUSED)
 }
 
@@ -48,7 +48,7 @@ func (silent) Silent() bool      { return true }
 // options of a group it waits a while, as the silent one may have the group, and begins anew then (mended in 2a12bb4). Both were
 // found by serry sim.
 func TestJoinerWithSilentMember(t *testing.T) {
-	q := &quiet{}
+	q := &silentGround{}
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
 	_ = w.cfg.setDefaults() // nobody is looked for here
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
@@ -77,7 +77,7 @@ func TestJoinerDoesNotWaitForSuspect(t *testing.T) {
 	}
 	require.True(t, as.isSuspected(view.Members[0].ID))
 
-	q := &quiet{}
+	q := &silentGround{}
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
 	_ = w.cfg.setDefaults() // nobody is looked for here
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
@@ -88,24 +88,24 @@ func TestJoinerDoesNotWaitForSuspect(t *testing.T) {
 }
 
 // linked is another process that notes what it is sent.
-type linked struct {
+type recordingPeer struct {
 	silent
 	nonce mesh.Nonce
 	sent  int
 }
 
-func (l *linked) Nonce() mesh.Nonce        { return l.nonce }
-func (l *linked) Board() []byte            { return nil }
-func (l *linked) Send(*device.Frame) error { l.sent++; return nil }
+func (l *recordingPeer) Nonce() mesh.Nonce        { return l.nonce }
+func (l *recordingPeer) Board() []byte            { return nil }
+func (l *recordingPeer) Send(*device.Frame) error { l.sent++; return nil }
 
 // Rank 1 let this process in and died, and only who came in with it knows that it is a member: it asks there too (seed 34009116 with
 // 12 faults).
 func TestJoinerAsksMemberThatAdmittedIt(t *testing.T) {
-	q := &quiet{}
+	q := &silentGround{}
 	w := newWorld(Config{}, 1)
 	_ = w.cfg.setDefaults() // nobody is looked for here
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
-	one, other := &linked{nonce: mesh.Nonce{1}}, &linked{nonce: mesh.Nonce{2}}
+	one, other := &recordingPeer{nonce: mesh.Nonce{1}}, &recordingPeer{nonce: mesh.Nonce{2}}
 	w.agent.Linked(one)
 	w.agent.Linked(other)
 	as := &answers{}
@@ -121,7 +121,7 @@ func TestJoinerAsksMemberThatAdmittedIt(t *testing.T) {
 func TestJoinerDoesNotWaitForDeadMember(t *testing.T) {
 	w := newWorld(Config{}, 1)
 	_ = w.cfg.setDefaults() // nobody is looked for here
-	w.ground, w.log = &quiet{}, slog.New(slog.DiscardHandler)
+	w.ground, w.log = &silentGround{}, slog.New(slog.DiscardHandler)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
 	w.connectMembers(ctx, nil)
@@ -129,10 +129,10 @@ func TestJoinerDoesNotWaitForDeadMember(t *testing.T) {
 }
 
 // far is a Ground from which nobody else is reached, though all may live.
-type far struct{ quiet }
+type unreachableGround struct{ silentGround }
 
-func (f *far) Peer(mesh.Nonce) Peer { return nil }
-func (f *far) Link(context.Context, []fault.Member) error {
+func (f *unreachableGround) Peer(mesh.Nonce) Peer { return nil }
+func (f *unreachableGround) Link(context.Context, []fault.Member) error {
 	f.now += bootstrap.LinkTime
 	return fmt.Errorf("rank 1: %w", context.DeadlineExceeded)
 }
@@ -142,7 +142,7 @@ func (f *far) Link(context.Context, []fault.Member) error {
 func TestJoinersThatCannotReachEachOther(t *testing.T) {
 	ms := []fault.Member{{ID: fault.ID{Slot: 1, Inc: 2}}, {ID: fault.ID{Slot: 2, Inc: 2}}}
 	for slot, most := range map[int]time.Duration{1: 2 * connectTimeout, 2: connectTimeout} {
-		w, f := newWorld(Config{Rank: slot, Log: slog.New(slog.DiscardHandler)}, 1), &far{}
+		w, f := newWorld(Config{Rank: slot, Log: slog.New(slog.DiscardHandler)}, 1), &unreachableGround{}
 		w.ground = f
 		err := w.connectMembers(t.Context(), ms)
 		require.ErrorIs(t, err, ErrEvicted)

@@ -14,7 +14,7 @@ import (
 )
 
 // said shows what processes logged (SERRY_LOG=debug), if the test fails.
-func said(t testing.TB, ps *[]*harness.Proc) {
+func logOnFailure(t testing.TB, ps *[]*harness.Proc) {
 	t.Cleanup(func() {
 		if t.Failed() {
 			for _, p := range *ps {

@@ -49,7 +49,7 @@ func TestFailedGroupIsReleased(t *testing.T) {
 				time.Sleep(3 * tidyEvery)
 				require.NotNil(t, ws[0].group(gs[0].id), "the last one may need what rank 0 has")
 
-				gone(t, ws, 2)
+				closeAndAwaitLoss(t, ws, 2)
 				require.Eventually(t, func() bool { return ws[0].group(gs[0].id) == nil }, 5*time.Second, 10*time.Millisecond)
 				_, err = gs[1].Barrier(ctx)
 				var again *GroupFailed
@@ -178,7 +178,7 @@ func TestIssuedBeforeAClose(t *testing.T) {
 func TestLeaveWhileAGroupCloses(t *testing.T) {
 	var mute atomic.Bool
 	ws := worlds(t, 2, Config{Wrap: func(l device.Link) device.Link {
-		return choosy{l, func(f *device.Frame) bool {
+		return selectiveLink{l, func(f *device.Frame) bool {
 			return mute.Load() && f.Kind == wire.KindP2P && f.Flags == p2p.FlagLast && f.Seq == 0
 		}}
 	}})

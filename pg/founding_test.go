@@ -146,9 +146,9 @@ func TestDeathAfterFounding(t *testing.T) {
 }
 
 // dying is a store that dies when rank 2 is asked for.
-type dying struct{ rendezvous.Store }
+type dyingStore struct{ rendezvous.Store }
 
-func (d dying) Get(ctx context.Context, key string) ([]byte, error) {
+func (d dyingStore) Get(ctx context.Context, key string) ([]byte, error) {
 	if strings.HasSuffix(key, rankKey(2)) {
 		return nil, errors.New("connection refused")
 	}
@@ -163,7 +163,7 @@ func TestStoreDiesDuringJoin(t *testing.T) {
 	var eg errgroup.Group
 	for r := range 2 {
 		eg.Go(func() error {
-			_, err := Join(ctx, Config{Rank: r, Size: 3, Store: dying{st}})
+			_, err := Join(ctx, Config{Rank: r, Size: 3, Store: dyingStore{st}})
 			if want := fmt.Sprintf("rank %d cannot join: waiting for rank 2 of 3: the rendezvous store failed: ", r); err == nil || !strings.Contains(err.Error(), want) {
 				return fmt.Errorf("want %q, got %w", want, err)
 			}

@@ -82,7 +82,7 @@ func TestDeadMemoryIsUnmapped(t *testing.T) {
 	}
 	ps := []*harness.Proc{start(0, "found"), start(1, "found"), start(2, "found")}
 	all := append([]*harness.Proc{}, ps...)
-	said(t, &all)
+	logOnFailure(t, &all)
 	mapped := func(p *harness.Proc, epoch int) (n int) {
 		lines := p.Lines()
 		for i := len(lines) - 1; i >= 0; i-- {

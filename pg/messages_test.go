@@ -187,7 +187,7 @@ func TestMessagesInAnyOrder(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		var n atomic.Int32
 		cfg.Wrap = func(l device.Link) device.Link {
-			return choosy{l, func(f *device.Frame) bool { return n.Add(1)%5 == 0 }}
+			return selectiveLink{l, func(f *device.Frame) bool { return n.Add(1)%5 == 0 }}
 		}
 		cfg.Options.Timeout = 90 * time.Second // not the time is proven, on a machine that is busy
 		ws := worlds(t, 3, cfg)
@@ -308,7 +308,7 @@ func TestStartedMessagesEnd(t *testing.T) {
 				half := &device.Frame{}
 				half.Inc, half.Tag, half.Total, half.Version, half.Seq = 1, 9, 1, 1, 1+p2p.MessageCost
 				ws[0].p2p.Frame(1, half)
-				gone(t, ws, 1)
+				closeAndAwaitLoss(t, ws, 1)
 				for i, x := range works {
 					if mode == Continue && i%4 >= 2 { // rank 2 may send still
 						require.False(t, x.Done())
@@ -344,7 +344,7 @@ func TestReceiveWithdrawnInTheMiddle(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		var slow atomic.Bool
 		cfg.Wrap = func(l device.Link) device.Link {
-			return choosy{l, func(f *device.Frame) bool { return slow.Load() && f.Offset >= 3<<20 }}
+			return selectiveLink{l, func(f *device.Frame) bool { return slow.Load() && f.Offset >= 3<<20 }}
 		}
 		ws := worlds(t, 2, cfg)
 		ctx := within(t, 30*time.Second)

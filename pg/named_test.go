@@ -107,7 +107,7 @@ func TestNamedMeanwhile(t *testing.T) {
 					join(0)
 					join(1)
 					time.Sleep(20 * time.Millisecond)
-					gone(t, ws, dies)
+					closeAndAwaitLoss(t, ws, dies)
 					join(2)
 					left := []int{0, 1, 2}
 					if dies == 3 {
@@ -187,7 +187,7 @@ func TestNamedFound(t *testing.T) {
 			}
 		})
 		all(t, ws, func(w *World) error { return program(w, true) })
-		gone(t, ws, 2)
+		closeAndAwaitLoss(t, ws, 2)
 		join(2, true)
 		done := make(chan error, 1)
 		go func() { done <- eg.Wait() }()

@@ -21,7 +21,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, map[string]harness.Program{"loop": loopProgram, "speed": speedProgram, "shares": sharesProgram, "idles": idlesProgram, "ring": ringProgram, "told": toldProgram, "end": endProgram, "lends": lendsProgram})
+	harness.Main(m, map[string]harness.Program{"loop": loopProgram, "speed": speedProgram, "shares": sharesProgram, "idles": idlesProgram, "ring": ringProgram, "told": commandedProgram, "end": endProgram, "lends": lendsProgram})
 }
 
 type loopArgs struct {

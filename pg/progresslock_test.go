@@ -18,7 +18,7 @@ import (
 func barrier() *collectives.Call { return &collectives.Call{Kind: collectives.Barrier} }
 
 // sleeps waits until somebody drives the group and has nothing to do.
-func sleeps(t testing.TB, g *Group) {
+func awaitSleepingDriver(t testing.TB, g *Group) {
 	t.Helper()
 	require.Eventually(t, func() bool { return g.lock.holderAsleep() }, 10*time.Second, 100*time.Microsecond)
 }
@@ -59,7 +59,7 @@ func TestWaitOnFinishedWork(t *testing.T) {
 				if !late {
 					require.Eventually(t, a.Done, 10*time.Second, time.Millisecond)
 				}
-				sleeps(t, w.Group) // in b
+				awaitSleepingDriver(t, w.Group) // in b
 				if res, err := a.Wait(ctx); err != nil || res.Seq != 1 {
 					return fmt.Errorf("result %+v, %w", res, err)
 				}
@@ -81,13 +81,13 @@ func TestStartBehindAnother(t *testing.T) {
 		g := ws[0].Group
 		var eg errgroup.Group
 		eg.Go(func() error { _, err := g.Barrier(ctx); return err }) // its peer is late
-		sleeps(t, g)
+		awaitSleepingDriver(t, g)
 		const n = 20
 		var works []*Work
 		xs := make([][]int64, n)
 		for i := range n {
 			if i%5 == 0 {
-				sleeps(t, g)
+				awaitSleepingDriver(t, g)
 			}
 			xs[i] = []int64{int64(i)}
 			begin := time.Now()
@@ -224,7 +224,7 @@ func TestPairBehindAnother(t *testing.T) {
 				var eg errgroup.Group
 				eg.Go(func() error { _, err := b.Wait(ctx); return err })
 				if i == 0 && w.Rank() == 0 {
-					sleeps(t, w.Group)
+					awaitSleepingDriver(t, w.Group)
 				}
 				if err := rest(p, nil); err != nil {
 					return err
@@ -234,7 +234,7 @@ func TestPairBehindAnother(t *testing.T) {
 				}
 
 				if i == 0 && w.Rank() == 1 { // both goroutines of rank 0 wait
-					sleeps(t, ws[0].Group)
+					awaitSleepingDriver(t, ws[0].Group)
 					time.Sleep(20 * time.Millisecond)
 				}
 				p, err = w.StartPair(ctx, ex())
@@ -276,10 +276,10 @@ func TestWaiterIsCancelled(t *testing.T) {
 	short, cancel := context.WithCancel(ctx)
 	first, second := make(chan error, 1), make(chan error, 1)
 	go func() { _, err := g.Barrier(short); first <- err }()
-	sleeps(t, g)
+	awaitSleepingDriver(t, g)
 	go func() { _, err := g.Barrier(ctx); second <- err }()
 	require.Eventually(t, func() bool { return g.queue.issued() == 2 && g.lock.numWaiters.Load() == 1 }, 10*time.Second, time.Millisecond)
-	sleeps(t, g)
+	awaitSleepingDriver(t, g)
 	cancel()
 	require.ErrorIs(t, <-first, context.Canceled)
 	require.ErrorIs(t, <-second, ErrClosed)
@@ -297,8 +297,8 @@ func TestLossReachesWaiters(t *testing.T) {
 	ctx := within(t, 30*time.Second)
 	all(t, ws, func(w *World) error {
 		if w.Rank() == 2 {
-			sleeps(t, ws[0].Group)
-			sleeps(t, ws[1].Group)
+			awaitSleepingDriver(t, ws[0].Group)
+			awaitSleepingDriver(t, ws[1].Group)
 			return w.Close()
 		}
 		a, err := w.Start(barrier())

@@ -15,7 +15,7 @@ import (
 )
 
 // gone closes a world, which is a death to the others, and waits until all of them have a view without it.
-func gone(t testing.TB, ws []*World, r int) {
+func closeAndAwaitLoss(t testing.TB, ws []*World, r int) {
 	t.Helper()
 	require.NoError(t, ws[r].Close())
 	for i, w := range ws {
@@ -51,7 +51,7 @@ func TestRaise(t *testing.T) {
 		}) {
 			require.NoError(t, err, "rank %d", r)
 		}
-		gone(t, ws, 2)
+		closeAndAwaitLoss(t, ws, 2)
 		left := []*World{ws[0], ws[1], nil, ws[3]}
 		for r, err := range onAll(left, func(w *World) error { _, err := w.Boundary(ctx, nil); return err }) {
 			require.NoError(t, err, "rank %d", r)
@@ -128,7 +128,7 @@ func TestRaiseAsync(t *testing.T) {
 func TestManualResume(t *testing.T) {
 	ws := worlds(t, 3, Config{Options: Options{Mode: Raise, ManualResume: true}})
 	ctx := within(t, 30*time.Second)
-	gone(t, ws, 1)
+	closeAndAwaitLoss(t, ws, 1)
 	left := []*World{ws[0], nil, ws[2]}
 	for range 3 {
 		for r, err := range onAll(left, func(w *World) error { _, err := w.Barrier(ctx); return err }) {
@@ -162,9 +162,9 @@ func TestTwoLosses(t *testing.T) {
 		require.Len(t, e.Lost, 1)
 		return e.Lost[0]
 	}
-	gone(t, ws, 1)
+	closeAndAwaitLoss(t, ws, 1)
 	require.Equal(t, 1, lost(ws[0])) // has found the first
-	gone(t, ws, 2)
+	closeAndAwaitLoss(t, ws, 2)
 	require.Equal(t, 1, lost(ws[3])) // finds both
 	require.Equal(t, 2, lost(ws[3]))
 	require.Equal(t, 2, lost(ws[0]))
@@ -184,7 +184,7 @@ func TestMessages(t *testing.T) {
 		require.Eventually(t, func() bool { // it has come
 			return ws[2].p2p.Usage(0).Messages == 1
 		}, 5*time.Second, time.Millisecond)
-		gone(t, ws, 1)
+		closeAndAwaitLoss(t, ws, 1)
 		require.ErrorAs(t, ws[0].Send(ctx, U8(b), 2, 1), new(*RankLost), "the version is closed")
 		require.ErrorAs(t, ws[2].Recv(ctx, U8(b), 0, 2), new(*RankLost), "the version is closed")
 		_, err := ws[0].Barrier(ctx)

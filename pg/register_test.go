@@ -18,12 +18,12 @@ import (
 )
 
 // rationed is a link that has room for so many frames of KindName.
-type rationed struct {
+type limitedNameLink struct {
 	device.Link
 	left *atomic.Int64
 }
 
-func (l rationed) Send(f *device.Frame) error {
+func (l limitedNameLink) Send(f *device.Frame) error {
 	if f.Kind == wire.KindName && l.left.Add(-1) < 0 {
 		return device.ErrFull
 	}
@@ -64,7 +64,7 @@ func (x *naming) join(r int, again bool) error {
 	x.left[r].Store(plenty)
 	c := x.cfg
 	c.Rank, c.Rejoin = r, again
-	c.Wrap = func(l device.Link) device.Link { return rationed{l, &x.left[r]} }
+	c.Wrap = func(l device.Link) device.Link { return limitedNameLink{l, &x.left[r]} }
 	w, err := Join(x.ctx, c)
 	if err == nil {
 		x.ws[r] = w
@@ -127,9 +127,9 @@ func TestNamedDeathAtEachStage(t *testing.T) {
 						left := slices.Delete([]int{0, 1, 2, 3}, dies, dies+1)
 						x.left[dies].Store(frames)
 						x.call(dies)
-						gone(t, x.ws, 4)
+						closeAndAwaitLoss(t, x.ws, 4)
 						x.call(left[2], left[1])
-						gone(t, x.ws, dies)
+						closeAndAwaitLoss(t, x.ws, dies)
 						x.call(left[0])
 						x.calls.Wait()
 						if first := (*RankLost)(nil); mode == Raise && errors.As(x.errs[left[0]], &first) {
@@ -160,7 +160,7 @@ func TestNamedOvertaken(t *testing.T) {
 		}
 		fast, err := x.ws[0].agreeOnProposal(x.ctx, key, of(0))
 		require.NoError(t, err)
-		gone(t, x.ws, 2)
+		closeAndAwaitLoss(t, x.ws, 2)
 		slow, err = x.ws[1].agreeOnProposal(x.ctx, key, slow)
 		require.NoError(t, err)
 		require.Equal(t, fast, slow)
@@ -249,7 +249,7 @@ func TestNamedAllReplaced(t *testing.T) {
 			require.NotContains(t, ids, x.gs[0].ID())
 			ids = append(ids, x.gs[0].ID())
 			all(t, x.ws, func(w *World) error { return x.gs[w.Rank()].Close(x.ctx) })
-			gone(t, x.ws, i%3)
+			closeAndAwaitLoss(t, x.ws, i%3)
 			require.NoError(t, x.replace(i%3))
 		}
 	})
@@ -262,7 +262,7 @@ func TestNamedReplacedMeanwhile(t *testing.T) {
 		x := newNaming(t, cfg, 3, Continue, 0, 1, 2)
 		x.left[1].Store(0)
 		x.call(1, 2)
-		gone(t, x.ws, 0)
+		closeAndAwaitLoss(t, x.ws, 0)
 		replaced := make(chan error, 1)
 		go func() { replaced <- x.replace(0) }()
 		require.Never(t, func() bool { return len(replaced) > 0 }, 300*time.Millisecond, 10*time.Millisecond)

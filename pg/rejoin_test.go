@@ -91,7 +91,7 @@ func TestTwoJoinersAtOnce(t *testing.T) {
 			dir := t.TempDir()
 			ps := loops(t, 4, loopArgs{Dir: dir, Links: l})
 			all := append([]*harness.Proc{}, ps...)
-			said(t, &all)
+			logOnFailure(t, &all)
 			for range 3 {
 				for _, r := range []int{1, 2} {
 					ps[r].Signal(syscall.SIGKILL)
@@ -125,7 +125,7 @@ func TestJoinersDie(t *testing.T) {
 			dir := t.TempDir()
 			ps := loops(t, 3, loopArgs{Dir: dir, Links: l})
 			all := append([]*harness.Proc{}, ps...)
-			said(t, &all)
+			logOnFailure(t, &all)
 			ps[2].Signal(syscall.SIGKILL)
 			for _, d := range waits {
 				p := loopArgs{Rank: 2, Size: 3, Dir: dir, Links: l, Rejoin: true}.start(t)

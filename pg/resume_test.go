@@ -47,7 +47,7 @@ func TestResumeLeavesALaterLoss(t *testing.T) {
 					return err
 				})
 			}
-			gone(t, ws, 3)
+			closeAndAwaitLoss(t, ws, 3)
 			for _, w := range ws[:2] {
 				if name != "future" {
 					requireLoss(ctx, t, w.Group, 3)
@@ -58,7 +58,7 @@ func TestResumeLeavesALaterLoss(t *testing.T) {
 				require.True(t, work.Done())
 			}
 			requireResumed(ctx, t, groups[0], 0, 1, 2)
-			gone(t, ws, 2)
+			closeAndAwaitLoss(t, ws, 2)
 			requireResumed(ctx, t, groups[1], 0, 1, 2)
 			requireResumed(ctx, t, groups[1], 0, 1, 2) // a second call changes nothing
 			for _, g := range groups[:2] {

@@ -16,7 +16,7 @@ import (
 )
 
 // slowWay is a store that leads to the others by a way on which a handshake takes seconds.
-type slowWay struct {
+type slowHandshakeStore struct {
 	rendezvous.Store
 	t  *testing.T
 	mu sync.Mutex
@@ -27,12 +27,12 @@ type slowWay struct {
 
 var tcpAddress = regexp.MustCompile(`127\.0\.0\.1:\d{5}`)
 
-func (s *slowWay) Get(ctx context.Context, key string) ([]byte, error) {
+func (s *slowHandshakeStore) Get(ctx context.Context, key string) ([]byte, error) {
 	b, err := s.Store.Get(ctx, key)
 	return tcpAddress.ReplaceAllFunc(b, func(to []byte) []byte { return []byte(s.way(string(to))) }), err
 }
 
-func (s *slowWay) way(to string) string {
+func (s *slowHandshakeStore) way(to string) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.by[to] == "" {
@@ -87,7 +87,7 @@ func TestSlowHandshake(t *testing.T) {
 		eg.Go(func() (err error) {
 			cfg := Config{Rank: r, Size: 2, Store: mem, Links: "tcp"}
 			if r == 1 { // it dials
-				cfg.Store = &slowWay{Store: mem, t: t, by: map[string]string{}, pass: slowly}
+				cfg.Store = &slowHandshakeStore{Store: mem, t: t, by: map[string]string{}, pass: slowly}
 			}
 			ws[r], err = Join(ctx, cfg)
 			return err
@@ -123,7 +123,7 @@ func TestAReceiverOnAFullLinkIsNotLate(t *testing.T) {
 		eg.Go(func() (err error) {
 			cfg := Config{Rank: r, Size: 2, Store: mem, Links: "tcp", HeartbeatLimit: 4 * time.Second, Options: Options{Timeout: 100 * time.Millisecond}}
 			if r == 1 { // it dials
-				cfg.Store = &slowWay{Store: mem, t: t, by: map[string]string{}, pass: throttled}
+				cfg.Store = &slowHandshakeStore{Store: mem, t: t, by: map[string]string{}, pass: throttled}
 			}
 			ws[r], err = Join(ctx, cfg)
 			if err == nil {

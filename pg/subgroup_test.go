@@ -81,14 +81,14 @@ func TestSubGivenUp(t *testing.T) {
 					}
 					return err
 				})
-				nothingWithout(t, ws[0])
+				requireNoMissingGroups(t, ws[0])
 			})
 		})
 	}
 }
 
 // nothingWithout: no group waits to be failed for this rank.
-func nothingWithout(t *testing.T, w *World) {
+func requireNoMissingGroups(t *testing.T, w *World) {
 	require.Eventually(t, func() bool {
 		var n int
 		done := make(chan struct{})
@@ -112,7 +112,7 @@ func TestSubGivenUpBefore(t *testing.T) {
 		cancel()
 		_, err := ps[0].Sub(over, nil, Options{SlotBytes: 8 << 10})
 		require.ErrorIs(t, err, context.Canceled)
-		nothingWithout(t, ws[0])
+		requireNoMissingGroups(t, ws[0])
 		for _, err := range onAll(ws[1:], func(w *World) error {
 			_, err := ps[w.Rank()].Sub(ctx, nil, Options{SlotBytes: 8 << 10})
 			return err

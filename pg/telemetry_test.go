@@ -43,7 +43,7 @@ func (a toldArgs) start(t testing.TB) *harness.Proc {
 }
 
 // toldProgram is a rank that does what it is told on stdin: "reduce N", or "admit": reduce until somebody has come in.
-func toldProgram(args []string, out io.Writer) error {
+func commandedProgram(args []string, out io.Writer) error {
 	var a toldArgs
 	if err := json.Unmarshal([]byte(args[0]), &a); err != nil {
 		return err

@@ -15,12 +15,12 @@ import (
 )
 
 // choosy is a link that has no room for some frames.
-type choosy struct {
+type selectiveLink struct {
 	device.Link
 	full func(f *device.Frame) bool
 }
 
-func (l choosy) Send(f *device.Frame) error {
+func (l selectiveLink) Send(f *device.Frame) error {
 	if f.Kind == wire.KindP2P && l.full(f) {
 		return fmt.Errorf("%w: as the test wants", device.ErrFull)
 	}
@@ -32,7 +32,7 @@ func TestWindowOverFullLinks(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		var n atomic.Int32
 		cfg.Wrap = func(l device.Link) device.Link {
-			return choosy{l, func(f *device.Frame) bool {
+			return selectiveLink{l, func(f *device.Frame) bool {
 				k := n.Add(1)
 				return f.Flags != 0 && k%4 != 0 || k%7 == 0
 			}}
@@ -72,7 +72,7 @@ func TestSendGivenUpInTheMiddle(t *testing.T) {
 				var cut atomic.Bool
 				cfg := cfg
 				cfg.Wrap = func(l device.Link) device.Link {
-					return choosy{l, func(f *device.Frame) bool {
+					return selectiveLink{l, func(f *device.Frame) bool {
 						return cut.Load() && (f.Offset > 0 || f.Flags == p2p.FlagCancel && !told)
 					}}
 				}
@@ -107,7 +107,7 @@ func torn(g *Group, to int) bool {
 func TestCancelInTheMiddle(t *testing.T) {
 	var cut atomic.Bool
 	ws := worlds(t, 2, Config{Wrap: func(l device.Link) device.Link {
-		return choosy{l, func(f *device.Frame) bool { return cut.Load() && f.Offset > 0 }}
+		return selectiveLink{l, func(f *device.Frame) bool { return cut.Load() && f.Offset > 0 }}
 	}})
 	cut.Store(true)
 	w, err := ws[0].StartSend(U8(make([]byte, Window/2)), 1, 1)

@@ -96,7 +96,7 @@ func TestWindowSurvivesKills(t *testing.T) {
 			}
 			ps := []*harness.Proc{start(0, "found"), start(1, "found"), start(2, "found")}
 			every := append([]*harness.Proc{}, ps...)
-			said(t, &every)
+			logOnFailure(t, &every)
 			for k := range 7 {
 				for _, p := range ps {
 					_, err := p.Line(fmt.Sprintf("epoch %d [0 1 2]", 1+2*k), 20*time.Second)

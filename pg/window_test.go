@@ -149,7 +149,7 @@ func TestBlockedSendEnds(t *testing.T) {
 		// Rank 3 is lost: who waits for rank 1 must return that first, and what was sent before it is dropped.
 		ch := blocked(ws[0].Group, 1)
 		require.NoError(t, ws[2].Send(ctx, one, 1, 9)) // another sender has a window of its own
-		gone(t, ws, 3)
+		closeAndAwaitLoss(t, ws, 3)
 		lost := new(RankLost)
 		require.ErrorAs(t, <-ch, &lost)
 		require.Equal(t, []int{3}, lost.Lost)
@@ -162,7 +162,7 @@ func TestBlockedSendEnds(t *testing.T) {
 
 		// The receiver is lost.
 		ch = blocked(ws[0].Group, 1)
-		gone(t, ws, 1)
+		closeAndAwaitLoss(t, ws, 1)
 		require.ErrorAs(t, <-ch, &lost)
 		require.Equal(t, []int{1}, lost.Lost)
 		for _, r := range []int{0, 2} {
@@ -241,7 +241,7 @@ func TestWindowAfterRejoin(t *testing.T) {
 						u := ws[0].p2p.Usage(1)
 						return u.Held == Window && !u.Arriving
 					}, 10*time.Second, time.Millisecond)
-					gone(t, ws, 1)
+					closeAndAwaitLoss(t, ws, 1)
 					require.ErrorAs(t, <-full, new(*RankLost))
 					rejoined(t, ctx, ws, 1, cfg)
 					all(t, ws, func(w *World) error {
