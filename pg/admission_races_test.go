@@ -20,7 +20,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
 
-// quiet is a Ground whose only other process is silent. Who waits there lets time pass.
+// silentGround is a Ground whose only peer is silent. Waiting on it advances its clock.
 type silentGround struct {
 	Ground
 	now time.Duration
@@ -44,13 +44,12 @@ func (silent) Name() string      { return "rank 0" }
 func (silent) Dead() bool        { return false }
 func (silent) Silent() bool      { return true }
 
-// A newcomer goes by the silence of a link. Whom it asks to be let in, it does not ask for 10 s (mended in ea0ce0b); for the
-// options of a group it waits a while, as the silent one may have the group, and begins anew then (mended in 2a12bb4). Both were
-// found by serry sim.
+// A joiner notices a silent link. It stops asking a silent member for admission well before the limit of 10 s. For a group's options it
+// waits a while, since the silent member may have the group, and then fails.
 func TestJoinerWithSilentMember(t *testing.T) {
 	q := &silentGround{}
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
-	_ = w.cfg.setDefaults() // nobody is looked for here
+	_ = w.cfg.setDefaults() // this test uses no rendezvous
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
 	_, err := w.requestAdmission(t.Context(), silent{}, fault.Member{}, &answers{})
 	require.ErrorContains(t, err, "rank 0 does not respond")
@@ -61,8 +60,8 @@ func TestJoinerWithSilentMember(t *testing.T) {
 	require.ErrorIs(t, w.askOptions(t.Context(), m, fault.Member{}, map[uint64]groupState{}, &answers{}), ErrEvicted)
 }
 
-// Rank 0 alone could tell a newcomer of a group, and died as it was let in. The others say so as they ask for its word, without which
-// they cannot drop rank 0: it does not wait for that one, or they drop it too (seed 348799).
+// Only rank 0 knows a group, and it dies during the admission. The other members name it as a suspect when they ask for the joiner's
+// promise, which they need to evict it. The joiner must not wait for rank 0, or it would be evicted too.
 func TestJoinerDoesNotWaitForSuspect(t *testing.T) {
 	view := fault.View{Epoch: 1, Size: 3, Capacity: 3}
 	for s := range 3 {
@@ -79,7 +78,7 @@ func TestJoinerDoesNotWaitForSuspect(t *testing.T) {
 
 	q := &silentGround{}
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
-	_ = w.cfg.setDefaults() // nobody is looked for here
+	_ = w.cfg.setDefaults() // this test uses no rendezvous
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
 	m, opts := &fault.Welcome{View: view, Gained: slots.Of(2), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 2)}}}, map[uint64]groupState{}
 	require.NoError(t, w.askOptions(t.Context(), m, fault.Member{}, opts, as))
@@ -87,7 +86,7 @@ func TestJoinerDoesNotWaitForSuspect(t *testing.T) {
 	require.Less(t, q.now, time.Second)
 }
 
-// linked is another process that notes what it is sent.
+// recordingPeer is a Peer that records what is sent to it.
 type recordingPeer struct {
 	silent
 	nonce mesh.Nonce
@@ -98,12 +97,12 @@ func (l *recordingPeer) Nonce() mesh.Nonce        { return l.nonce }
 func (l *recordingPeer) Board() []byte            { return nil }
 func (l *recordingPeer) Send(*device.Frame) error { l.sent++; return nil }
 
-// Rank 1 let this process in and died, and only who came in with it knows that it is a member: it asks there too (seed 34009116 with
-// 12 faults).
+// Rank 1 admitted this process and died. Only a rank that joined at the same time knows of the admission, so the joiner must ask that
+// one too.
 func TestJoinerAsksMemberThatAdmittedIt(t *testing.T) {
 	q := &silentGround{}
 	w := newWorld(Config{}, 1)
-	_ = w.cfg.setDefaults() // nobody is looked for here
+	_ = w.cfg.setDefaults() // this test uses no rendezvous
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
 	one, other := &recordingPeer{nonce: mesh.Nonce{1}}, &recordingPeer{nonce: mesh.Nonce{2}}
 	w.agent.Linked(one)
@@ -117,10 +116,10 @@ func TestJoinerAsksMemberThatAdmittedIt(t *testing.T) {
 	require.Positive(t, other.sent)
 }
 
-// A member dies as the newcomer is let in: that one begins without it, and does not wait for it (seed 98452).
+// A member dies during the admission. The joiner starts without waiting for it.
 func TestJoinerDoesNotWaitForDeadMember(t *testing.T) {
 	w := newWorld(Config{}, 1)
-	_ = w.cfg.setDefaults() // nobody is looked for here
+	_ = w.cfg.setDefaults() // this test uses no rendezvous
 	w.ground, w.log = &silentGround{}, slog.New(slog.DiscardHandler)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
@@ -128,7 +127,7 @@ func TestJoinerDoesNotWaitForDeadMember(t *testing.T) {
 	require.NoError(t, ctx.Err())
 }
 
-// far is a Ground from which nobody else is reached, though all may live.
+// unreachableGround is a Ground that reaches no peer, although all may be alive.
 type unreachableGround struct{ silentGround }
 
 func (f *unreachableGround) Peer(mesh.Nonce) Peer { return nil }
@@ -137,8 +136,7 @@ func (f *unreachableGround) Link(context.Context, []fault.Member) error {
 	return fmt.Errorf("rank 1: %w", context.DeadlineExceeded)
 }
 
-// Two newcomers are let in at once, on hosts that do not reach each other. They do not wait for ever: the higher one gives up, and
-// the other begins when that has ended.
+// Two joiners are admitted together, on hosts that cannot reach each other. The higher rank gives up, and the lower one then starts.
 func TestJoinersThatCannotReachEachOther(t *testing.T) {
 	ms := []fault.Member{{ID: fault.ID{Slot: 1, Inc: 2}}, {ID: fault.ID{Slot: 2, Inc: 2}}}
 	for slot, most := range map[int]time.Duration{1: 2 * connectTimeout, 2: connectTimeout} {
@@ -151,8 +149,8 @@ func TestJoinersThatCannotReachEachOther(t *testing.T) {
 	}
 }
 
-// Operation 5 had succeeded by the cut of one loss, and falls with the next one. It fails with that one on all members, whether
-// the first loss has been returned to the caller by then or not (found by serry sim, mended in be5c797).
+// Operation 5 lies before the cut of one loss, and after the cut of the next. It must fail with the second loss on all members, whether
+// or not the first has been reported yet.
 func TestOperationFailsWithTheLossThatCutIt(t *testing.T) {
 	for _, returned := range []bool{false, true} {
 		g, first, second := worlds(t, 1, Config{})[0].Group, &RankLost{Epoch: 2}, &RankLost{Epoch: 3}
@@ -169,8 +167,8 @@ func TestOperationFailsWithTheLossThatCutIt(t *testing.T) {
 	}
 }
 
-// A coordinator dies while this process stands in its Boundary, and the next one wants it to stand in the same, all before the
-// caller looks: it tells the next one too (seed 682692).
+// The leader dies while this process waits in a Boundary, and the next leader chooses the same Boundary before the caller wakes. The
+// caller must report to the new leader too.
 func TestGateReportsReadyToNextLeader(t *testing.T) {
 	h := worldHost{&World{}}
 	h.Hold(2, Set{})
@@ -185,8 +183,8 @@ func TestGateReportsReadyToNextLeader(t *testing.T) {
 	require.NotEqual(t, first, next)
 }
 
-// The members have not returned a loss to their callers yet when a newcomer enters: their sends to it fail with that loss, and its
-// receives have to as well. It waited, and the group was failed for a deadlock (serry chaos, 2 hosts with 2 ranks each).
+// A joiner is admitted while a loss is pending on the members. Their sends to it fail with that loss, so its receives must too.
+// Otherwise it would wait, and the group would fail with a deadlock.
 func TestJoinerMessagesFailWithPendingLoss(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	w := ws[0]
@@ -198,8 +196,8 @@ func TestJoinerMessagesFailWithPendingLoss(t *testing.T) {
 	require.Same(t, error(loss), g.Send(t.Context(), U8(make([]byte, 1)), 1, 0))
 }
 
-// A newcomer received a message, its first operation returned a loss, and its Boundary after that was taken for the one at which it
-// entered: from then on it counted one less than the others, who then waited at another one than it (found by serry chaos).
+// Any first call takes a joiner out of the Boundary at which it was admitted, even a receive or an operation that only returns a loss.
+// Otherwise it would count one Boundary less than the others from then on.
 func TestJoinerLeavesBoundaryWithFirstCall(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -236,7 +234,7 @@ func TestJoinerLeavesBoundaryWithFirstCall(t *testing.T) {
 	}
 }
 
-// A Boundary that was given up, while a newcomer waited, is the same one when it is called again: the newcomer enters there, on all.
+// A Boundary that is cancelled while a joiner waits keeps its number when it is called again, and all members admit the joiner there.
 func TestCancelledBoundaryIsRepeated(t *testing.T) {
 	ws := worlds(t, 3, Config{})
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -253,7 +251,7 @@ func TestCancelledBoundaryIsRepeated(t *testing.T) {
 	})
 	for _, w := range ws {
 		require.Eventually(t, func() bool { return w.Newcomers() == fault.SetOf(2) }, 10*time.Second, time.Millisecond)
-		require.Eventually(t, func() bool { // a Boundary that is entered before this is settled moves the newcomer to the next one
+		require.Eventually(t, func() bool { // entering a Boundary before the leader has chosen one would move the admission to the next
 			w.gate.mu.Lock()
 			defer w.gate.mu.Unlock()
 			return w.gate.holdAt == 1

@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// TestNewcomersListsJoiners: every member sees who asks to come in, also who asks later than another, and lets all in at one Boundary.
+// Every member sees all joiners, including one that asks later, and admits them at one Boundary.
 func TestNewcomersListsJoiners(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		t.Parallel()
@@ -75,8 +75,7 @@ func TestNewcomersListsJoiners(t *testing.T) {
 	})
 }
 
-// TestJoinerStartsBeforeTheWorld: one for a place beyond the founders' waits until they have founded the world, however many ranks it thinks
-// that there are.
+// A joiner for a rank beyond the founders' waits until the world is founded, whatever size it assumes.
 func TestJoinerStartsBeforeTheWorld(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
@@ -104,8 +103,8 @@ func TestJoinerStartsBeforeTheWorld(t *testing.T) {
 	}
 }
 
-// TestAdmitInSteps: a program that looks in each step whether the lost ranks can come back sees them in the same step on all ranks,
-// though some look earlier than others, and never waits in vain. It begins again and again.
+// A program that calls Admit in each step sees the replacements in the same step on all ranks, although some ranks call it earlier, and
+// never waits needlessly. The test repeats this several times.
 func TestAdmitInSteps(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		t.Parallel()
@@ -115,7 +114,7 @@ func TestAdmitInSteps(t *testing.T) {
 		for i := range 10 {
 			late := 50 * time.Millisecond
 			if i == 0 {
-				late = time.Second // they do not come together
+				late = time.Second // the joiners start at different times
 			}
 			survivors := lose(t, ws, 1, 3)
 			var newcomers errgroup.Group
@@ -170,7 +169,7 @@ func TestAdmitInSteps(t *testing.T) {
 	})
 }
 
-// TestAdmitInALoop: members that only wait come together, however often each of them has looked, and also with one that calls Boundary.
+// Members that poll Admit meet at one point, however often each has polled, and also meet a member that calls Boundary.
 func TestAdmitInALoop(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
@@ -201,7 +200,7 @@ func TestAdmitInALoop(t *testing.T) {
 	require.NoError(t, newcomer.Wait())
 }
 
-// TestAdmitWhenJoinerDiesAfterAdmission: a newcomer that dies as soon as it is in has been let in for all members, also for one that hears of both at once.
+// A joiner that dies right after its admission counts as admitted on all members, even on one that learns of both at once.
 func TestAdmitWhenJoinerDiesAfterAdmission(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
@@ -218,14 +217,14 @@ func TestAdmitWhenJoinerDiesAfterAdmission(t *testing.T) {
 		in.View.Members = append(slices.Clone(in.View.Members), newcomer)
 		w.views.changes = append(w.views.changes, in)
 		w.mu.Unlock()
-		w.gate.install(1, []int{2}) // and Active is what it is after the death
+		w.gate.install(1, []int{2}) // Active already shows the death
 	}()
 	ready, err := w.Admit(ctx, fault.SetOf(2))
 	require.NoError(t, err)
 	require.Equal(t, fault.SetOf(2), ready)
 }
 
-// lose ends some of the ranks, and returns the others once all of them know.
+// lose closes some ranks, and returns the others once all have seen the loss.
 func lose(t *testing.T, ws []*World, ranks ...int) (survivors []*World) {
 	t.Helper()
 	for r, w := range ws {

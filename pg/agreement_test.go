@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// TestGroupFailsIfOneMemberCannotCreateIt: where one member has no room for a new group, the others' fails for good.
+// If one member has no memory for a new group, the group fails permanently on the others.
 func TestGroupFailsIfOneMemberCannotCreateIt(t *testing.T) {
 	for _, l := range []string{"auto", "tcp"} {
 		t.Run(l, func(t *testing.T) {
@@ -72,7 +72,7 @@ func TestGroupFailsIfOneMemberCannotCreateIt(t *testing.T) {
 	}
 }
 
-// TestLeaveWaitsForTheOthers: who leaves is there until the others have completed what it has.
+// A leaving rank stays until the others have completed the operations that it has.
 func TestLeaveWaitsForTheOthers(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)
@@ -99,7 +99,7 @@ func TestLeaveWaitsForTheOthers(t *testing.T) {
 	})
 }
 
-// TestTwoCallersShareTheProgressLock: goroutines that use one group wait for each other, and for what runs by itself.
+// Goroutines that use one group wait for each other, and for the progress goroutine.
 func TestTwoCallersShareTheProgressLock(t *testing.T) {
 	ws := worlds(t, 1, Config{})
 	w := ws[0]
@@ -130,7 +130,7 @@ func TestTwoCallersShareTheProgressLock(t *testing.T) {
 		})
 	}
 	require.NoError(t, eg.Wait())
-	// One that waits for its turn leaves with its context, and the turn is not lost.
+	// A waiter returns when its context ends, and the lock stays usable.
 	require.NoError(t, w.acquire(ctx))
 	short, stop := context.WithTimeout(ctx, 10*time.Millisecond)
 	defer stop()
@@ -141,7 +141,7 @@ func TestTwoCallersShareTheProgressLock(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// TestMessageLengthMismatch stay where they are.
+// A message stays queued if the receive has another length.
 func TestMessageLengthMismatch(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -153,7 +153,7 @@ func TestMessageLengthMismatch(t *testing.T) {
 	require.Equal(t, []byte{1, 2, 3}, b)
 }
 
-// TestWaitingInRecv: who waits in Recv is not late for an operation, its peer is asked; a ring of both is a deadlock.
+// A rank that waits in Recv is not late for an operation: its sender is asked instead. A cycle through both is a deadlock.
 func TestWaitingInRecv(t *testing.T) {
 	ws := worlds(t, 2, Config{Options: Options{Timeout: 300 * time.Millisecond}})
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// resident is how many of the bytes of b have pages.
+// resident returns how many bytes of b are backed by pages.
 func resident(t *testing.T, b []byte) (n int) {
 	page := os.Getpagesize()
 	if skip := int(-uintptr(unsafe.Pointer(&b[0])) & uintptr(page-1)); skip > 0 {

@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// TestPieces: lists of buffers, as torch has them, are one operation each, with the result that one buffer gives.
+// A list of buffers, as torch passes it, is one operation, with the same result as a single buffer.
 func TestPieces(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
@@ -21,7 +21,7 @@ func TestPieces(t *testing.T) {
 					cfg := cfg
 					cfg.Options.Mode = mode
 					ws, ctx := worlds(t, n, cfg), within(t, 60*time.Second)
-					for _, length := range []int{0, 5, 50_003} { // the last one is larger than a slot
+					for _, length := range []int{0, 5, 50_003} { // the last is larger than a staging buffer
 						all(t, ws, func(w *World) error {
 							if err := lists(ctx, w.Group, n, length); err != nil {
 								return fmt.Errorf("length %d: %w", length, err)
@@ -38,7 +38,7 @@ func TestPieces(t *testing.T) {
 // lists runs each operation on n buffers of length elements.
 func lists(ctx context.Context, g *Group, n, length int) error {
 	me := g.Rank()
-	// value is element i of what rank from has for rank to.
+	// value returns element i of what rank from sends to rank to.
 	value := func(from, to, i int) int64 { return int64(from*1_000_000_007 + to*1_000_003 + i) }
 	buffers := func(fill func(r, i int) int64) (bs [][]byte) {
 		for r := range n {

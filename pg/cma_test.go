@@ -34,7 +34,7 @@ func lendsProgram(args []string, out io.Writer) error {
 		return err
 	}
 	fmt.Fprintln(out, "before", w.Links()[0].SingleCopy)
-	all, steps := make([]byte, size*part), map[int]int{} // by how many took part
+	all, steps := make([]byte, size*part), map[int]int{} // by the number of contributors
 	for step := 0; steps[2] < 10; step++ {
 		of := func(r int) []byte { return bytes.Repeat([]byte{byte(step), byte(r + 1)}, part/2) }
 		res, err := w.AllGather(ctx, U8(all), U8(of(rank)), nil)
@@ -94,7 +94,7 @@ func TestSingleCopySwitchedOff(t *testing.T) {
 	require.Contains(t, worlds(t, 2, Config{CMA: "off"})[0].describeLinks(), "single copy: no: it is switched off")
 }
 
-// The world ends while somebody else is in a step.
+// The world ends while another goroutine is in a step.
 func TestNoLoanOutlivesTheWorld(t *testing.T) {
 	for name, end := range map[string]func(*World, *Work){
 		"Close": func(w *World, _ *Work) { _ = w.Close() },

@@ -13,8 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestPartedOperations: reduce, reduce_scatter, gather and scatter, over both links, in both modes, in a world that can grow.
-// What reduces has the bits of all_reduce.
+// Tests reduce, reduce_scatter, gather and scatter over both links and in both modes, in a world that can grow. The reductions must give
+// the same bits as all_reduce.
 func TestPartedOperations(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
@@ -39,7 +39,7 @@ func TestPartedOperations(t *testing.T) {
 	})
 }
 
-// partedOperations runs each of them with about length elements. uneven: the parts differ.
+// partedOperations runs each operation with about length elements. If uneven is set, the parts differ in size.
 func partedOperations(ctx context.Context, g *Group, n, length, root int, uneven bool) error {
 	me := g.Rank()
 	counts, total, at := make([]int, n), 0, 0
@@ -57,7 +57,7 @@ func partedOperations(ctx context.Context, g *Group, n, length, root int, uneven
 	if !uneven {
 		given = nil
 	}
-	input := func(r int) []float32 { // what a rank has for all
+	input := func(r int) []float32 { // one rank's input for all ranks
 		x, rnd := make([]float32, total), rand.New(rand.NewPCG(uint64(r), uint64(total)))
 		for i := range x {
 			x[i] = float32(rnd.NormFloat64())
@@ -141,8 +141,8 @@ func partedOperations(ctx context.Context, g *Group, n, length, root int, uneven
 	return same("gather in place", out, want)
 }
 
-// TestLostRoot: in a Continue group a lost root of reduce and gather is reported, and that of scatter is an error, alike on
-// all; in a Raise group each is a loss like any other.
+// In a Continue group, reduce and gather report a lost root in their Result, and scatter fails on all ranks. In a Raise group it is an
+// ordinary loss.
 func TestLostRoot(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
@@ -204,7 +204,7 @@ func TestLostRoot(t *testing.T) {
 	})
 }
 
-// TestBadParts: what can be told from a call alone is refused, and nothing is issued.
+// A call with invalid counts is rejected, and nothing is issued.
 func TestBadParts(t *testing.T) {
 	w, ctx := worlds(t, 1, Config{Capacity: 2})[0], within(t, 30*time.Second)
 	x, y := F32(make([]float32, 4)), F32(make([]float32, 3))

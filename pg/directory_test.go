@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestOrderOfGroups: a replacement has its slot's groups in the order in which the others have made them, also those that
-// some of them do not know, and goes on from there.
+// A replacement has its rank's groups in the order in which the others created them, including groups that only some of them are in. Its
+// new groups follow those.
 func TestOrderOfGroups(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for victim := range 3 {
@@ -44,7 +44,7 @@ func TestOrderOfGroups(t *testing.T) {
 					}
 				}
 				all(t, ws, func(w *World) error { program(w); return nil })
-				var want []uint64 // all of the victim's that another one has too
+				var want []uint64 // the victim's groups that have another member
 				for _, id := range made[victim] {
 					if slices.Contains(made[next], id) || slices.Contains(made[last], id) {
 						want = append(want, id)
@@ -78,7 +78,7 @@ func TestOrderOfGroups(t *testing.T) {
 	})
 }
 
-// TestOrderOfTies: groups of one place in the order stand by their ids, whoever comes first here.
+// Groups with the same creation time are ordered by ID, in whatever order they are added.
 func TestOrderOfTies(t *testing.T) {
 	w := &World{groups: newGroupDirectory()}
 	for _, x := range [][2]uint64{{1, 0}, {9, 2}, {5, 2}, {7, 1}, {6, 2}, {2, 3}} {
@@ -118,7 +118,7 @@ func TestAttach(t *testing.T) {
 	}
 }
 
-// FuzzAttach reads what members attach: it must not panic, nor take memory for what is not there.
+// Decoding attached state must not panic, or allocate for lengths that the input does not contain.
 func FuzzAttach(f *testing.F) {
 	f.Add(sampleAttach().encodeAttach(nil, []byte("x")))
 	f.Add(sampleAttach().encodeAttach(map[uint64][]*RankLost{1 << 62: {{Slots: []int{1}, Epoch: 9, Why: "died"}}}, nil))

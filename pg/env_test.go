@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// TestTapeFromEnv: the directory of SERRY_TAPE is made.
+// The directory that SERRY_TAPE names is created.
 func TestTapeFromEnv(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "to", "be", "made")
 	t.Setenv("RANK", "0")
@@ -26,7 +26,7 @@ func TestTapeFromEnv(t *testing.T) {
 	require.Len(t, files, 1)
 }
 
-// Variables of other programs stop no rank that does not need them.
+// Other programs' variables do not make a rank fail unless it needs them.
 func TestForeignVariables(t *testing.T) {
 	t.Setenv("SERRY_LOG", "off")
 	t.Setenv("SERRY_RENDEZVOUS_SERVICE_HOST", "127.0.0.1")

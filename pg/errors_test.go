@@ -58,7 +58,7 @@ func TestMismatch(t *testing.T) {
 		all2all := func(in, out int) *collectives.Call {
 			return &collectives.Call{Kind: collectives.AllToAll, DType: dtype.U8, In: b(3 * in), Out: b(3 * out), InParts: []int{in, in, in}, OutParts: []int{out, out, out}}
 		}
-		// Of one that gives too much to rank 2 alone, rank 0 sees nothing itself.
+		// Rank 0 cannot see for itself that a rank sends too much to rank 2 only.
 		pairOnly := &collectives.Call{Kind: collectives.AllToAll, DType: dtype.U8, In: b(49), Out: b(48), InParts: []int{16, 16, 17}, OutParts: []int{16, 16, 16}}
 		for _, c := range []struct {
 			field        string
@@ -141,7 +141,7 @@ func TestDeadlock(t *testing.T) {
 				ctx := within(t, 30*time.Second)
 				gs := make([][]*Group, n)
 				for _, err := range onAll(ws, func(w *World) error {
-					for i := range n { // group i is of ranks i and i+1
+					for i := range n { // group i has ranks i and i+1
 						g, err := w.Sub(ctx, []int{i, (i + 1) % n}, Options{Timeout: 700 * time.Millisecond})
 						if err != nil {
 							return err
@@ -176,7 +176,7 @@ func TestCancelIsAbort(t *testing.T) {
 		for _, err := range onAll(ws, func(w *World) (err error) { gs[w.Rank()], err = w.Sub(ctx, nil, Options{}); return err }) {
 			require.NoError(t, err)
 		}
-		// The others come when rank 1 has given up. It has arrived, so this operation may still complete; the next do not.
+		// The others start after rank 1 has given up. It had arrived, so this operation may still complete, but later ones cannot.
 		gaveUp := make(chan struct{})
 		errs := onAll(ws, func(w *World) error {
 			if w.Rank() == 1 {
@@ -190,7 +190,7 @@ func TestCancelIsAbort(t *testing.T) {
 				_, err = gs[1].Barrier(short)
 				_, other := before.Wait(ctx)
 				_, later := gs[1].Barrier(ctx)
-				for _, e := range []error{other, later} { // whose contexts are not over
+				for _, e := range []error{other, later} { // their contexts have not ended
 					if !errors.Is(e, ErrClosed) || errors.Is(e, context.DeadlineExceeded) {
 						return fmt.Errorf("after it: %v", e)
 					}
@@ -214,7 +214,7 @@ func TestCancelIsAbort(t *testing.T) {
 			require.NoError(t, err, "the world goes on")
 		}
 
-		// In the world it is the loss of that rank.
+		// In the world's group, an abort is the loss of that rank.
 		gaveUp = make(chan struct{})
 		errs = onAll(ws, func(w *World) error {
 			if w.Rank() == 1 {
@@ -267,7 +267,7 @@ func TestAbortFromOutside(t *testing.T) {
 	require.ErrorIs(t, err, ErrClosed)
 }
 
-// TestWaitEnds: a Wait whose context ends gives up the waiting and nothing else.
+// When the context of Wait ends, Wait returns and the operation continues.
 func TestWaitEnds(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	ctx := within(t, 20*time.Second)
@@ -353,7 +353,7 @@ func TestFoundingRefuses(t *testing.T) {
 		require.ErrorContains(t, err, c.want)
 	}
 
-	// One of three does not come: who it is is named.
+	// One of three ranks never starts, and the error names it.
 	short, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	_, err = Join(short, Config{Rank: 0, Size: 2, Store: st, Name: "other"})

@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// said shows what processes logged (SERRY_LOG=debug), if the test fails.
+// logOnFailure prints the processes' logs (SERRY_LOG=debug) if the test fails.
 func logOnFailure(t testing.TB, ps *[]*harness.Proc) {
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -83,7 +83,7 @@ func TestTwoAtOnce(t *testing.T) {
 	}
 }
 
-// TestLastOfAHost kills all but one at the same moment: the last goes on alone, by the kernel's word for the others.
+// All ranks but one are killed at once. The last continues alone, because the kernel has proved the others dead.
 func TestLastOfAHost(t *testing.T) {
 	t.Parallel()
 	for _, last := range []int{0, 2, 3} {
@@ -100,8 +100,8 @@ func TestLastOfAHost(t *testing.T) {
 	}
 }
 
-// TestStopped stops a rank: it is late, not dead, and is excluded by name when the deadline of the operation is over. When
-// it is continued it learns that it is out, and has changed nothing for the others, who check every sum.
+// A stopped rank is late, not dead, and is evicted by name when the operation times out. When it continues, it learns of its eviction,
+// and does not affect the others, which check every sum.
 func TestStopped(t *testing.T) {
 	t.Parallel()
 	const deadline = time.Second
@@ -138,7 +138,7 @@ func TestStopped(t *testing.T) {
 	}
 }
 
-// TestPausedIsNotLost stops and continues a rank again and again, each time for less than the deadline: nobody is lost.
+// A rank that is repeatedly stopped for less than the timeout is not evicted.
 func TestPausedIsNotLost(t *testing.T) {
 	t.Parallel()
 	ps := loops(t, 3, loopArgs{Dir: t.TempDir(), Timeout: 20 * time.Second})
@@ -157,7 +157,7 @@ func TestPausedIsNotLost(t *testing.T) {
 	}
 }
 
-// TestLeave: a rank that leaves in order is a loss that is no error, and its process ends well.
+// The others see a rank that leaves as a loss without an error, and its process exits normally.
 func TestLeave(t *testing.T) {
 	t.Parallel()
 	for _, l := range []string{"auto", "tcp"} {

@@ -16,8 +16,8 @@ import (
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
-// TestFailedGroupIsReleased: a member of a failed group that never returned from what the others have keeps their memory
-// for it; once it is lost, that is free.
+// The members of a failed group keep its memory for a rank that has not completed the same operations, and free it once that rank is
+// lost.
 func TestFailedGroupIsReleased(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
@@ -62,8 +62,8 @@ func TestFailedGroupIsReleased(t *testing.T) {
 	})
 }
 
-// TestCloseAfterGivingUp closes a group of which an operation was given up, or gives up at the close itself: it fails on all
-// members, who are told so, and nobody takes anybody else for late.
+// A rank closes a group after it has given up an operation, or gives up during Close. The group fails on all members, and no rank is
+// blamed for being late.
 func TestCloseAfterGivingUp(t *testing.T) {
 	for _, at := range []string{"operation", "close"} {
 		t.Run(at, func(t *testing.T) {
@@ -116,7 +116,7 @@ func TestCloseAfterGivingUp(t *testing.T) {
 	}
 }
 
-// TestManyFailedGroups makes groups that fail, more than a host has words.
+// Creates more failed groups than a host has control words.
 func TestManyFailedGroups(t *testing.T) {
 	t.Parallel()
 	ws := worlds(t, 2, Config{})
@@ -138,7 +138,7 @@ func TestManyFailedGroups(t *testing.T) {
 	})
 }
 
-// TestClosedGroupsMemory: what is called in a group after it was closed does not touch its memory, which may be another group's.
+// Calls on a closed group do not touch its memory, which another group may be using.
 func TestClosedGroupsMemory(t *testing.T) {
 	w := worlds(t, 1, Config{ArenaBytes: 8 << 20, Options: Options{SlotBytes: 8 << 10}})[0]
 	ctx := within(t, 10*time.Second)
@@ -155,11 +155,11 @@ func TestClosedGroupsMemory(t *testing.T) {
 	require.True(t, before == now())
 }
 
-// TestIssuedBeforeAClose: what is started just before the group is closed ends, though nobody waits for it.
+// An operation that starts just before the group is closed ends, even without a waiter.
 func TestIssuedBeforeAClose(t *testing.T) {
 	w := worlds(t, 1, Config{})[0]
 	ctx := within(t, 10*time.Second)
-	for range 10 { // the progress goroutine hears of both at once
+	for range 10 { // the progress goroutine sees the start and the close together
 		g, err := w.Sub(ctx, nil, Options{})
 		require.NoError(t, err)
 		x, err := g.Start(barrier())
@@ -174,7 +174,7 @@ func TestIssuedBeforeAClose(t *testing.T) {
 	}
 }
 
-// TestLeaveWhileAGroupCloses: whether the last messages have come, nobody says any more in a group that all have closed.
+// Leave must not wait for confirmation of messages in a group that all members have closed, since none will come.
 func TestLeaveWhileAGroupCloses(t *testing.T) {
 	var mute atomic.Bool
 	ws := worlds(t, 2, Config{Wrap: func(l device.Link) device.Link {
@@ -189,7 +189,7 @@ func TestLeaveWhileAGroupCloses(t *testing.T) {
 		return err
 	})
 	require.NoError(t, gs[0].Send(ctx, F32([]float32{1}), 1, 0))
-	mute.Store(true) // the question whether it has come gets no answer
+	mute.Store(true) // the request for confirmation gets no answer
 	left := make(chan error, 1)
 	go func() { left <- ws[0].Leave(ctx) }()
 	require.Never(t, func() bool { return len(left) > 0 }, 50*time.Millisecond, time.Millisecond)

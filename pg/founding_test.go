@@ -19,7 +19,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// TestFounderRestarts: a rank that dies before the founding, and is started again as a replacement, founds the world.
+// A rank that dies before the founding, and is restarted as a replacement, takes part in founding the world.
 func TestFounderRestarts(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, dead := range []int{0, 1, 2} {
@@ -85,7 +85,7 @@ func identityAt(t *testing.T, ctx context.Context, st rendezvous.Store) (bootstr
 
 func rankKey(rank int) string { return fmt.Sprint("rank/", rank) }
 
-// claimed waits until a founder has written its address, and returns what its world has at the rendezvous.
+// claimed waits until a founder has written its address, and returns its world's part of the store.
 func claimed(t *testing.T, ctx context.Context, st rendezvous.Store, rank int) rendezvous.Store {
 	t.Helper()
 	_, own := identityAt(t, ctx, st)
@@ -94,7 +94,7 @@ func claimed(t *testing.T, ctx context.Context, st rendezvous.Store, rank int) r
 	return own
 }
 
-// deaf is a process that only links.
+// deaf is a process that accepts links and does nothing else.
 type deaf struct{}
 
 func (deaf) Frame(*mesh.Peer, *device.Frame)  {}
@@ -104,8 +104,8 @@ func (deaf) Heard(*mesh.Peer)                 {}
 func (deaf) Linked(*mesh.Peer)                {}
 func (deaf) Tick(time.Duration) time.Duration { return 0 }
 
-// Rank 0 has founded the world, and rank 2 dies before rank 1 has a link to it. Each is on a host of its own: if rank 1 gave up,
-// rank 0 would be alone, and the end of it.
+// Rank 0 has founded the world, and rank 2 dies before rank 1 has a link to it. Each has its own host, so if rank 1 gave up, rank 0
+// would lose its quorum.
 func TestDeathAfterFounding(t *testing.T) {
 	st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
 	require.NoError(t, err)
@@ -145,7 +145,7 @@ func TestDeathAfterFounding(t *testing.T) {
 	})
 }
 
-// dying is a store that dies when rank 2 is asked for.
+// dyingStore is a store that fails when rank 2 is looked up.
 type dyingStore struct{ rendezvous.Store }
 
 func (d dyingStore) Get(ctx context.Context, key string) ([]byte, error) {
@@ -155,7 +155,7 @@ func (d dyingStore) Get(ctx context.Context, key string) ([]byte, error) {
 	return d.Store.Get(ctx, key)
 }
 
-// TestStoreDiesDuringJoin: the error says so, and for whom this rank waited; not that it has not come itself.
+// The error names the store's failure and the rank that this one was waiting for. It must not say that this rank is missing.
 func TestStoreDiesDuringJoin(t *testing.T) {
 	st, err := rendezvous.Open(context.Background(), "mem://"+t.Name())
 	require.NoError(t, err)

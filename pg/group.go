@@ -76,9 +76,9 @@ type Group struct {
 	uncombined atomic.Int32                // steps of an ep.Buffer that are between dispatch and combine
 
 	exchangeTimeout atomic.Int64 // set by ep.Buffer.SetTimeout; 0: opts.Timeout
-	closed          atomic.Bool
-	closedHere      atomic.Bool // Close or quit has finished in this process
-	closedByAll     atomic.Bool // the barrier in Close has succeeded, so all members have closed the group
+	closed          atomic.Bool  // set by stop: calls fail with ErrClosed
+	closedHere      atomic.Bool  // Close or quit has finished in this process
+	closedByAll     atomic.Bool  // the barrier in Close has succeeded, so all members have closed the group
 
 	quitting quitting
 

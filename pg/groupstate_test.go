@@ -10,9 +10,8 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// Ranks 1 and 2 come in together. Rank 0 knew group 7 and has died: perhaps it has told rank 2 of it, which would wait there
-// for rank 1 for ever, if rank 1 took the group for closed (found by serry sim with 9 to 16 faults a world: seed 15156,
-// --hosts 4, at 66dba39).
+// Ranks 1 and 2 join together. Rank 0 knew group 7 and has died, perhaps after describing it to rank 2. If rank 1 took the group for
+// closed, rank 2 would wait in it for ever.
 func TestJoinerFailsGroupWithUnknownOptions(t *testing.T) {
 	m := &fault.Welcome{Gained: slots.Of(1, 2)}
 	for s := range 4 {
@@ -25,8 +24,8 @@ func TestJoinerFailsGroupWithUnknownOptions(t *testing.T) {
 	require.Equal(t, map[uint64]groupState{7: {unknown: true}, 8: {createdAt: 5}}, opts)
 }
 
-// A newcomer is let in, cut off, and dropped, while it still asks a member for the options of a group. The member refuses it
-// then, for ever (found by serry sim: seed 100344, --hosts 3 --ranks 5, at 1d3d411 with a rule broken).
+// A joiner is admitted, cut off and evicted while it is still asking a member for a group's options. That member will always refuse it,
+// so it must stop asking.
 func TestJoinerEvictedWhileFetchingOptions(t *testing.T) {
 	opts := map[uint64]groupState{}
 	told, err := mergeOptions(fault.Refused{Reason: "rank 3 has forgotten this process"}, opts)

@@ -19,8 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// idlesProgram has groups of every kind that it does not use, reduces in the world, and says how many pieces of shared
-// memory it has mapped.
+// idlesProgram creates unused groups of every kind, reduces in the world's group, and prints how many shared segments it has mapped.
 func idlesProgram(args []string, out io.Writer) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 90*time.Second)
 	defer cancel()
@@ -72,8 +71,7 @@ func idlesProgram(args []string, out io.Writer) error {
 	}
 }
 
-// TestDeadMemoryIsUnmapped replaces a rank again and again: the memory of the dead ones does not pile up in the others,
-// though they have groups that nobody uses, and losses that nobody was told of.
+// A rank is replaced repeatedly. The survivors unmap the dead processes' memory, although they have idle groups with unreported losses.
 func TestDeadMemoryIsUnmapped(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

@@ -9,8 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// TestMessagesOutliveALeave: a rank that has nothing left to do leaves, and the others finish what they have to say to each
-// other. Their next collective returns the loss, as any.
+// After a rank leaves, messages between the others continue. Their next collective returns the loss as usual.
 func TestMessagesOutliveALeave(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Mode, cfg.Options.Timeout = Raise, 10*time.Second
@@ -38,8 +37,8 @@ func TestMessagesOutliveALeave(t *testing.T) {
 	})
 }
 
-// TestLeaveAgain: a Leave whose time is over while the others take their leave of it is not taken back. Nothing new is issued, and
-// the next Leave waits for the rest.
+// A Leave that times out while the others agree on it is not undone. Nothing new can be issued, and the next Leave waits for the
+// agreement.
 func TestLeaveAgain(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)
@@ -62,7 +61,7 @@ func TestLeaveAgain(t *testing.T) {
 		require.True(t, more, "it has said that of what was sent before")
 		require.Eventually(t, func() bool { return !g.p2p.Sending() }, 5*time.Second, time.Millisecond)
 
-		one, two := hold(ws[1]), hold(ws[2]) // without them nothing is agreed
+		one, two := hold(ws[1]), hold(ws[2]) // no view change is possible without them
 		early = ws[0].Leave(soon())
 		_, err := g.Barrier(ctx)
 		sent = g.Send(ctx, U8([]byte{4}), 1, 0)

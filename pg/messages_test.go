@@ -28,8 +28,7 @@ func waits(ctx context.Context, works ...*Work) error {
 	return nil
 }
 
-// TestSendsBeforeReceives: ranks that all start to send much more than Window and only then receive, in whatever order, come
-// to an end.
+// Ranks that all start sends of much more than Window, and only then receive in any order, do not deadlock.
 func TestSendsBeforeReceives(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)
@@ -60,7 +59,7 @@ func TestSendsBeforeReceives(t *testing.T) {
 					if in[from] == nil {
 						in[from] = make([][]byte, n)
 					}
-					k := n - 1 - k // the other way round: those that come first are wanted last
+					k := n - 1 - k // in reverse: the first to arrive are received last
 					in[from][k] = make([]byte, size)
 					x, err := w.StartRecv(U8(in[from][k]), from, uint32(k))
 					if err != nil {
@@ -90,8 +89,7 @@ func TestSendsBeforeReceives(t *testing.T) {
 	})
 }
 
-// TestPostedReceivesTakeMessagesOnArrival: a receive that is there first takes its message past a full window, straight into its buffer, and
-// what fills the window stays within it.
+// A posted receive takes its message straight into its buffer, even if the window is full. Buffered messages stay within the window.
 func TestPostedReceivesTakeMessagesOnArrival(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 2, cfg)
@@ -121,7 +119,7 @@ func TestPostedReceivesTakeMessagesOnArrival(t *testing.T) {
 			require.False(t, works[i].Done())
 		}
 		clear(b)
-		require.NoError(t, ws[1].Recv(ctx, U8(b), 0, 3)) // one that comes later than the question for room
+		require.NoError(t, ws[1].Recv(ctx, U8(b), 0, 3)) // a receive that is posted after the sender has asked for room
 		require.EqualValues(t, 7, b[size-1])
 		require.EqualValues(t, Window, holds(t, ws[1].Group, 0))
 		for range 4 {
@@ -134,8 +132,8 @@ func TestPostedReceivesTakeMessagesOnArrival(t *testing.T) {
 	})
 }
 
-// TestOrderOfReceives: those for the same messages get them in the order of the calls, whether they name the sender or not; a
-// message that does not fit one goes to the next.
+// Receives that match the same messages get them in the order of the calls, whether or not they name the sender. A message that does not
+// fit one goes to the next.
 func TestOrderOfReceives(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)
@@ -165,7 +163,7 @@ func TestOrderOfReceives(t *testing.T) {
 		require.NoError(t, waits(ctx, works[3]))
 		require.Equal(t, []any{1, []byte{9}}, []any{works[3].From(), in[3]})
 
-		// What has come already is taken in the order in which it came.
+		// Buffered messages are received in the order of their arrival.
 		require.NoError(t, ws[1].Send(ctx, U8([]byte{5}), 2, 4))
 		require.Eventually(t, func() bool { return holds(t, ws[2].Group, 1) > 0 }, 5*time.Second, time.Millisecond)
 		require.NoError(t, ws[0].Send(ctx, U8([]byte{6}), 2, 4))
@@ -189,7 +187,7 @@ func TestMessagesInAnyOrder(t *testing.T) {
 		cfg.Wrap = func(l device.Link) device.Link {
 			return selectiveLink{l, func(f *device.Frame) bool { return n.Add(1)%5 == 0 }}
 		}
-		cfg.Options.Timeout = 90 * time.Second // not the time is proven, on a machine that is busy
+		cfg.Options.Timeout = 90 * time.Second // generous, since the machine may be busy
 		ws := worlds(t, 3, cfg)
 		ctx := within(t, 100*time.Second)
 		const tags, each = 3, 8
@@ -260,8 +258,8 @@ func TestMessagesInAnyOrder(t *testing.T) {
 	})
 }
 
-// TestStartedMessagesEnd: by a deadline of their own, by a loss, by the end of the group; nothing touches their buffers then,
-// and no goroutine is left.
+// Started messages end by their own timeout, by a loss, or with the group. Nothing touches their buffers afterwards, and no goroutine is
+// left.
 func TestStartedMessagesEnd(t *testing.T) {
 	for _, mode := range []Mode{Continue, Raise} {
 		t.Run(mode.String(), func(t *testing.T) {
@@ -339,7 +337,7 @@ func TestStartedMessagesEnd(t *testing.T) {
 	}
 }
 
-// TestReceiveWithdrawnInTheMiddle: what has come stays for the next receive.
+// If a receive is cancelled in mid-message, the next receive gets the whole message.
 func TestReceiveWithdrawnInTheMiddle(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		var slow atomic.Bool
@@ -375,7 +373,7 @@ func TestReceiveWithdrawnInTheMiddle(t *testing.T) {
 	})
 }
 
-// TestThen: f is called once for each Work, whoever drives it, and may use the group.
+// Then calls f once for each Work, whichever goroutine drives it, and f may use the group.
 func TestThen(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 2, cfg)
@@ -396,7 +394,7 @@ func TestThen(t *testing.T) {
 					}
 					done <- nil
 				})
-				if i%3 == 0 { // somebody else waits too
+				if i%3 == 0 { // another goroutine waits too
 					go func() { _, _ = a.Wait(ctx) }()
 				}
 				b := []byte{0}
@@ -442,7 +440,7 @@ func TestThen(t *testing.T) {
 	})
 }
 
-// TestWaitingInRecvAny: who does is not late for an operation, and on no ring: somebody else may send.
+// A rank that waits in RecvAny is not late for an operation. Nor is it part of a deadlock, since another rank may send.
 func TestWaitingInRecvAny(t *testing.T) {
 	ws := worlds(t, 3, Config{})
 	ctx := within(t, 30*time.Second)

@@ -14,8 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// TestNamed: members alone make groups, in both modes, one after the other and again under the same name; who is none does
-// something else meanwhile.
+// Members create named groups in both modes, in sequence and with reused names, while the other ranks do something else.
 func TestNamed(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
@@ -59,7 +58,7 @@ func TestNamed(t *testing.T) {
 	})
 }
 
-// TestNamedMismatch: who gives other arguments hears whose they are not, and the others do not go on without it.
+// A member with different arguments gets an error that names the other rank, and the others do not continue without it.
 func TestNamedMismatch(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)
@@ -67,7 +66,7 @@ func TestNamedMismatch(t *testing.T) {
 		errs := onAll(ws, func(w *World) error {
 			o := Options{SlotBytes: 8 << 10, Timeout: 10 * time.Second}
 			if w.Rank() == 1 {
-				time.Sleep(50 * time.Millisecond) // so that another one's proposal is the first
+				time.Sleep(50 * time.Millisecond) // so that another rank's proposal comes first
 				o.Depth = 2
 			}
 			_, err := w.Named(ctx, "g", []int{0, 1, 2}, o)
@@ -86,8 +85,8 @@ func TestNamedMismatch(t *testing.T) {
 	})
 }
 
-// TestNamedMeanwhile: members come at their own time, a rank that is none and one that is die between them, and all that are
-// left get the group, or the same loss.
+// The members call Named at different times, and a non-member and a member die in between. All survivors get the group, or the same
+// loss.
 func TestNamedMeanwhile(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
@@ -139,8 +138,8 @@ func TestNamedMeanwhile(t *testing.T) {
 	})
 }
 
-// TestNamedFound: a replacement finds the group by its name, and takes part in a later one; what was closed before it came does
-// not stand in its way.
+// A replacement finds its group by name, and takes part in creating a later one. Groups that were closed before it joined do not
+// interfere.
 func TestNamedFound(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))

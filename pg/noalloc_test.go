@@ -12,13 +12,13 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestSmallOperationsDoNotAllocate: in the steady state, for all ranks together.
+// Counts the allocations of all ranks together, in the steady state.
 func TestSmallOperationsDoNotAllocate(t *testing.T) {
 	for _, mode := range []Mode{Continue, Raise} {
 		for _, n := range []int{1, 2, 3} {
 			t.Run(fmt.Sprint(mode, n), func(t *testing.T) {
 				ws := worlds(t, n, Config{Options: Options{Mode: mode}})
-				ctx, cancel := context.WithCancel(context.Background()) // one that can end, as a caller's has
+				ctx, cancel := context.WithCancel(context.Background()) // cancellable, as a real caller's is
 				defer cancel()
 				loop := func(rounds int) {
 					all(t, ws, func(w *World) error {
@@ -49,7 +49,7 @@ func TestSmallOperationsDoNotAllocate(t *testing.T) {
 				runtime.ReadMemStats(&after)
 				perOp := float64(after.Mallocs-before.Mallocs) / float64(4*rounds*n)
 				t.Logf("%.4f allocations an operation", perOp)
-				require.Less(t, perOp, 0.05) // starting the goroutines, and what sleeps
+				require.Less(t, perOp, 0.05) // allows for starting the goroutines, and for sleeps
 				if n == 1 {
 					w, x := ws[0], F32(make([]float32, 4))
 					require.Zero(t, testing.AllocsPerRun(100, func() { _, _ = w.AllReduce(ctx, x, x, dtype.Sum) }))
@@ -60,8 +60,7 @@ func TestSmallOperationsDoNotAllocate(t *testing.T) {
 	}
 }
 
-// TestNoOperationAllocates: each of the blocking ones, in the steady state; the world can grow, so the sizes that the
-// caller gives are not those that the operation needs.
+// No blocking operation allocates in the steady state. The world can grow, so the caller's counts have to be padded.
 func TestNoOperationAllocates(t *testing.T) {
 	for _, n := range []int{1, 2} {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
@@ -119,7 +118,7 @@ func TestNoOperationAllocates(t *testing.T) {
 					}
 					return nil
 				}
-				least := 1e9 // of several tries: the runtime and the loop allocate now and then
+				least := 1e9 // the best of several tries, since the runtime and the event loop sometimes allocate
 				for range 5 {
 					done := make(chan error, n)
 					for r := 1; r < n; r++ {

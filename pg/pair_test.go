@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// pairOf runs a dispatch and its combine, with own between the two.
+// pairOf runs a dispatch and its combine, and the caller's own work between them.
 func pairOf(ctx context.Context, g *Group, own func()) (Result, error) {
 	x := Exchange{
 		Sizes: make([]int, g.Size()),
@@ -30,8 +30,7 @@ func pairOf(ctx context.Context, g *Group, own func()) (Result, error) {
 	return p.Combined(ctx)
 }
 
-// TestLateBetweenTheHalves: a rank that has dispatched and stays in its own code is as late as one that has not come at all.
-// How long all of them compute between the halves is not lateness.
+// A rank that dispatches and then stays in its own code is as late as one that never dispatches.
 func TestLateBetweenTheHalves(t *testing.T) {
 	t.Parallel()
 	links(t, func(t *testing.T, cfg Config) {

@@ -43,8 +43,8 @@ func (a loopArgs) start(t testing.TB, opts ...harness.Option) *harness.Proc {
 	return harness.Start(t, fmt.Sprintf("rank %d", a.Rank), "loop", []string{string(b)}, opts...)
 }
 
-// loopProgram reduces its rank in a loop and prints every change of the set with the time since boot at which the first
-// operation of the new version was complete.
+// loopProgram reduces its rank in a loop. It prints every change of the active set, with the time since boot at which the first
+// operation of the new epoch completed.
 func loopProgram(args []string, out io.Writer) error {
 	var a loopArgs
 	if err := json.Unmarshal([]byte(args[0]), &a); err != nil {

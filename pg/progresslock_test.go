@@ -17,14 +17,13 @@ import (
 
 func barrier() *collectives.Call { return &collectives.Call{Kind: collectives.Barrier} }
 
-// sleeps waits until somebody drives the group and has nothing to do.
+// awaitSleepingDriver waits until the group's driver sleeps.
 func awaitSleepingDriver(t testing.TB, g *Group) {
 	t.Helper()
 	require.Eventually(t, func() bool { return g.lock.holderAsleep() }, 10*time.Second, 100*time.Microsecond)
 }
 
-// TestWaitOnFinishedWork: it returns while another goroutine waits for a later operation, which the peer issues only when it
-// hears of that.
+// Wait returns while another goroutine waits for a later operation, which the peer issues only after that return.
 func TestWaitOnFinishedWork(t *testing.T) {
 	for _, late := range []bool{false, true} { // it is done when Wait is called, or while it waits
 		links(t, func(t *testing.T, cfg Config) {
@@ -72,8 +71,8 @@ func TestWaitOnFinishedWork(t *testing.T) {
 	}
 }
 
-// TestStartBehindAnother: issuing does not wait for the operations of other goroutines, sequences are in the order of the
-// calls, and more than Depth may be outstanding.
+// Issuing does not wait for other goroutines' operations. Sequence numbers follow the order of the calls, and more than Depth operations
+// may be outstanding.
 func TestStartBehindAnother(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 2, cfg)
@@ -124,8 +123,7 @@ func TestStartBehindAnother(t *testing.T) {
 	})
 }
 
-// TestManyCallers: goroutines that issue, wait and give up waiting, all at once: each operation ends once, and nothing is
-// left in line.
+// Many goroutines issue, wait and cancel their waits at once. Each operation ends once, and no waiter is left.
 func TestManyCallers(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 2, cfg)
@@ -135,7 +133,7 @@ func TestManyCallers(t *testing.T) {
 			var eg errgroup.Group
 			seen := make([]atomic.Int32, 2*callers*rounds+1)
 			for c := range callers {
-				eg.Go(func() error { // every operation is a barrier, so that their order is no matter
+				eg.Go(func() error { // all operations are barriers, so their order does not matter
 					for i := range rounds {
 						res, err := w.Barrier(ctx)
 						if err != nil {
@@ -189,8 +187,8 @@ func TestManyCallers(t *testing.T) {
 	})
 }
 
-// TestPairBehindAnother: a goroutine waits for an operation after a pair, which only its own goroutine can step; and two
-// goroutines have a pair each.
+// A goroutine waits for an operation that follows another goroutine's pair, which only that one can step. Then two goroutines have a
+// pair each.
 func TestPairBehindAnother(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Mode, cfg.Options.Pairs = Raise, true
@@ -265,8 +263,7 @@ func TestPairBehindAnother(t *testing.T) {
 	})
 }
 
-// TestWaiterIsCancelled: a blocking operation whose context ends while another goroutine drives aborts the group, as one that
-// drives itself does; what the other one waits for fails with it.
+// Cancelling a blocking operation aborts the group, even while another goroutine drives it. That goroutine's operation fails too.
 func TestWaiterIsCancelled(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	ctx := within(t, 30*time.Second)
@@ -291,7 +288,7 @@ func TestWaiterIsCancelled(t *testing.T) {
 	}
 }
 
-// TestLossReachesWaiters: a loss ends the waits of all goroutines, one call returns it, and the group goes on.
+// A loss ends the waits of all goroutines. One call reports it, and the group continues.
 func TestLossReachesWaiters(t *testing.T) {
 	ws := worlds(t, 3, Config{Options: Options{Mode: Raise}})
 	ctx := within(t, 30*time.Second)
@@ -323,7 +320,7 @@ func TestLossReachesWaiters(t *testing.T) {
 	})
 }
 
-// TestAbortRefuses: from the return of Abort on nothing of the caller is issued, and it gets the error of the others.
+// After Abort returns, the rank issues nothing, and gets the same error as the others.
 func TestAbortRefuses(t *testing.T) {
 	for n := 1; n <= 2; n++ {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// gone closes a world, which is a death to the others, and waits until all of them have a view without it.
+// closeAndAwaitLoss closes a world, which the others see as a death, and waits until all have a view without it.
 func closeAndAwaitLoss(t testing.TB, ws []*World, r int) {
 	t.Helper()
 	require.NoError(t, ws[r].Close())
@@ -35,8 +35,8 @@ func sum64(w *Group, ctx context.Context, x int64) (int64, Result, error) {
 	return b[0], res, err
 }
 
-// TestRaise: the first call after the cut returns the loss, the one after it goes on, on every survivor, whether an
-// operation was in flight or not. Boundary neither reports nor resumes.
+// On every survivor, the first call after the cut returns the loss and the next one succeeds, whether or not an operation was in flight.
+// Boundary neither reports nor acknowledges a loss.
 func TestRaise(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Mode = Raise
@@ -82,7 +82,7 @@ func TestRaise(t *testing.T) {
 	})
 }
 
-// TestRaiseAsync: what is in flight beyond the cut fails in its Work, whoever waits for it first, and is one loss.
+// All Works after the cut fail, whichever is awaited first, and count as one loss.
 func TestRaiseAsync(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Mode = Raise
@@ -98,7 +98,7 @@ func TestRaiseAsync(t *testing.T) {
 		ready.Add(2)
 		for _, w := range []*World{ws[0], ws[2]} {
 			wg.Go(func() {
-				x := make([][]int64, 6) // more than have bytes in flight
+				x := make([][]int64, 6) // more than Depth
 				var ks []*Work
 				for i := range x {
 					x[i] = []int64{1}
@@ -124,7 +124,7 @@ func TestRaiseAsync(t *testing.T) {
 	})
 }
 
-// TestManualResume: nothing goes on before Resume, and each loss wants one.
+// Operations fail until Resume, and each loss needs its own Resume.
 func TestManualResume(t *testing.T) {
 	ws := worlds(t, 3, Config{Options: Options{Mode: Raise, ManualResume: true}})
 	ctx := within(t, 30*time.Second)
@@ -151,7 +151,7 @@ func TestManualResume(t *testing.T) {
 	}
 }
 
-// TestTwoLosses: two losses that one rank finds at once and another one by one are two errors on both.
+// Two losses give two errors, both on a rank that finds them together and on one that finds them separately.
 func TestTwoLosses(t *testing.T) {
 	ws := worlds(t, 4, Config{Options: Options{Mode: Raise}})
 	ctx := within(t, 30*time.Second)
@@ -173,7 +173,7 @@ func TestTwoLosses(t *testing.T) {
 	}
 }
 
-// TestMessages: a message belongs to the version in which it was sent.
+// A message belongs to the epoch in which it was sent.
 func TestMessages(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Mode = Raise
@@ -197,7 +197,7 @@ func TestMessages(t *testing.T) {
 		require.Equal(t, "new", string(b))
 		require.ErrorAs(t, ws[2].Send(ctx, U8(b), 1, 1), new(*RankLost))
 
-		// Long ones, from two goroutines, do not mix.
+		// Long messages from two goroutines do not interleave.
 		var wg sync.WaitGroup
 		for k := range 2 {
 			wg.Go(func() {
@@ -224,7 +224,7 @@ func TestMessages(t *testing.T) {
 	})
 }
 
-// TestManyGroups makes and closes groups again and again, more than a host has words or a process memory for: it comes back.
+// Creates and closes more groups than fit into the host's control words or the process's memory, so both must be reused.
 func TestManyGroups(t *testing.T) {
 	t.Parallel()
 	links(t, func(t *testing.T, cfg Config) {

@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// rationed is a link that has room for so many frames of KindName.
+// limitedNameLink is a link that accepts only a given number of KindName frames.
 type limitedNameLink struct {
 	device.Link
 	left *atomic.Int64
@@ -32,13 +32,13 @@ func (l limitedNameLink) Send(f *device.Frame) error {
 
 const plenty = 1 << 30
 
-// naming is a world whose ranks make the group "g", each when it is told to.
+// naming is a world whose ranks each create the group "g" on request.
 type naming struct {
 	t     *testing.T
 	ctx   context.Context
 	cfg   Config
 	ws    []*World
-	left  []atomic.Int64 // by rank: see rationed
+	left  []atomic.Int64 // by rank; see limitedNameLink
 	slots []int
 	opts  Options
 	calls sync.WaitGroup
@@ -73,7 +73,7 @@ func (x *naming) join(r int, again bool) error {
 	return err
 }
 
-// replace lets a replacement of a dead rank in.
+// replace admits a replacement for a dead rank.
 func (x *naming) replace(r int) error {
 	others := slices.Delete(slices.Clone(x.ws), r, r+1)
 	joined := make(chan error, 1)
@@ -89,7 +89,7 @@ func (x *naming) replace(r int) error {
 	return errors.Join(append(errs, <-joined)...)
 }
 
-// call has ranks begin, and gives each the time to come as far as it can.
+// call starts Named on the ranks, and gives each the time to get as far as it can.
 func (x *naming) call(ranks ...int) {
 	for _, r := range ranks {
 		w, slots := x.ws[r], x.slots
@@ -98,7 +98,7 @@ func (x *naming) call(ranks ...int) {
 	}
 }
 
-// works wants one group of these ranks, in one version.
+// works checks that these ranks have one group, in one epoch.
 func (x *naming) works(ranks ...int) {
 	x.t.Helper()
 	x.calls.Wait()
@@ -167,7 +167,7 @@ func TestNamedOvertaken(t *testing.T) {
 	})
 }
 
-// TestNamedStopped: a member that does not answer is late, by name, and those whom it holds up are not.
+// A member that does not answer is evicted as late, and the members that wait for it are not.
 func TestNamedStopped(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for answers := range int64(2) { // with one, rank 0 waits in the group for rank 2, which waits for an answer
@@ -186,7 +186,7 @@ func TestNamedStopped(t *testing.T) {
 	})
 }
 
-// TestNamedUnheard: the wait ends also where nobody is to blame.
+// The wait also ends if no rank can be blamed.
 func TestNamedUnheard(t *testing.T) {
 	x := newNaming(t, Config{ArenaBytes: 32 << 20, HeartbeatLimit: 400 * time.Millisecond, Options: Options{SlotBytes: 64 << 10}}, 2, Raise, 0, 1)
 	x.opts.Timeout = 100 * time.Millisecond
@@ -199,7 +199,7 @@ func TestNamedUnheard(t *testing.T) {
 	}
 }
 
-// TestNamedAgain: who gives up before it is agreed hears whom it waited for, and may call again.
+// A member that gives up before the agreement learns which rank it was waiting for, and may call again.
 func TestNamedAgain(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
@@ -213,7 +213,7 @@ func TestNamedAgain(t *testing.T) {
 	})
 }
 
-// TestNamedWithDifferentRanks: other slots are a mismatch, and nobody is lost for it. Without a common member they are another group.
+// Different ranks under one name are a mismatch, and evict no rank. Disjoint ranks form separate groups.
 func TestNamedWithDifferentRanks(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		x := newNaming(t, cfg, 3, Raise, 1, 2)
@@ -238,7 +238,7 @@ func TestNamedWithDifferentRanks(t *testing.T) {
 	})
 }
 
-// TestNamedAllReplaced: a name comes again and again, until nobody is left who knew its first group.
+// A name is reused until all members of its first group have been replaced.
 func TestNamedAllReplaced(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
@@ -255,8 +255,7 @@ func TestNamedAllReplaced(t *testing.T) {
 	})
 }
 
-// TestNamedReplacedMeanwhile: other goroutines of the members call Boundary while they agree. The replacement enters after that, and
-// finds the group.
+// Other goroutines of the members call Boundary during the agreement. The replacement is admitted afterwards, and finds the group.
 func TestNamedReplacedMeanwhile(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		x := newNaming(t, cfg, 3, Continue, 0, 1, 2)

@@ -16,7 +16,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
 
-// TestReplaceLiveMember starts a replacement of a rank that lives: it is never refused, and the old one is out.
+// A replacement for a live rank is always admitted, and the old process is evicted.
 func TestReplaceLiveMember(t *testing.T) {
 	t.Parallel()
 	for _, l := range []string{"auto", "tcp"} {
@@ -71,7 +71,7 @@ func TestExtraRanks(t *testing.T) {
 				require.Contains(t, err.Error(), "capacity")
 				require.Contains(t, err.Error(), "refused")
 			}
-			// One dies, and its place is free.
+			// One dies, which frees its rank.
 			ps[3].Signal(syscall.SIGKILL)
 			activeAs(t, ps[0], 10*time.Second, 0, 1, 2)
 			p := loopArgs{Rank: -1, Dir: dir, Links: l, Rejoin: true}.start(t)
@@ -111,7 +111,7 @@ func TestTwoJoinersAtOnce(t *testing.T) {
 	}
 }
 
-// TestJoinersDie kills joiners at any moment: the members go on, and the one that lives gets in.
+// Joiners are killed at arbitrary moments. The members continue, and the joiner that survives is admitted.
 func TestJoinersDie(t *testing.T) {
 	t.Parallel()
 	rnd := rand.New(rand.NewPCG(uint64(time.Now().UnixNano()), 0))
@@ -146,7 +146,7 @@ func TestJoinersDie(t *testing.T) {
 	}
 }
 
-// TestJoinOverTwoHosts: a rank of the other host is replaced, and one more comes there.
+// A rank on the other host is replaced, and an extra rank joins there.
 func TestJoinOverTwoHosts(t *testing.T) {
 	hosts := harness.Hosts(t, 2)
 	dir := t.TempDir()
@@ -158,7 +158,7 @@ func TestJoinOverTwoHosts(t *testing.T) {
 		_, err := p.Line("epoch 1 ", 20*time.Second)
 		require.NoError(t, err)
 	}
-	// Two come to a host of which no member is, or was.
+	// Two ranks join on a host that has never had a member.
 	ps = append(ps, start(2, 1, true), start(3, 1, true))
 	for _, p := range ps {
 		activeAs(t, p, 20*time.Second, 0, 1, 2, 3)
@@ -173,7 +173,7 @@ func TestJoinOverTwoHosts(t *testing.T) {
 	}
 }
 
-// TestAllGone: when all members are dead a replacement says so, and does not wait for ever.
+// If all members are dead, a replacement fails instead of waiting for ever.
 func TestAllGone(t *testing.T) {
 	t.Parallel()
 	for _, l := range []string{"auto", "tcp"} {
@@ -194,7 +194,7 @@ func TestAllGone(t *testing.T) {
 	}
 }
 
-// A newcomer looks for members at all addresses at once: those of a host that is dead keep it from none that lives.
+// A joiner tries all members' addresses at once, so a dead host does not delay it.
 func TestDeadMembersDoNotDelayJoiner(t *testing.T) {
 	ws := worlds(t, 1, Config{Capacity: 2})
 	var peers []string
@@ -207,8 +207,8 @@ func TestDeadMembersDoNotDelayJoiner(t *testing.T) {
 	rejoined(t, within(t, 6*bootstrap.LinkTime), append(ws, nil), 1, Config{Peers: peers})
 }
 
-// A newcomer that is refused because it was a member, and had not heard of it, comes in as another process. It need not be
-// started again for that.
+// A joiner may be refused as a former member, after an admission that it never heard of. It then joins under a new identity, without a
+// restart.
 func TestFormerMemberComesBack(t *testing.T) {
 	w, ctx := worlds(t, 1, Config{Capacity: 2})[0], within(t, 30*time.Second)
 	in := make(chan error, 1)
@@ -235,7 +235,7 @@ func TestFormerMemberComesBack(t *testing.T) {
 		return n
 	}
 	asks(asks(mesh.Nonce{}))
-	for { // the first may still be let in, as the machine here did not refuse it itself
+	for { // the first identity may still be admitted, since the protocol itself did not refuse it
 		select {
 		case err := <-in:
 			require.NoError(t, err)

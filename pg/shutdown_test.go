@@ -15,8 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// endProgram is an ordinary program: it computes a little, meets the others once more, and ends in one of the ways in which
-// programs do.
+// endProgram computes a little, runs one last operation, and exits in one of the usual ways.
 func endProgram(args []string, out io.Writer) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()
@@ -59,9 +58,8 @@ func endProgram(args []string, out io.Writer) error {
 	return nil
 }
 
-// TestOrdinaryEnds: programs that end right after their last operation do not hear of each other's end, and it takes no time.
-// Without Leave that holds where ranks read each other's memory: over sockets what the last operation still needs of a
-// process may end with it.
+// Programs that exit right after their last operation do so promptly, and do not see each other as lost. Without Leave, that holds only
+// over shared memory. Over sockets, data that the last operation needs may be lost with its process.
 func TestOrdinaryEnds(t *testing.T) {
 	for _, how := range []string{"leave", "close", "exit"} {
 		for _, l := range []string{"auto", "tcp"} {
@@ -98,7 +96,7 @@ func TestOrdinaryEnds(t *testing.T) {
 	}
 }
 
-// TestLeaveAfterASend: what was sent arrives, also if the sender leaves at once and the receiver looks later, or receives already.
+// A message arrives even if its sender leaves at once, whether the receive is posted before or after that.
 func TestLeaveAfterASend(t *testing.T) {
 	for _, mode := range []Mode{Continue, Raise} {
 		t.Run(mode.String(), func(t *testing.T) {
@@ -110,7 +108,7 @@ func TestLeaveAfterASend(t *testing.T) {
 					b := make([]byte, 3*Window)
 					all(t, ws, func(w *World) error {
 						switch w.Rank() {
-						case 0: // leads the change of the view, and hears of the end before rank 1 has got everything
+						case 0: // leads the view change, and learns of the end before rank 1 has all data
 							return nil
 						case 2:
 							b := make([]byte, len(b))

@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// slowWay is a store that leads to the others by a way on which a handshake takes seconds.
+// slowHandshakeStore is a store whose addresses lead through a relay that delays a handshake by seconds.
 type slowHandshakeStore struct {
 	rendezvous.Store
 	t  *testing.T
@@ -59,7 +59,7 @@ func (s *slowHandshakeStore) way(to string) string {
 	return s.by[to]
 }
 
-// slowly passes on what comes, the first pieces late.
+// slowly relays data, and delays the first pieces.
 func slowly(to, from net.Conn) {
 	defer to.Close()
 	b := make([]byte, 64<<10)
@@ -76,8 +76,8 @@ func slowly(to, from net.Conn) {
 	_, _ = io.Copy(to, from)
 }
 
-// TestSlowHandshake: founders on a busy machine finish their handshakes, however long they take. One that was given up after a
-// second left half a link, whose loss ended the founding.
+// Founders finish their handshakes, however long those take. An abandoned handshake would leave half a link, whose loss would end the
+// founding.
 func TestSlowHandshake(t *testing.T) {
 	mem := rendezvous.NewMem()
 	ctx := within(t, 20*time.Second)
@@ -86,7 +86,7 @@ func TestSlowHandshake(t *testing.T) {
 	for r := range ws {
 		eg.Go(func() (err error) {
 			cfg := Config{Rank: r, Size: 2, Store: mem, Links: "tcp"}
-			if r == 1 { // it dials
+			if r == 1 { // this rank dials
 				cfg.Store = &slowHandshakeStore{Store: mem, t: t, by: map[string]string{}, pass: slowly}
 			}
 			ws[r], err = Join(ctx, cfg)
@@ -122,7 +122,7 @@ func TestAReceiverOnAFullLinkIsNotLate(t *testing.T) {
 	for r := range ws {
 		eg.Go(func() (err error) {
 			cfg := Config{Rank: r, Size: 2, Store: mem, Links: "tcp", HeartbeatLimit: 4 * time.Second, Options: Options{Timeout: 100 * time.Millisecond}}
-			if r == 1 { // it dials
+			if r == 1 { // this rank dials
 				cfg.Store = &slowHandshakeStore{Store: mem, t: t, by: map[string]string{}, pass: throttled}
 			}
 			ws[r], err = Join(ctx, cfg)

@@ -117,7 +117,7 @@ func sharesProgram(args []string, out io.Writer) error {
 			if _, err := f(); err != nil {
 				return err
 			}
-			if _, err := w.Barrier(ctx); err != nil { // a rank may have nothing to take, and return early
+			if _, err := w.Barrier(ctx); err != nil { // a rank may have nothing to receive, and return early
 				return err
 			}
 			took[i] = append(took[i], time.Since(begin))
@@ -132,7 +132,7 @@ func sharesProgram(args []string, out io.Writer) error {
 	return w.Leave(ctx)
 }
 
-// BenchmarkShares compares what reduce_scatter and reduce take with an all_reduce of the same input, above a slot's size.
+// BenchmarkShares compares reduce_scatter and reduce with an all_reduce of the same input, which is larger than a staging buffer.
 func BenchmarkShares(b *testing.B) {
 	for _, l := range []string{"auto", "tcp"} {
 		for _, n := range []int{2, 4} {

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestStartWaitsForProgressLock: not for ever, and it has issued nothing then; the end of the world ends it too.
+// Start waits for the progress lock only until the timeout or the end of the world, and has then issued nothing.
 func TestStartWaitsForProgressLock(t *testing.T) {
 	ws := worlds(t, 2, Config{Options: Options{Timeout: 500 * time.Millisecond}})
 	ctx := within(t, 30*time.Second)
@@ -25,7 +25,7 @@ func TestStartWaitsForProgressLock(t *testing.T) {
 	require.Zero(t, g.queue.lastSeq())
 
 	started := make(chan error, 1)
-	go func() { // its turn comes
+	go func() { // the lock becomes free
 		w, err := g.Start(call)
 		if err == nil {
 			_, err = w.Wait(ctx)

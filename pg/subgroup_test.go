@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// hold stops the loop of a world until the function that it returns is called.
+// hold blocks a world's event loop until the returned function is called.
 func hold(w *World) (goOn func()) {
 	in, out := make(chan struct{}), make(chan struct{})
 	w.agent.Do(func() { close(in); <-out })
@@ -20,8 +20,7 @@ func hold(w *World) (goOn func()) {
 	return func() { close(out) }
 }
 
-// TestSubGivenUp: a rank gives Sub up after it has taken part, so that the others make the group. It fails for good on
-// them, and nobody is lost.
+// A rank cancels Sub after it has taken part, so the others create the group. The group fails permanently for them, and no rank is lost.
 func TestSubGivenUp(t *testing.T) {
 	for _, mode := range []Mode{Continue, Raise} {
 		t.Run(mode.String(), func(t *testing.T) {
@@ -36,7 +35,7 @@ func TestSubGivenUp(t *testing.T) {
 					}
 					return err
 				})
-				_ = ws[3].Close() // so that the version is not that of the founding
+				_ = ws[3].Close() // so that the epoch is not the first
 				ws = ws[:3]
 				all(t, ws, func(w *World) error {
 					for {
@@ -49,7 +48,7 @@ func TestSubGivenUp(t *testing.T) {
 						}
 					}
 				})
-				// Rank 0 gives up at once. It says so when its loop goes on: until then the others make the group.
+				// Rank 0 gives up at once, but reports that only when its event loop continues. The others create the group meanwhile.
 				goOn := hold(ws[0])
 				over, cancel := context.WithCancel(ctx)
 				cancel()
@@ -69,7 +68,7 @@ func TestSubGivenUp(t *testing.T) {
 				}
 				require.Less(t, time.Since(begin), 5*time.Second)
 				for _, err := range onAll(ws[1:], func(w *World) error { _, err := ps[w.Rank()].Barrier(ctx); return err }) {
-					require.ErrorIs(t, err, ErrFailed) // as after any operation that one gave up
+					require.ErrorIs(t, err, ErrFailed) // as after any cancelled operation
 				}
 				for _, err := range onAll(ws[1:], func(w *World) error { return gs[w.Rank()].Close(ctx) }) {
 					require.ErrorIs(t, err, ErrFailed)
@@ -87,7 +86,7 @@ func TestSubGivenUp(t *testing.T) {
 	}
 }
 
-// nothingWithout: no group waits to be failed for this rank.
+// requireNoMissingGroups checks that no group is waiting to be failed because this rank lacks it.
 func requireNoMissingGroups(t *testing.T, w *World) {
 	require.Eventually(t, func() bool {
 		var n int
@@ -98,7 +97,7 @@ func requireNoMissingGroups(t *testing.T, w *World) {
 	}, 10*time.Second, time.Millisecond)
 }
 
-// TestSubGivenUpBefore: as TestSubGivenUp, but the others do not come to it before the parent has failed: no group is made.
+// Like TestSubGivenUp, but the parent fails before the others call Sub, so no group is created.
 func TestSubGivenUpBefore(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)
@@ -151,8 +150,8 @@ func TestChildIDs(t *testing.T) {
 	put((&Group{w: w, id: worldID}).childID(1, 7))
 }
 
-// TestSubTooSlow: more views come while a rank makes a group than it remembers. It cannot know the group's versions, so
-// the group fails for good.
+// While a rank creates a group, there are more view changes than it keeps. It cannot know the group's cuts, so the group fails
+// permanently.
 func TestSubTooSlow(t *testing.T) {
 	ctx := within(t, 60*time.Second)
 	ws := worlds(t, 4, Config{ArenaBytes: 16 << 20, Options: Options{SlotBytes: 64 << 10, Timeout: 20 * time.Second}})
@@ -174,7 +173,7 @@ func TestSubTooSlow(t *testing.T) {
 		}
 	}
 	all(t, ws, func(w *World) error { _, err := w.Sub(ctx, []int{0, 1}, o); return err })
-	views(keptViews + 6) // before: that is nothing to the group
+	views(keptViews + 6) // earlier view changes do not matter to the group
 
 	gs := make([]*Group, 4)
 	var b groupOrigin
@@ -203,7 +202,7 @@ func TestSubTooSlow(t *testing.T) {
 	require.Less(t, time.Since(begin), 5*time.Second)
 
 	ws = []*World{ws[0], ws[1], ws[3]}
-	all(t, ws, func(w *World) error { // and others are made, in a version of long ago
+	all(t, ws, func(w *World) error { // other groups can still be created, in an old epoch
 		g, err := w.Sub(ctx, []int{0, 1, 3}, o)
 		if err == nil {
 			_, err = g.Barrier(ctx)
@@ -212,7 +211,7 @@ func TestSubTooSlow(t *testing.T) {
 	})
 }
 
-// TestSubOptions: what makes no sense is refused by name, before anything is issued.
+// Invalid options are rejected by name, before anything is issued.
 func TestSubOptions(t *testing.T) {
 	ws := worlds(t, 2, Config{ArenaBytes: 4 << 20, Options: Options{SlotBytes: 64 << 10}})
 	ctx := within(t, 30*time.Second)
@@ -234,7 +233,7 @@ func TestSubOptions(t *testing.T) {
 			require.ErrorContains(t, err, "new group: "+c.want)
 		}
 	}
-	// As much as may be asked for, and is not there.
+	// The largest valid size, which does not fit.
 	for _, opts := range []Options{{SlotBytes: maxSlotBytes, Depth: maxDepth / 2, Pairs: true}, {SlotBytes: 4096, Depth: maxDepth}} {
 		for _, err := range onAll(ws, func(w *World) error { _, err := w.Sub(ctx, nil, opts); return err }) {
 			require.ErrorContains(t, err, "no room for a group")

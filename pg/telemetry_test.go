@@ -42,7 +42,7 @@ func (a toldArgs) start(t testing.TB) *harness.Proc {
 	return harness.Start(t, fmt.Sprintf("rank %d", a.Rank), "told", []string{string(b)})
 }
 
-// toldProgram is a rank that does what it is told on stdin: "reduce N", or "admit": reduce until somebody has come in.
+// commandedProgram is a rank that follows commands on stdin: "reduce N", or "admit", which reduces until a joiner is admitted.
 func commandedProgram(args []string, out io.Writer) error {
 	var a toldArgs
 	if err := json.Unmarshal([]byte(args[0]), &a); err != nil {
@@ -145,7 +145,7 @@ func has(t *testing.T, got map[string]float64, want map[string]float64) {
 	}
 }
 
-// A world of processes is scraped while it works, after a kill, and when the dead has been replaced.
+// A world of processes is scraped while it runs, after a kill, and after the replacement has joined.
 func TestScrape(t *testing.T) {
 	t.Parallel()
 	dir, ps := t.TempDir(), make([]*harness.Proc, 3)
@@ -206,7 +206,8 @@ func must(s string, err error) string {
 	return s
 }
 
-// One rank stops taking part. It is dropped at the deadline, what all remember of it is written, and torch's analyser names it.
+// One rank stops taking part, and is evicted at the timeout. All ranks dump their flight recorders, and torch's analyser names the late
+// rank.
 func TestDumpNamesTheLateRank(t *testing.T) {
 	t.Parallel()
 	dir, dumps, ps := t.TempDir(), t.TempDir(), make([]*harness.Proc, 3)
@@ -233,7 +234,7 @@ func TestDumpNamesTheLateRank(t *testing.T) {
 	require.Len(t, events, 1)
 	require.Regexp(t, `^world-[0-9a-f]{8}\.epoch-2$`, events[0].Name())
 	at := filepath.Join(dumps, events[0].Name())
-	require.FileExists(t, filepath.Join(at, "serry_trace_rank_1")) // it was whole when the rank ended by the error
+	require.FileExists(t, filepath.Join(at, "serry_trace_rank_1")) // the dump was complete when the rank exited with the error
 	for _, r := range []int{0, 2} {
 		require.Eventually(t, func() bool { // survivors write in the background, and this file last
 			_, err := os.Stat(filepath.Join(at, fmt.Sprintf("serry_trace_rank_%d", r)))
@@ -264,8 +265,8 @@ func TestDumpNamesTheLateRank(t *testing.T) {
 	require.Contains(t, string(out), "missing ranks: {1}")
 }
 
-// Who cannot have the address is refused with the reason, and the other founders hear of it; a replacement is not refused. Who
-// finds the port taken has it when it is free.
+// A founder that cannot listen on the metrics address fails with the reason, and the other founders are told. A replacement joins
+// anyway, and takes the port once it is free.
 func TestMetricsPort(t *testing.T) {
 	st, err := rendezvous.Open(t.Context(), "mem://"+t.Name())
 	require.NoError(t, err)
@@ -296,7 +297,7 @@ func TestMetricsPort(t *testing.T) {
 	require.NoError(t, again.Close())
 }
 
-// A program with a server of its own gathers the metrics itself; where nobody asks, there are none.
+// A program with its own server can gather the metrics. Unless they are enabled, there are none.
 func TestGatherer(t *testing.T) {
 	ws := worlds(t, 1, Config{Metrics: true, Options: Options{Mode: Raise, Pairs: true}})
 	w, ctx := ws[0], t.Context()

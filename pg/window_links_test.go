@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
-// choosy is a link that has no room for some frames.
+// selectiveLink is a link that reports being full for some frames.
 type selectiveLink struct {
 	device.Link
 	full func(f *device.Frame) bool
@@ -27,7 +27,7 @@ func (l selectiveLink) Send(f *device.Frame) error {
 	return l.Link.Send(f)
 }
 
-// TestWindowOverFullLinks: what a link has no room for (parts, questions, credits) is sent again.
+// Frames that meet a full link (data, requests for room, credits) are resent.
 func TestWindowOverFullLinks(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		var n atomic.Int32
@@ -64,7 +64,7 @@ func TestWindowOverFullLinks(t *testing.T) {
 	})
 }
 
-// TestSendGivenUpInTheMiddle: its part takes no room, also if the receiver could not be told at once.
+// The sent part of a cancelled message takes no room in the window, even if the receiver could not be told at once.
 func TestSendGivenUpInTheMiddle(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, told := range []bool{true, false} {
@@ -97,13 +97,12 @@ func TestSendGivenUpInTheMiddle(t *testing.T) {
 	})
 }
 
-// torn says that the receiver does not know yet that a message was given up.
+// torn reports whether the receiver has yet to learn that a message was cancelled.
 func torn(g *Group, to int) bool {
 	return g.p2p.Usage(to).Torn
 }
 
-// TestCancelInTheMiddle: a send that is given up while the link has no room ends, and not only at its deadline. However often somebody
-// waits for it, that leaves nothing behind.
+// A send that is cancelled while the link is full ends before its timeout. Repeated waits for it leave no listeners behind.
 func TestCancelInTheMiddle(t *testing.T) {
 	var cut atomic.Bool
 	ws := worlds(t, 2, Config{Wrap: func(l device.Link) device.Link {
@@ -125,7 +124,7 @@ func TestCancelInTheMiddle(t *testing.T) {
 	cut.Store(false)
 	ctx := within(t, 20*time.Second)
 	require.NoError(t, ws[0].Send(ctx, U8([]byte{1}), 1, 1))
-	require.Eventually(t, func() bool { // a receive would take what has begun to come, until its end is known
+	require.Eventually(t, func() bool { // a receive would take the partial message until the cancellation arrives
 		return !ws[1].p2p.Usage(0).Arriving
 	}, 10*time.Second, time.Millisecond)
 	require.NoError(t, ws[1].Recv(ctx, U8([]byte{0}), 0, 1))

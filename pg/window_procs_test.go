@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// ringProgram sends in each step more than a window to the next active rank while it receives as much from the one before.
+// In each step, ringProgram sends more than a window to the next active rank, and receives as much from the previous one.
 func ringProgram(args []string, out io.Writer) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 90*time.Second)
 	defer cancel()
@@ -62,7 +62,7 @@ func ringProgram(args []string, out io.Writer) error {
 		})
 		return eg.Wait()
 	}
-	fresh := w.Joined().Replacement // it stands in the Boundary of its first step already
+	fresh := w.Joined().Replacement // a joiner is already in the Boundary of its first step
 	for {
 		if !fresh {
 			if _, err := w.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(step)) }); err != nil {
@@ -84,8 +84,7 @@ func ringProgram(args []string, out io.Writer) error {
 	}
 }
 
-// TestWindowSurvivesKills kills ranks in the middle of their messages and replaces them, again and again: nobody waits for
-// room that a dead process has taken with it.
+// Ranks are repeatedly killed in mid-message and replaced. No sender waits for room that a dead process had taken.
 func TestWindowSurvivesKills(t *testing.T) {
 	for _, l := range []string{"auto", "tcp"} {
 		t.Run(l, func(t *testing.T) {

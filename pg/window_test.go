@@ -15,19 +15,19 @@ import (
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
-// holds is what a group holds of a rank's messages, and asserts that its books say the same.
+// holds returns how much a group buffers of a rank's messages, and checks that against its counters.
 func holds(t testing.TB, g *Group, rank int) (n uint64) {
 	t.Helper()
 	require.NoError(t, g.p2p.Audit(rank))
 	return booked(g, rank)
 }
 
-// booked is holds without its walk over all messages, which would keep the receiver from its lock if it were polled.
+// booked is like holds, but reads only the counters. Polling holds would starve the receiver of its lock.
 func booked(g *Group, rank int) uint64 {
 	return g.p2p.Usage(rank).Held
 }
 
-// stuck waits until a call of g waits for a rank, and says in what.
+// stuck waits until a call on g is waiting for a rank, and returns which call.
 func stuck(t testing.TB, g *Group, rank int) (what string) {
 	t.Helper()
 	require.Eventually(t, func() bool {
@@ -38,7 +38,7 @@ func stuck(t testing.TB, g *Group, rank int) (what string) {
 	return what
 }
 
-// TestWindow: what a rank does not receive is held up to Window; the sender goes on as it is received.
+// A rank buffers unreceived messages up to Window, and the sender continues as they are received.
 func TestWindow(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Timeout = 2 * time.Minute
@@ -84,8 +84,8 @@ func TestWindow(t *testing.T) {
 	})
 }
 
-// TestLargerThanWindow: such a message goes when nothing else is held, also if its receiver has not said so by itself;
-// both sides may send one before they receive.
+// A message larger than Window is sent when nothing else is buffered, even if the receiver has not announced that. Both sides may send
+// one before they receive.
 func TestLargerThanWindow(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 2, cfg)
@@ -123,8 +123,8 @@ func fill(t testing.TB, ctx context.Context, g *Group, to int) {
 	}
 }
 
-// TestBlockedSendEnds: by its context, its deadline, the loss of the receiver, a loss that has to be returned first
-// (Raise), the end of the group or of the world; where the group goes on, the window is whole again.
+// A blocked send ends with its context, its timeout, the loss of the receiver, another loss in a Raise group, or the end of the group or
+// the world. If the group continues, the whole window is available again.
 func TestBlockedSendEnds(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Mode = Raise
@@ -146,7 +146,7 @@ func TestBlockedSendEnds(t *testing.T) {
 		require.ErrorIs(t, ws[0].Send(short, one, 1, 9), context.DeadlineExceeded)
 		cancel()
 
-		// Rank 3 is lost: who waits for rank 1 must return that first, and what was sent before it is dropped.
+		// Rank 3 is lost. A send that waits for rank 1 must report that first, and earlier messages are dropped.
 		ch := blocked(ws[0].Group, 1)
 		require.NoError(t, ws[2].Send(ctx, one, 1, 9)) // another sender has a window of its own
 		closeAndAwaitLoss(t, ws, 3)
@@ -189,7 +189,7 @@ func TestBlockedSendEnds(t *testing.T) {
 	})
 }
 
-// rejoined lets a process take a free slot at a Boundary of the others.
+// rejoined admits a new process to a free rank, at a Boundary of the others.
 func rejoined(t testing.TB, ctx context.Context, ws []*World, r int, cfg Config) {
 	t.Helper()
 	for _, w := range ws {
@@ -221,8 +221,7 @@ func rejoined(t testing.TB, ctx context.Context, ws []*World, r int, cfg Config)
 	t.Cleanup(func() { _ = w.Close() })
 }
 
-// TestWindowAfterRejoin: neither what the old process of a rank has not received nor what it has sent takes room of the new
-// one's windows, in both directions, again and again.
+// Messages to and from a rank's old process take no room in its replacement's windows, in either direction, over several replacements.
 func TestWindowAfterRejoin(t *testing.T) {
 	for _, mode := range []Mode{Continue, Raise} {
 		t.Run(mode.String(), func(t *testing.T) {
@@ -250,7 +249,7 @@ func TestWindowAfterRejoin(t *testing.T) {
 						}
 						return nil
 					})
-					if mode == Continue { // what the dead has sent is there
+					if mode == Continue { // the dead process's messages can still be received
 						for range 4 {
 							require.NoError(t, ws[0].Recv(ctx, U8(make([]byte, Window/4-p2p.MessageCost)), 1, 1))
 						}
@@ -278,7 +277,7 @@ func TestWindowAfterRejoin(t *testing.T) {
 	}
 }
 
-// TestDeadlockWithMessages: a ring of a barrier, a receive and a send names each in words.
+// The error for a cycle of a barrier, a receive and a send names all three.
 func TestDeadlockWithMessages(t *testing.T) {
 	ws := worlds(t, 3, Config{})
 	ctx := within(t, 60*time.Second)

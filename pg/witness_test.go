@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/witness"
 )
 
-// counted are registers in memory, and how many are there.
+// counted holds witness registers in memory, and counts them.
 type counted struct {
 	*witness.Memory
 	mu            sync.Mutex
@@ -47,7 +47,7 @@ func (r countedRegister) Remove(ctx context.Context) error {
 	return r.Witness.Remove(ctx)
 }
 
-// registers are those of the witnesses test://..., by the rest of the URL.
+// registers holds the registers of the test:// witnesses, by the rest of the URL.
 var registers = sync.OnceValue(func() func(string) *counted {
 	var all sync.Map
 	of := func(url string) *counted {
@@ -60,7 +60,7 @@ var registers = sync.OnceValue(func() func(string) *counted {
 	return of
 })
 
-// TestWitnessRegister: the founder makes one register, and who leaves last removes it.
+// The founder creates one register, and the last member to leave removes it.
 func TestWitnessRegister(t *testing.T) {
 	url := "test://" + t.Name()
 	r := registers()(url)
@@ -68,7 +68,7 @@ func TestWitnessRegister(t *testing.T) {
 	ctx := within(t, 20*time.Second)
 	all(t, ws, func(w *World) error { _, err := w.Barrier(ctx); return err })
 	r.mu.Lock()
-	left := len(r.made) - len(r.removed) // founders that came at once have each made one
+	left := len(r.made) - len(r.removed) // concurrent founders may each have created one
 	r.mu.Unlock()
 	require.Equal(t, 1, left)
 	name := fmt.Sprintf("%x", ws[0].identity.World)
@@ -78,7 +78,7 @@ func TestWitnessRegister(t *testing.T) {
 	require.NoError(t, r.World(name).Create(ctx, fault.FirstVote()), "the last one has removed it")
 }
 
-// TestWitnessIsMissing: a world that has a witness begins when the witness is there, and says what it waits for.
+// A world with a witness starts only once the witness is reachable, and says that it is waiting for it.
 func TestWitnessIsMissing(t *testing.T) {
 	url := "test://" + t.Name()
 	r := registers()(url)

@@ -56,7 +56,7 @@ type World struct {
 	isOver   chan struct{} // closed when over is set
 	left     chan struct{}
 	leftLast atomic.Bool     // this process was the last member when it left
-	witness  witness.Witness // nil: the world has none, or is over, or is simulated
+	witness  witness.Witness // nil: the world has none, or has ended, or is simulated
 
 	boundaries boundaryCounter
 	leaving    atomic.Bool // Leave has asked the others for a view without this process

@@ -12,8 +12,8 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// TestTermsDiffer: a founder or a newcomer that was started with other terms than the world is told which, and by whom;
-// a newcomer that was given none takes over the members'.
+// If a founder's or joiner's settings differ from the world's, the error names the setting and the rank that chose it. A joiner without
+// explicit settings inherits the world's.
 func TestTermsDiffer(t *testing.T) {
 	st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
 	require.NoError(t, err)
@@ -21,7 +21,7 @@ func TestTermsDiffer(t *testing.T) {
 	registers()
 	world := Config{Size: 2, Capacity: 3, Retain: 4096, Witness: "test://me:secret@here", Options: Options{Depth: 2, SlotBytes: 16 << 10, Mode: Raise, Timeout: 20 * time.Second}}
 	ws := make([]*World, 3)
-	// begin makes rank 1 the first: what it has counts.
+	// begin starts rank 1 first, so that its settings apply.
 	begin := func(st rendezvous.Store) chan error {
 		others := make(chan error, 1)
 		go func() {
@@ -74,7 +74,7 @@ func TestTermsDiffer(t *testing.T) {
 		_, err = join(st, 0, cfg)
 		require.ErrorAs(t, err, new(*JoinError))
 		require.ErrorContains(t, err, c.want)
-		select { // who waits for it is told at once
+		select { // the ranks that wait for it are told at once
 		case err = <-others:
 			require.ErrorContains(t, err, "rank 0 does not take part: "+c.want)
 		case <-time.After(5 * time.Second):
@@ -102,7 +102,7 @@ func TestTermsDiffer(t *testing.T) {
 	require.Equal(t, 4096, ws[2].cfg.Retain)
 }
 
-// TestSubOptionsDiffer: no group is made, and both ranks are told.
+// With different options no group is created, and both ranks get an error.
 func TestSubOptionsDiffer(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	ctx := within(t, 30*time.Second)
@@ -124,7 +124,7 @@ func TestSubOptionsDiffer(t *testing.T) {
 	all(t, ws, func(w *World) error { _, err := w.Barrier(ctx); return err })
 }
 
-// TestNotInVain: who has its place is started again when it fails, though a Join before had told the launcher that this is in vain.
+// A rank that has joined is restarted when it fails, even if an earlier Join told the launcher not to restart it.
 func TestNotInVain(t *testing.T) {
 	ctx := within(t, 30*time.Second)
 	st, err := rendezvous.Open(ctx, fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
