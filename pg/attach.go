@@ -8,8 +8,9 @@ import (
 
 // groupState is what a joiner needs to create one of its rank's groups. The members send it ahead of the program's attached bytes:
 //
-//	count (4), then for each group {id (8), creation time (8), use (8), options (26), losses (1), then for each {epoch (8), lost ranks (2), rank (2) each,
-//	length of the reason (2), reason}, ranks (2), host (8) each, length of the state (4), state}
+//	count (4), then for each group {id (8), creation time (8), use (8), options (26), losses (1),
+//	then for each loss {epoch (8), lost ranks (2), rank (2) each, length of the reason (2), reason},
+//	ranks (2), host (8) each, length of the state (4), state}
 //
 // The losses are those that the members have not reported to their callers yet. They will do so after the Boundary, and the joiner must
 // report them at the same point.

@@ -30,7 +30,8 @@ func pairOf(ctx context.Context, g *Group, own func()) (Result, error) {
 	return p.Combined(ctx)
 }
 
-// A rank that dispatches and then stays in its own code is as late as one that never dispatches.
+// A rank that dispatches and then stays in its own code is as late as one that never dispatches. No rank is late if all of them
+// compute for long between the halves.
 func TestLateBetweenTheHalves(t *testing.T) {
 	t.Parallel()
 	links(t, func(t *testing.T, cfg Config) {
