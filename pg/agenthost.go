@@ -158,12 +158,7 @@ func (h worldHost) Over(err error) {
 
 // Left implements agent.Host.
 func (h worldHost) Left(last bool) {
-	h.leftLast.Store(last)
-	select {
-	case <-h.left:
-	default:
-		close(h.left)
-	}
+	h.life.markLeft(last)
 	h.end(fmt.Errorf("%w: this process has left", ErrClosed))
 }
 

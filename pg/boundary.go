@@ -136,7 +136,7 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 // It fails if this process is leaving.
 func (w *World) beginCall() error {
 	w.boundaries.moveOn()
-	if w.leaving.Load() && w.overErr() == nil {
+	if w.life.isLeaving() && w.overErr() == nil {
 		return errLeaving
 	}
 	return nil
@@ -190,7 +190,7 @@ func (w *World) withdrawReady() {
 		w.agent.Step(fault.Quiet{})
 		close(heard)
 	})
-	w.ground.Await(context.Background(), loopTimeout, heard, w.isOver)
+	w.ground.Await(context.Background(), loopTimeout, heard, w.life.ended())
 }
 
 // warnEvery is how often a long wait in a Boundary is logged.

@@ -118,7 +118,7 @@ func TestNoLoanOutlivesTheWorld(t *testing.T) {
 			t.Fatal(name, " has returned while the input is lent")
 		case <-time.After(50 * time.Millisecond):
 		}
-		<-w.isOver
+		<-w.life.ended()
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()
 		_, err = work.Wait(ctx)

@@ -69,7 +69,7 @@ func (g *Group) awaitLock(ctx context.Context, n need, w *Work) (held bool, err 
 			g.removeWaiter(c, false)
 			return false, err
 		}
-		g.w.ground.Await(ctx, 0, c.wake, g.w.isOver)
+		g.w.ground.Await(ctx, 0, c.wake, g.w.life.ended())
 	}
 }
 
@@ -124,7 +124,7 @@ func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err err
 	}
 	c := g.addWaiter(n, w)
 	g.release()
-	for end := (<-chan struct{})(g.w.isOver); ; {
+	for end := g.w.life.ended(); ; {
 		g.w.ground.Await(ctx, 0, c.wake, end)
 		err = ctx.Err()
 		if end != nil && isClosed(end) { // the world has ended: take the lock, so that the next step fails w

@@ -236,7 +236,7 @@ func (w *World) keepRegistered() {
 	w.registration.Go(func() {
 		defer bug.Caught()
 		defer w.guard()
-		w.cfg.Keep(w.life, func(ctx context.Context, st rendezvous.Store) error {
+		w.cfg.Keep(w.life.context(), func(ctx context.Context, st rendezvous.Store) error {
 			err := errors.Join(rendezvous.NotInVain(ctx, st, w.worldRank), bootstrap.Register(ctx, st, &w.identity, w.worldRank, w.mesh.Addr(), w.log))
 			if err != nil && ctx.Err() == nil {
 				w.log.Info("cannot register this rank's address at the rendezvous", "err", err)
@@ -251,12 +251,12 @@ func (w *World) keepRegistered() {
 func (w *World) Invite() string { return w.identity.Invite(w.mesh.Addr()) }
 
 func newWorld(cfg Config, eventCapacity int) *World {
-	life, end := context.WithCancel(context.Background())
-	return &World{
-		life: life, endLife: end,
+	w := &World{
 		cfg: cfg, worldRank: cfg.Rank, log: cfg.Log, groups: newGroupDirectory(), peers: map[fault.ID]Peer{},
-		left: make(chan struct{}), isOver: make(chan struct{}), events: events{ch: make(chan Event, eventCapacity)},
+		events: events{ch: make(chan Event, eventCapacity)},
 	}
+	w.life.init()
+	return w
 }
 
 func (w *World) describeLinks() string {

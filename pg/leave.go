@@ -22,13 +22,13 @@ var errLeaving = fmt.Errorf("%w: this rank is leaving; call Leave again until it
 // If ctx ends during that wait, this process is still a member. If it ends later, before the others have agreed on the new view, the
 // process is leaving: they will continue without it, new operations fail with ErrClosed, and Leave may be called again to wait.
 func (w *World) Leave(ctx context.Context) error {
-	if !isClosed(w.left) {
+	if !w.life.hasLeft() {
 		if err := w.requestLeave(ctx); err != nil {
 			return err
 		}
 	}
 	w.ground.Await(context.Background(), time.Millisecond) // lets the last frames go out
-	if w.leftLast.Load() {
+	if w.life.leftLast() {
 		w.endWitness(func(x witness.Witness) { bootstrap.RemoveRegister(ctx, x, w.log) })
 	}
 	return w.Close()
@@ -44,7 +44,7 @@ func (w *World) requestLeave(ctx context.Context) error {
 			if err := ctx.Err(); err != nil {
 				return errs.During("leaving: sent messages have not been delivered yet", err)
 			}
-			w.ground.Await(ctx, d, w.isOver)
+			w.ground.Await(ctx, d, w.life.ended())
 		}
 	}
 	if _, err := w.drain(ctx); err != nil {
@@ -57,16 +57,16 @@ func (w *World) requestLeave(ctx context.Context) error {
 		return errs.During("leaving", err)
 	}
 	w.awaitQuits(ctx)
-	w.leaving.Store(true)
+	w.life.markLeaving()
 	w.agent.Post(fault.Leave{})
-	for !isClosed(w.left) {
-		if err := w.overErr(); err != nil && !isClosed(w.left) {
+	for !w.life.hasLeft() {
+		if err := w.overErr(); err != nil && !w.life.hasLeft() {
 			return err
 		}
 		if err := ctx.Err(); err != nil {
 			return errs.During("leaving: the other ranks have not agreed on the new view yet", err)
 		}
-		w.ground.Await(ctx, 0, w.left, w.isOver)
+		w.ground.Await(ctx, 0, w.life.left(), w.life.ended())
 	}
 	return nil
 }
@@ -79,7 +79,7 @@ func (w *World) awaitAcks(ctx context.Context) error {
 			if g.comm.Current().Fail != "" && w.ground.Now()-begin > failedGroupWait {
 				break
 			}
-			w.ground.Await(ctx, d, w.isOver)
+			w.ground.Await(ctx, d, w.life.ended())
 			if err := w.overErr(); err != nil {
 				return err
 			}

@@ -74,7 +74,7 @@ func (w *World) Named(ctx context.Context, name string, ranks []int, opts Option
 func (w *World) blockAdmission(ctx context.Context, timeout time.Duration) error {
 	w.gate.beginWait()
 	defer w.gate.endWait()
-	for begin := w.ground.Now(); !w.gate.tryBlock(); w.ground.Await(ctx, time.Millisecond, w.isOver) {
+	for begin := w.ground.Now(); !w.gate.tryBlock(); w.ground.Await(ctx, time.Millisecond, w.life.ended()) {
 		err := cmp.Or(w.overErr(), ctx.Err())
 		if err == nil && w.ground.Now()-begin > timeout {
 			err = context.DeadlineExceeded
@@ -90,7 +90,7 @@ func (w *World) blockAdmission(ctx context.Context, timeout time.Duration) error
 // createNamed creates the group and waits in it for the other members, so that none of them uses it before all have created it.
 func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *proposal) (*Group, error) {
 	what := fmt.Sprintf("new group %q", name)
-	for begin := w.ground.Now(); w.epoch() < b.epoch; w.ground.Await(ctx, abortPoll, w.isOver) {
+	for begin := w.ground.Now(); w.epoch() < b.epoch; w.ground.Await(ctx, abortPoll, w.life.ended()) {
 		err := w.overErr()
 		if err == nil {
 			err = ctx.Err()

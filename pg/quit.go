@@ -141,6 +141,6 @@ func (w *World) awaitQuits(ctx context.Context) {
 	}
 	end := w.ground.Now() + leaveAfterQuit
 	for slices.ContainsFunc(w.allGroups(), waits) && ctx.Err() == nil && w.overErr() == nil && w.ground.Now() < end {
-		w.ground.Await(ctx, time.Millisecond, w.isOver)
+		w.ground.Await(ctx, time.Millisecond, w.life.ended())
 	}
 }

@@ -85,7 +85,7 @@ func (w *World) offer(ctx context.Context, key registerKey, rank int, value []by
 		}
 		late := again && w.ground.Now() >= due
 		w.agent.Do(func() { w.sendOffer(o, value, late) })
-		w.ground.Await(ctx, overdueInterval, o.answered, w.isOver)
+		w.ground.Await(ctx, overdueInterval, o.answered, w.life.ended())
 	}
 	return o.found, nil
 }

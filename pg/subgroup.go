@@ -266,7 +266,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 		w.route(n)
 	})
 	var end error
-	w.ground.Await(ctx, loopTimeout, ch, w.isOver)
+	w.ground.Await(ctx, loopTimeout, ch, w.life.ended())
 	if !isClosed(ch) {
 		end = w.overErr()
 		if end == nil {

@@ -28,7 +28,7 @@ func (w *World) startMetrics() error {
 		return nil
 	}
 	return w.metrics.Start(telemetry.MetricsConfig{
-		Rank: w.cfg.Rank, Addr: w.cfg.MetricsAddr, Rejoin: w.cfg.Rejoin, Over: w.isOver, Flight: &w.recorder, Log: w.log,
+		Rank: w.cfg.Rank, Addr: w.cfg.MetricsAddr, Rejoin: w.cfg.Rejoin, Over: w.life.ended(), Flight: &w.recorder, Log: w.log,
 	})
 }
 

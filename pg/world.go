@@ -1,7 +1,6 @@
 package pg
 
 import (
-	"context"
 	"fmt"
 	"log/slog"
 	"sync"
@@ -42,24 +41,18 @@ type World struct {
 	log           *slog.Logger
 	joined        Joined
 	identity      bootstrap.Identity
-	life          context.Context // ends with the membership
-	endLife       context.CancelFunc
+	life          lifecycle
 	registration  sync.WaitGroup      // the goroutine of keepRegistered
 	routes        demux.Groups        // belongs to the event loop
 	missingGroups map[uint64]struct{} // see markMissing; belongs to the event loop
 
-	mu       sync.Mutex // guards groups, views, peers and witness
-	groups   groupDirectory
-	views    viewHistory
-	peers    map[fault.ID]Peer // the links to the members
-	over     atomic.Pointer[error]
-	isOver   chan struct{} // closed when over is set
-	left     chan struct{}
-	leftLast atomic.Bool     // this process was the last member when it left
-	witness  witness.Witness // nil: the world has none, or has ended, or is simulated
+	mu      sync.Mutex // guards groups, views, peers and witness
+	groups  groupDirectory
+	views   viewHistory
+	peers   map[fault.ID]Peer // the links to the members
+	witness witness.Witness   // nil: the world has none, or has ended, or is simulated
 
 	boundaries boundaryCounter
-	leaving    atomic.Bool // Leave has asked the others for a view without this process
 	gate       admissionGate
 	waits      waitLog
 	seenEpoch  maxEpoch // the newest view that the program may have seen; see Group.Resume
@@ -146,20 +139,15 @@ func (w *World) missed(since uint64) uint64 {
 func (w *World) Links() []mesh.PeerStatus { return w.mesh.Status() }
 
 // overErr returns why the membership has ended, or nil.
-func (w *World) overErr() error {
-	if p := w.over.Load(); p != nil {
-		return *p
-	}
-	return nil
-}
+func (w *World) overErr() error { return w.life.err() }
 
 // end ends this process's membership with err, and wakes all callers. Only the first call has an effect.
 func (w *World) end(err error) {
-	if w.over.CompareAndSwap(nil, &err) {
+	first := w.life.setErr(err)
+	if first {
 		w.events.put(Event{Epoch: w.Epoch(), Why: err.Error(), Over: true, At: time.Now()})
 		w.card.Over(err)
-		close(w.isOver)
-		w.endLife()
+		w.life.announceEnd()
 		w.wakeAll()
 	}
 }
