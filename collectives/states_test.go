@@ -97,12 +97,12 @@ func (c stConfig) String() string {
 		s += ", a reduce first"
 	}
 	if c.ahead {
-		s += fmt.Sprintf(", %d at once", c.depth)
+		s += fmt.Sprintf(", %d in flight", c.depth)
 	}
 	for _, f := range []struct {
 		may  bool
 		name string
-	}{{c.crash, "crash"}, {c.stop, "stop"}, {c.empty, "change for nothing"}} {
+	}{{c.crash, "a crash"}, {c.stop, "a stopped rank"}, {c.empty, "a view change that loses no rank"}} {
 		if f.may {
 			s += ", " + f.name
 		}
@@ -111,13 +111,13 @@ func (c stConfig) String() string {
 		s += fmt.Sprintf(" (%d faults)", c.faults)
 	}
 	if c.fine {
-		s += ", fine"
+		s += ", fine-grained"
 	}
 	if c.reduced {
 		s += ", reduced"
 	}
 	if c.switches >= 0 {
-		s += fmt.Sprintf(", at most %d switches", c.switches)
+		s += fmt.Sprintf(", preemption bound %d", c.switches)
 	}
 	return s
 }
