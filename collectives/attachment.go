@@ -53,7 +53,7 @@ func (p *part) parseAttached(flags uint8, b []byte) (_ []byte, ok bool) {
 	return b[n:], true
 }
 
-// locate returns where n bytes from an offset of the attached block are, and reports whether it has them.
+// locate returns the extent of the n bytes at offset in the attached block. ok is false if the block does not contain them all.
 func (p *part) locate(offset, n uint64) (_ extent, ok bool) {
 	e := p.attached
 	if p.sparse && n > 0 {

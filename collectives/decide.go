@@ -40,8 +40,9 @@ func (c *Comm) heldByAll(o *Op) bool {
 	return true
 }
 
-// mayLeave reports whether the first half of a pair may complete when reads travel in frames. The caller may then stop stepping, and so
-// stop serving reads. A half that uses reads therefore waits for the whole completion hop. Any other only sends its announcement.
+// mayLeave reports whether the first of two paired exchanges (a dispatch, which a combine follows) may complete when reads travel in
+// frames. The caller may then stop stepping, and so stop serving reads.
+// A half that uses reads therefore waits for the whole completion hop. Any other only sends its announcement.
 func (c *Comm) mayLeave(o *Op) bool {
 	return c.heldByAll(o) || !o.Bulk() && o.held > len(o.Ver.remotes)
 }

@@ -17,6 +17,9 @@
 //     everything that the peers still need from this rank.
 //   - The control word is the one word per group and host that records the last decided operation.
 //   - The driver is the goroutine that currently calls Step. The head is its oldest operation that has not completed.
+//   - An extent is a range of registered memory. A frame carries extents in place of large data, and the receiver reads the bytes.
+//   - A wave is one pass of a schedule over one piece of a large operation's data.
+//   - A message has landed if the transport wrote it straight into the output, where its receive was posted.
 //   - The event loop is the goroutine that delivers frames and installs versions.
 //
 // # How an operation is decided
@@ -26,18 +29,21 @@
 //  2. It waits until every member of the version has sealed, or has sent its part. If a call differs, the result is [Mismatch].
 //  3. If there are remote members, the completion hop follows: each rank announces that it holds all that it needs, and waits for
 //     the same announcement from all others. A small operation with the same result on all ranks skips the hop. Each rank instead
-//     retains the data until all have completed the operation, and forwards it to a survivor that lacks it.
+//     retains the data until all have completed the operation, and forwards it to a survivor that lacks it. Some GPU exchanges need
+//     the hop on one host too (common.hasHop).
 //  4. The rank records the sequence number that it is about to complete. It then advances the control word to that number with a
 //     compare-and-swap, unless a local member has done so already. This is the decision.
 //  5. It finishes the result, and reads the stamps of the local members again. If one has changed, this rank may have been evicted
 //     and read reused memory, so it does not return the result.
 //
 // A view change closes the same control word ([Comm.CloseWord]) before it reads the progress of the host's members. Either the
-// decision comes first, and counts towards the cut, or the close comes first, and the decision fails.
+// close comes first, and the decision fails, or the decision comes first. It then counts towards the cut, unless every rank that
+// recorded the operation in step 4 is evicted.
 //
 // An operation therefore ends in one of two ways, and in the same way on all members of the next version. At or below the cut, it
 // completes with the old members. Its data is still available, from the staging buffers of dead local members and by step 3. Above
-// the cut, Step returns [Moved], and the caller repeats it in the next version ([Comm.Restart]) or fails it.
+// the cut, Step returns [Moved], and the caller repeats it in the next version ([Comm.Restart]) or fails it. A later view change
+// may lower the cut, if all ranks that returned from an operation are lost too.
 //
 // # Data paths
 //

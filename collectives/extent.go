@@ -15,7 +15,7 @@ const extentBytes = 32
 
 // The flags of data and step frames.
 const (
-	flagExtents  = 1 << iota // the bytes are replaced by their extents
+	flagExtents  = 1 << iota // the payload is a list of extents, from which the receiver reads the data
 	flagAttached             // data: the call is followed by the extent of a block that the part refers to
 	flagRelease              // step: the sender waits for a frame with flagReleased
 	flagReleased             // step: that answer; the receiver has taken the message

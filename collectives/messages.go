@@ -25,7 +25,7 @@ type messageKey struct {
 const released = 1 << 8
 
 type message struct {
-	*device.Buffer // nil if it has landed
+	*device.Buffer // nil if the bytes were written straight into the output
 	total          uint64
 	flags          uint8
 	landed         bool // in the output, where its receive was posted (push.go)

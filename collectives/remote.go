@@ -156,7 +156,7 @@ func (sp *stagingPath) partFor(o *Op, s *stagingBuffer, to int) (src buffer, off
 	return src, 0, int(o.h.length)
 }
 
-// readParts starts to read the parts whose extents have arrived, and marks those that are complete.
+// readParts starts to read each remote contribution whose location has been announced, and marks the finished ones as complete.
 func (sp *stagingPath) readParts(o *Op) (moved bool) {
 	x := &o.remote
 	if n := sp.inbox.described.Load(); n != x.seen && o.arrived < sp.size {

@@ -52,7 +52,7 @@ type lane struct {
 	seen      uint64 // inbox.described at the last readAhead
 	lookAgain int    // the step at which readAhead must move its window
 
-	receivesFrom slots.Set // push: the ranks from which the wave receives
+	receivesFrom slots.Set // the ranks that push data to this one in the current wave (push.go)
 
 	gpu gpuLane
 }

@@ -148,19 +148,19 @@ type Reason uint8
 // The reasons. "There" means on the rank that failed the step, whose *ErrPoisoned wraps the named error.
 const (
 	ReasonNone          Reason = iota
-	ReasonTooManyTokens        // *ErrTooManyTokens there
-	ReasonInvalidExpert        // *ErrInvalidExpert there
-	ReasonShape                // *ErrShape there
-	ReasonUncovered            // *ErrUncovered there
-	ReasonOverflow             // *ErrOverflow there
-	ReasonCorrupt              // *ErrCorrupt there
+	ReasonTooManyTokens        // the rank failed with *ErrTooManyTokens
+	ReasonInvalidExpert        // the rank failed with *ErrInvalidExpert
+	ReasonShape                // the rank failed with *ErrShape
+	ReasonUncovered            // the rank failed with *ErrUncovered
+	ReasonOverflow             // the rank failed with *ErrOverflow
+	ReasonCorrupt              // the rank failed with *ErrCorrupt
 	ReasonFailed               // Handle.Fail, or the compute function of Step returned an error
 	ReasonReleased             // Handle.Release before Result
 	ReasonConfig               // its configuration is invalid
-	ReasonMismatch             // *ErrMismatch there
+	ReasonMismatch             // the rank failed with *ErrMismatch
 	ReasonMemory               // the host, its GPU, or the cap on shared memory, had no room for its rows
-	ReasonStaleRouting         // ErrStaleRouting there
-	ReasonDType                // ErrDType there
+	ReasonStaleRouting         // the rank failed with ErrStaleRouting
+	ReasonDType                // the rank failed with ErrDType
 	ReasonInput                // Batch.Invalid
 	reasons
 )

@@ -92,7 +92,7 @@ func memoryOf(g Group) sharedMemory {
 		return sharedMemory{dispatch: g.dispatch.port.Blocks(), combine: combine, own: combine}
 	case *pgGroup:
 		all := portOf(g.g).Blocks()
-		if all.Capped() { // the cap was sized for staging buffers, so only memory that peers read counts against it
+		if all.Capped() { // shared memory is limited, so use it only for the rows that peers read
 			return sharedMemory{dispatch: all, combine: all}
 		}
 		return sharedMemory{dispatch: all, combine: all, own: all}

@@ -3,7 +3,7 @@ package fault
 import "slices"
 
 // ballotBits is the number of low bits of Ballot.Num that count the ballots of one epoch. The higher bits hold the epoch, so a
-// control word that was closed for a ballot also tells which view change it was closed for.
+// ballot also tells which view change it belongs to.
 const ballotBits = 12
 
 func ballotBase(epoch uint64) uint32 { return uint32(epoch) << ballotBits }

@@ -49,7 +49,12 @@
 //     available until all members have completed it, so the others can get the same result.
 //  4. A closed group is reopened only when a view is installed. Until then, the value of any earlier ballot may still be chosen.
 //
-// The progress of an evicted member does not count, so its last results may differ from the survivors' and must be discarded.
+// The progress of an evicted member does not count, so its last results may differ from the survivors' and must be discarded. In a
+// group on one host, a survivor may report a dead member's last completed operation as its own progress. That is safe, because all
+// data of that operation is still in shared memory.
+//
+// A later view change may lower a cut, if the only members that returned from its last operations have been lost too. Rule 3 then
+// still holds for the members that remain.
 //
 // # Quorums and proxy votes
 //
@@ -106,8 +111,8 @@
 //
 // # Admission
 //
-// Joiners enter only while all members wait in the same Boundary, with all of their operations complete. No operation therefore has
-// two sets of contributors.
+// Joiners enter only when all members have waited in the same Boundary, with all of their operations complete. A caller may give up
+// that wait after its promise, but its groups are closed by then. No operation therefore has two sets of contributors.
 //
 //	joiner                leader                      members
 //	  |---- Join ----------->|                           |   sent to any member, which forwards it; repeated until answered
@@ -132,5 +137,5 @@
 //     silent, and wait for a quorum.
 //   - It stops after [Evicted], [Left] or [NoQuorum].
 //
-// Any process may reopen a control word that was closed for a ballot of an earlier epoch ([Ballot.Void]).
+// Any process may reopen a control word that was closed in an earlier epoch, because that view change is complete.
 package fault

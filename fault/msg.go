@@ -119,13 +119,13 @@ type (
 	waitReply struct {
 		header
 		Token, Group, Seq  uint64 // from the waitQuery
-		Arrived, Owes      uint64 // as in Waiting
+		Arrived, Owes      uint64 // the sender's last arrival, and its first dispatch that lacks a combine
 		WaitGroup, WaitSeq uint64
 		Missing            Set
 		Over               bool // the operation that the sender waits in has timed out
-		Held               bool // as in Waiting
-		Concurrent         bool // as in Waiting
-		Waited             Time // as in Waiting
+		Held               bool // see Waiting.Held
+		Concurrent         bool // see Waiting.Concurrent
+		Waited             Time // see Waiting.Waited
 	}
 
 	forwardedJoin struct { // a Join on its way to the leader

@@ -6,8 +6,9 @@ import (
 	"github.com/serry-project/serry/internal/transport/rma"
 )
 
-// While a link is on a rail, it also carries the grant requests of the peer's Remote, which would otherwise travel over TCP. In such a
-// frame, Seq identifies the rma lane, and Op is one of these.
+// Before a one-sided access over RDMA, the initiator asks the target to grant access to the memory. These requests and their answers
+// normally travel over TCP, but use the link while it runs on RDMA. In such a frame, Seq identifies the connection of package rma, and Op
+// is one of these.
 const (
 	opGrantRequest = iota
 	opGrantAnswer

@@ -11,13 +11,13 @@ import (
 // The kernel often puts ranks that wake each other on one core while another core is idle. They then yield to each other and never
 // sleep, so they stay there for milliseconds, and a small torch all_reduce takes 60 to 80 µs instead of 15.
 //
-// So a rank that yields publishes its core, and moves away if the ranks before it fill that core already. It removes the core from its
-// affinity and restores that at once. Pinning would be inherited by the program's threads. The rank stays if other work wants the cores
-// too, or with SERRY_SPREAD=off. It prefers a whole core that shares its last-level cache, and stays on the NUMA node that its segment
-// prefers. The kernel may still move it, which numactl can prevent.
+// A rank that yields therefore publishes its core. If that core already has its share of ranks, all lower ones, it moves away: it removes
+// the core from its affinity mask, and restores the mask at once. It does not pin itself, because the program's threads would inherit that.
+// It stays if other processes keep the remaining cores busy, or with SERRY_SPREAD=off. It prefers a whole core that shares its last-level
+// cache, and stays on the NUMA node that its segment prefers. The kernel may still move it, which numactl can prevent.
 //
 // The topology logic is tested on sysfs trees recorded by the hwloc project (BSD licence, in device/topo/testdata), and has not been
-// timed on such machines.
+// timed on a machine with several caches or NUMA nodes.
 
 // spreading is the state of a group's attempts to leave a crowded core. It belongs to the driver.
 type spreading struct {

@@ -85,9 +85,9 @@ type Config struct {
 	// Hosts is set by FromEnv if this process serves Store to the others, so that closing Store would stop the server. Otherwise the
 	// caller may close Store once Join has returned.
 	Hosts bool
-	// Keep calls register with the store at once, and again whenever its server returns after an outage, until ctx ends. A restarted
-	// server has forgotten the world, and joiners would not find the members. FromEnv sets it. If it is nil, later joiners need the
-	// original Store or Peers.
+	// Keep maintains this process's entry in the store. It runs the given function at once, and again whenever the store's server returns
+	// after an outage, until ctx ends. A restarted server has forgotten the world, and joiners would not find the members. FromEnv sets
+	// Keep. If it is nil, later joiners need the original Store or Peers.
 	Keep func(ctx context.Context, register func(context.Context, rendezvous.Store) error)
 	// Name tells worlds in one Store apart (default "world").
 	Name string

@@ -32,8 +32,8 @@ func (p epPort) ListenHost() string {
 	return host
 }
 
-// Private makes a group of the same ranks for exchanges of any size, as a collective call of the group's active members.
-// A replacement gets the group that its rank already has, and found is true. Ranks that die meanwhile do not matter.
+// Private makes a group with the same ranks that only package ep uses. Its exchanges have no size limit. All active members call it.
+// It succeeds even if ranks die meanwhile. A replacement gets the group that its rank already has, and found is true.
 func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bool, err error) {
 	w, name := p.g.w, fmt.Sprintf("ep %s of group %x", purpose, p.g.id)
 	if p.g.closedHere.Load() {

@@ -67,9 +67,9 @@ func (g *Group) Reduce(ctx context.Context, out, in Buffer, op ReduceOp, root in
 	return g.do(ctx, &collectives.Call{Kind: collectives.Reduce, DType: in.DType, Reduce: op, Root: root, In: in.Data, Out: out.Data})
 }
 
-// ReduceScatter reduces in over the active ranks, with the same bits as AllReduce, and stores each rank's part of the result in its out.
-// counts[r] is the number of elements for rank r, and must be equal on all ranks. nil means equal parts. out may be this rank's part of
-// in.
+// ReduceScatter reduces the inputs of the active ranks, with the same bits as AllReduce, and gives each rank one part of the result.
+// counts[r] is the number of elements for rank r, and must be equal on all ranks. nil means equal parts. The output may be this rank's
+// part of the input.
 func (g *Group) ReduceScatter(ctx context.Context, out, in Buffer, op ReduceOp, counts []int) (Result, error) {
 	if err := sameType(collectives.ReduceScatter, out, in); err != nil {
 		return Result{}, err

@@ -280,7 +280,7 @@ func TestWaiterIsCancelled(t *testing.T) {
 	cancel()
 	require.ErrorIs(t, <-first, context.Canceled)
 	require.ErrorIs(t, <-second, ErrClosed)
-	for err := error(nil); err == nil; { // it had arrived in the first, and perhaps in the second
+	for err := error(nil); err == nil; { // the cancelled rank had reached one or both barriers, so those may succeed
 		_, err = gs[1].Barrier(ctx)
 		if err != nil {
 			require.ErrorIs(t, err, ErrFailed)

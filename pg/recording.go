@@ -31,7 +31,7 @@ func (w *World) newTrack(g *Group, v *collectives.Version) telemetry.Group {
 	})
 }
 
-// trackIssue records an operation that has not ended at once.
+// trackIssue records an operation that is still pending after it was issued.
 func (g *Group) trackIssue(w *Work) {
 	if !w.trace.Pending && g.track.On() {
 		var c flight.Call

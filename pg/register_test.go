@@ -238,7 +238,7 @@ func TestNamedWithDifferentRanks(t *testing.T) {
 	})
 }
 
-// A name is reused until all members of its first group have been replaced.
+// The test reuses one name while it replaces each member in turn. Every new group must get a new id.
 func TestNamedAllReplaced(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		x := newNaming(t, cfg, 3, Raise, 0, 1, 2)

@@ -205,7 +205,7 @@ func (w *World) completeJoin(ctx context.Context, t *bootstrap.Target, m *fault.
 
 // connectMembers connects to the members that are not linked yet: those admitted together with this process, which it could not know of
 // earlier. A member that is definitely unreachable has ended, and the others will notice, so that is no error. If two live members
-// cannot reach each other, the higher rank gives up first, and the lower one starts.
+// cannot reach each other, the higher rank gives up first, and the lower one becomes a member.
 func (w *World) connectMembers(ctx context.Context, ms []fault.Member) error {
 	for begun := w.ground.Now(); ctx.Err() == nil; {
 		err := w.link(ctx, ms)

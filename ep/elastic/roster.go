@@ -202,8 +202,8 @@ func (r roster) keepTargets() {
 	}
 }
 
-// layouts returns, for each layer, the experts that each rank holds. Those of its target come first, so that they are the ones that
-// a new plan keeps if the rank holds more than its slots.
+// layouts returns, for each layer, the experts that each rank holds. The experts that the current plan assigns to a rank come first.
+// If the rank holds more experts than it has room for, a new plan then keeps those.
 func (r roster) layouts() []eplb.Layout {
 	layers, experts := r[r.first()].layers, r[r.first()].experts
 	layouts := make([]eplb.Layout, layers)

@@ -63,8 +63,8 @@ func (a *waitAccount) add(period int64, d time.Duration, recent bool) {
 	}
 }
 
-// begin starts a later period, and publishes the shares of those before it. They hold until the end of the next period: a process that
-// has not published again by then has stopped waiting.
+// begin starts a later period, and publishes the fraction of the earlier periods that was spent waiting for each rank. The figures expire
+// at the end of the next period, because a process that has not published again by then has stopped waiting.
 func (l *waitLedger) begin(period int64) {
 	l.shares.All = l.all.roll(l.period, period)
 	for r := range l.ranks {
