@@ -125,6 +125,7 @@ func (m *Machine) handle(ev Event) {
 		}
 	case Silent:
 		m.detector.onSilent(e.ID)
+		m.quorum.onSilent()
 	case Stalled:
 		m.detector.onStalled(e.ID)
 	case Faint:

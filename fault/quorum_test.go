@@ -76,8 +76,11 @@ type lone struct {
 	why  string // of its NoQuorum
 }
 
-func newLone(hosts int) *lone {
-	v := View{Epoch: 1, Size: hosts, Capacity: hosts}
+func newLone(hosts int) *lone { return newLoneIn(1, hosts) }
+
+// newLoneIn starts in the given epoch. In any but the first, the rank is a joiner.
+func newLoneIn(epoch uint64, hosts int) *lone {
+	v := View{Epoch: epoch, Size: hosts, Capacity: hosts}
 	for s := range hosts {
 		v.Members = append(v.Members, Member{ID: ID{s, 1}, Host: uint64(s + 1)})
 	}
@@ -115,6 +118,16 @@ func (l *lone) accuses() (ids []ID) {
 		ids = append(ids, Accused(s.Msg)...)
 	}
 	return ids
+}
+
+// An outage has delayed the Welcome of a joiner. It starts when two of three hosts are back, and must give the third time to return.
+func TestAJoinerThatStartsAfterAnOutageWaits(t *testing.T) {
+	l := newLoneIn(2, 3)
+	l.step(Silent{ID{2, 1}})
+	l.run(2 * time.Second)
+	require.Empty(t, l.accuses())
+	l.run(2 * time.Second)
+	require.Contains(t, l.accuses(), ID{2, 1})
 }
 
 func TestTheWaitForAQuorumEnds(t *testing.T) {

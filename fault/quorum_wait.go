@@ -32,6 +32,14 @@ func (q *quorumWatch) onFaint(faint Set) {
 	}
 }
 
+// onSilent starts a grace period in a joiner if the silence began before its machine did. An outage may have delayed its Welcome, and
+// it would not know that the other members have just been without a quorum.
+func (q *quorumWatch) onSilent() {
+	if q.cfg.View.Epoch > 1 && q.now < q.cfg.HeartbeatLimit {
+		q.judge.startGrace()
+	}
+}
+
 // onOverdue ends the grace period and any wait, because the caller's timeout has expired.
 func (q *quorumWatch) onOverdue() { q.overdueAt, q.detector.graceUntil = q.now, 0 }
 
