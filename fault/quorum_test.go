@@ -59,6 +59,23 @@ func TestTheWitnessReturnsBeforeTheOtherHalf(t *testing.T) {
 	})
 }
 
+// The second outage begins in the grace period of the first, and the witness returns just as that period would end.
+func TestASecondOutageOfTheWitnessAndTheOtherHalf(t *testing.T) {
+	forWaitingLabs(t, []int{0, 0, 1, 1}, true, func(l *lab) {
+		outage := func(d Time) {
+			l.w.witness.down = true
+			l.w.cut(func(p, q *proc) bool { return p.host != q.host }, d+simHL)
+			l.run(d)
+			l.w.witness.down = false
+		}
+		outage(2 * simHL)
+		l.run(3 * simHL / 2)
+		outage(l.rank(0).m.detector.graceUntil - l.rank(0).m.now - simHL/4)
+		l.run(2 * simHL)
+		l.wantAll(4)
+	})
+}
+
 func TestAWaitingMinorityLearnsOfItsEviction(t *testing.T) {
 	forWaitingLabs(t, []int{0, 1, 2}, false, func(l *lab) {
 		l.w.cut(func(p, q *proc) bool { return p.host == 2 || q.host == 2 }, 5*simHL/2)

@@ -19,16 +19,22 @@ type quorumWatch struct {
 	shortSince   Time // since when the reachable members have been no quorum without the witness; 0: they are one
 	cutOffSince  Time // since when they have been none with it either; 0: they are one
 	starvedSince Time // since when our ballots have lacked a quorum of answers; 0: they have one
+	graceAt      Time // when the grace period was last started
 	overdueAt    Time // when the driver last reported that an operation has timed out
 }
 
 // restartAdvice is the way out if the unreachable members never return. Under the old run id, new processes would wait for them.
 const restartAdvice = "start all ranks with a new run id, from a checkpoint"
 
+func (q *quorumWatch) startGrace() {
+	q.graceAt = q.now
+	q.judge.startGrace()
+}
+
 // onFaint notices an outage that was too short for all of its links to be reported as silent.
 func (q *quorumWatch) onFaint(faint Set) {
 	if !q.mayDecide(q.detector.reachable().Minus(faint)) {
-		q.judge.startGrace()
+		q.startGrace()
 	}
 }
 
@@ -36,7 +42,7 @@ func (q *quorumWatch) onFaint(faint Set) {
 // it would not know that the other members have just been without a quorum.
 func (q *quorumWatch) onSilent() {
 	if q.cfg.View.Epoch > 1 && q.now < q.cfg.HeartbeatLimit {
-		q.judge.startGrace()
+		q.startGrace()
 	}
 }
 
@@ -59,6 +65,10 @@ func (q *quorumWatch) check() (why string) {
 	reachable := q.detector.reachable()
 	partial := reachable != q.all
 	half := partial && q.cfg.Witness && exactlyHalf(q.view, reachable)
+	if half && q.shortSince == 0 && q.now-q.graceAt >= limit*3/4 {
+		// This split began after the last outage. Only a ballot finds out whether the witness is cut off too, so it must not be delayed.
+		q.detector.graceUntil = 0
+	}
 	q.cutOffSince = q.heldSince(partial && !q.mayDecide(reachable), q.cutOffSince)
 	q.shortSince = q.heldSince(q.cutOffSince != 0 || half, q.shortSince)
 	if a == nil || p.hasQuorum() {
@@ -95,7 +105,7 @@ func (q *quorumWatch) check() (why string) {
 	}
 	q.detector.awaited = q.all.Minus(voters)
 	if !none(q.detector.awaited) {
-		q.judge.startGrace()
+		q.startGrace()
 	}
 	if advice == "" {
 		return ""
