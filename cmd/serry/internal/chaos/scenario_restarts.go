@@ -336,7 +336,7 @@ func Steps(owner string, out io.Writer) error {
 	}
 	// The sum of the ranks' random numbers tells this set of processes from any other.
 	mine, sum := []int64{1 << w.Rank(), rand.Int64N(1 << 40)}, make([]int64, 2)
-	active := cfg.Size
+	active := 0 // a joiner gets no event for a rank that was lost before it came
 	for before, reported := "", ""; ; time.Sleep(5 * time.Millisecond) {
 		res, err := w.AllReduce(ctx, pg.I64(sum), pg.I64(mine), pg.Sum)
 		if err != nil {
