@@ -41,7 +41,8 @@ A rank is lost from the moment it dies or is evicted until a replacement joins. 
 Rank numbers are world ranks, also for subgroups. Each line shows the group in which that rank has waited longest;
 --json has all groups. The lines after the table name the transport of large data between the ranks: shm, tcp or rdma.
 
-Exit codes: 0 no rank is stuck, 3 a rank is stuck, lost or without a quorum, 1 no answer, 2 wrong command line.`,
+Exit codes: 0 no rank is stuck, 3 a rank is stuck or lost, 1 no answer, 2 wrong command line.
+A rank without a quorum counts as stuck.`,
 		Example: "  serry status\n  serry status 4711\n  serry status --json 10.0.0.2:40123",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if after < 0 || timeout <= 0 {
