@@ -71,14 +71,15 @@ func (l *loop) maintainLifeline(p *Peer, now time.Duration) {
 	urgent := quiet && now-p.heard > cfg.HeartbeatLimit*2/5
 	if urgent || s.none() && (quiet || p.dialer.Load()) && now >= s.retryAt {
 		s.retryAt = now + cfg.HeartbeatLimit
-		l.m.spawn(func() { l.m.dialLifeline(p) })
+		address := *p.address
+		l.m.spawn(func() { l.m.dialLifeline(p, &address) })
 	}
 }
 
-func (m *Mesh) dialLifeline(p *Peer) {
+func (m *Mesh) dialLifeline(p *Peer, address *Address) {
 	ctx, cancel := context.WithTimeout(m.ctx, min(m.cfg.HeartbeatLimit, handshakeTime))
 	defer cancel()
-	c, err := m.dialTCP(ctx, p.address)
+	c, err := m.dialTCP(ctx, address)
 	if err != nil {
 		return
 	}
