@@ -82,6 +82,15 @@ def processes():
                 yield int(path.parent.name), head.partition("(")[2], int(f[2]), int(f[3]), seconds
 
 
+def shared_memory(pids):
+    """Returns the inodes of the files in /dev/shm that some processes have mapped."""
+    inodes = set()
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            inodes |= {int(line.split()[4]) for line in pathlib.Path(f"/proc/{pid}/maps").read_text().splitlines() if " /dev/shm/" in line}
+    return inodes
+
+
 @contextlib.contextmanager
 def plain_server(folder, model, flags, cores):
     """Runs vllm serve, and gives its URL, its log and its process group."""
@@ -114,7 +123,7 @@ class Launcher:
 
     def __init__(self, folder, *arguments, prefix=(), env=None):
         env = environment(folder) | (env or {"GLOO_SOCKET_IFNAME": "lo"})
-        self._log, self.events = folder / "log", []
+        self._log, self.events, self._shared = folder / "log", [], set()
         command = [*prefix, VENV / "bin/python", "-m", "serry_vllm", "serve", "--port", "0", "--json", *map(str, arguments)]
         with self._log.open("w") as log:
             self.process = subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=log, start_new_session=True)
@@ -124,6 +133,7 @@ class Launcher:
     def _read(self):
         for line in self.process.stdout:
             self.events.append(json.loads(line))
+            self._shared |= shared_memory(self.left())
             if self.events[-1]["event"] not in ("progress", "stage"):
                 print(time.strftime("%T"), self.events[-1]["text"])
 
@@ -173,10 +183,11 @@ class Launcher:
         return sum(float(line.split()[-1]) for line in get(f"{self.url}/metrics").splitlines() if line.startswith(name))
 
     def end(self):
-        """Waits for the launcher, checks that it has left no process, and returns its exit code and its error."""
+        """Waits for the launcher, checks that it has left no process and no shared memory, and returns its exit code and its error."""
         code = self.process.wait(PATIENCE)
         self._reader.join(60)
         until(lambda: not self.left(), self.left, 20)
+        assert not self._shared & {entry.inode() for entry in os.scandir("/dev/shm")}, os.listdir("/dev/shm")
         return code, (self.last("error") or {}).get("text")
 
 

@@ -3,14 +3,17 @@
 import itertools
 import os
 import pathlib
+import signal
 import socket
 import subprocess
 import sys
 
 import pytest
-from serry_vllm import _check, _command, _hooks, _launcher, _watch
-from serry_vllm._plan import GIB, Refused, Shares, cache_bytes, divide_cores
+from serry_vllm import _check, _command, _hooks, _host, _launcher, _watch
+from serry_vllm._plan import GIB, Allowance, Refused, Shares, cache_bytes, divide_cores
+from serry_vllm._proxy import answers
 from serry_vllm._state import Coverage, Files, Report, Settings
+from servers import until
 
 
 def run_ranks(*arguments):
@@ -43,11 +46,37 @@ def test_shares():
 
 
 def test_cores():
-    cores = [[0, 4], [1, 5], [2, 6], [3, 7]]
-    assert divide_cores(cores, 2) == ["4,5", "6,7"]
-    assert divide_cores(cores, 3) == ["4", "5", "6"]
-    assert divide_cores(cores, 5) == ["0", "4", "1", "5", "2"]
-    assert divide_cores(cores, 9) == ["nobind"] * 9
+    cores, alone = [[0, 4], [1, 5], [2, 6], [3, 7]], Allowance()
+    assert divide_cores(cores, 2, alone) == (["4,5", "6,7"], 2)
+    assert divide_cores(cores, 3, alone) == (["4", "5", "6"], 1)
+    assert divide_cores(cores, 5, alone) == (["0", "4", "1", "5", "2"], 1)
+    assert divide_cores(cores, 9, alone) == (["nobind"] * 9, 1)
+
+
+def test_cores_that_others_use_too():
+    cores, unpinned = [[cpu] for cpu in range(64)], ["nobind"] * 3
+    assert divide_cores(cores, 3, Allowance(quota=6.5)) == (unpinned, 2)
+    assert divide_cores(cores, 3, Allowance(quota=0.5)) == (unpinned, 1)
+    assert divide_cores(cores, 3, Allowance(in_container=True)) == (unpinned, 21)
+    assert divide_cores(cores, 3, Allowance(6, in_container=True, whole_host=False)) == (unpinned, 2)  # Kubernetes' shared pool
+    assert divide_cores(cores[:6], 3, Allowance(6, in_container=True)) == (unpinned, 2)
+    assert divide_cores(cores[:6], 3, Allowance(6, in_container=True, whole_host=False)) == (["0,1", "2,3", "4,5"], 2)
+
+
+@pytest.mark.parametrize(
+    ("groups", "files", "quota"),
+    [
+        ("0::/pod/box", {"pod/box/cpu.max": "max 100000", "pod/cpu.max": "250000 100000", "cpu.max": "800000 100000"}, 2.5),
+        ("0::/", {"cpu.max": "max 100000"}, None),
+        ("3:cpuset:/\n2:cpu,cpuacct:/docker/1\n0::/", {"cpu/cpu.cfs_quota_us": "300000", "cpu/cpu.cfs_period_us": "50000"}, 6),
+        ("1:cpu:/", {"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, None),
+    ],
+)
+def test_quota(tmp_path, groups, files, quota):
+    for name, text in ({f"sys/fs/cgroup/{name}": text for name, text in files.items()} | {"proc/self/cgroup": groups}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert _host.allowance(tmp_path).quota == quota
 
 
 def test_memory():
@@ -88,18 +117,50 @@ def test_command_line(capsys):
     assert (flags.ranks, flags.rank_timeout, flags.port, flags.rdzv) == (4, 120, 1, "[::1]:29500")
     assert rest == ["--max_model_len", "5", "m", "-tp", "1"]
     mistakes = {"": "only command", "serve": "name a model", "serve m -n 1": "at least 2 ranks", "serve m --nnodes 2": "need --rdzv"}
+    flags, rest = _command.parse("serve --proxy-retries 5 m --proxy_stall_timeout=10m --api-key k".split())
+    assert (flags.proxy, rest) == (["--retries=5", "--stall-timeout=10m"], ["m", "--api-key", "k"])
     mistakes["serve ./no/such/folder"] = "does not exist"
+    mistakes |= {"serve m --proxy-port 1": "cannot be used", "serve m --proxy-retries --json": "needs a value"}
     for line, advice in (mistakes | {"serve m --port http": "want a number", "serve m --rank-timeout 0": "want a duration"}).items():
         with pytest.raises(SystemExit, match="2"):
             _command.parse(line.split())
         assert advice in capsys.readouterr().err
 
 
-def test_port_in_use_and_too_many_ranks():
+def test_refusals_before_the_check():
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        for flags, error in (["--port", str(taken.getsockname()[1])], "in use"), (["--ranks", "1024"], "GiB of memory"):
+        for flags, code, error in (
+            (["--port", str(taken.getsockname()[1])], 1, "in use"),
+            (["--ranks", "1024"], 1, "GiB of memory"),
+            (["--proxy-retries", "99"], 2, "--retries 99: want 0 to 10"),
+        ):
             done = subprocess.run([sys.executable, "-m", "serry_vllm", "serve", "m", *flags], capture_output=True, text=True, timeout=60)
-            assert done.returncode == 1 and error in done.stderr
+            assert done.returncode == code and error in done.stderr
+
+
+def test_proxy_is_restarted_on_its_port(tmp_path):
+    cert, key, events = tmp_path / "cert", tmp_path / "key", {}
+    make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=test".split()
+    subprocess.run([*make, "-out", cert, "-keyout", key], check=True, capture_output=True, timeout=60)
+    flags = ["--port=0", f"--tls-cert={cert}", f"--tls-key={key}", "--grace=1m30s"]
+    launcher = _launcher.Launcher(
+        Settings(str(tmp_path), 1, 2, 2, 30, 30, []), flags, [], [], lambda event, text, **fields: events.update({event: (text, fields)})
+    )
+
+    def wait(event):
+        return until(lambda: launcher._pause() or events.get(event), lambda: events, 60)
+
+    try:
+        launcher._publish()
+        pid, url = launcher._start_proxy(), launcher._proxy.url
+        assert url.startswith("https://") and answers(f"{url}/health") and launcher._proxy.grace == 90
+        key.rename(tmp_path / "away")
+        os.kill(pid, signal.SIGKILL)
+        assert "--tls-key" in wait("proxy_failed")[0]
+        (tmp_path / "away").rename(key)
+        assert wait("proxy_restarted")[1]["url"] == url and answers(f"{url}/health")
+    finally:
+        launcher._stop()
 
 
 def test_hangs():
@@ -133,7 +194,22 @@ def test_world(tmp_path):
     assert update(Coverage(["a", "b", "c"], 0, 0, 1)) == (["b", "c"], 1, 4)  # the report of a rank that hangs
     assert update(Coverage(["", "", "c"], 2, 8, 3)) == ([], 2, 8)
     assert update(Coverage(["d", "", "c"], 0, 2, 4)) == (["c", "d"], 2, 2)
-    assert update(None, "d") == (["c"], 3, 2)  # this host's only rank has died, and the other hosts may go on
+    assert update(None, "d")[:2] == (["c"], 3)  # this host's only rank has died, and the other hosts may go on
+
+
+def test_world_without_a_member():
+    world = _watch.World(2, experts=8)
+
+    def counts():
+        return world.active_ranks, world.missing_experts, world.missing_replicas
+
+    assert counts() == (0, 8, 16)
+    world.update(Coverage(["a", "b"], 0, 0, 1, layers=3), set())
+    assert counts() == (2, 0, 0)
+    world.update(None, {"a"})
+    assert counts() == (0, 24, 48) and "serry_vllm_active_ranks 0\n" in world.metrics()
+    world.update(Coverage(["c", "b"], 0, 0, 2, layers=3), {"a"})
+    assert counts() == (2, 0, 0) and world.failures == 1
 
 
 def test_only_a_ranks_own_failure_ends_the_start(tmp_path):

@@ -15,7 +15,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from . import _hooks, _plan
+from . import _hooks, _host, _plan
 from ._plan import Refused, Shares
 
 
@@ -35,7 +35,7 @@ def command(result: Path, shares: Shares, arguments: list[str]) -> list[str]:
 
 
 def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
-    """Returns further arguments for the ranks, and their cores."""
+    """Returns further arguments for the ranks, and their cores and threads."""
     try:
         from vllm.platforms import current_platform
     except ImportError as error:
@@ -79,12 +79,14 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
     from serry import _build
 
     _build.adapter()  # compiles it once, in place of each rank
-    return {"arguments": more, "cores": _cores(shares.ranks_per_host), "experts": experts, "cache_bytes": cache}
+    cores, threads = _cores(shares.ranks_per_host)
+    return {"arguments": more, "cores": cores, "threads": threads, "experts": experts, "cache_bytes": cache}
 
 
 _ORDER = "would break the order of the ranks' steps"
 _OWN = "cannot be combined with --ranks, whose ranks are single servers that share their experts"
 _HTTP = "cannot be used, because the proxy reaches the ranks by plain HTTP"
+_TLS = f"{_HTTP} (--proxy-tls-cert and --proxy-tls-key give the proxy a certificate)"
 
 #: vLLM's options that must be off, or 1.
 _REFUSED_OPTIONS = {
@@ -92,7 +94,8 @@ _REFUSED_OPTIONS = {
     **dict.fromkeys(["tensor_parallel_size", "pipeline_parallel_size", "data_parallel_size", "prefill_context_parallel_size"], _OWN),
     **dict.fromkeys(["enable_expert_parallel", "enable_eplb", "enable_elastic_ep"], _OWN),
     **dict.fromkeys(["enable_lora", "cpu_offload_gb"], "would change weights that other ranks use and copy"),
-    **dict.fromkeys(["headless", "grpc", "uds", "ssl_keyfile", "ssl_certfile"], _HTTP),
+    **dict.fromkeys(["headless", "grpc", "uds"], _HTTP),
+    **dict.fromkeys(["ssl_keyfile", "ssl_certfile"], _TLS),
 }
 
 
@@ -124,21 +127,21 @@ def _available_memory() -> int:
     return min(available, get_cgroup_memory_limit() or available)
 
 
-def _cores(ranks: int) -> list[str]:
+def _cores(ranks: int) -> tuple[list[str], int]:
+    """Returns the cores of each rank, and the threads of one that is not pinned. Cores that the user names are the ranks' own."""
     from vllm.utils.cpu_resource_utils import get_allowed_cpu_list, parse_id_list
 
     given = os.environ.get("VLLM_CPU_OMP_THREADS_BIND", "auto").strip()
-    if given == "nobind":
-        return [given] * ranks
     if "|" in given:
         if len(lists := given.split("|")) != ranks:
             raise Refused(f"VLLM_CPU_OMP_THREADS_BIND has {len(lists)} lists of cores, but --ranks is {ranks}: give one for each rank")
-        return lists
-    cores = defaultdict(list)
+        return lists, 1
+    named, cores = given not in ("auto", "", "nobind"), defaultdict(list)
     for cpu in get_allowed_cpu_list():
-        if given in ("auto", "") or cpu.id in parse_id_list(given):
+        if not named or cpu.id in parse_id_list(given):
             cores[cpu.numa_node, cpu.physical_core].append(cpu.id)
-    return _plan.divide_cores([cores[key] for key in sorted(cores)], ranks)
+    lists, threads = _plan.divide_cores([cores[key] for key in sorted(cores)], ranks, _plan.Allowance() if named else _host.allowance())
+    return [given] * ranks if given == "nobind" else lists, threads
 
 
 if __name__ == "__main__":

@@ -11,9 +11,9 @@ import tempfile
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from . import _plan
-from ._launcher import Launcher, WrongArguments
-from ._plan import Refused
+from . import _plan, _proxy
+from ._launcher import Launcher
+from ._plan import Refused, WrongArguments
 from ._state import Settings
 
 _ABOUT = """\
@@ -21,7 +21,11 @@ Serve a mixture-of-experts model with vLLM's CPU build, and keep serving when a 
 of the experts. One port serves OpenAI's API before all of them, until Ctrl-C or SIGTERM. A rank that dies or hangs is restarted, its
 experts are copied between the others, and its streams go on elsewhere.
 
-Arguments that are not listed here go to each vLLM server (see vllm serve --help). VLLM_LOGGING_LEVEL=INFO shows their logs."""
+--proxy-NAME VALUE gives the proxy its flag --NAME (see serry proxy --help), such as --proxy-tls-cert, --proxy-tls-key,
+--proxy-api-key-file, --proxy-engine-key-file, --proxy-retries and --proxy-stall-timeout. A proxy that dies is restarted.
+
+Other arguments that are not listed here go to each vLLM server (see vllm serve --help).
+VLLM_LOGGING_LEVEL=INFO shows their logs."""
 
 _MORE = """\
 examples:
@@ -58,6 +62,22 @@ def _seconds(text: str) -> float:
     return seconds
 
 
+def _split_proxy_flags(words: list[str], error: Callable[[str], NoReturn]) -> tuple[list[str], list[str]]:
+    """Returns the words --proxy-NAME VALUE as the proxy's flags, and the other words."""
+    flags, others, rest = [], [], iter(words)
+    for word in rest:
+        name, equals, value = word.partition("=")
+        if not (name := name.replace("_", "-")).startswith("--proxy-"):
+            others.append(word)
+            continue
+        if (own := name.removeprefix("--proxy-")) in _proxy.OWN_FLAGS:
+            error(f"{name} cannot be used: the proxy serves this command's ranks, at --host and --port")
+        if not equals and (value := next(rest, "--")).startswith("--"):
+            error(f"{name} needs a value")
+        flags.append(f"--{own}={value}")
+    return flags, others
+
+
 def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
     """Returns the launcher's flags, and the arguments for vLLM. It exits after --help or a mistake."""
     parser = argparse.ArgumentParser(
@@ -92,7 +112,8 @@ def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
 
     if argv[:1] not in (["serve"], ["-h"], ["--help"]):
         parser.error("the only command is serve")
-    flags, arguments = parser.parse_known_args([spelled(word) for word in argv[argv[0] == "serve" :] if word != "--"])
+    proxy, words = _split_proxy_flags(argv[argv[0] == "serve" :], parser.error)
+    flags, arguments = parser.parse_known_args([spelled(word) for word in words if word != "--"], argparse.Namespace(proxy=proxy))
     if flags.master_addr and not flags.rdzv:
         flags.rdzv = f"{f'[{flags.master_addr}]' if ':' in flags.master_addr else flags.master_addr}:{flags.master_port}"
     if not arguments:
@@ -123,7 +144,7 @@ def main() -> NoReturn:
         _plan.cache_bytes(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), flags.ranks, 0, None)  # before the slow checks
         with tempfile.TemporaryDirectory(prefix="serry-vllm-") as folder:
             settings = Settings(folder, flags.nnodes, flags.ranks, flags.replicas, flags.rank_timeout, flags.start_timeout, [])
-            Launcher(settings, [f"--host={flags.host}", f"--port={flags.port}"], run, arguments, say).run()
+            Launcher(settings, [f"--host={flags.host}", f"--port={flags.port}", *flags.proxy], run, arguments, say).run()
     except Refused as error:
         say("error", str(error))
         print(f"serry-vllm: {error}", file=sys.stderr)

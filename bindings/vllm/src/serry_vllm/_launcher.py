@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import dataclasses
-import http.client
 import io
 import json
 import os
@@ -17,10 +16,10 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Any
-from urllib.parse import urlsplit
 
 from . import _check, _watch
-from ._plan import GIB, Refused
+from ._plan import GIB, Refused, WrongArguments
+from ._proxy import Proxy, answers
 from ._state import Files, Settings, write_whole
 from ._watch import Rank, World
 
@@ -36,19 +35,15 @@ class Stopped(BaseException):
     """A signal has asked the launcher to stop."""
 
 
-class WrongArguments(Refused):
-    """vLLM cannot parse its arguments."""
-
-
 class Launcher:
     def __init__(self, settings: Settings, proxy_flags: list[str], run_flags: list[str], arguments: list[str], say: Say) -> None:
         self._settings, self._folder, self._say = settings, Path(settings.folder), say
-        self._proxy_flags, self._run_flags, self._arguments = proxy_flags, run_flags, arguments
+        self._proxy, self._run_flags, self._arguments = Proxy(proxy_flags, self._spawn_proxy), run_flags, arguments
         self._children: dict[str, subprocess.Popen[bytes]] = {}  # in the order in which they are stopped
         self._ranks: dict[int, Rank] = {}  # by pid
-        self._world, self._dead = World(settings.shares.ranks), set[str]()
+        self._world, self._dead = World(settings.shares.ranks, replicas=settings.replicas), set[str]()
         self._began = self._said = time.monotonic()
-        self._url, self._published, self._signals = "", "", 0
+        self._published, self._signals = "", 0
         self._serving = self._stopping = False
 
     def run(self) -> None:
@@ -64,9 +59,9 @@ class Launcher:
                 while (line := next(events)) is not None:
                     self._take(json.loads(line))
                 self._follow()
-                self._pause("serry proxy", "serry run")
+                self._pause("serry run")
         except Stopped:
-            self._say("stopping", "stopping: the requests in flight have 25 s to finish; a second signal stops at once")
+            self._say("stopping", f"stopping: the requests in flight have {self._proxy.grace:g} s to finish; a second signal stops at once")
         finally:
             self._stop()
 
@@ -86,16 +81,33 @@ class Launcher:
         for name in running:
             if (code := self._children[name].poll()) is not None:
                 raise Refused(f"{name} has exited with code {code}; its message is above")
+        self._keep_proxy()
         time.sleep(_TICK)
 
-    def _start_proxy(self) -> None:
+    def _spawn_proxy(self, flags: list[str]) -> subprocess.Popen[bytes]:
         files = ["--instance", (self._folder / "instances").as_uri(), "--metrics-file", str(self._folder / "metrics")]
-        proxy = self._spawn("serry proxy", [*_SERRY, "proxy", *files, *self._proxy_flags], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        assert proxy.stdout is not None and proxy.stderr is not None
-        self._url = proxy.stdout.readline().decode().strip()  # its first act, or it exits
-        if not self._url:
-            raise Refused(f"cannot start the proxy: {proxy.stderr.read().decode().strip()}")
-        self._pass_on(proxy.stderr, "[proxy] ", lambda line: self._serving and "level=INFO" not in line)  # at first it only waits
+        return self._spawn("serry proxy", [*_SERRY, "proxy", *files, *flags], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+
+    def _start_proxy(self) -> int:
+        process = self._proxy.start()
+        assert process.stderr is not None
+        self._pass_on(process.stderr, "[proxy] ", self._shows_proxy_line)
+        return process.pid
+
+    def _shows_proxy_line(self, line: str) -> bool:
+        """Before the ranks serve, the proxy only waits for them. But a warning about its flags matters."""
+        return "level=INFO" not in line and (self._serving or " --" in line)
+
+    def _keep_proxy(self) -> None:
+        if (code := self._proxy.take_exit_code()) is not None:
+            how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+            self._say("proxy_exited", f"the proxy {how}, and its requests are lost; the ranks go on")
+        if self._proxy.needs_start():
+            try:
+                pid = self._start_proxy()
+                self._say("proxy_restarted", f"the proxy is back at {self._proxy.url}: pid {pid}", pid=pid, url=self._proxy.url)
+            except Refused as error:
+                self._say("proxy_failed", f"{error}; trying again")
 
     def _pass_on(self, log: IO[bytes], tag: str, wanted: Callable[[str], bool]) -> None:
         """Copies a child's output to stderr, but not vLLM's complaints about being stopped."""
@@ -116,7 +128,7 @@ class Launcher:
             if time.monotonic() - self._began > self._settings.start_timeout:
                 raise Refused(f"the check has not ended after {self._settings.start_timeout:g} s (--start-timeout)")
             self._progress("checking vLLM, the model and this host")
-            self._pause("serry proxy")
+            self._pause()
         if check.returncode == 2:  # as argparse exits
             raise WrongArguments("an argument is wrong, as the message above says: see serry-vllm serve --help and vllm serve --help")
         if not result.exists():
@@ -128,11 +140,14 @@ class Launcher:
 
     def _start_ranks(self, checked: dict[str, Any]) -> None:
         s, experts = dataclasses.replace(self._settings, cores=checked["cores"]), checked["experts"]
-        cores = "share the cores" if s.cores[0] == "nobind" else f"use the cores {' | '.join(s.cores)}"
+        environment, self._world.experts = _environment(self._folder) | s.environment(), experts
+        if s.cores[0] == "nobind":  # each would have a thread for every core of the host
+            cores = f"share the cores, with OMP_NUM_THREADS={environment.setdefault('OMP_NUM_THREADS', str(checked['threads']))}"
+        else:
+            cores = f"use the cores {' | '.join(s.cores)}"
         text = f"starting {s.ranks_per_host} ranks, which {cores}; each loads {len(s.shares.of(0, experts))} of {experts} experts"
         text += f" and has {checked['cache_bytes'] / GIB:.2f} GiB of KV cache" if checked["cache_bytes"] else ""
         self._say("starting", text, cores=s.cores, experts=experts)
-        environment = _environment(self._folder) | s.environment()
         environment.setdefault("VLLM_ENGINE_READY_TIMEOUT_S", str(int(s.start_timeout) + 60))
         environment.setdefault("VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", str(int(s.start_timeout)))  # a step can wait for a replacement
         (self._folder / "events").touch()
@@ -168,7 +183,7 @@ class Launcher:
 
     def _check_health(self, rank: Rank) -> None:
         while self._ranks.get(rank.pid) is rank:
-            if rank.report.coverage and _answers("127.0.0.1", rank.report.port, "/health"):
+            if rank.report.coverage and answers(f"http://127.0.0.1:{rank.report.port}/health"):
                 rank.answered = time.monotonic()
             time.sleep(0.25 if rank.answered is None else 2)
 
@@ -194,19 +209,15 @@ class Launcher:
                 self._say("ready", text, rank=rank.number, pid=rank.pid, url=url)
         if starting := [f"rank {r.number} is {r.report.stage}" for r in ranks if not r.ready]:
             self._progress(", ".join(starting))
-        elif not self._serving and len(ranks) == s.ranks_per_host and self._proxy_is_ready():
-            self._serving = True
-            self._say("serving", f"serving at {self._url} after {time.monotonic() - self._began:.0f} s", url=self._url)
+        elif not self._serving and len(ranks) == s.ranks_per_host and answers(f"{self._proxy.url}/readyz"):
+            self._serving, url = True, self._proxy.url
+            self._say("serving", f"serving at {url} after {time.monotonic() - self._began:.0f} s", url=url)
 
     def _kill(self, rank: Rank, why: str) -> None:
         if not rank.report.error:
             Files(self._folder, rank.pid).write(dataclasses.replace(rank.report, error=why))
         with contextlib.suppress(ProcessLookupError):
             os.killpg(rank.pid, signal.SIGKILL)
-
-    def _proxy_is_ready(self) -> bool:
-        url = urlsplit(self._url)
-        return _answers(url.hostname or "", url.port or 80, "/readyz")
 
     def _publish(self) -> None:
         """Writes the files that the proxy reads."""
@@ -219,8 +230,9 @@ class Launcher:
         if self._serving:
             state = f"replicas to restore in all layers: {w.missing_replicas}" if w.missing_replicas else "every expert has its replicas"
             state = f"missing experts: {w.missing_experts}, so requests wait or get 503" if w.missing_experts else state
-            counts = {"active_ranks": len(w.urls), "missing_replicas": w.missing_replicas, "missing_experts": w.missing_experts}
-            self._say("coverage", f"{len(w.urls)} of {w.size} ranks are active" + f"; {state}" * bool(w.urls), **counts)
+            counts = {"active_ranks": w.active_ranks, "missing_replicas": w.missing_replicas, "missing_experts": w.missing_experts}
+            text = f"{w.active_ranks} of {w.size} ranks are active; {state}" if w.active_ranks else "no rank of this host is active"
+            self._say("coverage", text, **counts)
 
     def _progress(self, text: str) -> None:
         if (now := time.monotonic()) > self._said + _PROGRESS:
@@ -232,7 +244,7 @@ class Launcher:
         time.sleep(_TICK)  # for the last output of a child that has failed
         self._stopping = True
         for child in self._children.values():
-            sent, deadline = 0, time.monotonic() + 60
+            sent, deadline = 0, time.monotonic() + self._proxy.grace + 35
             while child.poll() is None:
                 if time.monotonic() > deadline:
                     child.kill()
@@ -243,6 +255,8 @@ class Launcher:
         for pid in self._ranks if (run := self._children.get("serry run")) and run.returncode < 0 else ():
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)  # serry run was killed, and has left them behind
+        for names in self._folder.glob("*.shm"):
+            Files(self._folder, int(names.stem)).remove()
 
 
 def _environment(folder: Path) -> dict[str, str]:
@@ -260,11 +274,3 @@ def _lines(path: Path) -> Iterator[str | None]:
             line += file.readline()
             complete, line = (line, "") if line.endswith("\n") else (None, line)
             yield complete
-
-
-def _answers(host: str, port: int, path: str) -> bool:
-    connection = http.client.HTTPConnection(host, port, timeout=5)
-    with contextlib.suppress(OSError, http.client.HTTPException), contextlib.closing(connection):
-        connection.request("GET", path)
-        return connection.getresponse().status == http.client.OK
-    return False

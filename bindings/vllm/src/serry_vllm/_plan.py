@@ -18,6 +18,10 @@ class Refused(Exception):
     """The server cannot start. The text says why, and what to do."""
 
 
+class WrongArguments(Refused):
+    """vLLM or the proxy cannot parse its arguments."""
+
+
 @dataclass(frozen=True)
 class Shares:
     """The experts that each rank reads from the checkpoint. It needs no communication, so that a replacement can load alone."""
@@ -44,15 +48,34 @@ class Shares:
         return min(experts, max(loaded, math.ceil(self.replicas * experts / (self.ranks - 1))) + 1)
 
 
-def divide_cores(cores: Sequence[Sequence[int]], ranks: int) -> list[str]:
-    """Returns VLLM_CPU_OMP_THREADS_BIND for each rank. cores has the CPUs of each physical core, in the order of the NUMA nodes.
+@dataclass(frozen=True)
+class Allowance:
+    """What limits the ranks' use of the CPUs on which they may run."""
 
-    All ranks get equally many, because they run in lockstep.
+    quota: float | None = None
+    """The cgroup's, in CPUs."""
+    in_container: bool = False
+    whole_host: bool = True
+    """They may run on all CPUs of the host."""
+
+    def is_exclusive(self, cpus: int) -> bool:
+        """Returns whether the ranks have their CPUs alone. For a container, the sign is a cpuset of its own that matches its quota."""
+        if self.in_container:
+            return not self.whole_host and self.quota == cpus
+        return self.quota is None or self.quota >= cpus
+
+
+def divide_cores(cores: Sequence[Sequence[int]], ranks: int, allowance: Allowance) -> tuple[list[str], int]:
+    """Returns VLLM_CPU_OMP_THREADS_BIND for each rank, and how many threads each has.
+
+    cores has the CPUs of each physical core, in the order of the NUMA nodes. All ranks get equally many, because they run in lockstep.
     """
-    for cpus in [core[-1] for core in cores], [cpu for core in cores for cpu in core]:
-        if each := len(cpus) // ranks:
-            return [",".join(map(str, cpus[rank * each :][:each])) for rank in range(ranks)]
-    return ["nobind"] * ranks
+    everything = [cpu for core in cores for cpu in core]
+    if allowance.is_exclusive(len(everything)):
+        for cpus in [core[-1] for core in cores], everything:
+            if each := len(cpus) // ranks:
+                return [",".join(map(str, cpus[rank * each :][:each])) for rank in range(ranks)], each
+    return ["nobind"] * ranks, max(1, int(min(len(cores), allowance.quota or math.inf)) // ranks)
 
 
 def cache_bytes(available: int, ranks: int, weights: int, wanted: int | None) -> int:

@@ -155,4 +155,4 @@ class Rounds:
         # A replacement brings only its own share, which lacks the experts that had moved to its predecessor.
         if missing and all(texts) and self._shares.holders(missing[0][1])[0] == self._buffer.rank:
             raise MustReload(f"no rank has expert {missing[0][1]} of layer {missing[0][0]}; restarting to load it")
-        return Coverage(texts, len(missing), int((self._shares.replicas - replicas).clamp(min=0).sum()), now)
+        return Coverage(texts, len(missing), int((self._shares.replicas - replicas).clamp(min=0).sum()), now, len(self._layers))

@@ -62,6 +62,8 @@ class Coverage:
     missing_replicas: int
     time: float
     """time.monotonic() before the ranks exchanged this."""
+    layers: int = 1
+    """Those with experts."""
 
 
 @dataclass(frozen=True)
@@ -104,7 +106,19 @@ class Files:
             return float(self._path(f"{process}.beat").read_text())
         return None
 
+    def record_shared_memory(self, name: str) -> None:
+        """Records a name in /dev/shm. Python's resource tracker would remove it, but is killed with the rank."""
+        with self._path("shm").open("a") as names:
+            names.write(f"{name}\n")
+
+    def unlink_shared_memory(self) -> None:
+        """Removes the recorded names. Processes that have opened them keep their memory."""
+        with contextlib.suppress(FileNotFoundError):
+            for name in self._path("shm").read_text().split():
+                Path("/dev/shm", name).unlink(missing_ok=True)
+
     def remove(self) -> None:
+        self.unlink_shared_memory()
         for path in self.folder.glob(f"{self.pid}.*"):
             path.unlink(missing_ok=True)
 

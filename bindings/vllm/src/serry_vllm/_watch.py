@@ -50,11 +50,15 @@ class World:
     """The ranks of all hosts, and their losses since this launcher started."""
 
     size: int
+    experts: int = 1
+    """Those of one layer."""
+    replicas: int = 2
     urls: set[str] = field(default_factory=set)
-    missing_experts: int = 0
-    missing_replicas: int = 0
+    """The ranks that are not known to be lost."""
     failures: int = 0
+    _layers: int = 1  # until a rank has loaded the model
     _time: float = 0.0
+    _coverage: Coverage | None = None
 
     def update(self, coverage: Coverage | None, dead: set[str]) -> None:
         """Takes the newest coverage that a rank of this host knows. If none of them is a member, only their own ends are known."""
@@ -62,19 +66,36 @@ class World:
             return
         urls = set(filter(None, coverage.urls)) if coverage else self.urls - dead
         self.failures += len(self.urls - urls)
-        self.urls = urls
+        self.urls, self._coverage = urls, coverage
         if coverage is not None:
-            self.missing_experts, self.missing_replicas, self._time = coverage.missing_experts, coverage.missing_replicas, coverage.time
+            self._layers, self._time = coverage.layers, coverage.time
+
+    # A host without a member cannot tell whether the world lives, so it reports the worst.
+
+    @property
+    def active_ranks(self) -> int:
+        return len(self.urls) if self._coverage else 0
+
+    @property
+    def missing_experts(self) -> int:
+        return self._coverage.missing_experts if self._coverage else self._layers * self.experts
+
+    @property
+    def missing_replicas(self) -> int:
+        return self._coverage.missing_replicas if self._coverage else self.missing_experts * self.replicas
 
     def instances(self) -> str:
-        """Returns the proxy's list. It is empty while experts are missing, so that new requests get 503 at once."""
-        return "" if self.missing_experts else "".join(f"{url}\n" for url in sorted(self.urls))
+        """Returns the proxy's list. It is empty while experts are missing, so that new requests get 503 at once.
+
+        A host without a member keeps the other hosts' ranks, whose health the proxy checks itself.
+        """
+        return "" if self._coverage and self.missing_experts else "".join(f"{url}\n" for url in sorted(self.urls))
 
     def metrics(self) -> str:
         """Returns the metrics in Prometheus' text format."""
         rows = [
             ("ranks", "gauge", "Ranks of all hosts, active or not.", self.size),
-            ("active_ranks", "gauge", "Ranks that compute experts.", len(self.urls)),
+            ("active_ranks", "gauge", "Ranks that compute experts; 0 if none is on this host.", self.active_ranks),
             ("missing_replicas", "gauge", "Replicas that the experts of all layers lack.", self.missing_replicas),
             ("missing_experts", "gauge", "Experts of all layers without a live replica.", self.missing_experts),
             ("rank_failures_total", "counter", "Ranks that were lost.", self.failures),

@@ -17,6 +17,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from multiprocessing import resource_tracker
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -27,7 +28,7 @@ from vllm.v1.sample.sampler import Sampler
 
 from . import _experts
 from ._plan import Refused
-from ._state import Coverage, Report, Settings
+from ._state import Coverage, Files, Report, Settings
 
 if TYPE_CHECKING:
     from ._rounds import Rounds
@@ -42,6 +43,7 @@ def install(settings: Settings) -> None:
     """Prepares one of the processes of a rank."""
     # The engine and the worker would spin while they wait for each other, on cores that all belong to the ranks' kernels.
     SpinCondition.__init__ = functools.partialmethod(SpinCondition.__init__, busy_loop_s=0)
+    _record_shared_memory(settings.files)
     name = multiprocessing.current_process().name
     if name.startswith("EngineCore"):
         threading.Thread(target=_beat_forever, args=(settings,), daemon=True).start()
@@ -49,6 +51,17 @@ def install(settings: Settings) -> None:
         worker = _Worker(settings)
         worker.report(stage="loading weights")
         WorkerProc.worker_busy_loop = lambda process: worker.loop(process)
+
+
+def _record_shared_memory(files: Files) -> None:
+    """Tells the launcher of each semaphore and each piece of shared memory that this process makes."""
+    register = resource_tracker.register
+
+    def record(name: Any, kind: str) -> None:
+        files.record_shared_memory(("sem." if kind == "semaphore" else "") + name.lstrip("/"))
+        register(name, kind)
+
+    resource_tracker.register = record  # type: ignore[assignment]
 
 
 def _beat_forever(settings: Settings) -> None:
@@ -76,7 +89,7 @@ class _Worker:
             call = queue.dequeue(indefinite=True)
             process._execute_worker_rpc(call)
             method = call[0]
-        _unlink_shared_memory(queue, process.worker_response_mq)
+        self._settings.files.unlink_shared_memory()  # all sides have opened it, and a killed launcher could not remove it
         try:
             with self._ending_rank_on_error():
                 rounds = self._join(process.worker)
@@ -187,13 +200,6 @@ def _compile_early(worker: Any) -> None:
     for tokens in 1, 2:
         worker.model_runner._dummy_run(tokens)
     Sampler.gather_logprobs(torch.zeros((2, worker.model_config.get_vocab_size())), 1, torch.zeros(2, dtype=torch.int64))
-
-
-def _unlink_shared_memory(*queues: Any) -> None:
-    """Removes the names of queues that both sides have mapped. A killed rank would leave them in /dev/shm."""
-    for queue in queues:
-        with contextlib.suppress(AttributeError, OSError):
-            os.unlink(f"/dev/shm/{queue.buffer.shared_memory.name}")
 
 
 def _reload(model: torch.nn.Module, fingerprints: list[torch.Tensor], experts: list[list[int]], load: Callable[[], None]) -> None:
