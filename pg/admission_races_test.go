@@ -49,8 +49,8 @@ func (silent) Silent() bool      { return true }
 func TestJoinerWithSilentMember(t *testing.T) {
 	q := &silentGround{}
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
-	_ = w.cfg.setDefaults() // this test uses no rendezvous
-	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
+	_ = w.proc.cfg.setDefaults() // this test uses no rendezvous
+	w.proc.ground, w.proc.agent = q, agent.New(q, worldHost{w}, w.proc.cfg.Log)
 	_, err := w.requestAdmission(t.Context(), silent{}, fault.Member{}, &answers{})
 	require.ErrorContains(t, err, "rank 0 does not respond")
 	require.Less(t, q.now, time.Second)
@@ -78,8 +78,8 @@ func TestJoinerDoesNotWaitForSuspect(t *testing.T) {
 
 	q := &silentGround{}
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
-	_ = w.cfg.setDefaults() // this test uses no rendezvous
-	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
+	_ = w.proc.cfg.setDefaults() // this test uses no rendezvous
+	w.proc.ground, w.proc.agent = q, agent.New(q, worldHost{w}, w.proc.cfg.Log)
 	m, opts := &fault.Welcome{View: view, Gained: slots.Of(2), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 2)}}}, map[uint64]groupState{}
 	require.NoError(t, w.askOptions(t.Context(), m, fault.Member{}, opts, as))
 	require.True(t, opts[7].unknown)
@@ -102,16 +102,16 @@ func (l *recordingPeer) Send(*device.Frame) error { l.sent++; return nil }
 func TestJoinerAsksMemberThatAdmittedIt(t *testing.T) {
 	q := &silentGround{}
 	w := newWorld(Config{}, 1)
-	_ = w.cfg.setDefaults() // this test uses no rendezvous
-	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
+	_ = w.proc.cfg.setDefaults() // this test uses no rendezvous
+	w.proc.ground, w.proc.agent = q, agent.New(q, worldHost{w}, w.proc.cfg.Log)
 	one, other := &recordingPeer{nonce: mesh.Nonce{1}}, &recordingPeer{nonce: mesh.Nonce{2}}
-	w.agent.Linked(one)
-	w.agent.Linked(other)
+	w.proc.agent.Linked(one)
+	w.proc.agent.Linked(other)
 	as := &answers{}
 	as.put(answer{from: other.nonce})
 	_, err := w.requestAdmission(t.Context(), one, fault.Member{}, as)
 	require.Error(t, err)
-	w.agent.Tick(0)
+	w.proc.agent.Tick(0)
 	require.Positive(t, one.sent)
 	require.Positive(t, other.sent)
 }
@@ -119,8 +119,8 @@ func TestJoinerAsksMemberThatAdmittedIt(t *testing.T) {
 // A member dies during the admission. The joiner starts without waiting for it.
 func TestJoinerDoesNotWaitForDeadMember(t *testing.T) {
 	w := newWorld(Config{}, 1)
-	_ = w.cfg.setDefaults() // this test uses no rendezvous
-	w.ground, w.log = &silentGround{}, slog.New(slog.DiscardHandler)
+	_ = w.proc.cfg.setDefaults() // this test uses no rendezvous
+	w.proc.ground, w.proc.log = &silentGround{}, slog.New(slog.DiscardHandler)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
 	w.connectMembers(ctx, nil)
@@ -141,7 +141,7 @@ func TestJoinersThatCannotReachEachOther(t *testing.T) {
 	ms := []fault.Member{{ID: fault.ID{Slot: 1, Inc: 2}}, {ID: fault.ID{Slot: 2, Inc: 2}}}
 	for slot, most := range map[int]time.Duration{1: 2 * connectTimeout, 2: connectTimeout} {
 		w, f := newWorld(Config{Rank: slot, Log: slog.New(slog.DiscardHandler)}, 1), &unreachableGround{}
-		w.ground = f
+		w.proc.ground = f
 		err := w.connectMembers(t.Context(), ms)
 		require.ErrorIs(t, err, ErrEvicted)
 		require.ErrorContains(t, err, fmt.Sprintf("admitted as rank %d, but rank %d is unreachable", slot, 3-slot))
@@ -239,7 +239,7 @@ func TestCancelledBoundaryIsRepeated(t *testing.T) {
 	ws := worlds(t, 3, Config{})
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	st := ws[0].cfg.Store
+	st := ws[0].proc.cfg.Store
 	ws = lose(t, ws, 2)
 	var newcomer errgroup.Group
 	newcomer.Go(func() error {

@@ -16,7 +16,7 @@ import (
 func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 	n, again := w.boundaries.enterAdmit()
 	for {
-		if err := w.overErr(); err != nil {
+		if err := w.proc.overErr(); err != nil {
 			return Set{}, err
 		}
 		active, _ := w.Active()
@@ -27,7 +27,7 @@ func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 		}
 		if !late.Empty() {
 			if at := w.gate.boundary(); at != 0 && n >= at {
-				w.agent.Post(fault.Entered{Count: n}) // the joiners must wait for a later Boundary
+				w.proc.agent.Post(fault.Entered{Count: n}) // the joiners must wait for a later Boundary
 			}
 			return ranks.And(there), nil
 		}

@@ -121,7 +121,7 @@ func TestAdmitInSteps(t *testing.T) {
 			for _, r := range []int{1, 3} {
 				newcomers.Go(func() error {
 					time.Sleep(rand.N(late))
-					c := ws[r].cfg
+					c := ws[r].proc.cfg
 					c.Rejoin = true
 					w, err := Join(ctx, c)
 					if err == nil {
@@ -178,7 +178,7 @@ func TestAdmitInALoop(t *testing.T) {
 	var newcomer errgroup.Group
 	newcomer.Go(func() error {
 		time.Sleep(200 * time.Millisecond)
-		c := ws[1].cfg
+		c := ws[1].proc.cfg
 		c.Rejoin = true
 		w, err := Join(ctx, c)
 		if err == nil {

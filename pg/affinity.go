@@ -37,8 +37,8 @@ const (
 
 // spread moves the thread off a crowded core. The driver calls it when it starts to yield in operation seq.
 func (g *Group) spread(seq uint64, now time.Duration) {
-	s, cores, ranks := &g.spreading, int(g.w.cores.Load()), int(g.w.localRanks.Load())
-	if g.w.cfg.NoSpread || cores < 2 || ranks < 2 {
+	s, cores, ranks := &g.spreading, int(g.proc.cores.Load()), int(g.proc.localRanks.Load())
+	if g.proc.cfg.NoSpread || cores < 2 || ranks < 2 {
 		return
 	}
 	if seq-s.seq < collectives.CoresEvery && now-s.at < spreadEvery {
@@ -77,20 +77,20 @@ func (s *spreading) move(t topo.Topology, from int, avoid func([]int) bool) bool
 // yield yields the core for a caller that reads frames. Ranks without shared memory cannot see each other's cores, so it detects
 // crowding by how long its yields take. The threshold depends on the rank, or both ranks would move at once.
 func (g *Group) yield() {
-	s, begin := &g.spreading, g.w.ground.Now()
-	g.w.ground.Yield()
-	now := g.w.ground.Now()
+	s, begin := &g.spreading, g.proc.ground.Now()
+	g.proc.ground.Yield()
+	now := g.proc.ground.Now()
 	if now-begin < takenYield {
 		s.taken, s.pause = 0, s.pause/2
 		return
 	}
 	s.taken++
-	if s.taken < 4+3*(g.rank%8) || now < s.next || g.w.cfg.NoSpread {
+	if s.taken < 4+3*(g.rank%8) || now < s.next || g.proc.cfg.NoSpread {
 		return
 	}
 	s.pause = min(max(2*s.pause, leastSpreadPause), mostSpreadPause)
 	s.taken, s.next = 0, now+s.pause
-	if n := host.Runnable(); n > 1 && n <= int(g.w.cores.Load()) {
+	if n := host.Runnable(); n > 1 && n <= int(g.proc.cores.Load()) {
 		s.full = append(s.full[:0], host.Core())
 		s.move(host.Topology(), s.full[0], host.Avoid)
 	}

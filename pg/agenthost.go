@@ -26,7 +26,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 		g := w.group(id)
 		if g == nil || g.quitting.departed {
 			if _, ok := w.missingGroups[id]; ok {
-				ds = append(ds, fault.GroupDone{Group: id, Done: []fault.Done{{Slot: w.worldRank}}})
+				ds = append(ds, fault.GroupDone{Group: id, Done: []fault.Done{{Slot: w.proc.rank}}})
 			}
 			continue
 		}
@@ -83,7 +83,7 @@ func (h worldHost) Install(in fault.Install) {
 	}
 	for _, m := range in.Lost {
 		if p, ok := w.peers[m.ID].(*mesh.Peer); ok && p.Arena() != nil {
-			w.unmap.add(p, w.ground.Now())
+			w.unmap.add(p, w.proc.ground.Now())
 		}
 		delete(w.peers, m.ID)
 	}
@@ -91,11 +91,11 @@ func (h worldHost) Install(in fault.Install) {
 	for _, id := range slices.Sorted(maps.Keys(w.missingGroups)) {
 		if failsIn(&in, id) {
 			delete(w.missingGroups, id)
-			w.agent.Post(fault.Dropped{Group: id})
+			w.proc.agent.Post(fault.Dropped{Group: id})
 		}
 	}
 	if telemetry.WorthDump(&in) {
-		w.recorder.Dump(in.View.Epoch, false, w.ground.Now())
+		w.recorder.Dump(in.View.Epoch, false, w.proc.ground.Now())
 	}
 	for _, s := range steps {
 		s.g.install(&in, s.c, s.ms)
@@ -103,7 +103,7 @@ func (h worldHost) Install(in fault.Install) {
 	}
 	w.registers.install(&in)
 	w.Group.size.Store(int64(in.View.Size))
-	w.tidyTimer.set(w.ground.Now() + 100*time.Millisecond)
+	w.tidyTimer.set(w.proc.ground.Now() + 100*time.Millisecond)
 	e := Event{Epoch: in.View.Epoch, Why: in.Why, At: time.Now()}
 	for _, m := range in.View.Members {
 		e.Active.Add(m.Slot)
@@ -117,9 +117,9 @@ func (h worldHost) Install(in fault.Install) {
 	if len(in.Joined) > 0 {
 		w.gate.install(in.At, e.Joined)
 	}
-	w.card.View(fault.ID{Slot: w.worldRank, Inc: w.inc}, &in)
+	w.card.View(w.proc.id(), &in)
 	w.launcher.SetMembers(in.View.Members)
-	w.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
+	w.proc.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
 	w.events.put(e)
 }
 
@@ -151,15 +151,15 @@ func (h worldHost) Over(err error) {
 	if o.NoQuorum {
 		kind, epoch, what = ErrNoQuorum, o.Epoch+1, "has no quorum"
 	}
-	h.recorder.Dump(epoch, true, h.ground.Now())
-	h.log.Warn(fmt.Sprintf("rank %d %s: %s", h.worldRank, what, o.Why), "epoch", o.Epoch)
-	h.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.worldRank, o.Epoch, o.Why))
+	h.recorder.Dump(epoch, true, h.proc.ground.Now())
+	h.proc.log.Warn(fmt.Sprintf("rank %d %s: %s", h.proc.rank, what, o.Why), "epoch", o.Epoch)
+	h.proc.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.proc.rank, o.Epoch, o.Why))
 }
 
 // Left implements agent.Host.
 func (h worldHost) Left(last bool) {
-	h.life.markLeft(last)
-	h.end(fmt.Errorf("%w: this process has left", ErrClosed))
+	h.proc.life.markLeft(last)
+	h.proc.end(fmt.Errorf("%w: this process has left", ErrClosed))
 }
 
 // Data implements agent.Host.

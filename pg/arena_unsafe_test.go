@@ -39,7 +39,7 @@ func TestWithoutACapMemoryFollowsUse(t *testing.T) {
 		require.NoError(t, err)
 		groups = append(groups, g)
 	}
-	slots := w.mesh.Arena()[:128<<20]
+	slots := w.proc.mesh.Arena()[:128<<20]
 	require.Greater(t, resident(t, slots), 80*256<<10)
 	for _, g := range groups {
 		require.NoError(t, g.Close(t.Context()))

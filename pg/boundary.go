@@ -54,19 +54,19 @@ func (w *World) Newcomers() Set { return w.gate.waitingJoiners() }
 func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, error) {
 	if w.boundaries.takeJustJoined() {
 		n := w.boundaries.count()
-		return Passed{n, w.gate.admittedAt(n)}, w.overErr()
+		return Passed{n, w.gate.admittedAt(n)}, w.proc.overErr()
 	}
 	n, again := w.boundaries.enterBoundary()
 	faultpoint.Hit(faultpoint.BoundaryEnter)
 	if !again && !w.gate.isHolding() {
-		if err := w.overErr(); err != nil {
+		if err := w.proc.overErr(); err != nil {
 			w.recorder.Wait()
 			return Passed{Count: n}, err
 		}
 		w.track.PassedBoundary()
 		return Passed{Count: n}, nil
 	}
-	l := w.track.BeginLocal(&flight.Call{Op: ops.Boundary, Seq: n}, w.cursor.epoch(), w.ground.Now())
+	l := w.track.BeginLocal(&flight.Call{Op: ops.Boundary, Seq: n}, w.cursor.epoch(), w.proc.ground.Now())
 	p, err := w.waitInBoundary(ctx, n, attach)
 	w.boundaries.setFailed(err != nil)
 	w.track.EndLocal(l, outcomeOf(err), w.cursor.epoch())
@@ -78,14 +78,14 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 
 // waitInBoundary is the slow path of Boundary n, while a joiner is waiting. It follows the steps of admissionGate.
 func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []byte) (_ Passed, err error) {
-	reported, due, warned := uint64(0), w.ground.Now()+w.opts.Timeout, w.ground.Now()
+	reported, due, warned := uint64(0), w.proc.ground.Now()+w.opts.Timeout, w.proc.ground.Now()
 	defer func() {
-		if err != nil && reported != 0 && w.overErr() == nil {
+		if err != nil && reported != 0 && w.proc.overErr() == nil {
 			w.withdrawReady()
 		}
 	}()
 	for {
-		if err := w.overErr(); err != nil {
+		if err := w.proc.overErr(); err != nil {
 			return Passed{Count: n}, err
 		}
 		wait, hold := w.gate.check(n)
@@ -109,25 +109,25 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 				return Passed{Count: n}, fmt.Errorf("serry: Boundary %d: attach returned %d bytes for the joining rank; the limit is %d", n, len(b), MaxAttach)
 			}
 			reported = hold
-			w.agent.Do(func() { w.reportReady(n, losses, b) })
+			w.proc.agent.Do(func() { w.reportReady(n, losses, b) })
 		}
-		begin := w.ground.Now()
+		begin := w.proc.ground.Now()
 		if begin >= due {
 			w.boundaryOverdue(n * min(hold, 1))
 			due = begin + overdueInterval
 		}
 		w.gate.beginWait()
 		w.card.Held(n, begin)
-		w.ground.Await(ctx, min(warnEvery, due-begin), wait)
+		w.proc.ground.Await(ctx, min(warnEvery, due-begin), wait)
 		w.card.Held(0, 0)
-		w.waits.end(w.ground.Now() - begin)
+		w.proc.waits.end(w.proc.ground.Now() - begin)
 		w.gate.endWait()
 		if err := ctx.Err(); err != nil {
 			return Passed{Count: n}, fmt.Errorf("serry: waiting in Boundary %d for a joining rank to be admitted: %w", n, err)
 		}
-		if now := w.ground.Now(); now-warned >= warnEvery {
+		if now := w.proc.ground.Now(); now-warned >= warnEvery {
 			warned = now
-			w.log.Warn("waiting in Boundary to admit a rank; check that all members call Boundary at the same points", "boundary", n)
+			w.proc.log.Warn("waiting in Boundary to admit a rank; check that all members call Boundary at the same points", "boundary", n)
 		}
 	}
 }
@@ -136,7 +136,7 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 // It fails if this process is leaving.
 func (w *World) beginCall() error {
 	w.boundaries.moveOn()
-	if w.life.isLeaving() && w.overErr() == nil {
+	if w.proc.life.isLeaving() && w.proc.overErr() == nil {
 		return errLeaving
 	}
 	return nil
@@ -177,20 +177,20 @@ func (w *World) reportReady(n uint64, losses map[uint64][]*RankLost, attach []by
 	ev := fault.Quiet{Count: n, Attach: w.encodeAttach(losses, attach)}
 	for _, g := range w.Groups() {
 		seq := g.comm.Done()
-		ev.Groups = append(ev.Groups, fault.GroupDone{Group: g.id, Issued: seq, Done: []fault.Done{{Slot: w.worldRank, Seq: seq}}})
+		ev.Groups = append(ev.Groups, fault.GroupDone{Group: g.id, Issued: seq, Done: []fault.Done{{Slot: w.proc.rank, Seq: seq}}})
 	}
-	w.agent.Step(ev)
+	w.proc.agent.Step(ev)
 }
 
 // withdrawReady undoes reportReady before the caller can issue anything, because a joiner may be admitted only while all members wait.
 // If this process has already promised the admission, its groups are closed, and new operations come after the admission.
 func (w *World) withdrawReady() {
 	heard := make(chan struct{})
-	w.agent.Do(func() {
-		w.agent.Step(fault.Quiet{})
+	w.proc.agent.Do(func() {
+		w.proc.agent.Step(fault.Quiet{})
 		close(heard)
 	})
-	w.ground.Await(context.Background(), loopTimeout, heard, w.life.ended())
+	w.proc.ground.Await(context.Background(), loopTimeout, heard, w.proc.life.ended())
 }
 
 // warnEvery is how often a long wait in a Boundary is logged.

@@ -99,7 +99,7 @@ func TestNoLoanOutlivesTheWorld(t *testing.T) {
 	for name, end := range map[string]func(*World, *Work){
 		"Close": func(w *World, _ *Work) { _ = w.Close() },
 		"Wait": func(w *World, work *Work) {
-			w.end(ErrEvicted)
+			w.proc.end(ErrEvicted)
 			_, _ = work.Wait(context.Background())
 		},
 	} {
@@ -118,7 +118,7 @@ func TestNoLoanOutlivesTheWorld(t *testing.T) {
 			t.Fatal(name, " has returned while the input is lent")
 		case <-time.After(50 * time.Millisecond):
 		}
-		<-w.life.ended()
+		<-w.proc.life.ended()
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()
 		_, err = work.Wait(ctx)

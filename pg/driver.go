@@ -34,7 +34,7 @@ func (g *Group) acquireIn(d time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), d)
 	defer cancel()
 	err := g.acquireSlow(ctx)
-	if err != nil && ctx.Err() != nil && g.w.overErr() == nil {
+	if err != nil && ctx.Err() != nil && g.proc.overErr() == nil {
 		return fmt.Errorf("serry: nothing was issued: another call has blocked group %x for %v: %w", g.id, d, err)
 	}
 	return err
@@ -43,7 +43,7 @@ func (g *Group) acquireIn(d time.Duration) error {
 // awaitLock waits for the progress lock. If w is not nil and ends first, it returns without the lock.
 func (g *Group) awaitLock(ctx context.Context, n need, w *Work) (held bool, err error) {
 	for range 10 {
-		g.w.ground.Yield()
+		g.proc.ground.Yield()
 		if w != nil && w.done.Load() {
 			return false, nil
 		}
@@ -61,7 +61,7 @@ func (g *Group) awaitLock(ctx context.Context, n need, w *Work) (held bool, err 
 			g.removeWaiter(c, true)
 			return true, nil
 		}
-		err = g.w.overErr()
+		err = g.proc.overErr()
 		if err == nil {
 			err = ctx.Err()
 		}
@@ -69,7 +69,7 @@ func (g *Group) awaitLock(ctx context.Context, n need, w *Work) (held bool, err 
 			g.removeWaiter(c, false)
 			return false, err
 		}
-		g.w.ground.Await(ctx, 0, c.wake, g.w.life.ended())
+		g.proc.ground.Await(ctx, 0, c.wake, g.proc.life.ended())
 	}
 }
 
@@ -81,18 +81,18 @@ const releaseTimeout = time.Second
 // take for the end of the operation.
 func (g *Group) releaseBuffers(ctx context.Context, w *Work) error {
 	c := g.addWaiter(needLock, w)
-	for end := g.w.ground.Now() + releaseTimeout; !g.lock.tryLock(); {
+	for end := g.proc.ground.Now() + releaseTimeout; !g.lock.tryLock(); {
 		if w != nil && w.done.Load() {
 			g.removeWaiter(c, false)
 			return nil
 		}
-		left := end - g.w.ground.Now()
+		left := end - g.proc.ground.Now()
 		if left <= 0 || ctx.Err() != nil {
 			g.removeWaiter(c, false)
 			return fmt.Errorf("the world has ended (%s), but group %x still uses the buffers of its operations: a Fill or Take callback of another call has not returned: %w",
-				errs.Bare(g.w.overErr()), g.id, cmp.Or(ctx.Err(), context.DeadlineExceeded))
+				errs.Bare(g.proc.overErr()), g.id, cmp.Or(ctx.Err(), context.DeadlineExceeded))
 		}
-		g.w.ground.Await(ctx, left, c.wake)
+		g.proc.ground.Await(ctx, left, c.wake)
 	}
 	g.removeWaiter(c, true)
 	defer g.release()
@@ -109,7 +109,7 @@ func (g *Group) shouldHandOver(turn *time.Duration) bool {
 	if !g.lock.hasPairWaiters() {
 		return false
 	}
-	now := g.w.ground.Now()
+	now := g.proc.ground.Now()
 	if *turn == 0 {
 		*turn = now
 	}
@@ -124,8 +124,8 @@ func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err err
 	}
 	c := g.addWaiter(n, w)
 	g.release()
-	for end := g.w.life.ended(); ; {
-		g.w.ground.Await(ctx, 0, c.wake, end)
+	for end := g.proc.life.ended(); ; {
+		g.proc.ground.Await(ctx, 0, c.wake, end)
 		err = ctx.Err()
 		if end != nil && isClosed(end) { // the world has ended: take the lock, so that the next step fails w
 			end = nil
@@ -147,7 +147,7 @@ func (g *Group) reacquire() {
 	}
 	c := g.addWaiter(needLock, nil)
 	for !g.lock.tryLock() {
-		g.w.ground.Await(context.Background(), 0, c.wake)
+		g.proc.ground.Await(context.Background(), 0, c.wake)
 	}
 	g.removeWaiter(c, true)
 }
@@ -209,7 +209,7 @@ func (g *Group) queueCanWait() bool {
 // progressLoop is the progress goroutine. It drives the operations that no caller waits for until the group is closed, and then fails
 // those that are left.
 func (g *Group) progressLoop() {
-	defer g.w.guard()
+	defer g.proc.guard()
 	g.runWorker()
 	g.reacquire()
 	_ = g.applyEpochs()
@@ -262,7 +262,7 @@ func (g *Group) backgroundStep() (moved bool) {
 	moved = g.advance()
 	g.meterBackground(moved)
 	if !g.queue.empty() {
-		g.reportOverdue(g.w.ground.Now(), g.queue.head())
+		g.reportOverdue(g.proc.ground.Now(), g.queue.head())
 	}
 	return moved
 }

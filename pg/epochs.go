@@ -43,7 +43,7 @@ func (g *Group) checkIssue() error {
 // loss pending, and so with an empty backlog. Epochs up to the last admission are applied at once: the joiner starts with all of their
 // losses pending, and the members must be in the same state.
 func (g *Group) applyEpochs() error {
-	if err := g.w.overErr(); err != nil {
+	if err := g.proc.overErr(); err != nil {
 		g.fatal = err
 	}
 	if g.closed.Load() && g.fatal == nil {

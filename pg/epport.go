@@ -24,7 +24,7 @@ func (p epPort) Blocks() *collectives.Blocks { return p.g.comm.Blocks() }
 
 // ListenHost returns the IP address at which other ranks reach this process.
 func (p epPort) ListenHost() string {
-	a, err := mesh.ParseAddr(p.g.w.mesh.Addr())
+	a, err := mesh.ParseAddr(p.g.proc.mesh.Addr())
 	if err != nil {
 		return ""
 	}
@@ -70,7 +70,7 @@ func (p epPort) Bequeath(state func() []byte) { p.g.joinerState.Store(&state) }
 func (p epPort) Inherited() []byte { return p.g.inherited }
 
 // Log returns the world's logger.
-func (p epPort) Log() *slog.Logger { return p.g.w.log }
+func (p epPort) Log() *slog.Logger { return p.g.proc.log }
 
 // CountMissingExperts adds to the metric of experts without a live replica.
 func (p epPort) CountMissingExperts(delta int) { p.g.w.missingExperts.Add(int64(delta)) }
@@ -86,7 +86,7 @@ func (p epPort) Timeout() time.Duration {
 }
 
 // GPUFailed makes this process leave the world because of err, and returns the error for the caller.
-func (p epPort) GPUFailed(err error) error { return p.g.w.gpuFailed(err) }
+func (p epPort) GPUFailed(err error) error { return p.g.proc.gpuFailed(err) }
 
 // Uncombined adds to the number of steps between dispatch and combine. No joiner is admitted while there is one.
 func (p epPort) Uncombined(delta int) { p.g.uncombined.Add(int32(delta)) }
@@ -100,12 +100,12 @@ const drainWait = 2 * time.Second
 // Drain returns the group's idle blocks to the system. Those that peers go on reading for long are returned later.
 func (p epPort) Drain(ctx context.Context) {
 	w := p.g.w
-	for end := w.ground.Now() + drainWait; !p.Blocks().Drain(); w.ground.Await(ctx, time.Millisecond) {
-		if w.overErr() != nil {
+	for end := w.proc.ground.Now() + drainWait; !p.Blocks().Drain(); w.proc.ground.Await(ctx, time.Millisecond) {
+		if w.proc.overErr() != nil {
 			return
 		}
-		if ctx.Err() != nil || w.ground.Now() > end || p.g.comm.Failed() || p.g.aborted.Load() != nil {
-			w.agent.Do(func() { w.tidyTimer.set(w.ground.Now() + tidyEvery) })
+		if ctx.Err() != nil || w.proc.ground.Now() > end || p.g.comm.Failed() || p.g.aborted.Load() != nil {
+			w.proc.agent.Do(func() { w.tidyTimer.set(w.proc.ground.Now() + tidyEvery) })
 			return
 		}
 	}

@@ -146,7 +146,7 @@ func TestClosedGroupsMemory(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, g.Close(ctx))
 	require.Eventually(t, func() bool { return w.group(g.id) == nil }, 5*time.Second, time.Millisecond)
-	now := func() string { return string(w.ground.Arena()) }
+	now := func() string { return string(w.proc.ground.Arena()) }
 	before := now()
 	g.comm.Owe(1)
 	g.comm.ShowMessage(1, 0, 1)

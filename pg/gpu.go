@@ -19,30 +19,30 @@ func withStream(ctx context.Context, call collectives.Call) collectives.Call {
 
 // gpuFailed takes this process out of the world, so that the other ranks go on without waiting for a timeout. It returns the
 // error that all calls give from now on.
-func (w *World) gpuFailed(cause error) error {
-	w.abort("its GPU has failed: "+cause.Error(), fmt.Errorf("%w: rank %d has left because its GPU has failed: %w", ErrClosed, w.worldRank, cause))
-	return w.overErr()
+func (p *process) gpuFailed(cause error) error {
+	p.abort("its GPU has failed: "+cause.Error(), fmt.Errorf("%w: rank %d has left because its GPU has failed: %w", ErrClosed, p.rank, cause))
+	return p.overErr()
 }
 
 // leaveIfSticky returns err, after gpuFailed if it says that the GPU cannot be used any more.
 func (g *Group) leaveIfSticky(err error) error {
 	if errors.Is(err, gpu.ErrSticky) {
-		return g.w.gpuFailed(err)
+		return g.proc.gpuFailed(err)
 	}
 	return err
 }
 
 // failOnGPUError calls gpuFailed, and fails all operations of the group. The caller holds the progress lock.
 func (g *Group) failOnGPUError(cause error) {
-	g.fatal = g.w.gpuFailed(cause)
+	g.fatal = g.proc.gpuFailed(cause)
 	g.failAll(g.fatal)
 }
 
 // releaseGPUsLater frees the GPU memory of a closed group. That may wait for the program's kernels, which the event loop must not.
 func (g *Group) releaseGPUsLater() {
 	if gpu.Loaded() {
-		g.w.ground.Go(func() {
-			defer g.w.guard()
+		g.proc.ground.Go(func() {
+			defer g.proc.guard()
 			g.p2p.ReleaseGPUs()
 			g.comm.ReleaseGPUs()
 		})
@@ -58,10 +58,10 @@ func (w *World) releaseGPUs() {
 		g.p2p.ReleaseGPUs()
 		ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
 		for ctx.Err() == nil && !g.lock.tryLock() {
-			w.ground.Await(ctx, abortPoll)
+			w.proc.ground.Await(ctx, abortPoll)
 		}
 		if ctx.Err() == nil {
-			g.failAll(w.overErr())
+			g.failAll(w.proc.overErr())
 			g.comm.ReleaseGPUs()
 			g.release()
 		}

@@ -62,7 +62,7 @@ func TestGPUReadsOutlastTheRevocationOfAnotherKey(t *testing.T) {
 	peer, _ := ws[1].comm.Member(0)
 	all(t, ws, func(w *World) error { return sumOfOnes(rs[w.Rank()], 2) })
 	for range 10 {
-		key, err := ws[0].regions().Register(device.Span{Bytes: chunk.Bytes}, device.RemoteRead)
+		key, err := ws[0].proc.regions().Register(device.Span{Bytes: chunk.Bytes}, device.RemoteRead)
 		require.NoError(t, err)
 		q, done := peer.Remote.NewQueue(), make([]device.Completion, 1)
 		q.Post(0, []device.Request{{Key: key, Local: rs[1].memory[1<<20:][:8]}})
@@ -71,7 +71,7 @@ func TestGPUReadsOutlastTheRevocationOfAnotherKey(t *testing.T) {
 		all(t, ws, func(w *World) error {
 			for i := range 4 {
 				if i == 1 && w.Rank() == 0 {
-					go w.regions().Revoke(key)
+					go w.proc.regions().Revoke(key)
 				}
 				if err := sumOfOnes(rs[w.Rank()], 2); err != nil {
 					return err
@@ -79,7 +79,7 @@ func TestGPUReadsOutlastTheRevocationOfAnotherKey(t *testing.T) {
 			}
 			return nil
 		})
-		ws[0].regions().Revoke(key)
+		ws[0].proc.regions().Revoke(key)
 	}
 }
 

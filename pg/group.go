@@ -46,6 +46,7 @@ type Result struct {
 //   - [*collectives.ErrBadCall]: the arguments are invalid, and nothing was issued.
 type Group struct {
 	w          *World
+	proc       *process
 	id         uint64
 	nameUse    uint64 // see firstUse; 0 unless Named created the group
 	rank       int
@@ -94,9 +95,9 @@ type Group struct {
 // newGroup creates a group in the given epoch. Its first operation has the sequence number done+1.
 func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
 	gpu.Probe()
-	g := &Group{w: w, id: id, worldRanks: ranks, opts: opts, rank: -1}
+	g := &Group{w: w, proc: &w.proc, id: id, worldRanks: ranks, opts: opts, rank: -1}
 	for i, s := range ranks {
-		if s == w.worldRank {
+		if s == w.proc.rank {
 			g.rank = i
 		}
 	}
@@ -104,8 +105,8 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 		Group: id, Rank: g.rank, Slots: ranks, Arena: w.arena, Words: w.words,
 		Shape:       opts.shape(len(ranks)),
 		MaxExchange: opts.SlotBytes,
-		Regions:     w.regions(), InlineBytes: w.inlineBytes(), PushBytes: w.inlineBytes(),
-		Retain: w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.log,
+		Regions:     w.proc.regions(), InlineBytes: w.proc.inlineBytes(), PushBytes: w.proc.inlineBytes(),
+		Retain: w.proc.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.proc.log,
 	}, epoch, done, members)
 	if err != nil {
 		return nil, err
@@ -213,10 +214,10 @@ func (g *Group) doSplit(ctx context.Context, call *collectives.Call, s *split) (
 // nothing touches the caller's buffers any more. Only the returned error wraps err. Other callers get its text alone, since their
 // contexts have not ended.
 func (g *Group) giveUp(what string, err error) error {
-	g.fatal = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, g.w.worldRank, what, err)
+	g.fatal = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, g.proc.rank, what, err)
 	g.failAll(g.fatal)
 	g.requestFailure(fmt.Sprintf("in %s: %v", what, err))
-	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, g.w.worldRank, what, err)
+	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, g.proc.rank, what, err)
 }
 
 // issue numbers and queues a blocking operation, without waiting. The caller holds the progress lock.
@@ -290,30 +291,30 @@ func (g *Group) reportMismatch(err error) {
 // requestFailure asks the members to fail the group. It does nothing once this process is out of the world, since they continue without
 // it.
 func (g *Group) requestFailure(reason string) {
-	if g.w.overErr() == nil {
-		g.w.agent.Post(fault.Abort{Group: g.id, Reason: reason})
+	if g.proc.overErr() == nil {
+		g.proc.agent.Post(fault.Abort{Group: g.id, Reason: reason})
 	}
 }
 
 // abort fails the group permanently on all members. That takes a view change, but this process issues nothing from now on.
 func (g *Group) abort(reason string) {
-	g.aborted.CompareAndSwap(nil, &GroupFailed{g.id, g.comm.Current().Epoch, fmt.Sprintf("aborted by rank %d: %s", g.w.worldRank, reason)})
+	g.aborted.CompareAndSwap(nil, &GroupFailed{g.id, g.comm.Current().Epoch, fmt.Sprintf("aborted by rank %d: %s", g.proc.rank, reason)})
 	g.requestFailure(reason)
 }
 
 // awaitAbort waits until the members have agreed on a local abort, so that the caller gets the same error as they do. After the group's
 // timeout it returns the local error instead.
 func (g *Group) awaitAbort(ctx context.Context) error {
-	for begin := g.w.ground.Now(); !g.comm.Failed(); {
+	for begin := g.proc.ground.Now(); !g.comm.Failed(); {
 		switch {
-		case g.w.overErr() != nil || g.closed.Load():
+		case g.proc.overErr() != nil || g.closed.Load():
 			return nil // applyEpochs reports this
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case g.w.ground.Now()-begin > g.opts.Timeout:
+		case g.proc.ground.Now()-begin > g.opts.Timeout:
 			return g.aborted.Load()
 		}
-		g.w.ground.Await(ctx, abortPoll)
+		g.proc.ground.Await(ctx, abortPoll)
 	}
 	return nil
 }

@@ -8,7 +8,7 @@ const receiveFor = 20 * time.Millisecond
 // canReceiveInline reports whether the caller that waits for w may read the frames from other hosts in place of the event loop. It may
 // if no step can take long or run the program's code.
 func (g *Group) canReceiveInline(w *Work) bool {
-	if !w.op.Brief() || w.pair != nil || g.w.mesh == nil {
+	if !w.op.Brief() || w.pair != nil || g.proc.mesh == nil {
 		return false
 	}
 	for _, x := range g.queue.first(g.opts.Depth) {
@@ -22,7 +22,7 @@ func (g *Group) canReceiveInline(w *Work) bool {
 // receiveInline reads frames and drives the group, until w ends, another caller needs the progress lock, or nothing has moved for
 // yieldFor.
 func (g *Group) receiveInline(w *Work) {
-	m := g.w.mesh
+	m := g.proc.mesh
 	m.Attend(true) // before anything is sent, or the answer would wake the event loop
 	defer func() {
 		if w.done.Load() {

@@ -75,18 +75,18 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	}
 	w := newWorld(cfg, keptEvents)
 	if err := w.startMetrics(); err != nil {
-		w.end(err)
+		w.proc.end(err)
 		declineJoin(finder, &cfg, err)
 		return nil, &JoinError{cfg.Rank, "", err}
 	}
 	stop := func() {
-		w.end(fmt.Errorf("%w: the join failed", ErrClosed))
+		w.proc.end(fmt.Errorf("%w: the join failed", ErrClosed))
 		w.stopTelemetry()
 	}
 	fail := func(what string, err error) (*World, error) {
 		stop()
-		if w.mesh != nil {
-			_ = w.mesh.Close()
+		if w.proc.mesh != nil {
+			_ = w.proc.mesh.Close()
 		}
 		w.endWitness(nil)
 		if m, ok := errors.AsType[*bootstrap.Mismatch](err); ok {
@@ -100,18 +100,18 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	if err != nil {
 		return fail("rendezvous", err)
 	}
-	differs := w.cfg.reconcile(&t.Identity, !t.Founds, &given)
-	w.identity, w.cfg.Capacity, w.noTakeover = t.Identity, t.Capacity, !cfg.Rejoin
+	differs := w.proc.cfg.reconcile(&t.Identity, !t.Founds, &given)
+	w.proc.identity, w.proc.cfg.Capacity, w.noTakeover = t.Identity, t.Capacity, !cfg.Rejoin
 	if differs != nil && (t.Founds || cfg.Rejoin) { // otherwise the mismatch matters only if a member is alive
 		return fail("rendezvous", differs)
 	}
-	if err := w.cfg.fits(); err != nil {
+	if err := w.proc.cfg.fits(); err != nil {
 		stop()
 		declineJoin(finder, &cfg, err)
 		return nil, err
 	}
-	if w.cfg.Witness != "" {
-		w.witness, err = bootstrap.OpenWitness(w.cfg.Witness, t.World, w.log)
+	if w.proc.cfg.Witness != "" {
+		w.witness, err = bootstrap.OpenWitness(w.proc.cfg.Witness, t.World, w.proc.log)
 		if err != nil {
 			return fail("", err)
 		}
@@ -120,7 +120,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	if what, err := w.open(ctx, finder, t); err != nil {
 		return fail(what, err)
 	}
-	defer t.Warn(ctx, cfg.Rank, w.log)()
+	defer t.Warn(ctx, cfg.Rank, w.proc.log)()
 	if t.Founds {
 		err = w.found(ctx, t)
 	} else {
@@ -130,21 +130,21 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		}
 	}
 	if err == nil {
-		err = w.overErr() // it may have been evicted already
+		err = w.proc.overErr() // it may have been evicted already
 	}
 	if err != nil {
 		return fail("", err)
 	}
 	finder.Joined()
 	w.keepRegistered()
-	w.log.Info("joined", "rank", w.worldRank, "at", telemetry.Member(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", t.Capacity, "epoch", w.epoch(), "links", w.describeLinks(), "host", host.Topology().String())
+	w.proc.log.Info("joined", "rank", w.proc.rank, "at", telemetry.Member(&fault.Member{Addr: w.proc.mesh.Addr()}).TCP, "incarnation", w.proc.inc, "size", w.Size(), "capacity", t.Capacity, "epoch", w.epoch(), "links", w.describeLinks(), "host", host.Topology().String())
 	return w, nil
 }
 
 // open makes the mesh, the arena and the agent, and starts the loop. what names the step that failed.
 func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap.Target) (what string, err error) {
-	defer bootstrap.WarnOf(ctx, w.log, "still opening shared memory, listeners and RDMA ports; run serry doctor on this host")()
-	cfg, sizes := &w.cfg, arenaSizesOf(&w.cfg)
+	defer bootstrap.WarnOf(ctx, w.proc.log, "still opening shared memory, listeners and RDMA ports; run serry doctor on this host")()
+	cfg, sizes := &w.proc.cfg, arenaSizesOf(&w.proc.cfg)
 	if cfg.Endpoint == nil {
 		cfg.Listen = t.ListenAddress(ctx, cfg.Listen, cfg.Via)
 	}
@@ -152,43 +152,43 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 		World: t.World, Key: t.Key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: sizes.groups + sizes.heap,
 		Endpoint: cfg.Endpoint, Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
 		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
-		Data:   func(p *mesh.Peer, f *device.Frame) { w.agent.Gate().Frame(p, f) },
+		Data:   func(p *mesh.Peer, f *device.Frame) { w.proc.agent.Gate().Frame(p, f) },
 		Status: func() []byte { return probe.Answer(t.World) },
 	}
 	if cfg.Via != "" { // the rendezvous is on the network
 		mc.Latency = func() time.Duration { return finder.Latency(ctx) }
 	}
-	w.mesh, err = mesh.Open(ctx, mc)
+	w.proc.mesh, err = mesh.Open(ctx, mc)
 	if err != nil {
 		return "opening shared memory and listeners", err
 	}
-	w.arena, err = collectives.NewArena(w.mesh.Arena()[:sizes.groups], w.mesh.Reserve, cfg.shape())
+	w.arena, err = collectives.NewArena(w.proc.mesh.Arena()[:sizes.groups], w.proc.mesh.Reserve, cfg.shape())
 	if err != nil {
 		return "shared memory", err
 	}
-	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(sizes.groups), w.mesh.ReserveAt)
-	w.arena.Pages, w.arena.Uncapped = meshPages{w.mesh}, cfg.ArenaBytes == 0
-	w.arena.Heap.Keep(int(sizes.kept), meshPages{w.mesh})
+	w.arena.Heap = collectives.NewHeap(w.proc.mesh.Arena(), int(sizes.groups), w.proc.mesh.ReserveAt)
+	w.arena.Pages, w.arena.Uncapped = meshPages{w.proc.mesh}, cfg.ArenaBytes == 0
+	w.arena.Heap.Keep(int(sizes.kept), meshPages{w.proc.mesh})
 	w.arena.AlwaysLend, w.arena.NeverLend = cfg.CMA == "always", cfg.CMA == "off"
-	w.arena.Registered = w.mesh.Registered()
-	w.arena.Locals = w.mesh.Arenas
-	w.ground = realGround{w.mesh}
-	w.card = telemetry.NewCard(w.mesh, t.World, t.Key, w.Invite())
-	w.launcher = exits.NewClient(w.mesh, t.World, t.Key[:], w.log)
-	w.agent = agent.New(w.mesh, worldHost{w}, cfg.Log)
+	w.arena.Registered = w.proc.mesh.Registered()
+	w.arena.Locals = w.proc.mesh.Arenas
+	w.proc.ground = realGround{w.proc.mesh}
+	w.card = telemetry.NewCard(w.proc.mesh, t.World, t.Key, w.Invite())
+	w.launcher = exits.NewClient(w.proc.mesh, t.World, t.Key[:], w.proc.log)
+	w.proc.agent = agent.New(w.proc.mesh, worldHost{w}, cfg.Log)
 	if cfg.Tape != nil {
-		w.agent.Record(cfg.Tape)
+		w.proc.agent.Record(cfg.Tape)
 	}
-	return "starting", w.mesh.Start(w.card.Watch(w.metrics.Watch(w.agent.Handler()), w.agent.QuorumWait))
+	return "starting", w.proc.mesh.Start(w.card.Watch(w.metrics.Watch(w.proc.agent.Handler()), w.proc.agent.QuorumWait))
 }
 
 // found founds the world with the other initial ranks.
 func (w *World) found(ctx context.Context, t *bootstrap.Target) error {
-	f := bootstrap.Founder{Target: t, Links: w.mesh, Rank: w.worldRank, Rejoin: w.cfg.Rejoin, Timeout: w.cfg.Options.Timeout, Log: w.log}
-	if w.cfg.Endpoint != nil {
-		f.Pinned = "the shared endpoint was opened at " + w.cfg.Endpoint.Addr()
-	} else if w.cfg.Listen != "" {
-		f.Pinned = fmt.Sprintf("the interface or address is set to %q", w.cfg.Listen)
+	f := bootstrap.Founder{Target: t, Links: w.proc.mesh, Rank: w.proc.rank, Rejoin: w.proc.cfg.Rejoin, Timeout: w.proc.cfg.Options.Timeout, Log: w.proc.log}
+	if w.proc.cfg.Endpoint != nil {
+		f.Pinned = "the shared endpoint was opened at " + w.proc.cfg.Endpoint.Addr()
+	} else if w.proc.cfg.Listen != "" {
+		f.Pinned = fmt.Sprintf("the interface or address is set to %q", w.proc.cfg.Listen)
 	}
 	w.card.Founding(t.Size)
 	ms, err := f.Gather(ctx)
@@ -198,7 +198,7 @@ func (w *World) found(ctx context.Context, t *bootstrap.Target) error {
 	if err != nil {
 		return err
 	}
-	w.inc, w.cfg.Options.Timeout = 1, f.Timeout
+	w.proc.inc, w.proc.cfg.Options.Timeout = 1, f.Timeout
 	view := fault.View{Epoch: 1, Size: t.Size, Capacity: t.Capacity, Members: ms}
 	return w.startMember(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
 }
@@ -208,11 +208,11 @@ func (w *World) shareControlWords(ctx context.Context, ms []fault.Member) (err e
 	if err := checkRDMA(ms); err != nil {
 		return err
 	}
-	if w.cfg.Links == "tcp" || w.cfg.Links == "rdma" {
+	if w.proc.cfg.Links == "tcp" || w.proc.cfg.Links == "rdma" {
 		w.words = make([]byte, collectives.WordsBytes)
 		return nil
 	}
-	w.words, err = bootstrap.ShareWords(ctx, w.mesh, w.worldRank, ms)
+	w.words, err = bootstrap.ShareWords(ctx, w.proc.mesh, w.proc.rank, ms)
 	return err
 }
 
@@ -230,16 +230,16 @@ func declineJoin(finder *bootstrap.Finder, c *Config, why error) {
 
 // keepRegistered keeps this member's address registered at the rendezvous until the membership ends.
 func (w *World) keepRegistered() {
-	if w.cfg.Keep == nil {
+	if w.proc.cfg.Keep == nil {
 		return
 	}
 	w.registration.Go(func() {
 		defer bug.Caught()
-		defer w.guard()
-		w.cfg.Keep(w.life.context(), func(ctx context.Context, st rendezvous.Store) error {
-			err := errors.Join(rendezvous.NotInVain(ctx, st, w.worldRank), bootstrap.Register(ctx, st, &w.identity, w.worldRank, w.mesh.Addr(), w.log))
+		defer w.proc.guard()
+		w.proc.cfg.Keep(w.proc.life.context(), func(ctx context.Context, st rendezvous.Store) error {
+			err := errors.Join(rendezvous.NotInVain(ctx, st, w.proc.rank), bootstrap.Register(ctx, st, &w.proc.identity, w.proc.rank, w.proc.mesh.Addr(), w.proc.log))
 			if err != nil && ctx.Err() == nil {
-				w.log.Info("cannot register this rank's address at the rendezvous", "err", err)
+				w.proc.log.Info("cannot register this rank's address at the rendezvous", "err", err)
 			}
 			return err
 		})
@@ -248,20 +248,18 @@ func (w *World) keepRegistered() {
 
 // Invite returns an invitation for the Config.Peers of a joiner without a Store. It contains this member's address and the world's key.
 // If SERRY_SECRET is set, the joiner needs that too, since an invitation does not contain it.
-func (w *World) Invite() string { return w.identity.Invite(w.mesh.Addr()) }
+func (w *World) Invite() string { return w.proc.identity.Invite(w.proc.mesh.Addr()) }
 
 func newWorld(cfg Config, eventCapacity int) *World {
-	w := &World{
-		cfg: cfg, worldRank: cfg.Rank, log: cfg.Log, groups: newGroupDirectory(), peers: map[fault.ID]Peer{},
-		events: events{ch: make(chan Event, eventCapacity)},
-	}
-	w.life.init()
+	w := &World{groups: newGroupDirectory(), peers: map[fault.ID]Peer{}, events: events{ch: make(chan Event, eventCapacity)}}
+	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
+	w.proc.life.init()
 	return w
 }
 
 func (w *World) describeLinks() string {
 	var s []string
-	for _, p := range w.mesh.Status() {
+	for _, p := range w.proc.mesh.Status() {
 		if p.Link == "shm" {
 			p.Why += ", single copy: " + p.SingleCopy
 		}
@@ -289,7 +287,7 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 		if x, ok := opts[fg.ID]; ok && !x.unknown {
 			shapes = append(shapes, x.opts.shape(fg.Slots.Len()))
 		} else if fg.ID == worldID {
-			shapes = append(shapes, w.cfg.shape())
+			shapes = append(shapes, w.proc.cfg.shape())
 		}
 	}
 	w.arena.Prepare(shapes...) // too slow for the event loop
@@ -300,11 +298,11 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 	w.views.init(view)
 	w.reportMember()
 	w.mu.Unlock()
-	w.card.View(fault.ID{Slot: w.worldRank, Inc: w.inc}, &fault.Install{View: view, Why: entry.Change.Why})
+	w.card.View(w.proc.id(), &fault.Install{View: view, Why: entry.Change.Why})
 	w.launcher.SetMembers(view.Members)
 	stateless, _ := knob.Stateless.Get()
-	w.agent.Start(fault.Config{
-		Self: fault.ID{Slot: w.worldRank, Inc: w.inc}, View: view, Groups: groups, HeartbeatLimit: w.cfg.HeartbeatLimit, QuorumTimeout: w.cfg.QuorumTimeout,
+	w.proc.agent.Start(fault.Config{
+		Self: w.proc.id(), View: view, Groups: groups, HeartbeatLimit: w.proc.cfg.HeartbeatLimit, QuorumTimeout: w.proc.cfg.QuorumTimeout,
 		Change: entry.Change, Gained: entry.Gained, Attach: entry.Attach, Stateless: stateless,
 	}, w.vote, func() {
 		defer close(made)
@@ -312,16 +310,16 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 			x, ok := opts[fg.ID]
 			if x.unknown {
 				if w.markMissing(fg.ID) {
-					w.agent.Post(fault.Abort{Group: fg.ID, Reason: "every member that could describe the group to a joining rank has died"})
+					w.proc.agent.Post(fault.Abort{Group: fg.ID, Reason: "every member that could describe the group to a joining rank has died"})
 				}
 				continue
 			}
 			if !ok && fg.ID != worldID { // the members have closed it
-				w.agent.Post(fault.Dropped{Group: fg.ID})
+				w.proc.agent.Post(fault.Dropped{Group: fg.ID})
 				continue
 			}
 			if !ok {
-				x.opts = w.cfg.Options
+				x.opts = w.proc.cfg.Options
 			}
 			err = w.addInitialGroup(fg, x, &view)
 			if err != nil {
@@ -329,7 +327,7 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 			}
 		}
 	})
-	w.ground.Await(ctx, 0, made)
+	w.proc.ground.Await(ctx, 0, made)
 	if isClosed(made) {
 		return err
 	}
@@ -376,31 +374,27 @@ func (w *World) addInitialGroup(fg fault.Group, x groupState, view *fault.View) 
 	return nil
 }
 
-// peerByNonce returns the peer with a nonce, or nil. A peer is found as soon as its handshake is complete here. A joiner considers
-// itself linked from then on, so a view with it may arrive before the event loop has the connection.
-func (w *World) peerByNonce(n fault.Nonce) Peer { return w.ground.Peer(mesh.Nonce(n)) }
-
 // Close ends this process's membership without telling the others, which see a lost rank. Use Leave for an orderly exit. When Close
 // returns, collective operations no longer use their buffers, unless a Fill or Take callback is blocked. Work.Done tells whether one
 // still does.
 func (w *World) Close() error {
-	w.end(fmt.Errorf("%w: the world", ErrClosed))
+	w.proc.end(fmt.Errorf("%w: the world", ErrClosed))
 	w.registration.Wait()
 	for _, g := range w.Groups() {
 		g.stop()
 	}
 	w.stopTelemetry()
-	if w.mesh == nil {
+	if w.proc.mesh == nil {
 		return nil
 	}
 	for _, g := range w.Groups() {
 		if err := g.releaseBuffers(context.Background(), nil); err != nil {
-			w.log.Warn("closing", "error", err)
+			w.proc.log.Warn("closing", "error", err)
 		}
 	}
 	w.releaseGPUs()
 	defer w.endWitness(nil)
-	return w.mesh.Close()
+	return w.proc.mesh.Close()
 }
 
 // endWitness closes the witness client, after calling last with it if last is not nil.

@@ -22,29 +22,29 @@ var errLeaving = fmt.Errorf("%w: this rank is leaving; call Leave again until it
 // If ctx ends during that wait, this process is still a member. If it ends later, before the others have agreed on the new view, the
 // process is leaving: they will continue without it, new operations fail with ErrClosed, and Leave may be called again to wait.
 func (w *World) Leave(ctx context.Context) error {
-	if !w.life.hasLeft() {
+	if !w.proc.life.hasLeft() {
 		if err := w.requestLeave(ctx); err != nil {
 			return err
 		}
 	}
-	w.ground.Await(context.Background(), time.Millisecond) // lets the last frames go out
-	if w.life.leftLast() {
-		w.endWitness(func(x witness.Witness) { bootstrap.RemoveRegister(ctx, x, w.log) })
+	w.proc.ground.Await(context.Background(), time.Millisecond) // lets the last frames go out
+	if w.proc.life.leftLast() {
+		w.endWitness(func(x witness.Witness) { bootstrap.RemoveRegister(ctx, x, w.proc.log) })
 	}
 	return w.Close()
 }
 
 // requestLeave returns when the other members have agreed on a view without this process.
 func (w *World) requestLeave(ctx context.Context) error {
-	if err := w.overErr(); err != nil {
+	if err := w.proc.overErr(); err != nil {
 		return err
 	}
 	for _, g := range w.Groups() { // a peer that has closed a group, even meanwhile, may no longer answer for it
-		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.p2p.Sending() && w.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
+		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.p2p.Sending() && w.proc.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
 			if err := ctx.Err(); err != nil {
 				return errs.During("leaving: sent messages have not been delivered yet", err)
 			}
-			w.ground.Await(ctx, d, w.life.ended())
+			w.proc.ground.Await(ctx, d, w.proc.life.ended())
 		}
 	}
 	if _, err := w.drain(ctx); err != nil {
@@ -57,30 +57,30 @@ func (w *World) requestLeave(ctx context.Context) error {
 		return errs.During("leaving", err)
 	}
 	w.awaitQuits(ctx)
-	w.life.markLeaving()
-	w.agent.Post(fault.Leave{})
-	for !w.life.hasLeft() {
-		if err := w.overErr(); err != nil && !w.life.hasLeft() {
+	w.proc.life.markLeaving()
+	w.proc.agent.Post(fault.Leave{})
+	for !w.proc.life.hasLeft() {
+		if err := w.proc.overErr(); err != nil && !w.proc.life.hasLeft() {
 			return err
 		}
 		if err := ctx.Err(); err != nil {
 			return errs.During("leaving: the other ranks have not agreed on the new view yet", err)
 		}
-		w.ground.Await(ctx, 0, w.life.left(), w.life.ended())
+		w.proc.ground.Await(ctx, 0, w.proc.life.left(), w.proc.life.ended())
 	}
 	return nil
 }
 
 // awaitAcks waits until, in every group, all members have completed the operations that this process has.
 func (w *World) awaitAcks(ctx context.Context) error {
-	begin := w.ground.Now()
+	begin := w.proc.ground.Now()
 	for _, g := range w.allGroups() {
 		for d := 100 * time.Microsecond; w.group(g.id) != nil && !g.quitting.announced.Load() && !g.comm.Finished(); d = min(2*d, 5*time.Millisecond) {
-			if g.comm.Current().Fail != "" && w.ground.Now()-begin > failedGroupWait {
+			if g.comm.Current().Fail != "" && w.proc.ground.Now()-begin > failedGroupWait {
 				break
 			}
-			w.ground.Await(ctx, d, w.life.ended())
-			if err := w.overErr(); err != nil {
+			w.proc.ground.Await(ctx, d, w.proc.life.ended())
+			if err := w.proc.overErr(); err != nil {
 				return err
 			}
 			if err := ctx.Err(); err != nil {
@@ -96,7 +96,7 @@ func (w *World) awaitAcks(ctx context.Context) error {
 // group.
 func (g *Group) Abort(reason string) {
 	if g.id == worldID {
-		g.w.abort(reason, fmt.Errorf("%w: aborted: %s", ErrClosed, reason))
+		g.proc.abort(reason, fmt.Errorf("%w: aborted: %s", ErrClosed, reason))
 		return
 	}
 	g.abort(reason)

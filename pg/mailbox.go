@@ -21,11 +21,11 @@ func (g *Group) openMailbox() {
 	g.cursor.at.Store(&messagePosition{epoch: v.Epoch, ver: v})
 	cfg := p2p.Config{
 		ID: g.id, Rank: g.rank, Slots: g.worldRanks, Timeout: g.opts.Timeout, Raise: g.opts.Mode == Raise, KeepMessages: g.opts.KeepMessages,
-		Group: &g.cursor, Process: g.w.ground, Observer: messageObserver{g}, Guard: g.w.guard, Congested: g.w.requestRetry,
-		Regions: g.w.regions(), Pools: g.comm.Blocks().Pools(), GPUFailed: g.w.gpuFailed,
+		Group: &g.cursor, Process: g.proc.ground, Observer: messageObserver{g}, Guard: g.proc.guard, Congested: g.w.requestRetry,
+		Regions: g.proc.regions(), Pools: g.comm.Blocks().Pools(), GPUFailed: g.proc.gpuFailed,
 	}
-	if g.w.mesh != nil {
-		cfg.Links = g.w.mesh
+	if g.proc.mesh != nil {
+		cfg.Links = g.proc.mesh
 	}
 	g.p2p = p2p.New(cfg, v.Epoch)
 }
@@ -33,7 +33,7 @@ func (g *Group) openMailbox() {
 // requestRetry asks the event loop to resend the frames that met a full link.
 func (w *World) requestRetry() {
 	if w.retryTimer.request() {
-		w.ground.Post()
+		w.proc.ground.Post()
 	}
 }
 
@@ -119,7 +119,7 @@ func (c *cursor) LossEpoch(err error) uint64 {
 
 // overErr returns an error if the world has ended or the group is closed.
 func (g *Group) overErr() error {
-	if err := g.w.overErr(); err != nil {
+	if err := g.proc.overErr(); err != nil {
 		return err
 	}
 	if g.closed.Load() {
@@ -140,15 +140,15 @@ func (o messageObserver) Ended(l telemetry.Local, err error) {
 	o.g.track.EndLocal(l, outcomeOf(err), o.g.cursor.epoch())
 }
 
-func (o messageObserver) WaitBegan() uint64   { return o.g.w.waits.begin() }
+func (o messageObserver) WaitBegan() uint64   { return o.g.proc.waits.begin() }
 func (o messageObserver) ShowWait(w p2p.Wait) { o.g.comm.ShowMessage(w.Seq, w.Rank, w.Since) }
 
 // WaitEnded counts the wait for no particular rank: a receive that waits for a rare message says nothing about its sender's speed.
 func (o messageObserver) WaitEnded(took time.Duration) {
 	w := o.g.w
-	w.waits.end(took)
+	w.proc.waits.end(took)
 	if w.card.On() {
-		now := w.ground.Now()
+		now := w.proc.ground.Now()
 		w.card.Waited(now-took, now, &Set{})
 	}
 }

@@ -39,16 +39,16 @@ type proposal struct {
 // not call Named while another goroutine is in one.
 func (w *World) Named(ctx context.Context, name string, ranks []int, opts Options) (*Group, error) {
 	ranks, opts, err := w.checkSubgroup(ranks, opts)
-	if err == nil && !slices.Contains(ranks, w.worldRank) {
-		err = &collectives.ErrBadCall{Kind: collectives.AllGather, Why: fmt.Sprintf("new group %q: only members create a named group, and rank %d is not among %v", name, w.worldRank, ranks)}
+	if err == nil && !slices.Contains(ranks, w.proc.rank) {
+		err = &collectives.ErrBadCall{Kind: collectives.AllGather, Why: fmt.Sprintf("new group %q: only members create a named group, and rank %d is not among %v", name, w.proc.rank, ranks)}
 	}
 	if err != nil {
 		return nil, err
 	}
-	mine := proposal{by: w.worldRank, opts: opts, ranks: ranks}
+	mine := proposal{by: w.proc.rank, opts: opts, ranks: ranks}
 	if g := w.inheritedGroup(name); g != nil {
 		w.setLastUse(name, g.nameUse)
-		was := proposal{by: w.worldRank, opts: g.opts, ranks: g.worldRanks}
+		was := proposal{by: w.proc.rank, opts: g.opts, ranks: g.worldRanks}
 		return g, was.differs(name, &mine)
 	}
 	if err := w.blockAdmission(ctx, opts.Timeout); err != nil {
@@ -74,9 +74,9 @@ func (w *World) Named(ctx context.Context, name string, ranks []int, opts Option
 func (w *World) blockAdmission(ctx context.Context, timeout time.Duration) error {
 	w.gate.beginWait()
 	defer w.gate.endWait()
-	for begin := w.ground.Now(); !w.gate.tryBlock(); w.ground.Await(ctx, time.Millisecond, w.life.ended()) {
-		err := cmp.Or(w.overErr(), ctx.Err())
-		if err == nil && w.ground.Now()-begin > timeout {
+	for begin := w.proc.ground.Now(); !w.gate.tryBlock(); w.proc.ground.Await(ctx, time.Millisecond, w.proc.life.ended()) {
+		err := cmp.Or(w.proc.overErr(), ctx.Err())
+		if err == nil && w.proc.ground.Now()-begin > timeout {
 			err = context.DeadlineExceeded
 		}
 		if err != nil {
@@ -90,13 +90,13 @@ func (w *World) blockAdmission(ctx context.Context, timeout time.Duration) error
 // createNamed creates the group and waits in it for the other members, so that none of them uses it before all have created it.
 func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *proposal) (*Group, error) {
 	what := fmt.Sprintf("new group %q", name)
-	for begin := w.ground.Now(); w.epoch() < b.epoch; w.ground.Await(ctx, abortPoll, w.life.ended()) {
-		err := w.overErr()
+	for begin := w.proc.ground.Now(); w.epoch() < b.epoch; w.proc.ground.Await(ctx, abortPoll, w.proc.life.ended()) {
+		err := w.proc.overErr()
 		if err == nil {
 			err = ctx.Err()
 		}
-		if err == nil && w.ground.Now()-begin > p.opts.Timeout {
-			err = fmt.Errorf("rank %d has not learned of epoch %d in %v: %w", w.worldRank, b.epoch, p.opts.Timeout, context.DeadlineExceeded)
+		if err == nil && w.proc.ground.Now()-begin > p.opts.Timeout {
+			err = fmt.Errorf("rank %d has not learned of epoch %d in %v: %w", w.proc.rank, b.epoch, p.opts.Timeout, context.DeadlineExceeded)
 		}
 		if err != nil {
 			w.abandonGroup(b, p.ranks, err)
@@ -117,7 +117,7 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 	binary.LittleEndian.PutUint64(in, w.advanceClock(0))
 	binary.LittleEndian.PutUint64(in[8:], uint64(p.opts.Timeout))
 	if _, err := g.do(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: slices.Repeat([]int{16}, len(p.ranks))}); err != nil {
-		if w.overErr() == nil { // otherwise the others lose this rank, and keep the group
+		if w.proc.overErr() == nil { // otherwise the others lose this rank, and keep the group
 			_ = g.Close(ctx) // the group is useless, and err says why
 		}
 		if lost := (*RankLost)(nil); errors.As(err, &lost) {
@@ -189,7 +189,7 @@ func (w *World) setLastUse(name string, n uint64) {
 // each other.
 func (w *World) namedID(name string, n uint64, ranks []int) uint64 {
 	le := binary.LittleEndian
-	h := wire.Hash(wire.Hash(n, le.Uint64(w.identity.World[:])), le.Uint64(w.identity.World[8:]))
+	h := wire.Hash(wire.Hash(n, le.Uint64(w.proc.identity.World[:])), le.Uint64(w.proc.identity.World[8:]))
 	for _, c := range []byte(name) {
 		h = wire.Hash(h, uint64(c))
 	}

@@ -149,7 +149,7 @@ func TestConfirmedSendFailsIfThePeerNeverReads(t *testing.T) {
 	keeping(t, func(t *testing.T, ctx context.Context, ws []*World) {
 		release, blocked := make(chan struct{}), make(chan struct{})
 		defer close(release)
-		ws[1].agent.Do(func() { close(blocked); <-release })
+		ws[1].proc.agent.Do(func() { close(blocked); <-release })
 		<-blocked
 		w, err := ws[0].StartSendWith(U8([]byte{1}), 1, 0, MessageOptions{Confirm: true, Timeout: 50 * time.Millisecond})
 		require.NoError(t, err)

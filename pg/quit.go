@@ -52,9 +52,9 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 	g.stop()
 	g.quitting.here.Store(true)
 	g.closedHere.Store(true)
-	g.w.agent.Do(func() {
+	g.proc.agent.Do(func() {
 		g.comm.Tell()
-		now := g.w.ground.Now()
+		now := g.proc.ground.Now()
 		g.quitting.since = now
 		g.w.tidyTimer.onQuit(now)
 	})
@@ -77,19 +77,19 @@ func (g *Group) advanceQuit() bool {
 	g.comm.Tidy()
 	if !q.announced.Load() && g.comm.Finished() {
 		for _, m := range g.comm.Members(v) {
-			if m.Slot != w.worldRank {
+			if m.Slot != w.proc.rank {
 				f := device.Frame{}
 				f.Kind, f.Group, f.Version = wire.KindQuit, g.id, v.Epoch
 				_ = m.Send(&f) // see departAfter
 			}
 		}
-		q.quitters.Add(w.worldRank)
+		q.quitters.Add(w.proc.rank)
 		q.announced.Store(true)
 	}
 	if staying := v.Active.Minus(q.quitters); staying.Empty() && q.epoch <= v.Epoch {
 		return true
 	}
-	if q.since != 0 && w.ground.Now()-q.since >= departAfter {
+	if q.since != 0 && w.proc.ground.Now()-q.since >= departAfter {
 		g.dropQuitters()
 	}
 	return false
@@ -101,7 +101,7 @@ func (g *Group) onQuit(rank int, epoch uint64) {
 	q.quitters.Add(rank)
 	q.epoch = max(q.epoch, epoch)
 	if q.here.Load() {
-		g.w.tidyTimer.set(g.w.ground.Now())
+		g.w.tidyTimer.set(g.proc.ground.Now())
 	} else {
 		q.newQuitter.Store(true)
 		g.comm.Wake()
@@ -111,7 +111,7 @@ func (g *Group) onQuit(rank int, epoch uint64) {
 // dropQuitters asks for a view in which the quitters have departed from the group. It runs on the loop.
 func (g *Group) dropQuitters() {
 	if q := &g.quitting; !q.quitters.Empty() {
-		g.w.agent.Step(fault.Depart{Group: g.id, Slots: q.quitters})
+		g.proc.agent.Step(fault.Depart{Group: g.id, Slots: q.quitters})
 	}
 }
 
@@ -125,7 +125,7 @@ func (g *Group) staysAfter(c *fault.Cut, in *fault.Install) bool {
 	for _, m := range in.Lost {
 		q.quitters.Del(m.Slot)
 	}
-	q.departed, q.cut = c.Absent.Has(g.w.worldRank), c.Seq
+	q.departed, q.cut = c.Absent.Has(g.proc.rank), c.Seq
 	q.hasDeparted.Store(q.departed)
 	return !q.departed
 }
@@ -139,8 +139,8 @@ func (w *World) awaitQuits(ctx context.Context) {
 	waits := func(g *Group) bool {
 		return g.quitting.here.Load() && !g.quitting.hasDeparted.Load() && !g.comm.Failed()
 	}
-	end := w.ground.Now() + leaveAfterQuit
-	for slices.ContainsFunc(w.allGroups(), waits) && ctx.Err() == nil && w.overErr() == nil && w.ground.Now() < end {
-		w.ground.Await(ctx, time.Millisecond, w.life.ended())
+	end := w.proc.ground.Now() + leaveAfterQuit
+	for slices.ContainsFunc(w.allGroups(), waits) && ctx.Err() == nil && w.proc.overErr() == nil && w.proc.ground.Now() < end {
+		w.proc.ground.Await(ctx, time.Millisecond, w.proc.life.ended())
 	}
 }

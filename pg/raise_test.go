@@ -19,7 +19,7 @@ func closeAndAwaitLoss(t testing.TB, ws []*World, r int) {
 	t.Helper()
 	require.NoError(t, ws[r].Close())
 	for i, w := range ws {
-		if i == r || w.overErr() != nil {
+		if i == r || w.proc.overErr() != nil {
 			continue
 		}
 		require.Eventually(t, func() bool {

@@ -27,7 +27,7 @@ func (g *Group) sizeIn(v *fault.View) int {
 
 func (w *World) newTrack(g *Group, v *collectives.Version) telemetry.Group {
 	return telemetry.NewGroup(&w.metrics, &w.recorder, telemetry.GroupConfig{
-		ID: g.id, World: g.id == worldID, Timeout: g.opts.Timeout, Epoch: v.Epoch, Size: g.sizeIn(w.views.current()), Active: v.Active, Now: w.ground.Now,
+		ID: g.id, World: g.id == worldID, Timeout: g.opts.Timeout, Epoch: v.Epoch, Size: g.sizeIn(w.views.current()), Active: v.Active, Now: w.proc.ground.Now,
 	})
 }
 

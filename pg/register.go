@@ -52,7 +52,7 @@ const evictionHeartbeats = 5
 // agreeOnProposal visits the members' registers, and returns the agreed proposal. If it finds one with different ranks, it returns that
 // at once. Carrying it on would let it bypass the registers of its own members.
 func (w *World) agreeOnProposal(ctx context.Context, key registerKey, mine proposal) (proposal, error) {
-	p, due := mine, w.ground.Now()+mine.opts.Timeout
+	p, due := mine, w.proc.ground.Now()+mine.opts.Timeout
 	for _, rank := range mine.ranks {
 		found, err := w.offer(ctx, key, rank, p.encode(), due)
 		if found != nil {
@@ -75,17 +75,17 @@ func (w *World) offer(ctx context.Context, key registerKey, rank int, value []by
 	r, o := &w.registers, &offer{key: key, to: rank, answered: make(chan struct{})}
 	r.add(o)
 	defer r.answer(func(x *offer) bool { return x == o }, nil)
-	end := max(due, w.ground.Now()) + evictionHeartbeats*max(w.cfg.HeartbeatLimit, 2*overdueInterval)
+	end := max(due, w.proc.ground.Now()) + evictionHeartbeats*max(w.proc.cfg.HeartbeatLimit, 2*overdueInterval)
 	for again := false; !isClosed(o.answered); again = true { // resend, since a link may have been full
-		if err := cmp.Or(w.overErr(), ctx.Err()); err != nil {
+		if err := cmp.Or(w.proc.overErr(), ctx.Err()); err != nil {
 			return nil, err
 		}
-		if w.ground.Now() > end {
+		if w.proc.ground.Now() > end {
 			return nil, fmt.Errorf("it is a member, but does not respond: %w", context.DeadlineExceeded)
 		}
-		late := again && w.ground.Now() >= due
-		w.agent.Do(func() { w.sendOffer(o, value, late) })
-		w.ground.Await(ctx, overdueInterval, o.answered, w.life.ended())
+		late := again && w.proc.ground.Now() >= due
+		w.proc.agent.Do(func() { w.sendOffer(o, value, late) })
+		w.proc.ground.Await(ctx, overdueInterval, o.answered, w.proc.life.ended())
 	}
 	return o.found, nil
 }
@@ -103,8 +103,8 @@ func (w *World) sendOffer(o *offer, value []byte, late bool) {
 		return
 	}
 	w.sendName(fault.ID{Slot: o.to, Inc: ms[0].Inc}, o.key, 0, value)
-	if late && o.to != w.worldRank {
-		w.agent.Step(o.wait())
+	if late && o.to != w.proc.rank {
+		w.proc.agent.Step(o.wait())
 	}
 }
 
@@ -119,7 +119,7 @@ func (w *World) sendName(to fault.ID, key registerKey, flags uint8, value []byte
 	f := device.Frame{Payload: value}
 	f.Kind, f.Flags, f.Group, f.Seq = wire.KindName, flags, key.id, key.use
 	f.Length, f.Total = uint32(len(value)), uint64(len(value))
-	if to.Slot == w.worldRank {
+	if to.Slot == w.proc.rank {
 		w.onNameFrame(to, &f)
 	} else if p := w.peerOf(to); p != nil {
 		_ = p.Send(&f) // offer resends after an error

@@ -20,13 +20,13 @@ import (
 // rejoin asks live members for admission until one grants it. If differs is not nil, this process's settings do not match the world's,
 // and that is the error if a member is alive.
 func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) error {
-	w.card.Asking(w.worldRank)
+	w.card.Asking(w.proc.rank)
 	answers := w.collectAnswers()
-	me, err := bootstrap.MemberOf(w.cfg.Rank, w.mesh.Addr())
+	me, err := bootstrap.MemberOf(w.proc.cfg.Rank, w.proc.mesh.Addr())
 	if err != nil {
 		return err
 	}
-	s := bootstrap.Seeker{Target: t, Links: w.mesh, Rank: w.cfg.Rank}
+	s := bootstrap.Seeker{Target: t, Links: w.proc.mesh, Rank: w.proc.cfg.Rank}
 	return s.Seek(ctx, func(p *mesh.Peer) (done bool, err error) {
 		if differs != nil {
 			return true, differs
@@ -42,13 +42,6 @@ func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) 
 		}
 		return true, w.completeJoin(ctx, t, welcome, me, answers)
 	})
-}
-
-// link is Ground.Link with a timeout.
-func (w *World) link(ctx context.Context, ms []fault.Member) error {
-	ctx, cancel := context.WithTimeout(ctx, bootstrap.LinkTime)
-	defer cancel()
-	return w.ground.Link(ctx, ms)
 }
 
 // answer is a member's message to a joiner.
@@ -69,7 +62,7 @@ type answers struct {
 // collectAnswers starts collecting the members' messages to this joiner.
 func (w *World) collectAnswers() *answers {
 	a := &answers{}
-	w.agent.Asking(func(from mesh.Nonce, m fault.Msg) { a.put(answer{from, m}) })
+	w.proc.agent.Asking(func(from mesh.Nonce, m fault.Msg) { a.put(answer{from, m}) })
 	return a
 }
 
@@ -125,11 +118,11 @@ func (a *answers) isSuspected(id fault.ID) bool {
 func (w *World) nextAnswer(ctx context.Context, a *answers, until time.Duration) (x answer, ok bool) {
 	for {
 		x, ok, wait := a.take()
-		left := until - w.ground.Now()
+		left := until - w.proc.ground.Now()
 		if ok || ctx.Err() != nil || left <= 0 {
 			return x, ok
 		}
-		w.ground.Await(ctx, left, wait)
+		w.proc.ground.Await(ctx, left, wait)
 	}
 }
 
@@ -147,11 +140,11 @@ func (w *World) requestAdmission(ctx context.Context, p Peer, me fault.Member, a
 	epoch := uint64(0)
 	silent := 0
 	for {
-		w.agent.SendTo(p.Nonce(), fault.Join{Member: me, Epoch: epoch})
+		w.proc.agent.SendTo(p.Nonce(), fault.Join{Member: me, Epoch: epoch})
 		if n := answers.admittedBy(); silent > 0 && n != (mesh.Nonce{}) && n != p.Nonce() {
-			w.agent.SendTo(n, fault.Join{Member: me, Epoch: epoch})
+			w.proc.agent.SendTo(n, fault.Join{Member: me, Epoch: epoch})
 		}
-		a, ok := w.nextAnswer(ctx, answers, w.ground.Now()+askEvery)
+		a, ok := w.nextAnswer(ctx, answers, w.proc.ground.Now()+askEvery)
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
@@ -171,7 +164,7 @@ func (w *World) requestAdmission(ctx context.Context, p Peer, me fault.Member, a
 		case fault.Refused:
 			return nil, &refused{m.Reason}
 		case fault.Stale:
-			if err := w.link(ctx, m.View.Members); err != nil {
+			if err := w.proc.link(ctx, m.View.Members); err != nil {
 				return nil, fmt.Errorf("connecting to the members of epoch %d: %w", m.View.Epoch, err)
 			}
 			for i := range m.View.Members {
@@ -187,7 +180,7 @@ func (w *World) requestAdmission(ctx context.Context, p Peer, me fault.Member, a
 // completeJoin makes this process the member that the Welcome describes.
 func (w *World) completeJoin(ctx context.Context, t *bootstrap.Target, m *fault.Welcome, me fault.Member, answers *answers) error {
 	faultpoint.Hit(faultpoint.JoinWelcome)
-	w.worldRank, w.inc = m.Self.Slot, m.Self.Inc
+	w.proc.rank, w.proc.inc = m.Self.Slot, m.Self.Inc
 	if err := w.connectMembers(ctx, m.View.Members); err != nil {
 		return err
 	}
@@ -197,8 +190,8 @@ func (w *World) completeJoin(ctx context.Context, t *bootstrap.Target, m *fault.
 	if err := w.becomeMember(ctx, m, me, answers); err != nil {
 		return err
 	}
-	if err := t.Publish(ctx, w.worldRank, w.mesh.Addr()); err != nil { // not fatal: this process is a member already
-		w.log.Warn("cannot register this rank's address at the rendezvous; joining ranks will use other members", "err", err)
+	if err := t.Publish(ctx, w.proc.rank, w.proc.mesh.Addr()); err != nil { // not fatal: this process is a member already
+		w.proc.log.Warn("cannot register this rank's address at the rendezvous; joining ranks will use other members", "err", err)
 	}
 	return nil
 }
@@ -207,23 +200,23 @@ func (w *World) completeJoin(ctx context.Context, t *bootstrap.Target, m *fault.
 // earlier. A member that is definitely unreachable has ended, and the others will notice, so that is no error. If two live members
 // cannot reach each other, the higher rank gives up first, and the lower one becomes a member.
 func (w *World) connectMembers(ctx context.Context, ms []fault.Member) error {
-	for begun := w.ground.Now(); ctx.Err() == nil; {
-		err := w.link(ctx, ms)
+	for begun := w.proc.ground.Now(); ctx.Err() == nil; {
+		err := w.proc.link(ctx, ms)
 		if err == nil {
 			return nil
 		}
-		w.log.Info("a member cannot be reached", "err", err)
+		w.proc.log.Info("a member cannot be reached", "err", err)
 		if !errors.Is(err, context.DeadlineExceeded) {
 			return nil
 		}
 		for _, m := range ms {
 			most := connectTimeout
-			if m.Slot > w.worldRank {
+			if m.Slot > w.proc.rank {
 				most *= 2
 			}
-			if m.Slot != w.worldRank && w.peerByNonce(m.Nonce) == nil && w.ground.Now()-begun >= most {
+			if m.Slot != w.proc.rank && w.proc.peerByNonce(m.Nonce) == nil && w.proc.ground.Now()-begun >= most {
 				return fmt.Errorf("%w: admitted as rank %d, but rank %d is unreachable from here: check that all hosts can reach each other, and restart this process (%s)",
-					ErrEvicted, w.worldRank, m.Slot, errs.Bare(err))
+					ErrEvicted, w.proc.rank, m.Slot, errs.Bare(err))
 			}
 		}
 	}
@@ -243,7 +236,7 @@ func (w *World) becomeMember(ctx context.Context, m *fault.Welcome, me fault.Mem
 		return err
 	}
 	if o, ok := opts[worldID]; ok {
-		w.cfg.Options = o.opts
+		w.proc.cfg.Options = o.opts
 	}
 	w.boundaries.setCount(m.At)
 	w.gate.install(m.At, m.Gained.Slots())
@@ -261,17 +254,17 @@ func (w *World) becomeMember(ctx context.Context, m *fault.Welcome, me fault.Mem
 // process.
 func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Member, opts map[uint64]groupState, answers *answers) error {
 	answered := map[mesh.Nonce]bool{}
-	for begun, n := w.ground.Now(), 0; ; n++ {
+	for begun, n := w.proc.ground.Now(), 0; ; n++ {
 		ask := map[mesh.Nonce]bool{}
 		for _, g := range m.Groups {
 			if _, ok := opts[g.ID]; ok || g.ID == worldID {
 				continue
 			}
 			for _, x := range m.View.Members {
-				if p := w.peerByNonce(x.Nonce); !m.Gained.Has(x.Slot) && g.Slots.Has(x.Slot) && p != nil && !p.Dead() && !answered[mesh.Nonce(x.Nonce)] && (n == 0 || !answers.isSuspected(x.ID)) {
-					if p.Silent() && w.ground.Now()-begun > 2*w.cfg.HeartbeatLimit {
+				if p := w.proc.peerByNonce(x.Nonce); !m.Gained.Has(x.Slot) && g.Slots.Has(x.Slot) && p != nil && !p.Dead() && !answered[mesh.Nonce(x.Nonce)] && (n == 0 || !answers.isSuspected(x.ID)) {
+					if p.Silent() && w.proc.ground.Now()-begun > 2*w.proc.cfg.HeartbeatLimit {
 						return fmt.Errorf("%w: admitted as rank %d, but rank %d, which holds the options of group %x, does not respond: restart this process",
-							ErrEvicted, w.worldRank, x.Slot, g.ID)
+							ErrEvicted, w.proc.rank, x.Slot, g.ID)
 					}
 					ask[mesh.Nonce(x.Nonce)] = true
 				}
@@ -283,10 +276,10 @@ func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Membe
 		}
 		for _, x := range m.View.Members {
 			if ask[x.Nonce] {
-				w.agent.SendTo(x.Nonce, fault.Join{Member: me, Epoch: m.View.Epoch})
+				w.proc.agent.SendTo(x.Nonce, fault.Join{Member: me, Epoch: m.View.Epoch})
 			}
 		}
-		for until := w.ground.Now() + askEvery; len(ask) > 0; {
+		for until := w.proc.ground.Now() + askEvery; len(ask) > 0; {
 			a, ok := w.nextAnswer(ctx, answers, until)
 			if err := ctx.Err(); err != nil {
 				return err

@@ -199,10 +199,10 @@ func TestDeadMembersDoNotDelayJoiner(t *testing.T) {
 	ws := worlds(t, 1, Config{Capacity: 2})
 	var peers []string
 	for range 8 {
-		m, err := mesh.Open(t.Context(), mesh.Config{World: ws[0].identity.World, Key: ws[0].identity.Key[:], Arena: 1 << 20})
+		m, err := mesh.Open(t.Context(), mesh.Config{World: ws[0].proc.identity.World, Key: ws[0].proc.identity.Key[:], Arena: 1 << 20})
 		require.NoError(t, err)
 		defer m.Close()
-		peers = append(peers, ws[0].identity.Invite(m.Addr())) // it is never started, and does not answer
+		peers = append(peers, ws[0].proc.identity.Invite(m.Addr())) // it is never started, and does not answer
 	}
 	rejoined(t, within(t, 6*bootstrap.LinkTime), append(ws, nil), 1, Config{Peers: peers})
 }
@@ -221,13 +221,13 @@ func TestFormerMemberComesBack(t *testing.T) {
 	}()
 	asks := func(before mesh.Nonce) (n mesh.Nonce) {
 		for ctx.Err() == nil {
-			for _, p := range w.mesh.Peers() {
+			for _, p := range w.proc.mesh.Peers() {
 				if p.Nonce() != before {
 					return p.Nonce()
 				}
 			}
 			if before != (mesh.Nonce{}) { // it may not have listened yet
-				w.agent.SendTo(before, fault.Refused{Reason: fault.WasMember + "until epoch 1"})
+				w.proc.agent.SendTo(before, fault.Refused{Reason: fault.WasMember + "until epoch 1"})
 			}
 			time.Sleep(time.Millisecond)
 		}

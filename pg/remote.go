@@ -15,8 +15,8 @@ import (
 // One-sided access is an optional part of a Ground and of its peers. Collectives use it for large data between hosts.
 
 // regions returns where this process registers memory for its peers, or nil if the Ground has no one-sided access.
-func (w *World) regions() device.Registry {
-	if g, ok := w.ground.(interface{ Regions() device.Registry }); ok {
+func (p *process) regions() device.Registry {
+	if g, ok := p.ground.(interface{ Regions() device.Registry }); ok {
 		return g.Regions()
 	}
 	return nil
@@ -42,8 +42,8 @@ func checkRDMA(ms []fault.Member) error {
 }
 
 // inlineBytes returns collectives.Config.InlineBytes and PushBytes. Only simulations and fault injection lower it.
-func (w *World) inlineBytes() int {
-	if g, ok := w.ground.(interface{ InlineBytes() int }); ok {
+func (p *process) inlineBytes() int {
+	if g, ok := p.ground.(interface{ InlineBytes() int }); ok {
 		return g.InlineBytes()
 	}
 	return faultpoint.InlineBytes
@@ -68,7 +68,7 @@ func (w *Work) bulk() bool {
 // abortIfStalled fails the group if an overdue operation cannot read its data. It waits long enough for a peer that has stopped or
 // died to be evicted first.
 func (g *Group) abortIfStalled(timeout time.Duration) {
-	if err := g.comm.Stalled(2*timeout + stallHeartbeats*g.w.cfg.HeartbeatLimit + stallGrace); err != nil {
+	if err := g.comm.Stalled(2*timeout + stallHeartbeats*g.proc.cfg.HeartbeatLimit + stallGrace); err != nil {
 		g.abort(err.Error())
 	}
 }

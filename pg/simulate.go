@@ -27,17 +27,17 @@ func Simulate(cfg Config, ground Ground, words []byte, world [16]byte) (*Seat, e
 	cfg.NoSpread = true    // it has no cores
 	_ = cfg.setDefaults()  // its error is about the rendezvous, which a simulation does not use
 	w := newWorld(cfg, 16) // the simulation reads the events at every step
-	w.ground, w.words, w.identity.World = ground, words, world
-	w.identity.Capacity = cfg.Capacity
+	w.proc.ground, w.words, w.proc.identity.World = ground, words, world
+	w.proc.identity.Capacity = cfg.Capacity
 	var err error
-	w.arena, err = collectives.NewArena(ground.Arena()[:cfg.ArenaBytes], ground.Reserve, w.cfg.shape())
+	w.arena, err = collectives.NewArena(ground.Arena()[:cfg.ArenaBytes], ground.Reserve, w.proc.cfg.shape())
 	if err != nil {
 		return nil, err
 	}
 	w.arena.Heap = collectives.NewHeap(ground.Arena(), int(cfg.ArenaBytes), func(int, int) error { return nil })
 	w.arena.Memory = ground.Memory()
-	w.agent = agent.New(ground, worldHost{w}, w.log)
-	return &Seat{World: w, Agent: w.agent}, nil
+	w.proc.agent = agent.New(ground, worldHost{w}, w.proc.log)
+	return &Seat{World: w, Agent: w.proc.agent}, nil
 }
 
 // Witness gives the world a witness, which is asked through vote. Call it before Found or Join.
@@ -45,7 +45,7 @@ func (s *Seat) Witness(vote agent.Vote) { s.World.vote = vote }
 
 // Found makes the process a member of the first view. It must be linked to all other members.
 func (s *Seat) Found(ctx context.Context, view fault.View) error {
-	s.World.inc = 1
+	s.World.proc.inc = 1
 	return s.World.startMember(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
 }
 
@@ -60,7 +60,7 @@ func (s *Seat) Join(ctx context.Context, by Peer, me fault.Member) error {
 	if err != nil {
 		return err
 	}
-	w.worldRank, w.inc = m.Self.Slot, m.Self.Inc
+	w.proc.rank, w.proc.inc = m.Self.Slot, m.Self.Inc
 	if err := w.connectMembers(ctx, m.View.Members); err != nil {
 		return err
 	}

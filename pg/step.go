@@ -107,7 +107,7 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 			g.clearShownWait()
 			moves++
 			if moves == longOperation {
-				g.enterWait(w, g.w.ground.Now())
+				g.enterWait(w, g.proc.ground.Now())
 			}
 			if w.op.Copying() && ctx.Err() != nil {
 				g.endWait()
@@ -125,11 +125,11 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 		if n == briefPolls {
 			g.trackIssue(w)
 		}
-		if g.w.canSpin() && n < spinSteps && !w.bulk() {
-			g.w.ground.Spin()
+		if g.proc.canSpin() && n < spinSteps && !w.bulk() {
+			g.proc.ground.Spin()
 			continue
 		}
-		now := g.w.ground.Now()
+		now := g.proc.ground.Now()
 		if since == 0 {
 			since = now
 			if first == 0 {
@@ -144,12 +144,12 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 			}
 		}
 		g.reportOverdue(now, w)
-		if now-since < holdFor && !g.w.canSpin() && w.pair == nil && g.comm.LastOfCore(&w.op) {
+		if now-since < holdFor && !g.proc.canSpin() && w.pair == nil && g.comm.LastOfCore(&w.op) {
 			continue // after a yield, the core would be in mid-switch when the last rank arrives
 		}
 		if now-since < yieldFor && !w.bulk() {
-			if g.w.mesh == nil || !g.w.mesh.PollRDMA() {
-				g.w.ground.Yield()
+			if g.proc.mesh == nil || !g.proc.mesh.PollRDMA() {
+				g.proc.ground.Yield()
 			}
 			continue
 		}

@@ -52,7 +52,7 @@ func (g *Group) Sub(ctx context.Context, ranks []int, opts Options) (*Group, err
 		return nil, err
 	}
 	b, p, err := g.agreeOnSubgroup(ctx, ranks, opts)
-	if err != nil || !slices.Contains(ranks, g.w.worldRank) {
+	if err != nil || !slices.Contains(ranks, g.proc.rank) {
 		return nil, err
 	}
 	opts.Timeout = p.timeout
@@ -113,7 +113,7 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 	p = g.propose(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: parts})
 	b = groupOrigin{id: g.childID(p.seq, p.epoch), epoch: p.epoch, since: p.since}
 	if p.err != nil {
-		if p.alone && slices.Contains(ranks, g.w.worldRank) && g.id != worldID { // giving up in the world's group evicts this rank instead
+		if p.alone && slices.Contains(ranks, g.proc.rank) && g.id != worldID { // giving up in the world's group evicts this rank instead
 			g.w.abandonGroup(b, ranks, p.err)
 		}
 		return b, p, p.err
@@ -125,7 +125,7 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 		}
 		x := out[r*proposalBytes:]
 		if binary.LittleEndian.Uint64(x) != d {
-			return b, p, fmt.Errorf("%w: rank %d creates the group with other ranks or Options than rank %d (ranks %v, %+v): pass the same on all ranks", ErrMismatch, s, g.w.worldRank, ranks, opts)
+			return b, p, fmt.Errorf("%w: rank %d creates the group with other ranks or Options than rank %d (ranks %v, %+v): pass the same on all ranks", ErrMismatch, s, g.proc.rank, ranks, opts)
 		}
 		b.createdAt = max(b.createdAt, binary.LittleEndian.Uint64(x[8:])+1)
 		if slices.Contains(ranks, s) {
@@ -145,7 +145,7 @@ func (g *Group) childID(seq, epoch uint64) uint64 {
 		epoch = 0
 	}
 	le := binary.LittleEndian
-	h := wire.Hash(wire.Hash(0, le.Uint64(g.w.identity.World[:])), le.Uint64(g.w.identity.World[8:]))
+	h := wire.Hash(wire.Hash(0, le.Uint64(g.proc.identity.World[:])), le.Uint64(g.proc.identity.World[8:]))
 	h = wire.Hash(wire.Hash(wire.Hash(h, g.id), epoch), seq) &^ (1 << 63)
 	if h <= worldID {
 		h += worldID + 1
@@ -210,7 +210,7 @@ func (b *groupOrigin) group(ranks []int) fault.Group {
 // abandonGroup fails a group that the other members may create, but this process will not.
 func (w *World) abandonGroup(b groupOrigin, ranks []int, why error) {
 	fg := b.group(ranks)
-	w.agent.Do(func() { w.failMissingGroup(fg, b.epoch, why) })
+	w.proc.agent.Do(func() { w.failMissingGroup(fg, b.epoch, why) })
 }
 
 // create allocates a group and registers it with the membership protocol. Both happen on the event loop, so no view change can come
@@ -226,16 +226,16 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 	var err error
 	var state atomic.Int32 // 1: the loop has created the group; 2: the caller has given up
 	ch := make(chan struct{})
-	w.agent.Do(func() {
+	w.proc.agent.Do(func() {
 		defer close(ch)
 		if state.Load() == 2 {
-			err = fmt.Errorf("rank %d gave up", w.worldRank)
+			err = fmt.Errorf("rank %d gave up", w.proc.rank)
 		} else if missed := w.missed(b.since); missed > 0 {
-			err = fmt.Errorf("rank %d was too slow: the view changed %d times while it created the group, and only the last %d views are kept", w.worldRank, missed, keptViews)
+			err = fmt.Errorf("rank %d was too slow: the view changed %d times while it created the group, and only the last %d views are kept", w.proc.rank, missed, keptViews)
 		} else {
 			n, err = w.makeGroup(b.id, ranks, opts, b.epoch, ms)
 			if err == nil && !state.CompareAndSwap(0, 1) {
-				err = fmt.Errorf("rank %d gave up", w.worldRank)
+				err = fmt.Errorf("rank %d gave up", w.proc.rank)
 				n.comm.Release(false)
 				n.track.Close()
 			}
@@ -262,13 +262,13 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 			}
 		}
 		w.mu.Unlock()
-		w.agent.Step(fault.Created{Group: fg, Epoch: b.epoch})
+		w.proc.agent.Step(fault.Created{Group: fg, Epoch: b.epoch})
 		w.route(n)
 	})
 	var end error
-	w.ground.Await(ctx, loopTimeout, ch, w.life.ended())
+	w.proc.ground.Await(ctx, loopTimeout, ch, w.proc.life.ended())
 	if !isClosed(ch) {
-		end = w.overErr()
+		end = w.proc.overErr()
 		if end == nil {
 			end = ctx.Err()
 		}
@@ -280,7 +280,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 		return nil, errs.During(fmt.Sprintf("new group %x", b.id), end)
 	}
 	for !isClosed(ch) {
-		w.ground.Await(context.Background(), 0, ch)
+		w.proc.ground.Await(context.Background(), 0, ch)
 	}
 	if err != nil {
 		return nil, errs.During(fmt.Sprintf("new group %x", b.id), err)
@@ -313,8 +313,8 @@ func (w *World) makeGroup(id uint64, ranks []int, opts Options, epoch uint64, ms
 // failMissingGroup fails, on all members, a group that the others have and this process does not. It runs on the event loop.
 func (w *World) failMissingGroup(fg fault.Group, epoch uint64, why error) {
 	if w.markMissing(fg.ID) {
-		w.agent.Step(fault.Created{Group: fg, Epoch: epoch})
-		w.agent.Step(fault.Abort{Group: fg.ID, Reason: "it could not create the group: " + errs.Bare(why)})
+		w.proc.agent.Step(fault.Created{Group: fg, Epoch: epoch})
+		w.proc.agent.Step(fault.Abort{Group: fg.ID, Reason: "it could not create the group: " + errs.Bare(why)})
 	}
 }
 
@@ -359,17 +359,17 @@ func (g *Group) Close(ctx context.Context) error {
 	}
 	g.stop()
 	if err != nil { // peers must not wait for this rank, or read its memory after it is freed
-		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.w.worldRank, errs.Bare(err))})
+		g.proc.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.proc.rank, errs.Bare(err))})
 	}
 	g.closedByAll.Store(err == nil)
 	g.closedHere.Store(true)
-	g.w.agent.Do(func() {
+	g.proc.agent.Do(func() {
 		g.comm.Tell()
-		g.w.tidyTimer.set(g.w.ground.Now())
+		g.w.tidyTimer.set(g.proc.ground.Now())
 	})
 	if err == nil && g.comm.Remote() { // so that the next new group can reuse the memory
-		for end := g.w.ground.Now() + closeWait; !g.comm.Finished() && ctx.Err() == nil && g.w.ground.Now() < end; {
-			g.w.ground.Await(ctx, 200*time.Microsecond)
+		for end := g.proc.ground.Now() + closeWait; !g.comm.Finished() && ctx.Err() == nil && g.proc.ground.Now() < end; {
+			g.proc.ground.Await(ctx, 200*time.Microsecond)
 		}
 	}
 	return err

@@ -15,7 +15,7 @@ import (
 // hold blocks a world's event loop until the returned function is called.
 func hold(w *World) (goOn func()) {
 	in, out := make(chan struct{}), make(chan struct{})
-	w.agent.Do(func() { close(in); <-out })
+	w.proc.agent.Do(func() { close(in); <-out })
 	<-in
 	return func() { close(out) }
 }
@@ -91,7 +91,7 @@ func requireNoMissingGroups(t *testing.T, w *World) {
 	require.Eventually(t, func() bool {
 		var n int
 		done := make(chan struct{})
-		w.agent.Do(func() { n = len(w.missingGroups); close(done) })
+		w.proc.agent.Do(func() { n = len(w.missingGroups); close(done) })
 		<-done
 		return n == 0
 	}, 10*time.Second, time.Millisecond)
@@ -128,7 +128,7 @@ func TestSubGivenUpBefore(t *testing.T) {
 
 func TestChildIDs(t *testing.T) {
 	w := &World{}
-	w.identity.World = [16]byte{1, 2, 3}
+	w.proc.identity.World = [16]byte{1, 2, 3}
 	seen := map[uint64]bool{0: true, worldID: true}
 	put := func(id uint64) {
 		require.False(t, seen[id])
@@ -136,8 +136,8 @@ func TestChildIDs(t *testing.T) {
 		seen[id] = true
 	}
 	for _, parent := range []uint64{worldID, 2, 1 << 62} {
-		c := &Group{w: w, id: parent}
-		r := &Group{w: w, id: parent, opts: Options{Mode: Raise}}
+		c := &Group{proc: &w.proc, id: parent}
+		r := &Group{proc: &w.proc, id: parent, opts: Options{Mode: Raise}}
 		for seq := range uint64(300) {
 			put(c.childID(seq+1, 7))
 			require.Equal(t, c.childID(seq+1, 7), c.childID(seq+1, 8)) // redone
@@ -146,8 +146,8 @@ func TestChildIDs(t *testing.T) {
 			}
 		}
 	}
-	w.identity.World[15]++
-	put((&Group{w: w, id: worldID}).childID(1, 7))
+	w.proc.identity.World[15]++
+	put((&Group{proc: &w.proc, id: worldID}).childID(1, 7))
 }
 
 // While a rank creates a group, there are more view changes than it keeps. It cannot know the group's cuts, so the group fails

@@ -24,20 +24,20 @@ func (w *World) Dump(dir string) (paths []string, err error) { return w.recorder
 
 // startMetrics starts collecting metrics, if the Config asks for them.
 func (w *World) startMetrics() error {
-	if w.cfg.MetricsAddr == "" && !w.cfg.Metrics {
+	if w.proc.cfg.MetricsAddr == "" && !w.proc.cfg.Metrics {
 		return nil
 	}
 	return w.metrics.Start(telemetry.MetricsConfig{
-		Rank: w.cfg.Rank, Addr: w.cfg.MetricsAddr, Rejoin: w.cfg.Rejoin, Over: w.life.ended(), Flight: &w.recorder, Log: w.log,
+		Rank: w.proc.cfg.Rank, Addr: w.proc.cfg.MetricsAddr, Rejoin: w.proc.cfg.Rejoin, Over: w.proc.life.ended(), Flight: &w.recorder, Log: w.proc.log,
 	})
 }
 
 // reportMember starts the telemetry that needs this process's rank and incarnation.
 func (w *World) reportMember() {
-	if w.cfg.Operations > 0 {
+	if w.proc.cfg.Operations > 0 {
 		w.recorder.Start(telemetry.RecorderConfig{
-			Flight: flight.Config{Rank: w.worldRank, Incarnation: w.inc, World: worldID, Entries: w.cfg.Operations, Origin: time.Now().Add(-w.ground.Now())},
-			World:  w.identity.World, DumpDir: w.cfg.DumpDir, Log: w.log, Guard: w.guard,
+			Flight: flight.Config{Rank: w.proc.rank, Incarnation: w.proc.inc, World: worldID, Entries: w.proc.cfg.Operations, Origin: time.Now().Add(-w.proc.ground.Now())},
+			World:  w.proc.identity.World, DumpDir: w.proc.cfg.DumpDir, Log: w.proc.log, Guard: w.proc.guard,
 		})
 	}
 	w.metrics.Joined(w.snapshot)
@@ -53,13 +53,13 @@ func (w *World) stopTelemetry() {
 func (w *World) snapshot() metrics.Snapshot {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := metrics.Snapshot{Slot: w.worldRank, Incarnation: w.inc, Epoch: w.views.current().Epoch, Active: len(w.views.current().Members), Size: w.views.current().Size, Capacity: w.views.current().Capacity}
+	s := metrics.Snapshot{Slot: w.proc.rank, Incarnation: w.proc.inc, Epoch: w.views.current().Epoch, Active: len(w.views.current().Members), Size: w.views.current().Size, Capacity: w.views.current().Capacity}
 	s.MissingExperts = int(w.missingExperts.Load())
 	s.Waited, s.WaitedFor = w.card.WaitTotals()
-	if err := w.overErr(); err != nil {
+	if err := w.proc.overErr(); err != nil {
 		s.Down = err.Error()
 	} else {
-		s.QuorumWait, _, _ = w.agent.QuorumWait()
+		s.QuorumWait, _, _ = w.proc.agent.QuorumWait()
 	}
 	for _, g := range w.groups.all() {
 		if !g.closedHere.Load() {

@@ -35,7 +35,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 	}
 	if w.unmap.due(now) {
 		w.tidy()
-		w.ground.Go(runtime.GC)
+		w.proc.ground.Go(runtime.GC)
 	}
 	for _, t := range []time.Duration{w.ackTimer.next(), w.tidyTimer.next(), w.retryTimer.next(), w.unmap.next()} {
 		if t != 0 && (next == 0 || t < next) {
@@ -64,7 +64,7 @@ func (w *World) tidy() (more bool) {
 			g.releaseGPUsLater()
 			g.comm.Release(!g.quitting.departed)
 			g.track.Close()
-			w.agent.Step(fault.Dropped{Group: g.id})
+			w.proc.agent.Step(fault.Dropped{Group: g.id})
 		}
 	}
 	return more
@@ -92,6 +92,6 @@ func (g *Group) detachMemory() bool {
 // requestAck asks the event loop to acknowledge a completed operation, if the group has members on other hosts.
 func (g *Group) requestAck() {
 	if g.comm.Remote() && g.w.ackTimer.request() {
-		g.w.ground.Post()
+		g.proc.ground.Post()
 	}
 }

@@ -14,13 +14,13 @@ func TestRunningWorldBelongsToCurrentRound(t *testing.T) {
 	ws, store := worldsOf(t, Config{Name: t.Name()}, Config{Name: t.Name()})
 	t.Setenv("TORCHELASTIC_RESTART_COUNT", "0")
 	found := func() [16]byte {
-		finder := bootstrap.NewFinder(bootstrap.Config{Rank: 1, Size: 2, Capacity: 2, Name: t.Name(), Store: store, Log: ws[0].log})
+		finder := bootstrap.NewFinder(bootstrap.Config{Rank: 1, Size: 2, Capacity: 2, Name: t.Name(), Store: store, Log: ws[0].proc.log})
 		target, err := finder.Find(within(t, time.Minute), nil)
 		require.NoError(t, err)
 		return target.World
 	}
 	require.NoError(t, ws[1].Close())
-	require.Equal(t, ws[0].identity.World, found())
+	require.Equal(t, ws[0].proc.identity.World, found())
 	require.NoError(t, ws[0].Close())
-	require.NotEqual(t, ws[0].identity.World, found())
+	require.NotEqual(t, ws[0].proc.identity.World, found())
 }

@@ -35,8 +35,8 @@ func (t *unmapTimer) add(p *mesh.Peer, now time.Duration) {
 // Unmap plans a collection for a joiner that died before its admission. The agent calls it.
 func (h worldHost) Unmap(joiner agent.Peer) {
 	if p, ok := joiner.(*mesh.Peer); ok && p.SameHost() {
-		h.unmap.add(p, h.ground.Now())
-		h.ground.Post()
+		h.unmap.add(p, h.proc.ground.Now())
+		h.proc.ground.Post()
 	}
 }
 

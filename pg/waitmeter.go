@@ -40,7 +40,7 @@ func (g *Group) meterSample(missing Set, since, now time.Duration) {
 // meterMoved ends the wait for the sampled ranks. A caller that is still in its operation goes on counting, for no particular rank.
 func (g *Group) meterMoved() {
 	m := &g.waiting.meter
-	g.meterUntil(g.w.ground.Now())
+	g.meterUntil(g.proc.ground.Now())
 	m.missing, m.sampled = Set{}, false
 	if g.waiting.seq.Load() == 0 {
 		m.from = 0
@@ -51,7 +51,7 @@ func (g *Group) meterMoved() {
 // leaves all waiting to it.
 func (g *Group) meterBackground(moved bool) {
 	if !moved && !g.queue.empty() && g.queue.head().async && g.w.card.On() {
-		o, now := &g.queue.head().op, g.w.ground.Now()
+		o, now := &g.queue.head().op, g.proc.ground.Now()
 		g.meterSample(g.comm.Missing(o.Ver.Epoch, o.Seq, 0), now, now)
 	} else if g.waiting.meter.sampled {
 		g.meterMoved()

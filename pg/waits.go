@@ -38,7 +38,7 @@ func (g *Group) enterWait(w *Work, now time.Duration) {
 	}
 	if x.seq.Load() == 0 {
 		x.since, x.meter.from = now, cmp.Or(x.meter.from, now)
-		x.number.Store(g.w.waits.begin())
+		x.number.Store(g.proc.waits.begin())
 	}
 	x.epoch.Store(w.op.Ver.Epoch)
 	x.seq.Store(waitfor.Half(w.op.Seq, w.phase()))
@@ -47,8 +47,8 @@ func (g *Group) enterWait(w *Work, now time.Duration) {
 // leaveWait undoes enterWait, if it was called.
 func (g *Group) leaveWait() {
 	if x := &g.waiting; x.seq.Load() != 0 {
-		now := g.w.ground.Now()
-		g.w.waits.end(now - x.since)
+		now := g.proc.ground.Now()
+		g.proc.waits.end(now - x.since)
 		g.meterUntil(now)
 		x.meter.from = 0
 		x.seq.Store(0)
@@ -57,7 +57,7 @@ func (g *Group) leaveWait() {
 
 // markUsed records that a caller issues something in the group now.
 func (g *Group) markUsed() {
-	if n := g.w.waits.begun.Load(); n != g.usedAfter.Load() {
+	if n := g.proc.waits.begun.Load(); n != g.usedAfter.Load() {
 		g.usedAfter.Store(n)
 	}
 }
@@ -65,7 +65,7 @@ func (g *Group) markUsed() {
 // Waiting implements agent.Host.
 func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 	w := h.World
-	out.Held, out.Waited = w.gate.hasWaiters(), time.Duration(w.waits.total.Load())
+	out.Held, out.Waited = w.gate.hasWaiters(), time.Duration(w.proc.waits.total.Load())
 	number := w.currentWait(group, &out)
 	if group == waitfor.Boundaries {
 		out.Arrived = w.boundaries.count()
@@ -113,7 +113,7 @@ func (g *Group) reportOverdue(now time.Duration, w *Work) {
 		return
 	}
 	if g.quitting.newQuitter.Load() && g.quitting.newQuitter.Swap(false) {
-		g.w.agent.Do(g.dropQuitters)
+		g.proc.agent.Do(g.dropQuitters)
 	}
 	h := g.queue.head()
 	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
@@ -133,19 +133,19 @@ func (g *Group) reportOverdue(now time.Duration, w *Work) {
 	g.abortIfStalled(timeout)
 	epoch, seq, phase, trace := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.trace
 	// This runs on the event loop, which installs views, so no rank is blamed for an operation that a view change has just moved on.
-	g.w.agent.Do(func() {
+	g.proc.agent.Do(func() {
 		if missing := g.comm.Missing(epoch, seq, phase); !missing.Empty() {
 			g.track.Waited(trace, missing)
-			g.w.agent.Step(fault.Overdue{Group: g.id, Seq: waitfor.Half(seq, phase), Missing: missing})
+			g.proc.agent.Step(fault.Overdue{Group: g.id, Seq: waitfor.Half(seq, phase), Missing: missing})
 		}
 	})
 }
 
 // boundaryOverdue asks the other members why they have not reached Boundary n. With n = 0 only those that do not answer are late.
 func (w *World) boundaryOverdue(n uint64) {
-	w.agent.Do(func() {
+	w.proc.agent.Do(func() {
 		if w.gate.isHolding() {
-			w.agent.Step(fault.Overdue{Group: waitfor.Boundaries, Seq: n, Missing: w.comm.Current().Active})
+			w.proc.agent.Step(fault.Overdue{Group: waitfor.Boundaries, Seq: n, Missing: w.comm.Current().Active})
 		}
 	})
 }

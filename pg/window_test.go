@@ -193,7 +193,7 @@ func TestBlockedSendEnds(t *testing.T) {
 func rejoined(t testing.TB, ctx context.Context, ws []*World, r int, cfg Config) {
 	t.Helper()
 	for _, w := range ws {
-		if w != nil && w.overErr() == nil {
+		if w != nil && w.proc.overErr() == nil {
 			cfg.Peers = append(cfg.Peers, w.Invite())
 		}
 	}

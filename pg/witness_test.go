@@ -71,7 +71,7 @@ func TestWitnessRegister(t *testing.T) {
 	left := len(r.made) - len(r.removed) // concurrent founders may each have created one
 	r.mu.Unlock()
 	require.Equal(t, 1, left)
-	name := fmt.Sprintf("%x", ws[0].identity.World)
+	name := fmt.Sprintf("%x", ws[0].proc.identity.World)
 	require.NoError(t, ws[1].Leave(ctx))
 	require.ErrorIs(t, r.World(name).Create(ctx, fault.FirstVote()), witness.ErrExists)
 	all(t, []*World{ws[0], ws[2]}, func(w *World) error { return w.Leave(ctx) })

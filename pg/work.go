@@ -56,7 +56,7 @@ func (w *Work) notifyListeners() {
 		}
 		go func() {
 			defer bug.Caught()
-			defer w.g.w.guard()
+			defer w.g.proc.guard()
 			e.f()
 		}()
 	}
@@ -183,7 +183,7 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 			defer g.release()
 			return w.res, g.report(w)
 		}
-		if g.w.overErr() != nil {
+		if g.proc.overErr() != nil {
 			return w.res, w.err
 		}
 	}
@@ -199,7 +199,7 @@ func (w *Work) wait(ctx context.Context) (err error) {
 	if !held {
 		held, err = g.awaitLock(ctx, needEnd, w)
 		if !held {
-			if err != nil && g.w.overErr() != nil {
+			if err != nil && g.proc.overErr() != nil {
 				return g.releaseBuffers(ctx, w)
 			}
 			return err
@@ -256,7 +256,7 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // copied, because op may be cleared when it ends
-	g.worker.startOnce(func() { g.w.ground.Go(g.progressLoop) })
+	g.worker.startOnce(func() { g.proc.ground.Go(g.progressLoop) })
 	g.advance()
 	if w.done.Load() && g.queue.empty() {
 		return w, nil

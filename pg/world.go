@@ -2,7 +2,6 @@ package pg
 
 import (
 	"fmt"
-	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -11,11 +10,9 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
-	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/observe/exits"
 	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
-	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/pg/internal/telemetry"
 	"github.com/serry-project/serry/witness"
 )
@@ -26,22 +23,12 @@ const worldID = 1
 // World is this process's membership. Its embedded Group has all ranks. Create it with [Join].
 type World struct {
 	*Group
-	cfg           Config
-	worldRank     int
-	inc           uint32
+	proc          process
 	noTakeover    bool // never replaces a live member (Config.Rejoin is off)
-	ground        Ground
-	mesh          *mesh.Mesh // nil in a simulation
-	agent         *agent.Agent
 	arena         *collectives.Arena
 	words         []byte
-	localRanks    atomic.Int32 // ranks on this host
-	cores         atomic.Int32 // cores that they may use
-	vote          agent.Vote   // nil: the world has no witness
-	log           *slog.Logger
+	vote          agent.Vote // nil: the world has no witness
 	joined        Joined
-	identity      bootstrap.Identity
-	life          lifecycle
 	registration  sync.WaitGroup      // the goroutine of keepRegistered
 	routes        demux.Groups        // belongs to the event loop
 	missingGroups map[uint64]struct{} // see markMissing; belongs to the event loop
@@ -54,7 +41,6 @@ type World struct {
 
 	boundaries boundaryCounter
 	gate       admissionGate
-	waits      waitLog
 	seenEpoch  maxEpoch // the newest view that the program may have seen; see Group.Resume
 
 	missingExperts atomic.Int64 // of all expert-parallel buffers
@@ -84,7 +70,7 @@ type Joined struct {
 func (w *World) Joined() Joined { return w.joined }
 
 // Incarnation returns how many processes have held this world rank, including this one.
-func (w *World) Incarnation() uint32 { return w.inc }
+func (w *World) Incarnation() uint32 { return w.proc.inc }
 
 // Epoch returns the epoch of the latest view.
 func (w *World) Epoch() uint64 {
@@ -101,7 +87,7 @@ func (w *World) epoch() uint64 {
 }
 
 // Capacity returns the largest size to which the world can grow.
-func (w *World) Capacity() int { return w.cfg.Capacity }
+func (w *World) Capacity() int { return w.proc.cfg.Capacity }
 
 // Groups returns this process's open groups in the order of their creation, starting with the world's. A replacement finds the groups of
 // its rank here, in the same order as the other members.
@@ -136,28 +122,7 @@ func (w *World) missed(since uint64) uint64 {
 }
 
 // Links describes the link to each peer, and why its transport was chosen.
-func (w *World) Links() []mesh.PeerStatus { return w.mesh.Status() }
-
-// overErr returns why the membership has ended, or nil.
-func (w *World) overErr() error { return w.life.err() }
-
-// end ends this process's membership with err, and wakes all callers. Only the first call has an effect.
-func (w *World) end(err error) {
-	first := w.life.setErr(err)
-	if first {
-		w.events.put(Event{Epoch: w.Epoch(), Why: err.Error(), Over: true, At: time.Now()})
-		w.card.Over(err)
-		w.life.announceEnd()
-		w.wakeAll()
-	}
-}
-
-// abort ends the world here with err, and asks the other ranks to go on without this one. The end comes first, or the eviction that
-// answers the request could become this process's error.
-func (w *World) abort(reason string, err error) {
-	w.end(err)
-	w.agent.Post(fault.Abort{Group: worldID, Reason: reason})
-}
+func (w *World) Links() []mesh.PeerStatus { return w.proc.mesh.Status() }
 
 // allGroups is like Groups, but includes closed groups whose memory is not freed yet.
 func (w *World) allGroups() []*Group {
@@ -166,21 +131,16 @@ func (w *World) allGroups() []*Group {
 	return w.groups.all()
 }
 
-func (w *World) wakeAll() {
+// announceEnd reports the end of the membership, and wakes all callers.
+func (w *World) announceEnd(err error) {
+	w.events.put(Event{Epoch: w.Epoch(), Why: err.Error(), Over: true, At: time.Now()})
+	w.card.Over(err)
+	w.proc.life.announceEnd()
 	for _, g := range w.allGroups() {
 		g.comm.Wake()
 		g.p2p.Wake()
 	}
 	w.gate.wake()
-}
-
-// guard, when deferred, ends the world on a panic and then panics again.
-func (w *World) guard() {
-	if r := recover(); r != nil {
-		e := bug.Of(r)
-		w.end(e)
-		panic(e)
-	}
 }
 
 func (w *World) epochReason(epoch uint64) string {
@@ -204,10 +164,10 @@ func (w *World) group(id uint64) *Group {
 
 // member describes a member of a view, and its link, to package collectives. rank is its group rank. The caller holds w.mu.
 func (w *World) member(rank int, x *fault.Member) collectives.Member {
-	id, d := x.ID, w.ground.Describe(x)
+	id, d := x.ID, w.proc.ground.Describe(x)
 	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc, Host: d.Host, Cores: d.Cores, Costs: d.Costs, RDMA: d.RDMA}
-	if id.Slot == w.worldRank && id.Inc == w.inc {
-		m.Arena = w.ground.Arena()
+	if id.Slot == w.proc.rank && id.Inc == w.proc.inc {
+		m.Arena = w.proc.ground.Arena()
 		return m
 	}
 	if p := w.peers[id]; p != nil {
@@ -239,21 +199,18 @@ func (w *World) membersOf(ranks []int, v *fault.View, absent Set) (ms []collecti
 func (w *World) addPeers(v *fault.View) {
 	local := 0
 	for _, m := range v.Members {
-		if m.Host == w.ground.Host() {
+		if m.Host == w.proc.ground.Host() {
 			local++
 		}
 		if w.peers[m.ID] == nil {
-			if p := w.peerByNonce(m.Nonce); p != nil {
+			if p := w.proc.peerByNonce(m.Nonce); p != nil {
 				w.peers[m.ID] = p
 			}
 		}
 	}
-	w.localRanks.Store(int32(local))
-	w.cores.Store(int32(w.ground.Cores()))
+	w.proc.localRanks.Store(int32(local))
+	w.proc.cores.Store(int32(w.proc.ground.Cores()))
 }
-
-// canSpin reports whether this host has a core for each of its ranks.
-func (w *World) canSpin() bool { return w.localRanks.Load() <= w.cores.Load() }
 
 func (w *World) peerOf(id fault.ID) Peer {
 	w.mu.Lock()

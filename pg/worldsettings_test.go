@@ -97,9 +97,9 @@ func TestTermsDiffer(t *testing.T) {
 	_, err = Join(ctx, Config{Rank: -1, Rejoin: true, Peers: []string{ws[0].Invite()}, Witness: "test://elsewhere"})
 	require.ErrorContains(t, err, "SERRY_WITNESS (Config.Witness) is test://elsewhere here, on rank -1, but test://here in the world that rank 1 started")
 	rejoined(t, ctx, ws, 2, Config{Options: Options{Depth: 2}})
-	require.Equal(t, "test://here", ws[2].cfg.Witness)
+	require.Equal(t, "test://here", ws[2].proc.cfg.Witness)
 	require.Equal(t, ws[0].Options(), ws[2].Options())
-	require.Equal(t, 4096, ws[2].cfg.Retain)
+	require.Equal(t, 4096, ws[2].proc.cfg.Retain)
 }
 
 // With different options no group is created, and both ranks get an error.

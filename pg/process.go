@@ -1,0 +1,78 @@
+package pg
+
+import (
+	"context"
+	"log/slog"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/fault/agent"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
+)
+
+// process is what every part of a World needs to know about the process that it runs in: who it is, how it reaches its peers and
+// waits for them, and whether it is still a member. It knows nothing of views or groups.
+//
+// Join sets the plain fields before the process becomes a member, and they do not change afterwards. Any goroutine may use the others.
+type process struct {
+	cfg      Config
+	rank     int    // the world rank
+	inc      uint32 // the incarnation
+	identity bootstrap.Identity
+	ground   Ground
+	mesh     *mesh.Mesh   // nil in a simulation
+	agent    *agent.Agent // runs the membership protocol on the event loop
+	log      *slog.Logger
+	onEnd    func(error) // called once by end; it must call life.announceEnd
+
+	life       lifecycle
+	waits      waitLog
+	localRanks atomic.Int32 // the number of members on this host
+	cores      atomic.Int32 // the number of cores that they may use
+}
+
+// id returns the identity of this process in the membership protocol.
+func (p *process) id() fault.ID { return fault.ID{Slot: p.rank, Inc: p.inc} }
+
+// peerByNonce returns the peer with a nonce, or nil. A peer is found as soon as its handshake is complete here. A joiner considers
+// itself linked from then on, so a view with it may arrive before the event loop has the connection.
+func (p *process) peerByNonce(n fault.Nonce) Peer { return p.ground.Peer(mesh.Nonce(n)) }
+
+// link is Ground.Link with a timeout.
+func (p *process) link(ctx context.Context, ms []fault.Member) error {
+	ctx, cancel := context.WithTimeout(ctx, bootstrap.LinkTime)
+	defer cancel()
+	return p.ground.Link(ctx, ms)
+}
+
+// overErr returns why the membership has ended, or nil.
+func (p *process) overErr() error { return p.life.err() }
+
+// end ends this process's membership with err, and wakes all callers. Only the first call has an effect.
+func (p *process) end(err error) {
+	first := p.life.setErr(err)
+	if first {
+		p.onEnd(err)
+	}
+}
+
+// abort ends the world here with err, and asks the other ranks to go on without this one. The end comes first, or the eviction that
+// answers the request could become this process's error.
+func (p *process) abort(reason string, err error) {
+	p.end(err)
+	p.agent.Post(fault.Abort{Group: worldID, Reason: reason})
+}
+
+// guard, when deferred, ends the world on a panic and then panics again.
+func (p *process) guard() {
+	if r := recover(); r != nil {
+		e := bug.Of(r)
+		p.end(e)
+		panic(e)
+	}
+}
+
+// canSpin reports whether this host has a core for each of its ranks.
+func (p *process) canSpin() bool { return p.localRanks.Load() <= p.cores.Load() }
