@@ -62,7 +62,7 @@ func (h worldHost) Reopen(installed uint64, groups []uint64) {
 func (h worldHost) Install(in fault.Install) {
 	w := h.World
 	w.mu.Lock()
-	w.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.peers[id] })
+	w.proc.obs.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.peers[id] })
 	w.addPeers(&in.View)
 	w.views.install(in)
 	type step struct {
@@ -95,7 +95,7 @@ func (h worldHost) Install(in fault.Install) {
 		}
 	}
 	if telemetry.WorthDump(&in) {
-		w.recorder.Dump(in.View.Epoch, false, w.proc.ground.Now())
+		w.proc.obs.recorder.Dump(in.View.Epoch, false, w.proc.ground.Now())
 	}
 	for _, s := range steps {
 		s.g.install(&in, s.c, s.ms)
@@ -104,23 +104,13 @@ func (h worldHost) Install(in fault.Install) {
 	w.registers.install(&in)
 	w.Group.size.Store(int64(in.View.Size))
 	w.tidyTimer.set(w.proc.ground.Now() + 100*time.Millisecond)
-	e := Event{Epoch: in.View.Epoch, Why: in.Why, At: time.Now()}
-	for _, m := range in.View.Members {
-		e.Active.Add(m.Slot)
-	}
-	for _, m := range in.Lost {
-		e.Lost = append(e.Lost, m.Slot)
-	}
-	for _, m := range in.Joined {
-		e.Joined = append(e.Joined, m.Slot)
-	}
+	e := eventOf(&in)
 	if len(in.Joined) > 0 {
 		w.gate.install(in.At, e.Joined)
 	}
-	w.card.View(w.proc.id(), &in)
-	w.launcher.SetMembers(in.View.Members)
+	w.proc.obs.showView(w.proc.id(), &in)
 	w.proc.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
-	w.events.put(e)
+	w.proc.obs.events.put(e)
 }
 
 // failedGroupChange returns the cut and the remaining members of a failed group that has lost members in this view change. The protocol
@@ -151,7 +141,7 @@ func (h worldHost) Over(err error) {
 	if o.NoQuorum {
 		kind, epoch, what = ErrNoQuorum, o.Epoch+1, "has no quorum"
 	}
-	h.recorder.Dump(epoch, true, h.proc.ground.Now())
+	h.proc.obs.recorder.Dump(epoch, true, h.proc.ground.Now())
 	h.proc.log.Warn(fmt.Sprintf("rank %d %s: %s", h.proc.rank, what, o.Why), "epoch", o.Epoch)
 	h.proc.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.proc.rank, o.Epoch, o.Why))
 }

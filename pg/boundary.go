@@ -60,7 +60,7 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 	faultpoint.Hit(faultpoint.BoundaryEnter)
 	if !again && !w.gate.isHolding() {
 		if err := w.proc.overErr(); err != nil {
-			w.recorder.Wait()
+			w.proc.obs.recorder.Wait()
 			return Passed{Count: n}, err
 		}
 		w.track.PassedBoundary()
@@ -71,7 +71,7 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 	w.boundaries.setFailed(err != nil)
 	w.track.EndLocal(l, outcomeOf(err), w.cursor.epoch())
 	if err != nil {
-		w.recorder.Wait()
+		w.proc.obs.recorder.Wait()
 	}
 	return p, err
 }
@@ -117,9 +117,9 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 			due = begin + overdueInterval
 		}
 		w.gate.beginWait()
-		w.card.Held(n, begin)
+		w.proc.obs.card.Held(n, begin)
 		w.proc.ground.Await(ctx, min(warnEvery, due-begin), wait)
-		w.card.Held(0, 0)
+		w.proc.obs.card.Held(0, 0)
 		w.proc.waits.end(w.proc.ground.Now() - begin)
 		w.gate.endWait()
 		if err := ctx.Err(); err != nil {

@@ -19,7 +19,7 @@ func (g *Group) recordOf(v *collectives.Version) epochRecord {
 // acknowledges it.
 func (g *Group) checkIssue() error {
 	if err := g.applyEpochs(); err != nil {
-		g.w.recorder.Wait()
+		g.proc.obs.recorder.Wait()
 		return err
 	}
 	if e := g.losses.oldestPending(); e != nil {
@@ -30,7 +30,7 @@ func (g *Group) checkIssue() error {
 		return e
 	}
 	if g.losses.failure() != nil {
-		g.w.recorder.Wait()
+		g.proc.obs.recorder.Wait()
 	}
 	return g.losses.failure()
 }
@@ -124,7 +124,7 @@ func (g *Group) appliedPosition() *messagePosition {
 // report returns w's error for the caller. Without ManualResume, that acknowledges a loss.
 func (g *Group) report(w *Work) error {
 	if w.err != nil {
-		g.w.recorder.Wait()
+		g.proc.obs.recorder.Wait()
 	}
 	if e, ok := w.err.(*RankLost); ok && !g.opts.ManualResume {
 		g.resume(func(x *RankLost) bool { return x == e })

@@ -73,7 +73,7 @@ func (p epPort) Inherited() []byte { return p.g.inherited }
 func (p epPort) Log() *slog.Logger { return p.g.proc.log }
 
 // CountMissingExperts adds to the metric of experts without a live replica.
-func (p epPort) CountMissingExperts(delta int) { p.g.w.missingExperts.Add(int64(delta)) }
+func (p epPort) CountMissingExperts(delta int) { p.g.proc.obs.missingExperts.Add(int64(delta)) }
 
 // Start publishes one exchange that is an operation by itself. Pair.Combined waits for it.
 func (p epPort) Start(ctx context.Context, x *Exchange) (*Pair, error) {

@@ -4,6 +4,8 @@ import (
 	"math"
 	"sync"
 	"time"
+
+	"github.com/serry-project/serry/fault"
 )
 
 // Event is a view change, or the end of this process's membership.
@@ -15,6 +17,21 @@ type Event struct {
 	Why    string
 	Over   bool // the membership has ended; this is the last event
 	At     time.Time
+}
+
+// eventOf describes a view change to the program.
+func eventOf(in *fault.Install) Event {
+	e := Event{Epoch: in.View.Epoch, Why: in.Why, At: time.Now()}
+	for _, m := range in.View.Members {
+		e.Active.Add(m.Slot)
+	}
+	for _, m := range in.Lost {
+		e.Lost = append(e.Lost, m.Slot)
+	}
+	for _, m := range in.Joined {
+		e.Joined = append(e.Joined, m.Slot)
+	}
+	return e
 }
 
 const keptEvents = 256
@@ -45,5 +62,5 @@ func (e *events) put(ev Event) {
 // buffers 256 events, and drops the oldest beyond that.
 func (w *World) Events() <-chan Event {
 	w.seenEpoch.raise(math.MaxUint64) // from now on the program may read any view from the channel
-	return w.events.ch
+	return w.proc.obs.events.ch
 }

@@ -74,14 +74,14 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return nil, wrong
 	}
 	w := newWorld(cfg, keptEvents)
-	if err := w.startMetrics(); err != nil {
+	if err := w.proc.obs.startMetrics(&cfg, w.proc.life.ended()); err != nil {
 		w.proc.end(err)
 		declineJoin(finder, &cfg, err)
 		return nil, &JoinError{cfg.Rank, "", err}
 	}
 	stop := func() {
 		w.proc.end(fmt.Errorf("%w: the join failed", ErrClosed))
-		w.stopTelemetry()
+		w.proc.obs.close()
 	}
 	fail := func(what string, err error) (*World, error) {
 		stop()
@@ -173,13 +173,13 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 	w.arena.Registered = w.proc.mesh.Registered()
 	w.arena.Locals = w.proc.mesh.Arenas
 	w.proc.ground = realGround{w.proc.mesh}
-	w.card = telemetry.NewCard(w.proc.mesh, t.World, t.Key, w.Invite())
-	w.launcher = exits.NewClient(w.proc.mesh, t.World, t.Key[:], w.proc.log)
+	w.proc.obs.card = telemetry.NewCard(w.proc.mesh, t.World, t.Key, w.Invite())
+	w.proc.obs.launcher = exits.NewClient(w.proc.mesh, t.World, t.Key[:], w.proc.log)
 	w.proc.agent = agent.New(w.proc.mesh, worldHost{w}, cfg.Log)
 	if cfg.Tape != nil {
 		w.proc.agent.Record(cfg.Tape)
 	}
-	return "starting", w.proc.mesh.Start(w.card.Watch(w.metrics.Watch(w.proc.agent.Handler()), w.proc.agent.QuorumWait))
+	return "starting", w.proc.mesh.Start(w.proc.obs.card.Watch(w.proc.obs.metrics.Watch(w.proc.agent.Handler()), w.proc.agent.QuorumWait))
 }
 
 // found founds the world with the other initial ranks.
@@ -190,7 +190,7 @@ func (w *World) found(ctx context.Context, t *bootstrap.Target) error {
 	} else if w.proc.cfg.Listen != "" {
 		f.Pinned = fmt.Sprintf("the interface or address is set to %q", w.proc.cfg.Listen)
 	}
-	w.card.Founding(t.Size)
+	w.proc.obs.card.Founding(t.Size)
 	ms, err := f.Gather(ctx)
 	if err == nil {
 		err = w.shareControlWords(ctx, ms)
@@ -251,8 +251,9 @@ func (w *World) keepRegistered() {
 func (w *World) Invite() string { return w.proc.identity.Invite(w.proc.mesh.Addr()) }
 
 func newWorld(cfg Config, eventCapacity int) *World {
-	w := &World{groups: newGroupDirectory(), peers: map[fault.ID]Peer{}, events: events{ch: make(chan Event, eventCapacity)}}
+	w := &World{groups: newGroupDirectory(), peers: map[fault.ID]Peer{}}
 	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
+	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
 	return w
 }
@@ -296,10 +297,10 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 	w.mu.Lock()
 	w.addPeers(&view)
 	w.views.init(view)
-	w.reportMember()
+	w.proc.startRecorder()
+	w.proc.obs.metrics.Joined(w.snapshot)
 	w.mu.Unlock()
-	w.card.View(w.proc.id(), &fault.Install{View: view, Why: entry.Change.Why})
-	w.launcher.SetMembers(view.Members)
+	w.proc.obs.showView(w.proc.id(), &fault.Install{View: view, Why: entry.Change.Why})
 	stateless, _ := knob.Stateless.Get()
 	w.proc.agent.Start(fault.Config{
 		Self: w.proc.id(), View: view, Groups: groups, HeartbeatLimit: w.proc.cfg.HeartbeatLimit, QuorumTimeout: w.proc.cfg.QuorumTimeout,
@@ -383,7 +384,7 @@ func (w *World) Close() error {
 	for _, g := range w.Groups() {
 		g.stop()
 	}
-	w.stopTelemetry()
+	w.proc.obs.close()
 	if w.proc.mesh == nil {
 		return nil
 	}

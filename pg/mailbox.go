@@ -147,8 +147,8 @@ func (o messageObserver) ShowWait(w p2p.Wait) { o.g.comm.ShowMessage(w.Seq, w.Ra
 func (o messageObserver) WaitEnded(took time.Duration) {
 	w := o.g.w
 	w.proc.waits.end(took)
-	if w.card.On() {
+	if w.proc.obs.card.On() {
 		now := w.proc.ground.Now()
-		w.card.Waited(now-took, now, &Set{})
+		w.proc.obs.card.Waited(now-took, now, &Set{})
 	}
 }

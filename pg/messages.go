@@ -151,7 +151,7 @@ func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int,
 	from, err = c.Run(ctx)
 	if err != nil {
 		g.messageFailed(err)
-		g.w.recorder.Wait()
+		g.proc.obs.recorder.Wait()
 	}
 	return from, err
 }
@@ -183,7 +183,7 @@ func (w *Work) waitMessage(ctx context.Context) error {
 	}
 	err := w.msg.Wait(ctx)
 	if err != nil && w.done.Load() {
-		w.g.w.recorder.Wait()
+		w.g.proc.obs.recorder.Wait()
 	}
 	return err
 }

@@ -26,7 +26,7 @@ func (g *Group) sizeIn(v *fault.View) int {
 }
 
 func (w *World) newTrack(g *Group, v *collectives.Version) telemetry.Group {
-	return telemetry.NewGroup(&w.metrics, &w.recorder, telemetry.GroupConfig{
+	return telemetry.NewGroup(&w.proc.obs.metrics, &w.proc.obs.recorder, telemetry.GroupConfig{
 		ID: g.id, World: g.id == worldID, Timeout: g.opts.Timeout, Epoch: v.Epoch, Size: g.sizeIn(w.views.current()), Active: v.Active, Now: w.proc.ground.Now,
 	})
 }

@@ -20,7 +20,7 @@ import (
 // rejoin asks live members for admission until one grants it. If differs is not nil, this process's settings do not match the world's,
 // and that is the error if a member is alive.
 func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) error {
-	w.card.Asking(w.proc.rank)
+	w.proc.obs.card.Asking(w.proc.rank)
 	answers := w.collectAnswers()
 	me, err := bootstrap.MemberOf(w.proc.cfg.Rank, w.proc.mesh.Addr())
 	if err != nil {

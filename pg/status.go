@@ -17,7 +17,7 @@ const showFor = 50 * time.Millisecond
 // showWait tells `serry status`, the metrics and the flight recorder which ranks w has been waiting for. It does nothing in a
 // simulation, where reading the peers' shared memory would add steps.
 func (g *Group) showWait(w *Work, since, now time.Duration) {
-	if !g.w.card.On() {
+	if !g.proc.obs.card.On() {
 		return
 	}
 	missing := g.comm.Missing(w.op.Ver.Epoch, w.op.Seq, w.phase())

@@ -1,61 +1,31 @@
 package pg
 
 import (
-	"time"
-
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/serry-project/serry/internal/observe/metrics"
-	"github.com/serry-project/serry/pg/internal/flight"
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
 // Metrics returns this process's Prometheus metrics, for a program that serves them with its own (Config.Metrics). It is empty unless
 // Config.Metrics or Config.MetricsAddr is set.
-func (w *World) Metrics() prometheus.Gatherer { return w.metrics.Gatherer() }
+func (w *World) Metrics() prometheus.Gatherer { return w.proc.obs.metrics.Gatherer() }
 
 // MetricsAddr returns the address at which this process serves metrics, or "".
-func (w *World) MetricsAddr() string { return w.metrics.Addr() }
+func (w *World) MetricsAddr() string { return w.proc.obs.metrics.Addr() }
 
 // Dump writes the last operations of each group to a directory, and returns the paths of the files. One is for `python -m
 // torch.distributed.flight_recorder.fr_trace DIR`, which needs the files of all ranks. The other has a line of JSON for each operation.
 // The operations are also served at /debug/flight on Config.MetricsAddr.
-func (w *World) Dump(dir string) (paths []string, err error) { return w.recorder.Write(dir) }
-
-// startMetrics starts collecting metrics, if the Config asks for them.
-func (w *World) startMetrics() error {
-	if w.proc.cfg.MetricsAddr == "" && !w.proc.cfg.Metrics {
-		return nil
-	}
-	return w.metrics.Start(telemetry.MetricsConfig{
-		Rank: w.proc.cfg.Rank, Addr: w.proc.cfg.MetricsAddr, Rejoin: w.proc.cfg.Rejoin, Over: w.proc.life.ended(), Flight: &w.recorder, Log: w.proc.log,
-	})
-}
-
-// reportMember starts the telemetry that needs this process's rank and incarnation.
-func (w *World) reportMember() {
-	if w.proc.cfg.Operations > 0 {
-		w.recorder.Start(telemetry.RecorderConfig{
-			Flight: flight.Config{Rank: w.proc.rank, Incarnation: w.proc.inc, World: worldID, Entries: w.proc.cfg.Operations, Origin: time.Now().Add(-w.proc.ground.Now())},
-			World:  w.proc.identity.World, DumpDir: w.proc.cfg.DumpDir, Log: w.proc.log, Guard: w.proc.guard,
-		})
-	}
-	w.metrics.Joined(w.snapshot)
-}
-
-func (w *World) stopTelemetry() {
-	w.recorder.Wait()
-	w.metrics.Close()
-	w.launcher.Close()
-}
+func (w *World) Dump(dir string) (paths []string, err error) { return w.proc.obs.recorder.Write(dir) }
 
 // snapshot returns this process's state for a scrape. It holds w.mu, so all values belong to one view.
 func (w *World) snapshot() metrics.Snapshot {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	s := metrics.Snapshot{Slot: w.proc.rank, Incarnation: w.proc.inc, Epoch: w.views.current().Epoch, Active: len(w.views.current().Members), Size: w.views.current().Size, Capacity: w.views.current().Capacity}
-	s.MissingExperts = int(w.missingExperts.Load())
-	s.Waited, s.WaitedFor = w.card.WaitTotals()
+	s.MissingExperts = int(w.proc.obs.missingExperts.Load())
+	s.Waited, s.WaitedFor = w.proc.obs.card.WaitTotals()
 	if err := w.proc.overErr(); err != nil {
 		s.Down = err.Error()
 	} else {
@@ -71,6 +41,6 @@ func (w *World) snapshot() metrics.Snapshot {
 	for _, p := range w.peers {
 		members = append(members, p)
 	}
-	w.metrics.Fill(&s, members)
+	w.proc.obs.metrics.Fill(&s, members)
 	return s
 }

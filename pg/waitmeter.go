@@ -14,7 +14,7 @@ type waitMeter struct {
 // meterUntil counts the wait up to a time.
 func (g *Group) meterUntil(now time.Duration) {
 	if m := &g.waiting.meter; m.from != 0 && now > m.from {
-		g.w.card.Waited(m.from, now, &m.missing)
+		g.proc.obs.card.Waited(m.from, now, &m.missing)
 		m.from = now
 	}
 }
@@ -50,7 +50,7 @@ func (g *Group) meterMoved() {
 // meterBackground measures the waits of the progress goroutine, after each of its steps. A program that waits for callbacks, as torch's DDP does,
 // leaves all waiting to it.
 func (g *Group) meterBackground(moved bool) {
-	if !moved && !g.queue.empty() && g.queue.head().async && g.w.card.On() {
+	if !moved && !g.queue.empty() && g.queue.head().async && g.proc.obs.card.On() {
 		o, now := &g.queue.head().op, g.proc.ground.Now()
 		g.meterSample(g.comm.Missing(o.Ver.Epoch, o.Seq, 0), now, now)
 	} else if g.waiting.meter.sampled {

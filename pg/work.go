@@ -174,7 +174,7 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 		g.collectiveFailed(w.err) // again: the program may have issued others since it failed
 		if _, ok := w.err.(*RankLost); !ok || g.opts.ManualResume {
 			if w.err != nil {
-				g.w.recorder.Wait()
+				g.proc.obs.recorder.Wait()
 			}
 			return w.res, w.err
 		}

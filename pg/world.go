@@ -3,17 +3,13 @@ package pg
 import (
 	"fmt"
 	"sync"
-	"sync/atomic"
-	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
-	"github.com/serry-project/serry/internal/observe/exits"
 	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
-	"github.com/serry-project/serry/pg/internal/telemetry"
 	"github.com/serry-project/serry/witness"
 )
 
@@ -43,14 +39,6 @@ type World struct {
 	gate       admissionGate
 	seenEpoch  maxEpoch // the newest view that the program may have seen; see Group.Resume
 
-	missingExperts atomic.Int64 // of all expert-parallel buffers
-
-	metrics  telemetry.Metrics
-	recorder telemetry.Recorder
-	card     telemetry.Card
-	launcher *exits.Client // nil: no launcher reports this process's exit
-
-	events     events
 	registers  registry
 	ackTimer   ackTimer
 	tidyTimer  tidyTimer
@@ -133,8 +121,7 @@ func (w *World) allGroups() []*Group {
 
 // announceEnd reports the end of the membership, and wakes all callers.
 func (w *World) announceEnd(err error) {
-	w.events.put(Event{Epoch: w.Epoch(), Why: err.Error(), Over: true, At: time.Now()})
-	w.card.Over(err)
+	w.proc.obs.showEnd(w.Epoch(), err)
 	w.proc.life.announceEnd()
 	for _, g := range w.allGroups() {
 		g.comm.Wake()
