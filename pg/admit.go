@@ -40,7 +40,7 @@ func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 			return Set{}, err
 		}
 		if len(p.Joined) > 0 {
-			if ranks.And(w.ranksAfterBoundary(p.Count)) == ranks {
+			if ranks.And(w.views.ranksAfterBoundary(p.Count)) == ranks {
 				return ranks, nil
 			}
 			again = true
@@ -49,12 +49,4 @@ func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 			return ranks.And(active), nil
 		}
 	}
-}
-
-// ranksAfterBoundary returns the ranks of the view that admitted joiners at Boundary n. Admit cannot use the current view: a joiner may
-// have died since, only some members may know that yet, and all must return the same.
-func (w *World) ranksAfterBoundary(n uint64) Set {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.views.ranksAfterBoundary(n)
 }

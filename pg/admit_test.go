@@ -211,12 +211,12 @@ func TestAdmitWhenJoinerDiesAfterAdmission(t *testing.T) {
 			time.Sleep(time.Millisecond)
 		}
 		newcomer := fault.Member{ID: fault.ID{Slot: 2, Inc: 1}}
-		w.mu.Lock()
-		in := fault.Install{View: w.views.view}
+		w.views.mu.Lock()
+		in := fault.Install{View: *w.views.view}
 		in.At, in.Joined = 1, []fault.Member{newcomer}
 		in.View.Members = append(slices.Clone(in.View.Members), newcomer)
 		w.views.changes = append(w.views.changes, in)
-		w.mu.Unlock()
+		w.views.mu.Unlock()
 		w.gate.install(1, []int{2}) // Active already shows the death
 	}()
 	ready, err := w.Admit(ctx, fault.SetOf(2))

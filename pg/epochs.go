@@ -10,7 +10,7 @@ import (
 func (g *Group) recordOf(v *collectives.Version) epochRecord {
 	t := newEpochRecord(v)
 	if len(v.Lost) > 0 && g.opts.Mode == Raise {
-		t.loss, t.allLeft = g.rankLost(v), g.w.allLeft(v.Epoch)
+		t.loss, t.allLeft = g.rankLost(v), g.w.views.allLeft(v.Epoch)
 	}
 	return t
 }
@@ -85,7 +85,7 @@ func (g *Group) applyEpoch(t epochRecord) {
 }
 
 func (g *Group) rankLost(v *collectives.Version) *RankLost {
-	e := &RankLost{Lost: v.Lost, Epoch: v.Epoch, Why: g.w.epochReason(v.Epoch)}
+	e := &RankLost{Lost: v.Lost, Epoch: v.Epoch, Why: g.w.views.reason(v.Epoch)}
 	for _, r := range e.Lost {
 		e.Slots = append(e.Slots, g.worldRanks[r])
 	}

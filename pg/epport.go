@@ -119,10 +119,7 @@ func (p epPort) GrownAt() uint64 {
 
 // WorldAt returns the ranks that are active in the world's view of an epoch.
 func (p epPort) WorldAt(epoch uint64) (active Set) {
-	w := p.g.w
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for _, m := range w.views.at(epoch).Members {
+	for _, m := range p.g.w.views.at(epoch).Members {
 		active.Add(m.Slot)
 	}
 	return active

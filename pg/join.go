@@ -137,7 +137,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	}
 	finder.Joined()
 	w.keepRegistered()
-	w.proc.log.Info("joined", "rank", w.proc.rank, "at", telemetry.Member(&fault.Member{Addr: w.proc.mesh.Addr()}).TCP, "incarnation", w.proc.inc, "size", w.Size(), "capacity", t.Capacity, "epoch", w.epoch(), "links", w.describeLinks(), "host", host.Topology().String())
+	w.proc.log.Info("joined", "rank", w.proc.rank, "at", telemetry.Member(&fault.Member{Addr: w.proc.mesh.Addr()}).TCP, "incarnation", w.proc.inc, "size", w.Size(), "capacity", t.Capacity, "epoch", w.views.epoch(), "links", w.describeLinks(), "host", host.Topology().String())
 	return w, nil
 }
 

@@ -56,7 +56,7 @@ func (w *World) Named(ctx context.Context, name string, ranks []int, opts Option
 	}
 	defer w.gate.unblock()
 	use := w.nextUse(name)
-	mine.epoch = w.epoch()
+	mine.epoch = w.views.epoch()
 	first, err := w.agreeOnProposal(ctx, registerKey{w.namedID(name, use, nil), use}, mine)
 	if err != nil {
 		return nil, errs.During(fmt.Sprintf("new group %q", name), err)
@@ -90,7 +90,7 @@ func (w *World) blockAdmission(ctx context.Context, timeout time.Duration) error
 // createNamed creates the group and waits in it for the other members, so that none of them uses it before all have created it.
 func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *proposal) (*Group, error) {
 	what := fmt.Sprintf("new group %q", name)
-	for begin := w.proc.ground.Now(); w.epoch() < b.epoch; w.proc.ground.Await(ctx, abortPoll, w.proc.life.ended()) {
+	for begin := w.proc.ground.Now(); w.views.epoch() < b.epoch; w.proc.ground.Await(ctx, abortPoll, w.proc.life.ended()) {
 		err := w.proc.overErr()
 		if err == nil {
 			err = ctx.Err()
@@ -121,7 +121,7 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 			_ = g.Close(ctx) // the group is useless, and err says why
 		}
 		if lost := (*RankLost)(nil); errors.As(err, &lost) {
-			return nil, w.withEvictionReason(*lost)
+			return nil, w.views.withEvictionReason(*lost)
 		}
 		return nil, errs.During(what, err)
 	}
@@ -136,15 +136,6 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 	w.groups.add(g, b.createdAt)
 	w.mu.Unlock()
 	return g, nil
-}
-
-// withEvictionReason gives a loss the reason of the view change that evicted the rank. A group that did not exist then gets its cut from
-// a later view change, which has another reason.
-func (w *World) withEvictionReason(e RankLost) *RankLost {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	e.Why = w.views.evictionReason(&e)
-	return &e
 }
 
 // lastUse is groupDirectory.lastUse under the lock.

@@ -177,7 +177,7 @@ func (g *Group) propose(ctx context.Context, call *collectives.Call) (p subResul
 		return p
 	}
 	defer g.release()
-	p.since = g.w.epoch()
+	p.since = g.w.views.epoch()
 	w, err := g.issue(call, nil)
 	if err != nil {
 		p.err = err
@@ -230,7 +230,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 		defer close(ch)
 		if state.Load() == 2 {
 			err = fmt.Errorf("rank %d gave up", w.proc.rank)
-		} else if missed := w.missed(b.since); missed > 0 {
+		} else if missed := w.views.missed(b.since); missed > 0 {
 			err = fmt.Errorf("rank %d was too slow: the view changed %d times while it created the group, and only the last %d views are kept", w.proc.rank, missed, keptViews)
 		} else {
 			n, err = w.makeGroup(b.id, ranks, opts, b.epoch, ms)
@@ -321,11 +321,8 @@ func (w *World) failMissingGroup(fg fault.Group, epoch uint64, why error) {
 // markMissing records that this process lacks a group that others have, and reports whether the group still has to be failed. Until it
 // is, this process reports a progress of 0 for it in view changes.
 func (w *World) markMissing(id uint64) bool {
-	w.mu.Lock()
-	failed := w.views.hasFailed(id)
-	w.mu.Unlock()
 	w.routes.Remove(id)
-	if failed {
+	if w.views.hasFailed(id) {
 		return false
 	}
 	if w.missingGroups == nil {

@@ -62,16 +62,9 @@ func (w *World) Incarnation() uint32 { return w.proc.inc }
 
 // Epoch returns the epoch of the latest view.
 func (w *World) Epoch() uint64 {
-	epoch := w.epoch()
+	epoch := w.views.epoch()
 	w.seenEpoch.raise(epoch)
 	return epoch
-}
-
-// epoch is Epoch for callers that do not pass it on to the program.
-func (w *World) epoch() uint64 {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.views.current().Epoch
 }
 
 // Capacity returns the largest size to which the world can grow.
@@ -102,13 +95,6 @@ func (w *World) advanceClock(least uint64) uint64 {
 	return w.groups.advanceClock(least)
 }
 
-// missed is viewHistory.missed under the lock.
-func (w *World) missed(since uint64) uint64 {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.views.missed(since)
-}
-
 // Links describes the link to each peer, and why its transport was chosen.
 func (w *World) Links() []mesh.PeerStatus { return w.proc.mesh.Status() }
 
@@ -128,19 +114,6 @@ func (w *World) announceEnd(err error) {
 		g.p2p.Wake()
 	}
 	w.gate.wake()
-}
-
-func (w *World) epochReason(epoch uint64) string {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.views.reason(epoch)
-}
-
-// allLeft is viewHistory.allLeft under the lock.
-func (w *World) allLeft(epoch uint64) bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.views.allLeft(epoch)
 }
 
 func (w *World) group(id uint64) *Group {
