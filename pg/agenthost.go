@@ -23,7 +23,7 @@ type worldHost struct{ *World }
 func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 	w := h.World
 	for _, id := range groups {
-		g := w.group(id)
+		g := w.groups.get(id)
 		if g == nil || g.quitting.departed {
 			if _, ok := w.missingGroups[id]; ok {
 				ds = append(ds, fault.GroupDone{Group: id, Done: []fault.Done{{Slot: w.proc.rank}}})
@@ -52,7 +52,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 // Reopen implements agent.Host.
 func (h worldHost) Reopen(installed uint64, groups []uint64) {
 	for _, id := range groups {
-		if g := h.group(id); g != nil && !g.quitting.departed {
+		if g := h.groups.get(id); g != nil && !g.quitting.departed {
 			g.comm.Reopen(installed)
 		}
 	}

@@ -51,7 +51,7 @@ func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte 
 	gs := w.Groups()
 	b := le.AppendUint32(nil, uint32(len(gs)))
 	for _, g := range gs {
-		b = g.opts.encode(le.AppendUint64(le.AppendUint64(le.AppendUint64(b, g.id), w.createdAt(g.id)), g.nameUse))
+		b = g.opts.encode(le.AppendUint64(le.AppendUint64(le.AppendUint64(b, g.id), w.groups.createdAt(g.id)), g.nameUse))
 		es := losses[g.id]
 		es = es[max(0, len(es)-255):]
 		b = append(b, byte(len(es)))

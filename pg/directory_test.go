@@ -85,8 +85,8 @@ func TestOrderOfTies(t *testing.T) {
 		w.groups.add(&Group{id: x[0]}, x[1])
 	}
 	require.Equal(t, []uint64{1, 7, 5, 6, 9, 2}, w.groups.order)
-	require.Equal(t, uint64(3), w.advanceClock(0))
-	require.Equal(t, uint64(8), w.advanceClock(8))
+	require.Equal(t, uint64(3), w.groups.advanceClock(0))
+	require.Equal(t, uint64(8), w.groups.advanceClock(8))
 	w.groups.remove(5)
 	w.groups.add(&Group{id: 4}, 2)
 	require.Equal(t, []uint64{1, 7, 4, 6, 9, 2}, w.groups.order)

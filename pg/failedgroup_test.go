@@ -47,16 +47,16 @@ func TestFailedGroupIsReleased(t *testing.T) {
 				}
 				require.ErrorIs(t, gs[0].Close(ctx), ErrFailed)
 				time.Sleep(3 * tidyEvery)
-				require.NotNil(t, ws[0].group(gs[0].id), "the last one may need what rank 0 has")
+				require.NotNil(t, ws[0].groups.get(gs[0].id), "the last one may need what rank 0 has")
 
 				closeAndAwaitLoss(t, ws, 2)
-				require.Eventually(t, func() bool { return ws[0].group(gs[0].id) == nil }, 5*time.Second, 10*time.Millisecond)
+				require.Eventually(t, func() bool { return ws[0].groups.get(gs[0].id) == nil }, 5*time.Second, 10*time.Millisecond)
 				_, err = gs[1].Barrier(ctx)
 				var again *GroupFailed
 				require.ErrorAs(t, err, &again)
 				require.Equal(t, *first, *again, "what it failed of stays the same")
 				require.ErrorIs(t, gs[1].Close(ctx), ErrFailed)
-				require.Eventually(t, func() bool { return ws[1].group(gs[1].id) == nil }, 5*time.Second, 10*time.Millisecond)
+				require.Eventually(t, func() bool { return ws[1].groups.get(gs[1].id) == nil }, 5*time.Second, 10*time.Millisecond)
 			})
 		}
 	})
@@ -109,7 +109,7 @@ func TestCloseAfterGivingUp(t *testing.T) {
 				}
 				for _, w := range ws {
 					require.Equal(t, 3, func() int { s, _ := w.Active(); return s.Len() }(), "nobody was taken for late")
-					require.Eventually(t, func() bool { return w.group(gs[0].id) == nil }, 5*time.Second, 10*time.Millisecond)
+					require.Eventually(t, func() bool { return w.groups.get(gs[0].id) == nil }, 5*time.Second, 10*time.Millisecond)
 				}
 			})
 		})
@@ -145,7 +145,7 @@ func TestClosedGroupsMemory(t *testing.T) {
 	g, err := w.Sub(ctx, nil, Options{SlotBytes: 8 << 10})
 	require.NoError(t, err)
 	require.NoError(t, g.Close(ctx))
-	require.Eventually(t, func() bool { return w.group(g.id) == nil }, 5*time.Second, time.Millisecond)
+	require.Eventually(t, func() bool { return w.groups.get(g.id) == nil }, 5*time.Second, time.Millisecond)
 	now := func() string { return string(w.proc.ground.Arena()) }
 	before := now()
 	g.comm.Owe(1)

@@ -54,7 +54,7 @@ func (w *World) releaseGPUs() {
 	if !gpu.Loaded() {
 		return
 	}
-	for _, g := range w.allGroups() {
+	for _, g := range w.groups.all() {
 		g.p2p.ReleaseGPUs()
 		ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
 		for ctx.Err() == nil && !g.lock.tryLock() {

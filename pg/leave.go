@@ -50,7 +50,7 @@ func (w *World) requestLeave(ctx context.Context) error {
 	if _, err := w.drain(ctx); err != nil {
 		return err
 	}
-	for _, g := range w.allGroups() {
+	for _, g := range w.groups.all() {
 		g.comm.Tell()
 	}
 	if err := w.awaitAcks(ctx); err != nil {
@@ -74,8 +74,8 @@ func (w *World) requestLeave(ctx context.Context) error {
 // awaitAcks waits until, in every group, all members have completed the operations that this process has.
 func (w *World) awaitAcks(ctx context.Context) error {
 	begin := w.proc.ground.Now()
-	for _, g := range w.allGroups() {
-		for d := 100 * time.Microsecond; w.group(g.id) != nil && !g.quitting.announced.Load() && !g.comm.Finished(); d = min(2*d, 5*time.Millisecond) {
+	for _, g := range w.groups.all() {
+		for d := 100 * time.Microsecond; w.groups.get(g.id) != nil && !g.quitting.announced.Load() && !g.comm.Finished(); d = min(2*d, 5*time.Millisecond) {
 			if g.comm.Current().Fail != "" && w.proc.ground.Now()-begin > failedGroupWait {
 				break
 			}

@@ -47,7 +47,7 @@ func (w *World) Named(ctx context.Context, name string, ranks []int, opts Option
 	}
 	mine := proposal{by: w.proc.rank, opts: opts, ranks: ranks}
 	if g := w.inheritedGroup(name); g != nil {
-		w.setLastUse(name, g.nameUse)
+		w.groups.setLastUse(name, g.nameUse)
 		was := proposal{by: w.proc.rank, opts: g.opts, ranks: g.worldRanks}
 		return g, was.differs(name, &mine)
 	}
@@ -61,7 +61,7 @@ func (w *World) Named(ctx context.Context, name string, ranks []int, opts Option
 	if err != nil {
 		return nil, errs.During(fmt.Sprintf("new group %q", name), err)
 	}
-	w.setLastUse(name, use)
+	w.groups.setLastUse(name, use)
 	b := groupOrigin{id: w.namedID(name, use, first.ranks), use: use, epoch: first.epoch, since: first.epoch}
 	if err := first.differs(name, &mine); err != nil {
 		w.abandonGroup(b, first.ranks, err)
@@ -106,7 +106,7 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 	w.mu.Lock()
 	v := w.views.at(b.epoch)
 	ms := w.membersOf(p.ranks, &v, Set{})
-	b.createdAt = w.groups.now() + 1
+	b.createdAt = w.groups.advanceClock(0) + 1
 	w.mu.Unlock()
 	g, err := w.create(ctx, b, p.ranks, p.opts, ms)
 	if err != nil {
@@ -114,7 +114,7 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 	}
 	// As in Sub, the group's creation time follows the clocks of all members, and the largest timeout applies.
 	in, out := make([]byte, 16), make([]byte, 16*len(p.ranks))
-	binary.LittleEndian.PutUint64(in, w.advanceClock(0))
+	binary.LittleEndian.PutUint64(in, w.groups.advanceClock(0))
 	binary.LittleEndian.PutUint64(in[8:], uint64(p.opts.Timeout))
 	if _, err := g.do(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: slices.Repeat([]int{16}, len(p.ranks))}); err != nil {
 		if w.proc.overErr() == nil { // otherwise the others lose this rank, and keep the group
@@ -131,18 +131,8 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 			g.opts.Timeout = t
 		}
 	}
-	w.mu.Lock()
-	w.groups.remove(g.id)
 	w.groups.add(g, b.createdAt)
-	w.mu.Unlock()
 	return g, nil
-}
-
-// lastUse is groupDirectory.lastUse under the lock.
-func (w *World) lastUse(name string) uint64 {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.groups.lastUse(name)
 }
 
 // firstUse returns the use number of a name's first group after the admission in an epoch. Use numbers tell the groups of one name
@@ -151,8 +141,6 @@ func firstUse(grown uint64) uint64 { return grown<<32 + 1 }
 
 // nextUse returns the use number of a name's next group. It is equal on all of the group's members.
 func (w *World) nextUse(name string) uint64 {
-	w.mu.Lock()
-	defer w.mu.Unlock()
 	return max(w.groups.lastUse(name)+1, firstUse(max(w.views.lastAdmission(), w.joined.Epoch)))
 }
 
@@ -161,19 +149,13 @@ func (w *World) Given(name string) bool { return w.inheritedGroup(name) != nil }
 
 // inheritedGroup returns the oldest group of a name that this process inherited as a joiner and Named has not returned yet, or nil.
 func (w *World) inheritedGroup(name string) *Group {
-	last := w.lastUse(name)
+	last := w.groups.lastUse(name)
 	for _, g := range w.Groups() {
 		if g.nameUse > last && g.id == w.namedID(name, g.nameUse, g.worldRanks) {
 			return g
 		}
 	}
 	return nil
-}
-
-func (w *World) setLastUse(name string, n uint64) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.groups.setLastUse(name, n)
 }
 
 // namedID returns the ID for use n of a name. It includes the ranks, because disjoint groups may use the same name without knowing of

@@ -157,7 +157,7 @@ func TestNamedFound(t *testing.T) {
 			}
 			for _, name := range []string{"closed", "open", "open"} {
 				g, err := w.Named(ctx, name, slots, o)
-				if err == nil && (name == "closed" || w.lastUse(name) == 1) {
+				if err == nil && (name == "closed" || w.groups.lastUse(name) == 1) {
 					err = g.Close(ctx)
 				}
 				if err != nil {

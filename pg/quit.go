@@ -140,7 +140,7 @@ func (w *World) awaitQuits(ctx context.Context) {
 		return g.quitting.here.Load() && !g.quitting.hasDeparted.Load() && !g.comm.Failed()
 	}
 	end := w.proc.ground.Now() + leaveAfterQuit
-	for slices.ContainsFunc(w.allGroups(), waits) && ctx.Err() == nil && w.proc.overErr() == nil && w.proc.ground.Now() < end {
+	for slices.ContainsFunc(w.groups.all(), waits) && ctx.Err() == nil && w.proc.overErr() == nil && w.proc.ground.Now() < end {
 		w.proc.ground.Await(ctx, time.Millisecond, w.proc.life.ended())
 	}
 }

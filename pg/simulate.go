@@ -76,7 +76,7 @@ func (s *Seat) Shared(n int) []byte {
 
 // Serve runs one step of each group's progress goroutine, and reports whether anything moved.
 func (s *Seat) Serve() (moved bool) {
-	for _, g := range s.World.allGroups() {
+	for _, g := range s.World.groups.all() {
 		if g.queue.empty() || !g.lock.tryLockFair() {
 			continue
 		}
@@ -93,9 +93,8 @@ func (s *Seat) Locked() bool {
 	if !w.mu.TryLock() {
 		return true
 	}
-	gs := w.groups.all()
 	w.mu.Unlock()
-	for _, g := range gs {
+	for _, g := range w.groups.all() {
 		if g.comm.Locked() {
 			return true
 		}
@@ -107,7 +106,7 @@ func (s *Seat) Locked() bool {
 func (s *Seat) Where() string {
 	x := worldHost{s.World}.Waiting(0)
 	b := fmt.Sprintf("waits in %v for slots %v", waitfor.Op{Group: x.Group, Seq: x.Seq}, x.Missing.Slots())
-	for _, g := range s.World.allGroups() {
+	for _, g := range s.World.groups.all() {
 		v := g.comm.Current()
 		b += fmt.Sprintf("; group %x: version %d from %d, slots %v, done %d, issued %d, arrived %d", g.id, v.Epoch, v.From, v.Active.Slots(), g.comm.Done(), g.queue.lastSeq(), g.comm.Arrived())
 		if !g.queue.empty() {

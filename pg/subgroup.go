@@ -103,7 +103,7 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 	}
 	in := make([]byte, proposalBytes)
 	binary.LittleEndian.PutUint64(in, d)
-	binary.LittleEndian.PutUint64(in[8:], g.w.advanceClock(0))
+	binary.LittleEndian.PutUint64(in[8:], g.w.groups.advanceClock(0))
 	binary.LittleEndian.PutUint64(in[16:], uint64(opts.Timeout))
 	parts := make([]int, len(g.worldRanks))
 	for i := range parts {
@@ -132,7 +132,7 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 			p.timeout = max(p.timeout, time.Duration(binary.LittleEndian.Uint64(x[16:])))
 		}
 	}
-	g.w.advanceClock(b.createdAt)
+	g.w.groups.advanceClock(b.createdAt)
 	return b, p, nil
 }
 
@@ -246,7 +246,6 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 		}
 		n.nameUse = b.use
 		w.mu.Lock()
-		w.groups.add(n, b.createdAt)
 		born := w.views.at(b.epoch)
 		n.noteHosts(&born)
 		later := w.views.changesAfter(b.epoch)
@@ -261,6 +260,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 				n.install(in, c, ms)
 			}
 		}
+		w.groups.add(n, b.createdAt) // only now may other goroutines find it
 		w.mu.Unlock()
 		w.proc.agent.Step(fault.Created{Group: fg, Epoch: b.epoch})
 		w.route(n)

@@ -14,7 +14,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 		return 0
 	}
 	if w.ackTimer.due(now) {
-		for _, g := range w.allGroups() {
+		for _, g := range w.groups.all() {
 			if !g.quitting.departed && g.comm.Tell() && g.comm.Untold() { // a link was full
 				w.ackTimer.restart(now)
 			}
@@ -28,7 +28,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 		}
 	}
 	if w.retryTimer.due(now) {
-		for _, g := range w.allGroups() {
+		for _, g := range w.groups.all() {
 			g.p2p.Retry()
 		}
 		w.retryTimer.restartIfRequested(now)
@@ -47,7 +47,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 
 // tidy frees the versions and closed groups that no member needs any more, and reports whether anything is left to free later.
 func (w *World) tidy() (more bool) {
-	for _, g := range w.allGroups() {
+	for _, g := range w.groups.all() {
 		switch {
 		case !g.closedHere.Load():
 			g.releaseOldEpochs()
@@ -57,9 +57,7 @@ func (w *World) tidy() (more bool) {
 		case !g.detachMemory():
 			more = true // a caller holds the progress lock
 		default:
-			w.mu.Lock()
 			w.groups.remove(g.id)
-			w.mu.Unlock()
 			w.routes.Remove(g.id)
 			g.releaseGPUsLater()
 			g.comm.Release(!g.quitting.departed)

@@ -69,7 +69,7 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 	number := w.currentWait(group, &out)
 	if group == waitfor.Boundaries {
 		out.Arrived = w.boundaries.count()
-	} else if g := w.group(group); g != nil {
+	} else if g := w.groups.get(group); g != nil {
 		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
 		out.Held = out.Held || g.quitting.here.Load() // it will depart
 		out.Concurrent = number != 0 && g.usedAfter.Load() >= number

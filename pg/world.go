@@ -30,7 +30,7 @@ type World struct {
 	missingGroups map[uint64]struct{} // see markMissing; belongs to the event loop
 
 	mu      sync.Mutex // guards groups, views, peers and witness
-	groups  groupDirectory
+	groups  *groupDirectory
 	views   viewHistory
 	peers   map[fault.ID]Peer // the links to the members
 	witness witness.Witness   // nil: the world has none, or has ended, or is simulated
@@ -76,50 +76,20 @@ func (w *World) Capacity() int { return w.proc.cfg.Capacity }
 // The order comes from a logical clock: the ranks that take part in Sub exchange their clocks, and the new group's time follows all of
 // them. It therefore agrees with the order in which each member created its groups. Groups that were created concurrently are ordered by
 // ID.
-func (w *World) Groups() []*Group {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.groups.open()
-}
-
-func (w *World) createdAt(group uint64) uint64 {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.groups.createdAt(group)
-}
-
-// advanceClock raises the clock of group creation to at least the given time, and returns it.
-func (w *World) advanceClock(least uint64) uint64 {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.groups.advanceClock(least)
-}
+func (w *World) Groups() []*Group { return w.groups.open() }
 
 // Links describes the link to each peer, and why its transport was chosen.
 func (w *World) Links() []mesh.PeerStatus { return w.proc.mesh.Status() }
-
-// allGroups is like Groups, but includes closed groups whose memory is not freed yet.
-func (w *World) allGroups() []*Group {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.groups.all()
-}
 
 // announceEnd reports the end of the membership, and wakes all callers.
 func (w *World) announceEnd(err error) {
 	w.proc.obs.showEnd(w.Epoch(), err)
 	w.proc.life.announceEnd()
-	for _, g := range w.allGroups() {
+	for _, g := range w.groups.all() {
 		g.comm.Wake()
 		g.p2p.Wake()
 	}
 	w.gate.wake()
-}
-
-func (w *World) group(id uint64) *Group {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.groups.get(id)
 }
 
 // member describes a member of a view, and its link, to package collectives. rank is its group rank. The caller holds w.mu.
