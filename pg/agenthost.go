@@ -31,12 +31,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 			continue
 		}
 		d := fault.GroupDone{Group: id, Issued: g.comm.Reached(g.queue.issued()), Owes: g.comm.Owes()}
-		var alive Set // ranks
-		for _, m := range g.comm.Members(g.comm.Current()) {
-			if p := w.peerOf(fault.ID{Slot: m.Slot, Inc: m.Inc}); p != nil && !p.Dead() {
-				alive.Add(m.Rank)
-			}
-		}
+		alive := w.peers.running(g.comm.Members(g.comm.Current()))
 		done := g.comm.CloseWord(epoch, alive.Has)
 		done[g.rank] = max(done[g.rank], g.comm.Left(alive.Has))
 		for r := range g.worldRanks {
@@ -62,8 +57,8 @@ func (h worldHost) Reopen(installed uint64, groups []uint64) {
 func (h worldHost) Install(in fault.Install) {
 	w := h.World
 	w.mu.Lock()
-	w.proc.obs.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.peers[id] })
-	w.addPeers(&in.View)
+	w.proc.obs.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.peers.get(id) })
+	w.peers.add(&in.View)
 	w.views.install(in)
 	type step struct {
 		g  *Group
@@ -73,7 +68,7 @@ func (h worldHost) Install(in fault.Install) {
 	var steps []step
 	for _, c := range in.Cuts {
 		if g := w.groups.get(c.Group); g != nil && g.staysAfter(&c, &in) {
-			steps = append(steps, step{g, c, w.membersOf(g.worldRanks, &in.View, c.Absent)})
+			steps = append(steps, step{g, c, w.peers.membersOf(g.worldRanks, &in.View, c.Absent)})
 		}
 	}
 	for _, g := range w.groups.all() {
@@ -82,10 +77,9 @@ func (h worldHost) Install(in fault.Install) {
 		}
 	}
 	for _, m := range in.Lost {
-		if p, ok := w.peers[m.ID].(*mesh.Peer); ok && p.Arena() != nil {
+		if p, ok := w.peers.remove(m.ID).(*mesh.Peer); ok && p.Arena() != nil {
 			w.unmap.add(p, w.proc.ground.Now())
 		}
-		delete(w.peers, m.ID)
 	}
 	w.mu.Unlock()
 	for _, id := range slices.Sorted(maps.Keys(w.missingGroups)) {

@@ -251,7 +251,8 @@ func (w *World) keepRegistered() {
 func (w *World) Invite() string { return w.proc.identity.Invite(w.proc.mesh.Addr()) }
 
 func newWorld(cfg Config, eventCapacity int) *World {
-	w := &World{groups: newGroupDirectory(), peers: map[fault.ID]Peer{}}
+	w := &World{groups: newGroupDirectory()}
+	w.peers = peerTable{proc: &w.proc, links: map[fault.ID]Peer{}}
 	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
 	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
@@ -295,7 +296,7 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 	var err error
 	made := make(chan struct{})
 	w.mu.Lock()
-	w.addPeers(&view)
+	w.peers.add(&view)
 	w.views.init(view)
 	w.proc.startRecorder()
 	w.proc.obs.metrics.Joined(w.snapshot)
@@ -340,7 +341,7 @@ func (w *World) addInitialGroup(fg fault.Group, x groupState, view *fault.View) 
 	ranks := fg.Slots.Slots()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	g, err := newGroup(w, fg.ID, ranks, x.opts, fg.Version, fg.Cut, w.membersOf(ranks, view, fg.Absent))
+	g, err := newGroup(w, fg.ID, ranks, x.opts, fg.Version, fg.Cut, w.peers.membersOf(ranks, view, fg.Absent))
 	if err != nil {
 		return err
 	}

@@ -103,11 +103,9 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 			return nil, errs.During(what, err)
 		}
 	}
-	w.mu.Lock()
 	v := w.views.at(b.epoch)
-	ms := w.membersOf(p.ranks, &v, Set{})
+	ms := w.peers.membersOf(p.ranks, &v, Set{})
 	b.createdAt = w.groups.advanceClock(0) + 1
-	w.mu.Unlock()
 	g, err := w.create(ctx, b, p.ranks, p.opts, ms)
 	if err != nil {
 		return nil, err

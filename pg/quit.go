@@ -66,12 +66,7 @@ func (g *Group) advanceQuit() bool {
 	q, w := &g.quitting, g.w
 	v := g.comm.Current()
 	if q.departed {
-		var alive Set // ranks
-		for _, m := range g.comm.Members(v) {
-			if p := w.peerOf(fault.ID{Slot: m.Slot, Inc: m.Inc}); p != nil && !p.Dead() {
-				alive.Add(m.Rank)
-			}
-		}
+		alive := w.peers.running(g.comm.Members(v))
 		return g.comm.Departed(q.cut, alive.Has)
 	}
 	g.comm.Tidy()

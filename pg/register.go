@@ -95,9 +95,7 @@ func (w *World) sendOffer(o *offer, value []byte, late bool) {
 	if isClosed(o.answered) {
 		return
 	}
-	w.mu.Lock()
-	ms := w.membersOf([]int{o.to}, w.views.current(), Set{})
-	w.mu.Unlock()
+	ms := w.peers.membersOf([]int{o.to}, w.views.current(), Set{})
 	if len(ms) == 0 {
 		w.registers.answer(func(x *offer) bool { return x == o }, nil)
 		return
@@ -121,7 +119,7 @@ func (w *World) sendName(to fault.ID, key registerKey, flags uint8, value []byte
 	f.Length, f.Total = uint32(len(value)), uint64(len(value))
 	if to.Slot == w.proc.rank {
 		w.onNameFrame(to, &f)
-	} else if p := w.peerOf(to); p != nil {
+	} else if p := w.peers.get(to); p != nil {
 		_ = p.Send(&f) // offer resends after an error
 	}
 }

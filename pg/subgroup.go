@@ -253,7 +253,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 			in := &later[i]
 			for _, c := range in.Cuts {
 				if c.Group == b.id && n.staysAfter(&c, in) {
-					n.install(in, c, w.membersOf(ranks, &in.View, c.Absent))
+					n.install(in, c, w.peers.membersOf(ranks, &in.View, c.Absent))
 				}
 			}
 			if c, ms := n.failedGroupChange(in); ms != nil {

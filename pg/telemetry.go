@@ -23,7 +23,8 @@ func (w *World) Dump(dir string) (paths []string, err error) { return w.proc.obs
 func (w *World) snapshot() metrics.Snapshot {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := metrics.Snapshot{Slot: w.proc.rank, Incarnation: w.proc.inc, Epoch: w.views.current().Epoch, Active: len(w.views.current().Members), Size: w.views.current().Size, Capacity: w.views.current().Capacity}
+	v := w.views.current()
+	s := metrics.Snapshot{Slot: w.proc.rank, Incarnation: w.proc.inc, Epoch: v.Epoch, Active: len(v.Members), Size: v.Size, Capacity: v.Capacity}
 	s.MissingExperts = int(w.proc.obs.missingExperts.Load())
 	s.Waited, s.WaitedFor = w.proc.obs.card.WaitTotals()
 	if err := w.proc.overErr(); err != nil {
@@ -38,7 +39,7 @@ func (w *World) snapshot() metrics.Snapshot {
 		}
 	}
 	var members []telemetry.Peer
-	for _, p := range w.peers {
+	for _, p := range w.peers.all() {
 		members = append(members, p)
 	}
 	w.proc.obs.metrics.Fill(&s, members)

@@ -18,7 +18,7 @@ import (
 
 // mappingOf returns a weak pointer to the object that keeps the memory of a founding rank mapped in w.
 func mappingOf(w *World, rank int) weak.Pointer[mesh.Peer] {
-	return weak.Make(w.peerOf(fault.ID{Slot: rank, Inc: 1}).(*mesh.Peer))
+	return weak.Make(w.peers.get(fault.ID{Slot: rank, Inc: 1}).(*mesh.Peer))
 }
 
 // TestIdleGroupKeepsNoLostRank: whatever a group did last, it does not keep a lost rank's memory mapped while it is idle.

@@ -1,12 +1,9 @@
 package pg
 
 import (
-	"fmt"
 	"sync"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
@@ -29,11 +26,12 @@ type World struct {
 	routes        demux.Groups        // belongs to the event loop
 	missingGroups map[uint64]struct{} // see markMissing; belongs to the event loop
 
-	mu      sync.Mutex // guards groups, views, peers and witness
+	// mu makes a view change, or the creation of a group, appear as one step to a scrape of the metrics. It also guards witness.
+	mu      sync.Mutex
 	groups  *groupDirectory
 	views   viewHistory
-	peers   map[fault.ID]Peer // the links to the members
-	witness witness.Witness   // nil: the world has none, or has ended, or is simulated
+	peers   peerTable
+	witness witness.Witness // nil: the world has none, or has ended, or is simulated
 
 	boundaries boundaryCounter
 	gate       admissionGate
@@ -90,60 +88,4 @@ func (w *World) announceEnd(err error) {
 		g.p2p.Wake()
 	}
 	w.gate.wake()
-}
-
-// member describes a member of a view, and its link, to package collectives. rank is its group rank. The caller holds w.mu.
-func (w *World) member(rank int, x *fault.Member) collectives.Member {
-	id, d := x.ID, w.proc.ground.Describe(x)
-	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc, Host: d.Host, Cores: d.Cores, Costs: d.Costs, RDMA: d.RDMA}
-	if id.Slot == w.proc.rank && id.Inc == w.proc.inc {
-		m.Arena = w.proc.ground.Arena()
-		return m
-	}
-	if p := w.peers[id]; p != nil {
-		m.Arena, m.Send, m.Remote = p.Arena(), p.Send, remoteOf(p)
-		if p, ok := p.(*mesh.Peer); ok && m.Arena != nil {
-			m.Private = p.Private()
-		}
-	} else {
-		m.Send = func(*device.Frame) error { return fmt.Errorf("%w: slot %d", device.ErrLost, id.Slot) }
-	}
-	return m
-}
-
-// membersOf returns the members of a view that hold the given world ranks, apart from the absent ones. The caller holds w.mu.
-func (w *World) membersOf(ranks []int, v *fault.View, absent Set) (ms []collectives.Member) {
-	at := 0
-	for i, m := range v.Members {
-		for at < len(ranks) && ranks[at] < m.Slot {
-			at++
-		}
-		if at < len(ranks) && ranks[at] == m.Slot && !absent.Has(m.Slot) {
-			ms = append(ms, w.member(at, &v.Members[i]))
-		}
-	}
-	return ms
-}
-
-// addPeers records the links to the members of a view, and counts the ranks on this host. The caller holds w.mu.
-func (w *World) addPeers(v *fault.View) {
-	local := 0
-	for _, m := range v.Members {
-		if m.Host == w.proc.ground.Host() {
-			local++
-		}
-		if w.peers[m.ID] == nil {
-			if p := w.proc.peerByNonce(m.Nonce); p != nil {
-				w.peers[m.ID] = p
-			}
-		}
-	}
-	w.proc.localRanks.Store(int32(local))
-	w.proc.cores.Store(int32(w.proc.ground.Cores()))
-}
-
-func (w *World) peerOf(id fault.ID) Peer {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.peers[id]
 }
