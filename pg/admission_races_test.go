@@ -57,7 +57,7 @@ func TestJoinerWithSilentMember(t *testing.T) {
 
 	m := &fault.Welcome{Gained: slots.Of(1), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 1)}}}
 	m.View.Members = []fault.Member{{ID: fault.ID{Slot: 0, Inc: 1}, Nonce: fault.Nonce{1}}, {ID: fault.ID{Slot: 1, Inc: 1}}}
-	require.ErrorIs(t, w.askOptions(t.Context(), m, fault.Member{}, map[uint64]groupState{}, &answers{}), ErrEvicted)
+	require.ErrorIs(t, w.askOptions(t.Context(), m, fault.Member{}, map[uint64]groupRecord{}, &answers{}), ErrEvicted)
 }
 
 // Only rank 0 knows a group, and it dies during the admission. The other members name it as a suspect when they ask for the joiner's
@@ -80,7 +80,7 @@ func TestJoinerDoesNotWaitForSuspect(t *testing.T) {
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
 	_ = w.proc.cfg.setDefaults() // this test uses no rendezvous
 	w.proc.ground, w.proc.agent = q, agent.New(q, worldHost{w}, w.proc.cfg.Log)
-	m, opts := &fault.Welcome{View: view, Gained: slots.Of(2), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 2)}}}, map[uint64]groupState{}
+	m, opts := &fault.Welcome{View: view, Gained: slots.Of(2), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 2)}}}, map[uint64]groupRecord{}
 	require.NoError(t, w.askOptions(t.Context(), m, fault.Member{}, opts, as))
 	require.True(t, opts[7].unknown)
 	require.Less(t, q.now, time.Second)
@@ -190,7 +190,7 @@ func TestJoinerMessagesFailWithPendingLoss(t *testing.T) {
 	w := ws[0]
 	fg := fault.Group{ID: 99, Slots: slots.Of(0, 1), Active: slots.Of(0, 1), Version: 1}
 	loss := &RankLost{Slots: []int{1}, Epoch: 1}
-	require.NoError(t, w.addInitialGroup(fg, groupState{opts: Options{Mode: Raise, Timeout: time.Second}, losses: []*RankLost{loss}}, w.views.current()))
+	require.NoError(t, w.addInitialGroup(fg, groupRecord{opts: Options{Mode: Raise, Timeout: time.Second}, losses: []*RankLost{loss}}, w.views.current()))
 	g := w.groups.get(99)
 	require.Same(t, error(loss), g.Recv(t.Context(), U8(make([]byte, 1)), 1, 0))
 	require.Same(t, error(loss), g.Send(t.Context(), U8(make([]byte, 1)), 1, 0))

@@ -109,7 +109,7 @@ func (h worldHost) Install(in fault.Install) {
 
 // failedGroupChange returns the cut and the remaining members of a failed group that has lost members in this view change. The protocol
 // issues no more cuts for such a group, but it must stop keeping data for the lost. ms is nil if nothing changes.
-func (g *Group) failedGroupChange(in *fault.Install) (c fault.Cut, ms []collectives.Member) {
+func (g *groupCore) failedGroupChange(in *fault.Install) (c fault.Cut, ms []collectives.Member) {
 	v := g.comm.Current()
 	if v.Fail == "" || cuts(in, g.id) {
 		return c, nil

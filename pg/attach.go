@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// groupState is what a joiner needs to create one of its rank's groups. The members send it ahead of the program's attached bytes:
+// groupRecord is what a joiner needs to create one of its rank's groups. The members send it ahead of the program's attached bytes:
 //
 //	count (4), then for each group {id (8), creation time (8), use (8), options (26), losses (1),
 //	then for each loss {epoch (8), lost ranks (2), rank (2) each, length of the reason (2), reason},
@@ -14,7 +14,7 @@ import (
 //
 // The losses are those that the members have not reported to their callers yet. They will do so after the Boundary, and the joiner must
 // report them at the same point.
-type groupState struct {
+type groupRecord struct {
 	createdAt uint64 // see groupDirectory
 	use       uint64 // Group.nameUse
 	opts      Options
@@ -77,7 +77,7 @@ func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte 
 	return append(b, user...)
 }
 
-func decodeAttach(b []byte) (map[uint64]groupState, []byte, error) {
+func decodeAttach(b []byte) (map[uint64]groupRecord, []byte, error) {
 	all := len(b)
 	short := false
 	take := func(n int) []byte {
@@ -92,10 +92,10 @@ func decodeAttach(b []byte) (map[uint64]groupState, []byte, error) {
 	u16 := func() int { return int(binary.LittleEndian.Uint16(take(2))) }
 	u32 := func() int { return int(binary.LittleEndian.Uint32(take(4))) }
 	u64 := func() uint64 { return binary.LittleEndian.Uint64(take(8)) }
-	m := map[uint64]groupState{}
+	m := map[uint64]groupRecord{}
 	for n := u32(); n > 0 && !short; n-- {
 		id := u64()
-		x := groupState{createdAt: u64(), use: u64()}
+		x := groupRecord{createdAt: u64(), use: u64()}
 		x.opts.decode(take(optionsBytes))
 		for k := take(1)[0]; k > 0 && !short; k-- {
 			e := &RankLost{Epoch: u64()}

@@ -82,21 +82,21 @@ func TestOrderOfGroups(t *testing.T) {
 func TestOrderOfTies(t *testing.T) {
 	w := &World{groups: newGroupDirectory()}
 	for _, x := range [][2]uint64{{1, 0}, {9, 2}, {5, 2}, {7, 1}, {6, 2}, {2, 3}} {
-		w.groups.add(&Group{id: x[0]}, x[1])
+		w.groups.add(&Group{groupCore: groupCore{id: x[0]}}, x[1])
 	}
 	require.Equal(t, []uint64{1, 7, 5, 6, 9, 2}, w.groups.order)
 	require.Equal(t, uint64(3), w.groups.advanceClock(0))
 	require.Equal(t, uint64(8), w.groups.advanceClock(8))
 	w.groups.remove(5)
-	w.groups.add(&Group{id: 4}, 2)
+	w.groups.add(&Group{groupCore: groupCore{id: 4}}, 2)
 	require.Equal(t, []uint64{1, 7, 4, 6, 9, 2}, w.groups.order)
 	require.Len(t, w.groups.created, 6)
 }
 
 func sampleAttach() *World {
 	w := &World{groups: newGroupDirectory()}
-	w.groups.add(&Group{id: worldID, opts: Options{}.withDefaults(4096)}, 0)
-	w.groups.add(&Group{id: 1 << 62, nameUse: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), inherited: []byte("placement")}, 1<<40)
+	w.groups.add(&Group{groupCore: groupCore{id: worldID, opts: Options{}.withDefaults(4096)}}, 0)
+	w.groups.add(&Group{groupCore: groupCore{id: 1 << 62, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096)}, nameUse: 2, inherited: []byte("placement")}, 1<<40)
 	w.groups.get(1 << 62).hosts.Store(&[]uint64{7, 0, 1 << 63})
 	return w
 }
@@ -107,7 +107,7 @@ func TestAttach(t *testing.T) {
 	got, user, err := decodeAttach(b)
 	require.NoError(t, err)
 	require.Equal(t, "step 5", string(user))
-	require.Equal(t, map[uint64]groupState{
+	require.Equal(t, map[uint64]groupRecord{
 		worldID: {opts: Options{}.withDefaults(4096)},
 		1 << 62: {createdAt: 1 << 40, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), losses: losses[1<<62],
 			hosts: []uint64{7, 0, 1 << 63}, state: []byte("placement")},

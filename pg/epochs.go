@@ -7,10 +7,11 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-func (g *Group) recordOf(v *collectives.Version) epochRecord {
+// recordOf summarizes a version for the lossLog.
+func (g *groupCore) recordOf(v *collectives.Version) epochRecord {
 	t := newEpochRecord(v)
 	if len(v.Lost) > 0 && g.opts.Mode == Raise {
-		t.loss, t.allLeft = g.rankLost(v), g.w.views.allLeft(v.Epoch)
+		t.loss, t.allLeft = g.rankLost(v), g.views.allLeft(v.Epoch)
 	}
 	return t
 }
@@ -84,8 +85,9 @@ func (g *Group) applyEpoch(t epochRecord) {
 	}
 }
 
-func (g *Group) rankLost(v *collectives.Version) *RankLost {
-	e := &RankLost{Lost: v.Lost, Epoch: v.Epoch, Why: g.w.views.reason(v.Epoch)}
+// rankLost returns the error that reports the ranks which v has lost.
+func (g *groupCore) rankLost(v *collectives.Version) *RankLost {
+	e := &RankLost{Lost: v.Lost, Epoch: v.Epoch, Why: g.views.reason(v.Epoch)}
 	for _, r := range e.Lost {
 		e.Slots = append(e.Slots, g.worldRanks[r])
 	}
@@ -114,7 +116,7 @@ func (g *Group) resume(match func(*RankLost) bool) {
 func (g *Group) appliedPosition() *messagePosition {
 	p := &messagePosition{epoch: g.losses.epoch(), ver: g.losses.newest()}
 	for _, t := range g.losses.allBacklog() {
-		if !p.advance(g, t) {
+		if !p.advance(&g.groupCore, t) {
 			break
 		}
 	}

@@ -25,7 +25,7 @@ func (p *process) gpuFailed(cause error) error {
 }
 
 // leaveIfSticky returns err, after gpuFailed if it says that the GPU cannot be used any more.
-func (g *Group) leaveIfSticky(err error) error {
+func (g *groupCore) leaveIfSticky(err error) error {
 	if errors.Is(err, gpu.ErrSticky) {
 		return g.proc.gpuFailed(err)
 	}

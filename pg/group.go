@@ -3,6 +3,7 @@ package pg
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -11,7 +12,6 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/pg/internal/p2p"
-	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
 // Set is a set of ranks. They are world ranks unless stated otherwise.
@@ -45,15 +45,9 @@ type Result struct {
 //   - [ErrClosed], [ErrEvicted] or [ErrNoQuorum]: this process is no longer in the group or the world.
 //   - [*collectives.ErrBadCall]: the arguments are invalid, and nothing was issued.
 type Group struct {
-	w          *World
-	proc       *process
-	id         uint64
-	nameUse    uint64 // see firstUse; 0 unless Named created the group
-	rank       int
-	worldRanks []int
-	opts       Options
-	comm       *collectives.Comm
-	size       atomic.Int64 // see Size; used only by the world's group
+	groupCore
+	w       *World
+	nameUse uint64 // see firstUse; 0 unless Named created the group
 
 	lock   progressLock
 	worker progressWorker
@@ -71,13 +65,11 @@ type Group struct {
 	reports   lossReports
 
 	waiting    opWait
-	usedAfter  atomic.Uint64               // the last wait of the process that began before the last call in this group
-	aborted    atomic.Pointer[GroupFailed] // set by a local Abort, before the members have agreed on it
-	outOfStep  atomic.Bool                 // see epPort.Refuse
-	uncombined atomic.Int32                // steps of an ep.Buffer that are between dispatch and combine
+	usedAfter  atomic.Uint64 // the last wait of the process that began before the last call in this group
+	outOfStep  atomic.Bool   // see epPort.Refuse
+	uncombined atomic.Int32  // steps of an ep.Buffer that are between dispatch and combine
 
 	exchangeTimeout atomic.Int64 // set by ep.Buffer.SetTimeout; 0: opts.Timeout
-	closed          atomic.Bool  // set by stop: calls fail with ErrClosed
 	closedHere      atomic.Bool  // Close or quit has finished in this process
 	closedByAll     atomic.Bool  // the barrier in Close has succeeded, so all members have closed the group
 
@@ -89,18 +81,12 @@ type Group struct {
 
 	p2p    *p2p.Mailbox
 	cursor cursor
-	track  telemetry.Group
 }
 
 // newGroup creates a group in the given epoch. Its first operation has the sequence number done+1.
 func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
 	gpu.Probe()
-	g := &Group{w: w, proc: &w.proc, id: id, worldRanks: ranks, opts: opts, rank: -1}
-	for i, s := range ranks {
-		if s == w.proc.rank {
-			g.rank = i
-		}
-	}
+	g := &Group{w: w, groupCore: groupCore{proc: &w.proc, views: &w.views, id: id, rank: slices.Index(ranks, w.proc.rank), worldRanks: ranks, opts: opts}}
 	comm, err := collectives.New(collectives.Config{
 		Group: id, Rank: g.rank, Slots: ranks, Arena: w.arena, Words: w.words,
 		Shape:       opts.shape(len(ranks)),
@@ -128,12 +114,7 @@ func (g *Group) ID() uint64 { return g.id }
 func (g *Group) Rank() int { return g.rank }
 
 // Size returns the number of ranks, active or not. The world's size can grow at a Boundary, up to Capacity.
-func (g *Group) Size() int {
-	if g.id == worldID {
-		return int(g.size.Load())
-	}
-	return len(g.worldRanks)
-}
+func (g *Group) Size() int { return g.numRanks() }
 
 // Slots returns the world rank of each group rank, in ascending order. The caller must not modify the slice.
 func (g *Group) Slots() []int { return g.worldRanks[:g.Size()] }
@@ -286,35 +267,4 @@ func (g *Group) reportMismatch(err error) {
 		g.mismatchSent = true
 		g.requestFailure(mismatchReason + err.Error())
 	}
-}
-
-// requestFailure asks the members to fail the group. It does nothing once this process is out of the world, since they continue without
-// it.
-func (g *Group) requestFailure(reason string) {
-	if g.proc.overErr() == nil {
-		g.proc.agent.Post(fault.Abort{Group: g.id, Reason: reason})
-	}
-}
-
-// abort fails the group permanently on all members. That takes a view change, but this process issues nothing from now on.
-func (g *Group) abort(reason string) {
-	g.aborted.CompareAndSwap(nil, &GroupFailed{g.id, g.comm.Current().Epoch, fmt.Sprintf("aborted by rank %d: %s", g.proc.rank, reason)})
-	g.requestFailure(reason)
-}
-
-// awaitAbort waits until the members have agreed on a local abort, so that the caller gets the same error as they do. After the group's
-// timeout it returns the local error instead.
-func (g *Group) awaitAbort(ctx context.Context) error {
-	for begin := g.proc.ground.Now(); !g.comm.Failed(); {
-		switch {
-		case g.proc.overErr() != nil || g.closed.Load():
-			return nil // applyEpochs reports this
-		case ctx.Err() != nil:
-			return ctx.Err()
-		case g.proc.ground.Now()-begin > g.opts.Timeout:
-			return g.aborted.Load()
-		}
-		g.proc.ground.Await(ctx, abortPoll)
-	}
-	return nil
 }

@@ -283,7 +283,7 @@ func worldGroup(v fault.View) fault.Group {
 
 // startMember creates the initial groups and starts the membership protocol, both on the event loop. opts and entry are empty for a
 // founder.
-func (w *World) startMember(ctx context.Context, view fault.View, groups []fault.Group, opts map[uint64]groupState, entry fault.Welcome) error {
+func (w *World) startMember(ctx context.Context, view fault.View, groups []fault.Group, opts map[uint64]groupRecord, entry fault.Welcome) error {
 	var shapes []collectives.Shape
 	for _, fg := range groups {
 		if x, ok := opts[fg.ID]; ok && !x.unknown {
@@ -337,7 +337,7 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 }
 
 // addInitialGroup creates one of the groups that this process starts with.
-func (w *World) addInitialGroup(fg fault.Group, x groupState, view *fault.View) error {
+func (w *World) addInitialGroup(fg fault.Group, x groupRecord, view *fault.View) error {
 	ranks := fg.Slots.Slots()
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -2,7 +2,6 @@ package pg
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -17,7 +16,7 @@ import (
 
 func (g *Group) openMailbox() {
 	v := g.comm.Current()
-	g.cursor.g = g
+	g.cursor.g = &g.groupCore
 	g.cursor.at.Store(&messagePosition{epoch: v.Epoch, ver: v})
 	cfg := p2p.Config{
 		ID: g.id, Rank: g.rank, Slots: g.worldRanks, Timeout: g.opts.Timeout, Raise: g.opts.Mode == Raise, KeepMessages: g.opts.KeepMessages,
@@ -48,7 +47,7 @@ type messagePosition struct {
 }
 
 // advance moves to the next epoch. It returns false if messages must stop before that, permanently or until the loss is acknowledged.
-func (p *messagePosition) advance(g *Group, t epochRecord) bool {
+func (p *messagePosition) advance(g *groupCore, t epochRecord) bool {
 	switch {
 	case t.fail != "":
 		p.ver, p.err = nil, &GroupFailed{g.id, t.epoch, t.fail}
@@ -66,7 +65,7 @@ func (e *RankLost) forMessages() p2p.Loss { return p2p.Loss{Epoch: e.Epoch, Rank
 
 // cursor follows the versions of a group on behalf of its messages. It implements p2p.Group.
 type cursor struct {
-	g  *Group
+	g  *groupCore
 	at atomic.Pointer[messagePosition]
 }
 
@@ -90,7 +89,7 @@ func (c *cursor) Epoch() (uint64, error) {
 func (c *cursor) epoch() uint64 { return c.at.Load().epoch }
 
 func (c *cursor) Losses() []p2p.Loss                         { return c.at.Load().losses }
-func (c *cursor) Size() int                                  { return c.g.Size() }
+func (c *cursor) Size() int                                  { return c.g.numRanks() }
 func (c *cursor) Version() *collectives.Version              { return c.g.comm.Current() }
 func (c *cursor) Member(rank int) (collectives.Member, bool) { return c.g.comm.Member(rank) }
 func (c *cursor) Closed() error                              { return c.g.overErr() }
@@ -115,17 +114,6 @@ func (c *cursor) LossEpoch(err error) uint64 {
 		return e.Epoch
 	}
 	return 0
-}
-
-// overErr returns an error if the world has ended or the group is closed.
-func (g *Group) overErr() error {
-	if err := g.proc.overErr(); err != nil {
-		return err
-	}
-	if g.closed.Load() {
-		return fmt.Errorf("%w: group %x", ErrClosed, g.id)
-	}
-	return nil
 }
 
 // messageObserver implements p2p.Observer.

@@ -152,7 +152,7 @@ func (w *Work) setParts(s *split) (err error) {
 }
 
 // partBytes converts counts to bytes for each rank up to the group's capacity. If counts is nil, every rank gets each bytes.
-func (g *Group) partBytes(scratch *[]int, s *split, k collectives.Kind, counts []int, each int) ([]int, error) {
+func (g *groupCore) partBytes(scratch *[]int, s *split, k collectives.Kind, counts []int, each int) ([]int, error) {
 	if counts != nil && len(counts) == len(g.worldRanks) && s.unit == 1 {
 		return counts, nil
 	}
@@ -164,7 +164,7 @@ func (g *Group) partBytes(scratch *[]int, s *split, k collectives.Kind, counts [
 	}
 	p := *scratch
 	clear(p)
-	for r := range min(g.Size(), len(p)) {
+	for r := range min(g.numRanks(), len(p)) {
 		switch {
 		case counts == nil:
 			p[r] = each

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/base/ops"
 	"github.com/serry-project/serry/pg/internal/flight"
 	"github.com/serry-project/serry/pg/internal/telemetry"
@@ -16,14 +15,6 @@ import (
 
 // briefPolls is the number of polls, a few microseconds, within which an operation counts as having ended at once.
 const briefPolls = 64
-
-// sizeIn returns the group's size in a view.
-func (g *Group) sizeIn(v *fault.View) int {
-	if g.id == worldID {
-		return v.Size
-	}
-	return len(g.worldRanks)
-}
 
 func (w *World) newTrack(g *Group, v *collectives.Version) telemetry.Group {
 	return telemetry.NewGroup(&w.proc.obs.metrics, &w.proc.obs.recorder, telemetry.GroupConfig{

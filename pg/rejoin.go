@@ -252,7 +252,7 @@ func (w *World) becomeMember(ctx context.Context, m *fault.Welcome, me fault.Mem
 // longer know has been closed. A silent member may still have the group, and continuing without it would deadlock, so the joiner waits,
 // and fails if the silence lasts. A member that is about to be evicted is asked only once, because that view change is waiting for this
 // process.
-func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Member, opts map[uint64]groupState, answers *answers) error {
+func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Member, opts map[uint64]groupRecord, answers *answers) error {
 	answered := map[mesh.Nonce]bool{}
 	for begun, n := w.proc.ground.Now(), 0; ; n++ {
 		ask := map[mesh.Nonce]bool{}
@@ -301,7 +301,7 @@ func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Membe
 
 // mergeOptions adds the groups in a member's answer to opts, and reports whether it was an answer. A refusal means that this process has
 // been evicted since its admission.
-func mergeOptions(m fault.Msg, opts map[uint64]groupState) (told bool, err error) {
+func mergeOptions(m fault.Msg, opts map[uint64]groupRecord) (told bool, err error) {
 	switch m := m.(type) {
 	case fault.Refused:
 		return false, fmt.Errorf("%w: admitted, but evicted before it could start: %s", ErrEvicted, m.Reason)
@@ -318,12 +318,12 @@ func mergeOptions(m fault.Msg, opts map[uint64]groupState) (told bool, err error
 
 // markUnknownGroups marks the groups that no member has described or reported as closed, because all that knew them have died. Such a
 // group must be failed: another joiner may have been told of it, and would wait there for this process.
-func markUnknownGroups(m *fault.Welcome, opts map[uint64]groupState, answered map[mesh.Nonce]bool) {
+func markUnknownGroups(m *fault.Welcome, opts map[uint64]groupRecord, answered map[mesh.Nonce]bool) {
 	for _, g := range m.Groups {
 		if _, ok := opts[g.ID]; !ok && g.ID != worldID && !slices.ContainsFunc(m.View.Members, func(x fault.Member) bool {
 			return g.Slots.Has(x.Slot) && answered[x.Nonce]
 		}) {
-			opts[g.ID] = groupState{unknown: true}
+			opts[g.ID] = groupRecord{unknown: true}
 		}
 	}
 }

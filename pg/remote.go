@@ -67,7 +67,7 @@ func (w *Work) bulk() bool {
 
 // abortIfStalled fails the group if an overdue operation cannot read its data. It waits long enough for a peer that has stopped or
 // died to be evicted first.
-func (g *Group) abortIfStalled(timeout time.Duration) {
+func (g *groupCore) abortIfStalled(timeout time.Duration) {
 	if err := g.comm.Stalled(2*timeout + stallHeartbeats*g.proc.cfg.HeartbeatLimit + stallGrace); err != nil {
 		g.abort(err.Error())
 	}

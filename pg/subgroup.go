@@ -60,7 +60,7 @@ func (g *Group) Sub(ctx context.Context, ranks []int, opts Options) (*Group, err
 }
 
 // membersAmong returns the members of a version that hold the given world ranks, renumbered for a group of those ranks.
-func (g *Group) membersAmong(ranks []int, v *collectives.Version) (ms []collectives.Member) {
+func (g *groupCore) membersAmong(ranks []int, v *collectives.Version) (ms []collectives.Member) {
 	for _, m := range g.comm.Members(v) {
 		if r := slices.Index(ranks, m.Slot); r >= 0 {
 			m.Rank = r
@@ -140,7 +140,7 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 // can name the group that it will be missing from. In a Raise group, sequence numbers are reused after a loss but an operation never
 // changes its epoch, so the ID includes the epoch. In a Continue group, an operation may be repeated in a later epoch but its number is
 // never reused, so the ID leaves the epoch out.
-func (g *Group) childID(seq, epoch uint64) uint64 {
+func (g *groupCore) childID(seq, epoch uint64) uint64 {
 	if g.opts.Mode != Raise {
 		epoch = 0
 	}

@@ -136,8 +136,8 @@ func TestChildIDs(t *testing.T) {
 		seen[id] = true
 	}
 	for _, parent := range []uint64{worldID, 2, 1 << 62} {
-		c := &Group{proc: &w.proc, id: parent}
-		r := &Group{proc: &w.proc, id: parent, opts: Options{Mode: Raise}}
+		c := &groupCore{proc: &w.proc, id: parent}
+		r := &groupCore{proc: &w.proc, id: parent, opts: Options{Mode: Raise}}
 		for seq := range uint64(300) {
 			put(c.childID(seq+1, 7))
 			require.Equal(t, c.childID(seq+1, 7), c.childID(seq+1, 8)) // redone
@@ -147,7 +147,7 @@ func TestChildIDs(t *testing.T) {
 		}
 	}
 	w.proc.identity.World[15]++
-	put((&Group{proc: &w.proc, id: worldID}).childID(1, 7))
+	put((&groupCore{proc: &w.proc, id: worldID}).childID(1, 7))
 }
 
 // While a rank creates a group, there are more view changes than it keeps. It cannot know the group's cuts, so the group fails

@@ -19,15 +19,15 @@ func TestJoinerFailsGroupWithUnknownOptions(t *testing.T) {
 	}
 	m.Groups = []fault.Group{{ID: worldID, Slots: slots.Of(0, 1, 2, 3)}, {ID: 7, Slots: slots.Of(0, 1, 2)},
 		{ID: 8, Slots: slots.Of(1, 3)}, {ID: 9, Slots: slots.Of(1, 3)}}
-	opts := map[uint64]groupState{8: {createdAt: 5}}
+	opts := map[uint64]groupRecord{8: {createdAt: 5}}
 	markUnknownGroups(m, opts, map[mesh.Nonce]bool{{4}: true}) // rank 3 has answered: group 9 is closed
-	require.Equal(t, map[uint64]groupState{7: {unknown: true}, 8: {createdAt: 5}}, opts)
+	require.Equal(t, map[uint64]groupRecord{7: {unknown: true}, 8: {createdAt: 5}}, opts)
 }
 
 // A joiner is admitted, cut off and evicted while it is still asking a member for a group's options. That member will always refuse it,
 // so it must stop asking.
 func TestJoinerEvictedWhileFetchingOptions(t *testing.T) {
-	opts := map[uint64]groupState{}
+	opts := map[uint64]groupRecord{}
 	told, err := mergeOptions(fault.Refused{Reason: "rank 3 has forgotten this process"}, opts)
 	require.False(t, told)
 	require.ErrorIs(t, err, ErrEvicted)

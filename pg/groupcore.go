@@ -1,0 +1,88 @@
+package pg
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/pg/internal/telemetry"
+)
+
+// groupCore is what all parts of a group share: which group it is, who its ranks are, and whether it has ended in this process. It
+// holds no operation, and none of its methods needs the progress lock.
+//
+// The plain fields do not change once the program has the group. Any goroutine may use the others.
+type groupCore struct {
+	proc       *process
+	views      *viewHistory
+	id         uint64
+	rank       int   // this process's group rank
+	worldRanks []int // by group rank; the world's group has an entry for each rank up to its capacity
+	opts       Options
+	comm       *collectives.Comm // moves the data
+	track      telemetry.Group
+
+	size    atomic.Int64                // the current size of the world's group; other groups do not use it
+	aborted atomic.Pointer[GroupFailed] // set by a local Abort, before the members have agreed on it
+	closed  atomic.Bool                 // set by Group.stop: calls fail with ErrClosed
+}
+
+// numRanks implements Group.Size.
+func (g *groupCore) numRanks() int {
+	if g.id == worldID {
+		return int(g.size.Load())
+	}
+	return len(g.worldRanks)
+}
+
+// overErr returns an error if the world has ended or the group is closed.
+func (g *groupCore) overErr() error {
+	if err := g.proc.overErr(); err != nil {
+		return err
+	}
+	if g.closed.Load() {
+		return fmt.Errorf("%w: group %x", ErrClosed, g.id)
+	}
+	return nil
+}
+
+// sizeIn returns the group's size in a view.
+func (g *groupCore) sizeIn(v *fault.View) int {
+	if g.id == worldID {
+		return v.Size
+	}
+	return len(g.worldRanks)
+}
+
+// requestFailure asks the members to fail the group. It does nothing once this process is out of the world, since they continue without
+// it.
+func (g *groupCore) requestFailure(reason string) {
+	if g.proc.overErr() == nil {
+		g.proc.agent.Post(fault.Abort{Group: g.id, Reason: reason})
+	}
+}
+
+// abort fails the group permanently on all members. That takes a view change, but this process issues nothing from now on.
+func (g *groupCore) abort(reason string) {
+	g.aborted.CompareAndSwap(nil, &GroupFailed{g.id, g.comm.Current().Epoch, fmt.Sprintf("aborted by rank %d: %s", g.proc.rank, reason)})
+	g.requestFailure(reason)
+}
+
+// awaitAbort waits until the members have agreed on a local abort, so that the caller gets the same error as they do. After the group's
+// timeout it returns the local error instead.
+func (g *groupCore) awaitAbort(ctx context.Context) error {
+	for begin := g.proc.ground.Now(); !g.comm.Failed(); {
+		switch {
+		case g.proc.overErr() != nil || g.closed.Load():
+			return nil // applyEpochs reports this
+		case ctx.Err() != nil:
+			return ctx.Err()
+		case g.proc.ground.Now()-begin > g.opts.Timeout:
+			return g.aborted.Load()
+		}
+		g.proc.ground.Await(ctx, abortPoll)
+	}
+	return nil
+}
