@@ -24,7 +24,7 @@ func (g *Group) checkIssue() error {
 		return err
 	}
 	if e := g.losses.oldestPending(); e != nil {
-		g.collectiveFailed(e)
+		g.reports.collectiveFailed(e)
 		if !g.opts.ManualResume {
 			g.resume(func(x *RankLost) bool { return x == e })
 		}
@@ -153,7 +153,7 @@ func (g *Group) install(in *fault.Install, c fault.Cut, ms []collectives.Member)
 	g.track.Version(in.View.Epoch, g.sizeIn(&in.View), active)
 	g.noteHosts(&in.View)
 	if len(in.Joined) > 0 {
-		g.onAdmission(in.View.Epoch)
+		g.reports.onAdmission(in.View.Epoch)
 	}
 	g.comm.Install(in.View.Epoch, c.Seq, ms, c.Fail)
 }

@@ -114,7 +114,7 @@ func (p epPort) Drain(ctx context.Context) {
 // GrownAt returns the epoch at which the group was created or a rank last entered the world. It changes only inside a Boundary, so it
 // is the same on all members at the same place of their program.
 func (p epPort) GrownAt() uint64 {
-	return max(p.g.reports.admitted.Load(), p.g.w.Group.reports.admitted.Load())
+	return max(p.g.reports.admitted.Load(), p.g.reports.world.admitted.Load())
 }
 
 // WorldAt returns the ranks that are active in the world's view of an epoch.

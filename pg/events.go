@@ -61,6 +61,6 @@ func (e *events) put(ev Event) {
 // Events returns a channel with every new view, oldest first, and finally an Event with Over set. The channel is never closed. It
 // buffers 256 events, and drops the oldest beyond that.
 func (w *World) Events() <-chan Event {
-	w.seenEpoch.raise(math.MaxUint64) // from now on the program may read any view from the channel
+	w.reports.seen.raise(math.MaxUint64) // from now on the program may read any view from the channel
 	return w.proc.obs.events.ch
 }

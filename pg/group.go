@@ -62,7 +62,6 @@ type Group struct {
 	ctxWaker     contextWaker
 
 	spreading spreading
-	reports   lossReports
 
 	waiting    opWait
 	usedAfter  atomic.Uint64 // the last wait of the process that began before the last call in this group
@@ -97,7 +96,10 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 	if err != nil {
 		return nil, err
 	}
-	g.comm = comm
+	g.comm, g.reports = comm, &w.reports
+	if id != worldID {
+		g.reports = &lossReports{world: &w.reports}
+	}
 	g.losses.init(comm.Current())
 	g.reports.admitted.Store(g.losses.newest().Epoch)
 	g.queue.setSeq(done)
@@ -126,14 +128,14 @@ func (g *Group) Options() Options { return g.opts }
 // Result.Active for a decision that must be equal on all of them.
 func (g *Group) Active() (Set, uint64) {
 	v := g.comm.Current()
-	g.w.seenEpoch.raise(v.Epoch)
+	g.reports.world.seen.raise(v.Epoch)
 	return v.Active, v.Epoch
 }
 
 // IsActive reports whether a group rank is active in the latest version.
 func (g *Group) IsActive(rank int) bool {
 	v := g.comm.Current()
-	g.w.seenEpoch.raise(v.Epoch)
+	g.reports.world.seen.raise(v.Epoch)
 	return v.Ranks.Has(rank)
 }
 
@@ -236,7 +238,7 @@ func (g *Group) begin(w *Work) error {
 	}
 	g.queue.setSeq(g.queue.lastSeq() + 1)
 	g.markUsed()
-	g.collectiveIssued()
+	g.reports.collectiveIssued()
 	w.started = 0
 	w.trace = g.track.Issue()
 	g.queue.push(w)

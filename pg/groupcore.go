@@ -22,6 +22,7 @@ type groupCore struct {
 	worldRanks []int // by group rank; the world's group has an entry for each rank up to its capacity
 	opts       Options
 	comm       *collectives.Comm // moves the data
+	reports    *lossReports
 	track      telemetry.Group
 
 	size    atomic.Int64                // the current size of the world's group; other groups do not use it

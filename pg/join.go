@@ -256,6 +256,7 @@ func newWorld(cfg Config, eventCapacity int) *World {
 	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
 	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
+	w.reports.world = &w.reports
 	return w
 }
 

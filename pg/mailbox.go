@@ -109,7 +109,10 @@ func (c *cursor) LossError(ranks []int, epoch uint64, why string) error {
 	return e
 }
 
-func (c *cursor) LossEpoch(err error) uint64 {
+func (c *cursor) LossEpoch(err error) uint64 { return lossEpoch(err) }
+
+// lossEpoch returns the epoch of the loss that err reports, or 0.
+func lossEpoch(err error) uint64 {
 	if e, ok := errors.AsType[*RankLost](err); ok {
 		return e.Epoch
 	}

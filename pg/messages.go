@@ -150,7 +150,7 @@ func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int,
 	}
 	from, err = c.Run(ctx)
 	if err != nil {
-		g.messageFailed(err)
+		g.reports.messageFailed(err)
 		g.proc.obs.recorder.Wait()
 	}
 	return from, err
@@ -172,7 +172,7 @@ type messageWork Work
 func (m *messageWork) Finish(from int, err error) {
 	m.from, m.err = from, err
 	if err != nil {
-		m.g.messageFailed(err)
+		m.g.reports.messageFailed(err)
 	}
 	(*Work)(m).markDone()
 }

@@ -86,7 +86,7 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 	}
 	g.queue.setSeq(g.queue.lastSeq() + 1)
 	p.active, p.epoch = first.Ver.Active, first.Ver.Epoch
-	g.collectiveIssued()
+	g.reports.collectiveIssued()
 	w := p.w
 	w.pair, w.started = p, 0
 	w.trace = g.track.Issue()

@@ -109,9 +109,9 @@ func (w *Work) finish(err error) {
 		return
 	}
 	w.err = err
-	w.g.collectiveFailed(err)
+	w.g.reports.collectiveFailed(err)
 	if v := w.op.Ver; v != nil {
-		w.g.w.seenEpoch.raise(v.Epoch)
+		w.g.reports.world.seen.raise(v.Epoch)
 		if err == nil {
 			w.res = Result{Seq: w.op.Seq, Epoch: v.Epoch, Active: v.Active}
 			w.res.Plan, w.res.Reordered = w.op.Plan()
@@ -171,7 +171,7 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 	}
 	err := w.wait(ctx)
 	if w.done.Load() {
-		g.collectiveFailed(w.err) // again: the program may have issued others since it failed
+		g.reports.collectiveFailed(w.err) // again: the program may have issued others since it failed
 		if _, ok := w.err.(*RankLost); !ok || g.opts.ManualResume {
 			if w.err != nil {
 				g.proc.obs.recorder.Wait()

@@ -34,8 +34,8 @@ type World struct {
 	witness witness.Witness // nil: the world has none, or has ended, or is simulated
 
 	boundaries boundaryCounter
+	reports    lossReports // of the embedded Group; it exists before the Group does
 	gate       admissionGate
-	seenEpoch  maxEpoch // the newest view that the program may have seen; see Group.Resume
 
 	registers  registry
 	ackTimer   ackTimer
@@ -61,7 +61,7 @@ func (w *World) Incarnation() uint32 { return w.proc.inc }
 // Epoch returns the epoch of the latest view.
 func (w *World) Epoch() uint64 {
 	epoch := w.views.epoch()
-	w.seenEpoch.raise(epoch)
+	w.reports.seen.raise(epoch)
 	return epoch
 }
 
