@@ -131,7 +131,7 @@ func TestTwoCallersShareTheProgressLock(t *testing.T) {
 	}
 	require.NoError(t, eg.Wait())
 	// A waiter returns when its context ends, and the lock stays usable.
-	require.NoError(t, w.acquire(ctx))
+	require.NoError(t, w.lock.acquire(ctx))
 	short, stop := context.WithTimeout(ctx, 10*time.Millisecond)
 	defer stop()
 	_, err := w.Barrier(short)

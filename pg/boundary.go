@@ -146,7 +146,7 @@ func (w *World) beginCall() error {
 func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 	losses := map[uint64][]*RankLost{}
 	for _, g := range w.Groups() {
-		if err := g.acquire(ctx); err != nil {
+		if err := g.lock.acquire(ctx); err != nil {
 			return nil, err
 		}
 		var err error

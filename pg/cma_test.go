@@ -107,7 +107,7 @@ func TestNoLoanOutlivesTheWorld(t *testing.T) {
 		buf := make([]byte, 1<<20)
 		work, err := w.Start(&collectives.Call{Kind: collectives.Broadcast, DType: dtype.U8, In: buf, Out: buf})
 		require.NoError(t, err)
-		w.reacquire()
+		w.lock.reacquire()
 		done := make(chan bool, 1)
 		go func() {
 			end(w, work)

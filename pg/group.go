@@ -49,8 +49,7 @@ type Group struct {
 	w       *World
 	nameUse uint64 // see firstUse; 0 unless Named created the group
 
-	lock   progressLock
-	worker progressWorker
+	lock progressLock
 
 	// These belong to the driver, the holder of lock.
 	queue        opQueue
@@ -103,7 +102,7 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 	g.losses.init(comm.Current())
 	g.reports.admitted.Store(g.losses.newest().Epoch)
 	g.queue.setSeq(done)
-	g.worker.init()
+	g.lock.init(g.proc, comm.Wake)
 	g.openMailbox()
 	g.track = w.newTrack(g, g.losses.newest())
 	return g, nil
@@ -163,7 +162,7 @@ func (g *Group) doSplit(ctx context.Context, call *collectives.Call, s *split) (
 			return Result{}, nil, err
 		}
 	}
-	if err := g.acquire(ctx); err != nil {
+	if err := g.lock.acquire(ctx); err != nil {
 		return Result{}, nil, err
 	}
 	defer g.release()
@@ -180,7 +179,7 @@ func (g *Group) doSplit(ctx context.Context, call *collectives.Call, s *split) (
 	}
 	held, err := g.stepUntil(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
 	if !held {
-		g.reacquire()
+		g.lock.reacquire()
 	}
 	if !w.done.Load() {
 		return Result{}, nil, g.giveUp(fmt.Sprintf("%v %d", call.Kind, w.op.Seq), err)

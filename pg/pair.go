@@ -64,7 +64,7 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 			return nil, err
 		}
 	}
-	if err := g.acquire(ctx); err != nil {
+	if err := g.lock.acquire(ctx); err != nil {
 		return nil, err
 	}
 	defer g.release()
@@ -152,7 +152,7 @@ func (p *Pair) Dispatched(ctx context.Context) error {
 	if p.combining || p.taken {
 		return fmt.Errorf("%w: Dispatched was called before", ErrOutOfStep)
 	}
-	if err := p.g.acquire(ctx); err != nil {
+	if err := p.g.lock.acquire(ctx); err != nil {
 		return err
 	}
 	defer p.g.release()
@@ -202,7 +202,7 @@ func (p *Pair) StartCombine(ctx context.Context, x *Exchange) error {
 		return fmt.Errorf("%w: combine before its dispatch was received, or twice", ErrOutOfStep)
 	}
 	g := p.g
-	if err := g.acquire(ctx); err != nil {
+	if err := g.lock.acquire(ctx); err != nil {
 		return err
 	}
 	defer g.release()
@@ -229,7 +229,7 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 		return Result{}, fmt.Errorf("%w: Combined before StartCombine", ErrOutOfStep)
 	}
 	g := p.g
-	if err := g.acquire(ctx); err != nil {
+	if err := g.lock.acquire(ctx); err != nil {
 		return Result{}, err
 	}
 	defer g.release()

@@ -20,7 +20,7 @@ func barrier() *collectives.Call { return &collectives.Call{Kind: collectives.Ba
 // awaitSleepingDriver waits until the group's driver sleeps.
 func awaitSleepingDriver(t testing.TB, g *Group) {
 	t.Helper()
-	require.Eventually(t, func() bool { return g.lock.holderAsleep() }, 10*time.Second, 100*time.Microsecond)
+	require.Eventually(t, func() bool { return g.lock.asleep.Load() }, 10*time.Second, 100*time.Microsecond)
 }
 
 // Wait returns while another goroutine waits for a later operation, which the peer issues only after that return.

@@ -42,7 +42,7 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 	if g.quitting.here.Load() {
 		return false, nil
 	}
-	if err := g.acquire(ctx); err != nil {
+	if err := g.lock.acquire(ctx); err != nil {
 		return false, err
 	}
 	abandoned = !g.queue.empty()

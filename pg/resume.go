@@ -22,7 +22,7 @@ import "context"
 //
 // In a Continue group Resume changes nothing, and returns what Active does.
 func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
-	if err := g.acquire(ctx); err != nil {
+	if err := g.lock.acquire(ctx); err != nil {
 		return Set{}, 0, err
 	}
 	defer g.release()

@@ -72,7 +72,7 @@ func (g *Group) drive(ctx context.Context, w *Work) error {
 func (g *Group) stepAndRelock(ctx context.Context, step, done func() bool, w *Work) error {
 	held, err := g.stepUntil(ctx, step, done, w)
 	if !held {
-		g.reacquire()
+		g.lock.reacquire()
 	}
 	return err
 }
@@ -93,7 +93,7 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 		if done() {
 			break
 		}
-		if g.lock.hasWaiters() && g.shouldHandOver(&turn) {
+		if g.lock.hasWaiters() && g.lock.shouldHandOver(&turn) {
 			g.trackIssue(w)
 			g.endWait()
 			if held, over, err := g.handOver(ctx, w); over || err != nil {

@@ -172,7 +172,7 @@ func (g *Group) propose(ctx context.Context, call *collectives.Call) (p subResul
 			return p
 		}
 	}
-	p.err = g.acquire(ctx)
+	p.err = g.lock.acquire(ctx)
 	if p.err != nil {
 		return p
 	}
@@ -375,7 +375,7 @@ func (g *Group) Close(ctx context.Context) error {
 // stop marks the group as closed, wakes its callers, and ends the progress goroutine.
 func (g *Group) stop() {
 	if g.closed.CompareAndSwap(false, true) {
-		g.worker.stop()
+		g.lock.worker.stop()
 		g.comm.Wake()
 		g.p2p.Wake()
 		if g.lock.tryLock() {

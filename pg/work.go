@@ -83,8 +83,8 @@ func (w *Work) Then(f func()) {
 
 // wakeWorker wakes a dozing progress goroutine, because a caller is interested in the operation's end but does not drive it.
 func (w *Work) wakeWorker() {
-	if w.msg == nil && w.g.worker.isDozing() {
-		w.g.worker.wake()
+	if w.msg == nil && w.g.lock.worker.isDozing() {
+		w.g.lock.worker.wake()
 	}
 }
 
@@ -178,7 +178,7 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 			}
 			return w.res, w.err
 		}
-		err = g.acquire(ctx)
+		err = g.lock.acquire(ctx)
 		if err == nil { // returning the loss acknowledges it
 			defer g.release()
 			return w.res, g.report(w)
@@ -197,7 +197,7 @@ func (w *Work) wait(ctx context.Context) (err error) {
 	}
 	held := g.lock.tryLockFair()
 	if !held {
-		held, err = g.awaitLock(ctx, needEnd, w)
+		held, err = g.lock.awaitLock(ctx, needEnd, w)
 		if !held {
 			if err != nil && g.proc.overErr() != nil {
 				return g.releaseBuffers(ctx, w)
@@ -256,7 +256,7 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // copied, because op may be cleared when it ends
-	g.worker.startOnce(func() { g.proc.ground.Go(g.progressLoop) })
+	g.lock.worker.startOnce(func() { g.proc.ground.Go(g.progressLoop) })
 	g.advance()
 	if w.done.Load() && g.queue.empty() {
 		return w, nil
@@ -264,9 +264,9 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 	if !w.done.Load() {
 		g.trackIssue(w)
 	}
-	g.worker.noteStart()
-	if !g.worker.isDozing() || !g.queueCanWait() {
-		g.worker.wake()
+	g.lock.worker.noteStart()
+	if !g.lock.worker.isDozing() || !g.queueCanWait() {
+		g.lock.worker.wake()
 	}
 	return w, nil
 }
