@@ -19,8 +19,8 @@ import (
 // The topology logic is tested on sysfs trees recorded by the hwloc project (BSD licence, in device/topo/testdata), and has not been
 // timed on a machine with several caches or NUMA nodes.
 
-// spreading is the state of a group's attempts to leave a crowded core. It belongs to the driver.
-type spreading struct {
+// spreader moves the driver's thread away from a core that has too many ranks. It belongs to the holder of the progress lock.
+type spreader struct {
 	seq                 uint64 // the operation in which the cores were last checked
 	at                  time.Duration
 	cores, full, beyond []int         // scratch
@@ -36,8 +36,8 @@ const (
 )
 
 // spread moves the thread off a crowded core. The driver calls it when it starts to yield in operation seq.
-func (g *Group) spread(seq uint64, now time.Duration) {
-	s, cores, ranks := &g.spreading, int(g.proc.cores.Load()), int(g.proc.localRanks.Load())
+func (s *spreader) spread(g *groupCore, seq uint64, now time.Duration) {
+	cores, ranks := int(g.proc.cores.Load()), int(g.proc.localRanks.Load())
 	if g.proc.cfg.NoSpread || cores < 2 || ranks < 2 {
 		return
 	}
@@ -64,7 +64,7 @@ func (g *Group) spread(seq uint64, now time.Duration) {
 
 // move moves the thread to the nearest allowed core that is not full. It prefers the same last-level cache, and never leaves the NUMA
 // node.
-func (s *spreading) move(t topo.Topology, from int, avoid func([]int) bool) bool {
+func (s *spreader) move(t topo.Topology, from int, avoid func([]int) bool) bool {
 	for _, reach := range topo.Reaches {
 		s.beyond = t.Beyond(s.beyond[:0], from, s.full, reach)
 		if avoid(s.beyond) {
@@ -76,8 +76,8 @@ func (s *spreading) move(t topo.Topology, from int, avoid func([]int) bool) bool
 
 // yield yields the core for a caller that reads frames. Ranks without shared memory cannot see each other's cores, so it detects
 // crowding by how long its yields take. The threshold depends on the rank, or both ranks would move at once.
-func (g *Group) yield() {
-	s, begin := &g.spreading, g.proc.ground.Now()
+func (s *spreader) yield(g *groupCore) {
+	begin := g.proc.ground.Now()
 	g.proc.ground.Yield()
 	now := g.proc.ground.Now()
 	if now-begin < takenYield {

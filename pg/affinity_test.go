@@ -23,7 +23,7 @@ func TestSpreadStaysNear(t *testing.T) {
 	for n := range 16 {
 		top = append(top, topo.CPU{Core: n &^ 1, LLC: topo.Cache{First: n &^ 3, Bytes: 1 << 20}, Node: n / 8})
 	}
-	s := spreading{full: []int{14}}
+	s := spreader{full: []int{14}}
 	first := func(beyond []int) bool {
 		for n := range top {
 			if !slices.Contains(beyond, n) {

@@ -60,7 +60,7 @@ type Group struct {
 	mismatchSent bool
 	ctxWaker     contextWaker
 
-	spreading spreading
+	spreader spreader
 
 	waiting    opWait
 	usedAfter  atomic.Uint64 // the last wait of the process that began before the last call in this group

@@ -46,7 +46,7 @@ func (g *Group) receiveInline(w *Work) {
 		case now-last > yieldFor:
 			return
 		default:
-			g.yield()
+			g.spreader.yield(&g.groupCore)
 		}
 	}
 }

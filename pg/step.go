@@ -137,7 +137,7 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 			}
 			g.enterWait(w, now)
 			g.trackWait(w, first)
-			g.spread(g.queue.lastSeq(), now)
+			g.spreader.spread(&g.groupCore, g.queue.lastSeq(), now)
 			if err := ctx.Err(); err != nil {
 				g.endWait()
 				return true, err
