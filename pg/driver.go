@@ -141,9 +141,9 @@ func (g *Group) shouldStayAwake() bool {
 // backgroundStep advances the queue by one step while no caller waits.
 func (g *Group) backgroundStep() (moved bool) {
 	moved = g.advance()
-	g.meterBackground(moved)
+	g.waiting.meterBackground(moved)
 	if !g.queue.empty() {
-		g.reportOverdue(g.proc.ground.Now(), g.queue.head())
+		g.waiting.reportOverdue(g.proc.ground.Now(), g.queue.head())
 	}
 	return moved
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
@@ -54,18 +53,15 @@ type Group struct {
 	// These belong to the driver, the holder of lock.
 	queue        opQueue
 	losses       lossLog
-	fatal        error         // once set, no operation completes any more
-	overdueAt    time.Duration // when an overdue operation was last reported
-	shownAt      time.Duration // when the current wait was last published for `serry status`; 0: it is not
+	fatal        error // once set, no operation completes any more
 	mismatchSent bool
 	ctxWaker     contextWaker
 
 	spreader spreader
 
-	waiting    opWait
-	usedAfter  atomic.Uint64 // the last wait of the process that began before the last call in this group
-	outOfStep  atomic.Bool   // see epPort.Refuse
-	uncombined atomic.Int32  // steps of an ep.Buffer that are between dispatch and combine
+	waiting    waitReporter
+	outOfStep  atomic.Bool  // see epPort.Refuse
+	uncombined atomic.Int32 // steps of an ep.Buffer that are between dispatch and combine
 
 	exchangeTimeout atomic.Int64 // set by ep.Buffer.SetTimeout; 0: opts.Timeout
 	closedHere      atomic.Bool  // Close or quit has finished in this process
@@ -102,6 +98,8 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 	g.losses.init(comm.Current())
 	g.reports.admitted.Store(g.losses.newest().Epoch)
 	g.queue.setSeq(done)
+	g.waiting = waitReporter{groupCore: &g.groupCore, queue: &g.queue, quitting: &g.quitting}
+	g.quitting.groupCore, g.quitting.peers, g.quitting.timer = &g.groupCore, &w.peers, &w.tidyTimer
 	g.lock.init(g.proc, comm.Wake)
 	g.openMailbox()
 	g.track = w.newTrack(g, g.losses.newest())
@@ -236,7 +234,7 @@ func (g *Group) begin(w *Work) error {
 		return g.leaveIfSticky(err)
 	}
 	g.queue.setSeq(g.queue.lastSeq() + 1)
-	g.markUsed()
+	g.waiting.markUsed()
 	g.reports.collectiveIssued()
 	w.started = 0
 	w.trace = g.track.Issue()

@@ -123,7 +123,7 @@ func lossEpoch(err error) uint64 {
 type messageObserver struct{ g *Group }
 
 func (o messageObserver) Began(c flight.Call, now time.Duration) telemetry.Local {
-	o.g.markUsed()
+	o.g.waiting.markUsed()
 	return o.g.track.BeginLocal(&c, o.g.cursor.epoch(), now)
 }
 

@@ -24,6 +24,10 @@ const departAfter = 5 * time.Second
 
 // quitting is what a group knows of members that quit it. The fields that are not atomic belong to the loop.
 type quitting struct {
+	*groupCore
+	peers *peerTable
+	timer *tidyTimer
+
 	here        atomic.Bool // this rank has quit
 	announced   atomic.Bool // this rank has passed step 2
 	hasDeparted atomic.Bool // a copy of departed for other goroutines
@@ -85,7 +89,7 @@ func (g *Group) advanceQuit() bool {
 		return true
 	}
 	if q.since != 0 && w.proc.ground.Now()-q.since >= departAfter {
-		g.dropQuitters()
+		q.dropQuitters()
 	}
 	return false
 }
@@ -104,9 +108,9 @@ func (g *Group) onQuit(rank int, epoch uint64) {
 }
 
 // dropQuitters asks for a view in which the quitters have departed from the group. It runs on the loop.
-func (g *Group) dropQuitters() {
-	if q := &g.quitting; !q.quitters.Empty() {
-		g.proc.agent.Step(fault.Depart{Group: g.id, Slots: q.quitters})
+func (q *quitting) dropQuitters() {
+	if !q.quitters.Empty() {
+		q.proc.agent.Step(fault.Depart{Group: q.id, Slots: q.quitters})
 	}
 }
 
@@ -137,5 +141,12 @@ func (w *World) awaitQuits(ctx context.Context) {
 	end := w.proc.ground.Now() + leaveAfterQuit
 	for slices.ContainsFunc(w.groups.all(), waits) && ctx.Err() == nil && w.proc.overErr() == nil && w.proc.ground.Now() < end {
 		w.proc.ground.Await(ctx, time.Millisecond, w.proc.life.ended())
+	}
+}
+
+// onWait asks for a view without the quitters, if one is new. The driver calls it while it waits, possibly for a quitter.
+func (q *quitting) onWait() {
+	if q.newQuitter.Load() && q.newQuitter.Swap(false) {
+		q.proc.agent.Do(q.dropQuitters)
 	}
 }

@@ -95,7 +95,7 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 		}
 		if g.lock.hasWaiters() && g.lock.shouldHandOver(&turn) {
 			g.trackIssue(w)
-			g.endWait()
+			g.waiting.end()
 			if held, over, err := g.handOver(ctx, w); over || err != nil {
 				return held, err
 			}
@@ -104,18 +104,18 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 		}
 		if moved {
 			n, since, first = 0, 0, 0
-			g.clearShownWait()
+			g.waiting.clearShown()
 			moves++
 			if moves == longOperation {
-				g.enterWait(w, g.proc.ground.Now())
+				g.waiting.enter(w, g.proc.ground.Now())
 			}
 			if w.op.Copying() && ctx.Err() != nil {
-				g.endWait()
+				g.waiting.end()
 				return true, ctx.Err()
 			}
 			if g.canReceiveInline(w) {
 				if err := ctx.Err(); err != nil {
-					g.endWait()
+					g.waiting.end()
 					return true, err
 				}
 				g.receiveInline(w)
@@ -135,15 +135,15 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 			if first == 0 {
 				first = now
 			}
-			g.enterWait(w, now)
+			g.waiting.enter(w, now)
 			g.trackWait(w, first)
 			g.spreader.spread(&g.groupCore, g.queue.lastSeq(), now)
 			if err := ctx.Err(); err != nil {
-				g.endWait()
+				g.waiting.end()
 				return true, err
 			}
 		}
-		g.reportOverdue(now, w)
+		g.waiting.reportOverdue(now, w)
 		if now-since < holdFor && !g.proc.canSpin() && w.pair == nil && g.comm.LastOfCore(&w.op) {
 			continue // after a yield, the core would be in mid-switch when the last rank arrives
 		}
@@ -155,10 +155,10 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 		}
 		g.ctxWaker.watch(ctx, &g.lock, g.comm)
 		if err := ctx.Err(); err != nil {
-			g.endWait()
+			g.waiting.end()
 			return true, err
 		}
-		g.showWait(w, first, now)
+		g.waiting.show(w, first, now)
 		g.lock.setHolderAsleep(true) // from here on, new waiters wake this goroutine
 		d := sleepAtMost
 		if g.lock.hasPairWaiters() {
@@ -167,6 +167,6 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 		g.comm.Sleep(d, func() bool { return step() || done() || ctx.Err() != nil || g.lock.hasUrgentWaiters() })
 		g.lock.setHolderAsleep(false)
 	}
-	g.endWait()
+	g.waiting.end()
 	return true, nil
 }

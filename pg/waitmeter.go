@@ -12,48 +12,48 @@ type waitMeter struct {
 }
 
 // meterUntil counts the wait up to a time.
-func (g *Group) meterUntil(now time.Duration) {
-	if m := &g.waiting.meter; m.from != 0 && now > m.from {
-		g.proc.obs.card.Waited(m.from, now, &m.missing)
+func (r *waitReporter) meterUntil(now time.Duration) {
+	if m := &r.meter; m.from != 0 && now > m.from {
+		r.proc.obs.card.Waited(m.from, now, &m.missing)
 		m.from = now
 	}
 }
 
 // meterSample notes which ranks the group is waiting for. Nothing has moved since the given time.
-func (g *Group) meterSample(missing Set, since, now time.Duration) {
-	m := &g.waiting.meter
-	if g.queue.awaitsStream() { // this rank is the one that has not arrived
+func (r *waitReporter) meterSample(missing Set, since, now time.Duration) {
+	m := &r.meter
+	if r.queue.awaitsStream() { // this rank is the one that has not arrived
 		*m = waitMeter{}
 		return
 	}
 	switch {
 	case m.sampled:
-		g.meterUntil(now)
+		r.meterUntil(now)
 	case m.from == 0:
 		m.from = now
 	default:
-		g.meterUntil(since)
+		r.meterUntil(since)
 	}
 	m.missing, m.sampled = missing, true
 }
 
 // meterMoved ends the wait for the sampled ranks. A caller that is still in its operation goes on counting, for no particular rank.
-func (g *Group) meterMoved() {
-	m := &g.waiting.meter
-	g.meterUntil(g.proc.ground.Now())
+func (r *waitReporter) meterMoved() {
+	m := &r.meter
+	r.meterUntil(r.proc.ground.Now())
 	m.missing, m.sampled = Set{}, false
-	if g.waiting.seq.Load() == 0 {
+	if r.seq.Load() == 0 {
 		m.from = 0
 	}
 }
 
 // meterBackground measures the waits of the progress goroutine, after each of its steps. A program that waits for callbacks, as torch's DDP does,
 // leaves all waiting to it.
-func (g *Group) meterBackground(moved bool) {
-	if !moved && !g.queue.empty() && g.queue.head().async && g.proc.obs.card.On() {
-		o, now := &g.queue.head().op, g.proc.ground.Now()
-		g.meterSample(g.comm.Missing(o.Ver.Epoch, o.Seq, 0), now, now)
-	} else if g.waiting.meter.sampled {
-		g.meterMoved()
+func (r *waitReporter) meterBackground(moved bool) {
+	if !moved && !r.queue.empty() && r.queue.head().async && r.proc.obs.card.On() {
+		o, now := &r.queue.head().op, r.proc.ground.Now()
+		r.meterSample(r.comm.Missing(o.Ver.Epoch, o.Seq, 0), now, now)
+	} else if r.meter.sampled {
+		r.meterMoved()
 	}
 }

@@ -1,7 +1,6 @@
 package pg
 
 import (
-	"cmp"
 	"sync/atomic"
 	"time"
 
@@ -21,47 +20,6 @@ func (l *waitLog) begin() uint64 { return l.begun.Add(1) }
 
 func (l *waitLog) end(d time.Duration) { l.total.Add(int64(d)) }
 
-// opWait is the operation that the driver of a group waits in. The driver writes it and the loop reads it.
-type opWait struct {
-	seq, epoch atomic.Uint64 // seq is a waitfor.Half; 0: none
-	number     atomic.Uint64 // in the waitLog
-	since      time.Duration // belongs to the driver
-	meter      waitMeter     // belongs to the driver
-}
-
-// enterWait publishes that the driver is held in w.
-func (g *Group) enterWait(w *Work, now time.Duration) {
-	x := &g.waiting
-	if g.queue.awaitsStream() { // to its peers the rank is still in its program
-		g.leaveWait()
-		return
-	}
-	if x.seq.Load() == 0 {
-		x.since, x.meter.from = now, cmp.Or(x.meter.from, now)
-		x.number.Store(g.proc.waits.begin())
-	}
-	x.epoch.Store(w.op.Ver.Epoch)
-	x.seq.Store(waitfor.Half(w.op.Seq, w.phase()))
-}
-
-// leaveWait undoes enterWait, if it was called.
-func (g *Group) leaveWait() {
-	if x := &g.waiting; x.seq.Load() != 0 {
-		now := g.proc.ground.Now()
-		g.proc.waits.end(now - x.since)
-		g.meterUntil(now)
-		x.meter.from = 0
-		x.seq.Store(0)
-	}
-}
-
-// markUsed records that a caller issues something in the group now.
-func (g *Group) markUsed() {
-	if n := g.proc.waits.begun.Load(); n != g.usedAfter.Load() {
-		g.usedAfter.Store(n)
-	}
-}
-
 // Waiting implements agent.Host.
 func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 	w := h.World
@@ -72,7 +30,7 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 	} else if g := w.groups.get(group); g != nil {
 		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
 		out.Held = out.Held || g.quitting.here.Load() // it will depart
-		out.Concurrent = number != 0 && g.usedAfter.Load() >= number
+		out.Concurrent = number != 0 && g.waiting.usedAfter.Load() >= number
 	}
 	return out
 }
@@ -105,40 +63,6 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 		}
 	}
 	return 0
-}
-
-// reportOverdue tells the protocol when the oldest operation has exceeded its timeout, and repeats that every overdueInterval.
-func (g *Group) reportOverdue(now time.Duration, w *Work) {
-	if g.queue.empty() {
-		return
-	}
-	if g.quitting.newQuitter.Load() && g.quitting.newQuitter.Swap(false) {
-		g.proc.agent.Do(g.dropQuitters)
-	}
-	h := g.queue.head()
-	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
-		h = w
-	}
-	if h.started == 0 || g.queue.head().op.AwaitsStream() {
-		h.started = now
-	}
-	if now-h.started < h.op.Deadline || now-g.overdueAt < overdueInterval {
-		return
-	}
-	g.overdueAt = now
-	timeout := g.comm.LongestDeadline(&h.op)
-	if now-h.started < timeout {
-		return
-	}
-	g.abortIfStalled(timeout)
-	epoch, seq, phase, trace := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.trace
-	// This runs on the event loop, which installs views, so no rank is blamed for an operation that a view change has just moved on.
-	g.proc.agent.Do(func() {
-		if missing := g.comm.Missing(epoch, seq, phase); !missing.Empty() {
-			g.track.Waited(trace, missing)
-			g.proc.agent.Step(fault.Overdue{Group: g.id, Seq: waitfor.Half(seq, phase), Missing: missing})
-		}
-	})
 }
 
 // boundaryOverdue asks the other members why they have not reached Boundary n. With n = 0 only those that do not answer are late.

@@ -1,0 +1,130 @@
+package pg
+
+import (
+	"cmp"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/waitfor"
+)
+
+// waitReporter publishes which operation the driver of a group waits in, and for whom. The membership protocol needs that to find a
+// late rank or a deadlock. The metrics and `serry status` show it to people.
+//
+// The holder of the progress lock calls the methods, except markUsed. The event loop reads the atomic fields.
+type waitReporter struct {
+	*groupCore
+	queue    *opQueue
+	quitting *quitting
+
+	seq       atomic.Uint64 // the operation and its phase, as a waitfor.Half; 0: the driver does not wait
+	epoch     atomic.Uint64 // the operation's epoch
+	number    atomic.Uint64 // the number of this wait in the waitLog
+	usedAfter atomic.Uint64 // the number of the process's last wait that began before the last call in this group
+
+	since     time.Duration // when the wait began
+	overdueAt time.Duration // when an overdue operation was last reported
+	shownAt   time.Duration // when the wait was last published for `serry status`; 0: it is not published
+	meter     waitMeter
+}
+
+// enter publishes that the driver waits in w.
+func (r *waitReporter) enter(w *Work, now time.Duration) {
+	if r.queue.awaitsStream() { // to its peers the rank is still in its program
+		r.leave()
+		return
+	}
+	if r.seq.Load() == 0 {
+		r.since, r.meter.from = now, cmp.Or(r.meter.from, now)
+		r.number.Store(r.proc.waits.begin())
+	}
+	r.epoch.Store(w.op.Ver.Epoch)
+	r.seq.Store(waitfor.Half(w.op.Seq, w.phase()))
+}
+
+// leave undoes enter, if it was called.
+func (r *waitReporter) leave() {
+	if r.seq.Load() != 0 {
+		now := r.proc.ground.Now()
+		r.proc.waits.end(now - r.since)
+		r.meterUntil(now)
+		r.meter.from = 0
+		r.seq.Store(0)
+	}
+}
+
+// markUsed records that a caller issues something in the group now.
+func (r *waitReporter) markUsed() {
+	if n := r.proc.waits.begun.Load(); n != r.usedAfter.Load() {
+		r.usedAfter.Store(n)
+	}
+}
+
+// end tells the event loop and `serry status` that the driver no longer waits. The caller holds the progress lock.
+func (r *waitReporter) end() {
+	r.leave()
+	r.clearShown()
+}
+
+// showFor is how long a caller waits before it publishes its wait for `serry status`, and how often it refreshes that. Shorter waits
+// cost nothing, since the staging buffers already show which operation a rank has reached.
+const showFor = 50 * time.Millisecond
+
+// show tells `serry status`, the metrics and the flight recorder which ranks w has been waiting for. It does nothing in a
+// simulation, where reading the peers' shared memory would add steps.
+func (r *waitReporter) show(w *Work, since, now time.Duration) {
+	if !r.proc.obs.card.On() {
+		return
+	}
+	missing := r.comm.Missing(w.op.Ver.Epoch, w.op.Seq, w.phase())
+	r.meterSample(missing, since, now)
+	if now-since >= showFor && now-r.shownAt >= showFor {
+		r.shownAt = now
+		r.comm.ShowWait(w.op.Seq, w.phase(), since, missing)
+		r.track.Waited(w.trace, missing)
+	}
+}
+
+// clearShown undoes show.
+func (r *waitReporter) clearShown() {
+	if r.meter.sampled {
+		r.meterMoved()
+	}
+	if r.shownAt != 0 {
+		r.shownAt = 0
+		r.comm.ShowWait(0, 0, 0, Set{})
+	}
+}
+
+// reportOverdue tells the protocol when the oldest operation has exceeded its timeout, and repeats that every overdueInterval.
+func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
+	if r.queue.empty() {
+		return
+	}
+	r.quitting.onWait()
+	h := r.queue.head()
+	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
+		h = w
+	}
+	if h.started == 0 || r.queue.head().op.AwaitsStream() {
+		h.started = now
+	}
+	if now-h.started < h.op.Deadline || now-r.overdueAt < overdueInterval {
+		return
+	}
+	r.overdueAt = now
+	timeout := r.comm.LongestDeadline(&h.op)
+	if now-h.started < timeout {
+		return
+	}
+	r.abortIfStalled(timeout)
+	epoch, seq, phase, trace := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.trace
+	// This runs on the event loop, which installs views, so no rank is blamed for an operation that a view change has just moved on.
+	r.proc.agent.Do(func() {
+		if missing := r.comm.Missing(epoch, seq, phase); !missing.Empty() {
+			r.track.Waited(trace, missing)
+			r.proc.agent.Step(fault.Overdue{Group: r.id, Seq: waitfor.Half(seq, phase), Missing: missing})
+		}
+	})
+}
