@@ -24,7 +24,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 	w := h.World
 	for _, id := range groups {
 		g := w.groups.get(id)
-		if g == nil || g.quitting.departed {
+		if g == nil || g.quitting.departed.Load() {
 			if _, ok := w.missingGroups[id]; ok {
 				ds = append(ds, fault.GroupDone{Group: id, Done: []fault.Done{{Slot: w.proc.rank}}})
 			}
@@ -47,7 +47,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 // Reopen implements agent.Host.
 func (h worldHost) Reopen(installed uint64, groups []uint64) {
 	for _, id := range groups {
-		if g := h.groups.get(id); g != nil && !g.quitting.departed {
+		if g := h.groups.get(id); g != nil && !g.quitting.departed.Load() {
 			g.comm.Reopen(installed)
 		}
 	}
@@ -67,7 +67,7 @@ func (h worldHost) Install(in fault.Install) {
 	}
 	var steps []step
 	for _, c := range in.Cuts {
-		if g := w.groups.get(c.Group); g != nil && g.staysAfter(&c, &in) {
+		if g := w.groups.get(c.Group); g != nil && g.quitting.staysAfter(&c, &in) {
 			steps = append(steps, step{g, c, w.peers.membersOf(g.worldRanks, &in.View, c.Absent)})
 		}
 	}
@@ -161,8 +161,8 @@ func (w *World) route(g *Group) { w.routes.Add(g.id, g.worldRanks, g.onFrame) }
 func (g *Group) onFrame(rank int, f *device.Frame) {
 	switch {
 	case f.Kind == wire.KindQuit:
-		g.onQuit(g.worldRanks[rank], f.Version)
-	case g.quitting.departed || g.quitting.absent.Has(g.worldRanks[rank]): // fenced, like the frames of a rank that the world has lost
+		g.quitting.onQuit(g.worldRanks[rank], f.Version)
+	case g.quitting.departed.Load() || g.quitting.absent.Has(g.worldRanks[rank]): // fenced, like the frames of a rank that the world has lost
 	case f.Kind == wire.KindP2P:
 		g.p2p.Frame(rank, f)
 	default:

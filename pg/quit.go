@@ -22,23 +22,33 @@ import (
 // departAfter is long enough that ranks which all quit, one after the other, cause few view changes.
 const departAfter = 5 * time.Second
 
-// quitting is what a group knows of members that quit it. The fields that are not atomic belong to the loop.
+// quitting follows the members that quit a group, and takes this rank through the steps above if it is one of them.
+//
+// Any goroutine may read the atomic fields. The others belong to the event loop.
 type quitting struct {
 	*groupCore
 	peers *peerTable
 	timer *tidyTimer
 
-	here        atomic.Bool // this rank has quit
-	announced   atomic.Bool // this rank has passed step 2
-	hasDeparted atomic.Bool // a copy of departed for other goroutines
-	newQuitter  atomic.Bool // another rank has quit, and no view without it was asked for yet
+	here       atomic.Bool // this rank has quit
+	announced  atomic.Bool // this rank has passed step 2
+	departed   atomic.Bool // a view without this rank is installed; the group keeps the last version that had it
+	newQuitter atomic.Bool // another rank has quit, and no view without it has been requested yet
 
 	since    time.Duration // when this rank quit
-	quitters Set           // members that have passed step 2
-	epoch    uint64        // the newest version in which one of them did
-	absent   Set           // fault.Group.Absent
-	departed bool          // this rank is absent; the group keeps the last version that had it
-	cut      uint64        // of the version without this rank
+	quitters Set           // the members that have passed step 2
+	epoch    uint64        // the newest epoch in which one of them passed it
+	absent   Set           // the ranks that have departed from the group, but are still in the world
+	cut      uint64        // the last operation before the view without this rank
+}
+
+// start takes step 1, after this rank has stopped using the group.
+func (q *quitting) start() {
+	q.proc.agent.Do(func() {
+		q.comm.Tell()
+		q.since = q.proc.ground.Now()
+		q.timer.onQuit(q.since)
+	})
 }
 
 // quit ends this rank's use of a subgroup. It abandons operations in flight, and reports whether there were any.
@@ -56,54 +66,47 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 	g.stop()
 	g.quitting.here.Store(true)
 	g.closedHere.Store(true)
-	g.proc.agent.Do(func() {
-		g.comm.Tell()
-		now := g.proc.ground.Now()
-		g.quitting.since = now
-		g.w.tidyTimer.onQuit(now)
-	})
+	g.quitting.start()
 	return abandoned, nil
 }
 
-// advanceQuit takes the next step for a group that this rank has quit, and reports whether its memory can be freed.
-func (g *Group) advanceQuit() bool {
-	q, w := &g.quitting, g.w
-	v := g.comm.Current()
-	if q.departed {
-		alive := w.peers.running(g.comm.Members(v))
-		return g.comm.Departed(q.cut, alive.Has)
+// advance takes the next step for a group that this rank has quit, and reports whether its memory can be freed.
+func (q *quitting) advance() bool {
+	v := q.comm.Current()
+	if q.departed.Load() {
+		alive := q.peers.running(q.comm.Members(v))
+		return q.comm.Departed(q.cut, alive.Has)
 	}
-	g.comm.Tidy()
-	if !q.announced.Load() && g.comm.Finished() {
-		for _, m := range g.comm.Members(v) {
-			if m.Slot != w.proc.rank {
+	q.comm.Tidy()
+	if !q.announced.Load() && q.comm.Finished() {
+		for _, m := range q.comm.Members(v) {
+			if m.Slot != q.proc.rank {
 				f := device.Frame{}
-				f.Kind, f.Group, f.Version = wire.KindQuit, g.id, v.Epoch
+				f.Kind, f.Group, f.Version = wire.KindQuit, q.id, v.Epoch
 				_ = m.Send(&f) // see departAfter
 			}
 		}
-		q.quitters.Add(w.proc.rank)
+		q.quitters.Add(q.proc.rank)
 		q.announced.Store(true)
 	}
 	if staying := v.Active.Minus(q.quitters); staying.Empty() && q.epoch <= v.Epoch {
 		return true
 	}
-	if q.since != 0 && w.proc.ground.Now()-q.since >= departAfter {
+	if q.since != 0 && q.proc.ground.Now()-q.since >= departAfter {
 		q.dropQuitters()
 	}
 	return false
 }
 
 // onQuit records that a member has quit in an epoch. It runs on the event loop.
-func (g *Group) onQuit(rank int, epoch uint64) {
-	q := &g.quitting
+func (q *quitting) onQuit(rank int, epoch uint64) {
 	q.quitters.Add(rank)
 	q.epoch = max(q.epoch, epoch)
 	if q.here.Load() {
-		g.w.tidyTimer.set(g.proc.ground.Now())
+		q.timer.set(q.proc.ground.Now())
 	} else {
 		q.newQuitter.Store(true)
-		g.comm.Wake()
+		q.comm.Wake()
 	}
 }
 
@@ -115,18 +118,17 @@ func (q *quitting) dropQuitters() {
 }
 
 // staysAfter records a cut, and reports whether this rank is still a member of the group after it. It runs on the event loop.
-func (g *Group) staysAfter(c *fault.Cut, in *fault.Install) bool {
-	q := &g.quitting
-	if q.departed {
+func (q *quitting) staysAfter(c *fault.Cut, in *fault.Install) bool {
+	if q.departed.Load() {
 		return false
 	}
 	q.absent, q.quitters = c.Absent, q.quitters.Minus(c.Absent)
 	for _, m := range in.Lost {
 		q.quitters.Del(m.Slot)
 	}
-	q.departed, q.cut = c.Absent.Has(g.proc.rank), c.Seq
-	q.hasDeparted.Store(q.departed)
-	return !q.departed
+	q.cut = c.Seq
+	q.departed.Store(c.Absent.Has(q.proc.rank))
+	return !q.departed.Load()
 }
 
 // leaveAfterQuit is how long Leave waits for the other members of the groups that this rank has quit.
@@ -136,7 +138,7 @@ const leaveAfterQuit = 3 * time.Second
 // together then do not see each other as lost before they have closed their own buffers.
 func (w *World) awaitQuits(ctx context.Context) {
 	waits := func(g *Group) bool {
-		return g.quitting.here.Load() && !g.quitting.hasDeparted.Load() && !g.comm.Failed()
+		return g.quitting.here.Load() && !g.quitting.departed.Load() && !g.comm.Failed()
 	}
 	end := w.proc.ground.Now() + leaveAfterQuit
 	for slices.ContainsFunc(w.groups.all(), waits) && ctx.Err() == nil && w.proc.overErr() == nil && w.proc.ground.Now() < end {

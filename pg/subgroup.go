@@ -252,7 +252,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 		for i := range later {
 			in := &later[i]
 			for _, c := range in.Cuts {
-				if c.Group == b.id && n.staysAfter(&c, in) {
+				if c.Group == b.id && n.quitting.staysAfter(&c, in) {
 					n.install(in, c, w.peers.membersOf(ranks, &in.View, c.Absent))
 				}
 			}

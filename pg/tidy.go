@@ -15,7 +15,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 	}
 	if w.ackTimer.due(now) {
 		for _, g := range w.groups.all() {
-			if !g.quitting.departed && g.comm.Tell() && g.comm.Untold() { // a link was full
+			if !g.quitting.departed.Load() && g.comm.Tell() && g.comm.Untold() { // a link was full
 				w.ackTimer.restart(now)
 			}
 		}
@@ -60,7 +60,7 @@ func (w *World) tidy() (more bool) {
 			w.groups.remove(g.id)
 			w.routes.Remove(g.id)
 			g.releaseGPUsLater()
-			g.comm.Release(!g.quitting.departed)
+			g.comm.Release(!g.quitting.departed.Load())
 			g.track.Close()
 			w.proc.agent.Step(fault.Dropped{Group: g.id})
 		}
@@ -71,7 +71,7 @@ func (w *World) tidy() (more bool) {
 // canFree reports whether the other members need nothing more of a group that this process has closed.
 func (g *Group) canFree() bool {
 	if g.quitting.here.Load() && g.comm.Current().Fail == "" {
-		return g.advanceQuit()
+		return g.quitting.advance()
 	}
 	return g.comm.Finished() && (g.closedByAll.Load() || g.comm.Current().Fail != "" && g.comm.Quit())
 }
