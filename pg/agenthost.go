@@ -93,7 +93,7 @@ func (h worldHost) Install(in fault.Install) {
 	}
 	for _, s := range steps {
 		s.g.install(&in, s.c, s.ms)
-		s.g.p2p.Wake()
+		s.g.messages.box.Wake()
 	}
 	w.registers.install(&in)
 	w.Group.size.Store(int64(in.View.Size))
@@ -164,7 +164,7 @@ func (g *Group) onFrame(rank int, f *device.Frame) {
 		g.quitting.onQuit(g.worldRanks[rank], f.Version)
 	case g.quitting.departed.Load() || g.quitting.absent.Has(g.worldRanks[rank]): // fenced, like the frames of a rank that the world has lost
 	case f.Kind == wire.KindP2P:
-		g.p2p.Frame(rank, f)
+		g.messages.box.Frame(rank, f)
 	default:
 		g.comm.Frame(rank, f)
 	}

@@ -66,10 +66,10 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 		w.track.PassedBoundary()
 		return Passed{Count: n}, nil
 	}
-	l := w.track.BeginLocal(&flight.Call{Op: ops.Boundary, Seq: n}, w.cursor.epoch(), w.proc.ground.Now())
+	l := w.track.BeginLocal(&flight.Call{Op: ops.Boundary, Seq: n}, w.messages.epoch(), w.proc.ground.Now())
 	p, err := w.waitInBoundary(ctx, n, attach)
 	w.boundaries.setFailed(err != nil)
-	w.track.EndLocal(l, outcomeOf(err), w.cursor.epoch())
+	w.track.EndLocal(l, outcomeOf(err), w.messages.epoch())
 	if err != nil {
 		w.proc.obs.recorder.Wait()
 	}

@@ -101,26 +101,13 @@ func (g *Group) resume(match func(*RankLost) bool) {
 	}
 	for _, e := range g.losses.allPending() {
 		if g.opts.KeepMessages && match(e) {
-			g.p2p.Resumed(e.forMessages())
+			g.messages.box.Resumed(e.forMessages())
 		}
 	}
 	g.losses.acknowledge(match)
 	if !g.losses.hasPending() {
-		at := g.appliedPosition()
-		g.p2p.Resume(g.losses.epoch(), func() { g.cursor.at.Store(at) })
+		g.messages.resume(&g.losses)
 	}
-}
-
-// appliedPosition returns the position of sends and receives once no loss is pending: the applied epoch, advanced through the backlog as
-// far as messages may go.
-func (g *Group) appliedPosition() *messagePosition {
-	p := &messagePosition{epoch: g.losses.epoch(), ver: g.losses.newest()}
-	for _, t := range g.losses.allBacklog() {
-		if !p.advance(&g.groupCore, t) {
-			break
-		}
-	}
-	return p
 }
 
 // report returns w's error for the caller. Without ManualResume, that acknowledges a loss.
@@ -137,7 +124,7 @@ func (g *Group) report(w *Work) error {
 // releaseOldEpochs drops an idle group's references to old versions, so that dead members' memory can be unmapped. The next call would
 // do the same, and losses are still reported. It runs on the event loop.
 func (g *Group) releaseOldEpochs() {
-	_, _ = g.cursor.Epoch()
+	_, _ = g.messages.Epoch()
 	if g.lock.tryLock() {
 		_ = g.applyEpochs()
 		g.release()

@@ -43,7 +43,7 @@ func (g *Group) releaseGPUsLater() {
 	if gpu.Loaded() {
 		g.proc.ground.Go(func() {
 			defer g.proc.guard()
-			g.p2p.ReleaseGPUs()
+			g.messages.box.ReleaseGPUs()
 			g.comm.ReleaseGPUs()
 		})
 	}
@@ -55,7 +55,7 @@ func (w *World) releaseGPUs() {
 		return
 	}
 	for _, g := range w.groups.all() {
-		g.p2p.ReleaseGPUs()
+		g.messages.box.ReleaseGPUs()
 		ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
 		for ctx.Err() == nil && !g.lock.tryLock() {
 			w.proc.ground.Await(ctx, abortPoll)

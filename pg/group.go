@@ -10,7 +10,6 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/compute/gpu"
-	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
 // Set is a set of ranks. They are world ranks unless stated otherwise.
@@ -73,8 +72,7 @@ type Group struct {
 	joinerState atomic.Pointer[func() []byte] // returns the state that a joiner inherits with the group
 	inherited   []byte                        // the state that this process inherited as a joiner
 
-	p2p    *p2p.Mailbox
-	cursor cursor
+	messages messenger
 }
 
 // newGroup creates a group in the given epoch. Its first operation has the sequence number done+1.
@@ -101,7 +99,7 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 	g.waiting = waitReporter{groupCore: &g.groupCore, queue: &g.queue, quitting: &g.quitting}
 	g.quitting.groupCore, g.quitting.peers, g.quitting.timer = &g.groupCore, &w.peers, &w.tidyTimer
 	g.lock.init(g.proc, comm.Wake)
-	g.openMailbox()
+	g.messages.open(&g.groupCore, w.requestRetry)
 	g.track = w.newTrack(g, g.losses.newest())
 	return g, nil
 }
@@ -234,7 +232,7 @@ func (g *Group) begin(w *Work) error {
 		return g.leaveIfSticky(err)
 	}
 	g.queue.setSeq(g.queue.lastSeq() + 1)
-	g.waiting.markUsed()
+	g.markUsed()
 	g.reports.collectiveIssued()
 	w.started = 0
 	w.trace = g.track.Issue()

@@ -25,9 +25,10 @@ type groupCore struct {
 	reports    *lossReports
 	track      telemetry.Group
 
-	size    atomic.Int64                // the current size of the world's group; other groups do not use it
-	aborted atomic.Pointer[GroupFailed] // set by a local Abort, before the members have agreed on it
-	closed  atomic.Bool                 // set by Group.stop: calls fail with ErrClosed
+	size      atomic.Int64                // the current size of the world's group; other groups do not use it
+	aborted   atomic.Pointer[GroupFailed] // set by a local Abort, before the members have agreed on it
+	usedAfter atomic.Uint64               // see markUsed
+	closed    atomic.Bool                 // set by Group.stop: calls fail with ErrClosed
 }
 
 // numRanks implements Group.Size.
@@ -86,4 +87,12 @@ func (g *groupCore) awaitAbort(ctx context.Context) error {
 		g.proc.ground.Await(ctx, abortPoll)
 	}
 	return nil
+}
+
+// markUsed records that a caller issues something in the group now. It stores the number of the last wait that this process has begun.
+// If that wait is still going on, another goroutine must have made this call, so the wait does not keep the process from the group.
+func (g *groupCore) markUsed() {
+	if n := g.proc.waits.begun.Load(); n != g.usedAfter.Load() {
+		g.usedAfter.Store(n)
+	}
 }

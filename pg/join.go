@@ -360,15 +360,7 @@ func (w *World) addInitialGroup(fg fault.Group, x groupRecord, view *fault.View)
 		}
 	}
 	g.losses.inherit(x.losses)
-	if len(x.losses) > 0 && x.opts.KeepMessages {
-		at := *g.cursor.at.Load()
-		for _, e := range x.losses {
-			at.losses = append(at.losses, e.forMessages())
-		}
-		g.cursor.at.Store(&at)
-	} else if len(x.losses) > 0 { // messages fail until the loss is reported, as on the other members
-		g.cursor.at.Store(&messagePosition{epoch: x.losses[0].Epoch - 1, err: x.losses[0]})
-	}
+	g.messages.inherit(x.losses)
 	if fg.ID == worldID {
 		w.Group = g
 	}

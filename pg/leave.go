@@ -40,7 +40,7 @@ func (w *World) requestLeave(ctx context.Context) error {
 		return err
 	}
 	for _, g := range w.Groups() { // a peer that has closed a group, even meanwhile, may no longer answer for it
-		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.p2p.Sending() && w.proc.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
+		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.messages.box.Sending() && w.proc.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
 			if err := ctx.Err(); err != nil {
 				return errs.During("leaving: sent messages have not been delivered yet", err)
 			}

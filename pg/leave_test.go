@@ -53,13 +53,13 @@ func TestLeaveAgain(t *testing.T) {
 		goOn()
 		require.ErrorIs(t, early, context.DeadlineExceeded)
 		require.NoError(t, sent, "it is a member still")
-		require.Eventually(t, func() bool { return !g.p2p.Sending() }, 5*time.Second, time.Millisecond)
+		require.Eventually(t, func() bool { return !g.messages.box.Sending() }, 5*time.Second, time.Millisecond)
 		require.NoError(t, g.Send(ctx, U8([]byte{3}), 1, 0))
 		goOn = hold(ws[1])
-		more := g.p2p.Sending()
+		more := g.messages.box.Sending()
 		goOn()
 		require.True(t, more, "it has said that of what was sent before")
-		require.Eventually(t, func() bool { return !g.p2p.Sending() }, 5*time.Second, time.Millisecond)
+		require.Eventually(t, func() bool { return !g.messages.box.Sending() }, 5*time.Second, time.Millisecond)
 
 		one, two := hold(ws[1]), hold(ws[2]) // no view change is possible without them
 		early = ws[0].Leave(soon())

@@ -111,7 +111,7 @@ func (g *Group) StartRecvWith(buf Buffer, from int, tag uint32, opts MessageOpti
 // DiscardMessages drops the messages that peers have sent, or still send, without knowing of the last loss that this rank was
 // told of, and ends the posted receives with a *RankLost. A program calls it on all survivors after a loss, to repeat an exchange
 // from its beginning. It does nothing unless the group has Mode Raise and Options.KeepMessages, and has lost a rank.
-func (g *Group) DiscardMessages() { g.p2p.Discard() }
+func (g *Group) DiscardMessages() { g.messages.box.Discard() }
 
 // Bytes returns the length of the message that a receive has taken, and 0 for any other Work.
 func (w *Work) Bytes() int {
@@ -128,23 +128,15 @@ func (w *Work) StartTimeout() {
 	}
 }
 
-func (g *Group) newMessage(op ops.Op, buf Buffer, rank int, tag uint32, opts *MessageOptions) (*p2p.Call, error) {
-	if err := g.w.beginCall(); err != nil {
-		return nil, err
-	}
-	c, err := g.p2p.NewCall(op, buf.Data, rank, tag)
-	if err == nil && gpu.Loaded() && !opts.Host {
-		err = c.FindGPU(opts.Stream)
-	}
-	return c, err
-}
-
 func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int, tag uint32) (from int, err error) {
+	if err := g.w.beginCall(); err != nil {
+		return p2p.Anybody, err
+	}
 	var opts MessageOptions
 	if gpu.Loaded() {
 		opts.Stream, _ = gpu.StreamOf(ctx)
 	}
-	c, err := g.newMessage(op, buf, rank, tag, &opts)
+	c, err := g.messages.newCall(op, buf, rank, tag, &opts)
 	if err != nil {
 		return p2p.Anybody, err
 	}
@@ -157,7 +149,10 @@ func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int,
 }
 
 func (g *Group) startMessage(op ops.Op, buf Buffer, rank int, tag uint32, opts MessageOptions) (*Work, error) {
-	c, err := g.newMessage(op, buf, rank, tag, &opts)
+	if err := g.w.beginCall(); err != nil {
+		return nil, err
+	}
+	c, err := g.messages.newCall(op, buf, rank, tag, &opts)
 	if err != nil {
 		return nil, err
 	}

@@ -82,7 +82,7 @@ func TestSendsBeforeReceives(t *testing.T) {
 		})
 		for _, w := range ws {
 			for r := range 3 {
-				require.Equal(t, p2p.Usage{}, w.p2p.Usage(r))
+				require.Equal(t, p2p.Usage{}, w.messages.box.Usage(r))
 				require.Zero(t, holds(t, w.Group, r))
 			}
 		}
@@ -305,7 +305,7 @@ func TestStartedMessagesEnd(t *testing.T) {
 				// With a message half way.
 				half := &device.Frame{}
 				half.Inc, half.Tag, half.Total, half.Version, half.Seq = 1, 9, 1, 1, 1+p2p.MessageCost
-				ws[0].p2p.Frame(1, half)
+				ws[0].messages.box.Frame(1, half)
 				closeAndAwaitLoss(t, ws, 1)
 				for i, x := range works {
 					if mode == Continue && i%4 >= 2 { // rank 2 may send still

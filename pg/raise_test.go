@@ -182,7 +182,7 @@ func TestMessages(t *testing.T) {
 		b := make([]byte, 3)
 		require.NoError(t, ws[0].Send(ctx, U8([]byte("old")), 2, 1))
 		require.Eventually(t, func() bool { // it has come
-			return ws[2].p2p.Usage(0).Messages == 1
+			return ws[2].messages.box.Usage(0).Messages == 1
 		}, 5*time.Second, time.Millisecond)
 		closeAndAwaitLoss(t, ws, 1)
 		require.ErrorAs(t, ws[0].Send(ctx, U8(b), 2, 1), new(*RankLost), "the version is closed")

@@ -377,7 +377,7 @@ func (g *Group) stop() {
 	if g.closed.CompareAndSwap(false, true) {
 		g.lock.worker.stop()
 		g.comm.Wake()
-		g.p2p.Wake()
+		g.messages.box.Wake()
 		if g.lock.tryLock() {
 			g.ctxWaker.stop()
 			g.release()

@@ -29,7 +29,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 	}
 	if w.retryTimer.due(now) {
 		for _, g := range w.groups.all() {
-			g.p2p.Retry()
+			g.messages.box.Retry()
 		}
 		w.retryTimer.restartIfRequested(now)
 	}
@@ -83,7 +83,7 @@ func (g *Group) detachMemory() bool {
 		return false
 	}
 	defer g.release()
-	g.p2p.Exclusive(g.comm.Hide)
+	g.messages.box.Exclusive(g.comm.Hide)
 	return true
 }
 

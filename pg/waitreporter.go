@@ -12,16 +12,15 @@ import (
 // waitReporter publishes which operation the driver of a group waits in, and for whom. The membership protocol needs that to find a
 // late rank or a deadlock. The metrics and `serry status` show it to people.
 //
-// The holder of the progress lock calls the methods, except markUsed. The event loop reads the atomic fields.
+// The holder of the progress lock calls the methods. The event loop reads the atomic fields.
 type waitReporter struct {
 	*groupCore
 	queue    *opQueue
 	quitting *quitting
 
-	seq       atomic.Uint64 // the operation and its phase, as a waitfor.Half; 0: the driver does not wait
-	epoch     atomic.Uint64 // the operation's epoch
-	number    atomic.Uint64 // the number of this wait in the waitLog
-	usedAfter atomic.Uint64 // the number of the process's last wait that began before the last call in this group
+	seq    atomic.Uint64 // the operation and its phase, as a waitfor.Half; 0: the driver does not wait
+	epoch  atomic.Uint64 // the operation's epoch
+	number atomic.Uint64 // the number of this wait in the waitLog
 
 	since     time.Duration // when the wait began
 	overdueAt time.Duration // when an overdue operation was last reported
@@ -51,13 +50,6 @@ func (r *waitReporter) leave() {
 		r.meterUntil(now)
 		r.meter.from = 0
 		r.seq.Store(0)
-	}
-}
-
-// markUsed records that a caller issues something in the group now.
-func (r *waitReporter) markUsed() {
-	if n := r.proc.waits.begun.Load(); n != r.usedAfter.Load() {
-		r.usedAfter.Store(n)
 	}
 }
 

@@ -30,7 +30,7 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 	} else if g := w.groups.get(group); g != nil {
 		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
 		out.Held = out.Held || g.quitting.here.Load() // it will depart
-		out.Concurrent = number != 0 && g.waiting.usedAfter.Load() >= number
+		out.Concurrent = number != 0 && g.usedAfter.Load() >= number
 	}
 	return out
 }
@@ -54,7 +54,7 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 		return 0
 	}
 	for _, g := range groups {
-		if x, ok := g.p2p.Waiting(); ok { // in Send or Recv
+		if x, ok := g.messages.box.Waiting(); ok { // in Send or Recv
 			out.Group, out.Seq = g.id, x.Seq
 			if x.Rank != p2p.Anybody {
 				out.Missing.Add(g.worldRanks[x.Rank])

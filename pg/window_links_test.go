@@ -99,7 +99,7 @@ func TestSendGivenUpInTheMiddle(t *testing.T) {
 
 // torn reports whether the receiver has yet to learn that a message was cancelled.
 func torn(g *Group, to int) bool {
-	return g.p2p.Usage(to).Torn
+	return g.messages.box.Usage(to).Torn
 }
 
 // A send that is cancelled while the link is full ends before its timeout. Repeated waits for it leave no listeners behind.
@@ -125,7 +125,7 @@ func TestCancelInTheMiddle(t *testing.T) {
 	ctx := within(t, 20*time.Second)
 	require.NoError(t, ws[0].Send(ctx, U8([]byte{1}), 1, 1))
 	require.Eventually(t, func() bool { // a receive would take the partial message until the cancellation arrives
-		return !ws[1].p2p.Usage(0).Arriving
+		return !ws[1].messages.box.Usage(0).Arriving
 	}, 10*time.Second, time.Millisecond)
 	require.NoError(t, ws[1].Recv(ctx, U8([]byte{0}), 0, 1))
 }

@@ -18,20 +18,20 @@ import (
 // holds returns how much a group buffers of a rank's messages, and checks that against its counters.
 func holds(t testing.TB, g *Group, rank int) (n uint64) {
 	t.Helper()
-	require.NoError(t, g.p2p.Audit(rank))
+	require.NoError(t, g.messages.box.Audit(rank))
 	return booked(g, rank)
 }
 
 // booked is like holds, but reads only the counters. Polling holds would starve the receiver of its lock.
 func booked(g *Group, rank int) uint64 {
-	return g.p2p.Usage(rank).Held
+	return g.messages.box.Usage(rank).Held
 }
 
 // stuck waits until a call on g is waiting for a rank, and returns which call.
 func stuck(t testing.TB, g *Group, rank int) (what string) {
 	t.Helper()
 	require.Eventually(t, func() bool {
-		x, ok := g.p2p.Waiting()
+		x, ok := g.messages.box.Waiting()
 		what = waitfor.Op{Group: g.id, Seq: x.Seq}.String()
 		return ok && x.Rank == rank
 	}, 10*time.Second, time.Millisecond)
@@ -237,7 +237,7 @@ func TestWindowAfterRejoin(t *testing.T) {
 					go func() { full <- ws[0].Send(ctx, U8([]byte{1}), 1, 1) }()
 					stuck(t, ws[0].Group, 1)
 					require.Eventually(t, func() bool { // all of it has come, to the end
-						u := ws[0].p2p.Usage(1)
+						u := ws[0].messages.box.Usage(1)
 						return u.Held == Window && !u.Arriving
 					}, 10*time.Second, time.Millisecond)
 					closeAndAwaitLoss(t, ws, 1)

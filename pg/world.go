@@ -85,7 +85,7 @@ func (w *World) announceEnd(err error) {
 	w.proc.life.announceEnd()
 	for _, g := range w.groups.all() {
 		g.comm.Wake()
-		g.p2p.Wake()
+		g.messages.box.Wake()
 	}
 	w.gate.wake()
 }
