@@ -156,12 +156,12 @@ func TestOperationFailsWithTheLossThatCutIt(t *testing.T) {
 		g, first, second := worlds(t, 1, Config{})[0].Group, &RankLost{Epoch: 2}, &RankLost{Epoch: 3}
 		require.True(t, g.lock.tryLock())
 		five, six := &Work{g: g, op: collectives.Op{Seq: 5}}, &Work{g: g, op: collectives.Op{Seq: 6}}
-		g.queue.works = []*Work{five, six}
-		g.applyEpoch(epochRecord{epoch: 2, cut: 5, loss: first})
+		g.pipe.queue.works = []*Work{five, six}
+		g.pipe.applyEpoch(epochRecord{epoch: 2, cut: 5, loss: first})
 		if returned {
-			g.losses.pending = nil
+			g.pipe.losses.pending = nil
 		}
-		g.applyEpoch(epochRecord{epoch: 3, cut: 4, loss: second})
+		g.pipe.applyEpoch(epochRecord{epoch: 3, cut: 4, loss: second})
 		require.Same(t, first, six.err)
 		require.Same(t, second, five.err, "returned: %v", returned)
 	}

@@ -25,12 +25,12 @@ type groupRecord struct {
 }
 
 // unreportedLosses returns the losses that the next calls will report. The caller holds the progress lock, and the queue is empty.
-func (g *Group) unreportedLosses() []*RankLost {
-	if g.opts.Mode != Raise {
+func (p *pipeline) unreportedLosses() []*RankLost {
+	if p.opts.Mode != Raise {
 		return nil
 	}
-	es := slices.Clone(g.losses.allPending())
-	for _, t := range g.losses.allBacklog() {
+	es := slices.Clone(p.losses.allPending())
+	for _, t := range p.losses.allBacklog() {
 		if t.fail != "" {
 			return es
 		}
@@ -38,9 +38,9 @@ func (g *Group) unreportedLosses() []*RankLost {
 			es = append(es, t.loss)
 		}
 	}
-	for v := g.losses.newest().Next(); v != nil && v.Fail == ""; v = v.Next() {
+	for v := p.losses.newest().Next(); v != nil && v.Fail == ""; v = v.Next() {
 		if len(v.Lost) > 0 {
-			es = append(es, g.rankLost(v))
+			es = append(es, p.rankLost(v))
 		}
 	}
 	return es

@@ -153,8 +153,8 @@ func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 		if g.uncombined.Load() > 0 && !g.comm.Failed() && g.aborted.Load() == nil {
 			err = fmt.Errorf("%w: Boundary while a dispatch of group %x is not combined", ErrOutOfStep, g.id)
 		}
-		for err == nil && !g.queue.empty() {
-			last := g.queue.tail()
+		for err == nil && !g.pipe.queue.empty() {
+			last := g.pipe.queue.tail()
 			if last.pair != nil {
 				err = fmt.Errorf("%w: Boundary while dispatch %d of group %x is not combined", ErrOutOfStep, last.op.Seq, g.id)
 				break
@@ -163,7 +163,7 @@ func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 				err = e
 			}
 		}
-		losses[g.id] = g.unreportedLosses()
+		losses[g.id] = g.pipe.unreportedLosses()
 		g.release()
 		if err != nil {
 			return nil, err

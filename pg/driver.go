@@ -46,7 +46,7 @@ func (g *Group) releaseBuffers(ctx context.Context, w *Work) error {
 	}
 	g.lock.removeWaiter(c, true)
 	defer g.release()
-	_ = g.applyEpochs()
+	_ = g.pipe.applyEpochs()
 	return nil
 }
 
@@ -76,15 +76,8 @@ func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err err
 
 // release frees the progress lock, and wakes the next driver.
 func (g *Group) release() {
-	workLeft := !g.queue.empty()
-	g.lock.release(workLeft, workLeft && g.queueCanWait())
-}
-
-// queueCanWait reports whether the queue, which must not be empty, can go without a driver for a while. That is so if it holds only one
-// asynchronous operation, which has no listener and of which no peer needs a step.
-func (g *Group) queueCanWait() bool {
-	w := g.queue.head()
-	return g.queue.len() == 1 && w.async && w.listeners.Load() == nil && g.comm.Quiet(&w.op)
+	workLeft := !g.pipe.queue.empty()
+	g.lock.release(workLeft, workLeft && g.pipe.canWait())
 }
 
 // progressLoop is the progress goroutine. It drives the operations that no caller waits for until the group is closed, and then fails
@@ -93,7 +86,7 @@ func (g *Group) progressLoop() {
 	defer g.proc.guard()
 	g.runWorker()
 	g.lock.reacquire()
-	_ = g.applyEpochs()
+	_ = g.pipe.applyEpochs()
 	g.release()
 }
 
@@ -120,7 +113,7 @@ func (g *Group) runWorker() {
 			g.lock.worker.setAwaitingLock(false)
 		}
 		moved := g.backgroundStep()
-		idle = g.queue.empty()
+		idle = g.pipe.queue.empty()
 		g.release()
 		if !moved && !idle {
 			g.comm.Sleep(time.Millisecond, g.shouldStayAwake)
@@ -135,15 +128,15 @@ func (g *Group) shouldStayAwake() bool {
 		return true
 	}
 	defer g.release()
-	return g.backgroundStep() || g.queue.empty()
+	return g.backgroundStep() || g.pipe.queue.empty()
 }
 
 // backgroundStep advances the queue by one step while no caller waits.
 func (g *Group) backgroundStep() (moved bool) {
-	moved = g.advance()
+	moved = g.pipe.advance()
 	g.waiting.meterBackground(moved)
-	if !g.queue.empty() {
-		g.waiting.reportOverdue(g.proc.ground.Now(), g.queue.head())
+	if !g.pipe.queue.empty() {
+		g.waiting.reportOverdue(g.proc.ground.Now(), g.pipe.queue.head())
 	}
 	return moved
 }

@@ -18,22 +18,22 @@ func (g *groupCore) recordOf(v *collectives.Version) epochRecord {
 
 // checkIssue applies new epochs, and returns the error that prevents a new operation, if any. Without ManualResume, returning a loss
 // acknowledges it.
-func (g *Group) checkIssue() error {
-	if err := g.applyEpochs(); err != nil {
-		g.proc.obs.recorder.Wait()
+func (p *pipeline) checkIssue() error {
+	if err := p.applyEpochs(); err != nil {
+		p.proc.obs.recorder.Wait()
 		return err
 	}
-	if e := g.losses.oldestPending(); e != nil {
-		g.reports.collectiveFailed(e)
-		if !g.opts.ManualResume {
-			g.resume(func(x *RankLost) bool { return x == e })
+	if e := p.losses.oldestPending(); e != nil {
+		p.reports.collectiveFailed(e)
+		if !p.opts.ManualResume {
+			p.resume(func(x *RankLost) bool { return x == e })
 		}
 		return e
 	}
-	if g.losses.failure() != nil {
-		g.proc.obs.recorder.Wait()
+	if p.losses.failure() != nil {
+		p.proc.obs.recorder.Wait()
 	}
-	return g.losses.failure()
+	return p.losses.failure()
 }
 
 // applyEpochs catches up with the epochs that the event loop has installed. If the world has ended or the group is closed, it fails all
@@ -43,45 +43,45 @@ func (g *Group) checkIssue() error {
 // returns the same losses at the same points of its program, however many epochs it finds at once. An operation is issued only with no
 // loss pending, and so with an empty backlog. Epochs up to the last admission are applied at once: the joiner starts with all of their
 // losses pending, and the members must be in the same state.
-func (g *Group) applyEpochs() error {
-	if err := g.proc.overErr(); err != nil {
-		g.fatal = err
+func (p *pipeline) applyEpochs() error {
+	if err := p.proc.overErr(); err != nil {
+		p.fatal = err
 	}
-	if g.closed.Load() && g.fatal == nil {
-		g.fatal = fmt.Errorf("%w: group %x", ErrClosed, g.id)
+	if p.closed.Load() && p.fatal == nil {
+		p.fatal = fmt.Errorf("%w: group %x", ErrClosed, p.id)
 	}
-	if g.fatal == nil {
-		for v := g.losses.newest().Next(); v != nil; v = v.Next() {
-			g.losses.add(v, g.recordOf(v))
+	if p.fatal == nil {
+		for v := p.losses.newest().Next(); v != nil; v = v.Next() {
+			p.losses.add(v, p.recordOf(v))
 		}
-		for g.losses.hasBacklog() && (!g.losses.hasPending() || g.losses.nextEpoch() <= g.reports.admitted.Load() || g.backlogCutsQueue()) {
-			g.applyEpoch(g.losses.takeNext())
+		for p.losses.hasBacklog() && (!p.losses.hasPending() || p.losses.nextEpoch() <= p.reports.admitted.Load() || p.backlogCutsQueue()) {
+			p.applyEpoch(p.losses.takeNext())
 		}
 	}
-	if g.fatal != nil {
-		g.failAll(g.fatal)
-		return g.fatal
+	if p.fatal != nil {
+		p.failAll(p.fatal)
+		return p.fatal
 	}
 	return nil
 }
 
 // backlogCutsQueue reports whether an epoch that is not applied yet cuts off a queued operation.
-func (g *Group) backlogCutsQueue() bool {
-	return !g.queue.empty() && g.losses.backlogCuts(g.queue.tail().op.Seq)
+func (p *pipeline) backlogCutsQueue() bool {
+	return !p.queue.empty() && p.losses.backlogCuts(p.queue.tail().op.Seq)
 }
 
 // applyEpoch applies one epoch. If it fails the group, or is a loss in a Raise group, the operations after its cut fail.
-func (g *Group) applyEpoch(t epochRecord) {
-	if g.losses.failure() != nil {
+func (p *pipeline) applyEpoch(t epochRecord) {
+	if p.losses.failure() != nil {
 		return // later epochs of a failed group only remove members
 	}
-	g.losses.apply(g.id, t)
+	p.losses.apply(p.id, t)
 	switch {
 	case t.fail != "":
-		g.failAfter(t.cut, g.losses.failure())
+		p.failAfter(t.cut, p.losses.failure())
 	case t.loss != nil:
-		g.failAfter(t.cut, t.loss)
-		g.queue.setSeq(t.cut)
+		p.failAfter(t.cut, t.loss)
+		p.queue.setSeq(t.cut)
 	}
 }
 
@@ -95,28 +95,28 @@ func (g *groupCore) rankLost(v *collectives.Version) *RankLost {
 }
 
 // resume acknowledges the pending losses that match. When none is left, sends and receives work again.
-func (g *Group) resume(match func(*RankLost) bool) {
-	if !g.losses.hasPending() {
+func (p *pipeline) resume(match func(*RankLost) bool) {
+	if !p.losses.hasPending() {
 		return
 	}
-	for _, e := range g.losses.allPending() {
-		if g.opts.KeepMessages && match(e) {
-			g.messages.box.Resumed(e.forMessages())
+	for _, e := range p.losses.allPending() {
+		if p.opts.KeepMessages && match(e) {
+			p.messages.box.Resumed(e.forMessages())
 		}
 	}
-	g.losses.acknowledge(match)
-	if !g.losses.hasPending() {
-		g.messages.resume(&g.losses)
+	p.losses.acknowledge(match)
+	if !p.losses.hasPending() {
+		p.messages.resume(&p.losses)
 	}
 }
 
 // report returns w's error for the caller. Without ManualResume, that acknowledges a loss.
-func (g *Group) report(w *Work) error {
+func (p *pipeline) report(w *Work) error {
 	if w.err != nil {
-		g.proc.obs.recorder.Wait()
+		p.proc.obs.recorder.Wait()
 	}
-	if e, ok := w.err.(*RankLost); ok && !g.opts.ManualResume {
-		g.resume(func(x *RankLost) bool { return x == e })
+	if e, ok := w.err.(*RankLost); ok && !p.opts.ManualResume {
+		p.resume(func(x *RankLost) bool { return x == e })
 	}
 	return w.err
 }
@@ -126,7 +126,7 @@ func (g *Group) report(w *Work) error {
 func (g *Group) releaseOldEpochs() {
 	_, _ = g.messages.Epoch()
 	if g.lock.tryLock() {
-		_ = g.applyEpochs()
+		_ = g.pipe.applyEpochs()
 		g.release()
 	}
 }

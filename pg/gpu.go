@@ -33,9 +33,9 @@ func (g *groupCore) leaveIfSticky(err error) error {
 }
 
 // failOnGPUError calls gpuFailed, and fails all operations of the group. The caller holds the progress lock.
-func (g *Group) failOnGPUError(cause error) {
-	g.fatal = g.proc.gpuFailed(cause)
-	g.failAll(g.fatal)
+func (p *pipeline) failOnGPUError(cause error) {
+	p.fatal = p.proc.gpuFailed(cause)
+	p.failAll(p.fatal)
 }
 
 // releaseGPUsLater frees the GPU memory of a closed group. That may wait for the program's kernels, which the event loop must not.
@@ -61,7 +61,7 @@ func (w *World) releaseGPUs() {
 			w.proc.ground.Await(ctx, abortPoll)
 		}
 		if ctx.Err() == nil {
-			g.failAll(w.proc.overErr())
+			g.pipe.failAll(w.proc.overErr())
 			g.comm.ReleaseGPUs()
 			g.release()
 		}

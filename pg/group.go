@@ -50,11 +50,8 @@ type Group struct {
 	lock progressLock
 
 	// These belong to the driver, the holder of lock.
-	queue        opQueue
-	losses       lossLog
-	fatal        error // once set, no operation completes any more
-	mismatchSent bool
-	ctxWaker     contextWaker
+	pipe     pipeline
+	ctxWaker contextWaker
 
 	spreader spreader
 
@@ -93,14 +90,15 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 	if id != worldID {
 		g.reports = &lossReports{world: &w.reports}
 	}
-	g.losses.init(comm.Current())
-	g.reports.admitted.Store(g.losses.newest().Epoch)
-	g.queue.setSeq(done)
-	g.waiting = waitReporter{groupCore: &g.groupCore, queue: &g.queue, quitting: &g.quitting}
+	g.pipe = pipeline{groupCore: &g.groupCore, lock: &g.lock, gate: &w.gate, acks: &w.ackTimer, messages: &g.messages}
+	g.pipe.losses.init(comm.Current())
+	g.reports.admitted.Store(g.pipe.losses.newest().Epoch)
+	g.pipe.queue.setSeq(done)
+	g.waiting = waitReporter{groupCore: &g.groupCore, queue: &g.pipe.queue, quitting: &g.quitting}
 	g.quitting.groupCore, g.quitting.peers, g.quitting.timer = &g.groupCore, &w.peers, &w.tidyTimer
 	g.lock.init(g.proc, comm.Wake)
 	g.messages.open(&g.groupCore, w.requestRetry)
-	g.track = w.newTrack(g, g.losses.newest())
+	g.track = w.newTrack(g, g.pipe.losses.newest())
 	return g, nil
 }
 
@@ -136,7 +134,7 @@ func (g *Group) IsActive(rank int) bool {
 
 // newWork returns an unused Work for a blocking operation.
 func (g *Group) newWork() *Work {
-	if w := g.queue.reuseWork(); w != nil {
+	if w := g.pipe.queue.reuseWork(); w != nil {
 		return w
 	}
 	return &Work{g: g}
@@ -173,37 +171,27 @@ func (g *Group) doSplit(ctx context.Context, call *collectives.Call, s *split) (
 	if g.canReceiveInline(w) {
 		g.receiveInline(w)
 	}
-	held, err := g.stepUntil(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
+	held, err := g.stepUntil(ctx, func() bool { return g.pipe.advance() }, func() bool { return w.done.Load() }, w)
 	if !held {
 		g.lock.reacquire()
 	}
 	if !w.done.Load() {
-		return Result{}, nil, g.giveUp(fmt.Sprintf("%v %d", call.Kind, w.op.Seq), err)
+		return Result{}, nil, g.pipe.giveUp(fmt.Sprintf("%v %d", call.Kind, w.op.Seq), err)
 	}
 	if w.err != nil {
-		return w.res, nil, g.report(w)
+		return w.res, nil, g.pipe.report(w)
 	}
 	res, ver := w.res, w.op.Ver
-	g.queue.recycleWork(w)
+	g.pipe.queue.recycleWork(w)
 	return res, ver, nil
-}
-
-// giveUp fails the group on all members, because a caller's context has ended during an operation. The group is never driven again, so
-// nothing touches the caller's buffers any more. Only the returned error wraps err. Other callers get its text alone, since their
-// contexts have not ended.
-func (g *Group) giveUp(what string, err error) error {
-	g.fatal = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, g.proc.rank, what, err)
-	g.failAll(g.fatal)
-	g.requestFailure(fmt.Sprintf("in %s: %v", what, err))
-	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, g.proc.rank, what, err)
 }
 
 // issue numbers and queues a blocking operation, without waiting. The caller holds the progress lock.
 func (g *Group) issue(call *collectives.Call, s *split) (*Work, error) {
-	if err := g.checkIssue(); err != nil {
+	if err := g.pipe.checkIssue(); err != nil {
 		return nil, err
 	}
-	for _, x := range g.queue.all() {
+	for _, x := range g.pipe.queue.all() {
 		if x.pair != nil && x.err == nil {
 			return nil, fmt.Errorf("%w: %v while a dispatch (operation %d) waits for its combine", ErrOutOfStep, call.Kind, x.op.Seq)
 		}
@@ -212,56 +200,12 @@ func (g *Group) issue(call *collectives.Call, s *split) (*Work, error) {
 	w.op.Call = *call
 	err := w.setParts(s)
 	if err == nil {
-		err = g.begin(w)
+		err = g.pipe.begin(w)
 	}
 	if err != nil {
 		w.op.End()
-		g.queue.recycleWork(w)
+		g.pipe.queue.recycleWork(w)
 		return nil, err
 	}
 	return w, nil
-}
-
-// begin starts w as the next operation in the newest version, and queues it.
-func (g *Group) begin(w *Work) error {
-	if w.op.Deadline <= 0 {
-		w.op.Deadline = g.opts.Timeout
-	}
-	w.op.Keep = g.opts.Mode == Continue || g.w.gate.isHolding() // an admission repeats what follows a cancelled Boundary
-	if err := g.comm.Start(&w.op, g.queue.lastSeq()+1, g.losses.newest()); err != nil {
-		return g.leaveIfSticky(err)
-	}
-	g.queue.setSeq(g.queue.lastSeq() + 1)
-	g.markUsed()
-	g.reports.collectiveIssued()
-	w.started = 0
-	w.trace = g.track.Issue()
-	g.queue.push(w)
-	return nil
-}
-
-// failAfter fails the operations after the cut.
-func (g *Group) failAfter(cut uint64, err error) {
-	g.queue.failAfter(cut, err)
-	g.publishOwedCombine()
-}
-
-// failAll fails all queued operations.
-func (g *Group) failAll(err error) {
-	g.queue.failAll(err)
-	g.publishOwedCombine()
-}
-
-// pop removes the oldest operation, which has ended.
-func (g *Group) pop() {
-	g.requestAck()
-	g.queue.pop()
-}
-
-// reportMismatch asks, once, for the group to be failed because the ranks' calls differ.
-func (g *Group) reportMismatch(err error) {
-	if !g.mismatchSent {
-		g.mismatchSent = true
-		g.requestFailure(mismatchReason + err.Error())
-	}
 }

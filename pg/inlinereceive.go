@@ -11,7 +11,7 @@ func (g *Group) canReceiveInline(w *Work) bool {
 	if !w.op.Brief() || w.pair != nil || g.proc.mesh == nil {
 		return false
 	}
-	for _, x := range g.queue.first(g.opts.Depth) {
+	for _, x := range g.pipe.queue.first(g.opts.Depth) {
 		if x.pair != nil || !x.op.Brief() {
 			return false
 		}
@@ -33,7 +33,7 @@ func (g *Group) receiveInline(w *Work) {
 	}()
 	begin := m.Now()
 	for last := begin; !g.lock.hasWaiters(); {
-		moved := g.advance()
+		moved := g.pipe.advance()
 		if w.done.Load() || w.op.Bulk() || moved && !g.canReceiveInline(w) {
 			return
 		}

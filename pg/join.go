@@ -359,7 +359,7 @@ func (w *World) addInitialGroup(fg fault.Group, x groupRecord, view *fault.View)
 			}
 		}
 	}
-	g.losses.inherit(x.losses)
+	g.pipe.losses.inherit(x.losses)
 	g.messages.inherit(x.losses)
 	if fg.ID == worldID {
 		w.Group = g

@@ -73,32 +73,8 @@ func (q *opQueue) pop() {
 	q.works = q.works[:len(q.works)-1]
 }
 
-func (q *opQueue) remove(w *Work) {
-	q.works = slices.DeleteFunc(q.works, func(x *Work) bool { return x == w })
-}
-
-// failAfter ends the operations after the cut with err, and removes them.
-func (q *opQueue) failAfter(cut uint64, err error) {
-	keep := q.works[:0]
-	for _, w := range q.works {
-		if w.op.Seq <= cut {
-			keep = append(keep, w)
-		} else {
-			w.finish(err)
-		}
-	}
-	clear(q.works[len(keep):])
-	q.works = keep
-}
-
-// failAll ends all operations with err, and removes them.
-func (q *opQueue) failAll(err error) {
-	for _, w := range q.works {
-		w.finish(err)
-	}
-	clear(q.works)
-	q.works = q.works[:0]
-}
+// removeIf calls f for each operation, oldest first, and removes those for which it returns true.
+func (q *opQueue) removeIf(f func(*Work) bool) { q.works = slices.DeleteFunc(q.works, f) }
 
 // recycleWork resets a Work that is no longer referenced, and keeps it for reuseWork.
 func (q *opQueue) recycleWork(w *Work) {

@@ -68,10 +68,10 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 		return nil, err
 	}
 	defer g.release()
-	if err := g.checkIssue(); err != nil {
+	if err := g.pipe.checkIssue(); err != nil {
 		return nil, err
 	}
-	if x.Version != 0 && x.Version != g.losses.epoch() {
+	if x.Version != 0 && x.Version != g.pipe.losses.epoch() {
 		return nil, ErrMoved
 	}
 	p := g.newPair()
@@ -81,31 +81,31 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 		first = &p.w.op
 	}
 	first.Call, first.Phase, first.Provisional = p.exchange(0, x), 0, !single
-	if err := g.comm.Start(first, g.queue.lastSeq()+1, g.losses.newest()); err != nil {
+	if err := g.comm.Start(first, g.pipe.queue.lastSeq()+1, g.pipe.losses.newest()); err != nil {
 		return nil, err
 	}
-	g.queue.setSeq(g.queue.lastSeq() + 1)
+	g.pipe.queue.setSeq(g.pipe.queue.lastSeq() + 1)
 	p.active, p.epoch = first.Ver.Active, first.Ver.Epoch
 	g.reports.collectiveIssued()
 	w := p.w
 	w.pair, w.started = p, 0
 	w.trace = g.track.Issue()
 	w.op.Ver, w.op.Seq, w.op.Deadline = first.Ver, first.Seq, first.Deadline
-	g.queue.push(w)
-	g.publishOwedCombine()
-	err := g.stepAndRelock(ctx, func() bool { return g.advance() }, func() bool { return first.Published() || w.done.Load() }, w)
+	g.pipe.queue.push(w)
+	g.pipe.publishOwedCombine()
+	err := g.stepAndRelock(ctx, func() bool { return g.pipe.advance() }, func() bool { return first.Published() || w.done.Load() }, w)
 	if !w.done.Load() {
 		g.trackIssue(w)
 	}
-	if single && err == nil && !g.queue.empty() {
-		g.comm.StartPulls(&g.queue.head().op)
+	if single && err == nil && !g.pipe.queue.empty() {
+		g.comm.StartPulls(&g.pipe.queue.head().op)
 	}
 	return p, p.end(ctx, err)
 }
 
 // newPair returns an unused Pair.
 func (g *Group) newPair() *Pair {
-	if p := g.queue.reusePair(); p != nil {
+	if p := g.pipe.queue.reusePair(); p != nil {
 		p.taken, p.combining, p.sent = false, false, false
 		p.w.recycle()
 		return p
@@ -162,7 +162,7 @@ func (p *Pair) Dispatched(ctx context.Context) error {
 // step advances the queue, and the half o for which the caller is waiting.
 func (p *Pair) step(o *collectives.Op, head bool) bool {
 	g := p.g
-	moved := g.advance()
+	moved := g.pipe.advance()
 	if p.w.done.Load() || o == &p.half && p.taken { // it may have ended in the last check before a sleep
 		return true
 	}
@@ -174,24 +174,24 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 			p.taken = true // the half is released only with the pair, since other hosts may still read it
 			return true
 		}
-		p.w.finish(nil)
-		if g.queue.isHead(p.w) {
-			g.pop()
+		g.pipe.finish(p.w, nil)
+		if g.pipe.queue.isHead(p.w) {
+			g.pipe.pop()
 		}
 		return true
 	case collectives.Moved:
-		_ = g.applyEpochs()
+		_ = g.pipe.applyEpochs()
 		return true
 	case collectives.Broken:
-		g.failOnGPUError(o.Err)
+		g.pipe.failOnGPUError(o.Err)
 		return true
 	case collectives.Mismatch:
-		if g.losses.failure() != nil {
-			p.w.finish(g.losses.failure())
-			g.queue.remove(p.w)
+		if g.pipe.losses.failure() != nil {
+			g.pipe.finish(p.w, g.pipe.losses.failure())
+			g.pipe.queue.removeIf(func(w *Work) bool { return w == p.w })
 			return true
 		}
-		g.reportMismatch(o.Err)
+		g.pipe.reportMismatch(o.Err)
 	}
 	return moved
 }
@@ -206,7 +206,7 @@ func (p *Pair) StartCombine(ctx context.Context, x *Exchange) error {
 		return err
 	}
 	defer g.release()
-	if err := g.applyEpochs(); err != nil || p.w.done.Load() {
+	if err := g.pipe.applyEpochs(); err != nil || p.w.done.Load() {
 		return p.end(ctx, err)
 	}
 	p.w.op.Call, p.w.op.Phase = p.exchange(1, x), 1
@@ -214,13 +214,10 @@ func (p *Pair) StartCombine(ctx context.Context, x *Exchange) error {
 		return err
 	}
 	p.combining, p.sent, p.w.started = true, false, 0
-	err := g.stepAndRelock(ctx, func() bool { return g.advance() }, func() bool { return p.w.op.Published() || p.w.done.Load() }, p.w)
-	g.publishOwedCombine()
+	err := g.stepAndRelock(ctx, func() bool { return g.pipe.advance() }, func() bool { return p.w.op.Published() || p.w.done.Load() }, p.w)
+	g.pipe.publishOwedCombine()
 	return p.end(ctx, err)
 }
-
-// publishOwedCombine publishes the first pair whose combine this rank has not published yet, for the peers that wait for it.
-func (g *Group) publishOwedCombine() { g.comm.Owe(g.queue.firstUncombined()) }
 
 // Combined waits until all active ranks have combined and the outcome is decided, and calls Take with their parts for this rank. After
 // it has succeeded, the Pair must not be used again.
@@ -233,17 +230,17 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 		return Result{}, err
 	}
 	defer g.release()
-	if g.applyEpochs() == nil && !p.w.done.Load() {
-		if first := g.queue.firstPair(); first != nil && first != p.w {
+	if g.pipe.applyEpochs() == nil && !p.w.done.Load() {
+		if first := g.pipe.queue.firstPair(); first != nil && first != p.w {
 			return Result{}, fmt.Errorf("%w: operation %d must be combined before operation %d", ErrOutOfStep, first.op.Seq, p.w.op.Seq)
 		}
 	}
 	// Operations that were issued before the pair complete first.
-	err := g.stepAndRelock(ctx, func() bool { return p.step(&p.w.op, g.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
+	err := g.stepAndRelock(ctx, func() bool { return p.step(&p.w.op, g.pipe.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
 	res := p.w.res
 	err = p.end(ctx, err)
 	if err == nil {
-		g.queue.recyclePair(p)
+		g.pipe.queue.recyclePair(p)
 	}
 	return res, err
 }
@@ -261,13 +258,13 @@ func (p *Pair) what() string {
 // end returns the caller's error after a wait that ended with err. If ctx ended the wait, it aborts the group.
 func (p *Pair) end(ctx context.Context, err error) error {
 	if p.w.done.Load() {
-		return p.g.report(p.w)
+		return p.g.pipe.report(p.w)
 	}
 	if err == nil {
 		return nil
 	}
 	if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
-		return p.g.giveUp(fmt.Sprintf("%s %d", p.what(), p.w.op.Seq), err)
+		return p.g.pipe.giveUp(fmt.Sprintf("%s %d", p.what(), p.w.op.Seq), err)
 	}
 	return err
 }

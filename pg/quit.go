@@ -59,9 +59,9 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 	if err := g.lock.acquire(ctx); err != nil {
 		return false, err
 	}
-	abandoned = !g.queue.empty()
-	g.fatal = fmt.Errorf("%w: group %x", ErrClosed, g.id)
-	g.failAll(g.fatal)
+	abandoned = !g.pipe.queue.empty()
+	g.pipe.fatal = fmt.Errorf("%w: group %x", ErrClosed, g.id)
+	g.pipe.failAll(g.pipe.fatal)
 	g.release()
 	g.stop()
 	g.quitting.here.Store(true)

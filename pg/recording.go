@@ -23,7 +23,7 @@ func (w *World) newTrack(g *Group, v *collectives.Version) telemetry.Group {
 }
 
 // trackIssue records an operation that is still pending after it was issued.
-func (g *Group) trackIssue(w *Work) {
+func (g *groupCore) trackIssue(w *Work) {
 	if !w.trace.Pending && g.track.On() {
 		var c flight.Call
 		w.describe(&c)
@@ -46,14 +46,14 @@ func (w *Work) describe(c *flight.Call) {
 	}
 }
 
-func (g *Group) trackWait(w *Work, now time.Duration) {
+func (g *groupCore) trackWait(w *Work, now time.Duration) {
 	if g.track.On() {
 		g.trackIssue(w)
 		g.track.Waiting(w.trace, w.op.Ver.Epoch, now)
 	}
 }
 
-func (g *Group) trackEnd(w *Work) {
+func (g *groupCore) trackEnd(w *Work) {
 	var c flight.Call
 	w.describe(&c)
 	g.track.End(&w.trace, &c, outcomeOf(w.err), w.op.Ver.Epoch)

@@ -26,14 +26,14 @@ func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
 		return Set{}, 0, err
 	}
 	defer g.release()
-	if err := g.applyEpochs(); err != nil {
+	if err := g.pipe.applyEpochs(); err != nil {
 		return Set{}, 0, err
 	}
 	reported := g.reports.reportedEpoch()
-	g.resume(func(e *RankLost) bool { return e.Epoch <= reported })
-	at, before := g.losses.lastApplied()
-	if g.losses.lastAppliedIsPending() && at.epoch > g.reports.admitted.Load() {
+	g.pipe.resume(func(e *RankLost) bool { return e.Epoch <= reported })
+	at, before := g.pipe.losses.lastApplied()
+	if g.pipe.losses.lastAppliedIsPending() && at.epoch > g.reports.admitted.Load() {
 		at = before // other survivors may not know of that loss yet
 	}
-	return at.active, at.epoch, g.losses.failure()
+	return at.active, at.epoch, g.pipe.losses.failure()
 }

@@ -22,7 +22,7 @@ func TestStartWaitsForProgressLock(t *testing.T) {
 	require.ErrorIs(t, err, context.DeadlineExceeded)
 	require.ErrorContains(t, err, "serry: nothing was issued: another call has blocked group 1 for 500ms")
 	require.Less(t, time.Since(begin), 5*time.Second)
-	require.Zero(t, g.queue.lastSeq())
+	require.Zero(t, g.pipe.queue.lastSeq())
 
 	started := make(chan error, 1)
 	go func() { // the lock becomes free

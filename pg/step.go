@@ -3,53 +3,7 @@ package pg
 import (
 	"context"
 	"time"
-
-	"github.com/serry-project/serry/collectives"
 )
-
-// advance gives one step to each of the first Options.Depth operations, and reports whether anything changed.
-func (g *Group) advance() (moved bool) {
-	if g.applyEpochs() != nil {
-		return true
-	}
-	for i := 0; i < min(g.queue.len(), g.opts.Depth); i++ {
-		w := g.queue.at(i)
-		if w.pair != nil {
-			if w.pair.publish() {
-				moved = true
-			}
-			continue
-		}
-		switch g.comm.Step(&w.op, i == 0) {
-		case collectives.Progress:
-			moved = true
-		case collectives.Done:
-			w.finish(nil)
-			g.pop()
-			return true
-		case collectives.Failed:
-			w.finish(w.op.Err)
-			g.pop()
-			return true
-		case collectives.Moved:
-			if g.applyEpochs() == nil && i < g.queue.len() && g.queue.at(i) == w {
-				g.comm.Restart(&w.op)
-			}
-			return true
-		case collectives.Broken:
-			g.failOnGPUError(w.op.Err)
-			return true
-		case collectives.Mismatch:
-			if g.losses.failure() != nil { // the group has failed already, and the operation was decided with other ranks' calls
-				w.finish(g.losses.failure())
-				g.pop()
-				return true
-			}
-			g.reportMismatch(w.op.Err)
-		}
-	}
-	return moved
-}
 
 const (
 	spinSteps       = 50                    // a few microseconds: about the cost of yielding the core and getting it back
@@ -65,7 +19,7 @@ const (
 
 // drive advances the queue until w has ended or ctx has, and returns ctx's error. The progress lock is held before and after.
 func (g *Group) drive(ctx context.Context, w *Work) error {
-	return g.stepAndRelock(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
+	return g.stepAndRelock(ctx, func() bool { return g.pipe.advance() }, func() bool { return w.done.Load() }, w)
 }
 
 // stepAndRelock is stepUntil for a caller that needs the progress lock afterwards in any case.
@@ -137,7 +91,7 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 			}
 			g.waiting.enter(w, now)
 			g.trackWait(w, first)
-			g.spreader.spread(&g.groupCore, g.queue.lastSeq(), now)
+			g.spreader.spread(&g.groupCore, g.pipe.queue.lastSeq(), now)
 			if err := ctx.Err(); err != nil {
 				g.waiting.end()
 				return true, err

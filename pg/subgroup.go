@@ -188,12 +188,12 @@ func (g *Group) propose(ctx context.Context, call *collectives.Call) (p subResul
 	switch {
 	case !w.done.Load():
 		p.alone, p.epoch = true, w.op.Ver.Epoch
-		p.err = g.giveUp(fmt.Sprintf("creating a group (operation %d)", p.seq), err)
+		p.err = g.pipe.giveUp(fmt.Sprintf("creating a group (operation %d)", p.seq), err)
 	case w.err != nil:
-		p.alone, p.err = w.err == g.fatal, g.report(w)
+		p.alone, p.err = w.err == g.pipe.fatal, g.pipe.report(w)
 	default:
 		p.epoch, p.active, p.ver = w.res.Epoch, w.res.Active, w.op.Ver
-		g.queue.recycleWork(w)
+		g.pipe.queue.recycleWork(w)
 	}
 	return p
 }

@@ -86,10 +86,3 @@ func (g *Group) detachMemory() bool {
 	g.messages.box.Exclusive(g.comm.Hide)
 	return true
 }
-
-// requestAck asks the event loop to acknowledge a completed operation, if the group has members on other hosts.
-func (g *Group) requestAck() {
-	if g.comm.Remote() && g.w.ackTimer.request() {
-		g.proc.ground.Post()
-	}
-}

@@ -103,37 +103,6 @@ func (w *Work) phase() uint8 {
 	return 0
 }
 
-// finish ends the operation, and wakes its waiters. The caller holds the progress lock.
-func (w *Work) finish(err error) {
-	if w.done.Load() {
-		return
-	}
-	w.err = err
-	w.g.reports.collectiveFailed(err)
-	if v := w.op.Ver; v != nil {
-		w.g.reports.world.seen.raise(v.Epoch)
-		if err == nil {
-			w.res = Result{Seq: w.op.Seq, Epoch: v.Epoch, Active: v.Active}
-			w.res.Plan, w.res.Reordered = w.op.Plan()
-		}
-	}
-	if w.g.track.On() && w.op.Ver != nil {
-		w.g.trackEnd(w)
-	}
-	w.op.End()
-	if w.pair != nil {
-		w.pair.half.End()
-		w.pair.half.Ver = nil
-	}
-	if w.async || w.pair != nil {
-		w.op.Ver = nil // a Version keeps the memory of dead members mapped
-	}
-	w.markDone()
-	if w.g.lock.hasWaiters() {
-		w.g.lock.notifyEnded(w)
-	}
-}
-
 func (w *Work) recycle() {
 	w.pair, w.started, w.err, w.res, w.op.Ver = nil, 0, nil, Result{}, nil // a Version keeps dead members' memory mapped
 	w.done.Store(false)
@@ -181,7 +150,7 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 		err = g.lock.acquire(ctx)
 		if err == nil { // returning the loss acknowledges it
 			defer g.release()
-			return w.res, g.report(w)
+			return w.res, g.pipe.report(w)
 		}
 		if g.proc.overErr() != nil {
 			return w.res, w.err
@@ -210,7 +179,7 @@ func (w *Work) wait(ctx context.Context) (err error) {
 			g.release()
 		}
 	}()
-	held, err = g.stepUntil(ctx, func() bool { return g.advance() }, w.done.Load, w)
+	held, err = g.stepUntil(ctx, func() bool { return g.pipe.advance() }, w.done.Load, w)
 	return err
 }
 
@@ -232,40 +201,40 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 	defer g.release()
 	w := &Work{g: g, async: true}
 	w.op.Call = *call
-	if err := g.applyEpochs(); err != nil {
-		w.finish(err)
+	if err := g.pipe.applyEpochs(); err != nil {
+		g.pipe.finish(w, err)
 		return w, nil
 	}
-	if e := g.losses.oldestPending(); e != nil {
-		w.finish(e)
+	if e := g.pipe.losses.oldestPending(); e != nil {
+		g.pipe.finish(w, e)
 		return w, nil
 	}
-	if g.losses.failure() != nil {
-		w.finish(g.losses.failure())
+	if g.pipe.losses.failure() != nil {
+		g.pipe.finish(w, g.pipe.losses.failure())
 		return w, nil
 	}
 	if a := g.aborted.Load(); a != nil {
-		w.finish(a)
+		g.pipe.finish(w, a)
 		return w, nil
 	}
 	if err := w.setParts(nil); err != nil {
 		return nil, err
 	}
-	if err := g.begin(w); err != nil {
+	if err := g.pipe.begin(w); err != nil {
 		w.op.End()
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // copied, because op may be cleared when it ends
 	g.lock.worker.startOnce(func() { g.proc.ground.Go(g.progressLoop) })
-	g.advance()
-	if w.done.Load() && g.queue.empty() {
+	g.pipe.advance()
+	if w.done.Load() && g.pipe.queue.empty() {
 		return w, nil
 	}
 	if !w.done.Load() {
 		g.trackIssue(w)
 	}
 	g.lock.worker.noteStart()
-	if !g.lock.worker.isDozing() || !g.queueCanWait() {
+	if !g.lock.worker.isDozing() || !g.pipe.canWait() {
 		g.lock.worker.wake()
 	}
 	return w, nil

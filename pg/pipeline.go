@@ -1,0 +1,178 @@
+package pg
+
+import (
+	"fmt"
+
+	"github.com/serry-project/serry/collectives"
+)
+
+// pipeline takes a group's operations from their issue to their end. It numbers them, steps them, and fails those that a view change
+// has cut off. It never waits; the driver does that between its steps.
+//
+// These invariants make survivors agree:
+//
+//   - Operations end in the order of their numbers, except that a failure ends all that follow it at once.
+//   - An operation starts in the newest version, and only while no loss is pending.
+//   - An epoch fails exactly the operations after its cut, which is the same on all members.
+//
+// The pipeline belongs to the holder of the progress lock.
+type pipeline struct {
+	*groupCore
+	lock     *progressLock // to wake the waiters of an operation that has ended
+	gate     *admissionGate
+	acks     *ackTimer
+	messages *messenger
+
+	queue        opQueue
+	losses       lossLog
+	fatal        error // once set, no operation completes any more
+	mismatchSent bool  // see reportMismatch
+}
+
+// begin starts w as the next operation in the newest version, and queues it.
+func (p *pipeline) begin(w *Work) error {
+	if w.op.Deadline <= 0 {
+		w.op.Deadline = p.opts.Timeout
+	}
+	w.op.Keep = p.opts.Mode == Continue || p.gate.isHolding() // an admission repeats what follows a cancelled Boundary
+	if err := p.comm.Start(&w.op, p.queue.lastSeq()+1, p.losses.newest()); err != nil {
+		return p.leaveIfSticky(err)
+	}
+	p.queue.setSeq(p.queue.lastSeq() + 1)
+	p.markUsed()
+	p.reports.collectiveIssued()
+	w.started = 0
+	w.trace = p.track.Issue()
+	p.queue.push(w)
+	return nil
+}
+
+// advance gives one step to each of the first Options.Depth operations, and reports whether anything changed.
+func (p *pipeline) advance() (moved bool) {
+	if p.applyEpochs() != nil {
+		return true
+	}
+	for i := 0; i < min(p.queue.len(), p.opts.Depth); i++ {
+		w := p.queue.at(i)
+		if w.pair != nil {
+			if w.pair.publish() {
+				moved = true
+			}
+			continue
+		}
+		switch p.comm.Step(&w.op, i == 0) {
+		case collectives.Progress:
+			moved = true
+		case collectives.Done:
+			p.finish(w, nil)
+			p.pop()
+			return true
+		case collectives.Failed:
+			p.finish(w, w.op.Err)
+			p.pop()
+			return true
+		case collectives.Moved:
+			if p.applyEpochs() == nil && i < p.queue.len() && p.queue.at(i) == w {
+				p.comm.Restart(&w.op)
+			}
+			return true
+		case collectives.Broken:
+			p.failOnGPUError(w.op.Err)
+			return true
+		case collectives.Mismatch:
+			if p.losses.failure() != nil { // the group has failed already, and the operation was decided with other ranks' calls
+				p.finish(w, p.losses.failure())
+				p.pop()
+				return true
+			}
+			p.reportMismatch(w.op.Err)
+		}
+	}
+	return moved
+}
+
+// finish ends an operation, and wakes its waiters. It does not take w out of the queue.
+func (p *pipeline) finish(w *Work, err error) {
+	if w.done.Load() {
+		return
+	}
+	w.err = err
+	p.reports.collectiveFailed(err)
+	if v := w.op.Ver; v != nil {
+		p.reports.world.seen.raise(v.Epoch)
+		if err == nil {
+			w.res = Result{Seq: w.op.Seq, Epoch: v.Epoch, Active: v.Active}
+			w.res.Plan, w.res.Reordered = w.op.Plan()
+		}
+	}
+	if p.track.On() && w.op.Ver != nil {
+		p.trackEnd(w)
+	}
+	w.op.End()
+	if w.pair != nil {
+		w.pair.half.End()
+		w.pair.half.Ver = nil
+	}
+	if w.async || w.pair != nil {
+		w.op.Ver = nil // a Version keeps the memory of dead members mapped
+	}
+	w.markDone()
+	if p.lock.hasWaiters() {
+		p.lock.notifyEnded(w)
+	}
+}
+
+// giveUp fails the group on all members, because a caller's context has ended during an operation. The group is never driven again, so
+// nothing touches the caller's buffers any more. Only the returned error wraps err. Other callers get its text alone, since their
+// contexts have not ended.
+func (p *pipeline) giveUp(what string, err error) error {
+	p.fatal = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, p.proc.rank, what, err)
+	p.failAll(p.fatal)
+	p.requestFailure(fmt.Sprintf("in %s: %v", what, err))
+	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, p.proc.rank, what, err)
+}
+
+// failAfter fails the operations after the cut.
+func (p *pipeline) failAfter(cut uint64, err error) {
+	p.queue.removeIf(func(w *Work) bool {
+		if w.op.Seq > cut {
+			p.finish(w, err)
+		}
+		return w.op.Seq > cut
+	})
+	p.publishOwedCombine()
+}
+
+// failAll fails all queued operations.
+func (p *pipeline) failAll(err error) { p.failAfter(0, err) }
+
+// pop removes the oldest operation, which has ended.
+func (p *pipeline) pop() {
+	p.requestAck()
+	p.queue.pop()
+}
+
+// reportMismatch asks, once, for the group to be failed because the ranks' calls differ.
+func (p *pipeline) reportMismatch(err error) {
+	if !p.mismatchSent {
+		p.mismatchSent = true
+		p.requestFailure(mismatchReason + err.Error())
+	}
+}
+
+// canWait reports whether the queue, which must not be empty, can go without a driver for a while. That is so if it holds only one
+// asynchronous operation, which has no listener and of which no peer needs a step.
+func (p *pipeline) canWait() bool {
+	w := p.queue.head()
+	return p.queue.len() == 1 && w.async && w.listeners.Load() == nil && p.comm.Quiet(&w.op)
+}
+
+// publishOwedCombine publishes the first pair whose combine this rank has not published yet, for the peers that wait for it.
+func (p *pipeline) publishOwedCombine() { p.comm.Owe(p.queue.firstUncombined()) }
+
+// requestAck asks the event loop to acknowledge a completed operation, if the group has members on other hosts.
+func (p *pipeline) requestAck() {
+	if p.comm.Remote() && p.acks.request() {
+		p.proc.ground.Post()
+	}
+}
