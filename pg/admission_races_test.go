@@ -154,14 +154,14 @@ func TestJoinersThatCannotReachEachOther(t *testing.T) {
 func TestOperationFailsWithTheLossThatCutIt(t *testing.T) {
 	for _, returned := range []bool{false, true} {
 		g, first, second := worlds(t, 1, Config{})[0].Group, &RankLost{Epoch: 2}, &RankLost{Epoch: 3}
-		require.True(t, g.lock.tryLock())
-		five, six := &Work{g: g, op: collectives.Op{Seq: 5}}, &Work{g: g, op: collectives.Op{Seq: 6}}
-		g.pipe.queue.works = []*Work{five, six}
-		g.pipe.applyEpoch(epochRecord{epoch: 2, cut: 5, loss: first})
+		require.True(t, g.driver.lock.tryLock())
+		five, six := &Work{d: &g.driver, op: collectives.Op{Seq: 5}}, &Work{d: &g.driver, op: collectives.Op{Seq: 6}}
+		g.driver.pipe.queue.works = []*Work{five, six}
+		g.driver.pipe.applyEpoch(epochRecord{epoch: 2, cut: 5, loss: first})
 		if returned {
-			g.pipe.losses.pending = nil
+			g.driver.pipe.losses.pending = nil
 		}
-		g.pipe.applyEpoch(epochRecord{epoch: 3, cut: 4, loss: second})
+		g.driver.pipe.applyEpoch(epochRecord{epoch: 3, cut: 4, loss: second})
 		require.Same(t, first, six.err)
 		require.Same(t, second, five.err, "returned: %v", returned)
 	}

@@ -30,7 +30,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 			}
 			continue
 		}
-		d := fault.GroupDone{Group: id, Issued: g.comm.Reached(g.pipe.queue.issued()), Owes: g.comm.Owes()}
+		d := fault.GroupDone{Group: id, Issued: g.comm.Reached(g.driver.pipe.queue.issued()), Owes: g.comm.Owes()}
 		alive := w.peers.running(g.comm.Members(g.comm.Current()))
 		done := g.comm.CloseWord(epoch, alive.Has)
 		done[g.rank] = max(done[g.rank], g.comm.Left(alive.Has))

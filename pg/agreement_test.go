@@ -131,12 +131,12 @@ func TestTwoCallersShareTheProgressLock(t *testing.T) {
 	}
 	require.NoError(t, eg.Wait())
 	// A waiter returns when its context ends, and the lock stays usable.
-	require.NoError(t, w.lock.acquire(ctx))
+	require.NoError(t, w.driver.lock.acquire(ctx))
 	short, stop := context.WithTimeout(ctx, 10*time.Millisecond)
 	defer stop()
 	_, err := w.Barrier(short)
 	require.ErrorIs(t, err, context.DeadlineExceeded)
-	w.release()
+	w.driver.release()
 	_, err = w.Barrier(ctx)
 	require.NoError(t, err)
 }

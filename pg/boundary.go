@@ -146,25 +146,25 @@ func (w *World) beginCall() error {
 func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 	losses := map[uint64][]*RankLost{}
 	for _, g := range w.Groups() {
-		if err := g.lock.acquire(ctx); err != nil {
+		if err := g.driver.lock.acquire(ctx); err != nil {
 			return nil, err
 		}
 		var err error
 		if g.uncombined.Load() > 0 && !g.comm.Failed() && g.aborted.Load() == nil {
 			err = fmt.Errorf("%w: Boundary while a dispatch of group %x is not combined", ErrOutOfStep, g.id)
 		}
-		for err == nil && !g.pipe.queue.empty() {
-			last := g.pipe.queue.tail()
+		for err == nil && !g.driver.pipe.queue.empty() {
+			last := g.driver.pipe.queue.tail()
 			if last.pair != nil {
 				err = fmt.Errorf("%w: Boundary while dispatch %d of group %x is not combined", ErrOutOfStep, last.op.Seq, g.id)
 				break
 			}
-			if e := g.drive(ctx, last); e != nil && !last.done.Load() {
+			if e := g.driver.drive(ctx, last); e != nil && !last.done.Load() {
 				err = e
 			}
 		}
-		losses[g.id] = g.pipe.unreportedLosses()
-		g.release()
+		losses[g.id] = g.driver.pipe.unreportedLosses()
+		g.driver.release()
 		if err != nil {
 			return nil, err
 		}

@@ -107,7 +107,7 @@ func TestNoLoanOutlivesTheWorld(t *testing.T) {
 		buf := make([]byte, 1<<20)
 		work, err := w.Start(&collectives.Call{Kind: collectives.Broadcast, DType: dtype.U8, In: buf, Out: buf})
 		require.NoError(t, err)
-		w.lock.reacquire()
+		w.driver.lock.reacquire()
 		done := make(chan bool, 1)
 		go func() {
 			end(w, work)
@@ -122,7 +122,7 @@ func TestNoLoanOutlivesTheWorld(t *testing.T) {
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()
 		_, err = work.Wait(ctx)
-		w.release()
+		w.driver.release()
 		require.ErrorIs(t, err, context.Canceled)
 		require.True(t, <-done, name)
 	}

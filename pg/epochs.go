@@ -125,9 +125,9 @@ func (p *pipeline) report(w *Work) error {
 // do the same, and losses are still reported. It runs on the event loop.
 func (g *Group) releaseOldEpochs() {
 	_, _ = g.messages.Epoch()
-	if g.lock.tryLock() {
-		_ = g.pipe.applyEpochs()
-		g.release()
+	if g.driver.lock.tryLock() {
+		_ = g.driver.pipe.applyEpochs()
+		g.driver.release()
 	}
 }
 

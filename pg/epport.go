@@ -1,7 +1,6 @@
 package pg
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -77,13 +76,14 @@ func (p epPort) CountMissingExperts(delta int) { p.g.proc.obs.missingExperts.Add
 
 // Start publishes one exchange that is an operation by itself. Pair.Combined waits for it.
 func (p epPort) Start(ctx context.Context, x *Exchange) (*Pair, error) {
-	return p.g.startPair(ctx, x, true)
+	if err := p.g.w.beginCall(); err != nil {
+		return nil, err
+	}
+	return p.g.driver.startPair(ctx, x, true)
 }
 
 // Timeout returns the timeout of the next exchange.
-func (p epPort) Timeout() time.Duration {
-	return cmp.Or(time.Duration(p.g.exchangeTimeout.Load()), p.g.opts.Timeout)
-}
+func (p epPort) Timeout() time.Duration { return p.g.exchangeTimeout() }
 
 // GPUFailed makes this process leave the world because of err, and returns the error for the caller.
 func (p epPort) GPUFailed(err error) error { return p.g.proc.gpuFailed(err) }
@@ -92,7 +92,7 @@ func (p epPort) GPUFailed(err error) error { return p.g.proc.gpuFailed(err) }
 func (p epPort) Uncombined(delta int) { p.g.uncombined.Add(int32(delta)) }
 
 // SetTimeout sets the timeout of the exchanges that start from now on; 0 is the group's.
-func (p epPort) SetTimeout(d time.Duration) { p.g.exchangeTimeout.Store(int64(d)) }
+func (p epPort) SetTimeout(d time.Duration) { p.g.pairTimeout.Store(int64(d)) }
 
 // drainWait is how long Drain waits for peers that are still reading.
 const drainWait = 2 * time.Second

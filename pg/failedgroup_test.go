@@ -32,8 +32,8 @@ func TestFailedGroupIsReleased(t *testing.T) {
 					require.NoError(t, err)
 				}
 				last := gs[2] // arrives at an operation, and is never seen again
-				require.True(t, last.lock.tryLock())
-				x, err := last.issue(&collectives.Call{Kind: collectives.Barrier}, nil)
+				require.True(t, last.driver.lock.tryLock())
+				x, err := last.driver.issue(&collectives.Call{Kind: collectives.Barrier}, nil)
 				require.NoError(t, err)
 				last.comm.Step(&x.op, false)
 				for _, err := range onAll(ws[:2], func(w *World) error { _, err := gs[w.Rank()].Barrier(ctx); return err }) {
@@ -165,11 +165,11 @@ func TestIssuedBeforeAClose(t *testing.T) {
 		x, err := g.Start(barrier())
 		require.NoError(t, err)
 		require.Eventually(t, x.Done, 5*time.Second, time.Millisecond)
-		require.Eventually(t, g.lock.tryLock, 5*time.Second, time.Millisecond)
-		x, err = g.issue(barrier(), nil)
+		require.Eventually(t, g.driver.lock.tryLock, 5*time.Second, time.Millisecond)
+		x, err = g.driver.issue(barrier(), nil)
 		require.NoError(t, err)
 		g.stop()
-		g.release()
+		g.driver.release()
 		require.Eventually(t, x.Done, 5*time.Second, time.Millisecond)
 	}
 }

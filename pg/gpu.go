@@ -57,13 +57,13 @@ func (w *World) releaseGPUs() {
 	for _, g := range w.groups.all() {
 		g.messages.box.ReleaseGPUs()
 		ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
-		for ctx.Err() == nil && !g.lock.tryLock() {
+		for ctx.Err() == nil && !g.driver.lock.tryLock() {
 			w.proc.ground.Await(ctx, abortPoll)
 		}
 		if ctx.Err() == nil {
-			g.pipe.failAll(w.proc.overErr())
+			g.driver.pipe.failAll(w.proc.overErr())
 			g.comm.ReleaseGPUs()
-			g.release()
+			g.driver.release()
 		}
 		cancel()
 	}

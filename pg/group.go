@@ -2,7 +2,6 @@ package pg
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"sync/atomic"
 
@@ -47,21 +46,12 @@ type Group struct {
 	w       *World
 	nameUse uint64 // see firstUse; 0 unless Named created the group
 
-	lock progressLock
-
-	// These belong to the driver, the holder of lock.
-	pipe     pipeline
-	ctxWaker contextWaker
-
-	spreader spreader
-
-	waiting    waitReporter
+	driver     driver
 	outOfStep  atomic.Bool  // see epPort.Refuse
 	uncombined atomic.Int32 // steps of an ep.Buffer that are between dispatch and combine
 
-	exchangeTimeout atomic.Int64 // set by ep.Buffer.SetTimeout; 0: opts.Timeout
-	closedHere      atomic.Bool  // Close or quit has finished in this process
-	closedByAll     atomic.Bool  // the barrier in Close has succeeded, so all members have closed the group
+	closedHere  atomic.Bool // Close or quit has finished in this process
+	closedByAll atomic.Bool // the barrier in Close has succeeded, so all members have closed the group
 
 	quitting quitting
 
@@ -90,15 +80,16 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 	if id != worldID {
 		g.reports = &lossReports{world: &w.reports}
 	}
-	g.pipe = pipeline{groupCore: &g.groupCore, lock: &g.lock, gate: &w.gate, acks: &w.ackTimer, messages: &g.messages}
-	g.pipe.losses.init(comm.Current())
-	g.reports.admitted.Store(g.pipe.losses.newest().Epoch)
-	g.pipe.queue.setSeq(done)
-	g.waiting = waitReporter{groupCore: &g.groupCore, queue: &g.pipe.queue, quitting: &g.quitting}
+	g.driver.groupCore = &g.groupCore
+	g.driver.pipe = pipeline{groupCore: &g.groupCore, lock: &g.driver.lock, gate: &w.gate, acks: &w.ackTimer, messages: &g.messages}
+	g.driver.pipe.losses.init(comm.Current())
+	g.reports.admitted.Store(g.driver.pipe.losses.newest().Epoch)
+	g.driver.pipe.queue.setSeq(done)
+	g.driver.waiting = waitReporter{groupCore: &g.groupCore, queue: &g.driver.pipe.queue, quitting: &g.quitting}
 	g.quitting.groupCore, g.quitting.peers, g.quitting.timer = &g.groupCore, &w.peers, &w.tidyTimer
-	g.lock.init(g.proc, comm.Wake)
+	g.driver.lock.init(g.proc, comm.Wake)
 	g.messages.open(&g.groupCore, w.requestRetry)
-	g.track = w.newTrack(g, g.pipe.losses.newest())
+	g.track = w.newTrack(g, g.driver.pipe.losses.newest())
 	return g, nil
 }
 
@@ -132,80 +123,10 @@ func (g *Group) IsActive(rank int) bool {
 	return v.Ranks.Has(rank)
 }
 
-// newWork returns an unused Work for a blocking operation.
-func (g *Group) newWork() *Work {
-	if w := g.pipe.queue.reuseWork(); w != nil {
-		return w
-	}
-	return &Work{g: g}
-}
-
 // do runs one operation to completion on the calling goroutine.
 func (g *Group) do(ctx context.Context, call *collectives.Call) (Result, error) {
-	res, _, err := g.doSplit(ctx, call, nil)
-	return res, err
-}
-
-// doSplit is do with the sizes of the ranks' parts. It also returns the version in which the operation completed.
-func (g *Group) doSplit(ctx context.Context, call *collectives.Call, s *split) (Result, *collectives.Version, error) {
 	if err := g.w.beginCall(); err != nil {
-		return Result{}, nil, err
+		return Result{}, err
 	}
-	if g.aborted.Load() != nil {
-		if err := g.awaitAbort(ctx); err != nil {
-			return Result{}, nil, err
-		}
-	}
-	if err := g.lock.acquire(ctx); err != nil {
-		return Result{}, nil, err
-	}
-	defer g.release()
-	if gpu.Loaded() {
-		streamed := withStream(ctx, *call)
-		call = &streamed
-	}
-	w, err := g.issue(call, s)
-	if err != nil {
-		return Result{}, nil, err
-	}
-	if g.canReceiveInline(w) {
-		g.receiveInline(w)
-	}
-	held, err := g.stepUntil(ctx, func() bool { return g.pipe.advance() }, func() bool { return w.done.Load() }, w)
-	if !held {
-		g.lock.reacquire()
-	}
-	if !w.done.Load() {
-		return Result{}, nil, g.pipe.giveUp(fmt.Sprintf("%v %d", call.Kind, w.op.Seq), err)
-	}
-	if w.err != nil {
-		return w.res, nil, g.pipe.report(w)
-	}
-	res, ver := w.res, w.op.Ver
-	g.pipe.queue.recycleWork(w)
-	return res, ver, nil
-}
-
-// issue numbers and queues a blocking operation, without waiting. The caller holds the progress lock.
-func (g *Group) issue(call *collectives.Call, s *split) (*Work, error) {
-	if err := g.pipe.checkIssue(); err != nil {
-		return nil, err
-	}
-	for _, x := range g.pipe.queue.all() {
-		if x.pair != nil && x.err == nil {
-			return nil, fmt.Errorf("%w: %v while a dispatch (operation %d) waits for its combine", ErrOutOfStep, call.Kind, x.op.Seq)
-		}
-	}
-	w := g.newWork()
-	w.op.Call = *call
-	err := w.setParts(s)
-	if err == nil {
-		err = g.pipe.begin(w)
-	}
-	if err != nil {
-		w.op.End()
-		g.pipe.queue.recycleWork(w)
-		return nil, err
-	}
-	return w, nil
+	return g.driver.run(ctx, call, nil)
 }

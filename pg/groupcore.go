@@ -1,9 +1,11 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
@@ -25,10 +27,11 @@ type groupCore struct {
 	reports    *lossReports
 	track      telemetry.Group
 
-	size      atomic.Int64                // the current size of the world's group; other groups do not use it
-	aborted   atomic.Pointer[GroupFailed] // set by a local Abort, before the members have agreed on it
-	usedAfter atomic.Uint64               // see markUsed
-	closed    atomic.Bool                 // set by Group.stop: calls fail with ErrClosed
+	size        atomic.Int64                // the current size of the world's group; other groups do not use it
+	aborted     atomic.Pointer[GroupFailed] // set by a local Abort, before the members have agreed on it
+	pairTimeout atomic.Int64                // set by ep.Buffer.SetTimeout; 0: opts.Timeout
+	usedAfter   atomic.Uint64               // see markUsed
+	closed      atomic.Bool                 // set by Group.stop: calls fail with ErrClosed
 }
 
 // numRanks implements Group.Size.
@@ -95,4 +98,9 @@ func (g *groupCore) markUsed() {
 	if n := g.proc.waits.begun.Load(); n != g.usedAfter.Load() {
 		g.usedAfter.Store(n)
 	}
+}
+
+// exchangeTimeout returns the timeout for the next half of a Pair.
+func (g *groupCore) exchangeTimeout() time.Duration {
+	return cmp.Or(time.Duration(g.pairTimeout.Load()), g.opts.Timeout)
 }

@@ -7,11 +7,11 @@ const receiveFor = 20 * time.Millisecond
 
 // canReceiveInline reports whether the caller that waits for w may read the frames from other hosts in place of the event loop. It may
 // if no step can take long or run the program's code.
-func (g *Group) canReceiveInline(w *Work) bool {
-	if !w.op.Brief() || w.pair != nil || g.proc.mesh == nil {
+func (d *driver) canReceiveInline(w *Work) bool {
+	if !w.op.Brief() || w.pair != nil || d.proc.mesh == nil {
 		return false
 	}
-	for _, x := range g.pipe.queue.first(g.opts.Depth) {
+	for _, x := range d.pipe.queue.first(d.opts.Depth) {
 		if x.pair != nil || !x.op.Brief() {
 			return false
 		}
@@ -21,8 +21,8 @@ func (g *Group) canReceiveInline(w *Work) bool {
 
 // receiveInline reads frames and drives the group, until w ends, another caller needs the progress lock, or nothing has moved for
 // yieldFor.
-func (g *Group) receiveInline(w *Work) {
-	m := g.proc.mesh
+func (d *driver) receiveInline(w *Work) {
+	m := d.proc.mesh
 	m.Attend(true) // before anything is sent, or the answer would wake the event loop
 	defer func() {
 		if w.done.Load() {
@@ -32,9 +32,9 @@ func (g *Group) receiveInline(w *Work) {
 		}
 	}()
 	begin := m.Now()
-	for last := begin; !g.lock.hasWaiters(); {
-		moved := g.pipe.advance()
-		if w.done.Load() || w.op.Bulk() || moved && !g.canReceiveInline(w) {
+	for last := begin; !d.lock.hasWaiters(); {
+		moved := d.pipe.advance()
+		if w.done.Load() || w.op.Bulk() || moved && !d.canReceiveInline(w) {
 			return
 		}
 		now := m.Now()
@@ -46,7 +46,7 @@ func (g *Group) receiveInline(w *Work) {
 		case now-last > yieldFor:
 			return
 		default:
-			g.spreader.yield(&g.groupCore)
+			d.spreader.yield(d.groupCore)
 		}
 	}
 }

@@ -359,7 +359,7 @@ func (w *World) addInitialGroup(fg fault.Group, x groupRecord, view *fault.View)
 			}
 		}
 	}
-	g.pipe.losses.inherit(x.losses)
+	g.driver.pipe.losses.inherit(x.losses)
 	g.messages.inherit(x.losses)
 	if fg.ID == worldID {
 		w.Group = g
@@ -383,7 +383,7 @@ func (w *World) Close() error {
 		return nil
 	}
 	for _, g := range w.Groups() {
-		if err := g.releaseBuffers(context.Background(), nil); err != nil {
+		if err := g.driver.releaseBuffers(context.Background(), nil); err != nil {
 			w.proc.log.Warn("closing", "error", err)
 		}
 	}

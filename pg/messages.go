@@ -156,7 +156,7 @@ func (g *Group) startMessage(op ops.Op, buf Buffer, rank int, tag uint32, opts M
 	if err != nil {
 		return nil, err
 	}
-	w := &Work{g: g, msg: c, from: p2p.Anybody}
+	w := &Work{d: &g.driver, msg: c, from: p2p.Anybody}
 	c.Start(p2p.Options(opts), (*messageWork)(w))
 	return w, nil
 }
@@ -167,7 +167,7 @@ type messageWork Work
 func (m *messageWork) Finish(from int, err error) {
 	m.from, m.err = from, err
 	if err != nil {
-		m.g.reports.messageFailed(err)
+		m.d.reports.messageFailed(err)
 	}
 	(*Work)(m).markDone()
 }
@@ -178,7 +178,7 @@ func (w *Work) waitMessage(ctx context.Context) error {
 	}
 	err := w.msg.Wait(ctx)
 	if err != nil && w.done.Load() {
-		w.g.proc.obs.recorder.Wait()
+		w.d.proc.obs.recorder.Wait()
 	}
 	return err
 }

@@ -103,8 +103,11 @@ func (g *Group) Scatter(ctx context.Context, out, in Buffer, counts []int, root 
 
 // doWithCounts runs a call whose parts are given as numbers of elements.
 func (g *Group) doWithCounts(ctx context.Context, call *collectives.Call, in, out []int) (Result, error) {
-	res, _, err := g.doSplit(ctx, call, &split{in, out, call.DType.Size(), g.Size()})
-	return res, err
+	s := split{in, out, call.DType.Size(), g.Size()}
+	if err := g.w.beginCall(); err != nil {
+		return Result{}, err
+	}
+	return g.driver.run(ctx, call, &s)
 }
 
 // split says how a call's buffers are divided among the ranks. A nil slice means equal parts.
@@ -128,7 +131,7 @@ func (w *Work) setParts(s *split) (err error) {
 		return nil
 	}
 	if s == nil {
-		s = &split{o.InParts, o.OutParts, 1, w.g.Size()}
+		s = &split{o.InParts, o.OutParts, 1, w.d.numRanks()}
 	}
 	given, taken := o.Bytes()
 	if in {
@@ -136,7 +139,7 @@ func (w *Work) setParts(s *split) (err error) {
 		if o.Kind == collectives.Scatter {
 			each = taken
 		}
-		o.InParts, err = w.g.partBytes(&w.parts[0], s, o.Kind, s.in, each)
+		o.InParts, err = w.d.partBytes(&w.parts[0], s, o.Kind, s.in, each)
 		if err != nil {
 			return err
 		}
@@ -146,7 +149,7 @@ func (w *Work) setParts(s *split) (err error) {
 		if o.Kind == collectives.AllToAll {
 			each = taken / s.size
 		}
-		o.OutParts, err = w.g.partBytes(&w.parts[1], s, o.Kind, s.out, each)
+		o.OutParts, err = w.d.partBytes(&w.parts[1], s, o.Kind, s.out, each)
 	}
 	return err
 }
@@ -173,4 +176,19 @@ func (g *groupCore) partBytes(scratch *[]int, s *split, k collectives.Kind, coun
 		}
 	}
 	return p, nil
+}
+
+// Start issues an operation without waiting for peers. The buffers and parts are as for Do, and belong to the Work until it has ended.
+//
+// Any number of operations may be outstanding, but only the first Options.Depth move data. If another goroutine drives the group, Start
+// waits for the end of its current step (see [Group]).
+//
+// If Start returns an error, nothing was issued. The error is a *collectives.ErrBadCall for invalid arguments, and ErrClosed, ErrEvicted
+// or ErrNoQuorum if the world has ended. It wraps context.DeadlineExceeded if a Fill or Take callback of another call has blocked the
+// group for Options.Timeout. Any other failure of the group is reported by the Work.
+func (g *Group) Start(call *collectives.Call) (*Work, error) {
+	if err := g.w.beginCall(); err != nil {
+		return nil, err
+	}
+	return g.driver.start(call)
 }

@@ -35,7 +35,7 @@ type Exchange struct {
 // Each half has the group's timeout. A rank that delays its combine for longer than that after another rank's is late, like one that
 // does not dispatch.
 type Pair struct {
-	g         *Group
+	d         *driver
 	w         *Work
 	active    Set
 	epoch     uint64
@@ -49,73 +49,68 @@ type Pair struct {
 // StartPair publishes the dispatch half. It waits only for a free staging buffer, not for the peers' data. The group must have Mode
 // Raise and Options.Pairs.
 func (g *Group) StartPair(ctx context.Context, x *Exchange) (*Pair, error) {
-	return g.startPair(ctx, x, false)
-}
-
-func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair, error) {
 	if err := g.w.beginCall(); err != nil {
 		return nil, err
 	}
-	if !g.opts.Pairs || g.opts.Mode != Raise {
+	return g.driver.startPair(ctx, x, false)
+}
+
+func (d *driver) startPair(ctx context.Context, x *Exchange, single bool) (*Pair, error) {
+	if !d.opts.Pairs || d.opts.Mode != Raise {
 		return nil, fmt.Errorf("%w: dispatch needs a group with Options{Pairs: true, Mode: Raise}", ErrOutOfStep)
 	}
-	if g.aborted.Load() != nil {
-		if err := g.awaitAbort(ctx); err != nil {
-			return nil, err
-		}
-	}
-	if err := g.lock.acquire(ctx); err != nil {
+	if err := d.enter(ctx); err != nil {
 		return nil, err
 	}
-	defer g.release()
-	if err := g.pipe.checkIssue(); err != nil {
+	defer d.release()
+	if err := d.pipe.checkIssue(); err != nil {
 		return nil, err
 	}
-	if x.Version != 0 && x.Version != g.pipe.losses.epoch() {
+	if x.Version != 0 && x.Version != d.pipe.losses.epoch() {
 		return nil, ErrMoved
 	}
-	p := g.newPair()
+	p := d.newPair()
 	first := &p.half
 	p.single, p.taken, p.combining = single, single, single
 	if single {
 		first = &p.w.op
 	}
 	first.Call, first.Phase, first.Provisional = p.exchange(0, x), 0, !single
-	if err := g.comm.Start(first, g.pipe.queue.lastSeq()+1, g.pipe.losses.newest()); err != nil {
+	if err := d.comm.Start(first, d.pipe.queue.lastSeq()+1, d.pipe.losses.newest()); err != nil {
 		return nil, err
 	}
-	g.pipe.queue.setSeq(g.pipe.queue.lastSeq() + 1)
+	d.pipe.queue.setSeq(d.pipe.queue.lastSeq() + 1)
 	p.active, p.epoch = first.Ver.Active, first.Ver.Epoch
-	g.reports.collectiveIssued()
+	d.reports.collectiveIssued()
 	w := p.w
 	w.pair, w.started = p, 0
-	w.trace = g.track.Issue()
+	w.trace = d.track.Issue()
 	w.op.Ver, w.op.Seq, w.op.Deadline = first.Ver, first.Seq, first.Deadline
-	g.pipe.queue.push(w)
-	g.pipe.publishOwedCombine()
-	err := g.stepAndRelock(ctx, func() bool { return g.pipe.advance() }, func() bool { return first.Published() || w.done.Load() }, w)
+	d.pipe.queue.push(w)
+	d.pipe.publishOwedCombine()
+	err := d.stepAndRelock(ctx, func() bool { return d.pipe.advance() }, func() bool { return first.Published() || w.done.Load() }, w)
 	if !w.done.Load() {
-		g.trackIssue(w)
+		d.trackIssue(w)
 	}
-	if single && err == nil && !g.pipe.queue.empty() {
-		g.comm.StartPulls(&g.pipe.queue.head().op)
+	if single && err == nil && !d.pipe.queue.empty() {
+		d.comm.StartPulls(&d.pipe.queue.head().op)
 	}
 	return p, p.end(ctx, err)
 }
 
 // newPair returns an unused Pair.
-func (g *Group) newPair() *Pair {
-	if p := g.pipe.queue.reusePair(); p != nil {
+func (d *driver) newPair() *Pair {
+	if p := d.pipe.queue.reusePair(); p != nil {
 		p.taken, p.combining, p.sent = false, false, false
 		p.w.recycle()
 		return p
 	}
-	return &Pair{g: g, w: &Work{g: g}}
+	return &Pair{d: d, w: &Work{d: d}}
 }
 
 // exchange returns the call for one half, with Sizes padded to the group's capacity.
 func (p *Pair) exchange(half int, x *Exchange) collectives.Call {
-	sizes, n := x.Sizes, len(p.g.worldRanks)
+	sizes, n := x.Sizes, len(p.d.worldRanks)
 	if len(sizes) < n {
 		if p.w.parts[half] == nil {
 			p.w.parts[half] = make([]int, n)
@@ -123,7 +118,7 @@ func (p *Pair) exchange(half int, x *Exchange) collectives.Call {
 		sizes = p.w.parts[half]
 		clear(sizes[copy(sizes, x.Sizes):])
 	}
-	timeout := epPort{p.g}.Timeout()
+	timeout := p.d.exchangeTimeout()
 	return collectives.Call{Kind: collectives.Exchange, InParts: sizes, Fill: x.Fill, Take: x.Take, Digest: x.Digest, Deadline: timeout}
 }
 
@@ -137,7 +132,7 @@ func (p *Pair) publish() bool {
 	if p.sent {
 		return false
 	}
-	if p.g.comm.Step(o, false) == collectives.Progress {
+	if p.d.comm.Step(o, false) == collectives.Progress {
 		return true
 	}
 	p.sent = o.Sent()
@@ -152,21 +147,21 @@ func (p *Pair) Dispatched(ctx context.Context) error {
 	if p.combining || p.taken {
 		return fmt.Errorf("%w: Dispatched was called before", ErrOutOfStep)
 	}
-	if err := p.g.lock.acquire(ctx); err != nil {
+	if err := p.d.lock.acquire(ctx); err != nil {
 		return err
 	}
-	defer p.g.release()
-	return p.end(ctx, p.g.stepAndRelock(ctx, func() bool { return p.step(&p.half, true) }, func() bool { return p.taken || p.w.done.Load() }, p.w))
+	defer p.d.release()
+	return p.end(ctx, p.d.stepAndRelock(ctx, func() bool { return p.step(&p.half, true) }, func() bool { return p.taken || p.w.done.Load() }, p.w))
 }
 
 // step advances the queue, and the half o for which the caller is waiting.
 func (p *Pair) step(o *collectives.Op, head bool) bool {
-	g := p.g
-	moved := g.pipe.advance()
+	d := p.d
+	moved := d.pipe.advance()
 	if p.w.done.Load() || o == &p.half && p.taken { // it may have ended in the last check before a sleep
 		return true
 	}
-	switch g.comm.Step(o, head) {
+	switch d.comm.Step(o, head) {
 	case collectives.Progress:
 		return true
 	case collectives.Done:
@@ -174,24 +169,24 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 			p.taken = true // the half is released only with the pair, since other hosts may still read it
 			return true
 		}
-		g.pipe.finish(p.w, nil)
-		if g.pipe.queue.isHead(p.w) {
-			g.pipe.pop()
+		d.pipe.finish(p.w, nil)
+		if d.pipe.queue.isHead(p.w) {
+			d.pipe.pop()
 		}
 		return true
 	case collectives.Moved:
-		_ = g.pipe.applyEpochs()
+		_ = d.pipe.applyEpochs()
 		return true
 	case collectives.Broken:
-		g.pipe.failOnGPUError(o.Err)
+		d.pipe.failOnGPUError(o.Err)
 		return true
 	case collectives.Mismatch:
-		if g.pipe.losses.failure() != nil {
-			g.pipe.finish(p.w, g.pipe.losses.failure())
-			g.pipe.queue.removeIf(func(w *Work) bool { return w == p.w })
+		if d.pipe.losses.failure() != nil {
+			d.pipe.finish(p.w, d.pipe.losses.failure())
+			d.pipe.queue.removeIf(func(w *Work) bool { return w == p.w })
 			return true
 		}
-		g.pipe.reportMismatch(o.Err)
+		d.pipe.reportMismatch(o.Err)
 	}
 	return moved
 }
@@ -201,21 +196,21 @@ func (p *Pair) StartCombine(ctx context.Context, x *Exchange) error {
 	if !p.taken || p.combining {
 		return fmt.Errorf("%w: combine before its dispatch was received, or twice", ErrOutOfStep)
 	}
-	g := p.g
-	if err := g.lock.acquire(ctx); err != nil {
+	d := p.d
+	if err := d.lock.acquire(ctx); err != nil {
 		return err
 	}
-	defer g.release()
-	if err := g.pipe.applyEpochs(); err != nil || p.w.done.Load() {
+	defer d.release()
+	if err := d.pipe.applyEpochs(); err != nil || p.w.done.Load() {
 		return p.end(ctx, err)
 	}
 	p.w.op.Call, p.w.op.Phase = p.exchange(1, x), 1
-	if err := g.comm.Start(&p.w.op, p.half.Seq, p.half.Ver); err != nil {
+	if err := d.comm.Start(&p.w.op, p.half.Seq, p.half.Ver); err != nil {
 		return err
 	}
 	p.combining, p.sent, p.w.started = true, false, 0
-	err := g.stepAndRelock(ctx, func() bool { return g.pipe.advance() }, func() bool { return p.w.op.Published() || p.w.done.Load() }, p.w)
-	g.pipe.publishOwedCombine()
+	err := d.stepAndRelock(ctx, func() bool { return d.pipe.advance() }, func() bool { return p.w.op.Published() || p.w.done.Load() }, p.w)
+	d.pipe.publishOwedCombine()
 	return p.end(ctx, err)
 }
 
@@ -225,22 +220,22 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 	if !p.combining && !p.w.done.Load() {
 		return Result{}, fmt.Errorf("%w: Combined before StartCombine", ErrOutOfStep)
 	}
-	g := p.g
-	if err := g.lock.acquire(ctx); err != nil {
+	d := p.d
+	if err := d.lock.acquire(ctx); err != nil {
 		return Result{}, err
 	}
-	defer g.release()
-	if g.pipe.applyEpochs() == nil && !p.w.done.Load() {
-		if first := g.pipe.queue.firstPair(); first != nil && first != p.w {
+	defer d.release()
+	if d.pipe.applyEpochs() == nil && !p.w.done.Load() {
+		if first := d.pipe.queue.firstPair(); first != nil && first != p.w {
 			return Result{}, fmt.Errorf("%w: operation %d must be combined before operation %d", ErrOutOfStep, first.op.Seq, p.w.op.Seq)
 		}
 	}
 	// Operations that were issued before the pair complete first.
-	err := g.stepAndRelock(ctx, func() bool { return p.step(&p.w.op, g.pipe.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
+	err := d.stepAndRelock(ctx, func() bool { return p.step(&p.w.op, d.pipe.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
 	res := p.w.res
 	err = p.end(ctx, err)
 	if err == nil {
-		g.pipe.queue.recyclePair(p)
+		d.pipe.queue.recyclePair(p)
 	}
 	return res, err
 }
@@ -258,13 +253,13 @@ func (p *Pair) what() string {
 // end returns the caller's error after a wait that ended with err. If ctx ended the wait, it aborts the group.
 func (p *Pair) end(ctx context.Context, err error) error {
 	if p.w.done.Load() {
-		return p.g.pipe.report(p.w)
+		return p.d.pipe.report(p.w)
 	}
 	if err == nil {
 		return nil
 	}
 	if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
-		return p.g.pipe.giveUp(fmt.Sprintf("%s %d", p.what(), p.w.op.Seq), err)
+		return p.d.pipe.giveUp(fmt.Sprintf("%s %d", p.what(), p.w.op.Seq), err)
 	}
 	return err
 }

@@ -132,19 +132,24 @@ func (p *pipeline) giveUp(what string, err error) error {
 	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, p.proc.rank, what, err)
 }
 
-// failAfter fails the operations after the cut.
+// failAfter fails the operations after the cut, and removes them from the queue.
 func (p *pipeline) failAfter(cut uint64, err error) {
-	p.queue.removeIf(func(w *Work) bool {
-		if w.op.Seq > cut {
-			p.finish(w, err)
-		}
-		return w.op.Seq > cut
-	})
-	p.publishOwedCombine()
+	p.failIf(func(w *Work) bool { return w.op.Seq > cut }, err)
 }
 
 // failAll fails all queued operations.
-func (p *pipeline) failAll(err error) { p.failAfter(0, err) }
+func (p *pipeline) failAll(err error) { p.failIf(func(*Work) bool { return true }, err) }
+
+func (p *pipeline) failIf(match func(*Work) bool, err error) {
+	p.queue.removeIf(func(w *Work) bool {
+		if !match(w) {
+			return false
+		}
+		p.finish(w, err)
+		return true
+	})
+	p.publishOwedCombine()
+}
 
 // pop removes the oldest operation, which has ended.
 func (p *pipeline) pop() {

@@ -20,7 +20,7 @@ func barrier() *collectives.Call { return &collectives.Call{Kind: collectives.Ba
 // awaitSleepingDriver waits until the group's driver sleeps.
 func awaitSleepingDriver(t testing.TB, g *Group) {
 	t.Helper()
-	require.Eventually(t, func() bool { return g.lock.asleep.Load() }, 10*time.Second, 100*time.Microsecond)
+	require.Eventually(t, func() bool { return g.driver.lock.asleep.Load() }, 10*time.Second, 100*time.Microsecond)
 }
 
 // Wait returns while another goroutine waits for a later operation, which the peer issues only after that return.
@@ -34,7 +34,7 @@ func TestWaitOnFinishedWork(t *testing.T) {
 			all(t, ws, func(w *World) error {
 				if w.Rank() == 1 {
 					if late {
-						require.Eventually(t, func() bool { return ws[0].lock.numWaiters.Load() == 1 }, 10*time.Second, time.Millisecond)
+						require.Eventually(t, func() bool { return ws[0].driver.lock.numWaiters.Load() == 1 }, 10*time.Second, time.Millisecond)
 					}
 					if _, err := w.Barrier(ctx); err != nil {
 						return err
@@ -101,7 +101,7 @@ func TestStartBehindAnother(t *testing.T) {
 			_, err := g.Barrier(ctx)
 			return err
 		})
-		require.Eventually(t, func() bool { return g.pipe.queue.issued() == n+2 }, 10*time.Second, time.Millisecond)
+		require.Eventually(t, func() bool { return g.driver.pipe.queue.issued() == n+2 }, 10*time.Second, time.Millisecond)
 		_, err := ws[1].Barrier(ctx)
 		require.NoError(t, err)
 		for i := range n {
@@ -176,7 +176,7 @@ func TestManyCallers(t *testing.T) {
 			}
 			w.mu.Lock()
 			defer w.mu.Unlock()
-			t := &w.lock
+			t := &w.driver.lock
 			t.mu.Lock()
 			defer t.mu.Unlock()
 			if len(t.waiters) != 0 || t.numWaiters.Load() != 0 || t.hasUrgentWaiters() || t.numPairWaiters.Load() != 0 {
@@ -275,7 +275,7 @@ func TestWaiterIsCancelled(t *testing.T) {
 	go func() { _, err := g.Barrier(short); first <- err }()
 	awaitSleepingDriver(t, g)
 	go func() { _, err := g.Barrier(ctx); second <- err }()
-	require.Eventually(t, func() bool { return g.pipe.queue.issued() == 2 && g.lock.numWaiters.Load() == 1 }, 10*time.Second, time.Millisecond)
+	require.Eventually(t, func() bool { return g.driver.pipe.queue.issued() == 2 && g.driver.lock.numWaiters.Load() == 1 }, 10*time.Second, time.Millisecond)
 	awaitSleepingDriver(t, g)
 	cancel()
 	require.ErrorIs(t, <-first, context.Canceled)
@@ -344,7 +344,7 @@ func TestAbortRefuses(t *testing.T) {
 				}
 				_, err = g.StartPair(ctx, &Exchange{})
 				require.ErrorIs(t, err, ErrFailed)
-				require.Zero(t, g.pipe.queue.issued())
+				require.Zero(t, g.driver.pipe.queue.issued())
 				var first *GroupFailed
 				for _, g := range gs {
 					_, err = g.Barrier(ctx)

@@ -61,3 +61,64 @@ func (p *progressWorker) park(alarm *time.Timer) bool {
 	}
 	return true
 }
+
+// progressLoop is the progress goroutine. It drives the operations that no caller waits for until the group is closed, and then fails
+// those that are left.
+func (d *driver) progressLoop() {
+	defer d.proc.guard()
+	d.runWorker()
+	d.lock.reacquire()
+	_ = d.pipe.applyEpochs()
+	d.release()
+}
+
+// runWorker steps the queue whenever it has operations and no caller wants the progress lock. It returns when the group is closed.
+func (d *driver) runWorker() {
+	alarm := time.NewTimer(dozeFor)
+	defer alarm.Stop()
+	for idle := true; ; {
+		if idle && !d.lock.worker.park(alarm) {
+			return
+		}
+		if d.lock.hasWaiters() || !d.lock.tryLock() {
+			d.lock.worker.setAwaitingLock(true)
+			// From here on, a driver that releases the lock wakes this goroutine. Try again, in case one has just done so.
+			if d.lock.hasWaiters() || !d.lock.tryLock() {
+				ok := d.lock.worker.park(alarm)
+				d.lock.worker.setAwaitingLock(false)
+				if !ok {
+					return
+				}
+				idle = false
+				continue
+			}
+			d.lock.worker.setAwaitingLock(false)
+		}
+		moved := d.backgroundStep()
+		idle = d.pipe.queue.empty()
+		d.release()
+		if !moved && !idle {
+			d.comm.Sleep(time.Millisecond, d.shouldStayAwake)
+		}
+	}
+}
+
+// shouldStayAwake is the progress goroutine's last check before it sleeps. A peer that moved before the sleep was announced does not
+// wake it.
+func (d *driver) shouldStayAwake() bool {
+	if d.lock.hasWaiters() || !d.lock.tryLockFair() {
+		return true
+	}
+	defer d.release()
+	return d.backgroundStep() || d.pipe.queue.empty()
+}
+
+// backgroundStep advances the queue by one step while no caller waits.
+func (d *driver) backgroundStep() (moved bool) {
+	moved = d.pipe.advance()
+	d.waiting.meterBackground(moved)
+	if !d.pipe.queue.empty() {
+		d.waiting.reportOverdue(d.proc.ground.Now(), d.pipe.queue.head())
+	}
+	return moved
+}

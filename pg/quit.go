@@ -56,13 +56,13 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 	if g.quitting.here.Load() {
 		return false, nil
 	}
-	if err := g.lock.acquire(ctx); err != nil {
+	if err := g.driver.lock.acquire(ctx); err != nil {
 		return false, err
 	}
-	abandoned = !g.pipe.queue.empty()
-	g.pipe.fatal = fmt.Errorf("%w: group %x", ErrClosed, g.id)
-	g.pipe.failAll(g.pipe.fatal)
-	g.release()
+	abandoned = !g.driver.pipe.queue.empty()
+	g.driver.pipe.fatal = fmt.Errorf("%w: group %x", ErrClosed, g.id)
+	g.driver.pipe.failAll(g.driver.pipe.fatal)
+	g.driver.release()
 	g.stop()
 	g.quitting.here.Store(true)
 	g.closedHere.Store(true)

@@ -40,7 +40,7 @@ func (w *Work) describe(c *flight.Call) {
 		parts = o.InParts
 	}
 	if o.Kind != collectives.AllToAll {
-		for r := 1; r < min(w.g.Size(), len(parts)); r++ {
+		for r := 1; r < min(w.d.numRanks(), len(parts)); r++ {
 			c.Uneven = c.Uneven || parts[r] != parts[0]
 		}
 	}

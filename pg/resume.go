@@ -22,18 +22,18 @@ import "context"
 //
 // In a Continue group Resume changes nothing, and returns what Active does.
 func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
-	if err := g.lock.acquire(ctx); err != nil {
+	if err := g.driver.lock.acquire(ctx); err != nil {
 		return Set{}, 0, err
 	}
-	defer g.release()
-	if err := g.pipe.applyEpochs(); err != nil {
+	defer g.driver.release()
+	if err := g.driver.pipe.applyEpochs(); err != nil {
 		return Set{}, 0, err
 	}
 	reported := g.reports.reportedEpoch()
-	g.pipe.resume(func(e *RankLost) bool { return e.Epoch <= reported })
-	at, before := g.pipe.losses.lastApplied()
-	if g.pipe.losses.lastAppliedIsPending() && at.epoch > g.reports.admitted.Load() {
+	g.driver.pipe.resume(func(e *RankLost) bool { return e.Epoch <= reported })
+	at, before := g.driver.pipe.losses.lastApplied()
+	if g.driver.pipe.losses.lastAppliedIsPending() && at.epoch > g.reports.admitted.Load() {
 		at = before // other survivors may not know of that loss yet
 	}
-	return at.active, at.epoch, g.pipe.losses.failure()
+	return at.active, at.epoch, g.driver.pipe.losses.failure()
 }

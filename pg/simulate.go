@@ -77,11 +77,11 @@ func (s *Seat) Shared(n int) []byte {
 // Serve runs one step of each group's progress goroutine, and reports whether anything moved.
 func (s *Seat) Serve() (moved bool) {
 	for _, g := range s.World.groups.all() {
-		if g.pipe.queue.empty() || !g.lock.tryLockFair() {
+		if g.driver.pipe.queue.empty() || !g.driver.lock.tryLockFair() {
 			continue
 		}
-		moved = g.backgroundStep() || moved
-		g.release()
+		moved = g.driver.backgroundStep() || moved
+		g.driver.release()
 	}
 	return moved
 }
@@ -108,9 +108,9 @@ func (s *Seat) Where() string {
 	b := fmt.Sprintf("waits in %v for slots %v", waitfor.Op{Group: x.Group, Seq: x.Seq}, x.Missing.Slots())
 	for _, g := range s.World.groups.all() {
 		v := g.comm.Current()
-		b += fmt.Sprintf("; group %x: version %d from %d, slots %v, done %d, issued %d, arrived %d", g.id, v.Epoch, v.From, v.Active.Slots(), g.comm.Done(), g.pipe.queue.lastSeq(), g.comm.Arrived())
-		if !g.pipe.queue.empty() {
-			o := &g.pipe.queue.head().op
+		b += fmt.Sprintf("; group %x: version %d from %d, slots %v, done %d, issued %d, arrived %d", g.id, v.Epoch, v.From, v.Active.Slots(), g.comm.Done(), g.driver.pipe.queue.lastSeq(), g.comm.Arrived())
+		if !g.driver.pipe.queue.empty() {
+			o := &g.driver.pipe.queue.head().op
 			b += fmt.Sprintf(", head %v %d of version %d", o.Kind, o.Seq, o.Ver.Epoch)
 		}
 	}

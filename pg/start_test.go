@@ -16,13 +16,13 @@ func TestStartWaitsForProgressLock(t *testing.T) {
 	ctx := within(t, 30*time.Second)
 	g := ws[0].Group
 	call := &collectives.Call{Kind: collectives.Barrier}
-	require.True(t, g.lock.tryLock()) // a call that does not end
+	require.True(t, g.driver.lock.tryLock()) // a call that does not end
 	begin := time.Now()
 	_, err := g.Start(call)
 	require.ErrorIs(t, err, context.DeadlineExceeded)
 	require.ErrorContains(t, err, "serry: nothing was issued: another call has blocked group 1 for 500ms")
 	require.Less(t, time.Since(begin), 5*time.Second)
-	require.Zero(t, g.pipe.queue.lastSeq())
+	require.Zero(t, g.driver.pipe.queue.lastSeq())
 
 	started := make(chan error, 1)
 	go func() { // the lock becomes free
@@ -33,15 +33,15 @@ func TestStartWaitsForProgressLock(t *testing.T) {
 		started <- err
 	}()
 	time.Sleep(20 * time.Millisecond)
-	g.release()
+	g.driver.release()
 	_, err = ws[1].Barrier(ctx)
 	require.NoError(t, err)
 	require.NoError(t, <-started)
 
-	require.True(t, g.lock.tryLock())
+	require.True(t, g.driver.lock.tryLock())
 	go func() { _, err := g.Start(call); started <- err }()
 	time.Sleep(20 * time.Millisecond)
 	require.NoError(t, ws[0].Close())
 	require.ErrorIs(t, <-started, ErrClosed)
-	g.release()
+	g.driver.release()
 }

@@ -18,15 +18,15 @@ const (
 )
 
 // drive advances the queue until w has ended or ctx has, and returns ctx's error. The progress lock is held before and after.
-func (g *Group) drive(ctx context.Context, w *Work) error {
-	return g.stepAndRelock(ctx, func() bool { return g.pipe.advance() }, func() bool { return w.done.Load() }, w)
+func (d *driver) drive(ctx context.Context, w *Work) error {
+	return d.stepAndRelock(ctx, func() bool { return d.pipe.advance() }, func() bool { return w.done.Load() }, w)
 }
 
 // stepAndRelock is stepUntil for a caller that needs the progress lock afterwards in any case.
-func (g *Group) stepAndRelock(ctx context.Context, step, done func() bool, w *Work) error {
-	held, err := g.stepUntil(ctx, step, done, w)
+func (d *driver) stepAndRelock(ctx context.Context, step, done func() bool, w *Work) error {
+	held, err := d.stepUntil(ctx, step, done, w)
 	if !held {
-		g.lock.reacquire()
+		d.lock.reacquire()
 	}
 	return err
 }
@@ -40,17 +40,17 @@ func (g *Group) stepAndRelock(ctx context.Context, step, done func() bool, w *Wo
 // A rank does not yield while all ranks on its core wait in the same operation. Together with reading the core number only every 16th
 // operation, that takes a 4-rank barrier on 2 cores from 6.3 to 4.3 µs. Small data in the header's page, caching peers' progress and
 // recording waits later each gained 3% or less.
-func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) (held bool, err error) {
+func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work) (held bool, err error) {
 	var since, first, turn time.Duration // first is when the wait began; since restarts after each handover
 	for n, moves := 0, 0; ; n++ {
 		moved := step()
 		if done() {
 			break
 		}
-		if g.lock.hasWaiters() && g.lock.shouldHandOver(&turn) {
-			g.trackIssue(w)
-			g.waiting.end()
-			if held, over, err := g.handOver(ctx, w); over || err != nil {
+		if d.lock.hasWaiters() && d.lock.shouldHandOver(&turn) {
+			d.trackIssue(w)
+			d.waiting.end()
+			if held, over, err := d.handOver(ctx, w); over || err != nil {
 				return held, err
 			}
 			since, turn = 0, 0
@@ -58,69 +58,69 @@ func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) 
 		}
 		if moved {
 			n, since, first = 0, 0, 0
-			g.waiting.clearShown()
+			d.waiting.clearShown()
 			moves++
 			if moves == longOperation {
-				g.waiting.enter(w, g.proc.ground.Now())
+				d.waiting.enter(w, d.proc.ground.Now())
 			}
 			if w.op.Copying() && ctx.Err() != nil {
-				g.waiting.end()
+				d.waiting.end()
 				return true, ctx.Err()
 			}
-			if g.canReceiveInline(w) {
+			if d.canReceiveInline(w) {
 				if err := ctx.Err(); err != nil {
-					g.waiting.end()
+					d.waiting.end()
 					return true, err
 				}
-				g.receiveInline(w)
+				d.receiveInline(w)
 			}
 			continue
 		}
 		if n == briefPolls {
-			g.trackIssue(w)
+			d.trackIssue(w)
 		}
-		if g.proc.canSpin() && n < spinSteps && !w.bulk() {
-			g.proc.ground.Spin()
+		if d.proc.canSpin() && n < spinSteps && !w.bulk() {
+			d.proc.ground.Spin()
 			continue
 		}
-		now := g.proc.ground.Now()
+		now := d.proc.ground.Now()
 		if since == 0 {
 			since = now
 			if first == 0 {
 				first = now
 			}
-			g.waiting.enter(w, now)
-			g.trackWait(w, first)
-			g.spreader.spread(&g.groupCore, g.pipe.queue.lastSeq(), now)
+			d.waiting.enter(w, now)
+			d.trackWait(w, first)
+			d.spreader.spread(d.groupCore, d.pipe.queue.lastSeq(), now)
 			if err := ctx.Err(); err != nil {
-				g.waiting.end()
+				d.waiting.end()
 				return true, err
 			}
 		}
-		g.waiting.reportOverdue(now, w)
-		if now-since < holdFor && !g.proc.canSpin() && w.pair == nil && g.comm.LastOfCore(&w.op) {
+		d.waiting.reportOverdue(now, w)
+		if now-since < holdFor && !d.proc.canSpin() && w.pair == nil && d.comm.LastOfCore(&w.op) {
 			continue // after a yield, the core would be in mid-switch when the last rank arrives
 		}
 		if now-since < yieldFor && !w.bulk() {
-			if g.proc.mesh == nil || !g.proc.mesh.PollRDMA() {
-				g.proc.ground.Yield()
+			if d.proc.mesh == nil || !d.proc.mesh.PollRDMA() {
+				d.proc.ground.Yield()
 			}
 			continue
 		}
-		g.ctxWaker.watch(ctx, &g.lock, g.comm)
+		d.ctxWaker.watch(ctx, &d.lock, d.comm)
 		if err := ctx.Err(); err != nil {
-			g.waiting.end()
+			d.waiting.end()
 			return true, err
 		}
-		g.waiting.show(w, first, now)
-		g.lock.setHolderAsleep(true) // from here on, new waiters wake this goroutine
-		d := sleepAtMost
-		if g.lock.hasPairWaiters() {
-			d = pairTimeSlice
+		d.waiting.show(w, first, now)
+		d.lock.setHolderAsleep(true) // from here on, new waiters wake this goroutine
+		limit := sleepAtMost
+		if d.lock.hasPairWaiters() {
+			limit = pairTimeSlice
 		}
-		g.comm.Sleep(d, func() bool { return step() || done() || ctx.Err() != nil || g.lock.hasUrgentWaiters() })
-		g.lock.setHolderAsleep(false)
+		d.comm.Sleep(limit, func() bool { return step() || done() || ctx.Err() != nil || d.lock.hasUrgentWaiters() })
+		d.lock.setHolderAsleep(false)
 	}
-	g.waiting.end()
+	d.waiting.end()
 	return true, nil
 }

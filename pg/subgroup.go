@@ -110,7 +110,7 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 		parts[i] = proposalBytes
 	}
 	out := make([]byte, proposalBytes*len(parts))
-	p = g.propose(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: parts})
+	p = g.driver.propose(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: parts})
 	b = groupOrigin{id: g.childID(p.seq, p.epoch), epoch: p.epoch, since: p.since}
 	if p.err != nil {
 		if p.alone && slices.Contains(ranks, g.proc.rank) && g.id != worldID { // giving up in the world's group evicts this rank instead
@@ -165,35 +165,29 @@ type subResult struct {
 }
 
 // propose is doSplit for the operation that creates a subgroup.
-func (g *Group) propose(ctx context.Context, call *collectives.Call) (p subResult) {
-	if g.aborted.Load() != nil {
-		p.err = g.awaitAbort(ctx)
-		if p.err != nil {
-			return p
-		}
-	}
-	p.err = g.lock.acquire(ctx)
+func (d *driver) propose(ctx context.Context, call *collectives.Call) (p subResult) {
+	p.err = d.enter(ctx)
 	if p.err != nil {
 		return p
 	}
-	defer g.release()
-	p.since = g.w.views.epoch()
-	w, err := g.issue(call, nil)
+	defer d.release()
+	p.since = d.views.epoch()
+	w, err := d.issue(call, nil)
 	if err != nil {
 		p.err = err
 		return p
 	}
 	p.seq, p.epoch = w.op.Seq, w.op.Ver.Epoch
-	err = g.drive(ctx, w)
+	err = d.drive(ctx, w)
 	switch {
 	case !w.done.Load():
 		p.alone, p.epoch = true, w.op.Ver.Epoch
-		p.err = g.pipe.giveUp(fmt.Sprintf("creating a group (operation %d)", p.seq), err)
+		p.err = d.pipe.giveUp(fmt.Sprintf("creating a group (operation %d)", p.seq), err)
 	case w.err != nil:
-		p.alone, p.err = w.err == g.pipe.fatal, g.pipe.report(w)
+		p.alone, p.err = w.err == d.pipe.fatal, d.pipe.report(w)
 	default:
 		p.epoch, p.active, p.ver = w.res.Epoch, w.res.Active, w.op.Ver
-		g.pipe.queue.recycleWork(w)
+		d.pipe.queue.recycleWork(w)
 	}
 	return p
 }
@@ -375,12 +369,12 @@ func (g *Group) Close(ctx context.Context) error {
 // stop marks the group as closed, wakes its callers, and ends the progress goroutine.
 func (g *Group) stop() {
 	if g.closed.CompareAndSwap(false, true) {
-		g.lock.worker.stop()
+		g.driver.lock.worker.stop()
 		g.comm.Wake()
 		g.messages.box.Wake()
-		if g.lock.tryLock() {
-			g.ctxWaker.stop()
-			g.release()
+		if g.driver.lock.tryLock() {
+			g.driver.ctxWaker.stop()
+			g.driver.release()
 		}
 	}
 }

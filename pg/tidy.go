@@ -79,10 +79,10 @@ func (g *Group) canFree() bool {
 // detachMemory makes later calls on a closed group stay away from its memory, which is about to be freed. It fails if the progress lock
 // is held.
 func (g *Group) detachMemory() bool {
-	if !g.lock.tryLock() {
+	if !g.driver.lock.tryLock() {
 		return false
 	}
-	defer g.release()
+	defer g.driver.release()
 	g.messages.box.Exclusive(g.comm.Hide)
 	return true
 }

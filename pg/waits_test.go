@@ -134,7 +134,7 @@ func TestThreadsAreNoDeadlock(t *testing.T) {
 			defer close(done)
 			close(waiting)
 			if w.Rank() == 0 {
-				for hasty.waiting.seq.Load() == 0 && ctx.Err() == nil {
+				for hasty.driver.waiting.seq.Load() == 0 && ctx.Err() == nil {
 					time.Sleep(time.Millisecond)
 				}
 			}

@@ -15,7 +15,7 @@ import (
 
 // Work is an asynchronous operation, send or receive. Its buffers belong to it until it has ended: see Wait and Done.
 type Work struct {
-	g         *Group
+	d         *driver
 	op        collectives.Op
 	pair      *Pair
 	started   time.Duration
@@ -56,7 +56,7 @@ func (w *Work) notifyListeners() {
 		}
 		go func() {
 			defer bug.Caught()
-			defer w.g.proc.guard()
+			defer w.d.proc.guard()
 			e.f()
 		}()
 	}
@@ -83,8 +83,8 @@ func (w *Work) Then(f func()) {
 
 // wakeWorker wakes a dozing progress goroutine, because a caller is interested in the operation's end but does not drive it.
 func (w *Work) wakeWorker() {
-	if w.msg == nil && w.g.lock.worker.isDozing() {
-		w.g.lock.worker.wake()
+	if w.msg == nil && w.d.lock.worker.isDozing() {
+		w.d.lock.worker.wake()
 	}
 }
 
@@ -134,25 +134,25 @@ func (w *Work) Cancel(why error) {
 // The errors are those of a blocking operation (see [Group]), and later calls return the same one. A send or receive has no Result. If
 // the world has ended and a Fill or Take callback does not return, Wait fails with context.DeadlineExceeded.
 func (w *Work) Wait(ctx context.Context) (Result, error) {
-	g := w.g
+	d := w.d
 	if w.msg != nil {
 		return w.res, w.waitMessage(ctx)
 	}
 	err := w.wait(ctx)
 	if w.done.Load() {
-		g.reports.collectiveFailed(w.err) // again: the program may have issued others since it failed
-		if _, ok := w.err.(*RankLost); !ok || g.opts.ManualResume {
+		d.reports.collectiveFailed(w.err) // again: the program may have issued others since it failed
+		if _, ok := w.err.(*RankLost); !ok || d.opts.ManualResume {
 			if w.err != nil {
-				g.proc.obs.recorder.Wait()
+				d.proc.obs.recorder.Wait()
 			}
 			return w.res, w.err
 		}
-		err = g.lock.acquire(ctx)
+		err = d.lock.acquire(ctx)
 		if err == nil { // returning the loss acknowledges it
-			defer g.release()
-			return w.res, g.pipe.report(w)
+			defer d.release()
+			return w.res, d.pipe.report(w)
 		}
-		if g.proc.overErr() != nil {
+		if d.proc.overErr() != nil {
 			return w.res, w.err
 		}
 	}
@@ -160,82 +160,25 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 }
 
 func (w *Work) wait(ctx context.Context) (err error) {
-	g := w.g
+	d := w.d
 	if w.done.Load() {
 		return nil
 	}
-	held := g.lock.tryLockFair()
+	held := d.lock.tryLockFair()
 	if !held {
-		held, err = g.lock.awaitLock(ctx, needEnd, w)
+		held, err = d.lock.awaitLock(ctx, needEnd, w)
 		if !held {
-			if err != nil && g.proc.overErr() != nil {
-				return g.releaseBuffers(ctx, w)
+			if err != nil && d.proc.overErr() != nil {
+				return d.releaseBuffers(ctx, w)
 			}
 			return err
 		}
 	}
 	defer func() {
 		if held {
-			g.release()
+			d.release()
 		}
 	}()
-	held, err = g.stepUntil(ctx, func() bool { return g.pipe.advance() }, w.done.Load, w)
+	held, err = d.stepUntil(ctx, func() bool { return d.pipe.advance() }, w.done.Load, w)
 	return err
-}
-
-// Start issues an operation without waiting for peers. The buffers and parts are as for Do, and belong to the Work until it has ended.
-//
-// Any number of operations may be outstanding, but only the first Options.Depth move data. If another goroutine drives the group, Start
-// waits for the end of its current step (see [Group]).
-//
-// If Start returns an error, nothing was issued. The error is a *collectives.ErrBadCall for invalid arguments, and ErrClosed, ErrEvicted
-// or ErrNoQuorum if the world has ended. It wraps context.DeadlineExceeded if a Fill or Take callback of another call has blocked the
-// group for Options.Timeout. Any other failure of the group is reported by the Work.
-func (g *Group) Start(call *collectives.Call) (*Work, error) {
-	if err := g.w.beginCall(); err != nil {
-		return nil, err
-	}
-	if err := g.acquireIn(g.opts.Timeout); err != nil {
-		return nil, err
-	}
-	defer g.release()
-	w := &Work{g: g, async: true}
-	w.op.Call = *call
-	if err := g.pipe.applyEpochs(); err != nil {
-		g.pipe.finish(w, err)
-		return w, nil
-	}
-	if e := g.pipe.losses.oldestPending(); e != nil {
-		g.pipe.finish(w, e)
-		return w, nil
-	}
-	if g.pipe.losses.failure() != nil {
-		g.pipe.finish(w, g.pipe.losses.failure())
-		return w, nil
-	}
-	if a := g.aborted.Load(); a != nil {
-		g.pipe.finish(w, a)
-		return w, nil
-	}
-	if err := w.setParts(nil); err != nil {
-		return nil, err
-	}
-	if err := g.pipe.begin(w); err != nil {
-		w.op.End()
-		return nil, err
-	}
-	w.kind, w.seq = call.Kind, w.op.Seq // copied, because op may be cleared when it ends
-	g.lock.worker.startOnce(func() { g.proc.ground.Go(g.progressLoop) })
-	g.pipe.advance()
-	if w.done.Load() && g.pipe.queue.empty() {
-		return w, nil
-	}
-	if !w.done.Load() {
-		g.trackIssue(w)
-	}
-	g.lock.worker.noteStart()
-	if !g.lock.worker.isDozing() || !g.pipe.canWait() {
-		g.lock.worker.wake()
-	}
-	return w, nil
 }
