@@ -2,7 +2,6 @@ package pg
 
 import (
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -25,7 +24,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 	for _, id := range groups {
 		g := w.groups.get(id)
 		if g == nil || g.quitting.departed.Load() {
-			if _, ok := w.missingGroups[id]; ok {
+			if w.router.isMissing(id) {
 				ds = append(ds, fault.GroupDone{Group: id, Done: []fault.Done{{Slot: w.proc.rank}}})
 			}
 			continue
@@ -82,12 +81,7 @@ func (h worldHost) Install(in fault.Install) {
 		}
 	}
 	w.mu.Unlock()
-	for _, id := range slices.Sorted(maps.Keys(w.missingGroups)) {
-		if failsIn(&in, id) {
-			delete(w.missingGroups, id)
-			w.proc.agent.Post(fault.Dropped{Group: id})
-		}
-	}
+	w.router.install(&in)
 	if telemetry.WorthDump(&in) {
 		w.proc.obs.recorder.Dump(in.View.Epoch, false, w.proc.ground.Now())
 	}
@@ -152,20 +146,5 @@ func (h worldHost) Data(from fault.ID, f *device.Frame) {
 		h.onNameFrame(from, f)
 		return
 	}
-	h.routes.Frame(from, f)
-}
-
-// route starts delivering frames to a new group, beginning with those that arrived before it existed. It runs on the event loop.
-func (w *World) route(g *Group) { w.routes.Add(g.id, g.worldRanks, g.onFrame) }
-
-func (g *Group) onFrame(rank int, f *device.Frame) {
-	switch {
-	case f.Kind == wire.KindQuit:
-		g.quitting.onQuit(g.worldRanks[rank], f.Version)
-	case g.quitting.departed.Load() || g.quitting.absent.Has(g.worldRanks[rank]): // fenced, like the frames of a rank that the world has lost
-	case f.Kind == wire.KindP2P:
-		g.messages.box.Frame(rank, f)
-	default:
-		g.comm.Frame(rank, f)
-	}
+	h.router.deliver(from, f)
 }

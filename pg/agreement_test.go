@@ -65,7 +65,7 @@ func TestGroupFailsIfOneMemberCannotCreateIt(t *testing.T) {
 			}
 			require.Eventually(t, func() bool {
 				n := make(chan int, 1)
-				ws[1].proc.agent.Do(func() { n <- len(ws[1].missingGroups) })
+				ws[1].proc.agent.Do(func() { n <- len(ws[1].router.missing) })
 				return <-n == 0
 			}, 5*time.Second, time.Millisecond)
 		})

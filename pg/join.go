@@ -256,6 +256,7 @@ func newWorld(cfg Config, eventCapacity int) *World {
 	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
 	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
+	w.router = router{proc: &w.proc, views: &w.views}
 	w.reports.world = &w.reports
 	return w
 }
@@ -312,7 +313,7 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 		for _, fg := range groups {
 			x, ok := opts[fg.ID]
 			if x.unknown {
-				if w.markMissing(fg.ID) {
+				if w.router.markMissing(fg.ID) {
 					w.proc.agent.Post(fault.Abort{Group: fg.ID, Reason: "every member that could describe the group to a joining rank has died"})
 				}
 				continue
@@ -365,7 +366,7 @@ func (w *World) addInitialGroup(fg fault.Group, x groupRecord, view *fault.View)
 		w.Group = g
 	}
 	w.groups.add(g, x.createdAt)
-	w.route(g)
+	w.router.add(g)
 	return nil
 }
 

@@ -64,7 +64,7 @@ func (w *World) Named(ctx context.Context, name string, ranks []int, opts Option
 	w.groups.setLastUse(name, use)
 	b := groupOrigin{id: w.namedID(name, use, first.ranks), use: use, epoch: first.epoch, since: first.epoch}
 	if err := first.differs(name, &mine); err != nil {
-		w.abandonGroup(b, first.ranks, err)
+		w.router.abandon(b, first.ranks, err)
 		return nil, err
 	}
 	return w.createNamed(ctx, name, b, &mine)
@@ -99,7 +99,7 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 			err = fmt.Errorf("rank %d has not learned of epoch %d in %v: %w", w.proc.rank, b.epoch, p.opts.Timeout, context.DeadlineExceeded)
 		}
 		if err != nil {
-			w.abandonGroup(b, p.ranks, err)
+			w.router.abandon(b, p.ranks, err)
 			return nil, errs.During(what, err)
 		}
 	}

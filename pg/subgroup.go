@@ -114,7 +114,7 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 	b = groupOrigin{id: g.childID(p.seq, p.epoch), epoch: p.epoch, since: p.since}
 	if p.err != nil {
 		if p.alone && slices.Contains(ranks, g.proc.rank) && g.id != worldID { // giving up in the world's group evicts this rank instead
-			g.w.abandonGroup(b, ranks, p.err)
+			g.w.router.abandon(b, ranks, p.err)
 		}
 		return b, p, p.err
 	}
@@ -201,12 +201,6 @@ func (b *groupOrigin) group(ranks []int) fault.Group {
 	return fg
 }
 
-// abandonGroup fails a group that the other members may create, but this process will not.
-func (w *World) abandonGroup(b groupOrigin, ranks []int, why error) {
-	fg := b.group(ranks)
-	w.proc.agent.Do(func() { w.failMissingGroup(fg, b.epoch, why) })
-}
-
 // create allocates a group and registers it with the membership protocol. Both happen on the event loop, so no view change can come
 // between them. ms are the members in b.epoch. Other members may have created the group earlier, so create also installs the cuts that
 // later view changes have for it.
@@ -235,7 +229,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 			}
 		}
 		if err != nil {
-			w.failMissingGroup(fg, b.epoch, err)
+			w.router.failMissing(fg, b.epoch, err)
 			return
 		}
 		n.nameUse = b.use
@@ -257,7 +251,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 		w.groups.add(n, b.createdAt) // only now may other goroutines find it
 		w.mu.Unlock()
 		w.proc.agent.Step(fault.Created{Group: fg, Epoch: b.epoch})
-		w.route(n)
+		w.router.add(n)
 	})
 	var end error
 	w.proc.ground.Await(ctx, loopTimeout, ch, w.proc.life.ended())
@@ -302,28 +296,6 @@ func (w *World) makeGroup(id uint64, ranks []int, opts Options, epoch uint64, ms
 		n, err = newGroup(w, id, ranks, opts, epoch, 0, ms)
 	}
 	return n, err
-}
-
-// failMissingGroup fails, on all members, a group that the others have and this process does not. It runs on the event loop.
-func (w *World) failMissingGroup(fg fault.Group, epoch uint64, why error) {
-	if w.markMissing(fg.ID) {
-		w.proc.agent.Step(fault.Created{Group: fg, Epoch: epoch})
-		w.proc.agent.Step(fault.Abort{Group: fg.ID, Reason: "it could not create the group: " + errs.Bare(why)})
-	}
-}
-
-// markMissing records that this process lacks a group that others have, and reports whether the group still has to be failed. Until it
-// is, this process reports a progress of 0 for it in view changes.
-func (w *World) markMissing(id uint64) bool {
-	w.routes.Remove(id)
-	if w.views.hasFailed(id) {
-		return false
-	}
-	if w.missingGroups == nil {
-		w.missingGroups = map[uint64]struct{}{}
-	}
-	w.missingGroups[id] = struct{}{}
-	return true
 }
 
 // closeWait is how long Close waits for the members on other hosts to complete it too.

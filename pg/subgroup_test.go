@@ -91,7 +91,7 @@ func requireNoMissingGroups(t *testing.T, w *World) {
 	require.Eventually(t, func() bool {
 		var n int
 		done := make(chan struct{})
-		w.proc.agent.Do(func() { n = len(w.missingGroups); close(done) })
+		w.proc.agent.Do(func() { n = len(w.router.missing); close(done) })
 		<-done
 		return n == 0
 	}, 10*time.Second, time.Millisecond)

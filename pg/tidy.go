@@ -58,7 +58,7 @@ func (w *World) tidy() (more bool) {
 			more = true // a caller holds the progress lock
 		default:
 			w.groups.remove(g.id)
-			w.routes.Remove(g.id)
+			w.router.remove(g.id)
 			g.releaseGPUsLater()
 			g.comm.Release(!g.quitting.departed.Load())
 			g.track.Close()

@@ -5,7 +5,6 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault/agent"
-	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/witness"
 )
@@ -16,15 +15,14 @@ const worldID = 1
 // World is this process's membership. Its embedded Group has all ranks. Create it with [Join].
 type World struct {
 	*Group
-	proc          process
-	noTakeover    bool // never replaces a live member (Config.Rejoin is off)
-	arena         *collectives.Arena
-	words         []byte
-	vote          agent.Vote // nil: the world has no witness
-	joined        Joined
-	registration  sync.WaitGroup      // the goroutine of keepRegistered
-	routes        demux.Groups        // belongs to the event loop
-	missingGroups map[uint64]struct{} // see markMissing; belongs to the event loop
+	proc         process
+	noTakeover   bool // never replaces a live member (Config.Rejoin is off)
+	arena        *collectives.Arena
+	words        []byte
+	vote         agent.Vote // nil: the world has no witness
+	joined       Joined
+	router       router
+	registration sync.WaitGroup // the goroutine of keepRegistered
 
 	// mu makes a view change, or the creation of a group, appear as one step to a scrape of the metrics. It also guards witness.
 	mu      sync.Mutex
