@@ -77,7 +77,7 @@ func (h worldHost) Install(in fault.Install) {
 	}
 	for _, m := range in.Lost {
 		if p, ok := w.peers.remove(m.ID).(*mesh.Peer); ok && p.Arena() != nil {
-			w.unmap.add(p, w.proc.ground.Now())
+			w.keeper.unmapTimer.add(p, w.proc.ground.Now())
 		}
 	}
 	w.mu.Unlock()
@@ -91,7 +91,7 @@ func (h worldHost) Install(in fault.Install) {
 	}
 	w.registers.install(&in)
 	w.Group.size.Store(int64(in.View.Size))
-	w.tidyTimer.set(w.proc.ground.Now() + 100*time.Millisecond)
+	w.keeper.tidyTimer.set(w.proc.ground.Now() + 100*time.Millisecond)
 	e := eventOf(&in)
 	if len(in.Joined) > 0 {
 		w.gate.install(in.At, e.Joined)
@@ -147,4 +147,20 @@ func (h worldHost) Data(from fault.ID, f *device.Frame) {
 		return
 	}
 	h.router.deliver(from, f)
+}
+
+// Idle implements agent.Host.
+func (h worldHost) Idle(now time.Duration) (next time.Duration) {
+	if h.Group == nil { // not a member yet
+		return 0
+	}
+	return h.keeper.run(now)
+}
+
+// Unmap plans a collection for a joiner that died before its admission. The agent calls it.
+func (h worldHost) Unmap(joiner agent.Peer) {
+	if p, ok := joiner.(*mesh.Peer); ok && p.SameHost() {
+		h.keeper.unmapTimer.add(p, h.proc.ground.Now())
+		h.proc.ground.Post()
+	}
 }

@@ -105,7 +105,7 @@ func (p epPort) Drain(ctx context.Context) {
 			return
 		}
 		if ctx.Err() != nil || w.proc.ground.Now() > end || p.g.comm.Failed() || p.g.aborted.Load() != nil {
-			w.proc.agent.Do(func() { w.tidyTimer.set(w.proc.ground.Now() + tidyEvery) })
+			w.proc.agent.Do(func() { w.keeper.tidyTimer.set(w.proc.ground.Now() + tidyEvery) })
 			return
 		}
 	}

@@ -81,14 +81,14 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 		g.reports = &lossReports{world: &w.reports}
 	}
 	g.driver.groupCore = &g.groupCore
-	g.driver.pipe = pipeline{groupCore: &g.groupCore, lock: &g.driver.lock, gate: &w.gate, acks: &w.ackTimer, messages: &g.messages}
+	g.driver.pipe = pipeline{groupCore: &g.groupCore, lock: &g.driver.lock, gate: &w.gate, acks: &w.keeper.ackTimer, messages: &g.messages}
 	g.driver.pipe.losses.init(comm.Current())
 	g.reports.admitted.Store(g.driver.pipe.losses.newest().Epoch)
 	g.driver.pipe.queue.setSeq(done)
 	g.driver.waiting = waitReporter{groupCore: &g.groupCore, queue: &g.driver.pipe.queue, quitting: &g.quitting}
-	g.quitting.groupCore, g.quitting.peers, g.quitting.timer = &g.groupCore, &w.peers, &w.tidyTimer
+	g.quitting.groupCore, g.quitting.peers, g.quitting.timer = &g.groupCore, &w.peers, &w.keeper.tidyTimer
 	g.driver.lock.init(g.proc, comm.Wake)
-	g.messages.open(&g.groupCore, w.requestRetry)
+	g.messages.open(&g.groupCore, w.keeper.requestRetry)
 	g.track = w.newTrack(g, g.driver.pipe.losses.newest())
 	return g, nil
 }

@@ -256,6 +256,7 @@ func newWorld(cfg Config, eventCapacity int) *World {
 	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
 	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
+	w.keeper = housekeeper{proc: &w.proc, groups: w.groups, router: &w.router}
 	w.router = router{proc: &w.proc, views: &w.views}
 	w.reports.world = &w.reports
 	return w

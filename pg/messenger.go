@@ -67,13 +67,6 @@ func (m *messenger) resume(log *lossLog) {
 	m.box.Resume(log.epoch(), func() { m.at.Store(at) })
 }
 
-// requestRetry asks the event loop to resend the frames that met a full link.
-func (w *World) requestRetry() {
-	if w.retryTimer.request() {
-		w.proc.ground.Post()
-	}
-}
-
 // messagePosition is the epoch that sends and receives are in: the latest, or the one before a loss that has not been reported. It is
 // immutable once the messenger points to it.
 type messagePosition struct {

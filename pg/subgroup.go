@@ -292,7 +292,7 @@ func isClosed(ch <-chan struct{}) bool {
 func (w *World) makeGroup(id uint64, ranks []int, opts Options, epoch uint64, ms []collectives.Member) (*Group, error) {
 	n, err := newGroup(w, id, ranks, opts, epoch, 0, ms)
 	if err != nil {
-		w.tidy()
+		w.keeper.tidy()
 		n, err = newGroup(w, id, ranks, opts, epoch, 0, ms)
 	}
 	return n, err
@@ -328,7 +328,7 @@ func (g *Group) Close(ctx context.Context) error {
 	g.closedHere.Store(true)
 	g.proc.agent.Do(func() {
 		g.comm.Tell()
-		g.w.tidyTimer.set(g.proc.ground.Now())
+		g.w.keeper.tidyTimer.set(g.proc.ground.Now())
 	})
 	if err == nil && g.comm.Remote() { // so that the next new group can reuse the memory
 		for end := g.proc.ground.Now() + closeWait; !g.comm.Finished() && ctx.Err() == nil && g.proc.ground.Now() < end; {

@@ -5,7 +5,6 @@ import (
 	"time"
 	"weak"
 
-	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/mesh"
 )
 
@@ -29,14 +28,6 @@ func (t *unmapTimer) add(p *mesh.Peer, now time.Duration) {
 	t.lost, t.pause = append(t.lost, weak.Make(p)), firstCollection
 	if t.at == 0 || t.at > now+t.pause {
 		t.at = now + t.pause
-	}
-}
-
-// Unmap plans a collection for a joiner that died before its admission. The agent calls it.
-func (h worldHost) Unmap(joiner agent.Peer) {
-	if p, ok := joiner.(*mesh.Peer); ok && p.SameHost() {
-		h.unmap.add(p, h.proc.ground.Now())
-		h.proc.ground.Post()
 	}
 }
 

@@ -35,11 +35,8 @@ type World struct {
 	reports    lossReports // of the embedded Group; it exists before the Group does
 	gate       admissionGate
 
-	registers  registry
-	ackTimer   ackTimer
-	tidyTimer  tidyTimer
-	retryTimer retryTimer
-	unmap      unmapTimer
+	keeper    housekeeper
+	registers registry
 }
 
 // Joined describes how this process became a member.
