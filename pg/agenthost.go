@@ -143,7 +143,7 @@ func (h worldHost) Left(last bool) {
 // Data implements agent.Host.
 func (h worldHost) Data(from fault.ID, f *device.Frame) {
 	if f.Kind == wire.KindName {
-		h.onNameFrame(from, f)
+		h.registers.onFrame(from, f)
 		return
 	}
 	h.router.deliver(from, f)

@@ -257,6 +257,7 @@ func newWorld(cfg Config, eventCapacity int) *World {
 	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
 	w.keeper = housekeeper{proc: &w.proc, groups: w.groups, router: &w.router}
+	w.registers = registry{proc: &w.proc, views: &w.views, peers: &w.peers}
 	w.router = router{proc: &w.proc, views: &w.views}
 	w.reports.world = &w.reports
 	return w

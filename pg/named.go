@@ -57,7 +57,7 @@ func (w *World) Named(ctx context.Context, name string, ranks []int, opts Option
 	defer w.gate.unblock()
 	use := w.nextUse(name)
 	mine.epoch = w.views.epoch()
-	first, err := w.agreeOnProposal(ctx, registerKey{w.namedID(name, use, nil), use}, mine)
+	first, err := w.registers.agree(ctx, registerKey{w.namedID(name, use, nil), use}, mine)
 	if err != nil {
 		return nil, errs.During(fmt.Sprintf("new group %q", name), err)
 	}

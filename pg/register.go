@@ -27,6 +27,10 @@ import (
 // A replacement's register is empty, so an agreement must not span an admission. No joiner is admitted while a process is in Named, and
 // use numbers restart after each admission.
 type registry struct {
+	proc  *process
+	views *viewHistory
+	peers *peerTable
+
 	held map[registerKey][]byte // the registers; they belong to the event loop
 
 	mu     sync.Mutex
@@ -49,12 +53,12 @@ const flagFound = 1
 // evictionHeartbeats is how many heartbeat limits it may take to find a late rank and evict it.
 const evictionHeartbeats = 5
 
-// agreeOnProposal visits the members' registers, and returns the agreed proposal. If it finds one with different ranks, it returns that
+// agree visits the members' registers, and returns the agreed proposal. If it finds one with different ranks, it returns that
 // at once. Carrying it on would let it bypass the registers of its own members.
-func (w *World) agreeOnProposal(ctx context.Context, key registerKey, mine proposal) (proposal, error) {
-	p, due := mine, w.proc.ground.Now()+mine.opts.Timeout
+func (r *registry) agree(ctx context.Context, key registerKey, mine proposal) (proposal, error) {
+	p, due := mine, r.proc.ground.Now()+mine.opts.Timeout
 	for _, rank := range mine.ranks {
-		found, err := w.offer(ctx, key, rank, p.encode(), due)
+		found, err := r.offer(ctx, key, rank, p.encode(), due)
 		if found != nil {
 			p, err = decodeProposal(found)
 		}
@@ -71,38 +75,38 @@ func (w *World) agreeOnProposal(ctx context.Context, key registerKey, mine propo
 // offer offers a value to a rank's register, and returns the register's contents, or nil if the rank has no member. A rank that has not
 // answered by due is reported as late, as in an operation. It may escape eviction, if it is also waiting for us over a link that stays
 // full. offer then gives up.
-func (w *World) offer(ctx context.Context, key registerKey, rank int, value []byte, due time.Duration) ([]byte, error) {
-	r, o := &w.registers, &offer{key: key, to: rank, answered: make(chan struct{})}
+func (r *registry) offer(ctx context.Context, key registerKey, rank int, value []byte, due time.Duration) ([]byte, error) {
+	o := &offer{key: key, to: rank, answered: make(chan struct{})}
 	r.add(o)
 	defer r.answer(func(x *offer) bool { return x == o }, nil)
-	end := max(due, w.proc.ground.Now()) + evictionHeartbeats*max(w.proc.cfg.HeartbeatLimit, 2*overdueInterval)
+	end := max(due, r.proc.ground.Now()) + evictionHeartbeats*max(r.proc.cfg.HeartbeatLimit, 2*overdueInterval)
 	for again := false; !isClosed(o.answered); again = true { // resend, since a link may have been full
-		if err := cmp.Or(w.proc.overErr(), ctx.Err()); err != nil {
+		if err := cmp.Or(r.proc.overErr(), ctx.Err()); err != nil {
 			return nil, err
 		}
-		if w.proc.ground.Now() > end {
+		if r.proc.ground.Now() > end {
 			return nil, fmt.Errorf("it is a member, but does not respond: %w", context.DeadlineExceeded)
 		}
-		late := again && w.proc.ground.Now() >= due
-		w.proc.agent.Do(func() { w.sendOffer(o, value, late) })
-		w.proc.ground.Await(ctx, overdueInterval, o.answered, w.proc.life.ended())
+		late := again && r.proc.ground.Now() >= due
+		r.proc.agent.Do(func() { r.sendOffer(o, value, late) })
+		r.proc.ground.Await(ctx, overdueInterval, o.answered, r.proc.life.ended())
 	}
 	return o.found, nil
 }
 
 // sendOffer sends an offer to the current member of its rank. It runs on the event loop, so the view cannot change meanwhile.
-func (w *World) sendOffer(o *offer, value []byte, late bool) {
+func (r *registry) sendOffer(o *offer, value []byte, late bool) {
 	if isClosed(o.answered) {
 		return
 	}
-	ms := w.peers.membersOf([]int{o.to}, w.views.current(), Set{})
+	ms := r.peers.membersOf([]int{o.to}, r.views.current(), Set{})
 	if len(ms) == 0 {
-		w.registers.answer(func(x *offer) bool { return x == o }, nil)
+		r.answer(func(x *offer) bool { return x == o }, nil)
 		return
 	}
-	w.sendName(fault.ID{Slot: o.to, Inc: ms[0].Inc}, o.key, 0, value)
-	if late && o.to != w.proc.rank {
-		w.proc.agent.Step(o.wait())
+	r.send(fault.ID{Slot: o.to, Inc: ms[0].Inc}, o.key, 0, value)
+	if late && o.to != r.proc.rank {
+		r.proc.agent.Step(o.wait())
 	}
 }
 
@@ -113,26 +117,26 @@ func (o *offer) wait() fault.Overdue {
 	return x
 }
 
-func (w *World) sendName(to fault.ID, key registerKey, flags uint8, value []byte) {
+func (r *registry) send(to fault.ID, key registerKey, flags uint8, value []byte) {
 	f := device.Frame{Payload: value}
 	f.Kind, f.Flags, f.Group, f.Seq = wire.KindName, flags, key.id, key.use
 	f.Length, f.Total = uint32(len(value)), uint64(len(value))
-	if to.Slot == w.proc.rank {
-		w.onNameFrame(to, &f)
-	} else if p := w.peers.get(to); p != nil {
+	if to.Slot == r.proc.rank {
+		r.onFrame(to, &f)
+	} else if p := r.peers.get(to); p != nil {
 		_ = p.Send(&f) // offer resends after an error
 	}
 }
 
-// onNameFrame handles an offer or its answer. It runs on the event loop.
-func (w *World) onNameFrame(from fault.ID, f *device.Frame) {
-	r, key := &w.registers, registerKey{f.Group, f.Seq}
+// onFrame handles an offer or its answer. It runs on the event loop.
+func (r *registry) onFrame(from fault.ID, f *device.Frame) {
+	key := registerKey{f.Group, f.Seq}
 	value := append([]byte{}, f.Payload...)
 	if f.Flags == flagFound {
 		r.answer(func(o *offer) bool { return o.key == key && o.to == from.Slot }, value)
 		return
 	}
-	w.sendName(from, key, flagFound, r.keepFirst(key, value))
+	r.send(from, key, flagFound, r.keepFirst(key, value))
 }
 
 // keepFirst stores value in a register if that is empty, and returns the register's contents. It runs on the event loop.

@@ -155,13 +155,13 @@ func TestNamedOvertaken(t *testing.T) {
 		of := func(r int) proposal { return proposal{epoch: uint64(r + 1), by: r, opts: x.opts, ranks: x.slots} }
 		slow := of(1)
 		for slot := range 2 {
-			_, err := x.ws[1].offer(x.ctx, key, slot, slow.encode(), x.ws[1].proc.ground.Now()+x.opts.Timeout)
+			_, err := x.ws[1].registers.offer(x.ctx, key, slot, slow.encode(), x.ws[1].proc.ground.Now()+x.opts.Timeout)
 			require.NoError(t, err)
 		}
-		fast, err := x.ws[0].agreeOnProposal(x.ctx, key, of(0))
+		fast, err := x.ws[0].registers.agree(x.ctx, key, of(0))
 		require.NoError(t, err)
 		closeAndAwaitLoss(t, x.ws, 2)
-		slow, err = x.ws[1].agreeOnProposal(x.ctx, key, slow)
+		slow, err = x.ws[1].registers.agree(x.ctx, key, slow)
 		require.NoError(t, err)
 		require.Equal(t, fast, slow)
 	})
