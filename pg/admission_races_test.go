@@ -51,13 +51,13 @@ func TestJoinerWithSilentMember(t *testing.T) {
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
 	_ = w.proc.cfg.setDefaults() // this test uses no rendezvous
 	w.proc.ground, w.proc.agent = q, agent.New(q, worldHost{w}, w.proc.cfg.Log)
-	_, err := w.requestAdmission(t.Context(), silent{}, fault.Member{}, &answers{})
+	_, err := (&joiner{proc: &w.proc, answers: &answers{}}).requestAdmission(t.Context(), silent{})
 	require.ErrorContains(t, err, "rank 0 does not respond")
 	require.Less(t, q.now, time.Second)
 
 	m := &fault.Welcome{Gained: slots.Of(1), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 1)}}}
 	m.View.Members = []fault.Member{{ID: fault.ID{Slot: 0, Inc: 1}, Nonce: fault.Nonce{1}}, {ID: fault.ID{Slot: 1, Inc: 1}}}
-	require.ErrorIs(t, w.askOptions(t.Context(), m, fault.Member{}, map[uint64]groupRecord{}, &answers{}), ErrEvicted)
+	require.ErrorIs(t, (&joiner{proc: &w.proc, answers: &answers{}}).askOptions(t.Context(), m, map[uint64]groupRecord{}), ErrEvicted)
 }
 
 // Only rank 0 knows a group, and it dies during the admission. The other members name it as a suspect when they ask for the joiner's
@@ -81,7 +81,7 @@ func TestJoinerDoesNotWaitForSuspect(t *testing.T) {
 	_ = w.proc.cfg.setDefaults() // this test uses no rendezvous
 	w.proc.ground, w.proc.agent = q, agent.New(q, worldHost{w}, w.proc.cfg.Log)
 	m, opts := &fault.Welcome{View: view, Gained: slots.Of(2), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 2)}}}, map[uint64]groupRecord{}
-	require.NoError(t, w.askOptions(t.Context(), m, fault.Member{}, opts, as))
+	require.NoError(t, (&joiner{proc: &w.proc, answers: as}).askOptions(t.Context(), m, opts))
 	require.True(t, opts[7].unknown)
 	require.Less(t, q.now, time.Second)
 }
@@ -109,7 +109,7 @@ func TestJoinerAsksMemberThatAdmittedIt(t *testing.T) {
 	w.proc.agent.Linked(other)
 	as := &answers{}
 	as.put(answer{from: other.nonce})
-	_, err := w.requestAdmission(t.Context(), one, fault.Member{}, as)
+	_, err := (&joiner{proc: &w.proc, answers: as}).requestAdmission(t.Context(), one)
 	require.Error(t, err)
 	w.proc.agent.Tick(0)
 	require.Positive(t, one.sent)
@@ -123,7 +123,7 @@ func TestJoinerDoesNotWaitForDeadMember(t *testing.T) {
 	w.proc.ground, w.proc.log = &silentGround{}, slog.New(slog.DiscardHandler)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	w.connectMembers(ctx, nil)
+	(&joiner{proc: &w.proc}).connectMembers(ctx, nil)
 	require.NoError(t, ctx.Err())
 }
 
@@ -142,7 +142,7 @@ func TestJoinersThatCannotReachEachOther(t *testing.T) {
 	for slot, most := range map[int]time.Duration{1: 2 * connectTimeout, 2: connectTimeout} {
 		w, f := newWorld(Config{Rank: slot, Log: slog.New(slog.DiscardHandler)}, 1), &unreachableGround{}
 		w.proc.ground = f
-		err := w.connectMembers(t.Context(), ms)
+		err := (&joiner{proc: &w.proc}).connectMembers(t.Context(), ms)
 		require.ErrorIs(t, err, ErrEvicted)
 		require.ErrorContains(t, err, fmt.Sprintf("admitted as rank %d, but rank %d is unreachable", slot, 3-slot))
 		require.Equal(t, most, f.now)

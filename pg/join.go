@@ -101,7 +101,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return fail("rendezvous", err)
 	}
 	differs := w.proc.cfg.reconcile(&t.Identity, !t.Founds, &given)
-	w.proc.identity, w.proc.cfg.Capacity, w.noTakeover = t.Identity, t.Capacity, !cfg.Rejoin
+	w.proc.identity, w.proc.cfg.Capacity = t.Identity, t.Capacity
 	if differs != nil && (t.Founds || cfg.Rejoin) { // otherwise the mismatch matters only if a member is alive
 		return fail("rendezvous", differs)
 	}

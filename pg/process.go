@@ -1,7 +1,6 @@
 package pg
 
 import (
-	"context"
 	"log/slog"
 	"sync/atomic"
 
@@ -40,13 +39,6 @@ func (p *process) id() fault.ID { return fault.ID{Slot: p.rank, Inc: p.inc} }
 // peerByNonce returns the peer with a nonce, or nil. A peer is found as soon as its handshake is complete here. A joiner considers
 // itself linked from then on, so a view with it may arrive before the event loop has the connection.
 func (p *process) peerByNonce(n fault.Nonce) Peer { return p.ground.Peer(mesh.Nonce(n)) }
-
-// link is Ground.Link with a timeout.
-func (p *process) link(ctx context.Context, ms []fault.Member) error {
-	ctx, cancel := context.WithTimeout(ctx, bootstrap.LinkTime)
-	defer cancel()
-	return p.ground.Link(ctx, ms)
-}
 
 // overErr returns why the membership has ended, or nil.
 func (p *process) overErr() error { return p.life.err() }

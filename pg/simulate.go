@@ -14,9 +14,9 @@ import (
 // Seat is one process of a simulated world. The simulation runs the World's callers and the Agent's event loop. Everything above the
 // Ground is production code, except for how processes find each other in Join.
 type Seat struct {
-	World   *World
-	Agent   *agent.Agent
-	answers *answers // from all members that it has asked to join
+	World  *World
+	Agent  *agent.Agent
+	joiner *joiner // kept between the calls of Join
 }
 
 // Simulate creates a process on the given Ground that is not a member yet. words are its host's control words, world identifies the
@@ -52,19 +52,20 @@ func (s *Seat) Found(ctx context.Context, view fault.View) error {
 // Join asks a linked member for admission, and returns nil once this process is a member.
 func (s *Seat) Join(ctx context.Context, by Peer, me fault.Member) error {
 	w := s.World
-	if s.answers == nil {
-		s.answers = w.collectAnswers()
+	if s.joiner == nil {
+		s.joiner = newJoiner(&w.proc, true)
 	}
-	answers := s.answers
-	m, err := w.requestAdmission(ctx, by, me, answers)
+	j := s.joiner
+	j.me = me
+	m, err := j.requestAdmission(ctx, by)
 	if err != nil {
 		return err
 	}
 	w.proc.rank, w.proc.inc = m.Self.Slot, m.Self.Inc
-	if err := w.connectMembers(ctx, m.View.Members); err != nil {
+	if err := j.connectMembers(ctx, m.View.Members); err != nil {
 		return err
 	}
-	return w.becomeMember(ctx, m, me, answers)
+	return w.becomeMember(ctx, m, j)
 }
 
 // Shared is like World.Alloc, for memory that lives as long as the Ground's arena. It returns nil if there is no room.

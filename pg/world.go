@@ -16,7 +16,6 @@ const worldID = 1
 type World struct {
 	*Group
 	proc         process
-	noTakeover   bool // never replaces a live member (Config.Rejoin is off)
 	arena        *collectives.Arena
 	words        []byte
 	vote         agent.Vote // nil: the world has no witness
