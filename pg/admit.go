@@ -6,12 +6,17 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// Admit is a Boundary for a program that wants certain world ranks back, and polls for them in a loop or in each step. Joiners are
-// admitted only if there is one for each of the given ranks that has no member. All members then see the admission at the same point of
-// the program. Admit returns those of the ranks that have a member. If some have none, it also includes those whose joiner is still
-// waiting.
+// Admit is a Boundary for a program that wants certain world ranks back, and polls for them in a loop or in each step. It returns those
+// of the given ranks that are ready:
 //
-// All members must call it at the same points, like Boundary. Repeated calls with no operation in between count as one point, so each
+//   - If each rank has a member or a waiting joiner, Admit waits in the Boundary. If the joiners are admitted there, it returns all the
+//     ranks, on every member at the same point of the program. Otherwise it returns those that have a member.
+//   - If a rank has neither, Admit returns at once and admits no joiner. It returns the ranks that have a member or a waiting joiner.
+//
+// Only the admission is agreed. Any other result shows this rank's own view, like Active, so it may still include a rank that has just
+// died.
+//
+// All members must call Admit at the same points, like Boundary. Repeated calls with no operation in between count as one point, so each
 // member may poll at its own pace. If a member does not arrive, the others wait for some seconds, and no joiner is admitted.
 func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 	n, again := w.boundaries.enterAdmit()

@@ -2,7 +2,6 @@ package pg
 
 import (
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/serry-project/serry/collectives"
@@ -29,7 +28,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 			}
 			continue
 		}
-		d := fault.GroupDone{Group: id, Issued: g.comm.Reached(g.driver.pipe.queue.issued()), Owes: g.comm.Owes()}
+		d := fault.GroupDone{Group: id, Issued: g.comm.Reached(g.driver.issued()), Owes: g.comm.Owes()}
 		alive := w.peers.running(g.comm.Members(g.comm.Current()))
 		done := g.comm.CloseWord(epoch, alive.Has)
 		done[g.rank] = max(done[g.rank], g.comm.Left(alive.Has))
@@ -99,27 +98,6 @@ func (h worldHost) Install(in fault.Install) {
 	w.proc.obs.showView(w.proc.id(), &in)
 	w.proc.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
 	w.proc.obs.events.put(e)
-}
-
-// failedGroupChange returns the cut and the remaining members of a failed group that has lost members in this view change. The protocol
-// issues no more cuts for such a group, but it must stop keeping data for the lost. ms is nil if nothing changes.
-func (g *groupCore) failedGroupChange(in *fault.Install) (c fault.Cut, ms []collectives.Member) {
-	v := g.comm.Current()
-	if v.Fail == "" || cuts(in, g.id) {
-		return c, nil
-	}
-	all := g.comm.Members(v)
-	ms = slices.DeleteFunc(slices.Clone(all), func(m collectives.Member) bool {
-		return slices.ContainsFunc(in.Lost, func(l fault.Member) bool { return l.Slot == m.Slot && l.Inc == m.Inc })
-	})
-	if len(ms) == len(all) {
-		return c, nil
-	}
-	return fault.Cut{Group: g.id, Seq: v.From, Fail: v.Fail}, ms
-}
-
-func cuts(in *fault.Install, group uint64) bool {
-	return slices.ContainsFunc(in.Cuts, func(c fault.Cut) bool { return c.Group == group })
 }
 
 // Over implements agent.Host.

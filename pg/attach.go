@@ -3,7 +3,6 @@ package pg
 import (
 	"encoding/binary"
 	"fmt"
-	"slices"
 )
 
 // groupRecord is what a joiner needs to create one of its rank's groups. The members send it ahead of the program's attached bytes:
@@ -19,31 +18,9 @@ type groupRecord struct {
 	use       uint64 // Group.nameUse
 	opts      Options
 	losses    []*RankLost
-	hosts     []uint64 // Group.hosts
-	state     []byte   // Group.joinerState
+	hosts     []uint64 // epState.hosts
+	state     []byte   // epState.joinerState
 	unknown   bool     // every member that knew the group has died, so it must be failed
-}
-
-// unreportedLosses returns the losses that the next calls will report. The caller holds the progress lock, and the queue is empty.
-func (p *pipeline) unreportedLosses() []*RankLost {
-	if p.opts.Mode != Raise {
-		return nil
-	}
-	es := slices.Clone(p.losses.allPending())
-	for _, t := range p.losses.allBacklog() {
-		if t.fail != "" {
-			return es
-		}
-		if t.loss != nil {
-			es = append(es, t.loss)
-		}
-	}
-	for v := p.losses.newest().Next(); v != nil && v.Fail == ""; v = v.Next() {
-		if len(v.Lost) > 0 {
-			es = append(es, p.rankLost(v))
-		}
-	}
-	return es
 }
 
 func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte {
@@ -64,8 +41,8 @@ func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte 
 			b = le.AppendUint16(b, uint16(len(e.Why)))
 			b = append(b, e.Why...)
 		}
-		hosts, state := g.firstHosts(), g.inherited
-		if f := g.joinerState.Load(); f != nil {
+		hosts, state := g.forEP.firstHosts(), g.forEP.inherited
+		if f := g.forEP.joinerState.Load(); f != nil {
 			state = (*f)()
 		}
 		b = le.AppendUint16(b, uint16(len(hosts)))

@@ -146,28 +146,11 @@ func (w *World) beginCall() error {
 func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 	losses := map[uint64][]*RankLost{}
 	for _, g := range w.Groups() {
-		if err := g.driver.lock.acquire(ctx); err != nil {
-			return nil, err
-		}
-		var err error
-		if g.uncombined.Load() > 0 && !g.comm.Failed() && g.aborted.Load() == nil {
-			err = fmt.Errorf("%w: Boundary while a dispatch of group %x is not combined", ErrOutOfStep, g.id)
-		}
-		for err == nil && !g.driver.pipe.queue.empty() {
-			last := g.driver.pipe.queue.tail()
-			if last.pair != nil {
-				err = fmt.Errorf("%w: Boundary while dispatch %d of group %x is not combined", ErrOutOfStep, last.op.Seq, g.id)
-				break
-			}
-			if e := g.driver.drive(ctx, last); e != nil && !last.done.Load() {
-				err = e
-			}
-		}
-		losses[g.id] = g.driver.pipe.unreportedLosses()
-		g.driver.release()
+		pending, err := g.driver.drain(ctx, &g.forEP.uncombined)
 		if err != nil {
 			return nil, err
 		}
+		losses[g.id] = pending
 	}
 	return losses, nil
 }

@@ -96,8 +96,8 @@ func TestOrderOfTies(t *testing.T) {
 func sampleAttach() *World {
 	w := &World{groups: newGroupDirectory()}
 	w.groups.add(&Group{groupCore: groupCore{id: worldID, opts: Options{}.withDefaults(4096)}}, 0)
-	w.groups.add(&Group{groupCore: groupCore{id: 1 << 62, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096)}, nameUse: 2, inherited: []byte("placement")}, 1<<40)
-	w.groups.get(1 << 62).hosts.Store(&[]uint64{7, 0, 1 << 63})
+	w.groups.add(&Group{groupCore: groupCore{id: 1 << 62, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096)}, nameUse: 2, forEP: epState{inherited: []byte("placement")}}, 1<<40)
+	w.groups.get(1 << 62).forEP.hosts.Store(&[]uint64{7, 0, 1 << 63})
 	return w
 }
 

@@ -19,10 +19,14 @@
 //
 // # Implementation
 //
-// Two kinds of goroutine share the state. The event loop, one for each world, runs the membership protocol (package fault), delivers
-// frames and installs views. It reaches this package through worldHost. A group's driver is whichever goroutine holds its progressLock:
-// a caller, or the group's progress goroutine. It steps the operations in the opQueue (package collectives moves the data), and applies
-// the installed epochs through the lossLog.
+// World and Group connect smaller types, each of which owns one piece of state. None of those refers back to a World or a Group,
+// except to hold a list of groups. Two kinds of goroutine use them:
 //
-// World.mu guards the viewHistory and the groupDirectory. The admissionGate stops callers in a Boundary for the event loop.
+//   - The event loop, one for each world, runs the membership protocol (package fault), which calls worldHost. It installs views in the
+//     viewHistory and the peerTable, adds groups to the groupDirectory, and runs the router and the housekeeper.
+//   - A group's driver is whichever goroutine holds its progressLock: a caller, or the group's progress goroutine. It steps the
+//     pipeline, which holds the operations in an opQueue and follows the installed epochs in a lossLog. Package collectives moves the data.
+//
+// Sends and receives bypass the driver, through the messenger. The admissionGate stops callers in a Boundary while a joiner is
+// admitted. All parts share a process, and the parts of one group share a groupCore.
 package pg

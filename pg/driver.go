@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/pg/internal/errs"
@@ -94,3 +95,56 @@ func (d *driver) release() {
 	workLeft := !d.pipe.queue.empty()
 	d.lock.release(workLeft, workLeft && d.pipe.canWait())
 }
+
+// ifIdle calls f under the progress lock if that is free, and reports whether it was.
+func (d *driver) ifIdle(f func()) bool {
+	if !d.lock.tryLock() {
+		return false
+	}
+	defer d.release()
+	f()
+	return true
+}
+
+// drain drives the group until all issued operations have ended, and returns the losses that the next calls will report. It fails if a
+// dispatch still waits for its combine, which only the program can issue. uncombined counts those of package ep.
+func (d *driver) drain(ctx context.Context, uncombined *atomic.Int32) ([]*RankLost, error) {
+	if err := d.lock.acquire(ctx); err != nil {
+		return nil, err
+	}
+	defer d.release()
+	if uncombined.Load() > 0 && !d.comm.Failed() && d.aborted.Load() == nil {
+		return nil, fmt.Errorf("%w: Boundary while a dispatch of group %x is not combined", ErrOutOfStep, d.id)
+	}
+	for !d.pipe.queue.empty() {
+		last := d.pipe.queue.tail()
+		if last.pair != nil {
+			return nil, fmt.Errorf("%w: Boundary while dispatch %d of group %x is not combined", ErrOutOfStep, last.op.Seq, d.id)
+		}
+		if err := d.drive(ctx, last); err != nil && !last.done.Load() {
+			return nil, err
+		}
+	}
+	return d.pipe.unreportedLosses(), nil
+}
+
+// abandon fails all operations in this process only, and reports whether any were in flight.
+func (d *driver) abandon(ctx context.Context) (inFlight bool, err error) {
+	if err := d.lock.acquire(ctx); err != nil {
+		return false, err
+	}
+	defer d.release()
+	inFlight = !d.pipe.queue.empty()
+	d.pipe.shutDown(fmt.Errorf("%w: group %x", ErrClosed, d.id))
+	return inFlight, nil
+}
+
+// stop ends the progress goroutine of a closed group, and wakes a sleeping driver.
+func (d *driver) stop() {
+	d.lock.worker.stop()
+	d.comm.Wake()
+	d.ifIdle(d.ctxWaker.stop)
+}
+
+// issued returns the sequence number of the last operation issued. Any goroutine may call it.
+func (d *driver) issued() uint64 { return d.pipe.queue.issued() }

@@ -2,19 +2,8 @@ package pg
 
 import (
 	"fmt"
-
-	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/fault"
+	"slices"
 )
-
-// recordOf summarizes a version for the lossLog.
-func (g *groupCore) recordOf(v *collectives.Version) epochRecord {
-	t := newEpochRecord(v)
-	if len(v.Lost) > 0 && g.opts.Mode == Raise {
-		t.loss, t.allLeft = g.rankLost(v), g.views.allLeft(v.Epoch)
-	}
-	return t
-}
 
 // checkIssue applies new epochs, and returns the error that prevents a new operation, if any. Without ManualResume, returning a loss
 // acknowledges it.
@@ -85,13 +74,18 @@ func (p *pipeline) applyEpoch(t epochRecord) {
 	}
 }
 
-// rankLost returns the error that reports the ranks which v has lost.
-func (g *groupCore) rankLost(v *collectives.Version) *RankLost {
-	e := &RankLost{Lost: v.Lost, Epoch: v.Epoch, Why: g.views.reason(v.Epoch)}
-	for _, r := range e.Lost {
-		e.Slots = append(e.Slots, g.worldRanks[r])
+// resumeReported implements Group.Resume.
+func (p *pipeline) resumeReported() (Set, uint64, error) {
+	if err := p.applyEpochs(); err != nil {
+		return Set{}, 0, err
 	}
-	return e
+	reported := p.reports.reportedEpoch()
+	p.resume(func(e *RankLost) bool { return e.Epoch <= reported })
+	at, before := p.losses.lastApplied()
+	if p.losses.lastAppliedIsPending() && at.epoch > p.reports.admitted.Load() {
+		at = before // other survivors may not know of that loss yet
+	}
+	return at.active, at.epoch, p.losses.failure()
 }
 
 // resume acknowledges the pending losses that match. When none is left, sends and receives work again.
@@ -121,26 +115,24 @@ func (p *pipeline) report(w *Work) error {
 	return w.err
 }
 
-// releaseOldEpochs drops an idle group's references to old versions, so that dead members' memory can be unmapped. The next call would
-// do the same, and losses are still reported. It runs on the event loop.
-func (g *Group) releaseOldEpochs() {
-	_, _ = g.messages.Epoch()
-	if g.driver.lock.tryLock() {
-		_ = g.driver.pipe.applyEpochs()
-		g.driver.release()
+// unreportedLosses returns the losses that the next calls will report. The caller holds the progress lock, and the queue is empty.
+func (p *pipeline) unreportedLosses() []*RankLost {
+	if p.opts.Mode != Raise {
+		return nil
 	}
-}
-
-// install begins the group's next version, after the cut c and with the members ms. It runs on the event loop.
-func (g *Group) install(in *fault.Install, c fault.Cut, ms []collectives.Member) {
-	var active Set
-	for _, m := range ms {
-		active.Add(m.Slot)
+	es := slices.Clone(p.losses.allPending())
+	for _, t := range p.losses.allBacklog() {
+		if t.fail != "" {
+			return es
+		}
+		if t.loss != nil {
+			es = append(es, t.loss)
+		}
 	}
-	g.track.Version(in.View.Epoch, g.sizeIn(&in.View), active)
-	g.noteHosts(&in.View)
-	if len(in.Joined) > 0 {
-		g.reports.onAdmission(in.View.Epoch)
+	for v := p.losses.newest().Next(); v != nil && v.Fail == ""; v = v.Next() {
+		if len(v.Lost) > 0 {
+			es = append(es, p.rankLost(v))
+		}
 	}
-	g.comm.Install(in.View.Epoch, c.Seq, ms, c.Fail)
+	return es
 }

@@ -38,7 +38,7 @@ func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bo
 	if p.g.closedHere.Load() {
 		return nil, false, fmt.Errorf("%w: group %x", ErrClosed, p.g.id)
 	}
-	if p.g.outOfStep.Load() {
+	if p.g.forEP.outOfStep.Load() {
 		return nil, false, errors.New("this replacement could not take over an earlier buffer of the group: restart the process")
 	}
 	opts := Options{Mode: Raise, Pairs: true, SlotBytes: anySlotBytes, Timeout: p.g.opts.Timeout}
@@ -57,16 +57,16 @@ func (p epPort) Quit(ctx context.Context) (abandoned bool, err error) { return p
 
 // Refuse makes all later calls of Private fail. A replacement that has given up a group of its predecessor is out of step with the
 // others, and would wait for them in vain.
-func (p epPort) Refuse() { p.g.outOfStep.Store(true) }
+func (p epPort) Refuse() { p.g.forEP.outOfStep.Store(true) }
 
 // Hosts returns an id of each rank's host. It is the same on all ranks, also after losses and replacements; 0 is unknown.
-func (p epPort) Hosts() []uint64 { return p.g.firstHosts() }
+func (p epPort) Hosts() []uint64 { return p.g.forEP.firstHosts() }
 
 // Bequeath sets the function that gives what a joiner inherits with the group. It is called on another goroutine, in a Boundary.
-func (p epPort) Bequeath(state func() []byte) { p.g.joinerState.Store(&state) }
+func (p epPort) Bequeath(state func() []byte) { p.g.forEP.joinerState.Store(&state) }
 
 // Inherited returns what a member's function has given when this process entered.
-func (p epPort) Inherited() []byte { return p.g.inherited }
+func (p epPort) Inherited() []byte { return p.g.forEP.inherited }
 
 // Log returns the world's logger.
 func (p epPort) Log() *slog.Logger { return p.g.proc.log }
@@ -89,7 +89,7 @@ func (p epPort) Timeout() time.Duration { return p.g.exchangeTimeout() }
 func (p epPort) GPUFailed(err error) error { return p.g.proc.gpuFailed(err) }
 
 // Uncombined adds to the number of steps between dispatch and combine. No joiner is admitted while there is one.
-func (p epPort) Uncombined(delta int) { p.g.uncombined.Add(int32(delta)) }
+func (p epPort) Uncombined(delta int) { p.g.forEP.uncombined.Add(int32(delta)) }
 
 // SetTimeout sets the timeout of the exchanges that start from now on; 0 is the group's.
 func (p epPort) SetTimeout(d time.Duration) { p.g.pairTimeout.Store(int64(d)) }

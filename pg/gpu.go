@@ -32,11 +32,8 @@ func (g *groupCore) leaveIfSticky(err error) error {
 	return err
 }
 
-// failOnGPUError calls gpuFailed, and fails all operations of the group. The caller holds the progress lock.
-func (p *pipeline) failOnGPUError(cause error) {
-	p.fatal = p.proc.gpuFailed(cause)
-	p.failAll(p.fatal)
-}
+// failOnGPUError takes this process out of the world, and fails all operations of the group.
+func (p *pipeline) failOnGPUError(cause error) { p.shutDown(p.proc.gpuFailed(cause)) }
 
 // releaseGPUsLater frees the GPU memory of a closed group. That may wait for the program's kernels, which the event loop must not.
 func (g *Group) releaseGPUsLater() {
@@ -56,15 +53,20 @@ func (w *World) releaseGPUs() {
 	}
 	for _, g := range w.groups.all() {
 		g.messages.box.ReleaseGPUs()
-		ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
-		for ctx.Err() == nil && !g.driver.lock.tryLock() {
-			w.proc.ground.Await(ctx, abortPoll)
-		}
-		if ctx.Err() == nil {
-			g.driver.pipe.failAll(w.proc.overErr())
-			g.comm.ReleaseGPUs()
-			g.driver.release()
-		}
-		cancel()
+		g.driver.releaseGPUs()
+	}
+}
+
+// releaseGPUs fails the operations of a world that has ended, and frees their GPU memory. It gives up if the driver keeps the progress
+// lock for releaseTimeout.
+func (d *driver) releaseGPUs() {
+	ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
+	defer cancel()
+	release := func() {
+		d.pipe.failAll(d.proc.overErr())
+		d.comm.ReleaseGPUs()
+	}
+	for ctx.Err() == nil && !d.ifIdle(release) {
+		d.proc.ground.Await(ctx, abortPoll)
 	}
 }

@@ -43,23 +43,15 @@ type Result struct {
 //   - [*collectives.ErrBadCall]: the arguments are invalid, and nothing was issued.
 type Group struct {
 	groupCore
-	w       *World
-	nameUse uint64 // see firstUse; 0 unless Named created the group
+	w        *World
+	driver   driver    // runs the collective operations
+	messages messenger // runs the sends and receives
+	quitting quitting
+	forEP    epState
 
-	driver     driver
-	outOfStep  atomic.Bool  // see epPort.Refuse
-	uncombined atomic.Int32 // steps of an ep.Buffer that are between dispatch and combine
-
+	nameUse     uint64      // see firstUse; 0 unless Named created the group
 	closedHere  atomic.Bool // Close or quit has finished in this process
 	closedByAll atomic.Bool // the barrier in Close has succeeded, so all members have closed the group
-
-	quitting quitting
-
-	hosts       atomic.Pointer[[]uint64]      // see noteHosts
-	joinerState atomic.Pointer[func() []byte] // returns the state that a joiner inherits with the group
-	inherited   []byte                        // the state that this process inherited as a joiner
-
-	messages messenger
 }
 
 // newGroup creates a group in the given epoch. Its first operation has the sequence number done+1.
@@ -80,16 +72,17 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 	if id != worldID {
 		g.reports = &lossReports{world: &w.reports}
 	}
-	g.driver.groupCore = &g.groupCore
-	g.driver.pipe = pipeline{groupCore: &g.groupCore, lock: &g.driver.lock, gate: &w.gate, acks: &w.keeper.ackTimer, messages: &g.messages}
-	g.driver.pipe.losses.init(comm.Current())
-	g.reports.admitted.Store(g.driver.pipe.losses.newest().Epoch)
-	g.driver.pipe.queue.setSeq(done)
-	g.driver.waiting = waitReporter{groupCore: &g.groupCore, queue: &g.driver.pipe.queue, quitting: &g.quitting}
-	g.quitting.groupCore, g.quitting.peers, g.quitting.timer = &g.groupCore, &w.peers, &w.keeper.tidyTimer
-	g.driver.lock.init(g.proc, comm.Wake)
+	first := comm.Current()
+	g.reports.admitted.Store(first.Epoch)
+	g.track = w.newTrack(g, first)
+	g.quitting = quitting{groupCore: &g.groupCore, peers: &w.peers, timer: &w.keeper.tidyTimer}
 	g.messages.open(&g.groupCore, w.keeper.requestRetry)
-	g.track = w.newTrack(g, g.driver.pipe.losses.newest())
+	d := &g.driver
+	d.groupCore = &g.groupCore
+	d.lock.init(g.proc, comm.Wake)
+	d.pipe = pipeline{groupCore: &g.groupCore, lock: &d.lock, gate: &w.gate, acks: &w.keeper.ackTimer, messages: &g.messages}
+	d.pipe.init(first, done)
+	d.waiting = waitReporter{groupCore: &g.groupCore, queue: &d.pipe.queue, quitting: &g.quitting}
 	return g, nil
 }
 

@@ -104,3 +104,21 @@ func (g *groupCore) markUsed() {
 func (g *groupCore) exchangeTimeout() time.Duration {
 	return cmp.Or(time.Duration(g.pairTimeout.Load()), g.opts.Timeout)
 }
+
+// recordOf summarizes a version for the lossLog.
+func (g *groupCore) recordOf(v *collectives.Version) epochRecord {
+	t := newEpochRecord(v)
+	if len(v.Lost) > 0 && g.opts.Mode == Raise {
+		t.loss, t.allLeft = g.rankLost(v), g.views.allLeft(v.Epoch)
+	}
+	return t
+}
+
+// rankLost returns the error that reports the ranks which v has lost.
+func (g *groupCore) rankLost(v *collectives.Version) *RankLost {
+	e := &RankLost{Lost: v.Lost, Epoch: v.Epoch, Why: g.views.reason(v.Epoch)}
+	for _, r := range e.Lost {
+		e.Slots = append(e.Slots, g.worldRanks[r])
+	}
+	return e
+}

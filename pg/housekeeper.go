@@ -98,10 +98,5 @@ func (g *Group) canFree() bool {
 // detachMemory makes later calls on a closed group stay away from its memory, which is about to be freed. It fails if the progress lock
 // is held.
 func (g *Group) detachMemory() bool {
-	if !g.driver.lock.tryLock() {
-		return false
-	}
-	defer g.driver.release()
-	g.messages.box.Exclusive(g.comm.Hide)
-	return true
+	return g.driver.ifIdle(func() { g.messages.box.Exclusive(g.comm.Hide) })
 }

@@ -250,19 +250,6 @@ func (w *World) keepRegistered() {
 // If SERRY_SECRET is set, the joiner needs that too, since an invitation does not contain it.
 func (w *World) Invite() string { return w.proc.identity.Invite(w.proc.mesh.Addr()) }
 
-func newWorld(cfg Config, eventCapacity int) *World {
-	w := &World{groups: newGroupDirectory()}
-	w.peers = peerTable{proc: &w.proc, links: map[fault.ID]Peer{}}
-	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
-	w.proc.obs.events.ch = make(chan Event, eventCapacity)
-	w.proc.life.init()
-	w.keeper = housekeeper{proc: &w.proc, groups: w.groups, router: &w.router}
-	w.registers = registry{proc: &w.proc, views: &w.views, peers: &w.peers}
-	w.router = router{proc: &w.proc, views: &w.views}
-	w.reports.world = &w.reports
-	return w
-}
-
 func (w *World) describeLinks() string {
 	var s []string
 	for _, p := range w.proc.mesh.Status() {
@@ -349,11 +336,11 @@ func (w *World) addInitialGroup(fg fault.Group, x groupRecord, view *fault.View)
 	if err != nil {
 		return err
 	}
-	g.nameUse, g.quitting.absent, g.inherited = x.use, fg.Absent, x.state
+	g.nameUse, g.quitting.absent, g.forEP.inherited = x.use, fg.Absent, x.state
 	if x.hosts != nil {
-		g.hosts.Store(&x.hosts)
+		g.forEP.hosts.Store(&x.hosts)
 	}
-	g.noteHosts(view)
+	g.forEP.noteHosts(g.worldRanks, view)
 	g.size.Store(int64(view.Size))
 	for _, e := range x.losses {
 		for _, s := range e.Slots {

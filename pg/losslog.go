@@ -27,7 +27,7 @@ func newEpochRecord(v *collectives.Version) epochRecord {
 //  2. It is applied: the operations after its cut have failed, if they must.
 //  3. Its loss, if it has one to report, is pending until the program acknowledges it. No operation is issued meanwhile.
 //
-// Group.applyEpochs decides when an epoch is applied. The log belongs to the holder of the progress lock.
+// pipeline.applyEpochs decides when an epoch is applied. The log belongs to the holder of the progress lock.
 type lossLog struct {
 	version  *collectives.Version // the newest that was added
 	backlog  []epochRecord        // oldest first

@@ -11,9 +11,9 @@ import (
 //
 // These invariants make survivors agree:
 //
-//   - Operations end in the order of their numbers, except that a failure ends all that follow it at once.
+//   - Operations succeed in the order of their numbers.
 //   - An operation starts in the newest version, and only while no loss is pending.
-//   - An epoch fails exactly the operations after its cut, which is the same on all members.
+//   - An epoch affects only the operations after its cut, and the cut is the same on all members.
 //
 // The pipeline belongs to the holder of the progress lock.
 type pipeline struct {
@@ -27,6 +27,12 @@ type pipeline struct {
 	losses       lossLog
 	fatal        error // once set, no operation completes any more
 	mismatchSent bool  // see reportMismatch
+}
+
+// init starts the pipeline in a version. Its first operation has the sequence number done+1.
+func (p *pipeline) init(first *collectives.Version, done uint64) {
+	p.losses.init(first)
+	p.queue.setSeq(done)
 }
 
 // begin starts w as the next operation in the newest version, and queues it.
@@ -122,12 +128,17 @@ func (p *pipeline) finish(w *Work, err error) {
 	}
 }
 
+// shutDown fails all operations with err, including those that are issued later.
+func (p *pipeline) shutDown(err error) {
+	p.fatal = err
+	p.failAll(err)
+}
+
 // giveUp fails the group on all members, because a caller's context has ended during an operation. The group is never driven again, so
 // nothing touches the caller's buffers any more. Only the returned error wraps err. Other callers get its text alone, since their
 // contexts have not ended.
 func (p *pipeline) giveUp(what string, err error) error {
-	p.fatal = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, p.proc.rank, what, err)
-	p.failAll(p.fatal)
+	p.shutDown(fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, p.proc.rank, what, err))
 	p.requestFailure(fmt.Sprintf("in %s: %v", what, err))
 	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, p.proc.rank, what, err)
 }

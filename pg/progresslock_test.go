@@ -101,7 +101,7 @@ func TestStartBehindAnother(t *testing.T) {
 			_, err := g.Barrier(ctx)
 			return err
 		})
-		require.Eventually(t, func() bool { return g.driver.pipe.queue.issued() == n+2 }, 10*time.Second, time.Millisecond)
+		require.Eventually(t, func() bool { return g.driver.issued() == n+2 }, 10*time.Second, time.Millisecond)
 		_, err := ws[1].Barrier(ctx)
 		require.NoError(t, err)
 		for i := range n {
@@ -275,7 +275,7 @@ func TestWaiterIsCancelled(t *testing.T) {
 	go func() { _, err := g.Barrier(short); first <- err }()
 	awaitSleepingDriver(t, g)
 	go func() { _, err := g.Barrier(ctx); second <- err }()
-	require.Eventually(t, func() bool { return g.driver.pipe.queue.issued() == 2 && g.driver.lock.numWaiters.Load() == 1 }, 10*time.Second, time.Millisecond)
+	require.Eventually(t, func() bool { return g.driver.issued() == 2 && g.driver.lock.numWaiters.Load() == 1 }, 10*time.Second, time.Millisecond)
 	awaitSleepingDriver(t, g)
 	cancel()
 	require.ErrorIs(t, <-first, context.Canceled)
@@ -344,7 +344,7 @@ func TestAbortRefuses(t *testing.T) {
 				}
 				_, err = g.StartPair(ctx, &Exchange{})
 				require.ErrorIs(t, err, ErrFailed)
-				require.Zero(t, g.driver.pipe.queue.issued())
+				require.Zero(t, g.driver.issued())
 				var first *GroupFailed
 				for _, g := range gs {
 					_, err = g.Barrier(ctx)

@@ -2,7 +2,6 @@ package pg
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -56,13 +55,10 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 	if g.quitting.here.Load() {
 		return false, nil
 	}
-	if err := g.driver.lock.acquire(ctx); err != nil {
+	abandoned, err = g.driver.abandon(ctx)
+	if err != nil {
 		return false, err
 	}
-	abandoned = !g.driver.pipe.queue.empty()
-	g.driver.pipe.fatal = fmt.Errorf("%w: group %x", ErrClosed, g.id)
-	g.driver.pipe.failAll(g.driver.pipe.fatal)
-	g.driver.release()
 	g.stop()
 	g.quitting.here.Store(true)
 	g.closedHere.Store(true)

@@ -26,14 +26,5 @@ func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
 		return Set{}, 0, err
 	}
 	defer g.driver.release()
-	if err := g.driver.pipe.applyEpochs(); err != nil {
-		return Set{}, 0, err
-	}
-	reported := g.reports.reportedEpoch()
-	g.driver.pipe.resume(func(e *RankLost) bool { return e.Epoch <= reported })
-	at, before := g.driver.pipe.losses.lastApplied()
-	if g.driver.pipe.losses.lastAppliedIsPending() && at.epoch > g.reports.admitted.Load() {
-		at = before // other survivors may not know of that loss yet
-	}
-	return at.active, at.epoch, g.driver.pipe.losses.failure()
+	return g.driver.pipe.resumeReported()
 }

@@ -235,7 +235,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 		n.nameUse = b.use
 		w.mu.Lock()
 		born := w.views.at(b.epoch)
-		n.noteHosts(&born)
+		n.forEP.noteHosts(n.worldRanks, &born)
 		later := w.views.changesAfter(b.epoch)
 		for i := range later {
 			in := &later[i]
@@ -341,12 +341,7 @@ func (g *Group) Close(ctx context.Context) error {
 // stop marks the group as closed, wakes its callers, and ends the progress goroutine.
 func (g *Group) stop() {
 	if g.closed.CompareAndSwap(false, true) {
-		g.driver.lock.worker.stop()
-		g.comm.Wake()
+		g.driver.stop()
 		g.messages.box.Wake()
-		if g.driver.lock.tryLock() {
-			g.driver.ctxWaker.stop()
-			g.driver.release()
-		}
 	}
 }

@@ -35,7 +35,7 @@ func (w *World) snapshot() metrics.Snapshot {
 	for _, g := range w.groups.all() {
 		if !g.closedHere.Load() {
 			s.Groups++
-			s.InFlight += max(int(g.driver.pipe.queue.issued())-int(g.comm.Done()), 0)
+			s.InFlight += max(int(g.driver.issued())-int(g.comm.Done()), 0)
 		}
 	}
 	var members []telemetry.Peer

@@ -11,7 +11,7 @@ const (
 	retryEvery = time.Millisecond
 )
 
-// loopTimer is a deadline that the event loop polls in worldHost.Idle. It belongs to the loop.
+// loopTimer is a deadline that the event loop polls in housekeeper.run. It belongs to the loop.
 type loopTimer struct {
 	at time.Duration // 0: not set
 }

@@ -12,7 +12,7 @@ import (
 // waitReporter publishes which operation the driver of a group waits in, and for whom. The membership protocol needs that to find a
 // late rank or a deadlock. The metrics and `serry status` show it to people.
 //
-// The holder of the progress lock calls the methods. The event loop reads the atomic fields.
+// The holder of the progress lock calls the methods, except describe. That reads only the atomic fields.
 type waitReporter struct {
 	*groupCore
 	queue    *opQueue
@@ -119,4 +119,16 @@ func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 			r.proc.agent.Step(fault.Overdue{Group: r.id, Seq: waitfor.Half(seq, phase), Missing: missing})
 		}
 	})
+}
+
+// describe fills in the operation that the driver waits in and the ranks that it waits for, and returns the wait's number. If the
+// driver does not wait, it changes nothing and returns 0. It runs on the event loop.
+func (r *waitReporter) describe(out *fault.Waiting) (number uint64) {
+	seq := r.seq.Load()
+	if seq == 0 {
+		return 0
+	}
+	op, phase := waitfor.Halved(seq)
+	out.Group, out.Seq, out.Missing = r.id, seq, r.comm.Missing(r.epoch.Load(), op, phase)
+	return r.number.Load()
 }

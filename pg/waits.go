@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"sync/atomic"
 	"time"
 
@@ -39,10 +40,8 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 	groups := w.Groups()
 	for _, g := range groups {
-		if seq := g.driver.waiting.seq.Load(); seq != 0 && (out.Group == 0 || g.id == group) {
-			op, half := waitfor.Halved(seq)
-			out.Group, out.Seq, out.Missing = g.id, seq, g.comm.Missing(g.driver.waiting.epoch.Load(), op, half)
-			number = g.driver.waiting.number.Load()
+		if out.Group == 0 || g.id == group {
+			number = cmp.Or(g.driver.waiting.describe(out), number)
 		}
 	}
 	if out.Group != 0 {

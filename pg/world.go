@@ -4,6 +4,7 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/witness"
@@ -15,27 +16,43 @@ const worldID = 1
 // World is this process's membership. Its embedded Group has all ranks. Create it with [Join].
 type World struct {
 	*Group
-	proc         process
-	arena        *collectives.Arena
-	words        []byte
-	vote         agent.Vote // nil: the world has no witness
-	joined       Joined
-	router       router
+	proc   process
+	joined Joined
+	arena  *collectives.Arena // this process's shared memory
+	words  []byte             // the control words of this host's groups
+
+	views   viewHistory
+	peers   peerTable
+	groups  *groupDirectory
+	reports lossReports // of the embedded Group; other groups refer to it, and may be created first
+
+	boundaries boundaryCounter
+	gate       admissionGate
+
+	router    router
+	keeper    housekeeper
+	registers registry
+
+	vote         agent.Vote     // asks the witness; nil: the world has none
 	registration sync.WaitGroup // the goroutine of keepRegistered
 
 	// mu makes a view change, or the creation of a group, appear as one step to a scrape of the metrics. It also guards witness.
 	mu      sync.Mutex
-	groups  *groupDirectory
-	views   viewHistory
-	peers   peerTable
 	witness witness.Witness // nil: the world has none, or has ended, or is simulated
+}
 
-	boundaries boundaryCounter
-	reports    lossReports // of the embedded Group; it exists before the Group does
-	gate       admissionGate
-
-	keeper    housekeeper
-	registers registry
+// newWorld connects the parts of a World that is not a member yet. The caller sets the ground and the agent.
+func newWorld(cfg Config, eventCapacity int) *World {
+	w := &World{groups: newGroupDirectory()}
+	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
+	w.proc.obs.events.ch = make(chan Event, eventCapacity)
+	w.proc.life.init()
+	w.reports.world = &w.reports
+	w.peers = peerTable{proc: &w.proc, links: map[fault.ID]Peer{}}
+	w.router = router{proc: &w.proc, views: &w.views}
+	w.keeper = housekeeper{proc: &w.proc, groups: w.groups, router: &w.router}
+	w.registers = registry{proc: &w.proc, views: &w.views, peers: &w.peers}
+	return w
 }
 
 // Joined describes how this process became a member.

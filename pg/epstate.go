@@ -1,0 +1,42 @@
+package pg
+
+import (
+	"slices"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/fault"
+)
+
+// epState is what a group keeps on behalf of package ep, which reaches it through epPort. Any goroutine may use it.
+type epState struct {
+	outOfStep   atomic.Bool                   // see epPort.Refuse
+	uncombined  atomic.Int32                  // the steps of an ep.Buffer that are between dispatch and combine
+	hosts       atomic.Pointer[[]uint64]      // see firstHosts
+	joinerState atomic.Pointer[func() []byte] // returns the state that a joiner inherits with the group
+	inherited   []byte                        // the state that this process inherited as a joiner; it never changes
+}
+
+// firstHosts returns, by rank, the host of the first process that had each rank of the group, or 0 if the rank was vacant then. It is
+// equal on all members, whatever they have learned of losses, and changes only when the world grows. The caller must not change it.
+func (s *epState) firstHosts() []uint64 {
+	if hosts := s.hosts.Load(); hosts != nil {
+		return *hosts
+	}
+	return nil
+}
+
+// noteHosts extends firstHosts to all of the group's ranks below the view's size.
+func (s *epState) noteHosts(worldRanks []int, v *fault.View) {
+	hosts := slices.Clip(s.firstHosts())
+	for _, rank := range worldRanks[len(hosts):] {
+		if rank >= v.Size {
+			break
+		}
+		host := uint64(0)
+		if i, ok := slices.BinarySearchFunc(v.Members, rank, func(m fault.Member, rank int) int { return m.Slot - rank }); ok {
+			host = v.Members[i].Host
+		}
+		hosts = append(hosts, host)
+	}
+	s.hosts.Store(&hosts)
+}
