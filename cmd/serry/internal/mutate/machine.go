@@ -1,10 +1,10 @@
 package mutate
 
-// Machine breaks what membership and the groups' operations rest on, at least once for each promise. Worlds of cmd/serry/internal/sim
-// find it (serry sim): see TestWorlds.
+// Machine lists mutations of the membership protocol and of the groups' operations, at least one for each guarantee. TestWorlds checks
+// that the simulator (`serry sim`) detects them.
 var Machine = []Mutation{
 	{
-		Name: "each rank applies a loss at its own operation", Property: "P1", File: "pg/epochs.go",
+		Name: "each rank applies a loss at its own operation", Property: "P1", File: "pg/install.go",
 		Old: "	g.comm.Install(in.View.Epoch, c.Seq,",
 		New: `	if broken.Is("each rank applies a loss at its own operation") {
 		c.Seq = g.comm.Done()
@@ -12,7 +12,7 @@ var Machine = []Mutation{
 	g.comm.Install(in.View.Epoch, c.Seq,`,
 	},
 	{
-		Name: "Resume acknowledges an unreported loss", Property: "P1", File: "pg/resume.go",
+		Name: "Resume acknowledges an unreported loss", Property: "P1", File: "pg/epochs.go",
 		Old: "return e.Epoch <= reported",
 		New: `return e.Epoch <= reported || broken.Is("Resume acknowledges an unreported loss")`,
 	},
@@ -158,7 +158,7 @@ var Machine = []Mutation{
 `,
 	},
 	{
-		Name: "a deadline never expires", Property: "P5", File: "pg/waits.go",
+		Name: "a deadline never expires", Property: "P5", File: "pg/waitreporter.go",
 		Old: "	if now-h.started < h.op.Deadline || ",
 		New: `	if broken.Is("a deadline never expires") || now-h.started < h.op.Deadline || `,
 	},

@@ -1,240 +1,240 @@
 package mutate
 
-// Mended undoes, one by one, what was mended because simulation or a run had found it: Test notices that the fault is back
-// (TestMended). What simulation itself is to find stands in Machine.
+// Mended lists mutations that each bring back a bug which has been fixed. TestMended checks that the regression test named in Test
+// then fails. The mutations that the simulator must detect are in Machine.
 var Mended = []Mutation{
 	{
-		Name: "a vouched rank is out of reach", Property: "P7", File: "fault/detector.go",
+		Name: "a rank that a peer vouches for counts as unreachable", Property: "P7", File: "fault/detector.go",
 		Test: "fault TestAVouchedRankIsNotOutOfReach",
 		Old:  "(!slices.Contains(d.vouched, id) || d.neighbour(p) == nil)",
-		New:  `(!slices.Contains(d.vouched, id) || d.neighbour(p) == nil || broken.Is("a vouched rank is out of reach"))`,
+		New:  `(!slices.Contains(d.vouched, id) || d.neighbour(p) == nil || broken.Is("a rank that a peer vouches for counts as unreachable"))`,
 	},
 	{
-		Name: "late after one answer", Property: "P6", File: "fault/tracer.go",
+		Name: "one idle reply makes a rank late", Property: "P6", File: "fault/tracer.go",
 		Test: "fault TestLateOnlyAfterTwoIdleReplies",
 		Old:  "return !a.timedOut && !t.staysIdle(&a)",
-		New:  `return !broken.Is("late after one answer") && !a.timedOut && !t.staysIdle(&a)`,
+		New:  `return !broken.Is("one idle reply makes a rank late") && !a.timedOut && !t.staysIdle(&a)`,
 	},
 	{
-		Name: "who is held is late", Property: "P6", File: "fault/tracer.go",
+		Name: "a rank that waits in a Boundary counts as late", Property: "P6", File: "fault/tracer.go",
 		Test: "fault TestARankHeldInABoundaryIsNotLate",
 		Old:  "Missing: a.Missing, Held: a.Held,",
-		New:  `Missing: a.Missing, Held: a.Held && !broken.Is("who is held is late"),`,
+		New:  `Missing: a.Missing, Held: a.Held && !broken.Is("a rank that waits in a Boundary counts as late"),`,
 	},
 	{
-		Name: "a cut never falls", Property: "P5", File: "fault/groups.go",
+		Name: "a later cut cannot be lower than an earlier one", Property: "P5", File: "fault/groups.go",
 		Test: "fault TestALaterCutMayBeLower",
 		Old:  "\t\t\t\tp.Done[k].Seq = max(p.Done[k].Seq, g.floor)\n",
 		New: `				p.Done[k].Seq = max(p.Done[k].Seq, g.floor)
-				if broken.Is("a cut never falls") {
+				if broken.Is("a later cut cannot be lower than an earlier one") {
 					p.Done[k].Seq = max(p.Done[k].Seq, g.Cut)
 				}
 `,
 	},
 	{
-		Name: "a newcomer is not asked for a view", Property: "P6", File: "fault/viewlog.go",
+		Name: "a member does not ask a joiner for a missed view", Property: "P6", File: "fault/viewlog.go",
 		Test: "fault TestCatchUpFromAJoiner",
 		Old:  "\t\tl.emit(Send{Nonce: r.Nonce, Msg: request})\n",
-		New: `		if !broken.Is("a newcomer is not asked for a view") {
+		New: `		if !broken.Is("a member does not ask a joiner for a missed view") {
 			l.emit(Send{Nonce: r.Nonce, Msg: request})
 		}
 `,
 	},
 	{
-		Name: "a newcomer cannot tell its view", Property: "P6", File: "fault/viewlog.go",
+		Name: "a joiner cannot pass on the view that admitted it", Property: "P6", File: "fault/viewlog.go",
 		Test: "fault TestCatchUpFromAJoiner",
 		Old:  "c.Change.Epoch == e.view.Epoch &&",
-		New:  `!broken.Is("a newcomer cannot tell its view") && c.Change.Epoch == e.view.Epoch &&`,
+		New:  `!broken.Is("a joiner cannot pass on the view that admitted it") && c.Change.Epoch == e.view.Epoch &&`,
 	},
 	{
-		Name: "who waits for a slot has not arrived", Property: "P6", File: "collectives/step.go",
+		Name: "a rank that waits for a staging buffer counts as absent", Property: "P6", File: "collectives/step.go",
 		Test: "collectives TestRankWaitingForStagingBufferHasArrived",
 		Old:  "		c.entered.Store(stampOf(v.Epoch, o.Seq))\n",
-		New: `			if !broken.Is("who waits for a slot has not arrived") {
+		New: `			if !broken.Is("a rank that waits for a staging buffer counts as absent") {
 				c.entered.Store(stampOf(v.Epoch, o.Seq))
 			}
 `,
 	},
 	{
-		Name: "nobody sleeps any more before the wake", Property: "P5", File: "collectives/wait.go",
+		Name: "the flag of the waiters is cleared before they are woken", Property: "P5", File: "collectives/wait.go",
 		Test: "collectives TestWakes",
 		Old:  "func (wk *waker) wake(seen uint32) {\n",
 		New: `func (wk *waker) wake(seen uint32) {
-	if broken.Is("nobody sleeps any more before the wake") {
+	if broken.Is("the flag of the waiters is cleared before they are woken") {
 		wk.waiters.CompareAndSwap(seen, seen&^1)
 	}
 `,
 	},
 	{
-		Name: "a newcomer asks the silent", Property: "P5", File: "pg/rejoin.go",
+		Name: "a joiner keeps asking a silent member", Property: "P5", File: "pg/joiner.go",
 		Test: "pg TestJoinerWithSilentMember",
 		Old:  "(p.Dead() || p.Silent())",
-		New:  `(p.Dead() || !broken.Is("a newcomer asks the silent") && p.Silent())`,
+		New:  `(p.Dead() || !broken.Is("a joiner keeps asking a silent member") && p.Silent())`,
 	},
 	{
-		Name: "losses out of order", Property: "P1", File: "pg/epochs.go",
+		Name: "an operation fails with an earlier loss than the one that cut it", Property: "P1", File: "pg/epochs.go",
 		Test: "pg TestOperationFailsWithTheLossThatCutIt",
-		Old:  "	g.failAfter(t.cut, t.loss)\n",
-		New: `	if broken.Is("losses out of order") {
-		g.failAfter(t.cut, g.losses.oldestPending())
+		Old:  "	p.failAfter(t.cut, t.loss)\n",
+		New: `	if broken.Is("an operation fails with an earlier loss than the one that cut it") {
+		p.failAfter(t.cut, p.losses.oldestPending())
 	} else {
-		g.failAfter(t.cut, t.loss)
+		p.failAfter(t.cut, t.loss)
 	}
 `,
 	},
 	{
-		Name: "who is refused early hears nothing", Property: "P5", File: "fault/agent/agent.go",
+		Name: "a joiner ignores an early refusal", Property: "P5", File: "fault/agent/agent.go",
 		Test: "fault/agent TestRefused",
 		Old:  "	if a.machine == nil && a.onJoin != nil { // this process",
-		New:  `	if !broken.Is("who is refused early hears nothing") && a.machine == nil && a.onJoin != nil { // this process`,
+		New:  `	if !broken.Is("a joiner ignores an early refusal") && a.machine == nil && a.onJoin != nil { // this process`,
 	},
 	{
-		Name: "a length is believed", Property: "P5", File: "internal/base/wire/header.go",
+		Name: "a frame's length is not checked", Property: "P5", File: "internal/base/wire/header.go",
 		Test: "internal/base/wire TestLengthIsChecked",
 		Old:  "x>>lengthBits != checkOf(h.Length) {",
-		New:  `x>>lengthBits != checkOf(h.Length) && !broken.Is("a length is believed") {`,
+		New:  `x>>lengthBits != checkOf(h.Length) && !broken.Is("a frame's length is not checked") {`,
 	},
 	{
-		Name: "who has not noticed a silence is believed", Property: "P6", File: "fault/probe.go",
+		Name: "a rank that was paused vouches for a silent one", Property: "P6", File: "fault/probe.go",
 		Test: "fault TestAStoppedRankDoesNotVouchForASilentOne",
 		Old:  "if steady && ",
-		New:  `if (steady || broken.Is("who has not noticed a silence is believed")) && `,
+		New:  `if (steady || broken.Is("a rank that was paused vouches for a silent one")) && `,
 	},
 	{
-		Name: "a word is owed to a ballot that yielded", Property: "P6", File: "fault/proposer.go",
+		Name: "an overtaken ballot still expects promises", Property: "P6", File: "fault/proposer.go",
 		Test: "fault TestAnOvertakenBallotExpectsNoPromise",
 		Old:  "\tif p.attempt == nil {\n\t\tclear(",
-		New: `	if p.attempt == nil && !broken.Is("a word is owed to a ballot that yielded") {
+		New: `	if p.attempt == nil && !broken.Is("an overtaken ballot still expects promises") {
 		clear(`,
 	},
 	{
-		Name: "a large contribution has not arrived", Property: "P6", File: "collectives/publish.go",
+		Name: "a rank that sent a large contribution counts as absent", Property: "P6", File: "collectives/publish.go",
 		Test: "collectives TestRankThatSentLargeContributionHasArrived",
 		Old:  "				s.pub.Store(stamp | 1<<1 | sealedBit)\n",
-		New: `				if !broken.Is("a large contribution has not arrived") {
+		New: `				if !broken.Is("a rank that sent a large contribution counts as absent") {
 					s.pub.Store(stamp | 1<<1 | sealedBit)
 				}
 `,
 	},
 	{
-		Name: "who is stopped has closed its groups", Property: "P5", File: "pg/rejoin.go",
+		Name: "a joiner takes a silent member's groups for closed", Property: "P5", File: "pg/joiner.go",
 		Test: "pg TestJoinerWithSilentMember",
 		Old:  "p != nil && !p.Dead() && !answered",
-		New:  `p != nil && !p.Dead() && !(broken.Is("who is stopped has closed its groups") && p.Silent()) && !answered`,
+		New:  `p != nil && !p.Dead() && !(broken.Is("a joiner takes a silent member's groups for closed") && p.Silent()) && !answered`,
 	},
 	{
-		Name: "who has forgotten a newcomer is asked for options", Property: "P5", File: "pg/rejoin.go",
+		Name: "an evicted joiner keeps asking for its groups", Property: "P5", File: "pg/joiner.go",
 		Test: "pg TestJoinerEvictedWhileFetchingOptions",
 		Old:  "	case fault.Refused:\n		return false, fmt",
 		New: `	case fault.Refused:
-		if broken.Is("who has forgotten a newcomer is asked for options") {
+		if broken.Is("an evicted joiner keeps asking for its groups") {
 			return false, nil
 		}
 		return false, fmt`,
 	},
 	{
-		Name: "a group of which nobody tells is closed", Property: "P5", File: "pg/rejoin.go",
+		Name: "a joiner takes a group that no member describes for closed", Property: "P5", File: "pg/joiner.go",
 		Test: "pg TestJoinerFailsGroupWithUnknownOptions",
-		Old:  "			opts[g.ID] = groupState{unknown: true}\n",
-		New: `			if !broken.Is("a group of which nobody tells is closed") {
-				opts[g.ID] = groupState{unknown: true}
+		Old:  "			opts[g.ID] = groupRecord{unknown: true}\n",
+		New: `			if !broken.Is("a joiner takes a group that no member describes for closed") {
+				opts[g.ID] = groupRecord{unknown: true}
 			}
 `,
 	},
 	{
-		Name: "a link that is down is late", Property: "P6", File: "fault/tracer.go",
+		Name: "a rank behind a broken link counts as late", Property: "P6", File: "fault/tracer.go",
 		Test: "fault TestALinkThatIsDownIsNotLate",
 		Old:  "\tif p.Host == t.host && (carried == 0",
-		New:  `	if broken.Is("a link that is down is late") || p.Host == t.host && (carried == 0`,
+		New:  `	if broken.Is("a rank behind a broken link counts as late") || p.Host == t.host && (carried == 0`,
 	},
 	{
-		Name: "who answers through others is not there", Property: "P6", File: "fault/probe.go",
+		Name: "a reply through another rank is no sign of life", Property: "P6", File: "fault/probe.go",
 		Test: "fault TestProbeThroughAnother",
 		Old:  "\tx.last = p.now\n",
-		New: `	if !broken.Is("who answers through others is not there") {
+		New: `	if !broken.Is("a reply through another rank is no sign of life") {
 		x.last = p.now
 	}
 `,
 	},
 	{
-		Name: "who is refused while it leaves is evicted", Property: "P5", File: "fault/agent/agent.go",
+		Name: "a leaving rank takes a refusal for an eviction", Property: "P5", File: "fault/agent/agent.go",
 		Test: "fault/agent TestRefused",
 		Old:  "		a.step(fault.Disowned(",
-		New: `		if broken.Is("who is refused while it leaves is evicted") {
+		New: `		if broken.Is("a leaving rank takes a refusal for an eviction") {
 			a.effect(fault.Evicted{Epoch: v.Epoch})
 			return
 		}
 		a.step(fault.Disowned(`,
 	},
 	{
-		Name: "who has dispatched has combined", Property: "P6", File: "fault/judge.go",
+		Name: "a rank that has dispatched counts as having combined", Property: "P6", File: "fault/judge.go",
 		Test: "fault TestARankThatHasArrivedIsNotLate",
 		Old:  "(waitfor.Reached{Op: g.Issued, Owes: g.Owes}).At(s.Seq)",
 		New: `((waitfor.Reached{Op: g.Issued, Owes: g.Owes}).At(s.Seq) ||
-				broken.Is("who has dispatched has combined") && (waitfor.Reached{Op: g.Issued}).At(s.Seq))`,
+				broken.Is("a rank that has dispatched counts as having combined") && (waitfor.Reached{Op: g.Issued}).At(s.Seq))`,
 	},
 	{
-		Name: "a growth waits for who is stopped", Property: "P5", File: "fault/admitter.go",
+		Name: "an admission waits for a stopped rank", Property: "P5", File: "fault/admitter.go",
 		Test: "fault TestAdmissionDoesNotWaitForAStoppedRank",
 		Old:  "case a.lasted(r.blockedSince, limit):",
-		New:  `case a.lasted(r.blockedSince, limit) && (r.boundary != 0 || !broken.Is("a growth waits for who is stopped")):`,
+		New:  `case a.lasted(r.blockedSince, limit) && (r.boundary != 0 || !broken.Is("an admission waits for a stopped rank")):`,
 	},
 	{
-		Name: "a newcomer waits for the dead", Property: "P5", File: "pg/rejoin.go",
+		Name: "a joiner waits for a dead member", Property: "P5", File: "pg/joiner.go",
 		Test: "pg TestJoinerDoesNotWaitForDeadMember",
 		Old:  "		if !errors.Is(err, context.DeadlineExceeded) {",
-		New:  `		if !errors.Is(err, context.DeadlineExceeded) && !broken.Is("a newcomer waits for the dead") {`,
+		New:  `		if !errors.Is(err, context.DeadlineExceeded) && !broken.Is("a joiner waits for a dead member") {`,
 	},
 	{
-		Name: "a newcomer asks nobody but who let it in", Property: "P6", File: "pg/rejoin.go",
+		Name: "a joiner asks only the first member for its Welcome", Property: "P6", File: "pg/joiner.go",
 		Test: "pg TestJoinerAsksMemberThatAdmittedIt",
 		Old:  "silent > 0 && n != (mesh.Nonce{})",
-		New:  `silent > 0 && !broken.Is("a newcomer asks nobody but who let it in") && n != (mesh.Nonce{})`,
+		New:  `silent > 0 && !broken.Is("a joiner asks only the first member for its Welcome") && n != (mesh.Nonce{})`,
 	},
 	{
-		Name: "a newcomer tells nobody", Property: "P6", File: "fault/viewlog.go",
+		Name: "a joiner does not welcome one that was admitted with it", Property: "P6", File: "fault/viewlog.go",
 		Test: "fault TestAJoinerWelcomesAnotherOfItsAdmission",
 		Old:  "\t\tif c.gained.Has(p.Slot) &&",
-		New:  `		if !(broken.Is("a newcomer tells nobody") && c.gained.Has(l.self.Slot)) && c.gained.Has(p.Slot) &&`,
+		New:  `		if !(broken.Is("a joiner does not welcome one that was admitted with it") && c.gained.Has(l.self.Slot)) && c.gained.Has(p.Slot) &&`,
 	},
 	{
-		Name: "who begins has forgotten that it was refused", Property: "P4", File: "fault/agent/agent.go",
+		Name: "a new member forgets a refusal from before its start", Property: "P4", File: "fault/agent/agent.go",
 		Test: "fault/agent TestRefused",
 		Old:  "		for _, again := range a.refused {",
-		New: `		if broken.Is("who begins has forgotten that it was refused") {
+		New: `		if broken.Is("a new member forgets a refusal from before its start") {
 			a.refused = nil
 		}
 		for _, again := range a.refused {`,
 	},
 	{
-		Name: "a vote of a later epoch is overwritten", Property: "P7", File: "fault/witness.go",
+		Name: "the witness's vote of a later epoch is overwritten", Property: "P7", File: "fault/witness.go",
 		Test: "fault TestVoteOfALaterEpochIsSeenAgain",
 		Old:  "\tif w.record.Epoch >= w.view.Epoch {",
-		New:  `	if w.record.Epoch >= w.view.Epoch && !broken.Is("a vote of a later epoch is overwritten") {`,
+		New:  `	if w.record.Epoch >= w.view.Epoch && !broken.Is("the witness's vote of a later epoch is overwritten") {`,
 	},
 	{
-		Name: "who was dropped is let in under the same nonce", Property: "P8", File: "fault/hold.go",
+		Name: "an evicted process is admitted again", Property: "P8", File: "fault/hold.go",
 		Test: "fault TestAnEvictedNonceIsNotAdmitted",
 		Old:  "\t\tif g.log.evictionOf(p.Nonce) != nil {",
-		New:  `		if !broken.Is("who was dropped is let in under the same nonce") && g.log.evictionOf(p.Nonce) != nil {`,
+		New:  `		if !broken.Is("an evicted process is admitted again") && g.log.evictionOf(p.Nonce) != nil {`,
 	},
 	{
-		Name: "who has ended is waited for because of its links", Property: "P5", File: "fault/proposer.go",
+		Name: "a proposer waits for the links of a dead rank", Property: "P5", File: "fault/proposer.go",
 		Test: "fault TestABrokenLinkIsNoReasonToWait",
 		Old:  "p.judge.linkBrokeWithin(p.cfg.HeartbeatLimit) {",
-		New:  `p.judge.linkBrokeWithin(p.cfg.HeartbeatLimit) || broken.Is("who has ended is waited for because of its links") && p.judge.brokenSince != 0 {`,
+		New:  `p.judge.linkBrokeWithin(p.cfg.HeartbeatLimit) || broken.Is("a proposer waits for the links of a dead rank") && p.judge.brokenSince != 0 {`,
 	},
 	{
-		Name: "who stands tells only the first coordinator", Property: "P5", File: "pg/gate.go",
+		Name: "a rank in a Boundary reports only to the first leader", Property: "P5", File: "pg/gate.go",
 		Test: "pg TestGateReportsReadyToNextLeader",
 		Old:  "a.holds++",
-		New:  `if !broken.Is("who stands tells only the first coordinator") || a.holds == 0 { a.holds++ }`,
+		New:  `if !broken.Is("a rank in a Boundary reports only to the first leader") || a.holds == 0 { a.holds++ }`,
 	},
 	{
-		Name: "a newcomer does not know of a loss where it sends", Property: "P5", File: "pg/join.go",
+		Name: "a joiner's messages ignore a pending loss", Property: "P5", File: "pg/messenger.go",
 		Test: "pg TestJoinerMessagesFailWithPendingLoss",
-		Old:  "} else if len(x.losses) > 0 {",
-		New:  `} else if len(x.losses) > 0 && !broken.Is("a newcomer does not know of a loss where it sends") {`,
+		Old:  "if len(losses) == 0 {",
+		New:  `if len(losses) == 0 || broken.Is("a joiner's messages ignore a pending loss") {`,
 	},
 	{
 		Name: "Boundaries are counted before the hold", Property: "P5", File: "fault/hold.go",
@@ -243,30 +243,30 @@ var Mended = []Mutation{
 		New:  `	if g.hold.counted || broken.Is("Boundaries are counted before the hold") {`,
 	},
 	{
-		Name: "a closed link is no loss", Property: "P6", File: "pg/internal/p2p/window.go",
+		Name: "a send on a closed link reports no loss", Property: "P6", File: "pg/internal/p2p/window.go",
 		Test: "pg/internal/p2p TestSendToAnEvictedRankReportsALoss",
 		Old:  "&& !errors.Is(err, device.ErrClosed) {",
-		New:  `&& (broken.Is("a closed link is no loss") || !errors.Is(err, device.ErrClosed)) {`,
+		New:  `&& (broken.Is("a send on a closed link reports no loss") || !errors.Is(err, device.ErrClosed)) {`,
 	},
 	{
-		Name: "a newcomer waits for who is accused", Property: "P6", File: "pg/rejoin.go",
+		Name: "a joiner waits for a suspected member", Property: "P6", File: "pg/joiner.go",
 		Test: "pg TestJoinerDoesNotWaitForSuspect",
-		Old:  "(n == 0 || !answers.isSuspected(x.ID))",
-		New:  `(n == 0 || broken.Is("a newcomer waits for who is accused") || !answers.isSuspected(x.ID))`,
+		Old:  "(n == 0 || !j.answers.isSuspected(x.ID))",
+		New:  `(n == 0 || broken.Is("a joiner waits for a suspected member") || !j.answers.isSuspected(x.ID))`,
 	},
 	{
-		Name: "what was said of another stays", Property: "P6", File: "fault/reports.go",
+		Name: "reports about a rank apply to its replacement", Property: "P6", File: "fault/reports.go",
 		Test: "fault TestReportsOnAPredecessorAreForgotten",
 		Old:  "\t\tr.Silent = r.Silent.And(remaining)\n",
-		New: `		if !broken.Is("what was said of another stays") {
+		New: `		if !broken.Is("reports about a rank apply to its replacement") {
 			r.Silent = r.Silent.And(remaining)
 		}
 `,
 	},
 	{
-		Name: "a newcomer stands until it has issued", Property: "P3", File: "pg/gate.go",
+		Name: "a joiner stays in its Boundary after its first call", Property: "P3", File: "pg/gate.go",
 		Test: "pg TestJoinerLeavesBoundaryWithFirstCall",
 		Old:  "func (b *boundaryCounter) moveOn() {\n	if b.justJoined.Load() {",
-		New:  "func (b *boundaryCounter) moveOn() {\n	if b.justJoined.Load() && !broken.Is(\"a newcomer stands until it has issued\") {",
+		New:  "func (b *boundaryCounter) moveOn() {\n	if b.justJoined.Load() && !broken.Is(\"a joiner stays in its Boundary after its first call\") {",
 	},
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 )
 
-// TestMended: each fault that was mended has a test that passes now, and fails when the fault is back.
+// Each fixed bug has a test that passes now, and fails when the bug is brought back.
 func TestMended(t *testing.T) { testsNotice(t, Mended) }
 
 func TestGPUMutations(t *testing.T) {
