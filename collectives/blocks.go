@@ -156,7 +156,7 @@ func (r readers) EndLoan(l *blocks.Loan) bool {
 
 // finished reports whether the operation of a loan in version v was undone, or completed by all its readers that now still has.
 func (r readers) finished(l *blocks.Loan, v, now *Version) bool {
-	if cut, over := v.cut(); over && l.Seq > cut {
+	if cut, ended := v.cut(); ended && l.Seq > cut {
 		return true
 	}
 	if r.c.own.done.Load() < l.Seq {

@@ -74,13 +74,13 @@ func (v *Version) Next() *Version { return v.next.Load() }
 
 // cut returns the last operation that completes in v, and whether v has ended. It is the lowest From of all later versions: a later view
 // change may lower an earlier cut, if no survivor had returned from those operations and the ranks with their data have died.
-func (v *Version) cut() (seq uint64, over bool) {
+func (v *Version) cut() (seq uint64, ended bool) {
 	for n := v.next.Load(); n != nil; n = n.next.Load() {
-		if !over || n.From < seq {
-			seq, over = n.From, true
+		if !ended || n.From < seq {
+			seq, ended = n.From, true
 		}
 	}
-	return seq, over
+	return seq, ended
 }
 
 // Retracts reports whether operation seq lies above the cut at which v, or any later version, began. It is false if v is nil.
@@ -88,8 +88,8 @@ func (v *Version) Retracts(seq uint64) bool {
 	if v == nil {
 		return false
 	}
-	cut, over := v.cut()
-	return seq > v.From || over && seq > cut
+	cut, ended := v.cut()
+	return seq > v.From || ended && seq > cut
 }
 
 // versionOf returns the version of an epoch, or nil if trim has forgotten it.
@@ -308,8 +308,8 @@ func (c *Comm) trim() {
 // leftBehind reports whether v is over, and all its members that are still in the group have completed its last operation. The others
 // are not waited for: their progress has stopped, and this rank no longer answers them.
 func (c *Comm) leftBehind(v *Version) bool {
-	cut, over := v.cut()
-	if !over || c.own.done.Load() < cut {
+	cut, ended := v.cut()
+	if !ended || c.own.done.Load() < cut {
 		return false
 	}
 	for r, p := range c.cur.Load().peers {
@@ -410,7 +410,7 @@ func (c *Comm) Left(alive func(rank int) bool) (seq uint64) {
 				continue
 			}
 			n := a.done.Load()
-			if cut, over := v.cut(); over { // its later operations were not part of this version
+			if cut, ended := v.cut(); ended { // its later operations were not part of this version
 				n = min(n, cut)
 			}
 			seq = max(seq, n)
@@ -466,11 +466,11 @@ func (c *Comm) Finished() bool {
 // over means that nothing will ever be decided in the group again, because it has failed, or all members have created and closed it. The
 // last member of the host then frees the control word too. If a member dies first, the word stays allocated until the table is full and is
 // swept.
-func (c *Comm) Release(over bool) {
+func (c *Comm) Release(final bool) {
 	c.cfg.Arena.Registered.DropGroup(c.cfg.Group)
 	c.Blocks().Close()
 	c.cfg.Arena.free(c.mem, c.cfg.Group)
-	if !over {
+	if !final {
 		return
 	}
 	for _, p := range c.cur.Load().locals {

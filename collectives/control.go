@@ -78,16 +78,16 @@ func (x controlTable) n() int { return min((len(x.words)-wordIndex)/wordEntry, w
 func (x controlTable) at(i int) Word { return x.m.Word64(x.words, 8*i) }
 
 // claim finds or allocates the entry of a group, and returns its offset and generation.
-func (x controlTable) claim(group uint64) (off int, use uint64, err error) {
+func (x controlTable) claim(group uint64) (off int, generation uint64, err error) {
 	for {
 		i, err := x.place(group)
 		if err != nil {
 			return 0, 0, err
 		}
 		off = wordIndex + i*wordEntry
-		use = x.m.Word64(x.words, off+384).Load() & (1<<generationBits - 1)
+		generation = x.m.Word64(x.words, off+384).Load() & (1<<generationBits - 1)
 		if x.at(i).Load() == group<<1 { // otherwise the group has failed and released it, and the generation may be another group's
-			return off, use, nil
+			return off, generation, nil
 		}
 	}
 }
@@ -169,9 +169,9 @@ func (x controlTable) release(off int, group uint64) {
 	id := x.at((off - wordIndex) / wordEntry)
 	if id.CompareAndSwap(group<<1, wordClosing) {
 		w := x.m.Word64(x.words, off+384)
-		use := w.Load() + 1 // no other process can be releasing it
-		w.Store(use)
-		x.m.Word64(x.words, off).Store(uint64(decided(use&(1<<generationBits-1), 0, 0)))
+		generation := w.Load() + 1 // no other process can be releasing it
+		w.Store(generation)
+		x.m.Word64(x.words, off).Store(uint64(decided(generation&(1<<generationBits-1), 0, 0)))
 		id.Store(0)
 	}
 }

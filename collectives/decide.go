@@ -40,10 +40,10 @@ func (c *Comm) heldByAll(o *Op) bool {
 	return true
 }
 
-// mayLeave reports whether the first of two paired exchanges (a dispatch, which a combine follows) may complete when reads travel in
+// dispatchMayComplete reports whether the first of two paired exchanges (a dispatch, which a combine follows) may complete when reads travel in
 // frames. The caller may then stop stepping, and so stop serving reads.
 // A half that uses reads therefore waits for the whole completion hop. Any other only sends its announcement.
-func (c *Comm) mayLeave(o *Op) bool {
+func (c *Comm) dispatchMayComplete(o *Op) bool {
 	return c.heldByAll(o) || !o.Bulk() && o.held > len(o.Ver.remotes)
 }
 
@@ -57,7 +57,7 @@ func (c *Comm) decide(o *Op) bool {
 	faultpoint.Hit(faultpoint.DecideBefore)
 	c.own.completing.Store(o.Seq)
 	v := c.cur.Load()
-	if cut, over := o.Ver.cut(); over && o.Seq > cut {
+	if cut, ended := o.Ver.cut(); ended && o.Seq > cut {
 		return false
 	}
 	for {

@@ -103,7 +103,7 @@ func (c *Comm) StartPulls(o *Op) {
 	if !o.remote.pulls || fetch == nil || !o.Sent() {
 		return
 	}
-	if _, over := o.Ver.cut(); over || o.Ver.Fail != "" || sp.arrive(o) == Mismatch || o.arrived < sp.size || !sp.allSingle(o) {
+	if _, ended := o.Ver.cut(); ended || o.Ver.Fail != "" || sp.arrive(o) == Mismatch || o.arrived < sp.size || !sp.allSingle(o) {
 		return
 	}
 	if sp.fetch(o) != nil {

@@ -141,7 +141,7 @@ func (gp *gpuPath) enter(o *Op) {
 	}
 }
 
-func (gp *gpuPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
+func (gp *gpuPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool) {
 	if o.published == 0 {
 		if !head {
 			return Blocked, false
@@ -152,7 +152,7 @@ func (gp *gpuPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
 			return Blocked, false
 		}
 	}
-	return gp.schedulePath.advance(o, head, agreed)
+	return gp.schedulePath.advance(o, head, belowCut)
 }
 
 // reserve grows the pool to what the operation will need.

@@ -16,9 +16,9 @@ import (
 type path interface {
 	// enter prepares one attempt at an operation, which has its version and its plan. It publishes nothing.
 	enter(o *Op)
-	// advance moves data, once the operation's staging buffer is free. An operation that is not the head only publishes. agreed means that
+	// advance moves data, once the operation's staging buffer is free. An operation that is not the head only publishes. belowCut means that
 	// the operation is at or below a cut. ready means that it may be decided, and st is then Blocked or Progress.
-	advance(o *Op, head, agreed bool) (st Status, ready bool)
+	advance(o *Op, head, belowCut bool) (st Status, ready bool)
 	// awaitHop ends a step in which the completion hop is not over. st is what advance has returned.
 	awaitHop(o *Op, st Status) Status
 	// complete follows the decision. It returns Done when the result is in place and validated.

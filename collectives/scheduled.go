@@ -76,7 +76,7 @@ func (sc *schedulePath) enter(o *Op) {
 	}
 }
 
-func (sc *schedulePath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
+func (sc *schedulePath) advance(o *Op, head, belowCut bool) (_ Status, ready bool) {
 	moved := o.published == 0
 	if moved {
 		sc.publishCall(o)
@@ -106,7 +106,7 @@ func (sc *schedulePath) advance(o *Op, head, agreed bool) (_ Status, ready bool)
 		if err := r.backend.failure(r); err != nil {
 			return gpuFailed(o, err), false
 		}
-		if !r.over() && !(agreed && sc.retains(o) && sc.forwarded(o)) {
+		if !r.over() && !(belowCut && sc.retains(o) && sc.forwarded(o)) {
 			return sc.waits(o, moved), false
 		}
 		faultpoint.Hit(faultpoint.PullAfter)
@@ -121,7 +121,7 @@ func (sc *schedulePath) advance(o *Op, head, agreed bool) (_ Status, ready bool)
 			return Progress, false
 		}
 	}
-	if !agreed && !r.over() {
+	if !belowCut && !r.over() {
 		return sc.waits(o, moved), false
 	}
 	o.hopped = o.planner.Disseminates()

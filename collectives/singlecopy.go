@@ -81,7 +81,7 @@ func (cp *singleCopyPath) enter(o *Op) {
 	cp.fallback.enter(o)
 }
 
-func (cp *singleCopyPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
+func (cp *singleCopyPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool) {
 	l, moved := &o.lending, false
 	if l.open && l.word == nil {
 		l.open = cp.chooseMode(o) && cp.canLend(o)
@@ -91,7 +91,7 @@ func (cp *singleCopyPath) advance(o *Op, head, agreed bool) (_ Status, ready boo
 		}
 	}
 	if !l.open {
-		return cp.fallback.advance(o, head, agreed)
+		return cp.fallback.advance(o, head, belowCut)
 	}
 	l.room = cp.cfg.Shape.lentStep()
 	if !head {
@@ -102,7 +102,7 @@ func (cp *singleCopyPath) advance(o *Op, head, agreed bool) (_ Status, ready boo
 	if !ok {
 		l.takeBack()
 		l.open, o.arrived, o.decided = false, 0, false
-		return cp.fallback.advance(o, head, agreed)
+		return cp.fallback.advance(o, head, belowCut)
 	}
 	return blockedOr(moved || o.arrived > before || l.room == 0), all
 }

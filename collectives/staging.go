@@ -123,7 +123,7 @@ func (sp *stagingPath) beginAllReduce(o *Op) {
 	}
 }
 
-func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
+func (sp *stagingPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool) {
 	moved := !o.Sent() && sp.publish(o)
 	if !head {
 		return blockedOr(moved), false
@@ -143,7 +143,7 @@ func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) 
 		moved = moved || m
 	}
 	if o.arrived < sp.size || !o.Sent() || (o.twoShot || o.direct) && !o.sealed {
-		if agreed {
+		if belowCut {
 			sp.forwarder.ask(o)
 		}
 		return blockedOr(o.Kind == Broadcast && sp.readAhead(o) || moved), false
@@ -172,7 +172,7 @@ func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) 
 	}
 	// In the completion hop a rank announces that it holds all data, so it must finish its rounds first. Without a hop, the last rounds may
 	// follow the decision.
-	return blockedOr(moved), !o.inRounds || o.consumed >= o.rounds || agreed || !sp.hasHop(o)
+	return blockedOr(moved), !o.inRounds || o.consumed >= o.rounds || belowCut || !sp.hasHop(o)
 }
 
 func (sp *stagingPath) awaitHop(o *Op, st Status) Status {

@@ -44,8 +44,8 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		c.framed.flush()
 	}
 	v, path := o.Ver, o.path
-	cut, agreed := v.cut()
-	if v.Fail != "" || agreed && o.Seq > cut {
+	cut, belowCut := v.cut()
+	if v.Fail != "" || belowCut && o.Seq > cut {
 		return Moved
 	}
 	if o.published == 0 && !c.reusable(o) {
@@ -55,17 +55,17 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		}
 		return Blocked
 	}
-	st, ready := path.advance(o, head, agreed)
+	st, ready := path.advance(o, head, belowCut)
 	switch {
 	case !ready:
 		return st
 	case o.Provisional:
-		if c.framed != nil && !o.pulled && !agreed && !c.mayLeave(o) {
+		if c.framed != nil && !o.pulled && !belowCut && !c.dispatchMayComplete(o) {
 			return st
 		}
 		return path.complete(o, st)
 	case o.decided:
-	case !agreed && !c.heldByAll(o):
+	case !belowCut && !c.heldByAll(o):
 		return path.awaitHop(o, st)
 	case !c.decide(o):
 		return st

@@ -19,7 +19,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	if o.Ver == nil {
 		return s
 	}
-	if cut, over := o.Ver.cut(); over {
+	if cut, ended := o.Ver.cut(); ended {
 		if seq <= cut {
 			s = c.cur.Load().Active
 			s.Del(c.cfg.Slots[c.cfg.Rank])
@@ -88,9 +88,9 @@ func (c *Comm) Arrived() (seq uint64) {
 			st = c.own.staging[i].pub.Load() >> stampShift
 		}
 		for v := c.first.Load(); v != nil; v = v.next.Load() {
-			cut, over := v.cut()
+			cut, ended := v.cut()
 			for k := done + 1; k <= done+uint64(c.cfg.Shape.Depth); k++ {
-				if st == stampOf(v.Epoch, k) && (!over || k <= cut) {
+				if st == stampOf(v.Epoch, k) && (!ended || k <= cut) {
 					seq = max(seq, k)
 				}
 			}

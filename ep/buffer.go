@@ -40,7 +40,7 @@ import (
 // Buffer runs the steps of one layer shape over a group. All ranks must make the same calls in the same order. Only one goroutine
 // may use it at a time. Its memory grows with the rows that steps actually receive, and Close frees it.
 type Buffer struct {
-	*channel
+	*bufferCore
 	cfg        Config
 	format     format
 	tokenBytes int // format.rowBytes
@@ -60,7 +60,7 @@ type Buffer struct {
 
 // channel is the state that a Buffer shares with the Buffers derived from it: the group, the memory and the steps in flight. Sharing
 // it gives all their steps one order. It belongs to the goroutine that is calling one of these Buffers.
-type channel struct {
+type bufferCore struct {
 	g              Group
 	private        *privateGroup // g, if the Buffer is from New
 	mem            sharedMemory
@@ -80,7 +80,7 @@ type channel struct {
 }
 
 func newBuffer(g Group, cfg Config) (*Buffer, error) {
-	b := &Buffer{channel: &channel{g: g, mem: memoryOf(g), rank: g.Rank(), stagingBytes: g.SlotBytes(), coverage: coverage{port: portBehind(g)}}}
+	b := &Buffer{bufferCore: &bufferCore{g: g, mem: memoryOf(g), rank: g.Rank(), stagingBytes: g.SlotBytes(), coverage: coverage{port: portBehind(g)}}}
 	if err := cfg.Validate(g.Size()); err != nil {
 		return nil, err
 	}
@@ -132,7 +132,7 @@ func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
 		return nil, err
 	}
 	cfg.placeByDefault(b.g)
-	d := &Buffer{channel: b.channel}
+	d := &Buffer{bufferCore: b.bufferCore}
 	if err := d.configure(cfg); err != nil {
 		return nil, err
 	}

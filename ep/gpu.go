@@ -25,7 +25,7 @@ type gpus struct {
 }
 
 // gpus returns the channel's GPU resources. Close frees them, and so does the garbage collector, since a rank may leave without Close.
-func (c *channel) gpus() *gpus {
+func (c *bufferCore) gpus() *gpus {
 	if c.onGPUs == nil {
 		c.onGPUs = new(gpus)
 		runtime.AddCleanup(c, (*gpus).close, c.onGPUs)

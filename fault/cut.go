@@ -50,15 +50,15 @@ func (g *affectedGroup) lacksProgress(rank int) bool {
 // The value may be proposed only if unknown is empty. unknown are the members whose progress counts, but which have not promised, and
 // for which no member of their host has reported it.
 func planValue(view View, promises []receivedPromise, want intent) (v Value, unknown Set) {
-	var evicted, leaving Set
+	var removed, leaving Set
 	for _, s := range want.drop {
-		evicted.Add(s.ID.Slot)
+		removed.Add(s.ID.Slot)
 		if s.Kind == CauseLeft {
 			leaving.Add(s.ID.Slot)
 		}
 	}
 	joining := ranksOf(want.joiners)
-	v = Value{Epoch: view.Epoch + 1, Stay: ranksOf(view.Members).Minus(evicted), Size: view.Size, At: want.at, Why: describeChange(want)}
+	v = Value{Epoch: view.Epoch + 1, Stay: ranksOf(view.Members).Minus(removed), Size: view.Size, At: want.at, Why: describeChange(want)}
 	for _, p := range want.joiners {
 		v.Size = max(v.Size, p.Slot+1)
 		v.New = append(v.New, p)
@@ -71,17 +71,17 @@ func planValue(view View, promises []receivedPromise, want intent) (v Value, unk
 		hostOf[p.Slot] = p.Host
 	}
 	var promised, covered Set
-	covers := make([]Set, len(promises))
+	speaksFor := make([]Set, len(promises))
 	for i := range promises {
 		p := &promises[i]
 		promised.Add(p.from.Slot)
-		covers[i] = hosts[hostOf[p.from.Slot]]
+		speaksFor[i] = hosts[hostOf[p.from.Slot]]
 		for _, id := range p.Gone {
-			covers[i].Del(id.Slot)
+			speaksFor[i].Del(id.Slot)
 		}
-		covered = covered.Or(covers[i])
+		covered = covered.Or(speaksFor[i])
 	}
-	groups := affectedGroups(promises, covers, want.fails, evicted, joining)
+	groups := affectedGroups(promises, speaksFor, want.fails, removed, joining)
 
 	unknown = v.Stay.Minus(promised).Minus(covered)
 	for _, rank := range v.Stay.Or(leaving).Minus(promised).Slots() {
@@ -103,7 +103,7 @@ func planValue(view View, promises []receivedPromise, want intent) (v Value, unk
 
 // affectedGroups returns the groups in the promises that lose an evicted rank, gain a joining one, or are named in a request. They are
 // sorted as their members list them. covers has, for each promise, the ranks whose progress it may report.
-func affectedGroups(promises []receivedPromise, covers []Set, requests []cutRequest, evicted, joining Set) (groups []*affectedGroup) {
+func affectedGroups(promises []receivedPromise, speaksFor []Set, requests []cutRequest, removed, joining Set) (groups []*affectedGroup) {
 	find := func(id uint64) *affectedGroup {
 		if i := slices.IndexFunc(groups, func(g *affectedGroup) bool { return g.id == id }); i >= 0 {
 			return groups[i]
@@ -113,7 +113,7 @@ func affectedGroups(promises []receivedPromise, covers []Set, requests []cutRequ
 	for i := range promises {
 		for _, reported := range promises[i].Groups {
 			request := slices.IndexFunc(requests, func(r cutRequest) bool { return r.Group == reported.Group })
-			if request < 0 && none(reported.Slots.And(evicted.Minus(reported.Absent).Or(joining))) {
+			if request < 0 && none(reported.Slots.And(removed.Minus(reported.Absent).Or(joining))) {
 				continue
 			}
 			g := find(reported.Group)
@@ -135,7 +135,7 @@ func affectedGroups(promises []receivedPromise, covers []Set, requests []cutRequ
 		for _, reported := range promises[i].Groups {
 			g := find(reported.Group)
 			for _, done := range reported.Done {
-				if g != nil && covers[i].Has(done.Slot) && !g.absent.Has(done.Slot) {
+				if g != nil && speaksFor[i].Has(done.Slot) && !g.absent.Has(done.Slot) {
 					g.progress[done.Slot] = max(g.progress[done.Slot], done.Seq)
 				}
 			}

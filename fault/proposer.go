@@ -296,7 +296,7 @@ func (p *proposer) askWitness() {
 // better ballot, or stands down. It returns false if it has to wait for more promises or reports.
 func (p *proposer) proposeOwnValue(v verdict) bool {
 	a, limit := p.attempt, p.cfg.HeartbeatLimit
-	if !a.prepare.covers(v) || a.admits() && (!v.isEmpty() || p.now-a.startedAt > limit) {
+	if !a.prepare.closesGroupsFor(v) || a.admits() && (!v.isEmpty() || p.now-a.startedAt > limit) {
 		p.start(v) // evictions come before admissions
 		return true
 	}
@@ -330,7 +330,7 @@ func (p *proposer) proposeOwnValue(v verdict) bool {
 }
 
 // covers reports whether the prepare has closed all groups that a verdict needs a cut for.
-func (x *prepare) covers(v verdict) bool {
+func (x *prepare) closesGroupsFor(v verdict) bool {
 	for _, s := range v.evict {
 		if !suspects(x.Suspects, s.ID) {
 			return false

@@ -83,11 +83,11 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "a scheduled collective skips its completion round", Property: "P1", File: "collectives/scheduled.go",
-		Old: "	if !agreed && !r.over() {\n",
+		Old: "	if !belowCut && !r.over() {\n",
 		New: `	if o.hopped = broken.Is("a scheduled collective skips its completion round"); o.hopped {
 		return blockedOr(moved), true
 	}
-	if !agreed && !r.over() {
+	if !belowCut && !r.over() {
 `,
 	},
 	{
