@@ -7,12 +7,13 @@ import (
 	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
-// In an AllToAll, only the sender knows the size of each part. Its staging buffer therefore has a table (stagingBuffer.counts). For each
-// local rank, the table gives the size of its part, and the offset of its column in a chunk, or of its part in an input that is read
-// directly. The sender's own entry has the number of chunks instead of an offset. The rest works as in parts.go: a chunk has a column for
-// each reader, and a rank's part for itself stays in its input.
+// In an AllToAll, only the sender knows the size of each part. Its staging buffer therefore has a table (stagingBuffer.counts), with a size
+// and an offset for each local rank. The offset locates that rank's column in a chunk. If peers read the input directly (direct.go), it
+// locates the rank's part in the input instead. The sender's own entry holds the number of chunks in place of an offset.
+//
+// The rest works as in parts.go: a chunk has a column for each reader, and a rank's part for itself stays in its input.
 
-// forHost returns the bytes that this rank sends to local members.
+// forHost returns the number of bytes that this rank sends to local members.
 func (o *Op) forHost(v *Version) (n int) {
 	for _, p := range v.locals {
 		n += o.InParts[p.Rank]
@@ -28,11 +29,11 @@ func (sp *stagingPath) enterAllToAll(o *Op) {
 		at += n
 	}
 	if n := o.InParts[me]; o.in.overlaps(&o.out) && (!o.single || sp.exported(o) || n != o.OutParts[me] || !o.in.same(o.offs[me], &o.out, at, n)) {
-		sp.copier.stage(o) // the received parts would overwrite the input
+		sp.copier.stage(o) // copy the input, because the received parts would overwrite it
 	}
 }
 
-// exported reports whether a member of another host reads its part in this rank's input.
+// exported reports whether any remote member reads its part straight from this rank's input.
 func (sp *stagingPath) exported(o *Op) bool {
 	return slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return !sp.inlinePart(o, o.InParts[p.Rank]) })
 }
@@ -68,8 +69,8 @@ func (sp *stagingPath) fillColumns(o *Op, dst []byte, k int) {
 	}
 }
 
-// columnsOf returns the bytes that a local peer sends to this rank in round k, and their offset in the part. The peer may be overwriting
-// its table, so the bounds are checked here, and the stamp at the end.
+// columnsOf returns the bytes that a local peer sends to this rank in round k, and their offset in the peer's part. The peer may already be
+// overwriting its table for a later operation. So the bounds are checked here, and the stamp is checked before the result is returned.
 func (sp *stagingPath) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, err error) {
 	s := sp.stagingOf(p.area.Load(), o)
 	at, has, spread := le.Uint64(s.counts[16*sp.cfg.Rank:]), le.Uint64(s.counts[16*sp.cfg.Rank+8:]), spreadOf(s, p.Rank)
@@ -104,7 +105,7 @@ func (sp *stagingPath) takeColumns(o *Op, k int) error {
 		}
 		n := o.OutParts[r]
 		switch {
-		case n == 0: // balance detects a rank that sends something anyway
+		case n == 0: // this rank expects nothing; if the peer sends something anyway, balance reports the mismatch
 		case p != nil && r != sp.cfg.Rank && p.Arena != nil:
 			b, lo, err := sp.columnsOf(o, p, n, k)
 			if err != nil {

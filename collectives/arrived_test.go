@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A rank has arrived even if its contribution is not in its staging buffer. Otherwise a rank that is stopped there and resumes would be
-// taken for part of a deadlock.
+// These tests check that a rank counts as arrived even if its contribution is not in its staging buffer. Otherwise a rank that is paused at
+// that point, and then resumes, would look like part of a deadlock.
 
 // Rank 1 has contributed to operation 1 but not returned from it, so rank 0's only staging buffer is in use when it reaches operation 2.
 func TestRankWaitingForStagingBufferHasArrived(t *testing.T) {

@@ -6,9 +6,10 @@ import (
 	"github.com/serry-project/serry/device"
 )
 
-// A block that is attached to a part may have gaps that are not committed, as ep's padded layout has. Registering would commit them,
-// so over RDMA such a block is described by its runs. The frame then has flagSparse, and the attachment's extent has no key, and the
-// number of runs for an offset. They follow it, in ascending order:
+// An exchange may attach a block of memory, which remote members then read. The block may have gaps whose pages are not committed, as in
+// ep's padded layout. Registering the whole block for RDMA would commit them, so the frame describes only its runs, the committed ranges.
+// Such a frame has flagSparse. The attachment's extent then has no key, and its offset field holds the number of runs. The runs follow it
+// in ascending order, each encoded as:
 //
 //	0 offset in the block   8 extent
 const (

@@ -11,12 +11,13 @@ import (
 
 // The autotuner decides whether an operation uses a single copy (singlecopy.go), and whether its result is written with non-temporal
 // stores. Both depend on the cost of pinning pages, on which caches the ranks currently share, and on where the program's buffers are.
-// process_vm_readv can be twice as slow as the staging buffers for one operation and a fifth faster for another, and no per-byte cost
+// process_vm_readv can be twice as slow as the staging buffers for one operation and a fifth faster for another, and no model of costs
 // predicts which.
 //
 // So the program's own operations are timed, from the last rank's entry to the last rank's end. A trial runs a few operations of one class
-// with an option, and a few without. The lowest member keeps the scores, and publishes with each operation the mode for the next one of its
-// class. All of this is advisory: ranks that choose different modes fall back to the staging buffers.
+// with an option, and a few without. A class is a kind of operation with a range of sizes. The member with the lowest rank keeps the
+// scores. With each operation, it publishes the mode that all ranks should use for the next one of that class. All of this is advisory:
+// ranks that choose different modes fall back to the staging buffers.
 
 // copyMode is a set of options for one operation.
 type copyMode uint8
@@ -28,10 +29,10 @@ const (
 )
 
 const (
-	trialRuns   = 4    // operations per mode; the slower half is ignored, as it met cold caches or was interrupted
-	minTrialGap = 16   // operations until the next trial, after one that changed the choice
-	maxTrialGap = 1024 // the same, after several that did not
-	minGain     = 1.05 // the speedup that an option needs, as it has costs for later readers and for the lender
+	trialRuns   = 4    // the operations timed per mode; the slower half is ignored, since cold caches or interrupts may have slowed it
+	minTrialGap = 16   // the operations until the next trial, after a trial that changed the choice
+	maxTrialGap = 1024 // the operations until the next trial, after several trials that changed nothing
+	minGain     = 1.05 // an option must be this much faster to be chosen, because it has costs that the trial does not measure
 	never       = math.MaxInt64
 )
 
@@ -39,20 +40,20 @@ const (
 type tuningClass struct {
 	next copyMode
 
-	// Only the lowest member uses the remaining fields.
+	// Only the member with the lowest rank uses the remaining fields.
 	best, trying copyMode
-	scores       [2]score // of modeNonTemporal and modeSingleCopy
-	begun, ended [2]int   // operations of the trial, without and with the option in trying
+	scores       [2]score // one for modeNonTemporal, and one for modeSingleCopy
+	begun, ended [2]int   // the operations of the current trial; index 0 counts those without the option on trial, and 1 those with it
 	took         [2][trialRuns]time.Duration
 }
 
 type score struct {
-	gain         float64 // -1 to 1, over the last trials
-	rest, rested int     // operations until the next trial, and before the last
+	gain         float64 // how much the option helped in the last trials, from -1 to 1
+	rest, rested int     // the operations left until the next trial, and the length of the previous pause
 }
 
-// begin records the start of an operation in mode w, for which the given options are possible. It reports whether the operation's time must
-// be passed to end, and returns the mode for the next one.
+// begin records the start of an operation that runs in mode w, and for which the given options are possible. It reports whether the caller
+// must time the operation and pass that time to end. It also returns the mode for the next operation of the class.
 func (k *tuningClass) begin(w, options copyMode) (counts bool, next copyMode) {
 	for i := range k.scores {
 		s := &k.scores[i]
@@ -110,7 +111,7 @@ func fasterHalf(took []time.Duration) (sum float64) {
 // autotuner holds the measurements of one version. It is owned by the driver.
 type autotuner struct {
 	epoch uint64
-	sizes map[uint32]*tuningClasses // by kind, logarithm of the size, and whether in place
+	sizes map[uint32]*tuningClasses // the key combines the kind, the logarithm of the size, and whether the operation is in place
 	timed []timedOp                 // operations whose times have not been collected yet
 }
 
@@ -150,7 +151,8 @@ type timedOp struct {
 	seq  uint64
 }
 
-// copies returns the size of an operation that only copies data, and 0 for any other. Where possible it is equal on all ranks.
+// copies returns the size of an operation that only copies data, and 0 for a reduction or any other kind. The size is equal on all ranks
+// where the kind of operation allows that.
 func (o *Op) copies() int {
 	switch o.Kind {
 	case AllGather, Broadcast, AllToAll:
@@ -194,7 +196,7 @@ func (cp *singleCopyPath) chooseMode(o *Op) bool {
 	return l.mode&modeSingleCopy != 0
 }
 
-// collectTimes scores the timed operations that all ranks must have completed, given that o's staging buffer is free.
+// collectTimes scores the earlier timed operations. o's staging buffer must be free, which proves that all ranks have completed them.
 func (cp *singleCopyPath) collectTimes(o *Op) {
 	cp.tuner.timed = slices.DeleteFunc(cp.tuner.timed, func(t timedOp) bool {
 		if t.seq+uint64(cp.cfg.Shape.Depth) > o.Seq {
@@ -210,7 +212,8 @@ func (cp *singleCopyPath) collectTimes(o *Op) {
 	})
 }
 
-// recordMode runs at the end of an operation. It adopts the lowest member's advice, and publishes the time that this rank measured.
+// recordMode runs at the end of an operation. It adopts the mode that the lowest rank has chosen for the next operation, and publishes the
+// time that this rank measured.
 func (cp *singleCopyPath) recordMode(o *Op) {
 	l, own := &o.lending, cp.stagingOf(cp.own, o)
 	first := own

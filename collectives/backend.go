@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// backend does the steps of a schedule that depend on the kind of memory in which its values lie.
+// backend performs those steps of a schedule that differ between host memory and GPU memory.
 type backend interface {
 	// begin is called after run.prepare. end is called when the schedule has finished or was abandoned.
 	begin(r *run) error
@@ -15,7 +15,8 @@ type backend interface {
 	// failure returns an error that has invalidated the results, or nil.
 	failure(r *run) error
 
-	// startWave, maySend and settled report whether a wave may take its first step, take a Send step, and end.
+	// startWave reports whether a wave may take its first step. maySend reports whether it may take a Send step, and settled whether it may
+	// end.
 	startWave(r *run, l *lane) bool
 	maySend(r *run, l *lane, s *plan.Step) bool
 	settled(r *run, l *lane) bool
@@ -24,7 +25,7 @@ type backend interface {
 	scratch(l *lane, n int) []byte
 	load(r *run, l *lane, v int32)
 	reduce(o *Op, dst []byte, srcs [][]byte, from, to plan.Form)
-	// export lets the receiver of f read a value.
+	// export makes a value readable for the receiver of frame f, and adds its extent to f.
 	export(r *run, l *lane, val *operand, f *device.Frame) error
 }
 
@@ -35,7 +36,8 @@ func (hostBackend) begin(r *run) error {
 	switch o := r.o; {
 	case r.worksInPlace():
 	case o.Kind == AllReduce && o.Call.in > r.c.cfg.Shape.small() && !r.c.retains(o) && o.in.same(0, &o.out, 0, o.Call.in):
-		r.c.copier.beginUndo(o) // not for a retained result, which may be forwarded and overwrite the whole input at once
+		// A retained result does not use the undo log: a survivor may forward it, and it would then overwrite the whole input at once.
+		r.c.copier.beginUndo(o)
 	default:
 		r.c.copier.stage(o)
 	}

@@ -38,7 +38,7 @@ func BenchmarkAllReduce(b *testing.B) {
 	}
 }
 
-// BenchmarkOthers is the same for the other operations, on 3 ranks with 8 bytes for or from each.
+// BenchmarkOthers is like BenchmarkAllReduce for the other operations, on 3 ranks with parts of 8 bytes.
 func BenchmarkOthers(b *testing.B) {
 	const ranks = 3
 	for kind := Barrier; kind < numKinds; kind++ {

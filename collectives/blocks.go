@@ -8,13 +8,14 @@ import (
 	"github.com/serry-project/serry/internal/compute/blocks"
 )
 
-// Pages commits and returns ranges of a process's arena.
+// Pages commits ranges of a process's arena, and returns their memory to the system.
 type Pages interface {
 	Commit(off, n int) error
 	Decommit(off, n int)
 }
 
-// space is the Arena as a blocks.Space. Blocks share its addresses with the areas of groups, so one cap limits both.
+// space adapts the Arena to the interface blocks.Space. Blocks and the areas of groups are allocated from the same address range, so one
+// limit covers both.
 type space struct{ *Arena }
 
 // Take implements blocks.Space.
@@ -30,7 +31,7 @@ func (a space) Take(n int) (int, []byte, error) {
 	return off, a.mem[off : off+size : off+size], nil
 }
 
-// noEntry marks a span that is a block, and so is not in the directory.
+// noEntry is the directory entry of a span that holds a block. Only the areas of groups are listed in the arena's directory.
 const noEntry = -1
 
 // Give implements blocks.Space.
@@ -39,7 +40,7 @@ func (a space) Give(off int) {
 	a.mu.Lock()
 	sp := a.spans[slices.IndexFunc(a.spans, at)]
 	a.mu.Unlock()
-	a.Decommit(sp.off, sp.end-sp.off) // before the range can be taken again
+	a.Decommit(sp.off, sp.end-sp.off) // this must happen before another allocation can get the range
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.spans = slices.DeleteFunc(a.spans, at)
@@ -68,30 +69,32 @@ type Blocks struct {
 	*blocks.Pool
 	c    *stagingPath
 	gpus *gpus
-	op   *Op // whose Fill, fetch or Take is running
+	op   *Op // the exchange whose Fill, fetch or Take callback is running
 }
 
-// Blocks returns the group's blocks.
+// Blocks returns the memory that the group's exchanges can use outside of the staging buffers.
 func (c *Comm) Blocks() *Blocks { return &c.paths.staging.blocks }
 
-// Lend tells the pool that peers will read b in this exchange. It may be called only from Fill.
+// Lend tells the block pool that peers will read b in this exchange, so that b is not reused before they have finished. It may be called
+// only from Fill.
 func (x *Blocks) Lend(b *blocks.Block) {
 	b.Loan = blocks.Loan{Epoch: x.op.Ver.Epoch, Seq: x.op.Seq, Slot: x.op.stagingIndex, Provisional: x.op.Provisional}
 }
 
-// Attach lets the ranks of other hosts read b, a part of a lent block, in this exchange. It may be called only from Fill, and an
-// exchange has one attachment.
+// Attach lets remote members read b in this exchange. b must lie in a block that was passed to Lend. Attach may be called only from Fill,
+// and at most once for each exchange.
 func (x *Blocks) Attach(b []byte) { x.op.remote.attached = b }
 
-// OnAttached has fetch called before Take if a rank of another host has attached something. fetch gets the parts that Take will get,
-// before the exchange is decided. It may be called only from Fill.
+// OnAttached registers the callback fetch, which runs before Take if a remote member has called Attach. fetch receives the same parts as
+// Take will, but before the exchange is decided, and starts the reads that it needs with Read. OnAttached may be called only from Fill.
 func (x *Blocks) OnAttached(fetch func(parts [][]byte)) {
 	if len(x.op.Ver.remotes) > 0 {
 		x.op.remote.fetch = fetch
 	}
 }
 
-// Attached reports whether a rank of another host has attached n bytes from offset on. It may be called only from fetch and Take.
+// Attached reports whether the memory that a remote rank has attached includes the n bytes at offset. It may be called only from fetch and
+// Take.
 func (x *Blocks) Attached(rank int, offset, n uint64) bool {
 	q := x.op.parts[rank]
 	if q == nil {
@@ -101,15 +104,15 @@ func (x *Blocks) Attached(rank int, offset, n uint64) bool {
 	return ok
 }
 
-// Read fills dst from the attachment of a rank, which has that range, by the time Take is called. It may be called only from fetch,
-// and dst must stay valid until the exchange has ended.
+// Read copies a range of a rank's attachment into dst. The copy is complete by the time Take is called. The caller must have checked the
+// range with Attached. Read may be called only from fetch, and dst must stay valid until the exchange has ended.
 func (x *Blocks) Read(rank int, offset uint64, dst []byte) {
 	if len(dst) > 0 {
 		x.c.readAttached(x.op, rank, offset, dst)
 	}
 }
 
-// Inline reports whether n bytes for a rank of another host are better sent in its part than attached.
+// Inline reports whether n bytes for a remote member are so few that they should be copied into its part, instead of being attached.
 func (x *Blocks) Inline(n int) bool {
 	return n <= min(x.c.cfg.InlineBytes, maxInlinePart)
 }
@@ -129,32 +132,33 @@ func (x *Blocks) Local(rank int) bool {
 	return p != nil && p.Arena != nil
 }
 
-// readers is the group as blocks.Readers.
+// readers implements blocks.Readers: it tells the block pool when the group's members have finished reading a lent block.
 type readers struct{ c *common }
 
 // Now implements blocks.Readers.
 func (r readers) Now() time.Duration { return r.c.mem.Now() }
 
-// EndLoan implements blocks.Readers. A loan ends when every member has completed its operation, or when a cut has undone
-// the operation. Ranks that a new version has dropped are not waited for. They check the stamp after they have
-// read (common.stampsValid), so clearing the stamp fences them.
+// EndLoan implements blocks.Readers. A block is lent for one operation. The loan ends when every member has completed that operation, or
+// when a cut has undone it. Evicted ranks are not waited for. Clearing the operation's stamp is enough to stop them, because they check it
+// after reading and then discard what they read (common.stampsValid).
 func (r readers) EndLoan(l *blocks.Loan) bool {
 	c := r.c
 	v, now := c.versionOf(l.Epoch), c.cur.Load()
-	if v != nil && !r.finished(l, v, now) { // every survivor has left a forgotten version behind
+	if v != nil && !r.finished(l, v, now) { // v is nil if trim has dropped the version, which it does only after every survivor has finished with it
 		return false
 	}
 	if now != v || v.next.Load() != nil {
 		pub := c.own.staging[l.Slot].pub
 		if w := pub.Load(); w>>stampShift == stampOf(l.Epoch, l.Seq) {
 			pub.CompareAndSwap(w, 0)
-			pub.Load() // orders the swap before the caller's plain stores, as in invalidate
+			pub.Load() // keeps the caller's plain stores from becoming visible before the swap; see invalidate
 		}
 	}
 	return true
 }
 
-// finished reports whether the operation of a loan in version v was undone, or completed by all its readers that now still has.
+// finished reports whether a loan from version v is over. That is so if a cut has undone its operation, or if all members of v that are
+// still in version now have completed it.
 func (r readers) finished(l *blocks.Loan, v, now *Version) bool {
 	if cut, ended := v.cut(); ended && l.Seq > cut {
 		return true
@@ -170,7 +174,7 @@ func (r readers) finished(l *blocks.Loan, v, now *Version) bool {
 	return true
 }
 
-// spill gives an exchange of n bytes a block if it does not fit in its staging buffer.
+// spill allocates a block for an exchange of n bytes, if they do not fit in its staging buffer.
 func (sp *stagingPath) spill(o *Op, n int) (err error) {
 	if n > sp.cfg.Shape.SlotBytes {
 		o.pool = sp.blocks.Pool

@@ -1,6 +1,7 @@
 package collectives
 
-// A large Broadcast is read as soon as its root has arrived. A late rank then delays the decision, but not the other ranks' copies.
+// Ranks start to copy a large Broadcast as soon as its root has arrived, without waiting for the others. A late rank then delays the
+// decision, but not the other ranks' copies.
 
 // rootStaging returns the staging buffer of a Broadcast's root. It returns nil unless the root is a local peer that has arrived with the
 // same call.

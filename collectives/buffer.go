@@ -6,14 +6,14 @@ import "github.com/serry-project/serry/internal/compute/gpu/executor"
 type buffer struct {
 	one         []byte
 	many        [][]byte // nil if the buffer is one slice
-	i           int      // the index in many of the last access
-	from        int      // many[i] begins at this byte
-	nonTemporal bool     // write it with non-temporal stores
+	i           int      // the index of the slice in many that was accessed last
+	from        int      // the offset at which many[i] begins in the whole buffer
+	nonTemporal bool     // writes to the buffer use non-temporal stores, which bypass the cache
 
-	gpu *executor.Executor // not nil: it is GPU memory, and copies are only queued
+	gpu *executor.Executor // set if the buffer is GPU memory; copies are then queued on this executor, and finish later
 }
 
-// at returns up to n contiguous bytes from offset off. It returns at least one if n > 0.
+// at returns up to n contiguous bytes from offset off. If n > 0, it returns at least one byte.
 func (b *buffer) at(off, n int) []byte {
 	if b.many == nil {
 		return b.one[off : off+n]
@@ -37,7 +37,7 @@ func (b *buffer) find(off, n int) []byte {
 	return p[:min(n, len(p))]
 }
 
-// locate is at, and also returns the piece in which the bytes lie.
+// locate is like at, but also returns the whole slice that contains those bytes.
 func (b *buffer) locate(off, n int) (part, piece []byte) {
 	part = b.at(off, n)
 	if len(part) == 0 {
@@ -46,7 +46,7 @@ func (b *buffer) locate(off, n int) (part, piece []byte) {
 	return part, b.piece(b.i)
 }
 
-// read copies the bytes from off on.
+// read copies the buffer's bytes, starting at offset off, into dst.
 func (b *buffer) read(dst []byte, off int) {
 	for len(dst) > 0 {
 		src := b.at(off, len(dst))
@@ -90,7 +90,7 @@ func (b *buffer) overlaps(o *buffer) bool {
 	return false
 }
 
-// same reports whether the n bytes at off are the same memory as the n bytes of o at there.
+// same reports whether the n bytes at offset off of this buffer are the same memory as the n bytes at offset there of buffer o.
 func (b *buffer) same(off int, o *buffer, there, n int) bool {
 	for n > 0 {
 		x := b.at(off, n)
@@ -138,7 +138,8 @@ func (c *copier) copyToUser(b *buffer, off int, src []byte) {
 	}
 }
 
-// copyWithinUser copies n bytes from own to b, which are both the caller's. It skips bytes that are already in place.
+// copyWithinUser copies n bytes between two of the caller's buffers, from own to b. It skips bytes whose source and destination are the
+// same memory.
 func (c *copier) copyWithinUser(b *buffer, off int, own *buffer, from, n int) {
 	for n > 0 {
 		src := own.at(from, n)

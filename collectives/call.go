@@ -18,12 +18,12 @@ const (
 	AllGather
 	AllToAll
 	Broadcast
-	Exchange // dispatch and combine, and anything whose parts only the sender can size
+	Exchange // a dispatch, a combine, or any other all-to-all in which only the sender knows the size of each part
 	ReduceScatter
 	Reduce
 	Gather
 	Scatter
-	numKinds // one more than the last
+	numKinds // the number of kinds
 )
 
 func (k Kind) String() string {
@@ -52,7 +52,7 @@ func (k Kind) String() string {
 	return fmt.Sprintf("operation %d", uint8(k))
 }
 
-// sameResultOnAll reports whether all ranks get the same result, so that a rank that has finished can supply any other.
+// sameResultOnAll reports whether all ranks get the same result. A rank that has finished can then supply the result to any other.
 func (k Kind) sameResultOnAll() bool { return k == Barrier || k == AllReduce || k == AllGather }
 
 // Call is one operation as its caller asked for it. All lengths are bytes.
@@ -60,7 +60,7 @@ type Call struct {
 	Kind   Kind
 	DType  dtype.DType
 	Reduce dtype.ReduceOp
-	Root   int // rank, for Broadcast, Reduce, Gather and Scatter
+	Root   int // the group rank of the root, for Broadcast, Reduce, Gather and Scatter
 
 	// In is this rank's contribution, and Out receives the result. They may be the same memory (in place), but must not overlap otherwise.
 	// After an error, the contents of Out are undefined, including an In that lies within it.
@@ -87,10 +87,10 @@ type Call struct {
 	Deadline time.Duration // the timeout; the longest among the arrived ranks applies; 0 selects the group's
 	Digest   uint64        // Exchange: a value that must be equal on all ranks
 
-	// Buffers may be GPU memory, on all ranks or on none. The operation starts when Stream has finished what was queued on it
-	// before the call, and when it has ended, any stream may use the output.
-	Stream uintptr // a CUstream; 0: that of cuda.WithStream, else the legacy default stream
-	GPU    bool    // the buffers must be GPU memory; a rank needs it only if its own are all nil
+	// Buffers may be GPU memory, but then they must be on all ranks. The operation starts when Stream has finished the work that was queued
+	// on it before the call. When the operation has ended, any stream may use the output.
+	Stream uintptr // a CUstream; 0 selects the stream given to cuda.WithStream, or else the legacy default stream
+	GPU    bool    // the operation runs on GPU memory; a rank must set this only if all of its own buffers are nil
 	Host   bool    // the buffers are known to be host memory, so the CUDA driver need not be asked
 
 	// Exchange only. See pg.Exchange.
@@ -98,7 +98,7 @@ type Call struct {
 	Take func(parts [][]byte) error
 
 	in, out int // total bytes of input and output; set by check
-	all     int // parted operations: total bytes of all ranks' parts
+	all     int // for ReduceScatter, Reduce, Gather and Scatter: the total bytes of all ranks' parts
 }
 
 // Bytes returns the total lengths of the input and the output.
@@ -117,7 +117,7 @@ func (c *Call) sum(parts []int, size int) (n int, err error) {
 	if len(parts) != size {
 		return 0, &ErrBadCall{c.Kind, fmt.Sprintf("%d part sizes given, the group has %d ranks", len(parts), size)}
 	}
-	bits := 0 // the size of an element is a power of two
+	bits := 0 // the OR of all sizes; elements have a power-of-two size, so one test of this checks that all are whole elements
 	for r, x := range parts {
 		if x < 0 {
 			return 0, &ErrBadCall{c.Kind, fmt.Sprintf("part of rank %d has %d bytes", r, x)}
@@ -211,7 +211,7 @@ func (c *Call) check(size, rank int) error {
 	return nil
 }
 
-// checkPieces is check for buffers in several pieces.
+// checkPieces validates the buffers that are given as lists of slices (Ins and Outs).
 func (c *Call) checkPieces(es int) error {
 	if c.Ins != nil && c.In != nil || c.Outs != nil && c.Out != nil {
 		return &ErrBadCall{c.Kind, "a buffer is given both as one slice and as a list of slices: one must be nil"}

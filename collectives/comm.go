@@ -17,9 +17,9 @@ type Member struct {
 	Slot  int
 	Inc   uint32
 	Arena []byte                    // its shared memory; nil if it is on another host
-	Send  func(*device.Frame) error // nil for this rank
+	Send  func(*device.Frame) error // sends a frame to the member; nil if the member is this rank
 
-	Remote  device.Remote // reads its Config.Regions; schedules need it for members of this host too
+	Remote  device.Remote // reads the memory that the member has registered in its Config.Regions; schedules need it for local members too
 	Private Private       // reads its private memory; nil disables the single-copy path
 
 	// These fields are the planner's input (plan.Member). Every member must see the same values.
@@ -35,8 +35,8 @@ type peer struct {
 	area atomic.Pointer[area]
 	done atomic.Uint64 // for a remote member: the last operation that it has reported complete
 
-	idleQueues []device.Queue // unused queues of Remote; owned by the driver
-	landing    device.Landing // the receives that a schedule has posted for its frames
+	idleQueues []device.Queue // queues of Member.Remote that can be reused; owned by the driver
+	landing    device.Landing // the receives that a schedule has posted for this member's frames
 }
 
 // completed records that the peer has completed all operations up to seq.
@@ -51,13 +51,13 @@ func raise(counter *atomic.Uint64, n uint64) {
 // Version is the set of members that a group has between two cuts. Versions form a list, from the oldest that is still needed to the
 // current one. The exported fields do not change after Install has returned, so any goroutine may read them.
 type Version struct {
-	Epoch  uint64    // of the view change that created it
+	Epoch  uint64    // the epoch of the view change that created the version
 	From   uint64    // the cut: operations after this sequence number belong to the version
 	Active slots.Set // the members, as world ranks
 	Ranks  slots.Set // the members, as group ranks
 	N      int       // the number of members
 	Fail   string    // if not empty, why the group has failed permanently
-	Lost   []int     // ranks whose member in the previous version is gone
+	Lost   []int     // the group ranks that had a member in the previous version, and have lost it
 
 	peers     []*peer // by rank; nil for an inactive rank
 	remotes   []*peer
@@ -72,8 +72,9 @@ type Version struct {
 // Next returns the version that follows v, or nil if v is current. Operations after Next().From belong to a later version than v.
 func (v *Version) Next() *Version { return v.next.Load() }
 
-// cut returns the last operation that completes in v, and whether v has ended. It is the lowest From of all later versions: a later view
-// change may lower an earlier cut, if no survivor had returned from those operations and the ranks with their data have died.
+// cut returns the last operation that completes in v, and whether v has ended. That operation is the lowest From of all later versions, not
+// just that of the next one. A later view change lowers an earlier cut if no survivor had returned from its last operations, and the ranks
+// that held their data have died.
 func (v *Version) cut() (seq uint64, ended bool) {
 	for n := v.next.Load(); n != nil; n = n.next.Load() {
 		if !ended || n.From < seq {
@@ -83,7 +84,8 @@ func (v *Version) cut() (seq uint64, ended bool) {
 	return seq, ended
 }
 
-// Retracts reports whether operation seq lies above the cut at which v, or any later version, began. It is false if v is nil.
+// Retracts reports whether a view change has cut off operation seq: whether seq lies above the cut at which v, or any later version, began.
+// It is false if v is nil.
 func (v *Version) Retracts(seq uint64) bool {
 	if v == nil {
 		return false
@@ -92,7 +94,7 @@ func (v *Version) Retracts(seq uint64) bool {
 	return seq > v.From || ended && seq > cut
 }
 
-// versionOf returns the version of an epoch, or nil if trim has forgotten it.
+// versionOf returns the version of an epoch, or nil if trim has dropped it.
 func (c *common) versionOf(epoch uint64) *Version {
 	v := c.first.Load()
 	for v != nil && v.Epoch != epoch {
@@ -109,17 +111,17 @@ type Config struct {
 	Arena  *Arena
 	Words  []byte // the host's control table, or WordsBytes of private memory if no peer shares memory
 	Shape  Shape
-	Retain int // size up to which Barrier, AllReduce and AllGather skip the completion hop; at most a staging buffer
+	Retain int // the size up to which Barrier, AllReduce and AllGather retain their data and skip the completion hop; at most a staging buffer
 
 	// MaxExchange is the most bytes that an Exchange may send, if that exceeds a staging buffer. Its parts are then stored in a block.
 	MaxExchange int
 
-	// Regions is where this rank registers the memory that members of other hosts read. It must be set on all members or on none.
-	// Without it, Member.Remote is not used: reads travel in frames, and a rank serves them when it calls Step. That
-	// slower form is deprecated, and stays only for programs that were written against it.
+	// Regions is where this rank registers the memory that remote members read. It must be set on all members or on none. If it is nil,
+	// Member.Remote is not used: reads then travel in frames, and a rank answers them only while it calls Step. That slower method is
+	// deprecated, and remains only for existing programs.
 	Regions device.Registry
-	// InlineBytes is the size up to which data for another host is sent in a frame, and not read. The default and maximum is
-	// plan.InlineBytes.
+	// InlineBytes is the size up to which data for a remote member is copied into a frame. The member fetches larger data with one-sided
+	// reads. The default and maximum is plan.InlineBytes.
 	InlineBytes int
 	// PushBytes, if not 0, limits the size of the pieces in which a schedule pushes large data. It must be equal on all members.
 	PushBytes int
@@ -143,8 +145,8 @@ type Comm struct {
 	control    Word
 
 	failed       atomic.Bool
-	entered      atomic.Uint64 // stamp of the last operation that had to wait for its staging buffer
-	reportedDone atomic.Uint64 // the progress that remote members have been told of
+	entered      atomic.Uint64 // the stamp of the last operation that had to wait for its staging buffer to become free
+	reportedDone atomic.Uint64 // the last completed operation that the remote members have been told of
 
 	status      statusPage
 	coreSharers []int // ranks that may run on this rank's core; see Cores
@@ -152,7 +154,7 @@ type Comm struct {
 
 // New returns the Comm of a group whose first version has the given epoch and members. Its first operation is done+1.
 func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
-	// Retained data must be in one piece: in the staging buffer for local members, and in one frame for forwarding.
+	// Retained data must fit in one piece: in a staging buffer for local members, and in a single frame when it is forwarded.
 	cfg.Retain = min(cfg.Retain, cfg.Shape.eager(), wire.MaxPayload-callBytes)
 	if cfg.InlineBytes <= 0 || cfg.InlineBytes > plan.InlineBytes {
 		cfg.InlineBytes = plan.InlineBytes
@@ -263,7 +265,7 @@ func (c *Comm) Current() *Version { return c.cur.Load() }
 // Remote reports whether the current version has a member that shares no memory with this rank.
 func (c *Comm) Remote() bool { return len(c.cur.Load().remotes) > 0 }
 
-// Untold reports whether this rank has progress that Tell has not yet sent to the remote members.
+// Untold reports whether this rank has completed operations that Tell has not yet reported to the remote members.
 func (c *Comm) Untold() bool {
 	return c.own.done.Load() > c.reportedDone.Load() && len(c.cur.Load().remotes) > 0
 }
@@ -298,15 +300,16 @@ func (c *Comm) Install(epoch, cut uint64, members []Member, fail string) *Versio
 	return v
 }
 
-// trim forgets the versions that no survivor needs. The memory of a dead rank goes with the last version that had it.
+// trim drops the versions that no survivor needs any more. Dropping the last version that had a dead rank also releases the reference to
+// that rank's shared memory.
 func (c *Comm) trim() {
 	for v := c.first.Load(); c.leftBehind(v); v = c.first.Load() {
 		c.first.CompareAndSwap(v, v.next.Load())
 	}
 }
 
-// leftBehind reports whether v is over, and all its members that are still in the group have completed its last operation. The others
-// are not waited for: their progress has stopped, and this rank no longer answers them.
+// leftBehind reports whether v has ended, and all of its members that are still in the group have completed its last operation. Members
+// that have left the group are not waited for: they make no more progress, and this rank no longer answers them.
 func (c *Comm) leftBehind(v *Version) bool {
 	cut, ended := v.cut()
 	if !ended || c.own.done.Load() < cut {
@@ -360,7 +363,8 @@ func (c *Comm) CloseWord(epoch uint64, alive func(rank int) bool) (done map[int]
 		if !c.isCurrent(controlWord(w), v) {
 			break
 		}
-		// A local member may have closed the word for a later view already. Its promise relies on that, so the mark must stay.
+		// A local member may already have closed the word for a later view change. Its promise depends on the word staying closed for that
+		// view, so do not overwrite its mark.
 		if cl := controlWord(w).closed(); cl != 0 && !behind(cl, closedFor(epoch), 15) {
 			break
 		}
@@ -394,8 +398,8 @@ func (c *Comm) CloseWord(epoch uint64, alive func(rank int) bool) (done map[int]
 // Left returns the last operation that a dead local member had completed, or 0 if there is none.
 //
 // A process that exits right after its last operation leaves all that the others need in its shared memory. They may therefore count that
-// operation as their own progress, and complete it without an error. This does not hold while any version in use has remote members, whose
-// data may be lost too. Left then returns 0.
+// operation as their own progress, and complete it without an error. That is not safe while a version in use has remote members, because
+// data that the dead process had to send to them may be lost. Left then returns 0.
 func (c *Comm) Left(alive func(rank int) bool) (seq uint64) {
 	for v := c.first.Load(); v != nil; v = v.next.Load() {
 		if len(v.remotes) > 0 {
@@ -405,12 +409,12 @@ func (c *Comm) Left(alive func(rank int) bool) (seq uint64) {
 			if alive(p.Rank) {
 				continue
 			}
-			a, _ := c.bind(p) // in a group's first operation this rank may not have read the peer yet
+			a, _ := c.bind(p) // during a group's first operation, this rank may not have looked up the peer's area yet
 			if a == nil {
 				continue
 			}
 			n := a.done.Load()
-			if cut, ended := v.cut(); ended { // its later operations were not part of this version
+			if cut, ended := v.cut(); ended { // operations after the cut do not belong to this version, even if the peer completed them
 				n = min(n, cut)
 			}
 			seq = max(seq, n)
@@ -419,13 +423,13 @@ func (c *Comm) Left(alive func(rank int) bool) (seq uint64) {
 	return seq
 }
 
-// reached returns the last operation from which a rank may have returned, given control word d. The operation that the rank is about to
-// complete counts only as far as d has decided it.
+// reached returns the last operation from which a rank may have returned. A rank announces an operation just before it tries to decide it,
+// so the announced operation counts only if the control word d shows it as decided.
 func (c *Comm) reached(d controlWord, v *Version, completing, done uint64) uint64 {
 	if c.isCurrent(d, v) && behind(d.seq(), completing, decSeqBits) {
 		completing -= (completing - d.seq()) & (1<<decSeqBits - 1)
 	}
-	return max(completing, done) // done is higher for a joiner, or for a rank that returned long ago
+	return max(completing, done) // done is the higher one for a joiner, and for a rank whose last decision was long ago
 }
 
 // Reopen reopens the control word if it was closed for the view of epoch installed, or for an earlier one.
@@ -463,9 +467,9 @@ func (c *Comm) Finished() bool {
 
 // Release frees the group's memory. No operation may be running, here or at a peer.
 //
-// over means that nothing will ever be decided in the group again, because it has failed, or all members have created and closed it. The
-// last member of the host then frees the control word too. If a member dies first, the word stays allocated until the table is full and is
-// swept.
+// The parameter final tells that nothing will ever be decided in the group again, because it has failed, or all members have created and
+// closed it. The last member of the host then frees the control word too. If a member dies first, the word stays allocated until the table
+// is full and is swept.
 func (c *Comm) Release(final bool) {
 	c.cfg.Arena.Registered.DropGroup(c.cfg.Group)
 	c.Blocks().Close()

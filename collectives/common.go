@@ -10,20 +10,22 @@ import (
 )
 
 // common is the state that a Comm shares with its data paths: this rank's position in the group, and the means to copy, send, read and
-// wait. It excludes the control word, which only the Comm swaps. The event loop installs versions, and any goroutine may read them.
+// wait. It does not include the control word, because only the Comm may decide an operation. The event loop installs versions, and any
+// goroutine may read them.
 type common struct {
 	cfg           Config
 	mem           Memory
 	size          int
 	own           *area
-	controlOffset int // of the group's entry in the control table
+	controlOffset int // the offset of the group's entry in the control table
 
 	cur   atomic.Pointer[Version]
-	first atomic.Pointer[Version] // the oldest that an operation may still be in
+	first atomic.Pointer[Version] // the oldest version in which an operation may still be running
 
-	awaits [plan.MostLanes]atomic.Uint64 // per lane: stamp<<stampShift | the world rank that it last waited for
+	// for each lane of a schedule, the last wait: the operation's stamp<<stampShift | the world rank that was waited for
+	awaits [plan.MostLanes]atomic.Uint64
 
-	scratch *blocks.Pool // for the scratch memory of schedules, which then stays registered; nil without RDMA
+	scratch *blocks.Pool // scratch memory for schedules that stays registered for RDMA between operations; nil without RDMA
 
 	copier    copier
 	inbox     inbox
@@ -33,7 +35,7 @@ type common struct {
 	waker     waker
 }
 
-// init connects the parts.
+// init sets up the embedded helpers, and gives them their references to each other.
 func (c *common) init() {
 	c.copier.common, c.outbox.common, c.forwarder.common = c, c, c
 	c.inbox = inbox{common: c, parts: map[inKey]*part{}, holds: map[inKey]struct{}{}, messages: map[messageKey]message{}}
@@ -79,7 +81,7 @@ func (c *common) headerOf(o *Op, p *peer) (h header, ok bool) {
 }
 
 // arrive advances o.arrived over the members whose contribution is complete, in rank order, and compares their calls with this rank's. It
-// returns Mismatch if one differs, and otherwise Blocked, even if all have arrived.
+// returns Mismatch if a call differs. Otherwise it returns Blocked, and the caller learns from o.arrived whether all have arrived.
 func (c *common) arrive(o *Op) Status {
 	v, stamp := o.Ver, stampOf(o.Ver.Epoch, o.Seq)
 	for o.arrived < c.size {
@@ -165,14 +167,16 @@ func (c *common) wrongLength(o *Op, r, has, want int) error {
 	return fmt.Errorf("operation %d: %v: length: rank %d sends %d bytes, rank %d expects %d", o.Seq, o.Kind, c.cfg.Slots[r], has, c.cfg.Slots[c.cfg.Rank], want)
 }
 
-// retains reports whether the operation skips the completion hop, because each rank keeps the data that others may lack. TwoLevel never
-// does: it forwards data that was read from a staging buffer, and only the hop shows that the reader has validated the stamp.
+// retains reports whether the operation skips the completion hop, because each rank keeps the data that others may lack. The TwoLevel
+// algorithm never skips it. It passes on data that a rank has read from a peer's staging buffer, and only the hop proves that this rank has
+// checked the stamp of that buffer afterwards.
 func (c *common) retains(o *Op) bool {
 	return o.Kind.retained(int(o.h.bytes), c.cfg.Retain) && o.plan != plan.TwoLevel && !o.gpu.on
 }
 
-// inline reports whether n bytes of an operation travel in a frame. Those of a retained one always do, as it has no completion hop, and
-// so do those of a schedule that pushes.
+// inline reports whether n bytes of an operation are sent inside a frame, rather than read by the receiver. A retained operation always
+// sends them so, because without a completion hop the sender could not tell when the reads have ended. A schedule that pushes its data does
+// too.
 func (c *common) inline(o *Op, n int) bool {
 	if o.gpu.on {
 		return n == 0

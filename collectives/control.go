@@ -12,14 +12,14 @@ import (
 //	0        index: 2016 words; word i says which group owns entry i
 //	16 KiB   entries of 512 bytes
 //
-// A word of the index is
+// Each word of the index is one of:
 //
 //	0                                  free
 //	hash of a group <<32 | random | 1  claimed for that group by a process that is checking for other claims
 //	group id <<1                       owned by the group
 //	all ones                           being released
 //
-// and an entry
+// Each entry has this layout:
 //
 //	0    control word: generation<<48 | epoch<<30 | sequence decided<<16 | closed for epoch (0: open)
 //	128  gen (32 bits): the futex word on which waiters sleep
@@ -46,7 +46,7 @@ type controlWord uint64
 const (
 	generationBits = 16
 	epochBits      = 18
-	decSeqBits     = 14 // the range far exceeds the number of outstanding operations
+	decSeqBits     = 14 // the low bits of the sequence number suffice, because far fewer operations can be outstanding
 )
 
 func decided(generation, epoch, seq uint64) controlWord {
@@ -58,7 +58,8 @@ func (d controlWord) epoch() uint64      { return uint64(d) >> 30 & (1<<epochBit
 func (d controlWord) seq() uint64        { return uint64(d) >> 16 & (1<<decSeqBits - 1) }
 func (d controlWord) closed() uint64     { return uint64(d) & 0xffff }
 
-// closedFor returns the mark of a control word that is closed until the view of this epoch is installed. It is never 0.
+// closedFor returns the value of the control word's closed field that keeps it closed until the view of this epoch is installed. It is
+// never 0, which means open.
 func closedFor(epoch uint64) uint64 { return epoch%0xffff + 1 }
 
 // behind reports whether a precedes b, modulo 2^bits.
@@ -86,7 +87,7 @@ func (x controlTable) claim(group uint64) (off int, generation uint64, err error
 		}
 		off = wordIndex + i*wordEntry
 		generation = x.m.Word64(x.words, off+384).Load() & (1<<generationBits - 1)
-		if x.at(i).Load() == group<<1 { // otherwise the group has failed and released it, and the generation may be another group's
+		if x.at(i).Load() == group<<1 { // if not, the group has failed and released the entry, and the generation just read may be another group's
 			return off, generation, nil
 		}
 	}
@@ -98,8 +99,8 @@ var errControlTableFull = errors.New("the host's control block is full")
 // a free entry, then looks for other claims, and only then assigns the entry to the group. Of two claimants, at least one sees the other's
 // claim, and either withdraws its own or removes the other. A random part tells the claims apart.
 //
-// Plain hashing would never allow an entry to be freed. Agreeing on the position would not work either, because a rank that joins on a host
-// without members could not look it up.
+// If the position were simply a hash of the group, an entry could never be freed. The members cannot agree on a position either,
+// because a rank that joins on a host without members would have no way to look it up.
 func (x controlTable) place(group uint64) (int, error) {
 	if group == 0 || group > maxGroup {
 		return 0, fmt.Errorf("collectives: group id %#x: want 1 to %#x", group, uint64(maxGroup))
@@ -121,7 +122,8 @@ func (x controlTable) place(group uint64) (int, error) {
 					rival = i
 				}
 				claimed = true
-				if try > 100 && (rivals(w) || free < 0) { // the claimant is dead or stopped; if not, it starts again
+				// assume that the other claimant is dead or stopped, and remove its claim; if it is alive, it starts again
+				if try > 100 && (rivals(w) || free < 0) {
 					x.at(i).CompareAndSwap(w, 0)
 				}
 			}
@@ -169,7 +171,7 @@ func (x controlTable) release(off int, group uint64) {
 	id := x.at((off - wordIndex) / wordEntry)
 	if id.CompareAndSwap(group<<1, wordClosing) {
 		w := x.m.Word64(x.words, off+384)
-		generation := w.Load() + 1 // no other process can be releasing it
+		generation := w.Load() + 1 // only this process can be releasing the entry
 		w.Store(generation)
 		x.m.Word64(x.words, off).Store(uint64(decided(generation&(1<<generationBits-1), 0, 0)))
 		id.Store(0)

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// hostWords returns a control table like that of production.
+// hostWords returns a control table with the production layout, in the given memory.
 func hostWords(words []byte) controlTable { return controlTable{machine{}, words} }
 
 func TestClaim(t *testing.T) {
@@ -42,10 +42,10 @@ func TestClaim(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, off, again)
 	}
-	for range 5000 { // groups come and go, without end
+	for range 5000 { // create and release far more groups than the table has entries
 		for id, off := range ids {
 			hostWords(words).release(off, id)
-			hostWords(words).release(off, id) // a second process that also believes it is the last
+			hostWords(words).release(off, id) // a second process that also believes it is the last user releases the entry again
 			uses[off]++
 			require.Equal(t, decided(uses[off], 0, 0), dec(off))
 			delete(ids, id)
@@ -137,7 +137,7 @@ func TestControlWordReusedByAnotherGroup(t *testing.T) {
 	require.True(t, func() bool { next.Reopen(5); return next.decide(o) }())
 }
 
-// turns is a memory that lets another process run before each access.
+// turns is a Memory that lets another process run before each access.
 type turns struct {
 	machine
 	turn, waited func()
@@ -225,7 +225,7 @@ func TestClaimInAnyOrder(t *testing.T) {
 			case w == ours<<1:
 				final++
 			case w&1 != 0 && w != wordClosing:
-				gaveUp++ // left by a dead process
+				gaveUp++ // an entry that a dead process has left behind
 			}
 		}
 		require.LessOrEqual(t, len(got), 1, "seed %d", seed)

@@ -11,7 +11,7 @@ type copier struct {
 	stores storeTuner
 }
 
-// bindBuffers gives an operation on host memory its buffers for one attempt.
+// bindBuffers sets an operation's input and output buffers for one attempt. They must be host memory.
 func (c *copier) bindBuffers(o *Op) {
 	o.in.one, o.out.one = o.In, o.Out
 	if o.Ins != nil || o.Outs != nil || o.staged != nil || o.Reduce == dtype.PremulSum {
@@ -26,8 +26,8 @@ func (c *copier) bindBuffers(o *Op) {
 	o.out.nonTemporal = o.Call.out >= minNonTemporalBytes() && !o.Kind.reduces()
 }
 
-// bindOwnPart locates this rank's part for itself in a parted operation, and saves the input if the output would overwrite it. early means
-// that the output is written before the decision.
+// bindOwnPart locates the part that this rank sends to itself in a parted operation. If the output would overwrite input that is still
+// needed, it first copies the input. early tells that the output is written before the operation is decided.
 func (c *copier) bindOwnPart(o *Op, early bool) {
 	me := c.cfg.Rank
 	own, at := 0, 0 // the part's offsets in the input and in the output
@@ -75,8 +75,8 @@ func (c *copier) copyIn(o *Op) []byte {
 	return b
 }
 
-// copyMemory returns the operation's one scratch buffer. n must be the same in all attempts. A large buffer comes from the Heap if there is
-// room, because those pages are already committed, and peers can read them directly.
+// copyMemory returns the operation's scratch buffer, of which it has only one. n must be the same in all attempts. A large buffer comes
+// from the Heap if there is room, because those pages are already committed, and peers can read them directly.
 func (c *copier) copyMemory(o *Op, n int) []byte {
 	if h := c.cfg.Arena.Heap; h != nil && o.copiedHeap == nil && n > c.cfg.Shape.small() {
 		if b, err := h.alloc(n, h.kept); err == nil {

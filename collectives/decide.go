@@ -40,9 +40,9 @@ func (c *Comm) heldByAll(o *Op) bool {
 	return true
 }
 
-// dispatchMayComplete reports whether the first of two paired exchanges (a dispatch, which a combine follows) may complete when reads travel in
-// frames. The caller may then stop stepping, and so stop serving reads.
-// A half that uses reads therefore waits for the whole completion hop. Any other only sends its announcement.
+// dispatchMayComplete reports whether a dispatch may complete in a group whose reads travel in frames (framed.go). After the dispatch its caller may
+// stop calling Step for a while, and this rank then answers no reads. A dispatch that uses reads therefore waits for the whole completion
+// hop. Any other dispatch only sends its own announcement.
 func (c *Comm) dispatchMayComplete(o *Op) bool {
 	return c.heldByAll(o) || !o.Bulk() && o.held > len(o.Ver.remotes)
 }
@@ -51,8 +51,8 @@ func (c *Comm) dispatchMayComplete(o *Op) bool {
 // view change, or belongs to a version that this rank has not installed. The store to completing must come first: CloseWord closes the word
 // and then reads completing, so it sees every operation that was decided before the close.
 //
-// An operation at or below a cut needs no swap, but the word must still be open and of the current version. Otherwise a member that
-// promises now would not know that this rank is about to return, and a lower cut could follow.
+// An operation at or below a cut is decided already, and needs no swap. But the word must still be open and belong to the current version.
+// If it is closed, a view change has already read this rank's progress, and might choose a lower cut while this rank returns.
 func (c *Comm) decide(o *Op) bool {
 	faultpoint.Hit(faultpoint.DecideBefore)
 	c.own.completing.Store(o.Seq)
@@ -67,7 +67,7 @@ func (c *Comm) decide(o *Op) bool {
 			return false
 		}
 		if cl := d.closed(); cl != 0 {
-			if cl == closedFor(v.Epoch) { // a stopped process closed it late, for a view that is installed already
+			if cl == closedFor(v.Epoch) { // the view is installed already, but a process that had been paused has closed the word for it only now
 				c.control.CompareAndSwap(w, w&^0xffff)
 				continue
 			}
@@ -78,7 +78,7 @@ func (c *Comm) decide(o *Op) bool {
 			return true
 		}
 		if v != o.Ver {
-			return false // the word shows a lower cut, which this rank has yet to install
+			return false // a later view change has lowered the cut, and this rank has not installed that view yet
 		}
 	}
 }
@@ -86,7 +86,7 @@ func (c *Comm) decide(o *Op) bool {
 // finish publishes that this rank has completed the operation, which lets the peers reuse their staging buffers.
 func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
-	o.path.leave(o, true) // before the staging buffer and the blocks can be reused
+	o.path.leave(o, true) // this must happen before peers learn that they may reuse memory
 	c.own.done.Store(o.Seq)
 	c.waker.wakeWaiters()
 	if len(o.Ver.remotes) > 0 {

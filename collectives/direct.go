@@ -5,13 +5,13 @@ import "github.com/serry-project/serry/internal/base/faultpoint"
 // A large input in this rank's Heap is not copied into the staging buffer. The rank publishes the input's offset and all its chunks at
 // once, and the peers read it directly. Each rank chooses this for its own input.
 //
-// The rank seals only after all peers have read the input. A caller that cancels gets its buffers back at once, and a seal cannot be
-// withdrawn. Without the seal the operation is not decided, so it does not matter what the peers have read.
+// The rank seals only after all peers have read the input, because a seal cannot be withdrawn. A caller that cancels gets its buffers back
+// at once, and may overwrite them while a peer still reads. That is harmless: without the seal, the operation is never decided.
 
 // putOrigin decides whether peers read the input directly, and if so publishes its offset.
 func (sp *stagingPath) putOrigin(o *Op, s *stagingBuffer) {
 	off := -1
-	// In all other cases in which the output would overwrite input that peers still read, the input is already a copy.
+	// Only a one-shot AllReduce can overwrite input that peers still read. In all other such cases, the input has been copied already.
 	early := o.Kind == AllReduce && !o.twoShot
 	if o.in.many == nil && (o.twoShot || o.chunks > 1) && !(early && o.in.overlaps(&o.out)) {
 		off = sp.cfg.Arena.Heap.offset(o.in.one)
@@ -20,8 +20,9 @@ func (sp *stagingPath) putOrigin(o *Op, s *stagingBuffer) {
 	s.origin.Store(uint64(off + 1))
 }
 
-// input returns n bytes of a peer's input from offset at, or nil if they pass through its staging buffer. It must not be called for an
-// input that is published in one piece. The peer may have reused the buffer, so the bounds are checked here, and the stamp at the end.
+// input returns n bytes at offset at of a peer's input, if the peer lets others read its input directly. Otherwise it returns nil. It must
+// not be called for a contribution that is published in one piece. The peer may have reused its staging buffer, so the bounds are checked
+// here, and the stamp is checked before the result is returned.
 func (p *peer) input(s *stagingBuffer, at uint64, n int) []byte {
 	off, size := s.origin.Load()-1, uint64(len(p.Arena))
 	if off > size || at > size-off || uint64(n) > size-off-at {
@@ -30,7 +31,7 @@ func (p *peer) input(s *stagingBuffer, at uint64, n int) []byte {
 	return p.Arena[off+at:][:n]
 }
 
-// sealRead seals a direct input once all peers have read it, and reports whether it did.
+// sealRead seals the staging buffer of an input that peers read directly, once all of them have read it. It reports whether it did.
 func (sp *stagingPath) sealRead(o *Op) bool {
 	if !o.direct || o.twoShot || o.sealed || !sp.acked(o, o.chunks) {
 		return false
@@ -39,7 +40,7 @@ func (sp *stagingPath) sealRead(o *Op) bool {
 	return true
 }
 
-// seal marks the staging buffer as holding all that the peers still need. It is for operations that cannot seal with their last chunk.
+// seal marks the staging buffer as holding all that the peers still need. Most operations instead seal when they publish their last chunk.
 func (o *Op) seal(own *stagingBuffer) {
 	faultpoint.Hit(faultpoint.SealBefore)
 	own.pub.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.chunks)<<1 | sealedBit)

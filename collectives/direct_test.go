@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// settled returns ranks that have learned which of them share memory.
+// settled returns ranks that have run enough operations to know which of them share memory.
 func settled(t *testing.T, hosts, size int) *sim {
 	w := newSim(t, hosts, size, Shape{SlotBytes: testSlot, Depth: 1, Lanes: 1})
 	for _, x := range w.ranks {
@@ -34,7 +34,7 @@ func TestInputOfRankThatCancels(t *testing.T) {
 			inputs = append(inputs, x.share(c))
 			x.start(c, false)
 		}
-		steps := 1 + r.IntN(5) // of rank 0
+		steps := 1 + r.IntN(5) // the steps that rank 0 takes before it cancels
 		for range 100 {
 			x := w.ranks[r.IntN(k.size)]
 			if x.rank == 0 && steps == 0 {

@@ -7,20 +7,44 @@
 //
 // # Terms
 //
+// Members and time:
+//
 //   - A rank is a position in the group. Exported names call a world rank a slot (Member.Slot, Config.Slots).
 //   - A version is the set of members that the group has from one cut to the next. Its epoch identifies it.
+//   - A cut is the last operation that completes with the members of the old version. Later ones are undone.
 //   - A local member shares memory with this rank. Any other member is remote, and is reached by frames and one-sided reads.
-//   - A staging buffer is the shared memory in which a rank publishes its contribution to one operation. Only its owner writes it.
-//     Exported names and messages call it a slot too (Shape.SlotBytes).
+//   - The driver is the goroutine that currently calls Step. The head is its oldest operation that has not completed.
+//   - The event loop is the goroutine that delivers frames and installs versions.
+//   - An attempt is the execution of an operation in one version. After a cut, the operation may have another attempt.
+//
+// Data:
+//
+//   - A contribution is the data that a rank puts into an operation. A part is the piece of it that goes to one rank.
+//   - A chunk is the piece of a large contribution that is published at a time. In round k, every rank processes chunk k of each peer.
+//     A column is the piece of a chunk that goes to one rank.
+//   - An exchange is an all-to-all whose parts the caller writes and reads in place, in the callbacks Fill and Take. A pair is two
+//     exchanges, a dispatch and a combine, that are decided together.
+//   - ReduceScatter, Reduce, Gather and Scatter are the parted operations (parts.go).
+//
+// Shared memory (layout.go):
+//
+//   - An arena is the shared memory of a process. An area is the piece of it that belongs to one group. A block is a piece that is
+//     allocated for data outside of any area. A page is committed if it has physical memory.
+//   - A staging buffer is the piece of an area in which a rank publishes its contribution to one operation. Only its owner writes it.
+//     Chunks pass through it in a ring. Exported names and messages call it a slot too (Shape.SlotBytes).
 //   - A stamp is the epoch and sequence number that a word of a staging buffer refers to.
 //   - A rank has arrived at an operation when it has published its call. It seals its staging buffer when the buffer holds
 //     everything that the peers still need from this rank.
 //   - The control word is the one word per group and host that records the last decided operation.
-//   - The driver is the goroutine that currently calls Step. The head is its oldest operation that has not completed.
-//   - An extent is a range of registered memory. A frame carries extents in place of large data, and the receiver reads the bytes.
-//   - A wave is one pass of a schedule over one piece of a large operation's data.
+//
+// Between hosts:
+//
+//   - A rank exports memory by registering it, which gives a key with which peers can read it. Revoking the key fences the readers.
+//   - An extent is a range of exported memory. A frame carries extents in place of large data, and the receiver reads the bytes.
+//   - A schedule is an algorithm as a list of steps for one rank (package plan). It divides the data into blocks, and a value is the
+//     input, partial sum or result for one of those. A wave is one pass of the schedule over a piece of each block. A lane holds the
+//     state of one wave in progress.
 //   - A message has landed if the transport wrote it straight into the output, where its receive was posted.
-//   - The event loop is the goroutine that delivers frames and installs versions.
 //
 // # How an operation is decided
 //

@@ -5,13 +5,14 @@ import (
 	"github.com/serry-project/serry/internal/transport/regcache"
 )
 
-// exports is the memory that ranks of other hosts may read, from the first description of it until revoke. The zero value is empty.
+// exports is the set of memory regions that remote members may read. A region is added when describe first names it, and stays until
+// revoke. The zero value is empty.
 type exports struct {
 	registry device.Registry
 	regions  []export
 
 	cache *regcache.Cache
-	held  []*regcache.Region // regions of the arena, whose keys stay valid after a successful operation
+	held  []*regcache.Region // cached registrations of the arena; their keys stay valid after a successful operation
 }
 
 type export struct {
@@ -19,7 +20,7 @@ type export struct {
 	bytes []byte
 }
 
-// describe appends the extent of b to list. If b is not exported yet, it registers whole, which contains b.
+// describe appends the extent of b to list. If b is not registered yet, it registers the slice whole, which must contain b.
 func (x *exports) describe(c *common, o *Op, list, b, whole []byte) ([]byte, error) {
 	for i := len(x.regions) - 1; i >= 0; i-- {
 		if at := offsetIn(x.regions[i].bytes, b); at >= 0 {
@@ -57,7 +58,8 @@ func (x *exports) hold(c *common, o *Op, b []byte) *regcache.Region {
 	return r
 }
 
-// releaseHeld releases the cached registrations. Their keys stay valid unless fence is set, so without fence no peer may still be reading.
+// releaseHeld gives the cached registrations back to the cache. If fence is set, their keys are revoked. Otherwise the keys stay valid, so
+// the caller must know that no peer is still reading.
 func (x *exports) releaseHeld(fence bool) {
 	for _, r := range x.held {
 		x.cache.Release(r, fence)

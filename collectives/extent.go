@@ -16,11 +16,11 @@ const extentBytes = 32
 // The flags of data and step frames.
 const (
 	flagExtents  = 1 << iota // the payload is a list of extents, from which the receiver reads the data
-	flagAttached             // data: the call is followed by the extent of a block that the part refers to
-	flagRelease              // step: the sender waits for a frame with flagReleased
-	flagReleased             // step: that answer; the receiver has taken the message
-	flagRequest              // data: a read that travels in frames (framed.go)
-	flagResponse             // data: its answer
+	flagAttached             // in a data frame: the call is followed by the extent of a block that the part refers to
+	flagRelease              // in a step frame: the sender waits for a confirmation with flagReleased
+	flagReleased             // in a step frame: confirms that the receiver has consumed a message
+	flagRequest              // in a data frame: requests a read that travels in frames (framed.go)
+	flagResponse             // in a data frame: answers such a request
 )
 
 func (e extent) append(b []byte) []byte {
@@ -32,10 +32,10 @@ func parseExtent(b []byte) extent {
 	return extent{device.Key{ID: le.Uint64(b), Secret: le.Uint64(b[8:])}, le.Uint64(b[16:]), le.Uint64(b[24:])}
 }
 
-// extents is an encoded list, and a position in the bytes that it describes.
+// extents is a cursor over the bytes that an encoded list of extents describes.
 type extents struct {
 	list []byte
-	used uint64 // of the first extent
+	used uint64 // the bytes of the first extent that have been consumed
 }
 
 // length returns the number of bytes that the list describes, or -1 if it is malformed.
@@ -53,7 +53,7 @@ func (x extents) length() (n int) {
 	return n
 }
 
-// into appends the requests that read the next len(dst) bytes into dst. The list must have that many.
+// into appends the requests that read the next len(dst) bytes into dst. The list must describe at least that many more bytes.
 func (x *extents) into(requests []device.Request, dst []byte) []device.Request {
 	for len(dst) > 0 {
 		e := parseExtent(x.list)

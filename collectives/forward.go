@@ -42,7 +42,7 @@ func (fw *forwarder) mayAsk(o *Op) bool {
 	return true
 }
 
-// askAtOnce limits the ranks that are asked at a time, because each that has the data sends all of it.
+// askAtOnce limits how many ranks are asked at a time, because every one that has the data sends all of it.
 const askAtOnce = 8
 
 // need asks the next askAtOnce members for the contribution of a rank.

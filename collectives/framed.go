@@ -17,21 +17,19 @@ import (
 // framed is the one-sided transport of a Comm that was given no Config.Regions. It carries reads over Member.Send and Comm.Frame,
 // in frames of wire.KindData, which every caller routes. CallDigest identifies the read.
 //
-//	flagRequest   the payload is the extent to read
-//	flagResponse  the payload is its bytes from Offset on; a Tag other than 0 is a refusal, an index in refusals
-//
-// It sends only from Step, never from Frame, because a caller's Send may block or may belong to one goroutine. A rank therefore
-// serves reads only while it steps an operation.
+//		flagRequest   the payload is the extent to read
+//		flagResponse  the payload is its bytes from Offset on; a Tag other than 0 is a refusal, an index in refusals
+//	 The transport sends only from Step, never from Frame, because a caller's Send may block or may belong to one goroutine. A rank therefore serves reads only while it steps an operation.
 type framed struct {
 	c       *common
 	table   *region.Table
 	payload []byte // owned by the driver
 
-	mu      sync.Mutex // guards what follows, and the queues; never held during Send
+	mu      sync.Mutex // guards the fields below and the framedQueues; never held during Send
 	lastID  uint64
 	pending map[uint64]*framedRead
 	outbox  []framedSend
-	wakes   []func() // due, and called by unlock
+	wakes   []func() // callbacks that unlock must call after it has released mu
 }
 
 // framedRead is a request that waits for its response.
@@ -41,14 +39,14 @@ type framedRead struct {
 	got  int
 }
 
-// framedPost is the requests of one Post.
+// framedPost tracks the requests of one call of Queue.Post.
 type framedPost struct {
 	queue *framedQueue
 	id    uint64
 	left  int
 }
 
-// framedSend is a request, or a response, that is not sent completely.
+// framedSend is a request or a response that has not been sent completely yet.
 type framedSend struct {
 	to   *peer
 	flag uint8
@@ -59,12 +57,13 @@ type framedSend struct {
 
 var refusals = []error{nil, device.ErrKey, device.ErrRange, device.ErrAccess}
 
-// newFramed starts the identifiers at random, so that a response to an earlier process of this rank matches no read.
+// newFramed creates the transport. Its request IDs start at a random number, so that a response meant for an earlier process of this rank
+// matches no read.
 func newFramed(c *common) *framed {
 	return &framed{c: c, table: region.NewTable(), lastID: fork.Rand.Uint64(), pending: map[uint64]*framedRead{}}
 }
 
-// unlock releases mu before it wakes anybody, because no lock may be held while a method of Memory runs.
+// unlock releases mu, and then calls the pending wake-ups. They use Memory, whose methods must not run under a lock.
 func (t *framed) unlock() {
 	wakes := t.wakes
 	t.wakes = nil
@@ -74,7 +73,7 @@ func (t *framed) unlock() {
 	}
 }
 
-// receive takes a request or a response from a member.
+// receive handles a request or a response from a member.
 func (t *framed) receive(from *peer, f *device.Frame) {
 	t.mu.Lock()
 	defer t.unlock()
@@ -85,7 +84,7 @@ func (t *framed) receive(from *peer, f *device.Frame) {
 		return
 	}
 	switch r := t.pending[f.CallDigest]; {
-	case r == nil || r.post.queue.peer != from: // it was drained
+	case r == nil || r.post.queue.peer != from: // the read has been cancelled
 	case f.Tag != 0 && f.Tag < uint32(len(refusals)):
 		t.finish(r.post, refusals[f.Tag])
 	case f.Tag != 0 || f.Offset != uint64(r.got) || len(f.Payload) > len(r.dst)-r.got:
@@ -102,7 +101,7 @@ func (t *framed) receive(from *peer, f *device.Frame) {
 	}
 }
 
-// finish completes a post, and cancels what is left of it. The caller holds mu.
+// finish completes a post, and cancels its unanswered requests. The caller holds mu.
 func (t *framed) finish(p *framedPost, err error) {
 	if p.left > 0 {
 		maps.DeleteFunc(t.pending, func(_ uint64, r *framedRead) bool { return r.post == p })
@@ -111,7 +110,7 @@ func (t *framed) finish(p *framedPost, err error) {
 	p.queue.signal()
 }
 
-// flush sends as much as the links take. What is for a rank that has left the group is dropped.
+// flush sends until the links are full. It drops the frames for ranks that have left the group.
 func (t *framed) flush() {
 	t.mu.Lock()
 	sends := t.outbox
@@ -163,7 +162,8 @@ func (t *framed) send(s *framedSend) error {
 	}
 }
 
-// load copies the next bytes of a response into payload. The key is checked for each frame, so Revoke ends a read that has begun.
+// load copies the next bytes of a response into payload. It checks the region's key for each frame, so Revoke also stops a read that has
+// begun.
 func (t *framed) load(s *framedSend) error {
 	t.table.RLock()
 	defer t.table.RUnlock()
@@ -193,7 +193,7 @@ func (framedRemote) Caps() device.Caps {
 	return device.Caps{Name: "frames", OneSidedGet: true, MustRegister: true}
 }
 
-// Close implements device.Remote. The link is the caller's, so it only fails the pending reads.
+// Close implements device.Remote. It only fails the pending reads, because the link belongs to the caller of New.
 func (r framedRemote) Close() error {
 	r.mu.Lock()
 	defer r.unlock()

@@ -21,7 +21,7 @@ func TestFramedQueue(t *testing.T) {
 	require.NoError(t, err)
 	q, done := reader.Current().peers[1].Remote.NewQueue(), make([]device.Completion, 2)
 
-	// The owner's link takes one frame at a time.
+	// The link of the memory's owner accepts only one frame at a time.
 	link := owner.Current().peers[0]
 	send := link.Send
 	link.Send = func(f *device.Frame) error {
@@ -30,7 +30,7 @@ func TestFramedQueue(t *testing.T) {
 		}
 		return send(f)
 	}
-	// start posts a request, and has the first frame of its response sent.
+	// start posts a request, and makes the owner send the first frame of its response.
 	start := func(op device.Op, offset uint64) []byte {
 		dst := make([]byte, len(src)-1)
 		q.Post(7, []device.Request{{Op: op, Key: key, Offset: offset, Local: dst}})

@@ -48,15 +48,15 @@ func (c *Comm) Tell() bool {
 		f := device.Frame{}
 		f.Kind, f.Version, f.Seq = wire.KindDone, v.Epoch, done
 		if err := c.outbox.send(p, &f); errors.Is(err, device.ErrFull) {
-			return true // a later call sends to all of them again
+			return true // a link was full, so the next call sends the progress to all remote members again
 		}
 	}
 	raise(&c.reportedDone, done)
 	return true
 }
 
-// Departed is called in place of Install for a version without this rank. It reports whether the members of this host that alive
-// names (by rank) can no longer read this rank's memory: each has completed an operation of a later version, or has departed too.
+// Departed is called in place of Install when this rank has left the group, but not the world. It reports whether the group's memory can be
+// freed. That is so when each local member for which alive is true has completed an operation of a later version, or has departed too.
 func (c *Comm) Departed(cut uint64, alive func(rank int) bool) bool {
 	c.own.done.Store(cut + 1)
 	for _, p := range c.cur.Load().locals {

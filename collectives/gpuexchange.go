@@ -8,28 +8,29 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
-// The parts of an exchange may refer to GPU memory, which the receivers read before the exchange is decided. That memory vanishes with its
-// owner, so such an exchange has a completion hop even within one host. A rank that pulls sets a flag in its staging buffer, and all ranks
-// take part in the hop if any has set it.
+// The parts of an exchange may refer to GPU memory, which the receivers read (pull) before the exchange is decided. Unlike shared memory,
+// GPU memory vanishes when its owner dies, so such an exchange needs a completion hop even within one host. A rank that pulls sets a flag
+// in its staging buffer, and all ranks take part in the hop if any has set it.
 
 // PullBytes is the size of a reference to GPU memory in a part.
 const PullBytes = extentBytes
 
-// pullsAt is the offset of that flag in the call header. It reuses header.balance, which an exchange does not need.
+// pullsAt is the offset in the call header of the flag that a rank pulls. It reuses the field header.balance, which an exchange does not
+// need.
 const pullsAt = 56
 
 // Pools returns the GPU memory of the group's world.
 func (x *Blocks) Pools() *executor.Pools { return x.gpus.pools }
 
-// WillPull has fetch called before Take, with the parts that Take will get. It may be called only from Fill, in an exchange
-// that is an operation by itself.
+// WillPull announces that this rank will read the peers' GPU memory. The callback fetch then runs before Take, with the same parts.
+// WillPull may be called only from Fill, and not in an exchange that is half of a pair.
 func (x *Blocks) WillPull(fetch func(parts [][]byte)) {
 	o := x.op
 	o.remote.used, o.remote.pulls, o.remote.fetch, o.holds = true, true, fetch, true
 }
 
-// Offer writes a reference to b, which lies in pool and is complete, into dst. It may be called only from Fill, and b must stay
-// unchanged until the exchange has ended.
+// Offer writes a reference to b into dst, so that a peer can pass it to Pull. b must lie in pool, and all GPU work that writes it must have
+// finished. Offer may be called only from Fill, and b must stay unchanged until the exchange has ended.
 func (x *Blocks) Offer(dst, b []byte, pool *executor.Pool) error {
 	clear(dst[:PullBytes])
 	if len(b) == 0 {
@@ -44,8 +45,8 @@ func (x *Blocks) Offer(dst, b []byte, pool *executor.Pool) error {
 	return err
 }
 
-// offerFailure returns the sticky error of a GPU whose memory the group has offered. Without peer access, this process meets such an
-// error when it serves a peer's read.
+// offerFailure returns the permanent error of a GPU whose memory the group has offered, or nil. If a peer cannot access that GPU directly,
+// this process copies the data for it, and may meet such an error then.
 func (g *gpus) offerFailure() error {
 	for _, pool := range g.offered {
 		if err := pool.Device.Err(); err != nil {
@@ -87,7 +88,7 @@ func (x *Blocks) addPull(rank int, reference, dst []byte) *read {
 	return r
 }
 
-// coverFetch makes the queued reads of an exchange wait for all that its fetch has queued.
+// coverFetch makes an exchange's queued reads also wait for the GPU work that the fetch callback has queued after them.
 func (x *remote) coverFetch() {
 	for _, r := range x.reads {
 		if r.state == readQueued {
@@ -96,8 +97,8 @@ func (x *remote) coverFetch() {
 	}
 }
 
-// StartPulls starts the reads of an exchange of GPU memory, if all members have arrived, so that they run until its caller comes to wait.
-// It waits for nothing, and leaves all errors to Step. o is the head.
+// StartPulls starts the reads of an exchange of GPU memory if all members have arrived, so that they run while the caller does other work.
+// It does not wait, and leaves all errors for Step to report. o must be the head.
 func (c *Comm) StartPulls(o *Op) {
 	sp, fetch := &c.paths.staging, o.remote.fetch
 	if !o.remote.pulls || fetch == nil || !o.Sent() {
@@ -118,7 +119,7 @@ func (c *Comm) StartPulls(o *Op) {
 	}
 }
 
-// recordAwaitedPull records a rank whose memory the exchange still reads, for Missing.
+// recordAwaitedPull records a rank whose GPU memory the exchange is still reading, so that Missing can report it.
 func (sp *stagingPath) recordAwaitedPull(o *Op) {
 	var awaited uint64
 	if i := slices.IndexFunc(o.remote.reads, func(r partRead) bool { return r.part == nil }); i >= 0 {

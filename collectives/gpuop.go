@@ -13,38 +13,39 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// An operation on GPU memory follows a plan.Schedule in which no ranks share memory (scheduled.go): frames name
-// memory, the receivers read it, and a completion hop follows. A rank arrives at the operation only when it is the head and the
-// caller's stream has produced the input. This file covers the time until then, and gpurun.go the schedule.
+// An operation on GPU memory follows a plan.Schedule (scheduled.go) that treats all members as remote. Frames carry the location of the
+// data, the receivers read it, and a completion hop follows. A rank arrives at the operation only when it is the head and the caller's
+// stream has produced the input. This file covers the time until the arrival, and gpurun.go runs the schedule.
 
-// gpuPath is the path of such an operation: the schedulePath with a backend for GPUs.
+// gpuPath is the path of an operation on GPU memory. It is a schedulePath with a gpuBackend.
 type gpuPath struct {
 	*schedulePath
 	gpus    gpus
 	backend gpuBackend
-	framed  bool          // reads travel in frames, which cannot carry GPU memory
-	sizing  run           // of an operation that is being issued
-	unready atomic.Uint64 // the sequence of the head, while that waits for the caller's stream
+	framed  bool          // the group's reads travel in frames, which cannot carry GPU memory
+	sizing  run           // used only to compute how much memory a new operation needs
+	unready atomic.Uint64 // the sequence number of the head while it waits for the caller's stream, and otherwise 0
 }
 
 // gpuOp is the state of an operation on GPU memory.
 type gpuOp struct {
 	on     bool
 	exec   *executor.Executor // nil if this rank's buffers are empty
-	ready  gpu.Mark           // in the caller's stream
-	since  time.Duration      // when the head began to wait for that; 0: it does not
-	staged []byte             // a copy of the input, for all attempts
+	ready  gpu.Mark           // marks the point in the caller's stream at which the input is ready
+	since  time.Duration      // when the operation, as the head, began to wait for ready; 0: it is not waiting
+	staged []byte             // a copy of the input, which is kept for all attempts
 
-	unready *atomic.Uint64 // gpuPath.unready, while since is set
+	unready *atomic.Uint64 // points to gpuPath.unready while since is set
 }
 
-// pollEvery is how often a sleeping caller looks at a CUDA event.
+// pollEvery is how often a sleeping caller wakes to check a CUDA event.
 const pollEvery = 50 * time.Microsecond
 
-// gpuCaller is header.caller of an operation on GPU memory.
+// gpuCaller is the value of header.caller in an operation on GPU memory. A peer that uses host memory then sees a mismatch.
 const gpuCaller = 1
 
-// admit finds out whether the buffers are GPU memory, and if so, marks the caller's stream.
+// admit finds out whether the buffers are GPU memory. If so, it records the current position of the caller's stream, which the operation
+// must wait for.
 func (gp *gpuPath) admit(o *Op) error {
 	if o.Kind == Barrier || o.Kind == Exchange {
 		return nil
@@ -74,7 +75,7 @@ func (gp *gpuPath) admit(o *Op) error {
 	return nil
 }
 
-// locate returns the GPU of the buffers that count on this rank, or nil for host memory.
+// locate returns the GPU that holds the buffers which this rank uses, or nil if they are host memory.
 func (c *Call) locate(rank int) (d *gpu.Device, empty bool, err error) {
 	bad := func(f string, a ...any) error { return &ErrBadCall{c.Kind, fmt.Sprintf(f, a...)} }
 	sides := [...]buffer{{one: c.In, many: c.Ins}, {one: c.Out, many: c.Outs}}
@@ -115,13 +116,14 @@ func (c *Call) locate(rank int) (d *gpu.Device, empty bool, err error) {
 	return d, empty, nil
 }
 
-// pointsToGPU reports whether one of the buffers, though empty or unused, is a slice of GPU memory.
+// pointsToGPU reports whether any buffer of the call refers to GPU memory, even one that is empty or that this rank ignores.
 func (c *Call) pointsToGPU() bool {
 	onGPU := gpu.StartsOnDevice
 	return onGPU(c.In) || onGPU(c.Out) || slices.ContainsFunc(c.Ins, onGPU) || slices.ContainsFunc(c.Outs, onGPU)
 }
 
-// enter touches no buffer. A rank whose buffers are empty passes data on in host memory.
+// enter prepares an attempt, without touching any buffer. A rank whose own buffers are empty has no GPU, and relays other ranks' data in
+// host memory.
 func (gp *gpuPath) enter(o *Op) {
 	o.schedule, o.remote.used = scheduleOp{backend: hostBackend{}}, true
 	if o.gpu.exec != nil {
@@ -155,7 +157,7 @@ func (gp *gpuPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool) {
 	return gp.schedulePath.advance(o, head, belowCut)
 }
 
-// reserve grows the pool to what the operation will need.
+// reserve grows the GPU memory pool to the size that the operation will need.
 func (gp *gpuPath) reserve(o *Op) error {
 	x, r := o.gpu.exec, &gp.sizing
 	r.prepare(gp.common, o)
@@ -241,9 +243,9 @@ func (g *gpuOp) stopWaiting() {
 	}
 }
 
-// end frees what the operation holds. Its schedule has ended.
+// end frees the GPU memory that the operation holds. It must be called only after the operation's schedule has ended.
 func (g *gpuOp) end() {
-	if g.exec != nil && g.exec.Err() == nil { // else queued work may still use it
+	if g.exec != nil && g.exec.Err() == nil { // after a GPU error, queued work may still use the memory, so it is not freed
 		g.exec.Free(g.staged)
 	}
 	g.stopWaiting()

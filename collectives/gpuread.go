@@ -8,22 +8,23 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
-// Where a peer's GPU memory is mapped already, a read is not posted to a queue. Its copies join the work of an executor, so the reads
-// from all peers and the kernel that takes them reach the driver in one call, and need one wait. The read is validated after that wait.
-// If the peer may have revoked the key, the read is posted after all. When that succeeds, the key was valid all along, and what was
-// computed from the copies stands.
+// If a peer's GPU memory is already mapped in this process, a read is not posted to the transport. Its copies are queued on an executor
+// instead. The reads from all peers, and the kernel that consumes them, then reach the CUDA driver in one call and need only one wait.
+//
+// The read is validated after that wait. If the peer may have revoked its key meanwhile, the read is repeated through the transport. If
+// that succeeds, the key was valid all along, so the results that were computed from the copies are correct.
 
 // gpuViewer is a device.Remote that maps a peer's GPU memory. It is *rma.Remote.
 type gpuViewer interface {
 	ViewGPU(local *gpu.Device, read *device.Request) ([]byte, gpu.View)
 }
 
-// peerCopies is the state of such a read.
+// peerCopies is the state of a read whose copies are queued on an executor.
 type peerCopies struct {
-	exec   *executor.Executor // nil if the read has only been posted
+	exec   *executor.Executor // nil if the read was posted to the transport instead
 	limit  time.Duration
 	ticket executor.Ticket
-	views  []peerView // one for each request
+	views  []peerView // the mapped source of each request
 }
 
 type peerView struct {
@@ -31,7 +32,8 @@ type peerView struct {
 	source []byte
 }
 
-// queueOn queues the copies of a read that is not posted yet, and reports whether it could. Later work of x may use its destinations.
+// queueOn queues the copies of a read on the executor x, and reports whether it could. The read must not have been posted yet. Work that is
+// queued on x later may use the copied data.
 func (r *read) queueOn(x *executor.Executor, deadline time.Duration) bool {
 	viewer, ok := r.from.Remote.(gpuViewer)
 	if !ok {
@@ -53,7 +55,7 @@ func (r *read) queueOn(x *executor.Executor, deadline time.Duration) bool {
 	return true
 }
 
-// release ends the views, and reports whether all were valid.
+// release ends the access to the peer's memory, and reports whether all of its keys stayed valid meanwhile.
 func (p *peerCopies) release(copied bool) (valid bool) {
 	valid = true
 	for _, v := range p.views {
@@ -67,7 +69,7 @@ func (p *peerCopies) release(copied bool) (valid bool) {
 	return valid
 }
 
-// checkCopies advances a read that is queued.
+// checkCopies advances a read whose copies are queued on an executor.
 func (r *read) checkCopies() {
 	switch p := &r.copies; {
 	case !p.exec.Reached(p.ticket, p.limit):
@@ -86,7 +88,7 @@ func (r *read) checkCopies() {
 // abandonCopies waits until the copies of a queued read have ended. If they hang, their sources stay mapped.
 func (r *read) abandonCopies() {
 	p := &r.copies
-	_ = p.exec.Finish(p.limit) // the executor keeps its error
+	_ = p.exec.Finish(p.limit) // the executor remembers the error, and reports it later
 	if p.exec.Hung() {
 		p.views = nil
 	}

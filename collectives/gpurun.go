@@ -8,9 +8,9 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
-// On a GPU the steps of a schedule only queue their reads, copies and sums. The host waits for them at three points of a wave: before its
-// first step, before it tells a peer where a value is, and at its end. Peers read nothing but the pool, so a value that lies in
-// the caller's memory is copied there before it is sent.
+// On a GPU, the steps of a schedule only queue their reads, copies and sums. The host waits for that work at three points of a wave: before
+// the first step, before it tells a peer where a value is, and at the end. Peers can read only the GPU memory pool, so a value in the
+// caller's memory is copied there before it is sent.
 
 // gpuBackend is the backend of the head operation, if its values are GPU memory.
 type gpuBackend struct {
@@ -20,11 +20,11 @@ type gpuBackend struct {
 
 // gpuLane is the state of a wave on a GPU.
 type gpuLane struct {
-	scratch []byte // its share of the operation's block
+	scratch []byte // this lane's share of gpuBackend.block
 	used    int
 	loaded  bool
 	running bool
-	waiting bool // for ticket
+	waiting bool // the wave is waiting for the executor to reach ticket
 	ticket  executor.Ticket
 }
 
@@ -40,7 +40,7 @@ func (*gpuBackend) scratch(l *lane, n int) []byte {
 
 func (r *run) lanesInUse() int { return min(r.waves, r.s.Lanes) }
 
-// laneBytes is the most scratch memory that a wave takes.
+// laneBytes returns the most scratch memory that one wave needs.
 func (r *run) laneBytes() (n int) {
 	o := r.o
 	inPlace := o.in.many == nil && o.out.many == nil
@@ -69,7 +69,7 @@ func (r *run) laneBytes() (n int) {
 	return n
 }
 
-// begin takes the memory of the operation, and queues the copy of its input if it needs one.
+// begin allocates the operation's scratch memory, and queues the copy of its input if one is needed.
 func (g *gpuBackend) begin(r *run) (err error) {
 	o, x := r.o, r.o.gpu.exec
 	if n := r.stagedBytes(); n > 0 {
@@ -95,7 +95,7 @@ func (g *gpuBackend) begin(r *run) (err error) {
 	return nil
 }
 
-// end waits until nothing that was queued can touch the caller's memory. The reads have been drained.
+// end waits until no queued GPU work can touch the caller's memory. The operation's reads must have been cancelled or finished.
 func (g *gpuBackend) end(r *run) {
 	if x := r.o.gpu.exec; x.Finish(executor.Limit(r.o.Deadline)) == nil {
 		x.Free(g.block)
@@ -106,7 +106,8 @@ func (g *gpuBackend) end(r *run) {
 	g.block = nil
 }
 
-// startWave queues all loads of a wave at once, so that its first sends need only one wait, and reports whether they have run.
+// startWave queues all Load steps of a wave at once, so that its first sends need only one wait. It reports whether the loads have
+// finished.
 func (g *gpuBackend) startWave(r *run, l *lane) bool {
 	if !l.gpu.loaded {
 		l.gpu.loaded = true
@@ -123,7 +124,7 @@ func (g *gpuBackend) startWave(r *run, l *lane) bool {
 	return l.gpu.running
 }
 
-// expose copies a value to the pool, unless it is there.
+// expose copies a value into the GPU memory pool, where peers can read it, unless it is there already.
 func (g *gpuBackend) expose(r *run, l *lane, v int32) {
 	val := &l.values[v]
 	if val.whole == nil || offsetIn(r.o.gpu.staged, val.b) >= 0 {
@@ -144,7 +145,8 @@ func (g *gpuBackend) maySend(r *run, l *lane, s *plan.Step) bool {
 	return loaded || g.settled(r, l)
 }
 
-// settled reports whether all work has run that was queued when the wave began to wait, and whether the reads so far were valid.
+// settled reports whether the GPU has finished the work that was queued when the wave began to wait, and whether all reads so far were
+// valid.
 func (*gpuBackend) settled(r *run, l *lane) bool {
 	g := &l.gpu
 	if !g.waiting {

@@ -8,14 +8,14 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
-// gpus is what a group holds on the GPUs that it has used. It is owned by the driver.
+// gpus holds a group's executors and registered memory on the GPUs that it has used. It is owned by the driver.
 type gpus struct {
 	pools     *executor.Pools
 	executors []*executor.Executor
-	offered   []*executor.Pool // retained for as long as their chunks are registered
+	offered   []*executor.Pool // the pools whose memory peers may read; they are kept alive while that memory is registered
 
-	// To register or import GPU memory is slow, so the chunks of the pool stay registered from one operation to the next. Their keys
-	// are revoked when the version changes or an operation is cut off, which fences a reader that was evicted.
+	// Registering or importing GPU memory is slow, so the pool's allocations stay registered from one operation to the next. Their keys are
+	// revoked when the version changes or a cut undoes an operation. An evicted rank can then no longer read them.
 	chunks exports
 	epoch  uint64
 
@@ -49,7 +49,7 @@ func (g *gpus) describe(c *common, o *Op, list, b []byte) ([]byte, error) {
 	return g.chunks.describe(c, o, list, b, chunk.Bytes)
 }
 
-// fence revokes the keys of a version.
+// fence revokes the keys that were handed out in a version, so that no peer can read that memory any more.
 func (g *gpus) fence(epoch uint64) {
 	if g.epoch == epoch {
 		g.chunks.revoke()

@@ -15,7 +15,7 @@ type Heap struct {
 	mu    sync.Mutex
 	spans []span // allocated ranges, ascending
 
-	growing sync.Mutex // separate from mu: committing is slow, and the event loop may call Free meanwhile
+	growing sync.Mutex // serializes commits; it is not mu, because committing is slow and the event loop may call Free meanwhile
 	reserve func(off, n int) error
 	exists  int // the arena is committed up to this offset
 
@@ -41,7 +41,7 @@ func wholePages(n int) int { return (n + pageBytes - 1) &^ (pageBytes - 1) }
 // Alloc returns n page-aligned bytes with undefined contents, which are valid until Free. If there is no room, the error is an *ErrNoRoom.
 func (h *Heap) Alloc(n int) ([]byte, error) { return h.alloc(n, len(h.arena)) }
 
-// alloc is Alloc below an offset of the arena.
+// alloc is like Alloc, but uses only the part of the arena below a given offset.
 func (h *Heap) alloc(n, limit int) ([]byte, error) {
 	size := max(wholePages(n), pageBytes)
 	h.mu.Lock()
@@ -84,7 +84,7 @@ func (h *Heap) Free(b []byte) {
 	at := func(sp span) bool { return sp.off == off }
 	if i := slices.IndexFunc(h.spans, at); i >= 0 && h.spans[i].end > h.kept {
 		from, end := max(off, h.kept), h.spans[i].end
-		h.mu.Unlock() // returning pages is slow
+		h.mu.Unlock() // do not hold the lock while pages are returned to the system, which is slow
 		h.pages.Decommit(from, end-from)
 		h.mu.Lock()
 	}

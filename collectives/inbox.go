@@ -13,9 +13,9 @@ import (
 // inbox holds received frames until the driver consumes them, and the data that this rank retains for others. The event loop fills it.
 type inbox struct {
 	*common
-	described atomic.Uint64 // counts the frames that have brought extents
+	described atomic.Uint64 // counts the received frames that carried extents
 
-	mu       sync.Mutex // guards what follows, and part.reading
+	mu       sync.Mutex // guards the fields below, and part.reading
 	parts    map[inKey]*part
 	holds    map[inKey]struct{}
 	messages map[messageKey]message
@@ -34,21 +34,21 @@ type inKey struct {
 // operation, so that it can be forwarded to a survivor that lacks it.
 type part struct {
 	h      header
-	set    uint64 // digest of the set that its sender has for the version
+	set    uint64 // a digest of the members that the sender has in this version
 	length int
-	data   []byte // nil: inPlace, or it was not read because its length is wrong
+	data   []byte // nil if inPlace is set, or if the length was wrong and the data was not read
 
-	extents  []byte // where its bytes are, until the driver starts to read them
-	attached extent // a block of the sender that it refers to
-	sparse   bool   // that block has gaps,
-	runs     []byte // and these are its runs (attachment.go)
-	reading  bool   // the bytes, or those needed of the block, have not arrived yet
+	extents  []byte // the location of the data in the sender's memory, until the driver starts to read it
+	attached extent // the block that the sender has attached, if any
+	sparse   bool   // the attached block has gaps
+	runs     []byte // the committed ranges of a sparse block (attachment.go)
+	reading  bool   // a read of the data, or of the attached block, has not finished yet
 	inPlace  bool   // the bytes were read into the output
 }
 
 func (p *part) complete() bool { return p != nil && !p.reading }
 
-// has reports whether the part has brought n bytes.
+// has reports whether the part's data has arrived and is n bytes long.
 func (p *part) has(n int) bool { return p.length == n && (p.inPlace || len(p.data) == n) }
 
 // maxPart bounds what one rank may contribute to one operation.
@@ -77,7 +77,7 @@ func (in *inbox) deposit(rank int, f *device.Frame) {
 	}
 	k := inKey{rank, f.Version, f.Seq, f.Phase}
 	if in.parts[k] != nil {
-		return // forwarded twice
+		return // a duplicate: two survivors have forwarded the same part
 	}
 	p := in.pool.part()
 	if !p.parse(f, &in.pool) {
@@ -90,7 +90,7 @@ func (in *inbox) deposit(rank int, f *device.Frame) {
 	}
 }
 
-// parse fills an empty part from a frame that has a call, and reports whether the rest is well formed.
+// parse fills an empty part from a frame that starts with a call header. It reports whether the rest of the frame is well formed.
 func (p *part) parse(f *device.Frame, memory *partPool) bool {
 	p.set = f.SetDigest
 	p.h.get(f.Payload)
@@ -111,7 +111,7 @@ func (p *part) parse(f *device.Frame, memory *partPool) bool {
 	return true
 }
 
-// announced returns the part of a rank for an operation, complete or not.
+// announced returns a rank's part for an operation, even if its data has not been read yet.
 func (in *inbox) announced(rank int, o *Op) *part {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -151,7 +151,7 @@ func (in *inbox) prune() {
 	}
 }
 
-// collect drops what every member of v has completed.
+// collect drops the data of the operations that every member of v has completed.
 func (in *inbox) collect(v *Version) {
 	low := in.own.done.Load()
 	for _, p := range v.remotes {
@@ -193,7 +193,7 @@ func (in *inbox) storeMessage(rank int, from *peer, f *device.Frame) {
 	m := message{total: f.Total - f.Offset, flags: f.Flags, landed: f.Landing != nil && f.Payload == nil}
 	if from != nil {
 		from.landing.Take(f)
-		f.Landing = &from.landing // for the frames that follow
+		f.Landing = &from.landing // lets the link deliver this peer's later frames straight into posted receives
 	}
 	if done := in.own.done.Load(); f.Seq <= done || f.Seq > done+uint64(in.cfg.Shape.Depth) {
 		return
@@ -222,14 +222,14 @@ func (in *inbox) message(k messageKey) (message, bool) {
 	return m, ok
 }
 
-// forget removes a message, whose buffer is the caller's from then on.
+// forget removes a message from the inbox. The caller owns its buffer from then on.
 func (in *inbox) forget(k messageKey) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	delete(in.messages, k)
 }
 
-// retain keeps the result until all have completed the operation.
+// retain keeps an operation's result until all members have completed the operation, so that it can be forwarded to one that lacks it.
 func (in *inbox) retain(o *Op) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -239,7 +239,7 @@ func (in *inbox) retain(o *Op) {
 	in.parts[inKey{0, o.Ver.Epoch, o.Seq, resultPhase}] = p
 }
 
-// hold records that a rank holds all that it needs of an operation.
+// hold records a rank's announcement in the completion hop: it holds all the data that it needs for the operation.
 func (in *inbox) hold(rank int, f *device.Frame) {
 	in.mu.Lock()
 	defer in.mu.Unlock()

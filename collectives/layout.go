@@ -80,7 +80,7 @@ func invalidate(w Word) {
 type area struct {
 	done, completing    Word
 	allLocalEpoch, core Word
-	staging             []stagingBuffer // index (seq % depth) * lanes + lane
+	staging             []stagingBuffer // indexed by (seq % Shape.Depth) * Shape.Lanes + the half of a pair
 	status              statusPage      // set only in this rank's own area
 }
 
@@ -89,8 +89,8 @@ type area struct {
 type stagingBuffer struct {
 	pub, ack, hold Word
 	origin         Word
-	call           []byte // callBytes
-	counts         []byte // 16 bytes per rank
+	call           []byte // the call header, callBytes long
+	counts         []byte // the table of an AllToAll or an exchange: 16 bytes for each rank
 	data           []byte
 
 	lent, got, advice, began, took Word
@@ -99,7 +99,7 @@ type stagingBuffer struct {
 
 // Shape gives the dimensions of a group's shared memory. It must be equal on all members.
 type Shape struct {
-	Size      int // ranks
+	Size      int // the number of ranks
 	SlotBytes int // capacity of one staging buffer
 	Depth     int // the number of operations that may be in flight
 	Lanes     int // staging buffers per operation: 2 for pairs (dispatch and combine), else 1
@@ -109,7 +109,8 @@ type Shape struct {
 // buffer. The ring is only as large as is needed to keep all ranks busy, so that it stays in the caches.
 func (s Shape) eager() int { return min(s.SlotBytes, eagerBytes) }
 
-// small returns the size up to which one more hop between the ranks costs more than the copies that it saves.
+// small returns the size up to which data counts as small. Copying such data costs less than the extra step between the ranks that
+// would save the copy.
 func (s Shape) small() int { return s.eager() / 4 }
 
 // chunk returns the size of a chunk. Chunks are small, so that the reader starts early and finds the data in a shared cache. A 1 MiB
@@ -196,7 +197,7 @@ type span struct {
 	group           uint64
 }
 
-// check rejects dimensions whose sizes could overflow.
+// check returns an error for dimensions that are so large that a size in bytes could overflow.
 func (s Shape) check() error {
 	if s.Size < 0 || s.Size > 1<<16 || s.SlotBytes < 0 || s.SlotBytes > 1<<40 || s.Depth < 0 || s.Depth > 1<<10 || s.Lanes < 0 || s.Lanes > 2 {
 		return fmt.Errorf("collectives: %d x %d slots of %d bytes for %d ranks: want slots of at most 1 TiB, and at most 1024 of them", s.Depth, s.Lanes, s.SlotBytes, s.Size)
@@ -243,8 +244,8 @@ func room(spans []span, from, need int) (off, at int) {
 	return off, at
 }
 
-// Prepare commits the memory for groups of these shapes. That is slow, and New may run on a goroutine that must not block. Errors are left
-// for New to report.
+// Prepare commits the memory for groups of these shapes in advance. Committing is slow, and New may run on a goroutine that must not block.
+// Prepare ignores errors, since New reports them.
 func (a *Arena) Prepare(shapes ...Shape) {
 	a.mu.Lock()
 	spans := slices.Clone(a.spans)
@@ -271,7 +272,7 @@ func (a *Arena) alloc(m Memory, group uint64, s Shape, done uint64) (*area, erro
 	v := s.view(m, a.mem, start)
 	v.status = a.mem[start-statusBytes : start : start]
 	clear(v.status)
-	for i := range v.staging { // plain stores suffice: no peer reads these hints yet
+	for i := range v.staging { // plain stores suffice, because no peer can find the area yet
 		clear(a.mem[start+areaHeader+i*s.stagingStride():][adviceOffset : tookOffset+8])
 	}
 	v.done.Store(done)

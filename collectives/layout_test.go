@@ -44,7 +44,7 @@ func TestControlWord(t *testing.T) {
 	}
 }
 
-// The mark of a close is never 0, and orders by epoch also where it wraps.
+// The value that closes a control word is never 0, and is ordered by epoch even where the epoch wraps around.
 func TestClosedForWraps(t *testing.T) {
 	for _, base := range []uint64{0, 1, 0xfff0, 0xffff, 0x10000, 5 * 0xffff, 1<<20 - 3} {
 		for e := base; e < base+40; e++ {
@@ -75,8 +75,8 @@ func TestReopen(t *testing.T) {
 	}
 }
 
-// A local member may already have closed the word for a later view. That mark must stay, or reopening for the earlier view would allow
-// decisions that its promise does not cover.
+// A local member may already have closed the word for a later view. That mark must stay. Otherwise, reopening the word for the earlier view
+// would allow decisions after that member has promised its final progress.
 func TestCloseForLaterEpochIsKept(t *testing.T) {
 	w := newSim(t, 1, 2, Shape{SlotBytes: 8192, Depth: 2, Lanes: 1})
 	c := w.ranks[0].comm
@@ -176,7 +176,7 @@ func TestArena(t *testing.T) {
 				require.Equal(t, byte(g.id), d[len(d)-1])
 			}
 		}
-		rest := mem[reserved:] // what does not exist is not touched
+		rest := mem[reserved:] // memory that was never committed must not have been touched
 		require.Equal(t, len(rest), bytes.Count(rest, []byte{0}))
 	}
 	require.Positive(t, refused[true])
@@ -211,11 +211,11 @@ func TestPrepare(t *testing.T) {
 	_, err = a.alloc(machine{}, 5, small, 0)
 	require.NoError(t, err)
 	require.Equal(t, was, calls)
-	a.Prepare(Shape{Size: 2, SlotBytes: 1 << 20, Depth: 1, Lanes: 1}) // for which there is no room
+	a.Prepare(Shape{Size: 2, SlotBytes: 1 << 20, Depth: 1, Lanes: 1}) // a shape that does not fit is ignored
 	require.Equal(t, was, calls)
 }
 
-// FuzzFind reads the directory of a peer that may write anything.
+// FuzzFind looks up a group in a peer's directory that has arbitrary contents.
 func FuzzFind(f *testing.F) {
 	s := Shape{Size: 3, SlotBytes: 8192, Depth: 2, Lanes: 1}
 	good := make([]byte, dirBytes+4*pageBytes+s.areaBytes())

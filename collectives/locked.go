@@ -10,7 +10,7 @@ func (c *Comm) Locked() bool {
 	return c.Blocks().Locked()
 }
 
-// Locked is Comm.Locked for the Arena.
+// Locked reports whether the Arena's lock is held. See Comm.Locked.
 func (a *Arena) Locked() bool {
 	if !a.mu.TryLock() {
 		return true

@@ -28,11 +28,11 @@ type Word32 interface {
 // caller before and after each access, so that it can interleave other processes.
 //
 // A Comm holds no lock while it calls a method of its Memory or of a word. Processes also share bytes that they access with plain loads and
-// stores. A rank writes those between two accesses to the words of its staging buffer, or in Copy. It reads a peer's bytes right after an
-// access to a word, so a simulation must also pause after each access.
+// stores. A rank writes such bytes only between two accesses to the words of its staging buffer, or in Copy. It reads a peer's bytes right
+// after it has accessed a word, which is why a simulation must pause after each access too.
 type Memory interface {
-	// Word64 and Word32 return the aligned word at b[off:]. Two results for the same bytes refer to the same word. They are called once for
-	// the words of a Comm or an area, and on each access for the directory and the control table's index.
+	// Word64 and Word32 return the aligned word at b[off:]. Two results for the same bytes refer to the same word. The words of a Comm or
+	// an area are looked up once. Those of the arena's directory and of the control table's index are looked up for each access.
 	Word64(b []byte, off int) Word
 	Word32(b []byte, off int) Word32
 
@@ -52,8 +52,8 @@ type Memory interface {
 	Rand() uint32
 }
 
-// clockOffset converts the process's clock to the host's. An interruption between the two readings makes a sample too small, so it is the
-// largest of three.
+// clockOffset converts the process's monotonic clock to the host's. It is the largest of three samples, because an interruption between a
+// sample's two readings makes it too small.
 var clockOffset = max(host.Mono()-host.Nanotime(), host.Mono()-host.Nanotime(), host.Mono()-host.Nanotime())
 
 // machine is the real Memory.

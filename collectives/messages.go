@@ -12,33 +12,35 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// A schedule's values travel between ranks concatenated in a wire.KindStep frame, or through the staging buffer. Large data is pushed in
-// many such frames (push.go), or read by the receiver (stepread.go). A step that must wait returns the peer that it waits for.
+// A step of a schedule sends its values to a remote member in one message, a wire.KindStep frame, and to local members through the staging
+// buffer. Large data is either pushed in many such frames (push.go), or read by the receiver (stepread.go). A function that runs a step
+// returns the peer that the step must wait for, or nil.
 
-// messageKey identifies a message. It includes all that sender and receiver must agree on, so a message of another call never matches.
+// messageKey identifies a message. It includes everything on which sender and receiver must agree, so a message from a mismatched call is
+// never accepted.
 type messageKey struct {
 	rank, tag, phase              uint64
 	epoch, seq, set, call, offset uint64
 }
 
-// released is set in the phase of a key that names the confirmation of a message.
+// released is a flag in messageKey.phase. It marks the confirmation of a message, rather than the message itself.
 const released = 1 << 8
 
 type message struct {
 	*device.Buffer // nil if the bytes were written straight into the output
 	total          uint64
 	flags          uint8
-	landed         bool // in the output, where its receive was posted (push.go)
+	landed         bool // the bytes are already in the output, because a receive was posted there (push.go)
 }
 
-// key names the message that the peer of a step sends.
+// key returns the key of the message that a step expects from its peer.
 func (r *run) key(l *lane, s *plan.Step) messageKey {
 	o := r.o
 	return messageKey{uint64(s.Peer), uint64(s.Tag), uint64(r.phase), o.Ver.Epoch, o.Seq, o.Ver.digest, r.digest(l, s), uint64(l.wave * r.piece)}
 }
 
-// digest is the CallDigest of a step's frame. It covers the call and all else that names the message, so that it identifies a
-// posted receive alone.
+// digest returns the CallDigest for a step's frame. It hashes the call and the rest of the message's key, so the link can match a posted
+// receive by the digest alone.
 func (r *run) digest(l *lane, s *plan.Step) (d uint64) {
 	o := r.o
 	for _, x := range [...]uint64{o.h.digest, r.c.cfg.Group, o.Ver.Epoch, o.Seq, uint64(r.phase)<<32 | uint64(s.Tag), uint64(l.wave)} {
@@ -56,7 +58,8 @@ func (r *run) frame(l *lane, s *plan.Step) *device.Frame {
 	return f
 }
 
-// skips reports whether a message of n bytes is omitted.
+// skips reports whether a message of n bytes is not sent at all. That applies only to an empty message, and only after the first wave
+// or if its values have the form plan.Rest.
 func (r *run) skips(l *lane, s *plan.Step, n int) bool {
 	return n == 0 && (l.wave > 0 || r.carries(s, plan.Rest))
 }
@@ -174,7 +177,7 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 	return nil, nil
 }
 
-// inOutput returns the location in the output of a value that a peer sends. stored is false if it cannot be received there.
+// inOutput returns where in the output a received value belongs. stored is false if the value cannot be received there directly.
 func (r *run) inOutput(l *lane, v int32) operand {
 	size, rest := r.expected(l, v)
 	val := operand{rest: rest}
@@ -185,13 +188,13 @@ func (r *run) inOutput(l *lane, v int32) operand {
 	return val
 }
 
-// confirmation is the answer that a sender has asked for with flagRelease.
+// confirmation is an answer that this rank awaits, after it has sent a message with flagRelease.
 type confirmation struct {
 	messageKey
-	due int // the wave that cannot end without it
+	due int // the wave that cannot end before the confirmation has arrived
 }
 
-// confirm tells the sender that the message of a Recv step has been taken. It reports false if the link is full.
+// confirm tells the sender that a Recv step has consumed its message. It returns false if the link is full.
 func (r *run) confirm(l *lane, s *plan.Step) bool {
 	f := r.frame(l, s)
 	f.Flags = flagReleased
@@ -221,14 +224,15 @@ func (r *run) awaitConfirmations(l *lane) *peer {
 	return nil
 }
 
-// expected returns the size of a value that a peer sends, in this wave and in all later ones.
+// expected returns two sizes of a value that a peer sends: its bytes in this wave, and its bytes in all later waves.
 func (r *run) expected(l *lane, v int32) (n, rest int) {
 	x := r.s.Values[v]
 	_, n, rest = r.span(l, x.Form, r.blocks[x.Block].len)
 	return n, rest
 }
 
-// expectedAll returns the size of a Recv step's message, and its total with the later waves. Both are 0 for cells.
+// expectedAll returns the size of a Recv step's message in this wave, and its total size including the later waves. Both are 0 if the
+// message consists of cells (plan.Cell), whose sizes only the sender knows.
 func (r *run) expectedAll(l *lane, s *plan.Step) (n, total int) {
 	if r.carries(s, plan.Cell) {
 		return 0, 0
@@ -240,7 +244,7 @@ func (r *run) expectedAll(l *lane, s *plan.Step) (n, total int) {
 	return n, total
 }
 
-// A cell (plan.Cell):
+// A cell (plan.Cell) is encoded as:
 //
 //	length of the part (uvarint), then the part if that is at most plan.CellBytes
 const maxCellBytes = binary.MaxVarintLen64 + plan.CellBytes
@@ -266,7 +270,8 @@ func parseCell(b []byte) (length uint64, part []byte, size int) {
 	return length, b[head:][:length], head + int(length)
 }
 
-// progress returns the value of a lane's word once a wave has shared a stage. plan.Stages marks the end of the wave.
+// progress returns the value that a rank publishes for a lane once a wave has copied the values of a stage into the staging buffer. The
+// stage plan.Stages means that the wave has ended.
 func progress(wave int, stage uint8) uint64 { return uint64(wave)*plan.Stages + uint64(stage) }
 
 func (r *run) reach(l *lane, stage uint8) {
@@ -278,7 +283,8 @@ func (r *run) place(l *lane, s *stagingBuffer, v int32) []byte {
 	return s.data[(l.wave%r.s.Lanes*r.s.Blocks+int(r.s.Values[v].Block))*r.s.Place:][:r.s.Place]
 }
 
-// share copies values into the staging buffer, once all local members have finished the lane's previous wave.
+// share copies values into the staging buffer for the local members. It waits until all of them have finished the lane's previous wave,
+// whose values it overwrites.
 func (r *run) share(l *lane, s *plan.Step) *peer {
 	c := r.c
 	if before := l.wave - r.s.Lanes; before >= 0 {

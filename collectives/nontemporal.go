@@ -15,20 +15,20 @@ import (
 // µs with ordinary stores and 80 µs with non-temporal ones, and minutes later 220 and 84 µs. An occasional copy therefore uses the other
 // kind, and is compared with the previous copy. The choice is local to this rank, and owned by the driver.
 type storeTuner struct {
-	bias  int     // 0 to 2*trialsToSwitch-1; the upper half selects non-temporal stores
+	bias  int     // a saturating counter from 0 to 2*trialsToSwitch-1; its upper half selects non-temporal stores
 	left  int     // copies until the next trial
 	usual float64 // nanoseconds per byte of the copy before a trial
 }
 
 const (
-	trialEvery     = 64  // copies; eight times as often while the trials disagree
-	trialsToSwitch = 2   // trials in a row that change the choice
-	streamGain     = 1.4 // the speedup that non-temporal stores need, as they slow the readers down
+	trialEvery     = 64  // the copies between two trials; trials are eight times as frequent while their results disagree
+	trialsToSwitch = 2   // this many trials in a row must favour the other kind of store before the choice changes
+	streamGain     = 1.4 // non-temporal stores must be this much faster to be chosen, because they slow the readers down
 	minStreamBytes = 16 << 10
 )
 
-// minNonTemporalBytes returns the size from which a result is written with non-temporal stores. The start of such a result would be evicted
-// before its end is written, since the last-level cache also holds the input, and both buffers of another rank.
+// minNonTemporalBytes returns the size from which a result is written with non-temporal stores. A larger result does not stay in the
+// last-level cache anyway, because that also holds this rank's input, and the input and output of another rank.
 var minNonTemporalBytes = sync.OnceValue(func() int {
 	one, _ := host.Topology().LLCBytes()
 	return int(max(one/4, 1<<20))

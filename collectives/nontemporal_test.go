@@ -11,7 +11,7 @@ import (
 
 func TestStoreTunerFollowsMeasurements(t *testing.T) {
 	var s storeTuner
-	streamed := func(copies int, cached float64) (n int) { // a streamed copy takes 1
+	streamed := func(copies int, cached float64) (n int) { // a copy with non-temporal stores takes 1 unit of time, and an ordinary one takes cached
 		for range copies {
 			cost := cached
 			stream, timed := s.next()
@@ -35,7 +35,7 @@ func TestNonTemporalResults(t *testing.T) {
 		t.Skip("it moves much, and has one goroutine")
 	}
 	defer func(was func() int) { minNonTemporalBytes = was }(minNonTemporalBytes)
-	minNonTemporalBytes = func() int { return 8 << 20 } // whatever cache this machine has
+	minNonTemporalBytes = func() int { return 8 << 20 } // make the test independent of this machine's cache size
 	w := newSim(t, 1, 2, Shape{SlotBytes: 1 << 20, Depth: 1, Lanes: 1})
 	for i, kind := range []Kind{AllGather, AllToAll, Gather} {
 		k := &task{kind: kind, dt: dtype.I64, n: minNonTemporalBytes()/2 + 8, size: 2, pieces: i == 1, inPlace: i == 0}

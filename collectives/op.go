@@ -27,7 +27,7 @@ const (
 type ErrSourceLost struct {
 	Kind  Kind
 	Rank  int
-	Epoch uint64 // of the version in which the root was missing
+	Epoch uint64 // the epoch of the first version without the root
 }
 
 func (e *ErrSourceLost) Error() string {
@@ -45,44 +45,44 @@ type Op struct {
 	Err         error
 
 	h            header
-	stagingIndex int   // of its staging buffer in each area
+	stagingIndex int   // the index of the operation's staging buffer, which is the same in each member's area
 	offs         []int // offset in the input of the part for each rank
 	parts        []*part
 	in, out      buffer
-	staged       []byte // a copy of the input, scaled for PremulSum
-	copied       []byte // reusable memory for staged or the undo log
+	staged       []byte // a copy of the input, if one is needed; for PremulSum it is multiplied by the factor
+	copied       []byte // scratch memory for staged or for the undo log, which the next operation may reuse
 	copiedHeap   *Heap  // the Heap that copied came from, or nil
-	own          buffer // parted operations: holds this rank's part for itself, at offset ownAt
+	own          buffer // in a parted operation, the buffer that holds this rank's part for itself, at offset ownAt
 	ownAt        int
 	undo         undoLog
 
 	spilled *blocks.Block // holds the parts of an exchange that exceeds its staging buffer
-	pool    *blocks.Pool  // the pool of spilled
+	pool    *blocks.Pool  // the pool that spilled came from
 
-	path    path // of this attempt
+	path    path // the path of the current attempt
 	plan    plan.ID
 	planner *plan.Planner // the planner that chose plan
-	widen   int           // size of a partial sum, as a multiple of the element size
+	widen   int           // the size of a partial sum, as a multiple of the element size
 	agreement
 	remote remote
 
-	// The states of the paths.
+	// Each path keeps its state for the operation in one of these.
 	stagingOp
 	lending  lending
 	schedule scheduleOp
 	gpu      gpuOp
 }
 
-// agreement is the progress of one attempt towards its decision. It is common to all paths.
+// agreement tracks how far one attempt is from being decided. All paths use it.
 type agreement struct {
-	chunks    int // the number that this rank must publish
+	chunks    int // the number of chunks that this rank must publish
 	published int
 	arrived   int           // the number of ranks that are known to have arrived
-	holds     bool          // an exchange has a completion hop although all ranks share memory
-	held      int           // 0 before the completion hop, then 1 + the remote members that were notified
-	hopped    bool          // the path has made the completion hop itself
+	holds     bool          // the exchange reads GPU memory, so it has a completion hop although all ranks share memory
+	held      int           // 0 before the completion hop; then 1 + the number of remote members that this rank has sent its announcement
+	hopped    bool          // the path has run the completion hop itself, as a schedule
 	asked     time.Duration // when the data of a lost member was last requested
-	asks      int           // the number of such requests
+	asks      int           // how many times that data has been requested
 	pulled    bool          // the result is in place, and validated
 	decided   bool
 }
@@ -102,7 +102,7 @@ func (o *Op) reset(v *Version, rank int) {
 			}
 		}
 		if o.Kind == Exchange {
-			o.h.length = uint64(at) // without the ranks that are not active
+			o.h.length = uint64(at) // the length counts only the parts of active ranks
 		}
 	}
 	if o.Kind == AllToAll {
@@ -126,7 +126,7 @@ func (o *Op) gathersInPlace(rank int) bool {
 }
 
 // End releases the buffers of an operation. It cancels the operation's reads, and revokes the access of other hosts. With Config.Regions,
-// the first half of a pair must therefore not end before the second.
+// peers may still read a dispatch until its combine has completed, so the caller must not End the dispatch earlier.
 func (o *Op) End() {
 	if o.path != nil {
 		o.path.leave(o, false)
@@ -166,7 +166,8 @@ func (o *Op) Published() bool { return o.published > 0 }
 // Sent reports whether this rank has published or sent its whole contribution.
 func (o *Op) Sent() bool { return o.published == o.chunks && o.sentTo == len(o.Ver.remotes) }
 
-// Brief reports whether the operation involves remote members or a GPU, and none of its steps takes long.
+// Brief reports whether the operation involves remote members or a GPU, and each of its steps is short. Its caller may then poll the links
+// between steps.
 func (o *Op) Brief() bool {
 	return (len(o.Ver.remotes) > 0 || o.gpu.on) && o.Kind != Exchange && !o.Bulk() && (o.plan.Scheduled() || max(o.Call.in, o.Call.out) <= eagerBytes)
 }

@@ -21,10 +21,10 @@ func (k *task) String() string {
 	return fmt.Sprintf("%v of %v %v, %d bytes, root %d, in place %v, uneven %v, in pieces %v", k.kind, k.dt, k.op, k.n, k.root, k.inPlace, k.uneven, k.pieces)
 }
 
-// kinds is every operation but Exchange.
+// kinds lists every kind of operation except Exchange.
 var kinds = []Kind{Barrier, AllReduce, AllGather, AllToAll, Broadcast, ReduceScatter, Reduce, Gather, Scatter}
 
-// drawType draws type and reduction of a task.
+// drawType chooses a random element type and reduction for a task.
 func (k *task) drawType(r *rand.Rand) {
 	for {
 		k.dt, k.op = dtype.All()[r.IntN(len(dtype.All()))], dtype.Ops()[r.IntN(len(dtype.Ops()))]
@@ -34,7 +34,7 @@ func (k *task) drawType(r *rand.Rand) {
 	}
 }
 
-// drawTask draws an operation of a group of size ranks.
+// drawTask returns a random operation for a group of size ranks.
 func drawTask(r *rand.Rand, size int) *task {
 	k := &task{
 		kind: kinds[r.IntN(len(kinds))], root: r.IntN(size), size: size, inPlace: r.IntN(2) == 0, uneven: r.IntN(2) == 0, pieces: r.IntN(3) == 0, seed: r.Uint64(),
@@ -93,7 +93,7 @@ func TestSizes(t *testing.T) {
 	}
 }
 
-// TestLargeStagingBuffers does the same with staging buffers that exceed the eager size, and hold the whole ring.
+// TestLargeStagingBuffers is like TestSizes, with staging buffers that exceed the eager size and hold the whole ring of chunks.
 func TestLargeStagingBuffers(t *testing.T) {
 	if race.Enabled {
 		t.Skip("it would take a minute, and has one goroutine")
@@ -145,7 +145,7 @@ func runSizes(t *testing.T, hosts, size, slot int, bytes ...int) {
 	}
 }
 
-// share moves a call's input to the rank's Heap, and its output if one of the two lies in the other.
+// share moves a call's input to the rank's Heap. If the call is in place, it moves the output too.
 func (x *simRank) share(c *Call) []byte {
 	if len(c.In) == 0 {
 		return nil
@@ -165,8 +165,8 @@ func (x *simRank) share(c *Call) []byte {
 	return b
 }
 
-// TestSchedules runs random operations, several outstanding, in random schedules with deaths at random moments, and
-// checks every result, and that the survivors agree.
+// TestSchedules runs random operations, several at a time, in random interleavings and with deaths at random moments. It checks every
+// result, and that the survivors agree.
 func TestSchedules(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	count := 600
@@ -196,7 +196,7 @@ func schedule(t testing.TB, seed uint64) {
 	for i := range tasks {
 		tasks[i] = drawTask(r, size)
 	}
-	deaths := map[int]bool{} // the number of completions before a rank dies
+	deaths := map[int]bool{} // a rank dies after each of these numbers of completed operations
 	for range r.IntN(min(size, 4)) {
 		deaths[r.IntN(n*size)] = true
 	}

@@ -13,12 +13,12 @@ type task struct {
 	kind    Kind
 	dt      dtype.DType
 	op      dtype.ReduceOp
-	n       int // bytes
+	n       int // the size in bytes
 	root    int
 	size    int
 	inPlace bool
 	uneven  bool
-	pieces  bool // its buffers are lists of slices
+	pieces  bool // the task's buffers are lists of slices
 	seed    uint64
 }
 
@@ -40,11 +40,11 @@ func (k *task) data(from, to, n int) []byte {
 	return b
 }
 
-// factor is that of a rank for PremulSum.
+// factor returns a rank's factor for PremulSum.
 func (k *task) factor(rank int) float64 { return float64(rank+1) / 3 }
 
-// part is the bytes that a rank gives to another (AllToAll), to all (AllGather) or to the root (Gather), or that a rank takes
-// (ReduceScatter, Scatter).
+// part returns the size of a part. That is what a rank sends to another (AllToAll), to all (AllGather) or to the root (Gather), or what a
+// rank receives (ReduceScatter, Scatter).
 func (k *task) part(from, to int) int {
 	if !k.uneven {
 		return k.n
@@ -56,7 +56,7 @@ func (k *task) part(from, to int) int {
 	case ReduceScatter, Scatter:
 		from = 0
 	}
-	if k.inPlace { // what a rank gives is as much as it takes, and not as much as others do
+	if k.inPlace { // in place, a rank must send as much as it receives; the sizes still differ between pairs of ranks
 		return k.n / es * ((from*to + from + to) % 4) / 2 * es
 	}
 	return k.n / es * ((from*2 + to*3) % 4) / 2 * es

@@ -9,7 +9,7 @@ import (
 type outbox struct {
 	*common
 	outgoing device.Frame
-	buf      []byte // scratch of one frame
+	buf      []byte // scratch memory for the payload of one frame
 }
 
 // frameOf returns a frame with the operation's header. To avoid an allocation, the frame is reused by the next call.
@@ -28,8 +28,8 @@ func (ob *outbox) frame(n int) []byte {
 	return ob.buf[:n]
 }
 
-// send fills in the sender, the receiver and this rank's progress, and sends the frame. The mesh records any error other than ErrFull as
-// evidence of a failure, so callers need not handle it.
+// send fills in the sender, the receiver and this rank's progress, and sends the frame. Callers need to handle only ErrFull, because the
+// mesh reports any other error to the membership protocol.
 func (ob *outbox) send(p *peer, f *device.Frame) error { return ob.sendDone(p, f, ob.own.done.Load()) }
 
 func (ob *outbox) sendDone(p *peer, f *device.Frame, done uint64) error {

@@ -11,7 +11,7 @@ func overlap(a, b []byte) bool {
 	return p < q+uintptr(len(b)) && q < p+uintptr(len(a))
 }
 
-// offsetIn is where in mem b begins, -1 if it does not lie there.
+// offsetIn returns the offset at which b begins in mem, or -1 if b does not lie in mem.
 func offsetIn(mem, b []byte) int {
 	p, q := uintptr(unsafe.Pointer(unsafe.SliceData(mem))), uintptr(unsafe.Pointer(unsafe.SliceData(b)))
 	if q < p || q-p > uintptr(len(mem)) || uintptr(len(b)) > uintptr(len(mem))-(q-p) {

@@ -5,15 +5,16 @@ import (
 	"time"
 )
 
-// parking lets a caller sleep in Go's scheduler instead of on the group's futex, when no other process can wake it. A thread that
-// sleeps in a system call keeps its P until the runtime takes it back, and meanwhile the goroutines of the transport may not run.
+// parking lets a caller sleep in Go's scheduler instead of on the group's futex, when no other process can wake it. A thread that sleeps in
+// a system call occupies one of the scheduler's processors until the runtime takes it away. Meanwhile the transport's goroutines might not
+// run.
 type parking struct {
-	taken atomic.Bool // set by the single waiter that can park
+	taken atomic.Bool // only one waiter can park at a time, and sets this while it does
 	wakes chan struct{}
 	timer *time.Timer
 }
 
-// park is Sleep for a group in which no member shares memory with this rank. It reports false if the caller must use the futex.
+// park implements Sleep for a group without local members. It returns false if the caller must sleep on the futex instead.
 func (wk *waker) park(d time.Duration, check func() bool) bool {
 	p := &wk.parking
 	if wk.mem != (machine{}) || len(wk.cur.Load().locals) > 0 || !p.taken.CompareAndSwap(false, true) {
@@ -26,7 +27,7 @@ func (wk *waker) park(d time.Duration, check func() bool) bool {
 	}
 	d = wk.limitSleep(d)
 	if d < time.Millisecond && wk.retryDelay.Load() == int64(d) {
-		return false // a poll of a CUDA event is due, and Go's timers take a millisecond in an idle process
+		return false // the sleep is short, to poll a CUDA event, and Go's timers need at least a millisecond in an idle process
 	}
 	if p.timer == nil {
 		p.timer = time.NewTimer(d)
@@ -49,7 +50,7 @@ func (p *parking) wake() {
 	}
 }
 
-// notify wakes parked and futex waiters, after an event from another host.
+// notify wakes the waiters after an event from another host, whether they are parked or sleep on the futex.
 func (wk *waker) notify() {
 	wk.parking.wake()
 	wk.wakeWaiters()

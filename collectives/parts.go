@@ -13,10 +13,10 @@ import (
 // readers need, and each reads only its own part. A rank's part for itself stays in its input.
 //
 // A large contribution is published in rounds of one chunk. Each chunk has a column for every reader, with the next piece of that reader's
-// part. In input order, one rank at a time would reduce while the others wait. With columns, a reduce_scatter takes a third of the time of
-// an all_reduce on 4 ranks.
+// part. If the input were published in its own order instead, only one rank at a time would have data to reduce. With columns, a
+// reduce_scatter takes a third of the time of an all_reduce on 4 ranks.
 
-// parted reports whether k is one of these operations.
+// parted reports whether k is ReduceScatter, Reduce, Gather or Scatter.
 func (k Kind) parted() bool { return k > Exchange }
 
 // reduces reports whether k combines the elements of several ranks.
@@ -46,7 +46,8 @@ func (c *Call) part(from, to int) int {
 	return c.InParts[to]
 }
 
-// checkParts is check for parted operations. Where possible it tests arguments that are equal on all ranks, so that all reject the call.
+// checkParts validates the call of a parted operation. Where possible it tests arguments that are equal on all ranks, so that all of them
+// reject a bad call.
 func (c *Call) checkParts(size, rank int) error {
 	bad := func(f string, a ...any) error { return &ErrBadCall{c.Kind, fmt.Sprintf(f, a...)} }
 	if c.Kind != ReduceScatter && (c.Root < 0 || c.Root >= size) {
@@ -111,7 +112,7 @@ func hashOf(parts []int) (h uint64) {
 // roundsOf returns the number of rounds of an operation in a version, or 0 if a chunk is too small for all columns. For a parted operation
 // it is equal on all ranks.
 func (sp *stagingPath) roundsOf(o *Op, v *Version) int {
-	most, columns := o.all, 1 // most bounds the bytes that one rank sends to others
+	most, columns := o.all, 1 // most is an upper bound on the bytes that one rank sends to all others
 	switch {
 	case o.Kind == AllToAll:
 		most, columns = o.forHost(v), sp.size
@@ -131,7 +132,7 @@ func (sp *stagingPath) roundsOf(o *Op, v *Version) int {
 		return 1
 	}
 	es := o.DType.Size()
-	room := (sp.cfg.Shape.chunk()/es - (columns - 1)) * es // each column may end with an element more than its share
+	room := (sp.cfg.Shape.chunk()/es - (columns - 1)) * es // reserve an element for each further column, because column sizes are rounded up
 	if room <= 0 {
 		return 0
 	}
@@ -141,7 +142,7 @@ func (sp *stagingPath) roundsOf(o *Op, v *Version) int {
 // width returns the size of the column for a part of n bytes.
 func (o *Op) width(n int) int { return o.widthIn(n, o.spread) }
 
-// widthIn is width for a contribution of spread chunks.
+// widthIn is like width, for a contribution that is spread over the given number of chunks.
 func (o *Op) widthIn(n, spread int) int {
 	if spread == 1 {
 		return n
@@ -166,7 +167,7 @@ func (sp *stagingPath) enterParts(o *Op) {
 	o.single = o.spread == 1
 	o.rounds, o.chunks, o.column = o.spread, 1, 0
 	if len(o.Ver.locals) == 0 {
-		o.rounds = 1 // what comes from other hosts is taken whole
+		o.rounds = 1 // a remote member's part is processed in one piece
 	}
 	if o.Kind == ReduceScatter || o.Kind == Scatter {
 		for _, n := range o.InParts[:me] {
@@ -181,7 +182,7 @@ func (sp *stagingPath) enterParts(o *Op) {
 	sp.copier.bindOwnPart(o, o.rounds > 1)
 }
 
-// forRank returns the range of rank me's input that it sends to another rank.
+// forRank returns the range of rank me's input that goes to another rank.
 func (o *Op) forRank(me, to int) (off, n int) {
 	n = o.part(me, to)
 	if n > 0 && (o.Kind == ReduceScatter || o.Kind == Scatter) {
@@ -236,7 +237,7 @@ func (sp *stagingPath) takeRounds(o *Op) (moved bool, err error) {
 		}
 		o.consumed++
 		moved = true
-		if o.takes(sp.cfg.Rank) || o.consumed == o.rounds { // a rank without a result acknowledges only once
+		if o.takes(sp.cfg.Rank) || o.consumed == o.rounds { // a rank that gets no result acknowledges only after its last round
 			sp.stagingOf(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
 		}
 	}
@@ -277,7 +278,7 @@ func (sp *stagingPath) takeParts(o *Op, k int) error {
 		return sp.takeColumns(o, k)
 	}
 	v, me, at := o.Ver, sp.cfg.Rank, 0
-	lo, hi := o.piece(o.Call.out, k) // of the part that each rank gives to be reduced
+	lo, hi := o.piece(o.Call.out, k) // the range of this round within each rank's part
 	if !o.takes(me) || o.Kind.reduces() && lo == hi {
 		return nil
 	}
@@ -348,7 +349,7 @@ func (sp *stagingPath) from(o *Op, p *peer, n, lo, hi, k int) ([]byte, error) {
 		}
 		b = b[sp.cfg.Shape.place(k):]
 	}
-	if p.Rank < sp.cfg.Rank { // the peer's chunk has no column for itself
+	if p.Rank < sp.cfg.Rank { // the peer's chunk has no column for the peer itself, so this rank's column comes one earlier
 		at -= o.width(o.part(p.Rank, p.Rank))
 	}
 	return b[at : at+hi-lo], nil

@@ -9,10 +9,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Between hosts, each rank receives only its own parts. The other ranks send it only their arrival.
+// Between hosts, each rank receives only its own parts. A rank that has no part for it sends only its call.
 func TestOnlyPartsAreSent(t *testing.T) {
 	const n = 3 * testSlot
-	for kind, want := range map[Kind][3][3]int{ // from rank to rank
+	for kind, want := range map[Kind][3][3]int{ // the expected payload, by sender and receiver
 		Reduce:        {{0, n, 0}, {0, 0, 0}, {0, n, 0}},
 		Gather:        {{0, n, 0}, {0, 0, 0}, {0, n, 0}},
 		Scatter:       {{0, 0, 0}, {n, 0, n}, {0, 0, 0}},
@@ -41,10 +41,10 @@ func TestOnlyPartsAreSent(t *testing.T) {
 	}
 }
 
-// TestStagingBuffersTooSmallForAllParts: a chunk needs room for an element for each rank.
+// An operation is rejected unless a chunk has room for one element for each rank.
 func TestStagingBuffersTooSmallForAllParts(t *testing.T) {
 	w := newSim(t, 1, 6, Shape{SlotBytes: 64, Depth: 1, Lanes: 1})
-	for n, ok := range map[int]bool{8: true, 16: false} { // five parts for others fit, or not
+	for n, ok := range map[int]bool{8: true, 16: false} { // the five parts for other ranks fit with 8 bytes each, but not with 16
 		k := &task{kind: ReduceScatter, dt: dtype.I64, op: dtype.Sum, n: n, size: 6}
 		err := w.ranks[0].comm.Start(&Op{Call: *k.call(0)}, 1, w.ranks[0].comm.Current())
 		if ok {

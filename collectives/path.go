@@ -11,19 +11,22 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// path is one method of moving an operation's data. Comm.Step calls it before and after the decision, which is the same for all paths. Only
-// the driver calls its methods, and none waits for a peer.
+// path is one method of moving an operation's data. Comm.Step calls the path before and after it decides the operation; the decision itself
+// works the same for all paths. Only the driver calls these methods, and none of them waits for a peer.
 type path interface {
-	// enter prepares one attempt at an operation, which has its version and its plan. It publishes nothing.
+	// enter prepares one attempt at an operation, whose version and plan must be set. It publishes nothing.
 	enter(o *Op)
-	// advance moves data, once the operation's staging buffer is free. An operation that is not the head only publishes. belowCut means that
-	// the operation is at or below a cut. ready means that it may be decided, and st is then Blocked or Progress.
+	// advance moves data. It is called only once the operation's staging buffer is free. An operation that is not the head only publishes
+	// its contribution. belowCut tells that the operation is at or below a cut, so its outcome is fixed already. The result ready tells
+	// that the operation may be decided now; st is then Blocked or Progress.
 	advance(o *Op, head, belowCut bool) (st Status, ready bool)
-	// awaitHop ends a step in which the completion hop is not over. st is what advance has returned.
+	// awaitHop is called after advance while the completion hop is not over, and returns the status of the step. st is the status from
+	// advance.
 	awaitHop(o *Op, st Status) Status
-	// complete follows the decision. It returns Done when the result is in place and validated.
+	// complete is called after the decision. It returns Done once the result is in the output and the stamps have been checked.
 	complete(o *Op, st Status) Status
-	// leave ends the attempt: afterwards no peer and no device reaches the caller's buffers. It may be called again with false.
+	// leave ends the attempt. Afterwards no peer and no device can access the caller's buffers. It may be called again, with completed set
+	// to false.
 	leave(o *Op, completed bool)
 }
 
@@ -35,20 +38,20 @@ type paths struct {
 	schedule   schedulePath
 	gpu        gpuPath
 
-	lastSum chosen // caches the choice on one host, where most all_reduces have the size of the previous one
+	lastSum chosen // caches the last plan for an all_reduce on one host, since most have the same size as the one before
 }
 
 // chosen is the plan for an all_reduce of some size in a version.
 type chosen struct {
 	epoch, bytes uint64
-	plan         plan.ID // Auto: none
+	plan         plan.ID // plan.Auto means that no plan is cached
 }
 
 func (ps *paths) init(c *common) {
 	ps.common = c
 	ps.staging = stagingPath{common: c, srcs: make([][]byte, c.size)}
 	ps.staging.blocks = Blocks{Pool: blocks.NewPool(space{c.cfg.Arena}, readers{c}), c: &ps.staging, gpus: &ps.gpu.gpus}
-	if c.cfg.Arena.Registered != nil && c.cfg.Arena.Uncapped { // under a cap, scratch memory would take the room of groups
+	if c.cfg.Arena.Registered != nil && c.cfg.Arena.Uncapped { // in an arena with a size limit, scratch memory would take the room that new groups need
 		c.scratch = ps.staging.blocks.Pool
 	}
 	ps.singleCopy = singleCopyPath{common: c, fallback: &ps.staging}
@@ -57,7 +60,7 @@ func (ps *paths) init(c *common) {
 	ps.gpu.gpus.pools, ps.gpu.backend.gpus = &c.cfg.Arena.pools, &ps.gpu.gpus
 }
 
-// admit finds out in which memory the buffers of a new operation are, and refuses one that no path can run.
+// admit finds out whether the buffers of a new operation are host or GPU memory. It refuses an operation that no path can run.
 func (ps *paths) admit(o *Op, v *Version) error {
 	if !o.Host && (o.GPU || gpu.Loaded()) {
 		if err := ps.gpu.admit(o); err != nil || o.gpu.on {
@@ -125,7 +128,7 @@ func (ps *paths) choosePlan(o *Op) {
 	}
 	o.planner = ps.planner(o.Ver, o.gpu.on)
 	if o.rootless() {
-		o.plan = plan.Bruck // the operation runs as a barrier
+		o.plan = plan.Bruck // without its root the operation moves no data, and runs as a barrier
 		return
 	}
 	if (o.Ver.multiHost || o.gpu.on) && o.Kind.reduces() {

@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// placements say on which host a rank is.
+// placements are different ways to assign ranks to hosts.
 var placements = map[string]func(rank int) int{
 	"one host":    func(int) int { return 0 },
 	"apart":       func(r int) int { return r },
@@ -41,8 +41,8 @@ func (w *sim) all(k *task, keep bool, done func(*simRank, *Op)) {
 	w.run(done)
 }
 
-// For every algorithm, link type, chunk size and set of absent ranks, the bits equal those of the naive loop. If an algorithm reorders the
-// sums, that holds for integers, and all ranks still agree.
+// For every algorithm, link type, chunk size and set of inactive ranks, the result has the same bits as a naive loop. An algorithm that
+// reorders the sums must match the loop only for integers, but all ranks must still agree.
 func TestEveryPlanGivesTheSameBits(t *testing.T) {
 	sizes := []int{2, 3, 4, 5, 6, 7, 8, 11}
 	if !long {
@@ -104,7 +104,7 @@ func (w *sim) sameBits(k *task, where string) (id plan.ID) {
 	return id
 }
 
-// Three hosts of two ranks: each sends no more than the lower bound for three ranks.
+// With three hosts of two ranks, each host sends no more than the minimum for a group of three ranks.
 func TestTwoLevelsUseEachWireOnce(t *testing.T) {
 	const n = 6 * testSlot
 	for kind, want := range map[Kind]int{AllReduce: 4 * n, Broadcast: 2 * n, AllGather: 2 * 6 * n, ReduceScatter: 2 * 6 * n} {
@@ -115,7 +115,7 @@ func TestTwoLevelsUseEachWireOnce(t *testing.T) {
 	}
 }
 
-// stand steps some ranks until they have been stuck for long enough to announce their calls, and returns any mismatch.
+// stand steps some ranks until they have been blocked for long enough to send their calls to all members. It returns any mismatch.
 func (w *sim) stand(ranks ...int) error {
 	for i := range 40 {
 		if i == 30 {
@@ -144,7 +144,7 @@ func TestSchedulesFindAMismatch(t *testing.T) {
 		change func(*task)
 		want   string
 	}{
-		{plan.Binomial, Broadcast, func(k *task) { k.root = 1 }, "root"}, // nobody sends anything
+		{plan.Binomial, Broadcast, func(k *task) { k.root = 1 }, "root"}, // each rank expects the data from the other, so neither sends anything
 		{plan.Doubling, AllReduce, func(k *task) { k.dt = dtype.F32 }, "dtype"},
 		{plan.Auto, AllReduce, func(k *task) { k.n = 1 << 20 }, "length"},
 		{plan.TwoLevel, AllGather, func(k *task) { k.kind = Barrier }, "operation:"},
@@ -165,8 +165,8 @@ func TestSchedulesFindAMismatch(t *testing.T) {
 	}
 }
 
-// All ranks report one that has not arrived as missing, even those that receive nothing from it. A rank that stops later is reported by its
-// neighbour.
+// All ranks report a rank that has not arrived as missing, even those that receive nothing from it. A rank that stops in mid-operation is
+// reported by the rank that waits for its message.
 func TestSchedulesReportStoppedRankAsMissing(t *testing.T) {
 	w := setup{place: placements["apart"], plan: plan.Ring, anyOrder: true}.sim(t, 4, testSlot, 1)
 	k := &task{kind: AllReduce, dt: dtype.I32, op: dtype.Sum, n: testSlot, size: 4}
@@ -181,7 +181,7 @@ func TestSchedulesReportStoppedRankAsMissing(t *testing.T) {
 	require.Equal(t, []int{1}, w.ranks[2].comm.Missing(1, 1, 0).Slots())
 }
 
-// One rank returns, while another lacks a message from the dead rank.
+// One rank returns, while another still lacks a message from a rank that has died. The first must forward the result to the second.
 func TestRetainedResultIsForwarded(t *testing.T) {
 	w := setup{place: placements["apart"], plan: plan.Binomial}.sim(t, 3, testSlot, 1)
 	k := &task{kind: AllReduce, dt: dtype.BF16, op: dtype.Avg, n: 64, size: 3, inPlace: true}
@@ -202,7 +202,7 @@ func TestRetainedResultIsForwarded(t *testing.T) {
 	})
 }
 
-// A peer may send anything in the place of a message.
+// FuzzMessage passes arbitrary bytes to a rank in place of a schedule's message.
 func FuzzMessage(f *testing.F) {
 	f.Add(uint8(0), []byte{4, 1, 2, 3, 4}, uint64(5))
 	f.Add(uint8(0), []byte{255, 255, 255, 255, 255, 255, 255, 255, 255, 1, 0}, uint64(11))
@@ -229,7 +229,7 @@ func FuzzMessage(f *testing.F) {
 	})
 }
 
-// With more outstanding operations than staging buffers, the ranks advance without any timer.
+// With more outstanding operations than staging buffers, the ranks advance without the help of a timer.
 func TestRankWaitingForStagingBufferReportsProgress(t *testing.T) {
 	w := setup{place: placements["apart"], plan: plan.OneShot}.sim(t, 2, testSlot, 1)
 	for i := range 20 {

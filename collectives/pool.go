@@ -9,9 +9,9 @@ import (
 // guards it.
 type partPool struct {
 	parts []*part
-	free  [][][]byte // indexed by bits.Len of the capacity
-	held  int        // bytes
-	used  bool       // since the last tidy
+	free  [][][]byte // free buffers, indexed by bits.Len of their capacity
+	held  int        // the total bytes of the free buffers
+	used  bool       // the pool has been used since the last call of tidy
 }
 
 const maxPooledBytes = 256 << 20
@@ -34,7 +34,7 @@ func (s *partPool) get(n int) []byte {
 		b := s.free[k][last]
 		s.free[k] = slices.Delete(s.free[k], last, last+1)
 		s.held -= cap(b)
-		if cap(b) >= n { // otherwise drop it, so that a larger buffer replaces it
+		if cap(b) >= n { // a buffer that is too small is dropped, so that a larger one replaces it
 			return b[:n]
 		}
 	}

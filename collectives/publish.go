@@ -18,7 +18,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 			if k >= sp.cfg.Shape.ringSize() && !o.direct && !sp.acked(o, sp.readBefore(o, k)) {
 				break
 			}
-			if len(v.locals) == 0 { // no peer reads the staging buffer, so it only records the arrival
+			if len(v.locals) == 0 { // without local members, the staging buffer only records that this rank has arrived
 				invalidate(s.pub)
 				o.h.put(s.call)
 				s.pub.Store(stamp | 1<<1 | sealedBit)
@@ -55,7 +55,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 		}
 		moved = true
 	}
-	if moved { // only once, so that ranks that need all chunks are not woken for each
+	if moved { // wake the peers once for all chunks, not once for each
 		faultpoint.Hit(faultpoint.WakeBefore)
 		sp.waker.wakeWaiters()
 	}
@@ -112,16 +112,16 @@ func (sp *stagingPath) fillChunk(o *Op, s *stagingBuffer, k int) {
 	sp.copier.copyFromUser(dst[:n], &o.in, at)
 }
 
-// readBefore returns the ack count that all ranks must reach before chunk k may overwrite an earlier chunk in the ring.
+// readBefore returns the value that every rank's ack counter must reach before chunk k may overwrite an earlier chunk in the ring.
 func (sp *stagingPath) readBefore(o *Op, k int) int {
 	n := k - sp.cfg.Shape.ringSize() + 1
 	switch {
 	case !o.twoShot:
 		return n
-	case k == o.chunks-1: // its shares may be smaller, and overlap a reduced share that peers have not copied yet
+	case k == o.chunks-1: // the last chunk is shorter, so its shares lie elsewhere and may overlap a reduced share that peers have not copied yet
 		return 2 * n
 	}
-	return 2*n - 1 // the earlier chunk has been reduced
+	return 2*n - 1 // it suffices that all ranks have reduced their share of the earlier chunk
 }
 
 // acked reports whether this rank and all local members have consumed n rounds.

@@ -8,8 +8,8 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// allSingle reports whether every contribution is available in one piece, so that the result is computed at once after the decision.
-// Otherwise the contributions are consumed in rounds of one chunk per member, starting before the decision.
+// allSingle reports whether every rank's contribution is available in one piece. If so, the whole result is computed after the decision.
+// Otherwise the contributions are consumed in rounds of one chunk per member, and that starts before the decision.
 func (sp *stagingPath) allSingle(o *Op) bool {
 	if len(o.Ver.locals) == 0 || o.Kind == Exchange || o.Kind == Barrier {
 		return true
@@ -25,7 +25,7 @@ func (sp *stagingPath) allSingle(o *Op) bool {
 		}
 		return o.rounds <= 1
 	}
-	return slices.Max(o.OutParts) <= sp.cfg.Shape.eager() // AllGather
+	return slices.Max(o.OutParts) <= sp.cfg.Shape.eager() // the only remaining kind is AllGather
 }
 
 // inPlace reports whether the contribution of rank r was read straight into the output.
@@ -33,8 +33,8 @@ func (o *Op) inPlace(r int) bool {
 	return len(o.Ver.remotes) > 0 && o.parts[r] != nil && o.parts[r].inPlace
 }
 
-// whole returns the contribution of rank r, or for an Exchange its part for this rank. It returns nil if r is inactive, if the contribution
-// is this rank's and is only in its input, or if it was read straight into the output.
+// whole returns the complete contribution of rank r, or for an Exchange r's part for this rank. It returns nil in three cases: r is
+// inactive, r is this rank and has not copied its input, or the contribution was read straight into the output.
 func (sp *stagingPath) whole(o *Op, r int) ([]byte, error) {
 	p := o.Ver.peers[r]
 	if p == nil {
@@ -60,7 +60,7 @@ func (sp *stagingPath) whole(o *Op, r int) ([]byte, error) {
 	off, n := uint64(0), le.Uint64(s.call[48:])
 	if o.Kind == Exchange {
 		off, n = le.Uint64(s.counts[16*sp.cfg.Rank:]), le.Uint64(s.counts[16*sp.cfg.Rank+8:])
-		if b := p.input(s, off, int(min(n, maxPart))); b != nil { // the parts are in a block
+		if b := p.input(s, off, int(min(n, maxPart))); b != nil { // the parts did not fit in the staging buffer, and are in a block
 			return b, nil
 		}
 	}
@@ -70,7 +70,8 @@ func (sp *stagingPath) whole(o *Op, r int) ([]byte, error) {
 	return s.data[off : off+n : off+n], nil
 }
 
-// pull computes the result when all contributions are in one piece. Only readAhead and one-sided reads have written the output before.
+// pull computes the result when all contributions are in one piece. Parts of the output may already be filled, by readAhead or by one-sided
+// reads.
 func (sp *stagingPath) pull(o *Op) error {
 	v := o.Ver
 	switch o.Kind {
@@ -163,7 +164,7 @@ func (sp *stagingPath) pull(o *Op) error {
 // reduce reduces sp.srcs into n bytes of the output at offset at. If own is not nil, this rank's operand is read from own at offset off.
 func (sp *stagingPath) reduce(o *Op, at, n int, own *buffer, off int) {
 	me, srcs, out := sp.cfg.Rank, sp.srcs, &o.out
-	if out.many != nil || own != nil && own.many != nil { // one piece after the other
+	if out.many != nil || own != nil && own.many != nil { // a buffer consists of several slices, so reduce them one after the other
 		sp.cuts = append(sp.cuts[:0], srcs...)
 		srcs = sp.cuts
 	}
@@ -188,8 +189,8 @@ func (sp *stagingPath) reduce(o *Op, at, n int, own *buffer, off int) {
 	}
 }
 
-// balance reports whether the send and receive sizes of an AllToAll match between all ranks, which must all have arrived. It returns an
-// error if a part for this rank has the wrong size.
+// balance checks the sizes of an AllToAll, at which all ranks must have arrived. It reports whether every pair of ranks agrees on its
+// sizes. If a part for this rank has the wrong size, it also returns an error.
 func (sp *stagingPath) balance(o *Op) (bool, error) {
 	total := uint64(0)
 	for r, p := range o.Ver.peers {
@@ -232,7 +233,7 @@ func (sp *stagingPath) consume(o *Op) (moved bool, err error) {
 	return moved, err
 }
 
-// takeAll processes each round k as soon as all members that have a chunk k have published it.
+// takeAll processes all rounds that are ready. Round k is ready when every member whose contribution has a chunk k has published it.
 func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 	if o.Kind.parted() || o.Kind == AllToAll {
 		return sp.takeRounds(o)
@@ -241,7 +242,7 @@ func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 		return sp.twoShots(o), nil
 	}
 	v := o.Ver
-	if o.rounds == 0 { // every member's length must be known first
+	if o.rounds == 0 { // the number of rounds is not known before all members have published their lengths
 		n := o.chunks
 		for _, p := range v.locals {
 			h, ok := sp.headerOf(o, p)
@@ -302,7 +303,7 @@ func (sp *stagingPath) chunk(o *Op, r, k int) (b []byte, at int) {
 		return nil, 0
 	}
 	size, eager := sp.cfg.Shape.chunk(), sp.cfg.Shape.eager()
-	cut := func(b []byte) ([]byte, int) { // a whole contribution, taken chunk by chunk
+	cut := func(b []byte) ([]byte, int) { // returns chunk k of a contribution that is available in one piece
 		if len(b) <= eager {
 			if k == 0 {
 				return b, 0
@@ -317,11 +318,12 @@ func (sp *stagingPath) chunk(o *Op, r, k int) (b []byte, at int) {
 	} else if o.in.many == nil {
 		return cut(o.in.one[:o.h.length])
 	}
-	if a == nil { // of another host
+	if a == nil { // a remote member, which has no area here
 		return cut(o.parts[r].data)
 	}
 	s := sp.stagingOf(a, o)
-	n := int(min(le.Uint64(s.call[48:]), maxPart)) // the peer may be overwriting it; the stamp is checked at the end
+	// the peer may be overwriting this length, so limit it; the stamp is checked before the result is returned
+	n := int(min(le.Uint64(s.call[48:]), maxPart))
 	if n <= eager {
 		if k == 0 {
 			return s.data[:n], 0

@@ -6,17 +6,18 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// Without RDMA a schedule pushes large data: each piece is a frame, sent as soon as its step is reached, and the caller drives the
-// sockets. Neither side copies a piece. The sender lends the caller's memory to the link. The receiver posts a receive for a piece
-// that belongs in the output, and sums any other in the link's buffer while that is in the cache.
+// Without RDMA, a schedule pushes large data: it sends each piece in a frame as soon as the step is reached, and the calling goroutine
+// itself writes to the sockets. Neither side copies a piece. The sender lets the link read the caller's memory. If a piece belongs in the
+// output, the receiver posts a receive there. It reduces any other piece straight from the link's buffer, while that is in the cache.
 //
-// A piece that arrives before its wave has begun is buffered. A sender that receives from the same rank in each wave cannot get more
-// than Lanes waves ahead of it. Any other asks for a confirmation every paceWaves waves, and waits for it paceWaves waves later.
+// A piece that arrives before its wave has begun is buffered, so a sender must not get far ahead. If it also receives from the same rank in
+// each wave, it cannot get more than Lanes waves ahead. Any other sender asks for a confirmation every paceWaves waves, and waits for it
+// paceWaves waves later.
 
 // push is the state of a run that pushes its data.
 type push struct {
 	on     bool
-	loan   device.Loan // of the caller's memory, until the operation ends
+	loan   device.Loan // lets the links read the caller's memory until the operation ends
 	posted slots.Set   // ranks for whose frames receives have been posted
 }
 
@@ -28,8 +29,8 @@ const (
 	minPostedBytes = 16 << 10
 )
 
-// postReceives lets the links receive a wave's pieces in the output. In place, no piece overwrites input that is still needed, because
-// it is the result of that input.
+// postReceives lets the links write a wave's pieces straight into the output. That is safe in place too: a piece is computed from the input
+// that it overwrites, so that input has been sent already.
 func (r *run) postReceives(l *lane) {
 	l.receivesFrom = slots.Set{}
 	for i := range r.s.Steps {
@@ -57,7 +58,7 @@ func (r *run) paces(l *lane, s *plan.Step) bool {
 	return r.push.on && l.wave%paceWaves == paceWaves-1 && l.wave+paceWaves+r.s.Lanes < r.waves && !l.receivesFrom.Has(s.Peer)
 }
 
-// end takes the caller's memory back from the links. It waits for no peer.
+// end stops the links from reading or writing the caller's memory. It waits for no peer.
 func (p *push) end(v *Version) {
 	if !p.on {
 		return

@@ -24,7 +24,7 @@ func TestWithoutRDMANothingIsRead(t *testing.T) {
 	for kind, id := range map[Kind]plan.ID{AllReduce: plan.Slices, AllGather: plan.Slices, Broadcast: plan.Binomial, AllToAll: plan.Pairwise} {
 		w, k := pushing(t, id, 3), &task{kind: kind, dt: dtype.I32, op: dtype.Sum, n: 4 * testSlot, size: 3}
 		for _, x := range w.ranks {
-			x.comm.cfg.Regions = nil // to register anything would panic
+			x.comm.cfg.Regions = nil // any attempt to register memory now panics
 		}
 		w.all(k, true, func(x *simRank, o *Op) { require.NoError(t, k.verify(x, o)) })
 	}
@@ -33,7 +33,7 @@ func TestWithoutRDMANothingIsRead(t *testing.T) {
 // lanesOfTwo is the number of waves under way between two ranks.
 const lanesOfTwo = 4
 
-// borrower is a link that counts the payloads which it has not returned.
+// borrower is a link that counts the payloads that it has been lent and has not returned.
 type borrower struct{ borrowed int }
 
 func (b *borrower) Return(*device.Loan) { b.borrowed = 0 }

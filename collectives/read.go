@@ -19,24 +19,25 @@ type reader struct {
 	onCompletion func()
 	warned       time.Duration
 	stall        stall
-	failure      error // a sticky error of a GPU that a read has met
+	failure      error // a permanent GPU error that a read has met
 }
 
 // read is one batch of one-sided reads from one peer. It has a queue to itself, so that it can be cancelled alone.
 //
-// A failed read is no evidence against the peer. If the peer has revoked the key, or its connections were closed here, the operation is
-// about to be repeated or failed, so the read waits for the new version. After any other error the read is posted again. That includes a
-// refused connection: the peer may be alive behind a firewall, and then no view change will come. Comm.Stalled bounds both waits.
+// A failed read does not prove that the peer has failed, so it is not reported to the membership protocol. If the peer has revoked the key,
+// or its connections were closed here, the operation is about to be repeated or failed, so the read waits for the new version. After any
+// other error the read is posted again. That includes a refused connection: the peer may be alive behind a firewall, and then no view
+// change will come. Comm.Stalled bounds both waits.
 type read struct {
 	c        *reader
 	from     *peer
 	requests []device.Request
-	queue    device.Queue       // while it is posted
-	held     []*regcache.Region // the destinations that lie in the arena, while it is posted
+	queue    device.Queue       // set while the read is posted
+	held     []*regcache.Region // the registrations of the destinations that lie in the arena; held while the read is posted
 	state    readState
 	retryAt  time.Duration
-	bytes    int   // while it is posted
-	err      error // of the last attempt
+	bytes    int   // the read's total size; set while it is posted
+	err      error // the error of the last attempt
 
 	copies peerCopies
 }
@@ -44,9 +45,9 @@ type read struct {
 type readState uint8
 
 const (
-	readDue readState = iota // to be posted at retryAt
+	readDue readState = iota // the read must be posted, at retryAt at the earliest
 	readPosted
-	readQueued // on an executor (gpuread.go)
+	readQueued // its copies are queued on a GPU executor (gpuread.go)
 	readComplete
 	readRefused
 )
@@ -66,7 +67,8 @@ func (rd *reader) newRead(from *peer) *read {
 	return &read{c: rd, from: from}
 }
 
-// done advances the read, and reports whether all bytes are in place. A caller who then sleeps is woken by the completion.
+// done advances the read, and reports whether all bytes are in place. If they are not, the read's completion will wake the group's sleeping
+// driver.
 func (r *read) done() bool {
 	if r.state == readQueued {
 		r.checkCopies()
@@ -89,7 +91,7 @@ func (r *read) done() bool {
 		case errors.Is(err, gpu.ErrSticky):
 			r.state, c.failure = readRefused, err
 		default:
-			if !errors.Is(err, device.ErrLost) { // usually the peer has died, which the view change reports
+			if !errors.Is(err, device.ErrLost) { // ErrLost is not logged: usually the peer has died, and the view change reports that
 				c.reader.warn(fmt.Sprintf("cannot read from rank %d; retrying", r.from.Slot), err)
 			}
 			r.state, r.retryAt = readDue, c.mem.Now()+retryAfter
@@ -108,7 +110,7 @@ func (r *read) post() {
 		c.waker.retryWithin(retryAfter)
 		return
 	}
-	if p.Remote == nil { // it was gone before this process could link to it
+	if p.Remote == nil { // the peer died before this process could connect to it
 		r.state, r.err = readRefused, device.ErrLost
 		return
 	}
@@ -126,7 +128,7 @@ func (r *read) post() {
 	r.queue.Arm(c.onCompletion)
 }
 
-// hold lets an adapter store straight into a destination that lies in the arena.
+// hold registers a destination that lies in the arena, so that an RDMA adapter can write straight into it.
 func (r *read) hold(dst []byte) {
 	if n := len(r.held); n > 0 && offsetIn(r.held[n-1].Bytes, dst) >= 0 {
 		return
@@ -146,10 +148,10 @@ func (r *read) releaseQueue() {
 	r.from.idleQueues, r.queue = append(r.from.idleQueues, r.queue), nil
 }
 
-// free cancels what is unfinished, and recycles the read. When it returns, the destinations are not written any more.
+// free cancels the unfinished requests, and recycles the read. When it returns, nothing writes to the destinations any more.
 func (r *read) free() {
 	if r.state == readPosted {
-		_ = r.queue.Drain(context.Background()) // only writes make it wait or fail
+		_ = r.queue.Drain(context.Background()) // the queue holds only reads, and for those Drain neither waits nor fails
 		r.releaseQueue()
 	} else if r.state == readQueued {
 		r.abandonCopies()
@@ -160,7 +162,7 @@ func (r *read) free() {
 	r.c.idleReads = append(r.c.idleReads, r)
 }
 
-// warn logs a problem that is being retried, at most once in warnEvery.
+// warn logs a problem that is being retried. It logs at most once in each interval of warnEvery.
 func (rd *reader) warn(what string, err error) {
 	if now := rd.mem.Now(); rd.cfg.Log != nil && (rd.warned == 0 || now-rd.warned > warnEvery) {
 		rd.warned = now

@@ -11,39 +11,40 @@ import (
 	"github.com/serry-project/serry/internal/transport/regcache"
 )
 
-// In the one-shot algorithm a rank sends each member of another host one frame: its call, and its part for that member. A large part is
-// replaced by its extents, and the member reads it into the output, or into scratch memory if it is summed. Such an operation has a
-// completion hop, and a rank enters that only after its reads, so no peer reads a rank that has completed the operation.
+// In the one-shot algorithm, a rank sends each remote member one frame with its call and its part for that member. For a large part, the
+// frame carries only the extents. The member then reads the part into its output, or into scratch memory if the part must be reduced. Such
+// an operation has a completion hop, which a rank enters only after its own reads. So once a rank has completed the operation, no peer
+// still reads its memory.
 
-// remote is the one-sided state of an operation.
+// remote is the state of an operation's one-sided reads, and of the memory that it lets others read.
 type remote struct {
-	used    bool // the version has members of other hosts, or a schedule that may read
+	used    bool // the operation may need reads: the version has remote members, or the operation follows a schedule
 	exports exports
 	reads   []partRead
-	seen    uint64 // inbox.described when the inbox was last searched
-	packed  []byte // a copy of an input that has too many pieces to describe
-	bulk    bool   // it has exported or read something
+	seen    uint64 // the value of inbox.described when the inbox was last searched for new extents
+	packed  []byte // a contiguous copy of an input that has more than maxPieces slices
+	bulk    bool   // the operation has exported memory or started a read
 
 	attached []byte               // Exchange: the block that this rank's parts refer to
-	runs     []regcache.Range     // its committed ranges
-	fetch    func(parts [][]byte) // Exchange: reads from the blocks of others; nil once it has run
-	pulls    bool                 // Exchange: fetch reads GPU memory, also within this host
+	runs     []regcache.Range     // the committed ranges of attached
+	fetch    func(parts [][]byte) // for an Exchange: the callback that starts the reads from other ranks' blocks; nil once it has run
+	pulls    bool                 // for an Exchange: fetch reads GPU memory, including that of local members
 
-	lender *gpus  // has exported GPU memory, and must fence the readers unless the operation completes
-	lentIn uint64 // the epoch of that export
+	lender *gpus  // set if the operation has exported GPU memory, whose keys must be revoked unless the operation completes
+	lentIn uint64 // the epoch in which lender exported it
 }
 
-// partRead is the read of a part, or of rows in the block that is attached to it.
+// partRead is a read of a remote member's part, or of a range in the block that is attached to the part.
 type partRead struct {
 	*read
-	part *part // nil: it reads GPU memory
+	part *part // nil if the read is from GPU memory
 }
 
-// maxPieces is the number of pieces up to which an input is read where it lies.
+// maxPieces is the largest number of slices that remote members read separately. An input with more is first copied into one.
 const maxPieces = 256
 
-// end cancels the reads and revokes the exports. When it returns, no other host reaches the operation's memory. completed says that
-// all have read what they need.
+// end cancels the operation's reads and revokes its exports. When it returns, no other host can access the operation's memory. completed
+// tells that all peers have finished their reads.
 func (x *remote) end(completed bool) {
 	if x.used {
 		x.release(completed)
@@ -67,7 +68,7 @@ func (x *remote) release(completed bool) {
 // transport may need the core.
 func (o *Op) Bulk() bool { return o.remote.bulk && !o.gpu.on }
 
-// inlinePart is inline for a part, which shares its frame with the call.
+// inlinePart reports whether a part is sent inside its frame. The frame must also have room for the call header.
 func (sp *stagingPath) inlinePart(o *Op, n int) bool {
 	if n > maxInlinePart {
 		n = math.MaxInt
@@ -77,7 +78,7 @@ func (sp *stagingPath) inlinePart(o *Op, n int) bool {
 
 const maxInlinePart = wire.MaxPayload - callBytes - extentBytes
 
-// sendParts sends each remote member its part, as far as the links take it.
+// sendParts sends each remote member its part, until a link is full.
 func (sp *stagingPath) sendParts(o *Op, s *stagingBuffer) (moved bool) {
 	for ; o.sentTo < len(o.Ver.remotes); o.sentTo++ {
 		p := o.Ver.remotes[o.sentTo]
@@ -89,7 +90,7 @@ func (sp *stagingPath) sendParts(o *Op, s *stagingBuffer) (moved bool) {
 			sp.waker.retryWithin(fullWait)
 			return moved
 		}
-		moved = true // the mesh handles a lost link: the peer is evicted or reconnects
+		moved = true // the mesh handles a broken link: either it reconnects, or the peer is evicted
 	}
 	return moved
 }
@@ -121,7 +122,7 @@ func (sp *stagingPath) partFrame(o *Op, s *stagingBuffer, to int) (f *device.Fra
 	return f, nil
 }
 
-// describe exports n bytes of src from off on, and appends their extents to list.
+// describe lets remote members read the n bytes at offset off of src, and appends their extents to list.
 func (x *remote) describe(c *common, o *Op, list []byte, src *buffer, off, n int) (_ []byte, err error) {
 	if src.pieces() > maxPieces {
 		if x.packed == nil {
@@ -137,7 +138,7 @@ func (x *remote) describe(c *common, o *Op, list []byte, src *buffer, off, n int
 	return list, err
 }
 
-// partFor returns the part for a member of another host: n bytes of src from off on.
+// partFor returns the part for a remote member, which is the n bytes at offset off of src.
 func (sp *stagingPath) partFor(o *Op, s *stagingBuffer, to int) (src buffer, off, n int) {
 	switch {
 	case o.Kind == AllToAll:
@@ -187,7 +188,8 @@ func (sp *stagingPath) readParts(o *Op) (moved bool) {
 	return moved
 }
 
-// startPart gives a described part its destination. One of a wrong length is left without bytes, for its consumer to report.
+// startPart chooses the destination of a part whose extents have arrived, and starts the read. A part of the wrong length is not read, and
+// the step that consumes it reports the mismatch.
 func (sp *stagingPath) startPart(o *Op, p *peer, q *part) {
 	at, n, inPlace := sp.destination(o, p.Rank, q.length)
 	from := extents{list: q.extents}
@@ -212,8 +214,9 @@ func (sp *stagingPath) startPart(o *Op, p *peer, q *part) {
 	o.remote.reads, o.remote.bulk = append(o.remote.reads, partRead{r, q}), true
 }
 
-// destination returns the length that the part of a rank must have, and whether it is read straight into the output, at which byte.
-// The output is written before the decision then, so it must not hold input that a peer or a restart needs.
+// destination returns the length that a rank's part must have. It also reports whether the part can be read straight into the output, and
+// at which offset. Such a read writes the output before the decision, so that range must not hold input that a peer or a restart still
+// needs.
 func (sp *stagingPath) destination(o *Op, from, offered int) (at, n int, inPlace bool) {
 	me := sp.cfg.Rank
 	switch o.Kind {
@@ -240,7 +243,7 @@ func (sp *stagingPath) destination(o *Op, from, offered int) (at, n int, inPlace
 	return at, o.OutParts[from], o.Kind == Gather || !o.in.overlaps(&o.out) || o.Kind == AllGather && o.gathersInPlace(me)
 }
 
-// fetch lets an exchange, all of whose parts have arrived, read from the blocks that are attached to them.
+// fetch runs the fetch callback of an exchange, which starts the reads from the attached blocks. All parts must have arrived.
 func (sp *stagingPath) fetch(o *Op) error {
 	fetch := o.remote.fetch
 	o.remote.fetch = nil

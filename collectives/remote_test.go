@@ -14,7 +14,7 @@ import (
 
 var errPassing = errors.New("out of descriptors")
 
-// failingRemote fails the first completions of its queues.
+// failingRemote is a device.Remote whose first reads fail.
 type failingRemote struct {
 	device.Remote
 	err  error
@@ -59,7 +59,7 @@ func (w *sim) failReads(reader, owner int, err error) *failingRemote {
 	return r
 }
 
-// turn steps every living rank once, and delivers what is under way.
+// turn steps every live rank once, and delivers the frames in flight.
 func (w *sim) turn() {
 	for _, x := range w.ranks {
 		for from := range w.ranks {
@@ -228,7 +228,7 @@ func TestReadPartOfAWrongLength(t *testing.T) {
 	}
 }
 
-// A peer may send anything in the place of its extents.
+// FuzzExtents passes arbitrary bytes to a rank in place of a list of extents.
 func FuzzExtents(f *testing.F) {
 	whole := extent{device.Key{ID: 1}, 0, 400}.append(nil)
 	f.Add(uint8(0), uint8(flagExtents), whole)
@@ -260,7 +260,7 @@ func FuzzExtents(f *testing.F) {
 	})
 }
 
-// An attachment is refused, or yields only extents of the length that was asked for.
+// An arbitrary attachment is either refused, or yields only extents of the requested length.
 func FuzzAttachment(f *testing.F) {
 	sparse := extent{offset: 1, length: 1000}.append(nil)
 	f.Add(extent{offset: 5, length: 100}.append(le.AppendUint64(sparse, 200)), uint64(250), uint64(50))

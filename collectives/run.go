@@ -19,9 +19,9 @@ type run struct {
 	c      *common
 	o      *Op
 	s      *plan.Schedule
-	phase  uint8 // of its frames: the algorithm, or 0 in the completion hop
+	phase  uint8 // the phase that the run's frames carry: the algorithm's ID, or 0 in the completion hop
 	blocks []block
-	piece  int // bytes of a block in a wave
+	piece  int // the bytes of each block that one wave covers
 	waves  int
 	first  int // the oldest wave that is not over
 	lanes  [plan.MostLanes]lane
@@ -36,33 +36,33 @@ type run struct {
 type block struct {
 	in          *buffer
 	inAt, inLen int
-	at, len     int // in the output; len is also the size in which peers send the block
+	at, len     int // the block's offset and length in the output; peers send it with that length too
 }
 
-// lane runs every Lanes-th wave.
+// lane is the state of one wave in progress. Several waves overlap, and wave w runs in lane w modulo the number of lanes.
 type lane struct {
 	wave, step int
 	values     []operand
-	buffers    []*device.Buffer // the memory of the values
-	blocks     []*blocks.Block  // the same with RDMA, allocated from pool
+	buffers    []*device.Buffer // the scratch memory that holds the wave's values
+	blocks     []*blocks.Block  // used in place of buffers with RDMA; allocated from pool
 	pool       *blocks.Pool
 
-	exports   exports // of that memory, and of staging buffers
+	exports   exports // the scratch memory and staging buffers that peers may read in this wave
 	reads     []stepRead
-	seen      uint64 // inbox.described at the last readAhead
-	lookAgain int    // the step at which readAhead must move its window
+	seen      uint64 // the value of inbox.described at the last readAhead
+	lookAgain int    // the step at which readAhead must run again, because further Recv steps come into its window
 
 	receivesFrom slots.Set // the ranks that push data to this one in the current wave (push.go)
 
 	gpu gpuLane
 }
 
-// operand is the bytes of a plan.Value.
+// operand holds the bytes of a plan.Value in one wave.
 type operand struct {
 	b      []byte
-	rest   int    // the value's bytes in later waves
-	whole  []byte // the piece of the caller's memory in which it lies, or nil
-	stored bool   // it was received into its place in the output
+	rest   int    // the number of the value's bytes that later waves cover
+	whole  []byte // the slice of the caller's memory that contains the bytes, or nil if they are in scratch memory
+	stored bool   // the bytes were received straight into their place in the output
 }
 
 // begin prepares the run for an operation. It fails only if the backend does.
@@ -99,13 +99,15 @@ func (r *run) prepare(c *common, o *Op) {
 	}
 }
 
-// worksInPlace reports whether an input that overlaps the output needs no copy. bindOwnPart has handled the parted operations.
+// worksInPlace reports whether the schedule can run without a copy of an input that overlaps the output. It does not apply to parted
+// operations, which bindOwnPart handles.
 func (r *run) worksInPlace() bool {
 	switch o := r.o; o.Kind {
 	case AllGather:
 		return o.gathersInPlace(r.c.cfg.Rank)
 	case AllReduce:
-		// A block's result arrives only after this rank's input for it was received, unless every rank sums the whole message.
+		// The result for a block arrives only after this rank's input for that block has been received, so it may overwrite that input.
+		// This does not hold with a single block, where every rank sums the whole message itself.
 		return !o.Keep && r.s.Blocks > 1 && o.in.same(0, &o.out, 0, o.Call.in)
 	}
 	return r.o.Kind != AllToAll
@@ -185,7 +187,7 @@ func (r *run) abandon() {
 	r.push.end(r.o.Ver)
 }
 
-// end abandons the schedule, and drops all references to the operation.
+// end abandons the schedule, and drops the run's references to the operation.
 func (r *run) end() {
 	r.abandon()
 	r.backend.end(r)
@@ -193,7 +195,7 @@ func (r *run) end() {
 	r.forget()
 }
 
-// forget undoes prepare.
+// forget drops the references that prepare has set.
 func (r *run) forget() {
 	clear(r.blocks)
 	r.o, r.s = nil, nil
@@ -222,7 +224,7 @@ func (l *lane) clear() {
 
 func (r *run) over() bool { return r.first >= r.waves }
 
-// advance takes each wave that is under way as far as it goes without waiting.
+// advance runs the steps of all waves in progress, as far as they can go without waiting.
 func (r *run) advance() (moved bool, err error) {
 	for wave, end := r.first, min(r.first+r.s.Lanes, r.waves); wave < end; wave++ {
 		l := &r.lanes[wave%r.s.Lanes]
@@ -298,8 +300,8 @@ func (r *run) await(l *lane, p *peer) {
 	r.c.awaits[l.wave%r.s.Lanes].Store(stampOf(r.o.Ver.Epoch, r.o.Seq)<<stampShift | uint64(p.Slot))
 }
 
-// span returns the offset of a wave's piece in a block of the given length, its size in form f, and the size of all later pieces. f must
-// not be Cell.
+// span returns the range that a wave covers in a block of the given length: its offset, its size, and the total size in all later waves.
+// Both sizes are for values in form f, which must not be plan.Cell.
 func (r *run) span(l *lane, f plan.Form, length int) (at, n, rest int) {
 	if f == plan.Rest && length <= plan.CellBytes {
 		return 0, 0, 0
@@ -333,7 +335,7 @@ func (r *run) load(l *lane, v int32) {
 	}
 	part, whole := b.in.locate(b.inAt+at, n)
 	l.values[v] = (operand{b: part, rest: rest, whole: whole})
-	if len(part) < n { // it spans several slices
+	if len(part) < n { // the value spans several of the caller's slices
 		l.values[v] = operand{b: r.backend.scratch(l, n), rest: rest}
 		b.in.read(l.values[v].b, b.inAt+at)
 	}
@@ -357,9 +359,10 @@ func (r *run) store(l *lane, s *plan.Step) error {
 		}
 		at := b.at + l.wave*r.piece
 		switch dst, whole := out.locate(at, len(val.b)); {
-		case x.Input: // in place, nothing is written
+		case x.Input: // the value is this rank's own input, which an in-place operation need not write
 			r.c.copier.copyWithinUser(out, at, b.in, b.inAt+l.wave*r.piece, len(val.b))
-		case x.Read && len(dst) == len(val.b) && out.gpu == nil: // it stays in the cache, and is passed on from there without a copy
+		// a later step reads the value, so keep it in the cache and let that step use the output directly
+		case x.Read && len(dst) == len(val.b) && out.gpu == nil:
 			vec.Copy(dst, val.b)
 			val.b, val.whole = dst, whole
 		default:

@@ -12,8 +12,8 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// An operation between hosts that takes more than one shot follows a plan.Schedule (run.go), once it is the head. This file maintains the
-// guarantees around the schedule:
+// Between hosts, every algorithm other than one-shot is a plan.Schedule, which runs (run.go) once the operation is the head. This file
+// maintains the guarantees around the schedule:
 //
 //   - It writes its output before the decision, so restarting an in-place operation needs a copy of the input.
 //   - A small result that is the same on all ranks is retained, and forwarded to a survivor that lacks it. After any other result
@@ -23,21 +23,21 @@ import (
 
 const (
 	announceAfter = 20 * time.Millisecond
-	// resultPhase, with rank 0, names a retained result among the contributions.
+	// resultPhase is the phase under which the inbox stores a retained result. It is stored like a contribution of rank 0.
 	resultPhase = 2
 )
 
-// schedulePath is the path of such an operation. It is owned by the driver.
+// schedulePath is the path of an operation that follows a schedule. It is owned by the driver.
 type schedulePath struct {
 	*common
 	run run
 }
 
-// scheduleOp is the state of one attempt at an operation on that path.
+// scheduleOp is the state of one attempt on the schedulePath.
 type scheduleOp struct {
 	backend   backend
-	running   bool          // schedulePath.run is this operation's
-	stuck     time.Duration // when it stopped making progress, or 0
+	running   bool          // schedulePath.run is executing this operation
+	stuck     time.Duration // when the operation stopped making progress, or 0 while it does
 	announced slots.Set     // ranks that were sent the call
 }
 
@@ -97,7 +97,7 @@ func (sc *schedulePath) advance(o *Op, head, belowCut bool) (_ Status, ready boo
 			return gpuFailed(o, err), false
 		}
 	}
-	m, err := r.advance() // the operation's steps, and after them those of the completion hop
+	m, err := r.advance() // first the operation's steps, and then those of the completion hop
 	if err != nil {
 		return sc.mismatch(o, err), false
 	}
@@ -139,7 +139,8 @@ func (sc *schedulePath) leave(o *Op, completed bool) {
 	}
 	o.remote.end(completed)
 	if completed {
-		for _, p := range o.Ver.remotes { // it was the head on every rank, including those that sent nothing to this one
+		// every rank has reached this operation, so all have completed the earlier ones, even ranks that sent nothing to this one
+		for _, p := range o.Ver.remotes {
 			p.completed(o.Seq - 1)
 		}
 	}
@@ -174,8 +175,8 @@ func (sc *schedulePath) localsArrived(o *Op) bool {
 	return true
 }
 
-// waits ends a step after which the operation still waits for peers. It announces the call once the operation has been stuck for
-// announceAfter.
+// waits returns the status of a step after which the operation still waits for peers. If it has made no progress for announceAfter, waits
+// also sends the call to all members.
 func (sc *schedulePath) waits(o *Op, moved bool) Status {
 	if moved {
 		o.schedule.stuck = 0

@@ -22,7 +22,7 @@ const (
 	sendOnlyPart  = 1<<20 + 12
 )
 
-// sendOnly is a program that connects its Comms with Member.Send and Comm.Frame alone.
+// sendOnly connects Comms through Member.Send and Comm.Frame alone, as a program without Config.Regions does.
 type sendOnly struct {
 	t          *testing.T
 	comms      []*collectives.Comm
@@ -78,7 +78,7 @@ func (w *sendOnly) send(from, to int, f *device.Frame) error {
 	return nil
 }
 
-// run takes one operation, or one half of a pair, to its end. A rank that is done ends it and does not step again.
+// run runs one operation, or one half of a pair, on all ranks. A rank that is done calls End, and does not step again.
 func (w *sendOnly) run(op func(rank int) *collectives.Op) {
 	ops := map[int]*collectives.Op{}
 	for r, c := range w.comms {

@@ -14,35 +14,35 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// sim runs ranks on several hosts in one goroutine. A schedule decides which rank steps next, and when frames arrive. Views are decided in
-// the simplest way that follows package fault's rules: all live members close, the cut is their highest progress, and each installs the
-// view at its own time.
+// sim runs ranks on several hosts in one goroutine. A random generator decides which rank steps next, and when frames arrive. Views are
+// decided in the simplest way that follows package fault's rules: all live members close the control word, the cut is their highest
+// progress, and each installs the view at its own time.
 type sim struct {
 	setup
 	t     testing.TB
 	rnd   *rand.Rand
 	shape Shape
 	ranks []*simRank
-	wire  [][]device.Frame // by from*n+to: in order
-	reads []func()         // one-sided traffic under way, in no order
-	sent  int              // bytes of payloads, and of responses to reads
+	wire  [][]device.Frame // the frames in flight on each link, in order; indexed by from*n+to
+	reads []func()         // the one-sided requests and responses in flight, which arrive in any order
+	sent  int              // the total bytes of payloads, and of responses to reads
 	epoch uint64
 	todo  []*simInstall
 	lost  map[int]bool
 }
 
-// setup is what a sim may be built with.
+// setup holds the options of a sim.
 type setup struct {
-	place    func(rank int) (host int) // nil: round robin
-	aloof    bool                      // rank 1 shares no memory with its host after all
+	place    func(rank int) (host int) // assigns ranks to hosts; nil means round robin
+	aloof    bool                      // rank 1 fails to share memory with the other ranks of its host
 	plan     plan.ID
 	anyOrder bool
 	inline   int  // Config.InlineBytes
 	pushes   bool // the members have no RDMA
-	framed   bool // no Config.Regions
+	framed   bool // Config.Regions is nil, so reads travel in frames
 }
 
-// testCosts put the sizes at which plans change among those of the tests.
+// testCosts are chosen so that the planner switches algorithms within the range of sizes that the tests use.
 var testCosts = plan.Costs{Hop: 20, Copy: 0.03, Reduce: 0.03, Latency: 2000, Message: 100, Byte: 0.3, Wire: 0.3}
 
 type simRank struct {
@@ -53,27 +53,27 @@ type simRank struct {
 	regions *devsim.Registry
 	comm    *Comm
 	dead    bool
-	seq     uint64 // issued
+	seq     uint64 // the last operation that the rank has issued
 	queue   []*Op
 }
 
-// programBytes of each arena are for the program.
+// programBytes is the part of each arena that the Heap manages.
 const programBytes = 8 << 20
 
 type simInstall struct {
 	epoch, cut uint64
 	members    []int
-	left       map[int]bool // the ranks that have not installed it
+	left       map[int]bool // the ranks that have not installed the view yet
 }
 
-// newSim puts ranks on hosts round robin.
+// newSim returns a sim whose ranks are placed on hosts round robin.
 func newSim(t testing.TB, hosts, ranks int, shape Shape) *sim {
 	w := &sim{}
 	w.build(t, hosts, ranks, shape, func(int) Memory { return nil })
 	return w
 }
 
-// build is newSim with a memory for each rank.
+// build is like newSim, but gives each rank its own Memory.
 func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(rank int) Memory) {
 	shape.Size = ranks
 	*w = sim{setup: w.setup, t: t, shape: shape, epoch: 1, wire: make([][]device.Frame, ranks*ranks), lost: map[int]bool{}}
@@ -113,7 +113,7 @@ func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(ran
 	}
 }
 
-// members is how rank r reaches the others.
+// members returns the members as rank r sees them, with its links to them.
 func (w *sim) members(r int, who []int) (ms []Member) {
 	for _, q := range who {
 		m := Member{Rank: q, Slot: q, Inc: 1, Host: uint64(w.place(q)), Costs: testCosts}
@@ -145,7 +145,7 @@ func (w *sim) send(from, to int, f *device.Frame) error {
 	return nil
 }
 
-// simPath carries the reads of one rank from another.
+// simPath carries the one-sided reads that one rank makes from another.
 type simPath struct {
 	w             *sim
 	reader, owner int
@@ -283,7 +283,7 @@ func (w *sim) state() (s string) {
 	return s
 }
 
-// kill ends a rank. What it has sent arrives up to a point.
+// kill ends a rank. Only a random prefix of the frames that it has sent still arrives.
 func (w *sim) kill(r int) {
 	w.ranks[r].dead = true
 	w.lost[r] = true
@@ -298,7 +298,7 @@ func (w *sim) kill(r int) {
 
 // change decides the next view. The survivors close the word before they report their progress.
 func (w *sim) change() {
-	w.install(func() bool { return true }) // all of the views before
+	w.install(func() bool { return true }) // first let all ranks install the earlier views
 	in := &simInstall{epoch: w.epoch + 1, left: map[int]bool{}}
 	for r, x := range w.ranks {
 		if x.dead {
@@ -323,7 +323,7 @@ func (w *sim) change() {
 	w.todo = append(w.todo, in)
 }
 
-// mate reports whether a higher rank on x's host is alive, and will report for x.
+// mate reports whether a higher rank on x's host is alive, and so will report x's progress.
 func (w *sim) mate(x *simRank) bool {
 	return slices.ContainsFunc(w.ranks, func(y *simRank) bool { return y.host == x.host && y.rank > x.rank && !y.dead && w.last(y) })
 }
@@ -333,7 +333,7 @@ func (w *sim) last(y *simRank) bool {
 	return !slices.ContainsFunc(w.ranks, func(z *simRank) bool { return z.host == y.host && z.rank > y.rank && !z.dead })
 }
 
-// install gives views to ranks that lack them, some of them, or all of them.
+// install installs pending views on the ranks that lack them. The callback decides, for each one, whether that happens now.
 func (w *sim) install(all func() bool) {
 	for _, in := range w.todo {
 		for r := range w.ranks {

@@ -9,17 +9,17 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// Within one host, an operation that only copies data may use a single copy. Each rank lends its input: it publishes its call without any
-// chunk, and the input's address. It reads its parts of the peers' inputs straight into its output, and then sets its got word, which takes
-// the place of the seal. When all have set it, no rank needs anything more, and the operation is decided as usual. Reductions never use
-// this path, because they would need scratch memory.
+// Within one host, an operation that only copies data may use a single copy. Each rank lends its input: it publishes its call and the
+// input's address, but no chunk. It reads its parts of the peers' inputs straight into its output with process_vm_readv. It then sets the
+// word named got in its staging buffer, which takes the place of the seal. When all have set it, no rank needs anything more, and the
+// operation is decided as usual. Reductions never use this path, because they would need scratch memory.
 //
 // Either all ranks use a single copy, or none. A rank that does not lend, cannot read, or finds a mismatched call publishes through its
 // staging buffer instead, and so does every rank that sees this. The first such rank never sets its got word, so only one of the two paths
-// can complete. The staging path knows nothing of this one. A failed read is no evidence against any rank.
+// can complete. The staging path knows nothing of this one. A failed read never leads to an eviction.
 //
-// A caller that cancels gets its buffers back at once: End withdraws the address, and a reader checks it again after reading, so no third
-// round is needed.
+// A caller that cancels gets its buffers back at once: End withdraws the address, and a reader checks it again after reading, so the caller
+// need not wait for the readers.
 //
 // Support for process_vm_readv is probed with a real system call. Set SERRY_CMA=off under a seccomp filter that kills the process. Also set
 // it if a rank serves its own input pages with userfaultfd, because its readers would block in the kernel while it is stopped.
@@ -30,24 +30,25 @@ type Private interface {
 	Err() error // returns why reads are impossible, or nil
 }
 
-// singleCopyPath implements that protocol. Once lending.open is false, it delegates to fallback. It is owned by the driver.
+// singleCopyPath is the path of an operation that uses a single copy. Once the operation has fallen back to the staging buffers
+// (lending.open is false), it delegates to the path fallback. It is owned by the driver.
 type singleCopyPath struct {
 	*common
 	fallback path
 	tuner    autotuner
-	borrowed slots.Set // ranks whose lent input the head has read
+	borrowed slots.Set // the ranks whose input the head operation has finished reading
 }
 
 // lending is an operation's state on the single-copy path.
 type lending struct {
 	open bool         // the operation has not fallen back to the staging buffers
-	got  bool         // this rank has set its got word
-	mode copyMode     // the mode that was tried
+	got  bool         // this rank has read all that it needs, and has set its got word
+	mode copyMode     // the options that the autotuner chose for this operation
 	size *tuningClass // nil if the autotuner was not asked
-	word Word         // holds addr while the input is lent
+	word Word         // the shared word that holds the input's address while it is lent
 	addr uint64
 
-	kept int // the number of ranks that keepOwn has finished
+	kept int // the number of ranks whose part of the output keepOwn has handled
 	from int // the rank whose part is being read, if off > 0
 	off  int // bytes of the current part that have been copied
 	room int // bytes that this step may still copy
@@ -67,7 +68,8 @@ func (l *lending) piece(n int) (skip, size int) {
 	return skip, size
 }
 
-// Copying reports whether the last step of a single copy stopped at its limit of bytes.
+// Copying reports whether a single copy is under way, and its last step stopped only because it had copied the most bytes that one step
+// may.
 func (o *Op) Copying() bool { return o.lending.word != nil && o.lending.room == 0 }
 
 // The top bits of a lent address say which memory it refers to.
@@ -127,7 +129,7 @@ func (cp *singleCopyPath) leave(o *Op, completed bool) {
 		return
 	}
 	o.lending.word = nil
-	if o.lending.size != nil { // all peers have finished reading
+	if o.lending.size != nil { // the autotuner wants the time, and all peers have finished reading by now
 		cp.recordMode(o)
 	}
 }
@@ -139,7 +141,7 @@ func (cp *singleCopyPath) canLend(o *Op) bool {
 	case cp.cfg.Arena.NeverLend, o.in.many != nil, (o.Kind == Broadcast || o.Kind == Scatter) && o.Ver.peers[o.Root] == nil:
 		return false
 	case o.h.length > 0 && slices.ContainsFunc(o.Ver.locals, unreadable) && cp.cfg.Arena.Heap.offset(o.in.one) < 0:
-		return false // a peer that this rank cannot read probably cannot read this rank
+		return false // if this rank cannot read a peer's memory, that peer probably cannot read this rank's either
 	case o.Kind == AllToAll:
 		return o.InParts[me] == o.OutParts[me] && !o.in.overlaps(&o.out)
 	case o.h.length == 0 || !o.in.overlaps(&o.out):
@@ -151,8 +153,8 @@ func (cp *singleCopyPath) canLend(o *Op) bool {
 
 func unreadable(p *peer) bool { return p.Private.Err() != nil }
 
-// route returns the n bytes that go from offset off of a rank's input to offset at of this rank's output. For AllToAll, off is valid only
-// if from is me.
+// route describes the data that this rank receives from rank from: n bytes at offset off of that rank's input go to offset at of this
+// rank's output. In an AllToAll, off is valid only if from is this rank, because only the sender knows it.
 func (o *Op) route(from, me int) (off, at, n int) {
 	if o.Kind == Scatter || o.Kind == AllToAll {
 		off = o.offs[me]
@@ -191,20 +193,21 @@ func (cp *singleCopyPath) lend(o *Op) {
 	cp.waker.wakeWaiters()
 }
 
-// lends returns the pub word of a rank that lends its input to the operation.
+// lends returns the value that a rank stores in its staging buffer's pub word when it lends its input.
 func (o *Op) lends() uint64 { return stampOf(o.Ver.Epoch, o.Seq) << stampShift }
 
-// takeBack withdraws the lent address. It uses a swap, because the staging buffer may belong to a group that has been released.
+// takeBack withdraws the address of the lent input. It uses a compare-and-swap, because the group may have been released, and the word may
+// belong to another group by now.
 func (l *lending) takeBack() {
 	if l.word != nil {
 		l.word.CompareAndSwap(l.addr, 0)
-		l.word.Load() // see invalidate
+		l.word.Load() // keeps the caller's later writes from becoming visible before the swap; see invalidate
 		l.word = nil
 	}
 }
 
-// borrow reads from the peers that have arrived, in any order. all reports that every peer has set its got word. ok is false if the
-// operation must fall back.
+// borrow reads this rank's parts from the peers that have arrived, in any order. The result all is true once every peer has set its got
+// word. ok is false if the operation must fall back to the staging buffers.
 func (cp *singleCopyPath) borrow(o *Op) (all, ok bool) {
 	v, l, lends := o.Ver, &o.lending, o.lends()
 	if o.arrived == 0 {
@@ -215,7 +218,7 @@ func (cp *singleCopyPath) borrow(o *Op) (all, ok bool) {
 	}
 	all = true
 	for i := range v.locals {
-		p := v.locals[(i+cp.cfg.Rank)%len(v.locals)] // staggered, to avoid contention for one peer's page table lock
+		p := v.locals[(i+cp.cfg.Rank)%len(v.locals)] // each rank starts with another peer, so that they do not contend for one process's page table lock
 		a, err := cp.bind(p)
 		if a == nil {
 			return false, err == nil
@@ -297,7 +300,7 @@ func (cp *singleCopyPath) readLent(o *Op, p *peer, s *stagingBuffer) bool {
 	if cp.copyLent(o, p, addr&inPrivate != 0, from+uint64(skip), at+skip, n) && host.Recheck(s.lent) == addr && s.pub.Load() == o.lends() {
 		return true
 	}
-	o.out.zero(at+skip, n) // do not expose what p's program may have written there since
+	o.out.zero(at+skip, n) // the peer has withdrawn its input, so erase what was read: it may be unrelated data of the peer's program
 	return false
 }
 

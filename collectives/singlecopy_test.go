@@ -18,7 +18,7 @@ var copying = []Kind{AllGather, AllToAll, Broadcast, Gather, Scatter}
 // simPrivate is a rank's private memory, as a peer reads it.
 type simPrivate struct {
 	owner  *simRank
-	before func() error // each read
+	before func() error // runs before each read, and may fail it
 }
 
 func (p simPrivate) Err() error { return nil }
@@ -38,7 +38,7 @@ func (p simPrivate) Read(dst []byte, addr uint64) error {
 	return nil
 }
 
-// mayLend lets the ranks of each host read each other.
+// mayLend lets the ranks of each host read each other's private memory.
 func (w *sim) mayLend(always bool, before func() error) {
 	for _, x := range w.ranks {
 		x.comm.cfg.Arena.AlwaysLend = always
@@ -48,7 +48,7 @@ func (w *sim) mayLend(always bool, before func() error) {
 	}
 }
 
-// failsOneIn has reads fail at random.
+// failsOneIn makes reads fail at random.
 func failsOneIn(r *rand.Rand, n int) func() error {
 	return func() error {
 		if r.IntN(n) == 0 {
@@ -91,9 +91,9 @@ func TestOnlyRanksThatHaveNotReadAreMissing(t *testing.T) {
 	require.Equal(t, []int{2}, w.ranks[0].comm.Missing(1, 2, 0).Slots())
 }
 
-// Reads fail, and a rank dies after any step.
+// The results stay right although reads fail at random, and a rank dies after a random step.
 func TestSingleCopiesWithFaults(t *testing.T) {
-	ended := map[bool]int{} // by whether in a single copy
+	ended := map[bool]int{} // counts the finished operations, by whether they used a single copy
 	for seed := range uint64(40) {
 		r := rand.New(rand.NewPCG(seed, 2))
 		w := settled(t, 1, 5)
@@ -234,7 +234,7 @@ func TestAutotunerPicksFasterMode(t *testing.T) {
 	})
 	k := &task{kind: AllToAll, dt: dtype.I32, n: testSlot / 2, size: 2}
 	calls := []*Call{k.call(0), k.call(1)}
-	lent := func(after int) int { // of 100
+	lent := func(after int) int { // returns how many of 100 operations use a single copy
 		for i := range after + 100 {
 			if i == after {
 				reads = 0

@@ -15,18 +15,18 @@ type stagingPath struct {
 	cuts   [][]byte // scratch: slices of srcs, for a buffer in several pieces
 }
 
-// stagingOp is the state of one attempt at an operation on that path.
+// stagingOp is the state of one attempt on the stagingPath.
 type stagingOp struct {
 	single   bool // this rank's contribution is published in one piece
 	inRounds bool // some contribution is chunked, so all are consumed in rounds
 	twoShot  bool // it uses the two-shot algorithm
 	direct   bool // peers read the input directly from the Heap
-	sealed   bool // a twoShot or direct operation has sealed; both do so after their last chunk
+	sealed   bool // the staging buffer is sealed; used only with twoShot or direct, which seal later than their last chunk
 	balanced bool // the part sizes of an AllToAll match on all ranks
 	consumed int  // rounds consumed so far
-	rounds   int  // known when all have arrived with their lengths
-	spread   int  // parted operations: chunks of a contribution
-	column   int  // parted operations: offset of this rank's column in a higher rank's chunk
+	rounds   int  // the number of rounds; it is known once all ranks have arrived with their lengths
+	spread   int  // in a parted operation, the number of chunks of each contribution
+	column   int  // in a parted operation, the offset of this rank's column in the chunk of a higher rank
 	sentTo   int  // the number of remote members that were sent their part
 }
 
@@ -69,8 +69,8 @@ func (sp *stagingPath) fits(o *Op, v *Version) error {
 	return nil
 }
 
-// eager returns the size up to which a contribution is published in one piece, and read after the decision. An exchange always is, if
-// necessary in a block.
+// eager returns the size up to which a contribution is published in one piece, and read after the decision. An exchange is always published
+// in one piece, in a separate block if it is too large for the staging buffer.
 func (sp *stagingPath) eager(k Kind) int {
 	if k == Exchange {
 		return maxPart
@@ -116,9 +116,11 @@ func (sp *stagingPath) beginAllReduce(o *Op) {
 	case o.single:
 	case !o.in.same(0, &o.out, 0, o.Call.in):
 		sp.copier.stage(o)
-	case o.twoShot && o.Keep && o.chunks > sp.cfg.Shape.ringSize(): // a smaller input stays in the cache, and peers read its copy directly
+	// The undo log pays only for an input that is larger than the ring. A smaller one is copied whole, in the next case: that copy
+	// stays in the cache, and peers read it directly.
+	case o.twoShot && o.Keep && o.chunks > sp.cfg.Shape.ringSize():
 		sp.copier.beginUndo(o)
-	case len(v.locals) > 0 && (o.Keep || len(v.remotes) > 0): // the output changes while a restart or a link may need the input
+	case len(v.locals) > 0 && (o.Keep || len(v.remotes) > 0): // the output would overwrite the input while a restart or a link may still need it
 		sp.copier.stage(o)
 	}
 }
@@ -154,7 +156,7 @@ func (sp *stagingPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool
 			return sp.mismatch(o, err), false
 		}
 		if !ok {
-			return blockedOr(moved), false // the ranks whose sizes differ report the mismatch
+			return blockedOr(moved), false // the sizes of two other ranks differ, and those ranks report the mismatch
 		}
 		o.balanced = true
 	}
@@ -195,14 +197,14 @@ func (sp *stagingPath) complete(o *Op, st Status) Status {
 	}
 	faultpoint.Hit(faultpoint.PullAfter)
 	if !sp.stampsValid(o) {
-		return Blocked // evicted, or about to learn of a new version
+		return Blocked // a peer has reused its staging buffer: this rank has been evicted, or is about to learn of a new version
 	}
 	o.pulled = true
 	return Done
 }
 
 func (sp *stagingPath) leave(o *Op, completed bool) {
-	if o.Provisional && sp.own.done.Load() >= o.Seq { // its pair has completed, so all have read it
+	if o.Provisional && sp.own.done.Load() >= o.Seq { // the combine has completed, so all peers have read the dispatch
 		o.remote.exports.releaseHeld(false)
 	}
 	o.remote.end(completed)

@@ -6,14 +6,14 @@ import (
 	"strings"
 )
 
-// stDo is a kind of choice.
+// stDo is a kind of choice: one of the things that can happen next in an exploration.
 type stDo uint8
 
 const (
-	stStep    stDo = iota // thread a runs to its next stop
+	stStep    stDo = iota // thread a runs to its next scheduling point
 	stCrash               // rank a dies
-	stClose               // the loop of rank a begins to close the word, for a change that drops the ranks in b
-	stDecide              // the change is decided, and rank a begins to install it
+	stClose               // the event loop of rank a begins to close the control word, for a view change that evicts the ranks in b
+	stDecide              // the view change is decided, and rank a begins to install it
 	stInstall             // rank a begins to install the next view
 )
 
@@ -47,7 +47,7 @@ func (w *stWorld) describe(c stChoice) string {
 	return fmt.Sprintf("rank %d installs the view", c.a)
 }
 
-// runs is the thread that a choice runs; -1: none.
+// runs returns the thread that a choice runs, or -1 if it runs none.
 func (c stChoice) runs(ranks int) int {
 	switch c.do {
 	case stStep:
@@ -62,7 +62,7 @@ func (c stChoice) runs(ranks int) int {
 type stScene struct {
 	cfg          *stConfig
 	o            *stOracle
-	busy, asleep uint8 // threads; of the dead: none
+	busy, asleep uint8 // bit masks of threads; a dead rank's threads are in neither
 }
 
 func (w *stWorld) scene() *stScene {
@@ -76,7 +76,7 @@ func (w *stWorld) scene() *stScene {
 	return s
 }
 
-// enabled are the threads that can take a step.
+// enabled returns the bit mask of the threads that can take a step.
 func (s *stScene) enabled() uint8 { return s.busy &^ s.asleep }
 
 // settled reports whether no view change is running or still possible.
@@ -85,11 +85,11 @@ func (s *stScene) settled() bool {
 	return o.faults == 0 && !o.open && o.view().members&o.dead == 0 && s.busy>>s.cfg.ranks == 0
 }
 
-// choices appends all that may happen next.
+// choices appends every choice that is possible in this state.
 func (s *stScene) choices(cs []stChoice) []stChoice {
 	cfg, o := s.cfg, s.o
 	if s.busy&(1<<cfg.ranks-1) == 0 {
-		return cs // all who live have returned from everything
+		return cs // every live rank has returned from all its operations
 	}
 	add := func(do stDo, a int, b uint8) { cs = append(cs, stChoice{do, uint8(a), b}) }
 	for m := s.enabled(); m != 0; m &= m - 1 {
@@ -113,7 +113,7 @@ func (s *stScene) choices(cs []stChoice) []stChoice {
 			continue
 		}
 		if o.open {
-			if more := view.members & o.dead &^ o.named; more != 0 { // one more has died: another ballot, without it too
+			if more := view.members & o.dead &^ o.named; more != 0 { // another rank has died, so a new ballot must evict it too
 				add(stClose, r, o.named|more)
 				continue
 			}
@@ -141,7 +141,7 @@ func (s *stScene) choices(cs []stChoice) []stChoice {
 	return cs
 }
 
-// do makes a choice.
+// do carries out a choice in the production code.
 func (w *stWorld) do(c stChoice) {
 	o, r := &w.oracle, int(c.a)
 	begin := func(tag uint64, f func(*stThread)) {
@@ -185,7 +185,7 @@ func (w *stWorld) do(c stChoice) {
 	}
 }
 
-// stuck reports whether a survivor is waiting although none can advance.
+// stuck returns a description of the violation if a survivor is waiting although no survivor can advance, and otherwise "".
 func (s *stScene) stuck(cs []stChoice) string {
 	alive := s.o.survivors()
 	for _, c := range cs {
@@ -196,7 +196,7 @@ func (s *stScene) stuck(cs []stChoice) string {
 			}
 		case stCrash:
 		case stClose:
-			if s.o.open || c.b != 0 && c.b&^s.o.dead == 0 { // else it is a fault that need not come
+			if s.o.open || c.b != 0 && c.b&^s.o.dead == 0 { // any other close is an injected fault, which progress must not depend on
 				return ""
 			}
 		default:
@@ -211,7 +211,7 @@ func (s *stScene) stuck(cs []stChoice) string {
 	return ""
 }
 
-// story replays the choices, and describes what happens.
+// story replays the choices, and returns a readable trace of them.
 func (w *stWorld) story(path []stChoice) string {
 	var b strings.Builder
 	w.bad = ""

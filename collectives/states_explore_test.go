@@ -10,8 +10,8 @@ import (
 // stReport is the result of an exploration.
 type stReport struct {
 	states, edges, deepest int
-	learned                int            // steps that the production code did; the others are like one of these
-	ends                   map[uint64]int // what paths came to: how often
+	learned                int            // the distinct steps that ran in the production code; all others were taken from the cache
+	ends                   map[uint64]int // how many paths ended with each outcome
 	complete               bool
 	took                   time.Duration
 	bad                    string
@@ -26,23 +26,23 @@ func (r stReport) String() string {
 	return s
 }
 
-// stFrame is a state on the path.
+// stFrame is one state on the current path of the depth-first search.
 type stFrame struct {
 	s            stState
-	key          uint64 // its hash
-	last         int8   // thread that ran last
-	used         int8   // switches
+	key          uint64 // the hash of s
+	last         int8   // the thread that ran last
+	used         int8   // the number of preemptions on the path so far
 	settled      bool
 	enabled      uint8
-	lo, hi, next int // its choices among all
+	lo, hi, next int // this state's choices are stExplorer.all[lo:hi], and next is the first that has not been tried
 }
 
 type stExplorer struct {
 	*stGraph
 	visited stSet
 	frames  []stFrame
-	near    [1 << 12]uint16 // how many keys of the frames end so
-	all     []stChoice      // of the frames
+	near    [1 << 12]uint16 // counts the frames by the low bits of their keys, to rule out a cycle quickly
+	all     []stChoice      // the choices of all frames
 	path    []stChoice
 	rep     stReport
 }
@@ -81,7 +81,7 @@ func explore(cfg stConfig) stReport {
 	return x.rep
 }
 
-// first is the state in which the world begins.
+// first resets the world, and returns its initial state.
 func (x *stExplorer) first() stFrame {
 	x.w.reset()
 	x.at = x.at[:0]
@@ -107,7 +107,7 @@ func wander(cfg stConfig, paths int) stReport {
 				break
 			}
 			c := x.all[dice.IntN(len(x.all))]
-			if sc.o.faults > 0 && c.do != stStep && dice.IntN(20) > 0 { // later
+			if sc.o.faults > 0 && c.do != stStep && dice.IntN(20) > 0 { // usually postpone a fault, so that faults also happen late in a path
 				c = x.all[0]
 			}
 			f = x.after(&f, c)
@@ -122,7 +122,7 @@ func wander(cfg stConfig, paths int) stReport {
 	return x.rep
 }
 
-// enter makes a state the last of the path, unless it has been visited.
+// enter appends a state to the path, unless it has been visited. It reports whether it did.
 func (x *stExplorer) enter(f stFrame) bool {
 	cfg, key := x.cfg, f.key
 	if cfg.switches >= 0 {
@@ -163,7 +163,7 @@ func (x *stExplorer) enter(f stFrame) bool {
 	return true
 }
 
-// leave goes back to the state before.
+// leave removes the last state from the path.
 func (x *stExplorer) leave() {
 	f := &x.frames[len(x.frames)-1]
 	x.all = x.all[:f.lo]
@@ -172,7 +172,7 @@ func (x *stExplorer) leave() {
 	x.path = x.path[:max(len(x.frames)-1, 0)]
 }
 
-// after is the state that a choice leads to.
+// after returns the state that a choice leads to.
 func (x *stExplorer) after(f *stFrame, c stChoice) stFrame {
 	n := stFrame{s: f.s, key: f.key, last: f.last, used: f.used}
 	tell := false
@@ -198,7 +198,7 @@ func (f *stFrame) costs(c stChoice, ranks int) bool {
 	return t >= 0 && f.last >= 0 && t != int(f.last) && f.enabled&(1<<f.last) != 0
 }
 
-// stSet is a set of hashes that takes 10 to 13 bytes for each.
+// stSet is a compact set of hashes, which takes 10 to 13 bytes for each.
 type stSet struct {
 	n      int
 	shards [256]struct {
@@ -207,7 +207,7 @@ type stSet struct {
 	}
 }
 
-// add says whether the key is new.
+// add inserts a key, and reports whether it was new.
 func (s *stSet) add(key uint64) bool {
 	key = max(key, 1)
 	x := &s.shards[key>>56]
@@ -230,7 +230,7 @@ func (s *stSet) add(key uint64) bool {
 	return true
 }
 
-// placeOf is where a key is, or the free place for it.
+// placeOf returns the position of a key in an open-addressing table, or the free position where it belongs.
 func placeOf(key uint64, keys []uint64) *uint64 {
 	i, _ := bits.Mul64(key<<8, uint64(len(keys)))
 	for keys[i] != 0 && keys[i] != key {

@@ -5,9 +5,10 @@ import (
 )
 
 // An exploration is fast because the production code runs each step only once. A state is a plain value, with a cell for each word, for the
-// contents of each staging buffer, and for each thread's position. A step depends on only some cells (needs). The first time that those
-// have new values, the world is replayed to the state and runs the step, and the changed cells are recorded. After that the step is applied
-// from the record. Rerunning the code from the start for each state would not finish for three ranks.
+// contents of each staging buffer, and for each thread's position. A step depends on only some cells, which the method needs hashes. The
+// first time that a step meets a combination of their values, the world is replayed to that state, the production code runs the step, and
+// the changed cells are recorded. Later, the step is applied from that record. Rerunning the code from the start for each state would not
+// finish for three ranks.
 //
 // Two checks show that needs omits nothing. A replayed world must be in exactly the predicted state, and TestStepsAreRemembered runs every
 // step in the production code again.
@@ -16,11 +17,11 @@ const (
 	cellOracle = iota
 	cellDec
 	cellSleep
-	cellCount                   // free in production; a mutation counts there
-	cellThread                  // where each thread stands
-	cellRests  = cellThread + 6 // of each: whether it sleeps, and what it knows of the words to sleep on
-	cellRank   = cellRests + 6  // and from here for each rank:
-	rankDone   = 0              // its words, what lies in its slots, and what it returned
+	cellCount                   // a word that production does not use; one mutation keeps a counter there
+	cellThread                  // the first of six cells, one for each thread's position
+	cellRests  = cellThread + 6 // the first of six cells, one for each thread's sleep flags (restAsleep and the following)
+	cellRank   = cellRests + 6  // the first cell of rank 0; each rank has rankCells cells, at the offsets below
+	rankDone   = 0              // a rank's cells hold its shared words, the contents of its staging buffers, and its results
 	rankComing = 1
 	rankGhost  = 2
 	rankPub    = 3
@@ -29,7 +30,7 @@ const (
 	stCells    = cellRank + 3*rankCells
 )
 
-// stState holds the numbered value of each cell.
+// stState is a state of the world. For each cell, it holds the number that an stTable has given to the cell's value.
 type stState [stCells]uint32
 
 // stGhost is what a rank has returned. Only the checks read it.
@@ -38,7 +39,7 @@ type stGhost struct {
 	redone  uint8
 }
 
-// stTable numbers values.
+// stTable assigns a small number to each distinct value, and keeps the value's hash.
 type stTable[T comparable] struct {
 	ids map[T]uint32
 	all []T
@@ -70,16 +71,16 @@ type stGraph struct {
 	oracles stTable[stOracle]
 	locals  stTable[stLocal]
 	ghosts  stTable[stGhost]
-	chains  [][3]uint64 // for each oracle, what each process knows of the views
+	chains  [][3]uint64 // for each oracle state, a hash of the views that each process has installed
 
-	steps map[uint64][]stDiff // by what they need
-	at    []stChoice          // what the world has done
+	steps map[uint64][]stDiff // the cached effects of steps, by the hash that needs returns
+	at    []stChoice          // the path that the world has run since its last reset
 }
 
 func newGraph(cfg stConfig) *stGraph {
 	w := newStWorld(cfg)
 	g := &stGraph{w: w, cfg: &w.cfg, steps: map[uint64][]stDiff{}}
-	g.value(0) // so that 0 says nothing in all tables
+	g.value(0) // reserve the number 0 for the zero value in each table
 	g.local(stLocal{})
 	g.ghost(stGhost{})
 	return g
@@ -132,13 +133,13 @@ func (g *stGraph) ghost(x stGhost) uint32 {
 
 const (
 	restAsleep = 1 << iota
-	restKnows  // the generation that it saw
-	restFresh  // it is still that
-	restSaid   // what was said about sleepers
-	restLast   // nothing has been said since
+	restKnows  // the thread has read the futex word, in order to sleep on it
+	restFresh  // the futex word still has the value that the thread read
+	restSaid   // the thread has read the waiter word, in order to wake others
+	restLast   // the waiter word still has the value that the thread read
 )
 
-// read says in which state the world is.
+// read returns the current state of the world.
 func (g *stGraph) read() (s stState) {
 	w := g.w
 	s[cellOracle] = g.oracle(w.oracle)
@@ -148,7 +149,7 @@ func (g *stGraph) read() (s stState) {
 	s[cellCount] = g.value(le.Uint64(w.words[wordIndex+448:]))
 	for i, t := range w.threads {
 		if !w.oracle.alive(t.rank) {
-			continue // nobody is there
+			continue // the threads of a dead rank have no state
 		}
 		s[cellThread+i] = g.local(t.stLocal)
 		s[cellRests+i] = g.value(uint64(b2i(t.asleep)*restAsleep | b2i(t.hasGen)*restKnows | b2i(t.hasGen && t.gen == w.generation())*restFresh |
@@ -171,10 +172,10 @@ func (g *stGraph) read() (s stState) {
 	return s
 }
 
-// ghostly reports whether a cell holds a rank's results.
+// ghostly reports whether a cell holds a rank's results (stGhost).
 func ghostly(cell int) bool { return cell >= cellRank && (cell-cellRank)%rankCells == rankGhost }
 
-// sum is what a cell adds to the hash of a state.
+// sum returns a cell's contribution to the hash of a state.
 func (g *stGraph) sum(cell int, id uint32) uint64 {
 	var v uint64
 	switch {
@@ -202,7 +203,8 @@ func (g *stGraph) scene(s *stState) stScene {
 	return x
 }
 
-// word is the cell of the word that a thread is about to touch; 0: none whose value matters.
+// word returns the cell of the shared word that a thread is about to access. If that word's value does not matter, it returns the unused
+// cellCount.
 func (l *stLocal) word() int {
 	switch l.access {
 	case stDec:
@@ -219,7 +221,7 @@ func (l *stLocal) word() int {
 	return cellCount
 }
 
-// needs hashes all that decides what a choice does.
+// needs returns a hash of all cells that determine the effect of a choice.
 func (g *stGraph) needs(s *stState, c stChoice, settled bool) uint64 {
 	n := g.cfg.ranks
 	h := mix(5, uint64(c.do)|uint64(c.a)<<8|uint64(c.b)<<16)
@@ -236,7 +238,7 @@ func (g *stGraph) needs(s *stState, c stChoice, settled bool) uint64 {
 	id := s[cellThread+int(c.a)]
 	l := &g.locals.all[id]
 	add(id, s[l.word()])
-	if g.cfg.reduced { // the step may find that nobody sleeps, and begin with a look at any word
+	if g.cfg.reduced { // a reduced step also depends on whether any thread sleeps, and may continue with a load of any word
 		some := uint64(0)
 		for _, x := range s[cellRests : cellRests+n] {
 			some |= g.values.all[x] & (restAsleep | restFresh)
@@ -262,7 +264,7 @@ func (g *stGraph) needs(s *stState, c stChoice, settled bool) uint64 {
 	add(s[cellRests+r], uint32(b2i(settled)))
 	add(s[cellRank+r*rankCells:][:rankCells]...)
 	h = mix(h, g.chains[s[cellOracle]][r])
-	later := uint64(0) // what others have returned in a later version
+	later := uint64(0) // for each operation, the latest epoch in which another rank has returned from it
 	for q := range n {
 		if q == r {
 			continue
@@ -280,7 +282,7 @@ func (g *stGraph) needs(s *stState, c stChoice, settled bool) uint64 {
 	return mix(h, later)
 }
 
-// step is what a choice changes. path is the way to the state.
+// step returns the cells that a choice changes in state s, from the cache if possible. path leads to s.
 func (g *stGraph) step(path []stChoice, s *stState, c stChoice, settled bool) []stDiff {
 	needs := g.needs(s, c, settled)
 	ds, ok := g.steps[needs]
@@ -324,8 +326,8 @@ func (g *stGraph) learn(path []stChoice, s *stState, c stChoice) (ds []stDiff) {
 	return ds
 }
 
-// agree checks that no two living members of the newest view have returned differently, and that none has returned in an
-// earlier version from what its cut leaves to a later one.
+// agree checks two properties of the live members of the newest view. No two of them have returned different results. None has returned
+// from an operation in an old version if the cut assigns that operation to a later one.
 func (g *stGraph) agree(s *stState) {
 	o := &g.oracles.all[s[cellOracle]]
 	returned := func(r int) *[3]stResult { return &g.ghosts.all[s[cellRank+r*rankCells+rankGhost]].results }
@@ -366,7 +368,7 @@ func (g *stGraph) outcome(s *stState) uint64 {
 			for _, q := range g.ghosts.all[s[i]].results {
 				h = mix(mix(h, q.epoch<<8|uint64(q.set)), q.sum)
 			}
-		case k >= rankPlain && s[i-rankPlain+rankPub] == 0: // nobody reads where the seal is open
+		case k >= rankPlain && s[i-rankPlain+rankPub] == 0: // the contents of a staging buffer without a stamp do not matter, because no rank reads them
 		default:
 			h = mix(h, g.sum(i, s[i]))
 		}

@@ -26,11 +26,11 @@ import (
 // A caller also pauses after its decision, which separates the decision from the plain reads that follow. In a fine exploration it
 // pauses after each load of a seal too.
 
-// stKind is what a word is for.
+// stKind identifies the purpose of a shared word.
 type stKind uint8
 
 const (
-	stOther stKind = iota // directory, index, use: touched only while the world is made
+	stOther stKind = iota // the directory, the control table's index, or a generation; these are accessed only during set-up
 	stDone
 	stCompleting
 	stPub
@@ -50,7 +50,7 @@ func (k stKind) String() string {
 type stMemory struct {
 	w     *stWorld
 	words map[stPlace]any
-	cur   *stThread // who runs; nil: the world is being made
+	cur   *stThread // the thread that is running; nil during set-up
 }
 
 type stPlace struct{ region, off int }
@@ -59,7 +59,7 @@ type stWord struct {
 	m     *stMemory
 	p     *atomic.Uint64
 	kind  stKind
-	owner int // -1: the host's
+	owner int // the rank whose area holds the word; -1 for the host's control table
 	slot  int
 }
 
@@ -99,7 +99,7 @@ func (m *stMemory) Word32(b []byte, off int) Word32 {
 	return x
 }
 
-// Copy is done in two halves.
+// Copy copies in two halves, and lets other threads run in between.
 func (m *stMemory) Copy(dst, src []byte) {
 	t := m.cur
 	if t == nil {
@@ -147,7 +147,7 @@ func (m *stMemory) Wake(Word32) {
 	}
 }
 
-// before stops at an access, unless it commutes with all that others do.
+// before pauses the thread before an access, unless the access commutes with all steps of other threads.
 func (x *stWord) before(store bool) {
 	t := x.m.cur
 	if t == nil {
@@ -185,7 +185,7 @@ func (x *stWord) before(store bool) {
 	}
 }
 
-// joins says that in a reduced exploration an access is one step with what the thread did before it.
+// joins reports whether, in a reduced exploration, an access belongs to the same step as the thread's previous one.
 func (x *stWord) joins(t *stThread, store bool) bool {
 	switch x.kind {
 	case stPub:
@@ -238,7 +238,7 @@ func (x *stWord) CompareAndSwap(old, new uint64) bool {
 	case t.loop && ok && !x.m.w.cfg.exact:
 		t.tally(x, new)
 	case t.loop && !x.m.w.cfg.exact:
-		t.hist = t.from // it begins again
+		t.hist = t.from // after a failed swap the event loop starts over, so forget what it has seen
 	default:
 		t.saw(uint64(b2i(ok)))
 		if ok && !t.loop && x.kind == stDec {
@@ -255,7 +255,7 @@ func b2i(b bool) int {
 	return 0
 }
 
-// generation is what sleepers wait for to change.
+// generation returns the futex word, which waiters sleep on until it changes.
 func (w *stWorld) generation() uint32 { return le.Uint32(w.words[wordIndex+128:]) }
 
 // sleepers reports whether any thread is asleep, or may be.
@@ -268,7 +268,7 @@ func (w *stWorld) sleepers() bool {
 	return false
 }
 
-// before stops at an access to a word to sleep on, where that is not one step with what the thread did before.
+// before pauses the thread before an access to a futex or waiter word, unless the access belongs to the same step as the previous one.
 func (x *stWord32) before(op string) {
 	t := x.m.cur
 	if t == nil {
@@ -285,8 +285,8 @@ func (x *stWord32) before(op string) {
 	}
 }
 
-// Load gives what a thread keeps outside of its hash: all that matters is whether it is still the same later, and that is in
-// the state.
+// Load keeps the loaded value out of the thread's hash. Only whether the word still has that value later matters, and the state records
+// that.
 func (x *stWord32) Load() uint32 {
 	x.before("load")
 	v, t := x.p.Load(), x.m.cur
@@ -324,7 +324,7 @@ func (x *stWord32) Add(d uint32) uint32 {
 	return x.p.Add(d)
 }
 
-// stThread is a rank's caller or its loop.
+// stThread is a rank's caller or its event loop, run as a coroutine.
 type stThread struct {
 	w    *stWorld
 	rank int
@@ -338,26 +338,26 @@ type stThread struct {
 
 	stLocal
 	asleep  bool
-	hasGen  bool   // it may sleep if the generation is still gen
+	hasGen  bool   // the thread has read gen from the futex word, and may sleep if the word still has that value
 	gen     uint32 //
-	hasSaid bool   // it wakes others, and has read said about them
+	hasSaid bool   // the thread is waking others, and has read said from the waiter word
 	said    uint32 //
-	begun   uint64 // version of its process when it began to look
-	begins  bool   // to look, in a reduced exploration: its first access is one step with saying that it sleeps
+	begun   uint64 // its process's epoch when the thread began its last check before sleeping
+	begins  bool   // in a reduced exploration: the thread is beginning that check, and its first access shares a step with registering as a waiter
 	stTally
 }
 
-// stLocal is where a thread stands. The code between two accesses depends on hist and on what it finds in memory, on nothing
-// else: hist is a hash of all that was explicit when its last call began, and of all that it has seen since.
+// stLocal is a thread's position. The code between two accesses depends only on hist and on what it reads from memory. hist is a hash of
+// the explicit state at the start of the thread's current call, and of every value that it has read since.
 type stLocal struct {
 	hist     uint64
-	version  uint64 // of its process, when it ran last
-	mark     uint64 // hist when it began to look at the decision
-	busy     bool   // it has something to do
-	over     bool   // a caller that has returned from all its operations
+	version  uint64 // its process's epoch when the thread last ran
+	mark     uint64 // the value of hist when the thread began to access the control word
+	busy     bool   // the thread has a job
+	over     bool   // the thread is a caller that has returned from all its operations
 	deciding bool
 
-	op     string // what it is about to do
+	op     string // the action that the thread has paused before
 	access stKind
 	slot   int
 	of     int
@@ -372,7 +372,8 @@ func (t *stThread) String() string {
 
 func (t *stThread) saw(v uint64) { t.hist = mix(t.hist, v) }
 
-// decided is a caller that has found or made the decision that it needs: what it saw on the way to it is of no use any more.
+// decided is called when a caller finds its operation decided, or decides it. The values that it read from the control word before no
+// longer matter, so they are dropped from its hash.
 func (t *stThread) decided(d controlWord) {
 	if t.w.cfg.exact {
 		t.saw(uint64(d))
@@ -382,21 +383,21 @@ func (t *stThread) decided(d controlWord) {
 	t.pause("after", 0)
 }
 
-// needed says that d is the decision that the caller needs, or a later one.
+// needed reports whether control word d shows the caller's current operation, or a later one, as decided.
 func (t *stThread) needed(d controlWord) bool {
 	c := t.w.ranks[t.rank].comm
 	return c.isCurrent(d, c.Current()) && d.closed() == 0 && d.seq() >= t.seq()
 }
 
-// stTally is what a loop has found out since it began: what the decision says, and how far the ranks have come.
+// stTally is what an event loop has read during its current job: the control word, and the progress of the ranks.
 type stTally struct {
-	from       uint64 // hist when it began
-	closes     bool   // the word; else it installs a view
+	from       uint64 // the thread's hist when the job began
+	closes     bool   // the job closes the control word; otherwise it installs a view
 	dec        controlWord
 	completing uint64
 	heard      uint8
 	most       uint64
-	each       uint64 // has come so far, a byte for each rank
+	each       uint64 // the progress of each rank, in one byte per rank
 }
 
 // tally records that an event loop has seen v. The progress of ranks outside the next view is irrelevant. Of the others only the highest
@@ -426,12 +427,12 @@ func (t *stThread) tally(x *stWord, v uint64) {
 	}
 }
 
-// seq is the operation that the caller is in.
+// seq returns the sequence number of the caller's current operation.
 func (t *stThread) seq() uint64 { return t.w.ranks[t.rank].head() }
 
 type stKilled struct{}
 
-// decides notes whether the thread is at the decision, and what it knew before.
+// decides records whether the thread is accessing the control word. At the first such access, it saves the thread's hash in mark.
 func (t *stThread) decides() {
 	if t.access == stDec && !t.deciding {
 		t.mark = t.hist
@@ -439,14 +440,15 @@ func (t *stThread) decides() {
 	t.deciding = t.access == stDec && !t.loop
 }
 
-// pause lets others run.
+// pause is a scheduling point: it lets other threads run.
 func (t *stThread) pause(op string, n int) {
 	t.op = op
 	t.decides()
-	if sleeps := t.access == stGen || t.access == stSleep; !sleeps || t.w.cfg.exact { // to sleep or to wake others gives no result
+	// sleeping and waking others do not affect the result, so they stay out of the hash
+	if sleeps := t.access == stGen || t.access == stSleep; !sleeps || t.w.cfg.exact {
 		t.hist = mix(t.hist, uint64(n)+0x51)
 	}
-	if x := t.w.ranks[t.rank]; !t.loop && x.first < len(x.out) { // what it has read plainly
+	if x := t.w.ranks[t.rank]; !t.loop && x.first < len(x.out) { // the output shows what the caller has read with plain loads
 		if v := le.Uint64(x.out[x.first]); v != 0 {
 			t.hist = mix(t.hist, v)
 		}
@@ -461,7 +463,7 @@ func (t *stThread) pause(op string, n int) {
 	}
 }
 
-// start gives the thread something to do. The coroutine is used again for the next thing.
+// start gives the thread a job. The same coroutine runs all of the thread's jobs.
 func (t *stThread) start(f func(t *stThread)) {
 	t.busy, t.killed, t.job = true, false, f
 	if t.next == nil {
@@ -473,7 +475,7 @@ func (t *stThread) start(f func(t *stThread)) {
 	}
 }
 
-// run does what the thread was given, and says whether there may be more.
+// run runs the thread's job, and reports whether the coroutine may take another.
 func (t *stThread) run() (more bool) {
 	defer func() {
 		t.stLocal = stLocal{over: t.over} // an idle thread has no history
@@ -488,14 +490,14 @@ func (t *stThread) run() (more bool) {
 	return true
 }
 
-// step runs the thread to its next stop.
+// step runs the thread to its next scheduling point.
 func (t *stThread) step() {
 	t.w.mem.cur = t
 	t.next()
 	t.w.mem.cur = nil
 }
 
-// kill ends what it does where it stands.
+// kill ends the thread's job at its current scheduling point.
 func (t *stThread) kill() {
 	if t.busy && t.op != "" {
 		t.killed = true
@@ -504,7 +506,7 @@ func (t *stThread) kill() {
 	t.stLocal = stLocal{}
 }
 
-// mix folds a value into a hash. At 64 bits, two of a hundred million states are taken for one with a chance of 3 in 10,000.
+// mix folds a value into a hash. With 64 bits and a hundred million states, the chance of any collision is 3 in 10,000.
 func mix(h, x uint64) uint64 {
 	const k = 0xd6e8feb86659fd93
 	h = bits.RotateLeft64(h, 23) ^ x*0x9e3779b97f4a7c15

@@ -47,7 +47,7 @@ import (
 // TestReduced compares the outcomes with those of full explorations, and cmd/serry/internal/mutate checks that both kinds find
 // deliberate bugs.
 
-// stConfigs are the explorations of the ordinary run, and with the tag "long" of the long one.
+// stConfigs returns the explorations to run. The build tag long selects larger ones.
 func stConfigs() []stConfig {
 	two := []Kind{AllReduce, AllReduce}
 	one := []Kind{Reduce, AllReduce} // only rank 0 reads, and its own part is in no staging buffer
@@ -87,7 +87,7 @@ func stConfigs() []stConfig {
 	return cs
 }
 
-// String names an exploration by what may happen in it.
+// String names an exploration after the faults and interleavings that it covers.
 func (c stConfig) String() string {
 	s := fmt.Sprintf("%d ranks, %d operations", c.ranks, len(c.ops))
 	switch c.ops[0] {
@@ -202,7 +202,8 @@ func TestReduced(t *testing.T) {
 		cs = append(cs,
 			stConfig{ranks: 2, depth: 1, ops: two, switches: -1, faults: 1, stop: true},
 			stConfig{ranks: 3, depth: 1, ops: two, switches: -1},
-			stConfig{ranks: 3, depth: 1, ops: two, switches: 0, faults: 1, crash: true}, // a part, which has two who close
+			// a bounded part of the exploration in which two ranks close the control word
+			stConfig{ranks: 3, depth: 1, ops: two, switches: 0, faults: 1, crash: true},
 		)
 	}
 	for _, cfg := range cs {

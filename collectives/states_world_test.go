@@ -10,54 +10,54 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// stConfig is one exploration.
+// stConfig configures one exploration.
 type stConfig struct {
 	ranks    int
 	depth    int
 	ops      []Kind
-	ahead    bool // a caller issues as many operations as the slots hold, not one after the other
-	faults   int  // crashes, exclusions of living ranks, and changes that nobody is lost in, of these
-	crash    bool // before any step
-	stop     bool // a rank that lives is excluded, as one that was stopped is, and may go on at any time
-	all      bool // who is to be excluded may promise that too
-	empty    bool // a change closes the word and is given up, or loses nobody
-	fine     bool // stops also after each load of a seal, and, unless it is reduced, between the steps of a wake
-	reduced  bool // with fewer places to stop (states_test.go says why they are enough)
-	again    bool // the production code does each step again, also those that are remembered
-	exact    bool // nothing that a thread has seen is forgotten before its next call
-	switches int  // at most so many times a thread that could go on is set aside; -1: any number
-	limit    int  // states; 0: all
+	ahead    bool // a caller issues as many operations as it has staging buffers, instead of one at a time
+	faults   int  // the number of faults on a path; crash, stop and empty select their kinds
+	crash    bool // a rank may die before any step
+	stop     bool // a live rank may be evicted, as a paused one would be, and may continue at any time
+	all      bool // a rank that is being evicted may also close the control word for that view change
+	empty    bool // a view change may close the control word and then evict no rank
+	fine     bool // also pause after each load of a seal and, unless reduced is set, between the steps of a wake
+	reduced  bool // use fewer scheduling points; states_test.go explains why they suffice
+	again    bool // the production code runs every step, even those that are cached
+	exact    bool // a thread's hash keeps everything that it has read during its current call
+	switches int  // the most preemptions on a path; -1: no limit
+	limit    int  // the most states to visit; 0: no limit
 }
 
-// stepwise says that others may come between the steps of a wake.
+// stepwise reports whether other threads may run between the steps of a wake.
 func (c *stConfig) stepwise() bool { return c.fine && !c.reduced }
 
-// stView is a view that the oracle has decided. One in which nobody is lost changes no version.
+// stView is a view that the oracle has decided. A view that loses no rank does not change the group's version.
 type stView struct {
-	members uint8 // ranks
+	members uint8 // a bit mask of ranks
 	cut     uint64
-	version int // index of the view whose version the group has with it
+	version int // the index of the view that began the group's current version
 }
 
 // stOracle is the simplest agreement that follows package fault's rules. At least one live member reports, and the cut is the highest
 // reported progress of any member of the next view. It is a plain value, so that choices can be tried on a copy.
 type stOracle struct {
-	dead   uint8 // crashed
+	dead   uint8 // a bit mask of the ranks that have crashed
 	faults int8
 	views  [5]stView
-	n      int8 // views decided
+	n      int8 // the number of views that have been decided
 	at     [3]int8
 
-	open  bool  // a change is under way
-	named uint8 // without these
+	open  bool  // a view change is in progress
+	named uint8 // the ranks that it evicts
 	spoke uint8
-	heard uint8 // how far these of the others have come has been said
-	most  uint8 // and the furthest of them
+	heard uint8 // the remaining ranks whose progress has been reported
+	most  uint8 // the highest progress that has been reported for them
 }
 
 func (o *stOracle) view() *stView { return &o.views[o.n-1] }
 
-// gone says that a rank is in no view any more.
+// gone reports whether a rank has been evicted.
 func (o *stOracle) gone(r int) bool { return o.view().members&(1<<r) == 0 }
 
 func (o *stOracle) alive(r int) bool { return o.dead&(1<<r) == 0 }
@@ -73,7 +73,7 @@ func (o *stOracle) survivors() (m uint8) {
 
 // stResult is what an operation returned.
 type stResult struct {
-	epoch uint64 // 0: it has not returned
+	epoch uint64 // 0 if the operation has not returned
 	set   uint8
 	sum   uint64
 }
@@ -86,25 +86,25 @@ type stRank struct {
 	ops     []Op
 	in      [][]byte
 	out     [][]byte
-	first   int // operations that have returned
+	first   int // the number of operations that have returned
 	issued  int
 	results []stResult
-	redone  uint8 // operations that somebody had done again in a later version when it last looked
+	redone  uint8 // a bit mask of the operations that another rank had repeated in a later version at the last call of look
 }
 
-// head is the sequence of the oldest operation that has not returned.
+// head returns the sequence number of the oldest operation that has not returned.
 func (x *stRank) head() uint64 { return uint64(x.first + 1) }
 
-// stWorld is the ranks of one host, their callers and loops, and the oracle.
+// stWorld holds the ranks of one host, their callers and event loops, and the oracle.
 type stWorld struct {
 	cfg     stConfig
 	shape   Shape
 	mem     *stMemory
 	words   []byte
 	ranks   []*stRank
-	threads []*stThread // callers, then loops
+	threads []*stThread // first the callers, and then the event loops
 	oracle  stOracle
-	bad     string // what is wrong
+	bad     string // the first violation that was found, or ""
 	trace   func(f string, a ...any)
 }
 
@@ -128,7 +128,7 @@ func newStWorld(cfg stConfig) *stWorld {
 	return w
 }
 
-// region says whose memory b is; -1: the host's words.
+// region returns the rank whose arena b is, or -1 for the host's control table.
 func (w *stWorld) region(b []byte) int {
 	for r, x := range w.ranks {
 		if &b[0] == &x.mem[0] {
@@ -138,10 +138,11 @@ func (w *stWorld) region(b []byte) int {
 	return -1
 }
 
-// value returns a rank's input to an operation. No two subsets of the inputs have the same sum, in either half.
+// value returns a rank's input to an operation. Each subset of the ranks has a different sum, in both 32-bit halves, so a wrong set or a
+// torn copy is detected.
 func value(r int, seq uint64) uint64 { return (seq + 2) * (1<<32 + 1) << (8 * r) }
 
-// reset makes the world new. Of its memory the parts that are used are cleared.
+// reset returns the world to its initial state. It clears only the parts of the memory that are used.
 func (w *stWorld) reset() {
 	for _, t := range w.threads {
 		t.kill()
@@ -192,7 +193,7 @@ func (w *stWorld) reset() {
 	}
 }
 
-// end lets the threads go.
+// end stops the threads' coroutines.
 func (w *stWorld) end() {
 	for _, t := range w.threads {
 		t.kill()
@@ -216,10 +217,11 @@ func (w *stWorld) fail(f string, a ...any) {
 	}
 }
 
-// process is what a caller reads beside words: its process's version, which the loop changes.
+// process returns the epoch of a thread's process. Apart from shared words, that is the only state that the event loop changes and a caller
+// reads.
 func (w *stWorld) process(t *stThread) uint64 { return w.ranks[t.rank].comm.Current().Epoch }
 
-// call is a caller: it steps its operations as pg does, and sleeps when there is nothing to do.
+// call is the job of a caller. It steps the rank's operations as package pg does, and sleeps when none can advance.
 func (x *stRank) call(t *stThread) {
 	for x.first < len(x.ops) {
 		if x.w.cfg.reduced {
@@ -240,17 +242,17 @@ func (x *stRank) call(t *stThread) {
 	t.over = true
 }
 
-// boundary is between two calls.
+// boundary is called before each round of steps, and resets the thread's hash.
 func (x *stRank) boundary(t *stThread, tag uint64) {
 	x.forget(t, tag)
-	if x.issued > x.first && x.ops[x.first].decided { // it reads plainly at once
+	if x.issued > x.first && x.ops[x.first].decided { // a decided operation starts with plain reads, so it needs a scheduling point here
 		t.access, t.slot, t.of = stOther, 0, -1
 		t.pause("after", 0)
 	}
 	x.look()
 }
 
-// forget forgets what the thread has seen: what its next call depends on is explicit.
+// forget resets the thread's hash to the explicit state of its operations, which is all that its next step depends on.
 func (x *stRank) forget(t *stThread, tag uint64) {
 	t.hist = mix(tag, uint64(x.first)<<8|uint64(x.issued))
 	t.hist = mix(t.hist, x.w.process(t))
@@ -259,13 +261,13 @@ func (x *stRank) forget(t *stThread, tag uint64) {
 		o := &x.ops[i]
 		f := uint64(b2i(o.decided)) | uint64(b2i(o.pulled))<<1 | uint64(b2i(o.Err != nil))<<2
 		t.hist = mix(t.hist, o.Ver.Epoch<<32|uint64(o.published)<<24|uint64(o.arrived)<<16|uint64(o.sentTo)<<8|f)
-		clear(x.out[i]) // an attempt has failed: the next one writes it anew
+		clear(x.out[i]) // the output may hold data of a failed attempt, which the next attempt overwrites
 	}
 	t.deciding, t.mark, t.version = false, 0, x.w.process(t)
 }
 
-// look records which of the rank's operations others have repeated. It is called when the rank begins a call, and when it loads a peer's
-// seal. After that, the rank must not accept the peer's data for such an operation.
+// look records which of the rank's operations another rank has repeated in a later version. It is called when the rank begins a call, and
+// when it loads a peer's seal. After that, the rank must not accept the peer's data for such an operation.
 func (x *stRank) look() {
 	for i := x.first; i < x.issued; i++ {
 		for q, y := range x.w.ranks {
@@ -309,7 +311,7 @@ func (x *stRank) step(t *stThread) (moved bool) {
 	return moved
 }
 
-// returned notes what a rank returned, and checks it.
+// returned records the result of an operation, and checks it.
 func (x *stRank) returned(o *Op) {
 	w, i := x.w, int(o.Seq-1)
 	r := stResult{epoch: o.Ver.Epoch, sum: binary.LittleEndian.Uint64(x.out[i])}
@@ -320,7 +322,7 @@ func (x *stRank) returned(o *Op) {
 	}
 	x.results[i] = r
 	if o.Kind == Reduce {
-		x.results[i].sum = 0 // that of the root alone
+		x.results[i].sum = 0 // only the root has a result, so the sums are not compared between ranks
 	}
 	if w.trace != nil {
 		w.trace("rank %d returns from operation %d: version %d, set %b, sum %x", x.rank, o.Seq, r.epoch, r.set, r.sum)
@@ -345,13 +347,13 @@ func (x *stRank) returned(o *Op) {
 	}
 }
 
-// close is a promise: the rank's event loop closes the control word, and reports the progress that it finds.
+// close is the job of an event loop that promises a ballot. It closes the control word, and reports the progress that it finds.
 func (w *stWorld) close(t *stThread) {
 	epoch := uint64(w.oracle.n) + 1
 	done := w.ranks[t.rank].comm.CloseWord(epoch, w.oracle.alive)
 	o := &w.oracle
 	if int(o.n)+1 != int(epoch) || !o.open {
-		return // too late: it has been decided
+		return // the view change has been decided meanwhile, so the report is too late
 	}
 	o.spoke |= 1 << t.rank
 	for r := range w.ranks {
@@ -364,7 +366,7 @@ func (w *stWorld) close(t *stThread) {
 	}
 }
 
-// install is a commit: the rank's loop learns of the next view.
+// install is the job of an event loop that learns of a commit. It installs the next view.
 func (w *stWorld) install(t *stThread) {
 	o, c := &w.oracle, w.ranks[t.rank].comm
 	n := int(o.at[t.rank])
@@ -377,7 +379,7 @@ func (w *stWorld) install(t *stThread) {
 	}
 }
 
-// bytes hashes what lies in a slot of a rank.
+// bytes returns a hash of the contents of one of a rank's staging buffers.
 func (w *stWorld) bytes(r, slot int) uint64 {
 	s := w.ranks[r].mem[firstArea+areaHeader+slot*w.shape.stagingStride():]
 	h := le.Uint64(s[w.shape.dataOffset():])
@@ -387,7 +389,7 @@ func (w *stWorld) bytes(r, slot int) uint64 {
 	return h
 }
 
-// state says where everybody stands.
+// state describes the position of every thread, for a failure report.
 func (w *stWorld) state() string {
 	var b strings.Builder
 	for _, t := range w.threads {

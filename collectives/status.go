@@ -33,8 +33,8 @@ const (
 	statusEnd        = 904
 )
 
-// statusPage is that memory. The event loop writes the version, the driver writes the wait, and the holder of p2p's lock writes the
-// message.
+// statusPage is the memory of a status page. Each of its three records has one writer. The event loop writes the version, the driver writes
+// its wait in a collective, and the holder of the mailbox's lock (package p2p) writes the wait in a send or receive.
 type statusPage []byte
 
 func (s statusPage) word(off int) *atomic.Uint64 { return host.Word64(s, off) }
@@ -60,7 +60,7 @@ func (s statusPage) version(v *Version, all []int) {
 }
 
 // Hide redirects later status updates to private memory, because the area may soon belong to another group. It must be called before
-// Release, while the caller drives the group and holds p2p's lock.
+// Release, while the caller drives the group and holds the lock of its mailbox.
 func (c *Comm) Hide() { c.status = make(statusPage, statusBytes) }
 
 // Owe records the first operation that this rank has dispatched but not combined, or 0 for none.
@@ -100,22 +100,22 @@ func (c *Comm) ShowMessage(seq uint64, rank int, since time.Duration) {
 // Seen is one rank's status in one group, as Look reads it.
 type Seen struct {
 	Group           uint64
-	Epoch, From     uint64 // of its version, and the cut
-	Failed          bool   // permanently
+	Epoch, From     uint64 // the epoch of the rank's current version, and the cut at which that version began
+	Failed          bool   // the group has failed permanently
 	Slots, Active   slots.Set
 	Entered, Done   uint64 // the last operations at which it has arrived, and from which it has returned
 	Owes            uint64 // the first operation that it has dispatched but not combined, or 0
-	Kind            Kind   // of operation Entered; 0 if unknown
-	Bytes           uint64 // its contribution to that operation
-	Waits, Messages Wait   // Seq is 0 if it is not waiting
+	Kind            Kind   // the kind of operation Entered; 0 if unknown
+	Bytes           uint64 // the size of the rank's contribution to operation Entered
+	Waits, Messages Wait   // its waits in a collective and in a send or receive; Seq is 0 if there is none
 }
 
 // Wait describes what a rank is waiting for.
 type Wait struct {
 	Seq   uint64
-	Phase uint8 // of the operation
+	Phase uint8 // 0, or 1 in the combine of a pair
 	For   slots.Set
-	Since time.Duration // by the clock of the process
+	Since time.Duration // when the wait began, on the waiting process's clock
 }
 
 // Look reads the status of all groups in an arena of the given size. The arena's process may be in any state, so each offset is read once
@@ -178,7 +178,8 @@ func (x *Seen) look(arena io.ReaderAt, off int64, s *Shape) error {
 		x.Messages.For.Add(int(rank))
 	}
 	x.Done = le.Uint64(b[statusBytes:])
-	// A running rank completes operations while its staging buffers are read, so the count is read again afterwards.
+	// A running rank may complete operations while its staging buffers are being read. So read its count of completed operations again
+	// afterwards, and retry if that has changed.
 	for try, done := 0, make([]byte, 8); ; try++ {
 		if err := x.readStaging(arena, off, s); err != nil {
 			return err
@@ -213,13 +214,13 @@ func (x *Seen) readStaging(arena io.ReaderAt, off int64, s *Shape) error {
 		}
 		stamp := le.Uint64(h) >> stampShift
 		if stamp == 0 || stamp != le.Uint64(w)>>stampShift {
-			continue // empty, or it is being written
+			continue // the staging buffer is unused, or is being written
 		}
-		// The stamp has the low bits of the sequence, which is near the last completed one.
+		// A stamp has only the low bits of the sequence number. The full number is the one closest to the last completed operation.
 		const bits = 1<<stampSeqLen - 1
 		seq := x.Done + uint64(int64((stamp-x.Done)<<(64-stampSeqLen))>>(64-stampSeqLen))
 		if seq > x.From && stamp>>stampSeqLen != x.Epoch&(1<<14-1) || seq&bits != stamp&bits {
-			continue // of a version that was cut before it
+			continue // the operation belongs to an old version, and a cut has undone it
 		}
 		if seq > x.Entered || seq == x.Entered && x.Kind == 0 {
 			var c header

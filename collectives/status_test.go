@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// alone returns one member of a group of world ranks 2, 5 and 9, whose other members have not arrived.
+// alone returns one member of a group with the world ranks 2, 5 and 9. The other members never arrive.
 func alone(t testing.TB, depth int, done uint64) (*Comm, []byte) {
 	s := Shape{Size: 3, SlotBytes: 4096, Depth: depth, Lanes: 1}
 	mem := make([]byte, dirBytes+s.Bytes()+pageBytes)
@@ -27,7 +27,7 @@ func alone(t testing.TB, depth int, done uint64) (*Comm, []byte) {
 }
 
 func TestLook(t *testing.T) {
-	for _, done := range []uint64{0, 1<<30 - 2, 1<<40 + 7} { // where the bits of a stamp wrap, too
+	for _, done := range []uint64{0, 1<<30 - 2, 1<<40 + 7} { // including sequence numbers at which the stamp wraps around
 		c, mem := alone(t, 4, done)
 		look := func() Seen {
 			xs, err := Look(bytes.NewReader(mem), int64(len(mem)))
@@ -65,7 +65,7 @@ func TestLook(t *testing.T) {
 	}
 }
 
-// running is an arena whose rank runs step before each read.
+// running is an arena whose rank advances, by a call of step, before each read.
 type running struct {
 	mem  []byte
 	step func()

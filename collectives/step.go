@@ -9,7 +9,7 @@ func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 	if err := c.paths.admit(o, v); err != nil {
 		return err
 	}
-	if o.path != nil { // the Op is reused without End
+	if o.path != nil { // the caller reuses the Op without having called End
 		o.path.leave(o, false)
 	}
 	o.Seq, o.stagingIndex = seq, c.stagingIndex(seq, o.Phase)
@@ -44,13 +44,14 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		c.framed.flush()
 	}
 	v, path := o.Ver, o.path
-	cut, belowCut := v.cut()
-	if v.Fail != "" || belowCut && o.Seq > cut {
+	cut, ended := v.cut()
+	if v.Fail != "" || ended && o.Seq > cut {
 		return Moved
 	}
+	belowCut := ended // a view change has decided the operation already
 	if o.published == 0 && !c.reusable(o) {
 		c.entered.Store(stampOf(v.Epoch, o.Seq))
-		if head && len(v.remotes) > 0 { // they may be waiting here too, for this rank's progress
+		if head && len(v.remotes) > 0 { // remote members may be waiting for their staging buffers too, and need to know this rank's progress
 			c.Tell()
 		}
 		return Blocked
@@ -104,7 +105,7 @@ func (c *Comm) reusable(o *Op) bool {
 	return true
 }
 
-// Quiet reports whether the peers can complete the operation without any further step of this rank.
+// Quiet reports whether the peers can complete the operation even if this rank does not call Step again.
 func (c *Comm) Quiet(o *Op) bool {
 	return o.single && o.published > 0 && len(o.Ver.remotes) == 0 && o.Kind != AllToAll && c.paths.staging.allSingle(o)
 }

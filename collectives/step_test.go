@@ -14,14 +14,14 @@ import (
 // These tests interleave every load, store and swap of a shared word. Each rank's caller and event loop is a coroutine that pauses before
 // each access, and a rank may die between any two.
 
-// stepMem is the Memory of one rank. It pauses its user before each access.
+// stepMem is the Memory of one rank. It pauses the calling coroutine before each access.
 type stepMem struct {
 	machine
 	w    *stepSim
 	rank int
 }
 
-// firstArea is where the area of an arena's first group is.
+// firstArea is the offset of the first group's area in an arena.
 const firstArea = dirBytes + pageBytes - areaHeader
 
 func (m stepMem) Word64(b []byte, off int) Word {
@@ -42,7 +42,7 @@ func (m stepMem) Wake(w Word32) { m.machine.Wake(w.(stepWord32).Word32) }
 type stepWord struct {
 	Word
 	m    stepMem
-	done bool // how far this rank has returned
+	done bool // the word holds the last operation from which this rank has returned
 }
 
 func (s stepWord) Load() uint64 { s.m.w.pause(); return s.Word.Load() }
@@ -77,7 +77,8 @@ func (s stepWord32) CompareAndSwap(old, new uint32) bool {
 	return s.Word32.CompareAndSwap(old, new)
 }
 
-// worst is the point at which a rank has decided but not returned. It may be descheduled there while another rank dies.
+// worst marks the most dangerous point: a rank has decided an operation, but has not returned. It may be descheduled there while another
+// rank dies.
 func (m stepMem) worst() {
 	w := m.w
 	if w.cur == nil || w.rnd.IntN(6) > 0 {
@@ -98,16 +99,16 @@ type coroutine struct {
 
 type killed struct{}
 
-// stepSim is a sim whose ranks stop in the middle of things.
+// stepSim is a sim whose ranks can pause at every access to a shared word.
 type stepSim struct {
 	*sim
 	cur     *coroutine
 	callers []*coroutine
 	loops   []*coroutine
-	change  *stepChange   // under way
-	views   []*stepChange // decided
-	dying   []int         // deaths to come: at which turns
-	asleep  map[int]int   // callers that do not run until that turn
+	change  *stepChange   // the view change in progress, or nil
+	views   []*stepChange // the view changes that have been decided
+	dying   []int         // the turns at which further ranks will die
+	asleep  map[int]int   // the callers that are descheduled, and the turn at which each runs again
 	turn    int
 }
 
@@ -119,7 +120,7 @@ type stepChange struct {
 	members    []int
 }
 
-// pause lets others run.
+// pause lets other coroutines run.
 func (w *stepSim) pause() {
 	if w.cur != nil {
 		w.wait()
@@ -153,7 +154,7 @@ func (w *stepSim) resume(co *coroutine) {
 	w.cur = nil
 }
 
-// loop is what the loop of a rank does: frames, closes and views.
+// loop is a rank's event loop. It delivers frames, closes the control word and installs views.
 func (w *stepSim) loop(x *simRank) {
 	for {
 		from := w.rnd.IntN(len(w.ranks))
@@ -181,7 +182,7 @@ func (w *stepSim) loop(x *simRank) {
 	}
 }
 
-// living lists the ranks that live, of a host or (-1) of all.
+// living lists the live ranks of a host, or of all hosts if host is -1.
 func (w *stepSim) living(host int) (rs []int) {
 	for _, x := range w.ranks {
 		if !x.dead && (host < 0 || x.host == host) {
@@ -191,7 +192,7 @@ func (w *stepSim) living(host int) (rs []int) {
 	return rs
 }
 
-// die ends a rank where it stands. Of what it has sent a part still arrives.
+// die ends a rank at its current access. Some of the frames that it has sent still arrive.
 func (w *stepSim) die(r int) {
 	w.ranks[r].dead = true
 	w.callers[r].stop()
@@ -232,7 +233,7 @@ func (w *stepSim) decide() {
 	ch.members = w.living(-1)
 	for _, r := range ch.members {
 		seq, ok := ch.said[r]
-		if !ok { // its host's reporter had not bound its area, so it reports itself
+		if !ok { // the member that reported for this host could not see the rank's area, so the rank must report itself
 			ch.ask[r] = true
 			continue
 		}
@@ -246,7 +247,7 @@ func (w *stepSim) decide() {
 	w.change = nil
 }
 
-// TestSteps is TestSchedules at the grain of shared words, with deaths in the middle of a step.
+// TestSteps is like TestSchedules, but interleaves single accesses to shared words, and kills ranks in the middle of a step.
 func TestSteps(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	count := 400
@@ -302,7 +303,7 @@ func steps(t testing.TB, seed uint64) {
 		at := r.IntN(300 * len(tasks))
 		w.dying = append(w.dying, at)
 		if r.IntN(2) == 0 {
-			w.dying = append(w.dying, at+r.IntN(60)) // and another soon after
+			w.dying = append(w.dying, at+r.IntN(60)) // a second death soon after the first
 		}
 	}
 	for ; ; w.turn++ {
@@ -327,7 +328,7 @@ func steps(t testing.TB, seed uint64) {
 		if x.dead {
 			continue
 		}
-		for range 1 + r.IntN(12) { // a while on one processor
+		for range 1 + r.IntN(12) { // let the same coroutine run for several accesses in a row
 			if r.IntN(2) == 0 && !w.callers[x.rank].over && w.asleep[x.rank] <= turn {
 				w.resume(w.callers[x.rank])
 			} else {

@@ -15,7 +15,7 @@ import (
 type stepRead struct {
 	*read
 	step    int
-	release bool // the sender waits for a confirmation
+	release bool // the sender waits for a confirmation that the read has finished
 }
 
 // readWindow is how many Recv steps of a wave may be read at once.
@@ -50,7 +50,7 @@ func (r *run) readAhead(l *lane) {
 		}
 		if l.readOf(i) == nil {
 			if m, ok := r.c.inbox.message(r.key(l, s)); ok && m.flags&flagExtents != 0 {
-				_ = r.startRead(l, i, m) // the step reports a wrong length when its turn comes
+				_ = r.startRead(l, i, m) // if the length is wrong, the Recv step reports that when it runs
 			}
 		}
 		left--
@@ -69,7 +69,7 @@ func (l *lane) readOf(step int) *stepRead {
 	return nil
 }
 
-// startRead gives the values of a Recv step their memory, and posts the read.
+// startRead allocates the memory for the values of a Recv step, and posts the read.
 func (r *run) startRead(l *lane, step int, m message) error {
 	c, o, s := r.c, r.o, &r.s.Steps[step]
 	from := extents{list: m.Bytes}
@@ -94,8 +94,8 @@ func (r *run) startRead(l *lane, step int, m message) error {
 	return nil
 }
 
-// finishRead reports whether the wave may go on after the read of its current step. It may at once if the read's copies are queued
-// before the later steps' work, and then gpuBackend.settled ends the read.
+// finishRead reports whether the wave may continue past the read of its current step. On a GPU it may do so at once, because the copies are
+// queued ahead of the later steps' work. gpuBackend.settled then finishes the read.
 func (r *run) finishRead(l *lane) bool {
 	return l.readOf(l.step).state == readQueued || r.endRead(l, l.step)
 }

@@ -43,7 +43,8 @@ func TestVersionIsKeptOnlyForSurvivors(t *testing.T) {
 	}
 }
 
-// A later cut can retract an operation. No rank ever completes it in the old version, so an idle group must not wait for that.
+// A later cut can undo an operation that an earlier cut had kept. No rank ever completes it in the old version, so an idle group must not
+// keep that version until one does.
 func TestRetractedCutKeepsNoVersion(t *testing.T) {
 	w := newSim(t, 1, 3, Shape{SlotBytes: testSlot, Depth: 2, Lanes: 1})
 	c := w.ranks[0].comm

@@ -12,15 +12,18 @@ import (
 // ranks have reduced it.
 //
 // A chunk in the staging buffer has the same layout as in the message. It holds this rank's input, except in the rank's own share, which
-// later receives the reduced data. ack counts the steps: 2k+1 means that this rank has reduced its share of chunk k, and 2k+2 that it has
-// copied the other shares. A rank seals after its last reduced share, because only then does its memory hold all that the peers need.
+// later receives the reduced data. Each rank's ack word counts its steps: 2k+1 means that this rank has reduced its share of chunk k, and
+// 2k+2 that it has copied the other shares. A rank seals after its last reduced share, because only then does its memory hold all that the
+// peers need.
 
-// inTwoShots reports whether the operation takes two shots. The answer is the same on all members without a message. Each member publishes
-// whether it shares memory with all others before its first operation of a version. After Depth operations, reusable has shown that every
-// member has completed one in this version, so the flags are set. Earlier operations take one shot.
+// inTwoShots reports whether the operation takes two shots. All members get the same answer without exchanging a message.
 //
-// The call's digest cannot carry the choice, because a difference there fails the group. Host names cannot either, because two processes of
-// one host may have failed to share memory.
+// Two shots require that all members share memory. Each member publishes whether it does so with all others, before its first operation of
+// a version. After Depth operations a staging buffer has been reused, which proves that every member has completed an operation in this
+// version, and so has published its answer. The operations before that take one shot.
+//
+// The choice cannot be part of the call's digest, because ranks whose digests differ fail the group. It cannot follow from host names
+// either, because two processes of one host may have failed to share memory.
 //
 // A peer that has moved to the next version shows another epoch. That is harmless, since nothing more is decided in this version.
 func (sp *stagingPath) inTwoShots(o *Op) bool {
@@ -28,7 +31,7 @@ func (sp *stagingPath) inTwoShots(o *Op) bool {
 	if o.plan != plan.TwoShot || o.h.bytes == 0 || len(v.remotes) > 0 || len(v.locals) == 0 || o.Seq <= v.From+uint64(sp.cfg.Shape.Depth) {
 		return false
 	}
-	if o.Call.out/sp.cfg.Shape.chunk() >= maxChunks/2 { // ack could not count its steps
+	if o.Call.out/sp.cfg.Shape.chunk() >= maxChunks/2 { // the ack word has too few bits to count two steps for each chunk
 		return false
 	}
 	for _, p := range v.locals {
@@ -51,7 +54,8 @@ func (v *Version) share(i, n int) (lo, hi int) {
 	return min(n, i*w), min(n, (i+1)*w)
 }
 
-// givenIn returns bytes lo to hi of a peer's input chunk. The chunk starts at offset at in the message, and at place in the staging buffer.
+// givenIn returns the bytes from lo to hi of one chunk of a peer's input. The chunk starts at offset at of the whole input, and at offset
+// place of the staging buffer.
 func (sp *stagingPath) givenIn(o *Op, p *peer, at, place, lo, hi int) []byte {
 	s := sp.stagingOf(p.area.Load(), o)
 	if b := p.input(s, uint64(at+lo), hi-lo); b != nil {

@@ -2,17 +2,18 @@ package collectives
 
 import "github.com/serry-project/serry/internal/compute/vec"
 
-// undoLog saves the input of an in-place reduction piece by piece, just before the result overwrites it. The piece is read for the sum
-// anyway, so it is fetched from memory only once, and sending starts before the rest is saved. Restart restores the pieces.
+// undoLog saves the input of an in-place reduction piece by piece, just before the result overwrites each piece. Restart restores the input
+// from it. That is faster than copying the whole input first: each piece is in the cache for the sum anyway, and sending can start at once.
 type undoLog struct {
-	bytes []byte // laid out like the output; nil: nothing needs saving in this attempt
+	bytes []byte // the saved pieces, at their offsets in the output; nil if this attempt saves nothing
 	saved []span
 }
 
-// beginUndo makes the attempt save what it overwrites.
+// beginUndo turns on the undo log for the current attempt.
 func (c *copier) beginUndo(o *Op) { o.undo.bytes = c.copyMemory(o, o.Call.out) }
 
-// save saves n bytes of the output from at on, and returns their copy. cached says that the caller will read the copy.
+// save copies the n bytes at offset at of the output into the log, and returns the copy. cached tells that the caller will read the copy
+// soon, so it should stay in the cache.
 func (u *undoLog) save(out *buffer, at, n int, cached bool) []byte {
 	if last := len(u.saved) - 1; last >= 0 && u.saved[last].end == at {
 		u.saved[last].end += n

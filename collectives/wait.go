@@ -34,7 +34,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 			s.Add(int(w & (1<<stampShift - 1)))
 		}
 	}
-	chunks := 0 // how many of this rank's chunks all must read before it can publish more, or seal
+	chunks := 0 // the number of this rank's chunks that all peers must have read before it can publish more, or seal
 	if mine>>stampShift == stamp && mine&sealedBit == 0 {
 		chunks = int(mine >> 1 & maxChunks)
 		if own.origin.Load() == 0 {
@@ -143,7 +143,8 @@ func (c *Comm) Cores(cores []int, core int, seq uint64) (_ []int, mine int) {
 // CoresEvery is the number of operations for which a core that Cores has published is assumed to be current.
 const CoresEvery = 16
 
-// LastOfCore reports whether all ranks that shared this rank's core at the last call of Cores are idle in the same operation.
+// LastOfCore reports whether all other ranks on this rank's core are waiting idly in the same operation, so that yielding to them is
+// useless. It uses the cores from the last call of Cores.
 func (c *Comm) LastOfCore(o *Op) bool {
 	if len(c.coreSharers) == 0 || !o.single || o.published == 0 || len(o.Ver.remotes) > 0 {
 		return false
@@ -200,7 +201,8 @@ func (wk *waker) limitSleep(d time.Duration) time.Duration {
 	return d
 }
 
-// retryWithin limits the next sleep to d. It is for conditions whose end wakes no waiter.
+// retryWithin limits the next sleep to d. A step calls it when it waits for something that will not wake the driver, such as room in a
+// link.
 func (wk *waker) retryWithin(d time.Duration) {
 	if soon := wk.retryDelay.Load(); soon == 0 || int64(d) < soon {
 		wk.retryDelay.Store(int64(d))

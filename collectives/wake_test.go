@@ -14,23 +14,23 @@ import (
 // thread that checked before a completed wake began must be awake. No wake therefore depends on another thread, which may have died or
 // stopped.
 
-// wakeWorld is the threads and what they wait for.
+// wakeWorld holds the threads, and the condition that they wait for.
 type wakeWorld struct {
 	machine
 	c       *Comm
 	threads []*wakeThread
 	cur     *wakeThread
 	steps   int
-	news    int // changes of what they wait for
-	told    int // the last change that a completed wake has followed
+	news    int // the number of times that the condition has changed
+	told    int // the last change after which a wake has completed
 }
 
 type wakeThread struct {
 	next   func() (struct{}, bool)
 	stop   func()
 	yield  func(struct{}) bool
-	past   uint64 // a hash of all that it has seen
-	seen   int    // changes when it last looked
+	past   uint64 // a hash of all values that the thread has read
+	seen   int    // the value of news at the thread's last check
 	asleep bool
 	over   bool
 }
@@ -73,7 +73,7 @@ func (w *wakeWorld) Wake(Word32) {
 	}
 }
 
-// pause lets others run.
+// pause lets other threads run.
 func (w *wakeWorld) pause() {
 	w.saw(1)
 	if !w.cur.yield(struct{}{}) {
@@ -86,8 +86,8 @@ func (w *wakeWorld) saw(v uint64) uint64 {
 	return v
 }
 
-// newWakeWorld creates a thread for each program. s sleeps, n changes something and calls wakeWaiters, and w changes something and calls
-// Wake.
+// newWakeWorld creates a thread for each program. A program is a string of actions: s sleeps, n changes the condition and calls
+// wakeWaiters, and w changes it and calls Wake.
 func newWakeWorld(programs []string) *wakeWorld {
 	w := &wakeWorld{}
 	w.c = &Comm{common: common{mem: w}}
@@ -131,7 +131,7 @@ func (w *wakeWorld) do(task rune) {
 	w.told = max(w.told, news)
 }
 
-// step runs a thread to its next stop.
+// step runs a thread to its next scheduling point.
 func (w *wakeWorld) step(i int) {
 	w.cur = w.threads[i]
 	w.cur.next()
@@ -171,7 +171,7 @@ func wakes(programs ...string) (states int, bad string) {
 			}
 		}
 		for i := range programs {
-			if w.steps != len(path) { // it has gone on: another one is led here
+			if w.steps != len(path) { // the world has advanced past this state, so replay the path in a new one
 				w.end()
 				w = newWakeWorld(programs)
 				for _, i := range path {
@@ -188,7 +188,7 @@ func wakes(programs ...string) (states int, bad string) {
 	return len(visited), bad
 }
 
-// TestWakes: three threads that do four things in all, whatever they are, and five in the long run.
+// TestWakes explores three threads with any four actions in total, or five with the build tag long.
 func TestWakes(t *testing.T) {
 	most, states := 4, 0
 	if long {
@@ -203,7 +203,7 @@ func TestWakes(t *testing.T) {
 	for i, p := range programs {
 		for j, q := range programs[:i+1] {
 			for _, r := range programs[:j+1] {
-				all := p + q + r // w is n that does not look first: it counts twice
+				all := p + q + r // the action w wakes unconditionally, which gives more states, so it counts as two actions
 				if len(all)+strings.Count(all, "w") != most || !strings.Contains(all, "s") || !strings.ContainsAny(all, "nw") {
 					continue
 				}

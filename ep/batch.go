@@ -15,15 +15,15 @@ type Tensor = pg.Buffer
 
 // Batch is what one rank dispatches: T tokens, where T may differ between ranks and may be 0.
 type Batch struct {
-	// X is [T, Hidden] of Config.DType. With Config.FP8 it is cast on the way, unless it is F8E4M3 already. With
-	// Config.Encoding it is bytes (pg.U8).
+	// X is [T, Hidden] of Config.DType. With Config.FP8, dispatch casts it to FP8, unless it is F8E4M3 already. With Config.Encoding it
+	// must be bytes (pg.U8).
 	X Tensor
 	// Scales is [T, Hidden/128], rounded up, if X is F8E4M3, and nil otherwise.
 	Scales []float32
 	// Experts is [T, TopK]: ids from 0 to Experts-1, or -1 for none. A token may name an expert twice.
 	Experts []int32
-	// Weights is [T, TopK], or nil to give them at combine. In the layout PerRank they travel with the tokens, and nil
-	// stands for ones.
+	// Weights is [T, TopK]. It may be nil if the weights are passed to the combine instead. In the layout PerRank the weights travel with
+	// the tokens, and nil means that all are 1.
 	Weights []float32
 	// Extra has one tensor for each size in Config.Extra, of T times that many bytes.
 	Extra [][]byte
@@ -34,12 +34,13 @@ type Batch struct {
 	Invalid error
 }
 
-// Routing records where the tokens of an earlier step went. If all ranks dispatch with their Routing of the same step, every rank
-// receives its rows in the same order as in that step, as a backward pass needs. A Routing is immutable, and outlives its handle.
+// Routing records where the tokens of an earlier step went. If all ranks dispatch with their Routing of the same step, every rank receives
+// its rows in the same order as in that step, as a backward pass needs. A Routing is immutable, and outlives its handle.
 //
 // If the active ranks or the placement have changed since, the step fails on all ranks with ReasonStaleRouting. The policy Continue
-// tolerates lost ranks: their rows keep their positions as padding, which Blocks and Counts include, and the experts that they computed
-// are missing. If the ranks pass Routings of different steps, or a rank with tokens passes none, the step fails with *ErrMismatch.
+// tolerates lost ranks. The rows that a lost rank had sent keep their positions as padding, and Blocks and Counts include them. The experts
+// that it had computed count as missing. If the ranks pass Routings of different steps, or a rank with tokens passes none, the step fails
+// with *ErrMismatch.
 type Routing struct {
 	experts   []int32
 	weights   []float32
@@ -48,7 +49,8 @@ type Routing struct {
 	origin    uint32
 	policy    Policy
 
-	// For the policy Continue: the entries that this rank received, and each sender's range among them.
+	// These record the entries that this rank received in the step, and the range of them that each rank sent. The policy Continue needs
+	// them to pad for a lost rank.
 	received []entry
 	senders  []interval
 }
@@ -83,12 +85,12 @@ func (h Handle) Routing() *Routing {
 	return r
 }
 
-// CastFP8 is the cast that Config.FP8 applies. It converts x, which is [T, hidden] of F32, BF16 or F16, to e4m3fn in dst,
-// with one scale for every 128 channels in scales, which is [T, hidden/128], rounded up.
+// CastFP8 is the cast that Config.FP8 applies. It converts x, which is [T, hidden] of F32, BF16 or F16, to e4m3fn in dst, with one scale
+// for every 128 channels in scales, which is [T, hidden/128], rounded up.
 //
-// With amax the largest magnitude of 128 channels, but at least 1e-4, a value v becomes v * (448/amax), rounded to nearest
-// even, and the scale is amax/448. With roundScales the scale is rounded up to a power of two, and v is divided by it. A NaN
-// makes its 128 channels and their scale NaN; an infinity becomes NaN, and the other 127 channels zero.
+// Let amax be the largest magnitude in a group of 128 channels, but at least 1e-4. A value v becomes v * (448/amax), rounded to nearest
+// even, and the scale is amax/448. With roundScales the scale is rounded up to a power of two, and v is divided by it. A NaN makes its 128
+// channels and their scale NaN; an infinity becomes NaN, and the other 127 channels zero.
 func CastFP8(dst []byte, scales []float32, x Tensor, hidden int, roundScales bool) error {
 	if !isRowType(x.DType) || hidden < 1 {
 		return fmt.Errorf("ep: cannot cast rows of %d %v to FP8: want at least one f32, bf16 or f16", hidden, x.DType)
@@ -130,7 +132,7 @@ func UncastFP8(dst []float32, x []byte, scales []float32, hidden int) error {
 	return nil
 }
 
-// check returns the number of tokens in a batch, and an error for the first slice that has the wrong length.
+// check returns the number of tokens in a batch. It returns an error for the first of the batch's slices that has the wrong length.
 func (in *Batch) check(c *Config, needWeights bool) (tokens int, _ *ErrShape) {
 	size := in.X.DType.Size()
 	tokens = len(in.X.Data) / size / c.Hidden

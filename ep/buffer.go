@@ -23,6 +23,10 @@
 //   - A half is the dispatch or the combine of a step. In each half, every active rank sends one part to every active rank.
 //   - A part is a header and an index, followed by the rows or by a reference to them.
 //   - A rank that cannot do its share of a step sends poisoned parts instead, so that the step fails on all ranks and none waits.
+//   - A source is the rank that dispatched a token. A token's rows are its copies on the ranks that hold its experts.
+//   - A rank reads rows in place if it reads them from the sender's memory, instead of getting a copy in the part.
+//   - Fill and Take are the callbacks in which a half writes its own parts and reads the received ones (see [Exchange]).
+//   - On a GPU, a pack is a contiguous copy of the rows that go to one rank.
 //   - A version is the epoch of one group.
 //   - A group's slot, in the exported names, is a rank's staging buffer.
 package ep
@@ -43,28 +47,28 @@ type Buffer struct {
 	*bufferCore
 	cfg        Config
 	format     format
-	tokenBytes int // format.rowBytes
+	tokenBytes int // the size of one token in all tensors (format.rowBytes)
 	size       int // number of ranks in the placement
 	maxRows    int
 	cfgDigest  uint64
 	plDigest   uint64
 	residents  []int   // this rank's experts, ascending
-	local      []int32 // [Experts] index into residents, or -1
+	local      []int32 // for each expert, its index in residents, or -1 if this rank does not hold it
 
-	table      route.Table // routes this rank's tokens; computed for version and active
+	table      route.Table // routes this rank's tokens; it was computed for the fields version and active
 	tableValid bool
 	version    uint64
 	active     route.Ranks
-	missing    int // experts without a replica in active
+	missing    int // the number of experts that no rank in active holds
 }
 
-// channel is the state that a Buffer shares with the Buffers derived from it: the group, the memory and the steps in flight. Sharing
+// bufferCore is the state that a Buffer shares with the Buffers derived from it: the group, the memory and the steps in flight. Sharing
 // it gives all their steps one order. It belongs to the goroutine that is calling one of these Buffers.
 type bufferCore struct {
 	g              Group
-	private        *privateGroup // g, if the Buffer is from New
+	private        *privateGroup // the same group as g, if the Buffer is from New; otherwise nil
 	mem            sharedMemory
-	inPlaceReaders route.Ranks // ranks that can read rows in place, as far as their headers have shown
+	inPlaceReaders route.Ranks // the ranks whose headers have shown that they can read rows from this rank's memory
 	rank           int
 	stagingBytes   int
 	onGPUs         *gpus
@@ -72,8 +76,8 @@ type bufferCore struct {
 	coverage       coverage
 
 	steps          []*stepState
-	live           []*stepState // from StartDispatch to Release, oldest first
-	unreportedLoss error        // met by an abandoned step; the next StartDispatch returns it
+	live           []*stepState // the steps between StartDispatch and Release, oldest first
+	unreportedLoss error        // a loss that ended a step whose handle was already released; the next StartDispatch returns it
 	reportedEpoch  uint64       // epoch of the last loss that was returned to the caller
 	started        uint32       // number of steps started
 	closed         bool
@@ -116,10 +120,12 @@ func (b *Buffer) configure(cfg Config) error {
 	return b.applyPlacement(cfg.Placement)
 }
 
-// Derive returns a Buffer with another configuration that shares the groups, the memory and the order of steps with b, which
-// must be from New. It is local and cheap: the ranks compare their configurations in every step, which fails with
-// *ErrMismatch on all if they differ. Steps of both Buffers may be in flight together, up to the Handles of the first one, and
-// each keeps the configuration and placement that it started with. Close closes all of them.
+// Derive returns a Buffer with another configuration. It shares the process groups, the memory and the order of steps with b, which must be
+// from New. Derive does not communicate, and is cheap. The ranks compare their configurations in every step instead, and the step fails on
+// all of them with *ErrMismatch if they differ.
+//
+// Steps of both Buffers may be in flight together, up to b's Config.Handles in total. Each step keeps the configuration and placement that
+// it started with. Closing any of these Buffers closes all of them.
 func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
 	switch {
 	case b.closed:
@@ -258,8 +264,8 @@ func (b *Buffer) undecided() (n int) {
 	return n
 }
 
-// driveAbandoned advances the steps whose handles were released early. Their peers still wait for a combine half, which is sent
-// poisoned. With wait, it also waits for the outcome of each such step whose predecessors all have theirs.
+// driveAbandoned advances the steps whose handles were released before their combine. The peers still wait for that combine, so this rank
+// sends a poisoned one. If wait is set, it also waits for the outcome of each such step, provided that all older steps have theirs.
 func (b *Buffer) driveAbandoned(ctx context.Context, wait bool) error {
 	older := true // all older steps have an outcome
 	for i := 0; i < len(b.live); {
@@ -286,8 +292,8 @@ func (b *Buffer) driveAbandoned(ctx context.Context, wait bool) error {
 	return nil
 }
 
-// freeAbandoned frees an abandoned step that has its outcome. If that is a loss which the caller has not seen, it is kept for the
-// next StartDispatch.
+// freeAbandoned frees an abandoned step whose outcome is known. If the outcome is a loss that the caller has not seen, the next
+// StartDispatch returns that loss.
 func (b *Buffer) freeAbandoned(s *stepState) {
 	if v := lossVersion(s.err); v > b.reportedEpoch {
 		b.unreportedLoss = s.err
@@ -329,13 +335,14 @@ func (b *Buffer) collect(ctx context.Context, s *stepState) error {
 			i++
 		}
 	}
-	return s.collect(ctx) // not reached: s is live
+	return s.collect(ctx) // not reached, because s is in b.live
 }
 
 // Close frees the Buffer's memory on this rank. The process group stays open.
 //
-// Closing a Buffer from New is not collective and waits for no other rank, because finally blocks and garbage collectors close on one
-// rank, at any time. Ranks that continue see this one as lost, from the first step that it has not completed.
+// Closing a Buffer from New is not a collective call, and waits for no other rank. A program may therefore close it on one rank at any
+// time, for example in a finalizer or after an error. Ranks that continue see this one as lost, from the first step that it has not
+// completed.
 //
 // A Buffer from Open poisons its unfinished steps and waits for their outcomes. It returns an error if ctx ends first.
 func (b *Buffer) Close(ctx context.Context) error {
@@ -376,10 +383,10 @@ func (b *Buffer) underPolicy(loss *RankLost, err error) error {
 	return err
 }
 
-// lossVersion returns the first version without the lost ranks if err reports a loss, and 0 otherwise.
+// lossVersion returns the epoch of the loss that err reports, or 0 if it reports none.
 func lossVersion(err error) uint64 {
 	var rl *RankLost
-	if errors.As(err, &rl) { // *ErrRerun wraps one
+	if errors.As(err, &rl) { // this also finds the RankLost inside an *ErrRerun
 		return rl.Epoch
 	}
 	return 0
@@ -403,7 +410,7 @@ func (b *Buffer) onGroupError(ctx context.Context, s *stepState, err error) erro
 			}
 		}
 	case ctx.Err() != nil && errors.Is(err, ctx.Err()):
-		// Only the wait has ended. The caller may repeat the call.
+		// Only this wait has ended, and the step is still valid. The caller may repeat the call.
 	case errors.Is(err, ErrMoved):
 		err = fmt.Errorf("%w (%w)", ErrStale, err)
 		fallthrough

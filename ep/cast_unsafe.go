@@ -2,7 +2,8 @@ package ep
 
 import "unsafe"
 
-// These views use the machine's byte order. The frame header rejects peers with a different one.
+// The functions below reinterpret memory in the machine's byte order. That is safe between hosts, because the frame header rejects a peer
+// with a different byte order.
 
 // bytesOf views s as bytes, without a copy.
 func bytesOf[T float32 | uint16 | int32 | int64 | uint64](s []T) []byte {

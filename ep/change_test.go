@@ -71,7 +71,7 @@ func TestJoinWithAnotherConfiguration(t *testing.T) {
 	})
 }
 
-// A handle across a boundary is stale.
+// A handle that was dispatched before a Boundary is stale afterwards.
 func TestStaleVersion(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 2)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -136,7 +136,7 @@ func TestSetPlacement(t *testing.T) {
 	})
 }
 
-// A group that grows: ErrGrown until the placement covers the newcomer.
+// After the group has grown, steps fail with ErrGrown until the placement includes the new rank.
 func TestGroupGrows(t *testing.T) {
 	cfg := config(t, 6, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(3))
@@ -178,7 +178,7 @@ func TestGroupGrows(t *testing.T) {
 	})
 }
 
-// The group gets a new version between the routing and the start: the batch is routed again, for that one.
+// If the group gets a new version between the routing and the start of a step, the batch is routed again for that version.
 func TestVersionMovesUnderStart(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 1, 1)
 	w := newWorld(1, cfg.SlotBytes(1))

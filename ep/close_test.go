@@ -16,7 +16,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// rounds is fewer with -short, which the race detector runs.
+// rounds returns the number of rounds to run. It is lower with -short, which the run under the race detector uses.
 func rounds(n int) int {
 	if testing.Short() {
 		return n / 6
@@ -32,7 +32,7 @@ func TestRanksCloseOneByOne(t *testing.T) {
 		onRanks(t, ranks, pc, func(ctx context.Context, w *pg.World) error {
 			for round := range rounds(12) {
 				cfg, rng := small(t, ranks, ranks, Rerun), rand.New(rand.NewPCG(uint64(round), uint64(w.Rank())))
-				cfg.Hidden <<= round % 2 * 7 // large rows are read, small ones are sent
+				cfg.Hidden <<= round % 2 * 7 // alternate between large rows, which are read, and small ones, which are sent
 				buf, err := New(ctx, w.Group, cfg)
 				if err != nil {
 					return err

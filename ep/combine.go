@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
-// Combine is StartCombine and Result.
+// Combine calls StartCombine and then Result.
 func (b *Buffer) Combine(ctx context.Context, h Handle, y []float32, out *Output) (Report, error) {
 	if err := h.StartCombine(ctx, y); err != nil {
 		return Report{}, err
@@ -17,7 +17,7 @@ func (b *Buffer) Combine(ctx context.Context, h Handle, y []float32, out *Output
 	return h.Result(ctx, out)
 }
 
-// CombineBF16 is Combine for BF16 rows.
+// CombineBF16 is like Combine, for BF16 rows.
 func (b *Buffer) CombineBF16(ctx context.Context, h Handle, y []uint16, out *Output) (Report, error) {
 	if err := h.StartCombineBF16(ctx, y); err != nil {
 		return Report{}, err
@@ -25,7 +25,7 @@ func (b *Buffer) CombineBF16(ctx context.Context, h Handle, y []uint16, out *Out
 	return h.Result(ctx, out)
 }
 
-// CombineTensor is StartCombineTensor and Result.
+// CombineTensor calls StartCombineTensor and then Result.
 func (b *Buffer) CombineTensor(ctx context.Context, h Handle, y Tensor, weights []float32, out *Output) (Report, error) {
 	if err := h.StartCombineTensor(ctx, y, weights); err != nil {
 		return Report{}, err
@@ -57,7 +57,7 @@ func (s *stepState) planCombine(active route.Ranks) {
 func (s *stepState) fillCombine(r int, dst []byte) {
 	faultpoint.Hit(faultpoint.EPCombineEncode)
 	s.b.fetchWith(s.b.mem.combine, s.comb.fetch)
-	if len(dst) == 0 { // r was lost before the dispatch; this half will be repeated without it
+	if len(dst) == 0 { // r was lost before the dispatch, so it has no rows here; this combine will be repeated without r
 		return
 	}
 	h := s.header(halfCombine)
@@ -83,8 +83,8 @@ func (s *stepState) fillCombine(r int, dst []byte) {
 	h.put(dst)
 }
 
-// fetchCombine starts reading the results that are on other hosts or GPUs. It runs before takeCombine and ignores invalid parts,
-// because takeCombine sees the same parts once the half is decided, and reports the errors then.
+// fetchCombine starts reading the results that are on other hosts or GPUs. It runs before takeCombine. It ignores invalid parts, because
+// takeCombine sees the same parts once the combine is decided, and reports the errors then.
 func (s *stepState) fetchCombine(parts [][]byte) {
 	if s.failedInDispatch || s.localErr != nil && !s.errFromTake || s.loss() != nil {
 		return
@@ -131,7 +131,7 @@ func (s *stepState) takeCombine(parts [][]byte) {
 		case lowest.half != 0 && h.dtype != lowest.dtype:
 			s.agreedErr = &ErrMismatch{Rank: r, Field: "DType", Theirs: uint64(h.dtype), Want: uint64(lowest.dtype)}
 			return
-		case !s.form.describes(&h): // this rank's own part will show the mismatch
+		case !s.form.describes(&h): // the sender expects results of another size or type; the part from this rank to itself reveals that mismatch
 			lowest = h
 		case s.localErr == nil:
 			lowest = h
@@ -157,7 +157,7 @@ func (s *stepState) takeCombine(parts [][]byte) {
 	}
 }
 
-// failedAlike reports whether all ranks have called Fail with this text.
+// failedAlike reports whether every rank has called Fail with the same error text.
 func (s *stepState) failedAlike(parts [][]byte, text string) bool {
 	for r := s.survivors.Next(0); r >= 0; r = s.survivors.Next(r + 1) {
 		var h header
@@ -168,8 +168,9 @@ func (s *stepState) failedAlike(parts [][]byte, text string) bool {
 	return text != ""
 }
 
-// loss returns an error if ranks were lost during the step and the policy does not allow it to finish without them. It depends only
-// on agreed facts, so all survivors get the same error. Only a Buffer from New gets this far after a loss.
+// loss returns an error if ranks were lost during the step and the policy does not allow it to finish without them. It depends only on
+// agreed facts, so all survivors get the same error. It matters only for a Buffer from New; with one from Open, the group reports the loss
+// earlier.
 func (s *stepState) loss() error {
 	lost := s.active.Minus(s.survivors)
 	switch policy := s.b.cfg.Policy; {

@@ -13,7 +13,7 @@ import (
 // DType is the type of a row's elements: F32, BF16 or F16. Sums are made in f32 for all.
 type DType = dtype.DType
 
-// The types.
+// These are the element types.
 const (
 	F32  = dtype.F32
 	BF16 = dtype.BF16
@@ -36,10 +36,10 @@ const (
 	Continue
 )
 
-// Uncovered says what happens when a token chooses an expert that no active rank holds.
+// Uncovered selects what happens when a token chooses an expert that no active rank holds.
 type Uncovered uint8
 
-// The choices.
+// These are the values of Uncovered.
 const (
 	Drop  Uncovered = iota // the choice contributes nothing, and is counted in Output.Missing and LostMass
 	Error                  // the step fails on all ranks with *ErrPoisoned, which wraps *ErrUncovered on the token's rank
@@ -49,9 +49,9 @@ const (
 // source rank, token, k).
 type Layout uint8
 
-// The layouts.
+// These are the layouts.
 const (
-	Flat        Layout = iota // no gaps
+	Flat        Layout = iota // the rows follow each other without padding
 	ExpertMajor               // each local expert's block starts, and ends, at a multiple of Config.Align rows
 	// Padded is [local experts, ranks * MaxTokens, Hidden], as in DeepEP's low-latency mode. Each expert's rows are at the
 	// start of its block. Padding takes no memory unless it is touched.
@@ -70,8 +70,8 @@ type Config struct {
 	Experts   int              // E, the number of logical experts
 	TopK      int              // K, choices per token
 	Hidden    int              // H, elements of a row
-	DType     DType            // of rows; 0 is F32
-	MaxTokens int              // limit on a batch's tokens, required for Padded; 0: none (with Open, what the slot holds)
+	DType     DType            // the element type of the rows; 0 selects F32
+	MaxTokens int              // the most tokens in a batch; required for Padded. 0 means no limit, or with Open, as many as fit in the staging buffer
 	Placement *route.Placement // covers all ranks of the group; must not be modified afterwards
 	// Replicas, if Placement is nil, selects the default placement with this many replicas of each expert, on different hosts if there
 	// are several (route.AcrossHosts). A replacement that calls New then adopts the current placement of the other ranks.
@@ -79,12 +79,12 @@ type Config struct {
 
 	Policy      Policy
 	Uncovered   Uncovered
-	Renormalise bool // scale the weights of a token that lost experts: w*sum(w)/sum(live w)
+	Renormalise bool // if a token loses experts, scale each remaining weight w to w * sum(all weights) / sum(remaining weights)
 	Layout      Layout
-	Align       int // rows, for ExpertMajor; 0 is 1
+	Align       int // for ExpertMajor, the alignment of each expert's block, in rows; 0 means 1
 
-	// MaxRows limits the rows that a rank receives in a step, not counting padding. A step with more fails with *ErrOverflow. 0 means
-	// no limit, or with Open, as many rows as the group's slot can return.
+	// MaxRows limits the rows that a rank receives in a step, not counting padding. A step with more fails with *ErrOverflow. 0 means no
+	// limit, or with Open, as many rows as the staging buffer can hold in the combine.
 	MaxRows int
 	// Handles is the number of steps that may be started and not yet released. Its default and maximum is the group's depth.
 	Handles int
@@ -96,10 +96,11 @@ type Config struct {
 	FP8 bool
 	// RoundScales rounds those scales up to powers of two.
 	RoundScales bool
-	// Encoding, if not 0, dispatches rows of one byte for each channel, which are not interpreted. It is the caller's number for their
-	// format, so that ranks with different formats fail the step. Their scales can travel in Extra. Combine stays in DType.
+	// Encoding, if not 0, makes dispatch treat the rows as opaque bytes, one for each channel. The value is the caller's own number for its
+	// format, so that a step fails if ranks use different formats. Any scales can travel in Extra. Combine stays in DType.
 	Encoding uint32
-	// Extra is the bytes for each token of further tensors that are dispatched with the rows (Batch.Extra, Handle.Extra).
+	// Extra lists further tensors that are dispatched with the rows (Batch.Extra, Handle.Extra). Each entry is one tensor's size in bytes
+	// per token.
 	Extra [MaxExtra]int
 
 	// BlockRows is the size of each expert's block in the layout Padded; 0 is ranks * MaxTokens. It may differ between ranks.
@@ -108,14 +109,14 @@ type Config struct {
 	// it repeats the combine of an earlier step, as a backward pass may need.
 	CombineOnly bool
 
-	// GPU says that rows are memory of the CUDA device with the ordinal Device, which may differ between ranks. It needs a Buffer
+	// GPU means that the rows are in the memory of a CUDA device. Device is its ordinal, and may differ between ranks. It needs a Buffer
 	// from New, and has not run on a real GPU (docs/reference/gpu.md).
 	//
-	// The rows are Batch.X, Scales and Extra, what a Handle returns of these, the results, and the sums. Expert ids and weights
-	// may be in either memory. All that describes rows is host memory: Blocks, Counts, RowSource and its like, TopKExperts,
-	// TopKWeights, and the other fields of Output. A call waits for the stream that cuda.WithStream has named last in the step, or
-	// else the legacy default stream, and its output is complete when it returns. Released memory is used again once that stream
-	// has finished with it.
+	// This applies to Batch.X, Scales and Extra, to their received counterparts in a Handle, to the experts' results, and to the sums.
+	// Expert ids and weights may be in either memory. Everything that describes the rows is host memory: Blocks, Counts, RowSource and the
+	// similar methods, TopKExperts, TopKWeights, and the other fields of Output. A call waits for the stream that cuda.WithStream has named
+	// last in the step, or else the legacy default stream, and its output is complete when it returns. Released memory is used again once
+	// that stream has finished with it.
 	GPU    bool
 	Device int
 }
@@ -123,7 +124,7 @@ type Config struct {
 const (
 	maxHidden  = 1 << 24
 	maxTopK    = 1<<16 - 1
-	maxEntries = 1<<31 - 1 // limits tokens times choices, and also rows
+	maxEntries = 1<<31 - 1 // the limit on a batch's tokens times TopK, and on the rows that a rank receives
 )
 
 func (c *Config) align() int {
@@ -135,7 +136,7 @@ func (c *Config) align() int {
 
 func (c *Config) dtype() DType { return cmp.Or(c.DType, F32) }
 
-// tokenType is the type of the tokens that a caller gives, unless it has cast them to FP8.
+// tokenType returns the element type in which a caller passes its tokens, unless it has cast them to FP8 itself.
 func (c *Config) tokenType() DType {
 	if c.Encoding != 0 {
 		return dtype.U8
@@ -258,7 +259,7 @@ func (c *Config) fields() [nFields]field {
 		fp8 += 2
 	}
 	extra = uint64(c.Encoding)
-	for _, n := range slices.Backward(c.Extra[:]) { // the size itself if there is one tensor
+	for _, n := range slices.Backward(c.Extra[:]) { // fold the sizes into one number, which is the size itself if there is only one tensor
 		extra = extra*1099511628211 + uint64(n)
 	}
 	if c.Renormalise {
@@ -293,7 +294,8 @@ func (c *Config) fields() [nFields]field {
 	}
 }
 
-// digestLayout lists the fields that a digest holds exactly, from its lowest bit up, so that an error can name the one that differs.
+// digestLayout lists the fields that a digest stores exactly, rather than hashed, starting at its lowest bit. An error can then name the
+// field in which two ranks differ.
 var digestLayout = [...]struct {
 	name string
 	bits int

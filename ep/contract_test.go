@@ -36,13 +36,13 @@ func wantReport(t testing.TB, cfg *Config, buf *Buffer, b batch, r *result) {
 	}
 }
 
-// -1 ids: no row, and the weight is not read.
+// The expert id -1 produces no row, and its weight is not read.
 func TestMinusOneIsNoExpert(t *testing.T) {
 	cfg := config(t, 4, 3, 2, 4, 2, 1)
 	nan := float32(math.NaN())
 	w := newWorld(2, cfg.SlotBytes(2))
 	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
-		// The row of the token without an expert is not read either: it is NaN.
+		// The token without an expert is NaN, to show that its row is not read either.
 		b := batch{x: []float32{1, 2, nan, nan}, experts: []int32{-1, 3, -1, -1, -1, -1}, weights: []float32{nan, .5, nan, nan, nan, nan}}
 		r := step(ctx, buf, b)
 		wantReport(t, &cfg, buf, b, r)
@@ -71,7 +71,7 @@ func TestInvalidExpertFailsTheStepOnAll(t *testing.T) {
 			}
 			untouched(t, r)
 			good := randomBatch(1, uint64(buf.rank), 1, &cfg, 3)
-			wantReport(t, &cfg, buf, good, step(ctx, buf, good)) // the group goes on
+			wantReport(t, &cfg, buf, good, step(ctx, buf, good)) // the next step works
 		})
 	}
 }
@@ -95,7 +95,7 @@ func untouched(t tester, r *result) {
 	}
 }
 
-// A duplicate expert in one token: both weights count.
+// If a token names an expert twice, both weights count.
 func TestDuplicateExpertInOneToken(t *testing.T) {
 	cfg := config(t, 4, 3, 2, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -136,7 +136,7 @@ func TestLossReportAndRenormalise(t *testing.T) {
 		cfg := config(t, 4, 2, 2, 4, 2, 1)
 		cfg.Renormalise = renorm
 		w := newWorld(2, cfg.SlotBytes(2))
-		w.kill(1) // experts 2 and 3
+		w.kill(1) // rank 1 holds experts 2 and 3
 		all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 			if l := buf.Lost(); !slices.Equal(l, []int{2, 3}) {
 				t.Errorf("lost %v", l)
@@ -164,7 +164,7 @@ func TestUncoveredError(t *testing.T) {
 	cfg := config(t, 4, 2, 2, 4, 3, 1)
 	cfg.Uncovered = Error
 	w := newWorld(3, cfg.SlotBytes(3))
-	w.kill(2) // expert 3
+	w.kill(2) // rank 2 holds expert 3
 	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		b := batch{x: []float32{1, 2}, experts: []int32{0, 1}, weights: []float32{.5, .5}}
 		wantReport(t, &cfg, buf, b, step(ctx, buf, b))
@@ -180,7 +180,8 @@ func TestUncoveredError(t *testing.T) {
 	})
 }
 
-// Accumulation in the order of choices, rounded after each product and sum: a token whose sum depends on both.
+// The sum is accumulated in the order of the choices, and rounded after each product and each addition. The cases give different results
+// otherwise.
 func TestAccumulationInChoiceOrder(t *testing.T) {
 	cfg := config(t, 3, 3, 1, 4, 3, 1)
 	w := newWorld(3, cfg.SlotBytes(3))
@@ -192,11 +193,11 @@ func TestAccumulationInChoiceOrder(t *testing.T) {
 		}{
 			{[3]float32{big, 1, -big}, 0}, // (2^24 + 1) - 2^24
 			{[3]float32{big, -big, 1}, 1},
-			{[3]float32{1 + 1./4096, 0, 0}, 1 + 1./4096 + 1./4096}, // x is the same: the product is rounded
+			{[3]float32{1 + 1./4096, 0, 0}, 1 + 1./4096 + 1./4096}, // x equals the weight here, and their product must be rounded
 		} {
 			x := float32(1)
 			if c.w[1] == 0 {
-				x = 1 + 1./4096 // x*w = 1 + 2/4096 + 1/2^24: the last bit goes, unless it is fused
+				x = 1 + 1./4096 // x*w = 1 + 2/4096 + 1/2^24; rounding drops the last term, which a fused multiply-add would keep
 			}
 			out := &Output{Y: make([]float32, 1)}
 			_, err := Step(ctx, buf, []float32{x}, []int32{2, 0, 1}, c.w[:], func(h Handle, y []float32) error { copy(y, h.X()); return nil }, out)
@@ -217,7 +218,7 @@ func TestSameBitsForAnyWorldSize(t *testing.T) {
 		for replicas := 1; replicas <= min(n, 3); replicas++ {
 			c := config(t, 7, 3, 5, tokens, n, replicas)
 			perm := rand.New(rand.NewPCG(uint64(n), uint64(replicas))).Perm(n)
-			for _, l := range c.Placement.Replicas { // any other placement does as well
+			for _, l := range c.Placement.Replicas { // any other placement must give the same bits
 				for i := range l {
 					l[i] = perm[l[i]]
 				}
@@ -285,7 +286,7 @@ func TestLossOfAnIdleRankChangesNothing(t *testing.T) {
 	}
 }
 
-// Zero tokens on a rank, and on all.
+// A step works with zero tokens on one rank, and on all ranks.
 func TestZeroTokens(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 3, 2)
 	w := newWorld(3, cfg.SlotBytes(3))
@@ -307,7 +308,7 @@ func TestTooManyTokensFailsTheStepOnAll(t *testing.T) {
 	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		n := 4
 		if buf.rank != 0 {
-			n = 4 + buf.rank // two ranks: the lower one is named by all
+			n = 4 + buf.rank // two ranks exceed the limit, and all errors must name the lower one
 		}
 		b := randomBatch(2, uint64(buf.rank), 0, &cfg, n)
 		_, err := buf.Dispatch(ctx, b.x, b.experts, b.weights)
@@ -348,7 +349,7 @@ func TestRaggedWithoutMaxTokens(t *testing.T) {
 	})
 }
 
-// Overflow at a receiver: an error there, poison on the others, never a truncated result.
+// If a rank receives too many rows, it gets an error and the others get *ErrPoisoned. The result is never truncated.
 func TestOverflowAtTheReceiver(t *testing.T) {
 	cfg := config(t, 4, 1, 2, 8, 2, 1)
 	cfg.MaxRows = 10
@@ -356,7 +357,7 @@ func TestOverflowAtTheReceiver(t *testing.T) {
 	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		b := randomBatch(4, uint64(buf.rank), 0, &cfg, 8)
 		for i := range b.experts {
-			b.experts[i], b.weights[i] = 3, 1 // all to rank 1
+			b.experts[i], b.weights[i] = 3, 1 // send all rows to rank 1
 		}
 		h, err := buf.Dispatch(ctx, b.x, b.experts, b.weights)
 		if err != nil || h.Rows() != 0 {
@@ -374,7 +375,7 @@ func TestOverflowAtTheReceiver(t *testing.T) {
 	})
 }
 
-// Mismatch: every field is compared in Open, and all ranks return the same error.
+// Open compares every field of the Config, and all ranks return the same error for a mismatch.
 func TestMismatchNamesRankAndField(t *testing.T) {
 	base := config(t, 4, 2, 4, 8, 3, 1)
 	for field, change := range map[string]func(c *Config){
@@ -460,7 +461,7 @@ func TestOpenNeedsRoom(t *testing.T) {
 	}
 }
 
-// Timeouts and cancellation: a context that ends makes each waiting call return promptly.
+// Each waiting call returns promptly when its context ends.
 func TestCancellation(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -468,7 +469,7 @@ func TestCancellation(t *testing.T) {
 	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		b := randomBatch(4, uint64(buf.rank), 0, &cfg, 4)
 		out, r := newOutput(&cfg, 4)
-		if buf.rank == 1 { // is late twice
+		if buf.rank == 1 { // rank 1 is late for both halves
 			<-gate
 			h, err := buf.Dispatch(ctx, b.x, b.experts, b.weights)
 			if err != nil {
@@ -500,7 +501,7 @@ func TestCancellation(t *testing.T) {
 				t.Errorf("%s took %v", what, d)
 			}
 			gate <- struct{}{}
-			if err := f(ctx); err != nil { // the fake's context ends only the waiting
+			if err := f(ctx); err != nil { // with the fake group, an ended context ends only the wait, so the call can be repeated
 				t.Errorf("%s, again: %v", what, err)
 			}
 		}
@@ -518,7 +519,7 @@ func TestCancellation(t *testing.T) {
 	})
 }
 
-// Padding rows are never read: they are NaN here (compute fills y with it), as are rows of tokens without an expert.
+// Padding rows are never read, nor are the rows of tokens without an expert. The test fills both with NaN.
 func TestPaddingIsNeverRead(t *testing.T) {
 	cfg := config(t, 6, 2, 3, 5, 2, 1)
 	cfg.Layout, cfg.Align = ExpertMajor, 16

@@ -6,10 +6,11 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// placeByDefault sets the default placement if the Config has Replicas and no Placement. It leaves an invalid Config to Validate.
+// placeByDefault sets the default placement if the Config has Replicas and no Placement. It ignores an invalid Config, which Validate
+// reports later.
 //
-// The placement uses the host of each rank's first process. One computed from the current members would differ between ranks, because
-// they learn of losses at different times, and a replacement may start on another host.
+// The placement uses the host on which each rank first started. A placement that used the current members' hosts could differ between
+// ranks, because ranks learn of losses at different times, and a replacement may start on another host.
 func (c *Config) placeByDefault(g Group) {
 	if c.Placement != nil || c.Replicas == 0 {
 		return
@@ -24,10 +25,10 @@ func (c *Config) placeByDefault(g Group) {
 // coverage reports the experts that have no live replica, in the log and in the metrics. Most policies leave such experts out
 // without an error, so an operator would not learn of them otherwise.
 type coverage struct {
-	port    port         // nil: there is nowhere to report
-	active  route.Ranks  // at the last call of examine
-	logged  map[int]bool // since a rank last joined
-	counted int          // this channel's share of the metric
+	port    port         // nil if the group is the caller's own implementation, which has no log or metrics
+	active  route.Ranks  // the active ranks at the last call of examine
+	logged  map[int]bool // the missing experts that have been logged since a rank last joined
+	counted int          // the number of missing experts that this Buffer has added to the metric
 }
 
 // examine returns the number of missing experts, and logs those that are new.
@@ -53,7 +54,7 @@ func (c *coverage) examine(p *route.Placement, active route.Ranks) int {
 	return count
 }
 
-// count sets this channel's share of the metric.
+// count sets the number of missing experts that this Buffer adds to the metric.
 func (c *coverage) count(missing int) {
 	if missing != c.counted && c.port != nil {
 		c.port.CountMissingExperts(missing - c.counted)

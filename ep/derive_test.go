@@ -21,7 +21,7 @@ func TestDerivedBuffersOverlap(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			for step := range uint64(4) { // the two shapes take turns in each stepState
+			for step := range uint64(4) { // the two shapes alternate, so each stepState is reused with the other shape
 				bufs := [2]*Buffer{buf, derived}
 				if step%2 == 1 {
 					slices.Reverse(bufs[:])
@@ -69,7 +69,7 @@ func TestErrorsOfDerivedBuffersNameTheCause(t *testing.T) {
 	})
 }
 
-// runExperts counts the rows that are described as no padding.
+// The description of the padding is right after every step. runExperts checks that by counting the rows that are not described as padding.
 func TestPaddingIsDescribedAfterEveryStep(t *testing.T) {
 	cfg := small(t, 2, 1, Fail)
 	cfg.Layout, cfg.MaxTokens, cfg.BlockRows = Padded, 4, 200

@@ -27,29 +27,29 @@ func (b *Buffer) StartDispatch(ctx context.Context, x []float32, experts []int32
 	return b.start(ctx, Batch{X: pg.F32(x), Experts: experts, Weights: weights}, true, nil)
 }
 
-// StartDispatchBF16 is StartDispatch for BF16 rows.
+// StartDispatchBF16 is like StartDispatch, for BF16 rows.
 func (b *Buffer) StartDispatchBF16(ctx context.Context, x []uint16, experts []int32, weights []float32) (Handle, error) {
 	return b.start(ctx, Batch{X: pg.BF16(x), Experts: experts, Weights: weights}, true, nil)
 }
 
-// StartDispatchBatch is StartDispatch for any row type, and with all the options of a Batch.
+// StartDispatchBatch is like StartDispatch, but accepts any row type, and all the options of a Batch.
 func (b *Buffer) StartDispatchBatch(ctx context.Context, in Batch) (Handle, error) {
 	return b.start(ctx, in, false, nil)
 }
 
-// Dispatch is StartDispatch and Recv. After an error there is no handle to release.
+// Dispatch calls StartDispatch and then Recv. After an error there is no handle to release.
 func (b *Buffer) Dispatch(ctx context.Context, x []float32, experts []int32, weights []float32) (Handle, error) {
 	h, err := b.StartDispatch(ctx, x, experts, weights)
 	return recv(ctx, h, err)
 }
 
-// DispatchBF16 is Dispatch for BF16 rows.
+// DispatchBF16 is like Dispatch, for BF16 rows.
 func (b *Buffer) DispatchBF16(ctx context.Context, x []uint16, experts []int32, weights []float32) (Handle, error) {
 	h, err := b.StartDispatchBF16(ctx, x, experts, weights)
 	return recv(ctx, h, err)
 }
 
-// DispatchBatch is StartDispatchBatch and Recv.
+// DispatchBatch calls StartDispatchBatch and then Recv.
 func (b *Buffer) DispatchBatch(ctx context.Context, in Batch) (Handle, error) {
 	h, err := b.StartDispatchBatch(ctx, in)
 	return recv(ctx, h, err)
@@ -66,7 +66,7 @@ func recv(ctx context.Context, h Handle, err error) (Handle, error) {
 	return h, nil
 }
 
-// start begins a step. If out is not nil, it is checked with the batch.
+// start begins a step. If out is not nil, it is validated together with the batch, so that a wrong Output fails the step on all ranks.
 func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Output) (Handle, error) {
 	if in.X.DType == 0 && len(in.X.Data) == 0 { // the zero Batch has no tokens
 		in.X.DType = b.cfg.tokenType()
@@ -137,7 +137,7 @@ func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 		limit = maxEntries / c.TopK
 	}
 	if s.b.private != nil && shape != nil && shape.Arg == "x" && len(in.Experts) == (tokens+1)*c.TopK {
-		shape.Want += c.Hidden // the experts show that the last row is cut short
+		shape.Want += c.Hidden // the length of Experts shows that the caller meant one more token, whose row is incomplete
 	}
 	var unfit error
 	if out != nil {
@@ -229,7 +229,8 @@ func (s *stepState) planDispatch(active route.Ranks, version uint64) {
 	}
 }
 
-// inlineDispatchBytes returns the total size of the parts if all rows were inline. It must fit in the staging buffer on any transport.
+// inlineDispatchBytes returns the total size of the dispatch parts if all rows were copied into them. A batch must fit in the staging
+// buffer in that form, so that the limit does not depend on the transport.
 func (s *stepState) inlineDispatchBytes() (n int) {
 	for r := s.active.Next(0); r >= 0; r = s.active.Next(r + 1) {
 		n += dispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), s.b.tokenBytes)
@@ -276,7 +277,7 @@ func (s *stepState) fetchDispatch(parts [][]byte) {
 	}
 }
 
-// takeDispatch completes the received rows.
+// takeDispatch is the Take callback of the dispatch. It copies the received rows that are not yet in their final positions.
 func (s *stepState) takeDispatch(parts [][]byte) {
 	if !s.fetched {
 		s.layOut(parts)
@@ -335,7 +336,7 @@ func (s *stepState) readDispatch(parts [][]byte) {
 			want.version, want.half = s.version, halfDispatch
 			s.origin = h.detail
 		}
-		// A rank with invalid input may not know the shape of the step, so its configuration does not count.
+		// A rank with invalid input may not know the step's shape, so its configuration is not compared with the others'.
 		if v := routings.add(r, &h); v != nil {
 			s.agreedErr = v
 		} else if v := compare(r, &h, &want); v != nil && h.reason != ReasonInput {
@@ -365,12 +366,13 @@ type routingCheck struct {
 	want uint64
 }
 
-// add compares the header of rank r with those before it. A rank without tokens needs no Routing.
+// add compares the Routing in the header of rank r with those of the headers that were added before. A rank without tokens needs no
+// Routing.
 func (c *routingCheck) add(r int, h *header) error {
 	if h.poisoned() || h.half != halfDispatch || !h.reuses() && h.tokens == 0 {
 		return nil
 	}
-	var origin uint64 // 0: no Routing
+	var origin uint64 // identifies the step from which the rank's Routing comes; 0 if it has none
 	if h.reuses() {
 		origin = uint64(h.detail) + 1
 	}
@@ -432,7 +434,8 @@ func (s *stepState) readSource(r int, h *header, part []byte) (err error) {
 	return h.parseEntries(part, b.local, in.entries[from:])
 }
 
-// trimParts drops the parts beyond the placement's ranks. A group also has parts for the ranks that it may gain later.
+// trimParts drops the parts beyond the placement's ranks. The group passes a part for every rank up to its capacity, including ranks that
+// may join later.
 func (s *stepState) trimParts(parts [][]byte) [][]byte { return parts[:s.b.size] }
 
 // compare returns an *ErrMismatch for the first field in which the header of rank r differs from want, or nil.

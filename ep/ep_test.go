@@ -51,7 +51,7 @@ func TestRandomShapesAgainstOracle(t *testing.T) {
 var killPoints = []string{"start.before", "fill.dispatch", "start.after", "dispatched.before", "dispatched.after",
 	"combine.before", "fill.combine", "combine.after", "combined.before", "combined.after"}
 
-// killAt makes rank die at a point of operation seq.
+// killAt makes a rank die at the named point of operation seq.
 func (w *world) killAt(rank int, seq uint64, point string) {
 	w.at = func(r int, s uint64, p string) {
 		if r == rank && s == seq && p == point {
@@ -73,7 +73,7 @@ func TestKillAtEachPoint(t *testing.T) {
 					cfg := config(t, 9, 3, 5, 6, n, replicas)
 					in := func(rank, step int) batch { return randomBatch(7, uint64(rank), uint64(step), &cfg, 6) }
 					w := newWorld(n, cfg.SlotBytes(n))
-					w.killAt(victim, 2, point) // 0 is Open, so the second step
+					w.killAt(victim, 2, point) // operation 0 is Open, so this is the second step
 					res := w.steps(t, cfg, steps, in)
 					agree(t, res)
 					tainted := 0
@@ -108,7 +108,7 @@ func TestKillAtEachPoint(t *testing.T) {
 	}
 }
 
-// Random deaths, several at once or one after the other, also in Open.
+// The output matches the oracle through random deaths, several at once or one after the other, even during Open.
 func TestRandomKillsAgainstOracle(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		n := rapid.IntRange(2, 5).Draw(rt, "R")
@@ -215,8 +215,8 @@ func contains(s []int, v int) bool {
 	return false
 }
 
-// checkRows lists the rows that this rank must have received, in order, and compares: the order (expert, source rank,
-// token, k), the bits, the blocks, the padding.
+// checkRows computes the rows that this rank must have received, and compares them with the handle. It checks their order (expert, source
+// rank, token, k), their bits, the blocks and the padding.
 func checkRows(cfg *Config, buf *Buffer, h Handle, in func(rank int) batch, view route.Ranks) error {
 	at := 0
 	align := cfg.align()

@@ -44,7 +44,8 @@ func (e *errDType) Error() string {
 
 func (e *errDType) Unwrap() error { return ErrDType }
 
-// wrongType is the error for rows of another type. Callers of Open may compare it with ==.
+// wrongType returns the error for rows that do not have the type Config.DType. For a Buffer from Open it is ErrDType itself, since existing
+// callers may compare it with ==.
 func (b *Buffer) wrongType(arg string, has, want DType) error {
 	if b.private == nil {
 		return ErrDType
@@ -57,7 +58,7 @@ type ErrInvalidExpert = route.ErrInvalidExpert
 
 // ErrTooManyTokens means that a batch exceeds Config.MaxTokens, or does not fit in the staging buffer. The step fails on all ranks.
 type ErrTooManyTokens struct {
-	Tokens, Max int // Max is Config.MaxTokens
+	Tokens, Max int // the batch's tokens, and Config.MaxTokens
 	Bytes, Slot int // if the batch does not fit: the bytes that it needs, and the size of the staging buffer
 }
 
@@ -104,9 +105,9 @@ func (e *ErrCorrupt) Error() string {
 
 // ErrMismatch means that two ranks have different configurations. All ranks return the same error.
 type ErrMismatch struct {
-	Rank         int    // the lowest rank that differs from the lowest active one
-	Field        string // of Config, or "Placement", "Routing", "half", "version"
-	Theirs, Want uint64 // the field's value on Rank and on the lowest active rank; digests, for a placement
+	Rank         int    // the lowest rank whose configuration differs from that of the lowest active rank
+	Field        string // the name of a field of Config, or "Placement", "Routing", "half" or "version"
+	Theirs, Want uint64 // the field's value on Rank, and on the lowest active rank; for a placement, these are digests
 }
 
 func (e *ErrMismatch) Error() string {
@@ -126,7 +127,7 @@ func (e *ErrMismatch) Error() string {
 	return fmt.Sprintf("ep: group rank %d has %s %v, the lowest rank has %v", e.Rank, field, fieldValue(field, theirs), fieldValue(field, want))
 }
 
-// fieldValue is the value of a field of Config as a program writes it.
+// fieldValue formats the value of a Config field as it would appear in source code.
 func fieldValue(field string, v uint64) any {
 	names := map[string][]string{
 		"Policy": {"Fail", "Rerun", "Continue"}, "Uncovered": {"Drop", "Error"}, "Layout": {"Flat", "ExpertMajor", "Padded", "PerRank"},
@@ -145,7 +146,7 @@ func fieldValue(field string, v uint64) any {
 // Reason says why a rank failed a step.
 type Reason uint8
 
-// The reasons. "There" means on the rank that failed the step, whose *ErrPoisoned wraps the named error.
+// These are the reasons. On the rank that failed the step, *ErrPoisoned wraps the error that the comment names.
 const (
 	ReasonNone          Reason = iota
 	ReasonTooManyTokens        // the rank failed with *ErrTooManyTokens
@@ -154,14 +155,14 @@ const (
 	ReasonUncovered            // the rank failed with *ErrUncovered
 	ReasonOverflow             // the rank failed with *ErrOverflow
 	ReasonCorrupt              // the rank failed with *ErrCorrupt
-	ReasonFailed               // Handle.Fail, or the compute function of Step returned an error
-	ReasonReleased             // Handle.Release before Result
-	ReasonConfig               // its configuration is invalid
+	ReasonFailed               // the caller called Handle.Fail, or the compute function of Step returned an error
+	ReasonReleased             // the caller released the handle before its combine
+	ReasonConfig               // the rank's configuration is invalid
 	ReasonMismatch             // the rank failed with *ErrMismatch
-	ReasonMemory               // the host, its GPU, or the cap on shared memory, had no room for its rows
+	ReasonMemory               // the rank had no memory for its rows, on the host, on its GPU, or within the limit on shared memory
 	ReasonStaleRouting         // the rank failed with ErrStaleRouting
 	ReasonDType                // the rank failed with ErrDType
-	ReasonInput                // Batch.Invalid
+	ReasonInput                // the caller set Batch.Invalid
 	reasons
 )
 
@@ -204,7 +205,7 @@ func (r Reason) String() string {
 type ErrPoisoned struct {
 	Rank   int
 	Reason Reason
-	A, B   uint32 // details of the reason: what was found and what is allowed
+	A, B   uint32 // details that depend on the reason: usually the value that was found, and the value that is allowed
 	Err    error  // this rank's own error, if it has one, such as *ErrTooManyTokens
 
 	text       string // the error text that Rank's caller supplied, with a Buffer from New
@@ -216,7 +217,7 @@ func (e *ErrPoisoned) Error() string {
 	switch e.Reason {
 	case ReasonTooManyTokens, ReasonOverflow:
 		s += fmt.Sprintf(" (%d, at most %d)", e.A, e.B)
-	case ReasonInvalidExpert: // may be negative
+	case ReasonInvalidExpert: // A holds the expert id, which may be negative
 		s += fmt.Sprintf(" (%d, want -1 to %d)", int32(e.A), e.B)
 	case ReasonShape:
 		s += fmt.Sprintf(" (%d elements, want %d)", e.A, e.B)
@@ -235,7 +236,7 @@ func (e *ErrPoisoned) Error() string {
 	case e.Err != nil:
 		s += "; on this rank: " + e.Err.Error()
 	}
-	if e.everywhere { // serry.ep looks for these words
+	if e.everywhere { // the Python package serry.ep recognizes this case by the wording
 		s += " (on all ranks)"
 	}
 	return s
@@ -250,8 +251,8 @@ func (e *ErrPoisoned) Unwrap() error { return e.Err }
 // from Result of an earlier one. In that case, start no new step. Finish each live handle (Recv, StartCombine, Result), oldest first,
 // and then repeat the lost steps in order. They are always the newest ones.
 type ErrRerun struct {
-	Epoch uint64 // the version without the lost ranks
-	Lost  []int  // ranks
+	Epoch uint64 // the epoch of the first version without the lost ranks
+	Lost  []int  // the group ranks that were lost
 	Err   error  // the group's error
 }
 

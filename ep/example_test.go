@@ -12,9 +12,9 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// Two ranks, here goroutines of one process, hold four experts, each on both of them: expert e multiplies a row by e+1.
-// Each rank sends two tokens of three elements to two experts each, and gets the weighted sums back. With processes, a rank
-// that dies makes Step repeat itself over the others' replicas.
+// This example has two ranks, which are goroutines of one process here. Both hold all four experts, and expert e multiplies a row by e+1.
+// Each rank sends two tokens of three elements to two experts each, and gets the weighted sums back. If the ranks were processes and one
+// died, Step would repeat the step with the survivor's replicas.
 func Example() {
 	const experts, topK, hidden = 4, 2, 3
 	ctx := context.Background()

@@ -10,10 +10,10 @@ import (
 )
 
 // exchangeQueue runs the dispatches, or the combines, of a Buffer from New in order, in one private group. After a loss it repeats the
-// exchanges that come after the cut, over the survivors. It belongs to the channel's goroutine.
+// exchanges that come after the cut, over the survivors. It belongs to the goroutine that calls the Buffer.
 //
-// The group reports each loss at the same operation on all survivors, including replacements. The queue attributes the loss to that
-// operation's Exchange, so an Exchange sees the same losses on all ranks.
+// The group reports each loss at the same operation on all survivors, including replacements. The queue records the loss in the Exchange of
+// that operation, so a given Exchange sees the same losses on all ranks.
 type exchangeQueue struct {
 	g        *pg.Group
 	port     port
@@ -23,9 +23,9 @@ type exchangeQueue struct {
 
 // queuedExchange tracks one exchange from add until it is complete.
 type queuedExchange struct {
-	x      *Exchange // nil: its data is not ready yet
+	x      *Exchange // nil while the exchange's data is not ready
 	call   pg.Exchange
-	op     *pg.Pair // nil: it is not published
+	op     *pg.Pair // nil while the exchange is not published
 	done   bool
 	lost   route.Ranks // the ranks whose loss was reported at this exchange
 	result Result
@@ -116,8 +116,8 @@ func (l *exchangeQueue) complete(ctx context.Context) error {
 	return nil
 }
 
-// recover handles a loss. It completes the exchanges up to the cut, and marks the others as unpublished so that they are repeated. The
-// loss is attributed to the first of those.
+// recover handles a loss. It completes the exchanges up to the cut, and marks the others as unpublished so that they are repeated. It
+// records the loss in the first exchange that is repeated.
 func (l *exchangeQueue) recover(ctx context.Context, loss *RankLost) error {
 	var lost route.Ranks
 	note := func(loss *RankLost) {
@@ -136,7 +136,7 @@ func (l *exchangeQueue) recover(ctx context.Context, loss *RankLost) error {
 				continue
 			}
 		} else {
-			_, err = l.pending[i].op.Combined(ctx) // it was cut off with the one before it
+			_, err = l.pending[i].op.Combined(ctx) // it comes after the cut too, so this returns the same loss at once
 		}
 		loss = asLoss(err)
 		if loss == nil {
@@ -156,8 +156,8 @@ func asLoss(err error) *RankLost {
 	return loss
 }
 
-// replan prepares a half for the ranks over which its queue is about to publish it. cause is the error of the previous attempt, or nil.
-// It reports whether to try publishing.
+// replan prepares a dispatch or combine for the set of ranks over which its queue is about to publish it. cause is the error of the
+// previous attempt, or nil. It reports whether the queue should try to publish it.
 func (s *stepState) replan(x *Exchange, active route.Ranks, version uint64, cause error) bool {
 	if x == &s.disp && s.fetched { // a loss has cancelled the earlier attempt, so the errors found in its parts no longer count
 		s.fetched = false

@@ -12,23 +12,23 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// world is an in-memory process group whose ranks are goroutines. It keeps the contract of Group and Pair, and makes
-// life hard: parts are overwritten after Take, may be unaligned, and a rank can be killed at any point.
+// world is an in-memory process group whose ranks are goroutines. It keeps the contract of Group and Pair, but uses all the freedom that
+// the contract leaves: parts are overwritten after Take, may be unaligned, and a rank can be killed at any point.
 type world struct {
 	mu        sync.Mutex
 	cond      *sync.Cond
 	n         int
 	slotBytes int
 	unaligned bool
-	version   uint64 // the last
+	version   uint64 // the latest version
 	views     map[uint64]route.Ranks
-	start     map[uint64]uint64 // first sequence of a version
-	cut       map[uint64]uint64 // of a closed version: operations from here on failed
-	grown     map[uint64]bool   // closed by a boundary: nobody is lost
+	start     map[uint64]uint64 // by version: its first sequence number
+	cut       map[uint64]uint64 // by ended version: the first operation that failed
+	grown     map[uint64]bool   // by ended version: it ended with an admission, and lost no rank
 	ops       map[opKey]*op
 	dead      route.Ranks
-	corrupt   func(from, to int, half string, part []byte) []byte // nil: leaves it alone
-	at        func(rank int, seq uint64, point string)            // may kill
+	corrupt   func(from, to int, half string, part []byte) []byte // changes a part in transit; may be nil
+	at        func(rank int, seq uint64, point string)            // called at each point where a rank may die; it may kill the rank
 }
 
 type opKey struct{ version, seq uint64 }
@@ -53,7 +53,7 @@ func newWorld(n, slotBytes int) *world {
 // killed is what a killed rank's goroutine panics with.
 type killed struct{ rank int }
 
-// kill makes a rank dead: the version is closed before the first operation that is not decided. w.mu is held.
+// kill marks a rank as dead, and ends the version before the first operation that is not decided. The caller holds w.mu.
 func (w *world) kill(rank int) {
 	if w.dead.Has(rank) {
 		return
@@ -75,7 +75,7 @@ func (w *world) next(view route.Ranks) {
 	w.cond.Broadcast()
 }
 
-// boundary lets a rank in again. No rank is in an operation, and all have finished theirs.
+// boundary admits a rank again. All ranks must have finished their operations.
 func (w *world) boundary(rank int, groups []*fakeGroup) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -89,7 +89,7 @@ func (w *world) boundary(rank int, groups []*fakeGroup) {
 	}
 }
 
-// last is the last view.
+// last returns the latest view.
 func (w *world) last() route.Ranks {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -120,7 +120,7 @@ func (g *fakeGroup) Active() (route.Ranks, uint64) {
 	return g.w.views[g.version], g.version
 }
 
-// point is where a rank may die.
+// point marks a place at which a rank may die.
 func (g *fakeGroup) point(seq uint64, name string) {
 	if f := g.w.at; f != nil {
 		f(g.rank, seq, name)
@@ -132,12 +132,12 @@ func (g *fakeGroup) point(seq uint64, name string) {
 	}
 }
 
-// resume takes the last view. w.mu is held.
+// resume moves the group to the latest view. The caller holds w.mu.
 func (g *fakeGroup) resume() {
 	g.version, g.seq = g.w.version, g.w.start[g.w.version]
 }
 
-// lost is what an operation of a closed version returns, or nil. w.mu is held.
+// lost returns the error for an operation whose version has ended, or nil. The caller holds w.mu.
 func (g *fakeGroup) lost(k opKey) error {
 	w := g.w
 	if cut, closed := w.cut[k.version]; !closed || k.seq < cut {
@@ -191,7 +191,7 @@ func (g *fakeGroup) StartPair(ctx context.Context, x *Exchange) (Pair, error) {
 	return &fakePair{g: g, o: o, disp: x}, nil
 }
 
-// fill makes the parts of a half.
+// fill calls Fill to build the parts of a half.
 func (g *fakeGroup) fill(x *Exchange, o *op, point string) ([][]byte, error) {
 	total := 0
 	for r, n := range x.Sizes {
@@ -225,7 +225,7 @@ func (g *fakeGroup) fill(x *Exchange, o *op, point string) ([][]byte, error) {
 
 func scribble(b []byte) {
 	for i := range b {
-		b[i] = 0xff // floats are NaN, counts are huge
+		b[i] = 0xff // read as data, these bytes are NaN floats or huge counts
 	}
 }
 
@@ -261,7 +261,8 @@ func (p *fakePair) wait(ctx context.Context, done func() bool) error {
 	}
 }
 
-// take passes copies to x.Take, and overwrites them afterwards. It first passes garbage, as a reader may see if its peer was evicted.
+// take passes copies of the parts to x.Take, and overwrites them afterwards. It first calls Take with garbage, which a real reader may also
+// see if it has been evicted.
 func (p *fakePair) take(x *Exchange, from [][][]byte, half string) {
 	parts := make([][]byte, p.g.w.n)
 	each := func(f func(r int, part []byte) []byte) {
@@ -361,7 +362,7 @@ func (p *fakePair) Combined(ctx context.Context) (Result, error) {
 	return Result{Seq: p.o.key.seq, Epoch: p.o.key.version, Active: p.o.set}, nil
 }
 
-// ordered refuses to combine before an earlier operation of this rank is combined.
+// ordered returns an error if an earlier operation of this rank has not been combined yet.
 func (g *fakeGroup) ordered(k opKey) error {
 	g.w.mu.Lock()
 	defer g.w.mu.Unlock()

@@ -2,12 +2,12 @@ package ep
 
 import "github.com/serry-project/serry/internal/compute/vec"
 
-// The tensors that travel with a token. Those that a Config does not use have 0 bytes a row.
+// These are the tensors that travel with a token. One that the Config does not use has 0 bytes per row.
 const (
 	tensorX       = iota
-	tensorScales  // of FP8 rows
+	tensorScales  // the scales of FP8 rows
 	tensorWeights // top-k weights, in the layout PerRank
-	tensorExtra   // Config.Extra follow
+	tensorExtra   // the first of the tensors in Config.Extra
 	nTensors      = tensorExtra + MaxExtra
 )
 
@@ -42,10 +42,11 @@ func (f *format) rowBytes() (n int) {
 	return n
 }
 
-// tensorAlign is the alignment of each tensor in a rank's own memory. In a part they follow each other without gaps.
+// tensorAlign is the alignment of each tensor in a rank's own memory. In a part, the tensors follow each other without gaps.
 const tensorAlign = 64
 
-// offset returns where a tensor starts in a block with the given number of rows. For nTensors it returns the size of the block.
+// offset returns where a tensor starts in a block with the given number of rows. For the index nTensors, it returns the size of the whole
+// block.
 func (f *format) offset(tensor, rows, align int) (at int) {
 	for _, size := range f[:tensor] {
 		if size > 0 {
@@ -58,7 +59,7 @@ func (f *format) offset(tensor, rows, align int) (at int) {
 // table holds the memory of each tensor for a set of rows.
 type table [nTensors][]byte
 
-// cut divides a block with the given number of rows into its tensors.
+// cut sets the table's tensors to their ranges in a block with the given number of rows.
 func (t *table) cut(f *format, mem []byte, rows, align int) {
 	for i, size := range f {
 		t[i] = nil

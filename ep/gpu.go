@@ -16,15 +16,15 @@ import (
 // With Config.GPU the rows are GPU memory, and the routing stays on the host. This file connects a step to the caller's GPU and
 // stream. gpurows.go moves the rows.
 
-// gpus holds a channel's resources on the GPUs that it has used. Apart from close, only the channel's goroutine uses it.
+// gpus holds a Buffer's resources on the GPUs that it has used. Apart from close, only the goroutine that calls the Buffer uses it.
 type gpus struct {
 	executors []*executor.Executor
-	device    *gpu.Device // of pinned
-	pinned    []byte      // receives expert ids and weights that the caller has on a GPU
+	device    *gpu.Device // the GPU for which pinned was allocated
+	pinned    []byte      // pinned host memory, into which expert ids and weights are copied from the GPU
 	closing   sync.Mutex  // Buffer.Close and the garbage collector may call close at the same time
 }
 
-// gpus returns the channel's GPU resources. Close frees them, and so does the garbage collector, since a rank may leave without Close.
+// gpus returns the Buffer's GPU resources. Close frees them, and so does the garbage collector, since a rank may leave without Close.
 func (c *bufferCore) gpus() *gpus {
 	if c.onGPUs == nil {
 		c.onGPUs = new(gpus)
@@ -107,7 +107,7 @@ func (b *Buffer) checkGPU(c *Config) error {
 // locationChecker checks in which memory the arguments of one call are, and keeps the first error.
 type locationChecker struct {
 	cfg    *Config
-	device *gpu.Device // of the arguments so far
+	device *gpu.Device // the GPU of the arguments that have been checked so far
 	err    error
 }
 
@@ -117,7 +117,7 @@ func (p *locationChecker) reject(format string, a ...any) {
 	}
 }
 
-// routing checks memory that may be on the host, or on the Buffer's GPU, and reports which.
+// routing checks expert ids or weights, which may be on the host or on the Buffer's GPU. It reports whether they are on the GPU.
 func (p *locationChecker) routing(name string, b []byte, align int) (onGPU bool) {
 	d, err := gpu.Locate(b)
 	switch {
@@ -141,7 +141,7 @@ func (p *locationChecker) routing(name string, b []byte, align int) (onGPU bool)
 	return false
 }
 
-// rows checks memory that must be where Config.GPU says.
+// rows checks an argument that holds rows. It must be on the GPU if Config.GPU is set, and otherwise on the host.
 func (p *locationChecker) rows(name string, b []byte, align int) {
 	if !p.routing(name, b, align) && p.cfg.GPU && len(b) > 0 {
 		p.reject("%s is in host memory or was freed, but the Buffer is for GPU %d", name, p.cfg.Device)
@@ -166,8 +166,8 @@ func (b *Buffer) leaveIfSticky(err error) error {
 	return err
 }
 
-// locateBatch checks in which memory a batch is. On a GPU it also copies the routing to the host, and orders the pack after the
-// caller's stream. A problem with the batch is stored in in.Invalid. If it returns an error, nothing was sent.
+// locateBatch checks in which memory a batch is. For a batch on a GPU, it also copies the expert ids and weights to the host, and makes the
+// later packing wait for the caller's stream. It stores a problem with the batch in in.Invalid. If it returns an error, nothing was sent.
 func (s *stepState) locateBatch(ctx context.Context, in *Batch) error {
 	b := s.b
 	if in.Invalid != nil {
@@ -203,8 +203,8 @@ func (s *stepState) locateBatch(ctx context.Context, in *Batch) error {
 	return nil
 }
 
-// leaveStream waits for the GPU work that locateBatch began, in case packTokens did not. It returns an error if the caller's stream is
-// capturing a graph.
+// leaveStream waits for the GPU work that locateBatch has queued, unless packTokens has waited for it already. It returns an error if the
+// caller's stream is capturing a CUDA graph.
 func (s *stepState) leaveStream() error {
 	if s.gpu.exec == nil {
 		return nil
@@ -217,7 +217,7 @@ func (s *stepState) leaveStream() error {
 	return nil
 }
 
-// resultLocations says which arguments of a combine are on the GPU.
+// resultLocations records which arguments of a combine are on the GPU.
 type resultLocations struct{ weights, experts bool }
 
 // locateResults checks in which memory the arguments of a combine are.
@@ -228,7 +228,7 @@ func (s *stepState) locateResults(y Tensor, weights []float32, experts []int64) 
 	return onGPU, s.b.leaveIfSticky(p.err)
 }
 
-// locateOutput checks in which memory the slices of an Output are. y is the one for the sums.
+// locateOutput checks in which memory the slices of an Output are. y is the slice that receives the sums.
 func (s *stepState) locateOutput(out *Output, y []byte) error {
 	p := s.locationChecker()
 	p.rows("the output", y, s.form.dtype.Size())
@@ -253,7 +253,7 @@ func when[T any](yes bool, p *T) *T {
 	return nil
 }
 
-// useStream makes the stream that ctx names, if any, the one on which the caller uses the memory of the step.
+// useStream records the CUDA stream that ctx names, if any, as the stream on which the caller uses the step's memory.
 func (s *stepState) useStream(ctx context.Context) {
 	if stream, ok := gpu.StreamOf(ctx); ok {
 		s.gpu.stream = stream
@@ -261,8 +261,8 @@ func (s *stepState) useStream(ctx context.Context) {
 	s.in.x.stream, s.in.y.stream = s.gpu.stream, s.gpu.stream
 }
 
-// follow queues the step's work on the caller's stream until the next finishOnGPU, so that one wait covers the caller's work too. A
-// cancelled call must not leave work queued, so if ctx can end, follow first waits for the stream itself.
+// follow makes the step queue its GPU work on the caller's stream, until the next finishOnGPU. One wait then covers both the caller's work
+// and the step's. A cancelled call must not leave work queued, so if ctx can end, follow first waits until the stream is idle.
 func (s *stepState) follow(ctx context.Context) error {
 	s.useStream(ctx)
 	if ctx.Done() != nil {
@@ -293,7 +293,8 @@ func (s *stepState) finishOnGPU() error {
 	return nil
 }
 
-// gpuError makes this process leave the world, unless err only refuses the caller's stream.
+// gpuError handles an error of the GPU. It makes this process leave the world, unless err only means that the caller's stream cannot be
+// used.
 func (s *stepState) gpuError(err error) error {
 	if refusesStream(err) {
 		return fmt.Errorf("ep: %w", err)
@@ -301,7 +302,7 @@ func (s *stepState) gpuError(err error) error {
 	return s.b.gpuFailed(err)
 }
 
-// refusesStream reports whether an error says that nothing could be queued on the caller's stream.
+// refusesStream reports whether err means that nothing could be queued on the caller's stream, for example because it is capturing a graph.
 func refusesStream(err error) bool {
 	_, ok := errors.AsType[*gpu.StreamError](err)
 	return ok

@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// callerGPU is a rank's own stream and tensors. What it writes is queued on that stream, and nobody waits for it here.
+// callerGPU holds a rank's own stream and tensors. Its writes are only queued on that stream, so the code under test must wait for them.
 type callerGPU struct {
 	stream gpu.Stream
 	pool   *gpu.Pool
@@ -63,7 +63,8 @@ func (c *callerGPU) write(dst, src []byte) []byte {
 
 func (c *callerGPU) tensor(src []byte) []byte { return c.write(c.alloc(len(src)), src) }
 
-// move frees the tensors of the last step, and moves those of this one to the GPU. In every other batch the routing goes too.
+// move frees the tensors of the last step, and copies those of this one to the GPU. For every second batch, it copies the expert ids and
+// weights too.
 func (c *callerGPU) move(ctx context.Context, in *Batch, out *Output) context.Context {
 	must(0, c.stream.Synchronize(ctx))
 	for _, b := range c.blocks {
@@ -81,7 +82,7 @@ func (c *callerGPU) add(ctx context.Context, in *Batch, out *Output) context.Con
 	for i, extra := range in.Extra {
 		in.Extra[i] = c.tensor(extra)
 	}
-	if len(in.Experts)%4 < 2 { // the step then queues its work without waiting for the stream first
+	if len(in.Experts)%4 < 2 { // with a context that cannot end, the step queues its work without waiting for the stream first
 		ctx = context.WithoutCancel(ctx)
 	}
 	return gpu.WithStream(ctx, c.stream.Handle())
@@ -97,7 +98,7 @@ func onGPUs(t *testing.T, n int, pc pg.Config, cfg Config, f func(ctx context.Co
 		if err != nil {
 			return err
 		}
-		t.Cleanup(buf.gpus().close) // or the garbage collector would, and a later test would count that
+		t.Cleanup(buf.gpus().close) // otherwise the garbage collector would free them, and a later test would count those driver calls
 		return f(ctx, w, buf)
 	})
 }
@@ -140,7 +141,7 @@ func TestGPUResourcesAreFreedOnce(t *testing.T) {
 	}
 }
 
-// Two steps are in flight. One has tokens that are FP8 already, and the other gives its weights at combine.
+// Two steps are in flight. One has tokens that are FP8 already, and the other passes its weights at combine.
 func TestGPUOverlappingSteps(t *testing.T) {
 	cfg := small(t, 3, 2, Fail)
 	cfg.FP8, cfg.DType = true, BF16
@@ -165,7 +166,7 @@ func TestGPUOverlappingSteps(t *testing.T) {
 			}
 			hs[i] = must(buf.StartDispatchBatch(ctx, in))
 			defer hs[i].Release()
-			c.write(in.X.Data, make([]byte, len(in.X.Data))) // it is the caller's again
+			c.write(in.X.Data, make([]byte, len(in.X.Data))) // the caller may overwrite its input now
 			must(0, c.stream.Synchronize(ctx))
 		}
 		for i, h := range hs {
@@ -176,7 +177,7 @@ func TestGPUOverlappingSteps(t *testing.T) {
 			}
 		}
 		for i, h := range hs {
-			c.write(outs[i].YTensor.Data, make([]byte, len(outs[i].YTensor.Data))) // the sums must come after this
+			c.write(outs[i].YTensor.Data, make([]byte, len(outs[i].YTensor.Data))) // the sums must be written after this queued write
 			rep := must(h.Result(ctx, outs[i]))
 			must(0, c.stream.Synchronize(ctx))
 			if err := checkOutput(buf, bs[i], outs[i], rep.Active, rep.Active); err != nil {
@@ -216,7 +217,7 @@ func TestGPUReleasedRowsWaitForTheirStream(t *testing.T) {
 	})
 }
 
-// Freeing pinned memory waits for every stream of the GPU, and so for a kernel of the program that never ends.
+// Freeing pinned memory waits for every stream of the GPU. Close must return even if one of them runs a kernel that never ends.
 func TestGPUCloseDoesNotWaitForAStuckStream(t *testing.T) {
 	gputest.Use(t)
 	cfg := small(t, 1, 1, Fail)
@@ -226,7 +227,7 @@ func TestGPUCloseDoesNotWaitForAStuckStream(t *testing.T) {
 		err := buf.Close(ctx)
 		before := gputest.Counts()
 		release()
-		const pinned = 2 // the routing and the kernels' lists
+		const pinned = 2 // one pinned buffer for the routing, and one for the kernels' lists
 		require.Eventually(t, func() bool { return gputest.Real() || gputest.Since(before).Live <= -pinned }, time.Minute, time.Millisecond)
 		return err
 	})
@@ -334,7 +335,8 @@ func TestGPUCaptureAndExhaustedMemory(t *testing.T) {
 func TestGPUStickyErrorDropsOnlyItsRank(t *testing.T) {
 	gputest.Simulated(t)
 	cfg, doomed := small(t, 3, 2, Rerun), gputest.Fresh(t, 2)
-	var received sync.WaitGroup // a loss before that would have the dispatch redone, which is no rerun
+	// the loss must come after all ranks have received; an earlier one would only repeat the dispatch, which does not count as a rerun
+	var received sync.WaitGroup
 	received.Add(2)
 	onGPUs(t, 3, pg.Config{Options: pg.Options{Timeout: time.Hour}}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
 		b := randomBatch(6, uint64(w.Rank()), 0, &cfg, 7)
@@ -359,7 +361,7 @@ func TestGPUStickyErrorDropsOnlyItsRank(t *testing.T) {
 	})
 }
 
-// The counters are the process's, so the ranks go through each phase together, and rank 0 reads them in between.
+// The driver's counters cover the whole process, so the ranks go through each phase together, and rank 0 reads the counters in between.
 func TestGPUSteadyState(t *testing.T) {
 	gputest.Simulated(t)
 	const ranks, topK = 4, 8
@@ -385,7 +387,7 @@ func TestGPUSteadyState(t *testing.T) {
 				h.Release()
 			})
 			for _, used := range []gputest.Counters{dispatch, combine} {
-				const indexBytes = 64 // for each choice of a token: its id and weight down, and the kernels' lists up
+				const indexBytes = 64 // the bytes copied for each choice of a token: its id and weight to the host, and the kernels' lists to the GPU
 				if step > 3 && (used.Launches > 2*ranks || used.Allocations+used.Syncs > 0 || used.PeerBytes < int64(tokens*cfg.Hidden) ||
 					used.HostBytes > int64(ranks*tokens*topK*indexBytes)) {
 					return fmt.Errorf("a half with %d tokens on %d ranks has used %+v", tokens, ranks, used)
@@ -413,7 +415,7 @@ func TestGPUStepsDoNotAllocate(t *testing.T) {
 	})
 }
 
-// Rank 1 receives no rows, so only the reads of rank 0 meet its error.
+// Rank 1 receives no rows, so its GPU's error shows only when rank 0 reads from it.
 func TestGPUStickyErrorOfARankThatOnlySends(t *testing.T) {
 	gputest.Simulated(t)
 	cfg, doomed := Config{Experts: 2, TopK: 1, Hidden: 64, Placement: mustPlace(t, 2, 2, 1), Policy: Continue}, gputest.Fresh(t, 1)

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// The counters are the process's, so one rank moves at a time.
+// The driver's counters cover the whole process, so only one rank acts at a time.
 func TestGPUPeerCopiesStartBeforeRecv(t *testing.T) {
 	gputest.Simulated(t)
 	cfg, start := small(t, 2, 1, Fail), gputest.CallCounts()
@@ -45,7 +45,7 @@ func TestGPUPeerCopiesStartBeforeRecv(t *testing.T) {
 	})
 }
 
-// Rank 1 leaves before the second combine, for which the host needs the weights after all.
+// Rank 1 leaves before the second combine. Experts are missing then, so the weights must be copied to the host after all.
 func TestGPUCombineWithIDsAndWeightsOnTheGPU(t *testing.T) {
 	cfg := small(t, 2, 1, Continue)
 	cfg.Renormalise = true
@@ -72,7 +72,7 @@ func TestGPUCombineWithIDsAndWeightsOnTheGPU(t *testing.T) {
 			weights := c.tensor(bytesOf(b.weights))
 			require.False(t, must(h.StartCombineIfRouted(stepCtx, y, As[float32](weights), As[int64](c.tensor(bytesOf(others))))))
 			require.True(t, must(h.StartCombineIfRouted(stepCtx, y, As[float32](weights), As[int64](c.tensor(bytesOf(ids))))))
-			c.write(weights, make([]byte, len(weights))) // they are the caller's again
+			c.write(weights, make([]byte, len(weights))) // the caller may overwrite its weights now
 			rep := must(h.Result(stepCtx, out))
 			h.Release()
 			if (rep.Tainted > 0) != (step == 1) {

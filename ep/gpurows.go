@@ -17,33 +17,33 @@ import (
 //	dispatch  pack (with the FP8 cast) -> the peers read their packs -> unpack into the layout
 //	combine   pack by source           -> the peers read their packs -> weighted sum
 //
-// The packs and the sum run on the caller's stream. Where the peers' packs are mapped, the reads and the unpack are queued together on the
+// The packing and the sum run on the caller's stream. A pack is a contiguous copy of the rows for one rank. If the peers' packs are mapped in this process, the reads and the unpack are queued together on the
 // group's executor. The host therefore waits five times, and once more if the routing is on the GPU.
 //
-// A row of a dispatch pack has the token's tensors one after the other, except for its weights, which travel in the part. The
-// packs follow a copy of all tokens, from which a dispatch is redone after a loss.
+// A row of a dispatch pack has the token's tensors one after the other, except for its weights, which travel in the part. In memory, the
+// packs come after a copy of all tokens. That copy is used to repeat the dispatch after a loss.
 
 // gpuStep is the part of a stepState that is used only with Config.GPU.
 type gpuStep struct {
 	exec   *executor.Executor // nil: the step is in host memory, or has failed before it used the GPU
-	stream uintptr            // the caller's
+	stream uintptr            // the caller's CUDA stream
 
 	input  table // the caller's tensors, until they are packed
 	cast   kernels.Cast
-	staged bool // the tokens are at the start of packs
+	staged bool // a copy of all tokens has been made, at the start of packs
 
 	packs    rowMemory
-	starts   []int     // [ranks + 1] where the pack for each rank is in packs, in bytes
-	pulled   rowMemory // the dispatch packs of the other ranks
-	unpacked bool      // the unpack was queued behind their reads
-	weights  []float32 // of the received rows, in the layout PerRank
+	starts   []int     // for each rank, the byte offset of its pack in packs; the last entry is the end
+	pulled   rowMemory // this rank's copies of the packs that the other ranks dispatched to it
+	unpacked bool      // the unpack kernel is already queued, behind the reads of those packs
+	weights  []float32 // the weights of the received rows, in the layout PerRank
 
-	sumWeights rowMemory          // a copy of the weights that combine was given on the GPU, unless the host has needed them
+	sumWeights rowMemory          // a GPU copy of the weights that were passed to the combine; unused if they had to be copied to the host
 	sumIndex   []uint32           // for each term of the sums, the index of its weight in sumWeights
-	puller     *executor.Executor // reads the results
+	puller     *executor.Executor // the executor that reads the experts' results from the other ranks
 
-	next    []int // [ranks] scratch: where the next row for a rank goes
-	last    []int // [ranks] scratch: 1 + the last token that was packed for a rank
+	next    []int // scratch, by rank: where the next row of that rank's pack goes
+	last    []int // scratch, by rank: 1 + the last token that was packed for it
 	moves   kernels.Moves
 	columns []kernels.Column
 }
@@ -68,7 +68,7 @@ func (g *gpuStep) reset() {
 	g.exec, g.input, g.staged = nil, table{}, false
 }
 
-// hold keeps the tensors of a batch until pack.
+// hold keeps references to a batch's tensors until packTokens has copied them.
 func (g *gpuStep) hold(in *Batch, c *Config) {
 	g.input, g.cast = table{tensorX: in.X.Data, tensorScales: bytesOf(in.Scales)}, kernels.Cast{}
 	copy(g.input[tensorExtra:], in.Extra)
@@ -77,7 +77,8 @@ func (g *gpuStep) hold(in *Batch, c *Config) {
 	}
 }
 
-// describeColumns lists the tensors for a kernel. A side that is nil is packed, and its rows are named by their addresses.
+// describeColumns describes the tensors that a copy kernel must move. If the source or the destination table is nil, that side is in packed
+// form, and the kernel finds its rows by their addresses.
 func (g *gpuStep) describeColumns(f *format, src, dst *table) {
 	g.columns = g.columns[:0]
 	at := 0
@@ -98,8 +99,8 @@ func (g *gpuStep) describeColumns(f *format, src, dst *table) {
 
 func (g *gpuStep) pack(rank int) []byte { return g.packs.data[g.starts[rank]:g.starts[rank+1]] }
 
-// packTokens makes the packs for the present routing, from the caller's tensors the first time and from their copy later. If the
-// step has no valid routing, it makes only the copy.
+// packTokens builds each rank's pack for the current routing. The first call reads the caller's tensors and also saves a copy of them, and
+// later calls read that copy. If the step has no valid routing, it only saves the copy.
 func (s *stepState) packTokens() error {
 	g, plan, tokens, size := &s.gpu, &s.out.plan, s.out.tokens, s.b.format.packed()
 	routed := s.localErr == nil
@@ -147,14 +148,15 @@ func (s *stepState) packTokens() error {
 	return s.finishOnGPU()
 }
 
-// offerPack writes the reference to the pack for a rank.
+// offerPack writes a reference to a rank's pack into the part for that rank.
 func (s *stepState) offerPack(mem *collectives.Blocks, rank int, dst []byte) {
 	if err := mem.Offer(dst, s.gpu.pack(rank), s.gpu.exec.Pool); err != nil {
-		_ = s.b.gpuFailed(err) // the part cannot be taken back, and the next call reports it
+		_ = s.b.gpuFailed(err) // Fill cannot return an error, so the next call reports it
 	}
 }
 
-// pullTokens has the packs of the other ranks read, and takes the weights from the parts. The rows have their places.
+// pullTokens starts the reads of the other ranks' packs, and copies the weights from their parts. layOut must have assigned the rows'
+// positions.
 func (s *stepState) pullTokens() error {
 	g, in, f := &s.gpu, &s.in, &s.b.format
 	size, rows := f.packed(), 0
@@ -209,7 +211,7 @@ func checkReference(reference []byte, want int) error {
 	return nil
 }
 
-// unpackTokens makes sure that the received rows are in their places.
+// unpackTokens moves the received rows from their packs to their final positions, unless that is queued already, and waits for it.
 func (s *stepState) unpackTokens() error {
 	g := &s.gpu
 	defer g.pulled.put()
@@ -235,8 +237,8 @@ func (s *stepState) queueUnpack(x *executor.Executor) {
 	x.MoveRows(g.columns, &g.moves, kernels.Cast{})
 }
 
-// packOnStream is the GPU's part of StartCombine, which takes one wait. It reports whether experts is nil or equals the dispatched ids.
-// A lack of memory fails the step on all ranks. After an error or false, the call can be made again.
+// packOnStream does the GPU work of StartCombine, with a single wait. It reports whether experts is nil or equals the dispatched ids. If it
+// returns an error or false, the caller may call StartCombine again. A lack of memory fails the step on all ranks.
 func (s *stepState) packOnStream(ctx context.Context, y []byte, weights []float32, experts []int64, onGPU resultLocations) (routed bool, err error) {
 	g := &s.gpu
 	if err := s.follow(ctx); err != nil {
@@ -266,7 +268,7 @@ func (s *stepState) packOnStream(ctx context.Context, y []byte, weights []float3
 	return s.out.routedBy(experts), nil
 }
 
-// fetchWeights brings the weights of the sum to the host, which needs them only if experts are missing.
+// fetchWeights copies the weights of the sum from the GPU to the host. The host needs them only if experts are missing.
 func (s *stepState) fetchWeights() error {
 	g := &s.gpu
 	if g.sumWeights.data == nil || s.out.plan.Missing == 0 {
@@ -281,13 +283,13 @@ func (s *stepState) fetchWeights() error {
 	return nil
 }
 
-// packResults queues the packs of a combine: for each source, its rows in the order in which it sent them.
+// packResults queues the packing of a combine. Each source rank's pack holds the results for its rows, in the order in which it sent them.
 func (s *stepState) packResults(y []byte) error {
 	g, in, size := &s.gpu, &s.in, s.form.rowBytes()
 	if err := g.packs.getOnGPU(g.exec.Pool, in.count*size, false); err != nil {
 		return err
 	}
-	if err := g.exec.Reserve(max(in.count, len(s.out.experts)+len(s.form.bias)*s.out.tokens)); err != nil { // for the sum as well
+	if err := g.exec.Reserve(max(in.count, len(s.out.experts)+len(s.form.bias)*s.out.tokens)); err != nil { // reserve enough for the sum too
 		return err
 	}
 	var err error
@@ -341,7 +343,7 @@ func (s *stepState) sumOnGPU(ctx context.Context, y []byte) error {
 	return s.finishOnGPU()
 }
 
-// weightsOnGPU names the weight of each term that sums.sum has listed, if the weights have stayed on the GPU.
+// weightsOnGPU gives each term of the sums the index of its weight, so that the kernel can read weights that have stayed on the GPU.
 func (s *stepState) weightsOnGPU() kernels.Weights {
 	g, o := &s.gpu, &s.out
 	if g.sumWeights.data == nil {

@@ -49,8 +49,8 @@ type Pair interface {
 // Exchange describes one half of a pair on one rank: the part that it sends to each active rank, and how it reads theirs. Every active
 // rank takes part, even if it has nothing to send.
 type Exchange struct {
-	Version uint64 // of the group, for which Sizes were computed; StartCombine ignores it
-	Sizes   []int  // [Size()]: bytes for each rank, multiples of 16; ignored where a rank is not active
+	Version uint64 // the group's version for which Sizes were computed; StartCombine ignores it
+	Sizes   []int  // the bytes for each rank, in multiples of 16; the entry of an inactive rank is ignored
 	// Fill writes the part for rank r: dst has Sizes[r] bytes and is shared memory or the frame to send. It is called
 	// once for each active rank, this one too, before StartPair or StartCombine returns.
 	Fill func(r int, dst []byte)
@@ -58,10 +58,10 @@ type Exchange struct {
 	// is not active. The parts may be shared memory: they are read-only, and valid only during the call. If they change while Take
 	// reads them, it may be called again, and the last call counts.
 	Take func(parts [][]byte)
-	// Digest must be equal on all ranks. Otherwise the group fails permanently on all of them.
+	// Digest must be equal on all ranks. If it differs, the group fails permanently on all ranks.
 	Digest uint64
 
-	fetch func(parts [][]byte) // reads the rows of other hosts before Take (collectives.Blocks.OnAttached)
+	fetch func(parts [][]byte) // starts the reads of rows on other hosts; it runs before Take (collectives.Blocks.OnAttached)
 
 	// With a Buffer from New, a step and its exchangeQueue communicate through these fields.
 	step     *stepState  // plans the half again if the set of ranks changes
@@ -83,7 +83,7 @@ var ErrMoved = errors.New("ep: the group has a new version")
 type RankLost struct {
 	Lost  []int  // the ranks that are gone
 	Epoch uint64 // the version of the group without them
-	Err   error  // the group's own error, if it has one: errors.As finds *pg.RankLost through it
+	Err   error  // the group's own error, if it has one; errors.As finds the *pg.RankLost through it
 }
 
 func (e *RankLost) Error() string {

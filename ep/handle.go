@@ -30,8 +30,8 @@ const (
 	stateDecided         // the outcome is known
 )
 
-// stepState holds everything about one step in flight. A channel has a fixed number of them and reuses them, so that a step allocates
-// nothing. gen changes when the caller releases the step, which makes its Handles stale. It belongs to the channel's goroutine.
+// stepState holds everything about one step in flight. A Buffer has a fixed number of them and reuses them, so that a step allocates
+// nothing. gen changes when the caller releases the step, which makes its Handles stale. It belongs to the goroutine that calls the Buffer.
 //
 // A rank that meets an error must not simply return, because its peers would wait for it. It records the error in localErr, and sends
 // poisoned parts from then on. All ranks then derive the same agreedErr from the headers that they receive.
@@ -42,14 +42,14 @@ type stepState struct {
 	abandoned bool // released before it had an outcome; driveAbandoned finishes it
 	used      bool // Result has returned
 	pair      Pair
-	err       error // an error of the group, which every further call returns
+	err       error // an error from the group, which every further call on the handle returns
 	result    Result
 
-	origin    uint32 // identifies the dispatch that made the routing; equal on all ranks after Recv
+	origin    uint32 // identifies the step in which the routing was first used; equal on all ranks after Recv
 	version   uint64
 	active    route.Ranks // the ranks that took part in the dispatch
-	survivors route.Ranks // those of them that take part in the combine
-	inPlace   route.Ranks // the ranks that read this rank's rows in place, in the current half
+	survivors route.Ranks // the ranks of the dispatch that also take part in the combine
+	inPlace   route.Ranks // the ranks that read rows straight from this rank's memory, in the current half
 	fetched   bool        // fetchDispatch has laid out the received rows
 
 	form resultForm
@@ -59,7 +59,7 @@ type stepState struct {
 	gpu  gpuStep
 
 	disp, comb Exchange
-	raw        [headerBytes]byte // of the header that is being parsed
+	raw        [headerBytes]byte // a private copy of the header that is being parsed
 
 	// agreedErr follows from the headers, so it is the same on all ranks. localErr is this rank's own error, and reason, detailA and
 	// detailB describe it to the others.
@@ -73,7 +73,8 @@ type stepState struct {
 	detailA, detailB uint32
 }
 
-// bind attaches a free stepState to b. SetPlacement also uses it to move a live step to a copy of its Buffer.
+// bind attaches a free stepState to b. SetPlacement also calls it, to attach a step in flight to a copy of the Buffer that keeps the old
+// placement.
 func (s *stepState) bind(b *Buffer) {
 	s.b, s.out.b, s.in.b, s.sums.b = b, b, b, b
 	if len(s.in.sources) == b.size {
@@ -120,7 +121,8 @@ func (s *stepState) setLocalErr(err error, reason Reason, a, b uint32) {
 	}
 }
 
-// rejectArgument is setLocalErr for an argument that has the wrong shape or type, or is in the wrong memory. It ignores other errors.
+// rejectArgument calls setLocalErr if err reports an argument with the wrong shape or type, or in the wrong memory. It ignores other
+// errors.
 func (s *stepState) rejectArgument(err error) {
 	switch e := err.(type) {
 	case *ErrShape:
@@ -132,7 +134,7 @@ func (s *stepState) rejectArgument(err error) {
 	}
 }
 
-// setTakeErr is setLocalErr for an error that was found while reading the parts. resetTake clears it if they are read again.
+// setTakeErr calls setLocalErr for an error that was found while reading the parts. If the parts are read again, resetTake clears it.
 func (s *stepState) setTakeErr(err error, reason Reason, a, b uint32) {
 	if s.localErr == nil {
 		s.setLocalErr(err, reason, a, b)
@@ -165,7 +167,8 @@ func (s *stepState) markPoisoned(h *header) {
 // maxExplanation is how many bytes of a caller's error reach the other ranks.
 const maxExplanation = 400
 
-// explanation is the text that follows the header in this rank's poisoned parts: the error that its caller has given.
+// explanation returns the text that follows the header in this rank's poisoned parts. It is the message of the error that the caller passed
+// to Fail or in Batch.Invalid.
 func (s *stepState) explanation() string {
 	if s.b.private == nil || s.localErr == nil || s.agreedErr != nil || s.reason != ReasonFailed && s.reason != ReasonInput {
 		return ""
@@ -184,7 +187,7 @@ func (s *stepState) putPoison(h *header, dst []byte) {
 	clear(dst[headerBytes+copy(dst[headerBytes:], s.explanation()):])
 }
 
-// outcome is the error of a decided step.
+// outcome returns the error of a decided step, or nil.
 func (s *stepState) outcome() error {
 	if err := s.loss(); err != nil {
 		return err
@@ -226,8 +229,8 @@ func (h Handle) usable() (*stepState, error) {
 // Recv waits until the rows of all ranks have arrived. Its errors include ErrStale, ErrUsed, *RankLost or *ErrRerun (alike on all
 // survivors), and the error of ctx, which aborts a process group.
 //
-// If the step has failed on all ranks, Recv returns *ErrMismatch or *ErrPoisoned. The latter wraps this rank's own error about its
-// input, if it has one. While other steps are in flight, Recv instead returns nil and no rows, and Result returns the error, so that all
+// If the step has failed on all ranks, Recv returns *ErrMismatch or *ErrPoisoned. The latter wraps this rank's own error about its input,
+// if it has one. While other steps are in flight, Recv instead returns nil and no rows, and Result returns the error later. That way all
 // ranks keep the same order of calls.
 func (h Handle) Recv(ctx context.Context) error {
 	s, err := h.usable()
@@ -245,7 +248,7 @@ func (h Handle) Recv(ctx context.Context) error {
 	if s.state != stateDecided && s.b.undecided() > 1 {
 		return nil
 	}
-	// All ranks know that nothing is to be computed.
+	// Every rank knows that the step has failed, so finish it now, without waiting for the caller's results.
 	if err := s.combineWithoutResults(ctx); err != nil {
 		return err
 	}
@@ -255,7 +258,7 @@ func (h Handle) Recv(ctx context.Context) error {
 	return s.outcome()
 }
 
-// receive goes from stateStarted to stateReceived.
+// receive takes the step from stateStarted to stateReceived.
 func (s *stepState) receive(ctx context.Context) error {
 	faultpoint.Hit(faultpoint.EPDispatchWait)
 	if err := s.pair.Dispatched(ctx); err != nil {
@@ -287,7 +290,7 @@ func (s *stepState) combineWithoutResults(ctx context.Context) error {
 	return nil
 }
 
-// combine goes from stateReceived to stateCombining.
+// combine takes the step from stateReceived to stateCombining.
 func (s *stepState) combine(ctx context.Context, y []byte) error {
 	if !s.poisoned() {
 		var err error
@@ -316,7 +319,7 @@ func (s *stepState) combine(ctx context.Context, y []byte) error {
 	return nil
 }
 
-// collect goes from stateCombining to stateDecided.
+// collect takes the step from stateCombining to stateDecided.
 func (s *stepState) collect(ctx context.Context) error {
 	if s.state != stateCombining || s.err != nil {
 		return nil
@@ -337,20 +340,21 @@ func (h Handle) StartCombine(ctx context.Context, y []float32) error {
 	return h.StartCombineTensor(ctx, pg.F32(y), nil)
 }
 
-// StartCombineBF16 is StartCombine for BF16 rows.
+// StartCombineBF16 is like StartCombine, for BF16 rows.
 func (h Handle) StartCombineBF16(ctx context.Context, y []uint16) error {
 	return h.StartCombineTensor(ctx, pg.BF16(y), nil)
 }
 
-// StartCombineTensor is StartCombine for every type of rows. weights is [T, TopK], for the tokens that this rank dispatched,
-// or nil for the weights given at dispatch. In the layout PerRank it must be nil: the experts' ranks apply the weights.
+// StartCombineTensor is like StartCombine, for any row type. weights is [T, TopK], for the tokens that this rank dispatched, or nil for the
+// weights given at dispatch. In the layout PerRank it must be nil: the experts' ranks apply the weights.
 func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []float32) error {
 	_, err := h.StartCombineIfRouted(ctx, y, weights, nil)
 	return err
 }
 
-// StartCombineIfRouted is StartCombineTensor for a caller that names its experts again, as DeepEP's do. If experts is not nil and differs
-// from the [T, TopK] ids that were dispatched, it starts nothing and returns false. With ids on a GPU, this saves a wait for the stream.
+// StartCombineIfRouted is like StartCombineTensor, for a caller that passes its expert ids to the combine again, as in DeepEP's interface.
+// If experts is not nil and differs from the [T, TopK] ids that were dispatched, it starts nothing and returns false. For ids on a GPU,
+// that takes one wait for the stream less than a separate comparison.
 func (h Handle) StartCombineIfRouted(ctx context.Context, y Tensor, weights []float32, experts []int64) (started bool, err error) {
 	s, err := h.usable()
 	if err != nil {
@@ -428,7 +432,7 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 		out = &Output{}
 	}
 	var y []byte
-	if !s.poisoned() { // else nothing will be written
+	if !s.poisoned() { // a failed step writes no output, so its Output need not be valid
 		if y, err = s.checkOutput(out); err != nil {
 			return Report{}, err
 		}
@@ -490,14 +494,15 @@ func (h Handle) Release() {
 	}
 	s.gen++
 	s.abandoned = true
-	if shape := (*ErrShape)(nil); s.b.private != nil && errors.As(s.argumentErr, &shape) { // tell the others why
+	// the caller gave up after an argument was rejected, so send that reason to the other ranks
+	if shape := (*ErrShape)(nil); s.b.private != nil && errors.As(s.argumentErr, &shape) {
 		s.rejectArgument(shape)
 	} else if s.b.private != nil {
 		s.rejectArgument(s.argumentErr)
 	}
 	s.setLocalErr(errReleased, ReasonReleased, 0, 0)
 	if s.state == stateReceived {
-		// The peers are waiting for this half. If it cannot be sent, the next call meets the error again.
+		// The peers are waiting for this combine. If it cannot be sent now, the Buffer's next call tries again and reports the error.
 		_ = s.combine(context.Background(), nil)
 	}
 }
@@ -525,7 +530,7 @@ func (h Handle) ResultRow() (hidden int, dt DType) {
 	return 0, 0
 }
 
-// Tokens is the length of the batch that was dispatched.
+// Tokens returns the number of tokens that this rank dispatched.
 func (h Handle) Tokens() int {
 	if s := h.peek(); s != nil {
 		return s.out.tokens

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// Call order and handle reuse.
+// A handle's calls must come in order, and a released handle is stale even after its memory is reused.
 func TestHandleOrder(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -71,7 +71,7 @@ func TestHandleOrder(t *testing.T) {
 		if h.Rows() != 0 || h.X() != nil || h.Blocks() != nil {
 			t.Error("rows after Release")
 		}
-		g, err := buf.Dispatch(ctx, b.x, b.experts, b.weights) // the same memory
+		g, err := buf.Dispatch(ctx, b.x, b.experts, b.weights) // this step reuses the released handle's memory
 		is("again", err, nil)
 		is("the old handle", h.Recv(ctx), ErrStale)
 		h.Release()
@@ -100,7 +100,7 @@ func TestTooManyLiveHandles(t *testing.T) {
 		if _, err := buf.StartDispatch(ctx, nil, nil, nil); !errors.Is(err, ErrNoBuffer) {
 			t.Errorf("rank %d: %v", buf.rank, err)
 		}
-		for _, i := range []int{1, 0, 2} { // combined in another order, taken in a third
+		for _, i := range []int{1, 0, 2} { // start the combines in a different order than the dispatches
 			y := make([]float32, hs[i].Rows()*3)
 			if err := compute(3)(hs[i], y); err != nil {
 				panic(err)
@@ -152,7 +152,8 @@ func TestResultOutOfOrder(t *testing.T) {
 	})
 }
 
-// pipeline runs steps two at a time, as micro-batches overlap, with Rerun: a pair that fails is repeated whole.
+// pipeline runs steps two at a time, as overlapping micro-batches do, under the policy Rerun. If either step of a pair fails, both are
+// repeated.
 func pipeline(ctx context.Context, buf *Buffer, cfg *Config, n int, in func(rank, step int) batch) []*result {
 	res := make([]*result, n)
 	for i := 0; i < n; i += 2 {
@@ -202,7 +203,7 @@ func pipeline(ctx context.Context, buf *Buffer, cfg *Config, n int, in func(rank
 	return res
 }
 
-// Overlapped steps with a death at each point.
+// Overlapping steps give the right output, at whichever point a rank dies.
 func TestOverlapWithKill(t *testing.T) {
 	const n = 3
 	for _, seq := range []uint64{1, 2, 3, 4} {
@@ -224,7 +225,7 @@ func TestOverlapWithKill(t *testing.T) {
 	}
 }
 
-// Overlapped steps of which one is poisoned: the error comes with its Result, on all alike; the other is not touched.
+// If one of two overlapping steps is poisoned, its Result returns the error on all ranks alike. The other step is not affected.
 func TestOverlapWithPoison(t *testing.T) {
 	cfg := config(t, 6, 2, 3, 4, 3, 1)
 	in := func(rank, step int) batch {
@@ -281,7 +282,7 @@ func TestPolicyFail(t *testing.T) {
 	}
 }
 
-// One snapshot per step: a death in the step does not change what the step's handle routes by.
+// A step keeps the set of ranks that it was routed with, even if a rank dies during the step.
 func TestSnapshotPerStep(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 3, 2)
 	w := newWorld(3, cfg.SlotBytes(3))
@@ -366,7 +367,7 @@ func TestReleaseEarly(t *testing.T) {
 				if err := h.Recv(ctx); !errors.Is(err, ErrStale) {
 					t.Error(err)
 				}
-				if state != "started" { // then they need no further call of ours
+				if state != "started" { // in these states, the other ranks need no further call from this one
 					<-told
 					<-told
 				}
@@ -374,12 +375,12 @@ func TestReleaseEarly(t *testing.T) {
 				r := step(ctx, buf, b)
 				told <- struct{}{}
 				if state == "combining" {
-					wantReport(t, &cfg, buf, b, r) // it had given all that the others needed
+					wantReport(t, &cfg, buf, b, r) // the rank had already sent everything that the others needed
 				} else {
 					wantPoison(t, buf, r.err, 2, ReasonReleased)
 				}
 			}
-			for i := range 6 { // more than there are handles
+			for i := range 6 { // run more steps than there are handles, to show that none has leaked
 				b := randomBatch(8, uint64(buf.rank), uint64(i), &cfg, 4)
 				wantReport(t, &cfg, buf, b, step(ctx, buf, b))
 			}
@@ -497,7 +498,7 @@ func TestWrongShapes(t *testing.T) {
 	})
 }
 
-// Self: a rank that its group does not count as active sends nothing.
+// A rank that its group does not count as active gets ErrSelf, and sends nothing.
 func TestSelfMustBeActive(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -516,7 +517,7 @@ func TestSelfMustBeActive(t *testing.T) {
 	}
 }
 
-// NaN and infinities pass, bit by bit.
+// NaN and infinities are transferred bit for bit.
 func TestNaNAndInfPass(t *testing.T) {
 	cfg := config(t, 2, 1, 4, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -540,7 +541,7 @@ func TestNaNAndInfPass(t *testing.T) {
 	})
 }
 
-// Errors read well.
+// The errors have readable texts.
 func TestErrorTexts(t *testing.T) {
 	for _, c := range []struct {
 		err  error

@@ -8,30 +8,30 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// inbound holds the rows that this rank's experts receive in one step, and their results. It belongs to the step, except for the
-// row descriptions, which describing guards.
+// inbound holds the rows that this rank's experts receive in one step, and their results. Only the step's goroutine uses it, except for the
+// descriptions of the rows, which the mutex describing guards.
 type inbound struct {
 	b       *Buffer
 	gpu     *gpuStep
 	form    *resultForm
-	sources []source // [ranks]
-	entries []entry  // by source
+	sources []source // by rank
+	entries []entry  // the entries of all sources, in rank order
 	pos     []int32  // the row of each entry
 	moves   []ranges.Range
-	firsts  []ranges.Range // scratch of fetch
+	firsts  []ranges.Range // scratch for fetch: the first row that each remote token goes to
 	repeats []ranges.Range
 	spans   []span
-	next    []int32 // [residents] scratch: the next free row
-	spanOf  []int32 // [residents] scratch: the last span
+	next    []int32 // scratch, for each local expert: its next free row
+	spanOf  []int32 // scratch, for each local expert: the index of its last span
 
-	rows   int // with padding
-	count  int // without padding
+	rows   int // the number of received rows, including padding
+	count  int // the number of received rows, without padding
 	counts []int32
 	blocks []Block
 
 	x, y    rowMemory
 	table   table
-	results *rowMemory // x or y, from StartCombine on
+	results *rowMemory // the memory that holds the results, which is x or y; set by StartCombine
 
 	// The description of each row is made only if a caller asks for it, which several goroutines may do at once.
 	describing sync.Mutex
@@ -41,21 +41,21 @@ type inbound struct {
 	rowTok     []int32
 	rowChoice  []int32
 	topK       []int32
-	listed     []int32 // the rows that are not -1 in the description by expert
+	listed     []int32 // the rows whose description is currently not -1, so that blank needs to reset only those
 }
 
 // source describes the rows that one rank has sent.
 type source struct {
-	mem    []byte // its rows; valid during Take only
-	pack   []byte // on a GPU: its rows there; mem has the reference to them
+	mem    []byte // the rank's rows; valid only during Take
+	pack   []byte // on a GPU: this rank's copy of the sender's pack; mem then holds the reference to it
 	held   int    // number of rows in mem
-	shared bool   // mem is the sender's whole batch, in its shared memory, rather than the rows in its part
-	remote bool   // shared, but on another host: they are fetched, and mem is nil
-	rows   int    // number of received rows that come from it
-	lost   bool   // lost since the Routing was made: its rows keep their positions as padding
+	shared bool   // mem is the sender's whole batch in its shared memory, rather than a copy of the rows in its part
+	remote bool   // the rows are in the memory of a sender on another host; they must be fetched, and mem is nil
+	rows   int    // the number of received rows that come from this source
+	lost   bool   // the rank has been lost since the Routing was made, and its rows keep their positions as padding
 
 	entries, moves, spans interval
-	repeats               interval // remote: copies of the tokens that go to several experts here
+	repeats               interval // for a remote source: the local copies that duplicate a token which goes to several of this rank's experts
 }
 
 type interval struct{ from, to int }
@@ -86,7 +86,7 @@ func (in *inbound) padLostRank(rank int, sent []entry) {
 	}
 }
 
-// arrange counts the rows of each local expert and gives every one its block.
+// arrange counts the rows of each local expert, and assigns each expert its block of rows.
 func (in *inbound) arrange() *ErrOverflow {
 	b := in.b
 	in.counts = grow(in.counts, len(b.residents))
@@ -121,8 +121,8 @@ func (in *inbound) arrange() *ErrOverflow {
 	return nil
 }
 
-// assignRows gives every entry its row. For each source it lists the ranges that gather the rows, in the order of its tokens, and the
-// spans in which the source will find the results.
+// assignRows assigns a received row to every entry. For each source it also lists two things: the ranges that copy its tokens to those
+// rows, and the spans in which it will find the results.
 func (in *inbound) assignRows() {
 	in.pos, in.moves, in.repeats, in.spans = grow(in.pos, len(in.entries)), in.moves[:0], in.repeats[:0], in.spans[:0]
 	in.spanOf = grow(in.spanOf, len(in.counts))
@@ -162,7 +162,8 @@ func (in *inbound) assignRows() {
 	}
 }
 
-// nextExpertRow returns the next free row of an entry's expert, and adds it to the spans of its source, which start at first.
+// nextExpertRow returns the next free row of an entry's expert. It adds that row to the spans of the entry's source, which start at index
+// first.
 func (in *inbound) nextExpertRow(e entry, first int) int32 {
 	l := in.b.local[e.exp]
 	row := in.next[l]
@@ -175,7 +176,7 @@ func (in *inbound) nextExpertRow(e entry, first int) int32 {
 	return row
 }
 
-// commit makes the rows of a tensor usable. The padding of the layout Padded takes no memory.
+// commit gives the rows of a tensor physical memory. In the layout Padded it skips the padding, which then takes no memory.
 func (in *inbound) commit(m *rowMemory, offset, rowBytes int) error {
 	if in.b.cfg.Layout != Padded {
 		return m.commit(offset, in.rows*rowBytes)
@@ -200,7 +201,7 @@ func (in *inbound) reserve(rows int) error {
 	return in.x.get(in.b.mem.own, blocks.Received, n)
 }
 
-// allocate makes the memory for the received rows.
+// allocate allocates the memory for the received rows.
 func (in *inbound) allocate() error {
 	f := &in.b.format
 	if err := in.reserve(in.rows); err != nil {
@@ -218,7 +219,8 @@ func (in *inbound) allocate() error {
 	return nil
 }
 
-// fetch has each token of the remote sources read once, into the first row that needs it, and lists the other rows in repeats.
+// fetch starts the reads from the remote sources. Each token is read only once, into the first row that needs it. The other rows that need
+// it are listed in repeats.
 func (in *inbound) fetch() {
 	f := &in.b.format
 	for r := range in.sources {
@@ -241,7 +243,7 @@ func (in *inbound) fetch() {
 	}
 }
 
-// gather copies the rows that are not in their places yet.
+// gather copies the received rows that are not in their final positions yet.
 func (in *inbound) gather() {
 	f := &in.b.format
 	for r := range in.sources {
@@ -263,7 +265,7 @@ func (in *inbound) gather() {
 	}
 }
 
-// output returns the memory that experts write into, and makes it on the first call.
+// output returns the memory into which the experts write their results. The first call allocates it.
 func (in *inbound) output() ([]byte, error) {
 	if in.y.data != nil || in.rows == 0 {
 		return in.y.data, nil
@@ -308,7 +310,7 @@ func (in *inbound) keep(y []byte) error {
 	return nil
 }
 
-// describe lists the expert, source and token of each row, or in the layout PerRank its choices.
+// describe computes the expert, source and token of each row. In the layout PerRank it computes each row's choices in place of one expert.
 func (in *inbound) describe() {
 	in.describing.Lock()
 	defer in.describing.Unlock()
@@ -342,8 +344,8 @@ func (in *inbound) describe() {
 	}
 }
 
-// blank sets the description of all rows to -1, for a layout by expert. The layout Padded is mostly padding, which stays -1 from
-// step to step.
+// blank resets the description of all rows to -1, in any layout but PerRank. If the last step described few of the rows, as is usual
+// in the layout Padded, it resets only those.
 func (in *inbound) blank() {
 	mostlyBlank := len(in.rowExp) == in.rows && len(in.listed) < in.rows/8
 	for _, list := range [...]*[]int32{&in.rowSrc, &in.rowTok, &in.rowExp, &in.rowChoice} {
@@ -364,7 +366,7 @@ func fillMinusOne(s []int32, n int) []int32 {
 	if n > 0 {
 		s[0] = -1
 	}
-	for i := 1; i < n; i *= 2 { // the layout Padded has many rows, and copy is vectorised
+	for i := 1; i < n; i *= 2 { // doubling with copy is much faster than a loop over the many rows of the layout Padded
 		copy(s[i:], s[:i])
 	}
 	return s

@@ -29,9 +29,9 @@ func newInheritance(b *Buffer, from inherited) *inheritance {
 	return l
 }
 
-// Attach sets the bytes that Attached returns, here and on a replacement whose New finds this Buffer. It is for what a program
-// knows of the Buffer beyond its Config, such as the placements of derived Buffers. All ranks attach the same bytes between the same
-// two Boundaries. They count towards pg.MaxAttach. On a Buffer from Open it does nothing.
+// Attach sets the bytes that Attached returns, both on this rank and on a replacement that later takes over this Buffer. Use it for state
+// that a replacement needs beyond the Config, such as the placements of derived Buffers. All ranks must attach the same bytes between the
+// same two Boundaries. The bytes count towards pg.MaxAttach. On a Buffer from Open, Attach does nothing.
 func (b *Buffer) Attach(state []byte) {
 	if b.inheritance != nil {
 		state = slices.Clone(state)
@@ -39,7 +39,8 @@ func (b *Buffer) Attach(state []byte) {
 	}
 }
 
-// Attached returns the bytes of the last Attach. On a replacement these are at first the bytes of the other ranks.
+// Attached returns the bytes of the last Attach. Until a replacement calls Attach itself, it gets the bytes that the other ranks had
+// attached.
 func (b *Buffer) Attached() []byte {
 	if b.inheritance == nil {
 		return nil
@@ -110,7 +111,8 @@ func inherit(state []byte, cfg *Config, g *pg.Group) (inherited, error) {
 			return x, &ErrMismatch{Rank: g.Rank(), Field: mine[i].name, Theirs: mine[i].value, Want: theirs}
 		}
 	}
-	if cfg.Placement == nil && x.placement.Ranks == g.Size() { // if the group has grown, the members set a new placement too
+	// if the group has grown, the inherited placement is outdated, and the members are about to set a new one too
+	if cfg.Placement == nil && x.placement.Ranks == g.Size() {
 		cfg.Placement = x.placement
 	}
 	return x, nil
@@ -124,6 +126,6 @@ func (b *Buffer) leaveIfOutdated(mismatch *ErrMismatch) {
 		return
 	}
 	b.private.err = fmt.Errorf("%w: this replacement has left the buffer; leave Config.Placement nil and set Replicas to take the present placement", mismatch)
-	_, _ = b.private.dispatch.port.Quit(context.Background()) // it waits for no other rank
+	_, _ = b.private.dispatch.port.Quit(context.Background()) // Quit does not wait for other ranks, so it needs no deadline
 	_, _ = b.private.combine.port.Quit(context.Background())
 }

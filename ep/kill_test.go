@@ -23,7 +23,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// newArgs are those of a rank with a Buffer from New.
+// newArgs are the arguments of a rank process that uses a Buffer from New.
 type newArgs struct {
 	Rank, Size  int
 	Dir, Listen string
@@ -31,9 +31,9 @@ type newArgs struct {
 	Rejoin      bool
 	Config      Config
 	Tokens      int
-	Steps       int    // at least
-	Epoch       uint64 // it goes on until it has completed a step in this epoch
-	Point       string // it dies there, the fifth time
+	Steps       int    // the least number of steps to run
+	Epoch       uint64 // the rank continues until it has completed a step in this epoch
+	Point       string // the fault point at which the rank dies, when it reaches it for the fifth time
 }
 
 func (a newArgs) start(t *testing.T, opts ...harness.Option) *harness.Proc {
@@ -60,7 +60,7 @@ func newProgram(args []string, out io.Writer) error {
 		}
 		a.Config.Device = a.Rank % len(gpu.Devices())
 	}
-	faultpoint.InlineBytes = 256 // other hosts read the rows
+	faultpoint.InlineBytes = 256 // a low limit makes other hosts read the rows
 	w, err := pg.Join(ctx, pg.Config{Rank: a.Rank, Size: a.Size, Store: st, Links: a.Links, Listen: a.Listen, Rejoin: a.Rejoin})
 	if err != nil {
 		return err
@@ -104,7 +104,7 @@ func spread(t *testing.T, cfg Config, ranks int) Config {
 	return cfg
 }
 
-// survivorsAgree waits for the ranks to end, and wants the same outcome of each step from all that ran it. It returns them.
+// survivorsAgree waits for the ranks to end, and checks that all ranks that ran a step report the same outcome. It returns the outcomes.
 func survivorsAgree(t *testing.T, ps []*harness.Proc) string {
 	outcomes, all := map[string]string{}, ""
 	for _, p := range ps {
@@ -122,7 +122,7 @@ func survivorsAgree(t *testing.T, ps []*harness.Proc) string {
 	return all
 }
 
-// killAndReplace runs four ranks, on so many network namespaces. Rank 0 is killed and replaced.
+// killAndReplace runs four ranks in the given number of network namespaces. Rank 0 is killed and replaced.
 func killAndReplace(t *testing.T, a newArgs, namespaces int) {
 	a.Size, a.Dir, a.Epoch, a.Config = 4, t.TempDir(), 3, spread(t, a.Config, 4)
 	var hosts []*harness.Host

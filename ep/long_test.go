@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 )
 
-// With a quarter of the tokens of the test below, because the simulated GPUs take host memory.
+// This test has only a quarter of the tokens of the one below, because the simulated GPUs use host memory.
 func TestGPURealSizeThroughKillAndReplacement(t *testing.T) {
 	gputest.Use(t)
 	if race.Enabled {
@@ -24,7 +24,7 @@ func TestGPURealSizeThroughKillAndReplacement(t *testing.T) {
 	}
 }
 
-// At DeepSeek-V3's shape, with default settings.
+// A rank is killed and replaced at DeepSeek-V3's shape, with default settings.
 func TestRealSizeThroughKillAndReplacement(t *testing.T) {
 	if race.Enabled {
 		t.Skip("the reference is too slow under the race detector")

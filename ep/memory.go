@@ -10,13 +10,15 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
-// sharedMemory is where a Buffer keeps rows. Its fields are nil over a Group that is not a process group.
+// sharedMemory holds the allocators from which a Buffer takes memory for rows. Its fields are nil if the Group is the caller's own
+// implementation.
 type sharedMemory struct {
 	dispatch, combine *collectives.Blocks // for the rows that peers read in each half
-	own               *collectives.Blocks // received rows and sums; nil: they are on the Go heap
+	own               *collectives.Blocks // for received rows and sums; if nil, those are on the Go heap
 }
 
-// rowMemory holds rows from get to put: a block of shared memory, or private memory that is kept for the next step.
+// rowMemory is memory for rows, which is valid from a call of get until put. It is either a block of shared memory, or private memory that
+// is kept for the next step.
 type rowMemory struct {
 	data    []byte
 	block   *blocks.Block
@@ -24,9 +26,9 @@ type rowMemory struct {
 	private []uint64
 	owners  *atomic.Int32 // reference count after share; the last owner frees the block
 
-	onGPU   *executor.Pool // not nil: data is a block of it, with its whole capacity
-	stream  uintptr        // on which the caller uses it
-	exposed bool           // the caller has access to it, so its stream may still use it after put
+	onGPU   *executor.Pool // set if data is GPU memory: the pool that it came from; data's capacity is the whole allocation
+	stream  uintptr        // the CUDA stream on which the caller uses the memory
+	exposed bool           // the caller has been given the memory, so its stream may still use it after put
 }
 
 // get sets data to n uninitialised bytes, in private memory if from is nil. Shared memory must be committed before it is used.
@@ -45,7 +47,7 @@ func (m *rowMemory) get(from *collectives.Blocks, use blocks.Use, n int) (err er
 	return err
 }
 
-// getOnGPU makes data n bytes of GPU memory with undefined contents.
+// getOnGPU sets data to n bytes of GPU memory with undefined contents.
 func (m *rowMemory) getOnGPU(pool *executor.Pool, n int, shown bool) (err error) {
 	m.put()
 	if m.data, err = pool.Alloc(n); m.data != nil {
@@ -55,7 +57,7 @@ func (m *rowMemory) getOnGPU(pool *executor.Pool, n int, shown bool) (err error)
 	return err
 }
 
-// commit makes n bytes from off on usable.
+// commit gives the n bytes at offset off physical memory, so that they can be used.
 func (m *rowMemory) commit(off, n int) error {
 	if m.block == nil {
 		return nil
@@ -63,7 +65,7 @@ func (m *rowMemory) commit(off, n int) error {
 	return m.block.Commit(off, n)
 }
 
-// alloc is get and commit.
+// alloc calls get, and commits all of the memory.
 func (m *rowMemory) alloc(from *collectives.Blocks, use blocks.Use, n int) error {
 	if err := m.get(from, use, n); err != nil {
 		return err
@@ -97,12 +99,12 @@ func (m *rowMemory) share() (put func()) {
 	return other.put
 }
 
-// startsAt reports whether b is this memory, or its beginning.
+// startsAt reports whether b starts at the first byte of this memory.
 func (m *rowMemory) startsAt(b []byte) bool {
 	return len(b) > 0 && len(m.data) > 0 && &b[0] == &m.data[0]
 }
 
-// outOfMemory reports whether the host, or the cap on shared memory, had no room.
+// outOfMemory reports whether err means that the host had no memory, or that the limit on shared memory was reached.
 func outOfMemory(err error) bool {
 	return err != nil && (errors.Is(err, host.ErrNoMemory) || errors.As(err, new(*collectives.ErrNoRoom)))
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// sharedBytes is the memory that the segments of this process's worlds really take.
+// sharedBytes returns the physical memory that the shared segments of this process's worlds use.
 func sharedBytes() (n int) {
 	fds, _ := filepath.Glob("/proc/self/fd/*")
 	for _, fd := range fds {
@@ -27,7 +27,7 @@ func sharedBytes() (n int) {
 
 func nothing(Handle, []float32) error { return nil }
 
-// toOneRank is a batch of zeros whose choices are all among the first experts.
+// toOneRank returns a batch of zeros that chooses only the first experts, which are all on one rank.
 func toOneRank(c *Config, tokens int) batch {
 	b := batch{x: make([]float32, tokens*c.Hidden), weights: make([]float32, tokens*c.TopK)}
 	for i := range b.weights {
@@ -36,7 +36,8 @@ func toOneRank(c *Config, tokens int) batch {
 	return b
 }
 
-// At DeepSeek-V3's shape and with default settings, memory follows the rows, also if all go to one rank, and Close returns it.
+// At DeepSeek-V3's shape and with default settings, memory use is proportional to the rows, even if all go to one rank. Close returns that
+// memory.
 func TestMemoryFollowsRows(t *testing.T) {
 	const tokens, ranks = 32, 2
 	for _, name := range []string{"New", "New/Padded", "Open"} {
@@ -46,7 +47,7 @@ func TestMemoryFollowsRows(t *testing.T) {
 				cfg.Layout = Padded
 			}
 			onRanks(t, ranks, pg.Config{}, func(ctx context.Context, w *pg.World) (err error) {
-				measure := func() int { // the collector may free the segments of earlier tests meanwhile, which only lowers it
+				measure := func() int { // the garbage collector may free the segments of earlier tests meanwhile, but that only lowers the result
 					_, _ = w.Barrier(ctx)
 					defer func() { _, _ = w.Barrier(ctx) }()
 					return sharedBytes()
@@ -90,11 +91,12 @@ func TestRunningOutOfMemoryFailsTheStepOnAll(t *testing.T) {
 		pc.ArenaBytes = 16 << 20
 		cfg := Config{Experts: 16, TopK: 8, Hidden: 1024, Placement: mustPlace(t, 16, 2, 1)}
 		withBuffer(t, 2, pc, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
-			// Rank 1 sends to rank 0, where the results, or the received rows, do not fit; or its own copy does not.
+			// Rank 1 sends to rank 0. Depending on the size, memory runs out for rank 0's results, for its received rows, or for rank 1's
+			// own copy.
 			for _, c := range []struct{ tokens, rank int }{{130, 0}, {250, 0}, {500, 0}, {4000, 1}} {
 				b := toOneRank(&cfg, c.tokens*w.Rank())
 				_, err := Step(ctx, buf, b.x, b.experts, b.weights, nothing, &Output{Y: b.x})
-				if c.tokens == 130 { // it fits: nothing is copied, for another host either
+				if c.tokens == 130 { // this size fits, because the rows are not copied again, even for another host
 					if err != nil {
 						return err
 					}

@@ -20,8 +20,8 @@ type batch struct {
 
 func (b batch) tokens(hidden int) int { return len(b.x) / hidden }
 
-// randomBatch makes a batch that no two (seed, rank, step) share. Some choices are -1 (with a NaN as weight), some
-// experts come twice.
+// randomBatch returns a batch that is different for each seed, rank and step. Some choices are -1 with a NaN as their weight, and some
+// tokens name an expert twice.
 func randomBatch(seed, rank, step uint64, c *Config, tokens int) batch {
 	r := rand.New(rand.NewPCG(seed, rank<<32|step))
 	b := batch{x: make([]float32, tokens*c.Hidden), experts: make([]int32, tokens*c.TopK), weights: make([]float32, tokens*c.TopK)}
@@ -38,7 +38,7 @@ func randomBatch(seed, rank, step uint64, c *Config, tokens int) batch {
 	return b
 }
 
-// expert is what expert e makes of a row: every element of the output depends on the whole row, in a fixed order.
+// expert computes the output of expert e for a row. Every output element depends on the whole row, in a fixed order.
 //
 //go:noinline
 func expert(e int, x, y []float32) {
@@ -66,7 +66,7 @@ func compute(hidden int) func(h Handle, y []float32) error {
 	}
 }
 
-// oracle is the layer in one process: no ranks, no placement, a loop.
+// oracle computes the layer with a plain loop in one process, without ranks or a placement.
 func oracle(c *Config, b batch, lost []int) (out []float32, missing []uint8, mass []float32) {
 	tokens := b.tokens(c.Hidden)
 	out, missing, mass = make([]float32, len(b.x)), make([]uint8, tokens), make([]float32, tokens)
@@ -117,7 +117,7 @@ func sameBits(a, b []float32) error {
 	return nil
 }
 
-// result of one step on one rank.
+// result is the result of one step on one rank.
 type result struct {
 	out     []float32
 	missing []uint8
@@ -178,8 +178,8 @@ func mustPlace(t testing.TB, experts, ranks, replicas int) *route.Placement {
 	return p
 }
 
-// steps runs n steps on all ranks of w with the batches of in, and returns [step][rank] what came out; a killed rank's
-// entries from its death on are nil.
+// steps runs n steps on all ranks of w, with the batches that in supplies. It returns the results by step and rank. A killed rank's results
+// are nil from its death on.
 func (w *world) steps(t tester, cfg Config, n int, in func(rank, step int) batch) [][]*result {
 	res := make([][]*result, n)
 	for i := range res {

@@ -9,14 +9,14 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// New makes a Buffer for the ranks of g, which is any process group (of a World w it is w.Group). All active ranks of g call
-// it with equal configurations, and in the same order if they make several. A replacement makes the same calls and gets the
-// Buffers that the others have. Nothing needs a size: memory follows the rows that each step really moves.
+// New makes a Buffer for the ranks of g, which may be any process group; for a World w, pass w.Group. All active ranks of g call it with
+// equal configurations, and in the same order if they make several. A replacement makes the same calls, and thereby joins the others'
+// Buffers. No size needs to be configured, because memory is allocated for the rows that each step really moves.
 //
-// The Buffer communicates in private groups with g's timeout, so operations of g may run between dispatch and combine. It
-// differs from one made by Open in these ways:
+// The Buffer communicates in private groups with g's timeout, so operations of g may run between dispatch and combine. It differs from one
+// made by Open in these ways:
 //
-//   - A loss is reported only by Result, Fail or Step, at the same call on all survivors, and for each step by itself. A
+//   - A loss is reported only by Result, Fail or Step, at the same call on all survivors, and separately for each step. A
 //     dispatch that a loss interrupts is redone over the live replicas, without an error.
 //   - Tokens of the wrong type, and an Output of Step that does not fit, fail the step on all ranks.
 //   - The policy Continue is available.
@@ -64,12 +64,12 @@ func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
 
 // privateGroup is the Group of a Buffer from New. Dispatches run in one process group and combines in another, and each half is decided
 // separately. Survivors therefore agree on whether a dispatch has happened, and a combine can be repeated alone. With two groups, ranks
-// need not agree on how the halves of overlapping steps interleave. It belongs to the channel's goroutine.
+// need not agree on how the halves of overlapping steps interleave. It belongs to the goroutine that calls the Buffer.
 type privateGroup struct {
 	parent            *pg.Group
 	dispatch, combine exchangeQueue
 	freePairs         []*privatePair
-	err               error // permanent failure
+	err               error // the error with which the groups have failed permanently, or nil
 }
 
 func (p *privateGroup) Rank() int                     { return p.parent.Rank() }
@@ -110,14 +110,15 @@ func (p *privateGroup) fail(err error) error {
 
 // close takes this rank out of both groups, calls release once they no longer touch the memory of its steps, and frees that memory.
 //
-// Quit only notifies the other ranks. The view changes if one of them continues, or after five seconds. With a view change for every
-// close, a large world that closes a Buffer rank by rank would pass more views than a new group can catch up with.
+// Quit only notifies the other ranks. It causes a view change only if one of them keeps using the group, or after five seconds. If every
+// close changed the view, a large world whose ranks close a Buffer one by one would go through more views than pg keeps, and a group that
+// is created meanwhile would fail.
 func (p *privateGroup) close(ctx context.Context, release func()) error {
-	ctx = context.WithoutCancel(ctx) // Quit waits for no other rank
+	ctx = context.WithoutCancel(ctx) // Quit does not wait for other ranks, so it should finish even if ctx has ended
 	dispatching, first := p.dispatch.port.Quit(ctx)
 	combining, second := p.combine.port.Quit(ctx)
 	release()
-	if dispatching || combining { // peers may still read those rows, so Drain must not wait for them
+	if dispatching || combining { // operations were abandoned and peers may never finish reading their rows, so Drain must not wait for that
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithCancel(ctx)
 		cancel()
@@ -161,5 +162,5 @@ func (q *privatePair) Combined(ctx context.Context) (Result, error) {
 	return q.combine.result, nil
 }
 
-// Abandon has nothing to do: a pair ends early only when the groups have failed.
+// Abandon implements Pair. It has nothing to do, because a pair ends early only when the groups have failed.
 func (q *privatePair) Abandon() {}

@@ -48,7 +48,8 @@ func TestLayoutsAndTypes(t *testing.T) {
 	})
 }
 
-// Rows above the inline size are read by the other hosts. With more choices than ranks, most tokens go to several experts of one.
+// Rows above the inline size are read by the other hosts. Each token has more choices than there are ranks, so most tokens go to several
+// experts of one rank.
 func TestLargeRowsBetweenHosts(t *testing.T) {
 	onRanks(t, 3, pg.Config{Links: "tcp"}, func(ctx context.Context, w *pg.World) error {
 		for i := range 8 {
@@ -135,7 +136,7 @@ func TestWeightsAtCombineAndResultsInPlace(t *testing.T) {
 	})
 }
 
-// A mistake of one rank fails that step on all ranks, with its reason, and leaves them in step.
+// A mistake of one rank fails that step on all ranks, with that rank's reason. The next step works.
 func TestMistakesFailTheStepOnAll(t *testing.T) {
 	cfg := small(t, 2, 1, Rerun)
 	withBuffer(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
@@ -258,7 +259,7 @@ func TestRoutingIsReusedUntilItIsStale(t *testing.T) {
 	})
 }
 
-// The last rank goes before its dispatch, or between dispatch and combine, while the survivors run a collective there.
+// The last rank is lost before its dispatch, or between dispatch and combine. The survivors run a collective between the two halves.
 func TestPoliciesWithACollectiveInBetween(t *testing.T) {
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		for i := range 3*2 + 2 {
@@ -293,7 +294,8 @@ func TestPoliciesWithACollectiveInBetween(t *testing.T) {
 				switch fails := cfg.Policy == Fail || cfg.Policy == Rerun && late; {
 				case fails && (!errors.As(err, &lost) || !slices.Equal(lost.Lost, []int{2}) || errors.As(err, new(*ErrRerun)) != (cfg.Policy == Rerun)):
 					return fmt.Errorf("case %d: %v, want the loss of rank 2", i, err)
-				case !fails && (err != nil || rep.Active != route.All(2) || (rep.Tainted > 0) != (late && w.Rank() == 0)): // rank 1 holds what rank 2 does
+				// rank 1 holds replicas of all of rank 2's experts
+				case !fails && (err != nil || rep.Active != route.All(2) || (rep.Tainted > 0) != (late && w.Rank() == 0)):
 					return fmt.Errorf("case %d: %+v, %v", i, rep, err)
 				}
 				if rep, err = checkedStep(ctx, buf, b); err != nil || rep.Tainted > 0 || rep.Reruns > 0 {
@@ -305,7 +307,7 @@ func TestPoliciesWithACollectiveInBetween(t *testing.T) {
 	})
 }
 
-// Three steps are under way when a rank goes, and the survivors interleave their calls differently.
+// Three steps are in flight when a rank is lost, and the survivors interleave their calls differently.
 func TestOverlappingStepsContinue(t *testing.T) {
 	cfg := small(t, 3, 1, Continue)
 	withBuffer(t, 3, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) (err error) {
@@ -376,7 +378,7 @@ func TestNewOnASubgroupAndBadConfigurations(t *testing.T) {
 			return fmt.Errorf("different configurations: %v", err)
 		}
 		other = cfg
-		other.Layout = Layout(2 * g.Rank()) // Padded without MaxTokens
+		other.Layout = Layout(2 * g.Rank()) // rank 1 gets Padded without MaxTokens, which is invalid
 		if _, err := New(ctx, g, other); err == nil || errors.As(err, new(*ErrPoisoned)) != (g.Rank() == 0) {
 			return fmt.Errorf("an invalid configuration on rank 1: %v", err)
 		}
@@ -396,7 +398,7 @@ func TestNewOnASubgroupAndBadConfigurations(t *testing.T) {
 	require.ErrorContains(t, err, "needs a Buffer from New")
 }
 
-// wrapped hides that a Group is a process group, as a caller's own decorator does.
+// wrapped hides that a Group is a process group, as a caller's own wrapper type would.
 type wrapped struct{ Group }
 
 func TestOneRankWrapsItsGroup(t *testing.T) {
@@ -442,7 +444,7 @@ func TestStepOverNewDoesNotAllocate(t *testing.T) {
 	})
 }
 
-// Whatever a part that refers to shared memory says, reading it stays in bounds, and the next step works.
+// FuzzSharedParts corrupts a part that refers to shared memory. Reading it must stay in bounds, and the next step must work.
 func FuzzSharedParts(f *testing.F) {
 	w, err := pg.Join(f.Context(), pg.Config{Size: 1, Store: rendezvous.NewMem(), ArenaBytes: 16 << 20})
 	require.NoError(f, err)

@@ -14,10 +14,10 @@ type outbound struct {
 	gpu      *gpuStep
 	tokens   int
 	experts  []int32
-	weights  []float32 // as the caller gave them
+	weights  []float32 // the weights as the caller passed them
 	weighted bool      // weights has been set
 	reused   *Routing
-	earlier  route.Table // for the ranks of reused, if some of them are lost
+	earlier  route.Table // the routing table of the step whose Routing is reused; needed only if some of its ranks have been lost since
 	plan     route.Plan
 	skip     []uint8 // CombineOptions.Skip
 
@@ -25,7 +25,7 @@ type outbound struct {
 	rows table
 
 	effective  []float32 // the weights after renormalisation
-	dispatched []float32 // [tokens] for PerRank with Renormalise: the sum of the weights whose experts were live at dispatch
+	dispatched []float32 // for each token, the sum of the weights whose experts were live at dispatch; used only for PerRank with Renormalise
 }
 
 // stage copies a validated batch, so that the caller can reuse its memory while peers read the tokens.
@@ -63,7 +63,8 @@ func (o *outbound) stage(in *Batch, tokens int) error {
 	return nil
 }
 
-// route computes the routing of the batch. With an error it also returns the reason and two details, which are sent to the other ranks.
+// route computes where each entry of the batch goes. If it fails, it also returns the Reason and the two details that the other ranks are
+// told.
 func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 	c := &o.b.cfg
 	table, lost := &o.b.table, route.Ranks{}
@@ -73,7 +74,7 @@ func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 		if r.placement != o.b.plDigest || !joined.Empty() || !lost.Empty() && (c.Policy != Continue || r.policy != Continue) {
 			return ReasonStaleRouting, 0, 0, ErrStaleRouting
 		}
-		if !lost.Empty() { // other replicas do not expect the rows of the lost ranks
+		if !lost.Empty() { // rows for a lost rank are dropped rather than rerouted, because a reused Routing fixes what every other rank receives
 			table = &o.earlier
 			table.Reset(c.Placement, r.active, o.b.rank)
 		}
@@ -138,12 +139,12 @@ func (o *outbound) markLost(ranks route.Ranks) {
 	}
 }
 
-// routedBy reports whether ids is nil or has the experts of the batch.
+// routedBy reports whether ids is nil, or equals the expert ids that were dispatched.
 func (o *outbound) routedBy(ids []int64) bool {
 	return ids == nil || slices.EqualFunc(ids, o.experts, func(a int64, b int32) bool { return a == int64(b) })
 }
 
-// expected is the number of rows that come back from a rank.
+// expected returns the number of result rows that must come back from a rank.
 func (o *outbound) expected(rank int) int {
 	if o.b.cfg.Layout == PerRank {
 		return o.plan.TokenCount(rank)
@@ -159,8 +160,8 @@ func (o *outbound) putEntries(dst []byte, rank int) {
 	}
 }
 
-// putRows writes each token that goes to a rank once, tensor by tensor, and returns the number of bytes. It leaves out the
-// tensors that are on a GPU.
+// putRows writes the tokens that go to a rank, each only once, and returns the number of bytes. It writes one tensor after the other, and
+// leaves out those that are on a GPU.
 func (o *outbound) putRows(dst []byte, rank int) (at int) {
 	for i, size := range o.b.format {
 		if size == 0 || o.b.cfg.GPU && i != tensorWeights {

@@ -11,20 +11,20 @@ type Output struct {
 	Y        []float32 // [T, Hidden], for F32
 	YBF16    []uint16  // [T, Hidden], for BF16
 	Missing  []uint8   // [T] number of the token's experts that did not contribute, capped at 255
-	LostMass []float32 // [T] sum of their weights
+	LostMass []float32 // [T] the sum of the weights of each token's missing experts
 
 	YTensor        Tensor  // [T, Hidden] of Config.DType
 	MissingExperts []int32 // [T, TopK] the id of each choice whose expert did not contribute, and -1 for the others
 }
 
-// Report says what a step did. Epoch, Seq and Active are the same on all ranks.
+// Report describes a completed step. Epoch, Seq and Active are the same on all ranks.
 type Report struct {
 	Epoch   uint64      // version of the group
 	Seq     uint64      // number of the operation in the group
 	Active  route.Ranks // the ranks whose experts contributed
-	Tokens  int         // T
-	Rows    int         // received and computed here, without padding
-	Tainted int         // tokens of this rank that miss an expert
+	Tokens  int         // the number of tokens that this rank dispatched
+	Rows    int         // the number of rows that this rank received and computed, without padding
+	Tainted int         // the number of this rank's tokens that miss an expert
 	Reruns  int         // how often Step repeated the step because ranks were lost
 }
 
@@ -59,7 +59,7 @@ func (out *Output) check(f *resultForm, tokens, topK int) ([]byte, error) {
 	return y, nil
 }
 
-// checkOutput is Output.check for the step, and also checks in which memory out is.
+// checkOutput calls Output.check with the step's shape. It also checks that out is in the right kind of memory.
 func (s *stepState) checkOutput(out *Output) ([]byte, error) {
 	y, err := out.check(&s.form, s.out.tokens, s.b.cfg.TopK)
 	if err == nil && gpu.Loaded() {
@@ -68,7 +68,7 @@ func (s *stepState) checkOutput(out *Output) ([]byte, error) {
 	return y, err
 }
 
-// write fills out after the outcome is known; y is its memory for the sums. It returns how many tokens miss an expert.
+// write fills out once the step has succeeded. y is the slice of out that receives the sums. It returns how many tokens miss an expert.
 func (s *stepState) write(out *Output, y []byte) (tainted int) {
 	if !s.sums.direct {
 		vec.Move(y, s.sums.staged.data, len(y))

@@ -25,7 +25,8 @@ func (b *Buffer) flags() uint8 {
 	return flagReads
 }
 
-// noteReader records whether a rank can read rows in place. A rank whose caller has wrapped its Group cannot.
+// noteReader records whether a rank can read rows straight from this rank's memory. It cannot if its program has wrapped the Group in a
+// type of its own, which hides the shared memory.
 func (b *Buffer) noteReader(r int, h *header) {
 	if h.flags&flagReads != 0 {
 		b.inPlaceReaders.Add(r)
@@ -34,7 +35,8 @@ func (b *Buffer) noteReader(r int, h *header) {
 	}
 }
 
-// choosePartSize decides whether rank r reads its rows in place or gets them in its part, and returns the size of the part.
+// choosePartSize decides whether rank r reads its rows from this rank's memory, or gets a copy in its part. It returns the size of the
+// part.
 func (s *stepState) choosePartSize(r int, mem *collectives.Blocks, inline, shared int) int {
 	if mem == nil || inline <= shared || !s.b.inPlaceReaders.Has(r) || !mem.Local(r) && mem.Inline(inline) {
 		return inline
@@ -55,7 +57,8 @@ func (b *Buffer) fetchWith(mem *collectives.Blocks, fetch func(parts [][]byte)) 
 // errMemoryKind reports a part whose rows are in host memory although Config.GPU is set, or the other way round.
 var errMemoryKind = errors.New("its rows are in the wrong kind of memory")
 
-// lend lets rank r read rows in place, and writes where they are. It returns the number of bytes written.
+// lend lets rank r read rows straight from this rank's memory, and writes their location into the part. It returns the number of bytes
+// written.
 func lend(mem *collectives.Blocks, r int, rows *rowMemory, dst []byte) int {
 	mem.Lend(rows.block)
 	if mem.Arena(r) == nil {
@@ -65,7 +68,7 @@ func lend(mem *collectives.Blocks, r int, rows *rowMemory, dst []byte) int {
 	return putOffset(dst, rows.block.Offset)
 }
 
-// onAnotherHost reports whether the rows that rank r has lent must be fetched.
+// onAnotherHost reports whether rank r is on another host, so that the rows it has lent must be fetched.
 func onAnotherHost(mem *collectives.Blocks, r int) bool { return mem != nil && mem.Arena(r) == nil }
 
 // poisonIfOutOfMemory fails the step on all ranks if err means that there was no memory for a half's parts. It reports whether it did.

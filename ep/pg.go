@@ -21,9 +21,9 @@ func FromGroup(g *pg.Group) Group { return &pgGroup{g: g} }
 
 // pgGroup is the Group that FromGroup returns. mu guards freePairs.
 //
-// A dispatch and its combine are one operation of a Raise group. A dispatch is useful only if its combine is decided too, and with one
-// sequence number the cut decides both. The first operation after the cut fails on every survivor, whether or not it was issued, so all
-// survivors repeat the same steps. pg cannot repeat a half itself, because it does not know the routing.
+// A dispatch and its combine are one operation of a Raise group. A dispatch is useless without its combine, and since both have one
+// sequence number, a cut either keeps both or undoes both. The first operation after the cut fails on every survivor, whether or not it was
+// issued, so all survivors repeat the same steps. pg cannot repeat a half itself, because it does not know the routing.
 type pgGroup struct {
 	g         *pg.Group
 	mu        sync.Mutex
@@ -52,7 +52,7 @@ func ranksOf(g *pg.Group, set pg.Set) (r route.Ranks) {
 	return r
 }
 
-// port is the internal interface that package pg offers to this package through epport.
+// port gives access to those parts of a pg.Group that are not exported. Package pg provides it through package epport.
 type port interface {
 	Blocks() *collectives.Blocks
 	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
@@ -73,7 +73,8 @@ type port interface {
 
 func portOf(g *pg.Group) port { return epport.Of(g).(port) }
 
-// portBehind returns the port of the process group in which a Group dispatches, or nil if it is the caller's own implementation.
+// portBehind returns the port of the process group that runs a Group's dispatches. It returns nil if the Group is the caller's own
+// implementation.
 func portBehind(g Group) port {
 	switch g := g.(type) {
 	case *privateGroup:
@@ -180,5 +181,5 @@ func (q *pgPair) Combined(ctx context.Context) (Result, error) {
 	return res, nil
 }
 
-// Abandon has nothing to do: after a RankLost pg has dropped the pair.
+// Abandon implements Pair. It has nothing to do, because pg has already dropped the pair after a RankLost.
 func (q *pgPair) Abandon() {}

@@ -26,7 +26,7 @@ func TestMain(m *testing.M) {
 	harness.Main(m, map[string]harness.Program{"ep": stepProgram, "bench": benchProgram, "new": newProgram})
 }
 
-// pairs makes a group for ep of all ranks of a world.
+// pairs creates a group of all ranks of a world, with the options that Open needs.
 func pairs(ctx context.Context, w *pg.World, cfg *Config) (Group, error) {
 	g, err := w.Sub(ctx, nil, pg.Options{Mode: pg.Raise, Pairs: true, SlotBytes: cfg.SlotBytes(w.Size())})
 	if err != nil {
@@ -35,7 +35,8 @@ func pairs(ctx context.Context, w *pg.World, cfg *Config) (Group, error) {
 	return FromGroup(g), nil
 }
 
-// Over real process groups (in one process): shapes, poison, overlap, against the oracle.
+// This test runs over real process groups within one process. It compares different shapes, poisoned steps and overlapping steps with the
+// oracle.
 func TestOverProcessGroup(t *testing.T) {
 	for _, links := range []string{"auto", "tcp"} {
 		for n := 1; n <= 4; n++ {
@@ -108,8 +109,8 @@ type stepArgs struct {
 	Rank, Size, Steps, Replicas int
 	Dir, Links                  string
 	Rejoin                      bool
-	Point                       string // dies there,
-	Nth                         int    // the Nth time
+	Point                       string // the fault point at which the rank dies
+	Nth                         int    // the rank dies when it reaches Point for the Nth time
 	Pause                       time.Duration
 }
 
@@ -204,8 +205,8 @@ func stepProgram(args []string, out io.Writer) error {
 	return w.Leave(ctx)
 }
 
-// checkSteps waits for steps from..to of a rank and compares their bits with the run in which nobody dies. It returns
-// "epoch active" of the steps.
+// checkSteps waits for a range of a rank's steps, and compares their bits with those of a run without a death. It returns the epoch and the
+// active ranks of each step, as text.
 func checkSteps(t *testing.T, a stepArgs, p *harness.Proc, rank, from, to int) (seen []string) {
 	t.Helper()
 	cfg, err := a.config()
@@ -246,7 +247,7 @@ func sameReports(t *testing.T, seen map[int][]string) {
 	}
 }
 
-// Ranks as processes; one is killed while it steps, and a replacement comes in: no bit changes.
+// The ranks are processes. One is killed during its steps and is then replaced, and no output bit changes.
 func TestKillAndRejoinOverProcesses(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts processes")
@@ -286,7 +287,7 @@ func TestKillAndRejoinOverProcesses(t *testing.T) {
 	}
 }
 
-// A rank is killed at each point of ours and of the layers below; the second time it gets there after Open.
+// A rank is killed at each fault point of this package and of the layers below, when it reaches that point for the second time after Open.
 func TestKillAtFaultPoints(t *testing.T) {
 	if !faultpoint.Enabled {
 		t.Skip("needs -tags faultpoint")
@@ -327,7 +328,7 @@ func TestKillAtFaultPoints(t *testing.T) {
 	}
 }
 
-// One replica only: the survivors go on, and say what is missing.
+// With only one replica, the survivors of a loss go on, and report the missing experts.
 func TestUncoveredLossOverProcesses(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts processes")
@@ -343,7 +344,7 @@ func TestUncoveredLossOverProcesses(t *testing.T) {
 		t.Fatal(err)
 	}
 	ps[2].Signal(syscall.SIGKILL)
-	for r := range 2 { // each compares with the oracle that knows what is lost
+	for r := range 2 { // each survivor compares its output with that of an oracle without the lost experts
 		if code, err := ps[r].Wait(60 * time.Second); code != 0 || err != nil {
 			t.Errorf("rank %d ended with %d, %v", r, code, err)
 		}
@@ -353,7 +354,7 @@ func TestUncoveredLossOverProcesses(t *testing.T) {
 	}
 }
 
-// benchProgram times Steps steps whose experts copy, and prints the mean.
+// benchProgram times the given number of steps, with experts that only copy their rows, and prints the mean.
 func benchProgram(args []string, out io.Writer) error {
 	var a stepArgs
 	if err := json.Unmarshal([]byte(args[0]), &a); err != nil {
@@ -402,8 +403,8 @@ func benchProgram(args []string, out io.Writer) error {
 	return errors.Join(buf.Close(ctx), w.Leave(ctx))
 }
 
-// BenchmarkStep runs the ranks as processes: E=64, K=4, H=1024 f32, one replica (with
-// two of two ranks nothing would travel), experts that do nothing. GB/s counts each choice's row, there and back.
+// BenchmarkStep runs the ranks as processes, with 64 experts, 4 choices, and rows of 1024 f32. The experts do no work. There is one
+// replica, since with two replicas on two ranks no row would travel. GB/s counts the row of each choice in both directions.
 func BenchmarkStep(b *testing.B) {
 	for _, links := range []string{"auto", "tcp"} {
 		for _, n := range []int{2, 4} {

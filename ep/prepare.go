@@ -18,12 +18,12 @@ type CombineOptions struct {
 	// Skip is [T, TopK] in host memory, or nil. A choice with a non-zero element is treated as if it had no expert, and its result is
 	// not read. The layout PerRank cannot skip choices.
 	Skip []uint8
-	// Bias holds up to two tensors like the sums, [T, Hidden]. Each sum starts with their rows, so it is rounded only once. They
-	// must not change until Result has returned.
+	// Bias holds up to two tensors with the shape and type of the sums, [T, Hidden]. They are added to the sums before those are rounded.
+	// They must not change until Result has returned.
 	Bias [2][]byte
 }
 
-// resultForm is the form of a step's results and sums.
+// resultForm is the row length and element type of a step's results and sums.
 type resultForm struct {
 	hidden int
 	dtype  DType
@@ -36,8 +36,8 @@ func (f *resultForm) describes(h *header) bool {
 	return int(h.hidden) == f.hidden && h.dtype == f.dtype
 }
 
-// PrepareCombine sets the options of this step's combine, between Recv and StartCombine. If it changes the size of the results, the
-// memory of an earlier YTensor is given back. It needs a Buffer from New. After an error nothing has changed.
+// PrepareCombine sets the options of this step's combine, between Recv and StartCombine. If it changes the size of the results, the memory
+// that an earlier call of YTensor returned becomes invalid. It needs a Buffer from New. After an error nothing has changed.
 func (h Handle) PrepareCombine(o CombineOptions) error {
 	s, err := h.usable()
 	switch {
@@ -49,7 +49,7 @@ func (h Handle) PrepareCombine(o CombineOptions) error {
 		return fmt.Errorf("%w: PrepareCombine must come between Recv and StartCombine", ErrOutOfStep)
 	}
 	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias}
-	if s.poisoned() { // nothing will be summed
+	if s.poisoned() { // the step has failed, so the options will not be used
 		o.Skip, form.bias = nil, [2][]byte{}
 	}
 	if err := s.checkOptions(&form, o.Skip); err != nil {
@@ -90,8 +90,8 @@ func (s *stepState) checkOptions(form *resultForm, skip []uint8) error {
 // skipped reports whether the combine leaves out an entry.
 func (o *outbound) skipped(entry int) bool { return len(o.skip) > 0 && o.skip[entry] != 0 }
 
-// applySkip takes the skipped entries out of the weights, and out of what is reported as missing. Those with a live expert keep
-// their owner, because their rows still come back.
+// applySkip removes the skipped entries from the weights, and from the count of missing experts. A skipped entry with a live expert keeps
+// its owner in the routing, because that rank still sends its row back.
 func (o *outbound) applySkip() {
 	for i, skip := range o.skip {
 		if skip == 0 {

@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// Each rank sends one token of four bytes to the experts 0 and 8. The results are two f32, of which those of expert 8 are NaN.
+// Each rank sends one token of four bytes to experts 0 and 8. A result is two f32 values, and those of expert 8 are NaN.
 func TestCombineOptionsWithEncodedRows(t *testing.T) {
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		cfg := small(t, 2, 1, Fail)
@@ -51,7 +51,8 @@ func TestCombineOptionsWithEncodedRows(t *testing.T) {
 	})
 }
 
-// A rank is lost after a step. With its Routing the other rows stay in place, and no replica takes the place of that rank.
+// A rank is lost after a step, and the next step reuses that step's Routing. The other ranks' rows keep their positions, and no replica
+// takes over for the lost rank.
 func TestContinueKeepsARoutingAfterALoss(t *testing.T) {
 	for layout := range PerRank + 1 {
 		cfg := small(t, 3, 2, Continue)
@@ -70,7 +71,7 @@ func TestContinueKeepsARoutingAfterALoss(t *testing.T) {
 			if _, err := w.Barrier(ctx); err != nil || w.Rank() == 1 {
 				return errors.Join(err, w.Leave(ctx))
 			}
-			for range 2 { // the second time with the Routing of the first
+			for range 2 { // the second round reuses the Routing of the first
 				if h, err = buf.DispatchBatch(ctx, Batch{X: pg.F32(b.x), Routing: routing}); err != nil {
 					return err
 				}

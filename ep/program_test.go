@@ -11,13 +11,13 @@ import (
 	"pgregory.net/rapid"
 )
 
-// What a rank does in a step of a random program.
+// These are the actions that a rank can take in a step of a random program.
 const (
 	actOK          = iota
-	actTooMany     // its batch is too long
-	actBadExpert   // names an expert that does not exist
-	actFail        // its computation fails
-	actDropStarted // releases the handle before Recv
+	actTooMany     // the rank's batch is too long
+	actBadExpert   // the rank names an expert that does not exist
+	actFail        // the rank's computation fails
+	actDropStarted // the rank releases the handle before Recv
 	actDropReceived
 	actions
 )
@@ -29,7 +29,7 @@ type program struct {
 	in      func(rank, step int) batch
 }
 
-// outcome is how a step ended, as far as all ranks must agree about it.
+// outcome describes how a step ended, with only the details on which all ranks must agree.
 func outcome(r *result) string {
 	var p *ErrPoisoned
 	switch {
@@ -41,8 +41,8 @@ func outcome(r *result) string {
 	return r.err.Error()
 }
 
-// run is the recipe for overlapped steps with Rerun: after a loss start nothing new, ask every handle, oldest first, and
-// repeat those that are lost.
+// run follows the documented way to overlap steps under Rerun. After a loss it starts no new step, finishes every handle from the oldest
+// on, and repeats the steps that were lost.
 func (pr program) run(ctx context.Context, t tester, buf *Buffer) (res []*result) {
 	first := 0
 	for _, n := range pr.windows {
@@ -62,7 +62,7 @@ func isRerun(err error) bool {
 
 var errDropped = errors.New("dropped")
 
-// window runs steps from.. and returns how many of them are over.
+// window runs one window of steps, starting at the given one, and returns how many of them have finished.
 func (pr program) window(ctx context.Context, t tester, buf *Buffer, from int, res []*result) int {
 	cfg := buf.cfg
 	hs := make([]Handle, len(res))
@@ -129,8 +129,8 @@ func (pr program) window(ctx context.Context, t tester, buf *Buffer, from int, r
 	return done
 }
 
-// Random programs, with deaths or with handles that are dropped: nobody hangs, all ranks agree about every step, and
-// what succeeds has the bits of the oracle.
+// In random programs with deaths or with released handles, no rank hangs, and all ranks agree about every step. Each successful step has
+// the bits of the oracle.
 func TestRandomPrograms(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		n := rapid.IntRange(1, 4).Draw(rt, "R")

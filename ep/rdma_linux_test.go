@@ -25,12 +25,12 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// hosts is a world whose ranks are on hosts of their own, with RDMA between them. It counts what they ask of TCP and of their adapters.
+// hosts is a world with one rank on each host, and RDMA between them. It counts their TCP segments and their memory registrations.
 type hosts struct {
 	t      *testing.T
 	worlds []*pg.World
 
-	registrations, pinned atomic.Int64 // made, and their bytes
+	registrations, pinned atomic.Int64 // the number of registrations, and their total bytes
 }
 
 type countingAdapter struct {
@@ -54,7 +54,7 @@ func (d countingDomain) Register(b []byte, remote device.Access, writable bool) 
 	return d.Domain.Register(b, remote, writable)
 }
 
-// newHosts joins a rank for each adapter. They send no heartbeats, which would be counted.
+// newHosts joins one rank for each adapter. The ranks send no heartbeats, which would be counted as TCP traffic.
 func newHosts(t *testing.T, adapters ...rdma.Adapter) *hosts {
 	h := &hosts{t: t, worlds: make([]*pg.World, len(adapters))}
 	var next atomic.Int32
@@ -92,8 +92,8 @@ func (h *hosts) each(f func(ctx context.Context, rank int) error) {
 	require.NoError(h.t, all.Wait())
 }
 
-// tcpSegments returns the data segments that each TCP socket of this process has sent, by its inode. Retransmissions do not count:
-// on a slow machine, those of a handshake come after its end.
+// tcpSegments returns the data segments that each TCP socket of this process has sent, by its inode. Retransmissions are not counted,
+// because on a slow machine a handshake's segments may be retransmitted after it has ended.
 func tcpSegments(t *testing.T) map[uint64]uint32 {
 	entries, err := os.ReadDir("/proc/self/fd")
 	require.NoError(t, err)
@@ -140,7 +140,7 @@ func (h *hosts) steady(name string, prepare func(ctx context.Context, w *pg.Worl
 	return segments, registrations
 }
 
-// allReduce sums so many bytes, in memory from World.Alloc if own is set.
+// allReduce runs an all_reduce of the given size. If own is set, the buffer comes from World.Alloc.
 func (h *hosts) allReduce(size int, own, inPlace bool) func(context.Context, *pg.World) func(context.Context) error {
 	return func(_ context.Context, w *pg.World) func(context.Context) error {
 		buffers := [2][]byte{make([]byte, size), make([]byte, size)}
@@ -166,7 +166,7 @@ func (h *hosts) allReduce(size int, own, inPlace bool) func(context.Context, *pg
 	}
 }
 
-// step sends each token to two of 12 experts, which return it as it is.
+// step sends each token to two of 12 experts, which return it unchanged.
 func (h *hosts) step(tokens int, layout Layout) func(context.Context, *pg.World) func(context.Context) error {
 	const experts, hidden = 12, 2048
 	return func(ctx context.Context, w *pg.World) func(context.Context) error {
@@ -232,7 +232,7 @@ func (h *hosts) checkSteadyState() {
 }
 
 func TestSteadyStateOverSimulatedRDMA(t *testing.T) {
-	t.Setenv("SERRY_RDMA_QPS", "1") // a second connection could be set up at any step
+	t.Setenv("SERRY_RDMA_QPS", "1") // otherwise a second queue pair could be set up, over TCP, during any step
 	a := (&rdmatest.Network{Timeout: time.Minute}).NewAdapter(rdma.Port{Device: "sim0", Number: 1, Fabric: rdma.InfiniBand, Gbps: 400})
 	t.Cleanup(func() { require.Equal(t, rdmatest.Usage{Bytes: a.Usage().Bytes}, a.Usage()) })
 	newHosts(t, a, a).checkSteadyState()

@@ -64,10 +64,10 @@ func (h Handle) Extra(i int) []byte {
 	return h.received().table[tensorExtra+i]
 }
 
-// YTensor returns memory for the experts' results after Recv: [Rows, Hidden] of Config.DType, not initialised. Ranks of this
-// host read it in place, so passing it to StartCombine saves a copy. It must not be written after that.
+// YTensor returns memory for the experts' results after Recv: [Rows, Hidden] of Config.DType, not initialised. Ranks of this host read it
+// in place, so passing it to StartCombine saves a copy. It must not be written after that.
 //
-// If there is no memory for it, the step has failed: Fail tells all ranks.
+// If that memory cannot be allocated, the step has failed, and the caller should call Fail to tell all ranks.
 func (h Handle) YTensor() (Tensor, error) {
 	s, err := h.usable()
 	switch {
@@ -83,8 +83,8 @@ func (h Handle) YTensor() (Tensor, error) {
 	return Tensor{DType: s.form.dtype, Data: y}, err
 }
 
-// Reserve returns the memory in which Recv will put the rows and their scales, for callers that must hand it out earlier. It
-// needs the layout Padded, whose size is known in advance. If there is no memory, the step fails on all ranks.
+// Reserve returns the memory in which Recv will put the rows and their scales, for callers that must return these tensors before the rows
+// have arrived. It needs the layout Padded, whose size is known in advance. If there is no memory, the step fails on all ranks.
 func (h Handle) Reserve() (x []byte, scales []float32, err error) {
 	s, err := h.usable()
 	if err != nil {
@@ -125,8 +125,8 @@ func (h Handle) Keep(rows []byte) (free func(), err error) {
 	return nil, errors.New("ep: Keep needs the received rows or the results of a step of a Buffer from New")
 }
 
-// Blocks has one element for each expert of this rank (Buffer.Experts), ascending, also where nothing was received.
-// It is empty in the layout PerRank, and if the step has failed.
+// Blocks returns one Block for each of this rank's experts, in the order of Buffer.Experts, including experts that received nothing. It is
+// empty in the layout PerRank, and if the step has failed.
 func (h Handle) Blocks() []Block { return h.received().blocks }
 
 // Counts has the number of (token, choice) pairs that each expert of this rank received, in the order of Buffer.Experts.

@@ -61,7 +61,7 @@ func encode(dt DType, x []float32) Tensor {
 	return t
 }
 
-// rowOf decodes one row; scales are those of all rows, for FP8.
+// rowOf decodes one row. For FP8, scales holds the scales of all rows.
 func rowOf(t Tensor, scales []float32, hidden, row int) []float32 {
 	x := make([]float32, hidden)
 	for i := range x {
@@ -79,7 +79,7 @@ func rowOf(t Tensor, scales []float32, hidden, row int) []float32 {
 	return x
 }
 
-// tagged is a further tensor that says whose token a row is.
+// tagged returns an extra tensor that identifies each token and its source rank.
 func tagged(rank, tokens int) (b []byte) {
 	for t := range tokens {
 		b = append(b, byte(rank), byte(t), byte(t>>8))
@@ -87,7 +87,7 @@ func tagged(rank, tokens int) (b []byte) {
 	return b
 }
 
-// runExperts computes the received rows of any layout and type, and checks what is said about them.
+// runExperts runs the experts on the received rows, for any layout and type. It also checks the handle's description of the rows.
 func runExperts(buf *Buffer, h Handle, y Tensor) error {
 	c := &buf.cfg
 	counts := make([]int32, len(buf.residents))
@@ -140,8 +140,8 @@ func addExpert(sum []float32, e int, x []float32, w float32, dt DType) {
 	}
 }
 
-// reference is one rank's output by plain loops. Its tokens were routed over one set of ranks, and the results of
-// another, smaller or equal, came back.
+// reference computes one rank's output with plain loops. It takes two sets of ranks: those over which the tokens were routed, and the
+// subset whose results came back.
 func reference(c *Config, rank int, b batch, routed, returned route.Ranks) (y Tensor, missing []int32) {
 	tokens := b.tokens(c.Hidden)
 	x, scales := encode(c.dtype(), b.x), make([]float32, tokens*c.scales())
@@ -221,7 +221,7 @@ func outputOf(c *Config, b batch) *Output {
 	return &Output{YTensor: encode(c.dtype(), b.x), MissingExperts: make([]int32, len(b.experts))}
 }
 
-// checkOutput compares with the reference.
+// checkOutput compares a step's output with the reference.
 func checkOutput(buf *Buffer, b batch, out *Output, routed, returned route.Ranks) error {
 	y, missing := reference(&buf.cfg, buf.rank, b, routed, returned)
 	got := out.YTensor.Data

@@ -68,7 +68,8 @@ func TestAnEvictedReaderIsFenced(t *testing.T) {
 		}
 		_, err := checkedStep(ctx, buf, randomBatch(1, uint64(w.Rank()), 0, &cfg, 8))
 		if w.Rank() == 2 {
-			if err != nil && !errors.Is(err, pg.ErrClosed) { // nil: it read before the reuse, and its output is right
+			// if err is nil, the rank read the results before they were overwritten, so its output is right
+			if err != nil && !errors.Is(err, pg.ErrClosed) {
 				return fmt.Errorf("the dropped rank returns %v", err)
 			}
 			return nil
@@ -83,7 +84,7 @@ func TestAnEvictedReaderIsFenced(t *testing.T) {
 	})
 }
 
-// Routings of different steps would deliver other rows than each rank expects.
+// A step fails if the ranks pass Routings of different steps, because they would receive other rows than they expect.
 func TestRoutingsMustBeOfOneStep(t *testing.T) {
 	cfg := small(t, 2, 1, Fail)
 	withBuffer(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
@@ -102,7 +103,7 @@ func TestRoutingsMustBeOfOneStep(t *testing.T) {
 		first, err1 := step(nil)
 		second, err2 := step(nil)
 		again, err3 := step(first)
-		_, err4 := step([]*Routing{first, again}[w.Rank()]) // a step with a Routing passes it on
+		_, err4 := step([]*Routing{first, again}[w.Rank()]) // the Routing of a step that reused another counts as that same Routing
 		if err := errors.Join(err1, err2, err3, err4); err != nil {
 			return err
 		}

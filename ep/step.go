@@ -23,14 +23,14 @@ func Step(ctx context.Context, b *Buffer, x []float32, experts []int32, weights 
 		func(h Handle, y Tensor) error { return compute(h, As[float32](y.Data)) }, out)
 }
 
-// StepBF16 is Step for BF16 rows.
+// StepBF16 is like Step, for BF16 rows.
 func StepBF16(ctx context.Context, b *Buffer, x []uint16, experts []int32, weights []float32,
 	compute func(h Handle, y []uint16) error, out *Output) (Report, error) {
 	return b.step(ctx, Batch{X: pg.BF16(x), Experts: experts, Weights: weights},
 		func(h Handle, y Tensor) error { return compute(h, As[uint16](y.Data)) }, out)
 }
 
-// StepBatch is Step for every type of rows. The Batch must have weights, unless the layout is PerRank.
+// StepBatch is like Step, for any row type. The Batch must have weights, unless the layout is PerRank.
 func StepBatch(ctx context.Context, b *Buffer, in Batch, compute func(h Handle, y Tensor) error, out *Output) (Report, error) {
 	return b.step(ctx, in, compute, out)
 }
@@ -54,7 +54,7 @@ func (b *Buffer) step(ctx context.Context, in Batch, compute func(h Handle, y Te
 }
 
 func (b *Buffer) stepOnce(ctx context.Context, in Batch, compute func(h Handle, y Tensor) error, out *Output) (Report, error) {
-	var checked *Output // a Buffer from New checks it first, so that a wrong one fails the step on all ranks
+	var checked *Output // a Buffer from New checks the Output before the dispatch, so that a wrong one fails the step on all ranks
 	if b.private != nil {
 		checked = cmp.Or(out, &Output{})
 	}

@@ -11,33 +11,33 @@ import (
 
 // sums adds up the results that come back for this rank's tokens. It belongs to the step.
 //
-// A rank that is evicted while summing may read rows that were already reused, and learns that only afterwards. Open promises an
-// unchanged output after any error, so its Buffers sum into staged first. New leaves the output undefined after an eviction, as the
-// collectives do, and saves the copy.
+// A rank that is evicted while summing may read rows that were already reused, and learns that only afterwards. A Buffer from Open promises
+// an unchanged output after any error, so it first sums into the field staged. A Buffer from New saves that copy, and leaves the output
+// undefined after an eviction, as the collectives do.
 //
-// The rows of a rank, or of an expert, lie in the order of (token, k). One walk over the tokens therefore finds them all, by
-// taking the next row from the right queue.
+// The rows of a rank, or of an expert, lie in the order of (token, k). One walk over the tokens therefore finds them all, by taking the
+// next row from the right queue.
 type sums struct {
 	b    *Buffer
 	out  *outbound
 	form *resultForm
 	gpu  *gpuStep
 
-	byRank   [][]byte    // [ranks] the rows not taken yet
-	byExpert [][]byte    // [Experts] likewise, for the ranks in spanned
-	spanned  route.Ranks // ranks whose results are read in place, expert by expert
-	given    int         // rows in byExpert
+	byRank   [][]byte    // by rank: the result rows that have not been summed yet
+	byExpert [][]byte    // by expert: the same, for results from the ranks in spanned
+	spanned  route.Ranks // the ranks whose results are read from their own memory, where they lie expert by expert
+	given    int         // the total number of rows in byExpert
 	terms    []vec.Term
-	ends     []int32 // [tokens] into terms
+	ends     []int32 // by token: the index in terms at which its terms end
 	owners   []int32
 
 	fetched  rowMemory // the rows that are read from other hosts, in the order of their ranks and spans
-	filled   int       // bytes of it that are assigned
-	fetching bool      // true: read starts the remote reads; false: they are complete
+	filled   int       // the bytes of fetched that have been assigned to reads
+	fetching bool      // true while read must start the remote reads; false once they are complete
 
-	target []byte    // the caller's output, while it may be written directly
-	staged rowMemory // otherwise the sums wait here
-	direct bool      // the last sum went to target
+	target []byte    // the caller's output, if the sums may be written to it directly
+	staged rowMemory // holds the sums until Result, if they cannot go to target
+	direct bool      // the last call of sum wrote to target
 }
 
 // reserve allocates memory for the results from other hosts, and for the sums of a Buffer from Open. It runs before the combine is
@@ -53,7 +53,7 @@ func (m *sums) reserve(active route.Ranks) error {
 		return m.fetched.getOnGPU(m.gpu.exec.Pool, rows*m.form.rowBytes(), false)
 	}
 	from := mem.own
-	if from != nil && from.Capped() { // no peer reads them, so they need not count against the cap
+	if from != nil && from.Capped() { // no peer reads this memory, so take private memory, which does not count against the limit on shared memory
 		from = nil
 	}
 	if err := m.fetched.alloc(from, blocks.Returned, rows*m.form.rowBytes()); err != nil {
@@ -80,7 +80,7 @@ func (m *sums) end() {
 	}
 }
 
-// read notes where the rows of one rank's part are.
+// read records where the result rows of one rank's part are.
 func (m *sums) read(r int, h *header, part []byte) (err error) {
 	size, rows := m.form.rowBytes(), m.out.expected(r)
 	if err := h.parseCombine(part, size, rows); err != nil {
@@ -119,7 +119,7 @@ func (m *sums) read(r int, h *header, part []byte) (err error) {
 	return nil
 }
 
-// find returns n bytes from byte skip of the results that rank r has lent.
+// find returns the n bytes at offset skip of the results that rank r lets this rank read.
 func (m *sums) find(r int, offset, skip, n uint64) ([]byte, error) {
 	mem := m.b.mem.combine
 	if !onAnotherHost(mem, r) {
@@ -166,7 +166,7 @@ func (m *sums) sum() error {
 	m.direct = m.target != nil
 	if m.direct {
 		dst = m.target
-	} else if len(dst) != o.tokens*size { // a later step's call has completed this one
+	} else if len(dst) != o.tokens*size { // no output is known yet, because a call for a later step is completing this one
 		_ = m.staged.get(nil, blocks.Sums, o.tokens*size)
 		dst = m.staged.data
 	}
@@ -177,7 +177,7 @@ func (m *sums) sum() error {
 	return nil
 }
 
-// expertRows lists a token's rows in the order of k, each with its weight.
+// expertRows lists the terms of a token's sum: its result rows in the order of its choices, each with its weight.
 func (m *sums) expertRows(token int, weights []float32) error {
 	o := m.out
 	for i := token * o.plan.TopK; i < (token+1)*o.plan.TopK; i++ {
@@ -193,7 +193,7 @@ func (m *sums) expertRows(token int, weights []float32) error {
 		if err := m.take(queue, owner, weights[i]); err != nil {
 			return err
 		}
-		if o.skipped(i) { // even with the weight 0, a NaN would reach the sum
+		if o.skipped(i) { // a skipped row must be left out, not given the weight 0, because it might contain a NaN
 			m.terms = m.terms[:len(m.terms)-1]
 		}
 	}

@@ -92,9 +92,9 @@ type header struct {
 	config    uint64
 	placement uint64
 	version   uint64
-	entries   uint32 // or A
-	rows      uint32 // or blame
-	detail    uint32 // B
+	entries   uint32 // in a poisoned part, the first detail of the reason (ErrPoisoned.A)
+	rows      uint32 // in a poisoned part, the rank that failed the step
+	detail    uint32 // in a poisoned part, the second detail of the reason (ErrPoisoned.B)
 }
 
 func (h *header) poisoned() bool { return h.flags&flagPoison != 0 }
@@ -178,7 +178,7 @@ func getEntry(b []byte) entry {
 	return entry{token: uint32(v), k: uint16(v >> 32), exp: uint16(v >> 48)}
 }
 
-// span is the rows of one expert, among a rank's results, that belong to one source.
+// span is a range of result rows that belong to one expert and one source rank.
 type span struct{ expert, first, count uint32 }
 
 func (s span) put(b []byte) {
@@ -192,7 +192,7 @@ func getSpan(b []byte) span {
 	return span{expert: le.Uint32(b), first: le.Uint32(b[4:]), count: le.Uint32(b[8:])}
 }
 
-// putOffset writes where a block lies, and returns the number of bytes.
+// putOffset writes the offset of a block in the sender's arena, and returns the number of bytes written.
 func putOffset(b []byte, offset int) int {
 	binary.LittleEndian.PutUint64(b, uint64(offset))
 	return offsetBytes
@@ -226,7 +226,7 @@ const gpuCombinePart = headerBytes + collectives.PullBytes
 // openBytes is the size of all parts that Open sends.
 func openBytes(ranks int) int { return ranks * roundUp(headerBytes+8*nFields, partAlign) }
 
-// fits checks the size of a dispatch part against its header. rowBytes is the number of bytes that each token has in the part.
+// fits reports whether the size of a dispatch part matches its header. rowBytes is the number of bytes that each token has in the part.
 func (h *header) fits(part []byte, rowBytes int) error {
 	want := dispatchPart(int(h.entries), int(h.rows), rowBytes)
 	if h.onGPU() {

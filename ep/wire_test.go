@@ -23,7 +23,7 @@ func TestHeaderRoundTrip(t *testing.T) {
 	if err := g.parse(b, new([headerBytes]byte)); err != nil || g != h {
 		t.Fatalf("%+v, %v", g, err)
 	}
-	for i := range headerBytes { // no byte can change unseen
+	for i := range headerBytes { // a change to any byte of the header must be detected
 		c := bytes.Clone(b)
 		c[i] ^= 0x10
 		if err := g.parse(c, new([headerBytes]byte)); err == nil {
@@ -41,7 +41,7 @@ func TestHeaderRoundTrip(t *testing.T) {
 	}
 }
 
-// part makes a dispatch part of these entries, and its header.
+// part returns a dispatch part with these entries, and its header.
 func part(h header, es []entry, rowBytes int) []byte {
 	h.half, h.entries = halfDispatch, uint32(len(es))
 	b := make([]byte, dispatchPart(len(es), int(h.rows), rowBytes))
@@ -114,7 +114,7 @@ func TestPartsAreChecked(t *testing.T) {
 // Arbitrary bytes as parts cause no panic and no access out of bounds, and a malformed part yields no rows.
 func FuzzParts(f *testing.F) {
 	cfg := config(f, 4, 2, 3, 8, 2, 2)
-	sum := func(b []byte) []byte { // a right checksum lets the fuzzer past it
+	sum := func(b []byte) []byte { // repair the header's checksum, so that the fuzzer gets past that check
 		if len(b) >= headerBytes {
 			c := crc32.Checksum(b[:60], castagnoli)
 			b[60], b[61], b[62], b[63] = byte(c), byte(c>>8), byte(c>>16), byte(c>>24)
@@ -166,7 +166,7 @@ func FuzzParts(f *testing.F) {
 	})
 }
 
-// A part that one rank receives broken: an error there, poison of that rank on the others, nobody hangs.
+// If one rank receives a corrupt dispatch part, it gets an error, and the others get *ErrPoisoned with that rank. No rank hangs.
 func TestCorruptDispatchPart(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 3, 1)
 	w := newWorld(3, cfg.SlotBytes(3))
@@ -174,7 +174,7 @@ func TestCorruptDispatchPart(t *testing.T) {
 	w.corrupt = func(from, to int, half string, part []byte) []byte {
 		if from == 0 && to == 1 && half == "dispatch" && part[4] == byte(halfDispatch) && hits == 0 {
 			hits++
-			part[headerBytes+4] ^= 0xff // the choice of the first entry
+			part[headerBytes+4] ^= 0xff // corrupt the choice k of the first entry
 		}
 		return part
 	}
@@ -195,7 +195,7 @@ func TestCorruptDispatchPart(t *testing.T) {
 	})
 }
 
-// A combine part that is broken: an error on the rank that has it, out untouched.
+// A corrupt combine part gives an error on the rank that receives it, and leaves that rank's output unchanged.
 func TestCorruptCombinePart(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 3, 1)
 	w := newWorld(3, cfg.SlotBytes(3))
@@ -218,7 +218,7 @@ func TestCorruptCombinePart(t *testing.T) {
 	})
 }
 
-// Late data: a part that was made for another version is not taken for this one's.
+// A late part from an earlier version of the group is not mistaken for a part of the current one.
 func TestPartOfAnotherVersion(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 2)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -240,7 +240,7 @@ func TestPartOfAnotherVersion(t *testing.T) {
 	})
 }
 
-// BF16: the same sums in f32, rounded once, to nearest even.
+// BF16 rows are summed in f32 like others, and the sum is rounded once, to nearest even.
 func TestBF16(t *testing.T) {
 	cfg := config(t, 5, 3, 7, 6, 3, 2)
 	cfg.DType = BF16

@@ -36,22 +36,22 @@ type acceptor struct {
 	log      *viewLog
 	reporter *reporter
 
-	promised Ballot // zero: none
-	accepted Ballot // zero: none
-	value    Value  // of accepted
+	promised Ballot // the highest ballot that this acceptor has promised; zero if there is none
+	accepted Ballot // the highest ballot that it has accepted; zero if there is none
+	value    Value  // the value of the ballot accepted
 
-	named  Set          // the suspects and joiners of the promised ballot
+	named  Set          // the ranks that the promised ballot names as suspects or joiners
 	admits bool         // the promised ballot has joiners
-	causes map[ID]Cause // from all promised ballots, since a later one may propose the value of an earlier one
+	causes map[ID]Cause // why each suspect is to be evicted; kept from all promised ballots, since a later one may propose an earlier one's value
 
 	closed   []uint64    // the groups that were closed in this epoch
-	closing  bool        // a Close effect has not been answered yet
-	progress []GroupDone // the driver's last answer
+	closing  bool        // the driver has not yet answered the last Close effect
+	progress []GroupDone // the driver's last answer to Close
 }
 
 func (a *acceptor) hasPromised() bool { return a.promised != Ballot{} }
 
-// rejects reports whether a higher ballot is promised, and if so tells the proposer.
+// rejects reports whether this acceptor has promised a higher ballot. If so, it sends the proposer a nack.
 func (a *acceptor) rejects(proposer ID, b Ballot) bool {
 	if !b.Less(a.promised) {
 		return false
@@ -117,7 +117,7 @@ func (a *acceptor) onNewGroup(g *Group) (chosen *Value) {
 	return a.closeGroups([]uint64{g.ID})
 }
 
-// onDeath repeats our vote after a member has died, since the vote may now count for that member too.
+// onDeath sends this acceptor's vote again after a member has died. If that was a neighbour, the vote now counts for it too, by proxy.
 func (a *acceptor) onDeath() (chosen *Value) {
 	if !a.hasPromised() {
 		return nil
@@ -129,8 +129,11 @@ func (a *acceptor) onDeath() (chosen *Value) {
 	return a.repeatPromise()
 }
 
-// sendPromise sends the promise, with the highest acceptance on this host and the progress of the closed groups. Our promise is on
-// the Board already, so a neighbour that accepts a lower ballot after we have read its record will see it.
+// sendPromise sends the promise. It includes the highest ballot that any member of this host has accepted, and the progress of the closed
+// groups.
+//
+// The promise is on the Board before the neighbours' records are read. So if a neighbour accepts a lower ballot just after that read, it
+// sees the promise, and does not cast proxy votes for that ballot.
 func (a *acceptor) sendPromise() (chosen *Value) {
 	x := promise{header: a.header(), Ballot: a.promised, Accepted: a.accepted, Value: a.value, Gone: a.detector.deadNeighbours()}
 	x.Dead = x.Gone
@@ -139,7 +142,7 @@ func (a *acceptor) sendPromise() (chosen *Value) {
 			if v := a.nextValueIn(r); v != nil {
 				return v
 			}
-			x.Dead = nil // this neighbour is in a later epoch, so its vote in ours is overwritten
+			x.Dead = nil // this neighbour is in a later epoch and has overwritten its vote in ours, so no proxy vote is safe
 			continue
 		}
 		if !x.Accepted.Less(r.Accepted) {
@@ -162,7 +165,8 @@ func (a *acceptor) sendPromise() (chosen *Value) {
 	return nil
 }
 
-// nextValueIn returns the value that ends our epoch from the record of a neighbour that has installed it, or nil.
+// nextValueIn returns the chosen value that ends the current epoch, if a neighbour's record shows that it has installed that value.
+// Otherwise it returns nil.
 func (a *acceptor) nextValueIn(r Record) *Value {
 	for _, b := range r.Past {
 		v, err := parseValue(b)
@@ -181,8 +185,9 @@ func (a *acceptor) accept(x accept) {
 	a.sendAccepted()
 }
 
-// sendAccepted sends the acceptance. It also counts for the dead members of this host, unless a neighbour has promised a higher
-// ballot and may have used their votes for that. The proposer then gets a nack, so that it tries a higher ballot.
+// sendAccepted tells the proposer that its value is accepted. The message also carries proxy votes for the dead members of this host. If a
+// neighbour has promised a higher ballot, it may have used those votes already, so the proposer gets a nack instead and tries a higher
+// ballot.
 func (a *acceptor) sendAccepted() {
 	dead := a.detector.deadNeighbours()
 	var higher Ballot
@@ -242,7 +247,7 @@ func (a *acceptor) causesOf(lost []Member) (causes []Cause) {
 	return causes
 }
 
-// reopenUncut reopens the closed groups for which the chosen value has no cut.
+// reopenUncut reopens those closed groups that the chosen value does not affect.
 func (a *acceptor) reopenUncut(v *Value) {
 	var uncut []uint64
 	for _, id := range a.closed {

@@ -18,39 +18,40 @@ type admitter struct {
 	proposer *proposer
 
 	requests  []joinRequest
-	admission *admission // the running one, or nil
+	admission *admission // the admission in progress, or nil
 	lastToken uint64
 	nextAt    Time    // no admission starts before this time
-	timeouts  int     // admissions abandoned because a member did not reach the Boundary; each doubles the next one's time limit
-	evicted   []Nonce // joiners that, according to other members, were members before this process joined
+	timeouts  int     // how many admissions were abandoned because a member did not reach the Boundary; each doubles the next one's time limit
+	evicted   []Nonce // joiners that other members know as former members; they were evicted before this process joined
 }
 
 type joinRequest struct {
 	Member       // Slot is the requested rank, or -1 for any
-	askedAt Time // the joiner's last request
+	askedAt Time // when the joiner last sent its request
 }
 
 // admission is one attempt to admit a set of joiners.
 type admission struct {
 	token   uint64
-	joiners []Member // with their ranks and incarnations
+	joiners []Member // the joiners, with the ranks and incarnations that they will get
 
 	counts   map[int]uint64 // by rank: how many Boundaries the member has entered
-	boundary uint64         // where the joiners enter; 0 until all counts are known
-	ready    Set            // members that wait there
+	boundary uint64         // the Boundary at which the joiners enter; 0 until all counts are known
+	ready    Set            // the members that have reported that they wait in that Boundary
 
-	blockedSince Time // since when some caller has been waiting for the other members; 0: none is
-	askedAt      Time // the last request of one of the joiners
+	blockedSince Time // when the first member's caller began to wait for the others; 0: none waits yet
+	askedAt      Time // when any of the joiners last sent its request
 	resendAt     Time
 }
 
-// WasMember is the prefix of Refused.Reason if the only obstacle is that the process was a member before. It can join with a new nonce.
+// WasMember is the prefix of Refused.Reason if a joiner is refused only because it has been a member before. The process can join again
+// with a new nonce.
 const WasMember = "this process was a member "
 
 const evictedUnaware = "but was evicted before it learned of its admission"
 
-// onJoin handles a joiner's request. epoch is that of the view whose members the joiner is linked to. A member other than the leader
-// forwards the request.
+// onJoin handles a joiner's request. epoch identifies the view to whose members the joiner has links. A member that is not the leader
+// forwards the request to the leader.
 func (a *admitter) onJoin(p Member, epoch uint64) {
 	if i := slices.IndexFunc(a.view.Members, func(m Member) bool { return m.Nonce == p.Nonce }); i >= 0 {
 		a.log.welcomeAgain(a.view.Members[i])
@@ -67,7 +68,7 @@ func (a *admitter) onJoin(p Member, epoch uint64) {
 		a.emit(Send{Nonce: p.Nonce, Msg: Stale{a.view}})
 		return
 	case epoch > a.view.Epoch:
-		return // the joiner repeats its request
+		return // dropping the request is safe, because the joiner repeats it
 	}
 	leader := a.judge.leader(a.proposer.verdict())
 	switch {
@@ -100,7 +101,7 @@ func (a *admitter) requestOf(n Nonce) int {
 	return slices.IndexFunc(a.requests, func(r joinRequest) bool { return r.Nonce == n })
 }
 
-// refuseEvicted refuses a former member. It may return with a new nonce, unless another process has taken its rank.
+// refuseEvicted refuses a joiner that was a member before. It may join again with a new nonce, unless another process has taken its rank.
 func (a *admitter) refuseEvicted(p Member, when string) {
 	if a.at(p.Slot) != nil {
 		a.refuse(p, fmt.Sprintf("another process is rank %d now: this one was a member %s", p.Slot, when))
@@ -114,7 +115,7 @@ func (a *admitter) refuse(p Member, why string) {
 	a.requests = slices.DeleteFunc(a.requests, func(r joinRequest) bool { return r.Nonce == p.Nonce })
 }
 
-// advance starts, maintains or abandons an admission. pending says whether a view change is pending.
+// advance starts, maintains or abandons an admission. pending tells whether another view change is pending, which takes precedence.
 func (a *admitter) advance(leader ID, pending bool) {
 	a.requests = slices.DeleteFunc(a.requests, func(r joinRequest) bool {
 		return a.now-r.askedAt >= a.cfg.HeartbeatLimit || slices.ContainsFunc(a.view.Members, func(m Member) bool { return m.Nonce == r.Nonce })
@@ -128,7 +129,7 @@ func (a *admitter) advance(leader ID, pending bool) {
 		a.abandon("the view is changing")
 	case ballot == nil:
 		a.maintain()
-	case a.now >= r.resendAt: // the ballot has taken over, so only the timer is kept in the future
+	case a.now >= r.resendAt: // the proposer now sends the messages; only move the timer, so that it does not fire again at once
 		r.resendAt = a.now + a.cfg.HeartbeatLimit/2
 	}
 }
@@ -150,7 +151,7 @@ func (a *admitter) assignRanks() (joiners []Member) {
 			}
 		}
 		if taken.Has(p.Slot) {
-			continue // by a member or an earlier joiner; a later admission handles this request
+			continue // the rank is taken by a member or an earlier joiner; a later admission handles this request
 		}
 		taken.Add(p.Slot)
 		p.Inc = 1
@@ -186,7 +187,8 @@ func (a *admitter) sendHold() {
 	}
 }
 
-// maintain repeats the current request. It abandons the admission if the joiners are gone, or if callers have been held for too long.
+// maintain repeats the message of the admission's current step. It abandons the admission if the joiners have stopped asking, or if the
+// members' callers have waited for too long.
 func (a *admitter) maintain() {
 	r := a.admission
 	limit := a.cfg.HeartbeatLimit << min(a.timeouts, 5)
@@ -271,7 +273,8 @@ func (a *admitter) onRefused(from ID, x holdRefused) {
 	switch ballot := a.proposer.attempt; {
 	case ballot == nil:
 		a.abandon(fmt.Sprintf("rank %d went on", from.Slot))
-	case !ballot.accepting && ballot.admits(): // other members have closed their groups, which only a view change reopens
+	// other members have promised the ballot and closed their groups, so a view change must follow to reopen them
+	case !ballot.accepting && ballot.admits():
 		a.proposer.start(a.proposer.verdict())
 	}
 }
@@ -287,8 +290,8 @@ func (a *admitter) due() Time {
 	return 0
 }
 
-// newEpoch ends the running admission. After a successful one, the remaining joiners have no links to the new members, so they must
-// connect and ask again.
+// newEpoch ends the admission in progress. If it has succeeded, other waiting joiners have no links to the new members, so their requests
+// are dropped. They must connect and ask again.
 func (a *admitter) newEpoch(v *Value) {
 	a.admission = nil
 	if v.At != 0 {

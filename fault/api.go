@@ -25,8 +25,8 @@ type Member struct {
 // View is an agreed set of members. The first view of a world has epoch 1.
 type View struct {
 	Epoch    uint64
-	Size     int      // the number of ranks that have been used; it grows only in an admission
-	Capacity int      // the limit of Size
+	Size     int      // the number of ranks, including vacant ones; it grows only in an admission
+	Capacity int      // the largest Size that the world may reach
 	Members  []Member // sorted by rank
 	Incs     []uint32 // by rank: the highest incarnation so far, also for vacant ranks; a missing entry means 0
 }
@@ -34,18 +34,18 @@ type View struct {
 // Group is the membership state of a group. All ranks in it are ranks of the world.
 type Group struct {
 	ID      uint64 // equal on all members, and never reused; the group of all ranks has ID 1
-	Slots   Set    // the ranks at its creation, including those that are vacant
-	Absent  Set    // ranks whose member has departed from this group; a replacement belongs to the group again
+	Slots   Set    // the ranks that the group was created with, including vacant ones
+	Absent  Set    // the ranks whose member has left this group but not the world; a replacement for such a rank belongs to the group again
 	Active  Set    // the ranks of Slots that have a member and are not Absent
-	Version uint64 // the epoch of its last cut
-	Cut     uint64 // that cut: operations up to this sequence number belong to earlier epochs
+	Version uint64 // the epoch in which the group's last cut was made
+	Cut     uint64 // the last cut: operations up to this sequence number belong to earlier epochs
 	Failed  string // if not empty, the group has failed permanently on all members, for this reason
 
 	floor     uint64 // the cut of the last admission; no later cut is lower, because the joiners started there
-	departing Set    // the active ranks for whose departure this process requests a cut
+	departing Set    // the active ranks that want to leave the group, and for which this process therefore requests a cut
 }
 
-// present returns the ranks that belong to the group if they have a member.
+// present returns the group's ranks that are not Absent. They may be vacant.
 func (g *Group) present() Set { return g.Slots.Minus(g.Absent) }
 
 // Done is the progress of a live member in a group. It may have returned successfully from every operation up to Seq, and from no
@@ -77,21 +77,21 @@ type Cut struct {
 	Group  uint64
 	Seq    uint64 // operations up to this sequence number complete with the old members, and later ones with the new
 	Fail   string // if not empty, the group fails permanently for this reason, such as a deadlock, mismatch or abort
-	Slots  Set    // Group.Slots, for joiners
+	Slots  Set    // a copy of Group.Slots, from which joiners learn the group's ranks
 	Absent Set    // Group.Absent after the cut
 }
 
 // Cause is the reason for which a member is suspected or evicted.
 type Cause uint8
 
-// The causes. If a member is suspected for several, the first one is reported.
+// These are the causes. If a member is suspected for several, the first one in this list is reported.
 const (
 	CauseDied     Cause = 1 + iota // its host has reported its death
 	CauseSilent                    // it sends no heartbeats, and no member on its host responds either
 	CauseLink                      // it is alive, but lacks a working link to another member
 	CauseSlow                      // it did not answer a prepare within HeartbeatLimit, and no member on its host reported its progress
 	CauseLate                      // it did not arrive at an operation within the timeout
-	CauseReplaced                  // a joiner has asked for its rank
+	CauseReplaced                  // a joiner has asked to take over its rank
 	CauseLeft                      // it has asked to leave
 	CauseAbort                     // it has aborted the world
 	causeEnd
@@ -99,9 +99,9 @@ const (
 
 // Record is a member's acceptor state, as the other members of its host read it from shared memory, also after its death.
 type Record struct {
-	Epoch    uint64 // the member's current epoch; the ballots are for the view after it
+	Epoch    uint64 // the member's current epoch; the ballots below are for the view that follows it
 	Promised Ballot
-	Accepted Ballot // zero: none
+	Accepted Ballot // zero if the member has accepted no ballot
 	Value    []byte // encoded Value, if Accepted is not zero
 	// Past holds the encoded Values of the last view changes, oldest first. The last one began Epoch. A member that has missed a
 	// commit can learn it here, even if all members that knew it are dead.
@@ -123,22 +123,23 @@ type Config struct {
 	Groups []Group // the groups of this rank; the world's group is added if it is missing
 	Change Value   // for a joiner: Welcome.Change
 	Gained Set     // for a joiner: Welcome.Gained
-	Attach []byte  // for a joiner: Welcome.Attach, which it passes on to other joiners that have missed their Welcome
+	Attach []byte  // for a joiner: Welcome.Attach; it passes that on to other joiners that have missed their Welcome
 	Board  Board   // may be nil if this process is alone on its host
 
 	// Witness makes the world's witness break a tie between two halves, instead of the lowest rank. It must be equal on all members,
 	// or both halves may continue.
 	Witness bool
 
-	// Stateless says that the job can start a new world at no cost. A member without a quorum then stops waiting for a silent member
+	// Stateless means that the job loses nothing by starting a new world. A member without a quorum then stops waiting for a silent member
 	// as soon as a joiner asks for that member's rank.
 	Stateless bool
 
 	HeartbeatLimit time.Duration // the time unit of failure detection, which should equal the driver's limit for Silent (default 1 s)
-	BallotTimeout  time.Duration // another member takes over from a proposer that is quiet this long; doubles with each try (default 20 ms)
+	BallotTimeout  time.Duration // another member takes over from a proposer that is quiet for this long; it doubles with each try (default 20 ms)
 	AskTimeout     time.Duration // after an Overdue, how long a member of this host may take to reply (default half of HeartbeatLimit, from 200 to 500 ms)
 	WitnessLimit   time.Duration // how long the witness may take to answer one question (default 3/8 of HeartbeatLimit)
-	QuorumTimeout  time.Duration // a member without a quorum ends with NoQuorum after this, or with an Overdue (default 3/8 of HeartbeatLimit)
+	// a member without a quorum ends with NoQuorum after this time, or when an operation times out (default 3/8 of HeartbeatLimit)
+	QuorumTimeout time.Duration
 }
 
 // Event is an input of a Machine: one of the types below.
@@ -151,15 +152,16 @@ type (
 		Nonce Nonce
 		Msg   Msg
 	}
-	// Died reports that a member has exited. For a member of this host it must be the kernel's proof.
+	// Died reports that a member has exited. For a member of this host, the driver may report that only if the kernel has proved it.
 	Died struct{ ID ID }
 	// Silent reports that nothing has arrived from a member of another host for HeartbeatLimit.
 	Silent struct{ ID ID }
-	// Stalled is Silent for a member whose heartbeats arrive, while the link carries no data.
+	// Stalled is like Silent, for a member whose heartbeats still arrive although its link delivers no data.
 	Stalled struct{ ID ID }
-	// Faint precedes a Silent. It names the members whose heartbeats have recently paused for half of HeartbeatLimit or more.
+	// Faint is sent just before a Silent event. It names the members whose heartbeats have recently paused for at least half of
+	// HeartbeatLimit, which hints at an outage of the network.
 	Faint struct{ Slots Set }
-	// Heard takes Silent and Stalled back.
+	// Heard reports that a member that was Silent or Stalled responds again.
 	Heard struct{ ID ID }
 	// Carrying reports that the link to a member is busy or delayed, so that a question or its answer may be queued. It is needed
 	// only while Machine.AwaitsAnswers is true.
@@ -169,16 +171,16 @@ type (
 		Ballot Ballot
 		Groups []GroupDone
 	}
-	// Created reports a new subgroup. Epoch is that of the operation that created it. The machine applies the cuts of all later
-	// epochs to it.
+	// Created reports a new subgroup. Epoch is the epoch in which the operation that created it completed. The machine applies the cuts of
+	// all later epochs to the group.
 	Created struct {
 		Group Group
 		Epoch uint64
 	}
 	// Dropped reports that this process no longer uses a group, which has failed or was closed.
 	Dropped struct{ Group uint64 }
-	// Overdue reports that an operation has timed out here, and that the ranks in Missing have not arrived at it. The driver repeats
-	// it while that is so. Dispatch and combine are the two halves of one operation, so Seq is encoded by waitfor.Half.
+	// Overdue reports that an operation has timed out here, and that the ranks in Missing have not arrived at it. The driver repeats the
+	// event until they arrive. Dispatch and combine are the two halves of one operation, so Seq is encoded by waitfor.Half.
 	Overdue struct {
 		Group, Seq uint64
 		Missing    Set
@@ -190,9 +192,9 @@ type (
 		Group, Seq uint64
 		Missing    Set
 		Arrived    uint64 // the last operation of AskWaiting.Group at which this process has arrived
-		Owes       uint64 // the first operation of that group that it has dispatched but not combined; 0: none
+		Owes       uint64 // the first operation of that group that this process has dispatched but not combined; 0: none
 		Held       bool   // the caller is held in a Boundary for an admission
-		Concurrent bool   // another thread has used the asked group since this wait began
+		Concurrent bool   // another thread has used AskWaiting.Group since the caller began to wait
 		Waited     Time   // the total time that callers have spent waiting for other ranks
 	}
 	// Abort fails a subgroup permanently on all members. For the world's group, it asks for the eviction of this process instead.
@@ -216,15 +218,16 @@ type (
 	}
 	// Entered reports that the caller has entered Boundary number Count.
 	Entered struct{ Count uint64 }
-	// Quiet reports that the caller is waiting in Boundary number Count, with all of its operations complete. Attach is its state for
-	// the joiners. Count 0 reports that the caller has left the Boundary: the admission then fails, unless it is already promised.
+	// Quiet reports that the caller is waiting in Boundary number Count, with all of its operations complete. Attach is its state for the
+	// joiners. Count 0 reports that the caller has left the Boundary. The admission then fails, unless this member has already promised its
+	// ballot.
 	Quiet struct {
 		Count  uint64
 		Attach []byte
 		Groups []GroupDone
 	}
-	// Witnessed answers AskWitness with the register's current contents, whether or not they were swapped, or with an error. Held is
-	// empty if the witness has no record of this world. An answer may be late, repeated or lost.
+	// Witnessed answers AskWitness. It has the current contents of the witness's register, whether or not the compare-and-set succeeded, or
+	// else an error. Held is empty if the witness has no record of this world. An answer may be late, repeated or lost.
 	Witnessed struct {
 		Held []byte
 		Err  string
@@ -238,7 +241,7 @@ type GroupDone struct {
 	Group  uint64
 	Done   []Done // for each live member of the group on this host, including this process
 	Issued uint64 // the last operation that this process has issued
-	Owes   uint64 // the first operation that it has dispatched but not combined; 0: none
+	Owes   uint64 // the first operation that this process has dispatched but not combined; 0: none
 }
 
 // Effect is an output of a Machine: one of the types below. The driver carries effects out in the order in which they are returned.
@@ -258,7 +261,7 @@ type (
 		Ballot Ballot
 		Groups []uint64
 	}
-	// Reopen takes a Close back for groups that the view change has not affected. They continue where they stopped.
+	// Reopen undoes a Close for groups that the view change has not affected. They continue where they stopped.
 	Reopen struct {
 		Ballot Ballot
 		Groups []uint64
@@ -269,14 +272,15 @@ type (
 		View   View
 		Cuts   []Cut
 		Lost   []Member // the members of the old view that are not in the new one
-		Causes []Cause  // for each of Lost; 0 if this process promised no ballot that named it
+		Causes []Cause  // why each member in Lost was evicted; 0 if this process promised no ballot that named that member
 		Joined []Member
-		At     uint64 // Value.At
-		Why    string // Value.Why
+		At     uint64 // the Boundary of an admission, as in Value.At
+		Why    string // the description of the change, as in Value.Why
 	}
 	// Timer requests a Tick at this time, in place of any earlier request. 0 requests none.
 	Timer struct{ At Time }
-	// AskWaiting requests a Waiting event with this token, which also reports this process's position in Group.
+	// AskWaiting asks the driver what the caller is waiting for, and how far this process has come in Group. The driver answers with a
+	// Waiting event that has the same token.
 	AskWaiting struct {
 		Token uint64
 		Group uint64

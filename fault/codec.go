@@ -22,8 +22,8 @@ import (
 //	set       varint n <= 16, then n words of 8 bytes, little endian; the last one is not zero
 //	list      varint n, then n items; n is at most a limit of the field, and at most the bytes that are left
 //
-// A record's Value on the Board is a Value in the same form, without version and type. What a witness holds is a version
-// (witnessVersion) and the fields of witnessRecord.
+// A Value in a Board record is encoded in the same way, but without the version and the type. The witness's register holds a version
+// (witnessVersion), followed by the fields of witnessRecord.
 const (
 	wireVersion = 5
 
@@ -42,7 +42,7 @@ var (
 type codec struct {
 	b    []byte // the output so far, or the remaining input
 	dec  bool
-	last []byte // the previous message on a tape, to which the next may refer
+	last []byte // on a tape: the previous message, which a repetition refers to
 	err  error
 }
 
@@ -65,7 +65,7 @@ func (c *codec) u64(p *uint64) {
 	*p, c.b = v, c.b[n:]
 }
 
-// limited codes an integer that may not exceed max.
+// limited encodes or decodes an integer that may not exceed max.
 func (c *codec) limited(v, max uint64, what string) uint64 {
 	c.u64(&v)
 	if c.dec && v > max {
@@ -75,7 +75,7 @@ func (c *codec) limited(v, max uint64, what string) uint64 {
 	return v
 }
 
-// small codes a number that may not exceed max. When encoding, it does not write *p, which other goroutines may be reading.
+// small encodes or decodes a number that may not exceed max. When encoding, it does not write *p, which other goroutines may be reading.
 func small[T int | uint8 | uint16 | uint32 | Cause](c *codec, p *T, max uint64, what string) {
 	if v := c.limited(uint64(*p), max, what); c.dec {
 		*p = T(v)
@@ -94,7 +94,7 @@ func (c *codec) bool(p *bool) {
 	}
 }
 
-// slot codes a rank, or -1.
+// slot encodes or decodes a rank, which may be -1.
 func (c *codec) slot(p *int) {
 	if v := c.limited(uint64(*p+1), MaxSlots, "slot"); c.dec {
 		*p = int(v) - 1
@@ -168,7 +168,7 @@ func (c *codec) set(p *Set) {
 	}
 }
 
-// list codes a list with code for each item.
+// list encodes or decodes a list, and calls code for each item.
 func list[T any](c *codec, p *[]T, max int, code func(*codec, *T)) {
 	n := int(c.limited(uint64(len(*p)), uint64(max), "items of a list"))
 	if c.dec {
@@ -216,7 +216,7 @@ func codeMember(c *codec, p *Member) {
 	c.bytes(&p.Addr, maxAddr)
 }
 
-// members codes a list of members, which must be sorted by rank.
+// members encodes or decodes a list of members, which must be sorted by rank.
 func (c *codec) members(p *[]Member) {
 	list(c, p, MaxSlots, codeMember)
 	for i := range *p {
@@ -474,7 +474,7 @@ type coder[T any] interface {
 	code(*codec)
 }
 
-// wireType describes how to code one type of message, event or effect.
+// wireType describes how to encode and decode one type of message, event or effect.
 type wireType struct {
 	is     func(any) bool
 	encode func(*codec, any)
@@ -489,7 +489,7 @@ func wireTypeOf[T any, P coder[T]]() wireType {
 	}
 }
 
-// messageTypes is in the order of the type byte, from 1. New types must be appended.
+// messageTypes lists the messages in the order of their type bytes, which start at 1. New types must be appended.
 var messageTypes = []wireType{
 	wireTypeOf[catchUpRequest](), wireTypeOf[evictionNotice](), wireTypeOf[prepare](), wireTypeOf[promise](), wireTypeOf[nack](),
 	wireTypeOf[accept](), wireTypeOf[accepted](), wireTypeOf[keepAlive](), wireTypeOf[commit](), wireTypeOf[reportBatch](),

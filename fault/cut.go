@@ -25,14 +25,14 @@ type intent struct {
 type affectedGroup struct {
 	id        uint64
 	ranks     Set
-	absent    Set // before the view change
+	absent    Set // the group's Absent ranks before the view change
 	departing Set
 	failure   string
-	order     uint32         // the lowest groupProgress.Order that was reported
+	order     uint32         // the lowest groupProgress.Order that any promise reported
 	progress  map[int]uint64 // by rank: the last operation from which the member may have returned
 }
 
-// lacksProgress reports whether a rank belongs to the group, and no promise has told its progress.
+// lacksProgress reports whether a rank belongs to the group, but no promise has reported its progress.
 func (g *affectedGroup) lacksProgress(rank int) bool {
 	_, known := g.progress[rank]
 	return g.ranks.Has(rank) && !g.absent.Has(rank) && !known
@@ -40,15 +40,15 @@ func (g *affectedGroup) lacksProgress(rank int) bool {
 
 // planValue computes the value for an intent from the promises of a ballot.
 //
-// A group's cut is the highest operation from which any surviving member may have returned. That member has used a result with the
-// old set of contributors, so all survivors must complete the operation with that set. No survivor has returned from a later
-// operation, and none can while the group is closed, so all can repeat or fail it alike.
+// A group's cut is the highest operation from which any surviving member may have returned. That member has used a result with the old set
+// of contributors, so all survivors must complete the operation with that set. No survivor has returned from a later operation, and none
+// can while the group is closed, so all can repeat or fail it alike.
 //
-// The progress of an evicted member does not raise the cut: its results are discarded, and the survivors may be unable to reproduce
-// them. A member that leaves voluntarily keeps its results, so its progress does count.
+// The progress of an evicted member does not raise the cut: its results are discarded, and the survivors may be unable to reproduce them. A
+// member that leaves voluntarily keeps its results, so its progress does count.
 //
-// The value may be proposed only if unknown is empty. unknown are the members whose progress counts, but which have not promised, and
-// for which no member of their host has reported it.
+// The result unknown lists the members whose progress counts but is missing: they have not promised, and no member of their host has
+// reported it for them. The value may be proposed only if unknown is empty.
 func planValue(view View, promises []receivedPromise, want intent) (v Value, unknown Set) {
 	var removed, leaving Set
 	for _, s := range want.drop {
@@ -101,8 +101,9 @@ func planValue(view View, promises []receivedPromise, want intent) (v Value, unk
 	return v, unknown
 }
 
-// affectedGroups returns the groups in the promises that lose an evicted rank, gain a joining one, or are named in a request. They are
-// sorted as their members list them. covers has, for each promise, the ranks whose progress it may report.
+// affectedGroups returns the groups in the promises that need a cut: those that lose an evicted rank, gain a joiner, or are named in a
+// request. They are in the order in which their members created them. speaksFor has, for each promise, the ranks whose progress it may
+// report.
 func affectedGroups(promises []receivedPromise, speaksFor []Set, requests []cutRequest, removed, joining Set) (groups []*affectedGroup) {
 	find := func(id uint64) *affectedGroup {
 		if i := slices.IndexFunc(groups, func(g *affectedGroup) bool { return g.id == id }); i >= 0 {
@@ -130,7 +131,7 @@ func affectedGroups(promises []receivedPromise, speaksFor []Set, requests []cutR
 			g.ranks, g.absent = g.ranks.Or(reported.Slots), g.absent.Or(reported.Absent)
 		}
 	}
-	// This is a second pass, because an acceptor may report progress in a group whose ranks it does not know.
+	// This needs a second pass, because an acceptor may report progress in a group whose ranks only a later promise lists.
 	for i := range promises {
 		for _, reported := range promises[i].Groups {
 			g := find(reported.Group)

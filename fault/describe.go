@@ -110,7 +110,7 @@ func describe(x any) string {
 	return detail(x)
 }
 
-// describeMsg describes a message in the words of its sender.
+// describeMsg describes a message from the point of view of its sender.
 func describeMsg(m Msg) string {
 	switch m := m.(type) {
 	case catchUpRequest:

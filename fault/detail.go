@@ -58,7 +58,7 @@ func writeValue(b *strings.Builder, v reflect.Value, named bool) {
 		case string:
 			fmt.Fprintf(b, "%q", x)
 			return
-		case fmt.Stringer: // sets, times
+		case fmt.Stringer: // such as sets of ranks and durations
 			b.WriteString(x.String())
 			return
 		}
@@ -89,7 +89,8 @@ func writeValue(b *strings.Builder, v reflect.Value, named bool) {
 	}
 }
 
-// writeFields writes the fields of a struct, including those of embedded structs. It returns the new value of first.
+// writeFields writes the fields of a struct, including those of embedded structs. first tells that no field has been written yet, and the
+// result tells whether that is still so.
 func writeFields(b *strings.Builder, v reflect.Value, first bool) bool {
 	for i := range v.NumField() {
 		f := v.Type().Field(i)

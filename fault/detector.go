@@ -16,26 +16,26 @@ type detector struct {
 	reports reportTable // the evidence of the other members
 	probes  prober
 
-	died         []ID        // reported by the driver. For a member of this host that is proof, and allows a proxy vote
-	reportedDead []ID        // reported by other members
-	gaveUp       []suspicion // members whose Machine has ended without a quorum; they vote no more
+	died         []ID        // the deaths that the driver has reported; for a neighbour that is proof, and allows a proxy vote
+	reportedDead []ID        // the deaths that other members have reported
+	gaveUp       []suspicion // the members whose Machine has ended with NoQuorum; they will not vote any more
 	silent       []ID        // members of other hosts whose heartbeats have stopped
-	stalled      []ID        // those of silent whose heartbeats arrive, but no data
-	vouched      []ID        // those of silent that a member on their host has confirmed to be alive
-	superseded   []ID        // those of silent for whose rank a joiner has asked, in a stateless job
+	stalled      []ID        // the silent members whose heartbeats arrive, but no data
+	vouched      []ID        // the silent members that a neighbour of theirs has confirmed to be alive
+	superseded   []ID        // in a stateless job: the silent members for whose rank a joiner has asked
 	queries      []query     // the questions about silent members that were sent to their hosts
 
 	carried map[int]Time // by rank: when data last moved on the link to a member whose answer was awaited
 
-	// These two are set by quorumWatch.
+	// quorumWatch sets the following two fields.
 	graceUntil Time // silence evicts nobody before this time
 	awaited    Set  // the members whose votes this process lacks while it waits for a quorum
 }
 
-// query is a question about one member, exchanged with another.
+// query is a question whether the member about is alive. peer is the member that it was sent to or received from.
 type query struct{ about, peer ID }
 
-// maxExtensions limits the wait for an answer that is queued behind data, as a multiple of the answer's normal time limit.
+// maxExtensions limits how long an answer may be queued behind data. It is a multiple of the answer's normal time limit.
 const maxExtensions = 30
 
 func newDetector(e *env) *detector {
@@ -95,7 +95,7 @@ func (d *detector) onGaveUp(id ID) bool {
 	return true
 }
 
-// onSilent ignores members of this host, whose deaths the kernel reports.
+// onSilent records that a member is silent. It ignores members of this host, whose deaths the kernel reports.
 func (d *detector) onSilent(id ID) {
 	p := d.member(id)
 	if id != d.self && !d.isSilent(id) && (p == nil || p.Host != d.host) {
@@ -110,8 +110,8 @@ func (d *detector) onStalled(id ID) {
 	}
 }
 
-// onJoinRequest notes that a process asks for a rank. If that rank's member is silent, it has probably been replaced. That is no proof
-// of its death, so it only shortens the wait for a quorum, and only in a stateless job.
+// onJoinRequest notes that a process asks for a rank. If that rank's member is silent, it has probably been replaced. That does not prove
+// that the member is dead, so its only effect is that a stateless job stops waiting for a quorum sooner.
 func (d *detector) onJoinRequest(joiner *Member) {
 	p := d.at(joiner.Slot)
 	if d.cfg.Stateless && p != nil && p.Nonce != joiner.Nonce && d.isSilent(p.ID) && !slices.Contains(d.superseded, p.ID) {
@@ -119,7 +119,7 @@ func (d *detector) onJoinRequest(joiner *Member) {
 	}
 }
 
-// onHeard takes a member's silence back, and returns whether it was silent.
+// onHeard records that a member responds again, and returns whether it was silent.
 func (d *detector) onHeard(id ID) bool {
 	if !d.isSilent(id) {
 		return false
@@ -138,8 +138,8 @@ func (d *detector) forgetSilence(of func(ID) bool) {
 	d.probes.stop(of)
 }
 
-// onReports stores the reports of other members. A death that they report becomes our own knowledge. Their suspicions of silent
-// members are dropped, because only our own count; report.Silent still tells whom they do not hear.
+// onReports stores the reports of other members. It adopts the deaths that they report. It drops their suspicions of silent members,
+// because a member evicts for silence only on its own evidence. report.Silent still tells whom each of them does not hear.
 func (d *detector) onReports(reports []report) {
 	for _, r := range reports {
 		if d.member(r.From) == nil || r.From == d.self {
@@ -158,7 +158,8 @@ func (d *detector) onReports(reports []report) {
 	}
 }
 
-// investigate asks about each silent member: on its own host, and through a third host.
+// investigate tries to learn whether each silent member is alive. It asks a neighbour of that member, and probes the member through a third
+// host.
 func (d *detector) investigate() {
 	for _, id := range d.silent {
 		p := d.member(id)
@@ -186,8 +187,8 @@ func (d *detector) neighbour(p *Member) *Member {
 	return nil
 }
 
-// hearer returns a responsive member on another host whose report does not list this rank as silent, or nil. That is no proof that
-// the rank is alive: the hearer may have been stopped, and not have noticed the silence yet.
+// hearer returns a responsive member on another host whose report does not list the given rank as silent, or nil. That does not prove that
+// the rank is alive: the hearer may have been paused, and may not have noticed the silence yet.
 func (d *detector) hearer(rank int) *Member {
 	p := d.at(rank)
 	for i := range d.reports.byRank {
@@ -202,7 +203,8 @@ func (d *detector) hearer(rank int) *Member {
 	return nil
 }
 
-// onQuery answers for a member of this host, and relays a question about any other.
+// onQuery handles the question whether a member is alive. It answers if that member is on this host, and otherwise relays the question to
+// it.
 func (d *detector) onQuery(from ID, x livenessQuery) {
 	switch p := d.member(x.ID); {
 	case slices.Contains(d.died, x.ID):
@@ -287,8 +289,8 @@ func (d *detector) possibleVoters() (voters Set) {
 // inGrace reports whether silence is currently no reason for an eviction.
 func (d *detector) inGrace() bool { return d.now < d.graceUntil }
 
-// startGrace begins the grace period anew. It covers hosts that return one heartbeat limit apart, and the time for ARP and TCP to
-// connect them again, which does not shrink with that limit.
+// startGrace restarts the grace period, in which silence evicts nobody. The period is long enough for hosts that return one heartbeat limit
+// apart. It also includes a fixed time for ARP and TCP to reconnect, which a shorter heartbeat limit does not speed up.
 func (d *detector) startGrace() {
 	limit := d.cfg.HeartbeatLimit
 	d.graceUntil = d.now + min(limit+max(2*limit, 2*time.Second), d.cfg.QuorumTimeout)
@@ -331,8 +333,8 @@ func (d *detector) report() report {
 	return r
 }
 
-// silences returns, by rank, the members that each member does not hear. It returns nil if no link can be broken in both directions.
-// That is the common case: when a host dies, all others report its silence, and it reports nothing.
+// silences returns, for each rank, the members that it does not hear. It returns nil if no two members can be reporting each other as
+// silent. That is the common case: when a host dies, all others report its silence, but it reports nothing.
 func (d *detector) silences(own *report) map[int]Set {
 	reporters, reported := d.reports.reporters, d.reports.reported.Or(own.Silent)
 	if !none(own.Silent) {
@@ -346,7 +348,8 @@ func (d *detector) silences(own *report) map[int]Set {
 	for i := range d.reports.byRank {
 		silences[d.reports.byRank[i].From.Slot] = d.reports.byRank[i].Silent
 	}
-	for _, rank := range alive { // it answers others but not us, so our link to it is broken, even without its report
+	// this member answers probes through others but is silent to us, so our link to it is broken even if it has reported nothing
+	for _, rank := range alive {
 		unheard := silences[rank]
 		unheard.Add(d.self.Slot)
 		silences[rank] = unheard

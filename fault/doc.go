@@ -15,6 +15,10 @@
 //   - A member's progress in a group is the last operation from which it may have returned.
 //   - A cut is the last operation of a group that completes with the old members.
 //   - A joiner is a process that asks to become a member. An admission is a view change that adds joiners.
+//   - The driver is the code that runs a Machine. The caller is the program's goroutine that issues operations.
+//   - A Boundary is a point in the program at which joiners may be admitted (pg.World.Boundary).
+//   - A neighbour is another member on the same host.
+//   - A member is silent if its heartbeats have stopped. A neighbour vouches for a silent member by confirming that it is alive.
 //   - The leader is the lowest rank that a member does not suspect. It is the preferred proposer, and has no other authority.
 //
 // # A view change

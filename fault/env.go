@@ -6,8 +6,8 @@ import (
 	"slices"
 )
 
-// env is the layer below all parts of a Machine: the configuration, the clock, the current view and the output of the current
-// step. It knows none of the parts. Only Machine changes the view and the clock.
+// env holds what all parts of a Machine share: the configuration, the clock, the current view, and the effects of the current step. It
+// refers to none of the parts. Only Machine changes the view and the clock.
 type env struct {
 	cfg  Config
 	self ID
@@ -20,9 +20,9 @@ type env struct {
 	view   View
 	all    Set              // the ranks of view.Members
 	hosts  map[uint64]Set   // the ranks on each host
-	byRank [MaxSlots]uint16 // 1 + the index in view.Members; 0: the rank is vacant
+	byRank [MaxSlots]uint16 // by rank: 1 + the member's index in view.Members, or 0 if the rank is vacant
 
-	effects  []Effect // of the current step
+	effects  []Effect // the effects that the current step has produced so far
 	loopback []Msg    // messages to this process, which the current step still has to deliver
 }
 
@@ -51,8 +51,8 @@ func (e *env) member(id ID) *Member {
 	return nil
 }
 
-// wasEvicted reports whether a process was a member of an earlier view only. It is false for a member of a view that this process
-// has not learned yet.
+// wasEvicted reports whether a process was a member of an earlier view, but is not in the current one. It is false for a member of a later
+// view that this process has not learned of yet.
 func (e *env) wasEvicted(id ID) bool {
 	return e.member(id) == nil && id.Slot < len(e.view.Incs) && id.Inc <= e.view.Incs[id.Slot]
 }
@@ -63,7 +63,8 @@ func (e *env) emit(x Effect) { e.effects = append(e.effects, x) }
 
 func (e *env) note(format string, args ...any) { e.emit(Note{fmt.Sprintf(format, args...)}) }
 
-// send sends a message to a member. A message to this process is queued, so that no handler is entered twice.
+// send sends a message to a member. A message to this process itself is queued and delivered later in the step, so that handlers do not
+// call each other recursively.
 func (e *env) send(to ID, x Msg) {
 	if to == e.self {
 		e.loopback = append(e.loopback, x)
@@ -79,7 +80,8 @@ func (e *env) sendAll(x Msg) {
 	}
 }
 
-// heldSince updates the time since which a condition has held. It returns 0 if the condition does not hold.
+// heldSince returns the time since which a condition has held, given the previous result since. It returns 0 if the condition does not hold
+// now.
 func (e *env) heldSince(holds bool, since Time) Time {
 	if !holds {
 		return 0

@@ -64,7 +64,7 @@ func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 		step(Received{From: ID{1, 1}, Msg: keepAlive{header{1}, b}})
 	}
 	step(Silent{ID{1, 1}})
-	for _, s := range []int{2, 5} { // with rank 0, they are the half that has the lowest rank
+	for _, s := range []int{2, 5} { // together with rank 0, these ranks are half of the world, including the lowest rank
 		step(Received{From: ID{s, 1}, Msg: promise{header: header{1}, Ballot: m.proposer.attempt.ballot(),
 			Groups: []groupProgress{{GroupDone{1, []Done{{s, 5}}, 5, 0}, SetOf(0, 1, 2, 3, 4, 5), Set{}, 1}}}})
 	}
@@ -148,7 +148,7 @@ func TestAnAnswerBehindData(t *testing.T) {
 	}
 }
 
-// answering makes rank 0 trace the timeout of the world's operation 1, and answers each query with reply.
+// answering makes rank 0 look for the cause of a timeout in the world's operation 1. Each of its queries is answered with reply.
 func answering(m *Machine, now Time, reply func(slot int, q waitQuery) waitReply) {
 	effects := m.Step(now, Overdue{1, 1, SetOf(2)})
 	for i := 0; i < len(effects); i++ {

@@ -2,17 +2,18 @@ package fault
 
 import "slices"
 
-// groupTable holds the groups that this process belongs to, and the cuts that it wants for them although no member is lost.
+// groupTable holds the groups that this process belongs to. It also holds its requests for cuts that no loss of a member causes, such as
+// for a failed group.
 //
-// Every member of a group applies the same cuts in the same epochs. A group that one member learns of late is therefore brought up
-// to date from the past view changes.
+// Every member of a group must apply the same cuts in the same epochs. If a member creates a group late, the table therefore applies the
+// cuts of the view changes that it has missed.
 type groupTable struct {
 	*env
 	groups   []Group      // in the order in which this process learned of them
 	failures []cutRequest // groups that must fail permanently
 
-	// orphans have lost a member in a view change that had no cut for them, because no acceptor knew them yet. The next view
-	// change cuts them.
+	// orphans are groups that have lost a member in a view change which had no cut for them, because no acceptor knew them yet. The next
+	// view change cuts them.
 	orphans []uint64
 }
 
@@ -59,7 +60,7 @@ func (t *groupTable) hasFailed(id uint64) bool {
 	return g != nil && g.Failed != ""
 }
 
-// containing appends the groups that contain one of these ranks and have not failed, unless ids has them already.
+// containing appends to ids the groups that contain one of the given ranks and have not failed. It skips those that are in ids already.
 func (t *groupTable) containing(ids []uint64, ranks Set) []uint64 {
 	for i := range t.groups {
 		g := &t.groups[i]
@@ -88,8 +89,8 @@ func (t *groupTable) add(e Created, changes []viewChange) *Group {
 		}
 		c := change.value.cutOf(g.ID)
 		if c == nil {
-			// Members that knew the group by then treat it as an orphan. This one must too, or it would lose the rank in
-			// another epoch than they do.
+			// The members that already knew the group at that view change have marked it as an orphan. This member must do the same, or the
+			// group would lose the rank in a different epoch here.
 			orphan = orphan || !none(g.present().And(change.lost))
 			continue
 		}
@@ -138,7 +139,7 @@ func (t *groupTable) requests() (requests []cutRequest) {
 	return requests
 }
 
-// install applies the cuts of a view change, after the view has been replaced.
+// install applies the cuts of a view change. The new view must be the current one already.
 func (t *groupTable) install(change *viewChange) {
 	v := &change.value
 	for i := range t.groups {
@@ -164,7 +165,7 @@ func (t *groupTable) install(change *viewChange) {
 	t.failures = slices.DeleteFunc(t.failures, func(r cutRequest) bool { return t.get(r.Group) == nil })
 }
 
-// apply moves a group to the epoch of a cut. ranks are those of that epoch's view.
+// apply moves a group to the epoch of a cut. ranks are the ranks that have a member in that epoch.
 func (g *Group) apply(c *Cut, epoch uint64, ranks Set) {
 	g.Absent = c.Absent
 	g.Active, g.Version, g.Cut = g.present().And(ranks), epoch, c.Seq
@@ -183,15 +184,17 @@ func (v *Value) cutOf(group uint64) *Cut {
 	return nil
 }
 
-// progress completes the driver's answer to Close with what this process knows of each group, for a promise.
+// progress converts the driver's answer to Close into the form that a promise carries. It adds what this process knows of each group, such
+// as its ranks.
 func (t *groupTable) progress(closed []GroupDone) (all []groupProgress) {
 	for _, done := range closed {
 		p := groupProgress{GroupDone: done}
 		if i := t.index(done.Group); i >= 0 {
 			g := &t.groups[i]
 			p.Slots, p.Absent, p.Order = g.Slots, g.Absent, uint32(i)+1
-			// A joiner starts at the cut of its admission, even if its shared memory does not show that yet. The cut of a loss is
-			// no such lower bound: a later cut may be lower, if the only members that had returned are lost too.
+			// A joiner's progress is at least the cut of its admission, even if its shared memory does not show that yet. The cut of a loss
+			// is not used as a lower bound in that way, because a later cut may be lower if the only members that had returned are lost
+			// too.
 			p.Done = slices.Clone(p.Done)
 			for k := range p.Done {
 				p.Done[k].Seq = max(p.Done[k].Seq, g.floor)

@@ -18,13 +18,13 @@ type boundaryGate struct {
 type hold struct {
 	leader  ID
 	token   uint64 // identifies the admission among those of its leader
-	ranks   Set    // of the joiners
-	heardAt Time   // the leader's last message
+	ranks   Set    // the ranks that the joiners ask for
+	heardAt Time   // when the leader's last message arrived
 
-	counted  bool   // the driver has reported the number of Boundaries since the hold began, so the caller has passed no later one
+	counted  bool   // the driver has reported the caller's Boundary count since the hold began, so that count cannot rise unnoticed
 	boundary uint64 // the Boundary of the admission; 0: not chosen yet, and the caller stops in the next one
 	quiet    *Quiet // the driver's last report that the caller is waiting, or nil
-	ready    bool   // the leader was told that the caller waits in boundary
+	ready    bool   // the leader has been told that the caller waits in the chosen Boundary
 }
 
 func (h *hold) belongsTo(leader ID, token uint64) bool {
@@ -34,14 +34,14 @@ func (h *hold) belongsTo(leader ID, token uint64) bool {
 // onHoldRequest stops the caller in its next Boundary, and tells the leader how many it has entered.
 func (g *boundaryGate) onHoldRequest(from ID, x holdRequest) {
 	if g.acceptor.hasPromised() {
-		return // a view change comes first
+		return // a pending view change takes precedence over an admission
 	}
 	if !g.hold.belongsTo(from, x.Token) {
 		g.hold = &hold{leader: from, token: x.Token, ranks: x.In}
 		g.emit(Hold{0, x.In})
 	}
 	g.hold.heardAt = g.now
-	if g.hold.counted { // otherwise onEntered sends the count
+	if g.hold.counted { // if the count is not final yet, onEntered sends it later
 		g.send(from, boundaryCount{g.header(), x.Token, g.entered})
 	}
 }
@@ -85,7 +85,7 @@ func (g *boundaryGate) onQuiet(e Quiet) {
 		h.quiet = &e
 		g.reportIfReady()
 	} else if h.quiet != nil {
-		h.quiet.Count = 0 // the caller has left the Boundary; its attached state is still needed if the admission is promised
+		h.quiet.Count = 0 // the caller has left the Boundary; keep its attached state, which is needed if the admission has been promised already
 	}
 }
 
@@ -98,8 +98,8 @@ func (g *boundaryGate) reportIfReady() {
 
 // refuses reports whether the acceptor must not promise a ballot because of its joiners, and if so tells the proposer.
 //
-// A joiner is refused if this member knows that it was a member before, because the members have closed their links to it. Such a
-// process may have missed both its admission and its eviction, and the leader may have joined too late to know of them.
+// A joiner is refused if this member knows that it was a member before, because the members have closed their links to it. Such a process
+// may still be asking because it missed both its admission and its eviction. The leader may have joined too late to know of either.
 func (g *boundaryGate) refuses(from ID, x *prepare) bool {
 	var evicted []Nonce
 	for _, p := range x.Joiners {

@@ -16,28 +16,29 @@ type verdict struct {
 
 func (v verdict) isEmpty() bool { return len(v.evict)+len(v.cuts) == 0 }
 
-// judge turns evidence into a verdict. It combines the detector's evidence with the requests of this process and of the other
-// members. A verdict is computed anew each time, so evidence that is taken back in time evicts nobody. A wrong verdict can cost a
-// healthy rank, but never agreement: the members act only on a value that a ballot has chosen.
+// judge turns evidence into a verdict. It combines the detector's evidence with the requests of this process and of the other members. A
+// verdict is computed anew each time, so a silent member that is heard again in time is not evicted. A wrong verdict can cost a healthy
+// rank, but never agreement: the members act only on a value that a ballot has chosen.
 type judge struct {
 	*env
 	detector *detector
 	groups   *groupTable
 
-	// Requests for the eviction of this process.
+	// These fields are this process's requests for its own eviction.
 	leaving     bool
 	abortReason string
 
-	// Suspicions that last until the end of the epoch.
+	// These suspicions last until the end of the epoch.
 	late     []suspicion // members that missed the timeout of an operation
 	replaced []suspicion // members whose rank a joiner has asked for
-	slow     []suspicion // members that did not answer our prepare; never reported to others
+	slow     []suspicion // members that did not answer this process's prepare; other members are not told of these
 
-	brokenSince Time // since when two live members are known to have no link; 0: all have one
+	brokenSince Time // when it became known that two live members have no link; 0: all links work
 
-	// A proposer that must be evicted for its broken links stands down: it cannot reach all members, so another one should propose.
-	standDownUntil  Time   // 0: it has not stood down in this epoch
-	standDownReason string // reported to the others until then
+	// If a proposer finds that it must be evicted itself because of its broken links, it stands down. It cannot reach all members, so
+	// another one should propose.
+	standDownUntil  Time   // until when it leaves the ballots to others; 0: it has not stood down in this epoch
+	standDownReason string // the reason that it reports to the others until then
 }
 
 // ownReport returns all evidence and requests of this process.
@@ -107,8 +108,8 @@ func suspectsDead(list []suspicion, id ID) bool {
 	return slices.ContainsFunc(list, func(s suspicion) bool { return s.ID == id && s.Kind == CauseDied })
 }
 
-// decide returns the current verdict. promises are those of our own ballot, if we run one: they may show that a late member has
-// arrived meanwhile.
+// decide returns the current verdict. promises are those that this process has received for its own ballot, if it runs one. They may show
+// that a late member has arrived meanwhile.
 func (j *judge) decide(promises []receivedPromise) verdict {
 	d := j.detector
 	own := j.ownReport()
@@ -120,7 +121,7 @@ func (j *judge) decide(promises []receivedPromise) verdict {
 	}
 	silences := d.silences(&own)
 	if j.brokenSince == 0 && len(j.slow)+len(d.gaveUp) == 0 && len(reports) == 1 && own.isEmpty() && silences == nil {
-		return verdict{} // the common case, which is reached for each message
+		return verdict{} // nothing to decide; this case must be fast, because decide runs for each message
 	}
 
 	var evict []suspicion
@@ -170,13 +171,14 @@ func (j *judge) upholds(s *suspicion, reporter ID, silences map[int]Set, promise
 		return s.ID != j.self
 	case CauseReplaced:
 		return true
-	case CauseLeft, CauseAbort, CauseLink: // a member may request these for itself only
+	case CauseLeft, CauseAbort, CauseLink: // these count only if the suspect has reported them about itself
 		return s.ID == reporter
 	case CauseSilent:
 		if reporter != j.self || j.detector.inGrace() {
 			return false
 		}
-		// A member that reports our own silence, or that another member hears, is alive. judgeLinks decides then.
+		// A silent member is alive if it reports that it does not hear us, or if another member hears it. The link is at fault then, and
+		// judgeLinks decides whom to evict.
 		unheard := silences[s.ID.Slot]
 		return j.standDownFailed() || !unheard.Has(j.self.Slot) && j.detector.hearer(s.ID.Slot) == nil
 	case CauseLate:
@@ -200,8 +202,8 @@ func hasArrived(s *suspicion, promises []receivedPromise) bool {
 	return false
 }
 
-// judgeLinks returns the evictions after which all of the remaining ranks can reach each other. It waits a quarter of HeartbeatLimit
-// after the first broken link is known, so that the reports on the other links can arrive.
+// judgeLinks returns the members that must be evicted so that all remaining ones can reach each other. It waits a quarter of HeartbeatLimit
+// after the first broken link is known, so that reports of other broken links can arrive.
 func (j *judge) judgeLinks(remaining Set, silences map[int]Set) (evict []suspicion) {
 	ranks := disconnected(remaining, silences)
 	j.brokenSince = j.heldSince(len(ranks) > 0 && !j.detector.inGrace(), j.brokenSince)
@@ -222,8 +224,9 @@ func (j *judge) linkBrokeWithin(d Time) bool { return j.brokenSince != 0 && j.no
 
 // disconnected returns the ranks to evict so that the others are fully connected. silences is the result of detector.silences.
 //
-// A link is broken if both of its ends report the other as silent. Of the ranks with a broken link, the one with the fewest working
-// links goes first, or the highest rank on a tie. For that count, one end's report is enough to make a link not working.
+// A link is broken if both of its ends report the other as silent. Of the ranks with a broken link, the one with the fewest working links
+// goes first, or the highest rank on a tie. When the working links are counted, a link does not count if either end reports the other as
+// silent.
 func disconnected(ranks Set, silences map[int]Set) (evict []int) {
 	misses := func(a, b int) bool {
 		unheard := silences[a]
@@ -309,8 +312,8 @@ func (j *judge) standsDown() bool { return j.now < j.standDownUntil }
 
 func (j *judge) hasStoodDown() bool { return j.standDownUntil != 0 }
 
-// standDownFailed reports whether this process has stood down, and no other member has evicted it in time. The members that it does
-// not hear are then really gone.
+// standDownFailed reports whether this process has stood down, but no other member has evicted it in time. It then concludes that the
+// members which it does not hear are really gone.
 func (j *judge) standDownFailed() bool { return j.hasStoodDown() && !j.standsDown() }
 
 // expireStandDown withdraws the request for our own eviction when its time is over.

@@ -131,7 +131,7 @@ func TestOneDeath(t *testing.T) {
 	l.goOn()
 }
 
-func TestDeathOfAWholeHost(t *testing.T) { // no process survives to report the deaths, so heartbeats must
+func TestDeathOfAWholeHost(t *testing.T) { // no process on that host survives to report the deaths, so the missing heartbeats must reveal them
 	l := newLab(t, []int{0, 0, 1, 2})
 	l.kill(3)
 	l.run(simHL - 5*ms)
@@ -230,7 +230,7 @@ func TestLinkBetweenTwo(t *testing.T) {
 func TestFewestLinks(t *testing.T) {
 	l := newLab(t, []int{0, 1, 2, 3})
 	l.w.cut(func(p, q *proc) bool { return p.id.Slot*q.id.Slot == 2 || p.id.Slot*q.id.Slot == 3 }, 10*time.Second)
-	l.run(8 * simHL) // 1 reaches neither 2 nor 3
+	l.run(8 * simHL) // rank 1 can reach neither rank 2 nor rank 3
 	l.wantView(l.rank(0).m.View().Epoch, "0 2 3")
 	l.wantEnd(l.rank(1), "evicted")
 	l.goOn()
@@ -313,7 +313,7 @@ func TestAdmission(t *testing.T) {
 
 func TestLossDuringAdmission(t *testing.T) {
 	l := newLab(t, []int{0, 0, 1, 1})
-	l.w.before = func(p *proc, e Effect) bool { // just before it waits in its Boundary
+	l.w.before = func(p *proc, e Effect) bool { // act just before the process waits in its Boundary
 		h, ok := e.(Hold)
 		return ok && h.Count > 0 && p.id == ID{2, 1}
 	}
@@ -337,7 +337,7 @@ func TestReplacement(t *testing.T) { // the predecessor is still alive
 	l.goOn()
 }
 
-func TestFull(t *testing.T) { // capacity 4
+func TestFull(t *testing.T) { // the world's capacity is 4, and all ranks are taken
 	l := newLab(t, []int{0, 1})
 	for range 2 {
 		l.w.newProc(0).join(-1)

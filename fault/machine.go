@@ -26,9 +26,9 @@ type Machine struct {
 	gate     *boundaryGate
 	admitter *admitter
 
-	lastStep Time // on the driver's clock
-	timer    Time // on the driver's clock: the Tick that was requested last; 0: none
-	over     bool // after Evicted, Left or NoQuorum, all events are ignored
+	lastStep Time // the time of the last step, on the driver's clock
+	timer    Time // the time of the last Tick that was requested, on the driver's clock; 0: none
+	over     bool // the machine has ended with Evicted, Left or NoQuorum, and ignores all further events
 }
 
 // New returns a Machine that starts in cfg.View, and the effects of its start.
@@ -110,8 +110,8 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	return m.finishStep()
 }
 
-// longestStep is the most time that one step adds to env.now. The machine asks for a Tick at least this often while it has a deadline,
-// so a longer gap means that this process was not running.
+// longestStep returns the most time that one step may add to env.now. While the machine has a deadline, it asks for a Tick at least this
+// often. A longer gap therefore means that this process was not running, and that time is not counted.
 func (m *Machine) longestStep() Time { return m.cfg.HeartbeatLimit / 4 }
 
 func (m *Machine) handle(ev Event) {
@@ -187,7 +187,8 @@ func (m *Machine) finishStep() []Effect {
 	if m.over {
 		return m.effects
 	}
-	// Only the last Close is kept, since it names all groups of the earlier ones. It moves to the end.
+	// Keep only the last Close effect, since it names all groups of the earlier ones. Move it to the end, because its answer must be the
+	// next event.
 	var others, lastClose []Effect
 	for _, e := range m.effects {
 		if _, ok := e.(Close); ok {
@@ -265,7 +266,7 @@ func (m *Machine) receive(r Received) {
 		return
 	case evictionNotice:
 		if x.Epoch > m.view.Epoch {
-			if x.At >= m.view.Epoch { // otherwise it answers a message that we sent before we caught up
+			if x.At >= m.view.Epoch { // a notice for an older epoch answers a message that we sent before we caught up, and is obsolete
 				m.evicted(x.Epoch, x.Why)
 			}
 			return
@@ -295,13 +296,13 @@ func (m *Machine) receive(r Received) {
 	}
 }
 
-// inEpoch is a message with a header.
+// inEpoch is a message that carries its sender's epoch.
 type inEpoch interface{ epoch() uint64 }
 
 // dispatch routes a member's message to the part that handles it.
 func (m *Machine) dispatch(from ID, msg Msg) {
 	if x, ok := msg.(inEpoch); ok && x.epoch() != m.view.Epoch {
-		return // this process sent it to itself before a view change
+		return // this process sent the message to itself before a view change, so it is obsolete
 	}
 	switch x := msg.(type) {
 	case prepare:
@@ -400,8 +401,9 @@ func (m *Machine) install(v *Value) {
 	}
 }
 
-// onOwnEviction ends the machine in a view without this process. If it cannot reach any member of that view, its half has learned of
-// the view from the witness. It then ends with NoQuorum, because a replacement could not join either.
+// onOwnEviction ends the machine, because the chosen view does not include this process. Normally it ends with Evicted. But if it cannot
+// reach any member of that view, it has learned of the view from the witness, on the losing side of a partition. It then ends with
+// NoQuorum, because a replacement on this side could not join either.
 func (m *Machine) onOwnEviction(v *Value) {
 	members := m.view.Members
 	reachable := slices.ContainsFunc(members, func(p Member) bool { return m.detector.responsive(p.ID) })

@@ -14,20 +14,20 @@ type suspicion struct {
 	Why        string
 }
 
-// cutRequest asks for a cut of a group although the world loses no member. With Why, the group fails permanently. With Departing,
-// those ranks leave it. With neither, the group is an orphan (see groupTable).
+// cutRequest asks for a cut of a group although the world loses no member. If Why is set, the group fails permanently. If Departing is set,
+// those ranks leave it. If neither is set, the group is an orphan (see groupTable.orphans).
 type cutRequest struct {
 	Group     uint64
 	Why       string
 	Departing Set
 }
 
-// report is one member's current evidence and requests. It replaces that member's reports with a lower N.
+// report is one member's current evidence and requests. N numbers that member's reports, and a higher N replaces a lower one.
 type report struct {
 	From     ID
 	N        uint32
 	Silent   Set // the members that it does not hear
-	Stalled  Set // those of Silent whose heartbeats arrive, but no data
+	Stalled  Set // the members in Silent whose heartbeats arrive, but no data
 	Suspects []suspicion
 	Fails    []cutRequest
 }
@@ -41,11 +41,11 @@ type groupProgress struct {
 }
 
 type (
-	catchUpRequest struct{ header } // a receiver in a later epoch answers with the missing commits
+	catchUpRequest struct{ header } // asks a member in a later epoch for the commits that the sender has missed
 
 	evictionNotice struct { // tells a process that it is no longer a member, when the commits that it missed are not available
 		header
-		At  uint64 // the receiver's epoch when it sent the message that this one answers
+		At  uint64 // the epoch of the message that this notice answers
 		Why string
 	}
 
@@ -54,8 +54,8 @@ type (
 		Ballot   Ballot
 		Suspects []suspicion
 		Groups   []uint64 // the groups to close, in addition to those that contain a suspect or a joiner
-		Token    uint64   // in an admission: identifies it among those of its leader
-		At       uint64   // in an admission: the Boundary
+		Token    uint64   // in an admission: the number by which the leader identifies it
+		At       uint64   // in an admission: the Boundary at which the joiners enter
 		Joiners  []Member // in an admission: the joiners, with their ranks and incarnations
 	}
 
@@ -88,7 +88,7 @@ type (
 		Dead   []ID // the dead members of the sender's host for which it votes as a proxy
 	}
 
-	keepAlive struct { // the ballot is still running, so no other member should take over
+	keepAlive struct { // tells the members that the ballot is still running, so that none of them takes over
 		header
 		Ballot Ballot
 	}
@@ -118,8 +118,8 @@ type (
 
 	waitReply struct {
 		header
-		Token, Group, Seq  uint64 // from the waitQuery
-		Arrived, Owes      uint64 // the sender's last arrival, and its first dispatch that lacks a combine
+		Token, Group, Seq  uint64 // copied from the waitQuery that this answers
+		Arrived, Owes      uint64 // in the asked group: the last operation at which the sender has arrived, and its first dispatch without a combine
 		WaitGroup, WaitSeq uint64
 		Missing            Set
 		Over               bool // the operation that the sender waits in has timed out
@@ -177,7 +177,8 @@ type Join struct {
 	Epoch  uint64 // the joiner has links to all members of the view with this epoch
 }
 
-// Welcome tells a joiner that it is a member, and has all that its Config needs. Several members may send one, and the first counts.
+// Welcome tells a joiner that it is a member, and gives it everything that it needs for its Config. Several members may send one, and the
+// joiner uses the first.
 type Welcome struct {
 	Self   ID
 	View   View
@@ -185,11 +186,11 @@ type Welcome struct {
 	At     uint64  // the Boundary at which it enters
 	Attach []byte  // the state that the sender's caller has attached
 	Gained Set     // the ranks of all joiners of this admission
-	Change Value   // the value that began View; the joiner may be the only process from which a member can learn it
+	Change Value   // the chosen value that created View; if the other members die, the joiner may be the only one that can pass it on
 }
 
-// Disowned returns the event for a member's refusal of a connection, because it has evicted this process. epoch is the current epoch
-// of this process. The machine then ends with Evicted, or with Left if it was leaving.
+// Disowned returns the event that a driver passes in when a member refuses a connection because it has evicted this process. epoch is the
+// current epoch of this process. The machine then ends with Evicted, or with Left if it was leaving.
 func Disowned(by ID, epoch uint64, why string) Received {
 	return Received{From: by, Msg: evictionNotice{header{epoch + 1}, epoch, why}}
 }
@@ -200,7 +201,7 @@ type Refused struct{ Reason string }
 // Stale tells a joiner that the view has changed. The joiner must connect to these members and ask again.
 type Stale struct{ View View }
 
-// Accused returns the members that m proposes to evict, if it is a prepare. A joiner need not wait for links to those.
+// Accused returns the members that m proposes to evict, if m is a prepare. A joiner need not wait for answers from those.
 func Accused(m Msg) (ids []ID) {
 	if p, ok := m.(prepare); ok {
 		for _, s := range p.Suspects {

@@ -7,17 +7,17 @@ import "slices"
 type prober struct {
 	*env
 	running []probe
-	relayed []query // questions that were passed on, each with the member that asked
+	relayed []query // the questions that this process has passed on, each with the member that asked
 }
 
 type probe struct {
 	target      ID
 	nextAt      Time // when to ask again
-	first, last Time // the current run of replies; 0: there was none
+	first, last Time // the times of the first and the last reply in the current unbroken series; 0: there was no reply
 }
 
-// probe asks target through via, every quarter of HeartbeatLimit. It waits that long before the first question too, because by then
-// most other members have reported a member that is really gone. If via is nil, the probe ends.
+// probe asks target, through the member via, whether it is alive. It repeats that every quarter of HeartbeatLimit. It also waits that long
+// before the first question, because a member that is really gone has usually been reported by then. If via is nil, the probe ends.
 func (p *prober) probe(target ID, via *Member) {
 	next := p.now + p.cfg.HeartbeatLimit/4
 	switch running := p.find(target); {
@@ -53,8 +53,8 @@ func (p *prober) onReply(target ID) {
 	x.last = p.now
 }
 
-// alive returns the ranks that have been replying for a while. One reply is not enough: a stopped member replies as it resumes,
-// just before its heartbeats arrive again.
+// alive returns the ranks that have been replying for a while. One reply does not show a broken link: a paused member also replies when it
+// resumes, just before its heartbeats arrive again.
 func (p *prober) alive() (ranks []int) {
 	limit := p.cfg.HeartbeatLimit
 	for _, x := range p.running {
@@ -73,7 +73,7 @@ func (p *prober) relayQuery(from ID, x livenessQuery) {
 	}
 }
 
-// relayReply passes a member's own reply on to all members that probed it through this one.
+// relayReply forwards a member's reply to all members that have probed it through this process.
 func (p *prober) relayReply(x livenessReply) {
 	for _, q := range p.relayed {
 		if q.about == x.ID {

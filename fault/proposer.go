@@ -23,9 +23,9 @@ type proposer struct {
 	attempt *attempt // our running ballot, or nil
 	highest uint32   // the highest Ballot.Num seen in this epoch
 
-	pendingSince Time         // since when this epoch has had something to decide; 0: it has nothing
-	tries        int          // ballots started since then; each doubles the time until we take over again
-	takeoverAt   Time         // when we start a ballot although we are not the leader; 0: not scheduled
+	pendingSince Time         // when this epoch first had something to decide; 0: it has nothing
+	tries        int          // the ballots started since pendingSince; each doubles the time until this process takes over again
+	takeoverAt   Time         // when this process starts a ballot although it is not the leader; 0: not scheduled
 	askedAt      map[int]Time // by rank: when we first sent a prepare that this member has not answered
 }
 
@@ -34,19 +34,19 @@ type attempt struct {
 	prepare   prepare
 	startedAt Time
 
-	// Phase 1.
+	// The state of phase 1: prepare and promise.
 	promises []receivedPromise // sorted by rank
-	promised Set               // their senders
-	prior    Ballot            // the highest accepted ballot in them; zero: none
-	priorVal Value             // its value
+	promised Set               // the senders of promises
+	prior    Ballot            // the highest ballot that any of the promises reports as accepted; zero: none
+	priorVal Value             // the value of prior
 
-	// Phase 2.
+	// Phase 2: accept and accepted.
 	accepting bool
 	value     Value
 
-	// The current phase.
-	phaseAt      Time // when it began
-	votes        Set  // including proxy votes
+	// The state of the current phase.
+	phaseAt      Time // when the phase began
+	votes        Set  // the ranks that have voted in the phase, directly or by proxy
 	witnessVoted bool
 
 	keepAliveAt Time
@@ -93,7 +93,7 @@ func (p *proposer) postponeTakeover() {
 	p.takeoverAt = p.now + p.roundTime()<<min(p.tries, 6) + Time(ahead)*p.cfg.BallotTimeout/4
 }
 
-// observe notes a ballot for which our acceptor votes. If another member runs it, our own attempt is overtaken.
+// observe records a ballot for which this process's acceptor votes. If another member runs that ballot, this proposer abandons its own.
 func (p *proposer) observe(from ID, b Ballot) {
 	p.highest = max(p.highest, b.Num)
 	if from != p.self {
@@ -108,7 +108,7 @@ func (p *proposer) onKeepAlive(x keepAlive) {
 	}
 	p.postponeTakeover()
 	if p.cfg.Witness && exactlyHalf(p.view, p.detector.reachable()) {
-		p.takeoverAt += p.cfg.WitnessLimit / 4 // the proposer is waiting for the witness, and so would its successor
+		p.takeoverAt += p.cfg.WitnessLimit / 4 // the proposer is probably waiting for the witness, and taking over would not be any faster
 	}
 }
 
@@ -135,10 +135,10 @@ func (p *proposer) start(v verdict) {
 	p.sendPrepare(x)
 }
 
-// sendPrepare begins a ballot. It gives x its number, and adds the groups of the suspects and joiners.
+// sendPrepare begins a ballot. It assigns a new ballot number to x, and adds the groups that contain a suspect or a joiner.
 func (p *proposer) sendPrepare(x prepare) {
 	if p.attempt == nil {
-		clear(p.askedAt) // a member that was following another proposer was not slow to answer us
+		clear(p.askedAt) // restart the timers: a member that was following another proposer has not been slow to answer us
 	}
 	p.tries++
 	p.highest++
@@ -168,7 +168,7 @@ func (p *proposer) onPromise(from ID, x promise) {
 	}
 	delete(p.askedAt, from.Slot)
 	i, repeated := slices.BinarySearchFunc(a.promises, from, func(r receivedPromise, id ID) int { return cmp.Compare(r.from.Slot, id.Slot) })
-	if repeated { // it may contain fewer proxy votes than before, so count all votes again
+	if repeated { // a repeated promise may carry fewer proxy votes than the first, so count all votes again
 		a.promises[i].promise = x
 		a.votes = Set{}
 		for _, r := range a.promises {
@@ -209,8 +209,8 @@ func (p *proposer) onNack(x nack) {
 	}
 }
 
-// onWitnessed counts the vote of the witness. If the witness has accepted a value, it commits and returns that value: the witness is
-// asked to accept only after exactly half of the members have, so the value is chosen.
+// onWitnessed counts the vote of the witness. If the witness has accepted a value, onWitnessed commits and returns it. That value is
+// chosen, because the witness is asked to accept only after exactly half of the members have.
 func (p *proposer) onWitnessed(e Witnessed) (chosen *Value) {
 	r := p.witness.onAnswer(e)
 	if r == nil {
@@ -268,7 +268,7 @@ func (p *proposer) advance(v verdict) (advanced bool, chosen *Value) {
 		p.detector.broadcast(commit{a.value}) // also to the evicted members, which learn of their eviction from it
 		return true, &a.value
 	case a.prior != (Ballot{}):
-		p.sendAccept(a.priorVal) // it may have been chosen already
+		p.sendAccept(a.priorVal) // Paxos requires this value, because it may have been chosen already
 		return true, nil
 	default:
 		advanced = p.proposeOwnValue(v)
@@ -292,8 +292,9 @@ func (p *proposer) askWitness() {
 	}
 }
 
-// proposeOwnValue runs when a quorum has promised and none of it has accepted a value. It proposes a value for the verdict, starts a
-// better ballot, or stands down. It returns false if it has to wait for more promises or reports.
+// proposeOwnValue runs when a quorum has promised, and none of its members has accepted a value. It does one of three things: it proposes a
+// value for the current verdict, starts a new ballot that names more suspects, or stands down. It returns false if it must wait for more
+// promises or reports.
 func (p *proposer) proposeOwnValue(v verdict) bool {
 	a, limit := p.attempt, p.cfg.HeartbeatLimit
 	if !a.prepare.closesGroupsFor(v) || a.admits() && (!v.isEmpty() || p.now-a.startedAt > limit) {
@@ -329,7 +330,7 @@ func (p *proposer) proposeOwnValue(v verdict) bool {
 	return true
 }
 
-// covers reports whether the prepare has closed all groups that a verdict needs a cut for.
+// closesGroupsFor reports whether this prepare has closed all groups for which a verdict needs a cut.
 func (x *prepare) closesGroupsFor(v verdict) bool {
 	for _, s := range v.evict {
 		if !suspects(x.Suspects, s.ID) {
@@ -344,10 +345,11 @@ func (x *prepare) closesGroupsFor(v verdict) bool {
 	return true
 }
 
-// expectsEvidence reports whether it is worth waiting although a quorum has promised.
+// expectsEvidence reports whether the proposer should wait for more promises or reports, although a quorum has promised.
 //
-// Responsive members get one round to promise. Later, a value is planned only at each keep-alive, because that is costly in a large
-// world. The wait is longer while another member still hears a silent suspect: members notice a dead host at different times.
+// It first gives the responsive members one round trip to promise. After that, it tries to compute a value only at each keep-alive, because
+// that is costly in a large world. It waits longer while another member still hears a silent suspect, since members notice a dead host at
+// different times.
 func (p *proposer) expectsEvidence() bool {
 	a, d := p.attempt, p.detector
 	elapsed := p.now - a.startedAt
@@ -362,8 +364,8 @@ func (p *proposer) expectsEvidence() bool {
 	})
 }
 
-// suspectSlow suspects those of the ranks whose promise is overdue, and reports whether there are any. A broken link or an outage
-// would explain the delay, so these get their time first.
+// suspectSlow suspects those of the given ranks whose promise is overdue, and reports whether there are any. It suspects nobody while a
+// broken link or an outage could still explain the delay.
 func (p *proposer) suspectSlow(ranks Set) (found bool) {
 	if p.detector.inGrace() || p.judge.linkBrokeWithin(p.cfg.HeartbeatLimit) {
 		return false
@@ -429,7 +431,7 @@ func (p *proposer) keepAlive() {
 		case m.ID == p.self:
 		case !a.accepting && tenth && !a.promised.Has(m.Slot):
 			p.detector.resend(m.ID, a.prepare)
-		default: // also without its promise: the link may be broken only towards us
+		default: // send the request even to a member whose promise has not arrived, since its link may be broken only in our direction
 			p.detector.resend(m.ID, keepAlive{p.header(), a.ballot()})
 		}
 	}

@@ -30,5 +30,5 @@ func (e *env) enough(votes Set, witnessVoted bool) bool {
 	return quorum(e.view, votes)
 }
 
-// mayDecide reports whether these members are a quorum, or would be with the vote of the witness.
+// mayDecide reports whether these members are a quorum, or would be one together with the witness.
 func (e *env) mayDecide(voters Set) bool { return e.enough(voters, true) }

@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// forWaitingLabs runs a scene with different delays, in worlds whose ranks wait for a quorum.
+// forWaitingLabs runs a scenario with different message delays, in worlds whose ranks wait for a quorum.
 func forWaitingLabs(t *testing.T, hosts []int, witness bool, scene func(l *lab)) {
 	for seed := range 20 {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
@@ -90,12 +90,12 @@ type lone struct {
 	*Machine
 	now  Time
 	sent []Send
-	why  string // of its NoQuorum
+	why  string // the text of its NoQuorum effect
 }
 
 func newLone(hosts int) *lone { return newLoneIn(1, hosts) }
 
-// newLoneIn starts in the given epoch. In any but the first, the rank is a joiner.
+// newLoneIn starts the rank in the given epoch. In any epoch but the first, it starts as a joiner.
 func newLoneIn(epoch uint64, hosts int) *lone {
 	v := View{Epoch: epoch, Size: hosts, Capacity: hosts}
 	for s := range hosts {
@@ -120,7 +120,7 @@ func (l *lone) step(events ...Event) {
 	}
 }
 
-// run follows the machine's own timers.
+// run advances the clock, and sends the Ticks that the machine asks for.
 func (l *lone) run(d Time) {
 	end := l.now + d
 	for !l.over && l.timer != 0 && l.timer <= end {

@@ -16,14 +16,15 @@ type quorumWatch struct {
 	judge    *judge
 	proposer *proposer
 
-	shortSince   Time // since when the reachable members have been no quorum without the witness; 0: they are one
-	cutOffSince  Time // since when they have been none with it either; 0: they are one
-	starvedSince Time // since when our ballots have lacked a quorum of answers; 0: they have one
+	shortSince   Time // when the reachable members stopped being a quorum on their own; 0: they are one
+	cutOffSince  Time // when they stopped being a quorum even with the witness; 0: they are one
+	starvedSince Time // when this process's ballots stopped getting answers from a quorum; 0: they get them
 	graceAt      Time // when the grace period was last started
 	overdueAt    Time // when the driver last reported that an operation has timed out
 }
 
-// restartAdvice is the way out if the unreachable members never return. Under the old run id, new processes would wait for them.
+// restartAdvice tells the user what to do if the unreachable members never return. A new run id is needed, because new processes with the
+// old one would wait for those members.
 const restartAdvice = "start all ranks with a new run id, from a checkpoint"
 
 func (q *quorumWatch) startGrace() {
@@ -31,15 +32,15 @@ func (q *quorumWatch) startGrace() {
 	q.judge.startGrace()
 }
 
-// onFaint notices an outage that was too short for all of its links to be reported as silent.
+// onFaint detects an outage that was so short that only some of its links were reported as silent. It treats it like any other outage.
 func (q *quorumWatch) onFaint(faint Set) {
 	if !q.mayDecide(q.detector.reachable().Minus(faint)) {
 		q.startGrace()
 	}
 }
 
-// onSilent starts a grace period in a joiner if the silence began before its machine did. An outage may have delayed its Welcome, and
-// it would not know that the other members have just been without a quorum.
+// onSilent starts a grace period in a joiner, if a member fell silent before the joiner's machine started. An outage may have delayed the
+// joiner's Welcome, and the joiner would otherwise not know that the other members have just been without a quorum.
 func (q *quorumWatch) onSilent() {
 	if q.cfg.View.Epoch > 1 && q.now < q.cfg.HeartbeatLimit {
 		q.startGrace()
@@ -54,8 +55,8 @@ func (q *quorumWatch) expired(since Time) bool {
 	return q.lasted(since, q.cfg.QuorumTimeout) || since != 0 && q.overdueAt >= since
 }
 
-// leastWait is the shortest wait for a quorum, because a commit that restores the quorum may be on its way. It is longer than the
-// time that the first step after a pause can add to our clock.
+// leastWait returns the shortest time that a member waits for a quorum, because a commit that restores it may be on its way. It exceeds
+// longestStep, so that a process that has been paused does not give up in its first step afterwards.
 func (q *quorumWatch) leastWait() Time { return min(q.cfg.HeartbeatLimit*3/8, q.cfg.QuorumTimeout) }
 
 // check updates the wait. If the member must give up, it returns the reason, and otherwise "".
@@ -66,7 +67,8 @@ func (q *quorumWatch) check() (why string) {
 	partial := reachable != q.all
 	half := partial && q.cfg.Witness && exactlyHalf(q.view, reachable)
 	if half && q.shortSince == 0 && q.now-q.graceAt >= limit*3/4 {
-		// This split began after the last outage. Only a ballot finds out whether the witness is cut off too, so it must not be delayed.
+		// This partition began after the last outage had ended. Only a ballot can find out whether the witness is reachable, so the grace
+		// period must not delay it.
 		q.detector.graceUntil = 0
 	}
 	q.cutOffSince = q.heldSince(partial && !q.mayDecide(reachable), q.cutOffSince)
@@ -91,13 +93,13 @@ func (q *quorumWatch) check() (why string) {
 			advice = witness.advice(witness.waitingSince)
 		}
 	case a == nil && half && q.lasted(p.pendingSince, 2*q.cfg.WitnessLimit):
-		// Another member of our half is asking the witness. It applies QuorumTimeout, and tells us if it gives up.
+		// Another member of our half is the proposer, and asks the witness. That member applies QuorumTimeout, and tells us if it gives up.
 		voters = reachable
 		if q.overdueAt >= q.shortSince && q.lasted(p.pendingSince, 2*limit) {
 			advice = witness.advice(q.shortSince)
 		}
 	case a != nil && q.lasted(q.starvedSince, limit):
-		// The missing members are not silent, but do not answer. They may be stopped, so they get more time.
+		// The missing members still send heartbeats, but do not answer. They may be paused, so they get more time.
 		voters = a.votes
 		if q.lasted(q.starvedSince, 8*limit) && q.lasted(a.startedAt, limit) && q.expired(q.starvedSince) {
 			advice = q.advice(voters)
@@ -128,8 +130,8 @@ func (q *quorumWatch) whyStopWaiting() string {
 	return ""
 }
 
-// endsWithProposer reports whether this member should give up too, after a member of its half has given up on the witness. That is
-// so if it has waited about as long, and has no quorum without that member.
+// endsWithProposer is called when a member of this half has given up waiting for the witness. It reports whether this member should give up
+// too. It should if it has waited about as long, and has no quorum without that member.
 func (q *quorumWatch) endsWithProposer() bool {
 	waited := q.now - q.heldSince(true, q.shortSince)
 	return q.cfg.Witness && !q.mayDecide(q.detector.reachable()) && waited+q.cfg.HeartbeatLimit >= q.cfg.QuorumTimeout

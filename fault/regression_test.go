@@ -10,8 +10,8 @@ import (
 
 // These tests pin races that the simulator reaches only rarely.
 
-// Half of the ranks are stopped while a host is lost. Rank 4 reports that the ranks on its host are alive, so rank 0 must wait for their
-// votes instead of giving up without a quorum.
+// Half of the ranks are stopped while a host is lost. Rank 4 reports that the stopped ranks on its host are alive, so rank 0 must wait for
+// their votes instead of giving up without a quorum.
 func TestAVouchedRankIsNotOutOfReach(t *testing.T) {
 	l := newLab(t, []int{0, 1, 1, 1, 1, 2})
 	l.kill(5)
@@ -23,7 +23,7 @@ func TestAVouchedRankIsNotOutOfReach(t *testing.T) {
 	l.goOn()
 }
 
-// asked makes rank 0 query rank 1 about an expired operation, and delivers answer as the reply.
+// asked makes rank 0 query rank 1 about an operation that has timed out, and delivers answer as the reply.
 func asked(m *Machine, now Time, answer Waiting) {
 	b, _ := New(Config{Self: ID{1, 1}, View: m.View()}, now)
 	for _, e := range m.Step(now, Overdue{1, 7, SetOf(1)}) {
@@ -69,7 +69,7 @@ func TestARankHeldInABoundaryIsNotLate(t *testing.T) {
 // The cut of epoch 2 completed operation 7, but all ranks that returned from it are now lost. The next cut must be allowed to be lower,
 // or the survivors would wait forever for that result. It is never lower than the operation at which a joiner started.
 func TestALaterCutMayBeLower(t *testing.T) {
-	for at, want := range map[uint64]uint64{0: 5, 3: 7} { // the Boundary at which epoch 2 began; 0 means that it began with a loss
+	for at, want := range map[uint64]uint64{0: 5, 3: 7} { // at is the Boundary of the admission that began epoch 2; 0 means that a loss began it
 		m := testMachine(ID{0, 1}, 0, 1, 2, 3)
 		v := Value{Epoch: 2, Stay: SetOf(0, 1, 2), Size: 4, At: at, Cuts: []Cut{{Group: 1, Seq: 7, Slots: SetOf(0, 1, 2, 3)}}}
 		m.Step(2*ms, Received{From: ID{1, 1}, Msg: commit{v}})
@@ -199,8 +199,8 @@ func TestAReplacedProcessIsNotAdmitted(t *testing.T) {
 	require.False(t, strings.HasPrefix(why, WasMember))
 }
 
-// Ranks 1 and 2 were cut off and have exited, and their last reports list the ranks that they could not hear. Rank 0 therefore seems
-// to have the fewest links forever. Rank 3 must not wait longer than usual for the ranks that would stay in place of rank 0.
+// Ranks 1 and 2 were cut off and have exited, and their last reports list the ranks that they could not hear. By those reports, rank 0 will
+// always seem to have the fewest working links. That must not make rank 3 wait longer than usual for the two ranks that have exited.
 func TestABrokenLinkIsNoReasonToWait(t *testing.T) {
 	m := testMachine(ID{3, 1}, 0, 1, 1, 0)
 	m.judge.brokenSince = ms
@@ -212,8 +212,8 @@ func TestABrokenLinkIsNoReasonToWait(t *testing.T) {
 	require.Len(t, m.judge.slow, 2)
 }
 
-// The caller enters Boundary 4 just as its process learns of a joiner. The Boundary count must be read after the gate has closed.
-// An earlier count could name a Boundary that this rank has passed, and the others would wait there until the admission is abandoned.
+// The caller enters Boundary 4 just as its process learns of a joiner. The Boundary count must be read after the hold has begun. An earlier
+// count could name a Boundary that this rank has passed, and the others would wait there until the admission is abandoned.
 func TestBoundariesAreCountedAfterTheHold(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1)
 	m.Step(2*ms, Entered{3})

@@ -12,9 +12,9 @@ import (
 // Replayed is the result of Replay.
 type Replayed struct {
 	Self  ID
-	Epoch uint64 // of the last view
-	Steps int    // the steps whose effects matched the tape
-	Cut   int    // the length of an incomplete last entry, from a process that was killed during a write
+	Epoch uint64 // the epoch of the last view
+	Steps int    // the number of steps whose effects matched the tape
+	Cut   int    // the length of an incomplete last entry, which a process leaves if it is killed during a write
 	Full  bool   // the tape had reached its limit
 	// Differs describes the first step whose effects do not match the tape, at which the replay stopped. It is empty if all match.
 	Differs string
@@ -32,7 +32,8 @@ func Replay(tape []byte, say func(line, fields string)) (r Replayed, err error) 
 	p := player{say: say}
 	rest := tape[min(len(tape), len(tapeMagic)):]
 	for len(rest) >= entryHead {
-		if next, ok := bytes.CutPrefix(rest, []byte(tapeMagic)); ok { // the next machine; no entry's length looks like these bytes
+		// the tape of another machine starts here; the magic bytes cannot be mistaken for an entry's length
+		if next, ok := bytes.CutPrefix(rest, []byte(tapeMagic)); ok {
 			p, rest = player{say: say}, next
 			continue
 		}
@@ -73,10 +74,10 @@ func IsTape(b []byte) bool {
 
 // player replays the entries of one machine. It is also that machine's Board, and answers its reads from the tape.
 type player struct {
-	say     func(line, fields string) // or nil
+	say     func(line, fields string) // receives the description of each step; may be nil
 	m       *Machine
 	now     Time
-	ev      any // of this step
+	ev      any // the event of the current step
 	full    bool
 	err     error
 	differs string
@@ -114,7 +115,7 @@ func (p *player) entry(b []byte) {
 	}
 	es, panicked := p.step(p.now, ev, first)
 	want := c.b
-	if len(want) == 0 { // the machine had panicked
+	if len(want) == 0 { // the entry has no effects because the machine panicked in this step
 		if p.say != nil {
 			p.say("    it panicked", "")
 		}
@@ -178,7 +179,7 @@ func (p *player) step(now Time, ev any, first tapeStart) (es []Effect, panicked 
 	return es, nil
 }
 
-// next compares a call of the Board with that on the tape, and returns the latter.
+// next checks the machine's call to the Board against the next recorded call, and returns the recorded one.
 func (p *player) next(x boardCall) boardCall {
 	var want boardCall
 	if len(p.calls) > 0 {

@@ -60,7 +60,7 @@ func fill(v reflect.Value) {
 				fill(f)
 			}
 		}
-	case reflect.Array: // a Set, a Nonce
+	case reflect.Array: // such as a Set or a Nonce
 		fill(v.Index(0))
 	case reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
@@ -69,7 +69,7 @@ func fill(v reflect.Value) {
 		v.SetString("why")
 	case reflect.Bool:
 		v.SetBool(true)
-	case reflect.Int64: // a Time
+	case reflect.Int64: // such as a Time
 		v.SetInt(int64(time.Second))
 	case reflect.Interface:
 		if v.Type() == reflect.TypeFor[Msg]() {

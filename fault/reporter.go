@@ -10,7 +10,7 @@ type reporter struct {
 	judge    *judge
 
 	own      report // the latest version of this process's report
-	upToDate Set    // members that were sent all reports, apart from those in reportTable.changed
+	upToDate Set    // the members that have been sent all reports, except for the changes in reportTable.changed
 	resendAt Time   // when to send all reports again
 }
 
@@ -18,7 +18,7 @@ func newReporter(e *env, d *detector, j *judge) *reporter {
 	return &reporter{env: e, detector: d, judge: j, own: report{From: e.self}}
 }
 
-// refresh gives our report a new version if its contents have changed.
+// refresh updates this process's report, and increments its number if the contents have changed.
 func (r *reporter) refresh() {
 	own := r.judge.ownReport()
 	if !own.sameContents(&r.own) {
@@ -33,16 +33,16 @@ func (r *reporter) current() []report {
 	return append([]report{r.own}, r.detector.reports.byRank...)
 }
 
-// publish sends the reports to the leader, and to the proposer of the promised ballot. While a view change is pending, it repeats
-// them regularly.
+// publish sends the reports to the leader, and to the proposer of the promised ballot. While a view change is pending, it repeats them
+// regularly.
 //
-// A member that is up to date gets only the reports that have changed. When a host dies, every member reports once for each of its
-// ranks, and passing on all reports each time would fill the link for seconds.
+// A member that is up to date gets only the reports that have changed. When a host dies, every member sends a new report for each rank of
+// that host, and passing on all reports each time would fill the link for seconds.
 func (r *reporter) publish(leader ID, promised Ballot, pending bool) {
 	d := r.detector
 	r.refresh()
 	if pending && r.now >= r.resendAt {
-		r.upToDate = r.upToDate.And(d.awaited) // repeats would pile up on the links to these
+		r.upToDate = r.upToDate.And(d.awaited) // do not resend to members that are unreachable, on whose links the repeats would pile up
 		r.resendAt = r.now + 5*r.cfg.BallotTimeout
 	}
 	if r.own.N == 0 && len(d.reports.byRank) == 0 {
@@ -70,7 +70,7 @@ func (r *reporter) publish(leader ID, promised Ballot, pending bool) {
 	}
 }
 
-// newEpoch makes our report count as new, because the other members have dropped the requests in it.
+// newEpoch makes the reporter send this process's report again, because the other members drop all requests when a view is installed.
 func (r *reporter) newEpoch() {
 	r.upToDate, r.resendAt = Set{}, 0
 	if r.own.N > 0 {

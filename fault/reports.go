@@ -10,8 +10,8 @@ type reportTable struct {
 	byRank  []report
 	changed Set // the members whose report has changed since the reporter last sent it, this process included
 
-	// The members that have reported a silence in this epoch, and the members that they named. Both only grow within an epoch. They
-	// let detector.silences rule out broken links without reading all reports.
+	// reporters are the members that have reported a silence in this epoch, and reported are the members that they named. Both sets only
+	// grow within an epoch. With them, detector.silences can rule out broken links without reading all reports.
 	reporters, reported Set
 }
 
@@ -37,8 +37,8 @@ func (t *reportTable) summarize(r *report) {
 	}
 }
 
-// newEpoch keeps the silences between members that remain. It drops all requests, which their senders repeat if they still apply.
-// A silence that was reported for one of the joined ranks was that of its predecessor.
+// newEpoch keeps the reported silences between members that remain. It drops all requests, since their senders repeat those that still
+// apply. It also drops the silences of ranks that have just joined, because they concerned the previous holders.
 func (t *reportTable) newEpoch(e *env, joined Set) {
 	t.byRank = slices.DeleteFunc(t.byRank, func(r report) bool { return e.member(r.From) == nil })
 	t.reporters, t.reported = Set{}, Set{}

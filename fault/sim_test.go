@@ -53,7 +53,7 @@ type simGroup struct {
 	id    uint64
 	slots Set
 	words []*word     // by host
-	arr   [][]arrival // by host, pid: what has reached a host
+	arr   [][]arrival // by host and process ID: the latest contribution that has reached that host
 }
 
 // arrival is the latest contribution of a process that has reached a host.
@@ -68,38 +68,38 @@ type proc struct {
 	tape  *Tape // nil: nothing is recorded
 	taped []byte
 	id    ID
-	dead  bool // it crashed, or exited after its eviction
+	dead  bool // the process has crashed, or has exited after its eviction
 	ended string
 	pause bool
 	back  []func() // calls deferred until the pause ends
 	timer Time
-	fuse  int // effects left until it crashes in mid-step; 0 means never
+	fuse  int // the number of effects after which the process crashes in mid-step; 0 means never
 
 	joinSlot int
 	joinView View
-	silent   map[int]bool // by pid
+	silent   map[int]bool // by process ID: the peers that have been reported as silent
 	heard    map[int]int  // by pid: how often the peer came back after a silence
 
-	// The program.
-	index   int // next operation
+	// These fields are the state of the simulated program.
+	index   int // the position of the next operation in the program
 	busy    bool
 	group   uint64
 	seq     uint64
 	since   Time
 	over    Time
-	stuck   bool // it issues no further operation
+	stuck   bool // the program hangs, and issues no further operation
 	deed    bool // a fault was injected that justifies its eviction
 	done    map[uint64]uint64
 	arrived map[uint64]arrival
 	known   map[uint64]bool
 	ver     map[uint64]uint64
-	bound   uint64 // boundaries entered
+	bound   uint64 // the number of Boundaries entered
 	inBound bool
 	holding bool
 	holdAt  uint64
 	leave   bool
 	slow    Time
-	order   []uint64 // a wrong order of groups, used by this process only
+	order   []uint64 // if set, this process uses the groups in this order, which differs from the others'
 }
 
 type link struct {
@@ -130,7 +130,7 @@ type world struct {
 	groups map[uint64]*simGroup
 	prog   []uint64
 	bt     Time
-	create int // program index of the operation that makes group 200
+	create int // the position in the program of the operation that creates group 200
 	links  map[[2]int]*link
 
 	chosen        map[uint64][]byte
@@ -218,8 +218,8 @@ func emptyWorld(seed uint64, hosts int) *world {
 	return w
 }
 
-// found starts process i on host at[i]. It creates the world's group and the subgroups 100, 101 and so on. An operation creates
-// group 200 later, with the ranks in late.
+// found starts process i on host at[i]. It creates the world's group and the subgroups 100, 101 and so on. Group 200, which has the ranks
+// in late, is created later by an operation.
 func (w *world) found(at []int, subs []Set, late Set) {
 	n := len(at)
 	view := View{Epoch: 1, Size: n, Capacity: n + 2}
@@ -488,7 +488,7 @@ func (w *world) watch(p *proc) {
 	}
 }
 
-func (w *world) mute(p, q *proc) bool { // q hears nothing of p
+func (w *world) mute(p, q *proc) bool { // reports whether q receives nothing from p
 	l := w.links[[2]int{p.pid, q.pid}]
 	return p.dead || p.pause || l != nil && l.down
 }

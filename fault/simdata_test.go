@@ -30,7 +30,7 @@ func (p *proc) start(self ID, v View, gs []Group, in Welcome) {
 	p.m, es = p.tape.New(cfg, w.now)
 	w.tr("%v (pid %d, host %d) starts in epoch %d", p.id, p.pid, p.host, v.Epoch)
 	p.effects(es)
-	for _, q := range w.procs { // repeat the deaths and silences that it may have missed
+	for _, q := range w.procs { // repeat the deaths and silences that the new machine may have missed
 		if q != p && q.id.Inc > 0 && q.host == p.host && q.dead {
 			w.at(w.rnd(0, ms), func() { p.do(func() { p.step(Died{q.id}) }) })
 		}
@@ -49,7 +49,7 @@ func (p *proc) think() {
 	p.w.at(d, func() { p.do(p.next) })
 }
 
-const boundaryEvery = 2 // rounds of the program
+const boundaryEvery = 2 // the program enters a Boundary once in this many rounds
 
 func (p *proc) next() {
 	w := p.w
@@ -195,7 +195,7 @@ func (p *proc) tryWait() {
 		}
 		if all {
 			x.done = p.seq
-			for _, q := range w.procs { // wake the host
+			for _, q := range w.procs { // wake the other processes of the host
 				if q != p && q.host == p.host && q.busy && q.group == p.group {
 					w.at(w.rnd(0, ms), func() { q.do(q.tryWait) })
 				}
@@ -276,7 +276,7 @@ func (p *proc) close(e Close) {
 			continue
 		}
 		if !p.known[id] {
-			continue // a host knows only its own groups, and their words
+			continue // a host has control words only for the groups of its own processes
 		}
 		x := g.words[p.host]
 		if !x.closed || x.ballot.Void(p.m.view.Epoch) || x.ballot.Less(e.Ballot) {
@@ -314,7 +314,7 @@ func (p *proc) install(e Install) {
 			w.bad("a cut of a group that nobody made: %d", c.Group)
 			continue
 		}
-		for _, q := range w.procs { // no member of the next view is past the cut
+		for _, q := range w.procs { // check that no member of the next view has returned from an operation after the cut
 			if q.known[c.Group] && !q.dead && inside(q) && q.ver[c.Group] < v.Epoch && q.done[c.Group] > c.Seq {
 				w.bad("epoch %d cuts group %d at %d, rank %v returned from %d", v.Epoch, c.Group, c.Seq, q.id, q.done[c.Group])
 			}
@@ -341,7 +341,7 @@ func (p *proc) install(e Install) {
 				p.think()
 			default:
 				p.since, p.over = w.now, max(p.over, w.now+simHL)
-				p.arrive() // redo
+				p.arrive() // repeat the operation in the new version
 				w.at(0, func() { p.do(p.tryWait) })
 			}
 			if p.dead {
@@ -409,14 +409,14 @@ func (w *world) blameless(v decided) {
 	}
 }
 
-// numbered gives a joiner its rank and incarnation.
+// numbered gives a joiner the rank and incarnation that a view has assigned to it.
 func (w *world) numbered(x Member) {
 	q := w.procs[binary.BigEndian.Uint64(x.Nonce[:])-1]
 	if q.id == x.ID {
 		return
 	}
-	// A joiner can be evicted before its welcome, and then be admitted again by a newer member that does not know of the eviction.
-	// It takes the id that its nonce has in the view, and learns of the eviction when it starts.
+	// A joiner can be evicted before its welcome, and then be admitted again by a newer member that does not know of the eviction. It takes
+	// the ID that its nonce has in this view, and learns of the eviction when it starts.
 	q.id = x.ID
 	w.watch(q)
 	if q.dead { // it died while it joined

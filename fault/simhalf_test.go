@@ -17,10 +17,10 @@ type simWitness struct {
 	down  bool
 	slow  Time
 	loss  float64
-	cut   map[int]bool // hosts that do not reach it
+	cut   map[int]bool // the hosts that cannot reach the witness
 	tells bool         // every failed request is reported promptly
 	asked int
-	votes int // swaps
+	votes int // the number of successful swaps
 	races int // requests that found a different vote
 }
 
@@ -39,7 +39,7 @@ func (w *world) askWitness(p *proc, e AskWitness) {
 		return d
 	}
 	fail := func(why string) {
-		if s.tells || w.chance(0.5) { // otherwise the request fails silently
+		if s.tells || w.chance(0.5) { // otherwise the request fails without any answer
 			w.at(way(), func() { p.do(func() { p.step(Witnessed{Err: why}) }) })
 		}
 	}
@@ -69,7 +69,7 @@ func (w *world) askWitness(p *proc, e AskWitness) {
 			} else {
 				w.at(way(), func() { p.do(func() { p.step(Witnessed{Held: held}) }) })
 			}
-			if !w.chance(0.05) { // otherwise the answer is duplicated
+			if !w.chance(0.05) { // usually one answer; otherwise it is duplicated
 				break
 			}
 		}
@@ -149,7 +149,7 @@ func simulateHalves(seed uint64, trace bool) *world {
 	if w.chance(0.3) {
 		w.faults(n)
 	}
-	for range w.rng.IntN(3) { // around the time when the halves decide
+	for range w.rng.IntN(3) { // inject faults around the time when the halves decide
 		w.at(t0+simHL+w.rnd(-10*ms, 40*ms), func() {
 			p := w.procs[w.rng.IntN(len(w.procs))]
 			switch w.rng.IntN(4) {

@@ -21,7 +21,7 @@ var (
 func (w *world) faults(n int) {
 	kinds := 1 + w.rng.IntN(6)
 	pick := func() *proc { return w.procs[w.rng.IntN(len(w.procs))] }
-	storm := w.chance(0.3) // all at nearly the same time
+	storm := w.chance(0.3) // in a storm, all faults happen at nearly the same time
 	start := w.rnd(5*ms, 60*ms)
 	for range kinds {
 		t := w.rnd(5*ms, 700*ms)
@@ -33,7 +33,7 @@ func (w *world) faults(n int) {
 			w.at(t, func() { p := pick(); w.tr("crash %v", p.id); p.crash() })
 		case 3:
 			w.at(t, func() { pick().fuse = 1 + w.rng.IntN(12) })
-		case 4: // all processes of a host, or all but one
+		case 4: // kill all processes of a host, or all but one
 			w.at(t, func() {
 				h, keep := w.rng.IntN(w.hosts), w.chance(0.8)
 				for _, p := range w.procs {
@@ -49,7 +49,7 @@ func (w *world) faults(n int) {
 			})
 		case 5, 6:
 			w.at(t, func() { w.pause(pick(), w.rnd(ms, 4*simHL)) })
-		case 7: // a partition
+		case 7: // partition the network
 			w.at(t, func() {
 				side := make([]bool, w.hosts)
 				for i := range side {
@@ -57,14 +57,14 @@ func (w *world) faults(n int) {
 				}
 				w.cut(func(p, q *proc) bool { return side[p.host] != side[q.host] }, w.rnd(10*ms, 8*simHL))
 			})
-		case 8: // one link
+		case 8: // break one link
 			w.at(t, func() {
 				a, b := pick(), pick()
 				w.cut(func(p, q *proc) bool {
 					return p.host != q.host && (p == a && q == b || p == b && q == a)
 				}, w.rnd(10*ms, 8*simHL))
 			})
-		case 9, 10: // restart
+		case 9, 10: // restart a rank
 			w.at(t, func() {
 				p := pick()
 				w.tr("%v crashes and comes back", p.id)
@@ -79,7 +79,7 @@ func (w *world) faults(n int) {
 				}
 				w.at(w.rnd(0, 100*ms), func() { w.newProc(h).join(slot) })
 			})
-		case 11: // a joiner, or the replacement of a live rank
+		case 11: // start a joiner, possibly to replace a live rank
 			w.at(t, func() {
 				slot := -1
 				if w.chance(0.5) {
@@ -241,7 +241,7 @@ func (w *world) unsettled() (what []string) {
 	if newest == nil {
 		return nil
 	}
-	stuck := false // a rank that reaches no further Boundary keeps joiners out
+	stuck := false // a rank whose program hangs reaches no further Boundary, so joiners cannot be admitted
 	for _, x := range newest.Members {
 		p := w.find(x.ID)
 		stuck = stuck || p != nil && p.stuck
@@ -255,7 +255,7 @@ func (w *world) unsettled() (what []string) {
 		switch {
 		case p.m == nil && !p.dead && !stuck:
 			bad("pid %d still waits to join (slot %d)", p.pid, p.joinSlot)
-		case p.m == nil || p.dead: // gone
+		case p.m == nil || p.dead: // the process has not started or has ended
 		case p.m.view.Epoch != newest.Epoch:
 			bad("rank %v is in epoch %d, others in %d", p.id, p.m.view.Epoch, newest.Epoch)
 		case findMember(newest.Members, p.id) == nil:
@@ -316,7 +316,7 @@ func TestSimulation(t *testing.T) {
 		float64(runs)/d.Seconds(), steps, done, changes, grown, epochs, empty)
 }
 
-// TestFind looks for the first schedule that breaks a rule. Package mutate runs it, with production code broken.
+// TestFind looks for the first schedule that violates a guarantee. Package mutate runs it on deliberately broken production code.
 func TestFind(t *testing.T) {
 	if *simFind == 0 {
 		t.Skip("with -fault.find")
@@ -332,7 +332,8 @@ func TestFind(t *testing.T) {
 	}
 }
 
-// searching turns off the checks that would stop a schedule before a broken rule has made the ranks disagree.
+// searching turns off the checks that would stop a schedule early, so that a mutation must be detected by a real disagreement between
+// ranks.
 var searching bool
 
 // TestReplay checks that two runs of one schedule are identical.

@@ -17,7 +17,7 @@ type Tape struct {
 
 	written int
 	full    bool
-	c       codec // the entry
+	c       codec // holds the entry that is being written
 }
 
 // The form of a tape: tapeMagic, and then an entry for each step:
@@ -38,7 +38,7 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// New is the function New, and records its call.
+// New calls the package's function New, and records the call.
 func (t *Tape) New(cfg Config, now Time) (m *Machine, es []Effect) {
 	if t == nil {
 		return New(cfg, now)
@@ -57,13 +57,13 @@ func (t *Tape) New(cfg Config, now Time) (m *Machine, es []Effect) {
 	return m, es
 }
 
-// Step is m.Step, and records its call.
+// Step calls m.Step, and records the call.
 func (t *Tape) Step(m *Machine, now Time, ev Event) []Effect {
 	if t == nil || t.full || m.over {
 		return m.Step(now, ev)
 	}
 	t.begin(now, ev)
-	defer t.end() // also when the machine panics
+	defer t.end() // write the entry even if the machine panics
 	es := m.Step(now, ev)
 	t.effects(es)
 	return es
@@ -116,7 +116,7 @@ func (b tapedBoard) Read(id ID) (Record, bool) {
 	return r, ok
 }
 
-// boardCall is a Publish, or a Read and its answer.
+// boardCall records one call of Board.Publish, or one call of Board.Read with its result.
 type boardCall struct {
 	Read bool
 	ID   ID
@@ -124,7 +124,7 @@ type boardCall struct {
 	Record
 }
 
-// call codes one item of the list of calls.
+// call encodes or decodes one recorded call to the Board.
 func (c *codec) call(p *boardCall) {
 	if !c.dec {
 		c.b = append(c.b, 1)
@@ -193,7 +193,8 @@ func (c *codec) time(p *Time) {
 	}
 }
 
-// msg codes a message as AppendMsg does, with its length. A repetition of the previous message, as in a broadcast, has length 0.
+// msg encodes or decodes a message as AppendMsg does, preceded by its length. A message that repeats the previous one, as in a broadcast,
+// is stored as length 0.
 func (c *codec) msg(p *Msg) {
 	if !c.dec {
 		b := AppendMsg(nil, *p)

@@ -22,12 +22,12 @@ type tracer struct {
 	traces    []trace
 	overdue   []waitfor.Op   // the latest operations that have timed out here
 	idle      []idleRank     // ranks that have replied that they wait for nothing
-	incoming  []pendingQuery // questions of other members, for which the driver was asked
+	incoming  []pendingQuery // questions from other members that wait for the driver's Waiting event
 }
 
 const (
 	maxOverdue    = 64
-	maxRemembered = 4 * MaxSlots // entries of tracer.idle and tracer.incoming
+	maxRemembered = 4 * MaxSlots // the most entries in tracer.idle, and in tracer.incoming
 )
 
 // trace is one walk through the wait-for graph.
@@ -35,7 +35,7 @@ type trace struct {
 	token   uint64
 	root    waitfor.Op // the operation that has timed out
 	answers []answer
-	cycle   []answer // not nil: the trace only confirms this cycle
+	cycle   []answer // the cycle that an earlier trace has found, if this trace only confirms it; otherwise nil
 }
 
 // question asks a rank whether it has arrived at an operation.
@@ -44,7 +44,7 @@ type question struct {
 	op   waitfor.Op
 }
 
-// answer is a question and its state.
+// answer holds a question, and the reply to it if there is one yet.
 type answer struct {
 	question
 	askedAt  Time
@@ -58,11 +58,11 @@ type answer struct {
 type idleRank struct {
 	question
 	at     Time
-	waited Time // waitReply.Waited
+	waited Time // the rank's total waiting time in that reply (waitReply.Waited)
 }
 
 type pendingQuery struct {
-	token uint64 // of the AskWaiting effect
+	token uint64 // the token of the AskWaiting effect that asked the driver
 	from  ID
 	query waitQuery
 }
@@ -108,8 +108,8 @@ func (t *tracer) ask(x *trace, q question) {
 	t.send(p.ID, waitQuery{t.header(), x.token, q.op.Group, q.op.Seq})
 }
 
-// replyLimit returns how long a member may take to reply. A member of another host gets at least HeartbeatLimit, because a quiet link
-// means nothing before then. So does a member of this host whose link has recently been full of data.
+// replyLimit returns how long a member may take to reply. A member of another host gets at least HeartbeatLimit, because a shorter delay
+// may be the network's fault. So does a member of this host whose link has recently been full of data.
 func (t *tracer) replyLimit(p *Member) Time {
 	carried := t.detector.carried[p.Slot]
 	if p.Host == t.host && (carried == 0 || t.now-carried > t.longLimit()) {
@@ -200,7 +200,7 @@ func (t *tracer) conclude(x *trace) {
 	late = slices.DeleteFunc(late, func(a answer) bool { return !a.timedOut && !t.staysIdle(&a) })
 	for _, a := range late {
 		if p := t.at(a.rank); p != nil {
-			// Programs written for gloo look for " timeout ", with the spaces.
+			// Programs written for gloo search the message for " timeout ", including the spaces.
 			why := waitfor.Late(a.summary()) + " (the timeout expired)"
 			t.judge.suspectLate(suspicion{ID: p.ID, Kind: CauseLate, Group: a.op.Group, Seq: a.op.Seq, Why: why})
 		}
@@ -216,8 +216,9 @@ func (t *tracer) conclude(x *trace) {
 	t.traces = append(t.traces, second)
 }
 
-// staysIdle reports whether a rank has had AskTimeout to arrive since it first gave this reply. Other ranks may have held it up until
-// just before that reply. Time that it has spent waiting for other ranks since then does not count either.
+// staysIdle reports whether a rank has been idle for AskTimeout since it first replied that it waits for nothing. One such reply is not
+// enough to call it late, because other ranks may have held it up until just before. Time that it has spent waiting for other ranks since
+// that reply does not count.
 func (t *tracer) staysIdle(a *answer) bool {
 	if i := slices.IndexFunc(t.idle, func(x idleRank) bool { return x.question == a.question }); i >= 0 {
 		return t.now-t.idle[i].at-max(a.Waited-t.idle[i].waited, 0) >= t.cfg.AskTimeout
@@ -256,8 +257,8 @@ func (t *tracer) due() (at Time) {
 
 func (t *tracer) newEpoch() { t.traces, t.incoming = nil, nil }
 
-// analyse applies waitfor.Judge to the answers of a trace. Only an operation that has timed out, here or on a rank that waits in it,
-// can make a rank late.
+// analyse passes the answers of a trace to waitfor.Judge, which finds the late ranks or a cycle. A rank counts as late only for an
+// operation that has timed out, either here or on another rank that waits in it.
 func analyse(root waitfor.Op, answers []answer) (late, cycle []answer) {
 	summaries := summarize(answers)
 	timedOut := map[waitfor.Op]bool{root: true}
@@ -286,8 +287,8 @@ func summarize(answers []answer) []waitfor.Answer {
 	return summaries
 }
 
-// summary converts an answer for package waitfor. A question to this process never times out. If it has no reply, it counts as held,
-// which makes no rank late.
+// summary converts an answer for package waitfor. A question that this process asks itself never times out. While it has no reply, the
+// process counts as held in a Boundary, so that no rank is blamed.
 func (a *answer) summary() waitfor.Answer {
 	if !a.replied {
 		return waitfor.Answer{Rank: a.rank, About: a.op, Mute: a.timedOut, Held: !a.timedOut}

@@ -125,7 +125,7 @@ func state(id uint64, slots Set, done ...Done) groupProgress {
 }
 
 func TestPlan(t *testing.T) {
-	v := testView(0, 0, 1, 1, 2) // ranks 0 1 | 2 3 | 4
+	v := testView(0, 0, 1, 1, 2) // three hosts, with the ranks {0, 1}, {2, 3} and {4}
 	all, g := SetOf(0, 1, 2, 3, 4), SetOf(2, 4)
 	drop := func(k Cause, slots ...int) (d []suspicion) {
 		for _, s := range slots {
@@ -251,7 +251,7 @@ func TestBallots(t *testing.T) {
 			t.Errorf("a ballot of epoch 5 in epoch %d: void %v", epoch, a.Void(epoch))
 		}
 	}
-	last := Ballot{ballotBase(1<<20-1) + 7, 0} // where the numbers wrap
+	last := Ballot{ballotBase(1<<20-1) + 7, 0} // a ballot of the last epoch before the numbers wrap around
 	if !last.Void(1<<20) || last.Void(1<<20-1) {
 		t.Error("wrap")
 	}
@@ -286,9 +286,9 @@ func TestProxy(t *testing.T) {
 	ballot := Ballot{4099, 3}
 	for name, c := range map[string]struct {
 		board    fakeBoard
-		promises bool // its promise counts for the dead
+		promises bool // the promise must include the dead member's proxy vote
 		accepted Ballot
-		accepts  bool // its acceptance counts for the dead
+		accepts  bool // the acceptance must include the dead member's proxy vote
 	}{
 		"nobody voted":                      {fakeBoard{}, true, Ballot{}, true},
 		"the dead one accepted":             {fakeBoard{{1, 1}: voted}, true, voted.Accepted, true},
@@ -339,7 +339,8 @@ func TestCreated(t *testing.T) {
 		active  Set
 	}{
 		{SetOf(0, 1), 1, 1, SetOf(0, 1)}, {SetOf(0, 3), 2, 2, SetOf(0)},
-		// The group has lost a member without a cut. The next view change cuts it, as on the ranks that knew the group at the time of the loss.
+		// The group has lost a member without a cut. The next view change must cut it, as it does on the ranks that knew the group at the
+		// time of the loss.
 		{SetOf(0, 3), 1, 1, SetOf(0, 3)}, {SetOf(0, 2, 3), 1, 1, SetOf(0, 2, 3)},
 	} {
 		id := uint64(50 + i)
@@ -494,7 +495,7 @@ func TestARankThatHasArrivedIsNotLate(t *testing.T) {
 	}
 }
 
-func TestProgressOfAJoinerThatHasNotStarted(t *testing.T) { // a member on its host knows the progress from its welcome
+func TestProgressOfAJoinerThatHasNotStarted(t *testing.T) { // another member on the joiner's host reports its progress, which it knows from the admission
 	v := testView(0, 0, 1)
 	m, _ := New(Config{Self: ID{0, 1}, View: v, Groups: []Group{{ID: 1, Version: 1, Cut: 16}}}, ms)
 	b := Ballot{4097, 2}

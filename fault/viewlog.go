@@ -8,18 +8,18 @@ import (
 const (
 	keptChanges     = 64   // how many view changes a member can miss and still catch up
 	maxEarly        = 1024 // how many messages of later epochs are kept
-	welcomingRanks  = 4    // how many members send a joiner its Welcome unasked
-	changesInRecord = 4    // more view changes than a member can miss while all others on its host die
+	welcomingRanks  = 4    // how many members send a joiner its Welcome without being asked again
+	changesInRecord = 4    // how many view changes a Board record keeps; a member cannot miss more while all its neighbours die
 )
 
 // viewChange is a chosen Value, with what it did to the view.
 type viewChange struct {
 	value      Value
-	members    []Member // of the resulting view
+	members    []Member // the members of the resulting view
 	lost       Set
 	gained     Set
 	lostNonces []Nonce
-	attach     []byte // of an admission: the state for the joiners
+	attach     []byte // in an admission: the state that the caller attached for the joiners
 }
 
 // newViewChange applies a value to a view. It also returns the members that leave the view, and those that enter it.
@@ -60,11 +60,11 @@ type viewLog struct {
 	detector *detector
 
 	changes    []viewChange // consecutive, oldest first; the last one made the current view
-	firstEpoch uint64       // this process never knew the change that ended an earlier epoch
+	firstEpoch uint64       // the first epoch of this process; it knows no change that ended an earlier one
 	caughtUp   map[ID]bool  // members that were sent their missing commits in this epoch
 
 	early     []Received // messages of later epochs
-	requested uint64     // the latest epoch that this process has asked for
+	requested uint64     // the latest epoch whose commits this process has asked for
 }
 
 func newViewLog(e *env, d *detector) *viewLog {
@@ -76,7 +76,7 @@ func newViewLog(e *env, d *detector) *viewLog {
 	return l
 }
 
-// append adds the change that made the current view.
+// append adds the change that created the current view.
 func (l *viewLog) append(c viewChange) {
 	l.changes = append(l.changes, c)
 	l.changes = slices.Delete(l.changes, 0, max(len(l.changes)-keptChanges, 0))
@@ -126,7 +126,7 @@ func (l *viewLog) takeEarly() []Received {
 	return early
 }
 
-// onGap handles a commit that is too far ahead to be installed: it asks the sender for those before it.
+// onGap handles a commit that is too far ahead to be installed. It asks the sender for the commits before it.
 func (l *viewLog) onGap(from ID, epoch uint64) {
 	if l.member(from) != nil && epoch > l.requested {
 		l.requested = epoch
@@ -134,7 +134,8 @@ func (l *viewLog) onGap(from ID, epoch uint64) {
 	}
 }
 
-// catchUp sends the commits after epoch to a process that is still in it. Unless the process has asked, that happens once per epoch.
+// catchUp sends the commits after the given epoch to a process that is still in that epoch. It does so only once per epoch, unless the
+// process has asked for them.
 func (l *viewLog) catchUp(to ID, epoch uint64, asked bool) {
 	if to.Inc == 0 || to == l.self || epoch < l.firstEpoch || !asked && l.caughtUp[to] {
 		return
@@ -151,13 +152,13 @@ func (l *viewLog) catchUp(to ID, epoch uint64, asked bool) {
 		}
 		l.send(to, commit{c.value})
 		if findMember(c.members, to) == nil {
-			return // this change evicted it
+			return // this change evicted the process, so it needs no later ones
 		}
 	}
 }
 
-// welcomeJoiners sends each joiner of the last change its Welcome, if this process is one of the few members that follow it in rank
-// order. A Welcome lists all members, so it would be costly for everybody to send one. If these few die, the joiner asks another.
+// welcomeJoiners sends each joiner of the last change its Welcome, if this process is one of the few members that follow the joiner in rank
+// order. A Welcome lists all members, so it would be costly if every member sent one. If these few die, the joiner asks another member.
 func (l *viewLog) welcomeJoiners(joiners []Member) {
 	c := &l.changes[len(l.changes)-1]
 	stay := c.value.Stay
@@ -185,7 +186,7 @@ func (l *viewLog) welcomeAgain(p Member) {
 	}
 }
 
-// welcome describes the view that admitted a joiner. The joiner learns later views as any other member does.
+// welcome builds the Welcome for a joiner, from the view that admitted it. The joiner learns later views as any other member does.
 func (l *viewLog) welcome(p Member, c *viewChange) {
 	v := &c.value
 	w := Welcome{Self: p.ID, At: v.At, Attach: c.attach, Gained: c.gained, Change: *v}

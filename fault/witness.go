@@ -12,7 +12,7 @@ import (
 type witnessRecord struct {
 	Epoch    uint64
 	Promised Ballot
-	Accepted Ballot // zero: none
+	Accepted Ballot // zero if the witness has accepted no ballot
 	Value    Value
 }
 
@@ -65,11 +65,11 @@ func FirstVote() []byte { return witnessRecord{}.encode() }
 type witnessClient struct {
 	*env
 	encoded []byte        // the contents of the register in its last answer; empty: it has not answered yet
-	record  witnessRecord // the same, decoded
+	record  witnessRecord // the decoded form of encoded
 
-	waitingSince Time   // since when a ballot has waited for the witness without any change of the register; 0: none waits
+	waitingSince Time   // since when a ballot has waited for the witness while the register did not change; 0: no ballot waits
 	retryAt      Time   // when to send the next request
-	problem      string // why it has not voted, if that is known
+	problem      string // why the witness has not voted, if that is known
 }
 
 // requestVote asks the witness to promise a ballot, or, with a value, to accept it. It limits the rate of requests.
@@ -84,7 +84,7 @@ func (w *witnessClient) requestVote(b Ballot, v *Value) {
 	}
 	next := w.record.forEpoch(w.view.Epoch)
 	if next.Epoch > w.view.Epoch {
-		return // overwriting it would erase a vote that another half relies on
+		return // the register holds a vote of this epoch or a later one, on which another half may rely, so it must not be overwritten
 	}
 	next.Epoch, next.Promised = w.view.Epoch, b
 	if v != nil {
@@ -115,7 +115,7 @@ func (w *witnessClient) onAnswer(e Witnessed) *witnessRecord {
 		w.problem = fmt.Sprintf("it has voted in epoch %d: the others have continued", r.Epoch)
 		return nil
 	}
-	if changed { // a witness that answers but never swaps must run into the time limit
+	if changed { // only a change restarts the timer, so that a witness that answers but never stores anything still times out
 		w.waitingSince, w.retryAt = 0, 0
 	}
 	if r.Epoch < w.view.Epoch {
@@ -124,7 +124,7 @@ func (w *witnessClient) onAnswer(e Witnessed) *witnessRecord {
 	return &r
 }
 
-// due returns the next time of interest for a ballot that needs the witness: a retry, or the end of WitnessLimit.
+// due returns when a ballot that needs the witness must next run: at the next retry, or at the end of WitnessLimit.
 func (w *witnessClient) due() Time {
 	retry := max(w.retryAt, w.now)
 	if w.waitingSince == 0 || w.lasted(w.waitingSince, w.cfg.WitnessLimit) {
@@ -133,7 +133,7 @@ func (w *witnessClient) due() Time {
 	return min(retry, w.waitingSince+w.cfg.WitnessLimit)
 }
 
-// advice explains that the witness has not voted since the given time, and what the user can do.
+// advice returns a message that the witness has not voted since the given time, and what the user can do about it.
 func (w *witnessClient) advice(since Time) string {
 	waited := (w.now - since).Round(time.Millisecond)
 	if w.lasted(since, w.cfg.QuorumTimeout) {
@@ -143,8 +143,9 @@ func (w *witnessClient) advice(since Time) string {
 		"from here, and join again; if the others are lost permanently, %s", waited, cmp.Or(w.problem, "no answer"), restartAdvice)
 }
 
-// newEpoch keeps the register's last contents only if they belong to an earlier epoch. Contents of the new epoch hold a vote that no
-// ballot of ours has examined. Forgetting them makes the next compare-and-set fail, and return that vote.
+// newEpoch keeps the cached contents of the register only if they belong to an earlier epoch. If they belong to the new one, they hold a
+// vote that no ballot of this process has examined yet. Forgetting them makes the next compare-and-set fail, and its answer then delivers
+// that vote.
 func (w *witnessClient) newEpoch() {
 	if w.record.Epoch >= w.view.Epoch {
 		w.encoded, w.record = nil, witnessRecord{}

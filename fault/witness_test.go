@@ -36,7 +36,7 @@ func (l *lab) cutHosts() {
 // bound is the time within which the losing half must give up: the heartbeat limit plus the quorum timeout.
 const bound = simHL*3/2 + 10*ms
 
-// boundWitnessed is bound with a witness, whose answers can be late.
+// boundWitnessed is like bound, for a world with a witness, whose answers can be late.
 const boundWitnessed = 2 * simHL
 
 // wantHalf requires that the members go on, and that the lost ranks give up without a quorum.
@@ -74,12 +74,12 @@ func TestTheHalfThatReachesTheWitness(t *testing.T) {
 	}
 }
 
-func TestTheLowestHalfIsLost(t *testing.T) { // with its host, so no process can prove the deaths
+func TestTheLowestHalfIsLost(t *testing.T) { // the half is lost with its host, so no process can prove the deaths
 	l := newHalves(t)
 	l.kill(0, 1)
 	l.run(simHL + 20*ms)
 	l.wantHalf(2, "2 3")
-	l = newLab(t, []int{0, 0, 1, 1}) // and without a witness
+	l = newLab(t, []int{0, 0, 1, 1}) // the same scenario without a witness
 	l.kill(0, 1)
 	l.run(bound)
 	l.wantEnd(l.rank(2), "2 of the 4 ranks of epoch 1 cannot be reached (0, 1): in an even split only the half with the lowest rank (0) continues")
@@ -243,8 +243,8 @@ func TestVoteOfALaterEpochStays(t *testing.T) {
 	}
 }
 
-// A rank finds a vote for the next epoch, then installs that epoch, and is exactly half of its members. The vote that it then requests
-// must not be lower than the one that it has seen.
+// A rank sees the witness's vote for the next epoch, and then installs that epoch. In it, the rank is exactly half of the members, and so
+// needs the witness. The vote that it then requests must not be lower than the one that it has seen.
 func TestVoteOfALaterEpochIsSeenAgain(t *testing.T) {
 	m, es := New(Config{Self: ID{0, 1}, View: testView(0, 1), HeartbeatLimit: simHL, BallotTimeout: simBT, Witness: true}, ms)
 	held := witnessRecord{Epoch: 2, Promised: Ballot{ballotBase(2) + 9, 1}}
@@ -280,7 +280,7 @@ func TestQuorumsWithAWitnessMeet(t *testing.T) {
 	for n := 1; n <= 7; n++ {
 		m := testMachine(ID{0, 1}, make([]uint64, n)...)
 		m.cfg.Witness = true
-		for a := range 1 << (n + 1) { // the last bit is the witness
+		for a := range 1 << (n + 1) { // a is a bit mask of voters, whose last bit is the witness
 			for b := range 1 << (n + 1) {
 				set := func(x int) (s Set) {
 					for i := range n {

@@ -12,7 +12,7 @@ import (
 
 // serve handles an authenticated connection that a peer has dialled.
 func (m *Mesh) serve(s *peernet.Stream) {
-	// The dialling side retries or reports a failure, and gives up handshakes in normal operation.
+	// A failure is not worth a warning here. The dialling side retries or reports it, and also abandons handshakes in normal operation.
 	if err := m.runAcceptor(s); err != nil && err != errBusy && m.ctx.Err() == nil {
 		m.log.Debug("mesh: an incoming handshake did not complete", "from", s.String(), "error", err)
 	}
@@ -70,7 +70,7 @@ func (m *Mesh) runAcceptor(s *peernet.Stream) (err error) {
 		delete(m.pending, t.addr.Nonce)
 		m.mu.Unlock()
 		if !ok {
-			return t.refuse(errBusy) // the dialler starts again with forMemory
+			return t.refuse(errBusy) // the dialler then starts again, with the purpose forMemory
 		}
 		mem, deathIndex, reason = w.mem, w.deathIndex, "links are set to tcp"
 	case p == forLink:
@@ -121,7 +121,7 @@ func (m *Mesh) acceptMemory(t *handshake, mem *peerSegment, deathIndex uint32) e
 		m.dropMemory(old.mem, old.deathIndex)
 	}
 	m.pending[t.addr.Nonce] = pendingMemory{mem, deathIndex}
-	time.AfterFunc(2*handshakeTime, func() { // the link may never follow, if the dialler has died
+	time.AfterFunc(2*handshakeTime, func() { // free the segment after a while, because the dialler may die before it sets up the link
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		if w := m.pending[t.addr.Nonce]; w.mem == mem {
@@ -155,8 +155,8 @@ func (m *Mesh) unknownPeerError(n Nonce) error {
 	return errUnknown
 }
 
-// admit decides whether to accept a dialler, before authentication. It waits for Start. A forgotten process is let through, and refused
-// after authentication, so that it can trust the refusal.
+// admit decides whether to accept a dialler, before authentication. It waits until Start has been called. It lets a forgotten process
+// through, so that the refusal can follow authentication and the process can trust it.
 func (m *Mesh) admit(why purpose, from Nonce) error {
 	select {
 	case <-m.running:

@@ -21,7 +21,7 @@ func (l *lockedBuffer) Write(b []byte) (int, error) {
 	return l.b.Write(b)
 }
 
-// A rank links while more connections than the limit sit idle, and neither they nor abandoned handshakes cause a warning.
+// A rank can link while more idle connections are open than the endpoint's limit. Neither those nor abandoned handshakes cause a warning.
 func TestLinkPastIdleConnections(t *testing.T) {
 	var logged lockedBuffer
 	ca, cb := testConfig(t, "rank 0"), testConfig(t, "rank 1")
@@ -30,7 +30,7 @@ func TestLinkPastIdleConnections(t *testing.T) {
 	a := open(t, ca, newRec())
 	at, err := ParseAddr(a.Addr())
 	require.NoError(t, err)
-	for i := range 400 { // the endpoint keeps 256
+	for i := range 400 { // the endpoint's limit is 256
 		c, err := net.Dial("tcp", at.TCP[0])
 		require.NoError(t, err)
 		defer c.Close()

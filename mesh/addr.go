@@ -12,7 +12,7 @@ import (
 
 // Address is the decoded form of Mesh.Addr.
 type Address struct {
-	Major, Minor uint8 // wire version
+	Major, Minor uint8 // the version of the wire protocol
 	Nonce        Nonce
 	Name         string
 	Host         uint64 // see Mesh.Host
@@ -21,12 +21,12 @@ type Address struct {
 	PID          int
 	StartTime    uint64
 	NetNS, PidNS uint64
-	Unix         string         // "@" and an abstract name, or a path; empty: no shared memory
-	TCP          []string       // endpoints, best first
+	Unix         string         // the unix socket: "@" and an abstract name, or a path; empty if the process shares no memory
+	TCP          []string       // the TCP addresses at which it listens, the preferred one first
 	OnlyTCP      bool           // Config.Links is "tcp" or "rdma": it shares no memory
-	NoChecksum   bool           // Config.NoChecksum; it applies if either side sets it
+	NoChecksum   bool           // from Config.NoChecksum; a link omits checksums if either side sets it
 	Cores        int            // the number of cores that it may use
-	Costs        plan.Costs     // of its host; addresses are part of the view, so all members plan with the same costs
+	Costs        plan.Costs     // the measured costs of its host; addresses are part of the view, so all members plan with the same costs
 	RDMA         plan.RDMACosts // zero if it has no RDMA
 	ForcesRDMA   bool           // Config.Links is "rdma"
 }

@@ -14,6 +14,10 @@
 //   - A segment is the shared memory that one process writes and its peers on the host read. Most of it is the arena, for data.
 //   - The control block is the one piece of shared memory that all processes of a host write. The exported names call it Words.
 //   - A death word is a robust futex in a segment. The kernel marks it when the segment's owner dies.
+//   - The endpoint holds the process's listeners, which several meshes may share. A channel is one mesh's share of it.
+//   - A pipe carries a link's frames over a rail. A hub is the completion queue that the pipes of one rail share.
+//   - A lifeline is a second TCP connection to a peer, for heartbeats that must not wait behind data.
+//   - A peer is forgotten once a view has removed it. Its link is then closed, and it cannot reconnect.
 //
 // # The event loop
 //
@@ -44,7 +48,7 @@ type Config struct {
 	World  [16]byte // random ID of the world; a process with a different one is refused
 	Key    []byte   // the world's secret, which each handshake proves with an HMAC-SHA256 challenge
 	Nonce  Nonce    // identifies this process; default: random
-	Name   string   // "rank 2", for logs and errors
+	Name   string   // a name for logs and errors, such as "rank 2"
 	Links  string   // "auto" (default): shared memory on the same host, else RDMA or TCP; "tcp": TCP for all data; "rdma": as between hosts, and RDMA is required
 	Arena  int64    // size of the arena in bytes (default 64 MiB)
 	Listen string   // host or interface to listen on; default: the address of the route to Via, never 0.0.0.0
@@ -62,13 +66,13 @@ type Config struct {
 	// kernel's policy decides.
 	CMA string
 
-	// NoAffinity avoids sched_setaffinity while the costs of the host are measured.
+	// NoAffinity keeps Open from calling sched_setaffinity while it measures the costs of the host.
 	NoAffinity bool
 
-	HeartbeatEvery time.Duration                 // between processes of different hosts (default 100 ms)
+	HeartbeatEvery time.Duration                 // the interval of heartbeats between processes on different hosts (default 100 ms)
 	HeartbeatLimit time.Duration                 // silence for this long is reported (default 1 s)
 	NoChecksum     bool                          // leave CRC32C out of TCP frames
-	Streams        int                           // sockets of a busy TCP link; default: by route and measurement
+	Streams        int                           // the number of sockets for a busy TCP link; by default it follows from the route and from measured throughput
 	ZeroCopy       string                        // MSG_ZEROCOPY: "auto" (default: where a probe shows that it wins), "on", "off"
 	Wrap           func(device.Link) device.Link // for tests: wraps every link, as device/faulty does
 	Log            *slog.Logger
@@ -79,8 +83,8 @@ type Config struct {
 	// Status returns the answer to [Ask]. It may be called at any time and concurrently, and must not wait for other processes.
 	Status func() []byte
 
-	// Latency measures how long a message takes to reach another host, or returns 0 if it cannot. The mesh has no peer yet to measure that
-	// itself. Open calls it unless the mesh listens on loopback.
+	// Latency returns how long a message takes to reach another host, or 0 if that is unknown. Open calls it, unless the mesh listens on
+	// loopback. The mesh cannot measure this itself, since it has no peer yet.
 	Latency func() time.Duration
 
 	testHost uint64 // for tests: overrides Mesh.Host

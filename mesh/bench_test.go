@@ -18,7 +18,7 @@ func benchLinks(b *testing.B, f func(b *testing.B, change func(*Config))) {
 	})
 }
 
-// BenchmarkPingPong is a round trip between two loops.
+// BenchmarkPingPong measures a round trip between two event loops.
 func BenchmarkPingPong(b *testing.B) {
 	benchLinks(b, func(b *testing.B, change func(*Config)) {
 		ra, rb := newRec(), newRec()

@@ -8,12 +8,12 @@ import (
 )
 
 // When the event loop receives a frame for a waiting caller, the two thread switches take longer than the frame's transit. A caller that
-// expects a frame soon may therefore poll the data links itself. These links are in an epoll of their own, nested in the loop's, which
-// does not wake the loop while a caller polls. The loop still reads them whenever it wakes for another reason.
+// expects a frame soon may therefore poll the data links itself. These links are in an epoll of their own, nested in the loop's, which does
+// not wake the loop while a caller polls. The loop still reads them whenever it wakes for another reason.
 //
-// The caller polls instead of the loop, not beside it. Data frames and membership messages share one ordered link, so the reader must
-// deliver both, under loop.runMu. A caller that is descheduled while it delivers therefore delays the loop, as does one that is sending on
-// a link. A second connection for data would avoid that, but its frames could overtake a view change.
+// While a caller polls, it replaces the loop as the reader of those links. Data frames and membership messages share one ordered link, so
+// the reader must deliver both, under loop.runMu. If the kernel deschedules a caller while it delivers or sends frames, the loop therefore
+// has to wait. A second connection for data would avoid that, but its frames could overtake a view change.
 
 // Attend(true) announces that the caller will call Poll continuously, so that incoming data need not wake the event loop. Attend(false)
 // ends that. In between, the caller must not sleep or run application code. Several callers may attend at once.
@@ -38,9 +38,10 @@ func (m *Mesh) Attend(on bool) {
 	}
 }
 
-// Taking the links from the loop and returning them costs two epoll_ctl calls, 12% of an 8-byte all_reduce. So a caller that has come back
-// within lingerGap, lingerStreak times in a row, keeps them between operations. A timer returns them after lingerFor at most, so they are
-// not kept while the program computes. A busy caller postpones the timer before it expires, so it wakes no thread.
+// Taking the data links from the event loop and giving them back costs two epoll_ctl calls, which is 12% of an 8-byte all_reduce. So a
+// caller lingers: it keeps the links between operations, if it has started its next operation within lingerGap, lingerStreak times in a
+// row. A timer gives the links back after at most lingerFor, so that frames do not stay unread while the program computes. A busy caller
+// keeps postponing that timer, so it never wakes a thread.
 const (
 	lingerGap    = 50 * time.Microsecond
 	lingerStreak = 8
@@ -49,20 +50,21 @@ const (
 
 // linger is the state for keeping the data links between operations. loop.epollMu guards it.
 type linger struct {
-	on                atomic.Bool // no caller polls, yet data does not wake the loop
-	timer             int         // timerfd
+	on                atomic.Bool // a caller lingers: nobody polls the data links, and yet their data does not wake the loop
+	timer             int         // a timerfd that ends the lingering
 	streak            int
 	leftAt, expiresAt time.Duration
 }
 
-// Linger is Attend(false) for a caller whose wait has succeeded. The next frame may stay unread for up to half a millisecond, unless a
-// caller attends, sends or calls Expect, or the event loop wakes for another reason.
+// Linger is like Attend(false), for a caller whose wait has succeeded and that may soon attend again. It may leave the data links
+// unwatched. The next frame then stays unread for up to half a millisecond, unless a caller attends, sends or calls Expect, or the event
+// loop wakes for another reason.
 func (m *Mesh) Linger() {
 	l, g := m.loop, &m.loop.linger
 	l.epollMu.Lock()
 	defer l.epollMu.Unlock()
 	g.on.Store(g.streak >= lingerStreak && l.pollers.Load() == 1 && l.event >= 0)
-	g.leftAt = m.Now() // read after the store, so the loop sees on if the timer expires later than this
+	g.leftAt = m.Now() // read the clock after setting on, so that the loop sees on whenever the timer expires later than this time
 	if g.on.Load() && g.expiresAt-g.leftAt < lingerFor/4 {
 		g.expiresAt = g.leftAt + lingerFor
 		g.on.Store(host.TimerfdSet(g.timer, lingerFor) == nil)
@@ -132,9 +134,9 @@ func (l *loop) pollInCaller(evs []host.Event) bool {
 	return true
 }
 
-// PollRDMA is like Poll, but checks only the links on rails and needs no Attend. The caller may run application code between two calls. It
-// gets its frames without waiting for the interrupt that wakes the event loop. It does not consume that interrupt, because only the event
-// loop and the end of an Attend arm a completion queue again.
+// PollRDMA is like Poll, but checks only the links on rails, and needs no Attend. The caller may run application code between two calls.
+// Polling gets the caller its frames sooner than the interrupt that wakes the event loop. It leaves that interrupt armed, so a frame that
+// arrives between two calls still wakes the loop.
 func (m *Mesh) PollRDMA() bool { return m.loop.hubs.poll() && m.loop.pollInCaller(nil) }
 
 func (l *loop) pollData() {

@@ -66,7 +66,8 @@ func TestAttendWritesTheBacklog(t *testing.T) {
 	ra, rb := newRec(), newRec()
 	rb.frame = func(*Peer, *device.Frame) { deaf.Lock(); came.Add(1); deaf.Unlock() }
 	a, _, ab, ba := pair(t, ra, rb, func(c *Config) { c.Links = "tcp" })
-	// An autotuned buffer can grow past what a link leaves unacknowledged, and then no backlog ever forms.
+	// Fix the size of the socket's buffer. The kernel could otherwise grow it beyond what a link may leave unacknowledged, and no backlog
+	// would ever form.
 	fd, _ := ba.base.Fd()
 	require.NoError(t, syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_RCVBUF, 1<<20))
 	f, sent := frame(1, make([]byte, wire.MaxPayload)), int64(0)

@@ -19,8 +19,8 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// A child is this test binary as another process of the world. It prints "addr HEX", and obeys lines on its input:
-// connect HEX, await HEX, say NAME TEXT, close, exit. It prints what its handler sees, and echoes every frame.
+// A child is this test binary, run as another process of the world. It prints "addr HEX", and then obeys these commands on its input:
+// connect HEX, await HEX, say NAME TEXT, close, exit. It prints the events that its handler sees, and echoes every frame.
 var (
 	childName  = flag.String("child", "", "be a child of a test with this name")
 	childLinks = flag.String("child.links", "auto", "Config.Links")
@@ -50,7 +50,7 @@ func child() (code int, is bool) {
 	}
 	in := bufio.NewScanner(os.Stdin)
 	if *childVia != "" {
-		in.Scan() // its network is being built
+		in.Scan() // wait until the test has set up this process's network namespace
 	}
 	m, err := Open(context.Background(), Config{
 		World: testWorld, Key: []byte(*childKey), Name: *childName, Links: *childLinks, Listen: *childVia, Arena: *childTouch,

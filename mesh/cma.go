@@ -8,7 +8,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// publishCMAToken writes the token that peers need to read this process's private memory into the segment's header.
+// publishCMAToken writes a token into the segment's header. Peers need it to read this process's private memory with process_vm_readv
+// (package device/cma).
 func (m *Mesh) publishCMAToken() error {
 	switch m.cfg.CMA {
 	case "off":
@@ -29,13 +30,13 @@ func (m *Mesh) publishCMAToken() error {
 	return nil
 }
 
-// probeCMA tests whether this process can read the private memory of f's owner.
+// probeCMA tests whether this process can read the private memory of the process that owns segment f.
 func (m *Mesh) probeCMA(t *handshake, f *peerSegment) {
 	var token cma.Token
 	if b := f.seg.Bytes()[offToken:]; m.cfg.CMA != "off" {
 		token = cma.Token{Addr: binary.LittleEndian.Uint64(b), Value: binary.LittleEndian.Uint64(b[8:])}
 	}
-	pid, _ := peernet.PeerPID(t.Conn) // valid in our PID namespace, unlike the PID in its address
+	pid, _ := peernet.PeerPID(t.Conn) // the socket gives the PID in our namespace, whereas the PID in the peer's address may belong to another
 	f.private = cma.Probe(pid, token)
 	m.log.Info("mesh: single copy", "peer", t.addr.Name, "possible", f.singleCopy())
 }

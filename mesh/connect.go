@@ -53,7 +53,7 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 			if isPermanent(err) {
 				return nil, fmt.Errorf("mesh: connect to %s: %w", describe(a), err)
 			}
-			if ctx.Err() == nil || last == nil { // an earlier error is more useful than the timeout
+			if ctx.Err() == nil || last == nil { // keep an earlier attempt's error, which is more useful than the timeout
 				last = err
 			}
 		}
@@ -127,8 +127,8 @@ func isPermanent(err error) bool {
 	return errors.As(err, &r) || errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, device.ErrLost)
 }
 
-// beginDial returns the peer with nonce n if there is one. Otherwise it reserves the dial for the caller, unless another goroutine is
-// dialling. If mine is true, the caller must call endDial and wg.Done.
+// beginDial returns the peer with nonce n if it exists already. Otherwise it reserves the right to dial that process, unless another
+// goroutine is dialling it. mine reports that the caller has the reservation, and must then call endDial and wg.Done.
 func (m *Mesh) beginDial(n Nonce) (p *Peer, mine bool, changed <-chan struct{}, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -152,8 +152,8 @@ func (m *Mesh) beginDial(n Nonce) (p *Peer, mine bool, changed <-chan struct{}, 
 	return nil, true, m.changed, nil
 }
 
-// endDial releases the reservation of a dial. The returned channel is already closed if the peer exists now, and is otherwise closed at
-// the next change.
+// endDial releases the reservation of a dial. It returns a channel that is closed when the set of peers changes, or is already closed if
+// the peer exists now.
 func (m *Mesh) endDial(n Nonce) (changed <-chan struct{}) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

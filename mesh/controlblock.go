@@ -14,14 +14,14 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// MakeWords creates the control block of this host: WordsBytes of zeroed memory that all of the world's processes on the host map
-// writable. One process calls it, the host's lowest founding rank. The others receive the block from any peer that has it, in the
-// handshake or as soon as it exists.
+// MakeWords creates the control block of this host: WordsBytes of zeroed memory that all of the world's processes on the host map writable.
+// One process calls it, the host's lowest founding rank. The others receive the block from any peer that has it, in the handshake or as
+// soon as it exists.
 //
 // If the creator dies while it passes the block on, the next rank may create a second one before the first reaches it. A process never
 // replaces its block, which may be in use. Instead it publishes the block's ID in its segment, and processes with different IDs exchange
-// data in frames, as if they were on different hosts (Peer.Arena is nil). That needs no agreement, because both sides compare the same two
-// IDs.
+// data in frames, as if they were on different hosts (Peer.Arena is nil). Both sides reach that conclusion without a message, because they
+// compare the same two IDs.
 func (m *Mesh) MakeWords() error {
 	if m.control.Load() != nil {
 		return errors.New("mesh: this host already has a control block")
@@ -52,8 +52,8 @@ func (m *Mesh) Words(ctx context.Context) ([]byte, error) {
 	}
 }
 
-// setControl adopts s as the control block, and passes it to the peers that lack one. It returns false, and the caller keeps s, if the
-// mesh already has a block or is closed, or if s has no ID.
+// setControl adopts s as the control block, and passes it to the peers that lack one. It returns false if the mesh already has a block or
+// is closed, or if s has no ID. The caller then still owns s.
 func (m *Mesh) setControl(s *host.Segment) bool {
 	id := controlIDOf(s)
 	m.mu.Lock()
@@ -128,7 +128,7 @@ func (m *Mesh) sendControl(p *Peer) error {
 	return err
 }
 
-// acceptControl is the acceptor's side of sendControl.
+// acceptControl receives the control block that a peer passes with sendControl.
 func (m *Mesh) acceptControl(t *handshake) error {
 	_, fds, err := t.receiveFiles(msgMemory)
 	if err != nil || len(fds) != 1 {
@@ -145,7 +145,7 @@ func (m *Mesh) acceptControl(t *handshake) error {
 	return err
 }
 
-// noLink is the reset function for a handshake whose connection does not become a link.
+// noLink stands in for a link's Reset function, in a handshake whose connection will not carry a link.
 func noLink() (recv, gen uint64) { return 0, 0 }
 
 func (m *Mesh) dialUnix(ctx context.Context, a *Address) (net.Conn, error) {

@@ -36,7 +36,7 @@ func (l *loop) reportDeath(p *Peer, why Death) {
 		return
 	}
 	if l.hubs.poll() {
-		l.wake() // for the other links
+		l.wake() // the hubs have delivered events for other links too, which the loop must handle
 	}
 	for range 8 {
 		if n, err := p.link.Poll(p.deliver); n == 0 || err != nil || p.ended.Load() {
@@ -89,8 +89,9 @@ func (l *loop) stopDeathWatch(p *Peer) {
 	}
 }
 
-// drop is the loop's part of Forget. The process may still run and watch the death word that we assigned to it, so that word cannot be
-// reused until the process has exited or closed its mesh. The loop keeps watching for that alone, which keeps the peer's segment mapped.
+// drop runs on the loop when a peer is forgotten. The process may still be running, and may still watch the death word that we assigned to
+// it. That word cannot be given to another peer until the process has exited or closed its mesh. So the loop keeps watching for its exit,
+// and the peer's segment stays mapped until then.
 func (l *loop) drop(p *Peer) {
 	if p.dead.Load() {
 		return
@@ -100,7 +101,7 @@ func (l *loop) drop(p *Peer) {
 		return
 	}
 	l.evicted[p.id] = p
-	if p.mem.ownerDead() { // it died between Forget and this call
+	if p.mem.ownerDead() { // the peer has died between Forget and this call, so its death word is free already
 		l.releaseEvicted(p)
 	}
 }

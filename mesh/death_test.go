@@ -27,7 +27,7 @@ func (k *kid) link(m *Mesh) *Peer {
 	return p
 }
 
-// TestP6Killed measures from kill -9 to Handler.Died.
+// TestP6Killed measures the time from kill -9 to Handler.Died.
 func TestP6Killed(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -136,7 +136,7 @@ func TestEachDeathSignalIsSufficient(t *testing.T) {
 					_ = m.loop.ep.Del(p.mem.pidfd)
 				}
 				if only == "pidfd" || only == "mark" {
-					p.failed = true // the loop ignores its socket
+					p.failed = true // make the loop ignore the peer's socket
 					p.base.WithFd(func(fd int) { _ = m.loop.ep.Del(fd) })
 				}
 				close(blind)

@@ -62,8 +62,8 @@ func (m *Mesh) whyNotShared(a *Address) string {
 	return fmt.Sprintf("same kernel, but another network namespace (%d, not %d) and no common SERRY_SOCKET_DIR", a.NetNS, m.id.NetNS)
 }
 
-// dialSameHost connects over the unix socket. It returns the linked peer, or with onlyMemory the peer's segment and the death word that we
-// assigned to it.
+// dialSameHost connects over the unix socket, and returns the linked peer. If onlyMemory is set, it sets up no link, and instead returns
+// the peer's segment and the death word that we assigned to that peer.
 func (m *Mesh) dialSameHost(ctx context.Context, a *Address, onlyMemory bool) (*Peer, *peerSegment, uint32, error) {
 	c, err := m.dialUnix(ctx, a)
 	if err != nil {
@@ -116,8 +116,8 @@ func (m *Mesh) interruptOnClose(c net.Conn) func() {
 	return func() { stop() }
 }
 
-// runDialler runs the dialler's handshake on c, and passes the socket to the loop. It takes ownership of c and mem. p is nil for a new
-// link, and more holds any additional streams.
+// runDialler runs the dialler's handshake on c, and passes the socket to the loop. It takes ownership of c and mem. p is the peer whose
+// link is resumed, or nil for a new link. more holds the handshakes of any additional TCP streams.
 func (m *Mesh) runDialler(ctx context.Context, c net.Conn, a *Address, why purpose, p *Peer, mem *peerSegment, deathIndex uint32, reason string, more ...*handshake) (*Peer, error) {
 	defer m.interruptOnClose(c)()
 	deadline, _ := ctx.Deadline() // ignore cancellation: an interrupted handshake would leave only one side linked
@@ -154,8 +154,8 @@ func (m *Mesh) runDialler(ctx context.Context, c net.Conn, a *Address, why purpo
 	return p, m.passToLoop(p, t, more, peerHas, gen, true)
 }
 
-// peerForHandshake returns the Peer at the other end of t, and creates it if necessary. It takes ownership of mem. On success the
-// handshake is counted, as by addHandshake.
+// peerForHandshake returns the Peer at the other end of t, and creates it if necessary. It takes ownership of mem. On success it has also
+// called addHandshake, so the caller must end the handshake.
 func (m *Mesh) peerForHandshake(t *handshake, mem *peerSegment, deathIndex uint32, reason string) (*Peer, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -228,7 +228,7 @@ func (m *Mesh) passToLoop(p *Peer, t *handshake, more []*handshake, peerHas, gen
 		return errClosed
 	}
 	t.pipe = nil
-	if !p.useShm && pipe == nil { // logged only now, because describing a route needs slow netlink dumps
+	if !p.useShm && pipe == nil { // the route is logged only now, after the handshake, because describing it needs slow netlink dumps
 		m.log.Info("mesh: tcp", "peer", p.name, "streams", len(fds), "route", route)
 	}
 	return nil

@@ -7,8 +7,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// ReportExit tells the process that q names that another process of its world has exited. It is for a launcher, which outlives its
-// ranks: a host's only rank has no neighbour to report its death.
+// ReportExit tells the process that q names that another process of its world has exited. A launcher calls it when a host's only rank dies,
+// because no other rank on that host could report the death.
 func ReportExit(ctx context.Context, q Question, exited Nonce) error {
 	c, err := peernet.Dial(ctx, "tcp", q.TCP)
 	if err != nil {
@@ -22,8 +22,8 @@ func ReportExit(ctx context.Context, q Question, exited Nonce) error {
 	return s.Send(msgExit, exited[:])
 }
 
-// acceptExit handles a launcher's report. The peer counts as dead only when its connection has ended too, so the report cannot overtake
-// the last frames of a rank that has finished its work.
+// acceptExit handles a launcher's report of an exit. The peer counts as dead only once its connection has ended too. Otherwise the report
+// could overtake the last frames of a rank that has finished its work.
 func (m *Mesh) acceptExit(s *peernet.Stream) error {
 	b, err := s.Receive(msgExit)
 	if err != nil {
@@ -33,7 +33,7 @@ func (m *Mesh) acceptExit(s *peernet.Stream) error {
 		return errors.New("mesh: malformed report of an exit")
 	}
 	p := m.Peer(Nonce(b))
-	if p == nil || p.mem != nil { // the kernel reports the deaths on this host
+	if p == nil || p.mem != nil { // ignore a report about a peer on this host, whose death the kernel reports
 		return nil
 	}
 	m.loop.do(func() {

@@ -6,9 +6,9 @@ import (
 	"github.com/serry-project/serry/internal/transport/rma"
 )
 
-// Before a one-sided access over RDMA, the initiator asks the target to grant access to the memory. These requests and their answers
-// normally travel over TCP, but use the link while it runs on RDMA. In such a frame, Seq identifies the connection of package rma, and Op
-// is one of these.
+// Before a one-sided access over RDMA, the initiator asks the target to grant access to the memory. Package rma normally sends these
+// requests and their answers over its own TCP connections. While the link is on a rail, they travel in frames on the link instead, which is
+// faster. In such a frame, Seq identifies rma's connection, and Op is one of the following.
 const (
 	opGrantRequest = iota
 	opGrantAnswer
@@ -22,7 +22,7 @@ func (p grantRelay) Ask(lane uint64, request []byte) bool {
 }
 
 func (p grantRelay) Reply(lane uint64, answer []byte) {
-	_ = p.sendGrant(opGrantAnswer, lane, answer) // the lane ends with the link
+	_ = p.sendGrant(opGrantAnswer, lane, answer) // if the link has failed, rma's connection ends with it, so the error needs no handling
 }
 
 func (p *Peer) sendGrant(op uint8, lane uint64, payload []byte) error {

@@ -34,13 +34,13 @@ type purpose = peernet.Kind
 
 const (
 	forLink     purpose = 1  // a new link; on a unix socket, the segments are exchanged first
-	forMemory   purpose = 2  // only the segments; the link follows on another connection
-	forResume   purpose = 3  // the next connection of a link that exists
+	forMemory   purpose = 2  // exchange only the segments; the link follows on another connection
+	forResume   purpose = 3  // a new connection for an existing link
 	forControl  purpose = 4  // the dialler passes the host's control block
 	forData     purpose = 5  // a new link over TCP, after forMemory
 	forStatus   purpose = 6  // no link: a status request from a tool (status.go)
 	forStream   purpose = 7  // an additional stream for the forResume that follows
-	forRail     purpose = 8  // the next connection of a link that exists, over RDMA (rail.go)
+	forRail     purpose = 8  // a new connection over RDMA for an existing link (rail.go)
 	forLifeline purpose = 9  // heartbeats that do not wait behind the link's data (lifeline.go)
 	forExit     purpose = 10 // no link: a launcher reports that a process has exited (exit.go)
 )
@@ -51,10 +51,11 @@ const handshakeTime = peernet.HandshakeTime
 type RefusedError struct {
 	Text string
 
-	// forgot is set if the intended peer itself, authenticated by the world's key, said that it no longer knows this process. A refusal by
-	// another process that has taken over its address proves nothing.
+	// forgot is set if the intended peer has said that it no longer knows this process, after proving the world's key. It is not set if the
+	// refusal came from another process that now has the peer's address.
 	forgot bool
-	// unsure is set if the peer may instead have missed the end of the first handshake, and be about to dial.
+	// unsure is set if the peer does not know this process, but has not evicted it. It may have missed the end of the first handshake, and
+	// be about to dial again.
 	unsure bool
 	// absent is set if another process listens at the intended peer's address.
 	absent bool
@@ -62,7 +63,7 @@ type RefusedError struct {
 
 func (e *RefusedError) Error() string { return e.Text }
 
-// Is reports a match with peernet.ErrAbsent if the refusal came from another process at the peer's address.
+// Is reports that the error matches peernet.ErrAbsent if the refusal came from another process at the peer's address.
 func (e *RefusedError) Is(target error) bool { return e.absent && target == peernet.ErrAbsent }
 
 func refused(format string, a ...any) error {
@@ -90,7 +91,7 @@ func noMemory(format string, a ...any) error {
 	return &noMemoryError{"mesh: " + fmt.Sprintf(format, a...)}
 }
 
-// The reasons for which a mesh refuses a connection. The last two are trusted only after both sides have proved the key.
+// These are the reasons for which a mesh refuses a connection. A dialler trusts the last two only after both sides have proved the key.
 const (
 	reasonBusy = peernet.FirstCustomReason + iota
 	reasonNoMemory
@@ -131,12 +132,13 @@ func fromEndpoint(err error) error {
 	case reasonNoMemory, peernet.OtherUser:
 		return noMemory("cannot share memory: %s", r.Text)
 	case reasonForgotten:
-		return &RefusedError{Text: "mesh: " + r.Said, forgot: r.Proved} // the peer that refuses may have had no part in the eviction
+		// the reason may describe an eviction that other members decided, and that the refusing peer only passes on
+		return &RefusedError{Text: "mesh: " + r.Said, forgot: r.Proved}
 	case reasonUnknown:
 		return &RefusedError{Text: "mesh: " + r.Text, forgot: r.Proved, unsure: true}
 	case peernet.NotHere:
 		return &RefusedError{Text: "mesh: " + r.Text, absent: true}
-	case peernet.Ended: // a private endpoint would have closed its listeners
+	case peernet.Ended: // the peer's mesh has closed, but its shared endpoint still listens; treat that like a closed listener
 		return fmt.Errorf("mesh: %s: %w", r.Text, syscall.ECONNREFUSED)
 	}
 	return refused("%s", r.Text)
@@ -145,9 +147,9 @@ func fromEndpoint(err error) error {
 // handshake is the mesh's part of setting up a connection, which follows authentication. One goroutine uses it at a time.
 type handshake struct {
 	*peernet.Stream
-	addr    *Address       // of the other side
-	streams [][32]byte     // the IDs in the dialler's ready message
-	pipe    *rdmapipe.Pipe // with forRail, until the link owns it
+	addr    *Address       // the address of the other side
+	streams [][32]byte     // the IDs of the additional streams that the dialler's ready message lists
+	pipe    *rdmapipe.Pipe // the new pipe of a forRail handshake, until the link owns it
 }
 
 // newHandshake parses the other side's address, and checks that it belongs to the authenticated process.
@@ -192,8 +194,8 @@ func (t *handshake) refuse(err error) error {
 	return err
 }
 
-// drainAndRefuse refuses an authenticated dialler. If the dialler was forgotten, its next message is read first: closing a socket with
-// unread data resets the connection, and the refusal could be lost.
+// drainAndRefuse refuses an authenticated dialler. If the dialler is a forgotten process, it first reads that process's next message.
+// Closing a socket with unread data resets the connection, and the refusal could be lost.
 func (t *handshake) drainAndRefuse(err error) error {
 	if isForgotten(err) {
 		t.Within(time.Second)
@@ -202,8 +204,9 @@ func (t *handshake) drainAndRefuse(err error) error {
 	return t.refuse(err)
 }
 
-// exchangeReady tells the other side the last sequence number received here, and returns the other side's. The side with first set sends
-// first. reset is the link's Reset, or noLink, and gen is the generation that it returned.
+// exchangeReady exchanges the ready messages, in which each side tells the last sequence number that it has received. It returns the other
+// side's number. The side that sets first sends first. reset is called to drop the link's old connection; it is the link's Reset, or
+// noLink. gen is the generation that reset returned.
 func (t *handshake) exchangeReady(first bool, reset func() (recv, gen uint64)) (peerHas, gen uint64, err error) {
 	var recv uint64
 	say := func() error {

@@ -9,13 +9,12 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// heartbeater sends a heartbeat to each peer on another host every HeartbeatEvery, and reports the peers from which no byte has arrived
-// for HeartbeatLimit. Time during which the loop itself did not run counts against no peer, as with local health in Lifeguard. loop.runMu
-// guards it.
+// heartbeater sends a heartbeat to each peer on another host every HeartbeatEvery, and reports the peers from which no byte has arrived for
+// HeartbeatLimit. Time during which the loop itself did not run does not count as a peer's silence. loop.runMu guards it.
 type heartbeater struct {
-	next   time.Duration // when run next has work; 0: no peer is on another host or on a rail
-	send   time.Duration // when the next round is due
-	now    time.Duration // the time of the current iteration
+	next   time.Duration // when the method run must next be called; 0: no peer is on another host or on a rail
+	send   time.Duration // when the next round of heartbeats is due
+	now    time.Duration // the time of the loop's current iteration
 	n      uint64
 	silent silenceLog
 }
@@ -24,7 +23,7 @@ type heartbeater struct {
 // time, and are logged in one line.
 type silenceLog struct {
 	names []string
-	at    time.Duration // when to log it
+	at    time.Duration // when the collected names are to be logged
 }
 
 func (m *silenceLog) add(name string, now, every time.Duration) {
@@ -62,7 +61,7 @@ func (b *heartbeater) discountDelay(l *loop, now time.Duration) {
 	}
 }
 
-// onFrame records a whole frame.
+// onFrame records that a complete frame has arrived from a peer.
 func (b *heartbeater) onFrame(l *loop, p *Peer) {
 	p.onFrame(b.now)
 	b.clearSilent(l, p)
@@ -77,14 +76,15 @@ func (b *heartbeater) clearSilent(l *loop, p *Peer) {
 	}
 }
 
-// opEcho marks a heartbeat that asks for a padded one in return.
+// opEcho marks a heartbeat that asks the peer to answer with a large, padded heartbeat.
 const opEcho = 1
 
-// padding fills several packets of any MTU.
+// padding is the payload of a large heartbeat. It fills several packets at any MTU.
 var padding [32 << 10]byte
 
-// sendPadded tests the path with a large heartbeat. Large data may travel by one-sided access, on other connections, while the link
-// carries only small frames. If the path drops large packets, the link now stalls too, which ends in an eviction.
+// sendPadded sends a large heartbeat, to test whether the network path delivers large packets. The link itself may carry only small frames,
+// while large data travels by one-sided access on other connections. If the path drops large packets, this heartbeat makes the link stall
+// too, which leads to an eviction instead of a hang.
 func (p *Peer) sendPadded(op uint8) {
 	if p.mem == nil {
 		_ = p.base.SendHeader(wire.Header{Kind: wire.KindHeartbeat, Op: op, Length: uint32(len(padding))}, padding[:], nil)

@@ -10,14 +10,14 @@ import (
 	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
-// hubs holds the RDMA completion queues of the links that are on rails. While a caller polls them, they cause no interrupts. Otherwise
-// they are armed, and the loop sleeps on their descriptors. The list is replaced under mu and never modified, so readers need no lock.
+// hubs holds the RDMA completion queues of the links that are on rails. While a caller polls the queues, they cause no interrupts. At other
+// times they are armed, so that a completion wakes the loop. The list is replaced under mu and never modified, so readers need no lock.
 type hubs struct {
 	epoll   *host.Epoll
 	list    atomic.Pointer[[]*hub]
-	closing sync.WaitGroup // pipes that are being destroyed
+	closing sync.WaitGroup // counts the pipes that are being destroyed
 
-	mu     sync.Mutex // held while a pipe is made
+	mu     sync.Mutex // held while a pipe is created
 	lastID uint64
 }
 
@@ -34,7 +34,7 @@ func (s *hubs) all() []*hub {
 	return nil
 }
 
-// newPipe returns a pipe for a peer, on a rail that has a Messenger.
+// newPipe creates a pipe to a peer. The rail must support messages (it has a Messenger).
 func (s *hubs) newPipe(rail *rails.Rail, peer uint64) (*rdmapipe.Pipe, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -13,9 +13,9 @@ const SegmentName = "serry"
 
 // Segment is a tool's view of another process's segment. Reading it needs no link, and works even if the process is stopped.
 type Segment struct {
-	PID          int // in the owner's PID namespace
+	PID          int // the owner's process ID, in its own PID namespace
 	Nonce        Nonce
-	StartTime    uint64 // of the process (host.Ident)
+	StartTime    uint64 // the owner's start time, which tells it from a later process with the same PID (host.Ident)
 	Dead         bool   // the process has died or closed its mesh
 	Shown, Arena *io.SectionReader
 }
@@ -41,7 +41,7 @@ func ReadSegment(r io.ReaderAt) (*Segment, error) {
 		}
 		return io.NewSectionReader(r, int64(off), int64(n)), nil
 	}
-	var death [4]byte // the first of its death words
+	var death [4]byte // the segment's first death word
 	if _, err := r.ReadAt(death[:], offDeath); err != nil {
 		return nil, fmt.Errorf("mesh: segment: %w", err)
 	}

@@ -9,24 +9,24 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A lifeline is a second TCP connection to a peer on another host, through the same listener. It is idle while bytes arrive on the
-// link. When they stop, each heartbeat sends a ping on it, which the peer's loop answers. These bytes wait neither behind data nor
-// behind its retransmissions. A lifeline has no state, so one that is silent too is simply replaced.
+// A lifeline is a second TCP connection to a peer on another host, through the same listener. It is idle while bytes arrive on the link.
+// When they stop, each heartbeat sends a ping on it, which the peer's loop answers. A ping thus shows that the peer is alive even while the
+// link's data is delayed or being retransmitted. A lifeline has no state, so if it falls silent too, it is simply replaced.
 const (
 	lifelinePing    = 1 + iota
-	lifelineStalled // a ping that also says: your data does not reach me
+	lifelineStalled // a ping that also reports that the receiver's data is not reaching the sender
 	lifelinePong
 )
 
 // lifelines holds the newest lifeline that each side has dialled, so the two sides need not agree on one. The loop owns it.
 type lifelines struct {
-	conns   [2]*net.TCPConn // by whether this process dialled it; nil: none
-	retryAt time.Duration   // the next dial, while the link itself is healthy
+	conns   [2]*net.TCPConn // one lifeline that the peer has dialled, and one that this process has dialled; nil: none
+	retryAt time.Duration   // the earliest time of the next dial, as long as the link itself is healthy
 }
 
 func (s *lifelines) none() bool { return s.conns == [2]*net.TCPConn{} }
 
-// send never blocks. The connection's reader notices an error.
+// send writes a byte to the lifelines without blocking. It ignores errors, which the connection's reader notices.
 func (s *lifelines) send(b byte) {
 	for _, c := range s.conns {
 		if c == nil {
@@ -56,7 +56,8 @@ func (s *lifelines) close() {
 // maintainLifeline pings p if its link is quiet, and dials a lifeline if one is needed. It runs with each round of heartbeats.
 func (l *loop) maintainLifeline(p *Peer, now time.Duration) {
 	cfg, s := &l.m.cfg, &p.lifelines
-	if p.link != p.base || p.base.Err() != nil || p.mute(now) { // a wrapped link decides which heartbeats arrive
+	// with Config.Wrap, the wrapper must control which heartbeats arrive, so a lifeline must not bypass it
+	if p.link != p.base || p.base.Err() != nil || p.mute(now) {
 		s.close()
 		return
 	}
@@ -67,7 +68,8 @@ func (l *loop) maintainLifeline(p *Peer, now time.Duration) {
 	case quiet:
 		s.send(lifelinePing)
 	}
-	// TCP repeats a lost SYN only after a second, so each round makes an attempt of its own while the peer is about to fall silent.
+	// TCP repeats a lost SYN only after a second, which is too late if the peer is about to count as silent. In that case, each round of
+	// heartbeats starts a new attempt.
 	urgent := quiet && now-p.heard > cfg.HeartbeatLimit*2/5
 	if urgent || s.none() && (quiet || p.dialer.Load()) && now >= s.retryAt {
 		s.retryAt = now + cfg.HeartbeatLimit
@@ -90,7 +92,7 @@ func (m *Mesh) dialLifeline(p *Peer, address *Address) {
 	}
 	if err == nil {
 		m.readLifeline(p, c, 1)
-	} else if isForgotten(err) { // the end of the link may be stuck behind its data: a redial fetches the reason
+	} else if isForgotten(err) { // the peer has evicted this process, but the link may not have closed yet; a redial fetches the reason
 		m.loop.do(func() { m.loop.reconnect(p) })
 	}
 }

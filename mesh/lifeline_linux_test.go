@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/device"
 )
 
-// deafen makes the link's current connection drop every packet that arrives.
+// deafen makes the link's current connection drop every packet that arrives on it.
 func (p *Peer) deafen(t *testing.T) {
 	drop := unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}
 	p.base.WithFd(func(fd int) {

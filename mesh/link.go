@@ -30,7 +30,7 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 		if p.started {
 			l.onDisconnect(p)
 		} else if err == stream.ErrStale {
-			l.onDisconnect(p) // the newer handshake may fail
+			l.onDisconnect(p) // treat the link as disconnected, because the newer handshake that replaces this one may fail
 		}
 		return
 	}
@@ -72,7 +72,7 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 func (l *loop) register(p *Peer) bool {
 	n, write := p.base.Attached(), p.base.Pending()
 	rail := p.rail.conn.Load()
-	write = write && rail == nil // on a rail, the hub reports when there is room
+	write = write && rail == nil // on a rail, the hub reports when there is room to write, so epoll need not
 	if n == p.polledConn && write == p.polledWrite {
 		return true
 	}
@@ -163,7 +163,7 @@ func (l *loop) onFrame(p *Peer, f *device.Frame) {
 	}
 }
 
-// opBye marks the last frame of a process that closes its mesh.
+// opBye marks the last frame that a process sends when it closes its mesh.
 const opBye = 1
 
 // reconnect drops the connection of a link, if it has one, and dials another.
@@ -198,9 +198,9 @@ func (l *loop) onDisconnect(p *Peer) {
 	l.m.log.Info("mesh: connection lost", "peer", p.name, "error", p.base.Down())
 	first := time.Duration(0)
 	if !p.dialer.Load() {
-		first = 300 * time.Millisecond // the side that dialled the last connection goes first
+		first = 300 * time.Millisecond // let the peer redial first, because it dialled the last connection
 	} else if l.m.Now()-p.attachedAt < time.Second || l.m.handshakePending(p) {
-		first = 50 * time.Millisecond // a new connection may break at once again, or a handshake may be about to finish
+		first = 50 * time.Millisecond // pause briefly: the new connection might break again at once, or a handshake may be about to finish
 	}
 	l.m.spawn(func() { l.m.redial(p, first) })
 }
@@ -224,7 +224,7 @@ func (l *loop) onRedialDone(p *Peer, err error) {
 		l.m.log.Warn("mesh: link permanently lost", "peer", p.name, "error", err)
 	}
 	if p.mem != nil && errors.Is(err, syscall.ECONNREFUSED) {
-		// The process is alive, or its pidfd would have reported its exit first. It no longer listens, so its mesh is closed.
+		// The process is alive, or its pidfd would have reported an exit first. But it no longer listens, so it has closed its mesh.
 		l.reportDeath(p, DeathUnheard)
 		return
 	}

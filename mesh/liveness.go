@@ -2,23 +2,23 @@ package mesh
 
 import "time"
 
-// stallPeriods is how many periods without data make a link count as stalled. The periods last one, two, three and four heartbeat
-// limits, and the connection is replaced after each.
+// stallPeriods is the number of periods without data after which a link counts as stalled. The periods last one, two, three and four
+// heartbeat limits. The connection is replaced after each of them.
 const stallPeriods = 4
 
 // liveness judges a peer on another host by what arrives from it. It has no clock and does no I/O. The loop owns it.
 //
-// Any byte shows that the peer is alive, so a slow or lossy link is not mistaken for a dead host. Only a whole frame shows that the
-// link works: one that drops large packets may deliver the start of the same frame on each new connection.
+// Any byte shows that the peer is alive, so a slow or lossy link is not mistaken for a dead host. Only a complete frame shows that the link
+// works, because a path that drops large packets may deliver the start of the same frame on each new connection.
 type liveness struct {
 	limit time.Duration // Config.HeartbeatLimit
 
-	heard   time.Duration // the last byte, on the link or on a lifeline
-	data    time.Duration // the last byte on the link, or the end of the last period without one
-	periods int           // without data, since the last whole frame
-	resumed time.Duration // the end of the last pause of half the limit or more; 0: none
-	pinged  time.Duration // the last byte on a lifeline; 0: none
-	accused time.Duration // the peer's last report that our data does not reach it; 0: none
+	heard   time.Duration // when the last byte arrived, on the link or on a lifeline
+	data    time.Duration // when the last byte arrived on the link, or when the last period without data ended
+	periods int           // the periods without data since the last complete frame
+	resumed time.Duration // when the last pause of at least half the limit ended; 0: there was none
+	pinged  time.Duration // when the last byte arrived on a lifeline; 0: never
+	accused time.Duration // when the peer last reported that our data does not reach it; 0: never
 }
 
 // Health describes the link to a peer on another host.
@@ -32,7 +32,8 @@ func (v *liveness) onByte(now time.Duration) {
 	if now-v.heard >= v.limit/2 {
 		v.resumed = now
 	}
-	if now-v.heard > v.limit && v.periods < stallPeriods { // the time without any life is not held against the link
+	// the peer was completely silent, which says nothing about the link, so do not count that time towards a stall
+	if now-v.heard > v.limit && v.periods < stallPeriods {
 		v.data, v.periods = now, 0
 	}
 	v.heard = now
@@ -56,7 +57,7 @@ func (v *liveness) onLifeline(now time.Duration, accused bool) {
 	}
 }
 
-// excuse discounts time in which the loop itself did not run.
+// excuse moves the recorded times forward by a time in which the loop itself did not run.
 func (v *liveness) excuse(d, now time.Duration) {
 	v.heard, v.data = min(v.heard+d, now), min(v.data+d, now)
 }
@@ -73,10 +74,10 @@ func (v *liveness) endPeriod(now time.Duration) bool {
 	return true
 }
 
-// mute reports whether nothing at all has arrived for the limit.
+// mute reports whether nothing at all has arrived from the peer for HeartbeatLimit.
 func (v *liveness) mute(now time.Duration) bool { return now-v.heard > v.limit }
 
-// starved reports whether the link has stalled in the direction towards this process.
+// starved reports whether the link has stalled in the direction from the peer to this process.
 func (v *liveness) starved() bool { return v.periods >= stallPeriods }
 
 func (v *liveness) stalled(now time.Duration) bool {
@@ -91,7 +92,7 @@ func (v *liveness) health(now time.Duration) Health {
 	}
 }
 
-// Health describes the link, if the peer is on another host. Only a Handler may call it.
+// Health describes the link, if the peer is on another host. It may be called only from a method of the Handler.
 func (p *Peer) Health() Health {
 	if p.mem != nil || p.ended.Load() {
 		return Health{}

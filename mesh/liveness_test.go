@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// rounds calls each every 100 ms for d, and returns when the connection was replaced.
+// rounds calls each once for every 100 ms of the time d, and returns the times at which the connection was replaced.
 func rounds(v *liveness, from, d time.Duration, each func(now time.Duration)) (resets []time.Duration) {
 	for now := from + 100*time.Millisecond; now <= from+d; now += 100 * time.Millisecond {
 		each(now)

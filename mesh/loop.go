@@ -14,19 +14,19 @@ import (
 
 // loop is the event loop: the one thread that waits for all events of the mesh.
 //
-// runMu guards the fields that name no other lock and are not atomic, and serializes the calls of the Handler. The loop's thread holds it
-// except while it waits in epoll. A polling caller may take it during that wait (callerpoll.go).
+// runMu guards all fields that are not atomic, unless their comments name another lock. It also serializes the calls of the Handler. The
+// loop's thread holds it except while it waits in epoll. A polling caller may take it during that wait (callerpoll.go).
 type loop struct {
 	m          *Mesh
 	h          Handler
 	ep         *host.Epoll
-	data       *host.Epoll // nested in ep: the links whose data does not travel through shared memory
-	event      int         // eventfd
+	data       *host.Epoll // a second epoll, nested in ep, for the links whose data does not travel through shared memory
+	event      int         // an eventfd that wakes the loop
 	watch      *host.DeathWatch
 	iterations *atomic.Uint64
 	done       chan struct{}
 
-	woken  atomic.Bool // event was signalled and has not been drained
+	woken  atomic.Bool // the eventfd has been signalled, and the loop has not read it yet
 	mu     sync.Mutex
 	todo   []func()
 	ending bool
@@ -35,14 +35,14 @@ type loop struct {
 	backlogged atomic.Bool // backlogs is not empty
 
 	pollers   atomic.Int32 // callers that are between Attend(true) and Attend(false)
-	epollMu   sync.RWMutex // guards linger, and keeps free from closing descriptors that pollers use
+	epollMu   sync.RWMutex // guards linger, and keeps the method free from closing descriptors that polling callers use
 	linger    linger
 	runMu     sync.Mutex
 	inCaller  bool // a polling caller holds runMu
-	needsTick bool // the Handler has received something other than the data of an operation
+	needsTick bool // the Handler has received something other than an operation's data, so its Tick must run
 
 	hubs         hubs
-	ready        []uint64 // the peers whose pipes have had events
+	ready        []uint64 // the IDs of the peers whose pipes have had events
 	warnedOfRail bool
 
 	byID          map[uint64]*Peer
@@ -122,7 +122,7 @@ func (l *loop) free() {
 // wake makes the loop run an iteration. Any goroutine may call it.
 func (l *loop) wake() {
 	if !l.woken.Swap(true) {
-		l.mu.Lock() // keeps free from closing event
+		l.mu.Lock() // the lock keeps the method free from closing the eventfd meanwhile
 		if l.event >= 0 {
 			_ = host.EventfdSignal(l.event)
 		}
@@ -155,8 +155,8 @@ func (l *loop) run(ready chan<- error) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	defer close(l.done)
-	// The loop sleeps almost always, and other threads wait for it when it wakes. A short time slice gets it scheduled sooner without
-	// giving it more CPU. A lower nice value would need a privilege, and take time from others.
+	// The loop almost always sleeps, but when it wakes, other threads are waiting for it. Asking for a short time slice gets it scheduled
+	// sooner, without giving it more CPU time. A lower nice value would need a privilege, and would take time from other threads.
 	if err := host.SchedPrompt(); err != nil {
 		l.m.log.Info("mesh: cannot raise the scheduling priority of the event loop", "error", err)
 	}
@@ -165,7 +165,7 @@ func (l *loop) run(ready chan<- error) {
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 		l.m.log.Warn("mesh: no robust futex list; peers will detect this process's death later", "error", err)
 	}
-	defer func() { // peers on this host must see a closed mesh as a dead process
+	defer func() { // mark the death words, so that peers on this host see a closed mesh as a dead process
 		if robust != nil {
 			robust.Close()
 		}
@@ -262,7 +262,7 @@ func (l *loop) timeout() time.Duration {
 		d = max(next-l.m.Now(), 0)
 	}
 	if l.m.cfg.Wrap != nil && len(l.byID) > 0 && (d < 0 || d > 2*time.Millisecond) {
-		d = 2 * time.Millisecond // a wrapper may delay frames, and does not say for how long
+		d = 2 * time.Millisecond // a link wrapped by Config.Wrap may hold frames back, and does not say for how long, so poll it
 	}
 	return d
 }

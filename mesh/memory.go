@@ -29,7 +29,8 @@ func closeFds(fds []int) {
 	}
 }
 
-// exchangeMemory sends our segment to the other side, and maps the other side's. deathIndex is the death word that we assigned to it.
+// exchangeMemory sends our segment to the other side, and maps the other side's. deathIndex identifies the death word in our segment that
+// the other side must watch.
 func (m *Mesh) exchangeMemory(t *handshake, first bool) (f *peerSegment, deathIndex uint32, err error) {
 	deathIndex = m.seg.allocDeathWord()
 	defer func() {
@@ -110,7 +111,8 @@ func (m *Mesh) receiveMemory(t *handshake) (*peerSegment, error) {
 	if flags&withPidfd != 0 {
 		pidfd, rest = rest[0], rest[1:]
 	} else if pid, err := peernet.PeerPID(t.Conn); err == nil && pid > 0 {
-		// The peer could not pass a pidfd. Open one by PID, which is unlikely to have been reused since the peer's message.
+		// The peer could not pass a pidfd, so open one from its PID. That PID is unlikely to have been reused since the peer sent its
+		// message.
 		if fd, err := host.PidfdOpen(pid); err == nil {
 			pidfd = fd
 		}

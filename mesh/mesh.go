@@ -42,8 +42,8 @@ type Mesh struct {
 	base        time.Time
 	noShmReason string // why this process cannot share memory; empty if it can
 
-	rails      *rails.Set      // nil without RDMA; the channel closes it
-	registered *regcache.Cache // nil without RDMA
+	rails      *rails.Set      // nil without RDMA; closing the endpoint's channel also closes the rails
+	registered *regcache.Cache // the arena's RDMA registrations; nil without RDMA
 	channel    *peernet.Channel
 	running    chan struct{} // closed by Start
 
@@ -68,7 +68,7 @@ type Mesh struct {
 	changed chan struct{}       // closed and replaced when peers or dialing change
 }
 
-// pendingMemory is a peer's segment that arrived over a unix socket, and is kept until the peer dials the link itself over TCP.
+// pendingMemory is a peer's segment that has arrived over a unix socket. It is kept until the same peer sets up its link over TCP.
 type pendingMemory struct {
 	mem        *peerSegment
 	deathIndex uint32
@@ -130,7 +130,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		if err != nil {
 			return nil, fmt.Errorf("mesh: %w", err)
 		}
-		defer e.Close() // it then lasts as long as the channel
+		defer e.Close() // the channel keeps the endpoint open, so it now lasts as long as the channel
 	}
 	at := e.Address()
 	m.id, m.hostID = e.Identity(), at.Host
@@ -212,7 +212,7 @@ func (m *Mesh) channelConfig() peernet.ChannelConfig {
 	}
 }
 
-// raiseProcs raises GOMAXPROCS, unless the user has set it, so that callers that spin leave room for other goroutines.
+// raiseProcs raises GOMAXPROCS, unless the user has set it. A caller that spins then still leaves a processor for the other goroutines.
 func raiseProcs() {
 	if _, set, _ := knob.GoMaxProcs.Lookup(); set {
 		return
@@ -256,9 +256,9 @@ func (m *Mesh) Addr() []byte { return m.addr }
 // Nonce returns the identity of this process.
 func (m *Mesh) Nonce() Nonce { return m.nonce }
 
-// Host returns the ID of this host. It is equal for processes that can share memory and detect each other's deaths: they run on one
-// kernel, and share a network namespace or a Config.SocketDir. A process that cannot listen on a unix socket has an ID of its own.
-// Peer.SameHost reports whether the handshake with a peer did share memory.
+// Host returns the ID of this host. It is equal for processes that can share memory and detect each other's deaths: they run on one kernel,
+// and share a network namespace or a Config.SocketDir. A process that cannot listen on a unix socket gets an ID that no other process has.
+// Equal IDs are only an expectation: Peer.SameHost reports whether memory is really shared.
 func (m *Mesh) Host() uint64 { return m.hostID }
 
 // Arena returns this process's arena, which no other process writes. A page must be reserved before it is touched. The arena stays mapped

@@ -183,7 +183,7 @@ func links(t *testing.T, f func(t *testing.T, change func(*Config))) {
 
 var farHost atomic.Uint64
 
-// far gives every mesh a host of its own.
+// far returns an option that gives every mesh a host of its own.
 func far() func(*Config) {
 	return func(c *Config) { c.testHost = farHost.Add(2) }
 }
@@ -323,7 +323,7 @@ func TestControlBlockCreatedAfterLinks(t *testing.T) {
 	}
 }
 
-// TestBulk sends more than the backlog both ways, from several goroutines.
+// TestBulk sends more data than a link's backlog holds, in both directions and from several goroutines.
 func TestBulk(t *testing.T) {
 	links(t, func(t *testing.T, change func(*Config)) {
 		const senders, each = 4, 100

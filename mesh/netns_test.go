@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// TestTwoHosts puts two processes into network namespaces with a cable between them, pulls it and plugs it in again.
+// TestTwoHosts puts two processes into network namespaces that a virtual cable connects. It takes the cable down, and brings it up again.
 func TestTwoHosts(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("network namespaces need root")

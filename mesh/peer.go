@@ -27,7 +27,7 @@ type Peer struct {
 	address    *Address
 	name       string
 	mem        *peerSegment // nil if it is on another host, or memory could not be shared
-	deathIndex uint32       // which of our death words it watches
+	deathIndex uint32       // the index of the death word in our segment that the peer watches
 	useShm     bool         // data travels through shared memory
 	linkReason string       // why the link has this transport
 
@@ -35,27 +35,27 @@ type Peer struct {
 	rail   railState
 
 	base *stream.Link
-	link device.Link // base, wrapped by Config.Wrap if that is set
+	link device.Link // the field base, wrapped by Config.Wrap if that is set
 
-	linked     chan struct{} // closed after Handler.Linked
-	ended      atomic.Bool   // dead, closed or forgotten
+	linked     chan struct{} // closed after Handler.Linked has been called
+	ended      atomic.Bool   // the peer is dead or forgotten, or the mesh is closed
 	silent     atomic.Bool
 	dead       atomic.Bool
-	death      atomic.Uint32 // Death
+	death      atomic.Uint32 // a Death value; 0 while the peer is not known to be dead
 	forgotten  atomic.Bool   // Forget or Evict was called
-	inBacklogs atomic.Bool   // it is in loop.backlogs
-	dialer     atomic.Bool   // we dialled the connection
+	inBacklogs atomic.Bool   // the peer is in the list loop.backlogs
+	dialer     atomic.Bool   // this process dialled the current connection
 
-	cancelDial atomic.Pointer[context.CancelFunc] // set while we dial a replacement: more or fewer streams, or a rail
+	cancelDial atomic.Pointer[context.CancelFunc] // cancels the dial of a better connection (more or fewer streams, or a rail); nil if there is none
 
-	// Guarded by loop.runMu.
+	// loop.runMu guards the fields in this block.
 	liveness
 	lifelines   lifelines
-	bytesIn     int64 // at the last poll
-	exited      bool  // its launcher has reported its exit
+	bytesIn     int64 // the link's count of received bytes at the last poll
+	exited      bool  // the peer's launcher has reported its exit
 	started     bool
 	polledConn  int  // the number of the connection that is registered with epoll
-	polledWrite bool // epoll also waits for it to be writable
+	polledWrite bool // epoll also waits for that connection to become writable
 	deliver     func(*device.Frame)
 	saidBye     bool
 	failed      bool          // the link has returned a permanent error
@@ -64,10 +64,10 @@ type Peer struct {
 	route       tcp.Route
 	streams     tcp.Streams
 
-	// release frees deathIndex. Mesh.mu guards the other two.
+	// release ensures that deathIndex is freed only once. Mesh.mu guards handshakes and parked.
 	release    sync.Once
-	handshakes int                     // in progress; each may yield a connection
-	parked     map[[32]byte]*handshake // additional streams for one of those handshakes, by ID
+	handshakes int                     // the handshakes in progress, each of which may yield a connection
+	parked     map[[32]byte]*handshake // by ID: the additional streams that wait for one of those handshakes
 }
 
 // Nonce returns the identity of the peer.
@@ -95,8 +95,8 @@ func (p *Peer) Arena() []byte {
 	return p.mem.arena
 }
 
-// HasWords reports whether the peer has a control block, not necessarily ours, or needs none for this link. Once both sides have one, the
-// result of Arena no longer changes.
+// HasWords reports whether the peer has a control block, or needs none for this link. Its block may differ from ours. Once both sides have
+// one, the result of Arena no longer changes.
 func (p *Peer) HasWords() bool { return p.mem == nil || !p.useShm || p.mem.controlID.Load() != 0 }
 
 // Board returns the peer's board, which is read-only, or nil unless SameHost. It stays mapped as long as Arena.
@@ -109,7 +109,7 @@ func (p *Peer) Board() []byte {
 
 // Send sends a frame with the world's ID in its header, and does not modify f. It returns the errors of device.Link.
 func (p *Peer) Send(f *device.Frame) error {
-	p.m.Expect() // a reply may follow
+	p.m.Expect() // a reply may follow, so the event loop must watch the data links again
 	if f.Kind >= wire.KindData {
 		p.rail.want()
 	}
@@ -134,7 +134,7 @@ func (p *Peer) Dead() bool { return p.dead.Load() }
 // Death is the way in which the death of a process was detected.
 type Death uint8
 
-// The kinds of Death. The first three come from the kernel.
+// These are the kinds of Death. The first three are proved by the kernel.
 const (
 	DeathMarked    Death = iota + 1 // its death word was marked
 	DeathExited                     // its pidfd reported its exit
@@ -183,8 +183,8 @@ func (p *Peer) Evict(why string) {
 
 func (p *Peer) String() string { return p.name }
 
-// requestPoll schedules a poll of the link, to write what Send has left queued. A polling caller does that if there is one and the link
-// carries data; otherwise the event loop is woken.
+// requestPoll has the link polled soon, so that frames which Send has queued get written. If a caller is polling the data links and this is
+// one of them, that caller does it. Otherwise requestPoll wakes the event loop.
 func (p *Peer) requestPoll() {
 	if p.inBacklogs.Swap(true) {
 		return
@@ -238,15 +238,15 @@ type PeerStatus struct {
 	PID             int
 	Link            string // "shm", "tcp"
 	Why             string // why the link has this transport
-	Frames          string // what carries the frames now: Link, or "rdma"
-	Bulk            string // the transport of large data: Link, or "rdma"
+	Frames          string // the transport that carries the frames now: the value of Link, or "rdma"
+	Bulk            string // the transport that carries large data: the value of Link, or "rdma"
 	SameHost        bool
 	SingleCopy      string // if SameHost: "yes", or "no: " and why its private memory cannot be read
 	State           string // "up", "connecting", "silent", "dead"
 	Error           string // why there is no connection
 	In, Out         int64  // bytes in frames
 	RDMAIn, RDMAOut int64  // the part of In and Out that RDMA has carried
-	Reconnects      int    // includes changes in the number of streams, and moves to RDMA
+	Reconnects      int    // the number of new connections, including those that changed the number of streams or moved to RDMA
 }
 
 // Status describes every peer.

@@ -24,20 +24,19 @@ import (
 //	rail A->D   A's ports
 //	rail D->A   the index of one of them (1), and the address of D's queue pair
 //	rail A->D   the address of A's
-//
-// D then sends a probe over the rail. Only if that arrives does it send the ready message, which drops the old connection. If the rail
-// fails later, the link reconnects over TCP as after any lost connection, and then tries the pairs of ports in turn.
+// D then sends a probe over the rail. Only if the probe arrives does D send the ready message, which drops the old connection. If the rail
+// fails later, the link reconnects over TCP, as after any lost connection. It then tries the pairs of RDMA ports in turn.
 
 // railState records whether a link is on a rail, and when it should next try to move to one.
 type railState struct {
 	conn   atomic.Pointer[railConn] // nil: the link is not on a rail
-	wanted atomic.Bool              // the link has carried data
+	wanted atomic.Bool              // the link has carried data, so moving it to a rail is worthwhile
 	bytes  railBytes
 
-	// Guarded by loop.runMu.
+	// loop.runMu guards the remaining fields.
 	noPair   bool // no pair of ports can carry frames
 	worked   bool
-	pair     int // the next pair to try, modulo pairs
+	pair     int // the index of the next pair of ports to try, modulo the number of pairs
 	pairs    int
 	failures int
 	retryAt  time.Duration
@@ -47,7 +46,8 @@ type railState struct {
 type railBytes struct {
 	mu sync.Mutex
 	on bool // the link is on a rail
-	// While on is set, these count the bytes that did not travel over a rail. Otherwise they count those that did.
+	// These are offsets from the link's total byte counts. While on is set, they hold the bytes that did not travel over a rail. Otherwise
+	// they hold the bytes that did.
 	in, out int64
 }
 
@@ -60,7 +60,7 @@ func (b *railBytes) set(p *Peer, on bool) {
 	}
 }
 
-// read returns all bytes of the link, and those that have taken a rail.
+// read returns the link's total byte counts, and the part of them that rails have carried.
 func (b *railBytes) read(p *Peer) (in, out, railIn, railOut int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -73,13 +73,15 @@ func (b *railBytes) read(p *Peer) (in, out, railIn, railOut int64) {
 
 const (
 	firstRailRetry = 100 * time.Millisecond
-	// The longest pause between two attempts, for a link that has been on a rail and for one that has not.
+	// These are the longest pauses between two attempts to move to a rail. The first applies to a link that has been on a rail before, and
+	// the second to one that has not.
 	healedRailRetry = 5 * time.Second
 	unseenRailRetry = 2 * time.Minute
 	pairsPerPause   = 8
-	// steadyRail is how long a connection must have lasted for its end to count as a first failure.
+	// steadyRail is how long a connection on a rail must last to count as healthy. If it breaks after that, the pauses between attempts
+	// start small again.
 	steadyRail = 10 * time.Second
-	// probeTime bounds the wait for a probe, whatever the adapter's timeout is.
+	// probeTime limits the wait for a probe, even if the adapter's own timeout is longer.
 	probeTime = 2 * time.Second
 )
 
@@ -91,7 +93,8 @@ func (r *railState) want() {
 	}
 }
 
-// backOff sets the time of the next attempt. The pause doubles each time that all pairs have failed, or pairsPerPause of them.
+// backOff sets the time of the next attempt. The pause doubles each time that all pairs of ports have failed, or pairsPerPause of them if
+// there are more.
 func (r *railState) backOff(now time.Duration) {
 	limit := unseenRailRetry
 	if r.worked {
@@ -147,12 +150,13 @@ func (l *loop) setRail(p *Peer, c *railConn) {
 	}
 	if c != nil {
 		r.worked = true
-		l.heartbeat.start(l) // heartbeat rounds check the rail, even for a peer on this host
+		l.heartbeat.start(l) // start heartbeats even for a peer on this host, because their rounds also check the rail
 	}
 }
 
-// railPairs returns the pairs of ports that can carry frames, in the order in which they are tried. Those near this process come
-// first, and the ranks of a host start at different ones. Then come the other partners of each port, in case the cables differ.
+// railPairs returns the pairs of a local and a remote port that can carry frames, in the order in which they are tried. Ports close to this
+// process come first, and the ranks of a host start with different ones. The other combinations follow, in case the hosts are cabled
+// differently.
 func (m *Mesh) railPairs(t *handshake) ([]rails.Pair, error) {
 	b, err := t.receive(msgRail)
 	if err != nil {
@@ -181,8 +185,8 @@ func (m *Mesh) railPairs(t *handshake) ([]rails.Pair, error) {
 	return rails.WithOtherPartners(pairs, m.rails.Ports(), theirs), nil
 }
 
-// dialRail replaces the connection of a link with one on the nth pair of ports. Until the ready message, it does not block a redial and
-// ends with ctx. If that pair fails, it returns the number of pairs with the error.
+// dialRail replaces the connection of a link with one on the nth pair of ports. Until it sends the ready message, the old connection still
+// works: a redial may take over, and ctx may cancel it. If that pair fails, it returns the error together with the number of pairs.
 func (m *Mesh) dialRail(ctx context.Context, p *Peer, nth int) (pairs int, err error) {
 	c, err := m.dialTCP(ctx, p.address)
 	if err != nil {
@@ -208,12 +212,12 @@ func (m *Mesh) dialRail(ctx context.Context, p *Peer, nth int) (pairs int, err e
 	if !stop() || !m.tryBeginDial(p.nonce) {
 		return 0, cmp.Or(ctx.Err(), errBusy)
 	}
-	defer m.loop.do(func() { m.endDial(p.nonce) }) // only after the attach, or a redial would replace the new connection
+	defer m.loop.do(func() { m.endDial(p.nonce) }) // end the dial only after the loop has attached the connection, or a redial would replace it
 	t.Within(redialTime)
 	return 0, m.resumeOnRail(t, p, true)
 }
 
-// connectRail is the dialler's part up to the probe.
+// connectRail runs the dialler's side of a forRail handshake, up to and including the probe.
 func (m *Mesh) connectRail(ctx context.Context, t *handshake, p *Peer, pair rails.Pair) (err error) {
 	t.pipe, err = m.loop.hubs.newPipe(m.rails.Rails()[pair.Local], p.id)
 	if err != nil {
@@ -232,7 +236,8 @@ func (m *Mesh) connectRail(ctx context.Context, t *handshake, p *Peer, pair rail
 	return probePipe(ctx, t.pipe)
 }
 
-// probePipe tests a new pipe, because a connection can be set up even on a rail that is cut. The loop polls the pipe's hub meanwhile.
+// probePipe sends a probe through a new pipe, because setting up a connection can succeed even if the rail delivers nothing. The loop polls
+// the pipe's hub meanwhile.
 func probePipe(ctx context.Context, pipe *rdmapipe.Pipe) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, probeTime, fmt.Errorf("a test message was not acknowledged in %v", probeTime))
 	defer cancel()
@@ -249,7 +254,7 @@ func probePipe(ctx context.Context, pipe *rdmapipe.Pipe) error {
 	}
 }
 
-// acceptRail is the other side of dialRail.
+// acceptRail runs the acceptor's side of a forRail handshake (see dialRail).
 func (m *Mesh) acceptRail(t *handshake) error {
 	p := m.Peer(t.addr.Nonce)
 	if p == nil || p.useShm {

@@ -34,7 +34,7 @@ func TestRDMAFramesGoOnOverTCPWhenTheRailIsCut(t *testing.T) {
 	require.Equal(t, x.sent, x.received[1].Load())
 }
 
-// newTrafficOn gives each of the two meshes its own devices.
+// newTrafficOn returns traffic between two meshes that each have their own RDMA devices.
 func newTrafficOn(t *testing.T, devices ...string) *traffic {
 	discover := rails.Discover
 	t.Cleanup(func() { rails.Discover = discover })

@@ -29,7 +29,7 @@ func simulateRails(t *testing.T, n int, timeout time.Duration) (adapters []*rdma
 	return adapters
 }
 
-// traffic is numbered frames of many sizes in both directions of a link between two hosts.
+// traffic sends numbered frames of many sizes, in both directions of a link between two hosts.
 type traffic struct {
 	t        *testing.T
 	meshes   [2]*Mesh
@@ -90,7 +90,7 @@ func (x *traffic) settle(transport string) {
 	})
 }
 
-// failOver cuts the rails under traffic, and heals them.
+// failOver cuts the rails while frames are being sent, and then restores them.
 func (x *traffic) failOver(cut func(bool)) {
 	x.send(20)
 	x.settle("rdma")
@@ -140,10 +140,10 @@ func TestHeartbeatsPassARailThatStandsStill(t *testing.T) {
 		return news > 5
 	})
 	require.Less(t, x.received[0].Load(), x.sent)
-	x.peers[0].Forget() // or Close waits for the rail
+	x.peers[0].Forget() // otherwise Close would wait for the broken rail
 }
 
-// The adapter never reports the failure, and the link's own deadline ends the wait.
+// The adapter never reports the rail's failure, so the link's own deadline must move it back to TCP.
 func TestALinkLeavesARailThatStandsStill(t *testing.T) {
 	a := simulateRails(t, 1, time.Hour)[0]
 	x := newTraffic(t, func(c *Config) { c.HeartbeatLimit = time.Second })
@@ -189,7 +189,7 @@ func TestACallerPollsTheRail(t *testing.T) {
 			require.True(t, time.Now().Before(deadline))
 		}
 		x.send(3)
-		m.Attend(false) // the loop reads these again
+		m.Attend(false) // from here on, the event loop reads the frames again
 		x.settle("rdma")
 	}
 }
@@ -238,7 +238,7 @@ func TestALinkTriesTheOtherPartnersOfAPort(t *testing.T) {
 		hosts++
 		for i := range 2 {
 			a := network.NewAdapter(rdma.Port{Device: fmt.Sprint("sim", i), Number: 1, Fabric: rdma.InfiniBand})
-			a.Set(rdmatest.State{Plane: (i + hosts) % 2}) // the cables are crossed
+			a.Set(rdmatest.State{Plane: (i + hosts) % 2}) // the two hosts' ports are cabled crosswise
 			s.Adapters = append(s.Adapters, a)
 		}
 		return s
@@ -252,7 +252,7 @@ func TestALinkTriesTheOtherPartnersOfAPort(t *testing.T) {
 func TestBytesOnARailAreCountedApart(t *testing.T) {
 	a := simulateRails(t, 1, 5*time.Millisecond)[0]
 	x := newTraffic(t, nil)
-	const round = 75000 // and a little more, in five frames
+	const round = 75000 // the approximate bytes that each round sends, in five frames
 	carried := func(transport string) (onRail, onTCP int64) {
 		x.send(5)
 		x.settle(transport)

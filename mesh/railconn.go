@@ -11,8 +11,8 @@ import (
 )
 
 // railConn is the connection of a link that is on a rail: an RDMA pipe for the frames, and the TCP socket of its handshake. The socket
-// carries a byte with each heartbeat, so a failed rail does not make the peer silent. When the socket closes, the connection ends; the
-// adapter would notice that only after a timeout. mu guards sock.
+// carries a byte with each heartbeat, so a failed rail does not make the peer silent. The socket also shows at once when the peer closes
+// the connection, which the adapter would notice only after a timeout. mu guards sock.
 type railConn struct {
 	*rdmapipe.Pipe
 	closing *sync.WaitGroup
@@ -21,7 +21,7 @@ type railConn struct {
 	sock int // -1 after Close
 }
 
-// withSocket calls fn unless the connection is closed, and reports whether it has.
+// withSocket calls fn with the socket, unless the connection is closed. It reports whether it called fn.
 func (c *railConn) withSocket(fn func(sock int)) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -34,7 +34,8 @@ func (c *railConn) withSocket(fn func(sock int)) bool {
 var heartbeatByte = []byte{0}
 
 func (c *railConn) sendHeartbeat() {
-	c.withSocket(func(sock int) { _ = unix.Send(sock, heartbeatByte, unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL) }) // readSocket notices an error
+	// ignore errors, since readSocket notices them
+	c.withSocket(func(sock int) { _ = unix.Send(sock, heartbeatByte, unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL) })
 }
 
 // readSocket reads the socket, and reports whether heartbeats have arrived and whether it was closed.
@@ -47,15 +48,16 @@ func (c *railConn) readSocket() (heard, ended bool) {
 	return heard, ended
 }
 
-// CloseWrite implements stream.Pipe. It does nothing while messages are under way, which the end of the socket would overtake, so
-// its caller repeats it.
+// CloseWrite implements stream.Pipe. While messages are still in flight on the rail it does nothing, because the end of the socket would
+// overtake them. Its caller must therefore repeat it.
 func (c *railConn) CloseWrite() {
 	if done, err := c.Flushed(); done || err != nil {
 		c.withSocket(func(sock int) { _ = unix.Shutdown(sock, unix.SHUT_WR) })
 	}
 }
 
-// Close implements stream.Pipe. It is called on the loop, so another goroutine destroys the queue pair.
+// Close implements stream.Pipe. It runs on the event loop, which must not block, so it leaves destroying the queue pair to another
+// goroutine.
 func (c *railConn) Close() {
 	c.withSocket(func(sock int) {
 		closeFd(sock)
@@ -95,8 +97,8 @@ func (l *loop) onRails() (n int) {
 
 const minRailStall = 500 * time.Millisecond
 
-// checkRails runs with each round of heartbeats. A send may stand still for half of the heartbeat limit, and at least for the
-// adapter's default timeout, before the link leaves its rail.
+// checkRails moves a link off its rail if a send has made no progress for too long: half of the heartbeat limit, but at least the adapter's
+// default timeout. It runs with each round of heartbeats.
 func (l *loop) checkRails() {
 	if len(l.hubs.all()) == 0 {
 		return
@@ -108,7 +110,7 @@ func (l *loop) checkRails() {
 		if c == nil {
 			continue
 		}
-		if p.link == p.base { // a wrapped link decides which heartbeats arrive
+		if p.link == p.base { // with Config.Wrap, the wrapper must control which heartbeats arrive, so the socket must not bypass it
 			c.sendHeartbeat()
 		}
 		if c.Check(patience) {

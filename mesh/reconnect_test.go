@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// cut breaks the connection under a peer's link.
+// cut breaks the connection that carries a peer's link.
 func (p *Peer) cut(how int) {
 	p.base.WithFd(func(fd int) { _ = unix.Shutdown(fd, how) })
 }
@@ -222,7 +222,7 @@ func TestForget(t *testing.T) {
 	})
 }
 
-// slowRelay passes connections on to an address after a delay, as an overloaded host answers.
+// slowRelay forwards connections to an address after a delay, to imitate an overloaded host.
 func slowRelay(t *testing.T, to string, delay time.Duration) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -8,16 +8,16 @@ import (
 	"time"
 )
 
-// redialTime is the timeout of one attempt to reconnect. It is short, because after an outage a fresh attempt succeeds sooner than one
-// that TCP is backing off. It doubles for a peer that accepts the connection but is slow in the handshake, which could otherwise never be
-// reached.
+// redialTime is the timeout of one attempt to reconnect. It is short, because after an outage a fresh attempt succeeds sooner than one that
+// TCP is backing off. The timeout doubles if a peer accepts the connection but is slow in the handshake, since such a peer could otherwise
+// never be reached.
 const redialTime = time.Second
 
 // redialEvery is the longest time between two attempts to connect.
 const redialEvery = 250 * time.Millisecond
 
-// refusedTime is how long a redial tolerates refusals, because the peer may have missed the end of the first handshake and be about to
-// dial. A peer that says that it has forgotten this process ends the redial at once.
+// refusedTime is how long a redial keeps trying although the peer refuses. The peer may have missed the end of the first handshake, and be
+// about to dial again itself. If the peer says that it has forgotten this process, the redial ends at once.
 const refusedTime = 3 * time.Second
 
 // redial restores a lost connection, after an initial delay of first. It returns when either side has reconnected, the peer has ended, or
@@ -46,7 +46,7 @@ func (m *Mesh) redial(p *Peer, first time.Duration) {
 			limit = redialTime
 		}
 		if err == nil {
-			// The loop attaches it next; if it fails again, the loop dials again.
+			// The loop attaches the new connection next. If that breaks again, the loop starts another redial.
 			return
 		}
 		var r *RefusedError
@@ -90,7 +90,8 @@ func (m *Mesh) reopenSocket(p *Peer) (net.Conn, error) {
 	}
 }
 
-// relink runs the handshake that resumes a link on c, and takes ownership of c. It only closes c if the link has reconnected meanwhile.
+// relink runs the handshake that resumes a link on c, and takes ownership of c. If the link has reconnected by other means meanwhile, it
+// just closes c.
 func (m *Mesh) relink(p *Peer, c net.Conn, limit time.Duration) error {
 	if !m.tryBeginDial(p.nonce) {
 		c.Close()

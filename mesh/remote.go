@@ -37,8 +37,8 @@ func (p *Peer) Remote() device.Remote {
 	return r.peer.Remote()
 }
 
-// Bulk names the transport of large data: "rdma" if both sides have it and Remote has not fallen back, otherwise that of the link.
-// It makes no connection.
+// Bulk returns the name of the transport for large data. That is "rdma" if both sides have RDMA and Remote has not fallen back to another
+// transport. Otherwise it is the transport of the link. Bulk makes no connection.
 func (p *Peer) Bulk() string {
 	p.remote.mu.Lock()
 	peer := p.remote.peer
@@ -73,7 +73,7 @@ func (p *Peer) closeRemote() {
 	r.closed = true
 	r.mu.Unlock()
 	p.m.spawn(func() {
-		p.m.channel.Disconnect(r.at.Session) // a stopped process would keep its queue pairs here for ever
+		p.m.channel.Disconnect(r.at.Session) // a paused process never disconnects by itself, so its queue pairs here would otherwise stay for ever
 		p.m.registered.DropAll()             // invalidates the remote keys that the peer knows
 		if peer != nil {
 			_ = peer.Close()

@@ -44,7 +44,8 @@ func TestRemote(t *testing.T) {
 	}
 }
 
-// Meshes share an endpoint, also two of one world. One that has closed looks to its peers like a process that has exited.
+// Several meshes can share an endpoint, even two of the same world. A mesh that has closed looks to its peers like a process that has
+// exited.
 func TestSharedEndpoint(t *testing.T) {
 	e, err := endpoint.Open(t.Context(), endpoint.Config{})
 	require.NoError(t, err)

@@ -40,7 +40,7 @@ import (
 // A reader copies each field once, and validates it before use.
 const (
 	segMagic   = "serrySEG"
-	segVersion = 5 // also covers the layout of the arena in package collectives
+	segVersion = 5 // the version also changes with the layout of the arena in package collectives
 
 	offToken      = 112
 	offIterations = 128
@@ -56,7 +56,7 @@ const (
 
 	// WordsBytes is the size of a host's control block (see Mesh.MakeWords).
 	WordsBytes  = 1 << 20
-	controlSize = WordsBytes + 8 // the block is followed by its random ID, which is never 0
+	controlSize = WordsBytes + 8 // the control block is followed by its random ID, which is never 0
 )
 
 // segment is this process's segment, and the allocator of its death words. Each peer gets a word of its own, because the kernel wakes only
@@ -135,9 +135,9 @@ type peerSegment struct {
 	private      *cma.Process
 	controlID    *atomic.Uint64 // the ID of the owner's control block
 	board, arena []byte
-	death        []byte // its death words
-	watch        uint32 // the index of the one that we watch
-	pidfd        int    // -1: none
+	death        []byte // the owner's death words
+	watch        uint32 // the index of the death word that this process watches
+	pidfd        int    // a pidfd of the owner, or -1
 	hasControl   bool   // the owner has a control block, or is being sent ours; guarded by Mesh.mu once there is a Peer
 }
 
@@ -161,7 +161,7 @@ func openPeerSegment(a *Address, size uint64, watch uint32, segFd, pidfd int) (_
 	b := f.seg.Bytes()
 	dontFork(b)
 	f.controlID = host.Word64(b, offControlID)
-	h := append([]byte(nil), b[:offIterations]...) // read once
+	h := append([]byte(nil), b[:offIterations]...) // copy the header first, because the owner could change it during validation
 	le := binary.LittleEndian
 	if string(h[:8]) != segMagic {
 		return nil, fmt.Errorf("mesh: segment of %s starts with %q", a.Name, h[:8])

@@ -18,8 +18,8 @@ import (
 type Question struct {
 	World [16]byte
 	Key   []byte
-	Nonce Nonce  // of the process to contact
-	TCP   string // where it listens
+	Nonce Nonce  // the nonce of the process to contact
+	TCP   string // the TCP address at which it listens
 }
 
 // maxAnswer limits the size of a status answer. The answer follows authentication: a 4-byte length, then that many bytes.
@@ -37,7 +37,7 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Unix(1, 0)) })()
 	defer func() {
-		if err != nil && (ctx.Err() != nil || errors.Is(err, os.ErrDeadlineExceeded)) { // the socket may notice the deadline first
+		if err != nil && (ctx.Err() != nil || errors.Is(err, os.ErrDeadlineExceeded)) { // the socket's deadline may expire just before ctx does
 			err = fmt.Errorf("no answer: %w", cmp.Or(ctx.Err(), context.DeadlineExceeded))
 		}
 	}()
@@ -58,7 +58,7 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 	return b, err
 }
 
-// serveStatus is the acceptor's side of Ask.
+// serveStatus answers a call of Ask from another process.
 func (m *Mesh) serveStatus(s *peernet.Stream) error {
 	if m.cfg.Status == nil {
 		return errors.New("mesh: this process does not answer status requests")

@@ -12,10 +12,11 @@ import (
 )
 
 // A link changes its number of TCP streams in the same way as it replaces a lost connection. One side dials the additional streams while
-// the old connection still works, each with its own handshake (forStream), and the other side parks them. The ready message of a forResume
-// then lists their IDs. A lost connection comes back with a single stream, so striping does not delay recovery.
+// the old connection still works, each with its own handshake (forStream), and the other side keeps (parks) them. The ready message of a
+// forResume then lists their IDs. A lost connection comes back with a single stream, so striping does not delay recovery.
 
-// maxStripedPeers is the number of peers on other hosts above which links get no additional streams by default: there are enough flows.
+// maxStripedPeers limits the default use of several streams per link. A process with more peers on other hosts already has enough TCP flows
+// to fill its network, so each link keeps a single stream.
 const maxStripedPeers = 16
 
 // tuneLink checks whether a link should move to a rail or change its number of streams, and starts that change.
@@ -38,11 +39,11 @@ func (l *loop) tuneLink(p *Peer) {
 	l.restripe(p, n)
 }
 
-// restripeDelay is how long the side with the higher nonce lets the other go first. Both sides of a busy link want more streams
-// at the same moment, and if both dial, each may give way to the other.
+// restripeDelay is how long the side with the higher nonce waits before it dials more streams. Both sides of a busy link want them at the
+// same moment, and if both dialled at once, each might give way to the other.
 const restripeDelay = 100 * time.Millisecond
 
-// restripe begins the change to n streams.
+// restripe starts to replace a link's connection with one of n streams.
 func (l *loop) restripe(p *Peer, n int) {
 	l.replace(p, func(ctx context.Context) {
 		if bytes.Compare(l.m.nonce[:], p.nonce[:]) > 0 {
@@ -61,7 +62,7 @@ func (l *loop) restripe(p *Peer, n int) {
 
 // replace runs dial on another goroutine, to replace a working connection with a better one. ctx ends if the old connection is lost.
 func (l *loop) replace(p *Peer, dial func(ctx context.Context)) {
-	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // ends before the peer discards the first parked stream
+	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // finish before the peer discards the first stream that it has parked
 	p.cancelDial.Store(&cancel)
 	l.m.spawn(func() {
 		defer cancel()
@@ -82,13 +83,13 @@ func (p *Peer) cancelReplacement() {
 	}
 }
 
-// restripe replaces the connection with one of n streams. Until the last handshake, it does not block a redial and ends with ctx. The last
-// handshake drops the old connection, so it counts as a redial and has a redial's timeout.
+// restripe replaces the connection with one of n streams. Until the last handshake, the old connection still works: a redial may take over,
+// and ctx may cancel it. The last handshake drops the old connection, so it counts as a redial and has a redial's timeout.
 func (m *Mesh) restripe(ctx context.Context, p *Peer, n int) error {
 	m.mu.Lock()
 	theirs := len(p.parked) > 0
 	m.mu.Unlock()
-	if theirs { // the peer was first
+	if theirs { // the peer has started to dial first, so let it proceed
 		return errBusy
 	}
 	var more []*handshake
@@ -108,7 +109,7 @@ func (m *Mesh) restripe(ctx context.Context, p *Peer, n int) error {
 		c.Close()
 		return cmp.Or(ctx.Err(), errBusy)
 	}
-	defer m.loop.do(func() { m.endDial(p.nonce) }) // only after the attach, or a redial would replace the new connection
+	defer m.loop.do(func() { m.endDial(p.nonce) }) // end the dial only after the loop has attached the connection, or a redial would replace it
 	last, cancel := context.WithTimeout(m.ctx, redialTime)
 	defer cancel()
 	_, err = m.runDialler(last, c, p.address, forResume, p, nil, noWatcher, "", more...)

@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// Both sides send, so both want more streams at once; and again after the connection was lost.
+// Both sides send, so both want more streams at the same time. The same happens again after the connection was lost.
 func TestStreams(t *testing.T) {
 	var came [2]atomic.Uint64
 	recs := [2]*rec{newRec(), newRec()}

@@ -258,7 +258,8 @@ func TestCancelledBoundaryIsRepeated(t *testing.T) {
 		}, 10*time.Second, time.Millisecond)
 	}
 	over, end := context.WithCancel(ctx)
-	_, err := ws[0].Boundary(over, func() []byte { end(); return nil }) // it cannot attach
+	// the attach function cancels the context, as one that cannot produce its state should
+	_, err := ws[0].Boundary(over, func() []byte { end(); return nil })
 	require.ErrorIs(t, err, context.Canceled)
 	require.Equal(t, []int{0, 1}, ws[0].activeRanks())
 	_, err = ws[0].Boundary(over, nil)

@@ -8,31 +8,33 @@ import (
 	"github.com/serry-project/serry/device/topo"
 )
 
-// The kernel often puts ranks that wake each other on one core while another core is idle. They then yield to each other and never
-// sleep, so they stay there for milliseconds, and a small torch all_reduce takes 60 to 80 µs instead of 15.
+// The kernel often puts ranks that wake each other on one core while another core is idle. They then yield to each other and never sleep,
+// so they stay there for milliseconds, and a small torch all_reduce takes 60 to 80 µs instead of 15.
 //
-// A rank that yields therefore publishes its core. If that core already has its share of ranks, all lower ones, it moves away: it removes
-// the core from its affinity mask, and restores the mask at once. It does not pin itself, because the program's threads would inherit that.
-// It stays if other processes keep the remaining cores busy, or with SERRY_SPREAD=off. It prefers a whole core that shares its last-level
-// cache, and stays on the NUMA node that its segment prefers. The kernel may still move it, which numactl can prevent.
+// A rank that yields therefore publishes which core it is on. If lower ranks already fill that core's fair share, the rank moves away. It
+// removes the core from its affinity mask, and restores the mask at once. It does not pin itself, because the program's threads would
+// inherit that. It stays if other processes keep the remaining cores busy, or with SERRY_SPREAD=off. It prefers a whole core that shares
+// its last-level cache, and stays on the NUMA node that its segment prefers. The kernel may still move it, which numactl can prevent.
 //
-// The topology logic is tested on sysfs trees recorded by the hwloc project (BSD licence, in device/topo/testdata), and has not been
-// timed on a machine with several caches or NUMA nodes.
+// The topology logic is tested on sysfs trees recorded by the hwloc project (BSD licence, in device/topo/testdata), and has not been timed
+// on a machine with several caches or NUMA nodes.
 
 // spreader moves the driver's thread away from a core that has too many ranks. It belongs to the holder of the progress lock.
 type spreader struct {
 	seq                 uint64 // the operation in which the cores were last checked
 	at                  time.Duration
-	cores, full, beyond []int         // scratch
-	next, pause         time.Duration // the next attempt to move; the pause doubles while the core stays crowded
-	taken               int           // yields in a row in which another thread ran
+	cores, full, beyond []int // scratch
+	// the earliest time of the next attempt to move, and the pause before it, which doubles while the core stays crowded
+	next, pause time.Duration
+	taken       int // yields in a row in which another thread ran
 }
 
 const (
-	spreadEvery      = 200 * time.Microsecond // a check costs a system call, and a cache line from each rank
+	spreadEvery      = 200 * time.Microsecond // the interval between checks; each costs a system call, and a cache miss for each rank
 	leastSpreadPause = 100 * time.Microsecond
 	mostSpreadPause  = time.Second
-	takenYield       = 4 * time.Microsecond // longer than a yield on an idle core, shorter than another rank needs to send a frame
+	// a longer yield means that another thread ran; an idle core returns sooner, and a rank needs longer to send a frame
+	takenYield = 4 * time.Microsecond
 )
 
 // spread moves the thread off a crowded core. The driver calls it when it starts to yield in operation seq.
@@ -74,8 +76,8 @@ func (s *spreader) move(t topo.Topology, from int, avoid func([]int) bool) bool 
 	return false
 }
 
-// yield yields the core for a caller that reads frames. Ranks without shared memory cannot see each other's cores, so it detects
-// crowding by how long its yields take. The threshold depends on the rank, or both ranks would move at once.
+// yield yields the core, for a caller that polls the links. Ranks without shared memory cannot see each other's cores, so it detects a
+// crowded core by how long its yields take. The threshold depends on the rank, so that two ranks on one core do not both move at once.
 func (s *spreader) yield(g *groupCore) {
 	begin := g.proc.ground.Now()
 	g.proc.ground.Yield()
@@ -96,8 +98,8 @@ func (s *spreader) yield(g *groupCore) {
 	}
 }
 
-// crowded appends to full the cores that have at least share ranks. It appends nothing unless the ranks before index mine already fill
-// that rank's core.
+// crowded appends to full the cores that have at least share ranks. cores lists each rank's core, and mine is this rank's index in it.
+// crowded appends nothing unless the ranks before mine already fill this rank's core.
 func crowded(full, cores []int, mine, share int) []int {
 	on := func(cores []int, core int) (n int) {
 		for _, c := range cores {

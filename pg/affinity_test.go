@@ -19,7 +19,7 @@ func TestCrowded(t *testing.T) {
 }
 
 func TestSpreadStaysNear(t *testing.T) {
-	var top topo.Topology // made up: 2 nodes of 2 caches of 2 cores of 2 threads
+	var top topo.Topology // a made-up machine with 2 NUMA nodes, 2 caches per node, 2 cores per cache, and 2 threads per core
 	for n := range 16 {
 		top = append(top, topo.CPU{Core: n &^ 1, LLC: topo.Cache{First: n &^ 3, Bytes: 1 << 20}, Node: n / 8})
 	}

@@ -135,7 +135,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 	return h.keeper.run(now)
 }
 
-// Unmap plans a collection for a joiner that died before its admission. The agent calls it.
+// Unmap schedules a garbage collection, which unmaps the memory of a joiner that died before its admission. The agent calls it.
 func (h worldHost) Unmap(joiner agent.Peer) {
 	if p, ok := joiner.(*mesh.Peer); ok && p.SameHost() {
 		h.keeper.unmapTimer.add(p, h.proc.ground.Now())

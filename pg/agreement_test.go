@@ -72,7 +72,7 @@ func TestGroupFailsIfOneMemberCannotCreateIt(t *testing.T) {
 	}
 }
 
-// A leaving rank stays until the others have completed the operations that it has.
+// A leaving rank stays until the others have completed every operation that it has completed.
 func TestLeaveWaitsForTheOthers(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)

@@ -34,7 +34,7 @@ func (a *answers) put(x answer) {
 		return
 	}
 	if len(a.q) >= 64 {
-		return // the joiner repeats its request
+		return // dropping the answer is safe, because the joiner repeats its request
 	}
 	a.q = append(a.q, x)
 	if a.ch != nil {

@@ -14,8 +14,8 @@ const minArena = 64 << 20
 // arenaSizes divides a process's shared memory. The sizes are of address ranges: pages exist only while they are used.
 type arenaSizes struct {
 	groups int64 // staging buffers of groups, and the rows of package ep
-	heap   int64 // World.Alloc
-	kept   int64 // of the heap: pages that stay after Free, for the copies that operations make
+	heap   int64 // for World.Alloc
+	kept   int64 // the part of heap whose pages stay committed after Free, for the copies that operations make
 }
 
 var hostLimits = sync.OnceValue(func() (l limits) {
@@ -33,9 +33,9 @@ func arenaSizesOf(c *Config) arenaSizes {
 	return hostLimits().uncapped(max(c.Capacity, 1))
 }
 
-// uncapped chooses ranges so large that physical memory runs out first. The padded layout of ep takes more addresses than
-// pages, so groups get a multiple of the memory. Every rank of a host maps the arenas of all the others, and those of ranks
-// that died a moment ago; together they get a fraction of the address space.
+// uncapped chooses address ranges that are so large that physical memory runs out first. The padded layout of package ep takes more
+// addresses than pages, so the groups' range is a multiple of the memory. Every rank maps the arenas of all others on its host, including
+// ranks that have just died. All these arenas together are limited to a fraction of the address space.
 func (l limits) uncapped(ranks int) arenaSizes {
 	const most = 256 << 30
 	share := min(l.addresses/8/uint64(ranks), l.segment/2)
@@ -58,7 +58,7 @@ func (o Options) committedSlotBytes(ranks int) int {
 	switch {
 	case !o.Pairs:
 		return o.SlotBytes
-	case o.SlotBytes == anySlotBytes: // room for a header to each rank, so that running out of memory can be reported
+	case o.SlotBytes == anySlotBytes: // leave room for one header for each rank, so that a rank can still tell the others that it has run out of memory
 		return (16<<10 + 128*ranks + 8191) &^ 8191
 	}
 	return min(o.SlotBytes, 1<<20)

@@ -31,7 +31,7 @@ func resident(t *testing.T, b []byte) (n int) {
 func TestWithoutACapMemoryFollowsUse(t *testing.T) {
 	w := worlds(t, 1, Config{})[0]
 	var groups []*Group
-	for range 80 { // more than 64 MiB of slots
+	for range 80 { // together they need more than 64 MiB of staging buffers
 		g, err := w.Sub(t.Context(), nil, Options{})
 		require.NoError(t, err)
 		x := U8(make([]byte, 256<<10))
@@ -63,8 +63,8 @@ func TestArenaSizesRespectLimits(t *testing.T) {
 		{limits{24 * GiB, 1 << 47, 1 << 47}, 4, 96 * GiB, 24 * GiB},
 		{limits{2048 * GiB, 1 << 47, 1 << 47}, 8, 256 * GiB, 256 * GiB},
 		{limits{2048 * GiB, 1 << 47, 1 << 47}, 1024, 12 * GiB, 4 * GiB},
-		{limits{24 * GiB, 32 * GiB, 1 << 47}, 2, 1.5 * GiB, GiB / 2}, // ulimit -v
-		{limits{24 * GiB, 1 << 47, 8 * GiB}, 2, 3 * GiB, GiB},        // ulimit -f
+		{limits{24 * GiB, 32 * GiB, 1 << 47}, 2, 1.5 * GiB, GiB / 2}, // a limit on the address space (ulimit -v)
+		{limits{24 * GiB, 1 << 47, 8 * GiB}, 2, 3 * GiB, GiB},        // a limit on the size of files (ulimit -f)
 		{limits{}, 2, minArena, minArena},
 	} {
 		require.Equal(t, arenaSizes{c.groups, c.heap, minArena}, c.uncapped(c.ranks), fmt.Sprint(c))

@@ -20,7 +20,7 @@ type groupRecord struct {
 	losses    []*RankLost
 	hosts     []uint64 // epState.hosts
 	state     []byte   // epState.joinerState
-	unknown   bool     // every member that knew the group has died, so it must be failed
+	unknown   bool     // every member that knew the group has died, so the group must fail
 }
 
 func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte {

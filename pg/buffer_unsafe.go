@@ -24,16 +24,17 @@ func bytesOf[T any](x []T) []byte {
 // F32 returns a Buffer that refers to x.
 func F32(x []float32) Buffer { return Buffer{dtype.F32, bytesOf(x)} }
 
-// BF16 returns a Buffer that refers to x, the upper halves of float32s.
+// BF16 returns a Buffer that refers to x. Each element is a bfloat16: the upper half of a float32.
 func BF16(x []uint16) Buffer { return Buffer{dtype.BF16, bytesOf(x)} }
 
-// F16 returns a Buffer that refers to x, the bits of IEEE half precision.
+// F16 returns a Buffer that refers to x. Each element holds the bits of an IEEE half-precision number.
 func F16(x []uint16) Buffer { return Buffer{dtype.F16, bytesOf(x)} }
 
 // F64 returns a Buffer that refers to x.
 func F64(x []float64) Buffer { return Buffer{dtype.F64, bytesOf(x)} }
 
-// F8E4M3 returns a Buffer that refers to x, e4m3fn. It has no infinity: results saturate at 448.
+// F8E4M3 returns a Buffer that refers to x. Each element is an 8-bit float in the format e4m3fn. That has no infinity, so results saturate
+// at 448.
 func F8E4M3(x []byte) Buffer { return Buffer{dtype.F8E4M3, x} }
 
 // F8E5M2 returns a Buffer that refers to x.

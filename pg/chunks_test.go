@@ -96,7 +96,7 @@ func lists(ctx context.Context, g *Group, n, length int) error {
 		return err
 	}
 	in, out, one = input(), empty(), empty()[:1]
-	if me != last { // it gets nothing from reduce and gather
+	if me != last { // only the root, which is the last rank, gets a result from reduce and gather
 		out, sum, gathered = nil, nil, nil
 	}
 	if err := run(collectives.Call{Kind: collectives.Reduce, Ins: in, Outs: out}, out, sum); err != nil {
@@ -106,7 +106,7 @@ func lists(ctx context.Context, g *Group, n, length int) error {
 	if me == last {
 		out = empty()
 		copy(out[me], given)
-		given = out[me] // its own is in the list
+		given = out[me] // the rank's input is its own part of the output list
 	}
 	if err := run(collectives.Call{Kind: collectives.Gather, In: given, Outs: out}, out, gathered); err != nil {
 		return err

@@ -19,7 +19,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// lendsProgram is one of 4 ranks that gather in a single copy, and check every byte. When two are left, rank 0 loses the permission.
+// lendsProgram is one of 4 ranks that gather with a single copy, and check every byte. When only two ranks are left, rank 0 loses the
+// permission to read other processes' memory.
 func lendsProgram(args []string, out io.Writer) error {
 	const size, part = 4, 96 << 10
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
@@ -34,7 +35,7 @@ func lendsProgram(args []string, out io.Writer) error {
 		return err
 	}
 	fmt.Fprintln(out, "before", w.Links()[0].SingleCopy)
-	all, steps := make([]byte, size*part), map[int]int{} // by the number of contributors
+	all, steps := make([]byte, size*part), map[int]int{} // steps counts the operations by their number of contributors
 	for step := 0; steps[2] < 10; step++ {
 		of := func(r int) []byte { return bytes.Repeat([]byte{byte(step), byte(r + 1)}, part/2) }
 		res, err := w.AllGather(ctx, U8(all), U8(of(rank)), nil)
@@ -94,7 +95,7 @@ func TestSingleCopySwitchedOff(t *testing.T) {
 	require.Contains(t, worlds(t, 2, Config{CMA: "off"})[0].describeLinks(), "single copy: no: it is switched off")
 }
 
-// The world ends while another goroutine is in a step.
+// When the world ends while another goroutine is in a step, peers must lose access to the lent input.
 func TestNoLoanOutlivesTheWorld(t *testing.T) {
 	for name, end := range map[string]func(*World, *Work){
 		"Close": func(w *World, _ *Work) { _ = w.Close() },

@@ -16,11 +16,11 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// Upper limits of the settings. They keep a group's size, depth x lanes x (staging buffer + header), far from overflowing an int64. The
-// arena then decides whether it fits.
+// These are the upper limits of the settings. They keep the size of a group's shared memory far from overflowing an int64. Whether a group
+// really fits is checked when it is allocated.
 const (
 	maxSlotBytes = 1 << 40
-	maxDepth     = 1024 // in lanes
+	maxDepth     = 1024 // the limit of Options.Depth, with each half of a pair counted separately
 
 	maxOperations = 1 << 20
 )
@@ -109,8 +109,8 @@ type Config struct {
 	NoSpread   bool   // stops a waiting thread from moving off a crowded core, so sched_setaffinity is never called
 	ArenaBytes int64  // limits shared memory: this much for groups and ep, and as much for World.Alloc (default: no limit)
 	Listen     string // address or interface to listen on (default: that of the route to Via)
-	Via        string // "host:port" of the rendezvous; with port 0, the address to listen on
-	SocketDir  string // for unix sockets where a host's processes share no network namespace (default: abstract names)
+	Via        string // the "host:port" of the rendezvous; with port 0, it is instead the address to listen on
+	SocketDir  string // a directory for unix sockets, needed if a host's processes share no network namespace (default: abstract sockets)
 
 	// Endpoint, if set, provides the listeners, which other worlds and a transfer engine may share. Listen and SocketDir are
 	// ignored then. Leaving the world, or being evicted from it, does not affect the endpoint's other users.
@@ -203,7 +203,7 @@ func (c *Config) setDefaults() error {
 		return bad("creating a world needs a Store")
 	}
 	if c.Rejoin {
-		return nil // the members' options apply
+		return nil // a joiner adopts the members' options, so its own need no check
 	}
 	return c.fits()
 }

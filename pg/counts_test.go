@@ -13,8 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Tests reduce, reduce_scatter, gather and scatter over both links and in both modes, in a world that can grow. The reductions must give
-// the same bits as all_reduce.
+// This tests reduce, reduce_scatter, gather and scatter over both kinds of link and in both modes, in a world that can grow. The reductions
+// must give the same bits as all_reduce.
 func TestPartedOperations(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
@@ -57,7 +57,7 @@ func partedOperations(ctx context.Context, g *Group, n, length, root int, uneven
 	if !uneven {
 		given = nil
 	}
-	input := func(r int) []float32 { // one rank's input for all ranks
+	input := func(r int) []float32 { // returns rank r's input, which has a part for every rank
 		x, rnd := make([]float32, total), rand.New(rand.NewPCG(uint64(r), uint64(total)))
 		for i := range x {
 			x[i] = float32(rnd.NormFloat64())
@@ -130,7 +130,7 @@ func partedOperations(ctx context.Context, g *Group, n, length, root int, uneven
 	if err := same("gather", out, want); err != nil {
 		return err
 	}
-	if me == root { // its part is in its place already
+	if me == root { // the root's own part is already in place
 		clear(out)
 		copy(out[at:], part)
 		part = out[at : at+counts[me]]

@@ -19,7 +19,7 @@ func TestOrderOfGroups(t *testing.T) {
 				ws := worlds(t, 3, cfg)
 				ctx := within(t, 60*time.Second)
 				o := Options{SlotBytes: 4096, Timeout: 10 * time.Second}
-				var made [3][]uint64 // in the order of the program
+				var made [3][]uint64 // each rank's group IDs, in the order in which the program created them
 				sub := func(w *World, from *Group, slots ...int) *Group {
 					g, err := from.Sub(ctx, slots, o)
 					require.NoError(t, err)
@@ -32,7 +32,7 @@ func TestOrderOfGroups(t *testing.T) {
 				program := func(w *World) {
 					for k := range 3 {
 						g := sub(w, w.Group, victim, next)
-						if g != nil { // the third one does not know these
+						if g != nil { // the third rank is not a member of these groups
 							sub(w, sub(w, g, victim, next), victim)
 							if k == 1 {
 								sub(w, g, next, victim)

@@ -11,8 +11,8 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// All ranks are restarted at their old ports, and the rendezvous still has their world. They must not take the listeners that
-// refuse them for its members.
+// All ranks are restarted on their old ports, while the rendezvous still has their old world. They must not mistake each other's new
+// listeners for members of that world.
 func TestRestartAtFixedPorts(t *testing.T) {
 	ctx, store := within(t, time.Minute), rendezvous.NewMem()
 	listen := []string{"127.0.0.1:0", "127.0.0.1:0"}
@@ -20,7 +20,7 @@ func TestRestartAtFixedPorts(t *testing.T) {
 		var joining errgroup.Group
 		ws, es := make([]*World, 2), make([]*endpoint.Endpoint, 2)
 		for r := range ws {
-			e, err := endpoint.Open(ctx, endpoint.Config{Listen: listen[r : r+1], SocketDir: t.TempDir()}) // a host of its own
+			e, err := endpoint.Open(ctx, endpoint.Config{Listen: listen[r : r+1], SocketDir: t.TempDir()}) // each rank acts as a host of its own
 			require.NoError(t, err)
 			es[r], listen[r] = e, e.Addr()
 			joining.Go(func() (err error) {

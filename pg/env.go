@@ -91,7 +91,8 @@ func Settings(rank int) (Config, error) {
 	cfg.ZeroCopy, _ = knob.ZeroCopy.Get()
 	if a, _ := knob.MasterAddr.Get(); a != "" {
 		port, _ := knob.MasterPort.Get()
-		cfg.Via = routable(net.JoinHostPort(strings.Trim(a, "[]"), strconv.Itoa(max(port, 1)))) // any port has the same route
+		// the port does not matter, since only the route to the host is needed
+		cfg.Via = routable(net.JoinHostPort(strings.Trim(a, "[]"), strconv.Itoa(max(port, 1))))
 	}
 	if dir, _ := knob.Tape.Get(); dir != "" {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -126,7 +127,8 @@ func Settings(rank int) (Config, error) {
 	return cfg, nil
 }
 
-// routable returns addr, or "" if there is no route to it. The environment may name a host that this process does not need.
+// routable returns addr, or "" if there is no route to it. That is no error, because the environment may name a host that this process
+// never contacts.
 func routable(addr string) string {
 	if _, err := localaddr.To(addr); err != nil {
 		return ""

@@ -40,7 +40,7 @@ func TestForeignVariables(t *testing.T) {
 	require.Equal(t, routable("[::1]:1"), cfg.Via)
 }
 
-// The route to the store in use chooses the interface, not MASTER_ADDR.
+// The interface is chosen by the route to the store that is actually used, and not by MASTER_ADDR.
 func TestViaIsTheRendezvous(t *testing.T) {
 	server, err := rendezvous.Listen(t.Context(), "127.0.0.1:0", nil)
 	require.NoError(t, err)

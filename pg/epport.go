@@ -51,21 +51,22 @@ func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bo
 	}
 }
 
-// Quit takes this rank out of a private group without waiting for the others, for whom it is a lost rank if they go on. It reports
-// whether it has abandoned operations in flight.
+// Quit takes this rank out of a private group without waiting for the others. If they keep using the group, they see this rank as lost.
+// Quit reports whether it has abandoned operations in flight.
 func (p epPort) Quit(ctx context.Context) (abandoned bool, err error) { return p.g.quit(ctx) }
 
-// Refuse makes all later calls of Private fail. A replacement that has given up a group of its predecessor is out of step with the
-// others, and would wait for them in vain.
+// Refuse makes all later calls of Private fail. It is for a replacement that could not take over one of its predecessor's buffers. The
+// other ranks do not repeat their calls for it, so it would wait for them for ever.
 func (p epPort) Refuse() { p.g.forEP.outOfStep.Store(true) }
 
 // Hosts returns an id of each rank's host. It is the same on all ranks, also after losses and replacements; 0 is unknown.
 func (p epPort) Hosts() []uint64 { return p.g.forEP.firstHosts() }
 
-// Bequeath sets the function that gives what a joiner inherits with the group. It is called on another goroutine, in a Boundary.
+// Bequeath sets the function that returns the state which a joiner inherits with the group. That function is called on another goroutine,
+// during a Boundary.
 func (p epPort) Bequeath(state func() []byte) { p.g.forEP.joinerState.Store(&state) }
 
-// Inherited returns what a member's function has given when this process entered.
+// Inherited returns the state that a member's Bequeath function supplied when this process joined.
 func (p epPort) Inherited() []byte { return p.g.forEP.inherited }
 
 // Log returns the world's logger.
@@ -74,7 +75,7 @@ func (p epPort) Log() *slog.Logger { return p.g.proc.log }
 // CountMissingExperts adds to the metric of experts without a live replica.
 func (p epPort) CountMissingExperts(delta int) { p.g.proc.obs.missingExperts.Add(int64(delta)) }
 
-// Start publishes one exchange that is an operation by itself. Pair.Combined waits for it.
+// Start publishes a single exchange, which is an operation by itself rather than half of a pair. Pair.Combined waits for it.
 func (p epPort) Start(ctx context.Context, x *Exchange) (*Pair, error) {
 	if err := p.g.w.beginCall(); err != nil {
 		return nil, err
@@ -88,7 +89,7 @@ func (p epPort) Timeout() time.Duration { return p.g.exchangeTimeout() }
 // GPUFailed makes this process leave the world because of err, and returns the error for the caller.
 func (p epPort) GPUFailed(err error) error { return p.g.proc.gpuFailed(err) }
 
-// Uncombined adds to the number of steps between dispatch and combine. No joiner is admitted while there is one.
+// Uncombined adds delta to the number of steps that are between dispatch and combine. No joiner is admitted while that number is positive.
 func (p epPort) Uncombined(delta int) { p.g.forEP.uncombined.Add(int32(delta)) }
 
 // SetTimeout sets the timeout of the exchanges that start from now on; 0 is the group's.
@@ -97,7 +98,8 @@ func (p epPort) SetTimeout(d time.Duration) { p.g.pairTimeout.Store(int64(d)) }
 // drainWait is how long Drain waits for peers that are still reading.
 const drainWait = 2 * time.Second
 
-// Drain returns the group's idle blocks to the system. Those that peers go on reading for long are returned later.
+// Drain returns the memory of the group's unused blocks to the system. Blocks that peers keep reading for longer than drainWait are
+// returned later.
 func (p epPort) Drain(ctx context.Context) {
 	w := p.g.w
 	for end := w.proc.ground.Now() + drainWait; !p.Blocks().Drain(); w.proc.ground.Await(ctx, time.Millisecond) {
@@ -111,8 +113,8 @@ func (p epPort) Drain(ctx context.Context) {
 	}
 }
 
-// GrownAt returns the epoch at which the group was created or a rank last entered the world. It changes only inside a Boundary, so it
-// is the same on all members at the same place of their program.
+// GrownAt returns the epoch at which the group was created or a rank last entered the world. It changes only inside a Boundary, so it is
+// the same on all members at the same point of their program.
 func (p epPort) GrownAt() uint64 {
 	return max(p.g.reports.admitted.Load(), p.g.reports.world.admitted.Load())
 }

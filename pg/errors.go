@@ -37,8 +37,8 @@ var (
 // RankLost is the error of the first operation after a cut in a Raise group. All survivors get the same one. The next call continues
 // with the survivors.
 type RankLost struct {
-	Lost  []int // group ranks
-	Slots []int // the same as world ranks
+	Lost  []int // the lost ranks, as group ranks
+	Slots []int // the same ranks, as world ranks
 	Epoch uint64
 	Why   string
 }

@@ -58,7 +58,7 @@ func TestMismatch(t *testing.T) {
 		all2all := func(in, out int) *collectives.Call {
 			return &collectives.Call{Kind: collectives.AllToAll, DType: dtype.U8, In: b(3 * in), Out: b(3 * out), InParts: []int{in, in, in}, OutParts: []int{out, out, out}}
 		}
-		// Rank 0 cannot see for itself that a rank sends too much to rank 2 only.
+		// One rank sends too much to rank 2 only, which rank 0 cannot see from its own parts.
 		pairOnly := &collectives.Call{Kind: collectives.AllToAll, DType: dtype.U8, In: b(49), Out: b(48), InParts: []int{16, 16, 17}, OutParts: []int{16, 16, 16}}
 		for _, c := range []struct {
 			field        string
@@ -85,7 +85,7 @@ func TestMismatch(t *testing.T) {
 				}) {
 					require.NoError(t, err)
 				}
-				for range 2 { // before, all is well
+				for range 2 { // the operations before the mismatch succeed
 					for _, err := range onAll(ws, func(w *World) error { _, err := gs[w.Rank()].Do(ctx, reduce()); return err }) {
 						require.NoError(t, err)
 					}
@@ -152,7 +152,7 @@ func TestDeadlock(t *testing.T) {
 				}) {
 					require.NoError(t, err)
 				}
-				// Each rank begins with a group of its own.
+				// Each rank first waits in a different group, which closes the cycle.
 				errs := onAll(ws, func(w *World) error { _, err := gs[w.Rank()][w.Rank()].Barrier(ctx); return err })
 				for r, err := range errs {
 					require.ErrorIs(t, err, ErrDeadlock, "rank %d", r)
@@ -190,7 +190,7 @@ func TestCancelIsAbort(t *testing.T) {
 				_, err = gs[1].Barrier(short)
 				_, other := before.Wait(ctx)
 				_, later := gs[1].Barrier(ctx)
-				for _, e := range []error{other, later} { // their contexts have not ended
+				for _, e := range []error{other, later} { // these callers' contexts have not ended, so their errors must not say so
 					if !errors.Is(e, ErrClosed) || errors.Is(e, context.DeadlineExceeded) {
 						return fmt.Errorf("after it: %v", e)
 					}

@@ -25,7 +25,7 @@ func logOnFailure(t testing.TB, ps *[]*harness.Proc) {
 	})
 }
 
-// loops starts size ranks that reduce in a loop and waits until all are in the first view.
+// loops starts size ranks that run all_reduce in a loop, and waits until all are in the first view.
 func loops(t testing.TB, size int, a loopArgs) []*harness.Proc {
 	t.Helper()
 	a.Size = size
@@ -41,7 +41,7 @@ func loops(t testing.TB, size int, a loopArgs) []*harness.Proc {
 	return ps
 }
 
-// activeAs waits until a rank has reduced over exactly this set, and returns the epoch.
+// activeAs waits until a rank has completed an all_reduce over exactly this set of ranks, and returns the epoch.
 func activeAs(t testing.TB, p *harness.Proc, d time.Duration, slots ...int) (epoch uint64) {
 	t.Helper()
 	want := fmt.Sprint(slots)
@@ -58,7 +58,7 @@ func activeAs(t testing.TB, p *harness.Proc, d time.Duration, slots ...int) (epo
 	}
 }
 
-// TestTwoAtOnce kills two of four at once.
+// TestTwoAtOnce kills two of four ranks at once.
 func TestTwoAtOnce(t *testing.T) {
 	t.Parallel()
 	for _, l := range []string{"auto", "tcp"} {
@@ -100,8 +100,8 @@ func TestLastOfAHost(t *testing.T) {
 	}
 }
 
-// A stopped rank is late, not dead, and is evicted by name when the operation times out. When it continues, it learns of its eviction,
-// and does not affect the others, which check every sum.
+// A stopped rank is late rather than dead. It is evicted when the operation times out, and the reason names it. When it continues, it
+// learns of its eviction. It must not affect the others, which check every sum.
 func TestStopped(t *testing.T) {
 	t.Parallel()
 	const deadline = time.Second

@@ -11,10 +11,10 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// Three ranks, here goroutines of one process, add what each of them has.
+// In this example, three ranks sum their numbers. The ranks are goroutines of one process here.
 func Example() {
 	ctx := context.Background()
-	store := rendezvous.NewMem() // processes meet at "tcp://host:port" or in a directory: rendezvous.Open, or FromEnv
+	store := rendezvous.NewMem() // separate processes would use rendezvous.Open with "tcp://host:port" or a directory, or FromEnv
 	var ranks sync.WaitGroup
 	for rank := range 3 {
 		ranks.Go(func() {
@@ -39,8 +39,8 @@ func Example() {
 	// Output: 6 of ranks [0 1 2]
 }
 
-// A rank under a launcher that starts the dead again (serry run --max-restarts): it lives through the deaths of others, and
-// who is started again goes on at the members' step.
+// This is a rank's program under a launcher that restarts dead ranks (serry run --max-restarts). It survives the deaths of other ranks. A
+// restarted rank continues at the step that the members have reached.
 func ExampleWorld_Boundary() {
 	ctx := context.Background()
 	cfg, err := pg.FromEnv(ctx)
@@ -53,7 +53,7 @@ func ExampleWorld_Boundary() {
 	}
 	step, _ := strconv.Atoi(string(w.Joined().Attach)) // 0 for a founder
 	for ; step < 1000; step++ {
-		// Here newcomers enter; one that has just come in stands in this very Boundary.
+		// Joiners are admitted here. For a rank that has just joined, this call is the Boundary at which it was admitted.
 		passed, err := w.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(step)) })
 		if err != nil {
 			log.Fatal(err)

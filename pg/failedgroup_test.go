@@ -31,7 +31,7 @@ func TestFailedGroupIsReleased(t *testing.T) {
 				}) {
 					require.NoError(t, err)
 				}
-				last := gs[2] // arrives at an operation, and is never seen again
+				last := gs[2] // this rank arrives at an operation, and then does nothing more
 				require.True(t, last.driver.lock.tryLock())
 				x, err := last.driver.issue(&collectives.Call{Kind: collectives.Barrier}, nil)
 				require.NoError(t, err)
@@ -116,7 +116,7 @@ func TestCloseAfterGivingUp(t *testing.T) {
 	}
 }
 
-// Creates more failed groups than a host has control words.
+// This test creates more failed groups than a host has control words, so their words must be reused.
 func TestManyFailedGroups(t *testing.T) {
 	t.Parallel()
 	ws := worlds(t, 2, Config{})

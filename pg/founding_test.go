@@ -23,7 +23,7 @@ import (
 func TestFounderRestarts(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, dead := range []int{0, 1, 2} {
-			for _, late := range []bool{false, true} { // the others come before the restart, and wait for it
+			for _, late := range []bool{false, true} { // if late is set, the other ranks start before the restart, and wait for it
 				t.Run(fmt.Sprint(dead, late), func(t *testing.T) {
 					t.Parallel()
 					st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
@@ -85,7 +85,7 @@ func identityAt(t *testing.T, ctx context.Context, st rendezvous.Store) (bootstr
 
 func rankKey(rank int) string { return fmt.Sprint("rank/", rank) }
 
-// claimed waits until a founder has written its address, and returns its world's part of the store.
+// claimed waits until a founder has stored its address, and returns the part of the store that belongs to its world.
 func claimed(t *testing.T, ctx context.Context, st rendezvous.Store, rank int) rendezvous.Store {
 	t.Helper()
 	_, own := identityAt(t, ctx, st)

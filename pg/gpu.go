@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// withStream gives a call the stream that its context names, unless it has one.
+// withStream returns the call with the CUDA stream that ctx names, unless the call has a stream already.
 func withStream(ctx context.Context, call collectives.Call) collectives.Call {
 	if call.Stream == 0 && !call.Host {
 		call.Stream, _ = gpu.StreamOf(ctx)
@@ -24,7 +24,7 @@ func (p *process) gpuFailed(cause error) error {
 	return p.overErr()
 }
 
-// leaveIfSticky returns err, after gpuFailed if it says that the GPU cannot be used any more.
+// leaveIfSticky returns err, unless err means that the GPU can no longer be used. In that case it calls gpuFailed, and returns its error.
 func (g *groupCore) leaveIfSticky(err error) error {
 	if errors.Is(err, gpu.ErrSticky) {
 		return g.proc.gpuFailed(err)
@@ -35,7 +35,8 @@ func (g *groupCore) leaveIfSticky(err error) error {
 // failOnGPUError takes this process out of the world, and fails all operations of the group.
 func (p *pipeline) failOnGPUError(cause error) { p.shutDown(p.proc.gpuFailed(cause)) }
 
-// releaseGPUsLater frees the GPU memory of a closed group. That may wait for the program's kernels, which the event loop must not.
+// releaseGPUsLater frees the GPU memory of a closed group on another goroutine. Freeing may wait for the program's kernels, and the event
+// loop must not wait.
 func (g *Group) releaseGPUsLater() {
 	if gpu.Loaded() {
 		g.proc.ground.Go(func() {
@@ -46,7 +47,7 @@ func (g *Group) releaseGPUsLater() {
 	}
 }
 
-// releaseGPUs frees the GPU memory of a world that is over, except that of a group in which a caller is stuck.
+// releaseGPUs frees the GPU memory of a world that has ended. It skips a group whose driver is stuck in a callback.
 func (w *World) releaseGPUs() {
 	if !gpu.Loaded() {
 		return

@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 )
 
-// With default settings, and buffers of many waves.
+// Large collectives work with default settings, on buffers that take many waves.
 func TestGPULargeCollectives(t *testing.T) {
 	if race.Enabled {
 		t.Skip("too slow under the race detector")

@@ -26,7 +26,7 @@ type gpuRank struct {
 	*World
 	device *gpu.Device
 	stream gpu.Stream
-	ctx    context.Context // names the stream
+	ctx    context.Context // a context that names the rank's stream
 	memory []byte
 	used   int
 }
@@ -48,7 +48,7 @@ func gpuWorlds(t *testing.T, n, memory int, cfg Config, open func(testing.TB, in
 	return ws, rs
 }
 
-// produce returns GPU memory that will hold b when the rank's stream has run, which nobody waits for here.
+// produce returns GPU memory that will hold b once the rank's stream has run. It does not wait for the stream, so the code under test must.
 func (r *gpuRank) produce(b []byte) []byte {
 	take := func() []byte {
 		r.used += len(b) + 16 - len(b)%16
@@ -81,7 +81,7 @@ func gpuHolds(b, want []byte) error {
 var gpuKinds = []collectives.Kind{collectives.AllReduce, collectives.Reduce, collectives.ReduceScatter, collectives.AllGather,
 	collectives.Gather, collectives.Scatter, collectives.Broadcast, collectives.AllToAll}
 
-// drawnCall is an operation whose buffers are ranges of one piece of memory.
+// drawnCall is a random operation whose buffers are ranges of one piece of memory.
 type drawnCall struct {
 	collectives.Call
 	memory  []byte
@@ -89,7 +89,7 @@ type drawnCall struct {
 	pieces  int
 }
 
-// drawCall makes the same operation on all ranks from a seed.
+// drawCall returns a random operation. With the same seed, it is the same operation on all ranks.
 func drawCall(kind collectives.Kind, seed uint64, rank, size, elements int) drawnCall {
 	shared, own := rand.New(rand.NewPCG(seed, 0)), rand.New(rand.NewPCG(seed, uint64(rank)+1))
 	c := drawnCall{Call: collectives.Call{Kind: kind, Root: shared.IntN(size), Factor: own.Float64()}, pieces: own.IntN(6) / 2}
@@ -107,7 +107,7 @@ func drawCall(kind collectives.Kind, seed uint64, rank, size, elements int) draw
 		return p, sum
 	}
 	p, sum := parts()
-	in, out, inAt, outAt := sum, sum, 0, 0 // the last two: in place
+	in, out, inAt, outAt := sum, sum, 0, 0 // inAt and outAt are the offsets for an in-place call
 	before := 0
 	for _, n := range p[:rank] {
 		before += n
@@ -164,7 +164,7 @@ func (r *gpuRank) agreesWithHost(g *Group, kind collectives.Kind, seed uint64, e
 		return nil
 	}
 	if err == nil {
-		err = r.stream.Synchronize(r.ctx) // a rank with empty buffers has not waited for it
+		err = r.stream.Synchronize(r.ctx) // a rank with empty buffers has not waited for its stream
 	}
 	if err == nil {
 		err = gpuHolds(there, c.memory)
@@ -367,7 +367,7 @@ func TestGPUBadCallsIssueNothing(t *testing.T) {
 	all(t, ws, func(w *World) error { return sumOfOnes(rs[w.Rank()], 2) })
 }
 
-// One context serves all calls of a rank, whether they are for host or GPU memory.
+// A rank can use one context for all its calls, whether they are on host or GPU memory.
 func TestGPURankWithoutDataMatchesItsPeers(t *testing.T) {
 	ws, rs := gpuWorlds(t, 2, 1<<20, Config{}, gputest.Open)
 	all(t, ws, func(w *World) error {
@@ -448,7 +448,7 @@ func message(n, salt int) []byte {
 	return b
 }
 
-// Both ranks send first. The messages exceed the window, and every pair of memories occurs under one tag.
+// Both ranks send before they receive. The messages exceed the window, and one tag carries every combination of host and GPU memory.
 func TestGPUMessages(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws, rs := gpuWorlds(t, 2, 96<<20, cfg, gputest.Open)
@@ -484,7 +484,7 @@ func TestGPUMessages(t *testing.T) {
 					return err
 				}
 			}
-			if err := r.stream.Synchronize(r.ctx); err != nil { // a late write of the caller's would show now
+			if err := r.stream.Synchronize(r.ctx); err != nil { // if a write that the caller had queued earlier ran after the receive, it would show now
 				return err
 			}
 			for i, b := range got {
@@ -543,7 +543,7 @@ func TestGPUOperationsDoNotAllocate(t *testing.T) {
 	require.Less(t, float64(after.Mallocs-before.Mallocs)/(2*rounds), 1.0, "allocations an operation")
 }
 
-// A group uses the state of a refused operation again for its next one.
+// A group reuses the state of a refused GPU operation for its next operation, which must not be affected.
 func TestGPURefusalLeavesNothingToAHostOperation(t *testing.T) {
 	ws, rs := gpuWorlds(t, 2, 1<<20, Config{Links: "tcp", Options: Options{Plan: plan.Slices}}, gputest.Open)
 	r, x := rs[0], rs[0].memory[:64]
@@ -561,7 +561,7 @@ func TestGPURefusalLeavesNothingToAHostOperation(t *testing.T) {
 	})
 }
 
-// Without peer access the sender's process copies the message out of its GPU.
+// Without peer access, the sender's process copies the message out of its GPU. If that GPU fails, the receive must fail too.
 func TestGPUReceiveFailsWithTheSendersGPU(t *testing.T) {
 	gputest.Simulated(t)
 	ws, rs := gpuWorlds(t, 2, 1<<20, Config{Links: "tcp", Options: Options{Timeout: 2 * time.Minute}}, gputest.Fresh)

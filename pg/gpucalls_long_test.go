@@ -12,7 +12,8 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 )
 
-// The simulated GPUs take about 4 GiB of memory. They sum wide elements fastest, and the pieces do not depend on the type.
+// The simulated GPUs take about 4 GiB of memory. The test uses wide elements, which they sum fastest. The number of copies does not depend
+// on the type.
 func TestGPULargeAllReduceTakesFewCopies(t *testing.T) {
 	gputest.Simulated(t)
 	const ranks, size = 8, 128 << 20

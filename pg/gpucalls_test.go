@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// allReduceCalls returns the driver calls of all ranks together for one all_reduce in place.
+// allReduceCalls returns the number of CUDA driver calls that all ranks together make for one in-place all_reduce.
 func allReduceCalls(t *testing.T, ws []*World, rs []*gpuRank, dt dtype.DType, bytes int) gputest.Calls {
 	before := gputest.CallCounts()
 	all(t, ws, func(w *World) error {
@@ -34,7 +34,7 @@ func TestGPUSmallAllReduceWaitsThreeTimes(t *testing.T) {
 	gputest.Simulated(t)
 	const ranks, size = 8, 16 << 10
 	ws, rs := gpuWorlds(t, ranks, size, Config{}, gputest.Open)
-	allReduceCalls(t, ws, rs, dtype.BF16, size) // maps the peers' memory
+	allReduceCalls(t, ws, rs, dtype.BF16, size) // the first call maps the peers' memory, and is not counted
 	calls := allReduceCalls(t, ws, rs, dtype.BF16, size)
 	require.LessOrEqual(t, calls.Waits, int64(3*ranks), "%+v", calls)
 	require.EqualValues(t, ranks*ranks, calls.Copies, "one into the pool, and one from each peer")
@@ -53,7 +53,8 @@ func TestGPULossKeepsTheMappingsOfSurvivors(t *testing.T) {
 	require.Zero(t, gputest.CallsSince(before).Imports)
 }
 
-// To revoke any key ends the connections through which it was read. That leaves the peers' other copies in doubt, and they read again.
+// Revoking any key closes the connections through which it was read. Peers then cannot validate their other copies from that rank, and must
+// read them again.
 func TestGPUReadsOutlastTheRevocationOfAnotherKey(t *testing.T) {
 	ws, rs := gpuWorlds(t, 2, 4<<20, Config{}, gputest.Open)
 	chunk, err := rs[0].device.Create(1)
@@ -85,7 +86,7 @@ func TestGPUReadsOutlastTheRevocationOfAnotherKey(t *testing.T) {
 
 func TestGPUTwoLevels(t *testing.T) {
 	gputest.Use(t)
-	hosts := []int{0, 0, 0, 1, 1} // the second is no subtree
+	hosts := []int{0, 0, 0, 1, 1} // the ranks of the second host do not form one subtree
 	ctx, store, dirs := within(t, 3*time.Minute), rendezvous.NewMem(), []string{t.TempDir(), t.TempDir()}
 	ws, rs := make([]*World, len(hosts)), make([]*gpuRank, len(hosts))
 	var joining errgroup.Group

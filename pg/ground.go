@@ -43,7 +43,7 @@ type Peer interface {
 	Silent() bool // nothing has come from it for the heartbeat limit
 }
 
-// Waits has the ways in which a caller waits, apart from sleeping on shared memory (collectives.Memory).
+// Waits has the methods with which a caller waits. Sleeping on shared memory is not among them; see collectives.Memory.
 type Waits interface {
 	// Cores returns how many processes of this host can run at once.
 	Cores() int
@@ -58,7 +58,7 @@ type Waits interface {
 }
 
 // Asked is a context that may end without closing its Done channel. A waiting caller polls its Err method on its own thread, at the
-// interval that Every returns. It is for programs that must be polled for cancellation.
+// interval that Every returns. It is for programs that can only be polled for a cancellation, such as Python with its signal handlers.
 type Asked interface {
 	context.Context
 	Every() time.Duration
@@ -107,7 +107,7 @@ func (realGround) Describe(x *fault.Member) plan.Member {
 	return d
 }
 
-func (m realGround) Memory() collectives.Memory { return nil } // real shared memory
+func (m realGround) Memory() collectives.Memory { return nil } // nil selects real shared memory
 func (m realGround) Cores() int                 { return host.Cores() }
 func (m realGround) Spin()                      { host.Spin(1) }
 func (m realGround) Yield()                     { m.Expect(); host.SchedYield() }

@@ -23,7 +23,7 @@ func (d *driver) canReceiveInline(w *Work) bool {
 // yieldFor.
 func (d *driver) receiveInline(w *Work) {
 	m := d.proc.mesh
-	m.Attend(true) // before anything is sent, or the answer would wake the event loop
+	m.Attend(true) // attend before anything is sent, or the answer would wake the event loop
 	defer func() {
 		if w.done.Load() {
 			m.Linger()

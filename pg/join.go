@@ -27,13 +27,13 @@ import (
 	"github.com/serry-project/serry/witness"
 )
 
-// Join makes this process a member of a world. If the world is running, the process is admitted at the members' next Boundary. Otherwise
-// it waits for all other ranks, and founds the world with them. With Config.Rejoin it never founds a world, and replaces even a live
-// member of its rank. Join returns when ctx ends at the latest.
+// Join makes this process a member of a world. If the world is running, the process is admitted at the members' next Boundary. Otherwise it
+// waits for all other ranks, and founds the world with them. With Config.Rejoin it never founds a world, and replaces even a live member of
+// its rank. Join fails when ctx ends.
 //
-// A torchrun worker needs no round number, which is just as well, since each agent counts its own restarts. A world starts only with
-// every rank, so a started world whose members do not answer must be from an earlier round, and the worker replaces it. `serry run`
-// restarts single ranks, and turns this off with SERRY_LAUNCHED.
+// torchrun restarts all workers together and keeps its store, so a worker may find the world of an earlier round there. A world starts only
+// with every rank. If one has started without this worker and its members do not answer, it must be such an old world, and the worker
+// replaces it. `serry run` restarts single ranks instead, and turns this rule off with SERRY_LAUNCHED.
 func Join(ctx context.Context, cfg Config) (*World, error) {
 	joinreport.Write(joinreport.Joining)
 	for over := []byte(nil); ; {
@@ -45,7 +45,7 @@ func Join(ctx context.Context, cfg Config) (*World, error) {
 		}
 		over = e.Over
 		if cfg.Store != nil {
-			cfg.Peers = nil // they belong to a world that has ended
+			cfg.Peers = nil // the invitations belong to a world that has ended
 		}
 	}
 }
@@ -102,7 +102,8 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	}
 	differs := w.proc.cfg.reconcile(&t.Identity, !t.Founds, &given)
 	w.proc.identity, w.proc.cfg.Capacity = t.Identity, t.Capacity
-	if differs != nil && (t.Founds || cfg.Rejoin) { // otherwise the mismatch matters only if a member is alive
+	// other processes fail only if they find a live member, since they may otherwise found a new world with their own settings
+	if differs != nil && (t.Founds || cfg.Rejoin) {
 		return fail("rendezvous", differs)
 	}
 	if err := w.proc.cfg.fits(); err != nil {
@@ -130,7 +131,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		}
 	}
 	if err == nil {
-		err = w.proc.overErr() // it may have been evicted already
+		err = w.proc.overErr() // this process may have been evicted already
 	}
 	if err != nil {
 		return fail("", err)
@@ -283,7 +284,7 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 			shapes = append(shapes, w.proc.cfg.shape())
 		}
 	}
-	w.arena.Prepare(shapes...) // too slow for the event loop
+	w.arena.Prepare(shapes...) // committing memory is too slow for the event loop, so do it here
 	var err error
 	made := make(chan struct{})
 	w.mu.Lock()
@@ -307,7 +308,7 @@ func (w *World) startMember(ctx context.Context, view fault.View, groups []fault
 				}
 				continue
 			}
-			if !ok && fg.ID != worldID { // the members have closed it
+			if !ok && fg.ID != worldID { // no member has described this group, so the members have closed it
 				w.proc.agent.Post(fault.Dropped{Group: fg.ID})
 				continue
 			}

@@ -84,7 +84,8 @@ func (j *joiner) requestAdmission(ctx context.Context, p Peer) (*fault.Welcome, 
 				return nil, fmt.Errorf("connecting to the members of epoch %d: %w", m.View.Epoch, err)
 			}
 			for i := range m.View.Members {
-				if x := &m.View.Members[i]; !j.mayReplace && x.Slot == j.me.Slot { // it is alive, since the link succeeded
+				// another process holds our rank, and it is alive, since the link to it succeeded
+				if x := &m.View.Members[i]; !j.mayReplace && x.Slot == j.me.Slot {
 					return nil, &refused{bootstrap.Taken(j.me.Slot, x.Addr).Error()}
 				}
 			}
@@ -94,8 +95,8 @@ func (j *joiner) requestAdmission(ctx context.Context, p Peer) (*fault.Welcome, 
 }
 
 // connectMembers connects to the members that are not linked yet: those admitted together with this process, which it could not know of
-// earlier. A member that is definitely unreachable has ended, and the others will notice, so that is no error. If two live members
-// cannot reach each other, the higher rank gives up first, and the lower one becomes a member.
+// earlier. A member that refuses the connection has died. That is no error, because the other members will notice the death. If two live
+// members cannot reach each other, the higher rank gives up first, and the lower one becomes a member.
 func (j *joiner) connectMembers(ctx context.Context, ms []fault.Member) error {
 	for begun := j.proc.ground.Now(); ctx.Err() == nil; {
 		err := j.proc.link(ctx, ms)
@@ -123,10 +124,12 @@ func (j *joiner) connectMembers(ctx context.Context, ms []fault.Member) error {
 // connectTimeout is how long an admitted joiner tries to reach a lower rank, while the members wait for it.
 const connectTimeout = 10 * time.Second
 
-// askOptions fetches the groups that opts lacks, since the member that sent the Welcome knows only its own. A group that its members no
-// longer know has been closed. A silent member may still have the group, and continuing without it would deadlock, so the joiner waits,
-// and fails if the silence lasts. A member that is about to be evicted is asked only once, because that view change is waiting for this
-// process.
+// askOptions fetches the records of the groups that opts lacks. The member that sent the Welcome could describe only the groups that it is
+// in, so the joiner asks the members of the others.
+//
+// If a group's members no longer know it, it has been closed. A silent member may still have the group, and continuing without it would
+// deadlock. So the joiner waits for such a member, and fails if the silence lasts. A member that is about to be evicted is asked only once,
+// because that view change is waiting for this process.
 func (j *joiner) askOptions(ctx context.Context, m *fault.Welcome, opts map[uint64]groupRecord) error {
 	answered := map[mesh.Nonce]bool{}
 	for begun, n := j.proc.ground.Now(), 0; ; n++ {
@@ -174,8 +177,8 @@ func (j *joiner) askOptions(ctx context.Context, m *fault.Welcome, opts map[uint
 	}
 }
 
-// mergeOptions adds the groups in a member's answer to opts, and reports whether it was an answer. A refusal means that this process has
-// been evicted since its admission.
+// mergeOptions adds the groups in a member's message to opts, and reports whether the message was an answer to askOptions. A refusal means
+// that this process has been evicted since its admission.
 func mergeOptions(m fault.Msg, opts map[uint64]groupRecord) (told bool, err error) {
 	switch m := m.(type) {
 	case fault.Refused:
@@ -203,7 +206,7 @@ func markUnknownGroups(m *fault.Welcome, opts map[uint64]groupRecord, answered m
 	}
 }
 
-// link is Ground.Link with a timeout.
+// link calls Ground.Link with a timeout.
 func (p *process) link(ctx context.Context, ms []fault.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, bootstrap.LinkTime)
 	defer cancel()

@@ -18,7 +18,7 @@ func TestMessagesOutliveALeave(t *testing.T) {
 		all(t, ws, func(w *World) error { _, err := w.Barrier(ctx); return err })
 		var eg errgroup.Group
 		early := []int64{0}
-		eg.Go(func() error { return ws[0].Recv(ctx, I64(early), 1, 1) }) // posted before
+		eg.Go(func() error { return ws[0].Recv(ctx, I64(early), 1, 1) }) // this receive is posted before the rank leaves
 		time.Sleep(10 * time.Millisecond)
 		require.NoError(t, ws[2].Leave(ctx))
 		require.Eventually(t, func() bool { a, _ := ws[0].Active(); b, _ := ws[1].Active(); return a.Len()+b.Len() == 4 }, 10*time.Second, time.Millisecond)
@@ -46,7 +46,7 @@ func TestLeaveAgain(t *testing.T) {
 		g := ws[0].Group
 		soon := func() context.Context { return within(t, 50*time.Millisecond) }
 
-		// Not yet: what was sent has to arrive first.
+		// Leave must first wait until this message has arrived.
 		require.NoError(t, g.Send(ctx, U8([]byte{1}), 1, 0))
 		goOn := hold(ws[1])
 		early, sent := ws[0].Leave(soon()), g.Send(ctx, U8([]byte{2}), 1, 0)
@@ -61,7 +61,7 @@ func TestLeaveAgain(t *testing.T) {
 		require.True(t, more, "it has said that of what was sent before")
 		require.Eventually(t, func() bool { return !g.messages.box.Sending() }, 5*time.Second, time.Millisecond)
 
-		one, two := hold(ws[1]), hold(ws[2]) // no view change is possible without them
+		one, two := hold(ws[1]), hold(ws[2]) // block two event loops, so that no view change is possible
 		early = ws[0].Leave(soon())
 		_, err := g.Barrier(ctx)
 		sent = g.Send(ctx, U8([]byte{4}), 1, 0)

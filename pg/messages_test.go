@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
-// waits waits for all works.
+// waits waits until all the Works have ended.
 func waits(ctx context.Context, works ...*Work) error {
 	for _, x := range works {
 		if _, err := x.Wait(ctx); err != nil {
@@ -59,7 +59,7 @@ func TestSendsBeforeReceives(t *testing.T) {
 					if in[from] == nil {
 						in[from] = make([][]byte, n)
 					}
-					k := n - 1 - k // in reverse: the first to arrive are received last
+					k := n - 1 - k // receive in reverse order, so that the first message to arrive is received last
 					in[from][k] = make([]byte, size)
 					x, err := w.StartRecv(U8(in[from][k]), from, uint32(k))
 					if err != nil {
@@ -100,7 +100,7 @@ func TestPostedReceivesTakeMessagesOnArrival(t *testing.T) {
 		require.NoError(t, err)
 		fill(t, ctx, ws[0].Group, 1)
 		var works []*Work
-		for range 3 { // these have to wait
+		for range 3 { // these sends find the window full, and have to wait
 			x, err := ws[0].StartSend(U8(make([]byte, 1000)), 1, 1)
 			require.NoError(t, err)
 			works = append(works, x)
@@ -132,8 +132,8 @@ func TestPostedReceivesTakeMessagesOnArrival(t *testing.T) {
 	})
 }
 
-// Receives that match the same messages get them in the order of the calls, whether or not they name the sender. A message that does not
-// fit one goes to the next.
+// Receives that match the same messages get them in the order of the calls, whether or not they name the sender. A message whose length
+// does not match one receive goes to the next.
 func TestOrderOfReceives(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)
@@ -302,13 +302,13 @@ func TestStartedMessagesEnd(t *testing.T) {
 				require.ErrorIs(t, err, context.DeadlineExceeded)
 				require.False(t, works[1].Done())
 
-				// With a message half way.
+				// Repeat that with a message that has only partly arrived.
 				half := &device.Frame{}
 				half.Inc, half.Tag, half.Total, half.Version, half.Seq = 1, 9, 1, 1, 1+p2p.MessageCost
 				ws[0].messages.box.Frame(1, half)
 				closeAndAwaitLoss(t, ws, 1)
 				for i, x := range works {
-					if mode == Continue && i%4 >= 2 { // rank 2 may send still
+					if mode == Continue && i%4 >= 2 { // a receive from any rank keeps waiting, because rank 2 may still send
 						require.False(t, x.Done())
 						continue
 					}
@@ -362,7 +362,7 @@ func TestReceiveWithdrawnInTheMiddle(t *testing.T) {
 		clear(first)
 		second := make([]byte, size)
 		got := make(chan error, 1)
-		go func() { got <- ws[1].Recv(ctx, U8(second), 0, 1) }() // takes what is there, and the rest as it comes
+		go func() { got <- ws[1].Recv(ctx, U8(second), 0, 1) }() // the second receive gets the part that has arrived, and then the rest
 		stuck(t, ws[1].Group, 0)
 		slow.Store(false)
 		require.NoError(t, <-got)
@@ -452,13 +452,13 @@ func TestWaitingInRecvAny(t *testing.T) {
 	all(t, ws, func(w *World) error {
 		b := []byte{0}
 		switch w.Rank() {
-		case 0: // far longer than the barrier's deadline
+		case 0: // rank 0 waits far longer than the barrier's timeout
 			if from, err := w.RecvAny(ctx, U8(b), 1); err != nil || from != 2 {
 				return fmt.Errorf("from %d: %w", from, err)
 			}
 			_, err := gs[0].Barrier(ctx)
 			return err
-		case 1: // waits for 0, which may wait for 1
+		case 1: // rank 1 waits for rank 0, which may in turn be waiting for rank 1
 			_, err := gs[1].Barrier(ctx)
 			return err
 		}

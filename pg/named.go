@@ -28,15 +28,15 @@ type proposal struct {
 	ranks []int
 }
 
-// Named creates a group of the given world ranks. Only its members call Named, all with the same arguments, and it returns when all
-// active ones have. Options and errors are as for Sub. In Raise mode, a *RankLost means that a member was lost meanwhile, and that no
-// group was created.
+// Named creates a group of the given world ranks. Only its members call Named, all with the same arguments, and it returns when all active
+// ones have. Options and errors are as for Sub. In Raise mode, a *RankLost means that a member was lost meanwhile, and that no group was
+// created.
 //
-// It involves no store and no other rank. A replacement finds its rank's group by calling Named with the same name. After all members
-// have closed the group, the name may be used again for a new one.
+// It involves no store and no other rank. A replacement finds its rank's group by calling Named with the same name. After all members have
+// closed the group, the name may be used again for a new one.
 //
-// Named waits for the end of any admission for which this process has waited in a Boundary. So repeat a cancelled Boundary first, and do
-// not call Named while another goroutine is in one.
+// Named cannot run during an admission. If this process has entered a Boundary for one, Named waits until that admission has ended. So
+// repeat a cancelled Boundary before calling Named, and do not call Named while another goroutine is in a Boundary.
 func (w *World) Named(ctx context.Context, name string, ranks []int, opts Options) (*Group, error) {
 	ranks, opts, err := w.checkSubgroup(ranks, opts)
 	if err == nil && !slices.Contains(ranks, w.proc.rank) {
@@ -70,7 +70,8 @@ func (w *World) Named(ctx context.Context, name string, ranks []int, opts Option
 	return w.createNamed(ctx, name, b, &mine)
 }
 
-// blockAdmission waits for the end of an admission that this process has reported ready for, and blocks further ones until gate.unblock.
+// blockAdmission prevents admissions until gate.unblock is called. If this process has already reported that it is ready for one,
+// blockAdmission first waits for that admission to end.
 func (w *World) blockAdmission(ctx context.Context, timeout time.Duration) error {
 	w.gate.beginWait()
 	defer w.gate.endWait()
@@ -115,8 +116,8 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 	binary.LittleEndian.PutUint64(in, w.groups.advanceClock(0))
 	binary.LittleEndian.PutUint64(in[8:], uint64(p.opts.Timeout))
 	if _, err := g.do(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: slices.Repeat([]int{16}, len(p.ranks))}); err != nil {
-		if w.proc.overErr() == nil { // otherwise the others lose this rank, and keep the group
-			_ = g.Close(ctx) // the group is useless, and err says why
+		if w.proc.overErr() == nil { // if the world has ended here, the other members just lose this rank and keep the group
+			_ = g.Close(ctx) // the group is unusable anyway, and err tells why
 		}
 		if lost := (*RankLost)(nil); errors.As(err, &lost) {
 			return nil, w.views.withEvictionReason(*lost)
@@ -133,8 +134,9 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 	return g, nil
 }
 
-// firstUse returns the use number of a name's first group after the admission in an epoch. Use numbers tell the groups of one name
-// apart. They restart at each admission, because a joiner cannot know how many there were before.
+// firstUse returns the use number of a name's first group after the admission in the epoch grown. A name can be used for several groups,
+// one after the other, and the use number tells them apart. The numbering restarts at each admission, because a joiner cannot know how
+// often the name was used before.
 func firstUse(grown uint64) uint64 { return grown<<32 + 1 }
 
 // nextUse returns the use number of a name's next group. It is equal on all of the group's members.
@@ -165,7 +167,7 @@ func (w *World) namedID(name string, n uint64, ranks []int) uint64 {
 		h = wire.Hash(h, uint64(c))
 	}
 	for _, s := range ranks {
-		h = wire.Hash(h, 256+uint64(s)) // cannot be a byte of the name
+		h = wire.Hash(h, 256+uint64(s)) // the offset keeps a rank from hashing like a byte of the name
 	}
 	h &^= 1 << 63
 	if h <= worldID {

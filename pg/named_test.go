@@ -22,7 +22,7 @@ func TestNamed(t *testing.T) {
 				ws := worlds(t, 4, cfg)
 				ctx := within(t, 30*time.Second)
 				o := Options{Mode: mode, SlotBytes: 8 << 10, Timeout: 10 * time.Second}
-				for range 2 { // the second time under names that were closed
+				for range 2 { // the second round reuses the names of groups that were closed
 					all(t, ws, func(w *World) error {
 						var made []uint64
 						for _, slots := range [][]int{{2, 0, 3}, {1, 3}, {0, 1, 2, 3}} {
@@ -90,7 +90,7 @@ func TestNamedMismatch(t *testing.T) {
 func TestNamedMeanwhile(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
-			for _, dies := range []int{3, 4} { // no member, a member
+			for _, dies := range []int{3, 4} { // rank 3 is not a member of the group, and rank 4 is
 				t.Run(fmt.Sprint(mode, dies), func(t *testing.T) {
 					ws := worlds(t, 5, cfg)
 					ctx := within(t, 30*time.Second)
@@ -148,7 +148,7 @@ func TestNamedFound(t *testing.T) {
 		o := Options{SlotBytes: 8 << 10, Timeout: 10 * time.Second}
 		slots := []int{0, 1, 2}
 		program := func(w *World, closed bool) error {
-			if !closed { // it needs nothing but the name
+			if !closed { // the replacement finds the group by its name alone
 				g, err := w.Named(ctx, "open", slots, o)
 				if err == nil && g != w.Groups()[1] {
 					err = errors.New("this is another group")

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Counts the allocations of all ranks together, in the steady state.
+// This test counts the allocations of all ranks together, in the steady state.
 func TestSmallOperationsDoNotAllocate(t *testing.T) {
 	for _, mode := range []Mode{Continue, Raise} {
 		for _, n := range []int{1, 2, 3} {
@@ -49,7 +49,7 @@ func TestSmallOperationsDoNotAllocate(t *testing.T) {
 				runtime.ReadMemStats(&after)
 				perOp := float64(after.Mallocs-before.Mallocs) / float64(4*rounds*n)
 				t.Logf("%.4f allocations an operation", perOp)
-				require.Less(t, perOp, 0.05) // allows for starting the goroutines, and for sleeps
+				require.Less(t, perOp, 0.05) // the small allowance covers starting the goroutines, and sleeping
 				if n == 1 {
 					w, x := ws[0], F32(make([]float32, 4))
 					require.Zero(t, testing.AllocsPerRun(100, func() { _, _ = w.AllReduce(ctx, x, x, dtype.Sum) }))
@@ -60,7 +60,8 @@ func TestSmallOperationsDoNotAllocate(t *testing.T) {
 	}
 }
 
-// No blocking operation allocates in the steady state. The world can grow, so the caller's counts have to be padded.
+// No blocking operation allocates in the steady state. The test's world can grow, so the operations also have to pad the caller's counts to
+// its capacity.
 func TestNoOperationAllocates(t *testing.T) {
 	for _, n := range []int{1, 2} {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {

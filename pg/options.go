@@ -12,10 +12,10 @@ import (
 // Mode says what happens to the operations after the cut when a rank is lost.
 type Mode uint8
 
-// The modes.
+// These are the modes.
 const (
-	Continue Mode = iota // they are repeated over the survivors (inference)
-	Raise                // they fail with the same RankLost on all survivors, and the next call continues (training)
+	Continue Mode = iota // the operations are repeated over the survivors; suitable for inference
+	Raise                // the operations fail with the same RankLost on all survivors, and the next call continues; suitable for training
 )
 
 func (m Mode) String() string {
@@ -27,8 +27,8 @@ func (m Mode) String() string {
 
 // Options configures a group. All members must pass the same values, except for Timeout. A zero field means its default.
 //
-// The largest Timeout of the members applies, because torch sets it for each process. With the smallest, an impatient rank would evict
-// one that was promised more time.
+// The largest Timeout of the members applies, because torch sets it for each process. With the smallest, one rank could evict another whose
+// program allows it more time.
 type Options struct {
 	Mode         Mode
 	Timeout      time.Duration // how late a rank may be for an operation (default 30 s)
@@ -37,8 +37,8 @@ type Options struct {
 	Pairs        bool          // allows StartPair; each staging buffer then has two halves
 	ManualResume bool          // in Raise mode, operations keep failing after a loss until Resume is called
 
-	// KeepMessages lets sends and receives between living ranks of a Raise group outlast the loss of another rank, as they do in
-	// a Continue group. A call that is blocked then reports the loss once, and transfers nothing. Without KeepMessages all
+	// KeepMessages lets sends and receives between living ranks of a Raise group outlast the loss of another rank, as they do in a Continue
+	// group. A send or receive that is blocked at the time of the loss reports it once, and transfers nothing. Without KeepMessages all
 	// messages fail until the group has resumed, and those not received by then are dropped. See also DiscardMessages.
 	KeepMessages bool
 

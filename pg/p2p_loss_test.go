@@ -57,7 +57,7 @@ func TestMessagesOutlastAThirdRank(t *testing.T) {
 		early := make([]byte, 1)
 		posted, err := ws[1].StartRecv(U8(early), 0, 9)
 		require.NoError(t, err)
-		var queued []*Work // more than the window takes
+		var queued []*Work // send more than fits in the window
 		for i := range 3 {
 			w, err := ws[0].StartSend(U8(bytes.Repeat([]byte{byte(i)}, Window/2)), 1, 1)
 			require.NoError(t, err)
@@ -103,7 +103,7 @@ func TestBlockedReceiveReportsALossOnce(t *testing.T) {
 		require.NoError(t, err)
 		_, err = strict.Wait(ctx)
 		require.ErrorAs(t, err, &lost)
-		for _, w := range ws[:2] { // collectives still report it on all survivors
+		for _, w := range ws[:2] { // collectives still report the loss on all survivors
 			_, err := w.Barrier(ctx)
 			require.ErrorAs(t, err, &lost)
 		}
@@ -123,7 +123,7 @@ func TestDiscardMessages(t *testing.T) {
 		ws[1].DiscardMessages()
 		_, err = posted.Wait(ctx)
 		require.ErrorAs(t, err, new(*RankLost))
-		require.NoError(t, ws[0].Send(ctx, U8([]byte{3}), 1, 0)) // it does not know yet
+		require.NoError(t, ws[0].Send(ctx, U8([]byte{3}), 1, 0)) // rank 0 has not been told of the loss yet
 		resumeAll(ctx, t, ws[:1])
 		require.NoError(t, ws[0].Send(ctx, U8([]byte{4}), 1, 0))
 		require.EqualValues(t, 4, receiveByte(ctx, t, ws[1], 0, 0))

@@ -39,11 +39,11 @@ type Pair struct {
 	w         *Work
 	active    Set
 	epoch     uint64
-	half      collectives.Op // the dispatch half; w.op is combine
+	half      collectives.Op // the dispatch; w.op is the combine
 	taken     bool
 	combining bool
 	sent      bool
-	single    bool // a single exchange in w.op, without a dispatch half (epPort.Start)
+	single    bool // there is no dispatch, and w.op is a single exchange (epPort.Start)
 }
 
 // StartPair publishes the dispatch half. It waits only for a free staging buffer, not for the peers' data. The group must have Mode
@@ -158,7 +158,7 @@ func (p *Pair) Dispatched(ctx context.Context) error {
 func (p *Pair) step(o *collectives.Op, head bool) bool {
 	d := p.d
 	moved := d.pipe.advance()
-	if p.w.done.Load() || o == &p.half && p.taken { // it may have ended in the last check before a sleep
+	if p.w.done.Load() || o == &p.half && p.taken { // the half may have ended already, in the last check before the driver slept
 		return true
 	}
 	switch d.comm.Step(o, head) {
@@ -166,7 +166,7 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 		return true
 	case collectives.Done:
 		if o == &p.half {
-			p.taken = true // the half is released only with the pair, since other hosts may still read it
+			p.taken = true // the dispatch's memory is released only with the whole pair, since other hosts may still read it
 			return true
 		}
 		d.pipe.finish(p.w, nil)

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// pairOf runs a dispatch and its combine, and the caller's own work between them.
+// pairOf runs a dispatch and its combine, and calls a function between the two.
 func pairOf(ctx context.Context, g *Group, own func()) (Result, error) {
 	x := Exchange{
 		Sizes: make([]int, g.Size()),

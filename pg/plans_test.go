@@ -73,7 +73,7 @@ func TestOperationsOverSocketsDoNotAllocate(t *testing.T) {
 	}
 }
 
-// An operation of many hops may still be under way when the pair after it is combined.
+// An operation that takes many hops may still be running when the pair that was issued after it is combined.
 func TestPairAfterALongOperation(t *testing.T) {
 	ws := worlds(t, 3, Config{Links: "tcp", Options: Options{Mode: Raise, Pairs: true, SlotBytes: 8192}})
 	all(t, ws, func(w *World) error {

@@ -30,11 +30,11 @@ type loopArgs struct {
 	Links                string
 	Mode                 Mode
 	Rejoin               bool
-	Ballast              int // MiB
+	Ballast              int // extra memory to allocate, in MiB
 	Steps                int
-	Timeout              time.Duration // of an operation
+	Timeout              time.Duration // the timeout of an operation
 	Listen               string
-	Invite               string // instead of the rendezvous
+	Invite               string // an invitation, to join without the rendezvous
 	Pause                time.Duration
 }
 
@@ -43,8 +43,8 @@ func (a loopArgs) start(t testing.TB, opts ...harness.Option) *harness.Proc {
 	return harness.Start(t, fmt.Sprintf("rank %d", a.Rank), "loop", []string{string(b)}, opts...)
 }
 
-// loopProgram reduces its rank in a loop. It prints every change of the active set, with the time since boot at which the first
-// operation of the new epoch completed.
+// loopProgram runs all_reduce on its rank number in a loop. It prints every change of the active set, together with the time since boot at
+// which the first operation of the new epoch completed.
 func loopProgram(args []string, out io.Writer) error {
 	var a loopArgs
 	if err := json.Unmarshal([]byte(args[0]), &a); err != nil {

@@ -25,7 +25,7 @@ func awaitSleepingDriver(t testing.TB, g *Group) {
 
 // Wait returns while another goroutine waits for a later operation, which the peer issues only after that return.
 func TestWaitOnFinishedWork(t *testing.T) {
-	for _, late := range []bool{false, true} { // it is done when Wait is called, or while it waits
+	for _, late := range []bool{false, true} { // the Work ends either before Wait is called, or during the wait
 		links(t, func(t *testing.T, cfg Config) {
 			cfg.Options.Timeout = 3 * time.Second
 			ws := worlds(t, 2, cfg)
@@ -58,7 +58,7 @@ func TestWaitOnFinishedWork(t *testing.T) {
 				if !late {
 					require.Eventually(t, a.Done, 10*time.Second, time.Millisecond)
 				}
-				awaitSleepingDriver(t, w.Group) // in b
+				awaitSleepingDriver(t, w.Group) // the other goroutine now sleeps in operation b
 				if res, err := a.Wait(ctx); err != nil || res.Seq != 1 {
 					return fmt.Errorf("result %+v, %w", res, err)
 				}
@@ -79,7 +79,7 @@ func TestStartBehindAnother(t *testing.T) {
 		ctx := within(t, 60*time.Second)
 		g := ws[0].Group
 		var eg errgroup.Group
-		eg.Go(func() error { _, err := g.Barrier(ctx); return err }) // its peer is late
+		eg.Go(func() error { _, err := g.Barrier(ctx); return err }) // this barrier waits, because the peer is late
 		awaitSleepingDriver(t, g)
 		const n = 20
 		var works []*Work
@@ -92,12 +92,12 @@ func TestStartBehindAnother(t *testing.T) {
 			begin := time.Now()
 			w, err := g.Start(&collectives.Call{Kind: collectives.AllReduce, DType: dtype.I64, Reduce: dtype.Sum, In: I64(xs[i]).Data, Out: I64(xs[i]).Data})
 			require.NoError(t, err)
-			require.Less(t, time.Since(begin), 5*time.Second) // a sixth of the deadline, on a machine that is busy
+			require.Less(t, time.Since(begin), 5*time.Second) // generous for a busy machine, but far below the operation's timeout
 			works = append(works, w)
 			require.EqualValues(t, i+2, w.op.Seq)
 			require.False(t, w.Done())
 		}
-		eg.Go(func() error { // a blocking one is issued too, and can be awaited in any order
+		eg.Go(func() error { // a blocking operation is issued at once too, and the operations can be awaited in any order
 			_, err := g.Barrier(ctx)
 			return err
 		})
@@ -187,8 +187,8 @@ func TestManyCallers(t *testing.T) {
 	})
 }
 
-// A goroutine waits for an operation that follows another goroutine's pair, which only that one can step. Then two goroutines have a
-// pair each.
+// A goroutine waits for an operation that follows another goroutine's pair, which only that other goroutine can step. In the second part,
+// two goroutines have one pair each.
 func TestPairBehindAnother(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Mode, cfg.Options.Pairs = Raise, true
@@ -231,7 +231,7 @@ func TestPairBehindAnother(t *testing.T) {
 					return err
 				}
 
-				if i == 0 && w.Rank() == 1 { // both goroutines of rank 0 wait
+				if i == 0 && w.Rank() == 1 { // delay rank 1, so that both goroutines of rank 0 have to wait
 					awaitSleepingDriver(t, ws[0].Group)
 					time.Sleep(20 * time.Millisecond)
 				}

@@ -18,7 +18,8 @@ import (
 //  3. A member that waits in the group after that asks for a view without the quitters, and reports them as lost. So does a
 //     quitter after departAfter, which covers members that never use the group again, and frames that were not delivered.
 
-// departAfter is long enough that ranks which all quit, one after the other, cause few view changes.
+// departAfter is how long a quitter waits before it asks for a view without itself. It is long enough that ranks which all quit, one after
+// the other, cause few view changes.
 const departAfter = 5 * time.Second
 
 // quitting follows the members that quit a group, and takes this rank through the steps above if it is one of them.
@@ -79,7 +80,7 @@ func (q *quitting) advance() bool {
 			if m.Slot != q.proc.rank {
 				f := device.Frame{}
 				f.Kind, f.Group, f.Version = wire.KindQuit, q.id, v.Epoch
-				_ = m.Send(&f) // see departAfter
+				_ = m.Send(&f) // if the frame is lost, the view change after departAfter has the same effect
 			}
 		}
 		q.quitters.Add(q.proc.rank)
@@ -130,8 +131,8 @@ func (q *quitting) staysAfter(c *fault.Cut, in *fault.Install) bool {
 // leaveAfterQuit is how long Leave waits for the other members of the groups that this rank has quit.
 const leaveAfterQuit = 3 * time.Second
 
-// awaitQuits delays a Leave until the others have quit those groups too, or have gone on without this rank. Ranks that finish
-// together then do not see each other as lost before they have closed their own buffers.
+// awaitQuits delays a Leave until the other members of the groups that this rank has quit have quit them too, or have gone on without it.
+// Ranks that finish together then do not see each other as lost before they have closed their own buffers.
 func (w *World) awaitQuits(ctx context.Context) {
 	waits := func(g *Group) bool {
 		return g.quitting.here.Load() && !g.quitting.departed.Load() && !g.comm.Failed()

@@ -163,9 +163,9 @@ func TestTwoLosses(t *testing.T) {
 		return e.Lost[0]
 	}
 	closeAndAwaitLoss(t, ws, 1)
-	require.Equal(t, 1, lost(ws[0])) // has found the first
+	require.Equal(t, 1, lost(ws[0])) // rank 0 has already seen the first loss
 	closeAndAwaitLoss(t, ws, 2)
-	require.Equal(t, 1, lost(ws[3])) // finds both
+	require.Equal(t, 1, lost(ws[3])) // rank 3 finds both losses at once
 	require.Equal(t, 2, lost(ws[3]))
 	require.Equal(t, 2, lost(ws[0]))
 	for r, err := range onAll([]*World{ws[0], nil, nil, ws[3]}, func(w *World) error { _, err := w.Barrier(ctx); return err }) {
@@ -181,7 +181,7 @@ func TestMessages(t *testing.T) {
 		ctx := within(t, 30*time.Second)
 		b := make([]byte, 3)
 		require.NoError(t, ws[0].Send(ctx, U8([]byte("old")), 2, 1))
-		require.Eventually(t, func() bool { // it has come
+		require.Eventually(t, func() bool { // wait until the message has arrived
 			return ws[2].messages.box.Usage(0).Messages == 1
 		}, 5*time.Second, time.Millisecond)
 		closeAndAwaitLoss(t, ws, 1)
@@ -189,7 +189,7 @@ func TestMessages(t *testing.T) {
 		require.ErrorAs(t, ws[2].Recv(ctx, U8(b), 0, 2), new(*RankLost), "the version is closed")
 		_, err := ws[0].Barrier(ctx)
 		require.ErrorAs(t, err, new(*RankLost))
-		require.NoError(t, ws[0].Send(ctx, U8([]byte("new")), 2, 1)) // comes before its receiver has resumed
+		require.NoError(t, ws[0].Send(ctx, U8([]byte("new")), 2, 1)) // this message arrives before its receiver has resumed
 		time.Sleep(20 * time.Millisecond)
 		_, err = ws[2].Barrier(ctx)
 		require.ErrorAs(t, err, new(*RankLost))
@@ -224,11 +224,11 @@ func TestMessages(t *testing.T) {
 	})
 }
 
-// Creates and closes more groups than fit into the host's control words or the process's memory, so both must be reused.
+// This test creates and closes more groups than fit into the host's control words or the process's memory, so both must be reused.
 func TestManyGroups(t *testing.T) {
 	t.Parallel()
 	links(t, func(t *testing.T, cfg Config) {
-		cfg.ArenaBytes = 6 << 20 // for 20 of them
+		cfg.ArenaBytes = 6 << 20 // room for about 20 groups
 		n := 100
 		if cfg.Links == "auto" {
 			n = 2200
@@ -256,7 +256,7 @@ func TestManyGroups(t *testing.T) {
 	})
 }
 
-// TestLarge moves more than the links hold at once.
+// TestLarge moves more data than the links can buffer.
 func TestLarge(t *testing.T) {
 	if testing.Short() {
 		t.Skip("short")

@@ -16,7 +16,7 @@ import (
 )
 
 func simulateRDMA(t *testing.T) *rdmatest.Adapter {
-	t.Setenv("SERRY_RDMA_QPS", "1") // a second connection is made only if work has to wait
+	t.Setenv("SERRY_RDMA_QPS", "1") // otherwise a second queue pair is set up whenever work has to wait
 	a := (&rdmatest.Network{Timeout: 20 * time.Millisecond}).NewAdapter(rdma.Port{Device: "sim0", Number: 1, Fabric: rdma.InfiniBand, Gbps: 400})
 	rdmatest.Install(t, &rails.Discover, a)
 	t.Cleanup(func() { require.Equal(t, rdmatest.Usage{Bytes: a.Usage().Bytes}, a.Usage()) })

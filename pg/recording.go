@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
-// This file describes the operations of a group to its telemetry.Group.
+// This file reports the operations of a group to its telemetry.Group, which feeds the metrics and the flight recorder.
 
 // briefPolls is the number of polls, a few microseconds, within which an operation counts as having ended at once.
 const briefPolls = 64

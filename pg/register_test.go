@@ -38,7 +38,7 @@ type naming struct {
 	ctx   context.Context
 	cfg   Config
 	ws    []*World
-	left  []atomic.Int64 // by rank; see limitedNameLink
+	left  []atomic.Int64 // by rank: the KindName frames that its links still accept (see limitedNameLink)
 	slots []int
 	opts  Options
 	calls sync.WaitGroup
@@ -89,7 +89,7 @@ func (x *naming) replace(r int) error {
 	return errors.Join(append(errs, <-joined)...)
 }
 
-// call starts Named on the ranks, and gives each the time to get as far as it can.
+// call starts Named on the given ranks, one after the other. It gives each the time to get as far as it can.
 func (x *naming) call(ranks ...int) {
 	for _, r := range ranks {
 		w, slots := x.ws[r], x.slots
@@ -98,7 +98,7 @@ func (x *naming) call(ranks ...int) {
 	}
 }
 
-// works checks that these ranks have one group, in one epoch.
+// works checks that the given ranks have created the same group, in the same epoch.
 func (x *naming) works(ranks ...int) {
 	x.t.Helper()
 	x.calls.Wait()
@@ -115,8 +115,8 @@ func (x *naming) works(ranks ...int) {
 	}
 }
 
-// TestNamedDeathAtEachStage: a member dies after each of its three offers, when it waits in the group, and after each answer that it
-// gives. Three epochs are proposed: its own, one while it lives, and one without it.
+// A member dies at each stage of Named: after each of its three offers, while it waits in the new group, and after each answer that it
+// gives. The members propose three different epochs: the dying member's, a later one that still has it, and one without it.
 func TestNamedDeathAtEachStage(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
@@ -147,7 +147,7 @@ func TestNamedDeathAtEachStage(t *testing.T) {
 	})
 }
 
-// TestNamedOvertaken: rank 0 overtakes rank 1 before the last register, which dies before rank 1 has seen it.
+// Rank 0 reaches the last register before rank 1 does. That register's process then dies before rank 1 has seen its contents.
 func TestNamedOvertaken(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
@@ -170,7 +170,7 @@ func TestNamedOvertaken(t *testing.T) {
 // A member that does not answer is evicted as late, and the members that wait for it are not.
 func TestNamedStopped(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
-		for answers := range int64(2) { // with one, rank 0 waits in the group for rank 2, which waits for an answer
+		for answers := range int64(2) { // with one answer, rank 0 gets into the group and waits for rank 2, which still waits for an answer
 			x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
 			x.opts.Timeout = 300 * time.Millisecond
 			x.left[1].Store(answers)
@@ -186,7 +186,7 @@ func TestNamedStopped(t *testing.T) {
 	})
 }
 
-// The wait also ends if no rank can be blamed.
+// Named's wait for an answer ends even if no rank can be evicted as late.
 func TestNamedUnheard(t *testing.T) {
 	x := newNaming(t, Config{ArenaBytes: 32 << 20, HeartbeatLimit: 400 * time.Millisecond, Options: Options{SlotBytes: 64 << 10}}, 2, Raise, 0, 1)
 	x.opts.Timeout = 100 * time.Millisecond

@@ -71,7 +71,7 @@ func TestExtraRanks(t *testing.T) {
 				require.Contains(t, err.Error(), "capacity")
 				require.Contains(t, err.Error(), "refused")
 			}
-			// One dies, which frees its rank.
+			// Kill one of the added ranks, which frees it for another joiner.
 			ps[3].Signal(syscall.SIGKILL)
 			activeAs(t, ps[0], 10*time.Second, 0, 1, 2)
 			p := loopArgs{Rank: -1, Dir: dir, Links: l, Rejoin: true}.start(t)
@@ -82,7 +82,7 @@ func TestExtraRanks(t *testing.T) {
 	}
 }
 
-// TestTwoJoinersAtOnce kills two of four and starts both again at once, several times.
+// TestTwoJoinersAtOnce kills two of four ranks and restarts both at once, several times.
 func TestTwoJoinersAtOnce(t *testing.T) {
 	t.Parallel()
 	for _, l := range []string{"auto", "tcp"} {
@@ -165,7 +165,7 @@ func TestJoinOverTwoHosts(t *testing.T) {
 	}
 	ps[1].Signal(syscall.SIGKILL)
 	activeAs(t, ps[0], 10*time.Second, 0, 2, 3)
-	p := start(1, 0, true) // comes back on another host
+	p := start(1, 0, true) // rank 1 comes back on another host
 	_, err := p.Line("epoch ", 20*time.Second)
 	require.NoError(t, err)
 	for _, p := range ps {
@@ -202,7 +202,7 @@ func TestDeadMembersDoNotDelayJoiner(t *testing.T) {
 		m, err := mesh.Open(t.Context(), mesh.Config{World: ws[0].proc.identity.World, Key: ws[0].proc.identity.Key[:], Arena: 1 << 20})
 		require.NoError(t, err)
 		defer m.Close()
-		peers = append(peers, ws[0].proc.identity.Invite(m.Addr())) // it is never started, and does not answer
+		peers = append(peers, ws[0].proc.identity.Invite(m.Addr())) // this mesh is never started, so it does not answer
 	}
 	rejoined(t, within(t, 6*bootstrap.LinkTime), append(ws, nil), 1, Config{Peers: peers})
 }
@@ -226,7 +226,7 @@ func TestFormerMemberComesBack(t *testing.T) {
 					return p.Nonce()
 				}
 			}
-			if before != (mesh.Nonce{}) { // it may not have listened yet
+			if before != (mesh.Nonce{}) { // the joiner may not have opened its mesh yet
 				w.proc.agent.SendTo(before, fault.Refused{Reason: fault.WasMember + "until epoch 1"})
 			}
 			time.Sleep(time.Millisecond)

@@ -41,7 +41,8 @@ func checkRDMA(ms []fault.Member) error {
 		forces.Name, lacks.Name, lacks.Hostname)
 }
 
-// inlineBytes returns collectives.Config.InlineBytes and PushBytes. Only simulations and fault injection lower it.
+// inlineBytes returns the value for collectives.Config.InlineBytes and PushBytes. It is 0, the default, except in simulations and under
+// fault injection.
 func (p *process) inlineBytes() int {
 	if g, ok := p.ground.(interface{ InlineBytes() int }); ok {
 		return g.InlineBytes()
@@ -65,8 +66,8 @@ func (w *Work) bulk() bool {
 	return w.op.Bulk()
 }
 
-// abortIfStalled fails the group if an overdue operation cannot read its data. It waits long enough for a peer that has stopped or
-// died to be evicted first.
+// abortIfStalled fails the group if an overdue operation cannot read its data from a peer. It first waits long enough for a paused or dead
+// peer to be evicted, which would end the stall.
 func (g *groupCore) abortIfStalled(timeout time.Duration) {
 	if err := g.comm.Stalled(2*timeout + stallHeartbeats*g.proc.cfg.HeartbeatLimit + stallGrace); err != nil {
 		g.abort(err.Error())

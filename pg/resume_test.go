@@ -41,7 +41,7 @@ func TestResumeLeavesALaterLoss(t *testing.T) {
 			ws := worlds(t, 4, Config{Options: Options{Mode: Raise, ManualResume: name == "manual"}})
 			ctx := within(t, time.Minute)
 			groups := []*Group{ws[0].Group, ws[1].Group, nil, nil}
-			if name == "subgroup" { // the handler also resumes a group in which nothing has failed
+			if name == "subgroup" { // the program's handler also resumes a group in which nothing has failed
 				all(t, ws, func(w *World) (err error) {
 					groups[w.Rank()], err = w.Sub(ctx, []int{0, 1, 2, 3}, Options{Mode: Raise})
 					return err

@@ -39,7 +39,7 @@ func endProgram(args []string, out io.Writer) error {
 	if _, err := w.Barrier(ctx); err != nil {
 		return fmt.Errorf("barrier: %w", err)
 	}
-	if size == 3 { // one after the other
+	if size == 3 { // the ranks exit one after the other
 		time.Sleep(time.Duration(rank) * 3 * time.Millisecond)
 	}
 	begin := time.Now()
@@ -108,7 +108,7 @@ func TestLeaveAfterASend(t *testing.T) {
 					b := make([]byte, 3*Window)
 					all(t, ws, func(w *World) error {
 						switch w.Rank() {
-						case 0: // leads the view change, and learns of the end before rank 1 has all data
+						case 0: // rank 0 leads the view change, and learns that the sender has left before rank 1 has all its data
 							return nil
 						case 2:
 							b := make([]byte, len(b))

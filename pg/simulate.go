@@ -24,9 +24,9 @@ type Seat struct {
 func Simulate(cfg Config, ground Ground, words []byte, world [16]byte) (*Seat, error) {
 	cfg.Size, cfg.Operations = max(cfg.Size, 1), -1 // the simulation observes from outside, without a flight recorder
 	cfg.ArenaBytes = cmp.Or(cfg.ArenaBytes, minArena)
-	cfg.NoSpread = true    // it has no cores
-	_ = cfg.setDefaults()  // its error is about the rendezvous, which a simulation does not use
-	w := newWorld(cfg, 16) // the simulation reads the events at every step
+	cfg.NoSpread = true    // a simulated process has no cores to move between
+	_ = cfg.setDefaults()  // setDefaults fails only for lack of a rendezvous, which a simulation does not use
+	w := newWorld(cfg, 16) // a small buffer suffices, because the simulation reads the events at every step
 	w.proc.ground, w.words, w.proc.identity.World = ground, words, world
 	w.proc.identity.Capacity = cfg.Capacity
 	var err error

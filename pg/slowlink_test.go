@@ -22,7 +22,7 @@ type slowHandshakeStore struct {
 	mu sync.Mutex
 	by map[string]string
 
-	pass func(to, from net.Conn) // relays one direction
+	pass func(to, from net.Conn) // relays the data of one direction
 }
 
 var tcpAddress = regexp.MustCompile(`127\.0\.0\.1:\d{5}`)
@@ -86,7 +86,7 @@ func TestSlowHandshake(t *testing.T) {
 	for r := range ws {
 		eg.Go(func() (err error) {
 			cfg := Config{Rank: r, Size: 2, Store: mem, Links: "tcp"}
-			if r == 1 { // this rank dials
+			if r == 1 { // rank 1 is the one that dials
 				cfg.Store = &slowHandshakeStore{Store: mem, t: t, by: map[string]string{}, pass: slowly}
 			}
 			ws[r], err = Join(ctx, cfg)
@@ -122,7 +122,7 @@ func TestAReceiverOnAFullLinkIsNotLate(t *testing.T) {
 	for r := range ws {
 		eg.Go(func() (err error) {
 			cfg := Config{Rank: r, Size: 2, Store: mem, Links: "tcp", HeartbeatLimit: 4 * time.Second, Options: Options{Timeout: 100 * time.Millisecond}}
-			if r == 1 { // this rank dials
+			if r == 1 { // rank 1 is the one that dials
 				cfg.Store = &slowHandshakeStore{Store: mem, t: t, by: map[string]string{}, pass: throttled}
 			}
 			ws[r], err = Join(ctx, cfg)

@@ -54,7 +54,8 @@ func speedProgram(args []string, out io.Writer) error {
 	return w.Leave(ctx)
 }
 
-// BenchmarkAllReduce runs the ranks as processes; ns/op is the median of the slowest rank, p99 and mean are beside it.
+// BenchmarkAllReduce runs the ranks as processes. ns/op is the median of the slowest rank, and the 99th percentile and the mean are
+// reported too.
 func BenchmarkAllReduce(b *testing.B) {
 	for _, l := range []string{"auto", "tcp"} {
 		for _, n := range []int{2, 4} {
@@ -84,8 +85,8 @@ func BenchmarkAllReduce(b *testing.B) {
 	}
 }
 
-// sharesProgram times operations on the same input, one after the other in each step, and prints the median of each in
-// nanoseconds: all_reduce, reduce_scatter, reduce.
+// sharesProgram times all_reduce, reduce_scatter and reduce on the same input, one after the other in each step. It prints the median of
+// each, in nanoseconds.
 func sharesProgram(args []string, out io.Writer) error {
 	var a loopArgs
 	if err := json.Unmarshal([]byte(args[0]), &a); err != nil {
@@ -117,7 +118,7 @@ func sharesProgram(args []string, out io.Writer) error {
 			if _, err := f(); err != nil {
 				return err
 			}
-			if _, err := w.Barrier(ctx); err != nil { // a rank may have nothing to receive, and return early
+			if _, err := w.Barrier(ctx); err != nil { // without the barrier, a rank that has nothing to receive would start the next operation early
 				return err
 			}
 			took[i] = append(took[i], time.Since(begin))

@@ -16,7 +16,7 @@ func TestStartWaitsForProgressLock(t *testing.T) {
 	ctx := within(t, 30*time.Second)
 	g := ws[0].Group
 	call := &collectives.Call{Kind: collectives.Barrier}
-	require.True(t, g.driver.lock.tryLock()) // a call that does not end
+	require.True(t, g.driver.lock.tryLock()) // imitate a call that never releases the lock
 	begin := time.Now()
 	_, err := g.Start(call)
 	require.ErrorIs(t, err, context.DeadlineExceeded)
@@ -25,7 +25,7 @@ func TestStartWaitsForProgressLock(t *testing.T) {
 	require.Zero(t, g.driver.pipe.queue.lastSeq())
 
 	started := make(chan error, 1)
-	go func() { // the lock becomes free
+	go func() { // this Start waits, and succeeds once the lock is released
 		w, err := g.Start(call)
 		if err == nil {
 			_, err = w.Wait(ctx)

@@ -6,14 +6,14 @@ import (
 )
 
 const (
-	spinSteps       = 50                    // a few microseconds: about the cost of yielding the core and getting it back
-	holdFor         = 20 * time.Microsecond // long enough for the ranks of another core to run a few times
+	spinSteps       = 50                    // how often the driver spins before it yields; that takes a few microseconds, about as long as a yield
+	holdFor         = 20 * time.Microsecond // how long a rank keeps its core while all other ranks on it wait in the same operation
 	yieldFor        = 200 * time.Microsecond
 	sleepAtMost     = 100 * time.Millisecond
 	overdueInterval = 200 * time.Millisecond
 	abortPoll       = 200 * time.Microsecond
 
-	// longOperation is the number of steps after which a rank that never had to wait counts as held in its operation.
+	// longOperation is the number of steps after which a rank publishes that it is in its operation, even if it never had to wait.
 	longOperation = 8
 )
 
@@ -22,7 +22,7 @@ func (d *driver) drive(ctx context.Context, w *Work) error {
 	return d.stepAndRelock(ctx, func() bool { return d.pipe.advance() }, func() bool { return w.done.Load() }, w)
 }
 
-// stepAndRelock is stepUntil for a caller that needs the progress lock afterwards in any case.
+// stepAndRelock is like stepUntil, but always returns with the progress lock.
 func (d *driver) stepAndRelock(ctx context.Context, step, done func() bool, w *Work) error {
 	held, err := d.stepUntil(ctx, step, done, w)
 	if !held {
@@ -37,9 +37,8 @@ func (d *driver) stepAndRelock(ctx context.Context, step, done func() bool, w *W
 //
 // It hands the lock to other callers that need it. If w or ctx ends meanwhile, it returns without the lock, and held is false.
 //
-// A rank does not yield while all ranks on its core wait in the same operation. Together with reading the core number only every 16th
-// operation, that takes a 4-rank barrier on 2 cores from 6.3 to 4.3 µs. Small data in the header's page, caching peers' progress and
-// recording waits later each gained 3% or less.
+// A rank does not yield while all other ranks on its core wait in the same operation, since they have nothing to do either. That shortens a
+// barrier of 4 ranks on 2 cores by about a third.
 func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work) (held bool, err error) {
 	var since, first, turn time.Duration // first is when the wait began; since restarts after each handover
 	for n, moves := 0, 0; ; n++ {
@@ -99,7 +98,7 @@ func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work)
 		}
 		d.waiting.reportOverdue(now, w)
 		if now-since < holdFor && !d.proc.canSpin() && w.pair == nil && d.comm.LastOfCore(&w.op) {
-			continue // after a yield, the core would be in mid-switch when the last rank arrives
+			continue // keep the core: after a yield, it might be in the middle of a context switch when the last rank arrives
 		}
 		if now-since < yieldFor && !w.bulk() {
 			if d.proc.mesh == nil || !d.proc.mesh.PollRDMA() {

@@ -27,7 +27,7 @@ type groupOrigin struct {
 	createdAt uint64 // see groupDirectory
 	use       uint64 // Group.nameUse
 	epoch     uint64 // the epoch in which the creating operation completed
-	since     uint64 // the local epoch before this process took part; no member can have created the group earlier
+	since     uint64 // this process's epoch just before it took part in the creation; no member can have created the group in an earlier one
 }
 
 // Sub creates a subgroup of the given world ranks, which must be distinct ranks of g, in any order. nil means all of g's. Sub is an
@@ -113,7 +113,8 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 	p = g.driver.propose(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: parts})
 	b = groupOrigin{id: g.childID(p.seq, p.epoch), epoch: p.epoch, since: p.since}
 	if p.err != nil {
-		if p.alone && slices.Contains(ranks, g.proc.rank) && g.id != worldID { // giving up in the world's group evicts this rank instead
+		// in the world's group, giving up evicts this rank, so the new group need not be failed
+		if p.alone && slices.Contains(ranks, g.proc.rank) && g.id != worldID {
 			g.w.router.abandon(b, ranks, p.err)
 		}
 		return b, p, p.err
@@ -155,16 +156,16 @@ func (g *groupCore) childID(seq, epoch uint64) uint64 {
 
 // subResult is the outcome of the operation that creates a subgroup.
 type subResult struct {
-	seq, epoch uint64 // 0: it was not issued
+	seq, epoch uint64 // the operation's sequence number and epoch; both are 0 if it was not issued
 	since      uint64
 	active     Set
 	ver        *collectives.Version
-	timeout    time.Duration // the largest among the members of the new group
+	timeout    time.Duration // the largest timeout among the members of the new group
 	err        error
-	alone      bool // err is local: the operation may have succeeded on the other ranks
+	alone      bool // err occurred only in this process, so the operation may have succeeded on the other ranks
 }
 
-// propose is doSplit for the operation that creates a subgroup.
+// propose is like run, for the operation that creates a subgroup. It also returns what the new group's identity depends on.
 func (d *driver) propose(ctx context.Context, call *collectives.Call) (p subResult) {
 	p.err = d.enter(ctx)
 	if p.err != nil {
@@ -209,7 +210,7 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 	for _, m := range ms {
 		fg.Active.Add(m.Slot)
 	}
-	w.arena.Prepare(opts.shape(len(ranks))) // too slow for the event loop
+	w.arena.Prepare(opts.shape(len(ranks))) // committing memory is too slow for the event loop, so do it here
 	var n *Group
 	var err error
 	var state atomic.Int32 // 1: the loop has created the group; 2: the caller has given up
@@ -298,7 +299,7 @@ func (w *World) makeGroup(id uint64, ranks []int, opts Options, epoch uint64, ms
 	return n, err
 }
 
-// closeWait is how long Close waits for the members on other hosts to complete it too.
+// closeWait is how long Close waits for the members on other hosts to complete its barrier too.
 const closeWait = 50 * time.Millisecond
 
 // Close closes a subgroup. It is the group's last operation, and all members must call it. The memory is freed once all of them have
@@ -314,14 +315,14 @@ func (g *Group) Close(ctx context.Context) error {
 		return err // this rank is leaving, and the others keep the group
 	}
 	_, err := g.Barrier(ctx)
-	for lost := (*RankLost)(nil); errors.As(err, &lost); { // all survivors get the same loss, and try again
+	for lost := (*RankLost)(nil); errors.As(err, &lost); { // all survivors get the same loss, so all of them repeat the barrier
 		_, _, err = g.Resume(ctx)
 		if err == nil {
 			_, err = g.Barrier(ctx)
 		}
 	}
 	g.stop()
-	if err != nil { // peers must not wait for this rank, or read its memory after it is freed
+	if err != nil { // fail the group, so that peers neither wait for this rank nor read its memory after it is freed
 		g.proc.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.proc.rank, errs.Bare(err))})
 	}
 	g.closedByAll.Store(err == nil)
@@ -330,7 +331,7 @@ func (g *Group) Close(ctx context.Context) error {
 		g.comm.Tell()
 		g.w.keeper.tidyTimer.set(g.proc.ground.Now())
 	})
-	if err == nil && g.comm.Remote() { // so that the next new group can reuse the memory
+	if err == nil && g.comm.Remote() { // wait briefly for the remote members, so that the next new group can reuse the memory
 		for end := g.proc.ground.Now() + closeWait; !g.comm.Finished() && ctx.Err() == nil && g.proc.ground.Now() < end; {
 			g.proc.ground.Await(ctx, 200*time.Microsecond)
 		}

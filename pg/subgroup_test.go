@@ -35,7 +35,7 @@ func TestSubGivenUp(t *testing.T) {
 					}
 					return err
 				})
-				_ = ws[3].Close() // so that the epoch is not the first
+				_ = ws[3].Close() // lose a rank, so that the epoch is not the first
 				ws = ws[:3]
 				all(t, ws, func(w *World) error {
 					for {
@@ -68,7 +68,7 @@ func TestSubGivenUp(t *testing.T) {
 				}
 				require.Less(t, time.Since(begin), 5*time.Second)
 				for _, err := range onAll(ws[1:], func(w *World) error { _, err := ps[w.Rank()].Barrier(ctx); return err }) {
-					require.ErrorIs(t, err, ErrFailed) // as after any cancelled operation
+					require.ErrorIs(t, err, ErrFailed) // the parent group has failed, as after any cancelled operation
 				}
 				for _, err := range onAll(ws[1:], func(w *World) error { return gs[w.Rank()].Close(ctx) }) {
 					require.ErrorIs(t, err, ErrFailed)
@@ -140,7 +140,7 @@ func TestChildIDs(t *testing.T) {
 		r := &groupCore{proc: &w.proc, id: parent, opts: Options{Mode: Raise}}
 		for seq := range uint64(300) {
 			put(c.childID(seq+1, 7))
-			require.Equal(t, c.childID(seq+1, 7), c.childID(seq+1, 8)) // redone
+			require.Equal(t, c.childID(seq+1, 7), c.childID(seq+1, 8)) // an operation that is repeated in a later epoch gives the same ID
 			for epoch := range uint64(30) {
 				put(r.childID(seq+1, epoch+1))
 			}
@@ -173,7 +173,7 @@ func TestSubTooSlow(t *testing.T) {
 		}
 	}
 	all(t, ws, func(w *World) error { _, err := w.Sub(ctx, []int{0, 1}, o); return err })
-	views(keptViews + 6) // earlier view changes do not matter to the group
+	views(keptViews + 6) // view changes from before the group's creation do not matter
 
 	gs := make([]*Group, 4)
 	var b groupOrigin
@@ -202,7 +202,7 @@ func TestSubTooSlow(t *testing.T) {
 	require.Less(t, time.Since(begin), 5*time.Second)
 
 	ws = []*World{ws[0], ws[1], ws[3]}
-	all(t, ws, func(w *World) error { // other groups can still be created, in an old epoch
+	all(t, ws, func(w *World) error { // other groups can still be created, even if their creating operation is from an old epoch
 		g, err := w.Sub(ctx, []int{0, 1, 3}, o)
 		if err == nil {
 			_, err = g.Barrier(ctx)
@@ -233,7 +233,7 @@ func TestSubOptions(t *testing.T) {
 			require.ErrorContains(t, err, "new group: "+c.want)
 		}
 	}
-	// The largest valid size, which does not fit.
+	// These are the largest valid sizes, which do not fit in memory.
 	for _, opts := range []Options{{SlotBytes: maxSlotBytes, Depth: maxDepth / 2, Pairs: true}, {SlotBytes: 4096, Depth: maxDepth}} {
 		for _, err := range onAll(ws, func(w *World) error { _, err := w.Sub(ctx, nil, opts); return err }) {
 			require.ErrorContains(t, err, "no room for a group")

@@ -84,7 +84,7 @@ func commandedProgram(args []string, out io.Writer) error {
 		}
 		if err != nil {
 			fmt.Fprintf(out, "error %v\n", err)
-			os.Exit(3) // as programs do
+			os.Exit(3) // exit on an error, as a real program does
 		}
 		fmt.Fprintf(out, "did %s\n", sc.Text())
 	}
@@ -111,7 +111,8 @@ func get(t *testing.T, url string) io.ReadCloser {
 	return res.Body
 }
 
-// scraped is one scrape: the value of each series, named as Prometheus writes it (a histogram's is its count).
+// scraped holds the result of one scrape: the value of each series, by the name that Prometheus writes. For a histogram, the value is its
+// count.
 func scraped(t *testing.T, p *harness.Proc) map[string]float64 {
 	t.Helper()
 	url, err := p.Line("metrics ", time.Minute)
@@ -161,7 +162,7 @@ func TestScrape(t *testing.T) {
 			"evictions_total ": 0, "detections_total robust_futex": 0, "rejoins_total ": 0,
 		})
 	}
-	require.NoError(t, ps[0].Tell("reduce 1")) // waits for the others
+	require.NoError(t, ps[0].Tell("reduce 1")) // rank 0 now waits for the others
 	require.Eventually(t, func() bool { return scraped(t, ps[0])["operations_in_flight "] == 1 }, 20*time.Second, 10*time.Millisecond)
 	do(t, "reduce 1", ps[1], ps[2])
 	_, err := ps[0].Line("did reduce 1", time.Minute)
@@ -183,7 +184,8 @@ func TestScrape(t *testing.T) {
 		}
 		require.Equal(t, 1.0, sum, "%v", seen)
 	}
-	require.GreaterOrEqual(t, seen["robust_futex"]+seen["pidfd"]+seen["eof"], 1.0, "%v", seen) // the kernel told one of them
+	// at least one survivor learned of the death from the kernel
+	require.GreaterOrEqual(t, seen["robust_futex"]+seen["pidfd"]+seen["eof"], 1.0, "%v", seen)
 
 	ps[2] = toldArgs{Rank: 2, Size: 3, Dir: dir, Rejoin: true}.start(t)
 	do(t, "admit", ps[:2]...)
@@ -217,7 +219,7 @@ func TestDumpNamesTheLateRank(t *testing.T) {
 	do(t, "reduce 20", ps...)
 	do(t, "reduce 3", ps[0], ps[2])
 	has(t, scraped(t, ps[0]), map[string]float64{"epoch ": 2, "detections_total deadline": 1, "evictions_total ": 1})
-	// If rank 1 began its operation before it heard of its eviction, its dump would show that it took part.
+	// Wait until rank 1 has learned of its eviction. If it began its operation earlier, its dump would show that it took part.
 	require.Eventually(t, func() bool {
 		res, err := http.Get(must(ps[1].Line("metrics ", time.Minute)) + "/healthz")
 		return err == nil && res.Body.Close() == nil && res.StatusCode == http.StatusServiceUnavailable
@@ -236,7 +238,7 @@ func TestDumpNamesTheLateRank(t *testing.T) {
 	at := filepath.Join(dumps, events[0].Name())
 	require.FileExists(t, filepath.Join(at, "serry_trace_rank_1")) // the dump was complete when the rank exited with the error
 	for _, r := range []int{0, 2} {
-		require.Eventually(t, func() bool { // survivors write in the background, and this file last
+		require.Eventually(t, func() bool { // survivors write their dumps in the background, and this file last
 			_, err := os.Stat(filepath.Join(at, fmt.Sprintf("serry_trace_rank_%d", r)))
 			return err == nil
 		}, time.Minute, 10*time.Millisecond, "rank %d wrote no dump", r)
@@ -247,7 +249,7 @@ func TestDumpNamesTheLateRank(t *testing.T) {
 		require.NoError(t, f.Close())
 		last := es[len(es)-1]
 		require.Equal(t, []any{uint64(21), "started", uint64(1)}, []any{last.Seq, last.State, last.Epoch})
-		require.Contains(t, last.WaitedFor, 1) // perhaps also one that has gone on a moment earlier
+		require.Contains(t, last.WaitedFor, 1) // the list may also have a rank that arrived a moment later
 	}
 
 	python := ""
@@ -314,7 +316,7 @@ func TestGatherer(t *testing.T) {
 	require.NoError(t, err)
 	_, err = work.Wait(ctx)
 	require.NoError(t, err)
-	fs, err := prometheus.Gatherers{prometheus.DefaultGatherer, w.Metrics()}.Gather() // no name is there twice
+	fs, err := prometheus.Gatherers{prometheus.DefaultGatherer, w.Metrics()}.Gather() // no metric's name collides with one of the default registry
 	require.NoError(t, err)
 	got := map[string]float64{}
 	for _, f := range fs {

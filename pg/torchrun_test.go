@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
 
-// A process that is restarted alone inside a torchrun worker must not take the running world for that of an earlier round.
+// A process that is restarted alone inside a torchrun worker must not mistake the running world for one of an earlier round.
 func TestRunningWorldBelongsToCurrentRound(t *testing.T) {
 	ws, store := worldsOf(t, Config{Name: t.Name()}, Config{Name: t.Name()})
 	t.Setenv("TORCHELASTIC_RESTART_COUNT", "0")

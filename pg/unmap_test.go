@@ -16,12 +16,12 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// mappingOf returns a weak pointer to the object that keeps the memory of a founding rank mapped in w.
+// mappingOf returns a weak pointer to the object that keeps a founding rank's shared memory mapped in w.
 func mappingOf(w *World, rank int) weak.Pointer[mesh.Peer] {
 	return weak.Make(w.peers.get(fault.ID{Slot: rank, Inc: 1}).(*mesh.Peer))
 }
 
-// TestIdleGroupKeepsNoLostRank: whatever a group did last, it does not keep a lost rank's memory mapped while it is idle.
+// Whatever a group did last, it does not keep a lost rank's memory mapped while it is idle.
 func TestIdleGroupKeepsNoLostRank(t *testing.T) {
 	const victim = 2
 	type use func(ctx context.Context, g *Group) (held any, err error)
@@ -88,8 +88,8 @@ func TestIdleGroupKeepsNoLostRank(t *testing.T) {
 	}
 }
 
-// TestLostRankIsUnmappedAfterLateRelease: a program that allocates nothing gets the memory back even if it was still in use at the
-// first collection.
+// A lost rank's memory is unmapped even if it was still in use at the first garbage collection, and the program allocates nothing
+// afterwards.
 func TestLostRankIsUnmappedAfterLateRelease(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
 	ws := worlds(t, 2, Config{ArenaBytes: 16 << 20})

@@ -2,16 +2,16 @@ package pg
 
 import "time"
 
-// waitMeter measures how long a group is held up, and by which ranks, for the metrics and `serry status`. It looks for the missing
-// ranks only before the driver sleeps, so an operation that ends while its caller spins costs nothing, and one that ends while its caller
-// yields counts for no particular rank. It belongs to the driver.
+// waitMeter measures how long a group is held up, and by which ranks, for the metrics and `serry status`. It finds out which ranks are
+// missing only just before the driver sleeps. An operation that ends while its caller spins therefore costs nothing. If it ends while the
+// caller yields, the wait is counted, but for no particular rank. It belongs to the driver.
 type waitMeter struct {
-	from    time.Duration // the time before it is counted; 0: the group is not waiting
+	from    time.Duration // the time up to which the wait has been counted; 0: the group is not waiting
 	missing Set           // the ranks that were missing at the last sample
-	sampled bool          // nothing has moved since
+	sampled bool          // missing is still current, because no operation has advanced since that sample
 }
 
-// meterUntil counts the wait up to a time.
+// meterUntil counts the wait from meter.from up to now.
 func (r *waitReporter) meterUntil(now time.Duration) {
 	if m := &r.meter; m.from != 0 && now > m.from {
 		r.proc.obs.card.Waited(m.from, now, &m.missing)
@@ -19,7 +19,7 @@ func (r *waitReporter) meterUntil(now time.Duration) {
 	}
 }
 
-// meterSample notes which ranks the group is waiting for. Nothing has moved since the given time.
+// meterSample records which ranks the group is waiting for. since is the time of the last progress.
 func (r *waitReporter) meterSample(missing Set, since, now time.Duration) {
 	m := &r.meter
 	if r.queue.awaitsStream() { // this rank is the one that has not arrived
@@ -37,7 +37,8 @@ func (r *waitReporter) meterSample(missing Set, since, now time.Duration) {
 	m.missing, m.sampled = missing, true
 }
 
-// meterMoved ends the wait for the sampled ranks. A caller that is still in its operation goes on counting, for no particular rank.
+// meterMoved is called when an operation has advanced, and ends the wait for the sampled ranks. If the caller is still in its operation,
+// the time keeps being counted, for no particular rank.
 func (r *waitReporter) meterMoved() {
 	m := &r.meter
 	r.meterUntil(r.proc.ground.Now())
@@ -47,8 +48,8 @@ func (r *waitReporter) meterMoved() {
 	}
 }
 
-// meterBackground measures the waits of the progress goroutine, after each of its steps. A program that waits for callbacks, as torch's DDP does,
-// leaves all waiting to it.
+// meterBackground measures the waits of the progress goroutine, after each of its steps. That goroutine does all the waiting for a program
+// that uses callbacks, as torch's DDP does.
 func (r *waitReporter) meterBackground(moved bool) {
 	if !moved && !r.queue.empty() && r.queue.head().async && r.proc.obs.card.On() {
 		o, now := &r.queue.head().op, r.proc.ground.Now()

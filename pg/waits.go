@@ -10,7 +10,8 @@ import (
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
-// waitLog sums up the waits of a process's callers for other ranks. Peers use it to tell a late rank from one that is held up.
+// waitLog sums up the waits of a process's callers for other ranks. The membership protocol uses it to tell a late rank from one that other
+// ranks are holding up.
 type waitLog struct {
 	begun atomic.Uint64 // numbers the waits
 	total atomic.Int64  // nanoseconds spent in waits that have ended
@@ -30,7 +31,7 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 		out.Arrived = w.boundaries.count()
 	} else if g := w.groups.get(group); g != nil {
 		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
-		out.Held = out.Held || g.quitting.here.Load() // it will depart
+		out.Held = out.Held || g.quitting.here.Load() // a rank that has quit the group is not late: a view change will take it out
 		out.Concurrent = number != 0 && g.usedAfter.Load() >= number
 	}
 	return out
@@ -47,13 +48,13 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 	if out.Group != 0 {
 		return number
 	}
-	if o := w.registers.waiting(); o != nil { // in Named
+	if o := w.registers.waiting(); o != nil { // the caller waits in Named
 		x := o.wait()
 		out.Group, out.Seq, out.Missing = x.Group, x.Seq, x.Missing
 		return 0
 	}
 	for _, g := range groups {
-		if x, ok := g.messages.box.Waiting(); ok { // in Send or Recv
+		if x, ok := g.messages.box.Waiting(); ok { // the caller waits in Send or Recv
 			out.Group, out.Seq = g.id, x.Seq
 			if x.Rank != p2p.Anybody {
 				out.Missing.Add(g.worldRanks[x.Rank])
@@ -64,7 +65,8 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 	return 0
 }
 
-// boundaryOverdue asks the other members why they have not reached Boundary n. With n = 0 only those that do not answer are late.
+// boundaryOverdue tells the protocol that this caller has waited too long in Boundary n, so that it asks the other members why they have
+// not reached it. If n is 0, no Boundary has been chosen yet, and only members that do not answer count as late.
 func (w *World) boundaryOverdue(n uint64) {
 	w.proc.agent.Do(func() {
 		if w.gate.isHolding() {

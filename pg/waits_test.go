@@ -110,7 +110,8 @@ func TestARankThatStaysAwayFromBoundaryIsLate(t *testing.T) {
 	require.ErrorContains(t, err, "Boundary")
 }
 
-// Rank 1 is late in one group, while second threads of both ranks work in another, where rank 1 waits for rank 0.
+// Rank 1 is late in one group. Meanwhile, a second thread of each rank works in another group, where rank 1 waits for rank 0. That looks
+// like a cycle, but must not be reported as a deadlock.
 func TestThreadsAreNoDeadlock(t *testing.T) {
 	t.Parallel()
 	ws, ctx := worlds(t, 2, Config{}), within(t, time.Minute)

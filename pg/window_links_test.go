@@ -59,7 +59,7 @@ func TestWindowOverFullLinks(t *testing.T) {
 			require.Equal(t, byte(i), b[size-1])
 		}
 		require.NoError(t, <-sent)
-		require.NoError(t, ws[0].Send(ctx, U8(make([]byte, Window)), 1, 3)) // needs all the credit
+		require.NoError(t, ws[0].Send(ctx, U8(make([]byte, Window)), 1, 3)) // this send succeeds only if all credit has been returned
 		require.NoError(t, ws[1].Recv(ctx, U8(make([]byte, Window)), 0, 3))
 	})
 }
@@ -124,7 +124,7 @@ func TestCancelInTheMiddle(t *testing.T) {
 	cut.Store(false)
 	ctx := within(t, 20*time.Second)
 	require.NoError(t, ws[0].Send(ctx, U8([]byte{1}), 1, 1))
-	require.Eventually(t, func() bool { // a receive would take the partial message until the cancellation arrives
+	require.Eventually(t, func() bool { // wait for the cancellation to arrive, since a receive would match the partial message until then
 		return !ws[1].messages.box.Usage(0).Arriving
 	}, 10*time.Second, time.Millisecond)
 	require.NoError(t, ws[1].Recv(ctx, U8([]byte{0}), 0, 1))

@@ -22,7 +22,7 @@ func holds(t testing.TB, g *Group, rank int) (n uint64) {
 	return booked(g, rank)
 }
 
-// booked is like holds, but reads only the counters. Polling holds would starve the receiver of its lock.
+// booked is like holds, but reads only the counters. Polling with holds would keep the mailbox's lock from the receiver.
 func booked(g *Group, rank int) uint64 {
 	return g.messages.box.Usage(rank).Held
 }
@@ -46,7 +46,7 @@ func TestWindow(t *testing.T) {
 		ctx := within(t, 4*time.Minute)
 		for _, size := range []int{0, 1000, 1<<20 - 7, 3 << 20} {
 			n := 3 * Window / (size + p2p.MessageCost)
-			n = min(n, 70_000) // more than a window of empty ones
+			n = min(n, 70_000) // even empty messages fill the window with this many
 			sent := make(chan error, 1)
 			go func() {
 				b := make([]byte, size)
@@ -84,8 +84,8 @@ func TestWindow(t *testing.T) {
 	})
 }
 
-// A message larger than Window is sent when nothing else is buffered, even if the receiver has not announced that. Both sides may send
-// one before they receive.
+// A message larger than Window is sent when the receiver has nothing else buffered, even if it has not reported its credit yet. Both sides
+// may send such a message before they receive.
 func TestLargerThanWindow(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 2, cfg)
@@ -116,7 +116,7 @@ func TestLargerThanWindow(t *testing.T) {
 	})
 }
 
-// fill sends until nothing more fits.
+// fill sends messages until the window is full.
 func fill(t testing.TB, ctx context.Context, g *Group, to int) {
 	for range 4 {
 		require.NoError(t, g.Send(ctx, U8(make([]byte, Window/4-p2p.MessageCost)), to, 1))
@@ -170,7 +170,7 @@ func TestBlockedSendEnds(t *testing.T) {
 			require.ErrorAs(t, err, &lost)
 		}
 
-		// The group is aborted, the world is left.
+		// Finally the group is aborted, and then the rank leaves the world.
 		gs := make([]*Group, 3)
 		errs := onAll([]*World{ws[0], ws[2]}, func(w *World) (err error) {
 			gs[w.Rank()], err = w.Sub(ctx, nil, Options{})
@@ -236,7 +236,7 @@ func TestWindowAfterRejoin(t *testing.T) {
 					full := make(chan error, 1)
 					go func() { full <- ws[0].Send(ctx, U8([]byte{1}), 1, 1) }()
 					stuck(t, ws[0].Group, 1)
-					require.Eventually(t, func() bool { // all of it has come, to the end
+					require.Eventually(t, func() bool { // wait until all of the data has arrived
 						u := ws[0].messages.box.Usage(1)
 						return u.Held == Window && !u.Arriving
 					}, 10*time.Second, time.Millisecond)

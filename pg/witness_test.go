@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/witness"
 )
 
-// counted holds witness registers in memory, and counts them.
+// counted holds witness registers in memory, and records which ones were created and removed.
 type counted struct {
 	*witness.Memory
 	mu            sync.Mutex

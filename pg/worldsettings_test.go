@@ -74,7 +74,7 @@ func TestTermsDiffer(t *testing.T) {
 		_, err = join(st, 0, cfg)
 		require.ErrorAs(t, err, new(*JoinError))
 		require.ErrorContains(t, err, c.want)
-		select { // the ranks that wait for it are told at once
+		select { // the ranks that wait for the misconfigured one fail at once too
 		case err = <-others:
 			require.ErrorContains(t, err, "rank 0 does not take part: "+c.want)
 		case <-time.After(5 * time.Second):
@@ -83,7 +83,7 @@ func TestTermsDiffer(t *testing.T) {
 	}
 	others := begin(st)
 	cfg := world
-	cfg.NoChecksum = true // may differ
+	cfg.NoChecksum = true // this setting may differ between ranks
 	ws[0], err = join(st, 0, cfg)
 	require.NoError(t, err)
 	require.NoError(t, <-others)
@@ -139,7 +139,7 @@ func TestNotInVain(t *testing.T) {
 	}})
 	require.NoError(t, err)
 	defer w.Close()
-	require.NoError(t, <-registered) // before Close would cancel it
+	require.NoError(t, <-registered) // wait for the registration, which Close would cancel
 	require.Eventually(t, func() bool {
 		said, err = st.Get(ctx, "in-vain/0")
 		return err == nil && string(said) == "no"

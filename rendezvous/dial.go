@@ -20,19 +20,20 @@ const (
 	// OpenTimeout is how long Open tries to reach a server if its context has no deadline.
 	OpenTimeout = 60 * time.Second
 
-	reconnectTime = 5 * time.Second // to restore a lost connection
+	reconnectTime = 5 * time.Second // how long a client tries to restore a lost connection
 	dialPauseMin  = 10 * time.Millisecond
 	dialPauseMax  = time.Second
 
-	// How long a server may take to answer the handshake, and after how many unanswered handshakes it counts as another program. Torch's
-	// server gets longer, because it first looks up each client's name, which takes 5 s or more if no name server answers.
+	// These are the time that a server may take to answer the handshake, and the number of unanswered handshakes after which it is taken
+	// for some other program. Torch's server gets longer, because it first looks up each client's name, which takes 5 s or more if no name
+	// server answers.
 	answerTime  = 3 * time.Second
 	silentTries = 2
-	connectTime = 5 * time.Second // for one attempt: a host that comes back does not answer earlier packets
+	connectTime = 5 * time.Second // the timeout of one attempt to connect; a host that comes back answers a new attempt, but not earlier packets
 	warnEvery   = 5 * time.Second // see WithLog
 	torchTime   = 10 * time.Second
 	torchTries  = 3
-	webTime     = time.Second // for a web server to reject a malformed request
+	webTime     = time.Second // how long a web server may take to reject a malformed request
 )
 
 // expiredDeadline interrupts the reads and writes in progress when it is set as a deadline.
@@ -61,9 +62,9 @@ func interruptOnDone(ctx context.Context, conn net.Conn) (release func()) {
 	}
 }
 
-// dial connects to addr and runs the handshake greet. It retries until that succeeds, ctx ends, or the server turns out to be another
-// program: one that answers wrongly, or accepts connections and stays silent. A server that closes connections is retried, because it may
-// be a proxy whose backend is not up yet.
+// dial connects to addr and runs the handshake greet. It retries until that succeeds, ctx ends, or the server turns out not to be a
+// rendezvous. That is so if it answers wrongly, or accepts connections and stays silent. A server that closes connections is retried,
+// because it may be a proxy whose backend is not up yet.
 func dial(ctx context.Context, url, addr string, most time.Duration, greet func(net.Conn) error) (net.Conn, error) {
 	fail := func(err error, hint string) (net.Conn, error) {
 		return nil, &Error{Store: url, Op: "connect", Err: err, Hint: hint}
@@ -108,13 +109,13 @@ func dial(ctx context.Context, url, addr string, most time.Duration, greet func(
 // dialState is what one call of dial has learned about the server from its failed attempts.
 type dialState struct {
 	addr       string
-	timeout    time.Duration // for one handshake
-	maxSilent  int           // the limit of silent
+	timeout    time.Duration // the timeout of one handshake
+	maxSilent  int           // how many handshakes may go unanswered
 	silent     int           // handshakes that got no answer
 	triedTorch bool          // torch's protocol was tried
-	isTorch    bool          // and the server answered it
+	isTorch    bool          // the server answered torch's protocol
 	last       error
-	hint       string // about last
+	hint       string // advice for the user about the error last
 }
 
 // onFailure records a failed attempt. If another attempt would be useless, it returns a hint and the final error.
@@ -162,7 +163,7 @@ func (v *dialState) onFailure(ctx context.Context, err error) (hint string, fina
 	return "", nil
 }
 
-// The ways in which a server can fail to answer the handshake.
+// These are the ways in which a server can fail to answer the handshake.
 var (
 	errSilent = errors.New("it accepts connections but does not answer the handshake")
 	errClosed = errors.New("it accepts connections but closes them before the handshake")
@@ -180,7 +181,7 @@ func checkAddr(addr string, leastPort uint64) error {
 	return nil
 }
 
-// dialOnce makes one attempt to connect and run the handshake greet, for which answer is the timeout.
+// dialOnce makes one attempt to connect and to run the handshake greet. answer is the timeout of the handshake.
 func dialOnce(ctx context.Context, addr string, answer time.Duration, greet func(net.Conn) error) (net.Conn, error) {
 	d := net.Dialer{Timeout: connectTime, Control: fork.Control}
 	conn, err := d.DialContext(ctx, "tcp", addr)

@@ -20,7 +20,8 @@ import (
 type Env struct {
 	Rank, Size int // 0 <= Rank < Size
 
-	// The position among the ranks that one launcher started on this host. If that is unknown, LocalRank is -1 and LocalSize is 0.
+	// LocalRank and LocalSize give the position among the ranks that one launcher started on this host. If that is unknown, LocalRank is -1
+	// and LocalSize is 0.
 	LocalRank, LocalSize int
 
 	RunID   string // the same for all ranks of one run; may be empty
@@ -32,14 +33,14 @@ type Env struct {
 	Peers  []string // addresses of members, one of which is enough to join
 
 	Rendezvous string // URL of the store
-	Served     bool   // the ranks serve the store: first rank 0, and a survivor if it dies (see Keep)
+	Served     bool   // no launcher serves the store, so the ranks do: first rank 0, and a survivor if that dies (see Keep)
 	Hosts      bool   // this process serves the store, until it closes the Store
 	NoStore    error  // why FromEnv returned no Store; only for a rank that rejoins and has Peers
 }
 
 // EnvError reports an environment variable that is missing or invalid.
 type EnvError struct {
-	Name, Value string // the variable
+	Name, Value string // the variable's name and value
 	Reason      string
 }
 
@@ -52,7 +53,7 @@ func (e *EnvError) Error() string {
 
 const (
 	howToStart   = "start the program with `serry run -n 4 -- program`, torchrun, srun or mpirun"
-	rejoinTries  = 2 * time.Second // how long a rank that has Peers, and can do without the store, tries to reach it
+	rejoinTries  = 2 * time.Second // how long a rank tries to reach the store if it has Peers, and so can join without it
 	prefixOfOurs = "serry"
 )
 
@@ -69,8 +70,8 @@ const (
 // serves it. Otherwise rank 0 serves it until it closes the Store, and the other ranks connect. A rank that rejoins serves it if no other
 // rank does.
 //
-// The Store prefixes its keys with the run and, except for the keys of package pg, with the attempt. A world outlives its rendezvous, so a
-// rank that rejoins and has Peers may fail to reach it. Only then is the Store nil without an error, and Env.NoStore has the reason.
+// The Store prefixes each key with the run ID. It also adds Env.Attempt, except to the keys of package pg. A world outlives its rendezvous,
+// so a rank that rejoins and has Peers may fail to reach it. Only then is the Store nil without an error, and Env.NoStore has the reason.
 func FromEnv(ctx context.Context, getenv func(string) string) (Store, Env, error) {
 	env, err := parseEnv(getenv)
 	if err != nil {
@@ -79,7 +80,7 @@ func FromEnv(ctx context.Context, getenv func(string) string) (Store, Env, error
 	optional := env.Rejoin > 0 && len(env.Peers) > 0
 	if env.Rendezvous == "" {
 		env.NoStore = &EnvError{Name: "SERRY_RENDEZVOUS", Reason: howToStart}
-		return nil, env, nil // parseEnv allows it only if optional
+		return nil, env, nil // no rendezvous is configured, which parseEnv accepts only if the store is optional
 	}
 	dialCtx := ctx
 	if optional {
@@ -113,7 +114,7 @@ func CheckEnv(getenv func(string) string) error {
 	return err
 }
 
-// prefix keeps runs, and attempts of one run, apart.
+// prefix returns the prefix that separates the keys of different runs, and of different attempts of one run.
 func (e Env) prefix() string {
 	parts := []string{prefixOfOurs}
 	if e.RunID != "" {
@@ -125,8 +126,8 @@ func (e Env) prefix() string {
 	return strings.Join(parts, "/")
 }
 
-// view returns the part of store that belongs to this run. The keys of worlds leave the attempt out: each torchrun agent counts
-// its own restarts, so the ranks of one round may disagree on it. Package pg tells the rounds apart itself.
+// view returns the part of store that belongs to this run. The keys of package pg are not prefixed with the attempt. Each torchrun agent
+// counts its own restarts, so the ranks of one round may disagree on that number, and package pg tells the rounds apart by itself.
 func (e Env) view(store Store) Store {
 	return &prefixed{store: store, prefix: e.prefix() + "/", worlds: Env{RunID: e.RunID}.prefix() + "/"}
 }
@@ -142,7 +143,8 @@ func (r *envReader) text(k *knob.Knob[string]) string {
 	return value
 }
 
-// optional returns missing for an unusable value too: trainers set LOCAL_RANK to -1 to say that there is none.
+// optional reads a variable that may be absent. It also returns the value missing if the variable is unusable, because trainers set
+// LOCAL_RANK to -1 to mean that there is none.
 func (r *envReader) optional(k *knob.Knob[int], missing int) int {
 	if n, set, err := k.LookupIn(r.getenv); set && err == nil {
 		return n
@@ -213,7 +215,7 @@ func (e *Env) open(ctx context.Context) (Store, error) {
 	case err == nil:
 		e.Hosts = true
 		return store, nil
-	case e.Rejoin > 0 || isInUse(err) && e.answers(ctx): // another rank took over when this rank's predecessor died
+	case e.Rejoin > 0 || isInUse(err) && e.answers(ctx): // another rank has taken over as the server after this rank's predecessor died
 		return Open(ctx, e.Rendezvous)
 	}
 	return nil, err
@@ -242,8 +244,8 @@ func (h *hosted) Close() error {
 	return h.server.Close()
 }
 
-// host serves the store of e. Only rank 0 may listen on all addresses when the address is not one of this host: any other rank
-// is probably on another host.
+// host starts the server for the store of e. If the store's address does not belong to this host, only rank 0 may listen on all addresses
+// instead. Any other rank is then probably on a different host.
 func (e Env) host(ctx context.Context) (Store, error) {
 	_, addr, _ := strings.Cut(e.Rendezvous, "://")
 	listen := Listen
@@ -262,9 +264,9 @@ func (e Env) host(ctx context.Context) (Store, error) {
 	return &hosted{server.Store(), server}, nil
 }
 
-// ListenForHosts is [Listen] for the address by which other hosts know this one. It listens on all addresses, as torch does, if
-// that is a name that resolves to loopback only here, or an address that this host does not have (NAT, a Kubernetes Service), or a
-// name that does not resolve yet (that of a pod that has just started).
+// ListenForHosts is like [Listen], for an address by which other hosts know this one. In three cases it listens on all addresses instead,
+// as torch does. The first is a name that resolves to loopback on this host. The second is an address that this host does not have, such as
+// one behind NAT or of a Kubernetes Service. The third is a name that does not resolve yet, such as that of a pod that has just started.
 func ListenForHosts(ctx context.Context, addr string, log *slog.Logger) (*Server, error) {
 	server, err := listenBehindProxy(ctx, reachable(addr), log)
 	lookup, failed := errors.AsType[*net.DNSError](err)

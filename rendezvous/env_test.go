@@ -51,7 +51,7 @@ func TestFromEnvAgentStore(t *testing.T) {
 	require.Equal(t, "v", string(got))
 }
 
-// Without an agent rank 0 serves the store, and the others find it.
+// Without a torchrun agent, rank 0 serves the store, and the other ranks find it.
 func TestFromEnvRankZeroHosts(t *testing.T) {
 	addr := "127.0.0.1:" + harness.FreePort(t)
 	var g errgroup.Group
@@ -71,7 +71,7 @@ func TestFromEnvRankZeroHosts(t *testing.T) {
 			if err := s.Wait(soon(t), "0", "1"); err != nil {
 				return err
 			}
-			if rank == 1 { // the host leaves last
+			if rank == 1 { // rank 0, which serves the store, must leave last
 				return s.Set(soon(t), "end", nil)
 			}
 			return s.Wait(soon(t), "end")
@@ -109,7 +109,7 @@ func TestFromEnvStoreOfRanks(t *testing.T) {
 	require.NoError(t, s.Close())
 }
 
-// An address that others use for this host, and which it does not have itself.
+// MASTER_ADDR may be an address by which others reach this host, but which the host does not have itself.
 func TestFromEnvForeignAddress(t *testing.T) {
 	s, env, err := rendezvous.FromEnv(soon(t), vars{
 		"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "192.0.2.1", "MASTER_PORT": harness.FreePort(t),
@@ -138,7 +138,7 @@ func TestFromEnvSerry(t *testing.T) {
 	require.Equal(t, []string{"10.0.0.1:7", "10.0.0.2:8"}, env.Peers)
 	require.NoError(t, s.Close())
 
-	// It can do without the rendezvous if necessary.
+	// A rank that rejoins and has peers can start without the rendezvous.
 	require.NoError(t, server.Close())
 	begin := time.Now()
 	s, env, err = rendezvous.FromEnv(soon(t), again.get)
@@ -151,7 +151,7 @@ func TestFromEnvSerry(t *testing.T) {
 	require.Nil(t, s)
 	require.Error(t, env.NoStore)
 
-	// A founder cannot.
+	// A founder cannot start without it.
 	ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 	defer cancel()
 	_, _, err = rendezvous.FromEnv(ctx, founder.get)

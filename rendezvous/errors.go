@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/internal/base/redact"
 )
 
-// The causes of an [*Error], for errors.Is. The cause may also be a context's error or a system error.
+// These are the causes of an [*Error], for errors.Is. The cause may also be a context's error or a system error.
 var (
 	ErrBadURL         = errors.New("not the URL of a rendezvous")
 	ErrBadKey         = errors.New("bad key")
@@ -52,7 +52,7 @@ func (e *Error) Error() string {
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Err }
 
-// quoteKey keeps a message readable when a key is long or binary.
+// quoteKey formats a key for a message, and keeps it readable if it is long or binary.
 func quoteKey(key string) string {
 	const most = 80
 	if len(key) > most {
@@ -76,7 +76,7 @@ type waitedError struct {
 	what  string
 	after time.Duration
 	cause error // the error of the caller's context; nil if an internal timeout ended the wait
-	last  error // the last failure meanwhile, may be nil
+	last  error // the last failure during the wait; may be nil
 }
 
 func (e *waitedError) Error() string {
@@ -91,7 +91,7 @@ func (e *waitedError) Error() string {
 	return s
 }
 
-// Unwrap hides the timeout of a single attempt, which could be mistaken for the caller's deadline.
+// Unwrap leaves out the timeout of a single attempt, which could be mistaken for the caller's deadline.
 func (e *waitedError) Unwrap() []error {
 	var causes []error
 	if e.cause != nil {

@@ -23,16 +23,16 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// relay passes connections on to a server and can cut them; it can also swallow answers.
+// relay forwards connections to a server. It can cut them, and can drop the server's answers.
 type relay struct {
 	net.Listener
 	to string
 
 	mu      sync.Mutex
 	conns   []net.Conn
-	deaf    bool // drop what the server answers
+	deaf    bool // if set, the server's answers are dropped
 	tasks   sync.WaitGroup
-	swallow chan struct{} // gets a token for each answer dropped
+	swallow chan struct{} // receives a value for each answer that is dropped
 }
 
 func newRelay(t *testing.T, to string) *relay {
@@ -127,14 +127,14 @@ func TestReconnectOncePerCall(t *testing.T) {
 			var g errgroup.Group
 			g.Go(func() error { return s.Wait(ctx, "later") })
 			time.Sleep(20 * time.Millisecond)
-			r.cut() // with a wait open
+			r.cut() // cut the connection while a wait is open
 			require.NoError(t, server.Store().Set(ctx, "later", nil))
 			require.NoError(t, g.Wait())
 		})
 	}
 }
 
-// An answer that is lost with its connection is asked for again, and the addition is not done twice.
+// If the answer to an Add is lost with its connection, the client repeats the request, and the addition happens only once.
 func TestRepeatedAddCountsOnce(t *testing.T) {
 	server := serve(t)
 	r := newRelay(t, server.Addr())
@@ -165,7 +165,7 @@ func TestRepeatedAddCountsOnce(t *testing.T) {
 	require.NoError(t, g.Wait())
 }
 
-// Torch's protocol cannot repeat an addition safely, and says so.
+// Torch's protocol cannot repeat an Add safely, so the client reports that the outcome is unknown.
 func TestTorchAddOfUnknownOutcome(t *testing.T) {
 	server := serve(t)
 	r := newRelay(t, server.Addr())
@@ -223,7 +223,7 @@ func TestNobodyListens(t *testing.T) {
 	}
 }
 
-// A server that comes up late is found.
+// Open succeeds if the server starts while it is retrying.
 func TestOpenBeforeServer(t *testing.T) {
 	addr := "127.0.0.1:" + harness.FreePort(t)
 	var g errgroup.Group
@@ -243,7 +243,8 @@ func TestOpenBeforeServer(t *testing.T) {
 	require.NoError(t, server.Close())
 }
 
-// rubbish is a server that answers each connection with the same bytes, whatever it is asked, and then closes or stays.
+// rubbish starts a server that answers each connection with the same bytes, whatever it is asked. It then closes the connection or keeps it
+// open.
 func rubbish(t *testing.T, answer string, stay bool) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -257,7 +258,7 @@ func rubbish(t *testing.T, answer string, stay bool) string {
 			}
 			tasks.Go(func() {
 				defer func() { _ = c.Close() }()
-				_, _ = c.Read(make([]byte, 9)) // what a client of torch begins with
+				_, _ = c.Read(make([]byte, 9)) // read the first bytes that a torch client sends
 				_, _ = io.WriteString(c, answer)
 				if stay {
 					<-done
@@ -280,19 +281,19 @@ func TestRubbishPeer(t *testing.T) {
 		require.Contains(t, err.Error(), "another program")
 		require.Less(t, time.Since(begin), 10*time.Second)
 
-		addr = rubbish(t, "", true) // says nothing
+		addr = rubbish(t, "", true) // a server that sends nothing
 		ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
 		defer cancel()
 		_, err = rendezvous.Open(ctx, scheme+addr)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Contains(t, err.Error(), "does not answer the handshake")
 
-		addr = rubbish(t, "-ERR", true) // says little, and waits
+		addr = rubbish(t, "-ERR", true) // a server that sends a few bytes, and then waits
 		_, err = rendezvous.Open(soon(t), scheme+addr)
 		require.ErrorIs(t, err, rendezvous.ErrNotRendezvous)
 		require.ErrorContains(t, err, `it began with "-ERR"`)
 
-		addr = rubbish(t, "SE", false) // breaks off
+		addr = rubbish(t, "SE", false) // a server that closes the connection in the middle of its greeting
 		ctx, cancel = context.WithTimeout(context.Background(), 200*time.Millisecond)
 		defer cancel()
 		_, err = rendezvous.Open(ctx, scheme+addr)
@@ -309,7 +310,7 @@ func TestRubbishPeer(t *testing.T) {
 // Servers of other protocols that wait for more input or close the connection are identified within seconds.
 func TestForeignServers(t *testing.T) {
 	t.Parallel()
-	web := httptest.NewServer(http.NotFoundHandler()) // waits for the end of a line
+	web := httptest.NewServer(http.NotFoundHandler()) // a web server waits for the end of a line
 	defer web.Close()
 	var g errgroup.Group
 	for _, scheme := range []string{"tcp://", "torch://"} {
@@ -329,7 +330,7 @@ func TestForeignServers(t *testing.T) {
 		})
 		ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
 		defer cancel()
-		_, err := rendezvous.Open(ctx, scheme+rubbish(t, "", false)) // as a proxy before a server that is not up
+		_, err := rendezvous.Open(ctx, scheme+rubbish(t, "", false)) // closes each connection at once, like a proxy whose server is not up
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.ErrorContains(t, err, "closes them before the handshake")
 		require.ErrorContains(t, err, "a proxy")
@@ -351,7 +352,7 @@ func TestForeignServers(t *testing.T) {
 // A server that is briefly stopped when the client connects is still found.
 func TestServerThatIsSlowToGreet(t *testing.T) {
 	t.Parallel()
-	l, err := net.Listen("tcp", "127.0.0.1:0") // its kernel takes connections
+	l, err := net.Listen("tcp", "127.0.0.1:0") // the kernel accepts connections for this listener, although nothing answers them
 	require.NoError(t, err)
 	server := serve(t)
 	var tasks sync.WaitGroup
@@ -395,7 +396,7 @@ func TestTorchServerWithTCPScheme(t *testing.T) {
 			}
 			b := make([]byte, 10)
 			if _, err := io.ReadFull(c, b); err == nil && b[0] == 0 {
-				_, _ = c.Write(b[6:]) // validated and pinged
+				_, _ = c.Write(b[6:]) // answer the client's ping, which follows its validation
 			}
 			_ = c.Close()
 		}
@@ -411,11 +412,11 @@ func TestTorchServerWithTCPScheme(t *testing.T) {
 func TestRubbishAnswers(t *testing.T) {
 	greeting := "SERRYRDV\x00\x01" + strings.Repeat("\x00", 18)
 	for _, answer := range []string{
-		"\xff\xff\xff\xff",                             // a length beyond all bounds
+		"\xff\xff\xff\xff",                             // a length far above the limit
 		"\x00\x00\x00\x05\x00\x00\x00\x01\x63",         // an unknown kind
-		"\x00\x00\x00\x06\x00\x00\x00\x01\x43\x00",     // a sum of one byte
+		"\x00\x00\x00\x06\x00\x00\x00\x01\x43\x00",     // the answer to an add, with only one byte
 		"\x00\x00\x00\x05\x00\x00\x00\x01\x45",         // a failure without a code
-		"\x00\x00\x10\x05\x00\x00\x00\x01\x41xxxxxxxx", // cut off
+		"\x00\x00\x10\x05\x00\x00\x00\x01\x41xxxxxxxx", // a frame that is cut off
 	} {
 		s, err := rendezvous.Open(soon(t), "tcp://"+rubbish(t, greeting+answer, false))
 		require.NoError(t, err)
@@ -438,7 +439,7 @@ func TestRubbishClients(t *testing.T) {
 		"GET / HTTP/1.1\r\n\r\n",
 		"SERRYRDVxxxxxxxxxxxxxxxxxxxx",
 		"SERRY",
-		"\x00\x01\x02\x03\x04",  // torch's first query with another magic
+		"\x00\x01\x02\x03\x04",  // torch's first query, with a wrong magic number
 		"\x00\xce\xf7\x85<\x63", // an unknown torch query
 		"\x00\xce\xf7\x85<\x01\xff\xff\xff\xff\xff\xff\xff\xff", // a key of 2^64-1 bytes
 		"\x00\xce\xf7\x85<\x06\xff\xff\xff\xff\x00\x00\x00\x00", // a wait for 2^32-1 keys
@@ -494,7 +495,7 @@ func TestBadURLs(t *testing.T) {
 	}
 }
 
-// Many connections wait, some give up, and one set wakes the rest.
+// Many clients wait for a key. Some give up, and one Set wakes all the others.
 func TestManyClients(t *testing.T) {
 	const clients = 200
 	server, ctx := serve(t), soon(t)

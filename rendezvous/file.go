@@ -19,7 +19,7 @@ import (
 	"time"
 )
 
-// A file store is a directory with one file per key. Writers hold an flock on a further file:
+// A file store is a directory with one file per key. Writers hold an flock on a separate lock file, write a temporary file, and rename it:
 //
 //	lock          empty, never removed
 //	k-<key>       the key with all but letters, digits, "-" and "_" as %XX
@@ -33,8 +33,8 @@ import (
 const (
 	fileMagic   = "SRV1"
 	filePollMin = time.Millisecond
-	filePollMax = 50 * time.Millisecond // for a key
-	fileLockMax = 5 * time.Millisecond  // for the lock, which is held only briefly
+	filePollMax = 50 * time.Millisecond // the longest pause while polling for a key
+	fileLockMax = 5 * time.Millisecond  // the longest pause while polling for the lock, which is held only briefly
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -153,7 +153,7 @@ func (s *fileStore) lock(ctx context.Context) (unlock func(), err error) {
 }
 
 func fileName(key string) string {
-	const most = 200 // file systems allow 255
+	const most = 200 // file systems allow names of 255 bytes
 	var b strings.Builder
 	b.WriteString("k-")
 	for i := 0; i < len(key) && b.Len() <= most; i++ {
@@ -181,7 +181,7 @@ func encodeFile(key string, value []byte) []byte {
 	return binary.BigEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
 }
 
-// decodeFile returns the value in a file that is to hold key.
+// decodeFile checks that a file's contents are intact and belong to key, and returns the value.
 func decodeFile(b []byte, key string) ([]byte, error) {
 	const frame = len(fileMagic) + 4 + 4
 	if len(b) < frame || string(b[:len(fileMagic)]) != fileMagic {
@@ -204,7 +204,7 @@ func decodeFile(b []byte, key string) ([]byte, error) {
 func (s *fileStore) read(key string) ([]byte, bool, error) {
 	name := filepath.Join(s.dir, fileName(key))
 	b, err := os.ReadFile(name)
-	if errors.Is(err, syscall.ESTALE) { // NFS, when the file was replaced between look-up and read
+	if errors.Is(err, syscall.ESTALE) { // NFS reports this if the file was replaced between the look-up and the read
 		b, err = os.ReadFile(name)
 	}
 	if errors.Is(err, fs.ErrNotExist) {
@@ -223,7 +223,7 @@ func (s *fileStore) read(key string) ([]byte, bool, error) {
 	return v, true, nil
 }
 
-// write replaces the value of key. The lock is held.
+// write replaces the value of key. The caller holds the lock.
 func (s *fileStore) write(key string, value []byte) (err error) {
 	f, err := os.CreateTemp(s.dir, "t-*")
 	if err != nil {
@@ -236,7 +236,7 @@ func (s *fileStore) write(key string, value []byte) (err error) {
 	}()
 	_, err = f.Write(encodeFile(key, value))
 	if closeErr := f.Close(); err == nil {
-		err = closeErr // where a network file system reports a full disk
+		err = closeErr // a network file system may report a full disk only when the file is closed
 	}
 	if err != nil {
 		return err

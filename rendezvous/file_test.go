@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// role starts this test binary as a process that does what runRole says.
+// role starts this test binary as a separate process that runs runRole.
 func role(t *testing.T, name string, args ...string) *exec.Cmd {
 	exe, err := os.Executable()
 	require.NoError(t, err)
@@ -27,7 +27,7 @@ func role(t *testing.T, name string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// runRole is main in such a process; arguments come after the name of the binary.
+// runRole is the main function of such a process. Its arguments follow the name of the binary.
 func runRole(name string) int {
 	ctx := context.Background()
 	if len(os.Args) > 2 {
@@ -38,7 +38,7 @@ func runRole(name string) int {
 	}
 	s, err := rendezvous.Open(ctx, os.Args[1])
 	switch name {
-	case "count": // until killed
+	case "count": // keep incrementing a counter until the process is killed
 		for err == nil {
 			_, err = s.Add(ctx, "n", 1)
 			if err == nil {
@@ -57,7 +57,7 @@ func runRole(name string) int {
 	return 0
 }
 
-// Processes that are killed in the middle of writing leave a store that is whole, unlocked, and clean when opened next.
+// Processes that are killed in the middle of a write leave the store intact and unlocked. The next Open removes their temporary files.
 func TestFileCrash(t *testing.T) {
 	dir := t.TempDir()
 	s := open(t, "file://"+dir)
@@ -67,7 +67,7 @@ func TestFileCrash(t *testing.T) {
 		for _, cmd := range cmds {
 			require.NoError(t, cmd.Start())
 		}
-		for { // until they are at work
+		for { // wait until the processes have started to write
 			n, err := s.Add(soon(t), "n", 0)
 			require.NoError(t, err)
 			if n > last+10 {
@@ -101,7 +101,7 @@ func TestFileFaults(t *testing.T) {
 	require.Contains(t, err.Error(), file)
 	require.Contains(t, err.Error(), "choose another")
 
-	// Only the last directory of a path is made.
+	// Open creates only the last directory of a path.
 	dir := t.TempDir()
 	mistyped := filepath.Join(dir, "no", "run")
 	_, err = rendezvous.Open(soon(t), "file://"+mistyped)

@@ -10,17 +10,17 @@ import (
 	"github.com/serry-project/serry/internal/base/fork"
 )
 
-// The timing with which a member registers again after the server was lost.
+// These control how a member registers again after the server was lost.
 const (
-	keepPauseMin = 50 * time.Millisecond // between two attempts; it doubles
+	keepPauseMin = 50 * time.Millisecond // the first pause between two attempts; it then doubles
 	keepPauseMax = 2 * time.Second
-	keepTime     = 10 * time.Second // for register
+	keepTime     = 10 * time.Second // the timeout of one call of register
 )
 
-// Keep calls register with the store that e describes, and again whenever the connection to the server was lost and is restored, because a
-// restarted server has lost all keys. It runs until ctx ends, and retries if register fails. It waits on an idle connection and does not
-// poll. If the ranks serve the store themselves, a surviving rank takes over as the server, provided that the address belongs to its host.
-// For a store without a server, Keep returns at once.
+// Keep calls register with the store that e describes. It calls it again whenever the connection to the server has been lost and restored,
+// because a restarted server has lost all keys. It runs until ctx ends, and retries if register fails. It waits on an idle connection and
+// does not poll. If the ranks serve the store themselves, a surviving rank takes over as the server, provided that the address belongs to
+// its host. For a store without a server, Keep returns at once.
 func (e Env) Keep(ctx context.Context, register func(context.Context, Store) error) {
 	serveAt := ""
 	if _, addr, _ := strings.Cut(e.Rendezvous, "://"); e.Served {
@@ -67,7 +67,7 @@ func keep(ctx context.Context, rawURL string, view func(Store) Store, serveAt st
 			if err == nil {
 				continue
 			}
-			server = nil // another rank was first, or the address is not ours
+			server = nil // another rank has taken over first, or the address does not belong to this host
 		}
 		if conn != nil {
 			if registerOnce(ctx, rawURL, view, register) == nil {
@@ -78,7 +78,7 @@ func keep(ctx context.Context, rawURL string, view func(Store) Store, serveAt st
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(pause/2 + time.Duration(fork.Rand.Int64N(int64(pause)))): // jitter: all members lose the server at the same moment
+		case <-time.After(pause/2 + time.Duration(fork.Rand.Int64N(int64(pause)))): // add jitter, because all members lose the server at the same moment
 		}
 	}
 }

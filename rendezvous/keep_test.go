@@ -75,7 +75,7 @@ func TestKeepServes(t *testing.T) {
 			require.NoError(t, s.Wait(soon(t), fmt.Sprint("serry/rank", r)))
 		}
 		require.NoError(t, s.Close())
-		ends[rank]() // perhaps the one that serves
+		ends[rank]() // this rank may be the one that serves the store
 	}
 }
 

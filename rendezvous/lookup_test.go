@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// A pod's name is published a moment after the pod has started.
+// A pod's name resolves only a moment after the pod has started, and its server must start nevertheless.
 func TestListenBeforeNameResolves(t *testing.T) {
 	before := net.DefaultResolver
 	defer func() { net.DefaultResolver = before }()

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// named are the tables behind mem:// URLs; one is dropped when its last handle is closed.
+// named holds the tables behind mem:// URLs. A table is dropped when its last handle is closed.
 var named = struct {
 	sync.Mutex
 	tables map[string]*namedTable
@@ -47,7 +47,7 @@ func NewMem() Store { return newLocal("mem://", newTable(), "") }
 type local struct {
 	url     string
 	table   *table
-	space   string // put before each key
+	space   string // the prefix of each key in the table
 	closing chan struct{}
 	once    sync.Once
 	onClose func()
@@ -86,7 +86,7 @@ func (s *local) Get(ctx context.Context, key string) ([]byte, error) {
 		}
 		if v, ok := s.table.get(s.space + key); ok {
 			return append([]byte{}, v...), nil
-		} // else a program of torch has deleted it since
+		} // otherwise a torch client has deleted the key since the wait ended, so wait again
 	}
 }
 
@@ -124,7 +124,7 @@ func waitFailed(ctx context.Context, url, op, missing string, since time.Time) e
 	return &Error{Store: url, Op: op, Key: missing, Err: ctxError(ctx, "not there", since, nil), Hint: hintWait}
 }
 
-// firstKey names a list of keys in a message.
+// firstKey describes a list of keys for a message, by the first of them.
 func firstKey(keys []string) string {
 	if len(keys) == 0 {
 		return ""

@@ -19,11 +19,11 @@ import (
 )
 
 const (
-	helloTime       = 10 * time.Second // for a client to send its handshake
-	writeTime       = 30 * time.Second // for a client to read an answer
+	helloTime       = 10 * time.Second // how long a client may take to send its handshake
+	writeTime       = 30 * time.Second // how long a client may take to read an answer
 	waitsPerConn    = 4096             // gets and waits of one connection that may be open at once
-	maxDisconnected = 1024             // clients without a connection whose last answer is kept
-	torchSpace      = "/"              // torch's clients put this before each key, so ours do too
+	maxDisconnected = 1024             // for how many disconnected clients the last answer is kept
+	torchSpace      = "/"              // torch's clients put this before each key, so our clients do too
 )
 
 // Server is an in-memory store that other processes reach over TCP. One port serves both serry's clients and those of torch's TCPStore
@@ -183,7 +183,7 @@ type serverConn struct {
 
 	mu       sync.Mutex
 	pending  map[uint32]func() // cancels each open get or wait, by ID
-	lastWait uint32            // torch only: the ID of the latest entry of pending
+	lastWait uint32            // for torch's protocol: the ID of the latest entry in pending
 }
 
 func (c *serverConn) serve() error {
@@ -295,12 +295,12 @@ func (c *serverConn) handle(t *clientState, f frame, q request) {
 				return true
 			}
 			v, ok := c.server.table.get(q.keys[0])
-			if err := checkValue(v); err != nil { // torch's append has no limit
+			if err := checkValue(v); err != nil { // torch's append operation has no size limit, so the value may be too large for our client
 				fail(err)
 			} else if ok {
 				reply(kindValue, v)
 			}
-			return ok // else it was deleted since
+			return ok // if the key has been deleted since, keep waiting
 		}
 		if !c.wait(f.id, q.keys, done) {
 			fail(fmt.Errorf("%w: more than %d waits on one connection", ErrFull, waitsPerConn))

@@ -24,8 +24,8 @@ const (
 
 // Store is a map from keys to values that all ranks of a group share.
 //
-// Order. Each call takes effect at one instant between its start and its return, and all processes see these instants
-// in one order. A key, once set, stays set (only programs of torch and [Server.DeleteFunc] can delete one).
+// Order. Each call takes effect at one instant between its start and its return, and all processes see these instants in one order. A key,
+// once set, stays set (only torch's clients and [Server.DeleteFunc] can delete one).
 //
 // Blocking. Get and Wait wait for missing keys; no other call waits for another rank. Every call returns when its context ends, whatever
 // the server or the network does, and its error then unwraps to context.DeadlineExceeded or context.Canceled. If ctx has no deadline, a
@@ -35,7 +35,7 @@ const (
 //
 // Ownership. Keys and values are copied, so the caller may modify arguments and results after a call.
 //
-// Keys are 1 to [MaxKey] bytes, values 0 to [MaxValue]; any bytes. An empty value is a value: its key exists.
+// A key has 1 to [MaxKey] bytes, and a value 0 to [MaxValue]. Both may contain any bytes. A key with an empty value exists.
 //
 // Errors are of type [*Error], which names the store, the operation and the key, and says what to do. A network client reconnects at most
 // once per call. It is bound to one run of its server, because a restarted server has lost all keys. A tcp:// client then returns
@@ -90,7 +90,7 @@ func Open(ctx context.Context, rawURL string) (Store, error) {
 	return DialTorch(ctx, rest)
 }
 
-// parseURL returns the scheme, one of four, and the name, path or address after it.
+// parseURL returns the URL's scheme, and the name, path or address that follows it.
 func parseURL(rawURL string) (scheme, rest string, err error) {
 	scheme, rest, ok := strings.Cut(rawURL, "://")
 	if !ok {

@@ -61,7 +61,7 @@ func TestTorchClientOnOurServer(t *testing.T) {
 	storetest.Run(t, func(t *testing.T) func() rendezvous.Store { return opener(t, "torch://"+serve(t).Addr()) })
 }
 
-// One port, two protocols, the same keys: each handle of the suite is of another kind.
+// One port serves both protocols with the same keys. The suite's handles alternate between the kinds of client.
 func TestMixedClients(t *testing.T) {
 	storetest.Run(t, func(t *testing.T) func() rendezvous.Store {
 		server, n := serve(t), 0

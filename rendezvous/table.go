@@ -7,8 +7,8 @@ import (
 	"sync"
 )
 
-// tableLimit bounds the bytes of keys and values that a store in memory holds, so that a program that fills it by
-// mistake gets an error instead of taking the host down.
+// tableLimit limits the bytes of keys and values in a store in memory. A program that fills the store by mistake then gets an error,
+// instead of exhausting the host's memory.
 const tableLimit = 1 << 30
 
 // keyCost is the approximate memory overhead of an entry, in bytes.
@@ -19,14 +19,14 @@ const keyCost = 128
 type table struct {
 	mu      sync.Mutex
 	values  map[string][]byte
-	queues  map[string][][]byte // torch's queues: a name space beside the values
+	queues  map[string][][]byte // torch's queues, whose names are separate from the keys
 	waiters map[string]map[*waiter]struct{}
 	arrived map[string][]arrival // the clients that wait in torch's barriers
 	size    int64
 	limit   int64
 }
 
-// arrival is a client that waits in a torch barrier until world clients have arrived.
+// arrival is a client that waits in a torch barrier until the number of clients in world has arrived.
 type arrival struct {
 	world int64
 	ready chan struct{}
@@ -56,7 +56,7 @@ func (t *table) get(key string) ([]byte, bool) {
 	return v, ok
 }
 
-// set takes ownership of value.
+// set stores a value, and takes ownership of the slice.
 func (t *table) set(key string, value []byte) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -123,7 +123,7 @@ func (t *table) addLocked(key string, delta int64) (int64, error) {
 	return n, t.put(key, strconv.AppendInt(nil, n, 10))
 }
 
-// parseNumber reads what Add stores.
+// parseNumber parses a number in the form that Add stores.
 func parseNumber(value []byte) (int64, error) {
 	n, err := strconv.ParseInt(string(bytes.TrimSpace(value)), 10, 64)
 	if err != nil {
@@ -136,7 +136,8 @@ func parseNumber(value []byte) (int64, error) {
 	return n, nil
 }
 
-// compareAndSet takes ownership of desired. It returns the value that is there afterwards, and whether there is one.
+// compareAndSet implements Store.CompareAndSet, and takes ownership of desired. It returns the key's value afterwards, and whether the key
+// exists.
 func (t *table) compareAndSet(key string, expected, desired []byte) ([]byte, bool, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -280,7 +281,7 @@ func (t *table) keys() []string {
 	return keys
 }
 
-// push takes ownership of value.
+// push appends a value to a queue, and takes ownership of the slice.
 func (t *table) push(key string, value []byte) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -292,7 +293,7 @@ func (t *table) push(key string, value []byte) error {
 	return nil
 }
 
-// pop returns the oldest value of the queue and how many it held before, 0 if it was empty.
+// pop removes and returns the oldest value of a queue. It also returns how many values the queue held before, which is 0 if it was empty.
 func (t *table) pop(key string) ([]byte, int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -13,17 +13,17 @@ import (
 	"github.com/serry-project/serry/internal/base/bug"
 )
 
-// tcpStore is a client of serry's protocol. All calls share one connection, which is replaced when it is lost. The tokens are locks whose
-// waits a context can cancel. mu guards closed and conn.
+// tcpStore is a client of serry's protocol. All calls share one connection, which is replaced when it is lost. The fields named token are
+// channels that serve as locks, so that a context can cancel the wait for them. mu guards closed and conn.
 type tcpStore struct {
 	addr, url string
 	id        identity
-	life      context.Context // ends with Close
+	life      context.Context // cancelled by Close
 	end       context.CancelFunc
 	tasks     sync.WaitGroup
 
 	updateToken chan struct{} // held during an add or compare-and-set
-	seq         uint64        // numbers those requests; guarded by updateToken
+	seq         uint64        // numbers the add and compare-and-set requests; guarded by updateToken
 
 	dialToken chan struct{} // held while connecting
 	mu        sync.Mutex
@@ -124,7 +124,7 @@ type clientConn struct {
 	mu      sync.Mutex
 	pending map[uint32]chan frame
 	nextID  uint32
-	err     error // why it died
+	err     error // why the connection ended
 	dead    chan struct{}
 }
 
@@ -158,9 +158,9 @@ func (l *clientConn) read() {
 		}
 		l.mu.Lock()
 		if answer := l.pending[f.id]; answer != nil {
-			answer <- f // has room for one
+			answer <- f // never blocks, because the channel has room for one answer
 			delete(l.pending, f.id)
-		} // otherwise the call was cancelled
+		} // otherwise the call has been cancelled, and the answer is dropped
 		l.mu.Unlock()
 	}
 }
@@ -252,7 +252,7 @@ func (s *tcpStore) call(ctx context.Context, op string, k kind, q request) (fram
 	since, key := time.Now(), firstKey(q.keys)
 	fail := func(err error) (frame, error) {
 		var e *Error
-		if errors.As(err, &e) { // of dial
+		if errors.As(err, &e) { // an error from dial, which is already an *Error
 			e.Op, e.Key = op, key
 			return frame{}, e
 		}
@@ -345,8 +345,8 @@ func (s *tcpStore) Wait(ctx context.Context, keys ...string) error {
 	return s.want("wait", firstKey(keys), f, kindDone)
 }
 
-// callInSequence numbers and executes an add or compare-and-set. A client has only one in flight, because the server keeps only the last
-// answer.
+// callInSequence numbers and executes an add or compare-and-set. A client has only one such request in flight, because the server keeps
+// only the last answer.
 func (s *tcpStore) callInSequence(ctx context.Context, op string, k kind, q request) (frame, error) {
 	select {
 	case <-s.updateToken:

@@ -15,20 +15,17 @@ import (
 //
 // and then carries frames both ways:
 //
-//	u32       u32   u8     length - 5 bytes
-//	length  | id  | kind | body
-//
-// A request's id is chosen by the client and comes back in its one answer. Answers come in any order, so that a wait
-// holds up nothing. Bodies (str is a u32 length and bytes):
-//
-//	get     str key                                 value   bytes
-//	set     str key, value                          done
-//	wait    u32 n, n x str key                      done
-//	add     u64 seq, str key, i64 delta             sum     i64
-//	cas     u64 seq, str key, str expected, desired
-//	                                                value   bytes, or absent
-//	cancel  (id of the get or wait to end)          no answer
-//	                                                failed  u8 code, text
+//		u32       u32   u8     length - 5 bytes
+//		length  | id  | kind | body
+//	 The client chooses each request's id, and the answer repeats it. Answers may come in any order, so that a wait delays no other request. The bodies are listed below; str is a u32 length followed by that many bytes, and cas is compare-and-set:
+//		get     str key                                 value   bytes
+//		set     str key, value                          done
+//		wait    u32 n, n x str key                      done
+//		add     u64 seq, str key, i64 delta             sum     i64
+//		cas     u64 seq, str key, str expected, desired
+//		                                                value   bytes, or absent
+//		cancel  (id of the get or wait to end)          no answer
+//		                                                failed  u8 code, text
 //
 // A client has at most one add or cas in flight, and numbers them with seq. The server keeps each client's last answer, so a request that
 // is repeated over a new connection is not executed twice.
@@ -38,8 +35,8 @@ const (
 	helloLen    = len(wireMagic) + 2 + 2 + 16
 
 	frameHead = 4
-	frameMin  = 5                        // id and kind
-	frameMax  = 2*MaxValue + MaxKey + 64 // cas with two values
+	frameMin  = 5                        // the size of a frame with only an id and a kind
+	frameMax  = 2*MaxValue + MaxKey + 64 // enough for a compare-and-set with two values
 )
 
 type kind uint8
@@ -58,7 +55,7 @@ const (
 	kindFailed
 )
 
-// Codes of a failed answer: the causes that a client can tell apart.
+// failures maps the code in a failed answer to the errors that a client can tell apart.
 var failures = map[uint8]error{1: ErrNotNumber, 2: ErrFull, 3: ErrTooLarge, 4: ErrBadKey, 5: errBadFrame, 6: ErrClosed}
 
 var errBadFrame = errors.New("not a message of serry's protocol")
@@ -100,7 +97,7 @@ func (f frame) append(b []byte) []byte {
 	return append(b, f.body...)
 }
 
-// readFrame reads one frame. The body is allocated as its bytes arrive, so that a length alone costs nothing.
+// readFrame reads one frame. It allocates the body as the bytes arrive, so that a false length cannot make it allocate much memory.
 func readFrame(r io.Reader) (frame, error) {
 	var head [frameHead + frameMin]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
@@ -116,7 +113,7 @@ func readFrame(r io.Reader) (frame, error) {
 	return f, err
 }
 
-// readBytes reads n bytes. It allocates no more than twice what has arrived, since n is only a claim.
+// readBytes reads n bytes. It never allocates more than twice what has arrived, because the peer may not really send n.
 func readBytes(r io.Reader, n uint64) ([]byte, error) {
 	const trusted = 256 << 10
 	b := make([]byte, min(n, trusted))
@@ -143,11 +140,11 @@ func unexpected(err error) error {
 
 // request is the decoded body of a request.
 type request struct {
-	seq      uint64 // add, cas
-	delta    int64  // add
+	seq      uint64 // for add and compare-and-set
+	delta    int64  // for add
 	keys     []string
-	value    []byte // set, cas: desired
-	expected []byte // cas
+	value    []byte // for set; for compare-and-set, the desired value
+	expected []byte // for compare-and-set
 }
 
 func (q request) append(b []byte, k kind) []byte {

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	torchIdle  = 4           // connections kept for the next call
-	torchStale = time.Second // a connection idle for longer is pinged before an add or compare_set
+	torchIdle  = 4           // the number of idle connections that are kept for later calls
+	torchStale = time.Second // a connection that has been idle for longer is tested with a ping before an add or compare_set
 
 	// A wait is repeated at intervals between these bounds, because torch's older server does not wake the waiters for a key that
 	// compare_set creates.
@@ -27,7 +27,7 @@ const (
 // mu guards idle.
 type torchStore struct {
 	addr, url string
-	life      context.Context // ends with Close
+	life      context.Context // cancelled by Close
 	end       context.CancelFunc
 
 	mu   sync.Mutex
@@ -108,10 +108,10 @@ func (s *torchStore) takeIdle() *torchConn {
 	return c
 }
 
-// query is one exchange with the server.
+// query is one request to the server, together with its answer.
 type query struct {
 	op, key string
-	once    bool // must not be sent twice
+	once    bool // the query changes the store, so it must not be sent twice
 	do      func(c *torchConn) error
 }
 
@@ -134,7 +134,7 @@ func (s *torchStore) call(ctx context.Context, q query) error {
 			s.putIdle(c)
 			return nil
 		}
-		_ = c.Close() // which ends a wait at the server
+		_ = c.Close() // closing the connection also ends a wait at the server
 		c = nil
 		switch {
 		case s.life.Err() != nil:
@@ -187,7 +187,7 @@ func (c *torchConn) reader() *torchReader { return &torchReader{r: c} }
 
 func (s *torchStore) fail(q query, err error) error {
 	var e *Error
-	if errors.As(err, &e) { // of dial
+	if errors.As(err, &e) { // an error from dial, which is already an *Error
 		e.Op, e.Key = q.op, q.key
 		return e
 	}
@@ -240,7 +240,7 @@ func (s *torchStore) Get(ctx context.Context, key string) ([]byte, error) {
 	return value, nil
 }
 
-// wait returns when all keys are there.
+// wait returns when all keys exist.
 func (c *torchConn) wait(keys []string) error {
 	ask := torchKeys([]byte{torchWait}, keys)
 	for pause := torchAskMin; ; pause = min(2*pause, torchAskMax) {
@@ -254,7 +254,7 @@ func (c *torchConn) wait(keys []string) error {
 	}
 }
 
-// waitFor returns whether the wait that was sent was answered within pause. If not, it is canceled.
+// waitFor reports whether the server answers the pending wait within pause. If it does not, waitFor cancels the wait.
 func (c *torchConn) waitFor(pause time.Duration) (bool, error) {
 	canceled := make(chan error, 1)
 	timer := time.AfterFunc(pause, func() { canceled <- c.send([]byte{torchCancelWait}) })
@@ -279,7 +279,7 @@ func (c *torchConn) waitFor(pause time.Duration) (bool, error) {
 	return true, r.err
 }
 
-// get asks for a key that is there.
+// get reads the value of a key that is known to exist.
 func (c *torchConn) get(key string) ([]byte, error) {
 	if err := c.send(torchBytes([]byte{torchGet}, []byte(key))); err != nil {
 		return nil, err
@@ -328,7 +328,7 @@ func (s *torchStore) Set(ctx context.Context, key string, value []byte) error {
 		if err := c.send(b); err != nil {
 			return err
 		}
-		return pingTorch(c) // a set has no answer of its own, and must have happened when we return
+		return pingTorch(c) // a set has no answer, so the answer to a ping shows that it has taken effect
 	}
 	return s.call(ctx, q)
 }
@@ -390,7 +390,7 @@ func (s *torchStore) CompareAndSet(ctx context.Context, key string, expected, de
 		return nil, err
 	}
 	if len(expected) > 0 && bytes.Equal(expected, desired) {
-		// Nothing can change, and the server's answer would not tell whether anything is there.
+		// The call cannot change the value. The server's answer would not tell whether the key exists, so read the key instead.
 		value, ok, err := s.peek(ctx, q.op, key)
 		if err != nil || !ok {
 			return nil, err

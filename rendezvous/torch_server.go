@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/internal/base/bug"
 )
 
-// serveTorch answers a client of torch until it leaves. Like torch's server it goes on reading while a wait is open.
+// serveTorch answers a torch client until it disconnects. Like torch's server, it keeps reading queries while a wait is open.
 func (c *serverConn) serveTorch() error {
 	r := &torchReader{r: c.in}
 	if q, magic := r.u8(), r.u32(); r.err != nil || q != torchValidate || magic != torchMagic {

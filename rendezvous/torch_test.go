@@ -37,7 +37,7 @@ func needPython(t *testing.T) string {
 	return p
 }
 
-// Our client on torch's own servers.
+// Our client works with torch's own servers.
 func TestTorchServers(t *testing.T) {
 	p := needPython(t)
 	t.Parallel()
@@ -80,7 +80,7 @@ func TestTorchServers(t *testing.T) {
 	}
 }
 
-// Torch's own client on our server.
+// Torch's own client works with our server.
 func TestTorchClient(t *testing.T) {
 	p := needPython(t)
 	t.Parallel()

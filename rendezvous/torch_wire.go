@@ -7,9 +7,9 @@ import (
 	"io"
 )
 
-// The protocol of torch.distributed's TCPStore, as torch 2.13 speaks it on both of its backends (libuv and the older
-// one). All integers are little-endian. A client sends u8 query and arguments; what it does not wait for has no answer.
-// bytes is a u64 length and so many bytes, keys is a u64 count and so many bytes.
+// The protocol of torch.distributed's TCPStore, as torch 2.13 speaks it on both of its backends (libuv and the older one). All integers are
+// little-endian. A client sends a u8 query code and the arguments. Some queries have no answer. In the table, "bytes" is a u64 length
+// followed by that many bytes, and "keys" is a u64 count followed by that many "bytes".
 //
 //	 0 validate     u32 magic               -             first of all; a wrong one costs the connection
 //	 1 set          bytes key, bytes value  -
@@ -33,8 +33,8 @@ import (
 //	17 list_keys                            keys
 //	18 barrier      bytes key, i64 world    u8 0          once world have come; it counts like add
 //
-// Torch's client puts "/" before every key that its user names. A queue that holds something counts as a key for check
-// and wait, not for the others. There is no error answer: the server closes the connection.
+// Torch's client puts "/" before every key that its user passes. A non-empty queue counts as an existing key for check and wait, but not
+// for the other queries. The protocol has no error answer, so the server closes the connection instead.
 const (
 	torchValidate = iota
 	torchSet
@@ -59,13 +59,13 @@ const (
 
 const (
 	torchMagic    = 0x3C85F7CE
-	torchReady    = 0 // to check and wait
-	torchNotReady = 1 // to check; to wait, that it was canceled
+	torchReady    = 0 // the answer to check and wait if all keys exist
+	torchNotReady = 1 // the answer to check if a key is missing, and to a wait that was cancelled
 
-	torchMaxKey      = 8 << 10   // as torch's server has it, "/" included
-	torchMaxKeys     = 128 << 10 // in one query, as torch's server has it
-	torchMaxKeyBytes = 16 << 20  // in one query, all keys together
-	torchMaxAnswer   = 1 << 30   // to one multi_get
+	torchMaxKey      = 8 << 10   // the limit of torch's server, including the "/"
+	torchMaxKeys     = 128 << 10 // the most keys in one query, as in torch's server
+	torchMaxKeyBytes = 16 << 20  // the most bytes of all keys in one query
+	torchMaxAnswer   = 1 << 30   // the most bytes in the answer to one multi_get
 )
 
 var errTorchFrame = errors.New("not a message of torch's TCPStore protocol")
@@ -89,7 +89,7 @@ func torchInt(b []byte, n int64) []byte { return binary.LittleEndian.AppendUint6
 type torchReader struct {
 	r    io.Reader
 	err  error
-	keys int // bytes of keys in this query
+	keys int // the bytes of keys read so far in this query
 }
 
 func (t *torchReader) fixed(b []byte) []byte {

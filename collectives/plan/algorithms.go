@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// ID names an algorithm. The numbers are on the wire.
+// ID identifies an algorithm. The numbers are part of the wire format, and must not change.
 type ID uint8
 
 // The algorithms, which Algorithms describes.
@@ -31,12 +31,12 @@ const (
 type Algorithm struct {
 	ID       ID       `json:"id"`
 	What     string   `json:"what"`
-	Cost     string   `json:"cost"`     // of the first of Ops, in the terms of Legend
+	Cost     string   `json:"cost"`     // the cost formula for the first operation in Ops, with the symbols that Legend explains
 	Reorders bool     `json:"reorders"` // it does not keep the fixed order of summation
 	Ops      []ops.Op `json:"-"`
 
 	work  func(terms) work
-	build func(*builder) // nil if package collectives implements it without a Schedule
+	build func(*builder) // writes the algorithm's Schedule; nil if package collectives implements it without one
 }
 
 // Legend explains Algorithm.Cost.
@@ -84,7 +84,7 @@ func (id ID) Known() bool { return int(id) < len(names) }
 // Scheduled reports whether the algorithm has a Schedule in host memory. On GPUs, OneShot has one too.
 func (id ID) Scheduled() bool { return id > TwoShot }
 
-// Reorders reports whether the algorithm changes the order of summation, and so needs Options.AnyOrder.
+// Reorders reports whether the algorithm changes the order of summation, and may therefore be used only with Options.AnyOrder.
 func (id ID) Reorders() bool { return id != Auto && table[id-1].Reorders }
 
 func (id ID) String() string {
@@ -112,9 +112,9 @@ type terms struct {
 	*Planner
 	op       ops.Op
 	p, n     int64
-	wide     int64 // n as partial sums
+	wide     int64 // the size of the message when its elements are partial sums, which are wider
 	waves    int64
-	up, down int64 // 1 if the operation reduces; if it spreads a result
+	up, down int64 // up is 1 if the operation reduces, and down is 1 if it distributes a result; otherwise they are 0
 }
 
 func (p *Planner) terms(id ID, r Request) terms {
@@ -142,10 +142,11 @@ func (p *Planner) terms(id ID, r Request) terms {
 
 func ceil(a, b int64) int64 { return (a + b - 1) / b }
 
-// others returns the share of all ranks but one.
+// others returns the share of a size that belongs to all ranks but one.
 func (t terms) others(n int64) int64 { return n - n/t.p }
 
-// blind completes the estimate for one wave of an algorithm that ignores the placement of ranks on hosts.
+// blind completes the estimate of an algorithm that ignores which ranks share a host, and so sends everything over the network. The
+// estimate is for one wave.
 func (t terms) blind(w work) work {
 	w.rounds, w.messages, w.hostBytes = w.rounds*ceil(t.waves, usualLanes), w.messages*t.waves, w.bytes*t.most
 	return w
@@ -157,9 +158,9 @@ func oneShotWork(t terms) work {
 		part /= t.p
 	}
 	w := work{rounds: min(far, 1), messages: far * max(1, ceil(part, readBytes)), bytes: far * part, reduced: t.up * t.p * part}
-	w.hostBytes, w.copied = w.bytes*t.most, 3*w.bytes+t.n // a frame is assembled, kept for replay, and copied to the inbox
+	w.hostBytes, w.copied = w.bytes*t.most, 3*w.bytes+t.n // each byte is copied three times: into a frame, into the replay buffer, and into the inbox
 	if part > InlineBytes {
-		w.copied = t.up*w.bytes + t.n // only what is summed passes through scratch memory
+		w.copied = t.up*w.bytes + t.n // only data that is reduced passes through scratch memory
 		if t.Pushes() {
 			w.rounds, w.messages = 3*w.rounds, 3*w.messages // over TCP, each read is announced, requested and answered
 		}
@@ -175,7 +176,8 @@ func oneShotWork(t terms) work {
 
 func twoShotWork(t terms) work { return work{hops: 2, copied: 2 * t.others(t.n), reduced: t.n} }
 
-// phases returns the number of hops of an algorithm that splits the message into slices. A broadcast scatters first.
+// phases returns how many phases an algorithm has that splits the message into slices: one to reduce, and one to distribute. A
+// broadcast among more than two ranks has two, because it scatters the slices first.
 func (t terms) phases() int64 {
 	if t.op == ops.Broadcast && t.p > 2 {
 		return 2
@@ -186,7 +188,7 @@ func (t terms) phases() int64 {
 func slicesWork(t terms) work {
 	k := t.phases()
 	w := t.blind(work{rounds: k, messages: k * (t.p - 1), bytes: k * t.others(t.n), reduced: t.up * t.n})
-	if t.op == ops.Broadcast { // the root scatters a wave while the others pass on the one before
+	if t.op == ops.Broadcast { // the root scatters one wave while the other ranks pass on the previous one
 		w.messages, w.bytes = (t.waves+k-1)*(t.p-1), t.n+(k-1)*t.n/t.waves
 	}
 	return w
@@ -250,6 +252,6 @@ func rabenseifnerWork(t terms) work {
 func ringWork(t terms) work {
 	k := t.phases() * (t.p - 1)
 	w := t.blind(work{rounds: k, messages: k, bytes: t.others(t.wide + t.down*t.n), copied: t.wide, reduced: 2 * t.others(t.wide)})
-	w.hostBytes = w.bytes // it enters and leaves each host once
+	w.hostBytes = w.bytes // the data enters and leaves each host only once
 	return w
 }

@@ -8,33 +8,34 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// On GPUs the host's calls and waits cost more than the bytes of all but large operations, so the costs that hosts measure do not
-// apply. These are estimates for an H100 with NVLink and an adapter of its own, not measurements. Only their ratios matter.
+// On GPUs, the host's driver calls and waits take longer than moving the data, except in large operations. The costs that hosts measure
+// therefore do not apply. The following are estimates for an H100 with NVLink and its own network adapter, and were not measured. Only
+// their ratios matter.
 const (
-	gpuRound   = 20 * time.Microsecond // a wait for the GPU, and the frame that names its result
-	gpuMessage = 3 * time.Microsecond  // to queue one read
+	gpuRound   = 20 * time.Microsecond // one wait for the GPU, plus the frame that tells a peer where the result is
+	gpuMessage = 3 * time.Microsecond  // the time to queue one read
 
-	// Bytes in a nanosecond:
+	// These rates are in bytes per nanosecond.
 	gpuLocalRate   = 700 // copied or summed within a GPU
 	gpuPeerRate    = 300 // read from a GPU of the same host
 	gpuNetworkRate = 40  // read from another host
 )
 
 const (
-	// A block is read in pieces of gpuPieceBytes, each of which takes far longer than its driver call. They are smaller only where a wave
-	// would exceed gpuWaveBytes, since it takes about twice that of scratch memory.
+	// A block is read in pieces of gpuPieceBytes, so that each transfer takes far longer than its driver call. Pieces are smaller only if a
+	// wave would otherwise exceed gpuWaveBytes, because a wave needs about twice its size in scratch memory.
 	gpuPieceBytes = 16 << 20
 	gpuWaveBytes  = 256 << 20
 	gpuLanes      = 2
 
-	// mostTermsOnGPU is the number of sources that a reduction kernel takes.
+	// mostTermsOnGPU is the largest number of sources that one reduction kernel can sum.
 	mostTermsOnGPU = 256
 )
 
-// onGPU adapts a layout to GPU memory, where nothing is shared.
+// onGPU adapts a layout to GPU memory, where ranks have no staging buffers to share.
 func (l Layout) onGPU() Layout {
 	l.Lanes, l.Place = gpuLanes, 0
-	if l.message == wire.MaxPayload { // a group with smaller staging buffers has asked for small messages
+	if l.message == wire.MaxPayload { // otherwise the group has small staging buffers, and its pieces stay small too
 		l.readPiece = min(gpuPieceBytes, gpuWaveBytes/max(l.Blocks, 1)&^(Align-1))
 	}
 	return l
@@ -57,7 +58,7 @@ func (p *Planner) refusesOnGPU(id ID, op ops.Op) string {
 	return ""
 }
 
-// termsOfASum bounds the values that one step of an algorithm adds.
+// termsOfASum returns the most values that one step of an algorithm adds together.
 func (p *Planner) termsOfASum(id ID) int64 {
 	switch id {
 	case OneShot, Slices, Bruck:
@@ -68,11 +69,11 @@ func (p *Planner) termsOfASum(id ID) int64 {
 	return 2
 }
 
-// timeOnGPU leaves out the completion hop, which is the same for all algorithms.
+// timeOnGPU estimates the time of an algorithm on GPUs. It leaves out the completion hop, which is the same for all algorithms.
 func (p *Planner) timeOnGPU(a *Algorithm, r Request) time.Duration {
 	t := p.terms(a.ID, r)
 	var w work
-	var far int64 // of the bytes, those that leave the host
+	var far int64 // the part of the bytes that goes to other hosts
 	switch others := t.p - 1; a.ID {
 	case OneShot:
 		w = work{rounds: t.waves, messages: others * t.waves, bytes: others * t.n, reduced: t.up * t.p * t.n}
@@ -90,7 +91,8 @@ func (p *Planner) timeOnGPU(a *Algorithm, r Request) time.Duration {
 	return time.Duration(w.rounds)*gpuRound + time.Duration(w.messages)*gpuMessage + time.Duration(bytes)
 }
 
-// oneShot has each rank that takes a result read the whole input of each that gives one. Only GPUs need a Schedule for that.
+// oneShot builds the schedule in which each rank that needs a result reads the whole input of every contributing rank. Only GPUs use it; in
+// host memory, package collectives runs this algorithm without a Schedule.
 func (b *builder) oneShot() {
 	gives := func(i int) bool { return b.op != ops.Broadcast || i == b.root }
 	takes := func(i int) bool { return b.op != ops.Reduce || i == b.root }

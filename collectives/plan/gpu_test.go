@@ -62,7 +62,7 @@ func TestGPUChoices(t *testing.T) {
 	}
 }
 
-// The sums of the schedules that only GPUs have are the fixed tree too, also with holes in the ranks and hosts that are no subtrees.
+// The schedules that only GPUs use also sum in the fixed order, even with inactive ranks and with hosts whose ranks are not one subtree.
 func TestGPUSchedules(t *testing.T) {
 	for size := 4; size <= 20; size++ {
 		ms := slices.Delete(members(size+1, 2+size%3, lan), size/2, size/2+1)

@@ -2,6 +2,17 @@
 // algorithms with several hops it also computes each rank's [Schedule]. Programs normally use packages pg and ep instead.
 //
 // The package is pure. All members of a group give it the same input, from their agreed view, so they choose alike without a message.
+//
+// # Terms
+//
+//   - A member is an active rank. Most code here numbers the members from 0 to n-1, skipping inactive ranks.
+//   - The message is the data of the whole operation. A schedule divides it into blocks, and each block into pieces.
+//   - A wave is one run of a schedule's steps, on one piece of each block. A lane holds one wave in progress.
+//   - A value is a piece of a block that a rank holds during a wave: an input, a partial sum or a result.
+//   - A block's owner is the member that computes its final sum, or that distributes it.
+//   - A hop is one step of communication that must finish before the next can start.
+//   - The fixed order of summation is a binary tree whose leaves are the ranks. It gives the same bits with every algorithm that keeps it.
+//   - The completion hop is the final round in which the ranks tell each other that they have all data (see package collectives).
 package plan
 
 import (
@@ -25,16 +36,16 @@ type Member struct {
 
 // Options are the planning settings of a group.
 type Options struct {
-	Force     ID   // used for every operation that it supports
-	AnyOrder  bool // allows another order of summation than the fixed tree
+	Force     ID   // if set, this algorithm is used for every operation that it supports
+	AnyOrder  bool // allows algorithms that do not keep the fixed order of summation
 	SlotBytes int  // capacity of a staging buffer; if smaller than a frame, it also limits a Schedule's messages
-	GPU       bool // the buffers are GPU memory: no two ranks share any, and all data is read by its receiver
+	GPU       bool // the buffers are GPU memory, so ranks share no memory and every receiver reads its data
 }
 
 // Request describes an operation by the properties that are equal on all ranks.
 type Request struct {
 	Op       ops.Op
-	Bytes    int  // of the message, or of all parts together; unused for AllToAll, whose sizes only each pair knows
+	Bytes    int  // the size of the message, or of all parts together; unused for AllToAll, where only sender and receiver know a part's size
 	Widen    int  // size of a partial sum, as a multiple of the element size: 1, 2, 4 or 8
 	Retained bool // ranks keep the result for each other, so no completion hop is needed
 }
@@ -42,13 +53,13 @@ type Request struct {
 // Planner plans operations for one set of members. It caches its results, and is not safe for concurrent use.
 type Planner struct {
 	opts   Options
-	ranks  []int   // of the members, ascending; everything else counts members, not ranks
-	hosts  [][]int // members
+	ranks  []int   // the rank of each member, ascending; all other fields identify a member by its index in this list
+	hosts  [][]int // the members of each host
 	prices prices
 
-	fewest, most int64 // members of a host
-	partials     int64 // the most partial sums that a host needs for its members
-	levels, fan  int64 // of the tree over ranks: levels that join something, and the messages of the busiest rank in all
+	fewest, most int64 // the lowest and the highest number of members on any host
+	partials     int64 // the most partial sums that any host sends for its members (see summands)
+	levels, fan  int64 // the shape of the summation tree: the levels at which two subtrees join, and the busiest rank's messages over all levels
 	disseminates bool
 
 	chosen    [ops.NumOps][2][4][sizeClasses + 1]ID
@@ -80,7 +91,8 @@ func New(members []Member, o Options) *Planner {
 	return p
 }
 
-// Sizes are planned in classes that end at powers of two. All sizes above the last class share its plan.
+// Sizes are grouped into classes whose upper bounds are powers of two, and each class has one plan. All sizes above the last class use its
+// plan.
 const sizeClasses = 30
 
 func classOf(bytes int) int { return min(bits.Len(uint(max(bytes, 1)-1)), sizeClasses) }
@@ -165,7 +177,8 @@ func (p *Planner) time(a *Algorithm, r Request) time.Duration {
 	return t + direct
 }
 
-// completions returns the time of the completion hop in its two forms: all-to-all, and a dissemination barrier.
+// completions estimates the time of the completion hop in its two forms: each member notifies all others, or the members run a
+// dissemination barrier.
 func (p *Planner) completions() (direct, disseminated time.Duration) {
 	n := int64(len(p.ranks))
 	return p.prices.of(work{rounds: 1, messages: n - p.fewest}), p.prices.of(work{rounds: log2(n), messages: log2(n)})
@@ -182,7 +195,7 @@ func (p *Planner) Pushes() bool { return p.prices.onlyTCP && !p.opts.GPU }
 type Choice struct {
 	ID         ID          `json:"plan"`
 	Why        string      `json:"why"`
-	Candidates []Candidate `json:"candidates"` // the chosen one first
+	Candidates []Candidate `json:"candidates"` // the chosen algorithm comes first
 }
 
 // Explain returns the same choice as Choose, with the reason and the other candidates.
@@ -227,5 +240,5 @@ func reduces(op ops.Op) bool {
 	return op == ops.AllReduce || op == ops.ReduceScatter || op == ops.Reduce
 }
 
-// log2 is rounded up.
+// log2 returns the binary logarithm, rounded up.
 func log2(n int64) int64 { return int64(bits.Len64(uint64(n - 1))) }

@@ -48,11 +48,11 @@ func TestTheSlowestMemberCounts(t *testing.T) {
 	require.Equal(t, OneShot, New(ms, Options{SlotBytes: 1 << 20}).Explain(allReduce(1024)).ID)
 	ms[1].Costs.Message = 1e5
 	require.Equal(t, Doubling, New(ms, Options{SlotBytes: 1 << 20}).Explain(allReduce(1024)).ID)
-	ms[1].Costs.Latency = 1e7 // but not one that found the rendezvous busy
+	ms[1].Costs.Latency = 1e7 // one member's high latency, as from a busy rendezvous, must not change the plan
 	require.Equal(t, Doubling, New(ms, Options{SlotBytes: 1 << 20}).Explain(allReduce(1024)).ID)
 }
 
-// A peer may say anything of its costs.
+// No estimate overflows, whatever costs a peer reports.
 func TestNoCostOverflows(t *testing.T) {
 	for _, x := range []float64{0, -1, math.NaN(), math.Inf(1)} {
 		p := New(members(1024, 512, Costs{x, x, x, x, x, x, x, x}), Options{AnyOrder: true, SlotBytes: 1 << 20})
@@ -89,7 +89,7 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// sumOf writes the fixed tree over terms, of which "" are absent.
+// sumOf returns the fixed order of summation over terms, as a formula. An empty term stands for an inactive rank.
 func sumOf(terms []string) string {
 	for len(terms) > 1 {
 		var next []string
@@ -105,7 +105,7 @@ func sumOf(terms []string) string {
 	return terms[0]
 }
 
-// evaluate runs the schedules of all members on names instead of bytes, and returns what each has stored, by block.
+// evaluate runs the schedules of all members on symbols instead of numbers, and returns what each member has stored, by block.
 func evaluate(t *testing.T, p *Planner, id ID, op ops.Op, root int) []map[int]string {
 	type way struct{ from, to, tag int }
 	under := map[way][]string{}
@@ -169,8 +169,8 @@ func evaluate(t *testing.T, p *Planner, id ID, op ops.Op, root int) []map[int]st
 	return out
 }
 
-// For any members on any hosts: every message is received and fits a frame, every block gets to its place, and every sum is
-// the fixed tree, term by term.
+// This checks the schedules for many sets of members and hosts. Every message is received and fits in a frame, every block reaches its
+// place in the output, and every sum has exactly the fixed order.
 func TestSchedules(t *testing.T) {
 	for size := 2; size <= 40; size++ {
 		r := rand.New(rand.NewPCG(uint64(size), 0))

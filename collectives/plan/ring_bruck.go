@@ -13,7 +13,7 @@ func (b *builder) pairwise() {
 	b.takeParts(Plain)
 }
 
-// goes reports whether a member has a part for another.
+// goes reports whether one member sends a part to another in this operation.
 func (b *builder) goes(from, to int) bool {
 	return (b.op != ops.Gather || to == b.root) && (b.op != ops.Scatter || from == b.root)
 }
@@ -72,7 +72,7 @@ func (b *builder) bruck() {
 		b.sum(true, vs...)
 	case ops.AllToAll:
 		b.giveParts(Rest)
-		b.index() // first, so that a length mismatch is detected before a rank waits for that part
+		b.index() // send the lengths first, so that a rank detects a mismatch before it waits for the part itself
 		b.takeParts(Rest)
 	}
 }
@@ -85,7 +85,7 @@ func (b *builder) blocks(places, n int) (ks []int) {
 	return ks
 }
 
-// concatenate returns the values of all members, from this one's on.
+// concatenate gathers one value from every member. It returns them in ring order, starting with this member's.
 func (b *builder) concatenate(own int32) []int32 {
 	vs := []int32{own}
 	for d := 1; d < b.n; d *= 2 {
@@ -96,7 +96,7 @@ func (b *builder) concatenate(own int32) []int32 {
 	return vs
 }
 
-// scatter hands the root's blocks down a binomial tree. It returns those that came by here, this member's first.
+// scatter distributes the root's blocks along a binomial tree. It returns the blocks that have passed through this member, its own first.
 func (b *builder) scatter() (vs []int32) {
 	i := b.after(b.me, -b.root)
 	span := i & -i
@@ -116,11 +116,11 @@ func (b *builder) scatter() (vs []int32) {
 	return vs
 }
 
-// index is Bruck's all_to_all. The cell for the member at distance i takes one hop for each bit that is set in i.
+// index builds Bruck's all_to_all. The cell for the member at distance i takes one hop for each bit that is set in i.
 //
-// Only sender and receiver know a part's size, so no choice by size is the same on all ranks. Lengths, and parts of up to CellBytes,
-// therefore take log p hops, and larger parts are sent directly. The form of the call cannot decide either, because it may differ between
-// ranks.
+// Only sender and receiver know a part's size, so the ranks could not agree on an algorithm by size. Every all_to_all therefore sends the
+// lengths, and parts of up to CellBytes, in log p hops, and sends larger parts directly. Nor can the choice depend on whether the caller
+// passed explicit sizes, because that may differ between ranks.
 func (b *builder) index() {
 	vs := make([]int32, b.n)
 	for i := 1; i < b.n; i++ {
@@ -142,7 +142,7 @@ func (b *builder) index() {
 	b.store(vs[1:]...)
 }
 
-// ring passes data around a ring that visits the hosts one after the other.
+// ring builds the ring algorithm. The ring visits all members of one host before it goes on to the next host.
 func (b *builder) ring() {
 	order := slices.Concat(b.hosts...)
 	place := slices.Index(order, b.me)

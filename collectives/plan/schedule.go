@@ -16,22 +16,22 @@ import (
 // first wave, empty messages are omitted.
 type Schedule struct {
 	Layout
-	Ranks  []int // of the members
+	Ranks  []int // the rank of each member
 	Steps  []Step
 	Values []Value
 }
 
 // Layout describes how a message is split. It is equal on all ranks.
 type Layout struct {
-	Blocks int // one per member if the operation has parts; otherwise equal shares of the message
-	Lanes  int // waves that are under way at once
-	Place  int // bytes of the staging buffer per piece: lane l has block b at (l*Blocks+b)*Place; 0 if nothing is shared
+	Blocks int // the number of blocks: one per member if the operation has parts, and otherwise that many equal shares of the message
+	Lanes  int // the number of waves that are in progress at once
+	Place  int // the bytes that each piece takes in the staging buffer; block b of lane l is at (l*Blocks+b)*Place. 0 if no values are shared
 
-	message int // the largest message that travels in a frame
-	read    int // the largest message that its receiver reads
-	widest  int // most values in a message
+	message int // the size of the largest message that travels in a frame
+	read    int // the size of the largest message that its receiver reads
+	widest  int // the most values that any message holds
 
-	readPiece int // if not 0, the result of ReadPiece
+	readPiece int // if not 0, ReadPiece returns this size instead of computing one
 }
 
 const (
@@ -47,17 +47,18 @@ const (
 	// InlineBytes is the size up to which data for another host travels in a frame. Larger data is cut into frames
 	// (Planner.Pushes), or its receiver reads it.
 	InlineBytes = wire.MaxPayload
-	// readBytes bounds a message that is read, and directBytes one that is neither summed nor passed on, and so needs no pipeline.
+	// readBytes limits the size of a message that its receiver reads. directBytes is the higher limit for a message that is neither summed
+	// nor passed on, since dividing that into waves would gain nothing.
 	readBytes   = 1 << 20
 	directBytes = 4 << 20
-	// Stages bounds Step.Stage from above.
+	// Stages is the number of stages. Step.Stage is always lower.
 	Stages = 3
 )
 
-// Piece returns the bytes of a block in one wave, such that every message fits in a frame. Its argument is Request.Widen.
+// Piece returns how many bytes of a block one wave covers, so that every message fits in a frame. widen is Request.Widen.
 func (l *Layout) Piece(widen int) int { return l.piece(l.message, widen) }
 
-// ReadPiece is Piece for an operation whose large messages are read by their receivers.
+// ReadPiece is like Piece, for an operation whose large messages are read by their receivers.
 func (l *Layout) ReadPiece(widen int) int { return cmp.Or(l.readPiece, l.piece(l.read, widen)) }
 
 func (l *Layout) piece(message, widen int) int {
@@ -71,46 +72,46 @@ func (l *Layout) piece(message, widen int) int {
 // Value is a piece of a block that a rank holds during a wave. One step creates it, and it never changes.
 type Value struct {
 	Block  int32
-	Leaf   int32 // its place in the tree of the Sum that takes it
+	Leaf   int32 // the value's position in the summation tree of the Sum step that uses it
 	Form   Form
-	Input  bool // a Load makes it
-	Stored bool // a Store takes it
-	Read   bool // a step after its Store reads it
-	Sent   bool // a Send takes it
+	Input  bool // a Load step creates it
+	Stored bool // a Store step writes it to the output
+	Read   bool // another step reads it after that Store
+	Sent   bool // a Send step sends it
 }
 
 // Form is the encoding of a Value.
 type Form uint8
 
-// The forms. The last two are for AllToAll, where a rank that passes a part on does not know its size.
+// These are the forms. The last two are for AllToAll, where a rank that passes a part on does not know its size.
 const (
-	Plain   Form = iota // elements
+	Plain   Form = iota // elements of the operation's type
 	Partial             // a partial sum: not rounded, not divided
-	Cell                // the length of a part, and the part if it has at most CellBytes; empty after the first wave
-	Rest                // the elements of a part that exceeds CellBytes; for a smaller part, no message is sent
+	Cell                // the length of a part, followed by the part itself if it has at most CellBytes; empty after the first wave
+	Rest                // a part that is too large for its Cell; for a smaller part, no message is sent
 )
 
 // Step is one action of a Schedule. Steps run in order.
 type Step struct {
 	Do     Action
-	Stage  uint8  // of a Share; in Send and Recv, the stage that shared the value, so that local peers need no frame
-	Peer   int    // rank
-	Tag    uint32 // tells the messages of a wave from one rank to another apart
+	Stage  uint8  // for a Share, its stage; for a Send or Recv, the stage at which the value was shared, so that a local peer needs no frame
+	Peer   int    // the rank to send to or receive from
+	Tag    uint32 // distinguishes the messages that one rank sends to another within a wave
 	Values []int32
 }
 
 // Action is what a Step does to its values.
 type Action uint8
 
-// The actions.
+// These are the actions.
 const (
-	Load     Action = iota // from the input
-	Store                  // into the output
-	Send                   // in one message
-	Recv                   // waits for one
-	Share                  // into the staging buffer, for the ranks of this host
-	Sum                    // the first is the reduction of the others, which have one form
-	SumStore               // Sum, straight into the output
+	Load     Action = iota // take the values from the input
+	Store                  // write the values to the output
+	Send                   // send the values to Peer in one message
+	Recv                   // wait for one message from Peer with the values
+	Share                  // copy the values into the staging buffer, for the other ranks of this host
+	Sum                    // compute the first value as the reduction of the others, which all have the same form
+	SumStore               // like Sum, but write the result straight to the output
 )
 
 type scheduleKey struct {
@@ -122,8 +123,8 @@ type scheduleKey struct {
 // keptSchedules limits a Planner's cache of schedules, which has an entry for each root.
 const keptSchedules = 256
 
-// Schedule returns a rank's schedule for an algorithm, which must have one and must have been chosen for the operation. root must be a
-// member if the operation has a root, and is ignored otherwise.
+// Schedule returns a rank's schedule for an algorithm. The algorithm must be one that has a schedule, and Choose must have returned it for
+// this operation. root must be a member if the operation has a root, and is ignored otherwise.
 func (p *Planner) Schedule(id ID, op ops.Op, rank, root int) *Schedule {
 	if op != ops.Broadcast && op != ops.Reduce && op != ops.Gather && op != ops.Scatter {
 		root = p.ranks[0]
@@ -146,15 +147,15 @@ func (p *Planner) Schedule(id ID, op ops.Op, rank, root int) *Schedule {
 	return b.s
 }
 
-// parted reports whether the message has a part for each rank.
+// parted reports whether the operation's message consists of one part for each rank.
 func parted(op ops.Op) bool {
 	return op != ops.Barrier && op != ops.AllReduce && op != ops.Reduce && op != ops.Broadcast
 }
 
 func (p *Planner) place() int { return p.opts.SlotBytes / sharedLanes / len(p.ranks) &^ 63 }
 
-// lanes is the number of waves under way. Pushed pieces are small, so a few ranks need more of them to keep their sockets busy.
-// Two ranks do not, and their all_reduce is slower with more.
+// lanes returns how many waves may be in progress at once. Without RDMA the pieces are small, so a small group needs more waves to keep its
+// sockets busy. Two ranks are an exception: more waves make their all_reduce slower.
 func (p *Planner) lanes() int {
 	if !p.Pushes() || len(p.ranks) <= 2 {
 		return usualLanes
@@ -209,7 +210,7 @@ func (p *Planner) layout(id ID, op ops.Op, root int) Layout {
 	return l
 }
 
-// builder writes a Schedule. It counts members, from 0 to n-1.
+// builder writes one member's Schedule. It identifies the members by their index, from 0 to n-1.
 type builder struct {
 	*Planner
 	s           *Schedule
@@ -257,13 +258,14 @@ func (b *builder) recv(from int, tag uint32, f Form, blocks ...int) (vs []int32)
 	return vs
 }
 
-// at sets the position of a value in the tree of a sum.
+// at sets the position of a value in the summation tree of the next sum that uses it.
 func (b *builder) at(leaf int, v int32) int32 {
 	b.s.Values[v].Leaf = int32(leaf)
 	return v
 }
 
-// sum reduces values of one block. The last sum of a block is its result, and is stored where this rank takes one.
+// sum adds a step that reduces values of one block. The last sum of a block is its result, and is stored in the output if this rank
+// receives that result.
 func (b *builder) sum(last bool, vs ...int32) int32 {
 	block := int(b.s.Values[vs[0]].Block)
 	if slices.ContainsFunc(vs, func(v int32) bool { return b.s.Values[v].Form == Partial }) {
@@ -285,7 +287,7 @@ func (b *builder) sum(last bool, vs ...int32) int32 {
 	return v
 }
 
-// formOf returns the form in which a sum over that many members is sent.
+// formOf returns the form in which the sum of that many members' inputs is sent: a single input stays Plain.
 func formOf(members int) Form {
 	if members == 1 {
 		return Plain

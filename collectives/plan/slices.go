@@ -16,11 +16,11 @@ type slicer struct {
 	hosts  [][]int
 	hostOf []int
 	here   int
-	owners []int // by block
-	order  []int // of the blocks: each member begins with another, and its own comes last
+	owners []int // the owner of each block
+	order  []int // the order in which this member handles the blocks; each member starts with a different one, and its own comes last
 }
 
-// The stages at which values are shared, and the rounds on the wire.
+// These number the stages at which values are shared within a host, and the rounds of messages between hosts.
 const (
 	inputs = iota + 1
 	results
@@ -42,8 +42,8 @@ func hostOf(hosts [][]int) []int {
 	return of
 }
 
-// summands returns the sets of a host's members that may be summed on that host. The fixed order allows that only for subtrees, so a host
-// whose ranks are not one subtree sends a partial sum for each.
+// summands divides a host's members into the sets that may be summed on that host. The fixed order of summation allows that only for the
+// members of one subtree. A host whose members form several subtrees therefore sends one partial sum for each.
 func (p *Planner) summands(mates []int) [][]int {
 	if p.opts.AnyOrder {
 		return [][]int{mates}
@@ -79,19 +79,21 @@ func (b *builder) slice(hosts [][]int) {
 	}
 }
 
-// has reports whether a host needs nothing from the network, because it has the root of a broadcast.
+// has reports whether a host already has all data, because the root of a broadcast is on it.
 func (s *slicer) has(host int) bool { return s.op == ops.Broadcast && host == s.hostOf[s.root] }
 
 func (s *slicer) leader(host, block int) int {
 	if o := s.owners[block]; s.hostOf[o] == host {
 		return o
 	}
-	// Consecutive owners get consecutive leaders, however ranks are dealt to hosts.
+	// Give the blocks of consecutive owners to consecutive leaders, so that the leaders share the work evenly however the ranks are placed
+	// on hosts.
 	o, mates := s.owners[block], s.hosts[host]
 	return mates[(s.hostOf[o]+slices.Index(s.hosts[s.hostOf[o]], o))%len(mates)]
 }
 
-// share offers values to others of this host: inputs to their leaders, results to all.
+// share copies values into the staging buffer for other members of this host. Inputs are for their blocks' leaders, and results are for
+// all.
 func (s *slicer) share(stage int, vs []int32) {
 	if len(s.hosts[s.here]) == 1 {
 		return
@@ -109,7 +111,8 @@ func (s *slicer) share(stage int, vs []int32) {
 	}
 }
 
-// slotStage returns the Step.Stage of a shared value. GPUs have no staging buffers, so there it is read like any other message.
+// slotStage returns the Step.Stage for a shared value. GPUs have no staging buffers, so a shared value there is read like any other
+// message.
 func (s *slicer) slotStage(stage int) uint8 {
 	if s.opts.GPU {
 		return 0
@@ -124,7 +127,7 @@ func (s *slicer) shared(stage, from, block int) int32 {
 	return v
 }
 
-// reduce returns the result of this member's block.
+// reduce adds the steps that sum the block which this member owns, and returns its result.
 func (s *slicer) reduce() int32 {
 	var vs []int32
 	for _, k := range s.order {
@@ -134,7 +137,7 @@ func (s *slicer) reduce() int32 {
 	}
 	s.share(inputs, vs)
 	vs = nil
-	var sends []Step // a GPU is waited for before a sum is sent, so there all sums come first
+	var sends []Step // on GPUs, queue all sums before the first send, because each send must wait for the GPU
 	for _, k := range s.order {
 		if s.leader(s.here, k) != s.me {
 			continue
@@ -163,7 +166,7 @@ func (s *slicer) reduce() int32 {
 	return s.sum(true, vs...)
 }
 
-// sumHere returns the sum of a block over members of this host.
+// sumHere adds the steps that sum a block over some members of this host, and returns that sum.
 func (s *slicer) sumHere(block int, ms []int) int32 {
 	var vs []int32
 	for _, i := range ms {
@@ -179,7 +182,7 @@ func (s *slicer) sumHere(block int, ms []int) int32 {
 	return s.sum(false, vs...)
 }
 
-// spread gives this member's block to all, and stores those of the others.
+// spread adds the steps that send this member's block to all others, and that store their blocks in the output.
 func (s *slicer) spread(own int32) {
 	for i := 1; i < len(s.hosts); i++ {
 		if h := (s.here + i) % len(s.hosts); !s.has(h) {
@@ -201,7 +204,7 @@ func (s *slicer) spread(own int32) {
 	}
 }
 
-// collect brings the results to the root.
+// collect adds the steps that bring the results of all blocks to the root.
 func (s *slicer) collect(own int32) {
 	if s.me != s.root {
 		s.send(s.root, tag(fromOwner, 0), own)
@@ -212,7 +215,8 @@ func (s *slicer) collect(own int32) {
 	}
 }
 
-// deal runs a broadcast on the root's host: it sends each block to its owner, and copies all into the root's staging buffer.
+// deal adds the steps of a broadcast on the root's host. Each block is sent to its owner, and all blocks are copied into the root's staging
+// buffer.
 func (s *slicer) deal() {
 	var vs []int32
 	for k, owner := range s.owners {

@@ -8,16 +8,16 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// tree gives the leaf of each member, ascending, in a binary tree whose other leaves are absent. With ranks as leaves, it is the fixed
-// order of summation.
+// tree places the members on the leaves of a binary tree. Entry i is the leaf of member i, in ascending order, and all other leaves are
+// empty. If each member's leaf is its rank, the tree is the fixed order of summation.
 //
-// Recursive halving keeps that order, and so does not need AnyOrder: if the distance doubles from 1 while the slices halve, the sums are
-// those of the fixed tree. Halving and doubling follow the tree with its absent ranks, at the cost of an uneven load.
+// Recursive halving keeps that order, and so does not need AnyOrder. If the distance between partners doubles from 1 while the slices
+// halve, its sums are exactly those of the fixed tree. With inactive ranks it still follows the tree, at the cost of an uneven load.
 type tree []int
 
 func (t tree) height() int { return bits.Len(uint(t[len(t)-1])) }
 
-// node returns the members, lo to hi, under the node that is level levels above a leaf.
+// node returns the range of members, from lo to hi, under the ancestor of a leaf that is the given number of levels above it.
 func (t tree) node(leaf, level int) (lo, hi int) {
 	first := leaf >> level << level
 	lo, _ = slices.BinarySearch(t, first)
@@ -30,8 +30,8 @@ func (t tree) count(leaf, level int) int {
 	return hi - lo
 }
 
-// holder returns the member under a node that holds the node's sum of a block: the block's owner, or else the member whose position is most
-// similar.
+// holder returns which member under a node holds that node's partial sum of a block. That is the block's owner if it is under the node, and
+// otherwise the member whose position in the node is closest to the owner's position in its own.
 func (t tree) holder(leaf, level, owner int) int {
 	for level--; level >= 0; level-- {
 		leaf = leaf&^(1<<level) | t[owner]&(1<<level)
@@ -43,13 +43,13 @@ func (t tree) holder(leaf, level, owner int) int {
 	return i
 }
 
-// isSubtree reports whether the members, ascending, are exactly those under one node.
+// isSubtree reports whether the given members, in ascending order, are exactly the members under one node.
 func (t tree) isSubtree(ms []int) bool {
 	first, last := t[ms[0]], t[ms[len(ms)-1]]
 	return t.count(first, bits.Len(uint(first^last))) == len(ms)
 }
 
-// subtrees splits the members, ascending, into as few subtrees as possible.
+// subtrees splits the given members, in ascending order, into as few subtrees as possible.
 func (t tree) subtrees(ms []int) [][]int {
 	if t.isSubtree(ms) {
 		return [][]int{ms}
@@ -59,8 +59,8 @@ func (t tree) subtrees(ms []int) [][]int {
 	return append(t.subtrees(ms[:i]), t.subtrees(ms[i:])...)
 }
 
-// shape returns the number of levels that join two nodes, and the total over those levels of the peers that a member of the smaller node
-// must serve.
+// shape returns two measures for the cost estimate. The first is the number of levels at which two non-empty nodes join. The second is the
+// number of peers that a member of the smaller node must serve, summed over those levels.
 func (t tree) shape() (levels, fan int64) {
 	for level := range t.height() {
 		most := int64(0)
@@ -74,7 +74,7 @@ func (t tree) shape() (levels, fan int64) {
 	return levels, fan
 }
 
-// join returns the sum of this rank's node at a level and its sibling.
+// join adds the steps that sum this rank's node at a level with its sibling node, and returns that sum.
 func (b *builder) join(t tree, level int, ours, theirs int32) int32 {
 	side := t[b.me] >> level & 1
 	return b.sum(t.count(t[b.me], level+1) == b.n, b.at(side, ours), b.at(1-side, theirs))
@@ -99,8 +99,8 @@ func (b *builder) binomial() { b.climb(b.ranks, []int{b.root}) }
 
 func (b *builder) halving() { b.climb(b.ranks, upTo(b.n)) }
 
-// rabenseifner is recursive halving in another tree, whose lowest level folds the ranks onto a power of two. Only that folding changes the
-// order of summation.
+// rabenseifner builds Rabenseifner's algorithm. It is recursive halving in a different tree, whose lowest level folds the members onto a
+// power of two. Only that folding changes the order of summation.
 func (b *builder) rabenseifner() {
 	var t tree
 	var owners []int
@@ -121,7 +121,7 @@ func upTo(n int) []int {
 	return s
 }
 
-// edges lists blocks by the member at the other end.
+// edges maps a peer to the blocks that this member exchanges with it.
 type edges map[int][]int
 
 func (e edges) all(yield func(member int, blocks []int) bool) {
@@ -132,7 +132,7 @@ func (e edges) all(yield func(member int, blocks []int) bool) {
 	}
 }
 
-// ways returns, for each level, the blocks that a member sends on their way up to their owners, and those that it receives.
+// ways returns, for each level of the tree, the blocks that a member sends towards their owners, and the blocks that it receives.
 func (t tree) ways(me int, owners []int) (gives, takes []edges) {
 	held := upTo(len(owners))
 	for level := range t.height() {
@@ -154,7 +154,8 @@ func (t tree) ways(me int, owners []int) (gives, takes []edges) {
 	return gives, takes
 }
 
-// climb sums each block up the tree to its owner, and spreads it back the same way, as far as the operation asks for either.
+// climb adds the steps that sum each block up the tree to its owner, if the operation reduces. If the operation distributes a result, it
+// then adds the steps that send it back down the same way.
 func (b *builder) climb(t tree, owners []int) {
 	gives, takes := t.ways(b.me, owners)
 	vs := make([]int32, len(owners))

@@ -39,8 +39,8 @@ type slotState uint8
 
 const (
 	slotFree    slotState = iota
-	slotUsed              // it holds an expert, or is being filled
-	slotRetired           // steps in flight may still read it; the next Sync frees it
+	slotUsed              // the slot holds an expert, or is being filled
+	slotRetired           // steps in flight may still read the slot; the next Sync frees it
 )
 
 var errNoSlot = errors.New("all slots are taken")
@@ -51,7 +51,7 @@ type arrays struct {
 
 	mu    sync.Mutex
 	slots [][]slotState // by layer
-	freed chan struct{} // has an element if a slot may have become free
+	freed chan struct{} // signals that a slot may have become free
 }
 
 func newArrays(cfg *Config) *arrays {
@@ -84,7 +84,7 @@ func (a *arrays) mark(layer, slot int, state slotState) {
 	}
 }
 
-// take returns the lowest free slot of a layer. It waits for a retired one, and fails with errNoSlot if there is neither.
+// take returns the lowest free slot of a layer. If none is free but one is retired, it waits for that. Otherwise it fails with errNoSlot.
 func (a *arrays) take(ctx context.Context, layer int) (memory, error) {
 	for {
 		a.mu.Lock()

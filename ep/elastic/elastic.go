@@ -43,31 +43,34 @@ const (
 
 	MaxLayers = 1 << 12
 
-	maxArrays = 64 // of a layer
+	maxArrays = 64 // the most arrays that a layer may have
 	maxFormat = 1 << 12
 )
 
-// Config describes one rank's part. Layers, Experts, Replicas and Tolerance must be equal on all ranks.
+// Config configures one rank's Manager. Layers, Experts, Replicas and Tolerance must be equal on all ranks.
 type Config struct {
 	Layers, Experts int
 	// Slots is how many experts of each layer this rank may hold. To restore two replicas after a loss, the survivors need 2*Experts
 	// together. While a placement changes, a rank holds its old and its new experts.
 	Slots int
-	// Replicas, if it is above 2, is the number of replicas that every expert gets as far as the slots allow. Two are always sought.
+	// Replicas is the number of replicas that every expert should have, as far as the slots allow. Values below 2 count as 2.
 	Replicas int
-	// Initial says which experts New loads, in every layer. It is nil for a rank that joins a running group, which fetches them.
+	// Initial tells which experts New loads on this rank; it applies to every layer. It is nil for a rank that joins a running group, which
+	// fetches its experts from the others instead.
 	Initial *route.Placement
 
-	// Load reads the weights of an expert from storage: those of Initial, and later any that no live rank holds. All ranks must get
-	// equal bytes for an expert, and only Rewrite may change them. It is called from other goroutines too.
+	// Load reads the weights of an expert from storage. It is called for the experts in Initial, and later for any expert that no live rank
+	// holds. It must return the same bytes on all ranks, and only Rewrite may change them. The Manager also calls it from other goroutines.
 	Load func(ctx context.Context, layer, expert int) ([]byte, error)
-	// Alloc returns memory for weights that are fetched (default: make). Free, if set, gets the memory from Load and Alloc back.
+	// Alloc returns memory for weights that are fetched from other ranks (default: make). Free, if set, is called to release memory that
+	// Load or Alloc has returned.
 	Alloc func(bytes int) ([]byte, error)
 	Free  func([]byte)
 
-	// Arrays, in place of Initial, Load, Alloc and Free, keeps the experts in the program's memory: for each layer, arrays that each have
-	// Slots slots of equal size. An expert has the same slot in all arrays of its layer (Manager.Slot), and a rank never holds more than
-	// Slots experts. Loaded lists the experts that the first slots of every layer hold already. An expert that no rank holds stays missing.
+	// Arrays keeps the experts in the program's own memory, and replaces Initial, Load, Alloc and Free. It has a list of arrays for each
+	// layer, such as one for each weight tensor. Each array has room for Slots experts of equal size. An expert has the same slot in all
+	// arrays of its layer (Manager.Slot), and a rank never holds more than Slots experts. Loaded lists the experts that the program has
+	// already put into the first slots of every layer. An expert that no rank holds stays missing.
 	Arrays [][][]byte
 	Loaded []int
 	// Format describes the weights, such as their types and shapes. It must be equal on all ranks.
@@ -75,17 +78,18 @@ type Config struct {
 	// WeightsVersion identifies the contents of the weights, for a program that calls Rewrite. It must be equal on all ranks.
 	WeightsVersion uint64
 
-	// BytesPerSecond caps what this rank fetches. The default is DefaultBytesPerSecond.
+	// BytesPerSecond limits the rate at which this rank fetches weights. The default is DefaultBytesPerSecond.
 	BytesPerSecond int64
 	// RebalanceEvery is the number of calls of Sync after which the loads are examined. The default is DefaultRebalanceEvery. If it is
 	// negative, they are examined only when the ranks change.
 	RebalanceEvery int
-	// Tolerance is the share of the best balance that is given up to move fewer experts. The default is DefaultTolerance.
+	// Tolerance is the fraction by which the balance may be worse than the best one, if that moves fewer experts. The default is
+	// DefaultTolerance.
 	Tolerance float64
 	// PrimaryOnly sets route.Placement.PrimaryOnly in all placements. It must be equal on all ranks.
 	PrimaryOnly bool
 
-	// Engine moves the weights. Without one, the Manager opens its own on the address of the group's links.
+	// Engine transfers the weights between ranks. If it is nil, the Manager opens its own, on the network address that the group uses.
 	Engine *transfer.Engine
 	Log    *slog.Logger // default: none
 }
@@ -132,16 +136,17 @@ type Status struct {
 	Changed bool
 	// Missing counts the experts of all layers that no active rank holds.
 	Missing int
-	// SurvivesRank and SurvivesHost say that no expert would be missing after the loss of any one more rank, or host.
+	// SurvivesRank reports that no expert would be missing after the loss of any one more rank. SurvivesHost reports the same for a host.
 	SurvivesRank, SurvivesHost bool
-	// Busy says that the ranks are planning or fetching. Sync must be called again for that to take effect, also while no step runs.
+	// Busy reports that the ranks are planning a new placement or fetching experts for it. The program must keep calling Sync for that
+	// placement to take effect, even while it runs no steps.
 	Busy bool
-	// FetchedBytes of PlannedBytes have arrived, on all ranks together, while Busy.
+	// While Busy, FetchedBytes is how much of the PlannedBytes has arrived, summed over all ranks.
 	FetchedBytes, PlannedBytes int64
 }
 
-// Manager is one rank's part in keeping the placement. Its methods are for one goroutine, but Expert and Placement may be called from
-// several between two calls of Sync.
+// Manager holds one rank's experts, and agrees with the other ranks' Managers on the placement. Only one goroutine may call its methods,
+// except that several may call Expert and Placement between two calls of Sync.
 type Manager struct {
 	cfg    Config
 	group  *pg.Group
@@ -149,16 +154,16 @@ type Manager struct {
 	self   member
 	store  *store
 
-	counts     []int64 // by layer and expert: this rank's choices, halved at each examination
-	loads      []int64 // their sum over the ranks
-	sinceLoads int     // calls of Sync
+	counts     []int64 // how often this rank's tokens chose each expert of each layer; halved whenever the loads are examined
+	loads      []int64 // the counts, summed over all ranks
+	sinceLoads int     // the calls of Sync since the loads were last examined
 
-	members    []uint64 // the identity of each rank at the last exchange; 0 for a lost one
+	members    []uint64 // each rank's member.id in the last roster; 0 for a lost rank
 	placements []*route.Placement
 	status     Status
-	unbalanced bool // the ranks have changed, and only coverage has been planned since
+	unbalanced bool // the ranks have changed, and the plans since then have restored replicas but not balanced the load
 	degraded   time.Time
-	refusal    error // this rank has joined with other settings or weights
+	refusal    error // set if this rank has joined with settings or weights that differ from the others'
 
 	worker     *worker // nil while there is no plan
 	send, recv []byte
@@ -206,7 +211,8 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	return m, nil
 }
 
-// newID does not use math/rand, whose seed is the same in forked processes that each load the library.
+// newID returns a random identity for a Manager. It avoids math/rand, whose seed is the same in forked processes that each load the
+// library.
 func newID() uint64 {
 	var b [8]byte
 	_, _ = rand.Read(b[:])
@@ -216,8 +222,8 @@ func newID() uint64 {
 // Placement returns the present placement of a layer. It must not be changed.
 func (m *Manager) Placement(layer int) *route.Placement { return m.placements[layer] }
 
-// Expert returns the weights of an expert, or nil if this rank does not serve it. One that a new placement takes from this rank stays
-// until the next Sync, so that steps in flight can end.
+// Expert returns the weights of an expert, or nil if this rank does not serve it. If a new placement removes an expert from this rank, its
+// weights stay available until the next Sync, so that steps in flight can finish.
 func (m *Manager) Expert(layer, expert int) []byte {
 	if w := m.store.serving[m.store.index(layer, expert)]; w.parts != nil {
 		return w.parts[0]
@@ -225,7 +231,8 @@ func (m *Manager) Expert(layer, expert int) []byte {
 	return nil
 }
 
-// Slot is Expert for Config.Arrays: it returns the slot of an expert, or -1.
+// Slot returns the index of an expert in the arrays of Config.Arrays, or -1 if this rank does not serve it. It replaces Expert for programs
+// that use Arrays.
 func (m *Manager) Slot(layer, expert int) int {
 	if w := m.store.serving[m.store.index(layer, expert)]; w.parts != nil {
 		return w.slot
@@ -255,12 +262,14 @@ func (m *Manager) Loads(layer int) []float64 {
 // Layout returns the experts that each rank serves in a layer.
 func (m *Manager) Layout(layer int) eplb.Layout { return eplb.LayoutOf(m.placements[layer]) }
 
-// Rewrite lets write put another version of the weights into the experts that this rank serves. All ranks call it between the same two
-// calls of Sync, while no step runs, and it does not communicate. It discards all copies that do not serve yet, so repair never mixes
-// versions: the next Sync plans again, or fails if the ranks' versions differ. After an error of write, the rank must exit.
+// Rewrite calls write for each expert that this rank serves, so that the program can store a new version of its weights. All ranks must
+// call it between the same two calls of Sync, while no step runs. It does not communicate.
+//
+// Rewrite discards the experts that were fetched but are not in service yet, so a repair never mixes versions. The next Sync plans again,
+// or fails if the ranks' versions differ. If write returns an error, the rank must exit.
 func (m *Manager) Rewrite(version uint64, write func() error) error {
 	m.stopWorker()
-	m.self.id, m.self.weights = newID(), version // to the others this is another rank, whose replicas they must learn
+	m.self.id, m.self.weights = newID(), version // a new identity makes the other ranks treat this one as new, and so ask for its replicas again
 	if err := m.store.rewrite(write); err != nil {
 		m.refusal = fmt.Errorf("elastic: the weights were rewritten in part: %w", err)
 	}

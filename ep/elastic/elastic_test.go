@@ -41,7 +41,7 @@ var weights = func() (all [layers][experts][]byte) {
 	return all
 }()
 
-// cluster runs ranks that serve without a pause, and check every output and every expert that they use.
+// cluster runs ranks that execute steps continuously. They check every output, and the weights of every expert that they use.
 type cluster struct {
 	*testing.T
 	size, replicas int
@@ -50,7 +50,7 @@ type cluster struct {
 	ranks          map[int]*rank
 
 	hot             atomic.Int32 // 1 + the expert that most tokens choose
-	storageReads    atomic.Int64 // after the start
+	storageReads    atomic.Int64 // the calls of Config.Load after the start
 	storageDown     atomic.Bool
 	storageFailures atomic.Int64
 	allowMissing    atomic.Bool
@@ -64,7 +64,7 @@ type rank struct {
 	status  Status
 	layouts [layers]eplb.Layout
 	active  pg.Set
-	during  func(*Manager) // is called once between two steps
+	during  func(*Manager) // if set, it is called once between two steps
 }
 
 func newCluster(t *testing.T, size, replicas int, cfg Config) *cluster {
@@ -169,7 +169,7 @@ func (c *cluster) serve(x *rank, r int, joining bool) error {
 	}
 }
 
-// step has each token read another byte of its expert.
+// step runs one step, in which each token reads a different byte of its expert's weights.
 func (c *cluster) step(ctx context.Context, m *Manager, buf *ep.Buffer, l, step int) error {
 	const tokens = 4 * experts
 	var x, ones, y [tokens]float32
@@ -201,7 +201,7 @@ func (c *cluster) step(ctx context.Context, m *Manager, buf *ep.Buffer, l, step 
 	return err
 }
 
-// until waits for a condition on all ranks, and returns the layouts of one.
+// until waits until a condition holds on all ranks, and returns the layouts of one of them.
 func (c *cluster) until(what string, ok func(Status, pg.Set) bool) (layouts [layers]eplb.Layout) {
 	c.Helper()
 	for _, x := range c.ranks {
@@ -420,7 +420,7 @@ func TestRewriteDiscardsCopiesOfTheOldVersion(t *testing.T) {
 				return
 			}
 			defer w.Close()
-			slots := []byte{byte(r), 0} // expert e is the byte e + 10*version
+			slots := []byte{byte(r), 0} // the weights of expert e are the single byte e + 10*version
 			m, err := New(ctx, w.Group, Config{Layers: 1, Experts: 2, Slots: 2, Arrays: [][][]byte{{slots}}, Loaded: []int{r}})
 			if !assert.NoError(t, err) {
 				return
@@ -428,7 +428,7 @@ func TestRewriteDiscardsCopiesOfTheOldVersion(t *testing.T) {
 			defer m.Close()
 			status, err := m.Sync(ctx)
 			assert.NoError(t, err)
-			<-m.worker.done // the other rank's expert is here, and does not serve yet
+			<-m.worker.done // the other rank's expert has been fetched, but is not in service yet
 			_, err = w.Barrier(ctx)
 			assert.NoError(t, err)
 			assert.NoError(t, m.Rewrite(1, func() error { slots[0] += 10; return nil }))

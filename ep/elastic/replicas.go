@@ -7,8 +7,8 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// addReplicas raises the experts of a layout from two replicas to n, as far as there are spare slots. A slot is spare if it is empty, or
-// if its expert has more than n replicas and stays on two hosts without it.
+// addReplicas gives the experts of a layout up to n replicas instead of two, as far as there are spare slots. A slot is spare if it is
+// empty. It is also spare if its expert has more than n replicas, and would still be on two hosts without this one.
 func addReplicas(l eplb.Layout, hosts []uint64, experts, n int) {
 	if n <= 2 {
 		return
@@ -27,7 +27,7 @@ func addReplicas(l eplb.Layout, hosts []uint64, experts, n int) {
 	onTwoHosts := func(ranks []int) bool {
 		return slices.ContainsFunc(ranks, func(r int) bool { return hosts[r] != hosts[ranks[0]] })
 	}
-	// spareSlots lists the empty ones first.
+	// spareSlots returns a rank's spare slots, the empty ones first.
 	spareSlots := func(rank int) (spare []int) {
 		for i, e := range l[rank] {
 			if e == eplb.Empty {
@@ -58,7 +58,8 @@ func addReplicas(l eplb.Layout, hosts []uint64, experts, n int) {
 	}
 }
 
-// balancePrimaries makes the holder with the fewest primaries the first of each expert. The second pass also knows the later experts.
+// balancePrimaries chooses each expert's first holder, its primary, so that all ranks are primary for about equally many experts. It makes
+// two passes, because in the first one the choices for later experts are not known yet.
 func balancePrimaries(p *route.Placement) {
 	primaries := make([]int, p.Ranks)
 	for pass := range 2 {

@@ -12,20 +12,20 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// progress is a rank's state in carrying out the current plan. Its target is the set of experts that the plan gives it.
+// progress tells how far a rank has carried out the current plan. A rank's target is the set of experts that the plan assigns to it.
 type progress uint8
 
 const (
 	idle progress = iota // there is no plan
 	working
-	ready  // it holds all of its target
-	full   // its target is incomplete, because its slots are taken or no rank holds the remaining experts
-	failed // its target is incomplete for another reason
+	ready  // the rank holds all of its target
+	full   // the target is incomplete, because the rank has no free slot or no rank holds the remaining experts
+	failed // the target is incomplete for another reason
 )
 
 // member describes a rank to the others when the placement may change. The zero value stands for a lost rank.
 type member struct {
-	id              uint64 // random; a replacement has another
+	id              uint64 // a random identity; a replacement has a different one
 	layers, experts int
 	minReplicas     int
 	tolerance       float64
@@ -38,8 +38,8 @@ type member struct {
 
 	version  uint64
 	progress progress
-	replicas []replica // by index
-	target   []int     // the indices that the plan gives it, ascending
+	replicas []replica // the experts that the rank holds, in ascending order of replica.index
+	target   []int     // the experts that the plan assigns to the rank, as ascending values of replica.index
 }
 
 func (m *member) encode() []byte {
@@ -122,7 +122,7 @@ func (m *member) replica(index int) (replica, bool) {
 	return m.replicas[i], true
 }
 
-// roster is the members of a group, by rank. All ranks have the same, and derive all decisions from it.
+// roster lists the members of a group, by rank. All ranks have the same roster, so the decisions that they derive from it agree.
 type roster []member
 
 // first returns the lowest rank that is not lost.
@@ -145,7 +145,7 @@ func (r roster) hosts() (hosts []uint64) {
 // check returns an error if two ranks differ in their configuration, or in the weights of an expert. If one of the two has just joined
 // a running group, it also returns that rank, which must fail alone. Otherwise joiner is -1.
 func (r roster) check() (joiner int, err error) {
-	order := make([]int, 0, len(r)) // those that have a placement first
+	order := make([]int, 0, len(r)) // compare the ranks that already have a placement first, so that they are the reference
 	for _, running := range []bool{true, false} {
 		for rank, m := range r {
 			if m.id != 0 && m.version > 0 == running {
@@ -222,7 +222,8 @@ func (r roster) layouts() []eplb.Layout {
 	return layouts
 }
 
-// placementOf routes to all replicas in a layout, or only to primaries that are spread evenly over the ranks.
+// placementOf converts a layout to a placement. That either routes to all replicas of an expert, or only to its primary; the primaries are
+// then spread evenly over the ranks.
 func placementOf(l eplb.Layout, experts int, primaryOnly bool) *route.Placement {
 	p := &route.Placement{Experts: experts, Ranks: len(l), Replicas: make([][]int, experts), Spread: true, Partial: true, PrimaryOnly: primaryOnly}
 	for rank, held := range l {
@@ -236,7 +237,7 @@ func placementOf(l eplb.Layout, experts int, primaryOnly bool) *route.Placement 
 	return p
 }
 
-// describe returns which experts are missing from the layouts, and which failures they survive.
+// describe returns the Status of the layouts: how many experts are missing, and which failures all experts would survive.
 func (r roster) describe(layouts []eplb.Layout) (s Status, err error) {
 	s.SurvivesRank, s.SurvivesHost = true, true
 	hosts, equal := r.hosts(), make([]float64, r[r.first()].experts)
@@ -251,10 +252,11 @@ func (r roster) describe(layouts []eplb.Layout) (s Status, err error) {
 	return s, nil
 }
 
-// priorLoad is added to each expert's count, so that a few tokens move no expert.
+// priorLoad is added to each expert's token count, so that random differences among a few tokens do not move experts.
 const priorLoad = 64
 
-// targetOf plans all layers, and returns the indices of one rank's experts. loads is by index.
+// targetOf plans the layouts of all layers, and returns the experts that they assign to one rank. Both the result and loads use
+// replica.index to identify an expert.
 func (r roster) targetOf(rank int, layouts []eplb.Layout, loads []int64, tolerance float64) (target []int, err error) {
 	experts := r[rank].experts
 	p := eplb.Problem{Loads: make([]float64, experts), Hosts: r.hosts(), Tolerance: tolerance}

@@ -42,8 +42,8 @@ func (r roster) checkSpareSlots() error {
 	return nil
 }
 
-// plannedSlots returns how many slots of each rank a plan may fill. With Config.Arrays one stays free, so that experts can move,
-// unless that would cost coverage.
+// plannedSlots returns how many slots of each rank a plan may fill. With Config.Arrays one slot stays free, so that experts can move,
+// unless an expert would then have too few replicas.
 func (r roster) plannedSlots() []int {
 	all, reduced, total, byHost := make([]int, len(r)), make([]int, len(r)), 0, map[uint64]int{}
 	live := r.live()
@@ -72,8 +72,8 @@ func (r roster) outOfSlots() bool {
 	return !slices.ContainsFunc(r, func(m member) bool { return m.id != 0 && m.progress != ready && m.progress != full })
 }
 
-// dropSurplus takes from each rank the replicas outside its target whose experts are covered as well without them. If that makes
-// no room at all, it breaks the deadlock.
+// dropSurplus frees slots. Each rank gives up the replicas that are not in its target, if their experts survive the same failures without
+// them. If that frees no slot at all, it calls breakDeadlock.
 func (r roster) dropSurplus() {
 	holders, dropped := map[int][]int{}, false
 	for rank, m := range r {
@@ -101,13 +101,13 @@ func (r roster) dropSurplus() {
 	}
 }
 
-// breakDeadlock is for full ranks that each wait for a slot of another. In each layer in which an expert lacks a replica, each of them
-// gives up one replica outside its target, of an expert that has more than that one. It then fetches one of its target,
-// so this ends.
+// breakDeadlock handles full ranks that wait for each other: each can free a slot only after another has fetched an expert. In each layer
+// that lacks a replica, each such rank gives up one replica that is not in its target, provided that the expert has another one. The rank
+// then fetches an expert of its target, so every round makes progress.
 func (r roster) breakDeadlock(holders map[int][]int) {
 	live := r.live()
 	experts, least := r[live[0]].experts, min(r[live[0]].minReplicas, len(live))
-	fewest := slices.Repeat([]int{least}, r[live[0]].layers) // replicas of an expert that has any
+	fewest := slices.Repeat([]int{least}, r[live[0]].layers) // by layer: the lowest number of replicas among the experts that have at least one
 	for index, ranks := range holders {
 		fewest[index/experts] = min(fewest[index/experts], len(ranks))
 	}

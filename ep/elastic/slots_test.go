@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// settle does what Manager.updatePlacement and the workers do after a change of the ranks, for one layer in Config.Arrays.
+// settle simulates Manager.updatePlacement and the workers after a change of the ranks, for one layer with Config.Arrays.
 func settle(t *testing.T, r roster, loads []int64) {
 	for _, tolerance := range []float64{1, 0.05} {
 		layouts := r.layouts()
@@ -46,7 +46,7 @@ func settle(t *testing.T, r roster, loads []int64) {
 	}
 }
 
-// A host with one rank left cannot hold all experts, so the plan fills every slot, and experts have to change places.
+// One host has only one rank left, which cannot hold all experts. The plan therefore fills every slot, and experts have to swap places.
 func TestFullRanksRestoreAllReplicas(t *testing.T) {
 	const experts, slots = 32, 23
 	random := rand.New(rand.NewPCG(1, 2))

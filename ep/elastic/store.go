@@ -11,17 +11,17 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// replica describes the weights of an expert that some rank holds complete.
+// replica describes a complete copy of an expert's weights on some rank.
 type replica struct {
 	index    int            // layer*Experts + expert
-	keys     []transfer.Key // one for each part
+	keys     []transfer.Key // the key with which peers read each of the expert's memory ranges
 	size     int
 	checksum uint32
 }
 
-// memory is where the weights of an expert are: one block from Load or Alloc, or a slot of each array of its layer.
+// memory locates the weights of an expert. They are either one block from Load or Alloc, or one slot in each array of the expert's layer.
 type memory struct {
-	parts [][]byte // nil: nowhere
+	parts [][]byte // nil if the expert has no memory on this rank
 	slot  int
 }
 
@@ -42,11 +42,11 @@ type store struct {
 
 	arrays *arrays // nil without Config.Arrays
 
-	serving []memory // by index; changed only in Sync
-	retired []held   // no longer placed here; freed at the next Sync
+	serving []memory // the experts that the program sees, by replica.index; only Sync changes it
+	retired []held   // experts that the placement no longer has on this rank; the next Sync frees them
 
 	mu   sync.Mutex
-	held []held // by index
+	held []held // all complete experts on this rank, by replica.index
 }
 
 type held struct {
@@ -135,7 +135,7 @@ func (s *store) adoptLoaded() error {
 	return nil
 }
 
-// add takes over the memory of an expert that is not here.
+// add puts an expert that the store does not hold yet into it. The store owns the memory from then on.
 func (s *store) add(index int, m memory, checksum uint32) error {
 	h := held{replica{index: index, size: m.size(), checksum: checksum}, m}
 	for _, part := range m.parts {
@@ -165,7 +165,7 @@ func (s *store) has(index int) bool {
 	return s.held[index].memory.parts != nil
 }
 
-// replicas lists what is here, by index.
+// replicas lists the experts that the store holds, in ascending order of their index.
 func (s *store) replicas() (list []replica) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -177,7 +177,7 @@ func (s *store) replicas() (list []replica) {
 	return list
 }
 
-// serve makes experts that are here visible to the program. With only, it retires all others.
+// serve makes the given experts, which the store must hold, visible to the program. If only is set, it retires all other experts.
 func (s *store) serve(list []replica, only bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -203,7 +203,7 @@ func (s *store) freeRetired() {
 	s.retired = nil
 }
 
-// rewrite drops the experts that do not serve, lets write change the others, and takes their checksums again.
+// rewrite drops the experts that are not in service, calls write for the others, and computes their checksums again.
 func (s *store) rewrite(write func() error) error {
 	s.freeRetired()
 	s.serve(slices.DeleteFunc(s.replicas(), func(r replica) bool { return s.serving[r.index].parts == nil }), true)

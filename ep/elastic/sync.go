@@ -20,11 +20,12 @@ type incompatible struct{ error }
 
 func (incompatible) Is(target error) bool { return target == ErrIncompatible }
 
-// Sync is a collective call between steps. It must follow each Boundary before the next step, on the ranks that have just joined too,
+// Sync is a collective call between steps. It must follow each Boundary before the next step, also on the ranks that have just joined,
 // because a new rank does not hold its predecessor's experts. A step that began before one call must end before the next.
 //
-// It is usually one small AllGather, and never waits for a copy. If it returns *pg.RankLost, call it again after Resume. If ranks differ
-// in their Config or their weights, it fails on all of them, unless one has just joined: that one fails alone, and must exit.
+// It is usually one small AllGather, and never waits for a copy. If it returns *pg.RankLost, call it again after Resume. If ranks differ in
+// their Config or their weights, it fails on all of them, unless the differing rank has just joined. In that case only that rank fails, and
+// it must exit.
 func (m *Manager) Sync(ctx context.Context) (Status, error) {
 	if m.refusal != nil {
 		return Status{}, m.refusal
@@ -41,10 +42,12 @@ func (m *Manager) Sync(ctx context.Context) (Status, error) {
 	return m.status, nil
 }
 
-// pollBytes is a rank's part of poll: its identity, its progress, whether it wants the loads examined, and two counts of bytes.
+// pollBytes is the size of a rank's contribution to poll. It holds the rank's identity, its progress, whether it wants the loads to be
+// examined, and the bytes that it has fetched and planned.
 const pollBytes = 8 + 1 + 1 + 8 + 8
 
-// poll reports whether the placement may change, and whether the loads are to be examined for that.
+// poll runs the small AllGather of every Sync. It reports whether the placement may have to change, and whether the loads must be examined
+// for that.
 func (m *Manager) poll(ctx context.Context) (due, examine bool, err error) {
 	m.sinceLoads++
 	state, fetched, planned := m.worker.state()
@@ -72,10 +75,11 @@ func (m *Manager) poll(ctx context.Context) (due, examine bool, err error) {
 	return changed || !seen[working] && (seen[ready] || seen[full] || seen[failed] || examine), examine, nil
 }
 
-// exchange returns the roster, and the loads of all ranks together.
+// exchange gathers every rank's description. It returns the roster, and the loads summed over all ranks.
 func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 	self := m.self
-	self.progress, _, _ = m.worker.state() // first, so that a rank which is ready lists all that it has fetched
+	// read the progress before the replicas, so that a rank which reports ready lists all the experts that it has fetched
+	self.progress, _, _ = m.worker.state()
 	self.version, self.replicas, self.target = m.status.Version, m.store.replicas(), m.worker.goal()
 	mine, sizes := self.encode(), make([]int64, m.group.Size())
 	if _, err := m.group.AllGather(ctx, pg.I64(sizes), pg.I64([]int64{int64(len(mine))}), nil); err != nil {
@@ -108,7 +112,7 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 		return nil, nil, err
 	case joiner >= 0:
 		m.cfg.Log.Warn("refusing a rank that has joined", "rank", joiner, "error", err)
-		if _, err := m.group.Barrier(ctx); err != nil { // which ends when that rank is lost
+		if _, err := m.group.Barrier(ctx); err != nil { // the rejected rank never arrives, so the barrier ends when it is lost
 			return nil, nil, err
 		}
 		return m.exchange(ctx)
@@ -120,13 +124,13 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 	return r, loads, err
 }
 
-// updatePlacement makes a new placement from the experts that the ranks hold, and starts the next plan. It changes nothing unless all
-// its collectives have succeeded.
+// updatePlacement makes a new placement from the experts that the ranks hold, and starts the next plan. It changes nothing unless all its
+// collectives have succeeded.
 //
-// Replicas are given up only when every rank holds its whole target, and no rank has changed since that was planned. Otherwise all
-// complete replicas serve. After a change of the ranks one plan restores coverage with the fewest copies, and the next one balances.
-// If experts are missing, they are loaded and put in service before anything is copied. Ranks whose Config.Arrays are full
-// give up surplus replicas earlier, and go on with the plan for as long as that makes room.
+// Ranks give up replicas only when every rank holds its whole target, and no rank has joined or left since the plan was made. Until then,
+// all complete replicas are in service. After the ranks have changed, a first plan restores the replicas with the fewest copies, and a
+// second one balances the load. If experts are missing, they are loaded and put in service before anything is copied. Ranks whose
+// Config.Arrays are full give up surplus replicas earlier, and go on with the plan for as long as that makes room.
 func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 	r, loads, err := m.exchange(ctx)
 	if err != nil {
@@ -188,7 +192,7 @@ func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 	return nil
 }
 
-// report takes a new status, and logs when the group loses and regains the ability to survive a failure.
+// report records a new status. It logs when the group loses or regains the ability to survive a failure.
 func (m *Manager) report(s Status) {
 	switch {
 	case m.status.SurvivesRank && !s.SurvivesRank:

@@ -19,7 +19,8 @@ import (
 
 const (
 	chunkTimeout = 10 * time.Second
-	// retryAfter is how long a rank waits before it reports a failure, which makes all ranks plan again.
+	// retryAfter is how long a rank waits before it reports a failed fetch. The report makes all ranks plan again, so this limits how often
+	// they do.
 	retryAfter = time.Second
 )
 
@@ -40,10 +41,11 @@ type worker struct {
 	progress         progress
 	target           []int
 	fetched, planned int64
-	copying          *source // nil between copies
+	copying          *source // the source of the copy in progress, or nil
 }
 
-// start runs a plan once the previous worker, which has been stopped, has ended. With urgent, it obtains only experts that no rank holds.
+// start runs a plan in a new worker. The previous worker must have been told to stop, and the new one waits until it has. If urgent is set,
+// the worker obtains only the experts that no rank holds.
 func (m *Manager) start(previous *worker, r roster, plan func() ([]int, error), urgent bool) *worker {
 	ctx, cancel := context.WithCancel(context.Background())
 	burst := max(verified.ChunkBytes, int(m.cfg.BytesPerSecond/100))
@@ -62,7 +64,7 @@ func (m *Manager) start(previous *worker, r roster, plan func() ([]int, error), 
 	return w
 }
 
-// abandon stops the worker, and reports a copy whose source is not in the new roster.
+// abandon stops the worker. If it was copying from a rank that is not in the new roster, abandon logs that.
 func (w *worker) abandon(now roster) {
 	w.update(func() {
 		if s := w.copying; s != nil && now[s.rank].id != w.roster[s.rank].id {
@@ -78,7 +80,7 @@ func (w *worker) discarded(s *source, cause error) error {
 	return err
 }
 
-// state may be called on nil, which stands for no plan.
+// state returns the worker's progress, and the bytes that it has fetched and planned. A nil worker means that there is no plan.
 func (w *worker) state() (_ progress, fetched, planned int64) {
 	if w == nil {
 		return idle, 0, 0
@@ -88,7 +90,7 @@ func (w *worker) state() (_ progress, fetched, planned int64) {
 	return w.progress, w.fetched, w.planned
 }
 
-// goal returns the target, or nil if there is none yet.
+// goal returns this rank's target, or nil if it has not been computed yet.
 func (w *worker) goal() []int {
 	if w == nil {
 		return nil
@@ -106,7 +108,7 @@ func (w *worker) update(change func()) {
 
 func (w *worker) run(ctx context.Context, plan func() ([]int, error), urgent bool) {
 	target, err := plan()
-	if err != nil { // on all ranks alike, so all keep what they have
+	if err != nil { // planning fails on all ranks alike, so all keep the experts that they have
 		w.log.Warn("cannot place the experts on the remaining ranks", "error", err)
 		for _, r := range w.roster[w.rank].replicas {
 			target = append(target, r.index)
@@ -153,7 +155,8 @@ type source struct {
 	replica
 }
 
-// sources lists the replicas of an expert: those on this host first, and otherwise in an order that spreads the ranks' reads.
+// sources lists the other ranks' replicas of an expert. Those on this host come first. The order of the others depends on the rank, so that
+// not all ranks read from the same source.
 func (w *worker) sources(index int) (list []source) {
 	n := len(w.roster)
 	for i := range n {

@@ -1,14 +1,14 @@
 package eplb
 
-// step relieves the heaviest rank of some of the expert in its slot from. Either that expert and the one in to change places, or it
-// gets one more replica, in to.
+// step is a change that moves load away from the heaviest rank. It concerns the expert in that rank's slot from. Either this expert swaps
+// places with the one in slot to, or it gets a further replica in slot to.
 type step struct {
 	from, to slot
 	swap     bool
-	gain     int64 // the fall in the sum of squared rank loads, for each expert that must be fetched
+	gain     int64 // how much the step lowers the sum of the squared rank loads, divided by the number of experts that must be fetched
 }
 
-// balance takes the best step until no rank has more load than limit, or no step helps. No step lowers any coverage.
+// balance repeatedly takes the best step, until no rank's load exceeds limit or no step helps. No step lowers the coverage of any expert.
 func (s *state) balance(limit int64) {
 	steps := 0
 	for _, slots := range s.layout {
@@ -25,7 +25,7 @@ func (s *state) balance(limit int64) {
 		}
 		old := s.at(x.to)
 		s.put(x.to, s.at(x.from))
-		if s.squares() >= before { // its gain ignores ranks that hold both experts
+		if s.squares() >= before { // the step did not help after all: its gain was an estimate that ignores ranks which hold both experts
 			s.put(x.to, old)
 			x = s.bestSwap(step{})
 			if x.gain <= 0 {
@@ -46,7 +46,7 @@ func (s *state) squares() (sum int64) {
 // growth is how much the square of a rank's load grows if the load changes by d.
 func (s *state) growth(rank int, d int64) int64 { return d * (2*s.loads[rank] + d) }
 
-// regrowth is the same for all holders of e, if e had n replicas.
+// regrowth returns how much the squared loads of e's holders would grow in total, if e had n replicas.
 func (s *state) regrowth(e, n int) (sum int64) {
 	d := s.weights[e]/int64(n) - s.shares[e]
 	for _, r := range s.holders[e] {
@@ -57,7 +57,7 @@ func (s *state) regrowth(e, n int) (sum int64) {
 
 func (s *state) bestStep() step { return s.bestSwap(s.bestReplica()) }
 
-// bestSwap returns the best exchange with a lighter rank, or best if that is better.
+// bestSwap returns the best step that swaps an expert with one of a lighter rank, or the step best if none is better.
 func (s *state) bestSwap(best step) step {
 	heavy := s.heaviest()
 	for _, r := range s.live {
@@ -84,7 +84,8 @@ func (s *state) bestSwap(best step) step {
 	return best
 }
 
-// bestReplica returns the best further replica, in a slot that is free or whose expert does not need it.
+// bestReplica returns the best step that adds a replica. The replica goes into a free slot, or replaces an expert that does not need that
+// slot.
 func (s *state) bestReplica() (best step) {
 	heavy := s.heaviest()
 	type relief struct{ share, growth int64 }

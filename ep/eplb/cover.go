@@ -2,11 +2,12 @@ package eplb
 
 import "slices"
 
-// cover raises the coverage of all experts, one level at a time and the most loaded first, as far as the slots allow.
+// cover raises the coverage of all experts as far as the slots allow. It brings all experts to one level before it starts the next, and
+// takes the most loaded experts first.
 func (s *state) cover() {
 	order := descending(s.weights)
 	for want := oneRank; want <= s.best; want++ {
-		var hopeless []uint64 // ranks, or for twoHosts hosts, for whose experts no slot was found
+		var hopeless []uint64 // the ranks (or hosts, for the level twoHosts) whose experts have found no slot, so that others on them are skipped
 		for _, e := range order {
 			if s.coverage(e) != want-1 {
 				continue
@@ -25,7 +26,8 @@ func (s *state) cover() {
 	}
 }
 
-// spares reports whether a slot can be given up to raise some expert to want, and how much coverage its own expert loses by that.
+// spares reports whether a slot may be used to raise another expert to the coverage want. It also returns how much coverage the slot's
+// current expert would lose.
 func (s *state) spares(x slot, want coverage) (loss coverage, ok bool) {
 	f := s.at(x)
 	if f == Empty {
@@ -39,7 +41,8 @@ func (s *state) spares(x slot, want coverage) (loss coverage, ok bool) {
 	return loss, after >= want || loss == 0
 }
 
-// addReplica puts e into a spare slot. It prefers more coverage, then a free slot, then the least load on the ranks that it changes.
+// addReplica puts a replica of e into a spare slot. Among the candidates it prefers more coverage, then a free slot, and then the least
+// load on the affected ranks.
 func (s *state) addReplica(e int, want coverage) bool {
 	var best slot
 	var bestScore [3]int64
@@ -93,7 +96,8 @@ func (s *state) makeRoom(e int, want coverage) bool {
 	return false
 }
 
-// displaceable returns the slot of the lightest expert that can move to the rank near, replacing g, and whose place would raise e to want.
+// displaceable finds an expert that can make room for e. That expert must be able to move to the rank near, in place of g, and the slot
+// that it leaves must raise e to the coverage want. It returns the slot of the lightest such expert.
 func (s *state) displaceable(e, g, near int, want coverage) (best slot, found bool) {
 	for _, r := range s.live {
 		if s.holds(r, e) || s.coverageOf(s.holders[e], -1, r) < want {

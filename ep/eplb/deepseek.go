@@ -9,11 +9,11 @@ import (
 	"gonum.org/v1/gonum/floats"
 )
 
-// DeepSeek places experts by DeepSeek's EPLB algorithm, in slots slots that are divided equally among the ranks. It gives the spare
-// slots to the most loaded experts, so it leaves most experts with one replica, and may put two replicas on one rank.
+// DeepSeek places experts by DeepSeek's EPLB algorithm. slots is the total number of slots, which are divided equally among the ranks. It
+// gives the spare slots to the most loaded experts, so it leaves most experts with one replica, and may put two replicas on one rank.
 //
-// The experts form groups of equal size, and consecutive ranks form hosts. If the hosts divide the groups, each group stays on one host.
-// Ties go to the lowest index.
+// The experts form groups of equal size, and consecutive ranks form hosts. If the number of groups is a multiple of the number of hosts,
+// each group stays on one host. Ties go to the lowest index.
 func DeepSeek(loads []float64, slots, groups, hosts, ranks int) (Layout, error) {
 	if err := errors.Join(checkLoads(loads), checkHosts(nil, max(ranks, 0)), checkTotal(slots, len(loads))); err != nil {
 		return nil, err
@@ -74,7 +74,8 @@ func descending[T cmp.Ordered](weights []T) []int {
 	return order
 }
 
-// pack divides items into packs of equal number. Each item, heaviest first, goes to the lightest pack that has room.
+// pack divides items into packs that each have the same number of items. Each item, heaviest first, goes to the lightest pack that has
+// room.
 func pack(weights []float64, n int) [][]int {
 	packs, sums, size := make([][]int, n), make([]float64, n), len(weights)/n
 	if size == 1 {
@@ -95,8 +96,8 @@ func pack(weights []float64, n int) [][]int {
 	return packs
 }
 
-// replicate adds up to n replicas to counts, each to the expert with the highest load per replica that has fewer than limit. It
-// returns those experts in order.
+// replicate adds up to n replicas to counts, one at a time. Each goes to the expert with the highest load per replica, among those with
+// fewer than limit replicas. It returns the chosen experts in order.
 func replicate(weights []float64, counts []int, n, limit int) (added []int) {
 	h := &byShare{weights: weights, counts: counts}
 	for e, c := range counts {

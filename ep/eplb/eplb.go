@@ -38,12 +38,13 @@ type Problem struct {
 	// Hosts has a number for each rank that is equal for ranks which can fail together. nil means one host.
 	Hosts []uint64
 
-	// Current is what the ranks hold now. It may have fewer ranks than Slots, and slots beyond a rank's number are dropped. With it,
-	// free slots are used only where they improve coverage or balance, unless Fill is set. Without it they all are.
+	// Current is the layout that the ranks hold now, or nil. It may have fewer ranks than Slots. If a rank has more entries than Slots
+	// allows, the extra ones are dropped. With a Current layout, free slots are filled only where that improves coverage or balance, unless
+	// Fill is set. Without one, all slots are filled.
 	Current Layout
 	Fill    bool
-	// Tolerance is the share of the best balance that may be given up in order to move fewer experts. 0 means 0.02, and 1 moves
-	// experts only for coverage.
+	// Tolerance is the fraction by which the balance may be worse than the best one, if that moves fewer experts. 0 selects 0.02. With 1,
+	// experts move only to improve coverage.
 	Tolerance float64
 }
 
@@ -123,7 +124,8 @@ func (l Layout) holders(experts int) [][]int {
 	return holders
 }
 
-// Placement returns the layout as package ep takes it. It spreads each expert's rows over its holders, as Evaluate assumes.
+// Placement converts the layout to the form that package ep uses. The placement spreads each expert's rows evenly over its holders, as
+// Evaluate assumes.
 func (l Layout) Placement(experts int) (*route.Placement, error) {
 	if err := l.check(experts); err != nil {
 		return nil, err
@@ -155,7 +157,8 @@ type Move struct {
 	Sources []int `json:"sources"`
 }
 
-// Moves lists what the ranks must fetch to get from one layout to another, by rank and slot. A rank without slots in to is no source.
+// Moves lists the experts that the ranks must fetch to get from one layout to another, ordered by rank and slot. A rank that has no slots
+// in the new layout counts as lost, and is not listed as a source.
 func Moves(from, to Layout) (moves []Move) {
 	holders := map[int][]int{}
 	for r, slots := range from[:min(len(from), len(to))] {

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// zipf returns loads in random order, with 30% of noise.
+// zipf returns loads with a Zipf distribution, in random order and with 30% of noise.
 func zipf(experts int, exponent float64, seed uint64) []float64 {
 	rng, loads := rand.New(rand.NewPCG(seed, 1)), make([]float64, experts)
 	for i, e := range rng.Perm(experts) {
@@ -22,7 +22,7 @@ func zipf(experts int, exponent float64, seed uint64) []float64 {
 	return loads
 }
 
-// cluster has 8 ranks on each host.
+// cluster returns a Problem with 8 ranks on each host.
 func cluster(loads []float64, ranks, slots int) Problem {
 	p := Problem{Loads: loads, Slots: slices.Repeat([]int{slots / ranks}, ranks)}
 	for r := range ranks {
@@ -39,7 +39,7 @@ func place(t require.TestingT, p Problem) (Layout, Report) {
 	return l, r
 }
 
-// The example in the README of DeepSeek's EPLB.
+// DeepSeek reproduces the example in the README of DeepSeek's EPLB.
 func TestDeepSeekExample(t *testing.T) {
 	for _, c := range []struct {
 		loads []float64

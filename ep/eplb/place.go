@@ -7,10 +7,11 @@ import (
 
 const (
 	defaultTolerance = 0.02
-	// restartAbove is how much higher, in percent, the heaviest rank of an adapted layout may be than the tolerance allows, before
-	// a new layout is taken instead.
+	// restartAbove limits how bad an adapted layout may be. If its heaviest rank exceeds what the tolerance allows by more than this
+	// percentage, Place computes a new layout from scratch instead.
 	restartAbove = 10
-	// goodEnough is how far above the mean, in percent, the heaviest rank of a new layout may stay.
+	// goodEnough is the percentage by which the heaviest rank of a new layout may exceed the mean load, without further attempts to improve
+	// it.
 	goodEnough = 1
 )
 
@@ -21,7 +22,8 @@ const (
 //  2. The heaviest rank has as little load as possible, up to the tolerance.
 //  3. Few experts move. Those that stay on a rank keep their slot.
 //
-// It is a heuristic for the last two. No rank holds an expert twice, so a rank with more slots than there are experts has empty ones.
+// Place uses heuristics for the last two aims, so the result need not be optimal. No rank holds an expert twice, so a rank with more slots
+// than there are experts has empty ones.
 func Place(p Problem) (Layout, error) {
 	if err := p.check(); err != nil {
 		return nil, err
@@ -49,8 +51,9 @@ func Place(p Problem) (Layout, error) {
 	return s.layout, nil
 }
 
-// fromScratch makes a new layout. Under a strong skew, the finest division of the hot experts can give a few more large replicas than
-// there are ranks, so that two meet on one rank. It then tries coarser divisions too.
+// fromScratch computes a new layout. It first gives the hottest experts as many replicas as possible. If loads are very uneven, that can
+// yield slightly more heavy replicas than there are ranks, so that one rank gets two of them. It then also tries fewer replicas for the hot
+// experts.
 func fromScratch(p *Problem, weights []int64) (best *state) {
 	for _, grain := range []int64{0, 90, 99, 80, 70} {
 		s := newState(p, weights)
@@ -91,8 +94,8 @@ func keepSlots(current, layout Layout) Layout {
 	return layout
 }
 
-// counts returns how many replicas each expert should have in a new layout. Unless grain is 0, hot experts are divided only until
-// a replica has at most that load, and the other slots go to light experts.
+// counts returns how many replicas each expert should have in a new layout. If grain is not 0, a hot expert gets only so many replicas that
+// each has a load of at most grain, and the remaining slots go to light experts.
 func (s *state) counts(grain int64) []int {
 	counts, left := slices.Repeat([]int{1}, len(s.weights)), -len(s.weights)
 	for _, n := range s.free {
@@ -118,8 +121,8 @@ func (s *state) counts(grain int64) []int {
 	return counts
 }
 
-// pack fills an empty state: each replica, heaviest first, goes to the lightest rank that can take it. It leaves out those for
-// which the last free slots are on the wrong ranks.
+// pack fills an empty state. Each replica, heaviest first, goes to the lightest rank that can take it. A replica is left out if all
+// remaining free slots are on ranks that cannot take it.
 func (s *state) pack(counts []int) {
 	shares := make([]int64, len(s.weights))
 	for e, n := range counts {
@@ -134,7 +137,8 @@ func (s *state) pack(counts []int) {
 	}
 }
 
-// lightestFor returns the lightest rank that has a free slot and does not hold e, on a second host if e needs one; or -1.
+// lightestFor returns the lightest rank that has a free slot and does not hold e, or -1 if there is none. If e still needs a second host,
+// the rank must be on another host.
 func (s *state) lightestFor(e int) int {
 	best, bestApart := -1, false
 	needsHost := s.best == twoHosts && len(s.holders[e]) > 0 && s.coverage(e) < twoHosts

@@ -26,7 +26,7 @@ type Report struct {
 // SurvivesRank reports whether every expert is still held after the loss of any one rank.
 func (r Report) SurvivesRank() bool { return len(r.Missing) == 0 && slices.Max(r.LostWithRank) == 0 }
 
-// SurvivesHost is the same for any one host.
+// SurvivesHost reports whether every expert is still held after the loss of any one host.
 func (r Report) SurvivesHost() bool { return len(r.Missing) == 0 && slices.Max(r.LostWithHost) == 0 }
 
 // Evaluate describes a layout. loads and hosts are as in a Problem.

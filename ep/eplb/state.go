@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// totalWeight is about the sum of all weights. They are integers so that every processor decides alike, and a sum of squared rank
-// loads fits in 63 bits.
+// totalWeight is the approximate sum to which the experts' loads are scaled. The scaled loads are integers, so that every processor makes
+// the same decisions. This sum keeps a sum of squared rank loads within 63 bits.
 const totalWeight = 1 << 30
 
 func weightsOf(loads []float64) []int64 {
@@ -29,16 +29,16 @@ type state struct {
 	best    coverage
 
 	layout  Layout
-	holders [][]int // by expert
+	holders [][]int // by expert: the ranks that hold it
 	shares  []int64 // by expert: the load of each replica
-	loads   []int64 // by rank
-	free    []int   // by rank
+	loads   []int64 // by rank: its total load
+	free    []int   // by rank: the number of its free slots
 }
 
 // slot is a place in a layout.
 type slot struct{ rank, index int }
 
-// coverage is which failures an expert survives.
+// coverage is a level that tells which failures an expert survives.
 type coverage int
 
 const (
@@ -71,7 +71,8 @@ func newState(p *Problem, weights []int64) *state {
 	return s
 }
 
-// coverageOf returns the coverage that some ranks give, without one of them and with another. Either may be -1.
+// coverageOf returns the coverage of an expert that the given ranks hold, after one rank is removed from them and another is added. Pass -1
+// to remove or add none.
 func (s *state) coverageOf(ranks []int, without, with int) coverage {
 	first, c := with, unplaced
 	if with >= 0 {
@@ -112,7 +113,7 @@ func (s *state) share(e int) int64 {
 	return s.shares[e]
 }
 
-// put replaces the expert in a slot. Either may be Empty.
+// put replaces the expert in a slot. The old expert or the new one may be Empty.
 func (s *state) put(x slot, e int) {
 	if old := s.at(x); old != Empty {
 		s.count(old, -1)
@@ -129,7 +130,7 @@ func (s *state) put(x slot, e int) {
 	}
 }
 
-// count adds an expert's load to that of its holders, or takes it away.
+// count adds an expert's load to the loads of its holders, or subtracts it.
 func (s *state) count(e int, sign int64) {
 	s.shares[e] = s.weights[e] / int64(max(len(s.holders[e]), 1))
 	for _, r := range s.holders[e] {
@@ -144,7 +145,7 @@ func (s *state) swap(x, y slot) {
 	s.put(x, f)
 }
 
-// slotOf returns the first slot of a rank that holds e, which may be Empty.
+// slotOf returns the first slot of a rank that holds e. If e is Empty, that is the rank's first free slot.
 func (s *state) slotOf(rank, e int) slot { return slot{rank, slices.Index(s.layout[rank], e)} }
 
 // heaviest returns the rank with the highest load.

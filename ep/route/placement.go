@@ -36,8 +36,8 @@ type Placement struct {
 	Experts  int     // number of logical experts
 	Ranks    int     // number of ranks of the group, active or not
 	Replicas [][]int // [Experts], each an ordered list of distinct ranks; the first is the primary
-	// Spread turns off the preference for a replica on the token's own rank. More rows travel, but each holder of an expert computes an
-	// equal share of them, even if the sources' loads differ.
+	// Spread turns off the preference for a replica on the token's own rank. More rows then travel between ranks, but each holder of an
+	// expert computes an equal share of its rows, even if some source ranks have more tokens than others.
 	Spread bool
 	// Partial allows experts that are on no rank. They are missing, as if all their ranks were lost.
 	Partial bool
@@ -60,9 +60,9 @@ func Contiguous(experts, ranks, replicas int) (*Placement, error) {
 		return nil, fmt.Errorf("route: %d replicas on %d ranks: each needs a rank of its own", replicas, ranks)
 	}
 	p := &Placement{Experts: experts, Ranks: ranks, Replicas: make([][]int, experts)}
-	load := make([]int, ranks)         // experts resident on a rank
-	shared := make([]int, ranks*ranks) // [primary, other]: experts of primary that have a copy on other
-	ordinal := make([][]int, 0, ranks) // [i] = the i-th expert of each primary's block
+	load := make([]int, ranks)         // by rank: the number of experts that it holds
+	shared := make([]int, ranks*ranks) // at primary*ranks+other: how many experts of the rank primary have a replica on the rank other
+	ordinal := make([][]int, 0, ranks) // entry i lists the i-th expert of each primary's block
 	inBlock, last := 0, -1
 	for e := range experts {
 		r := e * ranks / experts
@@ -102,7 +102,7 @@ func (p *Placement) place(e int, load, shared []int, limit int) {
 		}
 	}
 	if load[best] >= limit {
-		// Every rank without e is full, so one with e has room: move a copy of another expert there.
+		// Every rank without e is full, so some rank that holds e has room. Move a replica of another expert there, to make room for e.
 		for _, to := range have {
 			if load[to] < limit && p.move(best, to, load, shared) {
 				break
@@ -129,10 +129,11 @@ func (p *Placement) move(from, to int, load, shared []int) bool {
 	return false
 }
 
-// AcrossHosts is Contiguous, but puts the replicas of an expert on different hosts, as far as there are enough. hosts has an id for
+// AcrossHosts is like Contiguous, but puts the replicas of an expert on different hosts, as far as there are enough. hosts has an id for
 // each rank; a rank with the id 0 counts as a host of its own. If all ranks share a host, or none do, the result is that of Contiguous.
 //
-// Surviving the loss of a host comes first: if one host has more than 1/replicas of the ranks, the others hold more than their share.
+// Surviving the loss of a host comes first: if one host has more than 1/replicas of the ranks, the ranks of the other hosts hold more
+// experts than the average.
 func AcrossHosts(experts int, hosts []uint64, replicas int) (*Placement, error) {
 	p, err := Contiguous(experts, len(hosts), replicas)
 	if err != nil {
@@ -142,12 +143,13 @@ func AcrossHosts(experts int, hosts []uint64, replicas int) (*Placement, error) 
 	if distinct := countHosts(len(hosts), together); distinct == 1 || distinct == len(hosts) {
 		return p, nil
 	}
-	load, shared := make([]int, p.Ranks), make([]int, p.Ranks*p.Ranks) // as in Contiguous
+	load, shared := make([]int, p.Ranks), make([]int, p.Ranks*p.Ranks) // these have the same meaning as in Contiguous
 	for e, l := range p.Replicas {
 		p.Replicas[e] = l[:1]
 		load[l[0]]++
 	}
-	// The hosts take turns, so that no host is left at the end with room that only its own experts could use.
+	// Process the experts of the hosts in turn. Otherwise, the only room left at the end could be on the host that already holds the
+	// remaining experts.
 	order := make([]int, experts)
 	turn := make([]float64, experts)
 	for e := range order {
@@ -193,9 +195,8 @@ func countHosts(ranks int, together func(a, b int) bool) (n int) {
 	return n
 }
 
-// FromPhysical makes a placement from a physical-to-logical map as EPLB gives it: slot i lies on rank
-// i/(len(slots)/ranks) and holds expert slots[i]; -1 is an empty slot. Copies of an expert on one rank count once. The
-// result is validated.
+// FromPhysical makes a placement from a physical-to-logical map in the format of DeepSeek's EPLB. Slot i lies on rank i/(len(slots)/ranks),
+// and holds the expert slots[i], or none if that is -1. Several copies of an expert on one rank count as one. The result is validated.
 func FromPhysical(slots []int, experts, ranks int) (*Placement, error) {
 	if ranks < 1 || len(slots) == 0 || len(slots)%ranks != 0 {
 		return nil, fmt.Errorf("route: %d physical slots on %d ranks: want a multiple", len(slots), ranks)
@@ -302,7 +303,7 @@ func (p *Placement) Resident(rank int) (es []int) {
 	return es
 }
 
-// Digest is a 64-bit FNV-1a hash of p, the same on every machine: two placements with the same digest route alike.
+// Digest returns a 64-bit FNV-1a hash of p, which is the same on every machine. Ranks compare digests to check that they route alike.
 func (p *Placement) Digest() uint64 {
 	h := uint64(14695981039346656037)
 	var b [4]byte

@@ -21,7 +21,7 @@ func (e *ErrInvalidExpert) Error() string {
 
 // Table caches Placement.Owner of every expert, for one source rank and one set of active ranks.
 type Table struct {
-	owner []int32 // [experts], a rank or Lost
+	owner []int32 // by expert: the rank that computes it, or Lost
 	ranks int
 	lost  int
 }
@@ -53,10 +53,10 @@ type Plan struct {
 	Owner        []int32 // [Tokens*TopK] a rank, None or Lost
 	Missing      int     // number of entries whose expert is lost
 
-	entries []int32 // by rank, ascending
-	start   []int32 // [ranks+1] into entries
-	tokens  []int32 // [ranks] distinct tokens
-	cursor  []int32 // [ranks] scratch
+	entries []int32 // the entries that have an owner, grouped by that rank, and ascending within each rank
+	start   []int32 // by rank: the index in entries at which its rows start; the last element is the end
+	tokens  []int32 // by rank: the number of distinct tokens among its rows
+	cursor  []int32 // scratch, by rank
 }
 
 // Build routes tokens*topK expert ids ([tokens][topK], row by row). It fails with *ErrInvalidExpert, and p is then
@@ -68,7 +68,7 @@ func (p *Plan) Build(tab *Table, tokens, topK int, experts []int32) error {
 	for t := range tokens {
 		for k := range topK {
 			id := experts[i]
-			if uint(id) >= uint(len(owners)) { // negative ids too
+			if uint(id) >= uint(len(owners)) { // the unsigned comparison also rejects negative ids
 				if id != -1 {
 					p.reset(tab.ranks, 0, topK)
 					return &ErrInvalidExpert{Token: t, K: k, ID: id, Experts: len(owners)}
@@ -117,7 +117,7 @@ func (p *Plan) reset(ranks, tokens, topK int) {
 	p.entries = p.entries[:0]
 }
 
-// Rows lists the entries (token*TopK+k) that go to a rank, ascending, which is the order (token, k).
+// Rows lists the entries that go to a rank, as numbers token*TopK+k in ascending order.
 func (p *Plan) Rows(rank int) []int32 { return p.entries[p.start[rank]:p.start[rank+1]] }
 
 // Count is len(Rows(rank)).
@@ -126,9 +126,9 @@ func (p *Plan) Count(rank int) int { return int(p.start[rank+1] - p.start[rank])
 // TokenCount is the number of distinct tokens among Rows(rank).
 func (p *Plan) TokenCount(rank int) int { return int(p.tokens[rank]) }
 
-// Loss fills missing[t], the number of entries of token t whose expert is lost (255 stands for more), and mass[t], the
-// sum of their weights in f32 in the order of k. Either may be nil, and has one element per token otherwise. It returns
-// the number of tokens that miss something. weights is [Tokens*TopK]; those of live entries are not read.
+// Loss computes what each token loses to missing experts. missing[t] becomes the number of token t's entries whose expert is lost, capped
+// at 255. mass[t] becomes the sum of their weights, added in f32 in the order of k. Each of the two slices is nil, or has one element per
+// token. weights is [Tokens*TopK], and only those of lost entries are read. Loss returns the number of tokens that miss an expert.
 func (p *Plan) Loss(weights []float32, missing []uint8, mass []float32) (tokens int) {
 	if p.Missing == 0 {
 		clear(missing)
@@ -158,9 +158,9 @@ func (p *Plan) Loss(weights []float32, missing []uint8, mass []float32) (tokens 
 	return tokens
 }
 
-// Renormalise changes the weights of every token that lost something, and only those: w becomes w*S/L, where S is the
-// sum of the weights of all entries that name an expert, L of the live ones, both in f32 in the order of k. Where L is 0
-// the weights stay. weights is [Tokens*TopK].
+// Renormalise scales the weights of every token that has lost an expert, so that its live weights add up to the original total. Each weight
+// w becomes w*S/L. S is the sum of the token's weights that name an expert, and L the sum of those whose expert is live, both added in f32
+// in the order of k. If L is 0, the weights stay unchanged. weights is [Tokens*TopK].
 func (p *Plan) Renormalise(weights []float32) {
 	if p.Missing == 0 {
 		return

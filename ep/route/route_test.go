@@ -50,7 +50,7 @@ func TestContiguousIsBalanced(t *testing.T) {
 	}
 }
 
-// The rows of a dead rank fall on all others, not on one.
+// The rows of a dead rank are spread over all other ranks, and do not all go to one.
 func TestContiguousSpreadsADeadRank(t *testing.T) {
 	p := contiguous(t, 64, 5, 2)
 	for dead := range 5 {
@@ -154,8 +154,8 @@ func TestOwner(t *testing.T) {
 		src    int
 		want   int
 	}{
-		{0, all, 0, 0}, {0, all, 2, 2}, // at home
-		{0, all, 1, 2}, {0, all, 3, 2}, // by turns
+		{0, all, 0, 0}, {0, all, 2, 2}, // the source rank holds the expert itself
+		{0, all, 1, 2}, {0, all, 3, 2}, // other experts go to one of their holders, chosen in turn
 		{1, all, 0, 3},
 		{0, no(2), 1, 0}, {0, no(0), 1, 2}, {0, no(0, 2), 1, -1}, {1, no(3), 3, -1},
 	} {
@@ -168,7 +168,7 @@ func TestOwner(t *testing.T) {
 	}
 }
 
-// Owner is active, holds the expert, and does not move when another rank dies.
+// The owner of an expert is active and holds that expert. It does not change when another rank dies, unless that held the expert too.
 func TestOwnerProperties(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		ranks := rapid.IntRange(1, 6).Draw(t, "ranks")
@@ -204,7 +204,7 @@ func TestOwnerProperties(t *testing.T) {
 	})
 }
 
-// The plan against the definition, entry by entry.
+// A Plan matches the definition of the routing, entry by entry.
 func TestPlanAgainstDefinition(t *testing.T) {
 	var plan Plan
 	var tab Table
@@ -293,10 +293,10 @@ func TestRenormalise(t *testing.T) {
 	var plan Plan
 	nan := float32(math.NaN())
 	ids := []int32{
-		0, 2, -1, // nothing lost: untouched
+		0, 2, -1, // this token has lost nothing, so its weights stay
 		0, 1, 2,
-		1, 1, -1, // all lost
-		0, 1, -1, // live sum is 0
+		1, 1, -1, // this token has lost all its experts
+		0, 1, -1, // this token's live weights add up to 0
 	}
 	w := []float32{.25, .5, nan, .25, .5, .25, .5, .5, nan, 0, 1, nan}
 	if err := plan.Build(&tab, 4, 3, ids); err != nil {

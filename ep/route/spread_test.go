@@ -6,7 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// With Spread the holders of an expert take equal turns over the sources, also where a source is one of them.
+// With Spread, each holder of an expert serves an equal number of sources, even if a source holds the expert itself.
 func TestSpreadDoesNotPreferTheSource(t *testing.T) {
 	p, err := Contiguous(16, 4, 2)
 	require.NoError(t, err)

@@ -23,11 +23,11 @@ import (
 type Host interface {
 	// Close stops these groups from deciding operations until the view with this epoch is installed. It returns their progress.
 	Close(epoch uint64, groups []uint64) []fault.GroupDone
-	// Reopen takes a Close back.
+	// Reopen undoes Close for groups that a view change has not affected.
 	Reopen(installed uint64, groups []uint64)
 	// Install applies the next view.
 	Install(in fault.Install)
-	// Waiting reports what the caller of this process is waiting for, and its position in group.
+	// Waiting reports what the program is waiting for, and how far this process has come in the given group.
 	Waiting(group uint64) fault.Waiting
 	// Entered returns the number of the last Boundary that the caller has entered.
 	Entered() uint64
@@ -44,7 +44,7 @@ type Host interface {
 	Idle(now time.Duration) time.Duration
 }
 
-// unmapper is a Host that frees the shared memory of a process that died without becoming a member.
+// unmapper is an optional interface of a Host. Unmap frees the shared memory of a process that died without becoming a member.
 type unmapper interface{ Unmap(p Peer) }
 
 // Over is the error that ends this process's membership.
@@ -78,7 +78,7 @@ type Peer interface {
 	Forget()
 }
 
-// evictable is a Peer that can be told why it was evicted when it connects again, as *mesh.Peer is.
+// evictable is a Peer, such as *mesh.Peer, that can store the reason for an eviction and tell it to the process if that connects again.
 type evictable interface{ Evict(why string) }
 
 var _ evictable = (*mesh.Peer)(nil)
@@ -103,12 +103,12 @@ type Agent struct {
 	ids     map[mesh.Nonce]fault.ID
 	byID    map[fault.ID]mesh.Nonce
 	gate    demux.Gate
-	watch   func(fault.ID, *device.Frame) // a.carries, bound once so that setting it does not allocate
+	watch   func(fault.ID, *device.Frame) // the method value a.carries, stored once so that passing it on does not allocate
 	early   []early                       // membership frames that arrived before Start
 	refused []func()
 	kept    map[mesh.Nonce]int // the bytes in early, by sender
 	timer   time.Duration
-	onJoin  func(mesh.Nonce, fault.Msg) // see Asking
+	onJoin  func(mesh.Nonce, fault.Msg) // receives the members' messages while this process asks to join; see Asking
 	over    bool
 	died    map[mesh.Nonce]bool
 	silent  map[mesh.Nonce]bool
@@ -116,7 +116,7 @@ type Agent struct {
 	next    []func() fault.Event // events that answer the effects of the current step
 	running bool
 	vote    Vote
-	entered uint64                // the number of Boundaries in the last fault.Entered
+	entered uint64                // the count that was last reported in a fault.Entered event
 	parts   map[mesh.Nonce][]byte // the fragments so far of each peer's current membership message
 	gone    []gone
 	drains  drainWatch
@@ -183,7 +183,7 @@ func (a *Agent) Start(cfg fault.Config, vote Vote, ready func()) {
 		a.machine = m
 		ready()
 		if a.over {
-			return // too much data arrived before Start: see maxKept
+			return // more than maxKept bytes arrived before Start, so the agent has ended already
 		}
 		a.run(effs)
 		for _, m := range cfg.View.Members {
@@ -214,8 +214,8 @@ func (a *Agent) Start(cfg fault.Config, vote Vote, ready func()) {
 	})
 }
 
-// Asking passes the members' messages to f until Start, for a process that wants to join. f gets their answers, and also their
-// ordinary messages if they already count this process as a member.
+// Asking passes the members' messages to f until Start, for a process that wants to join. f gets the answers to its requests. It also gets
+// ordinary protocol messages from members that have admitted this process already.
 func (a *Agent) Asking(f func(mesh.Nonce, fault.Msg)) { a.Do(func() { a.onJoin = f }) }
 
 // Step passes an event to the machine at once. It must be called on the event loop.
@@ -228,7 +228,8 @@ func (a *Agent) learn(ms []fault.Member) {
 	}
 }
 
-// Frame is mesh.Handler's method for any Peer. It passes data frames to the Gate, and membership messages to the machine.
+// Frame implements mesh.Handler's method of that name, for any Peer. It passes data frames to the Gate, and membership messages to the
+// machine.
 func (a *Agent) Frame(p Peer, f *device.Frame) {
 	if f.Kind >= wire.KindData {
 		a.gate.Frame(p, f)
@@ -312,7 +313,7 @@ func (a *Agent) forget(n mesh.Nonce) {
 	delete(a.parts, n)
 }
 
-// Died is mesh.Handler's method for any Peer.
+// Died implements mesh.Handler's method of that name, for any Peer.
 func (a *Agent) Died(p Peer) {
 	a.died[p.Nonce()] = true
 	id, ok := a.ids[p.Nonce()]
@@ -324,7 +325,7 @@ func (a *Agent) Died(p Peer) {
 	}
 }
 
-// Silent is mesh.Handler's method for any Peer.
+// Silent implements mesh.Handler's method of that name, for any Peer.
 func (a *Agent) Silent(p Peer) {
 	a.silent[p.Nonce()] = true
 	if id, ok := a.ids[p.Nonce()]; ok && a.machine != nil {
@@ -333,7 +334,7 @@ func (a *Agent) Silent(p Peer) {
 	}
 }
 
-// Heard is mesh.Handler's method for any Peer.
+// Heard implements mesh.Handler's method of that name, for any Peer.
 func (a *Agent) Heard(p Peer) {
 	delete(a.silent, p.Nonce())
 	if id, ok := a.ids[p.Nonce()]; ok && a.machine != nil {
@@ -341,11 +342,12 @@ func (a *Agent) Heard(p Peer) {
 	}
 }
 
-// Refused is mesh.Refuser's method for any Peer. A live member that refuses our connection has evicted this process. Its commit was
-// lost with the previous connection.
+// Refused implements mesh.Refuser's method of that name, for any Peer. If a live member refuses a connection, it has evicted this process,
+// and the commit that said so was lost with the previous connection.
 func (a *Agent) Refused(p Peer, why error) {
 	if a.machine == nil && a.onJoin != nil { // this process has missed both its admission and its eviction
-		a.refused = append(a.refused, func() { a.Refused(p, why) }) // Start may be called before the joiner reads this answer
+		// also keep the refusal for the machine, because Start may be called before the joiner reads the answer
+		a.refused = append(a.refused, func() { a.Refused(p, why) })
 		a.onJoin(p.Nonce(), fault.Refused{Reason: fmt.Sprintf("%v; this process was admitted, but evicted before it could start: restart it", why)})
 		return
 	}
@@ -359,10 +361,10 @@ func (a *Agent) Refused(p Peer, why error) {
 	}
 }
 
-// Linked is mesh.Handler's method for any Peer.
+// Linked implements mesh.Handler's method of that name, for any Peer.
 func (a *Agent) Linked(p Peer) { a.peers[p.Nonce()] = p }
 
-// Tick is mesh.Handler's method. It runs the posted functions and the timers.
+// Tick implements mesh.Handler. It runs the posted functions and the timers.
 func (a *Agent) Tick(now time.Duration) time.Duration {
 	for {
 		a.mu.Lock()
@@ -389,7 +391,7 @@ func (a *Agent) Tick(now time.Duration) time.Duration {
 				h.Unmap(a.gone[0].p)
 			}
 		}
-		a.gone = slices.Delete(a.gone, 0, 1) // this clears the entry, which would keep the peer's memory mapped
+		a.gone = slices.Delete(a.gone, 0, 1) // Delete also zeroes the array element, which would otherwise keep the peer's memory mapped
 	}
 	if a.machine != nil && len(a.gone) > 0 && (next == 0 || a.gone[0].at+keepGone < next) {
 		next = a.gone[0].at + keepGone
@@ -408,7 +410,7 @@ func (a *Agent) step(ev fault.Event) {
 	a.run(a.tape.Step(a.machine, a.m.Now(), ev))
 }
 
-// end stops the machine and the data frames.
+// end stops the machine, and the delivery of data frames.
 func (a *Agent) end() {
 	a.over = true
 	a.gate.Close()
@@ -460,7 +462,7 @@ func (a *Agent) effect(e fault.Effect) {
 		for _, m := range e.Joined {
 			a.gate.Admit(m.Nonce, m.ID)
 		}
-		for _, m := range e.Joined { // a joiner may have failed before its admission
+		for _, m := range e.Joined { // tell the machine if a joiner has already died or fallen silent before its admission
 			if a.died[m.Nonce] {
 				a.next = append(a.next, func() fault.Event { return fault.Died{ID: m.ID} })
 			} else if a.silent[m.Nonce] {
@@ -528,7 +530,7 @@ func (a *Agent) send(e fault.Send) {
 		f.Length = uint32(len(f.Payload))
 		if err := p.Send(&f); err != nil && !errors.Is(err, device.ErrLost) && !errors.Is(err, device.ErrClosed) {
 			a.log.Error("cannot send a membership message", "peer", p.Name(), "bytes", len(b), "err", err)
-		} // the mesh reports a lost link itself, as evidence
+		} // other errors need no handling here: the mesh reports a lost link to the machine itself
 	}
 }
 

@@ -20,11 +20,11 @@ const sampleEvery = 50 * time.Millisecond
 // drainWatch finds members that are slow to answer only because our question is queued behind data that they are still reading.
 type drainWatch struct {
 	at    time.Duration
-	acked map[fault.ID]uint64 // at the last sample; nil while the machine waits for no answer
+	acked map[fault.ID]uint64 // each member's last acknowledged frame at the previous sample; nil while the machine waits for no answer
 }
 
-// watchBacklogs reports each member that has acknowledged more of a long send queue since the last sample, and each that is
-// alive behind a delayed link.
+// watchBacklogs tells the machine which members deserve more time to answer (fault.Carrying). Those are members that are still working
+// through a long send queue, and members that are alive behind a delayed link.
 func (a *Agent) watchBacklogs(now time.Duration) {
 	d := &a.drains
 	if a.machine == nil || !a.machine.AwaitsAnswers() {
@@ -32,7 +32,7 @@ func (a *Agent) watchBacklogs(now time.Duration) {
 		return
 	}
 	if d.acked == nil {
-		d.acked, d.at = map[fault.ID]uint64{}, now // most answers come before the first sample
+		d.acked, d.at = map[fault.ID]uint64{}, now // only start the clock, since most answers arrive before the first sample is due
 	}
 	if now-d.at < sampleEvery {
 		return

@@ -19,7 +19,7 @@ import (
 
 // owner is a Host that records the frames that it receives.
 type owner struct {
-	data []uint64 // Seq of the frames
+	data []uint64 // the Seq of each frame received
 	from []fault.ID
 	over chan *Over
 }
@@ -169,7 +169,7 @@ func TestTooManyEarlyFramesEndTheJoin(t *testing.T) {
 	case <-time.After(10 * time.Second):
 		t.Fatal("it is not over")
 	}
-	a.begin(t, member(t, b, 1)) // it returns, and has no effect
+	a.begin(t, member(t, b, 1)) // Start returns, but has no effect
 	seqs, _ := a.got()
 	require.Empty(t, seqs)
 	require.Empty(t, a.o.over, "it is over once")
@@ -207,7 +207,7 @@ func TestTooManyFramesOfAStranger(t *testing.T) {
 	a.on(func() { known = a.peers[n] != nil || a.gate.Buffered(n) > 0 || a.kept[n] != 0 })
 	require.False(t, known)
 	require.Nil(t, a.m.Peer(n), "the link is given up")
-	require.Eventually(t, func() bool { // the sender notices too
+	require.Eventually(t, func() bool { // the sender also sees that the link is closed
 		return bToA.Send(&device.Frame{Header: wire.Header{Kind: wire.KindData}}) != nil
 	}, 10*time.Second, time.Millisecond)
 	x := member(t, b, 1)

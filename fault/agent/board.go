@@ -68,7 +68,7 @@ func (b *board) Publish(r fault.Record) {
 		parts = append(parts[:1], parts[2:]...)
 	}
 	if recHead+24+sizeOf(parts) > len(p) {
-		parts[0] = nil // the value does not fit; a reader that finds an acceptance without a value casts no proxy votes
+		parts[0] = nil // the value does not fit in the record, so leave it out; a neighbour that reads an acceptance without a value casts no proxy votes
 	}
 	host.Begin(host.Word64(p, 0), 0)
 	binary.LittleEndian.PutUint32(p[8:], uint32(24+sizeOf(parts)))
@@ -95,7 +95,7 @@ func (b *board) Read(id fault.ID) (r fault.Record, ok bool) {
 	if len(m) == 0 {
 		return r, false
 	}
-	for range 1000 { // a writer that keeps overtaking us is alive, and votes itself
+	for range 1000 { // retry while the record changes under us; giving up is safe, because a member that keeps writing is alive and needs no proxy
 		seq := host.Word64(m, 0).Load()
 		if seq == 0 {
 			return r, false

@@ -81,7 +81,7 @@ func TestBoardIsNeverTorn(t *testing.T) {
 	for end := time.Now().Add(200 * time.Millisecond); time.Now().Before(end); {
 		r, ok := other.Read(own.self)
 		if !ok {
-			continue // the writer overtook the read
+			continue // the writer has overwritten the record during every attempt to read it
 		}
 		read++
 		want := record(uint32(r.Epoch))

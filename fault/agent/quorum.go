@@ -15,7 +15,7 @@ type monitored interface{ Health() mesh.Health }
 
 var _ monitored = (*mesh.Peer)(nil)
 
-// reportSilence tells the machine that a member is silent, and which other links have suffered at the same time.
+// reportSilence tells the machine that a member is silent. It first reports which other members' heartbeats have paused at the same time.
 func (a *Agent) reportSilence(p Peer, id fault.ID) {
 	if p, ok := p.(monitored); ok && p.Health().Stalled {
 		a.step(fault.Stalled{ID: id})
@@ -33,21 +33,22 @@ func (a *Agent) reportSilence(p Peer, id fault.ID) {
 	a.step(fault.Silent{ID: id})
 }
 
-// quorumWatch shows the machine's wait for a quorum to other goroutines and in the log. Only the loop writes it.
+// quorumWatch publishes the machine's wait for a quorum to other goroutines and in the log. Only the event loop writes it.
 type quorumWatch struct {
 	limit time.Duration
-	wait  atomic.Pointer[quorumWait] // nil: there is none
+	wait  atomic.Pointer[quorumWait] // nil while the machine is not waiting for a quorum
 	logAt time.Duration
 }
 
-// quorumWait is never changed once it is published.
+// quorumWait describes a wait for a quorum. It is never changed once it is published.
 type quorumWait struct {
 	since, limit time.Duration
 	missing      fault.Set
 }
 
 const (
-	firstQuorumLog = 500 * time.Millisecond // by then all hosts of an outage are silent, and a hopeless wait has ended
+	// the delay of the first log line: by then all hosts of an outage are silent, and a wait that cannot succeed has ended
+	firstQuorumLog = 500 * time.Millisecond
 	quorumLogEvery = 5 * time.Second
 )
 
@@ -61,7 +62,7 @@ func (a *Agent) QuorumWait() (waited, limit time.Duration, unreachable []int) {
 	return max(a.m.Now()-w.since, 1), w.limit, w.missing.Slots()
 }
 
-// watchQuorum runs after each step of the machine, which takes steps regularly while it waits.
+// watchQuorum updates the quorumWatch after each step of the machine. While the machine waits for a quorum, it takes steps regularly.
 func (a *Agent) watchQuorum() {
 	q := &a.quorum
 	w, missing := q.wait.Load(), a.machine.AwaitedVoters()

@@ -45,7 +45,7 @@ func TestRecord(t *testing.T) {
 				return
 			}
 			require.Equal(t, uint64(2), r.Epoch)
-			require.GreaterOrEqual(t, r.Steps, 3) // the start, the death and Closed
+			require.GreaterOrEqual(t, r.Steps, 3) // at least the start, the Died event and the Closed event
 		})
 	}
 }

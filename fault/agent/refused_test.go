@@ -20,8 +20,8 @@ type leaver struct {
 
 func (l *leaver) Left(bool) { l.left++ }
 
-// A member refuses connections from a process that it has evicted. A joiner that was admitted and evicted without learning of either
-// then stops asking. A process that was leaving has left.
+// A member refuses connections from a process that it has evicted. If that process is a joiner that never learned of its admission or its
+// eviction, it stops asking. If it was leaving, it counts as having left.
 func TestRefused(t *testing.T) {
 	a, b := start(t), start(t)
 	p := link(t, a, b)

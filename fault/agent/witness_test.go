@@ -19,7 +19,7 @@ func (mute) Swap(ctx context.Context, _, _ []byte) ([]byte, error) {
 	return nil, ctx.Err()
 }
 
-// A vote never blocks its caller, and is answered in time whatever the witness does.
+// A Vote never blocks its caller, and calls its answer function within the time limit, whatever the witness does.
 func TestVote(t *testing.T) {
 	m := witness.NewMemory().World("a")
 	require.NoError(t, m.Create(t.Context(), []byte("0")))

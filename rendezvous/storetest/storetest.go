@@ -23,10 +23,10 @@ import (
 // Several tests may call Fresh at once.
 type Fresh func(t *testing.T) (open func() rendezvous.Store)
 
-// slack is how late a call may end after its context. It is wide since test machines are shared.
+// slack is how long after the end of its context a call may still run. It is generous, because test machines may be overloaded.
 const slack = 10 * time.Second
 
-// Run runs the suite, and again through a Prefix.
+// Run runs the suite twice: on the store itself, and through a Prefix.
 func Run(t *testing.T, fresh Fresh) {
 	t.Run("plain", func(t *testing.T) { Plain(t, fresh) })
 	t.Run("prefixed", func(t *testing.T) {
@@ -46,7 +46,7 @@ type test struct {
 	run  func(t *testing.T, open func() rendezvous.Store)
 }
 
-// The first forPrefix tests are those that a prefix could break.
+// forPrefix is the number of tests, from the start of the list, that a prefix could break.
 const forPrefix = 6
 
 var tests = []test{
@@ -71,7 +71,7 @@ var tests = []test{
 func suite(t *testing.T, tests []test, fresh Fresh) {
 	for _, test := range tests {
 		t.Run(test.name, func(t *testing.T) {
-			t.Parallel() // most of the time a store waits
+			t.Parallel() // these tests mostly wait, so they can overlap
 			open := fresh(t)
 			test.run(t, func() rendezvous.Store {
 				s := open()
@@ -134,7 +134,7 @@ func getWaits(t *testing.T, open func() rendezvous.Store) {
 			}
 			return err
 		})
-		time.Sleep(5 * time.Millisecond) // so that the get mostly comes first
+		time.Sleep(5 * time.Millisecond) // usually lets the Get start before the Set
 		require.NoError(t, set(key))
 		require.NoError(t, g.Wait())
 	}
@@ -178,7 +178,7 @@ func waitsEnd(t *testing.T, open func() rendezvous.Store) {
 		time.AfterFunc(10*time.Millisecond, cancel)
 		require.ErrorIs(t, call(ctx), context.Canceled, name)
 	}
-	_, err := s.Get(within(t), "there") // the store is as good as before
+	_, err := s.Get(within(t), "there") // the store still works after the failed call
 	require.NoError(t, err)
 
 	over, cancel := context.WithCancel(context.Background())
@@ -288,14 +288,14 @@ func compareAndSet(t *testing.T, open func() rendezvous.Store) {
 		key, expected, desired string
 		want                   any
 	}{
-		{"k", "old", "new", nil},    // nothing there, something expected
-		{"k", "", "first", "first"}, // nothing there, nothing expected
+		{"k", "old", "new", nil},    // the key is missing, but a value is expected
+		{"k", "", "first", "first"}, // the key is missing, and none is expected
 		{"k", "", "second", "first"},
 		{"k", "wrong", "second", "first"},
 		{"k", "first", "second", "second"},
 		{"k", "second", "second", "second"},
 		{"k", "second", "", ""},
-		{"k", "", "third", "third"}, // an empty value equals an empty expectation
+		{"k", "", "third", "third"}, // an empty expected value also matches a stored empty value
 		{"m", "same", "same", nil},
 	} {
 		v, err := s.CompareAndSet(ctx, step.key, []byte(step.expected), []byte(step.desired))
@@ -342,7 +342,7 @@ func oneWinner(t *testing.T, open func() rendezvous.Store) {
 	require.Equal(t, 1, winners)
 }
 
-// losesNothing has callers append their letter to one value.
+// losesNothing lets several callers append their letters to one value with CompareAndSet, and checks that no letter is lost.
 func losesNothing(t *testing.T, open func() rendezvous.Store) {
 	const callers, each = 3, 8
 	ctx := within(t)
@@ -426,7 +426,7 @@ func limits(t *testing.T, open func() rendezvous.Store) {
 
 func closes(t *testing.T, open func() rendezvous.Store) {
 	ctx, s := within(t), open()
-	keeps := open() // so that the store itself lives on
+	keeps := open() // keep one handle open, so that the store itself stays alive
 	var g errgroup.Group
 	errs := make([]error, 4)
 	for i := range errs {
@@ -453,7 +453,7 @@ func closes(t *testing.T, open func() rendezvous.Store) {
 	require.NoError(t, keeps.Set(ctx, "k", nil))
 }
 
-// likeAMap does random calls and compares with a map.
+// likeAMap makes random calls, and compares the results with those of a Go map.
 func likeAMap(t *testing.T, open func() rendezvous.Store) {
 	const rounds, calls = 20, 12
 	ctx := within(t)

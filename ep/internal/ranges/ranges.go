@@ -17,10 +17,11 @@ func Append(list []Range, first int, from, to int32) []Range {
 	return append(list, Range{from, to, 1})
 }
 
-// Distinct splits a list whose source rows ascend, with repetitions. It appends to firsts the first move of each source row, and to
-// repeats the others, as moves within the destination array. No source of a repeat is the destination of another.
+// Distinct splits a list of moves in which a source row may occur several times, in ascending order. It appends the first move of each
+// source row to firsts. It appends the others to repeats, rewritten as copies within the destination array from the row that the first move
+// has filled. The repeats are independent: none reads a row that another one writes.
 func Distinct(firsts, repeats, list []Range) (_, _ []Range) {
-	last, lastTo := int32(-1), int32(0) // the highest source row so far, and where it went first
+	last, lastTo := int32(-1), int32(0) // the highest source row so far, and the destination of its first move
 	for _, r := range list {
 		if r.From == last {
 			repeats = append(repeats, Range{lastTo, r.To, 1})
@@ -34,7 +35,7 @@ func Distinct(firsts, repeats, list []Range) (_, _ []Range) {
 	return firsts, repeats
 }
 
-// Copy moves the rows of list from src to dst. total is how many rows dst gets from all lists.
+// Copy moves the rows of list from src to dst. total is the number of rows that dst receives from all lists together.
 func Copy(dst, src []byte, rowBytes int, list []Range, total int) {
 	for _, r := range list {
 		n := int(r.Count) * rowBytes
@@ -42,7 +43,7 @@ func Copy(dst, src []byte, rowBytes int, list []Range, total int) {
 	}
 }
 
-// Pack copies the destination rows of list from src to dst, one after the other. It returns the number of bytes.
+// Pack copies the rows that list names as destinations from src to consecutive rows of dst. It returns the number of bytes.
 func Pack(dst, src []byte, rowBytes int, list []Range) (at int) {
 	for _, r := range list {
 		n := int(r.Count) * rowBytes

@@ -15,15 +15,16 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// A rank listens on its route to the rendezvous. That route is loopback on the host that serves the store if the host's name
-// resolves to loopback, and a store in a file has no route at all. Such a rank listens on loopback for as long as all ranks that
-// it knows of are on its own host. Once it sees one on another host, it starts over on an address that this rank can reach.
+// A rank listens on the address through which it reaches the rendezvous. On the host that serves the store, that address is loopback if the
+// host's name resolves to loopback. With a store in a file, there is no such address at all. In both cases the rank listens on loopback for
+// as long as all ranks that it knows of are on its own host. Once it learns of a rank on another host, it starts over with an address that
+// the other rank can reach.
 
-// ListenAddress returns the address to listen on: listen, unless that is empty and would mean loopback while the ranks known so far
-// need another. via is pg.Config.Via.
+// ListenAddress returns the address to listen on. That is normally listen. But if listen is empty, the default would be loopback, and a
+// known rank could not reach that, it returns another address. via is pg.Config.Via.
 func (t *Target) ListenAddress(ctx context.Context, listen, via string) string {
 	if own, port, err := net.SplitHostPort(via); err == nil && port == "0" {
-		listen = own // port 0 names no rendezvous, but this process's own address
+		listen = own // with port 0, via is not a rendezvous, but this process's own address
 	}
 	if listen != "" {
 		return listen
@@ -44,14 +45,14 @@ func (t *Target) ListenAddress(ctx context.Context, listen, via string) string {
 	return ""
 }
 
-// externalAddress returns a local address that the given ranks can reach, or the zero Addr if loopback will do.
+// externalAddress returns a local address that the given ranks can reach, or the zero Addr if loopback is sufficient.
 func externalAddress(ranks []*mesh.Address) (netip.Addr, error) {
 	self, err := host.Identity()
 	if err != nil {
 		return netip.Addr{}, err
 	}
 	remote := func(a *mesh.Address) bool { return a.BootID != self.BootID || a.NetNS != self.NetNS }
-	for _, wantRemote := range []bool{true, false} { // the route to another host is the better guide
+	for _, wantRemote := range []bool{true, false} { // prefer the route to a rank on another host, and only then use the address of a rank on this one
 		for _, a := range ranks {
 			if remote(a) != wantRemote || onLoopback(a) {
 				continue
@@ -67,8 +68,8 @@ func externalAddress(ranks []*mesh.Address) (netip.Addr, error) {
 	return netip.Addr{}, nil
 }
 
-// awaitReachable replaces the loopback addresses among those of the initial ranks, if these are on several hosts. It waits for
-// the other ranks to publish better ones. If this rank's own is loopback, it returns an error that makes Join start over.
+// awaitReachable handles initial ranks that are on several hosts, but have published loopback addresses. It waits until those ranks have
+// published reachable ones. If this rank's own address is loopback, it returns an error that makes Join start over.
 func (f *Founder) awaitReachable(ctx context.Context, addrs [][]byte) error {
 	ranks := parseAddrs(addrs)
 	if len(ranks) != len(addrs) {

@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// If different founders meet different processes of one rank, only one of those gets into the first view.
+// If different founders have met different processes for one rank, only one of those processes gets into the first view.
 func TestFoundedOnce(t *testing.T) {
 	st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
 	require.NoError(t, err)
@@ -86,7 +86,7 @@ func TestForgottenFounding(t *testing.T) {
 	})
 }
 
-// A nonce can be any bytes, and one that begins like closedMark does not close the world.
+// A nonce can be any bytes. One that happens to begin like closedMark must not close the world.
 func TestFoundersOfAnyNonce(t *testing.T) {
 	for _, first := range []string{closedMark, runsMark, foundersMark} {
 		st, err := rendezvous.Open(t.Context(), "mem://"+t.Name()+fmt.Sprintf("%x", first))

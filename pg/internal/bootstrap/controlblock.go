@@ -24,7 +24,8 @@ func ShareWords(ctx context.Context, own *mesh.Mesh, rank int, ms []fault.Member
 		for _, m := range ms {
 			switch p := near(m); {
 			case p == nil:
-			case p.HasWords(): // It will pass us the block. If that fails, we create our own after 2 s, and share no memory with it.
+			// That member will pass us its block. If that fails, we create our own after 2 s, and then share no memory with the member.
+			case p.HasWords():
 				lowest = lowest && !waiting
 			default:
 				lowest = lowest && m.Slot > rank
@@ -36,7 +37,7 @@ func ShareWords(ctx context.Context, own *mesh.Mesh, rank int, ms []fault.Member
 		cancel()
 		switch {
 		case err == nil:
-			// Which peers share memory with us depends on their blocks, so wait until all of them have one.
+			// We share memory only with peers that have the same block, so wait until all local peers have one.
 			if slices.ContainsFunc(ms, func(m fault.Member) bool { p := near(m); return p != nil && !p.HasWords() }) {
 				time.Sleep(100 * time.Microsecond)
 				if ctx.Err() == nil {

@@ -16,7 +16,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// The keys of the rendezvous, and the marks in foundedKey.
+// These are the keys in the rendezvous, and the special values that foundedKey can hold.
 const (
 	worldKey    = "world"
 	declinedKey = "declined"
@@ -33,16 +33,17 @@ const newRunID = "a new run id (TORCHELASTIC_RUN_ID; serry run: --run-id)"
 // rankKey returns the key under which a rank's address is stored.
 func rankKey(r int) string { return fmt.Sprintf("rank/%d", r) }
 
-// in returns the part of the rendezvous that belongs to this world.
+// in returns a view of the store with only the keys of this world.
 func (id *Identity) in(st rendezvous.Store) rendezvous.Store {
 	return rendezvous.Prefix(st, fmt.Sprintf("%x", id.World))
 }
 
-// registrationWait is how long a joiner waits at a rendezvous that has no world. Live members register theirs again within seconds.
+// registrationWait is how long a joiner waits at a rendezvous that has no world. If the rendezvous has restarted, live members register
+// their world again within seconds.
 const registrationWait = 10 * time.Second
 
-// Restart is the error that makes a join start over: the rendezvous now has another world, the world Over must be replaced, or the world
-// was founded without this process.
+// Restart is the error that makes Join start over. It has three causes: the rendezvous now has another world, the world in Over must be
+// replaced, or the world was founded without this process.
 type Restart struct {
 	Why  string
 	Over []byte // the encoded identity of a world whose members are all gone, or nil
@@ -50,7 +51,7 @@ type Restart struct {
 
 func (e *Restart) Error() string { return e.Why }
 
-// closedError returns an error if b, the value of foundedKey, says that the world must not be founded.
+// closedError returns an error if b, the value of foundedKey, records that the world must not be founded.
 func closedError(b []byte) error {
 	switch why, is := strings.CutPrefix(string(b), closedMark); {
 	case !is:
@@ -79,14 +80,14 @@ type Config struct {
 	Store                rendezvous.Store
 	Peers                []string
 	Witness              string
-	Terms                Terms // of a world that this process proposes
+	Terms                Terms // the settings of a new world, if this process proposes one
 	Log                  *slog.Logger
 }
 
 // Finder finds the world that a process is to join, and proposes one if there is none.
 type Finder struct {
 	cfg   Config
-	store rendezvous.Store // the part for worlds of this name; nil without a Store
+	store rendezvous.Store // the keys for worlds of this name; nil without a Store
 }
 
 // NewFinder returns a finder for one attempt to join.
@@ -101,16 +102,16 @@ func NewFinder(cfg Config) *Finder {
 // Target is the world that a Finder has found.
 type Target struct {
 	Identity
-	Founds bool // it has not started, and this process is one of its initial ranks
+	Founds bool // the world has not started yet, and this process is one of its initial ranks
 
 	invited [][]byte         // addresses of members that are known without the rendezvous
-	all     rendezvous.Store // Finder.store
-	own     rendezvous.Store // this world's part of it; nil without a Store
+	all     rendezvous.Store // the same as Finder.store
+	own     rendezvous.Store // the keys of this world alone; nil without a Store
 
 	obstacles obstacles
 }
 
-// Find returns the world to join. over is Restart.Over of the previous attempt.
+// Find returns the world to join. over identifies a world that must be replaced; it is Restart.Over from the previous attempt, or nil.
 func (f *Finder) Find(ctx context.Context, over []byte) (*Target, error) {
 	defer WarnOf(ctx, f.cfg.Log, "still looking up the world; check that the rendezvous, and the witness if there is one, are running")()
 	id, addrs, founds, err := f.discover(ctx, over)
@@ -121,7 +122,8 @@ func (f *Finder) Find(ctx context.Context, over []byte) (*Target, error) {
 		return nil, err
 	}
 	if secret, _ := knob.Secret.Get(); secret != "" && f.cfg.Witness == "" && id.Terms.Witness != "" {
-		// The URL can name a password file, and nothing has authenticated the identity yet.
+		// Do not adopt the witness's URL from the store. It can name a password file, and nothing has authenticated the stored identity
+		// yet.
 		return nil, &Mismatch{"the world has a witness, and SERRY_WITNESS is not set here: with SERRY_SECRET, every rank must set it"}
 	}
 	t := &Target{Identity: id, Founds: founds, invited: addrs, all: f.store}
@@ -156,7 +158,8 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 			continue
 		}
 		if err != nil || how == nil {
-			late := f.cfg.Rejoin && f.cfg.Rank >= id.Size // it asks for a rank beyond the initial ones, and the world is not founded yet
+			// A joiner for a rank beyond the initial ones is no founder, and must wait until the world is founded.
+			late := f.cfg.Rejoin && f.cfg.Rank >= id.Size
 			return id, nil, f.cfg.Rank >= 0 && f.cfg.Rank < f.cfg.Size && !late, err
 		}
 		no := closedError(how)
@@ -167,7 +170,7 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 			return id, nil, false, fmt.Errorf("%w (after fixing that, use "+newRunID+" or a new rendezvous)", no)
 		}
 		if time.Since(begin) > goneFor {
-			over = b // the member that closed this world died before it registered its own
+			over = b // this world was closed by a process that died before it could propose the next one, so replace it
 		}
 		select {
 		case <-ctx.Done():
@@ -177,8 +180,8 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 	}
 }
 
-// latest returns the encoded identity of the world at the rendezvous. If there is none, or only over, this process proposes one. With
-// Config.Rejoin it waits for a member to register the world instead.
+// latest returns the encoded identity of the world at the rendezvous. If there is none, or only the ended world over, this process proposes
+// a new one. With Config.Rejoin it instead waits for a member to register its world.
 func (f *Finder) latest(ctx context.Context, over []byte) ([]byte, error) {
 	if !f.cfg.Rejoin {
 		return f.propose(ctx, over)
@@ -192,8 +195,8 @@ func (f *Finder) latest(ctx context.Context, over []byte) ([]byte, error) {
 	return b, err
 }
 
-// propose proposes a world to replace over, and returns the identity of the proposal that won. It creates the witness's register first, so
-// that the register exists before any process can learn of the world.
+// propose proposes a new world in place of the ended world over. Several processes may do so at once, and it returns the identity of the
+// proposal that won. It creates the witness's register first, so that the register exists before any process can learn of the world.
 func (f *Finder) propose(ctx context.Context, over []byte) ([]byte, error) {
 	id := Identity{Size: f.cfg.Size, Capacity: f.cfg.Capacity, By: f.cfg.Rank, Terms: f.cfg.Terms, name: f.cfg.Name}
 	_, _ = rand.Read(id.World[:])
@@ -215,7 +218,7 @@ func (f *Finder) propose(ctx context.Context, over []byte) ([]byte, error) {
 		remove = func() { RemoveRegister(ctx, x, f.cfg.Log) }
 	}
 	b, err := f.store.CompareAndSet(ctx, worldKey, over, mine)
-	if err == nil && b == nil { // the rendezvous has restarted, and no longer has over
+	if err == nil && b == nil { // the rendezvous has restarted, and has lost the world over
 		b, err = f.store.CompareAndSet(ctx, worldKey, nil, mine)
 	}
 	if err != nil {
@@ -234,7 +237,7 @@ func (f *Finder) propose(ctx context.Context, over []byte) ([]byte, error) {
 	return b, err
 }
 
-// Decline tells the other founders that this one will not come, and why, so that they do not wait for it.
+// Decline tells the other founders that this process will not join, and why, so that they do not wait for it.
 func (f *Finder) Decline(why string) {
 	st, c := f.store, &f.cfg
 	if st == nil || c.Rejoin || c.Rank < 0 || c.Rank >= fault.MaxSlots {
@@ -244,7 +247,9 @@ func (f *Finder) Decline(why string) {
 	defer cancel()
 	text := fmt.Appendf(nil, "rank %d does not take part: %v", c.Rank, why)
 	b, err := peek(ctx, st, worldKey)
-	if err == nil && b == nil { // the proposer reads declinedKey after writing worldKey, so one of us sees the other's write
+	// a world may be proposed right now; its proposer reads declinedKey after writing worldKey, so at least one of us sees the other's
+	// write
+	if err == nil && b == nil {
 		if _, err = st.CompareAndSet(ctx, declinedKey, nil, text); err == nil {
 			b, err = peek(ctx, st, worldKey)
 		}
@@ -255,9 +260,9 @@ func (f *Finder) Decline(why string) {
 	}
 }
 
-// After decides how to continue when all members of t are gone. It returns a *Restart if other processes have proposed a new world, or if
-// this one may propose it. A process with Config.Rejoin may not, so it waits for as long as the others need to notice the loss. In every
-// other case, After returns gone.
+// After decides how to continue when all members of world t are gone. It returns a *Restart if other processes have proposed a new world,
+// or if this one may propose it. A process with Config.Rejoin may not propose, so it first waits long enough for other processes to do so.
+// Otherwise After returns the error gone.
 func (f *Finder) After(ctx context.Context, t *Target, gone error) error {
 	st := f.store
 	if st == nil {
@@ -288,7 +293,7 @@ func (f *Finder) After(ctx context.Context, t *Target, gone error) error {
 
 // Latency returns half of the shortest of a few round trips to the rendezvous, or 0 if there is no rendezvous.
 func (f *Finder) Latency(ctx context.Context) (least time.Duration) {
-	if f.store == nil || len(f.cfg.Peers) > 0 { // with Peers it may be gone
+	if f.store == nil || len(f.cfg.Peers) > 0 { // a process with Peers does not need the rendezvous, which may no longer exist
 		return 0
 	}
 	for i, begin := 0, time.Now(); i < 8 && (i < 2 || time.Since(begin) < 2*time.Millisecond); i++ {

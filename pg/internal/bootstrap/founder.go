@@ -40,12 +40,13 @@ type Founder struct {
 	Rejoin bool // take the rank even if a live process has it
 	// Timeout is this rank's Options.Timeout. Gather raises it to the largest of all founders.
 	Timeout time.Duration
-	// Pinned says why this process cannot listen on another address; empty: it can.
+	// Pinned describes why this process cannot listen on another address. It is empty if it can.
 	Pinned string
 	Log    *slog.Logger
 }
 
-// Gather links to the other founders and returns the members of the first view. It ends early if the world is closed or forgotten.
+// Gather connects to the other founders and returns the members of the first view. It ends early if the world is closed, or if the
+// rendezvous no longer has it.
 func (f *Founder) Gather(ctx context.Context) ([]fault.Member, error) {
 	fctx, cancel := context.WithCancelCause(ctx)
 	var watch sync.WaitGroup
@@ -76,8 +77,9 @@ func (f *Founder) Gather(ctx context.Context) ([]fault.Member, error) {
 // worldCheckInterval is how often a founder checks that the rendezvous still has its world.
 const worldCheckInterval = time.Second
 
-// watchRendezvous waits until the rendezvous has another world or none, and returns a *Restart. That happens when the rendezvous restarts, which
-// not every Store notices, and the other ranks then meet in the next world. It also returns if the previous world turns out to be alive.
+// watchRendezvous waits until the rendezvous has another world or none, and then returns a *Restart. That happens when the rendezvous
+// restarts, which not every Store can detect. The other ranks then meet in the next world. It also returns if the world that this one
+// replaced turns out to be alive.
 func (f *Founder) watchRendezvous(ctx context.Context) error {
 	for me := f.Target.encode(); ; {
 		select {
@@ -96,8 +98,8 @@ func (f *Founder) watchRendezvous(ctx context.Context) error {
 	}
 }
 
-// restorePrevious gives the rendezvous back to the world that this one replaced, if a member of that world answers. A firewall
-// that rejects connections makes live members look dead, and they would never come to start a new world.
+// restorePrevious registers the world that this one replaced at the rendezvous again, if one of its members answers. A firewall that
+// rejects connections can make live members look dead. Those members would never restart, so the new world could never be founded.
 func (f *Founder) restorePrevious(ctx context.Context) bool {
 	t := f.Target
 	var previous Identity
@@ -105,7 +107,7 @@ func (f *Founder) restorePrevious(ctx context.Context) bool {
 	if err != nil || previous.decodeStored(b) != nil || !anyMemberAnswers(ctx, t.all, &previous) {
 		return false
 	}
-	// Closing this world ends the founding and cancels ctx, but the second write must still happen.
+	// The first write closes this world, which ends the founding and cancels ctx. The second write must happen nevertheless.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 	defer cancel()
 	state, err := t.own.CompareAndSet(ctx, foundedKey, nil, []byte(closedMark))
@@ -135,7 +137,7 @@ func (f *Founder) connectAll(ctx context.Context) ([]fault.Member, error) {
 			return nil, fmt.Errorf("%s of %d did not join: %w", slots.Ranks(f.Target.absent(context.Background(), f.Rank)), size, err)
 		}
 	}
-	if err := f.agreeTimeout(ctx); err != nil { // all have offered theirs by now
+	if err := f.agreeTimeout(ctx); err != nil { // all founders have stored their timeouts by now
 		return nil, err
 	}
 	if err := f.awaitReachable(ctx, addrs); err != nil {
@@ -147,7 +149,7 @@ func (f *Founder) connectAll(ctx context.Context) ([]fault.Member, error) {
 // timeoutKey holds the largest Options.Timeout of the initial members, in decimal nanoseconds.
 const timeoutKey = "timeout"
 
-// agreeTimeout raises the stored timeout to this rank's, or this rank's to the stored one.
+// agreeTimeout sets both the stored timeout and this rank's to the larger of the two.
 func (f *Founder) agreeTimeout(ctx context.Context) error {
 	mine := &f.Timeout
 	for old := []byte(nil); ; {
@@ -218,8 +220,9 @@ func (f *Founder) meet(ctx context.Context, addrs [][]byte) ([]fault.Member, err
 	return ms, eg.Wait()
 }
 
-// These are the times for which a founder waits for an address, or dials it, before it checks whether the rank has a new one. A dial must
-// outlast the handshake, for which mesh allows 5 s. A handshake that is cut short leaves half a link, which the other side treats as a loss.
+// These limit how long a founder waits for another rank's address, and how long it dials it, before it checks whether that rank has a new
+// address. A dial must last longer than the handshake, for which mesh allows 5 s. An interrupted handshake leaves only one side linked, and
+// that side would treat it as a loss.
 const (
 	awaitTimeout = time.Second
 	dialTimeout  = 6 * time.Second
@@ -276,7 +279,9 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 		late = nonces != nil
 		if late && notListening(last) {
 			if m.Host != f.Links.Host() && isFounder(nonces, f.Rank, f.Links.Nonce()) && isFounder(nonces, r, m.Nonce) {
-				return m, nil // it has died since. Members on its host will report that; if it were on ours, they would ask us
+				// That founder has died since the world was founded, and the members on its host will report that. If it were on
+				// our host, they would rely on this process for that report, so it could not go on without a link.
+				return m, nil
 			}
 			return m, &Restart{Why: fmt.Sprintf("the world has started, and rank %d has died since", r)}
 		}

@@ -11,13 +11,13 @@ import (
 	"github.com/serry-project/serry/internal/base/knob"
 )
 
-// Identity describes a world. The first founder stores it for all ranks. Its encoding, with sizes in bytes, is: format (1), size (4),
-// capacity (4), world id (16), seed (16), the proposer's rank (4), length of the name (2), name, terms.
+// Identity describes a world. The first founder stores it at the rendezvous, for all ranks. Its encoding, with sizes in bytes, is: format
+// (1), size (4), capacity (4), world id (16), seed (16), the proposer's rank (4), length of the name (2), name, terms.
 type Identity struct {
 	Size, Capacity int
 	World          [16]byte
 	Key            [16]byte // authenticates links; see deriveKey
-	By             int      // the rank that proposed it
+	By             int      // the rank that proposed the world
 	Terms          Terms
 
 	seed [16]byte // random; anyone who can read the store or an invitation knows it
@@ -26,7 +26,7 @@ type Identity struct {
 
 const (
 	identityFormat = 8
-	identityBytes  = 47 // without name and terms
+	identityBytes  = 47 // the size of an encoded Identity without its name and terms
 )
 
 func (id *Identity) encode() []byte {
@@ -60,8 +60,8 @@ func (id *Identity) decode(b []byte) (rest []byte, err error) {
 	return rest, nil
 }
 
-// deriveKey sets the key that every link proves. With SERRY_SECRET it is an HMAC under that secret, so a client of the store
-// cannot compute it. Without a secret it is the seed.
+// deriveKey sets the key with which the world's links are authenticated. With SERRY_SECRET, the key is an HMAC under that secret, so a
+// client of the store cannot compute it. Without a secret, the key is the seed.
 func (id *Identity) deriveKey() {
 	id.Key = id.seed
 	if secret, _ := knob.Secret.Get(); secret != "" {
@@ -107,7 +107,7 @@ func ParseInvite(p string) (id Identity, addr []byte, err error) {
 }
 
 // invited parses Config.Peers, and returns the invited world and the addresses of its members. It skips invitations to worlds with other
-// names, since a process may be in several.
+// names, since a process may be a member of several worlds.
 func (f *Finder) invited() (id Identity, addrs [][]byte, err error) {
 	for _, p := range f.cfg.Peers {
 		x, addr, err := ParseInvite(p)

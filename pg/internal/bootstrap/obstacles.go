@@ -19,10 +19,11 @@ type obstacles struct {
 	byRank map[int]error
 }
 
-// anyMember is the rank under which a Seeker notes its errors, which name the members themselves.
+// anyMember is the rank under which a Seeker records its errors. Those errors name the members themselves.
 const anyMember = -1
 
-// note records err, unless it is nil, or the end of ctx caused it and an earlier error says more.
+// note records err for a rank, unless it is nil. An error that the end of ctx has caused does not replace an earlier one, which is more
+// informative.
 func (o *obstacles) note(ctx context.Context, rank int, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -41,7 +42,7 @@ func (o *obstacles) forget(rank int) {
 	delete(o.byRank, rank)
 }
 
-// summary returns the errors of the lowest ranks as one, or nil.
+// summary joins the errors of the lowest few ranks into one, or returns nil if there are none.
 func (o *obstacles) summary() error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -68,14 +69,15 @@ func summarize(all []error) error {
 	return err
 }
 
-// absence explains why a founder that should dial this process has not. Waiting yields no dial error, so it dials that founder
-// itself, at most once per warning.
+// absence finds out why another founder, which should dial this process, has not done so. Waiting gives no error to report, so this process
+// dials that founder itself, at most once for each warning.
 type absence struct {
-	next time.Time // of the next dial
+	next time.Time // the time of the next dial
 	why  string
 }
 
-// explain adds the result of the latest dial to waitErr. It adds only text: a founder that does not listen may yet be restarted.
+// explain adds the result of the latest dial to waitErr. It adds only the text and does not wrap the error, because a founder that does not
+// listen may still be restarted, so the failure is not final.
 func (x *absence) explain(ctx context.Context, addr []byte, waitErr error) error {
 	if a, err := mesh.ParseAddr(addr); err == nil && len(a.TCP) > 0 && time.Now().After(x.next) && ctx.Err() == nil {
 		ctx, cancel := context.WithTimeout(ctx, awaitTimeout)

@@ -15,8 +15,9 @@ import (
 // warnEvery is how often a slow Join logs what it is waiting for.
 const warnEvery = 5 * time.Second
 
-// admissionAdvice is what a joiner's warning suggests after it has waited so long. An outage or a restart of the members needs no
-// action, so the advice on lost hosts comes only when the members' default wait for a quorum is over, and then once a minute.
+// admissionAdvice returns the advice in a joiner's warning, after it has waited for the given time. An outage or a restart of the members
+// needs no action. The advice about lost hosts therefore appears only once the members' default wait for a quorum is over, and then once a
+// minute.
 func admissionAdvice(after time.Duration) string {
 	const check = "; check that all members can be reached from here and call Boundary"
 	stateless, _ := knob.Stateless.Get()
@@ -27,7 +28,7 @@ func admissionAdvice(after time.Duration) string {
 		"; with serry run --stateless or --restart-all, a job recovers from that by itself"
 }
 
-// Warn logs what a rank waits for, until done is called.
+// Warn regularly logs what this rank is waiting for, until done is called.
 func (t *Target) Warn(ctx context.Context, rank int, log *slog.Logger) (done func()) {
 	return repeat(ctx, func(ctx context.Context, after time.Duration) {
 		details := []any{"after", after}
@@ -46,8 +47,8 @@ func (t *Target) Warn(ctx context.Context, rank int, log *slog.Logger) (done fun
 	})
 }
 
-// WarnOf logs a message about a slow step that comes before this rank registers, until done is called. The other ranks can only
-// report that it is missing.
+// WarnOf regularly logs a message, until done is called. It is for a slow step that comes before this rank registers its address. During
+// such a step, the other ranks can only report that this one is missing.
 func WarnOf(ctx context.Context, log *slog.Logger, message string) (done func()) {
 	return repeat(ctx, func(_ context.Context, after time.Duration) { log.Warn(message, "after", after) })
 }
@@ -70,10 +71,10 @@ func repeat(ctx context.Context, warn func(ctx context.Context, after time.Durat
 			warn(ctx, time.Since(begin).Round(time.Second))
 		}
 	}()
-	return func() { cancel(); <-gone } // the store must not be used after Join has returned
+	return func() { cancel(); <-gone } // wait for the goroutine, because the store must not be used after Join has returned
 }
 
-// absent lists the ranks that have not stored an address. If there are none, it returns this rank.
+// absent lists the ranks that have not stored an address. If all have, it returns this rank, so that the list is never empty.
 func (t *Target) absent(ctx context.Context, rank int) (r []int) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()

@@ -14,10 +14,10 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// torchrun restarts all workers together and keeps its store, and its agents share no round number. A worker can still tell the
-// rounds apart: a world needs every rank to start, so one that has started without this process belongs to an earlier round. The
-// worker replaces it in the store without waiting long for its members, which may be on a host that no longer answers. If one
-// does answer, the round has not ended, and a supervisor inside the worker has restarted this process alone.
+// torchrun restarts all workers together, which begins a new round. It keeps its store, and its agents share no round number. A worker can
+// still tell the rounds apart. A world needs every rank to start, so a world that has started without this process belongs to an earlier
+// round. The worker replaces that world in the store without waiting long for its members, which may be on a host that no longer answers.
+// If a member does answer, the round has not ended, and a supervisor inside the worker has restarted this process alone.
 
 // rounds holds the roundState of each roundKey that this process has used under torchrun.
 var rounds sync.Map
@@ -30,8 +30,8 @@ type roundKey struct {
 type roundState int
 
 const (
-	roundReplaced roundState = iota + 1 // has replaced a world that never started
-	roundEntered                        // has joined, so what the store holds from now on is of this round
+	roundReplaced roundState = iota + 1 // this process has replaced a world that never started
+	roundEntered                        // this process has joined, so from now on the store's contents belong to the current round
 )
 
 // underTorchrun reports whether torchrun started this process, and how often its agent has restarted the workers.
@@ -41,7 +41,7 @@ func underTorchrun() (restarts int, is bool) {
 	return restarts, set && !launched
 }
 
-// fromEarlierRound reports whether the world id, whose foundedKey holds state, is left over from an earlier round of torchrun.
+// fromEarlierRound reports whether the world id is left over from an earlier round of torchrun. state is the value of its foundedKey.
 func fromEarlierRound(ctx context.Context, st rendezvous.Store, c *Config, id *Identity, state []byte) bool {
 	restarts, is := underTorchrun()
 	key := roundKey{c.Name, c.Rank}
@@ -52,15 +52,15 @@ func fromEarlierRound(ctx context.Context, st rendezvous.Store, c *Config, id *I
 	case state != nil && closedError(state) == nil:
 		return !anyMemberAnswers(ctx, st, id)
 	case seen == nil && (id.Size != c.Size || state != nil && restarts > 0):
-		// The earlier round had other hosts, or failed to start. Ranks of this round that disagree look the same, so each
-		// process replaces such a world only once and then reports the error.
+		// The earlier round had other hosts, or failed to start. But misconfigured ranks of the current round look the same, so each
+		// process replaces such a world only once, and reports the error the next time.
 		rounds.Store(key, roundReplaced)
 		return true
 	}
 	return false
 }
 
-// memberAnswersIn is how long a new round waits for members on a host that is lost.
+// memberAnswersIn is how long a new round waits for an answer from the earlier round's members, whose host may be lost.
 const memberAnswersIn = 2 * time.Second
 
 // anyMemberAnswers reports whether a process that is registered in the world id answers a status request.

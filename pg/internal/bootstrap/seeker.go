@@ -28,9 +28,10 @@ type Seeker struct {
 	Rank   int
 }
 
-// Seek calls ask with one member after another, until that is done, and returns its error. While no member can be reached, it
-// also watches the rendezvous: it returns a *Restart if that has another world, and an error if it has failed. The error wraps
-// pg.ErrAllGone if all known members have exited, or if the job is stateless and all of its ranks are waiting like this one.
+// Seek calls ask with one member after another, until ask reports that it is done, and returns ask's error. While no member can be reached,
+// Seek also watches the rendezvous. It returns a *Restart if the rendezvous has another world, and an error if the rendezvous has failed.
+// Its error wraps pg.ErrAllGone if all known members have exited, or if the job is stateless and all of its ranks are waiting like this
+// one.
 func (s *Seeker) Seek(ctx context.Context, ask func(*mesh.Peer) (done bool, err error)) error {
 	var allGone, storeFailed streak
 	stored := make([][]byte, s.Target.Capacity)
@@ -118,7 +119,7 @@ func (s *Seeker) checkWorld(ctx context.Context) error {
 	return err
 }
 
-// known brings the stored addresses up to date, and returns them after those of the invitations.
+// known reads the members' addresses from the store again. It returns the addresses from the invitations, followed by those.
 func (s *Seeker) known(ctx context.Context, stored [][]byte) [][]byte {
 	addrs := slices.Clone(s.Target.invited)
 	if s.Target.own != nil {
@@ -152,7 +153,7 @@ func (s *Seeker) dialAll(ctx context.Context, addrs [][]byte) <-chan dialResult 
 			defer cancel()
 			p, err := s.Links.Connect(ctx, a)
 			if err == nil && !p.SameHost() && p.Status().State != "up" {
-				// A link to another host outlives its connection, so it does not show that the process has exited.
+				// The link exists, but its connection is down. That does not show whether the process has exited, so ping it.
 				err = s.Target.ping(ctx, a)
 			}
 			out <- dialResult{p, err}

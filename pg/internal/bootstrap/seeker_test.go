@@ -16,7 +16,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// vanished are links to hosts that neither answer nor refuse.
+// vanished provides links to hosts that neither answer nor refuse.
 type vanished struct{ Links }
 
 func (vanished) Addr() []byte { return []byte("self") }
@@ -26,7 +26,7 @@ func (vanished) Connect(ctx context.Context, _ []byte) (*mesh.Peer, error) {
 	return nil, syscall.EHOSTUNREACH
 }
 
-// lostWorld is a world of two ranks on vanished hosts. seek looks for its members for a minute.
+// lostWorld returns a world of two ranks whose hosts have vanished. The function seek looks for its members for up to a minute.
 func lostWorld(t *testing.T) (st rendezvous.Store, seek func(rank int) error) {
 	id, st := Identity{Size: 2, Capacity: 2}, rendezvous.NewMem()
 	require.NoError(t, st.Set(t.Context(), worldKey, id.encode()))
@@ -70,7 +70,7 @@ func TestStatelessNeedsEveryRank(t *testing.T) {
 	}
 }
 
-// The members only seemed to be gone. They will never come to start the new world, so its founder returns to theirs.
+// The members of the old world only seemed to be gone. They will never take part in the new world, so its founder must go back to theirs.
 func TestPreviousWorldIsAlive(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()

@@ -9,12 +9,13 @@ import (
 // OptionsBytes is the size of the encoded options of a group.
 const OptionsBytes = 26
 
-// Terms are the settings that must be equal on all ranks of a world. A rank that differed would wait for bytes that never come, or discard
-// a result that others still need. The first founder's terms apply to all. Checksums are not included, because each link negotiates them.
+// Terms are the settings that must be equal on all ranks of a world. A rank with different ones would wait for bytes that never come, or
+// discard a result that others still need. The first founder's terms apply to all ranks. Checksums are not included, because each link
+// negotiates them.
 type Terms struct {
-	Options [OptionsBytes]byte // of the world's group, as pg encodes them
+	Options [OptionsBytes]byte // the options of the world's group, as package pg encodes them
 	Retain  int
-	Witness string // as witness.Shared has it; "": none
+	Witness string // the witness's URL in the form that witness.Shared returns; empty if there is none
 }
 
 // termsBytes is the size of encoded terms without a witness: options, retain (8), length of the witness (2).
@@ -42,8 +43,8 @@ func (t *Terms) decode(b []byte) (rest []byte, ok bool) {
 	return b[n:], true
 }
 
-// Mismatch is the error of a rank that was started differently from the others, and of those that cannot found a world because
-// of it. Starting them again does not help.
+// Mismatch is the error of a rank whose settings differ from the others', and of the ranks that cannot found a world because of that.
+// Restarting them with the same settings does not help.
 type Mismatch struct{ Why string }
 
 func (e *Mismatch) Error() string { return e.Why }

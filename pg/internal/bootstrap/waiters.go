@@ -9,28 +9,30 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// waitingFor is how long a rank counts as waiting after its counter was seen to advance. It covers several attempts of LinkTime.
+// waitingFor is how long a rank counts as waiting after its counter was seen to advance. It is several times LinkTime, the duration of one
+// attempt.
 const waitingFor = 10 * time.Second
 
-// waiters finds out, in a stateless job, that every initial rank has a live process that reaches no member. Members whose addresses
-// have vanished cannot be proved dead, but then they have all been replaced, and the new processes can start a world of their own.
+// waiters detects that every initial rank of a stateless job has a live process that can reach no member. Old members whose addresses have
+// vanished cannot be proved dead. But if every rank has such a new process, all of them have been replaced, and the new processes can start
+// a world of their own.
 //
-// Each waiting process advances the counter of its rank in the store. A counter that stands still proves nothing: its process may
-// have died or been admitted.
+// Each waiting process keeps incrementing its rank's counter in the store. Only a counter that advances counts: one that stands still may
+// belong to a process that has died or been admitted.
 type waiters struct {
 	store rendezvous.Store
 	rank  int
 	seen  []sighting // by rank
 }
 
-// sighting is what this process has seen of one counter.
+// sighting is what this process has observed of one rank's counter.
 type sighting struct {
 	read     bool
 	count    int64
-	advanced time.Time // zero if it has not been seen to advance
+	advanced time.Time // when the counter was last seen to advance; zero if never
 }
 
-// update takes in a reading of the counter, and reports whether its rank is waiting.
+// update records a reading of the counter, and reports whether its rank is waiting.
 func (s *sighting) update(count int64, now time.Time) bool {
 	if s.read && count != s.count {
 		s.advanced = now
@@ -49,10 +51,10 @@ func newWaiters(ctx context.Context, t *Target, rank int) *waiters {
 	return w
 }
 
-// all records that this process has failed to reach a member once more, and reports whether all ranks are waiting.
+// all records another failed attempt of this process to reach a member. It reports whether all ranks are waiting.
 func (w *waiters) all(ctx context.Context) bool { return w != nil && w.read(ctx, 1) }
 
-// read adds own to this rank's counter, reads all counters, and reports whether all ranks are waiting.
+// read adds the amount own to this rank's counter, reads all counters, and reports whether all ranks are waiting.
 func (w *waiters) read(ctx context.Context, own int64) bool {
 	all := true
 	for rank := range w.seen {

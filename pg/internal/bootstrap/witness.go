@@ -17,7 +17,7 @@ import (
 
 const (
 	witnessCreateTimeout = 10 * time.Second // how long the founder waits for the witness
-	witnessRemoveTimeout = 2 * time.Second  // a register that is not removed expires
+	witnessRemoveTimeout = 2 * time.Second  // how long the last member tries to remove the register; one that is left behind expires by itself
 )
 
 // OpenWitness returns a client for a world's witness. It does not wait for a connection.
@@ -29,13 +29,14 @@ func OpenWitness(url string, world [16]byte, log *slog.Logger) (witness.Witness,
 	return x, nil
 }
 
-// makeRegister creates the register of a world that has not been proposed yet. If another founder replaces over with its own world
-// meanwhile, it returns that world's identity.
+// makeRegister creates the witness's register for a world that has not been proposed yet. If another founder replaces the ended world over
+// with its own meanwhile, makeRegister returns that world's identity.
 func makeRegister(ctx context.Context, x witness.Witness, st rendezvous.Store, over []byte, log *slog.Logger) (other []byte, err error) {
 	mctx, cancel := context.WithTimeout(ctx, witnessCreateTimeout)
 	defer cancel()
 	const waits = "waiting for the witness; a world that has one cannot start without it"
-	late := time.AfterFunc(time.Second, func() { log.Warn(waits) }) // a witness that does not answer causes no error until the timeout
+	// warn early, because a witness that does not answer causes no error until the timeout
+	late := time.AfterFunc(time.Second, func() { log.Warn(waits) })
 	defer late.Stop()
 	for {
 		e := x.Create(mctx, fault.FirstVote())

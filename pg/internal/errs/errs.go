@@ -6,13 +6,13 @@ import (
 	"regexp"
 )
 
-// These are exported, and described, by pg.
+// Package pg exports and documents these errors.
 var (
 	ErrAllGone  = errors.New("serry: all members are gone")
 	ErrMismatch = errors.New("serry: mismatch between ranks")
 )
 
-// During wraps err with the action in which it occurred. The text begins with "serry: " once.
+// During wraps err with a description of the action in which it occurred. The resulting text has the prefix "serry: " only once.
 func During(what string, err error) error { return &duringError{what, err} }
 
 type duringError struct {
@@ -24,7 +24,7 @@ func (e *duringError) Error() string { return "serry: " + e.what + ": " + Bare(e
 
 func (e *duringError) Unwrap() error { return e.err }
 
-// Bare returns the text of an error without the names of our packages, which mean nothing to its reader.
+// Bare returns the text of an error without the prefixes that name our packages, which mean nothing to a user.
 func Bare(err error) string { return ourNames.ReplaceAllString(err.Error(), "$1") }
 
 var ourNames = regexp.MustCompile(`(^|[:;] )(?:(?:serry|mesh|host|collectives|fault|stream): )+`)

@@ -29,7 +29,7 @@ func TestDefaultDirIsPrivate(t *testing.T) {
 	require.NoError(t, os.Chmod(DefaultDir(), 0o777))
 	require.ErrorContains(t, try(), "no other user can write")
 	require.NoError(t, os.Chmod(DefaultDir(), 0o755))
-	if os.Chown(DefaultDir(), os.Geteuid()+1, -1) == nil { // only root can
+	if os.Chown(DefaultDir(), os.Geteuid()+1, -1) == nil { // only root can change the owner
 		require.ErrorContains(t, try(), "belongs to this user")
 	}
 }

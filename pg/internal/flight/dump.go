@@ -84,7 +84,7 @@ func dump(dir string, files []file) (paths []string, err error) {
 	return paths, nil
 }
 
-// write writes a temporary file. torch's analyser ignores it, because its name has no prefix and does not end in a digit.
+// write writes a temporary file. torch's analyser ignores that file, because its name lacks the prefix and does not end in a digit.
 func write(dir string, to func(io.Writer) error) (name string, err error) {
 	f, err := os.CreateTemp(dir, ".partial.*.tmp")
 	if err != nil {

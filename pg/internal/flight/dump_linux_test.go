@@ -54,7 +54,7 @@ func TestDumpFailsHalfWay(t *testing.T) {
 	require.ErrorIs(t, err, full)
 	require.Equal(t, []string{"b"}, files(t, dir))
 
-	require.NoError(t, os.Mkdir(filepath.Join(dir, "c"), 0o700)) // cannot be replaced by a file
+	require.NoError(t, os.Mkdir(filepath.Join(dir, "c"), 0o700)) // a directory cannot be replaced by a file, so the dump fails here
 	_, err = dump(dir, []file{{"a", ok}, {"c", ok}})
 	require.Error(t, err)
 	require.Equal(t, []string{"b", "c"}, files(t, dir))

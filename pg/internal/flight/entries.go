@@ -16,12 +16,12 @@ import (
 type Entry struct {
 	Rank        int    `json:"rank"` // world rank of the process
 	Incarnation uint32 `json:"incarnation"`
-	Group       string `json:"group"` // its id, in hexadecimal
+	Group       string `json:"group"` // the group's ID, in hexadecimal
 	Name        string `json:"group_name,omitempty"`
 	Seq         uint64 `json:"sequence"`
 	Op          string `json:"operation"`
 	DType       string `json:"dtype,omitempty"`
-	Peer        int    `json:"peer"` // rank in the group: root, or the other end of a send or recv
+	Peer        int    `json:"peer"` // the group rank of the root, or of the other end of a send or receive
 	Epoch       uint64 `json:"epoch"`
 	Set         []int  `json:"set"` // the active world ranks in that epoch; null: no longer known
 	BytesIn     int    `json:"bytes_in"`
@@ -31,19 +31,19 @@ type Entry struct {
 	Created     int64  `json:"created_ns"`
 	Started     int64  `json:"started_ns,omitempty"`
 	Ended       int64  `json:"ended_ns,omitempty"`
-	WaitedFor   []int  `json:"waited_for,omitempty"` // world ranks
+	WaitedFor   []int  `json:"waited_for,omitempty"` // the world ranks that the operation was last waiting for
 
 	world  bool
 	op     ops.Op
 	out    ops.Outcome
-	size   int // element, in bytes
+	size   int // the size of an element, in bytes
 	dt     dtype.DType
 	whole  bool // all ranks of the group are active
 	uneven bool
-	limit  int64 // deadline in ms
+	limit  int64 // the operation's timeout, in milliseconds
 }
 
-// The states.
+// These are the values of Entry.State.
 const (
 	Scheduled = "scheduled"
 	Started   = "started"
@@ -66,12 +66,12 @@ func (g *Group) snapshot() groupSnapshot {
 	return groupSnapshot{g.groupInfo, g.read(), slices.Clone(g.versions), slices.Clone(g.waits)}
 }
 
-// gap marks that the older operations of a group, or of several retired groups, have been overwritten or dropped.
+// gap records that older operations have been overwritten or dropped. They belonged to one group, or to several closed ones.
 type gap struct {
 	world  bool
 	n      uint64 // number of missing operations
 	since  int64
-	oldest uint64 // sequence of the oldest that is remembered
+	oldest uint64 // the sequence number of the oldest operation that is still recorded
 }
 
 // State is an immutable snapshot of a Recorder, so it can be written out at any pace.

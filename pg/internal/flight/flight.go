@@ -8,9 +8,9 @@
 // torch's analyser expects every rank of a process group in every operation. Each version of a group is therefore presented as a separate
 // process group with the ranks that were active in it, which keeps the analysis valid across losses and rejoins.
 //
-// No signal triggers a dump, because the program may need the signal itself. Operators fetch a dump over HTTP, as with pprof, and programs
-// can call World.Dump from their own handler. torch's named pipe would need a file for each rank to be created and removed.
-// TORCH_FR_DUMP_TEMP_FILE is ignored, because torch in the same process writes there.
+// There is no signal handler that triggers a dump, because the program may need that signal itself. Operators fetch a dump over HTTP, as
+// with pprof, and programs can call World.Dump from their own handler. torch's trigger, a named pipe, is not offered, because it needs a
+// file for each rank that must be created and removed. TORCH_FR_DUMP_TEMP_FILE is ignored, because torch in the same process writes there.
 package flight
 
 import (
@@ -29,7 +29,7 @@ import (
 const DefaultEntries = 2048
 
 const (
-	maxVersions = 64 // with more versions than this, those that no entry refers to are dropped
+	maxVersions = 64 // once a group has more versions than this, those that no entry refers to are dropped
 	maxWaits    = 64
 )
 
@@ -50,9 +50,9 @@ type Recorder struct {
 
 	mu      sync.Mutex
 	open    []*Group
-	retired []groupSnapshot // closed groups, as many as would fit in one ring together
+	retired []groupSnapshot // the records of closed groups; together they hold at most as many entries as one ring
 	gone    uint64          // number of operations in the groups that were dropped from retired
-	horizon int64           // when the last of them was created
+	horizon int64           // when the newest of those dropped groups was created
 }
 
 // New makes a recorder without groups.
@@ -77,11 +77,11 @@ type Call struct {
 // Index identifies a recorded operation within its group.
 type Index uint64
 
-const local Index = 1 << 63 // it is in the ring of sends and receives
+const local Index = 1 << 63 // set in the Index of a send or receive, which have a ring of their own
 
-// Group records the operations of one group. Begin, Started and End are on the hot path. For collectives, only the goroutine that is
-// driving the group may call them. For sends and receives any goroutine may, as for all other methods. The methods of a nil *Group do
-// nothing.
+// Group records the operations of one group. Begin, Started and End are on the hot path. For a collective, only the goroutine that drives
+// the group may call these three. For a send or receive, any goroutine may. Any goroutine may call the other methods. The methods of a nil
+// *Group do nothing.
 type Group struct {
 	r *Recorder
 	groupInfo
@@ -144,7 +144,7 @@ func (g *Group) begin(c *Call, epoch uint64, now time.Duration) Index {
 func (g *Group) Ended(c *Call, out ops.Outcome, epoch uint64, now time.Duration) {
 	if g != nil {
 		if now == 0 {
-			now = time.Duration(g.r.last.Load()) + 1 // the 1 keeps them in order
+			now = time.Duration(g.r.last.Load()) + 1 // adding 1 ns keeps the operations in order
 		}
 		storeRelease(&g.r.last, uint64(now))
 		g.ordered.begin(c, out, epoch, now)
@@ -201,7 +201,7 @@ func (g *Group) Version(epoch uint64, size int, active slots.Set) {
 	g.versions = append(g.versions, version{epoch, size, active})
 }
 
-// prune drops the versions that no entry refers to, and then the oldest ones until there are no more than the ring has entries.
+// prune drops the versions that no entry refers to. If there are still more versions than the ring has entries, it also drops the oldest.
 func (g *Group) prune() {
 	used := map[uint64]bool{g.versions[len(g.versions)-1].epoch & halfMask: true}
 	for _, all := range g.read() {

@@ -58,7 +58,7 @@ func TestEntry(t *testing.T) {
 	want.WaitedFor = []int{1, 3}
 	is()
 	g.Version(5, 4, slots.Of(0, 2, 3))
-	g.Started(i, 5, 300) // moved on; the time of the first stays
+	g.Started(i, 5, 300) // the operation moves to another epoch, but keeps its first start time
 	want.Epoch, want.Set = 5, []int{0, 2, 3}
 	is()
 	g.End(i, ops.RankLost, 5, 400)
@@ -80,7 +80,7 @@ func TestLarge(t *testing.T) {
 }
 
 func TestRingKeepsTheNewestEntries(t *testing.T) {
-	r := recorder(0, 5) // becomes 8
+	r := recorder(0, 5) // 5 entries are rounded up to 8
 	g := world(r, 2)
 	var is []Index
 	for seq := range uint64(1000) {
@@ -89,7 +89,7 @@ func TestRingKeepsTheNewestEntries(t *testing.T) {
 			g.End(is[seq-2], ops.OK, 1, time.Duration(seq))
 		}
 	}
-	g.End(is[999-8], ops.Failed, 9, 5) // its place is another's
+	g.End(is[999-8], ops.Failed, 9, 5) // this operation's position has been reused, so ending it must change nothing
 	g.Started(is[0], 9, 5)
 	es := r.State().Entries()
 	require.Len(t, es, 8)
@@ -133,7 +133,7 @@ func TestDumpWhileRecording(t *testing.T) {
 			also(i, n)
 		}
 	}
-	writers.Go(func() { write(ops.AllReduce, func(Index, uint64) {}) }) // the driver
+	writers.Go(func() { write(ops.AllReduce, func(Index, uint64) {}) }) // only one goroutine records collectives, as in a group
 	for w := range 2 {
 		writers.Go(func() {
 			write(ops.Send, func(i Index, n uint64) {
@@ -168,16 +168,17 @@ func TestDumpWhileRecording(t *testing.T) {
 	}
 }
 
-// A writer that stalls between two stores keeps its position. A writer that comes round to that position leaves it alone.
+// A writer that stalls between two stores keeps its position in the ring. Another writer that wraps around to that position must leave it
+// alone.
 func TestStalledWriterKeepsItsEntry(t *testing.T) {
 	g := world(recorder(0, 2), 2)
 	send := func(n int) *Call { return &Call{Seq: uint64(n), Op: ops.Send, In: n, Out: n} }
 	i := g.Begin(send(1), 1, 1)
 	r := g.locals()
-	e, was, ok := r.claim(uint64(i &^ local)) // in End
+	e, was, ok := r.claim(uint64(i &^ local)) // imitate a writer that stalls in End
 	require.True(t, ok)
 	g.Begin(send(2), 1, 2)
-	late := g.Begin(send(3), 1, 3) // comes round
+	late := g.Begin(send(3), 1, 3) // this writer wraps around to the claimed position
 	g.Started(late, 1, 4)
 	g.End(late, ops.OK, 1, 4)
 	require.EqualValues(t, 1, e[wCall].Load()&seqMask)
@@ -219,7 +220,7 @@ func TestVersionsAreForgotten(t *testing.T) {
 	require.Equal(t, es[0].Set, es[1].Set)
 }
 
-// Groups that come and go cost the memory of about one ring.
+// However many groups are created and closed, their records take about the memory of one ring.
 func TestManyGroups(t *testing.T) {
 	r := recorder(0, 256)
 	w := world(r, 2)
@@ -263,7 +264,7 @@ func TestManyGroups(t *testing.T) {
 	for i, e := range d.Entries {
 		if e.Process[1] == "world" {
 			require.Equal(t, e.Seq, e.Record)
-			if i > 0 && subs > 0 { // its predecessors are those of the group with that number
+			if i > 0 && subs > 0 { // check the number of subgroup entries since the world's previous operation
 				require.EqualValues(t, e.Seq%400, subs)
 			}
 			subs = 0
@@ -302,7 +303,7 @@ func TestRecordingAllocatesNothing(t *testing.T) {
 	}))
 }
 
-// The hot path of an operation that ends at its first step.
+// BenchmarkOperation measures the recording of an operation that ends at its first step.
 func BenchmarkOperation(b *testing.B) {
 	g := world(recorder(0, 0), 4)
 	c := *reduce(1)

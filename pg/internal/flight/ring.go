@@ -10,9 +10,9 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// A ring holds the last entries of a group. Each operation takes the next index, which determines its position in the ring and its lap.
-// All words are atomic, because a dump reads them while they change. The reader uses the tag in the state word, and the ring's head, to
-// check that all words came from one operation.
+// A ring holds the last entries of a group. Each operation takes the next index, which determines its position in the ring and its lap. All
+// words are atomic, because a dump reads them while they change. Each entry's state word has a tag that identifies the lap. The reader uses
+// that tag, and the ring's head, to check that all words came from one operation.
 //
 // These are the words of an entry. They are packed because each atomic store can be a locked instruction.
 //
@@ -38,7 +38,7 @@ type entry [entryWords]atomic.Uint64
 
 type words [entryWords]uint64
 
-// The state word.
+// These describe the fields of an entry's state word.
 const (
 	peerShift    = 32
 	peerMask     = slots.Max - 1
@@ -59,11 +59,12 @@ const (
 	halfMask = math.MaxUint32
 )
 
-// ring has one writer, or with shared, any number. One of those may stall until the others have gone round to its position. So a writer
-// claims a position before it writes. If the position is already claimed, the writer's record is dropped.
+// ring is a circular buffer of entries. It has one writer, or any number if shared is set. One of several writers may stall for so long
+// that the others wrap around to its position. So a writer claims a position before it writes, and drops its record if the position is
+// already claimed.
 type ring struct {
 	head    atomic.Uint64 // the next index
-	entries []entry       // a power of two of them
+	entries []entry       // the length is a power of two
 	bits    uint8
 	shared  bool
 }
@@ -74,7 +75,8 @@ func newRing(bits uint8, shared bool) *ring {
 
 func (r *ring) at(i uint64) *entry { return &r.entries[i&(1<<r.bits-1)] }
 
-// tag identifies the lap of index i. It differs from the tags of an unused position and of a busy one.
+// tag returns the tag for index i, which identifies its lap around the ring. It differs from the tags of an unused position and of a
+// claimed one.
 func (r *ring) tag(i uint64) uint64 { return i>>r.bits&(1<<14-1) | 1<<14 }
 
 // claim returns entry i and its state. ok is false if the position has been reused, or another writer has claimed it.
@@ -146,7 +148,7 @@ type record struct {
 	words
 }
 
-// read returns the complete entries, oldest first. It skips those that are being written, which can only be the newest or the oldest.
+// read returns the complete entries, oldest first. It skips entries that are being written at the moment.
 func (r *ring) read(kind Index) (all []record) {
 	head := r.head.Load()
 	size := uint64(len(r.entries))
@@ -169,8 +171,8 @@ func (r *ring) read(kind Index) (all []record) {
 	return all
 }
 
-// copy reads entry i. It loads the state first, because writers store it last. read then uses the head to check that the position was not
-// reused meanwhile.
+// copy reads entry i. It loads the state first, because writers store it last. The method read then uses the head to check that the
+// position was not reused meanwhile.
 func (r *ring) copy(i uint64) (w words, ok bool) {
 	e := r.at(i)
 	w[wState] = e[wState].Load()

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// The version of torch's format; from 2.7 on its analyser matches operations in the same way.
+// torchVersion is the version of torch's dump format. From version 2.7 on, torch's analyser matches operations in the same way.
 const torchVersion = "2.10"
 
 // torchBackend is the prefix of operation names. torch's analyser accepts only its own backends, and has no special cases for gloo.
@@ -25,7 +25,8 @@ var torchTypes = map[dtype.DType]string{
 	dtype.U8: "Byte", dtype.U16: "UInt16", dtype.U32: "UInt32", dtype.U64: "UInt64", dtype.Bool: "Bool",
 }
 
-// torchNames holds torch's names for the operations. Any other operation is written as a barrier, of which only the order is compared.
+// torchNames holds torch's names for the operations. Any other operation is written as a barrier, for which the analyser compares only the
+// order.
 var torchNames = [ops.NumOps]string{ops.AllReduce: "all_reduce", ops.AllGather: "all_gather", ops.AllToAll: "all_to_all",
 	ops.Broadcast: "broadcast", ops.Exchange: "all_to_all", ops.ReduceScatter: "reduce_scatter", ops.Reduce: "reduce", ops.Gather: "gather",
 	ops.Scatter: "scatter"}
@@ -41,7 +42,7 @@ type torchDump struct {
 type torchGroup struct {
 	Name  string `pickle:"name"`
 	Desc  string `pickle:"desc"`
-	Ranks string `pickle:"ranks"` // a list, as python writes one
+	Ranks string `pickle:"ranks"` // a list in Python's syntax
 }
 
 // torchStatus holds the last sequence number that reached each state, or -1.
@@ -54,7 +55,7 @@ type torchStatus struct {
 type torchEntry struct {
 	Record     int64        `pickle:"record_id"`
 	Group      int          `pickle:"pg_id"`
-	Process    pickle.Tuple `pickle:"process_group"` // name, desc
+	Process    pickle.Tuple `pickle:"process_group"` // the group's name and description
 	Seq        int64        `pickle:"collective_seq_id"`
 	P2PSeq     int64        `pickle:"p2p_seq_id"`
 	OpID       int64        `pickle:"op_id"`
@@ -65,7 +66,7 @@ type torchEntry struct {
 	OutSizes   [][]int64    `pickle:"output_sizes"`
 	OutTypes   []string     `pickle:"output_dtypes"`
 	State      string       `pickle:"state"`
-	Started    any          `pickle:"time_discovered_started_ns"` // or None
+	Started    any          `pickle:"time_discovered_started_ns"` // None if the operation never waited
 	Completed  any          `pickle:"time_discovered_completed_ns"`
 	Retired    bool         `pickle:"retired"`
 	TimeoutMS  int64        `pickle:"timeout_ms"`
@@ -78,9 +79,10 @@ type torchEntry struct {
 // WriteTorch writes the pickle that torch.distributed.flight_recorder reads. It omits sends and receives, because the analyser expects
 // every rank of a process group in every operation.
 //
-// The analyser assumes that a rank's entries have no gaps from its first record_id on, and drops on all ranks the entries before the highest
-// such id. So only the period for which all groups still have their records is written. A record_id must mean the same on all ranks, so it
-// is the sequence number of the latest operation of the world group. A count, as torch uses, would be wrong for a process that joined later.
+// The analyser assumes that a rank's entries have no gaps from its first record_id on. It finds the highest first record_id of any rank,
+// and drops the earlier entries of all ranks. So WriteTorch writes only the period for which all groups still have their records. A
+// record_id must mean the same on all ranks, so it is the sequence number of the latest operation of the world group. torch simply counts a
+// process's operations, but that would be wrong for a process that joined later.
 func (s *State) WriteTorch(w io.Writer) error {
 	return pickle.NewEncoderWithConfig(w, &pickle.EncoderConfig{Protocol: 2, StrictUnicode: true}).Encode(s.torch())
 }
@@ -114,7 +116,7 @@ func assignRecordIDs(all []Entry, gaps []gap) (es []Entry, ids []uint64, from ui
 	if len(es) > 0 || len(all) == 0 {
 		return es, ids, from
 	}
-	// The world group has been idle for too long to number the entries by it. Count them, as torch does.
+	// The world's group has been idle for too long to number the entries by its operations. Count the entries instead, as torch does.
 	since := int64(0)
 	from = 0
 	for _, g := range gaps {
@@ -137,7 +139,7 @@ func (s *State) torch() *torchDump {
 	if len(all) > 0 && records[0] > max(from, 1) {
 		d.mark(int64(from), &all[0])
 	}
-	ids := map[string]int{} // of process groups
+	ids := map[string]int{} // the numbers of the process groups, by name
 	for i := range all {
 		e := &all[i]
 		name := fmt.Sprintf("%s@%d", e.Group, e.Epoch)
@@ -173,8 +175,9 @@ func (s *State) torch() *torchDump {
 	return d
 }
 
-// mark begins a dump with a dummy entry in a process group of this rank alone, whose record_id says from where there is no gap. Without it,
-// the first real entry of a process that joined later would make the analyser drop the other ranks' earlier entries.
+// mark begins a dump with a dummy entry, in a process group that has only this rank. Its record_id tells the analyser from where this
+// rank's entries have no gaps. Without it, the first real entry of a process that joined later would make the analyser drop the other
+// ranks' earlier entries.
 func (d *torchDump) mark(from int64, first *Entry) {
 	name := fmt.Sprintf("rank%d", first.Rank)
 	d.Config[name] = torchGroup{name, "remembered from here", fmt.Sprintf("[%d]", first.Rank)}
@@ -195,7 +198,7 @@ func (t *torchEntry) shape(e *Entry) {
 	}
 	in, out := []int64{int64(e.BytesIn / e.size)}, []int64{int64(e.BytesOut / e.size)}
 	switch e.op {
-	case ops.Broadcast: // a rank other than the root may have only one of the two
+	case ops.Broadcast: // a rank other than the root may have passed only an input or only an output
 		in = []int64{max(in[0], out[0])}
 		out = in
 	case ops.AllGather:
@@ -213,7 +216,7 @@ func (t *torchEntry) shape(e *Entry) {
 			t.Name += "_v"
 		}
 	case ops.Reduce:
-		out = in // torch has one tensor for both, on all ranks
+		out = in // torch describes this operation with one tensor as both input and output, on all ranks
 	case ops.Gather:
 		if e.uneven {
 			in = nil
@@ -225,7 +228,7 @@ func (t *torchEntry) shape(e *Entry) {
 	case ops.Exchange:
 		in, out = nil, nil // the sender alone knows the sizes
 	case ops.AllToAll:
-		if !e.whole { // the data for lost ranks is missing from the total
+		if !e.whole { // the total lacks the data for the lost ranks
 			in, out = nil, nil
 		}
 	}

@@ -35,7 +35,7 @@ var python = sync.OnceValues(func() (string, error) {
 // job is a run of several ranks, each with a recorder.
 type job struct {
 	recorders []*Recorder
-	groups    []*Group // the world's
+	groups    []*Group // each rank's record of the world's group
 	now       time.Duration
 }
 
@@ -49,7 +49,7 @@ func newJob(n, entries int) *job {
 	return j
 }
 
-// do is one operation on some of the ranks; in, out give a rank's sizes.
+// do records one operation on some of the ranks. in and out return each rank's sizes.
 func (j *job) do(ranks []int, c Call, epoch uint64, result ops.Outcome) {
 	for _, r := range ranks {
 		j.one(j.groups[r], c, epoch, result)
@@ -139,7 +139,7 @@ func mixed(j *job) {
 	}
 }
 
-const passes = 7 + 8 + 1 + 4 // collectives of mixed
+const passes = 7 + 8 + 1 + 4 // the number of collectives that mixed runs
 
 type analysis struct {
 	Error       string
@@ -152,7 +152,7 @@ type analysis struct {
 	}
 }
 
-// torch's own analyser reads our dumps.
+// torch's own analyser can read our dumps.
 func TestTorchReadsIt(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts python")
@@ -167,7 +167,7 @@ func TestTorchReadsIt(t *testing.T) {
 	mixed(j)
 	dirs["healthy"] = j.dump(t, 0, 1, 2, 3)
 
-	missing := func() *job { // rank 2 has not come to operation 3
+	missing := func() *job { // rank 2 has not reached operation 3
 		j := newJob(4, 0)
 		j.do(four, *reduce(1), 1, ops.OK)
 		j.do(four, *reduce(2), 1, ops.OK)
@@ -188,7 +188,7 @@ func TestTorchReadsIt(t *testing.T) {
 	j.do([]int{1}, Call{Seq: 1, Op: ops.AllReduce, DType: dtype.F32, In: 36, Out: 36}, 1, 0)
 	dirs["size"] = j.dump(t, 0, 1)
 
-	// The rings are full, rank 1 is three operations ahead, and another group is old on both.
+	// The rings are full, rank 1 is three operations ahead, and on both ranks a second group has only old entries.
 	j = newJob(2, 16)
 	for _, r := range []int{0, 1} {
 		g := j.recorders[r].Group(0xdef, "old", 0, 1, 2, slots.Of(0, 1))
@@ -202,8 +202,8 @@ func TestTorchReadsIt(t *testing.T) {
 	}
 	dirs["ahead"] = j.dump(t, 0, 1)
 
-	// Rank 2 is a replacement that came at operation 95, when the rings of the others were full, or not. Before that, rank
-	// 1 had not come to an operation of a subgroup.
+	// Rank 2 is a replacement that joined at operation 95. The test runs once with the others' rings full by then, and once without. Before
+	// that operation, rank 1 had failed to reach an operation of a subgroup.
 	for name, size := range map[string]int{"replaced": 16, "replaced early": 1024} {
 		j = newJob(3, size)
 		for _, r := range []int{0, 1} {
@@ -273,7 +273,7 @@ func TestTorchReadsIt(t *testing.T) {
 	a = got["ahead"]
 	require.Contains(t, a.Log, "Not all ranks joining collective, sequence number: 101")
 	require.Contains(t, a.Log, "missing ranks: {0}")
-	require.Equal(t, 88, a.Collectives[0].Seq) // the first that rank 1 still has
+	require.Equal(t, 88, a.Collectives[0].Seq) // the oldest operation that rank 1 still has
 	require.Empty(t, a.Collectives[0].Missing)
 
 	for name, n := range map[string]int{"replaced": 16 + 1, "replaced early": 100 + 1} {
@@ -285,7 +285,7 @@ func TestTorchReadsIt(t *testing.T) {
 		require.Len(t, a.Collectives, n, name)
 	}
 
-	// What torch itself writes has the keys that we write, of the same types.
+	// A dump that torch writes itself has the same keys as ours, with values of the same types.
 	var own struct {
 		Version             string
 		Top, Config, Status []string
@@ -306,7 +306,7 @@ func TestTorchReadsIt(t *testing.T) {
 	for k, kind := range own.Entry {
 		theirs = append(theirs, k)
 		switch v := e[k]; kind {
-		case "NoneType": // we know it
+		case "NoneType": // torch writes None here, where we have a value
 			require.IsType(t, int64(0), v, k)
 		default:
 			require.Equal(t, kind, map[string]string{"int64": "int", "string": "str", "bool": "bool", "[]interface {}": "list",
@@ -328,7 +328,7 @@ func TestTorchReadsIt(t *testing.T) {
 	same(own.Barrier, ours["entries"].([]any)[1])
 }
 
-// The command that a user would type, which infers the prefix and passes over the other files.
+// This runs the command as a user would type it. The command must infer the prefix, and skip the other files.
 func TestTorchCommand(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts python")
@@ -366,7 +366,7 @@ func decode(t *testing.T, r *Recorder) map[any]any {
 	return v.(map[any]any)
 }
 
-// Without torch: the pickle has what its reader needs.
+// The pickle has the fields that torch's analyser needs. This test does not need torch.
 func TestPickle(t *testing.T) {
 	j := newJob(4, 0)
 	mixed(j)
@@ -382,9 +382,9 @@ func TestPickle(t *testing.T) {
 	es := d["entries"].([]any)
 	require.Len(t, es, passes+2)
 	at := func(k int) map[any]any { return es[k].(map[any]any) }
-	const sub = 15 // where that of the subgroup stands
+	const sub = 15 // the position of the subgroup's entry
 	for k := range es {
-		last := k + 1 // sequence of the world
+		last := k + 1 // the sequence number of the world's last operation
 		if k >= sub {
 			last = k
 		}
@@ -433,7 +433,7 @@ func TestPickle(t *testing.T) {
 	require.EqualValues(t, 30000, at(0)["timeout_ms"])
 	require.EqualValues(t, origin.UnixNano()+int64(j.now), at(passes)["time_created_ns"])
 
-	require.Equal(t, []any{"started", true}, []any{at(passes)["state"], at(passes)["retired"]}) // ended, not well
+	require.Equal(t, []any{"started", true}, []any{at(passes)["state"], at(passes)["retired"]}) // the operation has ended with an error
 	require.Equal(t, []any{"scheduled", false}, []any{at(passes + 1)["state"], at(passes + 1)["retired"]})
 	require.Equal(t, pickle.None{}, at(passes + 1)["time_discovered_started_ns"])
 	require.Equal(t, map[any]any{"last_enqueued_collective": int64(21), "last_started_collective": int64(20), "last_completed_collective": int64(19)},
@@ -457,7 +457,7 @@ func TestRecordIDsWithoutWorldOperations(t *testing.T) {
 	d := r.State().torch()
 	require.Len(t, d.Entries, 8+1)
 	for i, e := range d.Entries {
-		require.EqualValues(t, 13+i, e.Record) // 12 of b and 1 of a came before
+		require.EqualValues(t, 13+i, e.Record) // 12 operations of group b and 1 of group a came before
 	}
 	require.EqualValues(t, 2, d.Entries[8].Seq)
 }

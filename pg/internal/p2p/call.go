@@ -20,46 +20,46 @@ import (
 // goroutine that transmits it owns off, frame and loan.
 type Call struct {
 	p        *Mailbox
-	key      // the other rank, or Anybody, and the tag
+	key      // the other rank (or Anybody) and the tag
 	data     []byte
 	limit    time.Duration
 	opts     Options
-	deadline atomic.Int64 // when limit expires; 0: the timeout has not started
+	deadline atomic.Int64 // when the timeout expires; 0: it has not started yet
 	op       ops.Op
 	begin    time.Duration
 	trace    telemetry.Local
 	owner    Owner         // set by Start; nil with Run
-	waited   bool          // its caller waits for wake
-	wake     chan struct{} // signalled when it has finished, or may transmit
+	waited   bool          // a caller is blocked on wake
+	wake     chan struct{} // signalled when the call has finished, or when a send may transmit
 	timer    *time.Timer   // enforces the deadline if no caller is waiting
-	ended    chan struct{} // closed when it finishes; nil until Wait needs it
-	waitSeq  uint64        // identifies its edge in the wait-for graph; 0: none
-	blocked  int           // callers that wait for it
+	ended    chan struct{} // closed when the call finishes; nil until Wait needs it
+	waitSeq  uint64        // identifies the call's wait in the wait-for graph; 0: it is not waiting
+	blocked  int           // the number of callers that wait for the call
 
 	finished bool
 	from     int
 	err      error
 
-	device *gpu.Device // of data; nil: it is host memory
-	mark   gpu.Mark    // in the caller's stream on that device
+	device *gpu.Device // the GPU that holds data; nil if data is host memory
+	mark   gpu.Mark    // the point in the caller's stream after which data may be used
 
-	// For a send.
+	// These fields are used only by a send.
 	dst           collectives.Member
-	reportedEpoch uint64       // Mailbox.reportedEpoch when it was issued
-	transmitting  bool         // it is the one send that may write to its rank now
-	stop          error        // set by Cancel; checked while it transmits
+	reportedEpoch uint64       // the value of Mailbox.reportedEpoch when the call was issued
+	transmitting  bool         // this is the one send that may write to the receiver's link now
+	stop          error        // set by Cancel; a transmitting send checks it between frames
 	off           int          // bytes sent
-	frame         device.Frame // the next part
-	loan          device.Loan  // lends data to the link while it transmits
+	frame         device.Frame // the frame for the next part
+	loan          device.Loan  // lets the link read data directly while the send transmits
 
-	reference [referenceBytes]byte // sent instead of data that is in GPU memory
+	reference [referenceBytes]byte // sent in place of the data if that is in GPU memory (lend.go)
 
-	// For a receive.
+	// These fields are used only by a receive.
 	order   uint64
 	msg     *message // the matched message
-	copying bool     // its caller is copying the buffered data, without the lock
+	copying bool     // the receive's caller is copying buffered data without holding the lock
 
-	fetching bool // a goroutine brings the message into data, and then ends the call
+	fetching bool // a goroutine is fetching the message into data, and will then end the call
 }
 
 // NewCall prepares a send or a receive, which the caller must then Run or Start. It fails if the rank is invalid or the group is closed.
@@ -97,7 +97,8 @@ func (p *Mailbox) NewCall(op ops.Op, data []byte, rank int, tag uint32) (*Call, 
 	return c, nil
 }
 
-// Run performs the call on the calling goroutine. For a receive it returns the sender. The Call is reused afterwards.
+// Run performs the call on the calling goroutine. For a receive it returns the sender. The caller must not use the Call afterwards, because
+// it is recycled.
 func (c *Call) Run(ctx context.Context) (from int, err error) {
 	p := c.p
 	if err := c.prepare(); err != nil {
@@ -133,7 +134,7 @@ func (c *Call) Start(opts Options, owner Owner) {
 	case err != nil:
 		p.end(c, Anybody, err)
 	case c.op == ops.Send:
-		c.waited = true // start no goroutine: this one transmits as much as the link takes
+		c.waited = true // pretend that a caller waits, so that no goroutine is started; this one transmits as much as the link has room for
 		p.enqueueSend(c)
 		c.waited = false
 	default:
@@ -160,7 +161,7 @@ func (c *Call) Cancel(why error) {
 	c.p.abort(c, why)
 }
 
-// finishBlocking records the end of a call that has no owner, and frees it for reuse. It returns err.
+// finishBlocking records the end of a call that was run with Run, and recycles it. It returns err.
 func (p *Mailbox) finishBlocking(c *Call, err error) error {
 	p.observer.Ended(c.trace, err)
 	c.mark.Release()
@@ -186,7 +187,8 @@ func (c *Call) String() string {
 	return fmt.Sprintf("receive from rank %d, tag %d", c.p.cfg.Slots[c.rank], c.tag)
 }
 
-// groupError returns an error if no call may be issued: this rank has aborted the group, or a loss fails a call with FailOnLoss.
+// groupError returns an error if the call may not be issued. That is so if this rank has aborted the group, or if the call has FailOnLoss
+// and a loss is pending.
 func (c *Call) groupError() error {
 	if a := c.p.group.Aborted(); a != nil {
 		if _, err := c.p.group.Epoch(); err != nil {
@@ -300,6 +302,6 @@ func (p *Mailbox) abort(c *Call, err error) {
 	p.withdraw(c)
 	p.end(c, Anybody, err)
 	if begun {
-		p.review() // another receive may wait for that message
+		p.review() // another receive may be able to take the message that this one had matched
 	}
 }

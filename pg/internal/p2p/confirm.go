@@ -7,12 +7,12 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// A process may exit right after a send returns, without running any cleanup, and data in its own queues would then be lost. torch's
-// sends therefore use Options.Confirm, and wait until the message has arrived. The receiver confirms on arrival, even without a posted
-// receive, and before its own receive returns.
+// A process may exit right after a send returns, without running any cleanup, and data in its own queues would then be lost. torch's sends
+// therefore use Options.Confirm, and wait until the message has arrived. The receiver confirms on arrival, even without a posted receive,
+// and before its own receive returns.
 //
-// Such a message has Header.Completed set in each part. The receiver answers the last part with a FlagLast frame, which says how many
-// bytes of the flow have arrived. The methods in this file are called with Mailbox.mu held.
+// A message that needs a confirmation has Header.Completed set in each part. The receiver answers the last part with a FlagLast frame,
+// which tells how many bytes it has received from that sender in total. The methods in this file are called with Mailbox.mu held.
 
 // awaitsConfirmation is called when the last part of a send has been sent. If the send still needs a confirmation, it keeps the send
 // open and returns true.
@@ -30,7 +30,7 @@ func (p *Mailbox) awaitsConfirmation(c *Call) bool {
 	return true
 }
 
-// reviewUnconfirmed ends the sends that were confirmed, or never will be.
+// reviewUnconfirmed ends the sends that have been confirmed, and those whose confirmation can no longer arrive.
 func (p *Mailbox) reviewUnconfirmed(out *outflow) {
 	out.unconfirmed = slices.DeleteFunc(out.unconfirmed, func(c *Call) bool {
 		var err error
@@ -44,7 +44,7 @@ func (p *Mailbox) reviewUnconfirmed(out *outflow) {
 	})
 }
 
-// confirm tells a rank that its messages have arrived, if it has asked.
+// confirm tells a rank that its messages have arrived, if that rank has asked for a confirmation.
 func (p *Mailbox) confirm(rank int) {
 	if in := &p.flows[rank].in; in.confirmDue != 0 {
 		var f device.Frame

@@ -13,11 +13,12 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// takesInPlace reports whether the frames of a message can go straight into the buffer of a receive. Otherwise the message keeps
-// memory of its own until it is whole, and is fetched then.
+// takesInPlace reports whether the frames of a message can be written straight into the buffer of a receive. If not, the message is
+// buffered until it is complete, and then fetched into the buffer.
 func (c *Call) takesInPlace(m *message) bool { return m.id == 0 && c.device == nil }
 
-// received ends a receive whose message is whole, or starts to fetch it. The caller holds p.mu.
+// received is called when a receive's message is complete. It ends the receive, or starts to fetch the data if a GPU is involved. The
+// caller holds p.mu.
 func (p *Mailbox) received(c *Call) {
 	if c.takesInPlace(c.msg) {
 		p.end(c, c.msg.rank, nil)
@@ -32,7 +33,7 @@ func (p *Mailbox) received(c *Call) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.flows[m.rank].in.doneWith(m)
-		p.sendUpdates(m.rank) // before the receive ends, after which the process may exit
+		p.sendUpdates(m.rank) // confirm before the receive ends, because the process may exit right afterwards
 		p.end(c, m.rank, err)
 	}()
 }
@@ -53,7 +54,8 @@ func (c *Call) fetch(m *message) error {
 	return c.read(m, []device.Request{{Op: device.Read, Key: key, Offset: le.Uint64(m.data[16:]), Local: dst}})
 }
 
-// read repeats a remote read until it succeeds, a GPU fails, the sender is evicted, or the time is up. A failed read alone evicts no rank.
+// read repeats a remote read until it succeeds, a GPU fails, the sender is evicted, or the time is up. A failed read does not lead to an
+// eviction.
 func (c *Call) read(m *message, requests []device.Request) error {
 	const retryAfter = 10 * time.Millisecond
 	p, limit := c.p, max(c.limit, c.p.cfg.Timeout)
@@ -73,7 +75,7 @@ func (c *Call) read(m *message, requests []device.Request) error {
 		}
 		if queue == nil {
 			queue = sender.Remote.NewQueue()
-			defer queue.Drain(context.Background()) // only writes make it wait or fail
+			defer queue.Drain(context.Background()) // the queue holds only reads, and for those Drain neither waits nor fails
 		}
 		if !posted {
 			queue.Post(0, requests)
@@ -92,7 +94,7 @@ func (c *Call) read(m *message, requests []device.Request) error {
 	return errs.During(c.String(), fmt.Errorf("cannot read the message from the GPU of rank %d within %v: %w", p.cfg.Slots[m.rank], limit, failure))
 }
 
-// doneWith notes that the sender may free the data of a message, which has been read or dropped.
+// doneWith records that a GPU message has been read or dropped, so that its sender can be told to free the data.
 func (in *inflow) doneWith(m *message) {
 	if m.id != 0 && m.inc == in.inc {
 		in.read = append(in.read, m.id)

@@ -54,7 +54,8 @@ func (c *Call) FindGPU(stream uintptr) error {
 		err = errors.New("this group has no transport for GPU memory")
 	case d != nil:
 		c.device = d
-		if err = p.gpus.with(p.cfg.Pools, d, (*executor.Executor).Err); err == nil { // fail now, before a message can be lost
+		// fail now, rather than after a message has been matched and would be lost
+		if err = p.gpus.with(p.cfg.Pools, d, (*executor.Executor).Err); err == nil {
 			c.mark, err = d.Mark(stream)
 		}
 	}
@@ -64,7 +65,8 @@ func (c *Call) FindGPU(stream uintptr) error {
 	return nil
 }
 
-// gpuError describes a failure of the call. After a sticky one this process leaves the world. The caller does not hold Mailbox.mu.
+// gpuError returns the call's error for a GPU failure. If the GPU has become unusable, this process also leaves the world. The caller must
+// not hold Mailbox.mu.
 func (c *Call) gpuError(err error) error {
 	if errors.Is(err, gpu.ErrSticky) {
 		return c.p.cfg.GPUFailed(err)
@@ -72,7 +74,8 @@ func (c *Call) gpuError(err error) error {
 	return errs.During(c.String(), err)
 }
 
-// copyOnGPU copies and waits. If that fails the copy may still run, so this process leaves the world.
+// copyOnGPU copies data on the GPU, and waits for the copy. If the wait fails, the copy may still be running, so this process leaves the
+// world.
 func (c *Call) copyOnGPU(dst, src []byte) error {
 	p := c.p
 	err := p.gpus.with(p.cfg.Pools, c.device, func(x *executor.Executor) error {

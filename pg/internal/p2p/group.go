@@ -13,7 +13,7 @@ import (
 
 // Config connects a Mailbox to its group and its process.
 type Config struct {
-	ID      uint64 // of the group
+	ID      uint64 // the group's ID
 	Rank    int
 	Slots   []int // the world rank of each group rank
 	Timeout time.Duration
@@ -24,7 +24,7 @@ type Config struct {
 	Process  Process
 	Observer Observer
 	Links    Links  // nil: callers never drive the links themselves
-	Guard    func() // deferred by every goroutine
+	Guard    func() // every goroutine that the mailbox starts defers this, to handle a panic
 	// Congested asks for Mailbox.Retry soon, because a link had no room. It must not block.
 	Congested func()
 
@@ -34,16 +34,16 @@ type Config struct {
 	GPUFailed func(error) error
 }
 
-// Group is the membership of a group, as its messages see it.
+// Group gives a Mailbox access to the membership of its group.
 type Group interface {
 	Size() int
 	// Version and Member describe the latest version.
 	Version() *collectives.Version
 	Member(rank int) (collectives.Member, bool)
-	// Epoch advances to the version that messages are in, and returns its epoch. The error is that of a failed group, or of a loss
-	// that stops all messages until the group resumes.
+	// Epoch follows the group's versions as far as messages may, and returns the epoch that they are in. It returns an error if the group
+	// has failed, or if a loss stops all messages until the program resumes.
 	Epoch() (uint64, error)
-	// Losses returns the losses that Epoch has passed with KeepMessages, and from which the group has not resumed.
+	// Losses returns the losses that the program has not resumed from, but that do not stop messages because KeepMessages is set.
 	Losses() []Loss
 	// Closed returns the reason why the group or the world has ended, and Aborted the reason why this rank has aborted the group.
 	Closed() error
@@ -53,11 +53,11 @@ type Group interface {
 	LossEpoch(error) uint64
 }
 
-// Loss is a version that has lost ranks.
+// Loss describes a version of the group in which ranks were lost.
 type Loss struct {
 	Epoch uint64
 	Ranks []int
-	Err   error // reports it
+	Err   error // the error that reports the loss
 }
 
 // Process is the clock of a process and its means of waiting, which may be simulated.

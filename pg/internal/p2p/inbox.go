@@ -11,15 +11,15 @@ import (
 // message is an incoming message, from the arrival of its first part until it is received or dropped. Mailbox.mu guards it.
 type message struct {
 	key             // the sender and the tag
-	data     []byte // the bytes that have arrived, in memory of its own or in the receiver's buffer
-	total    int    // bytes in its frames
-	length   int    // bytes that its receive gets
-	id       uint64 // not 0: data is a reference to GPU memory (lend.go), which the sender knows by this number
+	data     []byte // the bytes that have arrived so far, in the message's own buffer or in the receiver's
+	total    int    // the total bytes in the message's frames
+	length   int    // the bytes that the receive gets; it differs from total for a message from GPU memory
+	id       uint64 // if not 0, data is a reference to GPU memory (lend.go), and this is the sender's number for it
 	inc      uint32
 	version  uint64
 	order    uint64
 	receiver *Call           // the matched receive, or nil
-	released bool            // it no longer counts against the window
+	released bool            // the message no longer counts against the window
 	landing  *device.Landing // lets the link read directly into the receiver's buffer
 }
 
@@ -27,8 +27,8 @@ func (m *message) whole() bool { return len(m.data) == m.total }
 
 // The unexported methods of Mailbox in this file are called with p.mu held.
 
-// startReceive matches a receive with an unexpected message, which may still be arriving. Without one, it posts the receive, or fails
-// it if no message can come. With unlock, it releases p.mu while it copies the buffered data.
+// startReceive matches a receive with an unexpected message, which may still be arriving. If there is none, it posts the receive, or fails
+// it if no message can come any more. If unlock is set, it releases p.mu while it copies the buffered data.
 func (p *Mailbox) startReceive(c *Call, unlock bool) {
 	for m := p.matchOrPost(c); m != nil; m = p.matchOrPost(c) {
 		if !c.takesInPlace(m) {
@@ -94,7 +94,7 @@ func sizeError(c *Call, m *message) error {
 	return errs.During(c.String(), fmt.Errorf("%s sent %d bytes, the buffer has %d", who, m.length, len(c.data)))
 }
 
-// receiveEpoch returns the latest version whose messages may be received. Only a Raise group without KeepMessages has such a limit.
+// receiveEpoch returns the latest epoch whose messages may be received now. Only a Raise group without KeepMessages has such a limit.
 func (p *Mailbox) receiveEpoch() (uint64, error) {
 	epoch, over := p.group.Epoch()
 	if !p.cfg.Raise || p.cfg.KeepMessages {
@@ -139,7 +139,8 @@ func (p *Mailbox) sendersLost(rank int) error {
 	return p.group.LossError(lost, v.Epoch, "no other rank is active")
 }
 
-// post adds a receive to the posted ones, in its original order. A sender that is waiting for room in the window is told of its tag.
+// post adds a receive to the posted ones, at the position given by the order of the calls. If a sender is waiting for room in the window,
+// it is told the receive's tag.
 func (p *Mailbox) post(c *Call) {
 	if c.order == 0 {
 		p.lastOrder++
@@ -257,7 +258,7 @@ func (p *Mailbox) remove(m *message) {
 	q := p.unexpected[m.key]
 	i := slices.Index(q, m)
 	if i == 0 {
-		q[0] = nil // or the backing array would keep its data alive
+		q[0] = nil // otherwise the backing array would keep the message's data alive
 		q = q[1:]
 	} else if i > 0 {
 		q = slices.Delete(q, i, i+1)
@@ -268,7 +269,8 @@ func (p *Mailbox) remove(m *message) {
 	}
 }
 
-// dropPartial drops the partly arrived message of a flow, whose rest will not come. Its receive, if any, is matched again.
+// dropPartial drops a flow's partly arrived message, whose rest will not come. If a receive had matched it, that receive looks for another
+// message.
 func (p *Mailbox) dropPartial(in *inflow) {
 	m := in.partial
 	if m == nil {
@@ -326,7 +328,7 @@ func (p *Mailbox) trimOldIncarnations(rank int) {
 		oldest := in.inc
 		for k, q := range p.unexpected {
 			if k.rank == rank {
-				oldest = min(oldest, q[0].inc) // in order
+				oldest = min(oldest, q[0].inc) // each queue is in order, so its first message is the oldest
 			}
 		}
 		if oldest == in.inc {
@@ -336,8 +338,8 @@ func (p *Mailbox) trimOldIncarnations(rank int) {
 	}
 }
 
-// Resume continues after a loss. Without KeepMessages, it drops the messages of versions before min. It calls advance, under the lock,
-// to move Group.Epoch past the loss.
+// Resume lets messages continue after a loss. Without KeepMessages, it drops the messages from epochs before min. It calls advance under
+// the lock, which must move Group.Epoch past the loss.
 func (p *Mailbox) Resume(min uint64, advance func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -16,8 +16,9 @@ import (
 //
 //	0 key (16)   16 offset
 //
-// The frame has Header.Phase set to phaseReference and the data's length in Header.CallDigest. Matching and the window count that
-// length. The receive that takes the message reads the data (fetch.go), and answers with FlagRead, which frees the copy.
+// The frame has Header.Phase set to phaseReference, and the data's length in Header.CallDigest. That length is used to match receives, and
+// counts against the window. The receive that takes the message reads the data (fetch.go). It then answers with FlagRead, and the sender
+// frees the copy.
 const (
 	phaseReference = 1
 	referenceBytes = 24
@@ -25,25 +26,26 @@ const (
 
 // lent tracks the GPU memory that one peer may read. Mailbox.mu guards it.
 type lent struct {
-	inc    uint32 // of the peer
+	inc    uint32 // the peer's incarnation
 	blocks []lentBlock
 	chunks []lentChunk
-	giveUp time.Duration // when a leaving process stops waiting for the reads; 0: it is not waiting yet
+	giveUp time.Duration // when a leaving process stops waiting for the peer's reads; 0: it is not waiting yet
 }
 
 type lentBlock struct {
-	message uint64 // Header.Seq of its reference
+	message uint64 // identifies the message: the Header.Seq of the frame with its reference
 	b       []byte
 	pool    *executor.Pool
 }
 
-// lentChunk is a chunk of the pool. It stays registered, because a peer takes long to map it.
+// lentChunk is an allocation of the GPU memory pool that a peer may read. It stays registered between messages, because mapping it takes
+// the peer a long time.
 type lentChunk struct {
 	memory *gpu.Memory
 	key    device.Key
 }
 
-// add lends a block, and writes its reference.
+// add lets the peer read a block, and writes the reference to it.
 func (l *lent) add(regions device.Registry, block lentBlock, reference []byte) error {
 	memory, offset := gpu.Owner(block.b)
 	if memory == nil {
@@ -71,7 +73,7 @@ func (l *lent) end(message uint64) {
 	}
 }
 
-// endAll fences the peer and frees all blocks.
+// endAll revokes the peer's access, and frees all blocks.
 func (l *lent) endAll(regions device.Registry) {
 	for _, c := range l.chunks {
 		regions.Revoke(c.key)
@@ -102,7 +104,7 @@ func (p *Mailbox) unread(rank int) bool {
 	return p.proc.Now() < l.giveUp
 }
 
-// transmitReference is transmit for GPU memory.
+// transmitReference transmits a send from GPU memory, by sending a reference to a copy of the data.
 func (c *Call) transmitReference(ctx context.Context, mayWait bool) error {
 	if !mayWait {
 		return errWouldBlock
@@ -124,7 +126,7 @@ func (c *Call) transmitReference(ctx context.Context, mayWait bool) error {
 	return nil
 }
 
-// awaitStream waits until the caller's stream has produced the data, or the send is to end.
+// awaitStream waits until the caller's stream has produced the data, or until the send is cancelled or times out.
 func (c *Call) awaitStream(ctx context.Context) error {
 	const lookEvery = 10 * time.Millisecond
 	for begin := c.p.proc.Now(); ; {

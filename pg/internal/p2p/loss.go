@@ -6,13 +6,13 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// With Config.KeepMessages, data between live ranks is never dropped. The loss of a third rank ends only the calls that a caller is
-// blocked on, because their peer may have gone into recovery and would never answer. Such a call reports the loss once, and transfers
-// nothing. That report does not resume collectives, which must fail at the same point on all survivors. Dropping messages is the default
-// in Go and C, where programs rely on it to repeat an exchange.
+// With Config.KeepMessages, data between live ranks is never dropped. The loss of a third rank ends only the calls that a caller is blocked
+// on, because their peer may have started its recovery and would never answer. Such a call reports the loss once, and transfers nothing.
+// That report does not acknowledge the loss for collectives, which must fail at the same point on all survivors. Without KeepMessages, a
+// loss drops the messages. That is the default in Go and C, where programs rely on it to repeat an exchange.
 //
-// Each message carries the epoch of the last loss that its sender knew of, for Discard. The methods of Mailbox in this file are called
-// with Mailbox.mu held, unless they lock it.
+// Each message carries the epoch of the last loss that its sender knew of, which Discard uses. The methods of Mailbox in this file are
+// called with Mailbox.mu held, unless they lock it.
 
 // unreportedLoss returns the oldest loss that the program has not been told of, or nil.
 func (p *Mailbox) unreportedLoss() error {
@@ -25,7 +25,7 @@ func (p *Mailbox) unreportedLoss() error {
 	return nil
 }
 
-// unresumed returns the loss that fails a call with FailOnLoss, or nil.
+// unresumed returns a loss that the program has not resumed from, if the call has FailOnLoss. Otherwise it returns nil.
 func (c *Call) unresumed() error {
 	if c.opts.FailOnLoss {
 		_, _ = c.p.group.Epoch()
@@ -56,8 +56,8 @@ func (p *Mailbox) pending() (cs []*Call) {
 	return cs
 }
 
-// reportLoss ends the blocked calls with a loss that was not reported yet. Calls that are queued behind them for the same
-// messages end too: otherwise a repeated call would come after them, and the messages would change places.
+// reportLoss ends the blocked calls with a loss that has not been reported yet. It also ends the calls that are queued behind them for the
+// same rank and tag. Otherwise those would overtake a call that the program repeats, and the messages would be reordered.
 func (p *Mailbox) reportLoss() {
 	loss := p.unreportedLoss()
 	if loss == nil {
@@ -72,19 +72,19 @@ func (p *Mailbox) reportLoss() {
 	p.abortAll(ended, loss)
 }
 
-// competes reports whether two calls may be for the same message.
+// competes reports whether two calls could match the same message.
 func (c *Call) competes(o *Call) bool {
 	return c.op == o.op && c.tag == o.tag && (c.rank == o.rank || c.rank == Anybody || o.rank == Anybody)
 }
 
-// abortAll aborts calls from the last to the first, so that none starts transmitting in between.
+// abortAll aborts calls from the last to the first. In the other order, aborting one send would start the next.
 func (p *Mailbox) abortAll(cs []*Call, err error) {
 	for _, c := range slices.Backward(cs) {
 		p.abort(c, err)
 	}
 }
 
-// applyLosses ends the calls that a new version concerns.
+// applyLosses ends the calls that a loss in a new version affects.
 func (p *Mailbox) applyLosses() {
 	if losses := p.group.Losses(); len(losses) > 0 {
 		p.abortAll(slices.DeleteFunc(p.pending(), func(c *Call) bool { return !c.opts.FailOnLoss }), losses[0].Err)

@@ -3,6 +3,14 @@
 //
 // Messages have no sequence numbers. A link delivers frames in order and exactly once, and only one send to a peer transmits at a time,
 // so a queue for each rank and tag keeps the order.
+//
+// # Terms
+//
+//   - A call is one send or receive. A part is one frame of a message.
+//   - A receive is posted while it waits for a message. A message is unexpected if it arrives before a matching receive is posted.
+//   - A flow is the traffic between this rank and one other.
+//   - The window limits the unexpected bytes that a receiver holds for one sender. Credit is the number of bytes that it has consumed.
+//   - A Raise group reports a loss to the program, which then resumes the group (see pg.Mode).
 package p2p
 
 import (
@@ -16,12 +24,12 @@ import (
 	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
-// Mailbox holds the sends and receives of one group. They are outside of the group's sequence of operations: no cut applies to them,
-// and their timeouts evict no rank. In a Raise group, a message belongs to the version in which it was sent. A message from a later
-// version than the receiver's is held until the receiver has resumed too.
+// Mailbox holds the sends and receives of one group. They are outside of the group's sequence of operations: no cut applies to them, and
+// their timeouts evict no rank. In a Raise group, each message belongs to the version in which it was sent. A message from a later version
+// than the receiver's is held until the receiver has resumed too.
 //
-// When the first part of a message arrives, the message goes to the oldest matching receive, directly into its buffer. If there is none,
-// it is buffered as an unexpected message. A send for which the window has no room is queued, and needs no goroutine while it waits.
+// When the first part of a message arrives, the message goes to the oldest matching receive, directly into its buffer. If there is none, it
+// is buffered as an unexpected message. A send for which the window has no room is queued, and needs no goroutine while it waits.
 //
 // mu guards the fields below it. Callers, the event loop and the goroutines of asynchronous calls all take it.
 type Mailbox struct {
@@ -31,14 +39,14 @@ type Mailbox struct {
 	observer Observer
 	gpus     gpus
 
-	mu            sync.Mutex         // may be held while the Group takes the world's lock
+	mu            sync.Mutex         // may be held during calls of the Group's methods
 	flows         []flow             // by rank
 	unexpected    map[key][]*message // messages for which no receive has been posted
 	posted        map[key][]*Call    // receives whose message has not begun to arrive
-	minEpoch      uint64             // messages from earlier versions are dropped (Raise)
+	minEpoch      uint64             // in a Raise group, messages from earlier epochs are dropped
 	firstEpoch    uint64             // the initial value of reportedEpoch
 	reportedEpoch uint64             // KeepMessages: the epoch of the last loss that the program was told of
-	lastOrder     uint64             // numbers the messages and receives, so that the oldest is matched first
+	lastOrder     uint64             // the last number given to a message or receive; the lowest number is matched first
 	freeCalls     []*Call
 	waits         []Wait
 	calls         uint64
@@ -50,10 +58,10 @@ const Anybody = -1
 // Wait describes a blocked call as an edge of the wait-for graph. A receive from Anybody adds no edge, so it makes no rank late and
 // is part of no cycle.
 type Wait struct {
-	Seq    uint64 // see waitfor.Message
+	Seq    uint64 // identifies the wait; see waitfor.Message
 	Rank   int
 	Since  time.Duration
-	Number uint64 // from Observer.WaitBegan
+	Number uint64 // the number that Observer.WaitBegan returned
 }
 
 type key struct {
@@ -69,7 +77,7 @@ func New(cfg Config, epoch uint64) *Mailbox {
 	}
 }
 
-// beginWait records that a caller is blocked on c, until endWait. The caller of beginWait, endWait and publishWait holds p.mu.
+// beginWait records that a caller is blocked on c, until endWait. Callers of beginWait, endWait and publishWait must hold p.mu.
 func (p *Mailbox) beginWait(c *Call) (seq uint64) {
 	p.calls++
 	seq = waitfor.Message(p.calls, c.tag, c.op == ops.Send)
@@ -116,7 +124,7 @@ func (p *Mailbox) Exclusive(fn func()) {
 
 // Usage describes the resources that a mailbox holds for one rank.
 type Usage struct {
-	Held     uint64 // bytes of the rank's window, with MessageCost for each message
+	Held     uint64 // the bytes that count against the rank's window, including MessageCost for each message
 	Messages int    // unexpected messages
 	Posted   int    // receives that wait for this rank, or for any
 	Arriving bool   // a message has partly arrived

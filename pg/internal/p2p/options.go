@@ -51,7 +51,7 @@ func (c *Call) StartTimeout() {
 	}
 }
 
-// startTimeout is called with Mailbox.mu held.
+// startTimeout starts the call's timeout. The caller holds Mailbox.mu.
 func (c *Call) startTimeout() {
 	if c.deadline.Load() == 0 {
 		c.countFrom(c.p.proc.Now())
@@ -59,7 +59,7 @@ func (c *Call) startTimeout() {
 	}
 }
 
-// longestLimit can be added to the clock without overflow.
+// longestLimit is the longest timeout, which can still be added to the clock without overflow.
 const longestLimit = 1 << 62
 
 func (c *Call) countFrom(t time.Duration) { c.deadline.Store(int64(t + min(c.limit, longestLimit))) }

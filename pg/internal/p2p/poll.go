@@ -11,14 +11,14 @@ import (
 
 // While a message moves over TCP, the callers at both ends poll the link themselves, instead of leaving it to the event loop.
 const (
-	partsAtOnce    = 4                      // parts per write, because each write ends with a short packet
+	partsAtOnce    = 4                      // the parts in one write; several are combined because each write ends with a short packet
 	largeIdleLimit = time.Millisecond       // a large message that is idle this long is left to the event loop
-	smallIdleLimit = 200 * time.Microsecond // the same for a small message
-	maxPollTime    = 50 * time.Millisecond  // then the call checks for cancellation, or publishes its wait
+	smallIdleLimit = 200 * time.Microsecond // a small message that is idle this long is left to the event loop
+	maxPollTime    = 50 * time.Millisecond  // after polling this long, the call checks for cancellation, or publishes its wait
 )
 
-// pace sends parts at the rate at which the socket takes them, until the socket stalls. The kernel then finds the data in the CPU cache
-// after the checksum has read it, and no backlog has to be copied at the end.
+// pace sends parts only as fast as the socket takes them, until the socket stalls. The data is then still in the CPU cache from the
+// checksum when the kernel copies it, and no backlog has to be copied at the end.
 func (c *Call) pace() {
 	m, proc := c.p.cfg.Links, c.p.proc
 	m.Attend(true)
@@ -30,7 +30,7 @@ func (c *Call) pace() {
 			proc.Yield()
 			continue
 		}
-		c.loan.More = true // Poll writes them
+		c.loan.More = true // only queue the parts; Poll writes them together
 		for i := 0; i < partsAtOnce && c.off < len(c.data); i++ {
 			if c.dst.Send(c.nextPart()) != nil {
 				return // sendFrame handles the error

@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// Window is pg.Window.
+// Window is the limit on a sender's unexpected bytes; pg.Window documents it.
 const Window = 16 << 20
 
 // MessageCost is the overhead that each message adds to its length in the window.
@@ -25,23 +25,24 @@ const maxMessage = 1 << 40 // larger than any memory, so a frame that claims mor
 // Flow control limits the unexpected messages that a receiver holds for one sender to Window bytes.
 //
 // The sender counts the bytes that it has sent, and puts that count in Header.Seq of each message. The receiver counts the bytes that it
-// still holds. The difference is the credit: what it has received or dropped. It reports the credit after each quarter of the window, and
-// at once if the sender has asked, which the sender does when it has to wait.
+// still holds. The difference is the credit, the bytes that the receiver has consumed or dropped. The receiver reports the credit after
+// each quarter of the window, and at once if the sender has asked, which the sender does when it has to wait.
 //
 // A waiting sender is also told the tags of the posted receives. A message with one of these tags needs no room, and may overtake queued
 // messages that do. A receive therefore never waits for a message that is queued behind others.
 //
 // All counts are cumulative, and start again with each incarnation. They stay right after a lost or repeated frame, a view change or a
-// cancelled send. Credits that are sent as increments would not, because a lost one never returns.
+// cancelled send. If credit were sent in increments, a lost increment would shrink the window for good.
 
-// The flags of a KindP2P frame. A frame without a flag is a part of a message, and its Seq is the bytes sent, including that message.
+// These are the flags of a KindP2P frame. A frame without a flag is a part of a message. Its Seq is the sender's count of bytes, including
+// that message.
 const (
-	FlagCredit = 1 // Completed is the credit
-	FlagAsk    = 2 // asks for more credit; Completed is the credit that the sender knows
-	FlagCancel = 3 // the rest of the last message will not come; Seq is the bytes sent
-	FlagWants  = 4 // the payload lists the posted tags, 4 bytes each; Seq is the bytes sent, as the receiver knows them
-	FlagLast   = 5 // Seq 1: a leaving sender asks whether Completed bytes have arrived. Seq 0: they have
-	FlagRead   = 6 // the sender may free the GPU memory of the message whose Seq is Completed
+	FlagCredit = 1 // reports the credit, in Header.Completed
+	FlagAsk    = 2 // asks for more credit; Header.Completed is the credit that the sender knows of
+	FlagCancel = 3 // the rest of the last message will not come; Seq is the sender's count of bytes
+	FlagWants  = 4 // the payload lists the tags of the posted receives, 4 bytes each; Seq is the sender's count as the receiver knows it
+	FlagLast   = 5 // with Seq 1, a leaving sender asks whether Header.Completed bytes have arrived; with Seq 0, the receiver confirms that
+	FlagRead   = 6 // the sender may free the GPU memory of the message whose Seq is in Header.Completed
 )
 
 // flow is the state of the traffic with one other rank, in both directions. Mailbox.mu guards it.
@@ -54,30 +55,30 @@ type flow struct {
 
 // outflow is the sending side of a flow. Its counts refer to one incarnation of the receiver.
 type outflow struct {
-	inc              uint32  // of the receiver
+	inc              uint32  // the receiver's incarnation
 	queue            []*Call // sends that wait, oldest first
 	busy             bool    // a send is transmitting
-	torn             bool    // a send was cancelled midway, and FlagCancel must go before the next one
+	torn             bool    // a send was cancelled midway, so FlagCancel must be sent before the next message
 	sent             uint64
 	credit           uint64   // the part of sent that the receiver no longer holds
-	asked            uint64   // sent+credit at the last FlagAsk, so that each state is asked about once
-	wants            []uint32 // the receiver's posted tags, from its answer
-	confirmRequested bool     // FlagLast was sent
+	asked            uint64   // sent+credit at the last FlagAsk; the sender asks again only when that sum has changed
+	wants            []uint32 // the tags of the receiver's posted receives, from its last FlagWants
+	confirmRequested bool     // a FlagLast request has been sent
 	confirmed        uint64   // the bytes whose arrival the receiver has confirmed
 
-	unconfirmed []*Call // sends that wait for confirmed to reach them
+	unconfirmed []*Call // the sends that wait until confirmed covers their bytes
 }
 
 // inflow is the receiving side of a flow. Its counts refer to one incarnation of the sender, except for heldOld.
 type inflow struct {
-	inc        uint32   // of the sender
-	sent       uint64   // the sender's count, from its latest message
+	inc        uint32   // the sender's incarnation
+	sent       uint64   // the sender's count of bytes, from its latest message
 	held       uint64   // the part of sent that is still buffered; sent-held is the credit
 	heldOld    uint64   // buffered bytes from earlier incarnations
 	creditSent uint64   // the credit that the sender knows
-	asked      bool     // the sender waits for more credit
+	asked      bool     // the sender is waiting for more credit
 	wants      bool     // the sender must be told the posted tags
-	confirmDue uint64   // the count that the sender wants confirmed; 0: none
+	confirmDue uint64   // the count of bytes whose arrival the sender wants confirmed; 0: none
 	creditDue  bool     // the link had no room for the last FlagCredit
 	partial    *message // the message that is arriving, or nil
 	read       []uint64 // GPU messages for which FlagRead has yet to be sent
@@ -158,7 +159,7 @@ func (p *Mailbox) startNextSend(rank int) {
 	}
 }
 
-// beginTransmit lets a send transmit. If its caller is waiting, the caller does that; otherwise a new goroutine does.
+// beginTransmit lets a send start to transmit. If its caller is waiting, it wakes that caller to do so. Otherwise it starts a goroutine.
 func (c *Call) beginTransmit(sent uint64) {
 	epoch, _ := c.p.group.Epoch()
 	if c.p.keepsMessages() {
@@ -236,7 +237,7 @@ func (p *Mailbox) finishSend(c *Call, err error) {
 	out := &p.flows[c.rank].out
 	if err != nil && c.off == 0 {
 		out.sent -= c.cost()
-		out.asked = 0 // the last answer was meant for this send, so ask again
+		out.asked = 0 // the receiver's last answer applied to this send, so the next one must ask again
 	}
 	out.torn = err != nil && c.off > 0
 	out.busy, c.transmitting = false, false
@@ -246,7 +247,7 @@ func (p *Mailbox) finishSend(c *Call, err error) {
 	p.startNextSend(c.rank)
 }
 
-// sendFrame sends one frame. If the link is full or broken, it waits for room, or for the view that evicts the receiver.
+// sendFrame sends one frame. If the link is full, it waits for room. If the link is broken, it waits for the view that evicts the receiver.
 func (c *Call) sendFrame(ctx context.Context, f *device.Frame, mayWait bool) error {
 	p := c.p
 	for {
@@ -254,7 +255,7 @@ func (c *Call) sendFrame(ctx context.Context, f *device.Frame, mayWait bool) err
 		if err == nil {
 			return nil
 		}
-		// The link to an evicted member returns ErrClosed shortly before the group learns of the eviction.
+		// ErrClosed is no reason to fail yet: the link to an evicted member returns it shortly before the group learns of the eviction.
 		if !errors.Is(err, device.ErrFull) && !errors.Is(err, device.ErrLost) && !errors.Is(err, device.ErrClosed) {
 			return errs.During(c.String(), err)
 		}
@@ -322,7 +323,7 @@ func (p *Mailbox) onFrame(rank int, f *device.Frame) {
 				out.wants = append(out.wants, binary.LittleEndian.Uint32(b))
 			}
 		} else {
-			out.asked = 0 // the tags are out of date, since a message was in flight; ask again
+			out.asked = 0 // the receiver listed these tags before our last message arrived, so they may be outdated; ask again
 		}
 		p.startNextSend(rank)
 		return
@@ -336,7 +337,7 @@ func (p *Mailbox) onFrame(rank int, f *device.Frame) {
 	}
 	switch {
 	case f.Inc < in.inc:
-		return // from an incarnation that was replaced
+		return // the frame is from an incarnation that has been replaced
 	case f.Inc > in.inc:
 		p.dropPartial(in)
 		*in = inflow{inc: f.Inc}
@@ -351,13 +352,13 @@ func (p *Mailbox) onFrame(rank int, f *device.Frame) {
 		return
 	}
 	if f.Offset == 0 {
-		p.dropPartial(in) // a message that is still partial was cancelled
+		p.dropPartial(in) // if the previous message is still incomplete, its sender has cancelled it
 		in.sent = f.Seq
 	}
 	if f.Flags == 0 {
 		if f.Completed != 0 && f.Offset+uint64(f.Length) == f.Total {
 			in.confirmDue = f.Seq
-			p.confirm(rank) // before the receive ends, after which the process may exit
+			p.confirm(rank) // confirm before the receive ends, because the process may exit right afterwards
 		}
 		p.onPart(in, key{rank, f.Tag}, f)
 	}
@@ -390,8 +391,8 @@ func (p *Mailbox) Sending() (more bool) {
 	return more
 }
 
-// sendControl sends a control frame to a rank, unless that incarnation is gone. It returns false if the link has no room, and Retry is
-// then called later. The caller holds p.mu, under which sends also start, so a FlagCancel never lands inside the next message.
+// sendControl sends a control frame to a rank, unless that incarnation is gone. It returns false if the link has no room, and Retry is then
+// called later. The caller holds p.mu. Sends also start under that lock, so a FlagCancel is never sent in the middle of the next message.
 func (p *Mailbox) sendControl(rank int, inc uint32, f *device.Frame) bool {
 	m, ok := p.group.Member(rank)
 	if !ok || m.Inc != inc {

@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
-// twoRanks is a group of two in which nothing happens, seen from rank 0.
+// twoRanks is a fake group of two ranks without any view change, as rank 0 sees it.
 type twoRanks struct{ Process }
 
 type lostRanks []int
@@ -50,7 +50,7 @@ func holds(t *testing.T, p *Mailbox, rank int) uint64 {
 	return p.Usage(rank).Held
 }
 
-// receive takes a message of rank 1 that has arrived.
+// receive receives a message from rank 1 that has already arrived.
 func receive(t *testing.T, p *Mailbox, into []byte, tag uint32) {
 	t.Helper()
 	c, err := p.NewCall(ops.Recv, into, 1, tag)
@@ -65,7 +65,7 @@ func TestWindowOfOldIncarnations(t *testing.T) {
 	p := newMailbox()
 	in := &p.flows[1].in
 	var sent uint64
-	part := func(inc, tag uint32, n, total int) { // the beginning of a message
+	part := func(inc, tag uint32, n, total int) { // delivers the first n bytes of a message
 		if in.inc != inc {
 			sent = 0
 		}
@@ -92,7 +92,7 @@ func TestWindowOfOldIncarnations(t *testing.T) {
 		for range 3 {
 			part(inc, 1, quarter, quarter)
 		}
-		part(inc, 2+inc%2, 1, quarter) // its rest does not come
+		part(inc, 2+inc%2, 1, quarter) // the rest of this message never arrives
 		require.EqualValues(t, Window, holds(t, p, 1))
 		require.LessOrEqual(t, bytes(), uint64(2*Window))
 	}
@@ -101,7 +101,7 @@ func TestWindowOfOldIncarnations(t *testing.T) {
 		require.Contains(t, []uint32{5, 6}, m.inc)
 	}
 
-	// Those that fit together stay, and are received in order.
+	// Incarnations that fit in the window together all stay, and their messages are received in order.
 	for inc := uint32(7); inc <= 9; inc++ {
 		part(inc, 4, 10, 10)
 	}
@@ -134,29 +134,29 @@ func TestWindowAccounting(t *testing.T) {
 	part(1, 1, 100+c, 0, 60, 100)
 	require.EqualValues(t, 100+c, holds(t, p, 1))
 	flag(1, FlagCancel, 100+c, 0)
-	part(1, 1, 100+c, 60, 40, 100) // its rest does not come
+	part(1, 1, 100+c, 60, 40, 100) // the rest of this message never arrives
 	require.Zero(t, holds(t, p, 1))
 	require.Empty(t, p.unexpected)
 	require.EqualValues(t, 100+c, taken())
 
 	part(1, 1, 200+2*c, 0, 60, 100)
-	part(1, 2, 230+3*c, 0, 30, 30) // another one begins, under another tag
+	part(1, 2, 230+3*c, 0, 30, 30) // another message begins, with another tag
 	require.EqualValues(t, 30+c, holds(t, p, 1))
 	require.EqualValues(t, 200+2*c, taken())
-	part(1, 2, 1230+5*c, 0, 30, 30) // one between them has got lost
+	part(1, 2, 1230+5*c, 0, 30, 30) // the count shows that a message before this one was lost
 	require.EqualValues(t, 60+2*c, holds(t, p, 1))
 	require.EqualValues(t, 1170+3*c, taken())
 
 	p.Resume(6, func() {})
 	require.Zero(t, holds(t, p, 1))
-	part(1, 2, 1330+6*c, 0, 100, 100) // of a version that is over
+	part(1, 2, 1330+6*c, 0, 100, 100) // a message from an old version
 	require.Zero(t, holds(t, p, 1))
 	require.EqualValues(t, 1330+6*c, taken())
 
 	p.minEpoch = 0
 	part(1, 3, 1430+7*c, 0, 100, 100)
 	part(1, 3, 1530+8*c, 0, 50, 100)
-	part(2, 3, 100+c, 0, 100, 100) // the next incarnation
+	part(2, 3, 100+c, 0, 100, 100) // a message from the next incarnation
 	require.EqualValues(t, 100+c, holds(t, p, 1))
 	require.Len(t, p.unexpected[key{1, 3}], 2, "whole ones of the dead can be received")
 	part(1, 3, 1630+9*c, 0, 100, 100)

@@ -29,10 +29,11 @@ func NewCard(m *mesh.Mesh, world, key [16]byte, invite string) Card {
 // On reports whether there is a card. A simulation has none.
 func (c *Card) On() bool { return c.show != nil }
 
-// Founding lets a launcher see that the process waits for the initial ranks of a world of this size (probe.Founding).
+// Founding shows that the process is waiting for the initial ranks of a world of this size. A launcher reads that with probe.Founding.
 func (c *Card) Founding(size int) { c.show.Change(func(x *probe.Card) { x.Size = size }) }
 
-// Asking shows a process that asks the members of a world to admit it. One without a rank is not shown.
+// Asking shows that the process is asking the members of a world to admit it. It shows nothing if the process has not asked for a
+// particular rank.
 func (c *Card) Asking(rank int) {
 	if rank >= 0 {
 		c.show.Change(func(x *probe.Card) { x.World, x.Key, x.Slot = c.world, c.key, rank })
@@ -98,11 +99,11 @@ func (c *Card) showLinks() {
 	})
 }
 
-// QuorumWait is agent.Agent.QuorumWait.
+// QuorumWait is the type of the method agent.Agent.QuorumWait.
 type QuorumWait func() (waited, limit time.Duration, unreachable []int)
 
-// Watch wraps a handler that is also a mesh.Refuser, to keep the card's transports and its wait for a quorum current. It never wakes
-// the event loop for that.
+// Watch wraps a handler, which must also be a mesh.Refuser. The wrapper updates the links' transports and the wait for a quorum on the
+// card. It does so when the event loop runs anyway, and never wakes it.
 func (c *Card) Watch(h mesh.Handler, quorum QuorumWait) mesh.Handler {
 	return &cardWatcher{Handler: h, card: c, quorum: quorum}
 }
@@ -112,7 +113,7 @@ type cardWatcher struct {
 	card     *Card
 	due      time.Duration // when to look at the links again
 	quorum   QuorumWait
-	noQuorum bool // the card shows a wait
+	noQuorum bool // the card currently shows a wait for a quorum
 }
 
 // Linked implements mesh.Handler.

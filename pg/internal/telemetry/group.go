@@ -12,9 +12,9 @@ import (
 // Group counts and records the operations of one group.
 //
 // An operation is traced when it is issued, when it begins to wait, and when it ends. One that completes at once is recorded only at its
-// end, and only every 16th of those reads the clock. The others get the time of the previous operation. Reading the clock for each would take
-// an 8-byte all_reduce from 415 to 505 ns, and the CPU's cycle counter would need calibration and a fallback. Operations that wait are always
-// timed. With metrics, which need durations, every operation reads the clock twice.
+// end, and only every 16th of those reads the clock. The others get the time of the previous operation. Reading the clock for each would
+// slow an 8-byte all_reduce from 415 to 505 ns. The CPU's cycle counter is faster, but would need calibration and a fallback. Operations
+// that wait are always timed. With metrics, which need durations, every operation reads the clock twice.
 type Group struct {
 	counters *metrics.Lane
 	log      *flight.Group
@@ -26,7 +26,7 @@ const clockEvery = 16
 // GroupConfig describes a group in its first version.
 type GroupConfig struct {
 	ID      uint64
-	World   bool // it is the group of all ranks
+	World   bool // the group is the world's, which has all ranks
 	Timeout time.Duration
 	Epoch   uint64
 	Size    int
@@ -58,7 +58,7 @@ func (g *Group) Close() { g.log.Close() }
 
 // Trace holds the telemetry of a collective operation while it runs.
 type Trace struct {
-	Pending bool // it did not end at once, and has been recorded as begun
+	Pending bool // the operation did not end at once, and has been recorded as begun
 	issued  time.Duration
 	at      flight.Index
 }
@@ -104,10 +104,10 @@ func (g *Group) End(t *Trace, c *flight.Call, out ops.Outcome, epoch uint64) {
 	}
 }
 
-// Local is the trace of a send, a receive or a Boundary, which have no place in the order of the group.
+// Local is the trace of a send, a receive or a Boundary. Unlike collectives, these have no sequence number in the group.
 type Local struct {
 	op    ops.Op
-	given int // bytes
+	given int // the size of the input, in bytes
 	begin time.Duration
 	at    flight.Index
 }
@@ -130,5 +130,5 @@ func (g *Group) EndLocal(l Local, out ops.Outcome, epoch uint64) {
 	}
 }
 
-// PassedBoundary counts a Boundary at which nothing happened.
+// PassedBoundary counts a Boundary at which no joiner was waiting.
 func (g *Group) PassedBoundary() { g.counters.Ended(ops.Boundary, ops.OK, 0, 0) }

@@ -23,8 +23,8 @@ import (
 // MetricsConfig says where metrics are served.
 type MetricsConfig struct {
 	Rank   int
-	Addr   string          // "host:port"; empty: they are only counted
-	Rejoin bool            // this process replaces another, so no error of Addr stops it
+	Addr   string          // "host:port"; if empty, metrics are collected but not served
+	Rejoin bool            // this process replaces another, so it goes on even if it cannot listen on Addr
 	Over   <-chan struct{} // closed when the membership ends
 	Flight http.Handler    // answers /debug/flight
 	Log    *slog.Logger
@@ -37,11 +37,11 @@ type Metrics struct {
 	exporter *metrics.Exporter
 	server   atomic.Pointer[metrics.Server]
 	source   atomic.Pointer[func() metrics.Snapshot]
-	gone     map[string]traffic // over the links to lost members, by kind
+	gone     map[string]traffic // the traffic over links to members that have been lost, by kind of link
 	closed   atomic.Bool
 }
 
-// Peer is the view of another member that metrics need.
+// Peer is what the metrics need to know of another member.
 type Peer interface {
 	Dead() bool
 	Silent() bool
@@ -115,7 +115,7 @@ func (m *Metrics) snapshot() metrics.Snapshot {
 	return metrics.Snapshot{Slot: m.cfg.Rank, Down: "serry: not a member yet"}
 }
 
-// Gatherer returns the metrics for a server of the caller's.
+// Gatherer returns the metrics, for a program that serves them itself.
 func (m *Metrics) Gatherer() prometheus.Gatherer {
 	if m.exporter == nil {
 		return prometheus.Gatherers(nil)
@@ -131,8 +131,8 @@ func (m *Metrics) Addr() string {
 	return ""
 }
 
-// Fill adds the counters to a snapshot, and the traffic of the current members and the lost ones. The caller keeps it from
-// running at the same time as CountView, so that a scrape sees an epoch together with its counts.
+// Fill adds the counters to a snapshot, and the traffic of the current members and the lost ones. The caller must not run it at the same
+// time as CountView, so that a scrape sees an epoch together with that epoch's counts.
 func (m *Metrics) Fill(s *metrics.Snapshot, members []Peer) {
 	links := maps.Clone(m.gone)
 	for _, p := range members {
@@ -158,7 +158,7 @@ func addStatus(links map[string]traffic, s mesh.PeerStatus) {
 	}
 }
 
-// CountView counts a view that is being installed. peer returns a member of the view before it, or nil.
+// CountView counts a view that is being installed. peer must return the link to a member of the previous view, or nil.
 func (m *Metrics) CountView(in *fault.Install, peer func(fault.ID) Peer) {
 	if m.counters == nil {
 		return
@@ -177,11 +177,11 @@ func (m *Metrics) CountView(in *fault.Install, peer func(fault.ID) Peer) {
 	}
 }
 
-// Watch wraps a handler that is also a mesh.Refuser, to count the evidence of failures that it gets.
+// Watch wraps a handler, which must also be a mesh.Refuser. The wrapper counts the deaths, silences and refusals that the mesh reports.
 func (m *Metrics) Watch(h mesh.Handler) mesh.Handler { return evidenceCounter{h, m.counters} }
 
-// causeOf returns the evidence to count for a loss, or 0 if there is none to add. That is so if the rank left or aborted by itself, or if
-// this process has already seen and counted its death or silence.
+// causeOf returns the kind of evidence under which a loss is counted, or 0 if it is not counted. It is not counted if the rank left or
+// aborted by itself, or if this process has already counted its death or silence.
 func causeOf(c fault.Cause, seen bool) metrics.Cause {
 	switch {
 	case c == fault.CauseLeft || c == fault.CauseAbort:

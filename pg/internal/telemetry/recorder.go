@@ -28,7 +28,7 @@ type RecorderConfig struct {
 	World   [16]byte
 	DumpDir string // empty: no automatic dumps
 	Log     *slog.Logger
-	Guard   func() // deferred by every goroutine
+	Guard   func() // every goroutine that the recorder starts defers this, to handle a panic
 }
 
 // Recorder remembers the last operations of each group, and writes them to disk when they may explain a failure.
@@ -62,7 +62,7 @@ func (r *Recorder) Dump(epoch uint64, last bool, now time.Duration) {
 		return
 	}
 	r.dumped = now
-	state := rec.State() // before the view change ends or restarts the operations in flight
+	state := rec.State() // take the snapshot now, before the view change ends or restarts the operations in flight
 	done := make(chan struct{})
 	before := r.writing.Swap(&done)
 	go func() {
@@ -83,7 +83,7 @@ func (r *Recorder) Dump(epoch uint64, last bool, now time.Duration) {
 	}()
 }
 
-// Wait waits for a dump that is being written. It comes before an error is returned, because the caller may then exit.
+// Wait waits for a dump that is being written. Callers use it before they return an error to the program, which may then exit.
 func (r *Recorder) Wait() {
 	if ch := r.writing.Load(); ch != nil {
 		select {
@@ -107,7 +107,7 @@ func closedWithin(done <-chan struct{}, within time.Duration) bool {
 }
 
 // WorthDump reports whether the recorded operations may explain a view change: a rank was late for one, or a group has failed permanently.
-// They say nothing about why a process died.
+// The operations say nothing about why a process died, so a death is not worth a dump.
 func WorthDump(in *fault.Install) bool {
 	for _, c := range in.Causes {
 		if c == fault.CauseLate {

@@ -9,7 +9,8 @@ import (
 	"github.com/serry-project/serry/internal/observe/status/probe"
 )
 
-// `serry status` shows the median of the last waitPeriods complete periods, so that one slow step names no straggler.
+// Waits are counted in periods. `serry status` shows the median of the last waitPeriods complete ones, so that a single slow step does not
+// make a rank look like a straggler.
 const (
 	waitPeriod  = 3 * time.Second
 	waitPeriods = 5
@@ -18,13 +19,13 @@ const (
 // waitLedger counts how long this process has waited, in all and for each rank. It is safe for concurrent use, and allocates nothing
 // while it counts.
 type waitLedger struct {
-	// origin is the wall-clock time at which the process's clock was 0. Periods begin at the same wall-clock times on all ranks, because
-	// the shares of different ranks are compared.
+	// origin is the wall-clock time at which the process's clock was 0. Periods begin at the same wall-clock times on all ranks, so that
+	// the figures of different ranks can be compared.
 	origin  time.Duration
 	publish func(s *probe.Shares, until time.Duration)
 
 	mu     sync.Mutex
-	period int64 // the one that is being counted
+	period int64 // the number of the current period
 	all    waitAccount
 	ranks  [slots.Max]waitAccount
 	shares probe.Shares // scratch memory
@@ -37,7 +38,7 @@ type waitAccount struct {
 
 func ringIndex(period int64) int64 { return period % (waitPeriods + 1) }
 
-// add counts a wait, and counts all of it for each of the missing ranks. The times are on the process's clock.
+// add counts a wait in the total, and also in full for each of the missing ranks. The times are on the process's clock.
 func (l *waitLedger) add(from, to time.Duration, missing *slots.Set) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -76,13 +77,14 @@ func (l *waitLedger) begin(period int64) {
 	l.publish(&l.shares, time.Duration(period+2)*waitPeriod-l.origin)
 }
 
-// roll clears the periods after old up to current, and returns the median of the complete ones in percent.
+// roll advances from the period old to the period current, and clears those in between. It returns the median waiting time of the complete
+// periods, as a percentage.
 func (a *waitAccount) roll(old, current int64) uint8 {
 	for p := max(old+1, current-waitPeriods); p <= current; p++ {
 		a.recent[ringIndex(p)] = 0
 	}
 	sorted := a.recent
-	slices.Sort(sorted[:]) // the current period is empty, so it comes first
+	slices.Sort(sorted[:]) // the current period is still empty, so sorting puts it first
 	return uint8(min(100*sorted[1+waitPeriods/2]/waitPeriod, 100))
 }
 

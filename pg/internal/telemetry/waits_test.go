@@ -31,12 +31,12 @@ func TestWaitLedger(t *testing.T) {
 	l.forget(700)
 	require.Zero(t, shown.For[700])
 
-	// One wait of two whole periods is not steady.
+	// A single wait that lasts two whole periods does not make a rank a straggler.
 	l.add(8*waitPeriod, 10*waitPeriod+1, &once)
 	require.Zero(t, shown.For[2])
 	require.EqualValues(t, 50, shown.For[1])
 
-	// A wait that is reported long after it began counts in the totals alone, and a pause empties the periods.
+	// A wait that is reported long after it began counts only in the totals. A long time without waits clears the periods.
 	l.add(100*waitPeriod, 100*waitPeriod+1, &nobody)
 	l.add(11*waitPeriod, 21*waitPeriod, &once)
 	l.add(101*waitPeriod, 101*waitPeriod+1, &nobody)

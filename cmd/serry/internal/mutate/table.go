@@ -41,8 +41,8 @@ var Collectives = []Mutation{
 	},
 	{
 		Name: "stamps are not checked again before returning", Property: "P4", File: "collectives/staging.go",
-		Old: "	if !sp.stampsValid(o) {\n		return Blocked // evicted",
-		New: "	if !broken.Is(\"stamps are not checked again before returning\") && !sp.stampsValid(o) {\n		return Blocked // evicted",
+		Old: "	if !sp.stampsValid(o) {\n		return Blocked",
+		New: "	if !broken.Is(\"stamps are not checked again before returning\") && !sp.stampsValid(o) {\n		return Blocked",
 	},
 	{
 		Name: "a staging buffer is reused while a peer reads it", Property: "P2", File: "collectives/step.go",
