@@ -27,10 +27,9 @@ def compare(buffer, dtype, exact):
         ops.cpu_prepack_moe_weight(torch.empty(EXPERTS, *shape, dtype=dtype).uniform_(-0.05, 0.05), isa)
         for shape in ((2 * INNER, HIDDEN), (HIDDEN, INNER))
     )
-    local = buffer.local_experts()
-    held = local[5:] + local[:5] if buffer.rank else local  # after a repair, the slots are in any order
-    slots = [held.index(expert) for expert in local]
-    layer = Layer(functools.partial(kernel, isa, w13[held], w2[held]), w2[held])
+    held = buffer.local_experts()
+    unrounded = functools.partial(_scratchpad.last_results, w2=w2[held])
+    layer = Layer(functools.partial(kernel, isa, w13[held], w2[held]), HIDDEN, dtype, unrounded)
     assert layer.exact == exact
     torch.manual_seed(1 + buffer.rank)
     for tokens, top_k in ((1, 1), 8), ((3, 0), 8), ((67, 20), 8), ((5, 9), 2), ((1, 0), 1):
@@ -38,7 +37,7 @@ def compare(buffer, dtype, exact):
         logits, ids = torch.randn(len(x), EXPERTS).topk(top_k)
         weights, ids = logits.softmax(1), ids.int()
         torch.set_num_threads(1)
-        got = layer.step(buffer, slots, x, weights, ids)
+        got = layer.step(buffer, x, weights, ids)
         torch.set_num_threads(2)
         want = kernel(isa, w13, w2, x, weights, ids) if len(x) else x
         tolerance = 0 if exact else 0.01

@@ -15,14 +15,14 @@ import serry.ep
 import torch
 import torch.distributed as dist
 from serry.ep import _world
-from serry_vllm import _rounds, _scratchpad
+from serry_vllm import _rounds
 from serry_vllm._layer import Layer
 from serry_vllm._plan import Shares
 
 LAYERS, EXPERTS, HIDDEN, RELOAD = 3, 6, 8, 7
 FORK = multiprocessing.get_context("fork")
 SCALES = torch.arange(1.0, 1 + LAYERS * EXPERTS).view(LAYERS, EXPERTS)
-HANGS = {"boundary": (serry, "boundary"), "sync": (serry.ep.Repair, "sync"), "layer": (Layer, "step")}
+HANGS = {"boundary": (serry, "boundary"), "sync": (serry.ep.Repair, "sync"), "layer": (Layer, "step"), "counts": (_rounds.np, "bincount")}
 done, missing_seen = FORK.Event(), FORK.Event()
 
 
@@ -52,7 +52,7 @@ def main(rank, shares, rejoin, victims):
     tensors = [torch.zeros(shares.slots(EXPERTS), HIDDEN, 1) for _ in range(LAYERS)]
     for scales, w2 in zip(SCALES, tensors, strict=True):
         w2[: len(held)] = scales[held, None, None]
-    layers = [Layer(functools.partial(kernel, w2), w2) for w2 in tensors]
+    layers = [Layer(functools.partial(kernel, w2), HIDDEN, torch.float32, row_multiple=1 + index) for index, w2 in enumerate(tensors)]
 
     def observe(coverage):
         if coverage and coverage.missing_experts:
@@ -98,7 +98,7 @@ def ends(process, code):
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    _scratchpad._manager, _rounds.PAUSE = lambda: None, 0.005
+    _rounds.PAUSE = 0.005
     whole, forgetful = Shares(1, 3, 2), Forgetful(1, 3, 2)
     if sys.argv[3:]:
         ends([start(rank, whole, False) for rank in range(3)][0], 0)

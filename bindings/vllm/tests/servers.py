@@ -40,9 +40,11 @@ def our_packages(folder):
     return str(folder)
 
 
-def environment(folder):
+def environment(folder, path=()):
+    """path has further folders for PYTHONPATH."""
     env = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}  # vLLM would start far more slowly
-    return env | {"PYTHONPATH": our_packages(folder / "packages"), "VLLM_HOST_IP": "127.0.0.1", "VLLM_NO_USAGE_STATS": "1"}
+    packages = os.pathsep.join([our_packages(folder / "packages"), *map(str, path)])
+    return env | {"PYTHONPATH": packages, "VLLM_HOST_IP": "127.0.0.1", "VLLM_NO_USAGE_STATS": "1"}
 
 
 def tiny_model(folder, architecture, seed=0):
@@ -92,9 +94,9 @@ def shared_memory(pids):
 
 
 @contextlib.contextmanager
-def plain_server(folder, model, flags, cores):
+def plain_server(folder, model, flags, cores, path=()):
     """Runs vllm serve, and gives its URL, its log and its process group."""
-    port, env = free_port(), environment(folder)
+    port, env = free_port(), environment(folder, path)
     url, log = f"http://127.0.0.1:{port}", folder / "log"
     with tempfile.TemporaryDirectory() as sockets, log.open("w") as output:
         env |= {
@@ -121,8 +123,8 @@ def plain_server(folder, model, flags, cores):
 class Launcher:
     """serry-vllm serve, in a session of its own. prefix enters a host."""
 
-    def __init__(self, folder, *arguments, prefix=(), env=None):
-        env = environment(folder) | (env or {"GLOO_SOCKET_IFNAME": "lo"})
+    def __init__(self, folder, *arguments, prefix=(), env=None, path=()):
+        env = environment(folder, path) | (env or {"GLOO_SOCKET_IFNAME": "lo"})
         self._log, self.events, self._shared = folder / "log", [], set()
         command = [*prefix, VENV / "bin/python", "-m", "serry_vllm", "serve", "--port", "0", "--json", *map(str, arguments)]
         with self._log.open("w") as log:

@@ -14,6 +14,6 @@ def register() -> None:
         from . import _experts, _state  # noqa: F401
 
         if (settings := _state.Settings.inherited()) is not None:
-            from . import _worker
+            from . import _process
 
-            _worker.install(settings)
+            _process.install(settings)

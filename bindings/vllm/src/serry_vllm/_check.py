@@ -45,11 +45,11 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
     _hooks.check(_hooks.SERVER)
 
     from vllm.engine.arg_utils import AsyncEngineArgs
-    from vllm.entrypoints.launchers.cli_args import make_arg_parser
+    from vllm.entrypoints.cli.serve import ServeSubcommand
     from vllm.utils.argparse_utils import FlexibleArgumentParser
 
     parser = FlexibleArgumentParser(prog="serry-vllm")
-    make_arg_parser(parser.add_subparsers().add_parser("serve", usage="serry-vllm serve MODEL [flags] [vLLM's arguments]"))
+    ServeSubcommand().subparser_init(parser.add_subparsers()).usage = "serry-vllm serve MODEL [flags] [vLLM's arguments]"
     args, defaults = parser.parse_args(["serve", *arguments]), parser.parse_args(["serve"])
     if not args.model_tag and args.model == defaults.model:
         raise Refused("name a model: serry-vllm serve MODEL")
@@ -60,8 +60,8 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
     experts = model.get_num_experts()
     if not experts:
         raise Refused(f"{args.model} has no experts: serve it with vllm serve, and put serry proxy before several instances")
-    if model.quantization:
-        raise Refused(f"{args.model} is quantized ({model.quantization}), but only unquantized experts can be shared")
+    if model.quantization and config.weight_transfer_config is not None:
+        raise Refused(f"{args.model} is quantized, and the ranks can update only unquantized weights: leave --weight-transfer-config out")
     if config.speculative_config is not None or config.parallel_config.distributed_executor_backend != "mp":
         raise Refused("speculative decoding and executors other than vLLM's default are not supported")
     if shares.ranks > experts:
@@ -70,7 +70,7 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
     weights = _weight_bytes(model, shares.slots(experts) / experts)
     given = config.cache_config.kv_cache_memory_bytes
     cache = _plan.cache_bytes(_available_memory(), shares.ranks_per_host, weights, given)
-    more = [] if args.max_model_len else ["--max-model-len", "auto"]
+    more = ["--worker-cls", f"{__package__}._worker.Worker", *([] if args.max_model_len else ["--max-model-len", "auto"])]
     if args.gpu_memory_utilization != defaults.gpu_memory_utilization:
         cache = given or 0  # vLLM sizes it
     elif not given:  # each rank would take nearly all memory
@@ -80,7 +80,8 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
 
     _build.adapter()  # compiles it once, in place of each rank
     cores, threads = _cores(shares.ranks_per_host)
-    return {"arguments": more, "cores": cores, "threads": threads, "experts": experts, "cache_bytes": cache}
+    worker = config.parallel_config.worker_cls
+    return {"arguments": more, "worker": worker, "cores": cores, "threads": threads, "experts": experts, "cache_bytes": cache}
 
 
 _ORDER = "would break the order of the ranks' steps"
@@ -98,11 +99,15 @@ _REFUSED_OPTIONS = {
     **dict.fromkeys(["ssl_keyfile", "ssl_certfile"], _TLS),
 }
 
+_OTHER_FORMATS = ("dummy", "sharded_state", "runai_streamer_sharded", "tensorizer", "ipc_cache", "modelexpress")
+
 
 def refuse_options(options: dict[str, Any]) -> None:
     for name, why in _REFUSED_OPTIONS.items():
         if (value := options.get(name)) and not (name.endswith("_size") and value == 1):
             raise Refused(f"--{name.replace('_', '-')} {why}: leave it out (tested with {_hooks.TESTED_VERSIONS})")
+    if (form := str(options.get("load_format")).lower()) in _OTHER_FORMATS:
+        raise Refused(f"--load-format {form} cannot load a share of the experts from a checkpoint: leave it out")
     transfer = options.get("weight_transfer_config")
     if transfer and (transfer.get("backend") if isinstance(transfer, dict) else transfer.backend) != "serry":
         raise Refused("--weight-transfer-config needs the backend serry: another would change weights that other ranks use and copy")
@@ -112,12 +117,12 @@ def _weight_bytes(model: Any, share: float) -> int:
     """Estimates a rank's weights from the headers of the checkpoint. It is 0 for a format other than safetensors."""
     from vllm.transformers_utils.config import get_safetensors_params_metadata
 
-    elements = 0.0
+    total = 0.0
     for name, tensor in get_safetensors_params_metadata(model.model, revision=model.revision).items():
-        shape = tensor.get("shape", [0])
-        routed = re.search(r"\.experts\.\d+\.", name) or (len(shape) == 3 and shape[0] == model.get_num_experts())
-        elements += math.prod(shape) * (share if routed else 1)
-    return int(elements * model.dtype.itemsize)
+        shape, dtype = tensor.get("shape", [0]), tensor.get("dtype", "F32")
+        routed = ".experts." in name or (len(shape) >= 3 and shape[0] == model.get_num_experts())
+        total += math.prod(shape) * _plan.element_bytes(dtype, model.dtype.itemsize) * (share if routed else 1)
+    return int(total)
 
 
 def _available_memory() -> int:

@@ -19,21 +19,22 @@ class Hook(NamedTuple):
     """The first parameters of the function."""
     uses: str = ""
     """Attributes that its code must mention."""
-    replaced: bool = False
-    """The plugin does not call it, so it must mention no others."""
 
 
-_EXPERTS = "vllm.model_executor.layers.fused_moe.routed_experts:RoutedExperts"
-_WORKER = "vllm.v1.executor.multiproc_executor:WorkerProc"
+_MOE = "vllm.model_executor.layers.fused_moe"
+_EXPERTS = f"{_MOE}.routed_experts:RoutedExperts"
 _QUEUES = "vllm.distributed.device_communicators.shm_broadcast"
+_WORKER = "vllm.v1.worker.cpu_worker:CPUWorker"
 
 LAYER = (
     Hook(f"{_EXPERTS}.__init__", "self layer_name params_dtype moe_config", "num_local_experts num_experts"),
     Hook(f"{_EXPERTS}.forward_modular", "self x topk_weights topk_ids"),
     Hook(f"{_EXPERTS}._map_global_expert_id_to_local_expert_id", "self expert_id"),
-    Hook(f"{_EXPERTS}.weight_loader", "self", "_map_global_expert_id_to_local_expert_id"),
     Hook(
-        "vllm.model_executor.layers.fused_moe.experts.cpu_moe:CPUUnquantizedExperts.apply",
+        f"{_EXPERTS}.weight_loader", "self param loaded_weight weight_name shard_id expert_id", "_map_global_expert_id_to_local_expert_id"
+    ),
+    Hook(
+        f"{_MOE}.experts.cpu_moe:CPUUnquantizedExperts.apply",
         "self output hidden_states w1 w2 topk_weights topk_ids activation global_num_experts expert_map a1q_scale a2_scale workspace13"
         " workspace2 expert_tokens_meta apply_router_weight_on_input",
     ),
@@ -41,16 +42,19 @@ LAYER = (
 
 SERVER = (
     *LAYER,
-    Hook(f"{_WORKER}.worker_busy_loop", "self", "rpc_broadcast_mq dequeue _execute_worker_rpc", replaced=True),
-    Hook(f"{_WORKER}._execute_worker_rpc", "self rpc_request"),
-    Hook(f"{_QUEUES}:MessageQueue.dequeue", "self timeout", "acquire_read recv local_socket"),
-    Hook(f"{_QUEUES}:MessageQueue.acquire_read", "self timeout", "current_idx"),
-    Hook(f"{_QUEUES}:SpinCondition.__init__", "self is_reader context notify_address busy_loop_s"),
-    Hook("vllm.v1.worker.cpu_worker:CPUWorker.compile_or_warm_up_model", "self"),
-    Hook("vllm.v1.worker.cpu_worker:CPUWorker.execute_model", "self scheduler_output"),
-    Hook("vllm.v1.worker.cpu_model_runner:CPUModelRunner._dummy_run", "self num_tokens"),
-    Hook("vllm.v1.sample.sampler:Sampler.gather_logprobs", "logprobs num_logprobs token_ids"),
+    Hook("vllm.entrypoints.cli.serve:ServeSubcommand.subparser_init", "self subparsers"),
+    Hook("vllm.model_executor.model_loader.base_loader:BaseModelLoader.load_model", "self", "load_weights"),
+    Hook("vllm.v1.executor.multiproc_executor:WorkerProc.worker_busy_loop", "self", "rpc_broadcast_mq dequeue"),
+    Hook(f"{_QUEUES}:MessageQueue.dequeue", "self timeout indefinite", "recv"),
+    Hook(f"{_QUEUES}:MessageQueue.recv", "socket timeout"),
+    Hook(f"{_WORKER}.load_model", "self", "weight_transfer_engine"),
+    Hook(f"{_WORKER}.compile_or_warm_up_model", "self"),
+    Hook(f"{_WORKER}.execute_model", "self scheduler_output"),
 )
+
+# Optimisations, which are left out where vLLM has changed.
+SPINNING = Hook(f"{_QUEUES}:SpinCondition.__init__", "self is_reader context notify_address busy_loop_s")
+LOGPROBS = Hook("vllm.v1.sample.sampler:Sampler.gather_logprobs", "logprobs num_logprobs token_ids")
 
 _LAYERWISE = "vllm.model_executor.model_loader.reload.layerwise"
 
@@ -73,6 +77,10 @@ def check(hooks: Iterable[Hook]) -> None:
             )
 
 
+def holds(hook: Hook) -> bool:
+    return not _change(hook)
+
+
 def _change(hook: Hook) -> str:
     try:
         function = inspect.unwrap(pkgutil.resolve_name(hook.name))
@@ -81,10 +89,8 @@ def _change(hook: Hook) -> str:
     parameters, wanted = list(inspect.signature(function).parameters), hook.parameters.split()
     if parameters[: len(wanted)] != wanted:
         return f"has the parameters {', '.join(parameters)}"
-    names, uses = set(function.__code__.co_names), set(hook.uses.split())
-    if gone := uses - names:
-        return f"no longer uses {', '.join(sorted(gone))}"
-    return f"now also uses {', '.join(sorted(names - uses))}" if hook.replaced and names != uses else ""
+    gone = set(hook.uses.split()) - set(function.__code__.co_names)
+    return f"no longer uses {', '.join(sorted(gone))}" if gone else ""
 
 
 def _version() -> str:

@@ -139,7 +139,7 @@ class Launcher:
         return outcome
 
     def _start_ranks(self, checked: dict[str, Any]) -> None:
-        s, experts = dataclasses.replace(self._settings, cores=checked["cores"]), checked["experts"]
+        s, experts = dataclasses.replace(self._settings, cores=checked["cores"], worker=checked["worker"]), checked["experts"]
         environment, self._world.experts = _environment(self._folder) | s.environment(), experts
         if s.cores[0] == "nobind":  # each would have a thread for every core of the host
             cores = f"share the cores, with OMP_NUM_THREADS={environment.setdefault('OMP_NUM_THREADS', str(checked['threads']))}"

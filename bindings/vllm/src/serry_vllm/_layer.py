@@ -7,13 +7,11 @@ each choice of a token travels as a row of its own, and comes back in float32. T
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
-
-from . import _scratchpad
 
 if TYPE_CHECKING:
     import serry.ep
@@ -45,46 +43,60 @@ class _Arithmetic(NamedTuple):
 
 
 class Layer:
-    """This rank's share of a layer."""
+    """This rank's share of a layer.
 
-    def __init__(self, kernel: Kernel, w2: torch.Tensor) -> None:
-        self._kernel, self._w2 = kernel, w2
-        self.no_tokens = w2.new_empty((0, w2.shape[1])), torch.empty((0, 1), dtype=torch.float32), torch.empty((0, 1), dtype=torch.int32)
+    Args:
+        unrounded: returns the float32 results of the kernel's last call with so many rows, grouped by slot, or None.
+        row_multiple: the kernel gets each expert's rows padded to a multiple of this.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        hidden: int,
+        dtype: torch.dtype,
+        unrounded: Callable[[int], torch.Tensor | None] = lambda rows: None,
+        row_multiple: int = 1,
+    ) -> None:
+        self._kernel, self._hidden, self._dtype, self._unrounded, self._row_multiple = kernel, hidden, dtype, unrounded, row_multiple
+        self.no_tokens = torch.empty((0, hidden), dtype=dtype), _ones(0), torch.empty((0, 1), dtype=torch.int32)
         """The last arguments of :meth:`step` for a rank that only computes for the others."""
         arithmetic = self._probe()
         self._arithmetic = arithmetic or _Arithmetic()
         self.exact = arithmetic is not None
         """False if the kernel is not as described above. Each expert's result is then rounded to the model's type before the sum."""
 
-    def step(
-        self, buffer: serry.ep.Buffer, slots: Sequence[int], x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor
-    ) -> torch.Tensor:
-        """Runs the layer, on all ranks together. slots says where each of buffer.local_experts() lies in the weights."""
-        rows = x.to(self._w2.dtype).repeat_interleave(ids.shape[1], dim=0)
-        results, _ = buffer.run(rows, ids.reshape(-1, 1), _ones(len(rows)), functools.partial(self._local_experts, slots))
+    def step(self, buffer: serry.ep.Buffer, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+        """Runs the layer, on all ranks together. buffer.local_experts() must be in the order of the kernel's slots."""
+        rows = x.to(self._dtype).repeat_interleave(ids.shape[1], dim=0)
+        results, _ = buffer.run(rows, ids.reshape(-1, 1), _ones(len(rows)), self._local_experts)
         return self._arithmetic.sum(results.view(*ids.shape, x.shape[1]), weights, x.dtype)
 
-    def _local_experts(self, slots: Sequence[int], rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
+    def _local_experts(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
         if not len(rows):
             return rows.float()
-        ids = torch.from_numpy(np.array(slots, np.int32).repeat(counts)[:, None])  # torch takes several times as long
-        rounded = self._kernel(rows, _ones(len(rows)), ids)
-        results = _scratchpad.last_results(len(rows), self._w2) if self.exact else None
-        if results is None:
-            return rounded.float()
-        if list(slots) == sorted(slots):
-            return results
-        return torch.empty_like(results).index_copy_(0, ids[:, 0].argsort(stable=True), results)  # the kernel has grouped them by slot
+        if self._row_multiple == 1:
+            return self._compute(rows, counts)
+        padding = -np.array(counts) % self._row_multiple
+        places = torch.from_numpy(np.arange(len(rows)) + (padding.cumsum() - padding).repeat(counts))
+        padded = rows.new_zeros((len(rows) + int(padding.sum()), self._hidden)).index_copy_(0, places, rows)
+        return self._compute(padded, (padding + counts).tolist())[places]
+
+    def _compute(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
+        slots = torch.from_numpy(np.arange(len(counts), dtype=np.int32).repeat(counts)[:, None])  # torch takes several times as long
+        rounded = self._kernel(rows, _ones(len(rows)), slots)
+        results = self._unrounded(len(rows)) if self.exact else None
+        return rounded.float() if results is None else results
 
     def _probe(self) -> _Arithmetic | None:
         """Returns how the kernel adds, or None if its sums cannot be reproduced."""
         # The first two sums cancel, and leave a remainder only if the kernel fuses its multiply-adds. Large weights keep that
         # within the range of float16.
         weights = torch.tensor([[3e5, -3e5, 0], [7e5, 0, -7e5], [0.5, 0.3, 0.2]], dtype=torch.float32)
-        x = torch.randn((3, self._w2.shape[1]), generator=torch.Generator().manual_seed(0), dtype=torch.float32).to(self._w2.dtype)
+        x = torch.randn((3, self._hidden), generator=torch.Generator().manual_seed(0), dtype=torch.float32).to(self._dtype)
         want = self._kernel(x, weights, torch.zeros((3, 3), dtype=torch.int32))
         self._kernel(x, _ones(3), torch.zeros((3, 1), dtype=torch.int32))
-        if (results := _scratchpad.last_results(3, self._w2)) is None:
+        if (results := self._unrounded(3)) is None:
             return None
         candidates = (_Arithmetic(fused, truncates) for fused in (False, True) for truncates in (False, True))
         return next((a for a in candidates if torch.equal(a.sum(results[:, None].expand(-1, 3, -1), weights, x.dtype), want)), None)

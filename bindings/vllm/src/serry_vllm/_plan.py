@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -12,6 +13,9 @@ GIB = 1 << 30
 RANK_OVERHEAD = 2 * GIB
 
 _LEAST_CACHE = GIB // 8
+
+#: The longest time between rounds while no rank has tokens, or experts are missing. A request can wait for so long.
+PAUSE = 0.1
 
 
 class Refused(Exception):
@@ -76,6 +80,12 @@ def divide_cores(cores: Sequence[Sequence[int]], ranks: int, allowance: Allowanc
             if each := len(cpus) // ranks:
                 return [",".join(map(str, cpus[rank * each :][:each])) for rank in range(ranks)], each
     return ["nobind"] * ranks, max(1, int(min(len(cores), allowance.quota or math.inf)) // ranks)
+
+
+def element_bytes(dtype: str, converted: int) -> float:
+    """Returns the bytes in memory of an element of a safetensors type. Unquantized ones are converted to the model's type."""
+    bits = re.search(r"\d+", dtype)
+    return converted if dtype in ("F64", "F32", "F16", "BF16") else int(bits[0]) / 8 if bits else 1
 
 
 def cache_bytes(available: int, ranks: int, weights: int, wanted: int | None) -> int:

@@ -17,6 +17,7 @@ from vllm.model_executor.model_loader.reload import layerwise
 from vllm.platforms import current_platform
 from vllm.transformers_utils.config import get_safetensors_params_metadata
 
+from ._fused import FusedCopies
 from ._reads import Reads
 
 
@@ -24,7 +25,8 @@ from ._reads import Reads
 def _reloading(model: torch.nn.Module, config: Any) -> Iterator[None]:
     with torch.inference_mode(False), torch.no_grad(), set_current_vllm_config(config):
         layerwise.initialize_layerwise_reload(model)
-        yield
+        with FusedCopies(model.modules()):
+            yield
 
 
 def check(model: Any, config: Any, tensors: dict[str, torch.Tensor]) -> Reads:
@@ -44,6 +46,8 @@ def check(model: Any, config: Any, tensors: dict[str, torch.Tensor]) -> Reads:
             for name, layer in model.named_modules():  # such as a query projection without the key's
                 if isinstance(layer, LinearBase) and (info := layerwise.get_layerwise_info(layer)).load_numel < info.load_numel_total:
                     missing.add(name)
+                if isinstance(layer, RoutedExperts) and not missing and not layerwise.get_layerwise_info(layer).load_numel:
+                    raise ValueError(f"vLLM would not reload {name}: its experts are not published, or its loader cannot")
         except Exception as error:
             raise ValueError(f"serry.weights: the published tensors do not fit {source.model}: {error!s:.500}") from error
         finally:

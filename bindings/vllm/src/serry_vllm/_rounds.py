@@ -3,6 +3,9 @@
 A round admits replacements, puts repaired replicas into service, and agrees on the lowest layer that any rank needs. All ranks then
 run that layer and the following ones, with their own tokens or without. A step that lacks an expert ends the round; the ranks that
 had tokens ask for the same layer again, and get it once every expert has a live replica.
+
+Before each layer the ranks add up their rows for each expert, and choose its replica from that. So rows are addressed to a slot of a
+rank, and a step that has chosen a lost rank lacks an expert too.
 """
 
 from __future__ import annotations
@@ -12,24 +15,41 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
+import numpy as np
 import serry
 import serry.ep
 import torch
 import torch.distributed as dist
 from serry.ep import _world
 
+from . import _balance
 from ._layer import Layer
-from ._plan import Shares
+from ._plan import PAUSE, Shares
 from ._state import Coverage
-
-#: The longest time between rounds while no rank has tokens, or experts are missing. A request can wait for so long.
-PAUSE = 0.1
 
 _URL_BYTES = 96
 
 
 class MustReload(Exception):
     """This rank must restart, because it is the one that reads a missing expert from the checkpoint."""
+
+
+class _Replicas:
+    """Where the experts of one layer are. held is [ranks, slots], with the expert in each slot or -1."""
+
+    def __init__(self, held: list[list[int]], experts: int) -> None:
+        self._ranks = len(held)
+        self._addresses: list[dict[int, int]] = [{} for _ in range(experts)]  # for each expert, from a rank to its slot among all
+        for rank, row in enumerate(held):
+            for slot, expert in enumerate(row):
+                if expert >= 0:
+                    self._addresses[expert][rank] = rank * len(row) + slot
+        self.holders = [list(addresses) for addresses in self._addresses]
+
+    def choose(self, counts: list[int]) -> np.ndarray:
+        """Returns the slot that computes each expert, followed by -1, so that the id -1 stays."""
+        chosen = _balance.choose(counts, self.holders, self._ranks)
+        return np.array([*map(dict.__getitem__, self._addresses, chosen), -1])
 
 
 class Rounds:
@@ -58,18 +78,19 @@ class Rounds:
     ) -> None:
         self._world, self._shares, self._experts, self._layers, self._url, self._observe = world, shares, experts, layers, url, observe
         self._group, self._timeout = _world.subgroup(world, list(range(shares.ranks)), "rounds", timeout), timeout
-        self._buffer = serry.ep.Buffer(self._group, num_experts=experts, on_failure="rerun", strict=True)
-        loaded = shares.of(world.rank(), experts)
-        # Reading an expert's weights is most of its cost in a decode step, so only one rank should do that.
+        self._slots = shares.slots(experts)
+        # The first buffer's experts are the slots of all ranks. The second only has the repair's placement, and moves no rows.
+        self._buffer = serry.ep.Buffer(self._group, num_experts=shares.ranks * self._slots, on_failure="rerun", strict=True)
+        self._placement = serry.ep.Buffer(self._group, num_experts=experts)
         self._repair = serry.ep.Repair(
-            self._buffer,
+            self._placement,
             weights,
-            loaded=loaded,
+            loaded=shares.of(world.rank(), experts),
             replicas=shares.replicas,
             rebalance_every=None,
-            primary_only=True,
             weights_version=weights_version,
         )
+        self._replicas: list[_Replicas] = []  # by layer; empty while experts are missing
         self._version = 0
         self._vote, self._votes = 0, [0, 0]  # this rank's, and the lowest and highest of the last round
         self._next = len(layers)  # the layer that the ranks run next; after the last one, the round is over
@@ -107,17 +128,22 @@ class Rounds:
 
     def rewrite(self, weights_version: int, write: Callable[[list[list[int]]], None]) -> None:
         """Lets write change the weights, on all ranks after the same meet. It gets the expert in each slot of each layer, or -1."""
-        experts = []
-        for index in range(len(self._layers)):
-            by_slot = dict(zip(self._repair.select(index), self._buffer.local_experts(), strict=True))
-            experts.append([by_slot.get(slot, -1) for slot in range(self._shares.slots(self._experts))])
+        experts = [self._held(index) for index in range(len(self._layers))]
         self._repair.rewrite(weights_version, lambda: write(experts))
+
+    def _held(self, index: int) -> list[int]:
+        """Returns the expert in each of this rank's slots of a layer, or -1."""
+        by_slot = dict(zip(self._repair.select(index), self._placement.local_experts(), strict=True))
+        return [by_slot.get(slot, -1) for slot in range(self._slots)]
 
     def _step(self, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor | None:
         """Runs the next layer. It returns None, on all ranks, if the step has failed and the round is over."""
-        index = self._next
+        index, experts = self._next, ids.numpy()
+        counts = torch.from_numpy(np.bincount(experts[experts >= 0], minlength=self._experts))
+        self._group.allreduce([counts]).wait()
+        slots = torch.from_numpy(self._replicas[index].choose(counts.tolist())[experts])
         try:
-            out = self._layers[index].step(self._buffer, self._repair.select(index), x, weights, ids)
+            out = self._layers[index].step(self._buffer, x, weights, slots)
         except serry.ep.StepFailed as error:
             if "uncovered expert" not in str(error) and error.rank in (None, self._buffer.rank):
                 raise  # the others go on without this rank
@@ -132,7 +158,7 @@ class Rounds:
         status = self._repair.sync()
         changed, self._version = status.version != self._version, status.version
         self._observe(self._exchange() if changed else None)
-        if status.missing:
+        if not self._replicas:
             return False
         least = torch.tensor([wanted, self._vote, -self._vote], dtype=torch.int64)
         self._group.allreduce([least], self._lowest).wait()
@@ -141,18 +167,19 @@ class Rounds:
         return self._next < len(self._layers)
 
     def _exchange(self) -> Coverage:
-        """Counts the replicas, and learns the ranks' URLs."""
-        now, ranks, cells = time.monotonic(), self._shares.ranks, len(self._layers) * self._experts
-        sums = torch.zeros(cells + ranks * _URL_BYTES, dtype=torch.int32)
-        replicas, urls = sums[:cells].view(-1, self._experts), sums[cells:].view(ranks, -1)
-        for index, row in enumerate(replicas):
-            self._repair.select(index)
-            row[self._buffer.local_experts()] = 1
-        urls[self._buffer.rank, : len(self._url)] = torch.tensor(list(self._url.encode()))
+        """Learns where the replicas are, and the ranks' URLs."""
+        now, ranks, layers = time.monotonic(), self._shares.ranks, len(self._layers)
+        sums = torch.zeros((ranks, _URL_BYTES + layers * self._slots), dtype=torch.int32)
+        own = [*self._url.encode().ljust(_URL_BYTES, b"\0"), *(expert + 1 for index in range(layers) for expert in self._held(index))]
+        sums[self._buffer.rank] = torch.tensor(own)
         self._group.allreduce([sums]).wait()
-        texts = [bytes(row).rstrip(b"\0").decode() for row in urls.tolist()]
-        missing = (replicas == 0).nonzero().tolist()
+        urls = [bytes(row).rstrip(b"\0").decode() for row in sums[:, :_URL_BYTES].tolist()]
+        held = (sums[:, _URL_BYTES:] - 1).view(ranks, layers, self._slots).transpose(0, 1).tolist()
+        replicas = [_Replicas(layer, self._experts) for layer in held]
+        missing = [(index, e) for index, layer in enumerate(replicas) for e, holders in enumerate(layer.holders) if not holders]
         # A replacement brings only its own share, which lacks the experts that had moved to its predecessor.
-        if missing and all(texts) and self._shares.holders(missing[0][1])[0] == self._buffer.rank:
+        if missing and all(urls) and self._shares.holders(missing[0][1])[0] == self._buffer.rank:
             raise MustReload(f"no rank has expert {missing[0][1]} of layer {missing[0][0]}; restarting to load it")
-        return Coverage(texts, len(missing), int((self._shares.replicas - replicas).clamp(min=0).sum()), now, len(self._layers))
+        self._replicas = [] if missing else replicas
+        lacking = sum(max(0, self._shares.replicas - len(holders)) for layer in replicas for holders in layer.holders)
+        return Coverage(urls, len(missing), lacking, now, layers)

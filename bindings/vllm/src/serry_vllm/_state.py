@@ -13,6 +13,9 @@ from ._plan import Shares
 
 _VARIABLE = "_SERRY_VLLM"
 
+#: The seconds between a process's signs of life.
+BEAT = 1.0
+
 
 @dataclass(frozen=True)
 class Settings:
@@ -26,6 +29,8 @@ class Settings:
     start_timeout: float
     cores: list[str]
     """VLLM_CPU_OMP_THREADS_BIND, by local rank."""
+    worker: str = ""
+    """The class that vLLM would use as its worker."""
 
     # The rank's first process, vLLM's API server, adds these.
     rank: int = -1

@@ -1,0 +1,27 @@
+"""Chooses the replica that computes each expert in one step, so that the ranks finish together."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+#: Reading an expert's weights takes about as long as computing this many rows (measured for Granite with AVX-512).
+READ_COST = 6
+
+
+def choose(counts: Sequence[int], holders: Sequence[Sequence[int]], ranks: int) -> list[int]:
+    """Returns the rank that gets all rows of each expert, so that only one rank reads its weights.
+
+    counts has the rows of all ranks for each expert, and holders its ranks, at least one. Equal arguments give equal results.
+    """
+    loads, chosen = [0] * ranks, [held[0] for held in holders]
+    # Those without a choice come first, and then the dearest.
+    order = sorted((e for e, count in enumerate(counts) if count), key=lambda e: (len(holders[e]) > 1, -counts[e]))
+    for expert in order:
+        chosen[expert] = rank = min(holders[expert], key=loads.__getitem__)
+        loads[rank] += READ_COST + counts[expert]
+    for expert in order:  # an early choice could not know of the later experts
+        cost = READ_COST + counts[expert]
+        loads[chosen[expert]] -= cost
+        chosen[expert] = rank = min(chosen[expert], *holders[expert], key=loads.__getitem__)
+        loads[rank] += cost
+    return chosen
