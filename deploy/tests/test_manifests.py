@@ -118,6 +118,12 @@ def test_budgets():
     assert not budgets(render({"disruptionBudgets": False}))
 
 
+def test_ranks_get_a_quota_of_cpus():
+    for resources, limit in ({}, "6"), ({"requests": {"cpu": "16"}}, "16"), ({"limits": {"cpu": "8"}}, "8"):
+        (ranks,) = (o for o in render({"faultTolerant": {"enabled": True, "resources": resources}}) if o["kind"] == "StatefulSet")
+        assert container(ranks["spec"]["template"])["resources"]["limits"] == {"cpu": limit, "memory": "24Gi"}
+
+
 def test_values():
     assert helm("lint", "--strict").returncode == 0
     for values, word in [

@@ -65,11 +65,12 @@ faultTolerant:
   ranks: 3
   expertReplicas: 2
   args: []
-  # The KV caches take half of the memory that the ranks leave of the limit, and the ranks divide the limit of CPUs. Requests
-  # default to the limits, so a node with the static CPU policy gives the pod cores of its own.
+  # The KV caches take half of the memory that the ranks leave of the limit, and the ranks divide the limit of CPUs. That defaults
+  # to the request, so a node with the static CPU policy gives the pod cores of its own.
   resources:
-    limits:
+    requests:
       cpu: "6"
+    limits:
       memory: 24Gi
   nodeSelector: {}
   tolerations: []

@@ -2,6 +2,10 @@
 {{- $self := list . "moe" }}
 {{- $name := printf "%s-moe" (include "serry.name" .) }}
 {{- $values := .Values.faultTolerant }}
+{{- $resources := deepCopy ($values.resources | default dict) }}
+{{- with ($resources.requests).cpu }}
+{{- $resources = merge $resources (dict "limits" (dict "cpu" .)) }}
+{{- end }}
 {{- if lt (mul $values.nodes $values.ranks) (int $values.expertReplicas) }}
 {{- fail "faultTolerant: nodes times ranks must be at least expertReplicas" }}
 {{- end -}}
@@ -47,7 +51,7 @@ spec:
           # The command restarts its ranks itself, so a missing rank decides only readiness.
           {{- include "serry.probes" (list "/health" "/readyz" .Values.engine.startupSeconds "HTTP") | nindent 10 }}
           lifecycle: {preStop: {sleep: {seconds: 30}}}
-          resources: {{ toJson $values.resources }}
+          resources: {{ toJson $resources }}
           securityContext:
             {{- include "serry.security" $self | nindent 12 }}
           volumeMounts:
