@@ -20,8 +20,8 @@ const proxyHelp = `Serve the APIs of vLLM or SGLang in front of several instance
 chats, responses, messages, embeddings, /tokenize and /generate. Each request goes to the instances that list its model: to the
 prefill instance that is predicted to finish it soonest, given its queue and its cached prefixes, and to the decode
 instance with the shortest predicted time between tokens. With --ttft or --tbt, a request that would miss the objective gets
-status 429. A request whose instance fails before the first byte is tried elsewhere. If a plain vLLM instance fails
-within a stream, another one continues it from the tokens already sent.
+status 429. A request whose instance fails before the first byte is tried elsewhere. If a vLLM instance or decoder fails
+within a stream, another one continues it: any stream if they have the package serry-vllm, and otherwise plain text.
 
 An instance is http://HOST:PORT, dns+http://NAME:PORT for every address of a name, or file:///PATH for the URLs that a
 file lists. Add ?events=PORT&replay=PORT if it publishes KV events. Selectors find instances among Kubernetes pods.

@@ -151,6 +151,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	o.budget = int(c.Policy.Budget)
 	f.Var(tokensValue{&o.budget}, "replication-budget", budgetUsage)
 	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed; a stream that makes progress gets them again")
+	f.IntVar(&c.MaxCrashes, "max-crashes", c.MaxCrashes, "instances that may die soon after they got a request before it ends with an error; 0 for no limit")
 	f.DurationVar(&c.Timeout, "timeout", c.Timeout, "limit for a whole request")
 	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for a prefill with its queue, and for a pause in a stream")
 	f.DurationVar(&c.ClientTimeout, "client-timeout", c.ClientTimeout, "limit for a client to send its request, or to accept a part of the answer")
@@ -179,6 +180,8 @@ func (o *proxyFlags) resolve(args []string) error {
 		return fmt.Errorf("--host %s: want only the address; the port goes in --port", o.host)
 	case c.Retries < 0 || c.Retries > 10:
 		return fmt.Errorf("--retries %d: want 0 to 10", c.Retries)
+	case c.MaxCrashes < 0:
+		return fmt.Errorf("--max-crashes %d: want 1 or more, or 0 for no limit", c.MaxCrashes)
 	case min(c.Timeout, c.StallTimeout, c.ClientTimeout) <= 0 || o.grace < 0:
 		return errors.New("--timeout, --stall-timeout and --client-timeout must be positive, and --grace must not be negative")
 	case c.ProbeInterval < 10*time.Millisecond || c.ProbeInterval > time.Hour:

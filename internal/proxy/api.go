@@ -24,7 +24,7 @@ type api struct {
 	samples string   // the path of the number of choices
 
 	// The answer.
-	completion bool     // it has choices. The engines' /tokenize understands the request, and a stream can be continued
+	completion bool     // it has choices. The engines' /tokenize understands the request
 	last       []string // the types of the event that ends a stream; none if [DONE] does
 	usage      []string // the paths of the usage, in an answer or an event
 	output     string   // the member of the usage that counts the output tokens

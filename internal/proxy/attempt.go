@@ -36,6 +36,12 @@ type attempt struct {
 	rewritten []byte      // events for the client
 	pinned    atomic.Bool // only this decoder can finish the answer
 
+	continues  bool   // a stream that another instance has begun
+	resumeMode string // the value of resume.Header for the decoder, if it has the plugin
+	earlier    int    // tokens that the decoder replays
+
+	started, firstEvent, lastEvent time.Time // the latter two of what the decoder has added to a stream
+
 	outlives bool          // its client
 	leg      chan struct{} // closed when a prefill that runs beside the decode has ended
 
@@ -49,6 +55,7 @@ type attempt struct {
 func (c *call) attempt(ctx context.Context, try int, placed *placement, d *policy.Decision) (f *failure) {
 	p := c.proxy
 	a := &attempt{call: c, placement: placed, try: try, engineID: c.id, predicted: d.Prefill.TTFT, memory: allowance{pool: p.buffered}, prefillDone: placed.prefiller == nil}
+	a.continues, a.started = c.answered, time.Now()
 	if try > 0 { // an engine may still know the id of the earlier attempt
 		a.engineID += "-retry" + strconv.Itoa(try)
 	}
@@ -67,6 +74,9 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 		if a.leg != nil {
 			<-a.leg
 		}
+		if a.crashed(f) {
+			c.crashes++
+		}
 		p.fleet.finish(placed, output, f)
 		a.stall.Stop()
 	}()
@@ -76,18 +86,20 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 		defer context.AfterFunc(a.prefiller.life, a.prefillerLost)()
 	}
 
+	tracked, f := a.track()
+	if f != nil {
+		return a.cause(f)
+	}
 	var body []byte
 	switch {
 	case a.prefiller == nil:
-		if body, f = a.plainBody(); f != nil {
-			return a.cause(f)
-		}
+		body = tracked.encode(nil, "")
 		if !c.request.stream && c.api.generates() { // nothing shows when the prefill ends
 			a.stall.Stop()
 			defer time.AfterFunc(time.Duration(a.predicted*float64(time.Second)), func() { p.fleet.prefilled(placed, false, true) }).Stop()
 		}
 	case p.cfg.Protocol != SGLang:
-		if body, f = a.prefillFirst(); f != nil {
+		if body, f = a.prefillFirst(tracked); f != nil {
 			return a.cause(f)
 		}
 		if a.outlives && !c.request.stream {
@@ -154,7 +166,7 @@ func (a *attempt) commit(response *http.Response) bool {
 	if a.committed && a.broken {
 		a.broken = false
 		a.proxy.metrics.continued.WithLabelValues(streamContinued).Inc()
-		a.proxy.cfg.Log.Info("stream continued", "request", a.id, "instance", a.decoder.instance.Name)
+		a.proxy.cfg.Log.Info("stream continued", "request", a.id, "instance", a.decoder.instance.Name, "plugin", a.resumeMode != "")
 	}
 	if a.committed && a.outlives && a.request.stream { // the decoder has pulled the blocks
 		context.AfterFunc(a.http.Context(), func() { a.cancel(clientGone()) })
@@ -171,6 +183,9 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	header := a.proxy.engineHeader(a.http.Header, a.engineID)
 	if to.header != "" {
 		header[rankHeader] = []string{to.header}
+	}
+	if to == a.decoder && a.resumeMode != "" {
+		header[resume.Header] = []string{a.resumeMode}
 	}
 	url := to.engine.URL + a.http.URL.Path
 	if query := a.http.URL.RawQuery; query != "" {
@@ -251,8 +266,8 @@ func (a *attempt) decode(body []byte) (int, *failure) {
 	var tokens int
 	if a.request.stream {
 		tokens, f = a.relay(response)
-		if f != nil && a.committed && a.stream != nil && a.stream.Finished() && a.cause(f).culprit != nil { // after its last token
-			return 0, a.write(a.stream.AppendEnd(nil))
+		if s := a.prompted(); f != nil && a.committed && s != nil && s.Finished() && a.cause(f).culprit != nil { // after its last token
+			return 0, a.write(s.AppendEnd(nil))
 		}
 	} else {
 		tokens, f = a.forward(response)

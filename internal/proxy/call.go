@@ -32,10 +32,12 @@ type call struct {
 	memory  allowance    // of the body
 	holders atomic.Int32 // of the call's share of the limits: the handler, and what it has started in the background
 
-	opened   bool           // the client has been sent status 200 with keep-alive comments, so an error can only be an event
-	answered bool           // the client has been sent part of an answer, so another attempt can only continue a stream
-	stream   *resume.Stream // if the answer is a plain vLLM instance's stream
-	broken   bool           // the stream's instance has failed, and no other one has sent anything yet
+	opened   bool          // the client has been sent status 200 with keep-alive comments, so an error can only be an event
+	answered bool          // the client has been sent part of an answer, so another attempt can only continue a stream
+	stream   resume.Stream // if the answer is a vLLM instance's stream
+	recorded allowance     // of the stream's record
+	crashes  int           // deaths of instances that count against the request
+	broken   bool          // the stream's instance has failed, and no other one has sent anything yet
 }
 
 // requestID returns the client's id for a request if it is fit for logs and URLs, and otherwise a new one.
@@ -75,7 +77,8 @@ func (c *call) serve() *failure {
 	if !p.requests.TryAcquire(1) {
 		return overloaded("requests")
 	}
-	c.memory.pool = p.buffered
+	c.memory.pool, c.recorded.pool = p.buffered, p.recorded
+	defer c.recorded.release()
 	c.holders.Store(1)
 	defer c.release()
 	if f := c.read(&c.memory); f != nil {
@@ -107,7 +110,8 @@ func (c *call) release() {
 	}
 }
 
-// attempts tries instances until one has finished the answer. A stream that has made progress starts with all its retries again.
+// attempts tries instances until one has finished the answer. A stream that has made progress starts with all its retries again,
+// but its crashes stay counted.
 func (c *call) attempts(ctx context.Context, description policy.Request) *failure {
 	p := c.proxy
 	var failed []*engine
@@ -152,7 +156,10 @@ func (c *call) attempts(ctx context.Context, description policy.Request) *failur
 		if failures++; failures > p.cfg.Retries {
 			return last
 		}
-		if placed.vllm && !c.awaitInstance(ctx, failed) {
+		if c.crashes == p.cfg.MaxCrashes && c.crashes > 0 {
+			return crashing(c.crashes, last)
+		}
+		if (c.answered || placed.vllm && last.culprit.role == policy.Plain) && !c.awaitInstance(ctx, failed) {
 			if c.http.Context().Err() != nil {
 				return clientGone()
 			}

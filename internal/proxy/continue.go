@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
-	"slices"
 	"time"
 
 	"github.com/tidwall/gjson"
@@ -21,25 +20,65 @@ const (
 	streamFailed    = "failed"  // no instance has taken it
 )
 
-// plainBody returns what a plain instance is sent: the client's request, or its continuation if the client has part of a stream.
-func (a *attempt) plainBody() ([]byte, *failure) {
+const noPlugin resume.Obstacle = "that needs the plugin serry-vllm in the instances"
+
+// track returns the request from which the attempt's legs are made: the client's, with what makes its stream continuable, or its
+// continuation if the client has part of the stream.
+func (a *attempt) track() (*request, *failure) {
 	var change resume.Change
-	var err error
+	named := a.api.last != nil
+	if !a.answered {
+		a.stream = nil
+		a.recorded.release()
+	}
 	switch {
 	case a.answered:
-		change, err = a.stream.Continue(a.detokenize)
-	case a.request.stream && a.api.completion && a.vllm && a.proxy.cfg.Retries > 0:
-		a.stream, change = resume.New(a.request.get, a.request.chat)
+		var err error
+		if change, err = a.stream.Continue(a.detokenize); err != nil {
+			return nil, a.resumeFailure(err)
+		}
+		a.resumeMode, a.earlier = either(a.replayed(), resume.Replay, ""), either(a.replayed(), a.stream.Tokens(), 0)
+	case !a.request.stream || !a.vllm || a.proxy.cfg.Retries == 0 || a.api == generateAPI:
+	case a.replays:
+		a.stream, a.resumeMode = resume.NewReplayed(a.request.get, named, a.reserve), resume.Record
+	case named:
+		a.stream = resume.NewRefused(noPlugin, named)
 	default:
-		a.stream = nil
+		a.stream, change = resume.NewPrompted(a.request.get, a.request.chat)
 	}
-	if err != nil {
-		return nil, a.resumeFailure(err)
-	}
-	if a.decoder.siblings > 1 && a.api.generates() && a.proxy.fleet.isSGLang(a.decoder.engine) { // not all its routes read the header
+	if a.prefiller == nil && a.decoder.siblings > 1 && a.api.generates() && a.proxy.fleet.isSGLang(a.decoder.engine) { // not all its routes read the header
 		change.Add = `"routed_dp_rank":` + a.decoder.header
 	}
-	return a.request.encode(func(name string) bool { return !slices.Contains(change.Drop, name) }, change.Add), nil
+	return a.request.with(change), nil
+}
+
+// replayed reports whether only an instance with the plugin can continue the client's stream.
+func (c *call) replayed() bool {
+	_, ok := c.stream.(*resume.Replayed)
+	return ok && c.answered
+}
+
+// prompted returns the call's stream if it is continued without the plugin, and otherwise nil.
+func (c *call) prompted() *resume.Prompted {
+	s, _ := c.stream.(*resume.Prompted)
+	return s
+}
+
+// reserve takes memory for the record of the call's stream.
+func (c *call) reserve(n int) bool {
+	return c.recorded.held+int64(n) <= c.proxy.cfg.MaxBody && c.recorded.take(int64(n))
+}
+
+// checkPlugin notices an instance that has lost the plugin since its last health check. It would start the answer again.
+func (a *attempt) checkPlugin(response *http.Response) *failure {
+	switch {
+	case a.resumeMode == "" || response.Header.Get(resume.Header) == resume.Protocol:
+	case a.answered:
+		return rubbish(a.decoder.engine, "it does not come from the plugin serry-vllm")
+	default:
+		a.stream = resume.NewRefused(noPlugin, a.api.last != nil)
+	}
+	return nil
 }
 
 func (a *attempt) detokenize(ids []int32) (string, error) {
@@ -72,7 +111,9 @@ func (a *attempt) resumeFailure(err error) *failure {
 	if obstacle, ok := errors.AsType[resume.Obstacle](err); ok {
 		return notContinuable(obstacle)
 	}
-	return blame(a.decoder.engine, http.StatusBadGateway, "instance_error", err.Error(), nil)
+	f := blame(a.decoder.engine, http.StatusBadGateway, "instance_error", err.Error(), nil)
+	f.err = err
+	return f
 }
 
 const notContinuableCode = "stream_not_continuable"
@@ -91,14 +132,12 @@ func (a *attempt) rewrite(chunk []byte, events *eventReader) ([]byte, *failure) 
 		data = bytes.TrimSpace(data)
 		var err error
 		switch {
-		case line[0] == ':' && a.answered: // a comment keeps the connection alive
-			out = append(append(out, line...), '\n')
+		case line[0] == ':':
+			out, err = a.stream.Comment(out, line)
 		case !isData:
-		case string(data) == "[DONE]" && (a.stream.Finished() || a.stream.Obstacle() != ""):
-			out = a.stream.AppendDone(out)
 		case string(data) == "[DONE]":
-			return out, rubbish(events.from, "the stream has ended without a finish reason")
-		case events.reported != nil && bytes.Equal(data, events.reported.body):
+			out, err = a.stream.Done(out)
+		case events.reported != nil && (bytes.Equal(data, events.reported.body) || gjson.GetBytes(data, "type").Str == "response.failed"):
 			return out, events.reported
 		default:
 			out, err = a.stream.Event(out, data)
@@ -106,8 +145,8 @@ func (a *attempt) rewrite(chunk []byte, events *eventReader) ([]byte, *failure) 
 		if err != nil {
 			return out, a.resumeFailure(err)
 		}
-		if a.stream.Stopped() {
-			out, events.done, events.err = a.stream.AppendEnd(out), true, context.Canceled
+		if s := a.prompted(); s != nil && s.Stopped() {
+			out, events.done, events.err = s.AppendEnd(out), true, context.Canceled
 			break
 		}
 	}
@@ -121,8 +160,9 @@ func (a *attempt) rewrite(chunk []byte, events *eventReader) ([]byte, *failure) 
 // interrupted returns the error that ends a tracked stream which the client has begun to get.
 func (c *call) interrupted(f *failure) *failure {
 	switch {
-	case f.code == notContinuableCode:
+	case f.code == notContinuableCode || f.code == crashingCode:
 		c.proxy.metrics.continued.WithLabelValues(streamRefused).Inc()
+		c.proxy.cfg.Log.Warn("stream refused", "request", c.id, "tokens", c.stream.Tokens(), "error", f.Error())
 	case c.broken && f.status != statusClientGone:
 		c.proxy.metrics.continued.WithLabelValues(streamFailed).Inc()
 		cause := f
@@ -131,6 +171,7 @@ func (c *call) interrupted(f *failure) *failure {
 			f.message += ": " + theirs
 		}
 		f.detail = cause.detail
+		c.proxy.cfg.Log.Warn("stream not continued", "request", c.id, "tokens", c.stream.Tokens(), "error", cause.Error())
 	}
 	return f
 }

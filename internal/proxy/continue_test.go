@@ -6,6 +6,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -26,7 +27,7 @@ func ending(event string) death {
 
 var deaths = []death{cut, ending(engineDead), ending(`{"choices":[{"text":"","finish_reason":"abort","token_ids":[]}]}`)}
 
-// vllmRig is a proxy before plain vLLM instances, whose next streams die as planned.
+// vllmRig is a proxy before vLLM instances, whose next streams die as planned.
 type vllmRig struct {
 	*rig
 	mu    sync.Mutex
@@ -35,22 +36,35 @@ type vllmRig struct {
 }
 
 func startVLLM(t *testing.T, instances int, change func(*Config), setup func(*mockVLLM)) *vllmRig {
-	r := &vllmRig{rig: start(t, change, []policy.Role{policy.Plain, policy.Plain}[:instances]...)}
-	for _, s := range r.engines {
+	return startRoles(t, change, setup, slices.Repeat([]policy.Role{policy.Plain}, instances)...)
+}
+
+// startRoles starts instances, of which all but the prefillers are a mockVLLM.
+func startRoles(t *testing.T, change func(*Config), setup func(*mockVLLM), roles ...policy.Role) *vllmRig {
+	r := &vllmRig{rig: start(t, change, roles...)}
+	for i, s := range r.engines {
 		m := &mockVLLM{dies: r.next}
 		if setup != nil {
 			setup(m)
 		}
-		s.change(func() { s.vllm = m })
+		if roles[i] != P {
+			s.change(func() { s.vllm = m })
+		}
 	}
-	for _, e := range r.proxy.fleet.healthy() {
+	r.recognized()
+	return r
+}
+
+// recognized waits until the proxy knows what each instance is.
+func (r *vllmRig) recognized() {
+	for _, s := range r.engines {
 		r.until(func() bool {
 			r.proxy.fleet.mu.Lock()
 			defer r.proxy.fleet.mu.Unlock()
-			return e.vllm
+			e := r.proxy.fleet.engines[slices.IndexFunc(r.proxy.fleet.engines, func(e *engine) bool { return e.URL == s.URL })]
+			return s.vllm == nil || e.vllm && e.replays == s.vllm.plugin.Load()
 		})
 	}
-	return r
 }
 
 func (r *vllmRig) plan(how death, after ...int) {
@@ -76,7 +90,7 @@ func streamRequest(chat bool, more string) (path, body string) {
 func (r *vllmRig) direct(path, body string) string {
 	w := httptest.NewRecorder()
 	r.plan(nil)
-	r.engines[0].vllm.ServeHTTP(w, httptest.NewRequest("POST", path, strings.NewReader(body)))
+	r.engines[len(r.engines)-1].vllm.ServeHTTP(w, httptest.NewRequest("POST", path, strings.NewReader(body)))
 	return w.Body.String()
 }
 
@@ -177,7 +191,7 @@ func TestProgressRestoresTheRetries(t *testing.T) {
 		more    string
 		reasons bool
 	}{{"", false}, {`,"logprobs":1,"stop":"END é"`, false}, {"", true}} {
-		r := startVLLM(t, 2, nil, func(m *mockVLLM) { m.reasons = c.reasons })
+		r := startVLLM(t, 2, func(c *Config) { c.CrashWindow = 0 }, func(m *mockVLLM) { m.reasons = c.reasons })
 		path, body := streamRequest(true, c.more+`,"stream_options":{"include_usage":true}`)
 		direct := r.direct(path, body)
 		r.plan(cut, 4, 0, 5, 4, 0, 4, 4, 4, 4, 4, 4, 4)
@@ -252,4 +266,71 @@ func TestOtherEnginesGetNoAdditions(t *testing.T) {
 	r := start(t, nil, policy.Plain)
 	r.served(r.post(streamed))
 	require.Equal(t, streamed, r.engines[0].requests()[0].body.Raw)
+}
+
+func TestDecoderWithoutThePluginComputesTheContinuationItself(t *testing.T) {
+	r := startRoles(t, nil, nil, P, D, D)
+	for _, chat := range []bool{false, true} {
+		path, body := streamRequest(chat, `,"max_tokens":12`)
+		direct, prefills := r.direct(path, body), len(r.engines[0].requests())
+		require.Equal(t, assemble(t, direct), assemble(t, r.begin(path, body, 3, cut)()))
+		require.Len(t, r.engines[0].requests(), prefills+1)
+	}
+	r.counted(streamContinued, 2)
+}
+
+func TestRequestThatCrashesItsInstances(t *testing.T) {
+	path, body := streamRequest(true, "")
+	for _, c := range []struct {
+		name   string
+		change func(*Config)
+		how    death
+		tried  int
+		code   string
+	}{
+		{"crashes", nil, cut, 3, crashingCode},
+		{"reported crashes", nil, ending(engineDead), 3, crashingCode},
+		{"another limit", func(c *Config) { c.MaxCrashes = 2 }, cut, 2, crashingCode},
+		{"no limit", func(c *Config) { c.MaxCrashes = 0 }, cut, 5, ""},
+		{"late deaths", func(c *Config) { c.CrashWindow = 0 }, cut, 5, ""},
+		{"shutdowns", nil, deaths[2], 5, ""},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Parallel()
+			r := startVLLM(t, 2, func(cfg *Config) {
+				if cfg.CrashWindow = patience; c.change != nil {
+					c.change(cfg)
+				}
+			}, nil)
+			text := r.begin(path, body, 5, func(w http.ResponseWriter, request *http.Request, m *mockVLLM) {
+				r.plan(c.how, 5, 5, 5)
+				c.how(w, request, m)
+			})()
+			require.Equal(t, c.code, gjson.Get(text[strings.LastIndex(text, "data: {")+6:], "error.code").Str)
+			require.Equal(t, c.tried, len(r.engines[0].requests())+len(r.engines[1].requests()))
+			r.counted(streamRefused, either(c.code == "", 0, 1))
+		})
+	}
+}
+
+func TestDeathOfADrainedInstanceIsNoCrash(t *testing.T) {
+	r := startVLLM(t, 2, func(c *Config) { c.MaxCrashes, c.CrashWindow = 1, patience }, nil)
+	path, body := streamRequest(true, "")
+	direct := r.direct(path, body)
+	r.plan(func(w http.ResponseWriter, request *http.Request, m *mockVLLM) {
+		r.proxy.fleet.drain("http://"+request.Host, true)
+		cut(w, request, m)
+	}, 3)
+	require.Equal(t, assemble(t, direct), assemble(t, r.do("POST", path, body).text))
+}
+
+func TestCrashesLimitTheRetriesOfWholeAnswers(t *testing.T) {
+	r := startVLLM(t, 1, func(c *Config) { c.Retries, c.CrashWindow = 5, patience }, nil)
+	r.engines[0].fail(answer(500, "application/json", engineDead))
+	r.refused(r.post(whole), 500, crashingCode)
+	require.Len(t, r.engines[0].requests(), 3)
+
+	r.engines[0].fail(answer(503, "application/json", `{"error":{"message":"busy"}}`))
+	require.Equal(t, 503, r.post(whole).StatusCode)
+	require.Len(t, r.engines[0].requests(), 3+6)
 }

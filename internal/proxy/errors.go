@@ -19,6 +19,7 @@ type failure struct {
 	code       string
 	message    string // for the client; it has no addresses
 	detail     string // for the operator
+	err        error  // its cause, if there is one
 	retryAfter float64
 
 	header http.Header // an engine's own answer, if it is passed on
@@ -47,7 +48,7 @@ func overloaded(what string) *failure {
 // blame returns the failure of an engine. err may be nil.
 func blame(e *engine, status int, code, what string, err error) *failure {
 	f := fail(status, code, "the %s instance %s", e.role, what)
-	f.culprit, f.detail = e, e.URL
+	f.culprit, f.detail, f.err = e, e.URL, err
 	if err != nil {
 		f.detail += ": " + err.Error()
 	}

@@ -48,7 +48,8 @@ type engine struct {
 	ranks      []*rank
 	identity   []string // of its run: Mooncake's engine ids, or one empty id
 	offer      policy.Offer
-	vllm       bool        // it is a plain vLLM instance, whose streams can be continued
+	vllm       bool        // it is a plain vLLM instance or decoder, whose streams can be continued
+	replays    bool        // it has the plugin serry-vllm
 	sglang     atomic.Bool // its list of models says so; read without the lock
 	refusesKey bool        // of the proxy
 	reports    bool        // its load
@@ -219,7 +220,7 @@ func (f *fleet) unfit(name string) (engines []*engine) {
 func (f *fleet) excluded(c *call) []*engine {
 	engines := f.unfit(f.listedName(c.request.names))
 	for _, e := range f.engines {
-		if c.holder != nil && e != c.holder && e.role == c.holder.role {
+		if c.holder != nil && e != c.holder && e.role == c.holder.role || c.replayed() && e.role != policy.Prefill && !e.replays {
 			engines = append(engines, e)
 		}
 	}
@@ -270,7 +271,8 @@ func (f *fleet) tokenSource(names modelNames) (s tokenSource) {
 type placement struct {
 	ticket             *policy.Ticket
 	prefiller, decoder *rank
-	vllm               bool // the decoder is a plain vLLM instance
+	vllm               bool // the decoder is vLLM
+	replays            bool // its stream is to be recorded with the plugin
 }
 
 // route asks the scheduler for instances that can serve a call, other than those of the failed engines. Unless the placement
@@ -279,7 +281,12 @@ func (f *fleet) route(r policy.Request, c *call, failed []*engine) (policy.Decis
 	splits := f.cfg.Protocol.splits(c.request)
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	r.Avoid, r.Exclude = instancesOf(failed), instancesOf(f.excluded(c))
+	excluded := f.excluded(c)
+	usable := func(e *engine) bool { return e.ready() && !slices.Contains(excluded, e) }
+	r.Avoid, r.Exclude = instancesOf(failed), instancesOf(excluded)
+	if c.answered { // without the plugin, a chat's tokens take the place of its transfer parameters
+		splits = splits && c.replayed() && slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role == policy.Prefill && usable(e) })
+	}
 	if c.api == responsesAPI && f.cfg.Protocol == Mooncake { // vLLM ignores rankHeader there, so a decoder could wait for the wrong rank
 		splits = splits && !slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role == policy.Prefill && len(e.ranks) > 1 })
 	}
@@ -292,7 +299,7 @@ func (f *fleet) route(r policy.Request, c *call, failed []*engine) (policy.Decis
 		return d, nil
 	}
 	p := &placement{ticket: t, decoder: f.ranks[t.Decoder]}
-	p.vllm = p.decoder.engine.vllm
+	p.vllm, p.replays = p.decoder.engine.vllm || p.decoder.engine.replays, f.replays(p.decoder.engine, usable)
 	p.decoder.engine.requests++
 	if t.Prefiller != nil && t.Prefiller != t.Decoder {
 		p.prefiller = f.ranks[t.Prefiller]
@@ -301,14 +308,32 @@ func (f *fleet) route(r policy.Request, c *call, failed []*engine) (policy.Decis
 	return d, p
 }
 
-// canRetry reports whether an engine is ready that is not among the failed ones, or has passed a health check since it failed.
+// replays reports whether a stream on an engine is to be recorded with the plugin. It is not while only instances without the plugin
+// could take it over. The caller holds the lock.
+func (f *fleet) replays(decoder *engine, usable func(*engine) bool) bool {
+	other := func(replays bool) bool {
+		return slices.ContainsFunc(f.engines, func(e *engine) bool {
+			return e != decoder && e.role == decoder.role && e.replays == replays && usable(e)
+		})
+	}
+	return decoder.replays && (other(true) || !other(false))
+}
+
+// leaving reports whether an engine is drained or no longer listed.
+func (f *fleet) leaving(e *engine) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return e.offer.Leaving
+}
+
+// canRetry reports whether an engine that can decode is ready that is not among the failed ones, or has passed a health check since it failed.
 // A dead engine stays ready until its checks say otherwise, and would use up a request's retries at once.
 func (f *fleet) canRetry(c *call, failed []*engine) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	excluded := f.excluded(c)
 	return slices.ContainsFunc(f.engines, func(e *engine) bool {
-		return e.ready() && !slices.Contains(excluded, e) && (e.passed.After(e.struck) || !slices.Contains(failed, e))
+		return e.ready() && e.role != policy.Prefill && !slices.Contains(excluded, e) && (e.passed.After(e.struck) || !slices.Contains(failed, e))
 	})
 }
 

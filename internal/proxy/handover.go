@@ -29,14 +29,14 @@ func outlivingClient(ctx context.Context) (context.Context, context.CancelFunc) 
 }
 
 // prefillFirst runs a vLLM prefill leg, and returns what the decoder is sent.
-func (a *attempt) prefillFirst() ([]byte, *failure) {
+func (a *attempt) prefillFirst(r *request) ([]byte, *failure) {
 	protocol := a.proxy.cfg.Protocol
-	prefill, decode := protocol.bodies(a.request, a.prefiller)
+	prefill, decode := protocol.bodies(r, a.prefiller)
 	answer, f := a.prefill(a.ctx, prefill, &a.memory)
 	if answer == nil {
 		return nil, f
 	}
-	decode = protocol.decodeAfter(a.request, answer, decode)
+	decode = protocol.decodeAfter(r, answer, decode)
 	if f == nil && a.http.Context().Err() != nil {
 		f = clientGone()
 	}

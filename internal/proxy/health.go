@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
 const (
@@ -30,7 +31,7 @@ func (f *fleet) watch(ctx context.Context, e *engine) {
 	var s survey
 	for misses, lateMisses, known := 0, 0, []string(nil); ; {
 		began := time.Now()
-		identity, err := f.probe(ctx, e)
+		identity, replays, err := f.probe(ctx, e)
 		if ctx.Err() != nil {
 			return
 		}
@@ -44,7 +45,7 @@ func (f *fleet) watch(ctx context.Context, e *engine) {
 		} else {
 			s.load = nil
 		}
-		outcome := healthCheck{began: began, survey: &s, identity: identity, err: err, failing: misses >= maxMisses,
+		outcome := healthCheck{began: began, survey: &s, identity: identity, replays: replays, err: err, failing: misses >= maxMisses,
 			dead: misses-lateMisses >= maxMisses || errors.Is(err, syscall.ECONNREFUSED)}
 		if !f.checked(ctx, e, outcome) {
 			return
@@ -67,6 +68,11 @@ var errLate = errors.New("no answer within --health-timeout")
 var errKey = errors.New("status 401: give the instance's API key with --engine-key-file")
 
 func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, error) {
+	body, _, err := f.getWithHeader(ctx, url, withKey)
+	return body, err
+}
+
+func (f *fleet) getWithHeader(ctx context.Context, url string, withKey bool) ([]byte, http.Header, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	late := time.AfterFunc(time.Hour, func() { cancel(errLate) }) // the transport has its own limits for connecting
@@ -74,58 +80,61 @@ func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, erro
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { late.Reset(f.cfg.ProbeTimeout) }})
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	if key := f.cfg.engineKey(); withKey && key != "" {
 		request.Header.Set("Authorization", "Bearer "+key)
 	}
 	response, err := f.transport.RoundTrip(request)
 	if err != nil {
-		return nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
+		return nil, nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
 	}
 	defer response.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxReport))
 	if response.StatusCode == http.StatusUnauthorized {
-		return nil, fmt.Errorf("GET %s: %w", url, errKey)
+		return nil, nil, fmt.Errorf("GET %s: %w", url, errKey)
 	}
 	if response.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("GET %s: status %d", url, response.StatusCode)
+		return nil, nil, fmt.Errorf("GET %s: status %d", url, response.StatusCode)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
+		return nil, nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
 	}
-	return body, nil
+	return body, response.Header, nil
 }
 
-// probe returns the engine id of each rank of a Mooncake prefiller, and one empty id for any other healthy engine.
-func (f *fleet) probe(ctx context.Context, e *engine) ([]string, error) {
-	if _, err := f.get(ctx, e.URL+"/health", true); err != nil {
-		return nil, err
+// probe returns the engine id of each rank of a Mooncake prefiller, and one empty id for any other healthy engine. replays says that
+// the engine has the plugin serry-vllm.
+func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, replays bool, err error) {
+	_, header, err := f.getWithHeader(ctx, e.URL+"/health", true)
+	if err != nil {
+		return nil, false, err
 	}
 	if e.role != policy.Prefill || f.cfg.Protocol != Mooncake {
-		return []string{""}, nil
+		return []string{""}, header.Get(resume.Header) == resume.Protocol, nil
 	}
 	body, err := f.get(ctx, e.bootstrapURL()+"/query", false)
 	if err != nil {
-		return nil, fmt.Errorf("no Mooncake bootstrap server (check the bootstrap port and --protocol): %w", err)
+		return nil, false, fmt.Errorf("no Mooncake bootstrap server (check the bootstrap port and --protocol): %w", err)
 	}
 	var ranks map[int]struct {
 		ID string `json:"engine_id"`
 	}
 	_ = json.Unmarshal(body, &ranks)
-	identity := make([]string, max(len(ranks), 1))
+	identity = make([]string, max(len(ranks), 1))
 	for i := range identity {
 		if identity[i] = ranks[i].ID; identity[i] == "" {
-			return nil, fmt.Errorf("%s/query has no engine id for rank %d", e.bootstrapURL(), i)
+			return nil, false, fmt.Errorf("%s/query has no engine id for rank %d", e.bootstrapURL(), i)
 		}
 	}
-	return identity, nil
+	return identity, false, nil
 }
 
 // healthCheck is the outcome of a health check, together with those before it.
 type healthCheck struct {
 	began    time.Time
 	identity []string
+	replays  bool
 	survey   *survey
 	err      error
 	failing  bool // several in a row have failed
@@ -151,17 +160,17 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 		}
 		f.setRanks(e, e.rankNumbers(c.survey.numbers))
 		if begins {
-			log.Info("instance is ready", "ranks", len(e.ranks), "model", e.offer.Model(), "reports_load", c.survey.load != nil)
+			log.Info("instance is ready", "ranks", len(e.ranks), "model", e.offer.Model(), "reports_load", c.survey.load != nil, "plugin", c.replays)
 		} else if e.problem != nil {
 			log.Info("instance answers again")
 		}
-		e.problem, e.passed = nil, c.began
+		e.problem, e.passed, e.replays = nil, c.began, c.replays
 	case c.dead || c.failing || e.problem != nil:
 		if e.problem == nil || e.problem == errUnchecked {
 			log.Warn("instance is not ready", "error", c.err)
 		}
 		e.problem = c.err
-		// An engine that may be busy keeps its requests and its index. A plain vLLM instance's /health does not wait for its work,
+		// An engine that may be busy keeps its requests and its index. vLLM's /health does not wait for its work,
 		// and its streams can continue elsewhere.
 		if c.dead || e.vllm || time.Since(e.passed) > f.cfg.StallTimeout {
 			f.endRun(e, false)

@@ -35,7 +35,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	m.requests = counter("requests_total", "Finished POST requests, by status; 499 if the client left.", "status")
 	m.rejections = counter("rejections_total", "Requests that were not admitted.", "reason")
 	m.failures = counter("failed_attempts_total", "Attempts that an instance failed.", "role", "reason")
-	m.continued = counter("interrupted_streams_total", "Times that a plain vLLM instance failed within a stream, by whether another one continued it.", "outcome")
+	m.continued = counter("interrupted_streams_total", "Times that a vLLM instance failed within a stream, by whether another one continued it.", "outcome")
 	m.decisions = counter("decisions_total", "Routed attempts, by whether the cost models were trusted.", "mode")
 	m.tokens = counter("prompt_tokens_total", "Prompt tokens, by where the proxy expected their KV cache to come from.", "source")
 	m.tokenized = counter("tokenized_total", "Requests, by how their tokens were found.", "method")

@@ -65,7 +65,7 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	}
 	a.mu.Unlock()
 	refusal, wait := a.proxy.fleet.prefilled(a.placement, true, running && !a.request.stream)
-	if refusal != "" && running {
+	if refusal != "" && running && !a.continues {
 		return answer, a.proxy.refuse(refusal, wait)
 	}
 	return answer, nil

@@ -11,6 +11,8 @@ import (
 	"strings"
 
 	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
 // Protocol is how a prefiller and a decoder are told about each other.
@@ -95,7 +97,7 @@ func oneToken(r *request, parameters string) []byte {
 	return r.encode(func(name string) bool {
 		switch name {
 		case "stream", "stream_options", "max_tokens", "max_completion_tokens", "max_output_tokens", "min_tokens", "ignore_eos", "stop",
-			"stop_token_ids", "stop_sequences", "store":
+			"stop_token_ids", "stop_sequences", "store", "return_token_ids", resume.Field:
 			return false
 		}
 		return true

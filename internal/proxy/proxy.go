@@ -37,6 +37,8 @@ type Config struct {
 	Tokenizer *tokenizer.Tokenizer // if set, it is used for the requests that it can handle, and the engine for the others
 
 	Retries       int
+	MaxCrashes    int           // deaths of instances after which a request is given up; 0 for no limit
+	CrashWindow   time.Duration // after a request's first token on an instance, within which a death counts against it
 	Timeout       time.Duration // for a whole request
 	StallTimeout  time.Duration // for a prefill, and for each part of a stream
 	ClientTimeout time.Duration // for a client to send its request, and to accept each part of the answer
@@ -44,7 +46,7 @@ type Config struct {
 	ProbeTimeout  time.Duration // for the answer to a health check, once it has a connection
 
 	MaxBody     int64 // bytes of a request, of an answer that is not streamed, and of one event
-	MaxBuffered int64 // bytes of all of those together
+	MaxBuffered int64 // bytes of all of those together; the records of streams may take half as much again
 	MaxRequests int64
 
 	MetricsFile string // if set, /metrics also has the metrics in this file
@@ -62,7 +64,7 @@ type Config struct {
 
 // Defaults returns the default configuration, without sources.
 func Defaults() Config {
-	return Config{Protocol: Mooncake, Policy: policy.Defaults(), Tokenize: Auto, Retries: 2,
+	return Config{Protocol: Mooncake, Policy: policy.Defaults(), Tokenize: Auto, Retries: 2, MaxCrashes: 3, CrashWindow: 10 * time.Second,
 		Timeout: 30 * time.Minute, StallTimeout: 2 * time.Minute, ClientTimeout: 30 * time.Second, ProbeInterval: time.Second,
 		ProbeTimeout: probeTimeout, MaxBody: 32 << 20, MaxBuffered: 512 << 20, MaxRequests: 4096, Log: slog.New(slog.DiscardHandler)}
 }
@@ -78,8 +80,8 @@ type Proxy struct {
 
 	tokenChecks *tokenChecks
 
-	requests, buffered, tokenizing *semaphore.Weighted
-	stopping                       atomic.Bool
+	requests, buffered, recorded, tokenizing *semaphore.Weighted
+	stopping                                 atomic.Bool
 
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
@@ -88,7 +90,8 @@ type Proxy struct {
 // New returns a proxy, which begins to look for its engines. The caller must close it.
 func New(cfg Config) *Proxy {
 	p := &Proxy{cfg: cfg, mux: http.NewServeMux(), tokenChecks: newTokenChecks(), requests: semaphore.NewWeighted(cfg.MaxRequests),
-		buffered: semaphore.NewWeighted(cfg.MaxBuffered), tokenizing: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))}
+		buffered: semaphore.NewWeighted(cfg.MaxBuffered), recorded: semaphore.NewWeighted(cfg.MaxBuffered / 2),
+		tokenizing: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))}
 	p.transport = &http.Transport{
 		DialContext:            (&net.Dialer{Timeout: probeTimeout}).DialContext,
 		TLSHandshakeTimeout:    probeTimeout,

@@ -7,10 +7,13 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/tidwall/gjson"
 	"golang.org/x/sync/semaphore"
+
+	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
 // maxBatch bounds the prompts of one request, each of which may need transfer parameters.
@@ -35,11 +38,19 @@ func (a *allowance) grow(b []byte, limit int64) ([]byte, error) {
 		return b, errTooLarge
 	}
 	size := min(max(2048, 2*int64(cap(b))), limit+1)
-	if !a.pool.TryAcquire(size - int64(cap(b))) {
+	if !a.take(size - int64(cap(b))) {
 		return b, errNoMemory
 	}
-	a.held += size - int64(cap(b))
 	return append(make([]byte, 0, size), b...), nil
+}
+
+// take adds n bytes to the share, if the pool has them.
+func (a *allowance) take(n int64) bool {
+	ok := a.pool.TryAcquire(n)
+	if ok {
+		a.held += n
+	}
+	return ok
 }
 
 // readAll reads at most limit bytes. Memory is taken as they arrive, not as a header promises them.
@@ -68,10 +79,11 @@ func (a *allowance) release() {
 	a.held = 0
 }
 
-// transferField reports whether a field of a request tells an engine where to connect, or which rank to use.
+// transferField reports whether a field of a request tells an engine where to connect, which rank to use, or what its output
+// has been so far.
 func transferField(name string) bool {
 	switch name {
-	case "kv_transfer_params", "ec_transfer_params", "data_parallel_rank", "routed_dp_rank", "disagg_prefill_dp_rank":
+	case "kv_transfer_params", "ec_transfer_params", "data_parallel_rank", "routed_dp_rank", "disagg_prefill_dp_rank", resume.Field, resume.OutputField:
 		return true
 	}
 	return strings.HasPrefix(name, "bootstrap_")
@@ -186,6 +198,19 @@ func (r *request) at(path string) gjson.Result {
 
 // has reports whether a field is present and not null.
 func (r *request) has(name string) bool { return r.get(name).Type != gjson.Null }
+
+// with returns the request after a change of its fields.
+func (r *request) with(change resume.Change) *request {
+	if change.Add == "" && change.Drop == nil {
+		return r
+	}
+	changed := *r
+	changed.fields = slices.DeleteFunc(slices.Clone(r.fields), func(f field) bool { return slices.Contains(change.Drop, f.name) })
+	for key, value := range gjson.Parse("{" + change.Add + "}").ForEach {
+		changed.fields = append(changed.fields, field{key.Str, key.Raw, value.Raw})
+	}
+	return &changed
+}
 
 // encode returns a body with the fields that keep accepts, or all if it is nil, followed by more members.
 func (r *request) encode(keep func(name string) bool, more string) []byte {

@@ -21,6 +21,7 @@ type instanceStatus struct {
 	Queued       int         `json:"queued"`
 	Decoding     int         `json:"decoding"`
 	ReportsLoad  bool        `json:"reports_load"`
+	Plugin       bool        `json:"plugin"` // serry-vllm, with which any stream is continued
 	Others       int         `json:"other_requests"`
 	Backlog      float64     `json:"backlog_s"`
 	CachedTokens int         `json:"cached_tokens"`
@@ -36,7 +37,7 @@ func (f *fleet) status() []instanceStatus {
 	all := []instanceStatus{}
 	for _, e := range f.engines {
 		s := instanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.draining || e.listed == 0, Requests: e.requests}
-		s.Models, s.ReportsLoad = slices.Concat(e.offer.Models, e.offer.Adapters), e.reports
+		s.Models, s.ReportsLoad, s.Plugin = slices.Concat(e.offer.Models, e.offer.Adapters), e.reports, e.replays
 		if e.problem != nil {
 			s.Problem = e.problem.Error()
 		}

@@ -136,6 +136,9 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 	if !isEventStream(response) {
 		return 0, rubbish(a.decoder.engine, "the content type is not text/event-stream")
 	}
+	if f := a.checkPlugin(response); f != nil {
+		return 0, f
+	}
 	p := a.proxy
 	events := a.newEventReader(a.decoder, response.Body, &a.memory)
 	var first time.Time
@@ -148,7 +151,16 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 		if !a.answered && events.reported != nil {
 			return 0, events.reported
 		}
-		if !a.answered && onlyComments(chunk) {
+		recorded := false // tokens, which may have no events yet
+		if a.stream != nil {
+			before := a.stream.Tokens()
+			if chunk, f = a.rewrite(chunk, events); f != nil && !a.answered {
+				return 0, f
+			}
+			recorded = a.stream.Tokens() > before
+		}
+		comments := onlyComments(chunk)
+		if !a.answered && comments {
 			if f := a.keepAlive(response, chunk); f != nil {
 				return 0, f
 			}
@@ -160,14 +172,12 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 			}
 			chunk = held
 		}
-		if a.stream != nil {
-			chunk, f = a.rewrite(chunk, events)
-		}
 		chunk = a.correctStreamUsage(chunk)
-		if f != nil && !a.answered {
-			return 0, f
+		hasEvents := len(chunk) > 0 && !comments && (events.events > 0 || events.done)
+		if hasEvents || recorded {
+			a.lastEvent = time.Now()
+			a.firstEvent = cmp.Or(a.firstEvent, a.lastEvent)
 		}
-		hasEvents := len(chunk) > 0 && (events.events > 0 || events.done)
 		opening := hasEvents && !a.committed
 		if !a.answered {
 			first = time.Now()
@@ -181,7 +191,7 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 				return 0, f
 			}
 		}
-		if a.committed || events.events > 0 { // comments alone do not show that a prefill runs
+		if a.committed || recorded || events.events > 0 && (!comments || !a.continues) { // comments alone do not show that a prefill runs
 			a.stall.Reset(p.cfg.StallTimeout)
 		}
 		if opening {
@@ -195,7 +205,7 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 	if events.reported != nil && a.stream == nil {
 		return 0, events.reported
 	}
-	tokens := max(events.events, events.usage)
+	tokens := max(max(events.events, events.usage)-a.earlier, 0)
 	if tokens > 1 {
 		p.metrics.tbt.Observe(time.Since(first).Seconds() / float64(tokens-1))
 	}

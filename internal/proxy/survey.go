@@ -90,12 +90,13 @@ func (f *fleet) reportLoad(e *engine, s *survey) {
 	}
 }
 
-// readModels learns an engine's models and adapters, and whether it is SGLang or a plain vLLM instance.
+// readModels learns an engine's models and adapters, and whether it is SGLang or vLLM.
 func (f *fleet) readModels(ctx context.Context, e *engine) {
 	body, err := f.get(ctx, e.URL+"/v1/models", true)
 	owner := gjson.GetBytes(body, "data.0.owned_by").Str
 	vllm := owner == "vllm"
-	if err != nil && e.role == policy.Plain { // the list may need a key that only clients have; vLLM's /version does not
+	decodes := e.role == policy.Plain || e.role == policy.Decode && f.cfg.Protocol != SGLang
+	if err != nil && decodes { // the list may need a key that only clients have; vLLM's /version does not
 		version, _ := f.get(ctx, e.URL+"/version", false)
 		vllm = gjson.GetBytes(version, "version").Type == gjson.String
 	}
@@ -119,6 +120,6 @@ func (f *fleet) readModels(ctx context.Context, e *engine) {
 		e.sglang.Store(owner == "sglang")
 	}
 	if err == nil || vllm {
-		e.vllm = vllm && e.role == policy.Plain
+		e.vllm = vllm && decodes
 	}
 }

@@ -12,6 +12,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
 type object = map[string]any
@@ -51,6 +53,7 @@ type mockVLLM struct {
 	reasons   bool // a chat's text is reasoning, whose trailing white space the parser holds back
 	noChatIDs bool // it renders a chat's messages even if it is given token ids
 	sick      atomic.Bool
+	plugin    atomic.Bool                   // it has serry-vllm
 	dies      func() (after int, how death) // for each stream; how may be nil
 }
 
@@ -59,6 +62,10 @@ var mockClock atomic.Int64
 func (m *mockVLLM) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	text, _ := io.ReadAll(r.Body)
 	body := gjson.ParseBytes(text)
+	mode := either(m.plugin.Load(), r.Header.Get(resume.Header), "")
+	if mode != "" || m.plugin.Load() && r.URL.Path == "/health" {
+		w.Header().Set(resume.Header, resume.Protocol)
+	}
 	switch {
 	case m.sick.Load():
 		answer(either(r.URL.Path == "/health", 503, 500), "application/json", engineDead)(w, r)
@@ -72,12 +79,20 @@ func (m *mockVLLM) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	default:
 		w.Header().Set("Content-Type", eventStream)
 		after, how := m.dies()
-		for i, event := range m.events(body, r.URL.Path == chatPath, r.Header.Get(requestIDHeader)) {
+		var blocks []string
+		if mode != "" || r.URL.Path == messagesPath {
+			blocks = pluginBlocks(body, r.URL.Path, mode)
+		} else {
+			for _, event := range m.events(body, r.URL.Path == chatPath, r.Header.Get(requestIDHeader)) {
+				blocks = append(blocks, "data: "+event)
+			}
+		}
+		for i, block := range blocks {
 			if i == after && how != nil {
 				how(w, r, m)
 				return
 			}
-			fmt.Fprintf(w, "data: %s\n\n", event)
+			fmt.Fprintf(w, "%s\n\n", block)
 			_ = http.NewResponseController(w).Flush()
 		}
 	}
@@ -169,4 +184,51 @@ func (m *mockVLLM) events(body gjson.Result, chat bool, id string) (events []str
 		emit(object{})
 	}
 	return append(events, "[DONE]")
+}
+
+const pluginTokens = 5 // of each choice
+
+// pluginBlocks returns the events and comments of an instance with the plugin. Its model never says a token twice, so only a replay
+// gives the same text again. The last event of a choice repeats the whole text, and the third token has no event of its own.
+func pluginBlocks(body gjson.Result, path, mode string) (blocks []string) {
+	stamp, named := mockClock.Add(1), path != chatPath
+	response := cmp.Or(body.Get("request_id").Str, fmt.Sprint("resp_", stamp))
+	emit := func(kind string, choice int, members string) {
+		if named {
+			blocks = append(blocks, fmt.Sprintf("event: %s\ndata: {\"type\":%[1]q,%s}", kind, members))
+		} else {
+			blocks = append(blocks, fmt.Sprintf(`data: {"id":"chat_%d","created":%[1]d,"choices":[{"index":%d,%s}]}`, stamp, choice, members))
+		}
+	}
+	if path == responsesAPI.path {
+		emit("response.created", 0, fmt.Sprintf(`"response":{"id":%q,"created_at":%d}`, response, stamp))
+	}
+	texts := make([]string, max(body.Get("n").Int(), 1))
+	for position := range pluginTokens {
+		for choice := range texts {
+			token := body.Get(fmt.Sprintf("%s.chunks.#(choice==%d)#|%d.token", resume.Field, choice, position)).Int()
+			if token == 0 || mode != resume.Replay {
+				if token = mockClock.Add(1); mode != "" {
+					blocks = append(blocks, fmt.Sprintf(`: serry chunk 1 {"choice":%d,"token":%d}`, choice, token))
+				}
+			}
+			text, call := fmt.Sprint(" ", token), fmt.Sprintf("call_%d_%d", stamp, choice)
+			if position == 0 {
+				emit("response.output_item.added", choice, fmt.Sprintf(`"item":{"id":%q}`, call))
+			}
+			if position == 2 {
+				continue
+			}
+			texts[choice] += text
+			emit("delta", choice, fmt.Sprintf(`"item_id":%q,"text":%q`, call, text))
+			if position == pluginTokens-1 {
+				last := either(path == messagesPath, "message_stop", "response.completed")
+				emit(last, choice, fmt.Sprintf(`"response":{"id":%q,"output":[{"id":%q,"text":%q}]}`, either(named, response, ""), call, texts[choice]))
+			}
+		}
+	}
+	if !named {
+		blocks = append(blocks, "data: [DONE]")
+	}
+	return blocks
 }

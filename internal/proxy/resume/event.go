@@ -97,7 +97,7 @@ func appendObject(out []byte, object gjson.Result, member func(out []byte, name 
 }
 
 // appendEvent appends an event as the client would have got it from one instance, without the proxy's additions to the request.
-func (s *Stream) appendEvent(out []byte, e *event) []byte {
+func (s *Prompted) appendEvent(out []byte, e *event) []byte {
 	out = appendObject(append(out, "data: "...), e.root, func(out []byte, name string, value gjson.Result) []byte {
 		switch {
 		case name == "choices" && e.choice.Exists():
@@ -116,7 +116,7 @@ func (s *Stream) appendEvent(out []byte, e *event) []byte {
 	return append(out, "\n\n"...)
 }
 
-func (s *Stream) appendChoice(out []byte, e *event) []byte {
+func (s *Prompted) appendChoice(out []byte, e *event) []byte {
 	return appendObject(out, e.choice, func(out []byte, name string, value gjson.Result) []byte {
 		switch {
 		case name == "token_ids" && !s.wantsIDs, name == "prompt_token_ids" && (!s.wantsIDs || s.base > 0):
@@ -150,7 +150,7 @@ func (e *event) appendDelta(out []byte, delta gjson.Result) []byte {
 }
 
 // appendLogprobs appends a member of a completion's log-probabilities. A continuation counts its offsets from 0 again.
-func (s *Stream) appendLogprobs(out []byte, name string, value gjson.Result) []byte {
+func (s *Prompted) appendLogprobs(out []byte, name string, value gjson.Result) []byte {
 	if name != "text_offset" || !value.IsArray() {
 		return append(out, value.Raw...)
 	}
@@ -174,7 +174,7 @@ func nextOffset(logprobs gjson.Result) int {
 }
 
 // appendUsage moves the tokens of earlier instances from the prompt back to the completion.
-func (s *Stream) appendUsage(out []byte, usage gjson.Result) []byte {
+func (s *Prompted) appendUsage(out []byte, usage gjson.Result) []byte {
 	return appendObject(out, usage, func(out []byte, name string, value gjson.Result) []byte {
 		switch name {
 		case "prompt_tokens":

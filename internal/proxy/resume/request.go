@@ -1,7 +1,3 @@
-// Package resume continues a vLLM stream on another instance. It records the token ids of the events that a client is sent,
-// builds the request that goes on from them, and rewrites that request's events so that the client sees one stream.
-//
-// It is pure: the caller does all I/O.
 package resume
 
 import (
@@ -12,27 +8,6 @@ import (
 
 // defaultMaxTokens is vLLM's limit for a completion that names none. A chat's default is the rest of the context.
 const defaultMaxTokens = 16
-
-// Obstacle is why a stream cannot be continued correctly. It is worded for the client.
-type Obstacle string
-
-func (o Obstacle) Error() string { return string(o) }
-
-// Fields returns a field of the client's request.
-type Fields func(name string) gjson.Result
-
-// Change turns the client's request into the one that an instance is sent. The zero value changes nothing.
-type Change struct {
-	Drop []string // names of fields
-	Add  string   // members of a JSON object
-}
-
-func (c *Change) set(name, value string) {
-	if c.Drop = append(c.Drop, name); c.Add != "" {
-		c.Add += ","
-	}
-	c.Add += `"` + name + `":` + value
-}
 
 // options is what a continuation needs to know of the client's request.
 type options struct {

@@ -2,6 +2,7 @@ package resume
 
 import (
 	"encoding/json"
+	"fmt"
 	"strings"
 	"testing"
 
@@ -9,12 +10,12 @@ import (
 	"github.com/tidwall/gjson"
 )
 
-func newStream(request string, chat bool) *Stream {
-	s, _ := New(gjson.Parse(request).Get, chat)
+func newStream(request string, chat bool) *Prompted {
+	s, _ := NewPrompted(gjson.Parse(request).Get, chat)
 	return s
 }
 
-func feed(t *testing.T, s *Stream, events ...string) string {
+func feed(t *testing.T, s Stream, events ...string) string {
 	var out []byte
 	for _, event := range events {
 		var err error
@@ -55,6 +56,53 @@ func TestParsersAtTheSeam(t *testing.T) {
 	require.Equal(t, noIDs, s.Obstacle())
 }
 
+// vocabulary detokenizes token i to its ith word.
+func vocabulary(words ...string) Detokenize {
+	return func(ids []int32) (text string, _ error) {
+		for _, id := range ids {
+			text += words[id]
+		}
+		return text, nil
+	}
+}
+
+func TestTextHeldBackBeforeTheSeam(t *testing.T) {
+	for sent, token := range map[string]string{"a ": "a <", "<": "<<", "<think>a": "a"} {
+		s := newStream(`{}`, true)
+		feed(t, s, role, fmt.Sprintf(`{"choices":[{"delta":{"content":%q},"token_ids":[2]}]}`, sent))
+		_, err := s.Continue(vocabulary("", "prompt", token))
+		require.ErrorContains(t, err, "held back", sent)
+	}
+}
+
+func TestTextAfterTheSeam(t *testing.T) {
+	const call = `"delta":{"tool_calls":[{}]}`
+	for _, c := range []struct {
+		token, choice string
+		right         bool
+	}{
+		{" b", `"delta":{"content":" b"}`, true},
+		{" b<", `"delta":{"content":" b"}`, true},
+		{" b", `"delta":{"content":"b"}`, false},
+		{" b", `"delta":{"content":"<think> b"}`, false},
+		{"</s>", `"delta":{},"finish_reason":"stop"`, true},
+		{"[b](c)", `"delta":{},"finish_reason":"length"`, false},
+		{`<tool_call>{"name"`, call, true},
+		{`<tool_call>[{"name"`, call, false},
+		{"\n<tool_call>{", call, false},
+		{`{"name"`, call, false},
+	} {
+		s := newStream(`{}`, true)
+		feed(t, s, role, `{"choices":[{"delta":{"content":"a"},"token_ids":[2]}]}`)
+		_, err := s.Continue(vocabulary("", "prompt", "a", c.token))
+		require.NoError(t, err)
+		feed(t, s, again)
+		out, err := s.Event(nil, []byte(`{"choices":[{`+c.choice+`,"token_ids":[3]}]}`))
+		require.Equal(t, c.right, err == nil, "%v: %v", c, err)
+		require.Equal(t, c.right, len(out) > 0, c)
+	}
+}
+
 func TestShownTokensAreNeverTakenBack(t *testing.T) {
 	s := newStream(`{"logprobs":true}`, true)
 	feed(t, s, role, `{"choices":[{"delta":{"content":"x"},"token_ids":[2,3]}]}`)
@@ -65,7 +113,7 @@ func TestShownTokensAreNeverTakenBack(t *testing.T) {
 func TestUsageDetails(t *testing.T) {
 	s := newStream(`{}`, true)
 	feed(t, s, role, `{"choices":[{"delta":{"content":"x"},"token_ids":[2]}]}`)
-	_, err := s.Continue(nil)
+	_, err := s.Continue(text("x"))
 	require.NoError(t, err)
 	require.Equal(t, `data: {"id":"a","usage":{"prompt_tokens":1,"completion_tokens":4,"prompt_tokens_details":{"cached_tokens":1}}}`+"\n\n", feed(t, s, again,
 		`{"id":"b","usage":{"prompt_tokens":2,"completion_tokens":3,"completion_tokens_details":{},"prompt_tokens_details":{"cached_tokens":2}}}`))

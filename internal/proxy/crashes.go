@@ -1,0 +1,41 @@
+package proxy
+
+import (
+	"bytes"
+	"errors"
+	"net"
+	"net/http"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/resume"
+)
+
+// A request that crashes its engine would be sent to one instance after the other, and kill them all. The proxy cannot know why an
+// instance has died. It holds a death against a request if nothing announced it, and if it came soon after the request did.
+
+const crashingCode = "request_crashes_instances"
+
+// crashed reports whether the failure of an attempt counts against its request.
+func (a *attempt) crashed(f *failure) bool {
+	if f == nil || f.culprit == nil || !died(f, a.committed) || a.proxy.fleet.leaving(f.culprit) {
+		return false
+	}
+	if a.request.stream { // neither a long prefill nor the time to notice the death is a sign of health
+		return a.lastEvent.Sub(a.firstEvent) < a.proxy.cfg.CrashWindow
+	}
+	return time.Since(a.started) < a.proxy.cfg.CrashWindow
+}
+
+// died reports whether a failure looks like the death of an instance that had the request. streamed says that it had sent events.
+func died(f *failure, streamed bool) bool {
+	if dial, ok := errors.AsType[*net.OpError](f.err); ok && dial.Op == "dial" || errors.Is(f.err, resume.ErrAborted) {
+		return false
+	}
+	return streamed || f.code == "connection_failed" || f.code == "instance_lost" || bytes.Contains(f.body, []byte("EngineCore"))
+}
+
+func crashing(instances int, last *failure) *failure {
+	f := fail(http.StatusInternalServerError, crashingCode, "%d instances have died soon after they got this request, so it may be the cause and is not sent to another one", instances)
+	f.detail = last.Error() + "; --max-crashes sets the limit"
+	return f
+}

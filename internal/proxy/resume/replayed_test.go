@@ -1,0 +1,74 @@
+package resume
+
+import (
+	"encoding/json"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/tidwall/gjson"
+)
+
+func newReplayed(named bool) *Replayed {
+	return NewReplayed(gjson.Parse(`{}`).Get, named, func(int) bool { return true })
+}
+
+func TestChoicesMayBeReplayedInAnyOrder(t *testing.T) {
+	s := newReplayed(false)
+	feed(t, s, `{"id":"a","created":1,"choices":[{"index":0,"delta":{"tool_calls":[{"id":"x"}]}}],"usage":{"cached":7}}`)
+	_, err := s.Continue(nil)
+	require.NoError(t, err)
+	require.Equal(t, `data: {"id":"a","created":1,"choices":[{"index":1,"text":"b"}]}`+"\n\n",
+		feed(t, s, `{"id":"b","created":2,"choices":[{"index":1,"text":"b"}]}`))
+	require.Empty(t, feed(t, s, `{"id":"b","created":2,"choices":[{"index":0,"delta":{"tool_calls":[{"id":"y"}]}}],"usage":{"cached":0}}`))
+	require.Equal(t, `data: {"id":"a","choices":[{"index":0,"delta":{"tool_calls":[{"id":"x"},{"id":"z"}]}}]}`+"\n\n",
+		feed(t, s, `{"id":"b","choices":[{"index":0,"delta":{"tool_calls":[{"id":"y"},{"id":"z"}]}}]}`))
+}
+
+func TestReplayMustRepeatEveryEvent(t *testing.T) {
+	s := newReplayed(false)
+	feed(t, s, `{"choices":[{"index":0,"text":"a"}]}`, `{"choices":[{"index":1,"text":"b"}]}`)
+	_, err := s.Continue(nil)
+	require.NoError(t, err)
+	feed(t, s, `{"choices":[{"index":0,"text":"a"}]}`)
+	out, err := s.Done(nil)
+	require.Equal(t, differs, err)
+	require.Empty(t, out)
+}
+
+// FuzzReplayed feeds lines, and then feeds them again as another instance would. An empty line is a further failure.
+func FuzzReplayed(f *testing.F) {
+	f.Add(false, `: serry chunk 1 {"tokens":[2]}`+"\n"+role+"\n\n"+again+"\n: keep-alive")
+	f.Add(true, `{"type":"response.created","response":{"id":"r"}}`+"\n"+`{"type":"response.output_item.added","item":{"id":"i","call_id":null}}`)
+	f.Fuzz(func(t *testing.T, named bool, lines string) {
+		s := newReplayed(named)
+		pass := func() (out []byte, err error) {
+			for line := range strings.SplitSeq(lines, "\n") {
+				switch {
+				case line == "":
+					var change Change
+					change, err = s.Continue(nil)
+					require.True(t, json.Valid([]byte("{"+change.Add+"}")), change.Add)
+				case line[0] == ':':
+					_, err = s.Comment(nil, []byte(line))
+				case line[0] == '{' && json.Valid([]byte(line)):
+					out, err = s.Event(out, []byte(line))
+				}
+				if err != nil {
+					break
+				}
+			}
+			return out, err
+		}
+		out, err := pass()
+		for line := range strings.SplitSeq(string(out), "\n") {
+			require.True(t, line == "" || strings.HasPrefix(line, "event: ") || json.Valid([]byte(strings.TrimPrefix(line, "data: "))), line)
+		}
+		change, refused := s.Continue(nil)
+		require.True(t, json.Valid([]byte("{"+change.Add+"}")), change.Add)
+		if err == nil && refused == nil && !strings.Contains("\n"+lines+"\n", "\n\n") {
+			out, _ = pass()
+			require.Empty(t, string(out), "the client has all of these events")
+		}
+	})
+}
