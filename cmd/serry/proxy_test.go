@@ -52,6 +52,7 @@ func TestConductorUsage(t *testing.T) {
 		"proxy --instance ftp://a":                      "--instance: want a URL",
 		"proxy --instance-selector a=b":                 "--kube-api",
 		plain + "--policy best":                         "want one of conductor",
+		plain + "--max-crashes -1":                      "0 for no limit",
 		plain + "--max-body 1GB":                        "half of --max-buffered",
 		plain + "--tokenizer nowhere":                   "want a folder",
 		plain + "--tokenizer .":                         "tokenizer.json is missing",

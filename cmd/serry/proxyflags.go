@@ -159,7 +159,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.DurationVar(&c.ProbeTimeout, "health-timeout", c.ProbeTimeout, "limit for the answer to a health check")
 	f.DurationVar(&o.grace, "grace", 25*time.Second, "time for requests to finish after a signal")
 	f.Var(sizeValue{&c.MaxBody}, "max-body", "limit for a request, an answer that is not streamed, or one event")
-	f.Var(sizeValue{&c.MaxBuffered}, "max-buffered", "limit for all of those together")
+	f.Var(sizeValue{&c.MaxBuffered}, "max-buffered", "limit for all of those together; the records of streams may take half as much again")
 	f.Int64Var(&c.MaxRequests, "max-requests", c.MaxRequests, "limit for the requests in flight")
 	f.StringVar(&c.MetricsFile, "metrics-file", "", "`file` in Prometheus' text format that is added to /metrics")
 	f.BoolVar(&o.json, "json", false, "print the URL and the log as JSON")

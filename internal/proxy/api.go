@@ -55,6 +55,14 @@ var (
 
 func (a *api) generates() bool { return a.limit != nil }
 
+// aborted reports whether vLLM has ended an answer early, as it does when it shuts down. A response does not show that.
+func (a *api) aborted(answer []byte) bool {
+	if a == messagesAPI {
+		return gjson.GetBytes(answer, "stop_reason").Type == gjson.Null
+	}
+	return gjson.GetBytes(answer, `choices.#(finish_reason=="abort")`).Exists()
+}
+
 // usageOf returns the usage in an answer or an event. Its Index is an offset into object.
 func (a *api) usageOf(object []byte) gjson.Result {
 	for _, path := range a.usage {

@@ -284,7 +284,7 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	if a.outlives && a.http.Context().Err() != nil {
 		return 0, clientGone()
 	}
-	if a.vllm && gjson.GetBytes(answer, `choices.#(finish_reason=="abort")`).Exists() { // as when vLLM shuts down
+	if a.vllm && a.api.aborted(answer) {
 		return 0, a.resumeFailure(resume.ErrAborted)
 	}
 	answer = a.correctUsage(answer)

@@ -262,6 +262,19 @@ func TestWholeAnswersSurviveADeadEngine(t *testing.T) {
 	}
 }
 
+func TestAbortedMessageIsNotTakenForComplete(t *testing.T) {
+	r := startVLLM(t, 1, nil, nil)
+	for _, end := range []string{`"delta":{"stop_reason":null}`, `"delta":{"stop_reason":"end_turn"},"usage":{"output_tokens":0}`} {
+		text := r.begin(messagesPath, streamed, 2, ending(`{"type":"message_delta",`+end+`}`))()
+		require.Contains(t, text, notContinuableCode)
+		require.NotContains(t, text, "message_delta")
+	}
+	r.engines[0].fail(answer(200, "application/json", `{"content":[]}`))
+	r.refused(r.do("POST", messagesPath, whole), 502, "instance_error")
+	r.engines[0].fail(answer(200, "application/json", `{"content":[],"stop_reason":"end_turn"}`))
+	require.Equal(t, 200, r.do("POST", messagesPath, whole).StatusCode)
+}
+
 func TestOtherEnginesGetNoAdditions(t *testing.T) {
 	r := start(t, nil, policy.Plain)
 	r.served(r.post(streamed))

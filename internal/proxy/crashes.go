@@ -35,7 +35,8 @@ func died(f *failure, streamed bool) bool {
 }
 
 func crashing(instances int, last *failure) *failure {
-	f := fail(http.StatusInternalServerError, crashingCode, "%d instances have died soon after they got this request, so it may be the cause and is not sent to another one", instances)
+	f := fail(http.StatusInternalServerError, crashingCode,
+		"%d instances have died soon after they got this request, so it may be the cause and is not sent to another one", instances)
 	f.detail = last.Error() + "; --max-crashes sets the limit"
 	return f
 }

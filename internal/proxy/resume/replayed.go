@@ -139,6 +139,9 @@ func (s *Replayed) Event(out, data []byte) ([]byte, error) {
 	kind := ""
 	if s.named {
 		kind = root.Get("type").Str
+		if kind == "message_delta" && (root.Get("delta.stop_reason").Type == gjson.Null || root.Get("usage.output_tokens").Raw == "0") {
+			return out, ErrAborted // only this shows it without the plugin
+		}
 		out = append(append(append(out, "event: "...), eventName(kind)...), '\n')
 	}
 	out = append(out, "data: "...)
