@@ -262,7 +262,7 @@ class Launcher:
 def _environment(folder: Path) -> dict[str, str]:
     environment = {"VLLM_LOGGING_LEVEL": "WARNING", "VLLM_RPC_BASE_PATH": str(folder)} | dict(os.environ)
     if "VLLM_PLUGINS" in environment:
-        environment["VLLM_PLUGINS"] += ",serry"
+        environment["VLLM_PLUGINS"] += ",serry,serry_resume"
     return environment
 
 

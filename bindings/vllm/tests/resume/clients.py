@@ -1,0 +1,83 @@
+"""Streams a request through the official clients, and returns what a program would make of it, in a form that can be compared."""
+
+import collections
+import json
+
+import anthropic
+import openai
+
+ERRORS = openai.APIError, anthropic.APIError
+LABELS = "id", "item_id", "call_id", "created", "created_at", "signature"
+
+
+def numbered(value, seen):
+    """Replaces each id by the order in which it first appears, so that two streams are equal only if their ids are as consistent."""
+    if isinstance(value, list):
+        return [numbered(v, seen) for v in value]
+    if not isinstance(value, dict):
+        return value
+    return {k: seen.setdefault((k[:7] == "created", v), len(seen)) if k in LABELS and v else numbered(v, seen) for k, v in value.items()}
+
+
+class Clients:
+    """Each method returns the assembled answer, and under "events" the events of each choice. It calls watch after each event."""
+
+    def __init__(self, url):
+        self.openai = openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0, timeout=300)
+        self.anthropic = anthropic.Anthropic(base_url=url, api_key="none", max_retries=0, timeout=300)
+
+    def chat(self, prompt, watch=None, history=(), **options):
+        messages = [*history, {"role": "user", "content": prompt}]
+        return self._choices(self.openai.chat.completions, watch, messages=messages, **options)
+
+    def completion(self, prompt, watch=None, prompts=1, **options):
+        texts = [f"{'more ' * i}{prompt}<|im_start|>assistant\n" for i in range(prompts)]
+        return self._choices(self.openai.completions, watch, prompt=texts if prompts > 1 else texts[0], **{"max_tokens": 300} | options)
+
+    def _choices(self, route, watch, **options):
+        answer, events, ids = collections.defaultdict(str), collections.defaultdict(list), set()
+        for chunk in route.create(model="m", stream=True, stream_options={"include_usage": True}, **options):
+            ids.add((chunk.id, chunk.created))
+            if usage := chunk.usage:
+                answer["usage"] = f"{usage.prompt_tokens}+{usage.completion_tokens}"
+                events[-1].append(usage.to_dict())
+            for choice in chunk.to_dict()["choices"]:
+                i, delta, logprobs = choice["index"], choice.get("delta", {}), choice.get("logprobs") or {}
+                events[i].append(choice)
+                for name in "text", "finish_reason", "role", "content", "reasoning":
+                    answer[f"{name} {i}"] += choice.get(name) or delta.get(name) or ""
+                for call in delta.get("tool_calls", ()):
+                    answer[f"call {i} {call['index']}"] += "".join(filter(None, map(call.get("function", {}).get, ("name", "arguments"))))
+                answer[f"tokens {i}"] += "".join(f"{t['token']}{t['bytes']}|" for t in logprobs.get("content") or ())
+                offsets = zip(logprobs.get("tokens", ()), logprobs.get("text_offset", ()), strict=True)
+                answer[f"tokens {i}"] += "".join(f"{token}@{offset}|" for token, offset in offsets)
+            if watch:
+                watch()
+        assembled = {name: value for name, value in answer.items() if value}
+        return assembled | {"ids": len(ids), "events": {i: numbered(part, {}) for i, part in events.items()}}
+
+    def response(self, prompt, watch=None, **options):
+        with self.openai.responses.stream(model="m", input=[{"role": "user", "content": prompt}], **options) as stream:
+            events = self._watched(stream, watch)
+            final = stream.get_final_response()
+        stored = self.openai.responses.retrieve(final.id, extra_headers=options.get("extra_headers"))
+        same = [(i.id, getattr(i, "call_id", None)) for i in stored.output] == [(i.id, getattr(i, "call_id", None)) for i in final.output]
+        calls = [item.name + item.arguments for item in final.output if item.type == "function_call"]
+        usage = f"{final.usage.input_tokens}+{final.usage.output_tokens}"
+        return {"text": final.output_text, "calls": calls, "status": final.status, "usage": usage, "stored": same, "events": events}
+
+    def message(self, prompt, watch=None, max_tokens=300, **options):
+        messages = [{"role": "user", "content": prompt}]
+        with self.anthropic.messages.stream(model="m", max_tokens=max_tokens, messages=messages, **options) as stream:
+            events = self._watched(stream, watch)
+            final = stream.get_final_message()
+        usage = f"{final.usage.input_tokens}+{final.usage.output_tokens}"
+        return {"content": numbered(json.loads(final.to_json())["content"], {}), "end": final.stop_reason, "usage": usage, "events": events}
+
+    def _watched(self, stream, watch):
+        events = []
+        for event in stream:
+            events.append(json.loads(event.to_json(warnings=False)))
+            if watch:
+                watch()
+        return numbered(events, {})
