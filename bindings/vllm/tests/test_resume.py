@@ -114,8 +114,9 @@ def test_a_real_model(model, tmp_path):
 
         assert text(vllm_xargs={"serry_output": [1000, 1001]}) == text(), "a client cannot supply output tokens"
 
-        check(run("real.py", url, "kill", group))
-        assert continued(url) > before
+        check(run("real.py", url, "kill", group, second))
+        assert continued(url) - before >= len(results) / 2  # the others had ended
+        assert "reported an error" not in (tmp_path / "proxy.log").read_text()
 
 
 def test_a_pair(model, tmp_path, monkeypatch):

@@ -1,6 +1,7 @@
-"""real.py PROXY cuts | real.py PROXY kill PID compares disturbed streams of the tiny model of model.py with undisturbed ones.
+"""real.py PROXY cuts | real.py PROXY kill PID SURVIVOR compares disturbed streams of the tiny model of model.py with undisturbed ones.
 
-It prints a line of JSON for each kind of request. With kill, all of them run at once when the process group PID is killed.
+It prints a line of JSON for each kind of request. With kill, all of them run on the instance in the process group PID when that is
+killed. SURVIVOR is the URL of the other instance.
 """
 
 import base64
@@ -10,6 +11,7 @@ import os
 import signal
 import sys
 import threading
+import urllib.request
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -19,6 +21,7 @@ from PIL import Image
 TOKENS = 50
 WORDS = {"type": "string", "pattern": "^[a-z]{40,60}$"}
 SCHEMA = {"type": "object", "properties": {"city": WORDS, "land": WORDS}, "required": ["city", "land"], "additionalProperties": False}
+END_OF_REASONING = "49153"  # the token </think>
 FEW = {str(token): 100 for token in range(1000, 1008)}  # so that tokens repeat, and penalties matter
 
 
@@ -35,7 +38,7 @@ def requests(tokens):
     tool = {"tools": [{"type": "function", "function": {"name": "go", "parameters": SCHEMA}}]}
     no_thinking = {"chat_template_kwargs": {"enable_thinking": False}}
     at_once = {"extra_body": no_thinking}
-    budget = {"extra_body": {"thinking_token_budget": 20}}
+    soon = {"logit_bias": {END_OF_REASONING: 13}}
     return {
         "greedy": ("chat", "hi", greedy | {"logprobs": True, "top_logprobs": 2}),
         "seed": ("completion", "hi", seeded),
@@ -44,7 +47,7 @@ def requests(tokens):
         "min_tokens": ("completion", "hi", greedy | {"logit_bias": {"2": 100}, "extra_body": {"min_tokens": tokens - 10}}),
         "echo": ("completion", "hi", greedy | {"echo": True, "logprobs": 1}),
         "schema": ("chat", "hi", seeded | schema | at_once),
-        "schema after reasoning": ("chat", "<think>", seeded | schema | budget),
+        "schema after reasoning": ("chat", "hi", seeded | schema | soon),
         "forced tool": ("chat", "hi", seeded | tool | at_once | {"tool_choice": {"type": "function", "function": {"name": "go"}}}),
         "image": ("chat", [*picture("red"), {"type": "text", "text": "hi"}], greedy),
         "response": ("response", "hi", {"temperature": 1.5, "max_output_tokens": tokens, "extra_body": {"seed": 7} | no_thinking}),
@@ -67,7 +70,7 @@ def cut(clients):
     def disturbed(request):
         # A token is a comment and mostly an event. After the longest cut, the prefill takes several steps of the engine. With two
         # instances, the next cut returns the request to a cache that has its prompt and some of its output.
-        want, *got = (ask(clients, *request, cuts) for cuts in ((), (20,), (76, 48)))
+        want, *got = (ask(clients, *request, cuts) for cuts in ((), (8,), (76, 48)))
         return want, got
 
     chosen = requests(TOKENS)
@@ -76,7 +79,11 @@ def cut(clients):
             yield name, want, got
 
 
-def kill(clients, group):
+def kill(clients, proxy, group, survivor):
+    def admin(action):
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        direct.open(f"{proxy}/instances/{action}?url={survivor}", b"", timeout=60).close()
+
     chosen = requests(2 * TOKENS)
     unstarted, lock = set(chosen), threading.Lock()
 
@@ -90,10 +97,12 @@ def kill(clients, group):
                 with lock:
                     unstarted.remove(name)
                     if not unstarted:
-                        os.killpg(group, signal.SIGKILL)
+                        os.killpg(int(group), signal.SIGKILL)
+                        admin("resume")
 
         return name, wanted[name], [ask(clients, *chosen[name], watch=watch)]
 
+    admin("drain")
     with ThreadPoolExecutor(len(chosen)) as pool:
         wanted = dict(zip(chosen, pool.map(lambda request: ask(clients, *request), chosen.values()), strict=True))
         yield from pool.map(disturbed, chosen)
@@ -101,5 +110,5 @@ def kill(clients, group):
 
 if __name__ == "__main__":
     both = Clients(sys.argv[1])
-    for request, want, got in cut(both) if sys.argv[2] == "cuts" else kill(both, int(sys.argv[3])):
+    for request, want, got in cut(both) if sys.argv[2] == "cuts" else kill(both, sys.argv[1], *sys.argv[3:]):
         print(json.dumps({"request": request, "undisturbed": want, "disturbed": got}), flush=True)
