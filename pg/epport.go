@@ -113,6 +113,16 @@ func (p epPort) Drain(ctx context.Context) {
 	}
 }
 
+// Delivered reports whether an abort can no longer fail, on another member, an operation that this rank has completed.
+func (p epPort) Delivered() bool {
+	g := p.g
+	if g.proc.overErr() != nil || g.closed.Load() || g.aborted.Load() != nil || g.comm.Failed() {
+		return true
+	}
+	g.comm.Tell()
+	return g.comm.Finished()
+}
+
 // GrownAt returns the epoch at which the group was created or a rank last entered the world. It changes only inside a Boundary, so it is
 // the same on all members at the same point of their program.
 func (p epPort) GrownAt() uint64 {

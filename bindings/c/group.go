@@ -7,7 +7,9 @@ import "C"
 
 import (
 	"sync/atomic"
+	"time"
 
+	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -141,6 +143,24 @@ func goClose(id C.serry_group, e *C.serry_error) (code C.int) {
 	return C.SERRY_OK
 }
 
+// abortWait limits how long an abort waits for a peer that has stopped.
+const abortWait = 2 * time.Second
+
+// awaitPeers waits until the other members have completed the operations that this rank has, in the groups that an abort of g ends.
+// Otherwise the abort would fail them there, although they have returned here.
+func (g *group) awaitPeers() {
+	groups, deadline := []*pg.Group{g.Group}, time.Now().Add(abortWait)
+	if g == g.world.all {
+		groups = g.world.Groups()
+	}
+	for _, x := range groups {
+		port := epport.Of(x).(interface{ Delivered() bool })
+		for !port.Delivered() && time.Now().Before(deadline) {
+			time.Sleep(200 * time.Microsecond)
+		}
+	}
+}
+
 //export goAbort
 func goAbort(id C.serry_group, reason C.text_in, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
@@ -152,6 +172,7 @@ func goAbort(id C.serry_group, reason C.text_in, e *C.serry_error) (code C.int) 
 	if reason != nil {
 		why = C.GoString(reason)
 	}
+	g.awaitPeers()
 	g.Abort(why)
 	return C.SERRY_OK
 }

@@ -327,7 +327,7 @@ SERRY_API int serry_groups(serry_group world, serry_group *groups, uint32_t capa
 /* serry_close gives a group up, in order: an operation of the group. For the world: ends this process's membership without a word. */
 SERRY_API int serry_close(serry_group group, serry_error *error);
 
-/* serry_abort gives up at once, from any thread. A group is failed for good on all its members; the world loses this rank. */
+/* serry_abort gives up, from any thread, once peers have what this rank has completed (at most 2 s). A group fails for good; the world loses this rank. */
 SERRY_API int serry_abort(serry_group group, const char *reason, serry_error *error);
 
 /* serry_resume acknowledges a loss (manual_resume, or serry_wait with timeout -1), and says with whom the group goes on. After a failed
