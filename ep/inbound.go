@@ -287,7 +287,12 @@ func (in *inbound) output() ([]byte, error) {
 
 // keep records y as the results. It copies y unless that is the step's own memory, which the caller has promised not to change.
 func (in *inbound) keep(y []byte) error {
-	if in.b.private != nil && in.x.startsAt(y) {
+	if in.form.copied && in.y.startsAt(y) {
+		callers := in.y
+		defer callers.put()
+		in.y = rowMemory{}
+	}
+	if in.b.private != nil && !in.form.copied && in.x.startsAt(y) {
 		in.results = &in.x
 		return nil
 	}

@@ -21,6 +21,8 @@ type CombineOptions struct {
 	// Bias holds up to two tensors with the shape and type of the sums, [T, Hidden]. They are added to the sums before those are rounded.
 	// They must not change until Result has returned.
 	Bias [2][]byte
+	// Copy makes the combine copy the results even if they are the handle's own memory, so the caller may write to that afterwards.
+	Copy bool
 }
 
 // resultForm is the row length and element type of a step's results and sums.
@@ -28,6 +30,7 @@ type resultForm struct {
 	hidden int
 	dtype  DType
 	bias   [2][]byte
+	copied bool // CombineOptions.Copy
 }
 
 func (f *resultForm) rowBytes() int { return f.hidden * f.dtype.Size() }
@@ -48,7 +51,7 @@ func (h Handle) PrepareCombine(o CombineOptions) error {
 	case s.state != stateReceived:
 		return fmt.Errorf("%w: PrepareCombine must come between Recv and StartCombine", ErrOutOfStep)
 	}
-	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias}
+	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias, copied: o.Copy}
 	if s.poisoned() { // the step has failed, so the options will not be used
 		o.Skip, form.bias = nil, [2][]byte{}
 	}

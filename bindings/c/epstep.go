@@ -170,7 +170,7 @@ func goEPPrepareCombine(id C.serry_ep_step, options C.ep_combine_options_in, e *
 			return err
 		}
 		cfg, tokens := s.buf.Config(), s.h.Tokens()
-		prepared := ep.CombineOptions{Hidden: cmp.Or(int(o.hidden), cfg.Hidden), DType: cmp.Or(ep.DType(o.dtype), cfg.DType)}
+		prepared := ep.CombineOptions{Hidden: cmp.Or(int(o.hidden), cfg.Hidden), DType: cmp.Or(ep.DType(o.dtype), cfg.DType), Copy: o.copy != 0}
 		if uint32(ep.DType(o.dtype)) != uint32(o.dtype) || prepared.Hidden > 1<<24 {
 			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_prepare_combine: dtype %d or hidden %d is out of range", o.dtype, o.hidden)
 		}

@@ -11,7 +11,7 @@ extern "C" {
 typedef struct serry_ep_combine_options {
   uint32_t size;
   uint32_t dtype, hidden; /* of the results and their sums, equal on all ranks; 0: as in the config */
-  uint32_t reserved;
+  uint32_t copy; /* 1: y is copied even if it is the step's own memory, so the caller may write to it after serry_ep_combine */
   const uint8_t *skip; /* [tokens][top_k] in host memory, or NULL: not 0 for a choice to leave out. Not with SERRY_EP_PER_RANK */
   const void *bias[2]; /* [tokens][hidden] or NULL: rows with which the sums start. They are read until serry_ep_result returns */
 } serry_ep_combine_options;
