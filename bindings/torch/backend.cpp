@@ -154,6 +154,12 @@ c10::intrusive_ptr<Backend> Backend::join(StorePtr store, int rank, int size, co
   return c10::intrusive_ptr<Backend>::make(group, std::move(world), std::move(store), about(group), s);
 }
 
+c10::intrusive_ptr<Backend> Backend::rejoin(Milliseconds timeout) const {
+  auto s = settings_;
+  s.rejoin = true, s.timeout = timeout;
+  return join(store_, getRank(), founders_, s);
+}
+
 c10::intrusive_ptr<Backend> Backend::group(const std::vector<int>& ranks, const Settings& s) {
   may_wait();
   world()->tidy();
@@ -177,6 +183,7 @@ Backend::Backend(serry_group group, std::shared_ptr<World> world, StorePtr store
       ranks_{world_ && group == world_->group ? &world_->ranks : &founders_} {
   options_->group_name = s.name;
   state_->numbering = std::move(numbering);
+  state_->stopping.choice = s.choice;
   if (group) ++world_->groups;
 }
 
@@ -219,6 +226,7 @@ std::string Backend::here(const char* what) const {
 }
 
 std::shared_ptr<const serry_error> Backend::failure() const {
+  const std::lock_guard replacing(state_mutex_);
   const std::lock_guard lock(state_->mutex);
   return state_->last;
 }

@@ -2,6 +2,7 @@
 #pragma once
 
 #include "compat.hpp"
+#include "extensions.hpp"
 #include "work.hpp"
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>
@@ -68,6 +69,7 @@ struct Settings {
   std::string name;
   Milliseconds timeout{0};
   serry_mode mode = SERRY_RAISE;
+  Choice choice = Choice::None;
   int capacity = 0;
   bool rejoin = false;
   std::string peers;
@@ -80,6 +82,8 @@ class Backend final : public c10d::Backend {
  public:
   // join makes a world: this process is rank of size.
   static c10::intrusive_ptr<Backend> join(StorePtr store, int rank, int size, const Settings& s);
+  // rejoin makes a new backend for the world that has evicted this process. It waits for the others to admit it at a Boundary.
+  c10::intrusive_ptr<Backend> rejoin(Milliseconds timeout) const;
   // group makes one of some ranks of this group, which alone call it. With rejoin the others made it before this process came;
   // if they have destroyed it since, it is so here from the beginning.
   c10::intrusive_ptr<Backend> group(const std::vector<int>& ranks, const Settings& s);
@@ -94,6 +98,7 @@ class Backend final : public c10d::Backend {
   bool supportsCoalescing() const override { return true; }
   bool supportsShrinking() const SERRY_SINCE_2_10 { return true; }
   void setTimeout(Milliseconds timeout) override;
+  void addEphemeralTimeout(const Milliseconds& timeout) { extensions_.add(timeout); } // overrides where torch has it
 
   WorkPtr broadcast(Tensors& tensors, const c10d::BroadcastOptions& o) override;
   WorkPtr allreduce(Tensors& tensors, const c10d::AllreduceOptions& o) override;
@@ -152,16 +157,20 @@ class Backend final : public c10d::Backend {
   const Numbering& numbering() const { return state_->numbering; }
   serry_info info() const; // in torch's numbering
   std::shared_ptr<const serry_error> failure() const;
+  Stopping& stopping() { return state_->stopping; }
+  const Settings& settings() const { return settings_; }
+  bool is_subgroup() const;
   int size_now() const { return ranks_; } // that of the world grows
   void keep(at::Tensor mirror) { mirror_ = std::move(mirror); }
 
  private:
   std::string here(const char* what) const; // "serry: all_reduce on rank 1 of 3: "
-  bool is_subgroup() const;
   serry_group release(); // the handle, which nobody else gets any more; 0 if somebody has it
   void recount();
   void check_device(c10::Device device) const;
+  std::exception_ptr stop(bool collective);
   WorkPtr issue(Call& c, bool later, Milliseconds timeout);
+  WorkPtr submit(Call& c, bool later, Milliseconds timeout);
   WorkPtr enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, const Profiled& profiled);
   WorkPtr sparse(at::Tensor& t, const c10d::AllreduceOptions& o);
 
@@ -170,7 +179,9 @@ class Backend final : public c10d::Backend {
   const StorePtr store_;
   const Settings settings_;
   const c10::intrusive_ptr<Options> options_;
-  const std::shared_ptr<GroupState> state_ = std::make_shared<GroupState>();
+  std::shared_ptr<GroupState> state_ = std::make_shared<GroupState>(); // reconfigure replaces it
+  mutable std::mutex state_mutex_; // for that, and for failure, which a supervisor may call meanwhile
+  Extensions extensions_;
   std::atomic<int64_t> timeout_ = 0; // nanoseconds, if it was changed since
   const std::atomic<int> founders_;
   Size ranks_;

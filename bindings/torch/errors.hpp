@@ -3,6 +3,7 @@
 
 #include "library.hpp"
 #include "numbering.hpp"
+#include "stopping.hpp"
 
 #include <c10/util/Exception.h>
 
@@ -25,10 +26,14 @@ struct Failures {
   std::mutex mutex;
   std::shared_ptr<const serry_error> last;
   Numbering numbering; // of the group; errors are translated to torch's ranks
+  Stopping stopping;
 };
 
 // exception is what e means. failures may be null.
 std::exception_ptr exception(const serry_error& e, Failures* failures);
+
+// stopped is the exception of a group that stays failed after the loss e, which is in torch's numbering.
+std::exception_ptr stopped(const serry_error& e, const Failures& failures);
 
 // interruption holds the Python exception that a signal handler raised while this thread waited (module.cpp).
 extern thread_local std::exception_ptr interruption;

@@ -30,12 +30,28 @@ void load(const std::string& path) {
   lib = all;
 }
 
+namespace {
+
+// explanation says why a group stays failed, and what the program can do.
+std::string explanation(const Stopping& stopping) {
+  if (!stopping.stops()) return "";
+  return c10::str(". The group stays failed until the survivors call serry.resume(group) or serry.shrink(), because ",
+                  stopping.choice == Choice::Stop ? "on_failure is \"stop\"" : "a DeviceMesh uses it and on_failure is not set");
+}
+
+} // namespace
+
+std::exception_ptr stopped(const serry_error& e, const Failures& failures) {
+  return std::make_exception_ptr(Lost(e, e.text + failures.numbering.legend() + explanation(failures.stopping)));
+}
+
 std::exception_ptr exception(const serry_error& reported, Failures* failures) {
   serry_error e = reported;
   std::string text = e.text;
   if (failures) {
     failures->numbering.to_torch(e);
     text += failures->numbering.legend();
+    if (e.code == SERRY_ERR_RANK_LOST && e.op) failures->stopping.record(e), text += explanation(failures->stopping);
     const std::lock_guard lock(failures->mutex);
     failures->last = std::make_shared<const serry_error>(e);
   }

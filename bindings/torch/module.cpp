@@ -51,7 +51,7 @@ py::dict info(const Backend& b) {
   using namespace py::literals;
   const auto i = b.info();
   return py::dict("rank"_a = i.rank, "ranks"_a = i.ranks, "capacity"_a = i.capacity, "incarnation"_a = i.incarnation, "epoch"_a = i.epoch,
-                  "active"_a = mask(i.active), "id"_a = i.id, "continues"_a = i.mode == SERRY_CONTINUE);
+                  "active"_a = mask(i.active), "id"_a = i.id, "continues"_a = i.mode == SERRY_CONTINUE, "timeout"_a = i.timeout);
 }
 
 const serry_result& outcome(Outcome& w) {
@@ -139,6 +139,7 @@ py::dict resume(Backend& b, bool discard_messages) {
     const py::gil_scoped_release free;
     Order::drain(b.key());
     check(lib.resume(b.handle(), &now, &e), e);
+    b.stopping().resumed(now.epoch);
     if (discard_messages) check(lib.discard_messages(b.handle(), &e), e);
   }
   b.numbering().to_torch(now);
@@ -188,14 +189,19 @@ void mirror(Backend& b, const at::Tensor& ranks) {
   b.keep(ranks);
 }
 
-// device_view returns a tensor over bytes of the library's GPU memory, which keeps owner alive.
-at::Tensor device_view(uintptr_t address, int64_t bytes, c10::Device device, py::object owner) {
+// view returns a tensor over the library's memory, which keeps owner alive. Its storage can be resized like any other, which lets go of owner.
+at::Tensor view(uintptr_t address, at::ScalarType dtype, const std::vector<int64_t>& shape, py::object owner, c10::Device device) {
   const auto release = [kept = owner.release()](void*) {
     if (!Py_IsInitialized()) return;
     const py::gil_scoped_acquire gil;
     kept.dec_ref();
   };
-  return at::from_blob(reinterpret_cast<void*>(address), {bytes}, release, at::TensorOptions(at::kByte).device(device), device);
+  const auto options = at::TensorOptions(dtype).device(device);
+  auto t = at::from_blob(reinterpret_cast<void*>(address), shape, release, options, device);
+  auto* storage = t.storage().unsafeGetStorageImpl();
+  storage->set_allocator(device.is_cpu() ? c10::GetAllocator(c10::kCPU) : at::empty({0}, options).storage().allocator());
+  storage->set_resizable(true);
+  return t;
 }
 
 } // namespace
@@ -220,7 +226,8 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
     const GPUWatch watch{device};
     return stream_handle(issuing_stream(device));
   });
-  m.def("device_view", device_view);
+  m.def("view", view);
+  m.def("program_handles_losses", [] { Stopping::program_handles_losses = true; });
   m.def("abort_all", &World::abort_all, NoGil());
   m.def("leave_all", [](double seconds) {
     World::leave_all(static_cast<int64_t>(seconds * 1e9));
@@ -239,11 +246,13 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   bind_callbacks(m);
 
   py::enum_<serry_mode>(m, "Mode").value("DEFAULT", SERRY_DEFAULT_MODE).value("CONTINUE", SERRY_CONTINUE).value("RAISE", SERRY_RAISE);
+  py::enum_<Choice>(m, "Choice").value("NONE", Choice::None).value("GO_ON", Choice::GoOn).value("STOP", Choice::Stop);
   py::class_<Settings>(m, "Settings")
       .def(py::init())
       .def_readwrite("name", &Settings::name)
       .def_readwrite("timeout", &Settings::timeout)
       .def_readwrite("mode", &Settings::mode)
+      .def_readwrite("choice", &Settings::choice)
       .def_readwrite("capacity", &Settings::capacity)
       .def_readwrite("rejoin", &Settings::rejoin)
       .def_readwrite("peers", &Settings::peers)
@@ -255,7 +264,9 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
 #ifdef C10D_BACKEND_HAS_RECONFIGURE
       .def_static("apart", &Backend::apart)
 #endif
+      .def("rejoin", &Backend::rejoin, NoGil())
       .def("group", &Backend::group, NoGil())
+      .def("mark_sharded", [](Backend& b) { b.stopping().sharded = true; })
       .def("info", info)
       .def("perform_nocolor_split", [](Backend&, const py::object&) {}) // new_group calls it on non-members, which take no part here
       .def("get_error", &Backend::getError) // torch shows it to Python for NCCL alone
@@ -273,6 +284,9 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
         const auto e = b.failure();
         return e ? facts(*e) : py::object(py::none());
       })
+      .def_property_readonly("settings", [](const Backend& b) { return b.settings(); })
+      .def_property_readonly("is_subgroup", &Backend::is_subgroup)
+      .def_property_readonly("stopped", [](Backend& b) { return b.stopping().has_loss() && b.stopping().stops(); })
       .def_property_readonly("handle", &Backend::handle)
       .def_property_readonly("open", &Backend::open)
       .def_property_readonly("ranks", &Backend::size_now)

@@ -1,7 +1,7 @@
 // The operations of the backend: what torch calls them, what it passes, and how the library sees that.
 #include "backend.hpp"
 
-#include <array>
+#include "rollcall.hpp"
 
 namespace serry {
 
@@ -52,7 +52,9 @@ std::string shape(const at::Tensor& t) { return c10::str(t.scalar_type(), " ", t
 // A newcomer cannot know how far the others have counted, so all begin anew where it enters.
 void Backend::recount() {
   const uint64_t entry = world_ ? world_->entry.load() : 0;
-  if (since_ != entry) since_ = entry, issued_ = 0, monitored_ = 0;
+  if (since_ == entry) return;
+  since_ = entry, issued_ = 0, monitored_ = 0;
+  if (stopping().has_loss() && open()) stopping().joined(info().active);
 }
 
 void Backend::check_device(c10::Device device) const {
@@ -61,7 +63,29 @@ void Backend::check_device(c10::Device device) const {
               ". Move the tensor, or call torch.cuda.set_device before creating it");
 }
 
+// stop returns the error for the next operation if the group stays failed.
+std::exception_ptr Backend::stop(bool collective) {
+  if (C10_LIKELY(!stopping().has_loss())) return nullptr;
+  recount();
+  const auto loss = stopping().loss(collective);
+  if (!loss) return nullptr;
+  if (stopping().stops()) return stopped(*loss, *state_);
+  static std::atomic<bool> warned = false;
+  if (collective && stopping().choice == Choice::None && !warned.exchange(true))
+    TORCH_WARN("serry: rank ", world()->rank, " goes on without a lost rank, whose part is missing from all later collectives. ",
+               "Choose what a loss does with SERRY_ON_FAILURE or serry.Options(on_failure=...): \"stop\" keeps the group failed, ",
+               "as a sharded model needs, and \"raise\" goes on without this warning");
+  return nullptr;
+}
+
 WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
+  if (C10_LIKELY(!extensions_.any())) return submit(c, later, timeout);
+  const std::chrono::nanoseconds own(timeout_ ? timeout_.load() : about(handle()).timeout);
+  const auto usual = timeout.count() > 0 ? std::min(timeout, Longest) : std::chrono::ceil<Milliseconds>(own);
+  return extensions_.apply([&](Milliseconds more) { return submit(c, later, usual + more); });
+}
+
+WorkPtr Backend::submit(Call& c, bool later, Milliseconds timeout) {
   const auto group = handle();
   may_wait();
   const auto [type, title] = name(c.call);
@@ -75,6 +99,13 @@ WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
   const bool renumbered = C10_UNLIKELY(numbering().differs()), staged = C10_UNLIKELY(!c.staging.empty());
   if (renumbered) c.renumber(numbering());
   const bool collective = c.call.op < SERRY_OP_SEND;
+  if (const auto error = stop(collective)) {
+    if (!later) std::rethrow_exception(error);
+    auto w = c10::make_intrusive<Pending>(getRank(), ranks_, type, profiled, c, collective ? key() : GroupKey{}, state_);
+    w->fail(error); // as the library does: other survivors may not have seen the loss yet, and must raise in the same call
+    if (together_) issued_together_.push_back(w);
+    return w;
+  }
   if (C10_UNLIKELY(staged || on_gpu || (collective && Order::busy()))) {
     const auto own = about(group).timeout; // throws in a forked child, where Order must not be used
     const std::chrono::nanoseconds limit(std::max(c.call.timeout, own));
@@ -104,7 +135,7 @@ WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
   return w;
 }
 
-// enqueue is the rest of issue for an operation that cannot go straight to the library.
+// enqueue is the rest of submit for an operation that cannot go straight to the library.
 WorkPtr Backend::enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, const Profiled& profiled) {
   const auto group = key();
   auto w = c10::make_intrusive<Pending>(getRank(), ranks_, name(c.call).type, profiled, c, c.call.op < SERRY_OP_SEND ? group : GroupKey{}, state_);
@@ -449,59 +480,37 @@ WorkPtr Backend::barrier(const c10d::BarrierOptions& o) {
   return issue(c, o.asyncOp, o.timeout);
 }
 
-// The first active rank hears from each of the others that it is there, and tells all who was not: a barrier that excludes nobody. The
-// sentences are those that users of gloo look for. A death that no operation has returned yet ends it with RankLost: until then messages
-// say nothing of who came.
+// A barrier that names late ranks and evicts nobody. The sentences are those that users of gloo look for.
+//
+// A coordinator that is late itself finds the words of ranks that have given up, so the roll is called twice. In a group that raises, a
+// barrier follows: a death may have ended the roll call on some ranks only, and then fails that on the others.
 void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
-  using Clock = std::chrono::steady_clock;
   may_wait();
   const auto limit = std::min(o.timeout.count() >= 0 ? o.timeout : options_->timeout, Longest);
   const auto scope = is_subgroup() ? c10::str(" (these are ranks in group ", settings_.name, ", not global ranks)") : "";
   TORCH_CHECK(limit.count() > 0, "serry: Rank ", getRank(), " timed out in monitoredBarrier: the timeout is 0", scope);
   const auto now = info();
-  std::vector<int> active;
-  for (int r = 0; r < now.ranks; r++)
-    if (now.active[r / 64] >> r % 64 & 1) active.push_back(r);
-  const int first = active.front();
   recount();
-  // No user's tag, nor Parting's. Who comes late finds the verdict of its own barrier. Each entry begins far from the others, where
-  // failed barriers may have left words.
-  const auto tag = 0x80000000u | static_cast<uint32_t>((since_ * 0x9e3779b1u + monitored_++) % 0x7fffffffu);
-  const auto exchange = [&](serry_op op, int peer, serry_buffer b, Clock::duration patience) {
-    Call c(op);
-    c.call.dtype = SERRY_U8, c.call.root = numbering().to_library(peer), c.call.tag = tag;
-    c.call.flags = SERRY_FAIL_ON_LOSS;
-    c.call.timeout = std::max<int64_t>(std::chrono::nanoseconds(patience).count(), 1);
-    op == SERRY_OP_SEND ? c.in(b) : c.out(b);
-    serry_error e;
-    e.size = sizeof e;
-    const int code = lib.run(handle(), &c.ready(), nullptr, &e);
-    const bool dead = code == SERRY_ERR_RANK_LOST && e.lost[c.call.root / 64] >> c.call.root % 64 & 1;
-    if (code != SERRY_ERR_TIMEOUT && !(dead && getRank() == first)) check(code, e, state_.get());
-    return code == SERRY_OK;
-  };
-  std::array<char, SERRY_MAX_RANKS> missing{}; // by rank, from the first one
-  char here = 1;
-  if (getRank() != first) {
-    const bool heard = exchange(SERRY_OP_SEND, first, {&here, 1}, limit) && exchange(SERRY_OP_RECV, first, {missing.data(), missing.size()}, 2 * limit);
-    TORCH_CHECK(heard, "serry: Rank ", getRank(), " timed out in monitoredBarrier: rank ", first, " did not answer in ", 2 * limit.count(), " ms", scope);
-  } else {
-    const auto end = Clock::now() + limit;
-    for (const int r : active) {
-      if (r == first) continue;
-      missing[r] = !exchange(SERRY_OP_RECV, r, {&here, 1}, end - Clock::now());
-      if (missing[r] && !all) break;
-    }
-    for (const int r : active)
-      if (r != first) exchange(SERRY_OP_SEND, r, {missing.data(), missing.size()}, limit);
+  if (const auto error = stop(false)) std::rethrow_exception(error);
+  const uint32_t first = monitored_.fetch_add(2);
+  for (const uint32_t round : {first, first + 1}) {
+    // No user's tag, nor Parting's. Who comes late finds the verdict of its own barrier. Each entry begins far from the others, where
+    // failed barriers may have left words.
+    const auto tag = 0x80000000u | static_cast<uint32_t>((since_ * 0x9e3779b1u + round) % 0x7fffffffu);
+    RollCall call(handle(), *state_, now, tag, limit);
+    const auto late = call.run(all);
+    TORCH_CHECK(late, "serry: Rank ", getRank(), " timed out in monitoredBarrier: rank ", call.coordinator(), " did not answer in ", 2 * limit.count(), " ms", scope);
+    if (late->empty()) continue;
+    const auto who = c10::str(all ? "Ranks " : "Rank ", c10::Join(", ", *late), " failed to pass monitoredBarrier in ", limit.count(), " ms", scope);
+    TORCH_CHECK(getRank() == call.coordinator(), "serry: Rank ", getRank(), " successfully reached monitoredBarrier, but received errors while waiting for send/recv from rank ", call.coordinator(), ": ", who);
+    TORCH_CHECK(false, "serry: ", who);
   }
-  std::vector<int> late;
-  for (const int r : active)
-    if (missing[r]) late.push_back(r);
-  if (late.empty()) return;
-  const auto who = c10::str(all ? "Ranks " : "Rank ", c10::Join(", ", late), " failed to pass monitoredBarrier in ", limit.count(), " ms", scope);
-  TORCH_CHECK(getRank() == first, "serry: Rank ", getRank(), " successfully reached monitoredBarrier, but received errors while waiting for send/recv from rank ", first, ": ", who);
-  TORCH_CHECK(false, "serry: ", who);
+  if (now.mode != SERRY_RAISE) return;
+  Call c(SERRY_OP_BARRIER);
+  const auto w = submit(c, true, c10d::kUnsetTimeout);
+  --issued_;
+  w->getFuture()->wait(); // unlike wait, this leaves a loss for the next collective too, as a failed roll call does
+  if (const auto error = w->exception()) std::rethrow_exception(error);
 }
 
 // An exception may have kept an earlier one from its end.

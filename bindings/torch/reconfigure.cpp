@@ -44,6 +44,11 @@ WorkPtr Backend::reconfigure(const c10d::ReconfigureOptions& o) {
   const bool had = release() != 0;
   rank_ = next->rank_, size_ = next->size_, ranks_ = next->ranks_;
   since_ = 0, issued_ = 0, monitored_ = 0; // its members have counted in different worlds
+  next->stopping().sharded = stopping().sharded.load();
+  {
+    const std::lock_guard replacing(state_mutex_);
+    state_ = next->state_; // the errors of the world before stay with its works
+  }
   group_ = next->group_.exchange(0);
   if (timeout_ == 0) timeout_ = nanoseconds(settings_.timeout); // that of the new world is how long it was waited for
   if (had && --before->groups == 0) before->end(nanoseconds(std::chrono::seconds(2)));

@@ -150,6 +150,9 @@ class Pending final : public Outcome {
     }, instant);
   }
 
+  // fail is for an operation of a stopped group, in place of started or enqueue.
+  void fail(std::exception_ptr error) { held_.clear(), finish(std::move(error)); }
+
   // refusal is the error with which an enqueued operation could not be started, if that is known yet.
   std::exception_ptr refusal() const {
     const auto error = exception();

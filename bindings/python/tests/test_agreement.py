@@ -75,6 +75,25 @@ class Continue(Raise):
     on_failure = "continue"
 
 
+class Monitored(Raise):
+    """Deaths fall into monitored barriers."""
+
+    calls = 40
+
+    def choices(self):
+        return [self.monitored, self.monitored_twice, self.all_reduce]
+
+    def monitored(self):
+        dist.monitored_barrier(wait_all_ranks=True)
+
+    def monitored_twice(self):
+        self.monitored(), self.monitored()
+
+
+class MonitoredContinue(Monitored):
+    on_failure = "continue"
+
+
 class Resume(Raise):
     """Handles each loss with serry.resume, as ddp_survives.py does, and at a different time on each rank."""
 
@@ -172,7 +191,9 @@ class EPRenormalise(EPFail):
 
 
 @agreement.SEEDS
-@pytest.mark.parametrize("program", [Raise, Resume, Continue, EPDrop, *map(ranks.long, [EPFail, EPRerun, EPRenormalise])])
+@pytest.mark.parametrize(
+    "program", [Raise, Resume, Continue, EPDrop, *map(ranks.long, [EPFail, EPRerun, EPRenormalise, Monitored, MonitoredContinue])]
+)
 def test_survivors_agree(program, seed):
     agreement.check(program, seed)
 

@@ -26,7 +26,7 @@ def _needs_torch_interface() -> bool:
 
 
 if TYPE_CHECKING or _needs_torch_interface():
-    from . import ep, eplb, weights
+    from . import _losses, ep, eplb, errors, weights
     from ._backend import Options, register
     from ._control import (
         Event,
@@ -45,9 +45,24 @@ if TYPE_CHECKING or _needs_torch_interface():
         waiting,
     )
     from ._ddp import ddp_hook
-    from .errors import Code, Evicted, Failure, RankLost, SourceLost
+    from ._survivors import shrink
+    from .errors import Code, Evicted, Failure, SourceLost
 
     register()
+
+    if TYPE_CHECKING:
+        from .errors import RankLost
+    else:
+
+        def __getattr__(name: str) -> Any:
+            if name != "RankLost":
+                raise AttributeError(f"module 'serry' has no attribute {name!r}")
+            _losses.looked_up(sys._getframe(1))
+            return errors.RankLost
+
+        def __dir__() -> list[str]:
+            return [*globals(), "RankLost"]
+
 else:
 
     def __getattr__(name: str) -> Any:
@@ -79,6 +94,7 @@ __all__ = [
     "leave",
     "register",
     "resume",
+    "shrink",
     "status",
     "waiting",
     "weights",

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Backend as _C10dBackend
 
-from . import _attached, _native, _patches, _private, _rendezvous
+from . import _attached, _losses, _native, _patches, _private, _rendezvous
 
 __all__ = ["Options", "create", "register"]
 
@@ -23,9 +23,10 @@ class Options:
 
     capacity: int = 0
     """How many ranks there can ever be; 0: as many as begin. Only for the default group."""
-    on_failure: Literal["raise", "continue"] | None = None
-    """``"raise"`` (the default of a default group): when ranks die, an operation fails with :class:`serry.RankLost` on all survivors
-    alike. ``"continue"``: it is done over the survivors. None: as in the group that this one is a part of."""
+    on_failure: Literal["stop", "raise", "continue"] | None = None
+    """``"raise"``: when ranks die, an operation fails with :class:`serry.RankLost` on all survivors alike. ``"stop"``: so do all later
+    ones, until :func:`serry.resume` or :func:`serry.shrink`. ``"continue"``: it is done over the survivors. None: as in the group that
+    this one is a part of, or as SERRY_ON_FAILURE says; otherwise ``"stop"`` for the groups of a DeviceMesh, and ``"raise"`` for others."""
     active_ranks: torch.Tensor | None = None
     """int32, [size of the group] or more, in host memory: shows 1 for each active rank and 0 for the others, from now on. It
     changes only inside calls for this group, and is equal on all survivors after a collective."""
@@ -33,8 +34,8 @@ class Options:
     """Whether this process takes the place of a rank in a running world. None: as SERRY_REJOIN says, for a process's first world."""
 
     def __post_init__(self) -> None:
-        if self.on_failure not in (None, "raise", "continue"):
-            raise ValueError(f'serry.Options: on_failure must be "raise" or "continue", not {self.on_failure!r}')
+        if self.on_failure is not None:
+            self.on_failure = _losses.mode("serry.Options: on_failure", self.on_failure)
         if self.capacity < 0:
             raise ValueError(f"serry.Options: capacity must not be negative, but is {self.capacity}")
         t = self.active_ranks
@@ -48,10 +49,17 @@ def register() -> None:
     from torch 2.14 on torch calls it itself where the name is used."""
     global _registered
     if not _registered:
-        dist.Backend.register_backend("serry", create, extended_api=True, devices=["cpu", "cuda"])
+        dist.Backend.register_backend("serry", _create_for_program, extended_api=True, devices=["cpu", "cuda"])
         _registered = True
         _patches.install(native_group)
     _rendezvous.register()
+
+
+def _create_for_program(about: Any, options: Any = None) -> Any:
+    """Is create for the groups of init_process_group and new_group, whose options are the program's own."""
+    if isinstance(options, Options) and options.on_failure is not None:
+        _losses.chosen(options.on_failure)
+    return create(about, options)
 
 
 def create(about: Any, options: Any = None, *, host: str | None = None, engine: int = 0) -> Any:
@@ -79,16 +87,22 @@ def create(about: Any, options: Any = None, *, host: str | None = None, engine: 
     s.name, s.timeout, s.engine = about.group_id, about.timeout, engine
     ranks = list(about.global_ranks_in_group)
     parent = _default(native) if ranks else None
+    choices = {"stop": native.Choice.STOP, "raise": native.Choice.GO_ON, "continue": native.Choice.GO_ON}
     if parent is not None and max(ranks) < parent.ranks:
         if shown is not None and ranks != sorted(ranks):
             raise ValueError("serry.Options: active_ranks cannot be used with sort_ranks=False; call serry.active_ranks(group) instead")
-        s.mode = {None: native.Mode.DEFAULT, "raise": native.Mode.RAISE, "continue": native.Mode.CONTINUE}[options.on_failure]
+        s.mode = {None: native.Mode.DEFAULT, "continue": native.Mode.CONTINUE}.get(options.on_failure, native.Mode.RAISE)
+        s.choice = choices.get(options.on_failure, parent.settings.choice)
+        if parent.is_subgroup:  # after shrink_group, torch uses the names of earlier groups again
+            s.name = f"{parent.settings.name}/{s.name}"
         s.rejoin = s.name.isdecimal() and int(s.name) < _attached.unpack(parent.attached())[0]
         backend = parent.group(ranks, s)
         if not backend.open:
             return backend
     else:
-        s.mode = native.Mode.CONTINUE if options.on_failure == "continue" else native.Mode.RAISE
+        on_failure = options.on_failure or _losses.from_environment()
+        s.mode = native.Mode.CONTINUE if on_failure == "continue" else native.Mode.RAISE
+        s.choice = choices.get(on_failure, native.Choice.NONE)
         if getattr(about, "enable_reconfigure", False):  # from torch 2.14 on: who is in it, its reconfigure will say
             if options.capacity or shown is not None:
                 raise ValueError("serry.Options: capacity and active_ranks cannot be used with enable_reconfigure, because each reconfigure renumbers the ranks")

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from . import _attached, _native
+from . import _attached, _losses, _native
 from ._backend import Options, native_group, timeout_of
 from .errors import Failure, failure_of, ranks_of
 
@@ -77,6 +77,8 @@ def boundary(attach: Callable[[], bytes] | bytes | None = None, group: Group = N
     if not (attach is None or isinstance(attach, bytes) or callable(attach)):
         raise TypeError(f"serry.boundary: attach must be bytes or a function that returns them, not {type(attach).__name__}")
 
+    _losses.handled()
+
     def give() -> bytes:
         return _attached.pack(attach() if callable(attach) else attach or b"")
 
@@ -99,7 +101,7 @@ def leave(group: Group = None, *, timeout: float | timedelta | None = None) -> N
 
 
 def resume(group: Group = None, *, discard_messages: bool = False) -> list[int]:
-    """Acknowledges a loss that no wait() has raised: after an exception in the backward pass of DistributedDataParallel, say.
+    """Goes on after a loss: in a group that stays failed, or if no wait() has raised it, as in the backward pass of DistributedDataParallel.
 
     After a failed collective it acknowledges no later loss, so all survivors get the same ranks, and the next collective raises that
     loss on all of them. If only a message, :func:`active_ranks` or :func:`events` has shown the loss, every survivor must have seen it

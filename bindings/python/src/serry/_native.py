@@ -15,7 +15,7 @@ from . import _build
 @functools.cache
 def load() -> Any:
     """Returns the adapter between torch and libserry.so.0, the module that ``_torch.pyi`` describes."""
-    from . import _callbacks, _exit, _shrink, errors  # these need torch
+    from . import _callbacks, _exit, _losses, _shrink, errors  # these need torch
 
     name = f"{__package__}.{_build.MODULE}"
     path = str(_build.adapter())
@@ -28,4 +28,5 @@ def load() -> Any:
     sys.modules[name] = module
     _callbacks.install(module)
     _exit.install(module)
+    _losses.install(module)
     return module

@@ -1,4 +1,4 @@
-"""Changes to functions of torch and accelerate that have no hook for other backends.
+"""Changes to functions of torch, accelerate and transformers that have no hook for other backends.
 
 Each patch applies only to serry's groups and passes on the arguments that it does not know. If its target has changed shape, it
 leaves the target alone and warns once.
@@ -19,23 +19,57 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from . import _native
-from ._private import step_aside
+from . import _checkpoint, _native
+from ._private import step_aside, world_state
 
 
 def install(native_group: Callable[[Any, Any], Any]) -> None:
     """Applies all patches. native_group returns serry's backend of a process group, or None."""
 
-    def is_ours(group: Any) -> bool:
+    def backend_of(group: Any) -> Any:
         loaded = _native.load.cache_info().currsize > 0
-        return loaded and native_group(group or dist.group.WORLD, _native.load()) is not None
+        return native_group(group or dist.group.WORLD, _native.load()) if loaded else None
+
+    def is_ours(group: Any) -> bool:
+        return backend_of(group) is not None
 
     _allow_monitored_barrier(is_ours)
     _skip_objects_of_lost_ranks(is_ours)
-    if "accelerate.state" in sys.modules:
-        _allow_in_accelerate(sys.modules["accelerate.state"])
-    else:
-        sys.meta_path.insert(0, _AfterImport("accelerate.state", _allow_in_accelerate))
+    for name, patch in (
+        ("torch.distributed.device_mesh", functools.partial(_mark_groups_of_meshes, backend_of)),
+        ("torch.distributed.checkpoint.utils", functools.partial(_checkpoint.allow_lost_ranks, backend_of)),
+        ("accelerate.state", _allow_in_accelerate),
+        ("transformers.training_args", _allow_in_trainer),
+    ):
+        if name in sys.modules:
+            patch(sys.modules[name])
+        else:
+            sys.meta_path.insert(0, _AfterImport(name, patch))
+
+
+def _mark_groups_of_meshes(backend_of: Callable[[Any], Any], device_mesh: ModuleType) -> None:
+    """Tells the adapter which groups a DeviceMesh uses. They may carry shards, so by default they stay failed after a loss."""
+    changed = "torch.distributed.device_mesh.DeviceMesh", 'a sharded model needs on_failure="stop"'
+    kind: Any = getattr(device_mesh, "DeviceMesh", None)
+    if not hasattr(kind, "from_group") or "_dim_group_names" not in getattr(getattr(kind.get_group, "__code__", None), "co_names", ()):
+        step_aside(*changed)
+        return
+
+    def marking(make: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(make)
+        def make_and_mark(*args: Any, **kwargs: Any) -> Any:
+            result = make(*args, **kwargs)
+            if names := getattr(args[0] if result is None else result, "_dim_group_names", None):
+                for group, name in world_state("pg_names", dict, changed[1]).items():
+                    if name in names and (backend := backend_of(group)) is not None:
+                        backend.mark_sharded()
+            return result
+
+        return make_and_mark
+
+    kind.__init__, kind.from_group = marking(kind.__init__), staticmethod(marking(kind.from_group))
+    if hasattr(kind, "_unflatten"):  # it makes groups after its constructor
+        kind._unflatten = marking(kind._unflatten)
 
 
 def _allow_monitored_barrier(is_ours: Callable[[Any], bool]) -> None:
@@ -104,6 +138,16 @@ def _allow_in_accelerate(state: ModuleType) -> None:
         return (requested, *result[1:]) if result[0] == "gloo" else result
 
     state.PartialState._prepare_backend = prepare_backend
+
+
+def _allow_in_trainer(training_args: ModuleType) -> None:
+    """The command line of transformers accepts only the backends on a list."""
+    field = getattr(getattr(training_args, "TrainingArguments", None), "__dataclass_fields__", {}).get("ddp_backend")
+    choices = None if field is None else field.metadata.get("choices", [])
+    if isinstance(choices, list):
+        choices.append("serry")
+    else:
+        step_aside("transformers.TrainingArguments.ddp_backend", "--ddp_backend serry may be refused")
 
 
 def _signature(function: object, *names: str) -> inspect.Signature | None:

@@ -19,9 +19,10 @@ def future_like(future: torch._C.Future[Any]) -> torch._C.Future[Any]:
 def stream_of(device: torch.device) -> int:
     """The CUstream of a GPU's current stream. It raises RuntimeError if that is capturing a graph."""
 
-def device_view(address: int, size: int, device: torch.device, owner: object) -> torch.Tensor:
-    """A uint8 tensor over the library's GPU memory, which keeps owner alive."""
+def view(address: int, dtype: torch.dtype, shape: tuple[int, ...], owner: object, device: torch.device) -> torch.Tensor:
+    """A tensor over the library's memory, which keeps owner alive until it is dropped or its storage is resized."""
 
+def program_handles_losses() -> None: ...
 def abort_all(reason: str) -> None: ...
 def leave_all(seconds: float) -> None: ...
 
@@ -30,10 +31,16 @@ class Mode:
     CONTINUE: Mode
     RAISE: Mode
 
+class Choice:
+    NONE: Choice
+    GO_ON: Choice
+    STOP: Choice
+
 class Settings:
     name: str
     timeout: timedelta
     mode: Mode
+    choice: Choice
     capacity: int
     rejoin: bool
     peers: str
@@ -71,6 +78,14 @@ class Backend(_C10dBackend):
     @staticmethod
     def apart(store: dist.Store, rank: int, size: int, settings: Settings) -> Backend:
         """From torch 2.14 on."""
+    def rejoin(self, timeout: timedelta) -> Backend: ...
+    def mark_sharded(self) -> None: ...
+    @property
+    def settings(self) -> Settings: ...
+    @property
+    def is_subgroup(self) -> bool: ...
+    @property
+    def stopped(self) -> bool: ...
     def group(self, ranks: list[int], settings: Settings) -> Backend: ...
     @property
     def open(self) -> bool: ...

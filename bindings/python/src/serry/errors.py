@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import enum
+import sys
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from torch.distributed import DistBackendError
+
+from . import _losses
 
 __all__ = ["Code", "Evicted", "Failure", "RankLost", "SourceLost"]
 
@@ -73,7 +77,7 @@ class _Lost(DistBackendError):
 
 
 class RankLost(_Lost):
-    """Ranks died or were excluded. All survivors get this for the same operation; the next one goes on without the lost."""
+    """Ranks died or were excluded. All survivors get this for the same operation; on_failure says what the next one does."""
 
 
 class SourceLost(_Lost):
@@ -82,6 +86,18 @@ class SourceLost(_Lost):
 
 class Evicted(_Lost):
     """The others have gone on without this process. Its last results may have been computed again: do not publish them."""
+
+
+_KINDS = {Code.RANK_LOST: RankLost, Code.SOURCE_LOST: SourceLost}
+
+if not TYPE_CHECKING:
+    del RankLost  # a program that names it handles losses, and only __getattr__ can see that
+
+    def __getattr__(name):
+        if name != "RankLost":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        _losses.looked_up(sys._getframe(1))
+        return _KINDS[Code.RANK_LOST]
 
 
 def ranks_of(mask: int) -> tuple[int, ...]:
@@ -104,5 +120,5 @@ def failure_of(facts: dict[str, int | str]) -> Failure:
 
 def error_of(code: int, text: str, facts: dict[str, int | str]) -> _Lost:
     """The exception for an error of the kinds that have a class of their own."""
-    kind = {Code.RANK_LOST: RankLost, Code.SOURCE_LOST: SourceLost}.get(Code(code), Evicted)
+    kind = _KINDS.get(Code(code), Evicted)
     return kind(text, failure_of(facts))

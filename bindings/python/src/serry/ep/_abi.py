@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import math
 from ctypes import POINTER, c_char, c_char_p, c_int, c_int32, c_int64, c_uint32, c_uint64, c_void_p
 from pathlib import Path
 from typing import Any
@@ -89,7 +88,7 @@ class Rows(_Sized):
 
 
 class CombineOptions(_Sized):
-    _fields_ = [*_fields(c_uint32, "dtype hidden reserved"), ("skip", c_void_p), ("bias", c_void_p * 2)]
+    _fields_ = [*_fields(c_uint32, "dtype hidden copy"), ("skip", c_void_p), ("bias", c_void_p * 2)]
 
 
 class Output(_Sized):
@@ -159,22 +158,11 @@ class Owned:
         self._free(self.value)
 
 
-class _Memory(ctypes.Array[c_char]):
-    """Memory of any length. ctypes would make a class for each length, which takes longer than a small step."""
-
-    _type_, _length_ = c_char, 1 << 46
-    owner: Owned
-
-
 def view(address: int | None, dtype: torch.dtype, shape: tuple[int, ...], owner: Owned | None, device: torch.device = CPU) -> torch.Tensor:
-    """Returns a tensor over the library's memory. The owner lives as long as the tensor's storage."""
+    """Returns a tensor over the library's memory. The owner lives until the tensor's storage is dropped or resized."""
     if not address or owner is None or 0 in shape:
         return torch.empty(shape, dtype=dtype, device=device)
-    if device != CPU:
-        return _native.load().device_view(address, math.prod(shape) * dtype.itemsize, device, owner).view(dtype).view(shape).detach()
-    memory = _Memory.from_address(address)
-    memory.owner = owner
-    return torch.frombuffer(memory, dtype=dtype, count=math.prod(shape)).resize_(shape)
+    return _native.load().view(address, dtype, shape, owner, device)
 
 
 def stream_of(device: torch.device) -> int:
