@@ -1,5 +1,6 @@
 """The adapter for a torch that the wheel has none for: found, compiled once, and refused with a sentence."""
 
+import json
 import os
 import pathlib
 import select
@@ -125,3 +126,17 @@ def test_build_under_pip_shows_progress_on_the_terminal(tmp_path):
     with open(ours, "rb", buffering=0) as terminal, open(theirs, "rb"):
         subprocess.run(command, cwd=PYTHON, env=env, start_new_session=True, capture_output=True, timeout=60)
         assert select.select([terminal], [], [], 10)[0] and b"serry: compiling libserry.so.0" in terminal.read(4096)
+
+
+@pytest.mark.long
+def test_doctor_checks_torch(tmp_path):
+    def finding(**env):
+        env = os.environ | {"SERRY_PYTHON": sys.executable} | env
+        done = subprocess.run([sys.executable, "-m", "serry", "doctor", "--json"], env=env, capture_output=True, text=True, timeout=300)
+        return next((f["level"], f["detail"]) for f in json.loads(done.stdout)["findings"] if f["check"] == "torch")
+
+    level, detail = finding()
+    assert level == "ok" and "loads the adapter" in detail
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['torch'] = None")
+    level, detail = finding(PYTHONPATH=str(tmp_path))
+    assert level == "warning" and "torch is not installed" in detail

@@ -90,6 +90,12 @@ def file_name(torch: str) -> str:
     return f"{MODULE}_{torch}{sysconfig.get_config_var('EXT_SUFFIX')}"
 
 
+def adapter_path(torch: str) -> Path:
+    """Where the adapter for a version of torch is, or will be once it is compiled."""
+    name = file_name(torch)
+    return _HERE / name if (_HERE / name).exists() else cache_folder() / digest(sources(source_root()[0])) / name
+
+
 def adapter(torch: Path | None = None) -> Path:
     """Returns the compiled adapter for the installed torch: that of the package, or one from the cache, or a new one.
 
@@ -98,14 +104,10 @@ def adapter(torch: Path | None = None) -> Path:
     torch = torch or torch_folder()
     version = torch_version(torch)
     check_version(version)
-    name = file_name(version)
-    if (_HERE / name).exists():
-        return _HERE / name
-    root, objects = source_root()
-    folder = cache_folder() / digest(sources(root))
-    found = folder / name
+    found = adapter_path(version)
     if found.exists():
         return found
+    (root, objects), folder, name = source_root(), found.parent, found.name
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     with _locked(folder / f"{name}.lock"):
         if not found.exists():
@@ -183,13 +185,19 @@ def compile_adapter(root: Path, torch: Path, to: Path, *, objects: Path | None =
             part.unlink(missing_ok=True)
 
 
-def compile_parts(root: Path, torch: Path, objects: Path) -> list[Path]:
-    """Compiles what is not yet in the folder objects, on all cores; of torch only the headers and version.py are needed."""
+def check_tools() -> tuple[list[str], Path]:
+    """Returns the compiler and the folder of Python's headers, or raises BuildError."""
     compiler = _compiler()
     include = Path(sysconfig.get_path("include"))
     if not (include / "Python.h").exists():
         raise BuildError(f"{include / 'Python.h'} is missing, and compiling the torch adapter needs it: install Python's headers "
                          f"(apt-get install python{sys.version_info.major}.{sys.version_info.minor}-dev)")  # fmt: skip
+    return compiler, include
+
+
+def compile_parts(root: Path, torch: Path, objects: Path) -> list[Path]:
+    """Compiles what is not yet in the folder objects, on all cores; of torch only the headers and version.py are needed."""
+    compiler, include = check_tools()
     theirs = [torch / "include", torch / "include/torch/csrc/api/include", include]
     folders = [f"-I{root / 'torch'}", f"-I{root / 'c'}", *(f"-isystem{d}" for d in theirs)]
     files = sources(root)

@@ -104,3 +104,20 @@ func TestFindings(t *testing.T) {
 		require.Regexp(t, "^"+c.want, strings.Join(got, ""), name)
 	}
 }
+
+func TestTorch(t *testing.T) {
+	for want, c := range map[string]struct {
+		Torch
+		Level
+	}{
+		"there is no Python":        {Torch{}, Note},
+		"does not have the package": {Torch{Python: "python3"}, Note},
+		"torch is not installed":    {Torch{Python: "python3", Package: true, Error: "torch is not installed"}, Warning},
+		"2.9.1 is not compiled yet": {Torch{Python: "python3", Package: true, Version: "2.9.1"}, Note},
+		"loads the adapter a.so":    {Torch{Python: "python3", Package: true, Version: "2.9.1", Adapter: "a.so"}, OK},
+	} {
+		f := c.Finding()
+		require.Contains(t, f.Detail, want)
+		require.Equal(t, c.Level, f.Level, want)
+	}
+}

@@ -1,0 +1,28 @@
+package checks
+
+// Torch are the facts about the Python that serry run starts scripts with.
+type Torch struct {
+	Python  string // its path; empty if there is none
+	Package bool   // it has the package serry
+	Version string // of torch; empty if that is missing
+	Adapter string // the compiled adapter, which has loaded; empty if there is none yet
+	Error   string
+}
+
+// Finding says whether init_process_group("serry") can work. It is never a failure, because Go and C programs do not need that.
+func (t Torch) Finding() Finding {
+	const check = "torch"
+	switch {
+	case t.Python == "":
+		return Finding{check, Note, "there is no Python, which only torch programs need", "for those, set SERRY_PYTHON to the Python that has torch"}
+	case !t.Package:
+		return Finding{check, Note, t.Python + " does not have the package serry, which only torch programs need",
+			"for those, install it (docs/guides/install.md), or set SERRY_PYTHON to the Python that has it"}
+	case t.Error != "":
+		return Finding{check, Warning, t.Error, "correct that, and then run: " + t.Python + " -m serry._build"}
+	case t.Adapter == "":
+		return Finding{check, Note, "the adapter for torch " + t.Version + " is not compiled yet, so the first process group will take minutes",
+			"compile it now: " + t.Python + " -m serry._build"}
+	}
+	return Finding{check, OK, "torch " + t.Version + " loads the adapter " + t.Adapter, ""}
+}
