@@ -342,6 +342,10 @@ int serry_weights_open(serry_engine engine, const serry_weights_config *config, 
 
 int serry_weights_close(serry_weights weights, serry_error *error) { GO(goWeightsClose(weights, error)); }
 
+int serry_weights_rebind(serry_weights weights, const serry_weights_slice *slices, uint32_t count, serry_error *error) {
+  GO(goWeightsRebind(weights, slices, count, error));
+}
+
 int serry_weights_write(serry_weights weights, uint32_t slice, const void *data, uint64_t bytes, serry_error *error) {
   GO(goWeightsWrite(weights, slice, data, bytes, error));
 }

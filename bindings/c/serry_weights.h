@@ -17,7 +17,7 @@ typedef uint64_t serry_weights;
 /* A slice of a tensor: extent[d] elements from start[d] in each dimension. Its memory is contiguous and row-major. */
 typedef struct serry_weights_slice {
   const char *name, *type;
-  void *data; /* of a worker: valid until serry_weights_close. Peers read it, so the program must not write to it */
+  void *data; /* of a worker: valid until serry_weights_close or serry_weights_rebind. The program must not write to it */
   uint32_t element_bytes, dims;
   int64_t shape[SERRY_WEIGHTS_MAX_DIMS], start[SERRY_WEIGHTS_MAX_DIMS], extent[SERRY_WEIGHTS_MAX_DIMS];
 } serry_weights_slice;
@@ -30,11 +30,18 @@ typedef struct serry_weights_config {
   const char *peers; /* addresses of other trainers and workers, separated by commas; one that runs is enough; or NULL */
   int64_t stall; /* how long a holder may be silent before another takes its place; 0: 2 s */
   uint64_t progress; /* 1: show the progress of long updates on stderr */
+  const char *job; /* or NULL. Nodes of different jobs ignore each other */
+  const char *run; /* of a trainer, or NULL: the same on all its ranks, and another one after each return to a checkpoint */
 } serry_weights_config;
 
 /* serry_weights_open starts a trainer rank or a worker on an engine, which serves only this one and must outlive it. */
 SERRY_API int serry_weights_open(serry_engine engine, const serry_weights_config *config, serry_weights *weights, serry_error *error);
 SERRY_API int serry_weights_close(serry_weights weights, serry_error *error);
+
+/* serry_weights_rebind gives the slices of the configuration other data. A worker whose tensors have moved is then without a version until
+ * its next switch, and with a count of 0 also without tensors. For a trainer, between two versions, equal slices with the same data are
+ * tied: they are staged and sent once, and writing the first of them is enough. The data is not read. */
+SERRY_API int serry_weights_rebind(serry_weights weights, const serry_weights_slice *slices, uint32_t count, serry_error *error);
 
 /* A trainer writes each of its slices, which copies it, and then publishes them under a number above the last one. */
 SERRY_API int serry_weights_write(serry_weights weights, uint32_t slice, const void *data, uint64_t bytes, serry_error *error);

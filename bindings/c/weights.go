@@ -28,6 +28,7 @@ var _ [C.SERRY_WEIGHTS_MAX_DIMS]struct{} = [rollout.MaxDims]struct{}{}
 // weightsNode is a *weights.Publisher or a *weights.Receiver.
 type weightsNode interface {
 	Wait(context.Context) error
+	Rebind(data [][]byte) error
 	Close()
 }
 
@@ -83,13 +84,13 @@ func goWeightsOpen(handle C.serry_engine, config C.weights_config_in, id *C.serr
 	if err = first(missing, unread, err, given("serry_weights_open", "weights", id)); err != nil {
 		return outcome(e, err)
 	}
-	cfg := weights.Config{Engine: x.Engine, Peers: addresses(c.peers), Stall: time.Duration(c.stall)}
+	cfg := weights.Config{Engine: x.Engine, Peers: addresses(c.peers), Job: C.GoString(c.job), Stall: time.Duration(c.stall)}
 	if c.progress != 0 {
 		cfg.Progress = os.Stderr
 	}
 	var n weightsNode
 	if *id = 0; c.ranks > 0 {
-		n, err = weights.NewPublisher(cfg, list, int(c.rank), int(c.ranks))
+		n, err = weights.NewPublisher(cfg, list, int(c.rank), int(c.ranks), C.GoString(c.run))
 	} else {
 		n, err = weights.NewReceiver(cfg, list, data)
 	}
@@ -109,6 +110,17 @@ func goWeightsClose(id C.serry_weights, e *C.serry_error) C.int {
 		handles.remove(uint64(id))
 		n.Close()
 		return nil
+	})
+}
+
+//export goWeightsRebind
+func goWeightsRebind(id C.serry_weights, slices C.weights_slices_in, count C.uint32_t, e *C.serry_error) C.int {
+	return withWeights(id, e, func(n weightsNode) error {
+		_, data, err := slicesOf(slices, count)
+		if err != nil {
+			return err
+		}
+		return n.Rebind(data)
 	})
 }
 

@@ -25,18 +25,18 @@ def checksum(model: torch.nn.Module) -> str:
 
 def trainer(pipe: Connection) -> None:
     model = new_model()
-    with serry.weights.Publisher(model.state_dict()) as publisher:
+    with serry.weights.Publisher(model) as publisher:
         pipe.send(publisher.address)
         while version := pipe.recv():
             for t in model.state_dict().values():  # like a step of reinforcement learning, this changes 1 % of the elements
                 t.view(-1)[version::100] += 0.01
-            publisher.publish(version, model.state_dict())
+            publisher.publish(version, model)
             pipe.send(f"published version {version}, checksum {checksum(model)}")
 
 
 def worker(pipe: Connection, peer: str) -> None:
     model = new_model()
-    with serry.weights.Receiver(model.state_dict(), peers=[peer]) as receiver:
+    with serry.weights.Receiver(model, peers=[peer]) as receiver:
         pipe.send(receiver.address)
         while order := pipe.recv():
             receiver.fetch()  # a server would go on with its old weights meanwhile

@@ -33,6 +33,7 @@ type fetch struct {
 	*node
 	to            *holding
 	staging, base *memory // base has the version to.Base, and is nil if there is none
+	model         *model  // that the version must fit, or nil
 
 	total              int64
 	verified, received atomic.Int64
@@ -109,6 +110,9 @@ func (f *fetch) run(ctx context.Context) error {
 	for {
 		select {
 		case err := <-outcome:
+			if err == nil && f.model != nil { // before the vote, so that no rank of an instance switches
+				err = f.model.checkTies(f.staging)
+			}
 			return err
 		case <-f.peers.news:
 			f.refresh(ctx)
@@ -159,7 +163,7 @@ func (f *fetch) piece(ctx context.Context, i int) error {
 		fragments, missing := f.assign(s, todo[0], avoid, round)
 		if len(missing) > 0 {
 			if round++; round == rounds {
-				return errors.Join(fmt.Errorf("%w %s any more (%s)", ErrNoHolder, s.Describe(missing[0]), f.describePeers()), cause)
+				return errors.Join(fmt.Errorf("%w %s any more (%s)", ErrNoHolder, s.Describe(missing[0]), f.describePeers(0)), cause)
 			}
 			_, _, _ = f.surveying.Do("", func() (any, error) {
 				f.survey(ctx, round)
@@ -175,7 +179,7 @@ func (f *fetch) piece(ctx context.Context, i int) error {
 			switch {
 			case err != nil || o.Kind == rollout.NotYet:
 				todo = append(todo, x.Box)
-			case o.Kind == rollout.InMemory:
+			case o.Kind != rollout.AsDelta:
 				changes = nil
 			}
 			checksum, whole = o.Checksum, x.Box == p.Box
@@ -216,18 +220,27 @@ func (f *fetch) fragment(ctx context.Context, p *rollout.Piece, x rollout.Fragme
 		if changes == nil {
 			return o, rollout.ErrMalformed
 		}
-		f.received.Add(int64(len(o.Delta)))
-		if ok, err := f.patch(p, x.Box, o, changes); ok || err != nil {
+		f.received.Add(int64(len(o.Data)))
+		if ok, err := f.patch(p, x.Box, o, changes); ok || err != nil && !errors.Is(err, errFreed) {
 			return o, err
 		}
-		// The program has written to its tensors, or has another version with the base's number.
+		// The program has written to its tensors or freed them, or has another version with the base's number.
 		return f.fragment(ctx, p, x, nil, timeout)
+	}
+	f.received.Add(int64(x.Box.Len() * size))
+	if o.Kind == rollout.Inline {
+		if len(o.Data) != x.Box.Len()*size || verified.Sum(0, o.Data) != o.Checksum {
+			return o, ErrCorrupt
+		}
+		for run := range x.Box.Runs(x.Box, p.Box) {
+			copy(data[run.To*size:][:run.N*size], o.Data[run.From*size:])
+		}
+		return o, nil
 	}
 	var requests []transfer.Request
 	for run := range x.Box.Runs(x.Holder.Layout.Slices[x.Slice].Box, p.Box) {
 		requests = append(requests, transfer.Request{Key: o.Key, Offset: o.Offset + uint64(run.From*size), Local: data[run.To*size:][:run.N*size]})
 	}
-	f.received.Add(int64(x.Box.Len() * size))
 	return o, verified.Read(ctx, peer, requests, o.Checksum, verified.Options{Timeout: timeout})
 }
 
@@ -247,7 +260,7 @@ func (f *fetch) patch(p *rollout.Piece, b rollout.Box, o rollout.Offer, changes 
 		return false, err
 	}
 	runs, sum := b.Runs(b, p.Box), uint32(0)
-	if err := rollout.Apply(o.Delta, data, changes, size, runs); err != nil {
+	if err := rollout.Apply(o.Data, data, changes, size, runs); err != nil {
 		return false, err
 	}
 	for run := range runs {

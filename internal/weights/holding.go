@@ -15,6 +15,7 @@ type holding struct {
 	rollout.Holding // the node's lock guards State
 	vote            uint64
 	pieces          *rollout.Pieces
+	manifest        *rollout.Layout // of a worker's
 
 	// By piece. The checksum and the changes are set before ready is closed.
 	ready     []chan struct{}
@@ -49,6 +50,7 @@ func (h *holding) answer(ctx context.Context, r rollout.Request) ([]byte, error)
 	if r.Slice < 0 || r.Slice >= len(h.pieces.Slices) || !h.pieces.Slices[r.Slice].Box.Contains(r.Box) || r.Box.Len() == 0 {
 		return nil, rollout.ErrMalformed
 	}
+	r.Slice = h.pieces.Source(r.Slice)
 	deadline, _ := ctx.Deadline()
 	patience := time.NewTimer(time.Until(deadline) / 8)
 	defer patience.Stop()
@@ -68,8 +70,10 @@ func (h *holding) answer(ctx context.Context, r rollout.Request) ([]byte, error)
 	if h.memory == nil {
 		return nil, errGone
 	}
-	at := h.memory.regions[r.Slice]
-	o := rollout.Offer{Kind: rollout.InMemory, Key: at.key, Offset: at.offset}
+	o := rollout.Offer{Kind: rollout.InMemory, Offset: h.memory.regions[r.Slice].offset}
+	if h.memory.key != nil {
+		o.Key = *h.memory.key
+	}
 	if r.Base != 0 && r.Base == h.Base && h.changes[pieces[0]] != nil {
 		o.Kind = rollout.AsDelta
 	}
@@ -83,10 +87,29 @@ func (h *holding) answer(ctx context.Context, r rollout.Request) ([]byte, error)
 			return nil, err
 		}
 	}
+	// The transfer engine never reads the program's memory, which may be freed at any time.
+	if o.Kind == rollout.InMemory && h.memory.own == nil {
+		o.Kind = rollout.Inline
+		if err := h.scan(&o, r, pieces, false); err != nil {
+			return nil, err
+		}
+	}
 	return o.Encode(), nil
 }
 
-// scan goes through a box for its checksum, and for its delta if the offer is to be one and that is smaller than the box.
+// read copies a piece from the program's memory, and checks that it is unchanged.
+func (h *holding) read(i int, from *memory, to []byte) error {
+	p := &h.pieces.All[i]
+	if err := move(to, from.piece(p)); err != nil {
+		return err
+	}
+	if verified.Sum(0, to) != h.checksums[i] {
+		return fmt.Errorf("%s has changed in its memory since it was received", h.pieces.Slices[p.Slice].Describe(p.Box))
+	}
+	return nil
+}
+
+// scan goes through a box for its checksum, and for the data of the offer. A delta that is not smaller than the box is given up.
 func (h *holding) scan(o *rollout.Offer, r rollout.Request, pieces []int, checksum bool) error {
 	buffer := scratch.Get().(*[verified.ChunkBytes]byte)
 	defer scratch.Put(buffer)
@@ -96,22 +119,26 @@ func (h *holding) scan(o *rollout.Offer, r rollout.Request, pieces []int, checks
 		p := &h.pieces.All[i]
 		data := h.memory.piece(p)
 		if h.memory.own == nil { // the program may have written to it, and it may be on a GPU
-			if err := move(buffer[:p.Bytes], data); err != nil {
+			data = buffer[:p.Bytes]
+			if err := h.read(i, h.memory, data); err != nil {
 				return err
-			}
-			if data = buffer[:p.Bytes]; verified.Sum(0, data) != h.checksums[i] {
-				return fmt.Errorf("%s has changed in its memory since it was received", s.Describe(p.Box))
 			}
 		}
 		for run := range r.Box.Intersect(p.Box).Runs(p.Box, r.Box) {
+			elements := data[run.From*s.ElementBytes:][:run.N*s.ElementBytes]
 			if checksum {
-				o.Checksum = verified.Sum(o.Checksum, data[run.From*s.ElementBytes:][:run.N*s.ElementBytes])
+				o.Checksum = verified.Sum(o.Checksum, elements)
+			}
+			if o.Kind == rollout.Inline {
+				o.Data = append(o.Data, elements...)
 			}
 			if o.Kind == rollout.AsDelta && !delta.Add(data, h.changes[i], s.ElementBytes, run, r.Box.Len()*s.ElementBytes) {
 				o.Kind, delta.Bytes = rollout.InMemory, nil
 			}
 		}
 	}
-	o.Delta = delta.Bytes
+	if o.Kind == rollout.AsDelta {
+		o.Data = delta.Bytes
+	}
 	return nil
 }

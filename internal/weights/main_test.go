@@ -79,7 +79,7 @@ func (n *node) intercept(f func(count int64)) *atomic.Int64 {
 }
 
 func trainer(t *testing.T, list []rollout.Slice, rank, ranks int, peers ...string) *Publisher {
-	p, err := NewPublisher(config(t, peers...), list, rank, ranks)
+	p, err := NewPublisher(config(t, peers...), list, rank, ranks, "")
 	require.NoError(t, err)
 	t.Cleanup(p.Close)
 	return p
@@ -163,7 +163,7 @@ func failingHolder(args []string, out io.Writer) error {
 			err = r.Wait(ctx)
 		}
 	} else {
-		p, _ := NewPublisher(cfg, all, 0, 1)
+		p, _ := NewPublisher(cfg, all, 0, 1, "")
 		p.intercept(fail)
 		err = publish(p, 2, 102)
 	}

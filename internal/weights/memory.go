@@ -1,7 +1,9 @@
 package weights
 
 import (
+	"errors"
 	"fmt"
+	"runtime/debug"
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/compute/gpu"
@@ -10,32 +12,36 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// memory has room for the slices of a layout, and is registered for peers to read.
+var errFreed = errors.New("its memory has been freed")
+
+// memory has room for the slices of a layout. The node's own is registered for peers to read, and the program's is not.
 type memory struct {
-	engine  *transfer.Engine
-	regions []region // by slice
-	keys    []transfer.Key
-	own     []byte // the host memory of all regions, or nil if they are the program's tensors
+	engine   *transfer.Engine
+	layoutID uint64
+	regions  []region      // by slice
+	key      *transfer.Key // of own
+	own      []byte        // the host memory of all regions, or nil if they are the program's tensors
 }
 
 type region struct {
 	data   []byte
-	key    transfer.Key
-	offset uint64 // of data in the key's memory
+	offset uint64 // of data in own
 }
 
-// allocate returns host memory for a layout.
+// allocate returns host memory for a layout. Tied slices share theirs.
 func allocate(e *transfer.Engine, l *rollout.Layout) (*memory, error) {
 	total := 0
 	for i := range l.Slices {
-		total += l.Slices[i].Bytes()
+		if l.Source(i) == i {
+			total += l.Slices[i].Bytes()
+		}
 	}
-	m := &memory{engine: e}
+	m := &memory{engine: e, layoutID: l.ID, regions: make([]region, len(l.Slices))}
 	free, limit, err := host.FreeMemory()
 	if err == nil && free < uint64(total) { // or else the kernel would kill the process in the middle of the update
 		err = fmt.Errorf("%w: %s leaves %d MiB", host.ErrNoMemory, limit, free>>20)
 	} else if m.own, err = transfer.Alloc(max(total, 1)); err == nil {
-		err = m.register(m.own)
+		err = m.register()
 	}
 	if err != nil {
 		m.free()
@@ -43,27 +49,12 @@ func allocate(e *transfer.Engine, l *rollout.Layout) (*memory, error) {
 	}
 	at := 0
 	for i := range l.Slices {
-		n := l.Slices[i].Bytes()
-		m.regions, at = append(m.regions, region{m.own[at : at+n : at+n], m.keys[0], uint64(at)}), at+n
+		if n := l.Slices[i].Bytes(); l.Source(i) == i {
+			m.regions[i], at = region{m.own[at : at+n : at+n], uint64(at)}, at+n
+		}
 	}
-	return m, nil
-}
-
-// adopt registers the program's tensors. Two slices may have the same memory, as tied weights do.
-func adopt(e *transfer.Engine, l *rollout.Layout, data [][]byte) (*memory, error) {
-	m, known := &memory{engine: e, regions: make([]region, len(data))}, map[[2]uint64]region{}
-	for i, b := range data {
-		span := [2]uint64{gpu.Address(b), uint64(len(b))}
-		err := checkSize(&l.Slices[i], b)
-		if _, ok := known[span]; !ok && err == nil && len(b) > 0 {
-			if err = m.register(b); err == nil {
-				known[span] = region{b, m.keys[len(m.keys)-1], 0}
-			}
-		}
-		if m.regions[i] = known[span]; err != nil {
-			m.free()
-			return nil, fmt.Errorf("tensor %q: %w", l.Slices[i].Name, err)
-		}
+	for i := range l.Slices {
+		m.regions[i] = m.regions[l.Source(i)]
 	}
 	return m, nil
 }
@@ -75,10 +66,10 @@ func checkSize(s *rollout.Slice, b []byte) error {
 	return nil
 }
 
-func (m *memory) register(b []byte) error {
-	key, err := m.engine.Register(b, transfer.RegionOptions{ReadOnly: true})
+func (m *memory) register() error {
+	key, err := m.engine.Register(m.own, transfer.RegionOptions{ReadOnly: true})
 	if err == nil {
-		m.keys = append(m.keys, key)
+		m.key = &key
 	}
 	return err
 }
@@ -88,8 +79,8 @@ func (m *memory) free() {
 	if m == nil {
 		return
 	}
-	for _, key := range m.keys {
-		_ = m.engine.Unregister(key) // it fails only if the engine is closed, which has unregistered everything
+	if m.key != nil {
+		_ = m.engine.Unregister(*m.key) // it fails only if the engine is closed, which has unregistered everything
 	}
 	if m.own != nil {
 		_ = transfer.Free(m.own)
@@ -99,11 +90,20 @@ func (m *memory) free() {
 
 func (m *memory) piece(p *rollout.Piece) []byte { return m.regions[p.Slice].data[p.Offset:][:p.Bytes] }
 
-// move copies src to dst, of which one may be on a GPU.
-func move(dst, src []byte) error {
+// move copies src to dst, of which one may be the program's, and so on a GPU, or unmapped.
+func move(dst, src []byte) (err error) {
 	if len(src) == 0 {
 		return nil
 	}
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
+	defer func() {
+		r := recover()
+		if _, fault := r.(interface{ Addr() uintptr }); fault {
+			err = errFreed
+		} else if r != nil {
+			panic(r)
+		}
+	}()
 	d, err := gpu.Locate(dst)
 	if d == nil && err == nil {
 		d, err = gpu.Locate(src)

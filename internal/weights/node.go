@@ -2,7 +2,7 @@
 //
 // There is no server. A node needs the address of any one other, and learns of the rest from it, so the workers still find each other
 // when the trainer has gone. Every node that holds a version serves it, and a worker passes each piece on as soon as it has verified it.
-// For each piece, a worker asks a holder for an offer, which has a checksum and either the place to read from or a delta.
+// For each piece, a worker asks a holder for an offer, which has a checksum and the place to read from, a delta or the data.
 //
 // Package rollout makes the decisions. docs/guides/weights.md is the manual.
 package weights
@@ -49,6 +49,7 @@ func invalid(format string, a ...any) error {
 type Config struct {
 	Engine   *transfer.Engine // carries and authenticates all traffic; it serves one node, and must outlive it
 	Peers    []string         // addresses or names of other nodes, which need not be running
+	Job      string           // nodes of different jobs ignore each other
 	Stall    time.Duration    // how long a holder may be silent before another takes its place
 	Progress io.Writer        // gets a line about updates that take long; may be nil
 }
@@ -63,18 +64,23 @@ type node struct {
 
 	mu       sync.Mutex
 	serial   uint64
+	trainer  *rollout.Trainer // nil for a worker
 	holdings []*holding
 	peers    peers
 }
 
-func newNode(cfg Config) (*node, error) {
+// newNode returns a worker's node, or with trainer that of a trainer rank.
+func newNode(cfg Config, trainer *rollout.Trainer) (*node, error) {
 	if cfg.Stall < 0 {
 		return nil, invalid("the stall timeout %v is negative", cfg.Stall)
 	}
 	cfg.Stall, cfg.Peers = cmp.Or(cfg.Stall, DefaultStall), slices.Clone(cfg.Peers)
 	var session [8]byte // not from math/rand, whose seed is the same in forked processes that each load the library
 	_, _ = rand.Read(session[:])
-	n := &node{Config: cfg, session: binary.LittleEndian.Uint64(session[:]), peers: newPeers()}
+	n := &node{Config: cfg, session: binary.LittleEndian.Uint64(session[:]), trainer: trainer, peers: newPeers()}
+	if trainer != nil {
+		trainer.Session, trainer.Mates[trainer.Rank] = n.session, n.session
+	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	engineport.Handle(n.Engine, n.answer)
 	return n, nil
@@ -153,7 +159,11 @@ func (n *node) status(withPeers bool) *rollout.Status {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.serial++
-	s := &rollout.Status{Addr: n.Engine.Addr(), Session: n.session, Serial: n.serial}
+	s := &rollout.Status{Addr: n.Engine.Addr(), Job: n.Job, Session: n.session, Serial: n.serial}
+	if n.trainer != nil {
+		t := *n.trainer
+		t.Mates, s.Trainer = slices.Clone(t.Mates), &t
+	}
 	for _, h := range n.holdings {
 		s.Holdings = append(s.Holdings, h.Holding)
 	}
@@ -176,6 +186,9 @@ func (n *node) call(ctx context.Context, addr string, timeout time.Duration, req
 
 // answer handles the request of a peer.
 func (n *node) answer(ctx context.Context, request []byte) ([]byte, error) {
+	if n.ctx.Err() != nil { // its engine may stay open, and a trainer that answers counts as running
+		return nil, transfer.ErrClosed
+	}
 	d := codec.Decoder{Rest: request}
 	switch d.U8() {
 	case rollout.AskStatus:
@@ -184,12 +197,15 @@ func (n *node) answer(ctx context.Context, request []byte) ([]byte, error) {
 			return nil, err
 		}
 		n.learn(s)
-		return n.status(true).Append(nil), nil
+		return n.status(s.Job == n.Job).Append(nil), nil
 	case rollout.AskLayout:
 		id := d.U64()
 		for _, h := range n.held() {
 			if h.LayoutID == id {
 				return h.pieces.Encoded, nil
+			}
+			if h.ManifestID == id && h.manifest != nil {
+				return h.manifest.Encoded, nil
 			}
 		}
 	case rollout.AskBox:

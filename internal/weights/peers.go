@@ -17,13 +17,40 @@ import (
 // peers is what a node knows of the others. The node's lock guards it.
 type peers struct {
 	statuses map[string]rollout.Status // of those that answer, by their own address
-	silent   map[string]error          // why the last call to an address has failed
+	silent   map[string]silence        // by the address that was called
+	own      map[string]string         // the own address of a node, by the name that the program has given
 	layouts  map[uint64]*rollout.Layout
 	news     chan struct{} // has an element if a status has arrived
 }
 
+// silence says how the last call to an address has failed.
+type silence struct {
+	err  error
+	slow bool // it took long, so the next one may too
+}
+
 func newPeers() peers {
-	return peers{map[string]rollout.Status{}, map[string]error{}, map[uint64]*rollout.Layout{}, make(chan struct{}, 1)}
+	return peers{map[string]rollout.Status{}, map[string]silence{}, map[string]string{}, map[uint64]*rollout.Layout{}, make(chan struct{}, 1)}
+}
+
+// list returns the statuses in the order of their addresses.
+func (p *peers) list() (list []rollout.Status) {
+	named := map[string]bool{}
+	for _, addr := range p.own {
+		named[addr] = true
+	}
+	for _, addr := range p.addresses() {
+		s := p.statuses[addr]
+		s.Named = named[addr]
+		list = append(list, s)
+	}
+	return list
+}
+
+func (n *node) statuses() []rollout.Status {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.peers.list()
 }
 
 func (p *peers) addresses() []string { return slices.Sorted(maps.Keys(p.statuses)) }
@@ -41,10 +68,13 @@ func (n *node) AddPeers(addresses []string) {
 func (n *node) learn(s rollout.Status) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if old := n.peers.statuses[s.Addr]; s.Session != n.session && (old.Session != s.Session || old.Serial < s.Serial) {
+	if old := n.peers.statuses[s.Addr]; s.Job == n.Job && s.Session != n.session && (old.Session != s.Session || old.Serial < s.Serial) {
 		s.Peers = nil
 		n.peers.statuses[s.Addr] = s
 		delete(n.peers.silent, s.Addr)
+		if n.trainer != nil {
+			n.trainer.Meet(&s)
+		}
 		select {
 		case n.peers.news <- struct{}{}:
 		default:
@@ -54,34 +84,44 @@ func (n *node) learn(s rollout.Status) {
 
 // meet exchanges statuses with one node, and returns the peers that it knows.
 func (n *node) meet(addr string, timeout time.Duration) []string {
-	_, answer, err := n.call(n.ctx, addr, timeout, n.status(false).Append([]byte{rollout.AskStatus}))
+	began, request := time.Now(), n.status(false).Append([]byte{rollout.AskStatus})
+	peer, answer, err := n.call(n.ctx, addr, timeout, request)
+	if peer != nil && errors.Is(err, transfer.ErrPeerLost) { // another process may have the address by now
+		_, answer, err = n.call(n.ctx, addr, timeout, request)
+	}
 	var s rollout.Status
 	if err == nil {
 		s, err = rollout.ParseStatus(answer)
 	}
+	if err == nil && s.Job != n.Job {
+		err = fmt.Errorf("it belongs to the job %q, and this node to %q", s.Job, n.Job)
+	}
 	if err != nil {
-		n.lose(addr, err)
+		n.lose(addr, silence{err, time.Since(began) > timeout/2})
 		return nil
 	}
 	n.learn(s)
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.peers.silent, addr) // it may be another name of s.Addr
+	if slices.Contains(n.Config.Peers, addr) {
+		n.peers.own[addr] = s.Addr
+	}
 	return s.Peers
 }
 
 // lose records that a call has failed. A node that has ended is forgotten, unless the program has named it.
-func (n *node) lose(addr string, err error) {
+func (n *node) lose(addr string, why silence) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.peers.statuses, addr)
-	n.peers.silent[addr] = err
-	if errors.Is(err, transfer.ErrPeerLost) && !slices.Contains(n.Config.Peers, addr) {
+	n.peers.silent[addr] = why
+	if errors.Is(why.err, transfer.ErrPeerLost) && !slices.Contains(n.Config.Peers, addr) {
 		delete(n.peers.silent, addr)
 	}
 }
 
-// survey meets all nodes that can be found. In its first round it does not wait for those that were silent the last time, so a dead host
+// survey meets all nodes that can be found. In its first round it does not wait for those that were slow to fail the last time, so a dead host
 // delays one update and not all. Each further round waits for all, and longer.
 func (n *node) survey(ctx context.Context, round int) {
 	asked, pending, answers := map[string]bool{n.Engine.Addr(): true}, 0, make(chan []string)
@@ -96,7 +136,7 @@ func (n *node) survey(ctx context.Context, round int) {
 			if asked[addr] {
 				continue
 			}
-			awaited := round > 0 || silent[addr] == nil
+			awaited := round > 0 || !silent[addr].slow
 			asked[addr] = true
 			started := n.spawn(func() {
 				if found := n.meet(addr, n.Stall<<round); awaited {
@@ -133,37 +173,60 @@ func (n *node) holders() (list []rollout.Holder) {
 	return list
 }
 
-// holdersOf returns the holders of a version. It asks for the layouts that it does not know, and leaves out a holder that gives none.
+// holdersOf returns the holders of a version. It leaves out one that does not give its layout.
 func (n *node) holdersOf(ctx context.Context, v rollout.Version) (list []rollout.Holder) {
 	for _, h := range n.holders() {
-		if !h.Version.Within(v) {
-			continue
-		}
-		n.mu.Lock()
-		h.Layout = n.peers.layouts[h.LayoutID]
-		n.mu.Unlock()
-		if h.Layout == nil {
-			request := codec.Encoder{rollout.AskLayout}
-			request.U64(h.LayoutID)
-			_, answer, err := n.call(ctx, h.Addr, 2*n.Stall, request)
-			if err == nil {
-				h.Layout, err = rollout.ParseLayout(answer)
+		if h.Version.Within(v) {
+			if h.Layout = n.layout(ctx, h.Addr, h.LayoutID); h.Layout != nil {
+				list = append(list, h)
 			}
-			if err != nil {
-				n.lose(h.Addr, err)
-				continue
-			}
-			n.mu.Lock()
-			n.peers.layouts[h.LayoutID] = h.Layout
-			n.mu.Unlock()
 		}
-		list = append(list, h)
 	}
 	return list
 }
 
-// describePeers says what the peers have, for an error.
-func (n *node) describePeers() string {
+// layout asks a peer for a layout, unless that is known. It returns nil if the peer does not give it.
+func (n *node) layout(ctx context.Context, addr string, id uint64) *rollout.Layout {
+	n.mu.Lock()
+	l := n.peers.layouts[id]
+	n.mu.Unlock()
+	if l != nil {
+		return l
+	}
+	request := codec.Encoder{rollout.AskLayout}
+	request.U64(id)
+	_, answer, err := n.call(ctx, addr, 2*n.Stall, request)
+	if err == nil {
+		l, err = rollout.ParseLayout(answer)
+	}
+	if err != nil {
+		n.lose(addr, silence{err, errors.Is(err, transfer.ErrTimeout)})
+		return nil
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.peers.layouts[id] = l
+	return l
+}
+
+// manifestOf returns the list of a version's tensors, from a worker or from all ranks of its trainer.
+func (n *node) manifestOf(ctx context.Context, v rollout.Version, holders []rollout.Holder) (*rollout.Layout, error) {
+	var ranks []*rollout.Layout
+	for _, h := range holders {
+		if h.Ticket == 0 {
+			ranks = append(ranks, h.Layout)
+		} else if l := n.layout(ctx, h.Addr, h.ManifestID); l != nil {
+			return l, nil
+		}
+	}
+	if len(ranks) < len(v.Parts) {
+		return nil, fmt.Errorf("%w the list of the tensors of version %d", ErrNoHolder, v.Number)
+	}
+	return rollout.Manifest(ranks)
+}
+
+// describePeers says what the peers have, for an error. number is that of a version that was refused, or 0.
+func (n *node) describePeers(number uint64) string {
 	var numbers []uint64
 	for _, h := range n.holders() {
 		numbers = append(numbers, h.Version.Number)
@@ -177,9 +240,12 @@ func (n *node) describePeers() string {
 	} else if len(numbers) == 0 {
 		parts[0] = "the peers that answer have no version yet"
 	}
+	if number != 0 && slices.Contains(numbers, number) {
+		parts = append(parts, "a version counts only if all ranks of one run have published it, and the worker has not seen a later run")
+	}
 	silent := slices.Sorted(maps.Keys(n.peers.silent))
 	for _, addr := range silent[:min(len(silent), 3)] {
-		parts = append(parts, fmt.Sprintf("%s: %v", addr, n.peers.silent[addr]))
+		parts = append(parts, fmt.Sprintf("%s: %v", addr, n.peers.silent[addr].err))
 	}
 	return strings.Join(parts, "; ")
 }

@@ -3,7 +3,6 @@ package weights
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"runtime"
 	"slices"
 	"sync"
@@ -14,6 +13,7 @@ import (
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/progress"
+	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/transfer"
@@ -23,42 +23,71 @@ const (
 	maxRanks = 1 << 16
 	// maxWriters is the most goroutines that copy one tensor. Workers wait for that copy, and one core cannot fill the memory bus.
 	maxWriters = 8
+	// maxKept is the most earlier versions that a trainer keeps for workers that are still fetching them.
+	maxKept = 2
 )
 
 // Publisher is one rank of a trainer. It serves a staging copy of its slices, so training can go on during an update.
 type Publisher struct {
 	*node
-	rank, ranks int
 
 	calls     sync.Mutex
 	pieces    *rollout.Pieces
 	staging   *memory
-	published *holding // the last one, also after it was withdrawn
-	next      *holding // nil until a slice is written
-	written   []bool   // by slice
+	published *holding   // the last one, also after it was withdrawn
+	next      *holding   // nil until a slice is written
+	written   []bool     // by slice
+	base      *memory    // has the last version while the next one is written; nil if that has other pieces
+	kept      []*holding // earlier versions, each with memory of its own
 }
 
-// NewPublisher returns one of the ranks that together have all tensors of each version.
-func NewPublisher(cfg Config, list []rollout.Slice, rank, ranks int) (p *Publisher, err error) {
+// NewPublisher returns one of the ranks that together have all tensors of each version. run may be empty (see rollout.Trainer).
+func NewPublisher(cfg Config, list []rollout.Slice, rank, ranks int, run string) (p *Publisher, err error) {
 	if rank < 0 || rank >= ranks || ranks > maxRanks {
 		return nil, invalid("the trainer's rank is %d of %d: want 0 <= rank < ranks <= %d", rank, ranks, maxRanks)
 	}
-	p = &Publisher{rank: rank, ranks: ranks}
+	p = &Publisher{}
 	layout, err := newLayout(list)
 	if err != nil {
 		return nil, err
 	}
-	if p.node, err = newNode(cfg); err != nil {
+	trainer := &rollout.Trainer{Started: uint64(time.Now().UnixNano()), Run: run, Rank: rank, Mates: make([]uint64, ranks)}
+	if p.node, err = newNode(cfg, trainer); err != nil {
 		return nil, err
 	}
 	if p.staging, err = allocate(cfg.Engine, layout); err != nil {
 		return nil, err
 	}
 	p.pieces = cut(layout)
+	p.survey(p.ctx, 0) // so that the other ranks know of this one before they publish again
 	return p, nil
 }
 
-// Write copies one slice of the next version from host or GPU memory. From then on only the workers have the last version.
+// Rebind says which slices are tied in the next versions: those with the same data, which is not read. If that is a change,
+// what was written is given up.
+func (p *Publisher) Rebind(data [][]byte) error {
+	p.calls.Lock()
+	defer p.calls.Unlock()
+	if p.ctx.Err() != nil {
+		return transfer.ErrClosed
+	} else if len(data) != len(p.pieces.Slices) {
+		return invalid("there are %d slices, but the trainer has %d", len(data), len(p.pieces.Slices))
+	}
+	addresses := make([]uint64, len(data))
+	for i, b := range data {
+		if len(b) > 0 {
+			addresses[i] = gpu.Address(b)
+		}
+	}
+	layout, err := p.pieces.Tie(addresses)
+	if err == nil && layout.ID != p.pieces.ID {
+		p.pieces, p.next = cut(layout), nil
+	}
+	return err
+}
+
+// Write copies one slice of the next version from host or GPU memory. From then on the last version is not on offer.
+// Writing a tied slice does nothing.
 func (p *Publisher) Write(slice int, data []byte) error {
 	p.calls.Lock()
 	defer p.calls.Unlock()
@@ -68,11 +97,13 @@ func (p *Publisher) Write(slice int, data []byte) error {
 		return invalid("there is no tensor %d", slice)
 	}
 	s := &p.pieces.Slices[slice]
-	if err := checkSize(s, data); err != nil {
+	if err := checkSize(s, data); err != nil || p.pieces.Source(slice) != slice {
 		return err
 	}
-	p.beginNext()
-	hasBase, pieces, next := p.published != nil && !p.written[slice], p.pieces.Overlapping(slice, s.Box), atomic.Int64{}
+	if err := p.beginNext(); err != nil {
+		return err
+	}
+	hasBase, pieces, next := p.base != nil && !p.written[slice], p.pieces.Overlapping(slice, s.Box), atomic.Int64{}
 	var group errgroup.Group
 	for range min(len(pieces), runtime.GOMAXPROCS(0), maxWriters) {
 		group.Go(func() (err error) {
@@ -96,30 +127,87 @@ func (p *Publisher) writePiece(i int, data []byte, hasBase bool) error {
 	buffer := scratch.Get().(*[verified.ChunkBytes]byte)
 	defer scratch.Put(buffer)
 	piece := &p.pieces.All[i]
-	old, now, size := p.staging.piece(piece), buffer[:piece.Bytes], p.pieces.Slices[piece.Slice].ElementBytes
+	now, size := buffer[:piece.Bytes], p.pieces.Slices[piece.Slice].ElementBytes
 	if err := move(now, data[piece.Offset:][:piece.Bytes]); err != nil {
 		return err
 	}
 	p.next.changes[i] = nil
 	if hasBase {
-		if changes := rollout.Diff(old, now, size); !changes.Dense(size, piece.Bytes) {
+		if changes := rollout.Diff(p.base.piece(piece), now, size); !changes.Dense(size, piece.Bytes) {
 			p.next.changes[i] = changes
 		}
 	}
 	p.next.checksums[i] = verified.Sum(0, now)
-	copy(old, now)
+	copy(p.staging.piece(piece), now)
 	return nil
 }
 
-func (p *Publisher) beginNext() {
+// beginNext makes room for the next version. It overwrites the last one, unless a worker is fetching that and there is memory for another.
+func (p *Publisher) beginNext() (err error) {
 	if p.next != nil {
-		return
+		return nil
+	}
+	last := p.published
+	if last != nil && (last.memory == nil || last.State != rollout.Current) { // an earlier attempt has dealt with it
+		last = nil
+	}
+	if len(p.kept) > 0 || last != nil && p.isFetched(last) {
+		p.survey(p.ctx, 0)
+	}
+	spare := p.dropKept()
+	p.base = nil
+	if last != nil && last.LayoutID == p.pieces.ID {
+		p.base = p.staging
+	}
+	if last != nil && p.isFetched(last) && len(p.kept) < maxKept {
+		if spare == nil {
+			spare, _ = allocate(p.Engine, p.pieces.Layout) // without room, the workers go on with the next version
+		}
+		if spare != nil {
+			p.setState(last, rollout.Staged)
+			p.kept, p.staging, spare, last = append(p.kept, last), spare, nil, nil
+		}
+	}
+	spare.free()
+	if last != nil {
+		p.withdraw(last)
+		last.changes = nil
+	}
+	if p.staging == nil || p.staging.layoutID != p.pieces.ID {
+		p.staging.free()
+		if p.staging, err = allocate(p.Engine, p.pieces.Layout); err != nil {
+			return err
+		}
 	}
 	p.next, p.written = newHolding(p.pieces, p.staging), make([]bool, len(p.pieces.Slices))
-	if p.published != nil {
-		p.withdraw(p.published)
-		p.next.Base, p.published.changes = p.published.Version.Number, nil
+	for i := range p.written {
+		p.written[i] = p.pieces.Source(i) != i
 	}
+	if p.base != nil {
+		p.next.Base = p.published.Version.Number
+	}
+	return nil
+}
+
+// isFetched reports whether a worker was fetching a version when it was last heard of.
+func (p *Publisher) isFetched(h *holding) bool {
+	return slices.ContainsFunc(p.holders(), func(w rollout.Holder) bool { return w.State == rollout.Fetching && h.Version.Within(w.Version) })
+}
+
+// dropKept withdraws the earlier versions that no worker is fetching any more, and returns the memory of one of them, or nil.
+func (p *Publisher) dropKept() (spare *memory) {
+	var kept []*holding
+	for _, h := range p.kept {
+		if p.isFetched(h) {
+			kept = append(kept, h)
+			continue
+		}
+		spare.free()
+		spare = h.memory
+		p.withdraw(h)
+	}
+	p.kept = kept
+	return spare
 }
 
 // Publish offers what was written as a version, whose number must be above the last one. It does not wait for the workers.
@@ -135,26 +223,41 @@ func (p *Publisher) Publish(ctx context.Context, number uint64) error {
 	} else if number <= last {
 		return invalid("the version is %d: want more than %d", number, last)
 	}
-	p.beginNext()
+	if err := p.beginNext(); err != nil {
+		return err
+	}
 	if i := slices.Index(p.written, false); i >= 0 {
 		return invalid("version %d lacks the tensor %q: every version has all tensors", number, p.pieces.Slices[i].Name)
 	}
+	if p.hasSuccessors() {
+		p.survey(ctx, 0) // to learn whether their predecessors have ended
+	}
 	h := p.next
-	h.Version, h.State = rollout.Version{Number: number, Parts: make([]uint64, p.ranks)}, rollout.Current
-	h.Version.Parts[p.rank] = rollout.Digest(p.pieces.Layout, h.checksums)
-	h.vote = h.Version.Vote()
 	for _, ready := range h.ready {
 		close(ready)
 	}
 	p.published, p.next = h, nil
-	p.offer(h)
+	p.offerPart(h, number)
 	p.survey(ctx, 0) // so that workers find a trainer that has restarted, and its other ranks
-	holders := p.holders()
-	if i := slices.IndexFunc(holders, func(h rollout.Holder) bool { return h.State == rollout.Current && h.Version.Number > number }); last == 0 && i >= 0 {
-		slog.Warn("a peer has a later version of the weights, so workers fetch this one only if they name its number", "version", number,
-			"peer", holders[i].Addr, "later", holders[i].Version.Number)
-	}
 	return nil
+}
+
+func (p *Publisher) hasSuccessors() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.trainer.Successors(p.peers.list()) != nil
+}
+
+// offerPart offers h as this rank's part of a version. A peer sees that together with the mates that belong to it.
+func (p *Publisher) offerPart(h *holding, number uint64) {
+	digest := rollout.Digest(p.pieces.Layout, h.checksums)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	t := p.trainer
+	t.Publish(p.peers.list())
+	h.Version = rollout.Version{Number: number, Started: t.Started, Parts: make([]rollout.Part, len(t.Mates))}
+	h.Version.Parts[t.Rank] = rollout.Part{Session: t.Session, Digest: digest}
+	h.State, h.vote, p.holdings = rollout.Current, h.Version.Vote(), append(p.holdings, h)
 }
 
 // Wait returns when no worker that answers is still fetching.
@@ -184,6 +287,14 @@ func (p *Publisher) Close() {
 	p.cancel()
 	p.calls.Lock()
 	defer p.calls.Unlock()
+	var kept []*memory
+	for _, h := range p.kept {
+		kept = append(kept, h.memory)
+	}
+	p.kept = nil
 	p.close()
 	p.staging.free()
+	for _, m := range kept {
+		m.free()
+	}
 }

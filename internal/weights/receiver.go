@@ -17,143 +17,207 @@ import (
 type Receiver struct {
 	*node
 
-	calls   sync.Mutex
-	layout  *rollout.Layout // nil until a receiver without tensors selects slices or has a version
-	found   *rollout.Layout // what the last search was for
-	tensors *memory         // has the current version
-	staging *memory
-	inPlace bool // tensors are the program's
-	current *holding
-	fetch   *fetch // the last one, until Switch takes it
+	calls    sync.Mutex
+	follower rollout.Follower
+	layout   *rollout.Layout // nil until a receiver without tensors selects slices or has a version
+	subset   bool            // the program has chosen the slices, so a version may have other tensors too
+	found    *rollout.Layout // what the last search was for
+	model    *model          // the program's tensors; nil if the receiver keeps the current version itself
+	tensors  *memory         // has the current version
+	staging  *memory
+	current  *holding
+	fetch    *fetch // the last one, until Switch takes it
+	switched *fetch // of the current version, while the staging copy still has that too
 }
 
-// NewReceiver returns a worker whose slices are in the program's host or GPU memory. Peers read that, so the program must not write to it.
+// choice is a version that a worker can get.
+type choice struct {
+	rollout.Version
+	layout, manifest *rollout.Layout
+}
+
+// NewReceiver returns a worker whose slices are in the program's host or GPU memory. The program must not write to that.
 //
 // With no slices, the worker keeps the tensors of its first version, or those of Select, in memory of its own. That is for a program that
 // repacks them, with Read.
 func NewReceiver(cfg Config, list []rollout.Slice, data [][]byte) (r *Receiver, err error) {
-	r = &Receiver{inPlace: len(list) > 0}
-	if r.node, err = newNode(cfg); err != nil || !r.inPlace {
+	r = &Receiver{follower: rollout.Follower{HasJob: cfg.Job != ""}, subset: len(list) > 0}
+	if r.node, err = newNode(cfg, nil); err != nil || len(list) == 0 {
 		return r, err
 	}
 	if r.layout, err = newLayout(list); err != nil {
 		return nil, err
 	}
-	if r.tensors, err = adopt(cfg.Engine, r.layout, data); err != nil {
+	if r.model, err = newModel(r.layout, data); err != nil {
 		return nil, err
 	}
+	r.tensors = &r.model.memory
 	return r, nil
 }
 
+// Rebind says that the program's tensors have moved, or for nil that they have no memory. The worker is then without a version until
+// its next Switch.
+func (r *Receiver) Rebind(data [][]byte) error {
+	r.calls.Lock()
+	defer r.calls.Unlock()
+	if r.ctx.Err() != nil {
+		return transfer.ErrClosed
+	} else if r.model == nil {
+		return invalid("a receiver that was made without tensors cannot get any")
+	}
+	m, err := newModel(r.layout, data)
+	if err != nil {
+		return err
+	}
+	r.unload()
+	r.model, r.tensors = m, &m.memory // a running fetch may still read the old ones, and checks what it gets from there
+	return nil
+}
+
+// unload records that the program's tensors have lost the current version. If the staging copy still has it, it is staged again.
+func (r *Receiver) unload() {
+	if r.switched != nil {
+		r.fetch, r.switched = r.switched, nil
+	} else {
+		r.withdraw(r.current)
+	}
+	r.current = nil
+}
+
 // Fetch finds a version, or for 0 the current one, starts to fetch it, and returns its number. It gives up a different one that is
-// being fetched or is staged. ctx bounds the search, and timeout the whole fetch.
+// staged, or is being fetched; but for 0, a fetch from the current run goes on. ctx bounds the search, and timeout the whole fetch.
+//
+// If there is nothing new, Fetch checks that the program's tensors still have their version, and otherwise gets it again. For a number it
+// checks all of them. For 0, which programs poll with, it checks a sample of each.
 func (r *Receiver) Fetch(ctx context.Context, number uint64, timeout time.Duration) (uint64, error) {
 	r.calls.Lock()
 	defer r.calls.Unlock()
 	deadline := time.Now().Add(timeout)
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	v, layout, err := r.find(ctx, number)
-	if err != nil || r.fetch != nil && r.fetch.to.vote == v.Vote() && r.fetch.failure() == nil {
-		return v.Number, err
+	c, err := r.find(ctx, number)
+	if r.model != nil && r.current != nil && (err != nil || r.current.vote == c.Vote()) && !r.model.holds(r.current, number != 0) {
+		r.unload()
+		c, err = r.find(ctx, number)
+	}
+	if err != nil {
+		return 0, err
+	}
+	if f := r.fetch; f != nil && f.failure() == nil && (f.to.vote == c.Vote() || number == 0 && !f.ended() && f.to.Version.Started == c.Started) {
+		return f.to.Version.Number, nil
 	}
 	r.discard()
-	if r.current != nil && r.current.vote == v.Vote() {
-		return v.Number, nil
+	if r.current != nil && r.current.vote == c.Vote() {
+		return c.Number, nil
 	}
-	if r.staging == nil {
-		if r.staging, err = allocate(r.Engine, layout); err != nil {
-			return 0, err
+	return c.Number, r.start(ctx, c, deadline)
+}
+
+// start begins a fetch. From then on, peers get the current version from the tensors.
+func (r *Receiver) start(ctx context.Context, c choice, deadline time.Time) (err error) {
+	f := &fetch{node: r.node}
+	old := r.current
+	if old != nil {
+		f.base, r.switched = r.tensors, nil
+		old.change(func() {
+			old.memory = r.tensors
+			clear(old.changes) // so that there is one set of them
+		})
+	}
+	if r.staging == nil || r.staging.layoutID != c.layout.ID {
+		r.staging.free()
+		if r.staging, err = allocate(r.Engine, c.layout); err != nil {
+			return err
 		}
 	}
-	f := &fetch{node: r.node, to: newHolding(cut(layout), r.staging), staging: r.staging}
-	f.to.Version, f.to.vote, f.to.Ticket = v, v.Vote(), 1
+	f.to, f.staging = newHolding(cut(c.layout), r.staging), r.staging
+	f.to.Version, f.to.vote, f.to.Ticket, f.to.manifest, f.to.ManifestID = c.Version, c.Vote(), 1, c.manifest, c.manifest.ID
+	if old != nil {
+		f.to.Base = old.Version.Number
+	}
 	for _, h := range r.holders() {
-		if h.Version.Within(v) {
+		if h.Version.Within(c.Version) {
 			f.to.Ticket = max(f.to.Ticket, h.Ticket+1)
 		}
 	}
-	if old := r.current; old != nil {
-		f.to.Base, f.base = old.Version.Number, r.tensors
-		old.change(func() { clear(old.changes) }) // so that there is one set of them
-	}
+	f.model = r.model
 	r.offer(f.to)
-	r.survey(ctx, 0) // of two workers that begin at once, each now knows of the other
+	r.survey(ctx, 0) // the trainer keeps the version from now on; and of two workers that begin at once, each knows of the other
 	r.fetch = f
 	f.start(deadline)
-	return v.Number, nil
+	return nil
 }
 
 // Find is the search of Fetch alone. For a receiver without slices, Slices then returns the published tensors.
 func (r *Receiver) Find(ctx context.Context, number uint64) (uint64, error) {
 	r.calls.Lock()
 	defer r.calls.Unlock()
-	v, _, err := r.find(ctx, number)
-	return v.Number, err
+	c, err := r.find(ctx, number)
+	return c.Number, err
 }
 
 // Select says which slices a receiver that was made without any is to keep, before its first version. An empty list means all.
 func (r *Receiver) Select(list []rollout.Slice) (err error) {
 	r.calls.Lock()
 	defer r.calls.Unlock()
-	if r.inPlace || r.current != nil {
+	if r.model != nil || r.current != nil {
 		return invalid("only a receiver without tensors and without a version can select slices")
 	}
 	r.discard()
-	if r.layout = nil; len(list) > 0 {
+	r.layout, r.subset = nil, len(list) > 0
+	if r.subset {
 		r.layout, err = newLayout(list)
 	}
 	return err
 }
 
-func (r *Receiver) find(ctx context.Context, number uint64) (rollout.Version, *rollout.Layout, error) {
+func (r *Receiver) find(ctx context.Context, number uint64) (choice, error) {
 	r.survey(ctx, 0)
-	v, layout, err := r.choose(ctx, number)
+	c, err := r.choose(ctx, number)
 	if errors.Is(err, ErrNoHolder) {
 		r.survey(ctx, 1)
-		v, layout, err = r.choose(ctx, number)
+		c, err = r.choose(ctx, number)
 	}
 	switch {
 	case r.ctx.Err() != nil:
 		err = transfer.ErrClosed
 	case errors.Is(err, ErrNoHolder) && ctx.Err() != nil:
-		err = fmt.Errorf("%w while looking for a holder (%s)", transfer.ErrTimeout, r.describePeers())
+		err = fmt.Errorf("%w while looking for a holder (%s)", transfer.ErrTimeout, r.describePeers(number))
 	case errors.Is(err, ErrNoHolder):
-		err = fmt.Errorf("%w (%s)", err, r.describePeers())
+		err = fmt.Errorf("%w (%s)", err, r.describePeers(number))
 	case err == nil:
-		r.found = layout
+		r.found = c.layout
 	}
-	return v, layout, err
+	return c, err
 }
 
 // choose returns the best version of which the peers have all that this worker needs.
-func (r *Receiver) choose(ctx context.Context, number uint64) (v rollout.Version, layout *rollout.Layout, err error) {
-	all, own := r.holders(), r.status(false).Holdings
-	for _, h := range own {
-		all = append(all, rollout.Holder{Holding: h})
-	}
+func (r *Receiver) choose(ctx context.Context, number uint64) (c choice, err error) {
+	own := r.status(false).Holdings
 	if err = fmt.Errorf("%w version %d", ErrNoHolder, number); number == 0 {
-		err = fmt.Errorf("%w a whole version", ErrNoHolder)
+		err = fmt.Errorf("%w a whole version of the current run", ErrNoHolder)
 	}
-	for _, v := range rollout.Candidates(number, all) {
+	for _, v := range r.follower.Candidates(number, own, r.statuses()) {
+		c = choice{Version: v, layout: cmp.Or(r.layout, r.found)}
 		if slices.ContainsFunc(own, func(h rollout.Holding) bool { return h.State != rollout.Fetching && h.Version.Within(v) }) {
-			return v, cmp.Or(r.layout, r.found), nil
+			return c, nil
 		}
 		holders := slices.DeleteFunc(r.holdersOf(ctx, v), func(h rollout.Holder) bool { return h.State == rollout.Fetching })
 		if len(holders) == 0 {
 			continue
 		}
-		if layout, err = r.layout, nil; layout == nil {
-			layout, err = rollout.Whole(holders)
+		c.manifest, err = r.manifestOf(ctx, v, holders)
+		if err == nil {
+			c.layout, err = cmp.Or(r.layout, c.manifest).Fit(c.manifest, v.Number, !r.subset)
 		}
 		if err == nil {
-			err = rollout.Check(layout, v, holders)
+			err = rollout.Check(c.layout, v.Number, holders)
 		}
 		if !errors.Is(err, ErrNoHolder) {
-			return v, layout, err
+			break
 		}
 	}
-	return v, nil, err
+	return c, err
 }
 
 // Discard gives up the version that is being fetched or is staged.
@@ -169,7 +233,8 @@ func (r *Receiver) discard() {
 		<-f.done
 		r.withdraw(f.to)
 	}
-	if r.fetch = nil; !r.inPlace {
+	r.fetch = nil
+	if r.model == nil {
 		r.staging.free()
 		r.staging = nil
 	}
@@ -246,20 +311,23 @@ func (r *Receiver) Switch(mine uint64, votes []uint64) error {
 		return invalid("this rank has voted for a version that it does not have")
 	}
 	h := r.fetch.to
+	if r.model != nil {
+		if err := r.model.fits(r.staging); err != nil {
+			return err
+		}
+	}
 	r.withdraw(r.current)
 	r.current = nil
-	if r.inPlace {
-		for i, to := range r.tensors.regions {
-			if err := move(to.data, r.staging.regions[i].data); err != nil {
-				return fmt.Errorf("tensor %q cannot be written, so the tensors hold parts of two versions: %w", r.layout.Slices[i].Name, err)
-			}
+	if r.model != nil {
+		if err := r.model.load(r.staging); err != nil {
+			return err
 		}
-		h.change(func() { h.memory = r.tensors })
+		r.switched = r.fetch
 	} else {
 		r.tensors.free()
 		r.tensors, r.staging = r.staging, nil
 	}
-	r.current, r.layout, r.fetch = h, h.pieces.Layout, nil
+	r.current, r.layout, r.fetch, r.follower.Started = h, h.pieces.Layout, nil, h.Version.Started
 	r.setState(h, rollout.Current)
 	return nil
 }
@@ -290,6 +358,8 @@ func (r *Receiver) Close() {
 	defer r.calls.Unlock()
 	r.close()
 	r.staging.free()
-	r.tensors.free()
-	r.current, r.fetch = nil, nil
+	if r.model == nil {
+		r.tensors.free()
+	}
+	r.current, r.fetch, r.switched = nil, nil, nil
 }

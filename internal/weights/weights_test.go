@@ -138,6 +138,7 @@ func TestCorruptPieces(t *testing.T) {
 	require.NoError(t, publish(p, 1, 1))
 	a := start(t, config(t, p.addr()), all)
 	a.update(1, 1)
+	a.current.change(func() { a.current.memory = a.tensors }) // as during its next fetch
 	a.data[0][5]++
 	for _, list := range [][]rollout.Slice{all, part(0, 0, 3, 3)} {
 		w := start(t, config(t, p.addr()), list)
@@ -148,7 +149,7 @@ func TestCorruptPieces(t *testing.T) {
 	a.update(2, 2) // although the delta does not fit
 
 	p.Close()
-	a.data[0][len(a.data[0])-1]++
+	a.staging.own[len(a.data[0])-1]++
 	w := start(t, config(t, a.addr()), all)
 	err := w.stage(2)
 	require.ErrorIs(t, err, ErrCorrupt)
@@ -180,7 +181,7 @@ func TestBadInput(t *testing.T) {
 	require.ErrorContains(t, err, "outside the tensor's shape")
 
 	huge := []int{1 << 40}
-	_, err = NewPublisher(config(t), []rollout.Slice{{Name: "w", ElementBytes: 16, Shape: huge, Box: rollout.NewBox(nil, huge)}}, 0, 1)
+	_, err = NewPublisher(config(t), []rollout.Slice{{Name: "w", ElementBytes: 16, Shape: huge, Box: rollout.NewBox(nil, huge)}}, 0, 1, "")
 	require.ErrorIs(t, err, host.ErrNoMemory)
 
 	stranger, err := transfer.Open(ctx, transfer.Config{Secret: "another"})
@@ -216,6 +217,7 @@ func TestGPUMemory(t *testing.T) {
 		require.NoError(t, onGPU.stage(version))
 		require.NoError(t, r.Switch(r.Status().Vote, nil))
 		require.True(t, slices.Equal(contents(left, version)[0], gputest.Download(t, tensor)))
+		r.current.change(func() { r.current.memory = r.tensors }) // as during its next fetch
 		asked := p.intercept(func(int64) {})
 		for _, w := range []*worker{narrower, same} {
 			require.Equal(t, version == 2, w.update(version, version) < 0.02)

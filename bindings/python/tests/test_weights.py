@@ -80,7 +80,7 @@ def bad_input(rank):
             ({"w": matrix(0).T}, "contiguous"),
             ({"b": weights.Slice(torch.zeros(3), [3], [1])}, "outside"),
             ({"b": [1]}, "dense tensor"),
-            (torch.nn.Linear(1, 1), "state_dict"),
+            (torch.nn.Linear(1, 1), 'has no tensor "weight"'),
         ):
             with pytest.raises(ValueError, match=text):
                 weights.Receiver(tensors, peers=publisher.address, secret="one", stall=60).update()

@@ -1,5 +1,5 @@
-// Package rollout has the decisions of weight distribution, without I/O: how tensors are cut into pieces, which version is current, which
-// holder each piece is read from, how changed elements are encoded, and the messages between nodes.
+// Package rollout has the decisions of weight distribution, without I/O: how tensors are cut into pieces, which run and version are
+// current, which holder each piece is read from, how changed elements are encoded, and the messages between nodes.
 package rollout
 
 import "iter"

@@ -24,6 +24,7 @@ type Slice struct {
 	ElementBytes int
 	Shape        []int // of the whole tensor
 	Box          Box
+	TiedTo       string // the name of a tensor that has the same elements in this box, or empty
 }
 
 // Bytes is the size of its memory.
@@ -84,6 +85,7 @@ func NewLayout(list []Slice) (*Layout, error) {
 		l.byName[s.Name] = append(l.byName[s.Name], i)
 		e.Text(s.Name)
 		e.Text(s.Type)
+		e.Text(s.TiedTo)
 		e.U8(uint8(s.ElementBytes))
 		e.U8(uint8(len(s.Shape)))
 		for d, n := range s.Shape {
@@ -98,7 +100,7 @@ func NewLayout(list []Slice) (*Layout, error) {
 func ParseLayout(b []byte) (*Layout, error) {
 	var list []Slice
 	for d := (codec.Decoder{Rest: b}); len(d.Rest) > 0; {
-		s := Slice{Name: d.Text(), Type: d.Text(), ElementBytes: int(d.U8()), Shape: make([]int, d.U8()), Box: NewBox(nil, nil)}
+		s := Slice{Name: d.Text(), Type: d.Text(), TiedTo: d.Text(), ElementBytes: int(d.U8()), Shape: make([]int, d.U8()), Box: NewBox(nil, nil)}
 		for i := range min(len(s.Shape), MaxDims) {
 			s.Shape[i], s.Box.Lo[i], s.Box.Hi[i] = int(d.U64()), int(d.U64()), int(d.U64())
 		}
@@ -109,19 +111,29 @@ func ParseLayout(b []byte) (*Layout, error) {
 	return NewLayout(list)
 }
 
-// Whole returns the layout that has all of every tensor of which a holder has a slice, in the order of their names.
-func Whole(holders []Holder) (*Layout, error) {
-	var list []Slice
-	seen := map[string]bool{}
-	for _, h := range holders {
-		for _, s := range h.Layout.Slices {
-			if !seen[s.Name] {
-				s.Box = NewBox(nil, s.Shape)
-				list, seen[s.Name] = append(list, s), true
-			}
+// Source returns the slice that has the memory of slice i. That is i, unless it is tied to another with the same box.
+func (l *Layout) Source(i int) int {
+	s := &l.Slices[i]
+	for _, j := range l.byName[s.TiedTo] {
+		if o := &l.Slices[j]; o.TiedTo == "" && o.Box == s.Box && s.sameTensor(o) {
+			return j
 		}
 	}
-	slices.SortFunc(list, func(a, b Slice) int { return cmp.Compare(a.Name, b.Name) })
+	return i
+}
+
+// Tie returns l with ties between the equal slices of different tensors whose addresses are equal and not 0.
+func (l *Layout) Tie(addresses []uint64) (*Layout, error) {
+	list, first := slices.Clone(l.Slices), map[uint64]int{}
+	for i := range list {
+		s := &list[i]
+		s.TiedTo = ""
+		if j, ok := first[addresses[i]]; !ok {
+			first[addresses[i]] = i
+		} else if o := &list[j]; addresses[i] != 0 && o.Name != s.Name && o.Box == s.Box && s.sameTensor(o) {
+			s.TiedTo = o.Name
+		}
+	}
 	return NewLayout(list)
 }
 
@@ -139,12 +151,15 @@ type Pieces struct {
 	first []int // by slice, and then len(All)
 }
 
-// Cut divides a layout into pieces of at most so many bytes. Nodes with equal slices get equal pieces.
+// Cut divides a layout into pieces of at most so many bytes. Nodes with equal slices get equal pieces. A slice whose
+// Source is another has none.
 func Cut(l *Layout, bytes int) *Pieces {
 	p := &Pieces{Layout: l, first: []int{0}}
 	for i, s := range l.Slices {
-		for _, box := range s.Box.cut(max(bytes/s.ElementBytes, 1)) {
-			p.All = append(p.All, Piece{i, box, s.Box.index(box.Lo) * s.ElementBytes, box.Len() * s.ElementBytes})
+		if l.Source(i) == i {
+			for _, box := range s.Box.cut(max(bytes/s.ElementBytes, 1)) {
+				p.All = append(p.All, Piece{i, box, s.Box.index(box.Lo) * s.ElementBytes, box.Len() * s.ElementBytes})
+			}
 		}
 		p.first = append(p.first, len(p.All))
 	}

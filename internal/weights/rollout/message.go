@@ -31,31 +31,48 @@ func complete(d *codec.Decoder) error {
 
 func (v Version) encode(e *codec.Encoder) {
 	e.U64(v.Number)
+	e.U64(v.Started)
 	e.U32(uint32(len(v.Parts)))
 	for _, part := range v.Parts {
-		e.U64(part)
+		e.U64(part.Session)
+		e.U64(part.Digest)
 	}
 }
 
 // Status is what two nodes tell each other when they meet.
 type Status struct {
-	Addr            string
-	Session, Serial uint64 // of two statuses with one session, the one with the higher serial is newer
+	Addr, Job       string
+	Session, Serial uint64   // of two statuses with one session, the one with the higher serial is newer
+	Trainer         *Trainer // nil for a worker
 	Holdings        []Holding
 	Peers           []string // other nodes that it knows
+	Named           bool     // is not sent: the program has given this node's address
 }
 
 // Append encodes the status after b.
 func (s *Status) Append(b []byte) []byte {
 	e := codec.Encoder(b)
 	e.Text(s.Addr)
+	e.Text(s.Job)
 	e.U64(s.Session)
 	e.U64(s.Serial)
+	e.Bool(s.Trainer != nil)
+	if t := s.Trainer; t != nil {
+		e.U64(t.Started)
+		e.Text(t.Run)
+		e.U32(uint32(t.Rank))
+		e.Bool(t.Published)
+		e.U32(uint32(len(t.Mates)))
+		for _, mate := range t.Mates {
+			e.U64(mate)
+		}
+	}
 	e.U8(uint8(len(s.Holdings)))
 	for _, h := range s.Holdings {
 		h.Version.encode(&e)
 		e.U8(uint8(h.State))
 		e.U64(h.LayoutID)
+		e.U64(h.ManifestID)
 		e.U64(h.Base)
 		e.U64(h.Ticket)
 	}
@@ -68,19 +85,33 @@ func (s *Status) Append(b []byte) []byte {
 // ParseStatus reads what Status.Append wrote.
 func ParseStatus(b []byte) (Status, error) {
 	d := codec.Decoder{Rest: b}
-	s := Status{Addr: d.Text(), Session: d.U64(), Serial: d.U64()}
-	for range d.U8() {
-		v := Version{Number: d.U64()}
+	s := Status{Addr: d.Text(), Job: d.Text(), Session: d.U64(), Serial: d.U64()}
+	if flag(&d) {
+		t := &Trainer{Session: s.Session, Started: d.U64(), Run: d.Text(), Rank: int(d.U32()), Published: flag(&d)}
 		for n := d.U32(); n > 0 && !d.Bad; n-- {
-			v.Parts = append(v.Parts, d.U64())
+			t.Mates = append(t.Mates, d.U64())
 		}
-		h := Holding{Version: v, State: State(d.U8()), LayoutID: d.U64(), Base: d.U64(), Ticket: d.U64()}
+		s.Trainer, d.Bad = t, d.Bad || t.Rank < 0 || t.Rank >= len(t.Mates)
+	}
+	for range d.U8() {
+		v := Version{Number: d.U64(), Started: d.U64()}
+		for n := d.U32(); n > 0 && !d.Bad; n-- {
+			v.Parts = append(v.Parts, Part{d.U64(), d.U64()})
+		}
+		h := Holding{Version: v, State: State(d.U8()), LayoutID: d.U64(), ManifestID: d.U64(), Base: d.U64(), Ticket: d.U64()}
 		s.Holdings, d.Bad = append(s.Holdings, h), d.Bad || h.State > Current || v.Number == 0 || v.Parts == nil
 	}
 	for len(d.Rest) > 0 && !d.Bad {
 		s.Peers = append(s.Peers, d.Text())
 	}
 	return s, complete(&d)
+}
+
+// flag reads a boolean, which must be 0 or 1.
+func flag(d *codec.Decoder) bool {
+	b := d.U8()
+	d.Bad = d.Bad || b > 1
+	return b == 1
 }
 
 // Request asks a holder for a box of one of its slices.
@@ -119,7 +150,8 @@ func ParseRequest(b []byte) (Request, error) {
 const (
 	NotYet   = iota // the holder is still fetching the box: ask again
 	InMemory        // read it from the slice at Key and Offset
-	AsDelta
+	AsDelta         // Data is a delta
+	Inline          // Data is the box
 )
 
 // Offer answers a Request.
@@ -128,25 +160,25 @@ type Offer struct {
 	Checksum uint32 // of the box's elements in row-major order
 	Key      struct{ ID, Secret uint64 }
 	Offset   uint64
-	Delta    []byte
+	Data     []byte
 }
 
 // Encode returns the offer as a message.
 func (o *Offer) Encode() []byte {
-	e := make(codec.Encoder, 0, 32+len(o.Delta))
+	e := make(codec.Encoder, 0, 32+len(o.Data))
 	e.U8(o.Kind)
 	e.U32(o.Checksum)
 	e.U64(o.Key.ID)
 	e.U64(o.Key.Secret)
 	e.U64(o.Offset)
-	return append(e, o.Delta...)
+	return append(e, o.Data...)
 }
 
-// ParseOffer reads what Offer.Encode wrote. The delta stays in b.
+// ParseOffer reads what Offer.Encode wrote. The data stays in b.
 func ParseOffer(b []byte) (Offer, error) {
 	d := codec.Decoder{Rest: b}
 	o := Offer{Kind: d.U8(), Checksum: d.U32()}
 	o.Key.ID, o.Key.Secret, o.Offset = d.U64(), d.U64(), d.U64()
-	o.Delta, d.Bad = d.Take(len(d.Rest)), d.Bad || o.Kind > AsDelta
+	o.Data, d.Bad = d.Take(len(d.Rest)), d.Bad || o.Kind > Inline
 	return o, complete(&d)
 }

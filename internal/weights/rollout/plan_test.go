@@ -30,7 +30,7 @@ func TestPiecesAndFragmentsHaveEachElementOnce(t *testing.T) {
 		shape := rapid.SliceOfN(rapid.IntRange(1, 6), 0, 4).Draw(t, "shape")
 		whole := NewBox(nil, shape)
 		layout := func() *Layout {
-			l, err := NewLayout([]Slice{{"w", "bf16", 2, shape, inside(t, whole)}})
+			l, err := NewLayout([]Slice{{"w", "bf16", 2, shape, inside(t, whole), ""}})
 			require.NoError(t, err)
 			return l
 		}
@@ -93,12 +93,12 @@ func FuzzDelta(f *testing.F) {
 }
 
 func FuzzMessages(f *testing.F) {
-	l, err := NewLayout([]Slice{{"w", "bf16", 2, []int{4, 6}, NewBox([]int{0, 3}, []int{4, 3})}})
+	l, err := NewLayout([]Slice{{"w", "bf16", 2, []int{4, 6}, NewBox([]int{0, 3}, []int{4, 3}), "v"}})
 	require.NoError(f, err)
 	f.Add(l.Encoded)
-	f.Add((&Status{Addr: "a", Holdings: []Holding{{Version: Version{1, []uint64{3}}}}, Peers: []string{"b"}}).Append(nil))
+	f.Add((&Status{Addr: "a", Trainer: &Trainer{Mates: []uint64{2}}, Holdings: []Holding{{Version: Version{1, 5, []Part{{2, 3}}}}}, Peers: []string{"b"}}).Append(nil))
 	f.Add((&Request{Slice: 1, Box: l.Slices[0].Box}).Append(nil))
-	f.Add((&Offer{Kind: AsDelta, Delta: []byte{1, 2}}).Encode())
+	f.Add((&Offer{Kind: AsDelta, Data: []byte{1, 2}}).Encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if l, err := ParseLayout(b); err == nil {
 			require.True(t, bytes.Equal(b, l.Encoded))
@@ -113,18 +113,6 @@ func FuzzMessages(f *testing.F) {
 			require.Equal(t, b, o.Encode())
 		}
 	})
-}
-
-func TestCandidates(t *testing.T) {
-	holder := func(ticket uint64, state State, number uint64, parts ...uint64) Holder {
-		return Holder{Holding: Holding{Version: Version{number, parts}, State: state, Ticket: ticket}}
-	}
-	workers := []Holder{holder(1, Current, 1, 5, 6), holder(1, Staged, 2, 7, 8), holder(0, Current, 3, 9, 0)}
-	require.Equal(t, []Version{{1, []uint64{5, 6}}}, Candidates(0, workers))
-	require.Empty(t, Candidates(3, workers))
-	restarted := append(workers, holder(0, Current, 2, 0, 4), holder(0, Current, 2, 3, 0))
-	require.Equal(t, []Version{{2, []uint64{3, 4}}, {2, []uint64{7, 8}}}, Candidates(2, restarted))
-	require.Equal(t, []Version{{2, []uint64{7, 8}}}, Candidates(2, append(restarted, holder(0, Current, 2, 1, 0))), "two trainers")
 }
 
 func TestSourcesFormAChain(t *testing.T) {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import json
@@ -17,11 +18,12 @@ from typing import Any, NamedTuple, Self
 import torch
 import torch.distributed as dist
 
+from ._slices import MAX_DIMS, Slice, Tensors, check_memory, check_owned, key, slices_of
 from .ep import _abi, _checks
 
 __all__ = ["Disagreement", "NoHolder", "Publisher", "Receiver", "Slice", "Status"]
 
-_MAX_DIMS, _TIMEOUT = 8, 600.0
+_TIMEOUT = 600.0
 _NO_SWITCH = 1 << 62  # the vote of a rank that cannot switch
 
 
@@ -31,19 +33,6 @@ class NoHolder(RuntimeError):
 
 class Disagreement(RuntimeError):
     """The ranks of an instance have not all fetched the same version, so none has switched."""
-
-
-class Slice(NamedTuple):
-    """A tensor that is the part of a larger one which begins at start."""
-
-    tensor: torch.Tensor
-    shape: Sequence[int]
-    """Of the whole tensor."""
-    start: Sequence[int]
-
-
-Tensors = Mapping[str, torch.Tensor | Slice] | Iterable[tuple[str, torch.Tensor | Slice]]
-"""By name, such as a state_dict(). As pairs, a name may come several times, with different slices."""
 
 
 class Status(NamedTuple):
@@ -73,7 +62,7 @@ class _Slice(ctypes.Structure):
         *_abi._fields(c_char_p, "name type"),
         ("data", c_void_p),
         *_abi._fields(c_uint32, "element_bytes dims"),
-        *_abi._fields(c_int64 * _MAX_DIMS, "shape start extent"),
+        *_abi._fields(c_int64 * MAX_DIMS, "shape start extent"),
     ]
 
 
@@ -84,6 +73,7 @@ class _Config(_abi._Sized):
         ("peers", c_char_p),
         ("stall", c_int64),
         ("progress", c_uint64),
+        *_abi._fields(c_char_p, "job run"),
     ]
 
 
@@ -133,29 +123,19 @@ def _addresses(peers: str | Iterable[str]) -> bytes:
     return (peers if isinstance(peers, str) else ",".join(peers)).encode()
 
 
-def _slices(tensors: Tensors) -> Iterator[tuple[str, Slice]]:
-    if isinstance(tensors, torch.nn.Module):
-        raise ValueError("serry.weights: tensors is a module: pass its state_dict()")
-    for name, value in tensors.items() if isinstance(tensors, Mapping) else tensors:
-        t = value.tensor if isinstance(value, Slice) else value
-        if not isinstance(name, str) or "\0" in name:
-            raise ValueError(f"serry.weights: the name of a tensor must be text, but is {name!r}")
-        if not isinstance(t, torch.Tensor) or t.layout != torch.strided or hasattr(t, "to_local"):
-            raise ValueError(f"serry.weights: {name!r} must be a dense tensor or a Slice of one, but is a {type(t).__name__}")
-        shape, start = (value.shape, value.start) if isinstance(value, Slice) else (t.shape, [0] * t.dim())
-        if not len(shape) == len(start) == t.dim() <= _MAX_DIMS:
-            raise ValueError(f"serry.weights: the tensor, shape and start of {name!r} need the same dimensions, at most {_MAX_DIMS}")
-        yield name, Slice(t, tuple(shape), tuple(start))
-
-
-def _key(name: str, s: Slice) -> tuple[Any, ...]:
-    return name, s.tensor.dtype, s.shape, s.start, tuple(s.tensor.shape)
+def _label(name: str, value: str | int | None) -> bytes | None:
+    if value is None:
+        return None
+    if not isinstance(value, str | int) or not (text := str(value).strip()) or "\0" in text:
+        raise ValueError(f"serry.weights: {name} must be a name or a number, but is {value!r}")
+    return text.encode()
 
 
 def _settled(name: str, t: torch.Tensor) -> c_void_p:
     """Returns the address of a tensor, when the work in its GPU's current stream has ended."""
-    if t.is_meta or not t.is_contiguous():
-        raise ValueError(f"serry.weights: {name!r} must be contiguous, and in host or GPU memory")
+    check_memory(name, t)
+    if not t.is_contiguous():
+        raise ValueError(f"serry.weights: {name!r} must be contiguous")
     if not t.is_cpu:
         torch.accelerator.current_stream(t.device).synchronize()
     return c_void_p(t.data_ptr())
@@ -170,13 +150,18 @@ def _array(slices: list[tuple[str, Slice]], with_data: bool) -> ctypes.Array[_Sl
     return array
 
 
+def _places(slices: list[tuple[str, Slice]]) -> list[tuple[int, int, bool]]:
+    """Returns what changes when tensors move, or their storage shrinks."""
+    return [(s.tensor.data_ptr(), s.tensor.untyped_storage().nbytes(), s.tensor.is_contiguous()) for _, s in slices]
+
+
 def _dtype(described: dict[str, Any]) -> torch.dtype:
     if not isinstance(dtype := getattr(torch, described["type"], None), torch.dtype):
         raise ValueError(f"serry.weights: {described['name']!r} has the type {described['type']!r}, which torch does not know")
     return dtype
 
 
-def _close(pid: int, engine: int, handle: c_uint64, memory: Any) -> None:
+def _close(pid: int, engine: int, handle: c_uint64) -> None:
     if os.getpid() == pid:
         if handle.value:
             _call("weights_close", handle)
@@ -195,8 +180,7 @@ class _Node:
         settings = _EngineConfig(**{name: os.fsencode(value) for name, value in engine.items() if value is not None})
         opened, info, self._handle = c_uint64(), _EngineInfo(), c_uint64()
         _call("engine_open", ctypes.byref(settings), 0, ctypes.byref(opened))
-        memory = [] if config.ranks else [s.tensor.untyped_storage() for _, s in slices]
-        self._close = weakref.finalize(self, _close, os.getpid(), opened.value, self._handle, memory)
+        self._close = weakref.finalize(self, _close, os.getpid(), opened.value, self._handle)
         _call("engine_describe", opened, ctypes.byref(info))
         self.address = info.address.decode()
         try:
@@ -223,9 +207,12 @@ class Publisher(_Node):
     """One rank of a trainer.
 
     Args:
-        tensors: the names, types and shapes of what this rank publishes. They may be on the meta device.
+        tensors: the names, types and shapes of what this rank publishes. They may be on the meta device. Of a DTensor, that is its shard.
         rank, ranks: the ranks together have all tensors, and each publishes every version.
         peers: addresses of other nodes: of rank 0 for the other ranks, and of a worker for a trainer that may restart at a new address.
+        job: a name that all trainers and workers of one job share. Nodes of other jobs are ignored.
+        run: a name or number that the ranks of the trainer share, and that changes whenever it goes back to a checkpoint. Without it,
+            a rank that restarts is combined with the others from their next version on.
         stall: the seconds after which a silent peer is passed over.
         progress: show long waits on stderr.
         engine: settings of the transfer engine (serry_engine.h): listen (default: a free port of 127.0.0.1), secret (SERRY_SECRET),
@@ -239,41 +226,67 @@ class Publisher(_Node):
         rank: int = 0,
         ranks: int = 1,
         peers: str | Iterable[str] = (),
+        job: str | int | None = None,
+        run: str | int | None = None,
         stall: float = 2.0,
         progress: bool = True,
         **engine: Any,
     ) -> None:
-        slices = list(_slices(tensors))
-        self._indices, self.version = {_key(*s): i for i, s in enumerate(slices)}, 0
+        slices = list(slices_of(tensors))
+        self._indices, self.version = {key(*s): i for i, s in enumerate(slices)}, 0
+        self._ties: dict[int, int] = {}  # from a slice to the first with the same memory
         if len(self._indices) < len(slices):
             raise ValueError("serry.weights: tensors has one slice twice")
         config = _Config(rank=_number("rank", rank, 0, 31), ranks=_number("ranks", ranks, 1, 31), progress=progress)
+        config.job, config.run = _label("job", job), _label("run", run)
         super().__init__(slices, config, peers, stall, **engine)
 
     def publish(self, version: int, tensors: Tensors) -> None:
         """Copies the tensors and offers them under a number above the last one. Training may go on as soon as it returns.
 
-        An iterator may make each tensor just when it is needed.
+        An iterator may make each tensor just when it is needed. In a module, a mapping or a list, tied tensors are copied and sent once.
         """
         _number("the version", version, self.version + 1)
-        checked: Iterable[tuple[int, str, torch.Tensor]] = map(self._find, _slices(tensors))
-        if isinstance(tensors, Mapping):  # then a mistake leaves the last version on offer
-            if missing := [key[0] for key in self._indices if key[0] not in tensors]:
-                raise ValueError(f"serry.weights: version {version} lacks the tensor {missing[0]!r}")
-            checked = list(checked)
-        for index, name, t in checked:
-            t = t.detach().contiguous()
+        checked: Iterable[tuple[int, str, Slice]] = map(self._find, slices_of(tensors))
+        if isinstance(tensors, torch.nn.Module | Mapping | list | tuple):  # then a mistake leaves the last version on offer
+            checked = sorted(checked, key=lambda found: found[0])
+            self._check_complete(version, {index for index, _, _ in checked})
+            self._tie(list({index: (name, s) for index, name, s in checked}.values()))
+        elif self._ties:
+            self._tie([(k[0], Slice(torch.empty(k[4], dtype=k[1], device="meta"), k[2], k[3])) for k in self._indices])
+        written = set()
+        for index, name, s in checked:
+            t = s.tensor.detach().contiguous()
             _call("weights_write", self._handle, c_uint32(index), _settled(name, t), t.nbytes)
+            written.add(index)
+        self._check_complete(version, written)
         _call("weights_publish", self._handle, version)
         self.version = version
 
-    def _find(self, named: tuple[str, Slice]) -> tuple[int, str, torch.Tensor]:
+    def _find(self, named: tuple[str, Slice]) -> tuple[int, str, Slice]:
         name, s = named
-        if (index := self._indices.get(_key(name, s))) is None:
-            found, *made = (f"({k[1]}, {list(k[4])} at {list(k[3])})" for k in (_key(name, s), *self._indices) if k[0] == name)
+        if (index := self._indices.get(key(name, s))) is None:
+            found, *made = (f"({k[1]}, {list(k[4])} at {list(k[3])})" for k in (key(name, s), *self._indices) if k[0] == name)
             but = f", but with {made[0]}" if made else ""
             raise ValueError(f"serry.weights: the Publisher was not made with a tensor {name!r} {found}{but}")
-        return index, name, s.tensor
+        check_memory(name, s.tensor)
+        return index, name, s
+
+    def _check_complete(self, version: int, indices: set[int]) -> None:
+        if missing := [k[0] for k, index in self._indices.items() if index not in indices]:
+            raise ValueError(f"serry.weights: version {version} lacks the tensor {missing[0]!r}")
+
+    def _tie(self, slices: list[tuple[str, Slice]]) -> None:
+        """Tells the library which slices have the same memory, if that has changed."""
+        addresses = [s.tensor.data_ptr() if s.tensor.is_contiguous() else 0 for _, s in slices]
+        first: dict[int, int] = {}
+        ties = {i: j for i, address in enumerate(addresses) if address and (j := first.setdefault(address, i)) != i}
+        if ties != self._ties:
+            array = _array(slices, with_data=False)
+            for c, address in zip(array, addresses, strict=True):
+                c.data = address
+            _call("weights_rebind", self._handle, array, c_uint32(len(array)))
+            self._ties = ties
 
     def wait(self, timeout: float = _TIMEOUT) -> None:
         """Returns when no worker that has begun to fetch is still at it."""
@@ -284,27 +297,65 @@ class Receiver(_Node):
     """One rank of an inference instance. It serves its version to other workers for as long as it is open.
 
     Args:
-        tensors: all or some of the published ones, contiguous, in host or GPU memory. Only :meth:`switch` writes to them. The program
-            must not, and must not move or free their memory, as share_memory() and resize_() do. For a program that repacks its
-            weights this is None: the receiver then keeps the published tensors itself: see :meth:`select`, :meth:`tensors`.
+        tensors: a module, or all or some of the published tensors, contiguous, in host or GPU memory. Only :meth:`switch` writes to
+            them. A module may be moved, offloaded and emptied: the next update finds its tensors and loads them again. Other tensors must
+            keep their memory. For a program that repacks its weights this is None: the receiver then keeps the published tensors
+            itself: see :meth:`select`, :meth:`tensors`.
         peers: addresses of trainers or workers. One that is running is enough.
-        stall, progress, engine: as for :class:`Publisher`.
+        job, stall, progress, engine: as for :class:`Publisher`.
     """
 
     def __init__(
-        self, tensors: Tensors | None, *, peers: str | Iterable[str] = (), stall: float = 2.0, progress: bool = True, **engine: Any
+        self,
+        tensors: Tensors | None,
+        *,
+        peers: str | Iterable[str] = (),
+        job: str | int | None = None,
+        stall: float = 2.0,
+        progress: bool = True,
+        **engine: Any,
     ) -> None:
-        slices = [] if tensors is None else list(_slices(tensors))
+        slices = [] if tensors is None else list(slices_of(tensors))
         if tensors is not None and not slices:
             raise ValueError("serry.weights: tensors is empty")
+        self._module = tensors if isinstance(tensors, torch.nn.Module) else None
+        if self._module is not None:
+            check_owned(self._module, slices)
+        self._keys, self._places = [key(*s) for s in slices], _places(slices)
         self._gpus = {s.tensor.device for _, s in slices if not s.tensor.is_cpu}
-        self._addresses = _checks.Addresses((repr(name), s.tensor) for name, s in slices)
-        super().__init__(slices, _Config(progress=progress), peers, stall, **engine)
+        # This keeps the memory alive, which a module must be able to free.
+        self._addresses = _checks.Addresses((repr(name), s.tensor) for name, s in slices if self._module is None)
+        super().__init__(slices, _Config(progress=progress, job=_label("job", job)), peers, stall, **engine)
 
     def _check_addresses(self) -> None:
         if self._close.alive and (name := self._addresses.moved()):
-            self.close()  # so that peers do not read the freed memory
-            raise ValueError(f"serry.weights: the memory of {name} has moved, so the Receiver is closed; make a new one")
+            self.close()
+            raise ValueError(f"serry.weights: the memory of {name} has moved, so the Receiver is closed; make one of the module itself")
+
+    def _follow_module(self) -> ValueError | None:
+        """Tells the library where the module's tensors are now. Returns an error if they cannot take a version."""
+        if self._module is None or not self._close.alive:
+            return None
+        try:
+            slices = list(slices_of(self._module))
+            if (keys := [key(*s) for s in slices]) != self._keys:
+                name = min((k[0] for k in set(keys) ^ set(self._keys)), default="")
+                raise ValueError(f"serry.weights: the module's tensors have changed in name, order, type or shape, first {name!r}")
+            if (places := _places(slices)) != self._places:
+                array = _array(slices, with_data=True)
+                check_owned(self._module, slices)
+                _call("weights_rebind", self._handle, array, c_uint32(len(array)))
+                self._places, self._gpus = places, {s.tensor.device for _, s in slices if not s.tensor.is_cpu}
+        except ValueError as error:
+            _call("weights_rebind", self._handle, None, c_uint32(0))
+            self._places = []
+            return error
+        return None
+
+    def close(self) -> None:
+        """Stops fetching and serving, and frees the staging copy."""
+        super().close()
+        self._module, self._addresses = None, _checks.Addresses(())
 
     @property
     def status(self) -> Status:
@@ -320,6 +371,9 @@ class Receiver(_Node):
     def fetch(self, version: int | None = None, *, peers: str | Iterable[str] = (), wait: float = 0, timeout: float = _TIMEOUT) -> int:
         """Starts to fetch a version in the background, by default the current one, and returns its number.
 
+        If the worker has that version, its tensors are checked, and loaded again by the next switch if they have lost it. With a number
+        all of them are read for that, and otherwise 64 KiB of each. Without a number, a fetch that is still running goes on.
+
         Args:
             peers: further addresses.
             wait: for how many seconds to look for a holder, before it raises :class:`NoHolder`.
@@ -329,6 +383,7 @@ class Receiver(_Node):
             ValueError: a name, shape or type differs from the published one.
         """
         self._check_addresses()
+        self._follow_module()  # a module without memory can fetch, but not switch
         number, deadline = c_uint64(0 if version is None else _number("the version", version, 1)), time.monotonic() + wait
         while True:
             try:
@@ -357,16 +412,19 @@ class Receiver(_Node):
         Raises:
             Disagreement: on all ranks alike. What they have staged stays, so they can try again.
         """
+        unfit = self._follow_module()
         if votes is not None:
             mine = votes[0]
         else:
-            mine = self.status.vote if self._close.alive and not self._addresses.moved() else _NO_SWITCH
+            mine = self.status.vote if self._close.alive and not unfit and not self._addresses.moved() else _NO_SWITCH
         if group is not None:
             sums = torch.zeros(group.size(), dtype=torch.int64, device="cpu")
             sums[group.rank()] = mine
             dist.all_reduce(sums, group=group)
             votes = sums.tolist()
         self._check_addresses()
+        if unfit:
+            raise unfit
         for device in self._gpus:
             torch.accelerator.current_stream(device).synchronize()
         _call("weights_switch", self._handle, mine, (c_uint64 * len(votes or ()))(*votes or ()), c_uint32(len(votes or ())))
@@ -376,8 +434,7 @@ class Receiver(_Node):
         """Calls fetch with the options, wait and switch. A rank whose fetch fails still votes, so that the others do not wait for it."""
         failure = None
         try:
-            self.fetch(version, **options)
-            self.wait()
+            self._stage(version, options)
         except Exception as error:
             failure = error
             if self._close.alive:
@@ -387,6 +444,20 @@ class Receiver(_Node):
         finally:
             if failure is not None:
                 raise failure
+
+    def _stage(self, version: int | None, options: dict[str, Any]) -> None:
+        """Fetches a version and waits. If the trainer overwrites the current one meanwhile, it goes on with the next."""
+        if version is None and self._close.alive and self.status.fetching:  # that version may not be the current one any more
+            with contextlib.suppress(NoHolder, TimeoutError):
+                self.wait()
+        began, number = time.monotonic(), self.fetch(version, **options)
+        while True:
+            try:
+                return self.wait()
+            except NoHolder:
+                failed, late = number, time.monotonic() - began > options.get("timeout", _TIMEOUT)
+                if version is not None or late or (number := self.fetch(**options)) <= failed:
+                    raise
 
     def _describe(self) -> dict[str, Any]:
         size = c_uint64()
@@ -410,7 +481,7 @@ class Receiver(_Node):
 
     def select(self, tensors: Tensors) -> None:
         """Makes Receiver(None) fetch only some tensors and slices, which may be on the meta device. Call it before the first version."""
-        array = _array(list(_slices(tensors)), with_data=False)
+        array = _array(list(slices_of(tensors)), with_data=False)
         _call("weights_select", self._handle, array, c_uint32(len(array)))
 
     def tensors(self, device: torch.device | str = "cpu") -> Iterator[tuple[str, torch.Tensor]]:

@@ -34,7 +34,7 @@ func (r *rank) weights() error {
 	var trainer *weights.Publisher
 	var worker *weights.Receiver
 	if r.Rank == 0 {
-		trainer, err = weights.NewPublisher(cfg, list, 0, 1)
+		trainer, err = weights.NewPublisher(cfg, list, 0, 1, "")
 	} else {
 		worker, err = weights.NewReceiver(cfg, list, [][]byte{data})
 	}

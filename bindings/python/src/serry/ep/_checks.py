@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import collections
 import operator
+import weakref
 from collections.abc import Collection, Iterable
 from typing import Any
 
@@ -161,11 +163,31 @@ def placement(value: Any, ranks: int) -> torch.Tensor:
 
 
 class Addresses:
-    """Remembers where tensors are whose memory the library keeps using. A storage cannot be pinned: share_memory_ and resize_ free it."""
+    """Remembers where tensors are whose memory the library keeps using. A storage cannot be pinned: share_memory_ and resize_ free it.
+
+    Module.to gives a parameter another storage. If the tensor here is an alias from state_dict(), that shows only in that nobody else
+    uses the old storage any more.
+    """
 
     def __init__(self, named: Iterable[tuple[str, torch.Tensor]]) -> None:
-        self._storages = [(name, t.untyped_storage(), t.untyped_storage().data_ptr()) for name, t in named]
+        tensors = [(name, t, t.untyped_storage()) for name, t in named]
+        given = collections.Counter(id(storage) for _, _, storage in tensors)
+        self._tensors = [
+            (name, weakref.ref(t), t.data_ptr(), storage, storage.data_ptr(), t._base is None and _users(storage) > given[id(storage)])
+            for name, t, storage in tensors
+        ]
 
     def moved(self) -> str | None:
         """Returns the name of a tensor whose memory is elsewhere now."""
-        return next((name for name, storage, address in self._storages if storage.data_ptr() != address), None)
+        for name, reference, address, storage, start, is_alias in self._tensors:
+            if (t := reference()) is not None:
+                if t.data_ptr() != address:
+                    return name
+            elif storage.data_ptr() != start or (is_alias and not _users(storage)):
+                return name
+        return None
+
+
+def _users(storage: Any) -> int:
+    """Returns how many tensors use a storage."""
+    return int(torch._C._storage_Use_Count(storage._cdata)) - 1

@@ -1,0 +1,58 @@
+package rollout
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+)
+
+// ErrMismatch is the error of a worker whose tensors do not fit a version.
+var ErrMismatch = errors.New("the tensors differ from the published ones")
+
+// Manifest lists the tensors of a version, whole and in the order of their names. It needs the layouts of all trainer ranks, so workers
+// keep it for each other. Two tensors are tied in it if they are so on every rank that has a part of the second.
+func Manifest(ranks []*Layout) (*Layout, error) {
+	var list []Slice
+	index := map[string]int{}
+	for _, l := range ranks {
+		for _, s := range l.Slices {
+			i, seen := index[s.Name]
+			switch {
+			case !seen:
+				s.Box = NewBox(nil, s.Shape)
+				index[s.Name], list = len(list), append(list, s)
+			case !s.sameTensor(&list[i]):
+				return nil, fmt.Errorf("%w: the trainer's ranks differ in the type or shape of %q", ErrMismatch, s.Name)
+			case s.TiedTo != list[i].TiedTo:
+				list[i].TiedTo = ""
+			}
+		}
+	}
+	slices.SortFunc(list, func(a, b Slice) int { return cmp.Compare(a.Name, b.Name) })
+	return NewLayout(list)
+}
+
+// Fit checks that a manifest has the tensors of l, with their types and shapes. With all, it must have no others. Fit returns l with the
+// ties of the manifest, so that a worker fetches tied slices once.
+func (l *Layout) Fit(manifest *Layout, number uint64, all bool) (*Layout, error) {
+	list := slices.Clone(l.Slices)
+	for i := range list {
+		s := &list[i]
+		have := manifest.byName[s.Name]
+		if have == nil {
+			return nil, fmt.Errorf("%w: version %d has no tensor %q", ErrMismatch, number, s.Name)
+		}
+		o := &manifest.Slices[have[0]]
+		if !s.sameTensor(o) {
+			return nil, fmt.Errorf("%w: %q is %s %v here, but %s %v in version %d", ErrMismatch, s.Name, s.Type, s.Shape, o.Type, o.Shape, number)
+		}
+		s.TiedTo = o.TiedTo
+	}
+	for i := range manifest.Slices {
+		if name := manifest.Slices[i].Name; all && l.byName[name] == nil {
+			return nil, fmt.Errorf("%w: version %d has a tensor %q, which this worker's first version lacked: make a new receiver", ErrMismatch, number, name)
+		}
+	}
+	return NewLayout(list)
+}

@@ -1,0 +1,172 @@
+package rollout
+
+import (
+	"cmp"
+	"slices"
+)
+
+// Trainer describes one rank of a trainer. Its parts are combined only with those of ranks of the same run.
+//
+// Ranks that were given a Run belong together if it is equal. The others remember which ranks they have met, their mates. A rank that
+// restarts is not the mate of a survivor until that publishes again, so nothing from before the restart is combined with its parts.
+type Trainer struct {
+	Session   uint64
+	Started   uint64 // nanoseconds since 1970, or more if an earlier run had a later clock
+	Run       string
+	Rank      int
+	Mates     []uint64 // by rank: a session, or 0 if none is known
+	Published bool
+}
+
+// accepts reports whether t knows no reason why o should be of another run.
+func (t *Trainer) accepts(o *Trainer) bool {
+	return t.Run == o.Run && len(t.Mates) == len(o.Mates) && (t.Run != "" || t.Mates[o.Rank] == 0 || t.Mates[o.Rank] == o.Session)
+}
+
+// Meet fills in the mates that t does not know, from another rank or from a version that a worker has put together.
+func (t *Trainer) Meet(s *Status) {
+	if o := s.Trainer; o != nil && o.accepts(t) && t.Mates[o.Rank] == 0 {
+		t.Mates[o.Rank] = o.Session
+	}
+	for _, h := range s.Holdings {
+		if h.Version.from(t) && len(h.Version.Parts) == len(t.Mates) {
+			for rank, part := range h.Version.Parts {
+				t.Mates[rank] = cmp.Or(t.Mates[rank], part.Session)
+			}
+		}
+	}
+}
+
+// Successors returns by rank the newest peer that could take the place of a mate, or nil.
+func (t *Trainer) Successors(peers []Status) (list []*Trainer) {
+	for _, s := range peers {
+		if o := s.Trainer; o != nil && o.Rank != t.Rank && o.accepts(t) && !t.accepts(o) {
+			if list == nil {
+				list = make([]*Trainer, len(t.Mates))
+			}
+			if list[o.Rank] == nil || list[o.Rank].Started < o.Started {
+				list[o.Rank] = o
+			}
+		}
+	}
+	return list
+}
+
+// Publish prepares t for its next version. Mates that are not among the peers any more give way to their successors.
+func (t *Trainer) Publish(peers []Status) {
+	if !t.Published {
+		t.startAfter(peers)
+	}
+	t.Published = true
+	for rank, o := range t.Successors(peers) {
+		if o != nil && !slices.ContainsFunc(peers, func(s Status) bool { return s.Session == t.Mates[rank] }) {
+			t.Mates[rank] = o.Session
+		}
+	}
+}
+
+// startAfter places t after the runs of which the peers have versions, whatever the clocks of their hosts said.
+func (t *Trainer) startAfter(peers []Status) {
+	for _, s := range peers {
+		for _, h := range s.Holdings {
+			t.Started = max(t.Started, h.Version.Started+1)
+		}
+	}
+}
+
+// published returns the whole versions that live trainers offer.
+func published(peers []Status) (list []Version) {
+	type offer struct {
+		*Trainer
+		version Version
+	}
+	var offers []offer
+	for _, s := range peers {
+		for _, h := range s.Holdings {
+			if t := s.Trainer; t != nil && h.State == Current && len(h.Version.Parts) == len(t.Mates) {
+				offers = append(offers, offer{t, h.Version})
+			}
+		}
+	}
+	for _, first := range offers {
+		if first.Rank != 0 {
+			continue
+		}
+		v, ambiguous := Version{Number: first.version.Number, Parts: make([]Part, len(first.Mates))}, false
+		var team []*Trainer
+		for _, o := range append([]offer{first}, offers...) {
+			if o.version.Number != v.Number || o.Rank == 0 && team != nil || !o.accepts(first.Trainer) || !first.accepts(o.Trainer) {
+				continue
+			}
+			ambiguous = ambiguous || v.Parts[o.Rank] != Part{} || slices.ContainsFunc(team, func(t *Trainer) bool { return !t.accepts(o.Trainer) || !o.accepts(t) })
+			v.Parts[o.Rank], v.Started, team = o.version.Parts[o.Rank], max(v.Started, o.version.Started), append(team, o.Trainer)
+		}
+		if v.complete() && !ambiguous {
+			list = append(list, v)
+		}
+	}
+	return list
+}
+
+// Follower decides which run a worker follows.
+//
+// A worker never goes back to a run that started before the one that it has, and a run is abandoned once a later trainer has published.
+// Nodes find each other through any peer, so without the name of a job they may be of several. Then the worker trusts only the trainers
+// that its program has named, if one runs. Versions from before their start count only if a named worker has them.
+type Follower struct {
+	HasJob  bool
+	Started uint64 // of the last version that the worker has switched to
+	named   uint64 // the latest start of a trainer that the program has named
+}
+
+// Candidates returns the versions with a number that the worker may take, best first. For 0 it returns those that are current somewhere,
+// so an update that no worker has switched to ends with its trainer. own are the worker's holdings.
+func (f *Follower) Candidates(number uint64, own []Holding, peers []Status) (list []Version) {
+	var all, named []*Trainer
+	for _, s := range peers {
+		if s.Trainer != nil {
+			all = append(all, s.Trainer)
+		}
+		if s.Trainer != nil && s.Named && !f.HasJob {
+			named, f.named = append(named, s.Trainer), max(f.named, s.Trainer.Started)
+		}
+	}
+	leaders, newest := named, uint64(0)
+	if named == nil {
+		leaders = all
+	}
+	for _, t := range leaders {
+		if t.Published {
+			newest = max(newest, t.Started)
+		}
+	}
+	allowed := func(v Version, fromNamed bool) bool {
+		switch {
+		case v.Started < max(f.Started, newest):
+			return false
+		case named == nil:
+			return v.Started >= f.named || fromNamed
+		}
+		return slices.ContainsFunc(named, v.from) || newest == 0 && fromNamed
+	}
+	add := func(v Version, ok bool) {
+		if ok && (number == 0 || number == v.Number) && v.complete() && !slices.ContainsFunc(list, v.Within) {
+			list = append(list, v)
+		}
+	}
+	for _, v := range published(peers) {
+		add(v, allowed(v, false))
+	}
+	for _, s := range peers {
+		for _, h := range s.Holdings {
+			add(h.Version, (number != 0 || h.State == Current) && allowed(h.Version, s.Named))
+		}
+	}
+	for _, h := range own { // a worker keeps what it has, if there is nothing better
+		add(h.Version, number == 0 && h.State == Current || number != 0 && allowed(h.Version, true))
+	}
+	slices.SortStableFunc(list, func(a, b Version) int {
+		return cmp.Or(cmp.Compare(b.Started, a.Started), cmp.Compare(b.Number, a.Number))
+	})
+	return list
+}
