@@ -195,3 +195,100 @@ def test_shrink():
 
 def test_masks():
     ranks.run(masks, SIZE, dead=[2], env={"SERRY_FR_DIR": "off"})
+
+
+def ownership(rank):
+    """Rank 0 has few tokens, so it is through with each combine while rank 1 still reads its results."""
+    tokens = 512 if rank else 1
+    x, ids, ones = torch.ones(tokens, 1024, dtype=torch.bfloat16), torch.tensor([[0, 1]] * tokens), torch.ones(tokens, 2)
+    buffer, elastic = deep_ep.Buffer(dist.group.WORLD), deep_ep.ElasticBuffer(dist.group.WORLD, num_max_tokens_per_rank=512)
+    assert buffer.num_sms == 20
+
+    def free(*tensors):
+        for t in tensors:
+            t.untyped_storage().resize_(0)
+
+    for own_rows in True, False:
+        rows, _, handle, _, _ = buffer.low_latency_dispatch(x, ids, 512, 2, use_fp8=False)
+        y = rows.mul_(2) if own_rows else buffer.get_next_low_latency_combine_buffer(handle).fill_(2)
+        out, _, hook = buffer.low_latency_combine(y, ids, ones, handle, return_recv_hook=True)
+        y.zero_()
+        dist.barrier()
+        hook()
+        assert out.eq(4).all()
+        free(rows, y, out)
+    for source in (buffer, elastic) * 5:
+        rows, *_, handle, _ = source.dispatch(x, topk_idx=ids, num_experts=2)
+        out = source.combine(rows.mul_(2), handle)[0]
+        rows.zero_()
+        assert out.eq(4).all()
+    rows, *_, handle, _ = buffer.dispatch(x.requires_grad_(), topk_idx=ids, num_experts=2)
+    y = 2 * rows
+    free(rows)
+    buffer.combine(y, handle)[0].sum().backward()
+    assert x.grad.eq(4).all()
+
+
+def test_tensors_are_the_callers():
+    ranks.run(ownership, 2)
+
+
+def internode(rank, size):
+    buffer, ids = deep_ep.Buffer(dist.group.WORLD), torch.tensor([[0, 1], [1, size - 1], [-1, size - 1]])
+    per_rank, per_node, per_expert, in_rank, _ = buffer.get_dispatch_layout(ids, size)
+    assert (per_node is None) if size <= 8 else (per_node.dtype, per_node.tolist()) == (torch.int32, [2, 2])
+    dispatch, x = buffer.internode_dispatch if size <= 8 else buffer.dispatch, torch.full((3, 8), 1.0 * rank)
+    rows, *_, handle, _ = dispatch(x, None, per_rank, per_node, in_rank, per_expert)
+    assert len(handle) == 10 and handle[0] is in_rank
+    assert handle[-4].tolist() == [(source + 1) * int(per_rank[rank]) for source in range(size)]
+    equal(handle[7].view(torch.int32)[:, 0], rows[:, 0].int() // 8)
+    equal(buffer.internode_combine(rows, handle)[0], x * in_rank.sum(1, keepdim=True))
+    dist.barrier()
+
+
+@pytest.mark.parametrize("size", [3, ranks.long(9)])
+def test_internode(size):
+    ranks.run(internode, size, size, timeout=200)
+
+
+def late(rank, latecomers):
+    """As in vLLM's recovery, on gloo. Rank 3 has died before."""
+    buffer, living = deep_ep.Buffer(dist.group.WORLD, enable_shrink=True), dist.new_group([0, 1, 2])
+    ids, status = torch.tensor([[0, 1, 2, 3]]), torch.zeros(4, dtype=torch.int32)
+
+    def step():
+        rows, _, handle, _, _ = buffer.low_latency_dispatch(torch.ones(1, 8), ids, 1, 4, use_fp8=False)
+        out = buffer.low_latency_combine(rows * 2**rank, ids, torch.ones(1, 4), handle)[0]
+        buffer.low_latency_query_mask_buffer(status)
+        return out[0, 0].item(), status.tolist()
+
+    if rank == 3:
+        for other in range(3):
+            dist.recv(torch.zeros(1), other)
+        os.kill(os.getpid(), signal.SIGKILL)
+    with contextlib.suppress(RuntimeError):  # gloo may see the death first
+        dist.send(torch.zeros(1), 3)
+    assert step() == (7, [0, 0, 0, 1])
+    for latecomer in latecomers:
+        if rank != latecomer:
+            dist.recv(torch.zeros(1), latecomer, living)
+            buffer.set_timeout(1)
+            assert step() == (7 - 2**latecomer, [int(r in (latecomer, 3)) for r in range(4)])
+            buffer.set_timeout(3600)
+        else:
+            for other in {0, 1, 2} - {rank}:
+                dist.send(torch.zeros(1), other, living)
+        dist.barrier(living)
+        if rank == latecomer:
+            with pytest.raises(serry.Evicted):
+                step()
+        buffer.low_latency_clean_mask_buffer()
+        buffer.low_latency_query_mask_buffer(status)
+        assert status[:3].tolist() == [0, 0, 0]
+        assert step() == step() == (7, [0, 0, 0, 1])
+    dist.barrier(living)
+
+
+@pytest.mark.parametrize("latecomers", [[0], ranks.long([2, 0, 2])])
+def test_cleaning_the_masks_brings_a_late_rank_back(latecomers):
+    ranks.run(late, 4, latecomers, backend="gloo", dead=[3], env={"SERRY_FR_DIR": "off", "GLOO_SOCKET_IFNAME": "lo"})

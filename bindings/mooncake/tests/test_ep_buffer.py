@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from ep_reference import equal
 from programs import begin, die, die_last, program, signal
-from ranks import long
+from ranks import long, run
 
 L, N = 4, 16
 
@@ -377,8 +377,8 @@ def test_survivors_mask_a_rank_in_the_same_call(meeting, call):
 
 def retries(rank, size):
     """Rank 1 is late, and all ranks then follow vLLM's instruction "retry". It resets its mask at a different point in each turn."""
-    from mooncake._ep_session import is_over
     from mooncake.ep import Buffer
+    from serry.ep._world import is_over
 
     store = signal()
     buffer = Buffer.create_elastic(rank=rank, tcp_store_group=store, timeout_ms=50_000)
@@ -524,3 +524,34 @@ def elastic_buffer(rank, size):
 def test_elastic_buffer(meeting):
     with meeting.start(elastic_buffer, 2) as ranks:
         ranks.results()
+
+
+def returns_on_gloo(rank):
+    """Rank 1 is late once. The experts work in place, and the program frees their rows before the hook of the combine."""
+    from mooncake.mooncake_ep_buffer import Buffer
+
+    buffer, mask, ids = Buffer(dist.group.WORLD), torch.ones(3, dtype=torch.int32), torch.tensor([[0, 1, 2]])
+
+    def step(timeout=-1):
+        rows, _, handle, _, _ = buffer.dispatch(torch.ones(1, 8), ids, mask, 1, 3, timeout, use_fp8=False)
+        out, _, hook = buffer.combine(rows.mul_(2**rank), ids, torch.ones(1, 3), mask, timeout, handle, return_recv_hook=True)
+        rows.zero_().untyped_storage().resize_(0)
+        hook()
+        return out[0, 0].item(), mask.tolist()
+
+    assert step() == (7, [1, 1, 1])
+    dist.barrier()
+    if rank != 1:
+        assert step(1_000_000) == (5, [1, 0, 1])
+    dist.barrier()
+    if rank == 1:
+        with pytest.raises(serry.Evicted):
+            step()
+    mask.fill_(1)
+    buffer.update_ep_member()
+    assert step() == step() == (7, [1, 1, 1])
+    dist.barrier()
+
+
+def test_update_ep_member_brings_a_late_rank_back_on_gloo():
+    run(returns_on_gloo, 3, backend="gloo", env={"SERRY_FR_DIR": "off"})

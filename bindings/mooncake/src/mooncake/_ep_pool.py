@@ -10,11 +10,13 @@ group since its own last one. That is equal on all ranks without a message, and 
 from __future__ import annotations
 
 import weakref
+from datetime import timedelta
 from typing import Any
 
 from serry.ep import _world
+from serry.ep._readmission import Readmission
 
-from ._ep_session import MasksDiffer, Policy, Session, explained, is_over, world_of_one
+from ._ep_session import MasksDiffer, Policy, Session, explained, world_of_one
 from ._group import Group, ranks
 
 _pools: weakref.WeakKeyDictionary[Any, dict[Policy, Pool]] = weakref.WeakKeyDictionary()
@@ -31,20 +33,21 @@ class Pool:
         """How many constructor and update_ep_member calls there have been."""
         self._own_world = self._broken = False
         self._renewals = 0
+        self._readmission = Readmission()
         self._sessions: dict[tuple[int, int], Session] = {}  # by their lane, and their members as bits; 0 stands for all ranks
 
     @staticmethod
     def for_new_buffer(group: Any, policy: Policy) -> Pool:
         """Returns the group's pool, without what cannot run another step. In that case all ranks must be making a new buffer."""
         pool = _pools.setdefault(group, {}).setdefault(policy, Pool(int(group.rank()), policy))
-        if pool._own_world and (is_over(pool.world) or pool.world.info()["active"].bit_count() < pool.world.ranks):
-            pool._forget_world()  # such a world admits nobody
+        if pool._own_world and (_world.is_over(pool.world) or pool.world.info()["active"].bit_count() < pool.world.ranks):
+            pool._forget_world()  # the new one has all ranks again
         if pool._broken or any(session.broken for session in pool._sessions.values()):
             pool._sessions, pool._broken, pool._renewals = {}, False, pool._renewals + 1
         return pool
 
     def _forget_world(self) -> None:
-        self.world, self._own_world, self._sessions = None, False, {}
+        self.world, self._own_world, self._sessions, self._readmission = None, False, {}, Readmission()
 
     def follow(self, group: Any) -> Any:
         """Brings the world up to date, and returns it. A rank gets another one each time it joins the group."""
@@ -59,8 +62,26 @@ class Pool:
         """Counts a constructor or update_ep_member call, and returns its number. It waits only the first time on a founding rank."""
         if self.follow(group) is not None:
             self.session(0).grow()
+        if self._own_world:
+            whole = [session for session in self._sessions.values() if len(session.members) == self.world.ranks]
+            self._readmission.request(self.world, lambda: max(session.buffer._agreed_ranks() for session in whole))
         self.connections += 1
         return self.connections
+
+    def readmit(self, unmasked: int, seconds: float | None) -> None:
+        """Brings back late ranks that update_ep_member has found missing, if a dispatch has them in its mask again."""
+        readmission = self._readmission
+        if not readmission.due or not any(unmasked >> rank & 1 for rank in readmission.late or [self.rank]):
+            return
+        timeout = self.world.settings.timeout if seconds is None else timedelta(seconds=seconds)
+        if readmission.evicted:
+            for session in self._sessions.values():
+                session.backend.abort()
+            self.world, self._sessions = readmission.rejoin(self.world, timeout), {}
+            self.session(0)
+        for session in self._sessions.values():
+            session.buffer.synchronize()
+        readmission.admit(self.world, set(ranks(unmasked)), timeout)
 
     def for_mask(self, group: Any, lane: int, size: int, unmasked: int) -> Session:
         """Returns the session for the unmasked ones of size ranks. Lost ranks stay members, so that a loss needs no new session.

@@ -43,7 +43,7 @@ class Handle(PaddedHandle):
 class Steps(serry.ep.Buffer):
     """The buffer of a session."""
 
-    _column_major_scales = True
+    _column_major_scales, _lends = True, False
     routing: torch.Tensor | None = None
     """The experts of the next dispatch on the host, if the session has them there already."""
 
@@ -183,15 +183,6 @@ class Session:
 def world_of_one() -> Any:
     """Returns the backend for the steps of a rank that is alone."""
     return _world.join(dist.HashStore(), "ep", 0, 1, timedelta(minutes=1))
-
-
-def is_over(world: Any) -> bool:
-    """Reports whether the other ranks have gone on without this one."""
-    try:
-        world.resume()  # there is nothing to resume in the mode "continue"
-    except dist.DistBackendError:
-        return True
-    return False
 
 
 @contextlib.contextmanager

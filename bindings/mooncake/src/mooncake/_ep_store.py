@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from serry.ep import EventOverlap, _checks, _kernels, _world
 
-from ._ep_session import Handle, Hook, Session, Sizes, checked_handle, is_over, size_hint, world_of_one
+from ._ep_session import Handle, Hook, Session, Sizes, checked_handle, size_hint, world_of_one
 
 _MAX_RANKS = 1024
 
@@ -132,7 +132,7 @@ class StoreBuffer:
 
     def _forget_evictions(self) -> None:
         """Drops the sessions that have gone on without this rank. A caller that resets its mask needs no further error."""
-        for session in [session for session in self._sessions if is_over(session.backend)]:
+        for session in [session for session in self._sessions if _world.is_over(session.backend)]:
             self._leave(session)
 
     def _session(self) -> Session:

@@ -121,7 +121,9 @@ class Buffer:
         # The group's own mask may show a loss that only this rank knows of. Such a rank stays in the step, which reports it on all.
         gone = self.group.gone() if isinstance(self.group, Group) and mask is self.group.mirror else 0
         mask, ids = self._fetch(mask, topk_idx)
-        session = self._session(gone | bits(rank for rank, active in enumerate(mask.tolist()) if active))
+        unmasked = gone | bits(rank for rank, active in enumerate(mask.tolist()) if active)
+        self._pool.readmit(unmasked, timeout)
+        session = self._session(unmasked)
         session.buffer.set_timeout(timeout)
         sizes = Sizes(self.group_size, num_experts, num_max_dispatch_tokens_per_rank)
         more = num_max_dispatch_tokens_per_rank, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0, num_experts

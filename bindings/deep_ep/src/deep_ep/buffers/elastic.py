@@ -50,6 +50,12 @@ def get_logical_domain_size(group: Any, allow_hybrid_mode: bool = True) -> tuple
     return get_physical_domain_size(group)
 
 
+class _Steps(serry.ep.Buffer):
+    """The buffer inside an ElasticBuffer."""
+
+    _lends = False
+
+
 class ElasticBuffer:
     """Dispatch and combine with one row for each token and rank, or for each token and expert.
 
@@ -75,7 +81,7 @@ class ElasticBuffer:
         num_gpu_timeout_secs: int = 100,
         explicitly_destroy: bool = False,
     ) -> None:
-        self._buffer = serry.ep.Buffer(group, explicitly_destroy=explicitly_destroy)
+        self._buffer = _Steps(group, explicitly_destroy=explicitly_destroy)
         self._buffer.set_timeout(num_gpu_timeout_secs if num_gpu_timeout_secs > 0 else None)
         self.group, self.rank_idx, self.num_ranks = group, self._buffer.rank, self._buffer.group_size
         self.num_bytes = num_bytes or self.get_buffer_size_hint(group, num_max_tokens_per_rank, hidden, num_topk, use_fp8_dispatch)

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 import serry.ep
 import torch
-from serry.ep import _checks
+from serry.ep import _checks, _kernels
 from serry.ep._padded import PaddedHandle
+from serry.ep._readmission import Readmission
+
+#: The seconds after which DeepEP gives a rank up.
+_TIMEOUT = 100.0
+
+#: DeepEP takes so many consecutive ranks for a node, and uses its internode interface for a larger group.
+_NODE_RANKS = 8
 
 
 class Handle(tuple[Any, ...]):
@@ -18,8 +26,15 @@ class Handle(tuple[Any, ...]):
     native: serry.ep.Handle
 
     @classmethod
-    def of(cls, native: serry.ep.Handle) -> Handle:
-        handle = cls(native[:])
+    def of(cls, native: serry.ep.Handle, is_token_in_rank: torch.Tensor | None, internode: bool) -> Handle:
+        """The elements that describe the channels and queues of DeepEP's kernels are None."""
+        matrix, _, _, source_token, _, _ = native[:]
+        if internode:
+            rank, source = native._channel.backend.rank(), native.source_rank
+            meta = torch.stack([source // _NODE_RANKS, torch.full_like(source, 1 << rank % _NODE_RANKS)], 1).view(torch.uint8)
+            handle = cls((is_token_in_rank, None, None, None, None, None, matrix[:, rank].contiguous(), meta, None, None))
+        else:
+            handle = cls((matrix, None, None, source_token, is_token_in_rank, None))
         handle.native = native
         return handle
 
@@ -39,7 +54,8 @@ def _native(handle: Any) -> Any:
 class Buffer(serry.ep.Buffer):
     """Dispatch and combine over a process group. With enable_shrink, a lost rank is masked, and raises nothing."""
 
-    _column_major_scales = True
+    _column_major_scales, _lends = True, False
+    num_sms = 20
 
     def __init__(self, group: Any, *args: Any, use_fabric: bool | None = None, comm: Any = None, **kwargs: Any) -> None:
         if group is None and comm is not None:
@@ -47,6 +63,13 @@ class Buffer(serry.ep.Buffer):
         super().__init__(group, *args, **kwargs)
         self._masked: set[int] = set()
         self._scratch: dict[bool, torch.Tensor] = {}
+        self._readmission = Readmission()
+        self.set_timeout(min(_TIMEOUT, self._channel.backend.info()["timeout"] / 1e9))
+
+    @staticmethod
+    def set_num_sms(new_num_sms: int) -> None:
+        """Has no effect, except on num_sms."""
+        Buffer.num_sms = new_num_sms
 
     @staticmethod
     def is_sm90_compiled() -> bool:
@@ -67,21 +90,49 @@ class Buffer(serry.ep.Buffer):
             raise ValueError(f"deep_ep: the buffer has {len(elements)} elements of {dtype}, which is too few for {count} from {offset} on")
         return elements[offset:] if size is None else elements[offset : offset + count].view(size)
 
-    def dispatch(self, x: Any, handle: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def get_dispatch_layout(self, *args: Any, **kwargs: Any) -> Any:
+        """Is serry.ep.Buffer.get_dispatch_layout, with num_tokens_per_rdma_rank if the group has several of DeepEP's nodes."""
+        per_rank, _, per_expert, in_rank, event = super().get_dispatch_layout(*args, **kwargs)
+        if self.group_size <= _NODE_RANKS:
+            return per_rank, None, per_expert, in_rank, event
+        per_node = torch.stack([node.any(1).sum() for node in in_rank.split(_NODE_RANKS, 1)]).int()
+        return per_rank, per_node, per_expert, in_rank, _kernels.event_after(per_node)
+
+    def dispatch(self, *args: Any, **kwargs: Any) -> Any:
         """Is serry.ep.Buffer.dispatch."""
-        *results, native, event = super().dispatch(x, _native(handle), *args, **kwargs)
-        return *results, Handle.of(native) if handle is None else handle, event
+        return self._dispatch(self.group_size > _NODE_RANKS, *args, **kwargs)
+
+    def internode_dispatch(self, *args: Any, **kwargs: Any) -> Any:
+        """Is dispatch, with the internode handle for a group of any size."""
+        return self._dispatch(True, *args, **kwargs)
+
+    def _dispatch(
+        self,
+        internode: bool,
+        x: Any,
+        handle: Any = None,
+        num_tokens_per_rank: Any = None,
+        num_tokens_per_rdma_rank: Any = None,
+        is_token_in_rank: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        self._readmit()
+        layout = num_tokens_per_rank, num_tokens_per_rdma_rank, is_token_in_rank
+        *results, native, event = super().dispatch(x, _native(handle), *layout, *args, **kwargs)
+        return *results, Handle.of(native, is_token_in_rank, internode) if handle is None else handle, event
 
     def combine(self, x: Any, handle: Any, *args: Any, **kwargs: Any) -> Any:
         """Is serry.ep.Buffer.combine."""
         return super().combine(x, _native(handle), *args, **kwargs)
 
-    internode_dispatch, internode_combine = dispatch, combine
+    internode_combine = combine
 
     def low_latency_dispatch(
         self, x: Any, topk_idx: Any, num_max_dispatch_tokens_per_rank: int, num_experts: int | None = None, *args: Any, **kwargs: Any
     ) -> Any:
         """Is serry.ep.Buffer.low_latency_dispatch without the experts of masked ranks."""
+        self._readmit()
         masked = self._masked_experts(num_experts)
         received, counts, native, event, hook = super().low_latency_dispatch(
             x, _without(topk_idx, masked), num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs
@@ -103,6 +154,7 @@ class Buffer(serry.ep.Buffer):
 
     def clean_low_latency_buffer(self, num_max_dispatch_tokens_per_rank: int, hidden: int, num_experts: int) -> None:
         """Waits for all active ranks, as in DeepEP, where this call also detects a loss. Nothing needs cleaning."""
+        self._readmit()
         self._barrier()
 
     def low_latency_update_mask_buffer(self, rank_to_mask: int, mask: bool = False) -> None:
@@ -111,13 +163,30 @@ class Buffer(serry.ep.Buffer):
         self._masked = self._masked | {rank} if mask else self._masked - {rank}
 
     def low_latency_clean_mask_buffer(self) -> None:
-        """Unmasks all ranks that are not lost."""
+        """Unmasks all ranks that have not died. One that was evicted for being late returns in the next dispatch.
+
+        That needs a process group of another backend than serry, from which the rank would be evicted too.
+        """
         self._masked = set()
+        if self._channel.own_world and self._channel.derive is None:
+            self._readmission.request(self._channel.backend, self._agreed_ranks)
+
+    def _readmit(self) -> None:
+        """Brings back the late ranks that low_latency_clean_mask_buffer has unmasked."""
+        readmission = self._readmission
+        if not readmission.due:
+            return
+        timeout = timedelta(seconds=self._channel.timeout / 1e9 or _TIMEOUT)
+        if readmission.evicted:
+            self._reopen(lambda world: readmission.rejoin(world, timeout))
+        self.synchronize()
+        readmission.admit(self._channel.backend, set(range(self.group_size)) - self._masked, timeout)
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
         """Writes 1 into int32 [ranks] for each rank that is masked, or was missing from the newest dispatch, combine or join."""
         _, present = self._agreed_ranks()
-        masked = [rank in self._masked or not present >> rank & 1 for rank in range(self.group_size)]
+        returning = range(self.group_size) if self._readmission.evicted else self._readmission.late
+        masked = [rank in self._masked or not (present >> rank & 1 or rank in returning) for rank in range(self.group_size)]
         mask = torch.tensor(masked, dtype=torch.int32, device="cpu")
         _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask, non_blocking=True)
 
@@ -129,7 +198,7 @@ class Buffer(serry.ep.Buffer):
             experts = self._experts(num_experts)
         except ValueError:
             return None
-        in_rank = self.get_dispatch_layout(torch.arange(experts, device=self.device)[:, None], experts)[3]
+        in_rank = super().get_dispatch_layout(torch.arange(experts, device=self.device)[:, None], experts)[3]
         return in_rank[:, sorted(self._masked)].any(1) | (self.rank in self._masked)
 
 

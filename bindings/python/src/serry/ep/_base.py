@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import weakref
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -26,6 +27,9 @@ _out_of_step: set[int] = set()  # groups in which this process, a replacement, h
 
 class BufferBase(KernelSettings):
     """The part of :class:`Buffer` that does not move rows."""
+
+    _lends = True
+    """See Channel.lends. Replacements of other libraries turn it off, because their callers may reuse the input of a combine."""
 
     def __init__(
         self,
@@ -50,7 +54,7 @@ class BufferBase(KernelSettings):
         backend, own_world = _world.backend_of(group)
         if backend.handle in _out_of_step:
             raise RuntimeError("serry.ep: this replacement could not take over an earlier buffer of the group: restart the process")
-        self._channel = Channel(backend, own_world)
+        self._channel = Channel(backend, own_world, self._lends)
         self.group, self.rank, self.group_size = group, int(backend.rank()), int(backend.ranks)
         self.num_nvl_bytes, self.num_rdma_bytes, self.low_latency_mode = num_nvl_bytes, num_rdma_bytes, low_latency_mode
         self.on_failure = on_failure or ("drop" if enable_shrink else "fail")
@@ -90,6 +94,17 @@ class BufferBase(KernelSettings):
         if self._joined:
             _out_of_step.add(self._channel.backend.handle)
         self._channel.drop()
+
+    def _reopen(self, rejoin: Callable[[Any], Any]) -> None:
+        """Takes the buffer over from this rank's evicted self. rejoin returns a new backend for the old one."""
+        old, settings = self._channel, self._channel.settings
+        channel = Channel(rejoin(old.backend), old.own_world, old.lends)
+        old.drop()
+        self._channel = channel
+        channel.configure(settings._replace(placement=None, replicas=self._first_replicas))
+        channel.set_timeout(old.timeout)
+        self._inherit(explicit_experts=False)
+        self._bequeath()
 
     def _description(self) -> dict[str, Any]:
         """Returns what a replacement must know of this buffer."""

@@ -401,7 +401,10 @@ class Buffer(BufferBase):
                 raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle")
         except ValueError as error:
             step.refuse(error)
-        return step.results(rows.shape) if zero_copy else rows
+        if not zero_copy:
+            return rows
+        step.lends = True
+        return step.results(rows.shape)
 
     def _combine_chosen(self, handle: Handle, rows: torch.Tensor, topk_idx: Any, topk_weights: Any, out: Any) -> torch.Tensor:
         """Starts a combine of the experts that topk_idx names. They are usually those of the dispatch."""

@@ -101,8 +101,10 @@ class Channel:
     """The ranks of the last dispatch that has ended, as the library's words."""
     _base = 0
 
-    def __init__(self, backend: Any, own_world: bool) -> None:
-        self.backend, self.library, self._own_world = backend, _abi.load(), own_world
+    def __init__(self, backend: Any, own_world: bool, lends: bool) -> None:
+        self.backend, self.library, self.own_world = backend, _abi.load(), own_world
+        self.lends = lends
+        """A combine of a step's own memory lets other ranks read that in place. Otherwise only one with zero_copy does."""
         self._pid = os.getpid()
         self.in_graph = False
         """A backward pass may use the channel after its buffer was dropped."""
@@ -115,7 +117,7 @@ class Channel:
         self.sums = SumMemory()
         self._error, self.started_combine = _abi.Error(), ctypes.c_int32()
         self.layers: dict[Shape, int] = {}
-        self._timeout = self._stream = 0
+        self.timeout = self._stream = 0
         self._base = self.make(self.library.serry_ep_new, backend.handle, self._config(Shape()))
 
     def call(self, function: Any, *arguments: Any) -> None:
@@ -184,9 +186,9 @@ class Channel:
         return state.raw
 
     def set_timeout(self, nanoseconds: int) -> None:
-        if nanoseconds != self._timeout:
+        if nanoseconds != self.timeout:
             self.call(self.library.serry_ep_set_timeout, self._base, nanoseconds)
-            self._timeout = nanoseconds
+            self.timeout = nanoseconds
 
     def follow(self, device: torch.device) -> None:
         """Makes the library use a GPU's current stream. It raises RuntimeError if that is capturing a graph."""
@@ -284,7 +286,7 @@ class Channel:
             for step in list(self.steps):
                 step.error = step.error or RuntimeError("serry.ep: the buffer was destroyed")
                 step._release()
-            if self._own_world:
+            if self.own_world:
                 self.backend.shutdown()
 
     def drop(self) -> None:
@@ -303,6 +305,8 @@ class Step:
         self.channel, self.handle, self.shape, self.tokens = channel, handle, shape, tokens
         self.number, self.state = channel.started, State.SENT
         self.arrived = self.combined = self.has_results = False
+        self.lends = channel.lends
+        self._results: int | None = None  # the address that results has returned
         self.on_gpu = shape.device != _abi.CPU
         self.orphaned = False
         """Another step has failed because of this rank, and the others may have gone further before they learned of it."""
@@ -362,7 +366,7 @@ class Step:
         """Returns memory for the experts' results that combine does not copy."""
         address = ctypes.c_void_p()
         self._call(self.channel.library.serry_ep_output_rows, address)
-        self.has_results = True
+        self.has_results, self._results = True, address.value
         return _abi.view(address.value, self.shape.dtype, shape, self.keep(address.value), self.shape.device)
 
     def combine(
@@ -380,8 +384,9 @@ class Step:
         """
         if self.channel.steps[:1] != [self]:
             self.channel.retire(before=self)
-        if biases or skip is not None or y.dtype != self.shape.dtype or y.shape[-1] != self.shape.hidden:
-            options = _abi.CombineOptions(dtype=_abi.DTYPES[y.dtype], hidden=y.shape[-1], skip=pointer(skip))
+        copy = not self.lends and pointer(y) in (self.rows.x, self._results)
+        if copy or biases or skip is not None or y.dtype != self.shape.dtype or y.shape[-1] != self.shape.hidden:
+            options = _abi.CombineOptions(dtype=_abi.DTYPES[y.dtype], hidden=y.shape[-1], copy=copy, skip=pointer(skip))
             options.bias = tuple(map(pointer, biases))
             self._call(self.channel.library.serry_ep_prepare_combine, options)
         started = self.channel.started_combine

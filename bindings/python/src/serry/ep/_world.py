@@ -25,6 +25,15 @@ def subgroup(world: Any, members: list[int], name: str, timeout: timedelta = tim
     return world.group(members, settings)
 
 
+def is_over(world: Any) -> bool:
+    """Reports whether the other ranks have gone on without this one."""
+    try:
+        world.resume()  # there is nothing to resume in the mode "continue"
+    except dist.DistBackendError:
+        return True
+    return False
+
+
 def backend_of(group: Any) -> tuple[Any, bool]:
     """Returns a backend with the ranks of a group, and whether it is a new world, which the caller must shut down."""
     if group is None:
