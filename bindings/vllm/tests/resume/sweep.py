@@ -81,7 +81,7 @@ REQUESTS = {  # the route, the parsers, what the model says, and the request's o
     "hermes_notools": ("chat", "hermes", LESS, {}),
     "coder_lt": ("chat", "coder", LESS, {}),
     "coder_shift": ("chat", "coder", "<<< a << b", {}),
-    "choices": ("chat", "qwen3", THOUGHT + TEXT, {"n": 3, "logprobs": True}),
+    "choices": ("chat", "qwen3", THOUGHT + TEXT, {"n": 3, "logprobs": True, "seed": 1}),
     "two_calls": ("chat", "hermes", HERMES + "\n" + HERMES, TOOLS),
     "prompts": ("completion", "none", TEXT, {"prompts": 2, "n": 2, "echo": True}),
     "responses": ("response", "none", "It is sunny.", {"include": ["message.output_text.logprobs"], "top_logprobs": 1}),

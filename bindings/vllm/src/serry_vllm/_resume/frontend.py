@@ -102,7 +102,8 @@ class Generation:
     def _digest(self, request: Any) -> str:
         digest = hashlib.blake2b(array.array("q", request.prompt_token_ids if request.prompt_token_ids is not None else ()), digest_size=8)
         if self._seeded:  # a seed gives other numbers with another sampler
-            digest.update(f"{self._config.use_v2_model_runner} {self._config.device_config.device_type}".encode())
+            v2 = getattr(self._config, "use_v2_model_runner", True)  # from vLLM 0.34 on there is no other
+            digest.update(f"{v2} {self._config.device_config.device_type}".encode())
         return digest.hexdigest()
 
     def _resume(self, processor: Any, state: Any, request: Any, chunks: list[Chunk]) -> None:
