@@ -482,8 +482,9 @@ WorkPtr Backend::barrier(const c10d::BarrierOptions& o) {
 
 // A barrier that names late ranks and evicts nobody. The sentences are those that users of gloo look for.
 //
-// A coordinator that is late itself finds the words of ranks that have given up, so the roll is called twice. In a group that raises, a
-// barrier follows: a death may have ended the roll call on some ranks only, and then fails that on the others.
+// A coordinator that is late itself finds the words of ranks that have given up, so the roll is called twice. A barrier follows. In a
+// group that raises, a death may have ended the roll call on some ranks only, and then fails that on the others. In one that continues, it
+// makes the survivors' active_ranks equal.
 void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
   may_wait();
   const auto limit = std::min(o.timeout.count() >= 0 ? o.timeout : options_->timeout, Longest);
@@ -505,11 +506,11 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
     TORCH_CHECK(getRank() == call.coordinator(), "serry: Rank ", getRank(), " successfully reached monitoredBarrier, but received errors while waiting for send/recv from rank ", call.coordinator(), ": ", who);
     TORCH_CHECK(false, "serry: ", who);
   }
-  if (now.mode != SERRY_RAISE) return;
   Call c(SERRY_OP_BARRIER);
   const auto w = submit(c, true, c10d::kUnsetTimeout);
   --issued_;
-  w->getFuture()->wait(); // unlike wait, this leaves a loss for the next collective too, as a failed roll call does
+  if (now.mode == SERRY_RAISE) w->getFuture()->wait(); // unlike wait, this leaves a loss for the next collective too, as a failed roll call does
+  else w->wait(kNoTimeout);
   if (const auto error = w->exception()) std::rethrow_exception(error);
 }
 

@@ -83,6 +83,10 @@ class Monitored(Raise):
     def choices(self):
         return [self.monitored, self.monitored_twice, self.all_reduce]
 
+    def log(self, name, value):
+        if self.on_failure == "continue" or not name.startswith("shown after"):  # a monitored barrier that raises is like a failed message
+            super().log(name, value)
+
     def monitored(self):
         dist.monitored_barrier(wait_all_ranks=True)
 
