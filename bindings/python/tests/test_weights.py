@@ -1,5 +1,6 @@
 """serry.weights, and its example."""
 
+import multiprocessing
 import pathlib
 import re
 import runpy
@@ -124,7 +125,11 @@ def test_gpu_tensors():
 
 
 def example(rank):
-    runpy.run_path(str(EXAMPLE), run_name="__main__")
+    try:
+        runpy.run_path(str(EXAMPLE), run_name="__main__")
+    finally:  # this process may be killed before its exit ends them
+        for child in multiprocessing.active_children():
+            child.kill()
 
 
 def test_example():

@@ -193,17 +193,21 @@ class Worker:
 
 
 class Remote:
-    """An object in a process of its own."""
+    """An object in a process of its own, which ends with its parent."""
+
+    pipes = []
 
     def __init__(self, kind, *arguments):
         self.pipe, other = multiprocessing.Pipe()
+        self.pipes.append(self.pipe)
         self.process = multiprocessing.get_context("fork").Process(target=self._serve, args=(other, kind, arguments), daemon=True)
         self.process.start()
         other.close()
         self.address = self.pipe.recv()
 
     def _serve(self, pipe, kind, arguments):
-        self.pipe.close()
+        for inherited in self.pipes:
+            inherited.close()
         served = kind(*arguments)
         pipe.send(served.address)
         while True:
