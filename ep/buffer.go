@@ -232,7 +232,9 @@ func (b *Buffer) updateTable(active route.Ranks, version uint64) {
 	if !b.tableValid || b.version != version || b.active != active {
 		b.table.Reset(b.cfg.Placement, active, b.rank)
 		b.version, b.active, b.tableValid = version, active, true
-		b.missing = b.coverage.examine(b.cfg.Placement, active)
+		if !b.cfg.Quiet {
+			b.missing = b.coverage.examine(b.cfg.Placement, active)
+		}
 	}
 	b.coverage.count(b.missing)
 }

@@ -83,6 +83,10 @@ type Config struct {
 	Layout      Layout
 	Align       int // for ExpertMajor, the alignment of each expert's block, in rows; 0 means 1
 
+	// Quiet leaves experts without a live replica out of the log and the metrics, for a program that routes around them and reports
+	// them itself. It may differ between ranks.
+	Quiet bool
+
 	// MaxRows limits the rows that a rank receives in a step, not counting padding. A step with more fails with *ErrOverflow. 0 means no
 	// limit, or with Open, as many rows as the staging buffer can hold in the combine.
 	MaxRows int

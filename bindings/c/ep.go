@@ -77,7 +77,7 @@ func epConfig(c *C.serry_ep_config, ranks int) (cfg ep.Config, err error) {
 		Experts: int(c.experts), TopK: int(c.top_k), Hidden: int(c.hidden), DType: dtype.DType(c.dtype), MaxTokens: int(c.max_tokens),
 		MaxRows: int(c.max_rows), Handles: int(c.steps), Renormalise: c.renormalise != 0, Joining: c.joining != 0,
 		FP8: c.fp8 != 0, RoundScales: c.fp8 == C.SERRY_EP_FP8_ROUND_SCALES, BlockRows: int(c.block_rows), CombineOnly: c.combine_only != 0,
-		Encoding: uint32(c.encoding), GPU: c.gpu != 0, Device: max(int(c.gpu)-1, 0),
+		Encoding: uint32(c.encoding), Quiet: c.quiet != 0, GPU: c.gpu != 0, Device: max(int(c.gpu)-1, 0),
 	}
 	policies, layouts := []ep.Policy{ep.Rerun, ep.Fail, ep.Continue}, []ep.Layout{ep.Flat, ep.Padded, ep.PerRank}
 	if int(c.policy) >= len(policies) || int(c.layout) >= len(layouts) || c.fp8 > C.SERRY_EP_FP8_ROUND_SCALES {

@@ -434,7 +434,8 @@ typedef struct serry_ep_config {
   uint32_t extra_bytes[SERRY_EP_MAX_EXTRA]; /* for each token, of further tensors that are dispatched with the rows */
   uint32_t block_rows;      /* of each expert with SERRY_EP_PADDED; 0: ranks * max_tokens. It may differ between ranks */
   uint32_t combine_only;    /* 1: dispatch moves the routing without the rows, and x is NULL on both sides */
-  uint32_t encoding, reserved; /* not 0: the caller's number for a format of one byte an element, in which x is dispatched as it is */
+  uint32_t encoding;        /* not 0: the caller's number for a format of one byte an element, in which x is dispatched as it is */
+  uint32_t quiet;           /* 1: experts without a live replica are left out of the log and the metrics; the program reports them */
 } serry_ep_config;
 
 /* serry_ep_new makes a layer on any group. All of its active ranks call it with equal configs, and a replacement gets the layer that the

@@ -58,7 +58,7 @@ class Config(_Sized):
         ("placement", c_void_p),
         *_fields(c_uint32, "places strict renormalise joining policy layout fp8 gpu extra_bytes"),
         ("further_extra_bytes", c_uint32 * (_MAX_EXTRA - 1)),
-        *_fields(c_uint32, "block_rows combine_only encoding reserved"),
+        *_fields(c_uint32, "block_rows combine_only encoding quiet"),
     ]
 
 

@@ -28,6 +28,9 @@ _out_of_step: set[int] = set()  # groups in which this process, a replacement, h
 class BufferBase(KernelSettings):
     """The part of :class:`Buffer` that does not move rows."""
 
+    _quiet = False
+    """Experts without a live replica are left out of the log and the metrics, because the program reports them itself."""
+
     _lends = True
     """See Channel.lends. Replacements of other libraries turn it off, because their callers may reuse the input of a combine."""
 
@@ -73,7 +76,7 @@ class BufferBase(KernelSettings):
                     raise ValueError(f'strict needs on_failure "fail" or "rerun", but that is "{self.on_failure}"')
                 self._only_on = _checks.device(device)
                 self.device = self._only_on or _abi.CPU
-                self._channel.configure(Settings(_POLICIES[self.on_failure], bool(strict)))
+                self._channel.configure(Settings(_POLICIES[self.on_failure], bool(strict), quiet=self._quiet))
                 self._place(placement, replicas, num_experts)
                 self._first_replicas = self._channel.settings.replicas
                 if self._joined:

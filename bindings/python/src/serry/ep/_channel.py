@@ -68,6 +68,7 @@ class Settings(NamedTuple):
     strict: bool = False
     replicas: int = 1
     placement: torch.Tensor | None = None
+    quiet: bool = False
 
 
 class Outcome:
@@ -149,7 +150,7 @@ class Channel:
         if shape.quantised is not None:
             fields |= shape.quantised.config()
         fields["gpu"] = 0 if fields.pop("device") == _abi.CPU else shape.device.index + 1
-        return _abi.Config(policy=s.policy, strict=s.strict, replicas=s.replicas, placement=pointer(s.placement), **fields)
+        return _abi.Config(policy=s.policy, strict=s.strict, quiet=s.quiet, replicas=s.replicas, placement=pointer(s.placement), **fields)
 
     def layer(self, shape: Shape) -> int:
         """Returns the serry_ep for a shape. It raises ValueError if there can be none."""
