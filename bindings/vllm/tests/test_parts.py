@@ -24,8 +24,10 @@ def run_ranks(*arguments):
     subprocess.run([sys.executable, pathlib.Path(__file__).with_name("rounds_ranks.py"), *arguments], check=True, timeout=170, env=env)
 
 
-def test_rounds_wait_for_missing_experts(tmp_path):
+def test_rounds_wait_for_missing_experts(tmp_path, capfd):
     run_ranks(tmp_path, "120")
+    log = capfd.readouterr().err
+    assert "repairing" in log and "incomplete output" not in log  # ep must not take a lost rank's slots for experts
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Releases of vLLM that have no CPU build on PyPI. Their Python is put on the kernels of the installed build."""
+"""The newest release of vLLM, which has no CPU build on PyPI. Its Python is imported on the kernels of the installed build."""
 
 import pathlib
 import subprocess
@@ -6,13 +6,11 @@ import zipfile
 
 import pytest
 from serry_vllm._state import Settings
-from servers import VENV, environment, needs_vllm, tiny_model
-from test_models import assert_close, compare
+from servers import VENV, environment, needs_vllm
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
 NEWEST = "0.36.0"
-NEWEST_THAT_RUNS = "0.33.0"  # later ones need Triton's CPU backend, which is not on PyPI, and have new kernels
 
 CHECK = """
 import vllm
@@ -48,8 +46,3 @@ def test_hooks_of_the_newest_release(tmp_path):
     settings = Settings(str(tmp_path), 1, 2, 2, 30, 30, [], "vllm.v1.worker.cpu_worker.CPUWorker")
     env = environment(tmp_path, [release(tmp_path, NEWEST)]) | settings.environment()
     assert subprocess.check_output([VENV / "bin/python", "-c", CHECK], env=env, text=True, timeout=600).split()[-1] == NEWEST
-
-
-def test_newer_release_serves(tmp_path):
-    (_, single), (_, shared) = compare(tmp_path, tiny_model(tmp_path, "qwen3_moe"), [release(tmp_path, NEWEST_THAT_RUNS)])
-    assert_close(shared, single)

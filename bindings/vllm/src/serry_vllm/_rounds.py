@@ -34,6 +34,12 @@ class MustReload(Exception):
     """This rank must restart, because it is the one that reads a missing expert from the checkpoint."""
 
 
+class _SlotBuffer(serry.ep.Buffer):
+    """Its experts are the slots of all ranks. Those of a lost rank are no missing experts, because other slots have their replicas."""
+
+    _quiet = True
+
+
 class _Replicas:
     """Where the experts of one layer are. held is [ranks, slots], with the expert in each slot or -1."""
 
@@ -79,9 +85,8 @@ class Rounds:
         self._world, self._shares, self._experts, self._layers, self._url, self._observe = world, shares, experts, layers, url, observe
         self._group, self._timeout = _world.subgroup(world, list(range(shares.ranks)), "rounds", timeout), timeout
         self._slots = shares.slots(experts)
-        # The first buffer's experts are the slots of all ranks. The second only has the repair's placement, and moves no rows.
-        self._buffer = serry.ep.Buffer(self._group, num_experts=shares.ranks * self._slots, on_failure="rerun", strict=True)
-        self._placement = serry.ep.Buffer(self._group, num_experts=experts)
+        self._buffer = _SlotBuffer(self._group, num_experts=shares.ranks * self._slots, on_failure="rerun", strict=True)
+        self._placement = serry.ep.Buffer(self._group, num_experts=experts)  # only for the repair: it moves no rows
         self._repair = serry.ep.Repair(
             self._placement,
             weights,

@@ -104,10 +104,11 @@ class Worker(pkgutil.resolve_name(_settings().worker)):  # type: ignore[misc]
     # The rank joins after the engine's last call of its start. With weight transfer there is one more, which has a short timeout.
 
     def compile_or_warm_up_model(self, *args: Any, **kwargs: Any) -> Any:
-        self._serry_started = self.weight_transfer_engine is None
         if self.model_config.enforce_eager:  # that turns the warm-up of vLLM's JIT kernels off, and they would compile in a round
             self.vllm_config.kernel_config.enable_jit_warmup = True
-        return super().compile_or_warm_up_model(*args, **kwargs)
+        times = super().compile_or_warm_up_model(*args, **kwargs)
+        self._serry_started = self.weight_transfer_engine is None
+        return times
 
     def supports_draft_weight_updates(self, *args: Any, **kwargs: Any) -> Any:
         self._serry_started = True
