@@ -68,15 +68,17 @@ func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 		step(Received{From: ID{s, 1}, Msg: promise{header: header{1}, Ballot: m.proposer.attempt.ballot(),
 			Groups: []groupProgress{{GroupDone{1, []Done{{s, 5}}, 5, 0}, SetOf(0, 1, 2, 3, 4, 5), Set{}, 1}}}})
 	}
-	now += simHL / 2
-	step(Tick{})
+	tick := func(eighths int) { // in short steps, because the Machine takes a long one for a pause of its own process
+		for range eighths {
+			now += simHL / 8
+			step(Tick{})
+		}
+	}
+	tick(7)
 	if len(m.judge.slow) > 0 {
 		t.Errorf("%+v", m.judge.slow)
 	}
-	for range 8 {
-		now += simHL / 8
-		step(Tick{})
-	}
+	tick(5)
 	if len(m.judge.slow) != 1 || m.judge.slow[0].ID.Slot != 4 {
 		t.Errorf("%+v", m.judge.slow)
 	}
