@@ -22,7 +22,7 @@ type storeTuner struct {
 
 const (
 	trialEvery     = 64  // the copies between two trials; trials are eight times as frequent while their results disagree
-	trialsToSwitch = 2   // this many trials in a row must favour the other kind of store before the choice changes
+	trialsToSwitch = 2   // the contrary trials that change a settled choice; one trial can undo a fresh change
 	streamGain     = 1.4 // non-temporal stores must be this much faster to be chosen, because they slow the readers down
 	minStreamBytes = 16 << 10
 )

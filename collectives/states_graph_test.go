@@ -73,7 +73,7 @@ type stGraph struct {
 	ghosts  stTable[stGhost]
 	chains  [][3]uint64 // for each oracle state, a hash of the views that each process has installed
 
-	steps map[uint64][]stDiff // the cached effects of steps, by the hash that needs returns
+	steps map[uint64][]stDiff // the cached effects of steps, keyed by the result of stGraph.needs
 	at    []stChoice          // the path that the world has run since its last reset
 }
 

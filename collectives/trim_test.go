@@ -43,8 +43,8 @@ func TestVersionIsKeptOnlyForSurvivors(t *testing.T) {
 	}
 }
 
-// A later cut can undo an operation that an earlier cut had kept. No rank ever completes it in the old version, so an idle group must not
-// keep that version until one does.
+// A cut includes an operation, so the group holds the old version for it. A later cut excludes that operation, which will then never
+// complete in the old version. The group must drop that version, even if it runs no further operation.
 func TestRetractedCutKeepsNoVersion(t *testing.T) {
 	w := newSim(t, 1, 3, Shape{SlotBytes: testSlot, Depth: 2, Lanes: 1})
 	c := w.ranks[0].comm

@@ -14,7 +14,9 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// The tests in this file check the package's guarantees one by one. all runs f on every rank with an open Buffer.
+// The tests in this file check the package's guarantees one by one.
+
+// all runs f on every rank with an open Buffer.
 func all(t testing.TB, w *world, cfg Config, f func(ctx context.Context, buf *Buffer)) {
 	t.Helper()
 	view := w.views[w.version]

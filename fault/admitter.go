@@ -39,7 +39,7 @@ type admission struct {
 	boundary uint64         // the Boundary at which the joiners enter; 0 until all counts are known
 	ready    Set            // the members that have reported that they wait in that Boundary
 
-	blockedSince Time // when the first member's caller began to wait for the others; 0: none waits yet
+	blockedSince Time // when the admission began; once the Boundary is chosen, when the first caller began to wait there, or 0
 	askedAt      Time // when any of the joiners last sent its request
 	resendAt     Time
 }

@@ -87,7 +87,8 @@ func (k *housekeeper) tidy() (more bool) {
 	return more
 }
 
-// canFree reports whether the other members need nothing more of a group that this process has closed.
+// canFree reports whether the other members need nothing more of a group that this process has closed. It also sends them
+// what they still need to know of the close.
 func (g *Group) canFree() bool {
 	if g.quitting.here.Load() && g.comm.Current().Fail == "" {
 		return g.quitting.advance()

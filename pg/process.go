@@ -14,7 +14,8 @@ import (
 // process is what every part of a World needs to know about the process that it runs in: who it is, how it reaches its peers and
 // waits for them, and whether it is still a member. It knows nothing of views or groups.
 //
-// Join sets the plain fields before the process becomes a member, and they do not change afterwards. Any goroutine may use the others.
+// Join sets the fields from cfg to onEnd before the process becomes a member, and they do not change afterwards. The later fields do
+// change, and any goroutine may use them.
 type process struct {
 	cfg      Config
 	rank     int    // the world rank

@@ -159,7 +159,7 @@ func (h *viewHistory) ranksAfterBoundary(n uint64) (ranks Set) {
 	return ranks
 }
 
-// hasFailed reports whether a kept change has failed the group.
+// hasFailed reports whether a view change that is still in the history has failed the group.
 func (h *viewHistory) hasFailed(group uint64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()

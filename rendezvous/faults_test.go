@@ -414,9 +414,9 @@ func TestRubbishAnswers(t *testing.T) {
 	for _, answer := range []string{
 		"\xff\xff\xff\xff",                             // a length far above the limit
 		"\x00\x00\x00\x05\x00\x00\x00\x01\x63",         // an unknown kind
-		"\x00\x00\x00\x06\x00\x00\x00\x01\x43\x00",     // the answer to an add, with only one byte
-		"\x00\x00\x00\x05\x00\x00\x00\x01\x45",         // a failure without a code
-		"\x00\x00\x10\x05\x00\x00\x00\x01\x41xxxxxxxx", // a frame that is cut off
+		"\x00\x00\x00\x06\x00\x00\x00\x01\x48\x00",     // the answer to an add, with only one byte
+		"\x00\x00\x00\x05\x00\x00\x00\x01\x4a",         // a failure without a code
+		"\x00\x00\x10\x05\x00\x00\x00\x01\x46xxxxxxxx", // a frame that is cut off
 	} {
 		s, err := rendezvous.Open(soon(t), "tcp://"+rubbish(t, greeting+answer, false))
 		require.NoError(t, err)

@@ -15,17 +15,21 @@ import (
 //
 // and then carries frames both ways:
 //
-//		u32       u32   u8     length - 5 bytes
-//		length  | id  | kind | body
-//	 The client chooses each request's id, and the answer repeats it. Answers may come in any order, so that a wait delays no other request. The bodies are listed below; str is a u32 length followed by that many bytes, and cas is compare-and-set:
-//		get     str key                                 value   bytes
-//		set     str key, value                          done
-//		wait    u32 n, n x str key                      done
-//		add     u64 seq, str key, i64 delta             sum     i64
-//		cas     u64 seq, str key, str expected, desired
-//		                                                value   bytes, or absent
-//		cancel  (id of the get or wait to end)          no answer
-//		                                                failed  u8 code, text
+//	u32       u32   u8     length - 5 bytes
+//	length  | id  | kind | body
+//
+// The client chooses each request's id, and the answer repeats it. Answers may come in any order, so that a wait delays no other request.
+// In the bodies below, str is a u32 length followed by that many bytes, and cas is compare-and-set:
+//
+//	request  body                                      answer  body
+//	get      str key                                   value   bytes
+//	set      str key, value                            done
+//	wait     u32 n, n x str key                        done
+//	add      u64 seq, str key, i64 delta               sum     i64
+//	cas      u64 seq, str key, str expected, desired   value   bytes; or the answer absent
+//	cancel   (id of the get or wait to end)            none
+//
+// A request may get the answer failed instead, whose body is a u8 code and a text.
 //
 // A client has at most one add or cas in flight, and numbers them with seq. The server keeps each client's last answer, so a request that
 // is repeated over a new connection is not executed twice.

@@ -116,11 +116,11 @@ func (b *builder) scatter() (vs []int32) {
 	return vs
 }
 
-// index builds Bruck's all_to_all. The cell for the member at distance i takes one hop for each bit that is set in i.
+// index builds Bruck's all_to_all. For each destination it sends a Cell: the part's length, followed by the part itself if it has at
+// most CellBytes. The Cell for the member at distance i takes one hop for each bit that is set in i. Larger parts are sent directly.
 //
-// Only sender and receiver know a part's size, so the ranks could not agree on an algorithm by size. Every all_to_all therefore sends the
-// lengths, and parts of up to CellBytes, in log p hops, and sends larger parts directly. Nor can the choice depend on whether the caller
-// passed explicit sizes, because that may differ between ranks.
+// Every all_to_all works this way, because all ranks must choose the same algorithm. They cannot choose by size, since only its sender
+// and receiver know a part's size, nor by whether the caller passed explicit sizes, since that may differ between ranks.
 func (b *builder) index() {
 	vs := make([]int32, b.n)
 	for i := 1; i < b.n; i++ {
