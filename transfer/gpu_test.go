@@ -105,16 +105,19 @@ func TestGPUPeerAccessOrStaging(t *testing.T) {
 	gputest.Need(t, 4)
 	const n = 3 << 20
 	for _, c := range []struct {
-		others, peerAccess string
-		hostBytes          int // beside those that have filled the region
+		others, peerAccess, importHidden string
+		hostBytes                        int // beside those that have filled the region
 	}{
-		{",1,2,3", "1", 0},
-		{",1,2,3", "0", n},
-		{"", "1", n}, // the test driver maps no memory of a hidden GPU
+		{",1,2,3", "1", "0", 0},
+		{",1,2,3", "0", "0", n},
+		{"", "1", "0", n},
+		{"", "1", "1", 0},
+		{"", "0", "1", n},
 	} {
 		on := func(own byte) *process {
 			visible := fmt.Sprint(own) + strings.Replace(c.others, fmt.Sprint(",", own), "", 1)
-			return spawn(t, spec{Size: n, Seed: own, GPU: true, Env: map[string]string{"CUDA_VISIBLE_DEVICES": visible, "SERRY_TEST_CUDA_PEER": c.peerAccess}})
+			env := map[string]string{"CUDA_VISIBLE_DEVICES": visible, "SERRY_TEST_CUDA_PEER": c.peerAccess, "SERRY_TEST_CUDA_IMPORT_HIDDEN": c.importHidden}
+			return spawn(t, spec{Size: n, Seed: own, GPU: true, Env: env})
 		}
 		initiator, source, sink := on(1), on(2), on(3)
 		require.Equal(t, "<nil>", initiator.ask("read "+source.addr))

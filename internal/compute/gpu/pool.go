@@ -70,10 +70,10 @@ func (p *Pool) get(n int, mayGrow bool) (b []byte, in *Memory, err error) {
 	}
 }
 
-// grow adds a chunk that doubles the pool, or if the GPU is nearly full, one that just holds size bytes. The chunk of a large block
+// grow adds a chunk of at least a quarter of the pool, or if the GPU is nearly full, one that just holds size bytes. The chunk of a large block
 // has a quarter to spare, because the sizes of successive steps differ a little, and each new largest would need another.
 func (p *Pool) grow(size int) error {
-	want := max(size+size/4, min(p.size, maxGrowth), granule)
+	want := max(size+size/4, min(p.size/4, maxGrowth), granule)
 	m, err := p.d.Create(want)
 	if errors.Is(err, ErrOutOfMemory) && want > max(size, granule) {
 		m, err = p.d.Create(size)

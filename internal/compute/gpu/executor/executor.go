@@ -117,9 +117,24 @@ func (x *Executor) Scale(b []byte, dt dtype.DType, factor float64) {
 func (x *Executor) Reserve(n int) error { return x.kernels.Reserve(n) }
 
 // MoveRows queues kernels.Launcher.MoveRows. Finish must follow.
-func (x *Executor) MoveRows(columns []kernels.Column, moves *kernels.Moves, cast kernels.Cast) {
+func (x *Executor) MoveRows(columns []kernels.Column, moves *kernels.Moves) {
 	if x.err == nil {
-		x.note(x.kernels.MoveRows(columns, moves, cast))
+		x.note(x.kernels.MoveRows(columns, moves))
+	}
+}
+
+// CopyRows queues kernels.Launcher.CopyRows.
+func (x *Executor) CopyRows(columns []kernels.Column, rows int, cast kernels.Cast) {
+	if x.err == nil {
+		x.note(x.kernels.CopyRows(columns, rows, cast))
+	}
+}
+
+// Upload queues kernels.Launcher.Upload. Finish must follow.
+func (x *Executor) Upload(dst []byte, numbers []int32) {
+	if x.err == nil && len(numbers) > 0 {
+		x.kernels.Upload(dst, numbers)
+		x.queued++
 	}
 }
 

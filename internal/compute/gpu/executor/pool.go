@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// Pools has the Pool of each GPU that the groups of one world use. The zero value is empty.
+// Pools has one Pool for each GPU that is in use. The zero value is empty.
 type Pools struct {
 	mu       sync.Mutex
 	byDevice map[*gpu.Device]*Pool

@@ -186,13 +186,19 @@ func Hold(t testing.TB, s gpu.Stream) (release func()) {
 	return release
 }
 
-// Capture runs f while s captures a graph in global mode, as torch.cuda.graph does. It fails the test if f breaks the capture, and on
-// the test driver also if f puts anything on s.
+// Capture runs f while s captures a graph in global mode, as torch.cuda.graph does. It fails the test if f breaks the capture, or puts
+// anything on s.
 func Capture(t testing.TB, s gpu.Stream, f func()) {
 	t.Helper()
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	must(t, s.Device(), "cuStreamBeginCapture_v2", s.Handle(), 0)
-	defer must(t, s.Device(), "cuStreamEndCapture", s.Handle(), words(0))
+	defer func() {
+		graph, nodes := words(0), words(0)
+		must(t, s.Device(), "cuStreamEndCapture", s.Handle(), graph)
+		must(t, s.Device(), "cuGraphGetNodes", binary.NativeEndian.Uint64(graph), 0, nodes)
+		must(t, s.Device(), "cuGraphDestroy", binary.NativeEndian.Uint64(graph))
+		require.Zero(t, binary.NativeEndian.Uint64(nodes), "nodes in the graph")
+	}()
 	f()
 }

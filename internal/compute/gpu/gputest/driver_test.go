@@ -3,6 +3,7 @@ package gputest_test
 import (
 	"bytes"
 	"encoding/binary"
+	"runtime"
 	"runtime/debug"
 	"testing"
 
@@ -156,13 +157,43 @@ func TestUnmappingUnderPendingWorkFaults(t *testing.T) {
 	require.ErrorIs(t, d.Stream(0).Synchronize(t.Context()), gpu.ErrSticky)
 }
 
-func TestUnsafeCallBreaksACapture(t *testing.T) {
+func TestForbiddenCallsInvalidateACapture(t *testing.T) {
 	gputest.Simulated(t)
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
 	d := gputest.Open(t, 0)
-	s, out := gputest.NewStream(t, d).Handle(), make([]byte, 8)
-	require.Zero(t, gputest.Call(d, "cuStreamBeginCapture_v2", s, 0))
-	require.Equal(t, 900, gputest.Call(d, "cuMemAlloc_v2", out, 16))
-	require.Equal(t, 901, gputest.Call(d, "cuStreamEndCapture", s, out))
+	s, side, b, out := gputest.NewStream(t, d), gputest.NewStream(t, d), gputest.Alloc(t, d, 1), make([]byte, 8)
+	require.Zero(t, gputest.Call(d, "cuEventCreate", out, 0))
+	event := binary.NativeEndian.Uint64(out)
+	call := func(function string, args ...any) func() int {
+		return func() int { return gputest.Call(d, function, args...) }
+	}
+	record := func(on gpu.Stream) func() int { return call("cuEventRecord", event, on.Handle()) }
+	wait := func(on gpu.Stream) func() int { return call("cuStreamWaitEvent", on.Handle(), event, 0) }
+	fill := call("cuMemsetD8Async", gpu.Address(b), 0, 1, side.Handle())
+	const global, relaxed, invalidated = 0, 2, 901
+	for name, c := range map[string]struct {
+		mode      int
+		calls     []func() int
+		last, end int // the results of the last call, and of cuStreamEndCapture
+	}{
+		"an allocation":               {global, []func() int{call("cuMemAlloc_v2", out, 16)}, 900, invalidated},
+		"a relaxed allocation":        {relaxed, []func() int{call("cuMemAlloc_v2", out, 16)}, 0, 0},
+		"a wait for the stream":       {relaxed, []func() int{call("cuStreamSynchronize", s.Handle())}, 900, invalidated},
+		"a wait for the context":      {relaxed, []func() int{call("cuCtxSynchronize")}, 900, invalidated},
+		"a query of a captured event": {relaxed, []func() int{record(s), call("cuEventQuery", event)}, 907, invalidated},
+		"a dependency on other work":  {global, []func() int{record(side), wait(s)}, 905, invalidated},
+		"a fork without a join":       {global, []func() int{record(s), wait(side), fill}, 0, 904},
+		"a fork and a join":           {global, []func() int{record(s), wait(side), fill, record(side), wait(s)}, 0, 0},
+	} {
+		require.Zero(t, gputest.Call(d, "cuStreamBeginCapture_v2", s.Handle(), c.mode), name)
+		last := 0
+		for _, call := range c.calls {
+			require.Zero(t, last, name)
+			last = call()
+		}
+		require.Equal(t, []int{c.last, c.end}, []int{last, gputest.Call(d, "cuStreamEndCapture", s.Handle(), out)}, name)
+	}
 }
 
 func TestCounters(t *testing.T) {

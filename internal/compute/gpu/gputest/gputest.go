@@ -5,13 +5,15 @@
 //   - The host faults when it touches device memory, and new device memory is full of NaNs.
 //   - Work runs only when the host asks for an event that depends on it, so a consumer that lacks a wait always runs before its
 //     producer. The first query of pending work finds it not ready.
-//   - Kernels are the production source, compiled for the host. Each access is checked, and a fault is a sticky error.
+//   - Kernels are the shipped PTX, translated for the host. Each access is checked, and a fault is a sticky error.
 //   - Memory exported by descriptor outlives its exporter. A legacy IPC mapping faults once its exporter has died.
 //   - A missing context, or a stream, event or kernel of another context, is an error.
+//   - A call that a stream capture forbids fails, and invalidates the capture.
 //
 // It honours CUDA_VISIBLE_DEVICES, and reads these variables at each use, with the prefix SERRY_TEST_CUDA_: GPUS (8), VERSION (12000),
 // CAPABILITY (90), MEMORY (bytes of each GPU, for each process), PEER, VMM, RDMA, DMABUF, FLUSH and READ_ONLY (1; 0 takes the
-// feature away), and POINTER_NEEDS_CONTEXT (0).
+// feature away), POINTER_NEEDS_CONTEXT (0), IMPORT_HIDDEN (0; 1 allows the import of memory from a GPU that is not visible), and
+// KERNELS (1; with 0 they do nothing, so that the host's time can be measured).
 // Package gpu reads a GPU's features once, so a test that changes them uses Fresh or a new process.
 //
 // Tests in C and Python get the library's path from build.sh, and call the functions of driver/controls.cpp.
@@ -49,7 +51,7 @@ var Path = sync.OnceValues(func() (string, error) {
 	}
 	_, file, _, _ := runtime.Caller(0)
 	dir := filepath.Dir(file)
-	for _, pattern := range []string{"build.sh", "driver/*", "../kernels/*.cu"} {
+	for _, pattern := range []string{"build.sh", "driver/*", "ptx2cpp/*", "../kernels/*.ptx"} {
 		sources, _ := filepath.Glob(filepath.Join(dir, pattern))
 		for _, source := range sources {
 			_, _ = os.Stat(source) // makes go test run again when it changes

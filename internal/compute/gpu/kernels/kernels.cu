@@ -1,24 +1,16 @@
 // The GPU kernels. They give the same bits as package vec, so all floating-point arithmetic uses explicit rounding intrinsics, and
 // conversions are written out in integer arithmetic. No kernel waits for anything.
 //
-// The source is freestanding: scripts/ptx.py compiles it with NVRTC into kernels.ptx, and the test driver compiles it for the host.
+// The source is freestanding: scripts/ptx.py compiles it with NVRTC into kernels.ptx, which the tests run too.
 // The parameter structs and enumerations mirror those in the Go files of this package.
 
-#ifdef __CUDACC__
 #define SERRY_KERNEL(name, Params) extern "C" __global__ void name(const __grid_constant__ Params p)
-#define SERRY_WARP_KERNEL SERRY_KERNEL
 #define UNROLL _Pragma("unroll")
 #define NO_UNROLL _Pragma("unroll 1")
-template <class T> __device__ __forceinline__ T* global(unsigned long long address) {
-  return static_cast<T*>(__cvta_global_to_generic(address));
-}
-template <class T> __device__ __forceinline__ const T* global_const(unsigned long long address) { return global<const T>(address); }
-#else
-#define UNROLL
-#define NO_UNROLL
-#endif
-
 #define INLINE __device__ __forceinline__
+
+template <class T> INLINE T* global(unsigned long long address) { return static_cast<T*>(__cvta_global_to_generic(address)); }
+template <class T> INLINE const T* global_const(unsigned long long address) { return global<const T>(address); }
 
 namespace serry_kernels {
 
@@ -289,9 +281,10 @@ constexpr int kMaxColumns = 10;
 // Column is one tensor of the rows that move. Row i of a side starts at address + i * stride.
 struct Column {
   u64 src, src_stride, dst, dst_stride, bytes;
+  u64 block_rows; // if not 0, the destination consists of column-major blocks of so many rows, with elements of 4 bytes
 };
 
-// Move m takes row from[m] to the rows to[ends[m-1]] ... to[ends[m] - 1].
+// Move m takes row from[m] to the rows to[ends[m-1]] ... to[ends[m] - 1]. If the addresses are 0, it takes row m to row m.
 struct RowsParams {
   u64 from, to, ends; // addresses of u64, u64 and u32 arrays
   u32 moves, columns;
@@ -305,16 +298,34 @@ struct Move {
 };
 
 INLINE Move move_of(const RowsParams& p, u32 m) {
+  if (!p.from) return {m, m, m + 1};
   return {*global_const<u64>(p.from + 8ull * m), m ? *global_const<u32>(p.ends + 4ull * (m - 1)) : 0,
           *global_const<u32>(p.ends + 4ull * m)};
 }
 
-INLINE u64 destination(const RowsParams& p, const Column& c, u32 i) { return c.dst + *global_const<u64>(p.to + 8ull * i) * c.dst_stride; }
+INLINE u64 row_to(const RowsParams& p, u32 i) { return p.to ? *global_const<u64>(p.to + 8ull * i) : i; }
+
+INLINE u64 destination(const RowsParams& p, const Column& c, u32 i) { return c.dst + row_to(p, i) * c.dst_stride; }
+
+// transpose_row has the threads of a block copy one row into a column-major destination, one element each at a time.
+INLINE void transpose_row(const RowsParams& p, const Column& c, const Move& m) {
+  NO_UNROLL for (u64 at = 4ull * threadIdx.x; at < c.bytes; at += 4ull * blockDim.x) {
+    const u32 element = *global_const<u32>(c.src + m.from * c.src_stride + at);
+    NO_UNROLL for (u32 i = m.first; i < m.end; i++) {
+      const u32 row = (u32)row_to(p, i), within = row % (u32)c.block_rows;
+      *global<u32>(c.dst + (row - within) * c.dst_stride + at * c.block_rows + 4ull * within) = element;
+    }
+  }
+}
 
 // copy_columns has the threads of a block copy one row, 16 bytes each at a time.
 INLINE void copy_columns(const RowsParams& p, const Move& m, u32 first_column) {
   NO_UNROLL for (u32 k = first_column; k < p.columns; k++) {
     const Column& c = p.column[k];
+    if (c.block_rows) {
+      transpose_row(p, c, m);
+      continue;
+    }
     NO_UNROLL for (u64 at = 16ull * threadIdx.x; at < c.bytes; at += 16ull * blockDim.x) {
       const u64 src = c.src + m.from * c.src_stride + at;
       const u32 n = c.bytes - at < 16 ? (u32)(c.bytes - at) : 16;
@@ -418,7 +429,7 @@ SERRY_KERNEL(serry_move_rows, RowsParams) {
   NO_UNROLL for (u32 m = blockIdx.x; m < p.moves; m += gridDim.x) copy_columns(p, move_of(p, m), 0);
 }
 
-SERRY_WARP_KERNEL(serry_cast_rows, RowsParams) {
+SERRY_KERNEL(serry_cast_rows, RowsParams) {
   NO_UNROLL for (u32 m = blockIdx.x; m < p.moves; m += gridDim.x) {
     const Move move = move_of(p, m);
     if (p.format == kBF16) cast_row<kBF16>(p, move);

@@ -253,17 +253,15 @@ func TestGPUCastHasTheBitsOfTheCPU(t *testing.T) {
 			rowBytes, groups := c.hidden*c.dt.Size(), (c.hidden+127)/128
 			tokens := len(c.x) / rowBytes
 			want, wantScales := make([]byte, tokens*c.hidden), make([]float32, tokens*groups)
-			var moves Moves
 			for r := range tokens {
 				vec.QuantizeFP8(want[r*c.hidden:][:c.hidden], wantScales[r*groups:][:groups], c.x[r*rowBytes:][:rowBytes], c.dt, powerOfTwo)
-				moves.Add(uint64(r), uint64(r))
 			}
 			b.used = 0
 			x := b.put(c.x, i%2*4)
 			values, readValues := b.output(len(want), 0)
 			scales, readScales := b.output(4*len(wantScales), 0)
 			columns := []Column{{Src: side(x, rowBytes), Dst: side(values, c.hidden)}, {Dst: side(scales, 4*groups)}}
-			require.NoError(t, b.MoveRows(columns, &moves, Cast{c.dt, c.hidden, powerOfTwo}))
+			require.NoError(t, b.CopyRows(columns, tokens, Cast{c.dt, c.hidden, powerOfTwo}))
 			same(t, want, readValues(), 1, "values", c.dt, c.hidden, powerOfTwo)
 			bits, _ := binary.Append(nil, binary.LittleEndian, wantScales)
 			same(t, bits, readScales(), 4, "scales", c.dt, c.hidden, powerOfTwo)
@@ -285,7 +283,7 @@ func TestGPUMoveRows(t *testing.T) {
 	for i, size := range [MaxColumns]int{14336, 1, 3, 4, 15, 16, 17, 224, 4100, 48} {
 		src := elements(rng, dtype.U8, tokens*size, true)
 		dst, read := b.output(rows*size, i%2)
-		columns = append(columns, Column{side(b.put(src, i%3), size), side(dst, size), uint64(size)})
+		columns = append(columns, Column{Src: side(b.put(src, i%3), size), Dst: side(dst, size), Bytes: uint64(size)})
 		checks = append(checks, func() {
 			var want []byte
 			for _, token := range from {
@@ -294,10 +292,27 @@ func TestGPUMoveRows(t *testing.T) {
 			same(t, want, read(), size, "rows of", size)
 		})
 	}
-	require.NoError(t, b.MoveRows(columns, &moves, Cast{}))
+	require.NoError(t, b.MoveRows(columns, &moves))
 	for _, check := range checks {
 		check()
 	}
+}
+
+func TestGPUMoveRowsIntoColumnMajorBlocks(t *testing.T) {
+	b, rng := newBench(t), rand.New(rand.NewPCG(17, 18))
+	const blocks, blockRows, columns = 3, 5, 300
+	src, want := elements(rng, dtype.U8, blocks*blockRows*columns*4, true), make([]byte, blocks*blockRows*columns*4)
+	var moves Moves
+	for from, to := range rng.Perm(blocks * blockRows) {
+		moves.Add(uint64(from), uint64(to))
+		for c := range columns {
+			copy(want[4*((to/blockRows*columns+c)*blockRows+to%blockRows):][:4], src[4*(from*columns+c):])
+		}
+	}
+	dst, read := b.output(len(want), 0)
+	column := Column{Src: side(b.put(src, 0), 4*columns), Dst: side(dst, 4*columns), Bytes: 4 * columns, BlockRows: blockRows}
+	require.NoError(t, b.MoveRows([]Column{column}, &moves))
+	same(t, want, read(), 4, "scales")
 }
 
 func TestGPUWeightedSumHasTheBitsOfTheCPU(t *testing.T) {

@@ -16,7 +16,7 @@ type lists struct {
 	used         int
 }
 
-const leastListBytes = 256 << 10
+const leastListBytes = 32 << 10
 
 // reserve empties the lists, and makes room for n bytes.
 func (x *lists) reserve(n int) (err error) {

@@ -18,6 +18,8 @@ type Side struct{ Address, Stride uint64 }
 type Column struct {
 	Src, Dst Side
 	Bytes    uint64 // of a row
+	// BlockRows, if not 0, makes Dst a sequence of column-major blocks of so many rows, whose elements have 4 bytes.
+	BlockRows uint64
 }
 
 // Moves lists the rows to move, each with one or several destinations. The zero value is empty.
@@ -38,7 +40,7 @@ func (m *Moves) Add(from, to uint64) {
 	m.ends[len(m.ends)-1] = uint32(len(m.to))
 }
 
-// Cast makes MoveRows apply vec.QuantizeFP8 to its first column. The second column is then the destination of the scales.
+// Cast makes CopyRows apply vec.QuantizeFP8 to its first column. The second column is then the destination of the scales.
 type Cast struct {
 	From       dtype.DType // 0: no cast
 	Hidden     int
@@ -74,15 +76,29 @@ type Weights struct {
 const Unweighted = math.MaxUint32
 
 // MoveRows queues one kernel that copies rows of all columns. The stream must have finished the last MoveRows or WeightedSum.
-func (l *Launcher) MoveRows(columns []Column, m *Moves, cast Cast) error {
+func (l *Launcher) MoveRows(columns []Column, m *Moves) error {
 	if len(m.from) == 0 || len(columns) == 0 {
 		return nil
 	}
 	if err := l.Reserve(len(m.to)); err != nil {
 		return err
 	}
-	p, x, f := &l.rows, &l.lists, l.moveRows
+	p, x := &l.rows, &l.lists
 	*p = rowsParams{moves: uint32(len(m.from))}
+	p.columns = uint32(copy(p.column[:], columns))
+	p.from, p.to, p.ends = x.add(sliceBytes(m.from)), x.add(sliceBytes(m.to)), x.add(sliceBytes(m.ends))
+	x.upload(l.batch)
+	return l.launch(l.moveRows, len(m.from), bytesOf(p))
+}
+
+// CopyRows queues one kernel that copies the first rows of all columns, each to the row with the same number. It needs no lists, so it
+// may follow any work.
+func (l *Launcher) CopyRows(columns []Column, rows int, cast Cast) error {
+	if len(columns) == 0 {
+		return nil
+	}
+	p, f := &l.rows, l.moveRows
+	*p = rowsParams{moves: uint32(rows)}
 	p.columns = uint32(copy(p.column[:], columns))
 	if cast.From != 0 {
 		f, p.hidden, p.format, p.size = l.castRows, uint32(cast.Hidden), floatFormats[cast.From], uint32(cast.From.Size())
@@ -90,9 +106,15 @@ func (l *Launcher) MoveRows(columns []Column, m *Moves, cast Cast) error {
 	if cast.PowerOfTwo {
 		p.powerOfTwo = 1
 	}
-	p.from, p.to, p.ends = x.add(sliceBytes(m.from)), x.add(sliceBytes(m.to)), x.add(sliceBytes(m.ends))
-	x.upload(l.batch)
-	return l.launch(f, len(m.from), bytesOf(p))
+	return l.launch(f, rows, bytesOf(p))
+}
+
+// Upload queues a copy of a few numbers to the GPU, through the end of the lists' memory. The last call of Reserve must have counted
+// one row for each of them, and the stream must have finished the last Upload.
+func (l *Launcher) Upload(dst []byte, numbers []int32) {
+	src := l.lists.host[len(l.lists.host)-4*len(numbers):]
+	copy(src, sliceBytes(numbers))
+	l.batch.Copy(dst, src)
 }
 
 // WeightedSum queues one kernel that does vec.WeightedSum for each row of dst. Row t has the terms from ends[t-1] up to ends[t].

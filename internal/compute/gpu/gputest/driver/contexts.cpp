@@ -1,4 +1,5 @@
 // Initialisation, devices and contexts.
+#include <signal.h>
 #include <sys/mman.h>
 
 #include "state.h"
@@ -23,16 +24,15 @@ CUresult admit(const char* call, Needs needs) {
   count_call();
   if (auto f = state.failures.find(call); f != state.failures.end() && f->second.after-- <= 0) {
     CUresult code = f->second.code;
+    if (static_cast<int>(code) == SIGKILL) raise(SIGKILL);
     if (--f->second.times == 0) state.failures.erase(f);
     return code;
   }
   if (needs >= kInit && !state.initialised) return CUDA_ERROR_NOT_INITIALIZED;
   if (needs < kContext) return CUDA_SUCCESS;
   if (!current()) return CUDA_ERROR_INVALID_CONTEXT;
-  if (needs == kContextUnsafe && state.captures && thread.mode != CU_STREAM_CAPTURE_MODE_RELAXED) {
-    for (auto& [_, s] : state.streams) s->capture_broken |= s->capture;
-    return CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED;
-  }
+  if (needs == kContextUnsafe)
+    if (CUresult refused = check_unsafe_call()) return refused;
   return current()->sticky;
 }
 
@@ -93,6 +93,7 @@ CUresult cuGetErrorName(CUresult code, const char** name) {
     NAME(INVALID_HANDLE);
     NAME(NOT_FOUND);
     NAME(ILLEGAL_ADDRESS);
+    NAME(ASSERT);
     NAME(MISALIGNED_ADDRESS);
     NAME(LAUNCH_FAILED);
     NAME(NOT_SUPPORTED);

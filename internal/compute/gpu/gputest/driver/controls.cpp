@@ -16,8 +16,13 @@ EXPORT void serry_test_calls(uint64_t* counts) {
   for (auto* n : {&c.all, &c.polls, &c.waits, &c.copies, &c.imports, &c.unmaps}) *counts++ = *n;
 }
 
-// serry_test_uncounted with 1 leaves this thread's calls out of those counters, except for its waits, until it is called with -1.
-EXPORT void serry_test_uncounted(int delta) { thread.uncounted += delta; }
+// serry_test_launch puts a function of the host on a stream, in place of a kernel. It must not call the driver. If it returns false, the
+// context gets the sticky error of a failed assertion. destroy is called once it cannot run any more, which in a graph is not at once.
+EXPORT CUresult serry_test_launch(CUstream stream, bool (*run)(void*), void (*destroy)(void*), void* argument) {
+  const std::shared_ptr<void> kept(argument, destroy);
+  ENTER(kContext);
+  return enqueue(stream, {{}, [=] { return run(kept.get()) ? CUDA_SUCCESS : CUDA_ERROR_ASSERT; }});
+}
 
 // serry_test_work puts work on a stream of the current context that ends so many nanoseconds from now.
 EXPORT CUresult serry_test_work(CUstream stream, int64_t nanoseconds) {
@@ -26,7 +31,7 @@ EXPORT CUresult serry_test_work(CUstream stream, int64_t nanoseconds) {
 }
 
 // serry_test_fail lets a function succeed so many times, and then return code so many times, or always if times is negative. Code 0
-// cancels that.
+// cancels that. The code SIGKILL, which is no CUresult, kills the process instead.
 EXPORT void serry_test_fail(const char* function, int code, int after, int times) {
   std::lock_guard lock(state.mutex);
   if (code) state.failures[function] = {static_cast<CUresult>(code), after, times};

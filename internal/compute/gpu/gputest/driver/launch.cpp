@@ -1,4 +1,4 @@
-// Modules and kernels. A module's PTX only says which kernels it has; what runs is their source, compiled for the host.
+// Modules and kernels. A module's PTX only says which kernels it has. What runs is the translation of kernels.ptx that build.sh has made.
 #include <sys/mman.h>
 #include <ucontext.h>
 
@@ -66,7 +66,7 @@ void* outside(uint64_t address, size_t size, size_t alignment, bool write) {
 
 unsigned shuffle_xor(unsigned mask, unsigned value, int lane_mask) {
   if (!now.kernel->warps || mask != 0xffffffff)
-    fault(CUDA_ERROR_LAUNCH_FAILED, "a shuffle needs SERRY_WARP_KERNEL and all lanes, not", mask);
+    fault(CUDA_ERROR_LAUNCH_FAILED, "a shuffle needs all lanes, not", mask);
   unsigned* values = now.values[now.round % 2];
   int lane = now.lane;
   values[lane] = value;
@@ -158,6 +158,7 @@ CUresult cuLaunchKernel(CUfunction f, unsigned grid_x, unsigned grid_y, unsigned
     return CUDA_ERROR_NOT_SUPPORTED;
   auto* first = static_cast<const char*>(parameters[0]);
   state.counts.launches++;
+  if (!setting("KERNELS", 1)) return enqueue(stream, {{}, [] { return CUDA_SUCCESS; }});
   return enqueue(stream, {{}, [=, parameter = std::vector<char>(first, first + f->kernel->size)] {
                             return run_kernel(*f, {grid_x, grid_y, 1}, {block_x, 1, 1}, parameter.data());
                           }});

@@ -163,6 +163,13 @@ CUresult cuMemFree_v2(CUdeviceptr address) {
   return CUDA_SUCCESS;
 }
 
+// serry_test_memory gives the bytes that this process has allocated on the GPU of the current context.
+EXPORT CUresult serry_test_memory(uint64_t* bytes) {
+  ENTER(kContext);
+  *bytes = used[current()->gpu];
+  return CUDA_SUCCESS;
+}
+
 CUresult cuMemHostAlloc(void** p, size_t size, unsigned) {
   ENTER(kContextUnsafe);
   *p = mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
@@ -289,7 +296,7 @@ CUresult cuMemImportFromShareableHandle(CUmemGenericAllocationHandle* handle, vo
   count_call(state.calls.imports);
   auto physical = adopt(fcntl(reinterpret_cast<intptr_t>(fd), F_DUPFD_CLOEXEC, 0));
   if (!physical) return CUDA_ERROR_INVALID_VALUE;
-  if (ordinal_of(physical->gpu) < 0) return CUDA_ERROR_INVALID_DEVICE;
+  if (ordinal_of(physical->gpu) < 0 && !setting("IMPORT_HIDDEN", 0)) return CUDA_ERROR_INVALID_DEVICE;
   handles[*handle = ++last_id] = physical;
   state.counts.allocations++;
   return CUDA_SUCCESS;

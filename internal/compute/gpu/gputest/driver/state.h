@@ -26,6 +26,8 @@
 #include "../../cuda_functions.h"
 #undef F
 
+struct CUgraph_st;
+
 namespace sim {
 
 struct Stream;
@@ -43,13 +45,27 @@ struct Operation {
   std::chrono::steady_clock::time_point due; // and until then
 };
 
+struct Thread;
+
+struct Capture {
+  uint64_t id;
+  CUstreamCaptureMode mode;
+  const Thread* began_on;
+  std::unique_ptr<CUgraph_st> graph; // null once the capture has ended
+  std::vector<std::shared_ptr<Stream>> streams; // the one that began it, and those that were forked from that
+  bool invalid = false;
+};
+
+// NodeCounts has, for each stream of a capture, the number of its nodes that come before some point.
+using NodeCounts = std::map<const Stream*, size_t>;
+
 struct Stream {
   CUcontext context;
   bool blocking; // it synchronises with the legacy default stream
-  CUstreamCaptureStatus capture = CU_STREAM_CAPTURE_STATUS_NONE;
-  bool capture_broken = false;
   uint64_t done = 0;
   std::deque<Operation> pending;
+  std::shared_ptr<Capture> capture; // null unless it is capturing
+  NodeCounts follows; // what its next node depends on
 };
 
 struct Failure {
@@ -74,7 +90,7 @@ struct State {
   std::vector<int> visible; // physical GPUs by ordinal
   std::map<CUstream, std::shared_ptr<Stream>> streams;
   std::map<std::string, Failure, std::less<>> failures;
-  int captures = 0;
+  std::vector<std::shared_ptr<Capture>> captures;
   Counts counts = {};
   Calls calls = {};
 };
@@ -86,12 +102,11 @@ struct Thread {
   CUcontext stack[64];
   int depth;
   CUstreamCaptureMode mode;
-  int uncounted; // see serry_test_uncounted
 };
 
 inline thread_local Thread thread;
 
-inline void count_call(std::atomic<uint64_t>& kind = state.calls.all) { kind += !thread.uncounted; }
+inline void count_call(std::atomic<uint64_t>& kind = state.calls.all) { kind++; }
 
 inline CUcontext current() { return thread.depth ? thread.stack[thread.depth - 1] : nullptr; }
 
@@ -103,7 +118,7 @@ int ordinal_of(int gpu);
 inline bool valid_device(CUdevice d) { return d >= 0 && d < static_cast<int>(state.visible.size()); }
 inline bool peers(int gpu, int other) { return gpu == other || setting("PEER", 1); }
 
-// What a call needs. A call that is unsafe breaks the graph captures of other threads, unless this thread is in relaxed mode.
+// What a call needs. check_unsafe_call applies to the last kind.
 enum Needs { kNothing, kInit, kContext, kContextUnsafe };
 CUresult admit(const char* call, Needs needs);
 
@@ -118,6 +133,18 @@ CUresult synchronise(CUcontext context);
 std::shared_ptr<Stream> find_stream(CUstream handle);
 CUresult enqueue(CUstream handle, Operation operation);
 
+// invalidate ruins a capture, and returns the error of the call that did so.
+CUresult invalidate(Capture& capture, CUresult error);
+
+// check_unsafe_call refuses a call that may synchronise, such as an allocation, if the capture modes forbid it on this thread.
+CUresult check_unsafe_call();
+
+// add_node is enqueue for a stream that is capturing.
+CUresult add_node(Stream& s, Operation operation);
+
+// join_capture is cuStreamWaitEvent if the stream is capturing, or the event was recorded in a capture.
+CUresult join_capture(const std::shared_ptr<Stream>& s, const CUevent_st& event);
+
 void* pinned_address(uint64_t address, size_t size);
 
 // revoke_dead_exports takes away the legacy IPC mappings whose exporter has died or freed them.
@@ -129,4 +156,16 @@ struct CUctx_st {
   int gpu;
   CUresult sticky = CUDA_SUCCESS;
   std::shared_ptr<sim::Stream> legacy;
+};
+
+struct CUevent_st {
+  CUcontext context;
+  sim::Mark mark;
+  bool asked = false; // the first query after a record finds pending work not ready
+  std::shared_ptr<sim::Capture> capture; // the one in which it was recorded, or null
+  sim::NodeCounts follows;
+};
+
+struct CUgraph_st {
+  std::vector<sim::Operation> nodes;
 };

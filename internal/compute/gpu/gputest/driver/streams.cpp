@@ -2,13 +2,6 @@
 // lacks a wait always runs before its producer.
 #include "state.h"
 
-struct CUevent_st {
-  CUcontext context;
-  sim::Mark mark;
-  bool asked = false; // the first query after a record finds pending work not ready
-  bool captured = false;
-};
-
 namespace sim {
 
 constexpr size_t kQueueDepth = 4096;
@@ -38,6 +31,8 @@ static void await(Mark mark) {
 }
 
 CUresult synchronise(CUcontext context) {
+  for (auto& capture : state.captures)
+    if (capture->streams.front()->context == context) return invalidate(*capture, CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED);
   state.counts.syncs++, state.calls.waits++;
   std::vector<Mark> marks = {tail(context->legacy)};
   for (auto& s : destroyed) marks.push_back(tail(s));
@@ -56,15 +51,12 @@ std::shared_ptr<Stream> find_stream(CUstream handle) {
 CUresult enqueue(CUstream handle, Operation operation) {
   auto s = find_stream(handle);
   if (!s) return CUDA_ERROR_INVALID_HANDLE;
-  if (s->capture) { // serry must leave a captured stream alone
-    s->capture_broken = true;
-    return CUDA_SUCCESS;
-  }
+  if (s->capture) return add_node(*s, std::move(operation));
   if (s->blocking) operation.after.push_back(tail(s->context->legacy));
   if (s == s->context->legacy)
     for (auto& [_, other] : state.streams) {
       if (!other->blocking || other->context != s->context) continue;
-      if (other->capture) return other->capture_broken = true, CUDA_ERROR_STREAM_CAPTURE_IMPLICIT;
+      if (other->capture) return invalidate(*other->capture, CUDA_ERROR_STREAM_CAPTURE_IMPLICIT);
       operation.after.push_back(tail(other));
     }
   s->pending.push_back(std::move(operation));
@@ -97,41 +89,20 @@ CUresult cuStreamDestroy_v2(CUstream handle) {
 EXPORT CUresult cuStreamSynchronize(CUstream handle) {
   ENTER(kContextUnsafe);
   if (CUresult r = enqueue(handle, {})) return r;
+  const auto s = find_stream(handle);
+  if (s->capture) return invalidate(*s->capture, CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED);
   state.calls.waits++;
-  await(tail(find_stream(handle)));
+  await(tail(s));
   return current()->sticky;
 }
 
-EXPORT CUresult cuStreamBeginCapture_v2(CUstream handle, CUstreamCaptureMode) {
-  ENTER(kContext);
-  auto s = find_stream(handle);
-  if (!s || s == current()->legacy || s->capture) return CUDA_ERROR_ILLEGAL_STATE;
-  s->capture = CU_STREAM_CAPTURE_STATUS_ACTIVE, s->capture_broken = false;
-  state.captures++;
-  return CUDA_SUCCESS;
-}
-
-// cuStreamEndCapture fails if anything was captured: no graphs are simulated.
-EXPORT CUresult cuStreamEndCapture(CUstream handle, void** graph) {
-  ENTER(kContext);
-  auto s = find_stream(handle);
-  if (!s || !s->capture) return CUDA_ERROR_ILLEGAL_STATE;
-  s->capture = CU_STREAM_CAPTURE_STATUS_NONE;
-  state.captures--;
-  *graph = nullptr;
-  return s->capture_broken ? CUDA_ERROR_STREAM_CAPTURE_INVALIDATED : CUDA_SUCCESS;
-}
-
-CUresult cuStreamIsCapturing(CUstream handle, CUstreamCaptureStatus* status) {
-  ENTER(kContext);
-  auto known = state.streams.find(handle);
-  auto s = known != state.streams.end() ? known->second : find_stream(handle);
+EXPORT CUresult cuStreamQuery(CUstream handle) {
+  ENTER(kContextUnsafe);
+  count_call(state.calls.polls);
+  const auto s = find_stream(handle);
   if (!s) return CUDA_ERROR_INVALID_HANDLE;
-  if (state.captures && s == current()->legacy)
-    for (auto& [_, other] : state.streams)
-      if (other->blocking && other->capture && other->context == current()) return CUDA_ERROR_STREAM_CAPTURE_IMPLICIT;
-  *status = s->capture;
-  return CUDA_SUCCESS;
+  if (s->capture) return invalidate(*s->capture, CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED);
+  return reach(tail(s)) ? current()->sticky : CUDA_ERROR_NOT_READY;
 }
 
 CUresult cuEventCreate(CUevent* event, unsigned) {
@@ -151,7 +122,7 @@ CUresult cuEventRecord(CUevent event, CUstream handle) {
   if (!events.contains(event) || event->context != current()) return CUDA_ERROR_INVALID_HANDLE;
   if (CUresult r = enqueue(handle, {})) return r;
   auto s = find_stream(handle);
-  *event = {current(), tail(s), false, s->capture != CU_STREAM_CAPTURE_STATUS_NONE};
+  *event = {current(), tail(s), false, s->capture, s->follows};
   return CUDA_SUCCESS;
 }
 
@@ -159,7 +130,7 @@ CUresult cuStreamWaitEvent(CUstream handle, CUevent event, unsigned flags) {
   ENTER(kContext);
   if (flags) return CUDA_ERROR_INVALID_VALUE;
   if (!events.contains(event)) return CUDA_ERROR_INVALID_HANDLE;
-  if (event->captured) return CUDA_ERROR_CAPTURED_EVENT;
+  if (auto s = find_stream(handle); s && (s->capture || event->capture)) return join_capture(s, *event);
   return enqueue(handle, {{event->mark}});
 }
 
@@ -167,7 +138,7 @@ CUresult cuEventQuery(CUevent event) {
   ENTER(kContextUnsafe);
   count_call(state.calls.polls);
   if (!events.contains(event)) return CUDA_ERROR_INVALID_HANDLE;
-  if (event->captured) return CUDA_ERROR_CAPTURED_EVENT;
+  if (event->capture) return invalidate(*event->capture, CUDA_ERROR_CAPTURED_EVENT);
   const Mark& m = event->mark;
   if (m.stream && m.stream->done < m.count && !std::exchange(event->asked, true)) return state.calls.waits++, CUDA_ERROR_NOT_READY;
   return reach(m) ? event->context->sticky : CUDA_ERROR_NOT_READY;

@@ -1,0 +1,119 @@
+// The PTX instructions that serry's kernels use, as "Parallel Thread Execution ISA" defines them. ptx2cpp generates the calls.
+//
+// Every register has 64 bits. An instruction of a narrower type reads only the low bits, so the others may hold anything.
+#pragma once
+
+#include <concepts>
+#include <type_traits>
+
+#include "device.h"
+
+#define INSTRUCTION [[gnu::always_inline]] inline void
+
+namespace ptx {
+
+using Bits = uint64_t;
+using u8 = uint8_t;
+using u16 = uint16_t;
+using u32 = uint32_t;
+using u64 = uint64_t;
+using s16 = int16_t;
+using s32 = int32_t;
+using s64 = int64_t;
+using b16 = u16;
+using b32 = u32;
+using b64 = u64;
+using f32 = float;
+using f64 = double;
+using pred = u8; // only its lowest bit counts
+
+// kUnwritten is the value of a register before its first write.
+constexpr Bits kUnwritten = 0xa5a5a5a5a5a5a5a5;
+
+template <class T> concept Integer = std::is_integral_v<T>;
+template <class T> concept Unsigned = std::is_unsigned_v<T>;
+
+// Raw is the unsigned type that holds the bits of an unsigned or floating-point T. Signed loads, which extend the sign, are not defined.
+template <class T> requires(!std::is_signed_v<T> || std::is_floating_point_v<T>)
+using Raw = std::conditional_t<std::is_same_v<T, f32>, u32, std::conditional_t<std::is_same_v<T, f64>, u64, T>>;
+
+// ---- Moves ----
+
+template <class T> INSTRUCTION Mov(Bits& d, Bits a) { d = a; }
+template <class T> INSTRUCTION Selp(Bits& d, Bits a, Bits b, Bits p) { d = p & 1 ? a : b; }
+template <Unsigned To, Unsigned From> INSTRUCTION Cvt(Bits& d, Bits a) { d = To(From(a)); }
+template <Unsigned T> INSTRUCTION Unpack(Bits& low, Bits& high, Bits a) { low = a, high = T(a) >> 4 * sizeof(T); }
+
+// Each digit of selector picks one of the eight bytes of b and a. Its highest bit asks for that byte's sign instead.
+template <std::same_as<b32> T> INSTRUCTION Prmt(Bits& d, Bits a, Bits b, Bits selector) {
+  const u64 bytes = b << 32 | u32(a);
+  d = 0;
+  for (int i = 0; i < 4; i++) {
+    const unsigned digit = selector >> 4 * i & 15, byte = bytes >> 8 * (digit & 7) & 255;
+    d |= Bits{digit & 8 ? (byte >> 7) * 255 : byte} << 8 * i;
+  }
+}
+
+template <std::same_as<b32> T> INSTRUCTION ShflSyncBfly(Bits& d, Bits& in_range, Bits a, Bits lane_mask, Bits clamp, Bits members) {
+  if (u32(clamp) != 31) __builtin_trap(); // segments of a warp are not simulated
+  d = sim::shuffle_xor(members, a, lane_mask), in_range = 1;
+}
+
+// ---- Integers ----
+
+template <Integer T> INSTRUCTION Add(Bits& d, Bits a, Bits b) { d = a + b; }
+template <Integer T> INSTRUCTION Sub(Bits& d, Bits a, Bits b) { d = a - b; }
+template <Integer T> INSTRUCTION Neg(Bits& d, Bits a) { d = -a; }
+template <Integer T> INSTRUCTION MulLo(Bits& d, Bits a, Bits b) { d = a * b; }
+template <Integer T> INSTRUCTION MadLo(Bits& d, Bits a, Bits b, Bits c) { d = a * b + c; }
+template <Integer T> INSTRUCTION MulWide(Bits& d, Bits a, Bits b) { d = Bits(T(a)) * Bits(T(b)); }
+template <Unsigned T> INSTRUCTION Div(Bits& d, Bits a, Bits b) { d = T(b) ? T(a) / T(b) : kUnwritten; }
+template <Unsigned T> INSTRUCTION Rem(Bits& d, Bits a, Bits b) { d = T(b) ? T(a) % T(b) : kUnwritten; }
+template <Integer T> INSTRUCTION Min(Bits& d, Bits a, Bits b) { d = T(a) < T(b) ? a : b; }
+template <Integer T> INSTRUCTION Max(Bits& d, Bits a, Bits b) { d = T(a) > T(b) ? a : b; }
+template <Integer T> INSTRUCTION And(Bits& d, Bits a, Bits b) { d = a & b; }
+template <Integer T> INSTRUCTION Or(Bits& d, Bits a, Bits b) { d = a | b; }
+template <Integer T> INSTRUCTION Xor(Bits& d, Bits a, Bits b) { d = a ^ b; }
+template <Integer T> INSTRUCTION Not(Bits& d, Bits a) { d = ~a; }
+template <Unsigned T> INSTRUCTION Shl(Bits& d, Bits a, Bits n) { d = u32(n) < 8 * sizeof(T) ? a << u32(n) : 0; }
+template <Unsigned T> INSTRUCTION Shr(Bits& d, Bits a, Bits n) { d = u32(n) < 8 * sizeof(T) ? T(a) >> u32(n) : 0; }
+
+template <Integer T> INSTRUCTION SetpEq(Bits& p, Bits a, Bits b) { p = T(a) == T(b); }
+template <Integer T> INSTRUCTION SetpNe(Bits& p, Bits a, Bits b) { p = T(a) != T(b); }
+template <Integer T> INSTRUCTION SetpLt(Bits& p, Bits a, Bits b) { p = T(a) < T(b); }
+template <Integer T> INSTRUCTION SetpLe(Bits& p, Bits a, Bits b) { p = T(a) <= T(b); }
+template <Integer T> INSTRUCTION SetpGt(Bits& p, Bits a, Bits b) { p = T(a) > T(b); }
+template <Integer T> INSTRUCTION SetpGe(Bits& p, Bits a, Bits b) { p = T(a) >= T(b); }
+
+// ---- Floating point, rounded to nearest even ----
+
+template <std::floating_point T> [[gnu::always_inline]] inline T value_of(Bits a) { return __builtin_bit_cast(T, Raw<T>(a)); }
+
+// A GPU's single-precision arithmetic returns one NaN, whatever the operands were.
+[[gnu::always_inline]] inline Bits bits_of(f32 x) { return x != x ? 0x7fffffff : __builtin_bit_cast(u32, x); }
+[[gnu::always_inline]] inline Bits bits_of(f64 x) { return __builtin_bit_cast(u64, x); }
+
+template <class T> INSTRUCTION AddRn(Bits& d, Bits a, Bits b) { d = bits_of(value_of<T>(a) + value_of<T>(b)); }
+template <class T> INSTRUCTION MulRn(Bits& d, Bits a, Bits b) { d = bits_of(value_of<T>(a) * value_of<T>(b)); }
+template <class T> INSTRUCTION DivRn(Bits& d, Bits a, Bits b) { d = bits_of(value_of<T>(a) / value_of<T>(b)); }
+
+// ---- Memory ----
+
+// A vector must be aligned to its whole size.
+template <class T, size_t N> struct alignas(sizeof(T) * N) Vector { Raw<T> elements[N]; };
+
+template <class T, class... Registers> INSTRUCTION LdGlobal(Bits address, Registers&... d) {
+  const auto* element = sim::translate<Vector<T, sizeof...(d)>, false>(address)->elements;
+  ((d = *element++), ...);
+}
+
+template <class T, class... Values> INSTRUCTION StGlobal(Bits address, Values... a) {
+  *sim::translate<Vector<T, sizeof...(a)>, true>(address) = {{Raw<T>(a)...}};
+}
+
+template <class T, class... Registers> INSTRUCTION LdParam(Bits address, Registers&... d) {
+  const auto* element = reinterpret_cast<const Raw<T>*>(address);
+  ((d = *element++), ...);
+}
+
+} // namespace ptx
