@@ -19,8 +19,8 @@ const PullBytes = extentBytes
 // need.
 const pullsAt = 56
 
-// Pools returns the GPU memory of the group's world.
-func (x *Blocks) Pools() *executor.Pools { return x.gpus.pools }
+// Pools returns the GPU memory of the process.
+func (x *Blocks) Pools() *executor.Pools { return &gpuPools }
 
 // WillPull announces that this rank will read the peers' GPU memory. The callback fetch then runs before Take, with the same parts.
 // WillPull may be called only from Fill, and not in an exchange that is half of a pair.
@@ -59,33 +59,51 @@ func (g *gpus) offerFailure() error {
 // Offered returns the number of bytes that a reference stands for.
 func Offered(reference []byte) uint64 { return parseExtent(reference).length }
 
-// Executor returns the group's executor on a GPU, for PullOn. Work that fetch queues on it after a PullOn that was queued there has
-// finished by the time Take is called.
+// Executor returns the group's executor on a GPU, for QueuePulls and ViewPulls.
 func (x *Blocks) Executor(d *gpu.Device) (*executor.Executor, error) { return x.gpus.executor(d) }
 
 // Pull reads the GPU memory that a rank has offered into dst, which must have Offered(reference) bytes. The read is complete by the
 // time Take is called. Pull may be called only from fetch, and dst must stay valid until the exchange has ended.
 func (x *Blocks) Pull(rank int, reference, dst []byte) {
-	if len(dst) > 0 {
-		x.addPull(rank, reference, dst)
-	}
-}
-
-// PullOn is like Pull, but queues the copy on exec if the rank's memory is already mapped, and reports whether it did. It is for
-// package ep, which queues kernels behind the copy.
-func (x *Blocks) PullOn(exec *executor.Executor, rank int, reference, dst []byte) (queued bool) {
 	if len(dst) == 0 {
-		return false
+		return
 	}
-	return x.addPull(rank, reference, dst).queueOn(exec, x.op.Deadline)
-}
-
-// addPull adds a read of offered memory to the exchange, without posting it.
-func (x *Blocks) addPull(rank int, reference, dst []byte) *read {
 	e, r := parseExtent(reference), x.c.reader.newRead(x.op.Ver.peers[rank])
 	r.requests = append(r.requests, device.Request{Op: device.Read, Key: e.key, Offset: e.offset, Local: dst})
 	x.op.remote.reads = append(x.op.remote.reads, partRead{read: r})
-	return r
+}
+
+// QueuePulls queues the copies of the earlier calls of Pull on exec, if their sources are mapped already. It reports whether there were
+// such calls, and all were queued. Work that fetch queues on exec after that has finished by the time Take is called.
+func (x *Blocks) QueuePulls(exec *executor.Executor) (all bool) {
+	all = len(x.op.remote.reads) > 0
+	for _, r := range x.op.remote.reads {
+		all = r.queueOn(exec, x.op.Deadline) && all
+	}
+	return all
+}
+
+// ViewPulls lets kernels read the peers' memory in place of the copies that the earlier calls of Pull would make. For each rank that was
+// pulled from, it sets sources[rank] to that memory. It reports whether there were such ranks, and all of their memory is mapped. If not,
+// it changes nothing.
+//
+// Only the work that fetch queues on exec may read the sources. They stay mapped until that work has finished, which is before Take is
+// called and before their owners may reuse them. The destinations of Pull have undefined contents.
+func (x *Blocks) ViewPulls(exec *executor.Executor, sources [][]byte) bool {
+	reads := x.op.remote.reads
+	for i, r := range reads {
+		if !r.view(exec.Device) {
+			for _, earlier := range reads[:i] {
+				earlier.copies.release(false)
+			}
+			return false
+		}
+	}
+	for _, r := range reads {
+		sources[r.from.Rank] = r.copies.views[0].source
+		r.awaitOn(exec, x.op.Deadline)
+	}
+	return len(reads) > 0
 }
 
 // coverFetch makes an exchange's queued reads also wait for the GPU work that the fetch callback has queued after them.

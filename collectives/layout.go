@@ -3,7 +3,6 @@ package collectives
 import (
 	"encoding/binary"
 	"fmt"
-	"github.com/serry-project/serry/internal/compute/gpu/executor"
 	"github.com/serry-project/serry/internal/transport/regcache"
 	"slices"
 	"strings"
@@ -188,7 +187,6 @@ type Arena struct {
 	mem     []byte
 	reserve func(n int) error
 	spans   []span // allocated ranges, ascending; guarded by mu
-	pools   executor.Pools
 }
 
 // span is an allocated range of the arena: an area with its directory entry, a block, or a piece of the Heap.
@@ -206,7 +204,7 @@ func (s Shape) check() error {
 }
 
 // NewArena returns an Arena that manages mem, this process's shared memory. reserve must commit the first n bytes of mem; none need to be
-// committed yet. NewArena fails unless a group of shape first fits, and commits the memory for it.
+// committed yet. first is the shape of the first group. NewArena commits that group's memory, and fails if it does not fit.
 func NewArena(mem []byte, reserve func(n int) error, first Shape) (*Arena, error) {
 	if err := first.check(); err != nil {
 		return nil, err

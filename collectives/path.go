@@ -57,7 +57,7 @@ func (ps *paths) init(c *common) {
 	ps.singleCopy = singleCopyPath{common: c, fallback: &ps.staging}
 	ps.schedule.common = c
 	ps.gpu.schedulePath, ps.gpu.framed = &ps.schedule, c.cfg.Regions == nil
-	ps.gpu.gpus.pools, ps.gpu.backend.gpus = &c.cfg.Arena.pools, &ps.gpu.gpus
+	ps.gpu.backend.gpus = &ps.gpu.gpus
 }
 
 // admit finds out whether the buffers of a new operation are host or GPU memory. It refuses an operation that no path can run.

@@ -22,6 +22,11 @@ type Batch struct {
 	Scales []float32
 	// Experts is [T, TopK]: ids from 0 to Experts-1, or -1 for none. A token may name an expert twice.
 	Experts []int32
+	// Experts64, if not nil, replaces Experts.
+	Experts64 []int64
+	// Renumber, if not empty, is a table in host memory from the ids of this batch to those of the Config, or to -1. The ids of the step's
+	// combine go through it too.
+	Renumber []int32
 	// Weights is [T, TopK]. It may be nil if the weights are passed to the combine instead. In the layout PerRank the weights travel with
 	// the tokens, and nil means that all are 1.
 	Weights []float32
@@ -32,6 +37,27 @@ type Batch struct {
 	// Invalid, if not nil, reports that the caller cannot supply a valid batch. The step then fails on all ranks with ReasonInput.
 	// With a Buffer from New, their errors include its text. The other fields are not read.
 	Invalid error
+	// Into, if it is not the zero value, receives this rank's rows.
+	Into Destination
+	// Located promises that the caller has checked where the step's memory is, so that the Buffer does not ask the driver. Rows, ids and
+	// weights, also those of the combine, must then be aligned memory of the primary context of Config.Device. It needs Config.GPU.
+	Located bool
+}
+
+// entries returns the number of expert ids.
+func (in *Batch) entries() int {
+	if in.Experts64 != nil {
+		return len(in.Experts64)
+	}
+	return len(in.Experts)
+}
+
+// ids returns the memory of the expert ids.
+func (in *Batch) ids() []byte {
+	if in.Experts64 != nil {
+		return bytesOf(in.Experts64)
+	}
+	return bytesOf(in.Experts)
 }
 
 // Routing records where the tokens of an earlier step went. If all ranks dispatch with their Routing of the same step, every rank receives
@@ -138,7 +164,7 @@ func (in *Batch) check(c *Config, needWeights bool) (tokens int, _ *ErrShape) {
 	tokens = len(in.X.Data) / size / c.Hidden
 	elements := tokens * c.Hidden
 	if c.CombineOnly {
-		tokens, elements = len(in.Experts)/c.TopK, 0
+		tokens, elements = in.entries()/c.TopK, 0
 	}
 	entries, scales := tokens*c.TopK, 0
 	if in.X.DType == F8E4M3 {
@@ -147,8 +173,8 @@ func (in *Batch) check(c *Config, needWeights bool) (tokens int, _ *ErrShape) {
 	switch {
 	case len(in.X.Data) != elements*size:
 		return tokens, &ErrShape{Arg: "x", Len: (len(in.X.Data) + size - 1) / size, Want: elements}
-	case len(in.Experts) != entries:
-		return tokens, &ErrShape{Arg: "experts", Len: len(in.Experts), Want: entries}
+	case in.entries() != entries:
+		return tokens, &ErrShape{Arg: "experts", Len: in.entries(), Want: entries}
 	case len(in.Weights) != entries && (needWeights || in.Weights != nil):
 		return tokens, &ErrShape{Arg: "weights", Len: len(in.Weights), Want: entries}
 	case len(in.Scales) != scales:

@@ -39,6 +39,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 // Buffer runs the steps of one layer shape over a group. All ranks must make the same calls in the same order. Only one goroutine
@@ -72,6 +73,8 @@ type bufferCore struct {
 	rank           int
 	stagingBytes   int
 	onGPUs         *gpus
+	peerReads      peerReads
+	locator        gpu.Locator  // for one call at a time
 	inheritance    *inheritance // nil if the Buffer is from Open
 	coverage       coverage
 

@@ -35,7 +35,7 @@ func (b *Buffer) CombineTensor(ctx context.Context, h Handle, y Tensor, weights 
 
 // planCombine computes the size of the combine part for each rank of the step that is still active.
 func (s *stepState) planCombine(active route.Ranks) {
-	s.survivors, s.inPlace = s.active.And(active), route.Ranks{}
+	s.survivors, s.inPlace, s.gpu.queued = s.active.And(active), route.Ranks{}, false
 	for r := range s.comb.Sizes {
 		switch src := &s.in.sources[r]; {
 		case !s.survivors.Has(r):
@@ -68,7 +68,7 @@ func (s *stepState) fillCombine(r int, dst []byte) {
 	src, rest := &s.in.sources[r], dst[headerBytes:]
 	h.entries, h.rows = uint32(src.rows), uint32(src.rows)
 	if s.b.cfg.GPU {
-		s.offerPack(s.b.mem.combine, r, rest)
+		s.offer(s.b.mem.combine, rest, s.gpu.pack(r))
 	} else if s.inPlace.Has(r) {
 		spans := s.in.spans[src.spans.from:src.spans.to]
 		h.flags, h.entries = h.flags|flagShared, uint32(len(spans))
@@ -96,15 +96,22 @@ func (s *stepState) fetchCombine(parts [][]byte) {
 			continue
 		}
 		var h header
-		if h.parse(part, &s.raw) != nil || h.half != halfCombine || h.poisoned() || !s.form.describes(&h) || s.sums.read(r, &h, part) != nil {
+		if h.parse(part, &s.raw) != nil || h.half != halfCombine || h.version != s.version || h.poisoned() || !s.form.describes(&h) {
 			return
 		}
+		if s.sums.read(r, &h, part) != nil {
+			return
+		}
+	}
+	if s.b.cfg.GPU {
+		s.resetTake()
+		s.queueReads()
 	}
 }
 
 // takeCombine locates the experts' results for this rank's tokens, and sums them without copying them first.
 func (s *stepState) takeCombine(parts [][]byte) {
-	if s.failedInDispatch || s.loss() != nil {
+	if s.failedInDispatch || s.loss() != nil || s.gpu.queued { // in the last case fetchCombine has done all of this
 		return
 	}
 	s.resetTake()
@@ -141,20 +148,26 @@ func (s *stepState) takeCombine(parts [][]byte) {
 			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
 		}
 	}
-	if s.localErr != nil {
-		return
+	if s.localErr == nil {
+		s.sumResults()
 	}
+}
+
+// sumResults sums the results of the surviving ranks, once they are located, and reports whether it could. On a GPU it only lists the terms.
+func (s *stepState) sumResults() bool {
 	if s.survivors != s.active {
 		s.out.markLost(s.active.Minus(s.survivors))
 	}
 	if err := s.fetchWeights(); err != nil {
 		s.setTakeErr(err, ReasonMemory, 0, 0)
-		return
+		return false
 	}
 	s.out.applySkip()
 	if err := s.sums.sum(); err != nil {
 		s.setTakeErr(err, ReasonCorrupt, 0, 0)
+		return false
 	}
+	return true
 }
 
 // failedAlike reports whether every rank has called Fail with the same error text.

@@ -125,7 +125,7 @@ func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 		return
 	}
 	if r := in.Routing; r != nil {
-		in.Experts = r.experts
+		in.Experts, in.Experts64, in.Renumber = r.experts, nil, nil
 		if in.Weights == nil {
 			in.Weights = r.weights
 		}
@@ -136,7 +136,7 @@ func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 	if limit == 0 {
 		limit = maxEntries / c.TopK
 	}
-	if s.b.private != nil && shape != nil && shape.Arg == "x" && len(in.Experts) == (tokens+1)*c.TopK {
+	if s.b.private != nil && shape != nil && shape.Arg == "x" && in.entries() == (tokens+1)*c.TopK {
 		shape.Want += c.Hidden // the length of Experts shows that the caller meant one more token, whose row is incomplete
 	}
 	var unfit error
@@ -149,9 +149,21 @@ func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 		s.rejectArgument(unfit)
 	} else if tokens > limit {
 		s.setLocalErr(&ErrTooManyTokens{Tokens: tokens, Max: limit}, ReasonTooManyTokens, uint32(tokens), uint32(limit))
-	} else if err := s.out.stage(in, tokens); err != nil {
-		s.setLocalErr(err, ReasonMemory, 0, 0)
+	} else if err := in.Into.check(s.b); err != nil {
+		s.setLocalErr(err, ReasonInput, 0, 0)
+	} else if err := s.stage(in, tokens); err != nil {
+		s.setMemoryErr(err)
 	}
+}
+
+// stage copies a valid batch.
+func (s *stepState) stage(in *Batch, tokens int) error {
+	if s.b.cfg.GPU {
+		if err := s.stageOnGPU(in, tokens); err != nil {
+			return err
+		}
+	}
+	return s.out.stage(in, tokens)
 }
 
 // publish routes the batch over the active ranks and starts the pair. It tries again if the active ranks change in between.
@@ -201,24 +213,22 @@ func (s *stepState) planDispatch(active route.Ranks, version uint64) {
 				ReasonTooManyTokens, uint32(s.out.tokens), uint32(b.cfg.MaxTokens))
 		}
 		s.unroutable = s.localErr != nil
-		if b.cfg.GPU {
-			if err := s.packTokens(); err != nil {
-				reason := ReasonMemory
-				if refusesStream(err) {
-					reason = ReasonInput
-				}
-				s.setLocalErr(err, reason, 0, 0)
-				s.unroutable = false
-			}
-		}
 	}
 	s.inPlace = route.Ranks{}
+	if b.cfg.GPU && s.localErr == nil {
+		s.inPlace = s.stagedReaders()
+		if err := s.packTokens(); err != nil {
+			s.setMemoryErr(err)
+		}
+	}
 	for r := range s.disp.Sizes {
 		switch {
 		case !active.Has(r):
 			s.disp.Sizes[r] = 0
 		case s.localErr != nil:
 			s.disp.Sizes[r] = s.poisonBytes()
+		case b.cfg.GPU && s.inPlace.Has(r):
+			s.disp.Sizes[r] = gpuDispatchPart(s.out.plan.Count(r), s.out.tokens, b.format[tensorWeights])
 		case b.cfg.GPU:
 			s.disp.Sizes[r] = gpuDispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), b.format[tensorWeights])
 		default:
@@ -255,14 +265,18 @@ func (s *stepState) fillDispatch(r int, dst []byte) {
 	s.out.putEntries(dst[headerBytes:], r)
 	rest := dst[headerBytes+int(h.entries)*entryBytes:]
 	if s.b.cfg.GPU {
-		s.offerPack(s.b.mem.dispatch, r, rest)
+		s.offer(s.b.mem.dispatch, rest, s.tokensFor(r))
 		rest = rest[collectives.PullBytes:]
 	}
-	if s.inPlace.Has(r) {
+	switch {
+	case !s.inPlace.Has(r):
+		clear(rest[s.out.putRows(rest, r):])
+	case s.b.cfg.GPU:
+		h.flags |= flagShared
+		clear(rest[copy(rest, s.out.rows[tensorWeights]):])
+	default:
 		h.flags |= flagShared
 		clear(rest[lend(s.b.mem.dispatch, r, &s.out.mem, rest):])
-	} else {
-		clear(rest[s.out.putRows(rest, r):])
 	}
 	h.put(dst)
 }
@@ -291,6 +305,7 @@ func (s *stepState) takeDispatch(parts [][]byte) {
 func (s *stepState) layOut(parts [][]byte) {
 	s.in.empty()
 	s.resetTake()
+	s.gpu.queued = false
 	s.readDispatch(s.trimParts(parts))
 	if !s.poisoned() {
 		if e := s.in.arrange(); e != nil {
@@ -394,14 +409,14 @@ func (s *stepState) readSource(r int, h *header, part []byte) (err error) {
 	if b.cfg.GPU {
 		inPart = b.format[tensorWeights]
 	}
-	if h.onGPU() != b.cfg.GPU || h.onGPU() && h.shared() {
+	if h.onGPU() != b.cfg.GPU {
 		return errMemoryKind
 	}
 	if err := h.fits(part, inPart); err != nil {
 		return err
 	}
 	from, n := len(in.entries), int(h.entries)
-	src := source{mem: part[headerBytes+n*entryBytes:], held: int(h.rows), shared: h.shared(), rows: n, entries: interval{from, from + n}}
+	src := source{mem: part[headerBytes+n*entryBytes:], held: h.held(), shared: h.shared(), rows: n, entries: interval{from, from + n}}
 	if b.cfg.Layout == PerRank {
 		src.rows = int(h.rows)
 	}
@@ -409,9 +424,7 @@ func (s *stepState) readSource(r int, h *header, part []byte) (err error) {
 		if err := checkReference(src.mem, src.held*b.format.packed()); err != nil {
 			return err
 		}
-	}
-	if src.shared {
-		src.held = int(h.tokens)
+	} else if src.shared {
 		size := uint64(b.format.offset(nTensors, src.held, tensorAlign))
 		src.remote = onAnotherHost(b.mem.dispatch, r)
 		if !src.remote {

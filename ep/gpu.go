@@ -9,12 +9,13 @@ import (
 	"sync"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
 // With Config.GPU the rows are GPU memory, and the routing stays on the host. This file connects a step to the caller's GPU and
-// stream. gpurows.go moves the rows.
+// stream. gpustep.go explains how the rows move.
 
 // gpus holds a Buffer's resources on the GPUs that it has used. Apart from close, only the goroutine that calls the Buffer uses it.
 type gpus struct {
@@ -95,7 +96,11 @@ func (b *Buffer) checkGPU(c *Config) error {
 	if b.private == nil {
 		return errors.New("ep: Config.GPU needs a Buffer from New")
 	}
-	if err := gpu.Load(); err != nil {
+	err := gpu.Load()
+	if err == nil {
+		b.peerReads.allowed, err = knob.CUDAPeerKernels.Get()
+	}
+	if err != nil {
 		return fmt.Errorf("ep: Config.GPU is set: %w", err)
 	}
 	if n := len(gpu.Devices()); c.Device < 0 || c.Device >= n {
@@ -107,7 +112,9 @@ func (b *Buffer) checkGPU(c *Config) error {
 // locationChecker checks in which memory the arguments of one call are, and keeps the first error.
 type locationChecker struct {
 	cfg    *Config
-	device *gpu.Device // the GPU of the arguments that have been checked so far
+	known  *gpu.Locator // the allocations that the driver has described in this call
+	trust  bool         // Batch.Located
+	device *gpu.Device  // the GPU of the arguments that have been checked so far
 	err    error
 }
 
@@ -119,7 +126,10 @@ func (p *locationChecker) reject(format string, a ...any) {
 
 // routing checks expert ids or weights, which may be on the host or on the Buffer's GPU. It reports whether they are on the GPU.
 func (p *locationChecker) routing(name string, b []byte, align int) (onGPU bool) {
-	d, err := gpu.Locate(b)
+	if p.trust {
+		return len(b) > 0
+	}
+	d, err := p.known.Locate(b)
 	switch {
 	case errors.Is(err, gpu.ErrSticky):
 		p.err = err
@@ -150,6 +160,9 @@ func (p *locationChecker) rows(name string, b []byte, align int) {
 
 // host checks memory that must be on the host.
 func (p *locationChecker) host(name string, b []byte) {
+	if p.trust {
+		return
+	}
 	if d, err := gpu.Locate(b); d != nil || err != nil {
 		p.reject("%s must be host memory", name)
 	}
@@ -166,33 +179,33 @@ func (b *Buffer) leaveIfSticky(err error) error {
 	return err
 }
 
-// locateBatch checks in which memory a batch is. For a batch on a GPU, it also copies the expert ids and weights to the host, and makes the
-// later packing wait for the caller's stream. It stores a problem with the batch in in.Invalid. If it returns an error, nothing was sent.
+// locateBatch checks in which memory a batch is. For a batch on a GPU, it also makes the step's first work follow the caller's stream. It
+// stores a problem with the batch in in.Invalid. If it returns an error, nothing was sent.
 func (s *stepState) locateBatch(ctx context.Context, in *Batch) error {
-	b := s.b
+	b, g := s.b, &s.gpu
 	if in.Invalid != nil {
 		return nil
 	}
-	p := locationChecker{cfg: &b.cfg}
+	g.located = in.Located && b.cfg.GPU
+	p := s.locationChecker()
 	p.rows("x", in.X.Data, in.X.DType.Size())
 	p.rows("scales", bytesOf(in.Scales), 1)
 	for _, extra := range in.Extra {
 		p.rows("an extra tensor", extra, 1)
 	}
-	experts, weights := p.routing("experts", bytesOf(in.Experts), 1), p.routing("weights", bytesOf(in.Weights), 1)
+	p.rows("the destination", in.Into.X, 1)
+	p.rows("the destination of the scales", bytesOf(in.Into.Scales), 4)
+	p.rows("the destination of the counts", bytesOf(in.Into.Counts), 4)
+	p.host("the renumbering of the experts", bytesOf(in.Renumber))
+	g.routing = routingLocations{weights: p.routing("weights", bytesOf(in.Weights), 1), experts: p.routing("experts", in.ids(), 1)}
 	err := p.err
 	if err == nil && b.cfg.GPU {
-		s.gpu.stream = 0
-		s.gpu.exec, err = b.gpus().executor(b.mem.dispatch.Pools(), p.device, b.cfg.Device)
+		g.stream = 0
+		g.exec, err = b.gpus().executor(b.mem.dispatch.Pools(), p.device, b.cfg.Device)
 	}
 	if err == nil && b.cfg.GPU {
-		if err = s.follow(ctx); err != nil && !refusesStream(err) {
-			return err
-		}
-		if err == nil && (experts || weights || gpu.IsPinned(bytesOf(in.Experts)) || gpu.IsPinned(bytesOf(in.Weights))) {
-			err = s.download(when(experts, &in.Experts), when(weights, &in.Weights))
-		}
-		if errors.Is(err, gpu.ErrCapture) {
+		err = s.follow(ctx)
+		if err != nil && (!refusesStream(err) || errors.Is(err, gpu.ErrCapture)) {
 			return err
 		}
 	}
@@ -203,35 +216,76 @@ func (s *stepState) locateBatch(ctx context.Context, in *Batch) error {
 	return nil
 }
 
-// leaveStream waits for the GPU work that locateBatch has queued, unless packTokens has waited for it already. It returns an error if the
-// caller's stream is capturing a CUDA graph.
+// downloadRouting replaces the ids and weights of a batch that are on the GPU with copies on the host. If they are in pinned host memory,
+// it only waits, because the caller's stream may still be writing them.
+func (s *stepState) downloadRouting(in *Batch) error {
+	var ids, weights []byte
+	onGPU := s.gpu.routing
+	if onGPU.experts && in.Routing == nil {
+		ids = in.ids()
+	}
+	if onGPU.weights {
+		weights = bytesOf(in.Weights)
+	}
+	if ids == nil && weights == nil && !gpu.IsPinned(in.ids()) && !gpu.IsPinned(bytesOf(in.Weights)) {
+		return nil
+	}
+	ids, weights, err := s.download(ids, weights)
+	if len(ids) > 0 && in.Experts64 != nil {
+		in.Experts64 = As[int64](ids)
+	} else if len(ids) > 0 {
+		in.Experts = As[int32](ids)
+	}
+	if len(weights) > 0 {
+		in.Weights = As[float32](weights)
+	}
+	return err
+}
+
+// leaveStream waits for the GPU work that the dispatch has queued, unless packTokens has waited for it already. It returns an error if
+// the caller's stream is capturing a CUDA graph, or the GPU has failed.
 func (s *stepState) leaveStream() error {
 	if s.gpu.exec == nil {
 		return nil
 	}
-	for _, err := range [...]error{s.finishOnGPU(), s.localErr} {
-		if refusesStream(err) && errors.Is(err, gpu.ErrCapture) {
+	if err := s.finishOnGPU(); err != nil {
+		if !refusesStream(err) || errors.Is(err, gpu.ErrCapture) {
 			return err
 		}
+		s.unroutable = false // only a step that has failed already gets here, and without its tokens it must not be routed again
+	}
+	if refusesStream(s.localErr) && errors.Is(s.localErr, gpu.ErrCapture) {
+		return s.localErr
 	}
 	return nil
 }
 
-// resultLocations records which arguments of a combine are on the GPU.
-type resultLocations struct{ weights, experts bool }
+// setMemoryErr calls setLocalErr for an error in copying a batch, which is a lack of memory unless the caller's stream cannot be used.
+func (s *stepState) setMemoryErr(err error) {
+	if refusesStream(err) {
+		s.setLocalErr(err, ReasonInput, 0, 0)
+	} else {
+		s.setLocalErr(err, ReasonMemory, 0, 0)
+	}
+}
+
+// routingLocations records whether the weights and the expert ids of a call are on the GPU.
+type routingLocations struct{ weights, experts bool }
 
 // locateResults checks in which memory the arguments of a combine are.
-func (s *stepState) locateResults(y Tensor, weights []float32, experts []int64) (resultLocations, error) {
+func (s *stepState) locateResults(y Tensor, weights []float32, experts []int64) (routingLocations, error) {
 	p := s.locationChecker()
 	p.rows("y", y.Data, 1)
-	onGPU := resultLocations{p.routing("weights", bytesOf(weights), 1), p.routing("experts", bytesOf(experts), 1)}
+	onGPU := routingLocations{p.routing("weights", bytesOf(weights), 1), p.routing("experts", bytesOf(experts), 1)}
 	return onGPU, s.b.leaveIfSticky(p.err)
 }
 
 // locateOutput checks in which memory the slices of an Output are. y is the slice that receives the sums.
 func (s *stepState) locateOutput(out *Output, y []byte) error {
 	p := s.locationChecker()
-	p.rows("the output", y, s.form.dtype.Size())
+	if gpu.Address(y) != gpu.Address(s.form.sums) { // PrepareCombine has checked those
+		p.rows("the output", y, s.form.dtype.Size())
+	}
 	p.host("out.Missing", out.Missing)
 	p.host("out.LostMass", bytesOf(out.LostMass))
 	p.host("out.MissingExperts", bytesOf(out.MissingExperts))
@@ -239,18 +293,12 @@ func (s *stepState) locateOutput(out *Output, y []byte) error {
 }
 
 func (s *stepState) locationChecker() locationChecker {
+	s.b.locator.Reset()
+	p := locationChecker{cfg: &s.b.cfg, known: &s.b.locator, trust: s.gpu.located}
 	if s.gpu.exec != nil {
-		return locationChecker{cfg: &s.b.cfg, device: s.gpu.exec.Device}
+		p.device = s.gpu.exec.Device
 	}
-	return locationChecker{cfg: &s.b.cfg}
-}
-
-// when returns p if yes is true, and nil otherwise.
-func when[T any](yes bool, p *T) *T {
-	if yes {
-		return p
-	}
-	return nil
+	return p
 }
 
 // useStream records the CUDA stream that ctx names, if any, as the stream on which the caller uses the step's memory.
@@ -308,28 +356,15 @@ func refusesStream(err error) bool {
 	return ok
 }
 
-// download replaces each non-nil GPU array with a host copy, which is valid until the next call. It waits for the GPU even if both
-// are nil.
-func (s *stepState) download(experts *[]int32, weights *[]float32) error {
-	var ids, factors []byte
-	if experts != nil {
-		ids = bytesOf(*experts)
-	}
-	if weights != nil {
-		factors = bytesOf(*weights)
-	}
+// download returns host copies of two ranges of GPU memory, which are valid until the next call. It waits for the GPU even if both are
+// empty.
+func (s *stepState) download(first, second []byte) (_, _ []byte, err error) {
 	x := s.gpu.exec
-	host, err := s.b.gpus().pinnedBuffer(x.Device, len(ids)+len(factors))
+	host, err := s.b.gpus().pinnedBuffer(x.Device, len(first)+len(second))
 	if err != nil {
-		return cmp.Or(s.finishOnGPU(), err)
+		return nil, nil, cmp.Or(s.finishOnGPU(), err)
 	}
-	x.Copy(host, ids)
-	if experts != nil {
-		*experts = As[int32](host[:len(ids)])
-	}
-	x.Copy(host[len(ids):], factors)
-	if weights != nil {
-		*weights = As[float32](host[len(ids):])
-	}
-	return s.finishOnGPU()
+	x.Copy(host, first)
+	x.Copy(host[len(first):], second)
+	return host[:len(first)], host[len(first):], s.finishOnGPU()
 }

@@ -364,6 +364,17 @@ func TestGPUStickyErrorDropsOnlyItsRank(t *testing.T) {
 // The driver's counters cover the whole process, so the ranks go through each phase together, and rank 0 reads the counters in between.
 func TestGPUSteadyState(t *testing.T) {
 	gputest.Simulated(t)
+	t.Run("kernels read the peers", func(t *testing.T) {
+		steadyState(t, 4, func(c gputest.Counters, _ int) bool { return c.PeerBytes == 0 })
+	})
+	t.Run("copies", func(t *testing.T) {
+		t.Setenv("SERRY_CUDA_PEER_KERNELS", "off")
+		steadyState(t, 5, func(c gputest.Counters, rowBytes int) bool { return c.PeerBytes >= int64(rowBytes) })
+	})
+}
+
+// steadyState takes the launches of one rank in a step, and a check of the copies in a half.
+func steadyState(t *testing.T, launches int64, copiesFit func(used gputest.Counters, rowBytes int) bool) {
 	const ranks, topK = 4, 8
 	cfg := Config{Experts: 256, TopK: topK, Hidden: 7168, DType: BF16, FP8: true, Placement: mustPlace(t, 256, ranks, 1)}
 	onGPUs(t, ranks, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
@@ -388,7 +399,7 @@ func TestGPUSteadyState(t *testing.T) {
 			})
 			for _, used := range []gputest.Counters{dispatch, combine} {
 				const indexBytes = 64 // the bytes copied for each choice of a token: its id and weight to the host, and the kernels' lists to the GPU
-				if step > 3 && (used.Launches > 2*ranks || used.Allocations+used.Syncs > 0 || used.PeerBytes < int64(tokens*cfg.Hidden) ||
+				if step > 3 && (dispatch.Launches+combine.Launches > launches*ranks || used.Allocations+used.Syncs > 0 || !copiesFit(used, tokens*cfg.Hidden) ||
 					used.HostBytes > int64(ranks*tokens*topK*indexBytes)) {
 					return fmt.Errorf("a half with %d tokens on %d ranks has used %+v", tokens, ranks, used)
 				}

@@ -14,7 +14,7 @@ import (
 )
 
 // The driver's counters cover the whole process, so only one rank acts at a time.
-func TestGPUPeerCopiesStartBeforeRecv(t *testing.T) {
+func TestGPUPeerReadsStartBeforeRecv(t *testing.T) {
 	gputest.Simulated(t)
 	cfg, start := small(t, 2, 1, Fail), gputest.CallCounts()
 	onGPUs(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
@@ -28,8 +28,8 @@ func TestGPUPeerCopiesStartBeforeRecv(t *testing.T) {
 			if before := gputest.Counts(); turn == w.Rank() {
 				h = must(buf.StartDispatchBatch(stepCtx, in))
 				defer h.Release()
-				if used := gputest.Since(before); turn == 1 && (used.PeerBytes == 0 || used.Launches != 2) {
-					t.Errorf("the last rank to start has queued %+v, want its read, its pack and its unpack", used)
+				if used := gputest.Since(before); turn == 1 && used.Launches != 2 {
+					t.Errorf("the last rank to start has queued %+v, want its staging and its unpack", used)
 				}
 			}
 		}
@@ -82,6 +82,105 @@ func TestGPUCombineWithIDsAndWeightsOnTheGPU(t *testing.T) {
 				return errors.Join(fmt.Errorf("step %d", step), err)
 			}
 		}
+		return nil
+	})
+}
+
+// paddedOnGPU returns a batch whose rows go to the caller's memory, which has one block to spare.
+func paddedOnGPU(ctx context.Context, buf *Buffer, b batch) (context.Context, Batch, *Output) {
+	c, in, out := gpuOf(buf), batchOf(buf, b), outputOf(&buf.cfg, b)
+	ctx = c.move(ctx, &in, out)
+	blocks := len(buf.residents) + 1
+	rows := blocks * buf.cfg.blockRows(buf.size)
+	in.Into = Destination{X: c.alloc(rows * buf.format[tensorX]), Scales: As[float32](c.alloc(rows * buf.format[tensorScales])),
+		Counts: As[int32](c.alloc(4 * blocks))}
+	return ctx, in, out
+}
+
+func TestGPUStepInTheCallersMemory(t *testing.T) {
+	cfg := small(t, 3, 1, Fail)
+	cfg.Layout, cfg.FP8, cfg.MaxTokens = Padded, true, 12
+	bothLinks(t, func(t *testing.T, pc pg.Config) {
+		onGPUs(t, 3, pc, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+			for step := range 4 {
+				b := randomBatch(12, uint64(w.Rank()), uint64(step), &cfg, (3*step+w.Rank())%7)
+				ctx, in, out := paddedOnGPU(ctx, buf, b)
+				ids := make([]int64, len(b.experts))
+				for i, id := range b.experts { // the caller counts the experts backwards
+					ids[i] = int64(cfg.Experts-1) - int64(id)
+				}
+				for i := range cfg.Experts + 1 {
+					in.Renumber = append(in.Renumber, int32(cfg.Experts-1-i))
+				}
+				in.Experts, in.Experts64 = nil, As[int64](gpuOf(buf).tensor(bytesOf(ids)))
+				h := must(buf.DispatchBatch(ctx, in))
+				require.Equal(t, append(slices.Clone(h.Counts()), 0), As[int32](download(bytesOf(in.Into.Counts))))
+				require.Same(t, &in.Into.X[0], &h.XTensor().Data[0])
+				y := must(h.YTensor())
+				must(0, errors.Join(runExperts(buf, h, y), h.PrepareCombine(CombineOptions{Sums: out.YTensor.Data})))
+				require.True(t, must(h.StartCombineIfRouted(ctx, y, nil, in.Experts64)))
+				rep := must(h.Result(ctx, out))
+				h.Release()
+				must(0, checkOutput(buf, b, out, rep.Active, rep.Active))
+			}
+			ctx, in, _ := paddedOnGPU(ctx, buf, randomBatch(12, uint64(w.Rank()), 4, &cfg, 2))
+			if w.Rank() == 1 {
+				in.Into.Counts = in.Into.Counts[:1]
+			}
+			_, err := buf.DispatchBatch(ctx, in)
+			require.ErrorContains(t, err, "the destination has blocks for 1 experts")
+			return nil
+		})
+	})
+}
+
+// The last rank to start has queued its unpack when it releases the step.
+func TestGPUReleasedStepLeavesItsDestinationAlone(t *testing.T) {
+	cfg := small(t, 2, 1, Fail)
+	cfg.Layout, cfg.MaxTokens = Padded, 12
+	onGPUs(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		b := randomBatch(13, uint64(w.Rank()), 0, &cfg, 9)
+		must(checkedStep(ctx, buf, b))
+		stepCtx, in, _ := paddedOnGPU(ctx, buf, b)
+		for turn := range 2 {
+			if turn == w.Rank() {
+				must(buf.StartDispatchBatch(stepCtx, in)).Release()
+			}
+			must(w.Barrier(ctx))
+		}
+		zeros := make([]byte, len(in.Into.X))
+		must(0, errors.Join(gputest.Copy(in.Into.X, zeros), buf.driveAbandoned(ctx, true)))
+		if !slices.Equal(zeros, download(in.Into.X)) {
+			return errors.New("the released step has written to its destination")
+		}
+		return nil
+	})
+}
+
+// A rank that could sum before the loss is known must still leave its Output as it was.
+func TestGPUFailedStepLeavesItsOutputAlone(t *testing.T) {
+	cfg := small(t, 3, 1, Fail)
+	onGPUs(t, 3, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		b := randomBatch(14, uint64(w.Rank()), 0, &cfg, 9)
+		must(checkedStep(ctx, buf, b))
+		in, out := batchOf(buf, b), outputOf(&cfg, b)
+		stepCtx := gpuOf(buf).move(ctx, &in, out)
+		h := must(buf.DispatchBatch(stepCtx, in))
+		defer h.Release()
+		y, before := must(h.YTensor()), download(out.YTensor.Data)
+		for turn := 2; turn >= 0; turn-- {
+			if turn == w.Rank() {
+				must(0, errors.Join(runExperts(buf, h, y), h.StartCombineTensor(stepCtx, y, nil)))
+			}
+			must(w.Barrier(ctx))
+		}
+		if w.Rank() == 2 {
+			return w.Close()
+		}
+		require.True(t, w.Rank() != 0 || h.s.gpu.queued, "the last rank to start has queued its sum")
+		_, err := h.Result(stepCtx, out)
+		require.ErrorAs(t, err, new(*RankLost))
+		require.Equal(t, before, download(out.YTensor.Data))
 		return nil
 	})
 }

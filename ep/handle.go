@@ -80,8 +80,8 @@ func (s *stepState) bind(b *Buffer) {
 	if len(s.in.sources) == b.size {
 		return
 	}
-	s.out.gpu, s.in.gpu, s.sums.gpu = &s.gpu, &s.gpu, &s.gpu
-	s.in.form, s.sums.form = &s.form, &s.form
+	s.in.gpu, s.sums.gpu = &s.gpu, &s.gpu
+	s.in.form, s.sums.form, s.gpu.from = &s.form, &s.form, make([][]byte, b.size)
 	s.in.sources, s.sums.out, s.sums.byRank = make([]source, b.size), &s.out, make([][]byte, b.size)
 	s.disp = Exchange{Sizes: make([]int, b.size), Fill: s.fillDispatch, Take: s.takeDispatch, Digest: digestDispatch, fetch: s.fetchDispatch, step: s}
 	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine, fetch: s.fetchCombine, step: s}
@@ -353,7 +353,7 @@ func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []floa
 }
 
 // StartCombineIfRouted is like StartCombineTensor, for a caller that passes its expert ids to the combine again, as in DeepEP's interface.
-// If experts is not nil and differs from the [T, TopK] ids that were dispatched, it starts nothing and returns false. For ids on a GPU,
+// If experts is not nil and differs from the [T, TopK] ids that were dispatched, after Batch.Renumber, it starts nothing and returns false. For ids on a GPU,
 // that takes one wait for the stream less than a separate comparison.
 func (h Handle) StartCombineIfRouted(ctx context.Context, y Tensor, weights []float32, experts []int64) (started bool, err error) {
 	s, err := h.usable()
@@ -370,7 +370,7 @@ func (h Handle) StartCombineIfRouted(ctx context.Context, y Tensor, weights []fl
 
 // acceptResults checks the arguments of a combine, and keeps its weights. On a GPU it also packs the results.
 func (s *stepState) acceptResults(ctx context.Context, y Tensor, weights []float32, experts []int64) (accepted bool, err error) {
-	var onGPU resultLocations
+	var onGPU routingLocations
 	if gpu.Loaded() && s.state == stateReceived && !s.poisoned() {
 		if onGPU, err = s.locateResults(y, weights, experts); err != nil {
 			return false, err
@@ -488,6 +488,9 @@ func (h Handle) Release() {
 	if s == nil || s.gen != h.gen || s.state == stateFree {
 		return
 	}
+	if s.gpu.exec != nil && s.state != stateDecided {
+		s.leaveCallerMemory()
+	}
 	if !s.undecided() {
 		s.b.release(s)
 		return
@@ -536,6 +539,14 @@ func (h Handle) Tokens() int {
 		return s.out.tokens
 	}
 	return 0
+}
+
+// Experts returns the [T, TopK] expert ids that this rank dispatched, after Batch.Renumber. It returns nil if the step is known to fail.
+func (h Handle) Experts() []int32 {
+	if s := h.peek(); s != nil && !s.poisoned() {
+		return s.out.experts
+	}
+	return nil
 }
 
 // Active returns the ranks and the version that the step was dispatched with. They are final once Recv has returned.

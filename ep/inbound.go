@@ -46,8 +46,7 @@ type inbound struct {
 
 // source describes the rows that one rank has sent.
 type source struct {
-	mem    []byte // the rank's rows; valid only during Take
-	pack   []byte // on a GPU: this rank's copy of the sender's pack; mem then holds the reference to it
+	mem    []byte // the rank's rows, or on a GPU the reference to them; valid only during Take
 	held   int    // number of rows in mem
 	shared bool   // mem is the sender's whole batch in its shared memory, rather than a copy of the rows in its part
 	remote bool   // the rows are in the memory of a sender on another host; they must be fetched, and mem is nil
@@ -204,6 +203,10 @@ func (in *inbound) reserve(rows int) error {
 // allocate allocates the memory for the received rows.
 func (in *inbound) allocate() error {
 	f := &in.b.format
+	if in.gpu.into.given() {
+		in.table = in.gpu.into.table(f, in.rows)
+		return nil
+	}
 	if err := in.reserve(in.rows); err != nil {
 		return err
 	}

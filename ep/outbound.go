@@ -1,6 +1,7 @@
 package ep
 
 import (
+	"math"
 	"slices"
 
 	"github.com/serry-project/serry/ep/route"
@@ -11,9 +12,9 @@ import (
 // outbound holds this rank's own batch in one step: a copy of its tokens, and their routing. It belongs to the step.
 type outbound struct {
 	b        *Buffer
-	gpu      *gpuStep
 	tokens   int
 	experts  []int32
+	renumber []int32   // Batch.Renumber
 	weights  []float32 // the weights as the caller passed them
 	weighted bool      // weights has been set
 	reused   *Routing
@@ -32,16 +33,15 @@ type outbound struct {
 func (o *outbound) stage(in *Batch, tokens int) error {
 	b := o.b
 	o.tokens, o.reused = tokens, in.Routing
-	o.experts = append(o.experts[:0], in.Experts...)
-	o.weights, o.weighted = append(o.weights[:0], in.Weights...), len(in.Weights) == len(in.Experts)
+	o.copyExperts(in)
+	o.weights, o.weighted = append(o.weights[:0], in.Weights...), len(in.Weights) == len(o.experts)
 	if !o.weighted && b.cfg.Layout == PerRank {
-		for range in.Experts {
+		for range o.experts {
 			o.weights = append(o.weights, 1)
 		}
 		o.weighted = true
 	}
 	if b.cfg.GPU {
-		o.gpu.hold(in, &b.cfg)
 		err := o.mem.alloc(nil, blocks.Tokens, tokens*b.format[tensorWeights])
 		o.rows = table{tensorWeights: o.mem.data}
 		return err
@@ -61,6 +61,35 @@ func (o *outbound) stage(in *Batch, tokens int) error {
 		vec.Copy(o.rows[tensorExtra+i], extra)
 	}
 	return nil
+}
+
+// copyExperts sets o.experts from a batch whose ids are on the host.
+func (o *outbound) copyExperts(in *Batch) {
+	o.renumber, o.experts = append(o.renumber[:0], in.Renumber...), grow(o.experts, in.entries())
+	switch {
+	case in.Experts64 != nil:
+		for i, id := range in.Experts64 {
+			o.experts[i] = o.expertOf(id)
+		}
+	case len(o.renumber) > 0:
+		for i, id := range in.Experts {
+			o.experts[i] = o.expertOf(int64(id))
+		}
+	default:
+		copy(o.experts, in.Experts)
+	}
+}
+
+// expertOf converts one of the caller's ids. An id that is out of range stays so.
+func (o *outbound) expertOf(id int64) int32 {
+	switch {
+	case id < 0 || len(o.renumber) == 0:
+	case id < int64(len(o.renumber)):
+		return o.renumber[id]
+	default:
+		id = max(id, int64(o.b.cfg.Experts))
+	}
+	return int32(min(max(id, math.MinInt32), math.MaxInt32))
 }
 
 // route computes where each entry of the batch goes. If it fails, it also returns the Reason and the two details that the other ranks are
@@ -141,7 +170,7 @@ func (o *outbound) markLost(ranks route.Ranks) {
 
 // routedBy reports whether ids is nil, or equals the expert ids that were dispatched.
 func (o *outbound) routedBy(ids []int64) bool {
-	return ids == nil || slices.EqualFunc(ids, o.experts, func(a int64, b int32) bool { return a == int64(b) })
+	return ids == nil || slices.EqualFunc(ids, o.experts, func(a int64, b int32) bool { return o.expertOf(a) == b })
 }
 
 // expected returns the number of result rows that must come back from a rank.

@@ -19,6 +19,8 @@ func (b *Buffer) flags() uint8 {
 	switch {
 	case b.mem.dispatch == nil:
 		return 0
+	case b.cfg.GPU && b.peerReads.wantsPacks():
+		return flagReads | flagOnGPU | flagPacks
 	case b.cfg.GPU:
 		return flagReads | flagOnGPU
 	}
@@ -28,6 +30,9 @@ func (b *Buffer) flags() uint8 {
 // noteReader records whether a rank can read rows straight from this rank's memory. It cannot if its program has wrapped the Group in a
 // type of its own, which hides the shared memory.
 func (b *Buffer) noteReader(r int, h *header) {
+	if h.onGPU() {
+		b.peerReads.noteHeader(r, h)
+	}
 	if h.flags&flagReads != 0 {
 		b.inPlaceReaders.Add(r)
 	} else {

@@ -23,6 +23,9 @@ type CombineOptions struct {
 	Bias [2][]byte
 	// Copy makes the combine copy the results even if they are the handle's own memory, so the caller may write to that afterwards.
 	Copy bool
+	// Sums, if not empty, is the GPU memory that Result will get for the sums. The combine may then write it at any time after StartCombine,
+	// also if the step fails, which saves a copy and a wait. It must not overlap Bias, and needs Config.GPU.
+	Sums []byte
 }
 
 // resultForm is the row length and element type of a step's results and sums.
@@ -30,7 +33,8 @@ type resultForm struct {
 	hidden int
 	dtype  DType
 	bias   [2][]byte
-	copied bool // CombineOptions.Copy
+	copied bool   // CombineOptions.Copy
+	sums   []byte // CombineOptions.Sums
 }
 
 func (f *resultForm) rowBytes() int { return f.hidden * f.dtype.Size() }
@@ -51,9 +55,9 @@ func (h Handle) PrepareCombine(o CombineOptions) error {
 	case s.state != stateReceived:
 		return fmt.Errorf("%w: PrepareCombine must come between Recv and StartCombine", ErrOutOfStep)
 	}
-	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias, copied: o.Copy}
+	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias, copied: o.Copy, sums: o.Sums}
 	if s.poisoned() { // the step has failed, so the options will not be used
-		o.Skip, form.bias = nil, [2][]byte{}
+		o.Skip, form.bias, form.sums = nil, [2][]byte{}, nil
 	}
 	if err := s.checkOptions(&form, o.Skip); err != nil {
 		return err
@@ -72,6 +76,10 @@ func (s *stepState) checkOptions(form *resultForm, skip []uint8) error {
 		return fmt.Errorf("ep: the results have %d elements of %v, want 1 to %d of f32, bf16 or f16", form.hidden, form.dtype, maxHidden)
 	case len(skip) > 0 && s.b.cfg.Layout == PerRank:
 		return errors.New("ep: the layout PerRank cannot skip choices, because the experts' ranks have added them")
+	case len(form.sums) > 0 && !s.b.cfg.GPU:
+		return errors.New("ep: CombineOptions.Sums needs Config.GPU")
+	case len(form.sums) > 0 && len(form.sums) != s.out.tokens*form.rowBytes():
+		return &ErrShape{Arg: "sums", Len: len(form.sums) / form.dtype.Size(), Want: s.out.tokens * form.hidden}
 	case len(skip) > 0 && len(skip) != len(s.out.experts):
 		return &ErrShape{Arg: "skip", Len: len(skip), Want: len(s.out.experts)}
 	}
@@ -85,6 +93,7 @@ func (s *stepState) checkOptions(form *resultForm, skip []uint8) error {
 		}
 	}
 	if gpu.Loaded() {
+		p.rows("sums", form.sums, size)
 		p.host("skip", skip)
 	}
 	return s.b.leaveIfSticky(p.err)

@@ -101,6 +101,9 @@ func (h Handle) Reserve() (x []byte, scales []float32, err error) {
 	if rows > maxEntries {
 		return nil, nil, &ErrOverflow{Rows: rows, Max: maxEntries}
 	}
+	if s.gpu.into.given() {
+		return s.gpu.into.X, s.gpu.into.Scales, nil
+	}
 	if err := s.in.reserve(rows); err != nil {
 		return nil, nil, err
 	}

@@ -36,7 +36,7 @@ type sums struct {
 	fetching bool      // true while read must start the remote reads; false once they are complete
 
 	target []byte    // the caller's output, if the sums may be written to it directly
-	staged rowMemory // holds the sums until Result, if they cannot go to target
+	staged rowMemory // holds the sums until Result, if they cannot go to target or to CombineOptions.Sums
 	direct bool      // the last call of sum wrote to target
 }
 

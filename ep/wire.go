@@ -55,7 +55,8 @@ import (
 //	+------------+---------------+-----------+
 //
 // With flag 16 the rows are in the sender's GPU memory. A reference to them (collectives.PullBytes) takes their place in both
-// halves. In a dispatch of the layout PerRank, the weights of each distinct token follow it.
+// halves. In a dispatch of the layout PerRank, the weights of each distinct token follow it. With flag 2 as well, the reference and the
+// weights are for all of the sender's tokens. Flag 32 asks the receiver not to use that form in its later dispatches to the sender.
 //
 // Open: the values of Config.fields, 8 bytes each.
 const (
@@ -70,6 +71,7 @@ const (
 	flagReads   = 4
 	flagReuses  = 8
 	flagOnGPU   = 16
+	flagPacks   = 32
 )
 
 type half uint8
@@ -101,6 +103,14 @@ func (h *header) poisoned() bool { return h.flags&flagPoison != 0 }
 func (h *header) shared() bool   { return h.flags&flagShared != 0 }
 func (h *header) onGPU() bool    { return h.flags&flagOnGPU != 0 }
 func (h *header) reuses() bool   { return h.flags&flagReuses != 0 }
+
+// held returns the number of tokens whose rows a dispatch part contains or refers to.
+func (h *header) held() int {
+	if h.shared() {
+		return int(h.tokens)
+	}
+	return int(h.rows)
+}
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
@@ -230,7 +240,7 @@ func openBytes(ranks int) int { return ranks * roundUp(headerBytes+8*nFields, pa
 func (h *header) fits(part []byte, rowBytes int) error {
 	want := dispatchPart(int(h.entries), int(h.rows), rowBytes)
 	if h.onGPU() {
-		want = gpuDispatchPart(int(h.entries), int(h.rows), rowBytes)
+		want = gpuDispatchPart(int(h.entries), h.held(), rowBytes)
 	} else if h.shared() {
 		want = sharedDispatchPart(int(h.entries))
 	}

@@ -146,6 +146,8 @@ var (
 			does("Name or path of the CUDA driver library. It must be the one that the program itself uses.")
 	CUDAPeerAccess = add(oneOf("SERRY_CUDA_PEER_ACCESS", "auto", "auto", "on", "off")).
 			does("Whether GPUs of one host copy from each other directly. auto does not between NUMA nodes without NVLink; on asks only the driver.")
+	CUDAPeerKernels = add(boolean("SERRY_CUDA_PEER_KERNELS", "on")).
+			does("Whether the kernels of expert parallelism read other GPUs of the host directly. If off, they read copies.")
 	CUDALegacyIPC = add(boolean("SERRY_CUDA_LEGACY_IPC", "off")).
 			does("If on in both processes, a peer on this host reads cudaMalloc memory in place. The owner's death may then end the reader's CUDA context.")
 	CUDAConnections = add(text("CUDA_DEVICE_MAX_CONNECTIONS", "")).

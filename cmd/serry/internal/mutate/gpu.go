@@ -44,7 +44,7 @@ var GPU = []Mutation{
 		Name: "tokens are offered before they are packed", Property: "P2", File: "ep/gpu.go",
 		Test: "ep TestGPULayoutsAndTypes",
 		Old:  "func (s *stepState) finishOnGPU() error {\n",
-		New:  `func (s *stepState) finishOnGPU() error { if s.state == stateFree && s.gpu.staged && broken.Is("tokens are offered before they are packed") { return nil }` + "\n",
+		New:  `func (s *stepState) finishOnGPU() error { if s.state == stateFree && s.gpu.staged.data != nil && broken.Is("tokens are offered before they are packed") { return nil }` + "\n",
 	},
 	{
 		Name: "ep does not wait for the caller's stream", Property: "P2", File: "ep/gpu.go",
@@ -61,8 +61,20 @@ var GPU = []Mutation{
 	{
 		Name: "the host reads expert ids on the GPU", Property: "P5", File: "ep/gpu.go",
 		Test: "ep TestGPULayoutsAndTypes",
-		Old:  "when(experts, &in.Experts)",
-		New:  `when(experts && !broken.Is("the host reads expert ids on the GPU"), &in.Experts)`,
+		Old:  "onGPU.experts && in.Routing == nil",
+		New:  `onGPU.experts && in.Routing == nil && !broken.Is("the host reads expert ids on the GPU")`,
+	},
+	{
+		Name: "a kernel reads its peers after the exchange", Property: "P2", File: "collectives/gpuexchange.go",
+		Test: "ep TestGPULayoutsAndTypes",
+		Old:  "\t\t\tr.copies.ticket = r.copies.exec.Ticket()\n",
+		New:  `if !broken.Is("a kernel reads its peers after the exchange") { r.copies.ticket = r.copies.exec.Ticket() }` + "\n",
+	},
+	{
+		Name: "a released step writes to its destination", Property: "P4", File: "ep/gpustep.go",
+		Test: "ep TestGPUReleasedStepLeavesItsDestinationAlone",
+		Old:  "if !s.gpu.queued {",
+		New:  `if !s.gpu.queued || broken.Is("a released step writes to its destination") {`,
 	},
 	{
 		Name: "a transfer completes before its copies", Property: "P2", File: "internal/compute/gpucopy/copier.go",

@@ -1,0 +1,216 @@
+package ep
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/ep/internal/ranges"
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+)
+
+// A row in packed form has the token's tensors one after the other, except for its weights, which travel in the part.
+
+// packAlign is the alignment of each tensor in a packed row, which lets the kernels move 16 bytes at a time.
+const packAlign = 16
+
+// packed returns the size of a packed row.
+func (f *format) packed() (n int) {
+	for i, size := range f {
+		if i != tensorWeights {
+			n += roundUp(size, packAlign)
+		}
+	}
+	return n
+}
+
+// describeColumns describes the tensors that a kernel must move between a table and packed rows. Src is the table's side, and Dst that of
+// the packed rows, which start at packed.Address.
+func (g *gpuStep) describeColumns(f *format, t *table, packed kernels.Side) {
+	g.columns = g.columns[:0]
+	for i, size := range f {
+		if size > 0 && i != tensorWeights {
+			g.columns = append(g.columns, kernels.Column{Src: side(t[i], size), Dst: packed, Bytes: uint64(size)})
+			packed.Address += uint64(roundUp(size, packAlign))
+		}
+	}
+}
+
+func side(rows []byte, stride int) kernels.Side {
+	return kernels.Side{Address: gpu.Address(rows), Stride: uint64(stride)}
+}
+
+// stageOnGPU queues the copy of a valid batch's tokens into the pool, and replaces its ids and weights with copies on the host. The tokens
+// are staged before they are routed, so that both take a single wait.
+func (s *stepState) stageOnGPU(in *Batch, tokens int) error {
+	g, c, size := &s.gpu, &s.b.cfg, s.b.format.packed()
+	if err := g.staged.getOnGPU(g.exec.Pool, tokens*size, false); err != nil {
+		return err
+	}
+	input := table{tensorX: in.X.Data, tensorScales: bytesOf(in.Scales)}
+	copy(input[tensorExtra:], in.Extra)
+	g.describeColumns(&s.b.format, &input, side(g.staged.data, size))
+	var cast kernels.Cast
+	if c.FP8 && in.X.DType != F8E4M3 {
+		cast = kernels.Cast{From: in.X.DType, Hidden: c.Hidden, PowerOfTwo: c.RoundScales}
+		g.columns[0].Src.Stride = uint64(c.rowBytes())
+	}
+	g.exec.CopyRows(g.columns, tokens, cast)
+	g.into = in.Into
+	return s.downloadRouting(in)
+}
+
+// stagedReaders returns the ranks that will read their rows straight from the staged tokens. The others get a pack.
+func (s *stepState) stagedReaders() (readers route.Ranks) {
+	b, oneHost := s.b, s.b.onOneHost(s.active)
+	for r := s.active.Next(0); r >= 0; r = s.active.Next(r + 1) {
+		if s.out.plan.Count(r) > 0 && (r == b.rank || oneHost && !b.peerReads.packReaders.Has(r)) {
+			readers.Add(r)
+		}
+	}
+	return readers
+}
+
+// packTokens builds the pack of each rank that is not in s.inPlace, for the current routing. It waits for them, and for the staged tokens.
+func (s *stepState) packTokens() error {
+	g, plan, size := &s.gpu, &s.out.plan, s.b.format.packed()
+	g.starts = grow(g.starts, s.b.size+1)
+	g.starts[0] = 0
+	g.moves.Reset()
+	rows := 0
+	for r := range s.b.size {
+		if !s.inPlace.Has(r) {
+			last := -1
+			for _, id := range plan.Rows(r) {
+				if t := int(id) / plan.TopK; t != last {
+					g.moves.Add(uint64(t), uint64(rows))
+					rows, last = rows+1, t
+				}
+			}
+		}
+		g.starts[r+1] = rows * size
+	}
+	if err := g.packs.getOnGPU(g.exec.Pool, rows*size, false); err != nil {
+		return err
+	}
+	if rows*size > 0 {
+		if err := g.exec.Reserve(rows); err != nil {
+			return err
+		}
+		g.columns = append(g.columns[:0], kernels.Column{Src: side(g.staged.data, size), Dst: side(g.packs.data, size), Bytes: uint64(size)})
+		g.exec.MoveRows(g.columns, &g.moves)
+	}
+	return s.finishOnGPU()
+}
+
+// tokensFor returns the memory in which rank r finds its rows.
+func (s *stepState) tokensFor(r int) []byte {
+	if s.inPlace.Has(r) {
+		return s.gpu.staged.data
+	}
+	return s.gpu.pack(r)
+}
+
+// pullTokens starts to read the rows of the other ranks, and copies the weights from their parts. layOut must have assigned the rows'
+// positions.
+func (s *stepState) pullTokens() error {
+	g, in, f, mem := &s.gpu, &s.in, &s.b.format, s.b.mem.dispatch
+	size, rows := f.packed(), 0
+	for r := range in.sources {
+		if r != s.b.rank {
+			rows += in.sources[r].held
+		}
+	}
+	if err := g.pulled.getOnGPU(g.exec.Pool, rows*size, false); err != nil {
+		return err
+	}
+	puller, err := mem.Executor(g.exec.Device)
+	if n := in.count + len(g.into.Counts); err == nil {
+		err = cmp.Or(puller.Reserve(n), g.exec.Reserve(n))
+	}
+	if err != nil {
+		return err
+	}
+	g.weights = grow(g.weights, in.rows*f[tensorWeights]/4)
+	in.table[tensorWeights] = bytesOf(g.weights)
+	room := g.pulled.data
+	for r := range in.sources {
+		src := &in.sources[r]
+		if src.mem == nil {
+			continue
+		}
+		if f[tensorWeights] > 0 {
+			ranges.Copy(in.table[tensorWeights], src.mem[collectives.PullBytes:], f[tensorWeights], in.moves[src.moves.from:src.moves.to], in.count)
+		}
+		if r == s.b.rank {
+			g.from[r] = s.tokensFor(r)
+		} else {
+			g.from[r], room = room[:src.held*size], room[src.held*size:]
+			mem.Pull(r, src.mem, g.from[r])
+		}
+		src.mem = nil
+	}
+	if rows*size == 0 {
+		return nil
+	}
+	viewed := s.b.readsPeersInPlace(s.active) && mem.ViewPulls(puller, g.from)
+	s.b.peerReads.noteDispatch(viewed)
+	g.queued = viewed || mem.QueuePulls(puller)
+	if g.queued {
+		s.describeUnpack()
+		puller.MoveRows(g.columns, &g.moves)
+		puller.Upload(bytesOf(g.into.Counts), g.counts)
+	}
+	return nil
+}
+
+// checkReference returns an error unless a reference to GPU memory is for exactly want bytes.
+func checkReference(reference []byte, want int) error {
+	if n := collectives.Offered(reference); n != uint64(want) {
+		return fmt.Errorf("it offers %d bytes of GPU memory, want %d", n, want)
+	}
+	return nil
+}
+
+// unpackTokens moves the received rows to their final positions, unless that has happened within the exchange.
+func (s *stepState) unpackTokens() error {
+	g := &s.gpu
+	if !g.queued {
+		s.describeUnpack()
+		g.exec.MoveRows(g.columns, &g.moves)
+		g.exec.Upload(bytesOf(g.into.Counts), g.counts)
+	}
+	err := s.finishOnGPU()
+	g.queued = false
+	g.staged.put()
+	g.packs.put()
+	g.pulled.put()
+	return err
+}
+
+// describeUnpack sets the columns, the moves and the counts with which the received rows reach their final positions.
+func (s *stepState) describeUnpack() {
+	g, in, size := &s.gpu, &s.in, s.b.format.packed()
+	g.moves.Reset()
+	for r := range in.sources {
+		src := &in.sources[r]
+		for _, m := range in.moves[src.moves.from:src.moves.to] {
+			for i := range m.Count {
+				g.moves.Add(gpu.Address(g.from[r])+uint64(int(m.From+i)*size), uint64(m.To+i))
+			}
+		}
+	}
+	g.describeColumns(&s.b.format, &in.table, kernels.Side{Stride: 1}) // the moves have the addresses of the packed rows
+	for i := range g.columns {
+		c := &g.columns[i]
+		c.Src, c.Dst = c.Dst, c.Src
+	}
+	if g.into.ColumnMajor && s.b.cfg.FP8 {
+		g.columns[tensorScales].BlockRows = uint64(s.b.cfg.blockRows(s.b.size))
+	}
+	g.counts = slices.Grow(g.counts[:0], len(g.into.Counts))[:len(g.into.Counts)]
+	clear(g.counts[copy(g.counts, in.counts):])
+}
