@@ -180,6 +180,14 @@ int serry_ep_combine_if_routed(serry_ep_step step, const void *y, const float *w
   GO(goEPCombine(step, y, weights, experts, started, error));
 }
 
+int serry_ep_replay_dispatch(serry_ep ep, const serry_ep_batch *batch, serry_ep_step *step, serry_result *result, serry_error *error) {
+  GO(goEPReplayDispatch(ep, batch, step, result, error));
+}
+
+int serry_ep_replay_combine(serry_ep_step step, serry_ep_replayed_combine *combine, serry_result *result, serry_error *error) {
+  GO(goEPReplayCombine(step, combine, result, error));
+}
+
 int serry_ep_prepare_combine(serry_ep_step step, const serry_ep_combine_options *options, serry_error *error) {
   GO(goEPPrepareCombine(step, options, error));
 }

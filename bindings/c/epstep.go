@@ -66,11 +66,9 @@ func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra
 		in.X = tensor(b.x, tokens*cfg.Hidden, dtype.U8)
 	}
 	in.Experts, in.Weights = optional[int32](b.experts, tokens*cfg.TopK), optional[float32](b.weights, tokens*cfg.TopK)
-	if b.experts64 != nil {
-		if onHost("experts64", b.experts64) != nil {
-			return ep.Batch{Invalid: errors.New("experts64 must be host memory")}, nil
-		}
-		in.Experts = l.narrow(array[int64](b.experts64, tokens*cfg.TopK))
+	in.Experts64, in.Renumber = optional[int64](b.experts64, tokens*cfg.TopK), optional[int32](b.renumber, int(min(b.renumber_count, 1<<24)))
+	if in.Into, err = destinationOf(b.into, cfg); err != nil {
+		return in, err
 	}
 	for i, p := range b.extra {
 		extra[i] = optional[byte]((*C.char)(p), tokens*cfg.Extra[i])
@@ -79,39 +77,68 @@ func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra
 	return in, nil
 }
 
+// destinationOf views a destination of the program's, which may be NULL.
+func destinationOf(p *C.serry_ep_destination, cfg *ep.Config) (ep.Destination, error) {
+	d, err := read(p)
+	if err != nil || p == nil {
+		return ep.Destination{}, err
+	}
+	rows, dt := int(d.blocks)*cmp.Or(cfg.BlockRows, cfg.Placement.Ranks*cfg.MaxTokens), cfg.DType
+	if cfg.FP8 || cfg.Encoding != 0 {
+		dt = dtype.U8
+	}
+	return ep.Destination{X: tensor(d.x, rows*cfg.Hidden, dt).Data, Scales: optional[float32](d.scales, rows*((cfg.Hidden+127)/128)),
+		Counts: optional[int32](d.counts, int(d.blocks)), ColumnMajor: d.column_major != 0}, nil
+}
+
 //export goEPDispatch
 func goEPDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_step, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
-	l, ok := get[*layer](uint64(handle))
-	if !ok {
-		return fail(e, errLayer, nil, 0)
-	}
+	return withLayer(handle, e, func(l *layer) error {
+		_, err := l.dispatch(batch, id, false)
+		return err
+	})
+}
+
+// dispatch starts a step, and gives C its handle. located is ep.Batch.Located.
+func (l *layer) dispatch(batch C.ep_batch_in, id *C.serry_ep_step, located bool) (*step, error) {
 	b, err := read(batch)
 	if err = first(err, given("serry_ep_dispatch", "batch", batch), given("serry_ep_dispatch", "step", id)); err != nil {
-		return fail(e, err, l.g, 0)
+		return nil, err
 	}
 	*id = 0
-	l.mu.Lock()
-	defer l.mu.Unlock()
 	cfg := l.buf.Config()
 	var extra [ep.MaxExtra][]byte
 	in, err := l.batchOf(&b, &cfg, &extra)
 	if err != nil {
-		return fail(e, err, l.g, 0)
+		return nil, err
 	}
-	if l.observe != nil && onHost("experts", b.experts) == nil {
-		l.observe(in.Experts)
-	}
+	in.Located = located
 	h, err := l.buf.StartDispatchBatch(l.context(), in)
 	if err != nil {
 		l.g.reflectLocal(lossEpoch(err))
-		return fail(e, err, l.g, 0)
+		return nil, err
 	}
-	if *id = C.serry_ep_step(handles.add(&step{layer: l, h: h})); *id == 0 {
+	if l.observe != nil && in.Routing == nil {
+		l.observe(h.Experts())
+	}
+	s := &step{layer: l, h: h}
+	if *id = C.serry_ep_step(handles.add(s)); *id == 0 {
 		h.Release()
-		return fail(e, errHandles, l.g, 0)
+		return nil, errHandles
 	}
-	return C.SERRY_OK
+	return s, nil
+}
+
+// receive waits for the rows of a step, and returns the ranks and the epoch of its dispatch.
+func (s *step) receive() (active pg.Set, epoch uint64, err error) {
+	if err := s.h.Recv(s.context()); err != nil {
+		s.g.reflect(0, err)
+		return active, 0, err
+	}
+	ranks, epoch := s.h.Active()
+	s.ended(pg.Set(ranks), epoch)
+	return pg.Set(ranks), epoch, nil
 }
 
 // pinned is where a slice of the step's lies, for C to keep until the release.
@@ -135,9 +162,8 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (c
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	err := s.h.Recv(s.context())
+	active, _, err := s.receive()
 	if err != nil {
-		s.g.reflect(0, err)
 		return fail(e, err, s.g, 0)
 	}
 	s.pins.Unpin()
@@ -151,9 +177,7 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (c
 	r.blocks = (*C.serry_ep_block)(pinned(s, s.h.Blocks()))
 	r.expert, r.source = (*C.int32_t)(pinned(s, s.h.RowExpert())), (*C.int32_t)(pinned(s, s.h.RowSource()))
 	r.token, r.choice = (*C.int32_t)(pinned(s, s.h.RowToken())), (*C.int32_t)(pinned(s, s.h.RowChoice()))
-	active, epoch := s.h.Active()
-	s.ended(pg.Set(active), epoch)
-	r.active = bits(pg.Set(active))
+	r.active = bits(active)
 	write(rows, &r)
 	return C.SERRY_OK
 }
@@ -164,85 +188,76 @@ var _ = [1]struct{}{}[unsafe.Sizeof(ep.Block{})-unsafe.Sizeof(C.serry_ep_block{}
 //export goEPPrepareCombine
 func goEPPrepareCombine(id C.serry_ep_step, options C.ep_combine_options_in, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
-	return withStep(id, e, func(s *step) error {
-		o, err := read(options)
-		if err = first(err, given("serry_ep_prepare_combine", "options", options)); err != nil {
-			return err
-		}
-		cfg, tokens := s.buf.Config(), s.h.Tokens()
-		prepared := ep.CombineOptions{Hidden: cmp.Or(int(o.hidden), cfg.Hidden), DType: cmp.Or(ep.DType(o.dtype), cfg.DType), Copy: o.copy != 0}
-		if uint32(ep.DType(o.dtype)) != uint32(o.dtype) || prepared.Hidden > 1<<24 {
-			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_prepare_combine: dtype %d or hidden %d is out of range", o.dtype, o.hidden)
-		}
-		prepared.Skip = optional[uint8](o.skip, tokens*cfg.TopK)
-		for i, p := range o.bias {
-			prepared.Bias[i] = tensor(p, tokens*prepared.Hidden, prepared.DType).Data
-		}
-		return s.h.PrepareCombine(prepared)
-	})
+	return withStep(id, e, func(s *step) error { return s.prepareCombine(options) })
+}
+
+func (s *step) prepareCombine(options C.ep_combine_options_in) error {
+	o, err := read(options)
+	if err = first(err, given("serry_ep_prepare_combine", "options", options)); err != nil {
+		return err
+	}
+	cfg, tokens := s.buf.Config(), s.h.Tokens()
+	prepared := ep.CombineOptions{Hidden: cmp.Or(int(o.hidden), cfg.Hidden), DType: cmp.Or(ep.DType(o.dtype), cfg.DType), Copy: o.copy != 0}
+	if uint32(ep.DType(o.dtype)) != uint32(o.dtype) || prepared.Hidden > 1<<24 {
+		return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_prepare_combine: dtype %d or hidden %d is out of range", o.dtype, o.hidden)
+	}
+	prepared.Skip, prepared.Sums = optional[uint8](o.skip, tokens*cfg.TopK), tensor(o.sums, tokens*prepared.Hidden, prepared.DType).Data
+	for i, p := range o.bias {
+		prepared.Bias[i] = tensor(p, tokens*prepared.Hidden, prepared.DType).Data
+	}
+	return s.h.PrepareCombine(prepared)
 }
 
 //export goEPCombine
 func goEPCombine(id C.serry_ep_step, y C.bytes_in, weights C.floats_in, experts C.ids_in, started *C.int32_t, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
-	s, ok := get[*step](uint64(id))
-	if !ok {
-		return fail(e, errStep, nil, 0)
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	cfg := s.buf.Config()
-	hidden, dt := s.h.ResultRow()
-	n := s.h.Rows() * hidden
-	if n > 0 && y == nil {
-		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_combine: y of %d rows is NULL", s.h.Rows()), s.g, 0)
-	}
-	if experts != nil && started == nil {
-		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_combine_if_routed: started is NULL"), s.g, 0)
-	}
-	choices := s.h.Tokens() * cfg.TopK
-	ok, err := s.h.StartCombineIfRouted(s.context(), tensor(unsafe.Pointer(y), n, dt), optional[float32](weights, choices), optional[int64](experts, choices))
-	if started != nil {
-		if *started = 0; ok {
-			*started = 1
+	return withStep(id, e, func(s *step) error {
+		if experts != nil && started == nil {
+			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_combine_if_routed: started is NULL")
 		}
+		ok, err := s.combine(unsafe.Pointer(y), weights, experts)
+		if started != nil {
+			*started = C.int32_t(flag(ok))
+		}
+		return err
+	})
+}
+
+func (s *step) combine(y unsafe.Pointer, weights *C.float, experts *C.int64_t) (started bool, err error) {
+	hidden, dt := s.h.ResultRow()
+	n, choices := s.h.Rows()*hidden, s.h.Tokens()*s.buf.Config().TopK
+	if n > 0 && y == nil {
+		return false, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_combine: y of %d rows is NULL", s.h.Rows())
 	}
-	if err != nil {
-		return fail(e, err, s.g, 0)
-	}
-	return C.SERRY_OK
+	return s.h.StartCombineIfRouted(s.context(), tensor(y, n, dt), optional[float32](weights, choices), optional[int64](experts, choices))
 }
 
 //export goEPResult
 func goEPResult(id C.serry_ep_step, output C.ep_output_in, result *C.serry_result, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
-	s, ok := get[*step](uint64(id))
-	if !ok {
-		return fail(e, errStep, nil, 0)
-	}
+	return withStep(id, e, func(s *step) error { return s.result(output, result) })
+}
+
+func (s *step) result(output C.ep_output_in, result *C.serry_result) error {
 	o, err := read(output)
 	if err = first(err, given("serry_ep_result", "output", output), sized(result)); err != nil {
-		return fail(e, err, s.g, 0)
+		return err
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	cfg, tokens := s.buf.Config(), s.h.Tokens()
+	tokens := s.h.Tokens()
 	if tokens > 0 && o.y == nil {
-		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_result: y of %d tokens is NULL", tokens), s.g, 0)
+		return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_result: y of %d tokens is NULL", tokens)
 	}
 	hidden, dt := s.h.ResultRow()
 	out := ep.Output{YTensor: tensor(o.y, tokens*hidden, dt), Missing: optional[uint8](o.missing, tokens),
-		LostMass: optional[float32](o.lost_mass, tokens), MissingExperts: optional[int32](o.missing_experts, tokens*cfg.TopK)}
+		LostMass: optional[float32](o.lost_mass, tokens), MissingExperts: optional[int32](o.missing_experts, tokens*s.buf.Config().TopK)}
 	r, err := s.h.Result(s.context(), &out)
 	if err != nil {
 		s.g.reflect(0, err)
-		return fail(e, err, s.g, 0)
+		return err
 	}
 	s.ended(pg.Set(r.Active), r.Epoch)
-	if result != nil {
-		write(result, &C.serry_result{peer: -1, sequence: C.uint64_t(r.Seq), epoch: C.uint64_t(r.Epoch), active: bits(pg.Set(r.Active))})
-	}
-	return C.SERRY_OK
+	write(result, &C.serry_result{peer: -1, sequence: C.uint64_t(r.Seq), epoch: C.uint64_t(r.Epoch), active: bits(pg.Set(r.Active))})
+	return nil
 }
 
 //export goEPRelease
@@ -255,6 +270,10 @@ func goEPRelease(id C.serry_ep_step) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.release()
+}
+
+func (s *step) release() {
 	s.h.Release()
 	s.pins.Unpin()
 }

@@ -492,6 +492,9 @@ typedef struct serry_ep_batch {
   serry_ep_routing routing; /* not 0: in place of experts, and of weights if that is NULL */
   const int64_t *experts64; /* not NULL: in place of experts */
   const char *invalid;      /* not NULL: why this rank has no valid batch. The step fails on all ranks with this text */
+  const int32_t *renumber;  /* [renumber_count] or NULL: for each id that the program uses, the layer's expert, or -1 */
+  uint64_t renumber_count;
+  const struct serry_ep_destination *into; /* not NULL: GPU memory for the received rows (serry_gpu.h) */
 } serry_ep_batch;
 
 typedef struct serry_ep_block { /* the rows of one expert */

@@ -14,6 +14,9 @@ typedef struct serry_ep_combine_options {
   uint32_t copy; /* 1: y is copied even if it is the step's own memory, so the caller may write to it after serry_ep_combine */
   const uint8_t *skip; /* [tokens][top_k] in host memory, or NULL: not 0 for a choice to leave out. Not with SERRY_EP_PER_RANK */
   const void *bias[2]; /* [tokens][hidden] or NULL: rows with which the sums start. They are read until serry_ep_result returns */
+  /* On a GPU, or NULL: the y that serry_ep_result will get. It may be written at any time after serry_ep_combine, also if the step
+   * fails, which saves a copy and a wait. It must not overlap a bias. */
+  void *sums;
 } serry_ep_combine_options;
 
 /* serry_ep_prepare_combine sets the options of one combine, after serry_ep_receive and before serry_ep_output_rows. It needs serry_ep_new. */

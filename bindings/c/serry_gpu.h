@@ -19,6 +19,7 @@
 #define SERRY_GPU_H
 
 #include "serry.h"
+#include "serry_ep_combine.h"
 
 #ifdef __cplusplus
 extern "C" {
@@ -43,8 +44,8 @@ SERRY_API int serry_gpu_check(int32_t device, serry_error *error);
 SERRY_API int serry_gpu_fetch(serry_group group, void *to, const void *from, uint64_t bytes, uint64_t stream, serry_error *error);
 
 /* Expert parallelism. With serry_ep_config.gpu, which needs serry_ep_new, these are device pointers: x, scales and extra of a batch and
- * of the received rows, the experts' results, and the sums. experts and weights may be in either memory. All else is host memory:
- * experts64, the arguments of serry_ep_count, what describes the received rows, and the other fields of serry_ep_output.
+ * of the received rows, the experts' results, and the sums. experts, experts64 and weights may be in either memory. All else is host
+ * memory: renumber, the arguments of serry_ep_count, what describes the received rows, and the other fields of serry_ep_output.
  *
  * serry_ep_set_stream names the stream on which the program produces and consumes the rows, for the calls that follow, on this layer
  * and all that share its steps. At first it is the legacy default stream. Dispatch, combine and result wait for the work on it, and
@@ -56,6 +57,41 @@ SERRY_API int serry_ep_set_stream(serry_ep ep, uint64_t stream, serry_error *err
  * they differ from those that were dispatched, nothing is started and *started is 0. It saves the wait that fetching them would take. */
 SERRY_API int serry_ep_combine_if_routed(serry_ep_step step, const void *y, const float *weights, const int64_t *experts, int32_t *started,
                                          serry_error *error);
+
+/* The program's memory for the rows of a layer with SERRY_EP_PADDED and without extra tensors. The step writes it after the work that is
+ * on the stream at dispatch. It must stay valid until serry_ep_receive has returned, or the step is released. */
+typedef struct serry_ep_destination {
+  uint32_t size;
+  uint32_t blocks; /* at least the number of this rank's experts */
+  void *x;         /* [blocks][rows of a block][hidden] */
+  float *scales;   /* with fp8: [blocks][rows of a block][hidden / 128, rounded up] */
+  int32_t *counts; /* [blocks]: the number of rows that each has received */
+  uint32_t column_major, reserved; /* 1: the last two dimensions of scales are swapped */
+} serry_ep_destination;
+
+/* The two replay functions run a half of a step in one call, between the segments of a CUDA graph. Such a step has the same addresses
+ * each time, so the library does not ask the driver about them. All rows, ids and weights must be aligned memory of the primary context of
+ * the layer's GPU.
+ *
+ * serry_ep_replay_dispatch is serry_ep_dispatch, serry_ep_receive and serry_ep_check. It sets the ranks and the epoch of the result. If
+ * *step is not 0 after an error, the step must still be released. */
+SERRY_API int serry_ep_replay_dispatch(serry_ep ep, const serry_ep_batch *batch, serry_ep_step *step, serry_result *result,
+                                       serry_error *error);
+
+typedef struct serry_ep_replayed_combine {
+  uint32_t size;
+  uint32_t started; /* set by the call */
+  const serry_ep_combine_options *options; /* or NULL */
+  const void *y;
+  const float *weights;
+  const int64_t *experts; /* [tokens][top_k], or NULL */
+  int32_t *dispatched;    /* host memory, [tokens][top_k], or NULL: receives the ids of the dispatch if experts differs from them */
+  const serry_ep_output *output;
+} serry_ep_replayed_combine;
+
+/* serry_ep_replay_combine is serry_ep_prepare_combine, serry_ep_combine_if_routed, serry_ep_result and serry_ep_release. If it fails, or
+ * does not start the combine, the step is not released. */
+SERRY_API int serry_ep_replay_combine(serry_ep_step step, serry_ep_replayed_combine *combine, serry_result *result, serry_error *error);
 
 #ifdef __cplusplus
 }
