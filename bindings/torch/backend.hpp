@@ -172,6 +172,7 @@ class Backend final : public c10d::Backend {
   WorkPtr issue(Call& c, bool later, Milliseconds timeout);
   WorkPtr submit(Call& c, bool later, Milliseconds timeout);
   WorkPtr enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, const Profiled& profiled);
+  WorkPtr capture(Call& c, Milliseconds timeout);
   WorkPtr sparse(at::Tensor& t, const c10d::AllreduceOptions& o);
 
   std::atomic<serry_group> group_;

@@ -106,6 +106,22 @@ class Call {
   // stream is the one after whose present work the operation starts, if its tensors are on a GPU.
   const std::optional<c10::Stream>& stream() const { return stream_; }
 
+  // use_current_stream makes the operation follow the calling thread's stream.
+  void use_current_stream() {
+    stream_ = current_stream(*watch_.device);
+    call.stream = stream_handle(*stream_);
+  }
+
+  // captured reports whether the caller's stream is capturing a graph.
+  bool captured() const { return captured_; }
+
+  // for_replay returns a copy that has only the addresses, so that the graph's pool can reuse the memory of the tensors.
+  Call for_replay() const {
+    Call copy = *this;
+    copy.used_.clear(), copy.staging = {}, copy.captured_ = false;
+    return copy;
+  }
+
   // use_side_stream is for an operation that goes on after the caller's return. What the caller enqueues later does not delay it.
   void use_side_stream() {
     if (!stream_) return;
@@ -161,8 +177,8 @@ class Call {
     TORCH_CHECK(t.device() == first, "serry: all tensors of an operation must be on the same device, but got ", first, " and ", t.device());
     if (stream_) return;
     watch_.device = first;
-    stream_ = issuing_stream(first);
-    call.stream = stream_handle(*stream_), call.memory = SERRY_GPU_MEMORY;
+    use_current_stream();
+    captured_ = capturing(*stream_), call.memory = SERRY_GPU_MEMORY;
   }
 
   // reorder cuts the pieces at the borders between the ranks' parts, and lists the parts in the library's order. No data moves.
@@ -197,6 +213,7 @@ class Call {
   Parts in_parts_, out_parts_;
   c10::SmallVector<Used, 4> used_;
   std::optional<c10::Stream> stream_;
+  bool captured_ = false;
   GPUWatch watch_;
 };
 

@@ -1,5 +1,5 @@
 // What the adapter needs of a GPU's streams. It uses torch's generic device interface, so it is compiled without CUDA's headers and
-// also loads into a torch without CUDA. It has run on a simulated device only.
+// also loads into a torch without CUDA. It has run on a simulated driver only.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -9,6 +9,7 @@
 #include <dlfcn.h>
 
 #include <exception>
+#include <functional>
 #include <optional>
 
 namespace serry {
@@ -44,15 +45,17 @@ struct GPUWatch {
   }
 };
 
-// issuing_stream returns the calling thread's current stream, and throws if that is capturing a graph.
-inline c10::Stream issuing_stream(c10::Device device) {
+// current_stream returns the calling thread's current stream.
+inline c10::Stream current_stream(c10::Device device) {
   TORCH_CHECK(!device.is_meta(), "serry: cannot communicate a tensor on the meta device: it has no data");
-  const auto stream = c10::impl::VirtualGuardImpl(device.type()).getStream(device);
-  TORCH_CHECK(!capturing(stream), "serry: collectives and expert parallelism cannot be captured in a CUDA graph: ",
-              "start vLLM with --enforce-eager, or SGLang with ",
-              "--cuda-graph-backend-decode disabled --cuda-graph-backend-prefill disabled");
-  return stream;
+  return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
 }
+
+// add_break makes a function run between the segments of the graph that is being captured. It throws if that graph cannot have breaks.
+void add_break(std::function<void()> replay);
+
+// refuse_capture throws the error for a call that cannot be a break.
+[[noreturn]] void refuse_capture();
 
 // side_stream returns another stream that waits for the work which is on the given one now. It is of high priority, because programs
 // take their own streams from the other pool.

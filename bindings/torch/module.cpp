@@ -206,6 +206,16 @@ at::Tensor view(uintptr_t address, at::ScalarType dtype, const std::vector<int64
 
 } // namespace
 
+void add_break(std::function<void()> replay) {
+  const py::gil_scoped_acquire gil;
+  py::module_::import("serry._graphs").attr("add_break")(py::cpp_function([replay = std::move(replay)] { replay(); }, NoGil()));
+}
+
+void refuse_capture() {
+  const py::gil_scoped_acquire gil;
+  TORCH_CHECK(false, py::module_::import("serry._graphs").attr("NOT_A_BREAK").cast<std::string>());
+}
+
 // They run on the main thread only, so others need not ask for the GIL.
 int interrupted() noexcept {
   if (syscall(SYS_gettid) != getpid() || !Py_IsInitialized()) return 0;
@@ -222,9 +232,13 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   py::module_::import("torch.distributed");
   py::register_exception_translator(translate);
   m.def("start", start);
-  m.def("stream_of", [](c10::Device device) {
+  m.def("stream_of", [](c10::Device device) { return stream_handle(current_stream(device)); });
+  m.def("capturing", [](c10::Device device) {
     const GPUWatch watch{device};
-    return stream_handle(issuing_stream(device));
+    return capturing(current_stream(device));
+  });
+  m.def("weak", [](const at::Tensor& t) {
+    return t.numel() ? at::from_blob(t.data_ptr(), t.sizes(), t.strides(), [](void*) {}, t.options(), t.device()) : at::empty_like(t);
   });
   m.def("view", view);
   m.def("program_handles_losses", [] { Stopping::program_handles_losses = true; });

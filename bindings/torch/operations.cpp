@@ -79,10 +79,30 @@ std::exception_ptr Backend::stop(bool collective) {
 }
 
 WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
+  if (C10_UNLIKELY(c.captured())) return capture(c, timeout);
   if (C10_LIKELY(!extensions_.any())) return submit(c, later, timeout);
   const std::chrono::nanoseconds own(timeout_ ? timeout_.load() : about(handle()).timeout);
   const auto usual = timeout.count() > 0 ? std::min(timeout, Longest) : std::chrono::ceil<Milliseconds>(own);
   return extensions_.apply([&](Milliseconds more) { return submit(c, later, usual + more); });
+}
+
+// capture makes a collective a break in a graph. Each replay runs it to its end, also if the caller would not have waited, so a message
+// cannot be one: a send would wait for a receive that comes later. The staging copies become part of the graph.
+WorkPtr Backend::capture(Call& c, Milliseconds timeout) {
+  if (c.call.op >= SERRY_OP_SEND) refuse_capture();
+  check_device(c.stream()->device());
+  c.staging.load();
+  add_break([self = c10::intrusive_ptr<Backend>::reclaim_copy(this), captured = c.for_replay(), timeout] {
+    Call again = captured;
+    again.use_current_stream();
+    self->issue(again, false, timeout);
+  });
+  c.staging.store();
+  const auto [type, title] = name(c.call);
+  auto w = c10::make_intrusive<Ended>(getRank(), ranks_, type, Profiled(title, [&] { return c.inputs(); }), c.results());
+  w->captured = true;
+  w->end();
+  return w;
 }
 
 WorkPtr Backend::submit(Call& c, bool later, Milliseconds timeout) {

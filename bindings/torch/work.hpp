@@ -95,7 +95,12 @@ class Ended final : public Outcome {
     if (recordFunctionEndCallback_) recordFunctionEndCallback_();
   }
 
-  const serry_result& outcome() override { return result_; }
+  bool captured = false; // it runs in each replay of a graph, and so has no outcome of its own
+
+  const serry_result& outcome() override {
+    TORCH_CHECK(!captured, "serry: an operation in a CUDA graph has no outcome of its own: ask the group after the replay");
+    return result_;
+  }
   bool isCompleted() override { return true; }
   bool isSuccess() const override { return true; }
   bool wait(Milliseconds) override { return unregister(), true; }

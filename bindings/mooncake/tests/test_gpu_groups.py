@@ -16,20 +16,16 @@ pytestmark = pytest.mark.gpu
 def join(rank, size):
     """Returns the device, and active_ranks on it."""
     device = gpu_torch.device(rank)
-    name = "mooncake"
-    if device.type != "cuda":
-        name = "mooncake-simulated"
-        dist.Backend.register_backend(name, lambda *args: pg.Elastic(*args, device.type), extended_api=True, devices=[device.type])
     active = torch.zeros(size, dtype=torch.int32, device=device)
-    dist.init_process_group(name, rank=rank, world_size=size, pg_options=pg.MooncakeBackendOptions(active))
+    dist.init_process_group("mooncake", rank=rank, world_size=size, pg_options=pg.MooncakeBackendOptions(active))
     return device, active
 
 
 def collectives(rank, size):
     device, active = join(rank, size)
-    with torch.Stream(device) as stream:
+    with torch.Stream(device):
         t = torch.full((1000,), rank + 1.0, device=device)
-        with gpu_torch.driver(rank).capture(stream.native_handle), pytest.raises(RuntimeError, match="--cuda-graph-backend"):
+        with torch.cuda.graph(torch.cuda.CUDAGraph()), pytest.raises(RuntimeError, match="--cuda-graph-backend"):
             dist.all_reduce(t)
         dist.all_reduce(t)
         assert t.cpu().eq(6).all() and active.tolist() == [1, 1, 1]
@@ -74,9 +70,9 @@ def experts(rank, size):
     torch.testing.assert_close(elastic_step(elastic, rank, device), elastic_step(elastic, rank, "cpu"), rtol=0, atol=0)
     buffer, active = ep.Buffer(dist.group.WORLD), torch.ones(size, dtype=torch.int32, device=device)
     x = torch.ones(4, 256, dtype=torch.bfloat16, device=device)
-    stream = torch.Stream(device)
-    with stream, gpu_torch.driver(rank).capture(stream.native_handle), pytest.raises(RuntimeError, match="--cuda-graph-backend"):
-        buffer.dispatch(x, None, active, 8, 6, -1)
+    ids = torch.zeros(4, 1, dtype=torch.int64, device=device)
+    with torch.cuda.graph(torch.cuda.CUDAGraph()), pytest.raises(RuntimeError, match="--cuda-graph-backend"):
+        buffer.dispatch(x, ids, active, 8, 6, -1)
 
     def compare():
         got = low_latency_step(buffer, rank, active, device)

@@ -1,6 +1,6 @@
 """Times low-latency steps of expert parallelism, or transfers of KV blocks, on GPUs. It prints one line of JSON for each case.
 
-  python gpu_steps.py ep          through the module deep_ep, with a rank on each GPU
+  python gpu_steps.py ep          through the module deep_ep, with a rank on each GPU: eagerly, and replayed from a CUDA graph
   python gpu_steps.py transfer    through mooncake.engine, from the first GPU to the last
 
 It uses only those interfaces, so a Python that has DeepEP or Mooncake itself gives their times. It exits with 77 if the module is
@@ -19,6 +19,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 if importlib.util.find_spec("torch") is None:
@@ -60,9 +61,28 @@ def ep(device: torch.device, calls: int, tokens: int = 128, hidden: int = 7168, 
         handle = buffer.low_latency_dispatch(x, ids, tokens, experts)[2]
         buffer.low_latency_combine(y, ids, weights, handle, out=out)
 
-    row = timed(step, calls, case="dispatch and combine", ranks=ranks, tokens=tokens, hidden=hidden)
-    torch.testing.assert_close(out.cpu()[:, 0].float(), made[2].sum(1), rtol=2e-2, atol=0)
-    return [row]
+    def checked(case: str, run: Callable[[], None]) -> Row:
+        out.zero_()
+        row = timed(run, calls, case=case, ranks=ranks, tokens=tokens, hidden=hidden)
+        torch.testing.assert_close(out.cpu()[:, 0].float(), made[2].sum(1), rtol=2e-2, atol=0)
+        return row
+
+    eager = checked("dispatch and combine", step)
+    return [eager, checked("replayed dispatch and combine", captured(step, with_breaks=hasattr(buffer, "on_failure")))]
+
+
+def captured(step: Callable[[], None], with_breaks: bool) -> Callable[[], None]:
+    """Returns the replay of a CUDA graph of a step. serry needs a graph with breaks, and DeepEP gets a whole one."""
+    if with_breaks:
+        sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+        graph = capture = importlib.import_module("gpu_torch").BreakableGraph()
+    else:
+        graph = torch.cuda.CUDAGraph()
+        capture = torch.cuda.graph(graph)
+    with torch.cuda.stream(torch.cuda.Stream()), capture:
+        step()
+    replay: Callable[[], None] = graph.replay
+    return replay
 
 
 def transfer(device: torch.device, calls: int, blocks: int = 4096, block: int = 32 << 10) -> list[Row]:

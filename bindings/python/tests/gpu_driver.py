@@ -1,6 +1,6 @@
 """Device memory for tests of the calls that take pointers: on the simulated CUDA driver, or with SERRY_TEST_GPU=1 on the real one.
 
-torch cannot start on the simulated driver. Call use() before the library is loaded, or give environment() to the process that loads it.
+For torch tensors, see gpu_torch.py. Call use() before the library is loaded, or give environment() to the process that loads it.
 """
 
 from __future__ import annotations
@@ -9,8 +9,7 @@ import ctypes
 import functools
 import os
 import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 REAL = os.environ.get("SERRY_TEST_GPU") == "1"
@@ -104,15 +103,6 @@ class GPU:
     def synchronize(self, stream: int) -> None:
         self.call("cuStreamSynchronize", stream)
 
-    @contextmanager
-    def capture(self, stream: int) -> Iterator[None]:
-        """Captures a graph on a stream, and fails if the body breaks the capture."""
-        self.call("cuStreamBeginCapture_v2", stream, 0)
-        try:
-            yield
-        finally:
-            self.call("cuStreamEndCapture", stream, ctypes.byref(ctypes.c_uint64()))
-
     def hold(self, stream: int) -> Callable[[], None]:
         """Stops a stream after its present work, and returns the function that lets it go on."""
         gate = ctypes.c_uint32.from_address(self._made("cuMemHostAlloc", 4, 3))  # portable and mapped
@@ -123,11 +113,15 @@ class GPU:
     # The rest needs the simulated driver.
 
     def counts(self) -> dict[str, int]:
-        """Returns the fields of gputest.Counters and gputest.Calls. Of the simulated torch device's own calls, only the waits count."""
+        """Returns the fields of gputest.Counters and gputest.Calls."""
         values, calls = (ctypes.c_int64 * len(COUNTERS))(), (ctypes.c_int64 * len(CALLS))()
         self.driver.serry_test_counts(values)
         self.driver.serry_test_calls(calls)
         return dict(zip(COUNTERS + CALLS, [*values, *calls], strict=True))
+
+    def memory(self) -> int:
+        """Returns the bytes that this process has allocated on the GPU."""
+        return self._made("serry_test_memory")
 
     def work(self, stream: int, seconds: float) -> None:
         """Puts work on a stream that ends so much later."""

@@ -1,15 +1,17 @@
-"""torch tensors on a GPU for tests: on the device of simulated_gpu.cpp, or with SERRY_TEST_GPU=1 on CUDA.
+"""CUDA tensors for tests: on the test bed, or with SERRY_TEST_GPU=1 on real GPUs.
 
-The test calls environment() and gives the result to its ranks, each of which calls device(rank).
+The test bed is torch's own CUDA build on the simulated driver, with the runtime and the operators of gpu_bed/.
+A test calls environment() and gives the result to its ranks, each of which calls device(rank).
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 import os
 import subprocess
-import types
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 
@@ -17,50 +19,42 @@ import gpu_driver
 import pytest
 import torch
 
-TYPE = "cuda" if gpu_driver.REAL else "simgpu"
-BACKEND = f"cpu:serry,{TYPE}:serry"
+BACKEND = "cpu:serry,cuda:serry"
 simulated = pytest.mark.skipif(gpu_driver.REAL, reason="needs the simulated driver")
+
+
+def _compiled(name: str, *libraries: str) -> str:
+    """Returns the path of the library that is made of a file in gpu_bed/. It is kept beside the driver that it is linked against."""
+    source, driver, packages = Path(__file__).with_name("gpu_bed") / name, Path(gpu_driver.path()), Path(torch.__file__).parents[1]
+    digest = hashlib.sha256(source.read_bytes() + source.with_name("launch.hpp").read_bytes() + torch.__version__.encode()).hexdigest()
+    library = driver.with_name(f"{source.stem}-{digest[:16]}.so")
+    if not library.exists():
+        part = library.with_suffix(f".{os.getpid()}")
+        folders = [f"-isystem{packages}/torch/include", f"-isystem{packages}/nvidia/cu13/include", f"-L{packages}/torch/lib"]
+        flags = ["-std=c++20", "-Wall", "-shared", "-fPIC", "-Wl,-rpath,$ORIGIN"]
+        subprocess.run(["g++", *flags, *folders, source, driver, *libraries, "-o", part], check=True)
+        part.replace(library)
+    return str(library)
 
 
 @functools.cache
 def environment() -> dict[str, str]:
-    """Builds the simulated device if necessary."""
+    """Builds the test bed if necessary."""
     if gpu_driver.REAL:
         assert torch.cuda.is_available(), "SERRY_TEST_GPU is set, and torch finds no GPU"
         return {}
-    if not hasattr(torch.Stream, "is_capturing") or not hasattr(torch.Stream, "native_handle"):
-        pytest.skip("this torch's device interface is too old for the simulated device")
-    from serry import _build
-
-    source, folder, driver = Path(__file__).with_name("simulated_gpu.cpp"), Path(torch.__file__).parent, gpu_driver.path()
-    library = _build.cache_folder() / f"simulated-gpu-{torch.__version__}-{_build.digest([source])}.so"
-    if not library.exists():
-        library.parent.mkdir(parents=True, exist_ok=True)
-        part = library.with_suffix(f".{os.getpid()}")
-        flags = ["-std=c++20", "-shared", "-fPIC", f"-isystem{folder}/include", f"-I{source.parents[3]}/internal/compute/gpu",
-                 f"-L{folder}/lib"]
-        subprocess.run(["g++", *flags, source, driver, "-lc10", "-ltorch_cpu", "-o", part], check=True)
-        part.replace(library)
-    return gpu_driver.environment() | {"SERRY_TEST_TORCH_DEVICE": str(library)}
-
-
-@functools.cache
-def _register() -> None:
-    gpu_driver.GPU(0)  # loads the library that the device is linked against
-    torch.ops.load_library(os.environ["SERRY_TEST_TORCH_DEVICE"])
-    torch.utils.rename_privateuse1_backend(TYPE)
-    module = types.ModuleType(TYPE)
-    vars(module).update(is_available=lambda: True, is_initialized=lambda: True, device_count=lambda: 8, _is_in_bad_fork=lambda: False,
-                        manual_seed_all=lambda seed: None, current_device=torch.accelerator.current_device_index)  # fmt: skip
-    torch._register_device_module(TYPE, module)
+    if not (Path(torch.__file__).parents[1] / "nvidia/cu13/include/crt").exists() or not hasattr(torch.Stream, "native_handle"):
+        pytest.skip("the test bed needs a recent torch for CUDA 13, and nvidia-cuda-crt")
+    operators = _compiled("operators.cpp", "-lc10", "-ltorch_cpu")
+    return gpu_driver.environment() | {"LD_PRELOAD": _compiled("runtime.cpp"), "SERRY_TEST_TORCH_OPERATORS": operators}
 
 
 def device(i: int) -> torch.device:
     """Returns GPU i modulo the number of GPUs, and makes it the current one."""
     if not gpu_driver.REAL:
-        _register()
-    found = torch.device(TYPE, driver(i).ordinal)
-    torch.accelerator.set_device_index(found.index)
+        torch.ops.load_library(os.environ["SERRY_TEST_TORCH_OPERATORS"])
+    found = torch.device("cuda", driver(i).ordinal)
+    torch.cuda.set_device(found)
     return found
 
 
@@ -70,7 +64,7 @@ def driver(i: int) -> gpu_driver.GPU:
 
 
 def delay(stream: torch.Stream) -> None:
-    """Makes the work that follows on the current stream late. On the simulated device all work is."""
+    """Makes the work that follows on the current stream late. On the test bed all work is."""
     if gpu_driver.REAL:
         with stream:
             torch.cuda._sleep(50_000_000)
@@ -82,9 +76,47 @@ def hold(stream: torch.Stream) -> Callable[[], None]:
 
 
 def poison(device: torch.device) -> None:
-    """Gives the process's context a sticky error. On a GPU, a kernel fails an assertion."""
-    if not gpu_driver.REAL:
-        return driver(device.index).poison()
+    """Gives the process's context a sticky error: a kernel fails an assertion."""
     with contextlib.suppress(RuntimeError), torch.Stream(device) as stream:
         torch.zeros(1, device=device)[torch.full((1,), 7, device=device)]
         stream.synchronize()
+
+
+class BreakableGraph:
+    """A graph with breaks, like those of the engines. It is a context manager that captures on the current stream."""
+
+    def __init__(self, pool: object = None) -> None:
+        self.pool, self.parts = pool or torch.cuda.graph_pool_handle(), []
+
+    def __enter__(self) -> BreakableGraph:
+        from serry import _graphs
+
+        _graphs.RECORDERS.append(self._add_break)
+        self._begin()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        from serry import _graphs
+
+        _graphs.RECORDERS.remove(self._add_break)
+        self._end()
+
+    def _end(self) -> None:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "The CUDA Graph is empty")
+            self._segment.capture_end()
+
+    def _begin(self) -> None:
+        self._segment = torch.cuda.CUDAGraph()
+        self._segment.capture_begin(self.pool)
+        self.parts.append(self._segment.replay)
+
+    def _add_break(self, replay: Callable[[], object]) -> bool:
+        self._end()
+        self.parts.append(replay)
+        self._begin()
+        return True
+
+    def replay(self) -> None:
+        for part in self.parts:
+            part()

@@ -7,8 +7,10 @@ forkserver). A function that they run must lie in a module, and gives its result
 import contextlib
 import faulthandler
 import fcntl
+import functools
 import multiprocessing
 import multiprocessing.connection
+import multiprocessing.forkserver
 import os
 import pathlib
 import pickle
@@ -18,6 +20,7 @@ import tempfile
 import time
 import traceback
 from datetime import timedelta
+from unittest import mock
 
 BACKEND = "serry"  # the one under test; conftest.py sets it (--backend). Ranks ask torch instead
 PRELOAD = ["warm"]  # what the server of warm processes has imported
@@ -39,16 +42,24 @@ class Failed(AssertionError):
 
 def serve():
     """Starts the server of warm processes, if there is none yet. It gets ready beside us."""
-    _context.set_forkserver_preload(PRELOAD)
-    here, path = os.path.dirname(os.path.abspath(__file__)), os.environ.get("PYTHONPATH")
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [here, path]))  # the server looks there for what it imports first
-    try:
-        multiprocessing.forkserver.ensure_running()
-    finally:
-        if path is None:
-            del os.environ["PYTHONPATH"]
-        else:
-            os.environ["PYTHONPATH"] = path
+    _start(multiprocessing.forkserver, PRELOAD)
+
+
+def _start(server, modules, **env):
+    server.set_forkserver_preload(modules)
+    here = os.path.dirname(os.path.abspath(__file__))  # the server looks there for what it imports first
+    with mock.patch.dict(os.environ, env, PYTHONPATH=os.pathsep.join(filter(None, [here, os.environ.get("PYTHONPATH")]))):
+        server.ensure_running()
+
+
+@functools.cache
+def _server_with(library):
+    """Returns a server whose processes have a library preloaded, which must happen before torch is imported."""
+    if library is None:
+        return multiprocessing.forkserver
+    server = multiprocessing.forkserver.ForkServer()
+    _start(server, ["pytest", "serry.ep"], LD_PRELOAD=library)
+    return server
 
 
 class Ranks:
@@ -75,7 +86,8 @@ class Ranks:
         here, there = _context.Pipe(duplex=False)
         env = {"RANK": str(rank), "LOCAL_RANK": str(rank), **self.env, **env}
         p = _context.Process(target=_main, args=(there, self._log(len(self.processes)), f, rank, args, self.init, env), name=f"rank {rank}")
-        p.start()
+        with mock.patch.object(multiprocessing.forkserver, "connect_to_new_process", _server_with(env.get("LD_PRELOAD")).connect_to_new_process):
+            p.start()
         there.close()
         self.processes.append(p)
         self.pipes.append(here)

@@ -125,7 +125,6 @@ def behind_a_long_kernel(rank, device):
         t = late(torch.ones(8), device)[view]
         release = gpu_torch.hold(stream)
         work = dist.all_reduce(t, async_op=True)
-        assert device.type == "cuda" or torch.ops.simulated_gpu.recorded_streams(t) == 1
         with pytest.raises(dist.DistBackendError):
             work.wait(timedelta(milliseconds=20))
         assert not work.is_completed()
@@ -135,6 +134,10 @@ def behind_a_long_kernel(rank, device):
         with torch.Stream(device):
             assert t.cpu().eq(2).all()
         release_later()
+        address = t.data_ptr()
+        del t, work
+        blocks = {block["address"]: block["state"] for segment in torch.cuda.memory_snapshot() for block in segment["blocks"]}
+        assert blocks[address] == "active_pending_free", "the allocator must know that another stream has used it"
 
 
 def test_issuing_does_not_wait_for_the_stream(run):
@@ -183,11 +186,12 @@ def test_futures_order_their_callbacks_streams(run):
 
 def refusals(rank, device):
     t, out = late(torch.ones(4), device), late(torch.ones(8), device)
-    stream = torch.accelerator.current_stream()
-    with gpu_torch.driver(rank).capture(stream.native_handle):
-        for call in lambda: dist.all_reduce(t), lambda: dist.all_reduce(t[::2], async_op=True), lambda: dist.isend(t, 1 - rank):
-            with pytest.raises(RuntimeError, match="--enforce-eager.*--cuda-graph-backend-decode disabled"):
+    with torch.cuda.graph(torch.cuda.CUDAGraph()):
+        for call in lambda: dist.all_reduce(t), lambda: dist.all_reduce(t[::2], async_op=True):
+            with pytest.raises(RuntimeError, match="VLLM_USE_BREAKABLE_CUDAGRAPH=1.*--cuda-graph-backend-decode breakable"):
                 call()
+    with gpu_torch.BreakableGraph(), pytest.raises(RuntimeError, match="cudagraph_mode=NONE.*--cuda-graph-backend-decode disabled"):
+        dist.isend(t, 1 - rank)
     backend = dist.group.WORLD._get_backend(device)
     for args in (out, t.cpu()), (out.cpu(), t):
         with pytest.raises(RuntimeError, match="must be on the same device"):
@@ -227,8 +231,12 @@ def test_survivors_go_on(run):
     run(killed, 3, dead=[1])
 
 
+never_freed = []  # after a sticky error, torch's allocator aborts the process when it frees a tensor that two streams have used
+
+
 def poisoned(rank, device):
     def fail(t):
+        never_freed.append(t)
         release = gpu_torch.hold(torch.accelerator.current_stream())
         work = dist.all_reduce(t, async_op=True)
         work.get_future()
@@ -299,4 +307,4 @@ def step_benchmarks(rank, device):
 @gpu_torch.simulated
 def test_benchmarks_of_steps_and_transfers_run(run):
     rows, _ = run(step_benchmarks, 2)
-    assert [row["case"] for row in rows] == ["dispatch and combine", "write", "write"]
+    assert [row["case"] for row in rows] == ["dispatch and combine", "replayed dispatch and combine", "write", "write"]

@@ -102,9 +102,7 @@ def steady_state(rank, device):
 
     narrow, wide = cost(x), cost(x.cpu().repeat(1, 2).to(device))
     assert wide["launches"] == 4 and wide["allocations"] == wide["syncs"] == 0, wide
-    assert wide["peer_bytes"] == 2 * narrow["peer_bytes"] > 0 and wide["host_bytes"] == narrow["host_bytes"], (
-        "only the routing crosses the host"
-    )
+    assert wide["peer_bytes"] == 0 and wide["host_bytes"] == narrow["host_bytes"], "only the routing crosses the host"
 
 
 @gpu_torch.simulated
@@ -128,13 +126,13 @@ def low_latency_calls(rank, device):
         if hook:
             hook()
         used = {name: n - before[name] for name, n in gpu_torch.driver(rank).counts().items()}
-        assert step < 6 or used["waits"] <= 6 and used["calls"] - used["polls"] <= 80 and used["peer_bytes"] > 0, used
+        assert step < 6 or used["waits"] <= 5 and used["calls"] - used["polls"] <= 80 and used["peer_bytes"] == 0, used
     torch.testing.assert_close(out.cpu()[:, 0].float(), weights.cpu().sum(1), rtol=1e-2, atol=0)
     assert counts.cpu().sum() > 0 and rows[0].shape == y.shape
 
 
 @gpu_torch.simulated
-def test_a_low_latency_step_takes_six_waits_and_eighty_driver_calls(run):  # noqa: F811
+def test_a_low_latency_step_takes_five_waits_and_eighty_driver_calls(run):  # noqa: F811
     run(low_latency_calls, 8)
 
 
@@ -160,13 +158,15 @@ def refusals(rank, device):
     buffer = serry.ep.Buffer(num_experts=EXPERTS)
     x, ids, weights = batch(rank, lambda t: late(t, device), tokens=LIMIT)
     want = buffer.run(x, ids, weights, double)[0].cpu()
-    with gpu_torch.driver(rank).capture(torch.accelerator.current_stream().native_handle):
+    with torch.cuda.graph(torch.cuda.CUDAGraph()), pytest.raises(RuntimeError, match="VLLM_USE_BREAKABLE_CUDAGRAPH=1.*decode breakable"):
+        buffer.low_latency_dispatch(x, ids, LIMIT)
+    with gpu_torch.BreakableGraph():
         for call in (
             lambda: buffer.run(x, ids, weights, double),
-            lambda: buffer.low_latency_dispatch(x, ids, LIMIT),
+            lambda: buffer.dispatch(x, topk_idx=ids),
             lambda: buffer.get_dispatch_layout(ids),
         ):
-            with pytest.raises(RuntimeError, match="--enforce-eager.*--cuda-graph-backend-decode disabled"):
+            with pytest.raises(RuntimeError, match="cudagraph_mode=NONE.*--cuda-graph-backend-decode disabled"):
                 call()
     with pytest.raises(serry.ep.StepFailed, match="topk_weights must be a dense tensor on the device .*, but is on cpu"):
         buffer.run(x, ids, weights if rank else weights.cpu(), double)

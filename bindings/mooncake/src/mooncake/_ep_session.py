@@ -7,7 +7,6 @@ unmasked ranks has a group of its own. Experts keep Mooncake's numbering: rank r
 from __future__ import annotations
 
 import contextlib
-import functools
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -17,14 +16,12 @@ from typing import Any, Literal
 import serry
 import torch
 import torch.distributed as dist
-from serry.ep import _abi, _checks, _hooks, _world
+from serry.ep import _abi, _checks, _hooks, _padded, _replay, _world
 from serry.ep._padded import PaddedHandle
 from serry.errors import ranks_of
 
 Policy = Literal["drop", "fail"]
 Hook = Callable[[], None]
-Numbering = tuple[tuple[int, ...], int, int]
-"""The members of a session, the number of all ranks, and that of the experts on each."""
 OnLoss = Callable[[list[int]], None]
 """Gets the members that are lost, which may be none, when a dispatch or combine has ended."""
 
@@ -37,7 +34,6 @@ class Handle(PaddedHandle):
     """Mooncake's handle, (src_info, layout_range, ...), with what serry needs for the combine."""
 
     session: Session
-    numbering: Numbering | None
 
 
 class Steps(serry.ep.Buffer):
@@ -46,9 +42,12 @@ class Steps(serry.ep.Buffer):
     _column_major_scales, _lends = True, False
     routing: torch.Tensor | None = None
     """The experts of the next dispatch on the host, if the session has them there already."""
+    renumbering: _abi.Renumbering | None = None
+    """That of the next dispatch."""
 
     def _start(self, shape: Any, ids: torch.Tensor, **pointers: Any) -> serry.ep.Handle:
-        _checks.not_capturing(ids)
+        if self.renumbering is not None:
+            pointers |= {"renumber": self.renumbering, "renumber_count": len(self.renumbering)}
         return super()._start(shape, ids if self.routing is None else self.routing, **pointers)
 
 
@@ -59,6 +58,13 @@ class Sizes:
     ranks: int
     experts: int
     max_tokens: int
+
+    def local_experts(self) -> int:
+        """Returns how many experts each rank has. It raises ValueError."""
+        experts = _checks.number("num_experts", self.experts, 1, _checks.MAX_EXPERTS)
+        if experts % self.ranks:
+            raise ValueError(f"num_experts must be a multiple of the {self.ranks} ranks, but is {experts}")
+        return experts // self.ranks
 
 
 def size_hint(num_max_dispatch_tokens_per_rank: int, hidden: int, num_ranks: int, num_experts: int) -> int:
@@ -74,12 +80,14 @@ class Session:
         self.buffer = Steps(backend, on_failure=policy)
         self.broken = False
         """A step has ended with MasksDiffer."""
+        self._layout: tuple[Any, int, _abi.Renumbering | None] = None, 0, None
+        self._absence: tuple[bytes, list[int]] = b"", []
 
     def grow(self) -> None:
         """Takes in the ranks that the world has gained. It waits for nobody, since they may not have a buffer yet."""
         if len(self.members) < self.backend.ranks:
             self.buffer._place(None, 1, None)  # each step compares the placements
-            self.members = list(range(self.backend.ranks))
+            self.members, self._absence = list(range(self.backend.ranks)), (b"", [])
 
     @contextlib.contextmanager
     def _watched(self) -> Iterator[None]:
@@ -92,7 +100,7 @@ class Session:
 
     def lost(self) -> list[int]:
         """Returns the members that the last dispatch or barrier went without. All survivors get the same list."""
-        return self._absent(ranks_of(_abi.mask(self.buffer._channel.dispatch_ranks)))
+        return self._absent_from(self.buffer._channel.dispatch_ranks)
 
     def missing(self) -> int:
         """Returns the members, as bits, that the newest dispatch, combine or join lacked. All living members get the same."""
@@ -102,13 +110,27 @@ class Session:
     def _absent(self, active: tuple[int, ...]) -> list[int]:
         return [rank for i, rank in enumerate(self.members) if i not in active]
 
+    def _absent_from(self, words: Any) -> list[int]:
+        """Is _absent for a set of the library's. The last answer is kept, because it is needed after each half of a step."""
+        if (active := bytes(words)) != self._absence[0]:
+            self._absence = active, self._absent(ranks_of(_abi.mask(active)))
+        return self._absence[1]
+
+    def _layer(self, ranks: int, local: int) -> tuple[int, _abi.Renumbering | None]:
+        """Returns how many experts the members have, and the table from the ids of all ranks' experts to theirs."""
+        members = self.members
+        if self._layout[0] != (members, ranks, local):
+            ids = [members.index(r) * local + i if r in members else -1 for r in range(ranks) for i in range(local)]
+            self._layout = (members, ranks, local), local * len(members), None if len(members) == ranks else _abi.renumbering(ids)
+        return self._layout[1:]
+
     def refuse(self, error: ValueError, later: bool, fp8: bool) -> tuple[Any, torch.Tensor, Handle, serry.ep.EventOverlap, Hook]:
         """Fails the dispatch that the other ranks are making. It raises, or if later, returns a hook that does."""
         if not later:
             self.buffer._channel.refuse(str(error))
         received, counts, step, event, hook = _hooks.refused_dispatch(self.buffer._channel, error, fp8)
         handle = Handle()
-        handle.session, handle.native, handle.numbering = self, step, None
+        handle.session, handle.native = self, step
         return received, counts, handle, event, hook
 
     def refuse_combine(self, error: ValueError, later: bool) -> tuple[torch.Tensor, serry.ep.EventOverlap, Hook]:
@@ -133,27 +155,20 @@ class Session:
     ) -> tuple[Any, torch.Tensor, Handle, serry.ep.EventOverlap, Hook | None]:
         """Runs a dispatch. more are the last elements of the handle. on_host is a copy of topk_idx, if the caller has one."""
         try:
-            experts = _checks.number("num_experts", sizes.experts, 1, _checks.MAX_EXPERTS)
+            experts, renumbering = self._layer(sizes.ranks, sizes.local_experts())
             limit = _checks.number("num_max_dispatch_tokens_per_rank", sizes.max_tokens, 1)
-            if experts % sizes.ranks:
-                raise ValueError(f"num_experts must be a multiple of the {sizes.ranks} ranks, but is {experts}")
-            local = experts // sizes.ranks
-            numbering = None if len(self.members) == sizes.ranks else (tuple(self.members), sizes.ranks, local)
-            if numbering is not None:
-                on_host = self.buffer._channel.fetch(_checks.topk_idx(topk_idx, "tokens")) if on_host is None else on_host
-                on_host = _translate(numbering, on_host)
         except ValueError as error:
             return self.refuse(error, return_recv_hook, options["use_fp8"])
-        self.buffer.routing = on_host
+        self.buffer.routing, self.buffer.renumbering = on_host, renumbering
         try:
             with self._watched():
                 received, counts, step, event, arrive = self.buffer.low_latency_dispatch(
-                    x, topk_idx, limit, local * len(self.members), return_recv_hook=True, rows_per_expert=sizes.ranks * limit, **options
+                    x, topk_idx, limit, experts, return_recv_hook=True, rows_per_expert=sizes.ranks * limit, **options
                 )
         finally:
-            self.buffer.routing = None
+            self.buffer.routing = self.buffer.renumbering = None
         handle = Handle.of(step, tuple(self.members), sizes.ranks, more)
-        handle.session, handle.numbering = self, numbering
+        handle.session = self
 
         def hook() -> None:
             assert arrive is not None
@@ -166,11 +181,7 @@ class Session:
     def combine(
         self, x: Any, topk_idx: Any, topk_weights: Any, handle: Handle, after: OnLoss, return_recv_hook: bool, **options: Any
     ) -> tuple[torch.Tensor, serry.ep.EventOverlap, Hook | None]:
-        try:
-            ids = _translate(handle.numbering, topk_idx)  # again: the caller may have masked ids in place
-        except ValueError as error:
-            return self.refuse_combine(error, return_recv_hook)
-        out, event, arrive = self.buffer.low_latency_combine(x, ids, topk_weights, handle.native, return_recv_hook=True, **options)
+        out, event, arrive = self.buffer.low_latency_combine(x, topk_idx, topk_weights, handle.native, return_recv_hook=True, **options)
 
         def hook() -> None:
             assert arrive is not None
@@ -178,6 +189,35 @@ class Session:
             after(self._absent(handle.native.active_ranks))
 
         return out, event, _now_or_later(hook, return_recv_hook)
+
+    def replay_dispatch(self, dispatch: _replay.Dispatch, ranks: int, local: int) -> list[int]:
+        """Replays a dispatch, and returns the members that it went without."""
+        channel, dispatch.owner = self.buffer._channel, self
+        try:
+            dispatch.run(channel, *self._layer(ranks, local))
+        except dist.DistBackendError:
+            with self._watched():
+                raise
+        return self._absent_from(channel.dispatch_ranks)
+
+    def replay_combine(self, combine: _replay.Combine) -> list[int]:
+        """Replays the combine of such a dispatch, likewise."""
+        return self._absent_from(combine.run().result.active)
+
+
+def capture_dispatch(
+    x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, replay: Callable[[_replay.Dispatch], None], with_hook: bool
+) -> Any:
+    """Returns the results of a dispatch in a CUDA graph. It needs no session: each replay chooses one, and calls replay_dispatch."""
+    request = _padded.Request(x, topk_idx, sizes.max_tokens, sizes.local_experts(), sizes.ranks, None, options)
+    return _replay.capture_dispatch(request, request.shape(sizes.experts, False), Steps._column_major_scales, replay, with_hook)
+
+
+def combine_buffer(handle: Any) -> torch.Tensor:
+    """Returns memory for the experts' results, which combine takes with zero_copy=True."""
+    if isinstance(handle, _replay.Dispatch):
+        return handle.results()
+    return checked_handle(handle).session.buffer.get_next_low_latency_combine_buffer(handle.native)
 
 
 def world_of_one() -> Any:
@@ -205,27 +245,6 @@ def _now_or_later(hook: Hook, later: bool) -> Hook | None:
         return hook
     hook()
     return None
-
-
-@functools.lru_cache(maxsize=16)
-def _table(members: tuple[int, ...], ranks: int, local: int, device: torch.device) -> torch.Tensor:
-    """Returns each expert's id among the experts of the members, or -1. The last element stands for the id -1."""
-    ids = [members.index(r) * local + i if r in members else -1 for r in range(ranks) for i in range(local)]
-    return torch.tensor([*ids, -1], device="cpu").to(device)
-
-
-def _translate(numbering: Numbering | None, topk_idx: Any) -> Any:
-    """Returns the ids among the experts of the members. It waits for no GPU: there an id that is out of range stays so."""
-    if numbering is None:
-        return topk_idx
-    ids = _checks.topk_idx(topk_idx, "tokens")
-    table = _table(*numbering, ids.device)
-    if ids.is_cpu:
-        for bound in ids.aminmax() if ids.numel() else ():
-            _checks.number("each expert in topk_idx", int(bound), -1, len(table) - 2)
-        return table[ids]
-    within = ids.clamp(-1, len(table) - 2)
-    return table[within].where(within == ids, ids)
 
 
 def checked_handle(handle: Any) -> Handle:

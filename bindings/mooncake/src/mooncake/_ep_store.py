@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta
@@ -10,9 +11,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from serry.ep import EventOverlap, _checks, _kernels, _world
+from serry import _graphs
+from serry.ep import EventOverlap, _checks, _kernels, _padded, _replay, _world
 
-from ._ep_session import Handle, Hook, Session, Sizes, checked_handle, size_hint, world_of_one
+from ._ep_session import Handle, Hook, Session, Sizes, capture_dispatch, checked_handle, combine_buffer, size_hint, world_of_one
 
 _MAX_RANKS = 1024
 
@@ -51,6 +53,7 @@ class StoreBuffer:
         self._connected: set[int] = {self.rank}
         self._masked: set[int] = set()
         self._sessions: dict[Session, set[int]] = {}  # with the members that they have not lost
+        self._replaying: Session | None = None  # the session of the last replay
 
     def update_memory_buffers(self, num_ranks: int, num_experts_per_rank: int, num_rdma_bytes: int = 0) -> None:
         """Sets how many ranks there can ever be, and how many experts each has. Nothing is allocated."""
@@ -194,25 +197,47 @@ class StoreBuffer:
         return_recv_hook: bool = False,
     ) -> tuple[Any, torch.Tensor, Handle, EventOverlap, Hook | None]:
         """Returns (recv_x, recv_count, handle, event, hook). num_experts covers at least the active ranks; None is all that can be."""
-        _checks.not_capturing(x)
-        session, local = self._session(), self.num_experts_per_rank
-        experts = self.group_size * local if num_experts is None else num_experts
-        if experts not in range((session.members[-1] + 1) * local, self.group_size * local + 1, local):
-            error = ValueError(f"num_experts is {experts}, but ranks {session.members} are active with {local} experts each")
+        stats = cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats
+        local, options = self.num_experts_per_rank, _padded.Options(use_fp8, round_scale, use_ue8m0, *stats)
+        experts, limit = self.group_size * local if num_experts is None else num_experts, num_max_dispatch_tokens_per_rank
+        if _graphs.capturing(x):
+            self._peers("", ())
+            sizes = Sizes(self._ranks_with(experts, [self.rank]), experts, limit)
+            replay = functools.partial(self._replay_dispatch, sizes.ranks, local)
+            return capture_dispatch(x, topk_idx, sizes, options, replay, return_recv_hook)
+        session = self._session()
+        try:
+            sizes = Sizes(self._ranks_with(experts, session.members), experts, limit)
+        except ValueError as error:
             return session.refuse(error, return_recv_hook, use_fp8)
-        return session.dispatch(
-            x,
-            topk_idx,
-            Sizes(experts // local, experts, num_max_dispatch_tokens_per_rank),
-            (num_max_dispatch_tokens_per_rank, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0),
-            lambda lost: self._record(session, lost),
-            return_recv_hook,
-            cumulative_local_expert_recv_stats=cumulative_local_expert_recv_stats,
-            dispatch_wait_recv_cost_stats=dispatch_wait_recv_cost_stats,
-            use_fp8=use_fp8,
-            round_scale=round_scale,
-            use_ue8m0=use_ue8m0,
-        )
+        more = limit, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0
+        return session.dispatch(x, topk_idx, sizes, more, functools.partial(self._record, session), return_recv_hook, **options._asdict())
+
+    def _ranks_with(self, experts: int, members: list[int]) -> int:
+        """Returns how many ranks have so many experts. It raises ValueError unless those include the members."""
+        local = self.num_experts_per_rank
+        if experts not in range((members[-1] + 1) * local, self.group_size * local + 1, local):
+            raise ValueError(f"num_experts is {experts}, but ranks {members} are active with {local} experts each")
+        return experts // local
+
+    def _replay_dispatch(self, ranks: int, local: int, dispatch: _replay.Dispatch) -> None:
+        session = self._replaying
+        if session not in self._sessions or self._sessions[session] != self._connected - self._masked:
+            session = self._replaying = self._session()
+        if session.members[-1] >= ranks:
+            session.buffer._channel.refuse(f"the CUDA graph has the experts of {ranks} ranks, but ranks {session.members} are active")
+        try:
+            lost = session.replay_dispatch(dispatch, ranks, local)
+        except dist.DistBackendError:
+            self._forget_evictions()
+            raise
+        if lost:
+            self._record(session, lost)
+
+    def _replay_combine(self, combine: _replay.Combine) -> None:
+        session = combine.dispatch.owner
+        if lost := session.replay_combine(combine):
+            self._record(session, lost)
 
     def combine(
         self,
@@ -228,16 +253,18 @@ class StoreBuffer:
         combine_wait_recv_cost_stats: torch.Tensor | None = None,
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Returns (combined_x, event, hook)."""
+        options: dict[str, Any] = {"zero_copy": zero_copy, "out": out, "combine_wait_recv_cost_stats": combine_wait_recv_cost_stats}
+        if _graphs.capturing(x):
+            return _replay.capture_combine(x, topk_idx, topk_weights, handle, self._replay_combine, return_recv_hook, **options)
         try:
             session = checked_handle(handle).session
         except ValueError as error:
             return self._session().refuse_combine(error, return_recv_hook)
-        options = {"zero_copy": zero_copy, "out": out, "combine_wait_recv_cost_stats": combine_wait_recv_cost_stats}
         return session.combine(x, topk_idx, topk_weights, handle, lambda lost: self._record(session, lost), return_recv_hook, **options)
 
     def get_next_combine_buffer(self, handle: Handle) -> torch.Tensor:
         """Returns memory for the experts' results, which combine takes with zero_copy=True."""
-        return checked_handle(handle).session.buffer.get_next_low_latency_combine_buffer(handle.native)
+        return combine_buffer(handle)
 
     def get_comm_stream(self) -> Any:
         """Returns the current stream, which steps follow."""

@@ -9,6 +9,7 @@ from torch._C import _distributed_c10d as c10d
 
 from . import _overloads
 from ._alone import Absent, Alone
+from ._breaks import breakable
 from ._options import MooncakeBackendOptions, from_environment
 
 _LOST = (serry.RankLost, serry.SourceLost, Absent)  # who has, or wants, the data: the operation ends all the same
@@ -199,17 +200,21 @@ class Group(dist.ProcessGroup):
         missing = self.backend.ranks - len(parts)
         return (parts, None) if missing <= 0 else ([*parts, *(torch.zeros_like(like) for _ in range(missing))], len(parts))
 
+    @breakable
     @_overloads.also(_overloads.allreduce)
     def allreduce(self, tensors, opts=None):
         return self._issue(self.backend.allreduce, tensors, opts or c10d.AllreduceOptions())
 
+    @breakable
     def allreduce_coalesced(self, tensors, opts=None):
         return self._issue(self.backend.allreduce_coalesced, tensors, opts or c10d.AllreduceCoalescedOptions())
 
+    @breakable
     @_overloads.also(_overloads.reduce)
     def reduce(self, tensors, opts):
         return self._issue(self.backend.reduce, tensors, opts, source=opts.rootRank)
 
+    @breakable
     @_overloads.also(_overloads.broadcast)
     def broadcast(self, tensors, opts):
         return self._issue(self.backend.broadcast, tensors, opts, source=opts.rootRank)
@@ -218,17 +223,20 @@ class Group(dist.ProcessGroup):
     def barrier(self, opts=None):
         return self._issue(self.backend.barrier, opts or c10d.BarrierOptions())
 
+    @breakable
     @_overloads.also(_overloads.allgather)
     def allgather(self, outputs, inputs, opts=None):
         parts, room = self._parts(outputs[0], inputs[0])
         return self._issue(self.backend.allgather, [parts], inputs, opts or c10d.AllgatherOptions(), room=room)
 
+    @breakable
     def all_gather_single(self, output, input, opts=None):
         opts = opts or c10d.AllgatherOptions()
         if input.numel() and output.numel() < self.backend.ranks * input.numel():
             return self.allgather([list(output.view(-1).split(input.numel()))], [input.reshape(-1)], opts)
         return self._issue(self.backend._allgather_base, output, input, opts)
 
+    @breakable
     @_overloads.also(_overloads.gather)
     def gather(self, outputs, inputs, opts):
         room = None
@@ -237,10 +245,12 @@ class Group(dist.ProcessGroup):
             outputs = [parts]
         return self._issue(self.backend.gather, outputs, inputs, opts, source=opts.rootRank, room=room)
 
+    @breakable
     def gather_single(self, output, input, opts):
         is_root = opts.rootRank == self.opts.group_rank
         return self.gather([list(output.view(-1).split(input.numel()))] if is_root else [], [input.reshape(-1)], opts)
 
+    @breakable
     @_overloads.also(_overloads.scatter)
     def scatter(self, outputs, inputs, opts):
         room = None
@@ -249,22 +259,26 @@ class Group(dist.ProcessGroup):
             inputs = [parts]
         return self._issue(self.backend.scatter, outputs, inputs, opts, source=opts.rootRank, room=room)
 
+    @breakable
     @_overloads.also(_overloads.reduce_scatter)
     def reduce_scatter(self, outputs, inputs, opts=None):
         parts, room = self._parts(inputs[0], outputs[0])
         return self._issue(self.backend.reduce_scatter, outputs, [parts], opts or c10d.ReduceScatterOptions(), room=room)
 
+    @breakable
     def reduce_scatter_single(self, output, input, opts=None):
         opts = opts or c10d.ReduceScatterOptions()
         if output.numel() and input.numel() < self.backend.ranks * output.numel():
             return self.reduce_scatter([output.view(-1)], [list(input.reshape(-1).split(output.numel()))], opts)
         return self._issue(self.backend._reduce_scatter_base, output, input, opts)
 
+    @breakable
     @_overloads.also(_overloads.alltoall)
     def alltoall(self, outputs, inputs, opts=None):
         (outputs, room), (inputs, _) = self._parts(outputs, outputs[0]), self._parts(inputs, inputs[0])
         return self._issue(self.backend.alltoall, outputs, inputs, opts or c10d.AllToAllOptions(), room=room)
 
+    @breakable
     @_overloads.also(_overloads.all_to_all_single)
     def all_to_all_single(self, output, input, output_splits, input_splits, opts=None):
         opts = opts or c10d.AllToAllOptions()

@@ -6,12 +6,14 @@ without its experts.
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import serry
 import torch
-from serry.ep import EventOverlap, _checks, _kernels
+from serry import _graphs
+from serry.ep import EventOverlap, _checks, _kernels, _worst_case
 
 from ._ep_pool import Pool
 from ._ep_session import Session
@@ -117,7 +119,18 @@ class ElasticBuffer:
         num_sms: int | None = None,
         async_with_compute_stream: bool = False,
     ) -> tuple[Any, torch.Tensor | None, torch.Tensor | None, EPHandle, EventOverlap]:
-        """Returns (recv_x, recv_topk_idx, recv_topk_weights, handle, event), with exactly the rows that have arrived."""
+        """Returns (recv_x, recv_topk_idx, recv_topk_weights, handle, event), with exactly the rows that have arrived.
+
+        In a CUDA graph they have room for the worst case, which needs num_experts and num_max_tokens_per_rank.
+        """
+        if _graphs.capturing(x):
+            limit = num_max_tokens_per_rank or self.num_max_tokens_per_rank
+            if handle is not None or do_cpu_sync or do_expand or not (num_experts and limit):
+                raise RuntimeError(_graphs.NOT_A_BREAK)
+            facts: dict[str, Any] = {"num_experts": num_experts, "num_max_tokens_per_rank": limit, "expert_alignment": expert_alignment}
+            ranks, run = self.num_ranks, functools.partial(self.dispatch, **facts)
+            tables = {"psum_num_recv_tokens_per_scaleup_rank": ranks, "psum_num_recv_tokens_per_expert": num_experts // ranks}
+            return cast(Any, (*_worst_case.dispatch(run, x, topk_idx, topk_weights, ranks * limit, False, tables, **facts), EventOverlap()))
         session = self._session(handle)
         buffer = session.buffer
         if handle is not None:
@@ -156,6 +169,8 @@ class ElasticBuffer:
         async_with_compute_stream: bool = False,
     ) -> tuple[torch.Tensor, None, EventOverlap]:
         """Adds the rows of each token at its source, and returns (combined_x, None, event). topk_weights is not used."""
+        if _graphs.capturing(x):
+            return _worst_case.combine(lambda rows, live, *_: self.combine(rows, live), x, handle, None, None)[0], None, EventOverlap()
         step: Any = getattr(handle, "native_handle", handle)
         out, _, event = self._session(handle).buffer.combine(x, step)
         return out, None, event

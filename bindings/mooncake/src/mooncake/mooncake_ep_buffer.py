@@ -5,13 +5,15 @@ All survivors see a loss in the same step, and a death is noticed at once, whate
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import torch
-from serry.ep import EventOverlap, _checks
+from serry import _graphs
+from serry.ep import EventOverlap, _checks, _padded, _replay
 
 from ._ep_pool import Pool
-from ._ep_session import Handle, Hook, OnLoss, Session, Sizes, checked_handle, size_hint
+from ._ep_session import Handle, Hook, OnLoss, Session, Sizes, capture_dispatch, checked_handle, combine_buffer, size_hint
 from ._ep_store import StoreBuffer
 from ._group import Group, bits
 
@@ -113,11 +115,23 @@ class Buffer:
             timeout_us: how late a living rank may be before it is evicted; -1 is the timeout of the group.
             use_fp8: None is True.
         """
-        _checks.not_capturing(x)
+        limit, fp8 = num_max_dispatch_tokens_per_rank, use_fp8 is not False
+        if _graphs.capturing(x):
+            self._mask(active_ranks)
+            sizes = Sizes(self.group_size, num_experts, limit)
+            replay = functools.partial(self._replay_dispatch, active_ranks, _seconds(timeout_us), sizes.ranks, sizes.local_experts())
+            return capture_dispatch(x, topk_idx, sizes, _padded.Options(fp8), replay, return_recv_hook)
         try:
             mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
         except ValueError as error:
-            return self._session().refuse(error, return_recv_hook, use_fp8 is not False)
+            return self._session().refuse(error, return_recv_hook, fp8)
+        session, ids = self._session_for(mask, timeout, topk_idx)
+        sizes = Sizes(self.group_size, num_experts, limit)
+        more = limit, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0, num_experts
+        return session.dispatch(x, topk_idx, sizes, more, self._recorder(active_ranks), return_recv_hook, ids, use_fp8=fp8)
+
+    def _session_for(self, mask: torch.Tensor, timeout: float | None, topk_idx: Any) -> tuple[Session, torch.Tensor | None]:
+        """Returns the session of a dispatch, and its ids if they have come to the host with the mask."""
         # The group's own mask may show a loss that only this rank knows of. Such a rank stays in the step, which reports it on all.
         gone = self.group.gone() if isinstance(self.group, Group) and mask is self.group.mirror else 0
         mask, ids = self._fetch(mask, topk_idx)
@@ -125,9 +139,20 @@ class Buffer:
         self._pool.readmit(unmasked, timeout)
         session = self._session(unmasked)
         session.buffer.set_timeout(timeout)
-        sizes = Sizes(self.group_size, num_experts, num_max_dispatch_tokens_per_rank)
-        more = num_max_dispatch_tokens_per_rank, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0, num_experts
-        return session.dispatch(x, topk_idx, sizes, more, self._recorder(active_ranks), return_recv_hook, ids, use_fp8=use_fp8 is not False)
+        return session, ids
+
+    def _replay_dispatch(
+        self, active_ranks: torch.Tensor | None, timeout: float | None, ranks: int, local: int, dispatch: _replay.Dispatch
+    ) -> None:
+        session, _ = self._session_for(self._mask(active_ranks), timeout, None)
+        if self.group_size != ranks:
+            session.buffer._channel.refuse(f"the CUDA graph is for {ranks} ranks, but the group has {self.group_size}: capture it again")
+        self._recorder(active_ranks)(session.replay_dispatch(dispatch, ranks, local))
+
+    def _replay_combine(self, active_ranks: torch.Tensor | None, timeout: float | None, combine: _replay.Combine) -> None:
+        session = combine.dispatch.owner
+        session.buffer.set_timeout(timeout)
+        self._recorder(active_ranks)(session.replay_combine(combine))
 
     def combine(
         self,
@@ -143,6 +168,10 @@ class Buffer:
         out: torch.Tensor | None = None,
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Sums the experts' rows at each token's source, and returns (combined_x, event, hook). Lost ranks become 0 in active_ranks."""
+        if _graphs.capturing(x):
+            self._mask(active_ranks)
+            replay = functools.partial(self._replay_combine, active_ranks, _seconds(timeout_us))
+            return _replay.capture_combine(x, topk_idx, topk_weights, handle, replay, return_recv_hook, zero_copy, out)
         try:
             session, _, timeout = checked_handle(handle).session, self._mask(active_ranks), _seconds(timeout_us)
         except ValueError as error:
@@ -154,7 +183,7 @@ class Buffer:
 
     def get_next_combine_buffer(self, handle: Handle) -> torch.Tensor:
         """Returns memory for the experts' results, which combine takes with zero_copy=True."""
-        return checked_handle(handle).session.buffer.get_next_low_latency_combine_buffer(handle.native)
+        return combine_buffer(handle)
 
 
 def _seconds(timeout_us: Any) -> float | None:

@@ -17,7 +17,13 @@ def future_like(future: torch._C.Future[Any]) -> torch._C.Future[Any]:
     """Returns a new future for the same devices."""
 
 def stream_of(device: torch.device) -> int:
-    """The CUstream of a GPU's current stream. It raises RuntimeError if that is capturing a graph."""
+    """The CUstream of a GPU's current stream."""
+
+def capturing(device: torch.device) -> bool:
+    """Reports whether a GPU's current stream is capturing a graph."""
+
+def weak(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a tensor over the same memory that does not keep it allocated."""
 
 def view(address: int, dtype: torch.dtype, shape: tuple[int, ...], owner: object, device: torch.device) -> torch.Tensor:
     """A tensor over the library's memory, which keeps owner alive until it is dropped or its storage is resized."""

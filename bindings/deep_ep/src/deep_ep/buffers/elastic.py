@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
 from typing import Any
 
 import serry.ep
 import torch
-from serry.ep import _checks, _kernels, _tables
+from serry import _graphs
+from serry.ep import _checks, _kernels, _tables, _worst_case
 from serry.ep._kernels import EventHandle, EventOverlap
 
 
@@ -124,11 +126,21 @@ class ElasticBuffer:
     ) -> tuple[Any, torch.Tensor | None, torch.Tensor | None, EPHandle, EventOverlap]:
         """Returns (recv_x, recv_topk_idx, recv_topk_weights, handle, event).
 
-        Whatever do_cpu_sync and do_zero_padding say, these have exactly the rows that have arrived, and padding is zero.
+        Whatever do_cpu_sync and do_zero_padding say, these have exactly the rows that have arrived, and padding is zero. In a CUDA
+        graph they have room for the worst case.
         """
         buffer, stats = self._buffer, cumulative_local_expert_recv_stats
         _kernels.wait_for(previous_event)
         _kernels.wait_for(previous_event_before_epilogue)
+        if _graphs.capturing(x):
+            if handle is not None or do_cpu_sync or stats is not None:
+                raise RuntimeError(_graphs.NOT_A_BREAK)
+            limit, align = num_max_tokens_per_rank or self.num_max_tokens_per_rank, expert_alignment or 1
+            captured = self._capture(x, topk_idx, topk_weights, buffer._experts(num_experts), limit, align, bool(do_expand))
+            received = captured[0]
+            if use_tma_aligned_col_major_sf and isinstance(received, tuple) and received[1].dim() == 2:
+                received = received[0], _column_major(received[1])
+            return received, *captured[1:], EventOverlap()
         try:
             if handle is None:
                 ids, experts = _checks.topk_idx(topk_idx, "tokens"), buffer._experts(num_experts)
@@ -154,6 +166,14 @@ class ElasticBuffer:
             received = received[0], _column_major(received[1])
         local_ids = None if handle.recv_topk_idx is None else handle.recv_topk_idx.clone()
         return received, local_ids, weights, handle, _kernels.event_after(ids)
+
+    def _capture(self, x: Any, topk_idx: Any, topk_weights: Any, experts: int, limit: int, align: int, expand: bool) -> Any:
+        facts: dict[str, Any] = {"num_experts": experts, "num_max_tokens_per_rank": limit, "expert_alignment": align, "do_expand": expand}
+        local, top_k = len(self._buffer.local_experts(experts)), _checks.topk_idx(topk_idx, "tokens").shape[1]
+        tables = {"psum_num_recv_tokens_per_scaleup_rank": self.num_ranks, "psum_num_recv_tokens_per_expert": local}
+        tables["num_unaligned_recv_tokens_per_expert"] = local
+        worst = _worst_case.most_rows(self.num_ranks, limit, top_k, local, align, expand)
+        return _worst_case.dispatch(functools.partial(self.dispatch, **facts), x, topk_idx, topk_weights, worst, expand, tables, **facts)
 
     def _describe(
         self,
@@ -202,6 +222,8 @@ class ElasticBuffer:
         """Adds the rows of each token at its source, and returns (combined_x, combined_topk_weights, event)."""
         _kernels.wait_for(previous_event)
         _kernels.wait_for(previous_event_before_epilogue)
+        if _graphs.capturing(x):
+            return *_worst_case.combine(self.combine, x, handle, topk_weights, bias), EventOverlap()
         if not isinstance(handle, EPHandle):
             return self._buffer.combine(x, handle)  # which refuses it on all ranks
         if handle.do_expand and self.allow_multiple_reduction:

@@ -9,7 +9,8 @@ from typing import Any
 
 import serry.ep
 import torch
-from serry.ep import _checks, _kernels
+from serry import _graphs
+from serry.ep import _abi, _checks, _kernels
 from serry.ep._padded import PaddedHandle
 from serry.ep._readmission import Readmission
 
@@ -117,8 +118,10 @@ class Buffer(serry.ep.Buffer):
         *args: Any,
         **kwargs: Any,
     ) -> Any:
-        self._readmit()
         layout = num_tokens_per_rank, num_tokens_per_rdma_rank, is_token_in_rank
+        if _graphs.capturing(x):
+            return super().dispatch(x, handle, *layout, *args, **kwargs)
+        self._readmit()
         *results, native, event = super().dispatch(x, _native(handle), *layout, *args, **kwargs)
         return *results, Handle.of(native, is_token_in_rank, internode) if handle is None else handle, event
 
@@ -132,6 +135,8 @@ class Buffer(serry.ep.Buffer):
         self, x: Any, topk_idx: Any, num_max_dispatch_tokens_per_rank: int, num_experts: int | None = None, *args: Any, **kwargs: Any
     ) -> Any:
         """Is serry.ep.Buffer.low_latency_dispatch without the experts of masked ranks."""
+        if _graphs.capturing(x):
+            return super().low_latency_dispatch(x, topk_idx, num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs)
         self._readmit()
         masked = self._masked_experts(num_experts)
         received, counts, native, event, hook = super().low_latency_dispatch(
@@ -141,6 +146,10 @@ class Buffer(serry.ep.Buffer):
         handle = LowLatencyHandle.of(native, range(ranks), ranks, (shape.max_tokens, shape.hidden, shape.experts))
         handle.masked = masked
         return received, counts, handle, event, hook
+
+    def _renumbering(self, experts: int) -> _abi.Renumbering | None:
+        masked = self._masked_experts(experts)
+        return None if masked is None else _abi.renumbering([-1 if out else i for i, out in enumerate(masked.tolist())])
 
     def get_next_low_latency_combine_buffer(self, handle: Any) -> torch.Tensor:
         """Is serry.ep.Buffer.get_next_low_latency_combine_buffer."""

@@ -62,6 +62,10 @@ class Config(_Sized):
     ]
 
 
+class Destination(_Sized):
+    _fields_ = [("blocks", c_uint32), *_fields(c_void_p, "x scales counts"), *_fields(c_uint32, "column_major reserved")]
+
+
 class Batch(_Sized):
     _fields_ = [
         ("tokens", c_uint32),
@@ -70,6 +74,9 @@ class Batch(_Sized):
         ("routing", c_uint64),
         ("experts64", c_void_p),
         ("invalid", c_char_p),
+        ("renumber", POINTER(c_int32)),
+        ("renumber_count", c_uint64),
+        ("into", POINTER(Destination)),
     ]
 
 
@@ -88,12 +95,24 @@ class Rows(_Sized):
 
 
 class CombineOptions(_Sized):
-    _fields_ = [*_fields(c_uint32, "dtype hidden copy"), ("skip", c_void_p), ("bias", c_void_p * 2)]
+    _fields_ = [*_fields(c_uint32, "dtype hidden copy"), ("skip", c_void_p), ("bias", c_void_p * 2), ("sums", c_void_p)]
 
 
 class Output(_Sized):
     _fields_ = [("reserved", c_uint32), *_fields(c_void_p, "y missing lost_mass missing_experts")]
 
+
+class ReplayedCombine(_Sized):
+    _fields_ = [
+        ("started", c_uint32),
+        ("options", POINTER(CombineOptions)),
+        *_fields(c_void_p, "y weights experts dispatched"),
+        ("output", POINTER(Output)),
+    ]
+
+
+Renumbering = ctypes.Array[c_int32]
+"""For each expert id of a caller, that of the layer, or -1."""
 
 _handle = POINTER(c_uint64)
 
@@ -119,6 +138,8 @@ _FUNCTIONS: dict[str, list[Any]] = {
     "combine_if_routed": [c_void_p, c_void_p, c_void_p, POINTER(ctypes.c_int32)],
     "result": [POINTER(Output), POINTER(Result)],
     "fail": [c_char_p],
+    "replay_dispatch": [POINTER(Batch), _handle, POINTER(Result)],
+    "replay_combine": [POINTER(ReplayedCombine), POINTER(Result)],
 }
 
 
@@ -165,9 +186,8 @@ def view(address: int | None, dtype: torch.dtype, shape: tuple[int, ...], owner:
     return _native.load().view(address, dtype, shape, owner, device)
 
 
-def stream_of(device: torch.device) -> int:
-    """Returns the CUstream of a GPU's current stream. It raises RuntimeError if that is capturing a graph."""
-    return int(_native.load().stream_of(device))
+def renumbering(ids: list[int]) -> Renumbering:
+    return (c_int32 * len(ids))(*ids)
 
 
 def copy(tensor: torch.Tensor, address: int | bytes | None) -> torch.Tensor:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable
 from typing import Any, TypeAlias, cast
 
 import torch
 
-from . import _abi, _autograd, _checks, _hooks, _padded, _rows
+from .. import _graphs
+from . import _abi, _autograd, _checks, _hooks, _padded, _replay, _rows, _worst_case
 from ._abi import pointer
 from ._base import BufferBase
 from ._channel import Shape, State
@@ -113,6 +115,13 @@ class Buffer(BufferBase):
             handle; and an event. With a handle, the experts and the counts are None.
         """
         wait_for(previous_event)
+        if _graphs.capturing(x):
+            if handle is not None or topk_idx is None or not num_worst_tokens or self._channel.derive:
+                raise RuntimeError(_graphs.NOT_A_BREAK)
+            experts = self._experts(num_experts if num_experts or num_tokens_per_expert is None else len(num_tokens_per_expert))
+            run = functools.partial(self._replay_without_blocks, num_experts=experts, expert_alignment=expert_alignment, do_expand=do_expand)
+            *outputs, cell = _worst_case.dispatch(run, x, topk_idx, topk_weights, num_worst_tokens, do_expand)
+            return cast(Any, (*outputs, [], cell, EventOverlap()))
         if handle is not None:
             return self._dispatch_again(x, handle, topk_idx, topk_weights)
         try:
@@ -175,7 +184,6 @@ class Buffer(BufferBase):
         )
 
     def _start(self, shape: Shape, ids: torch.Tensor, **pointers: Any) -> Handle:
-        _checks.not_capturing(ids)
         on_host = self._channel.fetch(ids)
         batch = _abi.Batch(tokens=ids.shape[0], experts64=pointer(on_host), **pointers)
         return Handle(self._channel, self._channel.start(shape, batch), on_host)
@@ -222,8 +230,9 @@ class Buffer(BufferBase):
         Returns:
             [tokens, hidden], the summed topk_weights or None, and an event.
         """
-        _checks.not_capturing(x)
         wait_for(previous_event)
+        if _graphs.capturing(x):
+            return *_worst_case.combine(functools.partial(Buffer.combine, self), x, handle, topk_weights, bias), EventOverlap()
         step = before_combine(self._channel, handle, padded=False)._step
         count, on, weights = handle._rows[0], step.shape.device, None
         try:
@@ -235,7 +244,7 @@ class Buffer(BufferBase):
             step.refuse(error)
         rows, step = rows[:count] if handle._worst_rows else rows, handle._combining_step()
         out = self._channel.sums.empty(step.tokens, rows.shape[1], rows.dtype, on)
-        step.combine(rows, handle._ones(), biases=biases)
+        step.combine(rows, handle._ones(), biases=biases, sums=out)
         handle._outcome = step.result(out)
         if _autograd.wanted(rows, handle._link):
             out = _autograd.summed(handle, rows, out)
@@ -286,63 +295,81 @@ class Buffer(BufferBase):
             number of rows at the start of each block; the handle; an event; and the hook or None. Padding is not initialised and takes
             no memory, unless x requires a gradient: then it is zero.
         """
-        stats = cumulative_local_expert_recv_stats
+        options = _padded.Options(use_fp8, round_scale, use_ue8m0, cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats)
+        captured = _graphs.capturing(x)
         try:
-            rows = _checks.rows(x, on=self._only_on)
-            (count, hidden), experts, on = rows.shape, self._experts(num_experts), rows.device
-            ids, local = _checks.topk_idx(topk_idx, count, on), len(self._local.get(experts) or self.local_experts(experts))
-            limit = _checks.number("num_max_dispatch_tokens_per_rank", num_max_dispatch_tokens_per_rank, 1)
-            block = limit * self.group_size if rows_per_expert is None else _checks.number("rows_per_expert", rows_per_expert, 1)
-            _checks.number("local experts * ranks * num_max_dispatch_tokens_per_rank", local * block, 0)
-            differentiable, groups = _autograd.wanted(rows), _checks.scales_of(hidden)
-            if count > limit:
-                raise ValueError(f"x has too many tokens: {count}, but num_max_dispatch_tokens_per_rank is {limit}")
-            if stats is not None:
-                _checks.target("cumulative_local_expert_recv_stats", stats, _checks.IDS, local, on=on)
-            if dispatch_wait_recv_cost_stats is not None:
-                raise ValueError("dispatch_wait_recv_cost_stats is not supported")
-            if use_fp8 and differentiable:
-                raise ValueError("x requires a gradient, which FP8 does not have: pass use_fp8=False or x.detach()")
-            if use_ue8m0 and not (use_fp8 and round_scale and groups % 4 == 0):
-                raise ValueError("use_ue8m0 needs use_fp8, round_scale and a hidden size that is a multiple of 512")
-            fp8 = 0 if not use_fp8 else _abi.FP8_ROUND_SCALES if round_scale else _abi.FP8
-            top_k, renormalise = ids.shape[1], self._renormalise
-            shape = Shape(_abi.PADDED, rows.dtype, experts, top_k, hidden, limit, block, fp8=fp8, renormalise=renormalise, device=on)
+            experts = self._experts(num_experts)
+            local, limit = len(self._local.get(experts) or self.local_experts(experts)), num_max_dispatch_tokens_per_rank
+            request = _padded.Request(x, topk_idx, limit, local, self.group_size, rows_per_expert, options, self._only_on)
+            shape = request.shape(experts, self._renormalise)
             self._channel.layer(shape)
         except ValueError as error:
+            if captured:
+                raise
             if not return_recv_hook:
                 self._refuse(error)
             return _hooks.refused_dispatch(self._channel, error, use_fp8)
-        handle = self._start(shape, ids, x=pointer(rows))
-        step, handle._rows = handle._step, (local, block)
-        step.reserve()
-        in_place, scales = _rows.received(handle, zero_padding=False)
-        received = torch.zeros_like(in_place) if differentiable else in_place
-        laid_out = scales
-        if scales is not None and (use_ue8m0 or self._column_major_scales):
-            laid_out = _padded.empty_scales(scales, use_ue8m0, self._column_major_scales)
-        counts = torch.empty(local, dtype=torch.int32, device=on)
+        if captured:
+            if self._channel.derive:  # a replay would not repeat Repair.select
+                raise RuntimeError(_graphs.NOT_A_BREAK)
+            replay = functools.partial(self._replay_dispatch, experts)
+            return cast(Any, _replay.capture_dispatch(request, shape, self._column_major_scales, replay, return_recv_hook))
+        received, counts, handle = self._start_padded(request, shape)
+        if not return_recv_hook:
+            handle._step.complete()
+        if request.differentiable:
+            received = _autograd.dispatched(handle, request.rows, None, cast(torch.Tensor, received), None)[0]
+        return received, counts, handle, event_after(counts), handle._step.arrive if return_recv_hook else None
 
-        def receive(received: torch.Tensor = received) -> None:
+    def _start_padded(self, request: _padded.Request, shape: Shape) -> tuple[Tokens, torch.Tensor, Handle]:
+        """Starts a low-latency dispatch. Its rows and counts are valid when the handle's step is complete."""
+        local, ue8m0, column_major = request.local, request.options.use_ue8m0, self._column_major_scales
+        to = None if request.rows.is_cpu else _padded.Destination(request, column_major and not ue8m0)
+        handle = self._start(shape, request.ids, x=pointer(request.rows), into=to and to.into)
+        step, handle._rows = handle._step, (local, request.block)
+        if to is None:
+            step.reserve()
+            (in_place, scales), counts = _rows.received(handle, zero_padding=False), torch.empty(local, dtype=torch.int32, device="cpu")
+        else:
+            step.destination, in_place, scales, counts = to, to.rows, to.scales, to.counts
+        received = torch.zeros_like(in_place) if request.differentiable else in_place
+        laid_out = scales
+        if scales is not None and (ue8m0 or column_major and to is None):
+            laid_out = _padded.empty_scales(scales, ue8m0, column_major)
+
+        def receive() -> None:
             on_host = handle._receive().counts
-            _rows.fill(counts, on_host)
-            if stats is not None:
-                stats.add_(counts)
+            if to is None:
+                _abi.copy(counts, on_host)
+            if request.stats is not None:
+                request.stats.add_(counts)
             if laid_out is not None and scales is not None and laid_out is not scales:
                 _padded.copy_scales(laid_out, scales, max(_abi.integers(on_host, local), default=0))
-            for i, n in enumerate(_abi.integers(on_host, local) if differentiable else ()):
+            for i, n in enumerate(_abi.integers(on_host, local) if request.differentiable else ()):
                 received.data[i, :n] = in_place[i, :n]
 
         step.pending = receive
-        if not return_recv_hook:
-            step.complete()
-        if differentiable:
-            received = _autograd.dispatched(handle, rows, None, received, None)[0]
-        result = _rows.pair(received, laid_out)
-        return result, counts, handle, event_after(counts), step.arrive if return_recv_hook else None
+        return _rows.pair(received, laid_out), counts, handle
+
+    def _replay_dispatch(self, experts: int, dispatch: _replay.Dispatch) -> None:
+        self._readmit()
+        dispatch.run(self._channel, experts, self._renumbering(experts))
+
+    def _replay_without_blocks(self, x: Tokens, **arguments: Any) -> tuple[Any, ...]:
+        self._readmit()
+        return Buffer.dispatch(self, x, **arguments)
+
+    def _readmit(self) -> None:
+        """Runs before each replayed dispatch, for a subclass that lets late ranks return."""
+
+    def _renumbering(self, experts: int) -> _abi.Renumbering | None:
+        """Returns the table through which the ids of a replayed step go."""
+        return None
 
     def get_next_low_latency_combine_buffer(self, handle: Handle) -> torch.Tensor:
         """Returns memory for the experts' results, which low_latency_combine does not copy. It must not be written after that."""
+        if isinstance(handle, _replay.Dispatch):
+            return handle.results()
         step = before_combine(self._channel, handle, padded=True)._combining_step()
         return step.results((*handle._rows, step.shape.hidden))
 
@@ -371,9 +398,11 @@ class Buffer(BufferBase):
         Returns:
             [tokens, hidden], an event, and the hook or None.
         """
-        _checks.not_capturing(x)
+        stats = combine_wait_recv_cost_stats
+        if _graphs.capturing(x):
+            return _replay.capture_combine(x, topk_idx, topk_weights, handle, None, return_recv_hook, zero_copy, out, stats)
         try:
-            rows = self._results(x, topk_weights, handle, zero_copy, out, combine_wait_recv_cost_stats)
+            rows = self._results(x, topk_weights, handle, zero_copy, out, stats)
             out = self._combine_chosen(handle, rows, topk_idx, topk_weights, out)
         except StepFailed as error:
             if not return_recv_hook:
@@ -439,7 +468,7 @@ class Buffer(BufferBase):
         """Starts a combine. The result is valid when the handle's step is complete. It is None if ids are not those of the dispatch."""
         step = handle._combining_step()
         sums = self._channel.sums.empty(step.tokens, rows.shape[-1], rows.dtype, step.shape.device) if out is None else out
-        if not step.combine(rows, weights, skip, ids=ids):
+        if not step.combine(rows, weights, skip, ids=ids, sums=sums if out is None else None):  # a failed step must not change out
             return None
         step.pending = lambda: setattr(handle, "_outcome", step.result(sums))
         return _autograd.weighted(handle, rows, weights, sums) if _autograd.wanted(rows, weights, handle._link) else sums

@@ -17,8 +17,9 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch.distributed import DistBackendError
 
+from .. import _native
 from ..errors import RankLost
-from . import _abi
+from . import _abi, _checks
 from ._abi import Owned, pointer
 from ._errors import StepFailed, exception, reason
 from ._sums import SumMemory
@@ -79,11 +80,15 @@ class Outcome:
         self.result = _abi.Result()
         self.missing, self.lost = array.array("i", [0]) * (tokens * top_k), array.array("f", [0]) * tokens
 
-    @functools.cached_property
+    def output(self, sums: torch.Tensor) -> _abi.Output:
+        """Returns the serry_ep_output that fills this object and the sums."""
+        return _abi.Output(y=pointer(sums), lost_mass=self.lost.buffer_info()[0], missing_experts=self.missing.buffer_info()[0])
+
+    @property
     def missing_experts(self) -> torch.Tensor:
         return _abi.copy(torch.empty(self._shape, dtype=torch.int32, device="cpu"), self.missing.buffer_info()[0]).to(self._device)
 
-    @functools.cached_property
+    @property
     def lost_weight(self) -> torch.Tensor:
         return _abi.copy(torch.empty(self._shape[0], dtype=torch.float32, device="cpu"), self.lost.buffer_info()[0]).to(self._device)
 
@@ -116,7 +121,8 @@ class Channel:
         """Those that are not over, oldest first."""
         self.started = 0
         self.sums = SumMemory()
-        self._error, self.started_combine = _abi.Error(), ctypes.c_int32()
+        self._error, self.started_combine, self._replayed = _abi.Error(), ctypes.c_int32(), ctypes.c_uint64()
+        self._stream_of = _native.load().stream_of
         self.layers: dict[Shape, int] = {}
         self.timeout = self._stream = 0
         self._base = self.make(self.library.serry_ep_new, backend.handle, self._config(Shape()))
@@ -124,10 +130,13 @@ class Channel:
     def call(self, function: Any, *arguments: Any) -> None:
         """Calls a function of the library, and raises its error."""
         if function(*arguments, self._error):
-            error = exception(self._error, self.settings.policy == _abi.RERUN)
-            with contextlib.suppress(RuntimeError):
-                self.backend.info()  # raises the exception of a signal handler that has interrupted the call
-            raise error
+            self._raise()
+
+    def _raise(self) -> NoReturn:
+        error = exception(self._error, self.settings.policy == _abi.RERUN)
+        with contextlib.suppress(RuntimeError):
+            self.backend.info()  # raises the exception of a signal handler that has interrupted the call
+        raise error
 
     def make(self, function: Any, *arguments: Any) -> int:
         """Calls a function whose result is a handle."""
@@ -139,7 +148,8 @@ class Channel:
         """Is tensor.cpu() for a contiguous tensor, but leaves the world if the GPU has failed or its stream does not finish."""
         if tensor.is_cpu:
             return tensor
-        host, stream = torch.empty_like(tensor, device="cpu"), _abi.stream_of(tensor.device)
+        _checks.not_capturing(tensor)
+        host, stream = torch.empty_like(tensor, device="cpu"), self._stream_of(tensor.device)
         self.call(self.library.serry_gpu_fetch, self.backend.handle, pointer(host), pointer(tensor), tensor.nbytes, stream)
         return host
 
@@ -192,8 +202,8 @@ class Channel:
             self.timeout = nanoseconds
 
     def follow(self, device: torch.device) -> None:
-        """Makes the library use a GPU's current stream. It raises RuntimeError if that is capturing a graph."""
-        if (stream := _abi.stream_of(device)) != self._stream and self._base:
+        """Makes the library use a GPU's current stream."""
+        if (stream := self._stream_of(device)) != self._stream and self._base:
             self.call(self.library.serry_ep_set_stream, self._base, stream)
             self._stream = stream
 
@@ -209,17 +219,35 @@ class Channel:
 
     def start(self, shape: Shape, batch: _abi.Batch) -> Step:
         """Dispatches a batch. It waits for no peer, unless it must end the oldest step to make room."""
+        self._make_room()
+        if shape.device != _abi.CPU:
+            self.follow(shape.device)
+        layer = self._base if batch.invalid else self.layer(shape)
+        return Step(self, self.make(self.library.serry_ep_dispatch, layer, batch), shape, batch.tokens)
+
+    def replay(self, shape: Shape, batch: _abi.Batch, result: _abi.Result) -> Step:
+        """Is start and Step.receive for a break in a graph, in one call of the library."""
+        if self.steps or not self._base:
+            self._make_room()
+        self.follow(shape.device)
+        try:
+            layer = self.layers.get(shape) or self.layer(shape)
+        except ValueError as error:
+            self.refuse(reason(error))
+        failed = self.library.serry_ep_replay_dispatch(layer, batch, self._replayed, result, self._error)
+        if not self._replayed.value:
+            self._raise()
+        step = Step(self, self._replayed.value, shape, batch.tokens)
+        if failed:
+            step.receive()  # raises the same error, and ends the step
+        step.state, step.arrived, self.dispatch_ranks = State.RECEIVED, True, result.active
+        return step
+
+    def _make_room(self) -> None:
         if not self._base:
             raise RuntimeError("serry.ep: the buffer was destroyed")
         while self.steps and self.started - self.steps[0].number >= _DEPTH:  # a failed step keeps its place until earlier ones are over
             self.steps[0].retire()
-        if shape.device != _abi.CPU:
-            self.follow(shape.device)
-        layer = self._base if batch.invalid else self.layer(shape)
-        step = Step(self, self.make(self.library.serry_ep_dispatch, layer, batch), shape, batch.tokens)
-        self.steps.append(step)
-        self.started += 1
-        return step
 
     def agree(self, shape: Shape) -> None:
         """Runs a step without tokens, which fails unless all ranks have the same shape and settings."""
@@ -311,11 +339,19 @@ class Step:
         self.on_gpu = shape.device != _abi.CPU
         self.orphaned = False
         """Another step has failed because of this rank, and the others may have gone further before they learned of it."""
-        self.rows = _abi.Rows()
-        """Its pointers are valid until the step is over."""
+        self.destination: object = None
+        """The GPU tensors that the dispatch writes, until it has ended."""
+        self._results_on_gpu: torch.Tensor | None = None
         self.error: BaseException | None = None
         self.pending: Callable[[], None] | None = None
         """Completes the half that has been started."""
+        channel.steps.append(self)
+        channel.started += 1
+
+    @functools.cached_property
+    def rows(self) -> _abi.Rows:
+        """Its pointers are valid until the step is over."""
+        return _abi.Rows()
 
     def _call(self, function: Any, *arguments: Any) -> None:
         if self.error is not None:
@@ -349,7 +385,7 @@ class Step:
     def receive(self) -> None:
         try:
             self._call(self.channel.library.serry_ep_receive, self.rows)
-            self.state = State.RECEIVED
+            self.state, self.destination = State.RECEIVED, None
             if not self.rows.rows:
                 self._call(self.channel.library.serry_ep_check)
         except StepFailed as error:
@@ -364,7 +400,11 @@ class Step:
             self.complete()
 
     def results(self, shape: tuple[int, ...]) -> torch.Tensor:
-        """Returns memory for the experts' results that combine does not copy."""
+        """Returns memory for the experts' results. On the host, combine does not copy it."""
+        if self.on_gpu:
+            if self._results_on_gpu is None:
+                self.has_results, self._results_on_gpu = True, torch.empty(shape, dtype=self.shape.dtype, device=self.shape.device)
+            return self._results_on_gpu
         address = ctypes.c_void_p()
         self._call(self.channel.library.serry_ep_output_rows, address)
         self.has_results, self._results = True, address.value
@@ -377,17 +417,19 @@ class Step:
         skip: torch.Tensor | None = None,
         biases: Sequence[torch.Tensor] = (),
         ids: torch.Tensor | None = None,
+        sums: torch.Tensor | None = None,
     ) -> bool:
         """Publishes the results. The earlier steps that have no combine yet are ended without one.
 
         skip is bool [tokens, top_k] on the host. The biases must live until the result. If ids are given and are not those of the
-        dispatch, nothing is published, and the result is False.
+        dispatch, nothing is published, and the result is False. sums is the argument of result, if it may be written from now on.
         """
         if self.channel.steps[:1] != [self]:
             self.channel.retire(before=self)
         copy = not self.lends and pointer(y) in (self.rows.x, self._results)
-        if copy or biases or skip is not None or y.dtype != self.shape.dtype or y.shape[-1] != self.shape.hidden:
-            options = _abi.CombineOptions(dtype=_abi.DTYPES[y.dtype], hidden=y.shape[-1], copy=copy, skip=pointer(skip))
+        early = pointer(sums) if self.on_gpu else None
+        if copy or early or biases or skip is not None or y.dtype != self.shape.dtype or y.shape[-1] != self.shape.hidden:
+            options = _abi.CombineOptions(dtype=_abi.DTYPES[y.dtype], hidden=y.shape[-1], copy=copy, skip=pointer(skip), sums=early)
             options.bias = tuple(map(pointer, biases))
             self._call(self.channel.library.serry_ep_prepare_combine, options)
         started = self.channel.started_combine
@@ -398,10 +440,21 @@ class Step:
 
     def result(self, out: torch.Tensor) -> Outcome:
         outcome = Outcome(self.tokens, self.shape.top_k, self.shape.device)
-        output = _abi.Output(y=pointer(out), lost_mass=outcome.lost.buffer_info()[0], missing_experts=outcome.missing.buffer_info()[0])
-        self._call(self.channel.library.serry_ep_result, output, outcome.result)
+        self._call(self.channel.library.serry_ep_result, outcome.output(out), outcome.result)
         self._release()
         return outcome
+
+    def replay_combine(self, combine: _abi.ReplayedCombine, result: _abi.Result) -> bool:
+        """Is combine and result for a break in a graph, in one call of the library. It reports whether the ids were those dispatched."""
+        channel = self.channel
+        if channel.steps[0] is not self:
+            channel.retire(before=self)
+        self._call(channel.library.serry_ep_replay_combine, combine, result)
+        if not combine.started:
+            return False
+        self.state, self.combined = State.OVER, True
+        channel.steps.remove(self)
+        return True
 
     def complete(self) -> None:
         """Waits for the half that has been started. It may be called more than once."""
@@ -449,9 +502,10 @@ class Step:
 
     def _release(self) -> None:
         if self.state != State.OVER:
-            self.state, self.pending = State.OVER, None
+            self.state = State.OVER
             self.channel.steps.remove(self)
             self.channel.library.serry_ep_release(self.handle)
+            self.pending = self.destination = self._results_on_gpu = None  # only now has the library stopped using their memory
 
 
 def _text(why: str) -> bytes:

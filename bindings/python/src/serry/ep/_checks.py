@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from .. import _graphs
 from . import _abi
 
 IDS = (torch.int64, torch.int32)
@@ -144,8 +145,8 @@ def device(value: Any) -> torch.device | None:
 
 def not_capturing(x: Any) -> None:
     """Raises RuntimeError if x is on a GPU whose current stream captures a graph. It must come before anything is read from there."""
-    if isinstance(x, torch.Tensor) and not x.is_cpu and not x.is_meta:
-        _abi.stream_of(x.device)
+    if _graphs.capturing(x):
+        raise RuntimeError(_graphs.NOT_A_BREAK)
 
 
 def placement(value: Any, ranks: int) -> torch.Tensor:

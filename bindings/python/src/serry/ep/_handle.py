@@ -187,8 +187,8 @@ class Handle:
         """Combines [rows, n] with this routing and without weights, in a step of its own."""
         y, shape = y.contiguous(), self._shape_of(y)._replace(combine_only=True)
         step = self._restart(shape)
-        step.combine(y, self._ones())
         out = self._channel.sums.empty(step.tokens, shape.hidden, y.dtype, shape.device)
+        step.combine(y, self._ones(), sums=out)
         return out, step.result(out)
 
     def _sum_in_same_call(self, y: torch.Tensor) -> torch.Tensor:

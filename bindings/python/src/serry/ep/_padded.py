@@ -1,14 +1,74 @@
-"""The results of a low-latency dispatch in the forms that DeepEP and Mooncake give them."""
+"""The arguments of a low-latency dispatch, and its results in the forms that DeepEP and Mooncake give them."""
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Iterator, Sequence
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import torch
 
-from . import _tables
+from . import _abi, _autograd, _checks, _tables
+from ._abi import pointer
+from ._channel import Shape
 from ._handle import Handle
+
+
+class Options(NamedTuple):
+    """The arguments of low_latency_dispatch that concern its outputs."""
+
+    use_fp8: bool
+    round_scale: bool = False
+    use_ue8m0: bool = False
+    cumulative_local_expert_recv_stats: torch.Tensor | None = None
+    dispatch_wait_recv_cost_stats: torch.Tensor | None = None
+
+
+class Request:
+    """The checked arguments of a dispatch for so many local experts. The constructor raises ValueError."""
+
+    def __init__(
+        self, x: Any, topk_idx: Any, max_tokens: Any, local: int, ranks: int, block: Any, options: Options, on: torch.device | None = None
+    ) -> None:
+        self.rows = rows = _checks.rows(x, on=on)
+        (count, hidden), self.stats = rows.shape, options.cumulative_local_expert_recv_stats
+        self.ids, self.local, self.options = _checks.topk_idx(topk_idx, count, rows.device), local, options
+        self.limit = _checks.number("num_max_dispatch_tokens_per_rank", max_tokens, 1)
+        self.block = self.limit * ranks if block is None else _checks.number("rows_per_expert", block, 1)
+        _checks.number("local experts * ranks * num_max_dispatch_tokens_per_rank", local * self.block, 0)
+        self.differentiable = _autograd.wanted(rows)
+        if count > self.limit:
+            raise ValueError(f"x has too many tokens: {count}, but num_max_dispatch_tokens_per_rank is {self.limit}")
+        if self.stats is not None:
+            _checks.target("cumulative_local_expert_recv_stats", self.stats, _checks.IDS, local, on=rows.device)
+        if options.dispatch_wait_recv_cost_stats is not None:
+            raise ValueError("dispatch_wait_recv_cost_stats is not supported")
+        if options.use_fp8 and self.differentiable:
+            raise ValueError("x requires a gradient, which FP8 does not have: pass use_fp8=False or x.detach()")
+        if options.use_ue8m0 and not (options.use_fp8 and options.round_scale and _checks.scales_of(hidden) % 4 == 0):
+            raise ValueError("use_ue8m0 needs use_fp8, round_scale and a hidden size that is a multiple of 512")
+
+    def shape(self, experts: int, renormalise: bool) -> Shape:
+        rows, options = self.rows, self.options
+        fp8 = 0 if not options.use_fp8 else _abi.FP8_ROUND_SCALES if options.round_scale else _abi.FP8
+        sizes = experts, self.ids.shape[1], rows.shape[1], self.limit, self.block
+        return Shape(_abi.PADDED, rows.dtype, *sizes, fp8=fp8, renormalise=renormalise, device=rows.device)
+
+
+class Destination:
+    """Tensors from torch's allocator, into which a dispatch on a GPU unpacks."""
+
+    def __init__(self, request: Request, column_major: bool) -> None:
+        x, local, block, fp8 = request.rows, request.local, request.block, request.options.use_fp8
+        self.rows = torch.empty((local, block, x.shape[1]), dtype=torch.float8_e4m3fn if fp8 else x.dtype, device=x.device)
+        self.counts = torch.empty(local, dtype=torch.int32, device=x.device)
+        self.scales: torch.Tensor | None = None
+        if fp8:
+            groups = _checks.scales_of(x.shape[1])
+            strides = (block * groups, 1, block) if column_major else (block * groups, groups, 1)
+            self.scales = torch.empty_strided((local, block, groups), strides, dtype=torch.float32, device=x.device)
+        addresses = {"x": pointer(self.rows), "scales": pointer(self.scales), "counts": pointer(self.counts)}
+        self.into = ctypes.pointer(_abi.Destination(blocks=local, column_major=column_major, **addresses))
 
 
 def empty_scales(scales: torch.Tensor, ue8m0: bool, column_major: bool) -> torch.Tensor:

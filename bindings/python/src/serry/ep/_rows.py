@@ -75,14 +75,6 @@ def announced_counts(handle: Handle, local_experts: list[int]) -> list[int]:
     return list(counts[first_rows][:, local_experts].sum(0).tolist())
 
 
-def fill(tensor: torch.Tensor, address: int | None) -> None:
-    """Fills a contiguous tensor on any device from the library's host memory. On a GPU that is ordered on the current stream."""
-    if tensor.is_cpu:
-        _abi.copy(tensor, address)
-    else:
-        tensor.copy_(_abi.copy(torch.empty_like(tensor, device="cpu"), address), non_blocking=True)  # CUDA stages pageable memory
-
-
 def pad(rows: Any, count: int, value: int = 0) -> Any:
     """Extends a tensor to so many rows. None, and any tensor if count is 0, stay as they are."""
     if rows is None or not count:
