@@ -63,8 +63,8 @@ SERRY_API int serry_ep_combine_if_routed(serry_ep_step step, const void *y, cons
 typedef struct serry_ep_destination {
   uint32_t size;
   uint32_t blocks; /* at least the number of this rank's experts */
-  void *x;         /* [blocks][rows of a block][hidden] */
-  float *scales;   /* with fp8: [blocks][rows of a block][hidden / 128, rounded up] */
+  void *x; /* [blocks][rows of a block][hidden] */
+  float *scales; /* with fp8: [blocks][rows of a block][hidden / 128, rounded up] */
   int32_t *counts; /* [blocks]: the number of rows that each has received */
   uint32_t column_major, reserved; /* 1: the last two dimensions of scales are swapped */
 } serry_ep_destination;
@@ -85,7 +85,7 @@ typedef struct serry_ep_replayed_combine {
   const void *y;
   const float *weights;
   const int64_t *experts; /* [tokens][top_k], or NULL */
-  int32_t *dispatched;    /* host memory, [tokens][top_k], or NULL: receives the ids of the dispatch if experts differs from them */
+  int32_t *dispatched; /* host memory, [tokens][top_k], or NULL: receives the ids of the dispatch if experts differs from them */
   const serry_ep_output *output;
 } serry_ep_replayed_combine;
 

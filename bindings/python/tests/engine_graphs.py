@@ -8,7 +8,6 @@ import contextlib
 import functools
 import importlib.abc
 import importlib.machinery
-import importlib.util
 import subprocess
 import sys
 import tempfile

@@ -83,7 +83,7 @@ class Layer:
             buffer = pytest.importorskip("mooncake.ep").Buffer(dist.group.WORLD)
             self.active = active = {kind: torch.ones(RANKS, dtype=torch.int32, device=kind) for kind in self.gains_on}
             self.dispatch = lambda x, ids, **more: buffer.dispatch(x, ids, active[x.device.type], LIMIT, EXPERTS, -1, **more)
-            self.combine = lambda y, ids, weights, handle, **more: buffer.combine(y, ids, weights, active[y.device.type], -1, handle, **more)
+            self.combine = lambda y, ids, weights, handle: buffer.combine(y, ids, weights, active[y.device.type], -1, handle)
             self.lost = lambda: [1 - n for n in active["cuda"].tolist()]
             return
         if interface == "mooncake elastic":
@@ -118,9 +118,14 @@ def through_a_kill(rank, device, interface, engine):
         graph, inputs, output = graphs[(step + rank) % 2]
         values = batch(100 * step + rank, len(output))
         load(inputs, values)
-        runs = [lambda: (graph.replay(), output)[1], lambda: layer.model(*inputs)]
-        first, second = (run().cpu() for run in (runs if (step + rank) % 3 else reversed(runs)))  # the ranks need not replay together
-        assert first.equal(second) and first.equal(layer.model(*values)) and not first.equal(values[0]), step
+        if (step + rank) % 3:  # the ranks need not replay together
+            graph.replay()
+            replayed, eager = output.cpu(), layer.model(*inputs).cpu()
+        else:
+            eager = layer.model(*inputs).cpu()
+            graph.replay()
+            replayed = output.cpu()
+        assert replayed.equal(eager) and replayed.equal(layer.model(*values)) and not replayed.equal(values[0]), step
 
     for step in range(3):
         compare(step)

@@ -207,7 +207,7 @@ class Session:
 
 def capture_dispatch(
     x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, replay: Callable[[_replay.Dispatch], None], with_hook: bool
-) -> Any:
+) -> tuple[Any, torch.Tensor, Any, serry.ep.EventOverlap, Hook | None]:
     """Returns the results of a dispatch in a CUDA graph. It needs no session: each replay chooses one, and calls replay_dispatch."""
     request = _padded.Request(x, topk_idx, sizes.max_tokens, sizes.local_experts(), sizes.ranks, None, options)
     return _replay.capture_dispatch(request, request.shape(sizes.experts, False), Steps._column_major_scales, replay, with_hook)

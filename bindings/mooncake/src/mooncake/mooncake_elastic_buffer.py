@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
 import serry
 import torch
@@ -130,7 +130,7 @@ class ElasticBuffer:
             facts: dict[str, Any] = {"num_experts": num_experts, "num_max_tokens_per_rank": limit, "expert_alignment": expert_alignment}
             ranks, run = self.num_ranks, functools.partial(self.dispatch, **facts)
             tables = {"psum_num_recv_tokens_per_scaleup_rank": ranks, "psum_num_recv_tokens_per_expert": num_experts // ranks}
-            return cast(Any, (*_worst_case.dispatch(run, x, topk_idx, topk_weights, ranks * limit, False, tables, **facts), EventOverlap()))
+            return *_worst_case.dispatch(run, x, topk_idx, topk_weights, ranks * limit, False, tables, **facts), EventOverlap()
         session = self._session(handle)
         buffer = session.buffer
         if handle is not None:

@@ -14,7 +14,9 @@ extern "C" uint64_t serry_test_backing(uint64_t address, uint64_t size);
 namespace bed {
 
 // on_host returns where the host finds a range of device memory.
-inline void* on_host(const void* p, size_t size) { return reinterpret_cast<void*>(serry_test_backing(reinterpret_cast<uint64_t>(p), size)); }
+inline void* on_host(const void* p, size_t size) {
+  return reinterpret_cast<void*>(serry_test_backing(reinterpret_cast<uint64_t>(p), size));
+}
 
 // launch puts a function on a stream. It runs as late as a kernel may, on any thread. An exception becomes a sticky error.
 inline CUresult launch(CUstream stream, std::function<void()> kernel) {
@@ -28,7 +30,8 @@ inline CUresult launch(CUstream stream, std::function<void()> kernel) {
       return false;
     }
   };
-  return serry_test_launch(stream, run, [](void* f) { delete static_cast<Kernel*>(f); }, new Kernel(std::move(kernel)));
+  return serry_test_launch(
+      stream, run, [](void* f) { delete static_cast<Kernel*>(f); }, new Kernel(std::move(kernel)));
 }
 
 } // namespace bed

@@ -148,8 +148,9 @@ void copy(const c10::OperatorHandle& op, Stack* stack) {
 
 // launches_no_kernel reports whether an operator's own CUDA code can run here.
 bool launches_no_kernel(const c10::FunctionSchema& schema) {
-  static const std::set<std::string> names = {"aten::empty",     "aten::empty_strided", "aten::resize_",            "aten::set_",
-                                              "aten::is_set_to", "aten::record_stream", "aten::_local_scalar_dense"};
+  static const std::set<std::string> names = {
+      "aten::empty",         "aten::empty_strided",      "aten::resize_", "aten::set_", "aten::is_set_to",
+      "aten::record_stream", "aten::_local_scalar_dense"};
   const auto& results = schema.returns();
   const bool is_view = !results.empty() && results[0].alias_info() && !is_written(results[0]);
   return is_view || names.contains(schema.name());
@@ -166,7 +167,8 @@ TORCH_LIBRARY_IMPL(aten, CUDA, library) {
   for (const auto& name : dispatcher.getAllOpNames()) {
     const auto op = dispatcher.findSchema(name);
     if (!op || !name.name.starts_with("aten::") || !op->hasKernelForDispatchKey(c10::DispatchKey::CUDA)) continue;
-    if (!launches_no_kernel(op->schema())) library.impl(c10::toString(name).c_str(), torch::CppFunction::makeFromBoxedFunction<run_on_host>());
+    if (!launches_no_kernel(op->schema()))
+      library.impl(c10::toString(name).c_str(), torch::CppFunction::makeFromBoxedFunction<run_on_host>());
   }
   library.impl("copy_", torch::CppFunction::makeFromBoxedFunction<copy>());
 }

@@ -33,7 +33,7 @@ CUresult enter() {
 }
 
 // IN_CONTEXT returns the result of a call of the driver that needs a context.
-#define IN_CONTEXT(call)                            \
+#define IN_CONTEXT(call)                          \
   if (CUresult r = enter()) return translated(r); \
   return translated(call)
 
@@ -155,7 +155,9 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, i
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) { IN_CONTEXT(cuStreamSynchronize(stream)); }
 cudaError_t cudaStreamQuery(cudaStream_t stream) { IN_CONTEXT(cuStreamQuery(stream)); }
-cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned flags) { IN_CONTEXT(cuStreamWaitEvent(stream, event, flags)); }
+cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned flags) {
+  IN_CONTEXT(cuStreamWaitEvent(stream, event, flags));
+}
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned flags) { IN_CONTEXT(cuEventCreate(event, flags)); }
 cudaError_t cudaEventDestroy(cudaEvent_t event) { IN_CONTEXT(cuEventDestroy(event)); }
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) { IN_CONTEXT(cuEventRecord(event, stream)); }
@@ -192,7 +194,9 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatu
 }
 
 cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) { IN_CONTEXT(cuStreamEndCapture(stream, graph)); }
-cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t* nodes, size_t* count) { IN_CONTEXT(cuGraphGetNodes(graph, nodes, count)); }
+cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t* nodes, size_t* count) {
+  IN_CONTEXT(cuGraphGetNodes(graph, nodes, count));
+}
 cudaError_t cudaGraphLaunch(cudaGraphExec_t exec, cudaStream_t stream) { IN_CONTEXT(cuGraphLaunch(exec, stream)); }
 cudaError_t cudaGraphDestroy(cudaGraph_t graph) { IN_CONTEXT(cuGraphDestroy(graph)); }
 cudaError_t cudaGraphExecDestroy(cudaGraphExec_t exec) { IN_CONTEXT(cuGraphExecDestroy(exec)); }

@@ -136,11 +136,11 @@ class ElasticBuffer:
             if handle is not None or do_cpu_sync or stats is not None:
                 raise RuntimeError(_graphs.NOT_A_BREAK)
             limit, align = num_max_tokens_per_rank or self.num_max_tokens_per_rank, expert_alignment or 1
-            captured = self._capture(x, topk_idx, topk_weights, buffer._experts(num_experts), limit, align, bool(do_expand))
-            received = captured[0]
+            experts = buffer._experts(num_experts)
+            received, local_ids, weights, cell = self._capture(x, topk_idx, topk_weights, experts, limit, align, bool(do_expand))
             if use_tma_aligned_col_major_sf and isinstance(received, tuple) and received[1].dim() == 2:
                 received = received[0], _column_major(received[1])
-            return received, *captured[1:], EventOverlap()
+            return received, local_ids, weights, cell, EventOverlap()
         try:
             if handle is None:
                 ids, experts = _checks.topk_idx(topk_idx, "tokens"), buffer._experts(num_experts)

@@ -119,9 +119,10 @@ class Buffer(BufferBase):
             if handle is not None or topk_idx is None or not num_worst_tokens or self._channel.derive:
                 raise RuntimeError(_graphs.NOT_A_BREAK)
             experts = self._experts(num_experts if num_experts or num_tokens_per_expert is None else len(num_tokens_per_expert))
-            run = functools.partial(self._replay_without_blocks, num_experts=experts, expert_alignment=expert_alignment, do_expand=do_expand)
-            *outputs, cell = _worst_case.dispatch(run, x, topk_idx, topk_weights, num_worst_tokens, do_expand)
-            return cast(Any, (*outputs, [], cell, EventOverlap()))
+            options = {"num_experts": experts, "expert_alignment": expert_alignment, "do_expand": do_expand}
+            run = functools.partial(self._replay_without_blocks, **options)
+            received, local_ids, row_weights, cell = _worst_case.dispatch(run, x, topk_idx, topk_weights, num_worst_tokens, do_expand)
+            return received, local_ids, row_weights, [], cell, EventOverlap()
         if handle is not None:
             return self._dispatch_again(x, handle, topk_idx, topk_weights)
         try:
@@ -313,7 +314,7 @@ class Buffer(BufferBase):
             if self._channel.derive:  # a replay would not repeat Repair.select
                 raise RuntimeError(_graphs.NOT_A_BREAK)
             replay = functools.partial(self._replay_dispatch, experts)
-            return cast(Any, _replay.capture_dispatch(request, shape, self._column_major_scales, replay, return_recv_hook))
+            return _replay.capture_dispatch(request, shape, self._column_major_scales, replay, return_recv_hook)
         received, counts, handle = self._start_padded(request, shape)
         if not return_recv_hook:
             handle._step.complete()

@@ -136,7 +136,7 @@ class Combine:
 
 def capture_dispatch(
     request: _padded.Request, shape: Shape, column_major: bool, replay: Callable[[Dispatch], object], with_hook: bool
-) -> tuple[Any, torch.Tensor, Dispatch, EventOverlap, Hook | None]:
+) -> tuple[Any, torch.Tensor, Any, EventOverlap, Hook | None]:
     """Returns the results of low_latency_dispatch in a capture. Each replay of the graph calls replay, which calls Dispatch.run."""
     if request.differentiable:
         raise ValueError(_NO_GRADIENT)

@@ -33,7 +33,7 @@ def dispatch(
     expand: bool,
     tables: dict[str, int] | None = None,
     **facts: Any,
-) -> tuple[Any, torch.Tensor | None, torch.Tensor | None, Cell]:
+) -> tuple[Any, torch.Tensor | None, torch.Tensor | None, Any]:
     """Returns the rows, their experts, their weights and the handle of a captured dispatch.
 
     run is the eager call, whose results start with the first three of these, and end with a handle and an event. tables names int32
@@ -73,7 +73,7 @@ def dispatch(
     return _rows.pair(outputs[0], outputs[1]), outputs[2], outputs[3], cell
 
 
-def combine(run: Callable[..., tuple[Any, ...]], x: Any, cell: Any, topk_weights: Any, bias: Any) -> tuple[torch.Tensor, torch.Tensor | None]:
+def combine(run: Callable[..., Any], x: Any, cell: Any, topk_weights: Any, bias: Any) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Returns the sums and the summed weights of a captured combine. run is the eager call."""
     if not isinstance(cell, Cell):
         raise ValueError("in a CUDA graph, handle must come from a dispatch in that graph")

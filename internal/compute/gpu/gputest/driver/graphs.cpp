@@ -86,7 +86,9 @@ static CUresult capture_status(CUstream handle, CUstreamCaptureStatus* status, C
     for (auto& [_, other] : state.streams)
       if (other->blocking && other->capture && other->context == current()) return CUDA_ERROR_STREAM_CAPTURE_IMPLICIT;
   *capture = s->capture.get();
-  *status = !*capture ? CU_STREAM_CAPTURE_STATUS_NONE : (*capture)->invalid ? CU_STREAM_CAPTURE_STATUS_INVALIDATED : CU_STREAM_CAPTURE_STATUS_ACTIVE;
+  *status = !*capture             ? CU_STREAM_CAPTURE_STATUS_NONE
+            : (*capture)->invalid ? CU_STREAM_CAPTURE_STATUS_INVALIDATED
+                                  : CU_STREAM_CAPTURE_STATUS_ACTIVE;
   return CUDA_SUCCESS;
 }
 

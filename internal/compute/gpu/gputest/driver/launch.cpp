@@ -65,8 +65,7 @@ void* outside(uint64_t address, size_t size, size_t alignment, bool write) {
 }
 
 unsigned shuffle_xor(unsigned mask, unsigned value, int lane_mask) {
-  if (!now.kernel->warps || mask != 0xffffffff)
-    fault(CUDA_ERROR_LAUNCH_FAILED, "a shuffle needs all lanes, not", mask);
+  if (!now.kernel->warps || mask != 0xffffffff) fault(CUDA_ERROR_LAUNCH_FAILED, "a shuffle needs all lanes, not", mask);
   unsigned* values = now.values[now.round % 2];
   int lane = now.lane;
   values[lane] = value;

@@ -30,12 +30,15 @@ using pred = u8; // only its lowest bit counts
 // kUnwritten is the value of a register before its first write.
 constexpr Bits kUnwritten = 0xa5a5a5a5a5a5a5a5;
 
-template <class T> concept Integer = std::is_integral_v<T>;
-template <class T> concept Unsigned = std::is_unsigned_v<T>;
+template <class T>
+concept Integer = std::is_integral_v<T>;
+template <class T>
+concept Unsigned = std::is_unsigned_v<T>;
 
 // Raw is the unsigned type that holds the bits of an unsigned or floating-point T. Signed loads, which extend the sign, are not defined.
-template <class T> requires(!std::is_signed_v<T> || std::is_floating_point_v<T>)
-using Raw = std::conditional_t<std::is_same_v<T, f32>, u32, std::conditional_t<std::is_same_v<T, f64>, u64, T>>;
+template <class T>
+requires(!std::is_signed_v<T> || std::is_floating_point_v<T>) using Raw =
+    std::conditional_t<std::is_same_v<T, f32>, u32, std::conditional_t<std::is_same_v<T, f64>, u64, T>>;
 
 // ---- Moves ----
 
