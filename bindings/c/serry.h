@@ -453,8 +453,7 @@ SERRY_API int serry_ep_set_timeout(serry_ep ep, int64_t timeout, serry_error *er
 typedef struct serry_ep_info {
   uint32_t size;
   uint32_t joined;        /* 1: this process is a replacement, and has got a layer that the others had */
-  uint32_t local_experts; /* how many experts this rank holds */
-  uint32_t reserved;
+  uint32_t local_experts, reserved; /* how many experts this rank holds */
   uint64_t active[SERRY_MAX_RANKS / 64]; /* the ranks with which the next step starts, as far as this rank knows */
   uint64_t agreed[SERRY_MAX_RANKS / 64]; /* the ranks of the newest dispatch, combine or join: equal on all survivors after the same calls */
   uint64_t agreed_epoch;                 /* the epoch of agreed */
@@ -482,8 +481,7 @@ SERRY_API int serry_ep_place(serry_ep ep, const int32_t *placement, uint32_t pla
 SERRY_API int serry_ep_close(serry_ep ep, serry_error *error);
 
 typedef struct serry_ep_batch {
-  uint32_t size;
-  uint32_t tokens;        /* may differ between ranks, and be 0 */
+  uint32_t size, tokens;  /* tokens may differ between ranks, and be 0 */
   const void *x;          /* [tokens][hidden] */
   const int32_t *experts; /* [tokens][top_k]; -1: none */
   const float *weights;   /* [tokens][top_k]; NULL: given to serry_ep_combine_weighted (SERRY_EP_PER_RANK: ones) */
@@ -503,8 +501,7 @@ typedef struct serry_ep_block { /* the rows of one expert */
 
 /* What a rank computes, in the order (expert, source, token, choice). The memory is the step's, until its release. */
 typedef struct serry_ep_rows {
-  uint32_t size;
-  uint32_t rows;                /* with those that only fill up (align) */
+  uint32_t size, rows;          /* rows counts also those that only fill up (align) */
   const void *x;                /* [rows][hidden]; e4m3 with fp8 */
   const serry_ep_block *blocks; /* one for each expert of this rank, ascending; none with SERRY_EP_PER_RANK */
   uint32_t block_count, reserved;
@@ -567,10 +564,9 @@ SERRY_API void serry_ep_release(serry_ep_step step);
 /* ---- memory ---- */
 
 /* serry_alloc gives memory to send from and to receive in: aligned to 128 bytes, zero, and all there, so that no operation waits for a
- * page. It is memory that the processes of this host share, as far as there is room (SERRY_SHM_BYTES): they read a large input
- * of an operation where it lies, unless it must be copied anyway (all_reduce in place with SERRY_CONTINUE, all_to_all in place, premultiplied,
- * in several pieces). Without room it is private, and they get copies as of any other. It may outlive the world. A forked child has
- * it not. */
+ * page. The processes of this host share it, as far as there is room (SERRY_SHM_BYTES): they read a large input of an operation where it
+ * lies, unless it must be copied anyway (all_reduce in place with SERRY_CONTINUE, all_to_all in place, premultiplied, in several pieces).
+ * Without room it is private, and they get copies as of any other. It may outlive the world. A forked child does not have it. */
 SERRY_API int serry_alloc(serry_group world, size_t bytes, void **memory, serry_error *error);
 SERRY_API void serry_free(void *memory);
 
