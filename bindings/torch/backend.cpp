@@ -174,7 +174,9 @@ c10::intrusive_ptr<Backend> Backend::group(const std::vector<int>& ranks, const 
   check(lib.group_new(handle(), members.data(), static_cast<uint32_t>(ranks.size()), &c, &group, &e), e, state_.get());
   auto info = SERRY_INIT(serry_info);
   info.rank = static_cast<int32_t>(std::find(ranks.begin(), ranks.end(), getRank()) - ranks.begin()), info.ranks = static_cast<int32_t>(ranks.size());
-  return c10::intrusive_ptr<Backend>::make(group, world_, store_, info, s, Numbering(members));
+  auto made = c10::intrusive_ptr<Backend>::make(group, world_, store_, info, s, Numbering(members));
+  if (group && !s.rejoin && made->info().mode == SERRY_RAISE) made->stopping().started(made->info());
+  return made;
 }
 
 Backend::Backend(serry_group group, std::shared_ptr<World> world, StorePtr store, const serry_info& info, const Settings& s, Numbering numbering)

@@ -5,8 +5,10 @@
 #include "serry.h"
 
 #include <atomic>
+#include <cstdio>
 #include <mutex>
 #include <optional>
+#include <string>
 
 namespace serry {
 
@@ -35,6 +37,21 @@ class Stopping {
     auto& first = e.op >= SERRY_OP_SEND ? of_message_ : of_collective_;
     if (e.epoch <= resumed_epoch_ || first) return;
     first = e, has_loss_ = true;
+  }
+
+  // started records the ranks that a new group lacks from its beginning. No operation of the library reports those.
+  void started(const serry_info& group) {
+    auto e = SERRY_INIT(serry_error);
+    std::string lost;
+    for (int r = 0; r < group.ranks; r++) {
+      if (group.active[r / 64] >> r % 64 & 1) continue;
+      e.lost[r / 64] |= uint64_t{1} << r % 64;
+      lost += (lost.empty() ? "" : ", ") + std::to_string(r);
+    }
+    if (lost.empty()) return;
+    e.code = SERRY_ERR_RANK_LOST, e.op = SERRY_OP_BARRIER, e.rank = group.rank, e.peer = -1, e.epoch = group.epoch;
+    std::snprintf(e.text, sizeof e.text, "serry: group ranks [%s] were lost before this group was made", lost.c_str());
+    record(e);
   }
 
   // loss returns the error for the next operation. A failed message shows only this rank's view, so it does not stop a collective: that

@@ -34,9 +34,9 @@ func died(f *failure, streamed bool) bool {
 	return streamed || f.code == "connection_failed" || f.code == "instance_lost" || bytes.Contains(f.body, []byte("EngineCore"))
 }
 
-func crashing(instances int, last *failure) *failure {
+func crashing(times int, last *failure) *failure {
 	f := fail(http.StatusInternalServerError, crashingCode,
-		"%d instances have died soon after they got this request, so it may be the cause and is not sent to another one", instances)
+		"%d times, an instance has died or closed the connection soon after it got this request, which may be the cause and is not sent again", times)
 	f.detail = last.Error() + "; --max-crashes sets the limit"
 	return f
 }

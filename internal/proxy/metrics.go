@@ -54,7 +54,9 @@ func newMetrics(status func() []instanceStatus) *metrics {
 			c.WithLabelValues(value)
 		}
 	}
-	m.failures.WithLabelValues(string(policy.Prefill), "connection_failed")
+	for _, role := range []policy.Role{policy.Plain, policy.Prefill, policy.Decode} {
+		m.failures.WithLabelValues(string(role), "connection_failed")
+	}
 	m.registry.MustRegister(instanceCollector(status), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
 }

@@ -63,6 +63,23 @@ def sharded(rank):
     stays_failed(wrapped)
 
 
+def made_after_the_loss(rank, folder, on_failure):
+    begin(rank, folder, on_failure)
+    ranks.die_last(2)
+    with pytest.raises(dist.DistBackendError):
+        total()
+    whole, survivors = dist.new_group(), dist.new_group([0, 1])
+    if on_failure is None:
+        DeviceMesh.from_group(whole, "cpu")
+    stays_failed(whole, "lost before this group was made.*stays failed")
+    assert [total(survivors), serry.resume(whole), total(whole)] == [2, [0, 1], 2]
+
+
+@pytest.mark.parametrize("on_failure", ["stop", None])
+def test_a_group_that_is_made_with_a_lost_rank_starts_failed(tmp_path, on_failure):
+    ranks.run(made_after_the_loss, 3, str(tmp_path), on_failure, group=False, dead=[2])
+
+
 def test_the_groups_of_a_mesh_stay_failed():
     with ranks.Ranks(sharded, 3) as r:
         r.results(dead=[2])

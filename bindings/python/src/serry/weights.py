@@ -10,6 +10,7 @@ import os
 import threading
 import time
 import weakref
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from ctypes import POINTER, c_char_p, c_int64, c_uint32, c_uint64, c_void_p
@@ -239,6 +240,9 @@ class Publisher(_Node):
             raise ValueError("serry.weights: tensors has one slice twice")
         config = _Config(rank=_number("rank", rank, 0, 31), ranks=_number("ranks", ranks, 1, 31), progress=progress)
         config.job, config.run = _label("job", job), _label("run", run)
+        if ranks > 1 and run is None:
+            advice = "Give all ranks the same run=, and change it at each rollback"
+            warnings.warn(f"serry.weights: without run=, a worker may combine shards from both sides of a rollback. {advice}", stacklevel=2)
         super().__init__(slices, config, peers, stall, **engine)
 
     def publish(self, version: int, tensors: Tensors) -> None:
