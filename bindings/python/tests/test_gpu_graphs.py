@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import gc
 import os
 import signal
 import sys
@@ -380,6 +381,25 @@ def layers_share_memory(rank, device):
 
 def test_breaks_and_handles_keep_no_rows(run):  # noqa: F811
     run(layers_share_memory, RANKS)
+
+
+def dropped_in_a_capture(rank, device):
+    old, new = (Layer("serry.ep", rank, device) for _ in range(2))
+    inputs = on(device, values := batch(rank, LIMIT))
+    old(*inputs)
+    channel = old.buffer._channel
+    meet("used", rank, range(RANKS))
+    with gpu_torch.BreakableGraph() as graph:
+        del old
+        gc.collect()
+        out = new(*inputs)
+    graph.replay()
+    assert out.cpu().equal(expected(*values)) and not channel._base, "the replay closes the old buffer"
+    meet("done", rank, range(RANKS))
+
+
+def test_dropping_a_buffer_does_not_invalidate_a_capture(run):  # noqa: F811
+    run(dropped_in_a_capture, RANKS)
 
 
 def replayed_step(rank, device, tokens=8):

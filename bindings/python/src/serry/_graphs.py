@@ -23,9 +23,9 @@ NO_BREAKS = (
     " --cuda-graph-backend-prefill disabled"
 )
 NOT_A_BREAK = (
-    "serry: this call cannot be part of a CUDA graph. Collectives can, and so can a dispatch whose outputs have a fixed size, and its"
-    " combine. Start vLLM with -cc.cudagraph_mode=NONE, or SGLang with --cuda-graph-backend-decode disabled"
-    " --cuda-graph-backend-prefill disabled"
+    "serry: this call cannot be part of a CUDA graph. Only collectives can, and the combines and dispatches whose outputs have a fixed"
+    " size: the low-latency ones, and those with num_worst_tokens. Start vLLM with -cc.cudagraph_mode=NONE, or SGLang with"
+    " --cuda-graph-backend-decode disabled --cuda-graph-backend-prefill disabled"
 )
 
 
@@ -66,6 +66,14 @@ def capturing(value: Any) -> bool:
     while isinstance(value, list | tuple) and value:
         value = value[0]
     return isinstance(value, torch.Tensor) and not value.is_cpu and not value.is_meta and _native.load().capturing(value.device)
+
+
+def thread_is_capturing() -> bool:
+    """Reports whether the current stream is capturing a graph. It does not initialise CUDA."""
+    try:
+        return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
+    except RuntimeError:  # the GPU has failed
+        return False
 
 
 def weak(value: Any) -> Any:

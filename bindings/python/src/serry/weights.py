@@ -9,8 +9,8 @@ import json
 import os
 import threading
 import time
-import weakref
 import warnings
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from ctypes import POINTER, c_char_p, c_int64, c_uint32, c_uint64, c_void_p

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch.distributed import DistBackendError
 
-from .. import _native
+from .. import _graphs, _native
 from ..errors import RankLost
 from . import _abi, _checks
 from ._abi import Owned, pointer
@@ -28,6 +28,9 @@ from ._sums import SumMemory
 _DEPTH = 4
 
 _SKIPPED = b"it skipped this combine and went on to a later step: all ranks must combine their handles in the same order"
+
+#: Channels that the next dispatch of any buffer closes.
+_dropped_in_capture: list[Channel] = []
 
 
 class Quantised(NamedTuple):
@@ -227,7 +230,7 @@ class Channel:
 
     def replay(self, shape: Shape, batch: _abi.Batch, result: _abi.Result) -> Step:
         """Is start and Step.receive for a break in a graph, in one call of the library."""
-        if self.steps or not self._base:
+        if self.steps or _dropped_in_capture or not self._base:
             self._make_room()
         self.follow(shape.device)
         try:
@@ -244,6 +247,8 @@ class Channel:
         return step
 
     def _make_room(self) -> None:
+        for _ in range(len(_dropped_in_capture)):
+            _dropped_in_capture.pop(0).drop()
         if not self._base:
             raise RuntimeError("serry.ep: the buffer was destroyed")
         while self.steps and self.started - self.steps[0].number >= _DEPTH:  # a failed step keeps its place until earlier ones are over
@@ -320,9 +325,13 @@ class Channel:
 
     def drop(self) -> None:
         """Is close for a finalizer. The end of the process needs none, and a forked child must leave its parent's buffer alone."""
-        if self._base and not sys.is_finalizing() and os.getpid() == self._pid:
-            with contextlib.suppress(DistBackendError):
-                self.close()
+        if not self._base or sys.is_finalizing() or os.getpid() != self._pid:
+            return
+        if _graphs.thread_is_capturing():  # freeing memory waits for the GPU, which would invalidate the capture
+            _dropped_in_capture.append(self)
+            return
+        with contextlib.suppress(DistBackendError):
+            self.close()
 
     __del__ = drop
 

@@ -38,6 +38,7 @@ _ARGUMENTS = {
     "has Layout": "do_expand or expert_alignment, or the ranks have called different methods",
     "reuses the routing|has CombineOnly": "handle, and that requires_grad is the same on all ranks: a backward pass also dispatches",
     "stale routing": "handle",
+    "the destination has blocks": "the placement: a CUDA graph must be captured again for more experts",
     "(invalid|uncovered) expert|: overflow": "topk_idx",
 }
 

@@ -224,6 +224,8 @@ class Handle:
 
 def owned(channel: Channel, handle: Any, padded: bool) -> Handle:
     """Checks that a handle comes from the right kind of dispatch on this channel."""
+    if getattr(handle, "captured", False):
+        raise ValueError("handle comes from a dispatch in a CUDA graph, so its combine must be captured too")
     if not isinstance(handle, Handle):
         raise ValueError(f"handle must come from a dispatch, but is {'None' if handle is None else 'a ' + type(handle).__name__}")
     if handle._channel is not channel:

@@ -31,6 +31,8 @@ _NO_GRADIENT = "an input requires a gradient, which a step in a CUDA graph does 
 class Dispatch:
     """A captured dispatch, which is also its handle. Each replay puts a live step into it, and the replay of the combine takes that out."""
 
+    captured = True
+
     def __init__(self, request: _padded.Request, shape: Shape, to: _padded.Destination) -> None:
         self.shape, self.blocks, self.tokens = shape, (request.local, request.block), len(request.rows)
         self.step: Step | None = None
@@ -69,6 +71,13 @@ class Dispatch:
         return (0, 0, self.shape.max_tokens, self.shape.hidden, self.shape.experts)[index]
 
     @property
+    def source_rank(self) -> torch.Tensor:
+        """Raises RuntimeError, as source_token does."""
+        raise RuntimeError("serry.ep: the handle of a dispatch in a CUDA graph does not have the sources of the rows")
+
+    source_token = source_rank
+
+    @property
     def missing_experts(self) -> torch.Tensor:
         """Is Handle.missing_experts for the last replay."""
         return self._combined().missing_experts
@@ -85,7 +94,7 @@ class Dispatch:
 
     def _combined(self) -> Outcome:
         if self.outcome is None:
-            raise RuntimeError("serry.ep: the step has no result yet: replay its graph")
+            raise RuntimeError("serry.ep: the step has no result: its graph was not replayed yet, or the last replay failed")
         return self.outcome
 
 
@@ -112,7 +121,7 @@ class Combine:
         if step is None:
             raise RuntimeError("serry.ep: a combine was replayed without its dispatch")
         if step.state != State.RECEIVED:
-            step.channel.refuse("handle is stale: its step was ended to make room for later ones")
+            step.channel.refuse("in a CUDA graph, combines must come in the order of their dispatches, with at most 4 steps in flight")
         routed = step.replay_combine(self._arguments, self._outcome.result)
         dispatch.outcome = self._outcome if routed else self._combine_chosen(step)
         return dispatch.outcome

@@ -18,6 +18,8 @@ from . import _autograd, _checks, _rows
 class Cell:
     """The handle of a captured dispatch. Each replay puts the eager call's handle into it, and that of the combine takes it out."""
 
+    captured = True
+
     def __init__(self, tokens: int, top_k: int, worst: int, tables: dict[str, torch.Tensor], facts: dict[str, Any]) -> None:
         self.tokens, self.top_k, self.worst, self.rows = tokens, top_k, worst, 0
         self.live: Any = None
