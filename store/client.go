@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// Client reads and writes the objects of one tenant, and contributes memory and a disk. It follows the master through restarts and
+// Client reads and writes the objects of one tenant, and contributes memory and disks. It follows the master through restarts and
 // elections. It is safe for concurrent use.
 type Client struct {
 	cfg      Config
@@ -35,6 +35,8 @@ type Client struct {
 	closeOnce  sync.Once
 	operations sync.Pool
 	counters   struct{ puts, putBytes, gets, getBytes, misses, diskReads, failovers atomic.Uint64 }
+
+	warnedOfPrefetch atomic.Bool
 }
 
 // Open connects to the master, and returns when the contributed memory and disk are in the pool. If the master is not running yet, it
@@ -94,9 +96,9 @@ func (c *Client) start(ctx context.Context) (err error) {
 		}
 	}
 	if cfg.DiskDir != "" {
-		return c.mountDisk(ctx)
+		_, err = c.mountDisk(ctx, cfg.DiskDir, cfg.DiskBytes)
 	}
-	return nil
+	return err
 }
 
 func (c *Client) openEngine(ctx context.Context) (err error) {

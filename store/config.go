@@ -31,7 +31,7 @@ type Config struct {
 	FallbackCluster string
 
 	Memory    int64  // bytes of memory to contribute; they are committed up to 256 MiB ahead of their use
-	DiskDir   string // a directory or a block device to contribute as an SSD tier; its objects are found again after a restart
+	DiskDir   string // a directory or a block device to contribute as an SSD tier, which outlasts a restart; Client.MountDisk adds more
 	DiskBytes int64  // the most that it may hold (default: a whole device, or 90% of what a directory holds and has free)
 
 	// FormatDisk formats the device in DiskDir if it is blank. A plain file may stand in for a device.
@@ -70,7 +70,7 @@ func (c Config) resolve() (Config, error) {
 	case c.Memory < 0 || c.DiskBytes < 0 || c.Timeout < 0:
 		return c, fmt.Errorf("%w: Config.Memory, DiskBytes and Timeout must not be negative", ErrInvalid)
 	case c.FormatDisk && !raw.IsDevice(c.DiskDir):
-		return c, fmt.Errorf("%w: only a block device or an existing file can be formatted, and the disk is %q", ErrInvalid, c.DiskDir)
+		return c, notFormattable(c.DiskDir)
 	case c.Master == "" && raw.IsDevice(c.DiskDir):
 		return c, fmt.Errorf("%w: %s is no directory, so the client's own master cannot keep its state there; set Config.Master", ErrInvalid, c.DiskDir)
 	case c.Engine != nil && len(c.Listen) > 0:

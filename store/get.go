@@ -69,13 +69,34 @@ func (c *Client) ExistsBatch(ctx context.Context, items []Item) error {
 func (c *Client) ProbeBatch(ctx context.Context, items []Item) error {
 	o := c.begin(ctx, items)
 	defer o.free()
-	o.run(func(o *operation, s *session.Session, batch []int) error { return o.sizes(s, batch, true) })
+	o.run(func(o *operation, s *session.Session, batch []int) error {
+		return o.sizes(s, batch, protocol.Exist, true)
+	})
 	return o.result("look up", ErrNotFound)
 }
 
-func (o *operation) exists(s *session.Session, batch []int) error { return o.sizes(s, batch, false) }
+// PrefetchBatch is ExistsBatch, and also starts to copy the objects that are only on a disk into memory, so that a later get finds them
+// there. It does not wait for the copies, and they displace only objects that have another copy.
+func (c *Client) PrefetchBatch(ctx context.Context, items []Item) error {
+	o := c.begin(ctx, items)
+	defer o.free()
+	o.run(func(o *operation, s *session.Session, batch []int) error {
+		if s.Supports(protocol.MinorDrains) {
+			return o.sizes(s, batch, protocol.Prefetch, false)
+		}
+		if !c.warnedOfPrefetch.Swap(true) {
+			c.cfg.Log.Warn("lookups do not prefetch from disks, because the store's master is of an older release; upgrade it")
+		}
+		return o.exists(s, batch)
+	})
+	return o.result("look up", ErrNotFound)
+}
 
-func (o *operation) sizes(s *session.Session, batch []int, probe bool) error {
+func (o *operation) exists(s *session.Session, batch []int) error {
+	return o.sizes(s, batch, protocol.Exist, false)
+}
+
+func (o *operation) sizes(s *session.Session, batch []int, method protocol.Method, probe bool) error {
 	call, err := s.NewCall(o.ctx, o.deadline)
 	if err != nil {
 		return err
@@ -83,7 +104,7 @@ func (o *operation) sizes(s *session.Session, batch []int, probe bool) error {
 	defer call.Close()
 	call.Out.Bool(probe)
 	o.sendKeys(call, batch)
-	if err := call.Do(protocol.Exist); err != nil {
+	if err := call.Do(method); err != nil {
 		return err
 	}
 	for _, i := range batch {

@@ -101,24 +101,42 @@ func (c *Client) mountMemory(ctx context.Context, memory []byte, free func()) (*
 	return c.mount(ctx, s)
 }
 
-func (c *Client) openDisk() (*disk.Volume, error) {
-	cfg := &c.cfg
-	if raw.IsDevice(cfg.DiskDir) {
-		return disk.OpenDevice(cfg.DiskDir, cfg.DiskBytes, raw.Options{Format: cfg.FormatDisk, TakeOver: cfg.TakeOver}, cfg.Log)
+// MountDisk contributes one more directory or block device. path and size are as Config.DiskDir and DiskBytes, and Config.FormatDisk
+// and TakeOver apply. Each disk is a segment of its own, so one that fails or hangs does not affect the others.
+func (c *Client) MountDisk(ctx context.Context, path string, size int64) (*Segment, error) {
+	s, err := c.mountDisk(ctx, path, size)
+	if err != nil {
+		return nil, fmt.Errorf("store: %w", err)
 	}
-	return disk.Open(cfg.DiskDir, cfg.DiskBytes, cfg.Log)
+	return s, nil
 }
 
-func (c *Client) mountDisk(ctx context.Context) error {
-	volume, err := c.openDisk()
+func (c *Client) openDisk(path string, size int64) (*disk.Volume, error) {
+	switch cfg := &c.cfg; {
+	case path == "" || size < 0:
+		return nil, fmt.Errorf("%w: the disk %q with %d bytes; want a path, and 0 or more bytes", ErrInvalid, path, size)
+	case raw.IsDevice(path):
+		return disk.OpenDevice(path, size, raw.Options{Format: cfg.FormatDisk, TakeOver: cfg.TakeOver}, cfg.Log)
+	case cfg.FormatDisk:
+		return nil, notFormattable(path)
+	}
+	return disk.Open(path, size, c.cfg.Log)
+}
+
+func notFormattable(path string) error {
+	return fmt.Errorf("%w: only a block device or an existing file can be formatted, and the disk is %q", ErrInvalid, path)
+}
+
+func (c *Client) mountDisk(ctx context.Context, path string, size int64) (*Segment, error) {
+	volume, err := c.openDisk(path, size)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	part, err := c.owner.AddDisk(volume, c.cfg.DiskDir)
-	if err == nil {
-		_, err = c.mount(ctx, &Segment{client: c, size: int64(volume.Capacity()), disk: true, parts: []*owner.Segment{part}, free: func() {}})
+	part, err := c.owner.AddDisk(volume, path)
+	if err != nil {
+		return nil, err
 	}
-	return err
+	return c.mount(ctx, &Segment{client: c, size: int64(volume.Capacity()), disk: true, parts: []*owner.Segment{part}, free: func() {}})
 }
 
 func (c *Client) mount(ctx context.Context, s *Segment) (*Segment, error) {
@@ -170,7 +188,7 @@ const saveTime = 10 * time.Second
 // saveToDisk writes what a client with a disk has only in memory.
 func (c *Client) saveToDisk() {
 	segments := c.Segments()
-	if !slices.ContainsFunc(segments, (*Segment).Disk) || len(segments) == 1 || !c.Connected() {
+	if !slices.ContainsFunc(segments, (*Segment).Disk) || !slices.ContainsFunc(segments, func(s *Segment) bool { return !s.disk }) || !c.Connected() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), saveTime)

@@ -75,6 +75,7 @@ func masterCommand() *cobra.Command {
 	durationFlag(f, &m.SoftPinTime, "soft-pin-time", 30*time.Minute, "how long a soft pin lasts after the object's last use, unless its put says")
 	f.Float64Var(&m.HighWatermark, "high-watermark", 0.95, "share of all memory at which eviction begins")
 	f.Float64Var(&m.EvictionRatio, "eviction-ratio", 0.02, "share of all memory that eviction then frees")
+	f.BoolVar(&m.NoEviction, "no-eviction", false, "refuse puts into a full pool instead of evicting; objects still move from memory to disks")
 	f.BoolVar(&m.KeepSoftPinned, "keep-soft-pinned", false, "never evict an object while its soft pin lasts")
 	f.Int64Var(&m.MaxObjects, "max-objects", 50_000_000, "evict objects beyond this number, to bound the master's memory")
 	f.BoolVar(&m.PreferLocal, "prefer-local", false, "put objects into the memory of their writer while it has room")
@@ -103,7 +104,7 @@ func (m *masterFlags) resolve(stderr io.Writer) (err error) {
 	case m.ClientTTL <= 0 || m.LeaseTime <= 0 || m.SoftPinTime <= 0:
 		wrong = "--client-ttl, --lease-time and --soft-pin-time must be above 0"
 	case m.HighWatermark == 0 || m.EvictionRatio == 0 || m.MaxObjects == 0:
-		wrong = "--high-watermark, --eviction-ratio and --max-objects must be above 0"
+		wrong = "--high-watermark, --eviction-ratio and --max-objects must be above 0; to turn eviction off, give --no-eviction"
 	}
 	if wrong != "" {
 		return &exitCode{exitUsage, errors.New(wrong)}

@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -18,10 +19,10 @@ import (
 	"github.com/serry-project/serry/store"
 )
 
-const serveHelp = `Contribute memory, a disk, or both to the pool, until Ctrl-C or SIGTERM (exit code 0). Memory is committed as it is used.
-The objects on the disk are found again after a restart. The process follows restarts of the master.
+const serveHelp = `Contribute memory, disks, or both to the pool, until Ctrl-C or SIGTERM (exit code 0). Memory is committed as it is used.
+The objects on a disk are found again after a restart. The process follows restarts of the master.
 
-The disk is a directory, or a block device such as an NVMe-oF namespace. --memory-file takes a DAX device, which is how Linux
+A disk is a directory, or a block device such as an NVMe-oF namespace. --memory-file takes a DAX device, which is how Linux
 presents CXL memory; no CXL hardware has run it. A plain file can stand in for either device. A device has one owner at a time.
 
 On the first signal the objects in its memory are copied to other clients or to a disk, for up to --grace. A second signal
@@ -34,13 +35,15 @@ type serveFlags struct {
 	metrics    string
 	memoryFile string
 	fileBytes  int64 // 0: all of the file
+	disks      []string
+	diskSizes  []int64 // none, one for all disks, or one for each
 }
 
 func (c *storeFlags) serveCommand() *cobra.Command {
 	// The other subcommands share c, and must contribute nothing.
 	v, memory := &serveFlags{storeFlags: c}, int64(1<<30)
 	cmd := &cobra.Command{
-		Use: "serve", Short: "Contribute memory and a disk to the pool", Long: serveHelp, Args: cobra.NoArgs,
+		Use: "serve", Short: "Contribute memory and disks to the pool", Long: serveHelp, Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			s := catch()
 			defer s.release()
@@ -59,9 +62,10 @@ func (c *storeFlags) serveCommand() *cobra.Command {
 	f := cmd.Flags()
 	f.Var(sizeValue{&memory}, "memory", "memory to contribute, or 0 for none; with --memory-file, how much of it to use, and all of it unless given")
 	f.StringVar(&v.memoryFile, "memory-file", "", "DAX `device` to contribute instead of this process's memory; its bytes are overwritten")
-	f.StringVar(&c.DiskDir, "disk", "", "`directory or device` to contribute as the SSD tier")
-	f.Var(sizeValue{&c.DiskBytes}, "disk-size", "the most that the disk may hold (default: a whole device, or 90% of what a directory holds and has free)")
-	f.BoolVar(&c.FormatDisk, "format", false, "format the device of --disk if it is blank; one that holds anything else is refused")
+	f.StringArrayVar(&v.disks, "disk", nil, "`directory or device` to contribute as the SSD tier; may be repeated")
+	f.Var(sizesValue{&v.diskSizes}, "disk-size", "the most that a disk may hold; give it once for all disks, or once for each "+
+		"(default: a whole device, or 90% of what a directory holds and has free)")
+	f.BoolVar(&c.FormatDisk, "format", false, "format each device of --disk that is blank; one that holds anything else is refused")
 	f.BoolVar(&c.TakeOver, "take-over", false, "replace a device's silent owner on another host; only after that process has ended")
 	f.StringVar(&c.Name, "name", "", "name of the segments (default: this process's host:port)")
 	f.StringSliceVar(&c.Listen, "listen", nil, "a host or an interface, with an optional :port, for each network path (default: the route to the master)")
@@ -72,15 +76,35 @@ func (c *storeFlags) serveCommand() *cobra.Command {
 	return cmd
 }
 
-func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
+// diskSize returns the --disk-size of a disk, or 0.
+func (v *serveFlags) diskSize(i int) int64 {
+	if len(v.diskSizes) == 0 {
+		return 0
+	}
+	if len(v.diskSizes) == len(v.disks) {
+		return v.diskSizes[i]
+	}
+	return v.diskSizes[len(v.diskSizes)-1] // as with any flag, the last one counts
+}
+
+// resolve checks the flags, and puts the first disk into the configuration.
+func (v *serveFlags) resolve() error {
+	if len(v.disks) > 0 {
+		v.DiskDir, v.DiskBytes = v.disks[0], v.diskSize(0)
+	}
+	tiny := func(size int64) bool { return size > 0 && size < 64<<10 }
 	switch {
+	case len(v.disks) > 1 && slices.Contains(v.disks, ""):
+		return &exitCode{exitUsage, errors.New("one --disk is empty; give each a directory or a device")}
 	case v.Memory == 0 && v.DiskDir == "" && v.memoryFile == "":
 		return &exitCode{exitUsage, errors.New("there is nothing to contribute: give --memory or --disk")}
-	case v.DiskBytes != 0 && v.DiskDir == "":
+	case v.diskSize(0) != 0 && v.DiskDir == "":
 		return &exitCode{exitUsage, errors.New("--disk-size needs --disk")}
+	case len(v.disks) > 1 && len(v.diskSizes) > 1 && len(v.diskSizes) != len(v.disks):
+		return &exitCode{exitUsage, fmt.Errorf("%d --disk-size for %d --disk; give one size for all disks, or one for each", len(v.diskSizes), len(v.disks))}
 	case v.FormatDisk && v.DiskDir == "":
 		return &exitCode{exitUsage, errors.New("--format needs --disk")}
-	case v.Memory > 0 && v.Memory < 64<<10, v.DiskBytes > 0 && v.DiskBytes < 64<<10:
+	case tiny(v.Memory), slices.ContainsFunc(v.diskSizes, tiny):
 		return &exitCode{exitUsage, errors.New("--memory and --disk-size need at least 64KiB; a number without a unit, such as 4 for 4GiB, is bytes")}
 	case v.grace < 0:
 		return &exitCode{exitUsage, fmt.Errorf("--grace %v: want a duration of 0 or more", v.grace)}
@@ -89,6 +113,13 @@ func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
 		if _, err := os.Stat(v.memoryFile); err != nil { // before the disk is formatted and joins the pool
 			return fmt.Errorf("--memory-file: %w; name a DAX device, or create a file of the wanted size with truncate", err)
 		}
+	}
+	return nil
+}
+
+func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
+	if err := v.resolve(); err != nil {
+		return err
 	}
 	var web net.Listener
 	if v.metrics != "off" {
@@ -102,6 +133,11 @@ func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, client.Close()) }()
+	for i := 1; i < len(v.disks); i++ {
+		if _, err := client.MountDisk(s.ctx, v.disks[i], v.diskSize(i)); err != nil {
+			return err
+		}
+	}
 	if v.memoryFile != "" {
 		if _, err := client.MountFile(s.ctx, v.memoryFile, v.fileBytes); err != nil {
 			return err

@@ -29,6 +29,17 @@ func (v sizeValue) Set(text string) error {
 	return nil
 }
 
+// sizesValue is a flag for a number of bytes that may be repeated.
+type sizesValue struct{ list *[]int64 }
+
+func (v sizesValue) String() string { return "" }
+func (v sizesValue) Type() string   { return "size" }
+
+func (v sizesValue) Set(text string) error {
+	*v.list = append(*v.list, 0)
+	return sizeValue{&(*v.list)[len(*v.list)-1]}.Set(text)
+}
+
 // quotasValue is a flag that may be repeated: TENANT=SIZE.
 type quotasValue map[string]int64
 

@@ -88,7 +88,7 @@ func (x *connection) answer(method protocol.Method, body []byte) protocol.Status
 	switch method {
 	case protocol.Heartbeat:
 		err = x.heartbeat()
-	case protocol.Exist, protocol.Lookup, protocol.Remove:
+	case protocol.Exist, protocol.Prefetch, protocol.Lookup, protocol.Remove:
 		err = x.keyed(method)
 	case protocol.Begin:
 		err = x.begin()
@@ -177,6 +177,9 @@ func (x *connection) keyed(method protocol.Method) error {
 		switch keys := x.hashKeys(c, cl); method {
 		case protocol.Exist:
 			round = c.Exist(cl, keys, flag, &x.out)
+		case protocol.Prefetch:
+			round = c.Exist(cl, keys, flag, &x.out)
+			c.Promote(cl, keys)
 		case protocol.Lookup:
 			round = c.Lookup(cl, hold, keys, &x.out)
 		default:

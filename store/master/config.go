@@ -41,6 +41,10 @@ type Config struct {
 	MaxObjects                   int64 // beyond it, objects are evicted to bound the master's memory (50 million)
 	PreferLocal                  bool  // put objects into the memory of their writer while it has room
 
+	// NoEviction keeps every object until it is removed: a put into a full pool, or beyond a quota or MaxObjects, fails instead. An
+	// object still leaves memory once it is on a disk.
+	NoEviction bool
+
 	OffloadOnEvict bool // write objects to a disk when they are evicted, not as soon as they are put
 	PromoteAfter   int  // so many gets bring an object from a disk back into memory (2); negative: none do
 
@@ -95,7 +99,7 @@ func (c *Config) policy() catalog.Policy {
 	return catalog.Policy{
 		ClientTTL: c.ClientTTL, LeaseTime: c.LeaseTime, SoftPinTime: c.SoftPinTime, HighWatermark: c.HighWatermark, EvictionRatio: c.EvictionRatio,
 		KeepSoftPinned: c.KeepSoftPinned, MaxObjects: c.MaxObjects, PreferLocal: c.PreferLocal, OffloadOnEvict: c.OffloadOnEvict,
-		PromoteAfter: c.PromoteAfter, StrictTenants: c.StrictTenants, BufferedSinks: c.TLS != nil,
+		PromoteAfter: c.PromoteAfter, StrictTenants: c.StrictTenants, BufferedSinks: c.TLS != nil, NoEviction: c.NoEviction,
 	}
 }
 

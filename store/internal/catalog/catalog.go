@@ -30,7 +30,7 @@ type Policy struct {
 	MaxObjects                        int64
 	PromoteAfter                      int
 
-	KeepSoftPinned, PreferLocal, OffloadOnEvict, StrictTenants bool
+	NoEviction, KeepSoftPinned, PreferLocal, OffloadOnEvict, StrictTenants bool
 
 	BufferedSinks bool // a flushed command may still be in this process, as with TLS
 }

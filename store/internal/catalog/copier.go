@@ -283,8 +283,8 @@ func (x *copier) toDisk(id ref, n *census, s *segment) outcome {
 	return x.fetch(id, n.stripe, s)
 }
 
-// chooseDisk prefers a disk that works, then one with room, then that of the owner who has the stripe, then the least busy one. With
-// newDevice it takes only a block device that lacks the stripe.
+// chooseDisk prefers a disk that works, then one with room, then one of the owner who has the stripe, then the least busy one, then the
+// emptiest or that with the oldest object. With newDevice it takes only a block device that lacks the stripe.
 func (x *copier) chooseDisk(n *census, bytes uint64, newDevice bool) (found *segment) {
 	best := 0
 	for _, s := range x.c.Owners.disks {
@@ -304,11 +304,19 @@ func (x *copier) chooseDisk(n *census, bytes uint64, newDevice bool) (found *seg
 		if !x.stalled(s) {
 			score += 8 * maxFetches
 		}
-		if score > best {
+		if score > best || score == best && x.roomier(s, found, bytes) {
 			found, best = s, score
 		}
 	}
 	return found
+}
+
+// roomier compares two disks that both have room for so many bytes, or both have not.
+func (x *copier) roomier(a, b *segment, bytes uint64) bool {
+	if a.diskUsed+bytes <= a.diskLimit {
+		return a.diskLimit-a.diskUsed > b.diskLimit-b.diskUsed
+	}
+	return x.c.evictor.oldest(a) < x.c.evictor.oldest(b)
 }
 
 // fetch has the owner of a segment with room copy a stripe into it.

@@ -157,7 +157,7 @@ func (e *evictor) fromDisk(s *segment, bytes uint64) {
 // dropOldest removes one object from all tiers, and reports whether there was one.
 func (e *evictor) dropOldest() bool {
 	s := e.oldestOf(e.c.Owners.mounted)
-	if s == nil {
+	if s == nil || e.c.policy.NoEviction {
 		return false
 	}
 	rid := s.lists[unpinned].tail
@@ -169,7 +169,12 @@ func (e *evictor) dropOldest() bool {
 	return true
 }
 
+// run carries out a sweep. Under Policy.NoEviction it frees only the memory of objects that are on a disk.
 func (e *evictor) run(x *sweep) {
+	if e.c.policy.NoEviction && x.disk {
+		return
+	}
+	x.spare = x.spare || e.c.policy.NoEviction
 	if e.pass(x, false); x.urgency >= Demand && !e.c.policy.KeepSoftPinned && (x.lists[unpinned].len == 0 || x.urgency >= Force && !x.offloading) {
 		e.pass(x, true)
 	}
@@ -217,7 +222,7 @@ func (e *evictor) pass(x *sweep, soft bool) {
 
 // redundant reports whether the sweep is for one segment, and other memory has all that an object has there.
 func (e *evictor) redundant(x *sweep, o *object) bool {
-	if x.segment == nil || o.wanted == 1 {
+	if x.segment == nil || o.wanted == 1 || e.c.policy.NoEviction {
 		return false
 	}
 	for n := range e.c.censuses(o) {

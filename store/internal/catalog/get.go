@@ -29,6 +29,17 @@ func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) 
 	return round
 }
 
+// Promote starts to copy those of the objects into memory that are not there, in the order of their keys.
+func (c *Catalog) Promote(cl *Client, keys []Key) {
+	for i := range keys {
+		if id, o := c.current(cl.tenant.id, &keys[i]); o != nil && o.flags&inMemory == 0 {
+			o.flags |= promoted
+			c.copier.restores.push(id, o)
+		}
+	}
+	c.copier.pump()
+}
+
 // reachable reports whether every stripe of an object is with an owner that is not silent.
 func (c *Catalog) reachable(o *object) bool {
 	stripes := uint32(0)

@@ -39,13 +39,13 @@ type attachment struct {
 // attach mounts all segments, and runs the master's commands until the connection ends.
 func (t *tier) attach(s *session.Session) error {
 	o := t.owner
-	dialling, cancel := context.WithTimeout(o.ctx, s.TTL())
+	dialling, cancel := context.WithTimeout(t.ctx, s.TTL())
 	conn, err := s.Open(dialling, protocol.StreamOwner)
 	if cancel(); err != nil {
 		return err
 	}
 	defer conn.Free()
-	for _, ctx := range []context.Context{o.ctx, s.Context()} {
+	for _, ctx := range []context.Context{t.ctx, s.Context()} {
 		defer context.AfterFunc(ctx, func() { time.AfterFunc(lingerTime, func() { _ = conn.Close() }) })()
 	}
 	a := &attachment{owner: o, tier: t, session: s, conn: conn, out: rpc.NewOutbox(conn)}
@@ -111,8 +111,8 @@ func (a *attachment) runAll(body []byte) bool {
 func (a *attachment) run(m *protocol.Message) {
 	o := a.owner
 	if m.Op == protocol.Sync {
-		if a.tier == &o.disk {
-			a.syncer.ask(o.volume.Load(), m.Number)
+		if a.tier.disk != nil {
+			a.syncer.ask(a.tier.disk, m.Number)
 		} else {
 			a.send(protocol.Message{Op: protocol.Synced, Number: m.Number})
 		}
@@ -177,7 +177,7 @@ func (a *attachment) damaged(s *Segment, p protocol.Piece) {
 
 // flushDeletes makes the drops from a disk durable, because the next master may have no record of them.
 func (a *attachment) flushDeletes() {
-	if s := a.owner.volume.Load(); a.tier == &a.owner.disk && !s.released {
+	if s := a.tier.disk; s != nil && !s.released {
 		if err := s.volume.Flush(); err != nil {
 			a.tier.fail(s, err)
 		}

@@ -1,4 +1,4 @@
-// Package owner serves the memory and the disk that a client contributes. It remembers which pieces they hold, so that a new master
+// Package owner serves the memory and the disks that a client contributes. It remembers which pieces they hold, so that a new master
 // can rebuild its index, and carries out the master's commands.
 package owner
 
@@ -9,7 +9,6 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
@@ -35,23 +34,24 @@ type Config struct {
 
 // Owner has the segments of one client. It is safe for concurrent use.
 type Owner struct {
-	cfg     Config
-	ctx     context.Context
-	cancel  context.CancelFunc
-	running sync.WaitGroup
+	cfg    Config
+	ctx    context.Context
+	cancel context.CancelFunc
 
-	memory, disk tier
-	staging      staging
-	sums         blockSums
-	volume       atomic.Pointer[Segment] // of the disk
+	link    *session.Link
+	memory  tier
+	staging staging
+	sums    blockSums
+
+	mu    sync.Mutex // it is not held during I/O
+	disks []*Segment // each has a tier of its own
 }
 
 // New returns an owner without segments.
 func New(cfg Config) *Owner {
 	o := &Owner{cfg: cfg}
-	o.memory.init(o)
-	o.disk.init(o)
 	o.ctx, o.cancel = context.WithCancel(context.Background())
+	o.memory.init(o)
 	o.staging.init(cfg.Engine)
 	cfg.Channel.Handle(protocol.MethodStage, o.serveStage)
 	cfg.Channel.Handle(protocol.MethodUnstage, o.serveUnstage)
@@ -59,14 +59,10 @@ func New(cfg Config) *Owner {
 	return o
 }
 
-// Start mounts the segments with every master that the link finds.
+// Start mounts the segments with every master that the link finds. It precedes AddDisk.
 func (o *Owner) Start(link *session.Link) {
-	for _, t := range []*tier{&o.memory, &o.disk} {
-		o.running.Go(func() {
-			defer bug.Caught()
-			t.run(link)
-		})
-	}
+	o.link = link
+	o.memory.start()
 }
 
 // AddMemory adds a segment of at most protocol.MaxSegment bytes.
@@ -80,15 +76,33 @@ func (o *Owner) AddMemory(memory []byte) (*Segment, error) {
 	return s, o.memory.add(s)
 }
 
-// AddDisk adds the owner's one disk, and closes it with the segment.
+// AddDisk adds a disk, and closes it with the segment.
 func (o *Owner) AddDisk(volume *disk.Volume, dir string) (*Segment, error) {
 	s := newSegment(volume.ID())
 	s.volume, s.dir, s.pool = volume, dir, volume.Pool()
 	if s.pool != (protocol.ID{}) {
 		s.revision = volume.Revision()
 	}
-	o.volume.Store(s)
-	return s, o.disk.add(s)
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	t := &tier{disk: s}
+	t.init(o)
+	if err := t.add(s); err != nil {
+		return nil, err
+	}
+	o.disks = append(o.disks, s)
+	t.start()
+	return s, nil
+}
+
+// findDisk returns the disk with an ID, or nil.
+func (o *Owner) findDisk(id protocol.ID) *Segment {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if i := slices.IndexFunc(o.disks, func(s *Segment) bool { return s.ID() == id }); i >= 0 {
+		return o.disks[i]
+	}
+	return nil
 }
 
 // AwaitMount waits until a master uses the segment. It waits beyond the deadline while pieces are being reported.
@@ -113,41 +127,45 @@ func (o *Owner) AwaitMount(ctx context.Context, deadline time.Time, s *Segment) 
 // Remove withdraws segments. When it returns, nothing touches their memory, and a master that answers has forgotten their replicas.
 func (o *Owner) Remove(segments ...*Segment) error {
 	chosen := func(s *Segment) bool { return slices.Contains(segments, s) }
-	err := o.memory.withdraw(chosen)
-	if chosen(o.volume.Load()) {
-		err = errors.Join(err, o.awaitDisk(func() error { return o.disk.withdraw(chosen) }))
-	}
-	return err
+	return errors.Join(o.memory.withdraw(chosen), o.closeDisks(chosen))
 }
 
 // Close withdraws all segments.
 func (o *Owner) Close() error {
 	o.cancel() // leaves the attachments a moment for what follows
-	err := o.memory.close()
-	return errors.Join(err, o.awaitDisk(func() error {
-		err := o.disk.close()
-		o.running.Wait()
-		o.staging.close()
-		return err
-	}))
+	err := errors.Join(o.memory.close(), o.closeDisks(func(*Segment) bool { return true }))
+	o.memory.running.Wait()
+	o.staging.close()
+	return err
 }
 
-// awaitDisk runs fn, and leaves it to finish in the background if the disk hangs. A disk touches only the owner's own buffers.
-func (o *Owner) awaitDisk(fn func() error) error {
-	done := make(chan error, 1)
-	go func() {
-		defer bug.Caught()
-		done <- fn()
-	}()
-	var timeout <-chan time.Time
-	s := o.volume.Load()
-	if s != nil {
-		timeout = time.After(diskTime)
+// closeDisks withdraws the chosen disks, all at once. It leaves one that hangs to finish in the background, which is safe because a disk
+// touches only the owner's own buffers.
+func (o *Owner) closeDisks(chosen func(*Segment) bool) (err error) {
+	closing := map[*Segment]chan error{}
+	o.mu.Lock()
+	for _, s := range o.disks {
+		if chosen(s) {
+			done := make(chan error, 1)
+			closing[s] = done
+			go func() {
+				defer bug.Caught()
+				err := s.tier.close()
+				s.tier.running.Wait()
+				done <- err
+			}()
+		}
 	}
-	select {
-	case err := <-done:
-		return err
-	case <-timeout:
-		return fmt.Errorf("the disk %s has not answered for %v; it stays locked until it does", s.dir, diskTime)
+	o.disks = slices.DeleteFunc(o.disks, chosen)
+	o.mu.Unlock()
+	deadline := time.Now().Add(diskTime)
+	for s, done := range closing {
+		select {
+		case problem := <-done:
+			err = errors.Join(err, problem)
+		case <-time.After(max(time.Until(deadline), time.Millisecond)):
+			err = errors.Join(err, fmt.Errorf("the disk %s has not answered for %v; it stays locked until it does", s.dir, diskTime))
+		}
 	}
+	return err
 }

@@ -23,7 +23,7 @@ const (
 	slotTime = 3 * time.Second
 )
 
-// staging is the registered memory through which pieces on the disk are read.
+// staging is the registered memory through which pieces on the disks are read.
 type staging struct {
 	engine *transfer.Engine
 	freed  chan struct{}
@@ -108,21 +108,23 @@ func (x *staging) release(ticket uint64) bool {
 	return i >= 0
 }
 
-// close follows the release of the disk, so nothing writes to the slots.
+// close frees the slots, except those into which a disk that hangs may still read.
 func (x *staging) close() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for _, s := range x.slots {
 		_ = x.engine.Unregister(s.key)
-		Free(s.memory)
+		if s.ticket == 0 || !s.filled.IsZero() {
+			Free(s.memory)
+		}
 	}
 	x.slots, x.closed = nil, true
 }
 
 // Stage implements mover.Stager. It returns when ctx ends, even if the disk hangs.
 func (o *Owner) Stage(ctx context.Context, r protocol.StageRequest) (protocol.Staged, error) {
-	s := o.volume.Load()
-	if s == nil || s.ID() != r.Segment {
+	s := o.findDisk(r.Segment)
+	if s == nil {
 		return protocol.Staged{}, errors.New("the disk has left the pool")
 	}
 	slot, err := o.staging.acquire(ctx)
@@ -159,7 +161,7 @@ func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.
 			start, err = s.volume.Read(r.Piece, r.Offset, r.Length, slot.memory)
 			return err
 		})
-		if a := o.disk.attached.Load(); a != nil && piece.Version != 0 && errors.Is(err, protocol.ErrCorrupt) {
+		if a := s.tier.attached.Load(); a != nil && piece.Version != 0 && errors.Is(err, protocol.ErrCorrupt) {
 			a.damaged(s, piece)
 			a.out.Flush()
 		}

@@ -1,20 +1,25 @@
 package owner
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/store/internal/protocol"
-	"github.com/serry-project/serry/store/internal/session"
 )
 
-// tier is an owner's memory, or its disk. Each has its own lock and its own connection to the master, which judges the two apart. So a
-// disk that is slow or hangs holds up nothing that is in memory.
+// tier is an owner's memory, or one of its disks. Each has its own lock and its own connection to the master, which judges them apart.
+// So a disk that is slow or hangs holds up nothing else.
 type tier struct {
 	owner    *Owner
+	disk     *Segment // nil for the memory
+	ctx      context.Context
+	cancel   context.CancelFunc
+	running  sync.WaitGroup
 	needed   chan struct{} // there has been a segment
 	once     sync.Once
 	attached atomic.Pointer[attachment]
@@ -24,23 +29,33 @@ type tier struct {
 	segments []*Segment
 }
 
-func (t *tier) init(o *Owner) { t.owner, t.needed = o, make(chan struct{}) }
+func (t *tier) init(o *Owner) {
+	t.owner, t.needed = o, make(chan struct{})
+	t.ctx, t.cancel = context.WithCancel(o.ctx)
+}
 
-// run mounts the segments with every master that the link finds, until the owner is closed.
-func (t *tier) run(link *session.Link) {
+func (t *tier) start() {
+	t.running.Go(func() {
+		defer bug.Caught()
+		t.run()
+	})
+}
+
+// run mounts the segments with every master that the link finds, until the tier is closed.
+func (t *tier) run() {
 	o := t.owner
 	select {
 	case <-t.needed:
-	case <-o.ctx.Done():
+	case <-t.ctx.Done():
 	}
-	for o.ctx.Err() == nil {
-		if s, err := link.Session(o.ctx, time.Now().Add(time.Minute)); err == nil {
+	for t.ctx.Err() == nil {
+		if s, err := o.link.Session(t.ctx, time.Now().Add(time.Minute)); err == nil {
 			err = t.attach(s)
 			o.cfg.Log.Debug("the connection for the store's segments has ended", "reason", err)
 		}
 		select {
 		case <-time.After(20 * time.Millisecond):
-		case <-o.ctx.Done():
+		case <-t.ctx.Done():
 		}
 	}
 }
@@ -109,6 +124,7 @@ func (t *tier) fail(s *Segment, err error) {
 
 // close withdraws all segments and ends the connection.
 func (t *tier) close() error {
+	t.cancel()
 	err := t.withdraw(func(*Segment) bool { return true })
 	if a := t.attached.Load(); a != nil {
 		_ = a.conn.Close()

@@ -32,7 +32,7 @@ const (
 	// Remove has a flag that spares leased objects, and a list of keys. For each it returns a Status.
 	Remove
 
-	// The remaining methods have a Query and return an Answer. The session of Hello ends with its connection.
+	// The methods up to Drain have a Query and return an Answer. The session of Hello ends with its connection.
 	Hello
 	Describe
 	Suspect
@@ -42,6 +42,9 @@ const (
 	RemoveMatching
 	Replicate
 	Drain
+
+	// Prefetch is Exist, and also starts to copy the objects that only disks have into memory. It needs MinorDrains.
+	Prefetch
 )
 
 // Action says how a put ends.

@@ -14,8 +14,28 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// Version changes with every change of the messages. The two sides of a connection must have the same one.
+// Version is the same on both sides of a connection. It is frozen, so that a pool can be upgraded one process at a time: no message
+// may change its layout or meaning. An addition gets a new Minor, and is sent only to a peer that has announced it.
 const Version = 4
+
+// Minor counts the additions to Version. A peer announces the latest that it knows, and one that announces nothing has 0.
+type Minor uint8
+
+// The additions.
+const (
+	// MinorDrains adds Prefetch, Settled and drains of disks, and lets an owner save its memory to its disks without a master.
+	MinorDrains Minor = 1
+
+	latestMinor = MinorDrains
+)
+
+// MinorOf returns what the other side of a stream has announced.
+func MinorOf(s *peernet.Stream) Minor {
+	if len(s.Info) < 2 {
+		return 0
+	}
+	return Minor(s.Info[1])
+}
 
 // Limits.
 const (
@@ -46,7 +66,7 @@ const (
 
 // Channel returns what the channels of all clients and masters have in common.
 func Channel(secret string) peernet.ChannelConfig {
-	cfg := peernet.ChannelConfig{ID: [16]byte([]byte("serry store     ")), Info: []byte{Version}}
+	cfg := peernet.ChannelConfig{ID: [16]byte([]byte("serry store     ")), Info: []byte{Version, byte(latestMinor)}}
 	if secret != "" {
 		sum := sha256.Sum256(append(cfg.ID[:], secret...))
 		cfg.Key = sum[:]
@@ -57,7 +77,7 @@ func Channel(secret string) peernet.ChannelConfig {
 // CheckVersion returns an error unless the other side of a stream speaks this version.
 func CheckVersion(s *peernet.Stream) error {
 	if len(s.Info) == 0 || s.Info[0] != Version {
-		return fmt.Errorf("%w: it speaks version %v of the store's protocol and this process [%d]; use one serry release in the whole pool",
+		return fmt.Errorf("%w: it speaks version %v of the store's protocol and this process [%d]; upgrade the older of the two",
 			ErrVersion, s.Info[:min(1, len(s.Info))], Version)
 	}
 	return nil

@@ -29,6 +29,7 @@ type Session struct {
 	peer    *peernet.Peer
 	id      uint64
 	ttl     time.Duration
+	minor   atomic.Uint32 // the master's protocol.Minor
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
 
@@ -165,6 +166,9 @@ func (s *Session) Context() context.Context { return s.ctx }
 // TTL is the silence after which the master gives a client up.
 func (s *Session) TTL() time.Duration { return s.ttl }
 
+// Supports reports whether the master knows an addition to the protocol.
+func (s *Session) Supports(m protocol.Minor) bool { return s.minor.Load() >= uint32(m) }
+
 // Valid reports whether the master is certain to have kept the session's leases until now.
 func (s *Session) Valid() bool { return host.Nanotime() < s.validUntil.Load() }
 
@@ -179,6 +183,7 @@ func (s *Session) Open(ctx context.Context, kind peernet.Kind) (*rpc.Conn, error
 		_ = conn.Close()
 		return nil, err
 	}
+	s.minor.Store(uint32(protocol.MinorOf(stream)))
 	accept := conn.AcceptMailboxes
 	if kind == protocol.StreamOwner {
 		accept = conn.AcceptMirror
