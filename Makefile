@@ -41,7 +41,7 @@ help: ## list the targets and variables
 		TRANSFERARGS 'flags for bench-transfer, such as "--parts tcp --rounds 9"' \
 		STOREARGS 'flags for bench-store, such as "--parts scale --objects 1000000,10000000"' \
 		PROXYARGS 'flags for bench-proxy, such as "--parts replay --trace conversation_trace.jsonl"' \
-		PEERARGS 'flags for bench-peers, such as "--ranks 2 --links shm --ops all_reduce --bytes 8,1MiB --rounds 3 --turn 5ms"' \
+		PEERARGS 'flags for bench-peers, bench-c and bench-torch, such as "--ranks 2 --links shm --ops all_reduce --bytes 8,1MiB --rounds 3 --turn 5ms"' \
 		TORCH 'a Python with torch and serry, for bench-peers (default: build/venv)' \
 		PEER_PYTHON 'a Python that has DeepEP or Mooncake, for test-gpu (python3)' \
 		MODEL 'a Hugging Face model or directory, for demo, serve and bench-serving' \
@@ -166,14 +166,17 @@ bench-proxy: ## time the proxy beside sglang-router, its prefix index and its si
 	-@scripts/sglang-router.sh
 	build/serry bench proxy --json build/bench-proxy.json $(PROXYARGS)
 
-bench-c: ## measure operations called from C through libserry.so.0
-	$(call compiling,the library)
-	@bindings/c/build.sh build/lib
-	$(CC) -O2 -Ibindings/c -o build/lib/bench bindings/c/bench/bench.c -Lbuild/lib -l:libserry.so.0 -Wl,-rpath,'$$ORIGIN'
-	build/lib/bench
+bench-c: ## compare operations called from C and from Go
+	$(call compiling,serry)
+	@go build -o build/serry ./cmd/serry
+	@cmd/serry/internal/bench/peers/build.sh build/peers
+	build/serry bench peers --who serry-go,serry-c --ranks 2 --links shm --ops barrier,all_reduce,all_gather $(PEERARGS)
 
-bench-torch: python ## compare serry with gloo through torch.distributed
-	build/venv/bin/python bindings/python/bench/run.py --json build/bench-torch.json --plot build/bench-torch.png
+bench-torch: python ## compare serry with gloo through torch.distributed, and with calls from C
+	$(call compiling,serry)
+	@go build -o build/serry ./cmd/serry
+	@cmd/serry/internal/bench/peers/build.sh build/peers
+	build/serry bench peers --who serry-c,serry-python,gloo --ranks 2,4 --links shm --json build/bench-torch.json --report build/bench-torch.md $(PEERARGS)
 
 bench-ep: ## compare dispatch and combine with Open MPI at DeepSeek-V3's shape (over 10 minutes, 10 GiB)
 	$(call compiling,serry)

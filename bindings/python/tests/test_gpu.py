@@ -282,13 +282,11 @@ def test_gpu_tensor_without_the_driver(run):
 
 def benchmark(rank, folder):
     sys.path.insert(0, str(pathlib.Path(__file__).parents[1] / "bench"))
-    import measure
-    import run
+    import gpu_collectives
 
     gpu_torch.device(rank)
-    measure.ROUNDS = 1
-    measure.on_gpus(rank, 2, folder, [64], 2, other=gpu_torch.BACKEND)
-    return run.gpu_table(run.times(folder, 2))
+    gpu_collectives.measure(rank, 2, folder, [64], 2, rounds=1, other=gpu_torch.BACKEND)
+    return gpu_collectives.table(gpu_collectives.summarize(folder, 2))
 
 
 @gpu_torch.simulated

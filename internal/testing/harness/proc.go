@@ -160,9 +160,9 @@ func (p *Proc) Find(n int, d time.Duration, is func(line string) bool) (at int, 
 				return at, nil
 			}
 		}
-		more := p.more
+		more, ended := p.more, p.Ended() // under the lock, or its last lines could be missed
 		p.mu.Unlock()
-		if p.Ended() {
+		if ended {
 			return at, fmt.Errorf("%s ended (%v) without it\n%s", p.Name, p.err, p.Stderr())
 		}
 		select {
@@ -170,6 +170,23 @@ func (p *Proc) Find(n int, d time.Duration, is func(line string) bool) (at int, 
 		case <-timeout.C:
 			return at, fmt.Errorf("%s did not print it in %v\nlines: %s\nstderr: %s", p.Name, d, strings.Join(p.Lines(), "\n"), p.Stderr())
 		}
+	}
+}
+
+// Follow calls f with each line that the process prints, and returns after the last one.
+func (p *Proc) Follow(f func(line string)) {
+	for at := 0; ; {
+		p.mu.Lock()
+		lines, more, ended := p.lines[at:], p.more, p.Ended()
+		p.mu.Unlock()
+		for _, line := range lines {
+			f(line)
+		}
+		if ended {
+			return
+		}
+		at += len(lines)
+		<-more
 	}
 }
 

@@ -20,7 +20,7 @@ type AllReduceConfig struct {
 	N     int    `json:"n"`
 }
 
-// AllReduceDefaults is the case that the project has a bar for.
+// AllReduceDefaults returns the default flags.
 func AllReduceDefaults() AllReduceConfig {
 	return AllReduceConfig{Ranks: 2, Bytes: 8, Links: "auto", N: 100_000}
 }
@@ -48,9 +48,7 @@ func AllReduce(ctx context.Context, o Options, cfg AllReduceConfig) (*Result, er
 	if err != nil {
 		return nil, err
 	}
-	if cfg.Ranks == 2 && cfg.Bytes == 8 && cfg.Links == "auto" {
-		res.bar("p50 of the slowest rank", time.Microsecond, max(worst[rowApart], worst[rowInPlace]))
-	}
+	res.figure("p50 of the slowest rank", max(worst[rowApart], worst[rowInPlace]))
 	return res, nil
 }
 

@@ -24,12 +24,8 @@ func TestAllReduce(t *testing.T) {
 			for _, name := range []string{rowApart, rowInPlace, rowBack} {
 				require.EqualValues(t, c.Ranks*c.N, r.row(t, name).Count)
 			}
-			if c.Bytes == 8 {
-				require.Len(t, r.Bars, 1)
-				require.Equal(t, r.Bars[0].OK, r.Bars[0].Measured <= time.Microsecond)
-			} else {
-				require.Empty(t, r.Bars)
-			}
+			require.Len(t, r.Figures, 1)
+			require.Positive(t, r.Figures[0].Measured)
 		})
 	}
 }
@@ -40,11 +36,11 @@ func TestEP(t *testing.T) {
 	r, err := EP(t.Context(), options(t), c)
 	clean(t, r, err)
 	require.EqualValues(t, 200, r.row(t, rowStep).Count)
-	require.Len(t, r.Bars, 1)
+	require.Len(t, r.Figures, 1)
 	c = EPConfig{Ranks: 3, Links: "tcp", N: 5, Shape: shape{Tokens: 3, Hidden: 5, TopK: 4, Experts: 5, Replicas: 2}}
 	r, err = EP(t.Context(), options(t), c)
 	clean(t, r, err)
-	require.Empty(t, r.Bars)
+	require.Len(t, r.Figures, 1)
 }
 
 func TestIdle(t *testing.T) {

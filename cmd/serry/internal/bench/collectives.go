@@ -2,13 +2,11 @@ package bench
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"slices"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bytesize"
@@ -234,41 +232,14 @@ func (s *stage) serryGo(name string, n int, link string, arena int64) (*team, er
 type speeds []Speed
 
 func (rows speeds) print(w io.Writer) {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
-	fmt.Fprintf(t, "  %-*s\tsize\t\tcalls\tp50\tp99\tmean\tback to back\talgbw\tbusbw\tp50, same buffers\t", len(opReduceScatter), "")
-	if len(rows) > 0 && rows[0].Sent != nil {
-		fmt.Fprint(t, "bytes sent by each host\t")
-	}
-	fmt.Fprintln(t)
+	t := newSheet("", "size", "", "calls", "p50", "p99", "mean", "back to back", "algbw", "busbw", "p50, same buffers", "bytes sent by each host")
 	for _, r := range rows {
-		place, same := "", ""
-		if r.InPlace {
-			place = "in place"
-		}
-		if r.SameP50 > 0 {
-			same = microText(r.SameP50)
-		}
-		fmt.Fprintf(t, "  %-*s\t%s\t%s\t%d\t%s\t%s\t%s\t%s\t%.2f\t%.2f\t%s\t", len(opReduceScatter), r.Op, bytesize.Text(r.Bytes), place, r.Calls,
-			microText(r.P50), microText(r.P99), microText(r.Mean), microText(r.InARow), r.AlgBW, r.BusBW, same)
-		if r.Sent != nil {
-			fmt.Fprint(t, strings.Trim(fmt.Sprint(r.Sent), "[]"), "\t")
-		}
-		fmt.Fprintln(t)
+		t.add("%s\t%s\t%s\t%d\t%s\t%s\t%s\t%s\t%.2f\t%.2f\t%s\t%s", r.Op, bytesize.Text(r.Bytes), optional(r.InPlace, "in place"), r.Calls,
+			microText(r.P50), microText(r.P99), microText(r.Mean), microText(r.InARow), r.AlgBW, r.BusBW,
+			optional(r.SameP50 > 0, "%s", microText(r.SameP50)), strings.Trim(fmt.Sprint(r.Sent), "[]"))
 	}
-	_ = t.Flush()
+	t.print(w)
 	fmt.Fprintln(w, "  algbw and busbw in GB/s, as nccl-tests define them")
 }
 
 func microText(us float64) string { return short(time.Duration(us * 1e3)) }
-
-// MarshalJSON puts rows of another kind where those of Row are.
-func (r *Result) MarshalJSON() ([]byte, error) {
-	type plain Result
-	if r.rows == nil {
-		return json.Marshal((*plain)(r))
-	}
-	return json.Marshal(struct {
-		*plain
-		Rows any `json:"rows"`
-	}{(*plain)(r), r.rows})
-}

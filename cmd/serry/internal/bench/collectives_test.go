@@ -68,9 +68,8 @@ func TestSharing(t *testing.T) {
 	c.Late, c.Rounds = 50*time.Millisecond, 1
 	r, err := Sharing(t.Context(), options(t), c)
 	clean(t, r, err)
-	require.Len(t, r.Bars, 3)
-	require.Equal(t, time.Millisecond, r.Bars[0].Asked, "2 %")
-	for _, b := range r.Bars {
+	require.Len(t, r.Figures, 3)
+	for _, b := range r.Figures {
 		require.Positive(t, b.Measured, b.What)
 	}
 }

@@ -26,9 +26,8 @@ func Command() *cobra.Command {
 		Short: "Measure serry on this machine",
 		Long: `Measure serry on this machine. Each rank is a child process that ends with the benchmark.
 
-Times are reported as median, 99th percentile, mean and maximum. Some are compared with a target. A missed target does
-not change the exit status, because a busy machine can cause it. A wrong result, a hang or the eviction of a healthy
-rank is reported as a violation.
+Times are reported as median, 99th percentile, mean and maximum. A wrong result, a hang or the eviction of a healthy rank
+is reported as a violation.
 
 Exit status: 1 for a violation or a failed measurement, 2 for a usage error, and 129, 130 or 143 after SIGHUP, Ctrl-C or
 SIGTERM.`,
@@ -183,7 +182,7 @@ func (c *command) finish(w io.Writer, rs []*Result, all bool) error {
 		}
 		if all {
 			fmt.Fprintln(w)
-			printBars(w, rs)
+			printSummary(w, rs)
 		}
 	}
 	if err := c.file.JSON(w, doc); err != nil {
@@ -207,7 +206,7 @@ func single(r *Result, err error) ([]*Result, error) {
 func (c *command) allreduce() *cobra.Command {
 	cfg := AllReduceDefaults()
 	cmd := c.sub("allreduce", "Time all_reduce", `Time an int64 all_reduce as each rank sees it. Out-of-place and in-place calls alternate, separated by untimed barriers;
-then calls run back to back. Target: a median of at most 1 µs for 8 bytes on 2 ranks.`,
+then calls run back to back.`,
 		func(ctx context.Context) ([]*Result, error) { return single(AllReduce(ctx, c.o, cfg)) })
 	f := cmd.Flags()
 	f.IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
@@ -276,9 +275,7 @@ their median is reported.
 
 func (c *command) sharing() *cobra.Command {
 	cfg := SharingDefaults()
-	cmd := c.sub("sharing", "Time a group that competes for its cores", `Measure the CPU time of a waiting group, and how much busy loops and other groups slow a group down. Targets: waiting for
-a late rank uses less than 2% of a core; next to 2 busy loops, all_reduce takes at most 3 times as long; 4 concurrent
-groups reach at least 0.9 of the bandwidth of one.`,
+	cmd := c.sub("sharing", "Time a group that competes for its cores", `Measure the CPU time of a waiting group, and how much busy loops and other groups slow a group down.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Sharing(ctx, c.o, cfg)) })
 	f := cmd.Flags()
 	f.IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
@@ -313,8 +310,7 @@ func shapeFlags(cmd *cobra.Command, s *shape) {
 
 func (c *command) ep() *cobra.Command {
 	cfg := EPDefaults()
-	cmd := c.sub("ep", "Time dispatch and combine", `Time dispatch and combine as each rank sees them, between untimed barriers. The experts return their input unchanged.
-Target with the default flags: a median of at most 100 µs.`,
+	cmd := c.sub("ep", "Time dispatch and combine", `Time dispatch and combine as each rank sees them, between untimed barriers. The experts return their input unchanged.`,
 		func(ctx context.Context) ([]*Result, error) { return single(EP(ctx, c.o, cfg)) })
 	cmd.Flags().IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
 	cmd.Flags().IntVar(&cfg.N, "n", cfg.N, "number of steps")
@@ -334,7 +330,7 @@ step without the victim. A replacement joins before the next kill.
 This needs a binary with fault points. Build it with "go build -tags faultpoint -o serry-faultpoint ./cmd/serry", then
 run that binary or pass it to --faultpoint.
 
-Target with the default flags: no pause longer than 50 ms. These are violations: a wrong result, survivors that
+These are violations: a wrong result, survivors that
 disagree, the wrong rank reported lost, a hang of 5 s, and a replacement that cannot join.
 
 Points: `+strings.Join(FailoverPoints(), ", "),
@@ -360,7 +356,7 @@ Points: `+strings.Join(FailoverPoints(), ", "),
 func (c *command) join() *cobra.Command {
 	cfg := JoinDefaults()
 	cmd := c.sub("join", "Time how long a replacement takes to join", `Kill a rank and start a replacement while the other ranks keep running steps. The time runs from the replacement's call
-of Join to the end of its first step. Target: a 99th percentile of at most 200 ms.`,
+of Join to the end of its first step.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Join(ctx, c.o, cfg)) })
 	cmd.Flags().IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
 	cmd.Flags().IntVar(&cfg.N, "n", cfg.N, "number of replacements")
@@ -371,8 +367,7 @@ of Join to the end of its first step. Target: a 99th percentile of at most 200 m
 
 func (c *command) idle() *cobra.Command {
 	cfg := IdleDefaults()
-	cmd := c.sub("idle", "Measure the CPU time of idle ranks", `Measure the CPU time of ranks that have joined, opened an expert-parallel buffer, and then do nothing. Target: less than
-100 ms in total for 4 ranks over 10 s.`,
+	cmd := c.sub("idle", "Measure the CPU time of idle ranks", `Measure the CPU time of ranks that have joined, opened an expert-parallel buffer, and then do nothing.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Idle(ctx, c.o, cfg)) })
 	cmd.Flags().IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
 	cmd.Flags().DurationVar(&cfg.For, "for", cfg.For, "how long to measure")
@@ -414,7 +409,7 @@ func All(ctx context.Context, o Options, fraction float64) ([]*Result, error) {
 			return Failover(ctx, o, f)
 		}
 	}
-	large, larger := f, f // of which nothing is asked
+	large, larger := f, f
 	large.Resident, larger.Resident = int64(float64(1<<30)*fraction), int64(float64(2<<30)*fraction)
 	large.Kills, larger.Kills = part(largeKills, fraction), part(largeKills, fraction)
 	var rs []*Result

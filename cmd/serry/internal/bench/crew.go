@@ -1,7 +1,6 @@
 package bench
 
 import (
-	"bufio"
 	"context"
 	"encoding/json"
 	"errors"
@@ -9,8 +8,8 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
@@ -29,7 +28,12 @@ type Options struct {
 	Profile string
 	// Keep is a directory for what ranks wrote to stderr when something went wrong, "" for none.
 	Keep string
+
+	env []string // set by useReno
 }
+
+// environ returns the environment of a child process.
+func (o *Options) environ(more ...string) []string { return slices.Concat(os.Environ(), o.env, more) }
 
 // crew is the processes of a measurement, and the directory where they meet.
 type crew struct {
@@ -114,34 +118,15 @@ func (c *crew) restart() error {
 
 // proc is one rank.
 type proc struct {
+	*harness.Proc
 	rank int
 	args rankArgs
 	host *harness.Host
 	cmd  *exec.Cmd
-	in   io.WriteCloser
-	done chan struct{}
-
-	mu   sync.Mutex
-	said []byte // the end of what it wrote to stderr
+	done chan struct{} // closed when it has ended and all its lines have become events
 }
 
-// Write keeps the last 256 KiB.
-func (p *proc) Write(b []byte) (int, error) {
-	const most = 256 << 10
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.said = append(p.said, b...)
-	if n := len(p.said) - most; n > most {
-		p.said = append(p.said[:0], p.said[n:]...)
-	}
-	return len(b), nil
-}
-
-func (p *proc) stderr() string {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return strings.TrimSpace(string(p.said))
-}
+func (p *proc) stderr() string { return strings.TrimSpace(p.Stderr()) }
 
 // start starts a rank. It ends when the crew does, or when we do: it reads our end of its standard input.
 func (c *crew) start(a rankArgs) (*proc, error) {
@@ -161,35 +146,18 @@ func (c *crew) start(a rankArgs) (*proc, error) {
 
 // launch starts a process by its command line, with more in its environment than we have.
 func (c *crew) launch(p *proc, line, env []string) (err error) {
-	p.done = make(chan struct{})
-	p.cmd = exec.Command(line[0], line[1:]...)
-	if env != nil {
-		p.cmd.Env = append(os.Environ(), env...)
-	}
+	p.done, p.cmd = make(chan struct{}), exec.Command(line[0], line[1:]...)
+	p.cmd.Env = c.o.environ(env...)
 	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is ours to handle
-	p.cmd.Stderr = p
-	if p.in, err = p.cmd.StdinPipe(); err != nil {
-		return err
-	}
-	out, err := p.cmd.StdoutPipe()
-	if err != nil {
-		return err
-	}
-	start := (*exec.Cmd).Start
 	if p.host != nil {
-		start = p.host.Start
+		p.host.In()(p.cmd)
 	}
-	if err := start(p.cmd); err != nil {
-		return fmt.Errorf("bench: starting rank %d: %w", p.rank, err)
+	if p.Proc, err = harness.Spawn(fmt.Sprint("rank ", p.rank), p.cmd); err != nil {
+		return fmt.Errorf("bench: %w", err)
 	}
 	c.all = append(c.all, p)
 	go func() {
-		sc := bufio.NewScanner(out)
-		sc.Buffer(nil, 1<<24)
-		for sc.Scan() {
-			c.put(event{p: p, text: sc.Text()})
-		}
-		_ = p.cmd.Wait()
+		p.Follow(func(line string) { c.put(event{p: p, text: line}) })
 		close(p.done)
 		c.put(event{p: p, end: true})
 	}()
@@ -203,29 +171,10 @@ func (c *crew) put(e event) {
 	}
 }
 
-// kill ends the process, if it has not ended.
-func (p *proc) kill() {
-	select {
-	case <-p.done:
-	default:
-		_ = p.cmd.Process.Kill()
-	}
-}
+func (p *proc) kill() { p.Signal(syscall.SIGKILL) }
 
 // end asks the process to end, and those that it has started itself.
-func (p *proc) end() {
-	select {
-	case <-p.done:
-	default:
-		_ = p.cmd.Process.Signal(syscall.SIGTERM)
-	}
-}
-
-// tell writes a line to the process.
-func (p *proc) tell(format string, a ...any) error {
-	_, err := fmt.Fprintf(p.in, format+"\n", a...)
-	return err
-}
+func (p *proc) end() { p.Signal(syscall.SIGTERM) }
 
 func (p *proc) ended() string {
 	s := fmt.Sprintf("rank %d exited (%v)", p.rank, p.cmd.ProcessState)

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"time"
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/ep"
@@ -31,7 +30,7 @@ type EPConfig struct {
 	Shape shape  `json:"shape"`
 }
 
-// EPDefaults is the case that the project has a bar for.
+// EPDefaults returns the default flags.
 func EPDefaults() EPConfig {
 	return EPConfig{Ranks: 4, Links: "auto", N: 20_000, Shape: shape{Tokens: 8, Hidden: 128, TopK: 2, Experts: 16, Replicas: 1}}
 }
@@ -60,10 +59,7 @@ func EP(ctx context.Context, o Options, cfg EPConfig) (*Result, error) {
 	if err != nil {
 		return nil, err
 	}
-	d := EPDefaults()
-	if cfg.Ranks == d.Ranks && s == d.Shape && cfg.Links == "auto" {
-		res.bar("p50 of the slowest rank", 100*time.Microsecond, worst[rowStep])
-	}
+	res.figure("p50 of the slowest rank", worst[rowStep])
 	return res, nil
 }
 

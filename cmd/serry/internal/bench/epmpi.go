@@ -9,7 +9,6 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
-	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -50,13 +49,12 @@ type epComparison struct {
 }
 
 func (x *epComparison) print(w io.Writer) {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
-	fmt.Fprint(t, "  ranks\ttokens\tOpen MPI\tserry\tserry/MPI\tbf16/f32\tStep/MPI\tPSS\tPSS/rows\t\n")
+	t := newSheet("ranks", "tokens", "Open MPI", "serry", "serry/MPI", "bf16/f32", "Step/MPI", "PSS", "PSS/rows")
 	for _, c := range x.Cases {
-		fmt.Fprintf(t, "  %d\t%d\t%s\t%s\t%.2f\t%.2f\t%.2f\t%d MiB\t%.2f\t\n", c.Ranks, c.Tokens, short(c.MPI), short(c.F32), c.OverMPI, c.BF16, c.Step,
+		t.add("%d\t%d\t%s\t%s\t%.2f\t%.2f\t%.2f\t%d MiB\t%.2f", c.Ranks, c.Tokens, short(c.MPI), short(c.F32), c.OverMPI, c.BF16, c.Step,
 			c.PSS>>20, float64(c.PSS)/float64(c.RowsBytes))
 	}
-	_ = t.Flush()
+	t.print(w)
 	for _, tokens := range x.Tokens {
 		if speed, ok := x.Cast[strconv.Itoa(tokens)]; ok {
 			fmt.Fprintf(w, "  FP8 cast of %d tokens: %.1f GB/s of bf16 on one core\n", tokens, speed)
@@ -124,6 +122,7 @@ func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, erro
 	res := newResult("ep", x, "dispatch + combine compared with Open MPI, %d f32 per token, top %d of %d experts, links %s",
 		s.Hidden, s.TopK, s.Experts, cfg.Links)
 	res.rows = x
+	defer o.useReno(ctx, res)()
 	p := progress.On(o.Progress)
 	defer p.Clear()
 	terminal := o.Progress
@@ -152,7 +151,7 @@ func compareCase(ctx context.Context, o Options, res *Result, cfg *epMPIConfig, 
 	steps := min(max(int(4e9/c.RowsBytes), 3), 2000)
 	var mpi, f32, overMPI, bf16, step []float64
 	for range cfg.Rounds {
-		theirs, err := runMPI(ctx, cfg, ranks, s, steps)
+		theirs, err := runMPI(ctx, o, cfg, ranks, s, steps)
 		if err != nil {
 			return c, err
 		}
@@ -178,7 +177,7 @@ func compareCase(ctx context.Context, o Options, res *Result, cfg *epMPIConfig, 
 }
 
 // runMPI returns the median step of the MPI program in nanoseconds.
-func runMPI(ctx context.Context, cfg *epMPIConfig, ranks int, s shape, steps int) (float64, error) {
+func runMPI(ctx context.Context, o Options, cfg *epMPIConfig, ranks int, s shape, steps int) (float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
 	defer cancel()
 	program, transport := cfg.Program, []string{"--mca", "btl", "^tcp"}
@@ -191,7 +190,7 @@ func runMPI(ctx context.Context, cfg *epMPIConfig, ranks int, s shape, steps int
 	}
 	var stderr strings.Builder
 	cmd := exec.CommandContext(ctx, "mpirun.openmpi", args...)
-	cmd.Stderr, cmd.WaitDelay = &stderr, 5*time.Second
+	cmd.Env, cmd.Stderr, cmd.WaitDelay = o.environ(), &stderr, 5*time.Second
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // so that it ends its ranks
 	out, err := cmd.Output()
 	if err != nil {

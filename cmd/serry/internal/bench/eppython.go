@@ -10,7 +10,6 @@ import (
 	"os/exec"
 	"strconv"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -48,12 +47,11 @@ type epPythonComparison struct {
 }
 
 func (x *epPythonComparison) print(w io.Writer) {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
-	fmt.Fprint(t, "  ranks\tGo\tPython\tgloo\tPython/Go\twith Buffer.run\tgloo/Python\t\n")
+	t := newSheet("ranks", "Go", "Python", "gloo", "Python/Go", "with Buffer.run", "gloo/Python")
 	for _, c := range x.Cases {
-		fmt.Fprintf(t, "  %d\t%s\t%s\t%s\t%.2f\t%.2f\t%.1f\t\n", c.Ranks, short(c.Go), short(c.LowLatency), short(c.Gloo), c.OverGo, c.RunOverGo, c.Speedup)
+		t.add("%d\t%s\t%s\t%s\t%.2f\t%.2f\t%.1f", c.Ranks, short(c.Go), short(c.LowLatency), short(c.Gloo), c.OverGo, c.RunOverGo, c.Speedup)
 	}
-	_ = t.Flush()
+	t.print(w)
 }
 
 // withPython adds --python to `serry bench ep`.
@@ -113,6 +111,7 @@ func epBesidePython(ctx context.Context, o Options, cfg epPythonConfig) (*Result
 	res := newResult("ep", x, "dispatch + combine from Go and Python, %d tokens of %d bf16, top %d of %d experts, links %s",
 		s.Tokens, s.Hidden, s.TopK, s.Experts, cfg.Links)
 	res.rows = x
+	defer o.useReno(ctx, res)()
 	p := progress.On(o.Progress)
 	defer p.Clear()
 	o.Progress = nil
@@ -121,7 +120,7 @@ func epBesidePython(ctx context.Context, o Options, cfg epPythonConfig) (*Result
 		var inGo, python, gloo, overGo, run, speedup []float64
 		for round := range cfg.Rounds {
 			p.Say("ep: %d ranks, round %d of %d", ranks, round+1, cfg.Rounds)
-			t, err := runEPPython(ctx, &cfg, ranks, steps)
+			t, err := runEPPython(ctx, o, &cfg, ranks, steps)
 			if err != nil {
 				return nil, err
 			}
@@ -147,7 +146,7 @@ type epPythonTimes struct {
 	Run, Gloo  float64
 }
 
-func runEPPython(ctx context.Context, cfg *epPythonConfig, ranks, steps int) (t epPythonTimes, err error) {
+func runEPPython(ctx context.Context, o Options, cfg *epPythonConfig, ranks, steps int) (t epPythonTimes, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
 	defer cancel()
 	args := []string{"-c", epPythonProgram}
@@ -156,7 +155,7 @@ func runEPPython(ctx context.Context, cfg *epPythonConfig, ranks, steps int) (t 
 	}
 	var stderr strings.Builder
 	cmd := exec.CommandContext(ctx, cfg.Python, args...)
-	cmd.Env = append(cmd.Environ(), "SERRY_LINKS="+cfg.Links, "GLOO_SOCKET_IFNAME=lo")
+	cmd.Env = o.environ("SERRY_LINKS="+cfg.Links, "GLOO_SOCKET_IFNAME=lo")
 	cmd.Stderr, cmd.WaitDelay = &stderr, 5*time.Second
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) } // so that it ends its ranks
 	out, err := cmd.Output()

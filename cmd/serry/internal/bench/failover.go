@@ -29,7 +29,7 @@ type FailoverConfig struct {
 	Shape shape         `json:"shape"`
 }
 
-// FailoverDefaults is the case that the project has a bar for.
+// FailoverDefaults returns the default flags.
 func FailoverDefaults() FailoverConfig {
 	s := EPDefaults().Shape
 	s.Replicas = 2
@@ -194,7 +194,7 @@ func (f *failover) kill(k Kill) error {
 	time.Sleep(time.Duration(f.rng.Int64N(int64(20 * time.Millisecond))))
 	v := f.live[k.Rank]
 	f.doom(v, k.where())
-	if err := v.tell("die %s %s %d", k.Phase, k.Point, k.Nth); err != nil {
+	if err := v.Tell("die %s %s %d", k.Phase, k.Point, k.Nth); err != nil {
 		return err
 	}
 	err := f.until(patience, "the victim to die", func() bool { return v.gone || v.missed })
@@ -263,9 +263,5 @@ func (f *failover) report() {
 		r.note("longest: rank %d in %s", f.slowest.Rank, f.slowest.where())
 	}
 	r.note("%d kills measured, %d points never reached, %d violations", len(f.kills), f.missed, len(r.Violations))
-	if d := FailoverDefaults(); f.cfg.Ranks == d.Ranks && f.cfg.Resident == d.Resident && f.cfg.Shape == d.Shape && f.cfg.Links == d.Links {
-		r.bar("longest pause", 50*time.Millisecond, f.slowest.Pause)
-	} else {
-		r.tell(fmt.Sprintf("longest pause with %s resident", bytesize.Text(f.cfg.Resident)), f.slowest.Pause)
-	}
+	r.figure("longest pause"+optional(f.cfg.Resident != FailoverDefaults().Resident, " with %s resident", bytesize.Text(f.cfg.Resident)), f.slowest.Pause)
 }

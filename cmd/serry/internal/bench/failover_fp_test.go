@@ -18,7 +18,7 @@ func TestFailover(t *testing.T) {
 	require.EqualValues(t, 12, r.row(t, "all").Count)
 	require.EqualValues(t, 6, r.row(t, "in ep").Count)
 	require.EqualValues(t, 3, r.row(t, "rank 0").Count)
-	require.Empty(t, r.Bars)
+	require.Equal(t, "longest pause with 1 MiB resident", r.Figures[0].What)
 	require.Len(t, r.Kills, 12)
 }
 

@@ -15,7 +15,7 @@ type IdleConfig struct {
 	For   time.Duration `json:"for_ns"`
 }
 
-// IdleDefaults is the case that the project has a bar for.
+// IdleDefaults returns the default flags.
 func IdleDefaults() IdleConfig {
 	return IdleConfig{Ranks: 4, Links: "auto", For: 10 * time.Second}
 }
@@ -64,7 +64,7 @@ func Idle(ctx context.Context, o Options, cfg IdleConfig) (*Result, error) {
 	}
 	read := func() (ticked, exact []time.Duration, err error) {
 		for _, q := range ps {
-			t, e, err := cpu(q.cmd.Process.Pid)
+			t, e, err := cpu(q.Pid())
 			if err != nil {
 				return nil, nil, err
 			}
@@ -91,9 +91,7 @@ func Idle(ctx context.Context, o Options, cfg IdleConfig) (*Result, error) {
 		exact += e1[i] - e0[i]
 	}
 	res.note("total: %s by CPU clocks, %s by scheduler ticks (utime + stime)", short(exact), short(ticked))
-	if cfg == IdleDefaults() {
-		res.bar("total CPU time", 100*time.Millisecond, max(ticked, exact))
-	}
+	res.figure("total CPU time", max(ticked, exact))
 	return res, nil
 }
 

@@ -17,7 +17,7 @@ type JoinConfig struct {
 	Shape shape  `json:"shape"`
 }
 
-// JoinDefaults is the case that the project has a bar for.
+// JoinDefaults returns the default flags.
 func JoinDefaults() JoinConfig {
 	return JoinConfig{Ranks: 4, N: 50, Links: "auto", Shape: FailoverDefaults().Shape}
 }
@@ -94,9 +94,6 @@ func Join(ctx context.Context, o Options, cfg JoinConfig) (*Result, error) {
 	for i, t := range rows {
 		res.Rows = append(res.Rows, t.summary(names[i]))
 	}
-	d := JoinDefaults()
-	if cfg.Ranks == d.Ranks && cfg.Links == d.Links && cfg.Shape == d.Shape {
-		res.bar("p99", 200*time.Millisecond, res.Rows[0].P99)
-	}
+	res.figure("p99", res.Rows[0].P99)
 	return res, nil
 }

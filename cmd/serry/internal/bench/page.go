@@ -111,17 +111,6 @@ func appendNew[T comparable](all []T, x T) []T {
 	return append(all, x)
 }
 
-func (s sheet) markdown() string {
-	if len(s.lines) == 0 {
-		return ""
-	}
-	text := fmt.Sprintf("\n| %s |\n|%s\n", strings.Join(s.head, " | "), strings.Repeat("---|", len(s.head)))
-	for _, l := range s.lines {
-		text += "| " + strings.Join(l, " | ") + " |\n"
-	}
-	return text
-}
-
 // replaceRun puts text between the marks of a page, which gets them at its end if it has none. All else stays.
 func replaceRun(file, text string) error {
 	old, err := os.ReadFile(file)

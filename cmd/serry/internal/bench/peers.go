@@ -29,7 +29,7 @@ type PeersConfig struct {
 	Python string   `json:"-"` // with torch and serry
 }
 
-// PeersDefaults is everything that the project has a bar for.
+// PeersDefaults returns the default flags.
 func PeersDefaults() PeersConfig {
 	d := CollectivesDefaults()
 	return PeersConfig{
@@ -224,7 +224,7 @@ func (g *gathering) gather(arena int64) error {
 	return g.report(2 * time.Minute) // torch takes its time
 }
 
-// mostOverTCP is the most ranks that have a bar there. More take long, and are run only if TCP alone is asked for.
+// mostOverTCP is the most ranks that run over TCP by default. More take long, and are run only if TCP alone is asked for.
 const mostOverTCP = 4
 
 // Peers times the same operations with serry and with other libraries, by turns.
@@ -235,6 +235,7 @@ func Peers(ctx context.Context, o Options, cfg PeersConfig) (*Result, error) {
 	res := newResult("peers", cfg, "%d rounds", cfg.Turns.Rounds)
 	p := progress.On(o.Progress)
 	defer p.Clear()
+	defer o.useReno(ctx, res)()
 	out := &comparison{who: cfg.Who}
 	res.Machine, res.Spent = fmt.Sprintf("%s (%v)", processor(), host.Topology()), map[string]time.Duration{}
 	res.Costs, _ = costs.Host()

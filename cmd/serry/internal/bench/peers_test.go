@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -62,7 +63,6 @@ func TestRatios(t *testing.T) {
 	for _, r := range of {
 		require.Contains(t, []string{peerOpenMPI, peerOpenMPICopy}, r.Of, "the fastest one")
 		require.InDelta(t, map[string]float64{teamGo: 2.5, peerC: 3, peerAlloc: 2.5}[r.Who], r.P50, 0.01)
-		require.True(t, r.Met, "at most 4 is asked")
 	}
 
 	ms := func(ds ...time.Duration) []round {
@@ -76,7 +76,6 @@ func TestRatios(t *testing.T) {
 	require.Equal(t, []float64{2, 1, 9}, []float64{r.P50, r.Low, r.High}, "the median of the rounds")
 }
 
-// A bar is met only if the mean meets it too.
 func TestMeansCount(t *testing.T) {
 	c := Case{Op: opAllGather, Bytes: 1 << 20, DType: "f32", Ranks: 2, Link: "shm"}
 	x := &comparison{}
@@ -85,13 +84,12 @@ func TestMeansCount(t *testing.T) {
 	rs := x.ratios()
 	require.Len(t, rs, 1)
 	require.InDelta(t, 0.9, rs[0].P50, 1e-9)
-	require.False(t, rs[0].Met)
 	require.Contains(t, rs[0].text(), "mean 3.60")
 
 	x.add(peerOpenMPI, c, []round{{apart: []time.Duration{9, 9, 900}}})
 	r := x.ratios()[0]
 	require.Equal(t, peerOpenMPI, r.Of)
-	require.False(t, r.Met, "the best mean is another peer's than the best median")
+	require.InDelta(t, 3.6, r.Mean, 1e-9, "the best mean is another peer's than the best median")
 }
 
 func TestRatiosAreOfRawTimes(t *testing.T) {
@@ -119,23 +117,32 @@ func TestGlooReducesInPlaceOnly(t *testing.T) {
 	c.InPlace = true
 	x.add(peerGloo, c, []round{{apart: []time.Duration{10}}})
 	require.Len(t, x.ratios(), 1)
-	require.False(t, x.ratios()[0].Met)
+	require.InDelta(t, 0.7, x.ratios()[0].P50, 1e-9)
 }
 
-func TestBars(t *testing.T) {
-	for want, c := range map[float64]Case{
-		4:    {Op: opBarrier, Ranks: 2, Link: "shm"},
-		1.2:  {Op: opAllReduce, Ranks: 2, Link: "shm", Bytes: 64 << 10},
-		0.75: {Op: opReduceScatter, Ranks: 8, Link: "shm", Bytes: 16 << 20},
-		1:    {Op: opAllToAll, Ranks: 8, Link: "shm", Bytes: 16 << 20},
-		1.3:  {Op: opAllReduce, Ranks: 2, Link: "tcp", Bytes: 8},
-		0.6:  {Op: opAllReduce, Ranks: 2, Link: "shm", Bytes: 8 << 20, DType: "bf16"},
-	} {
-		require.Equal(t, want, barsOf(c)[0].most, "%v", c)
+func TestPeersGetReno(t *testing.T) {
+	for _, tool := range []string{"cc", "python3"} {
+		if _, err := exec.LookPath(tool); err != nil || runtime.GOOS != "linux" {
+			t.Skip("it needs Linux, a C compiler and Python")
+		}
 	}
-	require.Empty(t, barsOf(Case{Op: opMemcpy, Ranks: 2, Link: "shm", Bytes: 8}))
-	require.Empty(t, barsOf(Case{Op: opAllReduce, Ranks: 3, Link: "shm", Bytes: 8}))
-	require.Empty(t, barsOf(Case{Op: opAllReduce, Ranks: 2, Link: "shm", Bytes: 4 << 20}))
+	o, r := &Options{}, &Result{}
+	defer o.useReno(t.Context(), r)()
+	cmd := exec.Command("python3", "-c", `import socket
+listener = socket.create_server(("127.0.0.1", 0))
+for s in socket.create_connection(listener.getsockname()), listener.accept()[0]:
+    print(s.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 4).decode())`)
+	cmd.Env = o.environ()
+	out, err := cmd.CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.Equal(t, "reno\nreno\n", string(out))
+	require.Equal(t, &Result{Congestion: "reno"}, r)
+
+	t.Setenv("CC", "/nowhere/cc")
+	r = &Result{}
+	o.useReno(t.Context(), r)()
+	require.Empty(t, r.Congestion)
+	require.Contains(t, r.Notes[0], "needs a C compiler")
 }
 
 func TestReport(t *testing.T) {
@@ -277,6 +284,7 @@ func TestPeersWithout(t *testing.T) {
 	cfg.Turns, cfg.Dir, cfg.Python = Turns{Rounds: 1, For: time.Millisecond}, t.TempDir(), "/nowhere/python"
 	r, err := Peers(t.Context(), options(t), cfg)
 	clean(t, r, err)
+	r.Notes = slices.DeleteFunc(r.Notes, func(note string) bool { return strings.Contains(note, "needs a C compiler: ") })
 	require.Len(t, r.Notes, 6, "%v", r.Notes)
 	require.Contains(t, r.Notes[0], "2 ranks, shm: skipped serry (C): not installed")
 	require.Len(t, r.rows.(*comparison).all, 3, "two forms of all_reduce, and memcpy")

@@ -84,11 +84,11 @@ func (p *player) timed(ctx context.Context, l loop) (took []time.Duration, err e
 	return took, err
 }
 
-// decides says that a bar may hang on this player's time. One of Python's does not, nor that of an MPI far behind another.
+// decides reports whether this player's time may enter a Ratio. Python's rarely does, and never that of an MPI far behind another.
 func (p *player) decides(players []*player) bool {
 	switch {
 	case p.who == peerPython || p.who == peerGloo:
-		return slices.ContainsFunc(barsOf(p.c), func(b bar) bool { return slices.Contains(b.of, p.who) })
+		return slices.ContainsFunc(baselines(p.c), func(group []string) bool { return slices.Contains(group, p.who) })
 	case slices.Contains(mpis, p.who):
 		return !slices.ContainsFunc(players, func(q *player) bool { return slices.Contains(mpis, q.who) && q.t.out == nil && 2*q.p50 < p.p50 })
 	}

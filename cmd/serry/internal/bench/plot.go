@@ -3,18 +3,6 @@ package bench
 import (
 	"fmt"
 	"image/color"
-	"math"
-	"os"
-	"path/filepath"
-	"slices"
-	"strings"
-
-	"gonum.org/v1/plot"
-	"gonum.org/v1/plot/plotter"
-	"gonum.org/v1/plot/vg"
-	"gonum.org/v1/plot/vg/draw"
-
-	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 var peerColors = map[string]color.Color{
@@ -23,177 +11,65 @@ var peerColors = map[string]color.Color{
 	peerMPICH: color.RGBA{32, 132, 76, 255},
 }
 
-// plot draws the time of an operation by size, a panel for each number of ranks and kind of link, into a file whose name ends in .svg or .png. It draws nothing
-// where there are not two sizes.
+var opColors = map[string]color.Color{
+	opAllReduce: color.RGBA{192, 44, 52, 255}, opAllGather: color.RGBA{44, 102, 176, 255}, opReduceScatter: color.RGBA{32, 132, 76, 255},
+	opBroadcast: color.RGBA{232, 150, 40, 255}, opAllToAll: color.RGBA{130, 80, 170, 255},
+}
+
+// plot draws the time of an operation by size: a panel for each number of ranks and kind of link, with a line for each library
+// and for the machine's limits. It uses the form of the operation that all libraries have.
 func (x *record) plot(op, file string) (drawn bool, err error) {
-	var panels []Case // without a size
-	sizes := map[int64]bool{}
-	low, high := math.Inf(1), 0.0
-	for _, m := range x.Rows {
-		if !m.plotted(op) {
-			continue
-		}
-		sizes[m.Bytes] = true
-		if c := (Case{Op: op, Ranks: m.Ranks, Link: m.Link}); !slices.Contains(panels, c) {
-			panels = append(panels, c)
-		}
-	}
-	if len(sizes) < 2 {
-		return false, nil
-	}
-	const columns = 3
-	rows := (len(panels) + columns - 1) / columns
-	grid := make([][]*plot.Plot, rows)
-	for i, c := range panels {
-		p, l, h, err := x.panel(c)
-		if err != nil {
-			return false, err
-		}
-		low, high = min(low, l), max(high, h)
-		if i > 0 && panels[i-1].Link == c.Link {
-			p.Legend = plot.NewLegend()
-		}
-		grid[i/columns] = append(grid[i/columns], p)
-	}
-	for _, row := range grid {
-		for _, p := range row {
-			p.Y.Min, p.Y.Max = math.Pow(10, math.Floor(math.Log10(low))), math.Pow(10, math.Ceil(math.Log10(high)))
-			p.Y.Tick.Marker = decades(p.Y.Min, p.Y.Max)
-		}
-	}
-	return true, drawGrid(grid, file)
-}
-
-// drawGrid writes rows of panels to an .svg or .png file.
-func drawGrid(grid [][]*plot.Plot, file string) error {
-	rows, wide := len(grid), len(grid[0])
-	for len(grid[rows-1]) < wide {
-		grid[rows-1] = append(grid[rows-1], nil)
-	}
-	c, err := draw.NewFormattedCanvas(vg.Points(float64(300*wide)), vg.Points(float64(320*rows)), strings.TrimPrefix(filepath.Ext(file), "."))
-	if err != nil {
-		return err
-	}
-	c.SetColor(color.White) // between the panels too, on a dark page
-	c.Fill(draw.New(c).Rectangle.Path())
-	tiles := draw.Tiles{Rows: rows, Cols: wide, PadX: vg.Points(12), PadY: vg.Points(12), PadTop: vg.Points(6), PadBottom: vg.Points(4), PadLeft: vg.Points(4), PadRight: vg.Points(12)}
-	for i, row := range plot.Align(grid, tiles, draw.New(c)) {
-		for j, at := range row {
-			if grid[i][j] != nil {
-				grid[i][j].Draw(at)
-			}
-		}
-	}
-	f, err := os.Create(file)
-	if err != nil {
-		return err
-	}
-	if _, err = c.WriteTo(f); err != nil {
-		_ = f.Close()
-		return err
-	}
-	return f.Close()
-}
-
-// decades marks the powers of ten.
-func decades(low, high float64) (ticks plot.ConstantTicks) {
-	for y := low; y <= high*1.01; y *= 10 {
-		ticks = append(ticks, plot.Tick{Value: y, Label: microText(y)})
-	}
-	return ticks
-}
-
-// newPanel returns an empty plot over sizes, with logarithmic axes.
-func newPanel(title, yLabel string) *plot.Plot {
-	p := plot.New()
-	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = title, "bytes", yLabel
-	p.Title.TextStyle.Font.Size, p.Title.Padding = vg.Points(11), vg.Points(6)
-	p.X.Scale, p.Y.Scale = plot.LogScale{}, plot.LogScale{}
-	p.Legend.Top, p.Legend.Left = true, true
-	p.Legend.TextStyle.Font.Size = vg.Points(8)
-	p.Legend.Padding = vg.Points(1)
-	lines := plotter.NewGrid()
-	lines.Horizontal.Color, lines.Vertical.Color = color.Gray{225}, color.Gray{225}
-	p.Add(lines)
-	return p
-}
-
-// panel draws a line for each library, of the form that all of them have, and the machine's limits.
-func (x *record) panel(c Case) (p *plot.Plot, low, high float64, err error) {
-	p = newPanel(fmt.Sprintf("%s, %d ranks, %s", c.Op, c.Ranks, c.Link), "median time")
-	if c.Op == opAllReduce {
-		p.Title.Text += ", in place"
-	}
-	low = math.Inf(1)
-	var sizes []int64
+	ch := chart{label: "median time", steps: []float64{1}, tick: microText}
+	var setups []Case // without a size
 	for _, s := range x.Rows {
-		if s.plotted(c.Op) {
-			sizes = appendNew(sizes, s.Bytes)
+		if c := s.Case; c.Op == op && c.DType == "f32" && c.InPlace == inPlaceOf(op) && c.Bytes > 0 && s.P50 > 0 {
+			ch.sizes, setups = appendNew(ch.sizes, c.Bytes), appendNew(setups, c.sized(0))
 		}
 	}
-	slices.Sort(sizes)
-	c.DType, c.InPlace = "f32", inPlaceOf(c.Op)
-	for _, curve := range x.curves(c.Link) {
-		var pts plotter.XYs
-		for _, c.Bytes = range sizes {
-			if y := curve.micros(c); y > 0 {
-				pts = append(pts, plotter.XY{X: float64(c.Bytes), Y: y})
-				low, high = min(low, y), max(high, y)
+	for i, c := range setups {
+		p := panel{title: op + ", " + setupText(c) + optional(op == opAllReduce, ", in place"), legend: i == 0 || setups[i-1].Link != c.Link}
+		for _, who := range x.Args.Who {
+			p.curves = append(p.curves, curve{peerText(who), solid(peerColors[who]), func(n int64) float64 { return x.Rows.find(who, c.sized(n)).P50 }})
+		}
+		k := x.Costs
+		link := curve{"cache line, core to core", dashed(1, 2), func(int64) float64 { return k.Hop / 1e3 }}
+		if c.Link == "tcp" {
+			link.name, link.at = "plain socket, send and receive", func(n int64) float64 { return (k.Latency + k.Message + k.Byte*float64(n)) / 1e3 }
+		}
+		p.curves = append(p.curves, curve{"memcpy on all ranks at once", dashed(4, 3), func(n int64) float64 { return micros(x.Rows.memcpy(c.sized(n))) }}, link)
+		ch.panels = append(ch.panels, p)
+	}
+	return ch.draw(file)
+}
+
+// plotRatios draws serry's time from Go relative to the fastest MPI: a panel for each number of ranks and kind of link, and a
+// line for each operation.
+func (x *record) plotRatios(file string) (drawn bool, err error) {
+	ch := chart{label: "serry's time / fastest MPI's", steps: []float64{1, 2, 5}, tick: func(y float64) string { return fmt.Sprintf("%.3g", y) }}
+	_, setups := x.Rows.overviewAxes()
+	for _, setup := range setups {
+		p, compared := panel{title: setupText(setup), legend: len(ch.panels) == 0}, false
+		for _, op := range collectiveOps {
+			c := Case{Op: op, DType: "f32", Ranks: setup.Ranks, Link: setup.Link, InPlace: inPlaceOf(op)}
+			relative := func(n int64) float64 { return x.Rows.relative(c.sized(n), teamGo, mpis) }
+			p.curves = append(p.curves, curve{op, solid(opColors[op]), relative})
+			for _, s := range x.Rows {
+				if s.Who == teamGo && s.sized(0) == c && s.Bytes > 0 && relative(s.Bytes) > 0 {
+					ch.sizes, compared = appendNew(ch.sizes, s.Bytes), true
+				}
 			}
 		}
-		if len(pts) == 0 {
-			continue
+		if compared {
+			p.curves = append(p.curves, curve{"", dashed(4, 3), func(int64) float64 { return 1 }})
+			ch.panels = append(ch.panels, p)
 		}
-		line, err := plotter.NewLine(pts)
-		if err != nil {
-			return nil, 0, 0, err
-		}
-		line.LineStyle = curve.style
-		p.Add(line)
-		p.Legend.Add(curve.name, line)
 	}
-	markSizes(p, sizes)
-	return p, low, high, nil
+	return ch.draw(file)
 }
 
-// markSizes labels the x axis with these sizes.
-func markSizes(p *plot.Plot, sizes []int64) {
-	var xs plot.ConstantTicks
-	for _, n := range sizes {
-		xs = append(xs, plot.Tick{Value: float64(n), Label: strings.NewReplacer(" ", "", "iB", "", "B", "").Replace(bytesize.Text(n))})
-	}
-	p.X.Tick.Marker, p.X.Tick.Label.Font.Size = xs, vg.Points(8)
-}
-
-func (s Speed) plotted(op string) bool {
-	return s.Op == op && s.DType == "f32" && s.InPlace == inPlaceOf(op) && s.Bytes > 0 && s.P50 > 0
-}
-
-type curve struct {
-	name   string
-	style  draw.LineStyle
-	micros func(Case) float64 // 0: not measured
-}
-
-func (x *record) curves(link string) (all []curve) {
-	for _, who := range x.Args.Who {
-		all = append(all, curve{peerText(who), draw.LineStyle{Color: peerColors[who], Width: 1.4}, func(c Case) float64 {
-			if i := slices.IndexFunc(x.Rows, func(s Speed) bool { return s.Who == who && s.Case == c }); i >= 0 {
-				return x.Rows[i].P50
-			}
-			return 0
-		}})
-	}
-	limit := func(name string, f func(Case) float64, dashes ...vg.Length) {
-		all = append(all, curve{name, draw.LineStyle{Color: color.Black, Width: 0.8, Dashes: dashes}, f})
-	}
-	limit("memcpy on all ranks at once", func(c Case) float64 { return micros(x.Rows.memcpy(c)) }, 4, 3)
-	if k := x.Costs; link == "tcp" {
-		limit("plain socket, send and receive", func(c Case) float64 { return (k.Latency + k.Message + k.Byte*float64(c.Bytes)) / 1e3 }, 1, 2)
-	} else {
-		limit("cache line, core to core", func(Case) float64 { return k.Hop / 1e3 }, 1, 2)
-	}
-	return all
+func (c Case) sized(bytes int64) Case {
+	c.Bytes = bytes
+	return c
 }
 
 // inPlaceOf is the form of an operation that all libraries have: torch reduces in place only.

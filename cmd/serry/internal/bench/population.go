@@ -267,11 +267,11 @@ func (p *population) keep() {
 		}
 	}
 	for _, m := range p.live {
-		_ = m.tell("state")
+		_ = m.Tell("state")
 	}
 	listen(200*time.Millisecond, func() bool { return false })
 	for _, m := range p.live {
-		_ = m.cmd.Process.Signal(syscall.SIGQUIT)
+		m.Signal(syscall.SIGQUIT)
 	}
 	listen(3*time.Second, func() bool {
 		return p.all(nil, func(m *member) bool {

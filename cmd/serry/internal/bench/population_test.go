@@ -3,7 +3,6 @@ package bench
 import (
 	"fmt"
 	"math/rand/v2"
-	"os/exec"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -74,8 +73,9 @@ func TestHangIsFound(t *testing.T) {
 
 func TestSurvivorThatEndsIsFound(t *testing.T) {
 	p, say := staged(t)
-	p.live[2].cmd = exec.Command("true")
-	_, _ = p.live[2].Write([]byte("evicted"))
+	evicted := p.live[2].proc
+	require.NoError(t, (&crew{events: make(chan event, 1)}).launch(evicted, []string{"sh", "-c", "echo evicted >&2"}, nil))
+	<-evicted.done
 	say(2, "")
 	_, _, err := p.outlive(p.live[1])
 	require.ErrorIs(t, err, errBroken)

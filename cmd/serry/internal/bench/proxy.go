@@ -33,13 +33,12 @@ func (c *command) proxy() *cobra.Command {
 	cfg := ProxyConfig{Parts: proxyParts[:3], Requests: 12000, Streams: 256, Rounds: 3, Turn: 5 * time.Second, Router: "build/sglang-router/bin/python"}
 	cmd := c.sub("proxy", "Time serry proxy beside sglang-router, its prefix index and its simulator", `Time the parts of the conductor.
 
-  index   hashing a prompt of 128k tokens and matching it against 8 full caches of 3M tokens. Target: 100 µs.
-  replay  serry sim replay with the default policy, without reading the file. Targets: 0.5 s, and at most 12 times as long
-          for ten times the requests.
+  index   hashing a prompt of 128k tokens and matching it against 8 full caches of 3M tokens.
+  replay  serry sim replay with the default policy, without reading the file.
   http    streams from mock engines, 2 prefillers and 2 decoders with SGLang's protocol: directly, through serry proxy and
           through sglang-router. First the streams start at random times and have 64 tokens, 30 ms apart; the latency of
-          the first runs from the request, and that of the others from their sending. Target: the proxy adds under 2 ms to
-          either p99. Then the streams have 8 tokens without pauses, for requests per second. The clients and engines
+          the first runs from the request, and that of the others from their sending.
+          Then the streams have 8 tokens without pauses, for requests per second. The clients and engines
           share this host.
   replicas  the hit rate of 8 mock engines with KV events and load metrics, behind one proxy and then behind two, of which
           each request takes a random one. The engines have the simulator's caches and prefill times. The trace's blocks
@@ -131,7 +130,7 @@ func proxyIndex(_ context.Context, _ Options, cfg ProxyConfig, r *Result) error 
 	}
 	row := whole.summary("index: hash and match 128k tokens")
 	r.Rows = append(r.Rows, row, matching.summary("index: match alone"))
-	r.bar("index lookup, p50", 100*time.Microsecond, row.P50)
+	r.figure("index lookup, p50", row.P50)
 	return nil
 }
 
@@ -200,7 +199,7 @@ func proxyReplay(ctx context.Context, _ Options, cfg ProxyConfig, r *Result) err
 		r.Rows = append(r.Rows, took.summary(fmt.Sprintf("replay: %d requests, policy %s", len(t.Requests), policy.Conductor)))
 	}
 	once, tenfold := r.Rows[len(r.Rows)-2].P50, r.Rows[len(r.Rows)-1].P50
-	r.bar("replay, p50", 500*time.Millisecond, once)
-	r.bar("replay of ten times as many, p50", 12*once, tenfold)
+	r.figure("replay, p50", once)
+	r.figure("replay of ten times as many, p50", tenfold)
 	return nil
 }

@@ -231,10 +231,9 @@ func proxyHTTP(ctx context.Context, o Options, cfg ProxyConfig, r *Result) error
 		name, direct := [...]string{"first token", "later tokens"}[what], of(paced[0]).summary("").P99
 		for i, s := range paced {
 			row := of(s).summary(name + ": " + s.name)
-			if r.Rows = append(r.Rows, row); i == 1 {
-				r.bar("added to the p99 of the "+row.Name, 2*time.Millisecond, max(0, row.P99-direct))
-			} else if i > 1 {
-				r.tell("added to the p99 of the "+row.Name, max(0, row.P99-direct))
+			r.Rows = append(r.Rows, row)
+			if i > 0 {
+				r.figure("added to the p99 of the "+row.Name, max(0, row.P99-direct))
 			}
 		}
 	}

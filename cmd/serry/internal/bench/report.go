@@ -6,7 +6,6 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"text/tabwriter"
 
 	"github.com/serry-project/serry/internal/base/bytesize"
 )
@@ -22,6 +21,14 @@ func (x *comparison) speeds() speeds {
 	return rows
 }
 
+// find returns a library's row for a case, or the zero value.
+func (rows speeds) find(who string, c Case) Speed {
+	if i := slices.IndexFunc(rows, func(s Speed) bool { return s.Who == who && s.Case == c }); i >= 0 {
+		return rows[i]
+	}
+	return Speed{}
+}
+
 // MarshalJSON writes the rows.
 func (x *comparison) MarshalJSON() ([]byte, error) { return json.Marshal(x.speeds()) }
 
@@ -32,21 +39,20 @@ type record struct {
 	Rows speeds      `json:"rows"`
 }
 
-// sheet is a table about one operation between so many ranks over one kind of link: medians and ratios.
-type sheet struct {
+// opSheet has the medians and ratios of one operation, for one number of ranks and kind of link.
+type opSheet struct {
+	sheet
 	op, link string
 	ranks    int
-	head     []string
-	lines    [][]string
 }
 
 const sheetKey = "Times are medians; those in brackets reuse the same buffers in every call. Ratios are serry's time divided by the " +
 	"named peer's in the same round: the median of the rounds, then their range."
 
-func (s sheet) title() string { return fmt.Sprintf("%s, %d ranks, %s", s.op, s.ranks, s.link) }
+func (s *opSheet) title() string { return fmt.Sprintf("%s, %d ranks, %s", s.op, s.ranks, s.link) }
 
 // sheets has them in the order in which the cases were run.
-func (x *record) sheets() (all []*sheet) {
+func (x *record) sheets() (all []*opSheet) {
 	done := map[Case]bool{}
 	for _, m := range x.Rows {
 		c := m.Case
@@ -54,9 +60,9 @@ func (x *record) sheets() (all []*sheet) {
 			continue
 		}
 		done[c] = true
-		i := slices.IndexFunc(all, func(s *sheet) bool { return s.op == c.Op && s.link == c.Link && s.ranks == c.Ranks })
+		i := slices.IndexFunc(all, func(s *opSheet) bool { return s.op == c.Op && s.link == c.Link && s.ranks == c.Ranks })
 		if i < 0 {
-			s := &sheet{op: c.Op, link: c.Link, ranks: c.Ranks, head: []string{"size"}}
+			s := &opSheet{*newSheet("size"), c.Op, c.Link, c.Ranks}
 			for _, who := range x.Args.Who {
 				s.head = append(s.head, peerText(who))
 			}
@@ -65,22 +71,7 @@ func (x *record) sheets() (all []*sheet) {
 		}
 		all[i].lines = append(all[i].lines, x.line(c))
 	}
-	for _, s := range all {
-		s.prune()
-	}
 	return all
-}
-
-// prune leaves out columns in which nothing stands.
-func (s *sheet) prune() {
-	for i := len(s.head) - 1; i >= 0; i-- {
-		if !slices.ContainsFunc(s.lines, func(l []string) bool { return l[i] != "" }) {
-			s.head = slices.Delete(s.head, i, i+1)
-			for j := range s.lines {
-				s.lines[j] = slices.Delete(s.lines[j], i, i+1)
-			}
-		}
-	}
 }
 
 // label names a case among those of its operation.
@@ -94,19 +85,11 @@ func (c Case) label() string {
 func (x *record) line(c Case) []string {
 	line := []string{c.label()}
 	for _, who := range x.Args.Who {
-		text := ""
-		if i := slices.IndexFunc(x.Rows, func(s Speed) bool { return s.Who == who && s.Case == c }); i >= 0 {
-			if text = microText(x.Rows[i].P50); x.Rows[i].SameP50 > 0 {
-				text += " [" + microText(x.Rows[i].SameP50) + "]"
-			}
-		}
-		line = append(line, text)
+		s := x.Rows.find(who, c)
+		line = append(line, optional(s.Who != "", "%s", microText(s.P50))+optional(s.SameP50 > 0, " [%s]", microText(s.SameP50)))
 	}
-	copied := ""
-	if d := x.Rows.memcpy(c); d > 0 {
-		copied = short(d)
-	}
-	line = append(line, copied)
+	copied := x.Rows.memcpy(c)
+	line = append(line, optional(copied > 0, "%s", short(copied)))
 	got := map[string][]string{}
 	for _, r := range x.Ratios {
 		if r.Case != c {
@@ -137,11 +120,7 @@ func (x *comparison) print(w io.Writer) {
 	rec := &record{Result{Ratios: ratios}, PeersConfig{Who: x.who}, x.speeds()}
 	for _, s := range rec.sheets() {
 		fmt.Fprintf(w, "\n%s\n", s.title())
-		t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-		for _, line := range append([][]string{s.head}, s.lines...) {
-			fmt.Fprintln(t, "  "+strings.Join(line, "\t"))
-		}
-		_ = t.Flush()
+		s.print(w)
 	}
 	fmt.Fprintf(w, "\n%s\n", sheetKey)
 	for _, l := range bf16Ratios(ratios) {

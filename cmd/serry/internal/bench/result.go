@@ -1,13 +1,13 @@
 package bench
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"os"
 	"runtime"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
@@ -25,12 +25,10 @@ type Row struct {
 	Max   time.Duration `json:"max_ns"`
 }
 
-// Bar is what the project asks of a measurement.
-type Bar struct {
+// Figure is a single time that sums up a measurement. `serry bench all` lists them at its end.
+type Figure struct {
 	What     string        `json:"what"`
-	Asked    time.Duration `json:"asked_ns"` // at most
 	Measured time.Duration `json:"measured_ns"`
-	OK       bool          `json:"ok"`
 }
 
 // Result is what one measurement came to.
@@ -41,14 +39,14 @@ type Result struct {
 	Others     float64                  `json:"others"` // part of the processors' time that went to other processes meanwhile, 0 to 1
 	Cores      int                      `json:"cores"`
 	Machine    string                   `json:"machine,omitempty"`
+	Congestion string                   `json:"congestion_control,omitempty"` // of all libraries on loopback
 	Costs      plan.Costs               `json:"costs,omitzero"`
 	Rows       []Row                    `json:"rows"`
 	Notes      []string                 `json:"notes,omitempty"`
-	Bars       []Bar                    `json:"bars,omitempty"`
+	Figures    []Figure                 `json:"bars,omitempty"`
 	Ratios     []Ratio                  `json:"ratios,omitempty"`
 	Transfers  []TransferRow            `json:"transfers,omitempty"`
 	Store      []StoreRow               `json:"store,omitempty"`
-	Told       []Bar                    `json:"told,omitempty"`       // of which nothing is asked
 	Violations []string                 `json:"violations,omitempty"` // of what serry promises
 	Kills      []Kill                   `json:"kills,omitempty"`
 	Survived   int                      `json:"survived,omitempty"` // groups that went on after a kill
@@ -71,13 +69,22 @@ func (r *Result) violate(format string, a ...any) {
 	r.Violations = append(r.Violations, fmt.Sprintf(format, a...))
 }
 
-func (r *Result) bar(what string, asked, measured time.Duration) {
-	r.Bars = append(r.Bars, Bar{what, asked, measured, measured <= asked})
+func (r *Result) figure(what string, measured time.Duration) {
+	r.Figures = append(r.Figures, Figure{what, measured})
 }
 
-// tell is a time that nothing is asked of, for the summary.
-func (r *Result) tell(what string, measured time.Duration) {
-	r.Told = append(r.Told, Bar{What: what, Measured: measured, OK: true})
+// MarshalJSON puts rows of another kind where those of Row are. The figures appear under both of their released names.
+func (r *Result) MarshalJSON() ([]byte, error) {
+	type plain Result
+	var rows any = r.Rows
+	if r.rows != nil {
+		rows = r.rows
+	}
+	return json.Marshal(struct {
+		*plain
+		Rows any      `json:"rows"`
+		Told []Figure `json:"told,omitempty"`
+	}{(*plain)(r), rows, r.Figures})
 }
 
 func newResult(name string, args any, about string, a ...any) *Result {
@@ -129,23 +136,16 @@ func (r *Result) print(w io.Writer) {
 	if r.rows != nil {
 		r.rows.print(w)
 	}
-	if len(r.Rows) > 0 {
-		t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
-		width := 0
-		for _, row := range r.Rows {
-			width = max(width, len([]rune(row.Name)))
-		}
-		fmt.Fprintf(t, "  %-*s\tcount\tp50\tp99\tmean\tmax\t\n", width, "")
-		for _, row := range r.Rows {
-			fmt.Fprintf(t, "  %-*s\t%d\t%s\t%s\t%s\t%s\t\n", width, row.Name, row.Count, short(row.P50), short(row.P99), short(row.Mean), short(row.Max))
-		}
-		_ = t.Flush()
+	t := newSheet("", "count", "p50", "p99", "mean", "max")
+	for _, row := range r.Rows {
+		t.add("%s\t%d\t%s\t%s\t%s\t%s", row.Name, row.Count, short(row.P50), short(row.P99), short(row.Mean), short(row.Max))
 	}
+	t.print(w)
 	for _, n := range r.Notes {
 		fmt.Fprintf(w, "  %s\n", n)
 	}
-	for _, b := range r.Bars {
-		fmt.Fprintf(w, "  %s: %s (target at most %s): %s\n", b.What, short(b.Measured), short(b.Asked), verdict(b.OK))
+	for _, f := range r.Figures {
+		fmt.Fprintf(w, "  %s: %s\n", f.What, short(f.Measured))
 	}
 	for i, v := range r.Violations {
 		if i == 20 {
@@ -156,33 +156,18 @@ func (r *Result) print(w io.Writer) {
 	}
 }
 
-func verdict(ok bool) string {
-	if ok {
-		return "ok"
-	}
-	return "missed"
-}
-
-// printBars writes what was asked of all, and what came out.
-func printBars(w io.Writer, rs []*Result) {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(t, "\ttarget\tmeasured\t\tCPU used by other programs\n")
-	bad := 0
+// printSummary lists the figures of several results.
+func printSummary(w io.Writer, rs []*Result) {
+	t, violations := newSheet("", "measured", "CPU used by other programs"), 0
 	for _, r := range rs {
-		switch {
-		case r.Skipped != "":
-			fmt.Fprintf(t, "%s\t\t\tnot run\n", r.Name)
-		case len(r.Bars)+len(r.Told) == 0:
-			fmt.Fprintf(t, "%s\t\t\tno target with these flags\n", r.Name)
+		if r.Skipped != "" {
+			t.add("%s\tnot run\t", r.Name)
 		}
-		for _, b := range r.Bars {
-			fmt.Fprintf(t, "%s: %s\t%s\t%s\t%s\t%.0f%%\n", r.Name, b.What, short(b.Asked), short(b.Measured), verdict(b.OK), 100*r.Others)
+		for _, f := range r.Figures {
+			t.add("%s: %s\t%s\t%.0f%%", r.Name, f.What, short(f.Measured), 100*r.Others)
 		}
-		for _, b := range r.Told {
-			fmt.Fprintf(t, "%s: %s\t\t%s\t\t%.0f%%\n", r.Name, b.What, short(b.Measured), 100*r.Others)
-		}
-		bad += len(r.Violations)
+		violations += len(r.Violations)
 	}
-	fmt.Fprintf(t, "violations\t0\t%d\t%s\n", bad, verdict(bad == 0))
-	_ = t.Flush()
+	t.add("violations\t%d\t", violations)
+	t.print(w)
 }

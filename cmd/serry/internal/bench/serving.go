@@ -1,14 +1,13 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strings"
-	"text/tabwriter"
 
 	"github.com/serry-project/serry/internal/base/progress"
 
@@ -30,7 +29,7 @@ type ServingConfig struct {
 	Repair       bool   `json:"repair"`
 }
 
-// ServingDefaults returns the settings for which the project has targets.
+// ServingDefaults returns the default flags.
 func ServingDefaults() ServingConfig {
 	return ServingConfig{Server: "build/serve", VLLMArgs: "--dtype bfloat16 --enforce-eager", Workers: 2, Repeat: 3, AnswerTokens: 64, PrefillWords: 400, Kills: 8}
 }
@@ -158,18 +157,11 @@ type servingReport struct {
 }
 
 func (r *servingReport) print(w io.Writer) {
-	if len(r.Throughput) > 0 {
-		t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-		fmt.Fprintln(t, "  tokens/s, median (range)\tserry\tvLLM\tratio\ttarget\t")
-		for _, row := range r.Throughput {
-			cells := []string{"  " + row.Workload, row.Serry.String(), "-", "-", fmt.Sprintf("%.1fx", row.Target), ""}
-			if row.VLLM != nil {
-				cells[2], cells[3], cells[5] = row.VLLM.String(), fmt.Sprintf("%.2fx", row.Ratio), verdict(row.Ratio >= row.Target)
-			}
-			fmt.Fprintln(t, strings.Join(cells, "\t"))
-		}
-		_ = t.Flush()
+	t := newSheet("tokens/s, median (range)", "serry", "vLLM", "ratio")
+	for _, row := range r.Throughput {
+		t.add("%s\t%v\t%s", row.Workload, row.Serry, cmp.Or(optional(row.VLLM != nil, "%v\t%.2fx", row.VLLM, row.Ratio), "\t"))
 	}
+	t.print(w)
 	if r.Failover != nil {
 		r.Failover.print(w)
 	}

@@ -5,12 +5,8 @@ import (
 	"io"
 	"maps"
 	"slices"
-	"text/tabwriter"
 	"time"
 )
-
-// pauseAllowance is how much longer than a normal step the pause after a kill may be.
-const pauseAllowance = 50 * time.Millisecond
 
 // stepTimes holds the times between two tokens of a stream without failures, by the rows of the step.
 type stepTimes map[int][]time.Duration
@@ -125,7 +121,7 @@ func mapPauses(pauses []*streamPause, value func(*streamPause) time.Duration) (v
 	return values
 }
 
-// judge adds the target and any violation to a result.
+// judge adds the pauses and any violation to a result.
 func (r *killReport) judge(res *Result) {
 	tokens, differing := 0, 0
 	for i, k := range r.Kills {
@@ -137,17 +133,16 @@ func (r *killReport) judge(res *Result) {
 	res.note("%d of %d tokens differ from the run without kills, in their id or the bits of their logits", differing, tokens)
 	if atKill, _ := r.pauses(); len(atKill) > 0 {
 		excess := mapPauses(atKill, (*streamPause).excess)
-		res.bar("median pause beyond a normal step", pauseAllowance, max(0, middle(excess)))
-		res.bar("longest pause beyond a normal step", pauseAllowance, max(0, slices.Max(excess)))
+		res.figure("median pause beyond a normal step", max(0, middle(excess)))
+		res.figure("longest pause beyond a normal step", max(0, slices.Max(excess)))
 	}
 }
 
 func (r *killReport) print(w io.Writer) {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(t, "  kills with %d workers and %d streams\tcount\tmedian\tmax\n", r.Workers, r.Streams)
+	t := newSheet(fmt.Sprintf("kills with %d workers and %d streams", r.Workers, r.Streams), "count", "median", "max")
 	row := func(name string, values []time.Duration) {
 		if len(values) > 0 {
-			fmt.Fprintf(t, "  %s\t%d\t%.0f ms\t%.0f ms\n", name, len(values), middle(values).Seconds()*1e3, slices.Max(values).Seconds()*1e3)
+			t.add("%s\t%d\t%.0f ms\t%.0f ms", name, len(values), middle(values).Seconds()*1e3, slices.Max(values).Seconds()*1e3)
 		}
 	}
 	pauseRows := func(name string, pauses []*streamPause) {
@@ -165,5 +160,5 @@ func (r *killReport) print(w io.Writer) {
 		}
 	}
 	row("takeover of the dead rank's streams", takeovers)
-	_ = t.Flush()
+	t.print(w)
 }

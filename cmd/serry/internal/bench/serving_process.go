@@ -1,12 +1,11 @@
 package bench
 
 import (
-	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"os/exec"
 	"strconv"
@@ -14,6 +13,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 const (
@@ -25,92 +26,51 @@ const (
 	serverStopTimeout  = 20 * time.Second
 )
 
-// serverProcess is a model server and its children, in a process group of their own.
+// serverProcess is a server and its children, in a process group of their own.
 type serverProcess struct {
-	name   string
-	cmd    *exec.Cmd
-	log    *logTail
-	exited chan struct{}
+	*harness.Proc
+	echo   io.Writer // gets its stderr during await; may be nil
+	echoed int       // bytes
 }
 
-// logTail keeps the end of a process's output, and passes it on until it is muted.
-type logTail struct {
-	mu      sync.Mutex
-	echo    io.Writer // may be nil
-	text    []byte
-	written time.Time
-}
-
-func (l *logTail) Write(p []byte) (int, error) {
-	const keep = 4 << 10
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.echo != nil {
-		_, _ = l.echo.Write(p)
-	}
-	l.text, l.written = append(l.text, p...), time.Now()
-	l.text = l.text[max(0, len(l.text)-keep):]
-	return len(p), nil
-}
-
-func (l *logTail) mute() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.echo = nil
-}
-
-func (l *logTail) last() (text string, written time.Time) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return strings.TrimSpace(string(l.text)), l.written
-}
-
-// startServerProcess sends stderr, and stdout unless cmd has one, to the log.
 func startServerProcess(name string, cmd *exec.Cmd, echo io.Writer) (*serverProcess, error) {
-	p := &serverProcess{name: name, cmd: cmd, log: &logTail{echo: echo, written: time.Now()}, exited: make(chan struct{})}
-	if cmd.Stderr = p.log; cmd.Stdout == nil {
-		cmd.Stdout = p.log
-	}
 	cmd.SysProcAttr, cmd.WaitDelay = serverAttributes(), time.Second
-	if err := cmd.Start(); err != nil {
-		return nil, fmt.Errorf("starting %s: %w", name, err)
+	p, err := harness.Spawn(name, cmd)
+	if err != nil {
+		return nil, err
 	}
-	go func() {
-		_ = cmd.Wait() // ProcessState has the outcome
-		close(p.exited)
-	}()
-	return p, nil
+	return &serverProcess{Proc: p, echo: echo}, nil
 }
 
 func (p *serverProcess) stop() {
-	_ = p.cmd.Process.Signal(syscall.SIGTERM)
-	select {
-	case <-p.exited:
-	case <-time.After(serverStopTimeout):
-	}
-	_ = syscall.Kill(-p.cmd.Process.Pid, syscall.SIGKILL) // what is left of its group
-	<-p.exited
+	p.Signal(syscall.SIGTERM)
+	_, _ = p.Wait(serverStopTimeout)
+	_ = syscall.Kill(-p.Pid(), syscall.SIGKILL) // what is left of its group
+	_, _ = p.Wait(serverStopTimeout)
 }
 
 // explain adds the server's name and its last output to an error.
 func (p *serverProcess) explain(err error) error {
-	if text, _ := p.log.last(); text != "" {
-		return fmt.Errorf("%s: %w; its last output:\n%s", p.name, err, text)
-	}
-	return fmt.Errorf("%s: %w", p.name, err)
+	text := strings.TrimSpace(lastLines(strings.Join(p.Lines(), "\n")) + "\n" + lastLines(p.Stderr()))
+	return fmt.Errorf("%s: %w%s", p.Name, err, optional(text != "", "; its last output:\n%s", text))
 }
 
-// await polls a condition. The timeout starts anew whenever the server prints something.
+// await polls a condition. The timeout starts anew whenever the server logs something.
 func (p *serverProcess) await(ctx context.Context, what string, done func() bool) error {
-	for began := time.Now(); !done(); {
+	for active := time.Now(); !done(); {
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-p.exited:
-			return fmt.Errorf("exited (%v) while the benchmark waited for %s", p.cmd.ProcessState, what)
+		case <-p.Done():
+			status, _ := p.Wait(time.Second)
+			return fmt.Errorf("exited (status %d) while the benchmark waited for %s", status, what)
 		case <-time.After(100 * time.Millisecond):
 		}
-		if _, written := p.log.last(); min(time.Since(began), time.Since(written)) > serverStartTimeout {
+		if log := p.Stderr(); len(log) > p.echoed {
+			_, _ = io.WriteString(cmp.Or(p.echo, io.Discard), log[p.echoed:])
+			p.echoed, active = len(log), time.Now()
+		}
+		if time.Since(active) > serverStartTimeout {
 			return fmt.Errorf("no progress for %v while waiting for %s", serverStartTimeout, what)
 		}
 	}
@@ -139,69 +99,58 @@ type serverStep struct {
 
 // startSerry returns when all workers serve.
 func startSerry(ctx context.Context, o Options, cfg ServingConfig, workers int, flags ...string) (*serryServer, error) {
-	events, w, err := os.Pipe()
+	cmd := exec.Command(cfg.Server, "--model="+cfg.Model, "--served-model-name", servedName, "--workers", strconv.Itoa(workers),
+		"--host", "127.0.0.1", "--port", "0", "--json")
+	cmd.Args = append(cmd.Args, flags...)
+	p, err := startServerProcess("the server", cmd, o.Progress)
 	if err != nil {
 		return nil, err
 	}
-	defer w.Close()
-	cmd := exec.Command(cfg.Server, "--model="+cfg.Model, "--served-model-name", servedName, "--workers", strconv.Itoa(workers),
-		"--host", "127.0.0.1", "--port", "0", "--json")
-	cmd.Args, cmd.Stdout = append(cmd.Args, flags...), w
-	s := &serryServer{workers: workers, pids: map[int]int{}, steps: map[string]serverStep{}}
-	go func() {
-		defer events.Close()
-		s.readEvents(events)
-	}()
-	if s.serverProcess, err = startServerProcess("the server", cmd, o.Progress); err != nil {
-		return nil, err
-	}
+	s := &serryServer{serverProcess: p, workers: workers, pids: map[int]int{}, steps: map[string]serverStep{}}
+	go p.Follow(s.readEvent)
 	if err := s.awaitWorkers(ctx); err != nil {
 		s.stop()
 		return nil, s.explain(err)
 	}
-	s.log.mute() // the progress of a download was worth showing
+	s.echo = nil // the progress of a download was worth showing
 	return s, nil
 }
 
-func (s *serryServer) readEvents(r io.Reader) {
-	lines := bufio.NewScanner(r)
-	lines.Buffer(nil, 16<<20)
-	for lines.Scan() {
-		var e struct {
-			Event, URL      string
-			Rank, PID, Rows int
-			Epoch           uint64
-			Time            time.Time
-			Millis          float64 `json:"duration_ms"`
-			Tokens          []struct{ Hash, Finish uint64 }
+func (s *serryServer) readEvent(line string) {
+	var e struct {
+		Event, URL      string
+		Rank, PID, Rows int
+		Epoch           uint64
+		Time            time.Time
+		Millis          float64 `json:"duration_ms"`
+		Tokens          []struct{ Hash, Finish uint64 }
+	}
+	if json.Unmarshal([]byte(line), &e) != nil {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch e.Event {
+	case "ready":
+		s.url = e.URL
+	case "worker_ready":
+		s.pids[e.Rank] = e.PID
+	case "worker_exited":
+		if s.pids[e.Rank] == e.PID {
+			delete(s.pids, e.Rank)
 		}
-		if json.Unmarshal(lines.Bytes(), &e) != nil {
-			continue
+	case "repaired":
+		s.repaired = e.Time
+	case "step":
+		step := timedStep{e.Time, time.Duration(e.Millis * 1e6), e.Rows}
+		if n := len(s.timed); n > 0 && s.streaming {
+			step.took = e.Time.Sub(s.timed[n-1].end)
 		}
-		s.mu.Lock()
-		switch e.Event {
-		case "ready":
-			s.url = e.URL
-		case "worker_ready":
-			s.pids[e.Rank] = e.PID
-		case "worker_exited":
-			if s.pids[e.Rank] == e.PID {
-				delete(s.pids, e.Rank)
-			}
-		case "repaired":
-			s.repaired = e.Time
-		case "step":
-			step := timedStep{e.Time, time.Duration(e.Millis * 1e6), e.Rows}
-			if n := len(s.timed); n > 0 && s.streaming {
-				step.took = e.Time.Sub(s.timed[n-1].end)
-			}
-			s.timed, s.streaming = append(s.timed, step), false
-			for _, t := range e.Tokens {
-				s.streaming = s.streaming || t.Finish == 0
-				s.steps[fmt.Sprintf("%016x", t.Hash)] = serverStep{e.Rows, e.Epoch}
-			}
+		s.timed, s.streaming = append(s.timed, step), false
+		for _, t := range e.Tokens {
+			s.streaming = s.streaming || t.Finish == 0
+			s.steps[fmt.Sprintf("%016x", t.Hash)] = serverStep{e.Rows, e.Epoch}
 		}
-		s.mu.Unlock()
 	}
 }
 
@@ -273,13 +222,11 @@ func (s *serryServer) attachSteps(ctx context.Context, streams [][]streamedToken
 
 // startVLLM starts vLLM on all cores that this process may use, and returns when it is healthy.
 func startVLLM(ctx context.Context, cfg ServingConfig, waiting func(time.Duration)) (*serverProcess, *servingClient, error) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	port, err := loopbackPort()
 	if err != nil {
 		return nil, nil, err
 	}
-	address := l.Addr().(*net.TCPAddr)
-	l.Close()
-	args := []string{"serve", cfg.Model, "--served-model-name", servedName, "--host", "127.0.0.1", "--port", strconv.Itoa(address.Port),
+	args := []string{"serve", cfg.Model, "--served-model-name", servedName, "--host", "127.0.0.1", "--port", port,
 		"--max-model-len", "4096", "--kv-cache-memory-bytes", strconv.Itoa(2 << 30), "--no-enable-prefix-caching"}
 	cmd := exec.Command(cfg.vllmBinary(), append(args, strings.Fields(cfg.VLLMArgs)...)...)
 	// vLLM's own choice would reserve a core for its front end. Of equal variables the last one counts, so the user's win.
@@ -289,7 +236,7 @@ func startVLLM(ctx context.Context, cfg ServingConfig, waiting func(time.Duratio
 	if err != nil {
 		return nil, nil, err
 	}
-	client, began := newServingClient("http://"+address.String()), time.Now()
+	client, began := newServingClient("http://127.0.0.1:"+port), time.Now()
 	err = p.await(ctx, "/health", func() bool {
 		waiting(time.Since(began))
 		return client.healthy(ctx)

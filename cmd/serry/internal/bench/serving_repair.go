@@ -6,19 +6,12 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"text/tabwriter"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
-// What is asked of a repair: its duration, and its slowest step as a multiple of a normal one.
-const (
-	repairAllowance = 15 * time.Second
-	repairSlowdown  = 2
-
-	repairTimeout = 10 * time.Minute
-)
+const repairTimeout = 10 * time.Minute
 
 // timedStep is a step as the server reported it.
 type timedStep struct {
@@ -138,15 +131,15 @@ func (r *repairReport) slowest() repairStep {
 	return worst
 }
 
-// judge adds the targets and any violation to a result.
+// judge adds the times and any violation to a result.
 func (r *repairReport) judge(res *Result) {
 	if r.Differing > 0 {
 		res.violate("during the repair, %d of %d tokens or their logits differ from the run without kills", r.Differing, r.Tokens)
 	}
-	res.bar("repair of one rank's experts", repairAllowance, r.Repair)
+	res.figure("repair of one rank's experts", r.Repair)
 	if len(r.Steps) > 0 {
 		s := r.slowest()
-		res.bar(fmt.Sprintf("slowest step during the repair, against %dx a normal step on %d workers", repairSlowdown, r.Workers), repairSlowdown*s.Before, s.Took)
+		res.figure(fmt.Sprintf("slowest step during the repair (a normal step on %d workers: %s)", r.Workers, short(s.Before)), s.Took)
 	}
 }
 
@@ -159,9 +152,8 @@ func (r *repairReport) print(w io.Writer) {
 	for _, s := range r.Steps {
 		before, after = append(before, s.slowdown()), append(after, float64(s.Took)/float64(s.After))
 	}
-	s, t := r.slowest(), tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(t, "  steps meanwhile / a normal step of as many rows\tmedian\tmax")
-	fmt.Fprintf(t, "  on %d workers, before the kill\t%.2fx\t%.2fx (%.0f ms for %d rows)\n", r.Workers, middle(before), s.slowdown(), s.Took.Seconds()*1e3, s.Rows)
-	fmt.Fprintf(t, "  on %d workers, after the repair\t%.2fx\t%.2fx\n", r.Workers-1, middle(after), slices.Max(after))
-	_ = t.Flush()
+	s, t := r.slowest(), newSheet("steps meanwhile / a normal step of as many rows", "median", "max")
+	t.add("on %d workers, before the kill\t%.2fx\t%.2fx (%.0f ms for %d rows)", r.Workers, middle(before), s.slowdown(), s.Took.Seconds()*1e3, s.Rows)
+	t.add("on %d workers, after the repair\t%.2fx\t%.2fx", r.Workers-1, middle(after), slices.Max(after))
+	t.print(w)
 }

@@ -41,7 +41,7 @@ func TestServingKillAnalysis(t *testing.T) {
 	res := new(Result)
 	(&killReport{Kills: []servingKill{k}}).judge(res)
 	require.Empty(t, res.Violations)
-	require.Equal(t, Bar{"longest pause beyond a normal step", 50 * ms, 30 * ms, true}, res.Bars[1])
+	require.Equal(t, Figure{"longest pause beyond a normal step", 30 * ms}, res.Figures[1])
 
 	wrong := run()
 	wrong[1][2].Hash, wrong[0][4].ID = "other bits", 77
@@ -60,7 +60,7 @@ func TestServingRatios(t *testing.T) {
 	require.NoError(t, err)
 	var out strings.Builder
 	(&servingReport{Throughput: rows}).print(&out)
-	require.Regexp(t, `1 request .* 0.80x +1.2x +missed\n +16 requests .* 0.80x +0.7x +ok\n +prefill of 500 tokens`, out.String())
+	require.Regexp(t, `1 request .* 0.80x\n +16 requests .* 0.80x\n +prefill of 500 tokens`, out.String())
 
 	_, err = throughputRows(cfg.workloads(), rates(8, 500), rates(10, 501))
 	require.ErrorContains(t, err, "500 tokens in the server and 501 in vLLM")

@@ -18,15 +18,14 @@ const shortPromptWords = 12
 type servingWorkload struct {
 	name                    string
 	requests, words, tokens int
-	prefill                 bool    // the rate counts prompt tokens instead of generated ones
-	target                  float64 // the least ratio to vLLM's rate
+	prefill                 bool // the rate counts prompt tokens instead of generated ones
 }
 
 func (cfg *ServingConfig) workloads() []servingWorkload {
 	return []servingWorkload{
-		{"1 request", 1, shortPromptWords, cfg.AnswerTokens, false, 1.2},
-		{"16 requests", 16, shortPromptWords, cfg.AnswerTokens, false, 0.7},
-		{"prefill", 1, cfg.PrefillWords, 1, true, 0.5},
+		{"1 request", 1, shortPromptWords, cfg.AnswerTokens, false},
+		{"16 requests", 16, shortPromptWords, cfg.AnswerTokens, false},
+		{"prefill", 1, cfg.PrefillWords, 1, true},
 	}
 }
 
@@ -46,7 +45,6 @@ type throughputRow struct {
 	Serry    tokenRates  `json:"serry"`
 	VLLM     *tokenRates `json:"vllm,omitempty"`
 	Ratio    float64     `json:"ratio,omitempty"`
-	Target   float64     `json:"target_ratio"`
 }
 
 // compareThroughput runs one server after the other, so that each has the whole machine.
@@ -79,7 +77,7 @@ func compareThroughput(ctx context.Context, o Options, cfg ServingConfig, line *
 // throughputRows pairs the rates of both servers; theirs may be nil.
 func throughputRows(workloads []servingWorkload, ours, theirs []tokenRates) (rows []throughputRow, err error) {
 	for i, w := range workloads {
-		row := throughputRow{Workload: w.name, Serry: ours[i], Target: w.target}
+		row := throughputRow{Workload: w.name, Serry: ours[i]}
 		if w.prefill {
 			row.Workload += fmt.Sprintf(" of %d tokens", ours[i].PromptTokens/len(ours[i].Runs))
 		}

@@ -25,7 +25,7 @@ type SharingConfig struct {
 	Rounds int           `json:"rounds"`
 }
 
-// SharingDefaults is what the project has bars for.
+// SharingDefaults returns the default flags.
 func SharingDefaults() SharingConfig {
 	return SharingConfig{Ranks: 2, Late: time.Second, Loops: 2, Groups: 4, Rounds: 5}
 }
@@ -82,7 +82,7 @@ func waiting(ctx context.Context, t *team, cfg SharingConfig, res *Result) error
 		}
 		used += time.Duration(ns)
 	}
-	res.bar(fmt.Sprintf("total CPU time while waiting %v for a late rank", cfg.Late), cfg.Late/50, used)
+	res.figure(fmt.Sprintf("total CPU time while waiting %v for a late rank", cfg.Late), used)
 	return nil
 }
 
@@ -113,8 +113,8 @@ func busy(ctx context.Context, t *team, cfg SharingConfig, res *Result) error {
 		}
 		beside = append(beside, quantile(took, 0.5))
 	}
-	res.bar(fmt.Sprintf("all_reduce of 8 B next to %d busy loops (alone: %s)", cfg.Loops, short(quantile(alone, 0.5))),
-		3*quantile(alone, 0.5), quantile(beside, 0.5))
+	res.figure(fmt.Sprintf("all_reduce of 8 B next to %d busy loops (alone: %s)", cfg.Loops, short(quantile(alone, 0.5))),
+		quantile(beside, 0.5))
 	return nil
 }
 
@@ -136,7 +136,7 @@ func groups(ctx context.Context, t *team, cfg SharingConfig, res *Result) error 
 		}
 	}
 	one, several := quantile(took[1], 0.5), quantile(took[cfg.Groups], 0.5)
-	res.bar(fmt.Sprintf("1 MiB all_reduce in each of %d concurrent groups (the same calls in one group: %s)", cfg.Groups, short(one)), one*10/9, several)
+	res.figure(fmt.Sprintf("1 MiB all_reduce in each of %d concurrent groups (the same calls in one group: %s)", cfg.Groups, short(one)), several)
 	return nil
 }
 

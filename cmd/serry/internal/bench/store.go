@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -48,14 +47,14 @@ process. They take turns in each round, and the values are checked. A ratio is t
            it twice over with blocks of 2 MiB, and then times single and batched calls. Puts find the pool full, and count with
            their mean time. The other calls go through many keys, and count with their median; some follow a pause of 20 ms.
            Buffers are registered, except in the cases "bytes". In "parts" a value is in 4 buffers, and "miss" looks up
-           absent keys. Each row has its target, which is at least Mooncake's speed.
+           absent keys.
   other    the same with the memory in another process.
-  master   keys per second of a master on one core, in batches of 128, by the clock and by its CPU time. Target: 500,000.
+  master   keys per second of a master on one core, in batches of 128, by the clock and by its CPU time.
   scale    the master's memory for each object (150-byte keys, 64-byte values), and a put beside one into a new pool.
-           Targets: 400 bytes, and 1.5 times the time. Mooncake gets at most 100,000 objects.
-  restart  time from kill -9 of the master until all objects have been read again. Target: 3 s.
+           Mooncake gets at most 100,000 objects.
+  restart  time from kill -9 of the master until all objects have been read again.
   disk     1 MiB objects to and from the SSD tier, from Go, beside fio with direct I/O, 32 requests at a time and a sync
-           after each write. Target: 0.8 of its speed.
+           after each write.
 
 "make bench-store" installs both Python environments. What is missing is reported and skipped. --profile applies to the Go
 processes that ran last.`,
@@ -77,16 +76,14 @@ processes that ran last.`,
 
 // StoreRow is one contestant's result in one case.
 type StoreRow struct {
-	Part   string  `json:"part"`
-	Case   string  `json:"case"`
-	Who    string  `json:"who"`
-	Value  float64 `json:"value"`
-	Unit   string  `json:"unit"`
-	Bytes  int     `json:"bytes,omitempty"` // that are moved in the time
-	Ratio  float64 `json:"ratio,omitempty"`
-	Of     string  `json:"ratio_of,omitempty"` // what the ratio compares
-	Target float64 `json:"target,omitempty"`   // for the ratio, or without one for the value
-	Met    bool    `json:"met,omitempty"`
+	Part  string  `json:"part"`
+	Case  string  `json:"case"`
+	Who   string  `json:"who"`
+	Value float64 `json:"value"`
+	Unit  string  `json:"unit"`
+	Bytes int     `json:"bytes,omitempty"` // that are moved in the time
+	Ratio float64 `json:"ratio,omitempty"`
+	Of    string  `json:"ratio_of,omitempty"` // what the ratio compares
 }
 
 const nanoseconds = "ns"
@@ -94,30 +91,16 @@ const nanoseconds = "ns"
 type storeTable []StoreRow
 
 func (rows storeTable) print(w io.Writer) {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	t := newSheet("part", "case", "", "result", "", "")
 	for _, r := range rows {
-		text := func(v float64) string {
-			if r.Unit == nanoseconds {
-				return short(time.Duration(v))
-			}
-			return fmt.Sprintf("%.0f %s", v, r.Unit)
+		value := fmt.Sprintf("%.0f %s", r.Value, r.Unit)
+		if r.Unit == nanoseconds {
+			value = short(time.Duration(r.Value))
 		}
-		fmt.Fprintf(t, "  %s\t%s\t%s\t%s\t", r.Part, r.Case, r.Who, text(r.Value))
-		if r.Bytes > 0 {
-			fmt.Fprintf(t, "%.3g GB/s", float64(r.Bytes)/r.Value)
-		}
-		fmt.Fprint(t, "\t")
-		target := text(r.Target)
-		if r.Of != "" {
-			fmt.Fprintf(t, "%.2fx %s ", r.Ratio, r.Of)
-			target = fmt.Sprint(r.Target)
-		}
-		if r.Target != 0 {
-			fmt.Fprintf(t, "(target %s): %s", target, verdict(r.Met))
-		}
-		fmt.Fprintln(t)
+		t.add("%s\t%s\t%s\t%s\t%s\t%s", r.Part, r.Case, r.Who, value, optional(r.Bytes > 0, "%.3g GB/s", float64(r.Bytes)/r.Value),
+			optional(r.Of != "", "%.2fx %s", r.Ratio, r.Of))
 	}
-	_ = t.Flush()
+	t.print(w)
 }
 
 // storeRun is one run of serry bench store.
@@ -163,6 +146,7 @@ func Store(ctx context.Context, o Options, cfg StoreConfig) (*Result, error) {
 	}
 	if dir, ok := s.packageDir("--mooncake", cfg.Mooncake); ok {
 		s.kinds = append(s.kinds, storeKind{name: mooncakeName, python: cfg.Mooncake, master: dir + "/mooncake_master"})
+		defer s.o.useReno(ctx, s.result)()
 	}
 	for i, run := range []func() error{s.calls, s.calls, s.master, s.scale, s.restart, s.disk} {
 		if s.part = storeParts[i]; !slices.Contains(cfg.Parts, s.part) {

@@ -11,10 +11,9 @@ import (
 // storeCase is one kind of call to the store.
 type storeCase struct {
 	batchShape
-	calls  int           // at least; each has its own keys
-	pause  time.Duration // before each call
-	note   string        // if it has one, the case makes no more calls than that
-	target float64       // the least multiple of Mooncake's speed
+	calls int           // at least; each has its own keys
+	pause time.Duration // before each call
+	note  string        // if it has one, the case makes no more calls than that
 }
 
 func (c storeCase) String() string {
@@ -39,11 +38,11 @@ func storeCases(pool int64, large int) []storeCase {
 	blocks := int(min(64, pool/16/block))
 	batches := int(pool) / (blocks * block)
 	cases := []storeCase{
-		{batchShape: batchShape{"put", blocks, block}, calls: batches * 3 / 4, note: "into new memory", target: 1.5},
-		{batchShape: batchShape{"put", blocks, block}, calls: batches * 5 / 4, note: "with eviction", target: 2},
+		{batchShape: batchShape{"put", blocks, block}, calls: batches * 3 / 4, note: "into new memory"},
+		{batchShape: batchShape{"put", blocks, block}, calls: batches * 5 / 4, note: "with eviction"},
 	}
-	add := func(op string, entries, size int, pause time.Duration, target float64) {
-		c := storeCase{batchShape: batchShape{op, entries, size}, calls: leastCalls, pause: pause, target: target}
+	add := func(op string, entries, size int, pause time.Duration) {
+		c := storeCase{batchShape: batchShape{op, entries, size}, calls: leastCalls, pause: pause}
 		if pause > 0 {
 			c.calls = 15
 		} else if !c.puts() { // so many values that they are not in the processor's caches
@@ -53,25 +52,25 @@ func storeCases(pool int64, large int) []storeCase {
 	}
 	ordinary := func(op string) {
 		for _, size := range []int{small, page, block, large} {
-			add(op, 1, size, 0, 1)
+			add(op, 1, size, 0)
 		}
-		add(op, 1, page, storePause, 1)
-		add(op, 256, small, 0, 1)
-		add(op+"-parts", 16, page, 0, 1)
-		add(op+"-bytes", 1, small, 0, 1)
-		add(op+"-bytes", 1, block, 0, 1)
-		add(op+"-bytes", 32, page, 0, 1)
+		add(op, 1, page, storePause)
+		add(op, 256, small, 0)
+		add(op+"-parts", 16, page, 0)
+		add(op+"-bytes", 1, small, 0)
+		add(op+"-bytes", 1, block, 0)
+		add(op+"-bytes", 32, page, 0)
 	}
 	ordinary("put")
-	add("put", 256, page, 0, 1)
-	add("get", blocks, block, 0, 1.5)
-	add("get", 256, page, 0, 2)
+	add("put", 256, page, 0)
+	add("get", blocks, block, 0)
+	add("get", 256, page, 0)
 	ordinary("get")
-	add("exists", 4096, smallValue, 0, 3)
-	add("exists", 32, smallValue, storePause, 2)
+	add("exists", 4096, smallValue, 0)
+	add("exists", 32, smallValue, storePause)
 	for _, op := range []string{"exists", "miss", "remove", "upsert"} {
-		add(op, 1, small, 0, 1)
-		add(op, 128, small, 0, 1)
+		add(op, 1, small, 0)
+		add(op, 128, small, 0)
 	}
 	return cases
 }
@@ -156,8 +155,7 @@ func (s *storeRun) calls() error {
 				row.Bytes = c.Entries * c.Size
 			}
 			if i != last && s.kinds[last].name == mooncakeName {
-				row.Ratio, row.Of, row.Target = medianRatio(times[last][n], times[i][n]), "the speed of Mooncake", c.target
-				row.Met = row.Ratio >= c.target
+				row.Ratio, row.Of = medianRatio(times[last][n], times[i][n]), "the speed of Mooncake"
 			}
 			s.add(row)
 		}

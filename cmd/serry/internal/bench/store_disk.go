@@ -102,8 +102,8 @@ func (s *storeRun) disk() error {
 			continue
 		}
 		fio := row
-		row.Ratio, row.Of, row.Target = medianRatio(theirs[i], ours[i]), "the speed of fio", 0.8
-		row.Met, fio.Who, fio.Value = row.Ratio >= row.Target, "fio", median(theirs[i])
+		row.Ratio, row.Of = medianRatio(theirs[i], ours[i]), "the speed of fio"
+		fio.Who, fio.Value = "fio", median(theirs[i])
 		s.add(row)
 		s.add(fio)
 	}

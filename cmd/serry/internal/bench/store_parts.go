@@ -16,7 +16,7 @@ import (
 
 // master loads a master on one core from this process, which also holds the memory.
 func (s *storeRun) master() error {
-	const callers, batch, target = 4, 128, 500_000
+	const callers, batch = 4, 128
 	p := s.newPool(goStore)
 	defer p.close()
 	p.oneCore = true
@@ -77,7 +77,7 @@ func (s *storeRun) master() error {
 		for i, spent := range []time.Duration{elapsed, after - before} {
 			rate := float64(callers*batches*batch) / spent.Seconds()
 			s.add(StoreRow{Case: fmt.Sprintf("%s x %d, %s", op.name, batch, []string{"clock", "master's CPU time"}[i]), Who: p.name,
-				Value: rate, Unit: "keys/s", Target: target, Met: rate >= target})
+				Value: rate, Unit: "keys/s"})
 		}
 	}
 	return nil
@@ -132,10 +132,7 @@ func (s *storeRun) scaleTo(kind storeKind, objects int) error {
 	name := fmt.Sprintf("%d objects: ", objects)
 	each := StoreRow{Case: name + "master memory", Who: kind.name, Value: float64(after-before) / float64(objects), Unit: "B each"}
 	put := StoreRow{Case: name + "put", Who: kind.name, Ratio: medianRatio(medians[0], medians[1]), Of: "the time in a new pool", Unit: nanoseconds}
-	if put.Value = median(medians[0]); kind.name != mooncakeName {
-		each.Target, put.Target = 400, 1.5
-		each.Met, put.Met = each.Value <= each.Target, put.Ratio <= put.Target
-	}
+	put.Value = median(medians[0])
 	s.add(each)
 	s.add(put)
 	return nil
@@ -179,8 +176,7 @@ func (s *storeRun) restartWith(own bool) error {
 		times = append(times, float64(time.Since(begun)))
 	}
 	row := StoreRow{Case: fmt.Sprintf("%d objects in %s process, slowest of %d", s.RestartObjects, map[bool]string{true: "the client's", false: "another"}[own],
-		len(times)), Who: p.name, Value: slices.Max(times), Unit: nanoseconds, Target: float64(3 * time.Second)}
-	row.Met = row.Value <= row.Target
+		len(times)), Who: p.name, Value: slices.Max(times), Unit: nanoseconds}
 	s.add(row)
 	return nil
 }

@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net"
-	"os"
 	"os/exec"
 	"slices"
 	"strconv"
@@ -68,7 +67,7 @@ func (p *storePool) start(memory int64, own bool, buffer int) (err error) {
 
 func (p *storePool) spawn(role string, argv []string, env ...string) (*worker, error) {
 	cmd := exec.CommandContext(p.ctx, argv[0], argv[1:]...)
-	cmd.Env = append(append(os.Environ(), "SERRY_TRANSFER_METRICS_ADDR="), env...)
+	cmd.Env = append(p.o.environ("SERRY_TRANSFER_METRICS_ADDR="), env...)
 	cmd.SysProcAttr = serverAttributes()
 	proc, err := harness.Spawn(p.name+" "+role, cmd)
 	if err != nil {

@@ -63,7 +63,7 @@ func sample() []*Result {
 	x := newTimes()
 	x.add(900)
 	a.Rows = append(a.Rows, x.summary("calls"))
-	a.bar("p50", 800, 900)
+	a.figure("p50", 900)
 	b := newResult("failover", nil, "x")
 	b.Skipped = "no points"
 	return []*Result{a, b}
@@ -82,18 +82,13 @@ func run(t *testing.T, c *command, all bool, rs ...*Result) (string, error) {
 func TestTables(t *testing.T) {
 	rs := sample()
 	text, err := run(t, &command{}, true, rs...)
-	require.NoError(t, err, "a bar that is missed is no error")
+	require.NoError(t, err)
 	require.Contains(t, text, "allreduce: of 2")
 	require.Regexp(t, `calls +1 +900 ns +900 ns`, text)
-	require.Contains(t, text, "900 ns (target at most 800 ns): missed")
+	require.Contains(t, text, "p50: 900 ns")
 	require.Contains(t, text, "not run: no points")
-	require.Regexp(t, `allreduce: p50 +800 ns +900 ns +missed`, text)
-	require.Regexp(t, `violations +0 +0 +ok`, text)
-	require.NotContains(t, text, "no target")
-	rs[0].Bars = nil
-	text, err = run(t, &command{}, true, rs...)
-	require.NoError(t, err)
-	require.Regexp(t, `allreduce +no target with these flags`, text)
+	require.Regexp(t, `allreduce: p50 +900 ns`, text)
+	require.Regexp(t, `violations +0`, text)
 	rs[0].violate("rank %d", 3)
 	text, err = run(t, &command{}, false, rs[0])
 	require.ErrorIs(t, err, ErrViolations)

@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -41,15 +40,11 @@ func (c *command) transfer() *cobra.Command {
 	cmd := c.sub("transfer", "Compare the transfer engine with memcpy and with Mooncake's", `Time the transfer engine between two processes, called from Go and through mooncake.engine. The contestants take turns in
 each round, and the bytes of every turn are checked. A ratio is the median of the rounds' ratios of median times.
 
-  host   a large write and read within a host, beside memcpy: in the user's memory, and in the engine's. Target: 0.9 of
-         its speed in the latter.
-  tcp    the same over TCP on loopback, one write of 4 KiB, and 256 writes of 64 KiB, beside Mooncake. Targets: 1.5, 2 and 3
-         times its speed.
-  batch  time and peak memory of 100,000 entries beside 10,000, each in new processes. Target: at most 12 times as much.
-  paths  one and two rate-limited network paths, and a cut of one of the two. It needs root. Targets: two are 1.9 times as
-         fast, and the other has its full speed within 1 s of the cut.
+  host   a large write and read within a host, beside memcpy: in the user's memory, and in the engine's.
+  tcp    the same over TCP on loopback, one write of 4 KiB, and 256 writes of 64 KiB, beside Mooncake.
+  batch  time and peak memory of 100,000 entries beside 10,000, each in new processes.
+  paths  one and two rate-limited network paths, and a cut of one of the two. It needs root.
   rdma   reads of 1 MiB over RDMA, 16 at a time, beside ib_read_bw, whose server listens on all interfaces for a moment.
-         Target: 0.8 of its speed.
 
 "make bench-transfer" installs both Python environments. What is missing is reported and skipped. --profile applies to the
 Go processes that ran last.`,
@@ -75,26 +70,17 @@ type TransferRow struct {
 	Memory int64         `json:"peak_memory_bytes,omitempty"` // growth in both processes
 	Ratio  float64       `json:"ratio,omitempty"`
 	Of     string        `json:"ratio_of,omitempty"` // what the ratio compares
-	Target float64       `json:"target,omitempty"`
-	Met    bool          `json:"met,omitempty"`
 }
 
 type transferTable []TransferRow
 
 func (rows transferTable) print(w io.Writer) {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(t, "  \t\t\tp50\tGB/s\t")
+	t := newSheet("", "", "", "p50", "GB/s", "")
 	for _, r := range rows {
-		fmt.Fprintf(t, "  %s\t%v\t%s\t%s\t%.3g\t", r.Part, r.batchShape, r.Who, short(r.P50), float64(r.Entries*r.Size)/float64(r.P50))
-		if r.Of != "" {
-			fmt.Fprintf(t, "%.2fx %s", r.Ratio, r.Of)
-		}
-		if r.Target != 0 {
-			fmt.Fprintf(t, " (target %g): %s", r.Target, verdict(r.Met))
-		}
-		fmt.Fprintln(t)
+		t.add("%s\t%v\t%s\t%s\t%.3g\t%s", r.Part, r.batchShape, r.Who, short(r.P50), float64(r.Entries*r.Size)/float64(r.P50),
+			optional(r.Of != "", "%.2fx %s", r.Ratio, r.Of))
 	}
-	_ = t.Flush()
+	t.print(w)
 }
 
 // transferRun is one run of serry bench transfer.
@@ -159,16 +145,10 @@ func (t *transferRun) ours(links string) []engineKind {
 	return kinds
 }
 
-// contest is one kind of batch, and the least speed that is wanted relative to the baseline.
-type contest struct {
-	batchShape
-	target float64
-}
-
 // compare lets the contestants take turns. The last one is the baseline, if it is named so.
-func (t *transferRun) compare(part string, kinds []engineKind, baseline string, contests ...contest) error {
+func (t *transferRun) compare(part string, kinds []engineKind, baseline string, shapes ...batchShape) error {
 	bytes := 0
-	for _, c := range contests {
+	for _, c := range shapes {
 		bytes = max(bytes, c.span())
 	}
 	pairs := make([]*enginePair, len(kinds))
@@ -180,11 +160,11 @@ func (t *transferRun) compare(part string, kinds []engineKind, baseline string, 
 		defer p.close()
 		pairs[i] = p
 	}
-	for _, c := range contests {
+	for _, c := range shapes {
 		medians := make([][]float64, len(pairs))
 		for round := range t.Rounds {
 			for turn := range pairs {
-				i, s := (round+turn)%len(pairs), c.batchShape
+				i, s := (round+turn)%len(pairs), c
 				if pairs[i].name == opMemcpy {
 					s.Op = opMemcpy
 				}
@@ -197,14 +177,13 @@ func (t *transferRun) compare(part string, kinds []engineKind, baseline string, 
 		}
 		last := len(pairs) - 1
 		for i, p := range pairs {
-			row := TransferRow{Part: part, batchShape: c.batchShape, Who: p.name, P50: time.Duration(median(slices.Clone(medians[i])))}
+			row := TransferRow{Part: part, batchShape: c, Who: p.name, P50: time.Duration(median(slices.Clone(medians[i])))}
 			if i != last && pairs[last].name == baseline {
 				ratios := make([]float64, t.Rounds)
 				for round := range ratios {
 					ratios[round] = medians[last][round] / medians[i][round]
 				}
-				row.Ratio, row.Of, row.Target = median(ratios), "the speed of "+baseline, c.target
-				row.Met = row.Ratio >= c.target
+				row.Ratio, row.Of = median(ratios), "the speed of "+baseline
 			}
 			t.rows = append(t.rows, row)
 		}
@@ -225,22 +204,23 @@ func (t *transferRun) host() error {
 		kinds = append(kinds, kind)
 	}
 	kinds = append(kinds, engineKind{name: opMemcpy, links: "auto"})
-	return t.compare("host", kinds, opMemcpy, contest{t.large("write"), 0.9}, contest{t.large("read"), 0.9})
+	return t.compare("host", kinds, opMemcpy, t.large("write"), t.large("read"))
 }
 
 func (t *transferRun) tcp() error {
 	kinds := t.ours("tcp")
 	if t.Mooncake != "" {
+		defer t.o.useReno(t.ctx, t.result)()
 		kinds = append(kinds, engineKind{name: "Mooncake", python: t.Mooncake, links: "tcp"})
 	}
-	return t.compare("tcp", kinds, "Mooncake", contest{t.large("write"), 1.5}, contest{t.large("read"), 1.5},
-		contest{batchShape{"write", 1, 4 << 10}, 2}, contest{batchShape{"write", 256, 64 << 10}, 3})
+	return t.compare("tcp", kinds, "Mooncake", t.large("write"), t.large("read"),
+		batchShape{"write", 1, 4 << 10}, batchShape{"write", 256, 64 << 10})
 }
 
 // batch measures the growth of the peak memory over that of a pair that has moved the same bytes in one entry. It includes
 // the caller's own list of entries.
 func (t *transferRun) batch() error {
-	const entryBytes, most = 256, 12
+	const entryBytes = 256
 	for _, kind := range append(t.ours("auto"), t.ours("tcp")...) {
 		var rows [2]TransferRow
 		for i, entries := range []int{10_000, 100_000} {
@@ -262,9 +242,8 @@ func (t *transferRun) batch() error {
 		}
 		small, big := &rows[0], &rows[1]
 		memory := float64(big.Memory) / float64(small.Memory)
-		big.Ratio, big.Target = float64(big.P50)/float64(small.P50), most
+		big.Ratio = float64(big.P50) / float64(small.P50)
 		big.Of = fmt.Sprintf("the time and %.1fx the memory (%.1f MB) of %d entries", memory, float64(big.Memory)/1e6, small.Entries)
-		big.Met = big.Ratio <= most && memory <= most
 		t.rows = append(t.rows, rows[:]...)
 	}
 	return nil
@@ -306,8 +285,7 @@ func (t *transferRun) paths() error {
 		rows[i] = TransferRow{Part: "paths", batchShape: s, Who: fmt.Sprintf("%d x %s", i+1, t.Rate), P50: time.Duration(medianTime(times))}
 	}
 	two := &rows[1]
-	two.Ratio, two.Of, two.Target = float64(rows[0].P50)/float64(two.P50), "the speed of one path", 1.9
-	two.Met = two.Ratio >= two.Target
+	two.Ratio, two.Of = float64(rows[0].P50)/float64(two.P50), "the speed of one path"
 	t.rows = append(t.rows, rows[:]...)
 
 	// Shorter batches show more exactly when the speed is back.
@@ -321,7 +299,7 @@ func (t *transferRun) paths() error {
 		return second.Hosts[1].Cut(true)
 	})
 	if err == nil {
-		t.result.bar("paths: time to 0.9 of one path's speed after a cut", time.Second, recovery(times, cut, rows[0].P50/4*10/9))
+		t.result.figure("paths: time to 0.9 of one path's speed after a cut", recovery(times, cut, rows[0].P50/4*10/9))
 	}
 	return err
 }

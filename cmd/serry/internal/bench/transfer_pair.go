@@ -90,7 +90,7 @@ func startPair(ctx context.Context, o Options, kind engineKind, bytes int, place
 			argv = append(slices.Clone(o.Self), string(text))
 		}
 		cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
-		cmd.Env = append(os.Environ(), "SERRY_LINKS="+kind.links, "SERRY_TRANSFER_METRICS_ADDR=")
+		cmd.Env = o.environ("SERRY_LINKS="+kind.links, "SERRY_TRANSFER_METRICS_ADDR=")
 		if places[i].devices != "" {
 			cmd.Env = append(cmd.Env, "SERRY_RDMA_DEVICES="+places[i].devices)
 		}

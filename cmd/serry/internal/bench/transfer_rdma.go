@@ -84,8 +84,7 @@ func (t *transferRun) rdma() error {
 		t.rows = append(t.rows, row)
 		return nil
 	}
-	row.Ratio, row.Of, row.Target = median(ratios), "the speed of "+perftest, 0.8
-	row.Met = row.Ratio >= row.Target
+	row.Ratio, row.Of = median(ratios), "the speed of "+perftest
 	t.rows = append(t.rows, row, TransferRow{Part: "rdma", batchShape: s, Who: perftest, P50: time.Duration(median(theirs))})
 	return nil
 }

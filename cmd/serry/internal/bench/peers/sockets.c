@@ -73,7 +73,6 @@ int main(int argc, char **argv) {
       die("connect");
     }
     if (fds[i] < 0 || setsockopt(fds[i], IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int))) die("socket");
-    setsockopt(fds[i], IPPROTO_TCP, TCP_CONGESTION, "reno", 4); /* as serry does on loopback */
   }
   int failed = serve(&(struct library){.rank = rank, .ranks = 2, .run = run}, argv[1], argv[2], strtoull(argv[3], NULL, 10));
   if (rank == 0) waitpid(child, NULL, 0);

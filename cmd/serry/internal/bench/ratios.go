@@ -6,68 +6,22 @@ import (
 	"time"
 )
 
-// The bars: serry's time, called from Go or C, by that of the best peer for the same operation, size and number of ranks. They are
-// for a machine with 2 cores.
-
-// bar is one of them.
-type bar struct {
-	most float64
-	of   []string // the peers of which the best one counts
-	who  string   // for whom it is; "": all
-}
-
-// sharedBars are those for shared memory, by the number of ranks: up to 1 KiB, 16 to 256 KiB, 1 MiB, and 16 MiB for operations that
-// reduce and for others.
-var sharedBars = map[int]struct{ small, middle, large, reducing, copying float64 }{
-	2: {4, 1.2, 1, 0.9, 1},
-	4: {1, 1, 0.8, 0.75, 1},
-	8: {0.8, 1, 0.8, 0.75, 1},
-}
-
-// mostBF16 is for an all_reduce of bf16, by serry's own time for as many f32.
-const mostBF16 = 0.6
-
-// ofF32 stands in place of a peer there.
+// ofF32 names the baseline of a bf16 case: serry's own time for as many f32 elements.
 const ofF32 = "f32"
 
-// barsOf a case; there are sizes for which nothing is asked.
-func barsOf(c Case) []bar {
-	if c.Op == opMemcpy || c.Link == "rdma" {
-		return nil
-	}
-	if c.DType == "bf16" {
-		return []bar{{mostBF16, []string{ofF32}, ""}}
-	}
-	if c.Link == "tcp" {
-		switch {
-		case c.Op == opSend && c.Bytes == messageBytes: // at least so much of the bandwidth
-			return []bar{{1 / 0.85, sockets, teamGo}, {1 / 0.85, sockets, peerC}, {1 / 0.95, sockets, peerNoCRC}}
-		case c.Ranks == 2 && c.Op == opAllReduce && c.Bytes == 8:
-			return []bar{{1.3, []string{peerOpenMPI}, ""}}
-		case (c.Ranks == 2 || c.Ranks == mostOverTCP) && c.Bytes == 16<<20:
-			mpi := []string{peerOpenMPI}
-			return []bar{{1, mpi, teamGo}, {1, mpi, peerC}, {0.85, mpi, peerNoCRC}, {0.6, []string{peerGloo}, ""}}
-		}
-		return nil
-	}
-	b, ok := sharedBars[c.Ranks]
-	most := 0.0
+// baselines returns the groups of peers with which a case is compared. Each gives one ratio, to its fastest member.
+func baselines(c Case) [][]string {
 	switch {
-	case c.Bytes <= 1<<10:
-		most = b.small
-	case 16<<10 <= c.Bytes && c.Bytes <= 256<<10:
-		most = b.middle
-	case c.Bytes == 1<<20:
-		most = b.large
-	case c.Bytes == 16<<20 && c.reduces():
-		most = b.reducing
-	case c.Bytes == 16<<20 && ok:
-		return []bar{{b.copying, mpis, teamGo}, {b.copying, mpis, peerC}, {0.8, mpis, peerAlloc}}
-	}
-	if !ok || most == 0 {
+	case c.Op == opMemcpy:
 		return nil
+	case c.DType == "bf16":
+		return [][]string{{ofF32}}
+	case c.Op == opSend:
+		return [][]string{sockets}
+	case c.Link == "tcp" && c.Bytes >= uncheckedBytes:
+		return [][]string{mpis, {peerGloo}}
 	}
-	return []bar{{most, mpis, ""}}
+	return [][]string{mpis}
 }
 
 // halved is the same with as many bf16 as there are f32, and asF32 the way back.
@@ -81,8 +35,6 @@ func (c Case) asF32() Case {
 	return c
 }
 
-func (c Case) reduces() bool { return c.Op == opAllReduce || c.Op == opReduceScatter }
-
 // Ratio is serry's time by a peer's. The rounds are compared one by one: Ratio is the median, Low and High say how far they are
 // apart. It is that of the peer with the highest one, so the best of them.
 type Ratio struct {
@@ -93,9 +45,7 @@ type Ratio struct {
 	Low    float64 `json:"low"`
 	High   float64 `json:"high"`
 	Mean   float64 `json:"mean"`     // of the means, by the peer with the best of those
-	InARow float64 `json:"in_a_row"` // of calls without barriers, by the best peer at that; nothing is asked of it
-	Most   float64 `json:"most"`     // what is asked
-	Met    bool    `json:"met"`      // by P50 and by Mean
+	InARow float64 `json:"in_a_row"` // of calls without barriers, by the best peer at that
 }
 
 // ratio compares two, round by round.
@@ -156,19 +106,16 @@ func (rows speeds) memcpy(c Case) (least time.Duration) {
 	return least
 }
 
-// ratios holds serry against every bar.
+// ratios compares each of serry's times with its baselines.
 func (x *comparison) ratios() (rs []Ratio) {
 	for _, m := range x.all {
 		if !slices.Contains(ours, m.who) {
 			continue
 		}
-		for _, b := range barsOf(m.c) {
-			if b.who != "" && b.who != m.who {
-				continue
-			}
+		for _, group := range baselines(m.c) {
 			var worst Ratio
 			var worstMean, worstInARow float64
-			for _, of := range b.of {
+			for _, of := range group {
 				theirs := x.find(of, m.c)
 				if of == ofF32 {
 					theirs = x.find(m.who, m.c.asF32())
@@ -185,9 +132,8 @@ func (x *comparison) ratios() (rs []Ratio) {
 				}
 			}
 			if worst.Of != "" {
-				worst.Case, worst.Who, worst.Most = m.c, m.who, b.most
+				worst.Case, worst.Who = m.c, m.who
 				worst.Mean, worst.InARow = worstMean, worstInARow
-				worst.Met = worst.P50 <= b.most && worst.Mean <= b.most
 				rs = append(rs, worst)
 			}
 		}

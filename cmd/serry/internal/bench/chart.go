@@ -1,0 +1,141 @@
+package bench
+
+import (
+	"image/color"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"gonum.org/v1/plot"
+	"gonum.org/v1/plot/plotter"
+	"gonum.org/v1/plot/vg"
+	"gonum.org/v1/plot/vg/draw"
+
+	"github.com/serry-project/serry/internal/base/bytesize"
+)
+
+// chart is a grid of panels that share their logarithmic axes: a value by the size of the message.
+type chart struct {
+	sizes  []int64
+	panels []panel
+	label  string               // of the y axis
+	steps  []float64            // where its ticks are in each decade
+	tick   func(float64) string // their text
+}
+
+type panel struct {
+	title  string
+	legend bool
+	curves []curve
+}
+
+type curve struct {
+	name  string // empty: not in the legend
+	style draw.LineStyle
+	at    func(bytes int64) float64 // 0: not measured
+}
+
+func solid(c color.Color) draw.LineStyle { return draw.LineStyle{Color: c, Width: 1.4} }
+
+func dashed(dashes ...vg.Length) draw.LineStyle {
+	return draw.LineStyle{Color: color.Black, Width: 0.8, Dashes: dashes}
+}
+
+// draw writes an .svg or .png file, unless there are fewer than two sizes.
+func (c *chart) draw(file string) (drawn bool, err error) {
+	if len(c.sizes) < 2 || len(c.panels) == 0 {
+		return false, nil
+	}
+	slices.Sort(c.sizes)
+	var plots []*plot.Plot
+	low, high := math.Inf(1), 0.0
+	for _, panel := range c.panels {
+		p, err := c.plot(panel)
+		if err != nil {
+			return false, err
+		}
+		plots, low, high = append(plots, p), min(low, p.Y.Min/1.2), max(high, p.Y.Max*1.2)
+	}
+	var ticks plot.ConstantTicks
+	for exponent := -4; exponent < 10; exponent++ {
+		for _, step := range c.steps {
+			if y := step * math.Pow10(exponent); low <= y && y <= high {
+				ticks = append(ticks, plot.Tick{Value: y, Label: c.tick(y)})
+			}
+		}
+	}
+	for _, p := range plots {
+		p.Y.Min, p.Y.Max, p.Y.Tick.Marker = low, high, ticks
+	}
+	return true, drawGrid(slices.Collect(slices.Chunk(plots, 3)), file)
+}
+
+func (c *chart) plot(panel panel) (*plot.Plot, error) {
+	p := plot.New()
+	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = panel.title, "bytes", c.label
+	p.Title.TextStyle.Font.Size, p.Title.Padding = 11, 6
+	p.X.Scale, p.Y.Scale = plot.LogScale{}, plot.LogScale{}
+	p.Legend.Top, p.Legend.Left, p.Legend.TextStyle.Font.Size, p.Legend.Padding = true, true, 8, 1
+	grid := plotter.NewGrid()
+	grid.Horizontal.Color, grid.Vertical.Color = color.Gray{225}, color.Gray{225}
+	p.Add(grid)
+	var ticks plot.ConstantTicks
+	for _, n := range c.sizes {
+		ticks = append(ticks, plot.Tick{Value: float64(n), Label: strings.NewReplacer(" ", "", "iB", "", "B", "").Replace(bytesize.Text(n))})
+	}
+	p.X.Tick.Marker, p.X.Tick.Label.Font.Size = ticks, 8
+	for _, curve := range panel.curves {
+		var points plotter.XYs
+		for _, n := range c.sizes {
+			if y := curve.at(n); y > 0 {
+				points = append(points, plotter.XY{X: float64(n), Y: y})
+			}
+		}
+		if len(points) == 0 {
+			continue
+		}
+		line, err := plotter.NewLine(points)
+		if err != nil {
+			return nil, err
+		}
+		line.LineStyle = curve.style
+		p.Add(line)
+		if panel.legend && curve.name != "" {
+			p.Legend.Add(curve.name, line)
+		}
+	}
+	return p, nil
+}
+
+// drawGrid writes rows of panels to an .svg or .png file.
+func drawGrid(grid [][]*plot.Plot, file string) error {
+	rows, wide := len(grid), len(grid[0])
+	for len(grid[rows-1]) < wide {
+		grid[rows-1] = append(grid[rows-1], nil)
+	}
+	c, err := draw.NewFormattedCanvas(vg.Points(float64(300*wide)), vg.Points(float64(320*rows)), strings.TrimPrefix(filepath.Ext(file), "."))
+	if err != nil {
+		return err
+	}
+	c.SetColor(color.White) // between the panels too, on a dark page
+	c.Fill(draw.New(c).Rectangle.Path())
+	tiles := draw.Tiles{Rows: rows, Cols: wide, PadX: vg.Points(12), PadY: vg.Points(12), PadTop: vg.Points(6), PadBottom: vg.Points(4), PadLeft: vg.Points(4), PadRight: vg.Points(12)}
+	for i, row := range plot.Align(grid, tiles, draw.New(c)) {
+		for j, at := range row {
+			if grid[i][j] != nil {
+				grid[i][j].Draw(at)
+			}
+		}
+	}
+	f, err := os.Create(file)
+	if err != nil {
+		return err
+	}
+	if _, err = c.WriteTo(f); err != nil {
+		_ = f.Close()
+		return err
+	}
+	return f.Close()
+}
