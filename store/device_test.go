@@ -1,11 +1,16 @@
 package store_test
 
 import (
+	"context"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
+	"sync"
 	"testing"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/store"
@@ -122,4 +127,33 @@ func TestMemoryFile(t *testing.T) {
 	put(t, other, "key", 100, plain)
 	overwriteOwner(t, path, func() bool { return len(other.Segments()) == 0 })
 	eventually(t, "the key is gone", func() bool { return !has(t, other, "key") })
+}
+
+func TestTruncatedMemoryFileIsWithdrawn(t *testing.T) {
+	t.Parallel()
+	for _, size := range []int64{0, 2 * mib} { // the second keeps the record of the owner
+		t.Run(fmt.Sprint(size), func(t *testing.T) {
+			t.Parallel()
+			p, path := newPool(t, master.Config{}), blankFile(t, 8*mib)
+			owner := p.client(store.Config{})
+			_, err := owner.MountFile(ctx, path, 0)
+			require.NoError(t, err)
+			clients := []*store.Client{owner, p.client(store.Config{}), p.client(store.Config{Links: "tcp"})}
+			put(t, owner, "key", 100*kib, plain)
+			require.NoError(t, os.Truncate(path, size))
+			var calls sync.WaitGroup
+			soon, cancel := context.WithTimeout(ctx, time.Second)
+			defer cancel()
+			for i, c := range clients {
+				calls.Go(func() { assert.Error(t, c.Put(soon, name(i), value("", 1000), plain)) })
+				calls.Go(func() { assert.Error(t, c.GetBatch(soon, []store.Item{{Key: "key"}})) })
+			}
+			calls.Wait()
+			eventually(t, "the memory is withdrawn", func() bool { return len(owner.Segments()) == 0 })
+			_, err = owner.Allocate(ctx, mib)
+			require.NoError(t, err)
+			put(t, owner, "later", 1000, plain)
+			holds(t, owner, "later", value("later", 1000))
+		})
+	}
 }

@@ -3,6 +3,7 @@ package rma
 import (
 	"cmp"
 	"context"
+	"runtime/debug"
 	"slices"
 	"sync/atomic"
 
@@ -74,6 +75,7 @@ func (q *localQueue) perform(requests []device.Request) (err error) {
 
 // copySlice holds the table's lock for one slice, so that Revoke does not wait for all of a Post.
 func (q *localQueue) copySlice(s *slice) (err error) {
+	defer region.CatchFault(debug.SetPanicOnFault(true), &err)
 	table := q.local.table
 	table.RLock()
 	defer table.RUnlock()

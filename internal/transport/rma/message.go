@@ -1,6 +1,11 @@
 package rma
 
-import "github.com/serry-project/serry/internal/base/wire"
+import (
+	"runtime/debug"
+
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/region"
+)
 
 // stepBytes is the most payload in one step. The checksum and the copy then share it in the cache, and locks are held briefly.
 const stepBytes = 256 << 10
@@ -54,6 +59,7 @@ func (s *sender) done() bool { return s.head == nil && s.payload.empty() && s.re
 
 // step makes one attempt to send. It touches the payload's memory.
 func (s *sender) step() (moved bool, err error) {
+	defer region.CatchFault(debug.SetPanicOnFault(true), &err)
 	if s.ready.empty() {
 		s.prepare()
 	}
@@ -123,6 +129,7 @@ func (r *receiver) expect(n int) {
 
 // step makes one attempt to receive more of the payload. It touches the destinations.
 func (r *receiver) step() (moved bool, err error) {
+	defer region.CatchFault(debug.SetPanicOnFault(true), &err)
 	if !r.idle() {
 		for r.missing > 0 && !r.idle() {
 			b := r.payload.next(r.end - r.start)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime/debug"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -199,8 +200,20 @@ func (b *Batch) help() {
 
 func (b *Batch) work() {
 	for i := int(b.next.Add(1)) - 1; i < len(b.chunks); i = int(b.next.Add(1)) - 1 {
-		b.move(b.chunks[i])
+		c := b.chunks[i]
+		if err := b.tryMove(c); err != nil {
+			for _, s := range b.order[c.start:c.end] {
+				s.Err = err
+			}
+		}
 	}
+}
+
+// tryMove returns an error if memory has vanished during the move.
+func (b *Batch) tryMove(c chunk) (err error) {
+	defer region.CatchFault(debug.SetPanicOnFault(true), &err)
+	b.move(c)
+	return nil
 }
 
 func (b *Batch) move(c chunk) {

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/codec"
-	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/rpc"
 	"github.com/serry-project/serry/store/internal/session"
@@ -158,7 +157,7 @@ func (a *attachment) run(m *protocol.Message) {
 	case m.Op == protocol.Drained:
 		s.drained = true
 	case m.Op == protocol.Verify:
-		if p, ok := s.find(m.Piece.PieceID); ok && wire.Checksum(0, s.bytesOf(&p)) != p.Checksum {
+		if p, ok := s.find(m.Piece.PieceID); ok && !s.intact(&p) {
 			a.damaged(s, p)
 		}
 	case m.Op == protocol.Fence:

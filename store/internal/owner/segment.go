@@ -3,10 +3,13 @@ package owner
 import (
 	"bytes"
 	"iter"
+	"runtime/debug"
 	"sync"
 	"sync/atomic"
 
 	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/region"
 	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/transfer"
@@ -90,8 +93,9 @@ func (s *Segment) release(engine *transfer.Engine) error {
 	return nil
 }
 
-// use runs fn unless the segment has been released.
-func (s *Segment) use(fn func() error) error {
+// use runs fn unless the segment has been released. It survives the truncation of a memory file.
+func (s *Segment) use(fn func() error) (err error) {
+	defer region.CatchFault(debug.SetPanicOnFault(true), &err)
 	s.access.RLock()
 	defer s.access.RUnlock()
 	if s.released {
@@ -121,6 +125,15 @@ func (s *Segment) bytesOf(p *protocol.Piece) []byte {
 		return nil
 	}
 	return s.memory[p.Offset:][:p.Bytes()]
+}
+
+// intact reports whether a piece in memory matches its checksum.
+func (s *Segment) intact(p *protocol.Piece) (ok bool) {
+	_ = s.use(func() error {
+		ok = wire.Checksum(0, s.bytesOf(p)) == p.Checksum
+		return nil
+	})
+	return ok
 }
 
 func (s *Segment) add(p *protocol.Piece, scratch *codec.Encoder) {

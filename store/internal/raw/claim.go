@@ -28,8 +28,9 @@ var timing = struct {
 // claim keeps this process in the owner's record of a device.
 type claim struct {
 	medium  medium
+	usable  func() error  // an error ends the claim
 	renewed atomic.Int64  // by host.Nanotime: when the last successful renewal began
-	lost    chan struct{} // closed when another owner has replaced this one
+	lost    chan struct{} // closed when the claim ends against its will
 	stop    chan struct{}
 
 	mu      sync.Mutex
@@ -48,7 +49,7 @@ func thisProcess(lock string) record {
 }
 
 func newClaim(m medium, self record) *claim {
-	return &claim{medium: m, self: self, page: Aligned(pageBytes), lost: make(chan struct{}), stop: make(chan struct{})}
+	return &claim{medium: m, usable: func() error { return nil }, self: self, page: Aligned(pageBytes), lost: make(chan struct{}), stop: make(chan struct{})}
 }
 
 func (c *claim) read() (record, error) {
@@ -136,19 +137,18 @@ func (c *claim) renew() error {
 	if c.problem != nil {
 		return c.problem
 	}
+	if err := c.usable(); err != nil {
+		return c.lose(err)
+	}
 	began := host.Nanotime()
 	now, err := c.read()
-	if err != nil {
+	switch {
+	case err != nil:
 		return err
-	}
-	if now.token != c.self.token {
-		c.problem = fmt.Errorf("%w: %v", ErrOwned, now)
-		if now == (record{}) {
-			c.problem = errors.New("the record of its owner was overwritten")
-		}
-		c.renewed.Store(-int64(timing.silence))
-		close(c.lost)
-		return c.problem
+	case now == (record{}):
+		return c.lose(errors.New("the record of its owner was overwritten"))
+	case now.token != c.self.token:
+		return c.lose(fmt.Errorf("%w: %v", ErrOwned, now))
 	}
 	c.self.beat++
 	if err := c.write(c.self); err != nil {
@@ -156,6 +156,14 @@ func (c *claim) renew() error {
 	}
 	c.renewed.Store(began)
 	return nil
+}
+
+// lose ends the claim, and returns why. c.mu is held.
+func (c *claim) lose(why error) error {
+	c.problem = why
+	c.renewed.Store(-int64(timing.silence))
+	close(c.lost)
+	return why
 }
 
 // check returns nil if no other process can have become the owner. After a pause, it asks the device.

@@ -79,6 +79,7 @@ func open(path string, o Options, identify func(lock string) record) (_ *Device,
 		return nil, err
 	}
 	c := newClaim(h.medium, identify(h.lock))
+	c.usable = h.checkSize
 	if err := c.acquire(o.TakeOver); err != nil {
 		return nil, err
 	}
@@ -201,7 +202,7 @@ func (d *Device) SetIndexBytes(n int64) error {
 // heartbeat runs.
 func (d *Device) Check() error { return d.claim.check() }
 
-// Lost is closed when another owner has replaced this one.
+// Lost is closed when another owner has replaced this one, or the file of a memory device was truncated.
 func (d *Device) Lost() <-chan struct{} { return d.claim.lost }
 
 // Closed is closed by Close.

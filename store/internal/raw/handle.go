@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strconv"
 	"strings"
 
@@ -15,6 +16,7 @@ import (
 
 	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/fork"
+	"github.com/serry-project/serry/internal/transport/region"
 )
 
 // memoryAt is where the objects in a memory device begin. It keeps them aligned to huge pages.
@@ -172,6 +174,22 @@ func (h *handle) close() (err error) {
 // mapping is the medium of a memory device.
 type mapping []byte
 
-func (m mapping) ReadAt(b []byte, at int64) (int, error)  { return copy(b, m[at:]), nil }
-func (m mapping) WriteAt(b []byte, at int64) (int, error) { return copy(m[at:], b), nil }
+func (m mapping) ReadAt(b []byte, at int64) (int, error)  { return copyMapped(b, m[at:]) }
+func (m mapping) WriteAt(b []byte, at int64) (int, error) { return copyMapped(m[at:], b) }
 func (m mapping) Sync() error                             { return nil }
+
+func copyMapped(dst, src []byte) (n int, err error) {
+	defer region.CatchFault(debug.SetPanicOnFault(true), &err)
+	return copy(dst, src), nil
+}
+
+// checkSize returns an error if the plain file of a mapping has become shorter than it.
+func (h *handle) checkSize() error {
+	if h.mapped == nil || h.volatile {
+		return nil
+	}
+	if info, err := h.file.Stat(); err == nil && info.Size() < h.size {
+		return fmt.Errorf("it was truncated from %s to %s; restore its size, and restart the owner", bytesize.Exact(h.size), bytesize.Exact(info.Size()))
+	}
+	return nil
+}
