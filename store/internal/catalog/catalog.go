@@ -48,6 +48,7 @@ type Catalog struct {
 	counters info.Counters
 	counts   struct{ objects, soft, hard, degraded int64 }
 	wipes    []*Wipe // that are running
+	watches  []*Watch
 
 	Clients Clients
 	Owners  Owners

@@ -200,6 +200,7 @@ func (c *Catalog) classify(id ref, o *object) {
 		c.retire(id, dropping)
 		return
 	}
+	defer c.announce(o, o.tiers())
 	c.count(o, -1)
 	if o.state = partial; x.stripes == o.shape().Stripes() {
 		o.state = complete
@@ -216,6 +217,7 @@ func (c *Catalog) classify(id ref, o *object) {
 // retire hides an object for good. Its replicas are dropped, or doomed. The caller updates it.
 func (c *Catalog) retire(id ref, to replicaState) {
 	o := c.objects.At(id)
+	defer c.announce(o, o.tiers())
 	c.count(o, -1)
 	c.groups.leave(&c.index, id)
 	o.state = dead

@@ -101,6 +101,8 @@ type simulation struct {
 	floor   [simKeys]uint64
 	shown   int
 
+	subscriber simSubscriber
+
 	steps, journalHung int
 	gentle, calm       bool
 	purgeStep          int
@@ -448,6 +450,7 @@ func (s *simulation) step(active bool) {
 
 // audit computes every sum again.
 func (s *simulation) audit() {
+	s.auditWatch()
 	c := s.c
 	type sums struct {
 		bytes, pinned, disk uint64
