@@ -9,12 +9,24 @@ case ${1:-} in -*)
 	;;
 esac
 venv=${1:-$(dirname "${BASH_SOURCE[0]}")/../build/mooncake}
-wheel=mooncake-transfer-engine-non-cuda==0.3.13.post1
+wheel=mooncake-transfer-engine==0.3.14
 
 [ "$(cat "$venv/.mooncake" 2>/dev/null)" != "$wheel" ] || exit 0
 echo "mooncake: installing $wheel into $venv ..."
 "$venv/bin/python" -m pip --version >/dev/null 2>&1 || "${PYTHON:-python3}" -m venv "$venv"
-"$venv/bin/python" -m pip install --quiet --disable-pip-version-check "$wheel"
+pip=("$venv/bin/python" -m pip --quiet --disable-pip-version-check)
+"${pip[@]}" uninstall --yes mooncake-transfer-engine-non-cuda 2>/dev/null # an older release, with the same files
+"${pip[@]}" install "$wheel" nvidia-cuda-runtime-cu12 numpy
+
+# This release is only published with CUDA. It gets the runtime, and on a host without a driver one that finds no device (error 100).
+site=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
+libs=$site/mooncake_transfer_engine.libs
+ln -sf "$site/nvidia/cuda_runtime/lib/libcudart.so.12" "$libs"
+if ! "$venv/bin/python" -c 'import ctypes; ctypes.CDLL("libcuda.so.1")' 2>/dev/null; then
+	nm -D --undefined-only "$site"/mooncake/{engine.so,_store.*.so,mooncake_client,transfer_engine_bench} |
+		sed -n 's/.* \(cu[A-Z][A-Za-z0-9_]*\)$/int \1(void) { return 100; }/p' | sort -u |
+		"${CC:-cc}" -x c -shared -fPIC -Wl,-soname,libcuda.so.1 -o "$libs/libcuda.so.1" -
+fi
 if ! "$venv/bin/python" -c 'import ctypes; ctypes.CDLL("libibverbs.so.1")' 2>/dev/null; then
 	if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
 		echo "mooncake: the wheel needs libibverbs; on Debian, run: sudo apt-get install libibverbs1" >&2
@@ -22,5 +34,5 @@ if ! "$venv/bin/python" -c 'import ctypes; ctypes.CDLL("libibverbs.so.1")' 2>/de
 	fi
 	apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends libibverbs1
 fi
-"$venv/bin/python" -c 'import mooncake.engine'
+"$venv/bin/python" -c 'import mooncake.engine, mooncake.store'
 echo "$wheel" >"$venv/.mooncake"

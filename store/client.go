@@ -131,6 +131,10 @@ func (c *Client) Engine() *transfer.Engine { return c.engine }
 // Connected reports whether the master has answered recently. It does not wait.
 func (c *Client) Connected() bool { return !c.closed.Load() && c.link.Connected() }
 
+// Silence returns the time since a master last answered a heartbeat, of which the client sends at least one each second. Unlike
+// Connected, it shows a master that hangs before the client's leases have ended.
+func (c *Client) Silence() time.Duration { return c.link.Silence() }
+
 // Stats returns the client's counters.
 func (c *Client) Stats() Stats {
 	n := &c.counters

@@ -37,7 +37,7 @@ type RegionInfo struct {
 // until Unregister or Close has returned. Regions must not overlap. On a host with RDMA it is pinned. It may be GPU memory.
 func (e *Engine) Register(b []byte, o RegionOptions) (Key, error) {
 	if e.regions.rails != nil {
-		region.Commit(b)
+		region.Commit(b, 0)
 	}
 	key, err := e.regions.add(b, o)
 	if err == nil {

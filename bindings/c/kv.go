@@ -214,7 +214,7 @@ func goKVOne(id C.serry_kv, op C.int, key C.bytes_in, keyBytes C.size_t, address
 		if err = first(err, badKey, b.addBuffer(uint64(address), uint64(bytes))); err != nil {
 			return err
 		}
-		if err = x.run(op, b, &o); size != nil {
+		if err = x.run(context.Background(), op, b, &o); size != nil {
 			*size = C.uint64_t(item.Size)
 		}
 		return err
@@ -275,7 +275,7 @@ func goKVBatch(id C.serry_kv, op C.int, items *C.serry_kv_item, count C.size_t, 
 		if err != nil {
 			return err
 		}
-		err, ran = x.run(op, b, &o), true
+		err, ran = x.run(context.Background(), op, b, &o), true
 		for i := range all {
 			all[i].code, all[i].bytes, all[i].handle = C.int32_t(kvCode(b.items[i].Err)), C.uint64_t(b.items[i].Size), C.uint64_t(b.handles[i])
 		}

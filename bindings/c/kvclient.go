@@ -109,8 +109,7 @@ func (x *kvClient) attach(op C.int, b *kvBatch) error {
 }
 
 // run applies an operation to a batch, gives every item its outcome, and returns the first error.
-func (x *kvClient) run(op C.int, b *kvBatch, options *kvOptions) error {
-	ctx := context.Background()
+func (x *kvClient) run(ctx context.Context, op C.int, b *kvBatch, options *kvOptions) error {
 	if err := x.attach(op, b); err != nil {
 		return b.fail(err)
 	}

@@ -39,7 +39,7 @@ func goMooncakeStoreControl(id C.uint64_t, request C.text_in) *C.char {
 		if err := json.Unmarshal([]byte(C.GoString(request)), &r); err != nil {
 			return fmt.Errorf("%w: %w", store.ErrInvalid, err)
 		}
-		if value, err = x.control(context.Background(), &r); err != nil {
+		if value, err = x.control(x.outage.context(), &r); err != nil {
 			value = err.Error()
 		}
 		return err
@@ -66,8 +66,8 @@ func (x *mooncakeStore) control(ctx context.Context, r *mooncakeRequest) (any, e
 	case "unmount":
 		return nil, x.unmount(ctx, r.Segment, time.Duration(r.Seconds)*time.Second)
 	}
-	if err := x.awaitMaster(); err != nil {
-		return nil, err
+	if ctx.Err() != nil {
+		return nil, errMasterLost
 	}
 	switch r.Call {
 	case "stat":

@@ -34,15 +34,8 @@ const (
 	mooncakeRPCFailed = -900
 )
 
-const (
-	// mooncakeSpaceWait is how long a put waits for eviction. Mooncake's callers expect -200 soon, and back off.
-	mooncakeSpaceWait = 3 * time.Second
-	// mooncakeOutage is how long calls wait for a lost master. After that they fail at once, because an inference engine does
-	// better to recompute than to wait in every request.
-	mooncakeOutage = 5 * time.Second
-)
-
-var errMasterLost = fmt.Errorf("%w: the connection to the master is lost", store.ErrUnavailable)
+// mooncakeSpaceWait is how long a put waits for eviction. Mooncake's callers expect -200 soon, and back off.
+const mooncakeSpaceWait = 3 * time.Second
 
 // mooncakeStoreConfig holds the arguments of MooncakeDistributedStore.setup.
 type mooncakeStoreConfig struct {
@@ -60,14 +53,19 @@ type mooncakeStore struct {
 	log       *slog.Logger
 	engine    *transfer.Engine // nil if it is shared
 	preferred []string
+	outage    *outage
 
-	lostAt   atomic.Int64 // by host.Nanotime: when a call first found the master lost; 0 while it is connected
-	loggedAt atomic.Int64 // when a lack of space or of a master was last logged
+	// When a failure was last logged. Invalid arguments have the second clock, so that a full pool does not hide them.
+	loggedAt [2]atomic.Int64
+	unlogged atomic.Int64 // failures since then
 }
 
 func mooncakeCode(err error) int64 {
 	if err == nil {
 		return 0
+	}
+	if errors.Is(err, context.Canceled) { // only an outage cancels a call
+		return mooncakeRPCFailed
 	}
 	for _, c := range kvCodes {
 		if errors.Is(err, c.is) {
@@ -90,6 +88,7 @@ func goMooncakeStoreOpen(config C.text_in, shared C.uint64_t) (handle C.int64_t)
 		err = x.setup(c, shared)
 	}
 	if err == nil {
+		x.outage = watchForOutages(x.Silence)
 		var id uint64
 		if id, err = x.owned.add(x); err == nil {
 			return C.int64_t(id)
@@ -158,6 +157,9 @@ func (x *mooncakeStore) setupCXL(c mooncakeStoreConfig, shared C.uint64_t) error
 }
 
 func (x *mooncakeStore) shut() {
+	if x.outage != nil {
+		x.outage.stop()
+	}
 	if x.Client != nil {
 		if _, err := x.close(); err != nil {
 			x.log.Warn("mooncake.store: close", "err", err)
@@ -198,34 +200,25 @@ func ordinary(err error) bool {
 	return err == nil || errors.Is(err, store.ErrNotFound) || errors.Is(err, store.ErrExists) || errors.Is(err, store.ErrLeased)
 }
 
-// report logs an error, unless it is an ordinary answer. Errors that recur in every call are logged once a second.
+// report logs an error, unless it is an ordinary answer. Errors may recur in every call, so one a second is logged.
 func (x *mooncakeStore) report(err error) {
 	if ordinary(err) {
 		return
 	}
-	if code := mooncakeCode(err); code != mooncakeInvalid {
-		last, now := x.loggedAt.Load(), host.Nanotime()
-		if last != 0 && now-last < int64(time.Second) || !x.loggedAt.CompareAndSwap(last, now) {
-			return
-		}
+	if errors.Is(err, context.Canceled) {
+		err = fmt.Errorf("%w (%w)", errMasterLost, err)
 	}
-	x.log.Error("mooncake.store: a call failed", "code", mooncakeCode(err), "err", err)
-}
-
-// awaitMaster waits for a lost master until mooncakeOutage after the first call that missed it.
-func (x *mooncakeStore) awaitMaster() error {
-	for !x.Connected() {
-		now := host.Nanotime()
-		x.lostAt.CompareAndSwap(0, now)
-		if since := x.lostAt.Load(); since != 0 && now-since > int64(mooncakeOutage) {
-			return errMasterLost
-		}
-		time.Sleep(10 * time.Millisecond)
+	code := mooncakeCode(err)
+	loggedAt := &x.loggedAt[0]
+	if code == mooncakeInvalid {
+		loggedAt = &x.loggedAt[1]
 	}
-	if x.lostAt.Load() != 0 {
-		x.lostAt.Store(0)
+	last, now := loggedAt.Load(), host.Nanotime()
+	if last != 0 && now-last < int64(time.Second) || !loggedAt.CompareAndSwap(last, now) {
+		x.unlogged.Add(1)
+		return
 	}
-	return nil
+	x.log.Error("mooncake.store: a call failed", "code", code, "err", err, "earlier_failures_not_logged", x.unlogged.Swap(0))
 }
 
 func (x *mooncakeStore) options(packed C.bytes_in) (o kvOptions) {
@@ -246,13 +239,12 @@ func (x *mooncakeStore) options(packed C.bytes_in) (o kvOptions) {
 
 // apply runs a batch and writes Mooncake's result for each item.
 func (x *mooncakeStore) apply(op C.int, b *kvBatch, options C.bytes_in, results []int64) {
+	ctx, o := x.outage.context(), x.options(options)
 	var err error
-	if op != C.SERRY_KV_RELEASE && op != C.SERRY_KV_COMMIT && op != C.SERRY_KV_ABORT { // these end their handles in any case
-		err = b.fail(x.awaitMaster())
-	}
-	if err == nil {
-		o := x.options(options)
-		err = x.run(op, b, &o)
+	if ctx.Err() == nil || op == C.SERRY_KV_RELEASE || op == C.SERRY_KV_COMMIT || op == C.SERRY_KV_ABORT { // these end their handles in any case
+		err = x.run(ctx, op, b, &o)
+	} else {
+		err = b.fail(errMasterLost)
 	}
 	for i := range b.items {
 		item := &b.items[i]
@@ -265,6 +257,8 @@ func (x *mooncakeStore) apply(op C.int, b *kvBatch, options C.bytes_in, results 
 
 func mooncakeResult(op C.int, item *store.Item) int64 {
 	switch {
+	case item.Err == store.ErrNotFound:
+		return mooncakeNotFound
 	case item.Err == nil && item.Offsets != nil:
 		n := 0
 		for _, b := range item.Buffers {
@@ -299,7 +293,7 @@ func goMooncakeStoreOne(id C.uint64_t, op C.int, key C.bytes_in, keyBytes C.size
 		}
 		if x.apply(op, b, options, result[:]); handle != nil {
 			if op == C.SERRY_KV_GET {
-				_ = x.run(C.SERRY_KV_RELEASE, b, nil)
+				_ = x.run(context.Background(), C.SERRY_KV_RELEASE, b, nil)
 			}
 			*handle = C.uint64_t(b.handles[0])
 		}

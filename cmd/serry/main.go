@@ -12,7 +12,13 @@ import (
 	"github.com/spf13/cobra"
 )
 
-func main() { os.Exit(run(os.Args[1:], os.Stdout, os.Stderr)) }
+func main() {
+	// Mooncake's commands execute this one under their own names, which pgrep and killall must find too.
+	if strings.HasPrefix(os.Args[0], "mooncake_") {
+		_ = os.WriteFile("/proc/self/comm", []byte(os.Args[0]), 0)
+	}
+	os.Exit(run(os.Args[1:], os.Stdout, os.Stderr))
+}
 
 // Exit codes beside those of the ranks. Help says them too.
 const (

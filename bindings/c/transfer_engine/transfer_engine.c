@@ -2,12 +2,39 @@
 #include "../mooncake.h"
 #include "transfer_engine_c.h"
 
+#include <stdatomic.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
+
+extern char **environ;
+
+/* The MC_ variables that the engine obeys, as in _variables.py of serry-mooncake, and then those of other programs. */
+static const char quiet[] = "MC_CUSTOM_TOPO_JSON=MC_FORCE_TCP=MC_GID_INDEX=MC_HANDSHAKE_PORT=MC_IB_PCI_RELAXED_ORDERING=MC_IB_PORT="
+                            "MC_IB_SL=MC_IB_TC=MC_LEGACY_RPC_PORT_BINDING=MC_LOG_LEVEL=MC_MAX_MR_SIZE=MC_MAX_PRC_PORT=MC_MAX_RPC_PORT="
+                            "MC_METADATA_CLUSTER_ID=MC_MIN_PRC_PORT=MC_MIN_RPC_PORT=MC_MTU=MC_NUM_QP_PER_EP=MC_PKEY_INDEX="
+                            "MC_TCP_BIND_ADDRESS=MC_TCP_LANES_PER_PEER=MC_TCP_MAX_CONNECTIONS_PER_PEER=MC_TCP_PROTO=MC_TE_FILTERS="
+                            "MC_TE_FILTERS_EXCLUDE=MC_TRANSFER_TIMEOUT=MC_USE_IPV6="
+                            "MC_SID=MC_TMPDIR=MC_CONFIG_DIR=";
+
+/* warn_of_ignored warns once in a process of each other MC_ variable. Values may be secrets, and are not shown. */
+static void warn_of_ignored(void) {
+  static atomic_flag warned = ATOMIC_FLAG_INIT;
+  if (atomic_flag_test_and_set(&warned)) return;
+  for (char **entry = environ; entry != NULL && *entry != NULL; entry++) {
+    const int length = (int)strcspn(*entry, "=");
+    if (strncmp(*entry, "MC_", 3) != 0 || strncmp(*entry, "MC_HOST_", 8) == 0 || strlen(*entry + length) < 2) continue;
+    char name[128];
+    snprintf(name, sizeof name, "%.*s=", length, *entry);
+    if (strstr(quiet, name) == NULL) fprintf(stderr, "mooncake: ignoring the variable %.*s: serry has no such setting\n", length, *entry);
+  }
+}
 
 static uint64_t handle(transfer_engine_t engine) { return (uintptr_t)engine; }
 
 transfer_engine_t createTransferEngine(const char *metadata, const char *name, const char *host, uint64_t port, int discover) {
   (void)host, (void)port, (void)discover;
+  warn_of_ignored();
   uint64_t engine;
   int bound;
   return serry_mooncake_open(name, metadata, "", "", &engine, &bound) == 0 ? (transfer_engine_t)(uintptr_t)engine : NULL;

@@ -2,12 +2,14 @@
 
 import os
 import pathlib
+import re
 import signal
 import subprocess
 
 import engines
 import pytest
 from engines import PATIENCE, until
+from mooncake import _variables
 from mooncake._library import serry_file
 
 BYTES = 1500 * 1000
@@ -40,6 +42,12 @@ def test_alone(program, links):
     assert done.returncode == 0, done.stderr
     for reason in ("not registered", "opcode 7", "77 is no result of openSegment", "the notification is not sent", "needs a buffer of"):
         assert reason in done.stderr
+
+
+def test_ignored_variables_get_one_warning(program):
+    env = dict.fromkeys(_variables.ENGINE, " ") | {"MC_SLICE_SIZE": "secret", "MC_MT": "1", "MC_SID": "1", "MC_RETRY_CNT": ""}
+    done = subprocess.run([program, "alone"], env=os.environ | env, capture_output=True, text=True, timeout=PATIENCE)
+    assert re.findall(r"ignoring the variable (\w+)", done.stderr) == ["MC_SLICE_SIZE", "MC_MT"] and "secret" not in done.stderr
 
 
 @pytest.mark.parametrize("kind", ["serry", pytest.param("mooncake", marks=pytest.mark.long)])

@@ -2,13 +2,15 @@
 
 import json
 import os
+import pathlib
 import re
 import subprocess
 import sys
 import urllib.request
 
 import pytest
-from mooncake._master_flags import FlagError
+from mooncake import cli_client
+from mooncake._gflags import FlagError
 from mooncake.cli import arguments
 
 LISTENERS = ["master", "--listen=0.0.0.0:50051", "--http=0.0.0.0:9003"]
@@ -16,7 +18,8 @@ LISTENERS = ["master", "--listen=0.0.0.0:50051", "--http=0.0.0.0:9003"]
 
 @pytest.mark.parametrize("line, want", [
     ("", []),
-    ("--max_threads 4 -enable_offload --enable_cxl --cxl_path=/dev/dax0.0 --cxl_size=1024 --root_fs_dir= --logtostderr=1", []),
+    ("-enable_offload --enable_cxl --root_fs_dir= --logtostderr=1 --ha_leader_lease_ttl_sec 5 --noenable_oplog_snapshot", []),
+    ("--client_active_ttl_sec=4 --client_ttl=3", ["--client-ttl=4s"]),
     ("--default_kv_lease_ttl=500 -default_kv_soft_pin_ttl 2h --client_ttl=3",
      ["--lease-time=500ms", "--soft-pin-time=2h", "--client-ttl=3s"]),
     ("--default_kv_lease_ttl=0", ["--lease-time=1ns"]),
@@ -45,6 +48,9 @@ def test_flags(line, want, capsys):
     ("--default_kv_lease_ttl=soon", "a duration such as"),
     ("--config_path=/nowhere.yaml", "cannot read /nowhere.yaml"),
     ("--config_path=/dev/zero", "more than 1 MiB"),
+    ("--flagfile=/dev/zero", "more than 1 MiB"),
+    ("--flagfile /nowhere", "cannot read the --flagfile /nowhere"),
+    ("--fromenv=port", "needs the variable FLAGS_port"),
 ])
 def test_wrong_flags(line, want):
     with pytest.raises(FlagError, match=re.escape(want)):
@@ -52,8 +58,31 @@ def test_wrong_flags(line, want):
 
 
 def test_what_is_not_honoured_gets_a_warning(capsys):
-    assert arguments(["--root_fs_dir=/mnt/x", "--enable_kv_events"]) == LISTENERS
-    assert re.findall(r"ignoring (\w+)", capsys.readouterr().err) == ["root_fs_dir", "enable_kv_events"]
+    flags = "root_fs_dir=/mnt/x", "max_threads=4", "enable_offload=false", "client_suspicion_ttl_sec=20", "allocation_strategy=cxl"
+    assert arguments([f"--{flag}" for flag in flags * 2]) == LISTENERS
+    assert re.findall(r"ignoring (\w+)", capsys.readouterr().err) == [flag.partition("=")[0] for flag in flags]
+    cli_client._parse("--threads 4 --metadata_server=P2PHANDSHAKE -logtostderr --nostart_offload_rpc_server -v 1".split())
+    assert re.findall(r"ignoring (\w+)", capsys.readouterr().err) == ["start_offload_rpc_server", "threads", "v"]
+
+
+def test_ignored_variables_get_one_warning():
+    ignored = ["MC_SLICE_SIZE", "MOONCAKE_OFFLOAD_TOTAL_KEYS_LIMIT", "MOONCAKE_S3_SECRET_ACCESS_KEY"]
+    quiet = {"MC_GID_INDEX": "3", "MC_SID": "1", "MC_RETRY_CNT": "", "MOONCAKE_STORE_CHECKSUM": "1", "MOONCAKE_MASTER_SERVICE_HOST": "x"}
+    code = "import os, mooncake.engine as e; os.environ['MC_MAX_WR'] = '1'; e.TransferEngine().initialize('127.0.0.1', 'P2PHANDSHAKE', 'tcp', '')"
+    env = os.environ | dict.fromkeys(ignored, "hidden") | quiet
+    log = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True, timeout=60).stderr
+    assert re.findall(r"ignoring the variable (\w+)", log) == [*ignored, "MC_MAX_WR"] and "hidden" not in log
+
+
+def test_flags_from_a_file_and_the_environment(tmp_path, monkeypatch, capsys):
+    file = tmp_path / "flags"
+    file.write_text("\ufeff# pool\r\n --client_ttl=3\r\n\r\n--colour=red\r\n--tryfromenv=offload_on_evict,port\r\n")
+    monkeypatch.setenv("FLAGS_offload_on_evict", "true")
+    assert arguments(["--flagfile", str(file), "--undefok=colour,client_ttl"]) == [*LISTENERS, "--client-ttl=3s", "--offload-on-evict"]
+    assert re.findall(r"ignoring (.*)", capsys.readouterr().err) == ["the unknown flag --colour"]
+    file.write_text(f"--flagfile={file}")
+    with pytest.raises(FlagError, match="includes itself"):
+        arguments([f"--flagfile={file}"])
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -88,6 +117,8 @@ def test_master_runs_with_quotas(tmp_path):
             url = json.loads(master.stdout.readline())["http"]
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             quotas = json.load(opener.open(url + "api/v1/tenant_quotas", timeout=60))["data"]
+            names = [pathlib.Path(f"/proc/{master.pid}/{file}").read_text() for file in ("cmdline", "comm")]
+            assert names[0].startswith("mooncake_master\0") and names[1] == "mooncake_master\n"
         finally:
             master.terminate()
     assert master.returncode == 0

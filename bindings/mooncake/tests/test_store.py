@@ -1,6 +1,7 @@
 """mooncake.store: the cases that it shares with Mooncake's own module, and what it does beyond them."""
 
 import asyncio
+import contextlib
 import ctypes
 import json
 import mmap
@@ -8,10 +9,12 @@ import pathlib
 import random
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import sysconfig
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import engines
@@ -47,6 +50,11 @@ def address(buffer):
 
 def endpoints(store, key):
     return {d.get_memory_descriptor().buffer_descriptor.transport_endpoint for d in store.get_replica_desc(key) if d.is_memory_replica()}
+
+
+def disks(store):
+    """Returns the capacity of each disk in the pool."""
+    return [s["size"] for s in store._client.control("status")[1]["segments"] if s["disk"]]
 
 
 def run_cases(pool, kind, monkeypatch):
@@ -177,6 +185,60 @@ def test_master_restart_and_owner_death(pool, monkeypatch):
     until(lambda: store.health_check() == 0 and all(len(endpoints(store, key)) == 2 for key in values))
     owners[0].kill()
     assert store.get_batch(list(values)) == list(values.values())
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.long
+def test_running_calls_end_with_an_outage(pool, monkeypatch, fault):
+    monkeypatch.setenv("MC_RPC_TIMEOUT_MS", "3600000")
+    store, out = pool.store(16 * MIB), bytearray(1)
+    assert store.put("a", b"x") == 0
+    calls = [lambda: store.batch_is_exist(["a"])[0], lambda: store.get_into("a", address(out), 1), lambda: store.upsert("a", b"x"),
+             lambda: store.remove_by_regex("b")]  # fmt: skip
+    running = threading.Barrier(len(calls) + 1)
+
+    def repeat(call):
+        running.wait()
+        while (code := call()) >= 0:
+            pass
+        return code
+
+    with ThreadPoolExecutor(len(calls)) as threads, contextlib.closing(store):
+        codes = threads.map(repeat, calls, timeout=25)  # a client gives a stopped master up after 30 s
+        running.wait()
+        pool.master.process.send_signal(fault)
+        assert list(codes) == [-900] * len(calls)
+        if fault == signal.SIGSTOP:
+            pool.master.process.send_signal(signal.SIGCONT)
+            until(lambda: store.get("a") == b"x")
+
+
+def test_recurring_failures_are_logged_once_a_second(pool, capfd):
+    store, began = pool.store(16 * MIB), time.monotonic()
+    assert {store.put_from("a", 1, 1) for _ in range(500)} == {-600}
+    assert 1 <= capfd.readouterr().err.count("a call failed") <= 1 + time.monotonic() - began
+
+
+def test_ssd_limit(pool, monkeypatch, caplog):
+    keywords = {"enable_ssd_offload": True, "ssd_offload_path": str(pool.folder / "ssd")}
+    monkeypatch.setenv("MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES", "1GB")
+    monkeypatch.setenv("MOONCAKE_OFFLOAD_BUCKET_MAX_TOTAL_SIZE", str(64 * MIB))
+    assert disks(pool.store(MIB, **keywords)) == [64 * MIB]
+    monkeypatch.setenv("MOONCAKE_OFFLOAD_BUCKET_MAX_PHYSICAL_BYTES", "much")
+    assert MooncakeDistributedStore().setup("127.0.0.1", "", MIB, 0, "tcp", "", pool.address, **keywords) == -600
+    assert "MOONCAKE_OFFLOAD_BUCKET_MAX_PHYSICAL_BYTES: 'much' is not a size" in caplog.text
+
+
+def test_reserved_huge_pages(pool, monkeypatch, caplog):
+    monkeypatch.setenv("MC_STORE_USE_HUGEPAGE", "1")
+    monkeypatch.setenv("MC_STORE_HUGEPAGE_SIZE", "8GB")  # no kernel has those
+    assert pool.store(MIB).put("a", b"x") == 0 and "ignoring MC_STORE_USE_HUGEPAGE" in caplog.text
+    monkeypatch.delenv("MC_STORE_HUGEPAGE_SIZE")
+    if re.search(r"HugePages_Free: +[01]\n", pathlib.Path("/proc/meminfo").read_text()):
+        monkeypatch.setattr(mounts, "_MAP_HUGETLB", 0)
+    store = pool.store(3 * MIB)
+    (memory,) = store._mounts._mapped.values()
+    assert store.put("b", b"in huge pages", config(preferred_segment=store.get_hostname())) == 0 and memory.find(b"in huge pages") >= 0
 
 
 @pytest.mark.long
@@ -342,6 +404,15 @@ def test_batches_of_unusual_keys(pool):
         assert store.put(key, b"x") == 0
         assert store.batch_is_exist(["a", key, "", "b"]) == store.batch_probe_key(("a", key, "", "b")) == [0, 1, 0, 0]
         assert store.batch_remove([key, "a"], True) == [0, -704]
+
+
+def test_lookups_with_repeats(pool):
+    store, names = pool.store(16 * MIB), ["a", "é", b"b", "", "no"]
+    assert store.put_batch(names[:3], [b"x"] * 3) == 0
+    for choices in names, [*names, bytearray(b"a")], [f"other {i}" for i in range(3000)] + ["a"]:
+        keys = random.Random(1).choices(choices, k=5000)
+        assert store.batch_is_exist(keys) == store.batch_probe_key(keys) == [key in (*names[:3], b"a") for key in keys]
+    assert store.batch_remove(["a"] * 2000, True) == [0] + [-704] * 1999
 
 
 def test_with_soft_pin():

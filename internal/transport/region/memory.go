@@ -25,7 +25,7 @@ type Memory struct {
 	Bytes []byte
 
 	segment *host.Segment
-	huge    []sync.Once // commits each huge page; nil if the pages are small
+	huge    *hugePages // nil if the pages are small
 
 	mu     sync.Mutex
 	onFree map[*func()]bool // nil once it is freed
@@ -79,7 +79,7 @@ func share(size int, huge bool) *Memory {
 			_ = segment.Close()
 			return nil
 		}
-		m.huge = make([]sync.Once, size/host.HugePage)
+		m.huge = newHugePages(m.Bytes, commitHuge)
 	}
 	list := append(slices.Clone(allocated()), m)
 	slices.SortFunc(list, func(a, b *Memory) int { return cmp.Compare(cma.Addr(a.Bytes), cma.Addr(b.Bytes)) })
@@ -144,17 +144,4 @@ func (m *Memory) Lend(onFree func()) (fd int, forget func(), err error) {
 		defer m.mu.Unlock()
 		delete(m.onFree, &onFree)
 	}, nil
-}
-
-// Commit gives huge pages to b if it is part of a Memory that wants them. It is called before b is first written or pinned, because
-// a fault would commit a small page.
-func Commit(b []byte) {
-	m := Owner(b)
-	if m == nil {
-		return
-	}
-	offset := int(cma.Addr(b) - cma.Addr(m.Bytes))
-	for i := offset / host.HugePage; i < len(m.huge) && i*host.HugePage < offset+len(b); i++ {
-		m.huge[i].Do(func() { commitHuge(m.Bytes[i*host.HugePage:][:host.HugePage]) })
-	}
 }

@@ -1,6 +1,10 @@
 package region
 
-import "golang.org/x/sys/unix"
+import (
+	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/device/host"
+)
 
 func advise(b []byte, pool bool) {
 	if !pool {
@@ -12,8 +16,13 @@ func advise(b []byte, pool bool) {
 	}
 }
 
-// commitHuge commits one aligned huge page of shared memory without changing it. By default Linux gives shared memory no huge pages
+// commitHuge commits aligned huge pages of shared memory without changing them. By default Linux gives shared memory no huge pages
 // in a fault, but since 6.1 it makes one on request from a range that has a small page.
 func commitHuge(b []byte) bool {
-	return unix.Madvise(b[:1], unix.MADV_POPULATE_WRITE) == nil && unix.Madvise(b, unix.MADV_COLLAPSE) == nil
+	for at := 0; at < len(b); at += host.HugePage {
+		if unix.Madvise(b[at:at+1], unix.MADV_POPULATE_WRITE) != nil {
+			return false
+		}
+	}
+	return unix.Madvise(b, unix.MADV_COLLAPSE) == nil
 }

@@ -223,7 +223,7 @@ func (t *Table) Resolve(k device.Key, offset, n uint64, need device.Access) ([]b
 	}
 	b := span.Bytes[offset : offset+n : offset+n]
 	if span.Shared && need == device.RemoteWrite {
-		Commit(b)
+		Commit(b, writeAhead)
 	}
 	return b, nil
 }

@@ -179,7 +179,12 @@ func (b *Batch) cut(op transfer.Op) (workers int) {
 			b.requests, bytes = append(b.requests, transfer.Request{Op: op, Key: s.Key, Offset: s.Offset, Local: s.Local}), bytes+len(s.Local)
 		}
 		c.end = l.end
-		b.chunks, workers = append(b.chunks, c), workers+l.target.workers
+		b.chunks = append(b.chunks, c)
+		if l.target.own != nil && !b.staged {
+			workers += min(l.target.workers, max(b.bytes/workerBytes, 1))
+		} else {
+			workers += l.target.workers
+		}
 	}
 	if len(b.lanes) > 1 {
 		slices.SortFunc(b.chunks, func(x, y chunk) int { return cmp.Compare(x.rank, y.rank) })

@@ -1,6 +1,8 @@
 package mover
 
 import (
+	"slices"
+
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/internal/compute/vec"
@@ -11,6 +13,13 @@ import (
 // streamedRead is the size from which a get uses non-temporal stores, because its bytes would not stay in the core's cache anyway. Puts
 // always use them, because a value is rarely read right after its put.
 const streamedRead = 1 << 20
+
+// cachedBytes is how much is copied with ordinary stores before it is summed, so that the checksum finds it in the core's cache.
+const cachedBytes = 64 << 10
+
+// workerBytes is the least that is worth a worker of its own within this process: waking a thread, and then being woken by it, takes
+// about as long as copying that.
+const workerBytes = 1 << 20
 
 // copyOwn moves a chunk between host memory and a segment of this engine, and computes the checksums in the same pass. It reports
 // whether the segment's key was valid. If it was not, the caller repeats the chunk through the engine, which returns the error.
@@ -33,8 +42,11 @@ func (b *Batch) copyOwn(regions *region.Table, spans []*Span, requests []transfe
 		if stream {
 			return wire.Stream(crc, dst, src)
 		}
-		copy(dst, src)
-		return wire.Checksum(crc, dst)
+		for part := range slices.Chunk(dst, cachedBytes) {
+			src = src[copy(part, src):]
+			crc = wire.Checksum(crc, part)
+		}
+		return crc
 	})
 	return ok
 }

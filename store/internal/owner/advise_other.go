@@ -4,4 +4,4 @@ package owner
 
 import "errors"
 
-func populate([]byte) error { return errors.ErrUnsupported }
+func populate([]byte, int) error { return errors.ErrUnsupported }

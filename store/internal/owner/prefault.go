@@ -32,7 +32,9 @@ func (s *Segment) prefault(used uint64) {
 		defer bug.Caught()
 		defer p.running.Store(false)
 		for ; p.done < p.wanted.Load(); p.done += prefaultStep {
-			if s.use(func() error { return populate(s.memory[p.done:min(p.done+prefaultStep, size)]) }) != nil {
+			wanted := p.wanted.Load()
+			end := min(p.done+prefaultStep, size)
+			if s.use(func() error { return populate(s.memory[p.done:end], int(max(wanted, end)-end)) }) != nil {
 				return
 			}
 		}

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/cluster/etcdclient"
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -40,6 +41,7 @@ type Link struct {
 	cancel  context.CancelFunc
 	done    chan struct{}
 	current atomic.Pointer[Session]
+	heard   atomic.Int64 // host.Nanotime of the master's last answer to a hello or a heartbeat
 
 	mu      sync.Mutex
 	changed chan struct{} // closed after each attempt to connect
@@ -90,7 +92,7 @@ func (l *Link) connect() (*Session, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := newSession(&l.cfg, address, peer)
+	s := newSession(&l.cfg, address, peer, &l.heard)
 	if err := s.hello(ctx); err != nil {
 		s.close(err)
 		return nil, err
@@ -139,6 +141,9 @@ func (l *Link) Connected() bool {
 	s := l.current.Load()
 	return s != nil && s.ctx.Err() == nil && s.Valid()
 }
+
+// Silence returns the time since a master last answered a heartbeat.
+func (l *Link) Silence() time.Duration { return time.Duration(host.Nanotime() - l.heard.Load()) }
 
 // Close ends the session and its calls.
 func (l *Link) Close() {

@@ -33,8 +33,9 @@ type Session struct {
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
 
-	lifeline   *Call        // carries the heartbeats
-	validUntil atomic.Int64 // host.Nanotime
+	lifeline   *Call         // carries the heartbeats
+	validUntil atomic.Int64  // host.Nanotime
+	heard      *atomic.Int64 // the link's
 	holds      holds
 	calls      callPool
 	avoided    avoided
@@ -43,8 +44,8 @@ type Session struct {
 	targets map[uint32]*mover.Target // nil after close
 }
 
-func newSession(cfg *Config, address string, peer *peernet.Peer) *Session {
-	s := &Session{cfg: cfg, address: address, peer: peer, targets: map[uint32]*mover.Target{}}
+func newSession(cfg *Config, address string, peer *peernet.Peer, heard *atomic.Int64) *Session {
+	s := &Session{cfg: cfg, address: address, peer: peer, heard: heard, targets: map[uint32]*mover.Target{}}
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 	s.holds.init()
 	return s
@@ -60,6 +61,9 @@ func (s *Session) hello(ctx context.Context) (err error) {
 	a, err := s.lifeline.query(protocol.Hello, &protocol.Query{Tenant: s.cfg.Tenant, Name: s.cfg.Name})
 	s.id, s.ttl = a.Session, a.TTL
 	s.validUntil.Store(sent + int64(s.ttl))
+	if err == nil {
+		s.heard.Store(host.Nanotime())
+	}
 	return err
 }
 
@@ -105,6 +109,7 @@ func (s *Session) heartbeat() error {
 	err := s.lifeline.Do(protocol.Heartbeat)
 	if err == nil && open {
 		s.validUntil.Store(sent + int64(s.ttl))
+		s.heard.Store(host.Nanotime())
 	}
 	return err
 }

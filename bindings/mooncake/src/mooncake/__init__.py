@@ -7,10 +7,13 @@ parallelism. Mooncake itself installs a package of the same name: of the two onl
 import pathlib
 import sys
 
+from . import _variables
+
 _theirs = sorted({d.name.split("-")[0].replace("_", "-") for p in sys.path for d in pathlib.Path(p or ".").glob("mooncake_transfer_engine*-info")})
 if _theirs:
     raise ImportError(f"serry-mooncake and {' and '.join(_theirs)} are both installed, and both provide the package `mooncake`. Uninstall both, "
                       "then install only one of them")
+_variables.warn_of_ignored()
 
 
 def __getattr__(name: str) -> object:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 
+from ._gflags import LOG_FLAGS, LOG_REASON, LOG_SWITCHES, FlagError
+
 # The settings that have an effect, with Mooncake's defaults. None leaves serry's default.
 HONOURED: dict[str, tuple[str | None, str]] = {
     "rpc_port": ("0", "port for clients; 0 takes --port"),
@@ -26,8 +28,9 @@ HONOURED: dict[str, tuple[str | None, str]] = {
     "default_kv_lease_ttl": (None, "how long an object counts as leased after a lookup: milliseconds, or with ms, s, m or h"),
     "default_kv_soft_pin_ttl": (None, "how long a soft pin lasts after the last use, in the same form"),
     "allow_evict_soft_pinned_objects": ("true", "evict soft-pinned objects when nothing else is left"),
-    "client_ttl": (None, "seconds after which a silent client counts as dead"),
-    "allocation_strategy": ("random", "local_first prefers the writer's memory; the other strategies all mean serry's placement"),
+    "client_active_ttl_sec": (None, "seconds after which a silent client counts as dead"),
+    "client_ttl": (None, "the same"),
+    "allocation_strategy": ("random", "local_first prefers the writer's memory; random spreads objects over all memory"),
     "offload_on_evict": ("false", "write objects to a disk when they are evicted, not as soon as they are put"),
     "promotion_on_hit": ("true", "bring objects that are read from a disk back into memory"),
     "promotion_admission_threshold": (None, "number of gets that does so"),
@@ -36,48 +39,58 @@ HONOURED: dict[str, tuple[str | None, str]] = {
     "tenant_quota_connector_uri": ("", "YAML file with the quotas"),
 }
 
-# Tuning of Mooncake's own machinery, and switches for what serry always does.
-_INERT = """
-max_threads rpc_thread_num rpc_conn_timeout_seconds rpc_enable_tcp_no_delay memory_allocator mmap_arena_pool_size
-use_mmap_arena_allocator enable_metric_reporting enable_offload offload_force_evict offloading_queue_limit offload_cap_ratio
-promotion_queue_limit promotion_max_per_heartbeat put_start_discard_timeout_sec put_start_release_timeout_sec
-enable_metadata_cleanup_on_timeout max_retry_attempts pod_name pod_namespace max_total_finished_tasks max_total_pending_tasks
-max_total_processing_tasks pending_task_timeout_sec processing_task_timeout_sec enable_oplog oplog_poll_interval_ms
-oplog_batch_max_entries batch_oplog_retry_timeout_sec enable_cxl cxl_path cxl_size global_file_segment_size enable_snapshot_restore
-snapshot_interval_seconds snapshot_child_timeout_seconds snapshot_retention_count snapshot_backup_dir snapshot_object_store_type
-snapshot_payload_backend_type snapshot_payload_store_type snapshot_catalog_backend_type snapshot_catalog_store_type
-snapshot_catalog_backend_connstring snapshot_catalog_store_connstring dynamic_replication_admission_qps_threshold
-dynamic_replication_heat_window_seconds dynamic_replication_max_memory_replicas nof_eviction_ratio nof_eviction_high_watermark_ratio
-nof_heartbeat_interval_sec nof_heartbeat_probe_timeout_ms nof_heartbeat_failures_threshold kv_events_additional_salt
-kv_events_backend_id kv_events_bind_endpoint kv_events_block_size kv_events_dp_rank kv_events_emit_legacy_compat
-kv_events_emit_object_key kv_events_lora_name kv_events_model_name kv_events_queue_capacity kv_events_tenant_id logtostderr
-alsologtostderr colorlogtostderr stderrthreshold logbufsecs logbuflevel max_log_size log_prefix stop_logging_if_full_disk
-""".split()
-
-# Settings that are ignored with a warning, unless they have this value.
+# The settings that are ignored with a warning, by reason. Those with `=` get none for that value, which is what serry does anyway.
+_IGNORED = {
+    "serry sizes its threads, queues and memory itself": """
+        max_threads rpc_thread_num=0 handler_worker_thread_num=0 rpc_conn_timeout_seconds=0 rpc_enable_tcp_no_delay=true memory_allocator
+        mmap_arena_pool_size use_mmap_arena_allocator=false promotion_queue_limit promotion_max_per_heartbeat""",
+    "metrics are served on metrics_port, and are not logged": "enable_metric_reporting=false",
+    "objects are offloaded to every disk that a client contributes": "enable_offload=true",
+    "an object waits for its offload until a put has lacked space for 5 s": "offload_force_evict offloading_queue_limit offload_cap_ratio",
+    "a put lasts as long as its client": "put_start_discard_timeout_sec put_start_release_timeout_sec",
+    "a silent client is given up after client_active_ttl_sec, and its objects return with it": "client_suspicion_ttl_sec",
+    "the name of an engine is removed when its own lease ends": "enable_metadata_cleanup_on_timeout=true",
+    "tasks run in the client that has created them": """
+        max_retry_attempts max_total_finished_tasks max_total_pending_tasks max_total_processing_tasks pending_task_timeout_sec
+        processing_task_timeout_sec""",
+    "a leader's lease lasts 5 s": "ha_leader_lease_ttl_sec=5",
+    "clients find the leader through etcd": "pod_name= pod_namespace=",
+    "no oplog or snapshot is needed: a master that restarts gets all objects back from their owners": """
+        enable_oplog=false enable_oplog_snapshot=false oplog_poll_interval_ms oplog_batch_max_entries batch_oplog_retry_timeout_sec
+        enable_snapshot=false enable_snapshot_restore=false snapshot_interval_seconds snapshot_child_timeout_seconds
+        snapshot_retention_count snapshot_backup_dir= snapshot_object_store_type= snapshot_payload_backend_type= snapshot_payload_store_type=
+        snapshot_catalog_backend_type= snapshot_catalog_store_type= snapshot_catalog_backend_connstring= snapshot_catalog_store_connstring=
+        snapshot_chunk_object_count""",
+    "a client with the protocol cxl contributes MC_CXL_DEV_PATH": "enable_cxl=true cxl_path cxl_size",
+    "there is no shared file system tier; let clients contribute a disk (enable_ssd_offload)": "root_fs_dir= global_file_segment_size",
+    "each client limits its own disk, with MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES": "quota_bytes=0",
+    "a full disk evicts its least recently used objects that are not hard-pinned": """
+        enable_disk_eviction=true nof_eviction_ratio nof_eviction_high_watermark_ratio""",
+    "the owner of a block device watches it": "nof_heartbeat_interval_sec nof_heartbeat_probe_timeout_ms nof_heartbeat_failures_threshold",
+    "a tenant's objects are evicted when a put would exceed its quota": "tenant_eviction_high_watermark_ratio",
+    "objects keep the number of replicas that their put asked for": """
+        dynamic_replication_mode=off dynamic_replication_admission_qps_threshold dynamic_replication_heat_window_seconds
+        dynamic_replication_max_memory_replicas""",
+    "mooncake.store limits the time of a soft pin to 7 days": "max_kv_soft_pin_ttl=604800000",
+    "the master does not manage weights": "weight_import_idle_timeout_ms weight_management_oplog_capability_confirmed=false",
+    "KV events are not published": """
+        enable_kv_events=false kv_events_additional_salt kv_events_backend_id kv_events_bind_endpoint kv_events_block_size
+        kv_events_dp_rank kv_events_emit_legacy_compat kv_events_emit_object_key kv_events_lora_name kv_events_model_name
+        kv_events_queue_capacity kv_events_tenant_id""",
+    LOG_REASON: " ".join(LOG_FLAGS) + " logtostderr=true alsologtostderr=true log_dir= v=0 vmodule= minloglevel=0",
+}
+# By name: the value that gets no warning, or None, and the reason.
 _UNSUPPORTED = {
-    "root_fs_dir": ("", "there is no shared file system tier; let clients contribute a disk (enable_ssd_offload)"),
-    "quota_bytes": ("0", "each client limits its own disk"),
-    "enable_disk_eviction": ("true", "a full disk always evicts objects that are not hard-pinned"),
-    "enable_snapshot": ("false", "no snapshot is needed: a master that restarts gets all objects back from their owners"),
-    "enable_kv_events": ("false", "KV events are not published"),
-    "dynamic_replication_mode": ("off", "objects keep the number of replicas that their put asked for"),
-    "max_kv_soft_pin_ttl": ("86400000", "the time of a soft pin has no upper limit"),
-    "log_dir": ("", "the log goes to stderr"),
-    "v": ("0", "SERRY_LOG sets the log level"),
-    "vmodule": ("", "SERRY_LOG sets the log level"),
-    "minloglevel": ("0", "SERRY_LOG sets the log level"),
+    name: (value if has_value else None, why)
+    for why, words in _IGNORED.items()
+    for name, has_value, value in (word.partition("=") for word in words.split())
 }
 
-NAMES = frozenset([*HONOURED, *_INERT, *_UNSUPPORTED])
-SWITCHES = frozenset(name for name in NAMES if re.search(r"(^|_)(enable|allow|use|emit)_|tostderr$", name)) | {
-    "offload_on_evict", "offload_force_evict", "promotion_on_hit", "log_prefix", "stop_logging_if_full_disk"}
+NAMES = frozenset([*HONOURED, *_UNSUPPORTED])
+SWITCHES = frozenset(name for name in NAMES if re.search(r"(^|_)(enable|allow|use|emit)_", name)) | LOG_SWITCHES | {
+    "offload_on_evict", "offload_force_evict", "promotion_on_hit", "weight_management_oplog_capability_confirmed"}
 
 _TRUTH = dict.fromkeys(["true", "t", "yes", "y", "on", "1"], "true") | dict.fromkeys(["false", "f", "no", "n", "off", "0"], "false")
-
-
-class FlagError(ValueError):
-    """A setting that cannot be used."""
 
 
 def is_truth(text: str) -> bool:
@@ -137,22 +150,24 @@ def _election(s: _Settings) -> list[str]:
     return [f"--etcd={scheme}://{members}", f"--cluster={s.values['cluster_id']}"]
 
 
-def _policy(s: _Settings) -> list[str]:
+def _policy(s: _Settings, warn: Callable[[str], None]) -> list[str]:
     args = []
     for name, flag in [("eviction_high_watermark_ratio", "high-watermark"), ("eviction_ratio", "eviction-ratio")]:
         if name in s.values:
             share = float(s.matching(name, r"0?\.\d+|[01](\.0*)?|\d(\.\d+)?e-\d+", "a share from 0 to 1, such as 0.9"))
             args.append(f"--{flag}={max(share, 1e-9)}")
     for name, flag, unit in [("default_kv_lease_ttl", "lease-time", "ms"), ("default_kv_soft_pin_ttl", "soft-pin-time", "ms"),
-                             ("client_ttl", "client-ttl", "s")]:
+                             ("client_active_ttl_sec" if "client_active_ttl_sec" in s.values else "client_ttl", "client-ttl", "s")]:
         if name in s.values:
             args.append(f"--{flag}={s.duration(name, unit)}")
     if not s.on("promotion_on_hit"):
         args.append("--promote-after=0")
     elif "promotion_admission_threshold" in s.values:
         args.append(f"--promote-after={max(1, int(s.matching('promotion_admission_threshold', '[0-9]{1,9}', 'a number')))}")
-    strategy = s.matching("allocation_strategy", "random|(ssd_)?free_ratio_first|local_first", "random, free_ratio_first or local_first")
-    switches = {"--keep-soft-pinned": not s.on("allow_evict_soft_pinned_objects"), "--prefer-local": strategy.lower() == "local_first",
+    strategy = s.matching("allocation_strategy", "random|(ssd_)?free_ratio_first|local_first|cxl", "random or local_first").lower()
+    if strategy not in ("random", "local_first"):
+        warn("ignoring allocation_strategy: objects are spread over all memory in proportion to its size")
+    switches = {"--keep-soft-pinned": not s.on("allow_evict_soft_pinned_objects"), "--prefer-local": strategy == "local_first",
                 "--offload-on-evict": s.on("offload_on_evict")}
     return args + [flag for flag, on in switches.items() if on]
 
@@ -176,7 +191,7 @@ def _tenants(s: _Settings, load: Callable[[str], object], warn: Callable[[str], 
 def translate(given: Mapping[str, str], load: Callable[[str], object], warn: Callable[[str], None]) -> list[str]:
     """Returns the arguments for the settings that the user has given. load reads a YAML file."""
     s = _Settings(given)
-    for name, (harmless, why) in _UNSUPPORTED.items():
-        if s.values.get(name, harmless) != harmless:
-            warn(f"ignoring {name}: {why}")
-    return _listeners(s) + _election(s) + _policy(s) + _tenants(s, load, warn)
+    for name in given:
+        if name in _UNSUPPORTED and s.values[name] != _UNSUPPORTED[name][0]:
+            warn(f"ignoring {name}: {_UNSUPPORTED[name][1]}")
+    return _listeners(s) + _election(s) + _policy(s, warn) + _tenants(s, load, warn)

@@ -9,8 +9,9 @@ import os
 import sys
 from collections.abc import Collection
 
+from ._gflags import FlagError, expand
 from ._library import serry_file
-from ._master_flags import HONOURED, NAMES, SWITCHES, FlagError, is_truth, translate
+from ._master_flags import HONOURED, NAMES, SWITCHES, is_truth, translate
 
 _PROGRAM = "mooncake_master"
 _MAX_FILE = 1 << 20
@@ -20,7 +21,7 @@ _HELP = f"""usage: {_PROGRAM} [--FLAG=VALUE ...] [--config_path FILE] [-- FLAGS 
 
 Run the master of a KV store. This is `serry master` with Mooncake's flags, and like Mooncake's it listens on all addresses by default.
 Admin calls that change anything then need SERRY_ADMIN_TOKEN. Flags override the YAML or JSON file of --config_path.
-Mooncake's other flags are accepted. One that asks for something that serry does not do gets a warning or an error.
+Mooncake's other flags are accepted. Each one that serry does not obey gets a warning or an error.
 
 {{flags}}
   --json: print the addresses as one line of JSON
@@ -82,7 +83,9 @@ def _parse(argv: list[str]) -> tuple[dict[str, str], list[str]]:
     """Reads a command line as gflags does, and also `--switch true`. It returns the flags, and the arguments after `--`."""
     switches = SWITCHES | {"help", "h", "helpfull", "helpshort", "version", "json"}
     known = NAMES | switches | {"config_path"}
-    flags, rest = {}, list(argv)
+    flags, (rest, unknown) = {}, expand(argv, known)
+    for name in unknown:
+        _warn(f"ignoring the unknown flag --{name}")
     while rest and (word := rest.pop(0)) != "--":
         name, has_value, value = word.lstrip("-").partition("=")
         name = name.replace("-", "_")
@@ -114,6 +117,8 @@ def arguments(argv: list[str]) -> list[str] | None:
     settings = _file_settings(path) if (path := flags.pop("config_path", "")) else {}
     if "port" in flags:
         settings.pop("rpc_port", None)
+    if "client_ttl" in flags:
+        settings.pop("client_active_ttl_sec", None)
     return ["master", *translate(settings | flags, _load, _warn), *rest]
 
 
@@ -124,7 +129,8 @@ def main() -> None:
             lines = (f"  --{name}: {text}" + (f" (default {default})" if default else "") for name, (default, text) in HONOURED.items())
             print(_HELP.format(flags="\n".join(lines)))
             return
-        os.execv(serry_file("serry"), ["serry", *args])
+        # Launchers find a running master by its name.
+        os.execv(serry_file("serry"), [_PROGRAM, *args])
     except FlagError as err:
         print(f"{_PROGRAM}: {err}\nSee {_PROGRAM} --help.", file=sys.stderr)
         sys.exit(2)

@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from . import _library
+from . import _library, _variables
 from ._topology import local_topology
 
 __all__ = [
@@ -162,6 +162,7 @@ class TransferEngine:
             device_name: comma-separated RDMA devices, such as "mlx5_0,mlx5_1"; empty for all.
         """
         arguments = _text(local_hostname), _text(metadata_server), _text(protocol), _text(device_name)
+        _variables.warn_of_ignored()
         with self._initializing:
             if self._inner is not None:
                 return _failed("initialize was called twice; create another TransferEngine instead")

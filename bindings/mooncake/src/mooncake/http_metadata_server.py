@@ -22,10 +22,12 @@ def main() -> None:
     args = parser.parse_args()
     if not 0 <= args.port <= 65535:
         parser.error(f"--port {args.port}: want a number from 0 to 65535")
+    if args.log_level:
+        print(f"{parser.prog}: warning: ignoring --log-level: SERRY_LOG sets the log level", file=sys.stderr, flush=True)
     host = args.host.strip().strip("[]")
     listen = f"[{host}]:{args.port}" if ":" in host else f"{host}:{args.port}"
     try:
-        os.execv(serry_file("serry"), ["serry", "metadata", f"--listen={listen}", *(["--json"] if args.json else [])])
+        os.execv(serry_file("serry"), [parser.prog, "metadata", f"--listen={listen}", *(["--json"] if args.json else [])])
     except (ImportError, OSError) as err:
         sys.exit(f"{parser.prog}: {err}")
 

@@ -20,6 +20,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
+from . import _variables
 from ._store import codes, layout, mounts, replicas, shards, web
 from ._store.client import Client, Key, open_native, word
 from ._store.layout import ParallelAxis, ReadTarget, TensorParallelism
@@ -45,7 +46,7 @@ from ._store.replicate import ObjectDataType, ReplicateConfig, SoftPinAction
 from ._store.tensors import TensorCalls
 from .buffer_pool import BufferLease, BufferLeaseView, BufferPool
 from .engine import InnerTransferEngine
-from .mooncake_config import MooncakeConfig, parse_bool, parse_size
+from .mooncake_config import MooncakeConfig, parse_bool
 
 __all__ = [
     "BufferHandle",
@@ -161,10 +162,13 @@ class MooncakeDistributedStore(TensorCalls):
     def _setup(self, config: MooncakeConfig, engine: InnerTransferEngine | None, embedded: bool, **extra: Any) -> int:
         if not config.local_hostname.strip() or not (embedded or config.master_server_address.strip()):
             return codes.failed("setup needs a local_hostname and a master_server_addr")
+        _variables.warn_of_ignored()
+        devices = config.device_name or os.environ.get("MC_MS_FILTERS", "")
+        huge = mounts.reserved_huge_pages(config.global_segment_size) if config.protocol.strip().lower() != "cxl" else None
         native = {
-            "hostname": config.local_hostname, "protocol": config.protocol, "devices": config.device_name or "",
+            "hostname": config.local_hostname, "protocol": config.protocol, "devices": devices,
             "master": "" if embedded else config.master_server_address.strip().replace(";", ","), "tenant": config.tenant_id,
-            "memory": config.global_segment_size, **extra,
+            "memory": 0 if huge else config.global_segment_size, **extra,
         }  # fmt: skip
         with self._lifecycle, contextlib.ExitStack() as cleanup:
             if self._client.handle:
@@ -173,7 +177,7 @@ class MooncakeDistributedStore(TensorCalls):
             if config.enable_ssd_offload:
                 try:
                     root = config.ssd_offload_path or os.environ.get("MOONCAKE_OFFLOAD_FILE_STORAGE_PATH") or "/data/file_storage"
-                    native["diskBytes"] = parse_size(os.environ.get("MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES") or 0)
+                    native["diskBytes"] = mounts.disk_limit()
                     directory, lock = mounts.claim_directory(root)
                 except (OSError, ValueError) as err:
                     return codes.failed(f"cannot offload to an SSD: {err}; check ssd_offload_path and the MOONCAKE_OFFLOAD_ variables")
@@ -187,6 +191,9 @@ class MooncakeDistributedStore(TensorCalls):
             cleanup.callback(client.close)
             self._start(client, mapped)
             cleanup.callback(self._tasks.close)
+            if huge and (code := self._mounts.mount_first(huge, config.global_segment_size)):
+                self._start(Client(), {})
+                return code
             state = client.control("describe")[1]
             self._hostname, self._local_buffer_size = state["name"], config.local_buffer_size
             if config.enable_client_http_server:

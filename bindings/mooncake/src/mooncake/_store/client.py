@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import ctypes
 import json
+import random
 import struct
 import threading
 import weakref
@@ -25,6 +27,8 @@ _COLUMNS = struct.Struct("11L")  # serry_mooncake_columns
 _ZERO = array("l", [0])
 _BYTES_HEADER = bytes.__basicsize__ - 1
 _ASCII_HEADER = "".__sizeof__() - 1
+_ONE_REQUEST = 1024  # keys that the library sends to the master at once
+_SAMPLE = list(enumerate(random.Random(0).sample(range(1 << 20), 128)))  # a place in each of so many equal parts of a batch
 _NOT_A_WORD = "addresses, sizes and offsets must be integers from 0 to 2**64 - 1"
 
 
@@ -78,6 +82,15 @@ def _texts(texts: Sequence[Key]) -> tuple[bytes, array[int]]:
         return joined.encode(), words(list(map(len, texts)))
     encoded = list(map(encode, texts))
     return b"".join(encoded), words(list(map(len, encoded)))
+
+
+def _has_repeats(keys: Sequence[Key]) -> bool:
+    """Estimates from a sample whether many keys recur. Hashing all of them would slow down the batches in which none does."""
+    step = len(keys) // len(_SAMPLE)
+    try:
+        return len({keys[part * step + place % step] for part, place in _SAMPLE}) < len(_SAMPLE)
+    except TypeError:  # a bytearray
+        return False
 
 
 def _not_set_up(*_: object) -> int:
@@ -157,6 +170,14 @@ class Client:
         )
         code = self._batch(self.handle, op, columns, options) if n else 0
         return [code] * n if code else results.tolist()
+
+    def look_up(self, op: int, keys: Sequence[Key], options: bytes | None = None) -> list[int]:
+        """Is keys for EXISTS and PROBE. Requests that share a prefix repeat its keys, which a large batch asks for only once."""
+        if type(keys) is list and len(keys) > _ONE_REQUEST and _has_repeats(keys):
+            with contextlib.suppress(TypeError):  # a key cannot be hashed
+                distinct = list(dict.fromkeys(keys))
+                return list(map(dict(zip(distinct, self.keys(op, distinct, options), strict=True)).__getitem__, keys))
+        return self.keys(op, keys, options)
 
     def keys(self, op: int, keys: Sequence[Key], options: bytes | None = None) -> list[int]:
         """Is batch for EXISTS and PROBE, which give 1 or 0, and for REMOVE.

@@ -1,4 +1,4 @@
-"""What a client contributes besides its first segment: mapped files, more memory, and a directory on an SSD."""
+"""What a client contributes besides ordinary memory: huge pages, mapped files, more memory, and a directory on an SSD."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any
 
+from .._variables import DISK_LIMITS
+from ..mooncake_config import parse_bool, parse_size
 from . import codes, forks
 from .client import Client, word
 from .codes import INTERNAL_ERROR
@@ -17,6 +19,35 @@ from .memory import address_of_map
 SLAB = 16 << 20  # Mooncake rounds an allocated segment up to this
 MAX_GRACE = 2**31 - 1
 _MAX_DISK_USERS = 1024
+_MAP_HUGETLB, _MAP_HUGE_SHIFT = 0x40000, 26
+
+
+def disk_limit() -> int:
+    """Returns the lowest limit that a variable puts on a client's SSDs, or 0. Each of Mooncake's backends has its own variable."""
+    limits = []
+    for name in DISK_LIMITS:
+        try:
+            limits.append(parse_size(os.environ.get(name) or 0))
+        except ValueError as err:
+            raise ValueError(f"{name}: {err}") from None
+    return min(filter(None, limits), default=0)
+
+
+def reserved_huge_pages(size: int) -> mmap.mmap | None:
+    """Returns at least size bytes of the host's reserved huge pages, if MC_STORE_USE_HUGEPAGE asks for them and there are enough."""
+    try:
+        if not size or not parse_bool(os.environ.get("MC_STORE_USE_HUGEPAGE", "")):
+            return None
+        page = parse_size(os.environ.get("MC_STORE_HUGEPAGE_SIZE") or "2MB")
+        if page.bit_count() != 1:
+            raise ValueError("MC_STORE_HUGEPAGE_SIZE is not a size of huge pages, such as 2MB or 1GB")
+        memory = mmap.mmap(-1, size + -size % page, flags=mmap.MAP_PRIVATE | _MAP_HUGETLB | page.bit_length() - 1 << _MAP_HUGE_SHIFT)
+    except (OSError, ValueError, OverflowError) as err:
+        codes.log.warning("mooncake.store: ignoring MC_STORE_USE_HUGEPAGE for a segment of %d bytes: %s; see vm.nr_hugepages", size, err)
+        return None
+    for advice in mmap.MADV_DONTFORK, mmap.MADV_DONTDUMP:
+        memory.madvise(advice)
+    return memory
 
 
 def claim_directory(root: str) -> tuple[Path, IO[bytes]]:
@@ -68,6 +99,12 @@ class Mounts:
             return {"ret": INTERNAL_ERROR, "segment_ids": []}
         self._mapped[segment] = memory
         return {"ret": 0, "segment_ids": [segment]}
+
+    def mount_first(self, memory: mmap.mmap, size: int) -> int:
+        """Contributes the memory of setup, and returns the library's code."""
+        code, segment = self._client.control("mount", address=address_of_map(memory), size=size)
+        self._mapped[segment] = memory
+        return code
 
     def allocate(self, size: int) -> dict[str, Any]:
         size = -(-word(size) // SLAB) * SLAB

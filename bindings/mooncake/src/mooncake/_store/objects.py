@@ -335,7 +335,7 @@ class ObjectCalls:
 
     def batch_is_exist(self, keys: Keys) -> list[int]:
         """Returns 1, 0 or a negative code for each key."""
-        return self._client.keys(EXISTS, keys)
+        return self._client.look_up(EXISTS, keys)
 
     def probe_key(self, key: Key) -> int:
         return self.batch_probe_key([key])[0]
@@ -346,7 +346,7 @@ class ObjectCalls:
             raise ValueError(f"unknown policy {policy!r}: want none or LastHitOnly")
         if policy != "none" and (candidate_size < 1 or len(keys) % candidate_size):
             return [codes.failed(f"{len(keys)} keys are not candidates of {candidate_size} keys each")] * len(keys)
-        results = self._client.keys(PROBE, keys)
+        results = self._client.look_up(PROBE, keys)
         for start in range(len(keys) - candidate_size, -1, -candidate_size) if policy != "none" else ():
             candidate = slice(start, start + candidate_size)
             if set(results[candidate]) == {1}:
