@@ -33,9 +33,9 @@ func (sp *stagingPath) enterAllToAll(o *Op) {
 	}
 }
 
-// exported reports whether any remote member reads its part straight from this rank's input.
+// exported reports whether the part of any remote member is pushed or read straight from this rank's input.
 func (sp *stagingPath) exported(o *Op) bool {
-	return slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return !sp.inlinePart(o, o.InParts[p.Rank]) })
+	return slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return !sp.inlinePart(o, p, o.InParts[p.Rank]) })
 }
 
 func (o *Op) putColumns(b []byte, me int) {
@@ -47,7 +47,7 @@ func (o *Op) putColumns(b []byte, me int) {
 			off = o.spread
 		case o.direct:
 			off = o.offs[r]
-		case p != nil && p.Arena != nil:
+		case o.h.whole || p != nil && p.Arena != nil:
 			at += o.width(n)
 		}
 		le.PutUint64(b[16*r:], uint64(off))

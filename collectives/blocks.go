@@ -85,6 +85,15 @@ func (x *Blocks) Lend(b *blocks.Block) {
 // and at most once for each exchange.
 func (x *Blocks) Attach(b []byte) { x.op.remote.attached = b }
 
+// Send lists b, which lies in the attached block, as the next range that a remote rank will Read. Over TCP, the listed ranges are pushed
+// without a request. If any rank is sent a range, every rank may Read only its own ranges, and only in the order in which they were listed.
+// Send may be called only from Fill.
+func (x *Blocks) Send(rank int, b []byte) {
+	r := &x.op.remote
+	r.listed = true
+	r.streamTo(x.op, rank).list(b)
+}
+
 // OnAttached registers the callback fetch, which runs before Take if a remote member has called Attach. fetch receives the same parts as
 // Take will, but before the exchange is decided, and starts the reads that it needs with Read. OnAttached may be called only from Fill.
 func (x *Blocks) OnAttached(fetch func(parts [][]byte)) {
@@ -112,9 +121,21 @@ func (x *Blocks) Read(rank int, offset uint64, dst []byte) {
 	}
 }
 
+// Buffered returns the memory in which the bytes from offset to offset+n of a rank's listed ranges (Send) arrive, or nil if they have none.
+// Passing that memory to Read saves a copy. Buffered may be called only from fetch and Take, and gives the same answer in both.
+func (x *Blocks) Buffered(rank, offset, n int) []byte {
+	q := x.op.parts[rank]
+	s := q.stream
+	if s == nil || !q.listed || s.data+offset+n > len(s.early) {
+		return nil
+	}
+	return s.early[s.data+offset:][:n]
+}
+
 // Inline reports whether n bytes for a remote member are so few that they should be copied into its part, instead of being attached.
 func (x *Blocks) Inline(n int) bool {
-	return n <= min(x.c.cfg.InlineBytes, maxInlinePart)
+	me := x.c.cur.Load().peers[x.c.cfg.Rank]
+	return n <= x.c.inlineLimit(me, me)
 }
 
 // Arena returns the shared memory of a rank in this exchange, or nil if it is on another host. It may be called only from

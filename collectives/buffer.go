@@ -59,6 +59,41 @@ func (b *buffer) read(dst []byte, off int) {
 	}
 }
 
+// fill copies src into the buffer at offset off. It skips bytes that are there already, because src is that memory.
+func (b *buffer) fill(off int, src []byte) {
+	for len(src) > 0 {
+		dst := b.at(off, len(src))
+		if &dst[0] != &src[0] {
+			copy(dst, src)
+		}
+		src, off = src[len(dst):], off+len(dst)
+	}
+}
+
+// appendPieces appends the slices that hold the n bytes at offset off to a list.
+func (b *buffer) appendPieces(list [][]byte, off, n int) [][]byte {
+	for n > 0 {
+		piece := b.at(off, n)
+		list, off, n = append(list, piece), off+len(piece), n-len(piece)
+	}
+	return list
+}
+
+// appendPiece appends b to a list of slices. It extends the last one instead, if b continues it.
+func appendPiece(list [][]byte, b []byte) [][]byte {
+	if len(b) == 0 {
+		return list
+	}
+	if n := len(list); n > 0 {
+		last := list[n-1]
+		if rest := last[len(last):cap(last)]; len(rest) >= len(b) && &rest[0] == &b[0] {
+			list[n-1] = last[:len(last)+len(b)]
+			return list
+		}
+	}
+	return append(list, b)
+}
+
 // pieces returns the number of slices.
 func (b *buffer) pieces() int { return max(1, len(b.many)) }
 

@@ -248,7 +248,7 @@ func (c *Call) length(rank int) int {
 
 // header describes a call, so that ranks can check that their calls match. It is stored in the staging buffer, and starts the first frame:
 //
-//	0 operation  1 dtype  2 reduce  3 phase  4 root (4)
+//	0 operation  1 dtype  2 reduce  3 phase, and wholeBit  4 root (4)
 //	8 digest of the rest   16 bytes that must agree   24 deadline (ns)   32 caller's digest   40 digest of the part sizes
 //	48 length of this rank's contribution (may differ)   56 AllToAll: balance (see balanceOf)
 type header struct {
@@ -261,6 +261,7 @@ type header struct {
 	parts                uint64
 	length               uint64
 	balance              uint64
+	whole                bool // the rank sends all of its input to all members (whole.go); may differ between ranks
 }
 
 // balanceOf returns a hash of the sizes that a rank sends, minus a hash of those that it receives. The sum over all ranks is zero if every
@@ -307,6 +308,9 @@ func (c *Call) header(h *header, rank int, phase uint8, onGPU bool) {
 
 func (h *header) put(b []byte) {
 	b[0], b[1], b[2], b[3] = h.kind, h.dt, h.red, h.phase
+	if h.whole {
+		b[3] |= wholeBit
+	}
 	le.PutUint32(b[4:], h.root)
 	le.PutUint64(b[8:], h.digest)
 	le.PutUint64(b[16:], h.bytes)
@@ -318,7 +322,7 @@ func (h *header) put(b []byte) {
 }
 
 func (h *header) get(b []byte) {
-	h.kind, h.dt, h.red, h.phase = b[0], b[1], b[2], b[3]
+	h.kind, h.dt, h.red, h.phase, h.whole = b[0], b[1], b[2], b[3]&^wholeBit, sentWhole(b)
 	h.root = le.Uint32(b[4:])
 	h.digest, h.bytes, h.deadline = le.Uint64(b[8:]), le.Uint64(b[16:]), int64(le.Uint64(b[24:]))
 	h.caller, h.parts, h.length, h.balance = le.Uint64(b[32:]), le.Uint64(b[40:]), le.Uint64(b[48:]), le.Uint64(b[56:])

@@ -8,7 +8,6 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/slots"
-	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Member is a connected process that belongs to a version of the group.
@@ -19,6 +18,7 @@ type Member struct {
 	Arena []byte                    // its shared memory; nil if it is on another host
 	Send  func(*device.Frame) error // sends a frame to the member; nil if the member is this rank
 
+	Gathers bool          // Send understands Frame.Pieces and Frame.Cork
 	Remote  device.Remote // reads the memory that the member has registered in its Config.Regions; schedules need it for local members too
 	Private Private       // reads its private memory; nil disables the single-copy path
 
@@ -27,6 +27,8 @@ type Member struct {
 	Cores int
 	Costs plan.Costs
 	RDMA  plan.RDMACosts
+
+	Addresses int
 }
 
 // peer is this rank's state for one member. It is kept from version to version while the member's incarnation is the same.
@@ -37,6 +39,7 @@ type peer struct {
 
 	idleQueues []device.Queue // queues of Member.Remote that can be reused; owned by the driver
 	landing    device.Landing // the receives that a schedule has posted for this member's frames
+	streams    device.Landing // the receives that are posted for its streams (instream.go)
 }
 
 // completed records that the peer has completed all operations up to seq.
@@ -59,12 +62,13 @@ type Version struct {
 	Fail   string    // if not empty, why the group has failed permanently
 	Lost   []int     // the group ranks that had a member in the previous version, and have lost it
 
-	peers     []*peer // by rank; nil for an inactive rank
-	remotes   []*peer
-	locals    []*peer
-	digest    uint64
-	multiHost bool // the members are on several hosts
-	next      atomic.Pointer[Version]
+	peers        []*peer // by rank; nil for an inactive rank
+	remotes      []*peer
+	locals       []*peer
+	lowerRemotes int // the number of remote members with a lower rank than this one
+	digest       uint64
+	multiHost    bool // the members are on several hosts
+	next         atomic.Pointer[Version]
 
 	planner, gpuPlanner *plan.Planner
 }
@@ -111,19 +115,18 @@ type Config struct {
 	Arena  *Arena
 	Words  []byte // the host's control table, or WordsBytes of private memory if no peer shares memory
 	Shape  Shape
-	Retain int // the size up to which Barrier, AllReduce and AllGather retain their data and skip the completion hop; at most a staging buffer
+	Retain int // the size up to which an operation may retain its data and skip the completion hop; at most a staging buffer
 
 	// MaxExchange is the most bytes that an Exchange may send, if that exceeds a staging buffer. Its parts are then stored in a block.
 	MaxExchange int
 
 	// Regions is where this rank registers the memory that remote members read. It must be set on all members or on none. If it is nil,
-	// Member.Remote is not used: reads then travel in frames, and a rank answers them only while it calls Step. That slower method is
-	// deprecated, and remains only for existing programs.
+	// Member.Remote is not used, all data is pushed in frames, and operations on GPU memory are refused.
 	Regions device.Registry
-	// InlineBytes is the size up to which data for a remote member is copied into a frame. The member fetches larger data with one-sided
-	// reads. The default and maximum is plan.InlineBytes.
+	// InlineBytes limits the size up to which data for a remote member is copied into a frame. Larger data is pushed in several frames, or
+	// the member reads it. The default and maximum is plan.InlineBytes.
 	InlineBytes int
-	// PushBytes, if not 0, limits the size of the pieces in which a schedule pushes large data. It must be equal on all members.
+	// PushBytes, if not 0, limits the size of the pieces in which large data is pushed. It must be equal on all members.
 	PushBytes int
 
 	Plan     plan.ID // forces an algorithm; plan.Auto lets the planner choose
@@ -138,8 +141,7 @@ type Config struct {
 // with them, on the event loop.
 type Comm struct {
 	common
-	paths  paths
-	framed *framed // nil if the caller has supplied Config.Regions
+	paths paths
 
 	generation uint64
 	control    Word
@@ -154,8 +156,7 @@ type Comm struct {
 
 // New returns the Comm of a group whose first version has the given epoch and members. Its first operation is done+1.
 func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
-	// Retained data must fit in one piece: in a staging buffer for local members, and in a single frame when it is forwarded.
-	cfg.Retain = min(cfg.Retain, cfg.Shape.eager(), wire.MaxPayload-callBytes)
+	cfg.Retain = min(cfg.Retain, cfg.Shape.maxRetained())
 	if cfg.InlineBytes <= 0 || cfg.InlineBytes > plan.InlineBytes {
 		cfg.InlineBytes = plan.InlineBytes
 	}
@@ -184,10 +185,6 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 	c.init()
 	c.paths.init(&c.common)
 	c.reportedDone.Store(done)
-	if cfg.Regions == nil {
-		c.framed = newFramed(&c.common)
-		c.cfg.Regions = c.framed.table
-	}
 	v := c.version(nil, epoch, done, members)
 	c.first.Store(v)
 	c.cur.Store(v)
@@ -209,8 +206,8 @@ func (c *Comm) version(before *Version, epoch, from uint64, members []Member) *V
 		if p == nil {
 			p = &peer{Member: m}
 			p.done.Store(from)
-			if c.framed != nil && m.Send != nil {
-				p.Remote = framedRemote{c.framed, p}
+			if c.cfg.Regions == nil { // nothing can be read, so plan as if there were one TCP connection
+				p.RDMA, p.Addresses = plan.RDMACosts{}, 1
 			}
 		}
 		v.peers[m.Rank] = p
@@ -224,6 +221,9 @@ func (c *Comm) version(before *Version, epoch, from uint64, members []Member) *V
 			v.locals = append(v.locals, p)
 		default:
 			v.remotes = append(v.remotes, p)
+			if m.Rank < c.cfg.Rank {
+				v.lowerRemotes++
+			}
 		}
 	}
 	if before != nil {
@@ -245,6 +245,9 @@ func (v *Version) allLocalEpoch() uint64 {
 	}
 	return v.Epoch
 }
+
+// remoteAfter returns the remote members in the order of a ring that starts after this rank.
+func (v *Version) remoteAfter(i int) *peer { return v.remotes[(v.lowerRemotes+i)%len(v.remotes)] }
 
 // index returns the number of members with a lower rank.
 func (v *Version) index(rank int) (i int) {

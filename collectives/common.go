@@ -38,7 +38,8 @@ type common struct {
 // init sets up the embedded helpers, and gives them their references to each other.
 func (c *common) init() {
 	c.copier.common, c.outbox.common, c.forwarder.common = c, c, c
-	c.inbox = inbox{common: c, parts: map[inKey]*part{}, holds: map[inKey]struct{}{}, messages: map[messageKey]message{}}
+	c.inbox = inbox{common: c, parts: map[inKey]*part{}, holds: map[inKey]struct{}{}, messages: map[messageKey]message{},
+		streams: map[inKey]*inStream{}}
 	c.reader = reader{common: c, onCompletion: c.waker.notify}
 	c.waker.common, c.waker.parking.wakes = c, make(chan struct{}, 1)
 	c.waker.gen, c.waker.waiters = c.mem.Word32(c.cfg.Words, c.controlOffset+128), c.mem.Word32(c.cfg.Words, c.controlOffset+256)
@@ -104,7 +105,7 @@ func (c *common) arrive(o *Op) Status {
 			if h.digest == o.h.digest && q.reading {
 				return Blocked
 			}
-			o.parts[p.Rank] = q
+			o.parts[p.Rank], o.partial = q, o.partial || !h.whole
 		} else {
 			a, err := c.bind(p)
 			if err != nil {
@@ -122,6 +123,7 @@ func (c *common) arrive(o *Op) Status {
 			if le.Uint64(s.call[8:]) == o.h.digest && w&sealedBit != 0 {
 				o.arrived++
 				o.holds = o.holds || o.Kind == Exchange && s.call[pullsAt] != 0
+				o.partial = o.partial || !sentWhole(s.call)
 				continue
 			}
 			h.get(s.call)
@@ -131,6 +133,7 @@ func (c *common) arrive(o *Op) Status {
 			if h.digest == o.h.digest && w&sealedBit == 0 {
 				return Blocked
 			}
+			o.partial = o.partial || !h.whole
 		}
 		if h.digest != o.h.digest {
 			o.Err = fmt.Errorf("operation %d: %s", o.Seq, o.h.differs(&h, c.cfg.Slots[c.cfg.Rank], p.Slot))
@@ -184,5 +187,7 @@ func (c *common) inline(o *Op, n int) bool {
 	return n <= c.cfg.InlineBytes || c.retains(o) || o.plan.Scheduled() && o.planner.Pushes()
 }
 
-// hasHop reports whether the operation ends with a completion hop.
-func (c *common) hasHop(o *Op) bool { return (len(o.Ver.remotes) > 0 || o.holds) && !c.retains(o) }
+// hasHop reports whether the operation ends with a completion hop. All members must have arrived.
+func (c *common) hasHop(o *Op) bool {
+	return (len(o.Ver.remotes) > 0 || o.holds) && !c.retains(o) && (!o.h.whole || o.partial)
+}

@@ -40,13 +40,6 @@ func (c *Comm) heldByAll(o *Op) bool {
 	return true
 }
 
-// dispatchMayComplete reports whether a dispatch may complete in a group whose reads travel in frames (framed.go). After the dispatch its caller may
-// stop calling Step for a while, and this rank then answers no reads. A dispatch that uses reads therefore waits for the whole completion
-// hop. Any other dispatch only sends its own announcement.
-func (c *Comm) dispatchMayComplete(o *Op) bool {
-	return c.heldByAll(o) || !o.Bulk() && o.held > len(o.Ver.remotes)
-}
-
 // decide advances the control word to the operation, and reports whether the operation is decided. It fails while the word is closed for a
 // view change, or belongs to a version that this rank has not installed. The store to completing must come first: CloseWord closes the word
 // and then reads completing, so it sees every operation that was decided before the close.

@@ -44,6 +44,8 @@
 //   - A schedule is an algorithm as a list of steps for one rank (package plan). It divides the data into blocks, and a value is the
 //     input, partial sum or result for one of those. A wave is one pass of the schedule over a piece of each block. A lane holds the
 //     state of one wave in progress.
+//   - A stream is the frames that push a one-shot operation's large data to one rank. Its window is the start, which the receiver
+//     buffers if it is late. A credit lets the sender go beyond the window.
 //   - A message has landed if the transport wrote it straight into the output, where its receive was posted.
 //
 // # How an operation is decided
@@ -52,9 +54,9 @@
 //     and its input there, and sends them to the remote members.
 //  2. It waits until every member of the version has sealed, or has sent its part. If a call differs, the result is [Mismatch].
 //  3. If there are remote members, the completion hop follows: each rank announces that it holds all that it needs, and waits for
-//     the same announcement from all others. A small operation with the same result on all ranks skips the hop. Each rank instead
-//     retains the data until all have completed the operation, and forwards it to a survivor that lacks it. Some GPU exchanges need
-//     the hop on one host too (common.hasHop).
+//     the same announcement from all others. A small operation skips the hop. Each rank instead retains the result, or the
+//     whole inputs of all ranks (whole.go), until all have completed the operation, and forwards them to a survivor that lacks them.
+//     Some GPU exchanges need the hop on one host too (common.hasHop).
 //  4. The rank records the sequence number that it is about to complete. It then advances the control word to that number with a
 //     compare-and-swap, unless a local member has done so already. This is the decision.
 //  5. It finishes the result, and reads the stamps of the local members again. If one has changed, this rank may have been evicted

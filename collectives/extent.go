@@ -18,9 +18,10 @@ const (
 	flagExtents  = 1 << iota // the payload is a list of extents, from which the receiver reads the data
 	flagAttached             // in a data frame: the call is followed by the extent of a block that the part refers to
 	flagRelease              // in a step frame: the sender waits for a confirmation with flagReleased
-	flagReleased             // in a step frame: confirms that the receiver has consumed a message
-	flagRequest              // in a data frame: requests a read that travels in frames (framed.go)
-	flagResponse             // in a data frame: answers such a request
+	flagReleased             // in a step frame: the receiver has consumed a message; in a data frame: a credit (outstream.go)
+	flagStream               // in a data frame: a stream follows, and its description comes after the call
+	flagPiece                // in a data frame: the payload is a piece of a stream
+	flagListed               // in a data frame: the stream has those ranges of the attached block that the receiver will read
 )
 
 func (e extent) append(b []byte) []byte {

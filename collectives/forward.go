@@ -58,8 +58,8 @@ func (fw *forwarder) need(o *Op, rank int, phase uint8) {
 	}
 }
 
-// answer forwards the contribution of the rank in f.Tag, if this rank has it. It serves only operations with the same result on all ranks,
-// because their contributions are the same for every receiver.
+// answer forwards the contribution of the rank in f.Tag, if this rank has it. It serves only contributions that are the same for every
+// receiver. The whole contribution is forwarded, because the receiver may be the next survivor to be asked.
 func (fw *forwarder) answer(to int, f *device.Frame) {
 	r := int(f.Tag)
 	if r >= fw.size {
@@ -74,7 +74,7 @@ func (fw *forwarder) answer(to int, f *device.Frame) {
 	}
 	v := fw.cur.Load()
 	dst := v.peers[to]
-	if dst == nil || dst.Send == nil || !Kind(h.kind).sameResultOnAll() || len(data) > wire.MaxPayload-callBytes {
+	if dst == nil || dst.Send == nil || !h.whole && !Kind(h.kind).sameResultOnAll() || len(data) > wire.MaxPayload-callBytes {
 		return
 	}
 	b := make([]byte, callBytes+len(data))
@@ -113,11 +113,15 @@ func (fw *forwarder) fromStaging(r int, f *device.Frame) (h header, data []byte)
 			return h, nil
 		}
 		h.get(s.call)
-		if h.length > uint64(len(s.data)) {
+		n := h.length
+		if h.whole {
+			n = le.Uint64(s.wholeSize(r))
+		}
+		if n > uint64(len(s.data)) {
 			return h, nil
 		}
-		data = make([]byte, h.length, h.length+1)
-		fw.mem.Copy(data, s.data[:h.length])
+		data = make([]byte, n, n+1)
+		fw.mem.Copy(data, s.data[:n])
 		if host.Recheck(s.pub) != w {
 			return h, nil
 		}

@@ -17,19 +17,22 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 	}
 	switch f.Kind {
 	case wire.KindData:
-		if f.Flags&(flagRequest|flagResponse) == 0 {
-			c.inbox.deposit(rank, f)
-		} else if c.framed != nil && p != nil {
-			c.framed.receive(p, f)
+		switch {
+		case f.Flags&flagPiece != 0:
+			c.inbox.storePiece(rank, p, f)
+		case f.Flags&flagReleased != 0:
+			c.inbox.hold(rank, f, f.Phase|creditPhase)
+		default:
+			c.inbox.deposit(rank, p, f)
 		}
 	case wire.KindStep:
 		c.inbox.storeMessage(rank, p, f)
 	case wire.KindForward:
 		if int(f.Tag) < c.size {
-			c.inbox.deposit(int(f.Tag), f)
+			c.inbox.deposit(int(f.Tag), nil, f)
 		}
 	case wire.KindHold:
-		c.inbox.hold(rank, f)
+		c.inbox.hold(rank, f, f.Phase)
 	case wire.KindNeed:
 		c.forwarder.answer(rank, f)
 		return

@@ -118,16 +118,14 @@ func (x *remote) coverFetch() {
 // StartPulls starts the reads of an exchange of GPU memory if all members have arrived, so that they run while the caller does other work.
 // It does not wait, and leaves all errors for Step to report. o must be the head.
 func (c *Comm) StartPulls(o *Op) {
-	sp, fetch := &c.paths.staging, o.remote.fetch
-	if !o.remote.pulls || fetch == nil || !o.Sent() {
+	sp := &c.paths.staging
+	if !o.remote.pulls || o.remote.fetched || !o.Sent() {
 		return
 	}
 	if _, ended := o.Ver.cut(); ended || o.Ver.Fail != "" || sp.arrive(o) == Mismatch || o.arrived < sp.size || !sp.allSingle(o) {
 		return
 	}
-	if sp.fetch(o) != nil {
-		o.remote.fetch = fetch
-	}
+	_ = sp.fetch(o) // after an error, Step fetches again
 	for _, r := range o.remote.reads {
 		if r.state == readQueued {
 			r.copies.exec.Submit()

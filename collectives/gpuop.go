@@ -22,7 +22,6 @@ type gpuPath struct {
 	*schedulePath
 	gpus    gpus
 	backend gpuBackend
-	framed  bool          // the group's reads travel in frames, which cannot carry GPU memory
 	sizing  run           // used only to compute how much memory a new operation needs
 	unready atomic.Uint64 // the sequence number of the head while it waits for the caller's stream, and otherwise 0
 }
@@ -61,7 +60,7 @@ func (gp *gpuPath) admit(o *Op) error {
 		return &ErrBadCall{o.Kind, "the call is for GPU memory, but its buffers are host memory, or were freed"}
 	case d == nil:
 		return nil
-	case gp.framed:
+	case gp.cfg.Regions == nil:
 		return &ErrBadCall{o.Kind, "this group has no transport for GPU memory"}
 	}
 	x, err := gp.gpus.executor(d)

@@ -17,7 +17,8 @@ type inbox struct {
 
 	mu       sync.Mutex // guards the fields below, and part.reading
 	parts    map[inKey]*part
-	holds    map[inKey]struct{}
+	holds    map[inKey]struct{} // announcements in the completion hop, and credits for streams
+	streams  map[inKey]*inStream
 	messages map[messageKey]message
 	pool     partPool
 }
@@ -37,13 +38,16 @@ type part struct {
 	set    uint64 // a digest of the members that the sender has in this version
 	length int
 	data   []byte // nil if inPlace is set, or if the length was wrong and the data was not read
+	memory []byte // the pool's memory that holds data; it has the sender's whole input if the header says so
 
-	extents  []byte // the location of the data in the sender's memory, until the driver starts to read it
-	attached extent // the block that the sender has attached, if any
-	sparse   bool   // the attached block has gaps
-	runs     []byte // the committed ranges of a sparse block (attachment.go)
-	reading  bool   // a read of the data, or of the attached block, has not finished yet
-	inPlace  bool   // the bytes were read into the output
+	extents  []byte    // the location of the data in the sender's memory, until the driver starts to read it
+	attached extent    // the block that the sender has attached, if any
+	sparse   bool      // the attached block has gaps
+	runs     []byte    // the committed ranges of a sparse block (attachment.go)
+	stream   *inStream // the stream that follows the part's frame, if any; valid until the operation ends
+	listed   bool      // the stream has the ranges of the attached block that this rank will read, and not the whole block
+	reading  bool      // the data, or a read of the attached block, has not arrived completely
+	inPlace  bool      // the bytes were read into the output
 }
 
 func (p *part) complete() bool { return p != nil && !p.reading }
@@ -65,7 +69,8 @@ func (in *inbox) stale(epoch, seq uint64) bool {
 	return epoch < in.first.Load().Epoch
 }
 
-func (in *inbox) deposit(rank int, f *device.Frame) {
+// deposit stores the part in a data frame. from is the sender, or nil if the part was forwarded or the rank is not in the current version.
+func (in *inbox) deposit(rank int, from *peer, f *device.Frame) {
 	done := in.own.done.Load()
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -80,7 +85,8 @@ func (in *inbox) deposit(rank int, f *device.Frame) {
 		return // a duplicate: two survivors have forwarded the same part
 	}
 	p := in.pool.part()
-	if !p.parse(f, &in.pool) {
+	shape, ok := p.parse(f, in)
+	if !ok || shape.length > 0 && !in.beginStream(k, p, shape, from, f) {
 		in.pool.put(p)
 		return
 	}
@@ -90,25 +96,36 @@ func (in *inbox) deposit(rank int, f *device.Frame) {
 	}
 }
 
-// parse fills an empty part from a frame that starts with a call header. It reports whether the rest of the frame is well formed.
-func (p *part) parse(f *device.Frame, memory *partPool) bool {
-	p.set = f.SetDigest
+// parse fills an empty part from a frame that starts with a call header. ok reports whether the rest of the frame is well formed.
+func (p *part) parse(f *device.Frame, in *inbox) (shape streamShape, ok bool) {
+	p.set, p.listed = f.SetDigest, f.Flags&flagListed != 0
 	p.h.get(f.Payload)
 	b := f.Payload[callBytes:]
-	if f.Flags&flagAttached != 0 {
-		var ok bool
-		b, ok = p.parseAttached(f.Flags, b)
+	if f.Flags&flagStream != 0 {
+		shape, b, ok = parseStreamShape(b)
 		if !ok {
-			return false
+			return shape, false
 		}
 	}
-	if f.Flags&flagExtents != 0 {
-		p.extents, p.length, p.reading = append(p.extents, b...), extents{list: b}.length(), true
-		return p.length > 0
+	if f.Flags&flagAttached != 0 {
+		b, ok = p.parseAttached(f.Flags, b)
+		if !ok {
+			return shape, false
+		}
 	}
-	p.data = memory.get(len(b))
-	p.length = copy(p.data, b)
-	return true
+	switch {
+	case shape.data > 0:
+		p.length, p.reading = shape.data, true
+		return shape, len(b) == 0
+	case f.Flags&flagExtents != 0:
+		p.extents, p.length, p.reading = append(p.extents, b...), extents{list: b}.length(), true
+		return shape, p.length > 0
+	}
+	p.memory = in.pool.get(len(b))
+	copy(p.memory, b)
+	p.data, ok = p.h.partIn(p.memory, in.cfg.Rank, in.size)
+	p.length = len(p.data)
+	return shape, ok
 }
 
 // announced returns a rank's part for an operation, even if its data has not been read yet.
@@ -144,6 +161,7 @@ func (in *inbox) prune() {
 		}
 	}
 	maps.DeleteFunc(in.messages, func(k messageKey, _ message) bool { return in.stale(k.epoch, k.seq) })
+	maps.DeleteFunc(in.streams, func(k inKey, s *inStream) bool { return in.stale(k.epoch, k.seq) && s.drop() })
 	for k := range in.holds {
 		if in.stale(k.epoch, k.seq) {
 			delete(in.holds, k)
@@ -182,8 +200,8 @@ func (in *inbox) collect(v *Version) {
 func (in *inbox) fromInbox(r int, f *device.Frame) (h header, data []byte) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if p := in.parts[inKey{r, f.Version, f.Seq, f.Phase}]; p.complete() && len(p.data) == p.length && p.length <= wire.MaxPayload {
-		return p.h, append([]byte{}, p.data...)
+	if p := in.parts[inKey{r, f.Version, f.Seq, f.Phase}]; p.complete() && p.memory != nil && len(p.memory) <= wire.MaxPayload {
+		return p.h, append([]byte{}, p.memory...)
 	}
 	return h, nil
 }
@@ -234,17 +252,19 @@ func (in *inbox) retain(o *Op) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	p := in.pool.part()
-	p.h, p.length, p.data = o.h, o.Call.out, in.pool.get(o.Call.out)
+	p.h, p.length, p.memory = o.h, o.Call.out, in.pool.get(o.Call.out)
+	p.data = p.memory
 	o.out.read(p.data, 0)
 	in.parts[inKey{0, o.Ver.Epoch, o.Seq, resultPhase}] = p
 }
 
-// hold records a rank's announcement in the completion hop: it holds all the data that it needs for the operation.
-func (in *inbox) hold(rank int, f *device.Frame) {
+// hold records a rank's announcement in the completion hop: it holds all the data that it needs for the operation. With creditPhase
+// in phase, it records a credit instead.
+func (in *inbox) hold(rank int, f *device.Frame, phase uint8) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if !in.stale(f.Version, f.Seq) {
-		in.holds[inKey{rank, f.Version, f.Seq, f.Phase}] = struct{}{}
+		in.holds[inKey{rank, f.Version, f.Seq, phase}] = struct{}{}
 	}
 }
 

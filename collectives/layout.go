@@ -3,10 +3,12 @@ package collectives
 import (
 	"encoding/binary"
 	"fmt"
-	"github.com/serry-project/serry/internal/transport/regcache"
 	"slices"
 	"strings"
 	"sync"
+
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/regcache"
 )
 
 // An arena is a process's shared memory. Only that process writes it, and the others of its host map it read-only.
@@ -107,6 +109,10 @@ type Shape struct {
 // eager returns the size up to which a contribution is published in one piece. A larger one passes in chunks through a ring in the staging
 // buffer. The ring is only as large as is needed to keep all ranks busy, so that it stays in the caches.
 func (s Shape) eager() int { return min(s.SlotBytes, eagerBytes) }
+
+// maxRetained returns the most bytes that a rank can retain for others. They must fit in one piece: in a staging buffer for local members,
+// and in a single frame when they are forwarded.
+func (s Shape) maxRetained() int { return min(s.eager(), wire.MaxPayload-callBytes) }
 
 // small returns the size up to which data counts as small. Copying such data costs less than the extra step between the ranks that
 // would save the copy.

@@ -41,9 +41,14 @@ func (r *run) key(l *lane, s *plan.Step) messageKey {
 
 // digest returns the CallDigest for a step's frame. It hashes the call and the rest of the message's key, so the link can match a posted
 // receive by the digest alone.
-func (r *run) digest(l *lane, s *plan.Step) (d uint64) {
+func (r *run) digest(l *lane, s *plan.Step) uint64 {
 	o := r.o
-	for _, x := range [...]uint64{o.h.digest, r.c.cfg.Group, o.Ver.Epoch, o.Seq, uint64(r.phase)<<32 | uint64(s.Tag), uint64(l.wave)} {
+	return hashAll(o.h.digest, r.c.cfg.Group, o.Ver.Epoch, o.Seq, uint64(r.phase)<<32|uint64(s.Tag), uint64(l.wave))
+}
+
+// hashAll hashes a list of numbers.
+func hashAll(values ...uint64) (d uint64) {
+	for _, x := range values {
 		d = (d ^ x) * 0x9e3779b97f4a7c15
 		d ^= d >> 29
 	}
@@ -100,7 +105,13 @@ func (r *run) send(l *lane, s *plan.Step) *peer {
 	if paced {
 		f.Flags |= flagRelease
 	}
-	if errors.Is(c.outbox.send(p, f), device.ErrFull) {
+	var err error
+	if f.Loan != nil && r.waves > 1 { // the frames of further waves may follow
+		err = c.outbox.sendCorked(p, f)
+	} else {
+		err = c.outbox.send(p, f)
+	}
+	if errors.Is(err, device.ErrFull) {
 		c.waker.retryWithin(fullWait)
 		return p
 	}

@@ -79,6 +79,7 @@ type agreement struct {
 	published int
 	arrived   int           // the number of ranks that are known to have arrived
 	holds     bool          // the exchange reads GPU memory, so it has a completion hop although all ranks share memory
+	partial   bool          // some member has not sent its whole input to all (whole.go)
 	held      int           // 0 before the completion hop; then 1 + the number of remote members that this rank has sent its announcement
 	hopped    bool          // the path has run the completion hop itself, as a schedule
 	asked     time.Duration // when the data of a lost member was last requested
@@ -164,13 +165,13 @@ func (o *Op) Given() int { return int(o.h.length) }
 func (o *Op) Published() bool { return o.published > 0 }
 
 // Sent reports whether this rank has published or sent its whole contribution.
-func (o *Op) Sent() bool { return o.published == o.chunks && o.sentTo == len(o.Ver.remotes) }
-
-// Brief reports whether the operation involves remote members or a GPU, and each of its steps is short. Its caller may then poll the links
-// between steps.
-func (o *Op) Brief() bool {
-	return (len(o.Ver.remotes) > 0 || o.gpu.on) && o.Kind != Exchange && !o.Bulk() && (o.plan.Scheduled() || max(o.Call.in, o.Call.out) <= eagerBytes)
+func (o *Op) Sent() bool {
+	return o.published == o.chunks && o.sentTo == len(o.Ver.remotes) && o.remote.unsent == 0
 }
+
+// Brief reports whether the operation waits for frames or a GPU, and not for one-sided reads. Its caller may then poll the links between
+// steps.
+func (o *Op) Brief() bool { return o.Ver != nil && (len(o.Ver.remotes) > 0 || o.gpu.on) && !o.Bulk() }
 
 func blockedOr(moved bool) Status {
 	if moved {

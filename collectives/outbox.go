@@ -9,7 +9,9 @@ import (
 type outbox struct {
 	*common
 	outgoing device.Frame
-	buf      []byte // scratch memory for the payload of one frame
+	buf      []byte   // scratch memory for the payload of one frame
+	pieces   [][]byte // scratch memory for the list of its pieces
+	cork     device.Cork
 }
 
 // frameOf returns a frame with the operation's header. To avoid an allocation, the frame is reused by the next call.
@@ -28,6 +30,15 @@ func (ob *outbox) frame(n int) []byte {
 	return ob.buf[:n]
 }
 
+// sendCorked is like send, but lets the link write the frame together with later ones. Only the driver may call it, and must call
+// cork.Flush before its step ends. Fewer writes are faster, because each ends with a short packet.
+func (ob *outbox) sendCorked(p *peer, f *device.Frame) error {
+	if p.Gathers {
+		f.Cork = &ob.cork
+	}
+	return ob.send(p, f)
+}
+
 // send fills in the sender, the receiver and this rank's progress, and sends the frame. Callers need to handle only ErrFull, because the
 // mesh reports any other error to the membership protocol.
 func (ob *outbox) send(p *peer, f *device.Frame) error { return ob.sendDone(p, f, ob.own.done.Load()) }
@@ -38,6 +49,6 @@ func (ob *outbox) sendDone(p *peer, f *device.Frame, done uint64) error {
 	if me := ob.cur.Load().peers[ob.cfg.Rank]; me != nil {
 		f.Inc = me.Inc
 	}
-	f.Length = uint32(len(f.Payload))
+	f.Length = uint32(bytesIn(f.Payload, f.Pieces))
 	return p.Send(f)
 }

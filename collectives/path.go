@@ -56,7 +56,7 @@ func (ps *paths) init(c *common) {
 	}
 	ps.singleCopy = singleCopyPath{common: c, fallback: &ps.staging}
 	ps.schedule.common = c
-	ps.gpu.schedulePath, ps.gpu.framed = &ps.schedule, c.cfg.Regions == nil
+	ps.gpu.schedulePath = &ps.schedule
 	ps.gpu.backend.gpus = &ps.gpu.gpus
 }
 
@@ -96,6 +96,8 @@ func (ps *paths) choose(o *Op) path {
 		return &ps.gpu
 	case o.plan.Scheduled():
 		return &ps.schedule
+	case len(o.Ver.remotes) > 0:
+		o.h.whole = ps.sendsWhole(o)
 	case o.copies() >= ps.cfg.Shape.minSingleCopyBytes():
 		return &ps.singleCopy
 	}
@@ -112,7 +114,7 @@ func (ps *paths) planner(v *Version, onGPU bool) *plan.Planner {
 		ms := make([]plan.Member, 0, v.N)
 		for _, p := range v.peers {
 			if p != nil {
-				ms = append(ms, plan.Member{Rank: p.Rank, Host: p.Host, Cores: p.Cores, Costs: p.Costs, RDMA: p.RDMA})
+				ms = append(ms, plan.Member{Rank: p.Rank, Host: p.Host, Cores: p.Cores, Costs: p.Costs, RDMA: p.RDMA, Addresses: p.Addresses})
 			}
 		}
 		*planner = plan.New(ms, plan.Options{Force: ps.cfg.Plan, AnyOrder: ps.cfg.AnyOrder, SlotBytes: ps.cfg.Shape.SlotBytes, GPU: onGPU})

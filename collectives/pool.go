@@ -8,10 +8,11 @@ import (
 // partPool recycles the parts of completed operations and their memory, because allocating costs more than the copy into it. inbox.mu
 // guards it.
 type partPool struct {
-	parts []*part
-	free  [][][]byte // free buffers, indexed by bits.Len of their capacity
-	held  int        // the total bytes of the free buffers
-	used  bool       // the pool has been used since the last call of tidy
+	parts   []*part
+	streams []*inStream
+	free    [][][]byte // free buffers, indexed by bits.Len of their capacity
+	held    int        // the total bytes of the free buffers
+	used    bool       // the pool has been used since the last call of tidy
 }
 
 const maxPooledBytes = 256 << 20
@@ -25,6 +26,24 @@ func (s *partPool) part() *part {
 		return p
 	}
 	return &part{}
+}
+
+// stream returns an empty inStream.
+func (s *partPool) stream() *inStream {
+	if n := len(s.streams); n > 0 {
+		x := s.streams[n-1]
+		s.streams = s.streams[:n-1]
+		return x
+	}
+	return &inStream{}
+}
+
+// putStream recycles a stream to which no link writes any more.
+func (s *partPool) putStream(x *inStream) {
+	s.recycle(x.early)
+	clear(x.sink)
+	*x = inStream{sink: x.sink[:0]}
+	s.streams = append(s.streams, x)
 }
 
 // get returns n bytes with undefined contents. The result is never nil.
@@ -43,9 +62,13 @@ func (s *partPool) get(n int) []byte {
 
 // put recycles a part that is no longer read.
 func (s *partPool) put(p *part) {
-	b := p.data
+	s.recycle(p.memory)
 	*p = part{extents: p.extents[:0], runs: p.runs[:0]}
 	s.parts = append(s.parts, p)
+}
+
+// recycle takes back memory from get.
+func (s *partPool) recycle(b []byte) {
 	if cap(b) == 0 || s.held+cap(b) > maxPooledBytes {
 		return
 	}

@@ -6,7 +6,7 @@ import (
 )
 
 // publish copies chunks into the staging buffer, and sends frames to remote members, as far as there is room.
-func (sp *stagingPath) publish(o *Op) (moved bool) {
+func (sp *stagingPath) publish(o *Op, head bool) (moved bool) {
 	v, s := o.Ver, sp.stagingOf(sp.own, o)
 	stamp := stampOf(v.Epoch, o.Seq) << stampShift
 	if o.published == 0 && o.Kind == AllReduce && (o.plan == plan.TwoShot || !o.single) {
@@ -59,7 +59,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 		faultpoint.Hit(faultpoint.WakeBefore)
 		sp.waker.wakeWaiters()
 	}
-	if len(v.remotes) > 0 && (o.published > 0 || !o.single) && sp.sendParts(o, s) {
+	if len(v.remotes) > 0 && (o.published > 0 || !o.single) && sp.sendParts(o, s, head) {
 		moved = true
 	}
 	return moved
@@ -84,6 +84,10 @@ func (sp *stagingPath) fillChunk(o *Op, s *stagingBuffer, k int) {
 	}
 	if o.twoShot {
 		sp.fillOthers(o, s, k)
+		return
+	}
+	if o.h.whole {
+		sp.fillWhole(o, s)
 		return
 	}
 	if o.Kind == Exchange {

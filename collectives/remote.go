@@ -2,7 +2,6 @@ package collectives
 
 import (
 	"errors"
-	"math"
 	"slices"
 
 	"github.com/serry-project/serry/device"
@@ -11,12 +10,12 @@ import (
 	"github.com/serry-project/serry/internal/transport/regcache"
 )
 
-// In the one-shot algorithm, a rank sends each remote member one frame with its call and its part for that member. For a large part, the
-// frame carries only the extents. The member then reads the part into its output, or into scratch memory if the part must be reduced. Such
-// an operation has a completion hop, which a rank enters only after its own reads. So once a rank has completed the operation, no peer
-// still reads its memory.
+// In the one-shot algorithm, a rank sends each remote member one frame with its call and its part for that member. A large part does not
+// travel in that frame. Over TCP it follows as a stream (outstream.go). With RDMA the frame carries its extents, and the member reads it.
+// Either way it arrives in the output, or in scratch memory if it must be reduced. Such an operation has a completion hop, which a rank
+// enters only when it has all its data. So once a rank has completed the operation, no peer still needs its memory.
 
-// remote is the state of an operation's one-sided reads, and of the memory that it lets others read.
+// remote is the state of an operation's streams and one-sided reads, and of the memory that it lets others read.
 type remote struct {
 	used    bool // the operation may need reads: the version has remote members, or the operation follows a schedule
 	exports exports
@@ -25,9 +24,13 @@ type remote struct {
 	packed  []byte // a contiguous copy of an input that has more than maxPieces slices
 	bulk    bool   // the operation has exported memory or started a read
 
+	streams
+
 	attached []byte               // Exchange: the block that this rank's parts refer to
 	runs     []regcache.Range     // the committed ranges of attached
-	fetch    func(parts [][]byte) // for an Exchange: the callback that starts the reads from other ranks' blocks; nil once it has run
+	fetch    func(parts [][]byte) // for an Exchange: the callback that starts the reads from other ranks' blocks
+	fetched  bool                 // for an Exchange: all reads have been started
+	listed   bool                 // for an Exchange: Blocks.Send has listed the ranges that each rank reads
 	pulls    bool                 // for an Exchange: fetch reads GPU memory, including that of local members
 
 	lender *gpus  // set if the operation has exported GPU memory, whose keys must be revoked unless the operation completes
@@ -61,65 +64,103 @@ func (x *remote) release(completed bool) {
 		x.lender.fence(x.lentIn)
 	}
 	clear(x.reads)
-	*x = remote{exports: x.exports, reads: x.reads[:0], runs: x.runs}
+	*x = remote{exports: x.exports, reads: x.reads[:0], runs: x.runs, streams: x.streams}
 }
 
 // Bulk reports whether the operation moves data by one-sided reads. Its caller should sleep rather than spin, because the
 // transport may need the core.
 func (o *Op) Bulk() bool { return o.remote.bulk && !o.gpu.on }
 
-// inlinePart reports whether a part is sent inside its frame. The frame must also have room for the call header.
-func (sp *stagingPath) inlinePart(o *Op, n int) bool {
-	if n > maxInlinePart {
-		n = math.MaxInt
-	}
-	return sp.inline(o, n)
+// inlinePart reports whether a part for a member is sent inside its frame.
+func (sp *stagingPath) inlinePart(o *Op, to *peer, n int) bool {
+	return o.h.whole || sp.retains(o) || n <= sp.inlineLimit(o.Ver.peers[sp.cfg.Rank], to)
 }
 
+// inlineLimit returns the size up to which a part between two members is copied into its frame.
+func (sp *stagingPath) inlineLimit(from, to *peer) int {
+	if haveRDMA(from, to) {
+		return min(sp.cfg.InlineBytes, maxInlinePart)
+	}
+	return min(sp.cfg.InlineBytes, maxCopiedPart)
+}
+
+// maxInlinePart leaves room in the frame for the call header and an attachment.
 const maxInlinePart = wire.MaxPayload - callBytes - extentBytes
 
-// sendParts sends each remote member its part, until a link is full.
-func (sp *stagingPath) sendParts(o *Op, s *stagingBuffer) (moved bool) {
+// sendParts sends each remote member its part, as far as the links and the credits allow. Each rank starts with the member after itself,
+// so that they do not all send to the same one first.
+func (sp *stagingPath) sendParts(o *Op, s *stagingBuffer, head bool) (moved bool) {
 	for ; o.sentTo < len(o.Ver.remotes); o.sentTo++ {
-		p := o.Ver.remotes[o.sentTo]
-		f, err := sp.partFrame(o, s, p.Rank)
+		p := o.Ver.remoteAfter(o.sentTo)
+		f, stream, err := sp.partFrame(o, s, p)
 		if err != nil {
 			return moved
 		}
-		if err := sp.outbox.send(p, f); errors.Is(err, device.ErrFull) {
+		if stream == nil {
+			err = sp.outbox.send(p, f)
+		} else {
+			err = sp.outbox.sendCorked(p, f) // sendBurst writes it together with the start of the stream
+		}
+		clear(f.Pieces)
+		if errors.Is(err, device.ErrFull) {
 			sp.waker.retryWithin(fullWait)
 			return moved
 		}
 		moved = true // the mesh handles a broken link: either it reconnects, or the peer is evicted
+		if stream != nil {
+			stream.open = true
+			o.remote.unsent++
+			sp.sendBurst(o, p, stream)
+		}
 	}
-	return moved
+	return o.remote.unsent > 0 && sp.sendStreams(o, head) || moved
 }
 
-// partFrame makes the frame for a member of another host. It fails if memory cannot be registered.
-func (sp *stagingPath) partFrame(o *Op, s *stagingBuffer, to int) (f *device.Frame, err error) {
-	src, from, n := sp.partFor(o, s, to)
+// partFrame makes the frame for a member of another host, and returns the stream that must follow it, if any. It fails if memory cannot be
+// registered.
+func (sp *stagingPath) partFrame(o *Op, s *stagingBuffer, to *peer) (f *device.Frame, stream *outStream, err error) {
+	src, from, n := sp.partFor(o, s, to.Rank)
 	x, b := &o.remote, sp.outbox.frame(callBytes)
 	f = sp.outbox.frameOf(o, wire.KindData)
 	o.h.put(b)
-	if len(x.attached) > 0 {
-		f.Flags, x.bulk = flagAttached, true
+	inline := sp.inlinePart(o, to, n)
+	if !inline || len(x.attached) > 0 {
+		stream = sp.prepareStream(o, to, &src, from, n, inline)
+	}
+	if stream != nil {
+		f.Flags, b = flagStream, stream.append(b)
+	}
+	switch {
+	case stream != nil && stream.length > stream.data:
+		f.Flags, b = f.Flags|flagAttached, extent{length: uint64(len(x.attached))}.append(b)
+		if x.listed {
+			f.Flags |= flagListed
+		}
+	case len(x.attached) > 0 && (!x.listed || x.streamTo(o, to.Rank).listedBytes > 0):
+		f.Flags, x.bulk = f.Flags|flagAttached, true
 		b, err = x.describeAttached(sp.common, o, f, b)
 		if err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 	}
-	if sp.inlinePart(o, n) && len(b)+n <= wire.MaxPayload {
+	switch {
+	case stream != nil && stream.data > 0:
+	case inline && len(b)+n <= wire.MaxPayload && to.Gathers: // the link copies the part
+		sp.outbox.buf, sp.outbox.pieces = b, src.appendPieces(append(sp.outbox.pieces[:0], b), from, n)
+		f.Pieces, f.Total = sp.outbox.pieces, uint64(len(b)+n)
+		return f, stream, nil
+	case inline && len(b)+n <= wire.MaxPayload:
 		b = slices.Grow(b, n)[:len(b)+n]
 		src.read(b[len(b)-n:], from)
-	} else {
+	default:
 		f.Flags, x.bulk = f.Flags|flagExtents, true
 		b, err = x.describe(sp.common, o, b, &src, from, n)
 		if err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 	}
 	sp.outbox.buf, f.Payload, f.Total = b, b, uint64(len(b))
-	return f, nil
+	return f, stream, nil
 }
 
 // describe lets remote members read the n bytes at offset off of src, and appends their extents to list.
@@ -141,6 +182,8 @@ func (x *remote) describe(c *common, o *Op, list []byte, src *buffer, off, n int
 // partFor returns the part for a remote member, which is the n bytes at offset off of src.
 func (sp *stagingPath) partFor(o *Op, s *stagingBuffer, to int) (src buffer, off, n int) {
 	switch {
+	case o.h.whole:
+		return buffer{one: s.data}, 0, int(le.Uint64(s.wholeSize(sp.cfg.Rank)))
 	case o.Kind == AllToAll:
 		return o.in, o.offs[to], o.InParts[to]
 	case o.Kind.parted():
@@ -157,15 +200,26 @@ func (sp *stagingPath) partFor(o *Op, s *stagingBuffer, to int) (src buffer, off
 	return src, 0, int(o.h.length)
 }
 
-// readParts starts to read each remote contribution whose location has been announced, and marks the finished ones as complete.
-func (sp *stagingPath) readParts(o *Op) (moved bool) {
+// receiveParts gives each large remote contribution its destination, starts to read it if necessary, and marks the finished ones as
+// complete.
+func (sp *stagingPath) receiveParts(o *Op) (moved bool) {
 	x := &o.remote
+	if !x.expected {
+		sp.expectStreams(o)
+	}
 	if n := sp.inbox.described.Load(); n != x.seen && o.arrived < sp.size {
 		x.seen = n
 		for _, p := range o.Ver.remotes {
 			q := sp.inbox.announced(p.Rank, o)
-			if q != nil && len(q.extents) > 0 && q.set == o.Ver.digest && q.h.digest == o.h.digest {
+			if q == nil || q.set != o.Ver.digest || q.h.digest != o.h.digest {
+				continue
+			}
+			if len(q.extents) > 0 {
 				sp.startPart(o, p, q)
+				moved = true
+			}
+			if q.stream != nil && q.stream.from == nil {
+				sp.acceptStream(o, p, q)
 				moved = true
 			}
 		}
@@ -185,7 +239,7 @@ func (sp *stagingPath) readParts(o *Op) (moved bool) {
 	if x.pulls {
 		sp.recordAwaitedPull(o)
 	}
-	return moved
+	return len(x.in) > 0 && sp.receiveStreams(o) || moved
 }
 
 // startPart chooses the destination of a part whose extents have arrived, and starts the read. A part of the wrong length is not read, and
@@ -203,7 +257,8 @@ func (sp *stagingPath) startPart(o *Op, p *peer, q *part) {
 	r := sp.reader.newRead(p)
 	q.inPlace = inPlace
 	if !inPlace {
-		q.data = sp.inbox.pool.get(n)
+		q.memory = sp.inbox.pool.get(n)
+		q.data = q.memory
 		r.requests = from.into(r.requests, q.data)
 	}
 	for inPlace && n > 0 {
@@ -245,27 +300,36 @@ func (sp *stagingPath) destination(o *Op, from, offered int) (at, n int, inPlace
 
 // fetch runs the fetch callback of an exchange, which starts the reads from the attached blocks. All parts must have arrived.
 func (sp *stagingPath) fetch(o *Op) error {
-	fetch := o.remote.fetch
-	o.remote.fetch = nil
-	if !o.remote.pulls && !slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return o.parts[p.Rank].attached.length > 0 }) {
-		return nil
-	}
-	for r := range sp.srcs {
-		var err error
-		sp.srcs[r], err = sp.whole(o, r)
-		if err != nil {
-			return err
+	x := &o.remote
+	attached := slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return o.parts[p.Rank].attached.length > 0 })
+	for _, p := range o.Ver.remotes {
+		if q := o.parts[p.Rank]; q.stream != nil && q.stream.from == nil {
+			sp.acceptStream(o, p, q)
 		}
 	}
-	sp.blocks.op = o
-	fetch(sp.srcs)
-	o.remote.coverFetch()
-	return nil
+	if x.fetch != nil && (x.pulls || attached) {
+		for r := range sp.srcs {
+			var err error
+			sp.srcs[r], err = sp.whole(o, r)
+			if err != nil {
+				return err
+			}
+		}
+		sp.blocks.op = o
+		x.fetch(sp.srcs)
+		x.coverFetch()
+	}
+	x.fetched = true
+	return sp.openAttachments(o)
 }
 
 // readAttached adds a read of the block that a rank has attached to its part.
 func (sp *stagingPath) readAttached(o *Op, rank int, offset uint64, dst []byte) {
 	x, q := &o.remote, o.parts[rank]
+	if s := q.stream; s != nil && s.length > s.data {
+		s.read(q.listed, int(offset), dst)
+		return
+	}
 	i := len(x.reads) - 1
 	for i >= 0 && x.reads[i].part != q {
 		i--

@@ -226,6 +226,7 @@ func (r *run) over() bool { return r.first >= r.waves }
 
 // advance runs the steps of all waves in progress, as far as they can go without waiting.
 func (r *run) advance() (moved bool, err error) {
+	defer r.c.outbox.cork.Flush()
 	for wave, end := r.first, min(r.first+r.s.Lanes, r.waves); wave < end; wave++ {
 		l := &r.lanes[wave%r.s.Lanes]
 		if l.wave == wave {

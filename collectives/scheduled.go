@@ -52,7 +52,7 @@ func (k Kind) Request(bytes, widen, retain int) plan.Request {
 	if !k.reduces() {
 		widen = 1
 	}
-	return plan.Request{Op: ops.Op(k), Bytes: bytes, Widen: widen, Retained: k.retained(bytes, retain)}
+	return plan.Request{Op: ops.Op(k), Bytes: bytes, Widen: widen, Retained: bytes <= retain}
 }
 
 func (k Kind) retained(bytes, retain int) bool { return k.sameResultOnAll() && bytes <= retain }

@@ -39,7 +39,7 @@ type setup struct {
 	anyOrder bool
 	inline   int  // Config.InlineBytes
 	pushes   bool // the members have no RDMA
-	framed   bool // Config.Regions is nil, so reads travel in frames
+	framed   bool // Config.Regions is nil, so all data is pushed
 }
 
 // testCosts are chosen so that the planner switches algorithms within the range of sizes that the tests use.

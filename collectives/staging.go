@@ -126,11 +126,11 @@ func (sp *stagingPath) beginAllReduce(o *Op) {
 }
 
 func (sp *stagingPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool) {
-	moved := !o.Sent() && sp.publish(o)
+	moved := !o.Sent() && sp.publish(o, head)
 	if !head {
 		return blockedOr(moved), false
 	}
-	if (len(o.Ver.remotes) > 0 || o.remote.pulls) && sp.readParts(o) {
+	if (len(o.Ver.remotes) > 0 || o.remote.pulls) && sp.receiveParts(o) {
 		moved = true
 	}
 	if sp.arrive(o) == Mismatch {
@@ -144,7 +144,7 @@ func (sp *stagingPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool
 		}
 		moved = moved || m
 	}
-	if o.arrived < sp.size || !o.Sent() || (o.twoShot || o.direct) && !o.sealed {
+	if o.arrived < sp.size || o.published < o.chunks || (o.twoShot || o.direct) && !o.sealed {
 		if belowCut {
 			sp.forwarder.ask(o)
 		}
@@ -160,13 +160,14 @@ func (sp *stagingPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool
 		}
 		o.balanced = true
 	}
-	if o.remote.fetch != nil {
+	if o.Kind == Exchange && o.remote.used && !o.remote.fetched {
 		if err := sp.fetch(o); err != nil {
 			return sp.mismatch(o, err), false
 		}
-		sp.readParts(o)
+		sp.receiveParts(o)
+		moved = true
 	}
-	if len(o.remote.reads) > 0 {
+	if len(o.remote.reads) > 0 || len(o.remote.in) > 0 || !o.Sent() {
 		if err := sp.reader.failure; err != nil {
 			return gpuFailed(o, err), false
 		}
@@ -206,6 +207,9 @@ func (sp *stagingPath) complete(o *Op, st Status) Status {
 func (sp *stagingPath) leave(o *Op, completed bool) {
 	if o.Provisional && sp.own.done.Load() >= o.Seq { // the combine has completed, so all peers have read the dispatch
 		o.remote.exports.releaseHeld(false)
+	}
+	if o.remote.used {
+		sp.endStreams(o)
 	}
 	o.remote.end(completed)
 }

@@ -40,9 +40,6 @@ func (c *Comm) attempt(o *Op, v *Version) {
 // Step advances an operation as far as it can without waiting. head must be true only if all earlier operations have completed. Any other
 // operation only publishes its contribution, so operations complete in order.
 func (c *Comm) Step(o *Op, head bool) Status {
-	if c.framed != nil {
-		c.framed.flush()
-	}
 	v, path := o.Ver, o.path
 	cut, ended := v.cut()
 	if v.Fail != "" || ended && o.Seq > cut {
@@ -61,9 +58,6 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	case !ready:
 		return st
 	case o.Provisional:
-		if c.framed != nil && !o.pulled && !belowCut && !c.dispatchMayComplete(o) {
-			return st
-		}
 		return path.complete(o, st)
 	case o.decided:
 	case !belowCut && !c.heldByAll(o):

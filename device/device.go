@@ -15,6 +15,10 @@ type Frame struct {
 	wire.Header
 	Payload []byte
 
+	// Only some links understand these two in Send, such as stream.Link.
+	Pieces [][]byte // replaces Payload with a list of slices that is treated as concatenated
+	Cork   *Cork    // lets the link delay the write until Cork.Flush
+
 	Loan   *Loan   // Send: if set, the link may use Payload until the loan ends
 	Buffer *Buffer // Poll: if set, Payload is its Bytes, and Keep may take it; a copy of the Frame must not have it
 

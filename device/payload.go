@@ -10,13 +10,11 @@ import (
 // Loan lets links use payloads where they lie instead of copying them (Frame.Loan). The sender does not change such a payload
 // before End, unless it knows that the peer has received it. The zero value is ready; it is for one goroutine at a time.
 type Loan struct {
-	// Lasting says of what is lent while it is set that the peer will have it before End, unless something fails. A link may then
-	// do what makes an early End expensive.
-	Lasting bool
 	// More says that more frames follow at once, and then a Poll: a link may leave the writing to that.
 	More bool
-	// Received tells the next End that the peers have all that was lent, acknowledged or not: it is not early.
-	Received bool
+
+	// Deprecated: Lasting and Received have no effect.
+	Lasting, Received bool
 
 	links []Borrower
 }
@@ -48,7 +46,32 @@ func (l *Loan) End() {
 		b.Return(l)
 		l.links[i] = nil
 	}
-	l.links, l.Received = l.links[:0], false
+	l.links = l.links[:0]
+}
+
+// Cork lets links write several frames in one system call (Frame.Cork). The zero value is ready. It is for one goroutine at a time.
+type Cork struct{ links []Flusher }
+
+// Flusher is a link that makes use of corks.
+type Flusher interface {
+	// Flush writes the frames that were held back.
+	Flush()
+}
+
+// Hold is called by a link that holds a frame back, in Send.
+func (c *Cork) Hold(link Flusher) {
+	if !slices.Contains(c.links, link) {
+		c.links = append(c.links, link)
+	}
+}
+
+// Flush has the links write the frames that they have held back. It must be called soon after Send, and before waiting for a peer.
+func (c *Cork) Flush() {
+	for i, link := range c.links {
+		link.Flush()
+		c.links[i] = nil
+	}
+	c.links = c.links[:0]
 }
 
 // Buffer is memory for one payload, from a pool.

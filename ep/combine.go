@@ -73,8 +73,12 @@ func (s *stepState) fillCombine(r int, dst []byte) {
 		spans := s.in.spans[src.spans.from:src.spans.to]
 		h.flags, h.entries = h.flags|flagShared, uint32(len(spans))
 		rest = rest[lend(s.b.mem.combine, r, s.in.results, rest):]
+		size, remote := s.form.rowBytes(), onAnotherHost(s.b.mem.combine, r)
 		for i, sp := range spans {
 			sp.put(rest[i*spanBytes:])
+			if remote {
+				s.b.mem.combine.Send(r, s.in.results.data[int(sp.first)*size:][:int(sp.count)*size])
+			}
 		}
 		clear(rest[len(spans)*spanBytes:])
 	} else {

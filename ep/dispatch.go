@@ -277,6 +277,9 @@ func (s *stepState) fillDispatch(r int, dst []byte) {
 	default:
 		h.flags |= flagShared
 		clear(rest[lend(s.b.mem.dispatch, r, &s.out.mem, rest):])
+		if mem := s.b.mem.dispatch; onAnotherHost(mem, r) {
+			s.out.eachRow(r, func(row []byte) { mem.Send(r, row) })
+		}
 	}
 	h.put(dst)
 }

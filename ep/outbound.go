@@ -189,9 +189,15 @@ func (o *outbound) putEntries(dst []byte, rank int) {
 	}
 }
 
-// putRows writes the tokens that go to a rank, each only once, and returns the number of bytes. It writes one tensor after the other, and
-// leaves out those that are on a GPU.
+// putRows writes the tokens that go to a rank, and returns the number of bytes.
 func (o *outbound) putRows(dst []byte, rank int) (at int) {
+	o.eachRow(rank, func(row []byte) { at += copy(dst[at:at+len(row)], row) })
+	return at
+}
+
+// eachRow calls f for each token that goes to a rank, only once for each. It goes through one tensor after the other, and leaves out those
+// that are on a GPU.
+func (o *outbound) eachRow(rank int, f func(row []byte)) {
 	for i, size := range o.b.format {
 		if size == 0 || o.b.cfg.GPU && i != tensorWeights {
 			continue
@@ -199,10 +205,9 @@ func (o *outbound) putRows(dst []byte, rank int) (at int) {
 		last := -1
 		for _, id := range o.plan.Rows(rank) {
 			if t := int(id) / o.b.cfg.TopK; t != last {
-				at += copy(dst[at:at+size], o.rows[i][t*size:])
+				f(o.rows[i][t*size:][:size])
 				last = t
 			}
 		}
 	}
-	return at
 }

@@ -62,8 +62,8 @@ func (b *Buffer) fetchWith(mem *collectives.Blocks, fetch func(parts [][]byte)) 
 // errMemoryKind reports a part whose rows are in host memory although Config.GPU is set, or the other way round.
 var errMemoryKind = errors.New("its rows are in the wrong kind of memory")
 
-// lend lets rank r read rows straight from this rank's memory, and writes their location into the part. It returns the number of bytes
-// written.
+// lend lets rank r get rows straight from this rank's memory, and writes their location into the part. It returns the number of bytes
+// written. For a rank on another host, the caller must then list the rows with Blocks.Send, in the order in which that rank reads them.
 func lend(mem *collectives.Blocks, r int, rows *rowMemory, dst []byte) int {
 	mem.Lend(rows.block)
 	if mem.Arena(r) == nil {

@@ -98,13 +98,14 @@ func (m *sums) read(r int, h *header, part []byte) (err error) {
 		return nil
 	}
 	offset, spans := getOffset(part[headerBytes:]), part[headerBytes+offsetBytes:]
+	first := m.filled
 	for i := range int(h.entries) {
 		sp := getSpan(spans[i*spanBytes:])
 		rows -= int(sp.count)
 		if rows < 0 || int(sp.expert) >= m.b.cfg.Experts {
 			return fmt.Errorf("span %d has %d rows of expert %d", i, sp.count, sp.expert)
 		}
-		mem, err := m.find(r, offset, uint64(sp.first)*uint64(size), uint64(sp.count)*uint64(size))
+		mem, err := m.find(r, offset, uint64(sp.first)*uint64(size), uint64(sp.count)*uint64(size), m.filled-first)
 		if err != nil {
 			return err
 		}
@@ -119,8 +120,8 @@ func (m *sums) read(r int, h *header, part []byte) (err error) {
 	return nil
 }
 
-// find returns the n bytes at offset skip of the results that rank r lets this rank read.
-func (m *sums) find(r int, offset, skip, n uint64) ([]byte, error) {
+// find returns the n bytes at offset skip of the results that rank r lets this rank read. before is the size of r's earlier spans.
+func (m *sums) find(r int, offset, skip, n uint64, before int) ([]byte, error) {
 	mem := m.b.mem.combine
 	if !onAnotherHost(mem, r) {
 		return sharedRows(mem, r, offset, skip, n)
@@ -130,6 +131,9 @@ func (m *sums) find(r int, offset, skip, n uint64) ([]byte, error) {
 		return nil, fmt.Errorf("its rows at %d+%d lie outside of its results", skip, n)
 	}
 	m.filled += int(n)
+	if buffered := mem.Buffered(r, before, int(n)); buffered != nil { // sum the rows where they arrive
+		room = buffered
+	}
 	if m.fetching {
 		mem.Read(r, skip, room[:n])
 	}

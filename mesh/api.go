@@ -73,7 +73,7 @@ type Config struct {
 	HeartbeatLimit time.Duration                 // silence for this long is reported (default 1 s)
 	NoChecksum     bool                          // leave CRC32C out of TCP frames
 	Streams        int                           // the number of sockets for a busy TCP link; by default it follows from the route and from measured throughput
-	ZeroCopy       string                        // MSG_ZEROCOPY: "auto" (default: where a probe shows that it wins), "on", "off"
+	ZeroCopy       string                        // "auto", "on" or "off"; it has no effect, and "on" logs a warning
 	Wrap           func(device.Link) device.Link // for tests: wraps every link, as device/faulty does
 	Log            *slog.Logger
 

@@ -2,6 +2,7 @@ package mesh
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
@@ -67,6 +68,7 @@ func (l *loop) unlink(p *Peer) {
 	delete(l.byID, p.id)
 	p.lifelines.close()
 	p.rail.conn.Store(nil)
+	l.setDataPeers(slices.DeleteFunc(slices.Clone(l.dataPeers), func(q *Peer) bool { return q == p }))
 	for i, q := range l.remotePeers {
 		if q == p {
 			l.remotePeers = append(l.remotePeers[:i], l.remotePeers[i+1:]...)

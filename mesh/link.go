@@ -3,6 +3,7 @@ package mesh
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"syscall"
 	"time"
 
@@ -54,6 +55,9 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 		} else {
 			l.remotePeers = append(l.remotePeers, p)
 			l.heartbeat.start(l)
+		}
+		if !p.useShm {
+			l.setDataPeers(append(slices.Clip(l.dataPeers), p))
 		}
 		l.m.log.Info("mesh: linked", "peer", p.name, "link", p.link.Caps().Name, "why", p.linkReason)
 		l.h.Linked(p)

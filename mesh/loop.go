@@ -34,12 +34,13 @@ type loop struct {
 	backlogs   []*Peer     // peers whose links have unwritten frames; guarded by mu
 	backlogged atomic.Bool // backlogs is not empty
 
-	pollers   atomic.Int32 // callers that are between Attend(true) and Attend(false)
-	epollMu   sync.RWMutex // guards linger, and keeps the method free from closing descriptors that polling callers use
-	linger    linger
-	runMu     sync.Mutex
-	inCaller  bool // a polling caller holds runMu
-	needsTick bool // the Handler has received something other than an operation's data, so its Tick must run
+	pollers       atomic.Int32 // callers that are between Attend(true) and Attend(false)
+	readsDirectly atomic.Bool  // polling callers need no epoll (maxDirectLinks)
+	epollMu       sync.RWMutex // guards linger, and keeps the method free from closing descriptors that polling callers use
+	linger        linger
+	runMu         sync.Mutex
+	inCaller      bool // a polling caller holds runMu
+	needsTick     bool // the Handler has received something other than an operation's data, so its Tick must run
 
 	hubs         hubs
 	ready        []uint64 // the IDs of the peers whose pipes have had events
@@ -48,6 +49,7 @@ type loop struct {
 	byID          map[uint64]*Peer
 	evicted       map[uint64]*Peer // forgotten peers that may still watch one of our death words
 	remotePeers   []*Peer          // peers that need heartbeats
+	dataPeers     []*Peer          // peers whose data does not travel through shared memory; the slice is replaced, and never modified
 	spareBacklogs []*Peer          // swapped with backlogs, to avoid allocations
 	tick          time.Duration
 	heartbeat     heartbeater

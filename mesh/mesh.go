@@ -99,7 +99,9 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	default:
 		return nil, fmt.Errorf("mesh: links %q: want auto, tcp or rdma", cfg.Links)
 	}
-	if _, ok := zeroCopies[cfg.ZeroCopy]; !ok {
+	switch cfg.ZeroCopy {
+	case "", "auto", "on", "off":
+	default:
 		return nil, fmt.Errorf("mesh: zero copy %q: want auto, on or off", cfg.ZeroCopy)
 	}
 	if cfg.Streams < 0 || cfg.Streams > tcp.MaxStreams {
@@ -112,6 +114,9 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		cfg: cfg, log: cfg.Log, nonce: cfg.Nonce, onlyTCP: cfg.Links != "auto", pidfd: -1, base: time.Now(),
 		controlReady: make(chan struct{}), running: make(chan struct{}), peers: map[Nonce]*Peer{},
 		pending: map[Nonce]pendingMemory{}, dialing: map[Nonce]time.Time{}, changed: make(chan struct{}),
+	}
+	if cfg.ZeroCopy == "on" {
+		m.log.Warn("SERRY_TCP_ZEROCOPY=on (Config.ZeroCopy) has no effect: serry does not use MSG_ZEROCOPY")
 	}
 	m.ctx, m.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	defer func() {

@@ -114,9 +114,9 @@ func (p *Peer) Send(f *device.Frame) error {
 		p.rail.want()
 	}
 	if p.link == p.base {
-		h := f.Header
-		h.World = p.m.cfg.World
-		return p.base.SendHeader(h, f.Payload, f.Loan)
+		direct := *f // this copy does not escape to the heap
+		direct.World = p.m.cfg.World
+		return p.base.Send(&direct)
 	}
 	c := *f
 	c.World = p.m.cfg.World
@@ -124,6 +124,9 @@ func (p *Peer) Send(f *device.Frame) error {
 	p.requestPoll()
 	return err
 }
+
+// Gathers reports whether Send understands Frame.Pieces and Frame.Cork.
+func (p *Peer) Gathers() bool { return p.link == p.base }
 
 // Bytes returns the number of bytes received from and sent to the peer in frames.
 func (p *Peer) Bytes() (in, out int64) { return p.base.Bytes() }
@@ -199,8 +202,6 @@ func (p *Peer) requestPoll() {
 	}
 }
 
-var zeroCopies = map[string]stream.ZeroCopy{"": stream.ZeroCopyProbe, "auto": stream.ZeroCopyProbe, "on": stream.ZeroCopyOn, "off": stream.ZeroCopyOff}
-
 // newPeer creates the Peer for a handshake. mem is its segment, or nil. The caller holds mu.
 func (m *Mesh) newPeer(t *handshake, mem *peerSegment, deathIndex uint32, why string) *Peer {
 	a := t.addr
@@ -216,7 +217,7 @@ func (m *Mesh) newPeer(t *handshake, mem *peerSegment, deathIndex uint32, why st
 	if p.useShm {
 		p.base = shm.New(shm.Options{Peer: p.name, Wake: p.requestPoll})
 	} else {
-		p.base = tcp.New(tcp.Options{Peer: p.name, NoSum: m.cfg.NoChecksum || a.NoChecksum, Wake: p.requestPoll, ZeroCopy: zeroCopies[m.cfg.ZeroCopy], Log: m.log})
+		p.base = tcp.New(tcp.Options{Peer: p.name, NoSum: m.cfg.NoChecksum || a.NoChecksum, Wake: p.requestPoll})
 		p.streams.Want, p.parked = m.cfg.Streams, map[[32]byte]*handshake{}
 	}
 	p.link = p.base

@@ -26,10 +26,10 @@ func TestStreams(t *testing.T) {
 			}
 		}
 	}
-	_, _, ab, ba := pair(t, recs[0], recs[1], func(c *Config) { c.Links, c.Streams, c.ZeroCopy = "tcp", 3, "on" })
+	_, _, ab, ba := pair(t, recs[0], recs[1], func(c *Config) { c.Links, c.Streams = "tcp", 3 })
 	require.Equal(t, 1, ab.base.Streams(), "before it has carried anything")
 	f := frame(0, make([]byte, wire.MaxPayload))
-	f.Loan = &device.Loan{Lasting: true}
+	f.Loan = new(device.Loan)
 	burst := func() {
 		for range 24 {
 			f.Seq++

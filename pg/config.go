@@ -125,7 +125,7 @@ type Config struct {
 	//     call.
 	CMA string
 
-	// Retain is the largest result, in bytes, that a rank keeps for its peers to save a round of messages between hosts (default 64 KiB;
+	// Retain is the largest result or input, in bytes, that a rank keeps for its peers to save a round of messages between hosts (default 64 KiB;
 	// negative: none). It must be equal on all ranks.
 	Retain int
 
@@ -137,8 +137,8 @@ type Config struct {
 	QuorumTimeout time.Duration
 	// NoChecksum turns off the checksums of frames between hosts. A link has none if either side sets it.
 	NoChecksum bool
-	// Streams is the number of sockets that a busy TCP link uses (default: chosen by route and measurement). ZeroCopy says whether large
-	// messages use MSG_ZEROCOPY: "auto" (default: if a probe shows that it is faster), "on" or "off".
+	// Streams is the number of sockets that a busy TCP link uses (default: chosen by route and measurement). ZeroCopy may be "auto",
+	// "on" or "off". It has no effect, because serry does not use MSG_ZEROCOPY, and "on" logs a warning.
 	Streams  int
 	ZeroCopy string
 	// MetricsAddr ("host:port") is where this process serves Prometheus metrics at /metrics, its membership at /healthz, and its last

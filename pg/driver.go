@@ -23,6 +23,8 @@ type driver struct {
 	waiting  waitReporter
 	spreader spreader
 	ctxWaker contextWaker
+
+	attending bool // the holder polls the links in place of the event loop (inlinereceive.go)
 }
 
 // acquireIn is lock.acquire with a timeout, for a caller without a context.

@@ -99,7 +99,7 @@ func (m realGround) Link(ctx context.Context, ms []fault.Member) error {
 func (realGround) Describe(x *fault.Member) plan.Member {
 	d := plan.Member{Host: x.Host}
 	if a, err := mesh.ParseAddr(x.Addr); err == nil {
-		d.Cores, d.Costs, d.RDMA = a.Cores, a.Costs, a.RDMA
+		d.Cores, d.Costs, d.RDMA, d.Addresses = a.Cores, a.Costs, a.RDMA, len(a.TCP)
 		if a.OnlyTCP {
 			d.Host = binary.LittleEndian.Uint64(x.Nonce[:])
 		}

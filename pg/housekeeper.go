@@ -27,7 +27,7 @@ type housekeeper struct {
 func (k *housekeeper) run(now time.Duration) (next time.Duration) {
 	if k.ackTimer.due(now) {
 		for _, g := range k.groups.all() {
-			if !g.quitting.departed.Load() && g.comm.Tell() && g.comm.Untold() { // a link was full
+			if !g.quitting.departed.Load() && g.comm.Tell() { // more progress is likely, or a link was full
 				k.ackTimer.restart(now)
 			}
 		}

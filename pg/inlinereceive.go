@@ -2,39 +2,48 @@ package pg
 
 import "time"
 
-// receiveFor is how long a caller reads frames before it looks at its context again.
-const receiveFor = 20 * time.Millisecond
+const (
+	// receiveFor is how long a caller reads frames before it looks at its context again.
+	receiveFor = 20 * time.Millisecond
+	// receiveSpinFor is how long a caller that has a core to itself polls without yielding. A frame from a nearby host takes about so long.
+	receiveSpinFor = 20 * time.Microsecond
+	// largeIdleFor replaces yieldFor while more than largeBytes may be on their way, since the peer needs longer for each of its steps then.
+	largeIdleFor = time.Millisecond
+	largeBytes   = 64 << 10
+)
 
-// canReceiveInline reports whether the caller that waits for w may read the frames from other hosts in place of the event loop. It may
-// if no step can take long or run the program's code.
+// canReceiveInline reports whether the caller that waits for w should read the frames from other hosts in place of the event loop.
 func (d *driver) canReceiveInline(w *Work) bool {
-	if !w.op.Brief() || w.pair != nil || d.proc.mesh == nil {
-		return false
-	}
-	for _, x := range d.pipe.queue.first(d.opts.Depth) {
-		if x.pair != nil || !x.op.Brief() {
-			return false
-		}
-	}
-	return true
+	return w.waitsFor().Brief() && d.proc.mesh != nil
 }
 
-// receiveInline reads frames and drives the group, until w ends, another caller needs the progress lock, or nothing has moved for
-// yieldFor.
-func (d *driver) receiveInline(w *Work) {
+// receiveInline reads frames and calls step, until done returns true, another caller needs the progress lock, or nothing has moved for
+// a while.
+func (d *driver) receiveInline(w *Work, step, done func() bool) {
 	m := d.proc.mesh
-	m.Attend(true) // attend before anything is sent, or the answer would wake the event loop
 	defer func() {
-		if w.done.Load() {
-			m.Linger()
-		} else {
+		switch {
+		case !d.attending:
+		case !done():
 			m.Attend(false)
+		case w.pair != nil: // the caller comes back for the rest of the step, and the peers' rows can wait in the sockets until then
+			m.Pause()
+		default:
+			m.Linger()
 		}
+		d.attending = false
 	}()
-	begin := m.Now()
+	begin, idleFor := m.Now(), yieldFor
+	if w.pair != nil || isLarge(w.op.Bytes()) {
+		idleFor = largeIdleFor
+	}
 	for last := begin; !d.lock.hasWaiters(); {
-		moved := d.pipe.advance()
-		if w.done.Load() || w.op.Bulk() || moved && !d.canReceiveInline(w) {
+		if !d.attending {
+			d.attending = true
+			m.Attend(true) // attend before anything is sent, or the answer would wake the event loop
+		}
+		moved := step()
+		if done() || w.bulk() {
 			return
 		}
 		now := m.Now()
@@ -43,10 +52,20 @@ func (d *driver) receiveInline(w *Work) {
 			return
 		case m.Poll() || moved:
 			last = now
-		case now-last > yieldFor:
+		case now-last > idleFor:
 			return
-		default:
+		case now-last > receiveSpinFor || !d.proc.canSpin() || d.spreader.taken > 0:
 			d.spreader.yield(d.groupCore)
 		}
+	}
+}
+
+func isLarge(in, out int) bool { return max(in, out) > largeBytes }
+
+// pauseReceiving must be called before a step runs a callback that may take long. The event loop then takes the links back if it does.
+func (d *driver) pauseReceiving() {
+	if d.attending {
+		d.attending = false
+		d.proc.mesh.Pause()
 	}
 }

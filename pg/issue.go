@@ -33,9 +33,6 @@ func (d *driver) run(ctx context.Context, call *collectives.Call, s *split) (Res
 	if err != nil {
 		return Result{}, err
 	}
-	if d.canReceiveInline(w) {
-		d.receiveInline(w)
-	}
 	held, err := d.stepUntil(ctx, func() bool { return d.pipe.advance() }, func() bool { return w.done.Load() }, w)
 	if !held {
 		d.lock.reacquire()

@@ -44,6 +44,11 @@ type Pair struct {
 	combining bool
 	sent      bool
 	single    bool // there is no dispatch, and w.op is a single exchange (epPort.Start)
+
+	// The current half has the program's callbacks in x. Its operation gets the wrappers, which are made once so that a step allocates nothing.
+	x    Exchange
+	fill func(r int, dst []byte)
+	take func(parts [][]byte) error
 }
 
 // StartPair publishes the dispatch half. It waits only for a free staging buffer, not for the peers' data. The group must have Mode
@@ -105,7 +110,18 @@ func (d *driver) newPair() *Pair {
 		p.w.recycle()
 		return p
 	}
-	return &Pair{d: d, w: &Work{d: d}}
+	p := &Pair{d: d, w: &Work{d: d}}
+	p.fill = func(r int, dst []byte) {
+		if !p.single { // package ep writes only a header and an index
+			d.pauseReceiving()
+		}
+		p.x.Fill(r, dst)
+	}
+	p.take = func(parts [][]byte) error {
+		d.pauseReceiving()
+		return p.x.Take(parts)
+	}
+	return p
 }
 
 // exchange returns the call for one half, with Sizes padded to the group's capacity.
@@ -118,8 +134,11 @@ func (p *Pair) exchange(half int, x *Exchange) collectives.Call {
 		sizes = p.w.parts[half]
 		clear(sizes[copy(sizes, x.Sizes):])
 	}
-	timeout := p.d.exchangeTimeout()
-	return collectives.Call{Kind: collectives.Exchange, InParts: sizes, Fill: x.Fill, Take: x.Take, Digest: x.Digest, Deadline: timeout}
+	c := collectives.Call{Kind: collectives.Exchange, InParts: sizes, Digest: x.Digest, Deadline: p.d.exchangeTimeout()}
+	if x.Fill != nil && x.Take != nil { // otherwise the call is refused
+		p.x, c.Fill, c.Take = Exchange{Fill: x.Fill, Take: x.Take}, p.fill, p.take
+	}
+	return c
 }
 
 // publish steps the current half until its data is sent, and reports whether it moved. Any driver may do that, but only the Pair's own

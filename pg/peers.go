@@ -76,13 +76,13 @@ func (t *peerTable) running(ms []collectives.Member) (ranks Set) {
 // member describes a member of a view, and its link, to package collectives. rank is its group rank.
 func (t *peerTable) member(rank int, x *fault.Member) collectives.Member {
 	id, d := x.ID, t.proc.ground.Describe(x)
-	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc, Host: d.Host, Cores: d.Cores, Costs: d.Costs, RDMA: d.RDMA}
+	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc, Host: d.Host, Cores: d.Cores, Costs: d.Costs, RDMA: d.RDMA, Addresses: d.Addresses}
 	if id == t.proc.id() {
 		m.Arena = t.proc.ground.Arena()
 		return m
 	}
 	if p := t.get(id); p != nil {
-		m.Arena, m.Send, m.Remote = p.Arena(), p.Send, remoteOf(p)
+		m.Arena, m.Send, m.Remote, m.Gathers = p.Arena(), p.Send, remoteOf(p), gathers(p)
 		if p, ok := p.(*mesh.Peer); ok && m.Arena != nil {
 			m.Private = p.Private()
 		}

@@ -117,7 +117,7 @@ func (p *pipeline) finish(w *Work, err error) {
 	w.op.End()
 	if w.pair != nil {
 		w.pair.half.End()
-		w.pair.half.Ver = nil
+		w.pair.half.Ver, w.pair.x = nil, Exchange{}
 	}
 	if w.async || w.pair != nil {
 		w.op.Ver = nil // a Version keeps the memory of dead members mapped

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
@@ -58,12 +59,21 @@ func remoteOf(p any) device.Remote {
 	return nil
 }
 
+// gathers reports whether a peer's Send accepts a payload in pieces.
+func gathers(p any) bool {
+	g, ok := p.(interface{ Gathers() bool })
+	return ok && g.Gathers()
+}
+
 // bulk reports whether the operation moves data by one-sided reads, so that its caller should leave the core to the transport.
-func (w *Work) bulk() bool {
-	if p := w.pair; p != nil && !p.taken {
-		return p.half.Bulk()
+func (w *Work) bulk() bool { return w.waitsFor().Bulk() }
+
+// waitsFor returns the operation, or the half of a pair, that is in progress.
+func (w *Work) waitsFor() *collectives.Op {
+	if p := w.pair; p != nil && !p.combining {
+		return &p.half
 	}
-	return w.op.Bulk()
+	return &w.op
 }
 
 // abortIfStalled fails the group if an overdue operation cannot read its data from a peer. It first waits long enough for a paused or dead

@@ -41,6 +41,12 @@ func (d *driver) stepAndRelock(ctx context.Context, step, done func() bool, w *W
 // barrier of 4 ranks on 2 cores by about a third.
 func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work) (held bool, err error) {
 	var since, first, turn time.Duration // first is when the wait began; since restarts after each handover
+	if d.canReceiveInline(w) {
+		d.receiveInline(w, step, done)
+		if done() {
+			return true, nil
+		}
+	}
 	for n, moves := 0, 0; ; n++ {
 		moved := step()
 		if done() {
@@ -71,7 +77,7 @@ func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work)
 					d.waiting.end()
 					return true, err
 				}
-				d.receiveInline(w)
+				d.receiveInline(w, step, done)
 			}
 			continue
 		}

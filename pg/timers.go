@@ -29,7 +29,7 @@ func (t *loopTimer) due(now time.Duration) bool {
 }
 
 // ackTimer tells the loop when to acknowledge completed operations to other hosts, which retain their data until then. The request
-// stays set until the timer fires, so only the first operation in each ackDelay wakes the loop.
+// stays set while the timer runs, so only the first operation after an idle time wakes the loop.
 type ackTimer struct {
 	loopTimer
 	requested atomic.Bool
@@ -38,7 +38,10 @@ type ackTimer struct {
 // request may be called from any goroutine. If it returns true, the caller must wake the loop.
 func (t *ackTimer) request() bool { return !t.requested.Swap(true) }
 
-func (t *ackTimer) restart(now time.Duration) { t.at = now + ackDelay }
+func (t *ackTimer) restart(now time.Duration) {
+	t.at = now + ackDelay
+	t.requested.Store(true)
+}
 
 // due starts the timer if that was requested, and reports whether it has fired.
 func (t *ackTimer) due(now time.Duration) bool {

@@ -114,19 +114,18 @@ type terms struct {
 	p, n     int64
 	wide     int64 // the size of the message when its elements are partial sums, which are wider
 	waves    int64
+	whole    bool  // the completion hop is skipped, so in OneShot each rank sends all of its input
 	up, down int64 // up is 1 if the operation reduces, and down is 1 if it distributes a result; otherwise they are 0
 }
 
 func (p *Planner) terms(id ID, r Request) terms {
-	t := terms{Planner: p, op: r.Op, p: int64(len(p.ranks)), n: 1 << classOf(r.Bytes), waves: 1}
-	if r.Op == ops.AllToAll {
-		t.n = t.p * CellBytes
-	}
+	t := terms{Planner: p, op: r.Op, p: int64(len(p.ranks)), n: int64(p.sizeOf(r)), waves: 1}
+	t.whole = !p.opts.GPU && p.skipsHop(id, r)
 	t.wide = t.n * int64(r.Widen)
 	if id.Scheduled() || p.opts.GPU {
 		l := p.layout(id, r.Op, 0)
 		piece := l.ReadPiece(r.Widen)
-		if r.Retained || p.Pushes() {
+		if r.Retained && sameResultOnAll(r.Op) || p.Pushes() {
 			piece = l.Piece(r.Widen)
 		}
 		t.waves = max(1, ceil(t.n/int64(l.Blocks), int64(piece)))
@@ -152,20 +151,27 @@ func (t terms) blind(w work) work {
 	return w
 }
 
+// frameCopies is how often a byte in a small frame is copied: into the staging buffer, into the link's replay buffer, and into the inbox.
+const frameCopies = 3
+
 func oneShotWork(t terms) work {
 	part, far := t.n, t.p-t.fewest
 	if parted(t.op) {
 		part /= t.p
 	}
-	w := work{rounds: min(far, 1), messages: far * max(1, ceil(part, readBytes)), bytes: far * part, reduced: t.up * t.p * part}
-	w.hostBytes, w.copied = w.bytes*t.most, 3*w.bytes+t.n // each byte is copied three times: into a frame, into the replay buffer, and into the inbox
+	w := work{rounds: min(far, 1), reduced: t.up * t.p * part}
+	if t.whole {
+		part = t.wholeInput(t.op, t.n)
+	}
+	w.messages, w.bytes = far*max(1, ceil(part, readBytes)), far*part
+	w.hostBytes, w.copied = w.bytes*t.most, frameCopies*w.bytes+t.n
 	if part > InlineBytes {
 		w.copied = t.up*w.bytes + t.n // only data that is reduced passes through scratch memory
 		if t.Pushes() {
-			w.rounds, w.messages = 3*w.rounds, 3*w.messages // over TCP, each read is announced, requested and answered
+			w.messages = far * ceil(part, InlineBytes)
 		}
 	}
-	if t.op == ops.Broadcast || t.op == ops.Reduce || t.op == ops.Gather || t.op == ops.Scatter {
+	if t.op == ops.Broadcast || t.op == ops.Scatter || !t.whole && (t.op == ops.Reduce || t.op == ops.Gather) {
 		w.hostBytes = w.bytes
 	}
 	if t.most > 1 {

@@ -93,7 +93,7 @@ func latencyOf(ms []Member) int64 {
 func (p *prices) of(w work) time.Duration {
 	waits := w.hops*p.hop/1000 + w.rounds*(p.latency/1000) + w.messages*(p.message/1000)
 	perByte, perWireByte := p.byte, p.wire
-	if !p.onlyTCP && w.bytes > w.messages*wire.MaxPayload {
+	if !p.onlyTCP && w.messages > 0 && w.bytes > w.messages*wire.MaxPayload {
 		// The receivers read the messages by RDMA. For each message, the reader asks the sender to register the memory, and later copies
 		// the data out of a staging buffer.
 		waits += 2*w.rounds*(p.latency/1000) + w.messages*((2*p.message+p.register)/1000)

@@ -32,6 +32,8 @@ type Member struct {
 	Cores int    // the number of cores that it may use
 	Costs Costs
 	RDMA  RDMACosts
+
+	Addresses int // the number of TCP addresses at which it listens; 0 counts as 1
 }
 
 // Options are the planning settings of a group.
@@ -47,7 +49,7 @@ type Request struct {
 	Op       ops.Op
 	Bytes    int  // the size of the message, or of all parts together; unused for AllToAll, where only sender and receiver know a part's size
 	Widen    int  // size of a partial sum, as a multiple of the element size: 1, 2, 4 or 8
-	Retained bool // ranks keep the result for each other, so no completion hop is needed
+	Retained bool // the data is small enough for the ranks to keep it for each other, which may save the completion hop
 }
 
 // Planner plans operations for one set of members. It caches its results, and is not safe for concurrent use.
@@ -61,6 +63,8 @@ type Planner struct {
 	partials     int64 // the most partial sums that any host sends for its members (see summands)
 	levels, fan  int64 // the shape of the summation tree: the levels at which two subtrees join, and the busiest rank's messages over all levels
 	disseminates bool
+	multiAddress bool          // some member listens at several addresses
+	directHop    time.Duration // the estimated time of a completion hop in which each member notifies all others
 
 	chosen    [ops.NumOps][2][4][sizeClasses + 1]ID
 	schedules map[scheduleKey]*Schedule
@@ -76,6 +80,7 @@ func New(members []Member, o Options) *Planner {
 			h, hosts[m.Host], p.hosts = len(p.hosts), len(p.hosts), append(p.hosts, nil)
 		}
 		p.ranks, p.hosts[h] = append(p.ranks, m.Rank), append(p.hosts[h], i)
+		p.multiAddress = p.multiAddress || m.Addresses > 1
 	}
 	for _, mates := range p.hosts {
 		p.fewest, p.most = min(p.fewest, int64(len(mates))), max(p.most, int64(len(mates)))
@@ -88,6 +93,7 @@ func New(members []Member, o Options) *Planner {
 	p.levels, p.fan = tree(p.ranks).shape()
 	direct, disseminated := p.completions()
 	p.disseminates = disseminated < direct || o.GPU
+	p.directHop = direct
 	return p
 }
 
@@ -167,7 +173,7 @@ func (p *Planner) time(a *Algorithm, r Request) time.Duration {
 		return p.timeOnGPU(a, r)
 	}
 	t := p.prices.of(a.work(p.terms(a.ID, r)))
-	if len(p.hosts) == 1 || r.Retained && a.ID != TwoLevel {
+	if len(p.hosts) == 1 || p.skipsHop(a.ID, r) {
 		return t
 	}
 	direct, disseminated := p.completions()
@@ -175,6 +181,45 @@ func (p *Planner) time(a *Algorithm, r Request) time.Duration {
 		return t + min(direct, disseminated)
 	}
 	return t + direct
+}
+
+// skipsHop reports whether an algorithm needs no completion hop for an operation. For an AllToAll, it assumes small parts.
+func (p *Planner) skipsHop(id ID, r Request) bool {
+	if sameResultOnAll(r.Op) {
+		return r.Retained && id != TwoLevel
+	}
+	return r.Retained && id == OneShot && p.SendsWhole(r.Op, p.sizeOf(r))
+}
+
+// sizeOf returns the size of the message with which an operation is planned.
+func (p *Planner) sizeOf(r Request) int {
+	if r.Op == ops.AllToAll {
+		return len(p.ranks) * CellBytes
+	}
+	return 1 << classOf(r.Bytes)
+}
+
+// SendsWhole reports whether the ranks of a OneShot operation should send all of their input to all others, instead of a part to each. Any
+// survivor can then supply a lost rank's data, which saves the completion hop. That pays while the surplus bytes cost less than the hop.
+// bytes is the size of the message, or for an AllToAll of this rank's input.
+func (p *Planner) SendsWhole(op ops.Op, bytes int) bool {
+	size, n := int64(len(p.ranks)), int64(bytes)
+	surplus := (size - p.fewest) * (p.wholeInput(op, n) - n/size)
+	if op == ops.Reduce || op == ops.Gather { // otherwise only the root would get the input
+		surplus = (size - p.fewest) * p.wholeInput(op, n)
+	}
+	return op == ops.Broadcast || p.prices.of(work{bytes: surplus, hostBytes: surplus * p.most, copied: frameCopies * surplus}) <= p.directHop
+}
+
+// wholeInput returns the bytes that a rank sends to each other rank if it sends its whole input, for a message of n bytes.
+func (p *Planner) wholeInput(op ops.Op, n int64) int64 {
+	switch size := int64(len(p.ranks)); {
+	case op == ops.AllGather || op == ops.Gather:
+		return n / size
+	case parted(op):
+		return n - n/size
+	}
+	return n
 }
 
 // completions estimates the time of the completion hop in its two forms: each member notifies all others, or the members run a
@@ -187,9 +232,9 @@ func (p *Planner) completions() (direct, disseminated time.Duration) {
 // Disseminates reports whether the completion hop after a Schedule is a dissemination barrier. Otherwise each member notifies all others.
 func (p *Planner) Disseminates() bool { return p.disseminates }
 
-// Pushes reports whether all messages of a Schedule travel in frames, because some member has no RDMA. Otherwise the receivers read the
-// large ones.
-func (p *Planner) Pushes() bool { return p.prices.onlyTCP && !p.opts.GPU }
+// Pushes reports whether all messages of a Schedule travel in frames. Otherwise the receivers read the large ones, either by RDMA, or over
+// TCP connections to all addresses of a member that has several.
+func (p *Planner) Pushes() bool { return p.prices.onlyTCP && !p.multiAddress && !p.opts.GPU }
 
 // Choice is an algorithm with the reason for it.
 type Choice struct {
@@ -234,6 +279,10 @@ func (p *Planner) Reorders(id ID, op ops.Op) bool {
 		return slices.ContainsFunc(p.hosts, func(mates []int) bool { return !tree(p.ranks).isSubtree(mates) })
 	}
 	return id.Reorders()
+}
+
+func sameResultOnAll(op ops.Op) bool {
+	return op == ops.Barrier || op == ops.AllReduce || op == ops.AllGather
 }
 
 func reduces(op ops.Op) bool {

@@ -96,11 +96,11 @@ func TestTCP(t *testing.T) {
 	t.Run("NoSum", func(t *testing.T) {
 		run(t, caps, func(peer string) *stream.Link { return tcp.New(tcp.Options{Peer: peer, NoSum: true}) }, dialTCP, 1, nil)
 	})
-	t.Run("StreamsAndZeroCopy", func(t *testing.T) {
+	t.Run("Streams", func(t *testing.T) {
 		if runtime.GOOS != "linux" {
-			t.Skip("both need Linux")
+			t.Skip("several streams need Linux")
 		}
-		run(t, caps, func(peer string) *stream.Link { return tcp.New(tcp.Options{Peer: peer, ZeroCopy: stream.ZeroCopyOn}) }, dialTCP, 3, nil)
+		run(t, caps, openTCP, dialTCP, 3, nil)
 	})
 	t.Run("Delayed", func(t *testing.T) {
 		run(t, caps, openTCP, dialTCP, 1, faulty.MustParse("(delay 200us (every 5)) (delay 200us recv (every 7))"))

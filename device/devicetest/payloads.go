@@ -19,7 +19,7 @@ func loans(s *state) {
 	s.streams(1, anySize)
 	r := rand.New(rand.NewPCG(7, 8))
 	out, in := s.a.out[0], s.b.in[0]
-	two := [2]device.Loan{{}, {Lasting: true}}
+	var two [2]device.Loan
 	var lent [][]byte // frame n is of loan n%2
 	for round := range 12 {
 		first := len(lent)

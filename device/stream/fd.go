@@ -19,8 +19,7 @@ type Pipe interface {
 type fd struct {
 	n       int // to wait on
 	socks   []int
-	stripes *stripes // if they are several
-	zero    zeroCopy
+	stripes *stripes     // if they are several
 	pipe    Pipe         // in their place
 	refs    atomic.Int64 // uses, plus closedBit once close was called
 }
@@ -28,7 +27,7 @@ type fd struct {
 const closedBit = 1 << 40
 
 // maxVector is how many runs of bytes one call of the kernel takes.
-const maxVector = 8
+const maxVector = 64
 
 func length(v [][]byte) (n int) {
 	for _, b := range v {
@@ -37,14 +36,14 @@ func length(v [][]byte) (n int) {
 	return n
 }
 
-func (f *fd) send(v [][]byte, flags int) (int, error) {
+func (f *fd) send(v [][]byte) (int, error) {
 	if f.pipe != nil {
 		return each(v, f.pipe.Send)
 	}
 	if f.stripes != nil {
-		return f.stripes.send(v, flags)
+		return f.stripes.send(v)
 	}
-	return sendWith(f.n, v, flags)
+	return sendTo(f.n, v)
 }
 
 func (f *fd) recv(v [][]byte) (int, error) {

@@ -26,13 +26,24 @@ type Options struct {
 	Peer    string // whom errors name
 	Sum     bool   // CRC32C over every frame, and none without it accepted
 	Backlog int    // bytes that may wait for the connection (default 8 MiB); twice that may wait for acknowledgement
-	Wake    func() // called, without a lock, when Send left bytes for Poll to write, or Return no connection; nil: nobody asks
+	Wake    func() // called, without a lock, when Send left bytes for Poll to write; nil: nobody asks
 	Buffer  []byte // for receiving; it holds two of the largest frames that come (default: made when it is needed)
-	Inline  int    // a larger payload lies apart from its header, where it is lent or lands (default and most: 16 KiB)
+	Inline  int    // a larger payload lies apart from its header, where it is lent or lands (default and most: 17 KiB)
 
+	// Deprecated: ZeroCopy and Log have no effect.
 	ZeroCopy ZeroCopy
-	Log      *slog.Logger // nil: none
+	Log      *slog.Logger
 }
+
+// ZeroCopy has no effect, because a link never uses MSG_ZEROCOPY. It remains for existing programs.
+type ZeroCopy uint8
+
+// The values of ZeroCopy.
+const (
+	ZeroCopyOff ZeroCopy = iota
+	ZeroCopyProbe
+	ZeroCopyOn
+)
 
 const (
 	defaultBacklog = device.MaxUnderWay / 2
@@ -47,6 +58,7 @@ type Link struct {
 	wmu    sync.Mutex // what goes out
 	q      queue
 	broken bool // the current connection takes no more
+	corked bool // the unsent bytes wait for Flush, and not for room in the socket (device.Cork)
 	down   error
 	final  error
 	vec    [maxVector][]byte
@@ -76,7 +88,8 @@ func New(o Options) *Link {
 		o.Backlog = defaultBacklog
 	}
 	l := &Link{o: o, down: errors.New("not connected yet")}
-	if l.q.inline = maxInline; o.Inline > 0 {
+	l.q.inline, l.q.sum = maxInline, o.Sum
+	if o.Inline > 0 {
 		l.q.inline = min(o.Inline, maxInline)
 	}
 	l.rd.inline = l.q.inline
@@ -99,9 +112,6 @@ func (l *Link) Attach(sock int, peerHas, gen uint64, more ...int) (err error) {
 	c := &fd{n: sock, socks: append([]int{sock}, more...)}
 	for _, sock := range c.socks {
 		_ = unix.SetNonblock(sock, true)
-	}
-	if l.o.Sum {
-		c.zero.mode = l.o.ZeroCopy
 	}
 	if len(more) > 0 {
 		if c.stripes, err = newStripes(c.socks); err != nil {
@@ -159,7 +169,6 @@ func (l *Link) Reset() (recv, gen uint64) {
 // cut drops the connection; wmu is held.
 func (l *Link) cut(why error) {
 	if c := l.conn.Swap(nil); c != nil {
-		l.unpin(c)
 		c.close()
 		l.down = why
 	}
@@ -198,13 +207,22 @@ func (l *Link) fail(err error) {
 	l.pending.Store(false)
 }
 
-// Send implements device.Link.
-func (l *Link) Send(f *device.Frame) error { return l.SendHeader(f.Header, f.Payload, f.Loan) }
+// Send implements device.Link. It understands Frame.Pieces and Frame.Cork.
+func (l *Link) Send(f *device.Frame) error {
+	if f.Pieces == nil {
+		return l.send(f.Header, [][]byte{f.Payload}, f.Loan, f.Cork)
+	}
+	return l.send(f.Header, f.Pieces, f.Loan, f.Cork)
+}
 
 // SendHeader is Send for a header that is the caller's own copy.
 func (l *Link) SendHeader(h wire.Header, payload []byte, loan *device.Loan) error {
-	if len(payload) > wire.MaxPayload || int(h.Length) != len(payload) {
-		return fmt.Errorf("stream: payload of %d bytes, header says %d, at most %d are allowed", len(payload), h.Length, wire.MaxPayload)
+	return l.send(h, [][]byte{payload}, loan, nil)
+}
+
+func (l *Link) send(h wire.Header, payload [][]byte, loan *device.Loan, cork *device.Cork) error {
+	if n := length(payload); n > wire.MaxPayload || int(h.Length) != n {
+		return fmt.Errorf("stream: payload of %d bytes, header says %d, at most %d are allowed", n, h.Length, wire.MaxPayload)
 	}
 	l.wmu.Lock()
 	if l.final != nil {
@@ -216,54 +234,65 @@ func (l *Link) SendHeader(h wire.Header, payload []byte, loan *device.Loan) erro
 		l.wmu.Unlock()
 		return device.ErrFull
 	}
-	waiting := l.q.unsent > 0
+	waiting := l.q.unsent > 0 && !l.corked
 	c := l.put(h, payload)
-	c.lasting = c.tail != nil && loan != nil && loan.Lasting
-	if loan != nil && loan.More {
+	l.corked = cork != nil && !waiting && l.q.unsent < maxWrite
+	switch {
+	case l.corked:
+		cork.Hold(l)
+	case loan != nil && loan.More:
 		l.pending.Store(true)
-	} else if !waiting {
+	case !waiting:
 		l.flush()
 	}
 	switch {
-	case c.tail == nil:
+	case c.tailBytes == 0:
 	case loan == nil:
 		c.keep() // while the peer reads
 	default:
 		c.loan = loan
 		loan.Borrow(l)
 	}
-	wake := l.q.unsent > 0 && l.o.Wake != nil && l.conn.Load() != nil
+	l.unlockAfterWrite()
+	return nil
+}
+
+// Flush implements device.Flusher.
+func (l *Link) Flush() {
+	l.wmu.Lock()
+	if !l.corked {
+		l.wmu.Unlock()
+		return
+	}
+	l.corked = false
+	l.flush()
+	l.unlockAfterWrite()
+}
+
+// unlockAfterWrite releases wmu, and asks for a Poll if bytes are left that the socket has not taken.
+func (l *Link) unlockAfterWrite() {
+	wake := l.q.unsent > 0 && !l.corked && l.o.Wake != nil && l.conn.Load() != nil
 	l.wmu.Unlock()
 	if wake {
 		l.o.Wake()
 	}
-	return nil
 }
 
-func (l *Link) put(h wire.Header, payload []byte) *chunk {
+func (l *Link) put(h wire.Header, payload [][]byte) *chunk {
 	l.unacked.Store(0)
 	h.LinkAck = l.ackNow.Load()
-	return l.q.add(&h, payload, l.o.Sum)
+	return l.q.add(&h, payload)
 }
 
 // Return implements device.Borrower.
 func (l *Link) Return(loan *device.Loan) {
-	aborted := false
 	l.wmu.Lock()
+	defer l.wmu.Unlock()
 	l.q.ack(l.peerHas.Load()) // the Poll that gave the lender its answer may not have ended
 	for _, c := range l.q.chunks {
-		if c.loan != loan {
-			continue
+		if c.loan == loan {
+			c.keep()
 		}
-		if c.pinned && !loan.Received {
-			l.cut(errPinned)
-			aborted = true
-		}
-		c.keep()
-	}
-	l.wmu.Unlock()
-	if aborted && l.o.Wake != nil {
-		l.o.Wake()
 	}
 }
 
@@ -293,14 +322,14 @@ func (l *Link) flush() {
 		v := l.q.head(l.vec[:0])
 		if faultpoint.Enabled && !l.o.Caps.SharesMemory && length(v) > wire.Size {
 			v[0] = v[0][:len(v[0])/2]
-			if k, err := c.send(v[:1], 0); err == nil {
+			if k, err := c.send(v[:1]); err == nil {
 				l.q.wrote(k)
 				l.out.Add(int64(k))
 				faultpoint.Hit(faultpoint.TCPFrameMid)
 			}
 			v = l.q.head(l.vec[:0])
 		}
-		k, err := l.write(c, v)
+		k, err := c.send(v)
 		clear(v)
 		if err != nil {
 			if !noRoom(err) {
@@ -315,17 +344,6 @@ func (l *Link) flush() {
 	}
 	c.done()
 	l.pending.Store(l.q.unsent > 0 && !l.broken)
-}
-
-// write writes of v, the head of the queue.
-func (l *Link) write(c *fd, v [][]byte) (int, error) {
-	switch first := l.q.chunks[l.q.at]; {
-	case c.zero.mode == ZeroCopyOff || !first.lasting:
-		return c.send(v, 0)
-	case l.q.off < len(first.buf):
-		return c.send(v[:1], msgMore) // by copy: a chunk may be another link's before the kernel is done
-	}
-	return l.sendLasting(c, v[:1])
 }
 
 // CloseWrite tells the peer that nothing more comes over this connection; false: there is none.
@@ -396,9 +414,6 @@ func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
 	}
 	if _, ok := c.use(); !ok {
 		return 0, l.finalError()
-	}
-	if c.zero.owed.Load() > 0 {
-		l.reap(c)
 	}
 	if gen != l.rdGen {
 		l.rd.reset()

@@ -25,7 +25,7 @@ func sockets(t testing.TB) (a, b int) {
 	return p[0], p[1]
 }
 
-func send(fd int, b []byte) (int, error) { return sendWith(fd, [][]byte{b}, 0) }
+func send(fd int, b []byte) (int, error) { return sendTo(fd, [][]byte{b}) }
 
 // join connects two links anew, as a handshake does.
 func join(t testing.TB, a, b *Link) {

@@ -3,6 +3,8 @@ package stream
 import (
 	"bytes"
 	"crypto/rand"
+	"errors"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -38,7 +40,7 @@ func TestLargeFramesAreNotCopied(t *testing.T) {
 	allocs := testing.AllocsPerRun(rounds-1, func() {
 		came = false
 		require.NoError(t, a.Send(f))
-		if &a.q.chunks[0].tail[0] != &f.Payload[0] {
+		if &a.q.chunks[0].tail[0][0] != &f.Payload[0] {
 			copies++
 		}
 		for i := 0; !came && i < 1000; i++ {
@@ -53,6 +55,55 @@ func TestLargeFramesAreNotCopied(t *testing.T) {
 	require.EqualValues(t, rounds, b.q.seq, "answers acknowledge: nothing else has to")
 	if !race.Enabled {
 		require.Zero(t, allocs)
+	}
+}
+
+// A payload in pieces arrives as one, also if its loan ends and its memory changes before the link has a connection.
+func TestPayloadInPieces(t *testing.T) {
+	for _, size := range []int{maxInline, wire.MaxPayload} {
+		for _, connected := range []bool{true, false} {
+			a, b := two(t, true)
+			if connected {
+				join(t, a, b)
+			}
+			f := data(0, size)
+			want, memory := bytes.Clone(f.Payload), f.Payload
+			f.Pieces, f.Payload, f.Loan = slices.Collect(slices.Chunk(memory, 1000)), nil, new(device.Loan)
+			require.NoError(t, a.Send(f))
+			f.Loan.End()
+			clear(memory)
+			if !connected {
+				join(t, a, b)
+			}
+			var got []byte
+			for i := 0; got == nil && i < 1000; i++ {
+				_, _ = a.Poll(nil)
+				_, _ = b.Poll(func(f *device.Frame) { got = bytes.Clone(f.Payload) })
+			}
+			require.True(t, bytes.Equal(want, got), "%d bytes, connected: %v", size, connected)
+		}
+	}
+}
+
+func TestCorkedFramesWaitForFlushOrAnotherFrame(t *testing.T) {
+	for _, flush := range []bool{false, true} {
+		a, b := two(t, true)
+		join(t, a, b)
+		a.o.Wake = func() { t.Error("the link asked for a Poll") }
+		f, want := data(0, 10), 2
+		f.Cork = new(device.Cork)
+		require.NoError(t, errors.Join(a.Send(f), a.Send(f)))
+		_, out := a.Bytes()
+		require.Zero(t, out)
+		if flush {
+			f.Cork.Flush()
+		} else {
+			require.NoError(t, a.Send(data(1, 10)))
+			want++
+		}
+		n, err := b.Poll(func(*device.Frame) {})
+		require.NoError(t, err)
+		require.Equal(t, want, n)
 	}
 }
 

@@ -9,17 +9,18 @@ import (
 
 const (
 	smallChunk = 64 << 10
-	maxInline  = 16 << 10 // a larger payload lies apart from its header, on both sides
+	maxInline  = 17 << 10 // a larger payload lies apart from its header, on both sides; this holds 16 KiB of data and its description
+	maxWrite   = 1 << 20  // one write covers no further frame once it has this many bytes
 )
 
 // chunk is a run of whole encoded frames, as they go to the kernel: buf, then tail.
 type chunk struct {
 	buf         []byte         // len: filled
-	tail        []byte         // the payload of the last frame, if that is large
+	tail        [][]byte       // the pieces of the last frame's payload, if that is large
+	tailBytes   int            // their total length
 	loan        *device.Loan   // whose tail is,
 	own         *device.Buffer // or where it lies
-	lasting     bool           // the loan was when it was lent
-	pinned      bool           // the connection was given the lender's pages
+	unsealed    bool           // the last frame still lacks its checksum
 	first, last uint64         // link sequences
 }
 
@@ -28,20 +29,28 @@ var (
 	headerChunks = sync.Pool{New: func() any { return &chunk{buf: make([]byte, 0, wire.Size)} }}
 )
 
-func (c *chunk) size() int { return len(c.buf) + len(c.tail) }
+func (c *chunk) size() int { return len(c.buf) + c.tailBytes }
 
 // keep replaces the sender's memory by a copy.
 func (c *chunk) keep() {
-	c.own = device.NewBuffer(len(c.tail))
-	copy(c.own.Bytes, c.tail)
-	c.tail, c.loan, c.lasting, c.pinned = c.own.Bytes, nil, false, false
+	c.own = device.NewBuffer(c.tailBytes)
+	concatenate(c.own.Bytes, c.tail)
+	clear(c.tail)
+	c.tail, c.loan = append(c.tail[:0], c.own.Bytes), nil
+}
+
+func concatenate(dst []byte, pieces [][]byte) {
+	for _, b := range pieces {
+		dst = dst[copy(dst, b):]
+	}
 }
 
 func (c *chunk) empty() {
 	if c.own != nil {
 		c.own.Free()
 	}
-	*c = chunk{buf: c.buf[:0], last: c.last}
+	clear(c.tail)
+	*c = chunk{buf: c.buf[:0], tail: c.tail[:0], last: c.last}
 }
 
 func (c *chunk) free() {
@@ -55,7 +64,8 @@ func (c *chunk) free() {
 // queue holds the frames that the peer has not acknowledged, in order: those before (at, off) were written to the
 // current connection, the rest waits.
 type queue struct {
-	inline   int // Options.Inline
+	inline   int  // Options.Inline
+	sum      bool // Options.Sum
 	chunks   []*chunk
 	at, off  int
 	seq      uint64 // of the last frame put in
@@ -66,14 +76,13 @@ type queue struct {
 }
 
 // add encodes a frame behind the others and gives it the next sequence. A large payload is not copied: it is the chunk's tail.
-func (q *queue) add(h *wire.Header, payload []byte, sum bool) *chunk {
-	inline, tail, pool := payload, []byte(nil), &smallChunks
-	if len(payload) > q.inline {
-		inline, tail, pool = nil, payload, &headerChunks
+func (q *queue) add(h *wire.Header, payload [][]byte) *chunk {
+	n, pool, large := wire.Size+int(h.Length), &smallChunks, int(h.Length) > q.inline
+	if large {
+		n, pool = wire.Size, &headerChunks
 	}
-	n := wire.Size + len(inline)
 	k := len(q.chunks)
-	if k == 0 || q.chunks[k-1].tail != nil || cap(q.chunks[k-1].buf)-len(q.chunks[k-1].buf) < n {
+	if k == 0 || q.chunks[k-1].tailBytes > 0 || cap(q.chunks[k-1].buf)-len(q.chunks[k-1].buf) < n {
 		q.chunks = append(q.chunks, pool.Get().(*chunk))
 		k++
 	}
@@ -85,27 +94,43 @@ func (q *queue) add(h *wire.Header, payload []byte, sum bool) *chunk {
 	}
 	c.last = q.seq
 	at := len(c.buf)
-	c.buf, c.tail = c.buf[:at+n], tail
-	copy(c.buf[at+wire.Size:], inline)
-	h.Put(c.buf[at:], payload, sum)
-	q.total += int64(n + len(tail))
-	q.retained += n + len(tail)
-	q.unsent += n + len(tail)
+	c.buf = c.buf[:at+n]
+	if large {
+		h.Put(c.buf[at:], nil, false)
+		c.tail, c.tailBytes, c.unsealed = append(c.tail, payload...), int(h.Length), q.sum
+	} else {
+		concatenate(c.buf[at+wire.Size:], payload)
+		h.Put(c.buf[at:], c.buf[at+wire.Size:], q.sum)
+	}
+	n += c.tailBytes
+	q.total += int64(n)
+	q.retained += n
+	q.unsent += n
 	q.wrote(0) // at is the chunk of the next byte
 	return c
 }
 
-// head appends the next runs of bytes to write to v, as many as it has room for.
+// head appends the next runs of bytes to write to v, as many as it has room for. A large frame gets its checksum only now, so that the
+// kernel finds its bytes in the cache.
 func (q *queue) head(v [][]byte) [][]byte {
-	skip := q.off
+	skip, total := q.off, 0
+	add := func(b []byte) {
+		if skip < len(b) && len(v) < cap(v) {
+			v, total = append(v, b[skip:]), total+len(b)-skip
+		}
+		skip = max(skip-len(b), 0)
+	}
 	for _, c := range q.chunks[q.at:] {
-		for _, b := range [...][]byte{c.buf, c.tail} {
-			if skip < len(b) {
-				if v = append(v, b[skip:]); len(v) == cap(v) {
-					return v
-				}
-			}
-			skip = max(skip-len(b), 0)
+		if len(v) == cap(v) || total >= maxWrite {
+			break
+		}
+		if c.unsealed {
+			wire.Seal(c.buf[len(c.buf)-wire.Size:], c.tail...)
+			c.unsealed = false
+		}
+		add(c.buf)
+		for _, b := range c.tail {
+			add(b)
 		}
 	}
 	return v

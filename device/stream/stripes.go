@@ -72,8 +72,8 @@ func (s *stripes) moved(c *cursor, n int) {
 }
 
 // send makes one call of the kernel.
-func (s *stripes) send(v [][]byte, flags int) (int, error) {
-	n, err := sendWith(s.socks[s.out.sock], s.out.within(v, 0), flags)
+func (s *stripes) send(v [][]byte) (int, error) {
+	n, err := sendTo(s.socks[s.out.sock], s.out.within(v, 0))
 	s.moved(&s.out, n)
 	waits := -1
 	if noRoom(err) {

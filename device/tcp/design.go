@@ -13,7 +13,5 @@ package tcp
 // Socket buffer sizes are not set. Setting them turns off the kernel's autotuning. On loopback, 4 MiB gains nothing and 256 KiB is a
 // quarter slower.
 //
-// Zero-copy send needs checksums. A failing call must return without waiting for a peer, and the kernel releases the pages only if the
-// connection is aborted. Queued data that changes afterwards fails its checksum, and the frame is replayed from a copy. Because that
-// costs a connection, zero-copy is used only for data that normally arrives before the call returns: all but the last 16 MiB of a
-// point-to-point send. On loopback the kernel copies anyway, and the probe turns it off. No network card has been measured.
+// Rejected: MSG_ZEROCOPY. A failing call must return without waiting for a peer, and the kernel releases the pages only if the
+// connection is aborted. That is acceptable only for very large sends, and no gain was measured for them.

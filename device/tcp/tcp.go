@@ -13,10 +13,12 @@ import (
 
 // Options of a Link.
 type Options struct {
-	Peer     string // whom errors name
-	NoSum    bool   // leave the checksum out; both sides alike
-	Backlog  int    // default 8 MiB
-	Wake     func() // see stream.Options
+	Peer    string // whom errors name
+	NoSum   bool   // leave the checksum out; both sides alike
+	Backlog int    // default 8 MiB
+	Wake    func() // see stream.Options
+
+	// Deprecated: ZeroCopy and Log have no effect.
 	ZeroCopy stream.ZeroCopy
 	Log      *slog.Logger
 }
@@ -25,6 +27,5 @@ type Options struct {
 func New(o Options) *stream.Link {
 	return stream.New(stream.Options{
 		Caps: device.Caps{Name: "tcp"}, Peer: o.Peer, Sum: !o.NoSum, Backlog: o.Backlog, Wake: o.Wake,
-		ZeroCopy: o.ZeroCopy, Log: o.Log,
 	})
 }

@@ -92,9 +92,9 @@ var (
 		does("Checksums data on TCP. A connection has checksums only if both ends enable them.")
 	Streams = add(integer("SERRY_TCP_STREAMS", "0", 0, 16)).
 		does("Number of sockets per TCP link once it has carried 8 MiB. 0 uses one, or four where that measures faster. " +
-			"Large collectives and transfers have their own connections, which this does not change.")
+			"A link carries the collectives, messages and rows between two ranks. Transfers have their own connections, which this does not change.")
 	ZeroCopy = add(oneOf("SERRY_TCP_ZEROCOPY", "auto", "auto", "on", "off")).
-			does("Sends large point-to-point messages with MSG_ZEROCOPY on links that have checksums. auto does so where a probe shows a gain.")
+			does("Has no effect, because serry does not use MSG_ZEROCOPY. on logs a warning.")
 )
 
 // MCFilters is the alias of RDMADevices whose names are exact.

@@ -43,9 +43,9 @@ import (
 // Name (pg): group and sequence name a register, the payload is offered to it (flags 0) or is what it holds (flags 1).
 //
 // Step is like data, but phase is the algorithm (plan.ID; 0: the completion hop), tag that of the step, offset where the wave
-// begins in each block, and the whole ends with the step's last wave. Its digest also covers tag and offset. In data and step, flags say that the payload has extents
-// of registered memory in place of the bytes (collectives/extent.go), or that a data frame carries a read
-// (collectives/framed.go). Flags are 0 in all other kinds.
+// begins in each block, and the whole ends with the step's last wave. Its digest also covers tag and offset.
+//
+// collectives/extent.go defines the flags of data and step frames. Flags are 0 in all other kinds.
 type Header struct {
 	Length     uint32
 	Kind       Kind
@@ -96,7 +96,7 @@ const Size = 128
 // The version that this code speaks. The same major and minor interoperate.
 const (
 	Major = 1
-	Minor = 4
+	Minor = 5
 )
 
 // MaxPayload bounds the payload of one frame.
@@ -127,14 +127,19 @@ func (h *Header) Put(b []byte, payload []byte, sum bool) {
 	le.PutUint32(b[108:], h.ToInc)
 	le.PutUint64(b[112:], h.LinkSeq)
 	le.PutUint64(b[120:], h.LinkAck)
-	var c uint32
+	le.PutUint32(b[4:], 0)
 	if sum {
-		c = update(update(0, b[8:Size]), payload)
-		if c == 0 {
-			c = 1
-		}
+		Seal(b, payload)
 	}
-	le.PutUint32(b[4:], c)
+}
+
+// Seal writes the checksum into the encoded header b. The payload is the concatenation of the pieces.
+func Seal(b []byte, pieces ...[]byte) {
+	c := update(0, b[8:Size])
+	for _, piece := range pieces {
+		c = update(c, piece)
+	}
+	binary.LittleEndian.PutUint32(b[4:], max(c, 1))
 }
 
 const lengthBits = 19

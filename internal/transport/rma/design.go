@@ -13,8 +13,8 @@ package rma
 // A same-host read needs no help from the owner. The reader finds the region in the owner's table, and checks the key again after the
 // copy. If it has been revoked, the reader clears what it copied.
 //
-// Bulk data has its own connections, each with goroutines. Membership messages and small collectives never queue behind a large
-// transfer, and a transfer can use several cores. A slice of at most 64 KiB on an idle connection is sent and awaited by the caller
+// Reads and writes have their own connections, each with goroutines. Membership messages and collectives never queue behind them, and a
+// transfer can use several cores. A slice of at most 64 KiB on an idle connection is sent and awaited by the caller
 // itself, because two thread wake-ups take longer than the round trip.
 //
 // What fits in one frame is still sent, not read. A read costs a round trip and several thread wake-ups. At 256 KiB for each peer it

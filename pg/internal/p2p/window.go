@@ -223,7 +223,6 @@ func (c *Call) nextPart() *device.Frame {
 	k := min(len(c.data)-c.off, wire.MaxPayload)
 	f := &c.frame
 	f.Offset, f.Length, f.Payload = uint64(c.off), uint32(k), c.data[c.off:c.off+k]
-	c.loan.Lasting = len(c.data)-c.off > device.MaxUnderWay+wire.MaxPayload
 	return f
 }
 

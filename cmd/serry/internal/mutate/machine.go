@@ -107,8 +107,23 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "rows are used before their remote read completes", Property: "P2", File: "collectives/staging.go",
-		Old: "	if len(o.remote.reads) > 0 {",
-		New: `	if len(o.remote.reads) > 0 && !broken.Is("rows are used before their remote read completes") {`,
+		Old: "	if len(o.remote.reads) > 0 ||",
+		New: `	if len(o.remote.reads) > 0 && !broken.Is("rows are used before their remote read completes") ||`,
+	},
+	{
+		Name: "rows are used before their stream has ended", Property: "P2", File: "collectives/instream.go",
+		Old: "		return s.have == s.length\n",
+		New: "		return s.have == s.length || o.Kind == Exchange && broken.Is(\"rows are used before their stream has ended\")\n",
+	},
+	{
+		Name: "the early frames of a stream are dropped", Property: "P2", File: "collectives/instream.go",
+		Old: "	sink.fill(0, arrived)\n",
+		New: "	if !broken.Is(\"the early frames of a stream are dropped\") {\n		sink.fill(0, arrived)\n	}\n",
+	},
+	{
+		Name: "a lost rank's whole input is not forwarded", Property: "P2", File: "collectives/forward.go",
+		Old: "|| !h.whole &&",
+		New: `|| (!h.whole || broken.Is("a lost rank's whole input is not forwarded")) &&`,
 	},
 	{
 		Name: "a repeated operation sums a partial result", Property: "P2", File: "collectives/undo.go",

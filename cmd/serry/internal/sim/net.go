@@ -62,6 +62,9 @@ func (x *peer) Board() []byte {
 	return x.to.board
 }
 
+// Gathers is the optional part of pg.Peer. Some worlds do without it, as links that Config.Wrap has wrapped do.
+func (x *peer) Gathers() bool { return x.p.w.Seed%5 != 0 }
+
 // Send implements pg.Peer.
 func (x *peer) Send(f *device.Frame) error {
 	if x.p.dead {

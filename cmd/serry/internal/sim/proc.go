@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/device"
 	devsim "github.com/serry-project/serry/device/sim"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg"
 )
@@ -146,7 +147,8 @@ func (x *peer) take(f *device.Frame) {
 		x.p.seat.Agent.Heard(x)
 	}
 	x.p.seat.Agent.Frame(x, f)
-	if f.Landing != nil && !slices.Contains(x.landings, f.Landing) {
+	// the receives for a stream may precede its operation, and then lie in the inbox
+	if f.Landing != nil && f.Kind != wire.KindData && !slices.Contains(x.landings, f.Landing) {
 		x.landings = append(x.landings, f.Landing)
 	}
 }
@@ -385,6 +387,9 @@ func (p *proc) Describe(m *fault.Member) plan.Member {
 	}
 	if p.w.oneSided.hardware {
 		d.RDMA = plan.RDMACosts{Wire: 0.02, Register: 100, Pin: 0.01}
+	}
+	if p.w.oneSided.twoAddresses {
+		d.Addresses = 2
 	}
 	return d
 }

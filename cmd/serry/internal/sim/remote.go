@@ -10,15 +10,16 @@ import (
 
 // oneSided is how the processes of a world read each other's memory.
 type oneSided struct {
-	inlineBytes int
-	hardware    bool     // RDMA: a stopped process still serves reads, its own still land, and the rules of devsim.Adapter apply
-	held        []func() // traffic that waits for a cut to heal or a process to continue
+	inlineBytes  int
+	hardware     bool     // RDMA: a stopped process still serves reads, its own still land, and the rules of devsim.Adapter apply
+	twoAddresses bool     // every process listens at two addresses, so large data is read over TCP too
+	held         []func() // traffic that waits for a cut to heal or a process to continue
 }
 
 // drawOneSided draws from the seed alone. Most worlds get a threshold below the sizes of their programs.
 func drawOneSided(seed uint64) oneSided {
 	x := mix(seed ^ 0x1d)
-	return oneSided{inlineBytes: []int{1, 1, 24, 100, 1000, 0}[x%6], hardware: x>>32%2 == 0}
+	return oneSided{inlineBytes: []int{1, 1, 24, 100, 1000, 0}[x%6], hardware: x>>32%3 == 0, twoAddresses: x>>40%5 == 0}
 }
 
 // Regions and InlineBytes are the optional part of pg.Ground.
