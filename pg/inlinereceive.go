@@ -24,7 +24,7 @@ func (d *driver) receiveInline(w *Work, step, done func() bool) {
 	defer func() {
 		switch {
 		case !d.attending:
-		case !done():
+		case !done() || w.bulk():
 			m.Attend(false)
 		case w.pair != nil: // the caller comes back for the rest of the step, and the peers' rows can wait in the sockets until then
 			m.Pause()

@@ -118,6 +118,9 @@ func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work)
 			return true, err
 		}
 		d.waiting.show(w, first, now)
+		if m := d.proc.mesh; m != nil {
+			m.Expect()
+		}
 		d.lock.setHolderAsleep(true) // from here on, new waiters wake this goroutine
 		limit := sleepAtMost
 		if d.lock.hasPairWaiters() {
