@@ -16,7 +16,7 @@ func TestNearTheBounds(t *testing.T) {
 		require.Len(t, rows, 11)
 		for _, r := range rows {
 			require.Greater(t, r.Ratio(), 0.6, "%+v", r) // the bound lets no latency overlap with sending
-			if r.Bytes == 8 && (r.Op == "barrier" || r.Op == "all_reduce" || r.Op == "all_gather") {
+			if r.Bytes == 8 && (ranks == 2 || r.Op == "barrier" || r.Op == "all_reduce" || r.Op == "all_gather") {
 				require.Less(t, r.Ratio(), 1.1, "%+v", r)
 				require.Equal(t, r.Rounds, r.Messages, "%+v", r)
 			} else if r.Bytes == 8 && ranks != 21 {
