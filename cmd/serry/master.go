@@ -21,6 +21,7 @@ import (
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/redact"
 	"github.com/serry-project/serry/internal/cluster/metadata"
+	"github.com/serry-project/serry/internal/proxy/kvevents"
 	"github.com/serry-project/serry/store/master"
 )
 
@@ -43,6 +44,7 @@ const masterExample = `  serry master
 // masterFlags are the flags of serry master.
 type masterFlags struct {
 	master.Config
+	events                    eventFlags
 	tls                       tlsFlags
 	http, metadata, tokenFile string
 	ephemeral, json           bool
@@ -83,6 +85,7 @@ func masterCommand() *cobra.Command {
 	f.IntVar(&m.PromoteAfter, "promote-after", 2, "number of gets that bring an object from a disk back into memory; 0 for never")
 	f.Var(quotasValue(m.Quotas), "quota", "limit on a tenant's memory, replicas included; may be repeated")
 	f.BoolVar(&m.StrictTenants, "strict-tenants", false, "refuse the puts of tenants that have no quota")
+	m.events.add(f)
 	f.BoolVar(&m.json, "json", false, "print the addresses as one line of JSON")
 	return cmd
 }
@@ -155,6 +158,7 @@ type masterAddresses struct {
 	Address  string `json:"address"`
 	HTTP     string `json:"http,omitempty"`
 	Metadata string `json:"metadata,omitempty"`
+	Events   string `json:"kv_events,omitempty"`
 	State    string `json:"state,omitempty"`
 }
 
@@ -183,6 +187,13 @@ func (m *masterFlags) run(cmd *cobra.Command, s *signals) error {
 		}
 		defer names.Close()
 	}
+	events, err := m.events.listen(cmd.Flags(), cmd.ErrOrStderr())
+	if err != nil {
+		return err
+	}
+	if events != nil {
+		defer events.Close()
+	}
 	server, err := master.Start(s.ctx, m.Config)
 	if err != nil {
 		return err
@@ -190,8 +201,16 @@ func (m *masterFlags) run(cmd *cobra.Command, s *signals) error {
 	defer server.Close()
 
 	addresses, ended := masterAddresses{Address: server.Addr(), State: cmp.Or(m.Dir, redact.URL(m.Etcd))}, make(chan error, 2)
+	var counters *kvevents.Counters
+	if events != nil {
+		var stop func()
+		counters, stop = m.events.publish(server, m.Cluster, events)
+		defer stop()
+		addresses.Events = "tcp" + strings.TrimPrefix(httpURL(events, ""), "http")
+	}
 	if web != nil {
 		handler := admin.New(server, web.Addr(), token)
+		handler.Events = counters
 		defer handler.Close()
 		defer serveHTTP(web, handler, 6*time.Minute, ended).Close()
 		addresses.HTTP = httpURL(web, "/")
@@ -214,7 +233,7 @@ func (a masterAddresses) print(out io.Writer, asJSON bool) {
 		_ = json.NewEncoder(out).Encode(a)
 		return
 	}
-	for _, line := range [][2]string{{"master", a.Address}, {"status page", a.HTTP}, {"metadata", a.Metadata}, {"state", cmp.Or(a.State, "none")}} {
+	for _, line := range [][2]string{{"master", a.Address}, {"status page", a.HTTP}, {"metadata", a.Metadata}, {"KV events", a.Events}, {"state", cmp.Or(a.State, "none")}} {
 		if line[1] != "" {
 			fmt.Fprintf(out, "%-12s %s\n", line[0], line[1])
 		}

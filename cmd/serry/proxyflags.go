@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"net"
 	"os"
 	"slices"
 	"strconv"
@@ -148,6 +149,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.StringVar(&o.tokenizer, "tokenizer", "auto", "the model's folder; engine for its /tokenize; text for none; auto is engine with KV events, else text")
 	f.Var(tokensValue{&c.Policy.CacheTokens}, "cache-tokens", "size of the prefix cache of an instance that publishes no events")
 	f.Var(tokensValue{&c.Policy.StoreTokens}, "store-tokens", "size of the KV store that the instances share; turns on fetching and replication")
+	f.StringSliceVar(&c.StoreEvents, "store-events", nil, "`host:port` of that store's KV events, once for each master; also turns on fetching")
 	o.budget = int(c.Policy.Budget)
 	f.Var(tokensValue{&o.budget}, "replication-budget", budgetUsage)
 	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed; a stream that makes progress gets them again")
@@ -198,7 +200,14 @@ func (o *proxyFlags) resolve(args []string) error {
 	if _, err := proxy.ReadMetrics(c.MetricsFile); c.MetricsFile != "" && err != nil {
 		return fmt.Errorf("--metrics-file: %w", err)
 	}
-	c.Policy.Fetch, c.Policy.Budget = c.Policy.StoreTokens > 0, float64(o.budget)
+	for i, address := range c.StoreEvents {
+		host, port, ok := splitEndpoint(address)
+		if !ok || net.ParseIP(host).IsUnspecified() || strings.Trim(port, "0") == "" {
+			return fmt.Errorf("--store-events %q: want the master's host and the port of its --kv-events, such as 10.0.0.1:5557", address)
+		}
+		c.StoreEvents[i] = net.JoinHostPort(host, port)
+	}
+	c.Policy.Fetch, c.Policy.Budget = c.Policy.StoreTokens > 0 || len(c.StoreEvents) > 0, float64(o.budget)
 	if err := errors.Join(o.resolveURLs(args), o.resolveSelectors()); err != nil {
 		return err
 	}

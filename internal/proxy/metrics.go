@@ -18,6 +18,9 @@ type metrics struct {
 
 	requests, rejections, failures, decisions, tokens, tokenized, tokenChecks, events, gaps, continued *prometheus.CounterVec
 	ttft, predicted, tbt                                                                               prometheus.Histogram
+
+	storeEvents *prometheus.CounterVec // set by addStore, as is the next
+	storeGaps   prometheus.Counter
 }
 
 func newMetrics(status func() []instanceStatus) *metrics {
@@ -59,6 +62,19 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	}
 	m.registry.MustRegister(instanceCollector(status), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
+}
+
+// addStore adds the metrics of the store's events.
+func (m *metrics) addStore(status func() (tokens int, exact bool)) {
+	m.storeEvents = prometheus.NewCounterVec(prometheus.CounterOpts{Name: metricPrefix + "store_events_total",
+		Help: "KV events of the store; ignored if they name no block of vLLM or SGLang."}, []string{"outcome"})
+	m.storeGaps = prometheus.NewCounter(prometheus.CounterOpts{Name: metricPrefix + "store_event_gaps_total", Help: "Gaps in the sequence of the store's events."})
+	gauge := func(name, help string, value func(tokens int, exact bool) int) prometheus.Collector {
+		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: metricPrefix + name, Help: help}, func() float64 { return float64(value(status())) })
+	}
+	m.registry.MustRegister(m.storeEvents, m.storeGaps,
+		gauge("store_tokens", "Tokens that the store is known to hold.", func(tokens int, _ bool) int { return tokens }),
+		gauge("store_index_exact", "1 while routing relies on the store's events, and 0 while it estimates.", func(_ int, exact bool) int { return either(exact, 1, 0) }))
 }
 
 func (m *metrics) handler(more prometheus.Gatherer) http.Handler {

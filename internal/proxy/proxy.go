@@ -18,6 +18,7 @@ import (
 
 	"github.com/serry-project/serry/internal/model/tokenizer"
 	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/kvevents"
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
@@ -32,6 +33,8 @@ type Config struct {
 	Sources  []Source
 	Protocol Protocol
 	Policy   policy.Config
+
+	StoreEvents []string // host:port of the KV events of each master of the shared store
 
 	Tokenize  Tokenize
 	Tokenizer *tokenizer.Tokenizer // if set, it is used for the requests that it can handle, and the engine for the others
@@ -105,6 +108,11 @@ func New(cfg Config) *Proxy {
 	p.routes()
 	ctx, cancel := context.WithCancel(context.Background())
 	p.cancel = cancel
+	if len(cfg.StoreEvents) > 0 {
+		sink := &storeSink{fleet: p.fleet, pool: p.fleet.scheduler.FollowStore()}
+		p.metrics.addStore(p.fleet.storeStatus)
+		p.tasks.Go(func() { kvevents.FollowStore(ctx, cfg.StoreEvents, sink) })
+	}
 	for _, source := range cfg.Sources {
 		p.tasks.Go(func() { p.fleet.follow(ctx, source) })
 	}

@@ -98,6 +98,8 @@ func (f *fleet) setRanks(e *engine, numbers []int) {
 		e.ranks, f.ranks[r.instance] = append(e.ranks, r), r
 		if e.Events != 0 && e.role != policy.Decode {
 			f.tasks.Go(func() { kvevents.Subscribe(subscribed, r.publishers(), &eventSink{fleet: f, instance: r.instance}) })
+		} else if e.role != policy.Decode && f.scheduler.Store != nil {
+			f.cfg.Log.Warn("the store's contents are estimated, because an instance has no KV events; add ?events=PORT to its URL", "instance", name)
 		}
 	}
 }
@@ -137,6 +139,9 @@ func (s *eventSink) Apply(events []prefix.Event) {
 	for i := range events {
 		s.fleet.mu.Lock()
 		applied := s.instance.Index.Apply(&events[i])
+		if pool := s.fleet.scheduler.Store; pool != nil && events[i].Kind == prefix.Stored {
+			pool.Learn(events[i].Hashes)
+		}
 		s.fleet.mu.Unlock()
 		s.fleet.metrics.events.WithLabelValues(either(applied, "applied", "ignored")).Inc()
 	}

@@ -1,4 +1,5 @@
-// Package kvevents receives the KV cache events that vLLM and SGLang publish over ZeroMQ, and recovers from gaps in them.
+// Package kvevents receives the KV cache events that vLLM and SGLang publish over ZeroMQ, and recovers from gaps in them. It also
+// has both ends of the events of a KV store: Server for serry master, and FollowStore for the proxy.
 package kvevents
 
 import (

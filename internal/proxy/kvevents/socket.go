@@ -31,6 +31,11 @@ func dial(ctx context.Context, address string, kind zmq4.SocketType) (*socket, e
 	if err != nil {
 		return nil, err
 	}
+	return open(ctx, tcp, kind)
+}
+
+// open greets the other end of a connection, which it closes if that fails.
+func open(ctx context.Context, tcp net.Conn, kind zmq4.SocketType) (*socket, error) {
 	s := &socket{tcp: tcp, stop: context.AfterFunc(ctx, func() { _ = tcp.Close() })}
 	_ = tcp.SetDeadline(time.Now().Add(timeout))
 	if err := s.handshake(kind); err != nil {
@@ -38,6 +43,28 @@ func dial(ctx context.Context, address string, kind zmq4.SocketType) (*socket, e
 		return nil, err
 	}
 	return s, tcp.SetDeadline(time.Time{})
+}
+
+// subscribe connects to a publisher, and asks for all topics.
+func subscribe(ctx context.Context, address string) (*socket, error) {
+	s, err := dial(ctx, address, zmq4.Sub)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.SendMsg(zmq4.NewMsg([]byte{1})); err != nil {
+		s.close()
+		return nil, err
+	}
+	return s, nil
+}
+
+// message returns the next message that is not a command.
+func (s *socket) message() (zmq4.Msg, error) {
+	m, err := s.RecvMsg()
+	for err == nil && m.Type == zmq4.CmdMsg {
+		m, err = s.RecvMsg()
+	}
+	return m, err
 }
 
 func (s *socket) handshake(kind zmq4.SocketType) (err error) {

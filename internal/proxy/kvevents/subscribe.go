@@ -41,15 +41,20 @@ type Publisher struct {
 
 // Subscribe follows the first of some publishers that answers for the right rank. It reconnects as needed until ctx ends.
 func Subscribe(ctx context.Context, candidates []Publisher, sink Sink) {
+	redial(ctx, candidates, sink.Failed, func(p Publisher) error { return (&subscription{Publisher: p, sink: sink}).run(ctx) })
+}
+
+// redial follows each candidate in turn until that fails, and reports the failures of each round.
+func redial[T any](ctx context.Context, candidates []T, failed func(error), follow func(T) error) {
 	for {
 		var failures []error
 		for _, p := range candidates {
-			failures = append(failures, (&subscription{Publisher: p, sink: sink}).run(ctx))
+			failures = append(failures, follow(p))
 			if ctx.Err() != nil {
 				return
 			}
 		}
-		sink.Failed(errors.Join(failures...))
+		failed(errors.Join(failures...))
 		select {
 		case <-time.After(redialDelay):
 		case <-ctx.Done():
@@ -71,14 +76,11 @@ func (s *subscription) foreign() bool {
 }
 
 func (s *subscription) run(ctx context.Context) error {
-	live, err := dial(ctx, s.Address, zmq4.Sub)
+	live, err := subscribe(ctx, s.Address)
 	if err != nil {
 		return err
 	}
 	defer live.close()
-	if err := live.SendMsg(zmq4.NewMsg([]byte{1})); err != nil { // subscribes to all topics
-		return err
-	}
 	s.sink.Reset(true) // the engine may be a new one
 	defer s.sink.Reset(false)
 	s.replay(ctx)
@@ -145,10 +147,7 @@ func (s *subscription) request(ctx context.Context) error {
 
 // receive returns the last two frames of the next message. Those before them are a delimiter or a topic.
 func receive(s *socket) (sequence uint64, payload []byte, err error) {
-	m, err := s.RecvMsg()
-	for err == nil && m.Type == zmq4.CmdMsg {
-		m, err = s.RecvMsg()
-	}
+	m, err := s.message()
 	if err != nil {
 		return 0, nil, err
 	}

@@ -47,8 +47,8 @@ func (s *Scheduler) prefillOptions(now float64, r *Request, output float64, trus
 		}
 		options[i] = PrefillOption{Instance: in.Name, instance: in, Cached: s.reusable(r, expected), Queue: in.Backlog(now)}
 	}
-	if s.cfg.StoreTokens > 0 {
-		source = &s.store
+	if s.cfg.StoreTokens > 0 || s.Store != nil {
+		source, best = &s.store, s.fetchable(now, r.Prompt, best)
 	}
 	for i := range options {
 		o := &options[i]

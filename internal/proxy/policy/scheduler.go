@@ -10,6 +10,8 @@ import (
 
 // Scheduler holds the instances and the requests in flight. One goroutine at a time may use it.
 type Scheduler struct {
+	Store *prefix.Pool // what a shared store's events say; nil until FollowStore
+
 	cfg        Config
 	prefillers []*Instance // with the plain ones
 	decoders   []*Instance // with the plain ones

@@ -103,6 +103,9 @@ func (x *Index) Fed() bool { return x.fed }
 // Len returns the number of keys.
 func (x *Index) Len() int { return x.assumed.Len() + len(x.reported) }
 
+// KeysOf returns the keys that end in one of the engine's blocks, if it has that block.
+func (x *Index) KeysOf(hash uint64) []Key { return x.blocks[hash].keys }
+
 // Match returns how many leading keys the engine has now, and how many it will have after the prompts that it was sent.
 func (x *Index) Match(now float64, keys []Key) (held, expected int) {
 	x.settle(now)

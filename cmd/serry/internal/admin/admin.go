@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/observe/adminguard"
+	"github.com/serry-project/serry/internal/proxy/kvevents"
 	"github.com/serry-project/serry/store/master"
 )
 
@@ -21,6 +22,8 @@ const callTimeout = 5 * time.Minute
 
 // Server is the http.Handler.
 type Server struct {
+	Events *kvevents.Counters // of the master's KV events, if it publishes any; set it before the first request
+
 	master *master.Master
 	guard  adminguard.Guard
 	mux    *http.ServeMux
@@ -37,7 +40,7 @@ func New(m *master.Master, bound net.Addr, token string) *Server {
 	for _, path := range []string{"/{$}", "/page.js", "/page.css"} {
 		s.mux.Handle("GET "+path, http.FileServerFS(files))
 	}
-	s.mux.Handle("GET /metrics", metricsHandler(poolCollector{m.Status}))
+	s.mux.Handle("GET /metrics", metricsHandler(poolCollector{m.Status}, eventCollector{s}))
 	for pattern, route := range map[string]func(http.ResponseWriter, *http.Request) error{
 		"GET /api/v1/status":           s.status,
 		"GET /api/v1/objects":          s.objects,

@@ -61,10 +61,6 @@ func (s *Server) leader(w http.ResponseWriter, _ *http.Request) error {
 	return writeJSON(w, fields{"present": leaderAddress(&pool) != nil, "leader_address": leaderAddress(&pool), "view_version": nil})
 }
 
-func (s *Server) kvEvents(w http.ResponseWriter, _ *http.Request) error {
-	return writeJSON(w, fields{"enabled": false, "published_batches": 0, "published_events": 0, "dropped_events": 0, "skipped_unparsed_keys": 0})
-}
-
 func (s *Server) summary(w http.ResponseWriter, _ *http.Request) error {
 	pool := s.master.Status()
 	role, state := haState(&pool)

@@ -12,9 +12,9 @@ import (
 	"github.com/serry-project/serry/store/info"
 )
 
-func metricsHandler(c prometheus.Collector) http.Handler {
+func metricsHandler(all ...prometheus.Collector) http.Handler {
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(c, collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	registry.MustRegister(append(all, collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))...)
 	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: 8})
 }
 
