@@ -65,6 +65,21 @@ def test_what_is_not_honoured_gets_a_warning(capsys):
     assert re.findall(r"ignoring (\w+)", capsys.readouterr().err) == ["start_offload_rpc_server", "threads", "v"]
 
 
+def test_kv_events(capsys):
+    on = ["--enable_kv_events", "--kv_events_bind_endpoint=tcp://*:5557"]
+    more = ["--kv_events_backend_id=pool-a", "--kv_events_block_size=016", "--kv_events_emit_legacy_compat=false"]
+    want = ["--kv-events=tcp://*:5557", "--kv-events-backend-id=pool-a", "--kv-events-block-size=16", "--kv-events-no-legacy"]
+    assert arguments(on + more) == LISTENERS + want
+    assert capsys.readouterr().err == ""
+    assert arguments([*on, "--kv_events_queue_capacity=10"])[-1] == "--kv-events-queue=4096"
+    assert "using 4096" in capsys.readouterr().err
+    for off in on[:1], on[1:], [*on, "--kv_events_emit_object_key=false"]:
+        assert arguments(off) == LISTENERS
+        assert capsys.readouterr().err.count("ignoring") == 1
+    with pytest.raises(FlagError, match="a TCP endpoint"):
+        arguments(["--enable_kv_events", "--kv_events_bind_endpoint=ipc:///tmp/events"])
+
+
 def test_ignored_variables_get_one_warning():
     ignored = ["MC_SLICE_SIZE", "MOONCAKE_OFFLOAD_TOTAL_KEYS_LIMIT", "MOONCAKE_S3_SECRET_ACCESS_KEY"]
     quiet = {"MC_GID_INDEX": "3", "MC_SID": "1", "MC_RETRY_CNT": "", "MOONCAKE_STORE_CHECKSUM": "1", "MOONCAKE_MASTER_SERVICE_HOST": "x"}

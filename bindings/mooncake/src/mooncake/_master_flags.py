@@ -37,6 +37,17 @@ HONOURED: dict[str, tuple[str | None, str]] = {
     "enable_multi_tenants": ("false", "admit only the tenants that have a quota"),
     "tenant_quota_connector_type": ("file", "only file is read"),
     "tenant_quota_connector_uri": ("", "YAML file with the quotas"),
+    "enable_kv_events": ("false", "publish which keys the pool holds, over ZeroMQ"),
+    "kv_events_bind_endpoint": ("", "where, such as tcp://0.0.0.0:5557"),
+    "kv_events_backend_id": (None, "backend_id of each event"),
+    "kv_events_model_name": (None, "its model_name"),
+    "kv_events_block_size": (None, "its block_size"),
+    "kv_events_additional_salt": (None, "its additional_salt"),
+    "kv_events_lora_name": (None, "its lora_name"),
+    "kv_events_dp_rank": (None, "its dp_rank"),
+    "kv_events_emit_legacy_compat": ("true", "also send the fields that have vLLM's names"),
+    "kv_events_emit_object_key": ("true", "false turns the events off, since they say nothing without keys"),
+    "kv_events_queue_capacity": (None, "events that may wait for one subscriber"),
 }
 
 # The settings that are ignored with a warning, by reason. Those with `=` get none for that value, which is what serry does anyway.
@@ -73,10 +84,7 @@ _IGNORED = {
         dynamic_replication_max_memory_replicas""",
     "mooncake.store limits the time of a soft pin to 7 days": "max_kv_soft_pin_ttl=604800000",
     "the master does not manage weights": "weight_import_idle_timeout_ms weight_management_oplog_capability_confirmed=false",
-    "KV events are not published": """
-        enable_kv_events=false kv_events_additional_salt kv_events_backend_id kv_events_bind_endpoint kv_events_block_size
-        kv_events_dp_rank kv_events_emit_legacy_compat kv_events_emit_object_key kv_events_lora_name kv_events_model_name
-        kv_events_queue_capacity kv_events_tenant_id""",
+    "each event has the tenant of its object": "kv_events_tenant_id=default",
     LOG_REASON: " ".join(LOG_FLAGS) + " logtostderr=true alsologtostderr=true log_dir= v=0 vmodule= minloglevel=0",
 }
 # By name: the value that gets no warning, or None, and the reason.
@@ -188,10 +196,35 @@ def _tenants(s: _Settings, load: Callable[[str], object], warn: Callable[[str], 
     return ["--strict-tenants", *(f"--quota={t['name']}={t['quota']}" for t in tenants)]
 
 
+def _events(s: _Settings, given: Mapping[str, str], warn: Callable[[str], None]) -> list[str]:
+    if not s.on("enable_kv_events"):
+        for name in given:
+            if name.startswith("kv_events_") and name in HONOURED and s.values[name] not in ("", HONOURED[name][0]):
+                warn(f"ignoring {name}, because enable_kv_events is off")
+        return []
+    if not s.values["kv_events_bind_endpoint"] or not s.on("kv_events_emit_object_key"):
+        warn("ignoring enable_kv_events: it needs kv_events_bind_endpoint and kv_events_emit_object_key")
+        return []
+    endpoint = s.matching("kv_events_bind_endpoint", r"tcp://[^/]+:\d{1,5}", "a TCP endpoint, such as tcp://0.0.0.0:5557")
+    args = [f"--kv-events={endpoint}"]
+    for field in "backend_id", "model_name", "block_size", "additional_salt", "lora_name", "dp_rank":
+        name = f"kv_events_{field}"
+        if s.values.get(name):
+            value = int(s.matching(name, r"\d{1,9}", "a number")) if field in ("block_size", "dp_rank") else s.values[name]
+            args.append(f"--{name.replace('_', '-')}={value}")
+    if "kv_events_queue_capacity" in s.values:
+        asked = int(s.matching("kv_events_queue_capacity", r"\d{1,18}", "a number"))
+        capacity = min(max(asked, 4096), 1 << 24) if asked else 1 << 24  # Mooncake's 0 has no limit
+        if capacity != asked:
+            warn(f"using {capacity} for kv_events_queue_capacity, which must be from 4096 to {1 << 24}")
+        args.append(f"--kv-events-queue={capacity}")
+    return args if s.on("kv_events_emit_legacy_compat") else [*args, "--kv-events-no-legacy"]
+
+
 def translate(given: Mapping[str, str], load: Callable[[str], object], warn: Callable[[str], None]) -> list[str]:
     """Returns the arguments for the settings that the user has given. load reads a YAML file."""
     s = _Settings(given)
     for name in given:
         if name in _UNSUPPORTED and s.values[name] != _UNSUPPORTED[name][0]:
             warn(f"ignoring {name}: {_UNSUPPORTED[name][1]}")
-    return _listeners(s) + _election(s) + _policy(s, warn) + _tenants(s, load, warn)
+    return _listeners(s) + _election(s) + _policy(s, warn) + _tenants(s, load, warn) + _events(s, given, warn)
