@@ -90,17 +90,19 @@ func (p *Pool) Match(keys []Key) int {
 // Apply updates the pool. Applying an event twice has no further effect.
 func (p *Pool) Apply(e PoolEvent) {
 	b, known := p.blocks[e.Hash]
+	if !known && e.Stored {
+		b = p.recall(e.Hash)
+	}
 	i := slices.IndexFunc(b.parts, func(x part) bool { return x.id == e.Part })
 	if i < 0 && !e.Stored {
 		return
 	}
-	if i < 0 && (len(p.blocks) >= maxBlocks || len(b.parts) >= maxParts) {
+	if !known && len(p.blocks) >= maxBlocks || i < 0 && len(b.parts) >= maxParts {
 		p.full = true
 		return
 	}
-	p.count(b, -1)
-	if !known {
-		b.keys = p.recall(e.Hash)
+	if known {
+		p.count(b, -1)
 	}
 	if i < 0 {
 		i, b.parts = len(b.parts), append(b.parts, part{id: e.Part})
@@ -136,13 +138,19 @@ func (p *Pool) Learn(hashes []uint64) {
 	}
 }
 
-func (p *Pool) recall(hash uint64) []Key {
-	for _, former := range p.former {
-		if keys := former[hash].keys; len(keys) > 0 {
-			return keys
-		}
+// recall returns a block that is entering the pool, with the parts that it had before a Reset marked as lost.
+func (p *Pool) recall(hash uint64) pooled {
+	b, ok := p.former[0][hash]
+	if !ok {
+		b = p.former[1][hash]
 	}
-	return slices.Clone(p.lookup(hash))
+	for i := range b.parts {
+		b.parts[i].media = 0
+	}
+	if len(b.keys) == 0 {
+		b.keys = slices.Clone(p.lookup(hash))
+	}
+	return b
 }
 
 // count adds a block's keys to those that are held, or with -1 takes them out. No event says how many parts a block needs, so it

@@ -42,6 +42,7 @@ func TestPool(t *testing.T) {
 	p.Reset()
 	require.Equal(t, []any{false, 0}, []any{p.Exact(), p.Match(prompt)})
 	store(1, 3)
+	p.Apply(PoolEvent{Hash: 2, Part: 1, Stored: true})
 	p.Complete()
-	require.Equal(t, []any{true, 2, 3}, []any{p.Exact(), p.Match(prompt), p.Len()}, "the tokens of a block are remembered across a gap")
+	require.Equal(t, []any{true, 2, 3}, []any{p.Exact(), p.Match(prompt), p.Len()}, "the tokens and parts of a block are remembered across a gap")
 }
