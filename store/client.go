@@ -142,7 +142,8 @@ func (c *Client) Stats() Stats {
 }
 
 // Close ends the running calls with ErrClosed and withdraws the client's segments. A client with a disk first waits up to 10 seconds
-// for the objects in its memory to be offloaded. Otherwise those replicas are lost: call Segment.Drain to keep them. It is idempotent.
+// for the objects in its memory to be offloaded, and writes them itself if the master is gone. Otherwise those replicas are lost: call
+// Segment.Drain to keep them. It is idempotent.
 func (c *Client) Close() (err error) {
 	c.closeOnce.Do(func() {
 		c.saveToDisk()

@@ -25,7 +25,8 @@ import (
 	"github.com/serry-project/serry/store/master"
 )
 
-// cluster is a master, three unequal owners of memory and a disk, and three clients that run the workload, each in its own process.
+// cluster is a master, three unequal owners of memory and a disk, and three clients that run the workload, each in its own process. The
+// last owner has a second disk.
 type cluster struct {
 	t         *testing.T
 	masterCfg master.Config
@@ -33,6 +34,7 @@ type cluster struct {
 	observer  *store.Client
 	owners    [3]*process
 	dirs      [3]string
+	secondDir string
 	fillable  bool   // the disks are small file systems of their own
 	freezable bool   // that of the last one can hang
 	relay     *relay // of the first owner
@@ -41,7 +43,7 @@ type cluster struct {
 }
 
 func newCluster(t *testing.T, withLoopDevice bool) *cluster {
-	c := &cluster{t: t, masterCfg: master.Config{Dir: t.TempDir(), LeaseTime: 100 * time.Millisecond}}
+	c := &cluster{t: t, masterCfg: master.Config{Dir: t.TempDir(), LeaseTime: 100 * time.Millisecond}, secondDir: t.TempDir()}
 	c.master = startMaster(t, c.masterCfg)
 	c.masterCfg.Listen = c.master.address
 	c.observer, c.relay = open(t, store.Config{Master: c.master.address, Timeout: patience}), newRelay(t, c.master.address)
@@ -69,7 +71,15 @@ func (c *cluster) ownerConfig(i int) store.Config {
 	return cfg
 }
 
-func (c *cluster) startOwner(i int) { c.owners[i] = startClient(c.t, c.ownerConfig(i)) }
+func (c *cluster) startOwner(i int) {
+	cfg := clientConfig{Config: c.ownerConfig(i)}
+	if i == len(c.owners)-1 {
+		cfg.SecondDisk = c.secondDir
+	}
+	c.owners[i] = startProcess(c.t, "client", cfg)
+}
+
+func (c *cluster) segments() int { return 2*len(c.owners) + 1 }
 
 func (c *cluster) startWorker(i int) {
 	cfg := store.Config{Master: c.masterCfg.Listen, Links: []string{"auto", "auto", "tcp"}[i], Timeout: patience}
@@ -125,7 +135,11 @@ func (c *cluster) faults() map[string]func(i int) {
 		"add a small owner":                         c.joinSmallOwner,
 		"remove by patterns while an owner is away": c.wipeWhileAway,
 		"restore an older state of the master":      c.restoreState,
-		"restore an older disk":                     c.restoreDisk,
+		"restore an older disk":                     func(i int) { c.restoreDisk(i % 2) }, // of an owner with one disk
+
+		"drain an owner":                  func(i int) { c.drain(i, func() {}) },
+		"kill the master during a drain":  func(i int) { c.drain(i, func() { dwell(); c.restartMaster() }) },
+		"close an owner after the master": c.closeWithoutMaster,
 	}
 	if c.freezable {
 		faults["hang a disk"] = c.hang
@@ -160,9 +174,35 @@ func (c *cluster) corrupt(i int) {
 	}
 }
 
+// drain retires an owner. The sentinels, whose only replicas it had, must be readable without it, also under the next master.
+func (c *cluster) drain(i int, meanwhile func()) {
+	keys, remove := c.putSentinels(10, 100, store.PutOptions{Pin: info.HardPin, Preferred: []string{ownerName(i)}})
+	require.NoError(c.t, c.owners[i].Tell("drain first"))
+	meanwhile()
+	eventually(c.t, "the owner is drained", func() bool { return c.owners[i].try("drain") == "<nil>" })
+	c.owners[i].Signal(syscall.SIGKILL)
+	c.restartMaster()
+	for _, key := range keys {
+		eventually(c.t, "a sentinel is back", func() bool { return has(c.t, c.observer, key) })
+		holds(c.t, c.observer, key, value(key, 100))
+	}
+	remove()
+	c.startOwner(i)
+}
+
+// closeWithoutMaster has an owner save its memory by itself. Removals go on while it is away, and none of them may be undone.
+func (c *cluster) closeWithoutMaster(i int) {
+	c.master.kill()
+	c.owners[i].do("close")
+	c.owners[i].kill()
+	c.master = startMaster(c.t, c.masterCfg)
+	dwell()
+	c.startOwner(i)
+}
+
 // heal waits until all segments are back, and the pinned objects have their replicas.
 func (c *cluster) heal() {
-	awaitPool(c.t, c.observer, "all segments are back", settled(2*len(c.owners)))
+	awaitPool(c.t, c.observer, "all segments are back", settled(c.segments()))
 	for n := range pinnedKeys {
 		eventually(c.t, "a pinned object has two replicas", func() bool {
 			x, err := c.observer.Stat(ctx, fmt.Sprintf("pinned-%03d", n))

@@ -128,7 +128,7 @@ func (c *cluster) pauseDisks(int) {
 	guest := c.startGuest(4 * mib)
 	defer guest.kill()
 	resume := pause(c.owners[:]...)
-	awaitPool(c.t, c.observer, "the owners are slow", slowSegments(2*len(c.owners)))
+	awaitPool(c.t, c.observer, "the owners are slow", slowSegments(c.segments()))
 	keys, remove := c.putSentinels(40, 100, store.PutOptions{Pin: info.HardPin, Preferred: []string{"guest"}})
 	resume()
 	c.awaitOnDisks(keys)
@@ -193,7 +193,7 @@ func (c *cluster) restoreState(int) {
 	refused := false
 	awaitPool(c.t, c.observer, "the master refuses or serves", func(s info.Pool) bool {
 		refused = stale(s)
-		return refused || settled(2*len(c.owners))(s)
+		return refused || settled(c.segments())(s)
 	})
 	if dwell(); refused {
 		c.restartMaster()

@@ -11,13 +11,21 @@ import (
 )
 
 // query makes a call that has no items, and repeats it while that is safe.
-func (c *Client) query(ctx context.Context, method protocol.Method, q protocol.Query) (a protocol.Answer, err error) {
+func (c *Client) query(ctx context.Context, method protocol.Method, q protocol.Query) (protocol.Answer, error) {
+	return c.queryIf(ctx, method, q, func(*session.Session) error { return nil })
+}
+
+// queryIf is query with a test of each master that it is sent to.
+func (c *Client) queryIf(ctx context.Context, method protocol.Method, q protocol.Query, test func(*session.Session) error) (a protocol.Answer, err error) {
 	o := c.beginOne(ctx, "query")
 	defer o.free()
 	if _, limited := ctx.Deadline(); !limited {
 		q.Patience = c.cfg.Timeout
 	}
 	o.run(func(o *operation, s *session.Session, _ []int) error {
+		if err := test(s); err != nil {
+			return err
+		}
 		a, err = s.Query(ctx, o.deadline, method, q)
 		o.items[0].Err = nil
 		return err

@@ -3,6 +3,7 @@ package store_test
 import (
 	"bufio"
 	"bytes"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -42,13 +43,35 @@ func runMaster(args []string, out io.Writer) error {
 	return m.Close()
 }
 
+// clientConfig describes the process of a client.
+type clientConfig struct {
+	store.Config
+	SecondDisk string
+}
+
+// drainAll drains the memory and the disks of a client. The deadline shortens the wait for free space.
+func drainAll(c *store.Client) error {
+	for _, s := range c.Segments() {
+		soon, cancel := context.WithTimeout(ctx, 2*time.Second)
+		err := s.Drain(soon)
+		cancel()
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // runClient runs commands of the form "verb key size replicas", and answers each with "did COMMAND: error".
 func runClient(args []string, out io.Writer) error {
-	var cfg store.Config
+	var cfg clientConfig
 	if err := json.Unmarshal([]byte(args[0]), &cfg); err != nil {
 		return err
 	}
-	c, err := store.Open(ctx, cfg)
+	c, err := store.Open(ctx, cfg.Config)
+	if err == nil && cfg.SecondDisk != "" {
+		_, err = c.MountDisk(ctx, cfg.SecondDisk, cfg.DiskBytes)
+	}
 	if err != nil {
 		return err
 	}
@@ -80,6 +103,10 @@ func runClient(args []string, out io.Writer) error {
 			upload[0].Buffers, upload[0].Offsets = [][]byte{want[1:]}, []int64{1}
 			time.AfterFunc(200*time.Microsecond, func() { _ = syscall.Kill(os.Getpid(), syscall.SIGSTOP) })
 			err = c.Write(ctx, upload)
+		case "drain":
+			err = drainAll(c)
+		case "close":
+			err = c.Close()
 		case "commit":
 			err = c.Commit(ctx, upload)
 		}

@@ -2,6 +2,7 @@ package store
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -12,6 +13,7 @@ import (
 	"github.com/serry-project/serry/store/internal/owner"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/raw"
+	"github.com/serry-project/serry/store/internal/session"
 )
 
 // Segment is memory or a disk that a client contributes.
@@ -164,11 +166,23 @@ func (s *Segment) Size() int64 { return s.size }
 // Disk reports whether the segment is a disk.
 func (s *Segment) Disk() bool { return s.disk }
 
-// Drain stops new objects from going to the segment, and copies those in its memory to other clients or to a disk. It returns
-// ErrNoSpace if the only replica of some is left. A disk keeps its objects. The segment takes objects again if Drain fails.
+// Drain stops new objects from going to the segment, and moves its objects to other memory or disks: hard pins first, then the most
+// recently used. If the pool is full, it waits for free space for half of its time, 30 s at most. Then it evicts the least recently
+// used objects, and logs how many. An error says what stays in the segment, which takes objects again; it is ErrNoSpace if nothing
+// could take the only replica of some. With a deadline in ctx it waits even if no other segment is left, because a replacement may join.
 func (s *Segment) Drain(ctx context.Context) error {
-	if _, err := s.client.query(ctx, protocol.Drain, protocol.Query{Drop: partIDs(s)}); err != nil {
+	_, leaving := ctx.Deadline()
+	a, err := s.client.queryIf(ctx, protocol.Drain, protocol.Query{Drop: partIDs(s), Leaving: leaving}, func(master *session.Session) error {
+		if s.disk && !master.Supports(protocol.MinorDrains) {
+			return fmt.Errorf("%w: it cannot drain a disk; upgrade it first", ErrVersion)
+		}
+		return nil
+	})
+	if err != nil {
 		return fmt.Errorf("store: drain: %w", err)
+	}
+	if a.Evicted != "" {
+		s.client.cfg.Log.Warn("the drain has evicted objects, because the pool is full", "evicted", a.Evicted)
 	}
 	return nil
 }
@@ -185,21 +199,36 @@ func partIDs(segments ...*Segment) (ids []string) {
 // saveTime is how long Close waits for the objects in memory to reach a disk.
 const saveTime = 10 * time.Second
 
-// saveToDisk writes what a client with a disk has only in memory.
+// saveToDisk writes what a client with a disk has only in memory. The master has that done if it answers, and otherwise the owner does it.
 func (c *Client) saveToDisk() {
-	segments := c.Segments()
-	if !slices.ContainsFunc(segments, (*Segment).Disk) || !slices.ContainsFunc(segments, func(s *Segment) bool { return !s.disk }) || !c.Connected() {
+	all := c.Segments()
+	memory := slices.DeleteFunc(slices.Clone(all), (*Segment).Disk)
+	if len(memory) == 0 || len(memory) == len(all) {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), saveTime)
-	defer cancel()
-	s, err := c.link.Session(ctx, c.deadline(ctx))
-	if err == nil {
-		_, err = s.Query(ctx, c.deadline(ctx), protocol.Drain, protocol.Query{Drop: partIDs(segments...), DiskOnly: true})
+	var err error
+	alone := !c.Connected()
+	if !alone {
+		alone, err = c.offload(memory)
+	}
+	if alone {
+		ctx, cancel := context.WithTimeout(context.Background(), saveTime)
+		defer cancel()
+		err = c.owner.Save(ctx)
 	}
 	if err != nil {
 		c.cfg.Log.Warn("not all objects in memory have reached a disk", "reason", err)
 	}
+}
+
+// offload asks the master to drain memory onto disks, and reports whether the master has gone instead.
+func (c *Client) offload(memory []*Segment) (gone bool, err error) {
+	deadline := time.Now().Add(saveTime)
+	s, err := c.link.Session(context.Background(), time.Now())
+	if err == nil {
+		_, err = s.Query(context.Background(), deadline, protocol.Drain, protocol.Query{Drop: partIDs(memory...), DiskOnly: true})
+	}
+	return errors.Is(err, ErrUnavailable) && (time.Now().Before(deadline) || !errors.As(err, new(*protocol.RemoteError))), err
 }
 
 // Unmount withdraws the segment with the replicas that it has. When it returns, nothing touches the memory any more. It is idempotent.

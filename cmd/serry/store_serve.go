@@ -25,8 +25,10 @@ The objects on a disk are found again after a restart. The process follows resta
 A disk is a directory, or a block device such as an NVMe-oF namespace. --memory-file takes a DAX device, which is how Linux
 presents CXL memory; no CXL hardware has run it. A plain file can stand in for either device. A device has one owner at a time.
 
-On the first signal the objects in its memory are copied to other clients or to a disk, for up to --grace. A second signal
-skips that. With --disk, what is still only in memory is then written there for up to 10 s. Objects without another copy are lost.`
+On the first signal the objects in its memory are copied to other clients or to a disk, for up to --grace: hard pins first,
+then the most recently used. In a full pool it waits for half of that time for a replacement to join, and then evicts. A second
+signal skips this. With --disk, what is still only in memory is then written there for up to 10 s, also if the master has
+stopped. Objects without another copy are lost.`
 
 // serveFlags are the flags of serry store serve that are not in store.Config.
 type serveFlags struct {
@@ -173,6 +175,9 @@ func (v *serveFlags) announce(out io.Writer, client *store.Client, metricsURL st
 	}
 }
 
+// masterWait is how long an owner that can save its memory to a disk waits for a master that may be restarting.
+const masterWait = 3 * time.Second
+
 // drain moves the objects out of the client's memory, until the grace time ends or a second signal comes.
 func (v *serveFlags) drain(client *store.Client, s *signals, line *progress.Line) {
 	if v.grace == 0 || v.Memory == 0 && v.memoryFile == "" {
@@ -191,6 +196,7 @@ func (v *serveFlags) drain(client *store.Client, s *signals, line *progress.Line
 		}
 		done <- err
 	}()
+	masterSeen := begun
 	for again := s.again; ; {
 		select {
 		case <-again:
@@ -198,6 +204,15 @@ func (v *serveFlags) drain(client *store.Client, s *signals, line *progress.Line
 			again = nil
 		case <-time.After(time.Second):
 			line.Say("moving objects: %v of %v", time.Since(begun).Round(time.Second), v.grace)
+			if client.Connected() {
+				masterSeen = time.Now()
+			} else if v.DiskDir != "" && time.Since(masterSeen) > masterWait {
+				line.Clear()
+				line.Keep("serry: the master does not answer, so the objects in memory go to this owner's disks")
+				cancel()
+				<-done
+				return
+			}
 		case err := <-done:
 			if line.Clear(); err != nil {
 				line.Keep("serry: leaving before all objects were moved; those without another copy are lost: %v", err)

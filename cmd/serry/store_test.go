@@ -149,6 +149,21 @@ func TestStoreKeepsObjectsThroughRestarts(t *testing.T) {
 	p.stop(p.master, p.output)
 }
 
+func TestStoreSavesToSeveralDisksAfterTheMaster(t *testing.T) {
+	p, listen := &testPool{t: t}, freePort(t)
+	masterFlags, disks := "--offload-on-evict --dir "+t.TempDir(), " --disk "+t.TempDir()+" --disk-size 1MiB --disk "+t.TempDir()+" --disk-size 2MiB"
+	p.startMaster(masterFlags, "--listen", listen)
+	owner, out := p.serve("--memory 8MiB --grace 1h" + disks)
+	out.await(t, " 3 MiB of disk", 1)
+	p.store(0, "value", "put a")
+	p.stop(p.master, p.output)
+	p.stop(owner, out)
+	p.startMaster(masterFlags, "--listen", listen)
+	p.serve("--memory 0" + disks)
+	require.Equal(t, "value", p.store(0, "", "get a"))
+	p.stop(p.master, p.output)
+}
+
 func TestStoreOnDevices(t *testing.T) {
 	p, disk, memory := &testPool{t: t}, filepath.Join(t.TempDir(), "disk"), filepath.Join(t.TempDir(), "memory")
 	for _, path := range []string{disk, memory} {
@@ -217,6 +232,8 @@ func TestStoreUsage(t *testing.T) {
 		"store ls --master=":                     "must name a master",
 
 		"master --listen :0 --http off --high-watermark 95": "want shares above 0 and up to 1",
+
+		"store serve --disk a --disk b --disk c --disk-size 1G --disk-size 2G": "or one for each",
 	} {
 		var out bytes.Buffer
 		require.Equal(t, exitUsage, run(strings.Fields(line), &out, &out), "%s: %s", line, &out)

@@ -79,6 +79,8 @@ type Segment struct {
 	Copies int64  `json:"copies"`
 	// Fragmented is memory that large objects cannot use: padding, and free ranges below 64 KiB.
 	Fragmented int64 `json:"fragmented"`
+	// DrainEvictions counts the objects that the pool has lost to make room for drains of this segment.
+	DrainEvictions int64 `json:"drain_evictions"`
 }
 
 // Tenant describes a namespace of keys.
@@ -114,6 +116,16 @@ type Counters struct {
 	ReplicaEvictions uint64 `json:"replica_evictions"` // objects that lost a replica to a full segment, and kept another
 
 	SegmentsGivenUp uint64 `json:"segments_given_up"` // they were away for too long, or had missed too many removals
+
+	DrainEvictions  uint64 `json:"drain_evictions"`  // objects that the pool has lost to make room for drains
+	VersionRefusals uint64 `json:"version_refusals"` // connections of peers that speak another version of the protocol
+}
+
+// Peer describes a client that the master refuses.
+type Peer struct {
+	Name    string `json:"name"`
+	Host    string `json:"host"`
+	Version int    `json:"version"` // of the store's protocol
 }
 
 // Pool describes a master and what it manages.
@@ -136,4 +148,9 @@ type Pool struct {
 	Segments []Segment `json:"segments"`
 	Tenants  []Tenant  `json:"tenants"`
 	Counters Counters  `json:"counters"`
+
+	// StateError says why the master cannot write its state, and is empty while it can. Reads go on meanwhile.
+	StateError string `json:"state_error,omitempty"`
+	// Refused has up to 64 peers that have tried to connect with another version of the protocol in the last 5 minutes.
+	Refused []Peer `json:"refused,omitempty"`
 }

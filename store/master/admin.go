@@ -47,7 +47,7 @@ func (m *Master) RemoveMatching(ctx context.Context, tenant, pattern string, kee
 }
 
 // Drain does what store.Segment.Drain does, for the segments with the given names or IDs. If targets are named, only they take the
-// objects. It lasts until ctx ends at most; Status shows its progress.
+// objects. It lasts until ctx ends at most; Status shows its progress, and info.Segment.DrainEvictions what it has evicted.
 func (m *Master) Drain(ctx context.Context, segments, targets []string) error {
 	_, err := m.query(ctx, "", protocol.Drain, protocol.Query{Drop: segments, Add: targets})
 	return err

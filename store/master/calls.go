@@ -46,8 +46,8 @@ type connection struct {
 func (l *leader) serveCalls(s *peernet.Stream) {
 	conn := rpc.NewConn(s.Conn)
 	defer conn.Free()
-	if protocol.CheckVersion(s) != nil || conn.OfferMailboxes(s) != nil {
-		return // the client reports it
+	if !l.refusals.admits(s, l.cfg.Log) || conn.OfferMailboxes(s) != nil {
+		return
 	}
 	x := &connection{leader: l}
 	defer x.close()
@@ -356,5 +356,5 @@ func (x *connection) hello(c *catalog.Catalog, q *protocol.Query) (a protocol.An
 	if x.opened, err = c.Clients.Open(q.Tenant, q.Name); err != nil {
 		return a, err
 	}
-	return protocol.Answer{Session: x.opened.ID(), TTL: x.leader.cfg.ClientTTL}, nil
+	return protocol.Answer{Session: x.opened.ID(), TTL: x.leader.cfg.ClientTTL, NoEviction: x.leader.cfg.NoEviction}, nil
 }

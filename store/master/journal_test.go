@@ -120,7 +120,9 @@ func TestBrokenJournalDelaysOnlyWhatItMustRecord(t *testing.T) {
 			return string(got) == "second" && c.Remove(ctx, key, store.RemoveOptions{}) == nil
 		}, time.Minute, time.Millisecond)
 
+		await(t, m, func(p info.Pool) bool { return p.StateError != "" })
 		j.broken.Store(false)
 		require.NoError(t, c.Upsert(ctx, "on the disk", []byte("new"), store.PutOptions{}))
+		await(t, m, func(p info.Pool) bool { return p.StateError == "" })
 	}
 }

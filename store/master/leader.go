@@ -25,6 +25,8 @@ const (
 	maxStep = 3 * idleTick
 	// confirmTime is how long a round waits for an owner before it leaves tombstones instead.
 	confirmTime = 250 * time.Millisecond
+	// hungTime is how long a write of the journal may take before the status shows it.
+	hungTime = 3 * time.Second
 )
 
 var errStopped = fmt.Errorf("%w: it no longer leads", protocol.ErrUnavailable)
@@ -42,6 +44,9 @@ type leader struct {
 	writes  chan []journal.Change      // from settle to write; one is under way at most
 	turn    chan struct{}              // held by the put for which space is being freed
 	served  atomic.Pointer[connection] // had the last request
+
+	refusals     refusals
+	writingSince atomic.Int64 // host.Nanotime; 0 while the journal is not being written
 
 	mu       sync.Mutex
 	catalog  *catalog.Catalog // nil after close
@@ -91,6 +96,7 @@ func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.
 }
 
 func (l *leader) close() error {
+	_ = l.with(func(c *catalog.Catalog) { c.Owners.Farewell() })
 	l.cancel()
 	_ = l.channel.Close()
 	l.running.Wait()
@@ -264,6 +270,17 @@ func (l *leader) settle() {
 	}
 }
 
+// stateError says why the journal cannot be written, if that is so. It is called within a turn.
+func (l *leader) stateError() string {
+	if l.problem != nil {
+		return l.problem.Error()
+	}
+	if since := l.writingSince.Load(); since != 0 && time.Duration(host.Nanotime()-since) > hungTime {
+		return fmt.Sprintf("a write to %s has not ended for more than %v", l.cfg.place(), hungTime)
+	}
+	return ""
+}
+
 // write writes the changes of the rounds to the journal.
 func (l *leader) write() {
 	for failing := false; ; {
@@ -273,7 +290,9 @@ func (l *leader) write() {
 		case <-l.ctx.Done():
 			return
 		}
+		l.writingSince.Store(host.Nanotime())
 		err := l.journal.Apply(l.ctx, changes)
+		l.writingSince.Store(0)
 		switch {
 		case l.ctx.Err() != nil:
 			return

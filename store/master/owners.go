@@ -23,8 +23,8 @@ func (l *leader) serveOwner(s *peernet.Stream) {
 	defer out.Close()
 	var w *catalog.Owner
 	host := s.Peer.Network ^ xxhash.Sum64String(s.Peer.Hostname)
-	if protocol.CheckVersion(s) != nil || out.OfferMirror(s) != nil || l.with(func(c *catalog.Catalog) {
-		w = c.Owners.Attach(out, s.Peer.Encode(), host, s.Peer.Hostname)
+	if !l.refusals.admits(s, l.cfg.Log) || out.OfferMirror(s) != nil || l.with(func(c *catalog.Catalog) {
+		w = c.Owners.Attach(out, s.Peer.Encode(), host, s.Peer.Hostname, protocol.MinorOf(s))
 	}) != nil {
 		return
 	}

@@ -24,7 +24,11 @@ func deadlineOf(ctx context.Context) time.Time {
 
 func (l *leader) overview() info.Pool {
 	p := info.Pool{Role: "standby"}
-	_ = l.with(func(c *catalog.Catalog) { p = c.Overview() })
+	_ = l.with(func(c *catalog.Catalog) {
+		p = c.Overview()
+		p.StateError = l.stateError()
+	})
+	l.refusals.describe(&p)
 	p.Address = l.address
 	return p
 }
@@ -54,7 +58,7 @@ func (l *leader) query(ctx context.Context, tenant string, method protocol.Metho
 	case protocol.Replicate:
 		err = l.replicate(ctx, tenant, q, advanced)
 	case protocol.Drain:
-		err = l.drain(ctx, q, advanced)
+		a.Evicted, err = l.drain(ctx, q, advanced)
 	default:
 		err = errMalformed
 	}
@@ -128,28 +132,46 @@ func (l *leader) replicate(ctx context.Context, tenant string, q *protocol.Query
 	})
 }
 
-func (l *leader) drain(ctx context.Context, q *protocol.Query, advanced func()) error {
+// maxSpaceWait bounds the time for which a drain waits for free space.
+const maxSpaceWait = 30 * time.Second
+
+// drain returns what it has evicted, if anything.
+func (l *leader) drain(ctx context.Context, q *protocol.Query, advanced func()) (evicted string, err error) {
+	options := catalog.DrainOptions{Targets: q.Add, DiskOnly: q.DiskOnly, Leaving: q.Leaving}
+	if !q.DiskOnly {
+		options.SpaceWait = min(cmp.Or(q.Patience, time.Until(deadlineOf(ctx)))/2, maxSpaceWait)
+	}
 	var d *catalog.Drain
-	err := l.steps(ctx, func(c *catalog.Catalog) (done bool, err error) {
+	ended := false
+	err = l.steps(ctx, func(c *catalog.Catalog) (done bool, err error) {
 		if d == nil {
-			if d, err = c.NewDrain(q.Drop, q.Add); err != nil {
+			if d, err = c.NewDrain(q.Drop, options); err != nil {
 				return true, err
 			}
-			d.DiskOnly = q.DiskOnly
 		}
-		before := d.Moved
-		if done, err = d.Step(); d.Moved > before {
+		before := d.Moved + d.Evicted
+		ended, err = d.Step()
+		if d.Moved+d.Evicted > before {
 			advanced()
 		}
-		if done && err == nil {
-			d.Finish()
-		}
-		return done, err
+		return ended, err
 	})
-	if err != nil && d != nil {
-		_ = l.with(func(*catalog.Catalog) { d.Cancel() })
+	if d == nil {
+		return "", err
 	}
-	return err
+	if err != nil {
+		_ = l.with(func(*catalog.Catalog) {
+			if !ended {
+				err = d.Unfinished()
+			}
+			d.Cancel()
+		})
+	}
+	if d.Evicted > 0 {
+		evicted = d.Evictions()
+		l.cfg.Log.Warn("a drain has evicted objects, because the pool is full", "segments", q.Drop, "evicted", evicted)
+	}
+	return evicted, err
 }
 
 func (l *leader) setQuota(ctx context.Context, tenant string, bytes int64) error {

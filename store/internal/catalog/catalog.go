@@ -46,7 +46,7 @@ type Catalog struct {
 	tenants  []*tenant
 	byName   map[string]*tenant
 	counters info.Counters
-	counts   struct{ objects, soft, hard, degraded int64 }
+	counts   struct{ objects, bytes, soft, hard, degraded int64 }
 	wipes    []*Wipe // that are running
 	watches  []*Watch
 

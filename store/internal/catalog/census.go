@@ -5,10 +5,10 @@ import "iter"
 // census is the replicas of one stripe.
 type census struct {
 	stripe         uint32
-	taken          []int // memory segments that have it or are getting it, and stay in the pool
-	live           int   // of those
-	answering      int   // of the live ones: their owners are not slow
-	onDisk, toDisk bool
+	taken          []int      // memory segments that have it or are getting it, and stay in the pool
+	live           int        // of those
+	answering      int        // of the live ones: their owners are not slow
+	onDisk, toDisk bool       // of the disks that stay in the pool
 	devices        []*segment // block devices that have it or are getting it
 	readable       bool       // an owner that is not slow has it, in either tier
 	source         *Owner     // has it in memory
@@ -45,17 +45,18 @@ func (n *census) add(s *segment, live bool) {
 	if s.state == leaving {
 		return
 	}
-	if n.readable = n.readable || live && !s.owner.slow; s.Disk {
+	n.readable = n.readable || live && !s.owner.slow
+	if live && !s.Disk {
+		n.source = s.owner
+	}
+	if s.draining > 0 {
+		return
+	}
+	if s.Disk {
 		n.onDisk, n.toDisk = n.onDisk || live, n.toDisk || !live
 		if s.Device {
 			n.devices = append(n.devices, s)
 		}
-		return
-	}
-	if live {
-		n.source = s.owner
-	}
-	if s.draining > 0 {
 		return
 	}
 	if n.taken = append(n.taken, s.view); live {

@@ -239,10 +239,15 @@ func (x *copier) copyTo(id ref, stripe uint32, short shortage, fits bool) outcom
 
 // offload copies the stripes of an object to disks.
 func (x *copier) offload(id ref) outcome {
-	c, o := x.c, x.c.objects.At(id)
-	if o.flags&onDisk != 0 {
+	if x.c.objects.At(id).flags&onDisk != 0 {
 		return started
 	}
+	return x.offloadStripes(id)
+}
+
+// offloadStripes copies the stripes that no disk has, or only one that is being drained.
+func (x *copier) offloadStripes(id ref) outcome {
+	c, o := x.c, x.c.objects.At(id)
 	if o.state != complete || len(c.Owners.disks) == 0 {
 		return impossible
 	}
@@ -250,7 +255,7 @@ func (x *copier) offload(id ref) outcome {
 		if n.onDisk || n.toDisk {
 			continue
 		}
-		if result := x.toDisk(id, &n, x.chooseDisk(&n, c.diskBytes(o, n.stripe), false)); result != started {
+		if result := x.toDisk(id, &n, x.chooseDisk(&n, c.diskBytes(o, n.stripe), false, nil)); result != started {
 			return result
 		}
 	}
@@ -284,14 +289,16 @@ func (x *copier) toDisk(id ref, n *census, s *segment) outcome {
 }
 
 // chooseDisk prefers a disk that works, then one with room, then one of the owner who has the stripe, then the least busy one, then the
-// emptiest or that with the oldest object. With newDevice it takes only a block device that lacks the stripe.
-func (x *copier) chooseDisk(n *census, bytes uint64, newDevice bool) (found *segment) {
+// emptiest or that with the oldest object. With newDevice it takes only a block device that lacks the stripe, and with names only
+// a disk of those clients.
+func (x *copier) chooseDisk(n *census, bytes uint64, newDevice bool, names []string) (found *segment) {
 	best := 0
 	for _, s := range x.c.Owners.disks {
 		if x.c.now > s.limitedUntil {
 			s.diskLimit = s.Size
 		}
-		if !s.open() || s.diskLimit < bytes || newDevice && (!s.Device || slices.Contains(n.devices, s)) {
+		if !s.open() || s.diskLimit < bytes || newDevice && (!s.Device || slices.Contains(n.devices, s)) ||
+			len(names) > 0 && !slices.Contains(names, s.Name) {
 			continue
 		}
 		score := 1 + maxFetches - s.load().fetches
@@ -376,6 +383,7 @@ func (x *copier) fetched(s *segment, piece protocol.PieceID, status protocol.Sta
 			c.counters.Restores++
 		}
 		c.setState(rid, live)
+		c.keepAge(rid)
 	}
 	o.readers--
 	c.update(id)

@@ -32,7 +32,7 @@ func (x *Owners) leave(s *segment, gone bool) {
 	}
 	wasReady := s.state == ready
 	if wasReady && !gone {
-		s.keys = ledger.NewFilter(s.inactive.len + s.lists[unpinned].len + s.lists[softPinned].len + s.lists[hardPinned].len)
+		s.keys = ledger.NewFilter(s.inactive.len + s.copies())
 	}
 	s.state, s.owner = leaving, &Owner{sink: nowhere{}, slow: true, silent: true, gone: true}
 	is := func(other *segment) bool { return other == s }

@@ -82,17 +82,23 @@ func (e *evictor) findEndedPins() {
 	}
 }
 
-// oldest orders segments by what they would lose next. It is math.MaxInt64 for one that has nothing to evict.
+// rank orders objects by when they are evicted. It is math.MaxInt64 for one that never is.
+func (e *evictor) rank(o *object) int64 {
+	switch {
+	case o.pin == info.NoPin || o.pin == info.SoftPin && e.pinEnded(o):
+		return int64(o.used)
+	case o.pin == info.SoftPin && !e.c.policy.KeepSoftPinned:
+		return int64(o.used) + math.MaxInt64/2
+	}
+	return math.MaxInt64
+}
+
+// oldest is the rank of what a segment would lose next, or math.MaxInt64 if it has nothing to evict.
 func (e *evictor) oldest(s *segment) int64 {
 	age := int64(math.MaxInt64)
-	if rid := s.lists[unpinned].tail; rid != 0 {
-		age = int64(e.objectOf(rid).used)
-	}
-	if rid := s.lists[softPinned].tail; rid != 0 {
-		if o := e.objectOf(rid); e.pinEnded(o) {
-			age = min(age, int64(o.used))
-		} else if !e.c.policy.KeepSoftPinned {
-			age = min(age, int64(o.used)+math.MaxInt64/2)
+	for i := range hardPinned {
+		if rid := s.lists[i].tail; rid != 0 {
+			age = min(age, e.rank(e.objectOf(rid)))
 		}
 	}
 	return age
@@ -164,9 +170,14 @@ func (e *evictor) dropOldest() bool {
 	if rid == 0 {
 		rid = s.lists[softPinned].tail
 	}
-	e.c.counters.Evictions++
-	e.c.discard(e.c.replicas.At(rid).object)
+	e.evictWhole(e.c.replicas.At(rid).object)
 	return true
+}
+
+// evictWhole removes an object from all tiers.
+func (e *evictor) evictWhole(id ref) {
+	e.c.counters.Evictions++
+	e.c.discard(id)
 }
 
 // run carries out a sweep. Under Policy.NoEviction it frees only the memory of objects that are on a disk.

@@ -113,6 +113,9 @@ const (
 type list struct {
 	head, tail ref
 	len        int
+	// cursor is a member, or 0 for before the first. In a segment that is being drained it is the last replica that has to stay, and
+	// elsewhere the last one that was sorted in.
+	cursor ref
 }
 
 const (
@@ -298,6 +301,9 @@ func (x *index) push(l *list, which int, rid ref) {
 
 func (x *index) unlink(l *list, which int, rid ref) {
 	at := x.replicas.At(rid).links[which]
+	if l.cursor == rid {
+		l.cursor = at.prev
+	}
 	if l.len--; at.prev == 0 {
 		l.head = at.next
 	} else {

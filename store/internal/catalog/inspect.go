@@ -104,7 +104,7 @@ func (s *segment) describe() info.Segment {
 		state = "draining"
 	}
 	x := describeSegment(s.Segment, s.owner.hostname, state)
-	x.Used, x.Copies = int64(s.diskUsed), int64(s.lists[unpinned].len+s.lists[softPinned].len+s.lists[hardPinned].len)
+	x.Used, x.Copies, x.DrainEvictions = int64(s.diskUsed), int64(s.copies()), s.drainEvictions
 	if !s.Disk {
 		x.Used, x.Fragmented = int64(s.Size/space.Align*space.Align-s.space.FreeBytes()), int64(s.padding+s.space.SmallBytes())
 	}

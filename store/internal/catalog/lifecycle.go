@@ -163,6 +163,7 @@ func (c *Catalog) count(o *object, n int64) {
 		return
 	}
 	c.counts.objects += n
+	c.counts.bytes += n * int64(o.size)
 	c.tenants[o.tenant].objects += n
 	if o.flags&(degraded|offDevices) != 0 {
 		c.counts.degraded += n

@@ -34,6 +34,7 @@ type Owner struct {
 	host     uint64
 	hostname string
 	address  []byte
+	minor    protocol.Minor
 	segments map[protocol.ID]*segment
 
 	sent, synced uint64 // numbers of Syncs
@@ -41,6 +42,8 @@ type Owner struct {
 	drops        []ref // replicas that it has not confirmed, oldest first; 0 for those of a segment that has left
 	dropsAwaited int   // by syncs
 	heard, asked time.Duration
+
+	replacing, settled uint64 // the highest versions that it was sent with Piece.Replaces, and with Settled
 
 	queued, covered, confirmed int // bytes of commands: all, those before the last Sync, and those before the last Synced
 
@@ -100,10 +103,10 @@ func (x *Owners) init(c *Catalog) {
 }
 
 // Attach adds an owner. address is its encoded endpoint.Address, and host is equal for the owners of a machine.
-func (x *Owners) Attach(sink Sink, address []byte, host uint64, hostname string) *Owner {
+func (x *Owners) Attach(sink Sink, address []byte, host uint64, hostname string, minor protocol.Minor) *Owner {
 	x.attached++
 	w := &Owner{
-		sink: sink, number: x.attached, host: host, hostname: hostname, address: address, segments: map[protocol.ID]*segment{},
+		sink: sink, number: x.attached, host: host, hostname: hostname, address: address, minor: minor, segments: map[protocol.ID]*segment{},
 		heard: x.c.now, asked: x.c.now,
 	}
 	x.all[w] = true
@@ -133,6 +136,9 @@ func (x *Owners) send(w *Owner, m *protocol.Message) {
 	w.sink.Send(m)
 	if w.queued += commandBytes; m.Op == protocol.Add || m.Op == protocol.Fetch {
 		w.queued += len(m.Piece.Tenant) + len(m.Piece.Key)
+		if m.Piece.Replaces {
+			w.replacing = max(w.replacing, m.Piece.Version)
+		}
 	}
 	x.flushLater(w)
 }
@@ -247,6 +253,25 @@ func (x *Owners) setSlow(w *Owner, slow bool) {
 	}
 }
 
+// Farewell is a master's last word before it stops. It tells the owners what they need to save their memory without it.
+func (x *Owners) Farewell() {
+	x.tellSettled()
+	for w := range x.all {
+		x.mark(w) // any command shows that the master has counted the owner in until now
+	}
+}
+
+// tellSettled tells the owners which replacements have become final, so that they can save those pieces without a master.
+func (x *Owners) tellSettled() {
+	settled := x.c.Rounds.settled
+	for w := range x.all {
+		if w.minor >= protocol.MinorDrains && w.settled < min(w.replacing, settled) {
+			w.settled = settled
+			x.send(w, &protocol.Message{Op: protocol.Settled, Number: settled})
+		}
+	}
+}
+
 // GivenUp returns the absent segments that have been given up since the last call, for the log.
 func (x *Owners) GivenUp() (segments []ledger.Expired) {
 	segments, x.givenUp = x.givenUp, nil
@@ -256,6 +281,7 @@ func (x *Owners) GivenUp() (segments []ledger.Expired) {
 func (x *Owners) tick() {
 	c, ttl := x.c, x.c.policy.ClientTTL
 	x.anySilent = false
+	x.tellSettled()
 	for w := range x.all {
 		switch {
 		case len(w.syncs) > 0 && c.now-max(w.heard, w.syncs[0].sent) > ttl:
@@ -272,7 +298,7 @@ func (x *Owners) tick() {
 		x.collected = c.now
 		x.tellRevision(len(x.mounted))
 		for _, s := range c.ledger.Collect(c.now, x.away) {
-			x.forget(s.Segment, false)
+			x.giveUp(s.Segment)
 			x.givenUp = append(x.givenUp, s)
 			c.counters.SegmentsGivenUp++
 		}

@@ -24,6 +24,8 @@ type Rounds struct {
 	written uint64   // the last round whose changes the journal has
 	writing uint64   // the last round whose changes are being written; 0 while none are
 	buried  []uint64 // the rounds after written that have left tombstones in place of confirmations, in order
+
+	settled, settling uint64 // the ledger's stamps at the beginning of the rounds written and writing; the puts up to settled are final
 }
 
 // A ticket is the number of a round, shifted by needBits, and what it needs beyond the end of that round.
@@ -37,6 +39,7 @@ const (
 
 type round struct {
 	id        uint64
+	stamp     uint64            // the ledger's, when it began
 	mutations []mutation        // that owners have to confirm
 	marks     map[*Owner]uint64 // the Sync that each of those has to answer
 	doomed    []ref             // objects
@@ -82,6 +85,7 @@ func (x *Rounds) Due() bool {
 func (x *Rounds) Begin() {
 	clear(x.current.marks)
 	x.current, x.next = x.next, round{id: x.next.id + 1, marks: x.current.marks, mutations: x.current.mutations[:0]}
+	x.current.stamp = x.c.ledger.Stamp()
 }
 
 // Confirmed reports whether the round waits for no owner that is expected to answer.
@@ -124,7 +128,7 @@ func (x *Rounds) End() []journal.Change {
 	if x.writing != 0 {
 		return nil
 	}
-	x.writing = x.ended
+	x.writing, x.settling = x.ended, x.current.stamp
 	changes := x.c.ledger.Changes()
 	if len(changes) == 0 {
 		x.Written(nil, nil)
@@ -135,7 +139,7 @@ func (x *Rounds) End() []journal.Change {
 // Written takes the outcome of writing the changes. After an error, a later End returns them again.
 func (x *Rounds) Written(changes []journal.Change, err error) {
 	if x.c.ledger.Written(changes, err); err == nil {
-		x.written = x.writing
+		x.written, x.settled = x.writing, x.settling
 		x.buried = slices.DeleteFunc(x.buried, func(id uint64) bool { return id <= x.written })
 		x.c.Owners.acceptMounts()
 	}

@@ -26,6 +26,8 @@ type segment struct {
 	draining  int
 	witness   witness
 
+	drainEvictions int64 // objects that the pool has lost to its drains
+
 	lists    [pins]list // its live replicas
 	inactive list       // the others
 	fetches  map[protocol.PieceID]ref
@@ -57,6 +59,11 @@ const (
 )
 
 func (s *segment) open() bool { return s.state == ready && s.draining == 0 }
+
+// copies counts its live replicas.
+func (s *segment) copies() int {
+	return s.lists[unpinned].len + s.lists[softPinned].len + s.lists[hardPinned].len
+}
 
 func (x *Owners) find(number uint32) *segment {
 	if int(number) < len(x.byNumber) && x.byNumber[number] != nil && x.byNumber[number].state != leaving {
@@ -147,6 +154,17 @@ func (x *Owners) forget(s *ledger.Segment, gone bool) {
 	x.checkRecovery()
 }
 
+// giveUp forgets a segment whose owner may still run. That owner must not save such memory to its disks, which it could until they have
+// mounted again.
+func (x *Owners) giveUp(s *ledger.Segment) {
+	for w := range x.all {
+		if !s.Disk && bytes.Equal(w.address, s.Owner) && slices.ContainsFunc(x.disks, func(d *segment) bool { return d.owner == w }) {
+			x.Detach(w)
+		}
+	}
+	x.forget(s, false)
+}
+
 func (x *Owners) away(s *ledger.Segment) bool { return x.byID[s.ID] == nil }
 
 // Away returns the segments whose owners are not connected.
@@ -176,7 +194,7 @@ func (x *Owners) Forget(name string) (uint64, error) {
 	err := fmt.Errorf("%w: none named %.300q is away", protocol.ErrNoSegment, name)
 	for _, s := range x.Away() {
 		if s.Name == name || s.ID.String() == name {
-			x.forget(s, false)
+			x.giveUp(s)
 			err = nil
 		}
 	}

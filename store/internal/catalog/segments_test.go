@@ -100,7 +100,7 @@ func TestDrainFailsIfTheOwnerDisconnects(t *testing.T) {
 	s, o := withFullOwner(t, 10)
 	s.deliver(o, len(o.up.queue))
 	require.True(t, s.exists(0))
-	d, err := s.c.NewDrain([]string{o.name}, nil)
+	d, err := s.c.NewDrain([]string{o.name}, DrainOptions{})
 	require.NoError(t, err)
 	s.disconnect(o)
 	done, err := d.Step()

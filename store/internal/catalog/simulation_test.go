@@ -264,7 +264,7 @@ func (s *simulation) command(o *simOwner) {
 
 func (s *simulation) connect(o *simOwner) {
 	o.down, o.up = &wire{}, &wire{}
-	o.owner = s.c.Owners.Attach(o.down, []byte(o.name), uint64(o.name[0]%2), o.name)
+	o.owner = s.c.Owners.Attach(o.down, []byte(o.name), uint64(o.name[0]%2), o.name, protocol.MinorDrains)
 	for _, x := range o.segments {
 		s.mount(o, x)
 	}
@@ -418,10 +418,10 @@ func (s *simulation) stepClient() {
 	case draw < 97:
 		_, _ = s.c.Replicate("t", simKey(n).Bytes, []string{name}, []string{s.owners[0].name}[:draw%2])
 	case s.drain == nil && draw == 97:
-		s.drain, _ = s.c.NewDrain([]string{name}, nil)
+		s.drain, _ = s.c.NewDrain([]string{name}, DrainOptions{SpaceWait: time.Duration(n%3) * time.Second, Leaving: n%2 == 0})
 	case s.drain != nil:
 		if done, _ := s.drain.Step(); done || draw == 99 {
-			s.drain.Cancel()
+			s.drain.close(-1) // as if their owner had restarted
 			s.drain = nil
 		}
 	}

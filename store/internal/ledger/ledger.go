@@ -7,6 +7,7 @@
 package ledger
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"maps"
@@ -82,11 +83,11 @@ func (l *Ledger) NextVersion() uint64 {
 func (l *Ledger) Stamp() uint64 { return l.next }
 
 // SetQuota stores a quota, or with 0 removes it.
-func (l *Ledger) SetQuota(tenant string, bytes int64) {
-	if l.Quotas[tenant] = bytes; bytes == 0 {
+func (l *Ledger) SetQuota(tenant string, quota int64) {
+	if l.Quotas[tenant] = quota; quota == 0 {
 		delete(l.Quotas, tenant)
 	}
-	l.writeQuota(tenant, bytes)
+	l.writeQuota(tenant, quota)
 }
 
 // Absent returns the segments that are away or mounting.
@@ -105,10 +106,26 @@ func (l *Ledger) Admit(id, pool protocol.ID, info protocol.MountInfo, owner []by
 		s = &Segment{ID: id, absent: true, filter: NewFilter(0), clean: l.next}
 		l.segments[id], l.absent = s, append(l.absent, s)
 	}
+	for _, memory := range l.absent {
+		s.inherit(memory)
+	}
 	s.MountInfo, s.Owner = info, owner
 	l.deleteFilter(s)
 	l.writeSegment(s)
 	return s
+}
+
+// savesTo reports whether a segment is memory whose owner may write it to a disk, which it does if it stops while there is no master.
+func (s *Segment) savesTo(disk *Segment) bool {
+	return !s.Disk && disk.Disk && bytes.Equal(s.Owner, disk.Owner)
+}
+
+// inherit keeps the tombstones that memory has missed for a disk to which it may have been saved. It precedes whatever ends the link
+// between the two. Wipes are recorded for both from the start.
+func (s *Segment) inherit(memory *Segment) {
+	if memory.savesTo(s) {
+		s.clean = min(s.clean, memory.clean)
+	}
 }
 
 // Mounted records that all pieces of a segment have been reported.
@@ -119,10 +136,21 @@ func (l *Ledger) Mounted(s *Segment) {
 
 // CaughtUp records that a mounted segment has applied all removals that came before a stamp.
 func (l *Ledger) CaughtUp(s *Segment, stamp uint64) {
-	if s.clean = stamp; s.firstWipe != 0 {
+	s.clean = stamp
+	if s.firstWipe != 0 && !l.savesMissedWipes(s) {
 		s.firstWipe = 0
 		l.writeSegment(s)
 	}
+}
+
+// savesMissedWipes reports whether memory that has missed a wipe may be saved to a disk.
+func (l *Ledger) savesMissedWipes(disk *Segment) bool {
+	for _, s := range l.segments {
+		if s.firstWipe != 0 && s.savesTo(disk) {
+			return true
+		}
+	}
+	return false
 }
 
 // Left records that a segment is away. The filter has its keys, unless it was still mounting. It misses the given wipes.
@@ -149,6 +177,9 @@ func (l *Ledger) Narrow(s *Segment, filter Filter) {
 func (l *Ledger) Forget(s *Segment, gone bool) {
 	if l.segments[s.ID] != s {
 		return
+	}
+	for _, disk := range l.segments {
+		disk.inherit(s)
 	}
 	delete(l.segments, s.ID)
 	l.deleteFilter(s)
@@ -185,9 +216,11 @@ func (l *Ledger) AddWipe(w Wipe) {
 
 func (l *Ledger) addWipe(s *Segment, w Wipe) {
 	_ = l.storeWipe(wipeKey{tenant: w.Tenant, pattern: w.Pattern.String()}, w.Version, true) // the pattern has been compiled
-	if s.firstWipe == 0 || w.Version < s.firstWipe {
-		s.firstWipe = w.Version
-		l.writeSegment(s)
+	for _, missing := range l.segments {
+		if (missing == s || s.savesTo(missing)) && (missing.firstWipe == 0 || w.Version < missing.firstWipe) {
+			missing.firstWipe = w.Version
+			l.writeSegment(missing)
+		}
 	}
 }
 

@@ -264,3 +264,33 @@ func TestVersionsExposeAnOlderCopyOfFormat1(t *testing.T) {
 	require.False(t, l.LacksVersion(versionBlock))
 	require.True(t, l.LacksVersion(versionBlock+1))
 }
+
+// An owner that stops without a master writes its memory to its disk, with the values whose removals that memory has missed.
+func TestDiskAnswersForTheMemoryOfItsOwner(t *testing.T) {
+	for _, mountsFirst := range []bool{false, true} {
+		l, err := Load(nil)
+		require.NoError(t, err)
+		memory := l.Admit(protocol.ID{1}, protocol.ID{}, protocol.MountInfo{}, []byte("owner"))
+		disk := l.Admit(protocol.ID{2}, protocol.ID{}, protocol.MountInfo{Disk: true}, []byte("owner"))
+		l.Mounted(memory)
+		l.Mounted(disk)
+		l.Left(memory, nil, nil, 0)
+		l.Bury(hashOf("removed"), 100)
+		l.AddWipe(Wipe{"t", regexp.MustCompile("^w"), 100})
+		l.CaughtUp(disk, l.Stamp())
+		l.Left(disk, nil, nil, 0)
+		if mountsFirst {
+			l.Admit(disk.ID, l.Pool, disk.MountInfo, []byte("its successor"))
+		}
+		l.Forget(memory, true)
+		l.Collect(0, func(*Segment) bool { return true })
+		require.True(t, stale(l, disk, "removed", 99))
+		require.True(t, stale(l, disk, "wiped", 99))
+		require.False(t, stale(l, disk, "kept", 99))
+
+		l.Mounted(disk)
+		l.CaughtUp(disk, l.Stamp())
+		l.Collect(0, func(*Segment) bool { return true })
+		require.False(t, l.Tombstones() > 0 || l.Lagging())
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/rpc"
@@ -31,6 +32,7 @@ type attachment struct {
 	syncer  syncer
 	command protocol.Message
 	scratch codec.Encoder
+	added   bool // an Add has begun a range of tier.settled
 
 	unmounts []chan struct{} // each is closed when the master has answered an Unmount, in order
 }
@@ -52,6 +54,7 @@ func (t *tier) attach(s *session.Session) error {
 	a.syncer.attachment = a
 	t.mu.Lock()
 	t.attached.Store(a)
+	t.maySave, t.mayEvict = s.Supports(protocol.MinorDrains), s.Evicts()
 	for _, segment := range append([]*Segment(nil), t.segments...) {
 		a.mount(segment)
 	}
@@ -104,6 +107,7 @@ func (a *attachment) runAll(body []byte) bool {
 			a.run(&a.command)
 		}
 	}
+	a.tier.heardAt = host.Nanotime()
 	return !d.Bad
 }
 
@@ -115,6 +119,10 @@ func (a *attachment) run(m *protocol.Message) {
 		} else {
 			a.send(protocol.Message{Op: protocol.Synced, Number: m.Number})
 		}
+		return
+	}
+	if m.Op == protocol.Settled && a.added {
+		a.tier.settled[len(a.tier.settled)-1].last = m.Number
 		return
 	}
 	if m.Op == protocol.Unmounted && len(a.unmounts) > 0 {
@@ -142,7 +150,7 @@ func (a *attachment) run(m *protocol.Message) {
 	case m.Op == protocol.Revise:
 		a.revise(s, m.Number)
 	case m.Op == protocol.Ready:
-		s.refusals = 0
+		s.refusals, s.readyAt = 0, host.Nanotime()
 		s.finishMount(nil)
 	case m.Op == protocol.Busy:
 		a.mountLater(s)
@@ -151,11 +159,14 @@ func (a *attachment) run(m *protocol.Message) {
 		s.drop(m.Piece.PieceID)
 	case m.Op == protocol.Fetch:
 		a.fetches.start(s, m)
+	case m.Op == protocol.Drained:
+		s.drained = true
 	case s.volume != nil: // the rest is for memory; a disk verifies every read
 	case m.Op == protocol.Add:
 		s.add(&m.Piece, &a.scratch)
-	case m.Op == protocol.Drained:
-		s.drained = true
+		if !a.added { // a master's versions only grow, so those from here on are its own
+			a.added, a.tier.settled = true, append(a.tier.settled, versionRange{first: m.Piece.Version})
+		}
 	case m.Op == protocol.Verify:
 		if p, ok := s.find(m.Piece.PieceID); ok && !s.intact(&p) {
 			a.damaged(s, p)
@@ -195,7 +206,7 @@ func (a *attachment) mount(s *Segment) {
 			return
 		}
 	}
-	s.published = true
+	s.published, s.readyAt = true, 0
 	a.send(protocol.Message{Op: protocol.Mount, Segment: s.ID(), Pool: s.pool, Mount: info, Key: s.key, Number: s.revision})
 }
 

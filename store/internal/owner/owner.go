@@ -134,7 +134,9 @@ func (o *Owner) Remove(segments ...*Segment) error {
 func (o *Owner) Close() error {
 	o.cancel() // leaves the attachments a moment for what follows
 	err := errors.Join(o.memory.close(), o.closeDisks(func(*Segment) bool { return true }))
-	o.memory.running.Wait()
+	if o.link != nil {
+		<-o.memory.done
+	}
 	o.staging.close()
 	return err
 }
@@ -151,7 +153,7 @@ func (o *Owner) closeDisks(chosen func(*Segment) bool) (err error) {
 			go func() {
 				defer bug.Caught()
 				err := s.tier.close()
-				s.tier.running.Wait()
+				<-s.tier.done
 				done <- err
 			}()
 		}

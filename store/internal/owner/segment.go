@@ -21,12 +21,13 @@ type Segment struct {
 	tier     *tier
 	pool     protocol.ID // zero until a master has recorded the segment
 	revision uint64      // the last that a master of that pool has told it
+	readyAt  int64       // host.Nanotime at which the last master began to use it; 0 while it is offered
+	drained  bool
 
 	memory    []byte
 	key       transfer.Key
 	faults    prefault
 	published bool // a master has had the key
-	drained   bool
 
 	piecesMu sync.Mutex                  // fetches add pieces without the tier's lock
 	pieces   map[protocol.PieceID][]byte // encoded

@@ -19,7 +19,7 @@ type tier struct {
 	disk     *Segment // nil for the memory
 	ctx      context.Context
 	cancel   context.CancelFunc
-	running  sync.WaitGroup
+	done     chan struct{} // closed when run has returned
 	needed   chan struct{} // there has been a segment
 	once     sync.Once
 	attached atomic.Pointer[attachment]
@@ -27,18 +27,34 @@ type tier struct {
 
 	mu       sync.Mutex // guards the segments; it is held while commands run
 	segments []*Segment
+
+	// For Save, of the last master:
+	heardAt           int64 // host.Nanotime of its last commands
+	maySave, mayEvict bool
+	settled           settledVersions // also of earlier ones
 }
 
 func (t *tier) init(o *Owner) {
-	t.owner, t.needed = o, make(chan struct{})
+	t.owner, t.needed, t.done = o, make(chan struct{}), make(chan struct{})
 	t.ctx, t.cancel = context.WithCancel(o.ctx)
 }
 
 func (t *tier) start() {
-	t.running.Go(func() {
+	go func() {
 		defer bug.Caught()
+		defer close(t.done)
 		t.run()
-	})
+	}()
+}
+
+// stopped waits until a tier that was cancelled runs no more commands.
+func (t *tier) stopped(ctx context.Context) bool {
+	select {
+	case <-t.done:
+		return true
+	case <-ctx.Done():
+		return false
+	}
 }
 
 // run mounts the segments with every master that the link finds, until the tier is closed.

@@ -246,6 +246,7 @@ type Query struct {
 	KeepLeased bool     // RemoveMatching
 	Add, Drop  []string // Replicate and Drain: names or IDs of segments
 	DiskOnly   bool     // Drain: copy nothing to other memory
+	Leaving    bool     // Drain: wait for space even if no other segment is left
 
 	// With a Patience, RemoveMatching, Replicate and Drain go on for as long as they advance within that time. The master answers
 	// Running meanwhile, and the client then sends the query again on the same connection, with Resume.
@@ -263,6 +264,9 @@ type Answer struct {
 	Count   int
 	Pool    info.Pool
 	Running bool
+
+	NoEviction bool   // Hello: the master's policy
+	Evicted    string // Drain: what it has evicted, if anything
 }
 
 // SegmentAddress says how to reach a segment.

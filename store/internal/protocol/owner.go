@@ -88,6 +88,7 @@ const (
 	Outdated                // Segment: the disk is an older copy of itself, and is refused
 	Halted                  // Segment is refused, because the master's own state is an older copy
 	Drained                 // Segment has been drained: set MountInfo.Drained in every later Mount
+	Settled                 // Number: Piece.Replaces no longer holds for this master's versions up to it; needs MinorDrains
 )
 
 // What an owner tells a master.
@@ -103,6 +104,8 @@ const (
 	Revised                // Segment, Number
 )
 
+func (op Op) hasOnlyNumber() bool { return op == Sync || op == Synced || op == Settled }
+
 // MountInfo describes a segment to the master.
 type MountInfo struct {
 	Name    string
@@ -110,7 +113,7 @@ type MountInfo struct {
 	Disk    bool
 	Size    uint64
 	Device  bool // the disk is a block device; the ledger does not keep this
-	Drained bool // the memory takes no new objects; the ledger does not keep this
+	Drained bool // the segment takes no new objects; the ledger does not keep this
 }
 
 // Message is a command to an owner, or its report. A frame has any number of them.
@@ -128,7 +131,7 @@ type Message struct {
 
 // Encode appends the fields that go with m.Op.
 func (m *Message) Encode(e *codec.Encoder) {
-	if e.U8(uint8(m.Op)); m.Op == Sync || m.Op == Synced {
+	if e.U8(uint8(m.Op)); m.Op.hasOnlyNumber() {
 		e.U64(m.Number)
 		return
 	}
@@ -168,7 +171,7 @@ func (m *Message) Encode(e *codec.Encoder) {
 
 // Decode reads the next message. Fields that do not go with its Op keep their values.
 func (m *Message) Decode(d *codec.Decoder) {
-	if m.Op = Op(d.U8()); m.Op == Sync || m.Op == Synced {
+	if m.Op = Op(d.U8()); m.Op.hasOnlyNumber() {
 		m.Number = d.U64()
 		return
 	}

@@ -61,6 +61,9 @@ func (l *Link) run() {
 	defer close(l.done)
 	for failures, lost := 0, false; ; failures++ {
 		s, err := l.connect()
+		if lost && errors.Is(err, protocol.ErrVersion) && !errors.Is(l.problem, protocol.ErrVersion) { // only this goroutine sets problem
+			l.cfg.Log.Error("cannot connect to the store's master", "reason", err)
+		}
 		l.mu.Lock()
 		l.current.Store(s)
 		l.problem = err

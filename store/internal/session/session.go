@@ -29,6 +29,7 @@ type Session struct {
 	peer    *peernet.Peer
 	id      uint64
 	ttl     time.Duration
+	evicts  bool
 	minor   atomic.Uint32 // the master's protocol.Minor
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
@@ -59,7 +60,7 @@ func (s *Session) hello(ctx context.Context) (err error) {
 	s.lifeline.unhurried = true
 	sent := host.Nanotime()
 	a, err := s.lifeline.query(protocol.Hello, &protocol.Query{Tenant: s.cfg.Tenant, Name: s.cfg.Name})
-	s.id, s.ttl = a.Session, a.TTL
+	s.id, s.ttl, s.evicts = a.Session, a.TTL, !a.NoEviction
 	s.validUntil.Store(sent + int64(s.ttl))
 	if err == nil {
 		s.heard.Store(host.Nanotime())
@@ -170,6 +171,9 @@ func (s *Session) Context() context.Context { return s.ctx }
 
 // TTL is the silence after which the master gives a client up.
 func (s *Session) TTL() time.Duration { return s.ttl }
+
+// Evicts reports whether the master's policy allows evictions.
+func (s *Session) Evicts() bool { return s.evicts }
 
 // Supports reports whether the master knows an addition to the protocol.
 func (s *Session) Supports(m protocol.Minor) bool { return s.minor.Load() >= uint32(m) }

@@ -183,6 +183,38 @@ func TestDrainJobs(t *testing.T) {
 	}
 }
 
+func TestDrainJobCoversDisks(t *testing.T) {
+	p := newPool(t)
+	old := p.client(store.Config{Name: "old", Memory: 1 << 20, DiskDir: t.TempDir(), DiskBytes: 8 << 20})
+	p.put(old, "a", "b", "c")
+	require.NoError(t, old.Segments()[0].Drain(t.Context()))
+	p.expect("GET /api/v1/segments/status?segment=old", 200, "DRAINING")
+	start := func() string {
+		var job struct {
+			ID string `json:"job_id"`
+		}
+		require.NoError(t, json.Unmarshal([]byte(p.expect(`POST /api/v1/drain_jobs {"segments": ["old"]}`, 200)), &job))
+		return "GET /api/v1/drain_jobs/query?job_id=" + job.ID
+	}
+	job := start()
+	p.await(job, `"status_name":"FAILED"`)
+	p.expect(job, 200, "3 on disks", `"failed_units":3`)
+
+	p.client(store.Config{Name: "new", Memory: 1 << 20})
+	job = start()
+	p.await(job, `"status_name":"SUCCEEDED"`)
+	p.expect(job, 200, `"succeeded_units":3`)
+	p.expect("GET /api/v1/segments/status?segment=old", 200, "DRAINED")
+}
+
+func TestTroubleShowsInHealthAndMetrics(t *testing.T) {
+	pool := info.Pool{Role: "leader", StateError: "no space left on device", Refused: []info.Peer{{Name: "old"}}}
+	require.Subset(t, healthOf(pool), fields{"status": "degraded", "state_error": pool.StateError, "service_ready": true, "refused_peers": 1})
+	metrics := call(metricsHandler(poolCollector{func() info.Pool { return pool }}), "GET /metrics").Body.String()
+	require.Contains(t, metrics, "serry_store_state_writable 0\n")
+	require.Contains(t, metrics, "serry_store_refused_peers 1\n")
+}
+
 func TestForget(t *testing.T) {
 	p := newPool(t)
 	c := p.client(store.Config{Name: "ssd", DiskDir: t.TempDir(), DiskBytes: 8 << 20})

@@ -36,13 +36,14 @@ func (s jobState) String() string {
 }
 
 type job struct {
-	id       string
-	segments []string // as they were named
-	ids      []string
-	created  time.Time
-	before   Usage
-	stop     context.CancelFunc
-	done     chan struct{}
+	id            string
+	segments      []string // as they were named
+	ids           []string
+	created       time.Time
+	before        Usage
+	evictedBefore int64 // by earlier drains of its segments
+	stop          context.CancelFunc
+	done          chan struct{}
 
 	// These are set when it ends.
 	state   jobState
@@ -75,10 +76,13 @@ func (d *drains) close() {
 	d.tasks.Wait()
 }
 
-// usage returns what the memory of a job's segments holds now.
-func (d *drains) usage(j *job) Usage {
-	memory, _ := Tiers(named(d.master.Status().Segments, j.ids...))
-	return memory
+// usage returns what a job's segments hold now, and how many objects their drains have evicted.
+func (d *drains) usage(j *job) (u Usage, evicted int64) {
+	for _, s := range named(d.master.Status().Segments, j.ids...) {
+		u.add(&s)
+		evicted += s.DrainEvictions
+	}
+	return u, evicted
 }
 
 func (d *drains) create(w http.ResponseWriter, r *http.Request) error {
@@ -107,10 +111,10 @@ func (d *drains) create(w http.ResponseWriter, r *http.Request) error {
 		return invalid("the segment %q is both a source and a target", both[0].Name)
 	}
 	j := &job{id: rand.Text(), segments: request.Segments, created: time.Now(), state: running, done: make(chan struct{})}
-	j.before, _ = Tiers(sources)
 	for _, s := range sources {
 		j.ids = append(j.ids, s.ID)
 	}
+	j.before, j.evictedBefore = d.usage(j)
 	if err := d.start(j, request.Targets); err != nil {
 		return err
 	}
@@ -138,14 +142,17 @@ func (d *drains) start(j *job, targets []string) error {
 		defer close(j.done)
 		defer stop()
 		err := d.master.Drain(ctx, j.segments, targets)
-		after := d.usage(j)
+		after, evicted := d.usage(j)
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		switch j.ended, j.after = time.Now(), after; {
+		case err == nil && evicted > j.evictedBefore:
+			j.state, j.message = succeeded, fmt.Sprintf("the segments are empty; the pool was full, so %d objects were evicted, the least recently used first",
+				evicted-j.evictedBefore)
 		case err == nil:
 			j.state, j.message = succeeded, "every object in these segments has a copy elsewhere"
 		case errors.Is(ctx.Err(), context.Canceled):
-			j.state, j.message = canceled, "the job was canceled"
+			j.state, j.message = canceled, fmt.Sprintf("the job was canceled; %d stripes stay, and %d objects were evicted", after.Copies, max(0, evicted-j.evictedBefore))
 		default:
 			j.state, j.message = failed, err.Error()
 		}
@@ -186,7 +193,8 @@ func (d *drains) query(w http.ResponseWriter, r *http.Request) error {
 	var active, lost int64
 	switch j.state {
 	case running:
-		j.ended, j.after, j.message = time.Now(), d.usage(&j), "copying objects"
+		j.ended, j.message = time.Now(), "copying objects"
+		j.after, _ = d.usage(&j)
 		active = j.after.Copies
 	case succeeded:
 		j.after = Usage{}

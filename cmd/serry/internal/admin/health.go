@@ -34,14 +34,23 @@ func leaderAddress(pool *info.Pool) any {
 }
 
 func (s *Server) health(w http.ResponseWriter, _ *http.Request) error {
-	pool := s.master.Status()
+	return writeJSON(w, healthOf(s.master.Status()))
+}
+
+func healthOf(pool info.Pool) fields {
 	role, state := haState(&pool)
-	status := "ok"
-	if role == "stale" { // still with 200, because a restart would not help
-		status = role
+	body := fields{"status": "ok", "role": role, "ha_state": state, "service_ready": role == "leader",
+		"leader_address": leaderAddress(&pool), "view_version": nil}
+	switch { // always with 200, because a restart would not help
+	case role == "stale":
+		body["status"] = role
+	case pool.StateError != "":
+		body["status"], body["state_error"] = "degraded", pool.StateError
 	}
-	return writeJSON(w, fields{"status": status, "role": role, "ha_state": state, "service_ready": role == "leader",
-		"leader_address": leaderAddress(&pool), "view_version": nil})
+	if len(pool.Refused) > 0 {
+		body["refused_peers"] = len(pool.Refused)
+	}
+	return body
 }
 
 func (s *Server) role(w http.ResponseWriter, _ *http.Request) error {

@@ -107,6 +107,15 @@ func TestPage(t *testing.T) {
 	b.await("#segments .bad", "away")
 	b.await("#segments .bad ~ td:nth-child(6)", "–")
 	b.await("#segments .bad ~ td:nth-child(7)", "–")
+	require.Equal(t, "true", b.eval(`document.querySelector("#refusals").hidden`))
+	show := func(change string) {
+		b.eval(`(original => { get = async (...a) => ({...await original(...a), ` + change + `}) })(get)`)
+	}
+	show(fmt.Sprintf(`refused: [{name: %q, host: "h", version: 1}]`, markup))
+	b.await("#state.warn", "refusing 1 client")
+	b.await("#refusals:not([hidden]) td", markup)
+	show(`state_error: "no space left"`)
+	b.await("#state.bad", "no space left")
 	web.Close()
 	b.await("#state.bad", "does not answer")
 }

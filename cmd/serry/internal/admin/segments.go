@@ -33,6 +33,12 @@ func (s *Server) requested(r *http.Request) ([]info.Segment, error) {
 	return all, err
 }
 
+// Mooncake's numbers for two states of a segment.
+const (
+	statusDraining = 2
+	statusDrained  = 3
+)
+
 // mooncakeStatus returns the number and the name that Mooncake has for the state of a segment.
 func (s *Server) mooncakeStatus(segment *info.Segment) (int, string) {
 	switch {
@@ -41,9 +47,9 @@ func (s *Server) mooncakeStatus(segment *info.Segment) (int, string) {
 	case segment.State != "draining":
 		return 1, "OK"
 	case s.drains.drained(segment):
-		return 3, "DRAINED"
+		return statusDrained, "DRAINED"
 	}
-	return 2, "DRAINING"
+	return statusDraining, "DRAINING"
 }
 
 func (s *Server) allSegments(w http.ResponseWriter, _ *http.Request) error {
@@ -91,6 +97,11 @@ func (s *Server) segmentStatus(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	number, name := s.mooncakeStatus(&all[0])
+	for _, other := range named(s.master.Status().Segments, r.URL.Query().Get("segment")) {
+		if number == statusDrained && other.Copies > 0 { // as a disk of the same name may
+			number, name = statusDraining, "DRAINING"
+		}
+	}
 	return writeJSON(w, fields{"success": true, "segment": all[0].Name, "status": number, "status_name": name, "error_code": 0, "error_message": ""})
 }
 

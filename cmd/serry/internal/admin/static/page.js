@@ -71,6 +71,7 @@ const events = {
   disk_hits: "Gets from a disk", misses: "Gets that missed", removes: "Removals", evictions: "Evictions from memory",
   disk_evictions: "Evictions from disks", offloads: "Stripes written to a disk", promotions: "Stripes promoted to memory",
   restores: "Stripes copied between clients", corrupt_copies: "Corrupt copies", segments_given_up: "Absent segments given up",
+  drain_evictions: "Objects evicted by drains", version_refusals: "Connections refused for their version",
 };
 let recent = []; // the statuses of the last 10 seconds
 
@@ -90,11 +91,18 @@ function showState(pool, segments) {
   const troubled = segments.filter(s => s.state === "away" || s.state === "slow").length;
   if (pool.role === "standby") setText($("#state"), "Standby: another master leads this pool", "warn");
   else if (pool.role === "stale") setText($("#state"), "Refusing all calls: its state is an older copy; see the master's log", "warn");
+  else if (pool.state_error) setText($("#state"), `Cannot write its state, so mounts and some removals fail: ${pool.state_error}`, "bad");
   else if (pool.role === "recovering") setText($("#state"), "Recovering: waiting for the owners' reports", "warn");
+  else if (pool.refused) setText($("#state"), `Leader, refusing ${counted(pool.refused.length, "client")} of another protocol version`, "warn");
   else if (troubled) setText($("#state"), `Leader, with ${counted(troubled, "segment")} away or slow`, "warn");
   else setText($("#state"), "Leader", "good");
   setText($("#address"), pool.role === "standby" ? pool.address :
     `${pool.address}, ${counted(pool.clients, "client")}, leading for ${duration(pool.uptime_ns / 1e9)}`);
+}
+
+function showRefused(peers) {
+  $("#refusals").hidden = !peers.length;
+  fill($("#refused"), peers.map(p => [p.name, p.host, number(String(p.version))]));
 }
 
 async function get(path, timeout) {
@@ -111,6 +119,7 @@ async function refresh() {
   if (!pool) return setText($("#state"), "The master does not answer; trying again", "bad");
   showState(pool, pool.segments ?? []);
   showSegments(pool.segments ?? []);
+  showRefused(pool.refused ?? []);
   showTenants(pool.tenants ?? []);
   showCounters(pool);
   card("objects", count(pool.objects),

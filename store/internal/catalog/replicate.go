@@ -1,0 +1,80 @@
+package catalog
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/serry-project/serry/store/internal/ledger"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// named returns the memory segments with the given names that take objects.
+func (c *Catalog) named(names []string) (views []int, err error) {
+	for _, name := range names {
+		if len(c.placer.byName[name]) == 0 {
+			return nil, fmt.Errorf("%w: no client named %.300q has memory that takes objects", protocol.ErrNoSegment, name)
+		}
+		views = append(views, c.placer.byName[name]...)
+	}
+	return views, nil
+}
+
+// Replicate takes one step of protocol.Replicate.
+func (c *Catalog) Replicate(tenant string, key []byte, add, drop []string) (done bool, err error) {
+	id, o := c.findByName(tenant, key)
+	if o == nil {
+		return true, protocol.ErrNotFound
+	}
+	for _, name := range drop {
+		if slices.Contains(add, name) {
+			return true, fmt.Errorf("%w: %.300q is both added and dropped", protocol.ErrInvalid, name)
+		}
+		if !c.hasReplica(o, name, -1, live) {
+			return true, fmt.Errorf("%w: %.300q has no replica in memory", protocol.ErrNoSegment, name)
+		}
+	}
+	done = true
+	for _, name := range add {
+		only, err := c.named([]string{name})
+		if err != nil {
+			return true, err
+		}
+		for stripe := range o.shape().Stripes() {
+			if c.hasReplica(o, name, stripe, live) {
+				continue
+			}
+			if done = false; !c.hasReplica(o, name, stripe, filling) && c.copier.toMemory(id, uint32(stripe), only) == impossible {
+				return true, fmt.Errorf("%w in %.300q", protocol.ErrNoSpace, name)
+			}
+		}
+	}
+	if !done {
+		return false, nil
+	}
+	for rid, r := range c.replicasOf(o) {
+		if s := c.segmentOf(r); r.state == live && !s.Disk && slices.Contains(drop, s.Name) {
+			c.drop(rid)
+		}
+	}
+	o.wanted = uint8(min(max(c.coverage(o, live).memory, 1), protocol.MaxReplicas))
+	c.update(id)
+	return true, nil
+}
+
+// hasReplica reports whether the memory of a client has a stripe, or with -1 any.
+func (c *Catalog) hasReplica(o *object, name string, stripe int, state replicaState) bool {
+	for _, r := range c.replicasOf(o) {
+		if s := c.segmentOf(r); r.state == state && !s.Disk && s.Name == name && (stripe < 0 || int(r.index) == stripe) {
+			return true
+		}
+	}
+	return false
+}
+
+func (c *Catalog) findByName(tenant string, key []byte) (ref, *object) {
+	t := c.byName[tenant]
+	if t == nil {
+		return 0, nil
+	}
+	return c.current(t.id, &Key{Bytes: key, Hash: ledger.KeyHash(t.hash, key)})
+}

@@ -1,0 +1,195 @@
+package owner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/internal/disk"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// An owner that stops without a master writes its memory to its own disks. No removed or replaced value can return through that:
+//
+//   - The master's ledger has a disk answer for the removals that the memory of its owner has missed (package ledger).
+//   - Memory is saved only if the master still counted it in after the disk had last mounted, so that ledger knew both.
+//   - A piece is left out while older versions of its key may exist, because a disk cannot record that.
+
+const (
+	// saveWorkers is how many pieces are written at once. They share the syncs of a disk.
+	saveWorkers = 32
+	// saveBytes bounds the buffers of those.
+	saveBytes = 256 << 20
+)
+
+// settledVersions has the versions whose Piece.Replaces no longer holds: one range for each connection to a master.
+type settledVersions []versionRange
+
+type versionRange struct{ first, last uint64 }
+
+func (x settledVersions) contains(version uint64) bool {
+	for _, r := range x {
+		if r.first <= version && version <= r.last {
+			return true
+		}
+	}
+	return false
+}
+
+// unsaved is a piece that only memory has.
+type unsaved struct {
+	protocol.Piece
+	from *Segment
+}
+
+// saver writes pieces to the disks of their owner.
+type saver struct {
+	mayEvict bool
+	disks    []*Segment
+
+	mu      sync.Mutex
+	victims map[*Segment][]protocol.Piece // what each disk may evict, oldest first
+}
+
+// Save ends the connections to the master for good, and writes what only the memory has to the disks: hard pins first, then the latest
+// puts. The error says how much is left. Only Close may follow.
+func (o *Owner) Save(ctx context.Context) error {
+	o.cancel()
+	o.mu.Lock()
+	disks := slices.Clone(o.disks)
+	o.mu.Unlock()
+	if !o.memory.stopped(ctx) {
+		return fmt.Errorf("the connection to the master has not ended: %w", ctx.Err())
+	}
+	disks = slices.DeleteFunc(disks, func(s *Segment) bool { return !s.tier.stopped(ctx) || s.released })
+	pieces, left := o.unsavedPieces(disks)
+	x := saver{mayEvict: o.memory.mayEvict, victims: map[*Segment][]protocol.Piece{}}
+	x.disks = slices.DeleteFunc(disks, func(s *Segment) bool {
+		return s.drained || s.readyAt == 0 || s.readyAt > o.memory.heardAt || !s.tier.maySave || !o.memory.maySave
+	})
+	if len(pieces)+left == 0 {
+		return nil
+	}
+	if len(x.disks) == 0 {
+		return fmt.Errorf("%d stripes are only in memory, and the last master has not used a disk of this owner, or is of an older release", len(pieces)+left)
+	}
+	saved, err := x.writeAll(ctx, pieces)
+	if left > 0 {
+		err = errors.Join(err, fmt.Errorf("the master had not finished recording %d", left))
+	}
+	if err != nil {
+		return fmt.Errorf("%d of %d stripes were saved without the master: %w", saved, len(pieces)+left, err)
+	}
+	return nil
+}
+
+// unsavedPieces returns the pieces that no disk has in the order of saving, and counts those that must not be saved.
+func (o *Owner) unsavedPieces(disks []*Segment) (pieces []unsaved, left int) {
+	o.memory.mu.Lock()
+	defer o.memory.mu.Unlock()
+	for _, s := range o.memory.segments {
+		for p := range s.all() {
+			switch {
+			case slices.ContainsFunc(disks, func(d *Segment) bool { _, has := d.volume.Piece(p.PieceID); return has }):
+			case s.readyAt == 0 || p.Replaces && !o.memory.settled.contains(p.Version):
+				left++
+			default:
+				pieces = append(pieces, unsaved{p, s})
+			}
+		}
+	}
+	slices.SortFunc(pieces, func(a, b unsaved) int { return cmp.Or(cmp.Compare(b.Pin, a.Pin), cmp.Compare(b.Version, a.Version)) })
+	return pieces, left
+}
+
+// writeAll returns when ctx ends, even if a disk hangs.
+func (x *saver) writeAll(ctx context.Context, pieces []unsaved) (int64, error) {
+	largest := uint64(1)
+	for i := range pieces {
+		largest = max(largest, pieces[i].Bytes())
+	}
+	var next, saved atomic.Int64
+	workers := min(saveWorkers, saveBytes/largest)
+	ended := make(chan error, workers)
+	for range workers {
+		go func() {
+			defer bug.Caught()
+			var problem error
+			buffer := make([]byte, largest)
+			for i := next.Add(1) - 1; i < int64(len(pieces)) && ctx.Err() == nil; i = next.Add(1) - 1 {
+				if err := x.write(&pieces[i], buffer); err != nil {
+					problem = err
+				} else {
+					saved.Add(1)
+				}
+			}
+			ended <- problem
+		}()
+	}
+	var err error
+	for ; workers > 0 && ctx.Err() == nil; workers-- {
+		select {
+		case problem := <-ended:
+			err = cmp.Or(err, problem)
+		case <-ctx.Done():
+		}
+	}
+	if saved.Load() == int64(len(pieces)) {
+		return saved.Load(), nil
+	}
+	return saved.Load(), cmp.Or(err, ctx.Err())
+}
+
+// write saves a piece on a disk that has room, or else on one that can evict for it. As in a fetch, it goes through a buffer.
+func (x *saver) write(p *unsaved, buffer []byte) error {
+	data := buffer[:p.Bytes()]
+	err := p.from.use(func() error {
+		copy(data, p.from.bytesOf(&p.Piece))
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	for _, evict := range []bool{false, true} {
+		for i := range x.disks {
+			d := x.disks[(p.Version+uint64(i))%uint64(len(x.disks))]
+			err = d.use(func() error {
+				err := d.volume.Put(p.Piece, data)
+				for evict && errors.Is(err, protocol.ErrNoSpace) && x.evict(d, &p.Piece) {
+					err = d.volume.Put(p.Piece, data)
+				}
+				return err
+			})
+			if err == nil {
+				return nil
+			}
+		}
+	}
+	return err
+}
+
+// evict deletes as much from a disk as a piece needs, and reports whether it found anything. The owner does not know when objects
+// were read, so it takes the unpinned ones that were put first.
+func (x *saver) evict(d *Segment, p *protocol.Piece) bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	victims, listed := x.victims[d]
+	if !listed && x.mayEvict {
+		victims = slices.DeleteFunc(slices.Collect(d.all()), func(p protocol.Piece) bool { return p.Pin != info.NoPin })
+		slices.SortFunc(victims, func(a, b protocol.Piece) int { return cmp.Compare(a.Version, b.Version) })
+	}
+	footprint := func(p *protocol.Piece) uint64 { return disk.Footprint(len(p.Tenant)+len(p.Key), p.Bytes()) }
+	var freed uint64
+	for ; freed < footprint(p) && len(victims) > 0 && (victims[0].Version < p.Version || p.Pin != info.NoPin); victims = victims[1:] {
+		d.drop(victims[0].PieceID)
+		freed += footprint(&victims[0])
+	}
+	x.victims[d] = victims
+	return freed > 0
+}
