@@ -133,6 +133,12 @@ func printPool(out io.Writer, p *info.Pool) error {
 	if p.Role == "stale" {
 		fmt.Fprintln(t, "\tits state is an older copy, so it serves nobody; its log says what to do")
 	}
+	if p.StateError != "" {
+		fmt.Fprintf(t, "\tit cannot write its state: %s\n", p.StateError)
+	}
+	for _, peer := range p.Refused {
+		fmt.Fprintf(t, "\tit refuses %q on %q, which speaks version %d of the protocol\n", peer.Name, peer.Host, peer.Version)
+	}
 	fmt.Fprintf(t, "objects\t%d (%d soft pins, %d hard pins, %d short of replicas)\n", p.Objects, p.SoftPinned, p.HardPinned, p.UnderReplicated)
 	fmt.Fprintf(t, "memory\t%s of %s\ndisk\t%s of %s\n", bytesize.Text(memory.Used), bytesize.Text(memory.Size), bytesize.Text(disk.Used), bytesize.Text(disk.Size))
 	fmt.Fprintf(t, "gets\t%d (%d from memory, %d from a disk), hit rate %s\n", gets, c.MemoryHits, c.DiskHits, percent(gets-c.Misses, gets))

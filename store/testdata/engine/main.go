@@ -51,9 +51,13 @@ func exchange(engine *transfer.Engine, address string) error {
 	if err != nil || len(regions) != 2 {
 		return fmt.Errorf("%d regions: %w", len(regions), err)
 	}
+	local := make([]byte, 2*regionBytes)
+	if _, err := engine.Register(local, transfer.RegionOptions{}); err != nil {
+		return err
+	}
 	for _, region := range regions {
 		for _, size := range []int{1, 100_000, regionBytes - 1} {
-			sent, got := make([]byte, size), make([]byte, size)
+			sent, got := local[:size], local[regionBytes:][:size]
 			_, _ = rand.Read(sent)
 			err := errors.Join(
 				peer.Transfer(ctx, []transfer.Request{{Op: transfer.Write, Key: region.Key, Offset: 1, Local: sent}},
