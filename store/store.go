@@ -40,7 +40,9 @@ var (
 	ErrInvalid   = protocol.ErrInvalid
 	ErrVersion   = protocol.ErrVersion
 	ErrCorrupt   = protocol.ErrCorrupt // in every replica
-	ErrOwned     = raw.ErrOwned        // of a block device or a DAX device
+	// ErrUnknownDisk is an ErrInvalid for a disk of another pool, or an older copy of one. The disk is left as it is.
+	ErrUnknownDisk = protocol.ErrUnknownDisk
+	ErrOwned       = raw.ErrOwned // of a block device or a DAX device
 
 	ErrUnavailable = protocol.ErrUnavailable // until the call's deadline; nothing was changed, unless ErrUncertain comes with it
 	// ErrUncertain accompanies the error of a put or a removal that the master may have applied. It is safe to repeat the call.

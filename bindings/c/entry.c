@@ -293,6 +293,8 @@ int serry_kv_describe(serry_kv kv, serry_kv_info *info, serry_error *error) { GO
 
 int serry_kv_close(serry_kv kv, serry_error *error) { GO(goKVClose(kv, error)); }
 
+int serry_kv_mount_disk(serry_kv kv, const char *path, uint64_t bytes, serry_error *error) { GO(goKVMountDisk(kv, path, bytes, error)); }
+
 int serry_kv_register(serry_kv kv, void *data, uint64_t bytes, serry_error *error) { GO(goKVRegister(kv, (uintptr_t)data, bytes, error)); }
 
 int serry_kv_unregister(serry_kv kv, void *data, serry_error *error) { GO(goKVUnregister(kv, (uintptr_t)data, error)); }

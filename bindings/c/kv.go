@@ -165,6 +165,14 @@ func goKVDescribe(id C.serry_kv, to *C.serry_kv_info, e *C.serry_error) C.int {
 	})
 }
 
+//export goKVMountDisk
+func goKVMountDisk(id C.serry_kv, path C.text_in, bytes C.uint64_t, e *C.serry_error) C.int {
+	return withKV(id, e, func(x *kv) error {
+		_, err := x.MountDisk(context.Background(), C.GoString(path), int64(bytes))
+		return err
+	})
+}
+
 //export goKVRegister
 func goKVRegister(id C.serry_kv, address C.uintptr_t, bytes C.uint64_t, e *C.serry_error) C.int {
 	return withKV(id, e, func(x *kv) error { return x.register(uint64(address), uint64(bytes)) })

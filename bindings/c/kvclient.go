@@ -122,6 +122,8 @@ func (x *kvClient) run(ctx context.Context, op C.int, b *kvBatch, options *kvOpt
 		return x.ExistsBatch(ctx, b.items)
 	case C.SERRY_KV_PROBE:
 		return x.ProbeBatch(ctx, b.items)
+	case C.SERRY_KV_PREFETCH:
+		return x.PrefetchBatch(ctx, b.items)
 	case C.SERRY_KV_REMOVE:
 		return x.RemoveBatch(ctx, b.items, options.remove)
 	case C.SERRY_KV_LEASE:

@@ -38,7 +38,7 @@ SERRY_API int serry_mooncake_copy(uint64_t engine, uintptr_t to, uintptr_t from,
 /* serry_mooncake_notifications returns a JSON array, for serry_free, or NULL if none has arrived. */
 SERRY_API char *serry_mooncake_notifications(uint64_t engine);
 
-/* What only libtransfer_engine.so calls. transfer_engine_c.h has the structs and the meanings. */
+/* What libtransfer_engine.so calls. transfer_engine_c.h has the structs and the meanings. */
 struct notify_msg;
 struct transfer_request;
 struct transfer_status;
@@ -53,7 +53,7 @@ SERRY_API int serry_mooncake_tasks_submit(uint64_t engine, uint64_t batch, struc
 SERRY_API int serry_mooncake_tasks_status(uint64_t engine, uint64_t batch, int all, size_t request, struct transfer_status *status);
 SERRY_API int serry_mooncake_tasks_free(uint64_t engine, uint64_t batch);
 
-/* The store. op is a serry_kv_op. A result is a negative code, or else the bytes of the object (GET, EXISTS, PROBE, LEASE), the bytes of the
+/* The store. op is a serry_kv_op. A result is a negative code, or else the bytes of the object (GET, LEASE, lookups), the bytes of the
  * ranges (GET with offsets, WRITE), or 0. options is NULL or points to 6 words (flags, replicas, replicas on devices, pin, pin time
  * in milliseconds, bytes of text), followed by that text: the preferred segments, each ended by a null character. */
 
@@ -79,7 +79,7 @@ typedef struct serry_mooncake_columns {
 /* It returns 0, or a code that applies to all keys. */
 SERRY_API int serry_mooncake_store_batch(uint64_t store, int op, const serry_mooncake_columns *columns, const void *options);
 
-/* serry_mooncake_store_keys is a batch of keys alone, with a NUL between each two. EXISTS and PROBE give 1 or 0. It returns 0, a code that
+/* serry_mooncake_store_keys is a batch of keys alone, with a NUL between each two. Lookups give 1 or 0. It returns 0, a code that
  * applies to all keys, or 1 without doing anything if there are not count keys. */
 SERRY_API int serry_mooncake_store_keys(uint64_t store, int op, const void *keys, size_t key_bytes, size_t count, const void *options,
                                         int64_t *results);

@@ -42,10 +42,15 @@ type mooncakeStoreConfig struct {
 	Hostname, Protocol, Devices string
 	Master, Cluster, Tenant     string
 	Name                        string // of the segments; the default follows from Hostname
-	Memory, DiskBytes           int64
-	DiskDir                     string
+	Memory                      int64
+	Disks                       []mooncakeDisk
 	Timeout                     int      // milliseconds; 0: MC_RPC_TIMEOUT_MS
 	Preferred                   []string // for puts that name no segment
+}
+
+type mooncakeDisk struct {
+	Path  string
+	Bytes int64
 }
 
 type mooncakeStore struct {
@@ -107,8 +112,11 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 	}
 	milliseconds = cmp.Or(c.Timeout, milliseconds)
 	cfg := store.Config{
-		Master: c.Master, Tenant: c.Tenant, Memory: c.Memory, DiskDir: c.DiskDir, DiskBytes: c.DiskBytes,
+		Master: c.Master, Tenant: c.Tenant, Memory: c.Memory,
 		Timeout: time.Duration(milliseconds) * time.Millisecond, Log: x.log,
+	}
+	if c.Master == "" && len(c.Disks) > 0 { // its own master keeps its state there
+		cfg.DiskDir, cfg.DiskBytes, c.Disks = c.Disks[0].Path, c.Disks[0].Bytes, c.Disks[1:]
 	}
 	cfg.Cluster, _ = knob.MCStoreCluster.Get()
 	cfg.Cluster = cmp.Or(c.Cluster, cfg.Cluster)
@@ -121,7 +129,7 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 			return err
 		}
 		cfg.Engine, cfg.Name = e.Native(), e.Name()
-		return x.open(context.Background(), cfg)
+		return x.join(cfg, c.Disks)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), engineTimeout)
 	defer cancel()
@@ -130,7 +138,25 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 		return err
 	}
 	cfg.Engine, cfg.Name = x.engine, cmp.Or(c.Name, cfg.Name)
-	return x.open(context.Background(), cfg)
+	return x.join(cfg, c.Disks)
+}
+
+// join opens the client and mounts its disks. Mooncake's master needs no volume, so its deployments lose the state whenever they replace
+// it. An engine must start then too, so it goes without a disk that the master refuses.
+func (x *mooncakeStore) join(cfg store.Config, disks []mooncakeDisk) error {
+	if err := x.open(context.Background(), cfg); err != nil {
+		return err
+	}
+	for _, d := range disks {
+		_, err := x.MountDisk(context.Background(), d.Path, d.Bytes)
+		if errors.Is(err, store.ErrUnknownDisk) {
+			x.log.Warn("mooncake.store: starting without an SSD, which is left as it is; to use it again, do as follows and restart this process",
+				"reason", err)
+		} else if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // setupCXL contributes the DAX device of MC_CXL_DEV_PATH in place of global_segment_size. All of Mooncake's clients name the same
@@ -265,7 +291,8 @@ func mooncakeResult(op C.int, item *store.Item) int64 {
 			n += len(b)
 		}
 		return int64(n)
-	case item.Err == nil && (op == C.SERRY_KV_GET || op == C.SERRY_KV_EXISTS || op == C.SERRY_KV_PROBE || op == C.SERRY_KV_LEASE):
+	case item.Err == nil && (op == C.SERRY_KV_GET || op == C.SERRY_KV_EXISTS || op == C.SERRY_KV_PROBE || op == C.SERRY_KV_PREFETCH ||
+		op == C.SERRY_KV_LEASE):
 		return item.Size
 	case op == C.SERRY_KV_PUT || op == C.SERRY_KV_COMMIT:
 		if errors.Is(item.Err, store.ErrExists) {

@@ -69,6 +69,9 @@ typedef struct serry_kv_info {
 SERRY_API int serry_kv_open(const serry_kv_config *config, serry_kv *kv, serry_error *error);
 SERRY_API int serry_kv_describe(serry_kv kv, serry_kv_info *info, serry_error *error);
 
+/* serry_kv_mount_disk contributes one more disk until the client is closed. path and bytes are as disk_dir and disk_bytes. */
+SERRY_API int serry_kv_mount_disk(serry_kv kv, const char *path, uint64_t bytes, serry_error *error);
+
 /* serry_kv_close ends the client's calls, leases and uploads, unregisters its buffers, and withdraws its memory with the replicas in it. */
 SERRY_API int serry_kv_close(serry_kv kv, serry_error *error);
 
@@ -146,7 +149,8 @@ typedef enum serry_kv_op {
   SERRY_KV_WRITE = 8, /* handle, buffers, offsets; each byte once, in any order and from any thread */
   SERRY_KV_COMMIT = 9, /* publishes the value, if all of it was written; ends handle, and clears it */
   SERRY_KV_ABORT = 10, /* frees the space; ends handle, and clears it */
-  SERRY_KV_PROBE = 11 /* EXISTS that does not count as a use, and spares nothing from eviction */
+  SERRY_KV_PROBE = 11, /* EXISTS that does not count as a use, and spares nothing from eviction */
+  SERRY_KV_PREFETCH = 12 /* EXISTS that also starts to copy the objects that are only on a disk into memory */
 } serry_kv_op;
 
 /* serry_kv_batch applies one serry_kv_op to at most SERRY_MAX_BATCH items. Each succeeds or fails by itself, and the call returns the

@@ -148,12 +148,19 @@ static void refusals(serry_kv kv) {
 /* A client with a disk opens twice on one directory. */
 static void disk(const char *folder) {
   const serry_kv_config config = {.size = sizeof config, .memory = POOL, .disk_dir = folder, .disk_bytes = 16 * POOL};
+  char second[4096];
+  snprintf(second, sizeof second, "%s/second", folder);
   for (int round = 0; round < 2; round++) {
     serry_kv kv;
     OK(serry_kv_open(&config, &kv, &error));
+    OK(serry_kv_mount_disk(kv, second, 16 * POOL, &error));
+    REFUSED(serry_kv_mount_disk(kv, NULL, 0, &error), SERRY_ERR_ARGUMENT, "want a path");
     for (char key = 0; key < 10 && !round; key++) OK(serry_kv_put(kv, &key, 1, source, LARGE, NULL, &error));
     OK(serry_kv_get(kv, "", 1, memset(target, 0, LARGE), LARGE, NULL, &error));
     EXPECT(!memcmp(source, target, LARGE) && (!round || describe(kv).disk_reads > 0));
+    serry_kv_item keys[] = {item_of("\1", NULL, 0), item_of("none", NULL, 0)};
+    OK(serry_kv_batch(kv, SERRY_KV_PREFETCH, keys, 2, NULL, &error));
+    EXPECT(keys[0].bytes == LARGE && keys[1].code == SERRY_ERR_NOT_FOUND);
     OK(serry_kv_close(kv, &error));
   }
 }

@@ -48,18 +48,10 @@ def notifications():
     return [(n.name, n.msg) for n in engine.get_notifies()]
 
 
-def signatures():
-    """Returns the names of the keyword arguments of each method."""
-    import inspect
-    import re
+def words(*rows):
+    import numpy
 
-    found = {}
-    for name in dir(engine):
-        if name[0].islower():
-            method = getattr(engine, name)
-            text = str(inspect.signature(method)) if inspect.isfunction(method.__func__) else method.__doc__.splitlines()[0]
-            found[name] = [a for a in re.findall(r"(\w+): ", text) if a != "self"]
-    return found
+    return numpy.array(rows, "int64")
 
 
 def evaluate(expression):

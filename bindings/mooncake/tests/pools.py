@@ -3,6 +3,7 @@
 import http.client
 import json
 import select
+import subprocess
 
 import engines
 
@@ -39,6 +40,14 @@ class Pool(engines.Processes):
         flags = [f"--port={self.port}", "--rpc_address=127.0.0.1", "--metrics_host=127.0.0.1", "--metrics_port=0", "--json", *flags]
         self.master = self.start("serry", "-m", "mooncake.cli", *flags, XDG_STATE_HOME=str(self.folder))
         ready(self.master)
+        return self
+
+    def start_mooncake_master(self, *flags):
+        """Starts the master of Mooncake itself."""
+        (master,) = engines.environment("mooncake", "mooncake.sh").glob("lib/*/site-packages/mooncake/mooncake_master")
+        listeners = f"--port={self.port} --rpc_address=127.0.0.1 --metrics_host=127.0.0.1 --metrics_port={engines.free_port()}"
+        self.callback(self.enter_context(subprocess.Popen([master, *listeners.split(), *flags])).kill)
+        engines.until(lambda: engines.listens(self.port))
         return self
 
     def owner(self, *flags, **env):

@@ -1,6 +1,7 @@
 """store_script.py MASTER KIND [PACKAGES]: runs store_cases.txt on whichever mooncake.store is installed, and prints the mismatches.
 
-KIND is serry or mooncake. PACKAGES is a folder with torch, for an environment that has none. The last line says how many cases ran.
+KIND is serry or mooncake. PACKAGES is a folder with torch, for an environment that has none. The last line says how many cases it has
+read. Mooncake skips the sections that are only for its earlier release.
 """
 
 import builtins
@@ -20,6 +21,7 @@ sys.path += sys.argv[3:]
 import torch  # noqa: E402
 
 NAMES = "float32 float64 int8 uint8 int16 uint16 int32 uint32 int64 uint64 bool float16 bfloat16 float8_e4m3fn float8_e5m2"
+PRIVATE = "_tensor_metadata_size", "_serialize_tensor", "_deserialize_tensor"  # which dir() lacks in Mooncake
 SETTINGS = {"local_hostname": "127.0.0.1", "metadata_server": "P2PHANDSHAKE", "master_server_addr": MASTER}
 
 
@@ -60,7 +62,7 @@ store = module.MooncakeDistributedStore()
 assert store.setup("127.0.0.1", "P2PHANDSHAKE", 128 << 20, 32 << 20, "tcp", "", MASTER) == 0
 registered, unregistered = ctypes.create_string_buffer(1 << 20), ctypes.create_string_buffer(4096)
 assert store.register_buffer(ctypes.addressof(registered), len(registered)) == 0
-scope = vars(module) | {
+scope = {name: getattr(module, name) for name in [*dir(module), *PRIVATE] if not name.startswith("Engram")} | {
     "mooncake": mooncake,
     "torch": torch,
     "s": store,
@@ -81,11 +83,17 @@ scope = vars(module) | {
     "finish": finish,
 }
 
-cases = 0
+cases, skipping = 0, False
 for number, line in enumerate(pathlib.Path(__file__).with_name("store_cases.txt").read_text("utf-8").splitlines(), 1):
     source, is_case, results = line.partition(" => ")
+    if line.startswith("[") and not is_case:
+        skipping = line.startswith("[only in ") and KIND != "serry"
+        continue
+    if skipping:
+        cases += bool(is_case)
+        continue
     if not is_case:
-        exec("" if line.startswith("[") else line, scope)
+        exec(line, scope)
         continue
     theirs, _, ours = results.partition(" serry: ")
     expected = ours if ours and KIND == "serry" else theirs

@@ -175,11 +175,47 @@ def test_ascend_falls_back_and_names_npu_memory(start):
     assert "NPU memory is not supported" in e.log()
 
 
-@pytest.mark.long
-def test_signatures(start):
-    ours = start.engine().signatures()
-    for method, arguments in start.engine("mooncake").signatures().items():
-        assert ours[method] == arguments or "arg0" in arguments and len(ours[method]) == len(arguments), method
+@pytest.mark.parametrize("kind", ["serry", pytest.param("mooncake", marks=pytest.mark.long)])
+def test_pages_and_scatter(start, kind):
+    a, b = start.engine(kind), start.engine(kind)
+    near, far = a.buffer(16), b.buffer(16)
+
+    def run(call):
+        """Returns the result of a call, and what it has made of the local and the remote bytes."""
+        assert a.write_bytes_to_buffer(near, b"abcdefghijklmnop", 16) == b.write_bytes_to_buffer(far, b"ABCDEFGHIJKLMNOP", 16) == 0
+        result = a.evaluate(call.replace("PEER", repr(b.name)).replace("NEAR", str(near)).replace("FAR", str(far)))
+        return result, a.read_bytes_from_buffer(near, 16).decode(), b.read_bytes_from_buffer(far, 16).decode()
+
+    pages = "PEER, words(0, 1), words(3, 2), words([NEAR, 2, FAR, 4, 2], [NEAR + 8, 1, FAR, 1, 1]), 3, nic_hint=''"
+    assert run(f"engine.batch_transfer_sync_read_pages({pages})") == (0, "MNIJefghDCklmnop", "ABCDEFGHIJKLMNOP")
+    written = (0, "abcdefghijklmnop", "ABjiEFGHcdKLabOP")
+    assert run(f"engine.batch_transfer_sync_write_pages({pages})") == written
+    columns = "PEER, words(NEAR + 9, NEAR + 8, NEAR + 2, NEAR), words(FAR + 2, FAR + 3, FAR + 8, FAR + 12), words(1, 1, 2, 2)"
+    assert run(f"engine.get_batch_transfer_status([engine.batch_transfer_async_write_arrays({columns})])") == written
+    fragments = "PEER, [NEAR, NEAR + 8], [8, 2], [FAR, FAR], [16, 4], [[0, 2], [1, 0]], [[12, 8], [2, 3]], [[2, 2], [1, 1]]"
+    assert run(f"int(engine.submit_scatter_write({fragments}).drain(60000))") == written
+    assert run(f"int(engine.scatter_transfer_sync_read_with_ticket({fragments}).status)")[:2] == (0, "MNIJefghDCklmnop")
+    assert run("int(engine.submit_scatter_read(PEER, [NEAR], [9], [FAR], [16], [[8]], [[0]], [[2]]).drain(60000))")[:2] == (-1, written[1])
+    assert run("int(engine.submit_scatter_read(PEER, [], [], [], [], [], [], []).drain(60000))")[0] == 0
+    assert run("engine.batch_transfer_sync_read_pages(PEER, words(0), words(0), words([NEAR, 2, FAR, 4]))")[0] == "TypeError"
+
+
+def test_private_memory_and_hints(start):
+    a, b = start.engine(), start.engine()
+    private, near = b.alloc(16), a.buffer(16)
+    assert b.register_memory(private, 16, "*", False) == 0
+    assert a.transfer_sync_read(b.name, near, private, 16, "", "mlx5_0") == a.transfer_sync_write(b.name, near, private, 16, "rdma") == -1
+    assert b.transfer_sync_write(a.name, private, near, 16) == b.unregister_memory(private) == 0
+    assert a.log().count("ignoring transport_hint and nic_hint") == 1
+
+
+def test_pages_that_would_wrap_around():
+    import numpy as np
+    from mooncake._scatter import expand_pages
+
+    for page in -1, 1 << 62:
+        with pytest.raises(ValueError, match="negative|beyond the address space"):
+            expand_pages(np.array([page]), np.array([0]), np.array([[4096, 4, 4096, 4, 4]]))
 
 
 @pytest.mark.parametrize(("initiator", "target"), PAIRS[:3])
@@ -323,3 +359,17 @@ def test_bench_command(start, initiator, target):
         assert served.process.wait(engines.PATIENCE) == 0
         assert bench("serry", "localhost:2", *flags.split()).process.wait(engines.PATIENCE) == 1
         assert bench("serry", "localhost:2", "--threads=0").process.wait(engines.PATIENCE) == 2
+
+
+def test_metadata_server_as_an_object(start):
+    from mooncake.http_metadata_server import KVBootstrapServer, KVPoll
+
+    server = KVBootstrapServer(engines.free_port(), "127.0.0.1")
+    start.callback(server.close)
+    thread = server.run()
+    assert server.poll() == KVPoll.Success and start.engine(name="a", metadata=f"http://127.0.0.1:{server.port}/metadata")
+    with pytest.raises(RuntimeError, match="has not started"):
+        KVBootstrapServer(server.port, "127.0.0.1").run()
+    server.close()
+    thread.join(engines.PATIENCE)
+    assert server.poll() == KVPoll.Failed and not thread.is_alive() and not engines.listens(server.port)

@@ -24,6 +24,7 @@ LISTENERS = ["master", "--listen=0.0.0.0:50051", "--http=0.0.0.0:9003"]
      ["--lease-time=500ms", "--soft-pin-time=2h", "--client-ttl=3s"]),
     ("--default_kv_lease_ttl=0", ["--lease-time=1ns"]),
     ("--eviction_high_watermark_ratio=.8 --eviction-ratio=0.1", ["--high-watermark=0.8", "--eviction-ratio=0.1"]),
+    ("--eviction_high_watermark_ratio=1.0 --eviction_ratio=0.0", ["--high-watermark=1.0", "--no-eviction"]),
     ("--noallow_evict_soft_pinned_objects --offload_on_evict true", ["--keep-soft-pinned", "--offload-on-evict"]),
     ("--promotion_on_hit=false", ["--promote-after=0"]),
     ("--promotion_on_hit --promotion_admission_threshold=3 --allocation_strategy=local_first", ["--promote-after=3", "--prefer-local"]),
@@ -83,7 +84,8 @@ def test_kv_events(capsys):
 def test_ignored_variables_get_one_warning():
     ignored = ["MC_SLICE_SIZE", "MOONCAKE_OFFLOAD_TOTAL_KEYS_LIMIT", "MOONCAKE_S3_SECRET_ACCESS_KEY"]
     quiet = {"MC_GID_INDEX": "3", "MC_SID": "1", "MC_RETRY_CNT": "", "MOONCAKE_STORE_CHECKSUM": "1", "MOONCAKE_MASTER_SERVICE_HOST": "x"}
-    code = "import os, mooncake.engine as e; os.environ['MC_MAX_WR'] = '1'; e.TransferEngine().initialize('127.0.0.1', 'P2PHANDSHAKE', 'tcp', '')"
+    code = "import os, mooncake.engine as e; os.environ['MC_MAX_WR'] = '1'\n"
+    code += "e.TransferEngine().initialize('127.0.0.1', 'P2PHANDSHAKE', 'tcp', '')"
     env = os.environ | dict.fromkeys(ignored, "hidden") | quiet
     log = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True, timeout=60).stderr
     assert re.findall(r"ignoring the variable (\w+)", log) == [*ignored, "MC_MAX_WR"] and "hidden" not in log

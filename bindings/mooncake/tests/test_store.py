@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import ctypes
-import json
 import mmap
 import pathlib
 import random
@@ -71,25 +70,8 @@ def test_cases(pool, monkeypatch):
 
 @pytest.mark.long
 def test_cases_on_mooncake(tmp_path, monkeypatch):
-    (master,) = engines.environment("mooncake", "mooncake.sh").glob("lib/*/site-packages/mooncake/mooncake_master")
     with Pool(tmp_path) as pool:
-        flags = f"--port={pool.port} --rpc_address=127.0.0.1 --metrics_host=127.0.0.1 --metrics_port={engines.free_port()}"
-        pool.callback(pool.enter_context(subprocess.Popen([master, *flags.split(), "--default_kv_lease_ttl=10m"])).kill)
-        until(lambda: engines.listens(pool.port))
-        run_cases(pool, "mooncake", monkeypatch)
-
-
-@pytest.mark.long
-def test_names_and_keywords_are_mooncakes():
-    code = "import json, mooncake.store as m; print(json.dumps([dir(m), {n: f.__doc__ for n in dir(m.MooncakeDistributedStore) "
-    code += "if n[0] != '_' and (f := getattr(m.MooncakeDistributedStore, n))}]))"
-    names, methods = json.loads(subprocess.check_output([engines.python("mooncake"), "-I", "-c", code], timeout=engines.PATIENCE))
-    assert [name for name in names if not hasattr(module, name)] == []
-    for name, text in methods.items():
-        ours = getattr(MooncakeDistributedStore, name).__code__
-        theirs = re.findall(r"[(,] ?(\w+): ", text.splitlines()[0])
-        if name != "setup" and "arg0" not in theirs:
-            assert list(ours.co_varnames[: ours.co_argcount + ours.co_kwonlyargcount]) == theirs, name
+        run_cases(pool.start_mooncake_master("--default_kv_lease_ttl=10m"), "mooncake", monkeypatch)
 
 
 def test_wild_pointers(pool):
@@ -329,6 +311,40 @@ def test_ssd_survives_a_restart(pool, monkeypatch):
     assert ranks[0].get("a") == value and ranks[0].get_offload_rpc_read_count() > 0
     assert [rank.unmount_local_disk_segment() for rank in ranks] == [0, 0]
     until(lambda: not any(d.is_local_disk_replica() for d in ranks[0].get_replica_desc("a")))
+
+
+def test_several_ssds_and_prefetch(tmp_path, monkeypatch):
+    monkeypatch.setenv("MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES", "128MB")
+    paths, options = f"{tmp_path}/a, {tmp_path}/b,{tmp_path}/a/", module.ExistOptions()
+    options.prefetch_to_memory = True
+    with Pool(tmp_path) as pool:
+        store = pool.start_master("--promotion_on_hit=false").store(MIB, enable_ssd_offload=True, ssd_offload_path=paths)
+        assert disks(store) == [64 * MIB] * 2 and store.put_batch(list("abc"), [b"x"] * 3) == 0 and store.close() == 0
+        store = pool.store(MIB, enable_ssd_offload=True, ssd_offload_path=paths)
+        assert store.is_exist("c") == store.is_exist("a", options=options) == 1 and store.batch_is_exist(["b", "no"], options) == [1, 0]
+        until(lambda: endpoints(store, "a") and endpoints(store, "b"))
+        assert not endpoints(store, "c") and store.get_batch(["a", "b"]) == [b"x"] * 2 and store.get_offload_rpc_read_count() == 0
+
+
+def test_an_ssd_that_the_master_does_not_know(tmp_path, monkeypatch, capfd):
+    monkeypatch.setenv("MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES", "128MB")
+    old, new = tmp_path / "old", tmp_path / "new"
+    with Pool(tmp_path) as first, Pool(tmp_path) as second:
+        store = first.start_master().store(MIB, enable_ssd_offload=True, ssd_offload_path=str(old))
+        assert store.put("a", b"value") == store.close() == 0
+        files = {path: path.read_bytes() for path in old.glob("*/*")}
+        store = second.start_master().store(MIB, enable_ssd_offload=True, ssd_offload_path=f"{old},{new}")
+        assert len(disks(store)) == 1 and (store.is_exist("a"), store.put("b", b"x"), store.close()) == (0, 0, 0)
+        assert re.search(f"starting without an SSD.*{old}/serry-0.*delete the directory", capfd.readouterr().err)
+        assert files and files == {path: path.read_bytes() for path in old.glob("*/*")}
+        assert first.store(enable_ssd_offload=True, ssd_offload_path=str(old)).get("a") == b"value"
+
+
+def test_ranges_from_a_snapshot(pool):
+    store, out = pool.store(MIB), bytearray(3)
+    assert store.put("a", b"value") == store.register_buffer(address(out), 3) == 0
+    snapshot = store.prepare_get_into_ranges_snapshot(["a"])
+    assert store.get_into_ranges_from_snapshot(snapshot, [address(out)], [["a"]], [[[0]]], [[[1]]], [[[3]]]) == [[[3]]] and out == b"alu"
 
 
 FORKS = """

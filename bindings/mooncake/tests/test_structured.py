@@ -1,14 +1,16 @@
 """mooncake.structured_object_store, as Miles calls it."""
 
 import json
+import pathlib
 import random
 
+import engines
 import numpy as np
 import pytest
 import torch
 from mooncake._store import structured
-from mooncake.store import ReplicateConfig
-from mooncake.structured_object_store import FieldSchema, MooncakeBundleTransfer, export_ref, import_ref
+from mooncake.store import ReplicateConfig, _serialize_tensor
+from mooncake.structured_object_store import FieldSchema, MooncakeBundleTransfer, export_ref, import_ref, tensor_object_buffer
 from pools import Pool
 
 VALUES = [
@@ -80,5 +82,33 @@ def test_rollouts(tmp_path):
             writer.put({"tokens": [None]}, type="dict", field_schemas=schemas)
         with pytest.raises(ValueError, match="export_ref"):
             import_ref({"type": "mooncake_dataproto_ref"})
-        with pytest.raises(NotImplementedError, match='type="dict"'):
+        with pytest.raises(ValueError, match="a row for each"):
             writer.put(data)
+        assert writer.store.put("old", stored({"a": ([1], None), 2: (VALUES, None)})) == 0  # as earlier releases stored a dict
+        assert repr(reader.get({"type": "serry_structured_ref", "version": 1, "key": "old"}, type="dict")) == repr({"a": [1], 2: VALUES})
+        assert structured.decode(reader.store.get_buffer(export_ref(writer.put({"a": [1]}, type="dict"))["key"])) == {"a": ([1], None)}
+
+
+def test_tensors_in_parts(tmp_path):
+    with Pool(tmp_path) as pool:
+        transfer = MooncakeBundleTransfer(pool.start_master().store(16 << 20))
+        x, ragged = torch.arange(12, dtype=torch.bfloat16).reshape(4, 3), [torch.ones(n) for n in range(4)]
+        ref = transfer.put({"batch": {"x": x}, "non_tensor_batch": {"ragged": ragged}})
+        out = torch.zeros(2, 2, dtype=torch.bfloat16)
+        got = transfer.get(ref, rows=[3, -3], batch_slices={"x": slice(1, None)}, destinations={"x": out})
+        assert got["batch"]["x"] is out and out.equal(x[[3, 1], 1:]) and [len(row) for row in got["non_tensor_batch"]["ragged"]] == [3, 1]
+        for wrong in out, torch.zeros(4, 3), x.T.contiguous().T, np.zeros((4, 3), "int16"), bytes(24):
+            with pytest.raises(ValueError, match="destination of 'x'"):
+                transfer.get(ref, destinations={"x": wrong})
+        header, _, _, owner = _serialize_tensor(torch.arange(3))
+        memory = np.frombuffer(header + owner.numpy().tobytes(), "uint8")
+        assert transfer.get_object(transfer.put_object(tensor_object_buffer(memory.ctypes.data, len(memory)))).tolist() == [0, 1, 2]
+        assert repr(transfer.get_object(transfer.put_object(VALUES))) == repr(VALUES)
+
+
+@pytest.mark.parametrize("kind", ["serry", pytest.param("mooncake", marks=pytest.mark.long)])
+def test_calls(tmp_path, kind):
+    with Pool(tmp_path) as pool:
+        pool.start_master() if kind == "serry" else pool.start_mooncake_master()
+        script = pool.start(kind, str(pathlib.Path(__file__).with_name("structured_script.py")), pool.address)
+        assert script.process.wait(engines.PATIENCE) == 0, script.log()[-3000:]

@@ -144,7 +144,7 @@ func (a *attachment) run(m *protocol.Message) {
 		a.startAnew(s, m.Pool)
 	case m.Op == protocol.Outdated:
 		a.refuse(s, fmt.Errorf("%w: %s is an older copy of a disk of this pool, and may hold values that were removed; put the newest "+
-			"copy back, or %s to start empty", protocol.ErrInvalid, s.dir, s.howToErase()))
+			"copy back, or %s to start empty", protocol.ErrUnknownDisk, s.dir, s.howToErase()))
 	case m.Op == protocol.Halted:
 		a.refuse(s, fmt.Errorf("%w; restart it with the newest copy, as its log explains", protocol.ErrStale))
 	case m.Op == protocol.Revise:
@@ -270,7 +270,7 @@ func (a *attachment) startAnew(s *Segment, pool protocol.ID) {
 		o.cfg.Log.Warn("emptying a segment, because the store's master has lost its state and started a new pool", "name", o.cfg.Name)
 	default:
 		a.refuse(s, fmt.Errorf("%w: %s holds objects of the pool %s, but the master runs the pool %s; start the master with its former "+
-			"state directory or etcd, or %s to start empty", protocol.ErrInvalid, s.dir, s.pool, pool, s.howToErase()))
+			"state directory or etcd, or %s to start empty", protocol.ErrUnknownDisk, s.dir, s.pool, pool, s.howToErase()))
 		return
 	}
 	if err := s.reset(); err != nil {

@@ -16,6 +16,7 @@ var (
 	ErrLeased      = errors.New("the object was read recently")
 	ErrNoSegment   = errors.New("no such segment")
 	ErrInvalid     = errors.New("invalid argument")
+	ErrUnknownDisk = fmt.Errorf("%w: the master does not know the disk", ErrInvalid)
 	ErrUnavailable = errors.New("the master is not available")
 	ErrUncertain   = errors.New("the change may have been applied")
 	ErrVersion     = errors.New("the master is of another version")

@@ -16,6 +16,7 @@ _FUNCTIONS: dict[str, tuple[type | None, list[type]]] = {
     "serry_mooncake_open": (c_int, [c_char_p, c_char_p, c_char_p, c_char_p, c_void_p, c_void_p]),
     "serry_mooncake_close": (None, [c_uint64]),
     "serry_mooncake_register": (c_int, [c_uint64, c_void_p, c_void_p, c_size_t]),
+    "serry_mooncake_register_private": (c_int, [c_uint64, c_uint64, c_uint64]),
     "serry_mooncake_unregister": (c_int, [c_uint64, c_void_p, c_size_t]),
     "serry_mooncake_transfer": (c_int, [c_uint64, c_char_p, c_int, c_void_p, c_size_t, c_char_p, c_void_p, c_size_t]),
     "serry_mooncake_status": (c_int, [c_uint64, c_uint64, c_int]),

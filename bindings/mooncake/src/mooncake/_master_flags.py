@@ -24,7 +24,7 @@ HONOURED: dict[str, tuple[str | None, str]] = {
     "etcd_endpoints": ("", "the same"),
     "cluster_id": ("mooncake_cluster", "name of the pool in etcd"),
     "eviction_high_watermark_ratio": (None, "share of all memory at which eviction begins"),
-    "eviction_ratio": (None, "share of all memory that eviction then frees"),
+    "eviction_ratio": (None, "share of all memory that eviction then frees; 0 never evicts, so a full pool refuses puts"),
     "default_kv_lease_ttl": (None, "how long an object counts as leased after a lookup: milliseconds, or with ms, s, m or h"),
     "default_kv_soft_pin_ttl": (None, "how long a soft pin lasts after the last use, in the same form"),
     "allow_evict_soft_pinned_objects": ("true", "evict soft-pinned objects when nothing else is left"),
@@ -69,9 +69,9 @@ _IGNORED = {
     "no oplog or snapshot is needed: a master that restarts gets all objects back from their owners": """
         enable_oplog=false enable_oplog_snapshot=false oplog_poll_interval_ms oplog_batch_max_entries batch_oplog_retry_timeout_sec
         enable_snapshot=false enable_snapshot_restore=false snapshot_interval_seconds snapshot_child_timeout_seconds
-        snapshot_retention_count snapshot_backup_dir= snapshot_object_store_type= snapshot_payload_backend_type= snapshot_payload_store_type=
-        snapshot_catalog_backend_type= snapshot_catalog_store_type= snapshot_catalog_backend_connstring= snapshot_catalog_store_connstring=
-        snapshot_chunk_object_count""",
+        snapshot_retention_count snapshot_backup_dir= snapshot_object_store_type= snapshot_payload_backend_type=
+        snapshot_payload_store_type= snapshot_catalog_backend_type= snapshot_catalog_store_type= snapshot_catalog_backend_connstring=
+        snapshot_catalog_store_connstring= snapshot_chunk_object_count""",
     "a client with the protocol cxl contributes MC_CXL_DEV_PATH": "enable_cxl=true cxl_path cxl_size",
     "there is no shared file system tier; let clients contribute a disk (enable_ssd_offload)": "root_fs_dir= global_file_segment_size",
     "each client limits its own disk, with MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES": "quota_bytes=0",
@@ -163,7 +163,7 @@ def _policy(s: _Settings, warn: Callable[[str], None]) -> list[str]:
     for name, flag in [("eviction_high_watermark_ratio", "high-watermark"), ("eviction_ratio", "eviction-ratio")]:
         if name in s.values:
             share = float(s.matching(name, r"0?\.\d+|[01](\.0*)?|\d(\.\d+)?e-\d+", "a share from 0 to 1, such as 0.9"))
-            args.append(f"--{flag}={max(share, 1e-9)}")
+            args.append("--no-eviction" if name == "eviction_ratio" and share == 0 else f"--{flag}={max(share, 1e-9)}")
     for name, flag, unit in [("default_kv_lease_ttl", "lease-time", "ms"), ("default_kv_soft_pin_ttl", "soft-pin-time", "ms"),
                              ("client_active_ttl_sec" if "client_active_ttl_sec" in s.values else "client_ttl", "client-ttl", "s")]:
         if name in s.values:

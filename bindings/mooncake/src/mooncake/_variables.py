@@ -58,9 +58,15 @@ def why_ignored(name: str) -> str | None:
     return next((why for pattern, why in _IGNORED.items() if re.fullmatch(pattern, name)), None)
 
 
+def warn_once(setting: str, why: str) -> None:
+    """Warns once in a process that a variable or an argument is not obeyed."""
+    if setting not in _warned:
+        _warned.add(setting)
+        logging.getLogger("mooncake").warning("mooncake: ignoring %s: %s", setting, why)
+
+
 def warn_of_ignored() -> None:
-    """Warns once in a process of each variable that is set and not obeyed. Values may be secrets, and are not shown."""
+    """Warns of each variable that is set and not obeyed. Values may be secrets, and are not shown."""
     for name, value in sorted(os.environ.items()):
-        if value and name not in _warned and (why := why_ignored(name)) and value.strip().lower() not in _MET.get(name, ()):
-            _warned.add(name)
-            logging.getLogger("mooncake").warning("mooncake: ignoring the variable %s: %s", name, why)
+        if value and (why := why_ignored(name)) and value.strip().lower() not in _MET.get(name, ()):
+            warn_once(f"the variable {name}", why)

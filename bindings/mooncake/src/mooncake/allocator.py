@@ -6,10 +6,20 @@ select torch's own allocator.
 
 from __future__ import annotations
 
+import enum
 import logging
 from typing import Self
 
-__all__ = ["BarexAllocator", "NVLinkAllocator"]
+__all__ = ["BarexAllocator", "MemoryBackend", "NVLinkAllocator"]
+
+
+class MemoryBackend(enum.IntEnum):
+    """How an allocator gets its memory."""
+
+    USE_CUDAMALLOC = 0
+    USE_CUMEMCREATE = 1
+    UNKNOWN = -1
+    UNSUPPORTED = -2
 
 
 class _TorchAllocator:
@@ -26,6 +36,11 @@ class _TorchAllocator:
 
 class NVLinkAllocator(_TorchAllocator):
     """Stands in for the allocator of multi-node NVLink."""
+
+    @classmethod
+    def detect_mem_backend(cls) -> MemoryBackend:
+        """Returns the answer for a host without fabric memory."""
+        return MemoryBackend.USE_CUDAMALLOC
 
 
 class BarexAllocator(_TorchAllocator):

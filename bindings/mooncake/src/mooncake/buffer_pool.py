@@ -34,6 +34,8 @@ class BufferLeaseView:
 class BufferLease:
     """A buffer of the pool, until release or until the last reference to it goes."""
 
+    size: int
+
     def __init__(self, pool: BufferPool, region: _Region, size: int) -> None:
         self.size, self._region = size, region
         self._views: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()

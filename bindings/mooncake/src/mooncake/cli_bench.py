@@ -14,6 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 from .engine import Read, TransferEngine, Write
 
+_IGNORED = (
+    "device_name", "nic_priority_matrix", "nic_hint", "backend", "gpu_id", "neuron_core_stride", "neuron_device", "neuron_device_count",
+    "neuron_fill_byte",
+)  # fmt: skip
+_IGNORED_SWITCHES = "auto_discovery", "noauto_discovery", "init_mem", "noinit_mem"
 _BYTES_PER_UNIT = {
     prefix + suffix: size
     for power, prefix in enumerate("KMG", 1)
@@ -54,12 +59,15 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     add("--report_unit", choices=list(_BYTES_PER_UNIT), default="GB", help="per second")
     add("--report_precision", type=int, choices=range(16), default=2, metavar="N", help="decimal places")
     add("--json", action="store_true", help="print JSON instead of text")
-    for name in ("device_name", "nic_priority_matrix", "backend", "gpu_id"):
+    for name in _IGNORED:
         add(f"--{name}", help="ignored")
-    for name in ("auto_discovery", "noauto_discovery", "init_mem", "noinit_mem", "nouse_vram"):
-        add(f"--{name}", nargs="?", help="ignored")
+    for name in *_IGNORED_SWITCHES, "nouse_vram":
+        add(f"--{name}", nargs="?", const="true", help="ignored")
     add("--use_vram", nargs="?", const="true", default="false", choices=["false", "0", "no"], help="only host memory is supported")
     args = parser.parse_args([f"-{a}" if a[:1] == "-" and a[1:3].isalpha() and len(a) > 2 else a for a in arguments])
+    for name in *_IGNORED, *_IGNORED_SWITCHES:
+        if getattr(args, name):
+            print(f"{parser.prog}: warning: ignoring --{name}", file=sys.stderr)
     if args.use_vram == "true":
         parser.error("--use_vram: only host memory is supported")
     if args.mode == "initiator" and not args.segment_id:

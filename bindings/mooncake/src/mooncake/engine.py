@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from . import _library, _variables
+from ._scatter import Row, Rows, ScatterTransferCompletionStatus, ScatterTransferTicket, expand_offsets, expand_pages
 from ._topology import local_topology
 
 __all__ = [
@@ -34,9 +35,12 @@ __all__ = [
     "SUPPORT_HIP",
     "SUPPORT_INTRA_NVLINK",
     "SUPPORT_MNNVL",
+    "SUPPORT_MULTI_PROTOCOL",
     "SUPPORT_MUSA",
     "InnerTransferEngine",
     "Read",
+    "ScatterTransferCompletionStatus",
+    "ScatterTransferTicket",
     "TransferEngine",
     "TransferNotify",
     "TransferOpcode",
@@ -46,7 +50,7 @@ __all__ = [
 _library.serry_file("libserry.so.0")  # programs test for Mooncake by importing this module
 
 SUPPORT_CUDA = True
-SUPPORT_EFA = SUPPORT_HIP = SUPPORT_INTRA_NVLINK = SUPPORT_MNNVL = SUPPORT_MUSA = False
+SUPPORT_EFA = SUPPORT_HIP = SUPPORT_INTRA_NVLINK = SUPPORT_MNNVL = SUPPORT_MULTI_PROTOCOL = SUPPORT_MUSA = False
 
 _log = logging.getLogger(__name__)
 
@@ -70,6 +74,8 @@ class TransferNotify:
 
 
 _ENTRY = struct.Struct("3L")
+_FOREIGN = "hip", "musa", "npu"  # locations of memory
+_MAX_BATCH = 1 << 20  # entries
 _NOT_A_WORD = "addresses and lengths must be integers from 0 to 2**64 - 1"
 
 
@@ -128,6 +134,11 @@ def _json(notify: TransferNotify) -> bytes:
 def _failed(reason: str) -> int:
     _log.error("mooncake.engine: %s", reason)
     return -1
+
+
+def _ignore(transport_hint: str, nic_hint: str) -> None:
+    if transport_hint or nic_hint:
+        _variables.warn_once("transport_hint and nic_hint", "each slice takes the path that would finish it first")
 
 
 class InnerTransferEngine:
@@ -200,8 +211,11 @@ class TransferEngine:
 
     # ---- memory ----
 
-    def register_memory(self, buffer_addr: int, capacity: int, location: str = "*") -> int:
-        """Lets all peers read and write host or CUDA memory. Returns 0, -7 if it overlaps a registered buffer, or -1."""
+    def register_memory(self, buffer_addr: int, capacity: int, location: str = "*", remote_accessible: bool = True) -> int:
+        """Lets all peers read and write host or CUDA memory, or none without remote_accessible. Returns 0, -7 if it overlaps a
+        registered buffer, or -1."""
+        if not remote_accessible and (inner := self._inner) and not location.startswith(_FOREIGN):
+            return int(inner.library.serry_mooncake_register_private(inner.handle, *_words([buffer_addr, capacity])))
         return self.batch_register_memory([buffer_addr], [capacity], location)
 
     def batch_register_memory(self, buffer_addresses: Sequence[int], capacities: Sequence[int], location: str = "*") -> int:
@@ -211,7 +225,7 @@ class TransferEngine:
             return _failed(_NOT_INITIALIZED)
         if len(addresses) != len(sizes):
             return _failed(f"batch_register_memory got {len(addresses)} addresses and {len(sizes)} capacities")
-        if location.startswith(("hip", "musa", "npu")):
+        if location.startswith(_FOREIGN):
             return _failed(f"cannot register memory of {location}: only host and CUDA memory are supported")
         return int(inner.library.serry_mooncake_register(inner.handle, addresses.buffer_info()[0], sizes.buffer_info()[0], len(sizes)))
 
@@ -327,141 +341,157 @@ class TransferEngine:
         return self._run(peer, opcode, entries.buffer_info()[0], lengths, notify, batch, stream)
 
     def transfer_sync(
-        self,
-        target_hostname: str,
-        buffer: int,
-        peer_buffer_address: int,
-        length: int,
-        opcode: int,
-        notify: TransferNotify | None = None,
-        transport_hint: str = "",
-    ) -> int:
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, opcode: int,
+        notify: TransferNotify | None = None, transport_hint: str = "", nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self._run(target_hostname, opcode, _entry(buffer, peer_buffer_address, length), 1, notify)
 
     def transfer_sync_write(
-        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = ""
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = "", nic_hint: str = "",
     ) -> int:
+        _ignore(transport_hint, nic_hint)
         return self._run(target_hostname, 1, _entry(buffer, peer_buffer_address, length), 1)
 
-    def transfer_sync_read(self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = "") -> int:
+    def transfer_sync_read(
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = "", nic_hint: str = "",
+    ) -> int:
+        _ignore(transport_hint, nic_hint)
         return self._run(target_hostname, 0, _entry(buffer, peer_buffer_address, length), 1)
 
     def batch_transfer_sync(
-        self,
-        target_hostname: str,
-        buffers: Sequence[int],
-        peer_buffer_addresses: Sequence[int],
-        lengths: Sequence[int],
-        opcode: int,
-        notify: TransferNotify | None = None,
-        transport_hint: str = "",
-    ) -> int:
+        self, target_hostname: str, buffers: Sequence[int], peer_buffer_addresses: Sequence[int], lengths: Sequence[int], opcode: int,
+        notify: TransferNotify | None = None, transport_hint: str = "", nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self._run_batch(target_hostname, opcode, (buffers, peer_buffer_addresses, lengths), notify)
 
     def batch_transfer_sync_write(
-        self,
-        target_hostname: str,
-        buffers: Sequence[int],
-        peer_buffer_addresses: Sequence[int],
-        lengths: Sequence[int],
-        transport_hint: str = "",
-    ) -> int:
+        self, target_hostname: str, buffers: Sequence[int], peer_buffer_addresses: Sequence[int], lengths: Sequence[int],
+        transport_hint: str = "", nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self._run_batch(target_hostname, 1, (buffers, peer_buffer_addresses, lengths))
 
     def batch_transfer_sync_read(
-        self,
-        target_hostname: str,
-        buffers: Sequence[int],
-        peer_buffer_addresses: Sequence[int],
-        lengths: Sequence[int],
-        transport_hint: str = "",
-    ) -> int:
+        self, target_hostname: str, buffers: Sequence[int], peer_buffer_addresses: Sequence[int], lengths: Sequence[int],
+        transport_hint: str = "", nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self._run_batch(target_hostname, 0, (buffers, peer_buffer_addresses, lengths))
 
     def batch_transfer_sync_write_arrays(
-        self, target_hostname: str, buffers: Any, peer_buffer_addresses: Any, lengths: Any, transport_hint: str = ""
+        self, target_hostname: str, buffers: Any, peer_buffer_addresses: Any, lengths: Any, transport_hint: str = "", nic_hint: str = "",
     ) -> int:
         """Is batch_transfer_sync_write for contiguous arrays of 64-bit integers, such as NumPy's."""
+        _ignore(transport_hint, nic_hint)
         return self._run_batch(target_hostname, 1, (buffers, peer_buffer_addresses, lengths), arrays=True)
 
     def batch_transfer_sync_read_arrays(
-        self, target_hostname: str, buffers: Any, peer_buffer_addresses: Any, lengths: Any, transport_hint: str = ""
+        self, target_hostname: str, buffers: Any, peer_buffer_addresses: Any, lengths: Any, transport_hint: str = "", nic_hint: str = "",
     ) -> int:
         """Is batch_transfer_sync_read for such arrays."""
+        _ignore(transport_hint, nic_hint)
         return self._run_batch(target_hostname, 0, (buffers, peer_buffer_addresses, lengths), arrays=True)
+
+    def _run_pages(self, peer: str, opcode: int, columns: tuple[Any, ...], limit: int) -> int:
+        step = min(limit, _MAX_BATCH) if limit > 0 else _MAX_BATCH
+        for at in range(0, len(columns[0]), step):
+            if code := self._run_batch(peer, opcode, tuple(column[at : at + step] for column in columns), arrays=True):
+                return code
+        return 0
+
+    def batch_transfer_sync_write_pages(
+        self, target_hostname: str, src_pages: Any, dst_pages: Any, fields: Any, max_batch_size: int = 0, transport_hint: str = "",
+        nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        """Copies each field of each page: length bytes from src_base + src_pages[i] * src_stride to the peer's dst_base + dst_pages[i] *
+        dst_stride. fields has a row of src_base, src_stride, dst_base, dst_stride and length for each field. It needs NumPy."""
+        _ignore(transport_hint, nic_hint)
+        return self._run_pages(target_hostname, Write, expand_pages(src_pages, dst_pages, fields), max_batch_size)
+
+    def batch_transfer_sync_read_pages(
+        self, target_hostname: str, src_pages: Any, dst_pages: Any, fields: Any, max_batch_size: int = 0, transport_hint: str = "",
+        nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        """Copies in the other direction: src still names the local memory, and dst that of the peer."""
+        _ignore(transport_hint, nic_hint)
+        return self._run_pages(target_hostname, Read, expand_pages(src_pages, dst_pages, fields), max_batch_size)
 
     # ---- transfers of GPU memory that wait for the work in a CUDA stream, and return as the ones above ----
 
     def transfer_write_on_cuda(
-        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, stream_ptr: int = 0, transport_hint: str = ""
-    ) -> int:
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, stream_ptr: int = 0, transport_hint: str = "",
+        nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self.batch_transfer_write_on_cuda(target_hostname, [buffer], [peer_buffer_address], [length], stream_ptr)
 
     def batch_transfer_write_on_cuda(
-        self,
-        target_hostname: str,
-        buffers: Sequence[int],
-        peer_buffer_addresses: Sequence[int],
-        lengths: Sequence[int],
-        stream_ptr: int = 0,
-        transport_hint: str = "",
-    ) -> int:
+        self, target_hostname: str, buffers: Sequence[int], peer_buffer_addresses: Sequence[int], lengths: Sequence[int],
+        stream_ptr: int = 0, transport_hint: str = "", nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self._run_batch(target_hostname, 1, (buffers, peer_buffer_addresses, lengths), stream=_stream(stream_ptr))
 
     def transfer_read_on_cuda(
-        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, stream_ptr: int = 0, transport_hint: str = ""
-    ) -> int:
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, stream_ptr: int = 0, transport_hint: str = "",
+        nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self.batch_transfer_read_on_cuda(target_hostname, [buffer], [peer_buffer_address], [length], stream_ptr)
 
     def batch_transfer_read_on_cuda(
-        self,
-        target_hostname: str,
-        buffers: Sequence[int],
-        peer_buffer_addresses: Sequence[int],
-        lengths: Sequence[int],
-        stream_ptr: int = 0,
-        transport_hint: str = "",
-    ) -> int:
+        self, target_hostname: str, buffers: Sequence[int], peer_buffer_addresses: Sequence[int], lengths: Sequence[int],
+        stream_ptr: int = 0, transport_hint: str = "", nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self._run_batch(target_hostname, 0, (buffers, peer_buffer_addresses, lengths), stream=_stream(stream_ptr))
 
     # ---- transfers that return a batch id at once, or 0 ----
 
-    def batch_transfer_async(
-        self,
-        target_hostname: str,
-        buffers: Sequence[int],
-        peer_buffer_addresses: Sequence[int],
-        lengths: Sequence[int],
-        opcode: int,
-        transport_hint: str = "",
-    ) -> int:
+    def _submit(self, peer: str, opcode: int, columns: tuple[Sequence[int], ...], arrays: bool = False) -> int:
         batch = ctypes.c_uint64()
-        self._run_batch(target_hostname, opcode, (buffers, peer_buffer_addresses, lengths), None, ctypes.byref(batch))
+        self._run_batch(peer, opcode, columns, None, ctypes.byref(batch), arrays=arrays)
         return batch.value
 
+    def batch_transfer_async(
+        self, target_hostname: str, buffers: Sequence[int], peer_buffer_addresses: Sequence[int], lengths: Sequence[int], opcode: int,
+        transport_hint: str = "", nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
+        return self._submit(target_hostname, opcode, (buffers, peer_buffer_addresses, lengths))
+
     def batch_transfer_async_write(
-        self,
-        target_hostname: str,
-        buffers: Sequence[int],
-        peer_buffer_addresses: Sequence[int],
-        lengths: Sequence[int],
-        transport_hint: str = "",
-    ) -> int:
+        self, target_hostname: str, buffers: Sequence[int], peer_buffer_addresses: Sequence[int], lengths: Sequence[int],
+        transport_hint: str = "", nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self.batch_transfer_async(target_hostname, buffers, peer_buffer_addresses, lengths, Write)
 
     def batch_transfer_async_read(
-        self,
-        target_hostname: str,
-        buffers: Sequence[int],
-        peer_buffer_addresses: Sequence[int],
-        lengths: Sequence[int],
-        transport_hint: str = "",
-    ) -> int:
+        self, target_hostname: str, buffers: Sequence[int], peer_buffer_addresses: Sequence[int], lengths: Sequence[int],
+        transport_hint: str = "", nic_hint: str = "",
+    ) -> int:  # fmt: skip
+        _ignore(transport_hint, nic_hint)
         return self.batch_transfer_async(target_hostname, buffers, peer_buffer_addresses, lengths, Read)
 
-    def transfer_submit_write(
-        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = ""
+    def batch_transfer_async_write_arrays(
+        self, target_hostname: str, buffers: Any, peer_buffer_addresses: Any, lengths: Any, transport_hint: str = "", nic_hint: str = "",
     ) -> int:
+        _ignore(transport_hint, nic_hint)
+        return self._submit(target_hostname, Write, (buffers, peer_buffer_addresses, lengths), arrays=True)
+
+    def batch_transfer_async_read_arrays(
+        self, target_hostname: str, buffers: Any, peer_buffer_addresses: Any, lengths: Any, transport_hint: str = "", nic_hint: str = "",
+    ) -> int:
+        _ignore(transport_hint, nic_hint)
+        return self._submit(target_hostname, Read, (buffers, peer_buffer_addresses, lengths), arrays=True)
+
+    def transfer_submit_write(
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = "", nic_hint: str = "",
+    ) -> int:
+        _ignore(transport_hint, nic_hint)
         return self.batch_transfer_async(target_hostname, [buffer], [peer_buffer_address], [length], Write)
 
     def _status(self, batch_id: int, wait: bool) -> int:
@@ -477,3 +507,47 @@ class TransferEngine:
         """Waits for all of the batches and frees their ids. Returns 0 if all have succeeded, otherwise -1."""
         statuses = [self._status(batch_id, wait=True) for batch_id in batch_ids]
         return 0 if all(status == 1 for status in statuses) else -1
+
+    # ---- transfers of fragments of buffers, which return a ticket ----
+
+    def _scatter(self, peer: str, opcode: int, local: tuple[Any, ...], remote: tuple[Any, ...], lengths: Rows) -> ScatterTransferTicket:
+        """local and remote are the base addresses, the capacities and the offsets."""
+        try:
+            sides = [expand_offsets(bases, capacities, offsets, lengths) for bases, capacities, offsets in (local, remote)]
+        except ValueError as err:
+            code = _failed(f"a scatter transfer for {peer}: {err}")
+            return ScatterTransferTicket(lambda _: code)
+        batch = self._submit(peer, opcode, (*sides, [length for row in lengths for length in row]))
+        return ScatterTransferTicket(lambda wait: self._status(batch, wait) if batch else -1)
+
+    def submit_scatter_write(
+        self, endpoint: str, local_base_addresses: Row, local_capacities: Row, remote_base_addresses: Row, remote_capacities: Row,
+        local_offsets: Rows, remote_offsets: Rows, lengths: Rows,
+    ) -> ScatterTransferTicket:  # fmt: skip
+        local = local_base_addresses, local_capacities, local_offsets
+        return self._scatter(endpoint, Write, local, (remote_base_addresses, remote_capacities, remote_offsets), lengths)
+
+    def submit_scatter_read(
+        self, endpoint: str, local_base_addresses: Row, local_capacities: Row, remote_base_addresses: Row, remote_capacities: Row,
+        local_offsets: Rows, remote_offsets: Rows, lengths: Rows,
+    ) -> ScatterTransferTicket:  # fmt: skip
+        local = local_base_addresses, local_capacities, local_offsets
+        return self._scatter(endpoint, Read, local, (remote_base_addresses, remote_capacities, remote_offsets), lengths)
+
+    def scatter_transfer_sync_write_with_ticket(
+        self, endpoint: str, local_base_addresses: Row, local_capacities: Row, remote_base_addresses: Row, remote_capacities: Row,
+        local_offsets: Rows, remote_offsets: Rows, lengths: Rows,
+    ) -> ScatterTransferTicket:  # fmt: skip
+        local = local_base_addresses, local_capacities, local_offsets
+        ticket = self._scatter(endpoint, Write, local, (remote_base_addresses, remote_capacities, remote_offsets), lengths)
+        ticket._poll(True)
+        return ticket
+
+    def scatter_transfer_sync_read_with_ticket(
+        self, endpoint: str, local_base_addresses: Row, local_capacities: Row, remote_base_addresses: Row, remote_capacities: Row,
+        local_offsets: Rows, remote_offsets: Rows, lengths: Rows,
+    ) -> ScatterTransferTicket:  # fmt: skip
+        local = local_base_addresses, local_capacities, local_offsets
+        ticket = self._scatter(endpoint, Read, local, (remote_base_addresses, remote_capacities, remote_offsets), lengths)
+        ticket._poll(True)
+        return ticket

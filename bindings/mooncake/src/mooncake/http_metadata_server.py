@@ -3,10 +3,61 @@
 from __future__ import annotations
 
 import argparse
+import enum
 import os
+import select
+import subprocess
 import sys
+import threading
+import weakref
 
 from ._library import serry_file
+
+_START_SECONDS = 60
+
+
+def _listen(host: str, port: int) -> str:
+    host = host.strip().strip("[]")
+    return f"--listen=[{host}]:{port}" if ":" in host else f"--listen={host}:{port}"
+
+
+class KVPoll(enum.Enum):
+    """States of a server. poll returns only the first and the last."""
+
+    Failed = 0
+    Bootstrapping = 1
+    WaitingForInput = 2
+    Transferring = 3
+    Success = 4
+
+
+class KVBootstrapServer:
+    """A metadata server for the time of this process. It runs in a child, which close or the end of the interpreter stops."""
+
+    def __init__(self, port: int, host: str = "0.0.0.0") -> None:
+        self.port, self.host = port, host
+        self._child: subprocess.Popen[bytes] | None = None
+
+    def run(self) -> threading.Thread:
+        """Returns when the server listens, with a thread that ends with it. Raises RuntimeError if it cannot start."""
+        command = [str(serry_file("serry")), "metadata", _listen(self.host, self.port), "--json"]
+        self._child = child = subprocess.Popen(command, stdout=subprocess.PIPE)
+        weakref.finalize(self, child.terminate)
+        assert child.stdout
+        if not select.select([child.stdout], [], [], _START_SECONDS)[0] or not child.stdout.readline():
+            self.close()
+            raise RuntimeError(f"the metadata server has not started on {self.host}:{self.port}; the reason is on stderr")
+        thread = threading.Thread(target=child.communicate, name="mooncake metadata server", daemon=True)
+        thread.start()
+        return thread
+
+    def close(self) -> None:
+        if self._child:
+            self._child.kill()
+            self._child.wait()
+
+    def poll(self) -> KVPoll:
+        return KVPoll.Success if self._child and self._child.poll() is None else KVPoll.Failed
 
 
 def main() -> None:
@@ -24,10 +75,8 @@ def main() -> None:
         parser.error(f"--port {args.port}: want a number from 0 to 65535")
     if args.log_level:
         print(f"{parser.prog}: warning: ignoring --log-level: SERRY_LOG sets the log level", file=sys.stderr, flush=True)
-    host = args.host.strip().strip("[]")
-    listen = f"[{host}]:{args.port}" if ":" in host else f"{host}:{args.port}"
     try:
-        os.execv(serry_file("serry"), [parser.prog, "metadata", f"--listen={listen}", *(["--json"] if args.json else [])])
+        os.execv(serry_file("serry"), [parser.prog, "metadata", _listen(args.host, args.port), *(["--json"] if args.json else [])])
     except (ImportError, OSError) as err:
         sys.exit(f"{parser.prog}: {err}")
 

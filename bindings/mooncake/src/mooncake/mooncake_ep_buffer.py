@@ -24,6 +24,7 @@ class Buffer:
     """Dispatch and combine over a process group. Rank r holds the r-th share of the experts. The size arguments have no effect."""
 
     create_elastic = StoreBuffer
+    capture = staticmethod(StoreBuffer.capture)
     get_ep_buffer_size_hint = get_low_latency_buffer_size_hint = get_rdma_size_hint = staticmethod(size_hint)
     _use_fallback = False
 

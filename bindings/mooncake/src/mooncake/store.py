@@ -32,6 +32,7 @@ from ._store.memory import (
     get_alloc_func_addr,
     get_free_func_addr,
 )
+from ._store.objects import ExistOptions, RangedReadSnapshot
 from ._store.replicas import (
     Descriptor,
     DiskDescriptor,
@@ -57,6 +58,7 @@ __all__ = [
     "DiskDescriptor",
     "EngramStore",
     "EngramStoreConfig",
+    "ExistOptions",
     "MemoryDescriptor",
     "MooncakeDistributedNoFRegister",
     "MooncakeDistributedStore",
@@ -64,6 +66,7 @@ __all__ = [
     "ObjectDataType",
     "ParallelAxis",
     "QueryTaskResponse",
+    "RangedReadSnapshot",
     "ReadTarget",
     "RegisteredBufferLease",
     "RegisteredBufferLeaseView",
@@ -89,6 +92,12 @@ __all__ += list(_MEMBERS)
 
 _DICT_SIZE = 16 << 20  # the default of both sizes in setup(dict)
 _DEFAULT_MASTER = "127.0.0.1:50051"
+# The keys of setup(dict) that are ignored with a warning, and why.
+_IGNORED_KEYS = {
+    "ipc_socket_path": "dummy clients find the pool through the --port of a mooncake_client",
+    **dict.fromkeys(["enable_egm_store_pool", "egm_numa_nodes"], "segments are host memory"),
+    **dict.fromkeys(["ssd_prefetch_cooldown_sec", "ssd_prefetch_dedup_ttl_sec"], "a prefetch displaces only what has another copy"),
+}
 
 
 def _from_arguments(
@@ -146,7 +155,8 @@ class MooncakeDistributedStore(TensorCalls):
                   enable_client_http_server=False, client_http_port=9300, enable_embedded_master=False)
             setup(config)    # a dict with those keys; sizes may be texts such as "4GB"
 
-        metadata_server is not contacted, and local_buffer_size limits no value, because nothing is staged.
+        ssd_offload_path may name several SSDs, separated by commas. metadata_server is not contacted, and
+        local_buffer_size limits no value, because nothing is staged.
         """
         values = [*args, *kwargs.values()]
         if len(values) != 1 or not isinstance(values[0], Mapping) or kwargs.keys() - {"config"}:
@@ -155,9 +165,15 @@ class MooncakeDistributedStore(TensorCalls):
         try:
             config = MooncakeConfig.from_dict(values[0], "setup", master_server_address=_DEFAULT_MASTER, **sizes)
             embedded = parse_bool(values[0].get("enable_embedded_master", False))
+            may_prefetch = parse_bool(values[0].get("enable_ssd_prefetch", True))
         except ValueError as err:
             return codes.failed(err)
-        return self._setup(config, None, embedded)
+        for key, why in _IGNORED_KEYS.items():
+            if str(values[0].get(key) or "").strip().lower() not in ("", "false", "auto"):
+                _variables.warn_once(f"the setting {key}", why)
+        if (code := self._setup(config, None, embedded)) == 0:
+            self._may_prefetch = may_prefetch
+        return code
 
     def _setup(self, config: MooncakeConfig, engine: InnerTransferEngine | None, embedded: bool, **extra: Any) -> int:
         if not config.local_hostname.strip() or not (embedded or config.master_server_address.strip()):
@@ -173,21 +189,16 @@ class MooncakeDistributedStore(TensorCalls):
         with self._lifecycle, contextlib.ExitStack() as cleanup:
             if self._client.handle:
                 return codes.failed("setup was called twice; call close first, or create another store")
-            lock = None
-            if config.enable_ssd_offload:
-                try:
-                    root = config.ssd_offload_path or os.environ.get("MOONCAKE_OFFLOAD_FILE_STORAGE_PATH") or "/data/file_storage"
-                    native["diskBytes"] = mounts.disk_limit()
-                    directory, lock = mounts.claim_directory(root)
-                except (OSError, ValueError) as err:
-                    return codes.failed(f"cannot offload to an SSD: {err}; check ssd_offload_path and the MOONCAKE_OFFLOAD_ variables")
-                native["diskDir"] = str(directory)
-                cleanup.callback(mounts.release_directory, lock)
+            try:
+                claims = mounts.claim_disks(config.ssd_offload_path, cleanup) if config.enable_ssd_offload else []
+            except (OSError, ValueError) as err:
+                return codes.failed(f"cannot offload to an SSD: {err}; check ssd_offload_path and the MOONCAKE_OFFLOAD_ variables")
+            native["disks"] = [{"path": str(directory), "bytes": limit} for directory, limit, _ in claims]
             handle = open_native(native, engine.handle if engine else 0)
             if handle < 0:
                 return handle
             mapped: dict[str, mmap.mmap | None] = {}
-            client = Client(handle, (engine, mapped, lock))
+            client = Client(handle, (engine, mapped, claims))
             cleanup.callback(client.close)
             self._start(client, mapped)
             cleanup.callback(self._tasks.close)

@@ -19,7 +19,7 @@ from .. import _library
 from . import codes, replicate
 from .replicate import ReplicateConfig
 
-PUT, GET, EXISTS, REMOVE, LEASE, RELEASE, BEGIN, WRITE, COMMIT, ABORT, PROBE = range(1, 12)  # serry_kv_op
+PUT, GET, EXISTS, REMOVE, LEASE, RELEASE, BEGIN, WRITE, COMMIT, ABORT, PROBE, PREFETCH = range(1, 13)  # serry_kv_op
 
 Key = str | bytes
 
@@ -171,16 +171,16 @@ class Client:
         code = self._batch(self.handle, op, columns, options) if n else 0
         return [code] * n if code else results.tolist()
 
-    def look_up(self, op: int, keys: Sequence[Key], options: bytes | None = None) -> list[int]:
-        """Is keys for EXISTS and PROBE. Requests that share a prefix repeat its keys, which a large batch asks for only once."""
+    def look_up(self, op: int, keys: Sequence[Key]) -> list[int]:
+        """Is keys for a lookup. Requests that share a prefix repeat its keys, which a large batch asks for only once."""
         if type(keys) is list and len(keys) > _ONE_REQUEST and _has_repeats(keys):
             with contextlib.suppress(TypeError):  # a key cannot be hashed
                 distinct = list(dict.fromkeys(keys))
-                return list(map(dict(zip(distinct, self.keys(op, distinct, options), strict=True)).__getitem__, keys))
-        return self.keys(op, keys, options)
+                return list(map(dict(zip(distinct, self.keys(op, distinct), strict=True)).__getitem__, keys))
+        return self.keys(op, keys)
 
     def keys(self, op: int, keys: Sequence[Key], options: bytes | None = None) -> list[int]:
-        """Is batch for EXISTS and PROBE, which give 1 or 0, and for REMOVE.
+        """Is batch for EXISTS, PROBE and PREFETCH, which give 1 or 0, and for REMOVE.
 
         A scheduler looks keys up between other work, so this code runs with cold caches. A list of ASCII strings takes a short path.
         """

@@ -1,7 +1,8 @@
-"""What a client contributes besides ordinary memory: huge pages, mapped files, more memory, and a directory on an SSD."""
+"""What a client contributes besides ordinary memory: huge pages, mapped files, more memory, and directories on SSDs."""
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import mmap
 import os
@@ -22,7 +23,7 @@ _MAX_DISK_USERS = 1024
 _MAP_HUGETLB, _MAP_HUGE_SHIFT = 0x40000, 26
 
 
-def disk_limit() -> int:
+def _disk_limit() -> int:
     """Returns the lowest limit that a variable puts on a client's SSDs, or 0. Each of Mooncake's backends has its own variable."""
     limits = []
     for name in DISK_LIMITS:
@@ -64,6 +65,20 @@ def claim_directory(root: str) -> tuple[Path, IO[bytes]]:
         else:
             return Path(root, f"serry-{number}"), lock
     raise OSError(f"{_MAX_DISK_USERS} clients use {root} already")
+
+
+def claim_disks(paths: str, cleanup: contextlib.ExitStack) -> list[tuple[Path, int, IO[bytes]]]:
+    """Claims a directory on each SSD of a list until cleanup ends. Returns each with its share of the limit, or 0, and its lock."""
+    paths = paths or os.environ.get("MOONCAKE_OFFLOAD_FILE_STORAGE_PATH") or "/data/file_storage"
+    names = [paths] if "," not in paths or os.path.isdir(paths) else [name.strip() for name in paths.split(",") if name.strip()]
+    roots, limit, claims = list({os.path.realpath(name): name for name in names}.values()), _disk_limit(), []
+    if not roots:
+        raise ValueError(f"{paths!r} names no directory")
+    for root in roots:
+        directory, lock = claim_directory(root)
+        cleanup.callback(release_directory, lock)
+        claims.append((directory, limit and max(limit // len(roots), 1), lock))
+    return claims
 
 
 def release_directory(lock: IO[bytes]) -> None:

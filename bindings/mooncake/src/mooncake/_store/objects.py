@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Sequence
 from ctypes import byref, c_uint64
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from . import codes
@@ -15,6 +16,7 @@ from .client import (
     EXISTS,
     GET,
     LEASE,
+    PREFETCH,
     PROBE,
     PUT,
     RELEASE,
@@ -39,6 +41,17 @@ Rows = Sequence[Sequence[int]]
 _Value = TypeVar("_Value")
 
 
+@dataclass(slots=True)
+class ExistOptions:
+    """With prefetch_to_memory, a lookup starts to copy the objects that are only on an SSD into memory. It does not wait for that."""
+
+    prefetch_to_memory: bool = False
+
+
+class RangedReadSnapshot:
+    """The result of prepare_get_into_ranges_snapshot. It holds nothing, so each read gets the values that its keys have then."""
+
+
 def _columns(addresses: Rows, **others: Rows) -> dict[str, Any] | None:
     """Returns the arguments of Client.batch for keys with several buffers each, or None if the rows do not match."""
     flat, counts = flatten(addresses)
@@ -59,6 +72,7 @@ class ObjectCalls:
 
     def _attach(self, client: Client) -> None:
         self._client = client
+        self._may_prefetch = True
         self._registered: dict[int, int] = {}  # sizes by address
         self._leases: dict[bytes, int] = {}  # the handles of get sessions, by key
         self._uploads: dict[bytes, int] = {}  # and of put sessions
@@ -242,6 +256,25 @@ class ObjectCalls:
                 row[f] = result
         return results
 
+    def prepare_get_into_ranges_snapshot(self, keys: Keys) -> RangedReadSnapshot:
+        """Looks the keys up, which spares them from eviction for the master's lease time."""
+        self.batch_is_exist(keys)
+        return RangedReadSnapshot()
+
+    def get_into_ranges_from_snapshot(
+        self,
+        snapshot: RangedReadSnapshot,
+        buffer_ptrs: Row,
+        all_keys: Sequence[Keys],
+        all_dst_offsets: Sequence[Rows],
+        all_src_offsets: Sequence[Rows],
+        all_sizes: Sequence[Rows],
+    ) -> list[list[list[int]]]:
+        """Is get_into_ranges."""
+        if not isinstance(snapshot, RangedReadSnapshot):
+            raise TypeError(f"snapshot must be a result of prepare_get_into_ranges_snapshot, not a {type(snapshot).__name__}")
+        return self.get_into_ranges(buffer_ptrs, all_keys, all_dst_offsets, all_src_offsets, all_sizes)
+
     def _get_ranges(self, keys: Keys, addresses: Row, offsets: Row, sizes: Row) -> list[int]:
         """Reads one range for each entry of keys, under one lease for each distinct key."""
         client, distinct = self._client, list(dict.fromkeys(keys))
@@ -328,14 +361,18 @@ class ObjectCalls:
 
     # ---- queries and removal ----
 
-    def is_exist(self, key: Key) -> int:
+    def _lookup(self, options: ExistOptions) -> int:
+        return PREFETCH if options.prefetch_to_memory and self._may_prefetch else EXISTS
+
+    def is_exist(self, key: Key, options: ExistOptions | None = None) -> int:
         """Returns 1 or 0. A failure is logged and gives 0, because callers use the result as a truth value."""
         client, key = self._client, key.encode() if type(key) is str else encode(key)
-        return 1 if client.one(client.handle, EXISTS, key, len(key), None, 0, None, None) > 0 else 0
+        op = EXISTS if options is None else self._lookup(options)
+        return 1 if client.one(client.handle, op, key, len(key), None, 0, None, None) > 0 else 0
 
-    def batch_is_exist(self, keys: Keys) -> list[int]:
+    def batch_is_exist(self, keys: Keys, options: ExistOptions | None = None) -> list[int]:
         """Returns 1, 0 or a negative code for each key."""
-        return self._client.look_up(EXISTS, keys)
+        return self._client.look_up(EXISTS if options is None else self._lookup(options), keys)
 
     def probe_key(self, key: Key) -> int:
         return self.batch_probe_key([key])[0]

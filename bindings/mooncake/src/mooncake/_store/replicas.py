@@ -66,6 +66,8 @@ class DiskDescriptor:
 class ReplicaDescriptor:
     """One replica, in memory or on the SSD of a client."""
 
+    status: ReplicaStatus
+
     def __init__(self, size: int, copy: dict[str, Any]) -> None:
         self.status = ReplicaStatus.COMPLETE
         self._memory = None if copy["disk"] else MemoryDescriptor(Descriptor(size, copy["offset"], copy["address"]))

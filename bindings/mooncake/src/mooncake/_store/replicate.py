@@ -9,9 +9,10 @@ import struct
 from collections.abc import Sequence
 from typing import Any
 
+from .._variables import warn_once
 from . import codes
 
-MAX_SOFT_PIN_MS = 86_400_000
+MAX_SOFT_PIN_MS = 604_800_000
 
 _REPLACE, _KEEP_LEASED = 1, 2
 _KEEP_PIN, _NO_PIN, _SOFT_PIN, _HARD_PIN = range(4)
@@ -61,6 +62,12 @@ def _texts(values: Any) -> list[str]:
     return [_text(value) for value in values]
 
 
+def _optional_list(values: Any) -> list[Any] | None:
+    if isinstance(values, str | bytes):
+        raise TypeError("expected a list or None")
+    return None if values is None else list(values)
+
+
 def _default_replicas() -> int:
     text = os.environ.get("SERRY_STORE_REPLICAS", "").strip()
     return int(text) if text.isdecimal() else 1  # setup refuses any other value
@@ -79,6 +86,18 @@ _CONVERTERS: dict[str, Any] = {
     "prefer_alloc_in_same_node": bool,
     "data_type": ObjectDataType,
     "group_ids": lambda values: None if values is None else _texts(values),
+    "session_ids": _optional_list,
+    "residency_affinity_ids": _optional_list,
+    "preferred_hca_names": _optional_list,
+    "per_key_preferred_hca_names": _optional_list,
+}
+# The fields that are ignored with a warning, and why.
+_IGNORED = {
+    "preferred_nof_segments": "the master chooses the block devices",
+    "prefer_alloc_in_same_node": "the master chooses the segments; see preferred_segment, and its allocation_strategy local_first",
+    "session_ids": "objects belong to no session; group_ids makes them count as used, and be evicted, together",
+    "residency_affinity_ids": "objects are placed one by one; see preferred_segment and group_ids",
+    **dict.fromkeys(["preferred_hca_names", "per_key_preferred_hca_names"], "each slice takes the path that would finish it first"),
 }
 
 
@@ -99,10 +118,13 @@ class ReplicateConfig:
         self.preferred_segment = ""
         self.data_type = ObjectDataType.UNKNOWN
         self.group_ids: list[str] | None = None
+        self.session_ids = self.residency_affinity_ids = self.preferred_hca_names = self.per_key_preferred_hca_names = None
 
     def __setattr__(self, name: str, value: Any) -> None:
         convert = _CONVERTERS.get(name)
         object.__setattr__(self, name, convert(value) if convert else value)
+        if name in _IGNORED and getattr(self, name):
+            warn_once(f"ReplicateConfig.{name}", _IGNORED[name])
         if name != "group_ids":
             object.__setattr__(self, "_packed", None)
 

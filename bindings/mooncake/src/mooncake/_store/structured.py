@@ -15,10 +15,14 @@ from typing import Any
 
 import numpy as np
 
-_MAGIC = b"SRYOBJ01"
-_HEADER = struct.Struct("<8sQ")
+MAGIC = b"SRYOBJ01"
+HEADER = struct.Struct("<8sQ")
 _ALIGNMENT = 64
-_SCALARS = frozenset({type(None), bool, int, float, str})
+SCALARS = frozenset({type(None), bool, int, float, str})
+
+
+def aligned(offset: int) -> int:
+    return offset + -offset % _ALIGNMENT
 
 
 def is_tensor(value: object) -> bool:
@@ -35,7 +39,7 @@ class _Encoder:
     def _place(self, data: Any) -> list[int]:
         offset, size = self._size, memoryview(data).nbytes
         self.parts += [data, bytes(-size % _ALIGNMENT)]
-        self._size += size + -size % _ALIGNMENT
+        self._size += aligned(size)
         return [offset, size]
 
     def tree(self, value: Any) -> Any:
@@ -44,13 +48,15 @@ class _Encoder:
         if value is None or isinstance(value, int | float | str):
             return value
         if isinstance(value, list | range):
-            return list(value) if _SCALARS.issuperset(map(type, value)) else [self.tree(item) for item in value]
+            return list(value) if SCALARS.issuperset(map(type, value)) else [self.tree(item) for item in value]
         if isinstance(value, tuple):
             return {"tuple": self.tree(list(value))}
         if isinstance(value, Mapping):
             return {"dict": [[self.tree(key), self.tree(item)] for key, item in value.items()]}
         if isinstance(value, bytes | bytearray):
             return {"bytes": self._place(value)}
+        if isinstance(value, memoryview):
+            return {"bytes": self._place(value.cast("B") if value.c_contiguous and value.nbytes else value.tobytes())}
         if is_tensor(value):
             flat = value.detach().cpu().resolve_conj().resolve_neg().reshape(-1).contiguous()
             data = flat.as_strided(flat.shape, (1,)).view(sys.modules["torch"].uint8).numpy()  # one element may have any stride
@@ -70,18 +76,18 @@ def encode(value: Any) -> list[Any]:
     """Returns the buffers whose concatenation is the stored form. They refer to the value's memory."""
     encoder = _Encoder()
     tree = json.dumps(encoder.tree(value), separators=(",", ":")).encode()
-    head = _HEADER.pack(_MAGIC, len(tree)) + tree
+    head = HEADER.pack(MAGIC, len(tree)) + tree
     return [head + bytes(-len(head) % _ALIGNMENT), *(part for part in encoder.parts if len(part))]
 
 
 def decode(stored: bytearray) -> Any:
     """Returns the value, whose arrays and tensors share the memory of stored. Raises ValueError if it is not of format 1."""
     try:
-        magic, length = _HEADER.unpack_from(stored)
-        if magic != _MAGIC:
+        magic, length = HEADER.unpack_from(stored)
+        if magic != MAGIC:
             raise ValueError(f"it begins with {magic!r}")
-        end = _HEADER.size + length
-        return _value(json.loads(stored[_HEADER.size : end]), memoryview(stored)[end + -end % _ALIGNMENT :])
+        end = HEADER.size + length
+        return build(json.loads(stored[HEADER.size : end]), memoryview(stored)[aligned(end) :])
     except (struct.error, ValueError, TypeError, LookupError, RuntimeError, OverflowError, SyntaxError) as err:
         raise ValueError(f"not a structured object of this release of serry: {err}") from None
 
@@ -92,21 +98,22 @@ def _slice(data: memoryview, offset: int, size: int) -> memoryview:
     return data[offset : offset + size]
 
 
-def _value(tree: Any, data: memoryview) -> Any:
+def build(tree: Any, data: memoryview) -> Any:
+    """Returns the value of a tree whose arrays are in data."""
     if isinstance(tree, list):
-        return tree if _SCALARS.issuperset(map(type, tree)) else [_value(item, data) for item in tree]
+        return tree if SCALARS.issuperset(map(type, tree)) else [build(item, data) for item in tree]
     if not isinstance(tree, dict):
         return tree
     ((kind, body),) = tree.items()
     match kind:
         case "tuple":
-            return tuple(_value(body, data))
+            return tuple(build(body, data))
         case "dict":
-            return {_value(key, data): _value(item, data) for key, item in body}
+            return {build(key, data): build(item, data) for key, item in body}
         case "bytes":
             return bytes(_slice(data, *body))
         case "objects":
-            return np.fromiter(_value(body[1], data), object).reshape(body[0])
+            return np.fromiter(build(body[1], data), object).reshape(body[0])
         case "array" | "scalar":
             array = np.frombuffer(_slice(data, *body[2]), np.dtype(body[0])).reshape(body[1])
             return array if kind == "array" else array[()]
