@@ -70,9 +70,7 @@ func (o *Owner) Save(ctx context.Context) error {
 	disks = slices.DeleteFunc(disks, func(s *Segment) bool { return !s.tier.stopped(ctx) || s.released })
 	pieces, left := o.unsavedPieces(disks)
 	x := saver{mayEvict: o.memory.mayEvict, victims: map[*Segment][]protocol.Piece{}}
-	x.disks = slices.DeleteFunc(disks, func(s *Segment) bool {
-		return s.drained || s.readyAt == 0 || s.readyAt > o.memory.heardAt || !s.tier.maySave || !o.memory.maySave
-	})
+	x.disks = slices.DeleteFunc(disks, func(s *Segment) bool { return !o.memory.maySaveTo(s) })
 	if len(pieces)+left == 0 {
 		return nil
 	}
@@ -87,6 +85,14 @@ func (o *Owner) Save(ctx context.Context) error {
 		return fmt.Errorf("%d of %d stripes were saved without the master: %w", saved, len(pieces)+left, err)
 	}
 	return nil
+}
+
+// maySaveTo reports whether the last master's ledger has a disk answer for this memory. Both tiers have stopped.
+func (t *tier) maySaveTo(d *Segment) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	otherPool := slices.ContainsFunc(t.segments, func(s *Segment) bool { return s.readyAt != 0 && s.pool != d.pool })
+	return t.maySave && d.tier.maySave && d.readyAt != 0 && d.readyAt < t.heardAt && !d.drained && !otherPool
 }
 
 // unsavedPieces returns the pieces that no disk has in the order of saving, and counts those that must not be saved.
@@ -123,7 +129,7 @@ func (x *saver) writeAll(ctx context.Context, pieces []unsaved) (int64, error) {
 			var problem error
 			buffer := make([]byte, largest)
 			for i := next.Add(1) - 1; i < int64(len(pieces)) && ctx.Err() == nil; i = next.Add(1) - 1 {
-				if err := x.write(&pieces[i], buffer); err != nil {
+				if err := x.write(&pieces[i], int(i), buffer); err != nil {
 					problem = err
 				} else {
 					saved.Add(1)
@@ -146,8 +152,9 @@ func (x *saver) writeAll(ctx context.Context, pieces []unsaved) (int64, error) {
 	return saved.Load(), cmp.Or(err, ctx.Err())
 }
 
-// write saves a piece on a disk that has room, or else on one that can evict for it. As in a fetch, it goes through a buffer.
-func (x *saver) write(p *unsaved, buffer []byte) error {
+// write saves a piece on a disk that has room, or else on one that can evict for it. The disks take turns. As in a fetch, the piece goes
+// through a buffer.
+func (x *saver) write(p *unsaved, turn int, buffer []byte) error {
 	data := buffer[:p.Bytes()]
 	err := p.from.use(func() error {
 		copy(data, p.from.bytesOf(&p.Piece))
@@ -158,7 +165,7 @@ func (x *saver) write(p *unsaved, buffer []byte) error {
 	}
 	for _, evict := range []bool{false, true} {
 		for i := range x.disks {
-			d := x.disks[(p.Version+uint64(i))%uint64(len(x.disks))]
+			d := x.disks[(turn+i)%len(x.disks)]
 			err = d.use(func() error {
 				err := d.volume.Put(p.Piece, data)
 				for evict && errors.Is(err, protocol.ErrNoSpace) && x.evict(d, &p.Piece) {
