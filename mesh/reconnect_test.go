@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device"
@@ -266,5 +267,37 @@ func TestSlowHandshakeRestoresTheLink(t *testing.T) {
 	case <-got:
 	case <-time.After(time.Minute):
 		t.Fatal("the link has not come back")
+	}
+}
+
+// The dialler's first handshake times out at its last message, so only the acceptor has a link. The dialler is then slow to try again.
+func TestLateSecondDialCompletesAHalfMadeLink(t *testing.T) {
+	t.Parallel()
+	ra, rb, got := newRec(), newRec(), make(chan struct{})
+	rb.frame = func(*Peer, *device.Frame) { close(got) }
+	ca, cb := testConfig(t, "a"), testConfig(t, "b")
+	far()(&ca)
+	far()(&cb)
+	a, b := open(t, ca, ra), open(t, cb, rb)
+	to, err := ParseAddr(b.Addr())
+	require.NoError(t, err)
+	c, err := a.dialTCP(short(t), to)
+	require.NoError(t, err)
+	first, err := a.openHandshake(short(t), c, forLink, to.Nonce)
+	require.NoError(t, err)
+	_, _, err = first.exchangeReady(true, noLink)
+	require.NoError(t, err)
+	_, err = b.Await(short(t), a.Addr())
+	require.NoError(t, err)
+	c.Close()
+
+	time.Sleep(refusedTime + time.Second)
+	ab, err := a.Connect(short(t), b.Addr())
+	require.NoError(t, err)
+	require.NoError(t, ab.Send(frame(1, nil)))
+	select {
+	case <-got:
+	case <-time.After(time.Minute):
+		t.Fatal("the link carries no frame")
 	}
 }

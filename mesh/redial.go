@@ -16,8 +16,8 @@ const redialTime = time.Second
 // redialEvery is the longest time between two attempts to connect.
 const redialEvery = 250 * time.Millisecond
 
-// refusedTime is how long a redial keeps trying although the peer refuses. The peer may have missed the end of the first handshake, and be
-// about to dial again itself. If the peer says that it has forgotten this process, the redial ends at once.
+// refusedTime is how long a redial keeps trying although the peer refuses. If the peer says that it has forgotten this process, the
+// redial ends at once.
 const refusedTime = 3 * time.Second
 
 // redial restores a lost connection, after an initial delay of first. It returns when either side has reconnected, the peer has ended, or
@@ -50,11 +50,22 @@ func (m *Mesh) redial(p *Peer, first time.Duration) {
 			return
 		}
 		var r *RefusedError
-		if errors.As(err, &r) && (r.forgot && !r.unsure || time.Since(start) > refusedTime) || p.mem != nil && errors.Is(err, syscall.ECONNREFUSED) {
+		if errors.As(err, &r) && p.refusalIsFinal(r, time.Since(start)) || p.mem != nil && errors.Is(err, syscall.ECONNREFUSED) {
 			lost = err
 			return
 		}
 	}
+}
+
+// refusalIsFinal reports whether a refusal ends a redial that has run for elapsed.
+//
+// A peer that does not know the link, and has never sent on it, has missed the end of the first handshake. It may take any time to dial
+// again, and must then find the link open: a joiner would otherwise never be admitted.
+func (p *Peer) refusalIsFinal(r *RefusedError, elapsed time.Duration) bool {
+	if received, _ := p.base.Bytes(); r.unsure && received == 0 {
+		return false
+	}
+	return r.forgot && !r.unsure || elapsed > refusedTime
 }
 
 // reopenSocket opens a socket to a peer. TCP repeats a lost SYN only after a second, so it starts further attempts meanwhile.
