@@ -341,7 +341,7 @@ def test_bench_command(start, initiator, target):
     def bench(kind, name, *flags):
         # Mooncake's module runs its binary as a child, so it is replaced by that binary here.
         theirs = "import os, sys, mooncake; os.execv(mooncake.__path__[0] + '/transfer_engine_bench', ['bench', *sys.argv[1:]])"
-        program = ["-m", "mooncake.cli_bench"] if kind == "serry" else ["-c", theirs]
+        program = ["-m", "mooncake.cli_bench"] if kind == "serry" else ["-c", theirs, "--nouse_vram"]
         return start.start(
             kind, *program, f"--local_server_name={name}", "-metadata_server", url, "--protocol=tcp", "--buffer_size=1048576", *flags
         )

@@ -1,5 +1,6 @@
 """mooncake.structured_object_store, as Miles calls it."""
 
+import ctypes
 import json
 import pathlib
 import random
@@ -9,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from mooncake._store import structured
+from mooncake._store.members import Members
 from mooncake.store import ReplicateConfig, _serialize_tensor
 from mooncake.structured_object_store import FieldSchema, MooncakeBundleTransfer, export_ref, import_ref, tensor_object_buffer
 from pools import Pool
@@ -47,6 +49,31 @@ def test_damaged_objects_are_refused():
             assert "not a structured object" in str(error)
             refused += 1
     assert refused > 1000
+
+
+def test_damaged_objects_are_refused_when_read_in_parts():
+    class Store(bytes):
+        def get_size(self, _):
+            return len(self)
+
+        def _get_ranges(self, keys, addresses, offsets, sizes):
+            for address, offset, size in zip(addresses, offsets, sizes, strict=True):
+                assert 0 <= offset < offset + size <= len(self)
+                ctypes.memmove(address, self[offset : offset + size], size)
+            return sizes
+
+    whole = stored({"a": (np.ones((4, 3)), None), "b": (VALUES[5:13], None), "c": (torch.ones(2, 2), None)})
+    rng, refused = random.Random(0), 0
+    for _ in range(2000):
+        damaged, out = whole[: rng.choice([len(whole)] * 3 + [rng.randrange(1, len(whole))])], np.zeros((3, 3))
+        damaged[rng.randrange(min(len(damaged), 400))] = rng.choice(b'0123456789-[]{}",:Oe.')
+        try:
+            members = Members(Store(damaged), "key")
+            [members.read(name, slice(0, 4, 2), None, out[:2] if name == "a" else None) for name in members.pairs]
+        except ValueError:
+            refused += 1
+        assert not out[2].any()
+    assert 1000 < refused < 2000
 
 
 def test_rollouts(tmp_path):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import json
 import math
 import operator
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -56,8 +57,13 @@ class RawBuffer:
     owner: Any = None
 
 
+def _failure(key: str, code: int) -> RuntimeError:
+    why = "it has been removed or evicted" if code == codes.OBJECT_NOT_FOUND else f"error {code}; the log has the reason"
+    return RuntimeError(f"cannot read {key!r}: {why}")
+
+
 def _kind(node: Any) -> tuple[str, Any]:
-    return next(iter(node.items())) if isinstance(node, dict) else ("list" if isinstance(node, list) else "plain", node)
+    return next(iter(node.items())) if node and isinstance(node, dict) else ("list" if isinstance(node, list) else "plain", node)
 
 
 class Members:
@@ -66,15 +72,34 @@ class Members:
 
     def __init__(self, store: ObjectCalls, key: str) -> None:
         self._store, self._key, self._start = store, key, 0
+        self._size = store.get_size(key)
         head = bytearray(structured.HEADER.size)
-        self.copy(locate(head)[0], [(0, 0, len(head))])
-        magic, length = structured.HEADER.unpack(head)
-        if magic != structured.MAGIC or length > store.get_size(key) > 0:
-            raise ValueError(f"{key!r} is not a structured object of this release of serry")
-        tree = bytearray(length)
-        self.copy(locate(tree)[0], [(len(head), 0, length)])
-        self._start = structured.aligned(len(head) + length)
-        self.pairs: dict[Any, Any] = {self._decode(name): pair["tuple"] for name, pair in json.loads(tree)["dict"]}
+        if self._size < 0:
+            raise _failure(key, self._size)
+        with self._decoding():
+            self.copy(locate(head)[0], [(0, 0, self._place([0, len(head)])[1])])
+            magic, length = structured.HEADER.unpack(head)
+            if magic != structured.MAGIC:
+                raise ValueError(f"it begins with {magic!r}")
+            tree = bytearray(self._place([len(head), length])[1])
+            self.copy(locate(tree)[0], [(len(head), 0, length)])
+            self._start = structured.aligned(len(head) + length)
+            members = json.loads(tree)["dict"]
+            self.pairs = {self._decode(name): (pair["tuple"][0], pair["tuple"][1]) for name, pair in members}
+
+    @contextlib.contextmanager
+    def _decoding(self) -> Iterator[None]:
+        try:
+            yield
+        except (ValueError, TypeError, LookupError, AttributeError, OverflowError, SyntaxError, RecursionError) as err:
+            raise ValueError(f"{self._key!r} is not a structured object of this release of serry: {err}") from None
+
+    def _place(self, place: Any) -> tuple[int, int]:
+        """Checks the offset and size of an array. The library writes to raw addresses, so no size in the tree may be trusted."""
+        offset, size = map(operator.index, place)
+        if offset < 0 or size < 0 or size and self._start + offset + size > self._size:
+            raise ValueError("a part lies outside it")
+        return offset, size
 
     def copy(self, address: int, ranges: Sequence[Range]) -> None:
         """Reads ranges of the arrays' bytes. Raises RuntimeError if that fails."""
@@ -82,8 +107,7 @@ class Members:
             return
         addresses, offsets = [address + r[1] for r in ranges], [self._start + r[0] for r in ranges]
         if (code := min(self._store._get_ranges([self._key] * len(ranges), addresses, offsets, [r[2] for r in ranges]))) < 0:
-            why = "it has been removed or evicted" if code == codes.OBJECT_NOT_FOUND else f"error {code}; the log has the reason"
-            raise RuntimeError(f"cannot read {self._key!r}: {why}")
+            raise _failure(self._key, code)
 
     def describe(self, name: str) -> dict[str, Any]:
         """Returns the encoding of a member, and the dtype and shape of an array or a tensor."""
@@ -98,26 +122,33 @@ class Members:
         kind, body = _kind(self.pairs[name][0])
         if kind not in ("array", "bytes"):
             raise ValueError(f"only ranges of NumPy arrays and of bytes can be read, and {name!r} is neither")
-        offset, size = body if kind == "bytes" else body[2]
-        return offset, size
+        with self._decoding():
+            return self._place(body if kind == "bytes" else body[2])
 
     def read(self, name: str, rows: slice | Sequence[int] | None = None, columns: slice | None = None, destination: Any = None) -> Any:
         """Returns a member, of which only the chosen rows, and columns of a matrix, are fetched."""
         node, lists = self.pairs[name]
         kind, body = _kind(node)
+        if kind in ("array", "tensor"):
+            with self._decoding():
+                dtype, shape, place = body
+                if min(shape, default=0) < 0 or self._place(place)[1] != math.prod(map(operator.index, shape)) * _itemsize(kind, dtype):
+                    raise ValueError(f"the size of {name!r} does not match its shape")
         if columns is not None and (kind not in ("array", "tensor") or len(body[1]) != 2):
             raise ValueError(f"only a matrix has columns, and {name!r} is none")
         if kind in ("array", "tensor"):
             return self._read_dense(name, kind, body, rows, columns, destination)
         if kind == "bytes" and rows is None and destination is not None:
-            self.copy(_address(name, destination, "array", "|u1", None, body[1]), [(body[0], 0, body[1])])
+            offset, size = self.extent(name)
+            self.copy(_address(name, destination, "array", "|u1", None, size), [(offset, 0, size)])
             return destination
         if destination is not None:
             raise ValueError(f"{name!r} is not an array, a tensor or bytes, so it cannot have a destination")
         if rows is not None:
             node, lists = _rows_of(name, node, rows), lists and _rows_of(name, lists, rows)
-        value = self._decode(node)
-        return value if lists is None else [row.tolist() if is_list else row for row, is_list in zip(value, lists, strict=True)]
+        with self._decoding():
+            value = self._decode(node)
+            return value if lists is None else [row.tolist() if is_list else row for row, is_list in zip(value, lists, strict=True)]
 
     def _read_dense(self, name: str, kind: str, body: Any, rows: slice | Sequence[int] | None, columns: slice | None, to: Any) -> Any:
         dtype, shape, (offset, size) = body
@@ -139,7 +170,8 @@ class Members:
                 return to
             memory = (ctypes.c_char * size).from_address(to.ptr)
             memory.owner = to.owner
-        return structured.build({kind: [dtype, shape, [0, size]]}, memoryview(memory).cast("B"))
+        with self._decoding():
+            return structured.build({kind: [dtype, shape, [0, size]]}, memoryview(memory).cast("B"))
 
     def _decode(self, node: Any) -> Any:
         """Fetches the arrays of a tree into one new buffer, and returns its value."""
@@ -148,7 +180,7 @@ class Members:
         def relocated(node: Any) -> Any:
             kind, body = _kind(node)
             if kind in ("bytes", "array", "scalar", "tensor"):
-                offset, size = body if kind == "bytes" else body[2]
+                offset, size = self._place(body if kind == "bytes" else body[2])
                 ranges.append((offset, structured.aligned(sum(ranges[-1][1:])) if ranges else 0, size))
                 return {kind: ranges[-1][1:] if kind == "bytes" else [*body[:2], ranges[-1][1:]]}
             if kind == "list":
@@ -159,6 +191,14 @@ class Members:
         memory = new_handle(sum(ranges[-1][1:]) if ranges else 0)
         self.copy(memory.ptr(), _merged(ranges))
         return structured.build(tree, memoryview(memory))
+
+
+def _itemsize(kind: str, dtype: str) -> int:
+    if kind == "array":
+        return np.dtype(dtype).itemsize
+    import torch
+
+    return int(vars(torch)[dtype].itemsize)
 
 
 def _merged(ranges: list[Range]) -> list[Range]:
