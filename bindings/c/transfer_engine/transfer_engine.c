@@ -10,12 +10,13 @@
 extern char **environ;
 
 /* The MC_ variables that the engine obeys, as in _variables.py of serry-mooncake, and then those of other programs. */
-static const char quiet[] = "MC_CUSTOM_TOPO_JSON=MC_FORCE_TCP=MC_GID_INDEX=MC_HANDSHAKE_PORT=MC_IB_PCI_RELAXED_ORDERING=MC_IB_PORT="
-                            "MC_IB_SL=MC_IB_TC=MC_LEGACY_RPC_PORT_BINDING=MC_LOG_LEVEL=MC_MAX_MR_SIZE=MC_MAX_PRC_PORT=MC_MAX_RPC_PORT="
-                            "MC_METADATA_CLUSTER_ID=MC_MIN_PRC_PORT=MC_MIN_RPC_PORT=MC_MTU=MC_NUM_QP_PER_EP=MC_PKEY_INDEX="
-                            "MC_TCP_BIND_ADDRESS=MC_TCP_LANES_PER_PEER=MC_TCP_MAX_CONNECTIONS_PER_PEER=MC_TCP_PROTO=MC_TE_FILTERS="
-                            "MC_TE_FILTERS_EXCLUDE=MC_TRANSFER_TIMEOUT=MC_USE_IPV6="
-                            "MC_SID=MC_TMPDIR=MC_CONFIG_DIR=";
+static const char quiet[] =
+    "MC_CUSTOM_TOPO_JSON=MC_FORCE_TCP=MC_GID_INDEX=MC_HANDSHAKE_PORT=MC_IB_PCI_RELAXED_ORDERING=MC_IB_PORT="
+    "MC_IB_SL=MC_IB_TC=MC_LEGACY_RPC_PORT_BINDING=MC_LOG_LEVEL=MC_MAX_MR_SIZE=MC_MAX_PRC_PORT=MC_MAX_RPC_PORT="
+    "MC_METADATA_CLUSTER_ID=MC_MIN_PRC_PORT=MC_MIN_RPC_PORT=MC_MTU=MC_NUM_QP_PER_EP=MC_PKEY_INDEX="
+    "MC_TCP_BIND_ADDRESS=MC_TCP_LANES_PER_PEER=MC_TCP_MAX_CONNECTIONS_PER_PEER=MC_TCP_PROTO=MC_TE_FILTERS="
+    "MC_TE_FILTERS_EXCLUDE=MC_TRANSFER_TIMEOUT=MC_USE_IPV6="
+    "MC_SID=MC_TMPDIR=MC_CONFIG_DIR=";
 
 /* warn_of_ignored warns once in a process of each other MC_ variable. Values may be secrets, and are not shown. */
 static void warn_of_ignored(void) {
