@@ -15,6 +15,8 @@ import (
 type Set = fault.Set
 
 // Result describes a completed operation. Its sequence number, epoch and contributors are equal on all survivors.
+//
+// A rank that is lost right after an operation may have seen another result: the survivors can repeat that operation without it.
 type Result struct {
 	Seq    uint64
 	Epoch  uint64

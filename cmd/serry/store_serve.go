@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -89,6 +90,21 @@ func (v *serveFlags) diskSize(i int) int64 {
 	return v.diskSizes[len(v.diskSizes)-1] // as with any flag, the last one counts
 }
 
+// sharingFileSystem returns two of the disks that are directories on one file system, or empty strings.
+func sharingFileSystem(disks []string) (a, b string) {
+	first := map[uint64]string{}
+	for _, name := range disks {
+		if about, err := os.Stat(name); err == nil && about.IsDir() {
+			device := uint64(about.Sys().(*syscall.Stat_t).Dev)
+			if other, ok := first[device]; ok {
+				return other, name
+			}
+			first[device] = name
+		}
+	}
+	return "", ""
+}
+
 // resolve checks the flags, and puts the first disk into the configuration.
 func (v *serveFlags) resolve() error {
 	if len(v.disks) > 0 {
@@ -139,6 +155,9 @@ func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
 		if _, err := client.MountDisk(s.ctx, v.disks[i], v.diskSize(i)); err != nil {
 			return err
 		}
+	}
+	if a, b := sharingFileSystem(v.disks); a != "" && len(v.diskSizes) == 0 {
+		fmt.Fprintf(cmd.ErrOrStderr(), "serry: warning: %s and %s are on one file system, and each counts on 90%% of its free space; give --disk-size\n", a, b)
 	}
 	if v.memoryFile != "" {
 		if _, err := client.MountFile(s.ctx, v.memoryFile, v.fileBytes); err != nil {

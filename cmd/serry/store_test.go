@@ -164,6 +164,14 @@ func TestStoreSavesToSeveralDisksAfterTheMaster(t *testing.T) {
 	p.stop(p.master, p.output)
 }
 
+func TestStoreWarnsOfDisksThatShareAFileSystem(t *testing.T) {
+	p := &testPool{t: t}
+	p.startMaster("--listen 127.0.0.1:0")
+	defer func() { p.stop(p.master, p.output) }()
+	_, out := p.serve("--memory 0 --disk " + t.TempDir() + " --disk " + t.TempDir())
+	out.await(t, "give --disk-size", 1)
+}
+
 func TestStoreOnDevices(t *testing.T) {
 	p, disk, memory := &testPool{t: t}, filepath.Join(t.TempDir(), "disk"), filepath.Join(t.TempDir(), "memory")
 	for _, path := range []string{disk, memory} {

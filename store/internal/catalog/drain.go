@@ -172,7 +172,7 @@ func (d *Drain) departed(s *segment) error {
 }
 
 func (d *Drain) noSpace() error {
-	return fmt.Errorf("%w: %s; add memory or a disk", protocol.ErrNoSpace, d.summary())
+	return fmt.Errorf("%w: %s; add another owner with memory or a disk", protocol.ErrNoSpace, d.summary())
 }
 
 // Unfinished returns the error of a drain whose time has run out.

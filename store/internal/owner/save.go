@@ -79,7 +79,7 @@ func (o *Owner) Save(ctx context.Context) error {
 	}
 	saved, err := x.writeAll(ctx, pieces)
 	if left > 0 {
-		err = errors.Join(err, fmt.Errorf("the master had not finished recording %d", left))
+		err = errors.Join(err, fmt.Errorf("%d that replace other values were left out, because the master had not confirmed that those are gone; put them again", left))
 	}
 	if err != nil {
 		return fmt.Errorf("%d of %d stripes were saved without the master: %w", saved, len(pieces)+left, err)
