@@ -136,6 +136,7 @@ check-pylong:
 	$(call pytest,150m,long,bindings/vllm/tests)
 	$(step) 20m scripts/helm.sh
 	$(step) 10m scripts/kubernetes.sh
+	$(step) 10m scripts/promtool.sh
 	$(step) 10m scripts/sglang-router.sh
 	$(call pytest,30m,long,deploy/tests)
 	$(call pytest,90m,long,docs/tests)

@@ -17,10 +17,11 @@ VALUES = {
     "everything": {
         "existingSecret": "mine",
         "rdma": {"enabled": True, "hostNetwork": True},
-        "monitoring": {"serviceMonitor": True, "dashboard": True, "labels": {"release": "prometheus"}},
+        "monitoring": {"serviceMonitor": True, "dashboard": True, "alerts": True, "labels": {"release": "prometheus"}},
         "proxy": {"ttft": "30s", "tbt": "100ms", "args": ["--cache-tokens", 3000000]},
         "engine": {"model": "a: b # 'c'", "args": ["--max-model-len", 4096], "env": [{"name": "A", "value": "{{ b }}"}]},
         "master": {"storageClassName": "fast"},
+        "store": {"diskGiB": 1, "storageClassName": "fast", "priorityClassName": "cache", "resources": {"requests": {"cpu": 2}}},
     },
     "no-store": {"store": {"enabled": False}, "monitoring": {"serviceMonitor": True}},
     "secure": {
@@ -34,6 +35,7 @@ VALUES = {
         },
         "engine": {
             "keySecret": "engines",
+            "securityContext": {"runAsNonRoot": True, "runAsUser": 1000},
             "volumes": [{"name": "models", "persistentVolumeClaim": {"claimName": "models"}}],
             "volumeMounts": [{"name": "models", "mountPath": "/models"}],
         },

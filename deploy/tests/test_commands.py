@@ -17,6 +17,7 @@ import urllib.request
 import pytest
 from loopback import free_port
 from manifests import CHART, NAMES, built, container, matches, of_kind, pods, ports
+from serry_vllm._watch import World
 
 SERRY = pathlib.Path(importlib.util.find_spec("serry").origin).with_name("serry")
 
@@ -114,6 +115,7 @@ def test_our_containers(name, tmp_path):
             assert any(transfer and transfer["do_remote_prefill"] for transfer in host.cluster.transfers) == (name != "fault-tolerant")
         metrics = "".join(fetch(host.url(role, "/metrics")) for role in roles)
         if "store" in roles:
+            assert ('tier="disk"' in "".join(re.findall(r"(?m)^serry_store_capacity_bytes.*", metrics))) == (name == "everything")
             assert re.search(r"^serry_store_capacity_bytes\S* 1.7179869184e\+10$", metrics, re.M)
         if len(roles) == 3:
             check_dashboard(metrics)
@@ -123,13 +125,15 @@ def test_our_containers(name, tmp_path):
 
 
 def check_dashboard(metrics):
-    """Every metric that a panel shows exists, with the labels that it groups by."""
-    for panel in json.loads((CHART / "dashboards/serving.json").read_text())["panels"]:
-        for query in (target["expr"] for target in panel["targets"]):
-            for metric in re.findall(r"serry_\w+", query):
-                sample = re.search(rf"^{metric}\b.*", metrics, re.M)
-                labels = re.findall(r"\w+", " ".join(re.findall(r"by \((.*?)\)", query)))
-                assert sample and all(f'{label}="' in sample[0] for label in labels), query
+    """Every metric that a panel shows or an alert watches exists, with the labels that it is grouped by."""
+    metrics += World(1, 1, 1).metrics()
+    panels = json.loads((CHART / "dashboards/serving.json").read_text())["panels"]
+    alerts = of_kind("everything", "PrometheusRule")[0]["spec"]["groups"][0]["rules"]
+    for query in (rule["expr"] for rule in [*alerts, *(target for panel in panels for target in panel["targets"])]):
+        for grouping, metric in re.findall(r"(?:by \(([^)]*)\)[^{]*?)?(serry_\w+)", query):
+            sample = re.search(rf"^{metric}\b.*", metrics, re.M)
+            labels = set(re.findall(r"\w+", grouping)) - {"namespace", "job"}  # Prometheus adds these
+            assert sample and all(f'{label}="' in sample[0] for label in labels), query
 
 
 PARSERS = {

@@ -51,6 +51,8 @@ def test_fields(name):
             assert o["metadata"]["name"] not in [service["metadata"]["name"] for service in of_kind(name, "Service")]
         elif o["kind"] == "ServiceMonitor":
             assert o["spec"].keys() <= MONITOR_FIELDS and all(e.keys() <= ENDPOINT_FIELDS for e in o["spec"]["endpoints"])
+        elif o["kind"] == "PrometheusRule":
+            assert o["spec"].keys() == {"groups"}  # promtool checks them, in test_alerts.py
         else:
             validate(**o)
 
@@ -106,6 +108,30 @@ def test_requests_get_their_time_before_a_pod_is_killed(name):
         if spec["command"][:2] in (["vllm", "serve"], ["serry", "proxy"]) and not role.endswith("-worker"):
             assert draining == [300]
             assert spec["lifecycle"]["preStop"]["sleep"]["seconds"] + 300 < pod["spec"]["terminationGracePeriodSeconds"]
+
+
+def test_a_store_has_drained_before_the_next_one_stops():
+    for values, grace, surge in ({}, 94, 1), ({"memoryGiB": 200}, 830, 1), ({"graceSeconds": 10, "maxSurge": 0}, 10, 0):
+        (store,) = (o["spec"] for o in render({"store": values}) if o["kind"] == "Deployment" and o["metadata"]["name"].endswith("store"))
+        assert store["strategy"]["rollingUpdate"] == {"maxSurge": surge, "maxUnavailable": 1 - surge}
+        assert f"--grace={grace}s" in container(store["template"])["args"]
+        assert grace <= store["minReadySeconds"] < store["progressDeadlineSeconds"]
+        assert grace < store["template"]["spec"]["terminationGracePeriodSeconds"]
+
+
+def test_a_store_keeps_its_disk():
+    (store,) = (o["spec"] for o in of_kind("everything", "StatefulSet") if o["metadata"]["name"].endswith("store"))
+    (claim,), (mount,) = store["volumeClaimTemplates"], container(store["template"])["volumeMounts"]
+    assert claim["metadata"]["name"] == mount["name"] and claim["spec"]["storageClassName"] == "fast"
+    assert f"--disk={mount['mountPath']}/disk" in container(store["template"])["args"]
+
+
+def test_operators_settings_reach_the_pods():
+    store = pods("everything")["store"]
+    assert store["spec"]["priorityClassName"] == "cache"
+    assert container(store)["resources"] == {"requests": {"cpu": 2}, "limits": {"memory": "17Gi", "rdma/hca_shared_devices_a": 1}}
+    users = {role: container(pod)["securityContext"]["runAsUser"] for role, pod in pods("secure").items()}
+    assert users == {"prefill": 1000, "decode": 1000, "proxy": 65532, "master": 65532, "store": 65532}
 
 
 def test_budgets():

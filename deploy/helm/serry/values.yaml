@@ -24,6 +24,9 @@ engine:
   keySecret: ""
   # Time to download and load the model.
   startupSeconds: 1800
+  # Fields that replace those of the containers' security context. The restricted policy needs runAsNonRoot, and runAsUser if the
+  # image's user is root.
+  securityContext: {}
 
 prefill:
   replicas: 2
@@ -35,6 +38,7 @@ prefill:
   resources:
     limits:
       nvidia.com/gpu: 1
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -48,6 +52,7 @@ decode:
   resources:
     limits:
       nvidia.com/gpu: 1
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -72,6 +77,7 @@ faultTolerant:
       cpu: "6"
     limits:
       memory: 24Gi
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -101,6 +107,7 @@ proxy:
       memory: 512Mi
     limits:
       memory: 4Gi
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -114,7 +121,18 @@ store:
   memoryGiB: 16
   # The model's KV bytes per token, from which the proxy learns how many tokens the store holds.
   bytesPerToken: 49152
+  # The SSD tier: a claim of this size for each replica, or 0 for none. With one, the store is a StatefulSet.
+  diskGiB: 0
+  storageClassName: ""
+  # Without a disk: replicas that an upgrade starts before it stops old ones. 0 needs no spare memory, but loses objects of a full pool.
+  maxSurge: 1
+  # Time for a stopping replica to move its objects. 0 is 30 s and 4 s for each GiB.
+  graceSeconds: 0
+  resources: {}
+  volumes: []
+  volumeMounts: []
   args: []
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -128,6 +146,7 @@ master:
     requests:
       cpu: 500m
       memory: 1Gi
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -144,6 +163,8 @@ rdma:
 monitoring:
   # Needs the Prometheus operator.
   serviceMonitor: false
+  # A PrometheusRule with the alerts of alerts.yaml. Needs the Prometheus operator.
+  alerts: false
   # A ConfigMap that Grafana's sidecar loads.
   dashboard: false
   # How Prometheus verifies a proxy with TLS. If empty, it trusts the proxy's certificate, which must name the Service.

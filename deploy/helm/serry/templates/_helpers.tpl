@@ -13,6 +13,11 @@
 {{- if and .Values.store.enabled (not (.Values.faultTolerant).enabled) }}yes{{ end }}
 {{- end }}
 
+{{/* The seconds that a store gets to move its objects: 30 to wait for space, and then a quarter of a GiB per second. */}}
+{{- define "serry.storeGrace" -}}
+{{- .Values.store.graceSeconds | default (mul 4 .Values.store.memoryGiB | add 30) | int -}}
+{{- end }}
+
 {{/* The roles of the engines, separated by spaces. */}}
 {{- define "serry.engines" -}}
 {{- if (.Values.faultTolerant).enabled }}moe{{ else }}prefill decode{{ end }}
@@ -75,7 +80,12 @@ metadata:
 spec:
   automountServiceAccountToken: {{ eq (last .) "proxy" }}
   enableServiceLinks: false
-  terminationGracePeriodSeconds: {{ has (include "serry.key" .) (list "prefill" "decode" "proxy") | ternary (include "serry.drain" (first .)) 30 | add 60 }}
+  {{- $drain := include "serry.drain" (first .) }}
+  {{- $graces := dict "prefill" $drain "decode" $drain "proxy" $drain "store" (include "serry.storeGrace" (first .)) }}
+  terminationGracePeriodSeconds: {{ get $graces (include "serry.key" .) | default 30 | add 60 }}
+  {{- with $role.priorityClassName }}
+  priorityClassName: {{ quote . }}
+  {{- end }}
   imagePullSecrets: {{ toJson $values.imagePullSecrets }}
   nodeSelector: {{ toJson $role.nodeSelector }}
   tolerations: {{ toJson $role.tolerations }}
@@ -113,20 +123,21 @@ spec:
 
 {{/* Kubernetes makes an added capability effective only for user 0. The engines' images choose their own user. */}}
 {{- define "serry.security" -}}
-{{- $ours := has (last .) (list "proxy" "master" "store") -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: {{ $ours }}
-seccompProfile: {type: RuntimeDefault}
+{{- $ours := has (last .) (list "proxy" "master" "store") }}
+{{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" $ours "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- $_ := set $context "capabilities" (dict "drop" (list "ALL")) }}
 {{- if include "serry.rdma" . }}
-capabilities: {drop: [ALL], add: [IPC_LOCK]}
-runAsUser: 0
-{{- else }}
-capabilities: {drop: [ALL]}
-{{- if $ours }}
-runAsNonRoot: true
-runAsUser: 65532
+{{- $_ = set $context.capabilities "add" (list "IPC_LOCK") }}
+{{- $_ = set $context "runAsUser" 0 }}
+{{- else if $ours }}
+{{- $_ = merge $context (dict "runAsNonRoot" true "runAsUser" 65532) }}
+{{- end }}
+{{- if not $ours }}
+{{- range $field, $value := (first .).Values.engine.securityContext }}
+{{- $_ = set $context $field $value }}
 {{- end }}
 {{- end }}
+{{- toYaml $context }}
 {{- end }}
 
 {{/* A variable from the Secret. It takes the root context, the variable and the key. */}}

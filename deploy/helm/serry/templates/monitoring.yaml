@@ -38,6 +38,19 @@ spec:
     - {port: https, path: /metrics, interval: 15s, scheme: https, tlsConfig: {{ toJson $tls }}}
     {{- end }}
 {{- end }}
+{{- if .Values.monitoring.alerts }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  {{- include "serry.metadata" (list . "alerts") | nindent 2 }}
+    {{- range $key, $value := .Values.monitoring.labels }}
+    {{ quote $key }}: {{ quote $value }}
+    {{- end }}
+spec:
+  {{- $release := printf "namespace=%q, job=~\"%s-(proxy|moe|master)\"" .Release.Namespace (include "serry.name" .) }}
+  {{- .Files.Get "alerts.yaml" | replace "RELEASE" $release | nindent 2 }}
+{{- end }}
 {{- if .Values.monitoring.dashboard }}
 ---
 apiVersion: v1

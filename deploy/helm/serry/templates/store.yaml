@@ -1,14 +1,41 @@
 {{- if include "serry.store" . }}
 {{- $self := list . "store" }}
-{{- $master := printf "%s-master:50051" (include "serry.name" .) -}}
+{{- $master := printf "%s-master:50051" (include "serry.name" .) }}
+{{- $values := .Values.store }}
+{{- $grace := include "serry.storeGrace" . }}
+{{- $resources := merge (deepCopy ($values.resources | default dict)) (dict "limits" (dict "memory" (printf "%dGi" (add1 $values.memoryGiB)))) }}
+{{- if .Values.rdma.enabled }}
+{{- $resources = merge $resources (dict "limits" (dict .Values.rdma.resource 1)) }}
+{{- end }}
+{{- $mounts := $values.volumeMounts | default list }}
+{{- if $values.diskGiB }}
+{{- $mounts = append $mounts (dict "name" "disk" "mountPath" "/var/lib/serry") }}
+{{- end -}}
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ empty $values.diskGiB | ternary "Deployment" "StatefulSet" }}
 metadata:
   {{- include "serry.metadata" $self | nindent 2 }}
 spec:
   replicas: {{ .Values.store.replicas }}
-  strategy: {type: RollingUpdate, rollingUpdate: {{ include "serry.rolling" 0 }}}
+  {{- if $values.diskGiB }}
+  # A replacement needs the disk of its predecessor, so that one stops first, and leaves its objects there.
+  serviceName: {{ include "serry.name" . }}-store
+  volumeClaimTemplates:
+    - metadata: {name: disk}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $values.storageClassName }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources: {requests: {storage: {{ int $values.diskGiB }}Gi}}
+  {{- else }}
+  strategy: {type: RollingUpdate, rollingUpdate: {{ include "serry.rolling" (hasKey $values "maxSurge" | ternary $values.maxSurge 1) }}}
+  # A Deployment does not wait for a terminating pod. With this, one store has finished its drain before the next one stops.
+  minReadySeconds: {{ $grace }}
+  progressDeadlineSeconds: {{ add 600 $grace $grace }}
+  {{- end }}
   {{- include "serry.pod" $self | nindent 2 }}
+      securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
       containers:
         - name: store
           image: {{ .Values.image | quote }}
@@ -20,6 +47,12 @@ spec:
             - --memory={{ int .Values.store.memoryGiB }}GiB
             - --metrics=0.0.0.0:9300
             - --timeout=60s
+            - --grace={{ $grace }}s
+            {{- if $values.diskGiB }}
+            - --disk=/var/lib/serry/disk
+            # A volume can be a directory on a larger file system.
+            - --disk-size={{ div (mul $values.diskGiB 1024 9) 10 }}MiB
+            {{- end }}
             {{- range .Values.store.args }}
             - {{ include "serry.argument" . }}
             {{- end }}
@@ -30,14 +63,11 @@ spec:
             - {name: http, containerPort: 9300}
           # /healthz fails while the master is away. A restart would then lose the objects, so it decides only readiness.
           {{- include "serry.probes" (list "/metrics" "/healthz" 120 "HTTP") | nindent 10 }}
-          resources:
-            limits:
-              memory: {{ add1 .Values.store.memoryGiB }}Gi
-              {{- if .Values.rdma.enabled }}
-              {{ quote .Values.rdma.resource }}: 1
-              {{- end }}
+          resources: {{ toJson $resources }}
           securityContext:
             {{- include "serry.security" $self | nindent 12 }}
+          volumeMounts: {{ toJson $mounts }}
+      volumes: {{ toJson ($values.volumes | default list) }}
 ---
 apiVersion: v1
 kind: ConfigMap

@@ -1,0 +1,43 @@
+# The rules of monitoring.alerts. The chart replaces the selector in braces with the labels of its own Services.
+groups:
+  - name: serry
+    rules:
+      - alert: SerryNoEngine
+        expr: |
+          max by (namespace, job, role) (serry_proxy_instance_ready{RELEASE}) == 0
+          or sum by (namespace, job) (rate(serry_proxy_rejections_total{RELEASE, reason="no_instance"}[2m])) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: The proxy has no ready engine. Look at the engines' pods and logs.}
+      - alert: SerryRequestsFail
+        expr: |
+          sum by (namespace, job) (rate(serry_proxy_requests_total{RELEASE, status=~"5.."}[5m]))
+          / sum by (namespace, job) (rate(serry_proxy_requests_total{RELEASE}[5m])) > 0.01
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: More than 1% of the requests fail. The proxy's log has the reasons.}
+      # A pod without an active rank reports all experts as missing, so the best pod's value counts.
+      - alert: SerryExpertsMissing
+        expr: min by (namespace, job) (serry_vllm_missing_experts{RELEASE}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "Some experts have no live replica, so no request is served. Look at the pods that are not ready."}
+      - alert: SerryRanksMissing
+        expr: max by (namespace, job) (serry_vllm_active_ranks{RELEASE}) < max by (namespace, job) (serry_vllm_ranks{RELEASE})
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: A lost rank has not come back. Look at the log of its pod.}
+      - alert: SerryStoreStateNotWritable
+        expr: max by (namespace, job) (serry_store_state_writable{RELEASE}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "The store's master cannot write its state, so no store can join. Check its volume."}
+      - alert: SerryStoreStateStale
+        expr: max by (namespace, job) (serry_store_role{RELEASE, role="stale"}) == 1
+        labels: {severity: critical}
+        annotations: {summary: The store's master has an older state than its stores. Its log says what to do.}
+      - alert: SerryStorePeersRefused
+        expr: max by (namespace, job) (serry_store_refused_peers{RELEASE}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: The store's master refuses peers of another release. Its status page lists them.}
