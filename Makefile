@@ -44,6 +44,7 @@ help: ## list the targets and variables
 		PEERARGS 'flags for bench-peers, bench-c and bench-torch, such as "--ranks 2 --links shm --ops all_reduce --bytes 8,1MiB --rounds 3 --turn 5ms"' \
 		TORCH 'a Python with torch and serry, for bench-peers (default: build/venv)' \
 		PEER_PYTHON 'a Python that has DeepEP or Mooncake, for test-gpu (python3)' \
+		PREVIOUS 'the commit whose Go API a release must keep (the newest tag v*)' \
 		MODEL 'a Hugging Face model or directory, for demo, serve and bench-serving' \
 		DEMOARGS 'more flags for demo; SERVEARGS for serve; SERVINGARGS for bench-serving'
 
@@ -61,6 +62,19 @@ python: ## create build/venv with torch, serry, serry-mooncake, serry-deep-ep an
 
 wheel: python ## build manylinux_2_28 wheels in dist/ and try them in a new virtual environment
 	@scripts/wheels.sh
+
+.PHONY: release reference manual demo-picture
+release: wheel manual ## build all files of a release in dist/, with checksums, and compare the Go API with the last release's
+	@scripts/release.sh
+
+reference: python ## write the manual's pages on commands, variables and the Python API from the code
+	build/venv/bin/python scripts/reference.py
+
+manual: python ## build the manual as a site with search, in build/site; mkdocs serve shows it
+	NO_MKDOCS_2_WARNING=1 build/venv/bin/python -m mkdocs build
+
+demo-picture: demo ## run the demo, and make its timeline the README's picture
+	cp out/demo/timeline.svg docs/images/demo.svg
 
 test: deps ## run the static checks and the Go and Python tests (about 15 minutes on 2 cores)
 	$(call checks,lanes)

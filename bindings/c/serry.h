@@ -572,7 +572,7 @@ SERRY_API void serry_free(void *memory);
 
 /* ---- the library ---- */
 
-/* serry_version is "0.1.0"; serry_abi is SERRY_ABI. */
+/* serry_version is the release, as "MAJOR.MINOR.PATCH"; serry_abi is SERRY_ABI. */
 SERRY_API const char *serry_version(void);
 SERRY_API int serry_abi(void);
 

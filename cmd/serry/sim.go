@@ -101,6 +101,7 @@ Exit status: 1 if a guarantee was violated.`,
 	f.IntVar(&n, "schedules", 20_000, "number of schedules to run")
 	f.Uint64Var(&seed, "seed", 1, "seed of the first schedule; each later one adds 1")
 	f.IntVar(&threads, "threads", runtime.NumCPU(), "number of schedules to run in parallel; 1 by default above 64 ranks, because each can need over 12 GB")
+	f.Lookup("threads").DefValue = "one for each CPU"
 	f.IntVar(&o.Ranks, "ranks", 0, "initial ranks in each schedule, up to 256 (0: random, 2 to 64)")
 	f.IntVar(&o.Hosts, "hosts", 0, "hosts in each schedule (0: random, 1 to 16)")
 	f.IntVar(&o.Faults, "faults", 0, fmt.Sprintf("faults in each schedule (0: random, at least %d)", sim.LeastFaults))

@@ -3,4 +3,4 @@
 package version
 
 // Number is a version as of Python's PEP 440 and, with a v in front, of Go modules. The build of the wheels reads this line.
-const Number = "0.1.0"
+const Number = "0.2.0"

@@ -259,8 +259,8 @@ func TestArchitecture(t *testing.T) {
 	require.NoError(t, err)
 	_, text, _ = bytes.Cut(text, []byte("## The tree"))
 	text, _, _ = bytes.Cut(text, []byte("\n## "))
-	entries := map[string]string{} // an entry goes on in indented lines
-	for _, m := range regexp.MustCompile(`(?m)^(\S+) .*(\n .*)*`).FindAllStringSubmatch(string(text), -1) {
+	entries := map[string]string{} // the table's rows, by folder
+	for _, m := range regexp.MustCompile("(?m)^\\| `(\\S+)` .*").FindAllStringSubmatch(string(text), -1) {
 		entries[m[1]] = m[0]
 	}
 	seen := map[string]bool{}

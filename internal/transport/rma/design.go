@@ -13,7 +13,7 @@ package rma
 // A same-host read needs no help from the owner. The reader finds the region in the owner's table, and checks the key again after the
 // copy. If it has been revoked, the reader clears what it copied.
 //
-// Reads and writes have their own connections, each with goroutines. Membership messages and collectives never queue behind them, and a
+// Reads and writes have their own connections, each with goroutines. The frames of a world's links never queue behind them, and a
 // transfer can use several cores. A slice of at most 64 KiB on an idle connection is sent and awaited by the caller
 // itself, because two thread wake-ups take longer than the round trip.
 //

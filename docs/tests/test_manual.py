@@ -1,0 +1,34 @@
+"""The generated pages are current, and the manual builds as a site."""
+
+import importlib.metadata
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+
+
+def run(*arguments):
+    done = subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr
+
+
+def test_the_reference_is_current():
+    run("scripts/reference.py", "--check")
+
+
+def test_the_site_builds_strictly_and_can_be_searched(tmp_path):
+    run("-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path)
+    found = {entry["title"]: entry["location"] for entry in json.loads((tmp_path / "search/search_index.json").read_text())["docs"]}
+    assert found["SERRY_SECRET"] == "docs/reference/variables.html#serry_secret"
+    assert found["serry store serve"].startswith("docs/reference/commands.html#")
+    assert found["serry.ep.Buffer"].startswith("docs/reference/python.html#")
+    assert (tmp_path / "index.html").exists() and (tmp_path / "docs/images/system.svg").exists()
+
+
+def test_the_packages_require_their_own_release_of_serry():
+    version = importlib.metadata.version("serry")
+    for name in ("serry-mooncake", "serry-deep-ep", "serry-vllm"):
+        ours = [line for line in importlib.metadata.requires(name) if line.startswith("serry")]
+        assert importlib.metadata.version(name) == version and ours and all(f"=={version}" in line for line in ours)

@@ -1,0 +1,76 @@
+# The manual as a site: make manual. scripts/manual.py collects its pages from the repository.
+site_name: serry
+site_description: Fault-tolerant collectives and expert parallelism
+site_dir: build/site
+hooks: [scripts/manual.py]
+strict: true
+use_directory_urls: false
+validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
+
+theme:
+  name: material
+  font: false # the site loads nothing from other hosts
+  features: [content.code.copy, navigation.sections, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey}
+
+extra_css: [docs/site.css]
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3, slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}}
+
+nav:
+  - Overview: README.md
+  - Guides:
+      - docs/guides/install.md
+      - docs/guides/vllm.md
+      - docs/guides/sglang.md
+      - docs/guides/torch.md
+      - docs/guides/go.md
+      - docs/guides/mooncake.md
+      - docs/guides/deep-ep.md
+      - docs/guides/weights.md
+      - docs/guides/kubernetes.md
+      - examples/README.md
+  - Running:
+      - docs/reference/operating.md
+      - docs/reference/proxy.md
+      - docs/reference/store-operations.md
+      - docs/reference/etcd.md
+      - docs/reference/upgrading.md
+      - docs/reference/security.md
+      - docs/reference/troubleshooting.md
+      - docs/reference/commands.md
+      - docs/reference/variables.md
+      - docs/reference/glossary.md
+  - Programming:
+      - docs/reference/python.md
+      - docs/reference/ep.md
+      - docs/reference/ep-torch.md
+      - docs/reference/placement.md
+      - docs/reference/transfer.md
+      - docs/reference/store.md
+      - docs/reference/c.md
+      - docs/reference/mooncake-api.md
+  - Hardware:
+      - docs/reference/gpu.md
+      - docs/reference/rdma.md
+      - docs/reference/topology.md
+  - Design:
+      - ARCHITECTURE.md
+      - RATIONALE.md
+      - docs/design/algorithms.md
+      - docs/design/reliability.md
+      - docs/design/benchmarks.md
+      - docs/design/replay.md
+  - Project:
+      - CONTRIBUTING.md
+      - SECURITY.md
+
+# These are reached through links.
+not_in_nav: |
+  /examples/*/**
+  /bindings/**
