@@ -44,6 +44,7 @@ nav:
       - docs/reference/security.md
       - docs/reference/troubleshooting.md
       - docs/reference/commands.md
+      - docs/reference/commands-testing.md
       - docs/reference/variables.md
       - docs/reference/glossary.md
   - Programming:

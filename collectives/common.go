@@ -93,7 +93,7 @@ func (c *common) arrive(o *Op) Status {
 		}
 		var h header
 		if p.Arena == nil {
-			q := c.inbox.announced(p.Rank, o)
+			q, complete := c.inbox.announced(p.Rank, o)
 			if q == nil {
 				return Blocked
 			}
@@ -102,7 +102,7 @@ func (c *common) arrive(o *Op) Status {
 				return Mismatch
 			}
 			h = q.h
-			if h.digest == o.h.digest && q.reading {
+			if h.digest == o.h.digest && !complete {
 				return Blocked
 			}
 			o.parts[p.Rank], o.partial = q, o.partial || !h.whole

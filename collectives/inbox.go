@@ -129,10 +129,11 @@ func (p *part) parse(f *device.Frame, in *inbox) (shape streamShape, ok bool) {
 }
 
 // announced returns a rank's part for an operation, even if its data has not been read yet.
-func (in *inbox) announced(rank int, o *Op) *part {
+func (in *inbox) announced(rank int, o *Op) (p *part, complete bool) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	return in.parts[inKey{rank, o.Ver.Epoch, o.Seq, o.Phase}]
+	p = in.parts[inKey{rank, o.Ver.Epoch, o.Seq, o.Phase}]
+	return p, p.complete()
 }
 
 func (in *inbox) lookup(rank int, v, seq uint64, phase uint8) *part {

@@ -210,7 +210,7 @@ func (sp *stagingPath) receiveParts(o *Op) (moved bool) {
 	if n := sp.inbox.described.Load(); n != x.seen && o.arrived < sp.size {
 		x.seen = n
 		for _, p := range o.Ver.remotes {
-			q := sp.inbox.announced(p.Rank, o)
+			q, _ := sp.inbox.announced(p.Rank, o)
 			if q == nil || q.set != o.Ver.digest || q.h.digest != o.h.digest {
 				continue
 			}

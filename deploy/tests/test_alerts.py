@@ -12,10 +12,13 @@ PROXY, MOE, MASTER = (f'namespace="team",job="serry-demo-{role}"' for role in ("
 
 # The alerts that fire after 20 minutes, and the series of those minutes.
 CASES = [
-    ({"SerryNoEngine"}, {f'proxy_instance_ready{{{PROXY},role="decode"}}': "0x20", f'proxy_instance_ready{{{PROXY},role="prefill"}}': "1x20"}),
+    (
+        {"SerryNoEngine"},
+        {f'proxy_instance_ready{{{PROXY},role="decode"}}': "0x20", f'proxy_instance_ready{{{PROXY},role="prefill"}}': "1x20"},
+    ),
     ({"SerryNoEngine"}, {f'proxy_rejections_total{{{PROXY},reason="no_instance"}}': "0+5x20"}),
     (set(), {f'proxy_instance_ready{{{PROXY},engine="a"}}': "0x20", f'proxy_instance_ready{{{PROXY},engine="b"}}': "1x20"}),
-    ({"SerryRequestsFail"}, {f'proxy_requests_total{{{PROXY},status="502"}}': "0+5x20", f'proxy_requests_total{{{PROXY}}}': "0+95x20"}),
+    ({"SerryRequestsFail"}, {f'proxy_requests_total{{{PROXY},status="502"}}': "0+5x20", f"proxy_requests_total{{{PROXY}}}": "0+95x20"}),
     (set(), {f'proxy_requests_total{{{PROXY},status="400"}}': "0+5x20"}),
     ({"SerryExpertsMissing"}, {f"vllm_missing_experts{{{MOE}}}": "0x15 8x5"}),
     (set(), {f'vllm_missing_experts{{{MOE},pod="0"}}': "0x20", f'vllm_missing_experts{{{MOE},pod="1"}}': "768x20"}),

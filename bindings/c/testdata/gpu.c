@@ -162,9 +162,9 @@ static void experts(void) {
 
   int32_t counts[3];
   REFUSED(serry_ep_count(ep, 1, ids_on_gpu, counts, counts, (uint8_t *)counts, &error), SERRY_ERR_ARGUMENT, "experts must be host memory");
-  if (rank == 0) batch.experts64 = ids_on_gpu;
+  if (rank == 0) batch.experts64 = ids_on_gpu; /* half as long as needed */
   OK(serry_ep_dispatch(ep, &batch, &step, &error));
-  REFUSED(serry_ep_receive(step, &rows, &error), SERRY_ERR_STEP, "experts64 must be host memory");
+  REFUSED(serry_ep_receive(step, &rows, &error), SERRY_ERR_STEP, "exceed their allocation");
   serry_ep_release(step);
   OK(serry_ep_close(ep, &error));
 }

@@ -19,7 +19,7 @@ type oneSided struct {
 // drawOneSided draws from the seed alone. Most worlds get a threshold below the sizes of their programs.
 func drawOneSided(seed uint64) oneSided {
 	x := mix(seed ^ 0x1d)
-	return oneSided{inlineBytes: []int{1, 1, 24, 100, 1000, 0}[x%6], hardware: x>>32%3 == 0, twoAddresses: x>>40%5 == 0}
+	return oneSided{inlineBytes: []int{1, 1, 24, 100, 1000, 0}[x%6], hardware: x>>32%2 == 0, twoAddresses: x>>40%5 == 0}
 }
 
 // Regions and InlineBytes are the optional part of pg.Ground.
