@@ -40,9 +40,6 @@ func (q *opQueue) push(w *Work)        { q.works = append(q.works, w) }
 // all returns the operations, oldest first. The slice is valid until the queue changes.
 func (q *opQueue) all() []*Work { return q.works }
 
-// first is like all, but returns at most n operations.
-func (q *opQueue) first(n int) []*Work { return q.works[:min(len(q.works), n)] }
-
 // awaitsStream reports whether the oldest operation still waits for its caller's GPU stream.
 func (q *opQueue) awaitsStream() bool { return len(q.works) > 0 && q.works[0].op.AwaitsStream() }
 
