@@ -153,6 +153,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	o.budget = int(c.Policy.Budget)
 	f.Var(tokensValue{&o.budget}, "replication-budget", budgetUsage)
 	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed; a stream that makes progress gets them again")
+	f.BoolVar(&c.Inner, "inner", false, "this is an instance of another serry proxy, which may then continue all streams; let no other client reach it")
 	f.IntVar(&c.MaxCrashes, "max-crashes", c.MaxCrashes, "instances that may die soon after they got a request before it ends with an error; 0 for no limit")
 	f.DurationVar(&c.Timeout, "timeout", c.Timeout, "limit for a whole request")
 	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for a prefill with its queue, and for a pause in a stream")

@@ -28,6 +28,7 @@ type call struct {
 	request *request
 	record  *explanation
 	holder  *engine // of the stored response that the request continues
+	outer   string  // the result of outerMode
 
 	memory  allowance    // of the body
 	holders atomic.Int32 // of the call's share of the limits: the handler, and what it has started in the background
@@ -84,6 +85,7 @@ func (c *call) serve() *failure {
 	if f := c.read(&c.memory); f != nil {
 		return f
 	}
+	c.outer = c.outerMode()
 	if p.cfg.Protocol == SGLang && p.cfg.Sources[0].Role != policy.Plain && c.request.choices > 1 {
 		// SGLang gives every sample the first one's bootstrap room, so all but one would wait forever.
 		return fail(http.StatusBadRequest, "unsupported_n", "SGLang cannot serve n above 1 with separate prefill and decode instances; send one request for each choice")
@@ -139,10 +141,10 @@ func (c *call) attempts(ctx context.Context, description policy.Request) *failur
 		p.metrics.failures.WithLabelValues(string(last.culprit.role), last.code).Inc()
 		p.cfg.Log.Warn("attempt failed", "request", c.id, "error", last.Error())
 		p.decisions.edit(func() { c.record.Attempts[try].Error = last.Error() })
+		if c.outer != "" || c.answered && c.stream == nil {
+			return last
+		}
 		if c.answered {
-			if c.stream == nil {
-				return last
-			}
 			if obstacle := c.stream.Obstacle(); obstacle != "" {
 				return notContinuable(obstacle)
 			}

@@ -32,6 +32,10 @@ func (a *attempt) track() (*request, *failure) {
 		a.recorded.release()
 	}
 	switch {
+	case a.outer != "":
+		if a.resumeMode = a.outer; a.request.resumed != "" {
+			change.Add = `"` + resume.Field + `":` + a.request.resumed
+		}
 	case a.answered:
 		var err error
 		if change, err = a.stream.Continue(a.detokenize); err != nil {
@@ -72,6 +76,8 @@ func (c *call) reserve(n int) bool {
 // checkPlugin notices an instance that has lost the plugin since its last health check. It would start the answer again.
 func (a *attempt) checkPlugin(response *http.Response) *failure {
 	switch {
+	case a.outer != "": // the outer proxy checks it
+		a.writer.Header()[resume.Header] = response.Header[resume.Header]
 	case a.resumeMode == "" || response.Header.Get(resume.Header) == resume.Protocol:
 	case a.answered:
 		return rubbish(a.decoder.engine, "it does not come from the plugin serry-vllm")

@@ -39,6 +39,8 @@ type Config struct {
 	Tokenize  Tokenize
 	Tokenizer *tokenizer.Tokenizer // if set, it is used for the requests that it can handle, and the engine for the others
 
+	Inner bool // the clients are other proxies, which continue the streams
+
 	Retries       int
 	MaxCrashes    int           // deaths of instances after which a request is given up; 0 for no limit
 	CrashWindow   time.Duration // after a request's first token on an instance, within which a death counts against it

@@ -9,6 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/tidwall/gjson"
 
+	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
@@ -62,6 +64,28 @@ func TestStreamIsReplayedWhereverItDies(t *testing.T) {
 				require.Empty(t, got.Header.Get(resume.Header))
 			}
 			r.counted(streamRefused, 0)
+		})
+	}
+}
+
+func TestOuterProxyContinuesStreamsThroughAnInnerOne(t *testing.T) {
+	for path, body := range map[string]string{chatPath: twoChoices, responsesAPI.path: streamed, messagesPath: streamed} {
+		t.Run(path, func(t *testing.T) {
+			t.Parallel()
+			inner := startVLLM(t, 2, func(c *Config) { c.Inner = true }, withPlugin)
+			outer := start(t, func(c *Config) { c.Sources[0].Source = discover.Target{URL: inner.url, Host: "127.0.0.1"} }, policy.Plain)
+			outer.until(func() bool { return outer.get("/instances").Get("0.plugin").Bool() })
+			inner.url = outer.url
+			requireOneStream(t, inner.begin(path, body, 5, cut)(), either(path == chatPath, 2, 1))
+			require.Contains(t, outer.get("/metrics").Raw, `interrupted_streams_total{outcome="continued"} 1`)
+			for after := range pluginBlocks(gjson.Parse(body), path, resume.Record) {
+				inner.plan([]death{cut, ending(engineDead), note("aborted")}[after%3], after)
+				requireOneStream(t, outer.do("POST", path, body).text, either(path == chatPath, 2, 1))
+			}
+			inner.counted(streamContinued, 0)
+
+			inner.engines[0].vllm.plugin.Store(false)
+			outer.until(func() bool { return !outer.get("/instances").Get("0.plugin").Bool() })
 		})
 	}
 }

@@ -102,6 +102,8 @@ type request struct {
 	api    *api
 	chat   bool // the prompt is a conversation
 
+	resumed string // the value of resume.Field, which only an inner proxy uses
+
 	names     modelNames
 	stream    bool
 	maxTokens int
@@ -127,6 +129,9 @@ func parseRequest(body []byte, a *api) (*request, *failure) {
 		}
 		if key.Str == "vllm_xargs" && value.IsObject() { // vLLM merges these with the transfer parameters
 			value.Raw = withoutTransferFields(value)
+		}
+		if key.Str == resume.Field {
+			r.resumed = value.Raw
 		}
 		if !transferField(key.Str) {
 			r.fields = append(r.fields, field{key.Str, key.Raw, value.Raw})

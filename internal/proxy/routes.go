@@ -32,7 +32,10 @@ func (p *Proxy) routes() {
 	forClients("GET", "/v1/models/{name...}", p.limited(p.models))
 	forClients("GET", "/v1/responses/{id}", p.limited(p.storedResponse))
 	forClients("POST", "/v1/responses/{id}/cancel", p.limited(p.storedResponse))
-	handle("GET", "/health", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"status": "ok"}) })
+	handle("GET", "/health", func(w http.ResponseWriter, _ *http.Request) {
+		p.announcePlugin(w)
+		writeJSON(w, map[string]string{"status": "ok"})
+	})
 	handle("GET", "/readyz", p.readyz)
 	handle("GET", "/metrics", p.metrics.handler(metricsFile{&p.cfg}).ServeHTTP)
 	handle("GET", "/instances", p.admin(func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, p.fleet.status()) }))

@@ -160,7 +160,8 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 			recorded = a.stream.Tokens() > before
 		}
 		comments := onlyComments(chunk)
-		if !a.answered && comments {
+		// An outer proxy needs the plugin's comments in their order, so no preamble is held back for it.
+		if !a.answered && (comments || a.outer != "" && events.events == 0 && !events.done) {
 			if f := a.keepAlive(response, chunk); f != nil {
 				return 0, f
 			}

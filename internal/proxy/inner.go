@@ -1,0 +1,33 @@
+package proxy
+
+import (
+	"net/http"
+	"slices"
+
+	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/proxy/resume"
+)
+
+// An inner proxy is itself an instance of another proxy, as in a pod of fault-tolerant ranks. Only the outer one outlives that pod, so it
+// must keep the records of the streams. The inner one therefore passes the plugin's protocol on, and tries such a stream only once.
+
+// outerMode returns what an outer proxy has asked of the plugin for a call, or "".
+func (c *call) outerMode() string {
+	mode := c.http.Header.Get(resume.Header)
+	if c.proxy.cfg.Inner && c.request.stream && (mode == resume.Record || mode == resume.Replay) {
+		return mode
+	}
+	return ""
+}
+
+// announcePlugin tells an outer proxy that the plugin is here, unless an instance that takes requests lacks it.
+func (p *Proxy) announcePlugin(w http.ResponseWriter) {
+	if !p.cfg.Inner {
+		return
+	}
+	p.fleet.mu.Lock()
+	defer p.fleet.mu.Unlock()
+	if !slices.ContainsFunc(p.fleet.engines, func(e *engine) bool { return e.ready() && e.role != policy.Prefill && !e.replays }) {
+		w.Header().Set(resume.Header, resume.Protocol)
+	}
+}
