@@ -129,6 +129,11 @@ def test_build_under_pip_shows_progress_on_the_terminal(tmp_path):
 
 
 @pytest.mark.long
+def test_the_documented_command_prints_only_the_path():
+    done = subprocess.run([sys.executable, "-m", "serry._build"], capture_output=True, text=True, timeout=600)
+    assert pathlib.Path(done.stdout.strip()).is_file() and not done.stderr, done
+
+
 def test_doctor_checks_torch(tmp_path):
     def finding(**env):
         env = os.environ | {"SERRY_PYTHON": sys.executable} | env

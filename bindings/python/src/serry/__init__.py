@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 
 
 def _needs_torch_interface() -> bool:
-    """Reports whether torch is installed and wanted. ``python -m serry`` imports this package first, and should not wait for torch."""
+    """Reports whether torch is installed and wanted. ``python -m serry`` and ``python -m serry._build`` do not need it."""
     arguments = sys.orig_argv[: len(sys.orig_argv) - len(sys.argv) + 1]  # up to the name of the module
-    is_command = sys.argv[:1] == ["-m"] and arguments[-1:] in (["serry"], ["-mserry"])
+    is_command = sys.argv[:1] == ["-m"] and "".join(arguments[-1:]).removeprefix("-m") in ("serry", "serry._build")
     return not is_command and importlib.util.find_spec("torch") is not None
 
 
