@@ -24,10 +24,20 @@ RUN apt-get update && apt-get install -y --no-install-recommends python3-venv &&
 RUN /venv/bin/pip install hatchling ziglang && SERRY_POLICY=manylinux_2_28 /venv/bin/pip wheel --no-build-isolation --no-deps \
     --wheel-dir /out ./bindings/python ./bindings/mooncake ./bindings/vllm
 
-FROM ${ENGINE} AS engine
+FROM ${ENGINE} AS installed
 COPY --from=wheels /out /tmp/wheels
 RUN python3 -m pip list --format freeze | sed -n 's/^\(mooncake[-_]transfer[-_]engine[^=]*\)==.*/\1/p' | xargs -r python3 -m pip uninstall -y \
     && python3 -m pip install --no-cache-dir /tmp/wheels/*.whl
+
+# The torch adapter is compiled here, so that no container has to compile it when it starts.
+FROM installed AS adapter
+RUN python3 -c 'from serry import _build; _build.check_tools()' \
+    || { apt-get update && apt-get install -y --no-install-recommends g++ python3-dev; }
+RUN adapter=$(python3 -m serry._build) && package=$(python3 -c 'import serry; print(*serry.__path__)') \
+    && install -D -m 644 -t "/out$(realpath "$package")" "$adapter"
+
+FROM installed AS engine
+COPY --from=adapter /out /
 
 FROM debian:bookworm-slim AS serry
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates libibverbs1 ibverbs-providers && rm -rf /var/lib/apt/lists/*

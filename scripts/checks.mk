@@ -138,7 +138,8 @@ check-pylong:
 	$(step) 10m scripts/kubernetes.sh
 	$(step) 10m scripts/promtool.sh
 	$(step) 10m scripts/sglang-router.sh
-	$(call pytest,30m,long,deploy/tests)
+	$(step) 60m --needs build/vllm/.vllm scripts/images.sh
+	$(call pytest,90m,long,deploy/tests)
 	$(call pytest,90m,long,docs/tests)
 
 check-wheels:

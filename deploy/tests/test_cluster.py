@@ -261,8 +261,9 @@ def check_upgrades(values):
     helm("upgrade llm", {"faultTolerant": {"enabled": True, "nodes": 3}})
     wait("the fault-tolerant pods start together", lambda: len(pods("moe")) == 3)
     assert {pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"] for pod in pods("moe")} == {"0", "1", "2"}
-    first = get("pod serry-llm-moe-0")
-    assert f"--rdzv={first['spec']['hostname']}.{first['spec']['subdomain']}:29500" in container(first)["args"]
+    first = pods("moe")[0]
+    assert first["spec"]["hostname"] == first["metadata"]["labels"]["serry-group"] + "-0"
+    assert f"--rdzv=$(GROUP)-0.{first['spec']['subdomain']}:29500" in container(first)["args"]
     assert get(f"service {first['spec']['subdomain']}")["spec"]["publishNotReadyAddresses"]
     assert secret("serry-llm-keys") == keys
 

@@ -134,6 +134,34 @@ def test_operators_settings_reach_the_pods():
     assert users == {"prefill": 1000, "decode": 1000, "proxy": 65532, "master": 65532, "store": 65532}
 
 
+def test_engines_run_without_root_unless_their_settings_need_it():
+    def engine(**values):
+        pod = next(o for o in render({"engine": values}) if o["metadata"]["name"].endswith("decode"))["spec"]["template"]
+        security, homes = container(pod)["securityContext"], [e["value"] for e in container(pod)["env"] if e["name"] == "HOME"]
+        return security.get("runAsUser"), security.get("runAsNonRoot"), pod["spec"].get("securityContext", {}).get("fsGroup"), homes
+
+    assert engine() == (65532, True, 65532, ["/tmp"])
+    assert engine(env=[{"name": "HOME", "value": "/cache"}]) == (65532, True, 65532, ["/cache"])
+    assert engine(securityContext={"runAsUser": 0}) == (0, None, None, [])
+    assert engine(volumeMounts=[{"name": "models", "mountPath": "/root/.cache/huggingface"}]) == (None, None, None, [])
+
+
+def test_only_a_change_of_the_ranks_makes_a_new_group():
+    def names(release="demo", **values):
+        values["faultTolerant"] = {"enabled": True, "nodes": 3} | values.get("faultTolerant", {})
+        found = {o["kind"]: o["metadata"]["name"] for o in render(values, release)}
+        return found["StatefulSet"], found["Job"]
+
+    group, job = names()
+    assert names(proxy={"replicas": 2}, image="other") == (group, job)
+    for change in {"faultTolerant": {"image": "other"}}, {"faultTolerant": {"nodes": 4}}, {"engine": {"model": "other"}}:
+        assert not {group, job} & set(names(**change))
+    same_group, other_job = names(faultTolerant={"maxSurge": 0})
+    assert same_group == group and other_job != job
+    longest_group, longest_job = names("r" * 53)
+    assert len(longest_group) <= 52 and len(longest_job) <= 63  # Kubernetes makes labels of both, and adds 11 characters to the first
+
+
 def test_budgets():
     def budgets(found):
         return {o["metadata"]["name"].removeprefix("serry-demo-") for o in found if o["kind"] == "PodDisruptionBudget"}
@@ -176,6 +204,7 @@ def test_values():
 def test_dockerfile_refers_to_what_exists():
     text = (ROOT / "deploy/Dockerfile").read_text()
     stages = re.findall(r"^FROM \S+ AS (\w+)", text, re.M)
-    assert set(re.findall(r"--(?:from=|target )(\w+)", text)) == {"engine", "wheels", "command"} <= set(stages) and stages[-1] == "serry"
+    assert set(re.findall(r"--(?:from=|target )(\w+)", text)) == {"engine", "wheels", "command", "adapter"} <= set(stages)
+    assert stages[-1] == "serry"
     assert [(ROOT / path).is_dir() for path in re.findall(r" \./(\S+)", text)] == [True] * 4
     assert re.search(r"^go (\d+\.\d+)", (ROOT / "go.mod").read_text(), re.M)[1] == re.search(r"golang:([\d.]+)", text)[1]

@@ -2,6 +2,6 @@ apiVersion: v2
 name: serry
 description: Prefill/decode serving with vLLM, behind serry's proxy and with its KV store
 type: application
-version: 0.2.0
-appVersion: latest
+# make release sets the version of the packaged chart.
+version: 0.0.0
 kubeVersion: ">=1.30.0-0"

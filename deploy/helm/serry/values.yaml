@@ -24,8 +24,8 @@ engine:
   keySecret: ""
   # Time to download and load the model.
   startupSeconds: 1800
-  # Fields that replace those of the containers' security context. The restricted policy needs runAsNonRoot, and runAsUser if the
-  # image's user is root.
+  # Fields that replace those of the containers' security context. The engines run as user 65532, with HOME=/tmp. With a volume
+  # below /root they run as the image's user.
   securityContext: {}
 
 prefill:
@@ -69,6 +69,8 @@ faultTolerant:
   # Ranks in each pod, and the ranks that hold each expert.
   ranks: 3
   expertReplicas: 2
+  # With 1, an upgrade starts a new group beside the old one, which needs room for both. With 0, it stops the old one at once.
+  maxSurge: 1
   args: []
   # The KV caches take half of the memory that the ranks leave of the limit, and the ranks divide the limit of CPUs. That defaults
   # to the request, so a node with the static CPU policy gives the pod cores of its own.

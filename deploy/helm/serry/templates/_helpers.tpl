@@ -23,16 +23,32 @@
 {{- if (.Values.faultTolerant).enabled }}moe{{ else }}prefill decode{{ end }}
 {{- end }}
 
-{{/* The variables that all engines have. */}}
+{{/* Not empty if a volume is mounted below /root, where only that user looks for it. */}}
+{{- define "serry.mountsInRoot" -}}
+{{- range .Values.engine.volumeMounts }}{{ if hasPrefix "/root/" (print .mountPath "/") }}yes{{ end }}{{ end }}
+{{- end }}
+
+{{/* The following take a list of the root context and a role. */}}
+
+{{/* The variables that all engines have. The image does not know the chart's user, so that user gets a name and a home here. */}}
 {{- define "serry.engineEnv" -}}
+{{- $security := include "serry.security" . | fromYaml }}
+{{- with first . -}}
 - {name: VLLM_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+{{- if eq (int $security.runAsUser) 65532 }}
+{{- $defaults := dict "HOME" "/tmp" "USER" "serry" }}
+{{- range .Values.engine.env }}{{ $_ := unset $defaults .name }}{{ end }}
+{{- range $name, $value := $defaults }}
+- {name: {{ $name }}, value: {{ $value }}}
+{{- end }}
+{{- end }}
 {{ include "serry.secret" (list . "SERRY_SECRET" "secret") }}
 {{- with .Values.engine.keySecret }}
 - {name: VLLM_API_KEY, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: api-key}}}
 {{- end }}
 {{- end }}
+{{- end }}
 
-{{/* The following take a list of the root context and a role. */}}
 {{- define "serry.labels" -}}
 app.kubernetes.io/name: serry
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
@@ -46,14 +62,36 @@ labels:
   {{- include "serry.labels" . | nindent 2 }}
 {{- end }}
 
+{{/* A role's ServiceAccount, its RoleBinding, and its Role up to the rules. */}}
+{{- define "serry.account" -}}
+{{- $name := printf "%s-%s" (include "serry.name" (first .)) (last .) -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "serry.metadata" . | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "serry.metadata" . | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ (first .).Release.Namespace | quote }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "serry.metadata" . | nindent 2 }}
+{{- end }}
+
 {{/* Not empty if the role uses RDMA. */}}
 {{- define "serry.rdma" -}}
 {{- if and (first .).Values.rdma.enabled (has (include "serry.key" .) (list "prefill" "decode" "store")) }}yes{{ end }}
 {{- end }}
 
-{{/* The key of a role's values. The workers of an engine that spans nodes have those of their leader. */}}
+{{/* The key of a role's values. The workers of an engine that spans nodes have those of their leader, and the handover those of the ranks. */}}
 {{- define "serry.key" -}}
-{{- last . | trimSuffix "-worker" | replace "moe" "faultTolerant" -}}
+{{- last . | trimSuffix "-worker" | replace "handover" "moe" | replace "moe" "faultTolerant" -}}
 {{- end }}
 
 {{/* A workload's selector, and its pod up to the containers. */}}
@@ -71,15 +109,20 @@ template:
 metadata:
   labels:
     {{- include "serry.labels" . | nindent 4 }}
-  {{- with $role.podAnnotations }}
+  {{- /* A sidecar that an annotation adds would keep the handover's Job from ending. */}}
+  {{- with and (ne (last .) "handover") $role.podAnnotations }}
   annotations:
     {{- range $key, $value := . }}
     {{ quote $key }}: {{ include "serry.argument" $value }}
     {{- end }}
   {{- end }}
 spec:
-  automountServiceAccountToken: {{ eq (last .) "proxy" }}
+  automountServiceAccountToken: {{ has (last .) (list "proxy" "handover") }}
   enableServiceLinks: false
+  {{- $user := (include "serry.security" . | fromYaml).runAsUser | int }}
+  {{- if or (eq (last .) "store") (and (eq $user 65532) (not (has (last .) (list "proxy" "handover")))) }}
+  securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
+  {{- end }}
   {{- $drain := include "serry.drain" (first .) }}
   {{- $graces := dict "prefill" $drain "decode" $drain "proxy" $drain "store" (include "serry.storeGrace" (first .)) }}
   terminationGracePeriodSeconds: {{ get $graces (include "serry.key" .) | default 30 | add 60 }}
@@ -89,7 +132,7 @@ spec:
   imagePullSecrets: {{ toJson $values.imagePullSecrets }}
   nodeSelector: {{ toJson $role.nodeSelector }}
   tolerations: {{ toJson $role.tolerations }}
-  {{- if $role.affinity }}
+  {{- if and $role.affinity (ne (last .) "handover") }}
   affinity: {{ toJson $role.affinity }}
   {{- else if has (last .) (list "proxy" "store" "moe") }}
   # These pods stand in for each other, so they should not fail with the same node.
@@ -121,21 +164,24 @@ spec:
 {{- end }}
 {{- end }}
 
-{{/* Kubernetes makes an added capability effective only for user 0. The engines' images choose their own user. */}}
+{{/* Kubernetes makes an added capability effective only for user 0. */}}
 {{- define "serry.security" -}}
-{{- $ours := has (last .) (list "proxy" "master" "store") }}
+{{- $ours := has (last .) (list "proxy" "master" "store" "handover") }}
 {{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" $ours "seccompProfile" (dict "type" "RuntimeDefault") }}
 {{- $_ := set $context "capabilities" (dict "drop" (list "ALL")) }}
 {{- if include "serry.rdma" . }}
 {{- $_ = set $context.capabilities "add" (list "IPC_LOCK") }}
 {{- $_ = set $context "runAsUser" 0 }}
-{{- else if $ours }}
-{{- $_ = merge $context (dict "runAsNonRoot" true "runAsUser" 65532) }}
+{{- else if or $ours (not (include "serry.mountsInRoot" (first .))) }}
+{{- $_ = set $context "runAsUser" 65532 }}
 {{- end }}
 {{- if not $ours }}
 {{- range $field, $value := (first .).Values.engine.securityContext }}
 {{- $_ = set $context $field $value }}
 {{- end }}
+{{- end }}
+{{- if and $context.runAsUser (not (hasKey $context "runAsNonRoot")) }}
+{{- $_ = set $context "runAsNonRoot" true }}
 {{- end }}
 {{- toYaml $context }}
 {{- end }}

@@ -47,7 +47,7 @@ containers:
       - {{ include "serry.argument" . }}
       {{- end }}
     env:
-      {{- include "serry.engineEnv" $root | nindent 6 }}
+      {{- include "serry.engineEnv" . | nindent 6 }}
       {{- if $stores }}
       - {name: MOONCAKE_CONFIG_PATH, value: /etc/serry/mooncake.json}
       - {name: PYTHONHASHSEED, value: "0"}

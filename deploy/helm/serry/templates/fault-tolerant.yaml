@@ -1,67 +1,86 @@
-{{- if (.Values.faultTolerant).enabled }}
+{{/* The pod of the ranks. It takes the root context. */}}
+{{- define "serry.ranks" -}}
 {{- $self := list . "moe" }}
-{{- $name := printf "%s-moe" (include "serry.name" .) }}
 {{- $values := .Values.faultTolerant }}
 {{- $resources := deepCopy ($values.resources | default dict) }}
 {{- with ($resources.requests).cpu }}
 {{- $resources = merge $resources (dict "limits" (dict "cpu" .)) }}
 {{- end }}
+{{- include "serry.template" $self }}
+  containers:
+    - name: moe
+      image: {{ $values.image | quote }}
+      imagePullPolicy: {{ .Values.imagePullPolicy }}
+      command: [serry-vllm, serve]
+      args:
+        - {{ .Values.engine.model | quote }}
+        - --host=0.0.0.0
+        - --port=8000
+        - --json
+        - --proxy-inner=true
+        - --ranks={{ $values.ranks }}
+        - --replicas={{ $values.expertReplicas }}
+        - --start-timeout={{ int .Values.engine.startupSeconds }}s
+        {{- if gt (int $values.nodes) 1 }}
+        - --nnodes={{ $values.nodes }}
+        - --node-rank=$(POD_INDEX)
+        - --rdzv=$(GROUP)-0.{{ include "serry.name" . }}-moe:29500
+        {{- end }}
+        {{- range concat .Values.engine.args $values.args }}
+        - {{ include "serry.argument" . }}
+        {{- end }}
+      env:
+        - {name: GROUP, valueFrom: {fieldRef: {fieldPath: "metadata.labels['serry-group']"}}}
+        - {name: POD_INDEX, valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}}
+        {{- include "serry.engineEnv" $self | nindent 8 }}
+        {{- include "serry.items" .Values.engine.env | indent 8 }}
+      ports:
+        - {name: http, containerPort: 8000}
+      # The command restarts its ranks itself, so a missing rank decides only readiness.
+      {{- include "serry.probes" (list "/health" "/readyz" .Values.engine.startupSeconds "HTTP") | nindent 6 }}
+      lifecycle: {preStop: {sleep: {seconds: 30}}}
+      resources: {{ toJson $resources }}
+      securityContext:
+        {{- include "serry.security" $self | nindent 8 }}
+      volumeMounts:
+        - {name: shm, mountPath: /dev/shm}
+        {{- include "serry.items" .Values.engine.volumeMounts | indent 8 }}
+  volumes:
+    - {name: shm, emptyDir: {medium: Memory}}
+    {{- include "serry.items" .Values.engine.volumes | indent 4 }}
+{{- end }}
+
+{{/* The name of the ranks' StatefulSet. All ranks need the same model, flags and release, so any change makes a new group. */}}
+{{- define "serry.group" -}}
+{{- include "serry.name" . }}-moe-{{ include "serry.ranks" . | fromYaml | toJson | sha256sum | trunc 5 }}
+{{- end }}
+
+{{- if (.Values.faultTolerant).enabled }}
+{{- $self := list . "moe" }}
+{{- $values := .Values.faultTolerant }}
 {{- if lt (mul $values.nodes $values.ranks) (int $values.expertReplicas) }}
 {{- fail "faultTolerant: nodes times ranks must be at least expertReplicas" }}
-{{- end -}}
+{{- end }}
+{{- $group := include "serry.group" . }}
+{{- $pod := include "serry.ranks" . | fromYaml }}
+{{- $labels := set $pod.metadata.labels "serry-group" $group }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  {{- include "serry.metadata" $self | nindent 2 }}
+  name: {{ $group }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ toJson $labels }}
 spec:
   replicas: {{ $values.nodes }}
-  serviceName: {{ $name }}
+  serviceName: {{ include "serry.name" . }}-moe
   # No pod is ready before all have started.
   podManagementPolicy: Parallel
-  # All ranks need the same model, flags and release, so several pods cannot be replaced one by one.
-  updateStrategy: {type: {{ gt (int $values.nodes) 1 | ternary "OnDelete" "RollingUpdate" }}}
-  {{- include "serry.pod" $self | nindent 2 }}
-      containers:
-        - name: moe
-          image: {{ $values.image | quote }}
-          imagePullPolicy: {{ .Values.imagePullPolicy }}
-          command: [serry-vllm, serve]
-          args:
-            - {{ .Values.engine.model | quote }}
-            - --host=0.0.0.0
-            - --port=8000
-            - --json
-            - --ranks={{ $values.ranks }}
-            - --replicas={{ $values.expertReplicas }}
-            - --start-timeout={{ int .Values.engine.startupSeconds }}s
-            {{- if gt (int $values.nodes) 1 }}
-            - --nnodes={{ $values.nodes }}
-            - --node-rank=$(POD_INDEX)
-            - --rdzv={{ $name }}-0.{{ $name }}:29500
-            {{- end }}
-            {{- range concat .Values.engine.args $values.args }}
-            - {{ include "serry.argument" . }}
-            {{- end }}
-          env:
-            - {name: POD_INDEX, valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}}
-            {{- include "serry.engineEnv" . | nindent 12 }}
-            {{- include "serry.items" .Values.engine.env | indent 12 }}
-          ports:
-            - {name: http, containerPort: 8000}
-          # The command restarts its ranks itself, so a missing rank decides only readiness.
-          {{- include "serry.probes" (list "/health" "/readyz" .Values.engine.startupSeconds "HTTP") | nindent 10 }}
-          lifecycle: {preStop: {sleep: {seconds: 30}}}
-          resources: {{ toJson $resources }}
-          securityContext:
-            {{- include "serry.security" $self | nindent 12 }}
-          volumeMounts:
-            - {name: shm, mountPath: /dev/shm}
-            {{- include "serry.items" .Values.engine.volumeMounts | indent 12 }}
-      volumes:
-        - {name: shm, emptyDir: {medium: Memory}}
-        {{- include "serry.items" .Values.engine.volumes | indent 8 }}
+  selector: {matchLabels: {{ toJson $labels }}}
+  template:
+    {{- toYaml $pod | nindent 4 }}
 ---
-# It gives the first pod the name at which the others find the rendezvous, and lets Prometheus find the pods.
+# It gives the first pod of each group the name at which the others find the rendezvous, and lets Prometheus find the pods.
 apiVersion: v1
 kind: Service
 metadata:

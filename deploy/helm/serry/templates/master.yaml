@@ -8,7 +8,6 @@ spec:
   replicas: 1
   serviceName: {{ include "serry.name" . }}-master
   {{- include "serry.pod" $self | nindent 2 }}
-      securityContext: {fsGroup: 65532}
       containers:
         - name: master
           image: {{ .Values.image | quote }}

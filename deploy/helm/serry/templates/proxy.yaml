@@ -85,22 +85,6 @@ spec:
   ports:
     - {name: {{ empty $secrets.tls | ternary "http" "https" }}, port: 8000, targetPort: http}
 ---
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  {{- include "serry.metadata" $self | nindent 2 }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  {{- include "serry.metadata" $self | nindent 2 }}
+{{ include "serry.account" $self }}
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [list]}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  {{- include "serry.metadata" $self | nindent 2 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
-subjects:
-  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }}}

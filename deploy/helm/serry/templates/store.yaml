@@ -35,7 +35,6 @@ spec:
   progressDeadlineSeconds: {{ add 600 $grace $grace }}
   {{- end }}
   {{- include "serry.pod" $self | nindent 2 }}
-      securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
       containers:
         - name: store
           image: {{ .Values.image | quote }}
