@@ -43,7 +43,7 @@ type run struct {
 	Faults, Violations, Hangs int
 	WrongBlames               int `json:"wrong_blames"`
 	Operations                int
-	Resume                    struct{ P50, P99, Max float64 } `json:"resume_ms"`
+	Resume                    struct{ Max float64 } `json:"resume_ms"`
 	Bars                      []bar
 	Notes                     []string
 	Machine                   struct{ System, Load string }
@@ -177,6 +177,9 @@ func scenarios(dir string) (string, error) {
 			if b.OK && slices.Contains([]string{"violations", "hangs", "wrong blames"}, b.What) {
 				continue // their sum follows
 			}
+			if b.OK && strings.HasPrefix(b.What, "time from the kill") {
+				continue // the page has a section on that
+			}
 			result := strings.TrimSpace(fmt.Sprintf("%g %s", math.Round(b.Measured*10)/10, b.Unit))
 			if b.Least && b.Unit == "" && b.Measured <= b.Asked { // a count of the runs that behaved correctly
 				result += fmt.Sprintf(" of %g", b.Asked)
@@ -198,14 +201,14 @@ func drawn(dir string) (string, error) {
 		return "", err
 	}
 	var w strings.Builder
-	fmt.Fprintf(&w, "| ranks | hosts | links | faults | operations checked | violations | hangs | wrong blames | recovery: p50 | p99 | max |\n|---|---|---|---|---|---|---|---|---|---|---|\n")
+	fmt.Fprintf(&w, "| ranks | hosts | links | faults | operations checked | violations | hangs | wrong blames | longest recovery |\n---|---|---|---|---|---|---|---|---|\n")
 	for _, f := range files {
 		var r run
 		if err := read(dir, filepath.Base(f), &r); err != nil {
 			return "", err
 		}
-		fmt.Fprintf(&w, "| %d | %d | %s | %d | %s | %d | %d | %d | %.1f ms | %.1f ms | %.1f ms |\n", r.Ranks, r.Hosts, r.Links, r.Faults, thousands(int64(r.Operations)),
-			r.Violations, r.Hangs, r.WrongBlames, r.Resume.P50, r.Resume.P99, r.Resume.Max)
+		fmt.Fprintf(&w, "| %d | %d | %s | %d | %s | %d | %d | %d | %.1f ms |\n", r.Ranks, r.Hosts, r.Links, r.Faults, thousands(int64(r.Operations)),
+			r.Violations, r.Hangs, r.WrongBlames, r.Resume.Max)
 	}
 	return w.String(), nil
 }

@@ -114,7 +114,8 @@ func (x *Panel) plot(legend bool) (*plot.Plot, error) {
 			return nil, err
 		}
 		line.Color, line.Width = Color(i), 1.4
-		dots.Color, dots.Shape, dots.Radius = line.Color, draw.CircleGlyph{}, 2
+		// Later lines have smaller dots, so that equal points show as rings.
+		dots.Color, dots.Shape, dots.Radius = line.Color, draw.CircleGlyph{}, vg.Length(1+len(x.Lines)-i)
 		if p.Add(line, dots); legend {
 			p.Legend.Add(l.Name, line)
 		}

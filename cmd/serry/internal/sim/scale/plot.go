@@ -14,7 +14,7 @@ func Plot(rows []Row, sizes []int, file string) error {
 	var panels [][]chart.Panel
 	for _, bytes := range sizes {
 		panel := func(what string, y func(*Row) float64) chart.Panel {
-			p := chart.Panel{Title: fmt.Sprintf("size %s: %s", bytesize.Exact(int64(bytes)), what), Bar: 2}
+			p := chart.Panel{Title: fmt.Sprintf("buffers of %s: %s", bytesize.Text(bytes), what), Bar: 2}
 			for _, kind := range kinds {
 				line := chart.Line{Name: kind.String()}
 				for _, r := range rows {
