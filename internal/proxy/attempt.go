@@ -213,7 +213,7 @@ func engineError(e *engine, response *http.Response, memory *allowance) *failure
 	if body, _ := memory.readAll(response.Body, maxProbeBody); isObject(body) {
 		f.body = body
 	}
-	if status < 500 {
+	if status < 500 || gjson.GetBytes(f.body, "error.code").Str == crashingCode { // the latter from an inner proxy
 		f.culprit = nil
 	}
 	return f

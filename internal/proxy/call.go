@@ -141,7 +141,7 @@ func (c *call) attempts(ctx context.Context, description policy.Request) *failur
 		p.metrics.failures.WithLabelValues(string(last.culprit.role), last.code).Inc()
 		p.cfg.Log.Warn("attempt failed", "request", c.id, "error", last.Error())
 		p.decisions.edit(func() { c.record.Attempts[try].Error = last.Error() })
-		if c.outer != "" || c.answered && c.stream == nil {
+		if c.outer != "" && c.opened || c.answered && c.stream == nil {
 			return last
 		}
 		if c.answered {
@@ -155,10 +155,11 @@ func (c *call) attempts(ctx context.Context, description policy.Request) *failur
 				description.MaxOutput = max(description.MaxOutput-more, 0)
 			}
 		}
-		if failures++; failures > p.cfg.Retries {
+		crashes := c.crashes == p.cfg.MaxCrashes && c.crashes > 0
+		if failures++; failures > p.cfg.Retries && !(crashes && p.cfg.Inner) { // an outer proxy would retry after any other error
 			return last
 		}
-		if c.crashes == p.cfg.MaxCrashes && c.crashes > 0 {
+		if crashes {
 			return crashing(c.crashes, last)
 		}
 		if (c.answered || placed.vllm && last.culprit.role == policy.Plain) && !c.awaitInstance(ctx, failed) {

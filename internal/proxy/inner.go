@@ -9,7 +9,8 @@ import (
 )
 
 // An inner proxy is itself an instance of another proxy, as in a pod of fault-tolerant ranks. Only the outer one outlives that pod, so it
-// must keep the records of the streams. The inner one therefore passes the plugin's protocol on, and tries such a stream only once.
+// must keep the records of the streams. The inner one therefore passes the plugin's protocol on, and does not retry once it has
+// passed on any part of such a stream.
 
 // outerMode returns what an outer proxy has asked of the plugin for a call, or "".
 func (c *call) outerMode() string {

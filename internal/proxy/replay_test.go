@@ -73,7 +73,9 @@ func TestOuterProxyContinuesStreamsThroughAnInnerOne(t *testing.T) {
 		t.Run(path, func(t *testing.T) {
 			t.Parallel()
 			inner := startVLLM(t, 2, func(c *Config) { c.Inner = true }, withPlugin)
-			outer := start(t, func(c *Config) { c.Sources[0].Source = discover.Target{URL: inner.url, Host: "127.0.0.1"} }, policy.Plain)
+			outer := start(t, func(c *Config) {
+				c.Sources[0].Source, c.Retries = discover.Target{URL: inner.url, Host: "127.0.0.1"}, 1
+			}, policy.Plain)
 			outer.until(func() bool { return outer.get("/instances").Get("0.plugin").Bool() })
 			inner.url = outer.url
 			requireOneStream(t, inner.begin(path, body, 5, cut)(), either(path == chatPath, 2, 1))
@@ -83,6 +85,12 @@ func TestOuterProxyContinuesStreamsThroughAnInnerOne(t *testing.T) {
 				requireOneStream(t, outer.do("POST", path, body).text, either(path == chatPath, 2, 1))
 			}
 			inner.counted(streamContinued, 0)
+
+			// Until it has sent something, the inner proxy retries, because the outer one cannot choose another rank.
+			inner.plan(cut, 0, 0, 0)
+			require.Contains(t, outer.do("POST", path, body).text, crashingCode)
+			inner.plan(cut, 0, 0)
+			requireOneStream(t, outer.do("POST", path, body).text, either(path == chatPath, 2, 1))
 
 			inner.engines[0].vllm.plugin.Store(false)
 			outer.until(func() bool { return !outer.get("/instances").Get("0.plugin").Bool() })
