@@ -44,7 +44,7 @@ nav:
       - docs/reference/security.md
       - docs/reference/troubleshooting.md
       - docs/reference/commands.md
-      - docs/reference/commands-testing.md
+      - Commands that measure and test: docs/reference/commands-testing.md
       - docs/reference/variables.md
       - docs/reference/glossary.md
   - Programming:
@@ -75,3 +75,7 @@ nav:
 not_in_nav: |
   /examples/*/**
   /bindings/**
+
+plugins:
+  - search:
+      separator: '[\s\-.,:=()]+' # so that maxSurge finds store.maxSurge=0

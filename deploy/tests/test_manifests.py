@@ -187,6 +187,7 @@ def test_values():
         ({"proxy": {"tbt": 100}}, "tbt"),
         ({"prefill": {"resources": {"limts": {"cpu": 1}}}}, "limts"),
         ({"engine": {"env": [{"nme": "A"}]}}, "name"),
+        ({"engine": {"securityContext": {"runAsuser": 0}}}, "runAsuser"),
         ({"master": {"storage": "1GB"}}, "storage"),
         ({"rdma": {"hostNetwork": True}}, "enabled"),
         ({"faultTolerant": {"enabled": True, "ranks": 1}}, "expertReplicas"),

@@ -14,7 +14,7 @@ import torch.distributed as dist
 import serry
 
 steps = int(os.environ.get("STEPS", 1_000_000))
-dist.init_process_group("serry", "serry://")
+dist.init_process_group("serry", "serry://", pg_options=serry.Options(on_failure="raise"))
 step = int(serry.joined().attached or 0)  # where the others are; 0 for an initial rank
 before = 0
 while step < steps:

@@ -72,8 +72,8 @@ faultTolerant:
   # With 1, an upgrade starts a new group beside the old one, which needs room for both. With 0, it stops the old one at once.
   maxSurge: 1
   args: []
-  # The KV caches take half of the memory that the ranks leave of the limit, and the ranks divide the limit of CPUs. That defaults
-  # to the request, so a node with the static CPU policy gives the pod cores of its own.
+  # The weights and vLLM use part of the memory limit. The KV caches take half of the rest. The ranks divide the CPU limit, which
+  # defaults to the request, so a node with the static CPU policy gives the pod cores of its own.
   resources:
     requests:
       cpu: "6"
