@@ -59,22 +59,18 @@ func (g *gpus) offerFailure() error {
 // Offered returns the number of bytes that a reference stands for.
 func Offered(reference []byte) uint64 { return parseExtent(reference).length }
 
-// Executor returns the group's executor on a GPU, for Pull, QueuePulls and ViewPulls.
+// Executor returns the group's executor on a GPU, for QueuePulls and ViewPulls.
 func (x *Blocks) Executor(d *gpu.Device) (*executor.Executor, error) { return x.gpus.executor(d) }
 
 // Pull reads the GPU memory that a rank has offered into dst, which must have Offered(reference) bytes. The read is complete by the
 // time Take is called. Pull may be called only from fetch, and dst must stay valid until the exchange has ended.
-//
-// If exec is not nil, Pull queues the copy there if its source is mapped already, and reports whether it has. Otherwise the caller may
-// use QueuePulls or ViewPulls after its last Pull.
-func (x *Blocks) Pull(exec *executor.Executor, rank int, reference, dst []byte) (queued bool) {
+func (x *Blocks) Pull(rank int, reference, dst []byte) {
 	if len(dst) == 0 {
-		return false
+		return
 	}
 	e, r := parseExtent(reference), x.c.reader.newRead(x.op.Ver.peers[rank])
 	r.requests = append(r.requests, device.Request{Op: device.Read, Key: e.key, Offset: e.offset, Local: dst})
 	x.op.remote.reads = append(x.op.remote.reads, partRead{read: r})
-	return exec != nil && r.queueOn(exec, x.op.Deadline)
 }
 
 // QueuePulls queues the copies of the earlier calls of Pull on exec, if their sources are mapped already. It reports whether there were

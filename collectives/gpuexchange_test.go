@@ -18,10 +18,10 @@ func TestPullReadsWithoutAnExecutor(t *testing.T) {
 	x := &Blocks{c: &stagingPath{common: c}, op: o}
 	key, dst := device.Key{ID: 3, Secret: 5}, make([]byte, 16)
 
-	x.Pull(nil, 1, extent{}.append(nil), nil)
+	x.Pull(1, extent{}.append(nil), nil)
 	require.Empty(t, o.remote.reads, "an empty reference needs no read")
 
-	x.Pull(nil, 1, extent{key, 64, 16}.append(nil), dst)
+	x.Pull(1, extent{key, 64, 16}.append(nil), dst)
 	require.Len(t, o.remote.reads, 1)
 	r := o.remote.reads[0]
 	require.Same(t, from, r.from)

@@ -95,7 +95,7 @@ func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 	rows := m.fetched.data[m.filled:][:n:n]
 	m.filled += n
 	if m.fetching {
-		m.b.mem.combine.Pull(nil, rank, reference, rows)
+		m.b.mem.combine.Pull(rank, reference, rows)
 	}
 	return rows, nil
 }

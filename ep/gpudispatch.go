@@ -149,7 +149,7 @@ func (s *stepState) pullTokens() error {
 			g.from[r] = s.tokensFor(r)
 		} else {
 			g.from[r], room = room[:src.held*size], room[src.held*size:]
-			mem.Pull(nil, r, src.mem, g.from[r])
+			mem.Pull(r, src.mem, g.from[r])
 		}
 		src.mem = nil
 	}

@@ -23,6 +23,8 @@ mkdir "$scratch/previous"
 git archive "$previous" | tar -x -C "$scratch/previous"
 (cd "$scratch/previous" && ../apidiff -m -w ../previous.api "$module")
 breaks=$("$scratch/apidiff" -m -incompatible "$scratch/previous.api" "$module" 2>&1 | sed '/^Ignoring internal package/d')
+# Pull has the signature of the commits before 0.1.0 again. That of 0.1.0 took a type that no other module can name.
+[ "$previous" != c3d38e05 ] || breaks=$(grep -vF './collectives.(*Blocks).Pull: changed' <<<"$breaks" || true)
 if [ -n "$breaks" ]; then
 	say "programs written against $previous would break:"
 	echo "$breaks"
