@@ -143,7 +143,7 @@ def test_engines_run_without_root_unless_their_settings_need_it():
     assert engine() == (65532, True, 65532, ["/tmp"])
     assert engine(env=[{"name": "HOME", "value": "/cache"}]) == (65532, True, 65532, ["/cache"])
     assert engine(securityContext={"runAsUser": 0}) == (0, None, None, [])
-    assert engine(volumeMounts=[{"name": "models", "mountPath": "/root/.cache/huggingface"}]) == (None, None, None, [])
+    assert engine(volumeMounts=[{"name": "models", "mountPath": "/root"}]) == (None, None, None, [])
 
 
 def test_only_a_change_of_the_ranks_makes_a_new_group():
