@@ -76,7 +76,7 @@ manual: python ## build the manual as a site with search, in build/site; mkdocs 
 demo-picture: demo ## run the demo, and make its timeline the README's picture
 	cp out/demo/timeline.svg docs/images/demo.svg
 
-test: deps ## run the static checks and the Go and Python tests (about 15 minutes on 2 cores)
+test: deps ## run the static checks and the Go and Python tests (20 to 26 minutes on 2 cores)
 	$(call checks,lanes)
 
 test-long: deps binaries ## run the full test matrices, soak tests, race detector, RDMA, arm64, wheels, every torch version, Mooncake and vLLM (hours)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the targets of deploy/Dockerfile into build/images/*.tar, for the test with real pods (15 minutes the first time, 5 GB).
+# Builds the targets of deploy/Dockerfile into build/images/*.tar, for the test with real pods (about 7 minutes on 2 cores).
 # It contacts no image registry: deploy/tests/pods/Dockerfile makes the base images. Exits with 77 unless it is root on Debian.
 set -euo pipefail
 self=$(realpath "${BASH_SOURCE[0]}")

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs Kubernetes, kubectl, etcd and CoreDNS from conda-forge into build/kubernetes (1 GB), for the long tests of the
+# Installs Kubernetes, kubectl, etcd and CoreDNS from conda-forge into build/kubernetes, for the long tests of the
 # chart. Later calls do nothing. Exits with 77 without micromamba.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
