@@ -59,16 +59,27 @@ func (r *Rail) endQuarantine() {
 // Fence ends the registrations through which a lane on a shared endpoint could still write. Other lanes that hold the same grants
 // are refused once, and ask again. A nil Set has none.
 func (s *Set) Fence(lane uint64) {
-	if s == nil || !s.hasWriters.Load() {
-		return
+	if s != nil && s.hasWriters.Load() {
+		s.unpinIf(func(x piece) bool { return x.writers.has(lane) })
 	}
-	s.mu.RLock()
-	all := slices.Clone(s.bySlot)
-	s.mu.RUnlock()
+}
+
+// FenceAll ends every registration on a shared endpoint, so that no grant of any lane works any more. A nil Set has none.
+func (s *Set) FenceAll() {
+	if s != nil {
+		s.unpinIf(func(x piece) bool { return x.rail.limits.shared })
+	}
+}
+
+// unpinIf ends the chosen registrations of all regions.
+func (m *memory) unpinIf(chosen func(piece) bool) {
+	m.mu.RLock()
+	all := slices.Clone(m.bySlot)
+	m.mu.RUnlock()
 	for _, p := range all {
 		if p != nil {
 			p.mu.Lock()
-			p.unpinIf(func(x piece) bool { return x.writers.has(lane) })
+			p.unpinIf(chosen)
 			p.mu.Unlock()
 		}
 	}

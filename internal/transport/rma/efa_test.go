@@ -94,6 +94,23 @@ func TestEFAWriteIsFencedByItsKey(t *testing.T) {
 	})
 }
 
+// Closing a connection on EFA stops nothing, so a closed server must also end the grants that it has given.
+func TestEFAWriteDoesNotLandAfterClose(t *testing.T) {
+	onVirtualClock(t, func(t *testing.T) {
+		c := newOneRail(t, rdma.EFA, railOptions{route: inMemory, forced: true})
+		memory := make([]byte, 1000)
+		key := c.register(memory)
+		require.NoError(t, do(t, c.remote, device.Write, key, make([]byte, 1)))
+		resume := c.network.Hold()
+		c.remote.NewQueue().Post(1, []device.Request{{Op: device.Write, Key: key, Local: bytes.Repeat([]byte{1}, len(memory))}})
+		synctest.Wait()
+		c.server.Close()
+		resume()
+		time.Sleep(time.Second)
+		require.NotContains(t, memory, byte(1))
+	})
+}
+
 func TestForcedRailThatFailsEveryRequestIsAnError(t *testing.T) {
 	gputest.Simulated(t)
 	for _, forced := range []bool{false, true} {

@@ -169,9 +169,10 @@ func (s *Server) end(id uint64) {
 // Close ends all connections. When it returns, the server touches no region any more.
 func (s *Server) Close() {
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.closed = true
 	for _, x := range s.sessions {
 		x.fence()
 	}
+	s.mu.Unlock()
+	s.options.Rails.FenceAll()
 }
