@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"log/slog"
 	"net"
+	"strings"
 	"sync"
 	"testing"
 
@@ -42,4 +43,32 @@ func TestLinkPastIdleConnections(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, a.Close())
 	require.Empty(t, logged.b.String())
+}
+
+// A rank whose unix connection breaks during the handshake causes the warning about shared memory only if it is alive.
+func TestOnlyALivePeerIsReportedAsNotSharingMemory(t *testing.T) {
+	for _, alive := range []bool{true, false} {
+		var logged lockedBuffer
+		ca := testConfig(t, "rank 0")
+		ca.Log = slog.New(slog.NewTextHandler(&logged, &slog.HandlerOptions{Level: slog.LevelWarn}))
+		a, b := open(t, ca, newRec()), open(t, testConfig(t, "rank 1"), newRec())
+		at, err := ParseAddr(b.Addr())
+		require.NoError(t, err)
+		at.Unix += "-broken"
+		broken, err := net.Listen("unix", at.Unix)
+		require.NoError(t, err)
+		defer broken.Close()
+		go func() {
+			if c, err := broken.Accept(); err == nil {
+				c.Close()
+			}
+		}()
+		if !alive {
+			require.NoError(t, b.Close())
+		}
+		_, err = a.dial(short(t), at)
+		require.Equal(t, alive, err == nil, "%v", err)
+		require.NoError(t, a.Close())
+		require.Equal(t, alive, strings.Contains(logged.b.String(), "cannot share memory"), logged.b.String())
+	}
 }

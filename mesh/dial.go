@@ -17,6 +17,7 @@ func (m *Mesh) dial(ctx context.Context, a *Address) (*Peer, error) {
 	defer cancel()
 	why := fmt.Sprintf("another host (%s)", a.Hostname)
 	var mem *peerSegment
+	var notShared error // why a peer on this host gets no shared memory
 	deathIndex := noWatcher
 	switch {
 	case a.Host == m.hostID && a.Unix != "" && m.noShmReason == "":
@@ -35,8 +36,7 @@ func (m *Mesh) dial(ctx context.Context, a *Address) (*Peer, error) {
 		if isPermanent(err) || err == errBusy || ctx.Err() != nil {
 			return nil, err
 		}
-		why = "same host, but no shared memory: " + err.Error()
-		m.log.Warn("mesh: cannot share memory with a rank on this host; using TCP", "peer", a.Name, "error", err)
+		why, notShared = "same host, but no shared memory: "+err.Error(), err
 	case a.BootID == m.id.BootID:
 		why = m.whyNotShared(a)
 	}
@@ -48,7 +48,11 @@ func (m *Mesh) dial(ctx context.Context, a *Address) (*Peer, error) {
 	if mem != nil {
 		return m.runDialler(ctx, c, a, forData, nil, mem, deathIndex, why)
 	}
-	return m.runDialler(ctx, c, a, forLink, nil, nil, noWatcher, why)
+	p, err := m.runDialler(ctx, c, a, forLink, nil, nil, noWatcher, why)
+	if err == nil && notShared != nil { // a peer that has died fails over TCP too, and then memory is not the problem
+		m.log.Warn("mesh: cannot share memory with a rank on this host; using TCP", "peer", a.Name, "error", notShared)
+	}
+	return p, err
 }
 
 // whyNotShared explains why two processes on one kernel cannot share memory.
