@@ -150,6 +150,14 @@ func TestQuotas(t *testing.T) {
 	p.await("GET /api/v1/tenant_quotas", `"charged_bytes":2097152`)
 }
 
+func TestIgnoredFieldsAreReported(t *testing.T) {
+	p := newPool(t)
+	p.client(store.Config{Name: "one", Memory: 8 << 20})
+	require.NotContains(t, p.expect(`PUT /api/v1/tenant_quotas?tenant_id=a {"requested_quota_bytes": 1}`, 200), "warnings")
+	p.expect(`PUT /api/v1/tenant_quotas?tenant_id=a {"requested_quota_bytes": 1, "tier": "disk"}`, 200, `ignoring the field \"tier\"`)
+	p.expect(`POST /api/v1/drain_jobs {"segments": ["one"], "target_segment": ["two"]}`, 200, `ignoring the field \"target_segment\"`)
+}
+
 func TestDrainJobs(t *testing.T) {
 	p := newPool(t)
 	first := p.client(store.Config{Name: "one", Memory: 8 << 20})

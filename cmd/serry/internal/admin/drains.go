@@ -90,7 +90,8 @@ func (d *drains) create(w http.ResponseWriter, r *http.Request) error {
 		Segments []string `json:"segments"`
 		Targets  []string `json:"target_segments"`
 	}
-	if err := readJSON(w, r, &request); err != nil {
+	warnings, err := readJSON(w, r, &request, "segments", "target_segments")
+	if err != nil {
 		return err
 	}
 	if len(request.Segments) == 0 {
@@ -118,7 +119,7 @@ func (d *drains) create(w http.ResponseWriter, r *http.Request) error {
 	if err := d.start(j, request.Targets); err != nil {
 		return err
 	}
-	return writeJSON(w, fields{"success": true, "job_id": j.id, "status": "CREATED", "error_code": 0, "error_message": ""})
+	return writeJSON(w, withWarnings(fields{"success": true, "job_id": j.id, "status": "CREATED", "error_code": 0, "error_message": ""}, warnings))
 }
 
 func (d *drains) start(j *job, targets []string) error {

@@ -58,7 +58,8 @@ func (s *Server) putQuota(w http.ResponseWriter, r *http.Request) error {
 	var request struct {
 		Bytes json.RawMessage `json:"requested_quota_bytes"`
 	}
-	if err := readJSON(w, r, &request); err != nil {
+	warnings, err := readJSON(w, r, &request, "requested_quota_bytes")
+	if err != nil {
 		return err
 	}
 	bytes, ok := bytesize.Parse(strings.Trim(string(request.Bytes), `"`))
@@ -72,7 +73,7 @@ func (s *Server) putQuota(w http.ResponseWriter, r *http.Request) error {
 	pool := s.master.Status()
 	t, _ := findTenant(&pool, name)
 	t.Quota = bytes
-	return writeJSON(w, fields{"success": true, "data": quotaFields(t)})
+	return writeJSON(w, withWarnings(fields{"success": true, "data": quotaFields(t)}, warnings))
 }
 
 func (s *Server) deleteQuota(w http.ResponseWriter, r *http.Request) error {

@@ -1,11 +1,14 @@
 package admin
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/url"
 	"slices"
@@ -87,16 +90,32 @@ func writeText(w http.ResponseWriter, text string) error {
 	return nil
 }
 
-// readJSON decodes the body of a request, which may begin with a BOM.
-func readJSON(w http.ResponseWriter, r *http.Request, into any) error {
+// readJSON decodes the body of a request, which may begin with a BOM. It returns a warning for each field that is not one of known. Such a
+// field is no error, because clients of Mooncake send some that have no meaning here.
+func readJSON(w http.ResponseWriter, r *http.Request, into any, known ...string) (warnings []string, _ error) {
+	var given map[string]json.RawMessage
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
 	if err == nil {
-		err = json.Unmarshal([]byte(strings.TrimPrefix(string(body), "\ufeff")), into)
+		body = bytes.TrimPrefix(body, []byte("\ufeff"))
+		err = cmp.Or(json.Unmarshal(body, into), json.Unmarshal(body, &given))
 	}
 	if err != nil {
-		return invalid("the body is not the JSON that this route takes: %v", err)
+		return nil, invalid("the body is not the JSON that this route takes: %v", err)
 	}
-	return nil
+	for _, name := range slices.Sorted(maps.Keys(given)) {
+		if !slices.Contains(known, strings.ToLower(name)) {
+			warnings = append(warnings, fmt.Sprintf("ignoring the field %q; this route takes %s", name, strings.Join(known, ", ")))
+		}
+	}
+	return warnings, nil
+}
+
+// withWarnings adds the warnings of readJSON to a reply, if there are any.
+func withWarnings(f fields, warnings []string) fields {
+	if len(warnings) > 0 {
+		f["warnings"] = warnings
+	}
+	return f
 }
 
 // parameters returns the query of a call that changes something. It refuses a malformed, empty or unknown parameter, because a default would
