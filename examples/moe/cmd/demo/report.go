@@ -275,7 +275,10 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 	for _, d := range r.Differs {
 		fmt.Fprintln(out, "  differs:", clean(d))
 	}
-	fmt.Fprintf(out, "%d %s, lost mass %.4g; report, answers, timeline: %s\n", r.Tokens, w.unit, r.LostMass, dir)
+	if r.LostMass > 0 {
+		fmt.Fprintf(out, "some experts had no live replica: routing weights with a sum of %.4g were left out\n", r.LostMass)
+	}
+	fmt.Fprintf(out, "%d %s; report, answers, timeline: %s\n", r.Tokens, w.unit, dir)
 	fmt.Fprintf(out, "identical to a single process, every byte and every logit's bits: %v\n", r.Identical)
 }
 
