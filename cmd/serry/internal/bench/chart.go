@@ -3,8 +3,6 @@ package bench
 import (
 	"image/color"
 	"math"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
@@ -13,6 +11,7 @@ import (
 	"gonum.org/v1/plot/vg"
 	"gonum.org/v1/plot/vg/draw"
 
+	figure "github.com/serry-project/serry/cmd/serry/internal/sim/chart"
 	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
@@ -69,7 +68,11 @@ func (c *chart) draw(file string) (drawn bool, err error) {
 	for _, p := range plots {
 		p.Y.Min, p.Y.Max, p.Y.Tick.Marker = low, high, ticks
 	}
-	return true, drawGrid(slices.Collect(slices.Chunk(plots, 3)), file)
+	columns := min(len(plots), 3)
+	for len(plots)%columns != 0 {
+		plots = append(plots, nil)
+	}
+	return true, figure.Save(slices.Collect(slices.Chunk(plots, columns)), file)
 }
 
 func (c *chart) plot(panel panel) (*plot.Plot, error) {
@@ -107,35 +110,4 @@ func (c *chart) plot(panel panel) (*plot.Plot, error) {
 		}
 	}
 	return p, nil
-}
-
-// drawGrid writes rows of panels to an .svg or .png file.
-func drawGrid(grid [][]*plot.Plot, file string) error {
-	rows, wide := len(grid), len(grid[0])
-	for len(grid[rows-1]) < wide {
-		grid[rows-1] = append(grid[rows-1], nil)
-	}
-	c, err := draw.NewFormattedCanvas(vg.Points(float64(300*wide)), vg.Points(float64(320*rows)), strings.TrimPrefix(filepath.Ext(file), "."))
-	if err != nil {
-		return err
-	}
-	c.SetColor(color.White) // between the panels too, on a dark page
-	c.Fill(draw.New(c).Rectangle.Path())
-	tiles := draw.Tiles{Rows: rows, Cols: wide, PadX: vg.Points(12), PadY: vg.Points(12), PadTop: vg.Points(6), PadBottom: vg.Points(4), PadLeft: vg.Points(4), PadRight: vg.Points(12)}
-	for i, row := range plot.Align(grid, tiles, draw.New(c)) {
-		for j, at := range row {
-			if grid[i][j] != nil {
-				grid[i][j].Draw(at)
-			}
-		}
-	}
-	f, err := os.Create(file)
-	if err != nil {
-		return err
-	}
-	if _, err = c.WriteTo(f); err != nil {
-		_ = f.Close()
-		return err
-	}
-	return f.Close()
 }

@@ -75,6 +75,8 @@ func SaveWithHeading(plots [][]*plot.Plot, heading, file string) error {
 	}
 	tiles := draw.Tiles{Rows: len(plots), Cols: len(plots[0]), PadX: 16, PadY: 12, PadTop: 6 + above, PadBottom: 4, PadLeft: 4, PadRight: 12}
 	page := draw.New(c)
+	page.SetColor(color.White) // between the plots too, on a dark page
+	page.Fill(page.Rectangle.Path())
 	page.FillText(style, vg.Point{X: page.Center().X, Y: page.Max.Y - 6}, heading)
 	for i, row := range plot.Align(plots, tiles, page) {
 		for j, tile := range row {
