@@ -91,7 +91,7 @@ func (d dying) mayMiss() bool {
 	return slices.Contains([]string{faultpoint.AgentPrepare, faultpoint.AgentPromise, faultpoint.AgentAccept}, d.point)
 }
 
-// run runs one case: the victim comes to the point and dies there, or lives if it may miss it.
+// run runs one case: the victim comes to the point and dies there. If it may miss the point and does, it is killed after the recovery.
 func (d dying) run(t testing.TB, seed uint64) (fired bool, count map[string]int) {
 	w := d.stage.world(t, rankArgs{Mode: d.mode, Seed: seed})
 	dead := slices.Clone(d.first)
@@ -131,10 +131,16 @@ func (d dying) run(t testing.TB, seed uint64) (fired bool, count map[string]int)
 	switch {
 	case d.joiner:
 	case d.mayMiss():
-		_, err := w.Live[d.victim].Wait(5 * time.Second)
-		if fired = err != nil && strings.Contains(err.Error(), "signal: killed"); fired {
-			dead = append(dead, d.victim)
+		victim := w.Live[d.victim]
+		_, err := victim.Wait(5 * time.Second)
+		fired = err != nil && strings.Contains(err.Error(), "signal: killed")
+		if !fired { // it is still armed, and would come to the point when the ranks leave
+			_, err = victim.Line("step 10", 20*time.Second)
+			require.NoError(t, err, "the victim neither died nor recovered")
+			w.Kill(victim)
+			dies(victim)
 		}
+		dead = append(dead, d.victim)
 	default:
 		dies(w.Live[d.victim])
 		dead = append(dead, d.victim)
