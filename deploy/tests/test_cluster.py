@@ -170,9 +170,10 @@ class Proxy:
 
 
 def check_the_server_accepts_all_values():
+    need_operators = ("ServiceMonitor", "PrometheusRule", "LeaderWorkerSet")
     for values in VALUES.values():
         documents = helm("template llm", values).split("\n---\n")
-        known = [d for d in documents if "kind: ServiceMonitor" not in d and "kind: LeaderWorkerSet" not in d]  # these need operators
+        known = [d for d in documents if not any(f"kind: {kind}" in d for kind in need_operators)]
         run("kubectl apply --server-side --dry-run=server --validate=strict -f -", "\n---\n".join(known))
     print("ok: all sets of values pass strict validation")
 
