@@ -1,17 +1,22 @@
 """The parts of resuming that need no vLLM."""
 
 import asyncio
+import datetime
 import json
 import random
+import types
 
 import pytest
-from serry_vllm._resume import chunks, core, hooks, server
+from serry_vllm._resume import chunks, core, health, hooks, sampling, server, session, state, steps
 
 CHUNK = chunks.Chunk(1, 2, [7, 8], "stop", 0, [[[7, -0.5, 1, "é"]], [[8, -1.0, 3, None]]], "digest", [[], [[5, -2.0, 1, "a"]]])
-BODY = {"model": "m", "serry_resume": {"chunks": [json.loads(CHUNK.encode())], "items": [{"id": "a"}]}}
+MODEL, PROMPT = state.Model("config", "weights", "adapter", "1"), state.Prompt("tokens", "media", "sampling", 60)
+STATE = state.State(MODEL, {1: PROMPT}, datetime.datetime(2026, 12, 31, 23, 59, 59, 5))
+RECORD = {"chunks": [json.loads(CHUNK.encode())], "items": [{"id": "a"}], "state": json.loads(STATE.encode()), "any_weights": True}
+BODY = {"model": "m", "serry_resume": RECORD}
 
 
-def call(app, body=b"", mode=None, path="/v1/chat/completions"):
+def call(app, body=b"", mode=None, path="/v1/chat/completions", headers=()):
     """Returns the status, the headers and the body of the middleware's answer."""
     sent, parts = [], [{"body": body[5:]}, {"body": body[:5], "more_body": True}]
 
@@ -21,17 +26,18 @@ def call(app, body=b"", mode=None, path="/v1/chat/completions"):
     async def send(message):
         sent.append(message)
 
-    scope = {"type": "http", "path": path, "app": None, "headers": [(server.HEADER, mode)] if mode else []}
+    headers = [(server.HEADER, mode), *headers] if mode else []
+    scope = {"type": "http", "path": path, "app": types.SimpleNamespace(state=None), "headers": headers}
     asyncio.run(server.Middleware(app)(scope, receive, send))
     return sent[0]["status"], dict(sent[0]["headers"]), b"".join(message["body"] for message in sent[1:])
 
 
 async def route(_, receive, send):
     """Streams the request that it has got, and the tokens of its session."""
-    session, request = server.current.get(), await receive()
+    current, request = session.current.get(), await receive()
     await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
-    if session:
-        session.note(f"chunk {[c.tokens for c in session.recorded[1, 2]]}")
+    if current:
+        current.note(f"chunk {[c.tokens for c in current.recorded[1, 2]]}")
     await send({"type": "http.response.body", "body": request["body"]})
 
 
@@ -51,8 +57,9 @@ def test_only_the_proxys_header_starts_a_session():
         (b"replay", b"{}", "no list serry_resume.chunks"),
         (b"replay", b"[" * 100_000, "nested too deeply"),
         (b"replay", b'{"serry_resume": {"chunks": [{"tokens": [-1]}]}}', "invalid value for tokens"),
+        (b"replay", b'{"serry_resume": {"chunks": [], "state": {"model": {}, "prompts": []}}}', "invalid value for config"),
     ],
-    ids=["mode", "missing", "deep", "token"],
+    ids=["mode", "missing", "deep", "token", "state"],
 )
 def test_bad_requests(mode, body, error):
     status, _, answer = call(route, body, mode)
@@ -60,11 +67,11 @@ def test_bad_requests(mode, body, error):
 
 
 def test_fuzzed_records_are_refused_or_survive_a_round_trip():
-    assert server.parse(json.dumps(BODY).encode()) == ({"model": "m"}, [CHUNK], [{"id": "a"}])
+    assert server.parse(json.dumps(BODY).encode()) == ({"model": "m"}, ([CHUNK], [{"id": "a"}], STATE, True))
     chance, values, accepted = random.Random(0), [None, True, -1, 3, 0.5, "", "stop", [], [[]], [1], [[[1]]], {}, {"a": 1}], 0
 
     def mutated(value):
-        if chance.random() < 0.04:
+        if chance.random() < 0.03:
             return chance.choice(values)
         if isinstance(value, dict):
             return {name: mutated(v) for name, v in value.items()}
@@ -76,9 +83,170 @@ def test_fuzzed_records_are_refused_or_survive_a_round_trip():
         except ValueError:
             continue
         accepted += 1
-        for chunk in found:
+        assert found.state is None or state.decode(json.loads(found.state.encode())) == found.state
+        for chunk in found.chunks:
             assert chunks.decode(json.loads(chunk.encode())).encode() == chunk.encode()
     assert 100 < accepted < 2900
+
+
+def test_only_a_proxy_that_asks_gets_the_state_and_only_when_it_changes():
+    async def versions(_, __, send):
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
+        for version in "112":
+            session.current.get().note_state(MODEL._replace(version=version))
+        await send({"type": "http.response.body", "body": b""})
+
+    body = json.dumps(BODY).encode()
+    _, headers, answer = call(versions, body, b"replay", headers=[(server.NOTES, b"later, state")])
+    noted = [state.decode(json.loads(note.removeprefix(": serry state "))) for note in answer.decode().split("\n\n")[:-1]]
+    assert headers[server.NOTES] == b"state" and noted == [STATE, STATE._replace(model=MODEL._replace(version="2"))]
+    _, headers, answer = call(versions, body, b"replay")
+    assert server.NOTES not in headers and answer == b""
+
+
+@pytest.mark.parametrize(("refuses", "want"), [(False, (503, "request_aborted")), (True, (409, "continuation_refused"))])
+def test_an_error_replaces_an_answer_that_is_not_streamed(refuses, want):
+    async def whole(_, __, send):
+        if refuses:
+            session.current.get().refuse("it has other weights")
+        else:
+            session.current.get().abort()
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"application/json")]})
+        await send({"type": "http.response.body", "body": b'{"status": "completed"}'})
+
+    status, headers, answer = call(whole, b"{}", b"record")
+    assert (status, json.loads(answer)["error"]["code"]) == want and headers[server.HEADER] == server.PROTOCOL
+
+
+def test_a_task_that_outlives_its_request_sends_nothing():
+    async def scenario():
+        sent = asyncio.Queue()
+        begun = session.Session("/v1/responses", sent.put, session.Record([], []), False)
+        await begun.send({"type": "http.response.start", "headers": [(b"content-type", b"text/event-stream")]})
+        begun.end()
+        begun.abort()
+        await begun.flush()
+        assert sent.qsize() == 1 and begun.aborted
+
+    asyncio.run(scenario())
+
+
+JOB_1, JOB_2, OTHER_JOB = "1\x1fjob\x1f1", "2\x1fjob\x1f2", "1\x1fother\x1f1"
+
+
+@pytest.mark.parametrize(
+    ("version", "change", "any_weights", "error"),
+    [
+        ("1", {}, False, None),
+        ("1", {"config": "x"}, True, "another configuration"),
+        ("1", {"weights": "x"}, False, "other weights"),
+        (None, {"weights": "x"}, False, "other weights"),
+        ("1", {"adapter": "x"}, False, "another LoRA adapter"),
+        ("1", {"version": "2"}, False, "version '2', and the last token came from '1'"),
+        ("1", {"weights": "x", "adapter": "x", "version": "2"}, True, None),
+        (JOB_1, {"weights": "x", "version": JOB_2}, False, None),
+        (JOB_1, {"version": OTHER_JOB}, False, "other weights"),
+        (JOB_1, {"version": JOB_2, "adapter": "x"}, False, "another LoRA adapter"),
+    ],
+)
+def test_which_model_may_continue(version, change, any_weights, error):
+    earlier, new = MODEL._replace(version=version), MODEL._replace(**change)
+    if error is None:
+        assert state.check_model(earlier, new, any_weights) is None
+    else:
+        with pytest.raises(ValueError, match=error):
+            state.check_model(earlier, new, any_weights)
+
+
+def test_which_prompt_may_continue():
+    state.check_generation(PROMPT, PROMPT._replace(limit=61))
+    state.check_input(PROMPT, PROMPT._replace(limit=1, sampling="x"))  # as on a prefiller
+    for check, change, error in [
+        (state.check_generation, {"limit": 59}, "room for 59"),
+        (state.check_generation, {"sampling": "x"}, "other settings"),
+        (state.check_input, {"tokens": "x"}, "chat template"),
+        (state.check_input, {"media": "x"}, "media"),
+    ]:
+        with pytest.raises(ValueError, match=error):
+            check(PROMPT, PROMPT._replace(**change))
+
+
+def test_a_custom_logits_processor_is_an_obstacle():
+    def obstacle(*processors):
+        config = types.SimpleNamespace(model_config=types.SimpleNamespace(logits_processors=processors))
+        return sampling.obstacle(config, types.SimpleNamespace(sampling_type=types.SimpleNamespace(name="GREEDY")))
+
+    assert obstacle() == obstacle("vllm.model_executor.models.deepseek_ocr:NGramPerReqLogitsProcessor") == ""
+    assert "custom logits processor mine:Counter" in obstacle("mine:Counter") and "random:Random" in obstacle(random.Random)
+
+
+def test_a_queue_keeps_steps_apart():
+    async def scenario():
+        queue = types.SimpleNamespace(ready=asyncio.Event())
+        steps.keep_apart(queue)
+        waiting = asyncio.create_task(queue.get())
+        await asyncio.sleep(0)
+        for step in 1, 2, 3:
+            queue.put(step)
+        assert [await waiting, queue.get_nowait(), await queue.get(), queue.get_nowait()] == [1, 2, 3, None]
+        queue.put(4)
+        queue.put(ValueError("refused"))
+        with pytest.raises(ValueError, match="refused"):
+            await queue.get()
+
+    asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+class Engines:
+    """Stands for an AsyncLLM, its client of the engines and its output processor. The test answers the calls."""
+
+    def __init__(self, api_servers):
+        self.engine_core = self.output_processor = self
+        self.vllm_config, self._client_count, self.engine_ranks_managed = None, api_servers, [0, 1]
+        self.calls, self.requests, self.asked = asyncio.Queue(), False, 0
+
+    async def call_utility_all_async(self, _):
+        answer = asyncio.Future()
+        self.calls.put_nowait(answer)
+        return await answer
+
+    def has_unfinished_requests(self):
+        self.asked += 1
+        return self.requests
+
+
+@pytest.mark.parametrize("api_servers", [1, 2])
+def test_the_time_without_a_step(monkeypatch, api_servers):
+    monkeypatch.setattr(health, "INTERVAL", 0.01)
+    monkeypatch.setattr(health.store, "fingerprint", lambda _: "a store")
+
+    async def until(condition):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+    async def scenario():
+        engines = Engines(api_servers)
+        report = health.Report(engines)
+
+        def stalled():
+            return dict(report.headers()).get(health.STALLED)
+
+        unanswered = await engines.calls.get()
+        if api_servers == 1:
+            await until(lambda: engines.asked > 20)
+            assert report.headers() == [(health.STALLED, b"0.0"), (health.STORE, b"a store")], "an idle engine is not stalled"
+            engines.requests = True
+        await until(lambda: float(stalled()) >= 0.1)
+        engines.requests = False  # a stuck engine still has those whose clients have left
+        await until(lambda: float(stalled()) >= 0.3)
+        unanswered.set_result([False, False])
+        await engines.calls.get()
+        assert stalled() == b"0.0"
+        engines.engine_ranks_managed = [0]  # the removed engine never answers
+        (await engines.calls.get()).set_exception(Exception("Server shutting down"))
+        await until(lambda: stalled() is None)
+
+    asyncio.run(asyncio.wait_for(scenario(), 120))
 
 
 def test_output_must_fit_the_model():
@@ -91,7 +259,7 @@ def test_output_must_fit_the_model():
 
 def test_an_engine_without_the_plugin_cannot_take_a_resumed_request():
     class Params:
-        extra_args, max_tokens = {"a": 1}, 9
+        extra_args, max_tokens, prompt_logprobs = {"a": 1}, 9, None
 
     resumed = core.with_output(Params(), [3])
     assert (core.output_of(resumed), resumed.max_tokens, core.output_of(Params())) == ([3], None, [])

@@ -25,7 +25,8 @@ def register() -> None:
 
     if change := hooks.change(pathlib.Path(vllm.__file__).parent):
         logging.getLogger("vllm.serry").warning(
-            "serry-vllm cannot resume streams in vLLM %s, because %s. Only plain text survives this instance; install vLLM %s",
+            "serry-vllm cannot resume streams in vLLM %s, because %s. Only plain text survives this instance, and a "
+            "MooncakeStoreConnector needs a cache_prefix for each model; install vLLM %s",
             vllm.__version__,
             change,
             hooks.VERSIONS,
@@ -37,8 +38,9 @@ def register() -> None:
 
 
 def _patch(module: ModuleType) -> None:
-    ours, function = hooks.PATCHES[module.__name__].split(".")
-    getattr(importlib.import_module(f"{__name__}.{ours}"), function)(module)
+    for patch in hooks.PATCHES[module.__name__].split():
+        ours, function = patch.split(".")
+        getattr(importlib.import_module(f"{__name__}.{ours}"), function)(module)
 
 
 class _Patcher(importlib.abc.MetaPathFinder):

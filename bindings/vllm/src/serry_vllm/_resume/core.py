@@ -20,7 +20,8 @@ def with_output(params: Any, tokens: list[int]) -> Any:
     # An engine core without the plugin would start the answer again. It fails a request without max_tokens instead.
     params.max_tokens = None
     # These were replayed. The scheduler cannot take them from a step that ends the prompt but samples nothing.
-    params.prompt_logprobs = None
+    if params.prompt_logprobs is not None:
+        params.prompt_logprobs, params.skip_reading_prefix_cache = None, False  # which vLLM has derived from them
     return params
 
 

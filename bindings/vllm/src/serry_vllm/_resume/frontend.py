@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import array
 import asyncio
-import collections
 import contextlib
 import copy
 import functools
@@ -12,124 +11,174 @@ import hashlib
 from collections.abc import AsyncGenerator
 from typing import Any
 
+from vllm.exceptions import VLLMValidationError
 from vllm.logprobs import Logprob
-from vllm.sampling_params import RequestOutputKind, SamplingType
+from vllm.sampling_params import RequestOutputKind
 from vllm.v1.engine import EngineCoreOutput, FinishReason
 
-from . import core, server
+from . import core, identity, sampling, steps, versions
 from .chunks import FINISH_REASONS, Chunk, Position, check_output
+from .session import Session, current
+from .state import Model, Prompt, check_generation, check_input, check_model
 
 _LEAST_LOGPROB = -9999.0  # which vLLM's routes report in place of anything less
 
 
 class Generation:
-    """One call of AsyncLLM.generate in a session: a prompt with all its choices."""
+    """One call of AsyncLLM.generate in a session: a prompt with all its choices.
 
-    def __init__(self, session: server.Session, config: Any, params: Any) -> None:
-        self._session, self._config, self._prompt = session, config, len(session.generations)
-        self._seeded = params.sampling_type == SamplingType.RANDOM_SEED
+    One that is not streamed records nothing. If it has an earlier state, it is the prefill for a stream that a decoder continues.
+    """
+
+    def __init__(self, session: Session, llm: Any, params: Any, lora_request: Any) -> None:
+        self._session, self._llm, self._config, self._lora_request = session, llm, llm.vllm_config, lora_request
+        self._prompt = len(session.generations)
+        self._streamed = params.output_kind == RequestOutputKind.DELTA
+        self._model: Model | None = None  # only if the session keeps a state
         self._context = ""
         self._begun: set[int] = set()  # the choices that have a chunk
-        self._replayed: collections.deque[Any] = collections.deque()  # outputs that the route has yet to get
+        self._checked: set[int] = set()  # the choices that have a new token, whose weight version was compared
+        self._continues = False
         self._unseen = 0  # replayed outputs that have yet to pass through record
         self._refusal = ""
-        if obstacle := self._obstacle(params):
-            session.note(f"obstacle {obstacle}")
+        self._obstacle = self._find_obstacle(params)
+        if self._obstacle and (self._streamed or self._prompt == 0):
+            session.note(f"obstacle {self._obstacle}")
 
-    def _obstacle(self, params: Any) -> str:
-        if params.output_kind != RequestOutputKind.DELTA:
+    def _find_obstacle(self, params: Any) -> str:
+        if not self._streamed:  # this shows only if the route streams all the same
             return "it uses beam search"
         if self._prompt > 0 and not self._session.has_prompts:
             return "the instance has run a tool for it"
-        if self._seeded and self._config.speculative_config is not None:
-            return "the state of its seed cannot be restored under speculative decoding"
-        if getattr(self._config.model_config, "is_diffusion", False):
-            return "its model is a diffusion model"
-        return ""
+        return sampling.obstacle(self._config, params)
 
     async def record(self, outputs: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
         """Passes the outputs on to the route, and tells the proxy of the new ones."""
         session = self._session
         try:
             async with contextlib.aclosing(outputs):
+                if session.earlier or session.keeps_state and self._streamed:
+                    await self._identify()
                 async for output in outputs:
+                    if self._continues:
+                        await asyncio.sleep(0)  # a long replay must not hold up the other requests
                     if self._unseen:
                         self._unseen -= 1
-                        await asyncio.sleep(0)  # a long replay must not hold up the other requests
                     else:
                         await session.flush()  # tokens without events also show the proxy that the instance works
                         self._note(output)
                     yield output
         except Exception:
-            if self._refusal:
-                session.note(f"refused {self._refusal}")
-                await session.flush()
-            raise
+            if not self._refusal:
+                raise
+            session.refuse(self._refusal)
+            await session.flush()
+            raise VLLMValidationError(f"cannot continue the stream, because {self._refusal}") from None
+
+    async def _identify(self) -> None:
+        """Finds out which model serves the request, and prepares a refusal if it differs from the earlier one."""
+        model, earlier = identity.of_model(self._config), self._session.earlier
+        adapter = await asyncio.to_thread(identity.of_adapter, self._lora_request) if self._lora_request else ""
+        # Asking for the version spares an unfit instance the prefill. The engine reports it with each token, too.
+        self._model = Model(model.config, model.weights, adapter, await versions.current(self._llm) if earlier else None)
+        if earlier:
+            try:
+                check_model(earlier.model, self._model, self._session.any_weights)
+            except ValueError as error:
+                self._refusal = str(error)
 
     def _note(self, output: Any) -> None:
+        if self._model and (version := steps.version_of(output)) is not None:
+            self._follow(self._model, version, {part.index for part in output.outputs})
         for part in output.outputs:
-            if part.finish_reason == "abort":  # /v1/responses and /v1/messages would present the answer as complete
-                self._session.note("aborted")
-            if part.finish_reason not in (None, *FINISH_REASONS):
+            if part.finish_reason == "abort":
+                self._session.abort()
+            if not self._streamed or part.finish_reason not in (None, *FINISH_REASONS):
                 continue
             chunk = Chunk(self._prompt, part.index, list(part.token_ids), part.finish_reason, part.stop_reason, _positions(part.logprobs))
             if part.index not in self._begun:
                 self._begun.add(part.index)
                 chunk.context, chunk.prompt_logprobs = self._context, _positions(output.prompt_logprobs)
+            if self._model:
+                self._session.note_state(self._model)
             try:
                 self._session.note(f"chunk {len(chunk.tokens)} {chunk.encode()}")
             except ValueError:
                 self._session.note("obstacle a log-probability is not a number")
 
-    def resume(self, processor: Any, request: Any, choice: int) -> None:
-        """Replays what earlier instances have generated for a choice, and changes the request that the engine is about to get."""
-        self._context = self._context or self._digest(request)
-        chunks = self._session.recorded.pop((self._prompt, choice), [])
-        state = processor.request_states[request.request_id]
-        queue = state.queue
-        if chunks and not self._refusal:
+    def _follow(self, model: Model, version: str, choices: set[int]) -> None:
+        """Keeps the weight version of new tokens. It raises ValueError if the weights have changed while the request was queued."""
+        if version != model.version:
+            self._model = model = model._replace(version=version)
+        if self._session.earlier and not choices <= self._checked:
+            self._checked |= choices
             try:
-                self._resume(processor, state, request, chunks)
-                self._begun.add(choice)
-                self._serve_first(queue)
+                check_model(self._session.earlier.model, model, self._session.any_weights)
             except ValueError as error:
                 self._refusal = str(error)
-                self._replayed.clear()
-                queue.put(error)
+                raise
+
+    def resume(self, processor: Any, request: Any, choice: int) -> None:
+        """Replays what earlier instances have generated for a choice, and changes the request that the engine is about to get."""
+        if not self._streamed and self._model is None:
+            return
+        state = processor.request_states[request.request_id]
+        queue, chunks = state.queue, self._session.recorded.pop((self._prompt, choice), []) if self._streamed else []
+        try:
+            if choice == 0:
+                self._prepare(processor, state, request)
+            if self._streamed and (prompt := self._session.prompts.get(self._prompt)):
+                request.sampling_params.max_tokens = prompt.limit  # this instance may have more room than the first
+            if chunks and not self._refusal:
+                self._resume(processor, state, request, chunks)
+                self._begun.add(choice)
+        except ValueError as error:
+            self._refusal = self._refusal or str(error)
         if self._refusal:
+            queue.put(ValueError(self._refusal))
             request.abort_immediately = True  # the engine must still see it, to release a prefiller's blocks and cached media
 
-    def _digest(self, request: Any) -> str:
-        digest = hashlib.blake2b(array.array("q", request.prompt_token_ids if request.prompt_token_ids is not None else ()), digest_size=8)
-        if self._seeded:  # a seed gives other numbers with another sampler
-            v2 = getattr(self._config, "use_v2_model_runner", True)  # from vLLM 0.34 on there is no other
-            digest.update(f"{v2} {self._config.device_config.device_type}".encode())
-        return digest.hexdigest()
+    def _prepare(self, processor: Any, state: Any, request: Any) -> None:
+        """Does what all choices share. It raises ValueError if the prompt differs from the earlier one."""
+        session, params = self._session, request.sampling_params
+        self._continues = self._streamed and session.continues
+        if self._continues:
+            steps.keep_apart(state.queue)
+        tokens = hashlib.blake2b(array.array("q", request.prompt_token_ids if request.prompt_token_ids is not None else ()), digest_size=8)
+        context = tokens.copy()  # instances of every release compare it, so it must stay as it is
+        if sampling.is_seeded(params):  # a seed gives other numbers with another sampler
+            context.update(f"{sampling.uses_v2_runner(self._config)} {self._config.device_config.device_type}".encode())
+        self._context = context.hexdigest()
+        if self._model is None:
+            return
+        steps.label_versions(state.queue, processor)
+        media, settings = identity.digest(sorted(session.media)), sampling.settings(self._config, params)
+        prompt = Prompt(tokens.hexdigest(), media, settings, self._room(state, params))
+        earlier = session.prompts.setdefault(self._prompt, prompt)
+        check_input(earlier, prompt)
+        if self._streamed:
+            check_generation(earlier, prompt)
+
+    def _room(self, state: Any, params: Any) -> int:
+        return int(min(params.max_tokens, self._config.model_config.max_model_len - state.prompt_len))
 
     def _resume(self, processor: Any, state: Any, request: Any, chunks: list[Chunk]) -> None:
+        params, queue = request.sampling_params, state.queue
         if chunks[0].context != self._context:
-            raise ValueError("the new instance has another tokenizer or chat template" + (", or another sampler" if self._seeded else ""))
-        if obstacle := self._obstacle(request.sampling_params):
-            raise ValueError(obstacle)
+            sampler = ", or another sampler" if sampling.is_seeded(params) else ""
+            raise ValueError(f"the new instance has another tokenizer or chat template{sampler}")
+        if self._obstacle:
+            raise ValueError(self._obstacle)
         tokens, finished = [token for chunk in chunks for token in chunk.tokens], chunks[-1].finish_reason is not None
-        model = self._config.model_config
-        limit = min(request.sampling_params.max_tokens, model.max_model_len - state.prompt_len)
-        check_output(tokens, model.get_vocab_size(), limit if finished else limit - 1)
-        outputs = _replay(processor, state, chunks)
-        self._replayed += outputs
-        self._unseen += len(outputs)
+        room = self._room(state, params)
+        check_output(tokens, self._config.model_config.get_vocab_size(), room if finished else room - 1)
+        for output in _replay(processor, state, chunks):
+            queue.put(output)
+            self._unseen += 1
         if finished:
             request.abort_immediately = True
         elif tokens:
-            request.sampling_params = core.with_output(request.sampling_params, tokens)
-
-    def _serve_first(self, queue: Any) -> None:
-        """Makes a queue give the replayed outputs before its own. They cannot be put into it, because it would merge them."""
-
-        def get_nowait() -> Any:
-            return self._replayed.popleft() if self._replayed else type(queue).get_nowait(queue)
-
-        queue.get_nowait = get_nowait
+            request.sampling_params = core.with_output(params, tokens)
 
 
 def _replay(processor: Any, state: Any, chunks: list[Chunk]) -> list[Any]:
@@ -173,9 +222,9 @@ def patch_generate(module: Any) -> None:
     @functools.wraps(original)
     def generate(self: Any, prompt: Any, sampling_params: Any, request_id: str, *more: Any, **named: Any) -> Any:
         outputs = original(self, prompt, sampling_params, request_id, *more, **named)
-        if (session := server.current.get()) is None:
+        if (session := current.get()) is None:
             return outputs
-        session.generations[request_id] = generation = Generation(session, self.vllm_config, sampling_params)
+        session.generations[request_id] = generation = Generation(session, self, sampling_params, named.get("lora_request"))
         return generation.record(outputs)
 
     module.AsyncLLM.generate = generate
@@ -191,7 +240,7 @@ def patch_output_processor(module: Any) -> None:
             request.sampling_params = params = copy.copy(params)
             params.extra_args = {name: value for name, value in params.extra_args.items() if name != core.OUTPUT}
         original(self, request, prompt, parent_req, request_index, *more, **named)
-        session = server.current.get()
+        session = current.get()
         if session is not None and request.external_req_id in session.generations:
             session.generations[request.external_req_id].resume(self, request, request_index)
 

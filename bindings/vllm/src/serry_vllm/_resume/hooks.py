@@ -10,14 +10,27 @@ from typing import NamedTuple
 VERSIONS = "0.32 to 0.36"
 
 PATCHES = {
+    "transformers.utils.chat_template_utils": "rendering.patch_clock",
+    "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.scheduler": "store.patch_scheduler",
+    "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker": "store.patch_worker",
+    "vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.scheduler": "store.patch_scheduler",
+    "vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.worker": "store.patch_worker",
+    "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector": "store.patch_multi_connector",
+    "vllm.entrypoints.generate.api_router": "health.patch_app_state",
     "vllm.entrypoints.launchers.app": "server.patch_app",
-    "vllm.v1.engine.async_llm": "frontend.patch_generate",
-    "vllm.v1.engine.output_processor": "frontend.patch_output_processor",
-    "vllm.v1.engine.core": "core.patch_core",
+    "vllm.entrypoints.openai.parser.harmony_utils": "rendering.patch_clock",
+    "vllm.entrypoints.openai.responses.serving": "responses.patch_status",
+    "vllm.multimodal.media.connector": "rendering.patch_media",
+    "vllm.renderers.base": "rendering.patch_executor",
+    "vllm.v1.engine.async_llm": "frontend.patch_generate identity.patch_llm",
+    "vllm.v1.engine.output_processor": "frontend.patch_output_processor steps.patch_versions versions.patch_output_processor",
+    "vllm.v1.engine.core": "core.patch_core versions.patch_core store.patch_core",
+    "vllm.v1.sample.thinking_budget_state": "runner.patch_thinking_budget",
     "vllm.v1.worker.gpu_input_batch": "runner.patch_batch",
     "vllm.v1.worker.gpu_model_runner": "runner.patch_runner",
+    "vllm.v1.worker.worker_base": "store.patch_worker_base",
 }
-"""For each module of vLLM, the function of this package that patches it."""
+"""For each module, the functions of this package that patch it, in that order."""
 
 
 class Hook(NamedTuple):
@@ -32,14 +45,31 @@ class Hook(NamedTuple):
 
 _OUTPUTS = "v1/engine/output_processor.py"
 _GRAMMARS = "v1/structured_output/__init__.py"
+_MEDIA = "multimodal/media/connector.py"
+_BUDGETS = "v1/sample/thinking_budget_state.py"
+_CONNECTORS = "distributed/kv_transfer/kv_connector/v1"
 _V1_RUNNER = "v1/worker/gpu_model_runner.py"
 
 _HOOKS = (
     Hook("entrypoints/launchers/app.py", "build_app", uses="init_entrypoints_middleware"),
     Hook("entrypoints/serve/middleware/register.py", "init_entrypoints_middleware", "args app"),
-    Hook("entrypoints/generate/api_router.py", "init_generate_state", uses="openai_serving_responses"),
+    Hook("entrypoints/generate/api_router.py", "init_generate_state", "engine_client state", "openai_serving_responses"),
+    Hook("entrypoints/openai/parser/harmony_utils.py", "get_system_message", uses="datetime now"),
+    Hook("renderers/base.py", "_SwappableExecutor.submit"),
+    Hook(_MEDIA, "MediaConnector.load_from_url", "self url media_io", "load_bytes _load_file_url"),
+    Hook(_MEDIA, "MediaConnector.load_from_url_async", "self url media_io", "load_bytes _load_file_url"),
+    Hook(_MEDIA, "MediaConnector._load_file_url", uses="load_file"),
+    Hook("v1/engine/async_llm.py", "AsyncLLM.__init__", uses="_client_count engine_core engine_ranks_managed"),
+    Hook("v1/engine/async_llm.py", "AsyncLLM._run_output_handler", uses="process_outputs weight_version"),
+    Hook("v1/engine/core_client.py", "AsyncMPClient.call_utility_all_async", "self method"),
+    Hook("v1/engine/core.py", "EngineCore.is_scheduler_paused", "self"),
+    Hook(_OUTPUTS, "RequestOutputCollector.put", "self output", "ready add"),
+    Hook(_OUTPUTS, "OutputProcessor.has_unfinished_requests", "self"),
+    Hook("sampling_params.py", "SamplingParams", uses="logit_bias min_p structured_outputs thinking_token_budget watermarking"),
+    Hook("config/structured_outputs.py", "StructuredOutputsConfig", uses="disable_any_whitespace enable_in_reasoning"),
+    Hook("config/structured_outputs.py", "StructuredOutputsConfig", uses="disable_additional_properties"),
     Hook("entrypoints/openai/responses/serving.py", "OpenAIServingResponses.responses_full_generator", uses="response_store"),
-    Hook("v1/engine/async_llm.py", "AsyncLLM.generate", "self prompt sampling_params request_id", "add_request get_nowait"),
+    Hook("v1/engine/async_llm.py", "AsyncLLM.generate", "self prompt sampling_params request_id", "add_request get_nowait get"),
     Hook("v1/engine/async_llm.py", "AsyncLLM._add_request", uses="output_processor add_request add_request_async"),
     Hook(_OUTPUTS, "OutputProcessor.add_request", "self request prompt parent_req request_index queue", "request_states external_req_id"),
     Hook(_OUTPUTS, "OutputProcessor.process_outputs", "self engine_core_outputs", "queue request_outputs is_prefilling tracing_enabled"),
@@ -51,6 +81,18 @@ _HOOKS = (
     Hook("v1/request.py", "Request.append_output_token_ids", "self token_ids", "update_block_hashes"),
     Hook(_GRAMMARS, "StructuredOutputManager.accept_tokens", "self request new_token_ids", "grammar reasoning_ended"),
     Hook("v1/structured_output/request.py", "StructuredOutputRequest", uses="_grammar reasoning_ended reasoner Future"),
+    # The model's identity, the weights' version, and the store's keys.
+    Hook("v1/engine/async_llm.py", "AsyncLLM.__init__", "self vllm_config"),
+    Hook("v1/engine/async_llm.py", "AsyncLLM.add_lora", "self lora_request"),
+    Hook(_OUTPUTS, "RequestState.track_weight_version", "self weight_version"),
+    Hook("v1/engine/core.py", "EngineCore._attach_weight_version", "self outputs", "weight_version"),
+    Hook("v1/engine/core.py", "EngineCore.set_weight_version", "self weight_version"),
+    Hook("v1/engine/core.py", "EngineCore.collective_rpc", "self method"),
+    Hook("v1/engine/core.py", "EngineCore.add_request"),
+    Hook("v1/engine/core.py", "EngineCore.add_lora", "self lora_request"),
+    Hook("v1/worker/worker_base.py", "WorkerBase.__init__", "self vllm_config"),
+    Hook("config/cache.py", "CacheConfig", uses="kv_cache_layout prefix_caching_hash_algo"),
+    Hook(f"{_CONNECTORS}/multi_connector.py", "MultiKVConnectorPromMetrics.observe", "self transfer_stats_data", "_prom_metrics"),
     # The V2 model runner takes a new request's output from the scheduler, and derives its random numbers from the position.
     Hook("v1/worker/gpu/model_runner.py", "GPUModelRunner.add_requests", uses="prefill_token_ids prompt_len"),
     Hook("v1/worker/gpu/sample/gumbel.py", "gumbel_sample", uses="seed pos"),
@@ -60,13 +102,28 @@ _V1_HOOKS = (
     Hook(_V1_RUNNER, "GPUModelRunner._update_states", "self scheduler_output", "scheduled_new_reqs generator input_batch add_request"),
     Hook("v1/worker/gpu_input_batch.py", "InputBatch.add_request", "self request", "output_token_ids generators"),
     Hook("v1/sample/sampler.py", "Sampler.sample", uses="topk_topp_sampler generators"),
+    Hook(_BUDGETS, "ThinkingBudgetStateHolder.sync_batch", "self batch_update", "added _state"),
+    Hook(_BUDGETS, "ThinkingBudgetStateHolder._update_think_state", "self state", "scan_offset think_start_token_ids think_end_token_ids"),
 )
+
+
+def _store_hooks(root: pathlib.Path) -> tuple[Hook, ...]:
+    """The connector's folder has been renamed since vLLM 0.32."""
+    folder = f"{_CONNECTORS}/mooncake_store" if (root / _CONNECTORS / "mooncake_store").exists() else f"{_CONNECTORS}/mooncake/store"
+    worker, scheduler = f"{folder}/worker.py", f"{folder}/scheduler.py"
+    return (
+        Hook(worker, "MooncakeStoreWorker.__init__", "self vllm_config", "kv_connector_extra_config KeyMetadata"),
+        Hook(worker, "LookupKeyClient.lookup", "self req_id num_tokens block_hashes"),
+        Hook(scheduler, "MooncakeStoreScheduler.__init__", "self vllm_config", "client"),
+        Hook(scheduler, "MooncakeStoreScheduler.get_num_new_matched_tokens", "self request", "client lookup block_hashes"),
+        Hook(scheduler, "MooncakeStoreScheduler.build_connector_meta", "self scheduler_output", "finished_req_ids block_hashes"),
+    )
 
 
 def change(root: pathlib.Path) -> str:
     """Says how the package vllm in a folder differs from what the plugin needs. It returns "" if it does not."""
     parse = functools.cache(lambda file: ast.parse((root / file).read_bytes()))
-    for hook in _HOOKS + (_V1_HOOKS if (root / _V1_RUNNER).exists() else ()):
+    for hook in _HOOKS + _store_hooks(root) + (_V1_HOOKS if (root / _V1_RUNNER).exists() else ()):
         if not (root / hook.file).exists():
             return f"{hook.file} is missing"
         if found := _change(hook, parse(hook.file)):

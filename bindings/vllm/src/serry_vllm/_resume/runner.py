@@ -1,4 +1,4 @@
-"""Restores a resumed request in vLLM's V1 model runner, which keeps a preempted request's output and random generator itself.
+"""Restores a resumed request in vLLM's V1 model runner, which keeps a request's output, random generator and thinking budget itself.
 
 The V2 model runner needs nothing: it rebuilds all its state from the scheduler's tokens.
 """
@@ -24,6 +24,35 @@ def patch_batch(module: Any) -> None:
         return original(self, request, *more, **named)
 
     module.InputBatch.add_request = add_request
+
+
+def patch_thinking_budget(module: Any) -> None:
+    original = module.ThinkingBudgetStateHolder.sync_batch
+
+    @functools.wraps(original)
+    def sync_batch(self: Any, batch_update: Any) -> None:
+        original(self, batch_update)
+        for _, params, _, output in batch_update.added if batch_update and self._state else ():
+            if output and len(output) == len(output_of(params)):
+                for state in self._state.values():  # the request may have moved to another row
+                    if state["output_tok_ids"] is output:
+                        _advance_thinking(self, state)
+
+    module.ThinkingBudgetStateHolder.sync_batch = sync_batch
+
+
+def _advance_thinking(holder: Any, state: dict[str, Any]) -> None:
+    """Takes the new state of a thinking budget through the steps that have produced its output, such as those of the closing phrase."""
+    output = state["output_tok_ids"]
+    seen: list[int] = []
+    state["output_tok_ids"] = seen
+    longest = max(len(holder.think_start_token_ids), len(holder.think_end_token_ids))
+    for token in output:
+        # Earlier steps have searched the tokens before. Searching them again would stop the engine for quadratic time.
+        state["scan_offset"] = max(state["scan_offset"], len(seen) - longest)
+        holder._update_think_state(state)
+        seen.append(token)
+    state["output_tok_ids"] = output
 
 
 def patch_runner(module: Any) -> None:
