@@ -26,8 +26,9 @@ within a stream, another one continues it: any stream if they have the package s
 An instance is http://HOST:PORT, dns+http://NAME:PORT for every address of a name, or file:///PATH for the URLs that a
 file lists. Add ?events=PORT&replay=PORT if it publishes KV events. Selectors find instances among Kubernetes pods.
 
-GET /instances shows the instances, POST /instances/drain?url=URL drains one, and GET /decisions/ID explains the routing of
-a request by its X-Request-Id. Unless the proxy listens on loopback, these need the token in SERRY_ADMIN_TOKEN.
+GET /instances shows the instances, POST /instances/drain?url=URL drains one (with &move=true its streams move at once), and
+GET /decisions/ID explains the routing of a request by its X-Request-Id. Unless the proxy listens on loopback, these need
+the token in SERRY_ADMIN_TOKEN.
 
 With --api-key-file the proxy checks clients' keys, and sends the instances its own. Otherwise it passes a client's key
 on, and sends its own for a client without one. Keys and certificates are read again when their files change.
@@ -87,6 +88,10 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	fmt.Fprintln(cmd.OutOrStdout(), url)
 	if (cfg.APIKey != "" || cfg.EngineKey != nil) && cfg.ClientKeys == nil && !cfg.AdminOpen {
 		cfg.Log.Warn("the proxy has the instances' key (OPENAI_API_KEY or --engine-key-file): whoever reaches this port can use them; add --api-key-file")
+	}
+	if cfg.ClientKeys != nil && cfg.AdminOpen && cfg.AdminToken == "" {
+		cfg.Log.Warn("the admin routes need no key: any program on this host can drain instances, as can the clients of a reverse proxy " +
+			"that adds none of the headers Forwarded, X-Forwarded-For and Via; set SERRY_ADMIN_TOKEN")
 	}
 	// With a small heap the collector would run every few hundred requests, and delay all streams. This is never touched.
 	defer runtime.KeepAlive(make([]byte, 64<<20))

@@ -55,10 +55,13 @@ var (
 
 func (a *api) generates() bool { return a.limit != nil }
 
-// aborted reports whether vLLM has ended an answer early, as it does when it shuts down. A response does not show that.
+// aborted reports whether vLLM has ended an answer early, as it does when it shuts down. Only some responses show that.
 func (a *api) aborted(answer []byte) bool {
 	if a == messagesAPI {
 		return gjson.GetBytes(answer, "stop_reason").Type == gjson.Null
+	}
+	if a == responsesAPI {
+		return gjson.GetBytes(answer, "status").Str == "cancelled"
 	}
 	return gjson.GetBytes(answer, `choices.#(finish_reason=="abort")`).Exists()
 }

@@ -170,7 +170,7 @@ func TestRequestsGoToTheirModel(t *testing.T) {
 		require.Equal(t, []string{a, b, b}, []string{pair("org/a"), pair("b"), pair("b:adapter")})
 		require.Contains(t, []string{a, b}, pair("unlisted"))
 	}
-	r.proxy.fleet.drain(r.engines[2].URL, true)
+	r.proxy.fleet.drain(r.engines[2].URL, draining)
 	r.refused(r.post(strings.Replace(whole, "mock", "b", 1)), http.StatusServiceUnavailable, "no_instance")
 }
 

@@ -28,19 +28,24 @@ type attempt struct {
 	*placement
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
-	try       int    // its index in the call's record
-	engineID  string // the request id that the engines see
-	predicted float64
-	memory    allowance // of the decode leg
+	cleanup   []func()       // for its end
+	explained *attemptRecord // its part of the call's record
+	engineID  string         // the request id that the engines see
+	memory    allowance      // of the legs' answers, apart from the decoder's events
 	stall     *time.Timer
 	rewritten []byte      // events for the client
 	pinned    atomic.Bool // only this decoder can finish the answer
 
-	continues  bool   // a stream that another instance has begun
-	resumeMode string // the value of resume.Header for the decoder, if it has the plugin
-	earlier    int    // tokens that the decoder replays
+	continues  bool      // a stream that another instance has begun
+	trial      *trial    // until such a stream is its own
+	resumeMode string    // the value of resume.Header for the decoder, if it has the plugin
+	earlier    int       // tokens that the decoder replays
+	stayUntil  time.Time // before which its stream does not try to move again
 
-	started, firstEvent, lastEvent time.Time // the latter two of what the decoder has added to a stream
+	relayState
+	output int // tokens of one choice, if it has succeeded and they are known
+
+	started time.Time
 
 	outlives bool          // its client
 	leg      chan struct{} // closed when a prefill that runs beside the decode has ended
@@ -52,40 +57,43 @@ type attempt struct {
 	committed   bool         // the decoder has answered, so the prefiller no longer matters
 }
 
-func (c *call) attempt(ctx context.Context, try int, placed *placement, d *policy.Decision) (f *failure) {
+// newAttempt returns an attempt that the caller must run and end.
+func (c *call) newAttempt(ctx context.Context, placed *placement, explained *attemptRecord) *attempt {
 	p := c.proxy
-	a := &attempt{call: c, placement: placed, try: try, engineID: c.id, predicted: d.Prefill.TTFT, memory: allowance{pool: p.buffered}, prefillDone: placed.prefiller == nil}
+	a := &attempt{call: c, placement: placed, explained: explained, engineID: c.id, memory: p.bodyAllowance(), prefillDone: placed.prefiller == nil}
 	a.continues, a.started = c.answered, time.Now()
-	if try > 0 { // an engine may still know the id of the earlier attempt
-		a.engineID += "-retry" + strconv.Itoa(try)
+	if c.tries > 0 { // an engine may still know the id of the earlier attempt
+		a.engineID += "-retry" + strconv.Itoa(c.tries)
 	}
+	c.tries++
 	if a.outlives = a.prefiller != nil && p.cfg.Protocol == Mooncake && ctx.Err() == nil; a.outlives {
 		var cancel context.CancelFunc
 		ctx, cancel = outlivingClient(ctx)
-		defer cancel()
+		a.cleanup = append(a.cleanup, cancel)
 	}
 	a.ctx, a.cancel = context.WithCancelCause(ctx)
-	a.stall = time.AfterFunc(p.cfg.StallTimeout, a.stalled)
-	output := 0
-	defer func() {
-		a.cancel(nil)
-		a.memory.release()
-		p.fleet.recordOutcome(placed, f)
-		if a.leg != nil {
-			<-a.leg
-		}
-		if a.crashed(f) {
-			c.crashes++
-		}
-		p.fleet.finish(placed, output, f)
-		a.stall.Stop()
-	}()
-	// A request moves on if it can. If not, an engine that fails its health checks may still finish it.
-	defer context.AfterFunc(a.decoder.life, func() { a.abort(lost(a.decoder)) })()
-	if a.prefiller != nil {
-		defer context.AfterFunc(a.prefiller.life, a.prefillerLost)()
+	if a.continues {
+		a.trial, c.stream = &trial{original: c.stream}, c.stream.Clone()
+		a.memory = a.streamAllowance()
 	}
+	a.stall = time.AfterFunc(p.cfg.StallTimeout, a.stalled)
+	// A request moves on if it can. If not, an engine that fails its health checks may still finish it.
+	a.after(a.decoder.life, func() { a.abort(lost(a.decoder)) })
+	if a.prefiller != nil {
+		a.after(a.prefiller.life, a.prefillerLost)
+	}
+	return a
+}
 
+// after calls f if ctx ends before the attempt does.
+func (a *attempt) after(ctx context.Context, f func()) {
+	stop := context.AfterFunc(ctx, f)
+	a.cleanup = append(a.cleanup, func() { stop() })
+}
+
+// run sends the legs and answers the client. If it returns errMove, the attempt can be resumed.
+func (a *attempt) run() *failure {
+	p := a.proxy
 	tracked, f := a.track()
 	if f != nil {
 		return a.cause(f)
@@ -94,33 +102,92 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 	switch {
 	case a.prefiller == nil:
 		body = tracked.encode(nil, "")
-		if !c.request.stream && c.api.generates() { // nothing shows when the prefill ends
+		if !a.request.stream && a.api.generates() { // nothing shows when the prefill ends
 			a.stall.Stop()
-			defer time.AfterFunc(time.Duration(a.predicted*float64(time.Second)), func() { p.fleet.prefilled(placed, false, true) }).Stop()
+			predicted := time.AfterFunc(time.Duration(a.explained.Prefill.TTFT*float64(time.Second)), func() { p.fleet.prefilled(a.placement, false, true) })
+			defer predicted.Stop()
 		}
 	case p.cfg.Protocol != SGLang:
 		if body, f = a.prefillFirst(tracked); f != nil {
 			return a.cause(f)
 		}
-		if a.outlives && !c.request.stream {
-			defer context.AfterFunc(c.http.Context(), a.abortDecode)()
+		if a.outlives && !a.request.stream {
+			a.after(a.http.Context(), a.abortDecode)
 		}
 	default:
 		var prefillBody []byte
-		prefillBody, body = p.cfg.Protocol.bodies(c.request, a.prefiller)
+		prefillBody, body = p.cfg.Protocol.bodies(a.request, a.prefiller)
 		if a.ctx.Err() != nil {
 			return a.cause(nil)
 		}
 		a.startPrefill(prefillBody)
 	}
-	if output, f = a.decode(body); f != nil {
-		output = 0
+	response, f := a.post(a.ctx, a.decoder, body, &a.memory)
+	if f != nil {
 		return a.cause(f)
 	}
+	a.cleanup = append(a.cleanup, func() { response.Body.Close() })
+	if !a.request.stream {
+		return a.conclude(a.forward(response))
+	}
+	if f := a.openStream(response); f != nil {
+		return a.cause(f)
+	}
+	return a.resume()
+}
+
+// resume passes the rest of the decoder's stream on. If it returns errMove, it can be called again.
+func (a *attempt) resume() *failure {
+	tokens, f := a.relay()
+	if f == errMove {
+		return f
+	}
+	if s := a.prompted(); f != nil && a.committed && s != nil && s.Finished() && a.cause(f).culprit != nil { // after its last token
+		tokens, f = 0, a.write(s.AppendEnd(nil))
+	}
+	return a.conclude(tokens, f)
+}
+
+// conclude takes the outcome of the decode leg, and returns that of the attempt.
+func (a *attempt) conclude(tokens int, f *failure) *failure {
+	if f != nil {
+		return a.cause(f)
+	}
+	a.output = tokens / a.request.choices / max(a.request.batch, 1)
 	if a.leg != nil {
 		a.awaitPrefill()
 	}
 	return nil
+}
+
+// end releases what the attempt holds, and records its outcome.
+func (a *attempt) end(f *failure) {
+	p := a.proxy
+	a.cancel(nil)
+	for _, undo := range a.cleanup {
+		undo()
+	}
+	a.memory.release()
+	if a.trial != nil {
+		a.stream = a.trial.original
+	}
+	if f != nil && f.culprit != nil { // before the health check that the failure causes
+		for _, e := range p.cfg.Protocol.suspects(f, a.placement) {
+			a.setbacks.add(e, either(f.refusal, either(e == a.decoder.engine, a.decoder, a.prefiller).life, nil))
+		}
+		p.metrics.failures.WithLabelValues(string(f.culprit.role), f.code).Inc()
+		p.cfg.Log.Warn("attempt failed", "request", a.id, "error", f.Error())
+		p.decisions.edit(func() { a.explained.Error = f.Error() })
+	}
+	p.fleet.recordOutcome(a.placement, f)
+	if a.leg != nil {
+		<-a.leg
+	}
+	if a.crashed(f) {
+		a.crashes++
+	}
+	p.fleet.finish(a.placement, a.output, f)
+	a.stall.Stop()
 }
 
 func lost(r *rank) *failure {
@@ -133,20 +200,20 @@ func (a *attempt) cause(f *failure) *failure {
 	if first, ok := cause.(*failure); ok {
 		return first
 	}
-	switch cause {
-	case nil:
-		return f
-	case context.DeadlineExceeded:
-		return fail(http.StatusGatewayTimeout, "timeout", "the request did not finish within %v", a.proxy.cfg.Timeout)
+	if cause != nil {
+		return a.ended(cause)
 	}
-	return clientGone()
+	if a.trial != nil && f != nil && f.source != nil && f.status < 500 { // an earlier instance has accepted the request, so the client is not at fault
+		f.culprit, f.refusal = f.source, rejects(f.status)
+	}
+	return f
 }
 
 // abort ends both legs, unless the decoder has begun an answer that no other one can continue.
 func (a *attempt) abort(f *failure) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if !a.committed || a.stream != nil && !a.pinned.Load() {
+	if !a.committed || !a.pinned.Load() {
 		a.cancel(f)
 	}
 }
@@ -155,6 +222,7 @@ func (a *attempt) stalled() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	late := either(a.prefillDone || a.committed, a.decoder, a.prefiller)
+	late.engine.stalled.set(time.Now())
 	a.cancel(blame(late.engine, http.StatusGatewayTimeout, "instance_stalled", "sent nothing for "+a.proxy.cfg.StallTimeout.String(), nil))
 }
 
@@ -163,19 +231,26 @@ func (a *attempt) commit(response *http.Response) bool {
 	a.mu.Lock()
 	a.committed = a.ctx.Err() == nil || a.answered // a continued stream has recorded its events already
 	a.mu.Unlock()
-	if a.committed && a.broken {
-		a.broken = false
-		a.proxy.metrics.continued.WithLabelValues(streamContinued).Inc()
-		a.proxy.cfg.Log.Info("stream continued", "request", a.id, "instance", a.decoder.instance.Name, "plugin", a.resumeMode != "")
-	}
 	if a.committed && a.outlives && a.request.stream { // the decoder has pulled the blocks
-		context.AfterFunc(a.http.Context(), func() { a.cancel(clientGone()) })
+		a.after(a.http.Context(), func() { a.cancel(clientGone()) })
 	}
 	if a.committed && !a.answered {
-		a.answered = true
-		copyResponseHeader(a.writer.Header(), response.Header)
+		a.answered, a.origin = true, a.offered
+		a.open(response)
 	}
 	return a.committed
+}
+
+// open sets the headers of the client's answer, unless it has them.
+func (a *attempt) open(response *http.Response) {
+	if a.opened {
+		return
+	}
+	a.opened = true
+	copyResponseHeader(a.writer.Header(), response.Header)
+	if a.outer != "" { // the outer proxy checks them
+		a.writer.Header()[resume.Header], a.writer.Header()[resume.NotesHeader] = response.Header[resume.Header], response.Header[resume.NotesHeader]
+	}
 }
 
 // post sends one leg. It returns a response only if its status is 200.
@@ -184,8 +259,11 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	if to.header != "" {
 		header[rankHeader] = []string{to.header}
 	}
-	if to == a.decoder && a.resumeMode != "" {
+	if a.resumeMode != "" && (to == a.decoder || a.hasState()) {
 		header[resume.Header] = []string{a.resumeMode}
+		if a.outer == "" || a.http.Header.Get(resume.NotesHeader) == resume.State {
+			header[resume.NotesHeader] = []string{resume.State}
+		}
 	}
 	url := to.engine.URL + a.http.URL.Path
 	if query := a.http.URL.RawQuery; query != "" {
@@ -213,7 +291,10 @@ func engineError(e *engine, response *http.Response, memory *allowance) *failure
 	if body, _ := memory.readAll(response.Body, maxProbeBody); isObject(body) {
 		f.body = body
 	}
-	if status < 500 || gjson.GetBytes(f.body, "error.code").Str == crashingCode { // the latter from an inner proxy
+	switch code := gjson.GetBytes(f.body, "error.code").Str; {
+	case code == resume.AbortedCode:
+		f.err = resume.ErrAborted
+	case status < 500 || code == crashingCode: // the latter from an inner proxy
 		f.culprit = nil
 	}
 	return f
@@ -253,26 +334,10 @@ func (a *attempt) readObject(from *rank, response *http.Response, memory *allowa
 	case a.api.completion && !gjson.GetBytes(answer, "choices").IsArray():
 		return nil, rubbish(from.engine, "the body has no choices")
 	}
+	if a.api.prompt != nil {
+		from.engine.progressed.set(time.Now())
+	}
 	return answer, nil
-}
-
-// decode runs the decode leg and answers the client. It returns the number of tokens of one choice, if that is known.
-func (a *attempt) decode(body []byte) (int, *failure) {
-	response, f := a.post(a.ctx, a.decoder, body, &a.memory)
-	if f != nil {
-		return 0, f
-	}
-	defer response.Body.Close()
-	var tokens int
-	if a.request.stream {
-		tokens, f = a.relay(response)
-		if s := a.prompted(); f != nil && a.committed && s != nil && s.Finished() && a.cause(f).culprit != nil { // after its last token
-			return 0, a.write(s.AppendEnd(nil))
-		}
-	} else {
-		tokens, f = a.forward(response)
-	}
-	return tokens / a.request.choices / max(a.request.batch, 1), f
 }
 
 // forward passes on an answer that is not streamed.
@@ -284,7 +349,8 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	if a.outlives && a.http.Context().Err() != nil {
 		return 0, clientGone()
 	}
-	if a.vllm && a.api.aborted(answer) {
+	unsure := a.api == responsesAPI && response.Header.Get(resume.NotesHeader) == "" && gjson.GetBytes(answer, "status").Str == "completed"
+	if a.vllm && (a.api.aborted(answer) || unsure && a.mayHaveAborted()) {
 		return 0, a.resumeFailure(resume.ErrAborted)
 	}
 	answer = a.correctUsage(answer)
@@ -297,12 +363,10 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 }
 
 func (a *attempt) write(b []byte) *failure {
-	a.proxy.allowWrite(a.writer)
-	_, err := a.writer.Write(b)
-	if err == nil {
-		err = http.NewResponseController(a.writer).Flush()
+	if a.api == responsesAPI && a.request.stream {
+		a.call.response.follow(b)
 	}
-	if err != nil {
+	if err := a.client.write(b); err != nil {
 		f := fail(statusClientGone, "client_gone", "the client has disconnected, or has read nothing for %v", a.proxy.cfg.ClientTimeout)
 		a.cancel(f)
 		return f

@@ -30,15 +30,24 @@ type call struct {
 	holder  *engine // of the stored response that the request continues
 	outer   string  // the result of outerMode
 
+	description policy.Request // of the client's request
+	client      clientWriter
+	response    responseProgress
+
 	memory  allowance    // of the body
 	holders atomic.Int32 // of the call's share of the limits: the handler, and what it has started in the background
 
-	opened   bool          // the client has been sent status 200 with keep-alive comments, so an error can only be an event
+	tries    int
+	setbacks setbacks
+	backoff  backoff
+	crashes  int // deaths of instances that count against the request
+
+	opened   bool          // the client has been sent status 200, perhaps only with comments, so an error can only be an event
 	answered bool          // the client has been sent part of an answer, so another attempt can only continue a stream
 	stream   resume.Stream // if the answer is a vLLM instance's stream
-	recorded allowance     // of the stream's record
-	crashes  int           // deaths of instances that count against the request
-	broken   bool          // the stream's instance has failed, and no other one has sent anything yet
+	origin   offered       // by the instance that has begun the stream, but with the store of the latest one
+	recorded recordShare
+	broken   bool // the stream's instance has failed, and no other one has taken over yet
 }
 
 // requestID returns the client's id for a request if it is fit for logs and URLs, and otherwise a new one.
@@ -56,6 +65,7 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
 	c.record = p.decisions.open(c.id, c.began)
 	endSpan := p.traceCall(c)
 	status, f := http.StatusOK, p.blameOwnKey(c.serve())
+	c.client.stop()
 	if f != nil && c.answered && c.stream != nil {
 		f = c.interrupted(f)
 	}
@@ -65,7 +75,7 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
 			p.writeFailure(w, r, f)
 		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered) { // otherwise it was passed on
 			p.allowWrite(w)
-			_, _ = w.Write(f.event(a))
+			_, _ = w.Write(f.event(a, &c.response))
 		}
 	}
 	p.metrics.requests.WithLabelValues(strconv.Itoa(status)).Inc()
@@ -78,14 +88,14 @@ func (c *call) serve() *failure {
 	if !p.requests.TryAcquire(1) {
 		return overloaded("requests")
 	}
-	c.memory.pool, c.recorded.pool = p.buffered, p.recorded
-	defer c.recorded.release()
+	c.memory = p.bodyAllowance()
+	defer p.records.release(&c.recorded)
 	c.holders.Store(1)
 	defer c.release()
 	if f := c.read(&c.memory); f != nil {
 		return f
 	}
-	c.outer = c.outerMode()
+	c.outer, c.client = c.outerMode(), clientWriter{proxy: p, writer: c.writer, streamed: c.request.stream}
 	if p.cfg.Protocol == SGLang && p.cfg.Sources[0].Role != policy.Plain && c.request.choices > 1 {
 		// SGLang gives every sample the first one's bootstrap room, so all but one would wait forever.
 		return fail(http.StatusBadRequest, "unsupported_n", "SGLang cannot serve n above 1 with separate prefill and decode instances; send one request for each choice")
@@ -100,8 +110,16 @@ func (c *call) serve() *failure {
 	defer cancel()
 	description, method := c.describe(ctx)
 	p.decisions.edit(func() { c.record.Tokens, c.record.Tokenized = description.Tokens, method })
+	c.description = description
+	return c.attempts(ctx)
+}
 
-	return c.attempts(ctx, description)
+// ended returns the failure of a call whose context has ended with some error.
+func (c *call) ended(err error) *failure {
+	if err == context.DeadlineExceeded {
+		return fail(http.StatusGatewayTimeout, "timeout", "the request did not finish within %v", c.proxy.cfg.Timeout)
+	}
+	return clientGone()
 }
 
 // release gives the call's share of the limits back if the caller is its last holder.
@@ -112,70 +130,11 @@ func (c *call) release() {
 	}
 }
 
-// attempts tries instances until one has finished the answer. A stream that has made progress starts with all its retries again,
-// but its crashes stay counted.
-func (c *call) attempts(ctx context.Context, description policy.Request) *failure {
-	p := c.proxy
-	var failed []*engine
-	var last *failure
-	for try, failures, sent := 0, 0, 0; ; try++ {
-		decision, placed := p.fleet.route(description, c, failed)
-		p.decisions.edit(func() { c.record.Attempts = append(c.record.Attempts, attemptRecord{Decision: decision}) })
-		if placed == nil {
-			if last != nil && decision.Refusal == policy.NoInstance {
-				return last
-			}
-			f := p.refuse(decision.Refusal, decision.RetryAfter)
-			if decision.Refusal == policy.NoInstance && p.fleet.ready() {
-				f.message = "every instance of this model or adapter is down or drained; GET /instances says why"
-			}
-			return f
-		}
-		if c.api.prompt != nil {
-			p.metrics.routed(description.Tokens, &decision)
-		}
-		if last = c.attempt(ctx, try, placed, &decision); last == nil || last.culprit == nil {
-			return last
-		}
-		failed = append(failed, p.cfg.Protocol.suspects(last, placed)...)
-		p.metrics.failures.WithLabelValues(string(last.culprit.role), last.code).Inc()
-		p.cfg.Log.Warn("attempt failed", "request", c.id, "error", last.Error())
-		p.decisions.edit(func() { c.record.Attempts[try].Error = last.Error() })
-		if c.outer != "" && c.opened || c.answered && c.stream == nil {
-			return last
-		}
-		if c.answered {
-			if obstacle := c.stream.Obstacle(); obstacle != "" {
-				return notContinuable(obstacle)
-			}
-			c.broken, description.Begun = true, true
-			if more := c.stream.Tokens() - sent; more > 0 {
-				failed, failures, sent = []*engine{last.culprit}, 0, sent+more
-				description.Tokens += more
-				description.MaxOutput = max(description.MaxOutput-more, 0)
-			}
-		}
-		crashes := c.crashes == p.cfg.MaxCrashes && c.crashes > 0
-		if failures++; failures > p.cfg.Retries && !(crashes && p.cfg.Inner) { // an outer proxy would retry after any other error
-			return last
-		}
-		if crashes {
-			return crashing(c.crashes, last)
-		}
-		if (c.answered || placed.vllm && last.culprit.role == policy.Plain) && !c.awaitInstance(ctx, failed) {
-			if c.http.Context().Err() != nil {
-				return clientGone()
-			}
-			return p.noInstance()
-		}
-	}
-}
-
 func (c *call) read(memory *allowance) (f *failure) {
 	cfg := &c.proxy.cfg
 	body, err := []byte(nil), errTooLarge
-	if c.http.ContentLength <= cfg.MaxBody {
-		body, err = memory.readAll(c.http.Body, cfg.MaxBody)
+	if length := c.http.ContentLength; length <= cfg.MaxBody {
+		body, err = memory.readAll(c.http.Body, either(length < 0, cfg.MaxBody, length))
 	}
 	switch {
 	case err == nil:
@@ -198,7 +157,11 @@ func (c *call) read(memory *allowance) (f *failure) {
 func (p *Proxy) refuse(why policy.Refusal, wait float64) *failure {
 	p.metrics.rejections.WithLabelValues(string(why)).Inc()
 	if why == policy.NoInstance {
-		return p.noInstance()
+		f := p.noInstance()
+		if p.fleet.ready() {
+			f.message = "every instance of this model or adapter is down or drained; GET /instances says why"
+		}
+		return f
 	}
 	what, objective := "time to the first token", p.cfg.Policy.TTFT
 	if why == policy.MissesTBT {

@@ -6,21 +6,16 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
-	"time"
 
 	"github.com/tidwall/gjson"
 
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// The outcomes of a stream whose instance has failed.
 const (
-	streamContinued = "continued"
-	streamRefused   = "refused" // it cannot be continued correctly
-	streamFailed    = "failed"  // no instance has taken it
+	noPlugin  resume.Obstacle = "that needs the plugin serry-vllm in the instances"
+	noRetries resume.Obstacle = "the proxy runs with --retries 0"
 )
-
-const noPlugin resume.Obstacle = "that needs the plugin serry-vllm in the instances"
 
 // track returns the request from which the attempt's legs are made: the client's, with what makes its stream continuable, or its
 // continuation if the client has part of the stream.
@@ -29,7 +24,7 @@ func (a *attempt) track() (*request, *failure) {
 	named := a.api.last != nil
 	if !a.answered {
 		a.stream = nil
-		a.recorded.release()
+		a.proxy.records.release(&a.recorded)
 	}
 	switch {
 	case a.outer != "":
@@ -42,9 +37,14 @@ func (a *attempt) track() (*request, *failure) {
 			return nil, a.resumeFailure(err)
 		}
 		a.resumeMode, a.earlier = either(a.replayed(), resume.Replay, ""), either(a.replayed(), a.stream.Tokens(), 0)
-	case !a.request.stream || !a.vllm || a.proxy.cfg.Retries == 0 || a.api == generateAPI:
-	case a.replays:
-		a.stream, a.resumeMode = resume.NewReplayed(a.request.get, named, a.reserve), resume.Record
+	case !a.vllm || !a.api.generates() || a.api == generateAPI:
+	case !a.request.stream: // the plugin then does not present an aborted answer as complete
+		a.resumeMode = either(a.offered.plugin, resume.Record, "")
+	case a.proxy.cfg.Retries == 0: // the stream is only checked for aborts
+		a.stream, a.resumeMode = resume.NewRefused(noRetries, named), either(a.offered.plugin, resume.Record, "")
+	case a.replays || named && a.offered.plugin:
+		options := resume.ReplayOptions{Named: named, AnyWeights: a.proxy.cfg.AnyWeights, Reserve: a.call.reserve}
+		a.stream, a.resumeMode = resume.NewReplayed(a.request.get, options), resume.Record
 	case named:
 		a.stream = resume.NewRefused(noPlugin, named)
 	default:
@@ -53,6 +53,7 @@ func (a *attempt) track() (*request, *failure) {
 	if a.prefiller == nil && a.decoder.siblings > 1 && a.api.generates() && a.proxy.fleet.isSGLang(a.decoder.engine) { // not all its routes read the header
 		change.Add = `"routed_dp_rank":` + a.decoder.header
 	}
+	a.pinned.Store(a.stream == nil)
 	return a.request.with(change), nil
 }
 
@@ -68,19 +69,34 @@ func (c *call) prompted() *resume.Prompted {
 	return s
 }
 
+// hasState reports whether the call continues a stream whose prefiller must compare its model and prompt with the stream's.
+func (c *call) hasState() bool {
+	if s, ok := c.stream.(*resume.Replayed); ok {
+		return c.answered && s.HasState()
+	}
+	return c.outer == resume.Replay && gjson.Get(c.request.resumed, resume.State).Exists()
+}
+
 // reserve takes memory for the record of the call's stream.
-func (c *call) reserve(n int) bool {
-	return c.recorded.held+int64(n) <= c.proxy.cfg.MaxBody && c.recorded.take(int64(n))
+func (c *call) reserve(n int) bool { return c.proxy.records.take(&c.recorded, int64(n)) }
+
+// checkRecord frees the stream's record if the pool has dropped it.
+func (c *call) checkRecord() {
+	if s, ok := c.stream.(*resume.Replayed); ok && c.recorded.dropped.Load() {
+		s.Forget()
+	}
 }
 
 // checkPlugin notices an instance that has lost the plugin since its last health check. It would start the answer again.
 func (a *attempt) checkPlugin(response *http.Response) *failure {
 	switch {
-	case a.outer != "": // the outer proxy checks it
-		a.writer.Header()[resume.Header] = response.Header[resume.Header]
-	case a.resumeMode == "" || response.Header.Get(resume.Header) == resume.Protocol:
+	case a.outer != "" || a.resumeMode == "": // an outer proxy checks it itself
+	case response.Header.Get(resume.Header) == resume.Protocol:
+		if s, ok := a.stream.(*resume.Replayed); ok && response.Header.Get(resume.NotesHeader) == resume.State {
+			s.ChecksState()
+		}
 	case a.answered:
-		return rubbish(a.decoder.engine, "it does not come from the plugin serry-vllm")
+		return a.resumeFailure(resume.Refusal("the new instance's answer does not come from the plugin serry-vllm"))
 	default:
 		a.stream = resume.NewRefused(noPlugin, a.api.last != nil)
 	}
@@ -96,7 +112,7 @@ func (a *attempt) detokenize(ids []int32) (string, error) {
 		return "", readFailure(from, err)
 	}
 	defer response.Body.Close()
-	memory := allowance{pool: a.proxy.buffered}
+	memory := a.streamAllowance()
 	defer memory.release()
 	answer, err := memory.readAll(response.Body, a.proxy.cfg.MaxBody)
 	if err != nil {
@@ -117,6 +133,11 @@ func (a *attempt) resumeFailure(err error) *failure {
 	if obstacle, ok := errors.AsType[resume.Obstacle](err); ok {
 		return notContinuable(obstacle)
 	}
+	if refusal, ok := errors.AsType[resume.Refusal](err); ok {
+		f := notContinuable(resume.Obstacle(refusal))
+		f.culprit, f.refusal, f.detail = a.decoder.engine, true, a.decoder.engine.URL
+		return f
+	}
 	f := blame(a.decoder.engine, http.StatusBadGateway, "instance_error", err.Error(), nil)
 	f.err = err
 	return f
@@ -130,9 +151,10 @@ func notContinuable(why resume.Obstacle) *failure {
 
 // rewrite returns what the client gets for a part of a tracked stream, and the failure that ends the attempt after it. The result
 // is valid until the next call.
-func (a *attempt) rewrite(chunk []byte, events *eventReader) ([]byte, *failure) {
-	out := a.rewritten[:0]
-	defer func() { a.rewritten = out }()
+func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
+	out, events := a.rewritten[:0], a.events
+	defer func() { a.rewritten = either(cap(out) <= keptBuffer, out, nil) }()
+	a.checkRecord()
 	for line := range bytes.Lines(chunk) {
 		data, isData := bytes.CutPrefix(line, []byte("data:"))
 		data = bytes.TrimSpace(data)
@@ -157,41 +179,8 @@ func (a *attempt) rewrite(chunk []byte, events *eventReader) ([]byte, *failure) 
 		}
 	}
 	// An instance that fails its health checks keeps the streams that no other one can finish.
-	if a.stream.Obstacle() != "" {
-		a.pinned.Store(true)
+	if a.trial == nil && a.stream.Obstacle() != "" && !a.pinned.Swap(true) {
+		a.proxy.records.release(&a.recorded)
 	}
 	return out, nil
-}
-
-// interrupted returns the error that ends a tracked stream which the client has begun to get.
-func (c *call) interrupted(f *failure) *failure {
-	switch {
-	case f.code == notContinuableCode || f.code == crashingCode:
-		c.proxy.metrics.continued.WithLabelValues(streamRefused).Inc()
-		c.proxy.cfg.Log.Warn("stream refused", "request", c.id, "tokens", c.stream.Tokens(), "error", f.Error())
-	case c.broken && f.status != statusClientGone:
-		c.proxy.metrics.continued.WithLabelValues(streamFailed).Inc()
-		cause := f
-		f = fail(max(cause.status, http.StatusInternalServerError), "stream_not_continued", "the instance has failed, and no other one has continued the stream: %s", cause.message)
-		if theirs := gjson.GetBytes(cause.body, "error.message").Str; theirs != "" {
-			f.message += ": " + theirs
-		}
-		f.detail = cause.detail
-		c.proxy.cfg.Log.Warn("stream not continued", "request", c.id, "tokens", c.stream.Tokens(), "error", cause.Error())
-	}
-	return f
-}
-
-// awaitInstance waits until a retry has somewhere to go, for at most the stall timeout. It returns false if it has not.
-func (c *call) awaitInstance(ctx context.Context, failed []*engine) bool {
-	ctx, cancel := context.WithTimeout(ctx, c.proxy.cfg.StallTimeout)
-	defer cancel()
-	for !c.proxy.fleet.canRetry(c, failed) {
-		select {
-		case <-time.After(20 * time.Millisecond):
-		case <-ctx.Done():
-			return false
-		}
-	}
-	return true
 }

@@ -126,6 +126,7 @@ func (r *vllmRig) counted(outcome string, n int) {
 // assemble returns what a client makes of a stream, however its text is divided among the events.
 func assemble(t *testing.T, stream string) map[string]string {
 	all := map[string]string{}
+	stream = strings.ReplaceAll(stream, keepAliveComment, "")
 	events := strings.Split(strings.TrimSuffix(strings.TrimPrefix(stream, "data: "), "\n\n"), "\n\ndata: ")
 	require.Equal(t, "[DONE]", events[len(events)-1], stream)
 	for _, event := range events[:len(events)-1] {
@@ -186,7 +187,7 @@ func TestHealthyStreamIsTheInstancesOwn(t *testing.T) {
 	}
 }
 
-func TestProgressRestoresTheRetries(t *testing.T) {
+func TestStreamOutlastsItsRetries(t *testing.T) {
 	for _, c := range []struct {
 		more    string
 		reasons bool
@@ -198,9 +199,9 @@ func TestProgressRestoresTheRetries(t *testing.T) {
 		require.Equal(t, assemble(t, direct), assemble(t, r.do("POST", path, body).text))
 		r.counted(streamContinued, 10)
 
-		r.plan(cut, 3, 0, 0)
-		require.Contains(t, r.do("POST", path, body).text, `"code":"stream_not_continued"`)
-		r.counted(streamFailed, 1)
+		r.plan(cut, 3, 0, 0, 0, 0, 0, 0)
+		require.Equal(t, assemble(t, direct), assemble(t, r.do("POST", path, body).text))
+		r.counted(streamFailed, 0)
 	}
 }
 
@@ -331,7 +332,7 @@ func TestDeathOfADrainedInstanceIsNoCrash(t *testing.T) {
 	path, body := streamRequest(true, "")
 	direct := r.direct(path, body)
 	r.plan(func(w http.ResponseWriter, request *http.Request, m *mockVLLM) {
-		r.proxy.fleet.drain("http://"+request.Host, true)
+		r.proxy.fleet.drain("http://"+request.Host, draining)
 		cut(w, request, m)
 	}, 3)
 	require.Equal(t, assemble(t, direct), assemble(t, r.do("POST", path, body).text))

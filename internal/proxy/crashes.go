@@ -17,8 +17,11 @@ const crashingCode = "request_crashes_instances"
 
 // crashed reports whether the failure of an attempt counts against its request.
 func (a *attempt) crashed(f *failure) bool {
-	if f == nil || f.culprit == nil || !died(f, a.committed) || a.proxy.fleet.leaving(f.culprit) {
+	if f == nil || f.culprit == nil || f.refusal || !died(f, a.committed) || a.proxy.fleet.leaving(f.culprit) {
 		return false
+	}
+	if a.continues && f.culprit == a.decoder.engine && a.events == nil && f.err != nil {
+		return false // the network has failed: vLLM begins a stream before its engine sees the request, and did so for this one before
 	}
 	if a.request.stream { // neither a long prefill nor the time to notice the death is a sign of health
 		return a.lastEvent.Sub(a.firstEvent) < a.proxy.cfg.CrashWindow
@@ -32,6 +35,11 @@ func died(f *failure, streamed bool) bool {
 		return false
 	}
 	return streamed || f.code == "connection_failed" || f.code == "instance_lost" || bytes.Contains(f.body, []byte("EngineCore"))
+}
+
+// crashesInstances reports whether the call has reached the limit of crashes.
+func (c *call) crashesInstances() bool {
+	return c.crashes > 0 && c.proxy.cfg.MaxCrashes > 0 && c.crashes >= c.proxy.cfg.MaxCrashes
 }
 
 func crashing(times int, last *failure) *failure {

@@ -26,6 +26,8 @@ type failure struct {
 	body   []byte
 
 	culprit *engine // if set, another attempt may succeed
+	source  *engine // which has caused it, even if another attempt would fail alike
+	refusal bool    // the culprit works, but cannot continue this stream
 }
 
 func (f *failure) Error() string {
@@ -48,7 +50,7 @@ func overloaded(what string) *failure {
 // blame returns the failure of an engine. err may be nil.
 func blame(e *engine, status int, code, what string, err error) *failure {
 	f := fail(status, code, "the %s instance %s", e.role, what)
-	f.culprit, f.detail, f.err = e, e.URL, err
+	f.culprit, f.source, f.detail, f.err = e, e, e.URL, err
 	if err != nil {
 		f.detail += ": " + err.Error()
 	}
@@ -80,11 +82,14 @@ func (f *failure) json(path string) []byte {
 }
 
 // event returns the end of a stream that has failed. An engine's own error is followed by [DONE], where the engine sends that.
-func (f *failure) event(a *api) []byte {
+func (f *failure) event(a *api, response *responseProgress) []byte {
 	data, end := f.json(a.path), ""
 	if f.body != nil {
 		data = bytes.ReplaceAll(bytes.ReplaceAll(f.body, []byte("\r"), nil), []byte("\n"), nil) // JSON has them only as white space
 		end = "data: [DONE]\n\n"
+	}
+	if a == responsesAPI {
+		return response.failed(data)
 	}
 	if a.last != nil {
 		return fmt.Appendf(nil, "event: error\ndata: %s\n\n", data)

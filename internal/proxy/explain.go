@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"encoding/json"
+	"slices"
 	"sync"
 	"time"
 
@@ -13,21 +14,33 @@ const keptDecisions = 4096
 
 // explanation is the answer of /decisions/ID. It has nothing of the prompt.
 type explanation struct {
-	ID        string          `json:"id"`
-	Time      time.Time       `json:"time"`
-	Tokens    int             `json:"prompt_tokens"`
-	Tokenized string          `json:"tokenized_by,omitempty"`
-	Attempts  []attemptRecord `json:"attempts"`
-	Status    int             `json:"status,omitempty"` // absent while the request runs
-	Error     string          `json:"error,omitempty"`
-	TTFT      float64         `json:"observed_ttft_s,omitempty"`
-	Duration  float64         `json:"duration_s,omitempty"`
+	ID        string           `json:"id"`
+	Time      time.Time        `json:"time"`
+	Tokens    int              `json:"prompt_tokens"`
+	Tokenized string           `json:"tokenized_by,omitempty"`
+	Attempts  []*attemptRecord `json:"attempts"`
+	Omitted   int              `json:"omitted_attempts,omitempty"` // after the first one
+	Status    int              `json:"status,omitempty"`           // absent while the request runs
+	Error     string           `json:"error,omitempty"`
+	TTFT      float64          `json:"observed_ttft_s,omitempty"`
+	Duration  float64          `json:"duration_s,omitempty"`
 }
 
 type attemptRecord struct {
 	policy.Decision
 	Reused *int64 `json:"observed_cached_tokens,omitempty"` // if the prefiller reports them
 	Error  string `json:"error,omitempty"`
+}
+
+// keptAttempts bounds the attempts in an explanation. A stream that waits for a busy instance makes many.
+const keptAttempts = 16
+
+func (e *explanation) add(a *attemptRecord) {
+	if len(e.Attempts) == keptAttempts {
+		e.Attempts = slices.Delete(e.Attempts, 1, 2)
+		e.Omitted++
+	}
+	e.Attempts = append(e.Attempts, a)
 }
 
 func (e *explanation) end(status int, f *failure) {
@@ -46,7 +59,7 @@ type decisionLog struct {
 
 // open adds an explanation, which may be changed only through edit.
 func (l *decisionLog) open(id string, now time.Time) *explanation {
-	e := &explanation{ID: id, Time: now, Attempts: []attemptRecord{}}
+	e := &explanation{ID: id, Time: now, Attempts: []*attemptRecord{}}
 	l.edit(func() { l.ring[l.count%keptDecisions], l.count = e, l.count+1 })
 	return e
 }

@@ -297,7 +297,7 @@ func TestSlowClients(t *testing.T) {
 }
 
 func TestLimits(t *testing.T) {
-	for _, limit := range []func(*Config){func(c *Config) { c.MaxRequests = 1 }, func(c *Config) { c.MaxBuffered = 3000 }} {
+	for _, limit := range []func(*Config){func(c *Config) { c.MaxRequests = 1 }, func(c *Config) { c.MaxBuffered = 2 * int64(len(whole)) }} {
 		r := start(t, limit, policy.Plain)
 		r.engines[0].fail(hang)
 		leave := r.background(whole)

@@ -11,13 +11,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/load"
 	"github.com/serry-project/serry/internal/proxy/policy"
-)
-
-const (
-	// After so many failed requests in a row, an engine that passes its health checks is avoided for a while.
-	maxStrikes  = 3
-	suspectTime = 10 * time.Second
 )
 
 // fleet is the engines and their scheduler. Its lock guards both.
@@ -42,28 +37,46 @@ type engine struct {
 	role policy.Role
 	wake chan struct{} // asks for a health check now
 
-	listed     int // by so many sources; once 0, it is removed when its requests have ended
-	draining   bool
-	problem    error // why it is not healthy
-	ranks      []*rank
-	identity   []string // of its run: Mooncake's engine ids, or one empty id
-	offer      policy.Offer
-	vllm       bool        // it is a plain vLLM instance or decoder, whose streams can be continued
-	replays    bool        // it has the plugin serry-vllm
-	sglang     atomic.Bool // its list of models says so; read without the lock
-	refusesKey bool        // of the proxy
-	reports    bool        // its load
-	warned     bool        // that its events do not confirm its prompts
+	listed      int // by so many sources; once 0, it is removed when its requests have ended
+	drain       drainState
+	problem     error // why it is not healthy
+	ranks       []*rank
+	identity    []string // of its run: Mooncake's engine ids, or one empty id
+	offer       policy.Offer
+	maxLength   int         // of a prompt with its answer; 0 if unknown
+	vllm        bool        // it is a plain vLLM instance or decoder, whose streams can be continued
+	takesProbes bool        // it answers a plain completion whatever its role, as vLLM does
+	replays     bool        // it has the plugin serry-vllm
+	checksState bool        // in a release that compares its model with a stream's
+	store       string      // the plugin's name for the KV blocks that it can load; empty for none
+	sglang      atomic.Bool // its list of models says so; read without the lock
+	moving      atomic.Bool // its streams are to move; read without the lock
+	refusesKey  bool        // of the proxy
+	reports     bool        // its load
+	warned      bool        // that its events do not confirm its prompts
+
+	counters            load.Counters
+	counted, aborted    time.Time // when they were requested, and when they last showed a new abort
+	progressed, stalled moment    // its last token for any request, and the last time that a request reached the stall timeout
 
 	life        context.Context // of its current run
 	kill        context.CancelCauseFunc
 	unsubscribe context.CancelFunc // from the events of its ranks
 
-	requests       int
-	strikes        int
-	struck, passed time.Time // its last failed request, and the start of its last successful health check
-	suspectUntil   time.Time
+	requests     int
+	strikes      int
+	passed       time.Time // the start of its last successful health check
+	suspectUntil time.Time
 }
+
+// drainState is what an operator has asked of an engine.
+type drainState uint8
+
+const (
+	serving  drainState = iota
+	draining            // it gets no new requests
+	moving              // and its streams move to other engines
+)
 
 func newFleet(cfg *Config, transport http.RoundTripper, m *metrics) *fleet {
 	return &fleet{cfg: cfg, transport: transport, metrics: m, start: time.Now(), scheduler: policy.New(cfg.Policy), ranks: map[*policy.Instance]*rank{}}
@@ -109,7 +122,7 @@ func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover
 		gone := !slices.Contains(targets, t)
 		if gone {
 			e.listed--
-			e.publish()
+			f.publish(e)
 		}
 		return gone
 	})
@@ -125,29 +138,30 @@ func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover
 		}
 		known[t] = f.engines[i]
 		known[t].listed++
-		known[t].publish()
+		f.publish(known[t])
 	}
 }
 
-func (e *engine) ready() bool { return e.problem == nil && e.listed > 0 && !e.draining }
+func (e *engine) ready() bool { return e.problem == nil && e.listed > 0 && e.drain == serving }
 
 // publish tells the scheduler the engine's state.
-func (e *engine) publish() {
+func (f *fleet) publish(e *engine) {
 	now := time.Now()
-	e.offer.Leaving = e.listed == 0 || e.draining
+	e.offer.Leaving = e.listed == 0 || e.drain != serving
+	e.moving.Store(e.drain == moving || e.listed == 0 && f.cfg.MoveUnlisted)
 	for _, r := range e.ranks {
 		r.instance.Ready, r.instance.Suspect = e.ready(), now.Before(e.suspectUntil) || now.Before(r.suspectUntil)
 	}
 }
 
-// drain stops or resumes sending new requests to the engines at a URL. It returns false if there are none.
-func (f *fleet) drain(url string, draining bool) (found bool) {
+// drain sets the state of the engines at a URL. It returns false if there are none.
+func (f *fleet) drain(url string, state drainState) (found bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, e := range f.engines {
 		if e.URL == url {
-			e.draining, found = draining, true
-			e.publish()
+			e.drain, found = state, true
+			f.publish(e)
 		}
 	}
 	return found
@@ -216,26 +230,6 @@ func (f *fleet) unfit(name string) (engines []*engine) {
 	return engines
 }
 
-// excluded returns the engines that must not get a call. The caller holds the lock.
-func (f *fleet) excluded(c *call) []*engine {
-	engines := f.unfit(f.listedName(c.request.names))
-	for _, e := range f.engines {
-		if c.holder != nil && e != c.holder && e.role == c.holder.role || c.replayed() && e.role != policy.Prefill && !e.replays {
-			engines = append(engines, e)
-		}
-	}
-	return engines
-}
-
-func instancesOf(engines []*engine) (instances []*policy.Instance) {
-	for _, e := range engines {
-		for _, r := range e.ranks {
-			instances = append(instances, r.instance)
-		}
-	}
-	return instances
-}
-
 // tokenSource is what decides how a prompt is tokenized and hashed.
 type tokenSource struct {
 	rank    *rank  // the next instance to ask, if any is ready
@@ -267,131 +261,9 @@ func (f *fleet) tokenSource(names modelNames) (s tokenSource) {
 	return s
 }
 
-// placement is an admitted attempt. prefiller is nil if the decoder does both phases.
-type placement struct {
-	ticket             *policy.Ticket
-	prefiller, decoder *rank
-	vllm               bool // the decoder is vLLM
-	replays            bool // its stream is to be recorded with the plugin
-}
-
-// route asks the scheduler for instances that can serve a call, other than those of the failed engines. Unless the placement
-// is nil, the caller must finish it.
-func (f *fleet) route(r policy.Request, c *call, failed []*engine) (policy.Decision, *placement) {
-	splits := f.cfg.Protocol.splits(c.request)
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	excluded := f.excluded(c)
-	usable := func(e *engine) bool { return e.ready() && !slices.Contains(excluded, e) }
-	r.Avoid, r.Exclude = instancesOf(failed), instancesOf(excluded)
-	if c.answered { // without the plugin, a chat's tokens take the place of its transfer parameters
-		splits = splits && c.replayed() && slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role == policy.Prefill && usable(e) })
-	}
-	if c.api == responsesAPI && f.cfg.Protocol == Mooncake { // vLLM ignores rankHeader there, so a decoder could wait for the wrong rank
-		splits = splits && !slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role == policy.Prefill && len(e.ranks) > 1 })
-	}
-	r.DecodeOnly = !splits && f.cfg.Sources[0].Role != policy.Plain
-	if c.api.prompt == nil { // it costs next to nothing, so no objective rejects it
-		r.DecodeOnly, r.Begun = true, true
-	}
-	d, t := f.scheduler.Route(f.now(), &r)
-	if t == nil {
-		return d, nil
-	}
-	p := &placement{ticket: t, decoder: f.ranks[t.Decoder]}
-	p.vllm, p.replays = p.decoder.engine.vllm || p.decoder.engine.replays, f.replays(p.decoder.engine, usable)
-	p.decoder.engine.requests++
-	if t.Prefiller != nil && t.Prefiller != t.Decoder {
-		p.prefiller = f.ranks[t.Prefiller]
-		p.prefiller.engine.requests++
-	}
-	return d, p
-}
-
-// replays reports whether a stream on an engine is to be recorded with the plugin. It is not while only instances without the plugin
-// could take it over. The caller holds the lock.
-func (f *fleet) replays(decoder *engine, usable func(*engine) bool) bool {
-	other := func(replays bool) bool {
-		return slices.ContainsFunc(f.engines, func(e *engine) bool {
-			return e != decoder && e.role == decoder.role && e.replays == replays && usable(e)
-		})
-	}
-	return decoder.replays && (other(true) || !other(false))
-}
-
 // leaving reports whether an engine is drained or no longer listed.
 func (f *fleet) leaving(e *engine) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return e.offer.Leaving
-}
-
-// canRetry reports whether an engine that can decode is ready that is not among the failed ones, or has passed a health check since it failed.
-// A dead engine stays ready until its checks say otherwise, and would use up a request's retries at once.
-func (f *fleet) canRetry(c *call, failed []*engine) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	excluded := f.excluded(c)
-	return slices.ContainsFunc(f.engines, func(e *engine) bool {
-		return e.ready() && e.role != policy.Prefill && !slices.Contains(excluded, e) && (e.passed.After(e.struck) || !slices.Contains(failed, e))
-	})
-}
-
-// prefilled reports the end of a prefill, and of the handover too if decoding is set.
-func (f *fleet) prefilled(p *placement, measured, decoding bool) (policy.Refusal, float64) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	now := f.now()
-	refusal, wait := f.scheduler.Prefilled(now, p.ticket, measured)
-	if decoding {
-		f.scheduler.Decoding(now, p.ticket)
-	}
-	return refusal, wait
-}
-
-// finish ends a placement, which has generated so many tokens or has failed.
-func (f *fleet) finish(p *placement, output int, failed *failure) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if failed == nil {
-		f.scheduler.Prefilled(f.now(), p.ticket, false)
-	}
-	f.scheduler.Finish(f.now(), p.ticket, output)
-	for _, r := range []*rank{p.prefiller, p.decoder} {
-		if r != nil {
-			r.engine.requests--
-		}
-	}
-}
-
-// recordOutcome counts an attempt's failure against the engine that caused it, or clears the strikes of both if it has succeeded.
-func (f *fleet) recordOutcome(p *placement, failed *failure) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, r := range []*rank{p.prefiller, p.decoder} {
-		if r == nil {
-			continue
-		}
-		e := r.engine
-		if failed == nil {
-			e.strikes = 0
-		} else if failed.culprit == e {
-			if r.siblings > 1 { // an engine can stay healthy while one of its ranks is dead
-				r.suspectUntil = time.Now().Add(suspectTime)
-			}
-			e.strike()
-		}
-	}
-}
-
-func (e *engine) strike() {
-	e.struck = time.Now()
-	if e.strikes++; e.strikes >= maxStrikes {
-		e.suspectUntil = time.Now().Add(suspectTime)
-	}
-	e.publish()
-	select {
-	case e.wake <- struct{}{}:
-	default:
-	}
 }

@@ -15,7 +15,8 @@ const (
 // hopHeaders describe one connection or one encoding of the body.
 var hopHeaders = map[string]bool{"Connection": true, "Keep-Alive": true, "Proxy-Connection": true, "Proxy-Authenticate": true,
 	"Proxy-Authorization": true, "Te": true, "Trailer": true, "Transfer-Encoding": true, "Upgrade": true, "Expect": true,
-	"Content-Length": true, "Content-Encoding": true, "Accept-Encoding": true, requestIDHeader: true, resume.Header: true}
+	"Content-Length": true, "Content-Encoding": true, "Accept-Encoding": true, requestIDHeader: true, resume.Header: true,
+	resume.NotesHeader: true}
 
 // steers reports whether engines or their sidecars take addresses or ranks from a header.
 func steers(name string) bool {

@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
@@ -29,9 +30,12 @@ const (
 // watch checks an engine's health until it is removed or ctx ends.
 func (f *fleet) watch(ctx context.Context, e *engine) {
 	var s survey
+	hang := hangWatch{detector: liveness.Detector{Limit: f.cfg.StallTimeout, ProbeTime: f.cfg.ProbeTimeout}}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 	for misses, lateMisses, known := 0, 0, []string(nil); ; {
 		began := time.Now()
-		identity, replays, err := f.probe(ctx, e)
+		identity, header, err := f.probe(ctx, e)
 		if ctx.Err() != nil {
 			return
 		}
@@ -45,8 +49,11 @@ func (f *fleet) watch(ctx context.Context, e *engine) {
 		} else {
 			s.load = nil
 		}
-		outcome := healthCheck{began: began, survey: &s, identity: identity, replays: replays, err: err, failing: misses >= maxMisses,
+		outcome := healthCheck{began: began, survey: &s, identity: identity, header: header, err: err, failing: misses >= maxMisses,
 			dead: misses-lateMisses >= maxMisses || errors.Is(err, syscall.ECONNREFUSED)}
+		if err == nil && hang.hung(ctx, f, e, header) {
+			outcome.err, outcome.dead = errHung, true
+		}
 		if !f.checked(ctx, e, outcome) {
 			return
 		}
@@ -64,6 +71,11 @@ func (f *fleet) watch(ctx context.Context, e *engine) {
 // errLate is the error of an engine that accepts a connection but does not answer. It may only be busy: SGLang's /health waits for
 // the running prefill.
 var errLate = errors.New("no answer within --health-timeout")
+
+// isGone reports whether the error of a request shows that no server listens any more.
+func isGone(err error) bool {
+	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF)
+}
 
 var errKey = errors.New("status 401: give the instance's API key with --engine-key-file")
 
@@ -103,19 +115,19 @@ func (f *fleet) getWithHeader(ctx context.Context, url string, withKey bool) ([]
 	return body, response.Header, nil
 }
 
-// probe returns the engine id of each rank of a Mooncake prefiller, and one empty id for any other healthy engine. replays says that
-// the engine has the plugin serry-vllm.
-func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, replays bool, err error) {
-	_, header, err := f.getWithHeader(ctx, e.URL+"/health", true)
+// probe returns the engine id of each rank of a Mooncake prefiller, and one empty id for any other healthy engine. header is that of
+// the answer to /health, in which the plugin reports.
+func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, header http.Header, err error) {
+	_, header, err = f.getWithHeader(ctx, e.URL+"/health", true)
 	if err != nil {
-		return nil, false, err
+		return nil, nil, err
 	}
 	if e.role != policy.Prefill || f.cfg.Protocol != Mooncake {
-		return []string{""}, header.Get(resume.Header) == resume.Protocol, nil
+		return []string{""}, header, nil
 	}
 	body, err := f.get(ctx, e.bootstrapURL()+"/query", false)
 	if err != nil {
-		return nil, false, fmt.Errorf("no Mooncake bootstrap server (check the bootstrap port and --protocol): %w", err)
+		return nil, nil, fmt.Errorf("no Mooncake bootstrap server (check the bootstrap port and --protocol): %w", err)
 	}
 	var ranks map[int]struct {
 		ID string `json:"engine_id"`
@@ -124,17 +136,17 @@ func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, replay
 	identity = make([]string, max(len(ranks), 1))
 	for i := range identity {
 		if identity[i] = ranks[i].ID; identity[i] == "" {
-			return nil, false, fmt.Errorf("%s/query has no engine id for rank %d", e.bootstrapURL(), i)
+			return nil, nil, fmt.Errorf("%s/query has no engine id for rank %d", e.bootstrapURL(), i)
 		}
 	}
-	return identity, false, nil
+	return identity, header, nil
 }
 
 // healthCheck is the outcome of a health check, together with those before it.
 type healthCheck struct {
 	began    time.Time
 	identity []string
-	replays  bool
+	header   http.Header
 	survey   *survey
 	err      error
 	failing  bool // several in a row have failed
@@ -153,6 +165,8 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 		log.Info("instance removed")
 		return false
 	case c.err == nil:
+		e.replays, e.store = c.header.Get(resume.Header) == resume.Protocol, c.header.Get(resume.StoreHeader)
+		e.checksState = e.replays && c.header.Get(resume.StalledHeader) != "" // the same release has added both
 		begins := !slices.Equal(c.identity, e.identity)
 		if begins {
 			f.endRun(e, true)
@@ -160,11 +174,11 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 		}
 		f.setRanks(e, e.rankNumbers(c.survey.numbers))
 		if begins {
-			log.Info("instance is ready", "ranks", len(e.ranks), "model", e.offer.Model(), "reports_load", c.survey.load != nil, "plugin", c.replays)
+			log.Info("instance is ready", "ranks", len(e.ranks), "model", e.offer.Model(), "reports_load", c.survey.load != nil, "plugin", e.replays)
 		} else if e.problem != nil {
 			log.Info("instance answers again")
 		}
-		e.problem, e.passed, e.replays = nil, c.began, c.replays
+		e.problem, e.passed = nil, c.began
 	case c.dead || c.failing || e.problem != nil:
 		if e.problem == nil || e.problem == errUnchecked {
 			log.Warn("instance is not ready", "error", c.err)
@@ -184,7 +198,7 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 		}
 	}
 	f.reportLoad(e, c.survey)
-	e.publish()
+	f.publish(e)
 	return true
 }
 

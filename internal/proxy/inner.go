@@ -21,14 +21,19 @@ func (c *call) outerMode() string {
 	return ""
 }
 
-// announcePlugin tells an outer proxy that the plugin is here, unless an instance that takes requests lacks it.
+// announcePlugin tells an outer proxy that the plugin is here, unless an instance that takes requests lacks it. It also names their
+// store, if they all have the same one.
 func (p *Proxy) announcePlugin(w http.ResponseWriter) {
 	if !p.cfg.Inner {
 		return
 	}
 	p.fleet.mu.Lock()
 	defer p.fleet.mu.Unlock()
-	if !slices.ContainsFunc(p.fleet.engines, func(e *engine) bool { return e.ready() && e.role != policy.Prefill && !e.replays }) {
+	decoders := slices.DeleteFunc(slices.Clone(p.fleet.engines), func(e *engine) bool { return !e.ready() || e.role == policy.Prefill })
+	if !slices.ContainsFunc(decoders, func(e *engine) bool { return !e.replays }) {
 		w.Header().Set(resume.Header, resume.Protocol)
+	}
+	if len(decoders) > 0 && !slices.ContainsFunc(decoders, func(e *engine) bool { return e.store == "" || e.store != decoders[0].store }) {
+		w.Header().Set(resume.StoreHeader, decoders[0].store)
 	}
 }

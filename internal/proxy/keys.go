@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"os"
 	"reflect"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -26,6 +27,7 @@ const reloadInterval = time.Second
 type Secret[T any] struct {
 	path string
 	read func() (T, error)
+	keep func(earlier T, err error) T // if set, it returns what stays in use after an error
 
 	mu       sync.Mutex
 	value    T
@@ -54,9 +56,14 @@ func (s *Secret[T]) get(log *slog.Logger) T {
 			log.Info("using the new contents of a file", "file", s.path)
 		}
 		s.value, s.reported = value, ""
-	} else if s.reported != err.Error() {
+		return s.value
+	}
+	if s.keep != nil {
+		s.value = s.keep(s.value, err)
+	}
+	if s.reported != err.Error() {
 		s.reported = err.Error()
-		log.Warn("keeping the earlier contents of a file", "error", err)
+		log.Warn("keeping the earlier contents of a file, apart from clients' keys that it has commented out", "error", err)
 	}
 	return s.value
 }
@@ -101,26 +108,55 @@ type Keys struct {
 
 // KeyFile returns the keys in a file, which has one on each line. It may have empty lines, and comments that begin with #.
 func KeyFile(path string) (*Secret[Keys], error) {
-	return newSecret(path, func() (Keys, error) {
+	secret, err := newSecret(path, func() (Keys, error) {
 		text, err := readSmallFile(path)
 		if err != nil {
 			return Keys{}, err
 		}
 		keys, err := parseKeys(string(text))
 		if err != nil {
-			return Keys{}, fmt.Errorf("%s: %w", path, err)
+			return Keys{}, &keyFileError{fmt.Errorf("%s: %w", path, err), string(text)}
 		}
 		return keys, nil
 	})
+	if err == nil {
+		secret.keep = withoutCommentedKeys
+	}
+	return secret, err
 }
+
+// keyFileError is the error of a key file that could be read.
+type keyFileError struct {
+	error
+	text string
+}
+
+// withoutCommentedKeys revokes the keys that an invalid file has in its comments, such as its last one. The others stay, because the
+// file may be half written.
+func withoutCommentedKeys(keys Keys, err error) Keys {
+	invalid, ok := errors.AsType[*keyFileError](err)
+	if !ok {
+		return keys
+	}
+	keys.hashes = slices.Clone(keys.hashes)
+	for line := range strings.Lines(lineEnds.Replace(invalid.text)) {
+		comment, isComment := strings.CutPrefix(strings.TrimSpace(line), "#")
+		if words := strings.Fields(strings.TrimLeft(comment, "#")); isComment && len(words) > 0 {
+			revoked := sha256.Sum256([]byte(words[0]))
+			keys.hashes = slices.DeleteFunc(keys.hashes, func(hash [sha256.Size]byte) bool { return hash == revoked })
+		}
+	}
+	return keys
+}
+
+var lineEnds = strings.NewReplacer("\r\n", "\n", "\r", "\n", byteOrderMark, "")
 
 // parseKeys never puts a line's text into its error.
 func parseKeys(text string) (keys Keys, err error) {
 	if strings.Contains(text, "\x00") {
 		return Keys{}, errors.New("the file is UTF-16 or binary: save it as UTF-8")
 	}
-	text = strings.NewReplacer("\r\n", "\n", "\r", "\n", byteOrderMark, "").Replace(text)
-	for i, line := range strings.Split(text, "\n") {
+	for i, line := range strings.Split(lineEnds.Replace(text), "\n") {
 		words := strings.Fields(line)
 		if len(words) == 0 || words[0][0] == '#' {
 			continue

@@ -64,6 +64,12 @@ func TestKeys(t *testing.T) {
 	r.served(r.post(whole, "X-Api-Key", "secret-c"))
 	r.engines[0].fail(answer(http.StatusUnauthorized, jsonType, `{"error":"Unauthorized"}`))
 	r.refused(r.post(whole, "X-Api-Key", "secret-c"), http.StatusBadGateway, "engine_key")
+	for _, halfWritten := range []string{"", "# who\n"} {
+		replace(halfWritten)
+		r.refused(r.post(whole, "X-Api-Key", "secret-c"), http.StatusBadGateway, "engine_key")
+	}
+	replace("\ufeff#secret-c # has left\r\n")
+	r.refused(r.post(whole, "X-Api-Key", "secret-c"), http.StatusUnauthorized, "invalid_api_key")
 	r.proxy.Close()
 	require.Contains(t, log.String(), "using the new contents")
 	require.Contains(t, log.String(), "line 1 is not a key")

@@ -88,7 +88,7 @@ func (p *Proxy) writeObject(w http.ResponseWriter, d lookedUp) {
 // models lists the models and adapters of all engines, or describes one. It asks with the client's key, and of the engines with
 // equal lists only one.
 func (p *Proxy) models(w http.ResponseWriter, r *http.Request) *failure {
-	memory := allowance{pool: p.buffered}
+	memory := p.bodyAllowance()
 	defer memory.release()
 	var answer lookedUp
 	var ids, entries []string
@@ -135,7 +135,7 @@ func (p *Proxy) findResponse(r *http.Request, id string) (holder *engine, found 
 			continue
 		}
 		asking.Go(func() {
-			memory := allowance{pool: p.buffered}
+			memory := p.bodyAllowance()
 			defer memory.release()
 			d, f := p.fetch(r.WithContext(ctx), e, http.MethodGet, responsePath(id), &memory)
 			mu.Lock()
@@ -170,7 +170,7 @@ func (p *Proxy) storedResponse(w http.ResponseWriter, r *http.Request) *failure 
 	id := r.PathValue("id")
 	holder, d, f := p.findResponse(r, id)
 	if f == nil && r.Method == http.MethodPost {
-		memory := allowance{pool: p.buffered}
+		memory := p.bodyAllowance()
 		defer memory.release()
 		d, f = p.fetch(r, holder, http.MethodPost, responsePath(id)+"/cancel", &memory)
 	}

@@ -13,22 +13,30 @@ import (
 // about its tokens.
 const mediaTokens = 1024
 
+// maxMedia is the number of media that are looked at in any request. Each takes memory for its tokens however small it is, so further
+// ones count only as far as the request's size covers that memory, and otherwise as text.
+const maxMedia = 64
+
 // mediaParts returns the content parts of a chat that are not text, in order. Their Index is an offset into messages.Raw.
 func mediaParts(messages gjson.Result) []gjson.Result {
 	messages.Index = 0
-	return appendMedia(nil, messages, 0)
+	return appendMedia(nil, messages, 0, maxMedia+len(messages.Raw)/(mediaTokens*bytesPerToken))
 }
 
-// appendMedia searches a list of messages or parts. The result of a tool is a part with parts of its own.
-func appendMedia(found []gjson.Result, list gjson.Result, depth int) []gjson.Result {
+// appendMedia searches a list of messages or parts, until it has found limit media. The result of a tool is a part with parts of its own.
+func appendMedia(found []gjson.Result, list gjson.Result, depth, limit int) []gjson.Result {
 	if !list.IsArray() || depth > 2 {
 		return found
 	}
 	for _, item := range list.ForEach {
-		if depth > 0 && isMedia(item) {
+		switch {
+		case len(found) == limit:
+			return found
+		case depth > 0 && isMedia(item):
 			found = append(found, item)
-		} else {
-			found = appendMedia(appendMedia(found, item.Get("content"), depth+1), item.Get("output"), depth+1)
+		default:
+			found = appendMedia(found, item.Get("content"), depth+1, limit)
+			found = appendMedia(found, item.Get("output"), depth+1, limit)
 		}
 	}
 	return found

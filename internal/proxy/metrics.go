@@ -38,7 +38,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	m.requests = counter("requests_total", "Finished POST requests, by status; 499 if the client left.", "status")
 	m.rejections = counter("rejections_total", "Requests that were not admitted.", "reason")
 	m.failures = counter("failed_attempts_total", "Attempts that an instance failed.", "role", "reason")
-	m.continued = counter("interrupted_streams_total", "Times that a vLLM instance failed within a stream, by whether another one continued it.", "outcome")
+	m.continued = counter("interrupted_streams_total", "Times that a stream had to leave its instance, by whether another one continued it.", "outcome")
 	m.decisions = counter("decisions_total", "Routed attempts, by whether the cost models were trusted.", "mode")
 	m.tokens = counter("prompt_tokens_total", "Prompt tokens, by where the proxy expected their KV cache to come from.", "source")
 	m.tokenized = counter("tokenized_total", "Requests, by how their tokens were found.", "method")
@@ -51,7 +51,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	for c, values := range map[*prometheus.CounterVec][]string{ // so that rates exist from the start
 		m.requests: {"200"}, m.rejections: {string(policy.NoInstance), string(policy.MissesTTFT), string(policy.MissesTBT)},
 		m.decisions: {"model", "fallback"}, m.tokens: {"cached", "fetched", "computed"}, m.tokenized: {"text"}, m.tokenChecks: {"equal", "different"},
-		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamRefused, streamFailed},
+		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamMoved, streamRefused, streamFailed},
 	} {
 		for _, value := range values {
 			c.WithLabelValues(value)
@@ -62,6 +62,18 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	}
 	m.registry.MustRegister(instanceCollector(status), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
+}
+
+// addRecords adds the metrics of the streams' records, and returns the counter of those that were dropped.
+func (m *metrics) addRecords(pool *recordPool) prometheus.Counter {
+	gauge := func(name, help string, value func() int64) prometheus.Collector {
+		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: metricPrefix + name, Help: help}, func() float64 { return float64(value()) })
+	}
+	dropped := prometheus.NewCounter(prometheus.CounterOpts{Name: metricPrefix + "dropped_records_total",
+		Help: "Streams whose records were dropped for lack of memory, so that they cannot be continued."})
+	m.registry.MustRegister(dropped, gauge("record_bytes", "Memory of the records from which streams are continued.", pool.bytes),
+		gauge("record_limit_bytes", "The limit for record_bytes: half of --max-buffered.", func() int64 { return pool.limit }))
+	return dropped
 }
 
 // addStore adds the metrics of the store's events.
@@ -99,6 +111,7 @@ var instanceGauges = []struct {
 	value func(*instanceStatus) float64
 }{
 	{instanceGauge("instance_ready", "1 if the instance takes new requests."), func(s *instanceStatus) float64 { return either(s.Ready, 1.0, 0) }},
+	{instanceGauge("instance_hung", "1 if the instance passes its health checks, but its engine makes no steps."), func(s *instanceStatus) float64 { return either(s.Hung, 1.0, 0) }},
 	{instanceGauge("queued_requests", "Requests whose prefill has not finished."), func(s *instanceStatus) float64 { return float64(s.Queued) }},
 	{instanceGauge("decoding_requests", "Requests that generate tokens."), func(s *instanceStatus) float64 { return float64(s.Decoding) }},
 	{instanceGauge("other_requests", "Requests that the instance reports beyond this proxy's."), func(s *instanceStatus) float64 { return float64(s.Others) }},

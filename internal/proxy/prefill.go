@@ -14,7 +14,7 @@ func (a *attempt) startPrefill(body []byte) {
 	a.leg = make(chan struct{})
 	go func() {
 		defer close(a.leg)
-		memory := allowance{pool: a.proxy.buffered}
+		memory := a.proxy.bodyAllowance()
 		defer memory.release()
 		if _, f := a.prefill(a.ctx, body, &memory); f != nil {
 			a.abort(f)
@@ -53,7 +53,7 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	}
 	usage := a.api.usageOf(answer)
 	if reused := a.api.cachedTokens(usage); reused.Type == gjson.Number {
-		a.proxy.decisions.edit(func() { a.record.Attempts[a.try].Reused = new(reused.Int()) })
+		a.proxy.decisions.edit(func() { a.explained.Reused = new(reused.Int()) })
 	}
 	a.mu.Lock()
 	a.prefillDone, a.prefilledAt, a.usage = true, time.Now(), usage

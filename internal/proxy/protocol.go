@@ -50,7 +50,7 @@ func (p Protocol) splits(r *request) bool {
 // stalls or reports an error if that one is at fault. A decoder waits for the transfer, and SGLang's prefiller does too.
 func (p Protocol) suspects(f *failure, placed *placement) []*engine {
 	waited := placed.prefiller != nil && (p == SGLang || f.culprit == placed.decoder.engine)
-	if waited && (f.code == "instance_stalled" || f.code == "instance_error") {
+	if waited && !f.refusal && (f.code == "instance_stalled" || f.code == "instance_error") {
 		return []*engine{placed.prefiller.engine, placed.decoder.engine}
 	}
 	return []*engine{f.culprit}
@@ -79,7 +79,11 @@ func remoteFields(e *engine, engineID string) string {
 }
 
 func vllmPrefill(r *request, parameters string) []byte {
-	return oneToken(r, `{"do_remote_decode":true,"do_remote_prefill":false,`+parameters+`}`)
+	parameters = `{"do_remote_decode":true,"do_remote_prefill":false,` + parameters + `}`
+	if state := resume.ForPrefiller(r.get(resume.Field)); state != "" {
+		parameters += `,"` + resume.Field + `":` + state
+	}
+	return oneToken(r, parameters)
 }
 
 // oneToken asks for exactly one token. vLLM keeps the blocks only of a request that has ended by its length, so nothing may

@@ -41,12 +41,16 @@ type Config struct {
 
 	Inner bool // the clients are other proxies, which continue the streams
 
+	AnyWeights   bool // an instance with other weights may continue a stream
+	MoveUnlisted bool // the streams of an instance that its source no longer lists move at once
+
 	Retries       int
 	MaxCrashes    int           // deaths of instances after which a request is given up; 0 for no limit
 	CrashWindow   time.Duration // after a request's first token on an instance, within which a death counts against it
 	Timeout       time.Duration // for a whole request
 	StallTimeout  time.Duration // for a prefill, and for each part of a stream
 	ClientTimeout time.Duration // for a client to send its request, and to accept each part of the answer
+	KeepAlive     time.Duration // of silence in a stream, after which its client gets a comment
 	ProbeInterval time.Duration // between health checks, and between lookups of the sources
 	ProbeTimeout  time.Duration // for the answer to a health check, once it has a connection
 
@@ -71,7 +75,7 @@ type Config struct {
 func Defaults() Config {
 	return Config{Protocol: Mooncake, Policy: policy.Defaults(), Tokenize: Auto, Retries: 2, MaxCrashes: 3, CrashWindow: 10 * time.Second,
 		Timeout: 30 * time.Minute, StallTimeout: 2 * time.Minute, ClientTimeout: 30 * time.Second, ProbeInterval: time.Second,
-		ProbeTimeout: probeTimeout, MaxBody: 32 << 20, MaxBuffered: 512 << 20, MaxRequests: 4096, Log: slog.New(slog.DiscardHandler)}
+		KeepAlive: 10 * time.Second, ProbeTimeout: probeTimeout, MaxBody: 32 << 20, MaxBuffered: 512 << 20, MaxRequests: 4096, Log: slog.New(slog.DiscardHandler)}
 }
 
 // Proxy is the server's handler.
@@ -85,8 +89,9 @@ type Proxy struct {
 
 	tokenChecks *tokenChecks
 
-	requests, buffered, recorded, tokenizing *semaphore.Weighted
-	stopping                                 atomic.Bool
+	requests, buffered, bodies, tokenizing *semaphore.Weighted
+	records                                *recordPool
+	stopping                               atomic.Bool
 
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
@@ -95,7 +100,7 @@ type Proxy struct {
 // New returns a proxy, which begins to look for its engines. The caller must close it.
 func New(cfg Config) *Proxy {
 	p := &Proxy{cfg: cfg, mux: http.NewServeMux(), tokenChecks: newTokenChecks(), requests: semaphore.NewWeighted(cfg.MaxRequests),
-		buffered: semaphore.NewWeighted(cfg.MaxBuffered), recorded: semaphore.NewWeighted(cfg.MaxBuffered / 2),
+		buffered: semaphore.NewWeighted(cfg.MaxBuffered), bodies: semaphore.NewWeighted(bodyQuota(cfg.MaxBuffered)),
 		tokenizing: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))}
 	p.transport = &http.Transport{
 		DialContext:            (&net.Dialer{Timeout: probeTimeout}).DialContext,
@@ -106,6 +111,8 @@ func New(cfg Config) *Proxy {
 		DisableCompression:     true,
 	}
 	p.metrics = newMetrics(func() []instanceStatus { return p.fleet.status() })
+	p.records = &recordPool{limit: cfg.MaxBuffered / 2, each: cfg.MaxBody, shares: map[*recordShare]int64{}}
+	p.records.onDrop = p.metrics.addRecords(p.records).Inc
 	p.fleet = newFleet(&p.cfg, p.transport, p.metrics)
 	p.routes()
 	ctx, cancel := context.WithCancel(context.Background())

@@ -304,3 +304,13 @@ func TestAdminRoutesAreGuarded(t *testing.T) {
 	r.refused(r.do("GET", "/decisions/x", "", "Authorization", "Bearer wrong"), http.StatusUnauthorized, "admin_token")
 	r.refused(r.do("GET", "/decisions/x", "", "Authorization", "Bearer right"), http.StatusNotFound, "unknown_request")
 }
+
+func TestForwardedCallsNeedTheAdminToken(t *testing.T) {
+	r := start(t, nil, policy.Plain)
+	guarded := start(t, func(c *Config) { c.AdminToken = "token" }, policy.Plain)
+	for _, header := range []string{"Forwarded", "x-forwarded-for", "Via"} {
+		r.refused(r.do("POST", "/instances/drain?url="+r.engines[0].URL, "", header, ""), http.StatusForbidden, "admin_token")
+		r.served(r.post(whole, header, "a"))
+		require.Equal(t, http.StatusOK, guarded.do("GET", "/instances", "", header, "a", "Authorization", "Bearer token").StatusCode)
+	}
+}

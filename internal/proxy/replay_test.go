@@ -111,9 +111,9 @@ func TestClientCannotSupplyOutput(t *testing.T) {
 	for _, stream := range []string{"true", "false"} {
 		r.do("POST", chatPath, `{"stream":`+stream+`,"serry_resume":{"chunks":[]},"vllm_xargs":{"serry_output":[1],"a":1}}`, resume.Header, resume.Replay)
 	}
-	for i, got := range r.engines[0].requests() {
+	for _, got := range r.engines[0].requests() {
 		require.NotContains(t, got.body.Raw, "serry")
-		require.Equal(t, either(i == 0, resume.Record, ""), got.header.Get(resume.Header))
+		require.Equal(t, resume.Record, got.header.Get(resume.Header))
 	}
 }
 
@@ -124,11 +124,11 @@ func TestStreamsThatCannotBeReplayed(t *testing.T) {
 	require.Contains(t, r.begin(responsesAPI.path, `{"stream":true,"background":true}`, 5, cut)(), "because it runs in the background")
 
 	r.plan(func(w http.ResponseWriter, request *http.Request, m *mockVLLM) {
-		r.plan(note("refused it is too long"), 0)
+		r.plan(note("refused it is too long"), 0, 0)
 	}, 5)
 	require.Contains(t, r.do("POST", chatPath, twoChoices).text, "because it is too long")
 	r.plan(func(http.ResponseWriter, *http.Request, *mockVLLM) {
-		r.plan(ending(`{"choices":[{"index":0,"text":"other"}]}`), 0)
+		r.plan(ending(`{"choices":[{"index":0,"text":"other"}]}`), 0, 0)
 	}, 5)
 	text := r.do("POST", chatPath, twoChoices).text
 	require.Contains(t, text, "other events of the same tokens")
@@ -150,8 +150,8 @@ func TestOnlyInstancesWithThePluginReplay(t *testing.T) {
 	r.recognized()
 	require.Equal(t, 2, int(r.get("/instances").Get("#(plugin==true)#|#").Int()))
 	for range 6 {
-		r.proxy.fleet.drain(r.engines[2].URL, true)
-		r.plan(func(http.ResponseWriter, *http.Request, *mockVLLM) { r.proxy.fleet.drain(r.engines[2].URL, false) }, 5)
+		r.proxy.fleet.drain(r.engines[2].URL, draining)
+		r.plan(func(http.ResponseWriter, *http.Request, *mockVLLM) { r.proxy.fleet.drain(r.engines[2].URL, serving) }, 5)
 		requireOneStream(t, r.do("POST", chatPath, twoChoices).text, 2)
 	}
 	require.Empty(t, r.engines[2].requests())
@@ -188,7 +188,7 @@ func TestPairRepeatsItsPrefillForAReplay(t *testing.T) {
 		}
 		require.True(t, decoder.requests()[1].body.Get("kv_transfer_params.do_remote_prefill").Bool())
 
-		r.plan(func(http.ResponseWriter, *http.Request, *mockVLLM) { r.proxy.fleet.drain(prefiller.URL, true) }, 4)
+		r.plan(func(http.ResponseWriter, *http.Request, *mockVLLM) { r.proxy.fleet.drain(prefiller.URL, draining) }, 4)
 		requireOneStream(t, r.do("POST", chatPath, body).text, 1)
 		require.False(t, decoder.requests()[3].body.Get("kv_transfer_params").Exists(), "without a prefiller, the decoder computes the prompt")
 	}

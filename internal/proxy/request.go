@@ -4,14 +4,11 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/json"
-	"errors"
-	"io"
 	"net/http"
 	"slices"
 	"strings"
 
 	"github.com/tidwall/gjson"
-	"golang.org/x/sync/semaphore"
 
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
@@ -20,64 +17,6 @@ import (
 const maxBatch = 4096
 
 const byteOrderMark = "\ufeff"
-
-var (
-	errTooLarge = errors.New("too large")
-	errNoMemory = errors.New("the proxy's buffers are full")
-)
-
-// allowance is one request's share of the memory for bodies. One goroutine at a time may use it.
-type allowance struct {
-	pool *semaphore.Weighted
-	held int64
-}
-
-// grow returns b with more room, up to one byte beyond limit so that a reader can tell when that is exceeded.
-func (a *allowance) grow(b []byte, limit int64) ([]byte, error) {
-	if int64(cap(b)) > limit {
-		return b, errTooLarge
-	}
-	size := min(max(2048, 2*int64(cap(b))), limit+1)
-	if !a.take(size - int64(cap(b))) {
-		return b, errNoMemory
-	}
-	return append(make([]byte, 0, size), b...), nil
-}
-
-// take adds n bytes to the share, if the pool has them.
-func (a *allowance) take(n int64) bool {
-	ok := a.pool.TryAcquire(n)
-	if ok {
-		a.held += n
-	}
-	return ok
-}
-
-// readAll reads at most limit bytes. Memory is taken as they arrive, not as a header promises them.
-func (a *allowance) readAll(r io.Reader, limit int64) (b []byte, err error) {
-	for err == nil {
-		if len(b) == cap(b) {
-			if b, err = a.grow(b, limit); err != nil {
-				return nil, err
-			}
-		}
-		var n int
-		n, err = r.Read(b[len(b):cap(b)])
-		b = b[:len(b)+n]
-	}
-	if int64(len(b)) > limit {
-		return nil, errTooLarge
-	}
-	if err != io.EOF {
-		return nil, err
-	}
-	return b, nil
-}
-
-func (a *allowance) release() {
-	a.pool.Release(a.held)
-	a.held = 0
-}
 
 // transferField reports whether a field of a request tells an engine where to connect, which rank to use, or what its output
 // has been so far.

@@ -132,7 +132,8 @@ func start(t *testing.T, change func(*Config), roles ...policy.Role) *rig {
 		r.proxy.Close()
 		require.Empty(t, r.get("/instances").Get("#(requests!=0)#").Array())
 		require.True(t, r.proxy.buffered.TryAcquire(cfg.MaxBuffered) && r.proxy.requests.TryAcquire(cfg.MaxRequests), "all limits are released")
-		require.True(t, r.proxy.recorded.TryAcquire(cfg.MaxBuffered/2), "all records are released")
+		require.True(t, r.proxy.bodies.TryAcquire(bodyQuota(cfg.MaxBuffered)), "all bodies are released")
+		require.Zero(t, r.proxy.records.bytes(), "all records are released")
 	})
 	r.until(func() bool { return len(r.proxy.fleet.healthy()) == len(roles) })
 	return r

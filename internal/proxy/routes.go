@@ -1,8 +1,10 @@
 package proxy
 
 import (
+	"cmp"
 	"encoding/json"
 	"net/http"
+	"strconv"
 	"strings"
 
 	"github.com/serry-project/serry/internal/observe/adminguard"
@@ -94,7 +96,16 @@ func (p *Proxy) admin(next http.HandlerFunc) http.HandlerFunc {
 func (p *Proxy) drain(w http.ResponseWriter, r *http.Request) {
 	r.Body = http.MaxBytesReader(w, r.Body, 4096)
 	source, err := discover.Parse(r.FormValue("url"), 0)
-	if err != nil || !p.fleet.drain(source.String(), strings.HasSuffix(r.URL.Path, "/drain")) {
+	state := either(strings.HasSuffix(r.URL.Path, "/drain"), draining, serving)
+	if r.Form.Has("move") {
+		move, err := strconv.ParseBool(cmp.Or(r.FormValue("move"), "true"))
+		if err != nil || state == serving {
+			p.writeFailure(w, r, fail(http.StatusBadRequest, "invalid_parameter", "the parameter move must be true or false, and only a drain takes it"))
+			return
+		}
+		state = either(move, moving, draining)
+	}
+	if err != nil || !p.fleet.drain(source.String(), state) {
 		p.writeFailure(w, r, fail(http.StatusNotFound, "unknown_instance", "the parameter url must be one of those in /instances"))
 		return
 	}

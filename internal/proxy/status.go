@@ -15,13 +15,16 @@ type instanceStatus struct {
 	Models       []string    `json:"models,omitempty"` // with its adapters
 	Ready        bool        `json:"ready"`
 	Draining     bool        `json:"draining"`
+	Moving       bool        `json:"moving"` // its streams move to other instances
+	Hung         bool        `json:"hung"`
 	Suspect      bool        `json:"suspect"`
 	Problem      string      `json:"problem,omitempty"`
 	Requests     int         `json:"requests"` // in flight, on all ranks of the engine
 	Queued       int         `json:"queued"`
 	Decoding     int         `json:"decoding"`
 	ReportsLoad  bool        `json:"reports_load"`
-	Plugin       bool        `json:"plugin"` // serry-vllm, with which any stream is continued
+	Plugin       bool        `json:"plugin"`          // serry-vllm, with which any stream is continued
+	Store        string      `json:"store,omitempty"` // equal on instances that can load each other's KV blocks
 	Others       int         `json:"other_requests"`
 	Backlog      float64     `json:"backlog_s"`
 	CachedTokens int         `json:"cached_tokens"`
@@ -36,8 +39,9 @@ func (f *fleet) status() []instanceStatus {
 	defer f.mu.Unlock()
 	all := []instanceStatus{}
 	for _, e := range f.engines {
-		s := instanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.draining || e.listed == 0, Requests: e.requests}
+		s := instanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.offer.Leaving, Requests: e.requests}
 		s.Models, s.ReportsLoad, s.Plugin = slices.Concat(e.offer.Models, e.offer.Adapters), e.reports, e.replays
+		s.Moving, s.Hung, s.Store = e.moving.Load(), e.problem == errHung, e.store
 		if e.problem != nil {
 			s.Problem = e.problem.Error()
 		}

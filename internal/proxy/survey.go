@@ -3,6 +3,7 @@ package proxy
 import (
 	"context"
 	"errors"
+	"time"
 
 	"github.com/tidwall/gjson"
 
@@ -52,7 +53,9 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 		}
 		return
 	}
+	requested := time.Now()
 	body, _ := f.get(ctx, e.URL+"/metrics", true)
+	f.count(e, requested, body)
 	if s.load = load.VLLM(body); s.load != nil {
 		s.numbers = make([]int, len(s.load))
 		for i, r := range s.load {
@@ -96,7 +99,7 @@ func (f *fleet) readModels(ctx context.Context, e *engine) {
 	owner := gjson.GetBytes(body, "data.0.owned_by").Str
 	vllm := owner == "vllm"
 	decodes := e.role == policy.Plain || e.role == policy.Decode && f.cfg.Protocol != SGLang
-	if err != nil && decodes { // the list may need a key that only clients have; vLLM's /version does not
+	if err != nil && f.cfg.Protocol != SGLang { // the list may need a key that only clients have; vLLM's /version does not
 		version, _ := f.get(ctx, e.URL+"/version", false)
 		vllm = gjson.GetBytes(version, "version").Type == gjson.String
 	}
@@ -117,9 +120,10 @@ func (f *fleet) readModels(ctx context.Context, e *engine) {
 	e.refusesKey = refused
 	if err == nil {
 		e.offer.Models, e.offer.Adapters = models, adapters
+		e.maxLength = int(gjson.GetBytes(body, "data.0.max_model_len").Int())
 		e.sglang.Store(owner == "sglang")
 	}
 	if err == nil || vllm {
-		e.vllm = vllm && decodes
+		e.vllm, e.takesProbes = vllm && decodes, vllm
 	}
 }

@@ -99,10 +99,18 @@ func textTokens(r *request, media []gjson.Result) (ids []int32) {
 	if !r.chat {
 		return appendText(nil, r.prompt.Str)
 	}
-	ids, at := appendText(appendText(nil, r.get("tools").Raw), r.at(r.api.system).Raw), 0
+	tools, system := r.get("tools").Raw, r.at(r.api.system).Raw
+	size := len(tools) + len(system) + len(r.prompt.Raw)
+	for _, part := range media {
+		size += mediaTokens*bytesPerToken - len(part.Raw)
+	}
+	ids, at := appendText(appendText(make([]int32, 0, min(size/bytesPerToken, maxTokens)), tools), system), 0
 	for _, part := range media {
 		ids = appendText(ids, r.prompt.Raw[at:part.Index])
-		ids = append(ids, slices.Repeat([]int32{mediaToken(part)}, min(mediaTokens, maxTokens-len(ids)))...)
+		token := mediaToken(part)
+		for range min(mediaTokens, maxTokens-len(ids)) {
+			ids = append(ids, token)
+		}
 		at = part.Index + len(part.Raw)
 	}
 	return appendText(ids, r.prompt.Raw[at:])
@@ -147,7 +155,9 @@ func (p *Proxy) tokenizeHere(ctx context.Context, r *request, at *rank) []int32 
 	return tokens
 }
 
-func plainMessages(r *request) (messages []tokenizer.Message) {
+func plainMessages(r *request) []tokenizer.Message {
+	const least = len(`{"role":"","content":""}`)
+	messages := make([]tokenizer.Message, 0, min(int(r.prompt.Get("#").Int()), len(r.prompt.Raw)/least))
 	for _, m := range r.prompt.ForEach {
 		role, content := m.Get("role"), m.Get("content")
 		if role.Type != gjson.String || content.Type != gjson.String || m.Get("tool_calls.0").Exists() ||
@@ -205,7 +215,7 @@ func (c *call) tokenizeAt(ctx context.Context, at *rank, header http.Header) ([]
 		return nil, err
 	}
 	defer response.Body.Close()
-	memory := allowance{pool: c.proxy.buffered}
+	memory := c.proxy.bodyAllowance()
 	defer memory.release()
 	answer, err := memory.readAll(response.Body, c.proxy.cfg.MaxBody)
 	if err != nil {

@@ -50,11 +50,17 @@ type death func(w http.ResponseWriter, r *http.Request, m *mockVLLM)
 
 // mockVLLM imitates the streams of a plain vLLM 0.32 instance.
 type mockVLLM struct {
-	reasons   bool // a chat's text is reasoning, whose trailing white space the parser holds back
-	noChatIDs bool // it renders a chat's messages even if it is given token ids
-	sick      atomic.Bool
-	plugin    atomic.Bool                   // it has serry-vllm
-	dies      func() (after int, how death) // for each stream; how may be nil
+	reasons                         bool // a chat's text is reasoning, whose trailing white space the parser holds back
+	noChatIDs                       bool // it renders a chat's messages even if it is given token ids
+	sick                            atomic.Bool
+	plugin                          atomic.Bool                   // it has serry-vllm
+	stalled, store, listed, metrics atomic.Value                  // texts: two headers of /health, the members of its model, and /metrics
+	dies                            func() (after int, how death) // for each stream; how may be nil
+}
+
+func loadText(v *atomic.Value) string {
+	text, _ := v.Load().(string)
+	return text
 }
 
 var mockClock atomic.Int64
@@ -70,8 +76,12 @@ func (m *mockVLLM) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case m.sick.Load():
 		answer(either(r.URL.Path == "/health", 503, 500), "application/json", engineDead)(w, r)
 	case r.URL.Path == "/health":
+		w.Header().Set(resume.StalledHeader, loadText(&m.stalled))
+		w.Header().Set(resume.StoreHeader, loadText(&m.store))
+	case r.URL.Path == "/metrics":
+		fmt.Fprint(w, loadText(&m.metrics))
 	case r.URL.Path == "/v1/models":
-		fmt.Fprint(w, `{"data":[{"id":"mock","owned_by":"vllm"}]}`)
+		fmt.Fprintf(w, `{"data":[{%s,"owned_by":"vllm"}]}`, cmp.Or(loadText(&m.listed), `"id":"mock"`))
 	case r.URL.Path == "/detokenize":
 		_ = json.NewEncoder(w).Encode(object{"prompt": mockText(mockIDs(body.Get("tokens")))})
 	case !body.Get("stream").Bool():

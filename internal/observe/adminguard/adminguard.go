@@ -1,5 +1,6 @@
 // Package adminguard decides who may use the admin routes of the store's master and of the proxy. With a token, whoever sends it
-// may. Without one, only programs on this host may, and not the web pages that a browser on this host has open.
+// may. Without one, only programs on this host may, and not the web pages that a browser on this host has open, nor the clients of
+// a reverse proxy on this host.
 package adminguard
 
 import (
@@ -42,10 +43,17 @@ func (g Guard) Admin(r *http.Request) *Refusal {
 		return &Refusal{http.StatusUnauthorized, "this call needs the server's SERRY_ADMIN_TOKEN, in the header Authorization: Bearer TOKEN"}
 	case !g.Loopback:
 		return &Refusal{http.StatusForbidden, "this server is not bound to loopback, so this call needs a token: start the server with SERRY_ADMIN_TOKEN"}
+	case forwarded(r):
+		return &Refusal{http.StatusForbidden, "this call came through another proxy, so it needs a token: start the server with SERRY_ADMIN_TOKEN"}
 	case origins.Check(r) != nil:
 		return &Refusal{http.StatusForbidden, "a page of another site may not make this call"}
 	}
 	return g.Public(r)
+}
+
+// forwarded reports whether a reverse proxy has sent a request on. Its caller may then be on any host.
+func forwarded(r *http.Request) bool {
+	return len(r.Header["Forwarded"])+len(r.Header["X-Forwarded-For"])+len(r.Header["Via"]) > 0
 }
 
 // hasToken also accepts a token without a scheme.

@@ -83,6 +83,34 @@ func VLLM(metrics []byte) []Rank {
 	return all
 }
 
+// Counters are the totals in vLLM's /metrics that show what its engines have done.
+type Counters struct {
+	Known  bool    // false with --disable-log-stats
+	Work   float64 // grows with every step that gives any request a token
+	Aborts float64 // requests that an engine has ended early, as it does when it shuts down; not those whose clients have left
+}
+
+// VLLMCounters returns the counters in vLLM's /metrics.
+func VLLMCounters(metrics []byte) (c Counters) {
+	for line := range bytes.Lines(metrics) {
+		name, rest, _ := bytes.Cut(line, []byte("{"))
+		work := string(name) == "vllm:generation_tokens_total" || string(name) == "vllm:prompt_tokens_total"
+		aborts := string(name) == "vllm:request_success_total" && bytes.Contains(rest, []byte(`finished_reason="abort"`))
+		if !work && !aborts {
+			continue
+		}
+		value, err := strconv.ParseFloat(string(bytes.TrimSpace(rest[bytes.LastIndexByte(rest, '}')+1:])), 64)
+		switch {
+		case err != nil || !(0 <= value && value < 1<<62):
+		case work:
+			c.Known, c.Work = true, c.Work+value
+		default:
+			c.Aborts += value
+		}
+	}
+	return c
+}
+
 // SGLang returns the ranks in SGLang's /v1/loads, in order. A rank that has not reported yet is missing.
 func SGLang(loads []byte) []Rank {
 	var all ranks

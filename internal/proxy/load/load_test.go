@@ -29,10 +29,26 @@ func TestReports(t *testing.T) {
 	require.Equal(t, 4, SGLangRanks([]byte(`{"dp_size": 4}`)))
 }
 
+const counters = `vllm:prompt_tokens_total{engine="0",model_name="a {b}"} 10.0
+vllm:generation_tokens_total{engine="0",model_name="a {b}"} 2e+01
+vllm:generation_tokens_total{engine="1",model_name="a {b}"} NaN
+vllm:generation_tokens_created{engine="0",model_name="a {b}"} 1.7e+09
+vllm:request_success_total{engine="0",finished_reason="stop",model_name="a {b}"} 7.0
+vllm:request_success_total{engine="0",finished_reason="abort",model_name="a {b}"} 3.0
+`
+
+func TestCounters(t *testing.T) {
+	require.Equal(t, Counters{Known: true, Work: 30, Aborts: 3}, VLLMCounters([]byte(counters)))
+	require.Zero(t, VLLMCounters([]byte(metrics)))
+}
+
 func FuzzReports(f *testing.F) {
 	f.Add([]byte(metrics))
 	f.Add([]byte(loads))
+	f.Add([]byte(counters))
 	f.Fuzz(func(t *testing.T, text []byte) {
+		c := VLLMCounters(text)
+		require.True(t, c.Work >= 0 && c.Aborts >= 0)
 		for _, all := range [][]Rank{VLLM(text), SGLang(text)} {
 			require.True(t, slices.IsSortedFunc(all, func(a, b Rank) int { return a.Number - b.Number }))
 			for _, r := range all {

@@ -54,7 +54,10 @@ func (s *Scheduler) prefillOptions(now float64, r *Request, output float64, trus
 		o := &options[i]
 		in := o.instance
 		o.Compute = computeTime(in, r.Tokens, o.Cached)
-		if s.cfg.Fetch && trusted {
+		if slices.Contains(r.Stored, in) {
+			o.Fetched, o.From = max(r.Tokens-1-o.Cached, 0), s.store.Name
+			o.Compute = in.PrefillModel.Predict(cost.Prefill(r.Tokens, o.Cached+o.Fetched, o.Fetched))
+		} else if s.cfg.Fetch && trusted {
 			s.considerFetch(now, r, o, source, s.reusable(r, best))
 		}
 		if in.Role == Prefill {

@@ -70,6 +70,7 @@ type Request struct {
 	Begun      bool          // the client has part of the answer, so no objective rejects it
 	Avoid      []*Instance   // used only if no other one is ready
 	Exclude    []*Instance   // never used
+	Stored     []*Instance   // these can load all of the request's blocks from a store, so they are preferred
 }
 
 // Refusal is why a request was not admitted.
@@ -121,13 +122,16 @@ const (
 
 // eligible returns the ready instances that are least in doubt.
 func eligible(into, all []*Instance, r *Request) []*Instance {
-	into, least := into[:0], 4
+	into, least := into[:0], 8
 	for _, in := range all {
 		doubt := 0
 		if slices.Contains(r.Avoid, in) {
-			doubt = 2
+			doubt = 4
 		}
 		if in.Suspect {
+			doubt += 2
+		}
+		if !slices.Contains(r.Stored, in) {
 			doubt++
 		}
 		if !in.Ready || doubt > least || slices.Contains(r.Exclude, in) {

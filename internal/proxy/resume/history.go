@@ -1,6 +1,7 @@
 package resume
 
 import (
+	"maps"
 	"slices"
 	"strings"
 
@@ -13,12 +14,14 @@ const labelDepth = 8
 
 // history remembers the events that a client has, so that it can recognize them when another instance sends them again.
 //
-// An event has content, which must be the same again, and labels, which each instance makes up: ids and times of creation. A repeated
-// event shows which of the new instance's labels stands for which of the client's.
+// An event has content, which must be the same again, and labels, which each instance makes up: ids, times of creation and the
+// name of the model. A repeated event shows which of the new instance's labels stands for which of the client's.
 type history struct {
 	choices map[int64]*sequence // by the index of the choice; noChoice for all other events
 	top     map[string]string   // the labels at the top of the first event, by name
 	renamed map[string]string   // the current instance's labels, with those that the client knows instead
+
+	sameModel bool // the current instance has compared its model with the stream's, so the model's name may differ
 
 	scratch parsed
 }
@@ -87,12 +90,24 @@ func (e *parsed) walk(parent gjson.Result, depth int) {
 }
 
 func isLabel(name string) bool {
-	return name == "id" || name == "item_id" || name == "call_id" || name == "created" || name == "created_at"
+	return name == "id" || name == "item_id" || name == "call_id" || name == "created" || name == "created_at" || name == "model"
+}
+
+// clone returns a copy that shares the memory of the lists, which only grow.
+func (h *history) clone() history {
+	c := history{top: h.top, renamed: maps.Clone(h.renamed)}
+	if h.choices != nil {
+		c.choices = make(map[int64]*sequence, len(h.choices))
+		for choice, s := range h.choices {
+			c.choices[choice] = new(*s)
+		}
+	}
+	return c
 }
 
 // rewind prepares for an instance that starts with the first event.
 func (h *history) rewind() {
-	h.renamed = map[string]string{}
+	h.renamed, h.sameModel = map[string]string{}, false
 	for _, s := range h.choices {
 		s.repeated, s.run = 0, 0
 	}
@@ -112,6 +127,9 @@ func (h *history) repeat(e *parsed) (again, same bool) {
 		return true, false
 	}
 	for i, l := range e.labels {
+		if l.name == "model" && l.value != known[i] && !h.sameModel {
+			return true, false
+		}
 		if _, ok := h.renamed[l.value]; !ok && l.value != known[i] {
 			h.renamed[strings.Clone(l.value)] = known[i]
 		}

@@ -1,7 +1,6 @@
 package resume
 
 import (
-	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -17,11 +16,9 @@ import (
 // maxHeld bounds the tokens without text whose events wait for the next text.
 const maxHeld = 64
 
-// Errors of a Prompted stream. Another instance may do better.
-var (
-	errPrompt   = errors.New("did not take the token ids as its prompt")
-	errNoFinish = errors.New("ended the stream without a finish reason")
-)
+const errPrompt Refusal = "the new instance did not take the token ids as its prompt"
+
+var errNoFinish = errors.New("ended the stream without a finish reason")
 
 // Prompted is the Stream of a completion or chat from instances without the plugin. The tokens so far become part of the next
 // instance's prompt, so its parsers start again. A chat therefore goes on only if its text on both sides of the seam is just that of
@@ -87,6 +84,24 @@ func (s *Prompted) Obstacle() Obstacle { return s.obstacle }
 // Tokens implements Stream.
 func (s *Prompted) Tokens() int { return s.tokens }
 
+// Joined implements Stream.
+func (s *Prompted) Joined() bool { return s.tokens > s.base && s.seam == nil || s.finished }
+
+// Clone implements Stream.
+func (s *Prompted) Clone() Stream {
+	c := *s
+	c.ids, c.held, c.part = slices.Clone(s.ids), slices.Clone(s.held), slices.Clone(s.part)
+	return &c
+}
+
+// Length returns the number of tokens to which the request lets the prompt and the answer grow, or 0 if the instance decides.
+func (s *Prompted) Length() int {
+	if s.maxTokens == 0 {
+		return 0
+	}
+	return s.prompt + s.maxTokens
+}
+
 // Finished reports whether the client has every token and the finish reason. AppendEnd can then replace the rest of the stream.
 func (s *Prompted) Finished() bool { return s.finished && s.obstacle == "" }
 
@@ -98,7 +113,7 @@ func (s *Prompted) Comment(out, line []byte) ([]byte, error) { return appendComm
 
 // Event implements Stream.
 func (s *Prompted) Event(out, data []byte) ([]byte, error) {
-	if bytes.Contains(data, []byte(`"finish_reason":"abort"`)) { // within a string the quotes would be escaped
+	if isAbort(data) {
 		return out, ErrAborted
 	}
 	if s.obstacle != "" && s.wantsIDs && !s.continued {
@@ -268,8 +283,8 @@ func (s *Prompted) Continue(detokenize Detokenize) (c Change, err error) {
 // settle makes the committed tokens the base of a continuation. It takes back those that end within a character, and recovers the
 // text that the engine has held back for stop strings.
 func (s *Prompted) settle(detokenize Detokenize) error {
-	needsWindow := len(s.matcher.stops) > 0 && !s.matching
-	if len(s.matcher.stops) > 0 && s.parsed {
+	needsWindow := s.matcher.hasStops && !s.matching
+	if s.matcher.hasStops && s.parsed {
 		return stopsAndParser
 	}
 	checked := needsWindow || s.chat // any chat may have a parser, which may have held text back

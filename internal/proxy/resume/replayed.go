@@ -19,12 +19,27 @@ const (
 	Record   = "record" // the instance reports its chunks of tokens in comments
 	Replay   = "replay" // and first replays those in Field
 
+	// NotesHeader has the value State in a request if the proxy understands that note, and in the answer if the plugin does. Release
+	// 0.2.0 of either does not.
+	NotesHeader = "X-Serry-Notes"
+	State       = "state"
+
+	// StalledHeader, in the answer to a health check, has the seconds for which the engine has had requests and made no step.
+	StalledHeader = "X-Serry-Stalled"
+	// StoreHeader, in the answer to a health check, has the same value on instances that can load each other's KV blocks.
+	StoreHeader = "X-Serry-Store"
+
+	// AbortedCode is the code of the error with which the plugin replaces an aborted answer that is not streamed.
+	AbortedCode = "request_aborted"
+
 	// Field is the member of a request that has the stream so far.
 	Field = "serry_resume"
 	// OutputField is the member of vllm_xargs through which the plugin gives the tokens to vLLM's engine.
 	OutputField = "serry_output"
 
 	notePrefix = ": serry "
+	// ChunkNote begins the comments that report new tokens.
+	ChunkNote = notePrefix + "chunk "
 )
 
 // reserveStep is the number of bytes that a stream reserves at a time.
@@ -32,44 +47,83 @@ const reserveStep = 4 << 10
 
 var errNote = errors.New("sent an invalid report of its tokens")
 
-const differs Obstacle = "the new instance made other events of the same tokens; it may have other parsers"
+const differs Refusal = "the new instance made other events of the same tokens; it may have other parsers"
+
+const noMemory Obstacle = "the proxy had no memory left for its tokens"
 
 // Replayed is the Stream of any route from instances with the plugin. They report each chunk of tokens before the events that follow
 // from it. The next instance gets the same request and those chunks, so it sends all events again, with new ids, and then goes on.
 type Replayed struct {
-	named    bool             // events have the line "event:"
-	reserve  func(n int) bool // takes memory for the record
+	ReplayOptions
 	obstacle Obstacle
 
 	chunks   []byte // the members of a JSON list
+	state    string // the plugin's latest description of what the next instance must match or restore, as JSON
 	tokens   int
+	earlier  int // tokens of earlier instances
 	history  history
 	room     int    // bytes that are reserved but not used
 	response string // the id of a response, as JSON
 	items    []byte // the ids of its items: the members of a JSON list
 }
 
-// NewReplayed returns the stream of a request. named says that its route names its events, as those for responses and messages do.
-// The stream calls reserve before its record grows, and stops recording if that returns false.
-func NewReplayed(get Fields, named bool, reserve func(n int) bool) *Replayed {
-	s := &Replayed{named: named, reserve: reserve}
+// ReplayOptions configures a Replayed stream.
+type ReplayOptions struct {
+	Named      bool             // events have the line "event:", as those of responses and messages do
+	AnyWeights bool             // an instance with other weights may continue the stream
+	Reserve    func(n int) bool // is called before the record grows; if it returns false, the stream stops recording
+}
+
+// NewReplayed returns the stream of a request.
+func NewReplayed(get Fields, options ReplayOptions) *Replayed {
+	s := &Replayed{ReplayOptions: options}
 	switch {
-	case named && given(get("previous_response_id")):
+	case s.Named && given(get("previous_response_id")):
 		s.obstacle = "only that instance had its previous response"
-	case named && get("background").Bool():
+	case s.Named && get("background").Bool():
 		s.obstacle = "it runs in the background"
 	}
 	return s
 }
 
 // NewRefused returns a stream that passes its events on, and cannot be continued.
-func NewRefused(why Obstacle, named bool) Stream { return &Replayed{named: named, obstacle: why} }
+func NewRefused(why Obstacle, named bool) Stream {
+	return &Replayed{ReplayOptions: ReplayOptions{Named: named}, obstacle: why}
+}
 
 // Obstacle implements Stream.
 func (s *Replayed) Obstacle() Obstacle { return s.obstacle }
 
 // Tokens implements Stream.
 func (s *Replayed) Tokens() int { return s.tokens }
+
+// Joined implements Stream.
+func (s *Replayed) Joined() bool { return s.tokens > s.earlier && !s.history.behind() }
+
+// Clone implements Stream.
+func (s *Replayed) Clone() Stream {
+	c := *s
+	c.history = s.history.clone()
+	return &c
+}
+
+// HasState reports whether the plugin has described the stream's model and prompt, which a prefiller must then match too.
+func (s *Replayed) HasState() bool { return s.state != "" }
+
+// ChecksState records that the current instance understands the state, and so refuses the stream if it has another model.
+func (s *Replayed) ChecksState() { s.history.sameModel = s.HasState() }
+
+// Forget frees the record. The current instance can still finish the stream, but no other one can.
+func (s *Replayed) Forget() { s.obstruct(noMemory) }
+
+// obstruct records why the stream cannot be continued, and frees what only a continuation would need.
+func (s *Replayed) obstruct(why Obstacle) {
+	s.obstacle = cmp.Or(s.obstacle, why)
+	s.chunks, s.items = nil, nil
+	if !s.history.behind() {
+		s.history.choices = nil
+	}
+}
 
 // Comment implements Stream.
 func (s *Replayed) Comment(out, line []byte) ([]byte, error) {
@@ -83,12 +137,19 @@ func (s *Replayed) Comment(out, line []byte) ([]byte, error) {
 		return out, s.record(rest)
 	case "aborted":
 		return out, ErrAborted
+	case State:
+		if !json.Valid(rest) {
+			return out, errNote
+		}
+		if s.grow(max(len(rest)-len(s.state), 0)) {
+			s.state = string(rest)
+		}
+		return out, nil
 	case "obstacle": // this instance goes on, but no other one could
-		s.obstacle = cmp.Or(s.obstacle, Obstacle(rest))
+		s.obstruct(Obstacle(rest))
 		return out, nil
 	case "refused":
-		s.obstacle = cmp.Or(Obstacle(rest), "the new instance has refused it")
-		return out, s.obstacle
+		return out, cmp.Or(Refusal(rest), "the new instance has refused it")
 	}
 	return out, errNote
 }
@@ -109,10 +170,10 @@ func (s *Replayed) record(note []byte) error {
 // grow reports whether the record may grow by some bytes.
 func (s *Replayed) grow(n int) bool {
 	if s.obstacle == "" && n > s.room {
-		if more := n + reserveStep; s.reserve(more) {
+		if more := n + reserveStep; s.Reserve(more) {
 			s.room += more
 		} else {
-			s.obstacle = "the proxy had no memory left for its tokens"
+			s.Forget()
 		}
 	}
 	s.room -= n
@@ -128,19 +189,24 @@ func appendListed(list, member []byte) []byte {
 
 // Event implements Stream.
 func (s *Replayed) Event(out, data []byte) ([]byte, error) {
+	if isAbort(data) {
+		return out, ErrAborted
+	}
 	root := gjson.Parse(string(data))
 	e := s.history.read(root)
 	if again, same := s.history.repeat(e); again && same {
 		return out, nil
 	} else if again {
-		s.obstacle = differs
 		return out, differs
 	}
 	kind := ""
-	if s.named {
+	if s.Named {
 		kind = root.Get("type").Str
 		if kind == "message_delta" && (root.Get("delta.stop_reason").Type == gjson.Null || root.Get("usage.output_tokens").Raw == "0") {
 			return out, ErrAborted // only this shows it without the plugin
+		}
+		if kind == "response.completed" && root.Get("response.status").Str == "cancelled" {
+			return out, ErrAborted
 		}
 		out = append(append(append(out, "event: "...), eventName(kind)...), '\n')
 	}
@@ -179,7 +245,6 @@ func (s *Replayed) keepIDs(kind string, data []byte) int {
 // Done implements Stream.
 func (s *Replayed) Done(out []byte) ([]byte, error) {
 	if s.history.behind() {
-		s.obstacle = differs
 		return out, differs
 	}
 	return append(out, done...), nil
@@ -191,9 +256,24 @@ func (s *Replayed) Continue(Detokenize) (c Change, err error) {
 		return c, s.obstacle
 	}
 	s.history.rewind()
-	c.set(Field, `{"chunks":[`+string(s.chunks)+`],"items":[`+string(s.items)+`]}`)
+	s.earlier = s.tokens
+	more := ""
+	if s.state != "" {
+		more = `,"state":` + s.state + `,"any_weights":` + strconv.FormatBool(s.AnyWeights)
+	}
+	c.set(Field, `{"chunks":[`+string(s.chunks)+`],"items":[`+string(s.items)+`]`+more+`}`)
 	if s.response != "" {
 		c.set("request_id", s.response)
 	}
 	return c, nil
+}
+
+// ForPrefiller returns the value of Field for the prefiller of a continuation, given that for its decoder. A prefiller computes only
+// the prompt, but must render it alike and have the same model. The result is "" if the stream has no state.
+func ForPrefiller(field gjson.Result) string {
+	state := field.Get(State)
+	if !state.Exists() {
+		return ""
+	}
+	return `{"chunks":[],"items":[],"state":` + state.Raw + `,"any_weights":` + strconv.FormatBool(field.Get("any_weights").Bool()) + `}`
 }

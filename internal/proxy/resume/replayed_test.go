@@ -10,7 +10,7 @@ import (
 )
 
 func newReplayed(named bool) *Replayed {
-	return NewReplayed(gjson.Parse(`{}`).Get, named, func(int) bool { return true })
+	return NewReplayed(gjson.Parse(`{}`).Get, ReplayOptions{Named: named, Reserve: func(int) bool { return true }})
 }
 
 func TestChoicesMayBeReplayedInAnyOrder(t *testing.T) {
@@ -36,10 +36,41 @@ func TestReplayMustRepeatEveryEvent(t *testing.T) {
 	require.Empty(t, out)
 }
 
+func TestModelMayHaveAnotherNameOnlyIfItWasCompared(t *testing.T) {
+	for _, compared := range []bool{false, true} {
+		s := newReplayed(false)
+		_, err := s.Comment(nil, []byte(`: serry state {}`))
+		require.NoError(t, err)
+		feed(t, s, `{"model":"/a","choices":[{"text":"a"}]}`)
+		_, err = s.Continue(nil)
+		require.NoError(t, err)
+		if !compared {
+			_, err = s.Event(nil, []byte(`{"model":"/b","choices":[{"text":"a"}]}`))
+			require.Equal(t, differs, err)
+			continue
+		}
+		s.ChecksState()
+		require.Equal(t, `data: {"model":"/a","choices":[{"text":"b"}]}`+"\n\n",
+			feed(t, s, `{"model":"/b","choices":[{"text":"a"}]}`, `{"model":"/b","choices":[{"text":"b"}]}`))
+	}
+}
+
+func TestForgottenStreamStillDropsRepeatedEvents(t *testing.T) {
+	s := newReplayed(false)
+	feed(t, s, `{"id":"a","choices":[{"text":"1"}]}`, `{"id":"a","choices":[{"text":"2"}]}`)
+	_, err := s.Continue(nil)
+	require.NoError(t, err)
+	feed(t, s, `{"id":"b","choices":[{"text":"1"}]}`)
+	s.Forget()
+	require.Equal(t, `data: {"id":"a","choices":[{"text":"3"}]}`+"\n\n", feed(t, s, `{"id":"b","choices":[{"text":"2"}]}`, `{"id":"b","choices":[{"text":"3"}]}`))
+	require.Equal(t, noMemory, s.Obstacle())
+}
+
 // FuzzReplayed feeds lines, and then feeds them again as another instance would. An empty line is a further failure.
 func FuzzReplayed(f *testing.F) {
 	f.Add(false, `: serry chunk 1 {"tokens":[2]}`+"\n"+role+"\n\n"+again+"\n: keep-alive")
 	f.Add(true, `{"type":"response.created","response":{"id":"r"}}`+"\n"+`{"type":"response.output_item.added","item":{"id":"i","call_id":null}}`)
+	f.Add(false, `: serry state {"model":"m"}`+"\n"+`: serry chunk 1 {"tokens":[2]}`+"\n\n: serry obstacle no")
 	f.Fuzz(func(t *testing.T, named bool, lines string) {
 		s := newReplayed(named)
 		pass := func() (out []byte, err error) {

@@ -10,17 +10,18 @@ import (
 // stopMatcher applies a request's stop strings to a continued stream. The new instance cannot, because a stop string may begin
 // in text that is now part of its prompt.
 type stopMatcher struct {
-	stops   []string
-	include bool   // the stop string is part of the output, so no text is held back
-	reach   int    // characters of a stop string that can precede the text that completes it
-	window  string // the last characters of the output, at most reach; the client has them only if include is set
+	stops    gjson.Result // a string or a list. It stays JSON, because a parsed list of short strings would take many times its size
+	hasStops bool
+	include  bool   // the stop string is part of the output, so no text is held back
+	reach    int    // characters of a stop string that can precede the text that completes it
+	window   string // the last characters of the output, at most reach; the client has them only if include is set
 }
 
 func newStopMatcher(stop gjson.Result, include bool) stopMatcher {
-	m := stopMatcher{include: include}
-	for _, s := range stop.Array() {
+	m := stopMatcher{stops: stop, include: include}
+	for _, s := range stop.ForEach {
 		if s.Str != "" {
-			m.stops, m.reach = append(m.stops, s.Str), max(m.reach, utf8.RuneCountInString(s.Str)-1)
+			m.hasStops, m.reach = true, max(m.reach, utf8.RuneCountInString(s.Str)-1)
 		}
 	}
 	return m
@@ -31,7 +32,11 @@ func newStopMatcher(stop gjson.Result, include bool) stopMatcher {
 func (m *stopMatcher) feed(text string, check, last bool) (send, stop string) {
 	all, old := m.window+text, len(m.window)
 	end := len(all)
-	for _, s := range m.stops {
+	for _, value := range m.stops.ForEach {
+		s := value.Str
+		if s == "" {
+			continue
+		}
 		from := max(0, old-len(s)+1)
 		if i := strings.Index(all[from:], s); check && i >= 0 && (stop == "" || from+i+len(s) < end) {
 			stop, end = s, from+i+len(s)

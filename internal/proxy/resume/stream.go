@@ -30,10 +30,18 @@ type Stream interface {
 	// Continue prepares the stream for the lines of another instance, and returns the change to the client's request for it.
 	// The error is an Obstacle or that of detokenize; after the latter, Continue may be called again.
 	Continue(detokenize Detokenize) (Change, error)
+	// Joined reports whether the current instance has shown that it goes on exactly where the earlier ones stopped.
+	Joined() bool
+	// Clone returns a copy on which another instance can be tried. The original must not be used while the copy is, and the copy
+	// must not be used once the original has been used again.
+	Clone() Stream
 }
 
 // ErrAborted says that an instance has ended a request early, as vLLM does when it shuts down.
 var ErrAborted = errors.New("aborted the request")
+
+// isAbort reports whether an event of a completion or a chat says so. Within a string, the quotes would be escaped.
+func isAbort(data []byte) bool { return bytes.Contains(data, []byte(`"finish_reason":"abort"`)) }
 
 // Detokenize returns the text of token ids, as the current instance's /detokenize does.
 type Detokenize func(ids []int32) (string, error)
@@ -42,6 +50,11 @@ type Detokenize func(ids []int32) (string, error)
 type Obstacle string
 
 func (o Obstacle) Error() string { return string(o) }
+
+// Refusal is why one instance cannot continue a stream, although another one may. It is worded for the client.
+type Refusal string
+
+func (r Refusal) Error() string { return string(r) }
 
 // Fields returns a field of the client's request.
 type Fields func(name string) gjson.Result

@@ -1,0 +1,47 @@
+package proxy
+
+import (
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/load"
+)
+
+// vLLM gives a response that it has aborted the status "completed". The plugin corrects that. Without it, only vLLM's metrics tell:
+// they count the requests that an engine has ended early, which it does to all of them when it shuts down or pauses.
+
+// count records the counters in an engine's metrics, which were requested at some time.
+func (f *fleet) count(e *engine, requested time.Time, metrics []byte) {
+	counters, now := load.VLLMCounters(metrics), time.Now()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !counters.Known || requested.Before(e.counted) {
+		return
+	}
+	if counters.Work != e.counters.Work {
+		e.progressed.set(now)
+	}
+	if e.counters.Known && counters.Aborts > e.counters.Aborts {
+		e.aborted = now
+	}
+	e.counters, e.counted = counters, requested
+}
+
+// mayHaveAborted reports whether a response that vLLM calls completed may have been cut short.
+func (a *attempt) mayHaveAborted() bool {
+	f, e := a.proxy.fleet, a.decoder.engine
+	f.mu.Lock()
+	known := e.counters.Known
+	f.mu.Unlock()
+	if !known {
+		return false
+	}
+	requested := time.Now()
+	metrics, err := f.get(a.ctx, e.URL+"/metrics", true)
+	if err != nil {
+		return isGone(err)
+	}
+	f.count(e, requested, metrics)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return e.aborted.After(a.started)
+}

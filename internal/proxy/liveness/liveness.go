@@ -1,0 +1,65 @@
+// Package liveness decides whether an engine that passes its health checks is hung: whether it has had requests and made no step for
+// some time. vLLM's API server answers health checks, and sends keep-alive comments, however long its engine has been stuck.
+//
+// The package is pure: the caller reads the clock and sends the probes.
+package liveness
+
+import "time"
+
+// Observation is what is known of an engine at one health check.
+type Observation struct {
+	Now      time.Time
+	Progress time.Time // when the engine last gave any request a token, as far as the proxy can tell
+	Stalled  time.Time // when a request on the engine last reached the stall timeout
+
+	Reported bool          // the engine's plugin has said for how long the engine has had requests and made no step
+	Silence  time.Duration // that time
+	Watched  bool          // the engine has requests, and counters that would show its progress on any of them
+
+	Probe Probe // the state of the latest probe
+}
+
+// Probe is the state of a request for one token.
+type Probe uint8
+
+// The states of a probe.
+const (
+	NoProbe Probe = iota // none was sent, or its outcome was observed before
+	Running
+	Passed
+	Failed
+)
+
+// Detector follows one engine. Set the limits before the first observation.
+type Detector struct {
+	Limit     time.Duration // without progress, after which an engine is hung
+	ProbeTime time.Duration // that an engine gets to pass a probe before it counts as hung
+
+	hung      bool
+	suspected time.Time // since when; zero if the engine is not suspected
+	cleared   time.Time // when the last suspicion ended
+	idle      time.Time // when a lack of progress last meant nothing
+}
+
+// Observe reports whether the engine is hung, and whether to send it a probe now. A hung engine stays so until it passes a probe.
+//
+// A stalled request alone proves nothing, because it may wait in the queue of an engine that works. So may a probe. Without a report,
+// an engine is therefore hung only if no other request has made progress either.
+func (d *Detector) Observe(o Observation) (hung, probe bool) {
+	if !o.Watched || d.idle.IsZero() {
+		d.idle = o.Now
+	}
+	quiet := o.Now.Sub(o.Progress) >= d.Limit
+	switch {
+	case o.Reported && o.Silence >= d.Limit:
+		d.hung = true
+	case o.Probe == Passed, !d.hung && (o.Reported || !d.suspected.IsZero() && o.Progress.After(d.suspected)):
+		d.hung, d.suspected, d.cleared, d.idle = false, time.Time{}, o.Now, o.Now
+	case d.hung:
+	case !d.suspected.IsZero():
+		d.hung = quiet && o.Now.Sub(d.suspected) >= d.ProbeTime
+	case o.Stalled.After(d.cleared) || quiet && o.Now.Sub(d.idle) >= d.Limit:
+		d.suspected = o.Now
+	}
+	return d.hung, (d.hung || !d.suspected.IsZero()) && o.Probe != Running
+}

@@ -1,0 +1,164 @@
+package proxy
+
+import (
+	"bytes"
+	"cmp"
+	"io"
+	"net/http"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/resume"
+)
+
+// relayState is how far an attempt has come in the decoder's stream.
+type relayState struct {
+	answer *http.Response
+	events *eventReader // nil until the decoder has begun a stream
+
+	preamble []byte // it waits for the first token, so that the request can still move to another instance
+	unsure   bool   // the decoder would call an aborted response complete
+
+	progress              int           // events and reports of tokens so far; comments do not count
+	silence               time.Duration // that the attempt has waited for the decoder since those
+	first                 time.Time     // when the client got the attempt's first event
+	firstEvent, lastEvent time.Time     // of what the decoder has added to the stream
+}
+
+// streamAllowance returns the memory of a stream that runs. Uploads that hold memory end within the client timeout.
+func (a *attempt) streamAllowance() allowance {
+	return allowance{pool: a.proxy.buffered, waits: a.ctx, patience: 2 * a.proxy.cfg.ClientTimeout}
+}
+
+// openStream takes the beginning of the decoder's answer.
+func (a *attempt) openStream(response *http.Response) *failure {
+	if !isEventStream(response) {
+		return rubbish(a.decoder.engine, "the content type is not text/event-stream")
+	}
+	if f := a.checkPlugin(response); f != nil {
+		return f
+	}
+	memory := a.streamAllowance()
+	a.cleanup = append(a.cleanup, memory.release)
+	a.answer, a.events = response, a.newEventReader(a.decoder, response.Body, &memory)
+	a.unsure = a.vllm && response.Header.Get(resume.Header) == ""
+	return nil
+}
+
+// relay passes the stream on, and returns its number of tokens. It reads only as fast as the client does.
+func (a *attempt) relay() (int, *failure) {
+	p, events := a.proxy, a.events
+	for !events.done {
+		began := time.Now()
+		if a.wantsMove(began) {
+			a.stall.Stop()
+			return 0, errMove
+		}
+		if a.committed {
+			a.stall.Reset(p.cfg.StallTimeout - a.silence)
+		}
+		chunk, f := events.next()
+		if f != nil {
+			return 0, f
+		}
+		now := time.Now()
+		a.silence += now.Sub(began)
+		if progress := events.events + events.chunks; progress > a.progress {
+			a.progress, a.silence = progress, 0
+			a.decoder.engine.progressed.set(now)
+			if !a.committed {
+				a.stall.Reset(p.cfg.StallTimeout)
+			}
+		}
+		if f := a.pass(chunk, now); f != nil {
+			return 0, f
+		}
+	}
+	if events.reported != nil && a.stream == nil {
+		return 0, events.reported
+	}
+	tokens := max(max(events.events, events.usage)-a.earlier, 0)
+	if tokens > 1 && !a.first.IsZero() {
+		p.metrics.tbt.Observe(time.Since(a.first).Seconds() / float64(tokens-1))
+	}
+	if events.err == nil { // reading the end of the body lets the connection be used again
+		a.stall.Reset(prefillGrace)
+		_, _ = io.CopyN(io.Discard, a.answer.Body, 64)
+	}
+	return tokens, nil
+}
+
+// pass gives the client what follows from some complete events of the decoder, which have arrived at some time.
+func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
+	events := a.events
+	if !a.answered && events.reported != nil {
+		return events.reported
+	}
+	if events.complete && events.done && a.unsure && a.mayHaveAborted() {
+		return a.resumeFailure(resume.ErrAborted)
+	}
+	recorded := false // tokens, which may have no events yet
+	if a.stream != nil {
+		before := a.stream.Tokens()
+		if chunk, f = a.rewrite(chunk); f != nil && !a.answered {
+			return f
+		}
+		recorded = a.stream.Tokens() > before
+	}
+	comments := onlyComments(chunk)
+	hasEvents := len(chunk) > 0 && !comments && (events.events > 0 || events.done)
+	if hasEvents || recorded {
+		a.firstEvent, a.lastEvent = cmp.Or(a.firstEvent, now), now
+	}
+	switch {
+	case a.trial != nil:
+		if chunk, f = a.judge(chunk, events.done, f); a.trial != nil {
+			return f
+		}
+	case a.answered:
+	case comments || a.outer != "" && events.events == 0 && !events.done:
+		// The request can still be retried after comments. An outer proxy needs the plugin's in their order, so no preamble waits for it.
+		a.open(a.answer)
+		return a.write(chunk)
+	case !hasEvents:
+		if a.preamble = append(a.preamble, chunk...); int64(len(a.preamble)) > a.proxy.cfg.MaxBody {
+			return readFailure(a.decoder.engine, errTooLarge)
+		}
+		return nil
+	case a.preamble != nil:
+		chunk, a.preamble = append(a.preamble, chunk...), nil
+	}
+	opening := !a.committed
+	if opening && !a.commit(a.answer) {
+		return a.cause(nil)
+	}
+	a.stall.Stop()
+	if len(chunk) > 0 {
+		if f := a.write(a.correctStreamUsage(chunk)); f != nil {
+			return f
+		}
+	}
+	if opening {
+		a.firstToken(now)
+	}
+	return f
+}
+
+func onlyComments(chunk []byte) bool {
+	for line := range bytes.Lines(chunk) {
+		if line[0] != ':' && line[0] != '\r' && line[0] != '\n' {
+			return false
+		}
+	}
+	return bytes.IndexByte(chunk, ':') >= 0
+}
+
+// firstToken records the end of the prefill. That of a continuation is not the client's first token.
+func (a *attempt) firstToken(at time.Time) {
+	p, ttft := a.proxy, at.Sub(a.began).Seconds()
+	p.fleet.prefilled(a.placement, true, true)
+	a.first = time.Now()
+	if !a.continues {
+		p.metrics.ttft.Observe(ttft)
+		p.decisions.edit(func() { a.record.TTFT = ttft })
+	}
+}

@@ -1,0 +1,119 @@
+package proxy
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/policy"
+)
+
+// pollInterval is the time between two looks at the fleet while a request waits for an instance.
+const pollInterval = 20 * time.Millisecond
+
+// attempts tries instances until one has finished the answer. Once the client has part of a stream, only a continuation can.
+func (c *call) attempts(ctx context.Context) *failure {
+	p := c.proxy
+	var last *failure
+	for failures := 1; ; failures++ {
+		a, refusal := c.place(ctx)
+		if a == nil && last != nil && refusal.Refusal == policy.NoInstance {
+			return last
+		}
+		if a == nil {
+			return p.refuse(refusal.Refusal, refusal.RetryAfter)
+		}
+		if a, last = c.follow(ctx, a); last == nil || last.culprit == nil {
+			return last
+		}
+		if c.outer != "" && c.opened || c.answered && c.stream == nil {
+			return last
+		}
+		if c.answered {
+			return c.continueStream(ctx, last)
+		}
+		if failures > p.cfg.Retries && !(c.crashesInstances() && p.cfg.Inner) { // an outer proxy would retry after any other error
+			return last
+		}
+		if c.crashesInstances() {
+			return crashing(c.crashes, last)
+		}
+		if a.vllm && last.culprit.role == policy.Plain && !c.awaitInstance(ctx, time.Now().Add(p.cfg.StallTimeout)) {
+			if c.http.Context().Err() != nil {
+				return clientGone()
+			}
+			return p.noInstance()
+		}
+	}
+}
+
+// place chooses the instances of the next attempt. If the attempt is nil, the decision is a refusal.
+func (c *call) place(ctx context.Context) (*attempt, policy.Decision) {
+	p, description := c.proxy, c.description
+	if c.answered {
+		tokens := c.stream.Tokens()
+		description.Begun, description.Tokens, description.MaxOutput = true, description.Tokens+tokens, max(description.MaxOutput-tokens, 0)
+	}
+	decision, placed := p.fleet.route(description, c)
+	if placed == nil && c.answered {
+		return nil, decision
+	}
+	record := &attemptRecord{Decision: decision}
+	p.decisions.edit(func() { c.record.add(record) })
+	if placed == nil {
+		return nil, decision
+	}
+	if c.api.prompt != nil {
+		p.metrics.routed(description.Tokens, &decision)
+	}
+	return c.newAttempt(ctx, placed, record), decision
+}
+
+// setback is an engine's failure in one call.
+type setback struct {
+	engine  *engine
+	at      time.Time
+	refused context.Context // if set, the engine cannot continue the stream until this run of it has ended
+	retried bool            // a new round of attempts has begun since then, so the engine is as good as any other
+}
+
+// setbacks are the latest failure of each engine in one call.
+type setbacks []setback
+
+func (all *setbacks) add(e *engine, refused context.Context) {
+	*all = slices.DeleteFunc(*all, func(s setback) bool { return s.engine == e })
+	*all = append(*all, setback{engine: e, at: time.Now(), refused: refused})
+}
+
+// refuses reports whether the engine's current run has refused the stream.
+func (s *setback) refuses() bool { return s.refused != nil && s.refused.Err() == nil }
+
+// unchecked reports whether the engine has passed no health check since it failed. A dead engine stays ready until its checks say
+// otherwise, and would use up a request's retries at once. The caller holds the fleet's lock.
+func (s *setback) unchecked() bool { return !s.engine.passed.After(s.at) }
+
+// awaitInstance waits until a retry has somewhere to go. It returns false if that is not so by the deadline.
+func (c *call) awaitInstance(ctx context.Context, deadline time.Time) bool {
+	for !c.proxy.fleet.canRetry(c) {
+		if !time.Now().Before(deadline) || !sleep(ctx, pollInterval) {
+			return false
+		}
+	}
+	return true
+}
+
+// sleep returns false if ctx has ended first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// rejects reports whether a status says that the same request would never succeed on the same instance.
+func rejects(status int) bool {
+	return 400 <= status && status < statusClientGone && status != http.StatusTooManyRequests && status != http.StatusRequestTimeout
+}
