@@ -77,8 +77,9 @@ SERRY_API int serry_weights_switch(serry_weights weights, uint64_t vote, const u
 /* serry_weights_read copies a slice of a worker's current version. */
 SERRY_API int serry_weights_read(serry_weights weights, uint32_t slice, void *data, uint64_t bytes, serry_error *error);
 
-/* serry_weights_describe gives a worker's {"peers": [address], "slices": [{"name", "type", "shape", "start", "extent"}]} as JSON,
- * without a final 0. It copies at most *bytes, and sets *bytes to the whole length. */
+/* serry_weights_describe gives a worker's {"peers": [address], "run", "slices": [{"name", "type", "shape", "start", "extent"}]} as
+ * JSON, without a final 0. It copies at most *bytes, and sets *bytes to the whole length. The versions of one run of a trainer have the
+ * same number in run. It is 0 for a worker without a version. */
 SERRY_API int serry_weights_describe(serry_weights weights, char *text, uint64_t *bytes, serry_error *error);
 
 #ifdef __cplusplus

@@ -235,7 +235,7 @@ func goWeightsDescribe(id C.serry_weights, text *C.char, bytes *C.uint64_t, e *C
 			}
 			list = append(list, map[string]any{"name": s.Name, "type": s.Type, "shape": shape, "start": start, "extent": extent})
 		}
-		b, err := json.Marshal(map[string]any{"peers": append([]string{}, r.Peers()...), "slices": list})
+		b, err := json.Marshal(map[string]any{"peers": append([]string{}, r.Peers()...), "run": r.Run(), "slices": list})
 		copy(optional[byte](text, int(min(*bytes, C.uint64_t(len(b))))), b)
 		*bytes = C.uint64_t(len(b))
 		return err

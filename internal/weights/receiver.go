@@ -339,6 +339,16 @@ func (r *Receiver) Slices() []rollout.Slice {
 	return cmp.Or(r.layout, r.found, new(rollout.Layout)).Slices
 }
 
+// Run returns a number that the versions of one run of a trainer share, for the current version. Without one it returns 0.
+func (r *Receiver) Run() uint64 {
+	r.calls.Lock()
+	defer r.calls.Unlock()
+	if r.current == nil {
+		return 0
+	}
+	return r.current.Version.Started
+}
+
 // Read copies a slice of the current version to host or GPU memory.
 func (r *Receiver) Read(slice int, to []byte) error {
 	r.calls.Lock()

@@ -22,6 +22,20 @@ def matrix(version):
     return t
 
 
+def test_the_versions_of_a_run_share_its_number():
+    from serry import weights
+
+    tensors, runs = {"w": matrix(0)}, []
+    for _ in range(2):
+        with weights.Publisher(tensors, stall=60) as publisher, weights.Receiver(None, peers=publisher.address, stall=60) as receiver:
+            assert receiver.run == 0
+            for version in 1, 2:
+                publisher.publish(version, {"w": matrix(version)})
+                receiver.update(version, wait=60)
+                runs.append(receiver.run)
+    assert 0 != runs[0] == runs[1] != runs[2] == runs[3]
+
+
 def instance(rank):
     """Each rank is a trainer of half of the rows, and a worker with half of the columns."""
     from serry import weights

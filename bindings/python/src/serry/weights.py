@@ -476,6 +476,11 @@ class Receiver(_Node):
         """The addresses of the nodes that it knows, to keep for a restart."""
         return list(self._describe()["peers"])
 
+    @property
+    def run(self) -> int:
+        """A number that the versions of one run of a trainer share, for the version that it has switched to. Without one it is 0."""
+        return int(self._describe()["run"])
+
     def published(self, version: int | None = None, *, peers: str | Iterable[str] = ()) -> dict[str, torch.Tensor]:
         """Returns a version's tensors on the meta device, and undoes :meth:`select`. It is for Receiver(None), before its first version."""
         self.select({})
