@@ -51,6 +51,9 @@ class Backend(base.WeightTransferEngine):  # type: ignore[misc]
         self._peers: list[str] = peers.split(",") if isinstance(peers, str) else peers
         self.switch: Callable[[], None] = self._switch_ranks
         """serry-vllm serve replaces this, because there the instance is several servers."""
+        self.origin: tuple[str, str] | None = None
+        """The job of the version in the model, and what stands for its contents. It is None for the checkpoint."""
+        Worker.serry_weights_origin = lambda worker: worker.weight_transfer_engine.origin
         _wrap("start_weight_update", active=False, returns_error=False)
         _wrap("update_weights", active=True, returns_error=True)
         _wrap("finish_weight_update", active=True, returns_error=True)
@@ -130,6 +133,8 @@ class Backend(base.WeightTransferEngine):  # type: ignore[misc]
         except BaseException:
             logger.exception("exiting, because the model has only a part of version %d of the weights", fetched.staged)
             os._exit(1)
+        job = self._options.get("job")  # a trainer without one cannot be told from another after it has restarted
+        self.origin = f"run {self.receiver.run}" if job is None else f"job {str(job).strip()!r}", f"{fetched.vote:x}"
         logger.info("serving version %d: received %d of %d bytes", fetched.staged, fetched.received_bytes, fetched.total_bytes)
 
     def shutdown(self) -> None:

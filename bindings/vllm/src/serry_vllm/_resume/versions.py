@@ -1,0 +1,141 @@
+"""Tracks where an engine's weights came from, and tells the API server with each token.
+
+vLLM's weight version is a label that the caller of an update may set or forget, and that two jobs may both use. The engine core therefore
+appends the job and the contents of its weights to the label in its outputs. The API server removes both before a route sees them.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import os
+import re
+import uuid
+from dataclasses import dataclass
+from typing import Any
+
+_SEPARATOR = "\x1f"
+_CHECKPOINT = "default"  # vLLM's label before any update
+_CHANGES_WEIGHTS = re.compile(r"(update|load|reset)\w*weight|finish_weight_update")
+"""Matches vLLM's own calls of the workers, and the names that trainers usually give to those of their worker extensions."""
+
+
+@dataclass
+class Weights:
+    """What an engine core knows of its weights."""
+
+    label: str = _CHECKPOINT
+    job: str = ""
+    """Of serry.weights."""
+    contents: str = ""
+    """Stands for a version of that job. After an update by other means it is random, until the weights get a new label."""
+    asked: bool = False
+    """The workers have said which version they took from their peers at their start."""
+
+    @property
+    def version(self) -> str:
+        return _SEPARATOR.join([self.label, self.job, self.contents]) if self.contents else self.label
+
+    @property
+    def update(self) -> str:
+        """Is equal on instances of one checkpoint that have the same weights now. It is "" for the checkpoint itself."""
+        return self.contents or ("" if self.label == _CHECKPOINT else self.label)
+
+    def overwrite(self) -> None:
+        self.job, self.contents = "", uuid.uuid4().hex
+
+    def relabel(self, label: str) -> None:
+        if not self.job and label not in (self.label, _CHECKPOINT):
+            self.contents = ""
+        self.label = label
+
+
+_weights: dict[str, Weights] = collections.defaultdict(Weights)
+
+
+def of_engine(vllm_config: Any) -> Weights:
+    """Call it in the process of the engine core."""
+    return _weights[vllm_config.instance_id]
+
+
+def same_lineage(version_a: str | None, version_b: str | None) -> bool:
+    """Says whether one version may continue a stream of the other: they are equal, or of one serry.weights job."""
+    return version_a == version_b or bool(job(version_a)) and job(version_a) == job(version_b)
+
+
+def job(version: str | None) -> str:
+    """Returns the serry.weights job of a version, or ""."""
+    return (version or "").partition(_SEPARATOR)[2].partition(_SEPARATOR)[0]
+
+
+def label(version: str) -> str:
+    """Returns the version as vLLM's users know it."""
+    return version.partition(_SEPARATOR)[0]
+
+
+async def current(llm: Any) -> str:
+    """Returns the version with which an AsyncLLM would compute its next token."""
+    return str(await llm.engine_core.call_utility_async("serry_weight_version") or await llm.get_weight_version())
+
+
+def _uses_serry(engine: Any) -> bool:
+    config = engine.vllm_config.weight_transfer_config
+    return config is not None and config.backend == "serry"
+
+
+def _ask_workers(engine: Any, again: bool = False) -> Weights:
+    """Learns which version of serry.weights the workers have. Under serry-vllm serve, they take it only after the engine has started."""
+    weights = of_engine(engine.vllm_config)
+    if (again or not weights.asked) and _uses_serry(engine):
+        if origin := engine.model_executor.collective_rpc("serry_weights_origin")[0]:  # they switch together
+            weights.job, weights.contents = origin
+    weights.asked = True
+    return weights
+
+
+def patch_core(module: Any) -> None:
+    core = module.EngineCore
+    add, rpc, set_version, attach = core.add_request, core.collective_rpc, core.set_weight_version, core._attach_weight_version
+
+    @functools.wraps(add)
+    def add_request(self: Any, *more: Any, **named: Any) -> Any:
+        _ask_workers(self)
+        return add(self, *more, **named)
+
+    @functools.wraps(rpc)
+    def collective_rpc(self: Any, method: Any, *more: Any, **named: Any) -> Any:
+        ours = _uses_serry(self) and method in ("update_weights", "finish_weight_update")
+        if not ours and _CHANGES_WEIGHTS.search(getattr(method, "__name__", str(method))):
+            _ask_workers(self).overwrite()  # first, because a call that fails may have changed a part
+        try:
+            return rpc(self, method, *more, **named)
+        finally:
+            if ours and method == "finish_weight_update":
+                _ask_workers(self, again=True)
+
+    @functools.wraps(set_version)
+    def set_weight_version(self: Any, weight_version: str) -> None:
+        set_version(self, weight_version)
+        of_engine(self.vllm_config).relabel(weight_version)
+
+    @functools.wraps(attach)
+    def attach_weight_version(self: Any, outputs: dict[int, Any]) -> None:
+        attach(self, outputs)
+        if (weights := of_engine(self.vllm_config)).contents:
+            for output in outputs.values():
+                output.weight_version = weights.version
+
+    core.add_request, core.collective_rpc, core.set_weight_version = add_request, collective_rpc, set_weight_version
+    core.serry_weight_version = lambda self: _ask_workers(self).version
+    if os.environ.get("VLLM_USE_RUST_FRONTEND", "0") == "0":  # that API server has no plugins, and would show what is appended
+        core._attach_weight_version = attach_weight_version
+
+
+def patch_output_processor(module: Any) -> None:
+    original = module.RequestState.track_weight_version
+
+    @functools.wraps(original)
+    def track_weight_version(self: Any, weight_version: str) -> None:
+        original(self, label(weight_version))
+
+    module.RequestState.track_weight_version = track_weight_version
