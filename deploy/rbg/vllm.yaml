@@ -1,5 +1,6 @@
 # vLLM behind serry proxy. docs/guides/kubernetes.md describes the images and the Secret serry-keys.
 # Without RDMA, remove the resource rdma/hca_shared_devices_a and the capability IPC_LOCK.
+# The store's connectors have no cache_prefix, so that serry-vllm derives one from the model's configuration and weights.
 apiVersion: workloads.x-k8s.io/v1alpha2
 kind: RoleBasedGroup
 metadata:
@@ -139,6 +140,7 @@ spec:
 
     - name: decode
       replicas: 1
+      dependencies: [store]
       standalonePattern:
         template:
           metadata:
@@ -148,6 +150,7 @@ spec:
             automountServiceAccountToken: false
             volumes:
               - {name: shm, emptyDir: {medium: Memory}}
+              - {name: store, configMap: {name: serry-vllm-store}}
             containers:
               - name: decode
                 image: serry-vllm:latest
@@ -157,10 +160,15 @@ spec:
                   - --host=0.0.0.0
                   - --port=8020
                   - --shutdown-timeout=300
-                  - '--kv-transfer-config={"kv_connector": "MooncakeConnector", "kv_role": "kv_consumer"}'
+                  - >-
+                    --kv-transfer-config={"kv_connector": "MultiConnector", "kv_role": "kv_consumer", "kv_load_failure_policy": "recompute",
+                    "kv_connector_extra_config": {"connectors": [{"kv_connector": "MooncakeConnector", "kv_role": "kv_consumer"},
+                    {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_consumer", "kv_connector_extra_config": {"save_decode_cache": true}}]}}
                 env:
                   - {name: VLLM_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
                   - {name: SERRY_SECRET, valueFrom: {secretKeyRef: {name: serry-keys, key: secret}}}
+                  - {name: MOONCAKE_CONFIG_PATH, value: /etc/serry/mooncake.json}
+                  - {name: PYTHONHASHSEED, value: "0"}
                 ports:
                   - {name: http, containerPort: 8020}
                 startupProbe: {httpGet: {path: /health, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 360}
@@ -175,6 +183,7 @@ spec:
                 lifecycle: {preStop: {sleep: {seconds: 30}}}
                 volumeMounts:
                   - {name: shm, mountPath: /dev/shm}
+                  - {name: store, mountPath: /etc/serry, readOnly: true}
 
     - name: proxy
       replicas: 1
@@ -195,6 +204,7 @@ spec:
                   - --prefill-selector=app=serry-vllm,role=prefill
                   - --decode-selector=app=serry-vllm,role=decode
                   - --grace=300s
+                  - --move-unlisted
                   - --store-tokens=700k # 32 GiB at this model's 48 KiB per token
                   - --ttft=30s
                   - --tbt=100ms

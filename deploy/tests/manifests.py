@@ -21,7 +21,8 @@ VALUES = {
         "proxy": {"ttft": "30s", "tbt": "100ms", "args": ["--cache-tokens", 3000000]},
         "engine": {"model": "a: b # 'c'", "args": ["--max-model-len", 4096], "env": [{"name": "A", "value": "{{ b }}"}]},
         "master": {"storageClassName": "fast"},
-        "store": {"diskGiB": 1, "storageClassName": "fast", "priorityClassName": "cache", "resources": {"requests": {"cpu": 2}}},
+        "store": {"diskGiB": 1, "storageClassName": "fast", "priorityClassName": "cache", "resources": {"requests": {"cpu": 2}}}
+        | {"decodeCache": True},
     },
     "no-store": {"store": {"enabled": False}, "monitoring": {"serviceMonitor": True}},
     "secure": {

@@ -161,7 +161,7 @@ assert parse_router_args(arguments).prefill_selector == {"app": "serry-sglang", 
 @pytest.mark.parametrize(
     ("name", "role"),
     [(name, role) for name in ("default", "vllm.yaml", "sglang.yaml") for role in ("prefill", "decode")]
-    + [("sglang.yaml", "proxy"), ("multi-node", "prefill-worker"), ("fault-tolerant", "moe")],
+    + [("sglang.yaml", "proxy"), ("everything", "decode"), ("multi-node", "prefill-worker"), ("fault-tolerant", "moe")],
 )
 def test_the_engines_accept_their_arguments(name, role):
     spec, env = container(pods(name)[role]), os.environ | {"HF_HUB_OFFLINE": "1"}

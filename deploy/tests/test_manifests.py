@@ -110,6 +110,36 @@ def test_requests_get_their_time_before_a_pod_is_killed(name):
             assert spec["lifecycle"]["preStop"]["sleep"]["seconds"] + 300 < pod["spec"]["terminationGracePeriodSeconds"]
 
 
+def test_streams_move_when_a_pod_is_deleted():
+    assert all("--move-unlisted" in container(pods(name)["proxy"])["args"] for name in NAMES if name != "sglang.yaml")
+    assert "--move-unlisted" in json.dumps(render({"proxy": {"moveStreams": None}}))  # as after --reuse-values
+    assert "--move-unlisted" not in json.dumps(render({"proxy": {"moveStreams": False}}))
+
+
+def transfer_config(pod):
+    (argument,) = (argument for argument in container(pod)["args"] if argument.startswith("--kv-transfer-config="))
+    return json.loads(argument.partition("=")[2])
+
+
+@pytest.mark.parametrize("name", ["everything", "vllm.yaml"])
+def test_decoders_keep_their_blocks_in_the_prefillers_store(name):
+    prefill, decode = pods(name)["prefill"], pods(name)["decode"]
+    direct = {"kv_connector": "MooncakeConnector", "kv_role": "kv_consumer"}
+    store = {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_consumer", "kv_connector_extra_config": {"save_decode_cache": True}}
+    assert transfer_config(decode)["kv_connector_extra_config"] == {"connectors": [direct, store]}
+    assert transfer_config(decode)["kv_load_failure_policy"] == "recompute"
+    assert "cache_prefix" not in json.dumps(transfer_config(prefill))  # the plugin would not set its own
+    assert "--disable-log-stats" not in container(decode)["args"]
+    for field in "env", "volumeMounts":
+        assert container(decode)[field] == container(prefill)[field]
+    assert decode["spec"]["volumes"] == prefill["spec"]["volumes"]
+
+
+def test_decoders_use_no_store_unless_asked():
+    assert transfer_config(pods("default")["decode"]) == {"kv_connector": "MooncakeConnector", "kv_role": "kv_consumer"}
+    assert "MooncakeStoreConnector" not in json.dumps(render({"store": {"enabled": False, "decodeCache": True}}))
+
+
 def test_a_store_has_drained_before_the_next_one_stops():
     for values, grace, surge in ({}, 94, 1), ({"memoryGiB": 200}, 830, 1), ({"graceSeconds": 10, "maxSurge": 0}, 10, 0):
         (store,) = (o["spec"] for o in render({"store": values}) if o["kind"] == "Deployment" and o["metadata"]["name"].endswith("store"))
@@ -183,6 +213,7 @@ def test_values():
     for values, word in [
         ({"prefil": {}}, "prefil"),
         ({"store": {"memoryGiB": "16Gi"}}, "memoryGiB"),
+        ({"store": {"decodeCache": "yes"}}, "decodeCache"),
         ({"proxy": {"tbt": "fast"}}, "tbt"),
         ({"proxy": {"tbt": 100}}, "tbt"),
         ({"prefill": {"resources": {"limts": {"cpu": 1}}}}, "limts"),

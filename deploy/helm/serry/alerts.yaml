@@ -16,6 +16,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: More than 1% of the requests fail. The proxy's log has the reasons.}
+      - alert: SerryEngineHung
+        expr: max by (namespace, job, engine) (serry_proxy_instance_hung{RELEASE}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "An engine makes no steps, so the proxy has taken it out. Its probes may still pass, so delete its pod."}
+      - alert: SerryStreamsUnprotected
+        expr: sum by (namespace, job) (increase(serry_proxy_dropped_records_total{RELEASE}[10m])) > 0
+        labels: {severity: warning}
+        annotations: {summary: "The proxy has dropped records, so some streams cannot be continued. Raise --max-buffered or --max-body."}
       # A pod without an active rank reports all experts as missing, so the best pod's value counts.
       - alert: SerryExpertsMissing
         expr: min by (namespace, job) (serry_vllm_missing_experts{RELEASE}) > 0

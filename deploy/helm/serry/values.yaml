@@ -88,6 +88,8 @@ faultTolerant:
 proxy:
   # Replicas share no state: each follows the engines' events and reads their load.
   replicas: 1
+  # Moves the streams of a deleted engine to the others at once. With false, they finish on that engine, within drainSeconds.
+  moveStreams: true
   # A Secret of the type kubernetes.io/tls. The proxy then serves HTTPS.
   tlsSecret: ""
   # A Secret with the key api-keys: the clients' keys, one on each line.
@@ -118,6 +120,8 @@ proxy:
 store:
   # Without the store and its master, prefixes are neither fetched nor replicated.
   enabled: true
+  # Decoders save their blocks too, and load them for a stream that has moved, which otherwise is computed again.
+  decodeCache: false
   replicas: 2
   # What each replica contributes. Its pod requests 1 GiB more.
   memoryGiB: 16

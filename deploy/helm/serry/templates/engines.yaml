@@ -7,11 +7,17 @@
 {{- $worker := ne $role (last .) }}
 {{- $prefill := eq $role "prefill" }}
 {{- $port := ternary 8010 8020 $prefill }}
-{{- $stores := and $prefill (include "serry.store" $root) }}
+{{- $stores := and (or $prefill $root.Values.store.decodeCache) (include "serry.store" $root) }}
 {{- $connector := dict "kv_connector" "MooncakeConnector" "kv_role" (ternary "kv_producer" "kv_consumer" $prefill) }}
 {{- if $stores }}
-{{- $both := list $connector (dict "kv_connector" "MooncakeStoreConnector" "kv_role" "kv_both") }}
-{{- $connector = dict "kv_connector" "MultiConnector" "kv_role" "kv_producer" "kv_connector_extra_config" (dict "connectors" $both) }}
+{{- /* It has no cache_prefix, so that serry-vllm derives one from the model's configuration and weights. */}}
+{{- $store := dict "kv_connector" "MooncakeStoreConnector" "kv_role" (ternary "kv_both" "kv_consumer" $prefill) }}
+{{- $both := dict "connectors" (list $connector $store) }}
+{{- $connector = dict "kv_connector" "MultiConnector" "kv_role" $connector.kv_role "kv_connector_extra_config" $both }}
+{{- if not $prefill }}
+{{- $_ := set $store "kv_connector_extra_config" (dict "save_decode_cache" true) }}
+{{- $_ = set $connector "kv_load_failure_policy" "recompute" }}
+{{- end }}
 {{- end }}
 {{- $resources := deepCopy $values.resources }}
 {{- if $root.Values.rdma.enabled }}
@@ -28,8 +34,8 @@ containers:
       - --port={{ $port }}
       - --shutdown-timeout={{ include "serry.drain" $root }}
       - {{ printf "--kv-transfer-config=%s" (toJson $connector) | quote }}
-      {{- if $stores }}
-      # With statistics, vLLM 0.32 crashes when MultiConnector has a MooncakeConnector.
+      {{- if and $stores $prefill }}
+      # With statistics, vLLM 0.32 crashes when MultiConnector has a MooncakeConnector, unless serry-vllm is active.
       - --disable-log-stats
       {{- end }}
       {{- if $prefill }}
@@ -65,7 +71,7 @@ containers:
       - {name: kv-replay, containerPort: 5657}
       {{- end }}
     {{- include "serry.probes" (list "/health" "/health" $engine.startupSeconds "HTTP") | nindent 4 }}
-    # The proxy stops routing to a pod that is being deleted. This lets the requests that it has routed reach the engine.
+    # The proxy stops routing to a pod that is being deleted. This lets the requests that it has routed reach the engine, and its streams move.
     lifecycle: {preStop: {sleep: {seconds: 30}}}
     {{- end }}
     resources: {{ toJson $resources }}

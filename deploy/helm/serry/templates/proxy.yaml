@@ -20,6 +20,9 @@ spec:
             - --port=8000
             - --json
             - --grace={{ include "serry.drain" . }}s
+            {{- if hasKey .Values.proxy "moveStreams" | ternary .Values.proxy.moveStreams true }}
+            - --move-unlisted
+            {{- end }}
             {{- range include "serry.engines" . | splitList " " }}
             - --{{ replace "moe" "instance" . }}-selector=app.kubernetes.io/name=serry,app.kubernetes.io/instance={{ $.Release.Name }},app.kubernetes.io/component={{ . }}
             {{- end }}
