@@ -67,7 +67,12 @@ def before_load(vllm_config: Any) -> None:
     """Notes the configuration, which loading may change, and the files, so that of_model notices if they are replaced meanwhile."""
     model = vllm_config.model_config
     if id(model) not in _models:
-        _models[id(model)] = known = _Model(model, _config(vllm_config))
+        try:
+            config = _config(vllm_config)
+        except _UNREADABLE as error:  # a model's own class may put anything into its configuration
+            logger.warning("cannot identify the configuration of %s, so it shares no streams or KV blocks: %s", model.model, error)
+            config = digest(uuid.uuid4().hex)
+        _models[id(model)] = known = _Model(model, config)
         if os.path.exists(_source(vllm_config)):
             with contextlib.suppress(*_UNREADABLE):  # vLLM reports that
                 known.stamp = checkpoint.stamp(_weight_files(vllm_config))

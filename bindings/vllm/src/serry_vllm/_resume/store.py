@@ -14,7 +14,7 @@ import pathlib
 import platform
 from typing import Any
 
-from . import identity, versions
+from . import core, identity, versions
 
 logger = logging.getLogger("vllm.serry")
 
@@ -138,10 +138,24 @@ def patch_scheduler(module: Any) -> None:
     @functools.wraps(original)
     def init(self: Any, vllm_config: Any, *more: Any, **named: Any) -> None:
         original(self, vllm_config, *more, **named)
+        _prefill_outputs(self)
         if _needs_prefix(vllm_config):
             _salt_keys(self, _Salts(vllm_config))
 
     module.MooncakeStoreScheduler.__init__ = init
+
+
+def _prefill_outputs(scheduler: Any) -> None:
+    """Tells the connector of a resumed request's output, which vLLM does only with the V2 model runner. Its KV events need the tokens."""
+    build = scheduler.build_connector_meta
+
+    def build_connector_meta(output: Any) -> Any:
+        for new in output.scheduled_new_reqs:
+            if new.prefill_token_ids is None and (tokens := core.output_of(new.sampling_params)):
+                new.prefill_token_ids = [*new.prompt_token_ids, *tokens]
+        return build(output)
+
+    scheduler.build_connector_meta = build_connector_meta
 
 
 def _salt_keys(scheduler: Any, salts: _Salts) -> None:

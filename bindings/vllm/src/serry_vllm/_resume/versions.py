@@ -6,7 +6,6 @@ appends the job and the contents of its weights to the label in its outputs. The
 
 from __future__ import annotations
 
-import collections
 import functools
 import os
 import re
@@ -50,12 +49,13 @@ class Weights:
         self.label = label
 
 
-_weights: dict[str, Weights] = collections.defaultdict(Weights)
+_weights: dict[int, tuple[Any, Weights]] = {}  # by the id of a ModelConfig, which is kept so that its id stays unique
 
 
 def of_engine(vllm_config: Any) -> Weights:
-    """Call it in the process of the engine core."""
-    return _weights[vllm_config.instance_id]
+    """Call it in the process of the engine core. vLLM copies its VllmConfig and renews the instance_id, but keeps one ModelConfig."""
+    model = vllm_config.model_config
+    return _weights.setdefault(id(model), (model, Weights()))[1]
 
 
 def same_lineage(version_a: str | None, version_b: str | None) -> bool:
