@@ -163,15 +163,12 @@ def test_decoders(tmp_path):
 
 def test_the_pause_with_and_without_the_store(tmp_path):
     """One stream loses its instance to a kill -9 and goes on where the store is. Its repetition goes on where there is none."""
-    model, cores, prompt = (
-        "HuggingFaceTB/SmolLM2-135M-Instruct",
-        ",".join(CORES),
-        random.Random(0).choices(range(1000, 30000), k=CONTEXT - 40),
-    )
+    model, cores = "HuggingFaceTB/SmolLM2-135M-Instruct", ",".join(CORES)
+    prompt = random.Random(0).choices(range(1000, 30000), k=CONTEXT - 40)
     with Pool() as pool:
         first, second, plain = pool.start(tmp_path).servers(a=(model, cores, STORE), b=(model, cores, STORE), c=(model, cores, None))
         for server in second, plain:
-            generate(server.url, prompt[:100], 2, server.url)  # a first request is slow
+            generate(server.url, prompt[:100], 2, "first")  # a first request is slow
 
         def pause(source, target):
             proxy = Proxy(pool, source, target)

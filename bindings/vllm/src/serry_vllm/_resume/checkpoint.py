@@ -86,8 +86,8 @@ def _tensors(file: pathlib.Path) -> list[_Tensor]:
             raise ValueError(f"{file} is not a safetensors file")
         header = json.loads(stream.read(length))
     header.pop("__metadata__", None)
-    spans = ((f"{name} {entry['dtype']} {entry['shape']}", *entry["data_offsets"]) for name, entry in header.items())
-    return [_Tensor(label, 8 + length + begin, end - begin) for label, begin, end in spans]
+    spans = ((f"{name} {entry['dtype']} {entry['shape']}", entry["data_offsets"]) for name, entry in header.items())
+    return [_Tensor(label, 8 + length + begin, end - begin) for label, (begin, end) in spans]
 
 
 def _sample(share: int, file: pathlib.Path, tensors: list[_Tensor]) -> list[bytes]:

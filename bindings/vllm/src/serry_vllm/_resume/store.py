@@ -90,7 +90,8 @@ def patch_worker(module: Any) -> None:
     @functools.wraps(original)
     def init(self: Any, vllm_config: Any, *more: Any, **named: Any) -> None:
         if not _needs_prefix(vllm_config):
-            return original(self, vllm_config, *more, **named)
+            original(self, vllm_config, *more, **named)
+            return
         settings = vllm_config.kv_transfer_config.kv_connector_extra_config
         shape = _shape(vllm_config, settings, vllm_config.cache_config.kv_cache_layout)
         if vllm_config.device_config.device_type == "cpu":  # there the attention kernel packs a block for its instruction set
