@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import AsyncGenerator
 from typing import Any
 
-from vllm.exceptions import VLLMValidationError
+from vllm.exceptions import GracefulHTTPError, VLLMValidationError
 from vllm.logprobs import Logprob
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.engine import EngineCoreOutput, FinishReason
@@ -68,6 +68,11 @@ class Generation:
                         await session.flush()  # tokens without events also show the proxy that the instance works
                         self._note(output)
                     yield output
+        except GracefulHTTPError:  # the queue has filled up since the route checked it
+            if self._streamed and not session.streams_errors:
+                session.abort()
+                await session.flush()
+            raise
         except Exception:
             if not self._refusal:
                 raise

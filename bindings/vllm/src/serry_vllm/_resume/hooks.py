@@ -70,6 +70,7 @@ _HOOKS = (
     Hook("config/structured_outputs.py", "StructuredOutputsConfig", uses="disable_additional_properties"),
     Hook("entrypoints/openai/responses/serving.py", "OpenAIServingResponses.responses_full_generator", uses="response_store"),
     Hook("v1/engine/async_llm.py", "AsyncLLM.generate", "self prompt sampling_params request_id", "add_request get_nowait get"),
+    Hook("v1/engine/async_llm.py", "AsyncLLM.generate", uses="GracefulHTTPError lora_request"),
     Hook("v1/engine/async_llm.py", "AsyncLLM._add_request", uses="output_processor add_request add_request_async"),
     Hook(_OUTPUTS, "OutputProcessor.add_request", "self request prompt parent_req request_index queue", "request_states external_req_id"),
     Hook(_OUTPUTS, "OutputProcessor.process_outputs", "self engine_core_outputs", "queue request_outputs is_prefilling tracing_enabled"),

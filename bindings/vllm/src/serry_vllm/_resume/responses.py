@@ -31,7 +31,10 @@ def keeping_item_ids(app: Any, response_id: Any, items: list[dict[str, str]], se
 
 
 def patch_status(module: Any) -> None:
-    """Marks an aborted response as failed. That reaches the store, and is all that the client of a background response can see."""
+    """Marks an aborted response as failed, which is all that the client of a background response can see.
+
+    Any other one leaves the store, where it would hide the response that the next instance completes under the same id.
+    """
     original = module.OpenAIServingResponses.responses_full_generator
 
     @functools.wraps(original)
@@ -40,6 +43,8 @@ def patch_status(module: Any) -> None:
         current = session.current.get()
         if current is not None and current.aborted and hasattr(response, "status"):
             response.status, response.incomplete_details = "failed", None
+            if not response.background and self.response_store.get(response.id) is response:
+                del self.response_store[response.id]
         return response
 
     module.OpenAIServingResponses.responses_full_generator = responses_full_generator

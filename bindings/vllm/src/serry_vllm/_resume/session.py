@@ -34,6 +34,8 @@ class Session:
     def __init__(self, path: str, send: Send, record: Record, keeps_state: bool) -> None:
         self.has_prompts = path.endswith("/v1/completions")
         """The route may start several generations at once, one for each prompt."""
+        self.streams_errors = path.endswith("/completions")
+        """The route's stream can report an error with its status. That of a response breaks off, which would count as a crash."""
         self.generations: dict[str, Any] = {}
         """By the id under which the route has started them."""
         self.recorded: dict[tuple[int, int], list[Chunk]] = collections.defaultdict(list)
