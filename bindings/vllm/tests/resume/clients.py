@@ -1,4 +1,4 @@
-"""Streams a request through the official clients, and returns what a program would make of it, in a form that can be compared."""
+"""Sends a request through the official clients, and returns what a program would make of it, in a form that can be compared."""
 
 import collections
 import json
@@ -60,7 +60,8 @@ class Clients:
         with self.openai.responses.stream(model="m", input=[{"role": "user", "content": prompt}], **options) as stream:
             events = self._watched(stream, watch)
             final = stream.get_final_response()
-        stored = self.openai.responses.retrieve(final.id, extra_headers=options.get("extra_headers"))
+        kept = options.get("store", True)
+        stored = self.openai.responses.retrieve(final.id, extra_headers=options.get("extra_headers")) if kept else final
         same = [(i.id, getattr(i, "call_id", None)) for i in stored.output] == [(i.id, getattr(i, "call_id", None)) for i in final.output]
         calls = [item.name + item.arguments for item in final.output if item.type == "function_call"]
         usage = f"{final.usage.input_tokens}+{final.usage.output_tokens}"
@@ -73,6 +74,22 @@ class Clients:
             final = stream.get_final_message()
         usage = f"{final.usage.input_tokens}+{final.usage.output_tokens}"
         return {"content": numbered(json.loads(final.to_json())["content"], {}), "end": final.stop_reason, "usage": usage, "events": events}
+
+    def whole(self, prompt, watch=None, *, route, **options):
+        """Returns the answer to a request of one of the methods above that is not streamed. There is nothing to watch."""
+        messages = [{"role": "user", "content": prompt}]
+        if route == "chat":
+            answer = self.openai.chat.completions.create(model="m", messages=messages, **options)
+        elif route == "completion":
+            answer = self.openai.completions.create(model="m", prompt=f"{prompt}<|im_start|>assistant\n", **{"max_tokens": 300} | options)
+        elif route == "response":
+            answer = self.openai.responses.create(model="m", input=messages, **options)
+        else:
+            answer = self.anthropic.messages.create(model="m", messages=messages, **{"max_tokens": 300} | options)
+        fields = json.loads(answer.to_json(warnings=False))
+        tokens = fields["usage"].get("completion_tokens", fields["usage"].get("output_tokens"))
+        kept = fields.keys() & {"choices", "output", "status", "content", "stop_reason"}
+        return numbered({name: fields[name] for name in sorted(kept)}, {}) | {"usage": tokens}
 
     def _watched(self, stream, watch):
         events = []

@@ -1,7 +1,9 @@
 """An ASGI middleware for vLLM that ends a stream early, as the death of its instance would.
 
 A request with the header "X-Cut: NAME:N" is cut after N events or comments, unless the header also has a later count: the Kth
-attempt of a request is cut after the Kth count. GET /sent/NAME returns how many the last attempt has sent.
+attempt of a request is cut after the Kth count. GET /sent/NAME returns how many the last attempt in this process has sent.
+
+With the header X-Hold, the first attempt waits for /release/NAME before it begins. /held/NAME returns 1 once it waits.
 """
 
 import asyncio
@@ -9,18 +11,27 @@ import re
 
 
 class Cutter:
+    sent, held = {}, {}
+
     def __init__(self, app):
-        self.app, self.sent = app, {}
+        self.app = app
 
     async def __call__(self, scope, receive, send):
         headers = dict(scope.get("headers", ()))
-        if scope.get("path", "").startswith("/sent/"):
+        if asked := re.fullmatch(r"/(sent|held|release)/(\w+)", scope.get("path", "")):
+            action, name = asked.groups()
+            if action == "release" and name in self.held:
+                self.held.pop(name).set()
             await send({"type": "http.response.start", "status": 200})
-            return await send({"type": "http.response.body", "body": b"%d" % self.sent.get(scope["path"][6:], 0)})
+            number = self.sent.get(name, 0) if action == "sent" else name in self.held
+            return await send({"type": "http.response.body", "body": b"%d" % number})
         if b"x-cut" not in headers or scope["method"] != "POST" or not scope["path"].startswith("/v1/"):
             return await self.app(scope, receive, send)
         name, *counts = headers[b"x-cut"].decode().split(":")
-        retry = re.search(rb"-retry(\d+)$", headers[b"x-request-id"])
+        retry = re.search(rb"-retry(\d+)$", headers.get(b"x-request-id", b""))
+        if b"x-hold" in headers and not retry:
+            self.held[name] = asyncio.Event()
+            await asyncio.wait_for(self.held[name].wait(), 300)
         counts = counts[int(retry[1]) if retry else 0 :]
         self.sent[name], cut = 0, False
 

@@ -49,6 +49,7 @@ def requests(tokens):
         "schema": ("chat", "hi", seeded | schema | at_once),
         "schema after reasoning": ("chat", "hi", seeded | schema | soon),
         "forced tool": ("chat", "hi", seeded | tool | at_once | {"tool_choice": {"type": "function", "function": {"name": "go"}}}),
+        "thinking budget": ("chat", "<think>hi", greedy | {"extra_body": {"thinking_token_budget": 7}}),
         "image": ("chat", [*picture("red"), {"type": "text", "text": "hi"}], greedy),
         "response": ("response", "hi", {"temperature": 1.5, "max_output_tokens": tokens, "extra_body": {"seed": 7} | no_thinking}),
         "message": ("message", "hi", {"max_tokens": tokens, "extra_body": {"temperature": 0}}),

@@ -1,6 +1,7 @@
 """sweep.py PROXY INSTANCE exact|assembled [REQUEST...] cuts each request after every event of scripted.py, through the proxy.
 
-It prints a line of JSON for each request: the cuts that gave the undisturbed answer, an error, or a wrong answer.
+It cuts long streams only at some events. It prints a line of JSON for each request: the cuts that gave the undisturbed answer, an
+error, or a wrong answer.
 """
 
 import json
@@ -30,6 +31,7 @@ DEEPSEEK = (
     '<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>function<｜tool▁sep｜>get_weather\n```json\n{"city": "Paris"}\n```'
     "<｜tool▁call▁end｜><｜tool▁calls▁end｜>"
 )
+LLAMA = '{"name": "get_weather", "parameters": {"city": "Paris"}}'
 KIMI = (
     '<|tool_calls_section_begin|><|tool_call_begin|>functions.get_weather:0<|tool_call_argument_begin|>{"city": "Paris"}'
     "<|tool_call_end|><|tool_calls_section_end|>"
@@ -90,34 +92,65 @@ REQUESTS = {  # the route, the parsers, what the model says, and the request's o
     "messages_tool": ("message", "qwen3", THOUGHT + "Checking.\n" + HERMES, MESSAGE_TOOLS),
 }
 
+PONDERING = "Let me see. ", 500  # a text and how often it is said: 2,000 tokens
+LONG_REQUESTS = {
+    "long_v3_tool": ("chat", "r1", ["<think>", PONDERING, "</think>One moment." + DEEPSEEK], TOOLS),
+    "long_l4json_tool": ("chat", "r1_l4json", ["<think>", PONDERING, "</think>" + LLAMA], TOOLS),
+    "long_olmo3": ("chat", "olmo3", [PONDERING, "</think>" + TEXT], {}),
+    "long_completion": ("completion", "none", [PONDERING, TEXT], {"max_tokens": 3000, "stop": ["\n\nBye"]}),
+    "long_responses_tool": ("response", "r1", ["<think>", PONDERING, "</think>One moment." + DEEPSEEK], RESPONSE_TOOLS),
+    "long_messages_tool": ("message", "r1", ["<think>", PONDERING, "</think>" + DEEPSEEK], MESSAGE_TOOLS | {"max_tokens": 3000}),
+}
 
-def sweep(clients, instance, exact, route, parsers, script, options):
-    def ask(*cuts):
-        name = uuid.uuid4().hex
-        headers = {"X-App": parsers, "X-Cut": ":".join(map(str, [name, *cuts]))}
-        answer = getattr(clients, route)(f"hi [[{script.encode().hex()}]]", extra_headers=headers, **options)
-        return name, answer if exact else answer | {"events": None}
 
-    name, want = ask()
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{instance}/sent/{name}", timeout=60) as response:
-        sent = int(response.read())
+def prompt_for(script):
+    """Returns the prompt that makes scripted.py say a text, or a list of texts and of pairs of a text and a count."""
+    parts = [(part, 1) if isinstance(part, str) else part for part in ([script] if isinstance(script, str) else script)]
+    return "hi " + "".join(f"[[{text.encode().hex()}*{count}]]" for text, count in parts)
+
+
+def call(url, body=None):
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, body, timeout=60) as response:
+        return response.read()
+
+
+def ask(clients, request, cuts=(), headers=None, exact=True):
+    """Returns the name of a request at the instances, and its answer."""
+    route, parsers, script, options = request
+    name = uuid.uuid4().hex
+    headers = {"X-App": parsers, "X-Cut": ":".join(map(str, [name, *cuts]))} | (headers or {})
+    answer = getattr(clients, route)(prompt_for(script), extra_headers=headers, **options)
+    return name, answer if exact else answer | {"events": None}
+
+
+def compare(want, cases, disturbed):
+    """Sorts cases by what the function disturbed returns for them."""
     result = {"undisturbed": want | {"events": None}, "right": 0, "refused": [], "wrong": []}
-    # The second instance fails too in some runs: within the replay, or after it.
-    for cuts in [(n,) for n in range(1, sent)] + [(n, again) for n in range(2, sent, 7) for again in (n // 3 + 1, n + 2)]:
+    for case in cases:
         try:
-            got = ask(*cuts)[1]
+            got = disturbed(case)
         except ERRORS as error:
-            result["refused"].append([cuts, str(error)])
+            result["refused"].append([case, str(error)])
             continue
         if got == want:
             result["right"] += 1
         else:
-            result["wrong"].append([cuts, {name: got.get(name) for name in got | want if got.get(name) != want.get(name)}])
+            result["wrong"].append([case, {name: repr(got.get(name))[-500:] for name in got | want if got.get(name) != want.get(name)}])
     return result
+
+
+def sweep(clients, instance, exact, request, long):
+    name, want = ask(clients, request, exact=exact)
+    sent = int(call(f"{instance}/sent/{name}"))
+    if long:  # most of them shortly before the tool call or within it
+        cases = [(sent // 2, sent - 70), (sent - 90,), (sent - 50,), (sent - 20,)]
+    else:  # the second instance fails too in some runs: within the replay, or after it
+        cases = [(n,) for n in range(1, sent)] + [(n, again) for n in range(2, sent, 7) for again in (n // 3 + 1, n + 2)]
+    return compare(want, cases, lambda cuts: ask(clients, request, cuts, exact=exact)[1])
 
 
 if __name__ == "__main__":
     proxy, instance, mode, *names = sys.argv[1:]
-    both = Clients(proxy)
-    for request in names or REQUESTS:
-        print(json.dumps({"request": request} | sweep(both, instance, mode == "exact", *REQUESTS[request])), flush=True)
+    both, known = Clients(proxy), REQUESTS | LONG_REQUESTS
+    for name in names or (known if mode == "exact" else REQUESTS):
+        print(json.dumps({"request": name} | sweep(both, instance, mode == "exact", known[name], name in LONG_REQUESTS)), flush=True)
