@@ -28,6 +28,7 @@ def test_single_classes_of_vllm(tmp_path):
     red, again, blue = found["media"]
     assert red == again != blue
     assert found["budgets"]["wrong"] == 0 and found["budgets"]["wrong without the plugin"] > 1000
+    assert found["inherits"] == {"with the plugin": False, "without it": True}
 
 
 def check(results):

@@ -106,7 +106,8 @@ class Rounds:
             os.killpg(victim.group, signal.SIGKILL)
         answers = self._read()
         print(f"{fault} at token {tokens}: {len(answers)} requests, of which {continued(self.url) - before} were continued streams")
-        assert answers == self.undisturbed, fault
+        different = {name: (want, answers[name]) for name, want in self.undisturbed.items() if answers[name] != want}
+        assert not different, f"{fault}: {different}"
         assert continued(self.url) > before
         if fault == "SIGSTOP":
             until(lambda: not self.status(victim)["ready"], self._proxy_log.read_text)

@@ -8,7 +8,7 @@ import random
 import tempfile
 import types
 
-from serry_vllm._resume import core, register, session, state
+from serry_vllm._resume import register, session, state
 
 register()  # before the modules that it patches, as in vLLM's workers
 
@@ -54,8 +54,8 @@ def think(markers, prompt, budget, wishes, output=(), restore=True, prefill_step
     """Returns the output of a model that says its wishes, unless vLLM forces a token on it."""
     holder, output, params = ThinkingBudgetStateHolder(markers, 2, 0, "cpu", False), list(output), SamplingParams()
     params.thinking_token_budget = budget
-    params = core.with_output(params, list(output)) if restore else params
-    holder.sync_batch(BatchUpdate(1, [], [(1, params, prompt, output)], [(1, 0, MoveDirectionality.UNIDIRECTIONAL)]))
+    sync_batch = ThinkingBudgetStateHolder.sync_batch if restore else ThinkingBudgetStateHolder.sync_batch.__wrapped__
+    sync_batch(holder, BatchUpdate(1, [], [(1, params, prompt, output)], [(1, 0, MoveDirectionality.UNIDIRECTIONAL)]))
     for _ in range(prefill_steps - 1):  # the sampler also runs after the earlier chunks of a prefill
         holder.update_state([output], None)
     for wish in wishes[len(output) :]:
@@ -82,5 +82,16 @@ def thinking_budgets():
     return found
 
 
+def inherits_budget(sync_batch):
+    """Says whether a request without a budget gets that of a finished one, to whose row it moves."""
+    markers = types.SimpleNamespace(reasoning_start_token_ids=[1], reasoning_end_token_ids=[2])
+    holder, budgeted = ThinkingBudgetStateHolder(markers, 2, 0, "cpu", False), SamplingParams(thinking_token_budget=3)
+    sync_batch(holder, BatchUpdate(2, [], [(0, budgeted, [9], []), (1, SamplingParams(), [9], [])], []))
+    sync_batch(holder, BatchUpdate(1, [], [], [(1, 0, MoveDirectionality.UNIDIRECTIONAL)]))  # a row that is filled is not listed as removed
+    return holder.has_tracked_requests()
+
+
 if __name__ == "__main__":
-    print(json.dumps({"dates": harmony_dates(), "media": media_hashes(), "budgets": thinking_budgets()}))
+    patched = ThinkingBudgetStateHolder.sync_batch
+    inherits = {"with the plugin": inherits_budget(patched), "without it": inherits_budget(patched.__wrapped__)}
+    print(json.dumps({"dates": harmony_dates(), "media": media_hashes(), "budgets": thinking_budgets(), "inherits": inherits}))

@@ -103,7 +103,7 @@ _V1_HOOKS = (
     Hook(_V1_RUNNER, "GPUModelRunner._update_states", "self scheduler_output", "scheduled_new_reqs generator input_batch add_request"),
     Hook("v1/worker/gpu_input_batch.py", "InputBatch.add_request", "self request", "output_token_ids generators"),
     Hook("v1/sample/sampler.py", "Sampler.sample", uses="topk_topp_sampler generators"),
-    Hook(_BUDGETS, "ThinkingBudgetStateHolder.sync_batch", "self batch_update", "added _state"),
+    Hook(_BUDGETS, "ThinkingBudgetStateHolder.sync_batch", "self batch_update", "added moved _state"),
     Hook(_BUDGETS, "ThinkingBudgetStateHolder._update_think_state", "self state", "scan_offset think_start_token_ids think_end_token_ids"),
 )
 

@@ -27,16 +27,20 @@ def patch_batch(module: Any) -> None:
 
 
 def patch_thinking_budget(module: Any) -> None:
+    """Restores a budget whenever a request with output enters the batch. vLLM also loses it if a request misses one step."""
     original = module.ThinkingBudgetStateHolder.sync_batch
 
     @functools.wraps(original)
     def sync_batch(self: Any, batch_update: Any) -> None:
+        for _, row, direction in batch_update.moved if batch_update and self._state else ():
+            if direction.name == "UNIDIRECTIONAL":  # vLLM would leave the budget of the row's last request to the one that moves there
+                self._state.pop(row, None)
         original(self, batch_update)
-        for _, params, _, output in batch_update.added if batch_update and self._state else ():
-            if output and len(output) == len(output_of(params)):
-                for state in self._state.values():  # the request may have moved to another row
-                    if state["output_tok_ids"] is output:
-                        _advance_thinking(self, state)
+        if batch_update and self._state:
+            added = {id(output) for _, _, _, output in batch_update.added}  # the requests may have moved to other rows
+            for state in self._state.values():
+                if id(state["output_tok_ids"]) in added:
+                    _advance_thinking(self, state)
 
     module.ThinkingBudgetStateHolder.sync_batch = sync_batch
 
