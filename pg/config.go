@@ -12,6 +12,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/pg/internal/flight"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -65,6 +66,8 @@ func (c *Config) check() error {
 		return negative("Config.QuorumTimeout", c.QuorumTimeout)
 	case c.Operations > maxOperations:
 		return fmt.Errorf("Config.Operations is %d: the limit is %d", c.Operations, maxOperations)
+	case len(c.Name) > bootstrap.MaxText || len(c.Witness) > bootstrap.MaxText:
+		return fmt.Errorf("Config.Name has %d bytes, and Config.Witness %d: the limit for each is %d", len(c.Name), len(c.Witness), bootstrap.MaxText)
 	case c.Links != "" && c.Links != "auto" && c.Links != "tcp" && c.Links != "rdma":
 		return fmt.Errorf("Config.Links is %q: want auto, tcp or rdma", c.Links)
 	}

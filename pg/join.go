@@ -16,6 +16,7 @@ import (
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/cluster/joinreport"
+	"github.com/serry-project/serry/internal/cluster/scheduler"
 	"github.com/serry-project/serry/internal/observe/exits"
 	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -30,6 +31,8 @@ import (
 // Join makes this process a member of a world. If the world is running, the process is admitted at the members' next Boundary. Otherwise it
 // waits for all other ranks, and founds the world with them. With Config.Rejoin it never founds a world, and replaces even a live member of
 // its rank. Join fails when ctx ends.
+//
+// If a Slurm step or an Open MPI job has all the ranks of a world, Join fails instead of mixing them with those of another such job.
 //
 // torchrun restarts all workers together and keeps its store, so a worker may find the world of an earlier round there. A world starts only
 // with every rank. If one has started without this worker and its members do not answer, it must be such an old world, and the worker
@@ -67,7 +70,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	wrong := cfg.setDefaults()
 	finder := bootstrap.NewFinder(bootstrap.Config{
 		Rank: cfg.Rank, Size: cfg.Size, Capacity: cfg.Capacity, Name: cfg.Name, Rejoin: cfg.Rejoin, Store: cfg.Store, Peers: cfg.Peers,
-		Witness: cfg.Witness, Terms: cfg.terms(), Log: cfg.Log,
+		Witness: cfg.Witness, Terms: cfg.terms(), Task: scheduler.TaskOf(knob.Getenv, cfg.Rank, cfg.Size), Log: cfg.Log,
 	})
 	if wrong != nil {
 		declineJoin(finder, &cfg, wrong)
@@ -100,7 +103,10 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	if err != nil {
 		return fail("rendezvous", err)
 	}
-	differs := w.proc.cfg.reconcile(&t.Identity, !t.Founds, &given)
+	differs := t.Foreign
+	if differs == nil {
+		differs = w.proc.cfg.reconcile(&t.Identity, !t.Founds, &given)
+	}
 	w.proc.identity, w.proc.cfg.Capacity = t.Identity, t.Capacity
 	// other processes fail only if they find a live member, since they may otherwise found a new world with their own settings
 	if differs != nil && (t.Founds || cfg.Rejoin) {

@@ -213,6 +213,14 @@ var (
 				does("Maximum number of restarts by torchrun.")
 	ElasticUseAgentStore = add(boolean("TORCHELASTIC_USE_AGENT_STORE", "")).
 				does("If True, the launcher serves the TCPStore. Otherwise rank 0 does.")
+	GroupWorldSize = add(text("GROUP_WORLD_SIZE", "")).
+			does("Number of nodes, as torchrun and serry run set it. A Slurm step with one task for each node has all the ranks.")
+	SlurmJob = add(text("SLURM_JOB_ID", "")).
+			does("Identifies a Slurm job. A step that has all the ranks of a world does not start it with those of another step or job.")
+	SlurmStep = add(text("SLURM_STEP_ID", "")).
+			does("Identifies a step within its Slurm job.")
+	MPIJob = add(text("PMIX_NAMESPACE", "")).or("OMPI_MCA_ess_base_jobid").
+		does("Identifies an Open MPI job. One that has all the ranks of a world does not start it with those of another job.")
 )
 
 // table holds the knobs in the order of their declaration.

@@ -8,6 +8,7 @@
 //	declined      why a founder cannot take part, if it found that out before any world was proposed
 //	ID/rank/N     the address of the process of rank N in the world ID
 //	ID/previous   the identity of the world that this one replaced, because its members seemed to be gone
+//	ID/refused/J  set once a rank of the scheduler's job J has found that the world belongs to another job (job.go)
 //	ID/waiting/N  in a stateless job, counts up while a process of rank N reaches no member (waiters.go)
 //	ID/founded    set once the fate of the world is decided: "=" and the nonces of its founders (founder.go), or
 //	              "+": it is running, and its members have registered it at a rendezvous that had lost it;

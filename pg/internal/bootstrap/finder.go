@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/cluster/scheduler"
 	"github.com/serry-project/serry/pg/internal/errs"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -81,6 +82,7 @@ type Config struct {
 	Peers                []string
 	Witness              string
 	Terms                Terms // the settings of a new world, if this process proposes one
+	Task                 scheduler.Task
 	Log                  *slog.Logger
 }
 
@@ -103,6 +105,8 @@ func NewFinder(cfg Config) *Finder {
 type Target struct {
 	Identity
 	Founds bool // the world has not started yet, and this process is one of its initial ranks
+	// Foreign is set if the world belongs to another job. It is the error of the join, unless all members of that world are gone.
+	Foreign error
 
 	invited [][]byte         // addresses of members that are known without the rendezvous
 	all     rendezvous.Store // the same as Finder.store
@@ -129,6 +133,9 @@ func (f *Finder) Find(ctx context.Context, over []byte) (*Target, error) {
 	t := &Target{Identity: id, Founds: founds, invited: addrs, all: f.store}
 	if f.store != nil {
 		t.own = id.in(f.store)
+	}
+	if err := f.checkJob(ctx, t); err != nil {
+		return nil, err
 	}
 	if over != nil && founds {
 		if err := t.own.Set(ctx, previousKey, over); err != nil {
@@ -199,6 +206,7 @@ func (f *Finder) latest(ctx context.Context, over []byte) ([]byte, error) {
 // proposal that won. It creates the witness's register first, so that the register exists before any process can learn of the world.
 func (f *Finder) propose(ctx context.Context, over []byte) ([]byte, error) {
 	id := Identity{Size: f.cfg.Size, Capacity: f.cfg.Capacity, By: f.cfg.Rank, Terms: f.cfg.Terms, name: f.cfg.Name}
+	id.Terms.Job = f.cfg.Task.Job
 	_, _ = rand.Read(id.World[:])
 	_, _ = rand.Read(id.seed[:])
 	mine := id.encode()
@@ -255,7 +263,7 @@ func (f *Finder) Decline(why string) {
 		}
 	}
 	var id Identity
-	if err == nil && b != nil && id.decodeStored(b) == nil {
+	if err == nil && b != nil && id.decodeStored(b) == nil && !areDifferentJobs(c.Task.Job, id.Terms.Job) {
 		_, _ = id.in(st).CompareAndSet(ctx, foundedKey, nil, append([]byte(closedMark), text...))
 	}
 }

@@ -25,7 +25,7 @@ type Identity struct {
 }
 
 const (
-	identityFormat = 8
+	identityFormat = 9
 	identityBytes  = 47 // the size of an encoded Identity without its name and terms
 )
 

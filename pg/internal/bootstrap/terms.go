@@ -16,31 +16,41 @@ type Terms struct {
 	Options [OptionsBytes]byte // the options of the world's group, as package pg encodes them
 	Retain  int
 	Witness string // the witness's URL in the form that witness.Shared returns; empty if there is none
+	Job     string // scheduler.Task.Job; it is compared only if both sides have one (job.go)
 }
 
-// termsBytes is the size of encoded terms without a witness: options, retain (8), length of the witness (2).
-const termsBytes = OptionsBytes + 10
+// MaxText is the most bytes in the name of a world, or in the URL of its witness.
+const MaxText = 1<<16 - 1
 
+// encode appends the options, retain (8), and then the witness and the job, each after its length (2).
 func (t *Terms) encode(b []byte) []byte {
 	le := binary.LittleEndian
 	b = le.AppendUint64(append(b, t.Options[:]...), uint64(t.Retain))
-	return append(le.AppendUint16(b, uint16(len(t.Witness))), t.Witness...)
+	for _, text := range []string{t.Witness, t.Job} {
+		b = append(le.AppendUint16(b, uint16(len(text))), text...)
+	}
+	return b
 }
 
 // decode reads terms from the beginning of b, and returns the rest. ok is false if b is too short.
 func (t *Terms) decode(b []byte) (rest []byte, ok bool) {
-	if len(b) < termsBytes {
+	if len(b) < OptionsBytes+8 {
 		return nil, false
 	}
 	t.Options = [OptionsBytes]byte(b)
 	t.Retain = int(binary.LittleEndian.Uint64(b[OptionsBytes:]))
-	n := int(binary.LittleEndian.Uint16(b[OptionsBytes+8:]))
-	b = b[termsBytes:]
-	if len(b) < n {
-		return nil, false
+	b = b[OptionsBytes+8:]
+	for _, text := range []*string{&t.Witness, &t.Job} {
+		if len(b) < 2 {
+			return nil, false
+		}
+		end := 2 + int(binary.LittleEndian.Uint16(b))
+		if len(b) < end {
+			return nil, false
+		}
+		*text, b = string(b[2:end]), b[end:]
 	}
-	t.Witness = string(b[:n])
-	return b[n:], true
+	return b, true
 }
 
 // Mismatch is the error of a rank whose settings differ from the others', and of the ranks that cannot found a world because of that.
