@@ -54,7 +54,7 @@ const evictedUnaware = "but was evicted before it learned of its admission"
 // forwards the request to the leader.
 func (a *admitter) onJoin(p Member, epoch uint64) {
 	if i := slices.IndexFunc(a.view.Members, func(m Member) bool { return m.Nonce == p.Nonce }); i >= 0 {
-		a.log.welcomeAgain(a.view.Members[i])
+		a.log.welcomeAgain(a.view.Members[i], epoch)
 		return
 	}
 	switch eviction := a.log.evictionOf(p.Nonce); {

@@ -78,3 +78,32 @@ func TestWelcomersDie(t *testing.T) {
 	l.wantView(3, "4 5 6 7 8 9 10")
 	l.goOn()
 }
+
+// A joiner repeats its request many times while a large Welcome is on its way. The member keeps the state until the joiner has started.
+func TestLargeWelcomeIsSentOnceAndThenDropped(t *testing.T) {
+	view := testView(0, 1, 2)
+	view.Epoch = 2
+	joiner := view.Members[2]
+	change := Value{Epoch: 2, Stay: SetOf(0), New: view.Members[1:], Size: 3, At: 4}
+	m, _ := New(Config{Self: ID{1, 1}, View: view, Change: change, Gained: SetOf(1, 2), Attach: make([]byte, largeAttach+1)}, ms)
+	now := ms
+	welcomes := func(requests int, epoch uint64) (n int) {
+		for range requests {
+			now += 50 * ms
+			for _, e := range m.Step(now, Received{Nonce: joiner.Nonce, Msg: Join{joiner, epoch}}) {
+				s, _ := e.(Send)
+				if _, ok := s.Msg.(Welcome); ok {
+					n++
+				}
+			}
+		}
+		return n
+	}
+	require.Equal(t, 1, welcomes(19, 1))
+	require.Equal(t, 1, welcomes(19, 2), "the joiner asks for the groups of this member")
+	require.Equal(t, 2, welcomes(60, 1), "the link may not have existed for the first")
+
+	m.Step(now, Received{From: joiner.ID, Msg: catchUpRequest{header{2}}})
+	require.Nil(t, m.log.changes[0].attach)
+	require.Zero(t, welcomes(200, 1))
+}

@@ -29,7 +29,7 @@ const (
 
 	maxText   = 4096
 	maxAddr   = 4096
-	maxAttach = 1 << 24
+	maxAttach = 24 << 20 // pg.MaxAttach, and the records of the groups before it
 	maxGroups = 1 << 16
 )
 

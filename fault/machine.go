@@ -285,9 +285,12 @@ func (m *Machine) receive(r Received) {
 			}
 		}
 	}
+	_, asked := r.Msg.(catchUpRequest)
+	if asked {
+		m.log.onStarted(r.From)
+	}
 	switch epoch := r.Msg.(inEpoch).epoch(); {
 	case epoch < m.view.Epoch:
-		_, asked := r.Msg.(catchUpRequest)
 		m.log.catchUp(r.From, epoch, asked)
 	case epoch > m.view.Epoch:
 		m.log.keepEarly(r, epoch)

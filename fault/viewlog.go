@@ -10,6 +10,8 @@ const (
 	maxEarly        = 1024 // how many messages of later epochs are kept
 	welcomingRanks  = 4    // how many members send a joiner its Welcome without being asked again
 	changesInRecord = 4    // how many view changes a Board record keeps; a member cannot miss more while all its neighbours die
+
+	largeAttach = 64 << 10 // a Welcome with more attached state than this is not repeated for every request
 )
 
 // viewChange is a chosen Value, with what it did to the view.
@@ -19,7 +21,31 @@ type viewChange struct {
 	lost       Set
 	gained     Set
 	lostNonces []Nonce
-	attach     []byte // in an admission: the state that the caller attached for the joiners
+
+	// These are for an admission, and are dropped once no joiner is starting any more.
+	starting Set                       // the joiners that are still members, and have not been heard from as members
+	attach   []byte                    // the state that the caller attached for the joiners
+	welcomed map[welcomeKey]welcomeLog // for large Welcomes
+}
+
+// welcomeKey identifies a request for a Welcome. A joiner that knows of its admission asks members once more, for their groups.
+type welcomeKey struct {
+	rank  int
+	knows bool
+}
+
+// welcomeLog records when a request was last answered, and how often.
+type welcomeLog struct {
+	at    Time
+	times int
+}
+
+// started records that these ranks need no Welcome any more.
+func (c *viewChange) started(ranks Set) {
+	c.starting = c.starting.Minus(ranks)
+	if none(c.starting) {
+		c.attach, c.welcomed = nil, nil
+	}
 }
 
 // newViewChange applies a value to a view. It also returns the members that leave the view, and those that enter it.
@@ -37,6 +63,7 @@ func newViewChange(old View, v Value) (c viewChange, lost, joined []Member) {
 		}
 	}
 	c.lost, c.gained = ranksOf(lost), ranksOf(joined)
+	c.starting = c.gained
 	return c, lost, joined
 }
 
@@ -71,16 +98,39 @@ func newViewLog(e *env, d *detector) *viewLog {
 	l := &viewLog{env: e, detector: d, firstEpoch: e.view.Epoch, caughtUp: map[ID]bool{}}
 	if c := &e.cfg; c.Change.Epoch == e.view.Epoch && c.Change.Epoch > 0 { // a joiner knows the change that admitted it
 		l.firstEpoch--
-		l.changes = append(l.changes, viewChange{value: c.Change, members: e.view.Members, gained: c.Gained, attach: c.Attach})
+		l.changes = append(l.changes, viewChange{value: c.Change, members: e.view.Members, gained: c.Gained, starting: c.Gained, attach: c.Attach})
+		l.onStarted(e.self)
 	}
 	return l
 }
 
 // append adds the change that created the current view.
 func (l *viewLog) append(c viewChange) {
+	for i := range l.changes {
+		l.changes[i].started(c.lost)
+	}
 	l.changes = append(l.changes, c)
 	l.changes = slices.Delete(l.changes, 0, max(len(l.changes)-keptChanges, 0))
 	clear(l.caughtUp)
+}
+
+// onStarted records that a member runs the protocol. Every joiner begins with a catchUpRequest to all members.
+func (l *viewLog) onStarted(id ID) {
+	if c := l.admissionOf(id); c != nil {
+		var rank Set
+		rank.Add(id.Slot)
+		c.started(rank)
+	}
+}
+
+// admissionOf returns the change that admitted a member that is still starting, or nil.
+func (l *viewLog) admissionOf(id ID) *viewChange {
+	for i := range l.changes {
+		if c := &l.changes[i]; id.Inc != 0 && c.starting.Has(id.Slot) && findMember(c.members, id) != nil {
+			return c
+		}
+	}
+	return nil
 }
 
 // recent returns the last changes for Record.Past.
@@ -170,24 +220,41 @@ func (l *viewLog) welcomeJoiners(joiners []Member) {
 				rank = stay.Next(0)
 			}
 			if rank == l.self.Slot {
-				l.welcome(p, c)
+				l.welcome(p, c, false)
 			}
 		}
 	}
 }
 
-// welcomeAgain answers a member that still asks to join, because it has not received its Welcome.
-func (l *viewLog) welcomeAgain(p Member) {
-	for i := range l.changes {
-		c := &l.changes[i]
-		if c.gained.Has(p.Slot) && findMember(c.members, p.ID) != nil {
-			l.welcome(p, c)
-		}
+// welcomeAgain answers a member that still asks to join, because it has not received its Welcome. epoch is that of its request.
+func (l *viewLog) welcomeAgain(p Member, epoch uint64) {
+	if c := l.admissionOf(p.ID); c != nil {
+		l.welcome(p, c, epoch >= c.value.Epoch)
 	}
 }
 
+// mayWelcome reports whether a request is answered now, and records that. A joiner repeats its request much faster than a large Welcome
+// arrives, so the copies would pile up on the link. The pause between two copies starts at HeartbeatLimit, and doubles.
+func (l *viewLog) mayWelcome(c *viewChange, key welcomeKey) bool {
+	if len(c.attach) <= largeAttach {
+		return true
+	}
+	last := c.welcomed[key]
+	if last.times > 0 && l.now-last.at < l.cfg.HeartbeatLimit<<min(last.times-1, 10) {
+		return false
+	}
+	if c.welcomed == nil {
+		c.welcomed = map[welcomeKey]welcomeLog{}
+	}
+	c.welcomed[key] = welcomeLog{l.now, last.times + 1}
+	return true
+}
+
 // welcome builds the Welcome for a joiner, from the view that admitted it. The joiner learns later views as any other member does.
-func (l *viewLog) welcome(p Member, c *viewChange) {
+func (l *viewLog) welcome(p Member, c *viewChange, knows bool) {
+	if !l.mayWelcome(c, welcomeKey{p.Slot, knows}) {
+		return
+	}
 	v := &c.value
 	w := Welcome{Self: p.ID, At: v.At, Attach: c.attach, Gained: c.gained, Change: *v}
 	w.View = View{Epoch: v.Epoch, Size: v.Size, Capacity: l.view.Capacity, Members: c.members, Incs: l.incsAt(v.Epoch)}

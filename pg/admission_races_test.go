@@ -190,7 +190,7 @@ func TestJoinerMessagesFailWithPendingLoss(t *testing.T) {
 	w := ws[0]
 	fg := fault.Group{ID: 99, Slots: slots.Of(0, 1), Active: slots.Of(0, 1), Version: 1}
 	loss := &RankLost{Slots: []int{1}, Epoch: 1}
-	require.NoError(t, w.addInitialGroup(fg, groupRecord{opts: Options{Mode: Raise, Timeout: time.Second}, losses: []*RankLost{loss}}, w.views.current()))
+	require.NoError(t, w.addInitialGroup(fg, groupRecord{opts: Options{Mode: Raise, Timeout: time.Second}, loss: loss}, w.views.current()))
 	g := w.groups.get(99)
 	require.Same(t, error(loss), g.Recv(t.Context(), U8(make([]byte, 1)), 1, 0))
 	require.Same(t, error(loss), g.Send(t.Context(), U8(make([]byte, 1)), 1, 0))

@@ -20,6 +20,7 @@ type worldHost struct{ *World }
 // members in each.
 func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 	w := h.World
+	w.promisedEpoch = epoch
 	for _, id := range groups {
 		g := w.groups.get(id)
 		if g == nil || g.quitting.departed.Load() {

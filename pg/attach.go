@@ -7,38 +7,44 @@ import (
 
 // groupRecord is what a joiner needs to create one of its rank's groups. The members send it ahead of the program's attached bytes:
 //
-//	count (4), then for each group {id (8), creation time (8), use (8), options (26), losses (1),
-//	then for each loss {epoch (8), lost ranks (2), rank (2) each, length of the reason (2), reason},
+//	count (4), then for each group {id (8), creation time (8), use (8), options (26), has a loss (1),
+//	then if it has {epoch (8), lost ranks (2), rank (2) each, length of the reason (4), reason},
 //	ranks (2), host (8) each, length of the state (4), state}
 //
-// The losses are those that the members have not reported to their callers yet. They will do so after the Boundary, and the joiner must
-// report them at the same point.
+// The loss stands for all those that the members have not reported to their callers yet. They will report it after the Boundary, and
+// the joiner must do so at the same point.
 type groupRecord struct {
 	createdAt uint64 // see groupDirectory
 	use       uint64 // Group.nameUse
 	opts      Options
-	losses    []*RankLost
-	hosts     []uint64 // epState.hosts
-	state     []byte   // epState.joinerState
-	unknown   bool     // every member that knew the group has died, so the group must fail
+	loss      *RankLost // nil: there is none
+	hosts     []uint64  // epState.hosts
+	state     []byte    // epState.joinerState
+	unknown   bool      // every member that knew the group has died, so the group must fail
 }
 
-func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte {
+// maxRecords is the most bytes that the groups' records may take. A Welcome has room for them beside MaxAttach.
+const maxRecords = 8 << 20
+
+// encodeAttach returns the state for a joiner: the records of this process's groups, with their unreported losses, and the program's bytes.
+func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) ([]byte, error) {
+	if len(user) > MaxAttach {
+		return nil, fmt.Errorf("attach returned %d bytes for the joining rank; the limit is %d", len(user), MaxAttach)
+	}
 	le := binary.LittleEndian
 	gs := w.Groups()
 	b := le.AppendUint32(nil, uint32(len(gs)))
 	for _, g := range gs {
 		b = g.opts.encode(le.AppendUint64(le.AppendUint64(le.AppendUint64(b, g.id), w.groups.createdAt(g.id)), g.nameUse))
-		es := losses[g.id]
-		es = es[max(0, len(es)-255):]
-		b = append(b, byte(len(es)))
-		for _, e := range es {
-			b = le.AppendUint64(b, e.Epoch)
+		if e := mergeLosses(losses[g.id]); e == nil {
+			b = append(b, 0)
+		} else {
+			b = le.AppendUint64(append(b, 1), e.Epoch)
 			b = le.AppendUint16(b, uint16(len(e.Slots)))
 			for _, s := range e.Slots {
 				b = le.AppendUint16(b, uint16(s))
 			}
-			b = le.AppendUint16(b, uint16(len(e.Why)))
+			b = le.AppendUint32(b, uint32(len(e.Why)))
 			b = append(b, e.Why...)
 		}
 		hosts, state := g.forEP.firstHosts(), g.forEP.inherited
@@ -51,7 +57,11 @@ func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte 
 		}
 		b = append(le.AppendUint32(b, uint32(len(state))), state...)
 	}
-	return append(b, user...)
+	if len(b) > maxRecords {
+		return nil, fmt.Errorf("describing the %d groups of rank %d to the joining rank takes %d bytes; the limit is %d: close the groups that are not needed",
+			len(gs), w.proc.rank, len(b), maxRecords)
+	}
+	return append(b, user...), nil
 }
 
 func decodeAttach(b []byte) (map[uint64]groupRecord, []byte, error) {
@@ -74,13 +84,13 @@ func decodeAttach(b []byte) (map[uint64]groupRecord, []byte, error) {
 		id := u64()
 		x := groupRecord{createdAt: u64(), use: u64()}
 		x.opts.decode(take(optionsBytes))
-		for k := take(1)[0]; k > 0 && !short; k-- {
+		if take(1)[0] != 0 {
 			e := &RankLost{Epoch: u64()}
 			for i := u16(); i > 0 && !short; i-- {
 				e.Slots = append(e.Slots, u16())
 			}
-			e.Why = string(take(u16()))
-			x.losses = append(x.losses, e)
+			e.Why = string(take(min(u32(), len(b)+1)))
+			x.loss = e
 		}
 		for k := u16(); k > 0 && !short; k-- {
 			x.hosts = append(x.hosts, u64())

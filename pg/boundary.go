@@ -45,10 +45,12 @@ func (w *World) Newcomers() Set { return w.gate.waitingJoiners() }
 // the members got.
 //
 // After an error, such as the end of ctx, the process is still in the Boundary. Calling Boundary again before anything else repeats it.
+// If a group has several unreported losses and the members are already voting on the admission, that error waits for the vote.
 //
 // A member that keeps the others waiting here for Options.Timeout is late, and is evicted as in any operation.
 //
-// Boundary never returns a RankLost. The next operation does.
+// Boundary never returns a RankLost. The next operation does. In each group that a joiner enters, the losses that have not been reported
+// yet merge into one.
 //
 // attach may return at most MaxAttach bytes.
 func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, error) {
@@ -79,9 +81,10 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 // waitInBoundary is the slow path of Boundary n, while a joiner is waiting. It follows the steps of admissionGate.
 func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []byte) (_ Passed, err error) {
 	reported, due, warned := uint64(0), w.proc.ground.Now()+w.opts.Timeout, w.proc.ground.Now()
+	merges := false // the admission would merge losses
 	defer func() {
 		if err != nil && reported != 0 && w.proc.overErr() == nil {
-			w.withdrawReady()
+			w.withdrawReady(merges)
 		}
 	}()
 	for {
@@ -105,11 +108,15 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 					return Passed{Count: n}, errs.During(fmt.Sprintf("Boundary %d, while attaching state for the joining rank", n), err)
 				}
 			}
-			if len(b) > MaxAttach {
-				return Passed{Count: n}, fmt.Errorf("serry: Boundary %d: attach returned %d bytes for the joining rank; the limit is %d", n, len(b), MaxAttach)
+			state, err := w.encodeAttach(losses, b)
+			if err != nil {
+				return Passed{Count: n}, fmt.Errorf("serry: Boundary %d: %w", n, err)
+			}
+			for _, es := range losses {
+				merges = merges || len(es) > 1
 			}
 			reported = hold
-			w.proc.agent.Do(func() { w.reportReady(n, losses, b) })
+			w.proc.agent.Do(func() { w.reportReady(n, hold, state) })
 		}
 		begin := w.proc.ground.Now()
 		if begin >= due {
@@ -156,8 +163,11 @@ func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 }
 
 // reportReady tells the protocol that the caller waits in Boundary n with all operations complete. It runs on the event loop.
-func (w *World) reportReady(n uint64, losses map[uint64][]*RankLost, attach []byte) {
-	ev := fault.Quiet{Count: n, Attach: w.encodeAttach(losses, attach)}
+func (w *World) reportReady(n, hold uint64, state []byte) {
+	if !w.gate.isCurrent(hold) {
+		return // a view change may have added a loss that state lacks; the caller reports again for the new hold
+	}
+	ev := fault.Quiet{Count: n, Attach: state}
 	for _, g := range w.Groups() {
 		seq := g.comm.Done()
 		ev.Groups = append(ev.Groups, fault.GroupDone{Group: g.id, Issued: seq, Done: []fault.Done{{Slot: w.proc.rank, Seq: seq}}})
@@ -167,13 +177,24 @@ func (w *World) reportReady(n uint64, losses map[uint64][]*RankLost, attach []by
 
 // withdrawReady undoes reportReady before the caller can issue anything, because a joiner may be admitted only while all members wait.
 // If this process has already promised the admission, its groups are closed, and new operations come after the admission.
-func (w *World) withdrawReady() {
-	heard := make(chan struct{})
-	w.proc.agent.Do(func() {
-		w.proc.agent.Step(fault.Quiet{})
-		close(heard)
-	})
-	w.proc.ground.Await(context.Background(), loopTimeout, heard, w.proc.life.ended())
+//
+// A pending loss does not wait for that, however. So if the admission would merge losses, withdrawReady waits until the ballot that
+// this process has promised is decided, or else it could report one by one what the other ranks report at once. The membership protocol
+// ends that wait, at the latest after Config.QuorumTimeout.
+func (w *World) withdrawReady(merges bool) {
+	for {
+		heard, promised := make(chan struct{}), false
+		w.proc.agent.Do(func() {
+			w.proc.agent.Step(fault.Quiet{})
+			promised = w.promisedEpoch > w.views.epoch()
+			close(heard)
+		})
+		w.proc.ground.Await(context.Background(), loopTimeout, heard, w.proc.life.ended())
+		if !merges || w.proc.overErr() != nil || !isClosed(heard) || !promised {
+			return
+		}
+		w.proc.ground.Await(context.Background(), time.Millisecond)
+	}
 }
 
 // warnEvery is how often a long wait in a Boundary is logged.

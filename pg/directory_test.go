@@ -102,14 +102,16 @@ func sampleAttach() *World {
 }
 
 func TestAttach(t *testing.T) {
-	losses := map[uint64][]*RankLost{1 << 62: {{Slots: []int{1, 700}, Epoch: 9, Why: "rank 1 died"}, {Epoch: 10}}}
-	b := sampleAttach().encodeAttach(losses, []byte("step 5"))
+	losses := map[uint64][]*RankLost{1 << 62: {{Slots: []int{1, 700}, Epoch: 9, Why: "rank 1 died"}, {Slots: []int{1, 3}, Epoch: 10, Why: "two died"}}}
+	b, err := sampleAttach().encodeAttach(losses, []byte("step 5"))
+	require.NoError(t, err)
 	got, user, err := decodeAttach(b)
 	require.NoError(t, err)
 	require.Equal(t, "step 5", string(user))
 	require.Equal(t, map[uint64]groupRecord{
 		worldID: {opts: Options{}.withDefaults(4096)},
-		1 << 62: {createdAt: 1 << 40, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), losses: losses[1<<62],
+		1 << 62: {createdAt: 1 << 40, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096),
+			loss:  &RankLost{Slots: []int{1, 3, 700}, Epoch: 10, Why: "the last of several losses: two died"},
 			hosts: []uint64{7, 0, 1 << 63}, state: []byte("placement")},
 	}, got)
 	for i := range len(b) - len("step 5") {
@@ -120,8 +122,11 @@ func TestAttach(t *testing.T) {
 
 // Decoding attached state must not panic, or allocate for lengths that the input does not contain.
 func FuzzAttach(f *testing.F) {
-	f.Add(sampleAttach().encodeAttach(nil, []byte("x")))
-	f.Add(sampleAttach().encodeAttach(map[uint64][]*RankLost{1 << 62: {{Slots: []int{1}, Epoch: 9, Why: "died"}}}, nil))
+	for _, losses := range []map[uint64][]*RankLost{nil, {1 << 62: {{Slots: []int{1}, Epoch: 9, Why: "died"}}}} {
+		b, err := sampleAttach().encodeAttach(losses, []byte("x"))
+		require.NoError(f, err)
+		f.Add(b)
+	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		m, user, err := decodeAttach(b)
 		if err == nil && len(m)*(24+optionsBytes)+len(user) > len(b) {

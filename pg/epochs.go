@@ -30,8 +30,8 @@ func (p *pipeline) checkIssue() error {
 //
 // While a loss is pending, later epochs stay in the backlog, unless one of them cuts off a queued operation. Every survivor therefore
 // returns the same losses at the same points of its program, however many epochs it finds at once. An operation is issued only with no
-// loss pending, and so with an empty backlog. Epochs up to the last admission are applied at once: the joiner starts with all of their
-// losses pending, and the members must be in the same state.
+// loss pending, and so with an empty backlog. Epochs up to the last admission are applied at once: the joiner starts with their
+// merged loss pending, and the members must be in the same state.
 func (p *pipeline) applyEpochs() error {
 	if err := p.proc.overErr(); err != nil {
 		p.fatal = err
@@ -95,7 +95,7 @@ func (p *pipeline) resume(match func(*RankLost) bool) {
 	}
 	for _, e := range p.losses.allPending() {
 		if p.opts.KeepMessages && match(e) {
-			p.messages.box.Resumed(e.forMessages())
+			p.messages.box.Resumed(e.forMessages(), p.losses.lostAt)
 		}
 	}
 	p.losses.acknowledge(match)
@@ -110,6 +110,9 @@ func (p *pipeline) report(w *Work) error {
 		p.proc.obs.recorder.Wait()
 	}
 	if e, ok := w.err.(*RankLost); ok && !p.opts.ManualResume {
+		if p.reports.admitted.Load() > p.losses.epoch() {
+			_ = p.applyEpochs() // an admission since w failed may have merged e with other losses, which the next operation reports
+		}
 		p.resume(func(x *RankLost) bool { return x == e })
 	}
 	return w.err
@@ -117,21 +120,15 @@ func (p *pipeline) report(w *Work) error {
 
 // unreportedLosses returns the losses that the next calls will report. The caller holds the progress lock, and the queue is empty.
 func (p *pipeline) unreportedLosses() []*RankLost {
-	if p.opts.Mode != Raise {
-		return nil
-	}
+	_, _ = p.messages.Epoch()
+	_ = p.applyEpochs()
 	es := slices.Clone(p.losses.allPending())
 	for _, t := range p.losses.allBacklog() {
 		if t.fail != "" {
-			return es
+			break
 		}
 		if t.loss != nil {
 			es = append(es, t.loss)
-		}
-	}
-	for v := p.losses.newest().Next(); v != nil && v.Fail == ""; v = v.Next() {
-		if len(v.Lost) > 0 {
-			es = append(es, p.rankLost(v))
 		}
 	}
 	return es

@@ -36,6 +36,9 @@ var (
 
 // RankLost is the error of the first operation after a cut in a Raise group. All survivors get the same one. The next call continues
 // with the survivors.
+//
+// Each loss fails one operation. But when a rank joins the group, the losses that it has not reported yet merge into one, which has all of
+// their ranks and the epoch of the last. Those ranks may have been replaced by then.
 type RankLost struct {
 	Lost  []int // the lost ranks, as group ranks
 	Slots []int // the same ranks, as world ranks

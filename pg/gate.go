@@ -92,6 +92,13 @@ func (a *admissionGate) check(n uint64) (changed <-chan struct{}, hold uint64) {
 	return a.changed, hold
 }
 
+// isCurrent reports whether a hold that check has returned is still in force.
+func (a *admissionGate) isCurrent(hold uint64) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.holding.Load() && a.holds == hold
+}
+
 // boundary returns the Boundary that the leader has chosen, or 0 if there is none.
 func (a *admissionGate) boundary() uint64 {
 	a.mu.Lock()

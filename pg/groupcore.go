@@ -108,6 +108,7 @@ func (g *groupCore) exchangeTimeout() time.Duration {
 // recordOf summarizes a version for the lossLog.
 func (g *groupCore) recordOf(v *collectives.Version) epochRecord {
 	t := newEpochRecord(v)
+	t.admits = v.Epoch == g.reports.admitted.Load() // each admission drains the group, so no earlier one can be left to summarize
 	if len(v.Lost) > 0 && g.opts.Mode == Raise {
 		t.loss, t.allLeft = g.rankLost(v), g.views.allLeft(v.Epoch)
 	}

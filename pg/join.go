@@ -349,15 +349,15 @@ func (w *World) addInitialGroup(fg fault.Group, x groupRecord, view *fault.View)
 	}
 	g.forEP.noteHosts(g.worldRanks, view)
 	g.size.Store(int64(view.Size))
-	for _, e := range x.losses {
+	if e := x.loss; e != nil {
 		for _, s := range e.Slots {
 			if r := slices.Index(ranks, s); r >= 0 {
 				e.Lost = append(e.Lost, r)
 			}
 		}
+		g.driver.pipe.losses.inherit(e)
+		g.messages.inherit(e)
 	}
-	g.driver.pipe.losses.inherit(x.losses)
-	g.messages.inherit(x.losses)
 	if fg.ID == worldID {
 		w.Group = g
 	}

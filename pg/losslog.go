@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/base/slots"
 )
 
 // epochRecord summarizes one epoch of a group. The collectives.Version itself is not kept, because it keeps the shared memory of its
@@ -14,6 +15,7 @@ type epochRecord struct {
 	fail       string    // if not empty, the group has failed for this reason
 	loss       *RankLost // the error to report in a Raise group, or nil
 	allLeft    bool      // all lost ranks called Leave, so messages between the others continue
+	admits     bool      // joiners enter the group in this epoch, so the unreported losses before it merge into one
 }
 
 func newEpochRecord(v *collectives.Version) epochRecord {
@@ -27,6 +29,9 @@ func newEpochRecord(v *collectives.Version) epochRecord {
 //  2. It is applied: the operations after its cut have failed, if they must.
 //  3. Its loss, if it has one to report, is pending until the program acknowledges it. No operation is issued meanwhile.
 //
+// An admission merges the pending losses into one, which the joiners inherit. A group therefore never has more of them than it has
+// ranks, however long it is idle.
+//
 // pipeline.applyEpochs decides when an epoch is applied. The log belongs to the holder of the progress lock.
 type lossLog struct {
 	version  *collectives.Version // the newest that was added
@@ -35,12 +40,14 @@ type lossLog struct {
 	previous epochRecord // applied before that
 	pending  []*RankLost // oldest first
 	failed   error       // see failure
+
+	lostAt map[int]uint64 // by group rank: the last applied epoch that lost it
 }
 
 func (l *lossLog) init(v *collectives.Version) { l.version, l.applied = v, newEpochRecord(v) }
 
-// inherit makes a joiner start with the losses that are pending on the members.
-func (l *lossLog) inherit(pending []*RankLost) { l.pending = pending }
+// inherit makes a joiner start with the loss that is pending on the members.
+func (l *lossLog) inherit(e *RankLost) { l.pending = []*RankLost{e} }
 
 // newest returns the last version that was added. New operations start in it.
 func (l *lossLog) newest() *collectives.Version { return l.version }
@@ -72,12 +79,38 @@ func (l *lossLog) backlogCuts(seq uint64) bool {
 // apply makes t the applied epoch, and records its failure or loss.
 func (l *lossLog) apply(group uint64, t epochRecord) {
 	l.previous, l.applied = l.applied, t
+	if t.admits && len(l.pending) > 1 {
+		l.pending = []*RankLost{mergeLosses(l.pending)}
+	}
 	switch {
 	case t.fail != "":
 		l.failed = &GroupFailed{group, t.epoch, t.fail}
 	case t.loss != nil:
 		l.pending = append(l.pending, t.loss)
+		if l.lostAt == nil {
+			l.lostAt = map[int]uint64{}
+		}
+		for _, r := range t.loss.Lost {
+			l.lostAt[r] = t.epoch
+		}
 	}
+}
+
+// mergeLosses returns one loss that stands for the given ones, which are in the order of their epochs. It has all of their ranks, and
+// the epoch and the reason of the last. It returns nil if there are none.
+func mergeLosses(losses []*RankLost) *RankLost {
+	if len(losses) == 0 {
+		return nil
+	}
+	last := losses[len(losses)-1]
+	if len(losses) == 1 {
+		return last
+	}
+	var lost, worldRanks Set
+	for _, e := range losses {
+		lost, worldRanks = lost.Or(slots.Of(e.Lost...)), worldRanks.Or(slots.Of(e.Slots...))
+	}
+	return &RankLost{Lost: lost.Slots(), Slots: worldRanks.Slots(), Epoch: last.Epoch, Why: "the last of several losses: " + last.Why}
 }
 
 // epoch returns the last applied epoch.

@@ -39,19 +39,14 @@ func (m *messenger) open(g *groupCore, congested func()) {
 	m.box = p2p.New(cfg, v.Epoch)
 }
 
-// inherit gives a joiner's messages the losses that are pending on the members, so that they fail on all ranks alike.
-func (m *messenger) inherit(losses []*RankLost) {
-	if len(losses) == 0 {
-		return
-	}
+// inherit gives a joiner's messages the loss that is pending on the members, so that they fail on all ranks.
+func (m *messenger) inherit(e *RankLost) {
 	if !m.opts.KeepMessages {
-		m.at.Store(&messagePosition{epoch: losses[0].Epoch - 1, err: losses[0]})
+		m.at.Store(&messagePosition{epoch: e.Epoch - 1, err: e})
 		return
 	}
 	at := *m.at.Load()
-	for _, e := range losses {
-		at.losses = append(at.losses, e.forMessages())
-	}
+	at.losses = []p2p.Loss{e.forMessages()}
 	m.at.Store(&at)
 }
 
@@ -79,6 +74,13 @@ type messagePosition struct {
 
 // advance moves to the next epoch. It returns false if messages must stop before that, permanently or until the loss is acknowledged.
 func (p *messagePosition) advance(g *groupCore, t epochRecord) bool {
+	if t.admits && len(p.losses) > 1 {
+		var es []*RankLost
+		for _, l := range p.losses {
+			es = append(es, l.Err.(*RankLost))
+		}
+		p.losses = []p2p.Loss{mergeLosses(es).forMessages()}
+	}
 	switch {
 	case t.fail != "":
 		p.ver, p.err = nil, &GroupFailed{g.id, t.epoch, t.fail}

@@ -26,8 +26,9 @@ type World struct {
 	groups  *groupDirectory
 	reports lossReports // of the embedded Group; other groups refer to it, and may be created first
 
-	boundaries boundaryCounter
-	gate       admissionGate
+	boundaries    boundaryCounter
+	gate          admissionGate
+	promisedEpoch uint64 // the epoch of the last ballot for which groups were closed; it belongs to the event loop
 
 	router    router
 	keeper    housekeeper

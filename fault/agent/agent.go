@@ -180,7 +180,7 @@ func (a *Agent) Start(cfg fault.Config, vote Vote, ready func()) {
 			cfg.Board = stepped{a.board, s}
 		}
 		m, effs := a.tape.New(cfg, a.m.Now())
-		a.machine = m
+		a.machine, a.onJoin = m, nil // the joiner's queue may hold further copies of the Welcome
 		ready()
 		if a.over {
 			return // more than maxKept bytes arrived before Start, so the agent has ended already
@@ -241,12 +241,14 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 		}
 	}
 	if f.Kind == wire.KindControl && a.machine == nil && a.onJoin != nil {
-		if msg, err := fault.ParseMsg(f.Payload); err == nil {
-			a.onJoin(p.Nonce(), msg)
-			switch msg.(type) {
-			case fault.Welcome, fault.Refused, fault.Stale:
-				return
-			}
+		msg, err := fault.ParseMsg(f.Payload)
+		if err != nil { // it may be the Welcome, without which the members would wait for this process
+			msg = fault.Refused{Reason: fmt.Sprintf("cannot decode the answer of %s: run the same serry release on all ranks (%v)", p.Name(), err)}
+		}
+		a.onJoin(p.Nonce(), msg)
+		switch msg.(type) {
+		case fault.Welcome, fault.Refused, fault.Stale:
+			return
 		}
 	}
 	if a.over {

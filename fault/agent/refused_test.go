@@ -6,7 +6,9 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/mesh"
 
 	"github.com/stretchr/testify/require"
@@ -48,4 +50,15 @@ func TestRefused(t *testing.T) {
 	a.on(func() { a.Refused(p, errors.New("unknown here")) })
 	require.Equal(t, 1, l.left)
 	require.Empty(t, a.o.over)
+}
+
+// The members would wait for a joiner that ignored its Welcome.
+func TestUndecodableAnswerEndsTheJoin(t *testing.T) {
+	a, b := start(t), start(t)
+	p := link(t, a, b)
+	var said fault.Msg
+	a.Asking(func(_ mesh.Nonce, m fault.Msg) { said = m })
+	a.on(func() { a.Frame(p, &device.Frame{Header: wire.Header{Kind: wire.KindControl}, Payload: []byte{0, 0}}) })
+	require.IsType(t, fault.Refused{}, said)
+	require.Contains(t, said.(fault.Refused).Reason, "cannot decode the answer")
 }

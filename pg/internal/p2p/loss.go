@@ -92,12 +92,15 @@ func (p *Mailbox) applyLosses() {
 	}
 }
 
-// Resumed notes that the group has resumed from a loss, and drops what the lost processes have sent.
-func (p *Mailbox) Resumed(e Loss) {
+// Resumed notes that the group has resumed from a loss, and drops what the lost processes have sent. e may stand for several losses, so
+// lostAt has the epoch in which each rank was last lost. Its messages from then on come from a replacement, and are kept.
+func (p *Mailbox) Resumed(e Loss, lostAt map[int]uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.reportedEpoch = max(p.reportedEpoch, e.Epoch)
-	p.dropUnexpected(func(m *message) bool { return m.version < e.Epoch && slices.Contains(e.Ranks, m.rank) })
+	p.dropUnexpected(func(m *message) bool {
+		return m.version < min(e.Epoch, lostAt[m.rank]) && slices.Contains(e.Ranks, m.rank)
+	})
 }
 
 // Discard implements pg.Group.DiscardMessages.

@@ -194,8 +194,8 @@ var Mended = []Mutation{
 	{
 		Name: "a joiner does not welcome one that was admitted with it", Property: "P6", File: "fault/viewlog.go",
 		Test: "fault TestAJoinerWelcomesAnotherOfItsAdmission",
-		Old:  "\t\tif c.gained.Has(p.Slot) &&",
-		New:  `		if !(broken.Is("a joiner does not welcome one that was admitted with it") && c.gained.Has(l.self.Slot)) && c.gained.Has(p.Slot) &&`,
+		Old:  "l.admissionOf(p.ID); c != nil {",
+		New:  `l.admissionOf(p.ID); c != nil && !(broken.Is("a joiner does not welcome one that was admitted with it") && c.gained.Has(l.self.Slot)) {`,
 	},
 	{
 		Name: "a new member forgets a refusal from before its start", Property: "P4", File: "fault/agent/agent.go",
@@ -233,8 +233,8 @@ var Mended = []Mutation{
 	{
 		Name: "a joiner's messages ignore a pending loss", Property: "P5", File: "pg/messenger.go",
 		Test: "pg TestJoinerMessagesFailWithPendingLoss",
-		Old:  "if len(losses) == 0 {",
-		New:  `if len(losses) == 0 || broken.Is("a joiner's messages ignore a pending loss") {`,
+		Old:  "inherit(e *RankLost) {\n",
+		New:  "inherit(e *RankLost) {\n\tif broken.Is(\"a joiner's messages ignore a pending loss\") {\n\t\treturn\n\t}\n",
 	},
 	{
 		Name: "Boundaries are counted before the hold", Property: "P5", File: "fault/hold.go",
