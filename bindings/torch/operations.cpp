@@ -502,9 +502,11 @@ WorkPtr Backend::barrier(const c10d::BarrierOptions& o) {
 
 // A barrier that names late ranks and evicts nobody. The sentences are those that users of gloo look for.
 //
-// A coordinator that is late itself finds the words of ranks that have given up, so the roll is called twice. A barrier follows. In a
-// group that raises, a death may have ended the roll call on some ranks only, and then fails that on the others. In one that continues, it
-// makes the survivors' active_ranks equal.
+// The roll is called twice (rollcall.hpp), and a collective follows. In a group that raises, a death may have ended the roll call on some
+// ranks only, and then fails that on the others. In one that continues, it makes the survivors' active_ranks equal.
+//
+// A rank that has voted and gets no verdict within the group's timeout enters that collective too, which evicts the stopped coordinator.
+// It is one that no program calls, so it cannot complete with the next collective of a rank that has raised.
 void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
   may_wait();
   const auto limit = std::min(o.timeout.count() >= 0 ? o.timeout : options_->timeout, Longest);
@@ -514,19 +516,26 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
   recount();
   if (const auto error = stop(false)) std::rethrow_exception(error);
   const uint32_t first = monitored_.fetch_add(2);
-  for (const uint32_t round : {first, first + 1}) {
-    // No user's tag, nor Parting's. Who comes late finds the verdict of its own barrier. Each entry begins far from the others, where
-    // failed barriers may have left words.
-    const auto tag = 0x80000000u | static_cast<uint32_t>((since_ * 0x9e3779b1u + round) % 0x7fffffffu);
-    RollCall call(handle(), *state_, now, tag, limit);
+  // No user's tag, nor Parting's. Who comes late finds the verdict of its own barrier. Each entry begins far from the others, where
+  // failed barriers may have left words.
+  const auto tag = [&](uint32_t round) { return 0x80000000u | static_cast<uint32_t>((since_ * 0x9e3779b1u + round) % 0x7fffffffu); };
+  const std::chrono::nanoseconds timeout(std::max<int64_t>(timeout_.load(), now.timeout));
+  RollCall arrival(handle(), *state_, now, tag(first), limit);
+  RollCall vote(handle(), *state_, now, tag(first + 1), limit, std::min(std::chrono::ceil<Milliseconds>(timeout), Longest));
+  for (RollCall* const roll : {&arrival, &vote}) {
+    RollCall& call = *roll;
     const auto late = call.run(all);
+    if (!late && roll == &vote) break;
+    if (!late) vote.decline();
     TORCH_CHECK(late, "serry: Rank ", getRank(), " timed out in monitoredBarrier: rank ", call.coordinator(), " did not answer in ", 2 * limit.count(), " ms", scope);
     if (late->empty()) continue;
     const auto who = c10::str(all ? "Ranks " : "Rank ", c10::Join(", ", *late), " failed to pass monitoredBarrier in ", limit.count(), " ms", scope);
     TORCH_CHECK(getRank() == call.coordinator(), "serry: Rank ", getRank(), " successfully reached monitoredBarrier, but received errors while waiting for send/recv from rank ", call.coordinator(), ": ", who);
     TORCH_CHECK(false, "serry: ", who);
   }
-  Call c(SERRY_OP_BARRIER);
+  Call c(SERRY_OP_ALL_REDUCE);
+  c.call.dtype = SERRY_U16, c.call.reduce = SERRY_BXOR;
+  c.in(serry_buffer{}), c.out(serry_buffer{});
   const auto w = submit(c, true, c10d::kUnsetTimeout);
   --issued_;
   if (now.mode == SERRY_RAISE) w->getFuture()->wait(); // unlike wait, this leaves a loss for the next collective too, as a failed roll call does

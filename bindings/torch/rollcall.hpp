@@ -4,6 +4,10 @@
 // then in descending order. A rank returns at the second copy. If the coordinator dies, the next rank takes over. Either that one has the
 // first copy, and sends the same verdict again, or no rank has returned yet, and it can hear from all of them. So the survivors get the
 // same verdict, whichever deaths each of them knew of when it began.
+//
+// A rank that stops waiting for a silent coordinator cannot know the verdict. So a barrier has two roll calls, as in two-phase commit. A
+// rank may give up in the first, and is then missing in the second. To answer the second is to vote, after which the rank waits for the
+// verdict however late it comes.
 #pragma once
 
 #include "work.hpp"
@@ -18,8 +22,9 @@ class RollCall {
   using Verdict = std::array<char, SERRY_MAX_RANKS>; // by rank: 1 if it is late
 
   // In a group that raises, any loss that the group has not resumed from ends the roll call with RankLost.
-  RollCall(serry_group group, GroupState& state, const serry_info& info, uint32_t tag, Milliseconds limit)
-      : group_(group), state_(state), rank_(info.rank), raises_(info.mode == SERRY_RAISE), tag_(tag), limit_(limit) {
+  // A rank waits for a verdict for twice the limit, and then for the extra time.
+  RollCall(serry_group group, GroupState& state, const serry_info& info, uint32_t tag, Milliseconds limit, Milliseconds extra = {})
+      : group_(group), state_(state), rank_(info.rank), raises_(info.mode == SERRY_RAISE), tag_(tag), limit_(limit), extra_(extra) {
     for (int r = 0; r < info.ranks; r++)
       if (r != rank_ && info.active[r / 64] >> r % 64 & 1) (r < rank_ ? lower_ : higher_).push_back(r);
   }
@@ -28,12 +33,19 @@ class RollCall {
   std::optional<std::vector<int>> run(bool all) {
     for (const int r : lower_) {
       coordinator_ = r;
-      if (const auto end = follow(); end != Dead) return end == Done ? std::optional(late()) : std::nullopt;
+      if (follow() != Dead) return verdict_ ? std::optional(late()) : std::nullopt;
     }
     coordinator_ = rank_;
     if (!verdict_) collect(all);
     announce();
     return late();
+  }
+
+  // decline is for a rank that will not take part. The higher ranks find its verdict, should it become their coordinator.
+  void decline() {
+    verdict_ = Verdict{};
+    (*verdict_)[rank_] = 1;
+    announce();
   }
 
   int coordinator() const { return coordinator_; }
@@ -44,10 +56,11 @@ class RollCall {
   End follow() {
     char here = 1;
     auto end = exchange(SERRY_OP_SEND, coordinator_, {&here, 1}, Clock::now() + limit_);
-    const auto deadline = Clock::now() + 2 * limit_;
+    if (end == Silent) end = Done; // the word may arrive all the same
+    const auto deadline = Clock::now() + 2 * limit_ + extra_;
     for (int copy = 0; copy < 2 && end == Done; copy++) {
       Verdict v{};
-      end = exchange(SERRY_OP_RECV, coordinator_, {v.data(), v.size()}, deadline);
+      end = exchange(SERRY_OP_RECV, coordinator_, {v.data(), v.size()}, deadline, SERRY_RECV_SHORTER);
       if (end == Done) verdict_ = v;
     }
     return end;
@@ -66,8 +79,9 @@ class RollCall {
   // Confirmed sends keep the order also if this host fails. A late rank may be unable to confirm, but then all ranks raise anyway.
   void announce() {
     const auto deadline = Clock::now() + limit_;
-    const serry_buffer b{verdict_->data(), verdict_->size()};
-    const int flags = late().empty() ? SERRY_SEND_CONFIRM : 0;
+    const auto ranks = late();
+    const serry_buffer b{verdict_->data(), ranks.empty() ? 1 : ranks.back() + uint64_t{1}}; // the rest is zeros
+    const int flags = ranks.empty() ? SERRY_SEND_CONFIRM : 0;
     for (const int r : higher_) exchange(SERRY_OP_SEND, r, b, deadline, flags);
     for (auto r = higher_.rbegin(); r != higher_.rend(); ++r) exchange(SERRY_OP_SEND, *r, b, deadline, flags);
   }
@@ -98,7 +112,7 @@ class RollCall {
   const int rank_;
   const bool raises_;
   const uint32_t tag_;
-  const Milliseconds limit_;
+  const Milliseconds limit_, extra_;
   std::vector<int> lower_, higher_; // the other active ranks, ascending
   int coordinator_ = 0;
   std::optional<Verdict> verdict_;

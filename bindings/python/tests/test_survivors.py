@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 import time
 from datetime import timedelta
 
@@ -279,6 +280,41 @@ def late_coordinator(rank):
 
 def test_monitored_barrier_fails_on_a_late_rank_0_too():
     assert ranks.run(late_coordinator, 2) == [2, 2]
+
+
+def paused_coordinator(rank, pauses):
+    """Rank 1 stops rank 0 at arbitrary points of a loop of monitored barriers, for longer than their timeout."""
+    pids = [None] * 3
+    dist.all_gather_object(pids, os.getpid())
+
+    def pause():
+        for _ in range(pauses):
+            time.sleep(0.05)
+            os.kill(pids[0], signal.SIGSTOP)
+            time.sleep(0.2)
+            os.kill(pids[0], signal.SIGCONT)
+
+    pauser = threading.Thread(target=pause)
+    if rank == 1:
+        pauser.start()
+    pausing = True
+    while pausing:
+        raised = 0
+        try:
+            dist.monitored_barrier(timeout=timedelta(seconds=0.05))
+        except RuntimeError as error:
+            assert "monitoredBarrier" in str(error)
+            raised = 1
+        counts = torch.tensor([raised, pauser.is_alive()])
+        dist.all_reduce(counts)
+        assert counts[0] in (0, 3)
+        pausing = bool(counts[1])
+    return total()
+
+
+@pytest.mark.parametrize("pauses", [8, ranks.long(100)])
+def test_monitored_barrier_has_one_verdict(pauses):
+    assert ranks.run(paused_coordinator, 3, pauses) == [3, 3, 3]
 
 
 RETURNS = """
