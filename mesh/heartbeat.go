@@ -91,6 +91,18 @@ func (p *Peer) sendPadded(op uint8) {
 	}
 }
 
+// Echo tests the link with a large frame in each direction, once. It returns a channel that is closed when both have arrived, or nil for a
+// peer on this host.
+func (p *Peer) Echo() <-chan struct{} {
+	if p.mem != nil {
+		return nil
+	}
+	if !p.echoAsked.Swap(true) {
+		p.sendPadded(opEcho)
+	}
+	return p.echoed
+}
+
 // run sends the heartbeats that are due, and checks each peer. The loop calls it at the end of every iteration.
 func (b *heartbeater) run(l *loop) {
 	if b.next == 0 {

@@ -162,6 +162,9 @@ func (l *loop) onFrame(p *Peer, f *device.Frame) {
 		p.grantFrame(f)
 	case f.Kind == wire.KindHeartbeat && f.Op == opEcho:
 		p.sendPadded(0)
+	case f.Kind == wire.KindHeartbeat && int(f.Length) == len(padding) && !p.gotEcho:
+		p.gotEcho = true
+		close(p.echoed)
 	case f.Kind == wire.KindHello && f.Op == opBye:
 		p.saidBye = true
 	}

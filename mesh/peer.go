@@ -38,6 +38,8 @@ type Peer struct {
 	link device.Link // the field base, wrapped by Config.Wrap if that is set
 
 	linked     chan struct{} // closed after Handler.Linked has been called
+	echoed     chan struct{} // closed when a padded heartbeat has been answered
+	echoAsked  atomic.Bool   // Echo was called
 	ended      atomic.Bool   // the peer is dead or forgotten, or the mesh is closed
 	silent     atomic.Bool
 	dead       atomic.Bool
@@ -58,6 +60,7 @@ type Peer struct {
 	polledWrite bool // epoll also waits for that connection to become writable
 	deliver     func(*device.Frame)
 	saidBye     bool
+	gotEcho     bool          // echoed is closed
 	failed      bool          // the link has returned a permanent error
 	redialing   bool          // a redial is running
 	attachedAt  time.Duration // when the current connection was attached
@@ -208,7 +211,7 @@ func (m *Mesh) newPeer(t *handshake, mem *peerSegment, deathIndex uint32, why st
 	m.lastID++
 	p := &Peer{
 		m: m, id: m.lastID, nonce: a.Nonce, addr: t.Info, address: a, name: a.Name, mem: mem, deathIndex: deathIndex, linkReason: why,
-		useShm: mem != nil && !m.onlyTCP && !a.OnlyTCP, linked: make(chan struct{}), polledConn: -1,
+		useShm: mem != nil && !m.onlyTCP && !a.OnlyTCP, linked: make(chan struct{}), echoed: make(chan struct{}), polledConn: -1,
 	}
 	p.remote.at = t.Peer
 	if p.name == "" {

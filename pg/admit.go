@@ -19,6 +19,7 @@ import (
 // All members must call Admit at the same points, like Boundary. Repeated calls with no operation in between count as one point, so each
 // member may poll at its own pace. If a member does not arrive, the others wait for some seconds, and no joiner is admitted.
 func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
+	defer w.proc.reportOver()
 	n, again := w.boundaries.enterAdmit()
 	for {
 		if err := w.proc.overErr(); err != nil {

@@ -10,6 +10,7 @@ import (
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/errs"
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
@@ -97,8 +98,35 @@ func (h worldHost) Install(in fault.Install) {
 		w.gate.install(in.At, e.Joined)
 	}
 	w.proc.obs.showView(w.proc.id(), &in)
+	w.countEvictions(&in)
 	w.proc.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
 	w.proc.obs.events.put(e)
+}
+
+// countEvictions delays the replacement of a rank that is evicted again and again.
+func (w *World) countEvictions(in *fault.Install) {
+	now := w.proc.ground.Now()
+	for i, cause := range in.Causes {
+		rank := in.Lost[i].Slot
+		w.backoff.Lost(rank, cause, now)
+		if evictions, delay := w.backoff.Delay(rank, now); delay > 0 {
+			w.proc.obs.card.Delayed(rank, evictions, delay)
+		}
+	}
+}
+
+// refusalDelayed begins a refusal after which the joiner keeps asking.
+const refusalDelayed = "the admission is delayed: "
+
+// Refusal returns why a joiner cannot ask this process for a rank now, or "". The agent calls it.
+func (h worldHost) Refusal(rank int) string {
+	if h.proc.overErr() != nil {
+		return errs.ErrNotMember.Error()
+	}
+	if evictions, left := h.backoff.Delay(rank, h.proc.ground.Now()); left > 0 {
+		return fmt.Sprintf("%srank %d was evicted %d times in a row, and waits another %v; check its host", refusalDelayed, rank, evictions, left.Round(askEvery))
+	}
+	return ""
 }
 
 // Over implements agent.Host.
@@ -110,6 +138,10 @@ func (h worldHost) Over(err error) {
 	}
 	h.proc.obs.recorder.Dump(epoch, true, h.proc.ground.Now())
 	h.proc.log.Warn(fmt.Sprintf("rank %d %s: %s", h.proc.rank, what, o.Why), "epoch", o.Epoch)
+	if !o.NoQuorum && h.proc.overErr() == nil {
+		h.proc.obs.card.Unreported(true)
+		defer h.proc.obs.watchEvents()
+	}
 	h.proc.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.proc.rank, o.Epoch, o.Why))
 }
 

@@ -56,13 +56,13 @@ func (w *World) Newcomers() Set { return w.gate.waitingJoiners() }
 func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, error) {
 	if w.boundaries.takeJustJoined() {
 		n := w.boundaries.count()
-		return Passed{n, w.gate.admittedAt(n)}, w.proc.overErr()
+		return Passed{n, w.gate.admittedAt(n)}, w.proc.reportOver()
 	}
 	n, again := w.boundaries.enterBoundary()
 	faultpoint.Hit(faultpoint.BoundaryEnter)
 	if !again && !w.gate.isHolding() {
 		if err := w.proc.overErr(); err != nil {
-			w.proc.obs.recorder.Wait()
+			w.proc.returningError()
 			return Passed{Count: n}, err
 		}
 		w.track.PassedBoundary()
@@ -73,14 +73,16 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 	w.boundaries.setFailed(err != nil)
 	w.track.EndLocal(l, outcomeOf(err), w.messages.epoch())
 	if err != nil {
-		w.proc.obs.recorder.Wait()
+		w.proc.returningError()
 	}
 	return p, err
 }
 
 // waitInBoundary is the slow path of Boundary n, while a joiner is waiting. It follows the steps of admissionGate.
 func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []byte) (_ Passed, err error) {
-	reported, due, warned := uint64(0), w.proc.ground.Now()+w.opts.Timeout, w.proc.ground.Now()
+	reported, due, warned := uint64(0), w.opts.Timeout, w.proc.ground.Now()
+	var waited stopwatch
+	since := warned
 	merges := false // the admission would merge losses
 	defer func() {
 		if err != nil && reported != 0 && w.proc.overErr() == nil {
@@ -119,13 +121,13 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 			w.proc.agent.Do(func() { w.reportReady(n, hold, state) })
 		}
 		begin := w.proc.ground.Now()
-		if begin >= due {
+		if waited.read(begin) >= due {
 			w.boundaryOverdue(n * min(hold, 1))
-			due = begin + overdueInterval
+			due = waited.read(begin) + overdueInterval
 		}
 		w.gate.beginWait()
-		w.proc.obs.card.Held(n, begin)
-		w.proc.ground.Await(ctx, min(warnEvery, due-begin), wait)
+		w.proc.obs.card.Held(n, since)
+		w.proc.ground.Await(ctx, min(longestGap, due-waited.read(begin)), wait)
 		w.proc.obs.card.Held(0, 0)
 		w.proc.waits.end(w.proc.ground.Now() - begin)
 		w.gate.endWait()
@@ -143,7 +145,7 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 // It fails if this process is leaving.
 func (w *World) beginCall() error {
 	w.boundaries.moveOn()
-	if w.proc.life.isLeaving() && w.proc.overErr() == nil {
+	if w.proc.reportOver() == nil && w.proc.life.isLeaving() {
 		return errLeaving
 	}
 	return nil

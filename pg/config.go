@@ -157,7 +157,7 @@ type Config struct {
 
 	// Wrap wraps each link. Tests use it to inject faults.
 	Wrap func(device.Link) device.Link
-	// Log receives the log messages (default: none are written).
+	// Log receives the log messages (default: none are written). Failure detection stops while it blocks; that of FromEnv never does.
 	Log *slog.Logger
 	// Tape receives each step of the membership protocol, for `serry replay`. It must not block, so use a file.
 	Tape io.Writer

@@ -18,6 +18,7 @@ import (
 	"github.com/serry-project/serry/internal/base/localaddr"
 	"github.com/serry-project/serry/internal/observe/metrics"
 	"github.com/serry-project/serry/pg/internal/flight"
+	"github.com/serry-project/serry/pg/internal/logqueue"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -177,5 +178,5 @@ func logger(rank int) *slog.Logger {
 	if err := level.UnmarshalText([]byte(strings.ToUpper(name))); err != nil {
 		level = slog.LevelWarn
 	}
-	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level})).With("rank", rank)
+	return slog.New(slog.NewTextHandler(logqueue.New(os.Stderr), &slog.HandlerOptions{Level: level})).With("rank", rank)
 }

@@ -9,7 +9,7 @@ import (
 // acknowledges it.
 func (p *pipeline) checkIssue() error {
 	if err := p.applyEpochs(); err != nil {
-		p.proc.obs.recorder.Wait()
+		p.proc.returningError()
 		return err
 	}
 	if e := p.losses.oldestPending(); e != nil {
@@ -20,7 +20,7 @@ func (p *pipeline) checkIssue() error {
 		return e
 	}
 	if p.losses.failure() != nil {
-		p.proc.obs.recorder.Wait()
+		p.proc.returningError()
 	}
 	return p.losses.failure()
 }
@@ -107,7 +107,7 @@ func (p *pipeline) resume(match func(*RankLost) bool) {
 // report returns w's error for the caller. Without ManualResume, that acknowledges a loss.
 func (p *pipeline) report(w *Work) error {
 	if w.err != nil {
-		p.proc.obs.recorder.Wait()
+		p.proc.returningError()
 	}
 	if e, ok := w.err.(*RankLost); ok && !p.opts.ManualResume {
 		if p.reports.admitted.Load() > p.losses.epoch() {

@@ -58,8 +58,10 @@ func joinOutcome(err error) joinreport.State {
 	switch {
 	case err == nil:
 		return joinreport.Joined
-	case errors.Is(err, ErrAllGone), errors.Is(err, ErrNoQuorum):
+	case errors.Is(err, ErrAllGone):
 		return joinreport.WorldEnded
+	case errors.Is(err, ErrNoQuorum):
+		return joinreport.NoQuorum
 	}
 	return joinreport.Failed
 }

@@ -1,11 +1,13 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/serry-project/serry/fault"
@@ -21,6 +23,8 @@ type joiner struct {
 	me         fault.Member // how it introduces itself
 	mayReplace bool         // it may take the rank of a live member (Config.Rejoin)
 	answers    *answers
+
+	delayed, warnedOfLink bool // each of these warnings is logged once
 }
 
 // newJoiner starts collecting the members' messages. The caller sets me.
@@ -78,10 +82,20 @@ func (j *joiner) requestAdmission(ctx context.Context, p Peer) (*fault.Welcome, 
 		case fault.Welcome:
 			return &m, nil
 		case fault.Refused:
-			return nil, &refused{m.Reason}
+			switch {
+			case strings.HasPrefix(m.Reason, refusalDelayed):
+				j.waitOutDelay(ctx, m.Reason)
+			case m.Reason != errs.ErrNotMember.Error():
+				return nil, &refused{m.Reason}
+			case a.from == p.Nonce():
+				return nil, fmt.Errorf("%s: %w", p.Name(), errs.ErrNotMember)
+			}
 		case fault.Stale:
 			if err := j.proc.link(ctx, m.View.Members); err != nil {
 				return nil, fmt.Errorf("connecting to the members of epoch %d: %w", m.View.Epoch, err)
+			}
+			if err := j.proveLinks(ctx, m.View.Members); err != nil {
+				return nil, err
 			}
 			for i := range m.View.Members {
 				// another process holds our rank, and it is alive, since the link to it succeeded
@@ -91,6 +105,54 @@ func (j *joiner) requestAdmission(ctx context.Context, p Peer) (*fault.Welcome, 
 			}
 			epoch = m.View.Epoch
 		}
+	}
+}
+
+// waitOutDelay pauses before the next request. The joiner stays with the member that has delayed it, because one that joined later does not
+// know of the evictions.
+func (j *joiner) waitOutDelay(ctx context.Context, why string) {
+	if !j.delayed {
+		j.delayed = true
+		j.proc.log.Warn(why)
+	}
+	j.proc.ground.Await(ctx, askEvery)
+}
+
+// echoer is a Peer whose link can be tested with large frames.
+type echoer interface{ Echo() <-chan struct{} }
+
+var _ echoer = (*mesh.Peer)(nil)
+
+// proveLinks exchanges a large frame with each member, before they stop for this process. A path that drops large packets lets the
+// handshake and the requests through, and would then stall the members' first operation.
+func (j *joiner) proveLinks(ctx context.Context, ms []fault.Member) error {
+	echoes := make([]<-chan struct{}, len(ms))
+	for i, m := range ms {
+		if p, ok := j.proc.peerByNonce(m.Nonce).(echoer); ok {
+			echoes[i] = p.Echo()
+		}
+	}
+	end := j.proc.ground.Now() + bootstrap.LinkTime
+	for i, echo := range echoes {
+		for echo != nil && !isClosed(echo) {
+			p := j.proc.peerByNonce(ms[i].Nonce)
+			if ctx.Err() != nil || p == nil || p.Dead() || p.Silent() {
+				return cmp.Or(ctx.Err(), fmt.Errorf("rank %d does not respond", ms[i].Slot))
+			}
+			if j.proc.ground.Now() > end {
+				j.warnOfLink(ms[i].Slot)
+				return fmt.Errorf("rank %d has not answered a large frame in %v", ms[i].Slot, bootstrap.LinkTime)
+			}
+			j.proc.ground.Await(ctx, askEvery, echo)
+		}
+	}
+	return nil
+}
+
+func (j *joiner) warnOfLink(rank int) {
+	if !j.warnedOfLink {
+		j.warnedOfLink = true
+		j.proc.log.Warn("not asking to join until a large frame gets through; check this host's port, and that the MTU is the same along the path", "peer", rank)
 	}
 }
 
@@ -180,6 +242,9 @@ func (j *joiner) askOptions(ctx context.Context, m *fault.Welcome, opts map[uint
 // mergeOptions adds the groups in a member's message to opts, and reports whether the message was an answer to askOptions. A refusal means
 // that this process has been evicted since its admission.
 func mergeOptions(m fault.Msg, opts map[uint64]groupRecord) (told bool, err error) {
+	if r, ok := m.(fault.Refused); ok && (r.Reason == errs.ErrNotMember.Error() || strings.HasPrefix(r.Reason, refusalDelayed)) {
+		return false, nil // it answers a request from before the admission
+	}
 	switch m := m.(type) {
 	case fault.Refused:
 		return false, fmt.Errorf("%w: admitted, but evicted before it could start: %s", ErrEvicted, m.Reason)

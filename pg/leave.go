@@ -17,11 +17,13 @@ const failedGroupWait = time.Second
 var errLeaving = fmt.Errorf("%w: this rank is leaving; call Leave again until it succeeds", ErrClosed)
 
 // Leave takes this process out of the world in an orderly way, and closes the World. It first completes everything that was issued, and
-// waits until the other members need none of its data. It must not be called during another call's operation.
+// waits until the other members need none of its data. It must not be called during another call's operation. A member that keeps it
+// waiting for the group's timeout, and does not respond, is evicted.
 //
 // If ctx ends during that wait, this process is still a member. If it ends later, before the others have agreed on the new view, the
 // process is leaving: they will continue without it, new operations fail with ErrClosed, and Leave may be called again to wait.
 func (w *World) Leave(ctx context.Context) error {
+	defer w.proc.reportOver()
 	if !w.proc.life.hasLeft() {
 		if err := w.requestLeave(ctx); err != nil {
 			return err
@@ -39,11 +41,13 @@ func (w *World) requestLeave(ctx context.Context) error {
 	if err := w.proc.overErr(); err != nil {
 		return err
 	}
+	var wait leaveWait
 	for _, g := range w.Groups() { // a peer that has closed a group, even meanwhile, may no longer answer for it
 		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.messages.box.Sending() && w.proc.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
 			if err := ctx.Err(); err != nil {
 				return errs.During("leaving: sent messages have not been delivered yet", err)
 			}
+			wait.check(g)
 			w.proc.ground.Await(ctx, d, w.proc.life.ended())
 		}
 	}
@@ -53,7 +57,7 @@ func (w *World) requestLeave(ctx context.Context) error {
 	for _, g := range w.groups.all() {
 		g.comm.Tell()
 	}
-	if err := w.awaitAcks(ctx); err != nil {
+	if err := w.awaitAcks(ctx, &wait); err != nil {
 		return errs.During("leaving", err)
 	}
 	w.awaitQuits(ctx)
@@ -71,14 +75,36 @@ func (w *World) requestLeave(ctx context.Context) error {
 	return nil
 }
 
+// leaveWait applies the groups' timeouts to the waits of one Leave.
+type leaveWait struct {
+	waited     stopwatch
+	reportedAt time.Duration
+}
+
+// check reports the group's last operation as overdue once its timeout has expired. All members have arrived at that operation, so only
+// one that does not respond counts as late.
+func (l *leaveWait) check(g *Group) {
+	waited := l.waited.read(g.proc.ground.Now())
+	if waited < g.opts.Timeout || waited-l.reportedAt < overdueInterval {
+		return
+	}
+	l.reportedAt = waited
+	g.proc.agent.Do(func() {
+		if g.w.groups.get(g.id) != nil {
+			g.proc.agent.Step(fault.Overdue{Group: g.id, Seq: g.comm.Done(), Missing: g.comm.Current().Active})
+		}
+	})
+}
+
 // awaitAcks waits until, in every group, all members have completed the operations that this process has.
-func (w *World) awaitAcks(ctx context.Context) error {
+func (w *World) awaitAcks(ctx context.Context, wait *leaveWait) error {
 	begin := w.proc.ground.Now()
 	for _, g := range w.groups.all() {
 		for d := 100 * time.Microsecond; w.groups.get(g.id) != nil && !g.quitting.announced.Load() && !g.comm.Finished(); d = min(2*d, 5*time.Millisecond) {
 			if g.comm.Current().Fail != "" && w.proc.ground.Now()-begin > failedGroupWait {
 				break
 			}
+			wait.check(g)
 			w.proc.ground.Await(ctx, d, w.proc.life.ended())
 			if err := w.proc.overErr(); err != nil {
 				return err

@@ -143,7 +143,7 @@ func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int,
 	from, err = c.Run(ctx)
 	if err != nil {
 		g.reports.messageFailed(err)
-		g.proc.obs.recorder.Wait()
+		g.proc.returningError()
 	}
 	return from, err
 }
@@ -178,7 +178,7 @@ func (w *Work) waitMessage(ctx context.Context) error {
 	}
 	err := w.msg.Wait(ctx)
 	if err != nil && w.done.Load() {
-		w.d.proc.obs.recorder.Wait()
+		w.d.proc.returningError()
 	}
 	return err
 }

@@ -44,8 +44,20 @@ func (o *observers) showEnd(epoch uint64, err error) {
 	o.card.Over(err)
 }
 
+// watchEvents counts the end of the membership as reported once the program has taken it from World.Events.
+func (o *observers) watchEvents() {
+	switch {
+	case !o.card.IsUnreported():
+	case len(o.events.ch) == 0:
+		o.card.Unreported(false)
+	default:
+		time.AfterFunc(100*time.Millisecond, o.watchEvents)
+	}
+}
+
 // close waits until the flight recorder has written its dump, if it is writing one, and stops the observers.
 func (o *observers) close() {
+	o.card.Unreported(false)
 	o.recorder.Wait()
 	o.metrics.Close()
 	o.launcher.Close()

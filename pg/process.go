@@ -52,6 +52,22 @@ func (p *process) end(err error) {
 	}
 }
 
+// returningError is called before an error is returned to the program, which may exit at once. It waits for the flight recorder's dump.
+func (p *process) returningError() {
+	p.obs.recorder.Wait()
+	_ = p.reportOver()
+}
+
+// reportOver is overErr for a call that returns the error to the program. From then on the program decides what becomes of this process,
+// and `serry run` does not take it for hung.
+func (p *process) reportOver() error {
+	err := p.overErr()
+	if err != nil {
+		p.obs.card.Unreported(false)
+	}
+	return err
+}
+
 // abort ends the world here with err, and asks the other ranks to go on without this one. The end comes first, or the eviction that
 // answers the request could become this process's error.
 func (p *process) abort(reason string, err error) {

@@ -56,9 +56,10 @@ const evictionHeartbeats = 5
 // agree visits the members' registers, and returns the agreed proposal. If it finds one with different ranks, it returns that
 // at once. Carrying it on would let it bypass the registers of its own members.
 func (r *registry) agree(ctx context.Context, key registerKey, mine proposal) (proposal, error) {
-	p, due := mine, r.proc.ground.Now()+mine.opts.Timeout
+	p := mine
+	var waited stopwatch
 	for _, rank := range mine.ranks {
-		found, err := r.offer(ctx, key, rank, p.encode(), due)
+		found, err := r.offer(ctx, key, rank, p.encode(), &waited, mine.opts.Timeout)
 		if found != nil {
 			p, err = decodeProposal(found)
 		}
@@ -73,21 +74,22 @@ func (r *registry) agree(ctx context.Context, key registerKey, mine proposal) (p
 }
 
 // offer offers a value to a rank's register, and returns the register's contents, or nil if the rank has no member. A rank that has not
-// answered by due is reported as late, as in an operation. It may escape eviction, if it is also waiting for us over a link that stays
+// answered when waited reaches due is reported as late, as in an operation. It may escape eviction, if it is also waiting for us over a link that stays
 // full. offer then gives up.
-func (r *registry) offer(ctx context.Context, key registerKey, rank int, value []byte, due time.Duration) ([]byte, error) {
+func (r *registry) offer(ctx context.Context, key registerKey, rank int, value []byte, waited *stopwatch, due time.Duration) ([]byte, error) {
 	o := &offer{key: key, to: rank, answered: make(chan struct{})}
 	r.add(o)
 	defer r.answer(func(x *offer) bool { return x == o }, nil)
-	end := max(due, r.proc.ground.Now()) + evictionHeartbeats*max(r.proc.cfg.HeartbeatLimit, 2*overdueInterval)
+	end := max(due, waited.read(r.proc.ground.Now())) + evictionHeartbeats*max(r.proc.cfg.HeartbeatLimit, 2*overdueInterval)
 	for again := false; !isClosed(o.answered); again = true { // resend, since a link may have been full
 		if err := cmp.Or(r.proc.overErr(), ctx.Err()); err != nil {
 			return nil, err
 		}
-		if r.proc.ground.Now() > end {
+		now := waited.read(r.proc.ground.Now())
+		if now > end {
 			return nil, fmt.Errorf("it is a member, but does not respond: %w", context.DeadlineExceeded)
 		}
-		late := again && r.proc.ground.Now() >= due
+		late := again && now >= due
 		r.proc.agent.Do(func() { r.sendOffer(o, value, late) })
 		r.proc.ground.Await(ctx, overdueInterval, o.answered, r.proc.life.ended())
 	}

@@ -155,7 +155,7 @@ func TestNamedOvertaken(t *testing.T) {
 		of := func(r int) proposal { return proposal{epoch: uint64(r + 1), by: r, opts: x.opts, ranks: x.slots} }
 		slow := of(1)
 		for slot := range 2 {
-			_, err := x.ws[1].registers.offer(x.ctx, key, slot, slow.encode(), x.ws[1].proc.ground.Now()+x.opts.Timeout)
+			_, err := x.ws[1].registers.offer(x.ctx, key, slot, slow.encode(), &stopwatch{}, x.opts.Timeout)
 			require.NoError(t, err)
 		}
 		fast, err := x.ws[0].registers.agree(x.ctx, key, of(0))

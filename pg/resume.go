@@ -22,6 +22,7 @@ import "context"
 //
 // In a Continue group Resume changes nothing, and returns what Active does.
 func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
+	defer g.proc.reportOver()
 	if err := g.driver.lock.acquire(ctx); err != nil {
 		return Set{}, 0, err
 	}

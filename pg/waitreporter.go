@@ -23,7 +23,8 @@ type waitReporter struct {
 	number atomic.Uint64 // the number of this wait in the waitLog
 
 	since     time.Duration // when the wait began
-	overdueAt time.Duration // when an overdue operation was last reported
+	awake     stopwatch     // the clock of timeouts
+	overdueAt time.Duration // when an overdue operation was last reported, by that clock
 	shownAt   time.Duration // when the wait was last published for `serry status`; 0: it is not published
 	meter     waitMeter
 }
@@ -95,6 +96,7 @@ func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 		return
 	}
 	r.quitting.onWait()
+	now = r.awake.read(now) + overdueInterval // never 0, which means that an operation has not waited yet, or was not reported
 	h := r.queue.head()
 	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
 		h = w

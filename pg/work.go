@@ -143,7 +143,7 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 		d.reports.collectiveFailed(w.err) // again: the program may have issued others since it failed
 		if _, ok := w.err.(*RankLost); !ok || d.opts.ManualResume {
 			if w.err != nil {
-				d.proc.obs.recorder.Wait()
+				d.proc.returningError()
 			}
 			return w.res, w.err
 		}

@@ -7,6 +7,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/readmit"
 	"github.com/serry-project/serry/witness"
 )
 
@@ -26,9 +27,12 @@ type World struct {
 	groups  *groupDirectory
 	reports lossReports // of the embedded Group; other groups refer to it, and may be created first
 
-	boundaries    boundaryCounter
-	gate          admissionGate
-	promisedEpoch uint64 // the epoch of the last ballot for which groups were closed; it belongs to the event loop
+	boundaries boundaryCounter
+	gate       admissionGate
+
+	// These belong to the event loop.
+	promisedEpoch uint64 // the epoch of the last ballot for which groups were closed
+	backoff       readmit.Backoff
 
 	router    router
 	keeper    housekeeper
@@ -48,6 +52,7 @@ func newWorld(cfg Config, eventCapacity int) *World {
 	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
 	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
+	w.backoff.Unit = cfg.HeartbeatLimit
 	w.reports.world = &w.reports
 	w.peers = peerTable{proc: &w.proc, links: map[fault.ID]Peer{}}
 	w.router = router{proc: &w.proc, views: &w.views}

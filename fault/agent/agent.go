@@ -251,7 +251,7 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 			return
 		}
 	}
-	if a.over {
+	if a.turnAway(p, f) || a.over {
 		return
 	}
 	if a.machine == nil {

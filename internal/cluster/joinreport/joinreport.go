@@ -21,7 +21,8 @@ const (
 	None       State = ""            // it has not called Join, or cannot write its report
 	Joining    State = "joining"     // it is in Join
 	Joined     State = "joined"      // it is or was a member of a world
-	WorldEnded State = "world-ended" // Join failed because the world ended
+	WorldEnded State = "world-ended" // Join failed because all members are gone
+	NoQuorum   State = "no-quorum"   // Join failed because too few members could be reached
 	Failed     State = "failed"      // Join failed for another reason
 )
 
@@ -53,7 +54,7 @@ func parse(report string) State {
 		switch s := State(strings.TrimSuffix(line, "\n")); s {
 		case Joined:
 			return Joined
-		case Joining, WorldEnded, Failed:
+		case Joining, WorldEnded, NoQuorum, Failed:
 			last = s
 		}
 	}

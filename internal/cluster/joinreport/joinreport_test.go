@@ -16,7 +16,7 @@ func TestReport(t *testing.T) {
 	require.Equal(t, None, Read(path))
 
 	require.NoError(t, os.WriteFile(path, nil, 0o600))
-	for _, s := range []State{Joining, WorldEnded, Joining, Failed, Joined} {
+	for _, s := range []State{Joining, WorldEnded, NoQuorum, Joining, Failed, Joined} {
 		Write(s)
 		require.Equal(t, s, Read(path))
 	}
@@ -27,7 +27,7 @@ func TestReport(t *testing.T) {
 func FuzzParse(f *testing.F) {
 	f.Add("joining\nworld-ended\njoi")
 	f.Fuzz(func(t *testing.T, report string) {
-		require.Contains(t, []State{None, Joining, Joined, WorldEnded, Failed}, parse(report))
+		require.Contains(t, []State{None, Joining, Joined, WorldEnded, NoQuorum, Failed}, parse(report))
 		require.Equal(t, Joined, parse(report+"\njoined\n"))
 	})
 }

@@ -10,7 +10,9 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/errs"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -87,7 +89,8 @@ func anyMemberAnswers(ctx context.Context, st rendezvous.Store, id *Identity) bo
 	return answered.Load()
 }
 
-// ping sends a status request to the process at addr over a new connection, and returns nil if it answers.
+// ping sends a status request to the process at addr over a new connection, and returns nil if it answers, unless its
+// membership has ended.
 func (id *Identity) ping(ctx context.Context, addr []byte) error {
 	a, err := mesh.ParseAddr(addr)
 	if err != nil {
@@ -96,7 +99,11 @@ func (id *Identity) ping(ctx context.Context, addr []byte) error {
 	if len(a.TCP) == 0 {
 		return fmt.Errorf("%s has no TCP address", a.Name)
 	}
-	if _, err := mesh.Ask(ctx, mesh.Question{World: id.World, Key: id.Key[:], Nonce: a.Nonce, TCP: a.TCP[0]}); err != nil {
+	answer, err := mesh.Ask(ctx, mesh.Question{World: id.World, Key: id.Key[:], Nonce: a.Nonce, TCP: a.TCP[0]})
+	if err == nil && probe.HasEnded(answer, a.Nonce) {
+		err = errs.ErrNotMember
+	}
+	if err != nil {
 		return fmt.Errorf("connect to %s at %s: %w", a.Name, a.TCP[0], err)
 	}
 	return nil

@@ -49,6 +49,10 @@ func (s *Seeker) Seek(ctx context.Context, ask func(*mesh.Peer) (done bool, err 
 			if done {
 				return err
 			}
+			if errors.Is(err, errs.ErrNotMember) {
+				dialErrs = append(dialErrs, err)
+				continue
+			}
 			askErr = err
 			s.Target.obstacles.note(ctx, anyMember, err)
 		}
@@ -175,9 +179,9 @@ func notListening(err error) bool {
 	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, peernet.ErrAbsent)
 }
 
-// isGone reports whether a dial error proves that the process has exited.
+// isGone reports whether a dial error proves that the process has exited, or has left the world for good.
 func isGone(err error) bool {
-	return notListening(err) || errors.Is(err, mesh.ErrDead) || errors.Is(err, device.ErrLost)
+	return notListening(err) || errors.Is(err, errs.ErrNotMember) || errors.Is(err, mesh.ErrDead) || errors.Is(err, device.ErrLost)
 }
 
 // withLast adds the last failure, if any, to the error that ended the attempts.

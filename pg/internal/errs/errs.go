@@ -12,6 +12,9 @@ var (
 	ErrMismatch = errors.New("serry: mismatch between ranks")
 )
 
+// ErrNotMember is the answer of a process whose membership has ended, although it still runs. To a joiner it is as good as gone.
+var ErrNotMember = errors.New("it is no longer a member")
+
 // During wraps err with a description of the action in which it occurred. The resulting text has the prefix "serry: " only once.
 func During(what string, err error) error { return &duringError{what, err} }
 

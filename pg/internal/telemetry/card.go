@@ -61,6 +61,22 @@ func (c *Card) WaitTotals() (all time.Duration, byRank map[int]time.Duration) {
 // Over shows why the membership has ended.
 func (c *Card) Over(why error) { c.show.Change(func(x *probe.Card) { x.Over = why.Error() }) }
 
+// Unreported shows whether this process has been evicted without the program having been told.
+func (c *Card) Unreported(is bool) { c.show.Unreported(is) }
+
+// IsUnreported returns what Unreported has shown last.
+func (c *Card) IsUnreported() bool { return c.show.IsUnreported() }
+
+// Delayed adds to a rank's loss in the last view that its replacement must wait.
+func (c *Card) Delayed(rank, evictions int, delay time.Duration) {
+	c.show.Change(func(x *probe.Card) {
+		x.Gone = slices.Clone(x.Gone)
+		if i := slices.IndexFunc(x.Gone, func(g probe.Gone) bool { return g.Slot == rank }); i >= 0 {
+			x.Gone[i].Evictions, x.Gone[i].Delay = evictions, delay
+		}
+	})
+}
+
 // View shows a new view, the reason for the change, and the ranks that have no member.
 func (c *Card) View(self fault.ID, in *fault.Install) {
 	if !c.On() {

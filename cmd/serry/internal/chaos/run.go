@@ -75,6 +75,7 @@ type runner struct {
 	worlds  int
 	checked int            // faults of the worlds before
 	failed  error          // of the world
+	delayed bool           // the members have begun to delay a rank that they evict again and again, so the next fault gets a new world
 	turn    int            // of the points
 	never   map[target]int // how often no rank came there
 	missed  int            // points that the victim did not come to
@@ -116,7 +117,7 @@ func (r *runner) drawn(kinds []kind) error {
 	for idle := 0; r.res.Faults < r.cfg.Faults; {
 		before := r.res.Faults
 		err := r.world()
-		for i := 0; err == nil && i < r.cfg.PerWorld && r.res.Faults < r.cfg.Faults; i++ {
+		for i := 0; err == nil && !r.delayed && i < r.cfg.PerWorld && r.res.Faults < r.cfg.Faults; i++ {
 			err = r.one(kinds[r.pick(kinds)])
 			r.progress.Say("chaos: %d of %d faults, %d violations, world %d", r.res.Faults, r.cfg.Faults, r.res.Violations, r.worlds)
 		}
@@ -211,7 +212,7 @@ func (r *runner) hostOf(rank int) int { return rank * r.cfg.Hosts / r.cfg.Ranks 
 // world begins a world, whose program and mode follow from the seed and the worlds before.
 func (r *runner) world() error {
 	r.worlds++
-	r.failed = nil
+	r.failed, r.delayed = nil, false
 	args := RankArgs{Ranks: r.cfg.Ranks, Mode: pg.Mode(r.worlds % 2), Seed: r.cfg.Seed<<16 + uint64(r.worlds), Late: r.cfg.Deadline,
 		Pause: time.Millisecond, Resident: r.cfg.Resident, GPU: r.cfg.GPU, Life: r.scaled(10 * time.Minute)}
 	if r.cfg.Frames && r.worlds%2 == 0 {

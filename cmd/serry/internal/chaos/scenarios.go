@@ -120,7 +120,7 @@ func (r *runner) within(n, per int, f func(i int) error, after func(run *history
 	for i, idle := 0, 0; i < n; {
 		began := i
 		err := r.world()
-		for k := 0; err == nil && k < per && i < n; k++ {
+		for k := 0; err == nil && !r.delayed && k < per && i < n; k++ {
 			if err = r.sleep(time.Duration(r.rng.IntN(20_000)) * time.Microsecond); err == nil {
 				err = f(i)
 			}

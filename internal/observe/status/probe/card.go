@@ -47,6 +47,10 @@ type Gone struct {
 	Epoch uint64 `json:"epoch,omitempty"` // the first without it; 0: before this process came
 	Why   string `json:"why,omitempty"`   // in a few words
 	Left  bool   `json:"left,omitempty"`  // it went by itself
+
+	// If the rank was evicted several times in a row, Evictions says how often, and Delay how long after the last its replacement must wait.
+	Evictions int           `json:"evictions,omitempty"`
+	Delay     time.Duration `json:"delay,omitempty"`
 }
 
 // A card lies in mesh.Shown, two copies deep, little endian:
@@ -54,15 +58,17 @@ type Gone struct {
 //	0      number of the last record; record (number & 1) is whole
 //	8      the clock that all processes of the host share, when this process's own was 0 (8)
 //	16     the Boundary in which its caller is held (8), 0: none; 24 since when, by its own clock (8)
+//	32     1 if the process has been evicted, and its program has not been told (8)
 //	64     the transport of the link to each rank (1 each)
 //	1088   the shares of time that it has waited (shares.go), then its wait for a quorum (quorum.go)
 //	4096   record 0, and at half of it all record 1: number (8), length (4), then
 //	       version (1), world (16), key (16), slot (4), incarnation (4), epoch (8), size (4), capacity (4),
 //	       change, why it is over, invitation (length (2) and bytes, each), members (4); for each: slot (4), incarnation (4),
 //	       nonce (16), host (8), where it listens (length (2) and bytes);
-//	       ranks that are gone (4); for each: slot (4), epoch (8), it left (1), why (length (2) and bytes)
+//	       ranks that are gone (4); for each: slot (4), epoch (8), it left (1), why (length (2) and bytes),
+//	       evictions (4), delay (8)
 const (
-	cardVersion = 2
+	cardVersion = 3
 	cardHead    = 4096
 	recordHead  = 12
 	maxText     = 1 << 10
@@ -117,6 +123,24 @@ func (s *Show) Held(boundary uint64, since time.Duration) {
 	}
 }
 
+// unreportedAt is the offset of the word that Unreported sets.
+const unreportedAt = 32
+
+// Unreported shows whether the process has been evicted without its program having been told.
+func (s *Show) Unreported(is bool) {
+	if s == nil {
+		return
+	}
+	word := uint64(0)
+	if is {
+		word = 1
+	}
+	host.Word64(s.mem, unreportedAt).Store(word)
+}
+
+// IsUnreported returns what Unreported has shown last.
+func (s *Show) IsUnreported() bool { return s != nil && host.Word64(s.mem, unreportedAt).Load() != 0 }
+
 func record(mem []byte, n uint64) []byte {
 	half := (len(mem) - cardHead) / 2 &^ 7
 	return mem[cardHead+int(n&1)*half:][:half]
@@ -146,6 +170,7 @@ func (c Card) encode(b []byte) []byte {
 			left = 1
 		}
 		b = text(append(le.AppendUint64(le.AppendUint32(b, uint32(g.Slot)), g.Epoch), left), g.Why, maxWhy)
+		b = le.AppendUint64(le.AppendUint32(b, uint32(g.Evictions)), uint64(g.Delay))
 	}
 	return b
 }
@@ -192,7 +217,7 @@ func decodeCard(b []byte) (c Card, err error) {
 		bad = true
 	}
 	for ; n > 0 && !bad; n-- {
-		g := Gone{Slot: u32(), Epoch: le.Uint64(take(8)), Left: take(1)[0] != 0, Why: str()}
+		g := Gone{Slot: u32(), Epoch: le.Uint64(take(8)), Left: take(1)[0] != 0, Why: str(), Evictions: u32(), Delay: time.Duration(le.Uint64(take(8)))}
 		bad = bad || g.Slot >= slots.Max
 		c.Gone = append(c.Gone, g)
 	}
@@ -213,6 +238,8 @@ type look struct {
 	since    time.Duration
 	links    map[string][]int
 
+	unreported bool // see Show.Unreported
+
 	quorum       *status.QuorumWait
 	waitShare    float64
 	waitShareFor map[int]float64
@@ -225,7 +252,7 @@ func readCard(r *io.SectionReader) (l look, err error) {
 		return l, fmt.Errorf("its status page has an invalid size of %d bytes", r.Size())
 	}
 	for range 100 {
-		var h [32]byte
+		var h [unreportedAt + 8]byte
 		if _, err := r.ReadAt(h[:], 0); err != nil {
 			return l, err
 		}
@@ -247,6 +274,7 @@ func readCard(r *io.SectionReader) (l look, err error) {
 			continue
 		}
 		l = look{zero: time.Duration(le.Uint64(h[8:])), boundary: le.Uint64(h[16:]), since: time.Duration(le.Uint64(h[24:]))}
+		l.unreported = le.Uint64(h[unreportedAt:]) != 0
 		l.Card, err = decodeCard(b[recordHead:][:size])
 		l.links = readLinks(r, l.Members)
 		now := time.Duration(host.Mono()) - l.zero

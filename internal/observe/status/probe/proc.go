@@ -155,21 +155,31 @@ func everybody(is func(*seen) bool) (out []*seen, denied int) {
 	return out, denied
 }
 
-// inGroups calls f for each live process of a world in the given process groups.
+// inGroups calls f for each live process of a world in the given process groups, unless its membership has ended.
 func inGroups(groups []int, f func(*seen)) {
+	allInGroups(groups, func(_ int, s *seen) {
+		if s.Over == "" {
+			f(s)
+		}
+	})
+}
+
+// allInGroups calls f for each live process in the given process groups that is or was in a world, with its group.
+func allInGroups(groups []int, f func(group int, s *seen)) {
 	dirs, _ := os.ReadDir("/proc")
 	for _, d := range dirs {
 		pid, err := strconv.Atoi(d.Name())
 		if err != nil {
 			continue
 		}
-		if g, err := unix.Getpgid(pid); err != nil || !slices.Contains(groups, g) {
+		g, err := unix.Getpgid(pid)
+		if err != nil || !slices.Contains(groups, g) {
 			continue
 		}
 		ss, _ := process(pid)
 		for _, s := range ss {
-			if s.Over == "" && s.state != status.Dead {
-				f(s)
+			if s.state != status.Dead {
+				f(g, s)
 			}
 		}
 		closeAll(ss)

@@ -65,7 +65,7 @@ func (v *view) merge(o *view) {
 // change not why.
 func latest(gs []Gone) []Gone {
 	slices.SortStableFunc(gs, func(a, b Gone) int {
-		return cmp.Or(cmp.Compare(a.Slot, b.Slot), cmp.Compare(b.Epoch, a.Epoch), cmp.Compare(len(b.Why), len(a.Why)))
+		return cmp.Or(cmp.Compare(a.Slot, b.Slot), cmp.Compare(b.Epoch, a.Epoch), cmp.Compare(b.Evictions, a.Evictions), cmp.Compare(len(b.Why), len(a.Why)))
 	})
 	return slices.CompactFunc(gs, func(a, b Gone) bool { return a.Slot == b.Slot })
 }
@@ -284,10 +284,14 @@ func (v *view) picture(world [16]byte, asked map[uint64]error) *status.World {
 
 // lost says of a rank that has no process in the view what became of it. A process of it that is there still tells that itself.
 func (v *view) lost(w *status.World, g Gone) {
-	there := false
+	there, delayed := false, ""
+	if g.Delay > 0 {
+		delayed = fmt.Sprintf("; it was evicted %d times in a row, so its replacement is admitted no sooner than %v after the last", g.Evictions, g.Delay)
+	}
 	for i := range w.Ranks {
 		if r := &w.Ranks[i]; r.Rank == g.Slot {
 			r.Lost, there = !g.Left, true
+			r.Why += delayed
 		}
 	}
 	if there {
@@ -300,6 +304,7 @@ func (v *view) lost(w *status.World, g Gone) {
 	if g.Epoch > 0 {
 		r.Why += fmt.Sprintf(" since epoch %d", g.Epoch)
 	}
+	r.Why += delayed
 	w.Ranks = append(w.Ranks, r)
 }
 
