@@ -38,14 +38,18 @@ Failures
   A rank that fails is restarted up to --max-restarts times and rejoins the world while the others keep running. If all
   ranks have failed, they start a new world. A rank that exits with code 0 is done. If a rank ends for good before the
   world has started, the others are stopped. A rank that could not join because the world ended, or because the
-  rendezvous was lost, is restarted without counting.
+  rendezvous was lost, is restarted without counting. It is not restarted if the world has ended and another rank is
+  done, because no new world can start then.
+
+  A rank that hangs or is stopped is evicted by the others. If it has a restart left, and no call has returned the
+  eviction to its program after --grace, it is killed and restarted.
 
   A program that never calls Boundary cannot admit a replacement. With --restart-all, a failure stops the ranks of all
   nodes and starts them again in a new world, as torchrun does. --max-restarts then counts for the whole job.
 
 Signals
   Ctrl-C, SIGTERM and SIGHUP are forwarded to all ranks. Ranks still running after --grace, or after a second Ctrl-C,
-  are killed.
+  are killed. SIGUSR1 and SIGUSR2 are forwarded to the ranks that catch them, and stop nothing.
 
 Several hosts
   Run the same command on each host, with --nnodes, that host's --node-rank, the --rdzv of node 0, and a --run-id that
@@ -66,15 +70,19 @@ Exit codes (with --nnodes, each launcher reports its own ranks)
 
 const runExample = `  serry run -n 4 -- ./worker --steps 100
   serry run --nproc-per-node 8 --max-restarts 3 train.py
-  serry run -n 8 --nnodes 2 --node-rank 1 --rdzv node0:29500 --run-id job1 -- ./worker`
+  serry run -n 8 --nnodes 2 --node-rank 1 --rdzv node0:29500 --run-id job1 -- ./worker
+  srun --nodes 4 --ntasks-per-node 1 --no-kill serry run --slurm -n 8 --max-restarts 3 train.py`
 
 type runFlags struct {
 	launch.Config
 	json, color string
 	witness     string
 	tag, quiet  bool
+	slurm       bool
+	stopSignals []os.Signal // in addition to the usual ones
 	torchrun    torchrunFlags
 	warnings    []string // about flags that are not obeyed
+	notice      string   // what a person needs in order to bring a node back
 }
 
 func runCommand() *cobra.Command {
@@ -94,6 +102,9 @@ func runCommand() *cobra.Command {
 			if err := f.torchrun.apply(f, cmd.Flags()); err != nil {
 				return &exitCode{exitUsage, err}
 			}
+			if err := f.applySlurm(cmd.Flags(), knob.Getenv); err != nil {
+				return &exitCode{exitUsage, err}
+			}
 			if f.Command, err = f.torchrun.command(args); err != nil {
 				return err
 			}
@@ -110,6 +121,8 @@ func runCommand() *cobra.Command {
 	flags.StringVar(&f.Rendezvous, "rdzv", "", "host:port where node 0 serves the rendezvous, or tcp://host:port of one that\n"+
 		"is already running (default: a free port on 127.0.0.1)")
 	flags.StringVar(&f.RunID, "run-id", "", "separates jobs that share a rendezvous (default: the --rdzv of node 0, or random)")
+	flags.BoolVar(&f.slurm, "slurm", false, "under srun with one task on each node: take --nnodes and --node-rank from Slurm,\n"+
+		"and also --rdzv and --run-id unless they are given")
 	flags.StringVar(&f.witness, "witness", "", "etcd://host:2379 of an etcd that breaks the tie when exactly half of the\n"+
 		"ranks are lost (sets SERRY_WITNESS)")
 	flags.IntVar(&f.MaxRestarts, "max-restarts", 0, "how many times each failed rank is restarted; -1 for no limit")
@@ -119,7 +132,7 @@ func runCommand() *cobra.Command {
 	durationFlag(flags, &f.Backoff, "backoff", launch.DefaultBackoff, "delay before a rank's first restart; doubles with each restart")
 	durationFlag(flags, &f.BackoffMax, "backoff-max", launch.DefaultBackoffMax, "longest delay; a rank that ran for longer resets its delay")
 	flags.BoolVar(&f.FailFast, "fail-fast", false, "stop all ranks when one has failed and will not be restarted")
-	durationFlag(flags, &f.Grace, "grace", launch.DefaultGrace, "time between a forwarded signal and SIGKILL; 0 kills at once")
+	durationFlag(flags, &f.Grace, "grace", launch.DefaultGrace, "time between a forwarded signal, or an eviction that a rank does not notice, and\nSIGKILL; 0 kills at once")
 	flags.StringVar(&f.LogDir, "log-dir", "", "also write each rank's output to rank-N.log in this directory")
 	flags.StringVar(&f.json, "json", "", "write start, exit and restart events to this file as JSON lines")
 	flags.BoolVar(&f.tag, "tag", true, "prefix each output line with its rank. If the launcher is killed, later output\n"+
@@ -140,6 +153,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 		f.Env = append(f.Env, knob.Witness.Name()+"="+f.witness)
 	}
 	f.Stdout, f.Stderr, f.Invitations, f.Founding = stdout, stderr, probe.Invitations, probe.Founding
+	f.Evicted = probe.Evicted
 	if f.tag {
 		mu := &sync.Mutex{} // one for both: they may be the same terminal
 		f.Stdout, f.Stderr = oneAtATime{mu, stdout}, oneAtATime{mu, stderr}
@@ -156,6 +170,10 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 		f.Log.Warn(warning)
 	}
 
+	if f.notice != "" {
+		fmt.Fprintf(say, "serry: %s\n", f.notice)
+	}
+
 	var events *os.File
 	onEvent := func(e launch.Event) { tell(say, e, &f.Config) }
 	if f.json != "" {
@@ -169,7 +187,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 		f.OnEvent = onEvent
 	}
 
-	s := catch()
+	s := catch(f.stopSignals...)
 	defer s.release()
 	l, err := launch.New(s.ctx, f.Config)
 	if err != nil {
@@ -183,6 +201,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 		return err
 	}
 	s.deliver(l)
+	s.forward(l)
 	if events != nil {
 		_ = events.Truncate(0) // now that there is something new; what cannot be cut is a pipe or a terminal
 	}

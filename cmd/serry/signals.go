@@ -2,11 +2,16 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"os/signal"
+	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/internal/cluster/launch"
 )
@@ -26,7 +31,8 @@ type signals struct {
 	last     time.Time // when the last of all came
 }
 
-func catch() *signals {
+// catch begins to receive the signals that stop a command: Ctrl-C, SIGTERM, SIGHUP, and the given ones.
+func catch(more ...os.Signal) *signals {
 	s := &signals{got: make(chan os.Signal, 8), done: make(chan struct{}), again: make(chan struct{})}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	// A reader of our output that goes away must not end us by SIGPIPE: the ranks go on.
@@ -34,7 +40,7 @@ func catch() *signals {
 	if !signal.Ignored(syscall.SIGHUP) { // nohup
 		want = append(want, syscall.SIGHUP)
 	}
-	signal.Notify(s.got, want...)
+	signal.Notify(s.got, append(want, more...)...)
 	s.tasks.Go(func() {
 		for {
 			select {
@@ -84,6 +90,44 @@ func (s *signals) deliver(l *launch.Launcher) {
 	for _, sig := range s.all {
 		l.Stop(sig)
 	}
+}
+
+// forward passes SIGUSR1 and SIGUSR2 on to the ranks, until release. They stop nothing.
+func (s *signals) forward(l *launch.Launcher) {
+	got := make(chan os.Signal, 8)
+	signal.Notify(got, syscall.SIGUSR1, syscall.SIGUSR2)
+	s.tasks.Go(func() {
+		defer signal.Stop(got)
+		for {
+			select {
+			case sig := <-got:
+				l.Forward(sig.(syscall.Signal))
+			case <-s.done:
+				return
+			}
+		}
+	})
+}
+
+// parseSignals reads torchrun's --signals-to-handle. It returns the signals that stop the job in addition to those that always do, and
+// warnings about what is not obeyed.
+func parseSignals(list string) (more []os.Signal, warnings []string) {
+	lacking := []string{"SIGINT", "SIGTERM", "SIGHUP"}
+	for _, name := range strings.Fields(strings.ReplaceAll(strings.ToUpper(list), ",", " ")) {
+		name = "SIG" + strings.TrimPrefix(name, "SIG")
+		lacking = slices.DeleteFunc(lacking, func(x string) bool { return x == name })
+		switch sig := unix.SignalNum(name); sig {
+		case syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGUSR1, syscall.SIGUSR2:
+		case 0, syscall.SIGKILL, syscall.SIGSTOP, syscall.SIGPIPE, syscall.SIGCHLD, syscall.SIGURG: // the last three occur in normal operation
+			warnings = append(warnings, fmt.Sprintf("ignoring %s in --signals-to-handle: it is not a signal that the launcher can handle", name))
+		default:
+			more = append(more, sig)
+		}
+	}
+	if len(lacking) > 0 {
+		warnings = append(warnings, fmt.Sprintf("handling %s too, although --signals-to-handle omits that: the ranks would outlive the launcher", strings.Join(lacking, ", ")))
+	}
+	return more, warnings
 }
 
 func (s *signals) first() syscall.Signal {

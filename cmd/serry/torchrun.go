@@ -33,7 +33,7 @@ func normalizeFlag(_ *pflag.FlagSet, name string) pflag.NormalizedName {
 type torchrunFlags struct {
 	masterAddr, masterPort, backend string
 	standalone, module, noPython    bool
-	startMethod                     string
+	startMethod, signals            string
 	output                          outputFlags
 }
 
@@ -52,7 +52,6 @@ var ignoredFlags = []struct {
 	{name: "numa-binding", instead: "start the program through numactl"},
 	{name: "rdzv-conf", instead: "the rendezvous has no options"},
 	{name: "run-path", instead: "the script runs in an interpreter of its own", isSwitch: true},
-	{name: "signals-to-handle", instead: "SIGINT, SIGTERM and SIGHUP are forwarded"},
 	{name: "virtual-local-rank", instead: "each rank sees all GPUs, and has its own LOCAL_RANK", isSwitch: true},
 }
 
@@ -62,7 +61,7 @@ func (t *torchrunFlags) register(f *runFlags, flags *pflag.FlagSet) {
 	flags.BoolVar(&t.noPython, "no-python", false, "execute PROGRAM directly even if its name ends in .py")
 	flags.StringVar(&t.masterAddr, "master-addr", "", "host part of --rdzv, as in torchrun (default 127.0.0.1)")
 	flags.StringVar(&t.masterPort, "master-port", "", "port part of --rdzv, as in torchrun (default 29500)")
-	flags.StringVar(&t.backend, "rdzv-backend", "", "accepted for torchrun's static and c10d; several hosts always need --node-rank")
+	flags.StringVar(&t.backend, "rdzv-backend", "", "torchrun's static or c10d. With c10d and no --node-rank, the host of --rdzv is\nnode 0, and the others are numbered as they come")
 	flags.BoolVar(&t.standalone, "standalone", false, "one host with a private rendezvous, which is the default")
 	flags.StringVar(&f.Role, "role", "default", "what the ranks get in ROLE_NAME")
 	flags.StringVar(&t.output.filter, "local-ranks-filter", "", "show only the output of these local ranks, such as 0,1; --log-dir still gets all")
@@ -70,6 +69,7 @@ func (t *torchrunFlags) register(f *runFlags, flags *pflag.FlagSet) {
 	flags.StringVarP(&t.output.tee, "tee", "t", "", "send these streams to --log-dir and the console, which is the default")
 	flags.Float64("monitor-interval", 0, "accepted for torchrun; a rank's exit is always noticed at once")
 	flags.StringVar(&t.startMethod, "start-method", "spawn", "accepted for torchrun; ranks are always spawned")
+	flags.StringVar(&t.signals, "signals-to-handle", "", "further signals that stop the job as SIGTERM does, such as SIGQUIT, with commas")
 	for _, x := range ignoredFlags {
 		if x.isSwitch {
 			flags.Bool(x.name, false, "")
@@ -86,8 +86,6 @@ func (t *torchrunFlags) apply(f *runFlags, flags *pflag.FlagSet) error {
 	switch {
 	case t.backend != "" && t.backend != "static" && t.backend != "c10d":
 		return fmt.Errorf("--rdzv-backend %s: want static or c10d (for etcd, see --witness)", t.backend)
-	case t.backend == "c10d" && f.Nodes > 1 && !flags.Changed("node-rank"):
-		return errors.New("--rdzv-backend c10d: serry run does not assign node ranks; give each host its own --node-rank")
 	case t.standalone && f.Nodes > 1:
 		return fmt.Errorf("--standalone runs on one host, but --nnodes is %d", f.Nodes)
 	case master && f.Rendezvous != "":
@@ -99,9 +97,20 @@ func (t *torchrunFlags) apply(f *runFlags, flags *pflag.FlagSet) error {
 	case master:
 		f.Rendezvous = net.JoinHostPort(cmp.Or(strings.Trim(t.masterAddr, "[]"), "127.0.0.1"), cmp.Or(t.masterPort, "29500"))
 	}
+	if t.backend == "c10d" {
+		f.AssignNode = f.Nodes > 1 && !flags.Changed("node-rank") && !f.slurm
+		if f.Rendezvous != "" && (!strings.Contains(f.Rendezvous, ":") || strings.HasSuffix(f.Rendezvous, "]")) {
+			f.Rendezvous += ":29400" // the default of that backend
+		}
+	}
 	var err error
 	if f.warnings, err = t.output.apply(f); err != nil {
 		return err
+	}
+	if t.signals != "" {
+		var warnings []string
+		f.stopSignals, warnings = parseSignals(t.signals)
+		f.warnings = append(f.warnings, warnings...)
 	}
 	if t.startMethod != "spawn" {
 		f.warnings = append(f.warnings, "ignoring --start-method "+t.startMethod+": ranks are always spawned")

@@ -219,6 +219,12 @@ var (
 			does("Identifies a Slurm job. A step that has all the ranks of a world does not start it with those of another step or job.")
 	SlurmStep = add(text("SLURM_STEP_ID", "")).
 			does("Identifies a step within its Slurm job.")
+	SlurmNodes = add(text("SLURM_STEP_NUM_NODES", "")).
+			does("Number of nodes of a Slurm step, for serry run --slurm.")
+	SlurmNode = add(text("SLURM_NODEID", "")).
+			does("Index of this node in its Slurm step, for serry run --slurm.")
+	SlurmNodeList = add(text("SLURM_STEP_NODELIST", "")).
+			does("Nodes of a Slurm step. With serry run --slurm, the first one serves the rendezvous.")
 	MPIJob = add(text("PMIX_NAMESPACE", "")).or("OMPI_MCA_ess_base_jobid").
 		does("Identifies an Open MPI job. One that has all the ranks of a world does not start it with those of another job.")
 )

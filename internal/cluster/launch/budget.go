@@ -8,11 +8,15 @@ import (
 
 // verdict is what the launcher concludes about a failure.
 type verdict struct {
-	vain   bool   // the rank is misconfigured, so a restart would fail in the same way
+	futile string // if not empty, why a restart would fail in the same way
 	excuse string // if not empty, why the failure is not the rank's own
 }
 
-const misconfigured = "not restarting it, because its configuration is wrong"
+// The values of verdict.futile.
+const (
+	misconfigured = "not restarting it, because its configuration is wrong"
+	jobEnded      = "not restarting it, because its world has ended, and a new one needs a rank that has ended for good"
+)
 
 // failure holds the facts about a failed process that decide whether it is excused.
 type failure struct {
@@ -21,17 +25,29 @@ type failure struct {
 	jobEnding bool // another rank has ended for good, so no new world can start
 }
 
+// verdict returns the conclusion from these facts. A world without a quorum in this process's reach may still be running elsewhere.
+func (f failure) verdict() verdict {
+	if f.join == joinreport.WorldEnded && f.jobEnding {
+		return verdict{futile: jobEnded}
+	}
+	return verdict{excuse: f.excuse()}
+}
+
 // excuse returns why a failure costs no restart, or "" if it does.
 func (f failure) excuse() string {
 	switch {
 	case f.join == joinreport.Joined:
 		return ""
-	case f.join == joinreport.WorldEnded && !f.jobEnding:
+	case f.lostWorld() && !f.jobEnding:
 		return "the world ended before it could join"
 	case f.storeLost:
 		return "the rendezvous was lost before it could join"
 	}
 	return ""
+}
+
+func (f failure) lostWorld() bool {
+	return f.join == joinreport.WorldEnded || f.join == joinreport.NoQuorum
 }
 
 // maxExcused limits the free restarts in a row. A program that insists on a running world would otherwise be restarted for ever.
@@ -48,7 +64,7 @@ func (b *budget) isFree(v verdict) bool { return v.excuse != "" && b.excused < m
 
 // allows reports whether a failure is followed by a restart.
 func (b *budget) allows(v verdict, cfg *Config) bool {
-	return !v.vain && (b.isFree(v) || cfg.MaxRestarts == Unlimited || b.used < cfg.MaxRestarts)
+	return v.futile == "" && (b.isFree(v) || cfg.MaxRestarts == Unlimited || b.used < cfg.MaxRestarts)
 }
 
 // spend records a restart after a process that ran for the given time, and returns the delay before it.

@@ -6,6 +6,7 @@
 package launch
 
 import (
+	"context"
 	"crypto/rand"
 	"encoding/hex"
 	"errors"
@@ -24,7 +25,7 @@ import (
 
 // Defaults of Config.
 const (
-	DefaultGrace      = 5 * time.Second
+	DefaultGrace      = 30 * time.Second
 	DefaultBackoff    = 200 * time.Millisecond
 	DefaultBackoffMax = 15 * time.Second
 )
@@ -49,9 +50,17 @@ type Config struct {
 	// launcher then stops all ranks once one has ended for good, because that world can never start.
 	Founding func(pids []int, size int) bool
 
+	// Evicted, if set, is given the rank of each process. It returns the processes that have been evicted without their program
+	// having been told, and those of which it cannot tell now. The launcher replaces the former after Grace, if they have a restart left.
+	Evicted func(ctx context.Context, ranks map[int]int) (evicted, unknown []int)
+
 	Ranks int // to start on this host, the same on each; default 1
 	Nodes int // hosts, each with a launcher of its own; default 1
 	Node  int // number of this host, from 0. Its ranks are Node*Ranks and following
+
+	// AssignNode chooses Node as torchrun's c10d backend does: the launcher that can serve Rendezvous is node 0, and the others are
+	// numbered in the order in which they come.
+	AssignNode bool
 
 	// Rendezvous is host:port of the store, which the launcher of node 0 serves; default a free port of 127.0.0.1. As
 	// tcp://host:port or torch://host:port it is one that runs already (`serry rendezvous`), and RunID is required.
@@ -64,7 +73,7 @@ type Config struct {
 	RestartAll  bool          // when a rank fails, restart the ranks of all nodes; MaxRestarts then counts for the whole job
 	Stateless   bool          // the ranks may start a new world without proof that the old one has ended (SERRY_STATELESS)
 	FailFast    bool          // a rank that failed for good ends all, instead of letting the others go on
-	Grace       time.Duration // from a signal that is passed on to SIGKILL; default DefaultGrace
+	Grace       time.Duration // from a signal that is passed on, or an unnoticed eviction, to SIGKILL; default DefaultGrace
 
 	// Stdout and Stderr get the ranks' output, each line whole and with the rank before it. Nil drops it.
 	Stdout, Stderr io.Writer

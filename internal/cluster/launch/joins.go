@@ -64,17 +64,17 @@ func (l *Launcher) judge(r *rank, code int, sig syscall.Signal) verdict {
 	case sig != 0:
 		return verdict{}
 	case l.inVain(r.index):
-		return verdict{vain: true}
+		return verdict{futile: misconfigured}
 	case path == "":
 		return verdict{}
 	}
 	f := failure{join: joinreport.Read(path)}
-	if f.join == joinreport.WorldEnded {
+	if f.lostWorld() {
 		f.jobEnding = resting || l.nodes != nil && l.nodes.anyEnded()
 	} else if f.join != joinreport.Joined && l.remote != nil && instance != "" {
 		f.storeLost = l.checkStore() != instance
 	}
-	return verdict{excuse: f.excuse()}
+	return f.verdict()
 }
 
 // inVain asks whether a rank has failed for a reason that stays: it was started with something wrong.

@@ -85,11 +85,11 @@ func New(ctx context.Context, cfg Config) (*Launcher, error) {
 	}
 	l := &Launcher{cfg: cfg}
 	l.idle = sync.NewCond(&l.mu)
-	for i := range cfg.Ranks {
-		l.ranks = append(l.ranks, &rank{index: cfg.Node*cfg.Ranks + i})
-	}
 	if err := l.openStore(ctx); err != nil {
 		return nil, err
+	}
+	for i := range cfg.Ranks {
+		l.ranks = append(l.ranks, &rank{index: l.cfg.Node*cfg.Ranks + i})
 	}
 	if cfg.LogDir != "" {
 		if err := os.MkdirAll(cfg.LogDir, 0o755); err != nil {
@@ -113,6 +113,9 @@ func New(ctx context.Context, cfg Config) (*Launcher, error) {
 	if l.remote != nil {
 		l.tasks.Go(l.watchStore)
 	}
+	if cfg.Evicted != nil && cfg.MaxRestarts != 0 && !cfg.RestartAll {
+		l.tasks.Go(l.watchHung)
+	}
 	l.makeReports()
 	return l, nil
 }
@@ -120,13 +123,11 @@ func New(ctx context.Context, cfg Config) (*Launcher, error) {
 func (l *Launcher) openStore(ctx context.Context) (err error) {
 	addr := l.cfg.Rendezvous
 	if l.cfg.serves() {
-		listen := rendezvous.Listen
-		if l.cfg.Nodes > 1 {
-			listen = rendezvous.ListenForHosts
-		}
-		if l.server, err = listen(ctx, addr, l.cfg.Log); err != nil {
+		if l.server, err = serve(ctx, &l.cfg); err != nil {
 			return err
 		}
+	}
+	if l.server != nil {
 		l.store, l.url, l.instance = l.server.Store(), l.server.URL(), ownInstance
 		if l.cfg.Nodes > 1 { // as the others write it
 			l.url = "tcp://" + addr

@@ -34,7 +34,7 @@ const (
 //	run-id           what the launcher of node 0 takes for <run>, if it serves the rendezvous
 //	instance         tells this run of the server from others (store.go)
 //
-// commands.go and rounds.go add their own keys.
+// assign.go, commands.go and rounds.go add their own keys.
 //
 // A rendezvous that runs already may have ended and failures from an earlier run of the same name: a launcher goes by what has
 // changed since it began.
@@ -86,6 +86,11 @@ func meet(ctx context.Context, store rendezvous.Store, cfg *Config) (*nodes, err
 	}
 	if string(theirs) != mine {
 		return nil, fmt.Errorf("this launcher expects %s, but another expects %s: use the same --nnodes and --ranks on all nodes", mine, theirs)
+	}
+	if cfg.AssignNode && !cfg.serves() {
+		if err := n.assign(ctx); err != nil {
+			return nil, err
+		}
 	}
 	claims, err := n.store.Add(ctx, n.key("claims"), 1)
 	if err != nil {

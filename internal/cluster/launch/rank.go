@@ -180,11 +180,7 @@ func (l *Launcher) next(r *rank) {
 		l.events.emit(e)
 		r.timer = time.AfterFunc(delay, func() { l.restart(r) })
 	default:
-		e := Event{Kind: GaveUp, Rank: r.index, Restarts: r.starts - 1, Code: r.result.Code, Signal: r.result.Signal}
-		if r.verdict.vain {
-			e.Reason = misconfigured
-		}
-		l.events.emit(e)
+		l.events.emit(Event{Kind: GaveUp, Rank: r.index, Restarts: r.starts - 1, Code: r.result.Code, Signal: r.result.Signal, Reason: r.verdict.futile})
 		if l.failed == nil {
 			l.failed = &ExitError{Rank: r.index, Code: r.result.Code, Signal: r.result.Signal}
 		}

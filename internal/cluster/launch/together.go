@@ -236,8 +236,8 @@ func (l *Launcher) endRound(failed *rank) roundFailure {
 func (l *Launcher) giveUp(cause roundFailure, decision string) {
 	e := Event{Kind: GaveUp, Rank: cause.Rank, Code: cause.Code, Signal: cause.Signal}
 	switch {
-	case cause.verdict.vain:
-		e.Reason = misconfigured
+	case cause.verdict.futile != "":
+		e.Reason = cause.verdict.futile
 	case decision == callFinished:
 		e.Reason = "not restarting the job, because the ranks of another node have finished"
 	}

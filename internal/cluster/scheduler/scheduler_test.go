@@ -40,3 +40,32 @@ func TestTaskOf(t *testing.T) {
 		require.Equal(t, c.want, TaskOf(environment(c.env), c.rank, c.size), c.name)
 	}
 }
+
+func TestStepOf(t *testing.T) {
+	const step = "SLURM_JOB_ID=7 SLURM_STEP_ID=1 SLURM_STEP_NUM_NODES=3 SLURM_STEP_NUM_TASKS=3 SLURM_NODEID=2 SLURM_STEP_NODELIST=n[08-10] "
+	s, err := StepOf(environment(step))
+	require.NoError(t, err)
+	require.Regexp(t, `^n08:2\d{4}$`, s.Rendezvous)
+	require.Equal(t, Step{Nodes: 3, Node: 2, Rendezvous: s.Rendezvous, RunID: "slurm-7.1"}, s)
+	for _, other := range []string{"SLURM_JOB_ID=8", "SLURM_STEP_ID=2"} {
+		next, err := StepOf(environment(step + other))
+		require.NoError(t, err)
+		require.NotEqual(t, s.Rendezvous, next.Rendezvous)
+	}
+	for change, why := range map[string]string{
+		"SLURM_STEP_ID=": "start the command with srun", "SLURM_STEP_NUM_TASKS=6": "--ntasks-per-node 1", "SLURM_STEP_NODELIST=n[": "first node",
+	} {
+		_, err := StepOf(environment(step + change))
+		require.ErrorContains(t, err, why)
+	}
+}
+
+func FuzzFirstHost(f *testing.F) {
+	for list, want := range map[string]string{"a": "a", "a,b[1-2]": "a", "n[007,9-11],m": "n007", "rack[1-2]n[3,5]-ib,x": "rack1n3-ib", "n[x]": ""} {
+		require.Equal(f, want, firstHost(list))
+		f.Add(list)
+	}
+	f.Fuzz(func(t *testing.T, list string) {
+		require.False(t, strings.ContainsAny(firstHost(list), "[,"))
+	})
+}

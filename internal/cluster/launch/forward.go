@@ -1,0 +1,70 @@
+//go:build unix
+
+package launch
+
+import (
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
+	"syscall"
+)
+
+// Forward passes a signal on to the ranks that catch it, such as a scheduler's warning of the time limit. It would end the others. A rank
+// that is a wrapper script may not catch it although its program does, so the signal goes to the topmost processes of each rank that do.
+// Their children, such as data loaders, have only inherited the handler.
+func (l *Launcher) Forward(sig syscall.Signal) {
+	l.mu.Lock() // no rank is reaped meanwhile, so its process group stays its own
+	sent := 0
+	for _, pid := range l.pids(nil) {
+		for _, catcher := range topCatchers(pid, sig) {
+			_ = syscall.Kill(catcher, sig)
+			sent++
+		}
+	}
+	l.mu.Unlock()
+	if sent == 0 {
+		l.cfg.Log.Warn("ignoring " + SignalName(sig) + ", because no rank catches it")
+	}
+}
+
+// topCatchers returns the processes of a process group that have a handler for sig, and no ancestor in the group that has one.
+func topCatchers(group int, sig syscall.Signal) (pids []int) {
+	parents, catches := map[int]int{}, map[int]bool{}
+	dirs, _ := os.ReadDir("/proc")
+	for _, d := range dirs {
+		if p, err := strconv.Atoi(d.Name()); err == nil && groupOf(p) == group {
+			parents[p], catches[p] = readStatus(p, sig)
+		}
+	}
+	for p := range parents {
+		top := catches[p]
+		for above, n := parents[p], 0; top && above != 0 && n < len(parents); above, n = parents[above], n+1 {
+			top = !catches[above]
+		}
+		if top {
+			pids = append(pids, p)
+		}
+	}
+	return pids
+}
+
+// readStatus returns the parent of a process, and whether the process has a handler for sig.
+func readStatus(pid int, sig syscall.Signal) (parent int, catches bool) {
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	for line := range strings.Lines(string(status)) {
+		switch name, value, _ := strings.Cut(strings.TrimSpace(line), ":\t"); name {
+		case "PPid":
+			parent, _ = strconv.Atoi(value)
+		case "SigCgt":
+			mask, _ := strconv.ParseUint(value, 16, 64)
+			catches = mask>>(sig-1)&1 != 0
+		}
+	}
+	return parent, catches
+}
+
+func groupOf(pid int) int {
+	group, _ := syscall.Getpgid(pid)
+	return group
+}
