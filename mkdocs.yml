@@ -34,6 +34,8 @@ nav:
       - docs/guides/deep-ep.md
       - docs/guides/weights.md
       - docs/guides/kubernetes.md
+      - docs/guides/slurm.md
+      - docs/guides/ray.md
       - examples/README.md
   - Running:
       - docs/reference/operating.md

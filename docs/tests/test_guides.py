@@ -27,6 +27,7 @@ LONG = {
     "sglang": r'"completion_tokens": ?8',
     "vllm": r'(?s)"finish_reason": ?"(length|stop)".*data: \[DONE\]',
 }
+WITH_OWN_TEST = {"ray", "slurm"}  # these need a cluster
 
 
 def stop(shell):
@@ -42,7 +43,7 @@ def stop(shell):
 
 
 def test_every_guide_is_listed():
-    assert {path.stem for path in GUIDES.glob("*.md")} == QUICK.keys() | LONG.keys()
+    assert {path.stem for path in GUIDES.glob("*.md")} == QUICK.keys() | LONG.keys() | WITH_OWN_TEST
 
 
 @pytest.mark.parametrize("guide", [*QUICK, *(pytest.param(name, marks=pytest.mark.long) for name in LONG)])

@@ -1,0 +1,74 @@
+// Command slurm is a job for a scheduler. It survives the loss of ranks, saves its step when it gets SIGUSR1 or SIGTERM, and resumes from
+// there when it is started again. Its argument is the checkpoint's path, on a file system that all nodes share.
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"os"
+	"os/signal"
+	"strconv"
+	"syscall"
+	"time"
+
+	"github.com/serry-project/serry/pg"
+)
+
+func main() {
+	if len(os.Args) != 2 {
+		log.Fatal("usage: slurm CHECKPOINT")
+	}
+	ctx, checkpoint := context.Background(), os.Args[1]
+	warned, ended := make(chan os.Signal, 1), make(chan os.Signal, 1)
+	signal.Notify(warned, syscall.SIGUSR1)
+	signal.Notify(ended, syscall.SIGTERM, syscall.SIGINT)
+	cfg, err := pg.FromEnv(ctx)
+	check(err)
+	w, err := pg.Join(ctx, cfg)
+	check(err)
+	state := w.Joined().Attach // a replacement continues where the others are
+	if !w.Joined().Replacement {
+		state, _ = os.ReadFile(checkpoint) // there is none at the first start
+	}
+	step, _ := strconv.Atoi(string(state))
+	for epoch := uint64(0); ; time.Sleep(50 * time.Millisecond) {
+		// A signal reaches the ranks at different steps, so they agree on it as on any other data.
+		signals := []int64{received(warned), received(ended)}
+		res, err := w.AllReduce(ctx, pg.I64(signals), pg.I64(signals), pg.Max)
+		check(err)
+		save, stop, first := signals[0] > 0, signals[1] > 0, res.Active.Slots()[0] == w.Rank()
+		if res.Epoch != epoch {
+			epoch = res.Epoch
+			fmt.Printf("rank %d (pid %d), step %d: %d ranks\n", w.Rank(), os.Getpid(), step, res.Active.Len())
+		}
+		step++
+		if first && (save || stop) {
+			check(os.WriteFile(checkpoint+".new", []byte(strconv.Itoa(step)), 0o644))
+			check(os.Rename(checkpoint+".new", checkpoint))
+			fmt.Printf("saved step %d\n", step)
+		}
+		if stop {
+			check(w.Leave(ctx))
+			return
+		}
+		_, err = w.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(step)) })
+		check(err)
+	}
+}
+
+// received returns 1 if a signal has arrived since the last call, and otherwise 0.
+func received(signals <-chan os.Signal) int64 {
+	select {
+	case <-signals:
+		return 1
+	default:
+		return 0
+	}
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
