@@ -12,6 +12,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/pg/internal/flight"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -65,6 +66,8 @@ func (c *Config) check() error {
 		return negative("Config.QuorumTimeout", c.QuorumTimeout)
 	case c.Operations > maxOperations:
 		return fmt.Errorf("Config.Operations is %d: the limit is %d", c.Operations, maxOperations)
+	case len(c.Name) > bootstrap.MaxText || len(c.Witness) > bootstrap.MaxText:
+		return fmt.Errorf("Config.Name has %d bytes, and Config.Witness %d: the limit for each is %d", len(c.Name), len(c.Witness), bootstrap.MaxText)
 	case c.Links != "" && c.Links != "auto" && c.Links != "tcp" && c.Links != "rdma":
 		return fmt.Errorf("Config.Links is %q: want auto, tcp or rdma", c.Links)
 	}
@@ -154,7 +157,7 @@ type Config struct {
 
 	// Wrap wraps each link. Tests use it to inject faults.
 	Wrap func(device.Link) device.Link
-	// Log receives the log messages (default: none are written).
+	// Log receives the log messages (default: none are written). Failure detection stops while it blocks; that of FromEnv never does.
 	Log *slog.Logger
 	// Tape receives each step of the membership protocol, for `serry replay`. It must not block, so use a file.
 	Tape io.Writer

@@ -7,6 +7,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/readmit"
 	"github.com/serry-project/serry/witness"
 )
 
@@ -29,6 +30,10 @@ type World struct {
 	boundaries boundaryCounter
 	gate       admissionGate
 
+	// These belong to the event loop.
+	promisedEpoch uint64 // the epoch of the last ballot for which groups were closed
+	backoff       readmit.Backoff
+
 	router    router
 	keeper    housekeeper
 	registers registry
@@ -47,6 +52,7 @@ func newWorld(cfg Config, eventCapacity int) *World {
 	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
 	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
+	w.backoff.Unit = cfg.HeartbeatLimit
 	w.reports.world = &w.reports
 	w.peers = peerTable{proc: &w.proc, links: map[fault.ID]Peer{}}
 	w.router = router{proc: &w.proc, views: &w.views}
