@@ -57,7 +57,7 @@ build: ## compile everything; the command is build/serry
 	go build -o build/serry ./cmd/serry
 	@echo 'built build/serry; see build/serry --help and make help'
 
-python: ## create build/venv with torch, serry, serry-mooncake, serry-deep-ep and serry-vllm (downloads 2 GB the first time)
+python: ## create build/venv with torch and all our Python packages (downloads 2 GB the first time)
 	@scripts/python.sh
 
 wheel: python ## build manylinux_2_28 wheels in dist/ and try them in a new virtual environment

@@ -120,6 +120,7 @@ check-pytest:
 	$(call pytest,5m,not long,bindings/mooncake/tests)
 	$(call pytest,3m,not long,bindings/deep_ep/tests)
 	$(call pytest,3m,not long,bindings/vllm/tests)
+	$(call pytest,3m,not long,bindings/sglang/tests)
 	$(step) 20m scripts/helm.sh
 	$(call pytest,5m,not long,deploy/tests)
 	$(call pytest,10m,not long,docs/tests)
@@ -133,7 +134,8 @@ check-pylong:
 	$(step) 30m --needs build/venv/.ours scripts/sglang.sh
 	$(call pytest,90m,long,bindings/mooncake/tests)
 	$(call pytest,30m,long,bindings/deep_ep/tests)
-	$(call pytest,150m,long,bindings/vllm/tests)
+	$(call pytest,180m,long,bindings/vllm/tests)
+	$(call pytest,150m,long,bindings/sglang/tests)
 	$(step) 20m scripts/helm.sh
 	$(step) 10m scripts/kubernetes.sh
 	$(step) 10m scripts/promtool.sh

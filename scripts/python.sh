@@ -48,7 +48,7 @@ sources() {
 wanted=$(sources | xargs -0 sha256sum | sha256sum)
 if [ "$(cat $venv/.ours 2>/dev/null)" != "$wanted" ]; then
 	rm -rf build/wheels $venv/.ours
-	for d in python mooncake deep_ep vllm; do
+	for d in python mooncake deep_ep vllm sglang; do
 		(cd bindings/$d && "$bin/python" -m hatchling build -t wheel -d ../../build/wheels)
 	done
 	"$bin/uv" pip install --quiet --offline --python "$bin/python" --no-deps --reinstall build/wheels/*.whl

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Leaves the wheels of serry, serry-mooncake, serry-deep-ep and serry-vllm in dist/, for every Linux of manylinux_2_28, and tries them in a
+# Leaves the wheels of serry, serry-mooncake, serry-deep-ep, serry-vllm and serry-sglang in dist/, for manylinux_2_28, and tries them in a
 # new virtual environment. Wants build/venv (make python). Ends with 77 if what it needs is not here and there is no network.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -26,9 +26,9 @@ export PATH=$bin:$PATH # auditwheel looks there for patchelf
 (cd bindings/python && SERRY_POLICY=$policy python -m hatchling build -t wheel -d "$scratch")
 rm -rf dist
 auditwheel repair --only-plat --plat "${policy}_$(uname -m)" --exclude 'libc10*' --exclude 'libtorch*' --wheel-dir dist "$scratch"/serry-*.whl
-(cd bindings/mooncake && python -m hatchling build -t wheel -d ../../dist)
-(cd bindings/deep_ep && python -m hatchling build -t wheel -d ../../dist)
-(cd bindings/vllm && python -m hatchling build -t wheel -d ../../dist)
+for package in mooncake deep_ep vllm sglang; do
+	(cd bindings/$package && python -m hatchling build -t wheel -d ../../dist)
+done
 
 say "testing the wheels in a new virtual environment ..."
 torch=$(sed -n 's/^dev = \["\(torch==[^"]*\)".*/\1/p' bindings/python/pyproject.toml)
@@ -39,7 +39,7 @@ cd "$scratch"
 env -u PYTHONPATH "$scratch/venv/bin/python" - <<'PY'
 import tempfile
 
-import deep_ep, serry, serry_vllm, torch, torch.distributed as dist
+import deep_ep, serry, serry_sglang, serry_vllm, torch, torch.distributed as dist
 from mooncake import engine, pg
 
 with tempfile.TemporaryDirectory() as d:

@@ -123,7 +123,11 @@ func New(cfg Config) *Proxy {
 		p.tasks.Go(func() { kvevents.FollowStore(ctx, cfg.StoreEvents, sink) })
 	}
 	for _, source := range cfg.Sources {
-		p.tasks.Go(func() { p.fleet.follow(ctx, source) })
+		if target, fixed := source.Source.(discover.Target); fixed { // these keep their order
+			p.fleet.update(ctx, source.Role, map[discover.Target]*engine{}, []discover.Target{target})
+		} else {
+			p.tasks.Go(func() { p.fleet.follow(ctx, source) })
+		}
 	}
 	return p
 }

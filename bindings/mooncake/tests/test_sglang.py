@@ -17,8 +17,7 @@ import engines
 import pytest
 from mooncake._library import serry_file
 from pools import request
-from sglang_servers import EXAMPLE, PORTS, Cluster, ask, generate, post
-from test_store_consumers import environment
+from sglang_servers import EXAMPLE, PORTS, Cluster, ask, environment, generate, post
 
 pytestmark = pytest.mark.long
 
@@ -62,8 +61,9 @@ ELASTIC = "--elastic-ep-backend mooncake --moe-a2a-backend mooncake --deepep-mod
 
 @pytest.fixture(scope="module")
 def new_cluster(tmp_path_factory):
-    python, folder = engines.environment("sglang", "sglang.sh") / "bin/python", tmp_path_factory.mktemp("sglang")
-    env = environment(folder) | {"PYTHON": str(python)}
+    folder = tmp_path_factory.mktemp("sglang")
+    env = environment(folder, "mooncake")
+    python = env["PYTHON"]
     subprocess.run([python, "-m", "serry._build"], env=env, check=True, timeout=1800)  # SGLang has another version of torch
     subprocess.run([python, EXAMPLE / "make_model.py", folder], env=env, check=True, timeout=900)
     return lambda name: Cluster(tmp_path_factory.mktemp(name), folder, env)

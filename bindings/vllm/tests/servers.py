@@ -34,7 +34,7 @@ direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 def our_packages(folder):
     """Returns a PYTHONPATH with serry and the plugin, so that vLLM's environment stays as it is."""
     folder.mkdir(parents=True)
-    packages = [pathlib.Path(importlib.util.find_spec(package).origin).parent for package in ("serry", "serry_vllm")]
+    packages = [pathlib.Path(importlib.util.find_spec(package).origin).parent for package in ("serry", "_serry_plugin", "serry_vllm")]
     for path in importlib.metadata.distribution("serry-vllm")._path, importlib.util.find_spec("_serry_command").origin, *packages:
         (folder / pathlib.Path(path).name).symlink_to(path)
     return str(folder)

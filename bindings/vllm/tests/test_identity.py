@@ -8,7 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from serry_vllm._resume import checkpoint, core, identity, store, versions
+from _serry_plugin import checkpoint
+from _serry_plugin.versions import label, same_lineage
+from serry_vllm._resume import core, identity, store, versions
 from servers import VENV, environment, needs_vllm, tiny_model
 
 TENSORS = {f"layers.{i}.qkv": random.Random(i).randbytes(96 << 10) for i in range(12)}
@@ -187,13 +189,13 @@ def updated(instance, label=None, origin=None, method="finish_weight_update"):
 
 def test_versions_of_one_job():
     third = updated(engine("serry"), "3", ("job a", "c3"))
-    assert versions.label(third) == "3"
-    assert identity.same_lineage(third, updated(engine("serry"), "4", ("job a", "c4")))
-    assert identity.same_lineage(third, updated(engine("serry"), None, ("job a", "c4")))
-    assert identity.same_lineage(third, engine("serry", ("job a", "c3")).serry_weight_version())  # after a restart
-    assert not identity.same_lineage(third, updated(engine("serry"), "3", ("job b", "d3")))
-    assert not identity.same_lineage(third, updated(engine("nccl"), "3"))
-    assert not identity.same_lineage(third, engine("serry").serry_weight_version())
+    assert label(third) == "3"
+    assert same_lineage(third, updated(engine("serry"), "4", ("job a", "c4")))
+    assert same_lineage(third, updated(engine("serry"), None, ("job a", "c4")))
+    assert same_lineage(third, engine("serry", ("job a", "c3")).serry_weight_version())  # after a restart
+    assert not same_lineage(third, updated(engine("serry"), "3", ("job b", "d3")))
+    assert not same_lineage(third, updated(engine("nccl"), "3"))
+    assert not same_lineage(third, engine("serry").serry_weight_version())
     assert updated(engine("serry"), method="update_weights") == "default"  # that only fetches
 
 
@@ -202,7 +204,7 @@ def test_updates_by_other_means(method):
     instance = engine("nccl")
     assert len({"default", updated(instance, method=method), updated(instance, method=method), updated(engine("nccl"), method=method)}) == 4
     assert updated(instance, "3", method=method) == "3" != updated(instance, "3", method=method)  # one label for two sets of weights
-    assert not identity.same_lineage("3", "4")
+    assert not same_lineage("3", "4")
     assert updated(engine("nccl"), method="compute_weight_checksums") == "default"
 
 

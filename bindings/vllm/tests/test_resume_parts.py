@@ -7,7 +7,8 @@ import random
 import types
 
 import pytest
-from serry_vllm._resume import chunks, core, health, hooks, sampling, server, session, state, steps
+from _serry_plugin import middleware, session, state
+from serry_vllm._resume import chunks, core, health, hooks, sampling, server, steps
 
 CHUNK = chunks.Chunk(1, 2, [7, 8], "stop", 0, [[[7, -0.5, 1, "é"]], [[8, -1.0, 3, None]]], "digest", [[], [[5, -2.0, 1, "a"]]])
 MODEL, PROMPT = state.Model("config", "weights", "adapter", "1"), state.Prompt("tokens", "media", "sampling", 60)
@@ -26,7 +27,7 @@ def call(app, body=b"", mode=None, path="/v1/chat/completions", headers=()):
     async def send(message):
         sent.append(message)
 
-    headers = [(server.HEADER, mode), *headers] if mode else []
+    headers = [(middleware.HEADER, mode), *headers] if mode else []
     scope = {"type": "http", "path": path, "app": types.SimpleNamespace(state=None), "headers": headers}
     asyncio.run(server.Middleware(app)(scope, receive, send))
     return sent[0]["status"], dict(sent[0]["headers"]), b"".join(message["body"] for message in sent[1:])
@@ -44,10 +45,10 @@ async def route(_, receive, send):
 def test_only_the_proxys_header_starts_a_session():
     body = json.dumps(BODY).encode()
     assert call(route, body) == (200, {b"content-type": b"text/event-stream"}, body[:5])
-    assert call(route, body, path="/health")[1][server.HEADER] == server.PROTOCOL
+    assert call(route, body, path="/health")[1][middleware.HEADER] == middleware.PROTOCOL
     assert call(route, body, b"record")[2] == b": serry chunk []\n\n" + body[:5]
     _, headers, answer = call(route, body, b"replay")
-    assert headers[server.HEADER] == server.PROTOCOL and answer == b': serry chunk [[7, 8]]\n\n{"model": "m"}'
+    assert headers[middleware.HEADER] == middleware.PROTOCOL and answer == b': serry chunk [[7, 8]]\n\n{"model": "m"}'
 
 
 @pytest.mark.parametrize(
@@ -67,7 +68,7 @@ def test_bad_requests(mode, body, error):
 
 
 def test_fuzzed_records_are_refused_or_survive_a_round_trip():
-    assert server.parse(json.dumps(BODY).encode()) == ({"model": "m"}, ([CHUNK], [{"id": "a"}], STATE, True))
+    assert middleware.parse(json.dumps(BODY).encode(), chunks.decode) == ({"model": "m"}, ([CHUNK], [{"id": "a"}], STATE, True))
     chance, values, accepted = random.Random(0), [None, True, -1, 3, 0.5, "", "stop", [], [[]], [1], [[[1]]], {}, {"a": 1}], 0
 
     def mutated(value):
@@ -79,7 +80,7 @@ def test_fuzzed_records_are_refused_or_survive_a_round_trip():
 
     for _ in range(3000):
         try:
-            found = server.parse(json.dumps(mutated(BODY)).encode())[1]
+            found = middleware.parse(json.dumps(mutated(BODY)).encode(), chunks.decode)[1]
         except ValueError:
             continue
         accepted += 1
@@ -97,11 +98,11 @@ def test_only_a_proxy_that_asks_gets_the_state_and_only_when_it_changes():
         await send({"type": "http.response.body", "body": b""})
 
     body = json.dumps(BODY).encode()
-    _, headers, answer = call(versions, body, b"replay", headers=[(server.NOTES, b"later, state")])
+    _, headers, answer = call(versions, body, b"replay", headers=[(middleware.NOTES, b"later, state")])
     noted = [state.decode(json.loads(note.removeprefix(": serry state "))) for note in answer.decode().split("\n\n")[:-1]]
-    assert headers[server.NOTES] == b"state" and noted == [STATE, STATE._replace(model=MODEL._replace(version="2"))]
+    assert headers[middleware.NOTES] == b"state" and noted == [STATE, STATE._replace(model=MODEL._replace(version="2"))]
     _, headers, answer = call(versions, body, b"replay")
-    assert server.NOTES not in headers and answer == b""
+    assert middleware.NOTES not in headers and answer == b""
 
 
 @pytest.mark.parametrize(("refuses", "want"), [(False, (503, "request_aborted")), (True, (409, "continuation_refused"))])
@@ -115,7 +116,7 @@ def test_an_error_replaces_an_answer_that_is_not_streamed(refuses, want):
         await send({"type": "http.response.body", "body": b'{"status": "completed"}'})
 
     status, headers, answer = call(whole, b"{}", b"record")
-    assert (status, json.loads(answer)["error"]["code"]) == want and headers[server.HEADER] == server.PROTOCOL
+    assert (status, json.loads(answer)["error"]["code"]) == want and headers[middleware.HEADER] == middleware.PROTOCOL
 
 
 def test_a_task_that_outlives_its_request_sends_nothing():
@@ -250,11 +251,11 @@ def test_the_time_without_a_step(monkeypatch, api_servers):
 
 
 def test_output_must_fit_the_model():
-    chunks.check_output([0, 9], vocabulary=10, room=2)
+    state.check_output([0, 9], vocabulary=10, room=2)
     with pytest.raises(ValueError, match="vocabulary"):
-        chunks.check_output([10], vocabulary=10, room=2)
+        state.check_output([10], vocabulary=10, room=2)
     with pytest.raises(ValueError, match="room for 1"):
-        chunks.check_output([0, 9], vocabulary=10, room=1)
+        state.check_output([0, 9], vocabulary=10, room=1)
 
 
 def test_an_engine_without_the_plugin_cannot_take_a_resumed_request():

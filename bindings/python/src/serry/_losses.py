@@ -9,7 +9,7 @@ from typing import Any
 from ._rendezvous import _getenv
 
 MODES = ("stop", "raise", "continue")
-_OUR_PACKAGES = ("serry", "serry_vllm", "deep_ep", "mooncake")
+_OUR_PACKAGES = ("serry", "serry_vllm", "serry_sglang", "deep_ep", "mooncake")
 
 _adapter: Any = None
 _handled = False

@@ -8,7 +8,8 @@ import random
 import tempfile
 import types
 
-from serry_vllm._resume import register, session, state
+from _serry_plugin import session, state
+from serry_vllm._resume import register
 
 register()  # before the modules that it patches, as in vLLM's workers
 

@@ -7,14 +7,10 @@ while the engine prefills them as the request's output. Nothing here depends on 
 
 from __future__ import annotations
 
-import importlib
-import importlib.abc
-import importlib.machinery
 import logging
 import pathlib
-import sys
-from collections.abc import Sequence
-from types import ModuleType
+
+from _serry_plugin.imports import patch_on_import
 
 from . import hooks
 
@@ -32,28 +28,4 @@ def register() -> None:
             hooks.VERSIONS,
         )
         return
-    sys.meta_path.insert(0, _Patcher())
-    for name in hooks.PATCHES.keys() & sys.modules.keys():
-        _patch(sys.modules[name])
-
-
-def _patch(module: ModuleType) -> None:
-    for patch in hooks.PATCHES[module.__name__].split():
-        ours, function = patch.split(".")
-        getattr(importlib.import_module(f"{__name__}.{ours}"), function)(module)
-
-
-class _Patcher(importlib.abc.MetaPathFinder):
-    """Patches a module once it is imported. Importing them all would load the API server into workers, and the reverse."""
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> importlib.machinery.ModuleSpec | None:
-        spec = importlib.machinery.PathFinder.find_spec(name, path) if name in hooks.PATCHES else None
-        if spec is not None and spec.origin is not None:
-            spec.loader = _PatchingLoader(name, spec.origin)
-        return spec
-
-
-class _PatchingLoader(importlib.machinery.SourceFileLoader):
-    def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        _patch(module)
+    patch_on_import(__name__, hooks.PATCHES)

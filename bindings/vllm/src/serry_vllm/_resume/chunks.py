@@ -6,6 +6,8 @@ import dataclasses
 import json
 from typing import Any
 
+from _serry_plugin.state import is_index
+
 Position = list[tuple[int, float, int | None, str | None]]
 """The log-probabilities of one position: for each token its id, its log-probability, its rank and its text."""
 
@@ -41,9 +43,9 @@ def decode(value: Any) -> Chunk:
         raise ValueError("a chunk must be an object with known fields")
     c = Chunk(**value)
     valid = {
-        "prompt": _is_index(c.prompt),
-        "choice": _is_index(c.choice),
-        "tokens": isinstance(c.tokens, list) and all(map(_is_index, c.tokens)),
+        "prompt": is_index(c.prompt),
+        "choice": is_index(c.choice),
+        "tokens": isinstance(c.tokens, list) and all(map(is_index, c.tokens)),
         "finish_reason": c.finish_reason is None or c.finish_reason in FINISH_REASONS,
         "stop_reason": isinstance(c.stop_reason, int | str | None),
         "logprobs": _are_positions(c.logprobs),
@@ -54,18 +56,6 @@ def decode(value: Any) -> Chunk:
         if not ok:
             raise ValueError(f"a chunk has an invalid value for {name}")
     return c
-
-
-def check_output(tokens: list[int], vocabulary: int, room: int) -> None:
-    """Raises ValueError unless the engine can take the tokens as a request's output, of which there may be at most room."""
-    if not all(_is_index(token) and token < vocabulary for token in tokens):
-        raise ValueError("its tokens are not in the new instance's vocabulary")
-    if len(tokens) > room:
-        raise ValueError(f"it has {len(tokens)} tokens, and the new instance has room for {max(room, 0)}")
-
-
-def _is_index(value: Any) -> bool:
-    return type(value) is int and value >= 0
 
 
 def _are_positions(value: Any) -> bool:

@@ -7,7 +7,7 @@ import functools
 from concurrent.futures import Future
 from typing import Any
 
-from .chunks import check_output
+from _serry_plugin.state import check_output
 
 OUTPUT = "serry_output"
 """The key in a request's extra_args under which its output travels from the API server to the engine core and the workers."""

@@ -11,15 +11,16 @@ import hashlib
 from collections.abc import AsyncGenerator
 from typing import Any
 
+from _serry_plugin.identity import digest
+from _serry_plugin.session import Session, current
+from _serry_plugin.state import Model, Prompt, check_generation, check_input, check_model, check_output
 from vllm.exceptions import GracefulHTTPError, VLLMValidationError
 from vllm.logprobs import Logprob
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.engine import EngineCoreOutput, FinishReason
 
 from . import core, identity, sampling, steps, versions
-from .chunks import FINISH_REASONS, Chunk, Position, check_output
-from .session import Session, current
-from .state import Model, Prompt, check_generation, check_input, check_model
+from .chunks import FINISH_REASONS, Chunk, Position
 
 _LEAST_LOGPROB = -9999.0  # which vLLM's routes report in place of anything less
 
@@ -48,7 +49,7 @@ class Generation:
     def _find_obstacle(self, params: Any) -> str:
         if not self._streamed:  # this shows only if the route streams all the same
             return "it uses beam search"
-        if self._prompt > 0 and not self._session.has_prompts:
+        if self._prompt > 0 and not self._session.path.endswith("/v1/completions"):  # only that route takes several prompts
             return "the instance has run a tool for it"
         return sampling.obstacle(self._config, params)
 
@@ -69,7 +70,7 @@ class Generation:
                         self._note(output)
                     yield output
         except GracefulHTTPError:  # the queue has filled up since the route checked it
-            if self._streamed and not session.streams_errors:
+            if self._streamed and not session.path.endswith("/completions"):  # other streams would break off, as in a crash
                 session.abort()
                 await session.flush()
             raise
@@ -157,7 +158,7 @@ class Generation:
         if self._model is None:
             return
         steps.label_versions(state.queue, processor)
-        media, settings = identity.digest(sorted(session.media)), sampling.settings(self._config, params)
+        media, settings = digest(sorted(session.media)), sampling.settings(self._config, params)
         prompt = Prompt(tokens.hexdigest(), media, settings, self._room(state, params))
         earlier = session.prompts.setdefault(self._prompt, prompt)
         check_input(earlier, prompt)

@@ -1,11 +1,11 @@
-"""The private parts of vLLM that resuming relies on, and a check of them that reads vLLM's source without importing it."""
+"""The private parts of vLLM that resuming relies on."""
 
 from __future__ import annotations
 
-import ast
-import functools
 import pathlib
-from typing import NamedTuple
+
+from _serry_plugin import source
+from _serry_plugin.source import Hook
 
 VERSIONS = "0.32 to 0.36"
 
@@ -31,17 +31,6 @@ PATCHES = {
     "vllm.v1.worker.worker_base": "store.patch_worker_base",
 }
 """For each module, the functions of this package that patch it, in that order."""
-
-
-class Hook(NamedTuple):
-    file: str
-    name: str
-    """A function, a class, or a class and its method."""
-    parameters: str = ""
-    """The first parameters of the function."""
-    uses: str = ""
-    """Names and attributes that its code must mention."""
-
 
 _OUTPUTS = "v1/engine/output_processor.py"
 _GRAMMARS = "v1/structured_output/__init__.py"
@@ -123,26 +112,4 @@ def _store_hooks(root: pathlib.Path) -> tuple[Hook, ...]:
 
 def change(root: pathlib.Path) -> str:
     """Says how the package vllm in a folder differs from what the plugin needs. It returns "" if it does not."""
-    parse = functools.cache(lambda file: ast.parse((root / file).read_bytes()))
-    for hook in _HOOKS + _store_hooks(root) + (_V1_HOOKS if (root / _V1_RUNNER).exists() else ()):
-        if not (root / hook.file).exists():
-            return f"{hook.file} is missing"
-        if found := _change(hook, parse(hook.file)):
-            return f"{hook.name} in {hook.file} {found}"
-    return ""
-
-
-def _change(hook: Hook, module: ast.Module) -> str:
-    node: ast.AST = module
-    for name in hook.name.split("."):
-        named = [child for child in ast.iter_child_nodes(node) if getattr(child, "name", None) == name]
-        if not named:
-            return "is missing"
-        node = named[-1]
-    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-        parameters, wanted = [a.arg for a in node.args.args], hook.parameters.split()
-        if parameters[: len(wanted)] != wanted:
-            return f"has the parameters {', '.join(parameters)}"
-    mentioned = {getattr(n, "id", None) or getattr(n, "attr", None) for n in ast.walk(node)}
-    gone = set(hook.uses.split()) - mentioned
-    return f"no longer uses {', '.join(sorted(gone))}" if gone else ""
+    return source.change(root, _HOOKS + _store_hooks(root) + (_V1_HOOKS if (root / _V1_RUNNER).exists() else ()))

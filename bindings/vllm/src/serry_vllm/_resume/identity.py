@@ -8,8 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import hashlib
-import json
 import logging
 import os
 import pathlib
@@ -17,18 +15,13 @@ import uuid
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from . import checkpoint
-from .versions import same_lineage
-
-__all__ = ["Identity", "adapter_loaded", "before_load", "digest", "of_adapter", "of_loaded_adapter", "of_model", "same_lineage"]
+from _serry_plugin import checkpoint
+from _serry_plugin.adapters import Adapters
+from _serry_plugin.identity import UNREADABLE, digest, essential, local_path
 
 logger = logging.getLogger("vllm.serry")
 
-_INCIDENTAL = {"name_or_path", "transformers_version", "auto_map", "use_cache", "dtype", "torch_dtype"}
-"""Keys of a model's configuration that say where it came from or how it was saved. So do those that begin with an underscore."""
 _FILE_FORMATS = ("auto", "hf", "safetensors", "mistral", "pt")
-_ADAPTER_FILES = ("adapter_config.json", "adapter_model.*", "new_embeddings.*")
-_UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError)  # a damaged header may have any shape
 
 
 class Identity(NamedTuple):
@@ -47,20 +40,8 @@ class _Model:
     weights: str = ""
 
 
-class _Adapter(NamedTuple):
-    digest: str
-    folder: pathlib.Path | None
-    stamp: object
-
-
 _models: dict[int, _Model] = {}  # by the id of a ModelConfig
-_adapters: dict[str, _Adapter] = {}  # by name and path
-
-
-def digest(*values: object) -> str:
-    """Returns a short digest of values that JSON can express. Others count by their text."""
-    text = json.dumps(values, sort_keys=True, default=lambda value: sorted(value) if isinstance(value, set) else str(value))
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
+_adapters = Adapters(logger)
 
 
 def before_load(vllm_config: Any) -> None:
@@ -69,12 +50,12 @@ def before_load(vllm_config: Any) -> None:
     if id(model) not in _models:
         try:
             config = _config(vllm_config)
-        except _UNREADABLE as error:  # a model's own class may put anything into its configuration
+        except UNREADABLE as error:  # a model's own class may put anything into its configuration
             logger.warning("cannot identify the configuration of %s, so it shares no streams or KV blocks: %s", model.model, error)
             config = digest(uuid.uuid4().hex)
         _models[id(model)] = known = _Model(model, config)
         if os.path.exists(_source(vllm_config)):
-            with contextlib.suppress(*_UNREADABLE):  # vLLM reports that
+            with contextlib.suppress(*UNREADABLE):  # vLLM reports that
                 known.stamp = checkpoint.stamp(_weight_files(vllm_config))
 
 
@@ -85,7 +66,7 @@ def of_model(vllm_config: Any) -> Identity:
     if not known.weights:
         try:
             known.weights = digest(_weights(vllm_config, known.stamp))
-        except _UNREADABLE as error:
+        except UNREADABLE as error:
             logger.warning("cannot identify the weights of %s, so they share no streams or KV blocks: %s", _source(vllm_config), error)
             known.weights = digest(uuid.uuid4().hex)
     return Identity(known.config, known.weights)
@@ -93,7 +74,7 @@ def of_model(vllm_config: Any) -> Identity:
 
 def _config(vllm_config: Any) -> str:
     model = vllm_config.model_config
-    described = _essential(model.hf_config.to_dict())
+    described = essential(model.hf_config.to_dict())
     # The limit on tokens is compared for each stream.
     sampling = {name: value for name, value in model.get_diff_sampling_param().items() if name != "max_tokens"}
     # With LongRoPE, vLLM scales all positions if max_model_len is above the length that the model was trained for.
@@ -104,13 +85,6 @@ def _config(vllm_config: Any) -> str:
         [sampling, model.try_get_generation_config().get("eos_token_id"), model.logits_processors],
         [model.disable_sliding_window, length, model.multimodal_config and model.multimodal_config.mm_processor_kwargs or None],
     )
-
-
-def _essential(value: Any) -> Any:
-    if not isinstance(value, dict):
-        return value
-    named = ((str(key), item) for key, item in value.items() if item is not None)
-    return {key: _essential(item) for key, item in named if key not in _INCIDENTAL and not key.startswith("_")}
 
 
 def _source(vllm_config: Any) -> str:
@@ -124,7 +98,7 @@ def _source(vllm_config: Any) -> str:
 
 def _weight_files(vllm_config: Any) -> list[pathlib.Path]:
     load = vllm_config.load_config
-    path = _local(_source(vllm_config), _revision(vllm_config), load.download_dir)
+    path = local_path(_source(vllm_config), _revision(vllm_config), load.download_dir)
     return checkpoint.weight_files(path, load.load_format) if path else []
 
 
@@ -133,18 +107,6 @@ def _revision(vllm_config: Any) -> str | None:
     model = vllm_config.model_config
     revision: str | None = getattr(model.revision, "resolved", None) or getattr(model.hf_config, "_commit_hash", None) or model.revision
     return revision
-
-
-def _local(source: str, revision: str | None = None, cache: str | None = None) -> pathlib.Path | None:
-    """Returns where a model or an adapter is on this host. It downloads nothing."""
-    if os.path.exists(path := os.path.expanduser(source)):
-        return pathlib.Path(path)
-    from huggingface_hub import constants
-
-    repository = pathlib.Path(cache or constants.HF_HUB_CACHE, "--".join(["models", *source.split("/")]))
-    branch = repository / "refs" / (revision or "main")
-    snapshot = repository / "snapshots" / (branch.read_text().strip() if branch.is_file() else revision or "main")
-    return snapshot if snapshot.is_dir() else None
 
 
 def _weights(vllm_config: Any, stamp: object) -> object:
@@ -161,59 +123,19 @@ def _weights(vllm_config: Any, stamp: object) -> object:
     return [source, _revision(vllm_config)]  # the replicas of a deployment have the same address
 
 
-def _read_adapter(lora_request: Any) -> _Adapter:
-    folder, stamp = None, None
-    try:
-        folder = _local(lora_request.lora_path)
-        files = _adapter_files(folder)
-        stamp = checkpoint.stamp(files)
-        content = [_adapter_config(file) if file.suffix == ".json" else checkpoint.whole_digest(file) for file in files]
-    except _UNREADABLE as error:
-        logger.warning("cannot identify the adapter %s, so it shares no streams or KV blocks: %s", lora_request.lora_name, error)
-        content = [uuid.uuid4().hex]
-    return _Adapter(digest(content or lora_request.lora_path), folder, stamp)
-
-
 def adapter_loaded(lora_request: Any) -> None:
-    """Reads an adapter that has just been loaded. It may have replaced one of the same name and path."""
-    _adapters[_adapter_key(lora_request)] = _read_adapter(lora_request)
+    """Reads an adapter that has just been loaded."""
+    _adapters.loaded(lora_request.lora_name, lora_request.lora_path)
 
 
 def of_adapter(lora_request: Any) -> str:
     """Returns the digest of a request's adapter, or "" if it has none. It looks at the times of the adapter's files."""
-    if lora_request is None:
-        return ""
-    if (key := _adapter_key(lora_request)) not in _adapters:
-        adapter_loaded(lora_request)
-    known = _adapters[key]
-    with contextlib.suppress(OSError):  # files that are gone cannot be loaded again
-        if checkpoint.stamp(_adapter_files(known.folder)) not in ([], known.stamp):
-            found = _read_adapter(lora_request)
-            if found.digest != known.digest:  # a worker reads the files again after it has evicted the adapter, so it may have either
-                logger.warning("the files of the adapter %s have changed, so load it again to move its streams", lora_request.lora_name)
-                found = found._replace(digest=digest(uuid.uuid4().hex))
-            _adapters[key] = found
-    return _adapters[key].digest
+    return "" if lora_request is None else _adapters.current(lora_request.lora_name, lora_request.lora_path)
 
 
 def of_loaded_adapter(lora_request: Any) -> str:
-    """Returns what of_adapter has returned last, or what was loaded since. It looks at no file."""
-    return "" if lora_request is None else _adapters[_adapter_key(lora_request)].digest
-
-
-def _adapter_key(lora_request: Any) -> str:
-    return f"{lora_request.lora_name}\0{lora_request.lora_path}"
-
-
-def _adapter_files(folder: pathlib.Path | None) -> list[pathlib.Path]:
-    return [file for pattern in _ADAPTER_FILES for file in sorted(folder.glob(pattern))] if folder else []
-
-
-def _adapter_config(file: pathlib.Path) -> object:
-    """Leaves out where the base model was, and sorts the lists, which PEFT writes from sets."""
-    settings = json.loads(file.read_bytes())
-    kept = settings.keys() - {"base_model_name_or_path", "revision", "peft_version"}
-    return {name: sorted(settings[name], key=str) if isinstance(settings[name], list) else settings[name] for name in kept}
+    """Is like of_adapter, but looks at no file."""
+    return "" if lora_request is None else _adapters.last(lora_request.lora_name, lora_request.lora_path)
 
 
 def patch_llm(module: Any) -> None:

@@ -4,34 +4,15 @@ from __future__ import annotations
 
 import contextvars
 import copy
-import datetime
 import functools
 import hashlib
 import pathlib
-import types
 from collections.abc import Callable
 from typing import Any
 
-from . import session
+from _serry_plugin import clock, session
 
-
-class _Clock(datetime.datetime):
-    """Shows a stream the local time at which its template was first rendered, on this instance or an earlier one."""
-
-    @classmethod
-    def now(cls, tz: datetime.tzinfo | None = None) -> Any:
-        if tz is not None or (current := session.current.get()) is None:
-            return datetime.datetime.now(tz)
-        current.time = current.time or datetime.datetime.now()
-        return current.time
-
-
-def patch_clock(module: Any) -> None:
-    """Replaces the clock of a module that has imported datetime, the module or the class."""
-    if getattr(module, "datetime", None) is datetime:
-        module.datetime = types.SimpleNamespace(**vars(datetime) | {"datetime": _Clock})
-    elif getattr(module, "datetime", None) is datetime.datetime:
-        module.datetime = _Clock
+patch_clock = clock.patch
 
 
 def patch_executor(module: Any) -> None:

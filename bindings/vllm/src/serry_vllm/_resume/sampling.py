@@ -10,7 +10,7 @@ import functools
 import importlib.metadata
 from typing import Any
 
-from .identity import digest
+from _serry_plugin.identity import digest
 
 
 def is_seeded(params: Any) -> bool:

@@ -1,103 +1,27 @@
-"""The HTTP side of resuming: an ASGI middleware that speaks with the proxy. docs/reference/proxy.md describes the protocol."""
+"""Adds the middleware that speaks with the proxy to vLLM's API server."""
 
 from __future__ import annotations
 
 import functools
-import json
-from collections.abc import Awaitable, Callable
 from typing import Any
 
-from . import chunks, responses, session, state
-from .session import Message, Record, Send
+from _serry_plugin import middleware
+from _serry_plugin.session import Message, Record
 
-Receive = Callable[[], Awaitable[Message]]
-
-HEADER = b"x-serry-resume"
-PROTOCOL = b"1"
-NOTES = b"x-serry-notes"
-"""Lists the kinds of notes that the proxy knows besides those of the first release. The answer names those that it will have."""
-FIELD = "serry_resume"
+from . import chunks, responses
 
 
-class Middleware:
-    """Announces the plugin in the answer to /health, and gives each request that asks for it a session."""
+class Middleware(middleware.Middleware):
+    def health(self, app: Any) -> list[tuple[bytes, bytes]]:
+        report = getattr(app.state, "serry_health", None)  # a server that does not generate has none
+        return report.headers() if report else []
 
-    def __init__(self, app: Callable[[Message, Receive, Send], Awaitable[None]]) -> None:
-        self._app = app
+    def decode_chunk(self, value: Any) -> chunks.Chunk:
+        return chunks.decode(value)
 
-    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            return await self._app(scope, receive, send)
-        if scope["path"].endswith("/health"):
-            report = getattr(scope["app"].state, "serry_health", None)  # a server that does not generate has none
-            return await self._app(scope, receive, _announcing(send, report.headers() if report else []))
-        headers = dict(scope["headers"])
-        if (mode := headers.get(HEADER)) is None:
-            return await self._app(scope, receive, send)
-        keeps_state = b"state" in headers.get(NOTES, b"").replace(b",", b" ").split()
-        record = Record([], [])
-        try:
-            if mode == b"replay":
-                request, record = parse(await _read(receive))
-                if record.state and scope["path"].endswith("/v1/responses"):
-                    responses.keep_limit(request, record.state)
-                if record.items:
-                    send = responses.keeping_item_ids(scope["app"], request.get("request_id"), record.items, send)
-                scope, receive = _with_body(scope, receive, json.dumps(request).encode())
-            elif mode != b"record":
-                raise ValueError(f"the header {HEADER.decode()} must be record or replay")
-        except ValueError as error:
-            bad = {"message": f"cannot resume the stream: {error}", "type": "BadRequestError", "code": 400}
-            return await session.send_error(send, 400, bad)
-        begun = session.Session(scope["path"], _announcing(send, [(NOTES, b"state")] if keeps_state else []), record, keeps_state)
-        token = session.current.set(begun)
-        try:
-            await self._app(scope, receive, begun.send)
-        finally:
-            session.current.reset(token)
-            begun.end()
-
-
-def parse(body: bytes) -> tuple[Message, Record]:
-    """Splits a body into the client's request and the record of its stream. It raises ValueError."""
-    try:
-        request = json.loads(body)
-    except RecursionError:
-        raise ValueError("the body is nested too deeply") from None
-    record = request.pop(FIELD, None) if isinstance(request, dict) else None
-    if not isinstance(record, dict) or not isinstance(record.get("chunks"), list):
-        raise ValueError(f"the body has no list {FIELD}.chunks")
-    items = record.get("items", [])
-    if not isinstance(items, list) or not all(isinstance(i, dict) and all(isinstance(v, str) for v in i.values()) for i in items):
-        raise ValueError(f"{FIELD}.items must be a list of objects with ids")
-    earlier = None if record.get("state") is None else state.decode(record["state"])
-    return request, Record([chunks.decode(chunk) for chunk in record["chunks"]], items, earlier, record.get("any_weights") is True)
-
-
-def _announcing(send: Send, headers: list[tuple[bytes, bytes]]) -> Send:
-    async def sending(message: Message) -> None:
-        if message["type"] == "http.response.start":
-            message = message | {"headers": [*message.get("headers", ()), (HEADER, PROTOCOL), *headers]}
-        await send(message)
-
-    return sending
-
-
-async def _read(receive: Receive) -> bytes:
-    parts = [await receive()]
-    while parts[-1].get("more_body"):
-        parts.append(await receive())
-    return b"".join(part.get("body", b"") for part in parts)
-
-
-def _with_body(scope: Message, receive: Receive, body: bytes) -> tuple[Message, Receive]:
-    unread = [{"type": "http.request", "body": body}]
-
-    async def again() -> Message:
-        return unread.pop() if unread else await receive()
-
-    headers = [(name, str(len(body)).encode() if name == b"content-length" else value) for name, value in scope["headers"]]
-    return scope | {"headers": headers}, again
+    def prepare_replay(self, path: str, request: Message, record: Record) -> None:
+        if record.state and path.endswith("/v1/responses"):
+            responses.keep_limit(request, record.state)
 
 
 def patch_app(module: Any) -> None:

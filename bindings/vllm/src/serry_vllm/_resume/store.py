@@ -14,6 +14,8 @@ import pathlib
 import platform
 from typing import Any
 
+from _serry_plugin.identity import digest
+
 from . import core, identity, versions
 
 logger = logging.getLogger("vllm.serry")
@@ -57,7 +59,7 @@ def fingerprint(vllm_config: Any) -> str:
     hashes = vllm_config.cache_config.prefix_caching_hash_algo, os.environ.get("PYTHONHASHSEED")
     pool = _pool(os.environ.get("MOONCAKE_CONFIG_PATH", ""))
     keys = settings.get("cache_prefix") or "", folder, hashes
-    return identity.digest(pool, keys, identity.of_model(vllm_config), _shape(vllm_config, settings))
+    return digest(pool, keys, identity.of_model(vllm_config), _shape(vllm_config, settings))
 
 
 @functools.cache
@@ -96,7 +98,7 @@ def patch_worker(module: Any) -> None:
         shape = _shape(vllm_config, settings, vllm_config.cache_config.kv_cache_layout)
         if vllm_config.device_config.device_type == "cpu":  # there the attention kernel packs a block for its instruction set
             shape += [platform.machine(), getattr(torch.cpu, "_is_amx_tile_supported", bool)()]
-        settings["cache_prefix"] = prefix = f"serry-{identity.digest(identity.of_model(vllm_config), shape)}"
+        settings["cache_prefix"] = prefix = f"serry-{digest(identity.of_model(vllm_config), shape)}"
         logger.info("the cache_prefix of this model's KV blocks is %s", prefix)
         try:
             original(self, vllm_config, *more, **named)
@@ -129,7 +131,7 @@ class _Salts:
         if now == begun == ("", ""):
             return hashes
         # Blocks that two models have computed are of no use to any other request.
-        salt = bytes.fromhex(identity.digest(now if now == begun else request_id))
+        salt = bytes.fromhex(digest(now if now == begun else request_id))
         return [salt + block for block in hashes]
 
 

@@ -9,44 +9,21 @@ from __future__ import annotations
 import functools
 import os
 import re
-import uuid
 from dataclasses import dataclass
 from typing import Any
 
-_SEPARATOR = "\x1f"
-_CHECKPOINT = "default"  # vLLM's label before any update
+from _serry_plugin import versions
+
 _CHANGES_WEIGHTS = re.compile(r"(update|load|reset)\w*weight|finish_weight_update")
 """Matches vLLM's own calls of the workers, and the names that trainers usually give to those of their worker extensions."""
 
 
 @dataclass
-class Weights:
+class Weights(versions.Weights):
     """What an engine core knows of its weights."""
 
-    label: str = _CHECKPOINT
-    job: str = ""
-    """Of serry.weights."""
-    contents: str = ""
-    """Stands for a version of that job. After an update by other means it is random, until the weights get a new label."""
     asked: bool = False
     """The workers have said which version they took from their peers at their start."""
-
-    @property
-    def version(self) -> str:
-        return _SEPARATOR.join([self.label, self.job, self.contents]) if self.contents else self.label
-
-    @property
-    def update(self) -> str:
-        """Is equal on instances of one checkpoint that have the same weights now. It is "" for the checkpoint itself."""
-        return self.contents or ("" if self.label == _CHECKPOINT else self.label)
-
-    def overwrite(self) -> None:
-        self.job, self.contents = "", uuid.uuid4().hex
-
-    def relabel(self, label: str) -> None:
-        if not self.job and label not in (self.label, _CHECKPOINT):
-            self.contents = ""
-        self.label = label
 
 
 _weights: dict[int, tuple[Any, Weights]] = {}  # by the id of a ModelConfig, which is kept so that its id stays unique
@@ -56,21 +33,6 @@ def of_engine(vllm_config: Any) -> Weights:
     """Call it in the process of the engine core. vLLM copies its VllmConfig and renews the instance_id, but keeps one ModelConfig."""
     model = vllm_config.model_config
     return _weights.setdefault(id(model), (model, Weights()))[1]
-
-
-def same_lineage(version_a: str | None, version_b: str | None) -> bool:
-    """Says whether one version may continue a stream of the other: they are equal, or of one serry.weights job."""
-    return version_a == version_b or bool(job(version_a)) and job(version_a) == job(version_b)
-
-
-def job(version: str | None) -> str:
-    """Returns the serry.weights job of a version, or ""."""
-    return (version or "").partition(_SEPARATOR)[2].partition(_SEPARATOR)[0]
-
-
-def label(version: str) -> str:
-    """Returns the version as vLLM's users know it."""
-    return version.partition(_SEPARATOR)[0]
 
 
 async def current(llm: Any) -> str:
@@ -136,6 +98,6 @@ def patch_output_processor(module: Any) -> None:
 
     @functools.wraps(original)
     def track_weight_version(self: Any, weight_version: str) -> None:
-        original(self, label(weight_version))
+        original(self, versions.label(weight_version))
 
     module.RequestState.track_weight_version = track_weight_version

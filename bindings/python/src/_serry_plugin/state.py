@@ -90,6 +90,18 @@ def check_input(earlier: Prompt, new: Prompt) -> None:
 def check_generation(earlier: Prompt, new: Prompt) -> None:
     """Raises ValueError unless the answer can go on as it would have."""
     if new.sampling != earlier.sampling:
-        raise ValueError("the new instance has other settings for speculative decoding, grammars, thinking budgets or watermarks")
+        raise ValueError("the new instance has other settings for sampling, speculative decoding, grammars, thinking budgets or watermarks")
     if new.limit < earlier.limit:
         raise ValueError(f"its answer may have {earlier.limit} tokens, and the new instance has room for {new.limit}")
+
+
+def check_output(tokens: list[int], vocabulary: int, room: int) -> None:
+    """Raises ValueError unless the engine can take the tokens as a request's output, of which there may be at most room."""
+    if not all(is_index(token) and token < vocabulary for token in tokens):
+        raise ValueError("its tokens are not in the new instance's vocabulary")
+    if len(tokens) > room:
+        raise ValueError(f"it has {len(tokens)} tokens, and the new instance has room for {max(room, 0)}")
+
+
+def is_index(value: Any) -> bool:
+    return type(value) is int and value >= 0

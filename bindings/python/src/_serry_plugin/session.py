@@ -8,7 +8,6 @@ import json
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from .chunks import Chunk
 from .state import Model, Prompt, State
 
 Message = dict[str, Any]
@@ -18,7 +17,8 @@ Send = Callable[[Message], Awaitable[None]]
 class Record(NamedTuple):
     """What the proxy hands to the instance that continues a stream."""
 
-    chunks: list[Chunk]
+    chunks: list[Any]
+    """Each plugin has its own kind. All have the attributes prompt and choice."""
     items: list[dict[str, str]]
     """The ids under which a response's items are stored."""
     state: State | None = None
@@ -32,13 +32,10 @@ class Session:
     """
 
     def __init__(self, path: str, send: Send, record: Record, keeps_state: bool) -> None:
-        self.has_prompts = path.endswith("/v1/completions")
-        """The route may start several generations at once, one for each prompt."""
-        self.streams_errors = path.endswith("/completions")
-        """The route's stream can report an error with its status. That of a response breaks off, which would count as a crash."""
+        self.path = path
         self.generations: dict[str, Any] = {}
         """By the id under which the route has started them."""
-        self.recorded: dict[tuple[int, int], list[Chunk]] = collections.defaultdict(list)
+        self.recorded: dict[tuple[int, int], list[Any]] = collections.defaultdict(list)
         """What earlier instances have generated, by prompt and choice."""
         for chunk in record.chunks:
             self.recorded[chunk.prompt, chunk.choice].append(chunk)
@@ -68,10 +65,10 @@ class Session:
             self.note(f"state {State(model, self.prompts, self.time).encode()}")
 
     def abort(self) -> None:
-        """Reports that vLLM has aborted a generation. Its routes may present the answer as complete."""
+        """Reports that the engine has aborted a generation. Its routes may present the answer as complete."""
         self.aborted = True
         self.note("aborted")
-        self._error = 503, {"message": "vLLM has aborted the request", "type": "server_error", "code": "request_aborted"}
+        self._error = 503, {"message": "the engine has aborted the request", "type": "server_error", "code": "request_aborted"}
 
     def refuse(self, reason: str) -> None:
         """Reports that this instance cannot continue the stream."""
@@ -79,7 +76,7 @@ class Session:
         self._error = 409, {"message": reason, "type": "invalid_request_error", "code": "continuation_refused"}
 
     def end(self) -> None:
-        """Frees the record. Tasks that vLLM starts during a request, such as a background response, keep the session."""
+        """Frees the record. Tasks that the engine starts during a request, such as a background response, keep the session."""
         self.recorded.clear()
         self._notes, self._ended = "", True
 

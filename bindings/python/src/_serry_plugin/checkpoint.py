@@ -41,7 +41,7 @@ class _Tensor(NamedTuple):
 
 
 def weight_files(path: pathlib.Path, load_format: str) -> list[pathlib.Path]:
-    """Returns the files that vLLM loads from a folder, or all parts of a GGUF file. A folder may hold one model in several formats."""
+    """Returns the files that an engine loads from a folder, or all parts of a GGUF file. A folder may hold one model in several formats."""
     if path.is_file():
         part = re.fullmatch(r"(.*)-\d+(-of-\d+\.gguf)", path.name)
         return sorted(p for p in path.parent.iterdir() if p.name.startswith(part[1]) and p.name.endswith(part[2])) if part else [path]

@@ -1,0 +1,129 @@
+"""The HTTP side of resuming: an ASGI middleware that speaks with the proxy. docs/reference/proxy.md describes the protocol."""
+
+from __future__ import annotations
+
+import abc
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from . import session, state
+from .session import Message, Record, Send
+
+Receive = Callable[[], Awaitable[Message]]
+
+HEADER = b"x-serry-resume"
+PROTOCOL = b"1"
+NOTES = b"x-serry-notes"
+"""Lists the kinds of notes that the proxy knows besides those of the first release. The answer names those that it will have."""
+FIELD = "serry_resume"
+SESSION = "serry_session"
+"""The key of a request's session in its ASGI scope."""
+
+
+class Middleware(abc.ABC):
+    """Announces the plugin in the answer to /health, and gives each request that asks for it a session."""
+
+    def __init__(self, app: Callable[[Message, Receive, Send], Awaitable[None]]) -> None:
+        self._app = app
+
+    @abc.abstractmethod
+    def decode_chunk(self, value: Any) -> Any:
+        """Returns the chunk that some parsed JSON describes, or raises ValueError."""
+
+    def health(self, app: Any) -> list[tuple[bytes, bytes]]:
+        """Returns further headers for the answer to /health."""
+        return []
+
+    def prepare_replay(self, path: str, request: Message, record: Record) -> None:  # noqa: B027
+        """May change the request that continues a stream."""
+
+    def finished(self, app: Any, ended: session.Session) -> None:  # noqa: B027
+        """Is called when a session's request has ended."""
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            return await self._app(scope, receive, send)
+        if scope["path"].endswith("/health"):
+            return await self._app(scope, receive, _announcing(send, [(NOTES, b"state"), *self.health(scope["app"])]))
+        headers = dict(scope["headers"])
+        if (mode := headers.get(HEADER)) is None:
+            return await self._app(scope, receive, send)
+        keeps_state = b"state" in headers.get(NOTES, b"").replace(b",", b" ").split()
+        record = Record([], [])
+        try:
+            if mode == b"replay":
+                request, record = parse(await _read(receive), self.decode_chunk)
+                self.prepare_replay(scope["path"], request, record)
+                if record.items:
+                    send = _keeping_item_ids(scope["app"], request.get("request_id"), record.items, send)
+                scope, receive = _with_body(scope, receive, json.dumps(request).encode())
+            elif mode != b"record":
+                raise ValueError(f"the header {HEADER.decode()} must be record or replay")
+        except ValueError as error:
+            bad = {"message": f"cannot resume the stream: {error}", "type": "BadRequestError", "code": 400}
+            return await session.send_error(send, 400, bad)
+        begun = session.Session(scope["path"], _announcing(send, [(NOTES, b"state")] if keeps_state else []), record, keeps_state)
+        scope[SESSION], token = begun, session.current.set(begun)
+        try:
+            await self._app(scope, receive, begun.send)
+        finally:
+            session.current.reset(token)
+            begun.end()
+            self.finished(scope["app"], begun)
+
+
+def parse(body: bytes, decode_chunk: Callable[[Any], Any]) -> tuple[Message, Record]:
+    """Splits a body into the client's request and the record of its stream. It raises ValueError."""
+    try:
+        request = json.loads(body)
+    except RecursionError:
+        raise ValueError("the body is nested too deeply") from None
+    record = request.pop(FIELD, None) if isinstance(request, dict) else None
+    if not isinstance(record, dict) or not isinstance(record.get("chunks"), list):
+        raise ValueError(f"the body has no list {FIELD}.chunks")
+    items = record.get("items", [])
+    if not isinstance(items, list) or not all(isinstance(i, dict) and all(isinstance(v, str) for v in i.values()) for i in items):
+        raise ValueError(f"{FIELD}.items must be a list of objects with ids")
+    earlier = None if record.get("state") is None else state.decode(record["state"])
+    return request, Record([decode_chunk(chunk) for chunk in record["chunks"]], items, earlier, record.get("any_weights") is True)
+
+
+def _keeping_item_ids(app: Any, response_id: Any, items: list[dict[str, str]], send: Send) -> Send:
+    """Gives a stored response the ids that the client knows, before the client learns that it is complete."""
+
+    async def sending(message: Message) -> None:
+        if b"event: response.completed\n" in message.get("body", b""):
+            stored = app.state.openai_serving_responses.response_store.get(response_id)
+            for item, ids in zip(stored.output if stored else (), items, strict=False):
+                for name in ids.keys() & {"id", "call_id"} & vars(item).keys():
+                    setattr(item, name, ids[name])
+        await send(message)
+
+    return sending
+
+
+def _announcing(send: Send, headers: list[tuple[bytes, bytes]]) -> Send:
+    async def sending(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            message = message | {"headers": [*message.get("headers", ()), (HEADER, PROTOCOL), *headers]}
+        await send(message)
+
+    return sending
+
+
+async def _read(receive: Receive) -> bytes:
+    parts = [await receive()]
+    while parts[-1].get("more_body"):
+        parts.append(await receive())
+    return b"".join(part.get("body", b"") for part in parts)
+
+
+def _with_body(scope: Message, receive: Receive, body: bytes) -> tuple[Message, Receive]:
+    unread = [{"type": "http.request", "body": body}]
+
+    async def again() -> Message:
+        return unread.pop() if unread else await receive()
+
+    headers = [(name, str(len(body)).encode() if name == b"content-length" else value) for name, value in scope["headers"]]
+    return scope | {"headers": headers}, again

@@ -1,0 +1,64 @@
+"""The private parts of SGLang that resuming relies on."""
+
+from _serry_plugin.source import Hook
+
+WITHOUT = "The streams of this instance end with it"
+
+PATCHES = {
+    "sglang.srt.disaggregation.decode": "scheduler.patch_decode_queue",
+    "sglang.srt.entrypoints.harmony_utils": "server.patch_clock",
+    "sglang.srt.entrypoints.http_server": "server.patch_app",
+    "sglang.srt.entrypoints.openai.serving_base": "server.patch_rendering",
+    "sglang.srt.lora.lora_registry": "identity.patch_registry",
+    "sglang.srt.managers.scheduler": "scheduler.patch_scheduler",
+    "sglang.srt.managers.scheduler_components.output_streamer": "scheduler.patch_streamer",
+    "sglang.srt.managers.scheduler_components.weight_updater": "scheduler.patch_weight_updater",
+    "sglang.srt.managers.tokenizer_manager": "frontend.patch_manager identity.patch_manager",
+    "transformers.utils.chat_template_utils": "server.patch_clock",
+}
+
+_MANAGER = "managers/tokenizer_manager.py"
+_REQUEST = "managers/req.py"
+_STREAMER = "managers/scheduler_components/output_streamer.py"
+_RESULTS = "managers/scheduler_components/batch_result_processor.py"
+_UPDATER = "managers/scheduler_components/weight_updater.py"
+_DECODE = "disaggregation/decode.py"
+
+WEIGHT_UPDATES = (*(f"update_weights_from_{kind}" for kind in ("disk", "distributed", "tensor", "ipc")), "plugin_weight_update")
+
+HOOKS = (
+    Hook("entrypoints/http_server.py", "lifespan", uses="openai_serving_responses"),
+    Hook("entrypoints/openai/serving_base.py", "OpenAIServingBase.handle_request", uses="_convert_to_internal_request"),
+    Hook("entrypoints/openai/serving_responses.py", "OpenAIServingResponses.__init__", uses="response_store"),
+    Hook("lora/lora_registry.py", "LoRARegistry.register", "self lora_ref"),
+    Hook("lora/lora_registry.py", "LoRARegistry.__init__", "self lora_paths"),
+    Hook(_MANAGER, "TokenizerManager.init_model_config", "self", "model_config"),
+    Hook(_MANAGER, "TokenizerManager.generate_request", "self obj request", "_send_one_request _handle_batch_request"),
+    Hook(_MANAGER, "TokenizerManager._send_one_request", "self tokenized_obj", "_skip_dispatch_if_aborted"),
+    Hook(_MANAGER, "TokenizerManager._send_batch_request", "self tokenized_objs", "_drop_aborted_before_dispatch"),
+    Hook(_MANAGER, "TokenizerManager._skip_dispatch_if_aborted", uses="abort_sent rid_to_state"),
+    Hook(_MANAGER, "TokenizerManager._stream_one_response", uses="incremental_streaming_output"),
+    Hook(_MANAGER, "TokenizerManager._handle_batch_output", uses="update_request_stats update_request_meta_info append_text output_ids"),
+    Hook(_MANAGER, "TokenizerManager.update_request_meta_info", "self meta_info state customized_info index"),
+    Hook(_MANAGER, "ReqState", uses="output_token_logprobs output_top_logprobs output_token_ids_logprobs"),
+    Hook(_MANAGER, "ReqState", uses="input_token_logprobs input_top_logprobs input_token_ids_logprobs"),
+    Hook(_MANAGER, "ReqState.get_text", "self"),
+    Hook("managers/io_struct.py", "TokenizedGenerateReqInput", uses="custom_logit_processor input_embeds positional_embed_overrides"),
+    Hook("managers/io_struct.py", "TokenizedGenerateReqInput", uses="session_params return_hidden_states return_routed_experts lora_id"),
+    Hook("managers/io_struct.py", "TokenizedGenerateReqInput", uses="return_indexer_topk return_sampling_mask require_reasoning"),
+    Hook("managers/io_struct.py", "TokenizedGenerateReqInput", uses="return_flat_raw_top_logprobs mm_inputs bidir_prefix_len"),
+    Hook("managers/scheduler.py", "Scheduler._add_request_to_queue", "self req", "disagg_decode_prealloc_queue disaggregation_mode"),
+    Hook("managers/scheduler.py", "Scheduler._finish_generate_request", uses="process_req_with_grammar _add_request_to_queue"),
+    Hook("managers/scheduler.py", "Scheduler._handle_generate_request", uses="init_req_max_new_tokens max_req_input_len"),
+    Hook(_REQUEST, "Req.__init__", uses="origin_input_ids_unpadded output_ids send_token_offset input_logprob_sent to_finish"),
+    Hook(_REQUEST, "Req.reset_for_retract", uses="is_retracted retracted_stain"),
+    Hook(_REQUEST, "Req.set_finish_with_abort", "self error_msg"),
+    Hook(_REQUEST, "Req.build_rebootstrap_payload", uses="origin_input_ids output_ids"),
+    Hook(_RESULTS, "SchedulerBatchResultProcessor._maybe_update_reasoning_tokens", "self req next_token_id"),
+    Hook(_STREAMER, "_GenerationStreamAccumulator.accept", "self", "customized_info output_reqs send_token_offset"),
+    Hook(_DECODE, "DecodePreallocQueue.add", "self req is_retracted is_rebootstrap"),
+    Hook(_DECODE, "DecodePreallocQueue._submit_prefill_recompute", "self decode_req"),
+    Hook("sampling/penalties.py", "PenaltyStatePool.reset_history", uses="output_ids"),
+    Hook("sampling/sampling_params.py", "SamplingParams", uses="custom_params beam_width sampling_seed structural_tag"),
+    *(Hook(_UPDATER, f"SchedulerWeightUpdaterManager.{name}") for name in WEIGHT_UPDATES),
+)

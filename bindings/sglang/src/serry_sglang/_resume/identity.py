@@ -1,0 +1,106 @@
+"""Identifies a model by its configuration, weights and adapter, and not by its name or folder.
+
+What cannot be established gets a random value, which no other process has. Its streams then stay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import os
+import pathlib
+import uuid
+from typing import Any
+
+from _serry_plugin import checkpoint
+from _serry_plugin.adapters import Adapters
+from _serry_plugin.identity import UNREADABLE, digest, essential, local_path
+from _serry_plugin.state import Model
+
+from .sampling import setting
+
+logger = logging.getLogger("serry_sglang")
+
+_adapters = Adapters(logger)
+_adapter_paths: dict[str, str] = {}  # by SGLang's id, which is new for each load
+
+
+class Identity:
+    """Of the model of one tokenizer manager. Later updates of the weights show in the scheduler's version."""
+
+    def __init__(self, config: Any) -> None:
+        """Notes the configuration and the files while the scheduler loads them."""
+        self._source, self._revision = str(config.model_path), config.revision
+        self._config = digest("sglang", essential(config.hf_config.to_dict()), config.dtype, config.quantization, setting("kv_cache_dtype"))
+        self._format, self._stamp = str(setting("load_format")), None
+        if os.path.exists(self._source):
+            with contextlib.suppress(*UNREADABLE):  # SGLang reports that
+                self._stamp = checkpoint.stamp(self._files())
+        self._weights: asyncio.Future[str] | None = None
+
+    def read(self) -> asyncio.Future[str]:
+        """Begins to read the weights. Call it as soon as the model is loaded, because its files may be replaced later."""
+        self._weights = self._weights or asyncio.ensure_future(asyncio.to_thread(self._read))
+        return self._weights
+
+    async def model(self, lora_id: str | None) -> Model:
+        adapter = await asyncio.to_thread(_of_adapter, lora_id) if lora_id else ""
+        return Model(self._config, await asyncio.shield(self.read()), adapter, None)
+
+    def _files(self) -> list[pathlib.Path]:
+        path = local_path(self._source, self._revision, setting("download_dir"))
+        return checkpoint.weight_files(path, self._format) if path else []
+
+    def _read(self) -> str:
+        if self._format == "dummy":  # each rank fills its own slices, with a fixed seed
+            return digest("dummy", setting("tp_size"), setting("pp_size"))
+        try:
+            files = self._files()
+            sampled = checkpoint.sampled_digest(files)
+            if self._stamp not in (None, checkpoint.stamp(files)):
+                raise ValueError("the files have changed while they were loaded")
+        except UNREADABLE as error:
+            logger.warning("cannot identify the weights of %s, so they share no streams: %s", self._source, error)
+            return digest(uuid.uuid4().hex)
+        return digest(sampled if files else [self._source, self._revision])  # the replicas of a deployment have the same address
+
+
+def _of_adapter(lora_id: str) -> str:
+    path = _adapter_paths.get(lora_id)
+    return _adapters.current(lora_id, path) if path else digest(lora_id)  # one that was sent as tensors has no files
+
+
+def _loaded(adapter: Any) -> None:
+    if adapter.lora_path and local_path(adapter.lora_path):
+        _adapters.loaded(adapter.lora_id, adapter.lora_path)
+        _adapter_paths[adapter.lora_id] = adapter.lora_path
+
+
+def patch_manager(module: Any) -> None:
+    original = module.TokenizerManager.init_model_config
+
+    @functools.wraps(original)
+    def init_model_config(self: Any) -> None:
+        original(self)
+        self.serry_identity = Identity(self.model_config)
+
+    module.TokenizerManager.init_model_config = init_model_config
+
+
+def patch_registry(module: Any) -> None:
+    original_init, original_register = module.LoRARegistry.__init__, module.LoRARegistry.register
+
+    @functools.wraps(original_init)
+    def init(self: Any, lora_paths: Any = None) -> None:
+        original_init(self, lora_paths)
+        for adapter in lora_paths or ():
+            _loaded(adapter)
+
+    @functools.wraps(original_register)
+    async def register(self: Any, lora_ref: Any) -> Any:
+        await asyncio.to_thread(_loaded, lora_ref)
+        return await original_register(self, lora_ref)
+
+    module.LoRARegistry.__init__, module.LoRARegistry.register = init, register

@@ -1,0 +1,9 @@
+import pathlib
+import sys
+
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "mooncake" / "tests"))  # sglang_servers.py
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "long: takes minutes; runs only when asked for (-m long)")
+    config.option.markexpr = config.option.markexpr or "not long"
