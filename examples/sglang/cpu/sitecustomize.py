@@ -171,21 +171,3 @@ def weight_blocks(module: Any) -> None:
             return register(model, engine)
 
     module.register_memory_region = register_memory_region
-
-
-# ---- a bug of SGLang, which does not depend on the device ----
-
-
-@after("sglang.srt.model_executor.model_runner")
-def reload_moved_experts(module: Any) -> None:
-    """A recovered rank adopts the survivors' placement of experts, but keeps the weights that it has loaded for the initial one."""
-    recover = module.ModelRunner.post_capture_elastic_ep_recover
-
-    def recover_and_reload(self: Any) -> None:
-        loaded = module.get_global_expert_location_metadata().physical_to_logical_map.clone()
-        recover(self)
-        now, rank = module.get_global_expert_location_metadata(), module.get_parallel().tp_rank
-        placed, local = now.physical_to_logical_map, now.num_local_physical_experts
-        self._reload_relabelled_expert_weights(module.local_relabelled_logicals(loaded, placed, num_local=local, ep_rank=rank))
-
-    module.ModelRunner.post_capture_elastic_ep_recover = recover_and_reload

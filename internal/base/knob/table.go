@@ -184,6 +184,11 @@ var StoreReplicas = add(integer("SERRY_STORE_REPLICAS", "1", 1, 8)).
 // MaxFlightEntries is the largest value of FlightEntries.
 const MaxFlightEntries = 1 << 20
 
+// SGLangWeights is read by the Python package serry-sglang. It may hold a secret.
+var SGLangWeights = add(text("SERRY_SGLANG_WEIGHTS", "")).hidden().
+	does("Arguments of serry.weights.Receiver for an SGLang server, as a JSON object: listen, peers, job and others. " +
+		"A server with peers starts with their current version.")
+
 // What the Go runtime reads itself; here because it overrides what we would do.
 var GoMaxProcs = add(integer("GOMAXPROCS", "", 1, 1<<20)).
 	does("Number of threads that may run Go code at once. If unset, the usable cores plus 4, because a waiting caller occupies a thread.")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 import pathlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 
@@ -21,7 +21,16 @@ class Hook(NamedTuple):
 
 def change(root: pathlib.Path, hooks: Iterable[Hook]) -> str:
     """Says how the package in a folder differs from some hooks. It returns "" if it does not."""
+    return changes(root, [hooks])[0]
+
+
+def changes(root: pathlib.Path, groups: Iterable[Iterable[Hook]]) -> list[str]:
+    """Returns the change for each group of hooks. It parses each file once."""
     parse = functools.cache(lambda file: ast.parse((root / file).read_bytes()))
+    return [_first_change(root, hooks, parse) for hooks in groups]
+
+
+def _first_change(root: pathlib.Path, hooks: Iterable[Hook], parse: Callable[[str], ast.Module]) -> str:
     for hook in hooks:
         if not (root / hook.file).exists():
             return f"{hook.file} is missing"

@@ -11,8 +11,11 @@ from _serry_plugin.imports import patch_on_import
 
 TESTED = "1.0.1"
 
-FEATURES = ("_resume",)
-"""Subpackages. The module hooks of each has HOOKS to check, PATCHES to apply, and WITHOUT, which says what is lost if it stays off."""
+FEATURES = ("_resume", "_elastic", "_weights")
+"""Subpackages. The module hooks of each has HOOKS to check, PATCHES to apply, and WITHOUT, which says what is lost if it stays off.
+
+The wrappers of a later feature are outside those of an earlier one.
+"""
 
 
 def register() -> None:
@@ -20,9 +23,9 @@ def register() -> None:
     import sglang
 
     root = pathlib.Path(sglang.__file__).parent / "srt"
-    for feature in FEATURES:
-        hooks = importlib.import_module(f"{__name__}.{feature}.hooks")
-        if change := source.change(root, hooks.HOOKS):
+    modules = [importlib.import_module(f"{__name__}.{feature}.hooks") for feature in FEATURES]
+    for feature, hooks, change in zip(FEATURES, modules, source.changes(root, [hooks.HOOKS for hooks in modules]), strict=True):
+        if change:
             message = "serry-sglang does not fit SGLang %s, because %s. %s; install SGLang %s"
             logging.getLogger(__name__).warning(message, sglang.__version__, change, hooks.WITHOUT, TESTED)
         else:

@@ -1,0 +1,69 @@
+"""Keeps an elastic group on one set of weights. SGLang loads a recovered rank and lost experts from the checkpoint, even after an update.
+
+Where the group's weights cannot be had again, the rank raises, because it would otherwise give wrong answers.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from .._versions import WEIGHTS
+from .rank import RANK, group_origin
+
+_NO_COPY = "the group has no copy of the weights of its last update. Update it through serry.weights or from the disk"
+
+
+def patch_reload(module: Any) -> None:
+    original = module.reload_missing_expert_weights
+
+    def from_receiver(path: str, load_format: str, weight_name_filter: Any) -> tuple[bool, str]:
+        RANK.load(weight_name_filter)
+        return True, ""
+
+    @functools.wraps(original)
+    def reload(missing_logical_experts: Any, **named: Any) -> None:
+        if missing_logical_experts and RANK.origin.kind == "memory":
+            raise RuntimeError(f"cannot reload the experts of a lost rank: {_NO_COPY}")
+        if RANK.origin.kind != "checkpoint":
+            named["expert_backup_client"] = None  # it has the checkpoint's experts
+        if RANK.origin.kind == "serry":
+            named["update_weights_from_disk_callable"] = from_receiver
+        original(missing_logical_experts, **named)
+
+    module.reload_missing_expert_weights = reload
+
+
+def patch_runner(module: Any) -> None:
+    """Its wrapper is outside that of _elastic, whose reload of moved experts must find the group's weights."""
+    original = module.ModelRunner.post_capture_elastic_ep_recover
+
+    @functools.wraps(original)
+    def recover(self: Any) -> None:
+        RANK.runner = self
+        _follow_group()  # first, because the group waits for a rank that has joined
+        original(self)
+        _follow_group()  # the group may have been updated while this rank waited
+
+    module.ModelRunner.post_capture_elastic_ep_recover = recover
+
+
+def _follow_group() -> None:
+    origin = group_origin()
+    if origin == RANK.origin:
+        return
+    if origin.kind == "serry":
+        RANK.fetch(origin.version, [origin.peer])
+        RANK.receiver.wait()
+        if RANK.receiver.status.vote != origin.vote:
+            raise RuntimeError(f"cannot join: version {origin.version} is now of another run than the group's. Update the group first")
+        RANK.switch(origin.label)
+    elif origin.kind == "disk":
+        loaded, message = RANK.runner.weight_updater.update_weights_from_disk(origin.path, origin.load_format)
+        if not loaded:
+            raise RuntimeError(f"cannot join: the group's weights are those in {origin.path}: {message}")
+        WEIGHTS.overwrite()
+        RANK.set_origin(origin)
+    else:
+        raise RuntimeError(f"cannot join: {_NO_COPY}")
+    RANK.adopt_label()

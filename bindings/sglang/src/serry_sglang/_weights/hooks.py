@@ -1,0 +1,52 @@
+"""The private parts of SGLang that weight updates rely on."""
+
+from _serry_plugin.source import Hook
+
+WITHOUT = "This instance takes no versions from serry.weights, and after any update an elastic group can load old weights"
+
+PATCHES = {
+    "sglang.srt.eplb.eplb_manager": "elastic.patch_reload",
+    "sglang.srt.managers.scheduler_components.weight_updater": "scheduler.patch_updater",
+    "sglang.srt.managers.tokenizer_manager": "frontend.patch_manager",
+    "sglang.srt.model_executor.model_runner": "elastic.patch_runner",
+}
+
+_CONTROL = "managers/tokenizer_control_mixin.py"
+_EPLB = "eplb/eplb_manager.py"
+_LOADER = "model_loader/loader.py"
+_MANAGER = "managers/tokenizer_manager.py"
+_RUNNER_UPDATER = "model_executor/model_runner_components/weight_updater.py"
+_UPDATER = "managers/scheduler_components/weight_updater.py"
+
+HOOKS = (
+    Hook(_CONTROL, "TokenizerControlMixin.plugin_weight_update", "self obj request", "plugin_weight_update_communicator mm_processor"),
+    Hook(_CONTROL, "TokenizerControlMixin._update_weight_version_if_provided", "self weight_version"),
+    Hook(_MANAGER, "TokenizerManager.auto_create_handle_loop", "self", "event_loop asyncio_tasks"),
+    Hook(_MANAGER, "TokenizerManager.pause_generation", "self obj", "is_pause"),
+    Hook(_MANAGER, "TokenizerManager.continue_generation", "self obj"),
+    Hook(_UPDATER, "SchedulerWeightUpdaterManager", uses="tp_worker scheduler flush_cache offload_tags _session _plugin_state"),
+    Hook(_UPDATER, "SchedulerWeightUpdaterManager.__post_init__", "self", "tp_cpu_group"),
+    Hook(
+        _UPDATER,
+        "SchedulerWeightUpdaterManager.plugin_weight_update",
+        "self recv_req",
+        "handler payload load_rejection wait_for_launched_forward record_weight_version_after_update",
+    ),
+    Hook(_UPDATER, "SchedulerWeightUpdaterManager.begin_weight_update", "self recv_req"),
+    Hook(_UPDATER, "SchedulerWeightUpdaterManager.update_weights_from_disk", "self recv_req", "model_path load_format"),
+    Hook(_UPDATER, "SchedulerWeightUpdaterManager.update_weights_from_ipc", "self recv_req"),
+    Hook(_RUNNER_UPDATER, "WeightUpdater", uses="weight_scope device model_config get_model"),
+    Hook(_RUNNER_UPDATER, "WeightUpdater.begin_weight_update", "self", "restore_weights_before_loading"),
+    Hook(_RUNNER_UPDATER, "WeightUpdater.end_weight_update", "self", "run_post_load postprocess_weights"),
+    Hook(_RUNNER_UPDATER, "WeightUpdater.update_weights_from_disk", "self model_path load_format", "set_default_torch_dtype"),
+    Hook(_LOADER, "DefaultModelLoader.load_weights_only", "model weights target_device", "validate_complete"),
+    Hook(_EPLB, "reload_missing_expert_weights", "missing_logical_experts", "expert_backup_client update_weights_from_disk_callable"),
+    Hook(_EPLB, "update_expert_location_with_recovery", uses="reload_missing_expert_weights"),
+    Hook("model_executor/model_runner.py", "ModelRunner.post_capture_elastic_ep_recover", "self"),
+    Hook("model_executor/model_runner.py", "ModelRunner.update_model_fields", uses="load_config"),
+    Hook("model_executor/model_runner.py", "ModelRunner._elastic_global_rank", "self"),
+    Hook("model_executor/model_runner.py", "ModelRunner._reload_relabelled_expert_weights", uses="reload_missing_expert_weights"),
+    Hook("managers/scheduler.py", "Scheduler.__init__", uses="enable_hicache_storage enable_lmcache enable_unified_cache_external_linker"),
+    Hook("distributed/utils.py", "get_global_tcp_store"),
+    Hook("runtime_context.py", "is_control_broadcast_local"),
+)

@@ -1,0 +1,138 @@
+"""Elastic expert parallelism in unmodified SGLang with the plugin: no request hangs, and no answer is wrong."""
+
+import collections
+import contextlib
+import itertools
+import random
+import time
+
+import engines
+import groups
+import pytest
+import serry.weights
+from groups import PROMPTS, Group, Repeater, answers, check, long_stream, variant
+from pools import request
+from serry_sglang.weights import update
+from sglang_servers import post
+
+pytestmark = pytest.mark.long
+
+KILLS = 10
+
+
+@pytest.fixture(scope="module")
+def group(tmp_path_factory):
+    """The tests share it in their order. Experts also move every 200 steps, so that each recovery meets another placement."""
+    with groups.new_cluster(tmp_path_factory.mktemp("elastic")) as cluster:
+        made = Group(cluster, flags="--eplb-rebalance-num-iterations 200")
+        cluster.wait(made.head)
+        made.wanted = answers(made.port)
+        yield made
+
+
+def test_the_highest_rank_is_lost_with_the_only_request(group):
+    stream = long_stream(group.port, 2)
+    next(stream)
+    group.nodes[2].kill()
+    began = time.monotonic()
+    *_, last = stream
+    print(f"the stream ended {time.monotonic() - began:.2f} s after the kill")
+    assert last["meta_info"]["finish_reason"]["status_code"] == 503
+    assert group.ask(2) == 503
+    check(group.port, group.wanted)
+    assert len(request(group.port, "GET", "/server_info")[1]["internal_states"]) == 2
+
+    group.recover(2)
+    for rank in range(3):
+        check(group.port, group.wanted, rank)
+    assert len(request(group.port, "GET", "/server_info")[1]["internal_states"]) == 3
+
+
+def test_weights_outlast_a_loss_and_a_recovery(group):
+    model = group.cluster.models / "moe"
+    (_, original), (first_folder, first), (second_folder, second) = (variant(model, seed) for seed in range(3))
+    wanted = [groups.answers_from_disk(group.port, folder) for folder in (first_folder, second_folder, model)]
+    assert len({answer[0].texts[0] for answer in wanted}) == 3
+    with serry.weights.Publisher(first, job="test") as publisher:
+        publisher.publish(1, first)
+        update(publisher, group.head.url)
+        check(group.port, wanted[0])
+
+        group.nodes[1].kill()  # while the group is idle
+        assert group.ask(1) == 503
+        check(group.port, wanted[0])
+
+        publisher.publish(2, second)
+        update(publisher, group.head.url)
+        check(group.port, wanted[1])
+
+    group.recover(1)  # without the trainer
+    for rank in range(3):
+        check(group.port, wanted[1], rank)
+    assert post(group.port, "/generate", {"text": "a", "routed_dp_rank": 1})["meta_info"]["weight_version"] == "2"
+
+    with serry.weights.Publisher(original, job="test") as publisher:
+        publisher.publish(1, original)
+        update(publisher, group.head.url)
+    check(group.port, group.wanted)
+    groups.answers_from_disk(group.port, model)
+
+
+def complete(port, prompt, stream):
+    body = {"model": "tiny", "prompt": prompt, "max_tokens": 48, "temperature": 0, "ignore_eos": True}
+    choices = [event["choices"][0] for event in groups.events(port, "/v1/completions", body)] if stream else None
+    choices = choices or post(port, "/v1/completions", body)["choices"]
+    assert choices[-1]["finish_reason"] == "length"
+    return "".join(choice["text"] for choice in choices)
+
+
+@pytest.fixture
+def port(group):
+    """Of a proxy for the group."""
+    with groups.proxy(group.cluster, f"--instance {group.head.url}") as number:
+        yield number
+
+
+def test_kills_and_recoveries_behind_the_proxy(group, port):
+    cluster, chance = group.cluster, random.Random(1)
+    wanted = {(prompt, stream): complete(group.port, prompt, stream) for prompt in PROMPTS for stream in (True, False)}
+    cases, counts, slowest = itertools.cycle(list(wanted)), collections.Counter(), [0]
+
+    def ask():
+        case, began = next(cases), time.monotonic()
+        assert complete(port, *case) == wanted[case]
+        counts["streams" if case[1] else "others"] += 1
+        slowest[0] = max(slowest[0], time.monotonic() - began)
+
+    def serve(count):
+        goal = counts.total() + count
+        cluster.until(lambda: counts.total() >= goal or any(client.error for client in clients))
+
+    def has_requests(rank):
+        loads = request(group.port, "GET", "/v1/loads?include=core")[1]["loads"]
+        return any(load["dp_rank"] == rank and load["num_running_reqs"] for load in loads)
+
+    for kill in range(KILLS):
+        rank = 1 + kill % 2
+        with contextlib.ExitStack() as stack:
+            clients = [stack.enter_context(Repeater(ask, chance.uniform(0, 0.2))) for _ in range(6)]
+            serve(3)
+            engines.until(lambda rank=rank: has_requests(rank))
+            group.nodes[rank].kill()
+            serve(6)
+        with Repeater(ask, 10):  # the replacement needs the cores
+            group.recover(rank)
+        check(group.port, group.wanted, rank)
+
+    ended = group.head.log.read_text(errors="replace").count("with status 503")
+    print(f"{KILLS} kills: {dict(counts)}, the slowest in {slowest[0]:.1f} s; {ended} losses ended requests")
+    assert ended >= KILLS // 2
+
+
+def test_a_replacement_refuses_weights_that_it_cannot_get(group):
+    post(group.port, "/begin_weight_update", {})
+    post(group.port, "/end_weight_update", {})
+    group.nodes[1].kill()
+    replacement = group.replace(1)
+    engines.until(lambda: replacement.logged("cannot join: the group has no copy"), 900)
+    replacement.kill()
