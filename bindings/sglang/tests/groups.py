@@ -15,9 +15,9 @@ from pools import request
 from sglang_servers import EXAMPLE, PORTS, Cluster, environment, generate, post
 
 PROMPTS = [f"{n:03d} The quick brown fox jumps over the lazy dog while the moon rises over the lake. " * (1 + n % 2) for n in range(6)]
-ELASTIC = (
-    "--elastic-ep-backend mooncake --moe-a2a-backend mooncake --deepep-mode low_latency --enable-dp-lm-head --moe-dense-tp-size 1 --enable-eplb"
-)
+KEY = "admin"
+ADMIN = {"Authorization": f"Bearer {KEY}"}
+ELASTIC = "--elastic-ep-backend mooncake --moe-a2a-backend mooncake --deepep-mode low_latency --enable-dp-lm-head --moe-dense-tp-size 1"
 
 
 def make_models(folder, env):
@@ -59,6 +59,10 @@ def variant(model, seed):
     return folder, tensors
 
 
+def admin(port, path, body):
+    return post(port, path, body, **ADMIN)
+
+
 def answers(port, rank=None):
     return [generate(port, prompt, rank) for prompt in PROMPTS]
 
@@ -70,7 +74,7 @@ def check(port, wanted, rank=None):
 
 def answers_from_disk(port, folder):
     """Returns what a server says after SGLang has loaded a model itself."""
-    post(port, "/update_weights_from_disk", {"model_path": str(folder)})
+    admin(port, "/update_weights_from_disk", {"model_path": str(folder)})
     return answers(port)
 
 
@@ -122,7 +126,7 @@ class Group:
     def __init__(self, cluster, size=3, flags="", name="node"):
         self.cluster, self.name, self.starts = cluster, name, 0
         self.flags = f"{ELASTIC} --dist-init-addr 127.0.0.1:{next(PORTS)} --chunked-prefill-size {128 * size} --ep-num-redundant-experts 6"
-        self.flags += f" --tp-size {size} --attn-dp-size {size} --nnodes {size} {flags}"
+        self.flags += f" --tp-size {size} --attn-dp-size {size} --nnodes {size} --enable-eplb --admin-api-key {KEY} {flags}"
         self.nodes = {rank: self._serve(rank) for rank in range(1, size)}
         cluster.until(lambda: all(node.logged("server_args=") for node in self.nodes.values()))  # each checks that node 0's ports are free
         self.head = self._serve(0)

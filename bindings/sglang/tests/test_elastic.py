@@ -10,7 +10,7 @@ import engines
 import groups
 import pytest
 import serry.weights
-from groups import PROMPTS, Group, Repeater, answers, check, long_stream, variant
+from groups import ADMIN, KEY, PROMPTS, Group, Repeater, admin, answers, check, long_stream, variant
 from pools import request
 from serry_sglang.weights import update
 from sglang_servers import post
@@ -40,12 +40,12 @@ def test_the_highest_rank_is_lost_with_the_only_request(group):
     assert last["meta_info"]["finish_reason"]["status_code"] == 503
     assert group.ask(2) == 503
     check(group.port, group.wanted)
-    assert len(request(group.port, "GET", "/server_info")[1]["internal_states"]) == 2
+    assert len(request(group.port, "GET", "/server_info", **ADMIN)[1]["internal_states"]) == 2
 
     group.recover(2)
     for rank in range(3):
         check(group.port, group.wanted, rank)
-    assert len(request(group.port, "GET", "/server_info")[1]["internal_states"]) == 3
+    assert len(request(group.port, "GET", "/server_info", **ADMIN)[1]["internal_states"]) == 3
 
 
 def test_weights_outlast_a_loss_and_a_recovery(group):
@@ -53,9 +53,9 @@ def test_weights_outlast_a_loss_and_a_recovery(group):
     (_, original), (first_folder, first), (second_folder, second) = (variant(model, seed) for seed in range(3))
     wanted = [groups.answers_from_disk(group.port, folder) for folder in (first_folder, second_folder, model)]
     assert len({answer[0].texts[0] for answer in wanted}) == 3
-    with serry.weights.Publisher(first, job="test") as publisher:
+    with serry.weights.Publisher(first) as publisher:
         publisher.publish(1, first)
-        update(publisher, group.head.url)
+        update(publisher, group.head.url, api_key=KEY)
         check(group.port, wanted[0])
 
         group.nodes[1].kill()  # while the group is idle
@@ -63,7 +63,7 @@ def test_weights_outlast_a_loss_and_a_recovery(group):
         check(group.port, wanted[0])
 
         publisher.publish(2, second)
-        update(publisher, group.head.url)
+        update(publisher, group.head.url, api_key=KEY)
         check(group.port, wanted[1])
 
     group.recover(1)  # without the trainer
@@ -71,9 +71,9 @@ def test_weights_outlast_a_loss_and_a_recovery(group):
         check(group.port, wanted[1], rank)
     assert post(group.port, "/generate", {"text": "a", "routed_dp_rank": 1})["meta_info"]["weight_version"] == "2"
 
-    with serry.weights.Publisher(original, job="test") as publisher:
+    with serry.weights.Publisher(original) as publisher:
         publisher.publish(1, original)
-        update(publisher, group.head.url)
+        update(publisher, group.head.url, api_key=KEY)
     check(group.port, group.wanted)
     groups.answers_from_disk(group.port, model)
 
@@ -130,8 +130,8 @@ def test_kills_and_recoveries_behind_the_proxy(group, port):
 
 
 def test_a_replacement_refuses_weights_that_it_cannot_get(group):
-    post(group.port, "/begin_weight_update", {})
-    post(group.port, "/end_weight_update", {})
+    admin(group.port, "/begin_weight_update", {})
+    admin(group.port, "/end_weight_update", {})
     group.nodes[1].kill()
     replacement = group.replace(1)
     engines.until(lambda: replacement.logged("cannot join: the group has no copy"), 900)

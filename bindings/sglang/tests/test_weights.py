@@ -6,7 +6,7 @@ import groups
 import pytest
 import serry.weights
 import torch
-from groups import answers, check, long_stream, variant
+from groups import ADMIN, KEY, admin, answers, check, long_stream, variant
 from mooncake.engine import TransferEngine
 from pools import request
 from serry_sglang.weights import UpdateFailed, update
@@ -15,6 +15,7 @@ from sglang_servers import PORTS, post
 pytestmark = pytest.mark.long
 
 LISTEN = f"127.0.0.1:{next(PORTS)}"
+NO_NCCL = {"SGLANG_NCCL_SO_PATH": "absent"}  # with tensor parallelism SGLang would use it for CPUs too
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +23,9 @@ def server(tmp_path_factory):
     """A server, with the tensors of three versions and what it answers when SGLang itself loads them."""
     with groups.new_cluster(tmp_path_factory.mktemp("weights")) as cluster:
         flags = f"--remote-instance-weight-loader-start-seed-via-transfer-engine --engine-info-bootstrap-port {next(PORTS)}"
-        made = cluster.serve("first", "llama", flags, SERRY_SGLANG_WEIGHTS=json.dumps({"listen": LISTEN, "job": "test"}))
+        made = cluster.serve(
+            "first", "llama", f"{flags} --admin-api-key {KEY}", SERRY_SGLANG_WEIGHTS=json.dumps({"listen": LISTEN, "job": "test"})
+        )
         cluster.wait(made)
         folders, made.tensors = zip(*(variant(cluster.models / "llama", seed) for seed in range(3)), strict=True)
         made.wanted = [groups.answers_from_disk(made.port, folder) for folder in folders[::-1]][::-1]
@@ -37,7 +40,7 @@ def label(server):
 def send(tensors, servers, version=1):
     with serry.weights.Publisher(tensors, job="test") as publisher:
         publisher.publish(version, tensors)
-        update(publisher, servers)
+        update(publisher, servers, api_key=KEY)
 
 
 def test_tensors_that_do_not_fit_change_nothing(server):
@@ -51,7 +54,7 @@ def test_tensors_that_do_not_fit_change_nothing(server):
             send(tensors, server.url)
     for payload, error in ({}, "version must be"), ({"version": 77}, "NoHolder"):
         body = {"handler": "serry", "payload": payload}
-        status, answer = request(server.port, "POST", "/plugin_weight_update", body, **{"Content-Type": "application/json"})
+        status, answer = request(server.port, "POST", "/plugin_weight_update", body, **ADMIN, **{"Content-Type": "application/json"})
         assert status == 400 and error in answer["message"]
     check(server.port, server.wanted[0])
 
@@ -70,7 +73,7 @@ def test_a_running_request_goes_on_with_the_new_weights(server):
     check(server.port, server.wanted[1])
 
     prompt = post(server.port, "/tokenize", {"model": "tiny", "prompt": groups.PROMPTS[0]})["tokens"] + tokens[: old["end"]]
-    post(server.port, "/flush_cache", {})
+    admin(server.port, "/flush_cache", {})
     again = post(server.port, "/generate", {"input_ids": prompt, "sampling_params": {"temperature": 0, "max_new_tokens": 8}})
     assert again["output_ids"] == tokens[old["end"] :][:8]
 
@@ -78,11 +81,11 @@ def test_a_running_request_goes_on_with_the_new_weights(server):
 def test_a_paused_server_stays_paused(server):
     stream = long_stream(server.port, tokens=300)
     next(stream)
-    post(server.port, "/pause_generation", {"mode": "in_place"})
+    admin(server.port, "/pause_generation", {"mode": "in_place"})
     with pytest.raises(UpdateFailed, match="cannot be cleared"):
         send(server.tensors[2], server.url, version=6)
     assert label(server) == "5"
-    post(server.port, "/continue_generation", {})
+    admin(server.port, "/continue_generation", {})
     list(stream)
     check(server.port, server.wanted[1])
 
@@ -90,7 +93,7 @@ def test_a_paused_server_stays_paused(server):
 def test_a_restarted_server_gets_the_version_of_its_peers(server):
     send(server.tensors[2], server.url, version=7)  # the trainer ends
     options = json.dumps({"peers": [LISTEN], "job": "test"})
-    second = server.cluster.serve("second", "llama", "--tp-size 2", SERRY_SGLANG_WEIGHTS=options)
+    second = server.cluster.serve("second", "llama", f"--tp-size 2 --admin-api-key {KEY}", SERRY_SGLANG_WEIGHTS=options, **NO_NCCL)
     server.cluster.wait(second)
     assert label(second) == "7"
     check(second.port, server.wanted[2])
@@ -103,13 +106,15 @@ def test_a_restarted_server_gets_the_version_of_its_peers(server):
 
 def test_a_trainer_writes_through_the_transfer_engine(server):
     """This is SGLang's own update, in which the trainer writes the parameters in SGLang's layout."""
-    session, places = request(server.port, "GET", "/remote_instance_transfer_engine_info?rank=0")[1]["remote_instance_transfer_engine_info"]
+    session, places = request(server.port, "GET", "/remote_instance_transfer_engine_info?rank=0", **ADMIN)[1][
+        "remote_instance_transfer_engine_info"
+    ]
     engine, tensors = TransferEngine(), server.tensors[2]
     assert engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") == 0
     fused = {"qkv_proj": ("q_proj", "k_proj", "v_proj"), "gate_up_proj": ("gate_proj", "up_proj")}
 
-    post(server.port, "/pause_generation", {"mode": "retract"})
-    post(server.port, "/begin_weight_update", {})
+    admin(server.port, "/pause_generation", {"mode": "retract"})
+    admin(server.port, "/begin_weight_update", {})
     for name, (address, count, size) in places.items():
         kind = name.split(".")[-2]
         tensor = torch.cat([tensors[name.replace(kind, part)] for part in fused.get(kind, [kind])])
@@ -117,9 +122,9 @@ def test_a_trainer_writes_through_the_transfer_engine(server):
         assert engine.register_memory(tensor.data_ptr(), tensor.nbytes) == 0
         assert engine.transfer_sync_write(session, tensor.data_ptr(), address, tensor.nbytes) == 0
         engine.unregister_memory(tensor.data_ptr())
-    post(server.port, "/end_weight_update", {})
-    post(server.port, "/flush_cache", {})
-    post(server.port, "/continue_generation", {})
+    admin(server.port, "/end_weight_update", {})
+    admin(server.port, "/flush_cache", {})
+    admin(server.port, "/continue_generation", {})
     check(server.port, server.wanted[2])
 
     send(server.tensors[1], server.url, version=9)

@@ -84,7 +84,9 @@ class Rank:
         with set_default_torch_dtype(updater.model_config.dtype):
             updater.begin_weight_update()
             with updater.weight_scope():
-                DefaultModelLoader.load_weights_only(updater.get_model(), tensors, torch.device(updater.device), validate_complete=not wanted)
+                DefaultModelLoader.load_weights_only(
+                    updater.get_model(), tensors, torch.device(updater.device), validate_complete=not wanted
+                )
             if error := updater.end_weight_update(run_post_load=False):
                 raise RuntimeError(error)
 
