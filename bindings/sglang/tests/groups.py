@@ -125,6 +125,7 @@ class Group:
 
     def __init__(self, cluster, size=3, flags="", name="node"):
         self.cluster, self.name, self.starts = cluster, name, 0
+        self.env = {"SGLANG_TCP_STORE_PORT": str(next(PORTS))}  # otherwise all groups of a host would have the same
         self.flags = f"{ELASTIC} --dist-init-addr 127.0.0.1:{next(PORTS)} --chunked-prefill-size {128 * size} --ep-num-redundant-experts 6"
         self.flags += f" --tp-size {size} --attn-dp-size {size} --nnodes {size} --enable-eplb --admin-api-key {KEY} {flags}"
         self.nodes = {rank: self._serve(rank) for rank in range(1, size)}
@@ -134,7 +135,7 @@ class Group:
 
     def _serve(self, rank, flags=""):
         self.starts += 1
-        return self.cluster.serve(f"{self.name}{rank}-{self.starts}", "moe", f"{self.flags} --node-rank {rank} {flags}")
+        return self.cluster.serve(f"{self.name}{rank}-{self.starts}", "moe", f"{self.flags} --node-rank {rank} {flags}", **self.env)
 
     def ask(self, rank):
         """Returns the status of a short request to a rank."""

@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import random
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import engines
 import groups
@@ -48,42 +49,22 @@ def test_the_highest_rank_is_lost_with_the_only_request(group):
     assert len(request(group.port, "GET", "/server_info", **ADMIN)[1]["internal_states"]) == 3
 
 
-def test_weights_outlast_a_loss_and_a_recovery(group):
-    model = group.cluster.models / "moe"
-    (_, original), (first_folder, first), (second_folder, second) = (variant(model, seed) for seed in range(3))
-    wanted = [groups.answers_from_disk(group.port, folder) for folder in (first_folder, second_folder, model)]
-    assert len({answer[0].texts[0] for answer in wanted}) == 3
-    with serry.weights.Publisher(first) as publisher:
-        publisher.publish(1, first)
-        update(publisher, group.head.url, api_key=KEY)
-        check(group.port, wanted[0])
-
-        group.nodes[1].kill()  # while the group is idle
-        assert group.ask(1) == 503
-        check(group.port, wanted[0])
-
-        publisher.publish(2, second)
-        update(publisher, group.head.url, api_key=KEY)
-        check(group.port, wanted[1])
-
-    group.recover(1)  # without the trainer
-    for rank in range(3):
-        check(group.port, wanted[1], rank)
-    assert post(group.port, "/generate", {"text": "a", "routed_dp_rank": 1})["meta_info"]["weight_version"] == "2"
-
-    with serry.weights.Publisher(original) as publisher:
-        publisher.publish(1, original)
-        update(publisher, group.head.url, api_key=KEY)
-    check(group.port, group.wanted)
-    groups.answers_from_disk(group.port, model)
-
-
 def complete(port, prompt, stream):
     body = {"model": "tiny", "prompt": prompt, "max_tokens": 48, "temperature": 0, "ignore_eos": True}
     choices = [event["choices"][0] for event in groups.events(port, "/v1/completions", body)] if stream else None
     choices = choices or post(port, "/v1/completions", body)["choices"]
     assert choices[-1]["finish_reason"] == "length"
     return "".join(choice["text"] for choice in choices)
+
+
+def kill_while_it_generates(group, rank):
+    def generates():
+        time.sleep(0.1)
+        loads = request(group.port, "GET", "/v1/loads?include=core")[1]["loads"]
+        return any(load["dp_rank"] == rank and load["num_running_reqs"] for load in loads)
+
+    engines.until(generates)
+    group.nodes[rank].kill()
 
 
 @pytest.fixture
@@ -108,17 +89,12 @@ def test_kills_and_recoveries_behind_the_proxy(group, port):
         goal = counts.total() + count
         cluster.until(lambda: counts.total() >= goal or any(client.error for client in clients))
 
-    def has_requests(rank):
-        loads = request(group.port, "GET", "/v1/loads?include=core")[1]["loads"]
-        return any(load["dp_rank"] == rank and load["num_running_reqs"] for load in loads)
-
     for kill in range(KILLS):
         rank = 1 + kill % 2
         with contextlib.ExitStack() as stack:
             clients = [stack.enter_context(Repeater(ask, chance.uniform(0, 0.2))) for _ in range(6)]
             serve(3)
-            engines.until(lambda rank=rank: has_requests(rank))
-            group.nodes[rank].kill()
+            kill_while_it_generates(group, rank)
             serve(6)
         with Repeater(ask, 10):  # the replacement needs the cores
             group.recover(rank)
@@ -127,6 +103,36 @@ def test_kills_and_recoveries_behind_the_proxy(group, port):
     ended = group.head.log.read_text(errors="replace").count("with status 503")
     print(f"{KILLS} kills: {dict(counts)}, the slowest in {slowest[0]:.1f} s; {ended} losses ended requests")
     assert ended >= KILLS // 2
+
+
+def test_weights_outlast_losses_and_recoveries(group, port):
+    (first_folder, first), (second_folder, second) = (variant(group.cluster.models / "moe", seed) for seed in (1, 2))
+    wanted = [groups.answers_from_disk(group.port, folder) for folder in (first_folder, second_folder)]
+    assert len({answer[0].texts[0] for answer in (*wanted, group.wanted)}) == 3
+    with serry.weights.Publisher(first) as publisher:
+        publisher.publish(1, first)
+        update(publisher, group.head.url, api_key=KEY)
+        group.nodes[1].kill()
+        assert group.ask(1) == 503
+        check(group.port, wanted[0])  # the lost rank's experts must not come from the disk
+
+        publisher.publish(2, second)
+        update(publisher, group.head.url, api_key=KEY)
+    group.recover(1)  # without the trainer
+    for rank in range(3):
+        check(group.port, wanted[1], rank)
+    assert post(group.port, "/generate", {"text": "a", "routed_dp_rank": 1})["meta_info"]["weight_version"] == "2"
+
+    # The recovered rank's weights are of the same job as the others', so they continue its streams.
+    texts = [complete(group.port, prompt, True) for prompt in PROMPTS]
+    with ThreadPoolExecutor(len(PROMPTS)) as pool:
+        streams = [pool.submit(complete, port, prompt, True) for prompt in PROMPTS]
+        kill_while_it_generates(group, 1)
+        assert [stream.result() for stream in streams] == texts
+
+    admin(group.port, "/update_weights_from_disk", {"model_path": str(first_folder)})
+    group.recover(1)
+    check(group.port, wanted[0], 1)
 
 
 def test_a_replacement_refuses_weights_that_it_cannot_get(group):

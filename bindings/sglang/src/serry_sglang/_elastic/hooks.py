@@ -27,6 +27,12 @@ HOOKS = (
     Hook("managers/tokenizer_manager.py", "TokenizerManager.update_active_ranks", "self ranks", "_dispatch_to_scheduler"),
     Hook("managers/tokenizer_manager.py", "TokenizerManager._handle_abort_req", uses="rid_to_state finished_reason"),
     Hook("managers/tokenizer_manager.py", "TokenizerManager._validate_routed_dp_rank", uses="elastic_worker_count"),
+    Hook(
+        "managers/tokenizer_manager.py",
+        "TokenizerManager._handle_update_weights_from_disk_req_output",
+        "self recv_obj",
+        "model_update_expected_workers model_update_tmp model_update_result",
+    ),
     Hook("managers/scheduler.py", "Scheduler.on_idle", "self"),
     Hook("managers/scheduler.py", "Scheduler._record_scheduler_state_for_paused_engine", "self"),
     Hook(

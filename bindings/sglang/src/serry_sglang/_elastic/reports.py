@@ -66,7 +66,7 @@ def _report(scheduler: Any, idle: bool) -> None:
 
 def patch_manager(module: Any) -> None:
     manager = module.TokenizerManager
-    original = manager.update_active_ranks
+    original, original_disk = manager.update_active_ranks, manager._handle_update_weights_from_disk_req_output
 
     @functools.wraps(original)
     def update_active_ranks(self: Any, ranks: Any) -> None:
@@ -79,4 +79,16 @@ def patch_manager(module: Any) -> None:
                 communicator.set_fan_out(sum(ranks.status[: self.elastic_worker_count]), communicator._live_senders)
         original(self, ranks)
 
+    @functools.wraps(original_disk)
+    def count_disk_update(self: Any, reply: Any) -> None:
+        """This route counts its answers by itself, and holds up all requests until it has them."""
+        active = (self.serry_active or [])[: self.model_update_expected_workers]
+        if all(active):
+            original_disk(self, reply)
+            return
+        self.model_update_tmp.append(reply)
+        if len(self.model_update_tmp) == sum(active):
+            self.model_update_result.set_result(self.model_update_tmp)
+
+    manager._handle_update_weights_from_disk_req_output = count_disk_update
     manager.update_active_ranks, manager.serry_active, manager.serry_pruned = update_active_ranks, None, 0.0

@@ -6,7 +6,10 @@ Where the group's weights cannot be had again, the rank raises, because it would
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
+
+from sglang.srt.runtime_context import get_exec
 
 from .._versions import WEIGHTS
 from .rank import RANK, group_origin
@@ -35,17 +38,29 @@ def patch_reload(module: Any) -> None:
 
 
 def patch_runner(module: Any) -> None:
-    """Its wrapper is outside that of _elastic, whose reload of moved experts must find the group's weights."""
-    original = module.ModelRunner.post_capture_elastic_ep_recover
+    """Its wrappers are outside that of _elastic, whose reload of moved experts must find the group's weights."""
+    runner = module.ModelRunner
+    original_start, join_as_new_rank = runner._initialize_elastic_ep_joiner, _following(runner._initialize_elastic_ep_joiner)
 
-    @functools.wraps(original)
-    def recover(self: Any) -> None:
-        RANK.runner = self
+    @functools.wraps(original_start)
+    def start(self: Any) -> None:
+        """SGLang calls this in every runner."""
+        joins = get_exec().moe.is_ep_offset_joiner and not self.is_draft_worker
+        (join_as_new_rank if joins else original_start)(self)
+
+    runner._initialize_elastic_ep_joiner = start
+    runner.post_capture_elastic_ep_recover = _following(runner.post_capture_elastic_ep_recover)
+
+
+def _following(join: Callable[[Any], None]) -> Callable[[Any], None]:
+    @functools.wraps(join)
+    def follow_and_join(runner: Any) -> None:
+        RANK.runner = runner
         _follow_group()  # first, because the group waits for a rank that has joined
-        original(self)
+        join(runner)
         _follow_group()  # the group may have been updated while this rank waited
 
-    module.ModelRunner.post_capture_elastic_ep_recover = recover
+    return follow_and_join
 
 
 def _follow_group() -> None:

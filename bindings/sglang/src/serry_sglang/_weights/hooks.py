@@ -43,6 +43,7 @@ HOOKS = (
     Hook(_EPLB, "reload_missing_expert_weights", "missing_logical_experts", "expert_backup_client update_weights_from_disk_callable"),
     Hook(_EPLB, "update_expert_location_with_recovery", uses="reload_missing_expert_weights"),
     Hook("model_executor/model_runner.py", "ModelRunner.post_capture_elastic_ep_recover", "self"),
+    Hook("model_executor/model_runner.py", "ModelRunner._initialize_elastic_ep_joiner", "self", "is_ep_offset_joiner"),
     Hook("model_executor/model_runner.py", "ModelRunner.update_model_fields", uses="load_config"),
     Hook("model_executor/model_runner.py", "ModelRunner._elastic_global_rank", "self"),
     Hook("model_executor/model_runner.py", "ModelRunner._reload_relabelled_expert_weights", uses="reload_missing_expert_weights"),
