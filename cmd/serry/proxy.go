@@ -20,11 +20,13 @@ const proxyHelp = `Serve the APIs of vLLM or SGLang in front of several instance
 chats, responses, messages, embeddings, /tokenize and /generate. Each request goes to the instances that list its model: to the
 prefill instance that is predicted to finish it soonest, given its queue and its cached prefixes, and to the decode
 instance with the shortest predicted time between tokens. With --ttft or --tbt, a request that would miss the objective gets
-status 429. A request whose instance fails before the first byte is tried elsewhere. If a vLLM instance or decoder fails
-within a stream, another one continues it: any stream if they have the package serry-vllm, and otherwise plain text.
+status 429. A request whose instance fails before the first byte is tried elsewhere. If an instance or decoder fails within a
+stream, another one continues it: any stream if they have the package serry-vllm or serry-sglang, and otherwise vLLM's
+plain text. Requests wait while vLLM's own fault tolerance pauses a group, and --recover-vllm ends that pause.
 
 An instance is http://HOST:PORT, dns+http://NAME:PORT for every address of a name, or file:///PATH for the URLs that a
-file lists. Add ?events=PORT&replay=PORT if it publishes KV events. Selectors find instances among Kubernetes pods.
+file lists. Add ?events=PORT&replay=PORT if it publishes KV events, and ?group=NAME if there are several
+fault-tolerant vLLM groups. Selectors find instances among Kubernetes pods.
 
 GET /instances shows the instances, POST /instances/drain?url=URL drains one (with &move=true its streams move at once), and
 GET /decisions/ID explains the routing of a request by its X-Request-Id. Unless the proxy listens on loopback, these need

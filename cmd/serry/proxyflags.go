@@ -155,6 +155,8 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed; a stream that has begun tries for --stall-timeout; 0 continues none")
 	f.BoolVar(&c.MoveUnlisted, "move-unlisted", false, "move the streams of an instance at once when it is no longer listed, as when its pod is deleted")
 	f.BoolVar(&c.AnyWeights, "continue-on-any-weights", false, "let an instance with other weights of the same architecture continue a stream, for reinforcement learning")
+	f.BoolVar(&c.Recover, "recover-vllm", false, "send retry or scale_down to a group that vLLM's --enable-fault-tolerance has paused")
+	f.DurationVar(&c.RecoveryTimeout, "recovery-timeout", c.RecoveryTimeout, "vLLM's engine_recovery_timeout_sec; --recover-vllm removes a silent rank after three quarters of it")
 	f.BoolVar(&c.Inner, "inner", false, "this is an instance of another serry proxy, which may then continue all streams; let no other client reach it")
 	f.IntVar(&c.MaxCrashes, "max-crashes", c.MaxCrashes, "instances that may die soon after they got a request before it ends with an error; 0 for no limit")
 	f.DurationVar(&c.Timeout, "timeout", c.Timeout, "limit for a whole request")
@@ -189,6 +191,10 @@ func (o *proxyFlags) resolve(args []string) error {
 		return fmt.Errorf("--max-crashes %d: want 1 or more, or 0 for no limit", c.MaxCrashes)
 	case min(c.Timeout, c.StallTimeout, c.ClientTimeout) <= 0 || o.grace < 0:
 		return errors.New("--timeout, --stall-timeout and --client-timeout must be positive, and --grace must not be negative")
+	case c.RecoveryTimeout < 4*time.Second:
+		return fmt.Errorf("--recovery-timeout %v: want at least 4s", c.RecoveryTimeout)
+	case c.RecoveryTimeout != proxy.Defaults().RecoveryTimeout && !c.Recover:
+		return errors.New("--recovery-timeout needs --recover-vllm")
 	case c.ProbeInterval < 10*time.Millisecond || c.ProbeInterval > time.Hour:
 		return fmt.Errorf("--health-interval %v: want 10ms to 1h", c.ProbeInterval)
 	case c.ProbeTimeout <= 0:

@@ -116,7 +116,7 @@ func (a *attempt) run() *failure {
 		}
 	default:
 		var prefillBody []byte
-		prefillBody, body = p.cfg.Protocol.bodies(a.request, a.prefiller)
+		prefillBody, body = p.cfg.Protocol.bodies(tracked, a.prefiller)
 		if a.ctx.Err() != nil {
 			return a.cause(nil)
 		}
@@ -173,7 +173,7 @@ func (a *attempt) end(f *failure) {
 	}
 	if f != nil && f.culprit != nil { // before the health check that the failure causes
 		for _, e := range p.cfg.Protocol.suspects(f, a.placement) {
-			a.setbacks.add(e, either(f.refusal, either(e == a.decoder.engine, a.decoder, a.prefiller).life, nil))
+			a.setbacks.add(either(e == a.decoder.engine, a.decoder, a.prefiller), f)
 		}
 		p.metrics.failures.WithLabelValues(string(f.culprit.role), f.code).Inc()
 		p.cfg.Log.Warn("attempt failed", "request", a.id, "error", f.Error())
@@ -198,12 +198,11 @@ func lost(r *rank) *failure {
 func (a *attempt) cause(f *failure) *failure {
 	cause := context.Cause(a.ctx)
 	if first, ok := cause.(*failure); ok {
-		return first
-	}
-	if cause != nil {
+		f = first
+	} else if cause != nil {
 		return a.ended(cause)
 	}
-	if a.trial != nil && f != nil && f.source != nil && f.status < 500 { // an earlier instance has accepted the request, so the client is not at fault
+	if a.trial != nil && f != nil && f.source != nil && f.status < 500 && f.culprit == nil { // an earlier instance has accepted the request, so the client is not at fault
 		f.culprit, f.refusal = f.source, rejects(f.status)
 	}
 	return f
@@ -350,7 +349,7 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 		return 0, clientGone()
 	}
 	unsure := a.api == responsesAPI && response.Header.Get(resume.NotesHeader) == "" && gjson.GetBytes(answer, "status").Str == "completed"
-	if a.vllm && (a.api.aborted(answer) || unsure && a.mayHaveAborted()) {
+	if a.continuable && (a.api.aborted(answer) || unsure && a.mayHaveAborted()) {
 		return 0, a.resumeFailure(resume.ErrAborted)
 	}
 	answer = a.correctUsage(answer)

@@ -40,11 +40,14 @@ type call struct {
 	tries    int
 	setbacks setbacks
 	backoff  backoff
-	crashes  int // deaths of instances that count against the request
+	crashes  int // deaths and faults of instances that count against the request
+
+	lastFault time.Time // when a fault of a vLLM group last aborted it
+	held      bool      // it has waited for a paused instance
 
 	opened   bool          // the client has been sent status 200, perhaps only with comments, so an error can only be an event
 	answered bool          // the client has been sent part of an answer, so another attempt can only continue a stream
-	stream   resume.Stream // if the answer is a vLLM instance's stream
+	stream   resume.Stream // if the answer is a stream of vLLM, or of an instance with a plugin
 	origin   offered       // by the instance that has begun the stream, but with the store of the latest one
 	recorded recordShare
 	broken   bool // the stream's instance has failed, and no other one has taken over yet

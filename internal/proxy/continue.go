@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
+	"slices"
 
 	"github.com/tidwall/gjson"
 
@@ -13,7 +14,7 @@ import (
 )
 
 const (
-	noPlugin  resume.Obstacle = "that needs the plugin serry-vllm in the instances"
+	noPlugin  resume.Obstacle = "that needs the plugin serry-vllm or serry-sglang in the instances"
 	noRetries resume.Obstacle = "the proxy runs with --retries 0"
 )
 
@@ -37,7 +38,7 @@ func (a *attempt) track() (*request, *failure) {
 			return nil, a.resumeFailure(err)
 		}
 		a.resumeMode, a.earlier = either(a.replayed(), resume.Replay, ""), either(a.replayed(), a.stream.Tokens(), 0)
-	case !a.vllm || !a.api.generates() || a.api == generateAPI:
+	case !a.continuable || !a.api.generates() || a.api == generateAPI && !a.offered.plugin:
 	case !a.request.stream: // the plugin then does not present an aborted answer as complete
 		a.resumeMode = either(a.offered.plugin, resume.Record, "")
 	case a.proxy.cfg.Retries == 0: // the stream is only checked for aborts
@@ -51,7 +52,7 @@ func (a *attempt) track() (*request, *failure) {
 		a.stream, change = resume.NewPrompted(a.request.get, a.request.chat)
 	}
 	if a.prefiller == nil && a.decoder.siblings > 1 && a.api.generates() && a.proxy.fleet.isSGLang(a.decoder.engine) { // not all its routes read the header
-		change.Add = `"routed_dp_rank":` + a.decoder.header
+		change.Set("routed_dp_rank", a.decoder.header)
 	}
 	a.pinned.Store(a.stream == nil)
 	return a.request.with(change), nil
@@ -96,7 +97,7 @@ func (a *attempt) checkPlugin(response *http.Response) *failure {
 			s.ChecksState()
 		}
 	case a.answered:
-		return a.resumeFailure(resume.Refusal("the new instance's answer does not come from the plugin serry-vllm"))
+		return a.resumeFailure(resume.Refusal("the new instance's answer does not come from serry's plugin"))
 	default:
 		a.stream = resume.NewRefused(noPlugin, a.api.last != nil)
 	}
@@ -134,12 +135,16 @@ func (a *attempt) resumeFailure(err error) *failure {
 		return notContinuable(obstacle)
 	}
 	if refusal, ok := errors.AsType[resume.Refusal](err); ok {
-		f := notContinuable(resume.Obstacle(refusal))
-		f.culprit, f.refusal, f.detail = a.decoder.engine, true, a.decoder.engine.URL
-		return f
+		return refusedBy(a.decoder.engine, refusal)
 	}
 	f := blame(a.decoder.engine, http.StatusBadGateway, "instance_error", err.Error(), nil)
 	f.err = err
+	return f
+}
+
+func refusedBy(e *engine, why resume.Refusal) *failure {
+	f := notContinuable(resume.Obstacle(why))
+	f.culprit, f.refusal, f.detail = e, true, e.URL
 	return f
 }
 
@@ -155,6 +160,7 @@ func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 	out, events := a.rewritten[:0], a.events
 	defer func() { a.rewritten = either(cap(out) <= keptBuffer, out, nil) }()
 	a.checkRecord()
+	var name []byte
 	for line := range bytes.Lines(chunk) {
 		data, isData := bytes.CutPrefix(line, []byte("data:"))
 		data = bytes.TrimSpace(data)
@@ -163,12 +169,20 @@ func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 		case line[0] == ':':
 			out, err = a.stream.Comment(out, line)
 		case !isData:
+			if a.api.last == nil && bytes.HasPrefix(line, []byte("event:")) { // SGLang names an event of a chat that has token ids
+				name = line
+			}
 		case string(data) == "[DONE]":
 			out, err = a.stream.Done(out)
 		case events.reported != nil && (bytes.Equal(data, events.reported.body) || gjson.GetBytes(data, "type").Str == "response.failed"):
 			return out, events.reported
 		default:
+			before := len(out)
 			out, err = a.stream.Event(out, data)
+			if len(out) > before {
+				out = slices.Insert(out, before, name...)
+			}
+			name = nil
 		}
 		if err != nil {
 			return out, a.resumeFailure(err)

@@ -17,10 +17,13 @@ const crashingCode = "request_crashes_instances"
 
 // crashed reports whether the failure of an attempt counts against its request.
 func (a *attempt) crashed(f *failure) bool {
-	if f == nil || f.culprit == nil || f.refusal || !died(f, a.committed) || a.proxy.fleet.leaving(f.culprit) {
+	if f == nil || f.culprit == nil || f.refusal || turnedAway(f) || a.proxy.fleet.leaving(f.culprit) {
 		return false
 	}
-	if a.continues && f.culprit == a.decoder.engine && a.events == nil && f.err != nil {
+	if a.faulted(f) && !a.newFault() || !a.faulted(f) && !died(f, a.committed) {
+		return false
+	}
+	if a.continues && f.culprit == a.decoder.engine && a.events == nil && f.err != nil && !a.offered.sglang {
 		return false // the network has failed: vLLM begins a stream before its engine sees the request, and did so for this one before
 	}
 	if a.request.stream { // neither a long prefill nor the time to notice the death is a sign of health

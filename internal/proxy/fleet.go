@@ -21,12 +21,15 @@ type fleet struct {
 	transport http.RoundTripper
 	metrics   *metrics
 	start     time.Time
+	life      context.Context // ends when the proxy closes
 	tasks     sync.WaitGroup
 
 	mu        sync.Mutex
 	scheduler *policy.Scheduler
 	engines   []*engine
 	ranks     map[*policy.Instance]*rank
+	groups    groups
+	recovered time.Time // when a paused engine last went on
 	turn      int
 	offers    []*policy.Offer // scratch
 }
@@ -46,11 +49,13 @@ type engine struct {
 	maxLength   int         // of a prompt with its answer; 0 if unknown
 	vllm        bool        // it is a plain vLLM instance or decoder, whose streams can be continued
 	takesProbes bool        // it answers a plain completion whatever its role, as vLLM does
-	replays     bool        // it has the plugin serry-vllm
+	replays     bool        // it has the plugin serry-vllm or serry-sglang
 	checksState bool        // in a release that compares its model with a stream's
 	store       string      // the plugin's name for the KV blocks that it can load; empty for none
 	sglang      atomic.Bool // its list of models says so; read without the lock
 	moving      atomic.Bool // its streams are to move; read without the lock
+	tolerant    bool        // it is a rank of a vLLM group that pauses after a fault
+	warning     string      // the last one about its recovery
 	refusesKey  bool        // of the proxy
 	reports     bool        // its load
 	warned      bool        // that its events do not confirm its prompts
@@ -79,7 +84,7 @@ const (
 )
 
 func newFleet(cfg *Config, transport http.RoundTripper, m *metrics) *fleet {
-	return &fleet{cfg: cfg, transport: transport, metrics: m, start: time.Now(), scheduler: policy.New(cfg.Policy), ranks: map[*policy.Instance]*rank{}}
+	return &fleet{cfg: cfg, transport: transport, metrics: m, start: time.Now(), scheduler: policy.New(cfg.Policy), ranks: map[*policy.Instance]*rank{}, groups: groups{}}
 }
 
 // now is the scheduler's time. It is read under the lock, so that it never runs backwards.
@@ -139,6 +144,14 @@ func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover
 		known[t] = f.engines[i]
 		known[t].listed++
 		f.publish(known[t])
+	}
+}
+
+// checkSoon asks for a health check now.
+func (e *engine) checkSoon() {
+	select {
+	case e.wake <- struct{}{}:
+	default:
 	}
 }
 

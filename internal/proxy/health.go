@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -51,7 +52,7 @@ func (f *fleet) watch(ctx context.Context, e *engine) {
 		}
 		outcome := healthCheck{began: began, survey: &s, identity: identity, header: header, err: err, failing: misses >= maxMisses,
 			dead: misses-lateMisses >= maxMisses || errors.Is(err, syscall.ECONNREFUSED)}
-		if err == nil && hang.hung(ctx, f, e, header) {
+		if err == nil && !s.fault.State.Paused() && hang.hung(ctx, f, e, header) {
 			outcome.err, outcome.dead = errHung, true
 		}
 		if !f.checked(ctx, e, outcome) {
@@ -77,7 +78,14 @@ func isGone(err error) bool {
 	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF)
 }
 
-var errKey = errors.New("status 401: give the instance's API key with --engine-key-file")
+// The errors of some statuses.
+var (
+	errKey         = errors.New("status 401: give the instance's API key with --engine-key-file")
+	errNoRoute     = errors.New("status 404")
+	errUnavailable = errors.New("status 503")
+
+	statusErrors = map[int]error{http.StatusUnauthorized: errKey, http.StatusNotFound: errNoRoute, http.StatusServiceUnavailable: errUnavailable}
+)
 
 func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, error) {
 	body, _, err := f.getWithHeader(ctx, url, withKey)
@@ -103,8 +111,8 @@ func (f *fleet) getWithHeader(ctx context.Context, url string, withKey bool) ([]
 	}
 	defer response.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxReport))
-	if response.StatusCode == http.StatusUnauthorized {
-		return nil, nil, fmt.Errorf("GET %s: %w", url, errKey)
+	if known := statusErrors[response.StatusCode]; known != nil {
+		return nil, nil, fmt.Errorf("GET %s: %w", url, known)
 	}
 	if response.StatusCode != http.StatusOK {
 		return nil, nil, fmt.Errorf("GET %s: status %d", url, response.StatusCode)
@@ -113,6 +121,19 @@ func (f *fleet) getWithHeader(ctx context.Context, url string, withKey bool) ([]
 		return nil, nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
 	}
 	return body, response.Header, nil
+}
+
+// post sends JSON with the proxy's own key.
+func (f *fleet) post(ctx context.Context, url string, body []byte) (*http.Response, error) {
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	request.Header.Set("Content-Type", "application/json")
+	if key := f.cfg.engineKey(); key != "" {
+		request.Header.Set("Authorization", "Bearer "+key)
+	}
+	return f.transport.RoundTrip(request)
 }
 
 // probe returns the engine id of each rank of a Mooncake prefiller, and one empty id for any other healthy engine. header is that of
@@ -158,7 +179,18 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	log := f.cfg.Log.With("role", e.role, "url", e.URL)
+	if c.err == nil {
+		c.err = f.recordFault(e, c.survey)
+		c.dead = c.err != nil
+	} else if errors.Is(c.err, syscall.ECONNREFUSED) {
+		f.groups.refused(e)
+	}
 	switch {
+	case c.err == errPaused: // it keeps its requests, and stays although a pause can end a pod's readiness
+		if e.problem != errPaused {
+			log.Warn("instance is paused", "error", c.err)
+		}
+		e.problem, e.passed = c.err, c.began
 	case e.listed == 0 && e.requests == 0:
 		f.endRun(e, false)
 		f.engines = slices.DeleteFunc(f.engines, func(other *engine) bool { return other == e })
@@ -166,7 +198,7 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 		return false
 	case c.err == nil:
 		e.replays, e.store = c.header.Get(resume.Header) == resume.Protocol, c.header.Get(resume.StoreHeader)
-		e.checksState = e.replays && c.header.Get(resume.StalledHeader) != "" // the same release has added both
+		e.checksState = e.replays && c.header.Get(resume.NotesHeader) == resume.State
 		begins := !slices.Equal(c.identity, e.identity)
 		if begins {
 			f.endRun(e, true)
@@ -179,8 +211,8 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 			log.Info("instance answers again")
 		}
 		e.problem, e.passed = nil, c.began
-	case c.dead || c.failing || e.problem != nil:
-		if e.problem == nil || e.problem == errUnchecked {
+	case c.dead || c.failing || e.problem != nil && e.problem != errPaused:
+		if e.problem == nil || e.problem == errUnchecked || e.problem == errPaused {
 			log.Warn("instance is not ready", "error", c.err)
 		}
 		e.problem = c.err

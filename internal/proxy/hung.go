@@ -6,7 +6,6 @@ import (
 	"io"
 	"net/http"
 	"strconv"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -71,15 +70,7 @@ func (w *hangWatch) probe(ctx context.Context, f *fleet, e *engine, model string
 	ctx, cancel := context.WithTimeout(ctx, max(f.cfg.StallTimeout, f.cfg.ProbeTimeout))
 	defer cancel()
 	body := `{"prompt":[1],"max_tokens":1,"temperature":0` + either(model == "", "", `,"model":`+quote(model)) + "}"
-	request, err := http.NewRequestWithContext(ctx, http.MethodPost, e.URL+completionsAPI.path, strings.NewReader(body))
-	if err != nil {
-		return liveness.Failed
-	}
-	request.Header.Set("Content-Type", "application/json")
-	if key := f.cfg.engineKey(); key != "" {
-		request.Header.Set("Authorization", "Bearer "+key)
-	}
-	response, err := f.transport.RoundTrip(request)
+	response, err := f.post(ctx, e.URL+completionsAPI.path, []byte(body))
 	if err != nil {
 		return liveness.Failed
 	}

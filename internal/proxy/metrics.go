@@ -112,6 +112,7 @@ var instanceGauges = []struct {
 }{
 	{instanceGauge("instance_ready", "1 if the instance takes new requests."), func(s *instanceStatus) float64 { return either(s.Ready, 1.0, 0) }},
 	{instanceGauge("instance_hung", "1 if the instance passes its health checks, but its engine makes no steps."), func(s *instanceStatus) float64 { return either(s.Hung, 1.0, 0) }},
+	{instanceGauge("instance_paused", "1 if vLLM has paused the instance after a fault in its group."), func(s *instanceStatus) float64 { return either(s.Paused, 1.0, 0) }},
 	{instanceGauge("queued_requests", "Requests whose prefill has not finished."), func(s *instanceStatus) float64 { return float64(s.Queued) }},
 	{instanceGauge("decoding_requests", "Requests that generate tokens."), func(s *instanceStatus) float64 { return float64(s.Decoding) }},
 	{instanceGauge("other_requests", "Requests that the instance reports beyond this proxy's."), func(s *instanceStatus) float64 { return float64(s.Others) }},

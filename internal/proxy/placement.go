@@ -19,7 +19,8 @@ type placement struct {
 	ticket             *policy.Ticket
 	prefiller, decoder *rank
 	offered            offered // by the decoder
-	vllm               bool    // the decoder is vLLM
+	continuable        bool    // the decoder is vLLM, or has a plugin
+	tolerant           bool    // one of the two pauses after a fault
 	replays            bool    // its stream is to be recorded with the plugin
 }
 
@@ -29,6 +30,7 @@ type offered struct {
 	maxLength int
 	store     string
 	plugin    bool
+	sglang    bool
 }
 
 // fits reports whether an engine is of a kind that can continue the call's stream. With the plugin, the engine compares the rest
@@ -38,6 +40,8 @@ func (c *call) fits(e *engine) bool {
 	switch {
 	case e.role == policy.Prefill:
 		return e.checksState || !c.hasState()
+	case c.answered && e.sglang.Load() != c.origin.sglang:
+		return false
 	case c.replayed():
 		return e.replays
 	case s == nil || !c.answered:
@@ -85,9 +89,18 @@ func (f *fleet) route(r policy.Request, c *call) (policy.Decision, *placement) {
 	defer f.mu.Unlock()
 	excluded := f.excluded(c)
 	var avoided, stored []*engine
+	var failedRanks, barredRanks []*policy.Instance
 	for _, s := range c.setbacks {
-		if avoided = append(avoided, s.engine); c.answered && (!s.retried || s.unchecked()) {
+		switch waits := c.answered && (!s.retried || s.unchecked()); {
+		case s.rank != nil:
+			failedRanks = append(failedRanks, s.rank.instance)
+			if waits {
+				barredRanks = append(barredRanks, s.rank.instance)
+			}
+		case waits:
 			excluded = append(excluded, s.engine)
+		default:
+			avoided = append(avoided, s.engine)
 		}
 	}
 	usable := func(e *engine) bool { return e.ready() && !slices.Contains(excluded, e) }
@@ -96,8 +109,8 @@ func (f *fleet) route(r policy.Request, c *call) (policy.Decision, *placement) {
 			stored = append(stored, e)
 		}
 	}
-	r.Avoid, r.Exclude, r.Stored = instancesOf(avoided), instancesOf(excluded), instancesOf(stored)
-	if c.answered || c.hasState() { // without the plugin, a chat's tokens take the place of its transfer parameters
+	r.Avoid, r.Exclude, r.Stored = append(failedRanks, instancesOf(avoided)...), append(barredRanks, instancesOf(excluded)...), instancesOf(stored)
+	if (c.answered || c.hasState()) && f.cfg.Protocol != SGLang { // without the plugin, a chat's tokens take the place of its transfer parameters
 		splits = splits && c.prompted() == nil && stored == nil &&
 			slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role == policy.Prefill && usable(e) })
 	}
@@ -114,24 +127,26 @@ func (f *fleet) route(r policy.Request, c *call) (policy.Decision, *placement) {
 	}
 	p := &placement{ticket: t, decoder: f.ranks[t.Decoder]}
 	e := p.decoder.engine
-	p.vllm, p.replays, p.offered = e.vllm || e.replays, f.replays(e, usable), offered{e.offer.Model(), e.maxLength, e.store, e.replays}
+	p.continuable, p.replays, p.tolerant = e.vllm || e.replays, f.replays(e, usable), e.tolerant
+	p.offered = offered{e.offer.Model(), e.maxLength, e.store, e.replays, e.sglang.Load()}
 	e.requests++
 	if t.Prefiller != nil && t.Prefiller != t.Decoder {
 		p.prefiller = f.ranks[t.Prefiller]
 		p.prefiller.engine.requests++
+		p.tolerant = p.tolerant || p.prefiller.engine.tolerant
 	}
 	return d, p
 }
 
-// replays reports whether a stream on an engine is to be recorded with the plugin. It is not while only instances without the plugin
+// replays reports whether a stream on an engine is to be recorded with the plugin. It is not while only vLLM instances without the plugin
 // could take it over. The caller holds the lock.
 func (f *fleet) replays(decoder *engine, usable func(*engine) bool) bool {
 	other := func(replays bool) bool {
 		return slices.ContainsFunc(f.engines, func(e *engine) bool {
-			return e != decoder && e.role == decoder.role && e.replays == replays && usable(e)
+			return e != decoder && e.role == decoder.role && e.vllm && e.replays == replays && usable(e)
 		})
 	}
-	return decoder.replays && (other(true) || !other(false))
+	return decoder.replays && (!decoder.vllm || other(true) || !other(false))
 }
 
 // canRetry reports whether an engine that can decode is ready that has not failed a call, or has passed a health check since then.
@@ -140,7 +155,7 @@ func (f *fleet) canRetry(c *call) bool {
 	defer f.mu.Unlock()
 	excluded := f.excluded(c)
 	for _, s := range c.setbacks {
-		if s.unchecked() {
+		if s.unchecked() && s.rank == nil {
 			excluded = append(excluded, s.engine)
 		}
 	}
@@ -214,8 +229,5 @@ func (f *fleet) strike(e *engine) {
 		e.suspectUntil = time.Now().Add(suspectTime)
 	}
 	f.publish(e)
-	select {
-	case e.wake <- struct{}{}:
-	default:
-	}
+	e.checkSoon()
 }

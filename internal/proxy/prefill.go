@@ -44,6 +44,9 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 			if _, f = events.next(); f == nil {
 				f = events.reported
 			}
+			if events.refusal != "" {
+				f = refusedBy(a.prefiller.engine, events.refusal)
+			}
 		}
 	} else {
 		answer, f = a.readObject(a.prefiller, response, memory)

@@ -44,6 +44,9 @@ type Config struct {
 	AnyWeights   bool // an instance with other weights may continue a stream
 	MoveUnlisted bool // the streams of an instance that its source no longer lists move at once
 
+	Recover         bool          // the proxy tells paused vLLM groups how to go on
+	RecoveryTimeout time.Duration // after which such a group gives up
+
 	Retries       int
 	MaxCrashes    int           // deaths of instances after which a request is given up; 0 for no limit
 	CrashWindow   time.Duration // after a request's first token on an instance, within which a death counts against it
@@ -75,7 +78,7 @@ type Config struct {
 func Defaults() Config {
 	return Config{Protocol: Mooncake, Policy: policy.Defaults(), Tokenize: Auto, Retries: 2, MaxCrashes: 3, CrashWindow: 10 * time.Second,
 		Timeout: 30 * time.Minute, StallTimeout: 2 * time.Minute, ClientTimeout: 30 * time.Second, ProbeInterval: time.Second,
-		KeepAlive: 10 * time.Second, ProbeTimeout: probeTimeout, MaxBody: 32 << 20, MaxBuffered: 512 << 20, MaxRequests: 4096, Log: slog.New(slog.DiscardHandler)}
+		RecoveryTimeout: 2 * time.Minute, KeepAlive: 10 * time.Second, ProbeTimeout: probeTimeout, MaxBody: 32 << 20, MaxBuffered: 512 << 20, MaxRequests: 4096, Log: slog.New(slog.DiscardHandler)}
 }
 
 // Proxy is the server's handler.
@@ -116,7 +119,7 @@ func New(cfg Config) *Proxy {
 	p.fleet = newFleet(&p.cfg, p.transport, p.metrics)
 	p.routes()
 	ctx, cancel := context.WithCancel(context.Background())
-	p.cancel = cancel
+	p.cancel, p.fleet.life = cancel, ctx
 	if len(cfg.StoreEvents) > 0 {
 		sink := &storeSink{fleet: p.fleet, pool: p.fleet.scheduler.FollowStore()}
 		p.metrics.addStore(p.fleet.storeStatus)

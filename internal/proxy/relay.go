@@ -40,7 +40,7 @@ func (a *attempt) openStream(response *http.Response) *failure {
 	memory := a.streamAllowance()
 	a.cleanup = append(a.cleanup, memory.release)
 	a.answer, a.events = response, a.newEventReader(a.decoder, response.Body, &memory)
-	a.unsure = a.vllm && response.Header.Get(resume.Header) == ""
+	a.unsure = a.continuable && response.Header.Get(resume.Header) == ""
 	return nil
 }
 

@@ -2,11 +2,14 @@ package proxy
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
 // pollInterval is the time between two looks at the fleet while a request waits for an instance.
@@ -16,8 +19,15 @@ const pollInterval = 20 * time.Millisecond
 func (c *call) attempts(ctx context.Context) *failure {
 	p := c.proxy
 	var last *failure
-	for failures := 1; ; failures++ {
+	var heldUntil time.Time
+	for failures := 0; ; {
 		a, refusal := c.place(ctx)
+		if a == nil && refusal.Refusal == policy.NoInstance && c.hold(&heldUntil) {
+			if !sleep(ctx, pollInterval) {
+				return c.ended(ctx.Err())
+			}
+			continue
+		}
 		if a == nil && last != nil && refusal.Refusal == policy.NoInstance {
 			return last
 		}
@@ -33,19 +43,36 @@ func (c *call) attempts(ctx context.Context) *failure {
 		if c.answered {
 			return c.continueStream(ctx, last)
 		}
+		if a.faulted(last) && p.cfg.Retries > 0 { // a pause costs no retry
+			heldUntil = time.Now().Add(p.cfg.StallTimeout)
+			if !sleep(ctx, minBackoff) {
+				return c.ended(ctx.Err())
+			}
+		} else if !a.tolerant || !errors.Is(last.err, syscall.ECONNREFUSED) { // nor does each rank of a dead pod
+			failures++
+		}
 		if failures > p.cfg.Retries && !(c.crashesInstances() && p.cfg.Inner) { // an outer proxy would retry after any other error
 			return last
 		}
 		if c.crashesInstances() {
 			return crashing(c.crashes, last)
 		}
-		if a.vllm && last.culprit.role == policy.Plain && !c.awaitInstance(ctx, time.Now().Add(p.cfg.StallTimeout)) {
+		if a.continuable && last.culprit.role == policy.Plain && !c.awaitInstance(ctx, time.Now().Add(p.cfg.StallTimeout)) {
 			if c.http.Context().Err() != nil {
 				return clientGone()
 			}
 			return p.noInstance()
 		}
 	}
+}
+
+// hold reports whether a call that finds no instance waits for one. It does while an instance is paused, and then until the deadline
+// that it renews, because a pod takes some time to be listed again.
+func (c *call) hold(deadline *time.Time) bool {
+	if c.proxy.fleet.holds(c) {
+		c.held, *deadline = true, time.Now().Add(c.proxy.cfg.StallTimeout)
+	}
+	return time.Now().Before(*deadline)
 }
 
 // place chooses the instances of the next attempt. If the attempt is nil, the decision is a refusal.
@@ -56,7 +83,7 @@ func (c *call) place(ctx context.Context) (*attempt, policy.Decision) {
 		description.Begun, description.Tokens, description.MaxOutput = true, description.Tokens+tokens, max(description.MaxOutput-tokens, 0)
 	}
 	decision, placed := p.fleet.route(description, c)
-	if placed == nil && c.answered {
+	if placed == nil && (c.answered || decision.Refusal == policy.NoInstance && c.held) {
 		return nil, decision
 	}
 	record := &attemptRecord{Decision: decision}
@@ -73,17 +100,22 @@ func (c *call) place(ctx context.Context) (*attempt, policy.Decision) {
 // setback is an engine's failure in one call.
 type setback struct {
 	engine  *engine
+	rank    *rank // if set, only this rank has failed, and the engine's others may work
 	at      time.Time
 	refused context.Context // if set, the engine cannot continue the stream until this run of it has ended
 	retried bool            // a new round of attempts has begun since then, so the engine is as good as any other
 }
 
-// setbacks are the latest failure of each engine in one call.
+// setbacks are the latest failure of each engine or rank in one call.
 type setbacks []setback
 
-func (all *setbacks) add(e *engine, refused context.Context) {
-	*all = slices.DeleteFunc(*all, func(s setback) bool { return s.engine == e })
-	*all = append(*all, setback{engine: e, at: time.Now(), refused: refused})
+func (all *setbacks) add(r *rank, f *failure) {
+	next := setback{engine: r.engine, at: time.Now(), refused: either(f.refusal, r.life, nil)}
+	// SGLang's elastic mode goes on without a lost rank, and its server ends that rank's requests.
+	if r.siblings > 1 && r.engine.sglang.Load() && !f.refusal && (f.body != nil || errors.Is(f.err, resume.ErrAborted)) {
+		next.rank = r
+	}
+	*all = append(slices.DeleteFunc(*all, func(s setback) bool { return s.engine == next.engine && s.rank == next.rank }), next)
 }
 
 // refuses reports whether the engine's current run has refused the stream.
@@ -96,7 +128,7 @@ func (s *setback) unchecked() bool { return !s.engine.passed.After(s.at) }
 // awaitInstance waits until a retry has somewhere to go. It returns false if that is not so by the deadline.
 func (c *call) awaitInstance(ctx context.Context, deadline time.Time) bool {
 	for !c.proxy.fleet.canRetry(c) {
-		if !time.Now().Before(deadline) || !sleep(ctx, pollInterval) {
+		if !c.hold(&deadline) || !sleep(ctx, pollInterval) {
 			return false
 		}
 	}

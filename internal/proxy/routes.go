@@ -71,7 +71,7 @@ func writeJSON(w http.ResponseWriter, value any) {
 }
 
 func (p *Proxy) readyz(w http.ResponseWriter, r *http.Request) {
-	if p.stopping.Load() || !p.fleet.ready() {
+	if p.stopping.Load() || !p.fleet.ready() && !p.fleet.anyPaused() {
 		p.writeFailure(w, r, p.noInstance())
 		return
 	}

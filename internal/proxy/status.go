@@ -17,13 +17,14 @@ type instanceStatus struct {
 	Draining     bool        `json:"draining"`
 	Moving       bool        `json:"moving"` // its streams move to other instances
 	Hung         bool        `json:"hung"`
+	Paused       bool        `json:"paused"` // by vLLM's fault tolerance
 	Suspect      bool        `json:"suspect"`
 	Problem      string      `json:"problem,omitempty"`
 	Requests     int         `json:"requests"` // in flight, on all ranks of the engine
 	Queued       int         `json:"queued"`
 	Decoding     int         `json:"decoding"`
 	ReportsLoad  bool        `json:"reports_load"`
-	Plugin       bool        `json:"plugin"`          // serry-vllm, with which any stream is continued
+	Plugin       bool        `json:"plugin"`          // serry-vllm or serry-sglang, with which any stream is continued
 	Store        string      `json:"store,omitempty"` // equal on instances that can load each other's KV blocks
 	Others       int         `json:"other_requests"`
 	Backlog      float64     `json:"backlog_s"`
@@ -41,7 +42,7 @@ func (f *fleet) status() []instanceStatus {
 	for _, e := range f.engines {
 		s := instanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.offer.Leaving, Requests: e.requests}
 		s.Models, s.ReportsLoad, s.Plugin = slices.Concat(e.offer.Models, e.offer.Adapters), e.reports, e.replays
-		s.Moving, s.Hung, s.Store = e.moving.Load(), e.problem == errHung, e.store
+		s.Moving, s.Hung, s.Paused, s.Store = e.moving.Load(), e.problem == errHung, e.problem == errPaused, e.store
 		if e.problem != nil {
 			s.Problem = e.problem.Error()
 		}

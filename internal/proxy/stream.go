@@ -35,6 +35,8 @@ type eventReader struct {
 	done     bool     // and so has the end of its event
 	complete bool     // the last event says that a response is complete
 	reported *failure // the error that the engine has put into the stream
+
+	refusal resume.Refusal // by the plugin, if any
 }
 
 func (a *attempt) newEventReader(from *rank, body io.Reader, memory *allowance) *eventReader {
@@ -88,6 +90,8 @@ func (r *eventReader) scan() *failure {
 		case "":
 			if bytes.HasPrefix(line, []byte(resume.ChunkNote)) {
 				r.chunks++
+			} else if reason, ok := bytes.CutPrefix(line, []byte(resume.RefusedNote)); ok {
+				r.refusal = resume.Refusal(reason)
 			}
 		case "event", "id", "retry":
 		default:

@@ -9,6 +9,7 @@ import (
 
 	"github.com/serry-project/serry/internal/proxy/load"
 	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/proxy/recovery"
 )
 
 // surveyChecks is the number of health checks after which an engine is asked again for its models, and for a load that it has not
@@ -22,6 +23,10 @@ type survey struct {
 	numbers []int       // of the engine's data-parallel ranks; nil while they are unknown
 	load    []load.Rank // from the latest check; nil if the engine has reported none
 	own     []int       // the proxy's requests on each rank just before that report
+
+	faultPath  string          // where vLLM reports its fault tolerance; empty if it is not known to have that
+	intolerant bool            // it is known not to
+	fault      recovery.Status // from the latest answer
 }
 
 // update asks a healthy engine. fresh says that another server may have taken its address.
@@ -35,6 +40,9 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 		f.readModels(ctx, e)
 	}
 	sglang := f.isSGLang(e)
+	if e.takesProbes && (s.faultPath != "" || due && !s.intolerant) { // only this goroutine writes takesProbes
+		s.readFault(ctx, f, e)
+	}
 	if sglang && (fresh || due && s.numbers == nil) { // this waits for the scheduler, so it is not repeated
 		if info, err := f.get(ctx, e.URL+"/server_info", true); err == nil {
 			s.numbers = upTo(load.SGLangRanks(info))

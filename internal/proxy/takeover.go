@@ -98,7 +98,7 @@ func (c *call) awaitPlace(ctx context.Context, deadline time.Time) *attempt {
 		if a, _ := c.place(ctx); a != nil {
 			return a
 		}
-		if !time.Now().Before(deadline) || c.proxy.fleet.allRefuse(c) || !sleep(ctx, pollInterval) {
+		if !c.hold(&deadline) || c.proxy.fleet.allRefuse(c) || !sleep(ctx, pollInterval) {
 			return nil
 		}
 		c.newRound()

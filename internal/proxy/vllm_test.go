@@ -77,11 +77,14 @@ func (m *mockVLLM) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		answer(either(r.URL.Path == "/health", 503, 500), "application/json", engineDead)(w, r)
 	case r.URL.Path == "/health":
 		w.Header().Set(resume.StalledHeader, loadText(&m.stalled))
+		w.Header().Set(resume.NotesHeader, either(loadText(&m.stalled) != "", resume.State, ""))
 		w.Header().Set(resume.StoreHeader, loadText(&m.store))
 	case r.URL.Path == "/metrics":
 		fmt.Fprint(w, loadText(&m.metrics))
 	case r.URL.Path == "/v1/models":
 		fmt.Fprintf(w, `{"data":[{%s,"owned_by":"vllm"}]}`, cmp.Or(loadText(&m.listed), `"id":"mock"`))
+	case r.Method == "GET":
+		w.WriteHeader(http.StatusNotFound)
 	case r.URL.Path == "/detokenize":
 		_ = json.NewEncoder(w).Encode(object{"prompt": mockText(mockIDs(body.Get("tokens")))})
 	case !body.Get("stream").Bool():

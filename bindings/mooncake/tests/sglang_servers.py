@@ -26,14 +26,18 @@ PORTS = (port for port in random.sample(range(20000, 30000, 50), 200) if not any
 
 
 def environment(folder, *packages):
-    """Returns the variables with which serve.sh finds serry, the plugin and further packages, so that SGLang's environment stays as it is."""
+    """Returns the variables with which serve.sh finds serry, the plugin and further packages. SGLang's environment stays as it is."""
     linked = folder / "packages"
     linked.mkdir()
     paths = [pathlib.Path(importlib.util.find_spec(name).origin).parent for name in ("serry", "_serry_plugin", "serry_sglang", *packages)]
     for path in *paths, importlib.metadata.distribution("serry-sglang")._path:
         (linked / path.name).symlink_to(path)
     env = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}  # SGLang would start far more slowly
-    return env | {"PYTHONPATH": str(linked), "HF_HUB_OFFLINE": "1", "PYTHON": str(engines.environment("sglang", "sglang.sh") / "bin/python")}
+    return env | {
+        "PYTHONPATH": str(linked),
+        "HF_HUB_OFFLINE": "1",
+        "PYTHON": str(engines.environment("sglang", "sglang.sh") / "bin/python"),
+    }
 
 
 @dataclass

@@ -2,6 +2,7 @@ import pathlib
 import sys
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "mooncake" / "tests"))  # sglang_servers.py
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "python" / "tests"))  # loopback.py
 
 
 def pytest_configure(config):

@@ -18,6 +18,7 @@ type Target struct {
 	Bootstrap int
 	Events    int // of the KV events of data-parallel rank 0
 	Replay    int
+	Group     string // equal for the ranks of one vLLM group, if the source tells groups apart
 }
 
 // Source lists the engines that exist now.
@@ -65,7 +66,7 @@ func ParsePort(text string) (int, error) {
 	return int(port), nil
 }
 
-// Parse parses [dns+]http[s]://host:port[/path][?events=PORT&replay=PORT], or file:///path. bootstrap is the bootstrap port, or 0.
+// Parse parses [dns+]http[s]://host:port[/path][?events=PORT&replay=PORT&group=NAME], or file:///path. bootstrap is the bootstrap port, or 0.
 // Errors do not repeat the URL, which may have a password.
 func Parse(text string, bootstrap int) (Source, error) {
 	if strings.HasPrefix(strings.TrimSpace(text), "file:") {
@@ -91,10 +92,12 @@ func Parse(text string, bootstrap int) (Source, error) {
 	if err != nil {
 		return nil, errors.New("want options such as ?events=5557&replay=5558")
 	}
+	t.Group = strings.TrimSpace(options.Get("group"))
+	options.Del("group")
 	for name := range options {
 		port := map[string]*int{"events": &t.Events, "replay": &t.Replay}[name]
 		if port == nil {
-			return nil, fmt.Errorf("unknown option %q: want events or replay", name)
+			return nil, fmt.Errorf("unknown option %q: want events, replay or group", name)
 		}
 		if *port, err = ParsePort(options.Get(name)); err != nil {
 			return nil, fmt.Errorf("%s: %w", name, err)

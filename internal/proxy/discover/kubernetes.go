@@ -62,7 +62,8 @@ func NewCluster(api, namespace, account string) (*Cluster, error) {
 }
 
 // Pods returns the source of the ready pods that match a label selector. port is the name or number of their API's port, or
-// empty to look for it. Their other ports are found by name: bootstrap, kv-events and kv-replay.
+// empty to look for it. Their other ports are found by name: bootstrap, kv-events and kv-replay. Without a port, a pod with the ports
+// rank0, rank1 and so on has an engine at each.
 func (c *Cluster) Pods(selector, port string) Source { return &podSource{c, selector, port} }
 
 type podSource struct {
@@ -75,8 +76,11 @@ func (s *podSource) String() string { return "pods with " + s.selector }
 type condition struct{ Type, Status string }
 
 type pod struct {
-	Metadata struct{ Name, DeletionTimestamp string }
-	Spec     struct {
+	Metadata struct {
+		Name, DeletionTimestamp string
+		Labels                  map[string]string
+	}
+	Spec struct {
 		Containers []struct {
 			Ports []struct {
 				Name          string
@@ -86,6 +90,7 @@ type pod struct {
 	}
 	Status struct {
 		PodIP      string
+		Phase      string
 		Conditions []condition
 	}
 }
@@ -123,21 +128,46 @@ func (s *podSource) Targets(ctx context.Context) ([]Target, error) {
 	var lacking string // a ready pod without the port that the user has named
 	for i := range list.Items {
 		p := &list.Items[i]
-		if !p.ready() {
-			continue
-		}
-		port, ip := p.apiPort(s.port), p.Status.PodIP
-		if port == 0 {
+		if ranks := p.rankPorts(); s.port == "" && len(ranks) > 1 {
+			for _, port := range ranks {
+				if p.running() { // a pod's readiness is that of one rank, and the others may work without it
+					targets = append(targets, p.target(port))
+				}
+			}
+		} else if port := p.apiPort(s.port); p.ready() && port != 0 {
+			targets = append(targets, p.target(port))
+		} else if p.ready() {
 			lacking = p.Metadata.Name
-			continue
 		}
-		targets = append(targets, Target{URL: "http://" + net.JoinHostPort(ip, strconv.Itoa(port)), Host: ip,
-			Bootstrap: p.port("bootstrap"), Events: p.port("kv-events"), Replay: p.port("kv-replay")})
 	}
 	if len(targets) == 0 && lacking != "" {
 		return nil, fmt.Errorf("pod %s has no port named %q; correct --selector-port", lacking, s.port)
 	}
 	return targets, nil
+}
+
+// groupLabel has the same value on the pods of one replica of a LeaderWorkerSet.
+const groupLabel = "leaderworkerset.sigs.k8s.io/group-key"
+
+func (p *pod) target(port int) Target {
+	ip := p.Status.PodIP
+	return Target{URL: "http://" + net.JoinHostPort(ip, strconv.Itoa(port)), Host: ip, Group: p.Metadata.Labels[groupLabel],
+		Bootstrap: p.port("bootstrap"), Events: p.port("kv-events"), Replay: p.port("kv-replay")}
+}
+
+// rankPorts returns the ports rank0, rank1 and so on, up to the first that is missing.
+func (p *pod) rankPorts() (ports []int) {
+	for {
+		port := p.port("rank" + strconv.Itoa(len(ports)))
+		if port == 0 {
+			return ports
+		}
+		ports = append(ports, port)
+	}
+}
+
+func (p *pod) running() bool {
+	return p.Status.PodIP != "" && p.Metadata.DeletionTimestamp == "" && p.Status.Phase == "Running"
 }
 
 func (p *pod) ready() bool {

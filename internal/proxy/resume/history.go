@@ -71,8 +71,16 @@ func (e *parsed) walk(parent gjson.Result, depth int) {
 		if depth == 1 && name == "choices" && value.Get("0").Exists() {
 			e.choice = value.Get("0.index").Int()
 		}
+		if depth == 1 && name == "meta_info" { // of SGLang's /generate, in which most members depend on the instance
+			e.choice = parent.Get("index").Int()
+			if id := value.Get("id"); id.Type == gjson.String {
+				e.labels = append(e.labels, label{"id", id.Raw, id.Index, false})
+			}
+			_, _ = e.digest.WriteString(value.Get("finish_reason").Raw)
+			return true
+		}
 		switch name {
-		case "usage", "metrics", "system_fingerprint", "max_output_tokens", "signature": // they depend on the instance, but none refers to them
+		case "usage", "sglext", "metadata", "metrics", "system_fingerprint", "max_output_tokens", "signature": // they depend on the instance, but none refers to them
 			return true
 		}
 		_, _ = e.digest.WriteString(key.Raw)
@@ -150,7 +158,7 @@ func (h *history) behind() bool {
 
 // known returns the value under which the client knows a label. A choice without events so far may come before any repeated one.
 func (h *history) known(l label) string {
-	if first, ok := h.top[l.name]; ok && l.top && h.renamed != nil {
+	if first, ok := h.top[l.name]; ok && l.top && h.renamed != nil && h.renamed[l.value] == "" {
 		return first
 	}
 	if known, ok := h.renamed[l.value]; ok {

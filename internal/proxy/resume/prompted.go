@@ -71,7 +71,7 @@ func NewPrompted(get Fields, chat bool) (*Prompted, Change) {
 	s.parsed = s.tools
 	var c Change
 	if s.obstacle == "" {
-		c.set("return_token_ids", "true")
+		c.Set("return_token_ids", "true")
 	} else {
 		s.wantsIDs = true // nothing was added, so nothing is removed
 	}
@@ -262,20 +262,20 @@ func (s *Prompted) Continue(detokenize Detokenize) (c Change, err error) {
 		s.seam = &seam{detokenize: detokenize, from: s.seamFrom, want: s.seamText}
 	}
 	s.ids, s.held, s.continued, s.opened = s.ids[:s.prompt+s.tokens], s.held[:0], true, false
-	c.set("return_token_ids", "true")
+	c.Set("return_token_ids", "true")
 	if s.tokens == 0 {
 		return c, nil
 	}
 	ids, _ := json.Marshal(s.ids)
 	if s.chat { // vLLM takes these instead of the rendered messages, and still runs the chat's parsers
-		c.set("kv_transfer_params", `{"prompt_token_ids":`+string(ids)+`}`)
+		c.Set("kv_transfer_params", `{"prompt_token_ids":`+string(ids)+`}`)
 	} else {
-		c.set("prompt", string(ids))
+		c.Set("prompt", string(ids))
 	}
 	if s.maxTokens > 0 {
-		c.set("max_tokens", strconv.Itoa(s.maxTokens-s.tokens))
+		c.Set("max_tokens", strconv.Itoa(s.maxTokens-s.tokens))
 	}
-	c.set("min_tokens", strconv.Itoa(max(s.minTokens-s.tokens, 0)))
+	c.Set("min_tokens", strconv.Itoa(max(s.minTokens-s.tokens, 0)))
 	c.Drop = append(c.Drop, "max_completion_tokens", "stop", "suffix", "truncate_prompt_tokens")
 	return c, nil
 }

@@ -19,8 +19,8 @@ const (
 	Record   = "record" // the instance reports its chunks of tokens in comments
 	Replay   = "replay" // and first replays those in Field
 
-	// NotesHeader has the value State in a request if the proxy understands that note, and in the answer if the plugin does. Release
-	// 0.2.0 of either does not.
+	// NotesHeader has the value State in a request if the proxy understands that note, and in its answer and that to a health check if
+	// the plugin does. Release 0.2.0 of either does not.
 	NotesHeader = "X-Serry-Notes"
 	State       = "state"
 
@@ -40,6 +40,8 @@ const (
 	notePrefix = ": serry "
 	// ChunkNote begins the comments that report new tokens.
 	ChunkNote = notePrefix + "chunk "
+	// RefusedNote begins the comment that says why an instance cannot continue a stream.
+	RefusedNote = notePrefix + "refused "
 )
 
 // reserveStep is the number of bytes that a stream reserves at a time.
@@ -261,9 +263,9 @@ func (s *Replayed) Continue(Detokenize) (c Change, err error) {
 	if s.state != "" {
 		more = `,"state":` + s.state + `,"any_weights":` + strconv.FormatBool(s.AnyWeights)
 	}
-	c.set(Field, `{"chunks":[`+string(s.chunks)+`],"items":[`+string(s.items)+`]`+more+`}`)
+	c.Set(Field, `{"chunks":[`+string(s.chunks)+`],"items":[`+string(s.items)+`]`+more+`}`)
 	if s.response != "" {
-		c.set("request_id", s.response)
+		c.Set("request_id", s.response)
 	}
 	return c, nil
 }

@@ -1,7 +1,8 @@
-// Package resume continues a vLLM stream on another instance. It records the tokens behind the events that a client is sent,
+// Package resume continues a stream on another instance. It records the tokens behind the events that a client is sent,
 // builds the request that goes on from them, and rewrites that request's events so that the client sees one stream.
 //
-// Replayed does so with the plugin serry-vllm, for any stream. Prompted needs no plugin, and handles little more than plain text.
+// Replayed does so with the plugin serry-vllm or serry-sglang, for any stream. Prompted needs vLLM but no plugin, and handles little
+// more than plain text.
 //
 // The package is pure: the caller does all I/O.
 package resume
@@ -65,7 +66,8 @@ type Change struct {
 	Add  string   // members of a JSON object
 }
 
-func (c *Change) set(name, value string) {
+// Set replaces a field with some JSON.
+func (c *Change) Set(name, value string) {
 	if c.Drop = append(c.Drop, name); c.Add != "" {
 		c.Add += ","
 	}

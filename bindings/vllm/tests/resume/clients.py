@@ -23,6 +23,7 @@ class Clients:
     """Each method returns the assembled answer, and under "events" the events of each choice. It calls watch after each event."""
 
     def __init__(self, url):
+        self.url = url
         self.openai = openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0, timeout=300)
         self.anthropic = anthropic.Anthropic(base_url=url, api_key="none", max_retries=0, timeout=300)
 
@@ -44,11 +45,14 @@ class Clients:
             for choice in chunk.to_dict()["choices"]:
                 i, delta, logprobs = choice["index"], choice.get("delta", {}), choice.get("logprobs") or {}
                 events[i].append(choice)
-                for name in "text", "finish_reason", "role", "content", "reasoning":
+                for name in "text", "finish_reason", "role", "content", "reasoning", "reasoning_content":
                     answer[f"{name} {i}"] += choice.get(name) or delta.get(name) or ""
-                for call in delta.get("tool_calls", ()):
-                    answer[f"call {i} {call['index']}"] += "".join(filter(None, map(call.get("function", {}).get, ("name", "arguments"))))
+                for call in delta.get("tool_calls") or ():
+                    answer[f"call {i} {call['index']}"] += "".join(
+                        filter(None, map((call.get("function") or {}).get, ("name", "arguments")))
+                    )
                 answer[f"tokens {i}"] += "".join(f"{t['token']}{t['bytes']}|" for t in logprobs.get("content") or ())
+                answer[f"token_ids {i}"] += "".join(f"{token}|" for token in choice.get("token_ids") or ())
                 offsets = zip(logprobs.get("tokens", ()), logprobs.get("text_offset", ()), strict=True)
                 answer[f"tokens {i}"] += "".join(f"{token}@{offset}|" for token, offset in offsets)
             if watch:
@@ -74,6 +78,23 @@ class Clients:
             final = stream.get_final_message()
         usage = f"{final.usage.input_tokens}+{final.usage.output_tokens}"
         return {"content": numbered(json.loads(final.to_json())["content"], {}), "end": final.stop_reason, "usage": usage, "events": events}
+
+    def generate(self, prompt, watch=None, prompts=1, sampling_params=None, extra_headers=None, extra_body=None, **options):
+        """Uses SGLang's own route, each of whose events has the whole answer so far."""
+        texts = [f"{'more ' * i}{prompt}<|im_start|>assistant\n" for i in range(prompts)]
+        body = {"text": texts if prompts > 1 else texts[0], "stream": True, **options, **(extra_body or {})}
+        body["sampling_params"] = {"temperature": 0, "max_new_tokens": 300} | (sampling_params or {})
+        answer, ids, stream = {}, set(), {"stream": True, "stream_cls": openai.Stream[object], "options": {"headers": extra_headers or {}}}
+        for event in self.openai.post(f"{self.url}/generate", body=body, cast_to=object, **stream):
+            i, meta = str(event.get("index", 0)), event["meta_info"]
+            assert event["text"].startswith(answer.get(i, [""])[0]) and len(event["output_ids"]) == meta["completion_tokens"]
+            logprobs = [entry[1:] for entry in meta.get("output_token_logprobs", ())]
+            answer[i] = [event["text"], event["output_ids"], meta["finish_reason"], meta["prompt_tokens"], logprobs]
+            answer[i].append([[entry[1:] for entry in position] for position in meta.get("output_top_logprobs", ())])
+            ids.add((i, meta["id"]))
+            if watch:
+                watch()
+        return answer | {"ids": len(ids)}
 
     def whole(self, prompt, watch=None, *, route, **options):
         """Returns the answer to a request of one of the methods above that is not streamed. There is nothing to watch."""

@@ -1,4 +1,4 @@
-"""An ASGI middleware for vLLM that ends a stream early, as the death of its instance would.
+"""An ASGI middleware for vLLM or SGLang that ends a stream early, as the death of its instance would.
 
 A request with the header "X-Cut: NAME:N" is cut after N events or comments, unless the header also has a later count: the Kth
 attempt of a request is cut after the Kth count. GET /sent/NAME returns how many the last attempt in this process has sent.
@@ -25,7 +25,7 @@ class Cutter:
             await send({"type": "http.response.start", "status": 200})
             number = self.sent.get(name, 0) if action == "sent" else name in self.held
             return await send({"type": "http.response.body", "body": b"%d" % number})
-        if b"x-cut" not in headers or scope["method"] != "POST" or not scope["path"].startswith("/v1/"):
+        if b"x-cut" not in headers or scope["method"] != "POST" or not scope["path"].startswith(("/v1/", "/generate")):
             return await self.app(scope, receive, send)
         name, *counts = headers[b"x-cut"].decode().split(":")
         retry = re.search(rb"-retry(\d+)$", headers.get(b"x-request-id", b""))

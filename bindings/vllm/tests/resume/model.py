@@ -17,11 +17,16 @@ TEMPLATE = (
 )
 
 
-def main(folder):
+def marked_tokenizer():
     tokenizer = transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
     tokenizer.add_tokens([AddedToken(marker, special=False, normalized=False) for marker in MARKERS.split()])
     tokenizer.add_tokens([AddedToken(marker, special=True, normalized=False) for marker in SPECIAL.split()], special_tokens=True)
     tokenizer.chat_template = TEMPLATE
+    return tokenizer
+
+
+def main(folder):
+    tokenizer = marked_tokenizer()
     images = transformers.BlipImageProcessor(size={"height": 32, "width": 32})  # other architectures need torchvision
     processor = transformers.Blip2Processor(images, tokenizer, num_query_tokens=8)
     processor.chat_template = TEMPLATE

@@ -8,6 +8,7 @@ import json
 import sys
 import urllib.request
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 from clients import ERRORS, Clients
 
@@ -123,12 +124,14 @@ def ask(clients, request, cuts=(), headers=None, exact=True):
     return name, answer if exact else answer | {"events": None}
 
 
-def compare(want, cases, disturbed):
+def compare(want, cases, disturbed, threads=1):
     """Sorts cases by what the function disturbed returns for them."""
     result = {"undisturbed": want | {"events": None}, "right": 0, "refused": [], "wrong": []}
-    for case in cases:
+    with ThreadPoolExecutor(threads) as pool:
+        outcomes = [(case, pool.submit(disturbed, case)) for case in cases]
+    for case, outcome in outcomes:
         try:
-            got = disturbed(case)
+            got = outcome.result()
         except ERRORS as error:
             result["refused"].append([case, str(error)])
             continue
@@ -139,14 +142,14 @@ def compare(want, cases, disturbed):
     return result
 
 
-def sweep(clients, instance, exact, request, long):
+def sweep(clients, instance, exact, request, long, threads=1):
     name, want = ask(clients, request, exact=exact)
     sent = int(call(f"{instance}/sent/{name}"))
     if long:  # most of them shortly before the tool call or within it
         cases = [(sent // 2, sent - 70), (sent - 90,), (sent - 50,), (sent - 20,)]
     else:  # the second instance fails too in some runs: within the replay, or after it
         cases = [(n,) for n in range(1, sent)] + [(n, again) for n in range(2, sent, 7) for again in (n // 3 + 1, n + 2)]
-    return compare(want, cases, lambda cuts: ask(clients, request, cuts, exact=exact)[1])
+    return compare(want, cases, lambda cuts: ask(clients, request, cuts, exact=exact)[1], threads)
 
 
 if __name__ == "__main__":

@@ -40,10 +40,10 @@ class Choice:
     def _end(self) -> tuple[int, int]:
         return len(self.state.output_ids), len(self.state.get_text())
 
-    def new_chunks(self, output: Output, apart: bool) -> Iterator[Chunk]:
+    def new_chunks(self, output: Output) -> Iterator[Chunk]:
         """Yields what is new in an output of SGLang. The caller must pass on each chunk before it takes the next.
 
-        SGLang merges steps when the route is behind, as it is during a replay. With apart they stay apart, because a parser can lose a
+        SGLang merges steps when the route is behind, as it is during a replay. Here they stay apart, because a parser can lose a
         tool call that it gets in one piece with the text before it. It raises ValueError if the output contradicts earlier chunks.
         """
         meta, ends = output["meta_info"], []
@@ -52,7 +52,7 @@ class Choice:
             ends.append(self._ends.popleft())
         if finish or not ends or ends[-1][0] < count:
             ends.append(self._end())
-        for end in ends[:-1] if apart else ():
+        for end in ends[:-1]:
             if end[0] > len(self._passed.tokens):
                 yield self._chunk(meta, *end, None)
         if finish or ends[-1][0] > len(self._passed.tokens):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import time
 from collections.abc import AsyncGenerator, Iterator
 from typing import Any
 
@@ -14,6 +15,8 @@ from _serry_plugin.state import Model, Prompt, check_model
 from . import messages, sampling
 from .choice import Choice, Output
 from .chunks import Chunk
+
+_ABORT_TIME = 60  # seconds; an abort waits for the scheduler's running step
 
 
 class Generation:
@@ -50,11 +53,13 @@ class Generation:
             order = messages.Order(model, sampling.settings(request), earlier, session.prompts.get(index), session.any_weights, tokens)
             request.sampling_params = messages.with_order(request.sampling_params, order)
 
-    async def record(self, outputs: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+    async def record(self, outputs: AsyncGenerator[Any, None], request_id: str) -> AsyncGenerator[Any, None]:
         """Passes the outputs on to the route, and tells the proxy of the new ones."""
         session = self._session
         try:
             async with contextlib.aclosing(outputs):
+                if session.continues:
+                    await self._await_predecessor(request_id)
                 async for output in outputs:
                     for made in self._convert(output):
                         if session.continues:
@@ -69,6 +74,12 @@ class Generation:
             for choice in self._choices:
                 choice.close()
             self._choices.clear()
+
+    async def _await_predecessor(self, request_id: str) -> None:
+        """A response keeps its id. If it returns to this instance, SGLang refuses it until it has aborted the earlier attempt."""
+        deadline = time.monotonic() + _ABORT_TIME
+        while request_id in self._manager.rid_to_state and time.monotonic() < deadline:
+            await asyncio.sleep(0.01)
 
     def _convert(self, output: Any) -> Iterator[Any]:
         """Yields what the route gets for an output of SGLang."""
@@ -108,7 +119,7 @@ class Generation:
         for chunk in self._replayed.pop(choice.index, ()):
             yield choice.pass_on(chunk, output)
         try:
-            for chunk in () if finished else choice.new_chunks(output, apart=session.continues):
+            for chunk in () if finished else choice.new_chunks(output):
                 assert self._model
                 self._advanced.add(choice.index)
                 session.note_state(self._model)
@@ -157,7 +168,7 @@ def patch_manager(module: Any) -> None:
             return outputs
         generation = Generation(session, self, bool(obj.stream))
         session.generations[str(obj.rid)] = session.generations[""] = generation  # the latter is the running one
-        return generation.record(outputs)
+        return generation.record(outputs, str(obj.rid))
 
     async def prepare(self: Any, request: Any) -> None:
         self.serry_identity.read()  # the first request is SGLang's own, which warms the server up

@@ -8,7 +8,13 @@ import msgspec
 from _serry_plugin.identity import digest
 from sglang.srt.runtime_context import get_context
 
-_UNRECORDED = ("return_hidden_states", "return_routed_experts", "return_indexer_topk", "return_sampling_mask", "return_flat_raw_top_logprobs")
+_UNRECORDED = (
+    "return_hidden_states",
+    "return_routed_experts",
+    "return_indexer_topk",
+    "return_sampling_mask",
+    "return_flat_raw_top_logprobs",
+)
 _GRAMMAR_SETTINGS = ("grammar_backend", "constrained_json_whitespace_pattern", "constrained_json_disable_any_whitespace")
 
 

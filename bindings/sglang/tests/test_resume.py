@@ -1,0 +1,173 @@
+"""Streams of real SGLang behind serry proxy: cut after every event, and under kills. Every answer must be the undisturbed one."""
+
+import json
+import pathlib
+import select
+import subprocess
+
+import engines
+import pytest
+from mooncake._library import serry_file
+from pools import request
+from sglang_servers import PORTS, START, Cluster, environment, post
+
+pytestmark = pytest.mark.long
+
+PROGRAMS = pathlib.Path(__file__).with_name("resume")
+FLAGS = "--served-model-name m --max-running-requests 32 --max-total-tokens 16384"
+PARSERS = "--reasoning-parser qwen3 --tool-call-parser qwen25"
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory):
+    """The folder of the models, and the variables of the servers and their clients."""
+    folder = tmp_path_factory.mktemp("sglang")
+    env = environment(folder, "mooncake")
+    (plugin := folder / "packages/harness-0.dist-info").mkdir()
+    (plugin / "METADATA").write_text("Metadata-Version: 2.1\nName: harness\nVersion: 0\n")
+    (plugin / "entry_points.txt").write_text("[sglang.srt.plugins]\nharness = resume.harness:register\n")
+    (folder / "packages/resume").symlink_to(PROGRAMS)
+    env["PYTHONPATH"] += f":{engines.ROOT}/bindings/vllm/tests/resume"
+    subprocess.run([env["PYTHON"], PROGRAMS / "models.py", folder], env=env | {"HF_HUB_OFFLINE": "0"}, check=True, timeout=START)
+    return folder, env
+
+
+@pytest.fixture
+def cluster(made, tmp_path):
+    with Cluster(tmp_path, *made) as started:
+        yield started
+
+
+class Proxy:
+    def __init__(self, cluster, flags):
+        self.cluster, self.port = cluster, next(PORTS)
+        self.url, log = f"http://127.0.0.1:{self.port}", cluster.enter_context((cluster.folder / f"proxy-{self.port}.log").open("w"))
+        command = [serry_file("serry"), "proxy", "--port", str(self.port), *flags.split()]
+        cluster.callback(cluster.enter_context(subprocess.Popen(command, stdout=log, stderr=log)).kill)
+        self.wait()
+
+    def wait(self):
+        self.cluster.until(lambda: engines.listens(self.port) and {(i["ready"], i["plugin"]) for i in self.instances()} == {(True, True)})
+
+    def instances(self):
+        return request(self.port, "GET", "/instances")[1]
+
+    def continued(self):
+        name = 'serry_proxy_interrupted_streams_total{outcome="continued"} '
+        return int(request(self.port, "GET", "/metrics")[1].decode().partition(name)[2].split()[0])
+
+
+class Rounds:
+    """Sends the requests of sampled.py through a proxy, again and again."""
+
+    def __init__(self, proxy, kind):
+        cluster, self._proxy = proxy.cluster, proxy
+        command = [cluster.env["PYTHON"], PROGRAMS / "sampled.py", proxy.url, kind]
+        self._process = cluster.enter_context(subprocess.Popen(command, env=cluster.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        cluster.callback(self._process.kill)
+        self.undisturbed = self.run("")
+        assert not {name: answer for name, answer in self.undisturbed.items() if "error" in answer}
+
+    def run(self, line):
+        self._process.stdin.write(f"{line}\n".encode())
+        self._process.stdin.flush()
+        assert select.select([self._process.stdout], [], [], START)[0]
+        return json.loads(self._process.stdout.readline())
+
+    def disturb(self, line):
+        before, answers = self._proxy.continued(), self.run(line)
+        print(f"{line}: {len(answers)} requests, {self._proxy.continued() - before} continuations")
+        assert {name: answers[name] for name, want in self.undisturbed.items() if answers[name] != want} == {}, self.undisturbed
+        assert self._proxy.continued() > before
+
+    def kill(self, server):
+        server.killed = True
+        self.disturb(f"kill {server.process.pid}")
+        server.process.wait(60)
+
+
+def twice(role, server):
+    """Makes one server two instances, so that a cut stream need not wait for a health check."""
+    return f"--{role} {server.url} --{role} http://localhost:{server.port}"
+
+
+def test_a_cut_after_every_event(cluster):
+    server = cluster.serve("scripted", "first", f"{FLAGS} --enable-response-store", SCRIPTED="1")
+    proxy = Proxy(cluster, twice("instance", server))
+    command = [cluster.env["PYTHON"], PROGRAMS / "cuts.py", proxy.url, server.url]
+    results = list(map(json.loads, subprocess.check_output(command, env=cluster.env, timeout=4 * START).splitlines()))
+    right = sum(r["right"] for r in results)
+    refused, wrong = ([(r["request"], case) for r in results for case in r[kind]] for kind in ("refused", "wrong"))
+    print(f"{len(results)} requests: {right} cases gave the undisturbed answer, {len(refused)} an error, and {len(wrong)} a wrong answer")
+    assert not wrong and not refused and proxy.continued() > right / 2 > 500
+    answers = {r["request"]: r["undisturbed"] for r in results}
+    assert not [name for name, answer in answers.items() if name.endswith("_tool") and "Paris" not in json.dumps(answer)]
+    assert answers["long_v3_tool"]["finish_reason 0"] == "tool_calls"
+
+
+def test_ten_kills(cluster):
+    """The instances differ in what does not matter to a client."""
+    flags = [f"{FLAGS} {PARSERS} --chunked-prefill-size 32", f"{FLAGS} {PARSERS} --page-size 1"]
+    servers = [cluster.serve(f"instance{i}", "first", flags[i]) for i in range(2)]
+    proxy = Proxy(cluster, " ".join(f"--instance {server.url}" for server in servers))
+    rounds = Rounds(proxy, "single")
+    for cuts in "6", "40 70":
+        rounds.disturb(cuts)
+    for kill in range(10):
+        victim = servers[kill % 2]
+        rounds.kill(victim)
+        if kill < 9:
+            servers[kill % 2] = cluster.serve(f"instance{kill + 2}", "first", f"{flags[kill % 2]} --port {victim.port}")
+            servers[kill % 2].port, servers[kill % 2].url = victim.port, victim.url
+            proxy.wait()
+
+
+def test_the_decoder_of_a_pair(cluster):
+    bootstrap = next(PORTS)
+    flags = (
+        f"{FLAGS} {PARSERS} --disaggregation-transfer-backend mooncake --disaggregation-bootstrap-port {bootstrap} --disaggregation-mode"
+    )
+    prefiller = cluster.serve("prefill", "first", f"{flags} prefill")
+    decoders = [cluster.serve(f"decode{i}", "first", f"{flags} decode") for i in range(2)]
+    proxy = Proxy(cluster, f"--protocol sglang --prefill {prefiller.url} {bootstrap} " + " ".join(f"--decode {d.url}" for d in decoders))
+    rounds = Rounds(proxy, "pair")
+    for cuts in "6", "40 70", "97":
+        rounds.disturb(cuts)
+    rounds.kill(decoders[0])
+
+
+def stream(server, record=None, **fields):
+    """Returns the status of an instance's answer to the proxy's request for a stream, its notes by their kind, and its text."""
+    body = {"model": "m", "prompt": "hi", "max_tokens": 8, "temperature": 0, "stream": True} | fields
+    headers = {"Content-Type": "application/json", "X-Serry-Resume": "replay" if record else "record", "X-Serry-Notes": "state"}
+    status, answer = request(server.port, "POST", "/v1/completions", body | ({"serry_resume": record} if record else {}), **headers)
+    if status != 200:
+        return status, {}, answer["error"]["message"]
+    notes, lines = {}, answer.decode().splitlines()
+    for kind, _, rest in (line.removeprefix(": serry ").partition(" ") for line in lines if line.startswith(": serry ")):
+        notes.setdefault(kind, []).append(rest)
+    return status, notes, "".join(json.loads(line[6:])["choices"][0]["text"] for line in lines if line.startswith("data: {"))
+
+
+def test_which_instance_continues_a_stream(cluster):
+    (copy := cluster.folder / "copy").symlink_to(cluster.models / "first")
+    first = cluster.serve("first", "first", f"{FLAGS} --enable-return-hidden-states")
+    other = cluster.serve("other", copy, f"{FLAGS} --incremental-streaming-output --context-length 64 --tokenizer-worker-num 2")
+    cluster.wait(first, other)
+
+    def record(**fields):
+        _, notes, text = stream(first, **fields)
+        return {"chunks": [json.loads(c.partition(" ")[2]) for c in notes["chunk"][:4]], "state": json.loads(notes["state"][-1])}, text
+
+    begun, text = record()
+    assert stream(other, begun)[::2] == (200, text)
+    assert stream(other, begun, prompt="ho")[::2] == (409, "the new instance has another tokenizer or chat template")
+    assert "other settings" in stream(other, begun, presence_penalty=1)[2]
+    assert stream(other, record(max_tokens=100)[0], max_tokens=100)[0] in (400, 409)
+    assert "not in the new instance's vocabulary" in stream(other, begun | {"chunks": [{"tokens": [10**9]}]})[2]
+    assert stream(first, return_hidden_states=True)[1]["obstacle"] == ["it uses return_hidden_states"]
+    assert stream(first, custom_params={"serry_resume": "[]"})[2] == text
+
+    post(first.port, "/update_weights_from_disk", {"model_path": str(cluster.models / "retrained")})
+    assert "other weights" in stream(first, begun)[2] and "other weights" in stream(other, record()[0])[2]
+    assert stream(first, begun | {"any_weights": True})[0] == 200
