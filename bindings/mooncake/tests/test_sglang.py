@@ -278,7 +278,7 @@ def test_a_rank_is_killed_and_recovered(cluster, reference):
     *clients, victim = (Client(cluster, head.port, rank, wanted) for rank in (0, 2, 1))
     serve_some(cluster, [*clients, victim])
     nodes[0].kill()
-    victim.stopping = True  # SGLang never answers its last request
+    victim.stopping = True  # its last request ends with 503
     serve_some(cluster, clients)
     unpinned = Client(cluster, head.port, None, wanted)
     serve_some(cluster, [*clients, unpinned])

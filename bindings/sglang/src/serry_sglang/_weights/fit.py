@@ -27,7 +27,7 @@ class Form(NamedTuple):
 
 def read_checkpoint(files: Iterable[pathlib.Path]) -> dict[str, Form]:
     """Returns the tensors of those of the files that are in the safetensors format."""
-    forms = {}
+    forms: dict[str, Form] = {}
     for file in (file for file in files if file.suffix == ".safetensors"):
         with file.open("rb") as stream:
             header = json.loads(stream.read(int.from_bytes(stream.read(8), "little")))
