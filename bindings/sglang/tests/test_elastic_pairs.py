@@ -3,7 +3,6 @@
 import groups
 import pytest
 from groups import PROMPTS, Group
-from pools import request
 from sglang_servers import PORTS, ask
 
 pytestmark = pytest.mark.long
