@@ -4,7 +4,7 @@
 #   docker build -f deploy/Dockerfile --target engine --build-arg ENGINE=vllm/vllm-openai:v0.32.0 -t serry-vllm .
 #
 # The first image runs the proxy, the master and the store. The second is an engine's image with serry in place of Mooncake, and
-# with serry-vllm.
+# with serry-vllm and serry-sglang. With --build-arg DEEP_EP=1, serry also takes the place of DeepEP.
 
 ARG ENGINE=vllm/vllm-openai:v0.32.0
 
@@ -22,12 +22,14 @@ RUN CGO_ENABLED=1 go build -trimpath -o /out/serry ./cmd/serry
 FROM source AS wheels
 RUN apt-get update && apt-get install -y --no-install-recommends python3-venv && python3 -m venv /venv
 RUN /venv/bin/pip install hatchling ziglang && SERRY_POLICY=manylinux_2_28 /venv/bin/pip wheel --no-build-isolation --no-deps \
-    --wheel-dir /out ./bindings/python ./bindings/mooncake ./bindings/vllm
+    --wheel-dir /out ./bindings/python ./bindings/mooncake ./bindings/deep_ep ./bindings/vllm ./bindings/sglang
 
 FROM ${ENGINE} AS installed
+ARG DEEP_EP=0
 COPY --from=wheels /out /tmp/wheels
-RUN python3 -m pip list --format freeze | sed -n 's/^\(mooncake[-_]transfer[-_]engine[^=]*\)==.*/\1/p' | xargs -r python3 -m pip uninstall -y \
-    && python3 -m pip install --no-cache-dir /tmp/wheels/*.whl
+COPY deploy/install_engine.py /tmp/wheels/
+RUN python3 /tmp/wheels/install_engine.py --deep-ep="$DEEP_EP" /tmp/wheels /opt/serry
+ENV PATH=/opt/serry/bin:$PATH
 
 # The torch adapter is compiled here, so that no container has to compile it when it starts.
 FROM installed AS adapter

@@ -15,9 +15,9 @@ import (
 )
 
 const doctorHelp = `Check what commonly breaks a first run, and say how to fix it: variables, shared memory, limits on descriptors and
-memory, torch and its adapter in the Python of SERRY_PYTHON, and, on a host with RDMA devices, port state, GIDs, locked
-memory, routes, MTU and GPU peer memory. Run it where the ranks run: in the same container, as the same user and with
-the same variables.
+memory, torch and its adapter in the Python of SERRY_PYTHON, whose mooncake and deep_ep that Python imports, and, on a
+host with RDMA devices, port state, GIDs, locked memory, routes, MTU and GPU peer memory. Run it where the ranks run: in
+the same container, as the same user and with the same variables.
 
 To test the paths between two hosts, run serry doctor --listen on one, and serry doctor with the address that it prints on
 the other. That writes 4 MiB and reads them back, over TCP and over each RDMA port separately. The listener serves one
@@ -93,6 +93,9 @@ func (o *doctorFlags) run(out io.Writer, args []string) error {
 		report(f)
 	}
 	report(doctor.ExamineTorch(s.ctx).Finding())
+	for _, f := range doctor.ExaminePackages(s.ctx) {
+		report(f)
+	}
 	if len(args) > 0 {
 		host.TestPaths(s.ctx, args[0], o.timeout, report)
 	}

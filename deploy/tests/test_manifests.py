@@ -238,5 +238,6 @@ def test_dockerfile_refers_to_what_exists():
     stages = re.findall(r"^FROM \S+ AS (\w+)", text, re.M)
     assert set(re.findall(r"--(?:from=|target )(\w+)", text)) == {"engine", "wheels", "command", "adapter"} <= set(stages)
     assert stages[-1] == "serry"
-    assert [(ROOT / path).is_dir() for path in re.findall(r" \./(\S+)", text)] == [True] * 4
+    assert [(ROOT / path).is_dir() for path in re.findall(r" \./(\S+)", text)] == [True] * 6
+    assert [(ROOT / path).is_file() for path in re.findall(r"^COPY (deploy/\S+)", text, re.M)] == [True]
     assert re.search(r"^go (\d+\.\d+)", (ROOT / "go.mod").read_text(), re.M)[1] == re.search(r"golang:([\d.]+)", text)[1]

@@ -10,7 +10,8 @@ import sys
 from . import _variables
 
 _theirs = sorted({d.name.split("-")[0].replace("_", "-") for p in sys.path for d in pathlib.Path(p or ".").glob("mooncake_transfer_engine*-info")})
-if _theirs:
+# In serry's images this package has a folder of its own, which is first on the path (deploy/install_engine.py).
+if _theirs and not (pathlib.Path(__file__).parents[1] / "serry-comes-first").exists():
     raise ImportError(f"serry-mooncake and {' and '.join(_theirs)} are both installed, and both provide the package `mooncake`. Uninstall both, "
                       "then install only one of them")
 _variables.warn_of_ignored()
