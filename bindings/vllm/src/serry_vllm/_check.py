@@ -15,7 +15,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from . import _hooks, _host, _plan
+from . import _connector, _hooks, _host, _plan
 from ._plan import Refused, Shares
 
 
@@ -35,7 +35,7 @@ def command(result: Path, shares: Shares, arguments: list[str]) -> list[str]:
 
 
 def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
-    """Returns further arguments for the ranks, and their cores and threads."""
+    """Returns further arguments for the ranks, their cores and threads, and their connectors' ports."""
     try:
         from vllm.platforms import current_platform
     except ImportError as error:
@@ -55,6 +55,7 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
         raise Refused("name a model: serry-vllm serve MODEL")
     args.model = args.model_tag or args.model
     refuse_options(vars(args))
+    connector = _examine_connector(args.kv_transfer_config, parser.parse_args(["serve", *arguments]).kv_transfer_config)
     config = AsyncEngineArgs.from_cli_args(args).create_engine_config()
     model = config.model_config
     experts = model.get_num_experts()
@@ -81,7 +82,19 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
     _build.adapter()  # compiles it once, in place of each rank
     cores, threads = _cores(shares.ranks_per_host)
     worker = config.parallel_config.worker_cls
-    return {"arguments": more, "worker": worker, "cores": cores, "threads": threads, "experts": experts, "cache_bytes": cache}
+    return {"arguments": more, "worker": worker, "cores": cores, "threads": threads, "experts": experts, "cache_bytes": cache} | connector
+
+
+def _examine_connector(config: Any, again: Any) -> dict[str, Any]:
+    """Takes --kv-transfer-config as vLLM has parsed it twice: an engine id that the user has not given is random, and so differs."""
+    from vllm import envs
+
+    if config is None:
+        return {"connector_ports": None, "pairs": False}
+    given = vars(config) | {"engine_id": config.engine_id if config.engine_id == again.engine_id else None}
+    _connector.refuse_shared_names(given)
+    ports = {name: getattr(envs, name) for name in _connector.port_variables(given)}
+    return {"connector_ports": ports, "pairs": bool(_connector.pairing(given))}
 
 
 _ORDER = "would break the order of the ranks' steps"

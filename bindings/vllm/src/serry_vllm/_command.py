@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import dataclasses
+import ipaddress
 import json
 import os
 import re
@@ -11,7 +13,7 @@ import tempfile
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from . import _plan, _proxy
+from . import _plan, _ports, _proxy
 from ._launcher import Launcher
 from ._plan import Refused, WrongArguments
 from ._state import Settings
@@ -24,6 +26,9 @@ experts are copied between the others, and its streams go on elsewhere.
 --proxy-NAME VALUE gives the proxy its flag --NAME (see serry proxy --help), such as --proxy-tls-cert, --proxy-tls-key,
 --proxy-api-key-file, --proxy-engine-key-file, --proxy-retries and --proxy-stall-timeout. A proxy that dies is restarted.
 
+For a group of prefillers or of decoders, give vLLM's --kv-transfer-config and --rank-port, and name each rank to another serry proxy.
+The ranks of a host have the bootstrap ports from VLLM_MOONCAKE_BOOTSTRAP_PORT (8998) upwards.
+
 Other arguments that are not listed here go to each vLLM server (see vllm serve --help).
 VLLM_LOGGING_LEVEL=INFO shows their logs."""
 
@@ -31,6 +36,8 @@ _MORE = """\
 examples:
   serry-vllm serve ibm-granite/granite-3.1-1b-a400m-instruct --ranks 3 --enforce-eager
   serry-vllm serve MODEL --ranks 2 --nnodes 2 --node-rank 1 --rdzv node0:29500
+  serry-vllm serve MODEL --port 8001 --rank-port 8010 \\
+      --kv-transfer-config '{"kv_connector": "MooncakeConnector", "kv_role": "kv_producer"}'
 
 exit codes: 0 stopped by a signal, 1 could not start or go on, 2 wrong command line"""
 
@@ -41,6 +48,11 @@ _RUN_FLAGS = {
     "witness": ("URL", "etcd://host:2379 of an etcd that breaks the tie when exactly half of the ranks are lost"),
     "log-dir": ("DIR", "also write each rank's output to rank-N.log in this directory"),
 }
+
+_RANK_PORT = (
+    "this host's ranks listen on PORT, PORT+1 and so on, for another proxy; on all interfaces unless --host is loopback and there is"
+    " one host (default: free ports)"
+)
 
 _TORCHRUN_NAMES = {"--nproc-per-node": "--ranks", "--rdzv-endpoint": "--rdzv", "--rdzv-id": "--run-id"}
 
@@ -93,6 +105,7 @@ def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
     add("--replicas", type=_number(2, 1024), default=2, metavar="N", help="ranks that hold each expert (default and minimum 2)")
     add("--host", default="127.0.0.1", help="address to listen on; 0.0.0.0 for all (default 127.0.0.1)")
     add("--port", type=_number(0, 65535), default=8000, help="port to listen on; 0 for a free port (default 8000)")
+    add("--rank-port", type=_number(1, 65535), default=0, metavar="PORT", help=_RANK_PORT)
     add("--rank-timeout", type=_seconds, default=30.0, metavar="TIME", help="a rank that is this late in a layer is evicted (default 30s)")
     add("--start-timeout", type=_seconds, default=1800.0, metavar="TIME", help="limit for the start of a rank (default 30m)")
     add("--max-restarts", type=_number(-1, 10**9), default=-1, metavar="N", help="restarts of each rank (default -1: no limit)")
@@ -126,7 +139,18 @@ def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
         parser.error("several hosts need --rdzv HOST:PORT, an address of node 0")
     if flags.node_rank >= flags.nnodes:
         parser.error(f"--node-rank {flags.node_rank} must be below --nnodes {flags.nnodes}")
+    if flags.rank_port and flags.port in range(flags.rank_port, flags.rank_port + flags.ranks):
+        parser.error(f"--rank-port gives the ranks {_ports.span(flags.rank_port, flags.ranks)}, so --port {flags.port} must be another one")
     return flags, arguments
+
+
+def rank_host(flags: argparse.Namespace) -> str:
+    """Returns the address on which the ranks listen. The launcher and its proxy must reach them at 127.0.0.1."""
+    try:
+        loopback = ipaddress.ip_address(flags.host.strip("[]")).is_loopback
+    except ValueError:
+        loopback = flags.host == "localhost"
+    return _ports.all_interfaces() if flags.nnodes > 1 or (flags.rank_port and not loopback) else "127.0.0.1"
 
 
 def main() -> NoReturn:
@@ -144,6 +168,7 @@ def main() -> NoReturn:
         _plan.cache_bytes(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), flags.ranks, 0, None)  # before the slow checks
         with tempfile.TemporaryDirectory(prefix="serry-vllm-") as folder:
             settings = Settings(folder, flags.nnodes, flags.ranks, flags.replicas, flags.rank_timeout, flags.start_timeout, [])
+            settings = dataclasses.replace(settings, rank_host=rank_host(flags), rank_port=flags.rank_port)
             Launcher(settings, [f"--host={flags.host}", f"--port={flags.port}", *flags.proxy], run, arguments, say).run()
     except Refused as error:
         say("error", str(error))

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
-from . import _check, _watch
+from . import _check, _ports, _watch
 from ._plan import GIB, Refused, WrongArguments
 from ._proxy import Proxy, answers
 from ._state import Files, Settings, write_whole
@@ -53,7 +53,10 @@ class Launcher:
         try:
             self._publish()
             self._start_proxy()
-            self._start_ranks(self._check())
+            self._check_ports({})  # before the slow check
+            checked = self._check()
+            self._check_ports(checked["connector_ports"] or {})
+            self._start_ranks(checked)
             events = _lines(self._folder / "events")
             while True:
                 while (line := next(events)) is not None:
@@ -61,7 +64,8 @@ class Launcher:
                 self._follow()
                 self._pause("serry run")
         except Stopped:
-            self._say("stopping", f"stopping: the requests in flight have {self._proxy.grace:g} s to finish; a second signal stops at once")
+            requests = "the requests at --port, but not those at --rank-port," if self._settings.rank_port else "the requests in flight"
+            self._say("stopping", f"stopping: {requests} have {self._proxy.grace:g} s to finish; a second signal stops at once")
         finally:
             self._stop()
 
@@ -138,8 +142,25 @@ class Launcher:
             raise Refused(outcome["error"])
         return outcome
 
+    def _check_ports(self, connector_ports: dict[str, int]) -> None:
+        s = self._settings
+        own = {"--rank-port": s.rank_port} if s.rank_port else {}
+        _ports.refuse_conflicts(own | connector_ports, s.ranks_per_host, s.rank_host)
+
+    def _describe_ports(self, s: Settings, pairs: bool) -> None:
+        """Says what a proxy before prefillers and decoders must be told. pairs is whether the ranks have a connector for that."""
+        if s.rank_port:
+            text = f"the ranks of this host listen on {_ports.span(s.rank_port, s.ranks_per_host)}"
+            for name, first in (s.connector_ports or {}).items():
+                text += f", and on {_ports.span(first, s.ranks_per_host)} ({name})"
+            self._say("ports", text)
+        elif pairs:
+            self._say("warning", "warning: --kv-transfer-config moves no KV blocks unless a serry proxy pairs the ranks: add --rank-port")
+
     def _start_ranks(self, checked: dict[str, Any]) -> None:
-        s, experts = dataclasses.replace(self._settings, cores=checked["cores"], worker=checked["worker"]), checked["experts"]
+        found = {name: checked[name] for name in ("cores", "worker", "connector_ports")}
+        s, experts = dataclasses.replace(self._settings, **found), checked["experts"]
+        self._describe_ports(s, checked["pairs"])
         environment, self._world.experts = _environment(self._folder) | s.environment(), experts
         if s.cores[0] == "nobind":  # each would have a thread for every core of the host
             cores = f"share the cores, with OMP_NUM_THREADS={environment.setdefault('OMP_NUM_THREADS', str(checked['threads']))}"

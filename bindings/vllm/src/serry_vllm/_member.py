@@ -43,6 +43,10 @@ class Member:
         self._report = dataclasses.replace(self._report, **changes)
         self._settings.files.write(self._report)
 
+    def restore_environment(self) -> None:
+        """Sets the variables of serry run again. That must precede the loading of libserry, which copies the environment."""
+        os.environ.update(self._settings.hidden)
+
     def join(self, worker: Any, warm_up: Callable[[], None]) -> None:
         self._settings.files.unlink_shared_memory()  # all sides have opened it, and a killed launcher could not remove it
         with self._ending_rank_on_error():
@@ -86,7 +90,7 @@ class Member:
             module.serry_kernel.check_moves(spare=len(module.serry_share or ()))
             module.serry_finish_loading()
         self.report(stage="waiting for the other ranks")
-        os.environ.update(s.hidden)  # before libserry is loaded, which copies the environment
+        self.restore_environment()
 
         from serry.ep import _world
 

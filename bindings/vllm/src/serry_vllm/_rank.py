@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import socket
 import sys
 import time
+from pathlib import Path
 
-from ._state import Report, Settings
+from . import _connector, _ports
+from ._state import Files, Report, Settings
 
 _HIDDEN = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
@@ -21,15 +22,20 @@ def main() -> None:
     if settings is None:
         sys.exit("this is a part of serry-vllm serve; run that instead")
     hidden = {name: os.environ.pop(name) for name in list(os.environ) if name in _HIDDEN or name.startswith("TORCHELASTIC_")}
-    host = "127.0.0.1" if settings.hosts == 1 else "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
-    # This socket never listens. It keeps the port for vLLM, which can bind it too.
-    with socket.socket(socket.AF_INET6 if host == "::" else socket.AF_INET) as reserved:
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reserved.bind((host, 0))
+    host, local_rank = settings.rank_host, int(hidden["LOCAL_RANK"])
+    port = settings.rank_port + local_rank if settings.rank_port else 0
+    try:
+        reserved = _ports.reserve(host, port)
+    except OSError as error:
+        Files(Path(settings.folder), os.getpid()).write(Report(error=f"cannot listen on port {port}: {error.strerror}"))
+        sys.exit(1)
+    with reserved:
         port = reserved.getsockname()[1]
         settings = dataclasses.replace(settings, rank=int(hidden["RANK"]), pid=os.getpid(), port=port, hidden=hidden)
         settings.files.write(Report(port=port))
-        os.environ.update(settings.environment(), VLLM_CPU_OMP_THREADS_BIND=settings.cores[int(hidden["LOCAL_RANK"])])
+        os.environ.update(settings.environment(), VLLM_CPU_OMP_THREADS_BIND=settings.cores[local_rank])
+        if settings.connector_ports is not None:
+            os.environ.update(_connector.environment(settings.connector_ports, local_rank))
         if "SERRY_REJOIN" in os.environ and "nobind" in settings.cores:
             time.sleep(_YIELD)
         sys.argv = ["vllm", "serve", *sys.argv[1:], "--host", host, "--port", str(port)]

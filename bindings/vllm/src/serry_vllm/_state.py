@@ -31,6 +31,12 @@ class Settings:
     """VLLM_CPU_OMP_THREADS_BIND, by local rank."""
     worker: str = ""
     """The class that vLLM would use as its worker."""
+    rank_host: str = "127.0.0.1"
+    """The address on which the ranks listen."""
+    rank_port: int = 0
+    """The port of local rank 0, which the others follow; 0 for free ports."""
+    connector_ports: dict[str, int] | None = None
+    """The ports of local rank 0's KV connectors, by vLLM's variable. It is None without a connector."""
 
     # The rank's first process, vLLM's API server, adds these.
     rank: int = -1

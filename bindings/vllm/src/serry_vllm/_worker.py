@@ -19,7 +19,7 @@ from vllm.logger import init_logger
 from vllm.model_executor.model_loader import get_model_loader
 from vllm.v1.executor.multiproc_executor import WorkerProc
 
-from . import _experts, _hooks
+from . import _connector, _experts, _hooks
 from ._fused import FusedCopies
 from ._member import Member
 from ._plan import Refused
@@ -55,6 +55,9 @@ class Worker(pkgutil.resolve_name(_settings().worker)):  # type: ignore[misc]
                 raise
             logger.exception("cannot build the model")
             member.end(Refused(f"vLLM cannot run this model here: {error!s:.500}{_quantization_advice(self.model_config)}"))
+        if self.vllm_config.kv_transfer_config is not None:  # vLLM makes the connector next, and that may load libserry
+            member.restore_environment()
+            _connector.prepare_worker()
         member.report(stage="warming up")
         self._serry_take_idle_time()
 
