@@ -97,7 +97,7 @@ func (a *attempt) checkPlugin(response *http.Response) *failure {
 			s.ChecksState()
 		}
 	case a.answered:
-		return a.resumeFailure(resume.Refusal("the new instance's answer does not come from serry's plugin"))
+		return a.resumeFailure(resume.Refusal("the new instance's answer does not come from the plugin"))
 	default:
 		a.stream = resume.NewRefused(noPlugin, a.api.last != nil)
 	}

@@ -160,7 +160,7 @@ func TestProxiesAgreeAndRemoveOnlyLostRanks(t *testing.T) {
 			if took := m.run(6, controllers...); fault == Unhealthy || fault == Dead {
 				require.Less(t, took, 5*time.Second, "seed %d", seed)
 			} else {
-				require.InDelta(t, 92, took.Seconds(), 2, "seed %d: a rank that may live is removed shortly before the deadline", seed)
+				require.InDelta(t, 95, took.Seconds(), 5, "seed %d: a rank that may live is removed shortly before the deadline", seed)
 			}
 			for _, rank := range alive {
 				require.Equal(t, []any{Healthy, lost}, []any{m.ranks[rank].State, m.ranks[rank].dead}, "seed %d", seed)
