@@ -63,7 +63,7 @@ func (s *Secret[T]) get(log *slog.Logger) T {
 	}
 	if s.reported != err.Error() {
 		s.reported = err.Error()
-		log.Warn("keeping the earlier contents of a file, apart from clients' keys that it has commented out", "error", err)
+		log.Warn("keeping the earlier contents of a file"+either(s.keep != nil, ", apart from clients' keys that it has commented out", ""), "error", err)
 	}
 	return s.value
 }

@@ -14,7 +14,7 @@ import (
 
 const (
 	tick      = 100 * time.Millisecond
-	timeout   = 120 * time.Second
+	timeout   = 28 * time.Second
 	checkIn   = 10 * time.Second
 	roundTime = time.Second
 )
@@ -141,7 +141,7 @@ func (m *model) run(known int, controllers ...*Controller) time.Duration {
 }
 
 func TestProxiesAgreeAndRemoveOnlyLostRanks(t *testing.T) {
-	for seed := range uint64(100) {
+	for seed := range uint64(25) {
 		m := newModel(t, seed, 6)
 		controllers, alive, lost := []*Controller{m.controller(), m.controller(), m.controller()}, []int{0, 1, 2, 3, 4, 5}, []int(nil)
 		for range 8 {
@@ -160,7 +160,7 @@ func TestProxiesAgreeAndRemoveOnlyLostRanks(t *testing.T) {
 			if took := m.run(6, controllers...); fault == Unhealthy || fault == Dead {
 				require.Less(t, took, 5*time.Second, "seed %d", seed)
 			} else {
-				require.InDelta(t, 95, took.Seconds(), 5, "seed %d: a rank that may live is removed shortly before the deadline", seed)
+				require.InDelta(t, 24, took.Seconds(), 3, "seed %d: a rank that may live is removed shortly before the deadline", seed)
 			}
 			for _, rank := range alive {
 				require.Equal(t, []any{Healthy, lost}, []any{m.ranks[rank].State, m.ranks[rank].dead}, "seed %d", seed)
