@@ -158,3 +158,17 @@ func TestEveryRankOfAPod(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []Target{{URL: "http://b:8001", Host: "b"}}, targets)
 }
+
+func TestEachRankHasItsBootstrapPort(t *testing.T) {
+	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, `{"kind":"PodList","items":[{"status":{"podIP":"a","phase":"Running"},"spec":{"containers":[{"ports":[
+			{"name":"rank0","containerPort":8010},{"name":"bootstrap","containerPort":8998},
+			{"name":"rank1","containerPort":8011},{"name":"bootstrap1","containerPort":8999}]}]}}]}`)
+	}))
+	defer api.Close()
+	cluster, err := NewCluster(api.URL, "", "")
+	require.NoError(t, err)
+	targets, err := cluster.Pods("a=b", "").Targets(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, []Target{{URL: "http://a:8010", Host: "a", Bootstrap: 8998}, {URL: "http://a:8011", Host: "a", Bootstrap: 8999}}, targets)
+}

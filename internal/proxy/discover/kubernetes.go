@@ -63,7 +63,7 @@ func NewCluster(api, namespace, account string) (*Cluster, error) {
 
 // Pods returns the source of the ready pods that match a label selector. port is the name or number of their API's port, or
 // empty to look for it. Their other ports are found by name: bootstrap, kv-events and kv-replay. Without a port, a pod with the ports
-// rank0, rank1 and so on has an engine at each.
+// rank0, rank1 and so on has an engine at each, with the port bootstrap0, bootstrap1 and so on if there is one.
 func (c *Cluster) Pods(selector, port string) Source { return &podSource{c, selector, port} }
 
 type podSource struct {
@@ -129,9 +129,11 @@ func (s *podSource) Targets(ctx context.Context) ([]Target, error) {
 	for i := range list.Items {
 		p := &list.Items[i]
 		if ranks := p.rankPorts(); s.port == "" && len(ranks) > 1 {
-			for _, port := range ranks {
+			for rank, port := range ranks {
 				if p.running() { // a pod's readiness is that of one rank, and the others may work without it
-					targets = append(targets, p.target(port))
+					t := p.target(port)
+					t.Bootstrap = cmp.Or(p.port("bootstrap"+strconv.Itoa(rank)), t.Bootstrap)
+					targets = append(targets, t)
 				}
 			}
 		} else if port := p.apiPort(s.port); p.ready() && port != 0 {
