@@ -128,7 +128,8 @@ func (f *fleet) control(ctx context.Context, g *group) {
 		f.mu.Unlock()
 
 		for _, r := range ranks {
-			if asked := strings.Contains(r.Error, "removed_dp_ranks []"); r.Error != "" && !asked && !failures[r.Round] {
+			harmless := r.State != recovery.Unhealthy || strings.Contains(r.Error, "removed_dp_ranks []") // a late copy, or a question
+			if r.Error != "" && !harmless && !failures[r.Round] {
 				failures[r.Round] = true
 				log.Warn("vLLM has failed an instruction", "rank", r.Rank, "instruction", r.Round, "error", r.Error)
 			}

@@ -95,7 +95,9 @@ def test_a_cut_after_every_event(cluster):
     server = cluster.serve("scripted", "first", f"{FLAGS} --enable-response-store", SCRIPTED="1")
     proxy = Proxy(cluster, twice("instance", server))
     command = [cluster.env["PYTHON"], PROGRAMS / "cuts.py", proxy.url, server.url]
-    results = list(map(json.loads, subprocess.check_output(command, env=cluster.env, timeout=4 * START).splitlines()))
+    with (output := cluster.folder / "results").open("w") as file:
+        subprocess.run(command, env=cluster.env, stdout=file, check=True, timeout=4 * START)
+    results = list(map(json.loads, output.read_text().splitlines()))
     right = sum(r["right"] for r in results)
     refused, wrong = ([(r["request"], case) for r in results for case in r[kind]] for kind in ("refused", "wrong"))
     print(f"{len(results)} requests: {right} cases gave the undisturbed answer, {len(refused)} an error, and {len(wrong)} a wrong answer")

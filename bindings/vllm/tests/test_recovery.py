@@ -121,6 +121,10 @@ def test_twenty_faults(tmp_path):
             assert (instruction, dead) == ("retry" if fault == "fault" else "scale_down", [str(r) for r in range(RANKS) if r not in alive])
             assert fault in ("fault", "kill") or time.monotonic() - began > 90
             serve_some()
-        assert len(rounds()) == 20 and all(len(set(client.answers)) == 1 for client in clients)
+        for client in clients:
+            client.stopping = True
+            client.join(300)
+        assert len(rounds()) == 20 and not [client.failures for client in clients if client.failures]
+        assert all(len(set(client.answers)) == 1 for client in clients)
         assert not [rank for rank in range(RANKS) if "Not all engines joined" in (tmp_path / f"rank{rank}.log").read_text()]
         print(f"{sum(len(client.answers) for client in clients)} requests, {sum(map(continued, proxies))} continuations")

@@ -46,8 +46,14 @@ type Controller struct {
 	removed  map[int]bool // for good; such a rank may still answer
 	removing []int        // by the last round of this pause
 	since    time.Time    // when the pause was first seen; zero if there is none
-	asked    bool         // the ranks have said in this pause which ones are removed
+	waiting  map[int]wait // by rank
 	proposed time.Time
+}
+
+// wait is a rank's wait for an instruction, which ends with its timeout.
+type wait struct {
+	since      time.Time
+	instructed bool // its status shows an instruction, and the next fault clears that
 }
 
 // Removed reports whether the group has removed a rank.
@@ -70,21 +76,57 @@ func (c *Controller) Next(now time.Time, ranks []Rank) *Step {
 			c.remove(removed)
 		}
 	}
+	paused := func(r Rank) bool { return r.State.Paused() }
+	staying := slices.DeleteFunc(slices.Clone(ranks), func(r Rank) bool { return c.removed[r.Rank] || slices.Contains(c.removing, r.Rank) })
+	if !slices.ContainsFunc(staying, paused) && slices.ContainsFunc(staying, func(r Rank) bool { return r.State == Healthy }) {
+		c.remove(c.removing)
+	}
 	members := slices.DeleteFunc(slices.Clone(ranks), func(r Rank) bool { return c.removed[r.Rank] })
-	if !slices.ContainsFunc(members, func(r Rank) bool { return r.State.Paused() }) {
-		if slices.ContainsFunc(members, func(r Rank) bool { return r.State == Healthy && !slices.Contains(c.removing, r.Rank) }) {
-			c.remove(c.removing)
-		}
-		c.since, c.removing, c.asked = time.Time{}, nil, false
+	waited := c.longestWait(now, members)
+	if !slices.ContainsFunc(members, paused) {
+		c.since, c.removing = time.Time{}, nil
 		return nil
 	}
 	if c.since.IsZero() {
 		c.since = now
 	}
-	if step, running := c.passOn(members); running || now.Sub(c.proposed) < resendTime && c.asked {
+	if step, running := c.passOn(members); running {
 		return step
 	}
-	return c.propose(now, members)
+	question := Instruction{Kind: ScaleDown, Nonce: c.nonce()}
+	if step := stepTo(question, members, func(r Rank) bool { return r.State == Unhealthy && !answered(r) }); step != nil {
+		return step
+	}
+	if now.Sub(c.proposed) < resendTime {
+		return nil
+	}
+	step := c.propose(members, now.Sub(c.since) >= settleTime, waited >= c.Timeout-c.Timeout/4) // the round itself needs time
+	if step != nil {
+		c.proposed = now
+	}
+	return step
+}
+
+func (c *Controller) nonce() string { return strconv.FormatUint(c.Random.Uint64(), 36) }
+
+// longestWait follows the waits of the ranks. One fault can follow another so closely that no rank is seen healthy in between.
+func (c *Controller) longestWait(now time.Time, members []Rank) (longest time.Duration) {
+	waiting := map[int]wait{}
+	for _, r := range members {
+		w, known := c.waiting[r.Rank]
+		if r.State != Unhealthy {
+			if known && r.State == Silent { // it has only answered late
+				waiting[r.Rank] = w
+			}
+			continue
+		}
+		if !known || w.instructed && r.Round == "" {
+			w.since = now
+		}
+		waiting[r.Rank], longest = wait{w.since, r.Round != ""}, max(longest, now.Sub(w.since))
+	}
+	c.waiting = waiting
+	return longest
 }
 
 func (c *Controller) remove(ranks []int) {
@@ -112,26 +154,15 @@ func (c *Controller) passOn(members []Rank) (step *Step, running bool) {
 	}), true
 }
 
-// propose returns the next step while no round runs.
-func (c *Controller) propose(now time.Time, members []Rank) *Step {
-	waited, nonce := now.Sub(c.since), strconv.FormatUint(c.Random.Uint64(), 36)
-	late := waited >= c.Timeout-c.Timeout/4 // the round itself needs time: vLLM reads the lost experts from the disk
-	if !c.asked {
-		if step := stepTo(Instruction{Kind: ScaleDown, Nonce: nonce}, members, func(r Rank) bool { return r.State == Unhealthy && !answered(r) }); step != nil {
-			return step
-		}
-	}
+// propose returns the next step while no round runs. settled says that the ranks have had time to notice the fault, and late that the
+// first one will soon give up.
+func (c *Controller) propose(members []Rank, settled, late bool) *Step {
 	leader := slices.IndexFunc(members, func(r Rank) bool { return r.State == Unhealthy })
 	lost, unsure := c.missing(members)
 	if leader < 0 || len(unsure) > 0 && !late {
-		if waited < settleTime || now.Sub(c.proposed) < resendTime {
-			return nil
-		}
-		c.proposed = now
-		return stepTo(Instruction{Kind: Pause, Nonce: nonce}, members, func(r Rank) bool { return r.State == Healthy })
+		return stepTo(Instruction{Kind: Pause, Nonce: c.nonce()}, members, func(r Rank) bool { return settled && r.State == Healthy })
 	}
-	c.asked, c.proposed = true, now
-	step := &Step{Instruction{Kind: Retry, Nonce: nonce}, []int{members[leader].Rank}}
+	step := &Step{Instruction{Kind: Retry, Nonce: c.nonce()}, []int{members[leader].Rank}}
 	if removed := slices.Concat(lost, unsure); len(removed) > 0 {
 		for rank := range c.removed {
 			removed = append(removed, rank)

@@ -179,15 +179,27 @@ func TestRankThatDiedBeforeTheProxyStarted(t *testing.T) {
 	require.Equal(t, []int{3}, m.ranks[0].dead)
 }
 
-func TestRemovedRankThatWakesUpPausesNobody(t *testing.T) {
+func TestFaultRightAfterALongOneRemovesNobody(t *testing.T) {
+	c, now := newModel(t, 1, 0).controller(), time.Now()
+	asked := Status{Rank: 0, State: Unhealthy, Round: "serry/scale_down/a///0", Error: "(dead_dp_ranks=[])"}
+	next := func(after time.Duration, first Status, second State) *Step {
+		return c.Next(now.Add(after), []Rank{{Status: first}, {Status: Status{Rank: 1, State: second}}})
+	}
+	require.Nil(t, next(0, asked, Silent))
+	require.True(t, next(timeout-2*time.Second, Status{Rank: 0, State: Unhealthy}, Healthy).IsQuestion())
+	require.Equal(t, Pause, next(timeout-time.Second, asked, Healthy).Kind)
+}
+
+func TestRemovedRankThatStaysPausedPausesNobody(t *testing.T) {
 	m := newModel(t, 1, 3)
 	c := m.controller()
-	m.set(0, Silent)
+	m.set(0, Diagnosing)
 	m.set(1, Unhealthy)
 	m.run(3, c)
 	require.Contains(t, m.ranks[2].params, `"dp_master_ip":"host1"`)
 	m.set(0, Unhealthy)
 	require.Zero(t, m.run(3, c))
+	require.Len(t, m.used, 1)
 	require.True(t, c.Removed(0))
 	c.Restarted(0)
 	require.False(t, c.Removed(0))

@@ -44,8 +44,7 @@ def patch_app(module):
             choose_parsers(module, *PARSERS[name])
         await inner(scope, receive, send)
 
-    module.app.router.middleware_stack = choosing
-    module.app.add_middleware(Cutter)
+    module.app.router.middleware_stack = Cutter(choosing)
 
 
 def choose_parsers(module, reasoning, tools):

@@ -13,7 +13,9 @@ from unittest import mock
 
 from vllm.entrypoints.cli import serve  # noqa: F401
 from vllm.entrypoints.cli.main import main
+from vllm.model_executor.models import ModelRegistry, qwen3_moe
 from vllm.platforms.cpu import CpuPlatform
+from vllm.utils import system_utils
 from vllm.v1.engine import core  # noqa: F401
 
 check = CpuPlatform.check_and_update_config
@@ -26,6 +28,8 @@ def check_without_kernels(config):
 
 
 CpuPlatform.check_and_update_config = staticmethod(check_without_kernels)
+system_utils._maybe_force_spawn = lambda: None  # it takes every forked process for one with a GPU
+ModelRegistry.register_model("Qwen3MoeForCausalLM", qwen3_moe.Qwen3MoeForCausalLM)  # each rank would import it in a new process
 os.chdir(sys.argv[1])
 groups = []
 for rank, arguments in enumerate(json.loads(sys.argv[2])):

@@ -101,6 +101,7 @@ def _restore(scheduler: Any, req: Any, tokens: list[int]) -> None:
     if kept.scores_input_token_ids:
         kept.output_token_ids_logprobs_val, kept.output_token_ids_logprobs_idx = [[] for _ in tokens], [[] for _ in tokens]
     kept.input_token_logprobs_val, kept.input_token_logprobs_idx, req.input_logprob_sent = [], [], True
+    req.logprob_start_len = -1  # the prefill then computes logits for its last token only
 
 
 def _extend_prompt(req: Any, tokens: list[int]) -> None:
