@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 
 PROGRAMS = pathlib.Path(__file__).with_name("resume")
 FLAGS = "--served-model-name m --max-running-requests 32 --max-total-tokens 16384"
-PARSERS = "--reasoning-parser qwen3 --tool-call-parser qwen25"
+PARSERS = "--reasoning-parser qwen3 --tool-call-parser qwen"
 
 
 @pytest.fixture(scope="module")

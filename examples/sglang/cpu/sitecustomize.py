@@ -66,6 +66,19 @@ def absent_operators(module: Any) -> None:
         setattr(torch.ops.sgl_kernel, f"fused_{name}_cpu", getattr(sys.modules["sgl_kernel"], name))
 
 
+@after("sglang.kernels.ops.sampling.murmur_hash")
+def seeds(module: Any) -> None:
+    """A request with a seed draws from a hash of the seed, the position and the token. This one has other values than the kernel."""
+    import torch
+
+    def hash32(seed: Any, positions: Any, tokens: Any) -> Any:
+        rows = zip(seed.tolist(), positions.tolist(), strict=True)
+        generators = (torch.Generator().manual_seed(hash(row) % 2**32) for row in rows)
+        return torch.stack([torch.randint(2**32, tokens.shape, generator=generator) for generator in generators])
+
+    module.murmur_hash32 = hash32
+
+
 # ---- the hierarchical cache: pinning, and copies between the device's pool and the host's ----
 
 

@@ -12,7 +12,7 @@ from cutting import Cutter
 
 PARSERS = {  # for reasoning, and for tools
     "none": (None, None),
-    "qwen3": ("qwen3", "qwen25"),
+    "qwen3": ("qwen3", "qwen"),
     "hermes": (None, "hermes"),
     "qwen3c": ("qwen3", "qwen3_coder"),
     "coder": (None, "qwen3_coder"),
