@@ -77,7 +77,8 @@ class Rounds:
     def disturb(self, line):
         before, answers = self._proxy.continued(), self.run(line)
         print(f"{line}: {len(answers)} requests, {self._proxy.continued() - before} continuations")
-        assert {name: answers[name] for name, want in self.undisturbed.items() if answers[name] != want} == {}, self.undisturbed
+        different = {name: (want, answers[name]) for name, want in self.undisturbed.items() if answers[name] != want}
+        assert not different, json.dumps(different)
         assert self._proxy.continued() > before
 
     def kill(self, server):

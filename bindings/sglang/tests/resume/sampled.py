@@ -19,10 +19,11 @@ TOKENS = 48
 
 def requests(pair):
     """Returns the route, the prompt and the options of each kind of request."""
-    greedy, seeded = {"temperature": 0, "max_tokens": TOKENS}, {"temperature": 1.5, "seed": 7, "max_tokens": TOKENS}
+    greedy, some = {"temperature": 0, "max_tokens": TOKENS}, {"top_k": 20}  # without top_k, a seed's tokens depend on the rest of the batch
+    seeded = {"temperature": 1.5, "seed": 7, "max_tokens": TOKENS, "extra_body": some}
     schema = {"response_format": {"type": "json_schema", "json_schema": {"name": "place", "schema": SCHEMA}}}
-    tool = {"tools": [{"type": "function", "function": {"name": "go", "parameters": SCHEMA}}]}
-    at_once = {"extra_body": {"chat_template_kwargs": {"enable_thinking": False}}}
+    tool = {"tools": [{"type": "function", "function": {"name": "go", "parameters": SCHEMA, "strict": True}}]}
+    at_once = {"extra_body": {"chat_template_kwargs": {"enable_thinking": False}} | some}
     found = {
         "greedy": ("chat", "hi", greedy | {"logprobs": True, "top_logprobs": 2}),
         "seed": ("completion", "hi", seeded),
@@ -30,7 +31,7 @@ def requests(pair):
         "penalties": ("completion", "hi", greedy | {"logit_bias": FEW, "presence_penalty": 1.5, "frequency_penalty": 0.7}),
         "min_tokens": ("completion", "hi", greedy | {"logit_bias": {"2": 100}, "extra_body": {"min_tokens": TOKENS - 5}}),
         "schema": ("chat", "hi", seeded | schema | at_once),
-        "schema after reasoning": ("chat", "hi", seeded | schema | {"logit_bias": {"49153": 10}}),  # the token </think>
+        "schema after reasoning": ("chat", "hi", seeded | schema | {"logit_bias": {"49153": 6}}),  # the token </think>
         "forced tool": ("chat", "hi", seeded | tool | at_once | {"tool_choice": {"type": "function", "function": {"name": "go"}}}),
         "generate": ("generate", "hi", {"sampling_params": {"max_new_tokens": TOKENS}, "return_logprob": True}),
         "response": ("response", "hi", {"temperature": 0, "max_output_tokens": TOKENS, "store": False} | at_once),

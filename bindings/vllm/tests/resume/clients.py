@@ -62,8 +62,9 @@ class Clients:
 
     def response(self, prompt, watch=None, **options):
         with self.openai.responses.stream(model="m", input=[{"role": "user", "content": prompt}], **options) as stream:
-            events = self._watched(stream, watch)
-            final = stream.get_final_response()
+            received = []
+            events = self._watched(stream, watch, received)
+            final = received[-1].response if received[-1].type == "response.incomplete" else stream.get_final_response()
         kept = options.get("store", True)
         stored = self.openai.responses.retrieve(final.id, extra_headers=options.get("extra_headers")) if kept else final
         same = [(i.id, getattr(i, "call_id", None)) for i in stored.output] == [(i.id, getattr(i, "call_id", None)) for i in final.output]
@@ -74,7 +75,7 @@ class Clients:
     def message(self, prompt, watch=None, max_tokens=300, **options):
         messages = [{"role": "user", "content": prompt}]
         with self.anthropic.messages.stream(model="m", max_tokens=max_tokens, messages=messages, **options) as stream:
-            events = self._watched(stream, watch)
+            events = self._watched(stream, watch, [])
             final = stream.get_final_message()
         usage = f"{final.usage.input_tokens}+{final.usage.output_tokens}"
         return {"content": numbered(json.loads(final.to_json())["content"], {}), "end": final.stop_reason, "usage": usage, "events": events}
@@ -112,9 +113,10 @@ class Clients:
         kept = fields.keys() & {"choices", "output", "status", "content", "stop_reason"}
         return numbered({name: fields[name] for name in sorted(kept)}, {}) | {"usage": tokens}
 
-    def _watched(self, stream, watch):
+    def _watched(self, stream, watch, received):
         events = []
         for event in stream:
+            received.append(event)
             events.append(json.loads(event.to_json(warnings=False)))
             if watch:
                 watch()
