@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 
 PROGRAMS = pathlib.Path(__file__).with_name("resume")
 FLAGS = "--served-model-name m --max-running-requests 32 --max-total-tokens 16384"
-PARSERS = "--reasoning-parser qwen3 --tool-call-parser qwen25"
+PARSERS = "--reasoning-parser qwen3 --tool-call-parser qwen"
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +77,8 @@ class Rounds:
     def disturb(self, line):
         before, answers = self._proxy.continued(), self.run(line)
         print(f"{line}: {len(answers)} requests, {self._proxy.continued() - before} continuations")
-        assert {name: answers[name] for name, want in self.undisturbed.items() if answers[name] != want} == {}, self.undisturbed
+        different = {name: (want, answers[name]) for name, want in self.undisturbed.items() if answers[name] != want}
+        assert not different, json.dumps(different)
         assert self._proxy.continued() > before
 
     def kill(self, server):
@@ -95,7 +96,9 @@ def test_a_cut_after_every_event(cluster):
     server = cluster.serve("scripted", "first", f"{FLAGS} --enable-response-store", SCRIPTED="1")
     proxy = Proxy(cluster, twice("instance", server))
     command = [cluster.env["PYTHON"], PROGRAMS / "cuts.py", proxy.url, server.url]
-    results = list(map(json.loads, subprocess.check_output(command, env=cluster.env, timeout=4 * START).splitlines()))
+    with (output := cluster.folder / "results").open("w") as file:
+        subprocess.run(command, env=cluster.env, stdout=file, check=True, timeout=4 * START)
+    results = list(map(json.loads, output.read_text().splitlines()))
     right = sum(r["right"] for r in results)
     refused, wrong = ([(r["request"], case) for r in results for case in r[kind]] for kind in ("refused", "wrong"))
     print(f"{len(results)} requests: {right} cases gave the undisturbed answer, {len(refused)} an error, and {len(wrong)} a wrong answer")

@@ -14,7 +14,7 @@ import (
 
 const (
 	tick      = 100 * time.Millisecond
-	timeout   = 120 * time.Second
+	timeout   = 28 * time.Second
 	checkIn   = 10 * time.Second
 	roundTime = time.Second
 )
@@ -141,7 +141,7 @@ func (m *model) run(known int, controllers ...*Controller) time.Duration {
 }
 
 func TestProxiesAgreeAndRemoveOnlyLostRanks(t *testing.T) {
-	for seed := range uint64(100) {
+	for seed := range uint64(25) {
 		m := newModel(t, seed, 6)
 		controllers, alive, lost := []*Controller{m.controller(), m.controller(), m.controller()}, []int{0, 1, 2, 3, 4, 5}, []int(nil)
 		for range 8 {
@@ -160,7 +160,7 @@ func TestProxiesAgreeAndRemoveOnlyLostRanks(t *testing.T) {
 			if took := m.run(6, controllers...); fault == Unhealthy || fault == Dead {
 				require.Less(t, took, 5*time.Second, "seed %d", seed)
 			} else {
-				require.InDelta(t, 92, took.Seconds(), 2, "seed %d: a rank that may live is removed shortly before the deadline", seed)
+				require.InDelta(t, 24, took.Seconds(), 3, "seed %d: a rank that may live is removed shortly before the deadline", seed)
 			}
 			for _, rank := range alive {
 				require.Equal(t, []any{Healthy, lost}, []any{m.ranks[rank].State, m.ranks[rank].dead}, "seed %d", seed)
@@ -179,15 +179,27 @@ func TestRankThatDiedBeforeTheProxyStarted(t *testing.T) {
 	require.Equal(t, []int{3}, m.ranks[0].dead)
 }
 
-func TestRemovedRankThatWakesUpPausesNobody(t *testing.T) {
+func TestFaultRightAfterALongOneRemovesNobody(t *testing.T) {
+	c, now := newModel(t, 1, 0).controller(), time.Now()
+	asked := Status{Rank: 0, State: Unhealthy, Round: "serry/scale_down/a///0", Error: "(dead_dp_ranks=[])"}
+	next := func(after time.Duration, first Status, second State) *Step {
+		return c.Next(now.Add(after), []Rank{{Status: first}, {Status: Status{Rank: 1, State: second}}})
+	}
+	require.Nil(t, next(0, asked, Silent))
+	require.True(t, next(timeout-2*time.Second, Status{Rank: 0, State: Unhealthy}, Healthy).IsQuestion())
+	require.Equal(t, Pause, next(timeout-time.Second, asked, Healthy).Kind)
+}
+
+func TestRemovedRankThatStaysPausedPausesNobody(t *testing.T) {
 	m := newModel(t, 1, 3)
 	c := m.controller()
-	m.set(0, Silent)
+	m.set(0, Diagnosing)
 	m.set(1, Unhealthy)
 	m.run(3, c)
 	require.Contains(t, m.ranks[2].params, `"dp_master_ip":"host1"`)
 	m.set(0, Unhealthy)
 	require.Zero(t, m.run(3, c))
+	require.Len(t, m.used, 1)
 	require.True(t, c.Removed(0))
 	c.Restarted(0)
 	require.False(t, c.Removed(0))

@@ -12,7 +12,7 @@ from cutting import Cutter
 
 PARSERS = {  # for reasoning, and for tools
     "none": (None, None),
-    "qwen3": ("qwen3", "qwen25"),
+    "qwen3": ("qwen3", "qwen"),
     "hermes": (None, "hermes"),
     "qwen3c": ("qwen3", "qwen3_coder"),
     "coder": (None, "qwen3_coder"),
@@ -44,8 +44,7 @@ def patch_app(module):
             choose_parsers(module, *PARSERS[name])
         await inner(scope, receive, send)
 
-    module.app.router.middleware_stack = choosing
-    module.app.add_middleware(Cutter)
+    module.app.router.middleware_stack = Cutter(choosing)
 
 
 def choose_parsers(module, reasoning, tools):
