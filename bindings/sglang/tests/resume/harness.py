@@ -44,7 +44,9 @@ def patch_app(module):
             choose_parsers(module, *PARSERS[name])
         await inner(scope, receive, send)
 
-    module.app.router.middleware_stack = Cutter(choosing)
+    module.app.router.middleware_stack = choosing
+    if module.app.middleware_stack is None:  # a tokenizer worker has started by now
+        module.app.add_middleware(Cutter)  # outside the plugin, so that it also cuts between a note and its event
 
 
 def choose_parsers(module, reasoning, tools):

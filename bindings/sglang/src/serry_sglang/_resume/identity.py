@@ -23,6 +23,9 @@ from .sampling import setting
 
 logger = logging.getLogger("serry_sglang")
 
+_INSTANCE_SETTINGS = ("context_len", "encoder_only", "language_only")
+"""SGLang adds these to a model's configuration. The limit on tokens is compared for each stream."""
+
 _adapters = Adapters(logger)
 _adapter_paths: dict[str, str] = {}  # by SGLang's id, which is new for each load
 
@@ -33,7 +36,8 @@ class Identity:
     def __init__(self, config: Any) -> None:
         """Notes the configuration and the files while the scheduler loads them."""
         self._source, self._revision = str(config.model_path), config.revision
-        self._config = digest("sglang", essential(config.hf_config.to_dict()), config.dtype, config.quantization, setting("kv_cache_dtype"))
+        described = essential(config.hf_config.to_dict() | dict.fromkeys(_INSTANCE_SETTINGS))
+        self._config = digest("sglang", described, config.dtype, config.quantization, setting("kv_cache_dtype"))
         self._format, self._stamp = str(setting("load_format")), None
         if os.path.exists(self._source):
             with contextlib.suppress(*UNREADABLE):  # SGLang reports that
