@@ -181,6 +181,34 @@ func TestStarvedLoopReportsNoSilence(t *testing.T) {
 	}
 }
 
+// A peer that is slow to receive, as it is after lost packets, gets all that was sent before Close.
+func TestCloseWaitsForASlowPeerOnAnotherHost(t *testing.T) {
+	const frames = 32
+	ra, rb := newRec(), newRec()
+	var got atomic.Int32
+	rb.frame = func(*Peer, *device.Frame) {
+		if got.Add(1) == 1 {
+			time.Sleep(400 * time.Millisecond)
+		}
+	}
+	a, _, ab, _ := pair(t, ra, rb, func(c *Config) {
+		far()(c)
+		c.HeartbeatLimit = 30 * time.Second
+	})
+	payload := make([]byte, 64<<10)
+	for i := range uint64(frames) {
+		if err := ab.Send(frame(i, payload)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := a.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if n := got.Load(); n != frames {
+		t.Errorf("%d of %d frames arrived before Close returned", n, frames)
+	}
+}
+
 // holey is a link that drops outgoing frames during a simulated outage.
 type holey struct {
 	device.Link

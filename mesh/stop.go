@@ -35,9 +35,17 @@ func (l *loop) stop() {
 	l.mu.Unlock()
 }
 
-// closeTimeout returns how long Close waits for the peers to close their side. The kernel sends a closed socket's remaining bytes, but an
-// RDMA adapter drops them, so a rail with unsent data gets more time.
+// closeTimeout returns how long Close waits for the peers to close their side. The last frames may carry the view without this process,
+// which a peer can learn from nobody else if the others leave too.
+//
+// A responsive peer on another host gets time for several retransmissions: its next heartbeat would reset a closed socket, and the kernel
+// would drop the remaining bytes. An RDMA adapter drops them at once, so a rail with unsent data also gets more time.
 func (l *loop) closeTimeout() time.Duration {
+	for _, p := range l.remotePeers {
+		if !p.silent.Load() && p.base.Down() == nil {
+			return max(2*l.m.cfg.HeartbeatLimit, time.Second)
+		}
+	}
 	for _, p := range l.byID {
 		if c := p.rail.conn.Load(); c != nil {
 			if done, err := c.Flushed(); err == nil && (!done || p.base.Pending()) {
