@@ -95,6 +95,9 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 		cfg.Log.Warn("the admin routes need no key: any program on this host can drain instances, as can the clients of a reverse proxy " +
 			"that adds none of the headers Forwarded, X-Forwarded-For and Via; set SERRY_ADMIN_TOKEN")
 	}
+	if cfg.Retries == 0 && (cfg.MoveUnlisted || cfg.AnyWeights) {
+		cfg.Log.Warn("--move-unlisted and --continue-on-any-weights have no effect, because no stream is continued with --retries 0")
+	}
 	// With a small heap the collector would run every few hundred requests, and delay all streams. This is never touched.
 	defer runtime.KeepAlive(make([]byte, 64<<20))
 	p := proxy.New(cfg)

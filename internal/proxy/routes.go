@@ -3,6 +3,8 @@ package proxy
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"net/http"
 	"strconv"
 	"strings"
@@ -103,12 +105,28 @@ func (p *Proxy) drain(w http.ResponseWriter, r *http.Request) {
 			p.writeFailure(w, r, fail(http.StatusBadRequest, "invalid_parameter", "the parameter move must be true or false, and only a drain takes it"))
 			return
 		}
+		if move && p.cfg.Retries == 0 {
+			p.writeFailure(w, r, fail(http.StatusBadRequest, "invalid_parameter", "no stream can move, because %s; drain without move", noRetries))
+			return
+		}
 		state = either(move, moving, draining)
 	}
-	if err != nil || !p.fleet.drain(source.String(), state) {
-		p.writeFailure(w, r, fail(http.StatusNotFound, "unknown_instance", "the parameter url must be one of those in /instances"))
+	switch {
+	case r.FormValue("url") == "":
+		err = errors.New("it is missing")
+	case err == nil && !p.fleet.drain(source.String(), state):
+		err = fmt.Errorf("no instance has %q", source)
+	}
+	if err != nil {
+		p.writeFailure(w, r, fail(http.StatusNotFound, "unknown_instance", "the parameter url must be one of those in /instances: %v", err))
 		return
 	}
+	for name := range r.Form {
+		if name != "url" && name != "move" {
+			p.cfg.Log.Warn("ignoring an unknown parameter; a drain takes url and move", "parameter", name)
+		}
+	}
+	p.cfg.Log.Info(either(state == serving, "instance takes requests again", "draining an instance"), "url", source.String(), "move", state == moving)
 	writeJSON(w, p.fleet.status())
 }
 

@@ -122,9 +122,13 @@ func (c *call) giveUp(ctx context.Context, last, refusal *failure) *failure {
 
 // follow runs an attempt, and those to which its stream moves. It returns the last one, which has ended, and its failure.
 func (c *call) follow(ctx context.Context, a *attempt) (*attempt, *failure) {
-	f := a.run()
+	f, warned := a.run(), false
 	for f == errMove {
 		if next, _ := c.place(ctx); next == nil {
+			if !warned {
+				c.proxy.cfg.Log.Warn("stream stays on a drained instance until another one takes it", "request", c.id, "instance", a.decoder.instance.Name)
+			}
+			warned = true
 			c.newRound()
 			a.stayUntil = c.backoff.until
 		} else {
@@ -164,14 +168,14 @@ func (a *attempt) judge(events []byte, done bool, f *failure) ([]byte, *failure)
 		return nil, f
 	}
 	a.trial, a.broken, a.backoff = nil, false, backoff{}
-	outcome := streamContinued
+	outcome, log := streamContinued, a.proxy.cfg.Log
 	if t.previous != nil {
-		outcome = streamMoved
+		outcome, log = streamMoved, log.With("from", t.previous.decoder.instance.Name)
 		t.previous.end(nil)
 	}
 	a.origin.store = a.offered.store
 	a.proxy.metrics.continued.WithLabelValues(outcome).Inc()
-	a.proxy.cfg.Log.Info("stream "+outcome, "request", a.id, "instance", a.decoder.instance.Name, "plugin", a.resumeMode != "")
+	log.Info("stream "+outcome, "request", a.id, "instance", a.decoder.instance.Name, "plugin", a.resumeMode != "")
 	return t.held, f
 }
 

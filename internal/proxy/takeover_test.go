@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"log/slog"
 	"math/rand/v2"
 	"net/http"
 	"os"
@@ -284,6 +285,40 @@ func TestDrainMovesStreams(t *testing.T) {
 	require.Zero(t, r.instance(old.server).Get("requests").Int())
 	r.counted(streamMoved, 1)
 	r.counted(streamContinued, 0)
+}
+
+func TestDrainSaysWhatItDoes(t *testing.T) {
+	file, err := os.Create(filepath.Join(t.TempDir(), "log"))
+	require.NoError(t, err)
+	t.Cleanup(func() { file.Close() })
+	log := func() string {
+		text, _ := os.ReadFile(file.Name())
+		return string(text)
+	}
+	r := startFleet(t, 2, func(c *Config) { c.Log = slog.New(slog.NewTextHandler(file, nil)) })
+	old, s := r.steppers[0], r.stream(3000, "")
+	logged := func(text string) {
+		r.until(func() bool { return strings.Contains(log(), text) })
+	}
+	for query, want := range map[string]string{"": "it is missing", "url=ftp://x": "want a URL", "url=127.0.0.1:1": `no instance has \"http://127.0.0.1:1\"`} {
+		require.Contains(t, r.do("POST", "/instances/drain?"+query, "").text, want)
+	}
+	r.do("POST", "/instances/drain?mvoe=true&url="+old.URL, "")
+	logged("parameter=mvoe")
+	r.do("POST", "/instances/drain?move=true&url="+old.URL, "")
+	logged("move=true")
+	old.allowed.Store(7)
+	logged("stream stays on a drained instance")
+	r.enable(r.steppers[1])
+	r.until(func() bool {
+		old.allowed.Add(1)
+		return strings.Contains(log(), `"stream moved" from=`+old.URL)
+	})
+	require.Equal(t, said("a", 0, 3000), s.rest())
+	require.Equal(t, 1, strings.Count(log(), "stream stays"))
+
+	r = startFleet(t, 1, func(c *Config) { c.Retries = 0 })
+	r.refused(r.do("POST", "/instances/drain?move=true&url="+r.steppers[0].URL, ""), http.StatusBadRequest, "invalid_parameter")
 }
 
 func TestStreamThatCannotMoveFinishesWhereItIs(t *testing.T) {
