@@ -41,11 +41,12 @@ func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 			w.boundaries.setCount(at)
 			n = at
 		}
+		earlier := len(w.gate.admittedAt(n)) > 0 // the ranks of that admission may have been lost since
 		p, err := w.waitInBoundary(ctx, n, nil)
 		if err != nil {
 			return Set{}, err
 		}
-		if len(p.Joined) > 0 {
+		if len(p.Joined) > 0 && !earlier {
 			if ranks.And(w.views.ranksAfterBoundary(p.Count)) == ranks {
 				return ranks, nil
 			}

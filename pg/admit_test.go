@@ -210,18 +210,48 @@ func TestAdmitWhenJoinerDiesAfterAdmission(t *testing.T) {
 		for !w.gate.hasWaiters() {
 			time.Sleep(time.Millisecond)
 		}
-		newcomer := fault.Member{ID: fault.ID{Slot: 2, Inc: 1}}
-		w.views.mu.Lock()
-		in := fault.Install{View: *w.views.view}
-		in.At, in.Joined = 1, []fault.Member{newcomer}
-		in.View.Members = append(slices.Clone(in.View.Members), newcomer)
-		w.views.changes = append(w.views.changes, in)
-		w.views.mu.Unlock()
-		w.gate.install(1, []int{2}) // Active already shows the death
+		recordAdmission(w, 1, 2)
 	}()
 	ready, err := w.Admit(ctx, fault.SetOf(2))
 	require.NoError(t, err)
 	require.Equal(t, fault.SetOf(2), ready)
+}
+
+// In a world without operations, Admit stays at the Boundary of the last admission. That admission says nothing about a later joiner.
+func TestAdmitIgnoresAnEarlierAdmission(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	w := worlds(t, 2, Config{Capacity: 3})[0]
+	_, err := w.Admit(ctx, fault.SetOf(2))
+	require.NoError(t, err)
+	recordAdmission(w, 1, 2)
+
+	worldHost{w}.Hold(0, fault.SetOf(2))
+	go func() {
+		for !w.gate.hasWaiters() && ctx.Err() == nil {
+			time.Sleep(time.Millisecond)
+		}
+		worldHost{w}.Hold(2, fault.SetOf(2))
+		for w.boundaries.count() < 2 && ctx.Err() == nil {
+			time.Sleep(time.Millisecond)
+		}
+		worldHost{w}.Release()
+	}()
+	ready, err := w.Admit(ctx, fault.SetOf(2))
+	require.NoError(t, err)
+	require.Empty(t, ready.Slots())
+}
+
+// recordAdmission makes it look as if a rank had been admitted at a Boundary, and had died since.
+func recordAdmission(w *World, boundary uint64, rank int) {
+	newcomer := fault.Member{ID: fault.ID{Slot: rank, Inc: 1}}
+	w.views.mu.Lock()
+	in := fault.Install{View: *w.views.view}
+	in.At, in.Joined = boundary, []fault.Member{newcomer}
+	in.View.Members = append(slices.Clone(in.View.Members), newcomer)
+	w.views.changes = append(w.views.changes, in)
+	w.views.mu.Unlock()
+	w.gate.install(boundary, []int{rank})
 }
 
 // lose closes some ranks, and returns the others once all have seen the loss.
