@@ -24,11 +24,14 @@ markdown_extensions:
 
 nav:
   - Overview: README.md
+  - Concepts:
+      - docs/reference/failures.md
   - Guides:
       - docs/guides/install.md
       - docs/guides/vllm.md
       - docs/guides/sglang.md
       - docs/guides/torch.md
+      - docs/guides/transformers.md
       - docs/guides/go.md
       - docs/guides/mooncake.md
       - docs/guides/deep-ep.md

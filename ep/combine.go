@@ -65,6 +65,9 @@ func (s *stepState) fillCombine(r int, dst []byte) {
 		s.putPoison(&h, dst)
 		return
 	}
+	if s.form.mark {
+		h.flags |= flagMarked
+	}
 	src, rest := &s.in.sources[r], dst[headerBytes:]
 	h.entries, h.rows = uint32(src.rows), uint32(src.rows)
 	if s.b.cfg.GPU {
@@ -93,6 +96,7 @@ func (s *stepState) fetchCombine(parts [][]byte) {
 	if s.failedInDispatch || s.localErr != nil && !s.errFromTake || s.loss() != nil {
 		return
 	}
+	s.form.marked = false
 	s.sums.begin(true)
 	defer s.sums.end()
 	for r, part := range s.trimParts(parts) {
@@ -103,6 +107,7 @@ func (s *stepState) fetchCombine(parts [][]byte) {
 		if h.parse(part, &s.raw) != nil || h.half != halfCombine || h.version != s.version || h.poisoned() || !s.form.describes(&h) {
 			return
 		}
+		s.form.marked = s.form.marked || h.flags&flagMarked != 0
 		if s.sums.read(r, &h, part) != nil {
 			return
 		}
@@ -119,6 +124,7 @@ func (s *stepState) takeCombine(parts [][]byte) {
 		return
 	}
 	s.resetTake()
+	s.form.marked = false
 	s.sums.begin(false)
 	defer s.sums.end()
 	var lowest header
@@ -145,7 +151,7 @@ func (s *stepState) takeCombine(parts [][]byte) {
 		case !s.form.describes(&h): // the sender expects results of another size or type; the part from this rank to itself reveals that mismatch
 			lowest = h
 		case s.localErr == nil:
-			lowest = h
+			lowest, s.form.marked = h, s.form.marked || h.flags&flagMarked != 0
 			err = s.sums.read(r, &h, part)
 		}
 		if err != nil {

@@ -455,7 +455,7 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 		return Report{}, err
 	}
 	return Report{Epoch: s.result.Epoch, Seq: s.result.Seq, Active: s.result.Active, Tokens: s.out.tokens, Rows: s.in.count,
-		Tainted: s.write(out, y)}, nil
+		Tainted: s.write(out, y), Marked: s.form.marked}, nil
 }
 
 // Fail makes the step fail on all ranks with *ErrPoisoned. It waits for the outcome and returns it. That is *ErrPoisoned, which wraps

@@ -26,6 +26,7 @@ type Report struct {
 	Rows    int         // the number of rows that this rank received and computed, without padding
 	Tainted int         // the number of this rank's tokens that miss an expert
 	Reruns  int         // how often Step repeated the step because ranks were lost
+	Marked  bool        // one of the Active ranks has set CombineOptions.Mark
 }
 
 // check validates out for the given number of tokens, and returns the memory for the sums.

@@ -26,6 +26,8 @@ type CombineOptions struct {
 	// Sums, if not empty, is the GPU memory that Result will get for the sums. The combine may then write it at any time after StartCombine,
 	// also if the step fails, which saves a copy and a wait. It must not overlap Bias, and needs Config.GPU.
 	Sums []byte
+	// Mark sets Report.Marked on all ranks. With it, a rank can tell the others that the step will have a backward pass.
+	Mark bool
 }
 
 // resultForm is the row length and element type of a step's results and sums.
@@ -35,6 +37,8 @@ type resultForm struct {
 	bias   [2][]byte
 	copied bool   // CombineOptions.Copy
 	sums   []byte // CombineOptions.Sums
+	mark   bool   // CombineOptions.Mark
+	marked bool   // Report.Marked
 }
 
 func (f *resultForm) rowBytes() int { return f.hidden * f.dtype.Size() }
@@ -55,7 +59,8 @@ func (h Handle) PrepareCombine(o CombineOptions) error {
 	case s.state != stateReceived:
 		return fmt.Errorf("%w: PrepareCombine must come between Recv and StartCombine", ErrOutOfStep)
 	}
-	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias, copied: o.Copy, sums: o.Sums}
+	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias, copied: o.Copy, sums: o.Sums,
+		mark: o.Mark}
 	if s.poisoned() { // the step has failed, so the options will not be used
 		o.Skip, form.bias, form.sums = nil, [2][]byte{}, nil
 	}

@@ -34,6 +34,7 @@ import (
 //   - 2: the rows are in a block of the sender's memory.
 //   - 4: the sender can read rows from such blocks.
 //   - 8: the sender dispatches with a Routing.
+//   - 64: the sender has set CombineOptions.Mark.
 //
 // In a dispatch that is not poisoned, detail is the origin of that Routing, or else the number of steps that the sender has started.
 //
@@ -72,6 +73,7 @@ const (
 	flagReuses  = 8
 	flagOnGPU   = 16
 	flagPacks   = 32
+	flagMarked  = 64
 )
 
 type half uint8

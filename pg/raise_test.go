@@ -82,6 +82,33 @@ func TestRaise(t *testing.T) {
 	})
 }
 
+// In a Continue group, the operation in flight and the next one both give the result over the survivors.
+func TestContinue(t *testing.T) {
+	ws := worlds(t, 3, Config{})
+	ctx := within(t, 30*time.Second)
+	var started sync.WaitGroup
+	started.Add(2)
+	all(t, ws, func(w *World) error {
+		if w.Rank() == 1 {
+			started.Wait()
+			return w.Close()
+		}
+		x := []int64{1 << w.Rank()}
+		work, err := w.Start(&collectives.Call{Kind: collectives.AllReduce, DType: dtype.I64, Reduce: dtype.Sum, In: I64(x).Data, Out: I64(x).Data})
+		started.Done()
+		if err != nil {
+			return err
+		}
+		if res, err := work.Wait(ctx); err != nil || x[0] != 5 || res.Active.Has(1) {
+			return fmt.Errorf("in flight: sum %d, %+v, %v", x[0], res, err)
+		}
+		if got, res, err := sum64(w.Group, ctx, 1<<w.Rank()); err != nil || got != 5 || res.Active.Has(1) {
+			return fmt.Errorf("next: sum %d, %+v, %v", got, res, err)
+		}
+		return nil
+	})
+}
+
 // All Works after the cut fail, whichever is awaited first, and count as one loss.
 func TestRaiseAsync(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {

@@ -197,7 +197,8 @@ func (s *step) prepareCombine(options C.ep_combine_options_in) error {
 		return err
 	}
 	cfg, tokens := s.buf.Config(), s.h.Tokens()
-	prepared := ep.CombineOptions{Hidden: cmp.Or(int(o.hidden), cfg.Hidden), DType: cmp.Or(ep.DType(o.dtype), cfg.DType), Copy: o.copy != 0}
+	prepared := ep.CombineOptions{Hidden: cmp.Or(int(o.hidden), cfg.Hidden), DType: cmp.Or(ep.DType(o.dtype), cfg.DType), Copy: o.copy != 0,
+		Mark: o.mark != 0}
 	if uint32(ep.DType(o.dtype)) != uint32(o.dtype) || prepared.Hidden > 1<<24 {
 		return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_prepare_combine: dtype %d or hidden %d is out of range", o.dtype, o.hidden)
 	}
@@ -256,6 +257,9 @@ func (s *step) result(output C.ep_output_in, result *C.serry_result) error {
 		return err
 	}
 	s.ended(pg.Set(r.Active), r.Epoch)
+	if o.marked != nil {
+		*o.marked = C.int32_t(flag(r.Marked))
+	}
 	write(result, &C.serry_result{peer: -1, sequence: C.uint64_t(r.Seq), epoch: C.uint64_t(r.Epoch), active: bits(pg.Set(r.Active))})
 	return nil
 }

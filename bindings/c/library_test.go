@@ -147,6 +147,7 @@ func TestRanks(t *testing.T) {
 		"bugs":        {3, nil},
 		"memory":      {3, nil},
 		"floats":      {2, nil},
+		"losses":      {3, []int{2}},
 	} {
 		t.Run(name, func(t *testing.T) { well(t, run(t, c.ranks, nil, bin, name), c.killed...) })
 	}

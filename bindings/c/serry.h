@@ -523,6 +523,7 @@ typedef struct serry_ep_output {
   uint8_t *missing;  /* [tokens] or NULL: of how many experts the token had to do without */
   float *lost_mass;  /* [tokens] or NULL: the sum of their weights */
   int32_t *missing_experts; /* [tokens][top_k] or NULL: the id of each such expert, and -1 for the other choices */
+  int32_t *marked;   /* one number, or NULL: 1 if any rank has set serry_ep_combine_options.mark, and otherwise 0 */
 } serry_ep_output;
 
 SERRY_API int serry_ep_dispatch(serry_ep ep, const serry_ep_batch *batch, serry_ep_step *step, serry_error *error);

@@ -17,6 +17,7 @@ typedef struct serry_ep_combine_options {
   /* On a GPU, or NULL: the y that serry_ep_result will get. It may be written at any time after serry_ep_combine, also if the step
    * fails, which saves a copy and a wait. It must not overlap a bias. */
   void *sums;
+  uint32_t mark, reserved; /* 1: sets serry_ep_output.marked on all ranks, for example because the step will have a backward pass */
 } serry_ep_combine_options;
 
 /* serry_ep_prepare_combine sets the options of one combine, after serry_ep_receive and before serry_ep_output_rows. It needs serry_ep_new. */

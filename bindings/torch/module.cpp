@@ -280,6 +280,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
 #endif
       .def("rejoin", &Backend::rejoin, NoGil())
       .def("group", &Backend::group, NoGil())
+      .def("mark_in_mesh", [](Backend& b) { b.stopping().in_mesh = true; })
       .def("mark_sharded", [](Backend& b) { b.stopping().sharded = true; })
       .def("info", info)
       .def("perform_nocolor_split", [](Backend&, const py::object&) {}) // new_group calls it on non-members, which take no part here
@@ -300,6 +301,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
       })
       .def_property_readonly("settings", [](const Backend& b) { return b.settings(); })
       .def_property_readonly("is_subgroup", &Backend::is_subgroup)
+      .def_property_readonly("stops", [](Backend& b) { return b.stopping().stops(); })
       .def_property_readonly("stopped", [](Backend& b) { return b.stopping().has_loss() && b.stopping().stops(); })
       .def_property_readonly("handle", &Backend::handle)
       .def_property_readonly("open", &Backend::open)

@@ -44,6 +44,7 @@ WorkPtr Backend::reconfigure(const c10d::ReconfigureOptions& o) {
   const bool had = release() != 0;
   rank_ = next->rank_, size_ = next->size_, ranks_ = next->ranks_;
   since_ = 0, issued_ = 0, monitored_ = 0; // its members have counted in different worlds
+  next->stopping().in_mesh = stopping().in_mesh.load();
   next->stopping().sharded = stopping().sharded.load();
   {
     const std::lock_guard replacing(state_mutex_);

@@ -22,11 +22,12 @@ class Stopping {
   static inline std::atomic<bool> program_handles_losses = false;
 
   std::atomic<Choice> choice = Choice::None;
-  std::atomic<bool> sharded = false; // a DeviceMesh uses the group
+  std::atomic<bool> in_mesh = false; // a DeviceMesh uses the group
+  std::atomic<bool> sharded = false; // and something is sharded over that mesh
 
   // stops is the rule. It is applied when the next operation is issued, because Python evaluates the name in an except clause only after
   // the exception was raised.
-  bool stops() const { return choice == Choice::Stop || (choice == Choice::None && sharded && !program_handles_losses); }
+  bool stops() const { return choice == Choice::Stop || (choice == Choice::None && (sharded || (in_mesh && !program_handles_losses))); }
 
   // has_loss reports whether an operation has failed with a loss from which the program has not resumed.
   bool has_loss() const { return has_loss_.load(std::memory_order_acquire); }

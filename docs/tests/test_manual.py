@@ -2,6 +2,7 @@
 
 import importlib.metadata
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,15 @@ ROOT = Path(__file__).parents[2]
 def run(*arguments):
     done = subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr
+
+
+def test_each_policy_names_a_test_that_exists():
+    page = ROOT / "docs/reference/failures.md"
+    rows = [line for line in page.read_text().splitlines() if line.startswith("| ") and not line.endswith("| test |")]
+    assert len(rows) > 20
+    for row in rows:
+        tests = re.findall(r"\[(\w+)\]\((.*?)\)", row.split("|")[-2])
+        assert tests and all(re.search(rf"(def|func|void) {name}\(", (page.parent / path).read_text()) for name, path in tests), row
 
 
 def test_the_reference_is_current():

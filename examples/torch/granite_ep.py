@@ -3,18 +3,17 @@
     pip install transformers
     python granite_ep.py
 
-Each rank answers a prompt of its own, twice. In the second run one rank dies in the middle of a layer. Every expert has a replica on a
-second rank, so the others repeat that layer, and their logits must equal those of the first run bit for bit.
+Each rank answers a prompt of its own, twice. In the second run one rank dies in the middle of a token. Every expert has a replica on a
+second rank, so the others restore the lost ones and go on, and their logits must equal those of the first run bit for bit.
 """
 
 import argparse
-import functools
+import itertools
 import multiprocessing
 import os
 import signal
 import sys
 import tempfile
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -27,70 +26,40 @@ from transformers.utils import logging
 PROMPTS = ["The capital of France is", "Water boils at", "The first three primes are", "The opposite of hot is"]
 
 
-class ParallelExperts(torch.nn.Module):  # type: ignore[misc]
-    """Takes the place of a layer's GraniteMoeExperts, and keeps only the weights of this rank's experts."""
-
-    def __init__(self, experts: Any, buffer: serry.ep.Buffer) -> None:
-        super().__init__()
-        self.buffer, self.act_fn = buffer, experts.act_fn
-        self.gate_up, self.down = experts.gate_up_proj.data[buffer.local_experts()], experts.down_proj.data[buffer.local_experts()]
-        self.before_compute: Callable[[], None] = lambda: None
-        self.contributors: tuple[int, ...] = ()  # to the last step
-
-    def forward(self, x: torch.Tensor, topk_idx: torch.Tensor, topk_weights: torch.Tensor) -> torch.Tensor:
-        out, handle = self.buffer.run(x, topk_idx, topk_weights.float(), self.compute)
-        self.contributors = handle.active_ranks
-        return out
-
-    def compute(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
-        """Uses in_blocks, because the bits of a matrix product can depend on how many rows it has, and a loss changes that."""
-        self.before_compute()
-        return torch.cat([serry.ep.in_blocks(functools.partial(self.expert, i), part, 16) for i, part in enumerate(rows.split(counts))])
-
-    def expert(self, i: int, rows: torch.Tensor) -> torch.Tensor:
-        gate, up = (rows @ self.gate_up[i].T).chunk(2, -1)
-        return (self.act_fn(gate) * up) @ self.down[i].T
-
-
-def generate(model: Any, prompt: torch.Tensor, tokens: int, before_token: Callable[[int], None]) -> torch.Tensor:
-    """Returns the logits of greedy decoding. All ranks must run the same number of steps, so it does not stop at the end of a text."""
-    logits, cache = [], None
-    for i in range(tokens):
-        before_token(i)
-        output = model(prompt, past_key_values=cache, logits_to_keep=1)
-        logits.append(output.logits[0, -1])
-        prompt, cache = logits[-1].argmax().view(1, 1), output.past_key_values
-    return torch.stack(logits)
+def generate(model: Any, prompt: torch.Tensor, tokens: int) -> torch.Tensor:
+    """Returns the logits of greedy decoding."""
+    output = model.generate(prompt, max_new_tokens=tokens, min_new_tokens=tokens, return_dict_in_generate=True, output_logits=True)
+    return torch.cat(output.logits)
 
 
 def say(rank: int, text: str) -> None:
     print(f"rank {rank}: {text}\n", end="", flush=True)
 
 
-@torch.no_grad()  # type: ignore[untyped-decorator]
 def rank_main(rank: int, folder: str, args: argparse.Namespace) -> None:
     torch.set_num_threads(max(1, len(os.sched_getaffinity(0)) // args.ranks))
     dist.init_process_group("serry", f"file://{folder}/store", timedelta(minutes=30), args.ranks, rank)
     logging.disable_progress_bar()
-    tokenizer, model = AutoTokenizer.from_pretrained(args.model), AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.bfloat16)
-    buffer = serry.ep.Buffer(num_experts=model.config.num_local_experts, replicas=2, on_failure="rerun", strict=True)
-    blocks = [layer.block_sparse_moe for layer in model.model.layers]
-    for block in blocks:
-        block.experts = ParallelExperts(block.experts, buffer)
-    say(rank, f"has {len(buffer.local_experts())} of {buffer.num_experts} experts")
+    with serry.transformers.own_experts(replicas=2):
+        model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.bfloat16)
+    experts = serry.transformers.parallelize(model, replicas=2)
+    say(rank, f"has {len(experts.local_experts)} of {model.config.num_local_experts} experts")
 
-    def kill_halfway(token: int) -> None:
-        if rank == args.kill and token == args.tokens // 2:
-            say(rank, f"killing myself at token {token}, between a dispatch and its combine")
-            blocks[len(blocks) // 2].experts.before_compute = lambda: os.kill(os.getpid(), signal.SIGKILL)
-
-    text = PROMPTS[rank % len(PROMPTS)]
+    tokenizer, text = AutoTokenizer.from_pretrained(args.model), PROMPTS[rank % len(PROMPTS)]
     prompt = tokenizer(text, return_tensors="pt").input_ids
-    undisturbed = generate(model, prompt, args.tokens, lambda _: None)
+    undisturbed = generate(model, prompt, args.tokens)
     say(rank, repr(text + tokenizer.decode(undisturbed.argmax(1))))
-    same = torch.equal(generate(model, prompt, args.tokens, kill_halfway), undisturbed)
-    say(rank, f"finished with ranks {list(blocks[-1].experts.contributors)}; the logits {'are bit-identical' if same else 'DIFFER'}")
-    buffer.destroy()
+
+    tokens = itertools.count()
+
+    def kill_halfway(*_: Any) -> None:
+        if rank == args.kill and next(tokens) == args.tokens // 2:
+            say(rank, f"killing myself in the middle of token {args.tokens // 2}")
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    model.model.layers[len(model.model.layers) // 2].register_forward_hook(kill_halfway)
+    same = torch.equal(generate(model, prompt, args.tokens), undisturbed)
+    say(rank, f"finished with ranks {list(experts.ranks)}; the logits {'are bit-identical' if same else 'DIFFER'}")
     dist.destroy_process_group()
     sys.exit(not same)
 

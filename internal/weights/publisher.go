@@ -25,6 +25,8 @@ const (
 	maxWriters = 8
 	// maxKept is the most earlier versions that a trainer keeps for workers that are still fetching them.
 	maxKept = 2
+	// announceInterval is the time between two calls of a configured peer that does not answer.
+	announceInterval = 500 * time.Millisecond
 )
 
 // Publisher is one rank of a trainer. It serves a staging copy of its slices, so training can go on during an update.
@@ -60,7 +62,27 @@ func NewPublisher(cfg Config, list []rollout.Slice, rank, ranks int, run string)
 	}
 	p.pieces = cut(layout)
 	p.survey(p.ctx, 0) // so that the other ranks know of this one before they publish again
+	if ranks > 1 {
+		p.spawn(p.announce)
+	}
 	return p, nil
+}
+
+// announce keeps calling the configured peers that do not answer. Workers find the other ranks through rank 0, which may start last.
+func (p *Publisher) announce() {
+	for {
+		select {
+		case <-time.After(announceInterval):
+		case <-p.ctx.Done():
+			return
+		}
+		p.mu.Lock()
+		unmet := slices.ContainsFunc(p.Config.Peers, func(addr string) bool { return p.peers.silent[addr].err != nil })
+		p.mu.Unlock()
+		if unmet {
+			p.survey(p.ctx, 0)
+		}
+	}
 }
 
 // Rebind says which slices are tied in the next versions: those with the same data, which is not read. If that is a change,

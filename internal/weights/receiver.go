@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"sync"
 	"time"
@@ -16,6 +17,7 @@ import (
 // Receiver is one worker. It fetches a version into a staging copy in the background, and changes its tensors only in Switch.
 type Receiver struct {
 	*node
+	warned uint64 // the last version of mixed runs that was logged; guarded by calls
 
 	calls    sync.Mutex
 	follower rollout.Follower
@@ -177,6 +179,10 @@ func (r *Receiver) find(ctx context.Context, number uint64) (choice, error) {
 	if errors.Is(err, ErrNoHolder) {
 		r.survey(ctx, 1)
 		c, err = r.choose(ctx, number)
+	}
+	if mixed, runs := rollout.MixedRuns(r.statuses()); mixed != 0 && mixed != r.warned {
+		r.warned = mixed
+		slog.Warn("ignoring a version of the weights, because the trainer's ranks differ in run; give all of them the same", "version", mixed, "runs", runs)
 	}
 	switch {
 	case r.ctx.Err() != nil:

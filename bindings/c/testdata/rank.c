@@ -1,5 +1,6 @@
 /* rank.c: what the tests have a rank do, one function each: rank NAME. */
 #include "rank.h"
+#include "serry_ep_combine.h"
 
 #include <dirent.h>
 #include <pthread.h>
@@ -366,6 +367,65 @@ static void bugs(void) {
   OK(serry_leave(world, 0, &error));
 }
 
+/* ---- losses ---- */
+
+/* expert_step sends one token to the last rank's expert, and marks the combine on rank 0. A rank that dies does so before its combine. */
+static int expert_step(serry_ep ep, int rank, int dies, float *y) {
+  const float x = 1;
+  const int32_t expert = 2;
+  serry_ep_batch batch = SERRY_INIT(serry_ep_batch);
+  serry_ep_rows rows = SERRY_INIT(serry_ep_rows);
+  serry_ep_combine_options options = SERRY_INIT(serry_ep_combine_options);
+  serry_ep_output output = SERRY_INIT(serry_ep_output);
+  serry_ep_step step = 0;
+  int32_t marked = 0;
+  batch.tokens = 1, batch.x = batch.weights = &x, batch.experts = &expert;
+  options.mark = rank == 0, output.y = y, output.marked = &marked;
+  OK(serry_ep_dispatch(ep, &batch, &step, &error));
+  int code = serry_ep_receive(step, &rows, &error);
+  if (dies) raise(SIGKILL);
+  if (code == SERRY_OK) code = serry_ep_prepare_combine(step, &options, &error);
+  if (code == SERRY_OK) code = serry_ep_combine(step, rows.x, &error);
+  if (code == SERRY_OK) code = serry_ep_result(step, &output, NULL, &error);
+  serry_ep_release(step);
+  EXPECT(code != SERRY_OK || marked == 1);
+  return code;
+}
+
+/* Rank 2 dies during a step of the first layer. The other layers and the groups meet that loss in their next call. */
+static void losses(void) {
+  serry_group world = join(), raises = 0;
+  const int32_t rank = about(world).rank, all[] = {0, 1, 2};
+  serry_group_config mode = SERRY_INIT(serry_group_config);
+  mode.name = "raises", mode.mode = SERRY_RAISE;
+  OK(serry_group_new(world, all, 3, &mode, &raises, &error));
+  const uint32_t policies[] = {SERRY_EP_RERUN, SERRY_EP_FAIL, SERRY_EP_CONTINUE, SERRY_EP_RERUN};
+  serry_ep layers[4];
+  float y = 0;
+  for (int i = 0; i < 4; i++) {
+    serry_ep_config config = SERRY_INIT(serry_ep_config);
+    config.experts = 3, config.top_k = config.hidden = 1, config.policy = policies[i], config.replicas = i < 2 ? 2 : 1, config.strict = i == 3;
+    OK(serry_ep_new(world, &config, &layers[i], &error));
+    EXPECT(expert_step(layers[i], rank, 0, &y) == SERRY_OK && y == 1);
+  }
+  EXPECT(expert_step(layers[0], rank, rank == 2, &y) == SERRY_ERR_RANK_LOST);
+  EXPECT(expert_step(layers[0], rank, 0, &y) == SERRY_OK && y == 1);
+  EXPECT(expert_step(layers[1], rank, 0, &y) == SERRY_ERR_RANK_LOST);
+  EXPECT(expert_step(layers[1], rank, 0, &y) == SERRY_OK && y == 1);
+  EXPECT(expert_step(layers[2], rank, 0, &y) == SERRY_OK && y == 0);
+  EXPECT(expert_step(layers[3], rank, 0, &y) == SERRY_ERR_STEP);
+
+  serry_buffer one = {&y, sizeof y};
+  const serry_call call = sum(&one);
+  serry_result result = SERRY_INIT(serry_result);
+  y = 1;
+  EXPECT(serry_run(world, &call, &result, &error) == SERRY_OK && y == 2 && result.active[0] == 3);
+  EXPECT(serry_run(raises, &call, NULL, &error) == SERRY_ERR_RANK_LOST && error.lost[0] == 4);
+  y = 1;
+  EXPECT(serry_run(raises, &call, NULL, &error) == SERRY_OK && y == 2);
+  OK(serry_leave(world, 0, &error));
+}
+
 /* ---- speed and bits ---- */
 
 /* loop has the Go runtime collect garbage, if there is any: it begins with a mark in what the test reads. */
@@ -444,7 +504,7 @@ int main(int argc, char **argv) {
     void (*run)(void);
   } all[] = {{"operations", operations}, {"works", works}, {"messages", messages}, {"environment", environment},
              {"interrupted", interrupted}, {"leaves", leaves}, {"forks", forks}, {"signals", signals}, {"bugs", bugs}, {"loop", loop},
-             {"bursts", bursts}, {"floats", floats}, {"memory", memory}};
+             {"bursts", bursts}, {"floats", floats}, {"memory", memory}, {"losses", losses}};
   for (size_t i = 0; argc == 2 && i < sizeof all / sizeof *all; i++)
     if (strcmp(argv[1], all[i].name) == 0) return all[i].run(), 0;
   return fprintf(stderr, "usage: rank NAME\n"), 2;

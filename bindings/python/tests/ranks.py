@@ -53,12 +53,12 @@ def _start(server, modules, **env):
 
 
 @functools.cache
-def _server_with(library):
-    """Returns a server whose processes have a library preloaded, which must happen before torch is imported."""
-    if library is None:
+def _server_with(library, module=None):
+    """Returns a server whose processes have a library preloaded, which must happen before torch is imported, or a slow module."""
+    if library is None and module is None:
         return multiprocessing.forkserver
     server = multiprocessing.forkserver.ForkServer()
-    _start(server, ["pytest", "serry.ep"], LD_PRELOAD=library)
+    _start(server, [module] if module else ["pytest", "serry.ep"], **({"LD_PRELOAD": library} if library else {}))
     return server
 
 
@@ -66,8 +66,9 @@ class Ranks:
     """size processes that run f(rank, *args). With a group (the default), torch's default group over the backend is there
     when f begins, and destroyed after it. Leaving the with-block ends whoever is left."""
 
-    def __init__(self, f, size, *args, backend=None, group=True, timeout=TIMEOUT, group_timeout=TIMEOUT, env=None):
+    def __init__(self, f, size, *args, backend=None, group=True, timeout=TIMEOUT, group_timeout=TIMEOUT, env=None, preload=None):
         serve()
+        self.preload = preload
         self.deadline = time.monotonic() + timeout
         self.folder = tempfile.TemporaryDirectory(prefix="ranks-")
         self.init = {"backend": backend or BACKEND, "init_method": f"file://{self.folder.name}/store", "world_size": size,
@@ -86,7 +87,7 @@ class Ranks:
         here, there = _context.Pipe(duplex=False)
         env = {"RANK": str(rank), "LOCAL_RANK": str(rank), **self.env, **env}
         p = _context.Process(target=_main, args=(there, self._log(len(self.processes)), f, rank, args, self.init, env), name=f"rank {rank}")
-        with mock.patch.object(multiprocessing.forkserver, "connect_to_new_process", _server_with(env.get("LD_PRELOAD")).connect_to_new_process):
+        with mock.patch.object(multiprocessing.forkserver, "connect_to_new_process", _server_with(env.get("LD_PRELOAD"), self.preload).connect_to_new_process):
             p.start()
         there.close()
         self.processes.append(p)

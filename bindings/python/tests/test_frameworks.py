@@ -30,7 +30,7 @@ def trains(rank, folder, moment):
         def on_step_begin(self, args, state, control, **_):
             if rank == 0 and moment == "first step" and state.global_step == 1:
                 die()
-            if rank == 0 and moment == "backward" and state.global_step == 2:
+            if rank == 0 and moment in ("backward", "sync_each_batch") and state.global_step == 2:
                 model.model.embed_tokens.weight.register_hook(lambda _: die())
 
         def on_step_end(self, args, state, control, **_):
@@ -50,19 +50,30 @@ def trains(rank, folder, moment):
     flags += " --report_to none --ddp_find_unused_parameters false --ddp_bucket_cap_mb 0"
     parser = transformers.HfArgumentParser(transformers.TrainingArguments)
     (arguments,) = parser.parse_args_into_dataclasses([*flags.split(), "--output_dir", folder])
+    arguments.accelerator_config.gradient_accumulation_kwargs = {"sync_each_batch": moment == "sync_each_batch"}
     torch.manual_seed(0)
     config = transformers.LlamaConfig(vocab_size=16, hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=2)
     model = transformers.LlamaForCausalLM(config)
     trainer = transformers.Trainer(model, arguments, train_dataset=[sample(7 if rank else 2)] * 24, eval_dataset=[sample(7)] * 12)
     trainer.add_callback(SurvivalCallback(trainer))
     trainer.add_callback(Kills())
+    if moment == "before":
+        ranks.die_last(0)
     trainer.train()
+    if rank == 0 and moment == "save_model":
+        trainer._save = lambda _: die()
+    trainer.save_model(f"{folder}/final")
+    assert os.path.exists(f"{folder}/final/model.safetensors")
+    if trainer.is_world_process_zero():
+        trainer.save_model(f"{folder}/alone")
+    if moment == "save_model":
+        serry.shrink()
     history = trainer.state.log_history
     return dist.get_world_size(), *([entry[key] for entry in history if key in entry] for key in ("grad_norm", "loss", "eval_loss"))
 
 
 @torch_versions.needs_shrink_group
-@pytest.mark.parametrize("moment", ["first step", "backward", "evaluation", "checkpoint"])
+@pytest.mark.parametrize("moment", ["first step", "backward", "evaluation", "checkpoint", "before", "save_model", "sync_each_batch"])
 def test_trainer(moment, tmp_path):
     env = {"SERRY_ON_FAILURE": "continue", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "LOCAL_WORLD_SIZE": "3"}
     _, one, other = ranks.run(trains, 3, str(tmp_path), moment, group=False, dead=[0], timeout=400, env=env | {"OMP_NUM_THREADS": "1"})

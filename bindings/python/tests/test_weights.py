@@ -1,5 +1,6 @@
 """serry.weights, and its example."""
 
+import contextlib
 import multiprocessing
 import pathlib
 import re
@@ -10,6 +11,7 @@ import pytest
 import ranks
 import torch
 import torch.distributed as dist
+from loopback import free_port
 
 pytestmark = pytest.mark.serry
 
@@ -34,6 +36,57 @@ def test_the_versions_of_a_run_share_its_number():
                 receiver.update(version, wait=60)
                 runs.append(receiver.run)
     assert 0 != runs[0] == runs[1] != runs[2] == runs[3]
+
+
+def halves(weights, address, rank, **options):
+    half = {"w": weights.Slice(torch.full((2,), 1.0 + rank), (4,), (2 * rank,))}
+    return half, weights.Publisher(half, rank=rank, ranks=2, **options, **({"peers": [address]} if rank else {"listen": address}))
+
+
+@pytest.mark.filterwarnings("ignore:serry.weights. without run")
+@pytest.mark.parametrize("run", [1, None])
+def test_a_rank_publishes_before_rank_0_runs(run):
+    from serry import weights
+
+    address, target = f"127.0.0.1:{free_port()}", torch.zeros(4)
+    with contextlib.ExitStack() as stack:
+        for rank in 1, 0:
+            half, publisher = halves(weights, address, rank, run=run)
+            stack.enter_context(publisher).publish(1, half)
+        stack.enter_context(weights.Receiver({"w": target}, peers=[address])).update(1, wait=60)
+    assert target.tolist() == [1, 1, 2, 2]
+
+
+def test_ranks_with_different_runs_are_reported(capfd):
+    from serry import weights
+
+    address = f"127.0.0.1:{free_port()}"
+    with contextlib.ExitStack() as stack:
+        for rank in 0, 1:
+            half, publisher = halves(weights, address, rank, run=f"run {rank}", stall=60)
+            stack.enter_context(publisher).publish(3, half)
+        with pytest.raises(weights.NoHolder):
+            stack.enter_context(weights.Receiver({"w": torch.zeros(4)}, peers=[address], stall=60)).update()
+    assert capfd.readouterr().err.count("the trainer's ranks differ in run") == 1
+
+
+def test_views_extra_state_and_another_type():
+    from serry import weights
+
+    class Module(torch.nn.Linear):
+        def get_extra_state(self):
+            return {"not": "a tensor"}
+
+    z, trained, served = torch.tensor([1 + 2j]), Module(4, 4), Module(4, 4, dtype=torch.bfloat16)
+    views = {"z": z, "conjugated": z.conj(), "negated": z.conj().imag}
+    targets = {name: torch.zeros(1, dtype=t.dtype) for name, t in views.items()}
+    for source, target, dtype in (views, targets, None), (trained, served, torch.bfloat16):
+        with weights.Publisher(source, dtype=dtype, stall=60) as publisher, weights.Receiver(target, peers=publisher.address) as receiver:
+            publisher.publish(1, source)
+            receiver.update(1, wait=60)
+    assert [t.item() for t in targets.values()] == [1 + 2j, 1 - 2j, -2] and torch.equal(served.weight, trained.weight.bfloat16())
+    with pytest.raises(ValueError, match="conjugated or negated view"):
+        weights.Receiver(views)
 
 
 def instance(rank):

@@ -2,6 +2,7 @@ package rollout
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 )
 
@@ -106,6 +107,29 @@ func published(peers []Status) (list []Version) {
 		}
 	}
 	return list
+}
+
+// MixedRuns returns the number of a version that all ranks of a trainer offer, but under different names for their run, and those
+// names. It returns 0 if there is no such version.
+func MixedRuns(peers []Status) (number uint64, runs []string) {
+	offers := map[uint64][]*Trainer{}
+	for _, s := range peers {
+		for _, h := range s.Holdings {
+			if s.Trainer != nil && h.State == Current {
+				offers[h.Version.Number] = append(offers[h.Version.Number], s.Trainer)
+			}
+		}
+	}
+	for n, trainers := range offers {
+		ranks, names := map[int]bool{}, map[string]bool{}
+		for _, t := range trainers {
+			ranks[t.Rank], names[t.Run] = true, true
+		}
+		if n > number && len(names) > 1 && len(ranks) == len(trainers) && len(ranks) == len(trainers[0].Mates) {
+			number, runs = n, slices.Sorted(maps.Keys(names))
+		}
+	}
+	return number, runs
 }
 
 // Follower decides which run a worker follows.

@@ -10,6 +10,7 @@ group since its own last one. That is equal on all ranks without a message, and 
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -32,6 +33,7 @@ class Pool:
         self.connections = 0
         """How many constructor and update_ep_member calls there have been."""
         self._own_world = self._broken = False
+        self._stops: Callable[[], bool] = lambda: False  # Mooncake's own groups continue after a loss
         self._renewals = 0
         self._readmission = Readmission()
         self._sessions: dict[tuple[int, int], Session] = {}  # by their lane, and their members as bits; 0 stands for all ranks
@@ -54,6 +56,7 @@ class Pool:
         if not isinstance(group, Group):
             if self.world is None:
                 self.world, self._own_world = _world.backend_of(group)
+                self._stops = _world.stopping(group)
         elif (world := group.backend if group.joined else None) is not self.world:
             self.world, self._sessions = world, {}
         return self.world
@@ -110,6 +113,7 @@ class Pool:
                 with explained(self.rank, ranks(members)):
                     backend = self.world if key == (0, 0) else self._subgroup(lane, members)  # only the world itself can grow
                     self._sessions[key] = Session(backend, ranks(members), self._policy)
+                    self._sessions[key].buffer._channel.stops = self._stops
             except MasksDiffer:
                 self._broken = True
                 raise

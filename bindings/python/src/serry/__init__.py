@@ -55,6 +55,8 @@ if TYPE_CHECKING or _needs_torch_interface():
     else:
 
         def __getattr__(name: str) -> Any:
+            if name == "transformers":  # it needs the package of that name
+                return importlib.import_module(".transformers", __name__)
             if name != "RankLost":
                 raise AttributeError(f"module 'serry' has no attribute {name!r}")
             _losses.looked_up(sys._getframe(1))

@@ -113,6 +113,8 @@ def create(about: Any, options: Any = None, *, host: str | None = None, engine: 
         s.peers, s.via, s.keep = place.peers, place.via, place.keep
         backend = native.Backend.join(place.store, about.group_rank, about.group_size, s)
         _rendezvous.entered(place)
+        if backend.replacement:  # the others have called boundary
+            _losses.handled()
     if shown is not None:
         backend.mirror(shown)
     return backend

@@ -7,6 +7,7 @@ survivor coordinates if the chosen rank is lost. That gives a whole checkpoint o
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -30,6 +31,7 @@ def allow_lost_ranks(backend_of: Callable[[Any], Any], utils: ModuleType) -> Non
         group = self.group or dist.group.WORLD
         if not self.use_dist or type(group) is not dist.ProcessGroup or (backend := backend_of(group)) is None:
             return
+        self._shrunk = group is dist.group.WORLD and backend.is_subgroup
         self._lost = backend.barrier(dist.BarrierOptions()).lost
         if self.coordinator_rank in self._lost:
             self.coordinator_rank = min(set(range(backend.ranks)).difference(self._lost))
@@ -50,9 +52,26 @@ def allow_lost_ranks(backend_of: Callable[[Any], Any], utils: ModuleType) -> Non
                 parts[rank] = _empty_part(rank, survivors, stopped)
             except RuntimeError as error:  # the coordinator raises it on all ranks
                 parts[rank] = utils._wrap_exception(error)
+        if self._shrunk and (name := _incomplete(survivors)):
+            why = f"serry: the survivors lack a part of {name!r}, so it cannot be saved. Restart from the last checkpoint"
+            parts[self.rank] = utils._wrap_exception(RuntimeError(why))
         return parts
 
     wrapper.__init__, wrapper.gather_object = init, gather_object
+
+
+def _incomplete(parts: list[Any]) -> str | None:
+    """Returns the name of a tensor that the ranks' plans for saving do not cover. torch does not check that for a single rank."""
+    from torch.distributed.checkpoint.planner import SavePlan
+
+    if not all(isinstance(part, SavePlan) and getattr(part, "usable", True) for part in parts):
+        return None
+    chunks: dict[tuple[str, int], dict[Any, int]] = {}
+    for item in (item for plan in parts for item in plan.items if item.tensor_data is not None):
+        sizes = chunks.setdefault((item.index.fqn, math.prod(item.tensor_data.size)), {})
+        chunk = item.tensor_data.chunk
+        sizes[tuple(chunk.offsets), tuple(chunk.sizes)] = math.prod(chunk.sizes)
+    return next((name for (name, elements), sizes in chunks.items() if sum(sizes.values()) < elements), None)
 
 
 def _empty_part(rank: int, survivors: list[Any], stopped: bool) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
@@ -11,7 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from . import _attached, _losses, _native
+from . import _attached, _losses, _meshes, _native, _private
 from ._backend import Options, native_group, timeout_of
 from .errors import Failure, failure_of, ranks_of
 
@@ -72,7 +73,7 @@ def boundary(attach: Callable[[], bytes] | bytes | None = None, group: Group = N
         timeout: seconds that the others may be late; None: the timeout of the default group.
 
     Returns:
-        The ranks that came in, alike on all: a newcomer's first call is the one at which it entered.
+        The ranks that came in, alike on all: a newcomer's first call is the one at which it entered. After :func:`shrink` there are none.
     """
     if not (attach is None or isinstance(attach, bytes) or callable(attach)):
         raise TypeError(f"serry.boundary: attach must be bytes or a function that returns them, not {type(attach).__name__}")
@@ -82,7 +83,14 @@ def boundary(attach: Callable[[], bytes] | bytes | None = None, group: Group = N
     def give() -> bytes:
         return _attached.pack(attach() if callable(attach) else attach or b"")
 
-    return list(ranks_of(_of(group).boundary(give, timeout_of(timeout))))
+    backend = _of(group)
+    if backend.is_subgroup and getattr(native_group(dist.group.WORLD, _native.load()), "is_subgroup", False):
+        if backend.waiting():
+            warnings.warn("serry: a replacement waits, but cannot join a group that has shrunk; restart all ranks instead", stacklevel=2)
+        return []
+    if admitted := backend.boundary(give, timeout_of(timeout)):
+        _meshes.forget_steps()
+    return list(ranks_of(admitted))
 
 
 def waiting(group: Group = None) -> list[int]:
@@ -133,9 +141,17 @@ def active_ranks(group: Group = None) -> torch.Tensor:
 
 
 def failure(group: Group = None) -> Failure | None:
-    """The last error of a group, for those who got it as a plain DistBackendError; None if there was none."""
-    facts = _of(group).failure()
-    return None if facts is None else failure_of(facts)
+    """The last error of a group, for those who got it as a plain DistBackendError; None if there was none.
+
+    Without a group, it is the default group's error, unless another group or an expert buffer has failed after a later loss.
+    """
+    backends = [_of(group)]
+    if group is None:
+        backends += [native_group(other, _native.load()) for other in _private.world_state("pg_map", dict, "failure() needs a group")]
+    found = [failure_of(facts) for backend in backends if backend is not None and (facts := backend.failure()) is not None]
+    if group is None and (of_buffer := _losses.of_buffers.get(dist.group.WORLD)) is not None:
+        found.append(of_buffer)
+    return max(found, key=lambda failure: failure.epoch, default=None)
 
 
 @dataclass(frozen=True)

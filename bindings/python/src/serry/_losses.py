@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+import weakref
 from types import FrameType
 from typing import Any
 
@@ -10,6 +11,9 @@ from ._rendezvous import _getenv
 
 MODES = ("stop", "raise", "continue")
 _OUR_PACKAGES = ("serry", "serry_vllm", "serry_sglang", "deep_ep", "mooncake")
+
+of_buffers: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+"""The Failure with which an expert buffer has last raised a loss, by the default group of that time."""
 
 _adapter: Any = None
 _handled = False

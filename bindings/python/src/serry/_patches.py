@@ -19,8 +19,8 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from . import _checkpoint, _native
-from ._private import step_aside, world_state
+from . import _checkpoint, _meshes, _native
+from ._private import step_aside
 
 
 def install(native_group: Callable[[Any, Any], Any]) -> None:
@@ -36,40 +36,17 @@ def install(native_group: Callable[[Any, Any], Any]) -> None:
     _allow_monitored_barrier(is_ours)
     _skip_objects_of_lost_ranks(is_ours)
     for name, patch in (
-        ("torch.distributed.device_mesh", functools.partial(_mark_groups_of_meshes, backend_of)),
+        ("torch.distributed.device_mesh", functools.partial(_meshes.watch_meshes, backend_of)),
+        ("torch.distributed.tensor._api", functools.partial(_meshes.watch_tensors, backend_of)),
         ("torch.distributed.checkpoint.utils", functools.partial(_checkpoint.allow_lost_ranks, backend_of)),
         ("accelerate.state", _allow_in_accelerate),
         ("transformers.training_args", _allow_in_trainer),
+        ("transformers.distributed.expert_parallel", _register_ep_implementation),
     ):
         if name in sys.modules:
             patch(sys.modules[name])
         else:
             sys.meta_path.insert(0, _AfterImport(name, patch))
-
-
-def _mark_groups_of_meshes(backend_of: Callable[[Any], Any], device_mesh: ModuleType) -> None:
-    """Tells the adapter which groups a DeviceMesh uses. They may carry shards, so by default they stay failed after a loss."""
-    changed = "torch.distributed.device_mesh.DeviceMesh", 'a sharded model needs on_failure="stop"'
-    kind: Any = getattr(device_mesh, "DeviceMesh", None)
-    if not hasattr(kind, "from_group") or "_dim_group_names" not in getattr(getattr(kind.get_group, "__code__", None), "co_names", ()):
-        step_aside(*changed)
-        return
-
-    def marking(make: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(make)
-        def make_and_mark(*args: Any, **kwargs: Any) -> Any:
-            result = make(*args, **kwargs)
-            if names := getattr(args[0] if result is None else result, "_dim_group_names", None):
-                for group, name in world_state("pg_names", dict, changed[1]).items():
-                    if name in names and (backend := backend_of(group)) is not None:
-                        backend.mark_sharded()
-            return result
-
-        return make_and_mark
-
-    kind.__init__, kind.from_group = marking(kind.__init__), staticmethod(marking(kind.from_group))
-    if hasattr(kind, "_unflatten"):  # it makes groups after its constructor
-        kind._unflatten = marking(kind._unflatten)
 
 
 def _allow_monitored_barrier(is_ours: Callable[[Any], bool]) -> None:
@@ -148,6 +125,13 @@ def _allow_in_trainer(training_args: ModuleType) -> None:
         choices.append("serry")
     else:
         step_aside("transformers.TrainingArguments.ddp_backend", "--ddp_backend serry may be refused")
+
+
+def _register_ep_implementation(expert_parallel: ModuleType) -> None:
+    """Makes DistributedConfig(ep_implementation="serry") known."""
+    from .transformers._implementation import register
+
+    register(expert_parallel)
 
 
 def _signature(function: object, *names: str) -> inspect.Signature | None:

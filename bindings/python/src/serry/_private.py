@@ -5,6 +5,7 @@ torch changes these without notice. A change may cost serry a feature, but must 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import warnings
 from collections.abc import Iterator
@@ -27,6 +28,19 @@ def world_state(name: str, kind: type, effect: str) -> Any:
         return value
     step_aside(f"torch.distributed.distributed_c10d._world.{name}", effect)
     return kind()
+
+
+@contextlib.contextmanager
+def saving_here(model: Any) -> Iterator[None]:
+    """Makes save_pretrained of a transformers model write on this rank. Otherwise it silently writes nothing, except on rank 0."""
+    parts = [module for module in model.modules() if hasattr(module, "should_save_on_this_rank")]
+    for part in parts:
+        part.should_save_on_this_rank = bool
+    try:
+        yield
+    finally:
+        for part in parts:
+            del part.should_save_on_this_rank
 
 
 def backends(group: Any) -> Iterator[Any]:

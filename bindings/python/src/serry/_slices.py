@@ -28,7 +28,7 @@ Tensors: TypeAlias = torch.nn.Module | Mapping[str, torch.Tensor | Slice] | Iter
 def slices_of(tensors: Tensors) -> Iterator[tuple[str, Slice]]:
     """Checks the tensors one by one, so that an iterator may make each just when it is needed."""
     if isinstance(tensors, torch.nn.Module):
-        tensors = tensors.state_dict()
+        tensors = {name: value for name, value in tensors.state_dict().items() if not _is_extra_state(name, value)}
     for name, value in tensors.items() if isinstance(tensors, Mapping) else tensors:
         if not isinstance(name, str) or "\0" in name:
             raise ValueError(f"serry.weights: the name of a tensor must be text, but is {name!r}")
@@ -41,6 +41,11 @@ def slices_of(tensors: Tensors) -> Iterator[tuple[str, Slice]]:
         if not len(shape) == len(start) == t.dim() <= MAX_DIMS:
             raise ValueError(f"serry.weights: the tensor, shape and start of {name!r} need the same dimensions, at most {MAX_DIMS}")
         yield name, Slice(t, tuple(shape), tuple(start))
+
+
+def _is_extra_state(name: str, value: object) -> bool:
+    """Reports whether an entry of a state_dict() is an object of get_extra_state, and no weight."""
+    return name.rpartition(".")[2] == "_extra_state" and not isinstance(value, torch.Tensor)
 
 
 def _shard(name: str, t: Any) -> Any:

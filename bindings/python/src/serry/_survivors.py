@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from . import _private
+from . import _meshes, _private
 from ._control import _of
 from .errors import RankLost
 
@@ -30,15 +30,27 @@ def shrink() -> list[int]:
         raise RuntimeError(f"serry.shrink needs torch 2.10 or later, and this is {torch.__version__}")
     if any(other is not backend for other in _private.backends(dist.group.WORLD)):
         raise ValueError(f"serry.shrink needs a default group that has only the backend serry, but it has {dist.get_backend_config()}")
-    survivors, devices = list(range(backend.ranks)), dist.group.WORLD._device_types
+    size, devices = backend.ranks, dist.group.WORLD._device_types
+    survivors = list(range(size))
     while True:
         lost, group_count = _agree(_of(None))
-        if not lost:
-            return survivors
-        with contextlib.suppress(RankLost):  # another rank has died, and no survivor has the new group
-            dist.shrink_group(list(lost))
-            survivors = [old for rank, old in enumerate(survivors) if rank not in lost]
-            _complete(devices, group_count)
+        with contextlib.suppress(RankLost):  # another rank has died, and all survivors start over
+            if lost:
+                dist.shrink_group(list(lost))
+                survivors = [old for rank, old in enumerate(survivors) if rank not in lost]
+                _complete(devices, group_count)
+            elif len(survivors) == size or _compare_steps():
+                return survivors
+
+
+def _compare_steps() -> bool:
+    """Finds the sharded models whose survivors are at different steps. It returns False if it has lost a rank."""
+    counts: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(counts, _meshes.steps())
+    if None in counts:
+        return False
+    _meshes.shrunk(counts)
+    return True
 
 
 def _agree(backend: Any) -> tuple[tuple[int, ...], int]:

@@ -4,6 +4,8 @@
 
 import contextlib
 import functools
+import warnings
+import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -14,14 +16,21 @@ from transformers import TrainerCallback
 
 from ._callbacks import then_unordered
 from ._control import _of
+from ._private import saving_here
 from ._survivors import shrink
-from .errors import SourceLost
+from .errors import RankLost, SourceLost
 
 __all__ = ["SurvivalCallback"]
 
 
 class _Incomplete(Exception):
     """A rank was lost during an evaluation, so its results are missing."""
+
+
+def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replaces a method of an object. The wrapper gets the original as its first argument."""
+    plain = getattr(owner, name)
+    setattr(owner, name, functools.update_wrapper(functools.partial(wrapper, plain), plain))
 
 
 class SurvivalCallback(TrainerCallback):  # type: ignore[misc]
@@ -43,15 +52,19 @@ class SurvivalCallback(TrainerCallback):  # type: ignore[misc]
         if trainer.args.ddp_broadcast_buffers:
             raise ValueError("serry: SurvivalCallback cannot be used with ddp_broadcast_buffers=True, which needs rank 0 in every step")
         trainer.accelerator.ddp_handler.broadcast_buffers = False
+        if (accumulation := trainer.accelerator.gradient_state.plugin_kwargs).get("sync_each_batch"):
+            warnings.warn("serry: ignoring sync_each_batch, with which a lost rank's gradients cannot be taken out of a step", stacklevel=2)
+            accumulation["sync_each_batch"] = False
         for name, wrapper in (
             ("get_batch_samples", self._get_batch_samples),
             ("evaluation_loop", self._evaluation_loop),
             ("evaluate", self._evaluate),
             ("predict", self._evaluate),
             ("_save_checkpoint", self._save_checkpoint),
+            ("save_model", self._save_model),
         ):
-            plain = getattr(trainer, name)
-            setattr(trainer, name, functools.update_wrapper(functools.partial(wrapper, plain), plain))
+            _wrap(trainer, name, wrapper)
+        _wrap(trainer.accelerator, "prepare_model", self._prepare_model)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, train_dataloader: Any = None, **_: Any) -> None:
         model = getattr(self._trainer.model_wrapped, "_orig_mod", self._trainer.model_wrapped)  # inside torch.compile's wrapper
@@ -89,6 +102,15 @@ class SurvivalCallback(TrainerCallback):  # type: ignore[misc]
         if self._ddp is not None:
             self._ddp._update_process_group(dist.group.WORLD)
         return True
+
+    def _prepare_model(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """DistributedDataParallel takes a lost rank for one without parameters, and raises on all survivors."""
+        while True:
+            try:
+                return plain(*args, **kwargs)
+            except RuntimeError:
+                if not self._regroup():
+                    raise
 
     def _get_batch_samples(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Notes each rank's share of the step. Trainer counts the tokens of all ranks, but keeps only their sum."""
@@ -134,3 +156,32 @@ class SurvivalCallback(TrainerCallback):  # type: ignore[misc]
         plain(*args, **kwargs)
         while self._regroup():
             plain(*args, **kwargs)
+
+    def _save_model(self, plain: Callable[..., None], output_dir: str | None = None, _internal_call: bool = False) -> None:
+        """The lowest rank that lives to the end saves, and then tells the higher ones. Rank 0 may be the only caller, so it waits for none."""
+        arguments, rank = self._trainer.args, dist.get_rank()
+        if _internal_call:
+            plain(output_dir, _internal_call)
+            return
+        tag = zlib.crc32(f"{self._trainer.state.global_step} {output_dir or arguments.output_dir}".encode()) >> 2
+        first = rank - arguments.local_process_index if arguments.save_on_each_node else 0
+        if not any(_has_saved(lower, tag) for lower in range(first, rank)):
+            state = arguments.distributed_state
+            before, state.process_index, state.local_process_index = (state.process_index, state.local_process_index), 0, 0
+            try:
+                with saving_here(self._trainer.model):
+                    plain(output_dir)
+            finally:
+                state.process_index, state.local_process_index = before
+        for higher in range(rank + 1, dist.get_world_size()):
+            with contextlib.suppress(RankLost):
+                dist.send(torch.ones(1), higher, tag=tag)
+
+
+def _has_saved(rank: int, tag: int) -> bool:
+    """Waits until a rank says that the model is saved, or is lost."""
+    try:
+        dist.recv(torch.zeros(1), rank, tag=tag)
+    except (RankLost, SourceLost):
+        return False
+    return True

@@ -137,6 +137,8 @@ def _settled(name: str, t: torch.Tensor) -> c_void_p:
     check_memory(name, t)
     if not t.is_contiguous():
         raise ValueError(f"serry.weights: {name!r} must be contiguous")
+    if t.is_conj() or t.is_neg():
+        raise ValueError(f"serry.weights: {name!r} is a conjugated or negated view: pass the tensor that it is a view of")
     if not t.is_cpu:
         torch.accelerator.current_stream(t.device).synchronize()
     return c_void_p(t.data_ptr())
@@ -215,6 +217,7 @@ class Publisher(_Node):
         run: a name or number that the ranks of the trainer share, and that changes whenever it goes back to a checkpoint. Without it,
             a rank that restarts is combined with the others from their next version on.
         stall: the seconds after which a silent peer is passed over.
+        dtype: the type in which floating-point tensors of 16 bits or more are published, if the workers' differs from the trainer's.
         progress: show long waits on stderr.
         engine: settings of the transfer engine (serry_engine.h): listen (default: a free port of 127.0.0.1), secret (SERRY_SECRET),
             tls_cert, tls_key, tls_ca, name, metadata, metrics.
@@ -230,10 +233,14 @@ class Publisher(_Node):
         job: str | int | None = None,
         run: str | int | None = None,
         stall: float = 2.0,
+        dtype: torch.dtype | None = None,
         progress: bool = True,
         **engine: Any,
     ) -> None:
-        slices = list(slices_of(tensors))
+        if dtype is not None and not (isinstance(dtype, torch.dtype) and dtype.is_floating_point):
+            raise ValueError(f"serry.weights: dtype must be a floating-point type of torch, but is {dtype!r}")
+        self._dtype = dtype
+        slices = [(name, self._described(s)) for name, s in slices_of(tensors)]
         self._indices, self.version = {key(*s): i for i, s in enumerate(slices)}, 0
         self._ties: dict[int, int] = {}  # from a slice to the first with the same memory
         if len(self._indices) < len(slices):
@@ -260,17 +267,23 @@ class Publisher(_Node):
             self._tie([(k[0], Slice(torch.empty(k[4], dtype=k[1], device="meta"), k[2], k[3])) for k in self._indices])
         written = set()
         for index, name, s in checked:
-            t = s.tensor.detach().contiguous()
+            t = s.tensor.detach().resolve_conj().resolve_neg().to(self._described(s).tensor.dtype).contiguous()
             _call("weights_write", self._handle, c_uint32(index), _settled(name, t), t.nbytes)
             written.add(index)
         self._check_complete(version, written)
         _call("weights_publish", self._handle, version)
         self.version = version
 
+    def _described(self, s: Slice) -> Slice:
+        """Returns a slice with the type in which s is published. It may have no memory."""
+        if self._dtype is None or not s.tensor.is_floating_point() or s.tensor.itemsize < 2:
+            return s
+        return s._replace(tensor=torch.empty(s.tensor.shape, dtype=self._dtype, device="meta"))
+
     def _find(self, named: tuple[str, Slice]) -> tuple[int, str, Slice]:
         name, s = named
-        if (index := self._indices.get(key(name, s))) is None:
-            found, *made = (f"({k[1]}, {list(k[4])} at {list(k[3])})" for k in (key(name, s), *self._indices) if k[0] == name)
+        if (index := self._indices.get(wanted := key(name, self._described(s)))) is None:
+            found, *made = (f"({k[1]}, {list(k[4])} at {list(k[3])})" for k in (wanted, *self._indices) if k[0] == name)
             but = f", but with {made[0]}" if made else ""
             raise ValueError(f"serry.weights: the Publisher was not made with a tensor {name!r} {found}{but}")
         check_memory(name, s.tensor)
@@ -282,11 +295,11 @@ class Publisher(_Node):
 
     def _tie(self, slices: list[tuple[str, Slice]]) -> None:
         """Tells the library which slices have the same memory, if that has changed."""
-        addresses = [s.tensor.data_ptr() if s.tensor.is_contiguous() else 0 for _, s in slices]
+        addresses = [t.data_ptr() if t.is_contiguous() and not t.is_conj() and not t.is_neg() else 0 for _, (t, _, _) in slices]
         first: dict[int, int] = {}
         ties = {i: j for i, address in enumerate(addresses) if address and (j := first.setdefault(address, i)) != i}
         if ties != self._ties:
-            array = _array(slices, with_data=False)
+            array = _array([(name, self._described(s)) for name, s in slices], with_data=False)
             for c, address in zip(array, addresses, strict=True):
                 c.data = address
             _call("weights_rebind", self._handle, array, c_uint32(len(array)))

@@ -2,7 +2,7 @@
 
 ::
 
-    buffer = serry.ep.Buffer(group, num_experts=64, replicas=2, on_failure="rerun")
+    buffer = serry.ep.Buffer(group, num_experts=64, replicas=2, on_failure="rerun", strict=True)
     out, handle = buffer.run(x, topk_idx, topk_weights, experts)
 
 Tensors may be in host or GPU memory. docs/reference/ep-torch.md is the manual.

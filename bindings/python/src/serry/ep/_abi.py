@@ -95,11 +95,17 @@ class Rows(_Sized):
 
 
 class CombineOptions(_Sized):
-    _fields_ = [*_fields(c_uint32, "dtype hidden copy"), ("skip", c_void_p), ("bias", c_void_p * 2), ("sums", c_void_p)]
+    _fields_ = [
+        *_fields(c_uint32, "dtype hidden copy"),
+        ("skip", c_void_p),
+        ("bias", c_void_p * 2),
+        ("sums", c_void_p),
+        *_fields(c_uint32, "mark reserved"),
+    ]
 
 
 class Output(_Sized):
-    _fields_ = [("reserved", c_uint32), *_fields(c_void_p, "y missing lost_mass missing_experts")]
+    _fields_ = [("reserved", c_uint32), *_fields(c_void_p, "y missing lost_mass missing_experts marked")]
 
 
 class ReplayedCombine(_Sized):

@@ -5,13 +5,16 @@ The exchanges have run, or started, before these functions put their results int
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch.distributed import DistBackendError
 
-from ._errors import StepFailed
+from . import _abi
+from ._errors import LostSinceForward, StepFailed, loss
 from ._handle import Handle
 
 _Gradients = tuple[torch.Tensor | None, ...]
@@ -30,13 +33,33 @@ class _Attach(torch.autograd.Function):  # type: ignore[misc]
     def backward(ctx: Any, *gradients: torch.Tensor) -> _Gradients:
         if torch.is_grad_enabled():
             raise RuntimeError("serry.ep: dispatch and combine can be differentiated only once; do not pass create_graph=True")
+        return None, None, None, *ctx.gradients(*ctx.saved_tensors, *gradients)
+
+
+def _exchanging(handle: Handle) -> Callable[[Callable[..., _Gradients]], Callable[..., _Gradients]]:
+    """Decorates a backward function that uses the routing of a handle: it records the pass, and explains its failures."""
+
+    def run(backward: Callable[..., _Gradients], *tensors: torch.Tensor) -> _Gradients:
+        channel, ranks = handle._channel, _abi.mask(handle._first.active)
+        if channel.gradients.expects_call and channel.has_replicas():
+            channel.gradients.watch()
+        channel.gradients.ranks |= ranks
         try:
-            return None, None, None, *ctx.gradients(*ctx.saved_tensors, *gradients)
-        except StepFailed as error:
-            if not re.search("(the lowest|a lower) rank", text := str(error)):  # the ranks have not made different calls
+            return backward(*tensors)
+        except DistBackendError as error:
+            channel.gradients.ranks = 0  # the program must start the step over
+            if not isinstance(error, StepFailed):
+                raise
+            if "stale routing" in (text := str(error)):
+                agreed = channel.agreed_ranks(handle._step.shape.experts)
+                if lost := ranks & ~_abi.mask(agreed.active):
+                    raise loss(LostSinceForward, "after the forward pass (stale routing); repeat it", lost, agreed.epoch) from None
+            if not re.search("(the lowest|a lower) rank", text):  # the ranks have not made different calls
                 raise
             cause = "the ranks run different backward passes, probably because requires_grad of x or topk_weights differs between them"
             raise StepFailed(f"{text.partition(' (check ')[0]}: {cause}", error.rank) from None
+
+    return lambda backward: functools.partial(run, backward)
 
 
 def wanted(*tensors: torch.Tensor | None) -> bool:
@@ -54,6 +77,7 @@ def dispatched(
     x_wanted, weights_wanted, renormalise = wanted(x), wanted(weights), handle._step.shape.renormalise
     local = handle._local_choices
 
+    @_exchanging(handle)
     def backward(weights: torch.Tensor | None, to_rows: torch.Tensor, to_row_weights: torch.Tensor, _: torch.Tensor) -> _Gradients:
         to_x = handle._sum(to_rows)[0] if x_wanted else None
         if not weights_wanted:
@@ -71,6 +95,7 @@ def dispatched(
 def summed(handle: Handle, rows: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
     """Returns the result of a combine without weights as a function of the rows."""
 
+    @_exchanging(handle)
     def backward(to_out: torch.Tensor) -> _Gradients:
         to_rows, padding = handle._send(to_out)[0], handle._padding()
         return to_rows if padding is None else to_rows.masked_fill_(padding[:, None], 0), None
@@ -88,6 +113,7 @@ def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: tor
     """Returns the result of a weighted combine as a function of the rows and the weights."""
     weights_wanted, renormalise = wanted(weights), handle._step.shape.renormalise
 
+    @_exchanging(handle)
     def backward(rows: torch.Tensor, weights: torch.Tensor, to_out: torch.Tensor) -> _Gradients:
         missing = handle.missing_experts
         to_sums, all_weights = handle._send(to_out, (_renormalised(handle, weights, missing) if renormalise else weights).contiguous())

@@ -5,17 +5,17 @@ from __future__ import annotations
 import contextlib
 import json
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any, Literal
 
 import torch
 from torch.distributed import DistBackendError
 
-from ..errors import ranks_of
-from . import _abi, _checks, _world
+from ..errors import RankLost, ranks_of
+from . import _abi, _checks, _gradients, _world
 from ._channel import Channel, Settings, Shape, State
-from ._errors import reason
+from ._errors import StepFailed, loss, reason
 from ._kernels import KernelSettings
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
@@ -47,7 +47,7 @@ class BufferBase(KernelSettings):
         enable_shrink: bool = False,
         *,
         on_failure: Policy | None = None,
-        strict: bool = False,
+        strict: bool | None = None,
         num_experts: int | None = None,
         replicas: int = 1,
         placement: Any = None,
@@ -57,7 +57,7 @@ class BufferBase(KernelSettings):
         backend, own_world = _world.backend_of(group)
         if backend.handle in _out_of_step:
             raise RuntimeError("serry.ep: this replacement could not take over an earlier buffer of the group: restart the process")
-        self._channel = Channel(backend, own_world, self._lends)
+        self._channel = Channel(backend, own_world, self._lends, _world.stopping(group))
         self.group, self.rank, self.group_size = group, int(backend.rank()), int(backend.ranks)
         self.num_nvl_bytes, self.num_rdma_bytes, self.low_latency_mode = num_nvl_bytes, num_rdma_bytes, low_latency_mode
         self.on_failure = on_failure or ("drop" if enable_shrink else "fail")
@@ -76,7 +76,9 @@ class BufferBase(KernelSettings):
                     raise ValueError(f'strict needs on_failure "fail" or "rerun", but that is "{self.on_failure}"')
                 self._only_on = _checks.device(device)
                 self.device = self._only_on or _abi.CPU
-                self._channel.configure(Settings(_POLICIES[self.on_failure], bool(strict), quiet=self._quiet))
+                policy = _POLICIES[self.on_failure]
+                strict = None if strict is None and policy != _abi.CONTINUE else bool(strict)
+                self._channel.configure(Settings(policy, strict, quiet=self._quiet))
                 self._place(placement, replicas, num_experts)
                 self._first_replicas = self._channel.settings.replicas
                 if self._joined:
@@ -101,7 +103,7 @@ class BufferBase(KernelSettings):
     def _reopen(self, rejoin: Callable[[Any], Any]) -> None:
         """Takes the buffer over from this rank's evicted self. rejoin returns a new backend for the old one."""
         old, settings = self._channel, self._channel.settings
-        channel = Channel(rejoin(old.backend), old.own_world, old.lends)
+        channel = Channel(rejoin(old.backend), old.own_world, old.lends, old.stops)
         old.drop()
         self._channel = channel
         channel.configure(settings._replace(placement=None, replicas=self._first_replicas))
@@ -114,7 +116,7 @@ class BufferBase(KernelSettings):
         s = self._channel.settings
         return {
             "on_failure": self.on_failure.replace("ize", "ise"),
-            "strict": s.strict,
+            "strict": bool(s.strict),
             "ranks": self.group_size,
             "num_experts": self.num_experts,
             "repair": self._inherits_repair or self._channel.derive is not None,
@@ -161,6 +163,7 @@ class BufferBase(KernelSettings):
 
         It is not collective. For ranks that go on using the buffer, this one is a lost rank.
         """
+        self._channel.gradients.warn()
         if self._repair is not None and (repair := self._repair()) is not None:
             repair.close()
         try:
@@ -232,6 +235,42 @@ class BufferBase(KernelSettings):
         if experts not in self._local:
             self._local[experts] = self._channel.local_experts(experts)
         return list(self._local[experts])
+
+    def reduce_gradients(self, parameters: Iterable[Any] | torch.Tensor, slots: Sequence[int] | None = None) -> None:
+        """Gives each replica of an expert the sum of all replicas' gradients, with the same bits. All ranks call it after the backward pass.
+
+        If a rank has been lost since the forward pass, it raises :class:`serry.RankLost` on all survivors, which must clear their
+        gradients and repeat the step. Under "drop" and "renormalise" the sums lack that rank's part instead, if the group continues.
+
+        Args:
+            parameters: tensors with a row for each of :meth:`local_experts`, or one module for each of them.
+            slots: the row or module of each local expert, if they are not in that order. :meth:`Repair.select` returns them.
+        """
+        channel, gradients, refusal = self._channel, [], None
+        took_part = channel.gradients.take()
+        channel.drain()
+        try:
+            if self.num_experts is None:
+                raise ValueError("reduce_gradients needs a buffer that was made with num_experts or placement")
+            local = self.local_experts()
+            if slots is not None and len(slots) != len(local):
+                raise ValueError(f"slots has {len(slots)} elements, but this rank has {len(local)} experts")
+            gradients = _gradients.by_expert(parameters, range(len(local)) if slots is None else slots)
+        except (ValueError, TypeError) as error:
+            local, refusal = [], reason(error)
+        held = set(local)
+        table, work = _gradients.gather(channel.backend, [bool(refusal), len(gradients), *(e in held for e in range(self.num_experts or 0))])
+        if culprits := [rank for rank, row in enumerate(table) if row[0]]:
+            raise StepFailed(f"serry.ep: reduce_gradients has bad input on group rank {culprits[0]}: {refusal or 'see its error'}", culprits[0])
+        counts = {row[1] for row in table if any(row[2:])}
+        if len(counts) > 1:
+            raise StepFailed(f"serry.ep: the ranks pass different numbers of trained parameters to reduce_gradients: {sorted(counts)}")
+        holders = [[e for e, has in enumerate(row[2:]) if has] for row in table]
+        took_part |= work.active
+        for i in range(max(counts, default=0)):
+            work = _gradients.sum_replicas(channel.backend, holders, gradients[i] if local else [])
+        if (lost := took_part & ~work.active) and channel.settings.policy != _abi.CONTINUE:
+            raise loss(RankLost, "with their part of the gradients; repeat the step", lost, work.epoch)
 
     def active_ranks(self) -> tuple[int, ...]:
         """Returns the ranks that the next step starts with, as far as this rank knows.

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias, cast
 import torch
 
 from .. import _graphs
+from .._compiler import not_compiled
 from . import _abi, _autograd, _checks, _hooks, _padded, _replay, _rows, _worst_case
 from ._abi import pointer
 from ._base import BufferBase
@@ -35,6 +36,7 @@ class Buffer(BufferBase):
             :class:`Rerun`, on which :meth:`run` repeats the step. "drop" finishes without the rank's experts, and "renormalise" also
             scales the other weights of their tokens to the same sum.
         strict: fail a step that needs an expert without a live replica, instead of leaving the expert out. For "fail" and "rerun".
+            By default a buffer is strict if its group stops after a loss.
         num_experts: for the calls that do not get it.
         replicas: on how many ranks each expert is, if there is no placement.
         placement: the expert in each slot of each rank, [ranks, slots] or flat as EPLB gives it; -1 is an empty slot.
@@ -47,6 +49,7 @@ class Buffer(BufferBase):
 
     # One row for each token and rank, or for each token and expert.
 
+    @not_compiled
     def get_dispatch_layout(
         self,
         topk_idx: torch.Tensor,
@@ -79,6 +82,7 @@ class Buffer(BufferBase):
         per_rank, per_expert, in_rank = (t.to(topk_idx.device) for t in (per_rank, per_expert, in_rank))
         return per_rank, None, per_expert, in_rank, event_after(in_rank)
 
+    @not_compiled
     def dispatch(
         self,
         x: Tokens,
@@ -209,6 +213,7 @@ class Buffer(BufferBase):
         received, _, row_weights = self._received(handle, rows, weights)
         return received, None, row_weights, None, handle, event_after(rows)
 
+    @not_compiled
     def combine(
         self,
         x: torch.Tensor,
@@ -245,10 +250,11 @@ class Buffer(BufferBase):
             step.refuse(error)
         rows, step = rows[:count] if handle._worst_rows else rows, handle._combining_step()
         out = self._channel.sums.empty(step.tokens, rows.shape[1], rows.dtype, on)
-        step.combine(rows, handle._ones(), biases=biases, sums=out)
+        differentiated = _autograd.wanted(rows, handle._link)
+        step.combine(rows, handle._ones(), biases=biases, sums=out, differentiated=differentiated)
         handle._outcome = step.result(out)
-        if _autograd.wanted(rows, handle._link):
-            out = _autograd.summed(handle, rows, out)
+        if differentiated or handle._outcome.differentiated and torch.is_grad_enabled():
+            out = _autograd.summed(handle, rows if differentiated else rows.detach().requires_grad_(), out)
         if _autograd.wanted(*biases):
             out = _autograd.biased(out, biases)
         summed = None if weights is None else handle._sum_in_same_call(weights)
@@ -265,6 +271,7 @@ class Buffer(BufferBase):
 
     # A block of fixed size for each expert.
 
+    @not_compiled
     def low_latency_dispatch(
         self,
         x: torch.Tensor,
@@ -374,6 +381,7 @@ class Buffer(BufferBase):
         step = before_combine(self._channel, handle, padded=True)._combining_step()
         return step.results((*handle._rows, step.shape.hidden))
 
+    @not_compiled
     def low_latency_combine(
         self,
         x: torch.Tensor,
@@ -465,14 +473,26 @@ class Buffer(BufferBase):
         out: torch.Tensor | None,
         skip: torch.Tensor | None = None,
         ids: torch.Tensor | None = None,
+        wait: bool = False,
     ) -> torch.Tensor | None:
         """Starts a combine. The result is valid when the handle's step is complete. It is None if ids are not those of the dispatch."""
         step = handle._combining_step()
         sums = self._channel.sums.empty(step.tokens, rows.shape[-1], rows.dtype, step.shape.device) if out is None else out
-        if not step.combine(rows, weights, skip, ids=ids, sums=sums if out is None else None):  # a failed step must not change out
+        differentiated, may_be = _autograd.wanted(rows, weights, handle._link), torch.is_grad_enabled()
+        early = sums if out is None else None  # a failed step must not change out
+        if not step.combine(rows, weights, skip, ids=ids, sums=early, differentiated=differentiated):
             return None
-        step.pending = lambda: setattr(handle, "_outcome", step.result(sums))
-        return _autograd.weighted(handle, rows, weights, sums) if _autograd.wanted(rows, weights, handle._link) else sums
+
+        def finish() -> None:
+            handle._outcome = outcome = step.result(sums)
+            if may_be and not differentiated and outcome.differentiated:  # other ranks will need this one in their backward pass
+                with torch.enable_grad():
+                    sums.copy_(_autograd.weighted(handle, rows.detach().requires_grad_(), weights, sums))
+
+        step.pending = finish
+        if wait:
+            step.complete()
+        return _autograd.weighted(handle, rows, weights, sums) if differentiated else sums
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
         """Writes 1 for each rank that :meth:`active_ranks` lacks, and 0 for the others, into int32 [ranks]."""
@@ -492,6 +512,7 @@ class Buffer(BufferBase):
 
     # A whole step.
 
+    @not_compiled
     def run(
         self,
         x: torch.Tensor,
@@ -540,6 +561,4 @@ class Buffer(BufferBase):
             results = _checks.results("the result of experts", results, handle._rows, rows.device)
         except ValueError as error:
             step.refuse(error)
-        out = cast(torch.Tensor, self._combine_weighted(handle, results, weights, None))
-        handle._step.complete()
-        return out, handle
+        return cast(torch.Tensor, self._combine_weighted(handle, results, weights, None, wait=True)), handle

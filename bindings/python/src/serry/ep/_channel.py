@@ -18,10 +18,11 @@ import torch
 from torch.distributed import DistBackendError
 
 from .. import _graphs, _native
-from ..errors import RankLost
+from ..errors import Evicted, RankLost
 from . import _abi, _checks
 from ._abi import Owned, pointer
-from ._errors import StepFailed, exception, reason
+from ._errors import Rerun, StepFailed, exception, reason, report
+from ._gradients import Unreduced
 from ._sums import SumMemory
 
 #: How many steps the library has in flight.
@@ -69,10 +70,15 @@ class Settings(NamedTuple):
     """The rest of serry_ep_config."""
 
     policy: int = _abi.RERUN
-    strict: bool = False
+    strict: bool | None = False
+    """None: while the group stops after a loss."""
     replicas: int = 1
     placement: torch.Tensor | None = None
     quiet: bool = False
+
+
+Layers = dict[tuple[Shape, bool], int]
+"""The serry_ep for each shape, strict or not."""
 
 
 class Outcome:
@@ -81,11 +87,17 @@ class Outcome:
     def __init__(self, tokens: int, top_k: int, device: torch.device) -> None:
         self._shape, self._device = (tokens, top_k), device
         self.result = _abi.Result()
-        self.missing, self.lost = array.array("i", [0]) * (tokens * top_k), array.array("f", [0]) * tokens
+        self.missing, self.lost = array.array("i", [0]) * (tokens * top_k + 1), array.array("f", [0]) * tokens
 
     def output(self, sums: torch.Tensor) -> _abi.Output:
         """Returns the serry_ep_output that fills this object and the sums."""
-        return _abi.Output(y=pointer(sums), lost_mass=self.lost.buffer_info()[0], missing_experts=self.missing.buffer_info()[0])
+        missing, count = self.missing.buffer_info()
+        return _abi.Output(y=pointer(sums), lost_mass=self.lost.buffer_info()[0], missing_experts=missing, marked=missing + 4 * count - 4)
+
+    @property
+    def differentiated(self) -> bool:
+        """Whether any rank has put this combine into its graph. The library writes that behind the missing experts."""
+        return bool(self.missing[-1])
 
     @property
     def missing_experts(self) -> torch.Tensor:
@@ -110,10 +122,13 @@ class Channel:
     """The ranks of the last dispatch that has ended, as the library's words."""
     _base = 0
 
-    def __init__(self, backend: Any, own_world: bool, lends: bool) -> None:
+    def __init__(self, backend: Any, own_world: bool, lends: bool, stops: Callable[[], bool]) -> None:
         self.backend, self.library, self.own_world = backend, _abi.load(), own_world
         self.lends = lends
         """A combine of a step's own memory lets other ranks read that in place. Otherwise only one with zero_copy does."""
+        self.stops = stops
+        """Tells whether the process group stops after a loss."""
+        self.gradients = Unreduced()
         self._pid = os.getpid()
         self.in_graph = False
         """A backward pass may use the channel after its buffer was dropped."""
@@ -126,9 +141,9 @@ class Channel:
         self.sums = SumMemory()
         self._error, self.started_combine, self._replayed = _abi.Error(), ctypes.c_int32(), ctypes.c_uint64()
         self._stream_of = _native.load().stream_of
-        self.layers: dict[Shape, int] = {}
+        self.layers: Layers = {}
         self.timeout = self._stream = 0
-        self._base = self.make(self.library.serry_ep_new, backend.handle, self._config(Shape()))
+        self._base = self.make(self.library.serry_ep_new, backend.handle, self._config(Shape(), False))
 
     def call(self, function: Any, *arguments: Any) -> None:
         """Calls a function of the library, and raises its error."""
@@ -137,6 +152,8 @@ class Channel:
 
     def _raise(self) -> NoReturn:
         error = exception(self._error, self.settings.policy == _abi.RERUN)
+        if isinstance(error, RankLost | Evicted) and not isinstance(error, Rerun):
+            report(error)
         with contextlib.suppress(RuntimeError):
             self.backend.info()  # raises the exception of a signal handler that has interrupted the call
         raise error
@@ -156,29 +173,37 @@ class Channel:
         self.call(self.library.serry_gpu_fetch, self.backend.handle, pointer(host), pointer(tensor), tensor.nbytes, stream)
         return host
 
-    def _config(self, shape: Shape) -> _abi.Config:
+    def _config(self, shape: Shape, strict: bool) -> _abi.Config:
         s = self.settings
         fields = shape._asdict() | {"dtype": _abi.DTYPES[shape.dtype], "places": 0 if s.placement is None else s.placement.numel()}
         del fields["quantised"]
         if shape.quantised is not None:
             fields |= shape.quantised.config()
         fields["gpu"] = 0 if fields.pop("device") == _abi.CPU else shape.device.index + 1
-        return _abi.Config(policy=s.policy, strict=s.strict, quiet=s.quiet, replicas=s.replicas, placement=pointer(s.placement), **fields)
+        return _abi.Config(policy=s.policy, strict=strict, quiet=s.quiet, replicas=s.replicas, placement=pointer(s.placement), **fields)
 
     def layer(self, shape: Shape) -> int:
         """Returns the serry_ep for a shape. It raises ValueError if there can be none."""
-        if (layer := self.layers.get(shape)) is None:
-            config = self._config(shape)
+        strict = self.settings.strict
+        key = shape, self.stops() if strict is None else strict
+        if (layer := self.layers.get(key)) is None:
+            config = self._config(*key)
             layer = self.derive(config) if self.derive else self.make(self.library.serry_ep_derive, self.handle, config)
-            self.layers[shape] = layer
+            self.layers[key] = layer
         return layer
+
+    def has_replicas(self) -> bool:
+        if self.derive is not None or self.settings.placement is None:
+            return self.derive is not None or self.settings.replicas > 1
+        held = [e for slots in self.settings.placement.view(self.backend.ranks, -1).tolist() for e in set(slots) - {-1}]
+        return len(set(held)) < len(held)
 
     def configure(self, settings: Settings) -> None:
         """Changes the settings of the steps that start from now on."""
         self.forget(self.layers)
         self.settings = settings
 
-    def forget(self, layers: dict[Shape, int]) -> None:
+    def forget(self, layers: Layers) -> None:
         while layers:
             self.call(self.library.serry_ep_close, layers.popitem()[1])
 
@@ -234,7 +259,7 @@ class Channel:
             self._make_room()
         self.follow(shape.device)
         try:
-            layer = self.layers.get(shape) or self.layer(shape)
+            layer = self.layer(shape)
         except ValueError as error:
             self.refuse(reason(error))
         failed = self.library.serry_ep_replay_dispatch(layer, batch, self._replayed, result, self._error)
@@ -259,6 +284,13 @@ class Channel:
         step = self.start(shape, _abi.Batch())
         step.receive()
         step.abandon("the step had no tokens")
+
+    def agreed_ranks(self, experts: int) -> _abi.Result:
+        """Gives all survivors the same ranks and epoch after a failed step, which has no result. It runs a step without tokens."""
+        step, nothing = self.start(Shape(experts=experts), _abi.Batch()), torch.empty((0, 1), dtype=torch.float32, device="cpu")
+        step.receive()
+        step.combine(nothing, None)
+        return step.result(nothing).result
 
     def refuse(self, why: str) -> NoReturn:
         """Takes the place of a dispatch: the step fails on all ranks."""
@@ -427,19 +459,22 @@ class Step:
         biases: Sequence[torch.Tensor] = (),
         ids: torch.Tensor | None = None,
         sums: torch.Tensor | None = None,
+        differentiated: bool = False,
     ) -> bool:
         """Publishes the results. The earlier steps that have no combine yet are ended without one.
 
         skip is bool [tokens, top_k] on the host. The biases must live until the result. If ids are given and are not those of the
         dispatch, nothing is published, and the result is False. sums is the argument of result, if it may be written from now on.
+        differentiated tells the other ranks that the combine is in this rank's graph.
         """
         if self.channel.steps[:1] != [self]:
             self.channel.retire(before=self)
         copy = not self.lends and pointer(y) in (self.rows.x, self._results)
         early = pointer(sums) if self.on_gpu else None
-        if copy or early or biases or skip is not None or y.dtype != self.shape.dtype or y.shape[-1] != self.shape.hidden:
+        special = copy or early or biases or differentiated or skip is not None
+        if special or y.dtype != self.shape.dtype or y.shape[-1] != self.shape.hidden:
             options = _abi.CombineOptions(dtype=_abi.DTYPES[y.dtype], hidden=y.shape[-1], copy=copy, skip=pointer(skip), sums=early)
-            options.bias = tuple(map(pointer, biases))
+            options.bias, options.mark = tuple(map(pointer, biases)), differentiated
             self._call(self.channel.library.serry_ep_prepare_combine, options)
         started = self.channel.started_combine
         self._call(self.channel.library.serry_ep_combine_if_routed, pointer(y), pointer(weights), pointer(ids), started)

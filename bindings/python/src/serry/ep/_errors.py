@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 
+import torch.distributed as dist
 from torch.distributed import DistBackendError
 
-from .. import errors
-from ..errors import Code, RankLost
+from .. import _losses, errors
+from ..errors import Code, Evicted, Failure, RankLost
 from . import _abi
 
 
@@ -22,6 +23,25 @@ class StepFailed(DistBackendError, ValueError):  # type: ignore[misc]
 
 class Rerun(RankLost):
     """A rank was lost during the step, under the policy "rerun". All survivors get this, and must repeat the step from its dispatch."""
+
+
+class LostSinceForward(StepFailed, RankLost):
+    """A backward pass cannot use the routing of its forward pass, because a rank was lost in between."""
+
+
+def report(error: RankLost | Evicted) -> RankLost | Evicted:
+    """Makes an error known to serry.failure, and returns it."""
+    if dist.group.WORLD is not None:
+        _losses.of_buffers[dist.group.WORLD] = error.failure
+    return error
+
+
+def loss(kind: type[RankLost], what: str, lost: int, epoch: int) -> RankLost | Evicted:
+    """Returns the error for a loss that the library has not raised itself. lost has the ranks as bits."""
+    ranks = errors.ranks_of(lost)
+    error = kind(text := f"serry.ep: group ranks {list(ranks)} were lost {what}")
+    error.failure = Failure(Code.RANK_LOST, text, ranks, epoch)
+    return report(error)
 
 
 #: What the library's messages mention, and the argument behind it.

@@ -198,11 +198,7 @@ class Handle:
         except StepFailed as error:
             if "stale routing" not in str(error):
                 raise
-        # A failed step has no result, so one without tokens gives all survivors the same ranks and epoch.
-        step = self._channel.start(self._shape_of(y), _abi.Batch())
-        step.receive()
-        step.combine(y[:0], None)
-        agreed = step.result(y[:0]).result
+        agreed = self._channel.agreed_ranks(self._step.shape.experts)
         lost = ranks_of(_abi.mask(self._combined().result.active) & ~_abi.mask(agreed.active))
         text, kind = "serry.ep: a rank was lost during the combine", Rerun if self._channel.settings.policy == _abi.RERUN else RankLost
         raise kind(text, Failure(Code.RANK_LOST, text, lost, agreed.epoch))

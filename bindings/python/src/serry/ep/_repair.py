@@ -19,7 +19,7 @@ from torch.distributed import DistBackendError
 
 from . import _abi, _checks
 from ._base import BufferBase
-from ._channel import Shape
+from ._channel import Layers
 from ._errors import reason
 
 _MAX_LAYERS, _MAX_TENSORS = 1 << 12, 64
@@ -90,7 +90,7 @@ class _Layer:
     """What is cached of one layer's placement."""
 
     slots: list[int] | None = None
-    derived: dict[Shape, int] = field(default_factory=dict)
+    derived: Layers = field(default_factory=dict)
     local: dict[int, list[int]] = field(default_factory=dict)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 
-from .. import _backend, _native, _private
+from .. import _backend, _losses, _native, _private
 
 
 def join(store: dist.Store, name: str, rank: int, size: int, timeout: timedelta, rejoin: bool | None = False) -> Any:
@@ -18,9 +19,13 @@ def join(store: dist.Store, name: str, rank: int, size: int, timeout: timedelta,
     return _backend.create(about, _backend.Options(on_failure="continue", rejoin=rejoin))
 
 
-def subgroup(world: Any, members: list[int], name: str, timeout: timedelta = timedelta(0)) -> Any:
-    """Returns the backend of a group of some ranks of a world. Only they call this. A timeout of 0 is the world's."""
+def subgroup(world: Any, members: list[int], name: str, timeout: timedelta = timedelta(0), exists: bool = False) -> Any:
+    """Returns the backend of a group of some ranks of a world. Only they call this. A timeout of 0 is the world's.
+
+    A replacement passes exists for a group that the others have made before it came.
+    """
     settings = _native.load().Settings()
+    settings.rejoin = exists
     settings.name, settings.mode, settings.timeout = name, _native.load().Mode.CONTINUE, timeout
     return world.group(members, settings)
 
@@ -52,6 +57,14 @@ def backend_of(group: Any) -> tuple[Any, bool]:
     # The private function also knows the store of a group that is written in Python.
     store = getattr(dist.distributed_c10d, "_get_process_group_store", dist.ProcessGroup.get_group_store)(group)
     return join(store, f"ep/{group.group_name}", group.rank(), group.size(), _timeout(group)), True
+
+
+def stopping(group: Any) -> Callable[[], bool]:
+    """Returns a function that tells whether a process group stops after a loss. That can change, for example when a model is sharded."""
+    if (backend := _backend.native_group(group or dist.group.WORLD, _native.load())) is not None:
+        return lambda: bool(backend.stops)
+    stops: bool = _losses.from_environment() == "stop"
+    return lambda: stops
 
 
 def _timeout(group: Any) -> timedelta:

@@ -1,0 +1,61 @@
+"""Decides which rank holds which experts, and from where it gets them. All ranks compute the same from the same facts."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+
+Holdings = Mapping[int, Sequence[int]]
+"""The experts of each active rank, ascending."""
+
+
+def place(experts: int, size: int, replicas: int, hosts: Mapping[int, Hashable]) -> Holdings:
+    """Returns the placement for the active ranks, which are the keys of hosts. size counts the lost ranks too.
+
+    Each expert has home ranks, which keep it for as long as they live, so a loss moves little. Replicas go to different hosts, as far as
+    that gives no rank more than its share.
+    """
+    copies = min(replicas, len(hosts))
+    share, several_hosts = -(-experts * copies // len(hosts)), len(set(hosts.values())) > 1
+    held: dict[int, list[int]] = {rank: [] for rank in sorted(hosts)}
+    holders: list[list[int]] = [[] for _ in range(experts)]
+
+    def shares_host(expert: int, rank: int) -> bool:
+        return several_hosts and any(hosts[other] == hosts[rank] for other in holders[expert])
+
+    def add(expert: int, rank: int) -> None:
+        holders[expert].append(rank)
+        held[rank].append(expert)
+
+    for copy in range(replicas):
+        for expert in range(experts):
+            home = (expert * size // experts + copy * size // replicas) % size
+            if home in hosts and home not in holders[expert] and not shares_host(expert, home):
+                add(expert, home)
+    for expert in range(experts):
+        while len(holders[expert]) < copies:
+            others = (rank for rank in held if rank not in holders[expert])
+            chosen = min((len(held[rank]) >= share, shares_host(expert, rank), len(held[rank]), rank) for rank in others)[-1]
+            if len(held[chosen]) >= share:  # all ranks with room have this expert, so one of them takes another instead
+                roomy = min(held, key=lambda rank: len(held[rank]))
+                moved = next(other for other in reversed(held[chosen]) if roomy not in holders[other])
+                held[chosen].remove(moved)
+                holders[moved].remove(chosen)
+                add(moved, roomy)
+            add(expert, chosen)
+    return {rank: sorted(found) for rank, found in held.items()}
+
+
+def copies(have: Holdings, want: Holdings) -> dict[tuple[int, int], list[int]]:
+    """Returns the experts to send, by source and destination. Every wanted expert must have a holder."""
+    holders: dict[int, list[int]] = {}
+    for rank, experts in have.items():
+        for expert in experts:
+            holders.setdefault(expert, []).append(rank)
+    sent, planned = dict.fromkeys(have, 0), dict[tuple[int, int], list[int]]()
+    for destination, experts in want.items():
+        for expert in experts:
+            if destination not in holders[expert]:
+                source = min(holders[expert], key=sent.__getitem__)
+                sent[source] += 1
+                planned.setdefault((source, destination), []).append(expert)
+    return planned

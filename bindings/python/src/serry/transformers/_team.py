@@ -1,0 +1,74 @@
+"""The ranks that share a model's experts, and the exchanges between them."""
+
+from __future__ import annotations
+
+import io
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from ..ep import _gradients, _world
+from ..errors import ranks_of
+
+_numbers = itertools.count()
+
+
+class Interrupted(Exception):
+    """A rank was lost during a series of exchanges. All survivors get this from the same one."""
+
+
+class Team:
+    """A group of all ranks that continues after a loss, whatever the program has chosen for its own groups."""
+
+    def __init__(self, world: Any, exists: bool) -> None:
+        self.rank, self.size = int(world.rank()), int(world.ranks)
+        self.backend = _world.subgroup(world, list(range(self.size)), f"serry.transformers {next(_numbers)}", exists=exists)
+        self.epoch, self.ranks = 0, tuple(range(self.size))
+        """As the newest exchange has shown them, so they are equal on all survivors."""
+
+    def meet(self, numbers: Sequence[int]) -> dict[int, list[int]]:
+        """Returns the numbers of each active rank, and begins a series of exchanges between those ranks."""
+        table, work = _gradients.gather(self.backend, numbers)
+        self.epoch, self.ranks = work.epoch, ranks_of(work.active)
+        return {rank: table[rank] for rank in self.ranks}
+
+    def check(self, work: Any) -> None:
+        """Waits for an exchange of the series."""
+        work.wait()
+        if work.epoch != self.epoch:
+            self.epoch, self.ranks = work.epoch, ranks_of(work.active)
+            raise Interrupted
+
+    def gather(self, numbers: Sequence[int]) -> list[list[int]]:
+        """Returns the numbers of each rank, which are zeros for a lost one."""
+        table, work = _gradients.gather(self.backend, numbers)
+        self.check(work)
+        return table
+
+    def copy(self, tensor: torch.Tensor, held: Sequence[int], plan: Mapping[tuple[int, int], list[int]]) -> dict[int, torch.Tensor]:
+        """Sends rows of a tensor as planned. It returns this rank's own rows and those that it has received, by expert."""
+        rows = dict(zip(held, tensor.detach(), strict=False))
+        sent = [[rows[expert] for expert in plan.get((self.rank, other), ())] for other in range(self.size)]
+        expected = [plan.get((other, self.rank), []) for other in range(self.size)]
+        received, work = _gradients.exchange(self.backend, sent, [len(some) for some in expected], tensor.new_empty(tensor.shape[1:]))
+        self.check(work)
+        for experts, part in zip(expected, received, strict=True):
+            rows.update(zip(experts, part, strict=True))
+        return rows
+
+    def send(self, value: Any, source: int, destinations: Sequence[int], device: torch.device) -> Any:
+        """Returns the source's value on the destinations. Its tensors from any GPU arrive on the device."""
+        data = io.BytesIO()
+        if self.rank == source:
+            torch.save(value, data)
+        size = self.gather([data.tell()])[source][0]
+        own = [torch.frombuffer(data.getbuffer(), dtype=torch.uint8)] if self.rank == source else []
+        sent = [own if other in destinations else [] for other in range(self.size)]
+        counts = [int(other == source and self.rank in destinations) for other in range(self.size)]
+        received, work = _gradients.exchange(self.backend, sent, counts, torch.empty(size, dtype=torch.uint8, device="cpu"))
+        self.check(work)
+        if self.rank not in destinations:
+            return None
+        return torch.load(io.BytesIO(received[source].numpy().tobytes()), lambda s, at: s if at == "cpu" else s.to(device=device), weights_only=True)

@@ -1,0 +1,191 @@
+"""Sharded models after a loss: their groups stop, and no checkpoint lacks a shard or mixes two steps."""
+
+import copy
+import os
+import pathlib
+import re
+import signal
+import time
+
+import pytest
+import ranks
+import serry
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+import torch_versions
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Partial, Replicate, Shard, distribute_tensor, init_device_mesh
+
+pytestmark = pytest.mark.serry
+
+
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def total(group=None):
+    dist.all_reduce(t := torch.ones(1), group=group)
+    return int(t)
+
+
+def handles_losses(rank, what):
+    """Does all that releases a mesh over which nothing is sharded."""
+    dist.new_group(pg_options=serry.Options(on_failure="continue"))
+    serry.boundary()
+    mesh = init_device_mesh("cpu", (3,))
+    whole = distribute_tensor(torch.ones(3, 3), mesh, [Replicate()])
+    assert (whole @ whole).placements == (Replicate(),)
+    if what == "fsdp":
+        fully_shard(torch.nn.Linear(3, 3), mesh=mesh)
+    elif what == "partial":
+        type(whole).from_local(torch.ones(3), mesh, [Partial()])
+    elif what == "shard":
+        whole.redistribute(mesh, [Shard(0)])
+    ranks.die_last(2)
+    with pytest.raises(serry.RankLost):
+        total()
+    try:
+        return total()
+    except serry.RankLost as error:
+        assert "stays failed" in str(error) and serry.resume() == [0, 1] and total() == 2
+        return "stopped"
+
+
+@pytest.mark.parametrize(
+    ("what", "variable", "result"),
+    [("fsdp", "", "stopped"), ("shard", "", "stopped"), ranks.long("partial", "", "stopped"), ("replicated", "", 2), ("fsdp", "raise", 2)],
+)
+def test_only_a_choice_releases_a_sharded_mesh(what, variable, result):
+    assert ranks.run(handles_losses, 3, what, dead=[2], env={"SERRY_ON_FAILURE": variable}) == [result, result, None]
+
+
+def saves_half(rank, folder):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(6, 6)
+    right = copy.deepcopy(model.state_dict())
+    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+    dcp.save(model.state_dict(), checkpoint_id=folder)
+    ranks.die_last(1)
+    with pytest.raises(serry.RankLost):
+        total()
+    serry.shrink()
+    with pytest.raises(dcp.CheckpointException, match="lack a part of"):
+        dcp.save(model.state_dict(), checkpoint_id=folder)
+    dcp.load(loaded := {name: torch.zeros_like(t) for name, t in right.items()}, checkpoint_id=folder)
+    torch.testing.assert_close(loaded, right)
+
+
+@torch_versions.needs_shrink_group
+def test_a_single_survivor_keeps_the_last_checkpoint(tmp_path):
+    ranks.run(saves_half, 2, str(tmp_path), dead=[1])
+
+
+def make():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(6, 12), torch.nn.Tanh(), torch.nn.Linear(12, 6))
+
+
+def build():
+    size, model = dist.get_world_size(), make()
+    mesh = init_device_mesh("cpu", (2, 2) if size == 4 else (1, size), mesh_dim_names=("replicate", "shard"))
+    for module in model[0], model:
+        fully_shard(module, mesh=mesh)
+    return model, torch.optim.AdamW(model.parameters(), 0.01)
+
+
+def loss(model, step, rank=0, size=1):
+    return model(torch.randn(12, 6, generator=torch.Generator().manual_seed(step)).chunk(size)[rank]).square().mean()
+
+
+def tears(rank, folder):
+    """Without a barrier, ranks 0 and 2 apply the step in which rank 3 dies, and rank 1 does not."""
+    model, optimizer = build()
+    with pytest.raises(RuntimeError):
+        for step in range(3):
+            if rank == 3 and step == 1:
+                plain, calls = dist.all_reduce, []
+                dist.all_reduce = lambda *a, **k: die_when_applied(folder) if calls else (calls.append(1), plain(*a, **k))[1]
+            loss(model, step, rank, 4).backward()
+            optimizer.step()
+            pathlib.Path(folder, f"{rank} {step}").touch()
+    assert serry.failure() is not None
+    serry.shrink()
+    with pytest.raises(dcp.CheckpointException, match="would mix two steps"):
+        dcp.save(model.state_dict(), checkpoint_id=f"{folder}/torn")
+    dcp.save(build()[0].state_dict(), checkpoint_id=f"{folder}/new")
+
+
+def die_when_applied(folder):
+    while len(list(pathlib.Path(folder).glob("[02] 1"))) < 2:
+        time.sleep(0.01)
+    die()
+
+
+@torch_versions.needs_shrink_group
+def test_no_checkpoint_mixes_two_steps(tmp_path):
+    ranks.run(tears, 4, str(tmp_path), dead=[3])
+
+
+def follows_the_recipe(rank, folder, victim, fatal):
+    """The victim dies just before its collective with the given number, if it makes so many."""
+    count = [0]
+
+    def counting(plain):
+        def call(*args, **kwargs):
+            count[0] += 1
+            return die() if rank == victim and count[0] == fatal else plain(*args, **kwargs)
+
+        return call
+
+    for name in "all_gather_single", "all_gather_into_tensor", "reduce_scatter_single", "reduce_scatter_tensor", "all_reduce", "barrier":
+        setattr(dist, name, counting(getattr(dist, name)))
+    guide = (pathlib.Path(__file__).parents[3] / "docs/guides/torch.md").read_text()
+    scope = {"dist": dist, "dcp": dcp, "serry": serry, "get_state_dict": get_state_dict, "set_state_dict": set_state_dict}
+    scope |= {"build": build, "loss": lambda model, step: loss(model, step, dist.get_rank(), dist.get_world_size())}
+    scope |= {"step": 0, "steps": 3, "folder": folder}
+    exec(re.search(r"(?s)```python\n(model, optimizer = build\(\).*?)```", guide)[1], scope)
+
+    plain = make()
+    optimizer = torch.optim.AdamW(plain.parameters(), 0.01)
+    for step in range(3):
+        optimizer.zero_grad()
+        loss(plain, step).backward()
+        optimizer.step()
+    torch.testing.assert_close({name: t.full_tensor() for name, t in scope["model"].state_dict().items()}, plain.state_dict())
+    return dist.get_world_size(), count[0]
+
+
+@torch_versions.needs_shrink_group
+@pytest.mark.parametrize(("victim", "fatal"), [(3, 15), *(ranks.long(victim, n) for victim in (0, 3) for n in range(1, 17) if (victim, n) != (3, 15))])
+def test_hsdp_goes_on_without_a_checkpoint(victim, fatal, tmp_path):
+    results = ranks.run(follows_the_recipe, 4, str(tmp_path), victim, fatal, dead=[victim])
+    assert [result[0] for result in results if result] == [3] * 3
+
+
+@pytest.mark.long
+def test_those_kills_cover_two_steps(tmp_path):
+    assert ranks.run(follows_the_recipe, 4, str(tmp_path), None, 0) == [(4, 3 * 8)] * 4
+
+
+def shrinks_while_one_waits(rank, folder):
+    assert not serry.joined().replacement
+    ranks.die_last(1)
+    with pytest.raises(serry.RankLost):
+        total()
+    serry.shrink()
+    pathlib.Path(folder, "shrunk").touch()
+    while not serry.waiting():
+        time.sleep(0.01)
+    with pytest.warns(UserWarning, match="cannot join a group that has shrunk"):
+        assert [serry.boundary() for _ in range(50) if not time.sleep(0.005)] == [[]] * 50
+    return total()
+
+
+@torch_versions.needs_shrink_group
+def test_boundary_admits_nobody_after_shrink(tmp_path):
+    with ranks.Ranks(shrinks_while_one_waits, 2, str(tmp_path)) as r:
+        r.until((tmp_path / "shrunk").exists, dead=[1])
+        r.add(shrinks_while_one_waits, 1, str(tmp_path), SERRY_REJOIN="1")
+        assert r.results(dead=[1, 2])[0] == 1
