@@ -145,7 +145,7 @@ def stream(server, record=None, **fields):
     headers = {"Content-Type": "application/json", "X-Serry-Resume": "replay" if record else "record", "X-Serry-Notes": "state"}
     status, answer = request(server.port, "POST", "/v1/completions", body | ({"serry_resume": record} if record else {}), **headers)
     if status != 200:
-        return status, {}, answer["error"]["message"]
+        return status, {}, answer.get("error", answer)["message"]  # SGLang has both forms
     notes, lines = {}, answer.decode().splitlines()
     for kind, _, rest in (line.removeprefix(": serry ").partition(" ") for line in lines if line.startswith(": serry ")):
         notes.setdefault(kind, []).append(rest)
