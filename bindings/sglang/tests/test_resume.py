@@ -154,7 +154,7 @@ def stream(server, record=None, **fields):
 
 def test_which_instance_continues_a_stream(cluster):
     (copy := cluster.folder / "copy").symlink_to(cluster.models / "first")
-    first = cluster.serve("first", "first", f"{FLAGS} --enable-return-hidden-states")
+    first = cluster.serve("first", "first", f"{FLAGS} --enable-return-hidden-states --admin-api-key admin")
     other = cluster.serve("other", copy, f"{FLAGS} --incremental-streaming-output --context-length 64 --tokenizer-worker-num 2")
     cluster.wait(first, other)
 
@@ -171,6 +171,6 @@ def test_which_instance_continues_a_stream(cluster):
     assert stream(first, return_hidden_states=True)[1]["obstacle"] == ["it uses return_hidden_states"]
     assert stream(first, custom_params={"serry_resume": "[]"})[2] == text
 
-    post(first.port, "/update_weights_from_disk", {"model_path": str(cluster.models / "retrained")})
+    post(first.port, "/update_weights_from_disk", {"model_path": str(cluster.models / "retrained")}, Authorization="Bearer admin")
     assert "other weights" in stream(first, begun)[2] and "other weights" in stream(other, record()[0])[2]
     assert stream(first, begun | {"any_weights": True})[0] == 200
