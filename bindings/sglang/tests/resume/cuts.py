@@ -9,6 +9,7 @@ from sglang_clients import Clients
 from sweep import BYTES, LONG_REQUESTS, REQUESTS, TEXT, sweep
 
 REQUESTS = {name: request for name, request in REQUESTS.items() if request[1] in PARSERS and name not in ("interval", "qwen3_hide")} | {
+    "responses": ("response", "none", "It is sunny.", {}),  # SGLang streams no log-probabilities on this route
     "generate": ("generate", "none", BYTES, {"return_logprob": True, "top_logprobs_num": 2, "return_text_in_logprobs": True}),
     "generate_stop": ("generate", "none", TEXT, {"sampling_params": {"stop": ["\n\nBye"], "stream_interval": 3}}),
     "generate_regex": ("generate", "none", TEXT, {"sampling_params": {"stop_regex": [r"\*\* h\w+"]}}),
