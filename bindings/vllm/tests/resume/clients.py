@@ -77,7 +77,8 @@ class Clients:
         with self.anthropic.messages.stream(model="m", max_tokens=max_tokens, messages=messages, **options) as stream:
             events = self._watched(stream, watch, [])
             final = stream.get_final_message()
-        usage = f"{final.usage.input_tokens}+{final.usage.output_tokens}"
+        prompt_tokens = final.usage.input_tokens + (final.usage.cache_read_input_tokens or 0)  # this API counts cached ones apart
+        usage = f"{prompt_tokens}+{final.usage.output_tokens}"
         return {"content": numbered(json.loads(final.to_json())["content"], {}), "end": final.stop_reason, "usage": usage, "events": events}
 
     def generate(self, prompt, watch=None, prompts=1, sampling_params=None, extra_headers=None, extra_body=None, **options):

@@ -9,6 +9,7 @@ PATCHES = {
     "sglang.srt.entrypoints.harmony_utils": "server.patch_clock",
     "sglang.srt.entrypoints.http_server": "server.patch_app",
     "sglang.srt.entrypoints.openai.serving_base": "server.patch_rendering",
+    "sglang.srt.entrypoints.openai.serving_responses": "server.patch_responses",
     "sglang.srt.lora.lora_registry": "identity.patch_registry",
     "sglang.srt.managers.scheduler": "scheduler.patch_scheduler",
     "sglang.srt.managers.scheduler_components.output_streamer": "scheduler.patch_streamer",
@@ -17,6 +18,7 @@ PATCHES = {
     "transformers.utils.chat_template_utils": "server.patch_clock",
 }
 
+_RESPONSES = "entrypoints/openai/serving_responses.py"
 _MANAGER = "managers/tokenizer_manager.py"
 _REQUEST = "managers/req.py"
 _STREAMER = "managers/scheduler_components/output_streamer.py"
@@ -29,7 +31,8 @@ WEIGHT_UPDATES = (*(f"update_weights_from_{kind}" for kind in ("disk", "distribu
 HOOKS = (
     Hook("entrypoints/http_server.py", "lifespan", uses="openai_serving_responses"),
     Hook("entrypoints/openai/serving_base.py", "OpenAIServingBase.handle_request", uses="_convert_to_internal_request"),
-    Hook("entrypoints/openai/serving_responses.py", "OpenAIServingResponses.__init__", uses="response_store"),
+    Hook(_RESPONSES, "OpenAIServingResponses.__init__", uses="response_store"),
+    Hook(_RESPONSES, "OpenAIServingResponses._is_response_id_active", "self response_id", "_active_stream_owners"),
     Hook("lora/lora_registry.py", "LoRARegistry.register", "self lora_ref"),
     Hook("lora/lora_registry.py", "LoRARegistry.__init__", "self lora_paths"),
     Hook(_MANAGER, "TokenizerManager.init_model_config", "self", "model_config"),

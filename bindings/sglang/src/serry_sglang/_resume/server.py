@@ -31,6 +31,19 @@ def patch_app(module: Any) -> None:
     module.app.router.middleware_stack = Middleware(module.app.router.middleware_stack)
 
 
+def patch_responses(module: Any) -> None:
+    """Only one stream may store a response. If a response returns to this instance, its continuation takes that right over."""
+    original = module.OpenAIServingResponses._is_response_id_active
+
+    @functools.wraps(original)
+    def is_active(self: Any, response_id: str) -> Any:
+        if (current := session.current.get()) is not None and (current.continues or current.earlier is not None):
+            self._active_stream_owners.pop(response_id, None)
+        return original(self, response_id)
+
+    module.OpenAIServingResponses._is_response_id_active = is_active
+
+
 def patch_rendering(module: Any) -> None:
     """Lets the thread that renders a template see the request's session."""
     original = module.OpenAIServingBase.__init__
