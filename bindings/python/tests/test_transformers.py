@@ -1,6 +1,7 @@
 """serry.transformers: generation and training with tiny models equal those of one process, through kills and replacements."""
 
 import contextlib
+import copy
 import os
 import pathlib
 import random
@@ -241,6 +242,8 @@ def resumes(rank, kind, folder):
     assert len(model.model.layers[0].mlp.experts.down_proj) <= 4
     with pytest.raises(RuntimeError, match="only its own experts"):
         model(moe_models.batch(0))
+    with pytest.raises(RuntimeError, match="only some experts"):
+        model.save_pretrained(f"{folder}/half")
     experts = serry.transformers.parallelize(model)
     experts.resume(f"{folder}/step 5")
 
@@ -252,7 +255,10 @@ def resumes(rank, kind, folder):
     other.load_state_dict(state)
     moe_models.compare([other.state_dict()], whole)
 
+    with pytest.raises(ValueError, match=r"got \['SGD'\], but the state of the training is for \['AdamW', 'StepLR'\]"):
+        experts.next_step(torch.optim.SGD(model.parameters()))
     train(model, experts, 10)
+    model.save_pretrained(f"{folder}/plain")
     return model.state_dict()
 
 
@@ -264,6 +270,7 @@ def test_saving_and_loading_with_other_ranks(kind, tmp_path):
 
 def makes_mistakes(rank):
     import moe_models
+    import transformers
 
     parallelize, batch = serry.transformers.parallelize, moe_models.batch(0)
     with pytest.raises(ValueError, match="no module with the experts interface"):
@@ -287,7 +294,28 @@ def makes_mistakes(rank):
     with pytest.raises(RuntimeError, match="only this rank's experts"):
         optimizer.state_dict()
     experts.reduce_gradients()
+    with pytest.raises(RuntimeError, match="call save after the optimizer's"):
+        experts.save("unused")
     optimizer.step()
+    (model(batch, labels=batch).loss + sum(p.square().sum() for p in model.parameters())).backward()
+    with pytest.raises(RuntimeError, match="the loss uses model.layers.0.mlp.experts.* directly"):
+        experts.reduce_gradients()
+    with pytest.raises(RuntimeError, match="save_pretrained of the parallelized model"):
+        model.model.save_pretrained("unused")
+    with pytest.raises(TypeError, match="cannot be copied"):
+        copy.deepcopy(model)
+
+    part, weight = experts.share(transformers.BatchEncoding({"input_ids": batch, "labels": batch}))
+    assert torch.equal(part["labels"], batch[3:] if rank else batch[:3]) and weight == 2 * len(part["input_ids"]) / 7
+    for unclear in (batch, batch), [batch, batch], {"ids": batch, "other": batch[1:]}, batch[:1]:
+        with pytest.raises(ValueError, match="serry.transformers"):
+            experts.share(unclear)
+
+    experts.next_step(optimizer)
+    if rank == 0:  # the other rank serves this pass from its next call
+        with torch.no_grad():
+            model(batch)
+    experts.next_step(optimizer)
     model.lm_head.weight.data += rank
     model(batch, labels=batch).loss.backward()
     with pytest.warns(UserWarning, match="drifted apart"):

@@ -7,7 +7,7 @@ import functools
 import os
 import pathlib
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -16,7 +16,7 @@ from .. import _control
 from .._compiler import not_compiled
 from ..ep import Buffer, _checks, _errors
 from ..errors import RankLost
-from . import _saving, _training
+from . import _batches, _saving, _training
 from ._layer import layers_of
 from ._repair import Repairer
 from ._rounds import Call, Kind, decide
@@ -24,8 +24,6 @@ from ._state import State
 from ._team import Interrupted, Team
 
 _DTYPES = (None, torch.float32, torch.bfloat16, torch.float16)  # by their numbers in a Call
-
-_Batch = TypeVar("_Batch")
 
 
 def parallelize(model: Any, replicas: int = 2) -> Experts:
@@ -64,11 +62,16 @@ class Experts:
         self._meet(Call(Kind.START))
         for index, layer in enumerate(layers):
             layer.attach(functools.partial(_forward, self, index))
+        vars(model).pop("save_pretrained", None)  # own_experts has put a refusal there
         self._save_pretrained = getattr(model, "save_pretrained", None)
         if self._save_pretrained is not None:
             model.save_pretrained = functools.partial(self._save, False)
+        _saving.refuse_parts(model, include_whole=False)
         if hasattr(model, "generate"):
             model.generate = self.serving()(model.generate)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("serry.transformers: a parallelized model cannot be copied or pickled; load and parallelize another one")
 
     @property
     def ranks(self) -> tuple[int, ...]:
@@ -116,22 +119,25 @@ class Experts:
         for kept in state.kept:
             if isinstance(kept, torch.optim.Optimizer):
                 self._guard.watch(kept)
-        state.trains, self._step_began, self._step_failed, self._guard.unreduced = True, None, False, False
+        state.trains, self._step_began, self._step_failed = True, None, False
+        self._guard.unreduced = self._guard.unapplied = False
         self._meet(Call(Kind.NEXT_STEP))
         return state.steps
 
-    def share(self, batch: _Batch) -> tuple[_Batch, float]:
-        """Divides a batch that all ranks have between :attr:`ranks`. It may be a tensor, a list or anything else that can be sliced.
+    def share(self, batch: Any) -> tuple[Any, float]:
+        """Divides a batch that all ranks have between :attr:`ranks`. It must have a sample for each of them.
+
+        Args:
+            batch: a tensor, a list of samples, or a mapping whose values are such, like the output of a tokenizer.
 
         Returns:
             This rank's part, and the factor for its mean loss with which the step is that of the whole batch's mean loss.
         """
-        whole: Any = batch
-        ranks, index = len(self.ranks), self.ranks.index(self._team.rank)
-        if len(whole) < ranks:
-            raise ValueError(f"serry.transformers: a batch of {len(whole)} cannot be divided between {ranks} ranks")
-        part = whole[len(whole) * index // ranks : len(whole) * (index + 1) // ranks]
-        return part, len(part) * ranks / len(whole)
+        samples, ranks, index = _batches.samples(batch), len(self.ranks), self.ranks.index(self._team.rank)
+        if samples < ranks:
+            raise ValueError(f"serry.transformers: a batch of {samples} cannot be divided between {ranks} ranks; leave such a batch out")
+        start, stop = samples * index // ranks, samples * (index + 1) // ranks
+        return _batches.part(batch, slice(start, stop)), (stop - start) * ranks / samples
 
     def reduce_gradients(self, max_norm: float | None = None) -> float | None:
         """Makes all gradients those of the mean of the ranks' losses, with the same bits on all replicas. All ranks call it once in a step.
@@ -148,6 +154,7 @@ class Experts:
             raise ValueError(f"serry.transformers: max_norm must be positive, but is {max_norm!r}")
         if self._step_began is None and not self._step_failed:
             raise RuntimeError("serry.transformers: call reduce_gradients once in each step, after the backward passes")
+        self._guard.check_uses()
         self._state.trains = True
         self._meet(Call(Kind.REDUCE))
         self._check_step()
@@ -157,7 +164,7 @@ class Experts:
             self._check_step()
             raise
         self._state.steps += 1
-        self._step_began, self._guard.unreduced = None, False
+        self._step_began, self._guard.unreduced, self._guard.unapplied = None, False, True
         return norm
 
     def save(self, folder: str | os.PathLike[str]) -> None:
@@ -165,6 +172,8 @@ class Experts:
 
         All ranks call it. The lowest one collects the whole model in host memory, and writes it. After a loss the survivors start over.
         """
+        if self._guard.unapplied:
+            raise RuntimeError("serry.transformers: this step is counted already, so call save after the optimizer's and scheduler's step")
         self._save(True, folder)
 
     def resume(self, folder: str | os.PathLike[str]) -> None:
@@ -253,8 +262,9 @@ class Experts:
         self._meet(call)
         self._step_began = self._step_began or (self._placed, self.ranks)
         self._check_step()
-        x, ids, weights = tokens
-        out, _ = self._buffer.run(x, ids, weights, self._state.layers[call.layer].compute)
+        (x, ids, weights), layer = tokens, self._state.layers[call.layer]
+        with self._guard.through_stand_ins(layer):
+            out, _ = self._buffer.run(x, ids, weights, layer.compute)
         out.register_hook(lambda _: setattr(self._guard, "unreduced", True))
         return out
 

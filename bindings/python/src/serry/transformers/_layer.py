@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -42,6 +43,18 @@ class Layer:
         """Yields the tensors that have a row for each held expert, with their names in the model."""
         for path in self._paths:
             yield f"{self.name}.{path}".removeprefix("."), functools.reduce(getattr, path.split("."), self.module)
+
+    @contextlib.contextmanager
+    def replaced(self, stand_ins: Mapping[torch.Tensor, torch.Tensor]) -> Iterator[None]:
+        """Puts other tensors in the place of some parameters."""
+        places = [(m._parameters, name, p) for m in self.module.modules() for name, p in m._parameters.items() if p in stand_ins]
+        try:
+            for parameters, name, p in places:
+                parameters[name] = stand_ins[p]
+            yield
+        finally:
+            for parameters, name, p in places:
+                parameters[name] = p
 
     def hold(self, experts: Sequence[int]) -> None:
         """Records which experts the rows of the tensors now are."""

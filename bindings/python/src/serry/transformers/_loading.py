@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from ..ep import _checks
-from . import _placement
+from . import _placement, _saving
 from ._layer import layers_of, replace_data
 
 
@@ -42,6 +42,7 @@ def own_experts(replicas: int = 2) -> Iterator[None]:
                 replace_data(tensor, tensor.data[: len(mine)])
             layer.hold(mine)
             layer.module.forward = _refuse
+        _saving.refuse_parts(model, include_whole=True)
         selected = _select(model, state_dict, load_config, names, count, mine)
         return plain(model=model, state_dict=selected, load_config=load_config, **options)
 

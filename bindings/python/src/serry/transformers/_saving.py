@@ -5,7 +5,7 @@ from __future__ import annotations
 import pathlib
 import shutil
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
@@ -25,7 +25,8 @@ def save(team: Team, state: State, placement: _placement.Holdings, folder: pathl
     count, held, writer = state.layers[0].experts, state.layers[0].held, team.ranks[0]
     have = {rank: placement[rank] for rank in team.ranks}
     if missing := sorted(set(range(count)).difference(*have.values())):
-        raise RuntimeError(f"serry.transformers: cannot save the model, because the experts {missing} have no replica left")
+        raise RuntimeError(f"serry.transformers: cannot save the model, because the experts {missing} have no replica left. "
+                           "Ranks were lost, or have ended without this call, which all must make")  # fmt: skip
     plan = _placement.copies(have, {writer: range(count)})
 
     def whole(tensor: torch.Tensor) -> torch.Tensor | None:
@@ -70,6 +71,17 @@ def _write(folder: pathlib.Path, write: Callable[..., Any], weights: dict[str, A
     partial.rmdir()
 
 
+def refuse_parts(model: Any, include_whole: bool) -> None:
+    """Makes save_pretrained raise on the parts of a model that have experts, because it would write only this rank's."""
+
+    def refuse(*_: Any, **__: Any) -> NoReturn:
+        raise RuntimeError("serry.transformers: this rank has only some experts; call save_pretrained of the parallelized model, on all ranks")
+
+    for part in model.modules():
+        if hasattr(part, "save_pretrained") and (include_whole or part is not model) and any(hasattr(m, "serry_layer") for m in part.modules()):
+            part.save_pretrained = refuse
+
+
 def resume(state: State, folder: pathlib.Path) -> None:
     """Loads the state of the training. The weights must have been loaded from the same folder."""
     if not (folder / TRAINING).is_file():
@@ -79,7 +91,7 @@ def resume(state: State, folder: pathlib.Path) -> None:
         raise ValueError(f"serry.transformers: {folder / TRAINING} has the format {progress['format']}; upgrade serry")
     if progress["weights"] != fingerprint(list(others.values())):
         raise ValueError(f"serry.transformers: {folder / TRAINING} belongs to other weights; load the model from that folder, in its saved type")
-    on_device = any(group.get("fused") or group.get("capturable") for kept in progress["settings"] if isinstance(kept, list) for group in kept)
+    on_device = any(group.get("fused") or group.get("capturable") for _, kept in progress["settings"] if isinstance(kept, list) for group in kept)
     for name, tensor in (experts | others).items():
         for key, value in progress["state"][name].items():
             if isinstance(value, torch.Tensor):

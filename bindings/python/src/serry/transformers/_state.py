@@ -48,8 +48,8 @@ class State:
         return sorted(key for key, value in self.of(tensor).items() if isinstance(value, torch.Tensor) and value.dim())
 
     def settings(self) -> list[Any]:
-        """Returns the rest of the state of the kept objects, such as learning rates."""
-        return [_settings(kept) for kept in self.kept] or self._waiting_settings
+        """Returns the rest of the state of the kept objects, such as learning rates, each with the name of its type."""
+        return [(type(kept).__name__, _settings(kept)) for kept in self.kept] or self._waiting_settings
 
     def restore(self, steps: int, settings: list[Any]) -> None:
         self.steps, self._waiting_settings = steps, settings
@@ -58,9 +58,10 @@ class State:
 
     def keep(self, objects: tuple[Any, ...]) -> None:
         """Makes these the kept objects, and gives them the state that has waited."""
-        if self._waiting_settings and len(self._waiting_settings) != len(objects):
-            raise ValueError(f"serry.transformers: next_step got {len(objects)} arguments, but had {len(self._waiting_settings)} before")
-        for kept, settings in zip(objects, self._waiting_settings, strict=False):
+        given, before = [type(kept).__name__ for kept in objects], [kind for kind, _ in self._waiting_settings]
+        if before and given != before:
+            raise ValueError(f"serry.transformers: next_step got {given}, but the state of the training is for {before}")
+        for kept, (_, settings) in zip(objects, self._waiting_settings, strict=False):
             if isinstance(kept, Optimizer):
                 for group, values in zip(kept.param_groups, settings, strict=True):
                     group.update(values)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import warnings
 import weakref
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -13,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..ep import _gradients
+from ._layer import Layer
 from ._placement import Holdings
 from ._state import State, fingerprint, parameters_of
 from ._team import Team
@@ -58,6 +61,9 @@ class Guard:
         self._state, self._seen = state, weakref.WeakSet[Any]()
         self.unreduced = False
         """There has been a backward pass since the gradients were last averaged."""
+        self.unapplied = False
+        """No optimizer has made a step since then."""
+        self._hooked, self._used_directly = set[str](), set[str]()
         _guards.add(self)
         _patch_torch()
 
@@ -66,14 +72,49 @@ class Guard:
             self._seen.add(optimizer)
             optimizer.register_state_dict_pre_hook(_refuse_state_dict)
 
+    @contextlib.contextmanager
+    def through_stand_ins(self, layer: Layer) -> Iterator[None]:
+        """Lets a layer compute with stand-ins for its parameters, which pass their gradients on.
+
+        A gradient that autograd brings to a parameter itself then comes from another use. Only the ranks that hold an expert would see
+        that use, so the mean over all ranks would be too small.
+        """
+        trained = [(name, p) for name, p in layer.tensors() if p.requires_grad]
+        for name, p in trained:
+            if name not in self._hooked:
+                self._hooked.add(name)
+                p.register_hook(lambda _, name=name: self._used_directly.add(name))
+        with layer.replaced({p: _stand_in(p) for _, p in trained}):
+            yield
+
+    def check_uses(self) -> None:
+        """Raises RuntimeError if a loss has used the experts' weights other than through the model."""
+        names, self._used_directly = sorted(self._used_directly), set()
+        if names:
+            raise RuntimeError(
+                f"serry.transformers: the loss uses {names[0]} directly, but each rank has only some of its experts. "
+                "For a penalty on the weights, use the optimizer's weight_decay"
+            )
+
     def before_step(self, optimizer: Any) -> None:
         if set(self._state.model.parameters()).isdisjoint(parameters_of(optimizer)):
             return
         self.watch(optimizer)
+        self.unapplied = False
         if self.unreduced:
             raise RuntimeError("serry.transformers: call experts.reduce_gradients() between the backward pass and optimizer.step()")
         if self._state.kept and optimizer not in self._state.kept:
             raise RuntimeError("serry.transformers: pass every optimizer of the model to next_step, so that a repair copies its state")
+
+
+def _stand_in(parameter: torch.Tensor) -> torch.Tensor:
+    def pass_on(stand_in: torch.Tensor) -> None:
+        parameter.grad = stand_in.grad if parameter.grad is None else parameter.grad.add_(stand_in.grad)
+        stand_in.grad = None
+
+    made = parameter.detach().requires_grad_()
+    made.register_post_accumulate_grad_hook(pass_on)
+    return made
 
 
 def _refuse_state_dict(_: Any) -> None:
