@@ -28,8 +28,8 @@ rendezvous speaks serry's protocol and that of torch's TCPStore on one port.
 
 A PROGRAM that ends in .py runs under SERRY_PYTHON, else the Python that pip installed this command for, else python3.
 torchrun's flags work too: --nproc-per-node, --rdzv-endpoint, --rdzv-id and --shutdown-timeout are other names for
---ranks, --rdzv, --run-id and --grace, and every flag may use underscores. Those that are not listed below are ignored
-with a warning.
+--ranks, --rdzv, --run-id and --grace, and every flag may use underscores. torchrun's flags that are not listed below
+are ignored with a warning.
 
 Each rank gets the variables that torchrun sets (RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT, OMP_NUM_THREADS
 and so on) and SERRY_RENDEZVOUS.
@@ -63,7 +63,7 @@ Several hosts
 Exit codes (with --nnodes, each launcher reports its own ranks)
   0              every rank exited with 0
   the rank's     the first rank that failed for good, once all have ended (128 + N for signal N)
-  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP
+  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (128 + N for one of --signals-to-handle)
   127, 126       PROGRAM was not found, or cannot be executed
   2              wrong command line
   1              another failure of the launcher`

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"net"
 
 	"github.com/spf13/pflag"
 
@@ -26,9 +27,14 @@ func (f *runFlags) applySlurm(flags *pflag.FlagSet, getenv func(string) string) 
 	case f.torchrun.standalone:
 		return errors.New("give either --slurm or --standalone")
 	case flags.Changed("nnodes") && f.Nodes != step.Nodes:
-		return fmt.Errorf("--nnodes is %d, but this Slurm step has %d nodes: leave it out with --slurm", f.Nodes, step.Nodes)
+		return fmt.Errorf("--nnodes is %d, but this Slurm step has %d nodes: leave out --nnodes, or --slurm if this replaces a node", f.Nodes, step.Nodes)
 	case flags.Changed("node-rank") && f.Node != step.Node:
 		return fmt.Errorf("--node-rank is %d, but this is node %d of its Slurm step: leave it out with --slurm", f.Node, step.Node)
+	}
+	if f.torchrun.masterAddr != "" && f.torchrun.masterPort == "" { // with torchrun's fixed port, the tasks of an array would collide
+		host, _, _ := net.SplitHostPort(f.Rendezvous)
+		_, port, _ := net.SplitHostPort(step.Rendezvous)
+		f.Rendezvous = net.JoinHostPort(host, port)
 	}
 	f.Nodes, f.Node, f.Rendezvous, f.RunID = step.Nodes, step.Node, cmp.Or(f.Rendezvous, step.Rendezvous), cmp.Or(f.RunID, step.RunID)
 	if f.Node == 0 {

@@ -69,7 +69,7 @@ func (t *torchrunFlags) register(f *runFlags, flags *pflag.FlagSet) {
 	flags.StringVarP(&t.output.tee, "tee", "t", "", "send these streams to --log-dir and the console, which is the default")
 	flags.Float64("monitor-interval", 0, "accepted for torchrun; a rank's exit is always noticed at once")
 	flags.StringVar(&t.startMethod, "start-method", "spawn", "accepted for torchrun; ranks are always spawned")
-	flags.StringVar(&t.signals, "signals-to-handle", "", "further signals that stop the job as SIGTERM does, such as SIGQUIT, with commas")
+	flags.StringVar(&t.signals, "signals-to-handle", "", "further signals that stop the job as SIGTERM does, such as SIGQUIT, with commas.\nSIGUSR1 and SIGUSR2 never stop it")
 	for _, x := range ignoredFlags {
 		if x.isSwitch {
 			flags.Bool(x.name, false, "")

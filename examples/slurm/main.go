@@ -34,21 +34,23 @@ func main() {
 	step, _ := strconv.Atoi(string(state))
 	for epoch := uint64(0); ; time.Sleep(50 * time.Millisecond) {
 		// A signal reaches the ranks at different steps, so they agree on it as on any other data.
-		signals := []int64{received(warned), received(ended)}
+		// Only the ranks that get SIGTERM stop: those of a replacement have a time limit of their own.
+		stop := received(ended)
+		signals := []int64{received(warned) + stop}
 		res, err := w.AllReduce(ctx, pg.I64(signals), pg.I64(signals), pg.Max)
 		check(err)
-		save, stop, first := signals[0] > 0, signals[1] > 0, res.Active.Slots()[0] == w.Rank()
+		save, first := signals[0] > 0, res.Active.Slots()[0] == w.Rank()
 		if res.Epoch != epoch {
 			epoch = res.Epoch
 			fmt.Printf("rank %d (pid %d), step %d: %d ranks\n", w.Rank(), os.Getpid(), step, res.Active.Len())
 		}
 		step++
-		if first && (save || stop) {
+		if first && save {
 			check(os.WriteFile(checkpoint+".new", []byte(strconv.Itoa(step)), 0o644))
 			check(os.Rename(checkpoint+".new", checkpoint))
 			fmt.Printf("saved step %d\n", step)
 		}
-		if stop {
+		if stop > 0 {
 			check(w.Leave(ctx))
 			return
 		}

@@ -31,11 +31,8 @@ func (l *Launcher) Forward(sig syscall.Signal) {
 // topCatchers returns the processes of a process group that have a handler for sig, and no ancestor in the group that has one.
 func topCatchers(group int, sig syscall.Signal) (pids []int) {
 	parents, catches := map[int]int{}, map[int]bool{}
-	dirs, _ := os.ReadDir("/proc")
-	for _, d := range dirs {
-		if p, err := strconv.Atoi(d.Name()); err == nil && groupOf(p) == group {
-			parents[p], catches[p] = readStatus(p, sig)
-		}
+	for _, p := range membersOf(group) {
+		parents[p], catches[p] = readStatus(p, sig)
 	}
 	for p := range parents {
 		top := catches[p]
@@ -62,6 +59,17 @@ func readStatus(pid int, sig syscall.Signal) (parent int, catches bool) {
 		}
 	}
 	return parent, catches
+}
+
+// membersOf returns the processes of a process group.
+func membersOf(group int) (pids []int) {
+	dirs, _ := os.ReadDir("/proc")
+	for _, d := range dirs {
+		if p, err := strconv.Atoi(d.Name()); err == nil && groupOf(p) == group {
+			pids = append(pids, p)
+		}
+	}
+	return pids
 }
 
 func groupOf(pid int) int {

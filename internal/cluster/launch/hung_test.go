@@ -63,3 +63,15 @@ func TestForward(t *testing.T) {
 		require.Equal(t, syscall.SIGKILL, r.Signal)
 	}
 }
+
+// The wrapper dies of SIGTERM at once, and its program needs some time to save.
+func TestProgramOfAWrapperGetsTheGracePeriod(t *testing.T) {
+	const saves = `trap "sleep 0.3; echo saved; exit" TERM; echo ready; while :; do sleep 0.02; done`
+	cfg, out := config(t, 1)
+	cfg.Command, cfg.Grace = []string{"sh", "-c", `sh -c "$0"; echo ended`, saves}, time.Hour
+	l := start(t, cfg)
+	out.await(t, "ready", 1)
+	l.Stop(syscall.SIGTERM)
+	require.Error(t, l.Wait())
+	require.Contains(t, out.String(), "saved")
+}

@@ -278,6 +278,7 @@ func (l *Launcher) signalAll(sig syscall.Signal, reason string) {
 	var signalled []*exec.Cmd
 	for _, r := range l.ranks {
 		if r.state == running {
+			r.graceEnds = time.Now().Add(l.cfg.Grace)
 			r.signalGroup(sig)
 			signalled = append(signalled, r.cmd)
 		}

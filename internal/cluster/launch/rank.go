@@ -23,21 +23,22 @@ const (
 
 // rank is one rank of this host. All fields are guarded by Launcher.mu.
 type rank struct {
-	index    int
-	state    state
-	cmd      *exec.Cmd
-	starts   int
-	first    time.Time // of all starts
-	began    time.Time // of the last start
-	ended    time.Time // of the last end
-	budget   budget
-	verdict  verdict     // on the last end
-	timer    *time.Timer // until the next restart
-	reportAt string      // path of its join report; empty if it has none
-	instance string      // of the rendezvous that its process uses; empty while that is unknown
-	orphaned bool        // it was joining when that instance was lost
-	aborted  bool        // the launcher has killed it for that reason
-	result   Result      // Code and Signal of the last end
+	index     int
+	state     state
+	cmd       *exec.Cmd
+	starts    int
+	first     time.Time // of all starts
+	began     time.Time // of the last start
+	ended     time.Time // of the last end
+	graceEnds time.Time // when its process is killed, after the launcher has signalled it
+	budget    budget
+	verdict   verdict     // on the last end
+	timer     *time.Timer // until the next restart
+	reportAt  string      // path of its join report; empty if it has none
+	instance  string      // of the rendezvous that its process uses; empty while that is unknown
+	orphaned  bool        // it was joining when that instance was lost
+	aborted   bool        // the launcher has killed it for that reason
+	result    Result      // Code and Signal of the last end
 }
 
 func (r *rank) pid() int {
@@ -96,7 +97,7 @@ func (l *Launcher) begin(r *rank) error {
 	for _, s := range streams {
 		l.tasks.Go(s.copy)
 	}
-	r.cmd, r.state = cmd, running
+	r.cmd, r.state, r.graceEnds = cmd, running, time.Time{}
 	l.events.emit(Event{Kind: Started, Rank: r.index, Pid: cmd.Process.Pid, Restarts: restart})
 	l.tasks.Go(func() { l.watch(r, cmd, streams) })
 	return nil
