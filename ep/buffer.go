@@ -140,6 +140,10 @@ func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
 	if err := cfg.Validate(b.g.Size()); err != nil {
 		return nil, err
 	}
+	if p := cfg.Placement; p != nil && p == b.cfg.Placement && cfg.Replicas != 0 && !cfg.toleratesAnyReplica() {
+		cfg.Placement = new(*p) // it is the default one, which cfg has only because it is a copy of b.Config()
+		cfg.Placement.Hosts = nil
+	}
 	cfg.placeByDefault(b.g)
 	d := &Buffer{bufferCore: b.bufferCore}
 	if err := d.configure(cfg); err != nil {

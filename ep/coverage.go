@@ -19,7 +19,21 @@ func (c *Config) placeByDefault(g Group) {
 	if port := portBehind(g); port != nil {
 		copy(hosts, port.Hosts())
 	}
+	_, private := g.(*privateGroup)
+	c.placeOn(hosts, private)
+}
+
+// placeOn sets the default placement for ranks on these hosts. A Buffer from Open must not prefer hosts, because its rows are limited.
+func (c *Config) placeOn(hosts []uint64, mayPrefer bool) {
 	c.Placement, _ = route.AcrossHosts(c.Experts, hosts, c.Replicas)
+	if mayPrefer && c.Placement != nil && c.Replicas > 1 && c.toleratesAnyReplica() {
+		c.Placement.PreferHosts(hosts, route.All(len(hosts)), nil)
+	}
+}
+
+// toleratesAnyReplica reports whether the choice among an expert's replicas can neither change a bit nor overflow a limit on rows.
+func (c *Config) toleratesAnyReplica() bool {
+	return c.Layout != PerRank && c.MaxRows == 0 && c.BlockRows == 0
 }
 
 // coverage reports the experts that have no live replica, in the log and in the metrics. Most policies leave such experts out

@@ -66,6 +66,10 @@ func (l *inheritance) encode() []byte {
 			e.U32(uint32(r))
 		}
 	}
+	e.U32(uint32(len(p.Hosts)))
+	for _, host := range p.Hosts {
+		e.U64(host)
+	}
 	return append(e, *l.attached.Load()...)
 }
 
@@ -88,6 +92,9 @@ func parseInheritance(b []byte) (x inherited, err error) {
 			ranks = append(ranks, int(d.U32()))
 		}
 		p.Replicas = append(p.Replicas, ranks)
+	}
+	for n := min(d.U32(), route.MaxRanks+1); n > 0 && !d.Bad; n-- {
+		p.Hosts = append(p.Hosts, d.U64())
 	}
 	if d.Bad {
 		return x, errors.New("it is cut short")

@@ -165,6 +165,9 @@ func goElasticDerive(id C.serry_elastic, layer C.uint32_t, config C.ep_config_in
 		p := *r.manager.Placement(int(layer))
 		p.Ranks = r.g.Size()                                    // the private group also has the ranks that the world can still grow by
 		p.Version = p.Version*elastic.MaxLayers + uint64(layer) // so that ranks in different layers fail the step
+		if p.Hosts != nil {
+			p.Hosts = p.Hosts[:p.Ranks]
+		}
 		return r.derive("serry_elastic_derive", config, derived, &p, func(experts []int32) { r.manager.Observe(int(layer), experts) })
 	})
 }

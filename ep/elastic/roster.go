@@ -142,6 +142,15 @@ func (r roster) hosts() (hosts []uint64) {
 	return hosts
 }
 
+func (r roster) active() (ranks route.Ranks) {
+	for rank, m := range r {
+		if m.id != 0 {
+			ranks.Add(rank)
+		}
+	}
+	return ranks
+}
+
 // check returns an error if two ranks differ in their configuration, or in the weights of an expert. If one of the two has just joined
 // a running group, it also returns that rank, which must fail alone. Otherwise joiner is -1.
 func (r roster) check() (joiner int, err error) {

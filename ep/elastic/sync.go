@@ -158,7 +158,9 @@ func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 	placements := make([]*route.Placement, len(layouts))
 	for layer, l := range layouts {
 		placements[layer] = placementOf(l, m.cfg.Experts, m.cfg.PrimaryOnly)
-		status.Changed = status.Changed || !slices.EqualFunc(placements[layer].Replicas, m.placements[layer].Replicas, slices.Equal)
+		placements[layer].PreferHosts(r.hosts(), r.active(), loads[layer*m.cfg.Experts:][:m.cfg.Experts])
+		status.Changed = status.Changed || !slices.EqualFunc(placements[layer].Replicas, m.placements[layer].Replicas, slices.Equal) ||
+			!slices.Equal(placements[layer].Hosts, m.placements[layer].Hosts)
 	}
 	if status.Changed {
 		status.Version++

@@ -46,6 +46,9 @@ type Placement struct {
 	// PrimaryOnly sends all rows of an expert to its first active holder, so that only one rank reads its weights in a step. That is
 	// faster with few rows for each expert, but its replicas share no load. It overrides Spread.
 	PrimaryOnly bool
+	// Hosts, if not nil, has an id for the host of each rank; 0 is unknown. A token then goes to a replica on its own host if there is
+	// one, so its rows do not cross the network. PrimaryOnly overrides it. See PreferHosts.
+	Hosts []uint64
 }
 
 // Contiguous places every expert on the given number of different ranks. The primary of expert e is rank e*ranks/experts, so a rank's
@@ -236,6 +239,9 @@ func (p *Placement) Validate() error {
 	if len(p.Replicas) != p.Experts {
 		complain("replicas of %d experts, want %d", len(p.Replicas), p.Experts)
 	}
+	if p.Hosts != nil && len(p.Hosts) != p.Ranks {
+		complain("hosts of %d ranks, want %d", len(p.Hosts), p.Ranks)
+	}
 	for e, l := range p.Replicas {
 		if len(l) == 0 && !p.Partial {
 			complain("expert %d is on no rank", e)
@@ -262,28 +268,31 @@ func (p *Placement) Lost(active Ranks) (lost []int) {
 }
 
 // Owner returns the rank that computes expert e for the tokens of rank src, or -1 if no active rank holds e. That is src itself if it is
-// active and holds e, unless Spread is set. Otherwise src+e selects one of the active holders, in the order of Replicas. With PrimaryOnly
-// it is always the first active holder.
+// active and holds e, unless Spread is set. Otherwise src+e selects one of the active holders, in the order of Replicas; with Hosts, one
+// of those on the host of src, if there are any. With PrimaryOnly it is always the first active holder.
 //
 // All tokens of src for e go to one rank, which makes batches larger, and a token is sent only once for all experts that share a rank.
 // The loss of a rank changes only the owners of the experts that it held.
 func (p *Placement) Owner(e int, active Ranks, src int) int {
 	l := p.Replicas[e]
-	n := 0
+	n, near := 0, 0
 	for _, r := range l {
 		if active.Has(r) {
 			if p.PrimaryOnly || r == src && !p.Spread {
 				return r
 			}
 			n++
+			if p.shareHost(r, src) {
+				near++
+			}
 		}
 	}
 	if n == 0 {
 		return -1
 	}
-	i := (src + e) % n
+	i := (src + e) % cmp.Or(near, n)
 	for _, r := range l {
-		if active.Has(r) {
+		if active.Has(r) && (near == 0 || p.shareHost(r, src)) {
 			if i == 0 {
 				return r
 			}
@@ -291,6 +300,10 @@ func (p *Placement) Owner(e int, active Ranks, src int) int {
 		}
 	}
 	return -1 // not reached
+}
+
+func (p *Placement) shareHost(a, b int) bool {
+	return a < len(p.Hosts) && b < len(p.Hosts) && p.Hosts[a] != 0 && p.Hosts[a] == p.Hosts[b]
 }
 
 // Resident lists the experts that have a copy on a rank, in ascending order.
@@ -329,6 +342,10 @@ func (p *Placement) Digest() uint64 {
 		for _, r := range l {
 			put(r)
 		}
+	}
+	for _, host := range p.Hosts {
+		put(int(uint32(host)))
+		put(int(uint32(host >> 32)))
 	}
 	return h
 }

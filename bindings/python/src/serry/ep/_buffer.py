@@ -70,7 +70,7 @@ class Buffer(BufferBase):
             ids, experts = self._channel.fetch(_checks.topk_idx(topk_idx, "tokens", self._only_on)), self._experts(num_experts)
             per_rank, per_expert = (torch.empty(n, dtype=torch.int32, device="cpu") for n in (self.group_size, experts))
             in_rank = torch.empty((len(ids), self.group_size), dtype=torch.bool, device="cpu")
-            layer = self._channel.layer(Shape(experts=experts, top_k=ids.shape[1]))
+            layer = self._channel.layer(Shape(_abi.PER_RANK, experts=experts, top_k=ids.shape[1]))
             try:
                 self._channel.call(
                     self._channel.library.serry_ep_count, layer, len(ids), *map(pointer, (ids, per_rank, per_expert, in_rank))
