@@ -36,6 +36,7 @@ type peer struct {
 	Member
 	area atomic.Pointer[area]
 	done atomic.Uint64 // for a remote member: the last operation that it has reported complete
+	acks peerAcks
 
 	idleQueues []device.Queue // queues of Member.Remote that can be reused; owned by the driver
 	landing    device.Landing // the receives that a schedule has posted for this member's frames
@@ -149,6 +150,7 @@ type Comm struct {
 	failed       atomic.Bool
 	entered      atomic.Uint64 // the stamp of the last operation that had to wait for its staging buffer to become free
 	reportedDone atomic.Uint64 // the last completed operation that the remote members have been told of
+	nextAck      int           // the index among the remote members at which Acknowledge goes on; owned by the event loop
 
 	status      statusPage
 	coreSharers []int // ranks that may run on this rank's core; see Cores

@@ -48,9 +48,7 @@ func (c *Comm) Tell() bool {
 		return false
 	}
 	for _, p := range v.remotes {
-		f := device.Frame{}
-		f.Kind, f.Version, f.Seq = wire.KindDone, v.Epoch, done
-		if err := c.outbox.send(p, &f); errors.Is(err, device.ErrFull) {
+		if !c.acknowledge(p, v, done) {
 			return true // a link was full, so the next call sends the progress to all remote members again
 		}
 	}

@@ -44,11 +44,16 @@ func (ob *outbox) sendCorked(p *peer, f *device.Frame) error {
 func (ob *outbox) send(p *peer, f *device.Frame) error { return ob.sendDone(p, f, ob.own.done.Load()) }
 
 func (ob *outbox) sendDone(p *peer, f *device.Frame, done uint64) error {
+	isAck := f.Kind == wire.KindDone
 	f.Group, f.Completed = ob.cfg.Group, done
 	f.Slot, f.To, f.ToInc = uint16(ob.cfg.Slots[ob.cfg.Rank]), uint16(p.Slot), p.Inc
 	if me := ob.cur.Load().peers[ob.cfg.Rank]; me != nil {
 		f.Inc = me.Inc
 	}
 	f.Length = uint32(bytesIn(f.Payload, f.Pieces))
-	return p.Send(f)
+	err := p.Send(f)
+	if err == nil && !isAck {
+		raise(&p.acks.carried, done+1)
+	}
+	return err
 }

@@ -11,13 +11,21 @@ import (
 
 // heartbeater sends a heartbeat to each peer on another host every HeartbeatEvery, and reports the peers from which no byte has arrived for
 // HeartbeatLimit. Time during which the loop itself did not run does not count as a peer's silence. loop.runMu guards it.
+//
+// No frame is delivered while heartbeats are sent. A round over many peers is therefore divided into turns, which are spread over the interval.
 type heartbeater struct {
 	next   time.Duration // when the method run must next be called; 0: no peer is on another host or on a rail
-	send   time.Duration // when the next round of heartbeats is due
+	send   time.Duration // when the next turn of heartbeats is due
+	turn   uint64        // counts the turns
 	now    time.Duration // the time of the loop's current iteration
 	n      uint64
 	silent silenceLog
 }
+
+const (
+	beatsInTurn = 6  // on average; the peers are divided by their ids
+	maxTurns    = 50 // of a round
+)
 
 // silenceLog collects the names of silent peers for one heartbeat interval. When a host fails, all its processes fall silent within that
 // time, and are logged in one line.
@@ -118,28 +126,51 @@ func (b *heartbeater) run(l *loop) {
 		b.next = 0
 		return
 	}
-	round := now >= b.send
-	if round {
-		b.n++
-		b.send = now + l.m.cfg.HeartbeatEvery
-		l.checkRails()
-	}
+	b.sendDue(l, now)
 	b.next = b.send
 	for i := 0; i < len(l.remotePeers); i++ {
-		p := l.remotePeers[i]
-		switch {
-		case !round:
-		case p.link == p.base:
-			p.base.Beat(wire.KindHeartbeat, b.n)
-		case p.base.Down() == nil:
-			_ = p.link.Send(&device.Frame{Header: wire.Header{Kind: wire.KindHeartbeat, Seq: b.n, World: l.m.cfg.World}})
-		}
-		if round {
-			l.maintainLifeline(p, now)
-		}
-		b.checkPeer(l, p)
+		b.checkPeer(l, l.remotePeers[i])
 	}
 	b.silent.flush(l.m.log, now, l.m.cfg.HeartbeatLimit, false)
+}
+
+// sendDue takes the turns that are due. A loop that is late takes several, but at most one round.
+func (b *heartbeater) sendDue(l *loop, now time.Duration) {
+	if now < b.send {
+		return
+	}
+	peers := max(len(l.remotePeers), l.onRails())
+	turns := uint64(min((peers+beatsInTurn-1)/beatsInTurn, maxTurns))
+	between := l.m.cfg.HeartbeatEvery / time.Duration(turns)
+	due := min(1+uint64((now-b.send)/between), turns)
+	for _, p := range l.byID {
+		if (p.id%turns+turns-b.turn%turns)%turns < due {
+			b.beat(l, p, now)
+		}
+	}
+	b.turn += due
+	b.send = max(b.send+time.Duration(due)*between, now+between/2)
+}
+
+// beat shows a peer that this process is alive, unless other frames have done so since the last round.
+func (b *heartbeater) beat(l *loop, p *Peer, now time.Duration) {
+	onRail := l.checkRail(p)
+	if p.mem != nil || p.ended.Load() {
+		return
+	}
+	cfg := &l.m.cfg
+	_, sent := p.base.Bytes()
+	// Leaving a heartbeat out can double the pause between two frames. On a rail, the byte on the socket is the heartbeat.
+	busy := sent != p.sentAtBeat && (onRail || 4*cfg.HeartbeatEvery <= cfg.HeartbeatLimit)
+	b.n++
+	switch {
+	case p.link != p.base && p.base.Down() == nil:
+		_ = p.link.Send(&device.Frame{Header: wire.Header{Kind: wire.KindHeartbeat, Seq: b.n, World: cfg.World}})
+	case p.link == p.base && !busy:
+		p.base.Beat(wire.KindHeartbeat, b.n)
+	}
+	_, p.sentAtBeat = p.base.Bytes()
+	l.maintainLifeline(p, now)
 }
 
 // checkPeer reports a peer that has fallen silent. It also replaces a connection on which nothing arrives, because after an outage TCP may

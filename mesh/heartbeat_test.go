@@ -31,3 +31,31 @@ func TestSilentRanksOfAHostAreLoggedTogether(t *testing.T) {
 		t.Errorf("%q", lines)
 	}
 }
+
+// The interval is so long that only the test runs a round.
+func TestNoHeartbeatAfterOtherFrames(t *testing.T) {
+	a, _, ab, _ := pair(t, newRec(), newRec(), func(c *Config) {
+		far()(c)
+		c.HeartbeatEvery, c.HeartbeatLimit = time.Hour, 10*time.Hour
+	})
+	beats := func() bool {
+		sent := make(chan bool)
+		a.loop.do(func() {
+			_, before := ab.base.Bytes()
+			a.loop.heartbeat.beat(a.loop, ab, a.Now())
+			_, after := ab.base.Bytes()
+			sent <- after > before
+		})
+		return <-sent
+	}
+	beats()
+	if !beats() {
+		t.Error("an idle link got no heartbeat")
+	}
+	if err := ab.Send(frame(0, nil)); err != nil {
+		t.Fatal(err)
+	}
+	if beats() || !beats() {
+		t.Error("a frame must replace exactly one heartbeat")
+	}
+}

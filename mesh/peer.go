@@ -54,6 +54,7 @@ type Peer struct {
 	liveness
 	lifelines   lifelines
 	bytesIn     int64 // the link's count of received bytes at the last poll
+	sentAtBeat  int64 // the link's count of sent bytes at the last round of heartbeats
 	exited      bool  // the peer's launcher has reported its exit
 	started     bool
 	polledConn  int  // the number of the connection that is registered with epoll

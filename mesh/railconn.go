@@ -97,24 +97,18 @@ func (l *loop) onRails() (n int) {
 
 const minRailStall = 500 * time.Millisecond
 
-// checkRails moves a link off its rail if a send has made no progress for too long: half of the heartbeat limit, but at least the adapter's
-// default timeout. It runs with each round of heartbeats.
-func (l *loop) checkRails() {
-	if len(l.hubs.all()) == 0 {
-		return
+// checkRail moves a link off its rail if a send has made no progress for too long: half of the heartbeat limit, but at least the adapter's
+// default timeout. It runs with each round of heartbeats, and reports whether the link is on a rail.
+func (l *loop) checkRail(p *Peer) bool {
+	c, cfg := p.rail.conn.Load(), &l.m.cfg
+	if c == nil {
+		return false
 	}
-	cfg := &l.m.cfg
-	patience := int(max(cfg.HeartbeatLimit/2, minRailStall) / cfg.HeartbeatEvery)
-	for _, p := range l.byID {
-		c := p.rail.conn.Load()
-		if c == nil {
-			continue
-		}
-		if p.link == p.base { // with Config.Wrap, the wrapper must control which heartbeats arrive, so the socket must not bypass it
-			c.sendHeartbeat()
-		}
-		if c.Check(patience) {
-			p.requestPoll()
-		}
+	if p.link == p.base { // with Config.Wrap, the wrapper must control which heartbeats arrive, so the socket must not bypass it
+		c.sendHeartbeat()
 	}
+	if c.Check(int(max(cfg.HeartbeatLimit/2, minRailStall) / cfg.HeartbeatEvery)) {
+		p.requestPoll()
+	}
+	return true
 }

@@ -50,6 +50,7 @@ type Group struct {
 	messages messenger // runs the sends and receives
 	quitting quitting
 	forEP    epState
+	ackRound uint64 // the last round of acknowledgements that the group has finished; owned by the event loop
 
 	nameUse     uint64      // see firstUse; 0 unless Named created the group
 	closedHere  atomic.Bool // Close or quit has finished in this process

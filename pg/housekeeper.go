@@ -26,11 +26,7 @@ type housekeeper struct {
 // run does the work of the timers that are due, and returns the next deadline, or 0.
 func (k *housekeeper) run(now time.Duration) (next time.Duration) {
 	if k.ackTimer.due(now) {
-		for _, g := range k.groups.all() {
-			if !g.quitting.departed.Load() && g.comm.Tell() { // more progress is likely, or a link was full
-				k.ackTimer.restart(now)
-			}
-		}
+		k.acknowledge(now)
 		k.tidyTimer.ensure(now)
 	}
 	if k.tidyTimer.due(now) {
@@ -55,6 +51,27 @@ func (k *housekeeper) run(now time.Duration) (next time.Duration) {
 		}
 	}
 	return next
+}
+
+// acknowledge takes one turn of a round of acknowledgements. A group that has finished its round waits until all have.
+func (k *housekeeper) acknowledge(now time.Duration) {
+	t := &k.ackTimer
+	if t.turn == 0 {
+		t.round++
+		t.more = false
+	}
+	unfinished := false
+	for _, g := range k.groups.all() {
+		if g.ackRound == t.round || g.quitting.departed.Load() {
+			continue
+		}
+		goesOn, more := g.comm.Acknowledge()
+		if !goesOn {
+			g.ackRound = t.round
+		}
+		unfinished, t.more = unfinished || goesOn, t.more || more
+	}
+	t.afterTurn(now, unfinished)
 }
 
 // requestRetry asks the event loop to resend the frames that met a full link.

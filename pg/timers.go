@@ -3,6 +3,8 @@ package pg
 import (
 	"sync/atomic"
 	"time"
+
+	"github.com/serry-project/serry/collectives"
 )
 
 const (
@@ -33,6 +35,23 @@ func (t *loopTimer) due(now time.Duration) bool {
 type ackTimer struct {
 	loopTimer
 	requested atomic.Bool
+	round     uint64 // counts the rounds over all groups and their members
+	turn      int    // how many turns the present round has taken; 0: none is under way
+	more      bool   // a group needs another round
+}
+
+// afterTurn sets the timer for the next turn of this round, or for the next round if one is needed.
+func (t *ackTimer) afterTurn(now time.Duration, unfinished bool) {
+	const between = ackDelay / collectives.AckTurns
+	if unfinished {
+		t.turn++
+		t.restart(now - ackDelay + between)
+		return
+	}
+	if t.more {
+		t.restart(now - min(time.Duration(t.turn)*between, ackDelay-between))
+	}
+	t.turn = 0
 }
 
 // request may be called from any goroutine. If it returns true, the caller must wake the loop.
