@@ -47,6 +47,9 @@ func TestStepOf(t *testing.T) {
 	require.NoError(t, err)
 	require.Regexp(t, `^n08:2\d{4}$`, s.Rendezvous)
 	require.Equal(t, Step{Nodes: 3, Node: 2, Rendezvous: s.Rendezvous, RunID: "slurm-7.1"}, s)
+	requeued, err := StepOf(environment(step + " SLURM_RESTART_COUNT=2"))
+	require.NoError(t, err)
+	require.Equal(t, "slurm-7.1-2", requeued.RunID)
 	for _, other := range []string{"SLURM_JOB_ID=8", "SLURM_STEP_ID=2"} {
 		next, err := StepOf(environment(step + other))
 		require.NoError(t, err)
