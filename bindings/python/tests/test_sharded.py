@@ -1,6 +1,7 @@
 """Sharded models after a loss: their groups stop, and no checkpoint lacks a shard or mixes two steps."""
 
 import copy
+import itertools
 import os
 import pathlib
 import re
@@ -102,11 +103,11 @@ def loss(model, step, rank=0, size=1):
 def tears(rank, folder):
     """Without a barrier, ranks 0 and 2 apply the step in which rank 3 dies, and rank 1 does not."""
     model, optimizer = build()
+    plain, calls = dist.all_reduce, itertools.count(1)
+    if rank == 3:  # each step has two
+        dist.all_reduce = lambda *args, **kwargs: plain(*args, **kwargs) if next(calls) < 4 else die_when_applied(folder)
     with pytest.raises(RuntimeError):
         for step in range(3):
-            if rank == 3 and step == 1:
-                plain, calls = dist.all_reduce, []
-                dist.all_reduce = lambda *a, **k: die_when_applied(folder) if calls else (calls.append(1), plain(*a, **k))[1]
             loss(model, step, rank, 4).backward()
             optimizer.step()
             pathlib.Path(folder, f"{rank} {step}").touch()
@@ -158,7 +159,9 @@ def follows_the_recipe(rank, folder, victim, fatal):
 
 
 @torch_versions.needs_shrink_group
-@pytest.mark.parametrize(("victim", "fatal"), [(3, 15), *(ranks.long(victim, n) for victim in (0, 3) for n in range(1, 17) if (victim, n) != (3, 15))])
+@pytest.mark.parametrize(
+    ("victim", "fatal"), [(3, 15), *(ranks.long(victim, n) for victim in (0, 3) for n in range(1, 17) if (victim, n) != (3, 15))]
+)
 def test_hsdp_goes_on_without_a_checkpoint(victim, fatal, tmp_path):
     results = ranks.run(follows_the_recipe, 4, str(tmp_path), victim, fatal, dead=[victim])
     assert [result[0] for result in results if result] == [3] * 3

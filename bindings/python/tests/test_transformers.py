@@ -268,6 +268,24 @@ def test_saving_and_loading_with_other_ranks(kind, tmp_path):
     assert replicas_of(ranks.run(resumes, 4, kind, str(tmp_path), **HOW), kind, 10) == {2}
 
 
+def resumes_the_fixture(rank):
+    import transformers
+
+    folder = pathlib.Path(__file__).with_name("fixtures") / "training-1"
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    experts, optimizer = serry.transformers.parallelize(model, replicas=1), torch.optim.AdamW(model.parameters())
+    experts.resume(folder)
+    assert experts.next_step(optimizer) == 2 and optimizer.param_groups[0]["lr"] == 0.01
+    saved = torch.load(folder / "serry_training.pt")["state"]
+    for name, p in model.named_parameters():
+        whole = saved[name]["exp_avg"]
+        assert whole.any() and torch.equal(optimizer.state[p]["exp_avg"], whole[experts.local_experts] if "experts" in name else whole)
+
+
+def test_the_first_format_of_the_training_state_opens():
+    ranks.run(resumes_the_fixture, 2, **HOW)
+
+
 def makes_mistakes(rank):
     import moe_models
     import transformers

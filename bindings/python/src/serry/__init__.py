@@ -51,6 +51,7 @@ if TYPE_CHECKING or _needs_torch_interface():
     register()
 
     if TYPE_CHECKING:
+        from . import transformers as transformers
         from .errors import RankLost
     else:
 

@@ -158,7 +158,7 @@ class SurvivalCallback(TrainerCallback):  # type: ignore[misc]
             plain(*args, **kwargs)
 
     def _save_model(self, plain: Callable[..., None], output_dir: str | None = None, _internal_call: bool = False) -> None:
-        """The lowest rank that lives to the end saves, and then tells the higher ones. Rank 0 may be the only caller, so it waits for none."""
+        """The lowest rank that lives to the end saves, and then tells the higher ones. Rank 0 may be the only caller."""
         arguments, rank = self._trainer.args, dist.get_rank()
         if _internal_call:
             plain(output_dir, _internal_call)

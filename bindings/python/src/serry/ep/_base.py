@@ -12,10 +12,10 @@ from typing import Any, Literal
 import torch
 from torch.distributed import DistBackendError
 
-from ..errors import RankLost, ranks_of
+from ..errors import ranks_of
 from . import _abi, _checks, _gradients, _world
 from ._channel import Channel, Settings, Shape, State
-from ._errors import StepFailed, loss, reason
+from ._errors import reason
 from ._kernels import KernelSettings
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
@@ -237,7 +237,7 @@ class BufferBase(KernelSettings):
         return list(self._local[experts])
 
     def reduce_gradients(self, parameters: Iterable[Any] | torch.Tensor, slots: Sequence[int] | None = None) -> None:
-        """Gives each replica of an expert the sum of all replicas' gradients, with the same bits. All ranks call it after the backward pass.
+        """Gives each replica of an expert the sum of their gradients, with the same bits. All ranks call it after the backward pass.
 
         If a rank has been lost since the forward pass, it raises :class:`serry.RankLost` on all survivors, which must clear their
         gradients and repeat the step. Under "drop" and "renormalise" the sums lack that rank's part instead, if the group continues.
@@ -246,31 +246,10 @@ class BufferBase(KernelSettings):
             parameters: tensors with a row for each of :meth:`local_experts`, or one module for each of them.
             slots: the row or module of each local expert, if they are not in that order. :meth:`Repair.select` returns them.
         """
-        channel, gradients, refusal = self._channel, [], None
-        took_part = channel.gradients.take()
-        channel.drain()
-        try:
-            if self.num_experts is None:
-                raise ValueError("reduce_gradients needs a buffer that was made with num_experts or placement")
-            local = self.local_experts()
-            if slots is not None and len(slots) != len(local):
-                raise ValueError(f"slots has {len(slots)} elements, but this rank has {len(local)} experts")
-            gradients = _gradients.by_expert(parameters, range(len(local)) if slots is None else slots)
-        except (ValueError, TypeError) as error:
-            local, refusal = [], reason(error)
-        held = set(local)
-        table, work = _gradients.gather(channel.backend, [bool(refusal), len(gradients), *(e in held for e in range(self.num_experts or 0))])
-        if culprits := [rank for rank, row in enumerate(table) if row[0]]:
-            raise StepFailed(f"serry.ep: reduce_gradients has bad input on group rank {culprits[0]}: {refusal or 'see its error'}", culprits[0])
-        counts = {row[1] for row in table if any(row[2:])}
-        if len(counts) > 1:
-            raise StepFailed(f"serry.ep: the ranks pass different numbers of trained parameters to reduce_gradients: {sorted(counts)}")
-        holders = [[e for e, has in enumerate(row[2:]) if has] for row in table]
-        took_part |= work.active
-        for i in range(max(counts, default=0)):
-            work = _gradients.sum_replicas(channel.backend, holders, gradients[i] if local else [])
-        if (lost := took_part & ~work.active) and channel.settings.policy != _abi.CONTINUE:
-            raise loss(RankLost, "with their part of the gradients; repeat the step", lost, work.epoch)
+        self._channel.drain()
+        if self.num_experts is None:
+            raise ValueError("serry.ep: reduce_gradients needs a buffer that was made with num_experts or placement")
+        _gradients.reduce(self._channel, self.num_experts, self.local_experts(), parameters, slots)
 
     def active_ranks(self) -> tuple[int, ...]:
         """Returns the ranks that the next step starts with, as far as this rank knows.

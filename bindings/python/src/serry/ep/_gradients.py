@@ -12,6 +12,10 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from ..errors import RankLost
+from . import _abi
+from ._errors import StepFailed, loss
+
 _WARNING = (
     "serry.ep: each replica of an expert has only the gradient of its own rows, so the replicas drift apart. "
     "Call buffer.reduce_gradients(parameters) after the backward pass"
@@ -57,7 +61,31 @@ def _watch_optimizers() -> None:
     register_optimizer_step_pre_hook(warn)
 
 
-def by_expert(parameters: Any, slots: Sequence[int]) -> list[list[torch.Tensor]]:
+def reduce(channel: Any, experts: int, local: list[int], parameters: Any, slots: Sequence[int] | None) -> None:
+    """Is Buffer.reduce_gradients. local has this rank's experts."""
+    took_part, gradients, refusal = channel.gradients.take(), [], None
+    try:
+        if slots is not None and len(slots) != len(local):
+            raise ValueError(f"slots has {len(slots)} elements, but this rank has {len(local)} experts")
+        gradients = _by_expert(parameters, range(len(local)) if slots is None else slots)
+    except (ValueError, TypeError) as error:
+        refusal = str(error)
+    table, work = gather(channel.backend, [bool(refusal), len(gradients), *map(set(local).__contains__, range(experts))])
+    for rank, (refused, *_) in enumerate(table):
+        if refused:
+            raise StepFailed(f"serry.ep: reduce_gradients has bad input on group rank {rank}: {refusal or 'see its error'}", rank)
+    holders = [[e for e, has in enumerate(row[2:]) if has] for row in table]
+    counts = {row[1] for row, held in zip(table, holders, strict=True) if held}
+    if len(counts) > 1:
+        raise StepFailed(f"serry.ep: the ranks pass different numbers of trained parameters to reduce_gradients: {sorted(counts)}")
+    took_part |= work.active
+    for i in range(max(counts, default=0)):
+        work = sum_replicas(channel.backend, holders, gradients[i] if local else [])
+    if (lost := took_part & ~work.active) and channel.settings.policy != _abi.CONTINUE:
+        raise loss(RankLost, "with their part of the gradients; repeat the step", lost, work.epoch)
+
+
+def _by_expert(parameters: Any, slots: Sequence[int]) -> list[list[torch.Tensor]]:
     """Returns, for each trained parameter, its gradient for the expert in each slot."""
     given = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
     if given and all(isinstance(module, torch.nn.Module) for module in given):

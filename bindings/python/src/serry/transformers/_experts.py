@@ -6,7 +6,7 @@ import contextlib
 import functools
 import os
 import pathlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, NoReturn
 
 import torch
@@ -14,16 +14,14 @@ import torch.distributed as dist
 
 from .. import _control
 from .._compiler import not_compiled
-from ..ep import Buffer, _checks, _errors
+from ..ep import _checks, _errors
 from ..errors import RankLost
 from . import _batches, _saving, _training
+from ._coordinator import Coordinator, announce
 from ._layer import layers_of
-from ._repair import Repairer
-from ._rounds import Call, Kind, decide
+from ._rounds import Call, Kind
 from ._state import State
-from ._team import Interrupted, Team
-
-_DTYPES = (None, torch.float32, torch.bfloat16, torch.float16)  # by their numbers in a Call
+from ._team import Interrupted
 
 
 def parallelize(model: Any, replicas: int = 2) -> Experts:
@@ -51,15 +49,12 @@ class Experts:
             raise ValueError(f"serry.transformers: all experts must be loaded on one device, but are on {sorted(map(str, devices))}")
         if not dist.is_initialized():
             _control.join()
-        self._buffer = Buffer(num_experts=layers[0].experts, on_failure="fail", strict=True)
-        self._buffer._channel.gradients.take()  # reduce_gradients sums them, and the guard insists on that
-        self._team = Team(self._buffer._channel.backend, self._buffer._joined)
-        self._repairer = Repairer(self._team, self._state, replicas, self._buffer._joined)
+        self._coordinator = Coordinator(self._state, replicas)
+        self._team = self._coordinator.team
         self._guard = _training.Guard(self._state)
-        self._placed = 0  # the epoch of the placement
         self._step_began: tuple[int, tuple[int, ...]] | None = None  # the epoch and the ranks of this step's first forward pass
         self._step_failed = self._serving = False
-        self._meet(Call(Kind.START))
+        self._coordinator.meet(Call(Kind.START))
         for index, layer in enumerate(layers):
             layer.attach(functools.partial(_forward, self, index))
         vars(model).pop("save_pretrained", None)  # own_experts has put a refusal there
@@ -76,7 +71,7 @@ class Experts:
     @property
     def ranks(self) -> tuple[int, ...]:
         """The ranks that had experts after the last repair. They are equal on all survivors."""
-        return tuple(self._repairer.placement)
+        return tuple(self._coordinator.placement)
 
     @property
     def local_experts(self) -> list[int]:
@@ -97,7 +92,7 @@ class Experts:
         finally:
             self._serving = outer
             if serve:
-                self._meet(Call(Kind.FINISH))
+                self._coordinator.meet(Call(Kind.FINISH))
 
     def next_step(self, optimizer: torch.optim.Optimizer, *more: Any) -> int:
         """Begins a step of the training, or begins it again after :class:`serry.RankLost`. All ranks call it.
@@ -121,7 +116,7 @@ class Experts:
                 self._guard.watch(kept)
         state.trains, self._step_began, self._step_failed = True, None, False
         self._guard.unreduced = self._guard.unapplied = False
-        self._meet(Call(Kind.NEXT_STEP))
+        self._coordinator.meet(Call(Kind.NEXT_STEP))
         return state.steps
 
     def share(self, batch: Any) -> tuple[Any, float]:
@@ -156,10 +151,10 @@ class Experts:
             raise RuntimeError("serry.transformers: call reduce_gradients once in each step, after the backward passes")
         self._guard.check_uses()
         self._state.trains = True
-        self._meet(Call(Kind.REDUCE))
+        self._coordinator.meet(Call(Kind.REDUCE))
         self._check_step()
         try:
-            norm: float | None = _training.average(self._team, self._state, self._repairer.placement, max_norm)
+            norm: float | None = _training.average(self._team, self._state, self._coordinator.placement, max_norm)
         except Interrupted:
             self._check_step()
             raise
@@ -181,7 +176,7 @@ class Experts:
 
         On a replacement it does nothing, because that has the present state from the others.
         """
-        if not (self._buffer._joined and self._state.trains):
+        if not (self._coordinator.replacement and self._state.trains):
             _saving.resume(self._state, pathlib.Path(folder).expanduser())
 
     def _save(self, training: bool, save_directory: str | os.PathLike[str], **options: Any) -> None:
@@ -189,82 +184,30 @@ class Experts:
             raise ValueError("serry.transformers: saving needs a model with save_pretrained, and takes no state_dict or push_to_hub")
         write = functools.partial(self._save_pretrained, **options)
         while True:
-            self._meet(Call(Kind.SAVE, training))
+            self._coordinator.meet(Call(Kind.SAVE, training))
             with contextlib.suppress(Interrupted):
-                _saving.save(self._team, self._state, self._repairer.placement, pathlib.Path(save_directory).expanduser(), write, training)
+                _saving.save(
+                    self._team, self._state, self._coordinator.placement, pathlib.Path(save_directory).expanduser(), write, training
+                )
                 return
-
-    def _meet(self, own: Call) -> None:
-        """Takes part in rounds until it is this call's turn."""
-        team, channel = self._team, self._buffer._channel
-        while True:
-            sees_newcomer = not channel.own_world and bool(channel.backend.waiting())
-            calls = team.meet(own._replace(trains=self._state.trains, sees_newcomer=sees_newcomer))
-            first, may_change, newcomer = decide({rank: Call(*numbers) for rank, numbers in calls.items()})
-            if may_change and newcomer and first.kind != Kind.START and self._admit():
-                continue
-            if first.kind == Kind.START or may_change and team.epoch != self._placed:
-                if self._repair() and own.kind == Kind.START:
-                    return
-            elif first[:2] == own[:2]:
-                return
-            elif first.kind == Kind.INFER:
-                self._serve(first)
-
-    def _admit(self) -> bool:
-        self._buffer.synchronize()
-        return bool(_control.boundary())
-
-    def _repair(self) -> bool:
-        """Reports whether it has succeeded. Otherwise a rank was lost meanwhile."""
-        buffer, team = self._buffer, self._team
-        try:
-            self._repairer.run()
-            placement = self._repairer.placement
-            slots = max(map(len, placement.values()))
-            buffer.set_placement([[*placement.get(rank, ()), *[-1] * slots][:slots] for rank in range(team.size)])
-            with contextlib.suppress(RankLost):  # a loss fails one step of the buffer, and that must not be one of the model
-                self._run_empty(Call(Kind.INFER, hidden=1, top_k=1, dtype=1), lambda rows, _: rows)
-        except (Interrupted, RankLost):
-            return False
-        self._placed = team.epoch
-        return True
-
-    def _serve(self, call: Call) -> None:
-        """Computes this rank's experts for the tokens of other ranks."""
-        autocast = torch.autocast(self._device().type, _DTYPES[call.autocast], enabled=bool(call.autocast))
-        with contextlib.suppress(RankLost), autocast:
-            self._run_empty(call, self._state.layers[call.layer].compute)
-
-    def _run_empty(self, call: Call, compute: Callable[[torch.Tensor, list[int]], torch.Tensor]) -> None:
-        x, weights = torch.empty((0, call.hidden), dtype=_DTYPES[call.dtype], device=self._device()), torch.empty((0, call.top_k))
-        with torch.no_grad():
-            self._buffer.run(x, weights.to(x.device, torch.int64), weights.to(x.device, torch.float32), compute)
-
-    def _device(self) -> torch.device:
-        return next(self._state.layers[0].tensors())[1].device
 
     def _run(self, index: int, x: torch.Tensor, ids: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-        layer, device = self._state.layers[index], x.device.type
-        if x.dtype not in _DTYPES:
-            raise ValueError(f"serry.transformers: the hidden states must be float32, bfloat16 or float16, but are {x.dtype}")
-        autocast = _DTYPES.index(torch.get_autocast_dtype(device)) if torch.is_autocast_enabled(device) else 0
-        call = Call(Kind.INFER, index, x.shape[-1], ids.shape[-1], _DTYPES.index(x.dtype), autocast)
+        layer, call = self._state.layers[index], announce(index, x, ids)
         tokens = x.reshape(-1, call.hidden), ids.reshape(-1, call.top_k).long(), weights.reshape(-1, call.top_k).float()
         if torch.is_grad_enabled() and any(t.requires_grad for t in (x, weights, *layer.module.parameters())):
             return self._differentiate(call._replace(kind=Kind.DIFFERENTIATE), tokens).view(x.shape)
         while True:
-            self._meet(call)
+            self._coordinator.meet(call)
             with contextlib.suppress(RankLost), torch.no_grad():
-                return self._buffer.run(*tokens, layer.compute)[0].view(x.shape)
+                return self._coordinator.buffer.run(*tokens, layer.compute)[0].view(x.shape)
 
     def _differentiate(self, call: Call, tokens: tuple[torch.Tensor, ...]) -> torch.Tensor:
-        self._meet(call)
-        self._step_began = self._step_began or (self._placed, self.ranks)
+        self._coordinator.meet(call)
+        self._step_began = self._step_began or (self._coordinator.epoch, self.ranks)
         self._check_step()
         (x, ids, weights), layer = tokens, self._state.layers[call.layer]
         with self._guard.through_stand_ins(layer):
-            out, _ = self._buffer.run(x, ids, weights, layer.compute)
+            out, _ = self._coordinator.buffer.run(x, ids, weights, layer.compute)
         out.register_hook(lambda _: setattr(self._guard, "unreduced", True))
         return out
 

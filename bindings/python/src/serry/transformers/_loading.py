@@ -25,7 +25,9 @@ def own_experts(replicas: int = 2) -> Iterator[None]:
 
     replicas = _checks.number("serry.transformers: replicas", replicas, 1)
     try:
-        rank, size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (int(os.environ[n]) for n in ("RANK", "WORLD_SIZE"))
+        rank, size = (
+            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (int(os.environ[n]) for n in ("RANK", "WORLD_SIZE"))
+        )
     except (KeyError, ValueError):
         raise RuntimeError("serry.transformers: own_experts needs a default group, or RANK and WORLD_SIZE as serry run sets them") from None
     plain = modeling_utils.convert_and_load_state_dict_in_model
@@ -58,7 +60,7 @@ def _refuse(*_: Any, **__: Any) -> NoReturn:
 
 
 def _select(model: Any, checkpoint: dict[str, Any], config: Any, names: set[str], count: int, mine: Sequence[int]) -> dict[str, Any]:
-    """Returns the entries of a checkpoint without the other ranks' experts. A tensor of the model may come from one entry, or one for each."""
+    """Returns a checkpoint's entries without the other ranks' experts. A tensor has one entry, or one for each expert."""
     from transformers import core_model_loading as loading
 
     kinds = loading.WeightRenaming, loading.WeightConverter

@@ -46,15 +46,16 @@ class Repairer:
         team, state = self._team, self._state
         count, held = state.layers[0].experts, state.layers[0].held
         weights = fingerprint(list(state.others().values())) if self.placement else self._loaded
-        own = _Report(bool(self.placement), self._replacement, state.trains, weights, zlib.crc32(socket.gethostname().encode()), self._replicas)
+        own = _Report(
+            bool(self.placement), self._replacement, state.trains, weights, zlib.crc32(socket.gethostname().encode()), self._replicas
+        )
         table = team.meet([*own, *map(set(held).__contains__, range(count))])
         reports = {rank: _Report(*row[: len(own)]) for rank, row in table.items()}
         have = _usable(reports, {rank: [e for e, has in enumerate(row[len(own) :]) if has] for rank, row in table.items()})
         if missing := sorted(set(range(count)).difference(*have.values())):
             lost = tuple(rank for rank in range(team.size) if rank not in table)
-            text = (
-                f"serry.transformers: the experts {missing} have no replica left, after the loss of the ranks {list(lost)}. "
-                + ("Restart from the last checkpoint" if any(r.trains for r in reports.values()) else "Start those ranks again")
+            text = f"serry.transformers: the experts {missing} have no replica left, after the loss of the ranks {list(lost)}. " + (
+                "Restart from the last checkpoint" if any(r.trains for r in reports.values()) else "Start those ranks again"
             )
             raise SourceLost(text, Failure(Code.SOURCE_LOST, text, lost, team.epoch))
         placed = [rank for rank, report in reports.items() if report.placed]
@@ -80,7 +81,7 @@ class Repairer:
     def _move(self, plan: dict[tuple[int, int], list[int]], want: Holdings) -> None:
         team, state = self._team, self._state
         held, mine = state.layers[0].held, want[team.rank]
-        tensors = [t for weights in state.experts().values() for t in (weights, *map(state.of(weights).get, state.by_expert(weights)))]
+        tensors = [t for weights in state.experts().values() for t in (weights, *state.moments(weights))]
         fetched = [team.copy(t, held, plan) if plan else dict(zip(held, t.detach(), strict=False)) for t in tensors]
         changes = list(held) != mine or any(destination == team.rank for _, destination in plan)
         while changes and tensors:  # one at a time, so that only one tensor exists twice
@@ -97,7 +98,9 @@ def _usable(reports: dict[int, _Report], held: Holdings) -> Holdings:
     leader = min(placed or reports)
     for rank, report in reports.items():
         if report.replicas != reports[leader].replicas:
-            raise ValueError(f"serry.transformers: rank {rank} has replicas={report.replicas}, but rank {leader} has {reports[leader].replicas}")
+            raise ValueError(
+                f"serry.transformers: rank {rank} has replicas={report.replicas}, but rank {leader} has {reports[leader].replicas}"
+            )
         if not placed and report.weights != reports[leader].weights:
             raise ValueError(f"serry.transformers: the ranks {leader} and {rank} have different weights; load one model, or use one seed")
     if not placed:

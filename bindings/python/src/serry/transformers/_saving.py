@@ -75,10 +75,16 @@ def refuse_parts(model: Any, include_whole: bool) -> None:
     """Makes save_pretrained raise on the parts of a model that have experts, because it would write only this rank's."""
 
     def refuse(*_: Any, **__: Any) -> NoReturn:
-        raise RuntimeError("serry.transformers: this rank has only some experts; call save_pretrained of the parallelized model, on all ranks")
+        raise RuntimeError(
+            "serry.transformers: this rank has only some experts; call save_pretrained of the parallelized model, on all ranks"
+        )
 
     for part in model.modules():
-        if hasattr(part, "save_pretrained") and (include_whole or part is not model) and any(hasattr(m, "serry_layer") for m in part.modules()):
+        if (
+            hasattr(part, "save_pretrained")
+            and (include_whole or part is not model)
+            and any(hasattr(m, "serry_layer") for m in part.modules())
+        ):
             part.save_pretrained = refuse
 
 
@@ -90,8 +96,12 @@ def resume(state: State, folder: pathlib.Path) -> None:
     if progress["format"] != _FORMAT:
         raise ValueError(f"serry.transformers: {folder / TRAINING} has the format {progress['format']}; upgrade serry")
     if progress["weights"] != fingerprint(list(others.values())):
-        raise ValueError(f"serry.transformers: {folder / TRAINING} belongs to other weights; load the model from that folder, in its saved type")
-    on_device = any(group.get("fused") or group.get("capturable") for _, kept in progress["settings"] if isinstance(kept, list) for group in kept)
+        raise ValueError(
+            f"serry.transformers: {folder / TRAINING} belongs to other weights; load the model from that folder, in its saved type"
+        )
+    on_device = any(
+        group.get("fused") or group.get("capturable") for _, kept in progress["settings"] if isinstance(kept, list) for group in kept
+    )
     for name, tensor in (experts | others).items():
         for key, value in progress["state"][name].items():
             if isinstance(value, torch.Tensor):

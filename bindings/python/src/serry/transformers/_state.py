@@ -47,6 +47,10 @@ class State:
         """Returns the keys of that state which have a row for each expert."""
         return sorted(key for key, value in self.of(tensor).items() if isinstance(value, torch.Tensor) and value.dim())
 
+    def moments(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Returns the tensors under those keys."""
+        return [self.of(tensor)[key] for key in self.by_expert(tensor)]
+
     def settings(self) -> list[Any]:
         """Returns the rest of the state of the kept objects, such as learning rates, each with the name of its type."""
         return [(type(kept).__name__, _settings(kept)) for kept in self.kept] or self._waiting_settings

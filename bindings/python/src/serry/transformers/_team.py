@@ -71,4 +71,6 @@ class Team:
         self.check(work)
         if self.rank not in destinations:
             return None
-        return torch.load(io.BytesIO(received[source].numpy().tobytes()), lambda s, at: s if at == "cpu" else s.to(device=device), weights_only=True)
+        return torch.load(
+            io.BytesIO(received[source].numpy().tobytes()), lambda s, at: s if at == "cpu" else s.to(device=device), weights_only=True
+        )

@@ -46,7 +46,9 @@ def average(team: Team, state: State, placement: Holdings, max_norm: float | Non
     counted = {expert for rank in range(team.rank) for expert in holders[rank]}
     parts = [p.grad[i] for p in experts for i, expert in enumerate(holders[team.rank]) if expert not in counted]
     parts += shared if team.rank == team.ranks[0] else []
-    square = torch.tensor([float(sum(torch.linalg.vector_norm(part.float()).square() for part in parts))], dtype=torch.float64, device="cpu")
+    square = torch.tensor(
+        [float(sum(torch.linalg.vector_norm(part.float()).square() for part in parts))], dtype=torch.float64, device="cpu"
+    )
     team.check(team.backend.allreduce([square], dist.AllreduceOptions()))
     norm = float(square.sqrt())
     for gradient in gradients:
