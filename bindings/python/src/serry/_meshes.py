@@ -53,6 +53,7 @@ def _mark_sharded(backend_of: BackendOf, mesh: Any) -> None:
         backends.append(default)
     for backend in backends:
         backend.mark_sharded()
+        _count_steps()
 
 
 def _called_by_transformers() -> bool:
@@ -106,8 +107,6 @@ def watch_tensors(backend_of: BackendOf, api: ModuleType) -> None:
         if (mesh := self.device_mesh) not in _sharded and _is_split(self):
             with _disable_current_modes(), unset_fake_temporarily():  # a compiler may be tracing
                 _mark_sharded(backend_of, mesh)
-            if _sharded[mesh].ranks:
-                _count_steps()
 
     @functools.wraps(plain_items)
     def write_items(self: Any, name: str, *args: Any, **kwargs: Any) -> Any:
@@ -127,6 +126,8 @@ def _is_split(tensor: Any) -> bool:
 
 @functools.cache
 def _count_steps() -> None:
+    """Starts to count the steps of all optimizers, once."""
+
     def count(optimizer: Any, *_: Any) -> None:
         meshes = (getattr(p, "device_mesh", None) for group in optimizer.param_groups for p in group["params"])
         for mesh in {id(mesh): mesh for mesh in meshes if mesh is not None}.values():
