@@ -167,17 +167,16 @@ func (f *fleet) publish(e *engine) {
 	}
 }
 
-// drain sets the state of the engines at a URL. It returns false if there are none.
-func (f *fleet) drain(url string, state drainState) (found bool) {
+// drain sets the state of the engines at a URL.
+func (f *fleet) drain(url string, state drainState) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, e := range f.engines {
 		if e.URL == url {
-			e.drain, found = state, true
+			e.drain = state
 			f.publish(e)
 		}
 	}
-	return found
 }
 
 func (f *fleet) ready() bool {

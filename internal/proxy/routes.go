@@ -1,16 +1,11 @@
 package proxy
 
 import (
-	"cmp"
 	"encoding/json"
-	"errors"
-	"fmt"
 	"net/http"
-	"strconv"
 	"strings"
 
 	"github.com/serry-project/serry/internal/observe/adminguard"
-	"github.com/serry-project/serry/internal/proxy/discover"
 )
 
 func (p *Proxy) routes() {
@@ -93,41 +88,6 @@ func (p *Proxy) admin(next http.HandlerFunc) http.HandlerFunc {
 		}
 		p.writeFailure(w, r, fail(refusal.Status, "admin_token", "%s", refusal.Text))
 	}
-}
-
-func (p *Proxy) drain(w http.ResponseWriter, r *http.Request) {
-	r.Body = http.MaxBytesReader(w, r.Body, 4096)
-	source, err := discover.Parse(r.FormValue("url"), 0)
-	state := either(strings.HasSuffix(r.URL.Path, "/drain"), draining, serving)
-	if r.Form.Has("move") {
-		move, err := strconv.ParseBool(cmp.Or(r.FormValue("move"), "true"))
-		if err != nil || state == serving {
-			p.writeFailure(w, r, fail(http.StatusBadRequest, "invalid_parameter", "the parameter move must be true or false, and only a drain takes it"))
-			return
-		}
-		if move && p.cfg.Retries == 0 {
-			p.writeFailure(w, r, fail(http.StatusBadRequest, "invalid_parameter", "no stream can move, because %s; drain without move", noRetries))
-			return
-		}
-		state = either(move, moving, draining)
-	}
-	switch {
-	case r.FormValue("url") == "":
-		err = errors.New("it is missing")
-	case err == nil && !p.fleet.drain(source.String(), state):
-		err = fmt.Errorf("no instance has %q", source)
-	}
-	if err != nil {
-		p.writeFailure(w, r, fail(http.StatusNotFound, "unknown_instance", "the parameter url must be one of those in /instances: %v", err))
-		return
-	}
-	for name := range r.Form {
-		if name != "url" && name != "move" {
-			p.cfg.Log.Warn("ignoring an unknown parameter; a drain takes url and move", "parameter", name)
-		}
-	}
-	p.cfg.Log.Info(either(state == serving, "instance takes requests again", "draining an instance"), "url", source.String(), "move", state == moving)
-	writeJSON(w, p.fleet.status())
 }
 
 func (p *Proxy) explain(w http.ResponseWriter, r *http.Request) {

@@ -303,8 +303,12 @@ func TestDrainSaysWhatItDoes(t *testing.T) {
 	for query, want := range map[string]string{"": "it is missing", "url=ftp://x": "want a URL", "url=127.0.0.1:1": `no instance has \"http://127.0.0.1:1\"`} {
 		require.Contains(t, r.do("POST", "/instances/drain?"+query, "").text, want)
 	}
-	r.do("POST", "/instances/drain?mvoe=true&url="+old.URL, "")
-	logged("parameter=mvoe")
+	for query, body := range map[string]string{"&mvoe=true": "", "&Move=true": "", "&move=": "", "?move=true": "", "": `{"move": true}`} {
+		r.refused(r.do("POST", "/instances/drain?url="+old.URL+query, body, "Content-Type", "application/json"), http.StatusBadRequest, "invalid_parameter")
+	}
+	require.False(t, r.instance(old.server).Get("draining").Bool())
+	r.do("POST", "/instances/drain?reason=upgrade&url="+old.URL, "")
+	logged("parameter=reason")
 	r.do("POST", "/instances/drain?move=true&url="+old.URL, "")
 	logged("move=true")
 	old.allowed.Store(7)
@@ -316,6 +320,9 @@ func TestDrainSaysWhatItDoes(t *testing.T) {
 	})
 	require.Equal(t, said("a", 0, 3000), s.rest())
 	require.Equal(t, 1, strings.Count(log(), "stream stays"))
+
+	r.do("POST", "/instances/resume?url="+old.URL+"&url="+r.steppers[1].URL, "")
+	require.Equal(t, 2, strings.Count(log(), "takes requests again"))
 
 	r = startFleet(t, 1, func(c *Config) { c.Retries = 0 })
 	r.refused(r.do("POST", "/instances/drain?move=true&url="+r.steppers[0].URL, ""), http.StatusBadRequest, "invalid_parameter")
