@@ -39,6 +39,7 @@ func crashLoop(t *testing.T, seed uint64, replacements int) {
 			return len(w.members()) == ranks && !slices.ContainsFunc(w.members(), func(p *proc) bool { return p.prog.at < front+4 })
 		}), "%s%v", w.where(), w.Bad)
 		p := w.victim()
+		p.reported = true // a rank that falls silent again and again would wait longer than the program runs
 		w.count(Crash)
 		w.deed(p, history.Kill, 0, true)
 		w.restart(p, time.Millisecond)

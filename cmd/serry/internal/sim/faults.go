@@ -300,7 +300,7 @@ func (w *World) strike(f *strike) {
 	case Reset:
 		w.count(f.kind)
 		for _, x := range p.linked {
-			if x.conn != nil && !x.gone && w.chance(0.5) {
+			if x.conn != nil && !x.gone && (w.chance(0.5) || x.conn.rails[0] != nil) { // few worlds have rails
 				x.conn.fail()
 			}
 		}
