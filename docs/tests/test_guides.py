@@ -25,6 +25,7 @@ QUICK = {
 LONG = {
     "install": r"ok +shared memory",
     "sglang": r'"completion_tokens": ?8',
+    "transformers": r"(?s)(finished with ranks \[0, 2\]; the logits are bit-identical.*){2}",
     "vllm": r'(?s)"finish_reason": ?"(length|stop)".*data: \[DONE\]',
 }
 WITH_OWN_TEST = {"ray", "slurm"}  # these need a cluster
