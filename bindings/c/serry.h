@@ -597,5 +597,4 @@ template <class T> inline T serry_init_() { T t{}; t.size = sizeof(T); return t;
 #include "serry_engine.h"
 #endif
 #endif
-
 #endif

@@ -271,7 +271,7 @@ def test_saving_and_loading_with_other_ranks(kind, tmp_path):
 def resumes_the_fixture(rank):
     import transformers
 
-    folder = pathlib.Path(__file__).with_name("fixtures") / "training-1"
+    folder = pathlib.Path(__file__).with_name("testdata") / "training-1"
     model = transformers.AutoModelForCausalLM.from_pretrained(folder)
     experts, optimizer = serry.transformers.parallelize(model, replicas=1), torch.optim.AdamW(model.parameters())
     experts.resume(folder)

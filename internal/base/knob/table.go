@@ -230,6 +230,8 @@ var (
 			does("Index of this node in its Slurm step, for serry run --slurm.")
 	SlurmNodeList = add(text("SLURM_STEP_NODELIST", "")).
 			does("Nodes of a Slurm step. With serry run --slurm, the first one serves the rendezvous.")
+	SlurmRequeues = add(text("SLURM_RESTART_COUNT", "")).
+			does("How often Slurm has requeued the job. With serry run --slurm, each of these runs has its own run id.")
 	MPIJob = add(text("PMIX_NAMESPACE", "")).or("OMPI_MCA_ess_base_jobid").
 		does("Identifies an Open MPI job. One that has all the ranks of a world does not start it with those of another job.")
 )

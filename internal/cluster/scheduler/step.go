@@ -45,7 +45,7 @@ func StepOf(getenv func(string) string) (Step, error) {
 	}
 	port := firstPort + (job%ports+int(crc32.ChecksumIEEE([]byte(strconv.Itoa(step)))%ports))%ports
 	s.Rendezvous, s.RunID = net.JoinHostPort(host, strconv.Itoa(port)), fmt.Sprintf("slurm-%d.%d", job, step)
-	if requeues := number(getenv, "SLURM_RESTART_COUNT"); requeues > 0 { // a replacement for the earlier run must not join this one
+	if requeues := number(getenv, knob.SlurmRequeues.Name()); requeues > 0 { // a replacement for the earlier run must not join this one
 		s.RunID += fmt.Sprintf("-%d", requeues)
 	}
 	return s, nil
