@@ -117,7 +117,7 @@ def _torch_outside_isolation() -> Path | None:
 
 
 def _go_tags(policy: str) -> list[str]:
-    return ["-tags", "nonvml"] if policy else []  # zig does not take go-nvml's linker flags
+    return ["-tags", "grpcnotrace,nonvml"] if policy else []  # zig does not take go-nvml's linker flags
 
 
 def _cgo_environment(policy: str) -> dict[str, str]:
