@@ -61,13 +61,13 @@ def drop_many(rank):
     import torch
 
     resident, x = [], torch.ones(512, 2048)
-    for _ in range(12):
+    for _ in range(36):
         buffer = serry.ep.Buffer(num_experts=EXPERTS)
         _, handle = buffer.run(x, torch.arange(512)[:, None] % EXPERTS, torch.ones(512, 1), lambda rows, _: rows)
         del buffer
         resident.append(psutil.Process().memory_info().rss)
     assert handle.active_ranks == (0, 1)
-    return (min(resident[-3:]) - resident[1]) / x.nbytes
+    return (min(resident[-8:]) - resident[11]) / x.nbytes  # the heap of malloc grows at first
 
 
 def test_dropped_buffers_are_freed():
