@@ -92,7 +92,8 @@ var (
 		does("Checksums data on TCP. A connection has checksums only if both ends enable them.")
 	Streams = add(integer("SERRY_TCP_STREAMS", "0", 0, 16)).
 		does("Number of sockets per TCP link once it has carried 8 MiB. 0 uses one, or four where that measures faster. " +
-			"A link carries the collectives, messages and rows between two ranks. Transfers have their own connections, which this does not change.")
+			"A link carries the collectives, messages and rows between two ranks. " +
+			"Also the number of connections of a busy transfer to each address of its peer. There, 0 adds connections while that raises the rate, up to 16.")
 	ZeroCopy = add(oneOf("SERRY_TCP_ZEROCOPY", "auto", "auto", "on", "off")).
 			does("Has no effect, because serry does not use MSG_ZEROCOPY. on logs a warning.")
 )
@@ -127,13 +128,19 @@ var (
 			does("An RDMA packet is sent again after 4.096 microseconds times 2 to this power, and its connection fails after 7 tries. " +
 			"0 means the default. NCCL_IB_TIMEOUT counts only up to 16.")
 	RDMAConnections = add(integer("SERRY_RDMA_QPS", "0", 0, 256)).or("MC_NUM_QP_PER_EP", "NCCL_IB_QPS_PER_CONNECTION").
-			does("Queue pairs on each rail to a peer, of which at most 4 are used. 0 means 2 on a bond or from 400 Gb/s on, and otherwise 1.")
+			does("Queue pairs on each rail to a peer, of which at most 4 are used. 0 means 2 on a bond or from 400 Gb/s on, and otherwise 1. " +
+			"A process with many busy peers uses fewer.")
 	RDMAMemoryBytes = add(size("SERRY_RDMA_MAX_MR_SIZE", "", 1<<20, 1<<62)).or("MC_MAX_MR_SIZE").
 			does("Upper bound on one memory registration. Larger buffers are registered in pieces. If unset, the device's limit applies.")
 	RDMARelaxedOrdering = add(counter("SERRY_RDMA_RELAXED_ORDERING", "1")).or("MC_IB_PCI_RELAXED_ORDERING", "NCCL_IB_PCI_RELAXED_ORDERING").
 				does("Registers memory with PCIe relaxed ordering where the device offers it.")
 	RDMAGDRLevel = add(numbered("SERRY_RDMA_GDR_LEVEL", "pxb", "loc", "pix", "pxb", "phb", "sys")).or("NCCL_NET_GDR_LEVEL").
-			does("The greatest distance between a GPU and an RDMA port for GPUDirect RDMA, as in NCCL. Beyond it, data is staged through host memory.")
+			does("The greatest distance between a GPU and an RDMA port for GPUDirect RDMA, as in NCCL. Beyond it, data is staged through host memory. " +
+			"If unset on a Grace CPU, it is phb.")
+	RDMAGDRC2C = add(boolean("NCCL_NET_GDR_C2C", "on")).
+			does("If off, a Grace CPU does not raise the default of SERRY_RDMA_GDR_LEVEL.")
+	NCCLTopoFile = add(text("NCCL_TOPO_FILE", "")).
+			does("NCCL's XML file with the PCIe tree of a virtual machine. The GPUs and RDMA devices that it lists take their positions from it.")
 	RDMAProvider = add(text("SERRY_RDMA_PROVIDER", "")).
 			does("A libfabric provider to use instead of verbs, such as tcp for tests. EFA devices use the efa provider without this.")
 )
