@@ -33,30 +33,60 @@ func (b *Buffer) CombineTensor(ctx context.Context, h Handle, y Tensor, weights 
 	return h.Result(ctx, out)
 }
 
-// planCombine computes the size of the combine part for each rank of the step that is still active.
-func (s *stepState) planCombine(active route.Ranks) {
-	s.survivors, s.inPlace, s.gpu.queued = s.active.And(active), route.Ranks{}, false
-	for r := range s.comb.Sizes {
-		switch src := &s.in.sources[r]; {
-		case !s.survivors.Has(r):
-			s.comb.Sizes[r] = 0
-		case s.poisoned():
-			s.comb.Sizes[r] = s.poisonBytes()
-		case s.b.cfg.GPU:
-			s.comb.Sizes[r] = gpuCombinePart
-		default:
-			s.comb.Sizes[r] = s.choosePartSize(r, s.b.mem.combine, combinePart(src.rows, s.form.rowBytes()),
-				sharedCombinePart(src.spans.to-src.spans.from))
-		}
-	}
-	s.comb.Version = s.version
+// combineHalf is the Exchange of a step's combine: it sends the experts' results to their sources, and sums those that come back. After a
+// loss it is planned again over the survivors.
+type combineHalf struct {
+	Exchange
+	step      *stepState
+	survivors route.Ranks // the ranks of the dispatch that also take part in the combine
+	inPlace   route.Ranks // the ranks that read results straight from this rank's memory
 }
 
-// fillCombine writes the combine part for rank r. The part either refers to the results for r's rows, or contains them in the order
+func (c *combineHalf) bind(s *stepState) {
+	c.step = s
+	c.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: c.fill, Take: c.take, Digest: digestCombine, fetch: c.fetchResults, replan: c.planAgain}
+}
+
+func (c *combineHalf) reset() { c.lastLoss = nil }
+
+// planAgain implements Exchange.replan.
+func (c *combineHalf) planAgain(active route.Ranks, _ uint64, cause error) bool {
+	if cause != nil && !c.step.poisonIfOutOfMemory(cause) {
+		return false
+	}
+	c.plan(active)
+	return true
+}
+
+// plan computes the size of the combine part for each rank of the step that is still active.
+func (c *combineHalf) plan(active route.Ranks) {
+	s := c.step
+	c.survivors, c.inPlace, s.gpu.queued = s.active.And(active), route.Ranks{}, false
+	for r := range c.Sizes {
+		switch src := &s.in.sources[r]; {
+		case !c.survivors.Has(r):
+			c.Sizes[r] = 0
+		case s.poisoned():
+			c.Sizes[r] = s.poisonBytes()
+		case s.b.cfg.GPU:
+			c.Sizes[r] = gpuCombinePart
+		default:
+			c.Sizes[r] = combinePart(src.rows, s.form.rowBytes())
+			if shared := sharedCombinePart(src.spans.to - src.spans.from); s.b.readsInPlace(r, s.b.mem.combine, c.Sizes[r], shared) {
+				c.inPlace.Add(r)
+				c.Sizes[r] = shared
+			}
+		}
+	}
+	c.Version = s.version
+}
+
+// fill writes the combine part for rank r. The part either refers to the results for r's rows, or contains them in the order
 // in which r sent the rows.
-func (s *stepState) fillCombine(r int, dst []byte) {
+func (c *combineHalf) fill(r int, dst []byte) {
+	s := c.step
 	faultpoint.Hit(faultpoint.EPCombineEncode)
-	s.b.fetchWith(s.b.mem.combine, s.comb.fetch)
+	s.b.fetchWith(s.b.mem.combine, c.fetch)
 	if len(dst) == 0 { // r was lost before the dispatch, so it has no rows here; this combine will be repeated without r
 		return
 	}
@@ -72,7 +102,7 @@ func (s *stepState) fillCombine(r int, dst []byte) {
 	h.entries, h.rows = uint32(src.rows), uint32(src.rows)
 	if s.b.cfg.GPU {
 		s.offer(s.b.mem.combine, rest, s.gpu.pack(r))
-	} else if s.inPlace.Has(r) {
+	} else if c.inPlace.Has(r) {
 		spans := s.in.spans[src.spans.from:src.spans.to]
 		h.flags, h.entries = h.flags|flagShared, uint32(len(spans))
 		rest = rest[lend(s.b.mem.combine, r, s.in.results, rest):]
@@ -90,17 +120,18 @@ func (s *stepState) fillCombine(r int, dst []byte) {
 	h.put(dst)
 }
 
-// fetchCombine starts reading the results that are on other hosts or GPUs. It runs before takeCombine. It ignores invalid parts, because
-// takeCombine sees the same parts once the combine is decided, and reports the errors then.
-func (s *stepState) fetchCombine(parts [][]byte) {
-	if s.failedInDispatch || s.localErr != nil && !s.errFromTake || s.loss() != nil {
+// fetchResults starts reading the results that are on other hosts or GPUs. It runs before take. It ignores invalid parts, because
+// take sees the same parts once the combine is decided, and reports the errors then.
+func (c *combineHalf) fetchResults(parts [][]byte) {
+	s := c.step
+	if s.failedInDispatch || s.localErr != nil && !s.errFromTake || c.loss() != nil {
 		return
 	}
 	s.form.marked = false
 	s.sums.begin(true)
 	defer s.sums.end()
 	for r, part := range s.trimParts(parts) {
-		if !s.survivors.Has(r) || !s.b.cfg.GPU && !onAnotherHost(s.b.mem.combine, r) {
+		if !c.survivors.Has(r) || !s.b.cfg.GPU && !onAnotherHost(s.b.mem.combine, r) {
 			continue
 		}
 		var h header
@@ -118,9 +149,10 @@ func (s *stepState) fetchCombine(parts [][]byte) {
 	}
 }
 
-// takeCombine locates the experts' results for this rank's tokens, and sums them without copying them first.
-func (s *stepState) takeCombine(parts [][]byte) {
-	if s.failedInDispatch || s.loss() != nil || s.gpu.queued { // in the last case fetchCombine has done all of this
+// take locates the experts' results for this rank's tokens, and sums them without copying them first.
+func (c *combineHalf) take(parts [][]byte) {
+	s := c.step
+	if s.failedInDispatch || c.loss() != nil || s.gpu.queued { // in the last case fetchResults has done all of this
 		return
 	}
 	s.resetTake()
@@ -129,7 +161,7 @@ func (s *stepState) takeCombine(parts [][]byte) {
 	defer s.sums.end()
 	var lowest header
 	for r, part := range s.trimParts(parts) {
-		if !s.survivors.Has(r) {
+		if !c.survivors.Has(r) {
 			continue
 		}
 		var h header
@@ -140,7 +172,7 @@ func (s *stepState) takeCombine(parts [][]byte) {
 			err = fmt.Errorf("half %d of version %d, want %d of %d", h.half, h.version, halfCombine, s.version)
 		case h.poisoned():
 			p := h.poisonOf(int(h.rows), part)
-			p.everywhere, s.agreedErr = p.Reason == ReasonFailed && s.failedAlike(parts, p.text), p
+			p.everywhere, s.agreedErr = p.Reason == ReasonFailed && c.failedAlike(parts, p.text), p
 			return
 		case lowest.half != 0 && h.hidden != lowest.hidden:
 			s.agreedErr = &ErrMismatch{Rank: r, Field: "Hidden", Theirs: uint64(h.hidden), Want: uint64(lowest.hidden)}
@@ -159,14 +191,15 @@ func (s *stepState) takeCombine(parts [][]byte) {
 		}
 	}
 	if s.localErr == nil {
-		s.sumResults()
+		c.sumResults()
 	}
 }
 
 // sumResults sums the results of the surviving ranks, once they are located, and reports whether it could. On a GPU it only lists the terms.
-func (s *stepState) sumResults() bool {
-	if s.survivors != s.active {
-		s.out.markLost(s.active.Minus(s.survivors))
+func (c *combineHalf) sumResults() bool {
+	s := c.step
+	if c.survivors != s.active {
+		s.out.markLost(s.active.Minus(c.survivors))
 	}
 	if err := s.fetchWeights(); err != nil {
 		s.setTakeErr(err, ReasonMemory, 0, 0)
@@ -181,8 +214,9 @@ func (s *stepState) sumResults() bool {
 }
 
 // failedAlike reports whether every rank has called Fail with the same error text.
-func (s *stepState) failedAlike(parts [][]byte, text string) bool {
-	for r := s.survivors.Next(0); r >= 0; r = s.survivors.Next(r + 1) {
+func (c *combineHalf) failedAlike(parts [][]byte, text string) bool {
+	s := c.step
+	for r := c.survivors.Next(0); r >= 0; r = c.survivors.Next(r + 1) {
 		var h header
 		if h.parse(parts[r], &s.raw) != nil || !h.poisoned() || h.reason != ReasonFailed || h.poisonOf(r, parts[r]).text != text {
 			return false
@@ -194,17 +228,18 @@ func (s *stepState) failedAlike(parts [][]byte, text string) bool {
 // loss returns an error if ranks were lost during the step and the policy does not allow it to finish without them. It depends only on
 // agreed facts, so all survivors get the same error. It matters only for a Buffer from New; with one from Open, the group reports the loss
 // earlier.
-func (s *stepState) loss() error {
-	lost := s.active.Minus(s.survivors)
+func (c *combineHalf) loss() error {
+	s := c.step
+	lost := s.active.Minus(c.survivors)
 	switch policy := s.b.cfg.Policy; {
-	case s.comb.lastLoss == nil || policy == Continue:
+	case c.lastLoss == nil || policy == Continue:
 		return nil
 	case policy == Fail:
-		lost = lost.Or(s.comb.lost)
+		lost = lost.Or(c.lost)
 	}
 	if lost.Empty() {
 		return nil
 	}
-	loss := &RankLost{Lost: lost.Slots(), Epoch: s.comb.lastLoss.Epoch, Err: s.comb.lastLoss.Err}
+	loss := &RankLost{Lost: lost.Slots(), Epoch: c.lastLoss.Epoch, Err: c.lastLoss.Err}
 	return s.b.underPolicy(loss, loss)
 }

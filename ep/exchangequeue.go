@@ -65,8 +65,8 @@ func (l *exchangeQueue) publish(ctx context.Context) error {
 		}
 		active, version := activeRanks(l.g)
 		e.call.Version, e.x.lost, e.x.lastLoss = version, e.lost, l.lastLoss
-		if e.x.step != nil {
-			e.x.step.replan(e.x, active, version, nil)
+		if e.x.replan != nil {
+			e.x.replan(active, version, nil)
 		}
 		op, err := l.port.Start(ctx, &e.call)
 		switch loss := asLoss(err); {
@@ -78,7 +78,7 @@ func (l *exchangeQueue) publish(ctx context.Context) error {
 			}
 			i = 0
 		case errors.Is(err, pg.ErrMoved):
-		case e.x.step == nil || !e.x.step.replan(e.x, active, version, err):
+		case e.x.replan == nil || !e.x.replan(active, version, err):
 			return err
 		}
 	}
@@ -154,22 +154,4 @@ func (l *exchangeQueue) recover(ctx context.Context, loss *RankLost) error {
 func asLoss(err error) *RankLost {
 	loss, _ := translate(err).(*RankLost)
 	return loss
-}
-
-// replan prepares a dispatch or combine for the set of ranks over which its queue is about to publish it. cause is the error of the
-// previous attempt, or nil. It reports whether the queue should try to publish it.
-func (s *stepState) replan(x *Exchange, active route.Ranks, version uint64, cause error) bool {
-	if x == &s.disp && s.fetched { // a loss has cancelled the earlier attempt, so the errors found in its parts no longer count
-		s.fetched = false
-		s.resetTake()
-	}
-	switch {
-	case cause != nil && !s.poisonIfOutOfMemory(cause):
-		return false
-	case x == &s.comb:
-		s.planCombine(active)
-	case cause != nil || version != s.version || s.localErr != nil:
-		s.planDispatch(active, version)
-	}
-	return true
 }

@@ -84,7 +84,7 @@ func (s *stepState) packResults(y []byte) error {
 	return nil
 }
 
-// pullResults returns the memory for the n bytes of results from a rank. During fetchCombine it also asks for their read.
+// pullResults returns the memory for the n bytes of results from a rank. During fetchResults it also asks for their read.
 func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 	if err := checkReference(reference, n); err != nil {
 		return nil, err
@@ -100,19 +100,19 @@ func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 	return rows, nil
 }
 
-// queueReads ends a fetchCombine that has found all parts valid. If the results of all peers are mapped, it queues the sum over them.
+// queueReads ends a fetchResults that has found all parts valid. If the results of all peers are mapped, it queues the sum over them.
 // Otherwise it queues their copies, and Result sums those.
 //
 // The step may yet fail, and must then leave its Output unchanged. The early sum therefore goes to the pool, unless the caller has given
 // other memory for it.
 func (s *stepState) queueReads() {
 	g, mem := &s.gpu, s.b.mem.combine
-	if !s.b.readsPeersInPlace(s.survivors) || !s.reserveEarlySum() || !mem.ViewPulls(g.puller, s.sums.byRank) {
+	if !s.b.readsPeersInPlace(s.comb.survivors) || !s.reserveEarlySum() || !mem.ViewPulls(g.puller, s.sums.byRank) {
 		mem.QueuePulls(g.puller)
 		return
 	}
 	g.queued = true
-	if s.sumResults() {
+	if s.comb.sumResults() {
 		s.queueSum(g.puller, s.earlySum())
 	}
 }

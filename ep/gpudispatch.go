@@ -74,7 +74,7 @@ func (s *stepState) stagedReaders() (readers route.Ranks) {
 	return readers
 }
 
-// packTokens builds the pack of each rank that is not in s.inPlace, for the current routing. It waits for them, and for the staged tokens.
+// packTokens builds the pack of each rank that is not in s.disp.inPlace, for the current routing. It waits for them, and for the staged tokens.
 func (s *stepState) packTokens() error {
 	g, plan, size := &s.gpu, &s.out.plan, s.b.format.packed()
 	g.starts = grow(g.starts, s.b.size+1)
@@ -82,7 +82,7 @@ func (s *stepState) packTokens() error {
 	g.moves.Reset()
 	rows := 0
 	for r := range s.b.size {
-		if !s.inPlace.Has(r) {
+		if !s.disp.inPlace.Has(r) {
 			last := -1
 			for _, id := range plan.Rows(r) {
 				if t := int(id) / plan.TopK; t != last {
@@ -108,7 +108,7 @@ func (s *stepState) packTokens() error {
 
 // tokensFor returns the memory in which rank r finds its rows.
 func (s *stepState) tokensFor(r int) []byte {
-	if s.inPlace.Has(r) {
+	if s.disp.inPlace.Has(r) {
 		return s.gpu.staged.data
 	}
 	return s.gpu.pack(r)

@@ -63,8 +63,11 @@ type Exchange struct {
 
 	fetch func(parts [][]byte) // starts the reads of rows on other hosts; it runs before Take (collectives.Blocks.OnAttached)
 
-	// With a Buffer from New, a step and its exchangeQueue communicate through these fields.
-	step     *stepState  // plans the half again if the set of ranks changes
+	// replan prepares the half for the ranks over which an exchangeQueue is about to publish it. cause is the error of the previous
+	// attempt, or nil. It reports whether the queue should try to publish the half.
+	replan func(active route.Ranks, version uint64, cause error) bool
+
+	// With a Buffer from New, the exchangeQueue sets these fields for the step.
 	lost     route.Ranks // the ranks whose loss was reported at this half
 	lastLoss *RankLost   // the latest loss that the queue has seen
 }

@@ -32,9 +32,6 @@ const (
 
 // stepState holds everything about one step in flight. A Buffer has a fixed number of them and reuses them, so that a step allocates
 // nothing. gen changes when the caller releases the step, which makes its Handles stale. It belongs to the goroutine that calls the Buffer.
-//
-// A rank that meets an error must not simply return, because its peers would wait for it. It records the error in localErr, and sends
-// poisoned parts from then on. All ranks then derive the same agreedErr from the headers that they receive.
 type stepState struct {
 	b         *Buffer
 	gen       uint64
@@ -45,12 +42,9 @@ type stepState struct {
 	err       error // an error from the group, which every further call on the handle returns
 	result    Result
 
-	origin    uint32 // identifies the step in which the routing was first used; equal on all ranks after Recv
-	version   uint64
-	active    route.Ranks // the ranks that took part in the dispatch
-	survivors route.Ranks // the ranks of the dispatch that also take part in the combine
-	inPlace   route.Ranks // the ranks that read rows straight from this rank's memory, in the current half
-	fetched   bool        // fetchDispatch has laid out the received rows
+	origin  uint32 // identifies the step in which the routing was first used; equal on all ranks after Recv
+	version uint64
+	active  route.Ranks // the ranks that took part in the dispatch
 
 	form resultForm
 	out  outbound
@@ -58,19 +52,11 @@ type stepState struct {
 	sums sums
 	gpu  gpuStep
 
-	disp, comb Exchange
-	raw        [headerBytes]byte // a private copy of the header that is being parsed
+	disp dispatchHalf
+	comb combineHalf
+	raw  [headerBytes]byte // a private copy of the header that is being parsed
 
-	// agreedErr follows from the headers, so it is the same on all ranks. localErr is this rank's own error, and reason, detailA and
-	// detailB describe it to the others.
-	agreedErr        error
-	failedInDispatch bool // agreedErr was found in the dispatch half
-	localErr         error
-	errFromTake      bool // localErr was found by the Take of the current half
-	unroutable       bool // localErr came from routing, so it is cleared when the batch is routed again
-	reason           Reason
-	argumentErr      error // why the last StartCombine rejected its arguments
-	detailA, detailB uint32
+	stepErrors
 }
 
 // bind attaches a free stepState to b. SetPlacement also calls it, to attach a step in flight to a copy of the Buffer that keeps the old
@@ -83,16 +69,19 @@ func (s *stepState) bind(b *Buffer) {
 	s.in.gpu, s.sums.gpu = &s.gpu, &s.gpu
 	s.in.form, s.sums.form, s.gpu.from = &s.form, &s.form, make([][]byte, b.size)
 	s.in.sources, s.sums.out, s.sums.byRank = make([]source, b.size), &s.out, make([][]byte, b.size)
-	s.disp = Exchange{Sizes: make([]int, b.size), Fill: s.fillDispatch, Take: s.takeDispatch, Digest: digestDispatch, fetch: s.fetchDispatch, step: s}
-	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine, fetch: s.fetchCombine, step: s}
+	s.rank, s.explains = b.rank, b.private != nil
+	s.disp.bind(s)
+	s.comb.bind(s)
 }
 
 // reset frees the step's memory, and makes its handles stale.
 func (s *stepState) reset() {
 	s.gen++
-	s.state, s.abandoned, s.used, s.failedInDispatch, s.errFromTake, s.fetched = stateFree, false, false, false, false, false
-	s.pair, s.err, s.agreedErr, s.localErr, s.reason, s.detailA, s.detailB = nil, nil, nil, nil, 0, 0, 0
-	s.unroutable, s.argumentErr, s.out.reused, s.comb.lastLoss = false, nil, nil, nil
+	s.state, s.abandoned, s.used = stateFree, false, false
+	s.pair, s.err, s.out.reused = nil, nil, nil
+	s.stepErrors = stepErrors{rank: s.rank, explains: s.explains}
+	s.disp.reset()
+	s.comb.reset()
 	s.form, s.out.skip = resultForm{}, s.out.skip[:0]
 	s.out.mem.put()
 	s.in.release()
@@ -114,82 +103,9 @@ func (s *stepState) end(err error) {
 	s.in.empty()
 }
 
-// setLocalErr records this rank's first error in the step. The parts that it sends from now on are poisoned.
-func (s *stepState) setLocalErr(err error, reason Reason, a, b uint32) {
-	if s.localErr == nil {
-		s.localErr, s.reason, s.detailA, s.detailB = err, reason, a, b
-	}
-}
-
-// rejectArgument calls setLocalErr if err reports an argument with the wrong shape or type, or in the wrong memory. It ignores other
-// errors.
-func (s *stepState) rejectArgument(err error) {
-	switch e := err.(type) {
-	case *ErrShape:
-		s.setLocalErr(err, ReasonShape, uint32(e.Len), uint32(e.Want))
-	case *errDType:
-		s.setLocalErr(err, ReasonDType, uint32(e.has), uint32(e.want))
-	case *errLocation:
-		s.setLocalErr(err, ReasonInput, 0, 0)
-	}
-}
-
-// setTakeErr calls setLocalErr for an error that was found while reading the parts. If the parts are read again, resetTake clears it.
-func (s *stepState) setTakeErr(err error, reason Reason, a, b uint32) {
-	if s.localErr == nil {
-		s.setLocalErr(err, reason, a, b)
-		s.errFromTake = true
-	}
-}
-
-// resetTake clears the errors that an earlier Take of the same half found.
-func (s *stepState) resetTake() {
-	s.agreedErr = nil
-	if s.errFromTake {
-		s.localErr, s.reason, s.detailA, s.detailB, s.errFromTake = nil, ReasonNone, 0, 0, false
-	}
-}
-
-// poisoned reports whether the step is known to fail, so that this rank must send poisoned parts.
-func (s *stepState) poisoned() bool { return s.localErr != nil || s.agreedErr != nil }
-
-// markPoisoned writes the step's error into h. An agreed error takes precedence over the local one.
-func (s *stepState) markPoisoned(h *header) {
-	h.flags, h.reason, h.entries, h.rows, h.detail = h.flags|flagPoison, s.reason, s.detailA, uint32(s.b.rank), s.detailB
-	switch v := s.agreedErr.(type) {
-	case *ErrPoisoned:
-		h.reason, h.entries, h.rows, h.detail = v.Reason, v.A, uint32(v.Rank), v.B
-	case *ErrMismatch:
-		h.reason, h.entries, h.rows, h.detail = ReasonMismatch, 0, uint32(v.Rank), 0
-	}
-}
-
-// maxExplanation is how many bytes of a caller's error reach the other ranks.
-const maxExplanation = 400
-
-// explanation returns the text that follows the header in this rank's poisoned parts. It is the message of the error that the caller passed
-// to Fail or in Batch.Invalid.
-func (s *stepState) explanation() string {
-	if s.b.private == nil || s.localErr == nil || s.agreedErr != nil || s.reason != ReasonFailed && s.reason != ReasonInput {
-		return ""
-	}
-	text := s.localErr.Error()
-	return text[:min(len(text), maxExplanation)]
-}
-
-// poisonBytes is the size of a poisoned part.
-func (s *stepState) poisonBytes() int { return roundUp(headerBytes+len(s.explanation()), partAlign) }
-
-// putPoison writes a poisoned part.
-func (s *stepState) putPoison(h *header, dst []byte) {
-	s.markPoisoned(h)
-	h.put(dst)
-	clear(dst[headerBytes+copy(dst[headerBytes:], s.explanation()):])
-}
-
 // outcome returns the error of a decided step, or nil.
 func (s *stepState) outcome() error {
-	if err := s.loss(); err != nil {
+	if err := s.comb.loss(); err != nil {
 		return err
 	}
 	if s.agreedErr == nil {
@@ -306,8 +222,8 @@ func (s *stepState) combine(ctx context.Context, y []byte) error {
 	}
 	s.failedInDispatch, s.errFromTake = s.agreedErr != nil, false
 	for {
-		s.planCombine(s.active)
-		err := s.pair.StartCombine(ctx, &s.comb)
+		s.comb.plan(s.active)
+		err := s.pair.StartCombine(ctx, &s.comb.Exchange)
 		if err == nil {
 			break
 		}

@@ -40,14 +40,10 @@ func (b *Buffer) noteReader(r int, h *header) {
 	}
 }
 
-// choosePartSize decides whether rank r reads its rows from this rank's memory, or gets a copy in its part. It returns the size of the
-// part.
-func (s *stepState) choosePartSize(r int, mem *collectives.Blocks, inline, shared int) int {
-	if mem == nil || inline <= shared || !s.b.inPlaceReaders.Has(r) || !mem.Local(r) && mem.Inline(inline) {
-		return inline
-	}
-	s.inPlace.Add(r)
-	return shared
+// readsInPlace reports whether rank r should read its rows from this rank's memory, instead of getting a copy in its part. inline and
+// shared are the sizes of the part in the two forms.
+func (b *Buffer) readsInPlace(r int, mem *collectives.Blocks, inline, shared int) bool {
+	return mem != nil && inline > shared && b.inPlaceReaders.Has(r) && (mem.Local(r) || !mem.Inline(inline))
 }
 
 // fetchWith arranges for fetch to be called if the current exchange has rows that must be read. It is called from Fill.
@@ -76,16 +72,6 @@ func lend(mem *collectives.Blocks, r int, rows *rowMemory, dst []byte) int {
 // onAnotherHost reports whether rank r is on another host, so that the rows it has lent must be fetched.
 func onAnotherHost(mem *collectives.Blocks, r int) bool { return mem != nil && mem.Arena(r) == nil }
 
-// poisonIfOutOfMemory fails the step on all ranks if err means that there was no memory for a half's parts. It reports whether it did.
-// The caller then plans and starts the half again, with the much smaller poisoned parts.
-func (s *stepState) poisonIfOutOfMemory(err error) bool {
-	if s.poisoned() || !outOfMemory(err) {
-		return false
-	}
-	s.setLocalErr(err, ReasonMemory, 0, 0)
-	return true
-}
-
 // sharedRows returns n bytes of rank r's shared memory, starting skip bytes into the block at offset. It checks the bounds.
 func sharedRows(mem *collectives.Blocks, r int, offset, skip, n uint64) ([]byte, error) {
 	if mem == nil {
@@ -97,3 +83,7 @@ func sharedRows(mem *collectives.Blocks, r int, offset, skip, n uint64) ([]byte,
 	}
 	return arena[offset+skip:][:n:n], nil
 }
+
+// trimParts drops the parts beyond the placement's ranks. The group passes a part for every rank up to its capacity, including ranks that
+// may join later.
+func (s *stepState) trimParts(parts [][]byte) [][]byte { return parts[:s.b.size] }

@@ -129,12 +129,12 @@ func FuzzParts(f *testing.F) {
 		}
 		s := b.steps[0]
 		s.accept(&Batch{X: pg.F32(make([]float32, 12)), Experts: []int32{0, 1, 2, 3, -1, 0, 1, 1}, Weights: make([]float32, 8)}, true, nil)
-		s.planDispatch(g.Active())
+		s.disp.plan(g.Active())
 		return s
 	}
 	s := newTarget()
 	seed := make([]byte, s.disp.Sizes[0])
-	s.fillDispatch(0, seed)
+	s.disp.fill(0, seed)
 	f.Add(seed, seed, false)
 	f.Add(seed[:64], seed[:10], true)
 	f.Add([]byte{}, []byte(nil), false)
@@ -149,7 +149,7 @@ func FuzzParts(f *testing.F) {
 				parts[r] = []byte{}
 			}
 		}
-		s.takeDispatch(parts)
+		s.disp.take(parts)
 		if s.poisoned() && s.in.rows != 0 {
 			t.Error("rows from a bad part")
 		}
@@ -162,7 +162,7 @@ func FuzzParts(f *testing.F) {
 		if err := s.sums.reserve(s.active); err != nil {
 			t.Fatal(err)
 		}
-		s.takeCombine(parts)
+		s.comb.take(parts)
 	})
 }
 

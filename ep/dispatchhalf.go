@@ -1,0 +1,328 @@
+package ep
+
+import (
+	"fmt"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+)
+
+// dispatchHalf is the Exchange of a step's dispatch: it sizes and writes this rank's parts, and reads those of the other ranks. After a loss
+// it is planned again, so nothing in it may outlast an attempt.
+type dispatchHalf struct {
+	Exchange
+	step    *stepState
+	inPlace route.Ranks // the ranks that read rows straight from this rank's memory
+	fetched bool        // fetchRows has laid out the received rows
+}
+
+func (d *dispatchHalf) bind(s *stepState) {
+	d.step = s
+	d.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: d.fill, Take: d.take, Digest: digestDispatch, fetch: d.fetchRows, replan: d.planAgain}
+}
+
+func (d *dispatchHalf) reset() { d.fetched = false }
+
+// planAgain implements Exchange.replan.
+func (d *dispatchHalf) planAgain(active route.Ranks, version uint64, cause error) bool {
+	s := d.step
+	if d.fetched { // a loss has cancelled the earlier attempt, so the errors found in its parts no longer count
+		d.fetched = false
+		s.resetTake()
+	}
+	if cause != nil && !s.poisonIfOutOfMemory(cause) {
+		return false
+	}
+	if version != s.version || s.localErr != nil {
+		d.plan(active, version)
+	}
+	return true
+}
+
+// plan routes the batch over a set of ranks and sizes the parts for them.
+func (d *dispatchHalf) plan(active route.Ranks, version uint64) {
+	s := d.step
+	b := s.b
+	b.updateTable(active, version)
+	s.active, s.comb.survivors = active, active
+	s.version, d.Version = version, version
+	if s.unroutable {
+		s.localErr, s.unroutable = nil, false
+	}
+	if s.localErr == nil {
+		if reason, x, y, err := s.out.route(); err != nil {
+			s.setLocalErr(err, reason, x, y)
+		} else if total := d.inlineBytes(); total > b.stagingBytes {
+			s.setLocalErr(&ErrTooManyTokens{Tokens: s.out.tokens, Bytes: total, Slot: b.stagingBytes},
+				ReasonTooManyTokens, uint32(s.out.tokens), uint32(b.cfg.MaxTokens))
+		}
+		s.unroutable = s.localErr != nil
+	}
+	d.inPlace = route.Ranks{}
+	if b.cfg.GPU && s.localErr == nil {
+		d.inPlace = s.stagedReaders()
+		if err := s.packTokens(); err != nil {
+			s.setMemoryErr(err)
+		}
+	}
+	for r := range d.Sizes {
+		switch {
+		case !active.Has(r):
+			d.Sizes[r] = 0
+		case s.localErr != nil:
+			d.Sizes[r] = s.poisonBytes()
+		case b.cfg.GPU && d.inPlace.Has(r):
+			d.Sizes[r] = gpuDispatchPart(s.out.plan.Count(r), s.out.tokens, b.format[tensorWeights])
+		case b.cfg.GPU:
+			d.Sizes[r] = gpuDispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), b.format[tensorWeights])
+		default:
+			entries := s.out.plan.Count(r)
+			d.Sizes[r] = dispatchPart(entries, s.out.plan.TokenCount(r), b.tokenBytes)
+			if shared := sharedDispatchPart(entries); b.readsInPlace(r, b.mem.dispatch, d.Sizes[r], shared) {
+				d.inPlace.Add(r)
+				d.Sizes[r] = shared
+			}
+		}
+	}
+}
+
+// inlineBytes returns the total size of the dispatch parts if all rows were copied into them. A batch must fit in the staging
+// buffer in that form, so that the limit does not depend on the transport.
+func (d *dispatchHalf) inlineBytes() (n int) {
+	s := d.step
+	for r := s.active.Next(0); r >= 0; r = s.active.Next(r + 1) {
+		n += dispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), s.b.tokenBytes)
+	}
+	return n
+}
+
+// fill writes the part for rank r.
+func (d *dispatchHalf) fill(r int, dst []byte) {
+	s := d.step
+	faultpoint.Hit(faultpoint.EPDispatchEncode)
+	s.b.fetchWith(s.b.mem.dispatch, d.fetch)
+	h := s.header(halfDispatch)
+	if s.localErr != nil {
+		s.putPoison(&h, dst)
+		return
+	}
+	h.entries, h.rows = uint32(s.out.plan.Count(r)), uint32(s.out.plan.TokenCount(r))
+	h.detail = s.origin
+	if s.out.reused != nil {
+		h.flags, h.detail = h.flags|flagReuses, s.out.reused.origin
+	}
+	s.out.putEntries(dst[headerBytes:], r)
+	rest := dst[headerBytes+int(h.entries)*entryBytes:]
+	if s.b.cfg.GPU {
+		s.offer(s.b.mem.dispatch, rest, s.tokensFor(r))
+		rest = rest[collectives.PullBytes:]
+	}
+	switch {
+	case !d.inPlace.Has(r):
+		clear(rest[s.out.putRows(rest, r):])
+	case s.b.cfg.GPU:
+		h.flags |= flagShared
+		clear(rest[copy(rest, s.out.rows[tensorWeights]):])
+	default:
+		h.flags |= flagShared
+		clear(rest[lend(s.b.mem.dispatch, r, &s.out.mem, rest):])
+		if mem := s.b.mem.dispatch; onAnotherHost(mem, r) {
+			s.out.eachRow(r, func(row []byte) { mem.Send(r, row) })
+		}
+	}
+	h.put(dst)
+}
+
+// fetchRows runs before take if rows have to be read from other hosts or GPUs. Rows in host memory are read directly into
+// their final positions.
+func (d *dispatchHalf) fetchRows(parts [][]byte) {
+	s := d.step
+	d.fetched = true
+	d.layOut(parts)
+	if !s.b.cfg.GPU {
+		s.in.fetch()
+	}
+}
+
+// take is the Take callback of the dispatch. It copies the received rows that are not yet in their final positions.
+func (d *dispatchHalf) take(parts [][]byte) {
+	s := d.step
+	if !d.fetched {
+		d.layOut(parts)
+	}
+	if !s.b.cfg.GPU {
+		s.in.gather()
+	}
+}
+
+// layOut reads the headers and indexes of all ranks, and gives every row its memory.
+func (d *dispatchHalf) layOut(parts [][]byte) {
+	s := d.step
+	s.in.empty()
+	s.resetTake()
+	s.gpu.queued = false
+	d.read(s.trimParts(parts))
+	if !s.poisoned() {
+		if e := s.in.arrange(); e != nil {
+			s.setTakeErr(e, ReasonOverflow, uint32(e.Rows), uint32(e.Max))
+		}
+	}
+	if !s.poisoned() {
+		s.in.assignRows()
+		err := s.in.allocate()
+		if err == nil && s.b.cfg.GPU {
+			err = s.pullTokens()
+		}
+		if err != nil {
+			s.setTakeErr(err, ReasonMemory, 0, 0)
+		}
+	}
+	if s.poisoned() {
+		s.in.empty()
+	}
+}
+
+// read validates all parts and reads their indexes into s.in. A mismatch or poison in a header sets agreedErr, since all
+// receivers see the same headers. Any other problem sets localErr.
+func (d *dispatchHalf) read(parts [][]byte) {
+	s := d.step
+	b := s.b
+	var want header
+	var routings routingCheck
+	first := true
+	for r, part := range parts {
+		if !s.active.Has(r) {
+			if s.localErr == nil && s.out.reused != nil {
+				s.in.padLostRank(r, s.out.reused.sentBy(r))
+			}
+			continue
+		}
+		var h header
+		if err := h.parse(part, &s.raw); err != nil {
+			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
+			continue
+		}
+		if first {
+			want, first = h, false
+			want.version, want.half = s.version, halfDispatch
+			s.origin = h.detail
+		}
+		// A rank with invalid input may not know the step's shape, so its configuration is not compared with the others'.
+		if v := routings.add(r, &h); v != nil {
+			s.agreedErr = v
+		} else if v := compare(r, &h, &want); v != nil && h.reason != ReasonInput {
+			s.agreedErr = v
+		} else if h.poisoned() {
+			s.agreedErr = h.poisonOf(r, part)
+		}
+		if s.agreedErr != nil {
+			return
+		}
+		b.noteReader(r, &h)
+		if s.localErr != nil {
+			continue
+		}
+		if err := d.readSource(r, &h, part); err != nil {
+			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
+		}
+	}
+	if n := s.in.count; n > b.maxRows {
+		s.setTakeErr(&ErrOverflow{Rows: n, Max: b.maxRows}, ReasonOverflow, uint32(n), uint32(b.maxRows))
+	}
+}
+
+// routingCheck detects ranks that reuse the Routings of different steps. They would not receive the rows that they expect.
+type routingCheck struct {
+	seen bool
+	want uint64
+}
+
+// add compares the Routing in the header of rank r with those of the headers that were added before. A rank without tokens needs no
+// Routing.
+func (c *routingCheck) add(r int, h *header) error {
+	if h.poisoned() || h.half != halfDispatch || !h.reuses() && h.tokens == 0 {
+		return nil
+	}
+	var origin uint64 // identifies the step from which the rank's Routing comes; 0 if it has none
+	if h.reuses() {
+		origin = uint64(h.detail) + 1
+	}
+	if !c.seen {
+		c.seen, c.want = true, origin
+	} else if origin != c.want {
+		return &ErrMismatch{Rank: r, Field: "Routing", Theirs: origin, Want: c.want}
+	}
+	return nil
+}
+
+// readSource reads the index of one rank's part and finds its rows.
+func (d *dispatchHalf) readSource(r int, h *header, part []byte) (err error) {
+	s := d.step
+	b, in := s.b, &s.in
+	if int(h.topK) != b.cfg.TopK {
+		return fmt.Errorf("top %d, want %d", h.topK, b.cfg.TopK)
+	}
+	inPart := b.tokenBytes
+	if b.cfg.GPU {
+		inPart = b.format[tensorWeights]
+	}
+	if h.onGPU() != b.cfg.GPU {
+		return errMemoryKind
+	}
+	if err := h.fits(part, inPart); err != nil {
+		return err
+	}
+	from, n := len(in.entries), int(h.entries)
+	src := source{mem: part[headerBytes+n*entryBytes:], held: h.held(), shared: h.shared(), rows: n, entries: interval{from, from + n}}
+	if b.cfg.Layout == PerRank {
+		src.rows = int(h.rows)
+	}
+	if h.onGPU() {
+		if err := checkReference(src.mem, src.held*b.format.packed()); err != nil {
+			return err
+		}
+	} else if src.shared {
+		size := uint64(b.format.offset(nTensors, src.held, tensorAlign))
+		src.remote = onAnotherHost(b.mem.dispatch, r)
+		if !src.remote {
+			src.mem, err = sharedRows(b.mem.dispatch, r, getOffset(src.mem), 0, size)
+		} else {
+			src.mem = nil
+			if !b.mem.dispatch.Attached(r, 0, size) {
+				err = fmt.Errorf("its %d tokens lie outside of the memory that it has lent", src.held)
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if cap(in.entries) < from+n {
+		in.entries = append(make([]entry, 0, (from+n)*5/4), in.entries...)
+	}
+	in.entries = in.entries[:from+n]
+	in.sources[r], in.count = src, in.count+src.rows
+	return h.parseEntries(part, b.local, in.entries[from:])
+}
+
+// compare returns an *ErrMismatch for the first field in which the header of rank r differs from want, or nil.
+func compare(r int, h, want *header) error {
+	for _, f := range [...]struct {
+		name         string
+		theirs, want uint64
+	}{
+		{"half", uint64(h.half), uint64(want.half)},
+		{"Experts", uint64(h.experts), uint64(want.experts)},
+		{"TopK", uint64(h.topK), uint64(want.topK)},
+		{"Hidden", uint64(h.hidden), uint64(want.hidden)},
+		{"DType", uint64(h.dtype), uint64(want.dtype)},
+		{"Config", h.config, want.config},
+		{"Placement", h.placement, want.placement},
+		{"version", h.version, want.version},
+	} {
+		if f.theirs != f.want {
+			return &ErrMismatch{Rank: r, Field: f.name, Theirs: f.theirs, Want: f.want}
+		}
+	}
+	return nil
+}
