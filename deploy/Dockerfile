@@ -14,7 +14,7 @@ COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
 
-# With cgo, so that it can load libibverbs.
+# With cgo, so that it can load libibverbs, and libfabric for EFA.
 FROM source AS command
 RUN CGO_ENABLED=1 go build -trimpath -o /out/serry ./cmd/serry
 
@@ -42,7 +42,7 @@ FROM installed AS engine
 COPY --from=adapter /out /
 
 FROM debian:bookworm-slim AS serry
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates libibverbs1 ibverbs-providers && rm -rf /var/lib/apt/lists/*
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates libibverbs1 ibverbs-providers libfabric1 && rm -rf /var/lib/apt/lists/*
 COPY --from=command /out/serry /usr/local/bin/serry
 USER 65532:65532
 ENTRYPOINT ["serry"]

@@ -11,18 +11,19 @@ import (
 // mapAligned maps a file shared. A large one begins at a multiple of the huge page size, without which the kernel could neither
 // give it huge pages nor map those whole. The result is released with unmap.
 func mapAligned(fd, size, prot int) ([]byte, error) {
-	if size < HugePage {
+	huge := HugePageSize()
+	if size < huge {
 		at, err := unix.MmapPtr(fd, 0, nil, uintptr(size), prot, unix.MAP_SHARED)
 		if err != nil {
 			return nil, err
 		}
 		return unsafe.Slice((*byte)(at), size), nil
 	}
-	reserved, err := unix.MmapPtr(-1, 0, nil, uintptr(size)+HugePage, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_NORESERVE)
+	reserved, err := unix.MmapPtr(-1, 0, nil, uintptr(size+huge), unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_NORESERVE)
 	if err != nil {
 		return nil, err
 	}
-	all, skip := unsafe.Slice((*byte)(reserved), size+HugePage), int(-uintptr(reserved)%HugePage)
+	all, skip := unsafe.Slice((*byte)(reserved), size+huge), int(-uintptr(reserved)%uintptr(huge))
 	if _, err := unix.MmapPtr(fd, 0, unsafe.Pointer(&all[skip]), uintptr(size), prot, unix.MAP_SHARED|unix.MAP_FIXED); err != nil {
 		_ = unmap(all)
 		return nil, err

@@ -12,6 +12,10 @@ package host
 import (
 	"errors"
 	"fmt"
+	"os"
+	"strconv"
+	"strings"
+	"sync"
 	"time"
 )
 
@@ -33,5 +37,23 @@ var clockBase = time.Now()
 // the process, so values of different processes cannot be compared.
 func Nanotime() int64 { return int64(time.Since(clockBase)) }
 
-// HugePage is the size of a transparent huge page.
+// HugePage is the size of a transparent huge page where pages have 4 KiB.
+//
+// Deprecated: Use [HugePageSize], which is also right for other page sizes.
 const HugePage = 2 << 20
+
+// HugePageSize returns the size of a transparent huge page: 2 MiB where pages have 4 KiB, and 512 MiB where they have 64 KiB.
+func HugePageSize() int { return hugePageSize() }
+
+var hugePageSize = sync.OnceValue(func() int {
+	text, _ := os.ReadFile("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size")
+	return parseHugePageSize(string(text), os.Getpagesize())
+})
+
+// parseHugePageSize falls back to what one page of a page table maps, at 8 bytes for each entry. A container may lack the kernel's file.
+func parseHugePageSize(text string, page int) int {
+	if n, err := strconv.Atoi(strings.TrimSpace(text)); err == nil && n >= page && n&(n-1) == 0 {
+		return n
+	}
+	return page / 8 * page
+}

@@ -3,6 +3,7 @@ package host
 import (
 	"bytes"
 	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
 	"net"
 	"os"
@@ -34,7 +35,22 @@ func Identity() (Ident, error) {
 		}
 		*ns.ino = st.Ino
 	}
+	if id.NetNS != 0 {
+		id.NetNS = networkID("/proc/thread-self/ns/net", id.NetNS)
+	}
 	return id, nil
+}
+
+// networkID returns the inode of a network namespace's file, if that identifies it. Older gVisor has no file system for namespaces,
+// and gives the file of each thread another inode. There the addresses of the interfaces stand in for it.
+func networkID(path string, inode uint64) uint64 {
+	var fs unix.Statfs_t
+	if unix.Statfs(path, &fs) == nil && fs.Type == unix.NSFS_MAGIC {
+		return inode
+	}
+	addrs, _ := net.InterfaceAddrs()
+	sum := sha256.Sum256(fmt.Append(nil, addrs))
+	return binary.LittleEndian.Uint64(sum[:])
 }
 
 // bootID reads the kernel's boot id. Sandboxes such as older gVisor have none. There the host's name and addresses stand in for

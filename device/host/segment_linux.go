@@ -259,7 +259,7 @@ func mapShared(fd, size int, writable bool) ([]byte, error) {
 		return nil, err
 	}
 	_ = unix.Madvise(mem, unix.MADV_DONTFORK)
-	if size >= HugePage {
+	if size >= HugePageSize() {
 		_ = unix.Madvise(mem, unix.MADV_HUGEPAGE)
 	}
 	if size >= undumped {

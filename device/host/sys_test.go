@@ -176,6 +176,19 @@ func TestIdentity(t *testing.T) {
 	require.Error(t, err)
 }
 
+func TestNetworkIDWithoutNamespaceFiles(t *testing.T) {
+	require.EqualValues(t, 7, networkID("/proc/thread-self/ns/net", 7))
+	require.Equal(t, networkID("/proc/self/stat", 7), networkID("/proc/self/status", 8), "the inodes of other files in /proc identify nothing")
+}
+
+func TestHugePageSize(t *testing.T) {
+	require.Equal(t, 512<<20, parseHugePageSize("536870912\n", 4<<10))
+	for page, want := range map[int]int{4 << 10: 2 << 20, 16 << 10: 32 << 20, 64 << 10: 512 << 20} {
+		require.Equal(t, want, parseHugePageSize("", page))
+		require.Equal(t, want, parseHugePageSize("0", page))
+	}
+}
+
 func TestNanotimeAndSpin(t *testing.T) {
 	a, m := Nanotime(), Mono()
 	Spin(-1)

@@ -1,6 +1,11 @@
 package rdma
 
-import "syscall"
+import (
+	"slices"
+	"syscall"
+
+	"github.com/serry-project/serry/device/host"
+)
 
 // registerInHugePages registers a range that libibverbs may refuse because it ends within a huge page. Before Linux 5.12 the library
 // keeps each registration from forked children with madvise, which fails for a part of such a page. It skips pages that another
@@ -8,7 +13,7 @@ import "syscall"
 // must be released last.
 func registerInHugePages[R any](start, length uint64, exact func() (*R, error), local func(start, length uint64) *R, release func(*R)) (r, cover *R, err error) {
 	r, err = exact()
-	for _, page := range [...]uint64{2 << 20, 1 << 30} {
+	for _, page := range slices.Compact([]uint64{2 << 20, uint64(host.HugePageSize()), 1 << 30}) {
 		if r != nil || err != syscall.EINVAL {
 			break
 		}

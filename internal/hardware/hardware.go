@@ -18,6 +18,8 @@ type Host struct {
 	GPUs       []GPU       `json:"gpus"`
 	NICs       []NIC       `json:"rdma_devices"`
 	Interfaces []Interface `json:"interfaces"`
+	// Grace says that the CPUs are NVIDIA's. Their GPUs are attached by NVLink-C2C, and every NIC reaches those through the CPU.
+	Grace bool `json:"grace,omitempty"`
 }
 
 // Node is a NUMA node.

@@ -93,3 +93,25 @@ func EightGPUs(t testing.TB) *Tree {
 	tree.Device("pci0000:00/0000:00:03.0/0000:31:00.0", "0x1a03", "0x030000", 0) // the BMC's display
 	return tree
 }
+
+// GraceGPUAddress returns the PCI address of a GPU of Grace.
+func GraceGPUAddress(i int) string { return fmt.Sprintf("00%d%d:01:00.0", i/2, 8+i%2) }
+
+// Grace returns a host with two Grace CPUs. Each has two GPUs and two NICs, all on root ports of their own, behind an SMMU that translates.
+func Grace(t testing.TB) *Tree {
+	tree := New(t)
+	tree.Write("sys/devices/soc0/soc_id", "jep106:036b:0241")
+	tree.Node(0, "0-71", "10 40")
+	tree.Node(1, "72-143", "40 10")
+	attach := func(address, vendor, class string, node int) string {
+		dir := tree.Device(fmt.Sprintf("pci%s:00/%[1]s:00:00.0/%s", address[:4], address), vendor, class, node)
+		tree.Write(dir+"/iommu_group/type", "DMA-FQ")
+		return dir
+	}
+	for i := range 4 {
+		attach(GraceGPUAddress(i), "0x10de", "0x030200", i/2)
+		nic := attach(fmt.Sprintf("00%d%d:01:00.0", i/2, i%2), "0x15b3", "0x020000", i/2)
+		tree.NIC(nic, fmt.Sprintf("mlx5_%d", i), fmt.Sprintf("eth%d", i))
+	}
+	return tree
+}

@@ -31,11 +31,19 @@ func UseRoot(dir string) (restore func()) {
 
 // Host returns the NUMA nodes and RDMA devices. Whatever cannot be read is left out.
 func Host() *hardware.Host {
-	h := &hardware.Host{Nodes: nodes(), GPUs: []hardware.GPU{}, NICs: []hardware.NIC{}, Interfaces: []hardware.Interface{}}
+	h := &hardware.Host{Nodes: nodes(), GPUs: []hardware.GPU{}, NICs: []hardware.NIC{}, Interfaces: []hardware.Interface{}, Grace: isGrace()}
 	for _, name := range Devices() {
 		h.NICs = append(h.NICs, nic(name))
 	}
 	return h
+}
+
+// isGrace looks for the identity that Grace's firmware reports: NVIDIA's JEP106 code, and the number of the chip.
+func isGrace() bool {
+	const dir = "sys/devices"
+	return slices.ContainsFunc(list(dir), func(name string) bool {
+		return strings.HasPrefix(name, "soc") && read(dir, name, "soc_id") == "jep106:036b:0241"
+	})
 }
 
 // Devices returns the names of the RDMA devices, with mlx5_2 before mlx5_10.
@@ -111,7 +119,7 @@ func nodes() (all []hardware.Node) {
 
 var pciAddress = regexp.MustCompile(`^[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]$`)
 
-// position follows a link into sys/devices, where the path of a device lists the bridges above it.
+// position follows a link into sys/devices, where the path of a device lists the bridges above it. NCCL_TOPO_FILE overrides that.
 func position(link ...string) hardware.PCI {
 	p := hardware.PCI{Node: hardware.Unknown}
 	resolved, _ := filepath.EvalSymlinks(filepath.Join(root, filepath.Join(link...)))
@@ -138,7 +146,8 @@ func position(link ...string) hardware.PCI {
 			p.Node = append(ids, 0)[0]
 		}
 	}
-	return p
+	tree, _ := PCITree() // rails.Open, serry doctor and serry topo report the error
+	return tree.Place(p)
 }
 
 // Position returns the position of the device with this PCI address.

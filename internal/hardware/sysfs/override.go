@@ -36,6 +36,22 @@ func Override(present []string) (m hardware.Matrix, missing []string, err error)
 	return m, missing, nil
 }
 
+// PCITree returns the file that NCCL_TOPO_FILE names, or nil if it names none.
+func PCITree() (tree hardware.PCITree, err error) {
+	path := knob.NCCLTopoFile.Value()
+	if path == "" {
+		return nil, nil
+	}
+	data, err := readTopologyFile(path)
+	if err == nil {
+		tree, err = hardware.ParsePCITree(data)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s=%s: %w", knob.NCCLTopoFile.Name(), path, err)
+	}
+	return tree, nil
+}
+
 func readTopologyFile(path string) ([]byte, error) {
 	if rest, ok := strings.CutPrefix(path, "~/"); ok { // env files and container specs leave it unexpanded
 		if home, err := os.UserHomeDir(); err == nil {

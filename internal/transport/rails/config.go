@@ -6,6 +6,7 @@ import (
 
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 // maxInheritedTimeout bounds NCCL_IB_TIMEOUT, so that a connection fails within 2 s. Clusters set it to minutes, because a failure ends
@@ -31,6 +32,10 @@ func Config(devices string) (rdma.Config, error) {
 	}
 	get(&errs, knob.RDMAConnections) // only checked here: see Connections
 	get(&errs, knob.RDMAGDRLevel)
+	get(&errs, knob.RDMAGDRC2C)
+	if _, err := sysfs.PCITree(); err != nil {
+		errs = append(errs, err)
+	}
 	if _, from := knob.RDMATimeout.Text(knob.Getenv); from != knob.RDMATimeout.Name() {
 		cfg.Timeout = min(cfg.Timeout, maxInheritedTimeout)
 	}

@@ -11,6 +11,8 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/hardware"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 // gpuDirect says which rails may access the memory of a GPU. PCIe transfers between distant devices are slow, or fail.
@@ -33,12 +35,19 @@ func (r *Rail) reaches(g *gpu.Device) bool {
 func (r *Rail) warnOfDistance(g *gpu.Device) {
 	if _, again := logged.LoadOrStore(g, true); !again {
 		r.set.direct.log.Warn("an RDMA port is too far from a GPU for GPUDirect RDMA; staging through host memory (see serry topo, and SERRY_RDMA_GDR_LEVEL)",
-			"gpu", g.String(), "port", Name(r.Port), "level", GDRLevel())
+			"gpu", g.String(), "port", Name(r.Port), "level", GDRLevel(sysfs.Host()))
 	}
 }
 
-// GDRLevel returns the greatest distance between a GPU and a port that may access it.
-func GDRLevel() string { return get(new([]error), knob.RDMAGDRLevel) }
+// GDRLevel returns the greatest distance between a GPU and a port that may access it. On Grace no port shares a switch with a GPU,
+// and the way through the CPU is as fast as the port.
+func GDRLevel(h *hardware.Host) string {
+	_, set, err := knob.RDMAGDRLevel.Lookup()
+	if h.Grace && (!set || err != nil) && get(new([]error), knob.RDMAGDRC2C) {
+		return "phb"
+	}
+	return get(new([]error), knob.RDMAGDRLevel)
+}
 
 // pin registers host memory, or memory of the GPU g, with an open rail.
 func (r *Rail) pin(b []byte, g *gpu.Device, remote device.Access, writable bool) (rdma.Memory, error) {

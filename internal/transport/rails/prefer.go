@@ -52,7 +52,7 @@ func NewPreference(devices []string) (*Preference, error) {
 		h.GPUs = gpus
 		return hardware.MatrixOf(h.Rank(devices, override))
 	}
-	p.within = func(gpu hardware.PCI) []string { return h.Within(GDRLevel(), gpu, devices) }
+	p.within = func(gpu hardware.PCI) []string { return h.Within(GDRLevel(h), gpu, devices) }
 	p.mask = func(names []string) (mask uint64) {
 		for i, name := range devices {
 			if slices.Contains(names, name) {

@@ -5,12 +5,11 @@ import (
 	"sync/atomic"
 
 	"github.com/serry-project/serry/device/cma"
-	"github.com/serry-project/serry/device/host"
 )
 
 const (
-	// commitRun is how many huge pages one request commits. Each request waits for work on other cores, whatever its size.
-	commitRun = 4
+	// commitBytes is how much one request commits, unless one huge page is larger. Each request waits for work on other cores, whatever its size.
+	commitBytes = 8 << 20
 	// writeAhead is how far beyond its range a writer may commit pages.
 	writeAhead = 32 << 20
 )
@@ -26,6 +25,7 @@ const (
 // many times longer. So a thread that needs a page which another is committing does not wait, but commits the next ones.
 type hugePages struct {
 	bytes   []byte
+	size    int // of a page
 	state   []atomic.Uint32 // changed under mu
 	request func([]byte) bool
 
@@ -33,8 +33,8 @@ type hugePages struct {
 	changed sync.Cond
 }
 
-func newHugePages(b []byte, request func([]byte) bool) *hugePages {
-	h := &hugePages{bytes: b, state: make([]atomic.Uint32, len(b)/host.HugePage), request: request}
+func newHugePages(b []byte, size int, request func([]byte) bool) *hugePages {
+	h := &hugePages{bytes: b, size: size, state: make([]atomic.Uint32, len(b)/size), request: request}
 	h.changed.L = &h.mu
 	return h
 }
@@ -50,8 +50,8 @@ func Commit(b []byte, ahead int) {
 
 // commit returns when the pages from the offset start to end are committed.
 func (h *hugePages) commit(start, end, ahead int) {
-	limit := min((end+ahead+host.HugePage-1)/host.HugePage, len(h.state))
-	for page := start / host.HugePage; page < limit && page*host.HugePage < end; page++ {
+	limit := min((end+ahead+h.size-1)/h.size, len(h.state))
+	for page := start / h.size; page < limit && page*h.size < end; page++ {
 		for h.state[page].Load() != committed {
 			h.advance(page, limit)
 		}
@@ -70,7 +70,7 @@ func (h *hugePages) advance(page, limit int) {
 		first++
 	}
 	end := first
-	for end < min(limit, first+commitRun) && h.state[end].CompareAndSwap(absent, committing) {
+	for end < min(limit, first+max(commitBytes/h.size, 1)) && h.state[end].CompareAndSwap(absent, committing) {
 		end++
 	}
 	if end == first {
@@ -78,7 +78,7 @@ func (h *hugePages) advance(page, limit int) {
 		return
 	}
 	h.mu.Unlock()
-	h.request(h.bytes[first*host.HugePage : end*host.HugePage]) // if it fails, faults commit small pages
+	h.request(h.bytes[first*h.size : end*h.size]) // if it fails, faults commit small pages
 	h.mu.Lock()
 	for i := first; i < end; i++ {
 		h.state[i].Store(committed)

@@ -75,11 +75,12 @@ func share(size int, huge bool) *Memory {
 	}
 	m := &Memory{Bytes: segment.Bytes()[:size:size], segment: segment, onFree: map[*func()]bool{}}
 	if huge {
-		if size < host.HugePage || !commitHuge(m.Bytes[:host.HugePage]) {
+		page := host.HugePageSize()
+		if size < page || !commitHuge(m.Bytes[:page]) {
 			_ = segment.Close()
 			return nil
 		}
-		m.huge = newHugePages(m.Bytes, commitHuge)
+		m.huge = newHugePages(m.Bytes, page, commitHuge)
 	}
 	list := append(slices.Clone(allocated()), m)
 	slices.SortFunc(list, func(a, b *Memory) int { return cmp.Compare(cma.Addr(a.Bytes), cma.Addr(b.Bytes)) })

@@ -14,7 +14,7 @@ import (
 
 // examinePCIe looks at the PCIe paths between the GPUs and the named RDMA devices.
 func examinePCIe(h *hardware.Host, gpus []hardware.GPU, devices []string) checks.PCIe {
-	p := checks.PCIe{Level: rails.GDRLevel()}
+	p := checks.PCIe{Level: rails.GDRLevel(h), Grace: h.Grace}
 	if len(gpus) == 0 || len(devices) == 0 {
 		return p
 	}

@@ -45,6 +45,23 @@ func TestExaminePCIe(t *testing.T) {
 	require.Equal(t, checks.PCIe{Level: "sys", Translated: true, Redirecting: nic.PCI.Bridges[2:3]}, examine())
 }
 
+func TestGraceUsesGPUDirect(t *testing.T) {
+	hardwaretest.Grace(t)
+	examine := func(devices ...string) checks.PCIe { return examinePCIe(sysfs.Host(), sysfs.GPUs(), devices) }
+	p := examine("mlx5_0", "mlx5_2")
+	require.Equal(t, checks.PCIe{Level: "phb", Grace: true, Translated: true}, p)
+	findings := checks.Run(checks.Facts{RDMA: checks.RDMA{GPUs: 4, Ports: make([]checks.Port, 1), PCIe: p}})
+	require.Contains(t, fmt.Sprint(findings), "{iommu ok the SMMU translates")
+	require.Equal(t, []string{"2", "3"}, examine("mlx5_0").FarGPUs, "the ports of the other CPU are too far")
+
+	for name, value := range map[string]string{"NCCL_NET_GDR_C2C": "0", "SERRY_RDMA_GDR_LEVEL": "pxb"} {
+		t.Run(name, func(t *testing.T) {
+			t.Setenv(name, value)
+			require.Len(t, examine("mlx5_0", "mlx5_2").FarGPUs, 4)
+		})
+	}
+}
+
 func TestPathsWithGPUMemory(t *testing.T) {
 	gputest.Simulated(t)
 	network := &rdmatest.Network{Timeout: time.Minute, GPU: func(m rdma.GPUMemory) ([]byte, error) { return gputest.Backing(m.Bytes), nil }}

@@ -9,6 +9,7 @@ import (
 type PCIe struct {
 	Level       string   // SERRY_RDMA_GDR_LEVEL
 	FarGPUs     []string // with no port within it
+	Grace       bool     // the CPUs are NVIDIA's
 	Translated  bool     // an IOMMU translates the DMA of a GPU or a port
 	Redirecting []string // switch ports on which ACS redirects traffic
 	ACSUnknown  bool
@@ -30,9 +31,12 @@ func pcie(r RDMA) (all []Finding) {
 			"ACS sends traffic between GPUs and NICs through the CPU, which is slow or fails, at " + strings.Join(p.Redirecting, ", "),
 			"on bare metal, turn ACS off in the firmware, or run setpci -s PORT ECAP_ACS+0x6.w=0000 for each; a virtual machine needs ACS, and ATS on its NICs"})
 	case p.ACSUnknown:
-		all = append(all, Finding{"acs", Note, "cannot read whether the PCIe switches redirect traffic between GPUs and NICs", "run serry doctor as root once"})
+		all = append(all, Finding{"acs", Note, "cannot read whether the PCIe switches redirect traffic between GPUs and NICs", "run serry doctor as root once; a virtual machine may not show that"})
 	default:
 		all = append(all, Finding{"acs", OK, "no PCIe switch redirects traffic between GPUs and NICs", ""})
+	}
+	if p.Translated && p.Grace { // before Linux 6.11, CUDA fails there if the SMMU is bypassed
+		return append(all, Finding{"iommu", OK, "the SMMU translates the addresses of GPUs and NICs, as it should on Grace", ""})
 	}
 	if p.Translated {
 		return append(all, Finding{"iommu", Warning, "an IOMMU translates the addresses of GPUs or NICs, with which GPUDirect RDMA is slow or fails",
