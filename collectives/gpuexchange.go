@@ -20,7 +20,7 @@ const PullBytes = extentBytes
 const pullsAt = 56
 
 // Pools returns the GPU memory of the process.
-func (x *Blocks) Pools() *executor.Pools { return &gpuPools }
+func (x *Blocks) Pools() *executor.Pools { return &executor.Process }
 
 // WillPull announces that this rank will read the peers' GPU memory. The callback fetch then runs before Take, with the same parts.
 // WillPull may be called only from Fill, and not in an exchange that is half of a pair.
@@ -75,7 +75,12 @@ func (x *Blocks) Pull(rank int, reference, dst []byte) {
 
 // QueuePulls queues the copies of the earlier calls of Pull on exec, if their sources are mapped already. It reports whether there were
 // such calls, and all were queued. Work that fetch queues on exec after that has finished by the time Take is called.
+//
+// The copies start with the next rank and wrap around, also those that are posted to the transport instead. If all ranks began with the
+// same peer, they would share its links while those of the others are idle.
 func (x *Blocks) QueuePulls(exec *executor.Executor) (all bool) {
+	me, size := x.c.cfg.Rank, x.c.size
+	slices.SortStableFunc(x.op.remote.reads, func(a, b partRead) int { return (a.from.Rank-me+size)%size - (b.from.Rank-me+size)%size })
 	all = len(x.op.remote.reads) > 0
 	for _, r := range x.op.remote.reads {
 		all = r.queueOn(exec, x.op.Deadline) && all

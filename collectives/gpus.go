@@ -8,10 +8,6 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
-// gpuPools is shared by all worlds of the process. An engine that changes its set of ranks makes a world for each set, and has budgeted
-// its GPU memory by the first one.
-var gpuPools executor.Pools
-
 // gpus holds a group's executors and registered memory on the GPUs that it has used. It is owned by the driver.
 type gpus struct {
 	executors []*executor.Executor
@@ -31,7 +27,7 @@ func (g *gpus) executor(d *gpu.Device) (*executor.Executor, error) {
 			return x, x.Err()
 		}
 	}
-	x, err := executor.New(&gpuPools, d)
+	x, err := executor.New(&executor.Process, d)
 	if err == nil {
 		g.executors = append(g.executors, x)
 	}

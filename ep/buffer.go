@@ -105,6 +105,9 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 		n = cfg.Handles
 	}
 	err := b.configure(cfg)
+	if err == nil {
+		err = loadKernels(&cfg)
+	}
 	b.steps, b.live = make([]*stepState, n), make([]*stepState, 0, n)
 	for i := range b.steps {
 		b.steps[i] = new(stepState)

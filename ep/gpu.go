@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"slices"
 	"sync"
 	"time"
 
@@ -75,7 +76,9 @@ func (g *gpus) freePinned() {
 func (g *gpus) close() {
 	g.closing.Lock()
 	defer g.closing.Unlock()
-	g.freePinned()
+	if !slices.ContainsFunc(g.executors, (*executor.Executor).Hung) { // otherwise a copy into it may still run
+		g.freePinned()
+	}
 	for _, x := range g.executors {
 		x.Close()
 	}
@@ -200,7 +203,7 @@ func (s *stepState) locateBatch(ctx context.Context, in *Batch) error {
 	g.routing = routingLocations{weights: p.routing("weights", bytesOf(in.Weights), 1), experts: p.routing("experts", in.ids(), 1)}
 	err := p.err
 	if err == nil && b.cfg.GPU {
-		g.stream = 0
+		g.stream, g.allocator = 0, gpu.AllocatorOf(ctx)
 		g.exec, err = b.gpus().executor(b.mem.dispatch.Pools(), p.device, b.cfg.Device)
 	}
 	if err == nil && b.cfg.GPU {

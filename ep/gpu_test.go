@@ -217,18 +217,18 @@ func TestGPUReleasedRowsWaitForTheirStream(t *testing.T) {
 	})
 }
 
-// Freeing pinned memory waits for every stream of the GPU. Close must return even if one of them runs a kernel that never ends.
-func TestGPUCloseDoesNotWaitForAStuckStream(t *testing.T) {
+// Loading kernels and freeing pinned memory wait for every stream of the GPU, one of which may run a kernel that never ends.
+func TestGPUStepsAndCloseDoNotWaitForAStuckStream(t *testing.T) {
 	gputest.Use(t)
 	cfg := small(t, 1, 1, Fail)
 	onGPUs(t, 1, pg.Config{}, cfg, func(ctx context.Context, _ *pg.World, buf *Buffer) error {
-		must(checkedStep(ctx, buf, randomBatch(4, 0, 0, &cfg, 8)))
-		release := gputest.Hold(t, gputest.NewStream(t, gpuOf(buf).stream.Device()))
-		err := buf.Close(ctx)
+		defer gputest.Hold(t, gputest.NewStream(t, gpuOf(buf).stream.Device()))()
 		before := gputest.Counts()
-		release()
-		const pinned = 2 // one pinned buffer for the routing, and one for the kernels' lists
-		require.Eventually(t, func() bool { return gputest.Real() || gputest.Since(before).Live <= -pinned }, time.Minute, time.Millisecond)
+		for _, tokens := range []int{8, 2000} { // the second step outgrows the pinned buffers
+			must(checkedStep(ctx, buf, randomBatch(4, 0, 0, &cfg, tokens)))
+		}
+		err := buf.Close(ctx)
+		require.Zero(t, gputest.Since(before).Syncs)
 		return err
 	})
 }

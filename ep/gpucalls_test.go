@@ -9,7 +9,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/ep/internal/ranges"
+	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -183,4 +186,20 @@ func TestGPUFailedStepLeavesItsOutputAlone(t *testing.T) {
 		require.Equal(t, before, download(out.YTensor.Data))
 		return nil
 	})
+}
+
+// If all ranks began with the same source, they would share its links while those of the others are idle.
+func TestGPUUnpackStartsWithTheOwnRank(t *testing.T) {
+	s := stepState{b: &Buffer{bufferCore: &bufferCore{rank: 2}}}
+	for r := range 4 {
+		s.in.sources = append(s.in.sources, source{moves: interval{r, r + 1}})
+		s.in.moves = append(s.in.moves, ranges.Range{To: int32(r), Count: 1})
+		s.gpu.from = append(s.gpu.from, make([]byte, 1))
+	}
+	s.describeUnpack()
+	var want kernels.Moves
+	for _, r := range []int{2, 3, 0, 1} {
+		want.Add(gpu.Address(s.gpu.from[r]), uint64(r))
+	}
+	require.Equal(t, want, s.gpu.moves)
 }

@@ -28,6 +28,9 @@ func (s *stepState) packOnStream(ctx context.Context, y []byte, weights []float3
 			experts = As[int64](host)
 		}
 	}
+	if lack == nil {
+		lack = s.sums.reserve(s.active) // before the wait, since that memory may be the program's
+	}
 	if err := s.finishOnGPU(); err != nil {
 		return false, err
 	}

@@ -124,7 +124,11 @@ func (s *stepState) pullTokens() error {
 			rows += in.sources[r].held
 		}
 	}
-	if err := g.pulled.getOnGPU(g.exec.Pool, rows*size, false); err != nil {
+	// The caller of a step with a Destination may have queued more work by now, which the step must not wait for.
+	if err := g.roomForCopies(&g.pulled, rows*size, s.b.mayBorrowForCopies(g, s.active) && !g.into.given()); err != nil {
+		return err
+	}
+	if err := s.awaitBorrowed(); err != nil {
 		return err
 	}
 	puller, err := mem.Executor(g.exec.Device)
@@ -191,11 +195,13 @@ func (s *stepState) unpackTokens() error {
 	return err
 }
 
-// describeUnpack sets the columns, the moves and the counts with which the received rows reach their final positions.
+// describeUnpack sets the columns, the moves and the counts with which the received rows reach their final positions. The sources
+// start with this rank and wrap around, so that the ranks do not all read the same GPU at the same time.
 func (s *stepState) describeUnpack() {
 	g, in, size := &s.gpu, &s.in, s.b.format.packed()
 	g.moves.Reset()
-	for r := range in.sources {
+	for k := range in.sources {
+		r := (s.b.rank + k) % len(in.sources)
 		src := &in.sources[r]
 		for _, m := range in.moves[src.moves.from:src.moves.to] {
 			for i := range m.Count {

@@ -35,6 +35,10 @@ type gpuStep struct {
 	from   [][]byte  // by rank: where the second kernel of the current half finds that rank's rows
 	queued bool      // that kernel is queued on the group's executor, and so finishes within the exchange
 
+	allocator gpu.Allocator       // the program's, or nil
+	received  [nTensors]rowMemory // the received tensors, if they come from allocator
+	borrowed  bool                // the step has taken memory from allocator
+
 	into    Destination
 	counts  []int32   // scratch for into.Counts
 	weights []float32 // the weights of the received rows, in the layout PerRank
@@ -52,6 +56,10 @@ func (g *gpuStep) reset() {
 	g.packs.put()
 	g.pulled.put()
 	g.sumWeights.put()
+	for i := 0; g.borrowed && i < nTensors; i++ {
+		g.received[i].put()
+	}
+	g.allocator, g.borrowed = nil, false
 	g.exec, g.located, g.queued, g.into = nil, false, false, Destination{}
 }
 
@@ -67,7 +75,7 @@ func (s *stepState) offer(mem *collectives.Blocks, dst, rows []byte) {
 // leaveCallerMemory makes sure that a step without an outcome no longer touches the caller's memory, which the caller may free after
 // Release. It waits for a kernel that an unfinished exchange has started.
 func (s *stepState) leaveCallerMemory() {
-	s.gpu.into, s.form.sums, s.form.bias = Destination{}, nil, [2][]byte{}
+	s.gpu.into, s.gpu.allocator, s.form.sums, s.form.bias = Destination{}, nil, nil, [2][]byte{}
 	if !s.gpu.queued {
 		return
 	}

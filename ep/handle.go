@@ -208,11 +208,8 @@ func (s *stepState) combineWithoutResults(ctx context.Context) error {
 
 // combine takes the step from stateReceived to stateCombining.
 func (s *stepState) combine(ctx context.Context, y []byte) error {
-	if !s.poisoned() {
-		var err error
-		if !s.b.cfg.GPU { // on a GPU, packOnStream has packed the results already
-			err = s.in.keep(y)
-		}
+	if !s.poisoned() && !s.b.cfg.GPU { // on a GPU, packOnStream has done this already
+		err := s.in.keep(y)
 		if err == nil {
 			err = s.sums.reserve(s.active)
 		}

@@ -201,11 +201,15 @@ func (in *inbound) reserve(rows int) error {
 }
 
 // allocate allocates the memory for the received rows.
-func (in *inbound) allocate() error {
+func (in *inbound) allocate() (err error) {
 	f := &in.b.format
 	if in.gpu.into.given() {
 		in.table = in.gpu.into.table(f, in.rows)
 		return nil
+	}
+	if in.gpu.allocator != nil && in.x.data == nil { // otherwise Reserve has promised memory of the pool
+		in.table, err = in.gpu.borrowTable(f, in.rows)
+		return err
 	}
 	if err := in.reserve(in.rows); err != nil {
 		return err

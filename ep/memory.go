@@ -7,6 +7,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/compute/blocks"
+	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
@@ -29,6 +30,8 @@ type rowMemory struct {
 	onGPU   *executor.Pool // set if data is GPU memory: the pool that it came from; data's capacity is the whole allocation
 	stream  uintptr        // the CUDA stream on which the caller uses the memory
 	exposed bool           // the caller has been given the memory, so its stream may still use it after put
+
+	lender gpu.Allocator // set if data is GPU memory from the program's allocator
 }
 
 // get sets data to n uninitialised bytes, in private memory if from is nil. Shared memory must be committed before it is used.
@@ -75,6 +78,8 @@ func (m *rowMemory) alloc(from *collectives.Blocks, use blocks.Use, n int) error
 
 func (m *rowMemory) put() {
 	switch {
+	case m.lender != nil:
+		m.lender.Free(m.data)
 	case m.block == nil && m.onGPU == nil, m.owners != nil && m.owners.Add(-1) > 0:
 	case m.block != nil:
 		m.pool.Put(m.block)
@@ -85,7 +90,7 @@ func (m *rowMemory) put() {
 		m.onGPU.Free(m.data)
 		m.onGPU.Release()
 	}
-	m.data, m.block, m.owners, m.onGPU = nil, nil, nil, nil
+	m.data, m.block, m.owners, m.onGPU, m.lender = nil, nil, nil, nil, nil
 }
 
 // share adds an owner to the block, and returns the function with which that owner releases it.

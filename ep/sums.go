@@ -50,7 +50,7 @@ func (m *sums) reserve(active route.Ranks) error {
 		}
 	}
 	if m.b.cfg.GPU {
-		return m.fetched.getOnGPU(m.gpu.exec.Pool, rows*m.form.rowBytes(), false)
+		return m.gpu.roomForCopies(&m.fetched, rows*m.form.rowBytes(), m.b.mayBorrowForCopies(m.gpu, active))
 	}
 	from := mem.own
 	if from != nil && from.Capped() { // no peer reads this memory, so take private memory, which does not count against the limit on shared memory

@@ -354,8 +354,8 @@ func TestGPUBadCallsIssueNothing(t *testing.T) {
 	gputest.Capture(t, r.stream, func() {
 		for _, err := range []error{refused(r.ctx, x, x), r.Send(r.ctx, U8(x), 1, 0), r.Recv(r.ctx, U8(x), 1, 0)} {
 			require.ErrorIs(t, err, gpu.ErrCapture)
-			require.ErrorContains(t, err, "--enforce-eager")
-			require.ErrorContains(t, err, "--cuda-graph-backend-decode disabled")
+			require.ErrorContains(t, err, "outside the capture")
+			require.ErrorContains(t, err, "breakable graphs")
 		}
 	})
 	if !gputest.Real() {

@@ -250,3 +250,26 @@ func TestGPUBadInput(t *testing.T) {
 	require.NoError(t, p.Transfer(t.Context(), one(transfer.Read, key, segment), loose))
 	require.Equal(t, digest(random(0, len(segment))), digest(segment))
 }
+
+// Loading kernels waits for the whole GPU, so Register does it, and a transfer never does.
+func TestGPUTransfersDoNotWaitForOtherStreams(t *testing.T) {
+	gputest.Simulated(t)
+	const blocks, size = 8, 4096
+	p, key := connect(t, open(t, transfer.Config{Name: "decode"}), spawn(t, spec{Size: blocks * size, GPU: true}).addr)
+	for _, registered := range []bool{false, true} {
+		d := gputest.Fresh(t, 0)
+		local := gputest.Alloc(t, d, 2*blocks*size)
+		if registered {
+			register(t, open(t, transfer.Config{Name: "prefill"}), local)
+		}
+		var requests []transfer.Request
+		for i := range blocks {
+			requests = append(requests, transfer.Request{Op: transfer.Read, Key: key, Offset: uint64(i * size), Local: local[2*i*size:][:size]})
+		}
+		before := gputest.Counts()
+		require.NoError(t, p.Transfer(t.Context(), requests, transfer.BatchOptions{UnregisteredLocal: true}))
+		used := gputest.Since(before)
+		require.Zero(t, used.Syncs)
+		require.Equal(t, registered, used.Launches > 0, "registered memory has the kernels")
+	}
+}

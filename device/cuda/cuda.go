@@ -2,13 +2,14 @@
 // tested on a simulated driver only, and has not run on a GPU.
 //
 // Device memory is a []byte over the device address. It can be sliced and passed wherever serry takes a buffer, but reading or
-// writing an element crashes. A program with a CUDA binding of its own needs only Bytes and WithStream.
+// writing an element crashes. A program with a CUDA binding of its own needs only Open, Bytes and WithStream.
 package cuda
 
 import (
 	"context"
 
 	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
 var (
@@ -49,12 +50,14 @@ func WithStream(ctx context.Context, handle uintptr) context.Context {
 // Device is the primary context of a GPU, which the CUDA runtime uses too. It is safe for concurrent use.
 type Device struct{ d *gpu.Device }
 
-// Open returns a GPU by its ordinal among those that CUDA_VISIBLE_DEVICES shows.
+// Open returns a GPU by its ordinal among those that CUDA_VISIBLE_DEVICES shows. The first call for a GPU loads serry's kernels, which
+// waits for all work on it. Without Open, the first collective or message on that GPU loads them.
 func Open(ordinal int) (*Device, error) {
 	d, err := gpu.Open(ordinal)
 	if err != nil {
 		return nil, err
 	}
+	_ = kernels.Load(d) // copies need no kernels, and a call that does reports the error
 	return &Device{d}, nil
 }
 

@@ -102,7 +102,7 @@ static void refusals(void) {
   serry_call call = on_gpu(&b);
   void *graph;
   CU(cuStreamBeginCapture_v2(stream, CU_STREAM_CAPTURE_MODE_GLOBAL));
-  REFUSED(serry_run(world, &call, NULL, &error), SERRY_ERR_UNSUPPORTED, "--enforce-eager");
+  REFUSED(serry_run(world, &call, NULL, &error), SERRY_ERR_UNSUPPORTED, "outside the capture");
   CU(cuStreamEndCapture(stream, &graph));
   call.memory = 3;
   REFUSED(serry_run(world, &call, NULL, &error), SERRY_ERR_ARGUMENT, "serry_memory_kind");

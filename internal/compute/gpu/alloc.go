@@ -2,9 +2,9 @@ package gpu
 
 import (
 	"fmt"
-	"time"
-
-	"github.com/serry-project/serry/internal/base/bug"
+	"math/bits"
+	"slices"
+	"sync"
 )
 
 // maxBytes bounds an allocation, so that rounding its size cannot overflow.
@@ -31,42 +31,64 @@ func (d *Device) allocate(o op, n int) ([]byte, error) {
 // Alloc allocates device memory as cudaMalloc does. It cannot be shared safely with other processes.
 func (d *Device) Alloc(n int) ([]byte, error) { return d.allocate(opAlloc, n) }
 
-// Free frees memory from Alloc. It may wait for all work on the GPU.
+// Free frees memory from Alloc. It waits for all work on the GPU, and stops the context's other calls meanwhile.
 func (d *Device) Free(b []byte) {
 	if cap(b) > 0 {
 		_ = d.do(opFree, Address(b))
 	}
 }
 
-// Pinned allocates page-locked host memory. Copies and kernels of every GPU reach it at its host address.
-func (d *Device) Pinned(n int) ([]byte, error) { return d.allocate(opAllocHost, n) }
-
-// FreePinned frees memory from Pinned. It waits for all work on the GPU, for at most freeTimeout.
-func (d *Device) FreePinned(b []byte) {
-	if cap(b) > 0 {
-		d.freeWhenIdle(opFreeHost, b)
+// Pinned returns n bytes of page-locked host memory with any content. Copies and kernels of every GPU reach it at its host address.
+func (d *Device) Pinned(n int) (_ []byte, err error) {
+	if err := checkSize(n); err != nil {
+		return nil, err
 	}
+	b := d.sparePinned.take(n)
+	if b == nil {
+		b, err = d.allocate(opAllocHost, 1<<bits.Len(uint(n-1))) // with powers of two, all outgrown buffers together are smaller than the last
+	}
+	if err != nil {
+		return nil, err
+	}
+	return b[:n], nil
 }
 
-const freeTimeout = 2 * time.Second
+// FreePinned keeps memory from Pinned for a later call of that. No pending work may use it.
+func (d *Device) FreePinned(b []byte) { d.sparePinned.put(b) }
 
-// freeWhenIdle makes a driver call that frees b once all work on the GPU has ended. The program's own kernels may never end, so
-// after freeTimeout the call continues in the background.
-func (d *Device) freeWhenIdle(o op, b []byte) {
-	done := make(chan struct{})
-	go func() {
-		defer bug.Caught()
-		defer close(done)
-		_ = d.do(o, Address(b))
-	}()
-	select {
-	case <-done:
-	case <-time.After(freeTimeout):
-	}
-}
-
-// Pin locks host memory for the copies of every GPU. It fails if a part of b is pinned already.
+// Pin locks host memory for the copies of every GPU, until the process ends. It fails if a part of b is pinned already.
 func (d *Device) Pin(b []byte) error { return d.do(opPin, fixedAddress(b), uint64(len(b))) }
 
-// Unpin undoes Pin. It may wait for all work on the GPU.
-func (d *Device) Unpin(b []byte) { _ = d.do(opUnpin, Address(b)) }
+// spares keeps allocations for reuse, because the driver would wait for the whole GPU to free them. It is safe for concurrent use.
+type spares struct {
+	mu   sync.Mutex
+	idle [][]byte // sorted by length
+}
+
+func (s *spares) search(n int) int {
+	i, _ := slices.BinarySearchFunc(s.idle, n, func(b []byte, n int) int { return len(b) - n })
+	return i
+}
+
+// take returns the smallest allocation of at least n bytes, or nil.
+func (s *spares) take(n int) []byte {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	i := s.search(n)
+	if i == len(s.idle) {
+		return nil
+	}
+	b := s.idle[i]
+	s.idle = slices.Delete(s.idle, i, i+1)
+	return b
+}
+
+// put adds the allocation that starts at b and has its capacity. b may be nil.
+func (s *spares) put(b []byte) {
+	if cap(b) == 0 {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.idle = slices.Insert(s.idle, s.search(cap(b)), b[:cap(b)])
+}

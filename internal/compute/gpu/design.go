@@ -8,5 +8,9 @@ package gpu
 // The pool's keys last for a version of the group. Importing or registering GPU memory is too slow to repeat for each operation.
 // Revoking the keys when an operation is cut off still fences a reader that was evicted.
 //
+// Nothing is loaded or freed in a running step. The driver waits for the whole GPU in such calls, and holds the context's lock meanwhile,
+// so that no other thread gets on either. Beside a kernel that waits for a peer, as NCCL's do, that is a deadlock which no timeout ends.
+// Kernels are therefore loaded when a group, a buffer or a region is set up, and pinned memory is reused but never freed.
+//
 // Conversions in the kernels are integer code. The hardware's differ by architecture in their NaNs and saturation, and could not be
 // compared with the CPU's without a GPU.

@@ -29,6 +29,9 @@ type Device struct {
 	mu      sync.Mutex
 	modules map[*string]uint64
 
+	sparePinned spares
+	sparePlain  spares // the memory of Create on a GPU that cannot share
+
 	shared struct {
 		sync.Mutex
 		streams [purposes]Stream
@@ -178,7 +181,7 @@ func (d *Device) do(o op, args ...uint64) error {
 type Function struct{ handle uint64 }
 
 // Function returns a kernel of a PTX module, which is identified by its address and compiled once for each context. The first call
-// for a module may wait for the GPU.
+// for a kernel waits for all work on the GPU, and stops the context's other calls meanwhile.
 func (d *Device) Function(ptx *string, name string) (Function, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

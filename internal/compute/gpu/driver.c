@@ -171,9 +171,7 @@ static void run(gpu_result* r, enum gpu_op op, uint64_t a, uint64_t b, uint64_t 
     case OP_ALLOC: TRY(cuMemAlloc_v2, &out.address, a); break;
     case OP_FREE: TRY(cuMemFree_v2, a); break;
     case OP_ALLOC_HOST: TRY(cuMemHostAlloc, &out.host, a, CU_MEMHOSTALLOC_PORTABLE | CU_MEMHOSTALLOC_DEVICEMAP); break;
-    case OP_FREE_HOST: TRY(cuMemFreeHost, (void*)a); break;
     case OP_PIN: TRY(cuMemHostRegister_v2, (void*)a, b, CU_MEMHOSTREGISTER_PORTABLE); break;
-    case OP_UNPIN: TRY(cuMemHostUnregister, (void*)a); break;
     case OP_GRANULARITY:
       prop = shareable(a, 0);
       TRY(cuMemGetAllocationGranularity, &out.size, &prop, CU_MEM_ALLOC_GRANULARITY_MINIMUM);

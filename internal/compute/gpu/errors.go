@@ -12,8 +12,8 @@ var (
 	// ErrOutOfMemory means that an allocation of device memory or of pinned host memory failed.
 	ErrOutOfMemory = errors.New("out of GPU memory")
 	// ErrCapture refuses an operation on a stream that is capturing a graph.
-	ErrCapture = errors.New("collectives and expert parallelism cannot be captured in a CUDA graph: " +
-		"start vLLM with --enforce-eager, or SGLang with --cuda-graph-backend-decode disabled --cuda-graph-backend-prefill disabled")
+	ErrCapture = errors.New("collectives and expert parallelism cannot be captured in a CUDA graph: make this call outside the capture; " +
+		"docs/reference/gpu.md has the flags for the breakable graphs of vLLM and SGLang")
 	// ErrSticky means that a context has had an error after which all its calls fail.
 	ErrSticky = errors.New("the CUDA context is unusable")
 	// ErrPeerCopy means that a CUDA call has failed in the process whose GPU memory was to be read or written.
@@ -78,7 +78,7 @@ func (r *result) err(d *Device) error {
 	case c == codeOutOfMemory && r.call == "cuMemHostAlloc":
 		return fmt.Errorf("%s: %w: the host has no more memory that can be pinned", what, ErrOutOfMemory)
 	case c == codeOutOfMemory:
-		return fmt.Errorf("%s: %w: leave more of it free (vLLM: --gpu-memory-utilization, SGLang: --mem-fraction-static, torch: empty_cache)",
+		return fmt.Errorf("%s: %w: leave more of it free (vLLM: --gpu-memory-utilization, SGLang: --mem-fraction-static)",
 			what, ErrOutOfMemory)
 	case c >= codeCaptureFirst && c <= codeCaptureLast:
 		return fmt.Errorf("%s: %w", what, ErrCapture)

@@ -361,3 +361,41 @@ func TestPoolUsesTheLastMemory(t *testing.T) {
 	_, _, err = pool.Get(1)
 	require.ErrorContains(t, err, "closed")
 }
+
+func TestMemoryWhoseFreeWouldWaitIsReused(t *testing.T) {
+	gputest.Simulated(t)
+	t.Setenv("SERRY_TEST_CUDA_VMM", "0")
+	d := gputest.Fresh(t, 0)
+	before := gputest.Counts()
+	for _, n := range []int{3000, 4096, 100} {
+		pinned, err := d.Pinned(n)
+		require.NoError(t, err)
+		require.Len(t, pinned, n)
+		d.FreePinned(pinned)
+		create(t, d, mib).Close()
+	}
+	require.Equal(t, gputest.Counters{Allocations: 2, Live: 2}, gputest.Since(before))
+}
+
+func TestTheProgramEmptiesItsCacheOnlyAsALastResort(t *testing.T) {
+	gputest.Simulated(t)
+	d := gputest.Open(t, 5)
+	t.Setenv("SERRY_TEST_CUDA_MEMORY", "25165824") // 24 MiB
+	cache, err := d.Alloc(16 * mib)
+	require.NoError(t, err)
+	gpu.OnExhaustion(func(full *gpu.Device) {
+		full.Free(cache)
+		cache = nil
+	})
+	defer gpu.OnExhaustion(nil)
+	pool := d.NewPool()
+	defer pool.Close()
+	_, _, err = pool.Get(8 * mib)
+	require.NoError(t, err)
+	require.NotNil(t, cache, "the block fits without its spare room")
+	_, _, err = pool.Get(8 * mib)
+	require.NoError(t, err)
+	require.Nil(t, cache)
+	_, _, err = pool.Get(16 * mib)
+	require.ErrorIs(t, err, gpu.ErrOutOfMemory)
+}

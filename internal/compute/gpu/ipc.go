@@ -1,5 +1,11 @@
 package gpu
 
+import (
+	"time"
+
+	"github.com/serry-project/serry/internal/base/bug"
+)
+
 // IPCHandle names an allocation for legacy CUDA IPC. A mapping made from it may fault once its exporter has died or freed it.
 type IPCHandle [64]byte
 
@@ -34,4 +40,21 @@ func (d *Device) OpenIPC(h IPCHandle) (*Memory, error) {
 		return nil, err
 	}
 	return d.adopt(whole, legacyIPC, 0), nil
+}
+
+const closeIPCTimeout = 2 * time.Second
+
+// closeIPC unmaps the memory of OpenIPC. The driver may wait for all work on the GPU first, and no call can replace that one. The program's
+// own kernels may never end, so after closeIPCTimeout the call continues in the background, where it still stops the context's other calls.
+func (d *Device) closeIPC(b []byte) {
+	done := make(chan struct{})
+	go func() {
+		defer bug.Caught()
+		defer close(done)
+		_ = d.do(opIPCClose, Address(b))
+	}()
+	select {
+	case <-done:
+	case <-time.After(closeIPCTimeout):
+	}
 }

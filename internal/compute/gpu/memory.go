@@ -2,6 +2,7 @@ package gpu
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -33,13 +34,33 @@ const (
 
 // Create allocates at least n bytes that can be exported by descriptor, and registered with a NIC if the GPU supports that. On a
 // GPU without virtual memory management it returns plain memory that is not Shareable.
+//
+// If the GPU is full, Create calls the function of OnExhaustion, which may wait for all work on the GPU, and tries once more.
 func (d *Device) Create(n int) (*Memory, error) {
+	m, err := d.create(n)
+	if release := onExhaustion.Load(); errors.Is(err, ErrOutOfMemory) && release != nil && *release != nil {
+		(*release)(d)
+		return d.create(n)
+	}
+	return m, err
+}
+
+// createPlain is create on a GPU that cannot share.
+func (d *Device) createPlain(n int) (_ *Memory, err error) {
+	b := d.sparePlain.take(n)
+	if b == nil {
+		b, err = d.Alloc(n)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return d.adopt(b, allocated, 0), nil
+}
+
+// create is Create without its last resort.
+func (d *Device) create(n int) (*Memory, error) {
 	if !d.CanShare() {
-		b, err := d.Alloc(n)
-		if err != nil {
-			return nil, err
-		}
-		return d.adopt(b, allocated, 0), nil
+		return d.createPlain(n)
 	}
 	size, err := d.roundUp(n)
 	if err != nil {
@@ -122,9 +143,9 @@ func (m *Memory) Close() {
 	m.closeExport()
 	switch d := m.Device; m.origin {
 	case allocated:
-		d.freeWhenIdle(opFree, m.Bytes)
+		d.sparePlain.put(m.Bytes)
 	case legacyIPC:
-		d.freeWhenIdle(opIPCClose, m.Bytes)
+		d.closeIPC(m.Bytes)
 	default:
 		_ = d.do(opUnmap, Address(m.Bytes), uint64(len(m.Bytes)))
 		_ = d.do(opRelease, m.handle)

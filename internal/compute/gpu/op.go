@@ -20,9 +20,7 @@ const (
 	opAlloc
 	opFree
 	opAllocHost
-	opFreeHost
 	opPin
-	opUnpin
 	opGranularity
 	opCreate
 	opImport

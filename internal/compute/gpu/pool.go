@@ -73,17 +73,33 @@ func (p *Pool) get(n int, mayGrow bool) (b []byte, in *Memory, err error) {
 // grow adds a chunk of at least a quarter of the pool, or if the GPU is nearly full, one that just holds size bytes. The chunk of a large block
 // has a quarter to spare, because the sizes of successive steps differ a little, and each new largest would need another.
 func (p *Pool) grow(size int) error {
-	want := max(size+size/4, min(p.size/4, maxGrowth), granule)
-	m, err := p.d.Create(want)
-	if errors.Is(err, ErrOutOfMemory) && want > max(size, granule) {
+	m, err := p.d.create(max(size+size/4, min(p.size/4, maxGrowth), granule))
+	if errors.Is(err, ErrOutOfMemory) {
 		m, err = p.d.Create(size)
 	}
-	if err != nil {
-		return err
+	if err == nil {
+		p.add(m)
 	}
+	return err
+}
+
+func (p *Pool) add(m *Memory) {
 	p.chunks = append(p.chunks, chunk{m, []span{{0, len(m.Bytes)}}})
 	p.size += len(m.Bytes)
-	return nil
+}
+
+// GrowTo adds one chunk if the pool has fewer than n bytes. The pool must not be closed.
+func (p *Pool) GrowTo(n int) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if n <= p.size {
+		return nil
+	}
+	m, err := p.d.Create(n - p.size)
+	if err == nil {
+		p.add(m)
+	}
+	return err
 }
 
 // Put returns a block that no pending work uses. b must have the start and the capacity that Get gave it, or be nil.

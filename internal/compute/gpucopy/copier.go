@@ -102,9 +102,9 @@ func (l *list) copy(dst, src []byte, onGPU bool) {
 	}
 }
 
-// addBlocks adds the blocks to the batch: as kernels, or as copies if they are few or if this GPU cannot run the kernels.
+// addBlocks adds the blocks to the batch: as kernels, or as copies if they are few or if the kernels are not loaded.
 func (l *list) addBlocks() {
-	if len(l.blocks) < kernels.LeastBlocks || !l.loadKernels() || l.kernels.MoveBlocks(l.blocks) != nil {
+	if len(l.blocks) < kernels.LeastBlocks || !l.hasKernels() || l.kernels.MoveBlocks(l.blocks) != nil {
 		for _, b := range l.blocks {
 			l.Copy(b.Dst, b.Src)
 		}
@@ -113,9 +113,9 @@ func (l *list) addBlocks() {
 	l.blocks = l.blocks[:0]
 }
 
-// loadKernels tries once to load the kernels.
-func (l *list) loadKernels() bool {
-	if l.pool == nil {
+// hasKernels reports whether the list can launch kernels. It does not load them, because that would wait for the whole GPU.
+func (l *list) hasKernels() bool {
+	if l.kernels == nil && kernels.Loaded(l.device) {
 		l.pool = l.device.NewPool()
 		l.kernels, _ = kernels.New(l.Batch, l.pool)
 	}

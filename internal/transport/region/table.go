@@ -13,6 +13,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
 const (
@@ -77,6 +78,9 @@ func (t *Table) Register(s device.Span, access device.Access) (device.Key, error
 	d, err := gpu.Locate(s.Bytes)
 	if err != nil {
 		return device.Key{}, err
+	}
+	if d != nil {
+		_ = kernels.Load(d) // otherwise the first transfer would; on a GPU that cannot run them, it makes plain copies
 	}
 	key, err := t.add(s, d, access)
 	if d != nil && err == nil && t.onOwnGPU != nil {

@@ -55,7 +55,7 @@ func New(pools *Pools, d *gpu.Device) (_ *Executor, err error) {
 }
 
 // Close gives up the share in the pool. Finish has followed all work. If the stream hangs, all stays:
-// freeing pinned memory would wait for it, and unmapping the pool under its work would end the context, which is the program's too.
+// its work may still use the pinned memory, and unmapping the pool under its work would end the context, which is the program's too.
 func (x *Executor) Close() {
 	if x.hung {
 		return

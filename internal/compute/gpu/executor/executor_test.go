@@ -87,3 +87,25 @@ func TestARefusedStreamIsNoFailure(t *testing.T) {
 	require.NoError(t, clearOn(s.Handle()))
 	require.Equal(t, []byte("\x00ew"), gputest.Download(t, b))
 }
+
+func TestReservationsAddUpAndEndWithTheirOwners(t *testing.T) {
+	gputest.Simulated(t)
+	const n = 4 << 20
+	var pools Pools
+	d := gputest.Fresh(t, 0)
+	before := gputest.Counts()
+	reserve := func() func() {
+		release, err := pools.Reserve(d, n)
+		require.NoError(t, err)
+		return release
+	}
+	first, second := reserve(), reserve()
+	first()
+	third := reserve()
+	require.Equal(t, 2*n, pools.byDevice[d].blocks.Size(), "the third takes the place of the first")
+	_, err := pools.Reserve(d, 1<<45)
+	require.ErrorIs(t, err, gpu.ErrOutOfMemory)
+	second()
+	third()
+	require.Zero(t, gputest.Since(before).Live)
+}

@@ -15,6 +15,10 @@ type Pools struct {
 	byDevice map[*gpu.Device]*Pool
 }
 
+// Process is shared by all worlds of the process. An engine that changes its set of ranks makes a world for each set, and has budgeted
+// its GPU memory by the first one.
+var Process Pools
+
 // Pool is memory that peers can read, on one GPU. It grows with use, and is freed when its last user has released
 // it. It is safe for concurrent use.
 type Pool struct {
@@ -22,6 +26,8 @@ type Pool struct {
 	blocks *gpu.Pool
 	pools  *Pools
 	users  int // guarded by pools.mu
+
+	reserved atomic.Int64 // the sum of the reservations
 
 	mu      sync.Mutex
 	waiting []waitingBlock
@@ -49,6 +55,20 @@ func (ps *Pools) acquire(d *gpu.Device) *Pool {
 	}
 	p.users++
 	return p
+}
+
+// Reserve grows the pool of a GPU to the sum of its reservations, of which this one has n bytes. The pool stays until release is called.
+func (ps *Pools) Reserve(d *gpu.Device, n int) (release func(), err error) {
+	p := ps.acquire(d)
+	release = func() {
+		p.reserved.Add(-int64(n))
+		p.Release()
+	}
+	if err := p.blocks.GrowTo(int(p.reserved.Add(int64(n)))); err != nil {
+		release()
+		return nil, err
+	}
+	return release, nil
 }
 
 // Retain adds a user.
@@ -81,6 +101,13 @@ func (p *Pool) close() {
 		}
 	}
 	p.blocks.Close()
+}
+
+// HasRoom reports whether Alloc would now find n bytes without growing the pool.
+func (p *Pool) HasRoom(n int) bool {
+	b := p.blocks.Take(n)
+	p.blocks.Put(b)
+	return len(b) == n
 }
 
 // Alloc returns a block of n bytes with any content, aligned to 256 bytes.

@@ -177,7 +177,7 @@ func Poison(d *gpu.Device) {
 // release before the test ends.
 func Hold(t testing.TB, s gpu.Stream) (release func()) {
 	t.Helper()
-	gate, err := s.Device().Pinned(4) // never freed, since that waits for all streams
+	gate, err := s.Device().Pinned(4) // never reused, since the stream may look at it at any later time
 	require.NoError(t, err)
 	clear(gate)
 	must(t, s.Device(), "cuStreamWaitValue32_v2", s.Handle(), gpu.Address(gate), 1, 0)

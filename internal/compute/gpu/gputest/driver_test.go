@@ -5,7 +5,10 @@ import (
 	"encoding/binary"
 	"runtime"
 	"runtime/debug"
+	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -209,4 +212,26 @@ func TestCounters(t *testing.T) {
 	require.NoError(t, d.FlushWrites())
 	d.Free(b)
 	require.Equal(t, gputest.Counters{HostBytes: 5, DeviceBytes: 20, Allocations: 2, Syncs: 1, Flushes: 1, Live: 1}, gputest.Since(before))
+}
+
+func TestLoadingAndFreeingStopTheOtherCallsOfTheContext(t *testing.T) {
+	gputest.Simulated(t)
+	for name, call := range map[string]func(d *gpu.Device, pinned []byte){
+		"load": func(d *gpu.Device, _ []byte) { _, _ = d.Function(&probes, "probe_increment") },
+		"free": func(d *gpu.Device, pinned []byte) { gputest.Call(d, "cuMemFreeHost", gpu.Address(pinned)) },
+	} {
+		d := gputest.Fresh(t, 0)
+		pinned, err := d.Pinned(1)
+		require.NoError(t, err)
+		release, before := gputest.Hold(t, gputest.NewStream(t, d)), gputest.Counts()
+		var both sync.WaitGroup
+		both.Go(func() { call(d, pinned) })
+		require.Eventually(t, func() bool { return gputest.Since(before).Syncs > 0 }, time.Minute, time.Millisecond, name)
+		var passed atomic.Bool
+		both.Go(func() { passed.Store(d.Check() == nil) })
+		require.Never(t, passed.Load, 50*time.Millisecond, time.Millisecond, name)
+		release()
+		both.Wait()
+		require.True(t, passed.Load(), name)
+	}
 }

@@ -4,6 +4,7 @@ package kernels
 
 import (
 	_ "embed"
+	"sync"
 
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/compute/gpu"
@@ -36,12 +37,49 @@ const (
 // floatFormats is indexed by the floating-point types.
 var floatFormats = [...]format{dtype.F32: float, dtype.F64: float, dtype.BF16: bf16, dtype.F16: f16, dtype.F8E4M3: e4m3, dtype.F8E5M2: e5m2}
 
+// functions are the kernels in one context. They never change.
+type functions struct {
+	reduce32, reduce64, sumBF16, sumF32, moveRows, castRows, weightedSum gpu.Function
+}
+
+var loaded sync.Map // the *functions of each *gpu.Device
+
+// Load loads the kernels into a context, unless they are there already. Loading waits for all work on the GPU, so it belongs where a
+// group, a buffer or a region is set up.
+func Load(d *gpu.Device) error {
+	_, err := load(d)
+	return err
+}
+
+// Loaded reports whether Load has succeeded for a context.
+func Loaded(d *gpu.Device) bool {
+	_, ok := loaded.Load(d)
+	return ok
+}
+
+func load(d *gpu.Device) (_ *functions, err error) {
+	if all, ok := loaded.Load(d); ok {
+		return all.(*functions), nil
+	}
+	all := new(functions)
+	for name, f := range map[string]*gpu.Function{
+		"serry_reduce32": &all.reduce32, "serry_reduce64": &all.reduce64, "serry_move_rows": &all.moveRows, "serry_cast_rows": &all.castRows,
+		"serry_weighted_sum": &all.weightedSum, "serry_sum_bf16": &all.sumBF16, "serry_sum_f32": &all.sumF32,
+	} {
+		if *f, err = d.Function(&ptx, name); err != nil {
+			return nil, err
+		}
+	}
+	loaded.Store(d, all)
+	return all, nil
+}
+
 // Launcher adds kernels to a batch. It is for one goroutine at a time, and allocates nothing in a steady state.
 type Launcher struct {
 	batch  *gpu.Batch
 	blocks int
 
-	reduce32, reduce64, sumBF16, sumF32, moveRows, castRows, weightedSum gpu.Function
+	*functions
 
 	reduce reduceParams
 	rows   rowsParams
@@ -49,20 +87,14 @@ type Launcher struct {
 	lists  lists
 }
 
-// New loads the kernels into the batch's context, unless they are there already. pool provides the memory for index lists.
+// New calls Load for the batch's context, and returns a Launcher. pool provides the memory for index lists.
 func New(batch *gpu.Batch, pool *gpu.Pool) (*Launcher, error) {
 	d := batch.Stream().Device()
-	l := &Launcher{batch: batch, blocks: blocksPerProcessor * max(d.Processors, 1), lists: lists{device: d, pool: pool}}
-	for name, f := range map[string]*gpu.Function{
-		"serry_reduce32": &l.reduce32, "serry_reduce64": &l.reduce64, "serry_move_rows": &l.moveRows, "serry_cast_rows": &l.castRows,
-		"serry_weighted_sum": &l.weightedSum, "serry_sum_bf16": &l.sumBF16, "serry_sum_f32": &l.sumF32,
-	} {
-		var err error
-		if *f, err = d.Function(&ptx, name); err != nil {
-			return nil, err
-		}
+	all, err := load(d)
+	if err != nil {
+		return nil, err
 	}
-	return l, nil
+	return &Launcher{batch: batch, blocks: blocksPerProcessor * max(d.Processors, 1), functions: all, lists: lists{device: d, pool: pool}}, nil
 }
 
 // Close frees the memory of the lists. The stream must be idle.

@@ -31,6 +31,7 @@ CUresult admit(const char* call, Needs needs) {
   if (needs >= kInit && !state.initialised) return CUDA_ERROR_NOT_INITIALIZED;
   if (needs < kContext) return CUDA_SUCCESS;
   if (!current()) return CUDA_ERROR_INVALID_CONTEXT;
+  state.gates.wait(state.mutex, [] { return !current()->locked; });
   if (needs == kContextUnsafe)
     if (CUresult refused = check_unsafe_call()) return refused;
   return current()->sticky;

@@ -2,11 +2,14 @@
 #include <sys/mman.h>
 #include <ucontext.h>
 
+#include <set>
+
 #include "memory.h"
 
 struct CUmod_st {
   CUcontext context;
   std::string ptx;
+  std::set<std::string> loaded; // like CUDA by default, the driver loads each kernel when it is first asked for
 };
 
 struct CUfunc_st {
@@ -134,6 +137,7 @@ CUresult cuModuleLoadData(CUmodule* module, const void* image) {
   std::string ptx = static_cast<const char*>(image);
   size_t target = ptx.find(".target sm_");
   if (target == ptx.npos || atoi(&ptx[target + 11]) > setting("CAPABILITY", 90)) return CUDA_ERROR_INVALID_PTX;
+  if (CUresult r = synchronise_locked(current())) return r;
   *module = new CUmod_st{current(), ptx};
   state.counts.allocations++;
   return CUDA_SUCCESS;
@@ -144,6 +148,8 @@ CUresult cuModuleGetFunction(CUfunction* function, CUmodule module, const char* 
   if (module->context != current()) return CUDA_ERROR_INVALID_HANDLE;
   auto k = registered().find(name);
   if (k == registered().end() || module->ptx.find(std::string(".entry ") + name + "(") == std::string::npos) return CUDA_ERROR_NOT_FOUND;
+  if (module->loaded.insert(name).second)
+    if (CUresult r = synchronise_locked(current())) return r;
   *function = new CUfunc_st{current(), k->second};
   return CUDA_SUCCESS;
 }

@@ -156,7 +156,7 @@ CUresult cuMemAlloc_v2(CUdeviceptr* address, size_t size) {
 
 CUresult cuMemFree_v2(CUdeviceptr address) {
   ENTER(kContextUnsafe);
-  if (CUresult r = synchronise(current())) return r;
+  if (CUresult r = synchronise_locked(current())) return r;
   Mapping* m = mapping_at(address);
   if (!m || m->kind != kAllocated || m->start != address) return CUDA_ERROR_INVALID_VALUE;
   unmap(*m);
@@ -180,9 +180,9 @@ CUresult cuMemHostAlloc(void** p, size_t size, unsigned) {
   return CUDA_SUCCESS;
 }
 
-CUresult cuMemFreeHost(void* p) {
+EXPORT CUresult cuMemFreeHost(void* p) {
   ENTER(kContextUnsafe);
-  if (CUresult r = synchronise(current())) return r;
+  if (CUresult r = synchronise_locked(current())) return r;
   auto i = pinned.find(reinterpret_cast<uint64_t>(p));
   if (i == pinned.end() || i->second.registered) return CUDA_ERROR_INVALID_VALUE;
   munmap(p, i->second.size);
@@ -202,9 +202,9 @@ CUresult cuMemHostRegister_v2(void* p, size_t size, unsigned) {
   return CUDA_SUCCESS;
 }
 
-CUresult cuMemHostUnregister(void* p) {
+EXPORT CUresult cuMemHostUnregister(void* p) {
   ENTER(kContextUnsafe);
-  if (CUresult r = synchronise(current())) return r;
+  if (CUresult r = synchronise_locked(current())) return r;
   auto i = pinned.find(reinterpret_cast<uint64_t>(p));
   if (i == pinned.end() || !i->second.registered) return CUDA_ERROR_HOST_MEMORY_NOT_REGISTERED;
   pinned.erase(i);
@@ -349,6 +349,7 @@ CUresult cuIpcOpenMemHandle_v2(CUdeviceptr* address, CUipcMemHandle handle, unsi
 
 CUresult cuIpcCloseMemHandle(CUdeviceptr address) {
   ENTER(kContextUnsafe);
+  if (CUresult r = synchronise_locked(current())) return r;
   Mapping* m = mapping_at(address);
   if (!m || m->kind != kLegacy || m->start != address) return CUDA_ERROR_INVALID_VALUE;
   if (--m->opened == 0) unmap(*m), legacy_mappings--;

@@ -129,6 +129,10 @@ CUresult admit(const char* call, Needs needs);
 // synchronise runs all work of a context, and counts as a device-wide synchronisation.
 CUresult synchronise(CUcontext context);
 
+// synchronise_locked is synchronise for a call that loads code or frees memory. A real driver holds the context's lock during that wait,
+// so the calls of all other threads in the context wait too.
+CUresult synchronise_locked(CUcontext context);
+
 // find_stream returns null for a stream that does not exist, and for one of another context.
 std::shared_ptr<Stream> find_stream(CUstream handle);
 CUresult enqueue(CUstream handle, Operation operation);
@@ -156,6 +160,7 @@ struct CUctx_st {
   int gpu;
   CUresult sticky = CUDA_SUCCESS;
   std::shared_ptr<sim::Stream> legacy;
+  bool locked = false; // a thread is in synchronise_locked
 };
 
 struct CUevent_st {

@@ -42,6 +42,14 @@ CUresult synchronise(CUcontext context) {
   return context->sticky;
 }
 
+CUresult synchronise_locked(CUcontext context) {
+  context->locked = true;
+  const CUresult result = synchronise(context);
+  context->locked = false;
+  state.gates.notify_all();
+  return result;
+}
+
 std::shared_ptr<Stream> find_stream(CUstream handle) {
   if (reinterpret_cast<uintptr_t>(handle) <= 1) return current()->legacy;
   auto s = state.streams.find(handle);
