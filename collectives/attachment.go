@@ -23,13 +23,13 @@ func (x *remote) describeAttached(c *common, o *Op, f *device.Frame, b []byte) (
 	runs, sparse := c.cfg.Arena.Registered.Committed(x.runs[:0], x.attached)
 	x.runs = runs
 	if !sparse || len(runs) > maxRuns {
-		return x.exports.describe(c, o, b, x.attached, x.attached)
+		return x.exports.lend(c, o, b, x.attached, 1)
 	}
 	f.Flags |= flagSparse
 	b = extent{offset: uint64(len(runs)), length: uint64(len(x.attached))}.append(b)
 	for _, r := range runs {
 		run := x.attached[r.From:r.To]
-		b, err = x.exports.describe(c, o, le.AppendUint64(b, uint64(r.From)), run, run)
+		b, err = x.exports.lend(c, o, le.AppendUint64(b, uint64(r.From)), run, 1)
 		if err != nil {
 			return nil, err
 		}

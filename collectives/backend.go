@@ -78,10 +78,10 @@ func (hostBackend) reduce(o *Op, dst []byte, srcs [][]byte, from, to plan.Form) 
 
 func (hostBackend) export(r *run, l *lane, val *operand, f *device.Frame) (err error) {
 	if val.whole != nil {
-		f.Payload, err = r.o.remote.exports.describe(r.c, r.o, f.Payload, val.b, val.whole)
+		f.Payload, err = r.o.remote.exports.lend(r.c, r.o, f.Payload, val.b, maxShares)
 		return err
 	}
 	f.Flags |= flagRelease
-	f.Payload, err = l.exports.describe(r.c, r.o, f.Payload, val.b, val.b)
+	f.Payload, err = l.exports.lend(r.c, r.o, f.Payload, val.b, maxShares)
 	return err
 }

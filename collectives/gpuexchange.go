@@ -68,7 +68,7 @@ func (x *Blocks) Pull(rank int, reference, dst []byte) {
 	if len(dst) == 0 {
 		return
 	}
-	e, r := parseExtent(reference), x.c.reader.newRead(x.op.Ver.peers[rank])
+	e, r := parseExtent(reference), x.c.reader.newRead(x.op, x.op.Ver.peers[rank])
 	r.requests = append(r.requests, device.Request{Op: device.Read, Key: e.key, Offset: e.offset, Local: dst})
 	x.op.remote.reads = append(x.op.remote.reads, partRead{read: r})
 }

@@ -45,7 +45,7 @@ func (g *gpus) describe(c *common, o *Op, list, b []byte) ([]byte, error) {
 	if chunk == nil {
 		return list, errors.New("the GPU memory of the group has been freed")
 	}
-	return g.chunks.describe(c, o, list, b, chunk.Bytes)
+	return g.chunks.describe(c, list, b, chunk.Bytes)
 }
 
 // fence revokes the keys that were handed out in a version, so that no peer can read that memory any more.

@@ -31,6 +31,7 @@ type reader struct {
 type read struct {
 	c        *reader
 	from     *peer
+	flows    int // the operation reads about as much from so many peers at once
 	requests []device.Request
 	queue    device.Queue       // set while the read is posted
 	held     []*regcache.Region // the registrations of the destinations that lie in the arena; held while the read is posted
@@ -58,13 +59,25 @@ const (
 )
 
 // newRead returns a read without requests. The first call of done posts it.
-func (rd *reader) newRead(from *peer) *read {
+func (rd *reader) newRead(o *Op, from *peer) *read {
+	flows := o.flows(from)
 	if n := len(rd.idleReads); n > 0 {
 		r := rd.idleReads[n-1]
-		rd.idleReads, r.from = rd.idleReads[:n-1], from
+		rd.idleReads, r.from, r.flows = rd.idleReads[:n-1], from, flows
 		return r
 	}
-	return &read{c: rd, from: from}
+	return &read{c: rd, from: from, flows: flows}
+}
+
+// flows returns read.flows, where the call alone tells it. Otherwise it is 1, and the transport goes by the peers that it sees at work.
+func (o *Op) flows(from *peer) int {
+	switch {
+	case o.Kind == Exchange:
+		return len(o.Ver.remotes)
+	case o.Kind == AllToAll && from.Rank < len(o.OutParts):
+		return min(len(o.Ver.remotes), o.Call.out/max(o.OutParts[from.Rank], 1))
+	}
+	return 1
 }
 
 // done advances the read, and reports whether all bytes are in place. If they are not, the read's completion will wake the group's sleeping
@@ -124,6 +137,9 @@ func (r *read) post() {
 		r.hold(r.requests[i].Local)
 	}
 	r.state, c.stall.pending = readPosted, c.stall.pending+r.bytes
+	if q, ok := r.queue.(interface{ SetFlows(int) }); ok {
+		q.SetFlows(r.flows)
+	}
 	r.queue.Post(0, r.requests)
 	r.queue.Arm(c.onCompletion)
 }

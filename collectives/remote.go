@@ -172,8 +172,8 @@ func (x *remote) describe(c *common, o *Op, list []byte, src *buffer, off, n int
 		*src = buffer{one: x.packed}
 	}
 	for n > 0 && err == nil {
-		b, piece := src.locate(off, n)
-		list, err = x.exports.describe(c, o, list, b, piece)
+		b, _ := src.locate(off, n)
+		list, err = x.exports.lend(c, o, list, b, maxShares)
 		off, n = off+len(b), n-len(b)
 	}
 	return list, err
@@ -254,7 +254,7 @@ func (sp *stagingPath) startPart(o *Op, p *peer, q *part) {
 		q.reading = false
 		return
 	}
-	r := sp.reader.newRead(p)
+	r := sp.reader.newRead(o, p)
 	q.inPlace = inPlace
 	if !inPlace {
 		q.memory = sp.inbox.pool.get(n)
@@ -335,7 +335,7 @@ func (sp *stagingPath) readAttached(o *Op, rank int, offset uint64, dst []byte) 
 		i--
 	}
 	if i < 0 {
-		i, x.reads, x.bulk = len(x.reads), append(x.reads, partRead{sp.reader.newRead(o.Ver.peers[rank]), q}), true
+		i, x.reads, x.bulk = len(x.reads), append(x.reads, partRead{sp.reader.newRead(o, o.Ver.peers[rank]), q}), true
 		sp.inbox.setReading(q, true)
 	}
 	r := x.reads[i]

@@ -77,7 +77,7 @@ func (r *run) startRead(l *lane, step int, m message) error {
 	if r.carries(s, plan.Cell) || from.length() != n || n == 0 || m.total != uint64(max(total, len(m.Bytes))) {
 		return c.wrongLength(o, s.Peer, int(m.total), total)
 	}
-	x := c.reader.newRead(o.Ver.peers[s.Peer])
+	x := c.reader.newRead(o, o.Ver.peers[s.Peer])
 	for _, v := range s.Values {
 		val := r.inOutput(l, v)
 		if size, _ := r.expected(l, v); !val.stored {

@@ -23,6 +23,10 @@ type Span struct {
 	// (Remote.Map). The caller keeps FD open until Revoke has returned.
 	Shared bool
 	FD     int
+
+	// Transient says that the region is revoked as soon as its readers have read it once. Each of them then takes one RDMA port for
+	// all of it, because pinning it on another would cost more than that port gains.
+	Transient bool
 }
 
 // Registry holds the regions that a process offers to its peers. It is safe for concurrent use, and allocates nothing once it

@@ -26,3 +26,10 @@ package rails
 //
 // A shared completion queue has an entry for every request of its queue pairs. After an error all requests complete, and an overrun
 // would end every connection of the queue. A port therefore has several queues of growing size, and not one.
+//
+// A registered region is pinned only on the ports near it, and initiators come to those. Pinning it on all would take twice as long on
+// two sockets, and would send half of its data over the link between them. The target tells a layout only when it is asked on a wrong
+// port, so keys stay small, and hosts with one NUMA node never exchange one.
+//
+// A process has a budget of connections, and the first to each peer is never refused. Closing the least recently used one instead would
+// make an all_to_all of more peers than the budget set up every connection in every operation.

@@ -31,20 +31,22 @@ type pinned struct {
 	bytes  []byte
 	gpu    *gpu.Device
 	access device.Access
-	pieces []piece
+	pieces []piece // in the order of their indices
 
 	// Set by Pin, and constant while the region is in byAddr:
 	addr      uint64
 	writable  bool
 	preferred uint64
+	layout    Layout
 	local     [][]rdma.Memory // by rail and piece; nil for a rail on which Pin has not pinned it
 	localOn   []*Rail         // by rail: whose domain local belongs to
 }
 
 type piece struct {
 	rail  *Rail
-	index uint64
+	index uint64 // it may have StripeBit
 	rdma.Memory
+	granted bool  // a peer knows it
 	writers lanes // on a shared endpoint: the lanes to which it has been granted, if it is writable
 }
 
@@ -93,18 +95,31 @@ func (m *memory) find(k device.Key) (*pinned, error) {
 
 // piece returns the registration of a piece on an open rail, and makes it if there is none.
 func (p *pinned) piece(r *Rail, index uint64) (*piece, error) {
-	for i := range p.pieces {
-		if x := &p.pieces[i]; x.rail == r && x.index == index {
-			return x, nil
+	i, _ := slices.BinarySearchFunc(p.pieces, index, func(x piece, index uint64) int { return cmp.Compare(x.index, index) })
+	for ; i < len(p.pieces) && p.pieces[i].index == index; i++ {
+		if p.pieces[i].rail == r {
+			return &p.pieces[i], nil
 		}
 	}
-	b := p.bytes[index<<r.limits.PieceShift:]
-	m, err := r.pin(b[:min(len(b), 1<<r.limits.PieceShift)], p.gpu, p.access, p.writable)
+	m, err := r.pin(p.bytesOf(r, index), p.gpu, p.access, p.writable)
 	if err != nil {
 		return nil, err
 	}
-	p.pieces = append(p.pieces, piece{rail: r, index: index, Memory: m})
-	return &p.pieces[len(p.pieces)-1], nil
+	p.pieces = slices.Insert(p.pieces, i, piece{rail: r, index: index, Memory: m})
+	return &p.pieces[i], nil
+}
+
+// bytesOf returns the memory of a piece or a stripe, or nil if the region has no such one.
+func (p *pinned) bytesOf(r *Rail, index uint64) []byte {
+	shift := r.limits.PieceShift
+	if index&StripeBit != 0 {
+		index, shift = index&^StripeBit, uint(p.layout.Shift)
+	}
+	if shift == 0 || index > uint64(len(p.bytes)-1)>>shift {
+		return nil
+	}
+	b := p.bytes[index<<shift:]
+	return b[:min(len(b), 1<<shift)]
 }
 
 // Grant is what a peer needs to access one piece of a region.
@@ -114,12 +129,14 @@ type Grant struct {
 	Addr, Key uint64 // of the piece; zero if the region has no such piece
 	Flush     bool   // writes to it must be followed by a flush of its GPU
 	Bounce    bool   // the rail does not reach its GPU, so it has no Addr and Key
+	Layout    Layout // if it has Ports, there is no Addr and Key: the peer should ask again as it says
 }
 
 // Grantee is the lane that asks for a grant.
 type Grantee struct {
 	Lane    uint64
 	Bounces bool // it knows Grant.Bounce, which earlier releases do not
+	Follows bool // it can go to other ports, and does not know the region's Layout yet
 }
 
 // Grant pins a piece of a region on a rail that has made an End. The error is device.ErrKey or a PinError. d is the
@@ -131,7 +148,11 @@ func (m *memory) Grant(r *Rail, to Grantee, k device.Key, index uint64) (_ Grant
 	}
 	defer p.mu.Unlock()
 	g := Grant{Size: uint64(len(p.bytes)), Access: p.access, Flush: p.gpu != nil && p.gpu.NeedsFlush()}
-	if index > (g.Size-1)>>r.limits.PieceShift {
+	if p.bytesOf(r, index) == nil {
+		return g, p.gpu, nil
+	}
+	if l := p.layout; to.Follows && l.Ports != 0 && (l.Shift > 0 || l.Ports&r.Mask() == 0) {
+		g.Flush, g.Layout = false, l
 		return g, p.gpu, nil
 	}
 	if to.Bounces && !r.reaches(p.gpu) {
@@ -150,65 +171,8 @@ func (m *memory) Grant(r *Rail, to Grantee, k device.Key, index uint64) (_ Grant
 		m.hasWriters.Store(true)
 		x.writers.add(to.Lane)
 	}
-	g.Addr, g.Key = x.Addr, x.RemoteKey
+	g.Addr, g.Key, x.granted = x.Addr, x.RemoteKey, true
 	return g, p.gpu, nil
-}
-
-// Pin pins a whole region on the rails that suit it, so that no peer waits for that, and so that local requests use it without a
-// copy. It must overlap no other such region. After an error the region is still pinned on the other rails.
-func (s *Set) Pin(k device.Key, writable bool) error {
-	p, err := s.find(k)
-	if err != nil {
-		return err
-	}
-	if p.local != nil {
-		p.mu.Unlock()
-		return nil
-	}
-	writable = writable && (p.gpu == nil || p.gpu.CanFlush())
-	p.addr, p.writable, p.preferred = cma.Addr(p.bytes), writable, s.prefer(p.bytes)
-	p.local, p.localOn = make([][]rdma.Memory, len(s.rails)), make([]*Rail, len(s.rails))
-	for i, r := range s.rails {
-		if p.preferred&r.Mask() != 0 && r.reaches(p.gpu) {
-			var failure error
-			p.localOn[i] = r.current()
-			p.local[i], failure = p.all(p.localOn[i])
-			err = cmp.Or(err, failure)
-		}
-	}
-	p.mu.Unlock()
-
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.table.Valid(k) { // otherwise revoke has run, or will not find it
-		s.byAddr = slices.Insert(s.byAddr, s.after(p.addr), p)
-	}
-	return err
-}
-
-// all pins every piece on a rail. If one fails, it unpins those that it has pinned, which no peer knows yet.
-func (p *pinned) all(r *Rail) (list []rdma.Memory, err error) {
-	if err := r.open(); err != nil {
-		return nil, err
-	}
-	before := len(p.pieces)
-	for index := range uint64(len(p.bytes)-1)>>r.limits.PieceShift + 1 {
-		x, err := p.piece(r, index)
-		if err != nil {
-			p.unpin(before)
-			return nil, err
-		}
-		list = append(list, x.Memory)
-	}
-	return list, nil
-}
-
-// unpin ends the registrations from pieces[first] on.
-func (p *pinned) unpin(first int) {
-	for _, x := range p.pieces[first:] {
-		x.rail.domain.Deregister(x.Memory)
-	}
-	p.pieces = p.pieces[:first]
 }
 
 // after returns the index of the first region in byAddr that ends after addr.
@@ -274,8 +238,8 @@ func (m *memory) rekey(old, next device.Key) {
 
 // reset is called with p.mu held.
 func (p *pinned) reset() {
-	p.unpin(0)
-	p.key, p.bytes, p.writable, p.local = device.Key{}, nil, false, nil
+	p.unpinIf(func(piece) bool { return true })
+	p.key, p.bytes, p.writable, p.local, p.layout = device.Key{}, nil, false, nil, Layout{}
 }
 
 func (m *memory) close() {
@@ -303,21 +267,6 @@ func (s *Set) Preferred(b []byte, onGPU bool) uint64 {
 		return s.prefer(b)
 	}
 	return s.usual
-}
-
-// NearGPUs returns the rails that suit the pinned GPU memory, as a bit mask. A nil Set has none.
-func (s *Set) NearGPUs() (mask uint64) {
-	if s == nil {
-		return 0
-	}
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	for _, p := range s.byAddr {
-		if p.gpu != nil {
-			mask |= p.preferred
-		}
-	}
-	return mask
 }
 
 // Locals looks up local memory among the pinned regions. They stay pinned until Done.

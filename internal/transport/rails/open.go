@@ -58,6 +58,7 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 	}
 	log.Info("using RDMA, which has been tested on Soft-RoCE only", "ports", all)
 	s := New(adapters, forced, preference.For)
+	s.Budget = processBudget()
 	s.LimitGPUDirect(preference.Direct, log)
 	return s, nil
 }

@@ -2,6 +2,7 @@ package rails
 
 import (
 	"cmp"
+	"math/bits"
 	"slices"
 
 	"github.com/serry-project/serry/device/rdma"
@@ -51,6 +52,30 @@ func PairsWith(local, remote []rdma.Port, mask uint64) (pairs []Pair) {
 		pairs = append(pairs, Pair{p.Local, index[p.Remote]})
 	}
 	return pairs
+}
+
+// Match pairs the local ports in a bit mask with the remote ones in another, each port at most once, the nearest first. Among equals,
+// ports that have the same position on their hosts' NUMA nodes are paired, so that different ports get different partners.
+func Match(local, remote []rdma.Port, localMask, remoteMask uint64) (pairs []Pair) {
+	period := max(bits.OnesCount64(localMask<<(Max-len(local))), bits.OnesCount64(remoteMask<<(Max-len(remote))))
+	for {
+		var best Pair
+		bestScore := 0
+		for l, a := range local {
+			for r, b := range remote {
+				if localMask>>l&(remoteMask>>r)&1 == 0 {
+					continue
+				}
+				if score := nearness(a, b)*Max - (l-r+Max*period)%period; score > bestScore {
+					best, bestScore = Pair{l, r}, score
+				}
+			}
+		}
+		if bestScore == 0 {
+			return pairs
+		}
+		pairs, localMask, remoteMask = append(pairs, best), localMask&^(1<<best.Local), remoteMask&^(1<<best.Remote)
+	}
 }
 
 // Pairs chooses the ports to connect first. Each port takes a partner in its own subnet if there is one, and otherwise a routed one.

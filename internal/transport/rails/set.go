@@ -5,6 +5,7 @@ package rails
 import (
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/device/rdma"
@@ -15,6 +16,8 @@ const Max = 64
 
 // Set is the rails of a channel. Its ports are opened when they are first used. It is safe for concurrent use.
 type Set struct {
+	Budget *Budget // it may be replaced before the Set is used
+
 	rails  []*Rail
 	forced bool
 	prefer func(b []byte) uint64
@@ -29,7 +32,7 @@ func New(adapters []rdma.Adapter, forced bool, prefer func(b []byte) uint64) *Se
 	if prefer == nil {
 		prefer = func([]byte) uint64 { return ^uint64(0) }
 	}
-	s := &Set{forced: forced, prefer: prefer, usual: prefer(nil)}
+	s := &Set{Budget: NewBudget(MaxBudget), forced: forced, prefer: prefer, usual: prefer(nil)}
 	for i, a := range adapters[:min(len(adapters), Max)] {
 		s.rails = append(s.rails, &Rail{Port: a.Port(), index: i, adapter: a, set: s})
 	}
@@ -70,6 +73,7 @@ func (s *Set) Close() {
 // Rail is one port, with its protection domain and its staging buffers.
 type Rail struct {
 	Port    rdma.Port
+	Lanes   atomic.Int32 // the connections that the Set's initiators have on it or are setting up
 	index   int
 	adapter rdma.Adapter
 	set     *Set

@@ -41,6 +41,15 @@ const mappable = 1
 // Mappable reports whether a key is that of a region that peers on its host can map.
 func Mappable(k device.Key) bool { return k.Secret&mappable != 0 }
 
+// transient is set in the secret of a Transient region.
+const transient = 2
+
+// marks are the bits of a secret that are not random.
+const marks = mappable | transient
+
+// Transient reports whether a key is that of a region which was registered so.
+func Transient(k device.Key) bool { return k.Secret&transient != 0 }
+
 // page starts with its slots, so its address is that of the first slot.
 type page struct {
 	slots [pageSlots]slot
@@ -108,10 +117,13 @@ func (t *Table) add(s device.Span, d *gpu.Device, access device.Access) (device.
 	}
 	key := device.Key{ID: id}
 	for key.Secret == 0 {
-		key.Secret = t.random.Uint64() &^ mappable
+		key.Secret = t.random.Uint64() &^ marks
 	}
 	if s.Shared && d == nil {
 		key.Secret |= mappable
+	}
+	if s.Transient {
+		key.Secret |= transient
 	}
 	p := t.pages[id/pageSlots]
 	p.spans[id%pageSlots], p.gpus[id%pageSlots] = s, d
@@ -147,8 +159,8 @@ func (t *Table) Revoke(k device.Key) {
 // Rekey revokes a key, and returns a new one for the same region. Transports may keep what they have set up for its memory.
 func (t *Table) Rekey(k device.Key) (next device.Key, _ error) {
 	t.alloc.Lock()
-	for next = k; next == k || next.Secret&^mappable == 0; {
-		next.Secret = t.random.Uint64()&^mappable | k.Secret&mappable
+	for next = k; next == k || next.Secret&^marks == 0; {
+		next.Secret = t.random.Uint64()&^marks | k.Secret&marks
 	}
 	t.alloc.Unlock()
 	t.mu.Lock()

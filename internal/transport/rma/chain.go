@@ -22,10 +22,12 @@ type chainBuilder struct {
 	rail        *rails.Rail
 	pieceShift  uint // of the target
 	inlineBytes int
+	hasLayouts  bool // the target has featureLayouts
 
 	grants  map[pieceID]grant
 	wanted  []wantedGrant
 	invalid []wantedGrant // of the last answer; they are not kept, so that wrong keys cannot fill the map
+	moved   []keyLayout   // of the last answer: the regions that other ports should serve
 	recent  [128]struct { // in front of grants, whose lookup would be a quarter of a request's cost
 		wantedGrant
 		rails.Grant
@@ -37,6 +39,7 @@ type chainBuilder struct {
 	stage       *rails.Buffer // stays for the next chain if this one does not use it
 	stagedBytes int
 	copies      [][]byte
+	placed      bool          // the slice follows its layout as far as it can, so the target must grant what it wants
 	flush       bool          // it writes to a GPU that the target must flush
 	bounce      *bounceBuffer // that it reads or writes in place of the regions
 
@@ -50,20 +53,24 @@ type wantedGrant struct {
 }
 
 func (b *chainBuilder) init(set *rails.Set, rail *rails.Rail, c *railConnection) {
-	*b = chainBuilder{set: set, rail: rail, pieceShift: c.pieceShift, inlineBytes: c.Limits.InlineBytes, grants: map[pieceID]grant{}}
+	*b = chainBuilder{set: set, rail: rail, pieceShift: c.pieceShift, inlineBytes: c.Limits.InlineBytes, hasLayouts: c.control.hasLayouts(), grants: map[pieceID]grant{}}
 }
 
 // build makes the chain of a slice, under the guard of its queue. It may lack something, or return why the slice fails.
 func (b *chainBuilder) build(s *slice) (missing lack, refusal error) {
 	b.begin(s)
 	need, locals, bounces := device.RemoteRead<<s.op, b.set.Locals(), false
+	shift, stripe := b.pieceShift, uint64(0)
+	if b.placed = s.layout.Ports != 0; s.layout.Shift > 0 {
+		shift, stripe = uint(s.layout.Shift), rails.StripeBit
+	}
 	s.each(func(request, offset int, local []byte) {
 		r := &s.work.requests[request]
 		for at := r.Offset + uint64(offset); len(local) > 0 && refusal == nil; {
-			size := uint64(1) << b.pieceShift
+			size := uint64(1) << shift
 			within := at & (size - 1)
 			n := int(min(uint64(len(local)), size-within))
-			if g := b.grant(wantedGrant{r.Key, at >> b.pieceShift}); g != nil {
+			if g := b.grant(wantedGrant{r.Key, at>>shift | stripe}); g != nil {
 				b.flush = b.flush || g.Flush && s.op == device.Write
 				if err := checkGrant(g, r, need); err != nil {
 					refusal = refused(s.work.requests, request, err)
@@ -192,7 +199,11 @@ func (b *chainBuilder) fillStage() error {
 }
 
 func (b *chainBuilder) appendGrantRequest(e *codec.Encoder) {
-	e.U8(controlGrant)
+	if b.hasLayouts && !b.placed {
+		e.U8(controlLocate)
+	} else {
+		e.U8(controlGrant)
+	}
 	for _, w := range b.wanted {
 		e.U64(w.key.ID)
 		e.U64(w.key.Secret)
@@ -202,10 +213,14 @@ func (b *chainBuilder) appendGrantRequest(e *codec.Encoder) {
 
 // takeGrants keeps the answer to appendGrantRequest.
 func (b *chainBuilder) takeGrants(d *codec.Decoder) error {
+	b.moved = b.moved[:0]
 	for _, w := range b.wanted {
-		if g := parseGrant(d); g.Size == 0 {
+		switch g := parseGrant(d); {
+		case g.Size == 0:
 			b.invalid = append(b.invalid, w)
-		} else {
+		case g.Layout.Ports != 0:
+			b.moved, d.Bad = append(b.moved, keyLayout{w.key, g.Layout}), d.Bad || b.placed
+		default:
 			b.grants[pieceID{w.key.ID, w.index}] = grant{w.key.Secret, g}
 		}
 	}

@@ -20,6 +20,7 @@ import (
 //	ports    nothing                          those near the target's GPU memory (with flagNear), the target's ports
 //	connect  a port, the initiator's address  the target's address, the size of its pieces, its probe
 //	grant    keys and pieces                  a grant for each
+//	locate   the same (with featureLayouts)   the same, but the region's layout in place of a grant that another port should give
 //	fence    a lane                           nothing
 //	flush    nothing                          whether the completed writes are now visible on the GPUs that it has granted
 //	bounce   see bounce.go
@@ -30,6 +31,7 @@ const (
 	controlFence
 	controlFlush
 	controlBounce
+	controlLocate
 
 	controlHeader = 8
 	maxControl    = 32 << 10
@@ -39,7 +41,8 @@ const (
 // control reads and writes the messages of such a connection. Each direction is for one goroutine.
 type control struct {
 	conn   net.Conn
-	near   bool // both hellos have flagNear
+	near   bool  // both hellos have flagNear
+	theirs hello // of the initiator's end: the target's hello
 	header [controlHeader]byte
 	in     []byte
 	out    codec.Encoder
@@ -147,10 +150,12 @@ type grant struct {
 	rails.Grant
 }
 
-// Grant.Flush and Grant.Bounce, in the byte of the access rights.
+// Flags in the byte of a grant's access rights. A layout's ports and shift take the place of the address and the key.
 const (
 	grantFlush  = 1 << 7
 	grantBounce = 1 << 6
+	grantLayout = 1 << 5
+	grantFirm   = 1 << 4
 )
 
 func appendGrant(e *codec.Encoder, g rails.Grant) {
@@ -161,6 +166,12 @@ func appendGrant(e *codec.Encoder, g rails.Grant) {
 	if g.Bounce {
 		g.Access |= grantBounce
 	}
+	if l := g.Layout; l.Ports != 0 {
+		g.Access, g.Addr, g.Key = g.Access|grantLayout, l.Ports, uint64(l.Shift)
+	}
+	if g.Layout.Firm {
+		g.Access |= grantFirm
+	}
 	e.U8(uint8(g.Access))
 	e.U64(g.Addr)
 	e.U64(g.Key)
@@ -168,6 +179,10 @@ func appendGrant(e *codec.Encoder, g rails.Grant) {
 
 func parseGrant(d *codec.Decoder) rails.Grant {
 	g := rails.Grant{Size: d.U64(), Access: device.Access(d.U8()), Addr: d.U64(), Key: d.U64()}
-	g.Access, g.Flush, g.Bounce = g.Access&^(grantFlush|grantBounce), g.Access&grantFlush != 0, g.Access&grantBounce != 0
+	if g.Access&grantLayout != 0 {
+		g.Layout = rails.Layout{Ports: g.Addr, Shift: uint8(g.Key), Firm: g.Access&grantFirm != 0}
+		g.Addr, g.Key, d.Bad = 0, 0, d.Bad || !g.Layout.Valid()
+	}
+	g.Access, g.Flush, g.Bounce = g.Access&^(grantFlush|grantBounce|grantLayout|grantFirm), g.Access&grantFlush != 0, g.Access&grantBounce != 0
 	return g
 }

@@ -1,7 +1,6 @@
 package rma
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,7 +11,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/transport/rails"
 )
@@ -41,22 +39,36 @@ type attempt struct {
 	dial      func(ctx context.Context) (net.Conn, error)
 	timeout   time.Duration
 	ask       bool
+	need      rails.Need // of a rail
 	initiator uint64
 
 	stream *connection
 	rail   *railConnection
 	peer   *peerConnection
-	ports  []rdma.Port
-	near   uint64
+	ports  peerPorts
 	err    error
 }
 
-// startDial dials a path, unless it has enough lanes or must wait.
+// mayDial reports false if a path has enough lanes or must wait.
+func (p *pool) mayDial(x *path) bool {
+	return !x.dialing && x.lanes < max(x.most, x.ramp.lanes) && now() >= x.retryAt && p.ctx.Err() == nil
+}
+
+// startDial dials a path if it may. A rail is essential if the pool has no lane on any.
 func (p *pool) startDial(x *path) {
-	if x.dialing || x.lanes >= cmp.Or(x.most, p.perPath) || now() < x.retryAt || p.ctx.Err() != nil {
-		return
+	have := 0
+	if x.kind == rail && slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.path.kind == rail }) {
+		have = 1
 	}
-	a := &attempt{path: x, dial: x.Dial, timeout: min(dialTimeout<<min(x.failures/4, 3), setupTimeout), ask: x.kind == network && !p.asked}
+	p.dial(x, needOf(x, have))
+}
+
+// dial reports whether it has begun to dial a path.
+func (p *pool) dial(x *path, need rails.Need) bool {
+	if !p.mayDial(x) || x.kind == rail && !p.reserve(x, need) {
+		return false
+	}
+	a := &attempt{path: x, need: need, dial: x.Dial, timeout: min(dialTimeout<<min(x.failures/4, 3), setupTimeout), ask: x.kind == network && !p.asked}
 	if x.kind == rail {
 		a.via, a.dial = p.control, p.remote.route.Network[p.control].Dial
 	}
@@ -69,6 +81,7 @@ func (p *pool) startDial(x *path) {
 		p.dialed(a)
 		p.remote.dispatch()
 	})
+	return true
 }
 
 func (a *attempt) run(pool context.Context, o Options) (err error) {
@@ -82,13 +95,13 @@ func (a *attempt) run(pool context.Context, o Options) (err error) {
 	defer stop()
 	switch {
 	case a.ask:
-		a.ports, a.near, err = askPorts(c)
+		a.ports, err = askPorts(c)
 	case a.path.kind == rail:
 		limit := testTimeout
 		if o.Rails.Forced() { // a failure is an error then
 			limit = setupTimeout
 		}
-		a.rail, err = openRail(pool, c, a.path.rail, a.path.port, limit)
+		a.rail, err = openRail(pool, c, a.path.rail, a.path.port, a.need, limit)
 	case a.path.kind == peerGPU:
 		a.peer, err = openPeer(c)
 	default:
@@ -109,15 +122,22 @@ func (p *pool) dialed(a *attempt) {
 			a.rail.Close()
 			abort(a.rail.control.conn)
 		}
+		p.unreserve(x)
+		return
+	case a.err == errNoRoom:
+		p.unreserve(x)
+		p.refusedUntil = now() + refusedFor
 		return
 	case a.err != nil:
+		p.unreserve(x)
 		x.via = a.via
 		p.failed(x, a.err)
 		p.giveUp(a.err)
 		return
 	case a.ask:
 		if x.err, x.failures = nil, 0; !p.asked {
-			p.addRails(a.ports, a.near)
+			p.addRails(a.ports.ports, a.ports.gpus)
+			r.places.init(a.ports)
 		}
 		return
 	}
@@ -129,6 +149,10 @@ func (p *pool) dialed(a *attempt) {
 	l.opened = p.opened
 	x.lanes, x.err, x.transport = x.lanes+1, nil, l.transport
 	p.lanes = append(p.lanes, l)
+	if x.kind == rail {
+		l.optional, l.lastProgress = a.need != rails.Essential, now()
+		p.watchIdle()
+	}
 	p.goroutines.Go(l.run)
 	if r.err != nil {
 		r.kill(l, device.ErrClosed)
@@ -147,7 +171,6 @@ func (p *pool) newLane(a *attempt) *lane {
 		}
 		x.via, p.worked = a.via, true
 		p.narrow(x)
-		p.watchIdle()
 		return newRailLane(r, x, a.rail, patience)
 	}
 	for _, other := range p.lanes {
@@ -175,7 +198,9 @@ func (p *pool) failed(x *path, err error) {
 		if !p.refusesTCP() {            // otherwise work waits for the next attempt
 			x.retryAt = now() + min(maxBackoff<<min(2*(x.failures-2), 8), unprovenBackoff)
 		}
-		p.widen(x.rail)
+		if !x.across { // its port has a partner, which may well work
+			p.widen(x.rail)
+		}
 	}
 }
 

@@ -30,6 +30,8 @@ type lane struct {
 	held         int // the cost of its slices
 	pacer        pacer
 	opened       uint64 // pool.opened when it was
+	optional     bool   // it is on a rail, and was not rails.Essential
+	surplus      bool   // its path has more lanes than it needs, so it gets no more work
 	dead         bool
 	fenced       bool // it is or was in Remote.fences
 	lastSteps    uint64

@@ -1,14 +1,18 @@
 package rma
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
@@ -29,11 +33,13 @@ type path struct {
 	rail   *rails.Rail
 	port   int     // of a rail: the index of the peer's
 	via    int     // of a rail: paths.control at its last dial
-	spare  bool    // of a rail: it ends far from the peer's GPU memory, and is used only while all other rails are down
+	spare  bool    // of a rail: only bytes that the peer has pinned on its port take it, unless all other rails are down
+	across bool    // of a rail: cover has added it
 	trial  bool    // of a rail: it is one of the partners that are tried after the first has failed its test read
 	worked bool    // of a rail: it has passed a test read
 	most   int     // of a rail: how many lanes it may have
 	rate   float64 // of a rail: bytes per second of its slower port; 0 if that is not known
+	ramp   ramp    // of another kind: how many lanes it may have
 
 	lanes     int
 	dialing   bool
@@ -48,6 +54,9 @@ type path struct {
 // down reports whether a path has failed, and failed again when it was tried at once.
 func (x *path) down() bool { return x.lanes == 0 && x.failures > 1 }
 
+// doubtful reports whether a rail is less likely to connect than the others.
+func (x *path) doubtful() bool { return x.trial || x.err != nil }
+
 // paths decides which of the ways to a peer carry work.
 type paths struct {
 	all []*path // the same-host one first
@@ -55,19 +64,24 @@ type paths struct {
 	set     *rails.Set // nil without local RDMA
 	asked   bool       // the peer's ports are known
 	theirs  []rdma.Port
-	near    uint64 // those of theirs that are near the peer's GPU memory; 0 if all count alike
-	widened uint64 // the local rails whose other partners have been added
-	unfit   error  // why no rail leads to the peer
-	worked  bool   // a rail has been connected
-	control int    // index in Route.Network of the path for control connections
+	near    uint64             // those of theirs that are near the peer's GPU memory; 0 if all count alike
+	widened uint64             // the local rails whose other partners have been added
+	covered map[[2]uint64]bool // the arguments of earlier calls of cover
+	unfit   error              // why no rail leads to the peer
+	worked  bool               // a rail has been connected
+	control int                // index in Route.Network of the path for control connections
 }
+
+// lanesPerPath is the number of lanes on one host, and that with which a ramp begins.
+var lanesPerPath = sync.OnceValue(func() int { return min(max(host.Cores()/2, 2), 4) })
 
 func (p *paths) init(route Route, set *rails.Set) {
 	if route.SameHost != nil {
-		p.all = append(p.all, &path{Path: *route.SameHost, kind: sameHost})
+		p.all = append(p.all, &path{Path: *route.SameHost, kind: sameHost, ramp: ramp{lanes: lanesPerPath()}})
 	}
+	streams := knob.Streams.Value()
 	for _, x := range route.Network {
-		p.all = append(p.all, &path{Path: x, kind: network})
+		p.all = append(p.all, &path{Path: x, kind: network, ramp: ramp{lanes: cmp.Or(streams, lanesPerPath()), settled: streams > 0}})
 	}
 	p.set, p.asked = set, set == nil
 }
@@ -92,16 +106,45 @@ func (p *paths) addRails(theirs []rdma.Port, near uint64) {
 	}
 }
 
-// addRail adds the path between two ports, unless it exists.
-func (p *paths) addRail(local *rails.Rail, port int, trial bool) {
+// addRail adds the path between two ports and returns it. If it exists, the result is nil.
+func (p *paths) addRail(local *rails.Rail, port int, trial bool) *path {
 	if slices.ContainsFunc(p.all, func(x *path) bool { return x.rail == local && x.port == port }) {
-		return
+		return nil
 	}
 	remote := p.theirs[port]
-	p.all = append(p.all, &path{
+	x := &path{
 		Path: Path{Name: rails.Name(local.Port) + " -> " + rails.Name(remote)}, kind: rail, rail: local, port: port, trial: trial,
 		spare: p.near != 0 && p.near>>port&1 == 0, most: rails.Connections(local.Port, remote), rate: min(local.Port.Gbps, remote.Gbps) * 1e9 / 8,
-	})
+	}
+	p.all = append(p.all, x)
+	return x
+}
+
+// cover adds paths between those of some local and some remote ports that no path between the two sets joins yet.
+func (p *paths) cover(local, remote uint64) {
+	if p.covered[[2]uint64{local, remote}] {
+		return
+	}
+	if p.covered == nil {
+		p.covered = map[[2]uint64]bool{}
+	}
+	p.covered[[2]uint64{local, remote}] = true
+	freeLocal, freeRemote := local, remote
+	for _, x := range p.all {
+		if x.joins(local, remote) && !x.trial {
+			freeLocal, freeRemote = freeLocal&^x.rail.Mask(), freeRemote&^(1<<x.port)
+		}
+	}
+	for _, pair := range rails.Match(p.set.Ports(), p.theirs, freeLocal, freeRemote) {
+		if x := p.addRail(p.set.Rails()[pair.Local], pair.Remote, false); x != nil {
+			x.spare, x.across = true, true
+		}
+	}
+}
+
+// joins reports whether a path is a rail between ports of two bit masks.
+func (x *path) joins(local, remote uint64) bool {
+	return x.kind == rail && x.rail.Mask()&local != 0 && remote>>x.port&1 != 0
 }
 
 // widen adds the other partners of a local port whose first one does not answer. If no rail is left, it does that for all ports.
@@ -175,8 +218,10 @@ func (p *paths) inUse() pathKind {
 // choice is the paths for some memory.
 type choice struct {
 	least, kind pathKind
-	rails       uint64
+	rails       uint64 // of this process
+	ports       uint64 // of the peer
 	spare       bool
+	only        bool // as in place
 }
 
 const anyRail = ^uint64(0)
@@ -190,7 +235,7 @@ func (p *paths) chooseRails(preferred uint64) choice {
 }
 
 func (p *paths) among(c choice, preferred uint64) choice {
-	c.rails, c.spare = preferred, true
+	c.rails, c.ports, c.spare = preferred, anyRail, true
 	if c.kind != rail {
 		return c
 	}
@@ -204,9 +249,27 @@ func (p *paths) among(c choice, preferred uint64) choice {
 	return c
 }
 
+// towards narrows a choice of rails to a place. If no rail leads there, the choice stays, and the peer pins the bytes again.
+func (p *paths) towards(c choice, preferred uint64, at place) choice {
+	if at.ports == 0 {
+		return c
+	}
+	p.cover(preferred, at.ports)
+	for _, local := range [...]uint64{preferred, anyRail} {
+		if slices.ContainsFunc(p.all, func(x *path) bool { return x.joins(local, at.ports) && !x.down() }) {
+			c.rails, c.ports, c.spare, c.only = local, at.ports, true, at.only
+			break
+		}
+		if !at.firm && c.rails != anyRail {
+			break
+		}
+	}
+	return c
+}
+
 // has reports whether a path is chosen. Paths of an earlier kind are, since they have a lane only if they are up again.
 func (c choice) has(x *path) bool {
-	return c.least <= x.kind && x.kind <= c.kind && (x.kind != rail || x.rail.Mask()&c.rails != 0 && (c.spare || !x.spare))
+	return c.least <= x.kind && x.kind <= c.kind && (x.kind != rail || x.joins(c.rails, c.ports) && (c.spare || !x.spare))
 }
 
 // railFailure returns why no rail works, or nil if one may.

@@ -283,19 +283,13 @@ func (l *peerLane) readInPlace(t *peerTask) error {
 
 // usesRailsWithinHost reports whether slices between two GPUs of this host that lack peer access go to the rails, and dials those. With
 // GPUDirect RDMA the adapters are faster than copies through host memory.
-func (p *pool) usesRailsWithinHost(preferred uint64) bool {
+func (p *pool) usesRailsWithinHost() bool {
 	if p.set == nil || len(p.remote.route.Network) == 0 || p.inUse() != sameHost {
 		return false
 	}
 	if first := p.all[1]; !p.asked { // the first dial of a network path asks for the peer's ports
 		p.startDial(first)
 		return !first.down()
-	}
-	c := p.chooseRails(preferred)
-	for _, x := range p.all {
-		if c.has(x) {
-			p.startDial(x)
-		}
 	}
 	return p.railsUp() != 0
 }

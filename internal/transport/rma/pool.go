@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/transport/rails"
@@ -22,8 +21,6 @@ const (
 	failoverAfter = 400 * time.Millisecond
 	// reconnectAfter is the same without another path. The peer may be stopped, but a firewall may also have dropped the connection.
 	reconnectAfter = 10 * time.Second
-	// idleAfter is the least time for which a lane on a rail is unused before it is closed. It pins memory at both ends.
-	idleAfter = 2 * time.Minute
 
 	// maxRefusals is how often in a row a rail may break because of a revoked key before that counts as its own failure.
 	maxRefusals = 3
@@ -40,13 +37,15 @@ type pool struct {
 	paths
 	lanes     []*lane // that are alive
 	peer      *path   // between the GPUs of one host; nil until local memory is on one
-	perPath   int
-	opened    uint64 // counts lanes
-	wanted    uint64 // the rails that any work has preferred
-	warned    bool   // of the fallback to TCP, since a rail last carried data
-	warnedFar bool   // of a rail that its memory does not prefer
+	pending   int     // the bytes of the work that is not complete
+	opened    uint64  // counts lanes
+	wanted    uint64  // the rails that any work has preferred
+	warned    bool    // of the fallback to TCP, since a rail last carried data
+	warnedFar bool    // of a rail that its memory does not prefer
 
-	idleTimer *time.Timer // nil without a lane on a rail
+	refusedUntil time.Duration // the peer's budget counts as full until then
+
+	idleTimer *time.Timer // nil before the first lane on a rail
 	timer     *time.Timer
 	watching  bool
 	lastTick  time.Duration
@@ -56,10 +55,8 @@ type pool struct {
 	goroutines sync.WaitGroup
 }
 
-var lanesPerPath = sync.OnceValue(func() int { return min(max(host.Cores()/2, 2), 4) })
-
 func (p *pool) init(r *Remote) {
-	p.remote, p.perPath = r, lanesPerPath()
+	p.remote = r
 	p.ctx, p.cancel = context.WithCancel(context.Background())
 	p.paths.init(r.route, r.options.Rails)
 }
@@ -77,10 +74,12 @@ func (p *pool) close() {
 	}
 }
 
-// best returns the chosen lane with room that would complete another slice first, or nil.
+// best returns the chosen lane with room that would complete another slice first, or nil. Bytes that only one port can take queue beyond
+// the window of its lane, since they would otherwise keep the bytes behind them from the other ports.
 func (p *pool) best(c choice) (best *lane) {
 	for _, l := range p.lanes {
-		if l.held < l.pacer.window() && c.has(l.path) && (best == nil || l.pacer.finish(l.held) < best.pacer.finish(best.held)) {
+		room := l.held < l.pacer.window() || c.only && l.held < maxWindow
+		if room && !l.surplus && c.has(l.path) && (best == nil || l.pacer.finish(l.held) < best.pacer.finish(best.held)) {
 			best = l
 		}
 	}
@@ -93,7 +92,7 @@ func (p *pool) usesPeer() bool {
 		return false
 	}
 	if p.peer == nil {
-		p.peer = &path{Path: Path{Name: "GPU peer access", Dial: p.all[0].Dial}, kind: peerGPU}
+		p.peer = &path{Path: Path{Name: "GPU peer access", Dial: p.all[0].Dial}, kind: peerGPU, ramp: ramp{lanes: 1}}
 	}
 	if p.peer.lanes == 0 {
 		p.startDial(p.peer)
@@ -121,7 +120,7 @@ func (p *pool) idle(c choice) *lane {
 	return nil
 }
 
-// grow opens one more lane on each path that may have one, if they are needed.
+// grow opens one more lane on each path that may have one, if they are needed. While rails are in use, laneFor opens theirs.
 func (p *pool) grow(needed bool) {
 	if !needed || p.ctx.Err() != nil {
 		return
@@ -134,17 +133,39 @@ func (p *pool) grow(needed bool) {
 	}
 	c := p.choose(p.wanted)
 	for _, x := range p.all {
-		if c.has(x) {
+		if c.has(x) && (x.kind != rail || c.kind != rail) {
 			p.startDial(x)
 		}
+	}
+	if c.kind == rail && !p.remote.hasWork() && len(p.lanes) == 0 { // for a fence
+		p.dialRails(c, 1)
 	}
 	p.watch()
 }
 
+// measure passes a completed slice to the ramp of its path, and retires the lanes that the ramp has given up.
+func (p *pool) measure(x *path, s *slice, t time.Duration) {
+	before := x.ramp.lanes
+	x.ramp.observe(s.bytes, s.since, t, x.lanes == before && p.remote.hasWork())
+	if x.ramp.lanes >= before {
+		return
+	}
+	kept := 0
+	for _, l := range p.lanes {
+		if l.path == x {
+			kept++
+			l.surplus = kept > x.ramp.lanes
+		}
+	}
+}
+
 // noteUse warns once when work goes over TCP although this process has RDMA, and once when it takes a distant port.
-func (p *pool) noteUse(x *path, preferred uint64) {
-	r := p.remote
-	if x.kind == rail && (x.spare || x.rail.Mask()&preferred == 0) && !p.warnedFar {
+func (p *pool) noteUse(x *path, s *slice) {
+	r, far := p.remote, x.spare && !x.across
+	if s.layout.Ports != 0 {
+		far = s.layout.Ports>>x.port&1 == 0
+	}
+	if x.kind == rail && (far || x.rail.Mask()&s.work.preferred == 0) && !p.warnedFar {
 		p.warnedFar = true
 		r.options.Log.Warn("the RDMA ports nearest to the memory do not reach each other; using others, which may be slower (run serry doctor with the peer's address)",
 			"peer", r.route.Peer, "path", x.Name)
@@ -158,7 +179,9 @@ func (p *pool) noteUse(x *path, preferred uint64) {
 // remove forgets a lane that was killed.
 func (p *pool) remove(l *lane, why error) {
 	p.lanes = slices.DeleteFunc(p.lanes, func(x *lane) bool { return x == l })
-	if l.path.lanes--; why == errDrained || why == device.ErrClosed {
+	p.unreserve(l.path)
+	l.path.lanes--
+	if why == errDrained || why == device.ErrClosed {
 		return
 	}
 	if errors.Is(why, rdma.ErrRefused) && l.path.refusals < maxRefusals*l.path.most {
@@ -199,32 +222,6 @@ func (p *pool) blameSlice(l *lane, why error) {
 	}
 	if s.breaks >= maxBreaks {
 		p.remote.fail(s.work, p.forcedError(fmt.Errorf("%s connects, but fails its requests: %w", l.path.Name, why)))
-	}
-}
-
-// watchIdle starts the timer for closeIdle.
-func (p *pool) watchIdle() {
-	if p.idleTimer == nil && p.ctx.Err() == nil {
-		p.idleTimer = time.AfterFunc(idleAfter, p.closeIdle)
-	}
-}
-
-// closeIdle closes the lanes on rails that have had no work for idleAfter. The next work dials them again.
-func (p *pool) closeIdle() {
-	defer bug.Caught()
-	r := p.remote
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	p.idleTimer = nil
-	for _, l := range slices.Clone(p.lanes) {
-		switch {
-		case l.path.kind != rail:
-		case l.held == 0 && now()-l.lastProgress >= idleAfter:
-			l.path.failures, l.path.err = 0, nil
-			r.kill(l, errDrained)
-		default:
-			p.watchIdle()
-		}
 	}
 }
 
@@ -271,6 +268,11 @@ func (p *pool) tick() {
 		if l.held > 0 {
 			signal(l.replies) // its caller may neither poll nor arm
 			p.watch()
+		}
+	}
+	for _, l := range slices.Backward(p.lanes) {
+		if l.surplus && l.held == 0 {
+			r.kill(l, errDrained)
 		}
 	}
 	p.retryStarved(t)

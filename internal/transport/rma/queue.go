@@ -23,6 +23,7 @@ type queue struct {
 	inline  *lane         // whose replies Poll reads; it belongs to the caller
 	gpus    []*gpu.Device // of the Post that is running
 	locator gpu.Locator
+	flows   int // see SetFlows
 
 	// guard is held for reading while a lane touches the requests or the local memory of a work. It is taken before Remote.mu.
 	guard sync.RWMutex
@@ -47,6 +48,10 @@ func (q *queue) enter(epoch uint64) bool {
 }
 
 func (q *queue) leave() { q.guard.RUnlock() }
+
+// SetFlows says that each later Post is one of n equal flows that this process runs at once, with different peers. The flows may
+// not begin together, and the first would otherwise connect on all RDMA ports.
+func (q *queue) SetFlows(n int) { q.flows = n }
 
 // Post implements device.Queue.
 func (q *queue) Post(id uint64, requests []device.Request) {

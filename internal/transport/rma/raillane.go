@@ -193,6 +193,9 @@ func (l *railLane) obtain(what lack, s *slice) (err error) {
 		if d, err = l.ask(); err == nil {
 			err = l.chain.takeGrants(&d)
 		}
+		if err == nil && len(l.chain.moved) > 0 {
+			l.remote.relocate(l.lane, l.chain.moved)
+		}
 	case lacksBounce:
 		l.bounces.prepared = true
 		err = l.askBounce(&l.bounces.buffers[l.bounces.next], l.bounces.action)

@@ -16,10 +16,11 @@ import (
 // railSession is the target's end of an RDMA lane. The adapter moves the data, and the session only answers the control
 // connection. The RDMA connection ends with it.
 type railSession struct {
-	server  *Server
-	control control
-	relayed relayedGrants
-	grantee rails.Grantee
+	server   *Server
+	control  control
+	relayed  relayedGrants
+	grantee  rails.Grantee
+	nearGPUs uint64 // the ports near this process's GPU memory when the session began
 
 	answering sync.Mutex  // guards what follows; it is taken before mu
 	rail      *rails.Rail // once it is connected
@@ -62,11 +63,22 @@ func (x *railSession) fence() {
 	abort(x.control.conn)
 }
 
-func (x *railSession) run(id uint64) error {
+func (x *railSession) run(id uint64, need rails.Need) error {
+	set := x.server.options.Rails
+	mine := hello{flags: flagRails | flagNear, words: [4]uint64{featureLayouts, 0, id}}
+	if set != nil {
+		if !set.Budget.Take(need) {
+			mine.words[1] = 1
+			_, err := x.control.conn.Write(mine.encode())
+			return err
+		}
+		defer set.Budget.Release()
+	}
+	x.nearGPUs, mine.words[3] = set.Near()
 	defer x.freeBounces()
 	defer x.relayed.end()
 	defer x.fence() // does not wait for a registration
-	if _, err := x.control.conn.Write(hello{flags: flagRails | flagNear, words: [4]uint64{2: id}}.encode()); err != nil {
+	if _, err := x.control.conn.Write(mine.encode()); err != nil {
 		return err
 	}
 	for {
@@ -91,12 +103,13 @@ func (x *railSession) answer(d *codec.Decoder, e *codec.Encoder) error {
 	case kind == controlPorts && d.Complete():
 		appendOutcome(e, nil)
 		if x.control.near {
-			e.U64(x.server.options.Rails.NearGPUs())
+			e.U64(x.nearGPUs)
 		}
 		AppendPorts(e, x.server.options.Rails.Ports())
 	case kind == controlConnect && x.rail == nil:
 		return x.connect(d, e)
-	case kind == controlGrant && x.rail != nil:
+	case (kind == controlGrant || kind == controlLocate) && x.rail != nil:
+		x.grantee.Follows = kind == controlLocate
 		return x.grant(d, e)
 	case kind == controlBounce && x.rail != nil:
 		return x.bounce(d, e)

@@ -23,17 +23,25 @@ type unreachableError struct{ error }
 
 func (e unreachableError) Unwrap() error { return e.error }
 
-// openControl exchanges the hellos of a control connection, and returns the id of its lane.
-func openControl(c net.Conn) (*control, uint64, error) {
-	theirs, err := exchange(c, hello{flags: flagRails | flagNear | flagBounce})
+var errNoRoom = errors.New("the peer has no room for another connection")
+
+// openControl exchanges the hellos of a control connection.
+func openControl(c net.Conn, need rails.Need) (*control, error) {
+	theirs, err := exchange(c, hello{flags: flagRails | flagNear | flagBounce, words: [4]uint64{featureLayouts, uint64(need)}})
 	if err == nil && theirs.flags&flagRails == 0 {
 		err = errControl
 	}
 	if err != nil {
-		return nil, 0, controlError{err}
+		return nil, controlError{err}
 	}
-	return &control{conn: c, near: theirs.flags&flagNear != 0}, theirs.words[2], nil
+	if theirs.words[1] != 0 && need != rails.Essential {
+		return nil, errNoRoom
+	}
+	return &control{conn: c, near: theirs.flags&flagNear != 0, theirs: theirs}, nil
 }
+
+// hasLayouts reports whether the target has featureLayouts.
+func (c *control) hasLayouts() bool { return c.theirs.words[0]&featureLayouts != 0 }
 
 // call sends the message that was begun and reads the answer, during the setup.
 func (c *control) call() (d codec.Decoder, err error) {
@@ -47,23 +55,31 @@ func (c *control) call() (d codec.Decoder, err error) {
 	return parseAnswer(b)
 }
 
-// askPorts returns the RDMA ports of the target and the mask of those near its GPU memory, and closes c.
-func askPorts(c net.Conn) (ports []rdma.Port, near uint64, err error) {
+// peerPorts is what a target says about its RDMA ports.
+type peerPorts struct {
+	ports      []rdma.Port
+	gpus, host uint64 // as rails.Set.Near returns them
+	hasLayouts bool
+}
+
+// askPorts asks the target for its ports, and closes c.
+func askPorts(c net.Conn) (p peerPorts, err error) {
 	defer c.Close()
-	x, _, err := openControl(c)
+	x, err := openControl(c, rails.Essential)
 	if err != nil {
-		return nil, 0, err
+		return p, err
 	}
 	x.begin().U8(controlPorts)
 	d, err := x.call()
 	if err != nil {
-		return nil, 0, err
+		return p, err
 	}
 	if x.near {
-		near = d.U64()
+		p.gpus = d.U64()
 	}
-	ports, err = ParsePorts(&d)
-	return ports, near, err
+	p.host, p.hasLayouts = x.theirs.words[3], x.hasLayouts()
+	p.ports, err = ParsePorts(&d)
+	return p, err
 }
 
 // railConnection is an RDMA lane's transport after the setup.
@@ -76,11 +92,12 @@ type railConnection struct {
 }
 
 // openRail connects a local rail to the target's port with the given index, over the control connection c. limit bounds the test read.
-func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int, limit time.Duration) (_ *railConnection, err error) {
+func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int, need rails.Need, limit time.Duration) (_ *railConnection, err error) {
 	conn := new(railConnection)
-	if conn.control, conn.id, err = openControl(c); err != nil {
+	if conn.control, err = openControl(c, need); err != nil {
 		return nil, err
 	}
+	conn.id = conn.control.theirs.words[2]
 	if conn.End, err = rail.NewEnd(false); err != nil {
 		return nil, err
 	}

@@ -87,7 +87,7 @@ func (g *relayedGrants) serve(x *railSession, lane uint64, relay Relay) {
 	var answer codec.Encoder
 	for range g.work {
 		d, answer = codec.Decoder{Rest: g.request}, answer[:0]
-		if len(d.Rest) == 0 || d.Rest[0] != controlGrant && d.Rest[0] != controlBounce || x.answer(&d, &answer) != nil {
+		if len(d.Rest) == 0 || d.Rest[0] != controlGrant && d.Rest[0] != controlLocate && d.Rest[0] != controlBounce || x.answer(&d, &answer) != nil {
 			abort(x.control.conn)
 			return
 		}

@@ -2,6 +2,7 @@ package rma
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -10,6 +11,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/fork"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // maxChecksumFailures is how often a slice may arrive damaged before its work fails.
@@ -29,6 +31,7 @@ type Remote struct {
 	mu      sync.Mutex
 	pool    pool
 	fences  fences
+	places  placements
 	waiting []*work   // with bytes that are in no slice; they take turns
 	turn    int       // index in waiting
 	repeat  sliceList // from broken lanes, or damaged
@@ -76,6 +79,10 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 	if set := r.options.Rails; set != nil && len(requests) > 0 {
 		preferred = set.Preferred(requests[0].Local, len(q.gpus) > 0 && q.gpus[0] != nil)
 	}
+	bytes := 0
+	for i := range requests {
+		bytes += len(requests[i].Local)
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var w *work
@@ -84,7 +91,7 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 	} else {
 		w = new(work)
 	}
-	*w, q.gpus = work{queue: q, epoch: q.epoch, id: id, requests: requests, gpus: q.gpus, index: len(q.works), preferred: preferred, err: err}, w.gpus
+	*w, q.gpus = work{queue: q, epoch: q.epoch, id: id, requests: requests, gpus: q.gpus, index: len(q.works), preferred: preferred, flows: q.flows, err: err}, w.gpus
 	q.works = append(q.works, w)
 	if w.err == nil {
 		w.err = r.err
@@ -94,25 +101,36 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 		return nil
 	}
 	w.waiting, r.pool.wanted = true, r.pool.wanted|preferred
-	r.waiting = append(r.waiting, w)
-	if l := r.pool.idle(r.pool.choose(preferred)); l != nil && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() && len(w.gpus) == 0 && small(requests) {
-		s := r.nextSlice(inlineBytes, false)
-		if r.assign(l, s); !w.waiting {
-			s.inline = true
-			return l
+	r.waiting, w.bytes = append(r.waiting, w), bytes
+	r.pool.addPending(bytes)
+	small := bytes <= inlineBytes && len(requests) <= maxEntries && len(w.gpus) == 0
+	if small && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() {
+		if l := r.pool.idle(r.choose(w, w.next)); l != nil {
+			s := r.nextSlice(l, inlineBytes)
+			r.assign(l, s)
+			if !w.waiting {
+				s.inline = true
+				return l
+			}
+			signal(l.requests)
 		}
-		signal(l.requests)
 	}
 	r.dispatch()
 	return nil
 }
 
-func small(requests []device.Request) bool {
-	n := 0
-	for i := 0; i < len(requests) && n <= inlineBytes; i++ {
-		n += len(requests[i].Local) + 1
+// choose returns the paths for the bytes of a work from a position on.
+func (r *Remote) choose(w *work, from position) choice {
+	return r.towards(r.pool.choose(w.preferred), w, from)
+}
+
+// towards narrows a choice of rails to those that lead to where the target has pinned those bytes.
+func (r *Remote) towards(c choice, w *work, from position) choice {
+	if c.kind != rail {
+		return c
 	}
-	return n <= inlineBytes+len(requests) && len(requests) <= maxEntries
+	at, _ := r.places.at(w, from)
+	return r.pool.towards(c, w.preferred, at)
 }
 
 func (r *Remote) hasWork() bool { return len(r.waiting) > 0 || r.repeat.head != nil }
@@ -125,7 +143,7 @@ func (r *Remote) dispatch() {
 			break
 		}
 		r.sendFences(l)
-		r.assign(l, r.nextSlice(l.pacer.sliceBytes(), l.longPulls))
+		r.assign(l, r.nextSlice(l, l.pacer.sliceBytes()))
 		signal(l.requests)
 	}
 	if r.fences.awaited > 0 && !r.fences.none() {
@@ -146,10 +164,10 @@ func (r *Remote) nextLane() *lane {
 		if s.gpu != nil && !s.noPeer && r.pool.usesPeer() {
 			return r.pool.peerLane()
 		}
-		if s.barred && s.gpu.CanRDMA() && r.pool.usesRailsWithinHost(s.work.preferred) {
-			return r.pool.best(r.pool.chooseRails(s.work.preferred))
+		if s.barred && s.gpu.CanRDMA() && r.pool.usesRailsWithinHost() {
+			return r.pool.laneFor(r.towards(r.pool.chooseRails(s.work.preferred), s.work, s.start), s.work)
 		}
-		return r.pool.best(r.pool.choose(s.work.preferred))
+		return r.pool.laneFor(r.choose(s.work, s.start), s.work)
 	}
 	var full uint64
 	for range min(len(r.waiting), maxSkipped) {
@@ -158,11 +176,14 @@ func (r *Remote) nextLane() *lane {
 			if l := r.pool.peerLane(); l != nil {
 				return l
 			}
-		} else if preferred := w.preferred; preferred&^full != 0 {
-			if l := r.pool.best(r.pool.choose(preferred)); l != nil {
+		} else if w.preferred&^full != 0 {
+			c := r.choose(w, w.next)
+			if l := r.pool.laneFor(c, w); l != nil {
 				return l
 			}
-			full |= preferred
+			if c.ports == anyRail {
+				full |= w.preferred
+			}
 		}
 		if r.pool.wanted&^full == 0 {
 			break
@@ -191,29 +212,53 @@ func (r *Remote) newSlice() *slice {
 	return new(slice)
 }
 
-// nextSlice returns a slice to repeat, or cuts one from the work whose turn it is.
-func (r *Remote) nextSlice(limit int, longPulls bool) *slice {
-	if s := r.repeat.head; s != nil && (s.bytes > max(limit, maxSliceBytes) || s.parts > maxEntries) { // it was cut for another kind of lane
-		front := r.newSlice()
-		s.split(front, limit)
-		s.work.slices++
-		return front
-	}
-	if s := r.repeat.pop(); s != nil {
-		s.inline, s.direct, s.batched = false, false, false
-		return s
+// nextSlice returns a slice to repeat on a lane, or cuts one from the work whose turn it is.
+func (r *Remote) nextSlice(l *lane, limit int) *slice {
+	if r.repeat.head != nil {
+		return r.nextRepeat(l, limit)
 	}
 	r.turn %= len(r.waiting)
 	w, s := r.waiting[r.turn], r.newSlice()
-	if longPulls {
+	var layout rails.Layout
+	if l.path.kind == rail {
+		limit, layout = r.places.span(w, w.next, limit)
+	} else if l.longPulls {
 		limit = max(limit, w.longPull())
 	}
 	w.cut(s, limit)
+	if l.path.kind == rail {
+		s.layout = layout
+		r.places.noteCut(s, l.path.port)
+	}
 	if w.exhausted() {
 		r.stopCutting(w)
 	} else {
 		r.turn++
 	}
+	return s
+}
+
+// nextRepeat returns the first slice to repeat. It returns only its front if it was cut for another kind of lane, or has bytes for
+// other ports.
+func (r *Remote) nextRepeat(l *lane, limit int) *slice {
+	s := r.repeat.head
+	foreign := s.bytes > max(limit, maxSliceBytes) || s.parts > maxEntries
+	if !foreign {
+		limit = s.bytes
+	}
+	var layout rails.Layout
+	if l.path.kind == rail {
+		limit, layout = r.places.span(s.work, s.start, min(limit, s.bytes))
+	}
+	if foreign || limit < s.bytes {
+		front := r.newSlice()
+		s.split(front, limit)
+		s.work.slices++
+		s = front
+	} else {
+		r.repeat.pop()
+	}
+	s.inline, s.direct, s.batched, s.layout = false, false, false, layout
 	return s
 }
 
@@ -232,7 +277,7 @@ func (r *Remote) assign(l *lane, s *slice) {
 	l.held += s.cost()
 	l.unsent.push(s)
 	if s.work != nil {
-		r.pool.noteUse(l.path, s.work.preferred)
+		r.pool.noteUse(l.path, s)
 	}
 	r.pool.watch()
 }
@@ -271,6 +316,19 @@ func (r *Remote) oldestSent(l *lane) *slice {
 	return l.sent.head
 }
 
+// errMoved ends a slice whose regions the target serves through other ports. It is repeated there.
+var errMoved = errors.New("the region is pinned on other ports")
+
+// relocate takes back a lane's next unsent slice, for which the target has answered with layouts.
+func (r *Remote) relocate(l *lane, layouts []keyLayout) {
+	r.mu.Lock()
+	for _, k := range layouts {
+		r.places.learn(k)
+	}
+	r.mu.Unlock()
+	r.finish(l, &l.unsent, errMoved)
+}
+
 // finish ends the oldest slice of one of a lane's lists.
 func (r *Remote) finish(l *lane, list *sliceList, err error) {
 	r.mu.Lock()
@@ -285,17 +343,21 @@ func (r *Remote) finish(l *lane, list *sliceList, err error) {
 		s.failures++
 		r.stats.ChecksumErrors++
 		r.repeat.push(s)
-	case err == errNoPeerAccess && w.err == nil && r.err == nil:
-		s.noPeer = true
+	case (err == errNoPeerAccess || err == errMoved) && w.err == nil && r.err == nil:
+		s.noPeer = s.noPeer || err == errNoPeerAccess
 		r.repeat.push(s)
-	case err == errNoPeerAccess:
+	case err == errNoPeerAccess || err == errMoved:
 		r.fail(w, r.err)
 		r.release(s)
 	case err != nil || w.err != nil:
 		r.fail(w, err)
 		r.release(s)
 	default:
-		l.pacer.observe(s.bytes, s.since, now(), s.batched)
+		t := now()
+		l.pacer.observe(s.bytes, s.since, t, s.batched)
+		if l.path.kind == network {
+			r.pool.measure(l.path, s, t)
+		}
 		r.pool.warned = r.pool.warned && l.path.kind != rail
 		l.path.bytes[s.op] += uint64(s.bytes)
 		r.release(s)
@@ -345,6 +407,7 @@ func (r *Remote) settle(w *work) {
 		w.err = fmt.Errorf("%w; %w", w.err, device.ErrMayLand)
 		q.unfenced = true
 	}
+	r.pool.addPending(-w.bytes)
 	q.complete(w.id, w.err)
 	*w = work{gpus: w.gpus[:0]}
 	r.spareWorks = append(r.spareWorks, w)
@@ -445,6 +508,7 @@ func (r *Remote) cancel(q *queue) (unfenced []uint64, pulled bool) {
 	for _, w := range q.works {
 		q.unfenced = q.unfenced || w.orphans
 		r.fail(w, errDrained)
+		r.pool.addPending(-w.bytes)
 	}
 	if q.unfenced {
 		unfenced, pulled = r.fences.list()

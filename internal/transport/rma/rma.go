@@ -13,6 +13,9 @@
 //
 // Other GPU memory goes through a pinned buffer on its own side, unless an RDMA adapter can register it.
 //
+// On RDMA a slice goes to a port on which the target has pinned its bytes (placement.go), and a peer gets as many lanes as its work
+// and a budget justify (railpool.go). Over TCP their number grows while that raises the rate (ramp.go).
+//
 // When a lane breaks, its slices are repeated on another. The target is first told to fence the broken lane, so that bytes which
 // are still under way on it cannot land after the repetition has completed.
 //

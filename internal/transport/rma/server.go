@@ -95,7 +95,7 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 			return device.ErrClosed
 		}
 		defer s.end(le.Uint64(id[:]))
-		return x.run(le.Uint64(id[:]))
+		return x.run(le.Uint64(id[:]), rails.Need(theirs.words[1]))
 	}
 	x := &session{server: s, socket: c, counters: counters, initiator: theirs.words[2]}
 	if !s.add(le.Uint64(id[:]), x) {

@@ -21,7 +21,8 @@ import (
 //	a mapping           the key (2 words); the target answers with the sizes of the region and of its file, and passes the file
 //	an offer            the sizes of local memory and of its file, the initiator's id, the address. After the target's hello the
 //	                    initiator passes the file, and the target confirms that with another hello
-//	RDMA control        nothing; the target answers with the lane's id as the third word (control.go)
+//	RDMA control        its features, and the rails.Need of the lane. The target answers with its features, 1 if it has no room for the
+//	                    lane, the lane's id, and the ports that have its host memory (control.go). In 0.2.0 all but the id are 0
 //	GPU peer access     the same (peerprotocol.go)
 //
 // On a Unix socket the initiator then sends one byte: 1 if each side can read the other's memory, or 0, and the two exchange rings.
@@ -39,6 +40,9 @@ const (
 
 	// flagLongPulls, in the target's hello for a lane, says that it accepts pulls of up to maxLongPullBytes.
 	flagLongPulls = flagOffer
+
+	// featureLayouts says that a process knows controlLocate, and marks the keys of transient regions.
+	featureLayouts = 1 << 0
 
 	setupTimeout = 5 * time.Second
 )

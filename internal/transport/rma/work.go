@@ -8,6 +8,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/transport/rails"
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
@@ -20,6 +21,11 @@ type work struct {
 	gpus      []*gpu.Device // of each request's local memory; empty if all is host memory
 	index     int           // in queue.works
 	preferred uint64        // the rails that suit its local memory
+	bytes     int           // that it adds to pool.pending
+	flows     int           // queue.flows at its Post
+
+	begun   device.Key // the last transient region of which a slice was cut
+	begunOn uint64     // and the mask of the target's port that it took
 
 	next    position // the first byte that is in no slice yet
 	slices  int      // that are not finished
@@ -40,9 +46,10 @@ type slice struct {
 	start  position
 	bytes  int
 	parts  int
-	gpu    *gpu.Device // that holds its local memory
-	noPeer bool        // the peer lane has given it back
-	barred bool        // because it is between two GPUs without peer access
+	gpu    *gpu.Device  // that holds its local memory
+	layout rails.Layout // on a rail: that of all its regions, if it is known
+	noPeer bool         // the peer lane has given it back
+	barred bool         // because it is between two GPUs without peer access
 
 	since    time.Duration // when it was given to its lane
 	failures int           // of its checksum
@@ -118,10 +125,16 @@ func (w *work) nextGPU() *gpu.Device {
 
 // exhausted skips empty requests, and reports whether nothing is left to cut.
 func (w *work) exhausted() bool {
-	for w.next.request < len(w.requests) && w.next.offset == len(w.requests[w.next.request].Local) {
-		w.next = position{w.next.request + 1, 0}
-	}
+	w.next = w.skipEmpty(w.next)
 	return w.next.request == len(w.requests)
+}
+
+// skipEmpty returns the position of the first byte from at on, or that of the end.
+func (w *work) skipEmpty(at position) position {
+	for at.request < len(w.requests) && at.offset == len(w.requests[at.request].Local) {
+		at = position{at.request + 1, 0}
+	}
+	return at
 }
 
 // longPull returns the size of the next slice if it can be a long pull, or 0. The work must not be exhausted. A request is still cut
