@@ -82,8 +82,13 @@ if [ -n "${RDMA_VM:-}" ] || ! compgen -G '/sys/class/infiniband/*' >/dev/null; t
 	cache=${XDG_CACHE_HOME:-$HOME/.cache} # has the torch adapter
 	mkdir -p "$cache/serry"
 	readable=$cache/serry${VM_RO:+:$VM_RO}
-	[ ! -x "$python" ] || readable+=:$("$python" -c 'import sys; print(sys.base_prefix)')
-	guest=(env VM_TIMEOUT="${VM_TIMEOUT:-5400}" VM_RO="$readable" scripts/rdma-vm.sh env XDG_CACHE_HOME="$cache")
+	if [ -x "$python" ]; then
+		# Importing torch looks up thousands of paths. The guest caches those only in read-only directories.
+		mkdir -p build/pycache
+		readable+=:$("$python" -c 'import sys; print(sys.base_prefix)'):$PWD/build/venv:$PWD/build/pycache
+	fi
+	# Without a Python, serry doctor does not import torch, for which the guest needs minutes.
+	guest=(env SERRY_PYTHON=none VM_TIMEOUT="${VM_TIMEOUT:-5400}" VM_RO="$readable" scripts/rdma-vm.sh env XDG_CACHE_HOME="$cache")
 fi
 
 rm -rf "$out"

@@ -69,11 +69,18 @@ share() {
 }
 IFS=: read -ra dirs <<<"/usr:/etc:/opt:$(dirname "${BASH_SOURCE[0]}")/..:$VM_RO"
 [[ $1 != /* || $1 =~ ^/(usr|s?bin)/ ]] || dirs+=("$(dirname "$1")")
+inside=()
 for d in "${dirs[@]}"; do
 	d=$(realpath -se "$d")
-	[ "$d" = "$PWD" ] || share "$d" "$d" on loose
+	case $d in
+	"$PWD") ;;
+	"$PWD"/*) inside+=("$d") ;;
+	*) share "$d" "$d" on loose ;;
+	esac
 done
+# The guest caches no names of a directory that it can write, so each component of each path costs a request to the host.
 share "$PWD" "$PWD" off mmap
+for d in "${inside[@]}"; do share "$d" "$d" on loose; done
 share "$tmp/io" /io off none
 {
 	for name in "${!SERRY_@}"; do echo "export $name=${!name@Q}"; done

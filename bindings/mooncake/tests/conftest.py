@@ -7,7 +7,6 @@ import pytest
 sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "python" / "tests"))  # ranks.py
 
 import ranks
-from torch.distributed import TCPStore
 
 ranks.PRELOAD = ["mooncake.pg"]
 
@@ -23,6 +22,8 @@ class Meeting:
     each other by it how far they are (programs.signal)."""
 
     def __init__(self):
+        from torch.distributed import TCPStore  # here, because the tests in an emulated guest need no torch
+
         self.store = TCPStore("localhost", 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
         self.env = {"MASTER_ADDR": "localhost", "MASTER_PORT": str(self.store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
 

@@ -3,6 +3,7 @@
 import pytest
 
 import ranks
+import rdma_devices
 
 
 def pytest_addoption(parser):
@@ -21,6 +22,8 @@ def pytest_configure(config):
         except ImportError:
             pytest.exit("serry is not installed here: 'make python' does it, and build/venv/bin/python runs the tests", returncode=4)
         serry._build.adapter()  # if it has to be compiled, then once and here, not by every rank
+    if rdma_devices.IN_VM:  # an emulated guest would need minutes for all that warm.py imports
+        ranks.PRELOAD = ["pytest", "serry"]
     ranks.serve()  # now: it imports torch while the tests are collected
 
 
