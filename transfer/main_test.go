@@ -17,13 +17,16 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/transfer"
 )
 
 const limit = time.Minute
 
-func TestMain(m *testing.M) { harness.Main(m, map[string]harness.Program{"engine": engineProgram}) }
+func TestMain(m *testing.M) {
+	harness.Main(m, map[string]harness.Program{"engine": engineProgram, "rank": rankProgram})
+}
 
 func random(seed byte, n int) []byte {
 	b := make([]byte, n)
@@ -41,7 +44,8 @@ type spec struct {
 	Size                  int
 	Seed                  byte
 	ForbidCMA             bool
-	GPU                   bool // the region is on GPU 0
+	GPU                   bool   // the region is on GPU 0
+	Sysfs                 string // the folder with its /sys
 	Env                   map[string]string
 }
 
@@ -53,6 +57,9 @@ func engineProgram(args []string, out io.Writer) error {
 	}
 	for name, value := range s.Env {
 		os.Setenv(name, value)
+	}
+	if s.Sysfs != "" {
+		sysfs.UseRoot(s.Sysfs)
 	}
 	if s.ForbidCMA {
 		if err := harness.ForbidCMA(); err != nil {

@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 // Config selects ports and says how connections use them. The zero Config chooses everything automatically.
@@ -43,8 +45,6 @@ type Survey struct {
 	// Absent says why there was nothing to examine: no device, no library, no cgo, or Config.Off.
 	Absent error
 }
-
-const sysfsDevices = "/sys/class/infiniband"
 
 // Discover finds the usable ports of this host. Without devices it costs one system call and loads no library.
 func Discover(cfg Config) Survey {
@@ -86,8 +86,8 @@ func probe(cfg Config, f filter) (found []candidate, absent error) {
 	if cfg.Provider != "" {
 		return probeFabric(cfg, cfg.Provider)
 	}
-	verbs, efa := listDevices(sysfsDevices)
-	absent = errors.New("this host has no RDMA device (" + sysfsDevices + " lists none)")
+	verbs, efa := listDevices(sysfs.RDMADir())
+	absent = errors.New("this host has no RDMA device (" + sysfs.RDMADir() + " lists none)")
 	if len(verbs) > 0 {
 		found, absent = probeVerbs(cfg, f, verbs)
 	}

@@ -23,6 +23,7 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/internal/base/fork"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 var loadVerbs = sync.OnceValue(func() error {
@@ -200,7 +201,7 @@ func newVerbsAdapter(dev *verbsDevice, name string, number int, cfg Config, netw
 	} else {
 		a.port.IP, _ = networkOf(a.gid.addr(), networks())
 	}
-	if rate, err := os.ReadFile(fmt.Sprintf("%s/%s/ports/%d/rate", sysfsDevices, name, number)); err == nil {
+	if rate, err := os.ReadFile(fmt.Sprintf("%s/%s/ports/%d/rate", sysfs.RDMADir(), name, number)); err == nil {
 		_, _ = fmt.Sscan(string(rate), &a.port.Gbps) // "400 Gb/sec (4X NDR)"
 	}
 	return a, nil

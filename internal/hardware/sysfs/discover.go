@@ -29,6 +29,9 @@ func UseRoot(dir string) (restore func()) {
 	return func() { root, rdmamap.RdmaClassDir = oldRoot, oldClass }
 }
 
+// RDMADir returns the directory that lists the RDMA devices.
+func RDMADir() string { return filepath.Join(root, "sys/class/infiniband") }
+
 // Host returns the NUMA nodes and RDMA devices. Whatever cannot be read is left out.
 func Host() *hardware.Host {
 	h := &hardware.Host{Nodes: nodes(), GPUs: []hardware.GPU{}, NICs: []hardware.NIC{}, Interfaces: []hardware.Interface{}, Grace: isGrace()}

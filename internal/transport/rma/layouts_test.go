@@ -162,7 +162,7 @@ func TestUnreachableRailIsSeldomDialled(t *testing.T) {
 	onVirtualClock(t, func(t *testing.T) {
 		n, l := &rdmatest.Network{NoData: true, Timeout: 470 * time.Millisecond}, routedRails.and(func(h int) cabled { return infiniBand(4, h) })
 		p := newRailPair(t, l.adapters(n, 1), l.adapters(n, 2), railOptions{route: inMemory})
-		p.repeat(p.blocks(1), 100, time.Second)
+		p.repeat(p.blocks(160), 100, time.Second) // enough for all rails
 		p.remote.mu.Lock()
 		defer p.remote.mu.Unlock()
 		x := p.remote.pool.all[1]

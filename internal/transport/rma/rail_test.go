@@ -215,6 +215,10 @@ func FuzzControl(f *testing.F) {
 	f.Add([]byte(ports))
 	f.Add([]byte{controlPorts})
 	f.Add(append([]byte{controlGrant}, make([]byte, 24)...))
+	f.Add(append([]byte{controlLocate}, make([]byte, 24)...))
+	var layout codec.Encoder
+	appendGrant(&layout, rails.Grant{Size: 1, Layout: rails.Layout{Ports: 6, Shift: 20, Firm: true}})
+	f.Add([]byte(layout))
 	f.Add(append([]byte{controlFence}, make([]byte, 8)...))
 	f.Add(append([]byte{controlBounce, 0, bounceFill}, bytes.Repeat([]byte{1, 0, 0, 0}, 9)...))
 	connect := []byte{controlConnect, 0, 8, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8}
@@ -224,6 +228,11 @@ func FuzzControl(f *testing.F) {
 			rails.Pairs(ports, ports)
 		}
 		_, _ = parseAnswer(b)
+		d := codec.Decoder{Rest: b}
+		if g := parseGrant(&d); !d.Bad && g.Layout.Ports != 0 {
+			ports, bytes := g.Layout.At(g.Size)
+			require.True(t, ports&g.Layout.Ports != 0 && bytes > 0)
+		}
 		set := rails.New(asAdapters(simulated(t, new(rdmatest.Network), 1, 1)), false, nil)
 		defer set.Close()
 		c, _ := net.Pipe()
