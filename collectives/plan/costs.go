@@ -95,7 +95,7 @@ func (p *prices) of(w work) time.Duration {
 	perByte, perWireByte := p.byte, p.wire
 	if !p.onlyTCP && w.messages > 0 && w.bytes > w.messages*wire.MaxPayload {
 		// The receivers read the messages by RDMA. For each message, the reader asks the sender to register the memory, and later copies
-		// the data out of a staging buffer.
+		// the data out of a staging buffer. A message is pinned on one port only, so each byte is charged once.
 		waits += 2*w.rounds*(p.latency/1000) + w.messages*((2*p.message+p.register)/1000)
 		perByte, perWireByte = p.pin+p.copy, p.rdmaWire
 	}

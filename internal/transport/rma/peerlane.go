@@ -281,7 +281,7 @@ func (l *peerLane) readInPlace(t *peerTask) error {
 	return nil
 }
 
-// usesRailsWithinHost reports whether slices between two GPUs of this host that lack peer access go to the rails, and dials those. With
+// usesRailsWithinHost reports whether slices between two GPUs of this host that lack peer access go to the rails. With
 // GPUDirect RDMA the adapters are faster than copies through host memory.
 func (p *pool) usesRailsWithinHost() bool {
 	if p.set == nil || len(p.remote.route.Network) == 0 || p.inUse() != sameHost {
