@@ -149,3 +149,12 @@ func incsOf(incs []uint32, members []Member) []uint32 {
 }
 
 func none(s Set) bool { return s == Set{} }
+
+// backOff returns the least pause between the periodic messages of a wait that began at since, or 0 if since is 0. It grows with the
+// wait. At a fixed rate, a member that is slower than that rate would fall ever further behind, and no vote would arrive in time.
+func (e *env) backOff(since Time) Time {
+	if since == 0 {
+		return 0
+	}
+	return min(e.now-since, e.cfg.HeartbeatLimit) / 8
+}

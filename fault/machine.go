@@ -230,7 +230,7 @@ func (m *Machine) advance() bool {
 		m.quorum.starvedSince = 0
 	}
 	leader := m.judge.leader(v)
-	m.reporter.publish(leader, m.acceptor.promised, pending)
+	m.reporter.publish(leader, m.acceptor.promised, m.proposer.pendingSince)
 	switch {
 	case m.proposer.attempt != nil:
 		advanced, chosen := m.proposer.advance(v)

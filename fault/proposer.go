@@ -90,7 +90,8 @@ func (p *proposer) postponeTakeover() {
 			ahead++
 		}
 	}
-	p.takeoverAt = p.now + p.roundTime()<<min(p.tries, 6) + Time(ahead)*p.cfg.BallotTimeout/4
+	patience := max(p.roundTime()<<min(p.tries, 6), 4*p.backOff(p.pendingSince))
+	p.takeoverAt = p.now + patience + Time(ahead)*p.cfg.BallotTimeout/4
 }
 
 // observe records a ballot for which this process's acceptor votes. If another member runs that ballot, this proposer abandons its own.
@@ -308,7 +309,7 @@ func (p *proposer) proposeOwnValue(v verdict) bool {
 		if s.ID == p.self && s.Kind == CauseLink {
 			p.attempt = nil
 			p.judge.standDown(s.Why)
-			p.reporter.publish(p.judge.leader(v), p.acceptor.promised, true)
+			p.reporter.publish(p.judge.leader(v), p.acceptor.promised, p.pendingSince)
 			return true
 		}
 	}
@@ -421,6 +422,7 @@ func (p *proposer) keepAlive() {
 	default:
 		a.keepAliveAt = p.now + p.roundTime()/2
 	}
+	a.keepAliveAt = max(a.keepAliveAt, p.now+p.backOff(a.startedAt))
 	for _, m := range p.view.Members {
 		switch {
 		case p.detector.isDead(m.ID):

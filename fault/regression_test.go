@@ -294,3 +294,15 @@ func TestReportsArePassedOnOnce(t *testing.T) {
 	require.Empty(t, passed(from(3, 2)))
 	require.Equal(t, map[int]Set{1: SetOf(2, 3, 4)}, passed(Died{ID{0, 1}}))
 }
+
+// On an overloaded machine, a message can take longer than the pause between two keep-alives. These piled up in front of the votes, and
+// all ranks ended without a quorum.
+func TestViewChangesOverSlowLinks(t *testing.T) {
+	for _, perMessage := range []Time{simHL / 100, simHL / 50, simHL / 20} {
+		l := newLabIn(t, []int{0, 1, 2, 2}, func(w *world) { w.bt, w.steady = simHL/250, true })
+		l.w.perMessage = perMessage
+		l.kill(3)
+		l.run(12 * simHL)
+		l.wantView(2, "0 1 2")
+	}
+}

@@ -38,12 +38,12 @@ func (r *reporter) current() []report {
 //
 // A member that is up to date gets only the reports that have changed. When a host dies, every member sends a new report for each rank of
 // that host, and passing on all reports each time would fill the link for seconds.
-func (r *reporter) publish(leader ID, promised Ballot, pending bool) {
+func (r *reporter) publish(leader ID, promised Ballot, pendingSince Time) {
 	d := r.detector
 	r.refresh()
-	if pending && r.now >= r.resendAt {
+	if pendingSince != 0 && r.now >= r.resendAt {
 		r.upToDate = r.upToDate.And(d.awaited) // do not resend to members that are unreachable, on whose links the repeats would pile up
-		r.resendAt = r.now + 5*r.cfg.BallotTimeout
+		r.resendAt = r.now + max(5*r.cfg.BallotTimeout, 2*r.backOff(pendingSince))
 	}
 	if r.own.N == 0 && len(d.reports.byRank) == 0 {
 		return

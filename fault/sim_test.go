@@ -141,6 +141,7 @@ type world struct {
 	steps         int
 	wire          bool
 	steady        bool // every message arrives within the ballot timeout
+	perMessage    Time // for which each message occupies its link
 	quorumTimeout Time
 	trace         bool
 	log           strings.Builder
@@ -558,7 +559,7 @@ func (w *world) send(p *proc, s Send) {
 	if w.chance(0.05) && !w.steady {
 		d = w.rnd(ms, 8*ms)
 	}
-	l.last = max(l.last, w.now+d)
+	l.last = max(l.last, w.now+d) + w.perMessage
 	w.at(l.last-w.now, func() {
 		if !l.down {
 			l.pop()
