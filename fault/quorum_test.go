@@ -62,6 +62,7 @@ func TestTheWitnessReturnsBeforeTheOtherHalf(t *testing.T) {
 // The second outage begins in the grace period of the first, and the witness returns just as that period would end.
 func TestASecondOutageOfTheWitnessAndTheOtherHalf(t *testing.T) {
 	forWaitingLabs(t, []int{0, 0, 1, 1}, true, func(l *lab) {
+		l.w.opTimeout = l.w.quorumTimeout // otherwise a half that happens to be one operation ahead rightly gives up during the outage
 		outage := func(d Time) {
 			l.w.witness.down = true
 			l.w.cut(func(p, q *proc) bool { return p.host != q.host }, d+simHL)

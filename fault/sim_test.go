@@ -142,6 +142,7 @@ type world struct {
 	wire          bool
 	steady        bool // every message arrives within the ballot timeout
 	perMessage    Time // for which each message occupies its link
+	opTimeout     Time
 	quorumTimeout Time
 	trace         bool
 	log           strings.Builder
@@ -211,7 +212,7 @@ func emptyWorld(seed uint64, hosts int) *world {
 	w := &world{
 		rng: rand.New(rand.NewPCG(seed, 77)), hosts: hosts, groups: map[uint64]*simGroup{}, links: map[[2]int]*link{},
 		chosen: map[uint64][]byte{}, values: map[uint64]decided{}, numbers: map[ID]Nonce{},
-		returns: map[[2]uint64][]returned{}, bt: simBT,
+		returns: map[[2]uint64][]returned{}, bt: simBT, opTimeout: 4 * simHL,
 	}
 	for range hosts {
 		w.boards = append(w.boards, map[ID]Record{})

@@ -84,7 +84,7 @@ func (p *proc) next() {
 		p.think()
 		return
 	}
-	p.busy, p.group, p.seq, p.since, p.over = true, id, p.done[id]+1, w.now, w.now+4*simHL
+	p.busy, p.group, p.seq, p.since, p.over = true, id, p.done[id]+1, w.now, w.now+w.opTimeout
 	p.arrive()
 	p.tryWait()
 	p.overdue()
