@@ -28,7 +28,7 @@ func (p *pool) addPending(bytes int) {
 	was := p.pending >= bytesPerLane
 	p.pending += bytes
 	switch is := p.pending >= bytesPerLane; {
-	case p.set == nil || is == was:
+	case p.set == nil || p.remote.route.SameHost != nil || is == was: // a peer on this host takes no port
 	case is:
 		p.set.Budget.AddBusy(1)
 	default:
