@@ -3,6 +3,7 @@ package store
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"sync"
@@ -40,7 +41,7 @@ type Client struct {
 }
 
 // Open connects to the master, and returns when the contributed memory and disk are in the pool. If the master is not running yet, it
-// waits for Config.Timeout. ctx bounds only the call.
+// waits for Config.Timeout. ctx bounds only the call. A client that contributes memory starts without a disk that has failed, and warns.
 func Open(ctx context.Context, cfg Config) (*Client, error) {
 	cfg, err := cfg.resolve()
 	if err != nil {
@@ -97,6 +98,10 @@ func (c *Client) start(ctx context.Context) (err error) {
 	}
 	if cfg.DiskDir != "" {
 		_, err = c.mountDisk(ctx, cfg.DiskDir, cfg.DiskBytes)
+	}
+	if errors.Is(err, ErrDiskFailed) && cfg.Memory > 0 {
+		cfg.Log.Warn("starting without a disk; repair it, and restart this process", "reason", err)
+		return nil
 	}
 	return err
 }

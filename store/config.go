@@ -69,7 +69,7 @@ func (c Config) resolve() (Config, error) {
 	switch {
 	case c.Memory < 0 || c.DiskBytes < 0 || c.Timeout < 0:
 		return c, fmt.Errorf("%w: Config.Memory, DiskBytes and Timeout must not be negative", ErrInvalid)
-	case c.FormatDisk && !raw.IsDevice(c.DiskDir):
+	case c.FormatDisk && c.DiskDir != "" && !raw.IsDevice(c.DiskDir):
 		return c, notFormattable(c.DiskDir)
 	case c.Master == "" && raw.IsDevice(c.DiskDir):
 		return c, fmt.Errorf("%w: %s is no directory, so the client's own master cannot keep its state there; set Config.Master", ErrInvalid, c.DiskDir)

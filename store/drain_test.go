@@ -96,6 +96,26 @@ func TestOwnerSavesWithoutAMaster(t *testing.T) {
 	}
 }
 
+func TestDrainMovesSmallObjectsInBatches(t *testing.T) {
+	t.Parallel()
+	p := newPool(t, master.Config{})
+	old, keys := p.withDisks("old", mib, 0), names("small", 3000)
+	putAll(t, old, keys, plain)
+	c := p.withDisks("new", mib, 0)
+	done := make(chan error)
+	go func() { done <- old.Segments()[0].Drain(ctx) }()
+	for _, key := range slices.Backward(keys[2900:]) { // these are dropped from the first batch
+		require.NoError(t, c.Remove(ctx, key, force))
+	}
+	require.NoError(t, <-done)
+	require.NoError(t, old.Close())
+	p.restart()
+	require.Equal(t, keys[:2900], present(t, c, keys))
+	for _, key := range keys[:2900] {
+		holds(t, c, key, value(key, 64))
+	}
+}
+
 func TestOwnerEvictsFromAFullDiskToSave(t *testing.T) {
 	t.Parallel()
 	for _, keep := range []bool{false, true} {

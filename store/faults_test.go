@@ -140,6 +140,11 @@ func (c *cluster) faults() map[string]func(i int) {
 		"drain an owner":                  func(i int) { c.drain(i, func() {}) },
 		"kill the master during a drain":  func(i int) { c.drain(i, func() { dwell(); c.restartMaster() }) },
 		"close an owner after the master": c.closeWithoutMaster,
+
+		"start an owner late after a full stop": func(i int) { c.startLate(i, c.master.finish) },
+		"start an owner late after a crash":     func(i int) { c.startLate(i, c.master.kill) },
+		"start an owner without a disk":         c.startWithoutDisk,
+		"fail the writes of a disk":             c.failWrites,
 	}
 	if c.freezable {
 		faults["hang a disk"] = c.hang

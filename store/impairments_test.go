@@ -4,6 +4,7 @@ package store_test
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -265,4 +266,47 @@ func (c *cluster) hang(int) {
 		holds(c.t, c.observer, key, value(key, 100))
 	}
 	remove()
+}
+
+// startLate stops the master and then an owner, which returns after the others have worked without it.
+func (c *cluster) startLate(i int, stopMaster func()) {
+	keys, remove := c.putSentinels(10, 100, store.PutOptions{Pin: info.HardPin, Preferred: []string{ownerName(i)}})
+	c.awaitOnDisks(keys)
+	stopMaster()
+	c.owners[i].do("close")
+	c.owners[i].kill()
+	c.master = startMaster(c.t, c.masterCfg)
+	require.NotErrorIs(c.t, c.observer.Remove(ctx, keys[0], force), store.ErrUnavailable)
+	dwell()
+	c.startOwner(i)
+	c.heal()
+	require.Equal(c.t, keys[1:], c.inTier(keys, true))
+	remove()
+}
+
+// startWithoutDisk restarts an owner while its disk cannot be opened, and again when it can.
+func (c *cluster) startWithoutDisk(i int) {
+	c.owners[i].kill()
+	index := filepath.Join(c.dirs[i], "serry.index")
+	require.NoError(c.t, errors.Join(os.Rename(index, index+".kept"), os.Mkdir(index, 0o700)))
+	c.startOwner(i)
+	awaitPool(c.t, c.observer, "the disk is shown as failed", failing(c.dirs[i]))
+	dwell()
+	c.owners[i].kill()
+	require.NoError(c.t, errors.Join(os.Remove(index), os.Rename(index+".kept", index)))
+	c.startOwner(i)
+}
+
+// failWrites makes every write to the values of a disk fail for a while, and then restarts its owner.
+func (c *cluster) failWrites(i int) {
+	c.owners[i].do("break-disk")
+	eventually(c.t, "the disk is shown as failing", func() bool {
+		_, remove := c.putSentinels(10, 100, store.PutOptions{Preferred: []string{ownerName(i)}})
+		defer remove()
+		dwell()
+		s, err := c.observer.Status(ctx)
+		return err == nil && failing(c.dirs[i])(s)
+	})
+	c.owners[i].kill()
+	c.startOwner(i)
 }

@@ -39,7 +39,7 @@ func runMaster(args []string, out io.Writer) error {
 		return err
 	}
 	fmt.Fprintln(out, "ready", m.Addr())
-	_, _ = io.Copy(io.Discard, os.Stdin)
+	bufio.NewScanner(os.Stdin).Scan() // until a line or the end
 	return m.Close()
 }
 
@@ -105,6 +105,8 @@ func runClient(args []string, out io.Writer) error {
 			err = c.Write(ctx, upload)
 		case "drain":
 			err = drainAll(c)
+		case "break-disk":
+			_, err = breakDisk(cfg.DiskDir)
 		case "close":
 			err = c.Close()
 		case "commit":
@@ -156,6 +158,13 @@ func (p *process) do(command string) {
 func (p *process) kill() {
 	p.Signal(syscall.SIGKILL)
 	<-p.Done()
+}
+
+// finish ends a master in good order.
+func (p *process) finish() {
+	require.NoError(p.t, p.Tell("finish"))
+	_, err := p.Wait(patience)
+	require.NoError(p.t, err)
 }
 
 func (p *process) stop() {

@@ -179,7 +179,7 @@ func transferError(span *mover.Span) error {
 	case errors.Is(span.Err, mover.ErrLocalMemory):
 		return fmt.Errorf("%w: %w", ErrInvalid, span.Err)
 	case errors.Is(span.Err, ErrCorrupt):
-		return fmt.Errorf("%w, on the disk of %s", ErrCorrupt, span.Target.Name)
+		return fmt.Errorf("%w, on the disk of %s", span.Err, span.Target.Name)
 	}
 	return fmt.Errorf("%w: segment %s: %w", ErrTransfer, span.Target.Name, span.Err)
 }

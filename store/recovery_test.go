@@ -137,7 +137,9 @@ func TestMasterThatLostItsState(t *testing.T) {
 	dir := p.cfg.Dir
 	p.cfg.Dir = t.TempDir()
 	p.restart()
-	p.await("the memory is back", settled(1))
+	p.await("the memory is back, and the disk is shown as refused", func(s info.Pool) bool {
+		return failing(cfg.DiskDir)(s) && len(s.Segments) == 2 && s.Segments[0].State == "ok"
+	})
 	lacks(t, owner, "k")
 
 	copied := store.Config{Master: p.cfg.Listen, DiskDir: t.TempDir(), DiskBytes: cfg.DiskBytes, Log: quiet}

@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/owner"
@@ -105,6 +108,7 @@ func (c *Client) mountMemory(ctx context.Context, memory []byte, free func()) (*
 
 // MountDisk contributes one more directory or block device. path and size are as Config.DiskDir and DiskBytes, and Config.FormatDisk
 // and TakeOver apply. Each disk is a segment of its own, so one that fails or hangs does not affect the others.
+// After ErrDiskFailed or ErrUnknownDisk, the pool's status shows the disk with that error.
 func (c *Client) MountDisk(ctx context.Context, path string, size int64) (*Segment, error) {
 	s, err := c.mountDisk(ctx, path, size)
 	if err != nil {
@@ -130,11 +134,29 @@ func notFormattable(path string) error {
 }
 
 func (c *Client) mountDisk(ctx context.Context, path string, size int64) (*Segment, error) {
+	absolute, err := filepath.Abs(path)
+	if err != nil {
+		absolute = path
+	}
+	s, err := c.addDisk(ctx, path, absolute, size)
+	if errors.As(err, new(syscall.Errno)) && !errors.Is(err, ErrInvalid) && !errors.Is(err, ErrOwned) && !errors.Is(err, ErrUnavailable) {
+		err = fmt.Errorf("%w: %w", ErrDiskFailed, err)
+	}
+	switch {
+	case err == nil:
+		c.cfg.Log.Info("contributing a disk to the store", "disk", absolute, "size", bytesize.Text(s.size))
+	case errors.Is(err, ErrDiskFailed), errors.Is(err, ErrUnknownDisk):
+		c.owner.ReportUnusable(absolute, err)
+	}
+	return s, err
+}
+
+func (c *Client) addDisk(ctx context.Context, path, absolute string, size int64) (*Segment, error) {
 	volume, err := c.openDisk(path, size)
 	if err != nil {
 		return nil, err
 	}
-	part, err := c.owner.AddDisk(volume, path)
+	part, err := c.owner.AddDisk(volume, absolute)
 	if err != nil {
 		return nil, err
 	}

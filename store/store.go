@@ -43,6 +43,8 @@ var (
 	// ErrUnknownDisk is an ErrInvalid for a disk of another pool, or an older copy of one. The disk is left as it is.
 	ErrUnknownDisk = protocol.ErrUnknownDisk
 	ErrOwned       = raw.ErrOwned // of a block device or a DAX device
+	// ErrDiskFailed says that the operating system cannot open or write a disk. Any other error of a mount needs another setting.
+	ErrDiskFailed = errors.New("the disk has failed")
 
 	ErrUnavailable = protocol.ErrUnavailable // until the call's deadline; nothing was changed, unless ErrUncertain comes with it
 	// ErrUncertain accompanies the error of a put or a removal that the master may have applied. It is safe to repeat the call.

@@ -22,7 +22,7 @@ import (
 )
 
 // previousRelease is the commit with which this one must work together.
-const previousRelease = "c3d38e05"
+const previousRelease = "e1505149"
 
 // release has the programs of one source tree: the command, this package's tests, and testdata/engine.
 type release struct{ name, serry, tests, engine string }
@@ -211,5 +211,10 @@ func useAdditions(t *testing.T, previous *release) {
 		require.Equal(t, []error{nil, store.ErrNotFound}, []error{items[0].Err, items[1].Err})
 		holds(t, c, name(i), value(name(i), 64*kib))
 	}
-	require.ErrorIs(t, second.Drain(ctx), store.ErrVersion)
+	require.NoError(t, second.Drain(ctx))
+	bad := filepath.Join(blankFile(t, 1), "disk")
+	_, err = c.MountDisk(ctx, bad, mib)
+	require.ErrorIs(t, err, store.ErrDiskFailed)
+	put(t, c, "the master has not been told", 10, hard)
+	awaitPool(t, c, "all segments are in use", func(s info.Pool) bool { return len(s.Segments) == 3 && !away(s) })
 }

@@ -51,6 +51,7 @@ type mooncakeStoreConfig struct {
 type mooncakeDisk struct {
 	Path  string
 	Bytes int64
+	Bad   bool // its directory could not be made or locked; such disks come last
 }
 
 type mooncakeStore struct {
@@ -115,7 +116,7 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 		Master: c.Master, Tenant: c.Tenant, Memory: c.Memory,
 		Timeout: time.Duration(milliseconds) * time.Millisecond, Log: x.log,
 	}
-	if c.Master == "" && len(c.Disks) > 0 { // its own master keeps its state there
+	if c.Master == "" && len(c.Disks) > 0 && !c.Disks[0].Bad { // its own master keeps its state there
 		cfg.DiskDir, cfg.DiskBytes, c.Disks = c.Disks[0].Path, c.Disks[0].Bytes, c.Disks[1:]
 	}
 	cfg.Cluster, _ = knob.MCStoreCluster.Get()
@@ -142,7 +143,7 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 }
 
 // join opens the client and mounts its disks. Mooncake's master needs no volume, so its deployments lose the state whenever they replace
-// it. An engine must start then too, so it goes without a disk that the master refuses.
+// it. An engine must start then too, so it goes without a disk that the master refuses, as it does without one that has failed.
 func (x *mooncakeStore) join(cfg store.Config, disks []mooncakeDisk) error {
 	if err := x.open(context.Background(), cfg); err != nil {
 		return err
@@ -152,6 +153,8 @@ func (x *mooncakeStore) join(cfg store.Config, disks []mooncakeDisk) error {
 		if errors.Is(err, store.ErrUnknownDisk) {
 			x.log.Warn("mooncake.store: starting without an SSD, which is left as it is; to use it again, do as follows and restart this process",
 				"reason", err)
+		} else if errors.Is(err, store.ErrDiskFailed) {
+			x.log.Warn("mooncake.store: starting without an SSD; repair it or correct ssd_offload_path, and restart this process", "reason", err)
 		} else if err != nil {
 			return err
 		}

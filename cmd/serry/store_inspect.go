@@ -133,6 +133,14 @@ func printPool(out io.Writer, p *info.Pool) error {
 	if p.Role == "stale" {
 		fmt.Fprintln(t, "\tits state is an older copy, so it serves nobody; its log says what to do")
 	}
+	if r := p.Recovery; r != nil {
+		fmt.Fprintf(t, "\t%d of %d segments are mounted, and %d copies have been reported\n", r.Mounted, r.Segments, r.Copies)
+	}
+	for _, s := range p.Segments {
+		if s.Error != "" {
+			fmt.Fprintf(t, "\tthe disk %s of %s is failing: %s\n", admin.KeyText(s.Path), s.Name, admin.KeyText(s.Error))
+		}
+	}
 	if p.StateError != "" {
 		fmt.Fprintf(t, "\tit cannot write its state: %s\n", p.StateError)
 	}
@@ -146,7 +154,7 @@ func printPool(out io.Writer, p *info.Pool) error {
 	if len(p.Segments) == 0 {
 		fmt.Fprintln(t, "\nNo client contributes memory yet. Start one with: serry store serve")
 	} else {
-		fmt.Fprintln(t, "\nSEGMENT\tTIER\tSTATE\tADDRESS\tSIZE\tUSED\tCOPIES")
+		fmt.Fprintln(t, "\nSEGMENT\tTIER\tSTATE\tADDRESS\tSIZE\tUSED\tCOPIES\tPATH")
 	}
 	slices.SortStableFunc(p.Segments, func(a, b info.Segment) int { return strings.Compare(a.Name, b.Name) })
 	for _, s := range p.Segments {
@@ -154,7 +162,11 @@ func printPool(out io.Writer, p *info.Pool) error {
 		if s.State == "away" { // the master does not know them
 			used, copies = "-", "-"
 		}
-		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\t%s\t%s\n", cmp.Or(s.Name, s.ID), admin.Tier(s.Disk), s.State, s.Address, bytesize.Text(s.Size), used, copies)
+		if s.State == "away" && s.Error != "" {
+			s.State = "failed"
+		}
+		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\n", cmp.Or(s.Name, s.ID), admin.Tier(s.Disk), s.State, cmp.Or(s.Address, "-"),
+			bytesize.Text(s.Size), used, copies, admin.KeyText(cmp.Or(s.Path, "-")))
 	}
 	for i, tenant := range p.Tenants {
 		if i == 0 {

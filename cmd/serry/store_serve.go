@@ -9,7 +9,7 @@ import (
 	"net"
 	"os"
 	"slices"
-	"syscall"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -25,6 +25,7 @@ The objects on a disk are found again after a restart. The process follows resta
 
 A disk is a directory, or a block device such as an NVMe-oF namespace. --memory-file takes a DAX device, which is how Linux
 presents CXL memory; no CXL hardware has run it. A plain file can stand in for either device. A device has one owner at a time.
+A disk that cannot be opened is left out with a warning, and the pool's status shows it.
 
 On the first signal the objects in its memory are copied to other clients or to a disk, for up to --grace: hard pins first,
 then the most recently used. In a full pool it waits for half of that time for a replacement to join, and then evicts. A second
@@ -65,7 +66,7 @@ func (c *storeFlags) serveCommand() *cobra.Command {
 	f := cmd.Flags()
 	f.Var(sizeValue{&memory}, "memory", "memory to contribute, or 0 for none; with --memory-file, how much of it to use, and all of it unless given")
 	f.StringVar(&v.memoryFile, "memory-file", "", "DAX `device` to contribute instead of this process's memory; its bytes are overwritten")
-	f.StringArrayVar(&v.disks, "disk", nil, "`directory or device` to contribute as the SSD tier; may be repeated")
+	f.StringArrayVar(&v.disks, "disk", nil, "`directory or device` to contribute as the SSD tier; may be repeated, or list several with commas")
 	f.Var(sizesValue{&v.diskSizes}, "disk-size", "the most that a disk may hold; give it once for all disks, or once for each "+
 		"(default: a whole device, or 90% of what a directory holds and has free)")
 	f.BoolVar(&c.FormatDisk, "format", false, "format each device of --disk that is blank; one that holds anything else is refused")
@@ -79,53 +80,33 @@ func (c *storeFlags) serveCommand() *cobra.Command {
 	return cmd
 }
 
-// diskSize returns the --disk-size of a disk, or 0.
-func (v *serveFlags) diskSize(i int) int64 {
-	if len(v.diskSizes) == 0 {
-		return 0
+// resolve checks the flags.
+func (v *serveFlags) resolve(warnings io.Writer) error {
+	if len(v.disks) == 1 && v.disks[0] == "" {
+		v.disks = nil
 	}
-	if len(v.diskSizes) == len(v.disks) {
-		return v.diskSizes[i]
-	}
-	return v.diskSizes[len(v.diskSizes)-1] // as with any flag, the last one counts
-}
-
-// sharingFileSystem returns two of the disks that are directories on one file system, or empty strings.
-func sharingFileSystem(disks []string) (a, b string) {
-	first := map[uint64]string{}
-	for _, name := range disks {
-		if about, err := os.Stat(name); err == nil && about.IsDir() {
-			device := uint64(about.Sys().(*syscall.Stat_t).Dev)
-			if other, ok := first[device]; ok {
-				return other, name
-			}
-			first[device] = name
-		}
-	}
-	return "", ""
-}
-
-// resolve checks the flags, and puts the first disk into the configuration.
-func (v *serveFlags) resolve() error {
-	if len(v.disks) > 0 {
-		v.DiskDir, v.DiskBytes = v.disks[0], v.diskSize(0)
-	}
+	v.splitDisks(warnings)
 	tiny := func(size int64) bool { return size > 0 && size < 64<<10 }
 	switch {
-	case len(v.disks) > 1 && slices.Contains(v.disks, ""):
+	case slices.Contains(v.disks, ""):
 		return &exitCode{exitUsage, errors.New("one --disk is empty; give each a directory or a device")}
-	case v.Memory == 0 && v.DiskDir == "" && v.memoryFile == "":
+	case v.Memory == 0 && len(v.disks) == 0 && v.memoryFile == "":
 		return &exitCode{exitUsage, errors.New("there is nothing to contribute: give --memory or --disk")}
-	case v.diskSize(0) != 0 && v.DiskDir == "":
+	case v.diskSize(0) != 0 && len(v.disks) == 0:
 		return &exitCode{exitUsage, errors.New("--disk-size needs --disk")}
 	case len(v.disks) > 1 && len(v.diskSizes) > 1 && len(v.diskSizes) != len(v.disks):
 		return &exitCode{exitUsage, fmt.Errorf("%d --disk-size for %d --disk; give one size for all disks, or one for each", len(v.diskSizes), len(v.disks))}
-	case v.FormatDisk && v.DiskDir == "":
+	case v.FormatDisk && len(v.disks) == 0:
 		return &exitCode{exitUsage, errors.New("--format needs --disk")}
 	case tiny(v.Memory), slices.ContainsFunc(v.diskSizes, tiny):
 		return &exitCode{exitUsage, errors.New("--memory and --disk-size need at least 64KiB; a number without a unit, such as 4 for 4GiB, is bytes")}
 	case v.grace < 0:
 		return &exitCode{exitUsage, fmt.Errorf("--grace %v: want a duration of 0 or more", v.grace)}
+	}
+	if v.FormatDisk { // before the master is awaited; a device in /dev may have failed
+		if about, err := os.Stat(v.disks[0]); err == nil && about.IsDir() || err != nil && !strings.HasPrefix(v.disks[0], "/dev/") {
+			return &exitCode{exitUsage, fmt.Errorf("only a block device or an existing file can be formatted, and the disk is %q", v.disks[0])}
+		}
 	}
 	if v.memoryFile != "" {
 		if _, err := os.Stat(v.memoryFile); err != nil { // before the disk is formatted and joins the pool
@@ -136,7 +117,7 @@ func (v *serveFlags) resolve() error {
 }
 
 func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
-	if err := v.resolve(); err != nil {
+	if err := v.resolve(cmd.ErrOrStderr()); err != nil {
 		return err
 	}
 	var web net.Listener
@@ -151,13 +132,8 @@ func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, client.Close()) }()
-	for i := 1; i < len(v.disks); i++ {
-		if _, err := client.MountDisk(s.ctx, v.disks[i], v.diskSize(i)); err != nil {
-			return err
-		}
-	}
-	if a, b := sharingFileSystem(v.disks); a != "" && len(v.diskSizes) == 0 {
-		fmt.Fprintf(cmd.ErrOrStderr(), "serry: warning: %s and %s are on one file system, and each counts on 90%% of its free space; give --disk-size\n", a, b)
+	if err := v.mountDisks(s.ctx, client, cmd.ErrOrStderr()); err != nil {
+		return err
 	}
 	if v.memoryFile != "" {
 		if _, err := client.MountFile(s.ctx, v.memoryFile, v.fileBytes); err != nil {
@@ -225,7 +201,7 @@ func (v *serveFlags) drain(client *store.Client, s *signals, line *progress.Line
 			line.Say("moving objects: %v of %v", time.Since(begun).Round(time.Second), v.grace)
 			if client.Connected() {
 				masterSeen = time.Now()
-			} else if v.DiskDir != "" && time.Since(masterSeen) > masterWait {
+			} else if slices.ContainsFunc(client.Segments(), (*store.Segment).Disk) && time.Since(masterSeen) > masterWait {
 				line.Clear()
 				line.Keep("serry: the master does not answer, so the objects in memory go to this owner's disks")
 				cancel()

@@ -172,6 +172,32 @@ func TestStoreWarnsOfDisksThatShareAFileSystem(t *testing.T) {
 	out.await(t, "give --disk-size", 1)
 }
 
+func TestStoreStartsWithoutADiskThatHasFailed(t *testing.T) {
+	p, dir := &testPool{t: t}, t.TempDir()
+	p.startMaster("--listen 127.0.0.1:0")
+	defer func() { p.stop(p.master, p.output) }()
+	require.NoError(t, os.WriteFile(dir+"/dead", nil, 0o600))
+	require.Contains(t, p.store(1, "", "serve --memory 0 --disk", dir+"/dead/a"), "not a directory")
+	_, out := p.serve("--memory 0 --disk-size 1MiB --disk " + dir + "/dead/a," + dir + "/good")
+	out.await(t, "starting without a disk", 1)
+	out.await(t, "1 MiB of the disk "+dir+"/good", 1)
+	require.Eventually(t, func() bool { return strings.Contains(p.store(0, "", "stat"), "the disk "+dir+"/dead/a of ") }, time.Minute, time.Millisecond)
+	require.Regexp(t, `disk +ok .* `+dir+"/good\n", p.store(0, "", "stat"))
+}
+
+func TestListsOfDisks(t *testing.T) {
+	t.Chdir(t.TempDir())
+	t.Setenv("HOME", "/home")
+	require.NoError(t, os.Mkdir("empty,b", 0o700))
+	require.NoError(t, os.Mkdir("filled,b", 0o700))
+	require.NoError(t, os.WriteFile("filled,b/serry.volume", nil, 0o600))
+	v, warnings := serveFlags{disks: []string{"empty,b", "filled,b", "~/c; d,"}, diskSizes: []int64{1, 2, 3}}, new(strings.Builder)
+	v.splitDisks(warnings)
+	require.Equal(t, []string{"empty", "b", "filled,b", "/home/c", "d"}, v.disks)
+	require.Equal(t, []int64{1, 1, 2, 3, 3}, v.diskSizes)
+	require.Contains(t, warnings.String(), `"filled,b" as one directory`)
+}
+
 func TestStoreOnDevices(t *testing.T) {
 	p, disk, memory := &testPool{t: t}, filepath.Join(t.TempDir(), "disk"), filepath.Join(t.TempDir(), "memory")
 	for _, path := range []string{disk, memory} {

@@ -32,6 +32,8 @@ CASES = [
     ({"SerryStoreStateNotWritable"}, {f"store_state_writable{{{MASTER}}}": "0x20"}),
     ({"SerryStoreStateStale"}, {f'store_role{{{MASTER},role="stale"}}': "1x20"}),
     (set(), {f'store_role{{{MASTER},role="leader"}}': "1x20", f"store_state_writable{{{MASTER}}}": "1x20"}),
+    ({"SerryStoreDiskFailing"}, {f'store_disk_failing{{{MASTER},segment="a",path="/mnt/nvme0"}}': "0x10 1x10"}),
+    (set(), {f'store_disk_failing{{{MASTER},segment="a",path="/mnt/nvme0"}}': "0x17 1 0x2"}),
     ({"SerryStorePeersRefused"}, {f"store_refused_peers{{{MASTER}}}": "1x20"}),
 ]
 

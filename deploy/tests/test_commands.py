@@ -131,6 +131,8 @@ def check_dashboard(metrics):
     alerts = of_kind("everything", "PrometheusRule")[0]["spec"]["groups"][0]["rules"]
     for query in (rule["expr"] for rule in [*alerts, *(target for panel in panels for target in panel["targets"])]):
         for grouping, metric in re.findall(r"(?:by \(([^)]*)\)[^{]*?)?(serry_\w+)", query):
+            if metric.startswith("serry_store_disk_") and not re.search(r'^serry_store_capacity_bytes.*tier="disk"', metrics, re.M):
+                continue  # each disk has a series
             sample = re.search(rf"^{metric}\b.*", metrics, re.M)
             labels = set(re.findall(r"\w+", grouping)) - {"namespace", "job"}  # Prometheus adds these
             assert sample and all(f'{label}="' in sample[0] for label in labels), query

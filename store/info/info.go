@@ -71,7 +71,8 @@ type Segment struct {
 	Address string `json:"address"`
 	Host    string `json:"host"`
 	Disk    bool   `json:"disk"`
-	// State is "ok", "mounting", "draining", "slow" (its owner does not answer) or "away" (its owner has left, and may return).
+	// State is "ok", "mounting", "draining", "slow" (its owner does not answer), "failing" (a disk whose writes fail) or "away" (its
+	// owner has left, and may return, or cannot use the disk). A disk that its owner could not open may have no ID.
 	// The master does not know what a segment holds that is away, and gives 0 for Used, Copies and Fragmented.
 	State  string `json:"state"`
 	Size   int64  `json:"size"`
@@ -81,6 +82,26 @@ type Segment struct {
 	Fragmented int64 `json:"fragmented"`
 	// DrainEvictions counts the objects that the pool has lost to make room for drains of this segment.
 	DrainEvictions int64 `json:"drain_evictions"`
+
+	Path string `json:"path,omitempty"` // of a disk, on its owner's host; owners of 0.2.0 do not report it
+	// Error says why a disk is failing, or why its owner has left it out. It is empty while the disk works.
+	Error    string `json:"error,omitempty"`
+	IOErrors uint64 `json:"io_errors,omitempty"` // reads and writes of a disk that have failed since its owner started
+}
+
+// Recovery is the progress of a master that is "recovering".
+type Recovery struct {
+	Segments int   `json:"segments"` // that it expects
+	Mounted  int   `json:"mounted"`  // of those
+	Copies   int64 `json:"copies"`   // that their owners have reported so far
+}
+
+// MountDrops counts the copies that segments held when they returned, and that the master has dropped.
+type MountDrops struct {
+	Removed uint64 `json:"removed"` // the key was removed or replaced meanwhile
+	Unknown uint64 `json:"unknown"` // the master had no record of the copy, so it cannot tell whether the key was
+	Surplus uint64 `json:"surplus"` // the object has all its replicas elsewhere
+	Invalid uint64 `json:"invalid"` // the copy overlaps another, or is outside its segment
 }
 
 // Tenant describes a namespace of keys.
@@ -119,6 +140,8 @@ type Counters struct {
 
 	DrainEvictions  uint64 `json:"drain_evictions"`  // objects that the pool has lost to make room for drains
 	VersionRefusals uint64 `json:"version_refusals"` // connections of peers that speak another version of the protocol
+
+	MountDrops MountDrops `json:"mount_drops"`
 }
 
 // Peer describes a client that the master refuses.
@@ -132,7 +155,7 @@ type Peer struct {
 type Pool struct {
 	ID      string `json:"id"`
 	Address string `json:"address"`
-	// Role is "leader", "recovering" (a leader that waits for the owners' reports), "stale" (one that serves nobody,
+	// Role is "leader", "recovering" (a leader that lacks reports of owners), "stale" (one that serves nobody,
 	// because its state is an older copy) or "standby", for which the rest is empty.
 	Role   string        `json:"role"`
 	Uptime time.Duration `json:"uptime_ns"` // as the leader
@@ -153,4 +176,6 @@ type Pool struct {
 	StateError string `json:"state_error,omitempty"`
 	// Refused has up to 64 peers that have tried to connect with another version of the protocol in the last 5 minutes.
 	Refused []Peer `json:"refused,omitempty"`
+	// Recovery is nil unless the role is "recovering".
+	Recovery *Recovery `json:"recovery,omitempty"`
 }

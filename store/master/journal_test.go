@@ -2,6 +2,7 @@ package master_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -105,9 +106,13 @@ func TestBrokenJournalDelaysOnlyWhatItMustRecord(t *testing.T) {
 			return slices.ContainsFunc(p.Segments, func(s info.Segment) bool { return s.State == "away" })
 		})
 
-		soon, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
-		require.ErrorIs(t, c.Upsert(soon, "on the disk", []byte("new"), store.PutOptions{}), store.ErrUnavailable)
-		cancel()
+		err := store.ErrTransfer
+		for errors.Is(err, store.ErrTransfer) { // again if the machine has used up the time before the commit
+			soon, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
+			err = c.Upsert(soon, "on the disk", []byte("new"), store.PutOptions{})
+			cancel()
+		}
+		require.ErrorIs(t, err, store.ErrUnavailable)
 		// An owner that the machine delays gets a tombstone, so one of several attempts must succeed.
 		require.Eventually(t, func() bool {
 			ctx, cancel := context.WithTimeout(ctx, 2*time.Second)

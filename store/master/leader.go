@@ -27,6 +27,8 @@ const (
 	confirmTime = 250 * time.Millisecond
 	// hungTime is how long a write of the journal may take before the status shows it.
 	hungTime = 3 * time.Second
+	// stopTime is how long a master that stops waits for its last writes of the journal.
+	stopTime = 5 * time.Second
 )
 
 var errStopped = fmt.Errorf("%w: it no longer leads", protocol.ErrUnavailable)
@@ -39,11 +41,14 @@ type leader struct {
 	address string
 	ctx     context.Context
 	cancel  context.CancelFunc
-	running sync.WaitGroup
-	due     chan struct{}              // a round is
-	writes  chan []journal.Change      // from settle to write; one is under way at most
-	turn    chan struct{}              // held by the put for which space is being freed
-	served  atomic.Pointer[connection] // had the last request
+	// journalCtx outlasts ctx by stopTime, because no write may follow one that was cancelled.
+	journalCtx    context.Context
+	cancelJournal context.CancelFunc
+	running       sync.WaitGroup
+	due           chan struct{}              // a round is
+	writes        chan []journal.Change      // from settle to write; one is under way at most
+	turn          chan struct{}              // held by the put for which space is being freed
+	served        atomic.Pointer[connection] // had the last request
 
 	refusals     refusals
 	writingSince atomic.Int64 // host.Nanotime; 0 while the journal is not being written
@@ -86,6 +91,7 @@ func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.
 		l.catalog.Close()
 		return nil, err
 	}
+	l.journalCtx, l.cancelJournal = context.WithCancel(context.Background())
 	for _, loop := range []func(){l.tick, l.settle, l.write} {
 		l.running.Go(func() {
 			defer bug.Caught()
@@ -99,12 +105,37 @@ func (l *leader) close() error {
 	_ = l.with(func(c *catalog.Catalog) { c.Owners.Farewell() })
 	l.cancel()
 	_ = l.channel.Close()
+	defer l.cancelJournal()
+	limit := time.AfterFunc(stopTime, l.cancelJournal)
 	l.running.Wait()
+	limit.Stop()
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if err := l.recordKeys(); err != nil {
+		l.cfg.Log.Warn("the store's master could not record the keys of its segments; the next one starts as after a crash", "reason", err)
+	}
 	l.catalog.Close()
 	l.catalog = nil
 	return l.journal.Close()
+}
+
+// recordKeys makes the last write of a leader that has stopped. l.mu is held, and no turn follows.
+func (l *leader) recordKeys() error {
+	if l.cfg.place() == "" || !l.journal.Valid() || l.catalog.Owners.Stale() != nil {
+		return nil
+	}
+	if err := l.journalCtx.Err(); err != nil {
+		return fmt.Errorf("a write to %s has not ended: %w", l.cfg.place(), err)
+	}
+	select {
+	case changes := <-l.writes:
+		l.catalog.Rounds.Written(changes, errStopped)
+	default:
+	}
+	changes := l.catalog.LastChanges()
+	ctx, cancel := context.WithTimeout(l.journalCtx, stopTime)
+	defer cancel()
+	return l.journal.Apply(ctx, changes)
 }
 
 // with gives fn a turn with the catalog, and then sends the commands that it has made. fn is not called once the leader has stopped.
@@ -221,20 +252,15 @@ func (l *leader) tick() {
 			return
 		}
 		period := idleTick
-		var givenUp []ledger.Expired
 		_ = l.with(func(c *catalog.Catalog) {
 			if c.Tick() || l.changed != nil {
 				period = busyTick
 			}
 			p.watch(c.Owners.Away())
-			givenUp = c.Owners.GivenUp()
 			reports.read(c, l.now)
 			l.broadcast()
 		})
 		reports.write()
-		for _, s := range givenUp {
-			l.cfg.Log.Warn("giving up a segment that is away; it is emptied if it returns", "name", s.Name, "id", s.ID, "disk", s.Disk, "reason", s.Reason)
-		}
 		timer.Reset(period)
 	}
 }
@@ -290,12 +316,14 @@ func (l *leader) write() {
 		case <-l.ctx.Done():
 			return
 		}
+		if l.journalCtx.Err() != nil {
+			return
+		}
 		l.writingSince.Store(host.Nanotime())
-		err := l.journal.Apply(l.ctx, changes)
+		err := l.journal.Apply(l.journalCtx, changes)
 		l.writingSince.Store(0)
 		switch {
 		case l.ctx.Err() != nil:
-			return
 		case err != nil && !failing:
 			l.cfg.Log.Error("the store's master cannot write its state; mounts, and changes that an absent owner must learn of, wait for it", "reason", err)
 		case err == nil && failing:
@@ -307,10 +335,15 @@ func (l *leader) write() {
 			case <-l.ctx.Done():
 			}
 		}
-		_ = l.with(func(c *catalog.Catalog) {
+		stopped := l.with(func(c *catalog.Catalog) {
 			c.Rounds.Written(changes, err)
 			l.problem = err
 			l.broadcast()
 		})
+		if stopped != nil { // recordKeys must repeat a write that has failed
+			l.mu.Lock()
+			l.catalog.Rounds.Written(changes, err)
+			l.mu.Unlock()
+		}
 	}
 }

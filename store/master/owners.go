@@ -25,6 +25,7 @@ func (l *leader) serveOwner(s *peernet.Stream) {
 	host := s.Peer.Network ^ xxhash.Sum64String(s.Peer.Hostname)
 	if !l.refusals.admits(s, l.cfg.Log) || out.OfferMirror(s) != nil || l.with(func(c *catalog.Catalog) {
 		w = c.Owners.Attach(out, s.Peer.Encode(), host, s.Peer.Hostname, protocol.MinorOf(s))
+		w.SetName(s.Peer.Name)
 	}) != nil {
 		return
 	}

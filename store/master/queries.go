@@ -5,6 +5,8 @@ import (
 	"context"
 	"fmt"
 	"regexp"
+	"runtime"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/store/info"
@@ -37,7 +39,6 @@ func (l *leader) overview() info.Pool {
 // long one that has achieved something.
 func (l *leader) query(ctx context.Context, tenant string, method protocol.Method, q *protocol.Query, advanced func()) (a protocol.Answer, err error) {
 	tenant = cmp.Or(tenant, protocol.DefaultTenant)
-	deadline := deadlineOf(ctx)
 	var problem error
 	switch method {
 	case protocol.Overview:
@@ -51,7 +52,7 @@ func (l *leader) query(ctx context.Context, tenant string, method protocol.Metho
 	case protocol.List, protocol.RemoveMatching:
 		var pattern *regexp.Regexp
 		if pattern, err = compile(q.Pattern); err == nil && method == protocol.List {
-			err = l.whenReady(ctx, deadline, func(c *catalog.Catalog) { a.Objects, a.Cursor = c.List(tenant, pattern, q.Cursor) })
+			a.Objects, a.Cursor, err = l.list(ctx, tenant, pattern, q.Cursor)
 		} else if err == nil {
 			a.Count, err = l.wipe(ctx, tenant, pattern, q.KeepLeased, advanced)
 		}
@@ -87,19 +88,52 @@ func (l *leader) stat(ctx context.Context, tenant, key string) ([]info.Object, e
 	return []info.Object{x}, cmp.Or(err, l.awaitRound(ctx, deadlineOf(ctx), round))
 }
 
+const (
+	// An answer to List ends after it has listPage objects, or after listSteps steps.
+	listPage  = 1024
+	listSteps = 128
+	// wipeWindow is how many keys a removal by pattern removes before it waits for the owners' confirmations.
+	wipeWindow = 4096
+)
+
+// list returns some objects from a cursor on, which is 0 at first, and the next cursor, which is 0 at the end.
+func (l *leader) list(ctx context.Context, tenant string, pattern *regexp.Regexp, cursor uint64) (objects []info.Object, next uint64, err error) {
+	var s *catalog.Search
+	err = l.whenReady(ctx, deadlineOf(ctx), func(c *catalog.Catalog) { s = c.NewSearch(tenant, pattern, cursor) })
+	for n, done := 0, false; err == nil && !done && n < listSteps && len(objects) < listPage; n++ {
+		err = l.with(func(*catalog.Catalog) { done = s.Collect() })
+		s.Match()
+		objects, next = s.AppendObjects(objects), s.Cursor()
+		runtime.Gosched()
+	}
+	return objects, next, err
+}
+
 func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp, keepLeased bool, advanced func()) (int, error) {
 	var w *catalog.Wipe
 	if err := l.whenReady(ctx, deadlineOf(ctx), func(c *catalog.Catalog) { w = c.NewWipe(tenant, pattern, keepLeased) }); err != nil {
 		return 0, err
 	}
 	defer func() { _ = l.with(func(*catalog.Catalog) { w.End() }) }()
-	for done := false; !done; {
+	var rounds []uint64
+	for done, confirmed := false, 0; !done; {
 		var round uint64
-		err := l.with(func(*catalog.Catalog) { round, done = w.Step() })
-		if err = cmp.Or(err, l.awaitRound(ctx, deadlineOf(ctx), round)); err != nil {
+		err := cmp.Or(l.with(func(*catalog.Catalog) { round, done = w.Step() }), ctx.Err())
+		if round != 0 && !slices.Contains(rounds, round) {
+			rounds = append(rounds, round)
+		}
+		if done || w.Removed-confirmed >= wipeWindow {
+			for i := 0; i < len(rounds) && err == nil; i++ {
+				err = l.awaitRound(ctx, deadlineOf(ctx), rounds[i])
+			}
+			rounds, confirmed = rounds[:0], w.Removed
+		}
+		if err != nil {
 			return w.Removed, fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
 		}
 		advanced()
+		w.Match()
+		runtime.Gosched() // a call that waits for the lock gets it now
 	}
 	return w.Removed, nil
 }

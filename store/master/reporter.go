@@ -6,25 +6,37 @@ import (
 
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/catalog"
+	"github.com/serry-project/serry/store/internal/ledger"
 )
 
 // reportPeriod is how often the log sums up the evictions.
 const reportPeriod = time.Minute
 
-// reporter logs the evictions of a catalog, and that it is stale. It reads within a turn, and writes outside of it.
+// reporter logs what a catalog has evicted, dropped and given up, and that it is stale. It reads within a turn, and writes outside of it.
 type reporter struct {
 	log              *slog.Logger
 	now, next        time.Duration
 	counters, logged info.Counters
 	stale            error
 	staleLogged      bool
+	givenUp          []ledger.Expired
+	dropped          []catalog.Dropped
 }
 
 func (r *reporter) read(c *catalog.Catalog, now time.Duration) {
 	r.now, r.counters, r.stale = now, c.Counters(), c.Owners.Stale()
+	r.givenUp, r.dropped = c.Owners.GivenUp(), c.Owners.Dropped()
 }
 
 func (r *reporter) write() {
+	for _, s := range r.givenUp {
+		r.log.Warn("giving up a segment that is away; it is emptied if it returns", "name", s.Name, "id", s.ID, "disk", s.Disk, "reason", s.Reason)
+	}
+	for _, d := range r.dropped {
+		r.log.Warn("dropped copies from a segment that has returned", "name", d.Name, "id", d.ID, "path", d.Path, "kept", d.Kept,
+			"removed_or_replaced", d.Removed, "unknown_to_the_master", d.Unknown, "surplus_replicas", d.Surplus, "invalid", d.Invalid)
+	}
+	r.givenUp, r.dropped = nil, nil
 	if r.stale != nil && !r.staleLogged {
 		r.log.Error("the store's master refuses all calls", "reason", r.stale)
 		r.staleLogged = true

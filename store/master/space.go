@@ -2,6 +2,7 @@ package master
 
 import (
 	"cmp"
+	"fmt"
 	"time"
 
 	"github.com/serry-project/serry/store/internal/catalog"
@@ -57,5 +58,8 @@ func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
 	}
 	p.Last = true
 	stopped := l.with(attempt)
+	if wait == catalog.Mounting { // clients repeat a call that fails so, until their own deadline
+		err = fmt.Errorf("%w: it is recovering, and the memory that could take the object is still mounting", protocol.ErrUnavailable)
+	}
 	return round, cmp.Or(stopped, err)
 }

@@ -125,6 +125,9 @@ func (s *settings) nativeConfig(cfg Config) (native transfer.Config, asked strin
 			err = fmt.Errorf("%w: SERRY_LINKS=rdma contradicts the protocol tcp or MC_FORCE_TCP; unset one of them", ErrInvalid)
 		}
 	}
+	if asked == "rpc_only" { // a client that only asks the master, and so wants no transport in particular
+		asked = ""
+	}
 	return native, asked, err
 }
 

@@ -45,6 +45,11 @@ groups:
         expr: max by (namespace, job) (serry_store_role{RELEASE, role="stale"}) == 1
         labels: {severity: critical}
         annotations: {summary: The store's master has an older state than its stores. Its log says what to do.}
+      - alert: SerryStoreDiskFailing
+        expr: max by (namespace, job, segment, path) (serry_store_disk_failing{RELEASE}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The disk {{ $labels.path }} of {{ $labels.segment }} fails. The master's status page has the error."}
       - alert: SerryStorePeersRefused
         expr: max by (namespace, job) (serry_store_refused_peers{RELEASE}) > 0
         for: 5m

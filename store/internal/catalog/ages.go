@@ -1,6 +1,73 @@
 package catalog
 
-import "time"
+import (
+	"cmp"
+	"slices"
+	"time"
+)
+
+// maxCheckpoints bounds the memory of ages.
+const maxCheckpoints = 4096
+
+// ages estimates from its version when an object was put. A master uses that in place of the last use, which owners do not know.
+type ages struct {
+	checkpoints []checkpoint // in order; the first is the master's start
+}
+
+// checkpoint says that the versions above one were given out after a time.
+type checkpoint struct {
+	version uint64
+	at      time.Duration
+}
+
+// note adds at most one checkpoint a second. When there are too many, it drops every other one.
+func (a *ages) note(version uint64, now time.Duration) {
+	if n := len(a.checkpoints); n > 0 && now-a.checkpoints[n-1].at < time.Second {
+		return
+	}
+	if len(a.checkpoints) == maxCheckpoints {
+		for i := range maxCheckpoints / 2 {
+			a.checkpoints[i] = a.checkpoints[2*i]
+		}
+		a.checkpoints = a.checkpoints[:maxCheckpoints/2]
+	}
+	a.checkpoints = append(a.checkpoints, checkpoint{version, now})
+}
+
+// of returns a time that grows with the version. It is negative for the versions of earlier masters.
+func (a *ages) of(version uint64) time.Duration {
+	i := 0
+	if version > a.checkpoints[0].version {
+		i, _ = slices.BinarySearchFunc(a.checkpoints, version, func(c checkpoint, v uint64) int { return cmp.Compare(c.version, v) })
+		i--
+	}
+	return a.checkpoints[i].at + time.Duration(version-a.checkpoints[i].version)
+}
+
+// sortLists orders the replicas of a segment or a tenant by their last use.
+func (x *index) sortLists(lists *[pins]list, which int) {
+	type entry struct {
+		used time.Duration
+		rid  ref
+	}
+	for i := range lists {
+		l := &lists[i]
+		entries := make([]entry, 0, l.len)
+		for rid := l.tail; rid != 0; rid = x.replicas.At(rid).links[which].prev {
+			entries = append(entries, entry{x.usedAt(rid), rid})
+		}
+		slices.SortFunc(entries, func(a, b entry) int {
+			if a.used != b.used {
+				return cmp.Compare(a.used, b.used)
+			}
+			return cmp.Compare(a.rid, b.rid)
+		})
+		*l = list{}
+		for _, e := range entries {
+			x.push(l, which, e.rid)
+		}
+	}
+}
 
 // maxAgeSteps bounds the search for the place of one replica in a list.
 const maxAgeSteps = 1024
@@ -26,8 +93,8 @@ func (c *Catalog) keepAge(rid ref) {
 		return
 	}
 	c.sortIn(&s.lists[o.list()], bySegment, rid)
-	if !s.Disk {
-		c.sortIn(&c.tenants[o.tenant].lists[o.list()], byTenant, rid)
+	if t := c.tenants[o.tenant]; !s.Disk && !t.unsorted {
+		c.sortIn(&t.lists[o.list()], byTenant, rid)
 	}
 }
 

@@ -10,8 +10,6 @@
 package catalog
 
 import (
-	"fmt"
-	"math"
 	"time"
 
 	"github.com/serry-project/serry/store/info"
@@ -43,30 +41,24 @@ type Catalog struct {
 	now    time.Duration
 
 	groups   groups
-	tenants  []*tenant
+	tenants  []*tenant // by ID; nil for those that were released
 	byName   map[string]*tenant
 	counters info.Counters
 	counts   struct{ objects, bytes, soft, hard, degraded int64 }
 	wipes    []*Wipe // that are running
 	watches  []*Watch
 
-	Clients Clients
-	Owners  Owners
-	Rounds  Rounds
-	placer  placer
-	evictor evictor
-	copier  copier
+	Clients      Clients
+	Owners       Owners
+	Rounds       Rounds
+	placer       placer
+	evictor      evictor
+	copier       copier
+	keyLogger    keyLogger
+	ages         ages
+	tenantsSwept time.Duration
 
 	layout protocol.Layout // scratch
-}
-
-type tenant struct {
-	id      uint16
-	name    []byte
-	hash    uint64
-	used    uint64 // bytes of memory
-	objects int64
-	lists   [pins]list // of its replicas in memory
 }
 
 // New returns a catalog without objects, which waits for the segments of the ledger.
@@ -77,7 +69,8 @@ func New(policy Policy, l *ledger.Ledger, seed uint64) *Catalog {
 	c.Owners.init(c)
 	c.Rounds.init(c)
 	c.copier.init(c)
-	c.placer.c, c.placer.draws, c.evictor.c = c, seed, c
+	c.placer.c, c.placer.draws, c.evictor.c, c.keyLogger.c = c, seed, c, c
+	c.ages.note(l.Stamp(), 0)
 	return c
 }
 
@@ -91,39 +84,24 @@ func (c *Catalog) Advance(now time.Duration) { c.now = now }
 func (c *Catalog) Tick() (busy bool) {
 	c.Clients.expire()
 	c.Owners.purgeSome()
-	if c.Owners.tick(); c.Owners.Recovering() {
+	c.Owners.tick()
+	if c.Owners.Recovering() {
 		return c.Owners.stale == nil
 	}
+	c.ages.note(c.ledger.Stamp(), c.now)
+	c.sweepTenants()
+	logging := c.keyLogger.step()
 	c.evictor.findEndedPins()
 	c.evictor.background(4096)
 	c.copier.scan()
 	c.copier.pump()
-	return c.evictor.active || c.copier.busy() || len(c.Owners.leaving) > 0
+	return logging || c.evictor.active || c.copier.busy() || len(c.Owners.leaving) > 0
 }
 
 // SetQuota changes a quota. It is durable after the round that it returns.
 func (c *Catalog) SetQuota(tenant string, bytes int64) uint64 {
 	c.ledger.SetQuota(tenant, bytes)
 	return c.Rounds.Next()
-}
-
-func (c *Catalog) quota(t *tenant) uint64 {
-	if len(c.ledger.Quotas) == 0 {
-		return 0
-	}
-	return uint64(c.ledger.Quotas[string(t.name)])
-}
-
-func (c *Catalog) tenant(name []byte) (*tenant, error) {
-	t := c.byName[string(name)]
-	if t == nil {
-		if len(c.tenants) > math.MaxUint16 {
-			return nil, fmt.Errorf("%w: the master has seen %d tenants, which is the limit", protocol.ErrInvalid, len(c.tenants))
-		}
-		t = &tenant{id: uint16(len(c.tenants)), name: append([]byte(nil), name...), hash: ledger.TenantHash(name)}
-		c.tenants, c.byName[string(name)] = append(c.tenants, t), t
-	}
-	return t, nil
 }
 
 // Key is a key of a request.

@@ -43,6 +43,7 @@ func (x *Clients) Open(tenant, name string) (*Client, error) {
 	cl := &Client{id: x.c.ledger.NextVersion(), tenant: t, name: name, heard: x.c.now, holds: map[uint64]*hold{}}
 	x.sessions[cl.id] = cl
 	x.open++
+	t.sessions++
 	return cl, nil
 }
 
@@ -97,6 +98,7 @@ func (x *Clients) expire() {
 				x.end(cl, id)
 			}
 			delete(x.sessions, cl.id)
+			cl.tenant.sessions--
 		}
 	}
 }

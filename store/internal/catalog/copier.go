@@ -14,6 +14,8 @@ const (
 	// An owner runs at most so many fetches into each tier, and starts none beyond so many bytes.
 	maxFetches    = 32
 	maxFetchBytes = 64 << 20
+	// maxBatchedFetches replaces maxFetches for memory whose owner fetches in batches.
+	maxBatchedFetches = 512
 
 	fetchPause    = 100 * time.Millisecond // after a fetch has failed
 	diskPause     = time.Second            // after a disk has failed
@@ -40,10 +42,13 @@ func (x *copier) init(c *Catalog) {
 type load struct {
 	fetches int
 	bytes   uint64
+	batched bool
 	moved   time.Duration // when the first one began, or the latest one ended
 }
 
-func (l *load) full() bool { return l.fetches >= maxFetches || l.bytes >= maxFetchBytes }
+func (l *load) full() bool {
+	return l.fetches >= maxBatchedFetches || l.fetches >= maxFetches && !l.batched || l.bytes >= maxFetchBytes
+}
 
 // stalled reports whether a segment should get no copies now, because they would not end.
 func (x *copier) stalled(s *segment) bool {
@@ -130,7 +135,7 @@ func (x *copier) pump() {
 	if x.c.Owners.Recovering() {
 		return
 	}
-	if x.c.now >= x.pausedUntil {
+	if x.c.now >= x.pausedUntil && x.c.Owners.recovered { // until then, a replica may only not be reported yet
 		x.restores.pump(&x.c.index, x.restore)
 	}
 	x.pumpDisks()
@@ -334,6 +339,7 @@ func (x *copier) fetch(id ref, stripe uint32, s *segment) outcome {
 		return blocked
 	}
 	rid, r := c.placer.allocate(id, stripe, s, filling)
+	s.LogKey(o.hash)
 	m := c.Owners.message(protocol.Fetch, s)
 	m.Sources = m.Sources[:0]
 	for _, source := range c.replicasOf(o) {

@@ -18,9 +18,11 @@ func (nowhere) Send(*protocol.Message) {}
 func (nowhere) Flush()                 {}
 func (nowhere) Close()                 {}
 
-// leave begins to take a segment out of the index. Unless it is gone for good, the ledger learns which keys it may hold.
-func (x *Owners) leave(s *segment, gone bool) {
-	c, w := x.c, s.owner
+// leave begins to take a segment out of the index. withdrawn says that its owner has done that, and so has given up memory for
+// good, and saves nothing to a disk. Unless the segment is gone, the ledger learns which keys it may hold.
+func (x *Owners) leave(s *segment, withdrawn bool) {
+	c, w, gone := x.c, s.owner, withdrawn && !s.Disk
+	x.endReport(s)
 	for i, rid := range w.drops {
 		if rid != 0 && c.replicas.At(rid).segment == s.number {
 			w.drops[i] = 0
@@ -30,8 +32,12 @@ func (x *Owners) leave(s *segment, gone bool) {
 	for piece := range s.fetches {
 		fetched = append(fetched, c.copier.endFetch(s, piece))
 	}
-	wasReady := s.state == ready
-	if wasReady && !gone {
+	var filter ledger.Filter
+	switch {
+	case gone || s.state < opening:
+	case !withdrawn && c.ledger.MayBeSavedTo(s.Segment):
+		filter = c.ledger.OwnerFilter(s.Segment)
+	default:
 		s.keys = ledger.NewFilter(s.inactive.len + s.copies())
 	}
 	s.state, s.owner = leaving, &Owner{sink: nowhere{}, slow: true, silent: true, gone: true}
@@ -47,7 +53,7 @@ func (x *Owners) leave(s *segment, gone bool) {
 		for _, wipe := range c.wipes {
 			wipes = append(wipes, wipe.record)
 		}
-		c.ledger.Left(s.Segment, nil, wipes, c.now)
+		c.ledger.Left(s.Segment, filter, wipes, c.now)
 		c.Rounds.buryAll()
 	}
 	if s.Device { // its replicas are made again on the others

@@ -13,7 +13,7 @@ import (
 )
 
 // drainStep is how many replicas one step of a drain visits.
-const drainStep = 256
+const drainStep = maxBatchedFetches + 256
 
 // Drain empties segments: hard pins first, then soft pins, then the rest, each from the most recently used. So a drain that is cut
 // short has saved what matters most.

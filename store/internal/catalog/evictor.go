@@ -57,8 +57,13 @@ func (e *evictor) batchBytes() uint64 {
 
 func (e *evictor) objectOf(rid ref) *object { return e.c.objects.At(e.c.replicas.At(rid).object) }
 
+// pinEnded counts from the report of an object whose last use is not known.
 func (e *evictor) pinEnded(o *object) bool {
-	return e.c.now-o.used > time.Duration(o.pinTime)*time.Second
+	since := o.used
+	if o.flags&adopted != 0 {
+		since = o.leased
+	}
+	return e.c.now-since > time.Duration(o.pinTime)*time.Second
 }
 
 // findEndedPins visits a few objects, and moves those whose soft pin has ended to where eviction looks. Pins differ in length, so
@@ -153,6 +158,10 @@ func (e *evictor) makeRoom(short shortage, u Urgency) bool {
 }
 
 func (e *evictor) fromTenant(t *tenant, bytes uint64, u Urgency, spare bool) {
+	if t.unsorted && !e.c.Owners.mountingMemory() {
+		e.c.sortLists(&t.lists, byTenant)
+		t.unsorted = false
+	}
 	e.run(&sweep{lists: &t.lists, which: byTenant, urgency: u, bytes: bytes, objects: scanStep, spare: spare})
 }
 

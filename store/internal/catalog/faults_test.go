@@ -27,7 +27,10 @@ func (s *simulation) fault() {
 		kind = 8 + kind%8
 	}
 	switch kind {
-	case 0, 1:
+	case 0:
+		s.startMaster()
+	case 1:
+		s.stopInOrder()
 		s.startMaster()
 	case 2, 3:
 		s.disconnect(o)
@@ -63,6 +66,14 @@ func (s *simulation) fault() {
 	}
 }
 
+// stopInOrder makes the last write of a master, which stopMaster may cut short.
+func (s *simulation) stopInOrder() {
+	if s.changes != nil {
+		s.endWrite(s.random.IntN(2) == 0)
+	}
+	s.changes = s.c.LastChanges()
+}
+
 func (o *simOwner) disk() *simSegment {
 	if len(o.segments) < 2 {
 		return nil
@@ -75,7 +86,7 @@ func (s *simulation) wipeNothing() {
 	for n := 0; n < 70 && !s.c.Owners.Recovering(); n++ {
 		s.ids++
 		w := s.c.NewWipe("t", regexp.MustCompile(fmt.Sprint("^other-", s.ids%200, "/")), false)
-		w.Step()
+		finishWipe(w)
 		w.End()
 	}
 }
@@ -139,7 +150,7 @@ func (s *simulation) report(o *simOwner) {
 		return
 	}
 	n, _ := strconv.Atoi(string(m.Piece.Key[len("key-"):]))
-	if k := simKey(n); m.Piece.Version >= s.superseded[n] {
+	if k := simKey(n); m.Piece.Version >= s.superseded[n] && (s.maxTombstones == 0 || s.c.ledger.Covers(o.owner.segments[m.Segment].Segment, k.Hash)) {
 		_, kept := s.c.findVersion(s.c.tenants[0], &k, m.Piece.Version)
 		require.NotNil(s.t, kept, "key %d was dropped from a segment that returned, and nobody had removed it", n)
 	}

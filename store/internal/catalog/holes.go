@@ -37,6 +37,7 @@ func (e *evictor) lastUse(x *sweep, start uint64, soft bool) (latest time.Durati
 	if start+space.Round(x.hole) > x.segment.Size {
 		return 0, false
 	}
+	latest = math.MinInt64
 	for rid := range e.c.within(x.segment, start, x.hole) {
 		o := e.objectOf(rid)
 		if o.pin == info.HardPin || o.pin == info.SoftPin && !soft && !e.pinEnded(o) || e.inUse(x, o) || e.spared(x, o) ||

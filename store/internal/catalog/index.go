@@ -63,6 +63,7 @@ const (
 	toRestore                    // it is in that backlog
 	toOffload                    // it is in that backlog
 	toDevices                    // it is in that backlog
+	adopted                      // it has not been used since an owner reported it, which was at the time leased
 )
 
 func (o *object) shape() protocol.Shape {

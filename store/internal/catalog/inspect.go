@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"cmp"
-	"regexp"
 	"slices"
 
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -11,9 +10,6 @@ import (
 	"github.com/serry-project/serry/store/internal/slab"
 	"github.com/serry-project/serry/store/internal/space"
 )
-
-// listPage is the most objects in one answer.
-const listPage = 1024
 
 func (c *Catalog) describe(o *object) info.Object {
 	return info.Object{
@@ -39,21 +35,6 @@ func (c *Catalog) Stat(tenant string, key []byte) (x info.Object, round uint64, 
 	return x, c.Rounds.show(o), true
 }
 
-// List returns some objects from a cursor on, which is 0 at first, and the next cursor, which is 0 at the end.
-func (c *Catalog) List(tenant string, pattern *regexp.Regexp, cursor uint64) (objects []info.Object, next uint64) {
-	t, end := c.byName[tenant], uint64(c.objects.End())
-	next = min(max(cursor, 1), end)
-	for limit := min(next+4*scanStep, end); t != nil && next < limit && len(objects) < listPage; next++ {
-		if o := c.objects.At(ref(next)); o.state == complete && o.tenant == t.id && pattern.Match(c.key(o)) {
-			objects = append(objects, c.describe(o))
-		}
-	}
-	if t == nil || next == end {
-		next = 0
-	}
-	return objects, next
-}
-
 // Counters returns what has happened since the master began to lead.
 func (c *Catalog) Counters() info.Counters { return c.counters }
 
@@ -65,8 +46,8 @@ func (c *Catalog) Overview() info.Pool {
 	}
 	if c.Owners.stale != nil {
 		p.Role = "stale"
-	} else if c.Owners.Recovering() {
-		p.Role = "recovering"
+	} else if !c.Owners.recovered {
+		p.Role, p.Recovery = "recovering", c.Owners.progress()
 	}
 	c.eachSlab(func(s *slab.Bytes) { p.IndexBytes += s.Committed() })
 	for _, s := range c.Owners.mounted {
@@ -76,9 +57,12 @@ func (c *Catalog) Overview() info.Pool {
 		owner, _ := peernet.ParseAddress(s.Owner)
 		p.Segments = append(p.Segments, describeSegment(s, owner.Hostname, "away"))
 	}
+	p.Segments = c.Owners.withFaults(p.Segments)
 	slices.SortStableFunc(p.Segments, func(a, b info.Segment) int { return cmp.Compare(a.Name, b.Name) })
 	for _, t := range c.tenants {
-		p.Tenants = append(p.Tenants, info.Tenant{Name: string(t.name), Quota: int64(c.quota(t)), Used: int64(t.used), Objects: t.objects})
+		if t != nil && (!t.idle() || c.quota(t) > 0) {
+			p.Tenants = append(p.Tenants, info.Tenant{Name: string(t.name), Quota: int64(c.quota(t)), Used: int64(t.used), Objects: t.objects})
+		}
 	}
 	for name, quota := range c.ledger.Quotas {
 		if c.byName[name] == nil {
@@ -90,7 +74,7 @@ func (c *Catalog) Overview() info.Pool {
 }
 
 func describeSegment(s *ledger.Segment, host, state string) info.Segment {
-	return info.Segment{ID: s.ID.String(), Name: s.Name, Address: s.Engine, Host: host, Disk: s.Disk, State: state, Size: int64(s.Size)}
+	return info.Segment{ID: s.ID.String(), Name: s.Name, Address: s.Engine, Host: host, Disk: s.Disk, State: state, Size: int64(s.Size), Path: s.Path}
 }
 
 func (s *segment) describe() info.Segment {

@@ -119,6 +119,7 @@ func (c *Catalog) publish(rid ref) {
 	r := c.replicas.At(rid)
 	c.setState(rid, live)
 	s := c.segmentOf(r)
+	s.LogKey(c.objects.At(r.object).hash)
 	m := c.Owners.message(protocol.Add, s)
 	m.Piece = c.piece(c.objects.At(r.object), r)
 	c.Owners.send(s.owner, m)
@@ -253,7 +254,7 @@ func (c *Catalog) touch(id ref) {
 		if o.used == c.now && at == id {
 			return
 		}
-		o.used = c.now
+		o.used, o.flags = c.now, o.flags&^adopted
 		for rid, r := range c.replicasOf(o) {
 			if s := c.segmentOf(r); r.state == live {
 				if c.toFront(&s.lists[o.list()], bySegment, rid); !s.Disk {

@@ -36,6 +36,8 @@ type Owner struct {
 	address  []byte
 	minor    protocol.Minor
 	segments map[protocol.ID]*segment
+	faults   map[string]protocol.DiskHealth // of all disks of its client, by path
+	name     string                         // of its client
 
 	sent, synced uint64 // numbers of Syncs
 	syncs        []pendingSync
@@ -87,7 +89,10 @@ type Owners struct {
 	purgeStep      int  // replicas at a time
 	anySilent      bool // an owner was, at the last tick
 
-	awaited   map[*ledger.Segment]bool // by the recovery; nil after it
+	awaited   map[*ledger.Segment]bool // before the first call is served; nil afterwards
+	recovered bool                     // the segments that had begun to mount by then have finished
+	reported  int64                    // pieces
+	dropped   []Dropped
 	stale     error
 	collected time.Duration
 	givenUp   []ledger.Expired
@@ -107,11 +112,14 @@ func (x *Owners) Attach(sink Sink, address []byte, host uint64, hostname string,
 	x.attached++
 	w := &Owner{
 		sink: sink, number: x.attached, host: host, hostname: hostname, address: address, minor: minor, segments: map[protocol.ID]*segment{},
-		heard: x.c.now, asked: x.c.now,
+		heard: x.c.now, asked: x.c.now, memoryLoad: load{batched: minor >= protocol.MinorDisks},
 	}
 	x.all[w] = true
 	return w
 }
+
+// SetName sets the name of an owner's client, under which the disks that it could not mount are listed.
+func (w *Owner) SetName(name string) { w.name = name }
 
 // Detach removes an owner whose connection has ended. Its segments are away.
 func (x *Owners) Detach(w *Owner) {
@@ -189,16 +197,20 @@ func (x *Owners) Handle(w *Owner, m *protocol.Message) error {
 		return x.mount(w, m)
 	case m.Op == protocol.Unmount:
 		if s != nil {
-			x.leave(s, !s.Disk)
+			x.leave(s, true)
 		}
 		x.send(w, &protocol.Message{Op: protocol.Unmounted, Segment: m.Segment})
+	case m.Op == protocol.Faulty:
+		w.noteFault(m.Disk)
 	case s == nil, x.stale != nil:
+	case m.Op == protocol.Located:
+		x.c.ledger.SetPath(s.Segment, m.Disk.Path)
 	case m.Op == protocol.Revised:
 		x.c.ledger.Confirm(s.Segment, m.Number, m.Number == s.witness.record)
 	case m.Op == protocol.Holds && s.state == reporting:
 		return x.c.adopt(s, &m.Piece)
 	case m.Op == protocol.Mounted && s.state == reporting:
-		x.finishMount(s)
+		x.finishReport(s)
 	case m.Op == protocol.Fetched:
 		x.c.copier.fetched(s, m.Piece.PieceID, m.Status)
 	case m.Op == protocol.Damaged:
@@ -232,6 +244,9 @@ func (x *Owners) synced(w *Owner, number uint64) error {
 	w.synced, w.confirmed, w.syncs = number, p.queued, slices.Delete(w.syncs, 0, 1)
 	w.drops, w.dropsAwaited = slices.Delete(w.drops, 0, p.drops), w.dropsAwaited-p.drops
 	for _, s := range w.segments {
+		if s.state == confirming && number >= s.readySync {
+			x.confirmReport(s)
+		}
 		if s.state == ready && number >= s.readySync && p.stamp != 0 {
 			c.ledger.CaughtUp(s.Segment, p.stamp)
 		}

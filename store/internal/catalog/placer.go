@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -29,13 +30,14 @@ type placer struct {
 func (p *placer) rebuild() {
 	p.segments, p.views, p.byName, p.largest = nil, nil, map[string][]int{}, 0
 	p.capacity, p.available, p.unpinned = 0, 0, 0
-	owners, most := map[*Owner]uint64{}, uint64(0)
+	owners, most, names := map[*Owner]uint64{}, uint64(0), map[string]int{}
 	for _, s := range p.c.Owners.mounted {
 		if s.Disk {
 			continue
 		}
 		s.view, s.available = len(p.views), 0
-		v := place.Segment{Owner: s.owner.number, Host: s.owner.host, Size: s.Size / space.Align * space.Align, Closed: !s.open()}
+		names[s.Name] = cmp.Or(names[s.Name], len(names)+1)
+		v := place.Segment{Owner: s.owner.number, Host: s.owner.host, Name: names[s.Name], Size: s.Size / space.Align * space.Align, Closed: !s.open()}
 		p.segments, p.views = append(p.segments, s), append(p.views, v)
 		if !v.Closed {
 			p.byName[s.Name], p.largest, p.capacity = append(p.byName[s.Name], s.view), max(p.largest, v.Size), p.capacity+v.Size

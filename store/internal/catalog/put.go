@@ -27,6 +27,7 @@ const (
 	NoWait   Wait = iota
 	Evicting      // space is being freed for it
 	Stuck         // nothing can be evicted now
+	Mounting      // the same, but memory is mounting; Put.Last does not end this wait
 )
 
 // Begin reserves space and appends the results, unless the first key has to wait. Keys after one that has to wait are left for later,
@@ -46,12 +47,15 @@ func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, roun
 			round, status = max(round, c.Rounds.show(o)), protocol.Exists
 		} else if wait == NoWait && len(*out) <= fullResponse {
 			id, status, wait = c.reserve(cl.tenant, k, p, ahead)
+			if wait == Stuck && status == protocol.NoSpace && c.Owners.mountingMemory() {
+				wait = Mounting
+			}
 			switch {
 			case wait == NoWait:
-			case i == 0 && !p.Last:
+			case i == 0 && (!p.Last || wait == Mounting):
 				c.Clients.recycle(h)
 				return wait, 0
-			case i > 0 && (!p.Last || wait == Evicting):
+			case i > 0 && (!p.Last || wait != Stuck):
 				status = protocol.Later
 			default:
 				wait = NoWait

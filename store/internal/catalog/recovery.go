@@ -1,10 +1,90 @@
 package catalog
 
 import (
+	"slices"
+
+	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/ledger"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/space"
 )
+
+// report is what the master keeps while a segment lists its pieces.
+type report struct {
+	last     uint64 // the version of the last piece
+	unsorted bool   // the pieces have not come in the order of their versions
+	drops    info.MountDrops
+}
+
+func (r *report) countDrop(removed, stale bool) {
+	switch {
+	case removed:
+		r.drops.Removed++
+	case stale:
+		r.drops.Unknown++
+	default:
+		r.drops.Surplus++
+	}
+}
+
+// Dropped is what a mount has dropped, for the log.
+type Dropped struct {
+	Name, Path string
+	ID         protocol.ID
+	Kept       int
+	info.MountDrops
+}
+
+// endReport counts what was dropped from a segment whose report has ended, or was cut short.
+func (x *Owners) endReport(s *segment) {
+	drops, total := s.report.drops, &x.c.counters.MountDrops
+	if drops != (info.MountDrops{}) {
+		total.Removed, total.Unknown = total.Removed+drops.Removed, total.Unknown+drops.Unknown
+		total.Surplus, total.Invalid = total.Surplus+drops.Surplus, total.Invalid+drops.Invalid
+		x.dropped = append(x.dropped, Dropped{s.Name, s.Path, s.ID, s.copies(), drops})
+	}
+	s.report = report{}
+}
+
+// Dropped returns the mounts that have dropped something since the last call.
+func (x *Owners) Dropped() (mounts []Dropped) {
+	mounts, x.dropped = x.dropped, nil
+	return mounts
+}
+
+// Recovering reports whether a new master serves no call yet, because it is waiting for the owners of its predecessor. One that is
+// stale waits for good.
+func (x *Owners) Recovering() bool { return x.awaited != nil || x.stale != nil }
+
+// checkRecovery ends the wait for the owners. The recovery as a whole ends when no segment is mounting after that.
+func (x *Owners) checkRecovery() {
+	if x.awaited != nil && (len(x.awaited) == 0 || x.c.now >= min(recoveryTime, x.c.policy.ClientTTL)) {
+		x.awaited = nil
+		x.tellRevision(len(x.mounted))
+	}
+	x.recovered = x.recovered || x.awaited == nil && !slices.ContainsFunc(x.mounted, (*segment).mounting)
+}
+
+// progress describes a recovery that has not ended.
+func (x *Owners) progress() *info.Recovery {
+	p := &info.Recovery{Segments: len(x.mounted), Copies: x.reported}
+	for _, s := range x.mounted {
+		if !s.mounting() {
+			p.Mounted++
+		}
+	}
+	for s := range x.awaited {
+		if x.away(s) {
+			p.Segments++
+		}
+	}
+	return p
+}
+
+// mountingMemory reports whether memory will take objects as soon as its owner has reported what it holds.
+func (x *Owners) mountingMemory() bool {
+	return slices.ContainsFunc(x.mounted, func(s *segment) bool { return !s.Disk && s.mounting() && s.draining == 0 && !s.owner.silent })
+}
 
 // adopt adds a piece that a mounting segment holds to the index, and drops it if it is out of date.
 //
@@ -15,6 +95,7 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 		c.Owners.foundStale(s.owner, s.Name)
 		return nil
 	}
+	c.Owners.reported++
 	t, err := c.tenant(p.Tenant)
 	if err != nil {
 		return err
@@ -23,16 +104,19 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 		m := c.Owners.message(protocol.Drop, s)
 		m.Piece.PieceID = p.PieceID
 		c.Owners.send(s.owner, m)
+		s.report.drops.Invalid++
 		return nil
 	}
 	k := Key{Bytes: p.Key, Hash: ledger.KeyHash(t.hash, p.Key)}
 	_, current := c.current(t.id, &k)
-	stale := !s.MayHold(k.Hash) || c.ledger.Stale(s.Segment, k.Hash, p) || current != nil && current.version > p.Version
+	removed := c.ledger.Stale(s.Segment, k.Hash, p) || current != nil && current.version > p.Version
+	stale := removed || !c.ledger.Covers(s.Segment, k.Hash)
 	id, o := c.findVersion(t, &k, p.Version)
 	if o == nil || stale || o.shape() != p.Shape {
 		id, o = c.newObject(t.id, &k)
 		o.version, o.size, o.stripe, o.group, o.pin, o.pinTime = p.Version, p.Size, uint32(p.Stripe), p.Group, p.Pin, p.PinSeconds
-		if o.state, o.used = dead, c.now; !stale {
+		o.state, o.used, o.leased, o.flags = dead, min(c.ages.of(p.Version), c.now), c.now, adopted
+		if !stale {
 			o.state = partial
 			c.groups.join(&c.index, id)
 		}
@@ -45,9 +129,12 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 		r.unit = uint32(p.Offset / space.Align)
 	}
 	if stale || surplus {
+		s.report.countDrop(removed, stale)
 		c.drop(rid)
 		return nil
 	}
+	s.report.unsorted, s.report.last = s.report.unsorted || p.Version < s.report.last, p.Version
+	t.unsorted = t.unsorted || !s.Disk
 	c.setState(rid, live)
 	if c.classify(id, o); p.Replaces {
 		o.flags |= doubtful

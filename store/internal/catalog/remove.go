@@ -31,46 +31,60 @@ func (c *Catalog) Remove(cl *Client, keys []Key, keepLeased bool, out *codec.Enc
 	return round
 }
 
-// Wipe removes the keys of a tenant that match a pattern, a few at a time.
+// wipeStep is how many keys one step of a wipe removes.
+const wipeStep = 64
+
+// Wipe removes the keys of a tenant that match a pattern, a few at a time. Its caller alternates between Step and Match.
 type Wipe struct {
+	Search
 	Removed int
 
-	c          *Catalog
 	record     ledger.Wipe
 	keepLeased bool
-	cursor     ref
 }
 
 // NewWipe begins a wipe. End must follow.
 func (c *Catalog) NewWipe(tenant string, pattern *regexp.Regexp, keepLeased bool) *Wipe {
-	w := &Wipe{c: c, record: ledger.Wipe{Tenant: tenant, Pattern: pattern, Version: c.ledger.NextVersion()}, keepLeased: keepLeased, cursor: 1}
+	w := &Wipe{Search: *c.NewSearch(tenant, pattern, 0), keepLeased: keepLeased}
+	w.record = ledger.Wipe{Tenant: tenant, Pattern: pattern, Version: c.ledger.NextVersion()}
+	w.selects = func(o *object) bool { return o.flags&indexed != 0 && o.version < w.record.Version }
 	c.ledger.AddWipe(w.record)
 	c.wipes = append(c.wipes, w)
 	return w
 }
 
-// Step returns the round that makes its removals final, and whether it was the last.
+// Step removes some of the keys that have matched, or collects the next ones. It returns the round that makes its removals final, or
+// 0, and whether it was the last.
 func (w *Wipe) Step() (round uint64, done bool) {
-	c, t := w.c, w.c.byName[w.record.Tenant]
-	for end := min(w.cursor+scanStep, c.objects.End()); w.cursor < end; w.cursor++ {
-		o := c.objects.At(w.cursor)
-		if t == nil || o.flags&indexed == 0 || o.tenant != t.id || o.version >= w.record.Version || !w.record.Pattern.Match(c.key(o)) {
-			continue
-		}
-		k := Key{Bytes: c.key(o), Hash: o.hash}
-		if _, current := c.find(t.id, &k); current != nil && current.version < w.record.Version {
-			if w.keepLeased && current.leased > c.now {
-				continue
-			}
-			w.Removed++
-			c.counters.Removes++
-		}
-		c.Rounds.supersede(t.id, &k, w.record.Version, wiping)
+	c := w.c
+	if len(w.found) == 0 && !w.Collect() {
+		return 0, false
 	}
-	if round = c.Rounds.ticket(needOwners); c.ledger.Lagging() {
-		round = c.Rounds.Next()
+	done = len(w.found) == 0
+	if w.matched == 0 && !done {
+		return 0, false
 	}
-	return round, w.cursor >= c.objects.End()
+	n, t := min(w.matched, wipeStep), c.byName[w.record.Tenant]
+	for i := 0; i < n && t != nil; i++ {
+		w.remove(t, &w.found[i].key)
+	}
+	w.found, w.matched = w.found[n:], w.matched-n
+	if c.ledger.Lagging() {
+		return c.Rounds.Next(), done
+	}
+	return c.Rounds.ticket(needOwners), done
+}
+
+func (w *Wipe) remove(t *tenant, k *Key) {
+	c := w.c
+	if _, current := c.find(t.id, k); current != nil && current.version < w.record.Version {
+		if w.keepLeased && current.leased > c.now {
+			return
+		}
+		w.Removed++
+		c.counters.Removes++
+	}
+	c.Rounds.supersede(t.id, k, w.record.Version, wiping)
 }
 
 // End ends the wipe.

@@ -175,6 +175,7 @@ const (
 // supersede removes the versions of a key below one. It returns the ticket that makes this final, or 0 if it is. It frees no object.
 func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) uint64 {
 	c, needed := x.c, false
+	c.ledger.NoteChange(k.Hash)
 	for id := *c.bucket(k.Hash); id != 0; id = c.objects.At(id).chain {
 		o := c.objects.At(id)
 		if o.version >= version || !c.is(o, tenant, k) {

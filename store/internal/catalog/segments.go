@@ -21,10 +21,11 @@ type segment struct {
 	owner     *Owner
 	number    uint32
 	state     segmentState
-	round     uint64 // that records its mount
+	round     uint64 // that records its mount, and later the deletion of its filter
 	readySync uint64 // the first Sync after its report
 	draining  int
 	witness   witness
+	report    report
 
 	drainEvictions int64 // objects that the pool has lost to its drains
 
@@ -52,13 +53,17 @@ type segment struct {
 type segmentState uint8
 
 const (
-	recording segmentState = iota
+	recording segmentState = iota // the journal does not have the mount yet
 	reporting
+	confirming // its owner has not confirmed the drops that ledger.Segment.FilterStored waits for
+	opening    // the journal still has its filter
 	ready
 	leaving // some of its replicas are still in the index
 )
 
 func (s *segment) open() bool { return s.state == ready && s.draining == 0 }
+
+func (s *segment) mounting() bool { return s.state < ready }
 
 // copies counts its live replicas.
 func (s *segment) copies() int {
@@ -124,7 +129,7 @@ func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 	return nil
 }
 
-// acceptMounts asks for the pieces of the segments that the journal has now, and passes its revision on.
+// acceptMounts continues the mounts that have waited for the journal, and passes its revision on.
 func (x *Owners) acceptMounts() {
 	x.tellRevision(promptWitnesses)
 	for _, s := range x.mounted {
@@ -132,13 +137,33 @@ func (x *Owners) acceptMounts() {
 			m := x.message(protocol.Accept, s)
 			s.state, m.Pool = reporting, x.c.ledger.Pool
 			x.send(s.owner, m)
+		} else if s.state == opening && x.c.Rounds.Final(s.round) {
+			x.finishMount(s)
 		}
 	}
 }
 
-func (x *Owners) finishMount(s *segment) {
-	s.state, s.readySync = ready, x.mark(s.owner)
+// finishReport follows the last piece of a segment.
+func (x *Owners) finishReport(s *segment) {
+	if s.report.unsorted {
+		x.c.sortLists(&s.lists, bySegment)
+	}
+	x.endReport(s)
+	s.state, s.readySync = confirming, x.mark(s.owner)
+	if !s.FilterStored() {
+		x.c.ledger.Mounted(s.Segment)
+		x.finishMount(s)
+	}
+}
+
+// confirmReport follows the owner's answer to the Sync after its report.
+func (x *Owners) confirmReport(s *segment) {
 	x.c.ledger.Mounted(s.Segment)
+	s.state, s.round = opening, x.c.Rounds.Next()
+}
+
+func (x *Owners) finishMount(s *segment) {
+	s.state = ready
 	x.c.placer.rebuild()
 	x.c.copier.rescan()
 	delete(x.awaited, s.Segment)
@@ -207,17 +232,12 @@ func (x *Owners) absentMemory() (bytes uint64) {
 			bytes += s.Size
 		}
 	}
-	return bytes
-}
-
-// Recovering reports whether a new master is still waiting for the owners of its predecessor. One that is stale waits for good.
-func (x *Owners) Recovering() bool { return x.awaited != nil || x.stale != nil }
-
-func (x *Owners) checkRecovery() {
-	if x.awaited != nil && (len(x.awaited) == 0 || x.c.now >= min(recoveryTime, x.c.policy.ClientTTL)) {
-		x.awaited = nil
-		x.tellRevision(len(x.mounted))
+	for _, s := range x.mounted {
+		if !s.Disk && s.state == opening {
+			bytes += s.Size
+		}
 	}
+	return bytes
 }
 
 // fence has the key of a segment replaced, after which a quarantined replica is free.

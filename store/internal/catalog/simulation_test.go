@@ -106,6 +106,7 @@ type simulation struct {
 	steps, journalHung int
 	gentle, calm       bool
 	purgeStep          int
+	maxTombstones      int               // unless 0, so few that masters go by the logs of keys, which lack the last ones
 	backup             map[string][]byte // of records
 	refusals           int               // of older copies
 	superseded         [simKeys]uint64   // a removal or a put has begun that ends the lower versions
@@ -150,6 +151,7 @@ func (s *simulation) startMaster() {
 	s.stopMaster()
 	l, err := ledger.Load(maps.Clone(s.records))
 	require.NoError(s.t, err)
+	l.MaxTombstones = cmp.Or(s.maxTombstones, l.MaxTombstones)
 	l.SetQuota("t", int64(s.random.IntN(2))*simMemory)
 	s.apply(l.Changes())
 	s.c, s.now, s.phase, s.changes = New(s.policy, l, s.random.Uint64()), 0, 0, nil
@@ -380,6 +382,14 @@ func (s *simulation) lookup(n int) {
 	}
 }
 
+// finishWipe takes all steps in one turn.
+func finishWipe(w *Wipe) (round uint64) {
+	for done := false; !done; w.Match() {
+		round, done = w.Step()
+	}
+	return round
+}
+
 func (s *simulation) stepWipe() {
 	if s.wipe == nil {
 		s.wipe = s.c.NewWipe("t", regexp.MustCompile("key-1"), false)
@@ -388,7 +398,7 @@ func (s *simulation) stepWipe() {
 		}
 		return
 	}
-	round, _ := s.wipe.Step()
+	round := finishWipe(s.wipe)
 	for _, n := range []int{1, 10, 11} {
 		s.answer(round, n, s.wipe.record.Version)
 	}
@@ -504,6 +514,9 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 		s.policy.ClientTTL = 3 * time.Second
 	}
 	s.purgeStep = []int{1, scanStep}[s.random.IntN(2)]
+	if seed%4 == 2 {
+		s.maxTombstones = 2
+	}
 	for i, name := range []string{"a", "b", "c"} {
 		o := &simOwner{name: name, segments: []*simSegment{s.newSegment(false, simMemory>>(i*s.random.IntN(3)))}}
 		if i > 0 {
@@ -532,7 +545,7 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 	}
 
 	s.c.Clients.Heartbeat(s.client, s.ids, nil)
-	s.c.NewWipe("t", regexp.MustCompile(""), false).Step()
+	finishWipe(s.c.NewWipe("t", regexp.MustCompile(""), false))
 	empty := func() bool {
 		return s.c.objects.Len()+s.c.replicas.Len()+s.c.ledger.Tombstones()+len(s.c.groups) == 0 && len(s.c.ledger.Absent()) == 0
 	}

@@ -22,7 +22,9 @@ type Watch struct {
 func (c *Catalog) NewWatch(observe storeport.Observer) *Watch {
 	w := &Watch{c: c, observe: observe, cursor: 1, end: c.objects.End()}
 	for _, t := range c.tenants {
-		observe(storeport.Change{Kind: storeport.Cleared, Tenant: t.name})
+		if t != nil {
+			observe(storeport.Change{Kind: storeport.Cleared, Tenant: t.name})
+		}
 	}
 	c.watches = append(c.watches, w)
 	return w

@@ -2,6 +2,7 @@ package disk
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"iter"
@@ -15,6 +16,9 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/raw"
 )
+
+// ErrIO accompanies an error that the operating system has returned for a read or a write, other than for a lack of space.
+var ErrIO = errors.New("I/O error")
 
 // Volume is an open disk directory or device. It is safe for concurrent use. The tenants and keys of the pieces that it returns must not be changed.
 type Volume struct {
@@ -136,13 +140,15 @@ func (v *Volume) Close() (err error) {
 }
 
 // Pieces yields the pieces that the volume holds when the iteration starts, except those that are deleted before their turn.
+// They come in the order of their versions, which spares the master a sort.
 func (v *Volume) Pieces() iter.Seq[protocol.Piece] {
 	return func(yield func(protocol.Piece) bool) {
 		v.mu.Lock()
-		all := slices.AppendSeq(make([]*record, 0, len(v.records)), maps.Values(v.records))
+		all := slices.AppendSeq(make([]protocol.PieceID, 0, len(v.records)), maps.Keys(v.records))
 		v.mu.Unlock()
-		for _, r := range all {
-			if p, ok := v.Piece(r.piece.PieceID); ok && !yield(p) {
+		slices.SortFunc(all, func(a, b protocol.PieceID) int { return cmp.Compare(a.Version, b.Version) })
+		for _, id := range all {
+			if p, ok := v.Piece(id); ok && !yield(p) {
 				return
 			}
 		}
@@ -195,6 +201,9 @@ func (v *Volume) Put(p protocol.Piece, data []byte) error {
 	v.changed.Broadcast()
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) || errors.Is(err, syscall.EFBIG) {
 		return fmt.Errorf("%w: %w", protocol.ErrNoSpace, err)
+	}
+	if err != nil && !errors.Is(err, protocol.ErrCorrupt) {
+		return fmt.Errorf("%w: %w", ErrIO, err)
 	}
 	return err
 }
@@ -307,12 +316,22 @@ func (v *Volume) Read(id protocol.PieceID, offset, n uint64, buf []byte) (start 
 		if wire.Checksum(sum, buf[:to-from]) != r.sums[(to-1)/blockBytes] {
 			err = fmt.Errorf("bytes %d to %d on the disk", from, to)
 		}
+	} else {
+		err = fmt.Errorf("%w: %w", ErrIO, err)
 	}
 	if v.record(id) != r { // Its pages may have been reused during the read.
 		return 0, protocol.ErrNotFound
+	}
+	if errors.Is(err, ErrIO) {
+		return 0, unreadable{err}
 	}
 	if err != nil {
 		return 0, fmt.Errorf("%w: stripe %d of key %q: %w", protocol.ErrCorrupt, id.Index, r.piece.Key, err)
 	}
 	return int(offset - from), nil
 }
+
+// unreadable is the error of a read that has failed. It counts as protocol.ErrCorrupt, but its text does not blame a checksum.
+type unreadable struct{ error }
+
+func (e unreadable) Unwrap() []error { return []error{e.error, protocol.ErrCorrupt} }

@@ -6,12 +6,14 @@ import "math/bits"
 type Filter []byte
 
 const (
-	bitsPerKey = 16
-	probes     = 11
+	// With so many bits, about one in a million other keys is contained. Each put of such a key leaves a tombstone.
+	bitsPerKey     = 32
+	minFilterBytes = 4 << 10
+	probes         = 11 // part of the stored format
 )
 
 // NewFilter returns an empty filter for so many keys.
-func NewFilter(keys int) Filter { return make(Filter, keys*bitsPerKey/8+8) }
+func NewFilter(keys int) Filter { return make(Filter, keys*bitsPerKey/8+minFilterBytes) }
 
 func (f Filter) bit(hash uint64, probe int) (index uint64, mask byte) {
 	at, _ := bits.Mul64(hash+uint64(probe)*bits.RotateLeft64(hash, 32), uint64(len(f))*8)

@@ -2,13 +2,13 @@
 // that may hold pieces, and the removals that some of them have missed. It does no I/O: its owner writes its changes to a journal.
 //
 // A removal needs no record if every segment that might hold the key confirms it. Otherwise it leaves a tombstone, which is kept until
-// all segments have caught up, and so is a removal by pattern (a wipe). No record is ever widened or dropped to meet a limit: the
-// segment that needs it is given up instead. A segment that the ledger does not know is emptied when it returns.
+// all segments have caught up, and so is a removal by pattern (a wipe). An absent segment needs tombstones only for the keys in its
+// filter, and its other pieces are dropped when it returns. No record that a segment needs is dropped to meet a limit: the segment is
+// given up instead. A segment that the ledger does not know is emptied when it returns.
 package ledger
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -25,7 +25,7 @@ import (
 const (
 	MemoryRetention = 10 * time.Minute
 	DiskRetention   = 7 * 24 * time.Hour
-	MaxTombstones   = 1 << 20
+	maxTombstones   = 1 << 20
 	MaxWipeBytes    = 32 << 20
 )
 
@@ -43,11 +43,14 @@ type Segment struct {
 	ID protocol.ID
 	protocol.MountInfo
 	Owner []byte // an encoded endpoint.Address
+	Path  string // of a disk, if its owner has told it
 
 	absent bool          // not all of its pieces are in the master's index
 	since  time.Duration // when it left
 	filter Filter        // of the keys that it may hold while it is absent
-	stored int           // records of that filter
+	stored []string      // records of that filter
+	bound  uint64        // unless 0, bind has made that filter, which counts once this revision is durable
+	log    *keyLog       // of its owner; nil if that has no disk
 	clean  uint64        // it has applied all removals up to this stamp
 
 	revision  uint64 // that a disk has confirmed
@@ -59,10 +62,15 @@ type Ledger struct {
 	Pool   protocol.ID
 	Quotas map[string]int64 // read only
 
+	MaxTombstones int // that a segment may miss; tests lower it
+
 	next, reserved uint64 // versions
 	segments       map[protocol.ID]*Segment
 	absent         []*Segment // also those that were forgotten, until that is durable
 	tombstones     tombstones
+	shedAbove      int                // the number of tombstones from which shed looks at them again
+	changed        Filter             // the keys that have changed since the segments left that are bound; nil without any
+	logs           map[string]*keyLog // by prefix
 	wipes          wipes
 	revisions      revisions
 
@@ -110,27 +118,41 @@ func (l *Ledger) Admit(id, pool protocol.ID, info protocol.MountInfo, owner []by
 		s.inherit(memory)
 	}
 	s.MountInfo, s.Owner = info, owner
-	l.deleteFilter(s)
+	l.joinLog(s)
 	l.writeSegment(s)
 	return s
 }
 
-// savesTo reports whether a segment is memory whose owner may write it to a disk, which it does if it stops while there is no master.
-func (s *Segment) savesTo(disk *Segment) bool {
+// SetPath records the path of a disk.
+func (l *Ledger) SetPath(s *Segment, path string) {
+	if s.Path != path {
+		s.Path = path
+		l.writeSegment(s)
+	}
+}
+
+// SavesTo reports whether a segment is memory whose owner may write it to a disk, which it does if it stops while there is no master.
+func (s *Segment) SavesTo(disk *Segment) bool {
 	return !s.Disk && disk.Disk && bytes.Equal(s.Owner, disk.Owner)
 }
 
 // inherit keeps the tombstones that memory has missed for a disk to which it may have been saved. It precedes whatever ends the link
 // between the two. Wipes are recorded for both from the start.
 func (s *Segment) inherit(memory *Segment) {
-	if memory.savesTo(s) {
+	if memory.SavesTo(s) {
 		s.clean = min(s.clean, memory.clean)
 	}
 }
 
+// FilterStored reports whether the journal has a filter of a segment. Mounted deletes it, so the owner must first have confirmed the
+// drops of the pieces that are not in it. Nothing may be put into the segment until that deletion is durable.
+func (s *Segment) FilterStored() bool { return len(s.stored) > 0 }
+
 // Mounted records that all pieces of a segment have been reported.
 func (l *Ledger) Mounted(s *Segment) {
-	s.absent, s.filter = false, nil
+	s.absent, s.filter, s.bound = false, nil, 0
+	s.log.invalidate()
+	l.deleteFilter(s)
 	l.absent = slices.DeleteFunc(l.absent, func(other *Segment) bool { return other == s })
 }
 
@@ -146,7 +168,7 @@ func (l *Ledger) CaughtUp(s *Segment, stamp uint64) {
 // savesMissedWipes reports whether memory that has missed a wipe may be saved to a disk.
 func (l *Ledger) savesMissedWipes(disk *Segment) bool {
 	for _, s := range l.segments {
-		if s.firstWipe != 0 && s.savesTo(disk) {
+		if s.firstWipe != 0 && s.SavesTo(disk) {
 			return true
 		}
 	}
@@ -158,8 +180,12 @@ func (l *Ledger) Left(s *Segment, filter Filter, wipes []Wipe, now time.Duration
 	if s.since = now; !s.absent {
 		s.absent, s.filter, l.absent = true, filter, append(l.absent, s)
 	}
-	if s.Disk { // memory is soon proved gone, or returns
+	if s.Disk && !s.FilterStored() { // memory is soon proved gone, or returns
 		l.writeFilter(s)
+	}
+	if s.log != nil && s.reliesOnLog() {
+		s.log.building = nil
+		l.writeFollowers(s.log)
 	}
 	for _, w := range wipes {
 		l.addWipe(s, w)
@@ -168,8 +194,25 @@ func (l *Ledger) Left(s *Segment, filter Filter, wipes []Wipe, now time.Duration
 
 // Narrow sets the filter of a segment that has left without one, and has not begun to mount since.
 func (l *Ledger) Narrow(s *Segment, filter Filter) {
+	if s.bound != 0 {
+		return
+	}
 	if s.filter = filter; s.Disk && l.segments[s.ID] == s {
 		l.writeFilter(s)
+	}
+}
+
+// Stop stores the keys of the mounted segments for the next master. Those of a disk include those of its owner's memory. Only Changes
+// may follow.
+func (l *Ledger) Stop(filters map[*Segment]Filter) {
+	for _, k := range l.sortedLogs() {
+		l.writeFollowers(k)
+	}
+	for _, s := range slices.SortedFunc(maps.Keys(filters), func(a, b *Segment) int { return bytes.Compare(a.ID[:], b.ID[:]) }) {
+		if !slices.ContainsFunc(l.absent, func(memory *Segment) bool { return memory.SavesTo(s) }) {
+			s.filter = filters[s]
+			l.writeFilter(s)
+		}
 	}
 }
 
@@ -182,8 +225,9 @@ func (l *Ledger) Forget(s *Segment, gone bool) {
 		disk.inherit(s)
 	}
 	delete(l.segments, s.ID)
-	l.deleteFilter(s)
 	l.changes = append(l.changes, journal.Change{Name: segmentPrefix + s.ID.String()})
+	l.deleteFilter(s) // afterwards, because without it the segment's other pieces would be accepted
+	s.log = nil
 	if gone {
 		l.Mounted(s)
 	} else {
@@ -194,7 +238,7 @@ func (l *Ledger) Forget(s *Segment, gone bool) {
 // MayHold reports whether an absent segment may hold a key.
 func (l *Ledger) MayHold(hash uint64) bool {
 	for _, s := range l.absent {
-		if s.filter.contains(hash) {
+		if l.unknown(s) || s.filter.contains(hash) {
 			return true
 		}
 	}
@@ -217,7 +261,7 @@ func (l *Ledger) AddWipe(w Wipe) {
 func (l *Ledger) addWipe(s *Segment, w Wipe) {
 	_ = l.storeWipe(wipeKey{tenant: w.Tenant, pattern: w.Pattern.String()}, w.Version, true) // the pattern has been compiled
 	for _, missing := range l.segments {
-		if (missing == s || s.savesTo(missing)) && (missing.firstWipe == 0 || w.Version < missing.firstWipe) {
+		if (missing == s || s.SavesTo(missing)) && (missing.firstWipe == 0 || w.Version < missing.firstWipe) {
 			missing.firstWipe = w.Version
 			l.writeSegment(missing)
 		}
@@ -241,17 +285,16 @@ type Expired struct {
 // Collect drops the tombstones and wipes that no segment needs. It returns the absent segments that should be given up, of those for
 // which away reports true.
 func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired []Expired) {
-	var laggard *Segment
 	if l.tombstones.count > 0 {
 		floor := l.next
-		if len(l.segments) > 0 {
-			laggard = slices.MinFunc(slices.Collect(maps.Values(l.segments)), func(a, b *Segment) int { return cmp.Compare(a.clean, b.clean) })
-			floor = laggard.clean
+		for _, s := range l.segments {
+			floor = min(floor, s.clean)
 		}
 		for _, serial := range l.tombstones.dropThrough(floor) {
 			l.changes = append(l.changes, journal.Change{Name: tombstoneName(serial)})
 		}
 	}
+	expired = l.shed(away)
 	firstWipe := l.collectWipes()
 	for _, s := range l.Absent() {
 		retention := MemoryRetention
@@ -259,11 +302,9 @@ func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired [
 			retention = DiskRetention
 		}
 		switch {
-		case !away(s):
+		case !away(s), slices.ContainsFunc(expired, func(e Expired) bool { return e.Segment == s }):
 		case now-s.since > retention:
 			expired = append(expired, Expired{s, fmt.Sprintf("it has been away for %v", retention)})
-		case s == laggard && l.tombstones.count > MaxTombstones:
-			expired = append(expired, Expired{s, fmt.Sprintf("it has missed more than %d removals", MaxTombstones)})
 		case s.firstWipe == firstWipe && l.wipes.bytes > MaxWipeBytes:
 			expired = append(expired, Expired{s, fmt.Sprintf("it has missed more than %d MiB of removals by pattern", MaxWipeBytes>>20)})
 		}

@@ -73,7 +73,7 @@ func TestFormats(t *testing.T) {
 	}
 }
 
-func fixture(t *testing.T, format int) map[string][]byte {
+func fixture(t *testing.T, format any) map[string][]byte {
 	dir := t.TempDir()
 	require.NoError(t, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", fmt.Sprint("format", format)))))
 	j, err := journal.OpenDir(dir)
@@ -155,6 +155,7 @@ func FuzzWipe(f *testing.F) {
 			s := l.Admit(protocol.ID{1}, protocol.ID{}, protocol.MountInfo{}, nil)
 			l.AddWipe(Wipe{"t", re, 2})
 			require.Equal(t, re.MatchString(key), stale(l, s, key, 1))
+			require.True(t, Prefilter(re)([]byte(key)) || !re.MatchString(key))
 		}
 	})
 }
@@ -194,12 +195,14 @@ func TestLaterFormatIsRefused(t *testing.T) {
 func TestAbsentSegmentIsGivenUp(t *testing.T) {
 	away := func(*Segment) bool { return true }
 	l, s := withAbsentDisk(t)
+	l.MaxTombstones = 100
 	require.Empty(t, l.Collect(DiskRetention, away))
 	require.Equal(t, []Expired{{s, "it has been away for 168h0m0s"}}, l.Collect(DiskRetention+1, away))
-	for hash := range uint64(MaxTombstones) {
-		l.Bury(hash, 1)
+	for n := range l.MaxTombstones {
+		s.filter.Add(hashOf(fmt.Sprint(n)))
+		l.Bury(hashOf(fmt.Sprint(n)), 1)
 	}
-	require.Equal(t, []Expired{{s, "it has missed more than 1048576 removals"}}, l.Collect(0, away))
+	require.Equal(t, []Expired{{s, "it has missed more than 100 removals"}}, l.Collect(0, away))
 
 	l.Forget(s, false)
 	require.Nil(t, l.Admit(s.ID, l.Pool, s.MountInfo, nil))
@@ -212,7 +215,7 @@ func TestAbsentSegmentIsGivenUp(t *testing.T) {
 
 func FuzzLoad(f *testing.F) {
 	l, _ := withAbsentDisk(f)
-	changes := l.Changes()
+	changes := append(l.Changes(), newLoggedOwner(f).history...)
 	for _, c := range changes {
 		f.Add(c.Name, c.Value)
 	}
@@ -223,6 +226,10 @@ func FuzzLoad(f *testing.F) {
 		}
 		if l, err := Load(records); err == nil {
 			l.MayHold(1)
+			l.MaxTombstones = 1
+			for _, s := range l.Absent() {
+				l.bind(s)
+			}
 			require.NotEmpty(t, l.Changes())
 		}
 	})

@@ -21,10 +21,13 @@ import (
 //	quota/TENANT      bytes, in decimal
 //	segment/ID        JSON: a segment, the version of the first wipe that it has missed, and the revision that a disk has confirmed
 //	wipe/VERSION[/ID] JSON: a tenant and a pattern; with an ID, it applies to that segment alone
-//	filter/ID/I/N     part I of N of the Bloom filter of an absent disk; without all parts, it may hold any key
+//	filter/ID/I/N     part I of N of the Bloom filter of an absent segment; without all parts, it may hold any key
+//	keys/OWNER/SERIAL/I/N  the same of a keyLog; OWNER is the hash of its address
+//	keys/OWNER/SERIAL      KeyHashes that were added to a keyLog, as little-endian 64-bit numbers
 //	tombstones/SERIAL a stamp, and pairs of KeyHash and version, as little-endian 64-bit numbers
 //
-// Format 1 had a list of wipes in each segment's record. Load turns those into wipes with an ID.
+// Format 1 had a list of wipes in each segment's record. Load turns those into wipes with an ID. Release 0.2.0 ignores the records
+// of keys and the path of a segment, and neither is needed to read a state safely.
 const Format = 2
 
 const (
@@ -34,6 +37,7 @@ const (
 	segmentPrefix   = "segment/"
 	wipePrefix      = "wipe/"
 	filterPrefix    = "filter/"
+	keysPrefix      = "keys/"
 	tombstonePrefix = "tombstones/"
 )
 
@@ -51,6 +55,7 @@ type segmentRecord struct {
 	Size   uint64 `json:"size"`
 	Owner  []byte `json:"owner"`
 
+	Path      string       `json:"path,omitempty"`
 	Revision  uint64       `json:"revision,omitempty"`
 	FirstWipe uint64       `json:"first_wipe,omitempty"`
 	Wipes     []wipeRecord `json:"wipes,omitempty"` // format 1
@@ -81,7 +86,7 @@ func (l *Ledger) writeQuota(tenant string, bytes int64) {
 
 func (l *Ledger) writeSegment(s *Segment) {
 	l.writeJSON(segmentPrefix+s.ID.String(), segmentRecord{
-		Name: s.Name, Engine: s.Engine, Disk: s.Disk, Size: s.Size, Owner: s.Owner, Revision: s.revision, FirstWipe: s.firstWipe,
+		Name: s.Name, Engine: s.Engine, Disk: s.Disk, Size: s.Size, Owner: s.Owner, Path: s.Path, Revision: s.revision, FirstWipe: s.firstWipe,
 	})
 }
 
@@ -97,29 +102,55 @@ func (l *Ledger) storeWipe(key wipeKey, version uint64, write bool) error {
 	return err
 }
 
-func filterName(id protocol.ID, part, parts int) string {
-	return fmt.Sprintf("%s%s/%d/%d", filterPrefix, id, part, parts)
+func partName(base string, part, parts int) string { return fmt.Sprintf("%s/%d/%d", base, part, parts) }
+
+// writeParts writes a copy of a filter, and returns the names of its records.
+func (l *Ledger) writeParts(base string, f Filter) (names []string) {
+	parts := slices.Collect(slices.Chunk(slices.Clone(f), journal.MaxValue))
+	for i, part := range parts {
+		names = append(names, partName(base, i, len(parts)))
+		l.changes = append(l.changes, journal.Change{Name: names[i], Value: part})
+	}
+	return names
 }
 
-func (l *Ledger) writeFilter(s *Segment) {
-	parts := slices.Collect(slices.Chunk(s.filter, journal.MaxValue))
-	for i, part := range parts {
-		l.changes = append(l.changes, journal.Change{Name: filterName(s.ID, i, len(parts)), Value: part})
+// joinParts returns a filter and the names of its records, or nil unless first names the first part of one that has all its parts.
+func joinParts(first string, records map[string][]byte) (base string, f Filter, names []string) {
+	at := strings.LastIndex(first, "/0/")
+	if at < 0 {
+		return "", nil, nil
 	}
-	s.stored = len(parts)
+	parts, _ := strconv.Atoi(first[at+len("/0/"):])
+	for i := range parts {
+		name := partName(first[:at], i, parts)
+		if len(records[name]) == 0 {
+			return "", nil, nil
+		}
+		f, names = append(f, records[name]...), append(names, name)
+	}
+	return first[:at], f, names
+}
+
+func (l *Ledger) deleteRecords(names []string) {
+	for _, name := range names {
+		l.changes = append(l.changes, journal.Change{Name: name})
+	}
+}
+
+// writeFilter stores the filter of a segment. One that is stored already has the same size, and a part of the keys.
+func (l *Ledger) writeFilter(s *Segment) {
+	s.stored = l.writeParts(filterPrefix+s.ID.String(), s.filter)
 }
 
 func (l *Ledger) deleteFilter(s *Segment) {
-	for i := range s.stored {
-		l.changes = append(l.changes, journal.Change{Name: filterName(s.ID, i, s.stored)})
-	}
-	s.stored = 0
+	l.deleteRecords(s.stored)
+	s.stored = nil
 }
 
 // Load returns the ledger of a new master, for which all segments are absent. Without records it is that of a new pool. Its changes
 // must be durable before any version is used.
 func Load(records map[string][]byte) (*Ledger, error) {
-	l := &Ledger{Pool: protocol.NewID(), Quotas: map[string]int64{}, segments: map[protocol.ID]*Segment{}}
+	l := &Ledger{Pool: protocol.NewID(), Quotas: map[string]int64{}, segments: map[protocol.ID]*Segment{}, logs: map[string]*keyLog{}, MaxTombstones: maxTombstones}
 	if len(records) > 0 {
 		if err := l.decodePool(records[poolName]); err != nil {
 			return nil, err
@@ -138,6 +169,7 @@ func Load(records map[string][]byte) (*Ledger, error) {
 		}
 	}
 	l.loadFilters(names, records)
+	l.loadLogs(names, records)
 	return l, nil
 }
 
@@ -188,7 +220,7 @@ func (l *Ledger) decodeSegment(name string, value []byte) error {
 		return err
 	}
 	s := &Segment{ID: id, MountInfo: protocol.MountInfo{Name: r.Name, Engine: r.Engine, Disk: r.Disk, Size: r.Size}, Owner: r.Owner, absent: true}
-	s.revision, s.firstWipe = r.Revision, r.FirstWipe
+	s.Path, s.revision, s.firstWipe = r.Path, r.Revision, r.FirstWipe
 	l.segments[id], l.absent = s, append(l.absent, s)
 	if len(r.Wipes) == 0 {
 		return nil
@@ -222,21 +254,15 @@ func (l *Ledger) decodeWipe(name string, value []byte) error {
 func (l *Ledger) loadFilters(names []string, records map[string][]byte) {
 	used := map[string]bool{}
 	for _, name := range names {
-		fields := strings.Split(name, "/")
-		if len(fields) != 4 || fields[0]+"/" != filterPrefix || fields[2] != "0" {
+		if !strings.HasPrefix(name, filterPrefix) {
 			continue
 		}
-		id, _ := parseID(fields[1])
-		parts, _ := strconv.Atoi(fields[3])
-		var filter Filter
-		found := 0
-		for ; found < parts && len(records[filterName(id, found, parts)]) > 0; found++ {
-			filter = append(filter, records[filterName(id, found, parts)]...)
-		}
-		if s := l.segments[id]; s != nil && s.filter == nil && found == parts {
+		base, filter, parts := joinParts(name, records)
+		id, _ := parseID(strings.TrimPrefix(base, filterPrefix))
+		if s := l.segments[id]; s != nil && s.filter == nil {
 			s.filter, s.stored = filter, parts
-			for i := range parts {
-				used[filterName(id, i, parts)] = true
+			for _, part := range parts {
+				used[part] = true
 			}
 		}
 	}

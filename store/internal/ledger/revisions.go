@@ -77,6 +77,3 @@ func (l *Ledger) Outdated(id, pool protocol.ID, revision uint64) bool {
 	s := l.segments[id]
 	return s != nil && pool == l.Pool && revision < s.revision
 }
-
-// MayHold reports whether a segment may have held a key when it left. Only an older copy of a disk has others.
-func (s *Segment) MayHold(hash uint64) bool { return s.filter.contains(hash) }

@@ -82,14 +82,58 @@ func (t *tombstones) encodeDirty(changes []journal.Change) []journal.Change {
 		if !b.dirty {
 			break
 		}
-		var e codec.Encoder
-		e.U64(b.stamp)
-		for _, entry := range b.entries {
-			e.U64(entry[0])
-			e.U64(entry[1])
-		}
-		changes, b.dirty = append(changes, journal.Change{Name: tombstoneName(b.serial), Value: e}), false
+		changes, b.dirty = append(changes, b.record()), false
 	}
+	return changes
+}
+
+// record returns the change that writes a batch, or deletes one that is empty.
+func (b *batch) record() journal.Change {
+	var e codec.Encoder
+	if len(b.entries) > 0 {
+		e.U64(b.stamp)
+	}
+	for _, entry := range b.entries {
+		e.U64(entry[0])
+		e.U64(entry[1])
+	}
+	return journal.Change{Name: tombstoneName(b.serial), Value: e}
+}
+
+// after counts the tombstones that were left after a stamp.
+func (t *tombstones) after(stamp uint64) (n int) {
+	for _, b := range t.batches {
+		if b.stamp > stamp {
+			n += len(b.entries)
+		}
+	}
+	return n
+}
+
+// compact removes from the batches up to a stamp the tombstones that a later one repeats, and those for which keep reports false. It
+// appends the changes, after those of the later tombstones.
+func (t *tombstones) compact(changes []journal.Change, stamp uint64, keep func(hash uint64) bool) []journal.Change {
+	changes = t.encodeDirty(changes)
+	for _, b := range t.batches {
+		if b.stamp > stamp {
+			break
+		}
+		before := len(b.entries)
+		b.entries = slices.DeleteFunc(b.entries, func(e [2]uint64) bool {
+			if t.byHash[e[0]] != (tombstone{e[1], b.serial}) {
+				return true
+			}
+			if keep(e[0]) {
+				return false
+			}
+			delete(t.byHash, e[0])
+			return true
+		})
+		if len(b.entries) < before {
+			b.entries, t.count, changes = slices.Clone(b.entries), t.count-before+len(b.entries), append(changes, b.record())
+		}
+	}
+	t.batches = slices.DeleteFunc(t.batches, func(b *batch) bool { return len(b.entries) == 0 })
 	return changes
 }
 

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"regexp"
@@ -176,4 +177,15 @@ func literals(pattern string) (found []literal, err error) {
 		found = []literal{{anchored: true}}
 	}
 	return found, nil
+}
+
+// Prefilter returns a test that is true for every key that a pattern matches, and is much quicker than the pattern.
+func Prefilter(pattern *regexp.Regexp) func(key []byte) bool {
+	found, _ := literals(pattern.String()) // it has been compiled
+	longest := slices.MaxFunc(found, func(a, b literal) int { return len(a.text) - len(b.text) })
+	text := []byte(longest.text)
+	if longest.anchored {
+		return func(key []byte) bool { return bytes.HasPrefix(key, text) }
+	}
+	return func(key []byte) bool { return bytes.Contains(key, text) }
 }

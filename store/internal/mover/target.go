@@ -3,6 +3,7 @@
 package mover
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -208,7 +209,7 @@ func (r *remoteStager) Stage(ctx context.Context, request protocol.StageRequest)
 	}
 	d := codec.Decoder{Rest: response}
 	if status := protocol.Status(d.U8()); status == protocol.Corrupt {
-		return staged, protocol.ErrCorrupt
+		return staged, &protocol.RemoteError{Status: status, Text: cmp.Or(string(d.Rest), protocol.ErrCorrupt.Error())}
 	} else if staged.Decode(&d); status != protocol.OK || !d.Complete() {
 		return staged, errors.New("the disk no longer has the object")
 	}

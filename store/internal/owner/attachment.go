@@ -2,6 +2,7 @@ package owner
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -60,6 +61,9 @@ func (t *tier) attach(s *session.Session) error {
 	}
 	t.mu.Unlock()
 	a.out.Flush()
+	if t.disk == nil {
+		o.health.sendAll()
+	}
 	err = a.serve()
 	_ = conn.Close()
 	a.syncer.running.Wait()
@@ -107,12 +111,16 @@ func (a *attachment) runAll(body []byte) bool {
 			a.run(&a.command)
 		}
 	}
+	a.fetches.launch()
 	a.tier.heardAt = host.Nanotime()
 	return !d.Bad
 }
 
 func (a *attachment) run(m *protocol.Message) {
 	o := a.owner
+	if m.Op != protocol.Fetch {
+		a.fetches.launch()
+	}
 	if m.Op == protocol.Sync {
 		if a.tier.disk != nil {
 			a.syncer.ask(a.tier.disk, m.Number)
@@ -152,13 +160,14 @@ func (a *attachment) run(m *protocol.Message) {
 	case m.Op == protocol.Ready:
 		s.refusals, s.readyAt = 0, host.Nanotime()
 		s.finishMount(nil)
+		o.health.clear(s.dir)
 	case m.Op == protocol.Busy:
 		a.mountLater(s)
 	case m.Op == protocol.Drop:
 		a.fetches.cancel(s, m.Piece.PieceID)
 		s.drop(m.Piece.PieceID)
 	case m.Op == protocol.Fetch:
-		a.fetches.start(s, m)
+		a.fetches.add(s, m)
 	case m.Op == protocol.Drained:
 		s.drained = true
 	case s.volume != nil: // the rest is for memory; a disk verifies every read
@@ -169,7 +178,7 @@ func (a *attachment) run(m *protocol.Message) {
 		}
 	case m.Op == protocol.Verify:
 		if p, ok := s.find(m.Piece.PieceID); ok && !s.intact(&p) {
-			a.damaged(s, p)
+			a.damaged(s, p, protocol.ErrCorrupt)
 		}
 	case m.Op == protocol.Fence:
 		if err := s.register(o.cfg.Engine); err != nil {
@@ -180,8 +189,8 @@ func (a *attachment) run(m *protocol.Message) {
 	}
 }
 
-func (a *attachment) damaged(s *Segment, p protocol.Piece) {
-	a.owner.cfg.Log.Warn("dropping a corrupt replica from the store", "key", fmt.Sprintf("%.200s", p.Key), "disk", s.dir)
+func (a *attachment) damaged(s *Segment, p protocol.Piece, why error) {
+	a.owner.cfg.Log.Warn("dropping a corrupt replica from the store", "key", fmt.Sprintf("%.200s", p.Key), "disk", s.dir, "reason", why)
 	a.send(protocol.Message{Op: protocol.Damaged, Segment: s.ID(), Piece: p})
 }
 
@@ -208,6 +217,9 @@ func (a *attachment) mount(s *Segment) {
 	}
 	s.published, s.readyAt = true, 0
 	a.send(protocol.Message{Op: protocol.Mount, Segment: s.ID(), Pool: s.pool, Mount: info, Key: s.key, Number: s.revision})
+	if info.Disk && a.session.Supports(protocol.MinorDisks) {
+		a.send(protocol.Message{Op: protocol.Located, Segment: s.ID(), Disk: protocol.DiskHealth{Path: s.dir}})
+	}
 }
 
 // revise remembers a revision of the master's state. A disk that cannot store it keeps an earlier one, which the master accepts.
@@ -224,6 +236,9 @@ func (a *attachment) revise(s *Segment, revision uint64) {
 func (a *attachment) refuse(s *Segment, err error) {
 	if !s.finishMount(err) {
 		a.owner.cfg.Log.Error("the store's master has refused a segment", "reason", err)
+		if s.volume != nil && !errors.Is(err, protocol.ErrStale) {
+			a.owner.ReportUnusable(s.dir, err)
+		}
 	}
 }
 

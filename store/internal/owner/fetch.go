@@ -11,20 +11,29 @@ import (
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/transfer"
 )
 
-// fetchPatience is how long a chunk of a fetch may take before another source is tried.
-const fetchPatience = 3 * time.Second
+const (
+	// fetchPatience is how long a chunk of a fetch may take before another source is tried.
+	fetchPatience = 3 * time.Second
+	// Fetches into memory that come together are one batch, up to these sizes.
+	batchPieces = 256
+	batchBytes  = 4 << 20
+	// batchPatience is how long the drop of one piece waits for its batch, before it cancels the other pieces too.
+	batchPatience = 50 * time.Millisecond
+)
 
 // fetches copy pieces into an owner's segments, in the background. The master limits how many run at once.
 type fetches struct {
 	attachment *attachment
+	next       *batch // has not been launched; the tier's lock guards it, and is never released while there is one
 
 	mu      sync.Mutex
-	running map[fetchKey]*fetch
+	running map[fetchKey]*batch
 	warned  time.Time
 }
 
@@ -33,68 +42,110 @@ type fetchKey struct {
 	piece   protocol.PieceID
 }
 
-type fetch struct {
+// batch is fetches into one segment that share a goroutine and their transfers. One into a disk has a single piece.
+type batch struct {
 	target  *Segment
-	piece   protocol.Piece
-	sources []protocol.Location
+	fetches []fetch
+	bytes   uint64
 	mayLand bool // a read has failed, and may still write to its buffer
 	cancel  context.CancelFunc
 	done    chan struct{}
 }
 
-func (x *fetches) init(a *attachment) { x.attachment, x.running = a, map[fetchKey]*fetch{} }
+type fetch struct {
+	piece   protocol.Piece
+	sources []protocol.Location // that have not been tried
+	into    []byte
+	err     error // nil once the piece is in into
+}
 
-// start begins a Fetch. The tier's lock is held.
-func (x *fetches) start(target *Segment, m *protocol.Message) {
-	f := &fetch{target: target, piece: m.Piece, sources: m.Sources, done: make(chan struct{})}
+var errNoSource = errors.New("no replica can be read")
+
+func (x *fetches) init(a *attachment) { x.attachment, x.running = a, map[fetchKey]*batch{} }
+
+// add queues a Fetch. launch must follow before the tier's lock is released.
+func (x *fetches) add(target *Segment, m *protocol.Message) {
+	if b := x.next; b != nil && (b.target != target || target.volume != nil || len(b.fetches) == batchPieces || b.bytes+m.Piece.Bytes() > batchBytes) {
+		x.launch()
+	}
+	if x.next == nil {
+		x.next = &batch{target: target, done: make(chan struct{})}
+	}
+	f := fetch{piece: m.Piece, sources: m.Sources, err: errNoSource}
 	f.piece.Key, f.piece.Tenant = bytes.Clone(m.Piece.Key), bytes.Clone(m.Piece.Tenant)
+	x.next.fetches, x.next.bytes = append(x.next.fetches, f), x.next.bytes+f.piece.Bytes()
+}
+
+// launch begins the queued fetches. The tier's lock is held.
+func (x *fetches) launch() {
+	b := x.next
+	if b == nil {
+		return
+	}
 	ctx, cancel := context.WithCancel(x.attachment.owner.ctx)
-	f.cancel = cancel
-	key := fetchKey{target, f.piece.PieceID}
+	x.next, b.cancel = nil, cancel
 	x.mu.Lock()
-	x.running[key] = f
+	for i := range b.fetches {
+		x.running[fetchKey{b.target, b.fetches[i].piece.PieceID}] = b
+	}
 	x.mu.Unlock()
 	go func() {
 		defer bug.Caught()
-		defer close(f.done)
+		defer close(b.done)
 		defer cancel()
-		err := target.use(func() error { return x.copy(ctx, f) })
-		x.mu.Lock()
-		defer x.mu.Unlock()
-		delete(x.running, key)
-		if err != nil && ctx.Err() == nil && time.Since(x.warned) > time.Minute {
-			x.warned = time.Now()
-			x.attachment.owner.cfg.Log.Warn("cannot copy an object into a segment of the store", "disk", target.dir, "reason", err)
-		}
-		x.attachment.send(protocol.Message{Op: protocol.Fetched, Segment: target.ID(), Piece: f.piece, Status: protocol.StatusOf(err)})
-		x.attachment.out.Flush()
+		x.finish(ctx, b, b.target.use(func() error { return x.copy(ctx, b) }))
 	}()
+}
+
+// finish reports the outcomes of a batch. Unless failure is nil, it is that of every piece.
+func (x *fetches) finish(ctx context.Context, b *batch, failure error) {
+	a := x.attachment
+	defer a.out.Flush()
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for i := range b.fetches {
+		f := &b.fetches[i]
+		err := cmp.Or(failure, f.err)
+		delete(x.running, fetchKey{b.target, f.piece.PieceID})
+		if err != nil && ctx.Err() == nil && !errors.Is(err, disk.ErrIO) && time.Since(x.warned) > time.Minute {
+			x.warned = time.Now()
+			a.owner.cfg.Log.Warn("cannot copy an object into a segment of the store", "disk", b.target.dir, "reason", err)
+		}
+		a.send(protocol.Message{Op: protocol.Fetched, Segment: b.target.ID(), Piece: f.piece, Status: protocol.StatusOf(err)})
+	}
 }
 
 // cancel returns when a piece is no longer being copied into a segment, and the master has been told the outcome.
 func (x *fetches) cancel(s *Segment, id protocol.PieceID) {
 	x.mu.Lock()
-	f := x.running[fetchKey{s, id}]
+	b := x.running[fetchKey{s, id}]
 	x.mu.Unlock()
-	if f != nil {
-		f.cancel()
-		<-f.done
+	if b == nil {
+		return
 	}
+	if len(b.fetches) > 1 {
+		select {
+		case <-b.done:
+		case <-time.After(batchPatience):
+		}
+	}
+	b.cancel()
+	<-b.done
 }
 
-// stop is cancel for all fetches into a segment, or with nil into any.
+// stop cancels all fetches into a segment, or with nil into any, and waits for them.
 func (x *fetches) stop(s *Segment) {
-	var stopped []*fetch
+	var stopped []*batch
 	x.mu.Lock()
-	for key, f := range x.running {
+	for key, b := range x.running {
 		if s == nil || key.segment == s {
-			f.cancel()
-			stopped = append(stopped, f)
+			b.cancel()
+			stopped = append(stopped, b)
 		}
 	}
 	x.mu.Unlock()
-	for _, f := range stopped {
-		<-f.done
+	for _, b := range stopped {
+		<-b.done
 	}
 }
 
@@ -102,57 +153,98 @@ func (x *fetches) stop(s *Segment) {
 // withdrawn while the disk hangs.
 var buffers = sync.Pool{New: func() any { return new([]byte) }}
 
-func (x *fetches) copy(ctx context.Context, f *fetch) error {
-	if f.target.volume == nil {
-		into := f.target.bytesOf(&f.piece)
-		if into == nil {
+func (x *fetches) copy(ctx context.Context, b *batch) error {
+	if b.target.volume != nil {
+		return x.copyToDisk(ctx, b)
+	}
+	for i := range b.fetches {
+		f := &b.fetches[i]
+		if f.into = b.target.bytesOf(&f.piece); f.into == nil {
 			return protocol.ErrInvalid
 		}
-		err := x.read(ctx, f, into)
-		if err == nil { // once the master hears of the copy, it may drop the source and stop
-			f.target.add(&f.piece, new(codec.Encoder))
-		}
-		return err
 	}
-	buffer := buffers.Get().(*[]byte)
+	x.read(ctx, b)
+	var scratch codec.Encoder
+	for i := range b.fetches {
+		if f := &b.fetches[i]; f.err == nil { // once the master hears of the copy, it may drop the source and stop
+			b.target.add(&f.piece, &scratch)
+		}
+	}
+	return nil
+}
+
+func (x *fetches) copyToDisk(ctx context.Context, b *batch) error {
+	f, s, buffer := &b.fetches[0], b.target, buffers.Get().(*[]byte)
 	if uint64(cap(*buffer)) < f.piece.Bytes() {
 		*buffer = make([]byte, f.piece.Bytes())
 	}
-	data := (*buffer)[:f.piece.Bytes()]
-	err := x.read(ctx, f, data)
-	if err == nil {
-		err = f.target.calls.watch(func() error { return f.target.volume.Put(f.piece, data) })
+	f.into = (*buffer)[:f.piece.Bytes()]
+	x.read(ctx, b)
+	if f.err == nil {
+		f.err = s.calls.watch(func() error { return s.volume.Put(f.piece, f.into) })
+		x.attachment.owner.health.noteWrite(s.dir, f.err)
 	}
-	if !f.mayLand {
+	if !b.mayLand {
 		buffers.Put(buffer)
 	}
-	return err
+	return nil
 }
 
-// read gets the piece from the nearest source that has it intact.
-func (x *fetches) read(ctx context.Context, f *fetch, into []byte) error {
-	var spans []mover.Span
-	problem := errors.New("no replica can be read")
-	for _, at := range f.sources {
-		if t, err := x.attachment.session.Target(ctx, time.Now().Add(fetchPatience), at.Segment); err == nil {
-			spans = append(spans, mover.Span{Target: t, Piece: f.piece.PieceID, Key: at.Key, Offset: at.Offset, Local: into, Sum: true})
+// spanBatches saves the allocations of a mover.Batch for each fetch.
+var spanBatches = sync.Pool{New: func() any { return new(mover.Batch) }}
+
+// read gets each piece from the nearest source that has it intact. Each pass tries one more source of the pieces that are missing.
+func (x *fetches) read(ctx context.Context, b *batch) {
+	spans, targets := spanBatches.Get().(*mover.Batch), map[uint32]*mover.Target{}
+	defer spanBatches.Put(spans)
+	for {
+		spans.Reset()
+		for i := range b.fetches {
+			if f := &b.fetches[i]; f.err != nil {
+				if t, at := x.nextSource(ctx, f, targets); t != nil {
+					spans.Add(mover.Span{Target: t, Piece: f.piece.PieceID, Key: at.Key, Offset: at.Offset, Local: f.into, Sum: true, Tag: i})
+				}
+			}
+		}
+		if len(spans.Spans) == 0 {
+			return
+		}
+		spans.Run(ctx, transfer.Read, fetchPatience)
+		b.check(spans.Spans)
+	}
+}
+
+// nextSource takes the nearest of the sources that a fetch has not tried, or returns nil. targets remembers the master's answers.
+func (x *fetches) nextSource(ctx context.Context, f *fetch, targets map[uint32]*mover.Target) (nearest *mover.Target, at protocol.Location) {
+	chosen := 0
+	for i, source := range f.sources {
+		t, asked := targets[source.Segment]
+		if !asked {
+			t, _ = x.attachment.session.Target(ctx, time.Now().Add(fetchPatience), source.Segment)
+			targets[source.Segment] = t
+		}
+		if t != nil && (nearest == nil || t.Distance() < nearest.Distance()) {
+			nearest, at, chosen = t, source, i
 		}
 	}
-	slices.SortStableFunc(spans, func(a, b mover.Span) int { return cmp.Compare(a.Target.Distance(), b.Target.Distance()) })
-	for _, span := range spans {
-		var batch mover.Batch
-		batch.Add(span)
-		batch.Run(ctx, transfer.Read, fetchPatience)
-		var checksum uint32
-		problem = nil
-		for _, s := range batch.Spans {
-			checksum, problem = checksum^s.Checksum, cmp.Or(problem, s.Err)
-			f.mayLand = f.mayLand || s.Err != nil
-		}
-		if problem == nil && checksum == f.piece.Checksum {
-			return nil
-		}
-		problem = cmp.Or(problem, protocol.ErrCorrupt)
+	if nearest != nil {
+		f.sources = slices.Delete(f.sources, chosen, chosen+1)
 	}
-	return problem
+	return nearest, at
+}
+
+// check gives the fetches of some spans their outcomes. The spans of a piece follow each other.
+func (b *batch) check(spans []mover.Span) {
+	for i := 0; i < len(spans); {
+		tag, checksum := spans[i].Tag, uint32(0)
+		var problem error
+		for ; i < len(spans) && spans[i].Tag == tag; i++ {
+			checksum, problem = checksum^spans[i].Checksum, cmp.Or(problem, spans[i].Err)
+		}
+		f := &b.fetches[tag]
+		f.err, b.mayLand = problem, b.mayLand || problem != nil
+		if problem == nil && checksum != f.piece.Checksum {
+			f.err = protocol.ErrCorrupt
+		}
+	}
 }

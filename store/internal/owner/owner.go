@@ -42,6 +42,7 @@ type Owner struct {
 	memory  tier
 	staging staging
 	sums    blockSums
+	health  health
 
 	mu    sync.Mutex // it is not held during I/O
 	disks []*Segment // each has a tier of its own
@@ -52,6 +53,7 @@ func New(cfg Config) *Owner {
 	o := &Owner{cfg: cfg}
 	o.ctx, o.cancel = context.WithCancel(context.Background())
 	o.memory.init(o)
+	o.health.owner, o.health.byPath = o, map[string]*diskHealth{}
 	o.staging.init(cfg.Engine)
 	cfg.Channel.Handle(protocol.MethodStage, o.serveStage)
 	cfg.Channel.Handle(protocol.MethodUnstage, o.serveUnstage)

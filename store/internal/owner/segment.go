@@ -2,8 +2,10 @@ package owner
 
 import (
 	"bytes"
+	"cmp"
 	"iter"
 	"runtime/debug"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -164,13 +166,23 @@ func (s *Segment) find(id protocol.PieceID) (protocol.Piece, bool) {
 	return protocol.DecodePiece(&codec.Decoder{Rest: b}), ok
 }
 
+// all yields the pieces. Those in memory come in the order of their offsets, in which the master claims their space several times faster.
 func (s *Segment) all() iter.Seq[protocol.Piece] {
 	if s.volume != nil {
 		return s.volume.Pieces()
 	}
 	return func(yield func(protocol.Piece) bool) {
+		type entry struct {
+			offset  uint64
+			encoded []byte
+		}
+		entries := make([]entry, 0, len(s.pieces))
 		for _, b := range s.pieces {
-			if !yield(protocol.DecodePiece(&codec.Decoder{Rest: b})) {
+			entries = append(entries, entry{protocol.DecodePiece(&codec.Decoder{Rest: b}).Offset, b})
+		}
+		slices.SortFunc(entries, func(a, b entry) int { return cmp.Compare(a.offset, b.offset) })
+		for _, e := range entries {
+			if !yield(protocol.DecodePiece(&codec.Decoder{Rest: e.encoded})) {
 				return
 			}
 		}

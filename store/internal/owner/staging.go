@@ -161,8 +161,9 @@ func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.
 			start, err = s.volume.Read(r.Piece, r.Offset, r.Length, slot.memory)
 			return err
 		})
+		o.health.noteRead(s.dir, err)
 		if a := s.tier.attached.Load(); a != nil && piece.Version != 0 && errors.Is(err, protocol.ErrCorrupt) {
-			a.damaged(s, piece)
+			a.damaged(s, piece, err)
 			a.out.Flush()
 		}
 		if err == nil && r.Sum {
@@ -193,6 +194,8 @@ func (o *Owner) serveStage(ctx context.Context, _ peernet.Address, request []byt
 	e := codec.Encoder{uint8(protocol.StatusOf(err))}
 	if err == nil {
 		staged.Encode(&e)
+	} else if errors.Is(err, disk.ErrIO) {
+		e = append(e, err.Error()...)
 	}
 	return e, nil
 }

@@ -20,7 +20,7 @@ type tier struct {
 	ctx      context.Context
 	cancel   context.CancelFunc
 	done     chan struct{} // closed when run has returned
-	needed   chan struct{} // there has been a segment
+	needed   chan struct{} // there has been a segment, or a fault to report
 	once     sync.Once
 	attached atomic.Pointer[attachment]
 	progress atomic.Uint64 // counts reported pieces
@@ -76,6 +76,9 @@ func (t *tier) run() {
 	}
 }
 
+// need makes the tier connect to the master.
+func (t *tier) need() { t.once.Do(func() { close(t.needed) }) }
+
 func (t *tier) add(s *Segment) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -84,7 +87,7 @@ func (t *tier) add(s *Segment) error {
 		return errClosed
 	}
 	s.tier, t.segments = t, append(t.segments, s)
-	t.once.Do(func() { close(t.needed) })
+	t.need()
 	if a := t.attached.Load(); a != nil {
 		a.mount(s)
 		a.out.Flush()
@@ -133,7 +136,10 @@ func (t *tier) remove(s *Segment) error {
 // fail withdraws a segment that cannot be used. t.mu is held.
 func (t *tier) fail(s *Segment, err error) {
 	if !s.finishMount(err) {
-		t.owner.cfg.Log.Error("withdrawing a segment from the store", "name", t.owner.cfg.Name, "reason", err)
+		t.owner.cfg.Log.Error("withdrawing a segment from the store", "name", t.owner.cfg.Name, "disk", s.dir, "reason", err)
+		if s.volume != nil {
+			t.owner.ReportUnusable(s.dir, err)
+		}
 	}
 	_ = t.remove(s)
 }

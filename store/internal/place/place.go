@@ -24,6 +24,7 @@ func Stripes(size, largest uint64, maxStripes int) iter.Seq[uint64] {
 // Segment is what placement knows of a segment.
 type Segment struct {
 	Owner, Host uint64
+	Name        int    // equal for the segments of clients with one name
 	Size        uint64 // its share of the new objects is proportional to this, so an empty segment does not get them all
 	Largest     uint64 // free range
 	Unpinned    uint64 // bytes that are free or could be evicted
@@ -50,11 +51,12 @@ const probes = 8
 
 // Choose returns the segment for a replica, or -1 if there is none. If it does not fit there, the caller must evict from that segment.
 //
-// In the order of importance, a segment should answer, be preferred and have room, be on a host without a replica, and have room. Among
-// equals, one with room is drawn at random, and otherwise the one with the oldest object is taken. largestSize bounds all sizes.
+// In the order of importance, a segment should answer, have a name without a replica, be preferred and have room, be on a host without a
+// replica, and have room. Among equals, one with room is drawn at random, and otherwise the one with the oldest object is taken.
+// largestSize bounds all sizes.
 func Choose(segments []Segment, largestSize uint64, r *Request) (index int, fits bool) {
 	for _, i := range r.Preferred {
-		if r.rank(segments, i)&(healthy|room) == healthy|room {
+		if rank := r.rank(segments, i); rank&(healthy|room) == healthy|room && (rank&otherName != 0 || !r.hasOtherName(segments)) {
 			return i, true
 		}
 	}
@@ -81,14 +83,25 @@ func Choose(segments []Segment, largestSize uint64, r *Request) (index int, fits
 	return index, best&room != 0
 }
 
+// hasOtherName reports whether a segment that answers could take the replica, under a name that has none.
+func (r *Request) hasOtherName(segments []Segment) bool {
+	for i := range segments {
+		if r.rank(segments, i)&(healthy|otherName) == healthy|otherName {
+			return true
+		}
+	}
+	return false
+}
+
 // The bits of a rank.
 const (
 	usable = 1 << iota
 	room
 	otherHost
+	otherName
 	healthy
 
-	ideal = usable | room | otherHost | healthy
+	ideal = usable | room | otherHost | otherName | healthy
 )
 
 func (r *Request) rank(segments []Segment, i int) int {
@@ -105,6 +118,9 @@ func (r *Request) rank(segments []Segment, i int) int {
 		}
 		if segments[t].Host == s.Host {
 			rank &^= otherHost
+		}
+		if segments[t].Name == s.Name {
+			rank &^= otherName
 		}
 	}
 	if s.Largest < r.Bytes {

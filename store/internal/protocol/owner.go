@@ -102,6 +102,8 @@ const (
 	Fenced                 // Segment, Key
 	Synced                 // Number
 	Revised                // Segment, Number
+	Located                // Segment, Disk.Path; needs MinorDisks
+	Faulty                 // Disk, which need not be mounted; needs MinorDisks
 )
 
 func (op Op) hasOnlyNumber() bool { return op == Sync || op == Synced || op == Settled }
@@ -116,6 +118,13 @@ type MountInfo struct {
 	Drained bool // the segment takes no new objects; the ledger does not keep this
 }
 
+// DiskHealth is what an owner knows of the faults of a disk.
+type DiskHealth struct {
+	Path    string
+	Problem string // why it cannot be written; empty while it can
+	Errors  uint64 // reads and writes that have failed
+}
+
 // Message is a command to an owner, or its report. A frame has any number of them.
 type Message struct {
 	Op      Op
@@ -124,6 +133,7 @@ type Message struct {
 	Piece   Piece
 	Sources []Location
 	Mount   MountInfo
+	Disk    DiskHealth
 	Key     device.Key
 	Number  uint64
 	Status  Status
@@ -166,6 +176,10 @@ func (m *Message) Encode(e *codec.Encoder) {
 		e.U64(m.Number)
 	case Fenced:
 		encodeKey(e, m.Key)
+	case Located, Faulty:
+		e.Text(m.Disk.Path[:min(len(m.Disk.Path), MaxText)])
+		e.Text(m.Disk.Problem[:min(len(m.Disk.Problem), MaxText)])
+		e.U64(m.Disk.Errors)
 	}
 }
 
@@ -195,6 +209,9 @@ func (m *Message) Decode(d *codec.Decoder) {
 		d.Bad = d.Bad || len(m.Mount.Name) > MaxName || !m.Mount.Disk && m.Mount.Size > MaxSegment
 	case Fenced:
 		m.Key = decodeKey(d)
+	case Located, Faulty:
+		m.Disk = DiskHealth{d.Text(), d.Text(), d.U64()}
+		d.Bad = d.Bad || max(len(m.Disk.Path), len(m.Disk.Problem)) > MaxText
 	case Revise, Revised:
 		m.Number = d.U64()
 	case Busy, Outdated, Halted, Drained, Ready, Fence, Mounted, Unmount, Unmounted:
@@ -206,6 +223,7 @@ func (m *Message) Decode(d *codec.Decoder) {
 // The calls that a client makes on the channel of an owner.
 const (
 	// MethodStage reads a range of a piece into registered memory: StageRequest, and a Status that is followed by Staged if it is OK.
+	// After Corrupt, a text may follow.
 	MethodStage = 1 + iota
 	// MethodUnstage frees that memory: the ticket, and a flag that says whether the memory was still reserved.
 	MethodUnstage

@@ -25,8 +25,10 @@ type Minor uint8
 const (
 	// MinorDrains adds Prefetch, Settled and drains of disks, and lets an owner save its memory to its disks without a master.
 	MinorDrains Minor = 1
+	// MinorDisks adds Located and Faulty. An owner that knows it also fetches small pieces in batches.
+	MinorDisks Minor = 2
 
-	latestMinor = MinorDrains
+	latestMinor = MinorDisks
 )
 
 // MinorOf returns what the other side of a stream has announced.
@@ -42,6 +44,7 @@ const (
 	MaxKey      = 4096
 	MaxName     = 255 // of a tenant or a segment
 	MaxPattern  = 1024
+	MaxText     = 1024 // of a disk's path or error in a Message; the rest is cut off
 	MaxObject   = 1 << 40
 	MaxReplicas = 8
 	MaxBatch    = 1024 // keys in one call

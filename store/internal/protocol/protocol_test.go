@@ -11,7 +11,7 @@ import (
 
 func FuzzMessage(f *testing.F) {
 	piece := Piece{PieceID: PieceID{7, 1}, Shape: Shape{100, 60}, Tenant: []byte("t"), Key: []byte("k"), Replicas: 1, Pin: info.NoPin}
-	for op := range Revised + 1 {
+	for op := range Faulty + 1 {
 		var e codec.Encoder
 		(&Message{Op: op, Piece: piece, Sources: []Location{{Segment: 1}}, Mount: MountInfo{Name: "n"}}).Encode(&e)
 		f.Add([]byte(e))

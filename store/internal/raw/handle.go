@@ -44,7 +44,7 @@ func IsDevice(path string) bool {
 func openHandle(path string, o Options) (_ *handle, err error) {
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, errors.New("it does not exist; connect the device, or create a file of the wanted size with truncate")
+		return nil, fmt.Errorf("it does not exist (%w); connect the device, or create a file of the wanted size with truncate", unix.ENOENT)
 	} else if err != nil {
 		return nil, err
 	}

@@ -223,6 +223,23 @@ func TestTroubleShowsInHealthAndMetrics(t *testing.T) {
 	require.Contains(t, metrics, "serry_store_refused_peers 1\n")
 }
 
+func TestRecoveryAndFailingDisksShowInHealthAndMetrics(t *testing.T) {
+	pool := info.Pool{Role: "recovering", Recovery: &info.Recovery{Segments: 3, Mounted: 1}}
+	require.Subset(t, healthOf(pool), fields{"status": "ok", "ha_state": "recovering", "service_ready": false, "recovery": pool.Recovery})
+	pool.Segments = []info.Segment{
+		{Name: "a", Disk: true, State: "failing", Path: "/a", Error: "I/O error", IOErrors: 7}, {Name: "a", Disk: true, State: "away", Path: "/a"},
+		{Name: "a", Disk: true, State: "ok", Path: "/b"},
+	}
+	require.Subset(t, healthOf(pool), fields{"status": "degraded", "failing_disks": []fields{{"segment": "a", "path": "/a", "error": "I/O error"}}})
+	metrics := call(metricsHandler(poolCollector{func() info.Pool { return pool }}), "GET /metrics").Body.String()
+	for _, line := range []string{
+		`disk_failing{path="/a",segment="a"} 1`, `disk_failing{path="/b",segment="a"} 0`, `disk_errors_total{path="/a",segment="a"} 7`,
+		`segments{state="failing"} 1`, "recovery_pending_segments 2",
+	} {
+		require.Contains(t, metrics, "serry_store_"+line+"\n")
+	}
+}
+
 func TestForget(t *testing.T) {
 	p := newPool(t)
 	c := p.client(store.Config{Name: "ssd", DiskDir: t.TempDir(), DiskBytes: 8 << 20})

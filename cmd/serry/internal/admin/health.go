@@ -39,13 +39,25 @@ func (s *Server) health(w http.ResponseWriter, _ *http.Request) error {
 
 func healthOf(pool info.Pool) fields {
 	role, state := haState(&pool)
-	body := fields{"status": "ok", "role": role, "ha_state": state, "service_ready": role == "leader",
+	body := fields{"status": "ok", "role": role, "ha_state": state, "service_ready": state == "serving",
 		"leader_address": leaderAddress(&pool), "view_version": nil}
 	switch { // always with 200, because a restart would not help
 	case role == "stale":
 		body["status"] = role
 	case pool.StateError != "":
 		body["status"], body["state_error"] = "degraded", pool.StateError
+	}
+	if pool.Recovery != nil {
+		body["recovery"] = pool.Recovery
+	}
+	var failing []fields
+	for _, s := range pool.Segments {
+		if s.Error != "" {
+			failing = append(failing, fields{"segment": s.Name, "path": s.Path, "error": s.Error})
+		}
+	}
+	if len(failing) > 0 && role != "stale" {
+		body["status"], body["failing_disks"] = "degraded", failing
 	}
 	if len(pool.Refused) > 0 {
 		body["refused_peers"] = len(pool.Refused)
@@ -75,6 +87,6 @@ func (s *Server) summary(w http.ResponseWriter, _ *http.Request) error {
 	role, state := haState(&pool)
 	memory, disk := Tiers(pool.Segments)
 	return writeText(w, fmt.Sprintf("role=%s, state=%s, service_ready=%t, master={Mem Storage: %s / %s | SSD Storage: %s / %s | "+
-		"Keys: %d (soft-pinned: %d) | Clients: %d | Evictions: %d}", role, state, role == "leader", bytesize.Text(memory.Used), bytesize.Text(memory.Size),
+		"Keys: %d (soft-pinned: %d) | Clients: %d | Evictions: %d}", role, state, state == "serving", bytesize.Text(memory.Used), bytesize.Text(memory.Size),
 		bytesize.Text(disk.Used), bytesize.Text(disk.Size), pool.Objects, pool.SoftPinned, pool.Clients, pool.Counters.Evictions))
 }

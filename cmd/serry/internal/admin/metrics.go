@@ -57,6 +57,7 @@ func (c poolCollector) Collect(ch chan<- prometheus.Metric) {
 	if pool.Role != "standby" {
 		poolMetrics(out, &pool)
 		segmentMetrics(out, pool.Segments)
+		diskMetrics(out, pool.Segments)
 		mooncakeMetrics(out, &pool)
 	}
 }
@@ -97,6 +98,14 @@ func poolMetrics(out samples, p *info.Pool) {
 	}
 	out.counter("serry_store_corrupt_copies_total", "Copies that did not match their checksum.", c.CorruptCopies)
 	out.counter("serry_store_segments_given_up_total", "Segments that were away for too long, or had missed too many removals.", c.SegmentsGivenUp)
+	d := &c.MountDrops
+	for reason, n := range map[string]uint64{"removed": d.Removed, "unknown": d.Unknown, "surplus": d.Surplus, "invalid": d.Invalid} {
+		out.counter("serry_store_mount_drops_total", "Copies that were dropped from segments that returned.", n, "reason", reason)
+	}
+	if r := p.Recovery; r != nil {
+		out.gauge("serry_store_recovery_pending_segments", "Segments that a recovering master still waits for.", int64(r.Segments-r.Mounted))
+		out.gauge("serry_store_recovery_copies", "Copies that owners have reported to a recovering master.", r.Copies)
+	}
 	for _, t := range p.Tenants {
 		out.gauge("serry_store_tenant_quota_bytes", "Quota of a tenant; 0 without a limit.", t.Quota, "tenant", t.Name)
 		out.gauge("serry_store_tenant_used_bytes", "Memory of a tenant's objects, replicas included.", t.Used, "tenant", t.Name)
@@ -105,7 +114,7 @@ func poolMetrics(out samples, p *info.Pool) {
 }
 
 func segmentMetrics(out samples, segments []info.Segment) {
-	states := map[string]int64{"ok": 0, "mounting": 0, "draining": 0, "slow": 0, "away": 0}
+	states := map[string]int64{"ok": 0, "mounting": 0, "draining": 0, "slow": 0, "failing": 0, "away": 0}
 	byName := map[[2]string]Usage{}
 	for _, s := range segments {
 		if states[s.State]++; s.State != "away" {
@@ -127,6 +136,35 @@ func segmentMetrics(out samples, segments []info.Segment) {
 			out.gauge("segment_total_capacity_bytes", mooncakeHelp, u.Size, labels[:2]...)
 			out.gauge("segment_allocated_bytes", mooncakeHelp, u.Used, labels[:2]...)
 		}
+	}
+}
+
+// diskMetrics has a series for each path. A disk that is away may share its labels with the one that has replaced it.
+func diskMetrics(out samples, segments []info.Segment) {
+	type sums struct {
+		Usage
+		failing bool
+		errors  uint64
+	}
+	byPath := map[[2]string]sums{}
+	for _, s := range segments {
+		if s.Path == "" || s.State == "away" && s.Error == "" {
+			continue
+		}
+		key := [2]string{s.Name, strings.ToValidUTF8(s.Path, "\ufffd")}
+		x := byPath[key]
+		x.failing, x.errors = x.failing || s.Error != "", x.errors+s.IOErrors
+		if s.State != "away" {
+			x.add(&s)
+		}
+		byPath[key] = x
+	}
+	for key, x := range byPath {
+		labels := []string{"segment", key[0], "path", key[1]}
+		out.gauge("serry_store_disk_failing", "1 while a disk fails its writes, or its owner runs without it.", one(x.failing), labels...)
+		out.counter("serry_store_disk_errors_total", "Reads and writes of a disk that have failed since its owner started.", x.errors, labels...)
+		out.gauge("serry_store_disk_capacity_bytes", "Size of a disk.", x.Size, labels...)
+		out.gauge("serry_store_disk_used_bytes", "Used bytes of a disk.", x.Used, labels...)
 	}
 }
 

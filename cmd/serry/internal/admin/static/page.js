@@ -52,7 +52,8 @@ function showSegments(segments) {
   showTier("disk", present.filter(s => s.disk));
   segments.sort((a, b) => a.name.localeCompare(b.name) || a.disk - b.disk || a.id.localeCompare(b.id));
   fill($("#segments"), segments.map(s => [
-    s.name || s.id, s.disk ? "disk" : "memory", [s.state, {ok: "good", away: "bad"}[s.state] ?? "warn"], s.address, number(bytes(s.size)),
+    s.name || s.id, s.disk ? `disk ${s.path ?? ""}`.trim() : "memory",
+    [s.error ? `${s.state}: ${s.error}` : s.state, {ok: "good", away: "bad", failing: "bad"}[s.state] ?? "warn"], s.address, number(bytes(s.size)),
     ...[percent(s.used, s.size), count(s.copies), s.disk ? "–" : percent(s.fragmented, s.size)].map(text => number(s.state === "away" ? "–" : text)),
   ]));
   setText($("#segments-note"), segments.length ? "" : "No client contributes memory yet. Start one with: serry store serve");
@@ -89,10 +90,12 @@ function showCounters(pool) {
 
 function showState(pool, segments) {
   const troubled = segments.filter(s => s.state === "away" || s.state === "slow").length;
+  const failing = segments.filter(s => s.error).length, r = pool.recovery;
   if (pool.role === "standby") setText($("#state"), "Standby: another master leads this pool", "warn");
   else if (pool.role === "stale") setText($("#state"), "Refusing all calls: its state is an older copy; see the master's log", "warn");
   else if (pool.state_error) setText($("#state"), `Cannot write its state, so mounts and some removals fail: ${pool.state_error}`, "bad");
-  else if (pool.role === "recovering") setText($("#state"), "Recovering: waiting for the owners' reports", "warn");
+  else if (r) setText($("#state"), `Recovering: ${r.mounted} of ${counted(r.segments, "segment")} mounted, ${count(r.copies)} copies reported`, "warn");
+  else if (failing) setText($("#state"), `Leader, with ${counted(failing, "failing disk")}`, "bad");
   else if (pool.refused) setText($("#state"), `Leader, refusing ${counted(pool.refused.length, "client")} of another protocol version`, "warn");
   else if (troubled) setText($("#state"), `Leader, with ${counted(troubled, "segment")} away or slow`, "warn");
   else setText($("#state"), "Leader", "good");

@@ -1,0 +1,56 @@
+package catalog
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// maxFaults bounds the disks of one owner whose faults are kept.
+const maxFaults = 256
+
+func (w *Owner) noteFault(h protocol.DiskHealth) {
+	if w.faults == nil {
+		w.faults = map[string]protocol.DiskHealth{}
+	}
+	if _, known := w.faults[h.Path]; known || len(w.faults) < maxFaults {
+		w.faults[h.Path] = h
+	}
+}
+
+// withFaults adds what the owners have reported of their disks to the descriptions of the segments. A disk that its owner could not
+// open gets a description of its own, unless it is known from an earlier mount.
+func (x *Owners) withFaults(segments []info.Segment) []info.Segment {
+	for _, w := range slices.SortedFunc(maps.Keys(x.all), func(a, b *Owner) int { return cmp.Compare(a.number, b.number) }) {
+		for _, path := range slices.Sorted(maps.Keys(w.faults)) {
+			h, i := w.faults[path], x.findDisk(segments, w, path)
+			if i < 0 && h.Problem == "" {
+				continue
+			}
+			if i < 0 {
+				i, segments = len(segments), append(segments, info.Segment{Name: w.name, Host: w.hostname, Disk: true, State: "away", Path: path})
+			}
+			s := &segments[i]
+			s.Error, s.IOErrors = h.Problem, h.Errors
+			if s.Error != "" && s.State == "ok" {
+				s.State = "failing"
+			}
+		}
+	}
+	return segments
+}
+
+// findDisk returns the index of the disk that an owner has at a path, or else of one that has left from there, or -1.
+func (x *Owners) findDisk(segments []info.Segment, w *Owner, path string) int {
+	for _, d := range x.disks {
+		if d.Path == path && string(d.Owner) == string(w.address) {
+			return slices.IndexFunc(segments, func(s info.Segment) bool { return s.ID == d.ID.String() })
+		}
+	}
+	return slices.IndexFunc(segments, func(s info.Segment) bool {
+		return s.State == "away" && s.Path == path && s.Error == "" && (s.Name == w.name || s.Host == w.hostname)
+	})
+}

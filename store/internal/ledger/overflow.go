@@ -1,0 +1,111 @@
+package ledger
+
+import (
+	"fmt"
+	"slices"
+)
+
+// After a crash, the master does not know exactly which keys an absent segment has, so every put leaves a tombstone. This file bounds
+// their number without giving up a disk.
+
+// unknown reports whether an absent segment needs a tombstone for every key.
+func (l *Ledger) unknown(s *Segment) bool { return s.filter == nil || s.bound > l.revisions.durable }
+
+// bind gives a disk whose keys are unknown the filter of its owner's log. That is safe although the log may lack the last keys, because
+// a piece that is not in a segment's filter is dropped when it returns. This master spares such a piece if it has seen no change of
+// its key.
+func (l *Ledger) bind(disk *Segment) {
+	disk.filter = NewFilter(0)
+	if disk.log != nil && disk.log.filter != nil {
+		disk.filter = slices.Clone(disk.log.filter)
+	}
+	l.writeFilter(disk)
+	disk.bound = l.NextVersion()
+	if l.changed == nil {
+		l.changed = NewFilter(4 * l.MaxTombstones) // 16 MiB; after 12 million changes it contains 1% of other keys
+	}
+	for hash := range l.tombstones.byHash {
+		l.changed.Add(hash)
+	}
+}
+
+// NoteChange records a put or a removal of a key, whether or not it leaves a tombstone.
+func (l *Ledger) NoteChange(hash uint64) {
+	if l.changed != nil {
+		l.changed.Add(hash)
+	}
+}
+
+// Covers reports whether the ledger knows all changes of a key that a mounting segment has missed. If not, the piece must be dropped.
+// The filter of memory has all its keys, and is not asked, because that would take a quarter of a recovery.
+func (l *Ledger) Covers(s *Segment, hash uint64) bool {
+	return !s.Disk || s.filter.contains(hash) || s.bound != 0 && !l.changed.contains(hash)
+}
+
+// shed keeps the tombstones within their limit. It deletes those that no segment needs, and binds the disks that need all. It returns
+// the segments that must be given up: memory that needs all, or else the segment that has missed the most changes of its own keys.
+func (l *Ledger) shed(away func(*Segment) bool) (expired []Expired) {
+	if !slices.ContainsFunc(l.absent, func(s *Segment) bool { return s.bound != 0 }) {
+		l.changed = nil
+	}
+	l.shedAbove = max(l.MaxTombstones, min(l.shedAbove, l.tombstones.count+l.MaxTombstones/4))
+	if l.tombstones.count <= l.shedAbove {
+		return nil
+	}
+	reason, waiting := fmt.Sprintf("it has missed more than %d removals", l.MaxTombstones), false
+	for _, s := range l.absent {
+		if !l.unknown(s) || !away(s) || l.tombstones.after(s.clean) <= l.MaxTombstones {
+			continue
+		}
+		waiting = true
+		switch {
+		case l.segments[s.ID] != s || s.filter != nil: // it waits for the journal
+		case s.Disk:
+			l.bind(s)
+		default:
+			expired = append(expired, Expired{s, reason})
+		}
+	}
+	if waiting {
+		return expired
+	}
+	needed, worst := l.compactTombstones()
+	l.shedAbove = l.tombstones.count + l.MaxTombstones/4
+	if needed > l.MaxTombstones && l.segments[worst.ID] == worst && away(worst) {
+		expired = append(expired, Expired{worst, reason})
+	}
+	return expired
+}
+
+// compactTombstones deletes those that only segments with a filter have missed, and that are in none of these filters. It returns how
+// many stay for these segments, and the one that needs the most.
+func (l *Ledger) compactTombstones() (needed int, worst *Segment) {
+	floor := l.next
+	for _, s := range l.segments {
+		if !s.absent {
+			floor = min(floor, s.clean)
+		}
+	}
+	for _, s := range l.absent {
+		if l.unknown(s) {
+			floor = min(floor, s.clean)
+		}
+	}
+	known := slices.DeleteFunc(slices.Clone(l.absent), l.unknown)
+	missed := make([]int, len(known))
+	l.changes = l.tombstones.compact(l.changes, floor, func(hash uint64) (keep bool) {
+		for i, s := range known {
+			if s.filter.contains(hash) {
+				missed[i], keep = missed[i]+1, true
+			}
+		}
+		if keep {
+			needed++
+		}
+		return keep
+	})
+	if needed > 0 {
+		worst = known[slices.Index(missed, slices.Max(missed))]
+	}
+	return needed, worst
+}
