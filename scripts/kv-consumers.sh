@@ -10,7 +10,7 @@ case ${1:-} in -*)
 esac
 build=$(dirname "${BASH_SOURCE[0]}")/../build
 folder=${1:-$build/kv-consumers}
-alone=(sglang==0.5.23 lmcache==0.5.6 torchvision==0.28.0 gguf)
+alone=(sglang==0.5.23 lmcache==0.5.7.post1 torchvision==0.28.0 gguf)
 others=(aiofile aiofiles ipython 'meteorjson<4' nvtx orjson sortedcontainers)
 
 [ "$(cat "$folder/.installed" 2>/dev/null)" != "${alone[*]} ${others[*]}" ] || exit 0

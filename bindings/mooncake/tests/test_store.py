@@ -20,6 +20,7 @@ import engines
 import pytest
 from engines import until
 from mooncake import store as module
+from mooncake._store import disks as ssds
 from mooncake._store import layout, mounts
 from mooncake.async_store import MooncakeDistributedStoreAsync
 from mooncake.engine import TransferEngine
@@ -368,8 +369,8 @@ def test_a_forked_child_holds_neither_the_ssd_nor_the_port(pool, monkeypatch):
     root, port = str(pool.folder / "ssd"), engines.free_port()
 
     def first_free():
-        directory, lock = mounts.claim_directory(root)
-        mounts.release_directory(lock)
+        directory, lock = ssds.claim_directory(root)
+        ssds.release_directory(lock)
         return directory.name
 
     for script in FORKS, FORKS.replace("    store.close()\n", ""):
@@ -525,3 +526,14 @@ def test_nof_replicas(pool, tmp_path):
     assert store.put("key", b"on the device", config(replica_num=0, nof_replica_num=1)) == 0
     until(lambda: b"on the device" in device.read_bytes())
     assert store.put("large", bytes(8 * MIB), config(nof_replica_num=1)) == -200
+
+
+def test_ssds_as_sglang_passes_them(tmp_path, monkeypatch):
+    monkeypatch.setenv("MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES", "192MB")
+    (tmp_path / "dead").touch()
+    pathlib.Path(paths := f"{tmp_path}/a,{tmp_path}/dead/c,{tmp_path}/b/rank_0").mkdir(parents=True)
+    with Pool(tmp_path) as pool:
+        store = pool.start_master().store(MIB, enable_ssd_offload=True, ssd_offload_path=paths)
+        until(lambda: len(disks(store)) == 3)
+        shown = {s["path"]: "error" in s for s in store._client.control("status")[1]["segments"] if s["disk"]}
+    assert shown == {f"{tmp_path}/a/serry-0": False, f"{tmp_path}/b/rank_0/serry-0": False, f"{tmp_path}/dead/c/serry-0": True}

@@ -6,6 +6,7 @@ import os
 import pathlib
 import subprocess
 import tempfile
+import threading
 import urllib.request
 
 import engines
@@ -24,23 +25,69 @@ def environment(folder, *paths):
     """Returns the variables with which vLLM's Python finds serry's packages."""
     packages = folder / "packages"
     packages.mkdir()
-    for name in ("mooncake", "serry"):
+    for name in ("mooncake", "serry", "_serry_plugin"):
         (packages / name).symlink_to(pathlib.Path(importlib.util.find_spec(name).origin).parent)
     return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [*paths, packages])), "HF_HUB_OFFLINE": "1"}
 
 
-@pytest.mark.parametrize("name", ["sglang", "lmcache"])
-def test_storage_classes(tmp_path, name):
+def consumers(folder):
+    """Returns the Python and the variables with which SGLang and LMCache run."""
     python, installed = engines.environment("vllm", "vllm.sh") / "bin/python", engines.ROOT / "build/kv-consumers"
     if not (installed / ".installed").exists():
         (pytest.fail if os.environ.get("STRICT") == "1" else pytest.skip)(f"{installed} is missing: run scripts/kv-consumers.sh")
-    env = environment(tmp_path, installed) | {"LMCACHE_TRACK_USAGE": "false", "PYTHONHASHSEED": "0", "HOME": str(tmp_path)}
+    return python, environment(folder, installed) | {"LMCACHE_TRACK_USAGE": "false", "PYTHONHASHSEED": "0", "HOME": str(folder)}
+
+
+@pytest.mark.parametrize("name", ["sglang", "lmcache"])
+def test_storage_classes(tmp_path, name):
+    python, env = consumers(tmp_path)
     with Pool(tmp_path) as pool:
         owner = pool.start_master().owner()
         command = [python, pathlib.Path(__file__).parent / f"consumers/with_{name}.py", pool.address, owner.address]
         done = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0 and done.stdout.endswith("passed\n"), done.stderr[-5000:]
     assert "mooncake.store:" not in done.stderr, done.stderr[-5000:]
+
+
+def test_lmcache_servers_share_chunks(tmp_path):
+    python, env = consumers(tmp_path)
+
+    def start(name):
+        log = tmp_path / f"{name}.log"
+        command = [python, pathlib.Path(__file__).parent / "consumers/with_lmcache_server.py", pool.address]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": pool.enter_context(log.open("w"))}
+        process = pool.enter_context(subprocess.Popen(command, env=env, cwd=tmp_path, text=True, **pipes))
+        pool.callback(process.kill)
+        limit = threading.Timer(900, process.kill)
+        limit.start()
+        pool.callback(limit.cancel)
+
+        def ask(line):
+            print(line, file=process.stdin, flush=True)
+            answer = next((line for line in process.stdout if line.startswith("result ")), None)
+            assert answer, log.read_text()[-5000:]
+            return int(answer.split()[1])
+
+        return ask
+
+    def holds(objects):
+        code, status = inspector._client.control("status")
+        return not code and (status["objects"], status["under_replicated"]) == (objects, 0)
+
+    with Pool(tmp_path) as pool:
+        owners, inspector = [pool.start_master().owner(), pool.owner()], pool.store()
+        first, second = start("first"), start("second")
+        assert (second("read a"), first("write a")) == (0, 8)
+        until(lambda: holds(8))
+        assert (second("read a"), second("read b")) == (8, 0)
+        assert (second("read a 256"), second("read a 64")) == (0, 0), "a chunk of another layout was used"
+        pool.master.kill()
+        pool.start_master()
+        until(lambda: holds(8))
+        assert second("read a") == 8
+        owners[0].kill()
+        assert second("read a") == 8
+        assert (first("delete a"), second("read a")) == (3, 5)
 
 
 class Instance(Server):

@@ -80,7 +80,7 @@ class Cluster(contextlib.ExitStack):
         self.folder, self.venv = folder, engines.environment("vllm", "vllm.sh")
         packages = folder / "packages"  # vLLM's environment stays as it is
         packages.mkdir()
-        for name in ("mooncake", "serry"):
+        for name in ("mooncake", "serry", "_serry_plugin"):
             (packages / name).symlink_to(pathlib.Path(importlib.util.find_spec(name).origin).parent)
         bootstrap = engines.free_port()
         self.bootstrap = f"http://127.0.0.1:{bootstrap}"

@@ -54,7 +54,7 @@ def run(*command, cwd=None, check=True, timeout=120, **env):
 @pytest.fixture
 def without_torch(tmp_path):
     """A directory with the installed package and nothing else, for a Python that runs with -S."""
-    for name in ("serry", "_serry_command"):
+    for name in ("serry", "_serry_command", "_serry_plugin"):
         origin = Path(importlib.util.find_spec(name).origin)
         source = origin.parent if origin.name == "__init__.py" else origin
         (tmp_path / source.name).symlink_to(source)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Collection
 
+from _serry_plugin import variables
+
 LOG_FLAGS = """
 alsologtoemail alsologtostderr colorlogtostderr drop_log_memory log_backtrace_at log_dir log_link log_prefix logbuflevel logbufsecs
 logemaillevel logfile_mode logmailer logtostderr max_log_size minloglevel stderrthreshold stop_logging_if_full_disk symbolize_stacktrace
@@ -53,8 +55,8 @@ def _expand(argv: list[str], optional: set[str], depth: int) -> list[str]:
                 words += _expand(_read(item), optional, depth + 1)
             elif name == "undefok":
                 optional.update((item, f"no{item}"))
-            elif f"FLAGS_{item}" in os.environ:
-                words.append(f"--{item}={os.environ[f'FLAGS_{item}']}")
+            elif value := variables.text(f"FLAGS_{item}"):
+                words.append(f"--{item}={value}")
             elif name == "fromenv":
                 raise FlagError(f"--fromenv needs the variable FLAGS_{item}")
     return words + rest

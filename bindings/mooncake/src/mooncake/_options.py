@@ -1,18 +1,16 @@
 """What a group is made with, and what the environment says about it."""
 
-import os
 from typing import overload
 
 import torch
+
+from _serry_plugin import variables
 
 MAX_RANKS = 1024  # serry's
 
 
 def _enabled(name: str) -> bool:
-    value = os.environ.get(name, "1")
-    if value not in ("0", "1"):
-        raise ValueError(f"{name}={value!r} is invalid: use 0 or 1")
-    return value == "1"
+    return variables.switch(name, True)
 
 
 class MooncakeBackendOptions:

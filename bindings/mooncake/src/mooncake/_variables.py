@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
+
+from _serry_plugin import variables
 
 # Those that work as in Mooncake. bindings/c/transfer_engine/transfer_engine.c repeats the ones of the engine.
 ENGINE = frozenset(
@@ -67,6 +68,6 @@ def warn_once(setting: str, why: str) -> None:
 
 def warn_of_ignored() -> None:
     """Warns of each variable that is set and not obeyed. Values may be secrets, and are not shown."""
-    for name, value in sorted(os.environ.items()):
-        if value and (why := why_ignored(name)) and value.strip().lower() not in _MET.get(name, ()):
+    for name in variables.names():
+        if (why := why_ignored(name)) and variables.text(name).lower() not in _MET.get(name, ()):
             warn_once(f"the variable {name}", why)

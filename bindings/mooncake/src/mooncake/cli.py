@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import difflib
-import json
 import os
 import sys
 from collections.abc import Collection
@@ -12,6 +11,7 @@ from collections.abc import Collection
 from ._gflags import FlagError, expand
 from ._library import serry_file
 from ._master_flags import HONOURED, NAMES, SWITCHES, is_truth, translate
+from .mooncake_config import parse_json
 
 _PROGRAM = "mooncake_master"
 _MAX_FILE = 1 << 20
@@ -51,7 +51,7 @@ def _load(path: str) -> object:
     except UnicodeDecodeError as err:
         raise FlagError(f"{path}: save the file as UTF-8: {err}") from err
     try:
-        return json.loads(text)
+        return parse_json(text)
     except (ValueError, RecursionError) as err:
         if path.lower().endswith(".json"):
             raise FlagError(f"{path}: not valid JSON: {err}") from err

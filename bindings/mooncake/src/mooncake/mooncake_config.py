@@ -13,12 +13,15 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
+from _serry_plugin import variables
+
 DEFAULT_GLOBAL_SEGMENT_SIZE = 3355443200
 DEFAULT_LOCAL_BUFFER_SIZE = 1073741824
 
 _MAX_FILE = 1 << 20
 _SIZE = re.compile(r"(\d{1,20}(?:\.\d{0,20})?(?:e\+?\d{1,2})?|\.\d{1,20})\s*(?:([kmgt])i?)?b?", re.ASCII)
-_BOOLEANS = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False, "": False}
+# Either may lack its end, so that no match fails late, which would take quadratic time.
+_STRING_OR_COMMENT = re.compile(r'"(?:[^"\\]|\\.?)*+"?|//[^\r\n]*|/\*.*?(?:\*/|\Z)', re.DOTALL)
 _REQUIRED = "local_hostname", "metadata_server", "master_server_address"
 _ALIASES = {"master_server_addr": "master_server_address", "rdma_devices": "device_name", "enable_offload": "enable_ssd_offload"}
 _VARIABLES = {
@@ -48,7 +51,7 @@ def parse_size(value: object) -> int:
 
 
 def parse_bool(value: object) -> bool:
-    if (result := _BOOLEANS.get(str(value).strip().lower())) is None:
+    if (result := variables.truth(str(value).strip() or "0")) is None:
         raise ValueError(f"{value!r:.100} is not a truth value; want true or false")
     return result
 
@@ -74,6 +77,11 @@ _PARSERS: dict[str, Any] = {
 }
 
 
+def parse_json(text: str) -> Any:
+    """Is json.loads with // and /* */ comments, which Mooncake's parser accepts. Errors keep their line and column."""
+    return json.loads(_STRING_OR_COMMENT.sub(lambda match: match[0] if match[0][0] == '"' else re.sub(r"[^\r\n]", " ", match[0]), text))
+
+
 def read_file(path: str | os.PathLike[str]) -> dict[str, Any]:
     """Returns the JSON object in a file, which may be in UTF-8 or UTF-16, with or without a byte order mark."""
     with open(path, "rb") as file:
@@ -81,7 +89,7 @@ def read_file(path: str | os.PathLike[str]) -> dict[str, Any]:
     try:
         if len(data) > _MAX_FILE:
             raise ValueError(f"it has more than {_MAX_FILE} bytes")
-        if not isinstance(values := json.loads(data), dict):
+        if not isinstance(values := parse_json(data.decode(json.detect_encoding(data))), dict):
             raise ValueError("it must hold one JSON object")
     except (ValueError, RecursionError) as err:
         raise ValueError(f"{path} is not a configuration file: {err}") from None
@@ -130,11 +138,11 @@ class MooncakeConfig:
     @staticmethod
     def load_from_env() -> MooncakeConfig:
         """Reads the file at MOONCAKE_CONFIG_PATH, or else MOONCAKE_MASTER and the other MOONCAKE_ variables."""
-        if path := os.environ.get("MOONCAKE_CONFIG_PATH"):
+        if path := variables.path("MOONCAKE_CONFIG_PATH"):
             return MooncakeConfig.from_file(path)
-        if not os.environ.get("MOONCAKE_MASTER"):
+        if not variables.text("MOONCAKE_MASTER"):
             raise ValueError("set MOONCAKE_CONFIG_PATH to a configuration file, or MOONCAKE_MASTER to the master's host:port")
-        values = {name: os.environ.get(variable) or None for name, variable in _VARIABLES.items()}
+        values = {name: variables.text(variable) or None for name, variable in _VARIABLES.items()}
         return MooncakeConfig.from_dict(values, "the MOONCAKE_ variables", local_hostname="localhost", metadata_server="P2PHANDSHAKE")
 
     def updated(self, values: Mapping[str, Any], source: str) -> MooncakeConfig:

@@ -7,11 +7,12 @@ import asyncio
 import contextlib
 import dataclasses
 import json
-import os
 import signal
 import sys
 import time
 from typing import Any
+
+from _serry_plugin import variables
 
 from ._store import codes, web
 from ._store.rest import Routes
@@ -49,12 +50,12 @@ class MooncakeStoreService:
     async def start_http_service(self, port: int = 8080, host: str = "127.0.0.1") -> bool:
         host = host.strip().strip("[]")
         try:
-            self._server = web.Server(host, port, Routes(self.store, host, os.environ.get("SERRY_ADMIN_TOKEN", "").strip()))
+            self._server = web.Server(host, port, Routes(self.store, host, variables.text("SERRY_ADMIN_TOKEN")))
         except OSError as err:
             codes.failed(f"cannot listen on {host}, port {port}: {err.strerror}")
             return False
         self.port = self._server.port
-        if os.environ.get("SERRY_SECRET"):
+        if variables.text("SERRY_SECRET"):
             text = "mooncake.store: SERRY_SECRET does not cover the REST port: whoever reaches %s:%d can read every value"
             codes.log.warning(text, host, self.port)
         return True

@@ -15,13 +15,14 @@ from __future__ import annotations
 
 import contextlib
 import mmap
-import os
 import threading
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
+from _serry_plugin import variables
+
 from . import _variables
-from ._store import codes, layout, mounts, replicas, shards, web
+from ._store import codes, disks, layout, mounts, replicas, shards, web
 from ._store.client import Client, Key, open_native, word
 from ._store.layout import ParallelAxis, ReadTarget, TensorParallelism
 from ._store.memory import (
@@ -179,7 +180,7 @@ class MooncakeDistributedStore(TensorCalls):
         if not config.local_hostname.strip() or not (embedded or config.master_server_address.strip()):
             return codes.failed("setup needs a local_hostname and a master_server_addr")
         _variables.warn_of_ignored()
-        devices = config.device_name or os.environ.get("MC_MS_FILTERS", "")
+        devices = config.device_name or variables.text("MC_MS_FILTERS")
         huge = mounts.reserved_huge_pages(config.global_segment_size) if config.protocol.strip().lower() != "cxl" else None
         native = {
             "hostname": config.local_hostname, "protocol": config.protocol, "devices": devices,
@@ -190,10 +191,10 @@ class MooncakeDistributedStore(TensorCalls):
             if self._client.handle:
                 return codes.failed("setup was called twice; call close first, or create another store")
             try:
-                claims = mounts.claim_disks(config.ssd_offload_path, cleanup) if config.enable_ssd_offload else []
+                claims = disks.claim_disks(config.ssd_offload_path, cleanup) if config.enable_ssd_offload else []
             except (OSError, ValueError) as err:
                 return codes.failed(f"cannot offload to an SSD: {err}; check ssd_offload_path and the MOONCAKE_OFFLOAD_ variables")
-            native["disks"] = [{"path": str(directory), "bytes": limit} for directory, limit, _ in claims]
+            native["disks"] = [{"path": str(claim.directory), "bytes": claim.limit, "bad": not claim.lock} for claim in claims]
             handle = open_native(native, engine.handle if engine else 0)
             if handle < 0:
                 return handle
@@ -223,7 +224,7 @@ class MooncakeDistributedStore(TensorCalls):
             pool = web.ask_for_pool(server_address)
         except (OSError, ValueError) as err:
             return codes.failed(f"cannot reach mooncake_client at {server_address!r}: {err}", codes.INTERNAL_ERROR)
-        if not (master := pool["master"] or os.environ.get("MOONCAKE_MASTER")):
+        if not (master := pool["master"] or variables.text("MOONCAKE_MASTER")):
             return codes.failed("mooncake_client does not pass on a master address that has a password; set MOONCAKE_MASTER")
         config = MooncakeConfig(pool["hostname"], "", 0, word(local_buffer_size), pool["protocol"], pool["devices"], master)
         config.tenant_id = pool["tenant"]
@@ -234,7 +235,7 @@ class MooncakeDistributedStore(TensorCalls):
 
     def init_all(self, protocol: str, device_name: str, mount_segment_size: int = 16 << 20) -> int:
         """Is setup on localhost, with the master at MOONCAKE_MASTER or 127.0.0.1:50051."""
-        master = os.environ.get("MOONCAKE_MASTER") or _DEFAULT_MASTER
+        master = variables.text("MOONCAKE_MASTER") or _DEFAULT_MASTER
         return self.setup("localhost", "P2PHANDSHAKE", mount_segment_size, 1 << 30, protocol, device_name, master)
 
     def close(self) -> int:

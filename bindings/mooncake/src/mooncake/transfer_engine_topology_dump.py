@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import os
 import sys
+
+from _serry_plugin import variables
 
 from ._topology import local_topology
 
@@ -22,7 +23,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print the JSON without a label")
     args = parser.parse_args()
     file = args.custom_topo_json
-    if args.use_custom_topo and not (file := file or os.environ.get("SERRY_TOPOLOGY") or os.environ.get("MC_CUSTOM_TOPO_JSON")):
+    if args.use_custom_topo and not (file := file or variables.path("SERRY_TOPOLOGY", "MC_CUSTOM_TOPO_JSON")):
         parser.error("--use-custom-topo needs --custom-topo-json, SERRY_TOPOLOGY or MC_CUSTOM_TOPO_JSON")
     try:
         matrix = local_topology(args.device_name, file)

@@ -7,7 +7,7 @@ import weakref
 from types import FrameType
 from typing import Any
 
-from ._rendezvous import _getenv
+from _serry_plugin import variables
 
 MODES = ("stop", "raise", "continue")
 _OUR_PACKAGES = ("serry", "serry_vllm", "serry_sglang", "deep_ep", "mooncake")
@@ -52,7 +52,7 @@ def mode(what: str, value: object) -> Any:
 
 def from_environment() -> Any:
     """Returns the mode that SERRY_ON_FAILURE names, or None."""
-    value = _getenv("SERRY_ON_FAILURE")
+    value = variables.text("SERRY_ON_FAILURE")
     return mode("serry: SERRY_ON_FAILURE", value) if value else None
 
 

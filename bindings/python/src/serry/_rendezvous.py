@@ -7,7 +7,6 @@ invitations that its launcher passes in SERRY_PEERS. The scheme also reads the r
 
 from __future__ import annotations
 
-import os
 import socket
 import uuid
 from collections.abc import Iterator
@@ -19,6 +18,9 @@ from urllib.parse import parse_qsl, urlparse
 import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 from torch.distributed.rendezvous import register_rendezvous_handler, rendezvous
+
+from _serry_plugin import variables
+from _serry_plugin.variables import text as _getenv
 
 _SCHEME = "serry"
 _registered = False
@@ -107,13 +109,8 @@ def _address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _getenv(*names: str) -> str:
-    """Returns the first of these variables that is set, without surrounding white space and quotes, as the library reads it."""
-    return next(filter(None, (os.environ.get(name, "").strip().strip("\"'") for name in names)), "")
-
-
 def _is_on(name: str) -> bool:
-    return _getenv(name).lower() not in ("", "0", "off", "false", "f", "no", "n", "disable", "disabled")
+    return variables.truth(_getenv(name) or "0") is not False
 
 
 def entered(place: Place) -> None:
@@ -135,10 +132,12 @@ def _by_invitation(rank: int) -> bool:
         return False
     if not _is_on("TORCHELASTIC_USE_AGENT_STORE") and rank == 0:
         return True  # it was that of this rank
+    if not (host := _getenv("MASTER_ADDR")):
+        return True
     try:
-        with socket.create_connection((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])), timeout=5):
+        with socket.create_connection((host, int(_getenv("MASTER_PORT"))), timeout=5):
             return False
-    except (KeyError, ValueError, OSError):
+    except (ValueError, OSError):
         return True
 
 

@@ -8,6 +8,8 @@ import sys
 import time
 from pathlib import Path
 
+from _serry_plugin import variables
+
 from . import _connector, _ports
 from ._state import Files, Report, Settings
 
@@ -36,7 +38,7 @@ def main() -> None:
         os.environ.update(settings.environment(), VLLM_CPU_OMP_THREADS_BIND=settings.cores[local_rank])
         if settings.connector_ports is not None:
             os.environ.update(_connector.environment(settings.connector_ports, local_rank))
-        if "SERRY_REJOIN" in os.environ and "nobind" in settings.cores:
+        if variables.switch("SERRY_REJOIN") and "nobind" in settings.cores:
             time.sleep(_YIELD)
         sys.argv = ["vllm", "serve", *sys.argv[1:], "--host", host, "--port", str(port)]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Sequence
@@ -14,6 +13,7 @@ from typing import Any, ClassVar, Self, TypeAlias
 
 import serry.weights
 import torch
+from _serry_plugin import variables
 from vllm.distributed.weight_transfer import base
 from vllm.distributed.weight_transfer.clients import HTTPVLLMWeightSyncClient
 from vllm.distributed.weight_transfer.factory import WeightTransferTrainerFactory
@@ -114,7 +114,7 @@ def _ranks(url: str, timeout: float) -> list[str]:
         if error.code in (401, 404):  # vLLM lacks this route, so it never gets the token
             return [url]
         raise
-    headers = {"Authorization": f"Bearer {token}"} if (token := os.environ.get("SERRY_ADMIN_TOKEN")) else {}
+    headers = {"Authorization": f"Bearer {token}"} if (token := variables.text("SERRY_ADMIN_TOKEN")) else {}
     with urllib.request.urlopen(urllib.request.Request(f"{url.rstrip('/')}/instances", headers=headers), timeout=timeout) as response:
         return sorted({instance["url"] for instance in json.load(response)})
 

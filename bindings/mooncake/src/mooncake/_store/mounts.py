@@ -1,45 +1,31 @@
-"""What a client contributes besides ordinary memory: huge pages, mapped files, more memory, and directories on SSDs."""
+"""What a client contributes besides ordinary memory: huge pages, mapped files and more memory."""
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import mmap
 import os
 from collections.abc import Sequence
-from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
-from .._variables import DISK_LIMITS
-from ..mooncake_config import parse_bool, parse_size
-from . import codes, forks
+from _serry_plugin import variables
+
+from ..mooncake_config import parse_size
+from . import codes
 from .client import Client, word
 from .codes import INTERNAL_ERROR
 from .memory import address_of_map
 
 SLAB = 16 << 20  # Mooncake rounds an allocated segment up to this
 MAX_GRACE = 2**31 - 1
-_MAX_DISK_USERS = 1024
 _MAP_HUGETLB, _MAP_HUGE_SHIFT = 0x40000, 26
-
-
-def _disk_limit() -> int:
-    """Returns the lowest limit that a variable puts on a client's SSDs, or 0. Each of Mooncake's backends has its own variable."""
-    limits = []
-    for name in DISK_LIMITS:
-        try:
-            limits.append(parse_size(os.environ.get(name) or 0))
-        except ValueError as err:
-            raise ValueError(f"{name}: {err}") from None
-    return min(filter(None, limits), default=0)
 
 
 def reserved_huge_pages(size: int) -> mmap.mmap | None:
     """Returns at least size bytes of the host's reserved huge pages, if MC_STORE_USE_HUGEPAGE asks for them and there are enough."""
     try:
-        if not size or not parse_bool(os.environ.get("MC_STORE_USE_HUGEPAGE", "")):
+        if not size or not variables.switch("MC_STORE_USE_HUGEPAGE"):
             return None
-        page = parse_size(os.environ.get("MC_STORE_HUGEPAGE_SIZE") or "2MB")
+        page = parse_size(variables.text("MC_STORE_HUGEPAGE_SIZE") or "2MB")
         if page.bit_count() != 1:
             raise ValueError("MC_STORE_HUGEPAGE_SIZE is not a size of huge pages, such as 2MB or 1GB")
         memory = mmap.mmap(-1, size + -size % page, flags=mmap.MAP_PRIVATE | _MAP_HUGETLB | page.bit_length() - 1 << _MAP_HUGE_SHIFT)
@@ -49,43 +35,6 @@ def reserved_huge_pages(size: int) -> mmap.mmap | None:
     for advice in mmap.MADV_DONTFORK, mmap.MADV_DONTDUMP:
         memory.madvise(advice)
     return memory
-
-
-def claim_directory(root: str) -> tuple[Path, IO[bytes]]:
-    """Returns the first subdirectory of root that no running client uses, and the open file that holds it. The ranks of a server
-    are given one path, and each needs a directory of its own, which a restarted one finds again."""
-    Path(root).mkdir(parents=True, exist_ok=True)
-    for number in range(_MAX_DISK_USERS):
-        lock = open(Path(root, f"serry-{number}.lock"), "ab", buffering=0)
-        forks.close_in_children(lock)
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            lock.close()
-        else:
-            return Path(root, f"serry-{number}"), lock
-    raise OSError(f"{_MAX_DISK_USERS} clients use {root} already")
-
-
-def claim_disks(paths: str, cleanup: contextlib.ExitStack) -> list[tuple[Path, int, IO[bytes]]]:
-    """Claims a directory on each SSD of a list until cleanup ends. Returns each with its share of the limit, or 0, and its lock."""
-    paths = paths or os.environ.get("MOONCAKE_OFFLOAD_FILE_STORAGE_PATH") or "/data/file_storage"
-    names = [paths] if "," not in paths or os.path.isdir(paths) else [name.strip() for name in paths.split(",") if name.strip()]
-    roots, limit, claims = list({os.path.realpath(name): name for name in names}.values()), _disk_limit(), []
-    if not roots:
-        raise ValueError(f"{paths!r} names no directory")
-    for root in roots:
-        directory, lock = claim_directory(root)
-        cleanup.callback(release_directory, lock)
-        claims.append((directory, limit and max(limit // len(roots), 1), lock))
-    return claims
-
-
-def release_directory(lock: IO[bytes]) -> None:
-    """Frees a claimed directory at once, also if a child that has just been forked still has the file open."""
-    if not lock.closed:  # as it is in a child, which must leave its parent's lock alone
-        fcntl.flock(lock, fcntl.LOCK_UN)
-        lock.close()
 
 
 class Mounts:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import enum
 import operator
-import os
 import struct
 from collections.abc import Sequence
 from typing import Any
+
+from _serry_plugin import variables
 
 from .._variables import warn_once
 from . import codes
@@ -69,7 +70,7 @@ def _optional_list(values: Any) -> list[Any] | None:
 
 
 def _default_replicas() -> int:
-    text = os.environ.get("SERRY_STORE_REPLICAS", "").strip()
+    text = variables.text("SERRY_STORE_REPLICAS").removeprefix("+")
     return int(text) if text.isdecimal() else 1  # setup refuses any other value
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterator, Sequence
 from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
+from _serry_plugin import variables
 
 from ..ep import _checks
 from . import _placement, _saving
@@ -26,9 +26,9 @@ def own_experts(replicas: int = 2) -> Iterator[None]:
     replicas = _checks.number("serry.transformers: replicas", replicas, 1)
     try:
         rank, size = (
-            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (int(os.environ[n]) for n in ("RANK", "WORLD_SIZE"))
+            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (int(variables.text(n)) for n in ("RANK", "WORLD_SIZE"))
         )
-    except (KeyError, ValueError):
+    except ValueError:
         raise RuntimeError("serry.transformers: own_experts needs a default group, or RANK and WORLD_SIZE as serry run sets them") from None
     plain = modeling_utils.convert_and_load_state_dict_in_model
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from dataclasses import dataclass
 from typing import Any
+
+from _serry_plugin import variables
 
 HANDLER = "serry"
 VARIABLE = "SERRY_SGLANG_WEIGHTS"
@@ -14,7 +15,7 @@ VARIABLE = "SERRY_SGLANG_WEIGHTS"
 
 def receiver_arguments(rank: int) -> dict[str, Any]:
     """Returns the arguments of a rank's serry.weights.Receiver. Each rank adds its number to the port."""
-    text = os.environ.get(VARIABLE) or "{}"
+    text = variables.text(VARIABLE) or "{}"
     try:
         arguments = json.loads(text)
     except ValueError:
