@@ -19,16 +19,16 @@ const (
 )
 
 // describeAttached appends the description of the attached block to a frame's payload.
-func (x *remote) describeAttached(c *common, o *Op, f *device.Frame, b []byte) (_ []byte, err error) {
-	runs, sparse := c.cfg.Arena.Registered.Committed(x.runs[:0], x.attached)
+func (x *remote) describeAttached(c *common, o *Op, f *device.Frame, b, attached []byte) (_ []byte, err error) {
+	runs, sparse := c.cfg.Arena.Registered.Committed(x.runs[:0], attached)
 	x.runs = runs
 	if !sparse || len(runs) > maxRuns {
-		return x.exports.lend(c, o, b, x.attached, 1)
+		return x.exports.lend(c, o, b, attached, 1)
 	}
 	f.Flags |= flagSparse
-	b = extent{offset: uint64(len(runs)), length: uint64(len(x.attached))}.append(b)
+	b = extent{offset: uint64(len(runs)), length: uint64(len(attached))}.append(b)
 	for _, r := range runs {
-		run := x.attached[r.From:r.To]
+		run := attached[r.From:r.To]
 		b, err = x.exports.lend(c, o, le.AppendUint64(b, uint64(r.From)), run, 1)
 		if err != nil {
 			return nil, err

@@ -24,6 +24,8 @@ type common struct {
 
 	// for each lane of a schedule, the last wait: the operation's stamp<<stampShift | the world rank that was waited for
 	awaits [plan.MostLanes]atomic.Uint64
+	// the stamp of the exchange that waits for the local members before it sends anything (Blocks.BeforeSend)
+	preparing atomic.Uint64
 
 	scratch *blocks.Pool // scratch memory for schedules that stays registered for RDMA between operations; nil without RDMA
 

@@ -13,7 +13,9 @@ func (sp *stagingPath) putOrigin(o *Op, s *stagingBuffer) {
 	off := -1
 	// Only a one-shot AllReduce can overwrite input that peers still read. In all other such cases, the input has been copied already.
 	early := o.Kind == AllReduce && !o.twoShot
-	if o.in.many == nil && (o.twoShot || o.chunks > 1) && !(early && o.in.overlaps(&o.out)) {
+	if o.viaUndo {
+		off = sp.cfg.Arena.Heap.offset(o.undo.bytes)
+	} else if o.in.many == nil && (o.twoShot || o.chunks > 1) && !(early && o.in.overlaps(&o.out)) {
 		off = sp.cfg.Arena.Heap.offset(o.in.one)
 	}
 	o.direct = off >= 0

@@ -46,6 +46,7 @@
 //     state of one wave in progress.
 //   - A stream is the frames that push a one-shot operation's large data to one rank. Its window is the start, which the receiver
 //     buffers if it is late. A credit lets the sender go beyond the window.
+//   - A relay passes the rows of an exchange on between remote and local members (relay.go).
 //   - A message has landed if the transport wrote it straight into the output, where its receive was posted.
 //
 // # How an operation is decided

@@ -65,6 +65,7 @@ type streams struct {
 type outStream struct {
 	streamShape
 	source      buffer   // the stream's bytes
+	attached    []byte   // see Blocks.AttachFor
 	listed      [][]byte // the ranges that Blocks.Send has listed
 	listedBytes int
 	sent        int

@@ -15,6 +15,9 @@ func (sp *stagingPath) publish(o *Op, head bool) (moved bool) {
 	for o.published < o.chunks {
 		k := o.published
 		if !o.single {
+			if o.viaUndo && k >= o.consumed/2+sp.savedAhead(v) {
+				break
+			}
 			if k >= sp.cfg.Shape.ringSize() && !o.direct && !sp.acked(o, sp.readBefore(o, k)) {
 				break
 			}
@@ -59,7 +62,7 @@ func (sp *stagingPath) publish(o *Op, head bool) (moved bool) {
 		faultpoint.Hit(faultpoint.WakeBefore)
 		sp.waker.wakeWaiters()
 	}
-	if len(v.remotes) > 0 && (o.published > 0 || !o.single) && sp.sendParts(o, s, head) {
+	if len(v.remotes) > 0 && (o.published > 0 || !o.single) && o.remote.prepare == nil && sp.sendParts(o, s, head) {
 		moved = true
 	}
 	return moved
@@ -78,6 +81,9 @@ func (o *Op) putCounts(b []byte) {
 }
 
 func (sp *stagingPath) fillChunk(o *Op, s *stagingBuffer, k int) {
+	if o.viaUndo {
+		sp.saveOthers(o, k)
+	}
 	if o.direct {
 		faultpoint.Hit(faultpoint.PublishMid)
 		return

@@ -33,6 +33,9 @@ type remote struct {
 	listed   bool                 // for an Exchange: Blocks.Send has listed the ranges that each rank reads
 	pulls    bool                 // for an Exchange: fetch reads GPU memory, including that of local members
 
+	prepare    func(parts [][]byte) (done bool, err error) // the callback of Blocks.BeforeSend, until it is done
+	fetchAgain func()                                      // the callback of Blocks.AfterLocalFetches, until it has run
+
 	lender *gpus  // set if the operation has exported GPU memory, whose keys must be revoked unless the operation completes
 	lentIn uint64 // the epoch in which lender exported it
 }
@@ -123,8 +126,8 @@ func (sp *stagingPath) partFrame(o *Op, s *stagingBuffer, to *peer) (f *device.F
 	x, b := &o.remote, sp.outbox.frame(callBytes)
 	f = sp.outbox.frameOf(o, wire.KindData)
 	o.h.put(b)
-	inline := sp.inlinePart(o, to, n)
-	if !inline || len(x.attached) > 0 {
+	inline, attached := sp.inlinePart(o, to, n), x.attachedFor(to.Rank)
+	if !inline || len(attached) > 0 {
 		stream = sp.prepareStream(o, to, &src, from, n, inline)
 	}
 	if stream != nil {
@@ -132,13 +135,13 @@ func (sp *stagingPath) partFrame(o *Op, s *stagingBuffer, to *peer) (f *device.F
 	}
 	switch {
 	case stream != nil && stream.length > stream.data:
-		f.Flags, b = f.Flags|flagAttached, extent{length: uint64(len(x.attached))}.append(b)
+		f.Flags, b = f.Flags|flagAttached, extent{length: uint64(len(attached))}.append(b)
 		if x.listed {
 			f.Flags |= flagListed
 		}
-	case len(x.attached) > 0 && (!x.listed || x.streamTo(o, to.Rank).listedBytes > 0):
+	case len(attached) > 0 && (!x.listed || x.streamTo(o, to.Rank).listedBytes > 0):
 		f.Flags, x.bulk = f.Flags|flagAttached, true
-		b, err = x.describeAttached(sp.common, o, f, b)
+		b, err = x.describeAttached(sp.common, o, f, b, attached)
 		if err != nil {
 			return nil, nil, err
 		}

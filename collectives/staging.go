@@ -21,6 +21,7 @@ type stagingOp struct {
 	inRounds bool // some contribution is chunked, so all are consumed in rounds
 	twoShot  bool // it uses the two-shot algorithm
 	direct   bool // peers read the input directly from the Heap
+	viaUndo  bool // they read it from the undo log, which is filled chunk by chunk
 	sealed   bool // the staging buffer is sealed; used only with twoShot or direct, which seal later than their last chunk
 	balanced bool // the part sizes of an AllToAll match on all ranks
 	consumed int  // rounds consumed so far
@@ -116,10 +117,9 @@ func (sp *stagingPath) beginAllReduce(o *Op) {
 	case o.single:
 	case !o.in.same(0, &o.out, 0, o.Call.in):
 		sp.copier.stage(o)
-	// The undo log pays only for an input that is larger than the ring. A smaller one is copied whole, in the next case: that copy
-	// stays in the cache, and peers read it directly.
-	case o.twoShot && o.Keep && o.chunks > sp.cfg.Shape.ringSize():
+	case o.twoShot && o.Keep:
 		sp.copier.beginUndo(o)
+		o.viaUndo = o.copiedHeap != nil
 	case len(v.locals) > 0 && (o.Keep || len(v.remotes) > 0): // the output would overwrite the input while a restart or a link may still need it
 		sp.copier.stage(o)
 	}
@@ -135,6 +135,16 @@ func (sp *stagingPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool
 	}
 	if sp.arrive(o) == Mismatch {
 		return Mismatch, false
+	}
+	if o.remote.prepare != nil {
+		if err := sp.reader.failure; err != nil {
+			return gpuFailed(o, err), false
+		}
+		prepared, err := sp.prepareRows(o)
+		if err != nil {
+			return sp.mismatch(o, err), false
+		}
+		return blockedOr(moved || prepared), false
 	}
 	o.inRounds = !sp.allSingle(o)
 	if o.inRounds {
@@ -172,6 +182,11 @@ func (sp *stagingPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool
 			return gpuFailed(o, err), false
 		}
 		return blockedOr(moved), false
+	}
+	if o.remote.pulls && len(o.Ver.remotes) > 0 {
+		if fetched, done := sp.fetchAgain(o); !done {
+			return blockedOr(moved || fetched), false
+		}
 	}
 	// In the completion hop a rank announces that it holds all data, so it must finish its rounds first. Without a hop, the last rounds may
 	// follow the decision.

@@ -9,7 +9,8 @@ import (
 // the others. Every byte is thus reduced once, and not once per rank, which halves the time for 1 MiB on 4 ranks.
 //
 // If peers read the input directly (direct.go), the staging buffer holds only the reduced shares. In place, a chunk is overwritten once all
-// ranks have reduced it.
+// ranks have reduced it. An in-place input that a restart may need is saved in the undo log, and peers read it from there, so it is copied
+// only once.
 //
 // A chunk in the staging buffer has the same layout as in the message. It holds this rank's input, except in the rank's own share, which
 // later receives the reduced data. Each rank's ack word counts its steps: 2k+1 means that this rank has reduced its share of chunk k, and
@@ -74,6 +75,23 @@ func (sp *stagingPath) fillOthers(o *Op, s *stagingBuffer, k int) {
 	sp.copier.copyFromUser(dst[hi:n], &o.in, at+hi)
 }
 
+// saveOthers is fillOthers for an input that peers read from the undo log.
+func (sp *stagingPath) saveOthers(o *Op, k int) {
+	at, n := sp.chunkAt(o, k)
+	lo, hi := o.Ver.share(o.Ver.index(sp.cfg.Rank), n)
+	o.undo.save(&o.out, at, lo, true)
+	o.undo.save(&o.out, at+hi, n-hi, true)
+}
+
+// savedAhead returns by how many chunks saveOthers may precede the sums. With few, a chunk is still in the core's cache when its result
+// overwrites it. Ranks that share cores need more, so that each has enough to do in its turn.
+func (sp *stagingPath) savedAhead(v *Version) int {
+	if v.N <= v.peers[sp.cfg.Rank].Cores {
+		return 2
+	}
+	return sp.cfg.Shape.ringSize()
+}
+
 // chunkAt returns the offset and length of chunk k of the message.
 func (sp *stagingPath) chunkAt(o *Op, k int) (at, n int) {
 	chunk := sp.cfg.Shape.chunk()
@@ -112,7 +130,9 @@ func (sp *stagingPath) twoShots(o *Op) (moved bool) {
 func (sp *stagingPath) reduceShare(o *Op, own *stagingBuffer, k int) {
 	at, n := sp.chunkAt(o, k)
 	lo, hi := o.Ver.share(o.Ver.index(sp.cfg.Rank), n)
-	if o.undo.bytes != nil {
+	if o.viaUndo {
+		o.undo.save(&o.out, at+lo, hi-lo, false)
+	} else if o.undo.bytes != nil {
 		o.undo.save(&o.out, at, n, false)
 	}
 	if lo == hi {

@@ -41,11 +41,15 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 			chunks -= c.cfg.Shape.ringSize() - 1
 		}
 	}
+	preparing := c.preparing.Load() == stamp
 	for r, p := range o.Ver.peers {
 		if p == nil || r == c.cfg.Rank {
 			continue
 		}
 		if p.Arena == nil {
+			if preparing {
+				continue // a remote relay may be holding its frame back too, and the two would look like a deadlock
+			}
 			if !held && p.done.Load() < seq && c.inbox.lookup(r, o.Ver.Epoch, o.Seq, phase) == nil || held && !c.inbox.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
 				s.Add(p.Slot)
 			}
@@ -100,7 +104,9 @@ func (c *Comm) Arrived() (seq uint64) {
 }
 
 // Members lists the members of a version.
-func (c *Comm) Members(v *Version) (ms []Member) {
+func (c *Comm) Members(v *Version) (ms []Member) { return v.members() }
+
+func (v *Version) members() (ms []Member) {
 	for _, p := range v.peers {
 		if p != nil {
 			ms = append(ms, p.Member)

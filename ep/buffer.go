@@ -25,6 +25,7 @@
 //   - A rank that cannot do its share of a step sends poisoned parts instead, so that the step fails on all ranks and none waits.
 //   - A source is the rank that dispatched a token. A token's rows are its copies on the ranks that hold its experts.
 //   - A rank reads rows in place if it reads them from the sender's memory, instead of getting a copy in the part.
+//   - A relay receives a source's tokens for all ranks of its host, and may add up their results (package relay).
 //   - Fill and Take are the callbacks in which a half writes its own parts and reads the received ones (see [Exchange]).
 //   - On a GPU, a pack is a contiguous copy of the rows that go to one rank.
 //   - A version is the epoch of one group.
@@ -77,6 +78,7 @@ type bufferCore struct {
 	locator        gpu.Locator  // for one call at a time
 	inheritance    *inheritance // nil if the Buffer is from Open
 	coverage       coverage
+	topology       topology
 
 	steps          []*stepState
 	live           []*stepState // the steps between StartDispatch and Release, oldest first
@@ -97,6 +99,7 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 	} else if cfg.Policy == Continue {
 		return nil, errors.New("ep: the policy Continue needs a Buffer from New")
 	}
+	b.topology = topology{options: optionsOf(g), private: b.private != nil}
 	n := g.Depth()
 	if cfg.Handles > n {
 		return nil, fmt.Errorf("ep: Handles is %d, the group's depth is %d", cfg.Handles, n)

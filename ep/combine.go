@@ -40,14 +40,19 @@ type combineHalf struct {
 	step      *stepState
 	survivors route.Ranks // the ranks of the dispatch that also take part in the combine
 	inPlace   route.Ranks // the ranks that read results straight from this rank's memory
+	relay     combineRelay
 }
 
 func (c *combineHalf) bind(s *stepState) {
 	c.step = s
+	c.relay.bind(s)
 	c.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: c.fill, Take: c.take, Digest: digestCombine, fetch: c.fetchResults, replan: c.planAgain}
 }
 
-func (c *combineHalf) reset() { c.lastLoss = nil }
+func (c *combineHalf) reset() {
+	c.lastLoss = nil
+	c.relay.reset()
+}
 
 // planAgain implements Exchange.replan.
 func (c *combineHalf) planAgain(active route.Ranks, _ uint64, cause error) bool {
@@ -62,23 +67,39 @@ func (c *combineHalf) planAgain(active route.Ranks, _ uint64, cause error) bool 
 func (c *combineHalf) plan(active route.Ranks) {
 	s := c.step
 	c.survivors, c.inPlace, s.gpu.queued = s.active.And(active), route.Ranks{}, false
+	if s.out.returning != nil && c.survivors != s.active {
+		s.out.returning = s.hosts.Among(c.survivors)
+	}
+	if err := c.relay.plan(); err != nil {
+		s.setLocalErr(err, ReasonMemory, 0, 0)
+	}
 	for r := range c.Sizes {
-		switch src := &s.in.sources[r]; {
+		switch {
 		case !c.survivors.Has(r):
 			c.Sizes[r] = 0
 		case s.poisoned():
 			c.Sizes[r] = s.poisonBytes()
-		case s.b.cfg.GPU:
-			c.Sizes[r] = gpuCombinePart
 		default:
-			c.Sizes[r] = combinePart(src.rows, s.form.rowBytes())
-			if shared := sharedCombinePart(src.spans.to - src.spans.from); s.b.readsInPlace(r, s.b.mem.combine, c.Sizes[r], shared) {
-				c.inPlace.Add(r)
-				c.Sizes[r] = shared
-			}
+			c.Sizes[r] = c.chooseForm(r) + c.relay.trailerBytes(r)
 		}
 	}
 	c.Version = s.version
+}
+
+// chooseForm decides whether rank r reads its results in place, and returns the size of its part without the trailer.
+func (c *combineHalf) chooseForm(r int) int {
+	s, src := c.step, &c.step.in.sources[r]
+	inline, shared := combinePart(src.rows, s.form.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from)
+	switch {
+	case s.b.cfg.GPU:
+		return gpuCombinePart
+	case c.relay.summed(r):
+		return c.relay.partBytes(r)
+	case s.b.readsInPlace(r, s.b.mem.combine, inline, shared):
+		c.inPlace.Add(r)
+		return shared
+	}
+	return inline
 }
 
 // fill writes the combine part for rank r. The part either refers to the results for r's rows, or contains them in the order
@@ -98,9 +119,11 @@ func (c *combineHalf) fill(r int, dst []byte) {
 	if s.form.mark {
 		h.flags |= flagMarked
 	}
-	src, rest := &s.in.sources[r], dst[headerBytes:]
+	src, rest := &s.in.sources[r], c.relay.putTrailer(r, dst)[headerBytes:]
 	h.entries, h.rows = uint32(src.rows), uint32(src.rows)
-	if s.b.cfg.GPU {
+	if c.relay.summed(r) {
+		c.relay.fill(r, &h, rest)
+	} else if s.b.cfg.GPU {
 		s.offer(s.b.mem.combine, rest, s.gpu.pack(r))
 	} else if c.inPlace.Has(r) {
 		spans := s.in.spans[src.spans.from:src.spans.to]
@@ -139,7 +162,7 @@ func (c *combineHalf) fetchResults(parts [][]byte) {
 			return
 		}
 		s.form.marked = s.form.marked || h.flags&flagMarked != 0
-		if s.sums.read(r, &h, part) != nil {
+		if s.sums.read(r, &h, c.relay.withoutTrailer(r, part)) != nil {
 			return
 		}
 	}
@@ -184,7 +207,7 @@ func (c *combineHalf) take(parts [][]byte) {
 			lowest = h
 		case s.localErr == nil:
 			lowest, s.form.marked = h, s.form.marked || h.flags&flagMarked != 0
-			err = s.sums.read(r, &h, part)
+			err = s.sums.read(r, &h, c.relay.withoutTrailer(r, part))
 		}
 		if err != nil {
 			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)

@@ -15,14 +15,19 @@ type dispatchHalf struct {
 	step    *stepState
 	inPlace route.Ranks // the ranks that read rows straight from this rank's memory
 	fetched bool        // fetchRows has laid out the received rows
+	relay   dispatchRelay
 }
 
 func (d *dispatchHalf) bind(s *stepState) {
 	d.step = s
+	d.relay.bind(s)
 	d.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: d.fill, Take: d.take, Digest: digestDispatch, fetch: d.fetchRows, replan: d.planAgain}
 }
 
-func (d *dispatchHalf) reset() { d.fetched = false }
+func (d *dispatchHalf) reset() {
+	d.fetched = false
+	d.relay.block.put()
+}
 
 // planAgain implements Exchange.replan.
 func (d *dispatchHalf) planAgain(active route.Ranks, version uint64, cause error) bool {
@@ -60,6 +65,7 @@ func (d *dispatchHalf) plan(active route.Ranks, version uint64) {
 		s.unroutable = s.localErr != nil
 	}
 	d.inPlace = route.Ranks{}
+	d.chooseRelays()
 	if b.cfg.GPU && s.localErr == nil {
 		d.inPlace = s.stagedReaders()
 		if err := s.packTokens(); err != nil {
@@ -72,19 +78,45 @@ func (d *dispatchHalf) plan(active route.Ranks, version uint64) {
 			d.Sizes[r] = 0
 		case s.localErr != nil:
 			d.Sizes[r] = s.poisonBytes()
-		case b.cfg.GPU && d.inPlace.Has(r):
-			d.Sizes[r] = gpuDispatchPart(s.out.plan.Count(r), s.out.tokens, b.format[tensorWeights])
-		case b.cfg.GPU:
-			d.Sizes[r] = gpuDispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), b.format[tensorWeights])
 		default:
-			entries := s.out.plan.Count(r)
-			d.Sizes[r] = dispatchPart(entries, s.out.plan.TokenCount(r), b.tokenBytes)
-			if shared := sharedDispatchPart(entries); b.readsInPlace(r, b.mem.dispatch, d.Sizes[r], shared) {
-				d.inPlace.Add(r)
-				d.Sizes[r] = shared
-			}
+			d.Sizes[r] = d.chooseForm(r) + d.relay.trailerBytes(r)
 		}
 	}
+}
+
+// chooseRelays decides to which hosts this rank's tokens cross only once.
+func (d *dispatchHalf) chooseRelays() {
+	s, t := d.step, &d.step.b.topology
+	t.update(s.b.mem.dispatch, s.b.rank, s.version)
+	s.hosts, s.out.returning = t.hosts, nil
+	s.out.crossings.Reset()
+	if t.hosts != nil && s.localErr == nil {
+		s.out.crossings.Decide(t.hosts, s.b.rank, &s.out.plan, &t.able, (*relayCosts)(s.b))
+	}
+	if t.sumsByHost(&s.b.cfg) {
+		s.out.returning = t.hosts
+	}
+}
+
+// chooseForm decides whether rank r reads its rows in place, and returns the size of its part without the trailer.
+func (d *dispatchHalf) chooseForm(r int) int {
+	s, b := d.step, d.step.b
+	entries, tokens, crossing := s.out.plan.Count(r), s.out.plan.TokenCount(r), s.out.crossings.To(r)
+	inline, shared := dispatchPart(entries, tokens, b.tokenBytes), sharedDispatchPart(entries)
+	switch {
+	case b.cfg.GPU && crossing != nil:
+		return gpuDispatchPart(entries, crossing.Rows, b.format[tensorWeights])
+	case b.cfg.GPU && d.inPlace.Has(r):
+		return gpuDispatchPart(entries, s.out.tokens, b.format[tensorWeights])
+	case b.cfg.GPU:
+		return gpuDispatchPart(entries, tokens, b.format[tensorWeights])
+	case crossing != nil:
+		return shared
+	case b.readsInPlace(r, b.mem.dispatch, inline, shared):
+		d.inPlace.Add(r)
+		return shared
+	}
+	return inline
 }
 
 // inlineBytes returns the total size of the dispatch parts if all rows were copied into them. A batch must fit in the staging
@@ -112,6 +144,7 @@ func (d *dispatchHalf) fill(r int, dst []byte) {
 	if s.out.reused != nil {
 		h.flags, h.detail = h.flags|flagReuses, s.out.reused.origin
 	}
+	dst = d.relay.putTrailer(r, &h, dst)
 	s.out.putEntries(dst[headerBytes:], r)
 	rest := dst[headerBytes+int(h.entries)*entryBytes:]
 	if s.b.cfg.GPU {
@@ -119,6 +152,8 @@ func (d *dispatchHalf) fill(r int, dst []byte) {
 		rest = rest[collectives.PullBytes:]
 	}
 	switch {
+	case s.out.crossings.To(r) != nil:
+		d.relay.send(r, rest)
 	case !d.inPlace.Has(r):
 		clear(rest[s.out.putRows(rest, r):])
 	case s.b.cfg.GPU:
@@ -140,6 +175,7 @@ func (d *dispatchHalf) fetchRows(parts [][]byte) {
 	s := d.step
 	d.fetched = true
 	d.layOut(parts)
+	d.relay.fetch()
 	if !s.b.cfg.GPU {
 		s.in.fetch()
 	}
@@ -152,6 +188,7 @@ func (d *dispatchHalf) take(parts [][]byte) {
 		d.layOut(parts)
 	}
 	if !s.b.cfg.GPU {
+		d.relay.findRows()
 		s.in.gather()
 	}
 }
@@ -162,6 +199,7 @@ func (d *dispatchHalf) layOut(parts [][]byte) {
 	s.in.empty()
 	s.resetTake()
 	s.gpu.queued = false
+	d.relay.begin()
 	d.read(s.trimParts(parts))
 	if !s.poisoned() {
 		if e := s.in.arrange(); e != nil {
@@ -270,39 +308,64 @@ func (d *dispatchHalf) readSource(r int, h *header, part []byte) (err error) {
 	if h.onGPU() != b.cfg.GPU {
 		return errMemoryKind
 	}
+	var via relayed
+	part, err = d.relay.readTrailer(r, h, part, &via)
+	if err != nil {
+		return err
+	}
 	if err := h.fits(part, inPart); err != nil {
 		return err
 	}
 	from, n := len(in.entries), int(h.entries)
-	src := source{mem: part[headerBytes+n*entryBytes:], held: h.held(), shared: h.shared(), rows: n, entries: interval{from, from + n}}
+	src := source{mem: part[headerBytes+n*entryBytes:], held: h.held(), shared: h.shared(), rows: n, entries: interval{from, from + n}, relayed: via}
 	if b.cfg.Layout == PerRank {
 		src.rows = int(h.rows)
 	}
-	if h.onGPU() {
-		if err := checkReference(src.mem, src.held*b.format.packed()); err != nil {
-			return err
-		}
-	} else if src.shared {
-		size := uint64(b.format.offset(nTensors, src.held, tensorAlign))
-		src.remote = onAnotherHost(b.mem.dispatch, r)
-		if !src.remote {
-			src.mem, err = sharedRows(b.mem.dispatch, r, getOffset(src.mem), 0, size)
-		} else {
-			src.mem = nil
-			if !b.mem.dispatch.Attached(r, 0, size) {
-				err = fmt.Errorf("its %d tokens lie outside of the memory that it has lent", src.held)
-			}
-		}
-		if err != nil {
-			return err
-		}
+	if err := d.findRows(r, &src); err != nil {
+		return err
 	}
 	if cap(in.entries) < from+n {
 		in.entries = append(make([]entry, 0, (from+n)*5/4), in.entries...)
 	}
 	in.entries = in.entries[:from+n]
 	in.sources[r], in.count = src, in.count+src.rows
-	return h.parseEntries(part, b.local, in.entries[from:])
+	if err := h.parseEntries(part, b.local, in.entries[from:]); err != nil || src.tokens == nil {
+		return err
+	}
+	for _, e := range in.entries[from:] {
+		if !src.tokens.Has(int(e.token)) {
+			return fmt.Errorf("its token %d is for this rank, but is not relayed", e.token)
+		}
+	}
+	return nil
+}
+
+// findRows checks the reference to the rows of rank r, with which src.mem starts. If they are in shared memory, it points src.mem at them.
+func (d *dispatchHalf) findRows(r int, src *source) (err error) {
+	b, tokens := d.step.b, src.held
+	switch relayed := src.tokens != nil; {
+	case b.cfg.GPU && relayed && src.via != b.rank:
+		return checkReference(src.mem, 0)
+	case b.cfg.GPU:
+		return checkReference(src.mem, src.held*b.format.packed())
+	case !src.shared:
+		return nil
+	case relayed && src.via != b.rank:
+		src.mem = nil
+		return nil
+	case relayed:
+		tokens = src.batch
+	}
+	size := uint64(b.format.offset(nTensors, tokens, tensorAlign))
+	if !onAnotherHost(b.mem.dispatch, r) && src.tokens == nil {
+		src.mem, err = sharedRows(b.mem.dispatch, r, getOffset(src.mem), 0, size)
+		return err
+	}
+	src.mem, src.remote = nil, src.tokens == nil
+	if !onAnotherHost(b.mem.dispatch, r) || !b.mem.dispatch.Attached(r, 0, size) {
+		return fmt.Errorf("its %d tokens lie outside of the memory that it has lent", tokens)
+	}
+	return nil
 }
 
 // compare returns an *ErrMismatch for the first field in which the header of rank r differs from want, or nil.

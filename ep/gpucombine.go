@@ -110,7 +110,7 @@ func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 // other memory for it.
 func (s *stepState) queueReads() {
 	g, mem := &s.gpu, s.b.mem.combine
-	if !s.b.readsPeersInPlace(s.comb.survivors) || !s.reserveEarlySum() || !mem.ViewPulls(g.puller, s.sums.byRank) {
+	if s.out.returning != nil || !s.b.readsPeersInPlace(s.comb.survivors) || !s.reserveEarlySum() || !mem.ViewPulls(g.puller, s.sums.byRank) {
 		mem.QueuePulls(g.puller)
 		return
 	}
@@ -126,7 +126,7 @@ func (s *stepState) reserveEarlySum() bool {
 	if len(s.sums.fetched.data) == 0 || g.puller.Reserve(s.mostTerms()) != nil {
 		return false
 	}
-	return s.earlySum() != nil || s.sums.staged.getOnGPU(g.exec.Pool, s.out.tokens*s.form.rowBytes(), false) == nil
+	return s.earlySum() != nil || s.sums.staged.getOnGPU(g.exec.Pool, s.form.rows(s.out.tokens)*s.form.rowBytes(), false) == nil
 }
 
 // mostTerms bounds the number of terms in the step's sums.
@@ -146,6 +146,9 @@ func (s *stepState) sumOnGPU(ctx context.Context, y []byte) error {
 	if g.queued && len(y) > 0 && &y[0] == &s.earlySum()[0] {
 		return nil
 	}
+	if err := s.sumHostsOnGPU(); err != nil {
+		return err
+	}
 	if err := s.follow(ctx); err != nil {
 		return err
 	}
@@ -158,13 +161,13 @@ func (s *stepState) sumOnGPU(ctx context.Context, y []byte) error {
 }
 
 func (s *stepState) queueSum(x *executor.Executor, dst []byte) {
-	x.WeightedSum(dst, s.sums.terms, s.sums.ends, s.form.dtype, s.weightsOnGPU())
+	x.WeightedSum(dst, s.sums.list.terms, s.sums.list.ends, s.form.dtype, s.weightsOnGPU())
 }
 
 // weightsOnGPU gives each term of the sums the index of its weight, so that the kernel can read weights that have stayed on the GPU.
 func (s *stepState) weightsOnGPU() kernels.Weights {
 	g, o := &s.gpu, &s.out
-	if g.sumWeights.data == nil {
+	if g.sumWeights.data == nil || s.form.unsummed > 0 {
 		return kernels.Weights{}
 	}
 	g.sumIndex = g.sumIndex[:0]

@@ -9,6 +9,7 @@ import (
 	"github.com/serry-project/serry/ep/internal/ranges"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
@@ -82,7 +83,9 @@ func (s *stepState) packTokens() error {
 	g.moves.Reset()
 	rows := 0
 	for r := range s.b.size {
-		if !s.disp.inPlace.Has(r) {
+		if s.active.Has(r) && s.out.crossings.To(r) != nil {
+			rows = s.disp.relay.pack(r, rows)
+		} else if !s.disp.inPlace.Has(r) {
 			last := -1
 			for _, id := range plan.Rows(r) {
 				if t := int(id) / plan.TopK; t != last {
@@ -120,8 +123,8 @@ func (s *stepState) pullTokens() error {
 	g, in, f, mem := &s.gpu, &s.in, &s.b.format, s.b.mem.dispatch
 	size, rows := f.packed(), 0
 	for r := range in.sources {
-		if r != s.b.rank {
-			rows += in.sources[r].held
+		if src := &in.sources[r]; r != s.b.rank && (src.tokens == nil || src.via != s.b.rank) {
+			rows += src.held
 		}
 	}
 	// The caller of a step with a Destination may have queued more work by now, which the step must not wait for.
@@ -149,6 +152,9 @@ func (s *stepState) pullTokens() error {
 		if f[tensorWeights] > 0 {
 			ranges.Copy(in.table[tensorWeights], src.mem[collectives.PullBytes:], f[tensorWeights], in.moves[src.moves.from:src.moves.to], in.count)
 		}
+		if src.tokens != nil {
+			continue
+		}
 		if r == s.b.rank {
 			g.from[r] = s.tokensFor(r)
 		} else {
@@ -157,6 +163,11 @@ func (s *stepState) pullTokens() error {
 		}
 		src.mem = nil
 	}
+	if s.disp.relay.used { // the rows are unpacked when those of the relays have arrived too
+		s.disp.relay.room = room
+		mem.QueuePulls(puller)
+		return nil
+	}
 	if rows*size == 0 {
 		return nil
 	}
@@ -164,9 +175,7 @@ func (s *stepState) pullTokens() error {
 	s.b.peerReads.noteDispatch(viewed)
 	g.queued = viewed || mem.QueuePulls(puller)
 	if g.queued {
-		s.describeUnpack()
-		puller.MoveRows(g.columns, &g.moves)
-		puller.Upload(bytesOf(g.into.Counts), g.counts)
+		s.queueUnpack(puller)
 	}
 	return nil
 }
@@ -183,9 +192,7 @@ func checkReference(reference []byte, want int) error {
 func (s *stepState) unpackTokens() error {
 	g := &s.gpu
 	if !g.queued {
-		s.describeUnpack()
-		g.exec.MoveRows(g.columns, &g.moves)
-		g.exec.Upload(bytesOf(g.into.Counts), g.counts)
+		s.queueUnpack(g.exec)
 	}
 	err := s.finishOnGPU()
 	g.queued = false
@@ -193,6 +200,14 @@ func (s *stepState) unpackTokens() error {
 	g.packs.put()
 	g.pulled.put()
 	return err
+}
+
+// queueUnpack queues the work that takes the received rows and their counts to their final positions.
+func (s *stepState) queueUnpack(x *executor.Executor) {
+	g := &s.gpu
+	s.describeUnpack()
+	x.MoveRows(g.columns, &g.moves)
+	x.Upload(bytesOf(g.into.Counts), g.counts)
 }
 
 // describeUnpack sets the columns, the moves and the counts with which the received rows reach their final positions. The sources

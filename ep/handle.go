@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/serry-project/serry/ep/internal/relay"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/faultpoint"
 	"github.com/serry-project/serry/internal/compute/gpu"
@@ -44,7 +45,8 @@ type stepState struct {
 
 	origin  uint32 // identifies the step in which the routing was first used; equal on all ranks after Recv
 	version uint64
-	active  route.Ranks // the ranks that took part in the dispatch
+	active  route.Ranks  // the ranks that took part in the dispatch
+	hosts   *relay.Hosts // their hosts; nil if they have only one
 
 	form resultForm
 	out  outbound
@@ -87,6 +89,7 @@ func (s *stepState) reset() {
 	s.in.release()
 	s.sums.staged.put()
 	s.sums.fetched.put()
+	s.sums.byHost.put()
 	s.gpu.reset()
 }
 
@@ -181,6 +184,7 @@ func (s *stepState) receive(ctx context.Context) error {
 		return s.b.onGroupError(ctx, s, err)
 	}
 	s.state = stateReceived
+	defer s.disp.relay.block.put()
 	if s.gpu.exec != nil && !s.poisoned() {
 		s.useStream(ctx)
 		if err := s.unpackTokens(); err != nil {

@@ -4,6 +4,7 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/ep/internal/ranges"
+	"github.com/serry-project/serry/ep/internal/relay"
 	"github.com/serry-project/serry/internal/compute/blocks"
 	"github.com/serry-project/serry/internal/compute/vec"
 )
@@ -52,6 +53,7 @@ type source struct {
 	remote bool   // the rows are in the memory of a sender on another host; they must be fetched, and mem is nil
 	rows   int    // the number of received rows that come from this source
 	lost   bool   // the rank has been lost since the Routing was made, and its rows keep their positions as padding
+	relayed
 
 	entries, moves, spans interval
 	repeats               interval // for a remote source: the local copies that duplicate a token which goes to several of this rank's experts
@@ -133,14 +135,17 @@ func (in *inbound) assignRows() {
 		if perRank && src.rows > 0 {
 			in.spans = append(in.spans, span{first: uint32(next), count: uint32(src.rows)})
 		}
-		from, last := int32(-1), int64(-1)
+		from, last, cursor := int32(-1), int64(-1), relay.Cursor{}
 		for i := src.entries.from; i < src.entries.to; i++ {
 			e := in.entries[i]
 			again := int64(e.token) == last
 			last = int64(e.token)
-			if src.shared {
+			switch {
+			case src.tokens != nil:
+				from = int32(cursor.Position(src.tokens, int(e.token)))
+			case src.shared:
 				from = int32(e.token)
-			} else if !again {
+			case !again:
 				from++
 			}
 			switch {

@@ -69,6 +69,9 @@ func (o *opening) exchange(ctx context.Context, g Group) error {
 		return ErrSelf
 	}
 	o.version, o.agreedErr = version, nil
+	if o.invalid == nil {
+		o.b.topology.update(o.b.mem.dispatch, o.rank, version)
+	}
 	x := Exchange{Version: version, Sizes: make([]int, o.size), Fill: o.fill, Take: o.take, Digest: digestOpen}
 	for r := range x.Sizes {
 		if active.Has(r) {

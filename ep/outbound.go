@@ -4,6 +4,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/serry-project/serry/ep/internal/relay"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/compute/blocks"
 	"github.com/serry-project/serry/internal/compute/vec"
@@ -21,6 +22,9 @@ type outbound struct {
 	earlier  route.Table // the routing table of the step whose Routing is reused; needed only if some of its ranks have been lost since
 	plan     route.Plan
 	skip     []uint8 // CombineOptions.Skip
+
+	crossings relay.Crossings
+	returning *relay.Hosts // if the results are added within each host first: the ranks whose results return; otherwise nil
 
 	mem  rowMemory
 	rows table
@@ -175,10 +179,24 @@ func (o *outbound) routedBy(ids []int64) bool {
 
 // expected returns the number of result rows that must come back from a rank.
 func (o *outbound) expected(rank int) int {
+	if c := o.summedAt(rank); c != nil {
+		if o.returning.Relay(o.b.rank, o.returning.Of(rank)) == rank {
+			return c.Rows
+		}
+		return 0
+	}
 	if o.b.cfg.Layout == PerRank {
 		return o.plan.TokenCount(rank)
 	}
 	return o.plan.Count(rank)
+}
+
+// summedAt returns the crossing to a rank's host if a relay there adds up the host's results, and otherwise nil.
+func (o *outbound) summedAt(rank int) *relay.Crossing {
+	if o.returning == nil {
+		return nil
+	}
+	return o.crossings.To(rank)
 }
 
 // putEntries writes the index of the part for a rank.

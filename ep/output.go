@@ -31,7 +31,7 @@ type Report struct {
 
 // check validates out for the given number of tokens, and returns the memory for the sums.
 func (out *Output) check(f *resultForm, tokens, topK int) ([]byte, error) {
-	n := tokens * f.hidden
+	n := f.rows(tokens) * f.hidden
 	f32, bf16, tensor, y := 0, 0, 0, out.YTensor.Data
 	switch {
 	case len(y) > 0 && out.YTensor.DType != f.dtype:

@@ -15,21 +15,26 @@ func (s *stepState) header(h half) header {
 }
 
 // flags returns the flags that are set in every header that this rank sends.
-func (b *Buffer) flags() uint8 {
-	switch {
-	case b.mem.dispatch == nil:
-		return 0
-	case b.cfg.GPU && b.peerReads.wantsPacks():
-		return flagReads | flagOnGPU | flagPacks
-	case b.cfg.GPU:
-		return flagReads | flagOnGPU
+func (b *Buffer) flags() (flags uint8) {
+	if b.mem.dispatch != nil {
+		flags |= flagReads
 	}
-	return flagReads
+	if b.cfg.GPU {
+		flags |= flagOnGPU
+	}
+	if b.cfg.GPU && b.peerReads.wantsPacks() {
+		flags |= flagPacks
+	}
+	if b.topology.relays {
+		flags |= flagRelays
+	}
+	return flags
 }
 
 // noteReader records whether a rank can read rows straight from this rank's memory. It cannot if its program has wrapped the Group in a
 // type of its own, which hides the shared memory.
 func (b *Buffer) noteReader(r int, h *header) {
+	b.topology.noteHeader(r, h)
 	if h.onGPU() {
 		b.peerReads.noteHeader(r, h)
 	}
@@ -87,3 +92,8 @@ func sharedRows(mem *collectives.Blocks, r int, offset, skip, n uint64) ([]byte,
 // trimParts drops the parts beyond the placement's ranks. The group passes a part for every rank up to its capacity, including ranks that
 // may join later.
 func (s *stepState) trimParts(parts [][]byte) [][]byte { return parts[:s.b.size] }
+
+// sameHost reports whether the step spans several hosts, and rank r is on this rank's.
+func (s *stepState) sameHost(r int) bool {
+	return s.hosts != nil && s.hosts.Of(r) == s.hosts.Of(s.b.rank)
+}

@@ -85,6 +85,17 @@ func portBehind(g Group) port {
 	return nil
 }
 
+// optionsOf returns the options of the process group that the caller has passed.
+func optionsOf(g Group) pg.Options {
+	switch g := g.(type) {
+	case *privateGroup:
+		return g.parent.Options()
+	case *pgGroup:
+		return g.g.Options()
+	}
+	return pg.Options{}
+}
+
 // memoryOf returns the shared memory that a Group offers.
 func memoryOf(g Group) sharedMemory {
 	switch g := g.(type) {

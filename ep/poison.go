@@ -62,6 +62,9 @@ func (e *stepErrors) poisoned() bool { return e.localErr != nil || e.agreedErr !
 // markPoisoned writes the step's error into h. An agreed error takes precedence over the local one.
 func (e *stepErrors) markPoisoned(h *header) {
 	h.flags, h.reason, h.entries, h.rows, h.detail = h.flags|flagPoison, e.reason, e.detailA, uint32(e.rank), e.detailB
+	if relay, ok := e.localErr.(*errRelay); ok {
+		h.rows = uint32(relay.rank)
+	}
 	switch v := e.agreedErr.(type) {
 	case *ErrPoisoned:
 		h.reason, h.entries, h.rows, h.detail = v.Reason, v.A, uint32(v.Rank), v.B

@@ -28,6 +28,10 @@ type CombineOptions struct {
 	Sums []byte
 	// Mark sets Report.Marked on all ranks. With it, a rank can tell the others that the step will have a backward pass.
 	Mark bool
+	// Unsummed makes Result return the result of each choice instead of the sums, as [T*TopK, Hidden] and without its weight. It is for
+	// callers that add in their own way. The row of a choice that has no expert, is skipped or is missing has zeros. It may differ between
+	// ranks, and excludes Bias and the layout PerRank.
+	Unsummed bool
 }
 
 // resultForm is the row length and element type of a step's results and sums.
@@ -39,9 +43,14 @@ type resultForm struct {
 	sums   []byte // CombineOptions.Sums
 	mark   bool   // CombineOptions.Mark
 	marked bool   // Report.Marked
+
+	unsummed int // with CombineOptions.Unsummed, the choices of a token; otherwise 0
 }
 
 func (f *resultForm) rowBytes() int { return f.hidden * f.dtype.Size() }
+
+// rows returns the number of rows in the output for so many tokens.
+func (f *resultForm) rows(tokens int) int { return tokens * max(f.unsummed, 1) }
 
 func (f *resultForm) describes(h *header) bool {
 	return int(h.hidden) == f.hidden && h.dtype == f.dtype
@@ -61,6 +70,9 @@ func (h Handle) PrepareCombine(o CombineOptions) error {
 	}
 	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias, copied: o.Copy, sums: o.Sums,
 		mark: o.Mark}
+	if o.Unsummed {
+		form.unsummed = s.b.cfg.TopK
+	}
 	if s.poisoned() { // the step has failed, so the options will not be used
 		o.Skip, form.bias, form.sums = nil, [2][]byte{}, nil
 	}
@@ -81,10 +93,12 @@ func (s *stepState) checkOptions(form *resultForm, skip []uint8) error {
 		return fmt.Errorf("ep: the results have %d elements of %v, want 1 to %d of f32, bf16 or f16", form.hidden, form.dtype, maxHidden)
 	case len(skip) > 0 && s.b.cfg.Layout == PerRank:
 		return errors.New("ep: the layout PerRank cannot skip choices, because the experts' ranks have added them")
+	case form.unsummed > 0 && (s.b.cfg.Layout == PerRank || len(form.bias[0])+len(form.bias[1]) > 0):
+		return errors.New("ep: CombineOptions.Unsummed excludes a bias, and the layout PerRank, in which the experts' ranks add")
 	case len(form.sums) > 0 && !s.b.cfg.GPU:
 		return errors.New("ep: CombineOptions.Sums needs Config.GPU")
-	case len(form.sums) > 0 && len(form.sums) != s.out.tokens*form.rowBytes():
-		return &ErrShape{Arg: "sums", Len: len(form.sums) / form.dtype.Size(), Want: s.out.tokens * form.hidden}
+	case len(form.sums) > 0 && len(form.sums) != form.rows(s.out.tokens)*form.rowBytes():
+		return &ErrShape{Arg: "sums", Len: len(form.sums) / form.dtype.Size(), Want: form.rows(s.out.tokens) * form.hidden}
 	case len(skip) > 0 && len(skip) != len(s.out.experts):
 		return &ErrShape{Arg: "skip", Len: len(skip), Want: len(s.out.experts)}
 	}

@@ -237,3 +237,14 @@ func TestSteadyStateOverSimulatedRDMA(t *testing.T) {
 	t.Cleanup(func() { require.Equal(t, rdmatest.Usage{Bytes: a.Usage().Bytes}, a.Usage()) })
 	newHosts(t, a, a).checkSteadyState()
 }
+
+func TestRelaysOverSimulatedRDMA(t *testing.T) {
+	a := (&rdmatest.Network{Timeout: time.Minute}).NewAdapter(rdma.Port{Device: "sim0", Number: 1, Fabric: rdma.InfiniBand, Gbps: 400})
+	counts, discover := &hosts{}, rails.Discover
+	t.Cleanup(func() { rails.Discover = discover })
+	rails.Discover = func(rdma.Config) rdma.Survey {
+		return rdma.Survey{Adapters: []rdma.Adapter{countingAdapter{a, counts}}}
+	}
+	require.Positive(t, cluster{hosts: []int{0, 0, 1, 1}, opts: relayAlways}.checkRelayedLayouts(t, 2048, 5))
+	require.Greater(t, counts.pinned.Load(), int64(1<<20))
+}

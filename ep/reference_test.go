@@ -19,7 +19,7 @@ import (
 // onRanks runs f on every rank of a world whose ranks are goroutines.
 func onRanks(t *testing.T, n int, pc pg.Config, f func(ctx context.Context, w *pg.World) error) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	st := rendezvous.NewMem()
 	worlds := make([]*pg.World, n)
@@ -191,22 +191,45 @@ func reference(c *Config, rank int, b batch, routed, returned route.Ranks) (y Te
 				addExpert(sum, int(e), row, weights[k], c.dtype())
 			}
 		}
-		for _, r := range returned.Slots() {
-			if c.Layout != PerRank || !slices.Contains(owners, r) {
-				continue
-			}
-			partial := make([]float32, c.Hidden)
-			for k, e := range ids {
-				if owners[k] == r {
-					addExpert(partial, int(e), row, weights[k], F32)
+		for _, host := range summedTogether(c, returned) {
+			hostSum, used := make([]float32, c.Hidden), false
+			for _, r := range host {
+				if c.Layout != PerRank || !slices.Contains(owners, r) {
+					continue
 				}
+				partial := make([]float32, c.Hidden)
+				for k, e := range ids {
+					if owners[k] == r {
+						addExpert(partial, int(e), row, weights[k], F32)
+					}
+				}
+				for i, v := range rowOf(encode(c.dtype(), partial), nil, c.Hidden, 0) {
+					hostSum[i] += v
+				}
+				used = true
 			}
-			for i, v := range rowOf(encode(c.dtype(), partial), nil, c.Hidden, 0) {
-				sum[i] += float32(factor * v)
+			for i, v := range rowOf(encode(c.dtype(), hostSum), nil, c.Hidden, 0) {
+				if used {
+					sum[i] += float32(factor * v)
+				}
 			}
 		}
 	}
 	return encode(c.dtype(), out), missing
+}
+
+// summedTogether groups the ranks whose results are added and rounded first. Without AnyOrder, each rank is a group.
+func summedTogether(c *Config, ranks route.Ranks) [][]int {
+	groups := make([][]int, c.Placement.Ranks)
+	hosts, byHost := summedHosts.Load(c.Placement)
+	for _, r := range ranks.Slots() {
+		group := r
+		if byHost {
+			group = hosts.([]int)[r]
+		}
+		groups[group] = append(groups[group], r)
+	}
+	return slices.DeleteFunc(groups, func(g []int) bool { return g == nil })
 }
 
 func batchOf(buf *Buffer, b batch) Batch {

@@ -1,9 +1,11 @@
 package ep
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
+	"github.com/serry-project/serry/ep/internal/relay"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/compute/blocks"
 	"github.com/serry-project/serry/internal/compute/vec"
@@ -27,9 +29,13 @@ type sums struct {
 	byExpert [][]byte    // by expert: the same, for results from the ranks in spanned
 	spanned  route.Ranks // the ranks whose results are read from their own memory, where they lie expert by expert
 	given    int         // the total number of rows in byExpert
-	terms    []vec.Term
-	ends     []int32 // by token: the index in terms at which its terms end
+	list     sumList     // the sum of each token
 	owners   []int32
+
+	// These are used if the results are added within each host first.
+	hostList sumList        // the host sums that no relay has made
+	byHost   rowMemory      // their rows
+	cursors  []relay.Cursor // by host: the position among the rows that its relay has returned
 
 	fetched  rowMemory // the rows that are read from other hosts, in the order of their ranks and spans
 	filled   int       // the bytes of fetched that have been assigned to reads
@@ -49,6 +55,9 @@ func (m *sums) reserve(active route.Ranks) error {
 			rows += m.out.expected(r)
 		}
 	}
+	if err := m.reserveHostSums(); err != nil {
+		return err
+	}
 	if m.b.cfg.GPU {
 		return m.gpu.roomForCopies(&m.fetched, rows*m.form.rowBytes(), m.b.mayBorrowForCopies(m.gpu, active))
 	}
@@ -65,6 +74,18 @@ func (m *sums) reserve(active route.Ranks) error {
 	return m.staged.alloc(m.b.mem.own, blocks.Sums, m.out.tokens*m.form.rowBytes())
 }
 
+// reserveHostSums allocates memory for the host sums that this rank makes itself.
+func (m *sums) reserveHostSums() error {
+	if m.out.returning == nil {
+		return nil
+	}
+	n := m.out.crossings.MostOwnSums(m.out.tokens) * m.form.rowBytes()
+	if m.b.cfg.GPU {
+		return m.byHost.getOnGPU(m.gpu.exec.Pool, n, false)
+	}
+	return m.byHost.get(nil, blocks.Sums, n)
+}
+
 func (m *sums) begin(fetching bool) {
 	m.spanned, m.given, m.filled, m.fetching = route.Ranks{}, 0, 0, fetching
 }
@@ -73,7 +94,8 @@ func (m *sums) begin(fetching bool) {
 func (m *sums) end() {
 	clear(m.byRank)
 	if !m.b.cfg.GPU { // on a GPU the terms refer to this rank's own memory, and Result sums them later
-		clear(m.terms)
+		m.list.forget()
+		m.hostList.forget()
 	}
 	if m.given != 0 {
 		clear(m.byExpert)
@@ -143,65 +165,73 @@ func (m *sums) find(r int, offset, skip, n uint64, before int) ([]byte, error) {
 // sum locates all rows before it writes any sum, so that an invalid part leaves the output unchanged.
 func (m *sums) sum() error {
 	o, c := m.out, &m.b.cfg
-	m.terms, m.ends = m.terms[:0], grow(m.ends, o.tokens)
+	m.list.reset()
+	m.hostList.reset()
+	if o.returning != nil {
+		m.cursors = grow(m.cursors, o.returning.Count())
+		clear(m.cursors)
+	}
 	weights := o.effectiveWeights()
 	for t := range o.tokens {
 		for _, bias := range m.form.bias {
 			if size := m.form.rowBytes(); len(bias) > 0 {
-				m.terms = append(m.terms, vec.Term{Row: bias[t*size:][:size], Weight: 1})
+				m.list.add(vec.Term{Row: bias[t*size:][:size], Weight: 1})
 			}
 		}
 		var err error
-		if c.Layout == PerRank {
+		switch {
+		case c.Layout == PerRank:
 			err = m.partialSums(t)
-		} else {
-			err = m.expertRows(t, weights)
+			m.list.endSum()
+		case m.form.unsummed > 0:
+			for i := t * c.TopK; i < (t+1)*c.TopK && err == nil; i++ {
+				err = m.expertRow(i, 1)
+				m.list.endSum()
+			}
+		default:
+			for i := t * c.TopK; i < (t+1)*c.TopK && err == nil; i++ {
+				err = m.expertRow(i, weights[i])
+			}
+			m.list.endSum()
 		}
 		if err != nil {
 			return err
 		}
-		m.ends[t] = int32(len(m.terms))
 	}
 	m.direct = c.GPU
 	if c.GPU {
 		return nil
 	}
-	dst, size, from := m.staged.data, m.form.rowBytes(), int32(0)
+	dst, n := m.staged.data, len(m.list.ends)*m.form.rowBytes()
 	m.direct = m.target != nil
 	if m.direct {
 		dst = m.target
-	} else if len(dst) != o.tokens*size { // no output is known yet, because a call for a later step is completing this one
-		_ = m.staged.get(nil, blocks.Sums, o.tokens*size)
+	} else if len(dst) != n { // no output is known yet, because a call for a later step is completing this one
+		_ = m.staged.get(nil, blocks.Sums, n)
 		dst = m.staged.data
 	}
-	for t, to := range m.ends {
-		vec.WeightedSum(dst[t*size:][:size], m.terms[from:to], m.form.dtype, vec.ShouldStream(len(dst)))
-		from = to
-	}
+	m.hostList.sum(m.byHost.data, m.form)
+	m.list.sum(dst, m.form)
 	return nil
 }
 
-// expertRows lists the terms of a token's sum: its result rows in the order of its choices, each with its weight.
-func (m *sums) expertRows(token int, weights []float32) error {
+// expertRow adds the result of an entry to the current sum, if it has one. The entries must come in ascending order.
+func (m *sums) expertRow(entry int, weight float32) error {
 	o := m.out
-	for i := token * o.plan.TopK; i < (token+1)*o.plan.TopK; i++ {
-		owner := int(o.plan.Owner[i])
-		if owner < 0 {
-			continue
-		}
-		queue := &m.byRank[owner]
-		if m.spanned.Has(owner) {
-			queue = &m.byExpert[o.experts[i]]
-			m.given--
-		}
-		if err := m.take(queue, owner, weights[i]); err != nil {
-			return err
-		}
-		if o.skipped(i) { // a skipped row must be left out, not given the weight 0, because it might contain a NaN
-			m.terms = m.terms[:len(m.terms)-1]
-		}
+	owner := int(o.plan.Owner[entry])
+	if owner < 0 {
+		return nil
 	}
-	return nil
+	queue := &m.byRank[owner]
+	if m.spanned.Has(owner) {
+		queue = &m.byExpert[o.experts[entry]]
+		m.given--
+	}
+	err := m.take(&m.list, queue, owner, weight)
+	if err == nil && o.skipped(entry) { // a skipped row must be left out, not given the weight 0, because it might contain a NaN
+		m.list.terms = m.list.terms[:len(m.list.terms)-1]
+	}
+	return err
 }
 
 // partialSums lists a token's rows in the order of ranks. The ranks have applied the weights already.
@@ -214,25 +244,57 @@ func (m *sums) partialSums(token int) error {
 		}
 	}
 	m.owners = append(m.owners[:0], o.plan.Owner[token*o.plan.TopK:][:o.plan.TopK]...)
+	m.owners = slices.DeleteFunc(m.owners, func(owner int32) bool { return owner < 0 })
+	if o.returning != nil {
+		o.returning.SortByHost(m.owners)
+		return m.hostSums(token, slices.Compact(m.owners), factor)
+	}
 	slices.Sort(m.owners)
 	for _, owner := range slices.Compact(m.owners) {
-		if owner < 0 {
-			continue
-		}
-		if err := m.take(&m.byRank[owner], int(owner), factor); err != nil {
+		if err := m.take(&m.list, &m.byRank[owner], int(owner), factor); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (m *sums) take(queue *[]byte, owner int, weight float32) error {
+// hostSums lists one row for each host of a token's ranks, which are sorted by host. That row is the rounded sum of the host's results. It
+// has the same bits whether the host's relay has made it or this rank.
+func (m *sums) hostSums(token int, ranks []int32, factor float32) (err error) {
+	hosts, size := m.out.returning, m.form.rowBytes()
+	for len(ranks) > 0 && err == nil {
+		first, n := int(ranks[0]), 1
+		host := hosts.Of(first)
+		for n < len(ranks) && hosts.Of(int(ranks[n])) == host {
+			n++
+		}
+		switch c := m.out.summedAt(first); {
+		case c != nil:
+			via := hosts.Relay(m.b.rank, host)
+			rows := m.byRank[via][min(m.cursors[host].Position(c.Tokens, token)*size, len(m.byRank[via])):]
+			err = m.take(&m.list, &rows, via, factor)
+		case n == 1: // the sum of one row is that row
+			err = m.take(&m.list, &m.byRank[first], first, factor)
+		default:
+			m.list.add(vec.Term{Row: m.byHost.data[len(m.hostList.ends)*size:][:size], Weight: factor})
+			for _, rank := range ranks[:n] {
+				err = cmp.Or(err, m.take(&m.hostList, &m.byRank[rank], int(rank), 1))
+			}
+			m.hostList.endSum()
+		}
+		ranks = ranks[n:]
+	}
+	return err
+}
+
+// take moves the next row of a queue into the current sum of a list.
+func (m *sums) take(list *sumList, queue *[]byte, owner int, weight float32) error {
 	size := m.form.rowBytes()
 	if len(*queue) < size {
 		m.given = -1
 		return &ErrCorrupt{Rank: owner, Why: "its spans lack a row that was sent to it"}
 	}
-	m.terms = append(m.terms, vec.Term{Row: (*queue)[:size], Weight: weight})
+	list.add(vec.Term{Row: (*queue)[:size], Weight: weight})
 	*queue = (*queue)[size:]
 	if len(*queue) == 0 {
 		*queue = nil

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/ep/internal/relay"
 )
 
 // A part is the data that one rank sends to another in one half. It is a header, followed by the payload unless it is poisoned. Numbers
@@ -34,7 +35,8 @@ import (
 //   - 2: the rows are in a block of the sender's memory.
 //   - 4: the sender can read rows from such blocks.
 //   - 8: the sender dispatches with a Routing.
-//   - 64: the sender has set CombineOptions.Mark.
+//   - 64: in a combine, the sender has set CombineOptions.Mark. In a dispatch, it sends its tokens to a relay on the receiver's host.
+//   - 128: the sender is able to relay.
 //
 // In a dispatch that is not poisoned, detail is the origin of that Routing, or else the number of steps that the sender has started.
 //
@@ -59,6 +61,17 @@ import (
 // halves. In a dispatch of the layout PerRank, the weights of each distinct token follow it. With flag 2 as well, the reference and the
 // weights are for all of the sender's tokens. Flag 32 asks the receiver not to use that form in its later dispatches to the sender.
 //
+// Relays add a trailer to the end of a part, after the padding:
+//
+//   - A dispatch with flag 64 also has flag 2, and only the relay's part refers to rows. The trailer is a crossing: the number of rows that
+//     would have crossed without the relay (u32, padded to 16 bytes), and the set of tokens for the receiver's host (relay.Set).
+//   - A dispatch with flag 128 to a rank of the sender's host ends with the location of the rows that the sender relays.
+//   - A combine to a relay of the sender's host has, for each source that the relay sums for, the location of the sender's results and the
+//     set of relayed rows that they belong to.
+//
+// A location is an offset in the arena (u64) or a reference to GPU memory, in collectives.PullBytes. Three u32 follow, padded to 16 bytes:
+// a Reason and its two details if the rows are missing, and otherwise zeros.
+//
 // Open: the values of Config.fields, 8 bytes each.
 const (
 	headerBytes = 64
@@ -66,7 +79,7 @@ const (
 	offsetBytes = 8
 	spanBytes   = 12
 	partAlign   = 16
-	wireVersion = 2
+	wireVersion = 3
 	flagPoison  = 1
 	flagShared  = 2
 	flagReads   = 4
@@ -74,6 +87,10 @@ const (
 	flagOnGPU   = 16
 	flagPacks   = 32
 	flagMarked  = 64
+	flagRelayed = 64
+	flagRelays  = 128
+
+	locationBytes = collectives.PullBytes + partAlign
 )
 
 type half uint8
@@ -99,6 +116,8 @@ type header struct {
 	entries   uint32 // in a poisoned part, the first detail of the reason (ErrPoisoned.A)
 	rows      uint32 // in a poisoned part, the rank that failed the step
 	detail    uint32 // in a poisoned part, the second detail of the reason (ErrPoisoned.B)
+
+	relayed int // the number of tokens in the part's crossing, once its trailer has been read
 }
 
 func (h *header) poisoned() bool { return h.flags&flagPoison != 0 }
@@ -108,6 +127,9 @@ func (h *header) reuses() bool   { return h.flags&flagReuses != 0 }
 
 // held returns the number of tokens whose rows a dispatch part contains or refers to.
 func (h *header) held() int {
+	if h.flags&flagRelayed != 0 {
+		return h.relayed
+	}
 	if h.shared() {
 		return int(h.tokens)
 	}
@@ -211,6 +233,25 @@ func putOffset(b []byte, offset int) int {
 }
 
 func getOffset(b []byte) uint64 { return binary.LittleEndian.Uint64(b) }
+
+// putFailure writes into a location why its rows are missing.
+func putFailure(location []byte, reason Reason, a, b uint32) {
+	span{uint32(reason), a, b}.put(location[collectives.PullBytes:])
+}
+
+func getFailure(location []byte) (reason Reason, a, b uint32) {
+	s := getSpan(location[collectives.PullBytes:])
+	if s.expert >= uint32(reasons) {
+		return ReasonCorrupt, 0, 0
+	}
+	return Reason(s.expert), s.first, s.count
+}
+
+// crossingBytes is the size of a crossing, for a batch of so many tokens.
+func crossingBytes(tokens int) int { return partAlign + relay.SetBytes(tokens) }
+
+// resultsBytes is the size of a combine's trailer for one source, which has relayed so many rows.
+func resultsBytes(rows int) int { return locationBytes + relay.SetBytes(rows) }
 
 func roundUp(n, to int) int { return (n + to - 1) / to * to }
 

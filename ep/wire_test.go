@@ -36,7 +36,7 @@ func TestHeaderRoundTrip(t *testing.T) {
 		}
 	}
 	b[3] = wireVersion + 1
-	if err := g.parse(b, new([headerBytes]byte)); err == nil || !strings.Contains(err.Error(), "wire version 3, this is 2") {
+	if err := g.parse(b, new([headerBytes]byte)); err == nil || !strings.Contains(err.Error(), "wire version 4, this is 3") {
 		t.Error(err)
 	}
 }

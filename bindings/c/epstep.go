@@ -21,6 +21,8 @@ type step struct {
 	*layer
 	h    ep.Handle
 	pins runtime.Pinner // what serry_ep_receive gave
+
+	unsummed bool // serry_ep_combine_options.unsummed
 }
 
 var (
@@ -198,15 +200,27 @@ func (s *step) prepareCombine(options C.ep_combine_options_in) error {
 	}
 	cfg, tokens := s.buf.Config(), s.h.Tokens()
 	prepared := ep.CombineOptions{Hidden: cmp.Or(int(o.hidden), cfg.Hidden), DType: cmp.Or(ep.DType(o.dtype), cfg.DType), Copy: o.copy != 0,
-		Mark: o.mark != 0}
+		Mark: o.mark != 0, Unsummed: o.unsummed != 0}
 	if uint32(ep.DType(o.dtype)) != uint32(o.dtype) || prepared.Hidden > 1<<24 {
 		return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_prepare_combine: dtype %d or hidden %d is out of range", o.dtype, o.hidden)
 	}
-	prepared.Skip, prepared.Sums = optional[uint8](o.skip, tokens*cfg.TopK), tensor(o.sums, tokens*prepared.Hidden, prepared.DType).Data
+	prepared.Skip, prepared.Sums = optional[uint8](o.skip, tokens*cfg.TopK), tensor(o.sums, s.outputRows(prepared.Unsummed)*prepared.Hidden, prepared.DType).Data
 	for i, p := range o.bias {
 		prepared.Bias[i] = tensor(p, tokens*prepared.Hidden, prepared.DType).Data
 	}
-	return s.h.PrepareCombine(prepared)
+	if err := s.h.PrepareCombine(prepared); err != nil {
+		return err
+	}
+	s.unsummed = prepared.Unsummed
+	return nil
+}
+
+// outputRows returns the number of rows that the combine gives back to this rank.
+func (s *step) outputRows(unsummed bool) int {
+	if unsummed {
+		return s.h.Tokens() * s.buf.Config().TopK
+	}
+	return s.h.Tokens()
 }
 
 //export goEPCombine
@@ -249,7 +263,7 @@ func (s *step) result(output C.ep_output_in, result *C.serry_result) error {
 		return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_result: y of %d tokens is NULL", tokens)
 	}
 	hidden, dt := s.h.ResultRow()
-	out := ep.Output{YTensor: tensor(o.y, tokens*hidden, dt), Missing: optional[uint8](o.missing, tokens),
+	out := ep.Output{YTensor: tensor(o.y, s.outputRows(s.unsummed)*hidden, dt), Missing: optional[uint8](o.missing, tokens),
 		LostMass: optional[float32](o.lost_mass, tokens), MissingExperts: optional[int32](o.missing_experts, tokens*s.buf.Config().TopK)}
 	r, err := s.h.Result(s.context(), &out)
 	if err != nil {

@@ -18,6 +18,9 @@ typedef struct serry_ep_combine_options {
    * fails, which saves a copy and a wait. It must not overlap a bias. */
   void *sums;
   uint32_t mark, reserved; /* 1: sets serry_ep_output.marked on all ranks, for example because the step will have a backward pass */
+  /* 1: y of serry_ep_result (and sums) is [tokens][top_k][hidden], and gets each choice's result without its weight, or zeros if it has
+   * none. Not with a bias, nor with SERRY_EP_PER_RANK */
+  uint64_t unsummed;
 } serry_ep_combine_options;
 
 /* serry_ep_prepare_combine sets the options of one combine, after serry_ep_receive and before serry_ep_output_rows. It needs serry_ep_new. */

@@ -30,6 +30,7 @@ const (
 	Returned            // results that are read from other hosts
 	Sums                // combined rows that wait for their caller
 	Scratch             // values of a schedule
+	Relayed             // rows that a rank passes on between its host and another
 )
 
 // Loan names the operation in which peers were told to read a block.

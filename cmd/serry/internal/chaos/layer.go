@@ -10,7 +10,8 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// The steps of package ep: every rank holds every expert, so no loss changes a bit.
+// The steps of package ep: every rank holds every expert, so no loss changes a bit. That holds in the layout PerRank too, because
+// the sum of two f32 terms does not depend on who adds them.
 const (
 	epExperts = 8
 	epTopK    = 2
@@ -37,6 +38,9 @@ func (r *rank) openEP(joining bool) error {
 	}
 	place.Spread = true // else no row would leave its rank
 	cfg := ep.Config{Experts: epExperts, TopK: epTopK, Hidden: epHidden, MaxTokens: epTokens, Placement: place, Policy: ep.Rerun, Joining: joining}
+	if r.prog.Seed%4 == 0 {
+		cfg.Layout = ep.PerRank
+	}
 	r.ep = &layer{mass: make([]float32, epTokens)}
 	if r.gpu != nil {
 		cfg.GPU, cfg.Device = true, r.gpu.stream.Device().Ordinal
@@ -88,6 +92,16 @@ func (o *op) stepped(rank int) []byte {
 	return out
 }
 
+// weightedExperts computes the results in the layout PerRank. A rank holds all experts, so an expert's local index is its id.
+func weightedExperts(y, x []float32, experts []int32, weights []float32) {
+	clear(y)
+	for j, e := range experts {
+		for i := j / epTopK * epHidden; e >= 0 && i < (j/epTopK+1)*epHidden; i++ {
+			y[i] += float32(weights[j] * float32(factor(e)*x[i]))
+		}
+	}
+}
+
 func (r *rank) epStep(o *op) error {
 	if r.ep == nil {
 		return nil
@@ -109,6 +123,9 @@ func (r *rank) epStep(o *op) error {
 			for i := b.Offset * epHidden; i < (b.Offset+b.Count)*epHidden; i++ {
 				y[i] = f * x[i]
 			}
+		}
+		if r.ep.buf.Config().Layout == ep.PerRank {
+			weightedExperts(y, x, h.TopKExperts(), h.TopKWeights())
 		}
 		return nil
 	}, &ep.Output{Y: ep.As[float32](out.device), LostMass: r.ep.mass[:len(x)/epHidden]})

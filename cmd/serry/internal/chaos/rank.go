@@ -364,6 +364,7 @@ func (r *rank) makeGroups() error {
 			o.Pairs, o.Mode = true, pg.Raise
 		case "E":
 			o.Pairs, o.Mode, o.SlotBytes = true, pg.Raise, epSlot
+			o.Plan, o.AnyOrder = plan.TwoLevel, true // between hosts every rank is then a relay, so every kill is that of one
 		}
 		for {
 			g, err := r.w.Sub(r.ctx, r.prog.members(name), o)

@@ -37,9 +37,37 @@ var Machine = []Mutation{
 		New: `	case a.prior != (Ballot{}) && !broken.Is("a proposer ignores an accepted value"):`,
 	},
 	{
+		Name: "host sums keep a lost relay", Property: "P2", File: "ep/combine.go",
+		Old: "s.out.returning != nil && c.survivors != s.active {",
+		New: `s.out.returning != nil && c.survivors != s.active && !broken.Is("host sums keep a lost relay") {`,
+	},
+	{
+		Name: "a relay sends before it has summed", Property: "P2", File: "collectives/publish.go",
+		Old: "o.remote.prepare == nil &&",
+		New: `(o.remote.prepare == nil || broken.Is("a relay sends before it has summed")) &&`,
+	},
+	{
+		Name: "a relay sums before its host has arrived", Property: "P2", File: "collectives/relay.go",
+		Old: "h.digest != o.h.digest || sp.stagingOf(p.area.Load(), o).pub.Load()&sealedBit == 0 {\n",
+		New: "h.digest != o.h.digest || sp.stagingOf(p.area.Load(), o).pub.Load()&sealedBit == 0 {\n" +
+			`			if broken.Is("a relay sums before its host has arrived") && p.area.Load() != nil {
+				continue
+			}
+`,
+	},
+	{
+		Name: "relayed rows are read before the hop", Property: "P2", File: "ep/dispatchhalf.go",
+		Old: "		s.in.fetch()\n",
+		New: `		s.in.fetch()
+		if broken.Is("relayed rows are read before the hop") {
+			d.relay.findRows()
+		}
+`,
+	},
+	{
 		Name: "a combine sums the rows of a lost rank", Property: "P2", File: "ep/combine.go",
-		Old: "	if s.survivors != s.active {\n",
-		New: "	if s.survivors != s.active && !broken.Is(\"a combine sums the rows of a lost rank\") {\n",
+		Old: "	if c.survivors != s.active {\n",
+		New: "	if c.survivors != s.active && !broken.Is(\"a combine sums the rows of a lost rank\") {\n",
 	},
 	{
 		Name: "the contributors change between chunks", Property: "P2", File: "collectives/pull.go",

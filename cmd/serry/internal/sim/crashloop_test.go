@@ -20,8 +20,8 @@ func crashLoop(t *testing.T, seed uint64, replacements int) {
 	w.experts, w.outages, w.most, w.limit = nil, nil, w.most*(1+replacements/10), time.Hour
 	w.kinds[idle].Mode = pg.Raise
 	sum, idleSum := step{op: history.AllReduce, n: 1}, step{op: history.AllReduce, n: 1, group: idle, root: 1}
-	sum.drawType(seed)
-	idleSum.drawType(seed)
+	sum.drawType(seed, false)
+	idleSum.drawType(seed, false)
 	w.steps = slices.Concat(
 		[]step{{op: history.Sub, child: idle, slots: []int{0, 1, 2, 3}, opts: w.kinds[idle]}, idleSum},
 		slices.Repeat([]step{sum, {op: history.Boundary}}, replacements*stepsEach),

@@ -54,10 +54,12 @@ func place(x uint64, j int) uint64 {
 	return mix(x + uint64(j)*0xd1342543de82ef95)
 }
 
-// drawType gives one step in five any type and reduction. The others sum up i64, where every wrong contribution shows.
-func (st *step) drawType(x uint64) {
+// drawType gives one step in five any type and reduction. The others sum up i64, where every wrong contribution shows. So do all steps if
+// the order of summation is free, because only such sums have one right result then.
+func (st *step) drawType(x uint64, anyOrder bool) {
 	st.dt, st.reduce = dtype.I64, dtype.Sum
-	if x = mix(x); x%5 != 0 {
+	x = mix(x)
+	if x%5 != 0 || anyOrder {
 		return
 	}
 	reduces := st.op == history.AllReduce || st.op == history.Reduce || st.op == history.ReduceScatter

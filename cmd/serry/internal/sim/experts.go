@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/slots"
@@ -21,16 +22,23 @@ const (
 	epTokens = 300 // at most; so many do not fit in a slot
 )
 
-// addExperts turns some operations of one world in four into steps. It draws from the seed alone, so that the other worlds
-// do not depend on it.
+// addExperts turns some operations into steps, in one world in four, and in half of those that can have relays. It draws from the seed
+// alone, so that the other worlds do not depend on it.
 func (w *World) addExperts() {
 	x := mix(w.Seed ^ 0xe9)
-	if x%4 != 0 {
+	mayRelay := len(w.hosts) > 1 && len(w.hosts) < w.size && !w.onlyTCP
+	if x%4 != 0 && (x%4 != 1 || !mayRelay) {
 		return
 	}
 	w.experts = &ep.Config{Experts: 2 * w.capacity, TopK: epTopK, Hidden: epHidden, Policy: ep.Policy(x >> 8 % 3)}
 	if x>>16%3 == 0 {
 		w.experts.Layout = ep.PerRank
+	}
+	if mayRelay && x>>24%8 != 0 {
+		w.kinds[0].Plan = plan.TwoLevel
+		if x>>32%2 == 0 {
+			w.experts.Layout, w.kinds[0].AnyOrder = ep.PerRank, true
+		}
 	}
 	first := slices.IndexFunc(w.steps, func(st step) bool { return st.op == history.Barrier })
 	w.steps = slices.Insert(w.steps, first, step{op: history.Step, opens: true})

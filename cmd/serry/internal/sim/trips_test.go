@@ -68,7 +68,7 @@ func TestTrips(t *testing.T) {
 						words = max(words/world.ranks, 1)
 					}
 					st := step{op: op, n: words}
-					st.drawType(1)
+					st.drawType(1, false)
 					require.Equal(t, 1, trips(t, world.ranks, world.perHost, 0, st), "%v of %d bytes", op, bytes)
 				}
 			}

@@ -173,7 +173,7 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 	w.plan()
 	w.addExperts()
 	for i := range w.steps {
-		w.steps[i].drawType(seed<<16 + uint64(i))
+		w.steps[i].drawType(seed<<16+uint64(i), w.kinds[0].AnyOrder)
 	}
 	w.ids, w.used, w.did = make([]uint64, len(w.kinds)), make([]bool, len(w.kinds)), make([]bool, len(w.steps))
 	w.ids[0] = 1

@@ -101,6 +101,7 @@ class CombineOptions(_Sized):
         ("bias", c_void_p * 2),
         ("sums", c_void_p),
         *_fields(c_uint32, "mark reserved"),
+        ("unsummed", c_uint64),
     ]
 
 

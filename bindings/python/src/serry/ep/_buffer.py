@@ -517,7 +517,7 @@ class Buffer(BufferBase):
         self,
         x: torch.Tensor,
         topk_idx: torch.Tensor,
-        topk_weights: torch.Tensor,
+        topk_weights: torch.Tensor | None,
         experts: Callable[[torch.Tensor, list[int]], torch.Tensor],
         num_experts: int | None = None,
     ) -> tuple[torch.Tensor, Handle]:
@@ -526,6 +526,8 @@ class Buffer(BufferBase):
         The sum is that of :meth:`low_latency_combine`, but the rows are not padded and their number has no limit.
 
         Args:
+            topk_weights: if None, nothing is added. The result is then [tokens, top_k, hidden], with zeros for a choice without a
+                result, and has no gradient.
             experts: gets [rows, hidden], grouped by expert, and the number of rows for each of :meth:`local_experts`. It returns one
                 result for each row, of any width and type that all ranks share. If it raises, the step fails on all ranks.
 
@@ -535,7 +537,7 @@ class Buffer(BufferBase):
         try:
             rows = _checks.rows(x, on=self._only_on)
             ids = _checks.topk_idx(topk_idx, rows.shape[0], rows.device)
-            weights = _checks.weights(topk_weights, *ids.shape, on=rows.device)
+            weights = None if topk_weights is None else _checks.weights(topk_weights, *ids.shape, on=rows.device)
             shape = _rows.shape_of(_abi.BY_EXPERT, rows, None, self._experts(num_experts), ids.shape[1], self._renormalise)
             self._channel.layer(shape)
         except ValueError as error:
@@ -545,7 +547,7 @@ class Buffer(BufferBase):
                 return self._run_once(self._start(shape, ids, x=pointer(rows)), rows, weights, experts)
 
     def _run_once(
-        self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor, experts: Callable[[torch.Tensor, list[int]], torch.Tensor]
+        self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor | None, experts: Callable[[torch.Tensor, list[int]], torch.Tensor]
     ) -> tuple[torch.Tensor, Handle]:
         got, step = handle._receive(), handle._step
         received = _rows.received(handle, zero_padding=False)[0]
@@ -559,6 +561,14 @@ class Buffer(BufferBase):
             raise
         try:
             results = _checks.results("the result of experts", results, handle._rows, rows.device)
+            if weights is None and _autograd.wanted(rows, results):
+                raise ValueError("without topk_weights, run has no gradient: pass them, or use torch.no_grad()")
         except ValueError as error:
             step.refuse(error)
-        return cast(torch.Tensor, self._combine_weighted(handle, results, weights, None, wait=True)), handle
+        if weights is not None:
+            return cast(torch.Tensor, self._combine_weighted(handle, results, weights, None, wait=True)), handle
+        choices = step.tokens, step.shape.top_k
+        out = results.new_empty((*choices, results.shape[-1]))
+        step.combine(results, results.new_ones(choices, dtype=torch.float32), sums=out, unsummed=True)
+        handle._outcome = step.result(out)
+        return out, handle

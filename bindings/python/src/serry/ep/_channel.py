@@ -460,21 +460,22 @@ class Step:
         ids: torch.Tensor | None = None,
         sums: torch.Tensor | None = None,
         differentiated: bool = False,
+        unsummed: bool = False,
     ) -> bool:
         """Publishes the results. The earlier steps that have no combine yet are ended without one.
 
         skip is bool [tokens, top_k] on the host. The biases must live until the result. If ids are given and are not those of the
         dispatch, nothing is published, and the result is False. sums is the argument of result, if it may be written from now on.
-        differentiated tells the other ranks that the combine is in this rank's graph.
+        differentiated tells the other ranks that the combine is in this rank's graph. With unsummed, result gets a row for each choice.
         """
         if self.channel.steps[:1] != [self]:
             self.channel.retire(before=self)
         copy = not self.lends and pointer(y) in (self.rows.x, self._results)
         early = pointer(sums) if self.on_gpu else None
-        special = copy or early or biases or differentiated or skip is not None
+        special = copy or early or biases or differentiated or unsummed or skip is not None
         if special or y.dtype != self.shape.dtype or y.shape[-1] != self.shape.hidden:
             options = _abi.CombineOptions(dtype=_abi.DTYPES[y.dtype], hidden=y.shape[-1], copy=copy, skip=pointer(skip), sums=early)
-            options.bias, options.mark = tuple(map(pointer, biases)), differentiated
+            options.bias, options.mark, options.unsummed = tuple(map(pointer, biases)), differentiated, unsummed
             self._call(self.channel.library.serry_ep_prepare_combine, options)
         started = self.channel.started_combine
         self._call(self.channel.library.serry_ep_combine_if_routed, pointer(y), pointer(weights), pointer(ids), started)

@@ -1,0 +1,22 @@
+package plan
+
+// Relays reports whether a rank should send the rows of an expert-parallel step through one rank of each other host. direct and relayed are
+// the bytes that it sends and gets back in the two ways. The other ranks of its host are assumed to send as much. Forcing TwoLevel always
+// chooses relays, and forcing OneShot never does.
+func (p *Planner) Relays(direct, relayed int, onGPU bool) bool {
+	switch p.opts.Force {
+	case TwoLevel:
+		return true
+	case OneShot:
+		return false
+	}
+	saved, c := int64(direct-relayed), &p.prices
+	hop := int64(c.of(work{hops: 1, rounds: 1, messages: p.most}))
+	switch {
+	case c.onlyTCP:
+		return max(saved*c.byte/1000, saved*p.most/1000*c.wire) > hop+int64(relayed)*c.copy/1000
+	case onGPU: // the host copies nothing, but waits for the GPU once more in each half
+		return saved*p.most/1000*c.rdmaWire > 2*hop
+	}
+	return saved*p.most/1000*c.rdmaWire > hop+int64(relayed)*c.copy/1000
+}
