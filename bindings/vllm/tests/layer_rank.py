@@ -29,7 +29,7 @@ def compare(buffer, dtype, exact):
     )
     held = buffer.local_experts()
     unrounded = functools.partial(_scratchpad.last_results, w2=w2[held])
-    layer = Layer(functools.partial(kernel, isa, w13[held], w2[held]), HIDDEN, dtype, unrounded)
+    layer = Layer(functools.partial(kernel, isa, w13[held], w2[held]), HIDDEN, 8, dtype, unrounded)
     assert layer.exact == exact
     torch.manual_seed(1 + buffer.rank)
     for tokens, top_k in ((1, 1), 8), ((3, 0), 8), ((67, 20), 8), ((5, 9), 2), ((1, 0), 1):

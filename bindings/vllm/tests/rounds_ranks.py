@@ -52,7 +52,7 @@ def main(rank, shares, rejoin, victims):
     tensors = [torch.zeros(shares.slots(EXPERTS), HIDDEN, 1) for _ in range(LAYERS)]
     for scales, w2 in zip(SCALES, tensors, strict=True):
         w2[: len(held)] = scales[held, None, None]
-    layers = [Layer(functools.partial(kernel, w2), HIDDEN, torch.float32, row_multiple=1 + index) for index, w2 in enumerate(tensors)]
+    layers = [Layer(functools.partial(kernel, w2), HIDDEN, EXPERTS, torch.float32, row_multiple=1 + i) for i, w2 in enumerate(tensors)]
 
     def observe(coverage):
         if coverage and coverage.missing_experts:

@@ -30,7 +30,7 @@ class Kernel:
     """Calls the kernel directly, because vLLM's layers around it would cost a tenth of its time. The weights must be loaded."""
 
     def __init__(self, module: Any, quantized: bool) -> None:
-        self._name, self._quantized = module.layer_name, quantized
+        self._name, self._quantized, self._top_k = module.layer_name, quantized, module.moe_config.experts_per_token
         self._hidden, self._dtype = module.moe_config.hidden_dim, module.moe_config.in_dtype
         self._experts, self._w13, self._w2 = module.quant_method.moe_kernel.fused_experts, module.w13_weight.data, module.w2_weight.data
         # It needs no expert map, scales of activations, workspaces or counts.
@@ -43,8 +43,8 @@ class Kernel:
 
     def layer(self) -> Layer:
         if self._quantized:
-            return Layer(self, self._hidden, self._dtype, row_multiple=_QUANTIZED_ROWS)
-        return Layer(self, self._hidden, self._dtype, functools.partial(_scratchpad.last_results, w2=self._w2))
+            return Layer(self, self._hidden, self._top_k, self._dtype, row_multiple=_QUANTIZED_ROWS)
+        return Layer(self, self._hidden, self._top_k, self._dtype, functools.partial(_scratchpad.last_results, w2=self._w2))
 
     @functools.cached_property
     def tensors(self) -> list[torch.Tensor]:

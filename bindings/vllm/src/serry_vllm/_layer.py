@@ -1,7 +1,8 @@
 """One layer of experts over serry.ep, with the bits that vLLM's CPU kernel gives when it has all experts.
 
 That kernel keeps each expert's result in float32, adds a token's weighted results in the order of its choices, and rounds once. Here
-each choice of a token travels as a row of its own, and comes back in float32. The token's rank then adds them as its kernel would.
+a token goes to each of its ranks once, and the result of each choice comes back in float32. The token's rank then adds them as its
+kernel would.
 """
 
 from __future__ import annotations
@@ -54,12 +55,14 @@ class Layer:
         self,
         kernel: Kernel,
         hidden: int,
+        top_k: int,
         dtype: torch.dtype,
         unrounded: Callable[[int], torch.Tensor | None] = lambda rows: None,
         row_multiple: int = 1,
     ) -> None:
         self._kernel, self._hidden, self._dtype, self._unrounded, self._row_multiple = kernel, hidden, dtype, unrounded, row_multiple
-        self.no_tokens = torch.empty((0, hidden), dtype=dtype), _ones(0), torch.empty((0, 1), dtype=torch.int32)
+        choices = torch.empty((0, top_k), dtype=torch.int32)
+        self.no_tokens = torch.empty((0, hidden), dtype=dtype), choices.float(), choices
         """The last arguments of :meth:`step` for a rank that only computes for the others."""
         arithmetic = self._probe()
         self._arithmetic = arithmetic or _Arithmetic()
@@ -68,9 +71,8 @@ class Layer:
 
     def step(self, buffer: serry.ep.Buffer, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
         """Runs the layer, on all ranks together. buffer.local_experts() must be in the order of the kernel's slots."""
-        rows = x.to(self._dtype).repeat_interleave(ids.shape[1], dim=0)
-        results, _ = buffer.run(rows, ids.reshape(-1, 1), _ones(len(rows)), self._local_experts)
-        return self._arithmetic.sum(results.view(*ids.shape, x.shape[1]), weights, x.dtype)
+        results, _ = buffer.run(x.to(self._dtype), ids, None, self._local_experts)
+        return self._arithmetic.sum(results, weights, x.dtype)
 
     def _local_experts(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
         if not len(rows):
