@@ -34,17 +34,21 @@ func (w *World) addExperts() {
 	if x>>16%3 == 0 {
 		w.experts.Layout = ep.PerRank
 	}
+	fewest := 0 // of a step's tokens
 	if mayRelay && x>>24%8 != 0 {
-		w.kinds[0].Plan = plan.TwoLevel
+		w.kinds[0].Plan, fewest = plan.TwoLevel, 24 // with fewer tokens, a relay would rarely save a row
 		if x>>32%2 == 0 {
 			w.experts.Layout, w.kinds[0].AnyOrder = ep.PerRank, true
+		}
+		if x>>40%2 == 0 { // only this policy uses what is repeated after the loss of a relay
+			w.experts.Policy = ep.Continue
 		}
 	}
 	first := slices.IndexFunc(w.steps, func(st step) bool { return st.op == history.Barrier })
 	w.steps = slices.Insert(w.steps, first, step{op: history.Step, opens: true})
 	for i := first + 2; i < len(w.steps); i++ {
 		if st := &w.steps[i]; st.op < history.Step && !st.async && mix(x+uint64(i))%3 != 0 {
-			*st = step{op: history.Step, n: min(st.n, epTokens), within: st.within, cut: int(mix(x-uint64(i)) % 3)}
+			*st = step{op: history.Step, n: min(max(st.n, fewest), epTokens), within: st.within, cut: int(mix(x-uint64(i)) % 3)}
 		}
 	}
 }
