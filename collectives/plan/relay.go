@@ -12,11 +12,12 @@ func (p *Planner) Relays(direct, relayed int, onGPU bool) bool {
 	}
 	saved, c := int64(direct-relayed), &p.prices
 	hop := int64(c.of(work{hops: 1, rounds: 1, messages: p.most}))
+	gather := int64(direct) * c.copy / 1000 // without relays, the rows arrive in their final positions
 	switch {
 	case c.onlyTCP:
-		return max(saved*c.byte/1000, saved*p.most/1000*c.wire) > hop+int64(relayed)*c.copy/1000
+		return max(saved*c.byte/1000, saved*p.most/1000*c.wire) > hop+gather
 	case onGPU: // the host copies nothing, but waits for the GPU once more in each half
 		return saved*p.most/1000*c.rdmaWire > 2*hop
 	}
-	return saved*p.most/1000*c.rdmaWire > hop+int64(relayed)*c.copy/1000
+	return saved*p.most/1000*c.rdmaWire > hop+gather
 }

@@ -218,6 +218,16 @@ def placements(buffer, rank, size):
         equal(buffer.run(mine.x, mine.ids.int(), mine.weights, ref.experts_of(buffer.local_experts()))[0], ref.combined(mine)[0])
 
 
+def unsummed(buffer, rank):
+    mine, experts = ref.batch(rank, repeats=True), ref.experts_of(buffer.local_experts(E))
+    want = mine.x.new_zeros((*mine.ids.shape, mine.x.shape[1]))
+    for token, k in (mine.ids >= 0).nonzero().tolist():
+        want[token, k] = ref.expert(int(mine.ids[token, k]), mine.x[token : token + 1])[0]
+    assert torch.equal(buffer.run(mine.x, mine.ids, None, experts, E)[0], want)
+    with pytest.raises(serry.ep.StepFailed, match="has no gradient"):
+        buffer.run(mine.x.clone().requires_grad_(), mine.ids, None, experts, E)
+
+
 def all_calls(rank, size):
     buffer = serry.ep.Buffer(dist.group.WORLD, int(1e9), 0, low_latency_mode=True, num_qps_per_rank=E // size)
     first = ref.batch(rank)
@@ -235,6 +245,7 @@ def all_calls(rank, size):
     overlapped(buffer, rank, size, 2)
     overlapped(buffer, rank, size, 6)
     overlapped(buffer, rank, size, 3, reversed)
+    unsummed(buffer, rank)
     placements(buffer, rank, size)
     buffer.destroy()
     dist.destroy_process_group()
