@@ -16,6 +16,23 @@ import (
 	"github.com/serry-project/serry/store/internal/rpc"
 )
 
+// reportBatch is how many reports the catalog gets at once.
+const reportBatch = 32
+
+// decodeReports returns the next reports in a buffer, up to one that is malformed.
+func decodeReports(d *codec.Decoder, buffer []protocol.Message) []protocol.Message {
+	for n := range buffer {
+		if len(d.Rest) == 0 {
+			return buffer[:n]
+		}
+		buffer[n].Decode(d)
+		if d.Bad {
+			return buffer[:n]
+		}
+	}
+	return buffer
+}
+
 // serveOwner passes the reports of an owner to the catalog.
 func (l *leader) serveOwner(s *peernet.Stream) {
 	conn := rpc.NewConn(s.Conn)
@@ -29,7 +46,7 @@ func (l *leader) serveOwner(s *peernet.Stream) {
 	}) != nil {
 		return
 	}
-	var m protocol.Message
+	var buffer [reportBatch]protocol.Message
 	var problem error
 	for problem == nil {
 		_, body, err := conn.ReadFrame()
@@ -39,10 +56,9 @@ func (l *leader) serveOwner(s *peernet.Stream) {
 		d := codec.Decoder{Rest: body}
 		if l.with(func(c *catalog.Catalog) {
 			for len(d.Rest) > 0 && problem == nil {
-				if m.Decode(&d); d.Bad {
+				problem = c.Owners.HandleAll(w, decodeReports(&d, buffer[:]))
+				if problem == nil && d.Bad {
 					problem = rpc.ErrFrame
-				} else {
-					problem = c.Owners.Handle(w, &m)
 				}
 			}
 			l.broadcast()

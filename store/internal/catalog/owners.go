@@ -81,6 +81,7 @@ type Owners struct {
 	attached uint64
 	dirty    []*Owner
 	scratch  protocol.Message
+	keys     []Key // scratch
 
 	byNumber       []*segment // nil for those that have left
 	byID           map[protocol.ID]*segment
@@ -183,6 +184,23 @@ func (c *Catalog) Flush(sinks []Sink) []Sink {
 	}
 	x.dirty = x.dirty[:0]
 	return sinks
+}
+
+// HandleAll is Handle for several reports. It looks up the keys of their pieces together, so that the cache misses overlap.
+func (x *Owners) HandleAll(w *Owner, reports []protocol.Message) error {
+	x.keys = x.keys[:0]
+	for i := range reports {
+		if p := &reports[i].Piece; reports[i].Op == protocol.Holds {
+			x.keys = append(x.keys, Key{Hash: ledger.KeyHash(ledger.TenantHash(p.Tenant), p.Key)})
+		}
+	}
+	x.c.Prefetch(x.keys)
+	for i := range reports {
+		if err := x.Handle(w, &reports[i]); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // Handle takes a report. After an error the caller detaches the owner.
