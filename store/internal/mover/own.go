@@ -5,13 +5,13 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/wire"
-	"github.com/serry-project/serry/internal/compute/vec"
 	"github.com/serry-project/serry/internal/transport/region"
 	"github.com/serry-project/serry/transfer"
 )
 
 // streamedRead is the size from which a get uses non-temporal stores, because its bytes would not stay in the core's cache anyway. Puts
-// always use them, because a value is rarely read right after its put.
+// always use them, because a value is rarely read right after its put. That also holds on Skylake, where such stores are slower:
+// the single pass hides the checksum, which saves more.
 const streamedRead = 1 << 20
 
 // cachedBytes is how much is copied with ordinary stores before it is summed, so that the checksum finds it in the core's cache.
@@ -24,7 +24,7 @@ const workerBytes = 1 << 20
 // copyOwn moves a chunk between host memory and a segment of this engine, and computes the checksums in the same pass. It reports
 // whether the segment's key was valid. If it was not, the caller repeats the chunk through the engine, which returns the error.
 func (b *Batch) copyOwn(regions *region.Table, spans []*Span, requests []transfer.Request) (ok bool) {
-	stream := vec.StreamsFaster() && (requests[0].Op == transfer.Write || b.bytes >= streamedRead)
+	stream := requests[0].Op == transfer.Write || b.bytes >= streamedRead
 	regions.RLock() // a key cannot be revoked meanwhile
 	defer regions.RUnlock()
 	ok = true
