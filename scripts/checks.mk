@@ -102,6 +102,7 @@ check-cross:
 	$(step) 10m env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go vet $(PKG)
 	$(emulated) -tags long ./internal/compute/vec ./internal/base/dtype ./device/devicetest ./examples/moe/internal/kernel
 	$(emulated) ./device/host -skip '$(not_emulated)' -emulator "$$(command -v qemu-aarch64)"
+	$(emulated) -exec 'qemu-aarch64 -p 65536' ./internal/compute/vec -run 'WeightedSum|Quantize|Convert'
 	$(emulated) ./pg -run '^Test(Operations|PartedOperations|Pieces|Mismatch)$$/^auto$$'
 
 # Python.

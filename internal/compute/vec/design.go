@@ -8,5 +8,10 @@ package vec
 // program. Products, bitwise reductions and the i64 average are rare and stay in Go. Rejected: C, because the kernels must work
 // without cgo; GOEXPERIMENT=simd, which every importing program would have to set.
 //
+// avo knows only x86, so the program in _neon writes the NEON kernels. Go's assembler lacks NEON's floating-point instructions, which are
+// therefore emitted as words. bf16 is rounded with integers, because older processors have no instruction for that.
+//
 // An f8 e4m3fn sum saturates. The type has no infinity, so overflow gives 448 or NaN, and a NaN spoils everything computed from it.
 // e5m2 overflows to infinity, like f16. Both are summed in f32, so only the result can overflow.
+
+//go:generate go run ./_neon

@@ -23,8 +23,8 @@
 //   - PremulSum is Sum: what a rank gives has been through Scale before.
 //
 // On amd64 kernels in assembly, which the program in _asm writes, do all sums, and Avg, Max, Min, Scale and Convert of floating
-// point, i8, u8, i32 and (but for Avg) i64; table_amd64.go lists them. The code in Go does the rest, and all of it on other
-// machines and with -tags noasm. The bits are the same.
+// point, i8, u8, i32 and (but for Avg) i64; table_amd64.go lists them. On arm64 those of _neon do Sum, Avg and Convert of f32,
+// bf16, f16 and e4m3fn. The code in Go does the rest, and all of it on other machines and with -tags noasm. The bits are the same.
 //
 // Nothing here allocates. Elements are little-endian, and buffers need not be
 // aligned.
