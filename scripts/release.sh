@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Completes dist/ for a release, after make wheel and make manual: the command, the C library, the chart, the manual and their
-# checksums. It fails first if the exported Go API breaks that of the previous release, which is PREVIOUS or else the newest tag v*.
+# Completes dist/ for a release, after make wheel and make manual: the wheel for arm64, the command and the C library for each
+# architecture, the chart, the manual and their checksums. It fails first if the exported Go API breaks that of the previous release,
+# which is PREVIOUS or else the newest tag v*.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 say() { echo "release: $*"; }
 version=$(sed -n 's/^const Number = "\(.*\)"/\1/p' internal/base/version/version.go)
-module=$(go list -m) system=linux-$(go env GOARCH)
+module=$(go list -m)
 scratch=$(mktemp -d "$PWD/build/release.XXXXXX")
 trap 'rm -rf "$scratch"' EXIT
 
@@ -31,15 +32,26 @@ if [ -n "$breaks" ]; then
 	exit 1
 fi
 
-# The wheel's command and library work with every glibc from 2.28 on, so the archive takes those.
-name=serry-$version-$system
-python3 -m zipfile -e dist/serry-"$version"-*.whl "$scratch/wheel"
-install -D "$scratch/wheel/serry/serry" "$scratch/$name/bin/serry"
-install -D "$scratch/wheel/serry/libserry.so.0" "$scratch/$name/lib/libserry.so.0"
-ln -s libserry.so.0 "$scratch/$name/lib/libserry.so"
-install -D -m 644 -t "$scratch/$name/include" "$scratch"/wheel/serry/_src/c/*.h
-cp LICENSE "$scratch/$name"
-tar -czf "dist/$name.tar.gz" --owner 0 --group 0 -C "$scratch" "$name"
+if [ "$(uname -m)" != aarch64 ]; then
+	say "cross-compiling the wheel for arm64 ..."
+	(cd bindings/python && GOARCH=arm64 SERRY_POLICY=manylinux_2_28 ../../build/venv/bin/python -m hatchling build -t wheel -d ../../dist)
+fi
+
+# A wheel's command and library work with every glibc from 2.28 on, so the archives take those.
+for wheel in dist/serry-"$version"-*.whl; do
+	case $wheel in
+	*_aarch64.whl) name=serry-$version-linux-arm64 ;;
+	*) name=serry-$version-linux-$(go env GOARCH) ;;
+	esac
+	unpacked=$scratch/$name.wheel
+	python3 -m zipfile -e "$wheel" "$unpacked"
+	install -D "$unpacked/serry/serry" "$scratch/$name/bin/serry"
+	install -D "$unpacked/serry/libserry.so.0" "$scratch/$name/lib/libserry.so.0"
+	ln -s libserry.so.0 "$scratch/$name/lib/libserry.so"
+	install -D -m 644 -t "$scratch/$name/include" "$unpacked"/serry/_src/c/*.h
+	cp LICENSE "$scratch/$name"
+	tar -czf "dist/$name.tar.gz" --owner 0 --group 0 -C "$scratch" "$name"
+done
 
 tar -czf "dist/serry-$version-manual.tar.gz" --owner 0 --group 0 -C build --transform "s,^site,serry-$version-manual," site
 scripts/helm.sh

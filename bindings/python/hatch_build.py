@@ -1,7 +1,7 @@
 """Builds what the wheel has beside Python: libserry.so.0 and the command from Go, and, if torch is installed, its adapter from C++.
 
 SERRY_POLICY=manylinux_2_28 makes them load on all systems of that policy: the library is linked by zig (PyPI: ziglang), the adapter
-by oldlinux.py (PyPI: auditwheel).
+by oldlinux.py (PyPI: auditwheel). With a policy, GOARCH=arm64 makes a wheel for arm64 on another machine, without the adapter.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Hook(BuildHookInterface):
         # Only the adapter depends on the version of Python. A wheel without one compiles it when the first group is made.
         python = "py3-none"
         try:
-            torch = self.torch(build)
+            torch = self.torch(build) if _machine(policy) == os.uname().machine else None
             if torch and version == "editable":  # the adapter is compiled anew whenever its sources change
                 build.adapter(torch)
             elif torch:
@@ -53,7 +53,7 @@ class Hook(BuildHookInterface):
         build_data["force_include"].update({str(p): f"serry/_src/{p.relative_to(bindings)}" for p in build.sources(bindings)})
         build_data["force_include"][str(out / "mooncake-root")] = "serry/mooncake-root"
         build_data["pure_python"] = False
-        build_data["tag"] = f"{python}-{policy or 'linux'}_{os.uname().machine}"
+        build_data["tag"] = f"{python}-{policy or 'linux'}_{_machine(policy)}"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         self.scratch.cleanup()
@@ -116,6 +116,11 @@ def _torch_outside_isolation() -> Path | None:
     return origin.parent if done.returncode == 0 and origin.is_file() else None
 
 
+def _machine(policy: str) -> str:
+    """Returns the architecture of the wheel. Only zig, which a policy brings, compiles for another than this one."""
+    return "aarch64" if policy and os.environ.get("GOARCH") == "arm64" else os.uname().machine
+
+
 def _go_tags(policy: str) -> list[str]:
     return ["-tags", "grpcnotrace,nonvml"] if policy else []  # zig does not take go-nvml's linker flags
 
@@ -124,7 +129,7 @@ def _cgo_environment(policy: str) -> dict[str, str]:
     env = os.environ | {"CGO_ENABLED": "1"}
     if policy:
         glibc = ".".join(policy.split("_")[1:])
-        env["CC"] = f"{sys.executable} -m ziglang cc -target {os.uname().machine}-linux-gnu.{glibc}"
+        env["CC"] = f"{sys.executable} -m ziglang cc -target {_machine(policy)}-linux-gnu.{glibc}"
     return env
 
 
