@@ -63,10 +63,10 @@ func (g *gpuStep) roomForCopies(m *rowMemory, n int, mayBorrow bool) error {
 	return m.getOnGPU(g.exec.Pool, n, false)
 }
 
-// mayBorrowForCopies reports whether the program's memory will do for copies from these ranks. An RDMA adapter needs the pool, which is
-// registered.
+// mayBorrowForCopies reports whether the program's memory will do for copies from these ranks. Between hosts the pool is better, because
+// it is registered with the RDMA adapters.
 func (b *Buffer) mayBorrowForCopies(g *gpuStep, ranks route.Ranks) bool {
-	return g.allocator != nil && b.readsPeersInPlace(ranks) && !b.peerReads.wantsPacks()
+	return g.allocator != nil && b.onOneHost(ranks)
 }
 
 // awaitBorrowed waits until the caller's stream has finished with the memory that the dispatch has borrowed.

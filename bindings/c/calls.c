@@ -10,6 +10,14 @@
 
 int call_check(check_call check) { return check(); }
 
+void call_release(release_call f, int32_t device) { f(device); }
+
+uint64_t allocator_alloc(serry_gpu_allocator allocator, int32_t device, uint64_t bytes, uint64_t stream) {
+  return (uintptr_t)allocator.alloc(device, bytes, stream);
+}
+
+void allocator_free(serry_gpu_allocator allocator, uint64_t address) { allocator.free((void *)(uintptr_t)address); }
+
 char **environment(void) { return environ; }
 
 void *memory_for(size_t bytes) {

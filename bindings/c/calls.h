@@ -19,6 +19,7 @@ typedef const serry_ep_config *ep_config_in;
 typedef const serry_ep_batch *ep_batch_in;
 typedef const serry_ep_output *ep_output_in;
 typedef const serry_ep_combine_options *ep_combine_options_in;
+typedef const serry_gpu_allocator *gpu_allocator_in;
 typedef const serry_elastic_config *elastic_config_in;
 typedef const serry_eplb_problem *eplb_problem_in;
 typedef const serry_engine_config *engine_config_in;
@@ -57,6 +58,13 @@ void call_attach(attach_call attach, void *arg, given *value);
 
 typedef void (*done_call)(void *arg);
 void call_done(done_call f, void *arg);
+
+typedef void (*release_call)(int32_t device);
+void call_release(release_call f, int32_t device);
+
+/* Device addresses are integers for Go. */
+uint64_t allocator_alloc(serry_gpu_allocator allocator, int32_t device, uint64_t bytes, uint64_t stream);
+void allocator_free(serry_gpu_allocator allocator, uint64_t address);
 
 int store_get(const serry_store *store, const char *key, int64_t timeout, given *value, char *why);
 int store_set(const serry_store *store, const char *key, const void *value, size_t bytes, char *why);

@@ -112,10 +112,24 @@ int serry_ep_derive(serry_ep ep, const serry_ep_config *config, serry_ep *derive
 
 int serry_ep_set_timeout(serry_ep ep, int64_t timeout, serry_error *error) { GO(goEPSetTimeout(ep, timeout, error)); }
 
+int serry_gpu_prepare(int32_t device, serry_error *error) { GO(goGPUPrepare(device, error)); }
+
+int serry_gpu_new_stream(int32_t device, uint64_t *stream, serry_error *error) { GO(goGPUNewStream(device, stream, error)); }
+
+void serry_gpu_on_exhaustion(void (*release)(int32_t device)) {
+  if (!is_forked()) goGPUOnExhaustion(release);
+}
+
 int serry_gpu_check(int32_t device, serry_error *error) { GO(goGPUCheck(device, error)); }
 
 int serry_gpu_fetch(serry_group group, void *to, const void *from, uint64_t bytes, uint64_t stream, serry_error *error) {
   GO(goGPUFetch(group, to, from, bytes, stream, error));
+}
+
+int serry_ep_reserve_gpu(serry_ep ep, int32_t device, uint64_t bytes, serry_error *error) { GO(goEPReserveGPU(ep, device, bytes, error)); }
+
+int serry_ep_set_allocator(serry_ep ep, const serry_gpu_allocator *allocator, serry_error *error) {
+  GO(goEPSetAllocator(ep, allocator, error));
 }
 
 int serry_ep_set_stream(serry_ep ep, uint64_t stream, serry_error *error) { GO(goEPSetStream(ep, stream, error)); }

@@ -33,8 +33,8 @@ type layer struct {
 
 // family is what a layer shares with those that are derived from it.
 type family struct {
-	mu     sync.Mutex
-	stream context.Context // names the stream of serry_ep_set_stream, or is nil
+	mu  sync.Mutex
+	gpu layerGPU
 
 	// The ranks and the epoch of the newest dispatch or combine that has ended.
 	ranks pg.Set
@@ -59,7 +59,7 @@ func (l *layer) agreed() (pg.Set, uint64) {
 }
 
 // context returns the context for a call of a step.
-func (f *family) context() *patience { return &patience{values: f.stream} }
+func (f *family) context() *patience { return &patience{values: f.gpu.values} }
 
 var errLayer = refuse(C.SERRY_ERR_HANDLE, "no such serry_ep: it was closed, or never existed")
 
@@ -347,6 +347,7 @@ func goEPClose(handle C.serry_ep, e *C.serry_error) (code C.int) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	defer l.gpu.endReservations()
 	if err := l.buf.Close(&patience{}); err != nil {
 		return fail(e, err, l.g, 0)
 	}

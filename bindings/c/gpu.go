@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 	"github.com/serry-project/serry/internal/compute/gpucopy"
 )
 
@@ -41,9 +42,117 @@ func onHost[T any](name string, p *T) error {
 func goEPSetStream(handle C.serry_ep, stream C.uint64_t, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
 	return withLayer(handle, e, func(l *layer) error {
-		l.stream = gpu.WithStream(context.Background(), uintptr(stream))
+		l.gpu.stream = uintptr(stream)
+		l.gpu.update()
 		return nil
 	})
+}
+
+// layerGPU is what the program has set for the GPU steps of a family.
+type layerGPU struct {
+	stream       uintptr
+	allocator    gpu.Allocator   // or nil
+	values       context.Context // has the two above; nil until one is set
+	reservations []func()        // each ends one
+}
+
+func (g *layerGPU) update() {
+	g.values = gpu.WithAllocator(gpu.WithStream(context.Background(), g.stream), g.allocator)
+}
+
+func (g *layerGPU) endReservations() {
+	for _, release := range g.reservations {
+		release()
+	}
+	g.reservations = nil
+}
+
+// programAllocator is a gpu.Allocator whose functions are the program's.
+type programAllocator struct{ functions C.serry_gpu_allocator }
+
+func (a *programAllocator) Alloc(d *gpu.Device, n int, stream uintptr) []byte {
+	address := C.allocator_alloc(a.functions, C.int32_t(d.Ordinal), C.uint64_t(n), C.uint64_t(stream))
+	if address == 0 {
+		return nil
+	}
+	return gpu.Bytes(uint64(address), n)
+}
+
+func (a *programAllocator) Free(b []byte) { C.allocator_free(a.functions, C.uint64_t(gpu.Address(b))) }
+
+//export goEPSetAllocator
+func goEPSetAllocator(handle C.serry_ep, allocator C.gpu_allocator_in, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withLayer(handle, e, func(l *layer) error {
+		functions, err := read(allocator)
+		if err != nil {
+			return err
+		}
+		if functions.alloc == nil || functions.free == nil {
+			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_set_allocator: the allocator or one of its functions is NULL")
+		}
+		l.gpu.allocator = &programAllocator{functions}
+		l.gpu.update()
+		return nil
+	})
+}
+
+//export goEPReserveGPU
+func goEPReserveGPU(handle C.serry_ep, ordinal C.int32_t, n C.uint64_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withLayer(handle, e, func(l *layer) error {
+		d, err := prepareGPU(ordinal)
+		if err != nil || n == 0 {
+			return err
+		}
+		release, err := executor.Process.Reserve(d, int(min(n, 1<<46)))
+		if err == nil {
+			l.gpu.reservations = append(l.gpu.reservations, release)
+		}
+		return err
+	})
+}
+
+// prepareGPU returns the primary context of a GPU, with the kernels loaded.
+func prepareGPU(ordinal C.int32_t) (*gpu.Device, error) {
+	d, err := gpu.Open(int(ordinal))
+	if err != nil {
+		return nil, err
+	}
+	return d, kernels.Load(d)
+}
+
+//export goGPUPrepare
+func goGPUPrepare(ordinal C.int32_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	if _, err := prepareGPU(ordinal); err != nil {
+		return fail(e, err, nil, 0)
+	}
+	return C.SERRY_OK
+}
+
+//export goGPUNewStream
+func goGPUNewStream(ordinal C.int32_t, stream *C.uint64_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	d, err := gpu.Open(int(ordinal))
+	if err = first(given("serry_gpu_new_stream", "stream", stream), err); err != nil {
+		return fail(e, err, nil, 0)
+	}
+	s, err := d.NewStream()
+	if err != nil {
+		return fail(e, err, nil, 0)
+	}
+	*stream = C.uint64_t(s.Handle())
+	return C.SERRY_OK
+}
+
+//export goGPUOnExhaustion
+func goGPUOnExhaustion(release C.release_call) {
+	if release == nil {
+		gpu.OnExhaustion(nil)
+		return
+	}
+	gpu.OnExhaustion(func(d *gpu.Device) { C.call_release(release, C.int32_t(d.Ordinal)) })
 }
 
 //export goGPUCheck

@@ -33,6 +33,11 @@ typedef enum serry_memory_kind {
   SERRY_GPU_MEMORY = 2 /* it refuses other memory. A rank whose buffers are empty needs this if those of the others are on GPUs */
 } serry_memory_kind;
 
+/* serry_gpu_prepare loads the library's kernels into the primary context of a device. The driver waits for all work on the GPU to do so.
+ * Call it before the program starts a kernel that waits for a peer, or else the first collective or message on that GPU may deadlock.
+ * serry_ep_new with a GPU, and the registration of GPU memory, load them too. */
+SERRY_API int serry_gpu_prepare(int32_t device, serry_error *error);
+
 /* For bindings whose framework touches the GPU before the library does.
  *
  * serry_gpu_check returns SERRY_ERR_CLOSED if the primary context of a device has a sticky error. The caller should then abort its
@@ -43,6 +48,13 @@ SERRY_API int serry_gpu_check(int32_t device, serry_error *error);
  * than twice the group's timeout plus 10 s, this rank leaves the world. */
 SERRY_API int serry_gpu_fetch(serry_group group, void *to, const void *from, uint64_t bytes, uint64_t stream, serry_error *error);
 
+/* serry_gpu_new_stream creates a non-blocking stream of the highest priority in the primary context of a device. The program owns it. */
+SERRY_API int serry_gpu_new_stream(int32_t device, uint64_t *stream, serry_error *error);
+
+/* serry_gpu_on_exhaustion sets a function that returns the program's unused GPU memory to the driver, or NULL. If a device is full, the
+ * library calls it on any thread, and tries once more before the operation fails. It must not call the library. */
+SERRY_API void serry_gpu_on_exhaustion(void (*release)(int32_t device));
+
 /* Expert parallelism. With serry_ep_config.gpu, which needs serry_ep_new, these are device pointers: x, scales and extra of a batch and
  * of the received rows, the experts' results, and the sums. experts, experts64 and weights may be in either memory. All else is host
  * memory: renumber, the arguments of serry_ep_count, what describes the received rows, and the other fields of serry_ep_output.
@@ -52,6 +64,24 @@ SERRY_API int serry_gpu_fetch(serry_group group, void *to, const void *from, uin
  * the output of a call is complete when it returns. Released rows are reused only after the work that is on that stream by then,
  * so do not destroy it before the layer is closed and all kept rows are freed. */
 SERRY_API int serry_ep_set_stream(serry_ep ep, uint64_t stream, serry_error *error);
+
+/* serry_ep_reserve_gpu calls serry_gpu_prepare, and sets aside memory of that device until the layer from serry_ep_new is closed. All
+ * groups and layers of the process share that memory, which still grows if they need more. After SERRY_ERR_MEMORY nothing is reserved. */
+SERRY_API int serry_ep_reserve_gpu(serry_ep ep, int32_t device, uint64_t bytes, serry_error *error);
+
+/* The program's allocator for the primary contexts, such as torch's. Its functions are called on any thread, and must not call the
+ * library. */
+typedef struct serry_gpu_allocator {
+  uint32_t size, reserved;
+  /* alloc returns memory that is aligned to 256 bytes, or NULL. The work that is on the stream now may still use it. */
+  void *(*alloc)(int32_t device, uint64_t bytes, uint64_t stream);
+  void (*free)(void *memory); /* the library no longer uses it */
+} serry_gpu_allocator;
+
+/* serry_ep_set_allocator makes later steps take GPU memory that no peer reads from the program, on this layer and all that share its steps.
+ * Unless a batch has a destination, each received tensor is then one allocation, which serry_ep_keep_rows refuses: the program can keep it
+ * beyond free itself. Such a dispatch also waits for the work that is on the stream when the rows arrive. */
+SERRY_API int serry_ep_set_allocator(serry_ep ep, const serry_gpu_allocator *allocator, serry_error *error);
 
 /* serry_ep_combine_if_routed is serry_ep_combine_weighted for a caller that names its experts again: [tokens][top_k], in either memory. If
  * they differ from those that were dispatched, nothing is started and *started is 0. It saves the wait that fetching them would take. */

@@ -233,6 +233,11 @@ std::shared_ptr<const serry_error> Backend::failure() const {
   return state_->last;
 }
 
+// If the kernels cannot be loaded, the first operation on that GPU reports why.
+void Backend::eagerConnectSingleDevice(at::Device device) {
+  if (device.is_cuda()) lib.gpu_prepare(device.index(), nullptr);
+}
+
 void Backend::setTimeout(Milliseconds timeout) { timeout_ = nanoseconds(timeout), options_->timeout = timeout; }
 
 c10d::ErrorType Backend::getError() {

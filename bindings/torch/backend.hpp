@@ -97,6 +97,7 @@ class Backend final : public c10d::Backend {
   bool supportsSplitting() const override { return true; }
   bool supportsCoalescing() const override { return true; }
   bool supportsShrinking() const SERRY_SINCE_2_10 { return true; }
+  void eagerConnectSingleDevice(at::Device device) override; // torch calls it for a group with a device_id
   void setTimeout(Milliseconds timeout) override;
   void addEphemeralTimeout(const Milliseconds& timeout) { extensions_.add(timeout); } // overrides where torch has it
 

@@ -4,6 +4,7 @@
 #pragma once
 
 #include "staging.hpp"
+#include "streams.hpp"
 
 #include <c10/util/SmallVector.h>
 #include <torch/csrc/distributed/c10d/Types.hpp>
@@ -103,7 +104,7 @@ class Call {
     if (is(SERRY_OP_ALL_TO_ALL, SERRY_OP_ALL_GATHER, SERRY_OP_GATHER)) reorder(out_, out_parts_, numbering);
   }
 
-  // stream is the one after whose present work the operation starts, if its tensors are on a GPU.
+  // stream is the one after whose present work the operation starts, if its tensors are on a GPU. After detach it is the idle one.
   const std::optional<c10::Stream>& stream() const { return stream_; }
 
   // use_current_stream makes the operation follow the calling thread's stream.
@@ -122,13 +123,18 @@ class Call {
     return copy;
   }
 
-  // use_side_stream is for an operation that goes on after the caller's return. What the caller enqueues later does not delay it.
-  void use_side_stream() {
+  // detach is for an operation that goes on after the caller's return. What the caller enqueues later does not delay it. The library
+  // notes the place in the caller's stream when it gets the operation, so only one that is held needs a side stream.
+  void detach(bool held) {
     if (!stream_) return;
-    stream_ = side_stream(*stream_);
-    call.stream = stream_handle(*stream_);
-    staging.copy_on(*stream_);
-    for (const auto& u : used_) record_stream(*u.tensor, *stream_);
+    const auto idle = idle_stream(stream_->device());
+    if (held) {
+      side_ = std::make_shared<SideStream>(*stream_);
+      call.stream = stream_handle(side_->stream());
+      staging.copy_on(side_->stream());
+    }
+    for (const auto& u : used_) record_stream(*u.tensor, held ? side_->stream() : idle);
+    stream_ = idle;
   }
 
   // ready has the struct point to what was collected.
@@ -213,6 +219,7 @@ class Call {
   Parts in_parts_, out_parts_;
   c10::SmallVector<Used, 4> used_;
   std::optional<c10::Stream> stream_;
+  std::shared_ptr<SideStream> side_;
   bool captured_ = false;
   GPUWatch watch_;
 };

@@ -57,14 +57,11 @@ void add_break(std::function<void()> replay);
 // refuse_capture throws the error for a call that cannot be a break.
 [[noreturn]] void refuse_capture();
 
-// side_stream returns another stream that waits for the work which is on the given one now. It is of high priority, because programs
-// take their own streams from the other pool.
-inline c10::Stream side_stream(c10::Stream after) {
-  const auto side = c10::impl::VirtualGuardImpl(after.device_type()).getStreamFromGlobalPool(after.device(), /*isHighPriority=*/true);
-  c10::Event issued(after.device_type());
-  issued.record(after);
-  issued.block(side);
-  return side;
+// stream_with_handle is the inverse of stream_handle. To torch, the id of a stream that is not from its pool is the CUstream.
+inline c10::Stream stream_with_handle(c10::Device device, uint64_t handle) {
+  const c10::Stream stream(c10::Stream::UNSAFE, device, static_cast<c10::StreamId>(handle));
+  TORCH_CHECK(stream_handle(stream) == handle, "serry: cannot use its own streams on ", device, " with this version of torch");
+  return stream;
 }
 
 // record_stream keeps torch's allocator from reusing t's memory before the work that is on the stream when t is freed has run.

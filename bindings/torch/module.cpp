@@ -1,4 +1,5 @@
 // The Python module _torch: what the package serry is made of. Everything that may wait does so without the GIL.
+#include "allocator.hpp"
 #include "backend.hpp"
 #include "callbacks.hpp"
 
@@ -45,6 +46,7 @@ void start(const std::string& path, const py::function& errors) {
   const py::gil_scoped_release free;
   load(path);
   lib.set_interrupt(interrupted);
+  lib.gpu_on_exhaustion(empty_cache);
 }
 
 py::dict info(const Backend& b) {
@@ -189,17 +191,16 @@ void mirror(Backend& b, const at::Tensor& ranks) {
   b.keep(ranks);
 }
 
-// view returns a tensor over the library's memory, which keeps owner alive. Its storage can be resized like any other, which lets go of owner.
-at::Tensor view(uintptr_t address, at::ScalarType dtype, const std::vector<int64_t>& shape, py::object owner, c10::Device device) {
+// view returns a tensor over the library's host memory, which keeps owner alive. Its storage can be resized like any other, which lets go of owner.
+at::Tensor view(uintptr_t address, at::ScalarType dtype, const std::vector<int64_t>& shape, py::object owner) {
   const auto release = [kept = owner.release()](void*) {
     if (!Py_IsInitialized()) return;
     const py::gil_scoped_acquire gil;
     kept.dec_ref();
   };
-  const auto options = at::TensorOptions(dtype).device(device);
-  auto t = at::from_blob(reinterpret_cast<void*>(address), shape, release, options, device);
+  auto t = at::from_blob(reinterpret_cast<void*>(address), shape, release, at::TensorOptions(dtype).device(c10::kCPU));
   auto* storage = t.storage().unsafeGetStorageImpl();
-  storage->set_allocator(device.is_cpu() ? c10::GetAllocator(c10::kCPU) : at::empty({0}, options).storage().allocator());
+  storage->set_allocator(c10::GetAllocator(c10::kCPU));
   storage->set_resizable(true);
   return t;
 }
@@ -241,6 +242,8 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
     return t.numel() ? at::from_blob(t.data_ptr(), t.sizes(), t.strides(), [](void*) {}, t.options(), t.device()) : at::empty_like(t);
   });
   m.def("view", view);
+  m.def("allocator", [] { return reinterpret_cast<uintptr_t>(LentMemory::allocator()); });
+  m.def("lent", LentMemory::tensor);
   m.def("program_handles_losses", [] { Stopping::program_handles_losses = true; });
   m.def("abort_all", &World::abort_all, NoGil());
   m.def("leave_all", [](double seconds) {

@@ -131,7 +131,7 @@ WorkPtr Backend::submit(Call& c, bool later, Milliseconds timeout) {
     const std::chrono::nanoseconds limit(std::max(c.call.timeout, own));
     const bool turn = !collective || Order::admit(key());
     const bool held = !turn || (staged && later) || (collective && state_->must_follow(c));
-    if (held || later) c.use_side_stream();
+    if (held || later) c.detach(held);
     if (held) return enqueue(c, later, limit, profiled);
     c.staging.load();
   }

@@ -367,7 +367,7 @@ class Pending final : public Outcome {
   const std::shared_ptr<GroupState> state_;
   const std::vector<at::Tensor> results_;
   std::vector<at::Tensor> held_;
-  const std::optional<c10::Stream> stream_; // the side stream, for tensors on a GPU
+  const std::optional<c10::Stream> stream_; // on which the future completes, for tensors on a GPU
   // Of an enqueued operation.
   std::unique_ptr<Call> staged_;
   std::optional<Order::Position> position_;

@@ -6,6 +6,7 @@ import os
 import pathlib
 import signal
 import sys
+import time
 from datetime import timedelta
 
 import gpu_torch
@@ -136,12 +137,45 @@ def behind_a_long_kernel(rank, device):
         release_later()
         address = t.data_ptr()
         del t, work
+        assert state_when_freed(address) == "active_pending_free", "the allocator must know that another stream has used it"
+
+
+def state_when_freed(address):
+    """Returns the allocator's state of a block. The thread that has woken wait() may still hold the Work, and so its tensors."""
+    end = time.monotonic() + 60
+    while True:
         blocks = {block["address"]: block["state"] for segment in torch.cuda.memory_snapshot() for block in segment["blocks"]}
-        assert blocks[address] == "active_pending_free", "the allocator must know that another stream has used it"
+        if blocks[address] != "active_allocated" or time.monotonic() > end:
+            return blocks[address]
+        time.sleep(0.001)
 
 
 def test_issuing_does_not_wait_for_the_stream(run):
-    run(behind_a_long_kernel, 2)
+    run(behind_a_long_kernel, 2, bind=True)  # a group without device_id loads the kernels in its first call, which waits for all streams
+
+
+def beside_the_streams_of_others(rank, device):
+    t, stream, highest = late(torch.ones(8), device), torch.accelerator.current_stream(), min(torch.cuda.Stream.priority_range())
+    dist.all_reduce(t[::2])  # torch loads its own kernels at their first use
+    releases = [gpu_torch.hold(torch.cuda.Stream(device, priority=highest))]  # as NCCL's or DeepEP's
+    for _ in range(33):  # torch's pool has 32 streams
+        dist.broadcast(t, 0, async_op=True).wait()
+        dist.broadcast(t[::2], 0, async_op=True).wait()
+    release = gpu_torch.hold(stream)
+    first = dist.all_reduce(t[::2], async_op=True)
+    releases.append(gpu_torch.hold(stream))
+    second = dist.all_reduce(t[1::2], async_op=True)
+    release()
+    first.wait()  # its copies must not be behind the second one's wait
+    for release in releases:
+        release()
+    second.wait()
+    assert t.tolist() == [4, 2] * 4
+
+
+@gpu_torch.simulated
+def test_asynchronous_collectives_wait_for_no_other_work(run):
+    run(beside_the_streams_of_others, 2, bind=True)
 
 
 def dropped(rank, device):

@@ -1,5 +1,6 @@
 """serry.ep with tensors on GPUs: see gpu_torch.py."""
 
+import contextlib
 import functools
 import os
 import signal
@@ -131,9 +132,98 @@ def low_latency_calls(rank, device):
     assert counts.cpu().sum() > 0 and rows[0].shape == y.shape
 
 
+def prefill_waits(rank, device):
+    import deep_ep
+
+    buffer = deep_ep.Buffer(torch.distributed.group.WORLD)
+    x, ids, weights = (t.to(device) for t in (torch.ones(8, HIDDEN).bfloat16(), torch.rand(8, 32).topk(8).indices, torch.rand(8, 8)))
+    for _ in range(4):
+        before = gpu_torch.driver(rank).counts()["waits"]
+        per_rank, _, per_expert, in_rank, _ = buffer.get_dispatch_layout(ids, 32)
+        rows, *_, handle, _ = buffer.dispatch(x, None, per_rank, None, in_rank, per_expert, ids, weights)
+        buffer.combine(rows, handle)
+    assert (waits := gpu_torch.driver(rank).counts()["waits"] - before) <= 8, waits
+
+
+def host_costs(rank, device):
+    low_latency_calls(rank, device)
+    prefill_waits(rank, device)
+
+
 @gpu_torch.simulated
-def test_a_low_latency_step_takes_five_waits_and_eighty_driver_calls(run):  # noqa: F811
-    run(low_latency_calls, 8)
+def test_a_low_latency_step_takes_five_waits_and_a_prefill_step_eight(run):  # noqa: F811
+    run(host_costs, 8)
+
+
+def beside_a_stuck_stream(rank, device):
+    buffer = serry.ep.Buffer(num_experts=EXPERTS)
+    batches = [[t.to(device) for t in batch(rank, lambda t: t, tokens)] for tokens in (LIMIT, 5000)]
+    release, before = gpu_torch.hold(torch.Stream(device)), gpu_torch.driver(rank).counts()
+    for x, ids, weights in batches:  # the first step, and one that outgrows the pinned buffers
+        buffer.run(x, ids, weights, lambda rows, _: rows)
+    buffer.destroy()
+    release()
+    assert gpu_torch.driver(rank).counts()["syncs"] == before["syncs"]
+
+
+@gpu_torch.simulated
+def test_no_step_waits_for_the_whole_gpu(run):  # noqa: F811
+    run(beside_a_stuck_stream, 2, env={"SERRY_TEST_CUDA_KERNELS": "0"})
+
+
+def fill_torchs_cache(device):
+    held = []
+    for size in 32 << 20, 1 << 20:
+        with contextlib.suppress(torch.OutOfMemoryError):
+            while True:
+                held.append(torch.empty(size, dtype=torch.uint8, device=device))
+
+
+def with_a_full_cache(rank, device):
+    driver, reserved = gpu_torch.driver(rank), 16 << 20
+    x, ids, weights = (t.to(device) for t in batch(rank, lambda t: t, tokens=4000))
+    with pytest.warns(RuntimeWarning, match="cannot reserve the buffer's 1099511627776 bytes.*out of GPU memory"):
+        unreserved = serry.ep.Buffer(None, 1 << 40, num_experts=EXPERTS)
+    before = driver.memory()
+    buffer = serry.ep.Buffer(None, reserved // 2, reserved // 2, num_experts=EXPERTS)
+    assert driver.memory() == before + reserved
+
+    def empties_the_cache(buffer, x):
+        fill_torchs_cache(device)
+        before = driver.counts()["syncs"]
+        buffer.run(x, ids, weights, lambda rows, _: rows)
+        return driver.counts()["syncs"] > before
+
+    assert not empties_the_cache(buffer, x), "the reservation holds what peers read, and torch has the rest"
+    assert empties_the_cache(unreserved, torch.empty((len(x), 2 * HIDDEN), dtype=x.dtype, device=device))
+
+
+@gpu_torch.simulated
+def test_a_step_gets_the_memory_that_torch_holds_unused(run):  # noqa: F811
+    run(with_a_full_cache, 2, env={"SERRY_TEST_CUDA_KERNELS": "0", "SERRY_TEST_CUDA_MEMORY": str(128 << 20)})
+
+
+def recorded(rank, device):
+    buffer, reader = serry.ep.Buffer(num_experts=EXPERTS), torch.Stream(device)
+    x, ids, _ = batch(rank, lambda t: t.to(device), tokens=LIMIT)
+    rows = buffer.dispatch(x, topk_idx=ids)[0]
+    want, other = rows.cpu(), double(x)
+    seen = torch.empty_like(rows)
+    release = gpu_torch.hold(reader)
+    with reader:
+        seen.copy_(rows)
+    rows.record_stream(reader)
+    del rows
+    for _ in range(6):
+        buffer.dispatch(other, topk_idx=ids)
+    release()
+    reader.synchronize()
+    assert seen.cpu().equal(want)
+
+
+@gpu_torch.simulated
+def test_record_stream_protects_received_rows(run):  # noqa: F811
+    run(recorded, 2)
 
 
 def kept(rank, device):

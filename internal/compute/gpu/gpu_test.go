@@ -399,3 +399,18 @@ func TestTheProgramEmptiesItsCacheOnlyAsALastResort(t *testing.T) {
 	_, _, err = pool.Get(16 * mib)
 	require.ErrorIs(t, err, gpu.ErrOutOfMemory)
 }
+
+func TestLastingBlocksLeaveTheFreeSpaceWhole(t *testing.T) {
+	pool := gputest.Open(t, 0).NewPool()
+	defer pool.Close()
+	require.NoError(t, pool.GrowTo(4*mib))
+	brief := pool.Take(2 * mib)
+	lasting, err := pool.GetLasting(1000)
+	require.NoError(t, err)
+	pool.Put(brief)
+	rest := pool.Take(4*mib - 1024)
+	require.Equal(t, gpu.Address(rest)+4*mib-1024, gpu.Address(lasting))
+	pool.Put(lasting)
+	pool.Put(rest)
+	require.NotNil(t, pool.Take(4*mib))
+}

@@ -34,15 +34,21 @@ type span struct{ start, end int }
 func (d *Device) NewPool() *Pool { return &Pool{d: d} }
 
 // Get returns a block of n bytes with any content, aligned to 256 bytes, and the chunk that it is in. For 0 bytes both are nil.
-func (p *Pool) Get(n int) (b []byte, in *Memory, err error) { return p.get(n, true) }
+func (p *Pool) Get(n int) (b []byte, in *Memory, err error) { return p.get(n, true, (*chunk).take) }
+
+// GetLasting is Get for a block that outlives many others. It comes from the end of a chunk, where it does not divide the free space.
+func (p *Pool) GetLasting(n int) ([]byte, error) {
+	b, _, err := p.get(n, true, (*chunk).takeLast)
+	return b, err
+}
 
 // Take is Get without growth. It returns nil if the pool has no room.
 func (p *Pool) Take(n int) []byte {
-	b, _, _ := p.get(n, false)
+	b, _, _ := p.get(n, false, (*chunk).take)
 	return b
 }
 
-func (p *Pool) get(n int, mayGrow bool) (b []byte, in *Memory, err error) {
+func (p *Pool) get(n int, mayGrow bool, take func(*chunk, int) []byte) (b []byte, in *Memory, err error) {
 	if n == 0 {
 		return nil, nil, nil
 	}
@@ -64,7 +70,7 @@ func (p *Pool) get(n int, mayGrow bool) (b []byte, in *Memory, err error) {
 				return nil, nil, err
 			}
 		}
-		if b := p.chunks[i].take(size); b != nil {
+		if b := take(&p.chunks[i], size); b != nil {
 			return b[:n], p.chunks[i].memory, nil
 		}
 	}
@@ -145,6 +151,20 @@ func (c *chunk) take(size int) []byte {
 			c.free = slices.Delete(c.free, i, i+1)
 		}
 		return c.memory.Bytes[s.start : s.start+size : s.start+size]
+	}
+	return nil
+}
+
+func (c *chunk) takeLast(size int) []byte {
+	for i, s := range slices.Backward(c.free) {
+		if s.end-s.start < size {
+			continue
+		}
+		c.free[i].end -= size
+		if s.start+size == s.end {
+			c.free = slices.Delete(c.free, i, i+1)
+		}
+		return c.memory.Bytes[s.end-size : s.end : s.end]
 	}
 	return nil
 }

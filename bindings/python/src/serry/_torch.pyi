@@ -25,8 +25,14 @@ def capturing(device: torch.device) -> bool:
 def weak(tensor: torch.Tensor) -> torch.Tensor:
     """Returns a tensor over the same memory that does not keep it allocated."""
 
-def view(address: int, dtype: torch.dtype, shape: tuple[int, ...], owner: object, device: torch.device) -> torch.Tensor:
-    """A tensor over the library's memory, which keeps owner alive until it is dropped or its storage is resized."""
+def view(address: int, dtype: torch.dtype, shape: tuple[int, ...], owner: object) -> torch.Tensor:
+    """A tensor over the library's host memory, which keeps owner alive until it is dropped or its storage is resized."""
+
+def allocator() -> int:
+    """The address of a serry_gpu_allocator that takes its memory from torch."""
+
+def lent(address: int, dtype: torch.dtype, shape: tuple[int, ...]) -> torch.Tensor:
+    """A tensor that shares an allocation which the library has taken from that allocator, and still holds."""
 
 def program_handles_losses() -> None: ...
 def abort_all(reason: str) -> None: ...

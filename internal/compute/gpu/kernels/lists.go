@@ -25,7 +25,7 @@ func (x *lists) reserve(n int) (err error) {
 	}
 	x.free()
 	n = max(2*n, leastListBytes)
-	if x.onCard, _, err = x.pool.Get(n); err == nil {
+	if x.onCard, err = x.pool.GetLasting(n); err == nil {
 		x.host, err = x.device.Pinned(n)
 	}
 	if err != nil {

@@ -9,7 +9,7 @@ from typing import Any
 import serry.ep
 import torch
 from serry import _graphs
-from serry.ep import _checks, _kernels, _tables, _worst_case
+from serry.ep import _abi, _checks, _kernels, _tables, _worst_case
 from serry.ep._kernels import EventHandle, EventOverlap
 
 
@@ -61,7 +61,8 @@ class _Steps(serry.ep.Buffer):
 class ElasticBuffer:
     """Dispatch and combine with one row for each token and rank, or for each token and expert.
 
-    The arguments that size memory, tune kernels or choose streams have no effect. The order of the rows is always deterministic.
+    num_bytes, if it is given, reserves GPU memory. The other arguments that size memory, tune kernels or choose streams have no effect.
+    The order of the rows is always deterministic.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class ElasticBuffer:
         num_gpu_timeout_secs: int = 100,
         explicitly_destroy: bool = False,
     ) -> None:
-        self._buffer = _Steps(group, explicitly_destroy=explicitly_destroy)
+        self._buffer = _Steps(group, num_bytes or 0, explicitly_destroy=explicitly_destroy)
         self._buffer.set_timeout(num_gpu_timeout_secs if num_gpu_timeout_secs > 0 else None)
         self.group, self.rank_idx, self.num_ranks = group, self._buffer.rank, self._buffer.group_size
         self.num_bytes = num_bytes or self.get_buffer_size_hint(group, num_max_tokens_per_rank, hidden, num_topk, use_fp8_dispatch)
@@ -187,6 +188,13 @@ class ElasticBuffer:
     ) -> EPHandle:
         expanded, on = local_ids is None, topk_idx.device
         metadata = _tables.source_metadata(native._describe(native._step), limit, topk_idx.shape[1], expanded)
+        per_rank, per_expert, unaligned, metadata = _abi.upload(
+            on,
+            _tables.rank_prefix(metadata[:, 0] // limit, self.num_ranks),
+            _tables.expert_prefix(native._counts, align, expanded),
+            torch.tensor(native._counts, dtype=torch.int32, device="cpu"),
+            metadata,
+        )
         return EPHandle(
             do_expand=expanded,
             num_experts=experts,
@@ -197,10 +205,10 @@ class ElasticBuffer:
             num_recv_tokens=len(metadata),
             num_expanded_tokens=sum(counts),
             num_recv_tokens_per_expert_list=counts,
-            psum_num_recv_tokens_per_scaleup_rank=_tables.rank_prefix(metadata[:, 0] // limit, self.num_ranks).to(on),
-            psum_num_recv_tokens_per_expert=_tables.expert_prefix(native._counts, align, expanded).to(on),
-            num_unaligned_recv_tokens_per_expert=torch.tensor(native._counts, dtype=torch.int32, device=on),
-            recv_src_metadata=metadata.to(on),
+            psum_num_recv_tokens_per_scaleup_rank=per_rank,
+            psum_num_recv_tokens_per_expert=per_expert,
+            num_unaligned_recv_tokens_per_expert=unaligned,
+            recv_src_metadata=metadata,
             dst_buffer_slot_idx=torch.empty(0, dtype=torch.int32, device=on),
             native=native,
             recv_topk_idx=local_ids,
@@ -278,10 +286,16 @@ def _reduced_on_this_rank(x: Any, handle: EPHandle) -> Any:
         rows = _checks.results("x", x, handle.native._rows, handle.topk_idx.device)
     except ValueError:
         return x  # to be refused on all ranks
-    slots = handle.recv_src_metadata[:, 2:].long()
-    sums, last = rows.new_zeros((len(slots), rows.shape[1]), dtype=torch.float32), slots[:, 0]
+    # The indexes are made on the host, because each search on a GPU would wait for its stream.
+    origins, top_k = handle.native._describe(handle.native._step), handle.topk_idx.shape[1]
+    slots = _tables.source_metadata(origins, handle.num_max_tokens_per_rank, top_k, expanded=True)[:, 2:].long()
+    last, indexes = slots[:, 0], []
     for column in slots.unbind(1):
         tokens = (column >= 0).nonzero()[:, 0]
-        sums.index_add_(0, tokens, rows[column[tokens]].float())
+        indexes += tokens, column[tokens]
         last = column.where(column >= 0, last)
+    last, *indexes = _abi.upload(rows.device, last, *indexes)
+    sums = rows.new_zeros((len(slots), rows.shape[1]), dtype=torch.float32)
+    for tokens, chosen in zip(indexes[::2], indexes[1::2], strict=True):
+        sums.index_add_(0, tokens, rows[chosen].float())
     return torch.zeros_like(rows).index_copy_(0, last, sums.to(rows.dtype))

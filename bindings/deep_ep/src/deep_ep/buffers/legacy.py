@@ -123,7 +123,10 @@ class Buffer(serry.ep.Buffer):
             return super().dispatch(x, handle, *layout, *args, **kwargs)
         self._readmit()
         *results, native, event = super().dispatch(x, _native(handle), *layout, *args, **kwargs)
-        return *results, Handle.of(native, is_token_in_rank, internode) if handle is None else handle, event
+        if handle is not None:
+            return *results, handle, event
+        handle = Handle.of(native, is_token_in_rank, internode)
+        return *results, handle, _kernels.event_after(native[0])  # the handle's tensors are written after the rows
 
     def combine(self, x: Any, handle: Any, *args: Any, **kwargs: Any) -> Any:
         """Is serry.ep.Buffer.combine."""

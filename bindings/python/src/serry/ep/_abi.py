@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+from collections.abc import Sequence
 from ctypes import POINTER, c_char, c_char_p, c_int, c_int32, c_int64, c_uint32, c_uint64, c_void_p
 from pathlib import Path
 from typing import Any
@@ -129,6 +130,8 @@ _FUNCTIONS: dict[str, list[Any]] = {
     "derive": [POINTER(Config), _handle],
     "set_timeout": [c_int64],
     "set_stream": [c_uint64],
+    "set_allocator": [c_void_p],
+    "reserve_gpu": [c_int32, c_uint64],
     "describe": [POINTER(Info), c_void_p, c_uint32],
     "count": [c_uint32, c_void_p, c_void_p, c_void_p, c_void_p],
     "close": [],
@@ -187,10 +190,26 @@ class Owned:
 
 
 def view(address: int | None, dtype: torch.dtype, shape: tuple[int, ...], owner: Owned | None, device: torch.device = CPU) -> torch.Tensor:
-    """Returns a tensor over the library's memory. The owner lives until the tensor's storage is dropped or resized."""
-    if not address or owner is None or 0 in shape:
+    """Returns a tensor over the library's memory. The owner lives until the tensor's storage is dropped or resized.
+
+    On a GPU it needs no owner, because the library has taken that memory from torch.
+    """
+    if not address or 0 in shape or owner is None and device == CPU:
         return torch.empty(shape, dtype=dtype, device=device)
-    return _native.load().view(address, dtype, shape, owner, device)
+    return _native.load().view(address, dtype, shape, owner) if device == CPU else _native.load().lent(address, dtype, shape)
+
+
+def on_host(shape: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Returns an uninitialised CPU tensor that upload need not copy on its way to the device."""
+    return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=device != CPU)
+
+
+def upload(device: torch.device, *tensors: torch.Tensor) -> Sequence[torch.Tensor]:
+    """Returns CPU tensors on a device. The copies are queued on its current stream, for which Tensor.to would wait."""
+    if device == CPU:
+        return tensors
+    pinned = [t.pin_memory() for t in tensors]
+    return [t.to(device, non_blocking=True) for t in pinned]
 
 
 def renumbering(ids: list[int]) -> Renumbering:
@@ -206,8 +225,8 @@ def copy(tensor: torch.Tensor, address: int | bytes | None) -> torch.Tensor:
 
 def contents(tensor: torch.Tensor) -> bytes:
     """Returns the bytes of a contiguous tensor on any device."""
-    on_host = tensor if tensor.is_cpu else tensor.cpu()
-    return ctypes.string_at(on_host.data_ptr(), on_host.nbytes)
+    host = tensor if tensor.is_cpu else tensor.cpu()
+    return ctypes.string_at(host.data_ptr(), host.nbytes)
 
 
 def integers(address: int | None, count: int) -> list[int]:

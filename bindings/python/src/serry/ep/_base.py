@@ -25,6 +25,13 @@ _POLICIES = {"fail": _abi.FAIL, "rerun": _abi.RERUN, "drop": _abi.CONTINUE, "ren
 _out_of_step: set[int] = set()  # groups in which this process, a replacement, has failed to take over a buffer
 
 
+def _gpu_in_use() -> torch.device:
+    """Returns the current GPU if the program has a context there, and otherwise the CPU. It creates no context."""
+    if torch.cuda.is_initialized() and torch._C._cuda_hasPrimaryContext(index := torch.cuda.current_device()):
+        return torch.device("cuda", index)
+    return _abi.CPU
+
+
 class BufferBase(KernelSettings):
     """The part of :class:`Buffer` that does not move rows."""
 
@@ -57,7 +64,8 @@ class BufferBase(KernelSettings):
         backend, own_world = _world.backend_of(group)
         if backend.handle in _out_of_step:
             raise RuntimeError("serry.ep: this replacement could not take over an earlier buffer of the group: restart the process")
-        self._channel = Channel(backend, own_world, self._lends, _world.stopping(group))
+        gpu_bytes = sum(min(max(int(n or 0), 0), 1 << 62) for n in (num_nvl_bytes, num_rdma_bytes))
+        self._channel = Channel(backend, own_world, self._lends, _world.stopping(group), gpu_bytes)
         self.group, self.rank, self.group_size = group, int(backend.rank()), int(backend.ranks)
         self.num_nvl_bytes, self.num_rdma_bytes, self.low_latency_mode = num_nvl_bytes, num_rdma_bytes, low_latency_mode
         self.on_failure = on_failure or ("drop" if enable_shrink else "fail")
@@ -87,6 +95,8 @@ class BufferBase(KernelSettings):
                 if self._joined:
                     raise ValueError(f"serry.ep: rank {self.rank} cannot take over the buffer: {reason(error)}") from None
                 self._refuse(error)
+            if (gpu := self._only_on or _gpu_in_use()) != _abi.CPU:
+                self._channel.prepare(gpu)
             if not self._joined:
                 self._agree()
             self._bequeath()
@@ -103,7 +113,7 @@ class BufferBase(KernelSettings):
     def _reopen(self, rejoin: Callable[[Any], Any]) -> None:
         """Takes the buffer over from this rank's evicted self. rejoin returns a new backend for the old one."""
         old, settings = self._channel, self._channel.settings
-        channel = Channel(rejoin(old.backend), old.own_world, old.lends, old.stops)
+        channel = Channel(rejoin(old.backend), old.own_world, old.lends, old.stops, old.gpu_bytes)
         old.drop()
         self._channel = channel
         channel.configure(settings._replace(placement=None, replicas=self._first_replicas))

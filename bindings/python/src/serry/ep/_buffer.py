@@ -27,11 +27,14 @@ Hook = Callable[[], None]
 class Buffer(BufferBase):
     """Dispatch and combine over a process group. All ranks make the same calls in the same order, from one thread at a time.
 
-    Bad input on one rank raises :class:`StepFailed` on all, and the next step works. The arguments that size DeepEP's memory, tune
-    its kernels or choose its streams are accepted without effect.
+    Bad input on one rank raises :class:`StepFailed` on all, and the next step works. The arguments that tune DeepEP's kernels or
+    choose its streams are accepted without effect.
 
     Args:
         group: a process group of any backend; None is the default one. Only a group of the backend serry admits replacements.
+        num_nvl_bytes: GPU memory to reserve for the rows that other ranks read. If it does not fit, the buffer warns and goes on. Steps
+            that need more allocate it.
+        num_rdma_bytes: is added to num_nvl_bytes.
         on_failure: what happens to a step in which a rank is lost. "fail" raises :class:`serry.RankLost`. "rerun" raises
             :class:`Rerun`, on which :meth:`run` repeats the step. "drop" finishes without the rank's experts, and "renormalise" also
             scales the other weights of their tokens to the same sum.
@@ -68,8 +71,8 @@ class Buffer(BufferBase):
         wait_for(previous_event)
         try:
             ids, experts = self._channel.fetch(_checks.topk_idx(topk_idx, "tokens", self._only_on)), self._experts(num_experts)
-            per_rank, per_expert = (torch.empty(n, dtype=torch.int32, device="cpu") for n in (self.group_size, experts))
-            in_rank = torch.empty((len(ids), self.group_size), dtype=torch.bool, device="cpu")
+            per_rank, per_expert = (_abi.on_host((n,), torch.int32, topk_idx.device) for n in (self.group_size, experts))
+            in_rank = _abi.on_host((len(ids), self.group_size), torch.bool, topk_idx.device)
             layer = self._channel.layer(Shape(_abi.PER_RANK, experts=experts, top_k=ids.shape[1]))
             try:
                 self._channel.call(
@@ -79,7 +82,7 @@ class Buffer(BufferBase):
                 raise ValueError(f"topk_idx is out of range: {reason(error)}") from None
         except ValueError as error:
             self._refuse(error)
-        per_rank, per_expert, in_rank = (t.to(topk_idx.device) for t in (per_rank, per_expert, in_rank))
+        per_rank, per_expert, in_rank = _abi.upload(topk_idx.device, per_rank, per_expert, in_rank)
         return per_rank, None, per_expert, in_rank, event_after(in_rank)
 
     @not_compiled
@@ -189,9 +192,13 @@ class Buffer(BufferBase):
         )
 
     def _start(self, shape: Shape, ids: torch.Tensor, **pointers: Any) -> Handle:
-        on_host = self._channel.fetch(ids)
-        batch = _abi.Batch(tokens=ids.shape[0], experts64=pointer(on_host), **pointers)
-        return Handle(self._channel, self._channel.start(shape, batch), on_host)
+        if shape.layout == _abi.PADDED:  # its handle keeps the ids on the host, so that it holds no GPU memory for them
+            ids = self._channel.fetch(ids)
+        elif not ids.is_cpu:  # the library fetches them in a wait that it needs anyway, which also covers this copy for the handle
+            _checks.not_capturing(ids)
+            ids = ids.clone()
+        batch = _abi.Batch(tokens=ids.shape[0], experts64=pointer(ids), **pointers)
+        return Handle(self._channel, self._channel.start(shape, batch), ids)
 
     def _dispatch_again(
         self, x: Tokens, handle: Handle, topk_idx: Any, topk_weights: Any

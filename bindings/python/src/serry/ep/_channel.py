@@ -10,6 +10,7 @@ import functools
 import math
 import os
 import sys
+import warnings
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn
@@ -122,12 +123,14 @@ class Channel:
     """The ranks of the last dispatch that has ended, as the library's words."""
     _base = 0
 
-    def __init__(self, backend: Any, own_world: bool, lends: bool, stops: Callable[[], bool]) -> None:
+    def __init__(self, backend: Any, own_world: bool, lends: bool, stops: Callable[[], bool], gpu_bytes: int = 0) -> None:
         self.backend, self.library, self.own_world = backend, _abi.load(), own_world
         self.lends = lends
         """A combine of a step's own memory lets other ranks read that in place. Otherwise only one with zero_copy does."""
         self.stops = stops
         """Tells whether the process group stops after a loss."""
+        self.gpu_bytes = self._unreserved = gpu_bytes
+        """How much memory it reserves on its GPU."""
         self.gradients = Unreduced()
         self._pid = os.getpid()
         self.in_graph = False
@@ -144,6 +147,15 @@ class Channel:
         self.layers: Layers = {}
         self.timeout = self._stream = 0
         self._base = self.make(self.library.serry_ep_new, backend.handle, self._config(Shape(), False))
+        self.call(self.library.serry_ep_set_allocator, self._base, _native.load().allocator())
+
+    def prepare(self, device: torch.device) -> None:
+        """Loads the kernels on a GPU, and reserves gpu_bytes there unless that has been tried. A step reports if the GPU cannot be used."""
+        wanted, self._unreserved = self._unreserved, 0
+        if self.library.serry_ep_reserve_gpu(self._base, device.index, wanted, self._error) and wanted:
+            why = self._error.text.decode(errors="replace")
+            text = f"serry.ep: cannot reserve the buffer's {wanted} bytes on {device}, so steps will allocate what they need: {why}"
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
 
     def call(self, function: Any, *arguments: Any) -> None:
         """Calls a function of the library, and raises its error."""
@@ -249,6 +261,8 @@ class Channel:
         """Dispatches a batch. It waits for no peer, unless it must end the oldest step to make room."""
         self._make_room()
         if shape.device != _abi.CPU:
+            if self._unreserved:
+                self.prepare(shape.device)
             self.follow(shape.device)
         layer = self._base if batch.invalid else self.layer(shape)
         return Step(self, self.make(self.library.serry_ep_dispatch, layer, batch), shape, batch.tokens)
@@ -257,6 +271,8 @@ class Channel:
         """Is start and Step.receive for a break in a graph, in one call of the library."""
         if self.steps or _dropped_in_capture or not self._base:
             self._make_room()
+        if self._unreserved:
+            self.prepare(shape.device)
         self.follow(shape.device)
         try:
             layer = self.layer(shape)
@@ -412,9 +428,9 @@ class Step:
         return Owned(made.value, free)
 
     def keep(self, address: int | None) -> Owned | None:
-        """Makes the received rows, or the memory for the results, outlast the step."""
+        """Makes the received rows, or the memory for the results, outlast the step. On a GPU their tensors do that by themselves."""
         library = self.channel.library
-        return self._own(library.serry_ep_keep_rows, library.serry_ep_free_rows, address) if address else None
+        return self._own(library.serry_ep_keep_rows, library.serry_ep_free_rows, address) if address and not self.on_gpu else None
 
     def routing(self) -> Owned:
         return self._own(self.channel.library.serry_ep_keep_routing, self.channel.library.serry_ep_free_routing)

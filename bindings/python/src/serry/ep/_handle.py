@@ -28,7 +28,8 @@ class Handle:
 
     def __init__(self, channel: Channel, step: Step, ids: torch.Tensor) -> None:
         self._channel, self._step = channel, step
-        self._ids = _abi.contents(ids)  # the caller may change its tensor, and bytes are cheaper to copy and compare than a tensor
+        # The caller may change its tensor, and bytes are cheaper to copy and compare than a tensor. Ids on a GPU are a copy already.
+        self._ids = _abi.contents(ids) if ids.is_cpu else ids
         self._rows: tuple[int, ...] = ()  # the shape of the received tensor without its last dimension
         self._worst_rows = 0
         self._routing: Owned | None = None
@@ -48,6 +49,8 @@ class Handle:
         return self._sent_ids()
 
     def _sent_ids(self) -> torch.Tensor:
+        if not isinstance(self._ids, bytes):
+            return self._ids.clone()
         step = self._step
         ids = torch.empty((step.tokens, step.shape.top_k), dtype=torch.int64, device="cpu")
         return _abi.copy(ids, self._ids).to(step.shape.device)
@@ -76,8 +79,10 @@ class Handle:
     def _flat_fields(self) -> tuple[Any, ...]:
         backend, device = self._channel.backend, self._step.shape.device
         matrix = torch.zeros((backend.ranks, backend.ranks), dtype=torch.int32, device="cpu")
-        matrix[:, backend.rank()] = _tables.rank_prefix(self._describe(self._step)[0], backend.ranks)
-        return matrix.to(device), None, None, self.source_token, None, None
+        origins = self._describe(self._step)
+        matrix[:, backend.rank()] = _tables.rank_prefix(origins[0], backend.ranks)
+        matrix, source_token = _abi.upload(device, matrix, origins[1].clone())
+        return matrix, None, None, source_token, None, None
 
     def _padded_fields(self) -> tuple[Any, ...]:
         shape, (local, block) = self._step.shape, self._rows or (0, 0)
@@ -97,7 +102,7 @@ class Handle:
         return None if self._step.shape.layout == _abi.PER_RANK else self._origin(2)
 
     def _origin(self, which: int) -> torch.Tensor:
-        return self._describe(self._step)[which].to(self._step.shape.device)
+        return _abi.upload(self._step.shape.device, self._describe(self._step)[which])[0]
 
     def _describe(self, step: Step) -> torch.Tensor:
         if self._origins is None:

@@ -102,7 +102,7 @@ def buffer_size_hint(
     allow_hybrid_mode: bool = True,
     allow_multiple_reduction: bool = True,
 ) -> int:
-    """Returns the most bytes of received rows and results in a step without do_expand. Nothing is allocated in advance."""
+    """Returns the most bytes of received rows and results in a step without do_expand."""
     return int(group.size()) * num_max_tokens_per_rank * hidden * (3 if use_fp8_dispatch else 4)
 
 
@@ -138,5 +138,5 @@ class KernelSettings:
 
     @staticmethod
     def get_low_latency_rdma_size_hint(num_max_dispatch_tokens_per_rank: int, hidden: int, num_ranks: int, num_experts: int) -> int:
-        """Returns the bytes of a step's received rows and results in bfloat16, with their padding. Nothing is allocated in advance."""
+        """Returns the bytes of a step's received rows and results in bfloat16, with their padding."""
         return 4 * num_experts * num_max_dispatch_tokens_per_rank * hidden

@@ -56,10 +56,13 @@ def choices(handle: Handle, weighted: bool) -> tuple[torch.Tensor | None, torch.
     got, top_k, device = step.rows, step.shape.top_k, step.shape.device
 
     def copy(address: int | None, dtype: torch.dtype) -> torch.Tensor:
-        return _abi.copy(torch.empty((got.rows, top_k), dtype=dtype, device="cpu"), address).to(device)
+        return _abi.copy(_abi.on_host((got.rows, top_k), dtype, device), address)
 
     if (choice := handle._choice) is None:
-        return copy(got.top_k_experts, torch.int32).long(), copy(got.top_k_weights, torch.float32) if weighted else None
+        if not weighted:
+            return _abi.upload(device, copy(got.top_k_experts, torch.int32))[0].long(), None
+        ids, weights = _abi.upload(device, copy(got.top_k_experts, torch.int32), copy(got.top_k_weights, torch.float32))
+        return ids.long(), weights
     if not weighted:
         return None, None
     all_weights = _abi.view(got.extra, torch.float32, (got.rows, top_k), step.keep(got.x), device)
