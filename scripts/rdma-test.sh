@@ -32,7 +32,8 @@ run() {
 	shift
 	say "$(uname -srm), $("$out/serry" version | head -n 1)"
 	"$out/serry" doctor || true
-	for name in "$@"; do
+	for name in python bench go; do # the quickest first
+		[[ " $* " == *" $name "* ]] || continue
 		case $name in
 		go) while read -r dir; do part "$dir" go_tests "$dir" "$pattern" </dev/null; done <"$out/packages" ;;
 		python)
@@ -98,7 +99,7 @@ go build -o "$out/serry" ./cmd/serry
 if [[ " $* " == *" go "* ]]; then
 	go list -tags long -f '{{.Dir}}' ./... | while read -r dir; do
 		! grep -qs "^func ${RDMA_RUN:-TestRDMA}" -E "$dir"/*_test.go || echo "${dir#"$(pwd -P)"/}"
-	done >"$out/packages"
+	done | sort -r >"$out/packages" # the fault injection under cmd takes longest
 	while read -r dir; do
 		say "compiling the tests of $dir"
 		go test -c -vet off -tags 'long faultpoint' -o "$out/${dir//\//_}.test" "./$dir"
