@@ -17,8 +17,8 @@ type namedAdapter struct {
 	name string
 }
 
-// host has usable ports, but for mlx5_1:2, which is down, and irdma0, which cannot be opened.
-func host() (found []candidate) {
+// portsOfHost returns usable ports, but for mlx5_1:2, which is down, and irdma0, which cannot be opened.
+func portsOfHost() (found []candidate) {
 	for _, c := range []candidate{{device: "mlx5_10", number: 1}, {device: "mlx5_2", number: 1}, {device: "mlx5_1", number: 1}, {device: "mlx5_2", number: 2}} {
 		c.adapter = namedAdapter{name: fmt.Sprintf("%s:%d", c.device, c.number)}
 		found = append(found, c)
@@ -47,7 +47,7 @@ func TestSurvey(t *testing.T) {
 	} {
 		f, err := parseFilter(c.devices, c.port)
 		require.NoError(t, err)
-		s := survey(f, host(), nil)
+		s := survey(f, portsOfHost(), nil)
 		var names []string
 		for _, a := range s.Adapters {
 			names = append(names, a.(namedAdapter).name)
@@ -60,7 +60,7 @@ func TestSurvey(t *testing.T) {
 			require.ErrorContains(t, s.Problems[0], c.problem, c)
 		}
 	}
-	s := survey(filter{}, host()[:4], ErrMemlock)
+	s := survey(filter{}, portsOfHost()[:4], ErrMemlock)
 	require.Empty(t, s.Adapters)
 	require.ErrorIs(t, s.Problems[0], ErrMemlock)
 	require.ErrorContains(t, s.Problems[0], "mlx5_1, mlx5_2, mlx5_10")
@@ -187,7 +187,7 @@ func FuzzFilter(f *testing.F) {
 	f.Add("^=mlx5_1:2,mlx5_2", 1)
 	f.Fuzz(func(t *testing.T, text string, port int) {
 		if f, err := parseFilter(text, port); err == nil {
-			s := survey(f, host(), nil)
+			s := survey(f, portsOfHost(), nil)
 			require.NotZero(t, len(s.Adapters)+len(s.Problems), "no port, and no reason")
 		}
 	})
