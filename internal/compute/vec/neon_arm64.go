@@ -11,25 +11,25 @@ func kernelOf(from, to dtype.DType, op dtype.ReduceOp) kernel {
 	switch {
 	case from == dtype.F32 && to == dtype.F32 && (op == dtype.Sum || op == dtype.Avg):
 		return 1
-	case from == dtype.BF16 && to == dtype.BF16 && (op == dtype.Sum || op == dtype.Avg):
-		return 2
-	case from == dtype.BF16 && to == dtype.F32 && (op == dtype.Sum || op == dtype.Avg):
-		return 3
-	case from == dtype.F32 && to == dtype.BF16 && (op == dtype.Sum || op == dtype.Avg):
-		return 4
-	case from == dtype.F16 && to == dtype.F16 && (op == dtype.Sum || op == dtype.Avg):
-		return 5
-	case from == dtype.F16 && to == dtype.F32 && (op == dtype.Sum || op == dtype.Avg):
-		return 6
-	case from == dtype.F32 && to == dtype.F16 && (op == dtype.Sum || op == dtype.Avg):
-		return 7
-	case from == dtype.F8E4M3 && to == dtype.F8E4M3 && (op == dtype.Sum || op == dtype.Avg):
-		return 8
-	case from == dtype.F8E4M3 && to == dtype.F32 && (op == dtype.Sum || op == dtype.Avg):
-		return 9
-	case from == dtype.F32 && to == dtype.F8E4M3 && (op == dtype.Sum || op == dtype.Avg):
-		return 10
 	case from == dtype.F32 && to == dtype.F32 && op == opScale:
+		return 2
+	case from == dtype.BF16 && to == dtype.BF16 && (op == dtype.Sum || op == dtype.Avg):
+		return 3
+	case from == dtype.BF16 && to == dtype.F32 && (op == dtype.Sum || op == dtype.Avg):
+		return 4
+	case from == dtype.F32 && to == dtype.BF16 && (op == dtype.Sum || op == dtype.Avg):
+		return 5
+	case from == dtype.F16 && to == dtype.F16 && (op == dtype.Sum || op == dtype.Avg):
+		return 6
+	case from == dtype.F16 && to == dtype.F32 && (op == dtype.Sum || op == dtype.Avg):
+		return 7
+	case from == dtype.F32 && to == dtype.F16 && (op == dtype.Sum || op == dtype.Avg):
+		return 8
+	case from == dtype.F8E4M3 && to == dtype.F8E4M3 && (op == dtype.Sum || op == dtype.Avg):
+		return 9
+	case from == dtype.F8E4M3 && to == dtype.F32 && (op == dtype.Sum || op == dtype.Avg):
+		return 10
+	case from == dtype.F32 && to == dtype.F8E4M3 && (op == dtype.Sum || op == dtype.Avg):
 		return 11
 	}
 	return 0
@@ -41,25 +41,25 @@ func (id kernel) run(d *byte, s *[8]*byte, k, n int, by float64) {
 	case 1:
 		sumF32ToF32(d, s, k, n, float32(by))
 	case 2:
-		sumBF16ToBF16(d, s, k, n, float32(by))
-	case 3:
-		sumBF16ToF32(d, s, k, n, float32(by))
-	case 4:
-		sumF32ToBF16(d, s, k, n, float32(by))
-	case 5:
-		sumF16ToF16(d, s, k, n, float32(by))
-	case 6:
-		sumF16ToF32(d, s, k, n, float32(by))
-	case 7:
-		sumF32ToF16(d, s, k, n, float32(by))
-	case 8:
-		sumF8E4M3ToF8E4M3(d, s, k, n, float32(by))
-	case 9:
-		sumF8E4M3ToF32(d, s, k, n, float32(by))
-	case 10:
-		sumF32ToF8E4M3(d, s, k, n, float32(by))
-	case 11:
 		scaleF32(d, s, k, n, float32(by))
+	case 3:
+		sumBF16ToBF16(d, s, k, n, float32(by))
+	case 4:
+		sumBF16ToF32(d, s, k, n, float32(by))
+	case 5:
+		sumF32ToBF16(d, s, k, n, float32(by))
+	case 6:
+		sumF16ToF16(d, s, k, n, float32(by))
+	case 7:
+		sumF16ToF32(d, s, k, n, float32(by))
+	case 8:
+		sumF32ToF16(d, s, k, n, float32(by))
+	case 9:
+		sumF8E4M3ToF8E4M3(d, s, k, n, float32(by))
+	case 10:
+		sumF8E4M3ToF32(d, s, k, n, float32(by))
+	case 11:
+		sumF32ToF8E4M3(d, s, k, n, float32(by))
 	}
 }
 
@@ -67,6 +67,11 @@ func (id kernel) run(d *byte, s *[8]*byte, k, n int, by float64) {
 //
 //go:noescape
 func sumF32ToF32(d *byte, s *[8]*byte, k, n int, by float32)
+
+// scaleF32 multiplies one source with by.
+//
+//go:noescape
+func scaleF32(d *byte, s *[8]*byte, k, n int, by float32)
 
 // sumBF16ToBF16 sums k sources, and divides by by unless that is 0.
 //
@@ -112,11 +117,6 @@ func sumF8E4M3ToF32(d *byte, s *[8]*byte, k, n int, by float32)
 //
 //go:noescape
 func sumF32ToF8E4M3(d *byte, s *[8]*byte, k, n int, by float32)
-
-// scaleF32 multiplies one source with by.
-//
-//go:noescape
-func scaleF32(d *byte, s *[8]*byte, k, n int, by float32)
 
 // weightedSumF32 is WeightedSum for k terms and the bytes from from to to, a multiple of 128. Neither is 0. stream is ignored.
 //

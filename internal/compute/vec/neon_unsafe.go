@@ -4,7 +4,7 @@ package vec
 
 import "unsafe"
 
-// Every arm64 processor has NEON. The kernels in neon_arm64.s have run under qemu only.
+// Every arm64 processor has NEON. Its kernels have run under qemu only.
 const useAsm, slowStreaming = true, false
 
 // streamLines makes an ordinary copy. arm64 has only a hint for stores past the caches, whose effect has not been measured.

@@ -1,4 +1,4 @@
-// Command _neon writes the arm64 kernels of package vec: neon_arm64.s, and neon_arm64.go with their declarations and their table.
+// Command _neon writes the arm64 kernels of package vec: neon_*_arm64.s, and neon_arm64.go with their declarations and their table.
 // They need only the base instruction set, ARMv8.0.
 package main
 
@@ -31,7 +31,7 @@ switch id {
 
 %s`
 
-// output collects the two files.
+// output collects the text of the files.
 type output struct {
 	asm, declarations, choices, calls strings.Builder
 	kernels                           int
@@ -51,29 +51,38 @@ func (o *output) addKernel(f *function, name, doc string, from, to element, cond
 	fmt.Fprintf(&o.calls, "case %d:\n%s(d, s, k, n, float32(by))\n", o.kernels, name)
 }
 
+// flush writes the functions that were added since the last call to a file of their own.
+func (o *output) flush(group string) {
+	write("neon_"+group+"_arm64.s", []byte(header+"#include \"textflag.h\"\n"+o.asm.String()))
+	o.asm.Reset()
+}
+
+func write(name string, text []byte) {
+	if err := os.WriteFile(name, text, 0o644); err != nil {
+		log.Fatal(err)
+	}
+}
+
 func main() {
 	var o output
-	o.asm.WriteString(header + "#include \"textflag.h\"\n")
 	o.sum(f32, f32)
+	o.scale(f32)
+	o.flush("f32")
 	for _, e := range []element{bf16, f16, e4m3} {
 		o.sum(e, e)
 		o.sum(e, f32)
 		o.sum(f32, e)
+		o.flush(strings.ToLower(e.name))
 	}
-	o.scale(f32)
 	for _, e := range []element{f32, bf16, f16} {
 		o.weightedSum(e)
 		o.largest(e)
 		o.quantize(e)
 	}
+	o.flush("rows")
 	source, err := format.Source(fmt.Appendf(nil, goText, &o.choices, &o.calls, &o.declarations))
-	if err == nil {
-		err = os.WriteFile("neon_arm64.go", source, 0o644)
-	}
-	if err == nil {
-		err = os.WriteFile("neon_arm64.s", []byte(o.asm.String()), 0o644)
-	}
 	if err != nil {
 		log.Fatal(err)
 	}
+	write("neon_arm64.go", source)
 }
