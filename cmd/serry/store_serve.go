@@ -75,7 +75,8 @@ func (c *storeFlags) serveCommand() *cobra.Command {
 	f.StringSliceVar(&c.Listen, "listen", nil, "a host or an interface, with an optional :port, for each network path (default: the route to the master)")
 	f.StringVar(&c.Links, "links", "", "auto, tcp or rdma (default: SERRY_LINKS)")
 	f.StringVar(&c.Devices, "devices", "", "RDMA devices to use, or none (default: SERRY_RDMA_DEVICES)")
-	durationFlag(f, &v.grace, "grace", 25*time.Second, "time to move the objects out of memory after a signal; 0 skips that")
+	durationFlag(f, &v.grace, "grace", 25*time.Second, "time to move the objects out of memory after a signal; 0 skips that. "+
+		"Besides its bytes, each object takes about 20 µs of CPU time")
 	f.StringVar(&v.metrics, "metrics", "off", "host:port of /metrics, /metrics/transfer and /healthz")
 	return cmd
 }

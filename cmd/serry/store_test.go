@@ -187,13 +187,13 @@ func TestStoreStartsWithoutADiskThatHasFailed(t *testing.T) {
 
 func TestListsOfDisks(t *testing.T) {
 	t.Chdir(t.TempDir())
-	t.Setenv("HOME", "/home")
+	t.Setenv("HOME", "home")
 	require.NoError(t, os.Mkdir("empty,b", 0o700))
 	require.NoError(t, os.Mkdir("filled,b", 0o700))
 	require.NoError(t, os.WriteFile("filled,b/serry.volume", nil, 0o600))
 	v, warnings := serveFlags{disks: []string{"empty,b", "filled,b", "~/c; d,"}, diskSizes: []int64{1, 2, 3}}, new(strings.Builder)
 	v.splitDisks(warnings)
-	require.Equal(t, []string{"empty", "b", "filled,b", "/home/c", "d"}, v.disks)
+	require.Equal(t, []string{"empty", "b", "filled,b", "home/c", "d"}, v.disks)
 	require.Equal(t, []int64{1, 1, 2, 3, 3}, v.diskSizes)
 	require.Contains(t, warnings.String(), `"filled,b" as one directory`)
 }

@@ -1,8 +1,13 @@
 package ledger
 
 import (
+	"bytes"
+	"compress/gzip"
 	"fmt"
+	"io"
 	"maps"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -164,6 +169,7 @@ func TestLogsAreRebuiltAndDeleted(t *testing.T) {
 	require.Zero(t, logRecords())
 }
 
+// The fixture is compressed with gzip, because its filter is mostly zeros.
 func TestLogOfKeysLoadsForGood(t *testing.T) {
 	if *writeFixture != "" {
 		j, err := journal.OpenDir(*writeFixture + "-keys")
@@ -171,7 +177,15 @@ func TestLogOfKeysLoadsForGood(t *testing.T) {
 		require.NoError(t, j.Apply(t.Context(), newLoggedOwner(t).history))
 		require.NoError(t, j.Close())
 	}
-	o := &loggedOwner{t: t, records: fixture(t, "2-keys")}
+	packed, err := os.ReadFile("testdata/format2-keys/state.db.gz")
+	require.NoError(t, err)
+	r, err := gzip.NewReader(bytes.NewReader(packed))
+	require.NoError(t, err)
+	state, err := io.ReadAll(r)
+	require.NoError(t, err)
+	dir := t.TempDir()
+	require.NoError(t, os.WriteFile(filepath.Join(dir, journal.FileName), state, 0o600))
+	o := &loggedOwner{t: t, records: recordsIn(t, dir)}
 	o.restart()
 	o.put(otherKeys(200)...)
 	o.restart()

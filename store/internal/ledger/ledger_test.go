@@ -73,9 +73,13 @@ func TestFormats(t *testing.T) {
 	}
 }
 
-func fixture(t *testing.T, format any) map[string][]byte {
+func fixture(t *testing.T, format int) map[string][]byte {
 	dir := t.TempDir()
 	require.NoError(t, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", fmt.Sprint("format", format)))))
+	return recordsIn(t, dir)
+}
+
+func recordsIn(t *testing.T, dir string) map[string][]byte {
 	j, err := journal.OpenDir(dir)
 	require.NoError(t, err)
 	defer j.Close()
