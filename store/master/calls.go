@@ -114,7 +114,7 @@ func (x *connection) turn(fn func(c *catalog.Catalog, cl *catalog.Client)) error
 	expired := protocol.ErrExpired
 	err := x.leader.whenReady(x.leader.ctx, x.deadline, func(c *catalog.Catalog) {
 		if cl := c.Clients.Resume(&x.header); cl != nil {
-			expired = nil
+			expired, x.leader.activeUntil = nil, x.leader.now+activeTime
 			fn(c, cl)
 		}
 	})

@@ -60,6 +60,8 @@ type leader struct {
 	changed  chan struct{} // closed by broadcast; nil while nobody waits
 	starving bool          // other puts must not take the space that is being freed
 	problem  error         // of the journal
+
+	activeUntil time.Duration // scans make way for the calls of clients until then
 }
 
 func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.Journal) (*leader, error) {

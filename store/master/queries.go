@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"regexp"
-	"runtime"
 	"slices"
 	"time"
 
@@ -99,12 +98,12 @@ const (
 // list returns some objects from a cursor on, which is 0 at first, and the next cursor, which is 0 at the end.
 func (l *leader) list(ctx context.Context, tenant string, pattern *regexp.Regexp, cursor uint64) (objects []info.Object, next uint64, err error) {
 	var s *catalog.Search
+	pace := pacer{leader: l}
 	err = l.whenReady(ctx, deadlineOf(ctx), func(c *catalog.Catalog) { s = c.NewSearch(tenant, pattern, cursor) })
 	for n, done := 0, false; err == nil && !done && n < listSteps && len(objects) < listPage; n++ {
-		err = l.with(func(*catalog.Catalog) { done = s.Collect() })
+		err = pace.turn(func() { done = s.Collect() })
 		s.Match()
 		objects, next = s.AppendObjects(objects), s.Cursor()
-		runtime.Gosched()
 	}
 	return objects, next, err
 }
@@ -116,9 +115,10 @@ func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp
 	}
 	defer func() { _ = l.with(func(*catalog.Catalog) { w.End() }) }()
 	var rounds []uint64
+	pace := pacer{leader: l}
 	for done, confirmed := false, 0; !done; {
 		var round uint64
-		err := cmp.Or(l.with(func(*catalog.Catalog) { round, done = w.Step() }), ctx.Err())
+		err := cmp.Or(pace.turn(func() { round, done = w.Step() }), ctx.Err())
 		if round != 0 && !slices.Contains(rounds, round) {
 			rounds = append(rounds, round)
 		}
@@ -126,14 +126,13 @@ func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp
 			for i := 0; i < len(rounds) && err == nil; i++ {
 				err = l.awaitRound(ctx, deadlineOf(ctx), rounds[i])
 			}
-			rounds, confirmed = rounds[:0], w.Removed
+			rounds, confirmed, pace.since = rounds[:0], w.Removed, time.Now()
 		}
 		if err != nil {
 			return w.Removed, fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
 		}
 		advanced()
 		w.Match()
-		runtime.Gosched() // a call that waits for the lock gets it now
 	}
 	return w.Removed, nil
 }
