@@ -289,7 +289,8 @@ def _reduced_on_this_rank(x: Any, handle: EPHandle) -> Any:
     # The indexes are made on the host, because each search on a GPU would wait for its stream.
     origins, top_k = handle.native._describe(handle.native._step), handle.topk_idx.shape[1]
     slots = _tables.source_metadata(origins, handle.num_max_tokens_per_rank, top_k, expanded=True)[:, 2:].long()
-    last, indexes = slots[:, 0], []
+    last = slots[:, 0]
+    indexes: list[torch.Tensor] = []
     for column in slots.unbind(1):
         tokens = (column >= 0).nonzero()[:, 0]
         indexes += tokens, column[tokens]
