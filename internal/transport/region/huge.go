@@ -25,7 +25,7 @@ const (
 // many times longer. So a thread that needs a page which another is committing does not wait, but commits the next ones.
 type hugePages struct {
 	bytes   []byte
-	size    int // of a page
+	size    int             // of a page
 	state   []atomic.Uint32 // changed under mu
 	request func([]byte) bool
 

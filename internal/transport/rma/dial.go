@@ -183,13 +183,13 @@ func (p *pool) newLane(a *attempt) *lane {
 
 // failed notes an error on a path, and delays the next attempt from the second error on.
 func (p *pool) failed(x *path, err error) {
-	x.err, x.retryAt = err, now()
+	x.err, x.retryAt, x.blamed = err, now(), !errors.As(err, new(controlError))
 	if x.failures++; x.failures > 1 {
 		x.retryAt += min(firstBackoff<<min(x.failures, 8), maxBackoff)
 	}
 	switch {
 	case x.kind != rail:
-	case errors.As(err, new(controlError)) && x.via == p.control:
+	case !x.blamed && x.via == p.control:
 		p.control = (p.control + 1) % len(p.remote.route.Network)
 	case rails.IsPinError(err) && !p.set.Forced():
 		x.failures, x.retryAt = max(x.failures, 2), now()+pinBackoff

@@ -44,6 +44,7 @@ type path struct {
 	lanes     int
 	dialing   bool
 	err       error // of the last dial or lane; nil once a lane is open
+	blamed    bool  // err is not that of a rail's control connection, which says nothing about the rail
 	failures  int
 	refusals  int // lanes in a row that the peer's adapter has broken because of a grant
 	retryAt   time.Duration
@@ -55,7 +56,7 @@ type path struct {
 func (x *path) down() bool { return x.lanes == 0 && x.failures > 1 }
 
 // doubtful reports whether a rail is less likely to connect than the others.
-func (x *path) doubtful() bool { return x.trial || x.err != nil }
+func (x *path) doubtful() bool { return x.trial || x.err != nil && x.blamed }
 
 // paths decides which of the ways to a peer carry work.
 type paths struct {

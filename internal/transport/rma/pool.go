@@ -283,7 +283,7 @@ func (p *pool) tick() {
 				r.onStall()
 			}
 		}
-		if x.kind == rail && x.err != nil { // other paths may take all work, so that grow is not called
+		if x.kind == rail && x.err != nil && (x.blamed || x.down()) { // other paths may take all work, so that grow is not called
 			p.startDial(x)
 		}
 	}

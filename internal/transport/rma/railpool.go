@@ -52,7 +52,7 @@ func (p *pool) dialRails(c choice, flows int) {
 			continue
 		}
 		pairs, most, have = pairs+1, most+x.most, have+x.lanes
-		if x.err != nil {
+		if x.err != nil && x.blamed {
 			failed++
 		} else if x.dialing && !x.trial {
 			have++

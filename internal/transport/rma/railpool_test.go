@@ -1,6 +1,9 @@
 package rma
 
 import (
+	"context"
+	"net"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -142,5 +145,24 @@ func TestFewLanesFindTheOnlyRailThatWorks(t *testing.T) {
 		}
 		c.roundTrip(c.register(make([]byte, 100)), 100)
 		require.Equal(t, []string{"0-0"}, c.used())
+	})
+}
+
+// A peer that many dial at once may be slow to answer. That is no reason to dial it on all ports.
+func TestSlowSetupOpensNoMoreLanes(t *testing.T) {
+	onVirtualClock(t, func(t *testing.T) {
+		var dials atomic.Int32
+		c := newFabric(t, rdma.InfiniBand, 8, false, railOptions{route: func(x *target) Route {
+			return Route{Network: []Path{{Dial: func(ctx context.Context) (net.Conn, error) {
+				if n := dials.Add(1); n == 2 || n == 3 { // the first asks for the ports
+					<-ctx.Done()
+					return nil, ctx.Err()
+				}
+				return inMemory(x).Network[0].Dial(ctx)
+			}}}}
+		}})
+		c.repeat([]device.Request{{Key: c.register(make([]byte, 2<<20)), Local: make([]byte, 2<<20)}}, 2, time.Second)
+		_, all := (&crowd{cluster: c}).queuePairs()
+		require.Equal(t, 2, all)
 	})
 }
