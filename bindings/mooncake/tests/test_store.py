@@ -335,7 +335,8 @@ def test_an_ssd_that_the_master_does_not_know(tmp_path, monkeypatch, capfd):
         assert store.put("a", b"value") == store.close() == 0
         files = {path: path.read_bytes() for path in old.glob("*/*")}
         store = second.start_master().store(MIB, enable_ssd_offload=True, ssd_offload_path=f"{old},{new}")
-        assert len(disks(store)) == 1 and (store.is_exist("a"), store.put("b", b"x"), store.close()) == (0, 0, 0)
+        until(lambda: sorted(disks(store)) == [0, 64 * MIB])  # the one that is left out is listed without a size
+        assert (store.is_exist("a"), store.put("b", b"x"), store.close()) == (0, 0, 0)
         assert re.search(f"starting without an SSD.*{old}/serry-0.*delete the directory", capfd.readouterr().err)
         assert files and files == {path: path.read_bytes() for path in old.glob("*/*")}
         assert first.store(enable_ssd_offload=True, ssd_offload_path=str(old)).get("a") == b"value"
