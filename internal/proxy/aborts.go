@@ -6,10 +6,12 @@ import (
 	"github.com/serry-project/serry/internal/proxy/load"
 )
 
-// vLLM gives a response that it has aborted the status "completed". The plugin corrects that. Without it, only vLLM's metrics tell:
-// they count the requests that an engine has ended early, which it does to all of them when it shuts down or pauses.
+// vLLM's Responses API gives an aborted response the status "completed". The plugin corrects that. Without the plugin, the proxy can detect
+// an abort only in vLLM's metrics, which count the requests that an engine has ended early. An engine ends all of its requests early when
+// it shuts down or pauses.
 
-// count records the counters in an engine's metrics, which were requested at some time.
+// count records the counters in an engine's /metrics text, and notes whether they show progress or a new abort. requested is when the text
+// was requested; text that is older than the last one recorded is ignored.
 func (f *fleet) count(e *engine, requested time.Time, metrics []byte) {
 	counters, now := load.VLLMCounters(metrics), time.Now()
 	f.mu.Lock()

@@ -12,23 +12,25 @@ const (
 	messagesPath = "/v1/messages"
 )
 
-// api describes one of the engines' POST routes, as far as the proxy has to understand it. Paths into JSON are gjson's.
+// api describes one of the engines' POST routes, as far as the proxy has to understand it. JSON paths use gjson's syntax.
 type api struct {
 	path string
 
-	// The request.
-	prompt  []string // the fields that can hold the prompt; none if no model computes anything
+	// The format of the request.
+	prompt  []string // the fields that can hold the prompt; nil if the route does not run the model
 	system  string   // a field whose text comes before the prompt
-	batches bool     // a list is several prompts, or token ids. Otherwise it is a conversation
-	limit   []string // the paths of the limit on output tokens, by priority; none if no tokens are generated
+	batches bool     // a list in the prompt field holds several prompts or token ids, not a conversation
+	limit   []string // the paths of the output token limit, by priority; nil if the route generates no tokens
 	samples string   // the path of the number of choices
 
-	// The answer.
-	completion bool     // it has choices. The engines' /tokenize understands the request
-	last       []string // the types of the event that ends a stream; none if [DONE] does
-	usage      []string // the paths of the usage, in an answer or an event
+	// The format of the answer.
+	completion bool     // the answer has choices, and the engines' /tokenize accepts the request
+	last       []string // the event types that end a stream; nil if [DONE] ends it
+	usage      []string // the paths of the usage object in an answer or an event
 	output     string   // the member of the usage that counts the output tokens
-	cached     []string // its members that depend on the prefix cache. The first has or is the count of cached tokens
+	// cached lists the members of the usage that depend on the prefix cache. The first one is the count of cached tokens, or an object that
+	// contains that count.
+	cached []string
 }
 
 var (
@@ -55,7 +57,8 @@ var (
 
 func (a *api) generates() bool { return a.limit != nil }
 
-// aborted reports whether vLLM has ended an answer early, as it does when it shuts down. Only some responses show that.
+// aborted reports whether vLLM ended an answer early, as it does when it shuts down. The Responses API does not always show an abort in the
+// answer; see mayHaveAborted.
 func (a *api) aborted(answer []byte) bool {
 	if a == messagesAPI {
 		return gjson.GetBytes(answer, "stop_reason").Type == gjson.Null
@@ -76,7 +79,7 @@ func (a *api) usageOf(object []byte) gjson.Result {
 	return gjson.Result{}
 }
 
-// outputTokens returns the count in an answer or an event, or 0.
+// outputTokens returns the number of output tokens that an answer or an event reports, or 0.
 func (a *api) outputTokens(object []byte) int {
 	if a.output == "" || !bytes.Contains(object, []byte(a.output)) {
 		return 0
@@ -84,7 +87,7 @@ func (a *api) outputTokens(object []byte) int {
 	return int(a.usageOf(object).Get(a.output).Int())
 }
 
-// cachedTokens returns the count in a usage, if it has one.
+// cachedTokens returns the number of cached tokens in a usage object. The result does not exist if the usage has no such count.
 func (a *api) cachedTokens(usage gjson.Result) gjson.Result {
 	if a.cached == nil {
 		return usage.Get("cached_tokens")
@@ -96,8 +99,8 @@ func (a *api) cachedTokens(usage gjson.Result) gjson.Result {
 	return count
 }
 
-// withCacheOf returns a decoder's answer or event with the counts of cached tokens from a prefiller's usage. Those that the
-// prefiller has not given become 0.
+// withCacheOf returns a decoder's answer or event with its counts of cached tokens replaced by those in the prefiller's usage. Counts that
+// the prefiller did not report become 0.
 func (a *api) withCacheOf(object []byte, prefiller gjson.Result) []byte {
 	for _, name := range a.cached {
 		old, value := a.usageOf(object).Get(name), prefiller.Get(name).Raw
@@ -114,7 +117,7 @@ func (a *api) withCacheOf(object []byte, prefiller gjson.Result) []byte {
 	return object
 }
 
-// preamble reports whether engines send events of a type before they have computed the prompt.
+// preamble reports whether engines send events of this type before they have computed the prompt.
 func preamble(kind string) bool {
 	return kind == "response.created" || kind == "response.in_progress" || kind == "response.queued" || kind == "ping"
 }

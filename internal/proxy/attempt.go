@@ -18,42 +18,44 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// prefillGrace is how long a finished request waits for the end of an engine's answer. Cancelling that would close the connection.
+// prefillGrace is how long a finished request waits for the end of an engine's HTTP response. Cancelling the response instead would close
+// the connection, which could otherwise be reused.
 const prefillGrace = 100 * time.Millisecond
 
-// attempt is one try of a call on one placement. The first failure ends its context, and with it both legs. So does a client that
-// leaves, except with Mooncake's protocol (handover.go).
+// attempt is one try at serving a call on one placement. It has up to two legs: the request to the prefiller, and the request to the
+// decoder. The first failure cancels the attempt's context, and with it both legs. A client that disconnects cancels it too, except with
+// Mooncake's protocol (see handover.go).
 type attempt struct {
 	*call
 	*placement
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
-	cleanup   []func()       // for its end
-	explained *attemptRecord // its part of the call's record
+	cleanup   []func()       // run when the attempt ends
+	explained *attemptRecord // this attempt's entry in the call's explanation
 	engineID  string         // the request id that the engines see
-	memory    allowance      // of the legs' answers, apart from the decoder's events
+	memory    allowance      // memory for the legs' answers, except for the decoder's events
 	stall     *time.Timer
-	rewritten []byte      // events for the client
+	rewritten []byte      // buffer for the events that rewrite prepares for the client
 	pinned    atomic.Bool // only this decoder can finish the answer
 
-	continues  bool      // a stream that another instance has begun
-	trial      *trial    // until such a stream is its own
+	continues  bool      // the attempt continues a stream that another instance began
+	trial      *trial    // set until the attempt has taken that stream over
 	resumeMode string    // the value of resume.Header for the decoder, if it has the plugin
-	earlier    int       // tokens that the decoder replays
-	stayUntil  time.Time // before which its stream does not try to move again
+	earlier    int       // the number of earlier instances' tokens that the decoder replays
+	stayUntil  time.Time // the stream does not try to move again before this time
 
 	relayState
-	output int // tokens of one choice, if it has succeeded and they are known
+	output int // output tokens per choice; 0 if the attempt failed or the count is unknown
 
 	started time.Time
 
-	outlives bool          // its client
-	leg      chan struct{} // closed when a prefill that runs beside the decode has ended
+	outlives bool          // the attempt is not cancelled when its client disconnects
+	leg      chan struct{} // closed when a prefill that runs concurrently with the decode has ended
 
 	mu          sync.Mutex
 	prefillDone bool
 	prefilledAt time.Time    // when the prefiller answered
-	usage       gjson.Result // of its answer
+	usage       gjson.Result // the usage in the prefiller's answer
 	committed   bool         // the decoder has answered, so the prefiller no longer matters
 }
 
@@ -77,7 +79,8 @@ func (c *call) newAttempt(ctx context.Context, placed *placement, explained *att
 		a.memory = a.streamAllowance()
 	}
 	a.stall = time.AfterFunc(p.cfg.StallTimeout, a.stalled)
-	// A request moves on if it can. If not, an engine that fails its health checks may still finish it.
+	// If an engine dies, the request moves to another one where possible. If it cannot move, abort leaves it running, because an engine
+	// that fails its health checks may still finish it.
 	a.after(a.decoder.life, func() { a.abort(lost(a.decoder)) })
 	if a.prefiller != nil {
 		a.after(a.prefiller.life, a.prefillerLost)
@@ -91,7 +94,7 @@ func (a *attempt) after(ctx context.Context, f func()) {
 	a.cleanup = append(a.cleanup, func() { stop() })
 }
 
-// run sends the legs and answers the client. If it returns errMove, the attempt can be resumed.
+// run sends the legs and answers the client. If it returns errMove, the attempt is only paused, and resume continues it.
 func (a *attempt) run() *failure {
 	p := a.proxy
 	tracked, f := a.track()
@@ -102,7 +105,8 @@ func (a *attempt) run() *failure {
 	switch {
 	case a.prefiller == nil:
 		body = tracked.encode(nil, "")
-		if !a.request.stream && a.api.generates() { // nothing shows when the prefill ends
+		// Without streaming, nothing shows when the prefill ends, so the scheduler is told at the predicted time.
+		if !a.request.stream && a.api.generates() {
 			a.stall.Stop()
 			predicted := time.AfterFunc(time.Duration(a.explained.Prefill.TTFT*float64(time.Second)), func() { p.fleet.prefilled(a.placement, false, true) })
 			defer predicted.Stop()
@@ -136,19 +140,20 @@ func (a *attempt) run() *failure {
 	return a.resume()
 }
 
-// resume passes the rest of the decoder's stream on. If it returns errMove, it can be called again.
+// resume relays the rest of the decoder's stream to the client. If it returns errMove, it can be called again.
 func (a *attempt) resume() *failure {
 	tokens, f := a.relay()
 	if f == errMove {
 		return f
 	}
-	if s := a.prompted(); f != nil && a.committed && s != nil && s.Finished() && a.cause(f).culprit != nil { // after its last token
+	// If the engine failed after its last token, the proxy writes the end of the stream itself.
+	if s := a.prompted(); f != nil && a.committed && s != nil && s.Finished() && a.cause(f).culprit != nil {
 		tokens, f = 0, a.write(s.AppendEnd(nil))
 	}
 	return a.conclude(tokens, f)
 }
 
-// conclude takes the outcome of the decode leg, and returns that of the attempt.
+// conclude turns the outcome of the decode leg into the outcome of the attempt.
 func (a *attempt) conclude(tokens int, f *failure) *failure {
 	if f != nil {
 		return a.cause(f)
@@ -171,7 +176,8 @@ func (a *attempt) end(f *failure) {
 	if a.trial != nil {
 		a.stream = a.trial.original
 	}
-	if f != nil && f.culprit != nil { // before the health check that the failure causes
+	// Record the setbacks first, so that they are older than the health check that recordOutcome triggers.
+	if f != nil && f.culprit != nil {
 		for _, e := range p.cfg.Protocol.suspects(f, a.placement) {
 			a.setbacks.add(either(e == a.decoder.engine, a.decoder, a.prefiller), f)
 		}
@@ -190,11 +196,12 @@ func (a *attempt) end(f *failure) {
 	a.stall.Stop()
 }
 
+// lost returns the failure of an attempt whose engine has died or restarted.
 func lost(r *rank) *failure {
 	return blame(r.engine, http.StatusBadGateway, "instance_lost", "died or restarted", nil)
 }
 
-// cause returns why the attempt has ended: what cancelled it, or else f.
+// cause returns why the attempt ended: the cause of its cancellation if it was cancelled, and otherwise f.
 func (a *attempt) cause(f *failure) *failure {
 	cause := context.Cause(a.ctx)
 	if first, ok := cause.(*failure); ok {
@@ -202,13 +209,14 @@ func (a *attempt) cause(f *failure) *failure {
 	} else if cause != nil {
 		return a.ended(cause)
 	}
-	if a.trial != nil && f != nil && f.source != nil && f.status < 500 && f.culprit == nil { // an earlier instance has accepted the request, so the client is not at fault
+	// An earlier instance accepted this request, so a 4xx during a trial is the new instance's fault and not the client's.
+	if a.trial != nil && f != nil && f.source != nil && f.status < 500 && f.culprit == nil {
 		f.culprit, f.refusal = f.source, rejects(f.status)
 	}
 	return f
 }
 
-// abort ends both legs, unless the decoder has begun an answer that no other one can continue.
+// abort cancels both legs, unless the decoder has begun an answer that no other instance can continue.
 func (a *attempt) abort(f *failure) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -217,6 +225,7 @@ func (a *attempt) abort(f *failure) {
 	}
 }
 
+// stalled runs when the stall timer fires. It cancels the attempt, and blames the engine that the attempt was waiting for.
 func (a *attempt) stalled() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -240,14 +249,14 @@ func (a *attempt) commit(response *http.Response) bool {
 	return a.committed
 }
 
-// open sets the headers of the client's answer, unless it has them.
+// open sets the headers of the client's response, unless they are already set.
 func (a *attempt) open(response *http.Response) {
 	if a.opened {
 		return
 	}
 	a.opened = true
 	copyResponseHeader(a.writer.Header(), response.Header)
-	if a.outer != "" { // the outer proxy checks them
+	if a.outer != "" { // the outer proxy checks the plugin's headers itself
 		a.writer.Header()[resume.Header], a.writer.Header()[resume.NotesHeader] = response.Header[resume.Header], response.Header[resume.NotesHeader]
 	}
 }
@@ -279,7 +288,8 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	return response, nil
 }
 
-// engineError passes an engine's error on. A 4xx is the client's fault, so it is not retried.
+// engineError converts an engine's error response into a failure that is passed on to the client. A 4xx is the client's fault, so it is not
+// retried.
 func engineError(e *engine, response *http.Response, memory *allowance) *failure {
 	status := response.StatusCode
 	if status < 400 || status > 599 {
@@ -293,7 +303,7 @@ func engineError(e *engine, response *http.Response, memory *allowance) *failure
 	switch code := gjson.GetBytes(f.body, "error.code").Str; {
 	case code == resume.AbortedCode:
 		f.err = resume.ErrAborted
-	case status < 500 || code == crashingCode: // the latter from an inner proxy
+	case status < 500 || code == crashingCode: // crashingCode comes from an inner proxy
 		f.culprit = nil
 	}
 	return f
@@ -305,7 +315,7 @@ func readFailure(e *engine, err error) *failure {
 		return overloaded("buffered bytes")
 	case errors.Is(err, errTooLarge):
 		f := blame(e, http.StatusBadGateway, "response_too_large", "returned more than the proxy's limit for a body", nil)
-		f.culprit = nil // another one would return the same
+		f.culprit = nil // another engine's answer would be just as large
 		return f
 	}
 	return blame(e, http.StatusBadGateway, "connection_failed", "could not be reached, or closed the connection", err)
@@ -326,7 +336,7 @@ func (a *attempt) readObject(from *rank, response *http.Response, memory *allowa
 		return nil, readFailure(from.engine, err)
 	}
 	switch {
-	case a.api == generateAPI && json.Valid(answer) && gjson.ParseBytes(answer).IsArray(): // an object for each prompt or choice
+	case a.api == generateAPI && json.Valid(answer) && gjson.ParseBytes(answer).IsArray(): // /generate returns an object for each prompt or choice
 	case !a.api.generates() && response.Header.Get("Content-Type") == "application/octet-stream": // embeddings as bytes
 	case !isObject(answer):
 		return nil, rubbish(from.engine, "the body is not a JSON object")

@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// call is one POST request of a client.
+// call is one POST request of a client, from its arrival to the end of its answer. It may take several attempts.
 type call struct {
 	proxy   *Proxy
 	api     *api
@@ -27,28 +27,33 @@ type call struct {
 	began   time.Time
 	request *request
 	record  *explanation
-	holder  *engine // of the stored response that the request continues
+	holder  *engine // the engine that holds the stored response which the request continues
 	outer   string  // the result of outerMode
 
-	description policy.Request // of the client's request
+	description policy.Request // the request as the scheduler sees it
 	client      clientWriter
 	response    responseProgress
 
-	memory  allowance    // of the body
-	holders atomic.Int32 // of the call's share of the limits: the handler, and what it has started in the background
+	memory allowance // memory for the request body
+	// holders counts the users of the call's memory and request slot: the handler, and the background tasks that it has started.
+	holders atomic.Int32
 
 	tries    int
 	setbacks setbacks
 	backoff  backoff
-	crashes  int // deaths and faults of instances that count against the request
+	crashes  int // instance deaths and faults that count against the request
 
-	lastFault time.Time // when a fault of a vLLM group last aborted it
-	held      bool      // it has waited for a paused instance
+	lastFault time.Time // when a fault of a vLLM group last aborted the call
+	held      bool      // the call has waited for a paused instance
 
-	opened   bool          // the client has been sent status 200, perhaps only with comments, so an error can only be an event
-	answered bool          // the client has been sent part of an answer, so another attempt can only continue a stream
-	stream   resume.Stream // if the answer is a stream of vLLM, or of an instance with a plugin
-	origin   offered       // by the instance that has begun the stream, but with the store of the latest one
+	// opened is set once the client has been sent status 200, perhaps followed only by comments. An error must then be sent as an event.
+	opened bool
+	// answered is set once the client has been sent part of an answer. A later attempt can then only continue the stream.
+	answered bool
+	// stream tracks a streamed answer from vLLM or from an instance with the plugin. It is nil for other answers.
+	stream resume.Stream
+	// origin describes the instance that began the stream, except that origin.store is the latest instance's store.
+	origin   offered
 	recorded recordShare
 	broken   bool // the stream's instance has failed, and no other one has taken over yet
 }
@@ -76,7 +81,8 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
 		status = f.status
 		if !c.answered && !c.opened {
 			p.writeFailure(w, r, f)
-		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered) { // otherwise it was passed on
+			// This is skipped if the engine's own error event has already been passed on to the client.
+		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered) {
 			p.allowWrite(w)
 			_, _ = w.Write(f.event(a, &c.response))
 		}
@@ -117,7 +123,7 @@ func (c *call) serve() *failure {
 	return c.attempts(ctx)
 }
 
-// ended returns the failure of a call whose context has ended with some error.
+// ended returns the failure of a call whose context has ended with err.
 func (c *call) ended(err error) *failure {
 	if err == context.DeadlineExceeded {
 		return fail(http.StatusGatewayTimeout, "timeout", "the request did not finish within %v", c.proxy.cfg.Timeout)
@@ -125,7 +131,7 @@ func (c *call) ended(err error) *failure {
 	return clientGone()
 }
 
-// release gives the call's share of the limits back if the caller is its last holder.
+// release drops one hold on the call. The last holder frees the call's memory and its request slot.
 func (c *call) release() {
 	if c.holders.Add(-1) == 0 {
 		c.memory.release()
@@ -181,7 +187,7 @@ func (p *Proxy) noInstance() *failure {
 	return f
 }
 
-// send makes one request, whose span has some name. It follows no redirect, and uses no HTTP proxy.
+// send makes one HTTP request to an engine; name is the name of its tracing span. It follows no redirects, and uses no HTTP proxy.
 func (p *Proxy) send(ctx context.Context, name, method, url string, header http.Header, body []byte) (*http.Response, error) {
 	request, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
 	if err != nil {

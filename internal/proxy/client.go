@@ -54,7 +54,7 @@ func (w *clientWriter) fillPause() {
 	w.timer.Reset(interval - time.Since(w.written))
 }
 
-// stop ends the comments. The caller may then use the response writer itself.
+// stop ends the keep-alive comments. The caller may then use the response writer directly.
 func (w *clientWriter) stop() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -64,13 +64,14 @@ func (w *clientWriter) stop() {
 	}
 }
 
-// responseProgress is what the events that end a failed stream of /v1/responses need to know of the events before them.
+// responseProgress remembers what the client of a /v1/responses stream has received, so that the proxy can end a failed stream with
+// consistent error events.
 type responseProgress struct {
-	response string // the members of the response that name it, as a JSON object
+	response string // the members that identify the response, as a JSON object
 	next     int64  // the next sequence number
 }
 
-// follow takes complete events that the client gets.
+// follow updates the progress from complete events that are sent to the client.
 func (r *responseProgress) follow(events []byte) {
 	var last []byte
 	for line := range bytes.Lines(events) {
@@ -88,8 +89,9 @@ func (r *responseProgress) follow(events []byte) {
 	}
 }
 
-// failed returns the events for an error, which is a JSON object with the member "error". OpenAI's Python client raises an exception
-// for that member. Its other clients read the members beside it, or wait for response.failed.
+// failed returns the events that report an error to the client. object is a JSON object with the member "error". The events carry the error
+// in three forms: OpenAI's Python client raises an exception for the member "error", and its other clients read the top-level members or
+// wait for response.failed.
 func (r *responseProgress) failed(object []byte) []byte {
 	cause := gjson.GetBytes(object, "error")
 	if !cause.IsObject() {

@@ -18,8 +18,8 @@ const (
 	noRetries resume.Obstacle = "the proxy runs with --retries 0"
 )
 
-// track returns the request from which the attempt's legs are made: the client's, with what makes its stream continuable, or its
-// continuation if the client has part of the stream.
+// track prepares the call's stream for the attempt, and returns the request from which the legs are built. That is the client's request
+// plus the fields that make its stream continuable, or a continuation request if the client already has part of the stream.
 func (a *attempt) track() (*request, *failure) {
 	var change resume.Change
 	named := a.api.last != nil
@@ -39,7 +39,8 @@ func (a *attempt) track() (*request, *failure) {
 		}
 		a.resumeMode, a.earlier = either(a.replayed(), resume.Replay, ""), either(a.replayed(), a.stream.Tokens(), 0)
 	case !a.continuable || !a.api.generates() || a.api == generateAPI && !a.offered.plugin:
-	case !a.request.stream: // the plugin then does not present an aborted answer as complete
+	// The header keeps the plugin from presenting an aborted answer as complete.
+	case !a.request.stream:
 		a.resumeMode = either(a.offered.plugin, resume.Record, "")
 	case a.proxy.cfg.Retries == 0: // the stream is only checked for aborts
 		a.stream, a.resumeMode = resume.NewRefused(noRetries, named), either(a.offered.plugin, resume.Record, "")
@@ -51,7 +52,8 @@ func (a *attempt) track() (*request, *failure) {
 	default:
 		a.stream, change = resume.NewPrompted(a.request.get, a.request.chat)
 	}
-	if a.prefiller == nil && a.decoder.siblings > 1 && a.api.generates() && a.proxy.fleet.isSGLang(a.decoder.engine) { // not all its routes read the header
+	// Not all of SGLang's routes read rankHeader, so the rank also goes into the body.
+	if a.prefiller == nil && a.decoder.siblings > 1 && a.api.generates() && a.proxy.fleet.isSGLang(a.decoder.engine) {
 		change.Set("routed_dp_rank", a.decoder.header)
 	}
 	a.pinned.Store(a.stream == nil)
@@ -70,7 +72,8 @@ func (c *call) prompted() *resume.Prompted {
 	return s
 }
 
-// hasState reports whether the call continues a stream whose prefiller must compare its model and prompt with the stream's.
+// hasState reports whether the call continues a stream for which the plugin has described the model and the prompt. The prefiller must then
+// check that it matches them.
 func (c *call) hasState() bool {
 	if s, ok := c.stream.(*resume.Replayed); ok {
 		return c.answered && s.HasState()
@@ -88,7 +91,8 @@ func (c *call) checkRecord() {
 	}
 }
 
-// checkPlugin notices an instance that has lost the plugin since its last health check. It would start the answer again.
+// checkPlugin detects an instance that has lost the plugin since its last health check. Such an instance would start the answer again from
+// the beginning.
 func (a *attempt) checkPlugin(response *http.Response) *failure {
 	switch {
 	case a.outer != "" || a.resumeMode == "": // an outer proxy checks it itself
@@ -126,7 +130,7 @@ func (a *attempt) detokenize(ids []int32) (string, error) {
 	return text.Str, nil
 }
 
-// resumeFailure converts an error of package resume.
+// resumeFailure converts an error of package resume into a failure.
 func (a *attempt) resumeFailure(err error) *failure {
 	if f, ok := errors.AsType[*failure](err); ok {
 		return f
@@ -154,8 +158,8 @@ func notContinuable(why resume.Obstacle) *failure {
 	return fail(http.StatusBadGateway, notContinuableCode, "the instance has failed, and this stream cannot be continued because %s; send the request again", why)
 }
 
-// rewrite returns what the client gets for a part of a tracked stream, and the failure that ends the attempt after it. The result
-// is valid until the next call.
+// rewrite passes a chunk of the decoder's events through the tracked stream. It returns the events for the client, which are valid until
+// the next call, and the failure, if any, that ends the attempt after them.
 func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 	out, events := a.rewritten[:0], a.events
 	defer func() { a.rewritten = either(cap(out) <= keptBuffer, out, nil) }()
@@ -169,7 +173,8 @@ func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 		case line[0] == ':':
 			out, err = a.stream.Comment(out, line)
 		case !isData:
-			if a.api.last == nil && bytes.HasPrefix(line, []byte("event:")) { // SGLang names an event of a chat that has token ids
+			// SGLang sends an "event:" line with chat events that have token ids. Keep it for the event that follows.
+			if a.api.last == nil && bytes.HasPrefix(line, []byte("event:")) {
 				name = line
 			}
 		case string(data) == "[DONE]":
@@ -192,7 +197,7 @@ func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 			break
 		}
 	}
-	// An instance that fails its health checks keeps the streams that no other one can finish.
+	// Pin a stream that no other instance can continue, so that its instance keeps it even after failing its health checks.
 	if a.trial == nil && a.stream.Obstacle() != "" && !a.pinned.Swap(true) {
 		a.proxy.records.release(&a.recorded)
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// A request that crashes its engine would be sent to one instance after the other, and kill them all. The proxy cannot know why an
-// instance has died. It holds a death against a request if nothing announced it, and if it came soon after the request did.
+// A request that crashes its engine would be retried on one instance after another, and kill them all. The proxy cannot know why an
+// instance died. It counts a death against a request if the death was unannounced, and came soon after the instance got the request.
 
 const crashingCode = "request_crashes_instances"
 
@@ -24,15 +24,19 @@ func (a *attempt) crashed(f *failure) bool {
 		return false
 	}
 	if a.continues && f.culprit == a.decoder.engine && a.events == nil && f.err != nil && !a.offered.sglang {
-		return false // the network has failed: vLLM begins a stream before its engine sees the request, and did so for this one before
+		// The network is at fault. vLLM opens a stream before its engine sees the request, and it has opened one for this request before.
+		return false
 	}
-	if a.request.stream { // neither a long prefill nor the time to notice the death is a sign of health
+	// Count only the time in which events arrived. Neither a long prefill nor the time taken to notice the death shows that the instance
+	// survived the request.
+	if a.request.stream {
 		return a.lastEvent.Sub(a.firstEvent) < a.proxy.cfg.CrashWindow
 	}
 	return time.Since(a.started) < a.proxy.cfg.CrashWindow
 }
 
-// died reports whether a failure looks like the death of an instance that had the request. streamed says that it had sent events.
+// died reports whether a failure looks like the death of an instance that had received the request. streamed is true if the instance had
+// already sent events.
 func died(f *failure, streamed bool) bool {
 	if dial, ok := errors.AsType[*net.OpError](f.err); ok && dial.Op == "dial" || errors.Is(f.err, resume.ErrAborted) {
 		return false
@@ -40,7 +44,7 @@ func died(f *failure, streamed bool) bool {
 	return streamed || f.code == "connection_failed" || f.code == "instance_lost" || bytes.Contains(f.body, []byte("EngineCore"))
 }
 
-// crashesInstances reports whether the call has reached the limit of crashes.
+// crashesInstances reports whether Config.MaxCrashes crashes have been counted against the call.
 func (c *call) crashesInstances() bool {
 	return c.crashes > 0 && c.proxy.cfg.MaxCrashes > 0 && c.crashes >= c.proxy.cfg.MaxCrashes
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/serry-project/serry/internal/proxy/discover"
 )
 
-// drain serves /instances/drain and /instances/resume. An operator may restart the instance next, so a request that seems to ask for more
-// than it would get is refused.
+// drain serves /instances/drain and /instances/resume. An operator may restart the instance right afterwards, so a request that seems to
+// ask for moving the streams is refused if they would not be moved.
 func (p *Proxy) drain(w http.ResponseWriter, r *http.Request) {
 	r.Body = http.MaxBytesReader(w, r.Body, 4096)
 	state, err := p.drainStateOf(r)
@@ -62,7 +62,7 @@ func (p *Proxy) drainStateOf(r *http.Request) (drainState, error) {
 	return either(move, moving, draining), nil
 }
 
-// instancesOf returns the URLs as the fleet spells them. It fails unless the fleet has all of them.
+// instancesOf returns the given URLs in the fleet's canonical form. It fails unless the fleet has an engine at each of them.
 func (p *Proxy) instancesOf(given []string) (urls []string, err error) {
 	if len(given) == 0 {
 		return nil, errors.New("it is missing")

@@ -19,14 +19,14 @@ type failure struct {
 	code       string
 	message    string // for the client; it has no addresses
 	detail     string // for the operator
-	err        error  // its cause, if there is one
+	err        error  // the underlying error, if there is one
 	retryAfter float64
 
-	header http.Header // an engine's own answer, if it is passed on
+	header http.Header // with body, the engine's own error response, if it is passed on to the client
 	body   []byte
 
-	culprit *engine // if set, another attempt may succeed
-	source  *engine // which has caused it, even if another attempt would fail alike
+	culprit *engine // the engine to blame; if set, an attempt on another engine may succeed
+	source  *engine // the engine that caused the failure; set even if a retry would fail in the same way
 	refusal bool    // the culprit works, but cannot continue this stream
 }
 
@@ -47,7 +47,7 @@ func overloaded(what string) *failure {
 	return f
 }
 
-// blame returns the failure of an engine. err may be nil.
+// blame returns a failure caused by engine e. err may be nil.
 func blame(e *engine, status int, code, what string, err error) *failure {
 	f := fail(status, code, "the %s instance %s", e.role, what)
 	f.culprit, f.source, f.detail, f.err = e, e, e.URL, err
@@ -57,11 +57,12 @@ func blame(e *engine, status int, code, what string, err error) *failure {
 	return f
 }
 
+// rubbish returns the failure of an engine that sent an invalid response.
 func rubbish(e *engine, format string, a ...any) *failure {
 	return blame(e, http.StatusBadGateway, "invalid_response", "returned an invalid response: "+fmt.Sprintf(format, a...), nil)
 }
 
-// json returns the error as the API at a path words it: Anthropic's, or else OpenAI's.
+// json returns the error in the format of the API at path: Anthropic's for its routes, and OpenAI's for all others.
 func (f *failure) json(path string) []byte {
 	anthropic := strings.HasPrefix(path, messagesPath)
 	kind := either(anthropic, "api_error", "server_error")
@@ -81,11 +82,12 @@ func (f *failure) json(path string) []byte {
 	return b
 }
 
-// event returns the end of a stream that has failed. An engine's own error is followed by [DONE], where the engine sends that.
+// event returns the events that end a failed stream. An engine's own error is followed by [DONE] on the routes where the engine sends
+// [DONE].
 func (f *failure) event(a *api, response *responseProgress) []byte {
 	data, end := f.json(a.path), ""
 	if f.body != nil {
-		data = bytes.ReplaceAll(bytes.ReplaceAll(f.body, []byte("\r"), nil), []byte("\n"), nil) // JSON has them only as white space
+		data = bytes.ReplaceAll(bytes.ReplaceAll(f.body, []byte("\r"), nil), []byte("\n"), nil) // in JSON, raw line breaks can only be white space
 		end = "data: [DONE]\n\n"
 	}
 	if a == responsesAPI {
@@ -100,7 +102,8 @@ func (f *failure) event(a *api, response *responseProgress) []byte {
 func (p *Proxy) writeFailure(w http.ResponseWriter, r *http.Request, f *failure) {
 	copyResponseHeader(w.Header(), f.header)
 	w.Header().Set("Content-Type", "application/json")
-	if f.header == nil && r.Header.Get("Origin") != "" { // a web page could not read the status otherwise, and the text has no secret
+	// Without these CORS headers a web page could not read the status. The proxy's own error texts contain no secrets.
+	if f.header == nil && r.Header.Get("Origin") != "" {
 		w.Header().Set("Access-Control-Allow-Origin", "*")
 		w.Header().Set("Access-Control-Expose-Headers", "Retry-After, Retry-After-Ms, "+requestIDHeader)
 	}

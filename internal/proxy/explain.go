@@ -12,27 +12,28 @@ import (
 // keptDecisions is the number of recent requests that can be explained.
 const keptDecisions = 4096
 
-// explanation is the answer of /decisions/ID. It has nothing of the prompt.
+// explanation is the response of /decisions/ID: how one request was routed, and how it ended. It contains no part of the prompt.
 type explanation struct {
 	ID        string           `json:"id"`
 	Time      time.Time        `json:"time"`
 	Tokens    int              `json:"prompt_tokens"`
 	Tokenized string           `json:"tokenized_by,omitempty"`
 	Attempts  []*attemptRecord `json:"attempts"`
-	Omitted   int              `json:"omitted_attempts,omitempty"` // after the first one
+	Omitted   int              `json:"omitted_attempts,omitempty"` // attempts dropped from the list, after the first one
 	Status    int              `json:"status,omitempty"`           // absent while the request runs
 	Error     string           `json:"error,omitempty"`
 	TTFT      float64          `json:"observed_ttft_s,omitempty"`
 	Duration  float64          `json:"duration_s,omitempty"`
 }
 
+// attemptRecord is the routing decision and the outcome of one attempt.
 type attemptRecord struct {
 	policy.Decision
-	Reused *int64 `json:"observed_cached_tokens,omitempty"` // if the prefiller reports them
+	Reused *int64 `json:"observed_cached_tokens,omitempty"` // set if the prefiller reports its cached tokens
 	Error  string `json:"error,omitempty"`
 }
 
-// keptAttempts bounds the attempts in an explanation. A stream that waits for a busy instance makes many.
+// keptAttempts limits the number of attempts in an explanation. A stream that waits for a busy instance makes many attempts.
 const keptAttempts = 16
 
 func (e *explanation) add(a *attemptRecord) {
@@ -50,7 +51,7 @@ func (e *explanation) end(status int, f *failure) {
 	}
 }
 
-// decisionLog is a ring of explanations.
+// decisionLog is a ring buffer of the most recent explanations. mu also guards their contents.
 type decisionLog struct {
 	mu    sync.Mutex
 	ring  [keptDecisions]*explanation

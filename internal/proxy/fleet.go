@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
-// fleet is the engines and their scheduler. Its lock guards both.
+// fleet holds the engines and their scheduler. mu guards both.
 type fleet struct {
 	cfg       *Config
 	transport http.RoundTripper
@@ -29,44 +29,45 @@ type fleet struct {
 	engines   []*engine
 	ranks     map[*policy.Instance]*rank
 	groups    groups
-	recovered time.Time // when a paused engine last went on
+	recovered time.Time // when a paused engine last resumed
 	turn      int
 	offers    []*policy.Offer // scratch
 }
 
-// engine is a server that a source has listed.
+// engine is an inference server that a source has listed. A run is the time from one of its starts until it dies or restarts; its ranks and
+// caches belong to the current run. The fleet's lock guards the fields that change, except the atomic ones.
 type engine struct {
 	discover.Target
 	role policy.Role
-	wake chan struct{} // asks for a health check now
+	wake chan struct{} // triggers a health check now
 
-	listed      int // by so many sources; once 0, it is removed when its requests have ended
+	listed      int // how many sources list it; at 0, it is removed once its requests have ended
 	drain       drainState
-	problem     error // why it is not healthy
+	problem     error // why it is not healthy; nil if it is
 	ranks       []*rank
-	identity    []string // of its run: Mooncake's engine ids, or one empty id
+	identity    []string // identifies the current run: Mooncake's engine ids, or one empty id
 	offer       policy.Offer
-	maxLength   int         // of a prompt with its answer; 0 if unknown
+	maxLength   int         // the model's limit on prompt plus output tokens; 0 if unknown
 	vllm        bool        // it is a plain vLLM instance or decoder, whose streams can be continued
 	takesProbes bool        // it answers a plain completion whatever its role, as vLLM does
 	replays     bool        // it has the plugin serry-vllm or serry-sglang
-	checksState bool        // in a release that compares its model with a stream's
-	store       string      // the plugin's name for the KV blocks that it can load; empty for none
-	sglang      atomic.Bool // its list of models says so; read without the lock
-	moving      atomic.Bool // its streams are to move; read without the lock
+	checksState bool        // its plugin's release can check that its model matches a stream's
+	store       string      // the plugin's name for the KV store that it can load blocks from, or ""
+	sglang      atomic.Bool // its list of models shows that it is SGLang; read without the lock
+	moving      atomic.Bool // its streams should move to other engines; read without the lock
 	tolerant    bool        // it is a rank of a vLLM group that pauses after a fault
-	warning     string      // the last one about its recovery
-	refusesKey  bool        // of the proxy
-	reports     bool        // its load
-	warned      bool        // that its events do not confirm its prompts
+	warning     string      // the last warning logged about its recovery
+	refusesKey  bool        // it refused the proxy's API key when asked for its models
+	reports     bool        // it reports its load
+	warned      bool        // the proxy has warned that its KV events do not confirm its prompts
 
 	counters            load.Counters
-	counted, aborted    time.Time // when they were requested, and when they last showed a new abort
-	progressed, stalled moment    // its last token for any request, and the last time that a request reached the stall timeout
+	counted, aborted    time.Time // when the counters were requested, and when they last showed a new abort
+	progressed, stalled moment    // when it last produced a token, and when a request on it last hit the stall timeout
 
-	life        context.Context // of its current run
+	life        context.Context // ends with its current run
 	kill        context.CancelCauseFunc
-	unsubscribe context.CancelFunc // from the events of its ranks
+	unsubscribe context.CancelFunc // ends the subscriptions to its ranks' KV events
 
 	requests     int
 	strikes      int
@@ -80,14 +81,14 @@ type drainState uint8
 const (
 	serving  drainState = iota
 	draining            // it gets no new requests
-	moving              // and its streams move to other engines
+	moving              // it gets no new requests, and its streams move to other engines
 )
 
 func newFleet(cfg *Config, transport http.RoundTripper, m *metrics) *fleet {
 	return &fleet{cfg: cfg, transport: transport, metrics: m, start: time.Now(), scheduler: policy.New(cfg.Policy), ranks: map[*policy.Instance]*rank{}, groups: groups{}}
 }
 
-// now is the scheduler's time. It is read under the lock, so that it never runs backwards.
+// now returns the scheduler's time in seconds. It is called under the lock, so that the scheduler never sees time run backwards.
 func (f *fleet) now() float64 { return time.Since(f.start).Seconds() }
 
 // follow keeps the engines of a source up to date. While the source fails, they stay as they are.
@@ -147,7 +148,7 @@ func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover
 	}
 }
 
-// checkSoon asks for a health check now.
+// checkSoon triggers a health check without waiting for it.
 func (e *engine) checkSoon() {
 	select {
 	case e.wake <- struct{}{}:
@@ -185,7 +186,7 @@ func (f *fleet) ready() bool {
 	return f.scheduler.Ready()
 }
 
-// lack says for which role no instance is ready.
+// lack returns a message that names the role for which no instance is ready.
 func (f *fleet) lack() string {
 	ready := f.healthy()
 	for _, s := range f.cfg.Sources {
@@ -220,7 +221,7 @@ func (f *fleet) byOffer() (groups [][]*engine) {
 	return groups
 }
 
-// listedName returns the first of some names that an engine lists, or "". The caller holds the lock.
+// listedName returns the first of names that any engine lists as a model or an adapter, or "". The caller holds the lock.
 func (f *fleet) listedName(names modelNames) string {
 	for _, name := range names {
 		if name != "" && slices.ContainsFunc(f.engines, func(e *engine) bool { return e.offer.Lists(name) }) {
@@ -230,7 +231,7 @@ func (f *fleet) listedName(names modelNames) string {
 	return ""
 }
 
-// unfit returns the engines that must not get a request for a listed name. The caller holds the lock.
+// unfit returns the engines that must not get a request for name, which is a result of listedName. The caller holds the lock.
 func (f *fleet) unfit(name string) (engines []*engine) {
 	f.offers = f.offers[:0]
 	for _, e := range f.engines {
@@ -242,12 +243,12 @@ func (f *fleet) unfit(name string) (engines []*engine) {
 	return engines
 }
 
-// tokenSource is what decides how a prompt is tokenized and hashed.
+// tokenSource holds the facts about the fleet that decide how a prompt is tokenized and hashed.
 type tokenSource struct {
-	rank    *rank  // the next instance to ask, if any is ready
-	model   string // which that lists
-	adapter string // if the request is for one
-	fed     bool   // some instance sends events
+	rank    *rank  // the next instance to ask for tokens; nil if none is ready
+	model   string // the model that this instance lists
+	adapter string // the request's LoRA adapter, if it names one
+	fed     bool   // at least one instance publishes KV events
 }
 
 func (f *fleet) tokenSource(names modelNames) (s tokenSource) {
@@ -262,7 +263,7 @@ func (f *fleet) tokenSource(names modelNames) (s tokenSource) {
 			continue
 		}
 		s.fed = s.fed || e.Events != 0 && e.role != policy.Decode
-		lists := e.offer.Lists(name) // the others may answer 404
+		lists := e.offer.Lists(name) // an engine that does not list the name may answer 404
 		if s.rank == nil || lists && !listed || lists == listed && s.rank.instance.Suspect {
 			s.rank, s.model, listed = e.ranks[0], e.offer.Model(), lists
 		}

@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	controlInterval = 200 * time.Millisecond // between two looks at a paused group
-	controlTimeout  = time.Second            // for a rank's answer; it stays silent if it misses that
+	controlInterval = 200 * time.Millisecond // the time between two polls of a paused group
+	controlTimeout  = time.Second            // a rank that does not answer within this time counts as silent
 )
 
 // groupKey is equal for the ranks of one vLLM group. vLLM does not say to which group a rank belongs.
@@ -31,19 +31,21 @@ type groupKey struct {
 // groups are the vLLM groups that the proxy recovers. The fleet's lock guards them.
 type groups map[groupKey]*group
 
-// group remembers its ranks after they are no longer listed, because a dead or paused rank often is not.
+// group is the ranks of one vLLM group. It remembers ranks that their source no longer lists, because sources often drop a dead or paused
+// rank.
 type group struct {
 	key        groupKey
 	members    map[int]*member
 	controller recovery.Controller
-	controlled bool      // a goroutine follows its pause
+	controlled bool      // a goroutine runs fleet.control for its current pause
 	ambiguous  time.Time // when two instances last had the same rank
 }
 
+// member is the engine that was last seen with one rank of a group.
 type member struct {
 	discover.Target
 	engine *engine
-	died   bool // since it last answered
+	died   bool // it has refused a connection since it last answered
 }
 
 // observe records the rank of an engine that has passed a health check, and starts the recovery of its group if that is paused. It
@@ -104,7 +106,8 @@ func (f *fleet) warnOnce(e *engine, message string, more ...any) {
 	}
 }
 
-// control gives a group its instructions until none of its ranks is paused. Paused ranks give up after their own timeout.
+// control sends recovery instructions to a group until none of its ranks is paused. It needs no timeout, because paused ranks give up after
+// their own.
 func (f *fleet) control(ctx context.Context, g *group) {
 	log, failures := f.cfg.Log.With("group", g.key.name, "model", g.key.model, "role", g.key.role), map[string]bool{}
 	for active := true; active && ctx.Err() == nil; sleep(ctx, controlInterval) {
@@ -128,7 +131,8 @@ func (f *fleet) control(ctx context.Context, g *group) {
 		f.mu.Unlock()
 
 		for _, r := range ranks {
-			harmless := r.State != recovery.Unhealthy || strings.Contains(r.Error, "removed_dp_ranks []") // a late copy, or a question
+			// An error is harmless if it answers an instruction that arrived after the pause, or a question (see Instruction.IsQuestion).
+			harmless := r.State != recovery.Unhealthy || strings.Contains(r.Error, "removed_dp_ranks []")
 			if r.Error != "" && !harmless && !failures[r.Round] {
 				failures[r.Round] = true
 				log.Warn("vLLM has failed an instruction", "rank", r.Rank, "instruction", r.Round, "error", r.Error)
@@ -162,7 +166,8 @@ func (f *fleet) askRanks(ctx context.Context, members map[int]*member) []recover
 		m := members[number]
 		ranks[i] = recovery.Rank{Status: recovery.Status{Rank: number}, Host: m.Host}
 		asking.Go(func() {
-			_, err := f.get(ctx, m.URL+"/health", true) // a server keeps the last status of an engine that has died
+			// Check /health first, because a server keeps reporting the last status of an engine that has died.
+			_, err := f.get(ctx, m.URL+"/health", true)
 			if errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, errUnavailable) {
 				ranks[i].State = recovery.Dead
 				return

@@ -15,20 +15,21 @@ import (
 // pull if the connection closes during a request that is not streamed. So the proxy calls the decoder only after the prefill has
 // succeeded, and keeps both connections open when the client disconnects.
 
-// abortInterval is the time between requests to abort a decode. One that overtakes the decode has no effect.
+// abortInterval is the time between requests to abort a decode. They are repeated because an abort that arrives before the decode request
+// has no effect.
 const abortInterval = time.Second
 
 func clientGone() *failure {
 	return fail(statusClientGone, "client_gone", "the client has disconnected")
 }
 
-// outlivingClient returns a context with only the deadline of ctx.
+// outlivingClient returns a context that has the deadline of ctx, but is not cancelled with it.
 func outlivingClient(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, _ := ctx.Deadline()
 	return context.WithDeadline(context.WithoutCancel(ctx), deadline)
 }
 
-// prefillFirst runs a vLLM prefill leg, and returns what the decoder is sent.
+// prefillFirst runs a vLLM prefill leg, and returns the request body for the decoder.
 func (a *attempt) prefillFirst(r *request) ([]byte, *failure) {
 	protocol := a.proxy.cfg.Protocol
 	prefill, decode := protocol.bodies(r, a.prefiller)
@@ -46,7 +47,7 @@ func (a *attempt) prefillFirst(r *request) ([]byte, *failure) {
 	return decode, f
 }
 
-// discardBlocks has the decoder pull the blocks of a prefill that is not needed after all, and generate one token.
+// discardBlocks frees the blocks of a prefill that is no longer needed. To do so, it makes the decoder pull them and generate one token.
 func (a *attempt) discardBlocks(parameters gjson.Result) {
 	if !parameters.IsObject() {
 		return
@@ -61,8 +62,9 @@ func (a *attempt) discardBlocks(parameters gjson.Result) {
 	}()
 }
 
-// abortDecode asks the decoder to end a request that is not streamed and whose client has left, until it has. The request runs to its
-// end if the decoder's operator has not enabled that route, if it is one of the Responses API, or if others have its id too.
+// abortDecode repeatedly asks the decoder to abort a request that is not streamed and whose client has disconnected, until the request
+// ends. The request still runs to completion if the decoder's abort route is not enabled, if the request uses the Responses API, or if
+// another running request has the same id.
 func (a *attempt) abortDecode() {
 	p, e := a.proxy, a.decoder.engine
 	body := []byte(`{"request_ids":[` + quote("cmpl-"+a.engineID+"-0") + "," + quote("chatcmpl-"+a.engineID) + "]}")
@@ -88,7 +90,7 @@ func (a *attempt) awaitsDecoder() bool {
 	return !a.committed && a.ctx.Err() == nil
 }
 
-// tell sends a request of whose answer only the status matters. It returns 0 without one.
+// tell sends a POST request and returns only the status of the response, or 0 if there was no response.
 func (p *Proxy) tell(ctx context.Context, name, url string, header http.Header, body []byte) int {
 	response, err := p.send(ctx, name, http.MethodPost, url, header, body)
 	if err != nil {

@@ -12,13 +12,13 @@ const (
 	rankHeader      = "X-Data-Parallel-Rank"
 )
 
-// hopHeaders describe one connection or one encoding of the body.
+// hopHeaders are the headers that the proxy does not forward, because they apply to one connection or one encoding of the body.
 var hopHeaders = map[string]bool{"Connection": true, "Keep-Alive": true, "Proxy-Connection": true, "Proxy-Authenticate": true,
 	"Proxy-Authorization": true, "Te": true, "Trailer": true, "Transfer-Encoding": true, "Upgrade": true, "Expect": true,
 	"Content-Length": true, "Content-Encoding": true, "Accept-Encoding": true, requestIDHeader: true, resume.Header: true,
 	resume.NotesHeader: true}
 
-// steers reports whether engines or their sidecars take addresses or ranks from a header.
+// steers reports whether engines or their sidecars read addresses or ranks from the named header.
 func steers(name string) bool {
 	name = strings.ToLower(strings.ReplaceAll(name, "_", "-"))
 	for _, prefix := range []string{"x-data-parallel-", "x-prefiller-", "x-encoder-", "x-kv-", "x-override-"} {

@@ -22,9 +22,10 @@ import (
 const (
 	probeTimeout = 5 * time.Second
 	maxProbeBody = 1 << 20
-	maxReport    = 32 << 20 // of an engine's metrics or models
+	maxReport    = 32 << 20 // the size limit for an engine's metrics or list of models
 
-	// An engine that fails so many health checks in a row gets no new requests. One that refuses the connection is dead at once.
+	// An engine that fails maxMisses health checks in a row gets no new requests. An engine that refuses the connection counts as dead at
+	// once.
 	maxMisses = 3
 )
 
@@ -78,7 +79,7 @@ func isGone(err error) bool {
 	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF)
 }
 
-// The errors of some statuses.
+// The errors that get returns for particular HTTP statuses.
 var (
 	errKey         = errors.New("status 401: give the instance's API key with --engine-key-file")
 	errNoRoute     = errors.New("status 404")
@@ -136,8 +137,8 @@ func (f *fleet) post(ctx context.Context, url string, body []byte) (*http.Respon
 	return f.transport.RoundTrip(request)
 }
 
-// probe returns the engine id of each rank of a Mooncake prefiller, and one empty id for any other healthy engine. header is that of
-// the answer to /health, in which the plugin reports.
+// probe checks an engine's health. identity has the engine id of each rank of a Mooncake prefiller, and one empty id for any other engine.
+// header is the header of the /health response, which carries the plugin's reports.
 func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, header http.Header, err error) {
 	_, header, err = f.getWithHeader(ctx, e.URL+"/health", true)
 	if err != nil {
@@ -163,15 +164,15 @@ func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, header
 	return identity, header, nil
 }
 
-// healthCheck is the outcome of a health check, together with those before it.
+// healthCheck is the outcome of one health check. failing and dead also take the preceding checks into account.
 type healthCheck struct {
 	began    time.Time
 	identity []string
 	header   http.Header
 	survey   *survey
 	err      error
-	failing  bool // several in a row have failed
-	dead     bool // and not only by answering late
+	failing  bool // maxMisses checks in a row have failed
+	dead     bool // the engine is down or hung, and not merely slow to answer
 }
 
 // checked records the outcome of a health check. It returns false if the engine was removed.
@@ -186,7 +187,8 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 		f.groups.refused(e)
 	}
 	switch {
-	case c.err == errPaused: // it keeps its requests, and stays although a pause can end a pod's readiness
+	// A paused engine keeps its requests. It stays in the fleet even if it is no longer listed, because a pause can make its pod unready.
+	case c.err == errPaused:
 		if e.problem != errPaused {
 			log.Warn("instance is paused", "error", c.err)
 		}
@@ -216,8 +218,8 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 			log.Warn("instance is not ready", "error", c.err)
 		}
 		e.problem = c.err
-		// An engine that may be busy keeps its requests and its index. vLLM's /health does not wait for its work,
-		// and its streams can continue elsewhere.
+		// An engine that may only be busy keeps its requests and its prefix index, up to the stall timeout. That does not apply to vLLM,
+		// whose /health does not wait for running work, and whose streams can continue elsewhere.
 		if c.dead || e.vllm || time.Since(e.passed) > f.cfg.StallTimeout {
 			f.endRun(e, false)
 		}

@@ -33,11 +33,11 @@ func (m *moment) get() time.Time {
 // hangWatch runs the liveness detector of one engine, and its probes. Only the goroutine of the health checks uses it.
 type hangWatch struct {
 	detector liveness.Detector
-	outcome  chan liveness.Probe // of the running probe; nil if there is none
+	outcome  chan liveness.Probe // receives the result of the running probe; nil if there is none
 	warned   atomic.Bool
 }
 
-// hung reports whether an engine that has just passed a health check, with some header, is hung.
+// hung reports whether an engine that has just passed a health check is hung. health is the header of that check's response.
 func (w *hangWatch) hung(ctx context.Context, f *fleet, e *engine, health http.Header) bool {
 	f.mu.Lock()
 	probed, model, watched := e.takesProbes, e.offer.Model(), e.requests > 0 && e.counters.Known
@@ -65,7 +65,8 @@ func (w *hangWatch) hung(ctx context.Context, f *fleet, e *engine, health http.H
 	return hung
 }
 
-// probe asks an engine for one token. An engine that rejects the request passes, because nothing could ever show that it works.
+// probe asks an engine for one token. An engine that rejects the request passes, because it would otherwise have no way to prove that it
+// works.
 func (w *hangWatch) probe(ctx context.Context, f *fleet, e *engine, model string) liveness.Probe {
 	ctx, cancel := context.WithTimeout(ctx, max(f.cfg.StallTimeout, f.cfg.ProbeTimeout))
 	defer cancel()

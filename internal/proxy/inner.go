@@ -8,11 +8,11 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// An inner proxy is itself an instance of another proxy, as in a pod of fault-tolerant ranks. Only the outer one outlives that pod, so it
-// must keep the records of the streams. The inner one therefore passes the plugin's protocol on, and does not retry once it has
-// passed on any part of such a stream.
+// An inner proxy is itself an instance behind another, outer proxy, for example inside a pod of fault-tolerant ranks. Only the outer proxy
+// survives the loss of that pod, so it must keep the records of the streams. The inner proxy therefore forwards the plugin's protocol, and
+// does not retry once it has forwarded any part of such a stream.
 
-// outerMode returns what an outer proxy has asked of the plugin for a call, or "".
+// outerMode returns the mode, resume.Record or resume.Replay, that an outer proxy has requested for the call, or "".
 func (c *call) outerMode() string {
 	mode := c.http.Header.Get(resume.Header)
 	if c.proxy.cfg.Inner && c.request.stream && (mode == resume.Record || mode == resume.Replay) {
@@ -21,8 +21,8 @@ func (c *call) outerMode() string {
 	return ""
 }
 
-// announcePlugin tells an outer proxy that the plugin is here, unless an instance that takes requests lacks it. It also names their
-// store, if they all have the same one.
+// announcePlugin sets the /health headers that an outer proxy reads. It announces the plugin unless a ready decoder lacks it, and names the
+// KV store if all ready decoders have the same one.
 func (p *Proxy) announcePlugin(w http.ResponseWriter) {
 	if !p.cfg.Inner {
 		return

@@ -22,8 +22,8 @@ import (
 // reloadInterval is how long the contents of a key's or a certificate's file are used before it is read again.
 const reloadInterval = time.Second
 
-// Secret is a value in files that may be replaced while the proxy runs, as Kubernetes does with those of a Secret. While they
-// cannot be read, the last value stays in use.
+// Secret is a value read from files that may be replaced while the proxy runs, as happens with the files of a Kubernetes Secret. While the
+// files cannot be read, the last value stays in use.
 type Secret[T any] struct {
 	path string
 	read func() (T, error)
@@ -68,7 +68,7 @@ func (s *Secret[T]) get(log *slog.Logger) T {
 	return s.value
 }
 
-// readSmallFile refuses what could block or has no end, such as a pipe or a device.
+// readSmallFile reads a regular file of at most 1 MiB. It refuses pipes and devices, which could block or never end.
 func readSmallFile(path string) ([]byte, error) {
 	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Size() > maxProbeBody) {
 		return nil, fmt.Errorf("%s must be a regular file of at most 1 MiB", path)
@@ -100,10 +100,10 @@ func Certificate(certFile, keyFile string) (*Secret[*tls.Certificate], error) {
 	})
 }
 
-// Keys is the API keys of one file.
+// Keys holds the API keys of one file.
 type Keys struct {
 	first  string
-	hashes [][sha256.Size]byte // comparing these takes the same time for any length
+	hashes [][sha256.Size]byte // hashed, so that a comparison takes the same time for keys of any length
 }
 
 // KeyFile returns the keys in a file, which has one on each line. It may have empty lines, and comments that begin with #.
@@ -125,14 +125,14 @@ func KeyFile(path string) (*Secret[Keys], error) {
 	return secret, err
 }
 
-// keyFileError is the error of a key file that could be read.
+// keyFileError is the error for a key file that is readable but invalid. text is the file's contents.
 type keyFileError struct {
 	error
 	text string
 }
 
-// withoutCommentedKeys revokes the keys that an invalid file has in its comments, such as its last one. The others stay, because the
-// file may be half written.
+// withoutCommentedKeys revokes the keys that are commented out in an invalid file. A file becomes invalid, for example, when its last key
+// is commented out. All other keys stay valid, because the file may be half written.
 func withoutCommentedKeys(keys Keys, err error) Keys {
 	invalid, ok := errors.AsType[*keyFileError](err)
 	if !ok {
@@ -151,7 +151,7 @@ func withoutCommentedKeys(keys Keys, err error) Keys {
 
 var lineEnds = strings.NewReplacer("\r\n", "\n", "\r", "\n", byteOrderMark, "")
 
-// parseKeys never puts a line's text into its error.
+// parseKeys parses a key file. Its errors never quote a line, which could hold a key.
 func parseKeys(text string) (keys Keys, err error) {
 	if strings.Contains(text, "\x00") {
 		return Keys{}, errors.New("the file is UTF-16 or binary: save it as UTF-8")
@@ -176,8 +176,8 @@ func parseKeys(text string) (keys Keys, err error) {
 	return keys, nil
 }
 
-// plausibleKey refuses the syntax of lists, YAML and environment files, whose lines would otherwise become keys that anybody can
-// guess. Base64 ends with =.
+// plausibleKey rejects the syntax of lists, YAML and environment files, whose lines would otherwise become keys that are easy to guess. A
+// trailing = is allowed for Base64.
 func plausibleKey(key string) bool {
 	key = strings.TrimRight(key, "=")
 	return strings.ContainsFunc(key, func(c rune) bool { return unicode.IsLetter(c) || unicode.IsDigit(c) }) &&
@@ -195,7 +195,8 @@ func (k Keys) has(key string) bool {
 // anthropicKeyHeader is where Anthropic's clients send their key.
 const anthropicKeyHeader = "X-Api-Key"
 
-// withKey guards a route with the clients' keys, if there are any. It reads nothing of a request without a right one.
+// withKey makes a route require one of the client keys, if any are configured. It does not read the body of a request that lacks a valid
+// key.
 func (p *Proxy) withKey(next http.HandlerFunc) http.HandlerFunc {
 	if p.cfg.ClientKeys == nil {
 		return next
@@ -213,7 +214,8 @@ func (p *Proxy) withKey(next http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-// blameOwnKey replaces an engine's 401 if the client's key was not passed on, and so cannot be the cause.
+// blameOwnKey turns an engine's 401 into a 502 if the engine was sent the proxy's key. The client's key was not forwarded then, so it
+// cannot be the cause.
 func (p *Proxy) blameOwnKey(f *failure) *failure {
 	if f == nil || f.header == nil || f.status != http.StatusUnauthorized || p.cfg.ClientKeys == nil {
 		return f

@@ -16,7 +16,7 @@ import (
 
 // This file has the routes that generate nothing and need no scheduling: preflights, lists of models, and stored responses.
 
-// firstAnswer asks some engines in turn, until one answers or refuses the request itself.
+// firstAnswer asks the engines in turn, until one answers or the request itself is at fault. It asks at most Retries+1 of them.
 func (p *Proxy) firstAnswer(engines []*engine, ask func(*engine) *failure) *failure {
 	if len(engines) == 0 {
 		return p.noInstance()
@@ -51,13 +51,13 @@ func (p *Proxy) preflight(w http.ResponseWriter, r *http.Request) *failure {
 	})
 }
 
-// lookedUp is an engine's answer in JSON.
+// lookedUp is an engine's response whose body is a JSON object.
 type lookedUp struct {
 	header http.Header
 	body   []byte
 }
 
-// fetch makes a request without a body for a client.
+// fetch sends a request without a body to an engine, on behalf of the client request r.
 func (p *Proxy) fetch(r *http.Request, e *engine, method, path string, memory *allowance) (lookedUp, *failure) {
 	ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
 	defer cancel()
@@ -85,8 +85,8 @@ func (p *Proxy) writeObject(w http.ResponseWriter, d lookedUp) {
 	_, _ = w.Write(d.body)
 }
 
-// models lists the models and adapters of all engines, or describes one. It asks with the client's key, and of the engines with
-// equal lists only one.
+// models lists the models and adapters of all engines, or describes one model. It queries the engines with the client's key. Among engines
+// that list the same models, it needs an answer from only one.
 func (p *Proxy) models(w http.ResponseWriter, r *http.Request) *failure {
 	memory := p.bodyAllowance()
 	defer memory.release()
@@ -123,8 +123,9 @@ func (p *Proxy) models(w http.ResponseWriter, r *http.Request) *failure {
 	return nil
 }
 
-// findResponse returns the engine that has stored a response of the Responses API. The proxy keeps no record of that, so that
-// any of several proxies can find it. If an engine has not answered, the failure is that engine's, and not the others' 404.
+// findResponse returns the engine that has stored a response of the Responses API. It asks all engines instead of remembering the holder,
+// so that any of several proxies can find the response. If no engine has the response and one did not answer, it returns that engine's
+// failure instead of the others' 404.
 func (p *Proxy) findResponse(r *http.Request, id string) (holder *engine, found lookedUp, failed *failure) {
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()

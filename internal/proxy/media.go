@@ -13,8 +13,8 @@ import (
 // about its tokens.
 const mediaTokens = 1024
 
-// maxMedia is the number of media that are looked at in any request. Each takes memory for its tokens however small it is, so further
-// ones count only as far as the request's size covers that memory, and otherwise as text.
+// maxMedia is the number of media parts that are recognized in a request of any size. Each part takes memory for mediaTokens tokens however
+// small it is. Further parts are therefore recognized only as far as the request's size covers that memory, and the rest count as text.
 const maxMedia = 64
 
 // mediaParts returns the content parts of a chat that are not text, in order. Their Index is an offset into messages.Raw.
@@ -23,7 +23,8 @@ func mediaParts(messages gjson.Result) []gjson.Result {
 	return appendMedia(nil, messages, 0, maxMedia+len(messages.Raw)/(mediaTokens*bytesPerToken))
 }
 
-// appendMedia searches a list of messages or parts, until it has found limit media. The result of a tool is a part with parts of its own.
+// appendMedia appends the media parts in a list of messages or parts, until found has limit elements. It recurses because a tool result is
+// a part that contains parts.
 func appendMedia(found []gjson.Result, list gjson.Result, depth, limit int) []gjson.Result {
 	if !list.IsArray() || depth > 2 {
 		return found
@@ -42,7 +43,7 @@ func appendMedia(found []gjson.Result, list gjson.Result, depth, limit int) []gj
 	return found
 }
 
-// isMedia goes by a part's fields, because vLLM also accepts parts without a type.
+// isMedia reports whether a content part is not text. It looks at the part's field names, because vLLM also accepts parts without a type.
 func isMedia(part gjson.Result) bool {
 	for key := range part.ForEach {
 		switch kind, _, _ := strings.Cut(strings.TrimPrefix(key.Str, "input_"), "_"); kind {
@@ -56,8 +57,9 @@ func isMedia(part gjson.Result) bool {
 // mediaToken returns a token that stands for a part. It is negative, so that it is in no vocabulary.
 func mediaToken(part gjson.Result) int32 { return int32(xxhash.Sum64String(part.Raw)) | -1<<31 }
 
-// markMedia makes an engine's tokens depend on the media that they stand for, since the placeholders of all images of one size are
-// equal. Each part marks its own run of placeholders if the runs can be told apart. Otherwise all parts mark the prompt's start.
+// markMedia changes an engine's tokens so that they depend on the request's media. This is needed because all images of one size get the
+// same placeholder tokens. If there is exactly one run of placeholders for each part, each part changes the first token of its run.
+// Otherwise all parts change the first token of the prompt.
 func markMedia(tokens []int32, parts []gjson.Result) {
 	var runs []int
 	for start, end := 0, 0; start < len(tokens); start = end {

@@ -21,15 +21,15 @@ const (
 
 // allowance is one request's share of the memory for bodies and events. One goroutine at a time may use it.
 //
-// Clients decide how large their requests and answers are, so two rules protect the streams that run. Bodies of requests, and answers
-// that are not streamed, must also fit into a smaller quota, which leaves the rest of the pool to events. And a stream waits for
-// memory, while everything else is refused as long as a stream waits.
+// Clients decide how large their requests and answers are, so two rules protect running streams. First, request bodies and answers that are
+// not streamed must also fit into a smaller quota, which leaves the rest of the pool to events. Second, a stream waits for memory, and all
+// other allocations are refused while a stream waits.
 type allowance struct {
 	pool  *semaphore.Weighted
 	quota *semaphore.Weighted // if set, the share counts against it too
 	held  int64
 
-	waits    context.Context // if set, take waits for memory until this ends, or for patience
+	waits    context.Context // if set, take waits for memory until this context ends or the duration below has passed
 	patience time.Duration
 }
 

@@ -19,7 +19,7 @@ type metrics struct {
 	requests, rejections, failures, decisions, tokens, tokenized, tokenChecks, events, gaps, continued *prometheus.CounterVec
 	ttft, predicted, tbt                                                                               prometheus.Histogram
 
-	storeEvents *prometheus.CounterVec // set by addStore, as is the next
+	storeEvents *prometheus.CounterVec // this and storeGaps are set by addStore
 	storeGaps   prometheus.Counter
 }
 
@@ -48,7 +48,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	m.ttft = histogram("ttft_seconds", "Time to the first token of streamed requests.", 0.005, 26)
 	m.predicted = histogram("predicted_ttft_seconds", "Predicted time to the first token.", 0.005, 26)
 	m.tbt = histogram("tbt_seconds", "Mean time between the tokens of each streamed request.", 0.001, 20)
-	for c, values := range map[*prometheus.CounterVec][]string{ // so that rates exist from the start
+	for c, values := range map[*prometheus.CounterVec][]string{ // create the series now, so that rates exist from the start
 		m.requests: {"200"}, m.rejections: {string(policy.NoInstance), string(policy.MissesTTFT), string(policy.MissesTBT)},
 		m.decisions: {"model", "fallback"}, m.tokens: {"cached", "fetched", "computed"}, m.tokenized: {"text"}, m.tokenChecks: {"equal", "different"},
 		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamMoved, streamRefused, streamFailed},
@@ -103,7 +103,7 @@ func (m *metrics) routed(tokens int, d *policy.Decision) {
 }
 
 func instanceGauge(name, help string) *prometheus.Desc {
-	return prometheus.NewDesc(metricPrefix+name, help, []string{"engine", "role"}, nil) // Prometheus itself sets "instance"
+	return prometheus.NewDesc(metricPrefix+name, help, []string{"engine", "role"}, nil) // not "instance", a label that Prometheus sets itself
 }
 
 var instanceGauges = []struct {
@@ -124,6 +124,7 @@ var instanceGauges = []struct {
 	{instanceGauge("decode_model_error", "Relative error of the decode cost model."), func(s *instanceStatus) float64 { return s.StepError }},
 }
 
+// instanceCollector exports instanceGauges for each instance that the function returns at scrape time.
 type instanceCollector func() []instanceStatus
 
 func (instanceCollector) Describe(out chan<- *prometheus.Desc) {

@@ -11,8 +11,8 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// With --enable-fault-tolerance, vLLM pauses all ranks of a group after a fault, until a controller tells them to go on. A paused rank
-// passes its health checks, and turns new requests away. Its running ones are aborted or kept, as its policy says.
+// With --enable-fault-tolerance, vLLM pauses all ranks of a group after a fault, until a controller tells them to continue. A paused rank
+// passes its health checks, but rejects new requests. Its running requests are aborted or kept, depending on its policy.
 
 var (
 	errPaused  = errors.New("vLLM has paused it after a fault, and waits for retry or scale_down; --recover-vllm sends those")
@@ -44,7 +44,8 @@ func (s *survey) readFault(ctx context.Context, f *fleet, e *engine) {
 	s.intolerant = s.faultPath == ""
 }
 
-// recordFault takes the status from a successful health check, and returns why the engine must get no requests. The caller holds the lock.
+// recordFault records the fault tolerance status from a successful health check. It returns why the engine must get no requests, or nil.
+// The caller holds the lock.
 func (f *fleet) recordFault(e *engine, s *survey) error {
 	if e.tolerant = s.faultPath != ""; !e.tolerant {
 		return nil
@@ -70,7 +71,7 @@ func (f *fleet) holds(c *call) bool {
 	return slices.ContainsFunc(f.engines, func(e *engine) bool { return e.paused() && !slices.Contains(f.excluded(c), e) })
 }
 
-// anyPaused reports whether requests that find no instance may be held.
+// anyPaused reports whether an engine is paused, in which case a request that finds no instance may wait for it.
 func (f *fleet) anyPaused() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -79,15 +80,15 @@ func (f *fleet) anyPaused() bool {
 
 func (e *engine) paused() bool { return e.problem == errPaused && e.drain == serving }
 
-// faulted reports whether an attempt's failure is that of a pause: the engine has aborted the request, or has turned it away.
+// faulted reports whether an attempt failed because vLLM paused its engine, which then aborted or rejected the request.
 func (a *attempt) faulted(f *failure) bool {
 	return a.tolerant && f != nil && f.culprit != nil && (errors.Is(f.err, resume.ErrAborted) || turnedAway(f))
 }
 
 func turnedAway(f *failure) bool { return bytes.Contains(f.body, []byte("engine has faulted")) }
 
-// newFault reports whether a fault that has aborted the call is another one than the last. One fault reaches the ranks of a group one
-// after the other, and may abort the same call on each.
+// newFault reports whether the fault that has just aborted the call differs from the previous one. A single fault reaches the ranks of a
+// group one after another, and may abort the same call on each of them.
 func (c *call) newFault() bool {
 	f := c.proxy.fleet
 	f.mu.Lock()

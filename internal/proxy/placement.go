@@ -9,22 +9,22 @@ import (
 )
 
 const (
-	// After so many failed requests in a row, an engine that passes its health checks is avoided for a while.
+	// After maxStrikes failed requests in a row, an engine is avoided for suspectTime, even if it passes its health checks.
 	maxStrikes  = 3
 	suspectTime = 10 * time.Second
 )
 
-// placement is an admitted attempt. prefiller is nil if the decoder does both phases.
+// placement is the instances that the scheduler has assigned to one attempt. prefiller is nil if the decoder does both phases.
 type placement struct {
 	ticket             *policy.Ticket
 	prefiller, decoder *rank
-	offered            offered // by the decoder
+	offered            offered // the decoder's properties when it was chosen
 	continuable        bool    // the decoder is vLLM, or has a plugin
-	tolerant           bool    // one of the two pauses after a fault
-	replays            bool    // its stream is to be recorded with the plugin
+	tolerant           bool    // the prefiller or the decoder pauses after a fault
+	replays            bool    // the stream is to be recorded with the plugin
 }
 
-// offered is what an engine had said of itself when it got an attempt.
+// offered is a snapshot of what an engine had reported about itself when it was given an attempt.
 type offered struct {
 	model     string
 	maxLength int
@@ -33,7 +33,7 @@ type offered struct {
 	sglang    bool
 }
 
-// fits reports whether an engine is of a kind that can continue the call's stream. With the plugin, the engine compares the rest
+// fits reports whether an engine is of a kind that can continue the call's stream. An engine with the plugin does the remaining checks
 // itself. The caller holds the fleet's lock.
 func (c *call) fits(e *engine) bool {
 	s := c.prompted()
@@ -80,9 +80,9 @@ func instancesOf(engines []*engine) (instances []*policy.Instance) {
 	return instances
 }
 
-// route asks the scheduler for instances that can serve a call. A new request avoids the engines that have failed it. A stream that
-// has begun can wait, so it takes none of them before its next round and their next health check. Unless the placement is nil, the
-// caller must finish it.
+// route asks the scheduler for instances that can serve a call. A new request uses an engine that has failed it only as a last resort. A
+// stream that has begun can afford to wait, so it excludes such an engine until its next round of attempts has begun and the engine has
+// passed a health check. The caller must pass a non-nil placement to finish.
 func (f *fleet) route(r policy.Request, c *call) (policy.Decision, *placement) {
 	splits := f.cfg.Protocol.splits(c.request)
 	f.mu.Lock()
@@ -110,15 +110,18 @@ func (f *fleet) route(r policy.Request, c *call) (policy.Decision, *placement) {
 		}
 	}
 	r.Avoid, r.Exclude, r.Stored = append(failedRanks, instancesOf(avoided)...), append(barredRanks, instancesOf(excluded)...), instancesOf(stored)
-	if (c.answered || c.hasState()) && f.cfg.Protocol != SGLang { // without the plugin, a chat's tokens take the place of its transfer parameters
+	// A continuation without the plugin cannot be split, because a chat's tokens are sent in place of the transfer parameters. Nor is a
+	// continuation split if a decoder can load its blocks from the store, or if no prefiller is usable.
+	if (c.answered || c.hasState()) && f.cfg.Protocol != SGLang {
 		splits = splits && c.prompted() == nil && stored == nil &&
 			slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role == policy.Prefill && usable(e) })
 	}
-	if c.api == responsesAPI && f.cfg.Protocol == Mooncake { // vLLM ignores rankHeader there, so a decoder could wait for the wrong rank
+	// vLLM's Responses API ignores rankHeader, so a decoder could wait for the wrong rank of a prefiller that has several.
+	if c.api == responsesAPI && f.cfg.Protocol == Mooncake {
 		splits = splits && !slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role == policy.Prefill && len(e.ranks) > 1 })
 	}
 	r.DecodeOnly = !splits && f.cfg.Sources[0].Role != policy.Plain
-	if c.api.prompt == nil { // it costs next to nothing, so no objective rejects it
+	if c.api.prompt == nil { // such a request costs next to nothing, so no latency objective rejects it
 		r.DecodeOnly, r.Begun = true, true
 	}
 	d, t := f.scheduler.Route(f.now(), &r)
@@ -138,8 +141,8 @@ func (f *fleet) route(r policy.Request, c *call) (policy.Decision, *placement) {
 	return d, p
 }
 
-// replays reports whether a stream on an engine is to be recorded with the plugin. It is not while only vLLM instances without the plugin
-// could take it over. The caller holds the lock.
+// replays reports whether a stream on the decoder should be recorded with the plugin. It returns false if only vLLM instances without the
+// plugin could take the stream over. The caller holds the lock.
 func (f *fleet) replays(decoder *engine, usable func(*engine) bool) bool {
 	other := func(replays bool) bool {
 		return slices.ContainsFunc(f.engines, func(e *engine) bool {
@@ -149,7 +152,8 @@ func (f *fleet) replays(decoder *engine, usable func(*engine) bool) bool {
 	return decoder.replays && (!decoder.vllm || other(true) || !other(false))
 }
 
-// canRetry reports whether an engine that can decode is ready that has not failed a call, or has passed a health check since then.
+// canRetry reports whether a ready engine can decode the call. An engine that has failed the call counts only once it has passed a health
+// check since then.
 func (f *fleet) canRetry(c *call) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -162,8 +166,8 @@ func (f *fleet) canRetry(c *call) bool {
 	return slices.ContainsFunc(f.engines, func(e *engine) bool { return e.ready() && e.role != policy.Prefill && !slices.Contains(excluded, e) })
 }
 
-// allRefuse reports whether a stream has nothing to wait for, because every engine that could decode it has refused, and no source can
-// list another one.
+// allRefuse reports whether a stream has nothing to wait for: every engine that could decode it has refused it, and all sources are fixed,
+// so no new engine can appear.
 func (f *fleet) allRefuse(c *call) bool {
 	for _, source := range f.cfg.Sources {
 		if _, fixed := source.Source.(discover.Target); !fixed {
@@ -177,7 +181,7 @@ func (f *fleet) allRefuse(c *call) bool {
 	})
 }
 
-// prefilled reports the end of a prefill, and of the handover too if decoding is set.
+// prefilled tells the scheduler that a prefill has ended and, if decoding is set, that the decoder has begun to generate tokens.
 func (f *fleet) prefilled(p *placement, measured, decoding bool) (policy.Refusal, float64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -189,7 +193,7 @@ func (f *fleet) prefilled(p *placement, measured, decoding bool) (policy.Refusal
 	return refusal, wait
 }
 
-// finish ends a placement, which has generated so many tokens or has failed.
+// finish releases a placement. output is the number of tokens generated, and failed is nil if the attempt succeeded.
 func (f *fleet) finish(p *placement, output int, failed *failure) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -204,7 +208,8 @@ func (f *fleet) finish(p *placement, output int, failed *failure) {
 	}
 }
 
-// recordOutcome counts an attempt's failure against the engine that caused it, or clears the strikes of both if it has succeeded.
+// recordOutcome counts an attempt's failure as a strike against the engine that caused it. If the attempt succeeded, it clears the strikes
+// of the prefiller and the decoder.
 func (f *fleet) recordOutcome(p *placement, failed *failure) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

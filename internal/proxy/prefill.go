@@ -31,8 +31,8 @@ func (a *attempt) awaitPrefill() {
 	}
 }
 
-// prefill runs the prefill leg to its end. It returns the answer, unless that was streamed, as SGLang's is. It also does so if
-// the request is rejected now.
+// prefill runs the prefill leg to its end. It returns the prefiller's answer, or nil if that was streamed, as SGLang's can be. If the
+// scheduler rejects the request after the prefill, it returns both the answer and the failure.
 func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (answer []byte, f *failure) {
 	response, f := a.post(ctx, a.prefiller, body, memory)
 	if f != nil {
@@ -74,9 +74,9 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	return answer, nil
 }
 
-// prefillerLost ends the attempt if it still needs its prefiller, which has died or restarted. SGLang's prefiller answers after the
-// transfer, and vLLM's before it. A vLLM decoder that does not stream gives no sign of the transfer either, so it counts as done
-// if the prefiller has passed a health check since its answer.
+// prefillerLost runs when the prefiller has died or restarted, and ends the attempt if it still needs the prefiller. SGLang's prefiller
+// answers after the KV transfer, and vLLM's before it. A vLLM decoder that does not stream gives no sign of the transfer either, so the
+// transfer counts as done if the prefiller has passed a health check since its answer.
 func (a *attempt) prefillerLost() {
 	end, _ := errors.AsType[*runEnd](context.Cause(a.prefiller.life))
 	a.mu.Lock()
@@ -94,7 +94,7 @@ func (a *attempt) prefillerLost() {
 	}
 }
 
-// cacheKey begins the name of every count of cached tokens.
+// cacheKey is the common prefix of all JSON keys that count cached tokens.
 var cacheKey = []byte(`"cache`)
 
 // correctUsage returns a decoder's answer or event with the prefiller's count of cached tokens. A vLLM decoder counts the
@@ -104,13 +104,14 @@ func (a *attempt) correctUsage(object []byte) []byte {
 	if a.prefiller == nil || protocol == SGLang || !bytes.Contains(object, cacheKey) || !a.api.cachedTokens(a.api.usageOf(object)).Exists() {
 		return object
 	}
-	if protocol == NIXL && a.api.cachedTokens(a.usage).Type != gjson.Number { // its transfer parameters may have carried the count
+	// NIXL's transfer parameters may have given the decoder the right count, so keep the decoder's.
+	if protocol == NIXL && a.api.cachedTokens(a.usage).Type != gjson.Number {
 		return object
 	}
 	return a.api.withCacheOf(object, a.usage)
 }
 
-// correctStreamUsage applies correctUsage to some complete events.
+// correctStreamUsage applies correctUsage to each of the complete events in chunk.
 func (a *attempt) correctStreamUsage(chunk []byte) (out []byte) {
 	if a.prefiller == nil || !bytes.Contains(chunk, cacheKey) {
 		return chunk

@@ -20,9 +20,9 @@ type Protocol string
 
 // The protocols.
 const (
-	Mooncake Protocol = "mooncake" // vLLM's MooncakeConnector: one after the other, with one transfer id
+	Mooncake Protocol = "mooncake" // vLLM's MooncakeConnector: prefill and then decode, linked by a transfer id
 	NIXL     Protocol = "nixl"     // vLLM's NixlConnector: the prefiller's answer tells the decoder where the blocks are
-	SGLang   Protocol = "sglang"   // both at once, with one bootstrap room
+	SGLang   Protocol = "sglang"   // prefill and decode are sent at once, linked by a bootstrap room number
 )
 
 // Protocols lists all protocols.
@@ -46,8 +46,9 @@ func (p Protocol) splits(r *request) bool {
 	return r.api != generateAPI && !stored && r.choices == 1 && r.batch <= 1 && !r.get("use_beam_search").Bool()
 }
 
-// suspects returns the engines that the retry of a failed attempt avoids. An engine that waits for the other one of its pair also
-// stalls or reports an error if that one is at fault. A decoder waits for the transfer, and SGLang's prefiller does too.
+// suspects returns the engines that the retry of a failed attempt should avoid. An engine that waits for its partner also stalls or reports
+// an error when the partner is at fault, so both are suspects then. Every decoder waits for the KV transfer, and SGLang's prefiller does
+// too.
 func (p Protocol) suspects(f *failure, placed *placement) []*engine {
 	waited := placed.prefiller != nil && (p == SGLang || f.culprit == placed.decoder.engine)
 	if waited && !f.refusal && (f.code == "instance_stalled" || f.code == "instance_error") {
@@ -56,7 +57,8 @@ func (p Protocol) suspects(f *failure, placed *placement) []*engine {
 	return []*engine{f.culprit}
 }
 
-// bodies returns what the prefiller and the decoder are sent. With NIXL the latter is nil until the prefiller has answered.
+// bodies returns the request bodies for the prefiller and the decoder. With NIXL, decode is nil, because it depends on the prefiller's
+// answer.
 func (p Protocol) bodies(r *request, prefiller *rank) (prefill, decode []byte) {
 	switch p {
 	case SGLang:
@@ -86,8 +88,8 @@ func vllmPrefill(r *request, parameters string) []byte {
 	return oneToken(r, parameters)
 }
 
-// oneToken asks for exactly one token. vLLM keeps the blocks only of a request that has ended by its length, so nothing may
-// stop it earlier.
+// oneToken returns a request body that asks for exactly one token. vLLM keeps a request's blocks only if the request ended at its length
+// limit, so the body drops everything that could stop it earlier.
 func oneToken(r *request, parameters string) []byte {
 	more := `"stream":false,"max_tokens":1,"ignore_eos":true,`
 	switch {
@@ -108,9 +110,9 @@ func oneToken(r *request, parameters string) []byte {
 	}, more+`"kv_transfer_params":`+parameters)
 }
 
-// decodeAfter returns what the decoder is sent after a prefiller's answer: NIXL's parameters from that, or the planned body. If the
-// prefiller has kept no blocks, the decoder computes the prompt itself. That happens when a message's first token is a stop token,
-// which that API cannot prevent.
+// decodeAfter returns the decoder's request body, given the prefiller's answer. With NIXL it has the transfer parameters from that answer,
+// and with Mooncake it is planned. If the prefiller has kept no blocks, the body has no transfer parameters, and the decoder computes the
+// prompt itself. That happens if the first token is a stop token, which the Messages API cannot prevent.
 func (p Protocol) decodeAfter(r *request, answer, planned []byte) []byte {
 	if parameters := gjson.GetBytes(answer, "kv_transfer_params"); p == NIXL && parameters.IsObject() {
 		return r.encode(nil, `"kv_transfer_params":`+parameters.Raw)
@@ -121,7 +123,8 @@ func (p Protocol) decodeAfter(r *request, answer, planned []byte) []byte {
 	return r.encode(nil, "")
 }
 
-// bootstrapFields names an SGLang prefiller. By default SGLang expects a room's remainder to be the prefiller's rank.
+// bootstrapFields returns the JSON members that name an SGLang prefiller. By default, SGLang expects the room number modulo the number of
+// ranks to be the prefiller's rank.
 func bootstrapFields(r *request, prefiller *rank) string {
 	each := func(value func() string) string {
 		if r.batch == 0 {

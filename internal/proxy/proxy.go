@@ -34,37 +34,37 @@ type Config struct {
 	Protocol Protocol
 	Policy   policy.Config
 
-	StoreEvents []string // host:port of the KV events of each master of the shared store
+	StoreEvents []string // for each master of the shared store, the host:port of its KV events
 
 	Tokenize  Tokenize
-	Tokenizer *tokenizer.Tokenizer // if set, it is used for the requests that it can handle, and the engine for the others
+	Tokenizer *tokenizer.Tokenizer // if set, it tokenizes the requests that it can, and an engine tokenizes the rest
 
 	Inner bool // the clients are other proxies, which continue the streams
 
 	AnyWeights   bool // an instance with other weights may continue a stream
-	MoveUnlisted bool // the streams of an instance that its source no longer lists move at once
+	MoveUnlisted bool // move an instance's streams as soon as its source no longer lists it
 
-	Recover         bool          // the proxy tells paused vLLM groups how to go on
-	RecoveryTimeout time.Duration // after which such a group gives up
+	Recover         bool          // the proxy sends recovery instructions to paused vLLM groups
+	RecoveryTimeout time.Duration // how long a paused group waits for instructions before it gives up
 
 	Retries       int
-	MaxCrashes    int           // deaths of instances after which a request is given up; 0 for no limit
-	CrashWindow   time.Duration // after a request's first token on an instance, within which a death counts against it
-	Timeout       time.Duration // for a whole request
-	StallTimeout  time.Duration // for a prefill, and for each part of a stream
-	ClientTimeout time.Duration // for a client to send its request, and to accept each part of the answer
-	KeepAlive     time.Duration // of silence in a stream, after which its client gets a comment
-	ProbeInterval time.Duration // between health checks, and between lookups of the sources
-	ProbeTimeout  time.Duration // for the answer to a health check, once it has a connection
+	MaxCrashes    int           // a request is given up after this many instances died on it; 0 for no limit
+	CrashWindow   time.Duration // a death counts against a request if it comes this soon after its first token there
+	Timeout       time.Duration // the limit for a whole request
+	StallTimeout  time.Duration // the limit for a prefill, and for each gap in a stream
+	ClientTimeout time.Duration // the limit for a client to send its request, and to accept each part of the answer
+	KeepAlive     time.Duration // a stream's client gets a comment after this much silence
+	ProbeInterval time.Duration // the time between health checks; the sources are looked up half as often
+	ProbeTimeout  time.Duration // the limit for the answer to a health check, counted from when it is connected
 
-	MaxBody     int64 // bytes of a request, of an answer that is not streamed, and of one event
-	MaxBuffered int64 // bytes of all of those together; the records of streams may take half as much again
+	MaxBody     int64 // the size limit in bytes for a request, an answer that is not streamed, and one event
+	MaxBuffered int64 // the limit for all of those together; stream records may take half as much again
 	MaxRequests int64
 
 	MetricsFile string // if set, /metrics also has the metrics in this file
 
 	Certificate *Secret[*tls.Certificate] // if set, the server speaks TLS
-	ClientKeys  *Secret[Keys]             // if set, clients need one of them, which the engines do not see
+	ClientKeys  *Secret[Keys]             // if set, clients need one of these keys, which is not forwarded
 	EngineKey   *Secret[Keys]             // if set, it replaces APIKey
 	Tracer      trace.Tracer              // if set, requests have spans
 
@@ -81,7 +81,7 @@ func Defaults() Config {
 		RecoveryTimeout: 2 * time.Minute, KeepAlive: 10 * time.Second, ProbeTimeout: probeTimeout, MaxBody: 32 << 20, MaxBuffered: 512 << 20, MaxRequests: 4096, Log: slog.New(slog.DiscardHandler)}
 }
 
-// Proxy is the server's handler.
+// Proxy is the http.Handler that serves the clients' routes and the admin routes.
 type Proxy struct {
 	cfg       Config
 	mux       *http.ServeMux
@@ -126,7 +126,7 @@ func New(cfg Config) *Proxy {
 		p.tasks.Go(func() { kvevents.FollowStore(ctx, cfg.StoreEvents, sink) })
 	}
 	for _, source := range cfg.Sources {
-		if target, fixed := source.Source.(discover.Target); fixed { // these keep their order
+		if target, fixed := source.Source.(discover.Target); fixed { // add fixed targets synchronously, so that they keep their order
 			p.fleet.update(ctx, source.Role, map[discover.Target]*engine{}, []discover.Target{target})
 		} else {
 			p.tasks.Go(func() { p.fleet.follow(ctx, source) })

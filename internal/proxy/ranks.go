@@ -13,26 +13,27 @@ import (
 	"github.com/serry-project/serry/internal/proxy/prefix"
 )
 
-// rank is one data-parallel rank of one run of an engine, or all ranks of a decoder, which balances them itself.
+// rank is the unit that the scheduler routes to: one data-parallel rank of one run of an engine. A decoder balances its ranks itself, so
+// all of them share one rank value.
 type rank struct {
 	engine   *engine
 	instance *policy.Instance
 	life     context.Context // ends when the engine has died or restarted
 
-	index, siblings int    // its place among the engine's ranks, and their number
-	number          int    // its place among the ranks of the engine's deployment, which names it in reports and events
+	index, siblings int    // its index among the engine's ranks, and how many ranks the engine has
+	number          int    // its number in the engine's whole deployment, as used in load reports and events
 	header          string // the value of rankHeader that selects it; empty for none
 	remote          string // Mooncake's transfer parameters that name it
 
-	// Only these change.
-	suspectUntil  time.Time // under the fleet's lock
+	// Only the fields below change after creation.
+	suspectUntil  time.Time // guarded by the fleet's lock
 	refusesAborts atomic.Bool
 }
 
-// runEnd is the cause with which a rank's life ends.
+// runEnd is the cancellation cause of rank.life.
 type runEnd struct {
 	lastSeen time.Time // the start of the run's last successful health check
-	replaced bool      // another run already answers at its address
+	replaced bool      // a new run already answers at the same address
 }
 
 func (*runEnd) Error() string { return "the instance has died or restarted" }
@@ -52,7 +53,7 @@ func (f *fleet) endRun(e *engine, replaced bool) {
 	}
 }
 
-// rankNumbers returns the numbers of the ranks among which the proxy chooses, given those that the engine has reported.
+// rankNumbers returns the numbers of the ranks that the proxy routes to, given the numbers that the engine has reported.
 func (e *engine) rankNumbers(reported []int) []int {
 	mooncake := e.identity[0] != ""
 	switch {
@@ -72,7 +73,8 @@ func upTo(n int) []int {
 	return numbers
 }
 
-// setRanks gives an engine the ranks of some numbers, unless it has them. Requests on the earlier ones go on.
+// setRanks replaces an engine's ranks by ranks with the given numbers, unless it already has exactly those. Requests on the old ranks
+// continue.
 func (f *fleet) setRanks(e *engine, numbers []int) {
 	if slices.EqualFunc(e.ranks, numbers, func(r *rank, number int) bool { return r.number == number }) {
 		return
@@ -104,8 +106,8 @@ func (f *fleet) setRanks(e *engine, numbers []int) {
 	}
 }
 
-// publishers returns where a rank's events may be. An engine adds the rank's number to the ports that it was given. If a server's
-// ranks do not begin at 0, the instance's URL may have either those ports or the first rank's.
+// publishers returns the addresses at which a rank may publish its KV events. An engine adds the rank's number to its configured ports. If
+// a server's ranks do not begin at 0, the instance's URL may name either the configured ports or the first rank's, so both are tried.
 func (r *rank) publishers() []kvevents.Publisher {
 	at := func(offset, only int) kvevents.Publisher {
 		address := func(port int) string {
@@ -122,7 +124,7 @@ func (r *rank) publishers() []kvevents.Publisher {
 	return []kvevents.Publisher{at(r.index, r.number), at(r.number, r.number)}
 }
 
-// eventSink feeds an instance's index.
+// eventSink is the kvevents.Sink that applies a rank's KV events to its prefix index.
 type eventSink struct {
 	fleet    *fleet
 	instance *policy.Instance

@@ -8,8 +8,8 @@ import (
 // recordPool is the memory for the records from which streams are continued. When it is full, the largest record is dropped, so that
 // a few streams with many log-probabilities cannot leave all others without one.
 type recordPool struct {
-	limit, each int64  // bytes of all records, and of one
-	onDrop      func() // is called under the lock
+	limit, each int64  // the limits in bytes for all records together, and for one record
+	onDrop      func() // called under the lock whenever a record is dropped
 
 	mu     sync.Mutex
 	used   int64

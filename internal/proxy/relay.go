@@ -10,26 +10,27 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// relayState is how far an attempt has come in the decoder's stream.
+// relayState is an attempt's progress through the decoder's stream.
 type relayState struct {
 	answer *http.Response
 	events *eventReader // nil until the decoder has begun a stream
 
-	preamble []byte // it waits for the first token, so that the request can still move to another instance
-	unsure   bool   // the decoder would call an aborted response complete
+	preamble []byte // events held back until the first token, so that the request can still be retried elsewhere
+	unsure   bool   // the decoder would report an aborted response as complete
 
-	progress              int           // events and reports of tokens so far; comments do not count
-	silence               time.Duration // that the attempt has waited for the decoder since those
+	progress              int           // the number of events and token reports so far; comments do not count
+	silence               time.Duration // how long the attempt has waited for the decoder since the last progress
 	first                 time.Time     // when the client got the attempt's first event
-	firstEvent, lastEvent time.Time     // of what the decoder has added to the stream
+	firstEvent, lastEvent time.Time     // when the decoder first and last added events or tokens to the stream
 }
 
-// streamAllowance returns the memory of a stream that runs. Uploads that hold memory end within the client timeout.
+// streamAllowance returns the allowance for a running stream. It waits for memory for twice the client timeout, because the uploads that
+// hold memory end within one.
 func (a *attempt) streamAllowance() allowance {
 	return allowance{pool: a.proxy.buffered, waits: a.ctx, patience: 2 * a.proxy.cfg.ClientTimeout}
 }
 
-// openStream takes the beginning of the decoder's answer.
+// openStream checks the headers of the decoder's response, and prepares to read its events.
 func (a *attempt) openStream(response *http.Response) *failure {
 	if !isEventStream(response) {
 		return rubbish(a.decoder.engine, "the content type is not text/event-stream")
@@ -87,7 +88,7 @@ func (a *attempt) relay() (int, *failure) {
 	return tokens, nil
 }
 
-// pass gives the client what follows from some complete events of the decoder, which have arrived at some time.
+// pass processes a chunk of complete events from the decoder, and writes the result to the client. now is when the chunk arrived.
 func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	events := a.events
 	if !a.answered && events.reported != nil {
@@ -96,7 +97,7 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	if events.complete && events.done && a.unsure && a.mayHaveAborted() {
 		return a.resumeFailure(resume.ErrAborted)
 	}
-	recorded := false // tokens, which may have no events yet
+	recorded := false // whether the chunk reported new tokens, which may have no events yet
 	if a.stream != nil {
 		before := a.stream.Tokens()
 		if chunk, f = a.rewrite(chunk); f != nil && !a.answered {
@@ -116,7 +117,8 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 		}
 	case a.answered:
 	case comments || a.outer != "" && events.events == 0 && !events.done:
-		// The request can still be retried after comments. An outer proxy needs the plugin's in their order, so no preamble waits for it.
+		// Comments can be written at once, because the request can still be retried after them. An outer proxy needs the plugin's comments
+		// in order with the events, so the preamble is not held back for it.
 		a.open(a.answer)
 		return a.write(chunk)
 	case !hasEvents:
@@ -152,7 +154,7 @@ func onlyComments(chunk []byte) bool {
 	return bytes.IndexByte(chunk, ':') >= 0
 }
 
-// firstToken records the end of the prefill. That of a continuation is not the client's first token.
+// firstToken records the end of the prefill. A continuation's first token is not the client's first, so it is not recorded as the TTFT.
 func (a *attempt) firstToken(at time.Time) {
 	p, ttft := a.proxy, at.Sub(a.began).Seconds()
 	p.fleet.prefilled(a.placement, true, true)

@@ -53,7 +53,7 @@ type request struct {
 
 func parseRequest(body []byte, a *api) (*request, *failure) {
 	body = bytes.TrimPrefix(body, []byte(byteOrderMark))
-	if !json.Valid(body) { // it also bounds the depth
+	if !json.Valid(body) { // json.Valid also limits the nesting depth
 		return nil, fail(http.StatusBadRequest, "invalid_json", "the body is not valid JSON: %v", json.Unmarshal(body, new(struct{})))
 	}
 	object := gjson.ParseBytes(body)
@@ -117,7 +117,7 @@ func appendMember(b []byte, key, value string) []byte {
 	return append(append(append(b, key...), ':'), value...)
 }
 
-// get returns the last field of a name, which is the one that engines use.
+// get returns the value of the named field. If the name occurs twice, it returns the last value, as the engines do.
 func (r *request) get(name string) gjson.Result {
 	for i := len(r.fields) - 1; i >= 0; i-- {
 		if r.fields[i].name == name {
@@ -127,7 +127,7 @@ func (r *request) get(name string) gjson.Result {
 	return gjson.Result{}
 }
 
-// at returns the value at a path. Of a list with an object for each prompt, it takes the first.
+// at returns the value at a dotted path. If the path leads through a list with an object for each prompt, it uses the first object.
 func (r *request) at(path string) gjson.Result {
 	name, rest, nested := strings.Cut(path, ".")
 	switch value := r.get(name); {
@@ -143,7 +143,7 @@ func (r *request) at(path string) gjson.Result {
 // has reports whether a field is present and not null.
 func (r *request) has(name string) bool { return r.get(name).Type != gjson.Null }
 
-// with returns the request after a change of its fields.
+// with returns the request with the change applied. It does not modify r.
 func (r *request) with(change resume.Change) *request {
 	if change.Add == "" && change.Drop == nil {
 		return r
@@ -156,7 +156,7 @@ func (r *request) with(change resume.Change) *request {
 	return &changed
 }
 
-// encode returns a body with the fields that keep accepts, or all if it is nil, followed by more members.
+// encode returns a JSON body with the fields that keep accepts, or all fields if keep is nil, followed by the members in more.
 func (r *request) encode(keep func(name string) bool, more string) []byte {
 	size := len(more) + 3
 	for _, f := range r.fields {

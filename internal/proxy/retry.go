@@ -12,10 +12,10 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// pollInterval is the time between two looks at the fleet while a request waits for an instance.
+// pollInterval is how often a request that waits for an instance checks the fleet again.
 const pollInterval = 20 * time.Millisecond
 
-// attempts tries instances until one has finished the answer. Once the client has part of a stream, only a continuation can.
+// attempts tries instances until one has finished the answer. Once the client has part of a stream, only a continuation can finish it.
 func (c *call) attempts(ctx context.Context) *failure {
 	p := c.proxy
 	var last *failure
@@ -43,15 +43,17 @@ func (c *call) attempts(ctx context.Context) *failure {
 		if c.answered {
 			return c.continueStream(ctx, last)
 		}
-		if a.faulted(last) && p.cfg.Retries > 0 { // a pause costs no retry
+		if a.faulted(last) && p.cfg.Retries > 0 { // a pause does not use up a retry
 			heldUntil = time.Now().Add(p.cfg.StallTimeout)
 			if !sleep(ctx, minBackoff) {
 				return c.ended(ctx.Err())
 			}
-		} else if !a.tolerant || !errors.Is(last.err, syscall.ECONNREFUSED) { // nor does each rank of a dead pod
+			// A refused connection to a fault-tolerant group uses up no retry either, since each rank of a dead pod would refuse one.
+		} else if !a.tolerant || !errors.Is(last.err, syscall.ECONNREFUSED) {
 			failures++
 		}
-		if failures > p.cfg.Retries && !(c.crashesInstances() && p.cfg.Inner) { // an outer proxy would retry after any other error
+		// An inner proxy must report a request that crashes instances as such, because its outer proxy would retry after any other error.
+		if failures > p.cfg.Retries && !(c.crashesInstances() && p.cfg.Inner) {
 			return last
 		}
 		if c.crashesInstances() {
@@ -66,8 +68,8 @@ func (c *call) attempts(ctx context.Context) *failure {
 	}
 }
 
-// hold reports whether a call that finds no instance waits for one. It does while an instance is paused, and then until the deadline
-// that it renews, because a pod takes some time to be listed again.
+// hold reports whether a call that finds no instance should keep waiting. While a suitable instance is paused, hold keeps extending the
+// deadline. The call then waits until that deadline, because a recovered pod takes some time to be listed again.
 func (c *call) hold(deadline *time.Time) bool {
 	if c.proxy.fleet.holds(c) {
 		c.held, *deadline = true, time.Now().Add(c.proxy.cfg.StallTimeout)
@@ -97,21 +99,21 @@ func (c *call) place(ctx context.Context) (*attempt, policy.Decision) {
 	return c.newAttempt(ctx, placed, record), decision
 }
 
-// setback is an engine's failure in one call.
+// setback records that an engine has failed during a call, so that later attempts can avoid the engine.
 type setback struct {
 	engine  *engine
 	rank    *rank // if set, only this rank has failed, and the engine's others may work
 	at      time.Time
-	refused context.Context // if set, the engine cannot continue the stream until this run of it has ended
+	refused context.Context // set if the engine refused the stream; ends with the run that refused it
 	retried bool            // a new round of attempts has begun since then, so the engine is as good as any other
 }
 
-// setbacks are the latest failure of each engine or rank in one call.
+// setbacks holds the latest failure of each engine or rank in one call.
 type setbacks []setback
 
 func (all *setbacks) add(r *rank, f *failure) {
 	next := setback{engine: r.engine, at: time.Now(), refused: either(f.refusal, r.life, nil)}
-	// SGLang's elastic mode goes on without a lost rank, and its server ends that rank's requests.
+	// In elastic mode, SGLang continues without a lost rank and ends only that rank's requests, so only the rank is avoided.
 	if r.siblings > 1 && r.engine.sglang.Load() && !f.refusal && (f.body != nil || errors.Is(f.err, resume.ErrAborted)) {
 		next.rank = r
 	}
@@ -121,11 +123,11 @@ func (all *setbacks) add(r *rank, f *failure) {
 // refuses reports whether the engine's current run has refused the stream.
 func (s *setback) refuses() bool { return s.refused != nil && s.refused.Err() == nil }
 
-// unchecked reports whether the engine has passed no health check since it failed. A dead engine stays ready until its checks say
-// otherwise, and would use up a request's retries at once. The caller holds the fleet's lock.
+// unchecked reports whether the engine has passed no health check since it failed. A dead engine counts as ready until its health checks
+// fail, so without this test it would use up a request's retries at once. The caller holds the fleet's lock.
 func (s *setback) unchecked() bool { return !s.engine.passed.After(s.at) }
 
-// awaitInstance waits until a retry has somewhere to go. It returns false if that is not so by the deadline.
+// awaitInstance waits until an instance is ready for a retry. It returns false if none is ready by the deadline.
 func (c *call) awaitInstance(ctx context.Context, deadline time.Time) bool {
 	for !c.proxy.fleet.canRetry(c) {
 		if !c.hold(&deadline) || !sleep(ctx, pollInterval) {
@@ -135,7 +137,7 @@ func (c *call) awaitInstance(ctx context.Context, deadline time.Time) bool {
 	return true
 }
 
-// sleep returns false if ctx has ended first.
+// sleep waits for d. It returns false if ctx ends first.
 func sleep(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-time.After(d):
@@ -145,7 +147,7 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// rejects reports whether a status says that the same request would never succeed on the same instance.
+// rejects reports whether an HTTP status means that the same request would never succeed on the same instance.
 func rejects(status int) bool {
 	return 400 <= status && status < statusClientGone && status != http.StatusTooManyRequests && status != http.StatusRequestTimeout
 }

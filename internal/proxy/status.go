@@ -12,19 +12,19 @@ type instanceStatus struct {
 	Instance     string      `json:"instance"`
 	URL          string      `json:"url"`
 	Role         policy.Role `json:"role"`
-	Models       []string    `json:"models,omitempty"` // with its adapters
+	Models       []string    `json:"models,omitempty"` // the model's names, followed by its adapters
 	Ready        bool        `json:"ready"`
 	Draining     bool        `json:"draining"`
 	Moving       bool        `json:"moving"` // its streams move to other instances
 	Hung         bool        `json:"hung"`
-	Paused       bool        `json:"paused"` // by vLLM's fault tolerance
+	Paused       bool        `json:"paused"` // paused by vLLM's fault tolerance
 	Suspect      bool        `json:"suspect"`
 	Problem      string      `json:"problem,omitempty"`
 	Requests     int         `json:"requests"` // in flight, on all ranks of the engine
 	Queued       int         `json:"queued"`
 	Decoding     int         `json:"decoding"`
 	ReportsLoad  bool        `json:"reports_load"`
-	Plugin       bool        `json:"plugin"`          // serry-vllm or serry-sglang, with which any stream is continued
+	Plugin       bool        `json:"plugin"`          // it has serry-vllm or serry-sglang, so it can continue any stream
 	Store        string      `json:"store,omitempty"` // equal on instances that can load each other's KV blocks
 	Others       int         `json:"other_requests"`
 	Backlog      float64     `json:"backlog_s"`

@@ -13,8 +13,8 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// eventReader cuts a stream of server-sent events at their ends, and checks them. An error can then follow any part that was
-// passed on.
+// eventReader splits a stream of server-sent events at event boundaries, and validates the events. Since only whole events are passed on,
+// the proxy can append an error event at any point.
 type eventReader struct {
 	api    *api
 	from   *engine
@@ -23,20 +23,20 @@ type eventReader struct {
 	limit  int64
 
 	buffer   []byte
-	whole    int // bytes of complete events
-	checked  int // bytes of complete lines
-	searched int // bytes without a further line end
+	whole    int // the length of the complete events at the start of buffer
+	checked  int // the length of the complete lines at the start of buffer
+	searched int // how much of buffer has been searched for line ends
 	err      error
 
-	events   int      // with data, other than [DONE] and a preamble
-	chunks   int      // the plugin's reports of new tokens, which may have no events yet
+	events   int      // the number of data events, not counting [DONE] and the preamble
+	chunks   int      // the number of the plugin's token reports, whose tokens may have no events yet
 	usage    int      // the output tokens, if the engine has counted them
-	ending   bool     // the line with [DONE], or with the last event, has come
-	done     bool     // and so has the end of its event
+	ending   bool     // the line with [DONE], or with the last event, has arrived
+	done     bool     // the empty line that ends that event has arrived too
 	complete bool     // the last event says that a response is complete
 	reported *failure // the error that the engine has put into the stream
 
-	refusal resume.Refusal // by the plugin, if any
+	refusal resume.Refusal // set if the plugin has refused to continue the stream
 }
 
 func (a *attempt) newEventReader(from *rank, body io.Reader, memory *allowance) *eventReader {
@@ -48,7 +48,7 @@ func (r *eventReader) next() ([]byte, *failure) {
 	r.buffer = r.memory.shrink(r.buffer[:copy(r.buffer, r.buffer[r.whole:])])
 	r.whole, r.checked, r.searched = 0, r.checked-r.whole, r.searched-r.whole
 	for r.whole == 0 {
-		if r.err == io.EOF && r.ending { // without the final empty line
+		if r.err == io.EOF && r.ending { // accept a last event that lacks its final empty line
 			r.whole, r.done = r.checked, true
 			break
 		}
@@ -129,7 +129,7 @@ func (r *eventReader) data(value []byte) *failure {
 	return nil
 }
 
-// streamedError treats an error in a stream as if it had come with its status.
+// streamedError converts an error event into the failure that an HTTP error response with the same status would give.
 func streamedError(e *engine, event json.RawMessage) *failure {
 	status := int(gjson.GetBytes(event, "error.code").Int())
 	if status < 400 || status > 599 {

@@ -12,24 +12,25 @@ import (
 	"github.com/serry-project/serry/internal/proxy/recovery"
 )
 
-// surveyChecks is the number of health checks after which an engine is asked again for its models, and for a load that it has not
-// reported.
+// surveyChecks is the number of health checks after which an engine is asked for its models again. An engine that reported no load is also
+// asked for that again then.
 const surveyChecks = 10
 
 // survey is what the health checks of one engine learn besides its health. Only their goroutine uses it.
 type survey struct {
 	checks  int
 	silent  bool        // the engine gave no load when it was last asked
-	numbers []int       // of the engine's data-parallel ranks; nil while they are unknown
-	load    []load.Rank // from the latest check; nil if the engine has reported none
+	numbers []int       // the numbers of the engine's data-parallel ranks; nil while they are unknown
+	load    []load.Rank // the load from the latest check; nil if the engine reported none
 	own     []int       // the proxy's requests on each rank just before that report
 
-	faultPath  string          // where vLLM reports its fault tolerance; empty if it is not known to have that
-	intolerant bool            // it is known not to
-	fault      recovery.Status // from the latest answer
+	faultPath  string          // the path of vLLM's fault tolerance status; empty if none is known
+	intolerant bool            // the engine is known to have no fault tolerance
+	fault      recovery.Status // the latest fault tolerance status
 }
 
-// update asks a healthy engine. fresh says that another server may have taken its address.
+// update queries an engine that has passed a health check. fresh is true if another server may have taken over its address, in which case
+// the earlier results are discarded.
 func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 	if fresh {
 		*s = survey{}
@@ -40,10 +41,11 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 		f.readModels(ctx, e)
 	}
 	sglang := f.isSGLang(e)
-	if e.takesProbes && (s.faultPath != "" || due && !s.intolerant) { // only this goroutine writes takesProbes
+	if e.takesProbes && (s.faultPath != "" || due && !s.intolerant) { // no lock is needed: only this goroutine writes takesProbes
 		s.readFault(ctx, f, e)
 	}
-	if sglang && (fresh || due && s.numbers == nil) { // this waits for the scheduler, so it is not repeated
+	// /server_info waits for SGLang's scheduler, so it is requested only until it has answered.
+	if sglang && (fresh || due && s.numbers == nil) {
 		if info, err := f.get(ctx, e.URL+"/server_info", true); err == nil {
 			s.numbers = upTo(load.SGLangRanks(info))
 		}

@@ -12,9 +12,9 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// A stream changes its instance after a failure, or moves because its instance is drained. Either way the new instance is on trial: it
-// gets a copy of the stream, and the client gets nothing from it until it has shown that it continues the answer. If it fails before
-// that, the stream is as it was. A stream that moves keeps its old attempt open meanwhile, and can go on there.
+// A stream changes its instance after a failure, or moves because its instance is drained. Either way the new instance starts on trial: it
+// works on a copy of the stream's state, and the client gets nothing from it until it has shown that it continues the answer. If it fails
+// before that, the stream's state is unchanged. A moving stream keeps its old attempt open during the trial, and can continue there.
 
 // The outcomes of a stream that leaves its instance.
 const (
@@ -24,7 +24,7 @@ const (
 	streamFailed    = "failed"  // no instance has taken it
 )
 
-// The least and the longest pause between two rounds of attempts.
+// The shortest and the longest pause between two rounds of attempts.
 const (
 	minBackoff = 50 * time.Millisecond
 	maxBackoff = 2 * time.Second
@@ -37,7 +37,7 @@ var errMove = fail(http.StatusServiceUnavailable, "moving", "the stream moves to
 type trial struct {
 	original resume.Stream
 	previous *attempt // the paused attempt of a stream that moves; otherwise nil
-	held     []byte   // events for the client
+	held     []byte   // events held back from the client until the trial succeeds
 }
 
 // backoff spaces the rounds of a stream's attempts. The zero value is ready.
@@ -56,10 +56,10 @@ func (c *call) newRound() {
 		c.setbacks[i].retried = true
 	}
 	b.pause = min(max(2*b.pause, minBackoff), maxBackoff)
-	b.until = now.Add(b.pause/2 + rand.N(b.pause/2)) // the streams of a dead instance must not all arrive together again
+	b.until = now.Add(b.pause/2 + rand.N(b.pause/2)) // jitter, so that the streams of a dead instance do not all retry at once
 }
 
-// continueStream looks for instances that go on with a stream whose instance has failed, until one has finished it.
+// continueStream tries other instances for a stream whose instance has failed, until one of them has finished it.
 func (c *call) continueStream(ctx context.Context, last *failure) *failure {
 	cfg := &c.proxy.cfg
 	var deadline time.Time
@@ -91,8 +91,8 @@ func (c *call) continueStream(ctx context.Context, last *failure) *failure {
 	}
 }
 
-// awaitPlace returns the next attempt to continue a stream, or nil if there is none by the deadline. Instances that the stream has not
-// tried yet get their turn however late it is.
+// awaitPlace returns the next attempt to continue a stream, or nil if there is none by the deadline. An instance that the stream has not
+// tried yet is used even after the deadline.
 func (c *call) awaitPlace(ctx context.Context, deadline time.Time) *attempt {
 	for {
 		if a, _ := c.place(ctx); a != nil {
@@ -120,7 +120,8 @@ func (c *call) giveUp(ctx context.Context, last, refusal *failure) *failure {
 	return c.proxy.noInstance()
 }
 
-// follow runs an attempt, and those to which its stream moves. It returns the last one, which has ended, and its failure.
+// follow runs an attempt, and any further attempts to which its stream moves. It returns the last attempt, which has ended, and its
+// failure.
 func (c *call) follow(ctx context.Context, a *attempt) (*attempt, *failure) {
 	f, warned := a.run(), false
 	for f == errMove {
@@ -139,7 +140,8 @@ func (c *call) follow(ctx context.Context, a *attempt) (*attempt, *failure) {
 				continue
 			}
 			next.end(f)
-			if f.culprit == nil { // any instance would fail at this point of the stream, and each trial pauses it
+			// Any instance would fail at this point of the stream, and each trial pauses the stream, so wait longer before the next.
+			if f.culprit == nil {
 				a.stayUntil = time.Now().Add(maxBackoff + 10*time.Since(next.started))
 			}
 		}
@@ -158,7 +160,8 @@ func (a *attempt) wantsMove(now time.Time) bool {
 	return s == nil || !s.Finished()
 }
 
-// judge takes the events of an attempt on trial, and the failure that follows them. It returns the events that the client gets now.
+// judge decides whether an attempt on trial takes the stream over, given its next events and the failure, if any, that follows them. It
+// holds the events back until the trial succeeds, and then clears a.trial and returns all of them for the client.
 func (a *attempt) judge(events []byte, done bool, f *failure) ([]byte, *failure) {
 	t := a.trial
 	if t.held = append(t.held, events...); int64(len(t.held)) > a.proxy.cfg.MaxBody {
@@ -179,7 +182,7 @@ func (a *attempt) judge(events []byte, done bool, f *failure) ([]byte, *failure)
 	return t.held, f
 }
 
-// interrupted returns the error that ends a tracked stream which the client has begun to get.
+// interrupted records the failure of a tracked stream of which the client already has a part, and returns the error to send to the client.
 func (c *call) interrupted(f *failure) *failure {
 	switch {
 	case f.code == notContinuableCode || f.code == crashingCode:

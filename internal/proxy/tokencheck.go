@@ -8,20 +8,20 @@ import (
 	"github.com/serry-project/serry/internal/proxy/prefix"
 )
 
-// The local tokenizer is compared with the engine's for the first requests of each kind, and then for one in so many.
+// The local tokenizer is compared with the engine's for the first firstChecks requests of each kind, and then for one in checkEvery.
 const (
 	firstChecks = 4
 	checkEvery  = 64
 )
 
-// promptKind is the requests that the local tokenizer gets right or wrong together. No client chooses its values.
+// promptKind is a class of requests that the local tokenizer gets either all right or all wrong. Its values never come from a client.
 type promptKind struct {
-	model string // as the engine lists it
+	model string // the model's name as the engine lists it
 	chat  bool
 }
 
-// tokenChecks records for which requests the local tokenizer may be used. A folder of another model or revision, or another chat
-// template, would otherwise give keys that no event confirms.
+// tokenChecks records for which kinds of requests the local tokenizer may be used. A tokenizer folder from another model or revision, or
+// with another chat template, would otherwise produce prefix keys that match no KV event.
 type tokenChecks struct {
 	mu    sync.Mutex
 	uses  map[promptKind]int
@@ -46,7 +46,7 @@ func (t *tokenChecks) sample(kind promptKind) bool {
 	return t.uses[kind] <= firstChecks || t.uses[kind]%checkEvery == 0
 }
 
-// distrust returns false if the kind was known to be wrong.
+// distrust marks the local tokenizer as wrong for a kind. It returns false if it was marked already.
 func (t *tokenChecks) distrust(kind promptKind) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -55,8 +55,8 @@ func (t *tokenChecks) distrust(kind promptKind) bool {
 	return first
 }
 
-// checkTokens compares the local tokens of a sampled request with an engine's. It works in the background, so that a slow engine
-// delays nobody. An engine that gives no tokens proves nothing.
+// checkTokens compares the local tokens of a sampled request with an engine's. It runs in the background, so that a slow engine does not
+// delay the request. If the engine returns no tokens, the check is skipped.
 func (c *call) checkTokens(kind promptKind, at *rank, local []int32) {
 	p := c.proxy
 	if at == nil || len(local) < prefix.Block || !p.tokenChecks.sample(kind) {

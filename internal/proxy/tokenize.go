@@ -22,14 +22,14 @@ type Tokenize string
 
 // The sources of tokens.
 const (
-	Auto   Tokenize = "auto"   // Engine if any instance sends events, otherwise Text
+	Auto   Tokenize = "auto"   // like Engine if any instance publishes KV events, and otherwise like Text
 	Engine Tokenize = "engine" // an instance's /tokenize
-	Text   Tokenize = "text"   // every four bytes of the text count as a token; these never match events
+	Text   Tokenize = "text"   // every four bytes of text count as a token; such tokens never match KV events
 )
 
 const (
 	tokenizeTimeout = 5 * time.Second
-	maxTokens       = 1 << 21 // of a prompt that are looked at
+	maxTokens       = 1 << 21 // only this many tokens of a prompt are used for routing
 	bytesPerToken   = 4
 )
 
@@ -71,7 +71,7 @@ func (c *call) describe(ctx context.Context) (policy.Request, string) {
 		markMedia(tokens, media)
 	}
 	salt, opaque := r.get("cache_salt").Str, media != nil || !tokenizable
-	for _, name := range [...]string{"image_data", "video_data", "audio_data"} { // of /generate
+	for _, name := range [...]string{"image_data", "video_data", "audio_data"} { // the media fields of /generate
 		if r.has(name) {
 			salt, opaque = salt+strconv.Itoa(int(mediaToken(r.get(name)))), true
 		}
@@ -136,7 +136,8 @@ func templateField(name string) bool {
 	return false
 }
 
-// tokenizeHere returns nil if a request has options for its tokens, or if a chat has more than roles and texts.
+// tokenizeHere tokenizes a prompt with the local tokenizer. It returns nil if the request has options that change its tokens, or if a chat
+// has more than roles and texts.
 func (p *Proxy) tokenizeHere(ctx context.Context, r *request, at *rank) []int32 {
 	t := p.cfg.Tokenizer
 	if slices.ContainsFunc(r.fields, func(f field) bool { return templateField(f.name) && f.value != "null" }) || p.tokenizing.Acquire(ctx, 1) != nil {
@@ -169,8 +170,8 @@ func plainMessages(r *request) []tokenizer.Message {
 	return messages
 }
 
-// vllmTemplateArguments returns the member chat_template_kwargs with what vLLM adds to it for a chat but not for /tokenize, or ""
-// if that is nothing.
+// vllmTemplateArguments returns the JSON member chat_template_kwargs, extended by the arguments that vLLM adds for a chat request but not
+// for /tokenize. It returns "" if there are no such arguments.
 func vllmTemplateArguments(r *request) string {
 	if !r.has("documents") && !r.has("reasoning_effort") {
 		return ""

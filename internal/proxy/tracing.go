@@ -12,9 +12,9 @@ import (
 )
 
 // The current span travels in the header traceparent, not in a context, because some calls to engines outlive the request's context.
-// Without a tracer that header is passed on like any other. No span has a prompt, a key or a query.
+// Without a tracer, that header is forwarded like any other. No span contains a prompt, an API key or a URL query.
 
-// startSpan starts a child of the span that a header names, and makes the header name the child.
+// startSpan starts a child of the span in header's traceparent, and updates traceparent to refer to the child.
 func (p *Proxy) startSpan(header http.Header, name string, kind trace.SpanKind, attributes ...attribute.KeyValue) trace.Span {
 	format, carrier := propagation.TraceContext{}, propagation.HeaderCarrier(header)
 	ctx, span := p.cfg.Tracer.Start(format.Extract(context.Background(), carrier), name, trace.WithSpanKind(kind), trace.WithAttributes(attributes...))
@@ -65,6 +65,7 @@ func (p *Proxy) tracedRoundTrip(name string, request *http.Request) (*http.Respo
 	return response, nil
 }
 
+// tracedBody is a response body that ends its span when it is closed.
 type tracedBody struct {
 	io.ReadCloser
 	span trace.Span

@@ -10,29 +10,29 @@ import (
 	"gonum.org/v1/gonum/lapack/lapack64"
 )
 
-// The published values. Those of prefill, loading, decoding and the handover are fits to the paper's Figure 14.
+// The published values. Those for prefill, loading, decoding and the handover are fitted to the paper's Figure 14.
 const (
 	prefillFixed     = 0.0441
 	prefillPerToken  = 1.10623e-4
 	prefillPerSquare = 7.57688e-10
-	loadPerToken     = 2.48e-6       // a cached token, from host memory to the GPU
-	FetchPerToken    = 327680 / 87e9 // a token's KV bytes from another node, at 4 x 200 Gbit/s
-	handoverPerToken = 7.1e-6        // from the prefiller into the decoder's GPU
+	loadPerToken     = 2.48e-6       // loading a cached token from host memory into the GPU
+	FetchPerToken    = 327680 / 87e9 // fetching a token's KV bytes from another node, at 4 x 200 Gbit/s
+	handoverPerToken = 7.1e-6        // moving a token from the prefiller into the decoder's GPU
 	stepFixed        = 26.29e-3
 	stepPerToken     = 3.453e-8
 )
 
-// batchCost is what a decode step takes more with a larger batch, from Vidur's profile of the same model on A100s.
+// batchCost is the extra time of a decode step by batch size, from Vidur's profile of the same model on A100s.
 var batchCost = []struct{ size, seconds float64 }{
 	{1, 0}, {16, 0.5e-3}, {64, 1.4e-3}, {128, 4.8e-3}, {256, 16.7e-3}, {512, 38.6e-3}, {1024, 82.2e-3},
 }
 
 const terms = 5
 
-// Terms are the parts of a time, each as the published values predict it. A Model weighs them.
+// Terms are the components of a duration, each as the published values predict it. A Model gives each a weight.
 type Terms [terms]float64
 
-// Prefill returns the terms of a prompt of n tokens, of which cached are reused, and fetched of those come from elsewhere.
+// Prefill returns the terms for a prompt of n tokens. cached of them are reused, and fetched of the reused ones come from another node.
 func Prefill(n, cached, fetched int) Terms {
 	all, reused := float64(n), float64(cached)
 	return Terms{prefillFixed, prefillPerToken * (all - reused), prefillPerSquare * (all*all - reused*reused),
@@ -42,7 +42,7 @@ func Prefill(n, cached, fetched int) Terms {
 // Handover returns the terms of the time from the end of a prefill to the decoder's first token.
 func Handover(n int) Terms { return Terms{stepFixed, handoverPerToken * float64(n)} }
 
-// Step returns the terms of one decode step for a batch of requests with so many tokens of context in all.
+// Step returns the terms of one decode step for batch requests, whose contexts add up to the given number of tokens.
 func Step(batch, tokens int) Terms {
 	size, i := float64(max(batch, 1)), 1
 	for i < len(batchCost)-1 && batchCost[i].size < size {
@@ -65,7 +65,7 @@ func (t Terms) Plus(factor float64, u Terms) Terms {
 
 const (
 	forgetting = 0.98 // the weight that earlier observations keep with each new one
-	ridge      = 0.05 // keeps the shape near the published one where observations say nothing
+	ridge      = 0.05 // keeps the shape near the published one where observations do not determine it
 	smoothing  = 0.1  // the weight of the newest observation in the scale and the error
 	outlier    = 3    // an observation counts as at most this many times longer or shorter than its prediction
 )
@@ -79,12 +79,12 @@ type Model struct {
 	err     float64
 	samples int
 
-	gram, factor    [terms * terms]float64 // the regression's normal equations, and room to solve them
+	gram, factor    [terms * terms]float64 // gram and right are the normal equations; factor and solution are scratch
 	right, solution Terms
 }
 
-// NewModel returns the published model. Errors are relative to the time, or to floor if that is longer, so that noise in
-// times too short to matter does not discredit the model.
+// NewModel returns a model with the published values. Errors are relative to the duration, or to floor if that is longer, so that noise in
+// negligible durations does not make the model look wrong.
 func NewModel(floor float64) *Model {
 	m := &Model{scale: 1, floor: floor}
 	for i := range terms {
@@ -93,7 +93,7 @@ func NewModel(floor float64) *Model {
 	return m
 }
 
-// Predict returns the time for some terms.
+// Predict returns the predicted duration for the given terms.
 func (m *Model) Predict(t Terms) float64 {
 	w := &m.shape
 	return m.scale * (w[0]*t[0] + w[1]*t[1] + w[2]*t[2] + w[3]*t[3] + w[4]*t[4])
@@ -115,7 +115,8 @@ func (m *Model) Observe(t Terms, seconds float64) {
 	m.samples++
 	by, ratio, step := predicted/m.scale, seconds/predicted, 1/float64(m.samples)
 	clamp := func(ratio float64) float64 { return min(max(ratio, 1.0/outlier), outlier) }
-	if step < smoothing { // until then the scale is the geometric mean, so the first observation sets it
+	// For the first observations the scale is their geometric mean, so the very first one sets it. Later it is a moving average.
+	if step < smoothing {
 		ratio, step = clamp(ratio), smoothing
 	}
 	m.scale *= math.Pow(ratio, step)
@@ -125,7 +126,7 @@ func (m *Model) Observe(t Terms, seconds float64) {
 // fitShape adds the equation shape . x = y, and solves the normal equations. It calls LAPACK directly, because mat.Cholesky
 // also estimates the condition number, which takes longer than the rest.
 func (m *Model) fitShape(x Terms, y float64) {
-	const renewal = (1 - forgetting) * ridge // the ridge itself is not forgotten
+	const renewal = (1 - forgetting) * ridge // adds back the part of the ridge that forgetting removes
 	for i := range terms {
 		m.right[i] = forgetting*m.right[i] + x[i]*y + renewal
 		for j := i; j < terms; j++ {

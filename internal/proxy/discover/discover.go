@@ -11,12 +11,12 @@ import (
 	"strings"
 )
 
-// Target is an engine's addresses. Ports that are 0 are not known.
+// Target holds an engine's addresses. A port of 0 is unknown.
 type Target struct {
 	URL       string // without a final slash
 	Host      string
 	Bootstrap int
-	Events    int // of the KV events of data-parallel rank 0
+	Events    int // the port of the KV events of data-parallel rank 0
 	Replay    int
 	Group     string // equal for the ranks of one vLLM group, if the source tells groups apart
 }
@@ -32,14 +32,15 @@ func (t Target) Targets(context.Context) ([]Target, error) { return []Target{t},
 
 func (t Target) String() string { return t.URL }
 
-// DNS is an engine at each address of a name.
+// DNS is a Source with one engine at each address of a DNS name.
 type DNS struct {
 	Lookup   func(ctx context.Context, host string) ([]string, error)
 	url      url.URL
 	template Target
 }
 
-// Targets resolves the name. A name that does not exist has no engines, as that of a headless Service without ready pods.
+// Targets resolves the name. A name that does not exist yields no engines and no error, because that is how a headless Service without
+// ready pods resolves.
 func (d *DNS) Targets(ctx context.Context) ([]Target, error) {
 	addresses, err := d.Lookup(ctx, d.template.Host)
 	if missing, ok := errors.AsType[*net.DNSError](err); ok && missing.IsNotFound {

@@ -12,7 +12,7 @@ import (
 
 const maxFileBytes = 1 << 20
 
-// File is the engines whose URLs a file lists, one on each line. Whoever changes it should rename a complete file into its place.
+// File is a Source that reads engine URLs from a file, one per line. To change the file, rename a complete new one into its place.
 type File struct {
 	path      string
 	bootstrap int

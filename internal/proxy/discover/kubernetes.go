@@ -27,15 +27,16 @@ const ServiceAccount = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 const maxPodList = 256 << 20
 
-// Cluster lists the pods of one namespace. That is one GET, for which client-go would double the size of the program.
+// Cluster lists the pods of one Kubernetes namespace. That takes a single GET request, so it does not use client-go, which would double the
+// size of the program.
 type Cluster struct {
-	pods   string // the URL
-	token  string // the file, which Kubernetes renews; empty for none
+	pods   string // the URL of the list of pods
+	token  string // the path of the token file, which Kubernetes renews; empty for none
 	client *http.Client
 }
 
-// NewCluster returns the API at a URL that needs no credentials, such as that of kubectl proxy. If api is empty, it returns the
-// API of this pod's cluster, with the credentials in the folder account. The default namespace is the pod's.
+// NewCluster returns a client for the Kubernetes API at the URL api, which must need no credentials, as with kubectl proxy. If api is
+// empty, it uses the API of this pod's cluster, with the credentials in the folder account; namespace then defaults to the pod's.
 func NewCluster(api, namespace, account string) (*Cluster, error) {
 	transport := &http.Transport{}
 	c := &Cluster{client: &http.Client{Transport: transport}}
@@ -61,11 +62,12 @@ func NewCluster(api, namespace, account string) (*Cluster, error) {
 	return c, nil
 }
 
-// Pods returns the source of the ready pods that match a label selector. port is the name or number of their API's port, or
-// empty to look for it. Their other ports are found by name: bootstrap, kv-events and kv-replay. Without a port, a pod with the ports
-// rank0, rank1 and so on has an engine at each, with the port bootstrap0, bootstrap1 and so on if there is one.
+// Pods returns a Source of the ready pods that match a label selector. port is the name or number of the engine's API port, or empty to
+// detect it. The other ports are found by their names: bootstrap, kv-events and kv-replay. If port is empty, a pod with ports named rank0,
+// rank1 and so on has one engine at each of them, whose bootstrap port is bootstrap0, bootstrap1 and so on, if that exists.
 func (c *Cluster) Pods(selector, port string) Source { return &podSource{c, selector, port} }
 
+// podSource is the Source that Cluster.Pods returns.
 type podSource struct {
 	*Cluster
 	selector, port string
@@ -73,8 +75,10 @@ type podSource struct {
 
 func (s *podSource) String() string { return "pods with " + s.selector }
 
+// condition is an entry of a pod's status.conditions.
 type condition struct{ Type, Status string }
 
+// pod holds the fields of a Kubernetes Pod that discovery reads.
 type pod struct {
 	Metadata struct {
 		Name, DeletionTimestamp string
@@ -96,7 +100,7 @@ type pod struct {
 }
 
 func (s *podSource) Targets(ctx context.Context) ([]Target, error) {
-	query := url.Values{"labelSelector": {s.selector}, "resourceVersion": {"0"}} // from the API server's cache
+	query := url.Values{"labelSelector": {s.selector}, "resourceVersion": {"0"}} // version 0 lets the API server answer from its cache
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, s.pods+"?"+query.Encode(), nil)
 	if err != nil {
 		return nil, err
@@ -130,7 +134,8 @@ func (s *podSource) Targets(ctx context.Context) ([]Target, error) {
 		p := &list.Items[i]
 		if ranks := p.rankPorts(); s.port == "" && len(ranks) > 1 {
 			for rank, port := range ranks {
-				if p.running() { // a pod's readiness is that of one rank, and the others may work without it
+				// Readiness is ignored here, because it reflects only one rank, and the others may work without that rank.
+				if p.running() {
 					t := p.target(port)
 					t.Bootstrap = cmp.Or(p.port("bootstrap"+strconv.Itoa(rank)), t.Bootstrap)
 					targets = append(targets, t)
@@ -193,7 +198,8 @@ func (p *pod) port(name string) int { return p.firstPort(func(n string) bool { r
 var (
 	// neverAPI matches the ports of service meshes, and the engine's ports for other protocols.
 	neverAPI = regexp.MustCompile(`envoy|istio|linkerd|mesh|bootstrap|^kv-|zmq|nixl|grpc`)
-	// rarelyAPI matches ports that are the API only if there is no other: an engine serves its metrics there too.
+	// rarelyAPI matches ports that are taken for the API only as a last resort. They can be the API, because an engine serves its metrics
+	// on its API port.
 	rarelyAPI = regexp.MustCompile(`metric|prom|admin|health|status|debug`)
 )
 

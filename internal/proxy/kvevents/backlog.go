@@ -16,10 +16,10 @@ type backlog struct {
 	filling changeList
 	dropped int
 
-	taken changeList // the sender's; the two lists take turns, so that a steady flow allocates nothing
+	taken changeList // owned by the sender; swapped with filling, so that a steady flow allocates nothing
 }
 
-// changeList has changes, and the bytes that they refer to.
+// changeList holds changes, and copies of the keys and tenant names that they refer to.
 type changeList struct {
 	changes []storeport.Change
 	bytes   []byte
@@ -36,7 +36,8 @@ func (b *backlog) add(c storeport.Change) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	l := &b.filling
-	if c.Kind == storeport.Cleared { // a watch begins with one for each tenant, however many there are
+	// A watch begins with one Cleared change for each tenant. There may be any number of them, so they do not count towards the limit.
+	if c.Kind == storeport.Cleared {
 		b.limit++
 	}
 	if len(l.changes) >= b.limit {
@@ -51,7 +52,7 @@ func (b *backlog) add(c storeport.Change) {
 	}
 }
 
-// take returns the waiting changes, which are valid until the next call, and how many after them were dropped.
+// take returns the waiting changes, which are valid until the next call, and the number of later changes that were dropped.
 func (b *backlog) take() (changes []storeport.Change, dropped int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -22,10 +22,11 @@ var positional = map[string][]string{
 
 var kinds = map[string]prefix.EventKind{"BlockStored": prefix.Stored, "BlockRemoved": prefix.Removed, "AllBlocksCleared": prefix.Cleared}
 
-// Decoder decodes the batches of one run of an engine. The zero value is ready.
+// Decoder decodes the event batches of one engine process. The zero value is ready to use.
 //
-// A hybrid model has several cache groups, and only one with full attention keeps all blocks of a prefix. The decoder follows the
-// first such group that it sees, and group 0 until then. It has to remember the group, because removals do not name its kind.
+// A hybrid model has several cache groups, and only a group with full attention keeps all blocks of a prefix. The decoder follows the first
+// such group that it sees, and group 0 until then. It has to remember the group, because removal events do not say which kind of attention
+// their group has.
 type Decoder struct {
 	group  uint64
 	chosen bool
@@ -72,6 +73,7 @@ func (d *Decoder) Decode(payload []byte) (events []prefix.Event, err error) {
 	return events, err
 }
 
+// event is a decoded event, with the fields that Decode needs to filter it by cache group and to find its salt.
 type event struct {
 	prefix.Event
 	group                  uint64
@@ -108,7 +110,7 @@ func (r *reader) skip() {
 	}
 }
 
-// array returns the length of an array, which is at most the number of bytes that follow.
+// array reads an array header and returns the length. It fails if the length exceeds the number of remaining bytes.
 func (r *reader) array() int {
 	n := read(r, msgp.ReadArrayHeaderBytes)
 	if r.err == nil && uint64(n) > uint64(len(r.rest)) {
@@ -216,7 +218,7 @@ func (r *reader) field(e *event, name string) {
 		case medium != "GPU":
 			e.Medium = prefix.Disk
 		}
-	case "extra_keys": // one for each block; a salt is in the first
+	case "extra_keys": // one entry for each block; a cache salt is in the first
 		for i, n := 0, r.array(); i < n; i++ {
 			e.Scoped = e.Scoped || i == 0 && !r.is(msgp.NilType)
 			if i == 0 && r.is(msgp.ArrayType) {

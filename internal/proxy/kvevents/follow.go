@@ -8,16 +8,16 @@ import (
 	"github.com/serry-project/serry/internal/proxy/prefix"
 )
 
-// maxSilence is how long a master may send nothing, until it has shown that it sends heartbeats. Mooncake's does not.
+// maxSilence is how long a master may send nothing, as long as it has not sent a heartbeat. Mooncake's master sends no heartbeats.
 const maxSilence = 10 * time.Minute
 
-// StoreSink gets what a subscription to a store learns, from one goroutine.
+// StoreSink receives the events of a store subscription. All calls come from one goroutine.
 type StoreSink interface {
-	// Reset says that the events so far no longer describe the pool.
+	// Reset is called when the events so far no longer describe the pool.
 	Reset()
-	// Apply gets the events of a batch that are about KV blocks, and the number of its other ones.
+	// Apply receives the events of a batch that are about KV blocks, and the number of other events in the batch.
 	Apply(events []prefix.PoolEvent, others int)
-	// Complete says that the events since Reset have covered the whole pool. Mooncake's own master never gets that far.
+	// Complete is called when the events since Reset have covered the whole pool. That never happens with Mooncake's own master.
 	Complete()
 	Gap()
 	Failed(err error)

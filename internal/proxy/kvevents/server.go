@@ -19,11 +19,11 @@ import (
 )
 
 const (
-	// MinBacklog leaves room for a step of the scan, and for the changes during it.
+	// MinBacklog is the smallest Server.Backlog. It leaves room for one step of the scan of the pool, and for the changes during that step.
 	MinBacklog = 4096
 
 	maxSubscribers = 64
-	maxBatch       = 64 // events
+	maxBatch       = 64 // events per batch
 	heartbeat      = time.Second
 	sendTimeout    = 30 * time.Second
 )
@@ -38,7 +38,7 @@ const (
 type Server struct {
 	Open     func(storeport.Observer) (storeport.Watch, error)
 	Envelope Envelope
-	Backlog  int // events that may wait for one subscriber; at least MinBacklog
+	Backlog  int // how many events may wait for one subscriber; at least MinBacklog
 	Log      *slog.Logger
 
 	Counters Counters
@@ -89,13 +89,14 @@ func (s *Server) serve(ctx context.Context, tcp net.Conn) error {
 	}
 	defer socket.close()
 	_ = tcp.SetDeadline(time.Now().Add(timeout))
-	if _, err := socket.message(); err != nil { // its subscription, before which its library would discard our messages
+	// Wait for the subscription message. Until the subscriber has sent it, its ZeroMQ library would discard our messages.
+	if _, err := socket.message(); err != nil {
 		return err
 	}
 	_ = tcp.SetDeadline(time.Time{})
 	go func() {
 		defer cancel()
-		_, _ = io.Copy(io.Discard, tcp) // our heartbeats answer its pings
+		_, _ = io.Copy(io.Discard, tcp) // pings need no reply, since our heartbeats show that we are alive
 	}()
 	s.Counters.Subscribers.Add(1)
 	defer s.Counters.Subscribers.Add(-1)
@@ -116,15 +117,15 @@ func (s *Server) serve(ctx context.Context, tcp net.Conn) error {
 	return ctx.Err()
 }
 
-// stream is what one subscriber is sent.
+// stream is the state of the events sent to one subscriber.
 type stream struct {
 	*Server
 	socket       *socket
-	sequence, id uint64 // of the next batch and event
+	sequence, id uint64 // the sequence number of the next batch, and the id of the next event
 	payload      []byte
 }
 
-// run sends the pool's contents and changes until some are dropped.
+// run sends the pool's contents and then its changes, until the backlog overflows. It returns the number of changes that were dropped.
 func (x *stream) run(ctx context.Context) (dropped int, err error) {
 	backlog := newBacklog(x.Backlog)
 	watch, err := x.Open(backlog.add)
@@ -141,7 +142,7 @@ func (x *stream) run(ctx context.Context) (dropped int, err error) {
 			select {
 			case <-backlog.ready:
 			case <-idle.C:
-				scan = true // finds out whether the master still leads
+				scan = true // Scan fails if the master is no longer the leader
 			case <-ctx.Done():
 				return 0, ctx.Err()
 			}

@@ -15,7 +15,7 @@ const (
 	timeout = 5 * time.Second
 
 	maxFrame  = 64 << 20
-	maxFrames = 8 // of a message
+	maxFrames = 8 // frames per message
 )
 
 // socket is one ZeroMQ connection. The library's sockets would hide a reconnection, after which events are missing.
@@ -25,7 +25,7 @@ type socket struct {
 	stop func() bool
 }
 
-// dial connects. The end of ctx closes the socket.
+// dial connects to a ZeroMQ peer. The socket is closed when ctx ends.
 func dial(ctx context.Context, address string, kind zmq4.SocketType) (*socket, error) {
 	tcp, err := (&net.Dialer{Timeout: timeout}).DialContext(ctx, "tcp", address)
 	if err != nil {
@@ -34,7 +34,7 @@ func dial(ctx context.Context, address string, kind zmq4.SocketType) (*socket, e
 	return open(ctx, tcp, kind)
 }
 
-// open greets the other end of a connection, which it closes if that fails.
+// open performs the ZeroMQ handshake on a connection, and closes the connection if that fails.
 func open(ctx context.Context, tcp net.Conn, kind zmq4.SocketType) (*socket, error) {
 	s := &socket{tcp: tcp, stop: context.AfterFunc(ctx, func() { _ = tcp.Close() })}
 	_ = tcp.SetDeadline(time.Now().Add(timeout))
@@ -68,7 +68,7 @@ func (s *socket) message() (zmq4.Msg, error) {
 }
 
 func (s *socket) handshake(kind zmq4.SocketType) (err error) {
-	defer func() { // the library trusts the lengths in a peer's metadata
+	defer func() { // the library trusts the lengths in a peer's metadata, and panics on bad ones
 		if r := recover(); r != nil {
 			err = fmt.Errorf("malformed ZeroMQ handshake: %v", r)
 		}
@@ -92,7 +92,7 @@ const (
 type limitedConn struct {
 	net.Conn
 	body   uint64 // bytes until the next header
-	digits int    // bytes of a length that are still to come
+	digits int    // bytes of the current header's length field that are still to come
 	length uint64
 	frames int
 }

@@ -77,7 +77,7 @@ func (e *Envelope) appendEvent(b []byte, c *storeport.Change, id uint64, millis 
 	default:
 		b = optional("medium", "cpu")
 	}
-	b = optional("group_id", "") // the master knows only a hash of it
+	b = optional("group_id", "") // the master keeps only a hash of the group id
 	b = msgp.AppendStringFromBytes(field("object_key"), c.Key)
 	b = msgp.AppendArrayHeader(field("seq_hashes"), 0)
 	b = optional("base_block_idx", "")
@@ -95,8 +95,8 @@ func (e *Envelope) appendEvent(b []byte, c *storeport.Change, id uint64, millis 
 	return b
 }
 
-// decodeStore returns the events of a batch that are about KV blocks, and the number of all its events. It leaves out "cleared",
-// which follows either a gap or the removal of each object.
+// decodeStore returns the events of a batch that are about KV blocks, and the total number of events in the batch. It ignores "cleared"
+// events, which are redundant: one comes only after a gap, or after a removal event for each object.
 func decodeStore(payload []byte) (events []prefix.PoolEvent, all int, err error) {
 	r := reader{rest: payload}
 	if r.array() < 2 && r.err == nil {

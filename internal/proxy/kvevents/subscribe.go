@@ -18,9 +18,9 @@ const (
 	endOfReplay = math.MaxUint64
 )
 
-// Sink gets what a subscription learns, from one goroutine.
+// Sink receives the events of an engine subscription. All calls come from one goroutine.
 type Sink interface {
-	// Reset says that the events so far no longer describe the cache. Further events follow only if connected is set.
+	// Reset is called when the events so far no longer describe the cache. Further events follow only if connected is set.
 	Reset(connected bool)
 	Apply(events []prefix.Event)
 	// Gap reports missing batches, and whether a replay supplied all of them.
@@ -29,22 +29,24 @@ type Sink interface {
 	Failed(err error)
 }
 
-// AnyRank is the Rank of a Publisher that need not be checked.
+// AnyRank as a Publisher's Rank accepts the events of any data-parallel rank.
 const AnyRank = -1
 
-// Publisher is an engine's sockets.
+// Publisher holds the addresses of an engine's KV event sockets.
 type Publisher struct {
 	Address string
-	Replay  string // if set, the engine repeats recent batches there: they rebuild the cache's state after a connection, and fill gaps
-	Rank    int    // the data-parallel rank whose batches are expected
+	// Replay, if set, is where the engine resends recent batches on request. They rebuild the cache's state after connecting, and fill
+	// gaps.
+	Replay string
+	Rank   int // the data-parallel rank whose batches are expected
 }
 
-// Subscribe follows the first of some publishers that answers for the right rank. It reconnects as needed until ctx ends.
+// Subscribe follows the first of the candidates that publishes the events of the expected rank. It reconnects as needed until ctx ends.
 func Subscribe(ctx context.Context, candidates []Publisher, sink Sink) {
 	redial(ctx, candidates, sink.Failed, func(p Publisher) error { return (&subscription{Publisher: p, sink: sink}).run(ctx) })
 }
 
-// redial follows each candidate in turn until that fails, and reports the failures of each round.
+// redial calls follow on each candidate in turn, until ctx ends. After each round it passes that round's errors to failed.
 func redial[T any](ctx context.Context, candidates []T, failed func(error), follow func(T) error) {
 	for {
 		var failures []error
@@ -63,6 +65,7 @@ func redial[T any](ctx context.Context, candidates []T, failed func(error), foll
 	}
 }
 
+// subscription is the state of one connection to a publisher.
 type subscription struct {
 	Publisher
 	sink    Sink
@@ -71,6 +74,7 @@ type subscription struct {
 	lost    bool   // batches were skipped
 }
 
+// foreign reports whether the publisher's batches come from another rank than the expected one.
 func (s *subscription) foreign() bool {
 	return s.Rank != AnyRank && s.decoder.hasRank && s.decoder.rank != uint64(s.Rank)
 }
@@ -81,7 +85,7 @@ func (s *subscription) run(ctx context.Context) error {
 		return err
 	}
 	defer live.close()
-	s.sink.Reset(true) // the engine may be a new one
+	s.sink.Reset(true) // the engine may have restarted since the last connection
 	defer s.sink.Reset(false)
 	s.replay(ctx)
 	for !s.foreign() {
@@ -99,8 +103,9 @@ func (s *subscription) run(ctx context.Context) error {
 	return fmt.Errorf("%s has the events of data-parallel rank %d, not of rank %d", s.Address, s.decoder.rank, s.Rank)
 }
 
-// apply passes a batch on, unless a replay has already done so. After missing batches the sink starts again, since they may
-// have removed any block. An event that is not understood is only left out: more like it will come, and would keep the index empty.
+// apply passes a batch to the sink, unless a replay has already done so. If batches are missing, it resets the sink first, since they may
+// have removed any block. An event that cannot be decoded is only skipped: more like it will come, and a reset for each would keep the
+// index empty.
 func (s *subscription) apply(sequence uint64, payload []byte) {
 	if sequence < s.next {
 		return

@@ -12,39 +12,39 @@ type Observation struct {
 	Progress time.Time // when the engine last gave any request a token, as far as the proxy can tell
 	Stalled  time.Time // when a request on the engine last reached the stall timeout
 
-	Reported bool          // the engine's plugin has said for how long the engine has had requests and made no step
-	Silence  time.Duration // that time
+	Reported bool          // the engine's plugin has reported Silence
+	Silence  time.Duration // how long the engine has had requests without making a step
 	Watched  bool          // the engine has requests, and counters that would show its progress on any of them
 
 	Probe Probe // the state of the latest probe
 }
 
-// Probe is the state of a request for one token.
+// Probe is the state of a probe, which is a request for one token that tests whether the engine works.
 type Probe uint8
 
 // The states of a probe.
 const (
-	NoProbe Probe = iota // none was sent, or its outcome was observed before
+	NoProbe Probe = iota // no probe was sent, or its outcome has already been observed
 	Running
 	Passed
 	Failed
 )
 
-// Detector follows one engine. Set the limits before the first observation.
+// Detector decides whether one engine is hung. Set Limit and ProbeTime before the first call of Observe.
 type Detector struct {
-	Limit     time.Duration // without progress, after which an engine is hung
-	ProbeTime time.Duration // that an engine gets to pass a probe before it counts as hung
+	Limit     time.Duration // an engine that makes no progress for this long is hung
+	ProbeTime time.Duration // how long a suspected engine has to pass a probe before it counts as hung
 
 	hung      bool
-	suspected time.Time // since when; zero if the engine is not suspected
+	suspected time.Time // when the current suspicion began; zero if there is none
 	cleared   time.Time // when the last suspicion ended
-	idle      time.Time // when a lack of progress last meant nothing
+	idle      time.Time // when the engine was last unwatched or cleared; earlier silence does not count
 }
 
-// Observe reports whether the engine is hung, and whether to send it a probe now. A hung engine stays so until it passes a probe.
+// Observe reports whether the engine is hung, and whether to send it a probe now. A hung engine stays hung until it passes a probe.
 //
-// A stalled request alone proves nothing, because it may wait in the queue of an engine that works. So may a probe. Without a report,
-// an engine is therefore hung only if no other request has made progress either.
+// A stalled request alone proves nothing, because it may be waiting in the queue of a working engine, and the same is true of a probe.
+// Without a report from the plugin, an engine is therefore hung only if no other request has made progress either.
 func (d *Detector) Observe(o Observation) (hung, probe bool) {
 	if !o.Watched || d.idle.IsZero() {
 		d.idle = o.Now

@@ -12,7 +12,7 @@ import (
 	"github.com/tidwall/gjson"
 )
 
-// Larger numbers are not believed.
+// Limits on the numbers in a report. Higher rank numbers are ignored, and higher request counts are capped.
 const (
 	MaxRanks    = 1024
 	maxRequests = 1 << 20
@@ -20,7 +20,7 @@ const (
 
 // Rank is the load of one data-parallel rank, from all its clients.
 type Rank struct {
-	Number           int // among all ranks of the deployment, of which a server may have only some
+	Number           int // its number in the whole deployment, of which a server may have only some ranks
 	Running, Waiting int
 }
 
@@ -51,9 +51,10 @@ const (
 	vllmWaiting = "vllm:num_requests_waiting"
 )
 
-// VLLM returns the ranks in vLLM's /metrics, in order. There are none with --disable-log-stats.
+// VLLM returns the load of each rank in vLLM's /metrics, sorted by rank. It returns none if vLLM runs with --disable-log-stats.
 func VLLM(metrics []byte) []Rank {
-	var wanted []byte // the rest is mostly histograms, and a thousand times as long
+	// Parse only the two gauges. The rest is mostly histograms, and a thousand times as long.
+	var wanted []byte
 	for line := range bytes.Lines(metrics) {
 		if name, _, ok := bytes.Cut(line, []byte("{")); ok && (string(name) == vllmRunning || string(name) == vllmWaiting) {
 			wanted = append(wanted, line...)
@@ -87,7 +88,7 @@ func VLLM(metrics []byte) []Rank {
 type Counters struct {
 	Known  bool    // false with --disable-log-stats
 	Work   float64 // grows with every step that gives any request a token
-	Aborts float64 // requests that an engine has ended early, as it does when it shuts down; not those whose clients have left
+	Aborts float64 // requests that an engine ended early, as at shutdown; excludes those whose clients disconnected
 }
 
 // VLLMCounters returns the counters in vLLM's /metrics.
@@ -111,7 +112,7 @@ func VLLMCounters(metrics []byte) (c Counters) {
 	return c
 }
 
-// SGLang returns the ranks in SGLang's /v1/loads, in order. A rank that has not reported yet is missing.
+// SGLang returns the load of each rank in SGLang's /v1/loads, sorted by rank. A rank that has not reported yet is missing.
 func SGLang(loads []byte) []Rank {
 	var all ranks
 	if list := gjson.GetBytes(loads, "loads"); list.IsArray() {

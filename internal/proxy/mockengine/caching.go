@@ -20,15 +20,15 @@ import (
 // Caching is a plain engine with an LRU prefix cache. It computes one prompt of token ids at a time, and streams one token. Like
 // vLLM, it publishes KV events and reports its load.
 type Caching struct {
-	Blocks  int                                    // that the cache holds
+	Blocks  int                                    // the capacity of the cache
 	Prefill func(tokens, cached int) time.Duration // the time for a prompt
-	Events  zmq4.Socket                            // a publisher
+	Events  zmq4.Socket                            // the PUB socket for its KV events
 
-	Asked, Hit atomic.Int64 // blocks
+	Asked, Hit atomic.Int64 // the number of prompt blocks looked up, and found in the cache
 
 	requests atomic.Int64
 	mu       sync.Mutex // held during a prefill
-	order    list.List  // of keys, the most recently used first
+	order    list.List  // the cached keys, most recently used first
 	cache    map[prefix.Key]*list.Element
 	sequence uint64
 }

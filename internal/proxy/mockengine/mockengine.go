@@ -28,14 +28,16 @@ type Fabric struct {
 	transfers map[string]chan struct{}
 }
 
-// Unmatched returns the number of transfers to which only one side has come. As in vLLM, cancelling that side does not free them.
+// Unmatched returns the number of transfers for which only one side's request has arrived. As in vLLM, cancelling that request does not
+// free the transfer.
 func (f *Fabric) Unmatched() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return len(f.transfers)
 }
 
-// meet waits until the other side of a transfer has come too, if wait is set.
+// meet registers one side of a transfer. If wait is set, it blocks until the other side has registered too, and returns false if ctx ends
+// first.
 func (f *Fabric) meet(ctx context.Context, transfer string, wait bool) bool {
 	f.mu.Lock()
 	met, second := f.transfers[transfer]
@@ -64,23 +66,23 @@ func (f *Fabric) meet(ctx context.Context, transfer string, wait bool) bool {
 type Engine struct {
 	Fabric   *Fabric
 	Role     policy.Role
-	Port     int           // at which it serves
+	Port     int           // the port at which it serves
 	ID       string        // Mooncake's engine id
 	Ranks    int           // data-parallel ranks; 0 means 1
 	Adapters []string      // the LoRA adapters that it lists
-	Interval time.Duration // between tokens
-	Text     func() string // of the next token, without characters that JSON escapes; "x" if nil
+	Interval time.Duration // the time between tokens
+	Text     func() string // returns the next token's text, which must need no JSON escapes; "x" if nil
 
-	SGLang   bool            // it takes any model name, and its /health waits for Busy
+	SGLang   bool            // imitate SGLang: accept any model name, and make /health wait for Busy
 	Busy     <-chan struct{} // if set, requests wait until it is closed; one that is cancelled before then transfers nothing
 	Generate <-chan struct{} // if set, a decoder that has its blocks waits until it is closed
-	Reused   int             // if not 0, usage has cached tokens: these, or a vLLM decoder's whole prompt
+	Reused   int             // if not 0, the cached tokens in the usage; a vLLM decoder reports its whole prompt
 }
 
 // PromptTokens is the length that usage gives for any prompt.
 const PromptTokens = 1000
 
-// await reports whether a channel is nil, or was closed before the request was cancelled.
+// await waits until c is closed, and reports false if the request was cancelled. A nil channel counts as closed.
 func await(r *http.Request, c <-chan struct{}) bool {
 	if c == nil {
 		return true
@@ -92,7 +94,7 @@ func await(r *http.Request, c <-chan struct{}) bool {
 	return r.Context().Err() == nil
 }
 
-// serves answers 404, as vLLM does, unless the engine has the model that a request names.
+// serves reports whether the engine has the model that a request names. If not, it answers 404, as vLLM does.
 func (e *Engine) serves(w http.ResponseWriter, body gjson.Result) bool {
 	if model := body.Get("model").Str; e.SGLang || model == "" || model == Model || slices.Contains(e.Adapters, model) {
 		return true
@@ -156,11 +158,12 @@ func (e *Engine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_ = json.NewEncoder(w).Encode(answer)
 }
 
-// transfer does this engine's side of whichever protocol the request speaks. It returns further members for the answer.
+// transfer performs this engine's side of the transfer protocol that the request uses. more has JSON members to add to the answer.
 func (e *Engine) transfer(r *http.Request, body gjson.Result) (more string, ok bool) {
 	ctx, kv, room := r.Context(), body.Get("kv_transfer_params"), body.Get("bootstrap_room")
 	switch id := kv.Get("transfer_id").Str; {
-	case room.Exists() && body.Get("n").Int() > 1: // all samples get one room, and wait for a transfer of their own
+	// Hang as SGLang does: all samples get the same room, but each waits for a transfer of its own.
+	case room.Exists() && body.Get("n").Int() > 1:
 		<-ctx.Done()
 		return "", false
 	case room.Exists():

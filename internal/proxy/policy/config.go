@@ -11,7 +11,7 @@ import (
 // Routing is a way to choose instances.
 type Routing string
 
-// The routings.
+// The routing policies.
 const (
 	Conductor  Routing = "conductor"   // least predicted cost; fetches a prefix when that is faster than computing it
 	Paper      Routing = "paper"       // Algorithm 1 of the Mooncake paper
@@ -24,10 +24,10 @@ const (
 // Routings lists all routings.
 var Routings = []Routing{Conductor, Paper, Local, LeastLoad, RoundRobin, Random}
 
-// Rejection says when the decoders' load is checked. All but Never also check the predicted TTFT on arrival.
+// Rejection selects when a request is checked against the decoder's load. All values but Never also check the predicted TTFT on arrival.
 type Rejection string
 
-// The rejections.
+// The rejection policies.
 const (
 	Predictive Rejection = "predictive" // on arrival, by the load that is predicted for after the prefill
 	Early      Rejection = "early"      // on arrival, by the load at that time
@@ -38,7 +38,7 @@ const (
 // Rejections lists all rejections.
 var Rejections = []Rejection{Predictive, Early, Late, Never}
 
-// Parse returns the member of all that has a name.
+// Parse returns the element of all with the given name. It ignores case, and accepts _ for -.
 func Parse[T ~string](name string, all []T) (T, error) {
 	if t := T(strings.ReplaceAll(strings.ToLower(strings.TrimSpace(name)), "_", "-")); slices.Contains(all, t) {
 		return t, nil
@@ -56,8 +56,8 @@ type Config struct {
 	Rejection Rejection
 	TTFT, TBT float64 // objectives for the time to the first token and between tokens; 0 for none
 
-	Block       int // tokens per key of a prompt
-	CacheTokens int // assumed capacity of an instance that sends no events
+	Block       int // tokens per prefix key
+	CacheTokens int // the assumed cache capacity of an instance that sends no KV events
 
 	Fetch       bool    // instances can load prefixes that others have computed
 	StoreTokens int     // capacity of a store that keeps every computed prefix; 0 if instances fetch from each other
@@ -79,10 +79,10 @@ const (
 	// budgetBurst is the number of seconds for which unused budget accumulates.
 	budgetBurst = 5
 
-	// Model errors are relative to at least these times.
+	// A model's error is relative to the duration, or to these floors in seconds if the duration is shorter.
 	prefillFloor, stepFloor = 0.25, 0.02
 
-	// An instance has a model of its own after so many observations, and until it has had none for so many seconds.
+	// An instance uses its own cost model once it has minObservations observations, and until it has had none for modelLifetime seconds.
 	minObservations, modelLifetime = 16, 60
 
 	// initialOutput is the expected number of output tokens until some requests have finished.

@@ -5,12 +5,12 @@ import (
 	"slices"
 )
 
-// DecodeOption is what a request would find on one decoder.
+// DecodeOption is the predicted outcome of sending a request to one decoder.
 type DecodeOption struct {
 	Instance string  `json:"instance"`
-	Assigned int     `json:"requests"` // running, or still in their prefill
-	TBT      float64 `json:"tbt_s"`    // predicted for when the prefill ends
-	Score    float64 `json:"score"`    // the least wins
+	Assigned int     `json:"requests"` // assigned requests, including those still in their prefill
+	TBT      float64 `json:"tbt_s"`    // the predicted time between tokens when the prefill ends
+	Score    float64 `json:"score"`    // the lowest score wins
 
 	instance *Instance
 }
@@ -21,7 +21,8 @@ func (s *Scheduler) decodeOptions(now, begin float64, pool []*Instance, tokens i
 		size, context := in.batch.during(now, begin, begin)
 		o := DecodeOption{Instance: in.Name, instance: in, Assigned: len(in.batch.stays) + in.Others(), TBT: in.StepModel.Predict(in.batch.step(size+1, context+tokens))}
 		o.Score = float64(o.Assigned)
-		if s.cfg.Routing == Conductor && trusted { // by all the requests that it would meet, not only those at its start
+		// Score by all requests that would overlap with this one, not only by those that run when it starts.
+		if s.cfg.Routing == Conductor && trusted {
 			size, context = in.batch.during(now, begin, begin+output*o.TBT)
 			o.Score = in.StepModel.Predict(in.batch.step(size+1, context+tokens))
 		}
@@ -32,8 +33,9 @@ func (s *Scheduler) decodeOptions(now, begin float64, pool []*Instance, tokens i
 
 func running(s *stay) bool { return s.running }
 
-// checkTBT refuses a request that would begin to decode at some time, if the steps would be too slow with it and with the
-// requests that count. It returns how much later enough of those will have ended. An idle decoder admits any request.
+// checkTBT refuses a request that would begin to decode at the time at, if the steps would then miss the TBT objective. The batch is taken
+// to be this request plus those for which counts returns true. With a refusal, it returns how long after at enough of those will have
+// ended. An idle decoder admits any request.
 func (s *Scheduler) checkTBT(now float64, in *Instance, tokens int, at float64, counts func(*stay) bool) (Refusal, float64) {
 	if s.cfg.TBT == 0 {
 		return "", 0
@@ -54,7 +56,8 @@ func (s *Scheduler) checkTBT(now float64, in *Instance, tokens int, at float64, 
 	for len(stays) > 0 && !fits() {
 		wait, tokens, stays = stays[0].end-at, tokens-stays[0].tokens, stays[1:]
 	}
-	if in.batch.others.requests > 0 && !fits() { // when those end is unknown; they are taken to be half done
+	// It is unknown when other clients' requests end, so assume that they are half done.
+	if in.batch.others.requests > 0 && !fits() {
 		wait = max(wait, s.output/2*s.cfg.TBT)
 	}
 	return MissesTBT, wait

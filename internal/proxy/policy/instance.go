@@ -10,7 +10,7 @@ import (
 // Role is what an instance does.
 type Role string
 
-// The roles. A Scheduler has either plain instances or the other two kinds.
+// The roles. A Scheduler has either only Plain instances, or only Prefill and Decode instances.
 const (
 	Prefill Role = "prefill"
 	Decode  Role = "decode"
@@ -22,8 +22,8 @@ const (
 type Model struct {
 	cost.Model
 	pool     *cost.Model
-	own      int     // observations
-	observed float64 // the time of the last one
+	own      int     // the number of this instance's own observations
+	observed float64 // the time of the last observation
 }
 
 func (m *Model) refresh(now float64) {
@@ -46,14 +46,14 @@ type Instance struct {
 	Name    string
 	Role    Role
 	Ready   bool // it takes new requests
-	Suspect bool // it is used only if no other one is ready
+	Suspect bool // it is used only if no other instance is ready
 	Index   *prefix.Index
 
 	PrefillModel, StepModel Model
 
 	queue        prefillQueue
 	batch        decodeBatch
-	sendingUntil float64 // when it will have sent the prefixes that others fetch from it
+	sendingUntil float64 // when it will have finished sending the prefixes that other instances fetch from it
 }
 
 // Queued returns the number of requests that wait for their prefill or are in it.
@@ -75,12 +75,12 @@ func (in *Instance) ahead(now float64) cost.Terms {
 	return q.work.Plus(-min(1, (now-q.since)/in.PrefillModel.Predict(head)), head).Plus(1, q.othersWork)
 }
 
-// prefillQueue is the requests whose prefill has not finished, in the order of their arrival.
+// prefillQueue holds an instance's requests whose prefill has not finished, in order of arrival.
 type prefillQueue struct {
 	tickets []*Ticket
 	work    cost.Terms
 	tokens  int
-	since   float64 // when the first one began
+	since   float64 // when the prefill of the first request began
 
 	others     others
 	othersWork cost.Terms
@@ -103,7 +103,7 @@ func (q *prefillQueue) remove(now float64, t *Ticket) {
 	q.work, q.tokens = q.work.Plus(-1, t.work), q.tokens-t.Tokens
 }
 
-// stay is a request's predicted time on a decoder.
+// stay is the predicted interval during which a request runs on a decoder.
 type stay struct {
 	begin, end float64
 	tokens     int
@@ -111,16 +111,16 @@ type stay struct {
 	ticket     *Ticket
 }
 
-// decodeBatch is the requests that a decoder runs or has been promised.
+// decodeBatch holds the requests that a decoder runs, or that are assigned to it and still in their prefill.
 type decodeBatch struct {
 	stays        []stay
-	size, tokens int        // of the running ones
-	integral     cost.Terms // of the step's terms over time
+	size, tokens int        // the number of running requests, and their context tokens
+	integral     cost.Terms // the step's terms, integrated over time up to updated
 	updated      float64
 	others       others
 }
 
-// step returns the terms of a step with some of the scheduler's requests, beside those of others.
+// step returns the terms of a decode step with size requests and tokens context tokens from this scheduler, plus other clients' load.
 func (b *decodeBatch) step(size, tokens int) cost.Terms {
 	return cost.Step(size+b.others.requests, tokens+b.others.tokens)
 }
@@ -152,7 +152,8 @@ func (b *decodeBatch) remove(now float64, t *Ticket) {
 	b.stays = b.stays[:last]
 }
 
-// ends returns when a request is predicted to end. One that has outlived its prediction gets half as long again.
+// ends returns when a request is predicted to end. A request that has outlasted its prediction is expected to run for half of its elapsed
+// time more.
 func (s *stay) ends(now float64) float64 {
 	if s.end > now {
 		return s.end
@@ -162,7 +163,7 @@ func (s *stay) ends(now float64) float64 {
 
 func (s *stay) overlaps(now, begin, end float64) bool { return s.begin <= end && s.ends(now) >= begin }
 
-// during returns the requests, and their tokens, that are predicted to run at some time from begin to end.
+// during returns the number of requests that are predicted to run at any time between begin and end, and their total tokens.
 func (b *decodeBatch) during(now, begin, end float64) (size, tokens int) {
 	for i := range b.stays {
 		if s := &b.stays[i]; s.overlaps(now, begin, end) {

@@ -2,7 +2,7 @@ package policy
 
 import "slices"
 
-// Offer is what a server says that it can serve.
+// Offer lists the models and adapters that a server reports.
 type Offer struct {
 	Role     Role
 	Models   []string // the names of its model; none if they are unknown
@@ -10,7 +10,7 @@ type Offer struct {
 	Leaving  bool // it is drained, or no longer listed
 }
 
-// Lists reports whether the server has a model or an adapter of some name.
+// Lists reports whether the server has a model or an adapter with this name.
 func (o *Offer) Lists(name string) bool {
 	return slices.Contains(o.Models, name) || slices.Contains(o.Adapters, name)
 }
@@ -23,11 +23,12 @@ func (o *Offer) Model() string {
 	return o.Models[0]
 }
 
-// Unfit returns the indices of the servers that must not get a request for a model or an adapter.
+// Unfit returns the indices of the servers that must not get a request for the named model or adapter.
 //
-// If a server lists the name, the others of its role are unfit, even while it is down: the client then gets 503, and not another
-// model's answer or 404. If none of a role lists it, any may get it, because SGLang accepts every name. But a prefiller and a
-// decoder of different models would compute nonsense, so the pairs of one model are not mixed with those of another.
+// If a server lists the name, the servers of the same role that do not list it are unfit, even while it is down. The client then gets 503,
+// instead of 404 or another model's answer. If no server of a role lists the name, any of them may get the request, because SGLang accepts
+// every name. However, a prefiller and a decoder with different models would compute nonsense, so the prefillers of one model are never
+// paired with the decoders of another.
 func Unfit(offers []*Offer, name string) (unfit []int) {
 	if !slices.ContainsFunc(offers, func(o *Offer) bool { return o.Model() != offers[0].Model() || o.Lists(name) != offers[0].Lists(name) }) {
 		return nil

@@ -2,13 +2,13 @@ package policy
 
 import "github.com/serry-project/serry/internal/proxy/cost"
 
-// others is the load that other proxies and clients have put on an instance. Engines report only how many requests they have, so
-// each counts as a typical one of this scheduler's.
+// others is the load that other proxies and clients have put on an instance. Engines report only how many requests they have, so each is
+// assumed to be the size of this scheduler's typical request.
 type others struct {
 	requests, tokens int
 }
 
-// typical is the moving average of the admitted requests.
+// typical is a moving average of the prefill work and the prompt length of admitted requests.
 type typical struct {
 	work   cost.Terms
 	tokens float64
@@ -21,8 +21,8 @@ func (y *typical) observe(t *Ticket) {
 	y.work, y.tokens = y.work.Plus(weight, t.work.Plus(-1, y.work)), y.tokens+weight*(float64(t.Tokens)-y.tokens)
 }
 
-// Report records how many requests an instance says it runs and has waiting. own is the most that this scheduler had on it while
-// the report was under way. The rest is the load of others, until the next report.
+// Report records the numbers of running and waiting requests that an instance has reported. own is the largest number of this scheduler's
+// requests on the instance while the report was being fetched. The remainder counts as other clients' load until the next report.
 func (s *Scheduler) Report(now float64, in *Instance, running, waiting, own int) {
 	foreign, queued := max(running+waiting-own, 0), 0
 	switch in.Role {
@@ -37,7 +37,8 @@ func (s *Scheduler) Report(now float64, in *Instance, running, waiting, own int)
 	in.batch.others = others{foreign - queued, (foreign - queued) * tokens}
 }
 
-// Own returns the number of this scheduler's requests that the engine may count. A decoder can hold one during its prefill.
+// Own returns how many of this scheduler's requests the engine may include in its load report. A decoder may already count a request that
+// is still in its prefill.
 func (in *Instance) Own() int {
 	if in.Role == Prefill {
 		return in.Queued()

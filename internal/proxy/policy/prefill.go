@@ -17,18 +17,19 @@ type PrefillOption struct {
 	Compute  float64 `json:"prefill_s"`
 	Handover float64 `json:"handover_s"`
 	TTFT     float64 `json:"ttft_s"`
-	Score    float64 `json:"score"` // the least wins
+	Score    float64 `json:"score"` // the lowest score wins
 
 	instance, source *Instance
 }
 
-// reusable returns the tokens of so many blocks. An engine always computes the last token of a prompt.
+// reusable returns how many of a request's tokens the given number of cached blocks saves. An engine always computes the last token of a
+// prompt.
 func (s *Scheduler) reusable(r *Request, blocks int) int {
 	return min(blocks*s.cfg.Block, max(r.Tokens-1, 0))
 }
 
-// leastSaving is the share of its time that a wholly cached prompt is always taken to save. A model that was fitted to few or noisy
-// observations can predict that cached tokens cost more than new ones, which would send each prompt away from its holder.
+// leastSaving is the minimum fraction of the prefill time that a fully cached prompt is assumed to save. A model fitted to few or noisy
+// observations can predict that cached tokens cost more than new ones, which would route each prompt away from the instance that has it.
 const leastSaving = 0.01
 
 // computeTime predicts the prefill of a prompt that fetches nothing.
@@ -78,8 +79,8 @@ func (s *Scheduler) prefillOptions(now float64, r *Request, output float64, trus
 	return options
 }
 
-// score counts an option's own work twice, because the requests behind it wait for that too. An option that misses the
-// objective loses to all that meet it.
+// score returns an option's TTFT with its own transfer and compute time counted twice, because the requests queued behind it wait for that
+// work too. An option that misses the objective scores worse than all that meet it.
 func (s *Scheduler) score(o *PrefillOption) float64 {
 	if s.cfg.TTFT > 0 && o.TTFT > s.cfg.TTFT {
 		return o.TTFT + s.cfg.TTFT
@@ -112,8 +113,8 @@ func (s *Scheduler) considerFetch(now float64, r *Request, o *PrefillOption, sou
 	o.Fetched, o.From, o.source, o.Transfer, o.Compute = missing, source.Name, source, transfer, compute
 }
 
-// checkTTFT refuses a request that would miss the objective because of others: those in the prefiller's queue, or those that
-// wait for the decoder to take them. One that would miss it even alone is admitted, since waiting longer cannot help it.
+// checkTTFT refuses a request that would miss the TTFT objective because of other requests, either in the prefiller's queue or waiting for
+// the decoder. If there are no such requests, it is admitted even if it misses the objective, since waiting cannot help it.
 func (s *Scheduler) checkTTFT(d *Decision) {
 	p := &d.Prefill
 	if s.cfg.TTFT == 0 || p.TTFT <= s.cfg.TTFT {

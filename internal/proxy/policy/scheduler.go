@@ -10,15 +10,15 @@ import (
 
 // Scheduler holds the instances and the requests in flight. One goroutine at a time may use it.
 type Scheduler struct {
-	Store *prefix.Pool // what a shared store's events say; nil until FollowStore
+	Store *prefix.Pool // the shared store's contents according to its events; nil until FollowStore
 
 	cfg        Config
-	prefillers []*Instance // with the plain ones
-	decoders   []*Instance // with the plain ones
-	store      Instance    // the source of fetches from a store
+	prefillers []*Instance // includes the Plain instances
+	decoders   []*Instance // includes the Plain instances
+	store      Instance    // a placeholder that stands for the store as the source of a fetch
 	stored     *prefix.LRU
 
-	prefill, handover, step *cost.Model // of all instances
+	prefill, handover, step *cost.Model // cost models fitted to all instances together
 
 	budget, refilled float64
 	output           float64 // moving average of output tokens
@@ -63,8 +63,8 @@ func (s *Scheduler) Ready() bool {
 
 // Request is what the scheduler needs to know about a request.
 type Request struct {
-	Prompt     prefix.Prompt // kept by the scheduler
-	Tokens     int           // of the prompt
+	Prompt     prefix.Prompt // the scheduler keeps a reference to its keys
+	Tokens     int           // the length of the prompt
 	MaxOutput  int           // 0 if unknown
 	DecodeOnly bool          // the decoder computes the prompt itself
 	Begun      bool          // the client has part of the answer, so no objective rejects it
@@ -99,18 +99,19 @@ type Decision struct {
 // Ticket is an admitted request. The caller must end it with Finish.
 type Ticket struct {
 	Prefiller, Decoder *Instance // Prefiller is nil for a request that is DecodeOnly
-	Source             *Instance // from which Prefiller fetches; nil if it does not
+	Source             *Instance // the instance from which Prefiller fetches a prefix, or nil
 	Tokens             int
 
 	phase    phase
 	routed   *prefix.Routed
-	work     cost.Terms // of its own prefill
-	path     cost.Terms // with the work that was ahead of it
+	work     cost.Terms // the work of its own prefill
+	path     cost.Terms // work plus the work that was queued ahead of it
 	since    float64    // when its phase began
-	integral cost.Terms // the decoder's, at that time
-	slot     int        // in the decoder's stays
+	integral cost.Terms // the decoder's decodeBatch.integral when decoding began
+	slot     int        // its index in the decoder's stays
 }
 
+// phase is how far an admitted request has come.
 type phase uint8
 
 const (
@@ -120,7 +121,8 @@ const (
 	finished
 )
 
-// eligible returns the ready instances that are least in doubt.
+// eligible returns the ready, non-excluded instances of the best class, using the memory of into. In order of importance, it prefers
+// instances that the request does not avoid, that are not suspect, and that are in r.Stored.
 func eligible(into, all []*Instance, r *Request) []*Instance {
 	into, least := into[:0], 8
 	for _, in := range all {
@@ -205,7 +207,7 @@ func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
 	return d, s.admit(now, r, &d, output)
 }
 
-// choose returns the option with the least score. Ties go round.
+// choose returns the index of the option with the lowest score, and breaks ties round-robin. Random and RoundRobin ignore the scores.
 func (s *Scheduler) choose(n int, score func(int) float64) int {
 	if s.cfg.Routing == Random {
 		return s.random.IntN(n)

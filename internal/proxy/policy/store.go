@@ -9,7 +9,7 @@ import (
 // maxUnconfirmed is the share of unconfirmed prompts above which an instance's events are taken to miss what it computes.
 const maxUnconfirmed = 0.5
 
-// FollowStore makes the scheduler use a store's events, which the caller applies to the result.
+// FollowStore makes the scheduler route by a store's events. The caller applies the events to the returned pool.
 func (s *Scheduler) FollowStore() *prefix.Pool {
 	s.Store = prefix.NewPool(func(hash uint64) []prefix.Key {
 		for _, in := range s.prefillers {
@@ -22,8 +22,8 @@ func (s *Scheduler) FollowStore() *prefix.Pool {
 	return s.Store
 }
 
-// StoreIsExact reports whether the events alone say what the store holds. Only the events of the instance that has computed a block
-// tell its tokens, so every instance must have them.
+// StoreIsExact reports whether the store's contents are known from events alone. A block's tokens appear only in the events of the instance
+// that computed it, so this needs usable events from every ready instance.
 func (s *Scheduler) StoreIsExact(now float64) bool {
 	return s.Store != nil && s.Store.Exact() && !slices.ContainsFunc(s.prefillers, func(in *Instance) bool {
 		return in.Ready && (!in.Index.Fed() || in.Index.Unconfirmed(now) > maxUnconfirmed)

@@ -9,10 +9,10 @@ const (
 	// eventDelay is the time, in seconds, for which a computed prompt waits for an event to confirm it.
 	eventDelay = 2
 
-	// promptWeight is one prompt's weight in the moving average of unconfirmed ones.
+	// promptWeight is the weight of one prompt in the moving average Index.unconfirmed.
 	promptWeight = 1.0 / 8
 
-	// maxBlocks bounds the memory that an engine's events can take. An index that exceeds it starts again.
+	// maxBlocks limits the memory that an engine's events can take. An index that exceeds it is reset.
 	maxBlocks = 1 << 23
 )
 
@@ -43,17 +43,17 @@ type Event struct {
 	Medium    Medium
 	Parent    uint64
 	HasParent bool
-	Tokens    []int32 // of all blocks; none if known blocks were copied to another tier
+	Tokens    []int32 // the tokens of all blocks; empty if known blocks were copied to another tier
 	BlockSize int
 	Scoped    bool   // the blocks belong to an adapter or a cache salt
-	Adapter   string // if the event names it
-	Salt      string // likewise
+	Adapter   string // the LoRA adapter, if the event names it
+	Salt      string // the cache salt, if the event names it
 }
 
-// block is one of the engine's blocks.
+// block is a KV block that the engine's events have reported.
 type block struct {
 	end   position
-	keys  []Key // those that end inside it
+	keys  []Key // the keys of the prefixes that end inside this block
 	media Medium
 }
 
@@ -61,12 +61,12 @@ type block struct {
 type Routed struct {
 	Prompt
 	computed bool
-	until    float64 // once computed, when it stops waiting for events
-	awaited  Key     // the key that confirms it
+	until    float64 // once computed, the time at which it stops waiting for events
+	awaited  Key     // the key whose event confirms that the prompt is cached
 }
 
-// Index is what one engine has cached. It follows the engine's events if there are any. It also assumes an LRU cache of the
-// prompts that the engine has computed and no event has confirmed, so events that it cannot use are no worse than none.
+// Index tracks which prefixes one engine has cached. It follows the engine's KV events if there are any. Computed prompts that no event
+// confirms go into an assumed LRU cache, so unusable events are no worse than no events.
 type Index struct {
 	assumed *LRU
 	recent  []*Routed // oldest first
@@ -75,10 +75,10 @@ type Index struct {
 	blocks   map[uint64]block
 	reported map[Key]int32 // the number of blocks with each key
 
-	blockSize   int             // of the engine, in its latest event
+	blockSize   int             // the engine's block size, from its latest event
 	pending     []*Routed       // computed prompts that wait for an event, oldest first
-	awaited     map[Key]*Routed // those for which none has come yet
-	overdue     *LRU            // the keys that the latest unconfirmed prompts have waited for
+	awaited     map[Key]*Routed // the pending prompts that no event has confirmed yet, by awaited key
+	overdue     *LRU            // the awaited keys of the latest prompts that timed out unconfirmed
 	unconfirmed float64
 }
 
@@ -87,7 +87,7 @@ func NewIndex(capacity int) *Index {
 	return &Index{assumed: NewLRU(capacity), overdue: NewLRU(maxRecent)}
 }
 
-// Reset forgets the cache's contents. fed says whether events describe it from now on.
+// Reset forgets the cache's contents. fed tells the index whether it will get events from now on.
 func (x *Index) Reset(fed bool) {
 	x.assumed, x.fed, x.blocks, x.reported = NewLRU(x.assumed.capacity), fed, nil, nil
 	x.recent = slices.DeleteFunc(x.recent, func(r *Routed) bool { return r.computed })
@@ -106,7 +106,7 @@ func (x *Index) Len() int { return x.assumed.Len() + len(x.reported) }
 // KeysOf returns the keys that end in one of the engine's blocks, if it has that block.
 func (x *Index) KeysOf(hash uint64) []Key { return x.blocks[hash].keys }
 
-// Match returns how many leading keys the engine has now, and how many it will have after the prompts that it was sent.
+// Match returns how many leading keys the engine has now, and how many it will have once it has computed the prompts routed to it.
 func (x *Index) Match(now float64, keys []Key) (held, expected int) {
 	x.settle(now)
 	held = longest(len(keys), func(i int) bool { return x.reported[keys[i]] > 0 || x.assumed.has(keys[i]) })
@@ -144,7 +144,7 @@ func (x *Index) Computed(now float64, r *Routed) {
 	case !ok || x.awaited[k] != nil:
 	case x.reported[k] > 0:
 		x.count(true)
-	case x.assumed.has(k): // an engine need not report a hit
+	case x.assumed.has(k): // an engine may send no event for a cache hit
 		x.assumed.Use(r.Keys)
 	default:
 		r.awaited, x.awaited[k], x.pending = k, r, append(x.pending, r)
@@ -162,7 +162,7 @@ func (x *Index) lastReportable(r *Routed) (Key, bool) {
 	return r.Keys[n-1], true
 }
 
-// settle moves the prompts that have waited in vain for an event into the assumed cache.
+// settle resolves the pending prompts whose wait has ended. Those that no event has confirmed go into the assumed cache.
 func (x *Index) settle(now float64) {
 	for len(x.pending) > 0 && x.pending[0].until <= now {
 		r := x.pending[0]
@@ -170,7 +170,7 @@ func (x *Index) settle(now float64) {
 		missing := x.awaited[r.awaited] == r
 		if missing {
 			delete(x.awaited, r.awaited)
-			k, ok := x.lastReportable(r) // the block size may not have been known
+			k, ok := x.lastReportable(r) // recomputed, since the block size may have been unknown earlier
 			if missing = ok && x.reported[k] == 0; missing {
 				x.assumed.Use(r.Keys)
 				x.overdue.Use([]Key{k})
@@ -201,8 +201,8 @@ func (x *Index) Abandoned(r *Routed) {
 	}
 }
 
-// Apply updates the index, which must be fed. Applying an event twice has no further effect. It returns false for blocks that it
-// cannot place in any prompt.
+// Apply applies an event, and is idempotent. It returns false if the index does not follow events, or if it cannot tell to which prefix the
+// event's blocks belong.
 func (x *Index) Apply(e *Event) bool {
 	if !x.fed {
 		return false
@@ -280,18 +280,19 @@ func (x *Index) store(e *Event) bool {
 	return true
 }
 
-// report records that an event has a key. From now on, events say when it is evicted.
+// report records that an event has reported key k. From now on, events decide when k is evicted, so it leaves the assumed cache.
 func (x *Index) report(k Key) {
 	x.reported[k]++
 	x.assumed.Remove(k)
 	delete(x.awaited, k)
-	if x.overdue.has(k) { // the event was only late, as when the end of a prefill had to be guessed
+	// The event was only late, for example because the end of the prefill had to be guessed. Take back the penalty.
+	if x.overdue.has(k) {
 		x.overdue.Remove(k)
 		x.unconfirmed = max(x.unconfirmed-promptWeight, 0)
 	}
 }
 
-// start returns where an event's blocks begin.
+// start returns the position in a prompt at which an event's blocks begin, or false if that is unknown.
 func (x *Index) start(e *Event) (position, bool) {
 	if parent, ok := x.blocks[e.Parent]; ok && e.HasParent {
 		return parent.end, true
@@ -299,7 +300,8 @@ func (x *Index) start(e *Event) (position, bool) {
 	if !e.HasParent && !e.Scoped {
 		return position{key: Root("", "")}, true
 	}
-	// The proxy may have routed the prompt without knowing its scope. So the names count at once only if it has used them too.
+	// The proxy may have routed the prompt without knowing its adapter or salt. So use the event's names directly only if a recent prompt
+	// has the same root, and otherwise search the recent prompts first.
 	root, named := Root(e.Adapter, e.Salt), !e.HasParent && (e.Adapter != "" || e.Salt != "")
 	if !named || !slices.ContainsFunc(x.recent, func(r *Routed) bool { return r.Root == root }) {
 		if at, ok := x.search(e); ok {
@@ -309,7 +311,8 @@ func (x *Index) start(e *Event) (position, bool) {
 	return position{key: root}, named
 }
 
-// search looks for an event's first block in the prompts that were routed. The engine evidently has the blocks before it too.
+// search looks for an event's first block in the recently routed prompts, and returns its position. The engine must also have the blocks
+// before it, so they go into the assumed cache.
 func (x *Index) search(e *Event) (position, bool) {
 	if len(e.Tokens) < Block {
 		return position{}, false

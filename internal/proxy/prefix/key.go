@@ -32,7 +32,7 @@ type position struct {
 	tokens int
 }
 
-// after returns the position after some more tokens.
+// after returns the position that follows the given tokens.
 func (p position) after(tokens []int32) position {
 	for _, t := range tokens {
 		if p.tokens++; p.tokens%2 == 1 {

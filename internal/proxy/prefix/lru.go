@@ -7,6 +7,7 @@ type LRU struct {
 	nodes    []node // a circular list; nodes[0] is its head, followed by the most recently used key
 }
 
+// node is an element of the LRU's list. prev and next are indices into LRU.nodes.
 type node struct {
 	key        Key
 	prev, next int32

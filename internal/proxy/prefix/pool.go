@@ -7,44 +7,46 @@ import (
 )
 
 const (
-	// maxFormer is how many blocks that have left a pool keep their keys, at least.
+	// maxFormer is the size of one generation of Pool.former. At least this many removed blocks keep their keys.
 	maxFormer = 1 << 18
 
-	// maxParts bounds the objects that are followed for one block.
+	// maxParts limits the number of store objects that are tracked for one block.
 	maxParts = 1024
 )
 
-// PoolEvent says that a store has gained or lost one part of a block on one tier. An engine stores a block as an object for each
-// parallel rank, and SGLang keeps keys and values apart too.
+// PoolEvent reports that a store has gained or lost one part of a block on one tier. A block has several parts, because an engine stores
+// one object for each parallel rank, and SGLang also stores keys and values separately.
 type PoolEvent struct {
 	Hash         uint64 // the engines' hash of the block
 	Part         uint32
 	Stored, Disk bool
 }
 
-// Part identifies an object among those of its block.
+// Part returns the id that distinguishes an object from the other parts of its block.
 func Part(tenant, key string) uint32 {
 	return uint32(xxhash.Sum64String(tenant)*base1 + xxhash.Sum64String(key))
 }
 
-// Pool is what a shared KV store holds. The store's events name a block only by its hash. The engines' events say which tokens
-// that stands for, and the pool remembers this after the engines have evicted the block.
+// Pool tracks which prefixes a shared KV store holds. The store's events name a block only by its hash. The engines' events tell which
+// tokens a hash stands for, and the pool remembers that after the engines have evicted the block.
 type Pool struct {
 	lookup func(hash uint64) []Key
 
 	blocks map[uint64]pooled
 	held   map[Key]int32        // the number of whole blocks with each key
-	former [2]map[uint64]pooled // blocks that may return, as after a restart of the master; the newer generation first
+	former [2]map[uint64]pooled // removed blocks that may return, as after a master restart; newer generation first
 
 	complete, full bool
 	matched        bool // some block has been found in an engine's events
 }
 
+// pooled is a block in the store.
 type pooled struct {
 	keys  []Key // none until an engine has reported the block
 	parts []part
 }
 
+// part is one store object of a block, with the tiers that hold it.
 type part struct {
 	id    uint32
 	media Medium
@@ -70,8 +72,8 @@ func (p *Pool) Reset() {
 // Complete records that the events since Reset have covered the whole store.
 func (p *Pool) Complete() { p.complete = true }
 
-// Exact reports whether a block that Match does not find can be taken to be missing. That needs proof that the store's keys are the
-// engines' hashes, which LMCache's, for one, are not.
+// Exact reports whether a block that Match does not find is certain to be missing from the store. That requires evidence that the store's
+// object keys contain the engines' hashes, which is not true of LMCache's keys, for example.
 func (p *Pool) Exact() bool { return p.complete && !p.full && p.matched }
 
 // Len returns the number of keys.
@@ -153,8 +155,8 @@ func (p *Pool) recall(hash uint64) pooled {
 	return b
 }
 
-// count adds a block's keys to those that are held, or with -1 takes them out. No event says how many parts a block needs, so it
-// counts while it has all that it ever had.
+// count adds a block's keys to held if n is 1, and removes them if n is -1. No event says how many parts a block needs, so a block counts
+// only while it has every part that it ever had.
 func (p *Pool) count(b pooled, n int32) {
 	if slices.ContainsFunc(b.parts, part.lost) {
 		return

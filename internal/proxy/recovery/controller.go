@@ -1,10 +1,12 @@
-// Package recovery decides what to tell the ranks of a vLLM group that its own fault tolerance has paused.
+// Package recovery decides which instructions to send to the ranks of a vLLM group that vLLM's fault tolerance has paused. A round is one
+// instruction, as carried out by all the ranks.
 //
-// Any number of proxies may control one group, and they share no state. A rank's server carries out one instruction at a time, and
-// shows its id. So a proxy proposes an instruction only to the lowest waiting rank, and every proxy passes on the one that this rank has
-// taken. If proxies disagree on the lowest rank, vLLM fails both rounds before it changes anything, because their ids differ.
+// Any number of proxies may control one group, and they share no state. A rank's server carries out one instruction at a time, and shows
+// its id. So a proxy proposes an instruction only to the lowest waiting rank, and every proxy forwards the instruction that this rank has
+// accepted to the other ranks. If proxies disagree on the lowest rank, vLLM fails both rounds before it changes anything, because their ids
+// differ.
 //
-// The package is pure: the caller reads the clock, asks the ranks, and sends the instructions.
+// The package is pure: the caller reads the clock, queries the ranks, and sends the instructions.
 package recovery
 
 import (
@@ -18,15 +20,15 @@ import (
 const (
 	// settleTime is how long ranks get to notice a fault themselves. Idle ones never do, and are then told to pause.
 	settleTime = time.Second
-	// resendTime spaces the proposals of one proxy. A rank shows that it has taken one well within it.
+	// resendTime is the least time between two proposals of one proxy. A rank shows an accepted proposal much sooner than that.
 	resendTime = time.Second
 
-	// A new store gets a port from this range, which lies below the ports that Linux and Kubernetes hand out. If the port is in use,
-	// the proposal fails at once on the one rank that has it, and the next has another.
+	// The group's new store gets a port from this range, which lies below the ports that Linux and Kubernetes hand out. If the port is in
+	// use, the proposal fails at once on the only rank that has received it, and the next proposal has another port.
 	firstPort, ports = 20000, 9000
 )
 
-// Rank is the latest knowledge of a rank.
+// Rank is a rank's latest status, and its host.
 type Rank struct {
 	Status
 	Host string
@@ -38,28 +40,28 @@ type Step struct {
 	To []int
 }
 
-// Controller follows one group. Set the exported fields before the first call.
+// Controller drives the recovery of one group. Set the exported fields before the first call.
 type Controller struct {
-	Timeout time.Duration // after which a paused rank gives up
+	Timeout time.Duration // how long a paused rank waits before it gives up
 	Random  *rand.Rand
 
-	removed  map[int]bool // for good; such a rank may still answer
-	removing []int        // by the last round of this pause
+	removed  map[int]bool // ranks removed for good, which may still answer
+	removing []int        // the ranks that the last round of this pause removes
 	since    time.Time    // when the pause was first seen; zero if there is none
 	waiting  map[int]wait // by rank
 	proposed time.Time
 }
 
-// wait is a rank's wait for an instruction, which ends with its timeout.
+// wait tracks how long a rank has waited for an instruction. The rank gives up after Controller.Timeout.
 type wait struct {
 	since      time.Time
-	instructed bool // its status shows an instruction, and the next fault clears that
+	instructed bool // its status shows an instruction's id, which the next fault clears
 }
 
 // Removed reports whether the group has removed a rank.
 func (c *Controller) Removed(rank int) bool { return c.removed[rank] }
 
-// Restarted records that a rank has been started again. A removed one cannot rejoin, so then the whole group is new.
+// Restarted records that a rank has been restarted. A removed rank cannot rejoin, so its restart means that the whole group is new.
 func (c *Controller) Restarted(rank int) {
 	if c.removed[rank] {
 		c.removed = nil
@@ -69,7 +71,7 @@ func (c *Controller) Restarted(rank int) {
 // Active reports whether the group is paused, so that Next must be called again soon.
 func (c *Controller) Active() bool { return !c.since.IsZero() }
 
-// Next takes the state of each known rank, in the order of their numbers. It returns what to send, or nil.
+// Next takes the state of each known rank, sorted by rank number. It returns the instruction to send now, or nil.
 func (c *Controller) Next(now time.Time, ranks []Rank) *Step {
 	for i := range ranks {
 		if removed, ok := ranks[i].removed(); ok && ranks[i].State == Unhealthy {
@@ -100,7 +102,7 @@ func (c *Controller) Next(now time.Time, ranks []Rank) *Step {
 	if now.Sub(c.proposed) < resendTime {
 		return nil
 	}
-	step := c.propose(members, now.Sub(c.since) >= settleTime, waited >= c.Timeout-c.Timeout/4) // the round itself needs time
+	step := c.propose(members, now.Sub(c.since) >= settleTime, waited >= c.Timeout-c.Timeout/4) // leave a quarter for the round itself
 	if step != nil {
 		c.proposed = now
 	}
@@ -109,13 +111,14 @@ func (c *Controller) Next(now time.Time, ranks []Rank) *Step {
 
 func (c *Controller) nonce() string { return strconv.FormatUint(c.Random.Uint64(), 36) }
 
-// longestWait follows the waits of the ranks. One fault can follow another so closely that no rank is seen healthy in between.
+// longestWait updates c.waiting, and returns the longest time that any rank has waited. A rank's wait also restarts when its last
+// instruction's id disappears, because one fault can follow another so closely that no rank is seen healthy in between.
 func (c *Controller) longestWait(now time.Time, members []Rank) (longest time.Duration) {
 	waiting := map[int]wait{}
 	for _, r := range members {
 		w, known := c.waiting[r.Rank]
 		if r.State != Unhealthy {
-			if known && r.State == Silent { // it has only answered late
+			if known && r.State == Silent { // keep the wait of a rank that may only be slow to answer
 				waiting[r.Rank] = w
 			}
 			continue
@@ -138,7 +141,7 @@ func (c *Controller) remove(ranks []int) {
 	}
 }
 
-// passOn returns the step that brings the running round to the ranks that lack it. running is false if there is no round.
+// passOn returns the step that forwards the running round's instruction to the ranks that lack it. running is false if no round runs.
 func (c *Controller) passOn(members []Rank) (step *Step, running bool) {
 	first := slices.IndexFunc(members, func(r Rank) bool { return r.State == Unhealthy && r.Recovering })
 	if first < 0 {
@@ -154,8 +157,8 @@ func (c *Controller) passOn(members []Rank) (step *Step, running bool) {
 	}), true
 }
 
-// propose returns the next step while no round runs. settled says that the ranks have had time to notice the fault, and late that the
-// first one will soon give up.
+// propose returns the next step while no round runs. settled is true once the ranks have had time to notice the fault, and late is true if
+// the rank that has waited longest will soon give up.
 func (c *Controller) propose(members []Rank, settled, late bool) *Step {
 	leader := slices.IndexFunc(members, func(r Rank) bool { return r.State == Unhealthy })
 	lost, unsure := c.missing(members)
@@ -173,10 +176,10 @@ func (c *Controller) propose(members []Rank, settled, late bool) *Step {
 	return step
 }
 
-// answered reports whether a rank has refused a question, or has had a round that followed one.
+// answered reports whether a rank needs no further question (see Instruction.IsQuestion): it has refused one, or has failed a later round.
 func answered(r Rank) bool { return strings.HasPrefix(r.Round, "serry/") && r.Error != "" }
 
-// missing returns the ranks that are known to be dead, and the others that do not wait for an instruction.
+// missing returns the ranks that do not wait for an instruction: lost are known to be dead, and unsure are the rest.
 func (c *Controller) missing(members []Rank) (lost, unsure []int) {
 	size, mask := members[len(members)-1].Rank+1, 0
 	for rank := range c.removed {
@@ -186,7 +189,7 @@ func (c *Controller) missing(members []Rank) (lost, unsure []int) {
 	for _, r := range members {
 		states[r.Rank], mask = r.State, max(mask, r.Mask)
 	}
-	for size < mask && mask%size != 0 { // the highest ranks have died before this proxy saw them
+	for size < mask && mask%size != 0 { // the highest ranks may have died before this proxy saw them
 		size++
 	}
 	for rank := range size {
@@ -201,7 +204,7 @@ func (c *Controller) missing(members []Rank) (lost, unsure []int) {
 	return lost, unsure
 }
 
-// stepTo returns nil if no rank is chosen.
+// stepTo returns a step that sends i to the chosen members, or nil if none is chosen.
 func stepTo(i Instruction, members []Rank, chosen func(Rank) bool) *Step {
 	step := &Step{Instruction: i}
 	for _, r := range members {

@@ -13,18 +13,22 @@ const (
 	ScaleDown = "scale_down"
 )
 
-// Instruction is what ranks are told at ApplyPath. Its id holds all of it, so any proxy that sees the id can give it to further ranks.
+// Instruction is a command that is posted to a rank's ApplyPath. Its id encodes all of its fields, so any proxy that sees the id can send
+// the same instruction to further ranks.
 type Instruction struct {
-	Kind    string
-	Nonce   string // vLLM keeps the keys of a round, so no id may be used twice
-	Removed []int  // by ScaleDown, with those of earlier rounds. If there are none, vLLM refuses it, and names those
+	Kind  string
+	Nonce string // vLLM keeps the keys of a round, so no id may be used twice
+	// Removed lists the ranks that ScaleDown removes, including those of earlier rounds. vLLM refuses an empty list, and its error then
+	// names the ranks of earlier rounds.
+	Removed []int
 
-	// Where the lowest remaining rank serves the group's store if ScaleDown removes the rank that has it.
+	// The address at which the lowest remaining rank will serve the group's store, if ScaleDown removes the rank that serves it now.
 	StoreHost string
 	StorePort int
 }
 
-// IsQuestion reports whether the instruction only asks for the ranks that were removed.
+// IsQuestion reports whether the instruction is a ScaleDown without ranks. It is sent only to learn from vLLM's refusal which ranks were
+// removed earlier.
 func (i *Instruction) IsQuestion() bool { return i.Kind == ScaleDown && len(i.Removed) == 0 }
 
 // ID returns the id of the round.
@@ -36,7 +40,7 @@ func (i *Instruction) ID() string {
 	return strings.Join([]string{"serry", i.Kind, i.Nonce, strings.Join(ranks, ","), i.StoreHost, strconv.Itoa(i.StorePort)}, "/")
 }
 
-// parseID returns false for the id of another controller.
+// parseID decodes the id of a Retry or ScaleDown round. It returns false for other ids, such as those of another kind of controller.
 func parseID(id string) (i Instruction, ok bool) {
 	parts := strings.Split(id, "/")
 	if len(parts) != 6 || parts[1] != Retry && parts[1] != ScaleDown {

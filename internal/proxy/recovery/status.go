@@ -15,7 +15,7 @@ const (
 	OldStatusPath = "/fault_tolerance/status"
 )
 
-// maxRanks bounds the ranks of a group, so that no answer makes the controller's memory grow.
+// maxRanks limits the size of a group, so that a bad answer cannot make the controller use unbounded memory.
 const maxRanks = 1 << 12
 
 // State is what is known of a rank.
@@ -23,7 +23,7 @@ type State uint8
 
 // The states of a rank.
 const (
-	Silent     State = iota // it does not answer, but may live
+	Silent     State = iota // it does not answer, but may be alive
 	Dead                    // nothing listens at its address, or its server says that its engine is dead
 	Healthy                 // it takes requests
 	Diagnosing              // it has stopped, and does not take instructions yet
@@ -40,11 +40,11 @@ type Status struct {
 	Mask  int // the number of expert-parallel ranks, if the fault has shown it
 
 	Round      string // the id of the last instruction that the rank has got in this pause
-	Recovering bool   // it is carrying that out
-	Error      string // or has failed to
+	Recovering bool   // the rank is carrying out that instruction
+	Error      string // why that instruction failed, if it did
 }
 
-// ParseStatus returns false if the body is not the status of one rank.
+// ParseStatus parses a response from StatusPath. It returns false if the body is not the status of exactly one rank.
 func ParseStatus(body []byte) (Status, bool) {
 	engines := gjson.GetBytes(body, "engines").Array()
 	if len(engines) != 1 {
@@ -62,7 +62,7 @@ func ParseStatus(body []byte) (Status, bool) {
 
 var deadRanks = regexp.MustCompile(`dead_dp_ranks=\[([0-9, ]*)\]`)
 
-// removed returns the ranks that earlier rounds have removed. vLLM tells them only in its refusal of a scale_down.
+// removed returns the ranks that earlier rounds have removed. vLLM reveals them only in the error with which it refuses a scale_down.
 func (s *Status) removed() (ranks []int, ok bool) {
 	found := deadRanks.FindStringSubmatch(s.Error)
 	if found == nil {

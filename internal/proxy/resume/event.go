@@ -16,14 +16,14 @@ type event struct {
 	usage        bool
 
 	text      string
-	field     string // of the delta that has the text
+	field     string // the member of the delta that holds the text
 	reasoning bool   // the text is reasoning
 	toolCall  bool
 	role      bool
 	empty     bool // the delta has no members
 	finish    string
 
-	replaced bool   // text and finish are the proxy's, and no longer the engine's
+	replaced bool   // the proxy has changed text or finish, so the engine's values must be replaced
 	stop     string // the stop string that the proxy has found
 }
 
@@ -96,7 +96,8 @@ func appendObject(out []byte, object gjson.Result, member func(out []byte, name 
 	return append(out, '}')
 }
 
-// appendEvent appends an event as the client would have got it from one instance, without the proxy's additions to the request.
+// appendEvent appends an event as the client would have received it from a single instance. It removes the fields that only the proxy has
+// asked for.
 func (s *Prompted) appendEvent(out []byte, e *event) []byte {
 	out = appendObject(append(out, "data: "...), e.root, func(out []byte, name string, value gjson.Result) []byte {
 		switch {
@@ -173,7 +174,7 @@ func nextOffset(logprobs gjson.Result) int {
 	return int(offsets[len(offsets)-1].Int()) + utf8.RuneCountInString(tokens[len(tokens)-1].Str)
 }
 
-// appendUsage moves the tokens of earlier instances from the prompt back to the completion.
+// appendUsage appends a usage object in which the tokens of earlier instances count as completion tokens, not as prompt tokens.
 func (s *Prompted) appendUsage(out []byte, usage gjson.Result) []byte {
 	return appendObject(out, usage, func(out []byte, name string, value gjson.Result) []byte {
 		switch name {
@@ -181,7 +182,7 @@ func (s *Prompted) appendUsage(out []byte, usage gjson.Result) []byte {
 			return strconv.AppendInt(out, int64(s.prompt), 10)
 		case "completion_tokens":
 			return strconv.AppendInt(out, value.Int()+int64(s.base), 10)
-		case "completion_tokens_details": // it covers only this instance's tokens
+		case "completion_tokens_details": // dropped, because it covers only this instance's tokens
 			return out
 		case "prompt_tokens_details":
 			return appendObject(out, value, func(out []byte, _ string, count gjson.Result) []byte {

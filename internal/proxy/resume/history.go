@@ -12,14 +12,14 @@ import (
 // labelDepth bounds the search for labels. The deepest one, the id of a chat's tool call, is at depth 6.
 const labelDepth = 8
 
-// history remembers the events that a client has, so that it can recognize them when another instance sends them again.
+// history remembers the events that a client has received, so that it can recognize them when another instance sends them again.
 //
-// An event has content, which must be the same again, and labels, which each instance makes up: ids, times of creation and the
-// name of the model. A repeated event shows which of the new instance's labels stands for which of the client's.
+// An event consists of content, which must be identical when it is repeated, and labels, which each instance chooses itself: ids, creation
+// times and the model's name. A repeated event shows which of the new instance's labels corresponds to which label that the client knows.
 type history struct {
 	choices map[int64]*sequence // by the index of the choice; noChoice for all other events
-	top     map[string]string   // the labels at the top of the first event, by name
-	renamed map[string]string   // the current instance's labels, with those that the client knows instead
+	top     map[string]string   // the top-level labels of the first event, by name
+	renamed map[string]string   // maps the current instance's labels to those that the client knows
 
 	sameModel bool // the current instance has compared its model with the stream's, so the model's name may differ
 
@@ -28,15 +28,15 @@ type history struct {
 
 const noChoice = -1
 
-// sequence is the events of one choice. Their order is the same on every instance, unlike the order among choices.
+// sequence holds the events of one choice. Their order is the same on every instance, unlike the order among choices.
 type sequence struct {
-	sums     []uint64 // of each event's content
+	sums     []uint64 // a hash of each event's content
 	runs     []labelRun
-	repeated int // events that the current instance has sent
-	run      int // the index of the run of the last repeated one
+	repeated int // how many of the events the current instance has sent
+	run      int // the index in runs for the last repeated event
 }
 
-// labelRun is the labels of the events from an index on.
+// labelRun holds the labels that consecutive events share, starting with the event at index from.
 type labelRun struct {
 	from   int
 	labels []string
@@ -50,7 +50,7 @@ type parsed struct {
 	labels []label
 }
 
-// label is a JSON value, at some offset in its event.
+// label is a JSON value that each instance chooses itself, such as an id. offset is its position in the event's text.
 type label struct {
 	name, value string
 	offset      int
@@ -71,7 +71,8 @@ func (e *parsed) walk(parent gjson.Result, depth int) {
 		if depth == 1 && name == "choices" && value.Get("0").Exists() {
 			e.choice = value.Get("0.index").Int()
 		}
-		if depth == 1 && name == "meta_info" { // of SGLang's /generate, in which most members depend on the instance
+		// SGLang's /generate has meta_info, most of whose members depend on the instance.
+		if depth == 1 && name == "meta_info" {
 			e.choice = parent.Get("index").Int()
 			if id := value.Get("id"); id.Type == gjson.String {
 				e.labels = append(e.labels, label{"id", id.Raw, id.Index, false})
@@ -80,7 +81,8 @@ func (e *parsed) walk(parent gjson.Result, depth int) {
 			return true
 		}
 		switch name {
-		case "usage", "sglext", "metadata", "metrics", "system_fingerprint", "max_output_tokens", "signature": // they depend on the instance, but none refers to them
+		// These members depend on the instance, and no later event refers to them, so they are neither content nor labels.
+		case "usage", "sglext", "metadata", "metrics", "system_fingerprint", "max_output_tokens", "signature":
 			return true
 		}
 		_, _ = e.digest.WriteString(key.Raw)
@@ -101,7 +103,7 @@ func isLabel(name string) bool {
 	return name == "id" || name == "item_id" || name == "call_id" || name == "created" || name == "created_at" || name == "model"
 }
 
-// clone returns a copy that shares the memory of the lists, which only grow.
+// clone returns a copy of the history. The copy shares the backing arrays of the lists, which are only appended to.
 func (h *history) clone() history {
 	c := history{top: h.top, renamed: maps.Clone(h.renamed)}
 	if h.choices != nil {
@@ -113,7 +115,7 @@ func (h *history) clone() history {
 	return c
 }
 
-// rewind prepares for an instance that starts with the first event.
+// rewind prepares for a new instance, which will send all events again from the first one.
 func (h *history) rewind() {
 	h.renamed, h.sameModel = map[string]string{}, false
 	for _, s := range h.choices {
@@ -121,7 +123,8 @@ func (h *history) rewind() {
 	}
 }
 
-// repeat reports whether the client has an event in this one's place, and whether the two have the same content.
+// repeat matches an event against the history. again is true if the client already has an event at this position, and same is true if the
+// two have the same content.
 func (h *history) repeat(e *parsed) (again, same bool) {
 	s := h.choices[e.choice]
 	if s == nil || s.repeated == len(s.sums) {
@@ -146,7 +149,7 @@ func (h *history) repeat(e *parsed) (again, same bool) {
 	return true, true
 }
 
-// behind reports whether the current instance has not repeated every event.
+// behind reports whether the current instance has yet to repeat some of the events that the client has.
 func (h *history) behind() bool {
 	for _, s := range h.choices {
 		if s.repeated < len(s.sums) {
@@ -156,7 +159,8 @@ func (h *history) behind() bool {
 	return false
 }
 
-// known returns the value under which the client knows a label. A choice without events so far may come before any repeated one.
+// known returns the value under which the client knows a label. A new choice's first event may arrive before any repeated event has shown
+// the mapping, so unmapped top-level labels get the values of the stream's first event.
 func (h *history) known(l label) string {
 	if first, ok := h.top[l.name]; ok && l.top && h.renamed != nil && h.renamed[l.value] == "" {
 		return first

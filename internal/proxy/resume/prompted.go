@@ -13,20 +13,21 @@ import (
 	"github.com/tidwall/gjson"
 )
 
-// maxHeld bounds the tokens without text whose events wait for the next text.
+// maxHeld limits the number of pending tokens whose events are held back until the next text.
 const maxHeld = 64
 
 const errPrompt Refusal = "the new instance did not take the token ids as its prompt"
 
 var errNoFinish = errors.New("ended the stream without a finish reason")
 
-// Prompted is the Stream of a completion or chat from instances without the plugin. The tokens so far become part of the next
-// instance's prompt, so its parsers start again. A chat therefore goes on only if its text on both sides of the seam is just that of
-// its tokens (seam.go).
+// Prompted is the Stream of a completion or chat from instances without the plugin. The tokens so far become part of the next instance's
+// prompt, so that instance's parsers start from scratch. A chat therefore continues only if its text before and after the change of
+// instance is exactly the text of its tokens (see seam.go).
 //
-// A token without text may be the first part of a character, or of a marker that the engine's parser waits for. No prompt may end
-// in one: vLLM would repeat the whole prompt as the next text. Such tokens are therefore pending until text follows, and are
-// generated again after a failure. If their events would show them to the client, the events wait too.
+// A token without text may be the first part of a character, or of a marker that the engine's parser waits for. A prompt must not end in
+// such a token, or vLLM would repeat the whole prompt as the next text. These tokens are therefore pending until text follows, which
+// commits them. Pending tokens are generated again after a failure. If their events would show them to the client, the events are held back
+// too.
 type Prompted struct {
 	options
 	matcher  stopMatcher
@@ -34,34 +35,34 @@ type Prompted struct {
 
 	first   gjson.Result // the first event
 	ids     []int32      // the prompt, the committed tokens and the pending ones
-	prompt  int          // tokens
-	tokens  int          // committed
+	prompt  int          // the number of prompt tokens
+	tokens  int          // the number of committed output tokens
 	held    []byte       // events of pending tokens
-	written int          // characters of text, if the matcher needs them
+	written int          // the number of characters of text so far, counted only if the matcher needs it
 
-	// The latest commit.
-	part         []byte // the text of a chat's current part, reasoning or content; the last text of a completion
+	// The state at the latest commit of tokens.
+	part         []byte // for a chat, the text of its current reasoning or content; for a completion, its last text
 	lastLogprobs gjson.Result
-	atBoundary   bool // its last token is known to end a character
+	atBoundary   bool // the last token is known to end a character
 	reasoning    bool
 
-	parsed    bool // a parser stands between the tokens and the text
+	parsed    bool // the engine passes the text through a reasoning or tool parser
 	finished  bool // the client has its finish reason
-	stopped   bool // by the matcher, so the engine still runs
+	stopped   bool // the matcher has found a stop string, so the engine is still generating
 	usageSent bool
 
-	// The end of the tokens of earlier instances.
+	// The last tokens of earlier instances, from which seam starts its comparison.
 	seamFrom int    // an index into ids
-	seamText string // of the tokens from there on
+	seamText string // the text of the tokens from that index on
 
 	// The current instance.
 	continued  bool
 	opened     bool   // it has sent an event
-	base       int    // tokens of earlier instances
-	baseOffset int    // their text offset
-	carry      string // the end of their text, which a reasoning parser had held back
-	matching   bool   // the matcher applies the stop strings
-	seam       *seam  // until its parsers have shown that they go on where the earlier ones stopped
+	base       int    // the number of output tokens from earlier instances
+	baseOffset int    // the text offset at the end of those tokens
+	carry      string // the end of their text, if a reasoning parser had held it back
+	matching   bool   // the proxy's matcher applies the stop strings, instead of the engine
+	seam       *seam  // set until the instance's parsers have shown that they continue correctly
 }
 
 // NewPrompted returns the stream of a request, and the change that makes vLLM report token ids.
@@ -73,7 +74,7 @@ func NewPrompted(get Fields, chat bool) (*Prompted, Change) {
 	if s.obstacle == "" {
 		c.Set("return_token_ids", "true")
 	} else {
-		s.wantsIDs = true // nothing was added, so nothing is removed
+		s.wantsIDs = true // the proxy did not ask for token ids, so it must not remove any
 	}
 	return s, c
 }
@@ -94,7 +95,7 @@ func (s *Prompted) Clone() Stream {
 	return &c
 }
 
-// Length returns the number of tokens to which the request lets the prompt and the answer grow, or 0 if the instance decides.
+// Length returns the prompt's length plus the request's limit on output tokens, or 0 if the request sets no limit.
 func (s *Prompted) Length() int {
 	if s.maxTokens == 0 {
 		return 0
@@ -128,7 +129,7 @@ func (s *Prompted) Event(out, data []byte) ([]byte, error) {
 			return out, nil
 		}
 	}
-	s.wantsUsage = s.wantsUsage || e.usage // a server can force it
+	s.wantsUsage = s.wantsUsage || e.usage // a server can be configured to always send the usage
 	if !e.choice.Exists() {
 		s.usageSent = e.usage
 		return s.appendEvent(out, &e), nil
@@ -214,7 +215,7 @@ func (s *Prompted) advance(out []byte, e *event) []byte {
 	}
 	s.finished = e.finish != "" || s.stopped
 	switch {
-	case e.empty && !visible && !s.wantsIDs && !e.logprobs.IsObject(): // vLLM has sent it only for its token ids
+	case e.empty && !visible && !s.wantsIDs && !e.logprobs.IsObject(): // drop an event that vLLM sent only because the proxy asked for token ids
 		return out
 	case s.seesTokens && s.tokens < generated:
 		s.held = s.appendEvent(s.held, e)
@@ -267,7 +268,8 @@ func (s *Prompted) Continue(detokenize Detokenize) (c Change, err error) {
 		return c, nil
 	}
 	ids, _ := json.Marshal(s.ids)
-	if s.chat { // vLLM takes these instead of the rendered messages, and still runs the chat's parsers
+	// vLLM uses these ids instead of the rendered messages, and still runs the chat's parsers.
+	if s.chat {
 		c.Set("kv_transfer_params", `{"prompt_token_ids":`+string(ids)+`}`)
 	} else {
 		c.Set("prompt", string(ids))
@@ -280,8 +282,8 @@ func (s *Prompted) Continue(detokenize Detokenize) (c Change, err error) {
 	return c, nil
 }
 
-// settle makes the committed tokens the base of a continuation. It takes back those that end within a character, and recovers the
-// text that the engine has held back for stop strings.
+// settle makes the committed tokens the base of a continuation. It discards trailing tokens that end within a character, and recovers the
+// text that the engine has held back while looking for stop strings.
 func (s *Prompted) settle(detokenize Detokenize) error {
 	needsWindow := s.matcher.hasStops && !s.matching
 	if s.matcher.hasStops && s.parsed {

@@ -12,15 +12,15 @@ import (
 
 // The protocol between the proxy and the plugin.
 const (
-	// Header has the value Protocol in an instance's answers to health checks and to requests with this header. In a request it is
-	// Record or Replay.
+	// Header has the value Record or Replay in a request. An instance with the plugin sets it to Protocol in its answers to such requests
+	// and to health checks.
 	Header   = "X-Serry-Resume"
 	Protocol = "1"
 	Record   = "record" // the instance reports its chunks of tokens in comments
-	Replay   = "replay" // and first replays those in Field
+	Replay   = "replay" // the instance first replays the chunks in Field, and then continues as with Record
 
-	// NotesHeader has the value State in a request if the proxy understands that note, and in its answer and that to a health check if
-	// the plugin does. Release 0.2.0 of either does not.
+	// NotesHeader announces support for the comment of kind State. The proxy sets it to State in a request, and the plugin does so in its
+	// answers to requests and health checks. Release 0.2.0 of the proxy and of the plugin lacks that support.
 	NotesHeader = "X-Serry-Notes"
 	State       = "state"
 
@@ -53,27 +53,28 @@ const differs Refusal = "the new instance made other events of the same tokens; 
 
 const noMemory Obstacle = "the proxy had no memory left for its tokens"
 
-// Replayed is the Stream of any route from instances with the plugin. They report each chunk of tokens before the events that follow
-// from it. The next instance gets the same request and those chunks, so it sends all events again, with new ids, and then goes on.
+// Replayed is the Stream for instances with the plugin, on any route. Such an instance reports each chunk of tokens before the events that
+// result from it. The next instance gets the same request together with those chunks. It sends all events again, with new ids, and then
+// continues.
 type Replayed struct {
 	ReplayOptions
 	obstacle Obstacle
 
-	chunks   []byte // the members of a JSON list
+	chunks   []byte // the recorded chunks, as the comma-separated elements of a JSON list
 	state    string // the plugin's latest description of what the next instance must match or restore, as JSON
 	tokens   int
-	earlier  int // tokens of earlier instances
+	earlier  int // the number of tokens from earlier instances
 	history  history
 	room     int    // bytes that are reserved but not used
-	response string // the id of a response, as JSON
-	items    []byte // the ids of its items: the members of a JSON list
+	response string // for the Responses API, the response's id as JSON
+	items    []byte // the ids of the response's items, as the elements of a JSON list
 }
 
 // ReplayOptions configures a Replayed stream.
 type ReplayOptions struct {
 	Named      bool             // events have the line "event:", as those of responses and messages do
 	AnyWeights bool             // an instance with other weights may continue the stream
-	Reserve    func(n int) bool // is called before the record grows; if it returns false, the stream stops recording
+	Reserve    func(n int) bool // called before the record grows by n bytes; false stops the recording
 }
 
 // NewReplayed returns the stream of a request.
@@ -112,7 +113,7 @@ func (s *Replayed) Clone() Stream {
 // HasState reports whether the plugin has described the stream's model and prompt, which a prefiller must then match too.
 func (s *Replayed) HasState() bool { return s.state != "" }
 
-// ChecksState records that the current instance understands the state, and so refuses the stream if it has another model.
+// ChecksState records that the current instance checks the stream's state, so it would refuse the stream if its model differed.
 func (s *Replayed) ChecksState() { s.history.sameModel = s.HasState() }
 
 // Forget frees the record. The current instance can still finish the stream, but no other one can.
@@ -147,7 +148,7 @@ func (s *Replayed) Comment(out, line []byte) ([]byte, error) {
 			s.state = string(rest)
 		}
 		return out, nil
-	case "obstacle": // this instance goes on, but no other one could
+	case "obstacle": // this instance continues, but no other one could take over
 		s.obstruct(Obstacle(rest))
 		return out, nil
 	case "refused":
@@ -169,7 +170,7 @@ func (s *Replayed) record(note []byte) error {
 	return nil
 }
 
-// grow reports whether the record may grow by some bytes.
+// grow reserves n more bytes for the record, and reports whether the record may grow.
 func (s *Replayed) grow(n int) bool {
 	if s.obstacle == "" && n > s.room {
 		if more := n + reserveStep; s.Reserve(more) {
@@ -205,7 +206,7 @@ func (s *Replayed) Event(out, data []byte) ([]byte, error) {
 	if s.Named {
 		kind = root.Get("type").Str
 		if kind == "message_delta" && (root.Get("delta.stop_reason").Type == gjson.Null || root.Get("usage.output_tokens").Raw == "0") {
-			return out, ErrAborted // only this shows it without the plugin
+			return out, ErrAborted // without the plugin, this is the only sign of an abort
 		}
 		if kind == "response.completed" && root.Get("response.status").Str == "cancelled" {
 			return out, ErrAborted
@@ -221,7 +222,7 @@ func (s *Replayed) Event(out, data []byte) ([]byte, error) {
 	return append(out, "\n\n"...), nil
 }
 
-// eventName keeps an instance's text from ending the line.
+// eventName returns kind up to its first line break, so that text from an instance cannot end the "event:" line.
 func eventName(kind string) []byte {
 	name, _, _ := bytes.Cut([]byte(kind), []byte("\n"))
 	return name
@@ -270,8 +271,8 @@ func (s *Replayed) Continue(Detokenize) (c Change, err error) {
 	return c, nil
 }
 
-// ForPrefiller returns the value of Field for the prefiller of a continuation, given that for its decoder. A prefiller computes only
-// the prompt, but must render it alike and have the same model. The result is "" if the stream has no state.
+// ForPrefiller returns the value of Field for the prefiller of a continuation, given the value for its decoder. A prefiller computes only
+// the prompt, but must render it in the same way and have the same model. The result is "" if the stream has no state.
 func ForPrefiller(field gjson.Result) string {
 	state := field.Get(State)
 	if !state.Exists() {

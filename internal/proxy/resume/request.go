@@ -41,8 +41,8 @@ func given(v gjson.Result) bool {
 	return v.Type != gjson.Null && (!v.IsArray() || v.Get("0").Exists())
 }
 
-// requestObstacle returns what rules a continuation out from the start, if anything. The tokens so far become part of the prompt,
-// so most obstacles are engine state that depends on where the output began.
+// requestObstacle returns why a request's stream cannot be continued without the plugin, or "" if it can. The tokens so far become part of
+// the prompt, so most obstacles are engine state that depends on where the output began.
 func requestObstacle(get Fields, chat bool) Obstacle {
 	format, choice, temperature := get("response_format"), get("tool_choice"), get("temperature")
 	second := get("prompt").Get("1")

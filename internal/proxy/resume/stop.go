@@ -13,8 +13,8 @@ type stopMatcher struct {
 	stops    gjson.Result // a string or a list. It stays JSON, because a parsed list of short strings would take many times its size
 	hasStops bool
 	include  bool   // the stop string is part of the output, so no text is held back
-	reach    int    // characters of a stop string that can precede the text that completes it
-	window   string // the last characters of the output, at most reach; the client has them only if include is set
+	reach    int    // the length in characters of the longest stop string, minus one
+	window   string // the last reach characters of the output; held back from the client unless include is set
 }
 
 func newStopMatcher(stop gjson.Result, include bool) stopMatcher {
@@ -27,8 +27,8 @@ func newStopMatcher(stop gjson.Result, include bool) stopMatcher {
 	return m
 }
 
-// feed takes new text, and returns what the client gets and the stop string that ends the output, if any. As in vLLM, the one that
-// is complete first wins. Without check, no stop string counts. If last is set, nothing is held back.
+// feed takes new text. It returns the text to send to the client, and the stop string that ends the output, if any. As in vLLM, the stop
+// string that is completed first wins. If check is false, stop strings are ignored. If last is set, no text is held back.
 func (m *stopMatcher) feed(text string, check, last bool) (send, stop string) {
 	all, old := m.window+text, len(m.window)
 	end := len(all)

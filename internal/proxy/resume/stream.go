@@ -1,8 +1,8 @@
-// Package resume continues a stream on another instance. It records the tokens behind the events that a client is sent,
-// builds the request that goes on from them, and rewrites that request's events so that the client sees one stream.
+// Package resume continues a stream on another instance. It records the tokens behind the events that a client is sent, builds the request
+// that continues from them, and rewrites that request's events so that the client sees one stream.
 //
-// Replayed does so with the plugin serry-vllm or serry-sglang, for any stream. Prompted needs vLLM but no plugin, and handles little
-// more than plain text.
+// Replayed does so with the plugin serry-vllm or serry-sglang, for any stream. Prompted needs vLLM but no plugin, and handles little more
+// than plain text.
 //
 // The package is pure: the caller does all I/O.
 package resume
@@ -14,10 +14,10 @@ import (
 	"github.com/tidwall/gjson"
 )
 
-// Stream is one client's stream, over all the instances that serve it. Event, Comment and Done take the lines of the current
-// instance, and append what the client is to get. After an error, that instance's further lines must not be passed.
+// Stream is one client's stream, across all the instances that serve it. Event, Comment and Done take the lines of the current instance,
+// and append the client's output to out. After one of them returns an error, the caller must pass no more lines of that instance.
 type Stream interface {
-	// Event takes the data of an event, which must be a JSON object and no error.
+	// Event takes the data of an event, which must be a JSON object that does not report an error.
 	Event(out, data []byte) ([]byte, error)
 	// Comment takes a line that begins with a colon.
 	Comment(out, line []byte) ([]byte, error)
@@ -28,20 +28,21 @@ type Stream interface {
 	Obstacle() Obstacle
 	// Tokens returns the number of tokens that a continuation would not generate again.
 	Tokens() int
-	// Continue prepares the stream for the lines of another instance, and returns the change to the client's request for it.
-	// The error is an Obstacle or that of detokenize; after the latter, Continue may be called again.
+	// Continue prepares the stream for the lines of another instance, and returns the change to apply to the client's request for that
+	// instance. The error is an Obstacle, or an error from detokenize, after which Continue may be called again.
 	Continue(detokenize Detokenize) (Change, error)
-	// Joined reports whether the current instance has shown that it goes on exactly where the earlier ones stopped.
+	// Joined reports whether the current instance has shown that it continues exactly where the earlier ones stopped.
 	Joined() bool
 	// Clone returns a copy on which another instance can be tried. The original must not be used while the copy is, and the copy
 	// must not be used once the original has been used again.
 	Clone() Stream
 }
 
-// ErrAborted says that an instance has ended a request early, as vLLM does when it shuts down.
+// ErrAborted means that an instance ended a request early, as vLLM does when it shuts down.
 var ErrAborted = errors.New("aborted the request")
 
-// isAbort reports whether an event of a completion or a chat says so. Within a string, the quotes would be escaped.
+// isAbort reports whether an event of a completion or a chat has the finish reason "abort". Generated text cannot match, because its quotes
+// would be escaped.
 func isAbort(data []byte) bool { return bytes.Contains(data, []byte(`"finish_reason":"abort"`)) }
 
 // Detokenize returns the text of token ids, as the current instance's /detokenize does.
@@ -66,7 +67,7 @@ type Change struct {
 	Add  string   // members of a JSON object
 }
 
-// Set replaces a field with some JSON.
+// Set replaces the named field by value, which is JSON text.
 func (c *Change) Set(name, value string) {
 	if c.Drop = append(c.Drop, name); c.Add != "" {
 		c.Add += ","
