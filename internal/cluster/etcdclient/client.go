@@ -1,8 +1,9 @@
-// Package etcdclient connects the witness, the metadata service and the store to etcd, and reads the URL that names it.
+// Package etcdclient connects the witness, the metadata service and the store to etcd, and parses etcd URLs.
 //
-// etcd's own client sends requests to the members in turn, and drops a member only when its connection fails. One that is cut off from
+// etcd's own client sends requests to the members in turn, and drops a member only when its connection fails. A member that is cut off from
 // the others, or is stopped, then fails a share of all requests. Here each member has a client of its own. A request goes to the member
-// that answered last, and also to the next one if that fails or is slow. It requires a leader, so a member without one refuses at once.
+// that answered last, and also to the next one if the first fails or is slow. Every request requires a leader, so a member without one
+// refuses it at once.
 package etcdclient
 
 import (
@@ -26,18 +27,19 @@ import (
 )
 
 const (
-	// maxHedge is the longest that a request waits for a member before the next one is asked too. It doubles when all have been.
+	// maxHedge caps how long a request first waits for one member before it is also sent to the next. The wait doubles whenever all members
+	// have the request pending.
 	maxHedge = 500 * time.Millisecond
-	// retryPause follows a failure once every member has been asked, as while etcd elects a leader.
+	// retryPause is the pause after a failure once every member has been asked, for example while etcd elects a leader.
 	retryPause = 50 * time.Millisecond
-	// warmPeriod is well below the five minutes after which etcd expires an unused token by default.
+	// warmPeriod is the time between Warm's reads. It is well below the five minutes after which etcd expires an unused token by default.
 	warmPeriod = 30 * time.Second
 )
 
 // ErrClosed is the error of a request after Close.
 var ErrClosed = errors.New("the etcd client is closed")
 
-// Client talks to one etcd. It is safe for concurrent use.
+// Client talks to one etcd cluster. It is safe for concurrent use.
 type Client struct {
 	cfg     Config
 	tls     *tls.Config
@@ -46,7 +48,7 @@ type Client struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
 
-	mu      sync.Mutex // orders the start of a request and Close
+	mu      sync.Mutex // keeps a request from starting while Close cancels ctx
 	running sync.WaitGroup
 }
 
@@ -65,7 +67,7 @@ func New(cfg Config) (*Client, error) {
 	return c, nil
 }
 
-// Open is Parse and New.
+// Open parses the URL and returns a client for it. It does not connect.
 func Open(url string) (*Client, error) {
 	cfg, err := Parse(url)
 	if err != nil {
@@ -109,7 +111,7 @@ func (c *Client) Warm(key string) {
 	}
 }
 
-// enter registers a request, unless the client is closed.
+// enter adds a request to c.running. It returns false if the client is closed.
 func (c *Client) enter() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -120,14 +122,16 @@ func (c *Client) enter() bool {
 	return true
 }
 
+// answer is one member's response to a request of Do.
 type answer[T any] struct {
 	value  T
 	err    error
 	member int
 }
 
-// Do makes a request, and returns the first answer of a member. It goes on until ctx ends, unless etcd refuses the request for good.
-// The request may run several times at once, and may still take effect after Do has returned. The error is ErrClosed or an *Error.
+// Do makes a request, and returns the first successful answer of any member. It retries until ctx ends, unless etcd refuses the request
+// permanently. The request may run several times at once, and may still take effect after Do has returned. The error is ErrClosed or an
+// *Error.
 func Do[T any](ctx context.Context, c *Client, request func(context.Context, *clientv3.Client) (T, error)) (none T, _ error) {
 	if !c.enter() {
 		return none, ErrClosed
@@ -150,7 +154,7 @@ func Do[T any](ctx context.Context, c *Client, request func(context.Context, *cl
 		select {
 		case <-next.C:
 			i := (first + asked) % n
-			// A member that holds on to a request is asked again, because etcd drops those in flight when its leader changes.
+			// A member that has not answered yet is asked again, because etcd drops the requests in flight when its leader changes.
 			if pending[i] > 0 && !slices.Contains(pending, 0) {
 				hedge *= 2
 			}
@@ -199,15 +203,15 @@ func (c *Client) Get(ctx context.Context, key string, options ...clientv3.OpOpti
 	})
 }
 
-// Grant creates a lease. It may create more than one; the others expire.
+// Grant creates a lease. Retries may create more than one, in which case the others expire unused.
 func (c *Client) Grant(ctx context.Context, seconds int64) (*clientv3.LeaseGrantResponse, error) {
 	return Do(ctx, c, func(ctx context.Context, etcd *clientv3.Client) (*clientv3.LeaseGrantResponse, error) {
 		return etcd.Grant(ctx, seconds)
 	})
 }
 
-// KeepAlive renews a lease with one member, and returns its seconds. Unlike the library's KeepAliveOnce, it does not spin while that
-// member has no leader. It does not log in, so another request to the member should precede it.
+// KeepAlive renews a lease through one member, and returns its time to live in seconds. Unlike the library's KeepAliveOnce, it does not
+// spin while that member has no leader. It does not log in, so another request to the member should precede it.
 func KeepAlive(ctx context.Context, etcd *clientv3.Client, lease clientv3.LeaseID) (seconds int64, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -215,7 +219,7 @@ func KeepAlive(ctx context.Context, etcd *clientv3.Client, lease clientv3.LeaseI
 	if err != nil {
 		return 0, clientv3.ContextError(ctx, err)
 	}
-	_ = stream.Send(&etcdserverpb.LeaseKeepAliveRequest{ID: int64(lease)}) // Recv has the reason of a failure
+	_ = stream.Send(&etcdserverpb.LeaseKeepAliveRequest{ID: int64(lease)}) // if Send fails, Recv returns the reason
 	r, err := stream.Recv()
 	if err == nil && r.TTL <= 0 {
 		return 0, rpctypes.ErrLeaseNotFound
@@ -223,7 +227,7 @@ func KeepAlive(ctx context.Context, etcd *clientv3.Client, lease clientv3.LeaseI
 	return r.GetTTL(), clientv3.ContextError(ctx, err)
 }
 
-// refusals are the errors that every member would answer, with what to do about them.
+// refusals maps the errors that every member would return, so that retrying is useless, to advice for the user.
 var refusals = map[error]string{
 	rpctypes.ErrAuthFailed:       loginAdvice,
 	rpctypes.ErrUserEmpty:        loginAdvice,
@@ -251,9 +255,9 @@ func LoginFailed(err error) bool { return adviceFor(err) == loginAdvice }
 
 func isFinal(err error) bool { return adviceFor(err) != "" }
 
-// Error is a request that etcd has refused, or that no member has answered.
+// Error is the error of a request that etcd has refused, or that no member has answered.
 type Error struct {
-	Parts  []string // what each member said
+	Parts  []string // the address and the error of each member that was asked
 	Advice string
 	err    error
 }
@@ -261,7 +265,7 @@ type Error struct {
 func (e *Error) Error() string { return strings.Join(e.Parts, "; ") + ": " + e.Advice }
 func (e *Error) Unwrap() error { return e.err }
 
-// failure describes the errors of the members, which are nil for those that were not asked.
+// failure combines the members' errors into one, with advice. errs is nil for the members that were not asked.
 func (c *Client) failure(errs []error) *Error {
 	e, ended := &Error{}, true
 	for i, err := range errs {

@@ -17,7 +17,7 @@ import (
 type login struct {
 	user, password string
 	token          atomic.Pointer[string] // nil before the first login
-	renewing       chan struct{}          // a lock that a context can give up on
+	renewing       chan struct{}          // a lock, as a channel so that waiting for it can be cancelled
 }
 
 // loginOptions makes one connection log in before its first call, and again whenever its token has expired.
@@ -40,7 +40,7 @@ func (l *login) GetRequestMetadata(ctx context.Context, _ ...string) (map[string
 // RequireTransportSecurity implements credentials.PerRPCCredentials.
 func (l *login) RequireTransportSecurity() bool { return false }
 
-// intercept logs in before the first call, and repeats a call that was refused for its token after logging in again.
+// intercept logs in before the first call. If a call is refused because its token is stale, it logs in again and repeats the call.
 func (l *login) intercept(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	token := l.token.Load()
 	if token != nil || isLoginCall(method) {

@@ -21,19 +21,19 @@ import (
 	"github.com/serry-project/serry/internal/base/fork"
 )
 
-// member is one member of the etcd, and a client that talks to it alone. That client is made at its first use.
+// member is one member of the etcd cluster, with a client that talks only to that member. The client is created on first use.
 type member struct {
 	client     *Client
 	address    string
-	maxBackoff time.Duration // between attempts to reconnect; 0 means reconnectEvery
+	maxBackoff time.Duration // the time between attempts to reconnect; 0 means reconnectEvery
 
 	mu   sync.Mutex
 	etcd *clientv3.Client
 
-	problem atomic.Pointer[error] // why the last connection failed; the library retries, and reports only that the time is up
+	problem atomic.Pointer[error] // why the last connection failed; the library hides that behind a timeout
 }
 
-// reconnectEvery replaces gRPC's back-off, which grows to two minutes. A vote has a fraction of a second.
+// reconnectEvery replaces gRPC's backoff, which grows to two minutes. A vote at the witness has only a fraction of a second.
 const reconnectEvery = time.Second
 
 func (m *member) connect() (*clientv3.Client, error) {
@@ -41,7 +41,7 @@ func (m *member) connect() (*clientv3.Client, error) {
 	defer m.mu.Unlock()
 	if m.etcd != nil {
 		if conn := m.etcd.ActiveConnection(); conn.GetState() == connectivity.TransientFailure {
-			conn.ResetConnectBackoff() // the caller cannot wait for the next attempt
+			conn.ResetConnectBackoff() // reconnect now, because the caller cannot wait for the backoff
 		}
 		return m.etcd, nil
 	}
@@ -74,7 +74,7 @@ func (m *member) close() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.etcd != nil {
-		_ = m.etcd.Close() // it reports only that its context has ended
+		_ = m.etcd.Close() // the only error is that the client's context has ended
 	}
 }
 
@@ -89,13 +89,13 @@ func (m *member) reason() error {
 
 func (m *member) dial(ctx context.Context, addr string) (net.Conn, error) {
 	c, err := (&net.Dialer{Control: fork.Control}).DialContext(ctx, "tcp", addr)
-	if err != nil { // a connection alone is no answer
+	if err != nil { // success does not clear the problem, since the server has not answered yet
 		m.note(err)
 	}
 	return c, err
 }
 
-// handshake notes what goes wrong with TLS.
+// handshake wraps the transport credentials, to record TLS failures in member.problem.
 type handshake struct {
 	credentials.TransportCredentials
 	m *member
@@ -114,10 +114,12 @@ func (h handshake) Clone() credentials.TransportCredentials {
 	return handshake{h.TransportCredentials.Clone(), h.m}
 }
 
-// errEnded: a server that does not like who comes, or how, ends the connection; not always does it say why.
+// errEnded means that the server closed the connection before it answered. Servers do that, often without a reason, when they reject the
+// client's certificate or its TLS settings.
 var errEnded = errors.New("the server closed the connection")
 
-// refused notes that a server ended the connection before it said a word, which may be read or found in a write.
+// refused wraps a connection to record its errors in member.problem. A read or write error before the server's first frame is recorded as
+// errEnded. heard counts the bytes received.
 type refused struct {
 	net.Conn
 	m     *member
@@ -132,7 +134,7 @@ func (c *refused) Read(b []byte) (int, error) {
 	return n, c.ended(err)
 }
 
-// aFrame is the least that an HTTP/2 server says; what ends less is an alert of TLS.
+// aFrame is the size of an HTTP/2 frame header, which is the least that a working server sends. Anything shorter is a TLS alert.
 const aFrame = 9
 
 func (c *refused) Write(b []byte) (int, error) {

@@ -16,18 +16,18 @@ import (
 	"github.com/serry-project/serry/internal/base/redact"
 )
 
-// Config names an etcd and says how to use it.
+// Config describes how to connect to an etcd cluster.
 type Config struct {
 	Members        []string // host:port
-	Prefix         string   // of the keys, without slashes at its ends; each user of etcd has its own default
+	Prefix         string   // the key prefix, without slashes at its ends; each caller has its own default
 	User, Password string
-	Secure         bool          // use TLS, which any of the next three implies too
+	Secure         bool          // use TLS; CACert, Cert and Key also imply it
 	CACert         string        // file with the CA of etcd's certificate (default: the system's)
-	Cert, Key      string        // files of the client's certificate
-	Timeout        time.Duration // of connecting, and of a request without a deadline (default 5 s)
+	Cert, Key      string        // files with the client's certificate and its key
+	Timeout        time.Duration // the limit for connecting, and for a request without a deadline (default 5 s)
 
-	TTL       time.Duration // of the witness's register
-	NoCompact bool          // the store's master leaves etcd's history alone
+	TTL       time.Duration // the time to live of the witness's register
+	NoCompact bool          // the store's master does not compact etcd's history
 }
 
 const separators = ",; "
@@ -95,7 +95,7 @@ func parseMembers(s, scheme string) (members []string, prefix string) {
 			}
 			members = append(members, member)
 		}
-		// A slash that a separator follows only ends its member.
+		// A slash followed by a separator only ends a member. Any other slash starts the prefix.
 		if s = strings.TrimPrefix(s[end:], "/"); s != "" && !strings.Contains(separators, s[:1]) {
 			break
 		}
@@ -135,7 +135,7 @@ func (c *Config) setOption(name, value string) (err error) {
 	return nil
 }
 
-// check refuses settings that make no sense, and returns those of TLS, or nil without it.
+// check validates the settings, and returns the TLS configuration, or nil if TLS is off.
 func (c *Config) check() (*tls.Config, error) {
 	switch {
 	case len(c.Members) == 0:

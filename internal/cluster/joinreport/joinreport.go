@@ -26,8 +26,8 @@ const (
 	Failed     State = "failed"      // Join failed for another reason
 )
 
-// Write appends a state to the report of this process, if it has one. Errors are ignored: without a report, the launcher counts
-// every failure.
+// Write appends a state to this process's report, if it has one. Errors are ignored: without a report, the launcher counts every failure
+// against the rank's restarts.
 func Write(s State) {
 	path, _ := knob.JoinReport.Get()
 	if path == "" {

@@ -15,7 +15,8 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// serve starts the rendezvous. With Config.AssignNode it returns nil if another launcher is to do that, and cfg is then not that of node 0.
+// serve starts the rendezvous server. With Config.AssignNode, it returns nil if another launcher serves it, and then changes cfg to that of
+// a node other than 0.
 func serve(ctx context.Context, cfg *Config) (*rendezvous.Server, error) {
 	if cfg.Nodes == 1 {
 		return rendezvous.Listen(ctx, cfg.Rendezvous, cfg.Log)
@@ -26,14 +27,14 @@ func serve(ctx context.Context, cfg *Config) (*rendezvous.Server, error) {
 			return server, err
 		}
 	}
-	cfg.Node = 1 // until nodes.assign
+	cfg.Node = 1 // a placeholder until nodes.assign chooses the node rank
 	if !cfg.named {
 		cfg.RunID = ""
 	}
 	return nil, nil
 }
 
-// isThisHost reports whether the host of addr is the name or an address of this one.
+// isThisHost reports whether the host in addr is this machine's name or one of its addresses.
 func isThisHost(ctx context.Context, addr string) bool {
 	host, _, _ := net.SplitHostPort(addr)
 	if name, err := os.Hostname(); err == nil && name == host {
@@ -43,7 +44,8 @@ func isThisHost(ctx context.Context, addr string) bool {
 	return err == nil && l.Close() == nil
 }
 
-// assign takes the lowest node rank that no launcher has used. A restarted rendezvous knows the running launchers only by their beats.
+// assign takes the lowest node rank that no launcher has used. It also skips node ranks with a heartbeat, because after a restart of the
+// rendezvous that is the only trace of the running launchers.
 func (n *nodes) assign(ctx context.Context) error {
 	first := 1
 	if n.cfg.outside() {

@@ -9,7 +9,7 @@ import (
 // verdict is what the launcher concludes about a failure.
 type verdict struct {
 	futile string // if not empty, why a restart would fail in the same way
-	excuse string // if not empty, why the failure is not the rank's own
+	excuse string // if not empty, why the failure is not the rank's fault
 }
 
 // The values of verdict.futile.
@@ -22,10 +22,11 @@ const (
 type failure struct {
 	join      joinreport.State
 	storeLost bool // the rendezvous that it used is down or was restarted
-	jobEnding bool // another rank has ended for good, so no new world can start
+	jobEnding bool // another rank has ended permanently, so no new world can start
 }
 
-// verdict returns the conclusion from these facts. A world without a quorum in this process's reach may still be running elsewhere.
+// verdict decides whether a restart is futile or free. NoQuorum never makes it futile, because a world whose quorum this process cannot
+// reach may still be running elsewhere.
 func (f failure) verdict() verdict {
 	if f.join == joinreport.WorldEnded && f.jobEnding {
 		return verdict{futile: jobEnded}
@@ -33,7 +34,7 @@ func (f failure) verdict() verdict {
 	return verdict{excuse: f.excuse()}
 }
 
-// excuse returns why a failure costs no restart, or "" if it does.
+// excuse returns why a failure does not count against Config.MaxRestarts, or "" if it counts.
 func (f failure) excuse() string {
 	switch {
 	case f.join == joinreport.Joined:
@@ -50,14 +51,15 @@ func (f failure) lostWorld() bool {
 	return f.join == joinreport.WorldEnded || f.join == joinreport.NoQuorum
 }
 
-// maxExcused limits the free restarts in a row. A program that insists on a running world would otherwise be restarted for ever.
+// maxExcused limits the number of free restarts in a row. Without it, a program that can only join a running world would be restarted
+// forever once that world has ended.
 const maxExcused = 3
 
 // budget counts the restarts of a rank, or with Config.RestartAll those of the job.
 type budget struct {
-	used    int           // of Config.MaxRestarts
+	used    int           // restarts that count against Config.MaxRestarts
 	excused int           // free restarts since the last one that counted
-	delay   time.Duration // before the last one that counted
+	delay   time.Duration // the delay before the last restart that counted
 }
 
 func (b *budget) isFree(v verdict) bool { return v.excuse != "" && b.excused < maxExcused }

@@ -13,9 +13,9 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// commands warns when a node comes back with another command in a job that has no run id: it may belong to another job, and would
-// then mix its data with this one's. Different nodes may have different commands, so each is compared only with its predecessor.
-// The other launchers do that, because the rendezvous may have been restarted with the node.
+// commands warns when a node's launcher is restarted with a different command, in a job that has no run id. The new launcher may belong to
+// another job, and would then mix its data with this job's. Different nodes may run different commands, so each command is compared only
+// with the previous one of the same node. The other launchers do the comparing, because the rendezvous may have been restarted with the node.
 //
 //	<run>/N/command  digest of the command of node N
 //	<run>/N/changed  the same digest, once another launcher has seen that it differs from the one before
@@ -25,11 +25,11 @@ type commands struct {
 	cfg   *Config
 
 	known   []string // the last digest seen of each node
-	version string   // of <run>/commands, when they were read
-	warned  bool     // about this launcher's own command
+	version string   // the value of <run>/commands when the digests were last read
+	warned  bool     // this launcher has warned about its own command
 }
 
-// namedRun stands for the digest of a launcher that was given a run id.
+// namedRun is published instead of a digest by a launcher that was given a run id.
 const namedRun = "named"
 
 func newCommands(store rendezvous.Store, cfg *Config) *commands {
@@ -56,12 +56,12 @@ func digest(command []string, salt string) string {
 func (c *commands) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		pause := beatTime
-		if slices.Contains(c.known, "") { // a node that is not known yet could be replaced unnoticed
+		if slices.Contains(c.known, "") { // poll faster, since a node that is not known yet could be replaced unnoticed
 			pause = 200 * time.Millisecond
 		}
 		sleep(ctx, pause)
 		short, cancel := context.WithTimeout(ctx, storeTime)
-		_ = c.exchange(short) // the next one repeats what is missing
+		_ = c.exchange(short) // after an error, the next exchange repeats the missing steps
 		cancel()
 	}
 }
@@ -89,7 +89,8 @@ func (c *commands) exchange(ctx context.Context) error {
 }
 
 func (c *commands) publish(ctx context.Context, own string) error {
-	if c.version == "" { // a notice that is there before the first exchange was meant for a predecessor
+	// Clear the notice of a change: before the first exchange, it can only have been meant for a predecessor.
+	if c.version == "" {
 		if err := c.store.Set(ctx, changedKey(c.cfg.Node), []byte("no")); err != nil {
 			return err
 		}

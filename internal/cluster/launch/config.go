@@ -1,8 +1,8 @@
-// Package launch starts the ranks of a group on one host, as `serry run` does and as the demo does: it hosts the
-// rendezvous, starts dead ranks again, passes their output on line by line, and leaves no process behind.
+// Package launch starts the ranks of a group on one host, for `serry run` and the demo. It hosts the rendezvous, restarts dead ranks,
+// forwards their output line by line, and leaves no process behind.
 //
-// The launcher is no member of the group. A rank's death is its business only in that it may start it again, and its own
-// death ends no rank.
+// The launcher is not a member of the group. Its only part in a rank's death is that it may restart the rank, and its own death does not
+// end any rank.
 package launch
 
 import (
@@ -30,95 +30,97 @@ const (
 	DefaultBackoffMax = 15 * time.Second
 )
 
-// Unlimited restarts, for Config.MaxRestarts.
+// Unlimited as Config.MaxRestarts allows any number of restarts.
 const Unlimited = -1
 
 // Config says what to start. Only Command is required.
 type Config struct {
 	Command []string // program and arguments
-	Env     []string // environment of the ranks, "NAME=value"; what the launcher sets is added. Nil is empty
+	Env     []string // the ranks' environment as "NAME=value", to which the launcher adds its variables; nil is empty
 
 	// RankEnv, if set, returns variables to add for one start of a rank; restart is 0 for the first. It is called while the
 	// launcher holds its lock: it must not block, nor call the Launcher.
 	RankEnv func(rank, restart int) []string
 
-	// Invitations, if set, returns those (pg's World.Invite) of the members of a world among these processes, likewise. One
-	// of them is enough for a rank that is started again, whatever has become of the rendezvous.
+	// Invitations, if set, returns an invitation (see pg's World.Invite) from each of these processes that is a member of a world. Like
+	// RankEnv, it is called under the launcher's lock. One invitation is enough for a restarted rank to rejoin, even if the rendezvous is
+	// gone.
 	Invitations func(pids []int) []string
 
-	// Founding, if set, reports whether one of these processes waits for the initial ranks of a world of the given size. The
-	// launcher then stops all ranks once one has ended for good, because that world can never start.
+	// Founding, if set, reports whether one of these processes is waiting for the initial ranks of a world of the given size. The launcher
+	// then stops all ranks once one has ended permanently, because that world can never start.
 	Founding func(pids []int, size int) bool
 
-	// Evicted, if set, is given the rank of each process. It returns the processes that have been evicted without their program
-	// having been told, and those of which it cannot tell now. The launcher replaces the former after Grace, if they have a restart left.
+	// Evicted, if set, is given a map from pid to rank. It returns the processes that have been evicted but whose program has not noticed,
+	// and those whose state is unknown right now. The launcher replaces the former after Grace, if they have a restart left.
 	Evicted func(ctx context.Context, ranks map[int]int) (evicted, unknown []int)
 
-	Ranks int // to start on this host, the same on each; default 1
-	Nodes int // hosts, each with a launcher of its own; default 1
-	Node  int // number of this host, from 0. Its ranks are Node*Ranks and following
+	Ranks int // the number of ranks to start, the same on each host; default 1
+	Nodes int // the number of hosts, each with its own launcher; default 1
+	Node  int // this host's number, from 0; its first rank is Node*Ranks
 
 	// AssignNode chooses Node as torchrun's c10d backend does: the launcher that can serve Rendezvous is node 0, and the others are
-	// numbered in the order in which they come.
+	// numbered in order of arrival.
 	AssignNode bool
 
-	// Rendezvous is host:port of the store, which the launcher of node 0 serves; default a free port of 127.0.0.1. As
-	// tcp://host:port or torch://host:port it is one that runs already (`serry rendezvous`), and RunID is required.
+	// Rendezvous is the host:port of the store that the launcher of node 0 serves. The default is a free port of 127.0.0.1. The forms
+	// tcp://host:port and torch://host:port name a store that is already running, such as `serry rendezvous`, and require RunID.
 	Rendezvous string
-	RunID      string // tells runs on one store apart; default that of node 0: its Rendezvous, or random if that is a free port
+	// RunID separates the runs that share a store. The default is node 0's run id, which is its Rendezvous address, or a random id if it
+	// uses a free port.
+	RunID string
 
-	MaxRestarts int           // of each rank; default 0; Unlimited
-	Backoff     time.Duration // before the first restart, then twice as long each time; default DefaultBackoff
-	BackoffMax  time.Duration // and at most this; a rank that lived longer starts over; default DefaultBackoffMax
+	MaxRestarts int           // the number of restarts for each rank, or Unlimited; default 0
+	Backoff     time.Duration // the delay before the first restart, doubled for each further one; default DefaultBackoff
+	BackoffMax  time.Duration // the longest delay; a rank that ran longer starts again at Backoff; default DefaultBackoffMax
 	RestartAll  bool          // when a rank fails, restart the ranks of all nodes; MaxRestarts then counts for the whole job
 	Stateless   bool          // the ranks may start a new world without proof that the old one has ended (SERRY_STATELESS)
-	FailFast    bool          // a rank that failed for good ends all, instead of letting the others go on
-	Grace       time.Duration // from a signal that is passed on, or an unnoticed eviction, to SIGKILL; default DefaultGrace
+	FailFast    bool          // when a rank fails with no restart left, stop all ranks instead of letting them continue
+	Grace       time.Duration // the time from a stop signal or an unnoticed eviction to SIGKILL; default DefaultGrace
 
-	// Stdout and Stderr get the ranks' output, each line whole and with the rank before it. Nil drops it.
+	// Stdout and Stderr receive the ranks' output in whole lines, each prefixed with its rank. Nil discards the output.
 	Stdout, Stderr io.Writer
-	Color          bool // colour the rank
-	// Untagged hands Stdout and Stderr to the ranks as they are: their lines are not marked, and are not lost when the
-	// launcher was killed. Otherwise ranks then write to a broken pipe, which pg.FromEnv has them survive (SERRY_PIPED).
+	Color          bool // colour the rank prefix
+	// Untagged passes Stdout and Stderr directly to the ranks, so their lines have no prefix, and are not lost if the launcher is killed.
+	// Without Untagged, the ranks would then write to a broken pipe, which pg.FromEnv makes harmless (SERRY_PIPED).
 	Untagged bool
-	LogDir   string // if set, gets a file rank-N.log for each rank
+	LogDir   string // if set, each rank's output also goes to the file rank-N.log there
 	// Hide, if set, reports whether a stream (0 stdout, 1 stderr) of a local rank is kept from Stdout and Stderr. It still goes
 	// to the rank's log file. It has no effect with Untagged.
 	Hide func(localRank, stream int) bool
 
 	Role string // what the ranks get in ROLE_NAME; default "default"
 
-	// OnEvent, if set, is told what happens, one call at a time and in order. It may call all methods of the Launcher
-	// but Wait and Close.
+	// OnEvent, if set, receives the events, one at a time and in order. It may call any method of the Launcher except Wait and Close.
 	OnEvent func(Event)
 	Log     *slog.Logger // warnings; nil drops them
 
 	named bool // RunID was given, and is not the default
 }
 
-// UsageError is a Config that says nothing that can be done.
+// UsageError reports an invalid Config.
 type UsageError struct{ Err error }
 
 func (e *UsageError) Error() string { return e.Err.Error() }
 
-// Unwrap returns all that is wrong, joined.
+// Unwrap returns all of the Config's faults, joined.
 func (e *UsageError) Unwrap() error { return e.Err }
 
-// ExitStatus is that of a command line which is wrong.
+// ExitStatus returns 2, the exit status for a wrong command line.
 func (e *UsageError) ExitStatus() int { return 2 }
 
-// StartError is a program that cannot be started.
+// StartError reports that the program cannot be started.
 type StartError struct {
-	Code int // as a shell has it: 127 if it is not there, 126 if it is and cannot be run
+	Code int // as in a shell: 127 if the program is missing, 126 if it cannot be executed
 	Err  error
 }
 
 func (e *StartError) Error() string { return e.Err.Error() }
 
-// Unwrap returns what the system said.
+// Unwrap returns the operating system's error.
 func (e *StartError) Unwrap() error { return e.Err }
 
-// ExitStatus is the Code.
+// ExitStatus returns Code.
 func (e *StartError) ExitStatus() int { return e.Code }
 
 func startError(err error) *StartError {
@@ -129,7 +131,7 @@ func startError(err error) *StartError {
 	return &StartError{code, err}
 }
 
-// fill sets defaults and returns all that is wrong.
+// fill sets the defaults, validates the Config, and resolves the program's path. A *UsageError lists all faults at once.
 func (c *Config) fill() error {
 	def := func(d *time.Duration, v time.Duration) {
 		if *d == 0 {
@@ -222,8 +224,8 @@ func (c *Config) fillRendezvous() error {
 	case external && c.RunID == "":
 		return fmt.Errorf("rendezvous %s: a shared rendezvous needs a run id (--run-id) to separate this job from others", c.Rendezvous)
 	}
-	if c.RunID == "" && c.Node == 0 { // the others ask it, see adoptRunID
-		c.RunID = addr // so a host that comes back, and is told the same, finds its run
+	if c.RunID == "" && c.Node == 0 { // the other nodes adopt node 0's run id; see adoptRunID
+		c.RunID = addr // stable, so that a host restarted with the same arguments finds its run
 		if n == 0 {
 			c.RunID = randomID()
 		}
@@ -234,7 +236,7 @@ func (c *Config) fillRendezvous() error {
 // serves reports whether this launcher is to serve the rendezvous.
 func (c *Config) serves() bool { return c.Node == 0 && !c.outside() }
 
-// outside reports whether the rendezvous is one that runs already, and may outlive this run.
+// outside reports whether the rendezvous is an external server, which is already running and may outlive this run.
 func (c *Config) outside() bool { return strings.Contains(c.Rendezvous, "://") }
 
 func (c *Config) world() int { return c.Nodes * c.Ranks }

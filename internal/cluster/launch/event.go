@@ -10,34 +10,37 @@ import (
 	"time"
 )
 
-// Kind is what happened.
+// Kind is the type of an Event.
 type Kind string
 
-// The kinds of an Event, and which fields it has beside Time, Kind and Rank.
+// The kinds of events. Each comment lists the fields that are set besides Time, Kind and Rank.
 const (
-	Started    Kind = "started"    // Pid, Restarts
-	Exited     Kind = "exited"     // Pid, Restarts, Code, Signal; Reason: why the failure is not the rank's own, if so
-	Restarting Kind = "restarting" // Restarts, Used, Delay: how long until then; Code, Signal: why; Reason: why it is free. Rank is -1 for all
-	GaveUp     Kind = "gave_up"    // Restarts, Code, Signal: failed, and no restart is left; Reason: or none would help
-	Stopping   Kind = "stopping"   // Signal, Reason; Rank is -1: all ranks are told to end
-	Finished   Kind = "finished"   // Code: that of the launcher; Rank is -1
+	Started Kind = "started" // Pid, Restarts
+	Exited  Kind = "exited"  // Pid, Restarts, Code, Signal; Reason if the failure is not the rank's fault
+	// Restarting has Restarts, Used, the Delay until the restart, and the Code and Signal of the failure. Reason is set if the restart is
+	// free. Rank is -1 if all ranks restart.
+	Restarting Kind = "restarting"
+	// GaveUp reports a failure with no restart left. It has Restarts, Code and Signal. Reason is set if a restart would not help.
+	GaveUp   Kind = "gave_up"
+	Stopping Kind = "stopping" // Signal, Reason; all ranks are told to stop, so Rank is -1
+	Finished Kind = "finished" // Code is the launcher's exit code; Rank is -1
 )
 
-// Event is something that happened to a rank, or to all.
+// Event reports something that happened to one rank, or to all ranks.
 type Event struct {
 	Time     time.Time
 	Kind     Kind
 	Rank     int // -1 for all
 	Pid      int
-	Restarts int // how often the rank was started again by then
-	Used     int // how many of Config.MaxRestarts are spent, this one included
-	Code     int // exit code, 128 + the signal's number if it was a signal
+	Restarts int // how often the rank has been restarted so far
+	Used     int // how many of Config.MaxRestarts are used, including this restart
+	Code     int // the exit code, or 128 + the signal's number
 	Signal   syscall.Signal
 	Delay    time.Duration
 	Reason   string
 }
 
-// MarshalJSON writes times in RFC 3339, the delay in seconds, and leaves out what the kind does not have.
+// MarshalJSON writes the time in RFC 3339 and the delay in seconds, and omits the fields that the event's kind does not have.
 func (e Event) MarshalJSON() ([]byte, error) {
 	out := struct {
 		Time     string   `json:"time"`
@@ -66,7 +69,7 @@ func (e Event) MarshalJSON() ([]byte, error) {
 	return json.Marshal(out)
 }
 
-// JSONLines returns an OnEvent that writes each event to w as a line of JSON. If that fails it says so once and goes on.
+// JSONLines returns a Config.OnEvent that writes each event to w as a line of JSON. It logs only the first error.
 func JSONLines(w io.Writer, log *slog.Logger) func(Event) {
 	var once sync.Once
 	return func(e Event) {
@@ -80,7 +83,7 @@ func JSONLines(w io.Writer, log *slog.Logger) func(Event) {
 	}
 }
 
-// events hands what was emitted to a callback, one at a time and in order, without holding up who emits.
+// events is a queue that delivers events to a callback, one at a time and in order, without blocking the goroutines that emit them.
 type events struct {
 	call func(Event)
 
@@ -133,7 +136,7 @@ func (e *events) emit(ev Event) {
 	}
 }
 
-// flush returns when all that was emitted has been handed on.
+// flush waits until all emitted events have been delivered.
 func (e *events) flush() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -150,7 +153,7 @@ func (e *events) close() {
 	<-e.done
 }
 
-// SignalName is "SIGKILL" for 9.
+// SignalName returns a signal's name, such as "SIGKILL" for 9.
 func SignalName(s syscall.Signal) string {
 	if name := sysSignalName(s); name != "" {
 		return name

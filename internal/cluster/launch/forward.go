@@ -10,11 +10,11 @@ import (
 	"syscall"
 )
 
-// Forward passes a signal on to the ranks that catch it, such as a scheduler's warning of the time limit. It would end the others. A rank
-// that is a wrapper script may not catch it although its program does, so the signal goes to the topmost processes of each rank that do.
-// Their children, such as data loaders, have only inherited the handler.
+// Forward sends a signal, such as a scheduler's time limit warning, to the ranks that have a handler for it. It skips the other ranks,
+// which the signal would kill. A wrapper script may lack a handler although its program has one, so the signal goes to the topmost
+// processes of each rank that have a handler. Their children, such as data loaders, have only inherited it.
 func (l *Launcher) Forward(sig syscall.Signal) {
-	l.mu.Lock() // no rank is reaped meanwhile, so its process group stays its own
+	l.mu.Lock() // keeps ranks from being reaped, so that their process group ids are not reused
 	sent := 0
 	for _, pid := range l.pids(nil) {
 		for _, catcher := range topCatchers(pid, sig) {

@@ -7,14 +7,14 @@ import (
 	"time"
 )
 
-// hungPoll is how often the launcher looks for ranks that hang outside of their world.
+// hungPoll is how often the launcher looks for ranks that hang after their eviction.
 const hungPoll = time.Second
 
 // watchHung kills a rank that has been evicted and has not noticed that for the grace period, so that it is replaced like one that has
 // crashed. It counts polls instead of reading the clock, so the time for which the whole job was suspended does not count. It returns when
 // the launcher stops.
 func (l *Launcher) watchHung() {
-	unaware := map[int]time.Duration{} // by pid: for how long at least
+	unaware := map[int]time.Duration{} // by pid: the least time for which the process has been evicted without noticing
 	for sleep(l.life, hungPoll); l.life.Err() == nil; sleep(l.life, hungPoll) {
 		ctx, cancel := context.WithTimeout(l.life, hungPoll/2)
 		evicted, unknown := l.cfg.Evicted(ctx, l.replaceable())
@@ -24,7 +24,7 @@ func (l *Launcher) watchHung() {
 		for _, pid := range evicted {
 			unaware[pid] = 0
 		}
-		for _, pid := range append(evicted, unknown...) { // the members that knew of an eviction may have exited since
+		for _, pid := range append(evicted, unknown...) { // unknown ones still count: the members that knew of the eviction may have exited
 			if d, known := before[pid]; known {
 				unaware[pid] = d + hungPoll
 			}
@@ -33,7 +33,7 @@ func (l *Launcher) watchHung() {
 	}
 }
 
-// replaceable returns the running ranks that have a restart left, by pid.
+// replaceable maps the pid of each running rank that has a restart left to its rank.
 func (l *Launcher) replaceable() map[int]int {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -1,6 +1,7 @@
 package launch
 
-// This file follows the ranks' joins: it reads their reports, judges their failures, and ends joins whose rendezvous is gone.
+// This file tracks the ranks' joins. It reads their join reports, decides whether a failed join counts as a restart, and kills ranks that
+// are joining through a rendezvous that is gone.
 
 import (
 	"context"
@@ -14,7 +15,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// makeReports creates the directory of the join reports, if single ranks are restarted.
+// makeReports creates the directory for the join reports. They are needed only if ranks are restarted individually.
 func (l *Launcher) makeReports() {
 	if l.cfg.MaxRestarts == 0 || l.cfg.RestartAll {
 		return
@@ -51,7 +52,7 @@ func (l *Launcher) resetJoin(r *rank) {
 	r.reportAt = path
 }
 
-// judge collects the facts about the end of r's process. It may ask the rendezvous, so l.mu must not be held.
+// judge returns the verdict on the exit of r's process. It may query the rendezvous, so l.mu must not be held.
 func (l *Launcher) judge(r *rank, code int, sig syscall.Signal) verdict {
 	l.mu.Lock()
 	path, instance, aborted, resting := r.reportAt, r.instance, r.aborted, l.anyResting()
@@ -77,14 +78,14 @@ func (l *Launcher) judge(r *rank, code int, sig syscall.Signal) verdict {
 	return f.verdict()
 }
 
-// inVain asks whether a rank has failed for a reason that stays: it was started with something wrong.
+// inVain reports whether the rank has recorded in the rendezvous that its configuration is wrong, so that a restart would fail again.
 func (l *Launcher) inVain(rank int) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	return rendezvous.WasInVain(ctx, l.store, l.cfg.RunID, rank)
 }
 
-// watchStore follows a rendezvous that another process serves, until the launcher stops.
+// watchStore polls a rendezvous that another process serves, until the launcher stops.
 func (l *Launcher) watchStore() {
 	for l.life.Err() == nil {
 		sleep(l.life, beatTime)
@@ -92,9 +93,9 @@ func (l *Launcher) watchStore() {
 	}
 }
 
-// checkStore returns the current instance of the rendezvous, or "" if it is down. When a new instance answers, it kills the ranks
-// that are still in a join that they began with the old one. Their connection may never fail by itself: a host that has vanished
-// resets nothing, and a call of torch's TCPStore cannot be interrupted.
+// checkStore returns the current instance of the rendezvous, or "" if it is down. When a new instance answers, it kills the ranks that are
+// still in a join that they began with the old one. Such a join may never fail by itself: a host that has vanished does not reset its
+// connections, and a call of torch's TCPStore cannot be interrupted.
 func (l *Launcher) checkStore() string {
 	if l.remote == nil {
 		return ownInstance
@@ -115,7 +116,8 @@ func (l *Launcher) checkStore() string {
 			continue
 		}
 		joining := joinreport.Read(r.reportAt) == joinreport.Joining
-		if before != "" { // the loss is noticed now. A join that begins later may use the new instance
+		// Only joins under way when the loss is first noticed are orphaned. A join that begins later may use the new instance.
+		if before != "" {
 			r.orphaned = joining && r.instance == before
 		}
 		if now == "" {

@@ -14,14 +14,14 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// ErrStopping is the refusal to start a rank while all are told to end.
+// ErrStopping is returned by Start once the launcher has begun to stop its ranks.
 var ErrStopping = errors.New("the launcher is stopping")
 
-// ExitError is a run that did not end well.
+// ExitError reports that a rank failed, or that the launcher was stopped.
 type ExitError struct {
-	Rank   int            // the rank that failed first for good; -1 if the launcher was stopped
-	Code   int            // of the rank, or 128 + the signal's number
-	Signal syscall.Signal // what ended the rank, or stopped the launcher; 0 if none did
+	Rank   int            // the first rank that failed permanently; -1 if the launcher was stopped
+	Code   int            // the rank's exit code, or 128 + the signal's number
+	Signal syscall.Signal // the signal that ended the rank or stopped the launcher, or 0
 }
 
 func (e *ExitError) Error() string {
@@ -34,13 +34,13 @@ func (e *ExitError) Error() string {
 	return fmt.Sprintf("rank %d ended with exit code %d", e.Rank, e.Code)
 }
 
-// Result is how a rank fared.
+// Result is the status of one rank.
 type Result struct {
 	Rank     int
 	Pid      int // 0 if it does not run
 	Restarts int
-	Code     int            // of its last end: exit code, or 128 + the signal's number
-	Signal   syscall.Signal // of its last end, 0 if none
+	Code     int            // the last exit code, or 128 + the signal's number
+	Signal   syscall.Signal // the signal that caused the last exit, or 0
 	Ended    bool           // false if it runs, waits for its restart, or was never started
 	Duration time.Duration  // from its first start to its last end, or until now
 }
@@ -49,14 +49,14 @@ type Result struct {
 // may be called from any goroutine.
 type Launcher struct {
 	cfg     Config
-	server  *rendezvous.Server // nil if another launcher or program serves
+	server  *rendezvous.Server // nil if another launcher or program serves the rendezvous
 	store   rendezvous.Store
 	remote  *remoteStore // the store, if another launcher or program serves it
 	url     string       // for SERRY_RENDEZVOUS
 	nodes   *nodes       // nil for one node
 	events  *events
 	printer *printer
-	logs    []*logFile // by rank of this host, nil without LogDir
+	logs    []*logFile // indexed by local rank; nil without LogDir
 	reports string     // directory of the ranks' join reports; empty without restarts
 
 	life    context.Context // ends when the launcher is stopped or closed
@@ -65,20 +65,20 @@ type Launcher struct {
 	mu       sync.Mutex
 	ranks    []*rank
 	active   int        // ranks that run or wait for their restart
-	idle     *sync.Cond // active has become 0
+	idle     *sync.Cond // signalled when active becomes 0
 	stopping int        // how often Stop was called
 	stopped  syscall.Signal
-	killer   *time.Timer // kills what is left after the grace
-	failed   *ExitError  // the first failure for good
-	ended    bool        // a rank of whatever node has ended for good, as the rendezvous had it last
-	instance string      // of the rendezvous, as last seen; empty while it is down
-	round    round       // with RestartAll
+	killer   *time.Timer // kills the remaining ranks after the grace period
+	failed   *ExitError  // the first permanent failure
+	ended    bool        // a rank on any node had ended permanently when the rendezvous was last asked
+	instance string      // the last seen instance of the rendezvous; empty while it is down
+	round    round       // used only with RestartAll
 	broken   error       // why the ranks could not be started together
 	tasks    sync.WaitGroup
 }
 
-// New checks cfg, serves or finds the rendezvous, and starts nothing yet. The Launcher must be closed. What cfg cannot
-// have is a [*UsageError] or a [*StartError].
+// New validates cfg, and starts or connects to the rendezvous. It starts no ranks. The caller must close the Launcher. An invalid cfg gives
+// a [*UsageError] or a [*StartError].
 func New(ctx context.Context, cfg Config) (*Launcher, error) {
 	if err := cfg.fill(); err != nil {
 		return nil, err
@@ -129,7 +129,7 @@ func (l *Launcher) openStore(ctx context.Context) (err error) {
 	}
 	if l.server != nil {
 		l.store, l.url, l.instance = l.server.Store(), l.server.URL(), ownInstance
-		if l.cfg.Nodes > 1 { // as the others write it
+		if l.cfg.Nodes > 1 { // use the configured address, as the other nodes do
 			l.url = "tcp://" + addr
 		}
 	} else {
@@ -159,16 +159,16 @@ func (l *Launcher) closeStore() error {
 	return err
 }
 
-// Store returns the rendezvous, for the launcher's own use. It ends with Close.
+// Store returns the launcher's connection to the rendezvous. It is valid until Close.
 func (l *Launcher) Store() rendezvous.Store { return l.store }
 
-// URL is that of the rendezvous, as the ranks get it in SERRY_RENDEZVOUS.
+// URL returns the URL of the rendezvous, which the ranks get in SERRY_RENDEZVOUS.
 func (l *Launcher) URL() string { return l.url }
 
-// RunID is what the ranks get in TORCHELASTIC_RUN_ID.
+// RunID returns the run id, which the ranks get in TORCHELASTIC_RUN_ID.
 func (l *Launcher) RunID() string { return l.cfg.RunID }
 
-// StartAll starts every rank of this host. If one cannot be started, a [*StartError], those that were are stopped. With
+// StartAll starts every rank of this host. If one cannot be started, it stops the others and returns a [*StartError]. With
 // Config.RestartAll, the ranks start in the background once all nodes are ready, and Wait returns such errors.
 func (l *Launcher) StartAll() error {
 	if l.cfg.RestartAll {
@@ -184,7 +184,7 @@ func (l *Launcher) StartAll() error {
 	return nil
 }
 
-// Start starts a rank that does not run. If it ran before, it joins its group anew.
+// Start starts a rank that is not running. A rank that ran before rejoins its group.
 func (l *Launcher) Start(index int) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -194,7 +194,7 @@ func (l *Launcher) Start(index int) error {
 		return err
 	case l.stopping > 0:
 		return fmt.Errorf("rank %d: %w", index, ErrStopping)
-	case r.state == waiting && r.timer.Stop(): // its restart, now
+	case r.state == waiting && r.timer.Stop(): // do the scheduled restart now
 	case r.state == resting:
 		l.active++
 	default:
@@ -210,7 +210,7 @@ func (l *Launcher) Start(index int) error {
 	return nil
 }
 
-// Kill sends sig to the process of a rank (not to its children). A rank that does not run is an error, os.ErrProcessDone.
+// Kill sends sig to a rank's process, but not to its children. If the rank is not running, the error wraps os.ErrProcessDone.
 func (l *Launcher) Kill(index int, sig syscall.Signal) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -242,11 +242,12 @@ func (l *Launcher) rank(index int) (*rank, error) {
 	return l.ranks[index-first], nil
 }
 
-// Stop sends sig to every rank and its children, and SIGKILL to what is left after the grace. The second call sends
-// SIGKILL at once. From the first on nothing is started again.
+// Stop sends sig to every rank and its children, and SIGKILL to those that are left after the grace period. A second call sends SIGKILL at
+// once. No rank is started or restarted after the first call.
 func (l *Launcher) Stop(sig syscall.Signal) { l.stop(sig, "the launcher got "+SignalName(sig), true) }
 
-// stop is Stop; if itself is false, it is not the launcher that was stopped, but a failure that stops it, once.
+// stop implements Stop. itself is true if the launcher was told to stop, and false if a failure stops it. A failure has no effect on a
+// launcher that is already stopping.
 func (l *Launcher) stop(sig syscall.Signal, reason string, itself bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -272,7 +273,7 @@ func (l *Launcher) stop(sig syscall.Signal, reason string, itself bool) {
 	l.signalAll(sig, reason)
 }
 
-// signalAll sends sig to every rank, and SIGKILL to what is left after the grace. l.mu is held.
+// signalAll sends sig to every rank, and SIGKILL to those that are left after the grace period. l.mu is held.
 func (l *Launcher) signalAll(sig syscall.Signal, reason string) {
 	l.events.emit(Event{Kind: Stopping, Rank: -1, Signal: sig, Reason: reason})
 	var signalled []*exec.Cmd
@@ -290,14 +291,14 @@ func (l *Launcher) signalAll(sig syscall.Signal, reason string) {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		for _, r := range l.ranks {
-			if r.state == running && slices.Contains(signalled, r.cmd) { // not a process that was started since
+			if r.state == running && slices.Contains(signalled, r.cmd) { // spare a process that was started after the signal
 				r.signalGroup(syscall.SIGKILL)
 			}
 		}
 	})
 }
 
-// killAll ends what runs. l.mu is held.
+// killAll sends SIGKILL to all running ranks. l.mu is held.
 func (l *Launcher) killAll() {
 	for _, r := range l.ranks {
 		if r.state == running {
@@ -306,8 +307,8 @@ func (l *Launcher) killAll() {
 	}
 }
 
-// Wait returns when no rank runs or waits for its restart. The error is nil if every rank has ended with exit code 0 at
-// last, and otherwise an [*ExitError], or with Config.RestartAll the reason why the ranks could not be started.
+// Wait returns when no rank is running or waiting for a restart. The error is nil if the last exit code of every rank is 0. Otherwise it is
+// an [*ExitError] or, with Config.RestartAll, the reason why the ranks could not be started.
 func (l *Launcher) Wait() (err error) {
 	l.mu.Lock()
 	for l.active > 0 {
@@ -328,7 +329,7 @@ func (l *Launcher) Wait() (err error) {
 	return err
 }
 
-// outcome is that of the whole run. l.mu is held.
+// outcome returns the error of the whole run, or nil if it succeeded. l.mu is held.
 func (l *Launcher) outcome() *ExitError {
 	if l.stopped != 0 {
 		return &ExitError{Rank: -1, Code: 128 + int(l.stopped), Signal: l.stopped}
@@ -336,7 +337,7 @@ func (l *Launcher) outcome() *ExitError {
 	if l.failed != nil {
 		if r, err := l.rank(l.failed.Rank); err == nil && r.result.Code != 0 {
 			return l.failed
-		} // else it was started again by hand, and ended well
+		} // otherwise the rank was restarted with Start, and then succeeded
 	}
 	for _, r := range l.ranks {
 		if r.result.Code != 0 {
@@ -346,7 +347,7 @@ func (l *Launcher) outcome() *ExitError {
 	return nil
 }
 
-// Results returns how each rank of this host fared so far.
+// Results returns the current status of each rank of this host.
 func (l *Launcher) Results() []Result {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -357,8 +358,8 @@ func (l *Launcher) Results() []Result {
 	return results
 }
 
-// Linger returns when the launchers of all other nodes are done with their ranks, if this one serves their rendezvous:
-// they may need it. It does not wait for a node that was silent for 10 s or never came.
+// Linger waits until the ranks of all other nodes have ended, because they may need the rendezvous. It returns at once if this launcher
+// does not serve it. It does not wait for a node that has been silent for 10 s, or that never arrived.
 func (l *Launcher) Linger(ctx context.Context) error {
 	if l.nodes == nil || l.server == nil {
 		return nil
@@ -366,7 +367,7 @@ func (l *Launcher) Linger(ctx context.Context) error {
 	return l.nodes.linger(ctx)
 }
 
-// Close kills what still runs, and ends the rendezvous if this launcher serves it.
+// Close kills the ranks that are still running, and stops the rendezvous if this launcher serves it.
 func (l *Launcher) Close() error {
 	l.mu.Lock()
 	l.stopping += 2

@@ -15,29 +15,29 @@ import (
 
 const (
 	beatTime   = 2 * time.Second
-	silentTime = 10 * time.Second // after which a node is not waited for any more
-	storeTime  = 2 * time.Second  // for one call that is not worth waiting for
+	silentTime = 10 * time.Second // linger stops waiting for a node that has sent no heartbeat for this long
+	storeTime  = 2 * time.Second  // the timeout for a rendezvous call that the launcher can do without
 	lingerPoll = 200 * time.Millisecond
 )
 
-// nodes is how the launchers of several hosts know of each other. All of it goes through the rendezvous, and none of it
-// is needed for the ranks to go on: a launcher that loses the others says so once.
+// nodes coordinates the launchers of several hosts, through the keys below in the rendezvous. Running ranks depend on none of it, so a
+// launcher that loses the rendezvous only logs a warning.
 //
-//	<run>/shape      number of nodes and of ranks on each, as who comes first has it
-//	<run>/N/claims   counts the launchers that said they are node N and have not left
-//	<run>/N/beat     counts up while the launcher of node N lives
+//	<run>/shape      the number of nodes and of ranks per node, as set by the first launcher
+//	<run>/N/claims   counts the launchers that have claimed to be node N and have not left
+//	<run>/N/beat     the heartbeat counter of node N's launcher
 //	<run>/N/done     1 when its ranks have ended
-//	<run>/N/ended    not 0 if a rank of the latest launcher of node N has ended for good
-//	<run>/ended      counts the ranks that have ended for good, under any launcher
-//	<run>/failures   counts how often a failure has ended all (FailFast)
-//	<run>/failed/K   there when that happens to those who began when failures was K
-//	run-id           what the launcher of node 0 takes for <run>, if it serves the rendezvous
-//	instance         tells this run of the server from others (store.go)
+//	<run>/N/ended    not 0 if a rank of the latest launcher of node N has ended permanently
+//	<run>/ended      counts the ranks that have ended permanently, under any launcher
+//	<run>/failures   counts how often a failure has stopped all ranks (FailFast)
+//	<run>/failed/K   set to stop the launchers that started while failures was K
+//	run-id           the <run> of node 0, if node 0 serves the rendezvous
+//	instance         a random name that changes when the server is restarted (store.go)
 //
 // assign.go, commands.go and rounds.go add their own keys.
 //
-// A rendezvous that runs already may have ended and failures from an earlier run of the same name: a launcher goes by what has
-// changed since it began.
+// An external rendezvous may still hold <run>/ended and <run>/failures from an earlier run with the same id, so a launcher looks only at
+// how they have changed since it started.
 type nodes struct {
 	store rendezvous.Store
 	cfg   *Config
@@ -46,15 +46,15 @@ type nodes struct {
 	end   context.CancelFunc
 
 	commands        *commands
-	ended, failures atomic.Int64 // when this launcher began
+	ended, failures atomic.Int64 // the values of <run>/ended and <run>/failures when this launcher started
 }
 
 const nodesPrefix = "serry-launch"
 
-// runIDKey holds the run id of node 0, if that serves the rendezvous.
+// runIDKey holds node 0's run id, if node 0 serves the rendezvous.
 const runIDKey = nodesPrefix + "/run-id"
 
-// adoptRunID makes this launcher use the run id of node 0: each may write that one's address in its own way.
+// adoptRunID makes this launcher use node 0's run id. The default id is node 0's address, which each launcher may spell differently.
 func adoptRunID(ctx context.Context, store rendezvous.Store, cfg *Config) error {
 	short, cancel := context.WithTimeout(ctx, rendezvous.OpenTimeout)
 	defer cancel()
@@ -71,7 +71,7 @@ func adoptRunID(ctx context.Context, store rendezvous.Store, cfg *Config) error 
 	return nil
 }
 
-// meet introduces this launcher to the others.
+// meet registers this launcher in the rendezvous, and checks that its settings agree with the other launchers'.
 func meet(ctx context.Context, store rendezvous.Store, cfg *Config) (*nodes, error) {
 	if !cfg.outside() && !cfg.serves() {
 		if err := adoptRunID(ctx, store, cfg); err != nil {
@@ -100,7 +100,7 @@ func meet(ctx context.Context, store rendezvous.Store, cfg *Config) (*nodes, err
 		n.log.Warn("another launcher has used this --node-rank; if it is still running, ranks are duplicated",
 			"node", cfg.Node)
 	}
-	if err := n.store.Set(ctx, n.key("ended"), []byte("0")); err != nil { // this launcher starts those ranks again
+	if err := n.store.Set(ctx, n.key("ended"), []byte("0")); err != nil { // this launcher restarts its predecessor's ranks
 		return nil, err
 	}
 	if cfg.outside() {
@@ -129,7 +129,7 @@ func (n *nodes) key(name string) string { return n.keyOf(n.cfg.Node, name) }
 
 func (n *nodes) keyOf(node int, name string) string { return fmt.Sprintf("%d/%s", node, name) }
 
-// watch says that this launcher lives until leave, and calls failed when another one's rank has failed.
+// watch sends this launcher's heartbeats until leave is called. With FailFast, it calls failed when a rank of any node has failed.
 func (n *nodes) watch(tasks *sync.WaitGroup, failed func()) {
 	tasks.Go(func() {
 		told := false
@@ -156,13 +156,13 @@ func (n *nodes) watch(tasks *sync.WaitGroup, failed func()) {
 					failed()
 					return
 				}
-				sleep(n.life, beatTime) // until the launcher has connected again
+				sleep(n.life, beatTime) // give the launcher time to reconnect
 			}
 		})
 	}
 }
 
-// storeReplaced records that the rendezvous was restarted, and so counts from 0 again.
+// storeReplaced records that the rendezvous was restarted, so that its counters start from 0 again.
 func (n *nodes) storeReplaced() {
 	n.ended.Store(0)
 	n.failures.Store(0)
@@ -184,7 +184,8 @@ func (n *nodes) add(key string, delta int64) (int64, error) {
 
 func (n *nodes) failed() string { return fmt.Sprintf("failed/%d", n.failures.Load()) }
 
-// tellFailed ends the ranks of all nodes. Who begins after that is of the next run.
+// tellFailed tells the launchers of all nodes to stop their ranks. On an external rendezvous, a launcher that starts afterwards belongs to
+// the next run.
 func (n *nodes) tellFailed() {
 	ctx, cancel := context.WithTimeout(n.life, storeTime)
 	defer cancel()
@@ -201,15 +202,15 @@ func (n *nodes) tellFailed() {
 	}
 }
 
-// tellEnded says that a rank of this node has ended for good.
+// tellEnded records in the rendezvous that a rank of this node has ended permanently.
 func (n *nodes) tellEnded() {
-	if _, err := n.add(n.key("ended"), 1); err == nil { // if nobody is there to know, no harm is done
+	if _, err := n.add(n.key("ended"), 1); err == nil { // an error is harmless: no launcher can read a rendezvous that is down
 		_, _ = n.add("ended", 1)
 	}
 }
 
-// anyEnded reports whether a rank of any node has ended for good in this run, as far as the rendezvous knows. A rank whose
-// launcher was started again since does not count.
+// anyEnded reports whether a rank of any node has ended permanently in this run, as far as the rendezvous knows. A rank whose launcher has
+// been restarted since then does not count.
 func (n *nodes) anyEnded() bool {
 	if now, err := n.add("ended", 0); err != nil || now <= n.ended.Load() {
 		return false
@@ -223,12 +224,12 @@ func (n *nodes) anyEnded() bool {
 }
 
 func (n *nodes) leave() {
-	_, _ = n.add(n.key("done"), 1) // if the other launcher is gone, nobody is there to know
+	_, _ = n.add(n.key("done"), 1) // errors are harmless: if the rendezvous is gone, no launcher waits for this one
 	_, _ = n.add(n.key("claims"), -1)
 	n.end()
 }
 
-// linger returns when every other node is done, or silent for a while, or never came.
+// linger waits until every other node is done, has been silent for silentTime, or has never sent a heartbeat.
 func (n *nodes) linger(ctx context.Context) error {
 	seen, since := make([]int64, n.cfg.Nodes), make([]time.Time, n.cfg.Nodes)
 	told := false

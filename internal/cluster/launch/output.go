@@ -14,13 +14,13 @@ import (
 )
 
 const (
-	longestLine = 64 << 10 // a longer one is broken
+	longestLine = 64 << 10 // longer lines are split
 	readSize    = 32 << 10
-	drainTime   = 300 * time.Millisecond // after a rank's end, for what others that hold its output still write
-	drainMost   = 3 * time.Second        // and in all
+	drainTime   = 300 * time.Millisecond // how long to wait for more output after a rank's exit, from processes that share its pipe
+	drainMost   = 3 * time.Second        // the limit for all of those waits together
 )
 
-// printer writes the lines of all ranks to the launcher's own output, one at a time, so that none is torn.
+// printer writes the lines of all ranks to the launcher's own output, one at a time, so that lines are not interleaved.
 type printer struct {
 	log *slog.Logger
 
@@ -41,7 +41,7 @@ func (p *printer) print(which int, line []byte) {
 	}
 }
 
-// tag is what comes before each line of a rank.
+// tag returns the prefix for a rank's lines.
 func tag(rank int, color bool) string {
 	if !color {
 		return fmt.Sprintf("[%d] ", rank)
@@ -50,8 +50,8 @@ func tag(rank int, color bool) string {
 	return fmt.Sprintf("\x1b[%dm[%d]\x1b[0m ", colors[rank%len(colors)], rank)
 }
 
-// lineWriter cuts what is written into lines and hands each to line, with its newline. A carriage return ends a line
-// too: progress bars use it alone.
+// lineWriter splits its input into lines, and passes each to line with a final newline. A carriage return also ends a line, because
+// progress bars write no newlines.
 type lineWriter struct {
 	line    func([]byte)
 	buf     []byte
@@ -89,7 +89,7 @@ func (l *lineWriter) Write(b []byte) (int, error) {
 	return n, nil
 }
 
-// flush hands on what there is of a line, always if even an empty one counts.
+// flush passes on the buffered text as a line. It passes on an empty line only if always is set.
 func (l *lineWriter) flush(always bool) {
 	if len(l.buf) == 0 && !always {
 		return
@@ -98,7 +98,7 @@ func (l *lineWriter) flush(always bool) {
 	l.buf = l.buf[:0]
 }
 
-// logFile is the log of one rank. It outlives restarts.
+// logFile is the log file of one rank, which is kept across the rank's restarts.
 type logFile struct {
 	rank int
 	log  *slog.Logger
@@ -153,7 +153,7 @@ func (l *logFile) close() {
 	}
 }
 
-// stream is one pipe from one start of a rank.
+// stream is the pipe for the stdout or stderr of one rank process.
 type stream struct {
 	read, write *os.File
 	lines       lineWriter
@@ -179,7 +179,7 @@ func newStream(p *printer, which int, tag string, hidden bool, log *logFile) (*s
 	return s, nil
 }
 
-// copy passes lines on until the pipe is closed by all who write to it, or has gone quiet after the rank's end.
+// copy forwards lines until all writers have closed the pipe, or until it has gone quiet after the rank's exit.
 func (s *stream) copy() {
 	defer close(s.done)
 	defer func() { _ = s.read.Close() }()
@@ -200,7 +200,7 @@ func (s *stream) copy() {
 		n, err := s.read.Read(buf)
 		_, _ = s.lines.Write(buf[:n])
 		if errors.Is(err, os.ErrDeadlineExceeded) && last.IsZero() {
-			continue // that was the nudge of end
+			continue // end set that deadline to wake this read; now start draining
 		}
 		if err != nil {
 			return
@@ -208,7 +208,7 @@ func (s *stream) copy() {
 	}
 }
 
-// end waits for the last lines of a rank that is dead.
+// end waits for the last lines of a rank that has exited.
 func (s *stream) end() {
 	s.ended.Store(true)
 	_ = s.read.SetReadDeadline(time.Now().Add(drainTime))

@@ -9,14 +9,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ownGroup makes a process the first of its process group, so that a signal reaches its children too, and so that
-// Ctrl-C in a terminal reaches the launcher alone.
+// ownGroup makes a process the leader of a new process group. A signal to the group then reaches its children too, and Ctrl-C in a terminal
+// reaches only the launcher.
 func ownGroup() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
-// signalGroup sends sig to the rank and its children. It must not have been waited for yet.
+// signalGroup sends sig to the rank and its children. The rank must not have been reaped yet.
 func (r *rank) signalGroup(sig syscall.Signal) {
 	err := syscall.Kill(-r.cmd.Process.Pid, sig)
-	if errors.Is(err, syscall.ESRCH) { // it went into another group
+	if errors.Is(err, syscall.ESRCH) { // the rank has moved to another process group
 		_ = r.cmd.Process.Signal(sig)
 	}
 }

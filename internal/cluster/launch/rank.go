@@ -12,13 +12,14 @@ import (
 	"time"
 )
 
+// state is the state of a rank's process.
 type state int
 
 const (
-	resting state = iota // not started yet, or ended for good
+	resting state = iota // not started yet, or ended permanently
 	running
-	ending  // its process is dead, its last output is being read
-	waiting // for its restart
+	ending  // its process has exited, and its last output is being read
+	waiting // waiting for its restart
 )
 
 // rank is one rank of this host. All fields are guarded by Launcher.mu.
@@ -27,18 +28,18 @@ type rank struct {
 	state     state
 	cmd       *exec.Cmd
 	starts    int
-	first     time.Time // of all starts
-	began     time.Time // of the last start
-	ended     time.Time // of the last end
+	first     time.Time // when it was first started
+	began     time.Time // when it was last started
+	ended     time.Time // when it last exited
 	graceEnds time.Time // when its process is killed, after the launcher has signalled it
 	budget    budget
-	verdict   verdict     // on the last end
-	timer     *time.Timer // until the next restart
+	verdict   verdict     // the verdict on its last exit
+	timer     *time.Timer // fires at the next restart
 	reportAt  string      // path of its join report; empty if it has none
-	instance  string      // of the rendezvous that its process uses; empty while that is unknown
+	instance  string      // the rendezvous instance that its process uses; empty while unknown
 	orphaned  bool        // it was joining when that instance was lost
-	aborted   bool        // the launcher has killed it for that reason
-	result    Result      // Code and Signal of the last end
+	aborted   bool        // the launcher has killed it because it was orphaned
+	result    Result      // only Code and Signal are used, for the last exit
 }
 
 func (r *rank) pid() int {
@@ -70,7 +71,7 @@ func (l *Launcher) begin(r *rank) error {
 	var streams []*stream
 	if l.cfg.Untagged {
 		cmd.Stdout, cmd.Stderr = l.cfg.Stdout, l.cfg.Stderr
-		cmd.WaitDelay = drainMost // for the copying that exec does if these are no files
+		cmd.WaitDelay = drainMost // limits the copying that exec does if the writers are not files
 	} else {
 		var err error
 		if streams, err = l.streams(r); err != nil {
@@ -103,7 +104,7 @@ func (l *Launcher) begin(r *rank) error {
 	return nil
 }
 
-// notStarted notes why.
+// notStarted records that the rank's process could not be started, and returns the *StartError.
 func (r *rank) notStarted(err error) error {
 	e := startError(fmt.Errorf("rank %d: cannot start: %w", r.index, err))
 	r.result.Code, r.result.Signal, r.verdict = e.Code, 0, verdict{}
@@ -133,7 +134,7 @@ func (l *Launcher) streams(r *rank) ([]*stream, error) {
 	return streams, nil
 }
 
-// watch waits for the end of a process and decides what comes then.
+// watch waits for a rank's process to exit, and then decides what happens next.
 func (l *Launcher) watch(r *rank, cmd *exec.Cmd, streams []*stream) {
 	err := l.reap(r, cmd)
 	for _, s := range streams {
@@ -154,7 +155,7 @@ func (l *Launcher) watch(r *rank, cmd *exec.Cmd, streams []*stream) {
 
 func exitOf(cmd *exec.Cmd, err error) (int, syscall.Signal) {
 	if cmd.ProcessState == nil {
-		return 1, 0 // Wait itself failed: it was reaped by someone else
+		return 1, 0 // Wait itself failed, because other code reaped the process
 	}
 	if ws, ok := cmd.ProcessState.Sys().(syscall.WaitStatus); ok && ws.Signaled() {
 		return 128 + int(ws.Signal()), ws.Signal()
@@ -162,7 +163,7 @@ func exitOf(cmd *exec.Cmd, err error) (int, syscall.Signal) {
 	return cmd.ProcessState.ExitCode(), 0
 }
 
-// next decides what comes after an end of r, or after a start that failed. l.mu is held.
+// next restarts r or gives it up, after its process has exited or failed to start. l.mu is held.
 func (l *Launcher) next(r *rank) {
 	switch {
 	case l.stopping > 0:
@@ -189,7 +190,7 @@ func (l *Launcher) next(r *rank) {
 			l.restForGood(r)
 			return
 		}
-		r.state = resting // and counted as active until the others are told
+		r.state = resting // it still counts as active until the other launchers have been told
 		l.tasks.Go(func() {
 			if l.nodes != nil {
 				l.nodes.tellFailed()
@@ -207,7 +208,7 @@ func (l *Launcher) restart(r *rank) {
 	defer l.mu.Unlock()
 	if l.nodes != nil && len(l.invitations(r)) == 0 {
 		l.mu.Unlock()
-		ended := l.nodes.anyEnded() // takes a while if the rendezvous is away
+		ended := l.nodes.anyEnded() // slow if the rendezvous is down, so the lock is released
 		l.mu.Lock()
 		l.ended = ended
 	}
@@ -224,14 +225,14 @@ func (l *Launcher) restart(r *rank) {
 	}
 }
 
-// rest counts r as no longer active. l.mu is held.
+// rest marks r as resting, and no longer counts it as active. l.mu is held.
 func (l *Launcher) rest(r *rank) {
 	r.state = resting
 	l.lessActive()
 }
 
-// restForGood is rest for a rank that ended by itself and is not started again. It counts as active until the other launchers
-// are told. l.mu is held.
+// restForGood is like rest, for a rank that exited by itself and will not be restarted. The rank counts as active until the other launchers
+// have been told. l.mu is held.
 func (l *Launcher) restForGood(r *rank) {
 	if l.nodes == nil {
 		l.rest(r)
@@ -255,13 +256,14 @@ func (l *Launcher) lessActive() {
 // notInherited are the variables that a launcher sets only for some starts.
 var notInherited = []string{"SERRY_REJOIN", "SERRY_PEERS", "SERRY_PIPED", "SERRY_LAUNCHED", "SERRY_JOIN_REPORT"}
 
-// environ is the environment of one start of r.
+// environ returns the environment for one start of r.
 func (l *Launcher) environ(r *rank, restart int) []string {
 	_, addr, _ := strings.Cut(l.url, "://")
 	host, port, _ := net.SplitHostPort(addr)
 	var env []string
 	for _, v := range l.cfg.Env {
-		// Of a launcher that is itself a rank; here it would make founders wait for a group.
+		// A launcher that is itself a rank inherits these variables. Passed on, they would make the initial ranks wait for an existing
+		// group.
 		if name, _, _ := strings.Cut(v, "="); !slices.Contains(notInherited, name) {
 			env = append(env, v)
 		}
@@ -284,17 +286,17 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 			set(name, value)
 		}
 	}
-	if l.cfg.Ranks > 1 { // otherwise each rank starts a thread per core
+	if l.cfg.Ranks > 1 { // as torchrun does; otherwise each rank starts a thread per core
 		byDefault("OMP_NUM_THREADS", "1")
 	}
 	byDefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
-	errorFile := "" // torch's @record then only logs the exception
+	errorFile := "" // if it stays empty, torch's @record only logs the exception
 	if l.logs != nil {
 		errorFile, _ = filepath.Abs(filepath.Join(l.cfg.LogDir, fmt.Sprintf("rank-%d.error.json", r.index)))
 	}
 	set("TORCHELASTIC_ERROR_FILE", errorFile)
 	set("TORCHELASTIC_USE_AGENT_STORE", "True")
-	number("TORCHELASTIC_RESTART_COUNT", l.round.restarts) // replacing one rank leaves it at 0
+	number("TORCHELASTIC_RESTART_COUNT", l.round.restarts) // counts only restarts of all ranks, not of a single one
 	number("TORCHELASTIC_MAX_RESTARTS", max(l.cfg.MaxRestarts, 0))
 	set("TORCHELASTIC_RUN_ID", l.cfg.RunID)
 	set("SERRY_RENDEZVOUS", l.url)
@@ -325,23 +327,24 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 	return env
 }
 
-// mostInvites is how many members a rank that is started again is told of.
+// mostInvites is the largest number of invitations that a restarted rank gets.
 const mostInvites = 4
 
-// comeback says how r comes back to its group: at members of this host, or as the rendezvous knows them. It may only join if a
-// member lives here, or if another rank, of whatever node, has ended for good, without which no group can be founded. Otherwise it
-// is started as for the first time: its group may be gone, and is then founded anew.
+// comeback decides how a restarted rank returns to its group. invites are invitations from members on this host; without any, the rank
+// finds the members through the rendezvous. only is true if the rank must join an existing group and may not start a new one. That is the
+// case if a member is alive on this host, or if a rank on any node has ended permanently, since a new group needs all ranks. Otherwise the
+// rank starts as it did the first time, so that a new group can form if the old one is gone.
 func (l *Launcher) comeback(r *rank) (invites []string, only bool) {
 	invites = l.invitations(r)
 	return invites, l.cfg.Invitations == nil || l.ended || len(invites) > 0 || l.anyResting()
 }
 
-// anyResting reports whether a rank of this node has ended and is not started again. l.mu is held.
+// anyResting reports whether a rank of this node has exited and will not be restarted. l.mu is held.
 func (l *Launcher) anyResting() bool {
 	return slices.ContainsFunc(l.ranks, func(r *rank) bool { return r.state == resting && r.starts > 0 })
 }
 
-// invitations are those of the members of this host, without r. l.mu is held.
+// invitations returns up to mostInvites invitations from the members on this host other than r. l.mu is held.
 func (l *Launcher) invitations(r *rank) []string {
 	if l.cfg.Invitations == nil {
 		return nil
@@ -350,7 +353,7 @@ func (l *Launcher) invitations(r *rank) []string {
 	return invites[:min(len(invites), mostInvites)]
 }
 
-// pids returns the processes of the running ranks, without that of except. l.mu is held.
+// pids returns the process ids of all running ranks other than except. l.mu is held.
 func (l *Launcher) pids(except *rank) (pids []int) {
 	for _, r := range l.ranks {
 		if pid := r.pid(); pid != 0 && r != except {

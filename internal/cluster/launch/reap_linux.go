@@ -15,8 +15,8 @@ import (
 
 const childExited = 1 // CLD_EXITED, as opposed to an end by a signal
 
-// reap waits for the end of r, ends its children, and then takes the exit code. In between the rank is a zombie, so that
-// neither its number nor its group can be another's.
+// reap waits for r's process to exit, kills its children, and only then collects the exit code. Until then the process is a zombie, so its
+// pid and its process group id cannot be reused.
 func (l *Launcher) reap(r *rank, cmd *exec.Cmd) error {
 	var info unix.Siginfo
 	for errors.Is(unix.Waitid(unix.P_PID, cmd.Process.Pid, &info, unix.WEXITED|unix.WNOWAIT, nil), unix.EINTR) {
@@ -39,7 +39,7 @@ func (l *Launcher) inGrace(r *rank) bool {
 	return time.Now().Before(r.graceEnds)
 }
 
-// hasLiveProcess reports whether a process group has a member that is no zombie.
+// hasLiveProcess reports whether a process group has a member that is not a zombie.
 func hasLiveProcess(group int) bool {
 	return slices.ContainsFunc(membersOf(group), func(pid int) bool {
 		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))

@@ -7,8 +7,8 @@ import (
 	"syscall"
 )
 
-// reap waits for the end of r and then ends its children. Its number is free by then and could, in principle, be that of
-// another group already; only Linux offers better.
+// reap waits for r's process to exit, and then kills its children. By then its pid is free, and could in principle belong to another
+// process group. Only the Linux version avoids that race.
 func (l *Launcher) reap(r *rank, cmd *exec.Cmd) error {
 	err := cmd.Wait()
 	l.mu.Lock()

@@ -9,27 +9,28 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// rounds is how the launchers of a job with Config.RestartAll agree to start their ranks. A round is one start of all ranks. Each
-// launcher takes its node's seat in the next round when none of its ranks runs, and node 0 opens the round when all seats are taken.
+// rounds is the barrier at which the launchers of a job with Config.RestartAll agree to start their ranks. A round is one start of all
+// ranks. Once none of its ranks is running, each launcher registers for the next round by writing its node's seat key. Node 0 opens the
+// round when all seats are taken.
 //
-//	<run>/round/K/call    what ended the round before: callRestart or callFinished. The first launcher to write it decides
+//	<run>/round/K/call    how round K-1 ended: callRestart or callFinished. The first launcher to write it decides
 //	<run>/round/K/used/N  how many restarts the launcher of node N has counted
 //	<run>/round/K/seat/N  a random token of that launcher
 //	<run>/round/K/open    the largest of those counts, once all seats are taken
 //
-// A launcher that finds its seat taken replaces a launcher that has died. It calls for the next round, which ends the current one.
+// A launcher that finds its seat taken is the replacement of one that has died. It asks for the next round, which ends the current one.
 // Rounds are numbered from 0 in each instance of the rendezvous. Every step can be repeated after an error.
 type rounds struct {
 	store  rendezvous.Store
 	cfg    *Config
 	server *rendezvous.Server // nil unless this launcher serves the rendezvous
 
-	instance string // of the rendezvous
+	instance string // the instance of the rendezvous to which next refers
 	next     int    // the round that this launcher is to enter next
 	token    string
 }
 
-// The values of a call.
+// The values of the key "call", which says how a round ended.
 const (
 	callRestart  = "restart"
 	callFinished = "finished" // all ranks of a node have exited with 0, and its launcher is leaving
@@ -39,7 +40,7 @@ func newRounds(store rendezvous.Store, server *rendezvous.Server, cfg *Config) *
 	return &rounds{store: rendezvous.Prefix(store, nodesPrefix+"/"+cfg.RunID+"/round"), cfg: cfg, server: server, token: randomID()}
 }
 
-// use tells which instance of the rendezvous answers; "" if none does.
+// use records which instance of the rendezvous answers, or "" if none does. A new instance restarts the numbering of rounds.
 func (r *rounds) use(instance string) {
 	if instance != "" && instance != r.instance {
 		r.instance, r.next = instance, 0
@@ -59,7 +60,7 @@ func (r *rounds) call(ctx context.Context, proposal string) (string, error) {
 // called returns how another launcher has ended the current round, or "".
 func (r *rounds) called(ctx context.Context) (string, error) { return peek(ctx, r.at(r.next), "call") }
 
-// tryEnter takes a seat in the next round. If that is open, it enters it and returns the agreed count of restarts.
+// tryEnter takes this node's seat in the next round. If that round is open, it enters the round and returns the agreed number of restarts.
 func (r *rounds) tryEnter(ctx context.Context, used int) (agreed int, entered bool, err error) {
 	if err := r.takeSeat(ctx, used); err != nil {
 		return 0, false, err
@@ -80,7 +81,7 @@ func (r *rounds) tryEnter(ctx context.Context, used int) (agreed int, entered bo
 	return agreed, true, nil
 }
 
-// takeSeat advances to the first round in which this node's seat is free or this launcher's, and which has not been called off.
+// takeSeat takes this node's seat in the first round in which no other launcher holds it, and which has not ended without being opened.
 func (r *rounds) takeSeat(ctx context.Context, used int) error {
 	for ; ; r.next++ {
 		if _, err := r.call(ctx, callRestart); err != nil {
@@ -101,7 +102,7 @@ func (r *rounds) takeSeat(ctx context.Context, used int) error {
 		if err != nil || later == "" {
 			return err
 		}
-		// A round that was opened has counted on this node, and may have ended before this launcher saw it open.
+		// A round that was opened included this node, so enter it even if it ended before this launcher saw it open.
 		if opened, err := peek(ctx, round, "open"); err != nil || opened != "" {
 			return err
 		}
@@ -122,7 +123,8 @@ func (r *rounds) open(ctx context.Context) error {
 		most = max(most, used)
 	}
 	if r.server != nil && r.next > 0 {
-		// gloo, for one, would read the addresses of the dead ranks. serry's own keys tell the rounds apart.
+		// Delete the last round's keys, or gloo, for example, would read the addresses of dead ranks. serry's own keys can stay, because
+		// they differ between rounds.
 		r.server.DeleteFunc(func(key string) bool {
 			return !strings.HasPrefix(key, nodesPrefix+"/") && !strings.Contains(key, "serry/")
 		})

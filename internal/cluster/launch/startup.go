@@ -7,12 +7,12 @@ import (
 
 const (
 	startupPoll = 500 * time.Millisecond
-	// startupPolls is how many polls in a row must find a rank waiting. A rank that ended just after it had linked to the others
-	// does not keep the world from starting.
+	// startupPolls is how many polls in a row must find a rank waiting. One poll is not enough, because the world can still start if a rank
+	// exits just after it has connected to the others.
 	startupPolls = 6
 )
 
-// watchStartup stops all ranks when one has ended for good while others still wait for it to start the world: they would wait
+// watchStartup stops all ranks if one has ended permanently while others still wait for it to start the world. They would otherwise wait
 // until their timeout. It returns when done is closed.
 func (l *Launcher) watchStartup(done <-chan struct{}) {
 	tick := time.NewTicker(startupPoll)

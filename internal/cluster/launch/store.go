@@ -8,11 +8,11 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// An instance is one run of a rendezvous server, which forgets everything when it is restarted. The first launcher to come gives
-// it a random name.
+// An instance is one lifetime of a rendezvous server, which forgets all keys when it is restarted. The first launcher to connect gives the
+// instance a random name.
 const (
 	instanceKey = nodesPrefix + "/instance"
-	ownInstance = "own" // the one that this launcher serves
+	ownInstance = "own" // the name for a rendezvous that this launcher serves itself
 )
 
 // remoteStore is a rendezvous that another process serves. Unlike a plain rendezvous.Store, it outlives restarts of that server:
@@ -22,12 +22,12 @@ type remoteStore struct {
 
 	mu       sync.Mutex
 	conn     rendezvous.Store
-	instance string // the last one that answered
-	replaced bool   // it has changed since the last call of wasReplaced
+	instance string // the last instance that answered
+	replaced bool   // the instance has changed since the last call of wasReplaced
 }
 
-// openRemote connects to a rendezvous that may not be up, or whose name may not resolve, yet. It tries for rendezvous.OpenTimeout,
-// and once more for each restart that a rank would get.
+// openRemote connects to a rendezvous that may not be running yet, or whose name may not resolve yet. Each try lasts
+// rendezvous.OpenTimeout, and there is one more try for each restart that a rank would get.
 func openRemote(ctx context.Context, url string, cfg *Config) (*remoteStore, error) {
 	for tries := 0; ; tries++ {
 		conn, err := rendezvous.Open(rendezvous.WithLog(ctx, cfg.Log), url)

@@ -10,21 +10,21 @@ import (
 )
 
 const (
-	gatherTime = 10 * time.Minute // for all nodes to be ready, unless restarts are unlimited; torchrun waits as long
+	gatherTime = 10 * time.Minute // the wait for all nodes to be ready, as in torchrun; no limit with unlimited restarts
 	gatherPoll = 100 * time.Millisecond
 	gatherWarn = 10 * time.Second
-	callPoll   = 500 * time.Millisecond // for a restart that another node calls for
+	callPoll   = 500 * time.Millisecond // how often to check whether another node has asked for a restart
 )
 
 // round is the state of this node's ranks in the current round. Its fields are guarded by Launcher.mu.
 type round struct {
-	restarts int           // of the job, before this round
+	restarts int           // how often the job was restarted before this round
 	ending   bool          // the ranks have been told to stop
-	failed   *rank         // the first that failed before that
+	failed   *rank         // the first rank that failed before they were told to stop
 	changed  chan struct{} // holds a token after a rank has ended
 }
 
-// startRounds runs the rounds in the background. That counts as an active rank, so Wait waits for it.
+// startRounds runs the rounds in a goroutine, which counts as an active rank so that Wait waits for it.
 func (l *Launcher) startRounds() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -116,7 +116,7 @@ func (l *Launcher) whoIsMissing(peers *rounds) error {
 		return err
 	}
 	if len(missing) == 0 {
-		missing = []int{0} // which opens the round
+		missing = []int{0} // node 0 has not opened the round
 	}
 	return fmt.Errorf("nodes %v are not ready: run the same command, with --restart-all, on every node", missing)
 }
@@ -154,7 +154,7 @@ func (l *Launcher) endInRound(r *rank) {
 func (l *Launcher) roundState() (failed *rank, allEnded bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.round.failed, l.active == 1 // runRounds itself
+	return l.round.failed, l.active == 1 // the 1 is runRounds itself
 }
 
 // awaitRound returns when a rank of this node has failed, all have succeeded, another node calls for a restart, or the launcher
@@ -191,7 +191,7 @@ func (l *Launcher) restartIsCalled(peers *rounds) bool {
 	return call == callRestart
 }
 
-// call proposes how the round ends. If the rendezvous is down, the proposal stands for this node.
+// call proposes how the round ends, and returns the decision. If the rendezvous is down, this node follows its own proposal.
 func (l *Launcher) call(peers *rounds, proposal string) (decision string) {
 	peers.use(l.checkStore())
 	ctx, cancel := context.WithTimeout(l.life, storeTime)

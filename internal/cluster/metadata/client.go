@@ -93,7 +93,7 @@ func open(ctx context.Context, url string, lease time.Duration, log *slog.Logger
 	}
 	if _, err := c.Get(ctx, "serry/ping"); err != nil && !errors.Is(err, ErrNotFound) {
 		c.backend.close()
-		if errors.As(err, new(*etcdclient.Error)) { // it has its own advice
+		if errors.As(err, new(*etcdclient.Error)) { // an etcdclient.Error already includes advice
 			return nil, err
 		}
 		return nil, fmt.Errorf("%w; check that the server runs and that this host can reach it", err)
@@ -118,8 +118,8 @@ func (c *Client) Get(ctx context.Context, key string) ([]byte, error) {
 	return value, c.failed(key, err)
 }
 
-// Publish stores value under key and keeps it there until the entry is closed, also across a restart of the server. If the key
-// exists, takeOver reports whether its owner is gone. If it is not, or if takeOver is nil, the error wraps ErrTaken.
+// Publish stores value under key and keeps it there until the entry is closed, even across a restart of the server. If the key exists,
+// Publish calls takeOver, which reports whether the old owner is gone. If it returns false or is nil, the error wraps ErrTaken.
 func (c *Client) Publish(ctx context.Context, key string, value []byte, takeOver func(ctx context.Context, old []byte) bool) (*Entry, error) {
 	if err := errors.Join(checkKey(key), checkValue(value)); err != nil {
 		return nil, err

@@ -19,7 +19,7 @@ type Entry struct {
 
 	mu    sync.Mutex
 	value []byte          // nil after Close
-	ours  map[string]bool // the tags of the values that this entry may have left in the server
+	ours  map[string]bool // the tags of the values that this entry may have written to the server
 }
 
 func newEntry(c *Client, key string, value []byte) *Entry {

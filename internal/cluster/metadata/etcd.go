@@ -17,7 +17,7 @@ type etcdBackend struct {
 	client  *etcdclient.Client
 	prefix  string
 	seconds int64
-	lease   atomic.Int64 // 0: none has been granted, or it has expired
+	lease   atomic.Int64 // the lease's id; 0 if none has been granted, or it has expired
 }
 
 func newEtcd(url string, lease time.Duration) (backend, error) {
@@ -32,7 +32,7 @@ func newEtcd(url string, lease time.Duration) (backend, error) {
 	return e, nil
 }
 
-// urlError is an ErrURL that gives its own example.
+// urlError matches ErrURL, but keeps etcdclient's message, which has its own example of a URL.
 type urlError struct{ error }
 
 func (urlError) Is(target error) bool { return target == ErrURL }
@@ -68,7 +68,8 @@ func (e *etcdBackend) swap(ctx context.Context, key string, old, value []byte) e
 	}
 }
 
-// swapUnder also succeeds if the key has its new state already, because the request may run twice.
+// swapUnder replaces old by value under the given lease, and reports whether it did. It also succeeds if the key already has its new state,
+// because the request may run twice.
 func (e *etcdBackend) swapUnder(ctx context.Context, lease int64, key string, old, value []byte) (bool, error) {
 	unchanged, change := clientv3.Compare(clientv3.CreateRevision(key), "=", 0), clientv3.OpDelete(key)
 	if old != nil {

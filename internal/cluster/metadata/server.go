@@ -32,9 +32,10 @@ type Server struct {
 	nextSweep time.Time
 }
 
+// item is a stored value.
 type item struct {
 	value   []byte
-	expires time.Time // zero: never
+	expires time.Time // zero if it has no lease
 }
 
 func (i item) expired(now time.Time) bool { return !i.expires.IsZero() && now.After(i.expires) }
@@ -134,7 +135,7 @@ func (s *Server) apply(method, key string, header http.Header, value []byte, lea
 	return http.StatusOK, []byte("metadata updated")
 }
 
-// expire removes key if its lease is over, and all such keys now and then.
+// expire removes key if its lease has expired. Once per leaseTime, it also removes all other expired keys.
 func (s *Server) expire(key string, now time.Time) {
 	if s.items[key].expired(now) {
 		s.remove(key)

@@ -11,11 +11,12 @@ import (
 
 // Task describes a rank as a task of its scheduler's job. It is zero for a rank that the environment does not describe.
 type Task struct {
-	// Job names the job, for people, if that has all the ranks of the world. Such a job needs no rank of another one, so two different
-	// names mean that the jobs have met by accident. It is empty for a job with only some of the ranks, such as a replacement.
+	// Job is a human-readable name of the job, if that job contains all ranks of the world. Such a job needs no ranks from another job, so
+	// two different names mean that two jobs have met by accident. Job is empty for a job with only some of the ranks, such as a
+	// replacement.
 	Job string
-	// Variable is the scheduler's variable from which the rank was taken, and Tasks the number of tasks that it counts. They are zero if
-	// the rank was set in another way.
+	// Variable is the scheduler's environment variable from which the rank was taken, and Tasks is the scheduler's number of tasks. Both
+	// are zero if the rank was set in another way.
 	Variable string
 	Tasks    int
 }
@@ -39,8 +40,8 @@ func TaskOf(getenv func(string) string, rank, size int) (t Task) {
 	return t
 }
 
-// jobOf returns the name of the job, or "" if that is unknown, and its number of tasks, or -1. Open MPI comes first, because its ranks
-// may have inherited Slurm's variables. A name has at most 255 bytes of each variable, which is the limit of PMIx.
+// jobOf returns the name of the job, or "" if that is unknown, and its number of tasks, or -1. Open MPI is checked first, because its ranks
+// may have inherited Slurm's variables. Each variable contributes at most 255 bytes to the name, which is PMIx's limit.
 func jobOf(getenv func(string) string, rank int) (name string, tasks int) {
 	if tasks = number(getenv, "OMPI_COMM_WORLD_SIZE"); tasks > 0 {
 		if id, _ := knob.MPIJob.Text(getenv); id != "" {

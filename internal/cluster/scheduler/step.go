@@ -18,8 +18,8 @@ type Step struct {
 	RunID       string
 }
 
-// The port of a step's rendezvous is below the range from which Linux assigns ports. It follows from the job's number, so that the
-// tasks of a job array, which have consecutive ones, can share a node.
+// The port of a step's rendezvous lies below Linux's ephemeral range. It is derived from the job id, so that the tasks of a job array,
+// whose ids are consecutive, get different ports and can share a node.
 const (
 	firstPort = 20000
 	ports     = 9000
