@@ -11,9 +11,9 @@ import (
 
 // Config says where an endpoint listens. The zero value of a field means its default.
 type Config struct {
-	// Listen has one entry for each network interface to use: a host or the name of an interface, either with an optional
-	// ":port". The first is the main one. The default host is the local address of the route to Via, or else 127.0.0.1.
-	// 0.0.0.0 and :: listen on all interfaces, and tell peers the address of one.
+	// Listen has one entry for each network interface to use: a host or the name of an interface, each with an optional ":port". The first
+	// entry is the main one. The default host is the local address of the route to Via, or else 127.0.0.1. The hosts 0.0.0.0 and :: listen
+	// on all interfaces, and advertise the address of one of them to peers.
 	Listen []string
 	// Via is the "host:port" of any machine on the network to use. No packet is sent to it.
 	Via string
@@ -38,6 +38,6 @@ func Open(ctx context.Context, cfg Config) (*Endpoint, error) {
 // Addr returns the "host:port" of the main listener.
 func (e *Endpoint) Addr() string { return peernet.Of(e).Address().TCP[0] }
 
-// Close refuses new users. Worlds and engines that are open go on working, and the listeners close with the last of them. It is
+// Close refuses new users. Worlds and engines that are already open keep working, and the listeners close with the last of them. Close is
 // idempotent.
 func (e *Endpoint) Close() error { return peernet.Of(e).Close() }

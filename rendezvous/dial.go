@@ -24,12 +24,13 @@ const (
 	dialPauseMin  = 10 * time.Millisecond
 	dialPauseMax  = time.Second
 
-	// These are the time that a server may take to answer the handshake, and the number of unanswered handshakes after which it is taken
-	// for some other program. Torch's server gets longer, because it first looks up each client's name, which takes 5 s or more if no name
-	// server answers.
+	// answerTime is how long a server may take to answer the handshake. After silentTries unanswered handshakes, it is taken to be some
+	// other program. Torch's server gets torchTime and torchTries instead, because it first looks up each client's name, which takes 5 s or
+	// more if no name server answers.
 	answerTime  = 3 * time.Second
 	silentTries = 2
-	connectTime = 5 * time.Second // the timeout of one attempt to connect; a host that comes back answers a new attempt, but not earlier packets
+	// connectTime is the timeout of one attempt to connect. It is short because a host that comes back answers a new attempt at once.
+	connectTime = 5 * time.Second
 	warnEvery   = 5 * time.Second // see WithLog
 	torchTime   = 10 * time.Second
 	torchTries  = 3
@@ -39,6 +40,7 @@ const (
 // expiredDeadline interrupts the reads and writes in progress when it is set as a deadline.
 var expiredDeadline = time.Unix(1, 0)
 
+// logKey is the context key of WithLog.
 type logKey struct{}
 
 // WithLog returns a context with which [Open] and [FromEnv] warn of a server that does not answer yet.
@@ -46,8 +48,8 @@ func WithLog(ctx context.Context, log *slog.Logger) context.Context {
 	return context.WithValue(ctx, logKey{}, log)
 }
 
-// interruptOnDone interrupts the reads and writes of conn when ctx ends. The returned function undoes that, including a deadline already
-// set.
+// interruptOnDone interrupts the reads and writes of conn when ctx ends, by setting a past deadline. release stops watching ctx, and clears
+// that deadline if it has been set.
 func interruptOnDone(ctx context.Context, conn net.Conn) (release func()) {
 	fired := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
@@ -63,8 +65,8 @@ func interruptOnDone(ctx context.Context, conn net.Conn) (release func()) {
 }
 
 // dial connects to addr and runs the handshake greet. It retries until that succeeds, ctx ends, or the server turns out not to be a
-// rendezvous. That is so if it answers wrongly, or accepts connections and stays silent. A server that closes connections is retried,
-// because it may be a proxy whose backend is not up yet.
+// rendezvous, because it answers wrongly or accepts connections and stays silent. A server that closes connections is retried, because it
+// may be a proxy whose backend is not up yet.
 func dial(ctx context.Context, url, addr string, most time.Duration, greet func(net.Conn) error) (net.Conn, error) {
 	fail := func(err error, hint string) (net.Conn, error) {
 		return nil, &Error{Store: url, Op: "connect", Err: err, Hint: hint}
@@ -115,7 +117,7 @@ type dialState struct {
 	triedTorch bool          // torch's protocol was tried
 	isTorch    bool          // the server answered torch's protocol
 	last       error
-	hint       string // advice for the user about the error last
+	hint       string // advice for the user about the error in last
 }
 
 // onFailure records a failed attempt. If another attempt would be useless, it returns a hint and the final error.

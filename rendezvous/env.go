@@ -57,11 +57,11 @@ const (
 	prefixOfOurs = "serry"
 )
 
-// FromEnv finds the rendezvous by the variables that getenv returns:
+// FromEnv opens the rendezvous that these variables of getenv describe:
 //
 //	SERRY_RENDEZVOUS   URL for Open; serry run sets it
-//	SERRY_REJOIN       how often this rank was started before; above 0 it only joins a group that exists
-//	SERRY_PEERS        addresses of members, with commas
+//	SERRY_REJOIN       how often this rank was started before; if above 0, it only joins an existing world
+//	SERRY_PEERS        comma-separated addresses of members
 //	RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, MASTER_ADDR, MASTER_PORT,
 //	TORCHELASTIC_USE_AGENT_STORE, TORCHELASTIC_RUN_ID, TORCHELASTIC_RESTART_COUNT
 //	                   as torchrun and serry run set them; the ranks and sizes also as Open MPI and Slurm set them
@@ -143,8 +143,8 @@ func (r *envReader) text(k *knob.Knob[string]) string {
 	return value
 }
 
-// optional reads a variable that may be absent. It also returns the value missing if the variable is unusable, because trainers set
-// LOCAL_RANK to -1 to mean that there is none.
+// optional returns the value of a variable, or missing if the variable is absent or invalid. An invalid value is not an error, because
+// trainers set LOCAL_RANK to -1 to mean that there is none.
 func (r *envReader) optional(k *knob.Knob[int], missing int) int {
 	if n, set, err := k.LookupIn(r.getenv); set && err == nil {
 		return n
@@ -221,7 +221,7 @@ func (e *Env) open(ctx context.Context) (Store, error) {
 	return nil, err
 }
 
-// answers reports whether a server is running now.
+// answers reports whether a server is running at e.Rendezvous now.
 func (e Env) answers(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, rejoinTries/2)
 	defer cancel()
@@ -280,6 +280,7 @@ func ListenForHosts(ctx context.Context, addr string, log *slog.Logger) (*Server
 	return Listen(ctx, ":"+port, log)
 }
 
+// listenBehindProxy is like Listen, but listens on all addresses if addr does not belong to this host.
 func listenBehindProxy(ctx context.Context, addr string, log *slog.Logger) (*Server, error) {
 	server, err := Listen(ctx, addr, log)
 	if errors.Is(err, syscall.EADDRNOTAVAIL) {

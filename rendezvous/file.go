@@ -39,6 +39,7 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
+// fileStore is the Store in a directory. It keeps no values in memory, and its writers are serialized by the lock file.
 type fileStore struct {
 	dir     string
 	closing chan struct{}

@@ -14,6 +14,7 @@ var named = struct {
 	tables map[string]*namedTable
 }{tables: map[string]*namedTable{}}
 
+// namedTable is a table with its number of open handles. The lock of named guards refs.
 type namedTable struct {
 	table *table
 	refs  int

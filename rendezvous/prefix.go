@@ -14,6 +14,7 @@ func Prefix(store Store, prefix string) Store {
 	return &prefixed{store: store, prefix: prefix + "/"}
 }
 
+// prefixed is the Store that Prefix returns.
 type prefixed struct {
 	store  Store
 	prefix string

@@ -22,7 +22,7 @@ const (
 	helloTime       = 10 * time.Second // how long a client may take to send its handshake
 	writeTime       = 30 * time.Second // how long a client may take to read an answer
 	waitsPerConn    = 4096             // gets and waits of one connection that may be open at once
-	maxDisconnected = 1024             // for how many disconnected clients the last answer is kept
+	maxDisconnected = 1024             // the number of disconnected clients whose last answer is kept
 	torchSpace      = "/"              // torch's clients put this before each key, so our clients do too
 )
 

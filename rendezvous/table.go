@@ -26,7 +26,7 @@ type table struct {
 	limit   int64
 }
 
-// arrival is a client that waits in a torch barrier until the number of clients in world has arrived.
+// arrival is a client that waits in a torch barrier until world clients have arrived.
 type arrival struct {
 	world int64
 	ready chan struct{}
@@ -192,7 +192,7 @@ func (t *table) exists(key string, queues bool) bool {
 	return ok || queues && len(t.queues[key]) > 0
 }
 
-// absent returns those of keys that are not there now.
+// absent returns the keys that do not exist now.
 func (t *table) absent(keys []string, queues bool) []string {
 	t.mu.Lock()
 	defer t.mu.Unlock()

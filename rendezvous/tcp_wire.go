@@ -43,6 +43,7 @@ const (
 	frameMax  = 2*MaxValue + MaxKey + 64 // enough for a compare-and-set with two values
 )
 
+// kind is the type of a request or an answer.
 type kind uint8
 
 const (
@@ -64,8 +65,10 @@ var failures = map[uint8]error{1: ErrNotNumber, 2: ErrFull, 3: ErrTooLarge, 4: E
 
 var errBadFrame = errors.New("not a message of serry's protocol")
 
+// identity is the random id of a client, or of one run of a server.
 type identity [16]byte
 
+// hello is the first message in each direction of a connection.
 type hello struct {
 	version uint16
 	id      identity
@@ -88,6 +91,7 @@ func parseHello(b []byte) (hello, error) {
 	return h, nil
 }
 
+// frame is one request or answer. An answer has the id of its request.
 type frame struct {
 	id   uint32
 	kind kind

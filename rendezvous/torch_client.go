@@ -34,6 +34,7 @@ type torchStore struct {
 	idle []*torchConn
 }
 
+// torchConn is one connection of a torchStore. used is when it last became idle.
 type torchConn struct {
 	net.Conn
 	used time.Time

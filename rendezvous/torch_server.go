@@ -203,7 +203,7 @@ func (c *serverConn) torchWait(ready <-chan struct{}, giveUp func()) error {
 	return nil
 }
 
-// cancelAll ends the waits that are open: none of them answers after this returns.
+// cancelAll ends all open waits. None of them is answered after it returns.
 func (c *serverConn) cancelAll() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

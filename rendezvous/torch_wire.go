@@ -11,16 +11,16 @@ import (
 // little-endian. A client sends a u8 query code and the arguments. Some queries have no answer. In the table, "bytes" is a u64 length
 // followed by that many bytes, and "keys" is a u64 count followed by that many "bytes".
 //
-//	 0 validate     u32 magic               -             first of all; a wrong one costs the connection
+//	 0 validate     u32 magic               -             must come first; a wrong magic closes the connection
 //	 1 set          bytes key, bytes value  -
 //	 2 compare_set  bytes key, bytes expected, bytes desired
-//	                                        bytes         what is there; expected if nothing is there
-//	 3 get          bytes key               bytes         asked after a wait, since it does not wait
+//	                                        bytes         the value afterwards; expected if the key is missing
+//	 3 get          bytes key               bytes         does not wait, so clients send a wait first
 //	 4 add          bytes key, i64 delta    i64 sum       the value is decimal text
-//	 5 check        keys                    u8            0 if all are there, else 1
-//	 6 wait         keys                    u8 0          once all are there
+//	 5 check        keys                    u8            0 if all keys exist, else 1
+//	 6 wait         keys                    u8 0          sent once all keys exist
 //	 7 num_keys                             i64
-//	 8 delete       bytes key               i64           how many there were
+//	 8 delete       bytes key               i64           the number of keys deleted
 //	 9 append       bytes key, bytes value  -
 //	10 multi_get    keys                    n x bytes
 //	11 multi_set    u64 n, n x (bytes key, bytes value)
@@ -28,10 +28,10 @@ import (
 //	12 cancel_wait                          u8 1          the wait itself then has no answer
 //	13 ping         u32 nonce               u32 nonce
 //	14 queue_push   bytes key, bytes value  -
-//	15 queue_pop    bytes key               i64 n         how many there were; then bytes, if n > 0
+//	15 queue_pop    bytes key               i64 n         the queue's length before; then bytes, if n > 0
 //	16 queue_len    bytes key               i64
 //	17 list_keys                            keys
-//	18 barrier      bytes key, i64 world    u8 0          once world have come; it counts like add
+//	18 barrier      bytes key, i64 world    u8 0          sent once world clients have arrived; counts like add
 //
 // Torch's client puts "/" before every key that its user passes. A non-empty queue counts as an existing key for check and wait, but not
 // for the other queries. The protocol has no error answer, so the server closes the connection instead.

@@ -7,32 +7,34 @@ import (
 	"sync"
 )
 
-// Memory is the registers of worlds in this process. It is for tests: what dies with one of the halves is no witness.
+// Memory holds the registers of any number of worlds in this process. It is only for tests, because a real witness must survive the loss of
+// either half of a world.
 type Memory struct {
 	mu   sync.Mutex
 	down error
 	held map[string][]byte
 }
 
-// NewMemory makes one without registers.
+// NewMemory returns a Memory without registers.
 func NewMemory() *Memory { return &Memory{held: map[string][]byte{}} }
 
-// World is the register of a world, for each who asks for it.
+// World returns the Witness of the named world. All Witnesses for one name share a register.
 func (m *Memory) World(name string) Witness { return &world{m, name} }
 
-// Down makes all methods fail with err, until it is nil.
+// Down simulates an outage: Create, Swap and Remove fail with err until Down is called with nil.
 func (m *Memory) Down(err error) {
 	m.mu.Lock()
 	m.down = err
 	m.mu.Unlock()
 }
 
+// world is the Witness for one register of a Memory.
 type world struct {
 	*Memory
 	name string
 }
 
-// begin returns with the lock if there is no error.
+// begin validates a call. If it returns nil, the caller holds w.mu and must unlock it.
 func (w *world) begin(ctx context.Context, vote []byte) error {
 	if err := ctx.Err(); err != nil {
 		return err

@@ -1,11 +1,11 @@
-// Package witness keeps the vote that decides between two halves of a world: one register per world, outside of it, that
-// changes only by compare-and-set. What it holds, and what a half does with it, is said in package fault; here it is bytes.
+// Package witness holds the tie-breaking vote between two equal halves of a world. Each world has one register, which is stored outside the
+// world and changes only by compare-and-set. Package fault defines its contents and how a half uses them; here they are only bytes.
 //
 //	a rank (pg) ---- Swap ----> Witness ----> etcd (package witness/etcd), or a Memory in tests
 //
-// A witness that cannot be reached, has lost its register or is asked too late costs at worst a half that stops. One that
-// forgets a swap that it has answered, or that goes back to an earlier one (an etcd that is restored from a backup), lets
-// two halves go on: remove the registers before such a restore is used.
+// If a witness is unreachable, has lost its register or is asked too late, the worst outcome is that a half stops. But a witness that
+// forgets an acknowledged swap, such as an etcd restored from a backup, lets both halves continue. Remove the registers from a restored
+// etcd before using it.
 package witness
 
 import (
@@ -20,28 +20,29 @@ import (
 	"github.com/serry-project/serry/internal/base/redact"
 )
 
-// MaxVote is the most bytes that a register is sure to hold: the members of the largest world and their cuts are far less.
+// MaxVote is the largest size in bytes that every witness can store. The members and cuts of the largest world need far less.
 const MaxVote = 1 << 20
 
-// ErrExists: the world has a register already.
+// ErrExists is returned by Create if the world already has a register.
 var ErrExists = errors.New("witness: the world has a register already")
 
-// Witness is the register of one world. Its methods may be called by several goroutines, return soon after ctx ends, and
-// name in their errors who was asked and what to do.
+// Witness is the register of one world. Its methods are safe for concurrent use, and return soon after ctx ends. Their errors name the
+// server that was asked, and say what to do.
 type Witness interface {
-	// Create makes the register with its first contents. Only the founder calls it, before another process can know the
-	// world: a member that made a register anew would forget what was voted. ErrExists: there is one.
+	// Create creates the register with its first contents, or returns ErrExists. Only the world's founder calls it, before any other
+	// process can know the world. If a member created the register again, earlier votes would be forgotten.
 	Create(ctx context.Context, vote []byte) error
-	// Swap stores new if the register holds old, byte for byte, and returns what it holds then: new if it was swapped, or
-	// swapped before. Empty: there is no register, and none is made. After an error it may be swapped, or be swapped later.
+	// Swap stores new if the register holds exactly old. It returns the register's contents afterwards, which equal new if this call or an
+	// earlier one stored it. An empty result means that there is no register; Swap never creates one. After an error, the swap may have
+	// taken effect, or may still do so later.
 	Swap(ctx context.Context, old, new []byte) (held []byte, err error)
-	// Remove ends the world: there is no register, and nobody gets a vote any more. It is no error if there is none.
+	// Remove deletes the register, so that no later vote can succeed. It is not an error if there is no register.
 	Remove(ctx context.Context) error
-	// Close ends the use of it, and leaves the register as it is.
+	// Close releases this handle, and leaves the register unchanged.
 	Close() error
 }
 
-// Opener makes the Witness of a world, named by letters, digits and -. It may return before the witness can be reached.
+// Opener returns the Witness of a world, whose name consists of letters, digits and "-". It may return before the witness is reachable.
 type Opener func(url, world string, log *slog.Logger) (Witness, error)
 
 var (
@@ -49,7 +50,7 @@ var (
 	openers = map[string]Opener{}
 )
 
-// Register makes a kind of witness known by the scheme of its URLs. Packages that have one do it when they are linked in.
+// Register sets the Opener for a URL scheme. A package that implements a witness calls it in its init function.
 func Register(scheme string, open Opener) {
 	mu.Lock()
 	defer mu.Unlock()
@@ -59,7 +60,8 @@ func Register(scheme string, open Opener) {
 	openers[scheme] = open
 }
 
-// Shared is what others may know of a URL: all but a name and a password before the @, which each process has for itself.
+// Shared returns the part of a URL that may be shared with other processes. It drops the user name and password, which each process has for
+// itself.
 func Shared(url string) string {
 	if redact.Unescaped(url) {
 		return redact.URL(url)
@@ -75,7 +77,7 @@ func Shared(url string) string {
 	return url
 }
 
-// Open makes the Witness that a URL names: etcd://host:port,... if witness/etcd is linked in.
+// Open returns the Witness that a URL names. The program must import the scheme's package, such as witness/etcd for etcd://host:port.
 func Open(url, world string, log *slog.Logger) (Witness, error) {
 	scheme, _, ok := strings.Cut(url, "://")
 	mu.Lock()

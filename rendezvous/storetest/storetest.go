@@ -41,6 +41,7 @@ func Run(t *testing.T, fresh Fresh) {
 // Plain runs the suite without a Prefix.
 func Plain(t *testing.T, fresh Fresh) { suite(t, tests, fresh) }
 
+// test is one test of the suite.
 type test struct {
 	name string
 	run  func(t *testing.T, open func() rendezvous.Store)

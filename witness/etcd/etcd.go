@@ -1,18 +1,18 @@
-// Package etcd is a witness in an etcd, which the URL names as users of etcdctl expect:
+// Package etcd implements a witness on etcd. The options of its URLs are named after etcdctl's flags:
 //
 //	etcd://host:2379,host2:2379,host3:2379/prefix?user=NAME&password-file=FILE&ttl=24h
 //	etcds://host:2379?cacert=FILE&cert=FILE&key=FILE        over TLS (etcdctl's --cacert, --cert, --key)
 //
 // docs/reference/etcd.md has the whole grammar, which the metadata service and the store share.
 //
-// The register of a world is one key, /prefix/witness/WORLD (prefix: serry). It holds the last vote only; nothing is kept
-// of earlier epochs. It hangs on a lease of ttl, which each member that lives refreshes: when all of them have been gone,
-// or without a way to the etcd, for so long, it expires. That is safe, because no member makes it again: a process that was
-// stopped all that time and goes on finds no register, and gets no vote. A world that is left in order removes its key.
+// The register of a world is one key, /prefix/witness/WORLD, with the default prefix serry. It holds only the last vote, and nothing of
+// earlier epochs. The key has a lease of ttl, which every live member renews. It expires when no member has reached etcd for that long.
+// That is safe, because no member creates it again: a process that resumes after being stopped all that time finds no register, and gets
+// no vote. A world that shuts down cleanly removes its key.
 //
-// Each endpoint has a client of its own. A question goes to the one that answered last, and, if it fails or takes its
-// time, to the next one besides: the compare-and-set may arrive twice. A cut that takes one half of the world takes a
-// member of the etcd with it as a rule, and the vote is needed then, within tenths of a second.
+// Each endpoint has a client of its own. A request goes to the endpoint that answered last, and also to the next one if the first fails or
+// is slow, so a compare-and-set may arrive twice. The reason is that a network partition that cuts off half of the world usually cuts off
+// an etcd member too, and that is just when the vote is needed, within tenths of a second.
 package etcd
 
 import (
@@ -57,7 +57,7 @@ type Etcd struct {
 	keeping sync.WaitGroup
 }
 
-// Open makes the witness of a world, and does not wait for the etcd: Create, which the founder calls, says if there is none.
+// Open returns the witness of a world, without waiting for etcd. An unreachable etcd first shows as an error of the founder's Create.
 func Open(o Options, world string, log *slog.Logger) (*Etcd, error) {
 	client, err := etcdclient.New(o.config())
 	if err != nil {
@@ -74,7 +74,7 @@ func Open(o Options, world string, log *slog.Logger) (*Etcd, error) {
 	return w, nil
 }
 
-// ask is etcdclient.Do with the witness's errors. f may run more than once, and after ask has returned.
+// ask calls etcdclient.Do, and converts its error into an *Error. f may run more than once, and even after ask has returned.
 func ask[T any](ctx context.Context, w *Etcd, what string, f func(context.Context, *clientv3.Client) (T, error)) (T, error) {
 	begin := time.Now()
 	value, err := etcdclient.Do(ctx, w.client, f)
@@ -87,13 +87,13 @@ func ask[T any](ctx context.Context, w *Etcd, what string, f func(context.Contex
 	return value, err
 }
 
-// Error is a question to the etcd that failed on all endpoints.
+// Error is the error of a request that etcd refused, or that failed on all endpoints.
 type Error struct {
-	What  string // what was asked for
+	What  string // the operation that was requested
 	Key   string
 	Took  time.Duration
-	Parts []string // what each endpoint said
-	Do    string   // what to do
+	Parts []string // each endpoint's address and error
+	Do    string   // advice for the user
 	err   error
 }
 
@@ -102,7 +102,7 @@ func (e *Error) Error() string {
 		strings.Join(e.Parts, "; "), e.Do)
 }
 
-// Unwrap returns what the endpoints said.
+// Unwrap returns the endpoints' errors, joined.
 func (e *Error) Unwrap() error { return e.err }
 
 // Create implements witness.Witness.
@@ -119,10 +119,10 @@ func (w *Etcd) Create(ctx context.Context, vote []byte) error {
 			Then(clientv3.OpPut(w.key, string(vote), clientv3.WithLease(lease.ID))).
 			Else(clientv3.OpGet(w.key)).Commit()
 		if err != nil || r.Succeeded {
-			return true, err // after an error the lease ends by itself
+			return true, err // after an error, the unused lease expires by itself
 		}
-		_, _ = c.Revoke(ctx, lease.ID) // as it does here, if this fails
-		// Asked twice, it is our own that is there.
+		_, _ = c.Revoke(ctx, lease.ID) // if this fails, the lease expires by itself
+		// If the request ran twice, the existing key is the one that we created.
 		kv := r.Responses[0].GetResponseRange().GetKvs()
 		return len(kv) > 0 && bytes.Equal(kv[0].Value, vote) && kv[0].Version == 1, nil
 	})
@@ -138,7 +138,7 @@ func (w *Etcd) Swap(ctx context.Context, old, new []byte) ([]byte, error) {
 		return nil, err
 	}
 	return ask(ctx, w, "vote", func(ctx context.Context, c *clientv3.Client) ([]byte, error) {
-		same := clientv3.Compare(clientv3.Value(w.key), "=", string(old)) // false for a key that is not there
+		same := clientv3.Compare(clientv3.Value(w.key), "=", string(old)) // false if the key does not exist
 		r, err := c.Txn(ctx).If(same).
 			Then(clientv3.OpPut(w.key, string(new), clientv3.WithIgnoreLease())).
 			Else(clientv3.OpGet(w.key)).Commit()
@@ -163,7 +163,7 @@ func (w *Etcd) Remove(ctx context.Context) error {
 			return struct{}{}, err
 		}
 		if id := clientv3.LeaseID(r.Kvs[0].Lease); id != 0 {
-			_, err = c.Revoke(ctx, id) // and the key with it
+			_, err = c.Revoke(ctx, id) // revoking the lease also deletes the key
 		} else {
 			_, err = c.Delete(ctx, w.key)
 		}
@@ -183,8 +183,9 @@ func (w *Etcd) Close() error {
 	return nil
 }
 
-// keep refreshes the lease, and says in the log when the witness could not be asked, before it is needed. The first time,
-// when the founder has not made the register perhaps, is for the connection: a vote is needed within tenths of a second.
+// keep renews the lease until Close. It logs a warning whenever the witness is unreachable, so that the operator knows before a vote is
+// needed. The first round may come before the founder has created the register. It serves to open the connection early, because a vote must
+// succeed within tenths of a second.
 func (w *Etcd) keep() {
 	defer bug.Caught()
 	t := time.NewTicker(min(w.ttl/4, time.Minute))

@@ -8,17 +8,17 @@ import (
 	"github.com/serry-project/serry/internal/cluster/etcdclient"
 )
 
-// Options say which etcd, and how to speak to it.
+// Options describes how to connect to an etcd cluster.
 type Options struct {
 	Endpoints   []string // host:port, without a scheme
-	Prefix      string   // of the keys (default serry)
+	Prefix      string   // the key prefix (default serry)
 	User        string
 	Password    string
-	Secure      bool          // TLS; so do the next three
+	Secure      bool          // use TLS; CACert, Cert and Key also imply it
 	CACert      string        // file with the CA of the etcd's certificate (default: the system's)
-	Cert, Key   string        // files of the client's certificate
-	TTL         time.Duration // after which the register of a world without members expires (default 24 h, at least 4 s)
-	DialTimeout time.Duration // default 5 s; also for questions that have no deadline
+	Cert, Key   string        // files with the client's certificate and its key
+	TTL         time.Duration // how long the register outlives the world's last member (default 24 h, at least 4 s)
+	DialTimeout time.Duration // default 5 s; also the timeout of requests that have no deadline
 }
 
 // Parse reads a URL; see the package comment.

@@ -1,4 +1,4 @@
-// Package witnesstest is what every kind of witness must do.
+// Package witnesstest is the conformance suite for implementations of witness.Witness.
 package witnesstest
 
 import (
@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/witness"
 )
 
-// Run runs the tests. open returns the Witness of a world, as one more rank that asks for it.
+// Run runs the suite. open returns a new handle to a world's Witness, as another rank would get it.
 func Run(t *testing.T, open func(t *testing.T, world string) witness.Witness) {
 	t.Run("a register", func(t *testing.T) {
 		a, b := open(t, "register"), open(t, "register")
@@ -29,7 +29,7 @@ func Run(t *testing.T, open func(t *testing.T, world string) witness.Witness) {
 			who            witness.Witness
 			old, new, held string
 		}{
-			{b, "0", "b", "b"}, {b, "0", "b", "b"}, // again: it is there
+			{b, "0", "b", "b"}, {b, "0", "b", "b"}, // a repeated swap returns the same result
 			{a, "0", "a", "b"}, {a, "b", "a\x00c", "a\x00c"}, {b, "b", "d", "a\x00c"}, {b, "", "d", "a\x00c"},
 		} {
 			held, err := c.who.Swap(ctx, []byte(c.old), []byte(c.new))
@@ -81,7 +81,7 @@ func Run(t *testing.T, open func(t *testing.T, world string) witness.Witness) {
 		won := make([]int, rounds)
 		var mu sync.Mutex
 		var wg sync.WaitGroup
-		for i, w := range ws { // each counts up as long as it can: one of them makes each step
+		for i, w := range ws { // all handles race to increment a counter; each step must have one winner
 			wg.Go(func() {
 				held := []byte("0")
 				for {
