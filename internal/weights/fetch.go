@@ -20,20 +20,20 @@ import (
 )
 
 const (
-	// window is the number of pieces in flight. They share the link, so each one more delays every hop of the chain.
+	// window is the number of pieces in flight. They share the link, so each additional piece delays every hop of the chain of workers.
 	window = 4
-	// rounds is how often a piece is sought among all holders. Each round has twice the patience of the one before.
+	// rounds is how often all holders are tried for a piece. Each round has twice the timeout of the one before.
 	rounds = 3
-	// quiet is how long work goes on before it shows progress.
+	// quiet is how long an operation runs before it starts to show progress.
 	quiet = time.Second
 )
 
-// fetch brings one version into the staging copy.
+// fetch is the background transfer of one version into the staging copy. choice guards sources and failed.
 type fetch struct {
 	*node
 	to            *holding
-	staging, base *memory // base has the version to.Base, and is nil if there is none
-	model         *model  // that the version must fit, or nil
+	staging, base *memory // base holds the version numbered to.Base; nil if there is none
+	model         *model  // the tensors that the version must fit, or nil
 
 	total              int64
 	verified, received atomic.Int64
@@ -43,8 +43,8 @@ type fetch struct {
 	surveying          singleflight.Group
 
 	choice  sync.Mutex
-	sources []rollout.Holder // best first; replaced, and never changed
-	failed  map[string]error // by address
+	sources []rollout.Holder // best first; the slice is replaced, never modified
+	failed  map[string]error // the last error of each holder, by address
 }
 
 func (f *fetch) ended() bool {
@@ -86,7 +86,7 @@ func (f *fetch) start(deadline time.Time) {
 	}
 }
 
-// run fetches all pieces. Meanwhile it follows the holders, and shows progress.
+// run fetches all pieces. Meanwhile it updates the list of holders as statuses arrive, and shows progress.
 func (f *fetch) run(ctx context.Context) error {
 	f.refresh(ctx)
 	order, next, outcome := f.to.pieces.Order(), atomic.Int64{}, make(chan error, 1)
@@ -110,7 +110,8 @@ func (f *fetch) run(ctx context.Context) error {
 	for {
 		select {
 		case err := <-outcome:
-			if err == nil && f.model != nil { // before the vote, so that no rank of an instance switches
+			// Check this before the ranks vote, so that a mismatch keeps all ranks of an instance from switching.
+			if err == nil && f.model != nil {
 				err = f.model.checkTies(f.staging)
 			}
 			return err
@@ -134,8 +135,8 @@ func (f *fetch) choose(change func()) {
 	change()
 }
 
-// assign divides a box among the best holders, but for those that have failed for this piece. One that has failed for another piece is
-// used only in a later round.
+// assign divides a box among the best holders, except those in avoid, which have failed for this piece. A holder that has failed for
+// another piece is skipped only in round 0.
 func (f *fetch) assign(s *rollout.Slice, b rollout.Box, avoid map[string]error, round int) (fragments []rollout.Fragment, missing []rollout.Box) {
 	f.choice.Lock()
 	defer f.choice.Unlock()
@@ -146,7 +147,7 @@ func (f *fetch) assign(s *rollout.Slice, b rollout.Box, avoid map[string]error, 
 	return rollout.Assign(s.Name, b, usable)
 }
 
-// piece fetches and verifies one piece, from as many holders as that takes, and then offers it.
+// piece fetches piece i, from as many holders as needed, verifies it, and makes it available to peers.
 func (f *fetch) piece(ctx context.Context, i int) error {
 	p := &f.to.pieces.All[i]
 	s, data := &f.to.pieces.Slices[p.Slice], f.staging.piece(p)
@@ -187,7 +188,7 @@ func (f *fetch) piece(ctx context.Context, i int) error {
 				cause = fmt.Errorf("%s from %s: %w", s.Describe(x.Box), x.Holder.Addr, err)
 				avoid[x.Holder.Addr] = err
 			}
-			if err != nil || round > 0 { // a holder that works again is forgiven
+			if err != nil || round > 0 { // a success in a later round clears the holder's failure
 				f.choose(func() { f.failed[x.Holder.Addr] = err })
 			}
 		}
@@ -201,7 +202,7 @@ func (f *fetch) piece(ctx context.Context, i int) error {
 	return nil
 }
 
-// fragment brings a part of a piece from one holder, as a delta if there are changes to fill in and the holder offers one.
+// fragment fetches part of a piece from one holder. If changes is not nil it asks for a delta, and marks the changed elements there.
 func (f *fetch) fragment(ctx context.Context, p *rollout.Piece, x rollout.Fragment, changes rollout.Changes, timeout time.Duration) (rollout.Offer, error) {
 	r := rollout.Request{Vote: x.Holder.Version.Vote(), LayoutID: x.Holder.LayoutID, Slice: x.Slice, Box: x.Box}
 	if changes != nil {
@@ -224,7 +225,8 @@ func (f *fetch) fragment(ctx context.Context, p *rollout.Piece, x rollout.Fragme
 		if ok, err := f.patch(p, x.Box, o, changes); ok || err != nil && !errors.Is(err, errFreed) {
 			return o, err
 		}
-		// The program has written to its tensors or freed them, or has another version with the base's number.
+		// The delta did not give the right data, so fetch the full data. The program has modified or freed its tensors, or they hold a
+		// different version with the base's number.
 		return f.fragment(ctx, p, x, nil, timeout)
 	}
 	f.received.Add(int64(x.Box.Len() * size))
@@ -244,10 +246,10 @@ func (f *fetch) fragment(ctx context.Context, p *rollout.Piece, x rollout.Fragme
 	return o, verified.Read(ctx, peer, requests, o.Checksum, verified.Options{Timeout: timeout})
 }
 
-// patch makes a box of a piece from the base version and a delta, and reports whether the result has the offer's checksum.
+// patch builds box b of a piece from the base version and the offer's delta. It reports whether the result has the offer's checksum.
 func (f *fetch) patch(p *rollout.Piece, b rollout.Box, o rollout.Offer, changes rollout.Changes) (bool, error) {
 	size, data, old := f.to.pieces.Slices[p.Slice].ElementBytes, f.staging.piece(p), f.base.piece(p)
-	if b != p.Box { // one copy from a GPU, in place of one for each run
+	if b != p.Box { // copy from the GPU once, instead of once for each run
 		buffer := scratch.Get().(*[verified.ChunkBytes]byte)
 		defer scratch.Put(buffer)
 		if err := move(buffer[:p.Bytes], old); err != nil {

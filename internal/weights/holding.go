@@ -10,20 +10,20 @@ import (
 	"github.com/serry-project/serry/internal/weights/verified"
 )
 
-// holding is one version of a node's slices, complete or arriving.
+// holding is one version of a node's slices that the node serves to peers. It may be complete or still arriving.
 type holding struct {
 	rollout.Holding // the node's lock guards State
 	vote            uint64
 	pieces          *rollout.Pieces
-	manifest        *rollout.Layout // of a worker's
+	manifest        *rollout.Layout // the list of all tensors of the version; nil on a trainer
 
-	// By piece. The checksum and the changes are set before ready is closed.
+	// These are indexed by piece. A piece's checksum and changes are set before its ready channel is closed.
 	ready     []chan struct{}
 	checksums []uint32
 	changes   []rollout.Changes
 	gone      chan struct{} // closed when the holding is withdrawn
 
-	mu     sync.RWMutex // answers hold it for reading
+	mu     sync.RWMutex // guards memory; answer holds it for reading
 	memory *memory      // nil once it is withdrawn
 }
 
@@ -45,7 +45,8 @@ func (h *holding) change(f func()) {
 
 var scratch = sync.Pool{New: func() any { return new([verified.ChunkBytes]byte) }}
 
-// answer makes an offer for a box. If that is still arriving, it waits for a part of the caller's time.
+// answer returns the encoded Offer for a request. If the box is still arriving, it waits for an eighth of the caller's remaining time, and
+// then answers NotYet.
 func (h *holding) answer(ctx context.Context, r rollout.Request) ([]byte, error) {
 	if r.Slice < 0 || r.Slice >= len(h.pieces.Slices) || !h.pieces.Slices[r.Slice].Box.Contains(r.Box) || r.Box.Len() == 0 {
 		return nil, rollout.ErrMalformed
@@ -77,7 +78,7 @@ func (h *holding) answer(ctx context.Context, r rollout.Request) ([]byte, error)
 	if r.Base != 0 && r.Base == h.Base && h.changes[pieces[0]] != nil {
 		o.Kind = rollout.AsDelta
 	}
-	// The checksum of a whole piece is passed on as it came.
+	// For a whole piece, pass on the original checksum instead of computing it again.
 	whole := h.pieces.All[pieces[0]].Box == r.Box
 	if whole {
 		o.Checksum = h.checksums[pieces[0]]
@@ -87,7 +88,7 @@ func (h *holding) answer(ctx context.Context, r rollout.Request) ([]byte, error)
 			return nil, err
 		}
 	}
-	// The transfer engine never reads the program's memory, which may be freed at any time.
+	// The transfer engine must not read the program's memory, which may be freed at any time, so send such data inline.
 	if o.Kind == rollout.InMemory && h.memory.own == nil {
 		o.Kind = rollout.Inline
 		if err := h.scan(&o, r, pieces, false); err != nil {
@@ -109,7 +110,8 @@ func (h *holding) read(i int, from *memory, to []byte) error {
 	return nil
 }
 
-// scan goes through a box for its checksum, and for the data of the offer. A delta that is not smaller than the box is given up.
+// scan walks the requested box to fill in the offer's data and, if checksum is set, its checksum. If a delta would not be smaller than the
+// box, it changes the offer to InMemory.
 func (h *holding) scan(o *rollout.Offer, r rollout.Request, pieces []int, checksum bool) error {
 	buffer := scratch.Get().(*[verified.ChunkBytes]byte)
 	defer scratch.Put(buffer)
@@ -118,7 +120,7 @@ func (h *holding) scan(o *rollout.Offer, r rollout.Request, pieces []int, checks
 	for _, i := range pieces {
 		p := &h.pieces.All[i]
 		data := h.memory.piece(p)
-		if h.memory.own == nil { // the program may have written to it, and it may be on a GPU
+		if h.memory.own == nil { // the program's memory may have been modified, and may be on a GPU
 			data = buffer[:p.Bytes]
 			if err := h.read(i, h.memory, data); err != nil {
 				return err

@@ -14,21 +14,23 @@ import (
 
 var errFreed = errors.New("its memory has been freed")
 
-// memory has room for the slices of a layout. The node's own is registered for peers to read, and the program's is not.
+// memory is the storage for the slices of a layout. It is either the node's own host memory, which is registered for peers to read, or the
+// program's tensors, which are not registered.
 type memory struct {
 	engine   *transfer.Engine
 	layoutID uint64
-	regions  []region      // by slice
-	key      *transfer.Key // of own
+	regions  []region      // indexed by slice
+	key      *transfer.Key // the key under which own is registered
 	own      []byte        // the host memory of all regions, or nil if they are the program's tensors
 }
 
+// region is the memory of one slice.
 type region struct {
 	data   []byte
-	offset uint64 // of data in own
+	offset uint64 // the offset of data in memory.own
 }
 
-// allocate returns host memory for a layout. Tied slices share theirs.
+// allocate returns registered host memory for a layout. Tied slices share their memory.
 func allocate(e *transfer.Engine, l *rollout.Layout) (*memory, error) {
 	total := 0
 	for i := range l.Slices {
@@ -38,7 +40,8 @@ func allocate(e *transfer.Engine, l *rollout.Layout) (*memory, error) {
 	}
 	m := &memory{engine: e, layoutID: l.ID, regions: make([]region, len(l.Slices))}
 	free, limit, err := host.FreeMemory()
-	if err == nil && free < uint64(total) { // or else the kernel would kill the process in the middle of the update
+	// Refuse now, or the kernel would kill the process in the middle of the update.
+	if err == nil && free < uint64(total) {
 		err = fmt.Errorf("%w: %s leaves %d MiB", host.ErrNoMemory, limit, free>>20)
 	} else if m.own, err = transfer.Alloc(max(total, 1)); err == nil {
 		err = m.register()
@@ -74,7 +77,7 @@ func (m *memory) register() error {
 	return err
 }
 
-// free may be called on nil.
+// free unregisters and frees the node's own memory. m may be nil.
 func (m *memory) free() {
 	if m == nil {
 		return
@@ -90,7 +93,7 @@ func (m *memory) free() {
 
 func (m *memory) piece(p *rollout.Piece) []byte { return m.regions[p.Slice].data[p.Offset:][:p.Bytes] }
 
-// move copies src to dst, of which one may be the program's, and so on a GPU, or unmapped.
+// move copies src to dst. One of them may be the program's memory, which can be on a GPU, or can have been unmapped (errFreed).
 func move(dst, src []byte) (err error) {
 	if len(src) == 0 {
 		return nil

@@ -11,18 +11,18 @@ import (
 	"github.com/serry-project/serry/internal/weights/verified"
 )
 
-// sampleBytes is how much of each slice a poll reads.
+// sampleBytes is how much of each slice is read to check cheaply that the tensors are unchanged.
 const sampleBytes = 64 << 10
 
-// model is the program's tensors. The program may empty or free them without telling, so every access is guarded and checked.
+// model is the program's tensors. The program may clear or free them without notice, so every access is guarded and checked.
 type model struct {
 	memory  // has no regions while the tensors have no memory
 	layout  *rollout.Layout
-	first   []int    // by slice: the first one with the same memory, as tied weights have
-	samples []sample // by slice, of the last version that was loaded
+	first   []int    // for each slice, the first slice with the same memory, as with tied weights
+	samples []sample // for each slice, a sample of the version that was loaded last
 }
 
-// sample is a range of a slice that is not all zero, if there is one, and its checksum.
+// sample is a range of a slice, with its checksum. If possible the range is not all zero, so that clearing the tensor changes it.
 type sample struct {
 	offset, bytes int
 	checksum      uint32
@@ -57,7 +57,7 @@ func newModel(l *rollout.Layout, data [][]byte) (*model, error) {
 	return m, nil
 }
 
-// checkTies returns ErrMismatch if two slices with the same memory differ in a version.
+// checkTies returns ErrMismatch if a version has different values for two slices that share their memory in the model.
 func (m *model) checkTies(version *memory) error {
 	for i, first := range m.first {
 		if !bytes.Equal(version.regions[i].data, version.regions[first].data) {

@@ -1,8 +1,9 @@
 // Package weights sends numbered versions of named tensors from trainers (Publisher) to workers (Receiver), over a transfer engine.
 //
-// There is no server. A node needs the address of any one other, and learns of the rest from it, so the workers still find each other
-// when the trainer has gone. Every node that holds a version serves it, and a worker passes each piece on as soon as it has verified it.
-// For each piece, a worker asks a holder for an offer, which has a checksum and the place to read from, a delta or the data.
+// There is no server. A node needs the address of any one other node, and learns of the rest from it, so the workers still find each other
+// when the trainer has gone. Every node that holds a version, called a holder, serves it, and a worker serves each piece as soon as it has
+// verified it. For each piece, a worker asks a holder for an offer. The offer has a checksum, and either the address to read from, a delta,
+// or the data itself.
 //
 // Package rollout makes the decisions. docs/guides/weights.md is the manual.
 package weights
@@ -31,7 +32,7 @@ import (
 // DefaultStall is the default of Config.Stall.
 const DefaultStall = 2 * time.Second
 
-// Errors, for errors.Is. Wrong arguments give transfer.ErrInvalid.
+// Errors, for errors.Is. Invalid arguments give transfer.ErrInvalid.
 var (
 	ErrNoHolder = rollout.ErrNoHolder
 	ErrMismatch = rollout.ErrMismatch
@@ -51,10 +52,10 @@ type Config struct {
 	Peers    []string         // addresses or names of other nodes, which need not be running
 	Job      string           // nodes of different jobs ignore each other
 	Stall    time.Duration    // how long a holder may be silent before another takes its place
-	Progress io.Writer        // gets a line about updates that take long; may be nil
+	Progress io.Writer        // receives a progress line during slow updates; may be nil
 }
 
-// node serves holdings, and knows its peers.
+// node is the part that a Publisher and a Receiver share: it serves holdings, and tracks the peers. mu guards the fields below it.
 type node struct {
 	Config
 	session uint64
@@ -69,7 +70,7 @@ type node struct {
 	peers    peers
 }
 
-// newNode returns a worker's node, or with trainer that of a trainer rank.
+// newNode returns the node of a trainer rank, or of a worker if trainer is nil.
 func newNode(cfg Config, trainer *rollout.Trainer) (*node, error) {
 	if cfg.Stall < 0 {
 		return nil, invalid("the stall timeout %v is negative", cfg.Stall)
@@ -141,7 +142,8 @@ func (n *node) setState(h *holding, state rollout.State) {
 	h.State = state
 }
 
-// withdraw returns when no answer uses the holding's memory any more. Peers may still read it, and then find that it has changed.
+// withdraw stops serving a holding, and returns once no answer uses its memory. Peers with an earlier offer may still read the memory, and
+// notice from the checksum if it has changed.
 func (n *node) withdraw(h *holding) {
 	n.mu.Lock()
 	i := slices.Index(n.holdings, h)
@@ -186,7 +188,8 @@ func (n *node) call(ctx context.Context, addr string, timeout time.Duration, req
 
 // answer handles the request of a peer.
 func (n *node) answer(ctx context.Context, request []byte) ([]byte, error) {
-	if n.ctx.Err() != nil { // its engine may stay open, and a trainer that answers counts as running
+	// Stop answering after Close even if the engine stays open, because peers take a trainer that answers to be running.
+	if n.ctx.Err() != nil {
 		return nil, transfer.ErrClosed
 	}
 	d := codec.Decoder{Rest: request}

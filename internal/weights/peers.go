@@ -14,19 +14,19 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// peers is what a node knows of the others. The node's lock guards it.
+// peers is what a node knows about the other nodes. The node's lock guards it.
 type peers struct {
-	statuses map[string]rollout.Status // of those that answer, by their own address
-	silent   map[string]silence        // by the address that was called
-	own      map[string]string         // the own address of a node, by the name that the program has given
+	statuses map[string]rollout.Status // the nodes that answer, by the address that they report
+	silent   map[string]silence        // the nodes that failed to answer, by the address that was called
+	own      map[string]string         // maps a name in Config.Peers to the address that its node reports
 	layouts  map[uint64]*rollout.Layout
-	news     chan struct{} // has an element if a status has arrived
+	news     chan struct{} // signals that a new status has arrived
 }
 
-// silence says how the last call to an address has failed.
+// silence records how the last call to an address failed.
 type silence struct {
 	err  error
-	slow bool // it took long, so the next one may too
+	slow bool // it took long to fail, so the next call may too
 }
 
 func newPeers() peers {
@@ -55,7 +55,7 @@ func (n *node) statuses() []rollout.Status {
 
 func (p *peers) addresses() []string { return slices.Sorted(maps.Keys(p.statuses)) }
 
-// Peers returns the addresses of the nodes that were running when this one last heard of them.
+// Peers returns the addresses of the nodes that were running when this node last heard from them.
 func (n *node) Peers() []string { return n.status(true).Peers }
 
 // AddPeers adds to Config.Peers.
@@ -82,11 +82,11 @@ func (n *node) learn(s rollout.Status) {
 	}
 }
 
-// meet exchanges statuses with one node, and returns the peers that it knows.
+// meet exchanges statuses with the node at addr, and returns the addresses of that node's peers.
 func (n *node) meet(addr string, timeout time.Duration) []string {
 	began, request := time.Now(), n.status(false).Append([]byte{rollout.AskStatus})
 	peer, answer, err := n.call(n.ctx, addr, timeout, request)
-	if peer != nil && errors.Is(err, transfer.ErrPeerLost) { // another process may have the address by now
+	if peer != nil && errors.Is(err, transfer.ErrPeerLost) { // try a new connection: another process may have the address by now
 		_, answer, err = n.call(n.ctx, addr, timeout, request)
 	}
 	var s rollout.Status
@@ -103,14 +103,14 @@ func (n *node) meet(addr string, timeout time.Duration) []string {
 	n.learn(s)
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	delete(n.peers.silent, addr) // it may be another name of s.Addr
+	delete(n.peers.silent, addr) // addr may be an alias of s.Addr, which learn has cleared
 	if slices.Contains(n.Config.Peers, addr) {
 		n.peers.own[addr] = s.Addr
 	}
 	return s.Peers
 }
 
-// lose records that a call has failed. A node that has ended is forgotten, unless the program has named it.
+// lose records that a call to addr has failed. A node whose process has ended is forgotten, unless it is in Config.Peers.
 func (n *node) lose(addr string, why silence) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -121,8 +121,9 @@ func (n *node) lose(addr string, why silence) {
 	}
 }
 
-// survey meets all nodes that can be found. In its first round it does not wait for those that were slow to fail the last time, so a dead host
-// delays one update and not all. Each further round waits for all, and longer.
+// survey exchanges statuses with all nodes that can be found, directly or through other nodes. In round 0 it does not wait for nodes that
+// were slow to fail last time, so a dead host delays one update and not every update. Each later round waits for all nodes, with twice the
+// timeout.
 func (n *node) survey(ctx context.Context, round int) {
 	asked, pending, answers := map[string]bool{n.Engine.Addr(): true}, 0, make(chan []string)
 	over := make(chan struct{})
@@ -173,7 +174,7 @@ func (n *node) holders() (list []rollout.Holder) {
 	return list
 }
 
-// holdersOf returns the holders of a version. It leaves out one that does not give its layout.
+// holdersOf returns the holders of a version, with their layouts. It omits a holder whose layout cannot be fetched.
 func (n *node) holdersOf(ctx context.Context, v rollout.Version) (list []rollout.Holder) {
 	for _, h := range n.holders() {
 		if h.Version.Within(v) {
@@ -185,7 +186,7 @@ func (n *node) holdersOf(ctx context.Context, v rollout.Version) (list []rollout
 	return list
 }
 
-// layout asks a peer for a layout, unless that is known. It returns nil if the peer does not give it.
+// layout returns the layout with this id, from the cache or else from the peer at addr. It returns nil if the peer does not send it.
 func (n *node) layout(ctx context.Context, addr string, id uint64) *rollout.Layout {
 	n.mu.Lock()
 	l := n.peers.layouts[id]
@@ -225,7 +226,7 @@ func (n *node) manifestOf(ctx context.Context, v rollout.Version, holders []roll
 	return rollout.Manifest(ranks)
 }
 
-// describePeers says what the peers have, for an error. number is that of a version that was refused, or 0.
+// describePeers describes the peers' versions and failures, for an error message. number is the version that was requested, or 0.
 func (n *node) describePeers(number uint64) string {
 	var numbers []uint64
 	for _, h := range n.holders() {

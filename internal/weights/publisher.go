@@ -21,29 +21,32 @@ import (
 
 const (
 	maxRanks = 1 << 16
-	// maxWriters is the most goroutines that copy one tensor. Workers wait for that copy, and one core cannot fill the memory bus.
+	// maxWriters is the largest number of goroutines that copy one tensor. Workers wait for that copy, and one core cannot saturate the
+	// memory bus.
 	maxWriters = 8
-	// maxKept is the most earlier versions that a trainer keeps for workers that are still fetching them.
+	// maxKept is the largest number of earlier versions that a trainer keeps for workers that are still fetching them.
 	maxKept = 2
 	// announceInterval is the time between two calls of a configured peer that does not answer.
 	announceInterval = 500 * time.Millisecond
 )
 
-// Publisher is one rank of a trainer. It serves a staging copy of its slices, so training can go on during an update.
+// Publisher is one rank of a trainer. It serves a staging copy of its slices, so that training can continue during an update. calls
+// serializes its methods, and guards the fields below it.
 type Publisher struct {
 	*node
 
 	calls     sync.Mutex
 	pieces    *rollout.Pieces
 	staging   *memory
-	published *holding   // the last one, also after it was withdrawn
-	next      *holding   // nil until a slice is written
-	written   []bool     // by slice
-	base      *memory    // has the last version while the next one is written; nil if that has other pieces
+	published *holding   // the last published version, even after it was withdrawn
+	next      *holding   // the version being written; nil until its first slice is written
+	written   []bool     // for each slice, whether next has it
+	base      *memory    // holds the last version while the next is written; nil if their layouts differ
 	kept      []*holding // earlier versions, each with memory of its own
 }
 
-// NewPublisher returns one of the ranks that together have all tensors of each version. run may be empty (see rollout.Trainer).
+// NewPublisher returns one rank of a trainer. All ranks together must have all tensors of each version. run may be empty (see
+// rollout.Trainer).
 func NewPublisher(cfg Config, list []rollout.Slice, rank, ranks int, run string) (p *Publisher, err error) {
 	if rank < 0 || rank >= ranks || ranks > maxRanks {
 		return nil, invalid("the trainer's rank is %d of %d: want 0 <= rank < ranks <= %d", rank, ranks, maxRanks)
@@ -85,8 +88,8 @@ func (p *Publisher) announce() {
 	}
 }
 
-// Rebind says which slices are tied in the next versions: those with the same data, which is not read. If that is a change,
-// what was written is given up.
+// Rebind sets which slices are tied in the next versions: those whose data has the same address. It does not read the data. If the ties
+// change, the slices written so far are discarded.
 func (p *Publisher) Rebind(data [][]byte) error {
 	p.calls.Lock()
 	defer p.calls.Unlock()
@@ -108,8 +111,8 @@ func (p *Publisher) Rebind(data [][]byte) error {
 	return err
 }
 
-// Write copies one slice of the next version from host or GPU memory. From then on the last version is not on offer.
-// Writing a tied slice does nothing.
+// Write copies one slice of the next version from host or GPU memory. From then on, new workers cannot fetch the last version from this
+// rank. Writing a slice that is tied to another does nothing.
 func (p *Publisher) Write(slice int, data []byte) error {
 	p.calls.Lock()
 	defer p.calls.Unlock()
@@ -144,7 +147,7 @@ func (p *Publisher) Write(slice int, data []byte) error {
 	return nil
 }
 
-// writePiece copies one piece from the data of its slice, and notes its checksum and what has changed.
+// writePiece copies one piece from its slice's data into the staging copy, and records its checksum and its changed elements.
 func (p *Publisher) writePiece(i int, data []byte, hasBase bool) error {
 	buffer := scratch.Get().(*[verified.ChunkBytes]byte)
 	defer scratch.Put(buffer)
@@ -164,13 +167,14 @@ func (p *Publisher) writePiece(i int, data []byte, hasBase bool) error {
 	return nil
 }
 
-// beginNext makes room for the next version. It overwrites the last one, unless a worker is fetching that and there is memory for another.
+// beginNext prepares the staging copy for the next version. It reuses the last version's memory, unless a worker is still fetching that
+// version and there is room for another copy.
 func (p *Publisher) beginNext() (err error) {
 	if p.next != nil {
 		return nil
 	}
 	last := p.published
-	if last != nil && (last.memory == nil || last.State != rollout.Current) { // an earlier attempt has dealt with it
+	if last != nil && (last.memory == nil || last.State != rollout.Current) { // an earlier call has already withdrawn or kept it
 		last = nil
 	}
 	if len(p.kept) > 0 || last != nil && p.isFetched(last) {
@@ -183,7 +187,7 @@ func (p *Publisher) beginNext() (err error) {
 	}
 	if last != nil && p.isFetched(last) && len(p.kept) < maxKept {
 		if spare == nil {
-			spare, _ = allocate(p.Engine, p.pieces.Layout) // without room, the workers go on with the next version
+			spare, _ = allocate(p.Engine, p.pieces.Layout) // if this fails, the workers have to fetch the next version instead
 		}
 		if spare != nil {
 			p.setState(last, rollout.Staged)
@@ -211,7 +215,7 @@ func (p *Publisher) beginNext() (err error) {
 	return nil
 }
 
-// isFetched reports whether a worker was fetching a version when it was last heard of.
+// isFetched reports whether any worker was fetching h's version, according to its last status.
 func (p *Publisher) isFetched(h *holding) bool {
 	return slices.ContainsFunc(p.holders(), func(w rollout.Holder) bool { return w.State == rollout.Fetching && h.Version.Within(w.Version) })
 }
@@ -232,7 +236,7 @@ func (p *Publisher) dropKept() (spare *memory) {
 	return spare
 }
 
-// Publish offers what was written as a version, whose number must be above the last one. It does not wait for the workers.
+// Publish offers the written slices as a version, whose number must be higher than the last one. It does not wait for the workers.
 func (p *Publisher) Publish(ctx context.Context, number uint64) error {
 	p.calls.Lock()
 	defer p.calls.Unlock()
@@ -252,7 +256,7 @@ func (p *Publisher) Publish(ctx context.Context, number uint64) error {
 		return invalid("version %d lacks the tensor %q: every version has all tensors", number, p.pieces.Slices[i].Name)
 	}
 	if p.hasSuccessors() {
-		p.survey(ctx, 0) // to learn whether their predecessors have ended
+		p.survey(ctx, 0) // find out whether the ranks that they would replace have ended
 	}
 	h := p.next
 	for _, ready := range h.ready {
@@ -260,7 +264,7 @@ func (p *Publisher) Publish(ctx context.Context, number uint64) error {
 	}
 	p.published, p.next = h, nil
 	p.offerPart(h, number)
-	p.survey(ctx, 0) // so that workers find a trainer that has restarted, and its other ranks
+	p.survey(ctx, 0) // so that the workers find a restarted trainer and its other ranks
 	return nil
 }
 
@@ -270,7 +274,8 @@ func (p *Publisher) hasSuccessors() bool {
 	return p.trainer.Successors(p.peers.list()) != nil
 }
 
-// offerPart offers h as this rank's part of a version. A peer sees that together with the mates that belong to it.
+// offerPart offers h as this rank's part of a version. It updates Trainer.Mates under the same lock, so that a peer sees both changes at
+// once.
 func (p *Publisher) offerPart(h *holding, number uint64) {
 	digest := rollout.Digest(p.pieces.Layout, h.checksums)
 	p.mu.Lock()

@@ -14,34 +14,35 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// Receiver is one worker. It fetches a version into a staging copy in the background, and changes its tensors only in Switch.
+// Receiver is one worker. It fetches a version into a staging copy in the background, and changes its tensors only in Switch. calls
+// serializes its methods, and guards the fields below it.
 type Receiver struct {
 	*node
-	warned uint64 // the last version of mixed runs that was logged; guarded by calls
+	warned uint64 // the last version for which the mixed runs warning was logged; guarded by calls
 
 	calls    sync.Mutex
 	follower rollout.Follower
 	layout   *rollout.Layout // nil until a receiver without tensors selects slices or has a version
 	subset   bool            // the program has chosen the slices, so a version may have other tensors too
-	found    *rollout.Layout // what the last search was for
+	found    *rollout.Layout // the layout that the last successful search found
 	model    *model          // the program's tensors; nil if the receiver keeps the current version itself
-	tensors  *memory         // has the current version
+	tensors  *memory         // the memory that holds the current version
 	staging  *memory
 	current  *holding
-	fetch    *fetch // the last one, until Switch takes it
-	switched *fetch // of the current version, while the staging copy still has that too
+	fetch    *fetch // the latest fetch, until Switch makes its version current
+	switched *fetch // the current version's fetch, while the staging copy still holds its data
 }
 
-// choice is a version that a worker can get.
+// choice is a version that a worker can fetch, with the layout in which it will keep it.
 type choice struct {
 	rollout.Version
 	layout, manifest *rollout.Layout
 }
 
-// NewReceiver returns a worker whose slices are in the program's host or GPU memory. The program must not write to that.
+// NewReceiver returns a worker whose slices are in the program's host or GPU memory. The program must not write to that memory.
 //
-// With no slices, the worker keeps the tensors of its first version, or those of Select, in memory of its own. That is for a program that
-// repacks them, with Read.
+// If list is empty, the worker keeps the tensors in its own memory: all tensors of its first version, or those given to Select. That suits
+// a program that copies them out with Read, to repack them.
 func NewReceiver(cfg Config, list []rollout.Slice, data [][]byte) (r *Receiver, err error) {
 	r = &Receiver{follower: rollout.Follower{HasJob: cfg.Job != ""}, subset: len(list) > 0}
 	if r.node, err = newNode(cfg, nil); err != nil || len(list) == 0 {
@@ -57,8 +58,8 @@ func NewReceiver(cfg Config, list []rollout.Slice, data [][]byte) (r *Receiver, 
 	return r, nil
 }
 
-// Rebind says that the program's tensors have moved, or for nil that they have no memory. The worker is then without a version until
-// its next Switch.
+// Rebind tells the receiver that the program's tensors have moved to data or, if data is nil, that they have no memory. The worker then has
+// no current version until its next Switch.
 func (r *Receiver) Rebind(data [][]byte) error {
 	r.calls.Lock()
 	defer r.calls.Unlock()
@@ -72,7 +73,7 @@ func (r *Receiver) Rebind(data [][]byte) error {
 		return err
 	}
 	r.unload()
-	r.model, r.tensors = m, &m.memory // a running fetch may still read the old ones, and checks what it gets from there
+	r.model, r.tensors = m, &m.memory // a running fetch may still read the old tensors, but it verifies that data
 	return nil
 }
 
@@ -86,11 +87,12 @@ func (r *Receiver) unload() {
 	r.current = nil
 }
 
-// Fetch finds a version, or for 0 the current one, starts to fetch it, and returns its number. It gives up a different one that is
-// staged, or is being fetched; but for 0, a fetch from the current run goes on. ctx bounds the search, and timeout the whole fetch.
+// Fetch finds the version with this number, or the current one if number is 0, starts to fetch it, and returns its number. It discards any
+// other version that is staged or being fetched, except that with number 0 a running fetch from the same run continues. ctx bounds the
+// search, and timeout bounds the whole fetch.
 //
-// If there is nothing new, Fetch checks that the program's tensors still have their version, and otherwise gets it again. For a number it
-// checks all of them. For 0, which programs poll with, it checks a sample of each.
+// If there is no new version, Fetch checks that the program's tensors still hold the current one, and fetches it again if they do not. With
+// number 0, which programs use for polling, it checks only a sample of each tensor. Otherwise it checks all of their bytes.
 func (r *Receiver) Fetch(ctx context.Context, number uint64, timeout time.Duration) (uint64, error) {
 	r.calls.Lock()
 	defer r.calls.Unlock()
@@ -115,7 +117,7 @@ func (r *Receiver) Fetch(ctx context.Context, number uint64, timeout time.Durati
 	return c.Number, r.start(ctx, c, deadline)
 }
 
-// start begins a fetch. From then on, peers get the current version from the tensors.
+// start begins a fetch. The staging copy is reused for it, so from then on the current version is served from the tensors.
 func (r *Receiver) start(ctx context.Context, c choice, deadline time.Time) (err error) {
 	f := &fetch{node: r.node}
 	old := r.current
@@ -123,7 +125,7 @@ func (r *Receiver) start(ctx context.Context, c choice, deadline time.Time) (err
 		f.base, r.switched = r.tensors, nil
 		old.change(func() {
 			old.memory = r.tensors
-			clear(old.changes) // so that there is one set of them
+			clear(old.changes) // free them, so that only one version's changes are in memory
 		})
 	}
 	if r.staging == nil || r.staging.layoutID != c.layout.ID {
@@ -144,13 +146,15 @@ func (r *Receiver) start(ctx context.Context, c choice, deadline time.Time) (err
 	}
 	f.model = r.model
 	r.offer(f.to)
-	r.survey(ctx, 0) // the trainer keeps the version from now on; and of two workers that begin at once, each knows of the other
+	// Announce the fetch. The trainer then keeps the version, and two workers that start at the same time learn of each other.
+	r.survey(ctx, 0)
 	r.fetch = f
 	f.start(deadline)
 	return nil
 }
 
-// Find is the search of Fetch alone. For a receiver without slices, Slices then returns the published tensors.
+// Find searches for a version as Fetch does, but does not fetch it. For a receiver without slices, Slices then returns the published
+// tensors.
 func (r *Receiver) Find(ctx context.Context, number uint64) (uint64, error) {
 	r.calls.Lock()
 	defer r.calls.Unlock()
@@ -158,7 +162,7 @@ func (r *Receiver) Find(ctx context.Context, number uint64) (uint64, error) {
 	return c.Number, err
 }
 
-// Select says which slices a receiver that was made without any is to keep, before its first version. An empty list means all.
+// Select sets the slices to keep, for a receiver that was created without any and has no version yet. An empty list means all tensors.
 func (r *Receiver) Select(list []rollout.Slice) (err error) {
 	r.calls.Lock()
 	defer r.calls.Unlock()
@@ -197,7 +201,7 @@ func (r *Receiver) find(ctx context.Context, number uint64) (choice, error) {
 	return c, err
 }
 
-// choose returns the best version of which the peers have all that this worker needs.
+// choose returns the best version for which the peers have all the data that this worker needs.
 func (r *Receiver) choose(ctx context.Context, number uint64) (c choice, err error) {
 	own := r.status(false).Holdings
 	if err = fmt.Errorf("%w version %d", ErrNoHolder, number); number == 0 {
@@ -226,7 +230,7 @@ func (r *Receiver) choose(ctx context.Context, number uint64) (c choice, err err
 	return c, err
 }
 
-// Discard gives up the version that is being fetched or is staged.
+// Discard drops the version that is staged or being fetched.
 func (r *Receiver) Discard() {
 	r.calls.Lock()
 	defer r.calls.Unlock()
@@ -246,7 +250,7 @@ func (r *Receiver) discard() {
 	}
 }
 
-// Wait returns the outcome of the fetch. If ctx ends first, it returns ctx.Err(), and the fetch goes on.
+// Wait waits for the fetch, and returns its error. If ctx ends first, it returns ctx.Err(), and the fetch continues.
 func (r *Receiver) Wait(ctx context.Context) error {
 	r.calls.Lock()
 	f := r.fetch
@@ -264,11 +268,11 @@ func (r *Receiver) Wait(ctx context.Context) error {
 
 // Status describes a receiver.
 type Status struct {
-	Current, Staged uint64 // numbers of versions, or 0
-	// Vote stands for the version that this rank would have after Switch.
+	Current, Staged uint64 // version numbers, or 0 for none
+	// Vote is a hash that identifies the version that this rank would have after Switch.
 	Vote     uint64
 	Fetching bool
-	// Of the last fetch, Done of Total bytes are verified, for which Received have arrived as pieces and deltas.
+	// The progress of the last fetch: Done of Total bytes are verified. Received counts the bytes transferred, as full data or as deltas.
 	Done, Total, Received int64
 }
 
@@ -301,8 +305,9 @@ func (r *Receiver) statusLocked() Status {
 	return s
 }
 
-// Switch makes the staged version the current one. The ranks of an instance exchange their Status.Vote between the same two steps, and
-// each calls Switch with all of them: then all have the same version, or all get ErrDisagree and keep theirs. A lost rank's vote is 0.
+// Switch makes the staged version the current one. The ranks of an inference instance exchange their Status.Vote at the same step boundary,
+// and each calls Switch with its own vote and all votes. Then either all ranks have the same version, or all get ErrDisagree and keep their
+// old one. A lost rank's vote is 0.
 func (r *Receiver) Switch(mine uint64, votes []uint64) error {
 	r.calls.Lock()
 	defer r.calls.Unlock()
@@ -311,7 +316,7 @@ func (r *Receiver) Switch(mine uint64, votes []uint64) error {
 	} else if err := rollout.Agree(mine, votes); err != nil {
 		return err
 	}
-	if mine == r.currentVote() { // a fetch may have ended since this rank voted
+	if mine == r.currentVote() { // the vote was for the current version, even if a fetch has ended since
 		return nil
 	} else if mine != r.statusLocked().Vote {
 		return invalid("this rank has voted for a version that it does not have")
@@ -338,14 +343,15 @@ func (r *Receiver) Switch(mine uint64, votes []uint64) error {
 	return nil
 }
 
-// Slices returns those of this worker, which must not be changed.
+// Slices returns this worker's slices. The caller must not modify them.
 func (r *Receiver) Slices() []rollout.Slice {
 	r.calls.Lock()
 	defer r.calls.Unlock()
 	return cmp.Or(r.layout, r.found, new(rollout.Layout)).Slices
 }
 
-// Run returns a number that the versions of one run of a trainer share, for the current version. Without one it returns 0.
+// Run identifies the trainer run that published the current version: all versions of one run give the same number. It returns 0 if there is
+// no current version.
 func (r *Receiver) Run() uint64 {
 	r.calls.Lock()
 	defer r.calls.Unlock()

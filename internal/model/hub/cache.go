@@ -42,8 +42,8 @@ func (c cache) commit(revision string) string {
 	return commitPattern.FindString(strings.TrimSpace(string(text)))
 }
 
-// lookup returns the snapshot of a revision, or why it cannot be used. It is complete if each optional file is either
-// there or known not to exist.
+// lookup returns the snapshot folder of a revision, or why it cannot be used. complete is true if each optional file is either present or
+// known not to exist.
 func (c cache) lookup(revision string) (dir string, complete bool, err error) {
 	commit := c.commit(revision)
 	if commit == "" {
@@ -78,13 +78,13 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// isAt reports whether path holds the whole of a file.
+// isAt reports whether the file at path has f's full size.
 func (f remoteFile) isAt(path string) bool {
 	info, err := os.Stat(path)
 	return err == nil && info.Size() == f.size
 }
 
-// link puts a blob into its snapshot. Where the file system has no symlinks, the blob is moved there.
+// link makes a blob appear in its snapshot, as a symlink. If the file system has no symlinks, it moves the blob there.
 func (c cache) link(f remoteFile) error {
 	path := filepath.Join(c.snapshot(f.commit), f.name)
 	target, err := filepath.Rel(filepath.Dir(path), c.blob(f.etag))

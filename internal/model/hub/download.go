@@ -37,12 +37,13 @@ type download struct {
 	line   *progress.Line
 
 	out      *os.File
-	have     int64 // bytes in out
-	received int64 // bytes since started
+	have     int64 // the size of out
+	received int64 // bytes downloaded since started
 	started  time.Time
 }
 
-// saveAs continues the partial file beside blob, and renames it to blob when its checksum is right.
+// saveAs downloads the file into blob's partial file, resuming if that exists. Once the checksum matches, it renames the partial file to
+// blob.
 func (d *download) saveAs(ctx context.Context, blob string) (err error) {
 	partial := blob + partialSuffix
 	if d.out, err = os.OpenFile(partial, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o666); err != nil {
@@ -63,7 +64,8 @@ func (d *download) saveAs(ctx context.Context, blob string) (err error) {
 		if err := d.restart(); err != nil {
 			return err
 		}
-		if !resumed { // otherwise the damage may be in the old part, and a whole download is worth a try
+		// After a resumed download the damage may be in the old part, so only a full download that fails is final.
+		if !resumed {
 			return fmt.Errorf("%s does not match its checksum %s and was discarded; try again", d.file.name, d.file.etag)
 		}
 	}
@@ -81,7 +83,7 @@ func (d *download) restart() error {
 	return d.out.Truncate(0)
 }
 
-// complete requests the rest of the file until it is all there.
+// complete requests the rest of the file, repeatedly if needed, until out has all of it.
 func (d *download) complete(ctx context.Context) error {
 	for failures, furthest := 0, d.have; d.have < d.file.size; {
 		err := d.attempt(ctx)
@@ -153,7 +155,8 @@ func (d *download) bar() string {
 		d.have*100/d.file.size, bytesize.Text(d.have), bytesize.Text(d.file.size), bytesize.Text(int64(rate)))
 }
 
-// hasChecksum compares a file with its ETag. A mirror's ETag that is not a known kind of hash matches any file.
+// hasChecksum reports whether the file at path matches its ETag. An ETag that is not a known kind of hash, as on some mirrors, matches any
+// file.
 func hasChecksum(path string, file remoteFile) bool {
 	var h hash.Hash
 	switch sum, err := hex.DecodeString(file.etag); {

@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
-// lockPatience is how many stall timeouts another process may hold a lock without its download growing.
+// lockPatience is how long another process may hold a file's lock without its download growing, in multiples of the stall timeout.
 const lockPatience = 30
 
 // fetcher brings the files of a model into the cache.
@@ -25,7 +25,7 @@ type fetcher struct {
 	line   *progress.Line
 }
 
-// fetchModel returns the snapshot of a revision. All files come from the commit that config.json came from.
+// fetchModel downloads a revision, and returns its snapshot folder. All files come from the same commit as config.json.
 func (f *fetcher) fetchModel(ctx context.Context, revision string, check Check) (string, error) {
 	config, err := f.remote.stat(ctx, revision, configFile)
 	if errors.Is(err, errNotFound) {
@@ -108,7 +108,7 @@ func (f *fetcher) fetch(ctx context.Context, files ...remoteFile) error {
 		}
 	}
 	var fs syscall.Statfs_t
-	if syscall.Statfs(f.cache.dir, &fs) == nil && fs.Blocks > 0 { // some network file systems report nothing
+	if syscall.Statfs(f.cache.dir, &fs) == nil && fs.Blocks > 0 { // some network file systems report a size of 0
 		if free := int64(fs.Bavail) * int64(fs.Bsize); free < need {
 			return f.explain(fmt.Errorf("%w: the download needs %s, and %s are free", syscall.ENOSPC, bytesize.Text(need), bytesize.Text(free)))
 		}
@@ -166,7 +166,7 @@ func (f *fetcher) acquire(ctx context.Context, lock *flock.Flock, file remoteFil
 	}
 }
 
-// partialBytes returns the size of the largest unfinished download of a file. huggingface_hub names its own
+// partialBytes returns the size of the largest unfinished download of a file. That includes huggingface_hub's, which are named
 // ETAG.RANDOM.incomplete.
 func (f *fetcher) partialBytes(file remoteFile) (n int64) {
 	entries, _ := os.ReadDir(f.cache.blob(""))

@@ -57,7 +57,7 @@ func parseShards(text []byte) ([]string, error) {
 	return shards, nil
 }
 
-// checkFile finds a missing or truncated file without the network, and without reading the weights.
+// checkFile returns an error if a file is missing or truncated. It needs no network, and does not read the weights.
 func checkFile(path string) error {
 	f, err := os.Open(path)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -79,7 +79,7 @@ func resolve(ctx context.Context, s settings, repo repo, line *progress.Line, ch
 	f := fetcher{remote: r, cache: c, line: line}
 	revision := repo.revision
 	if unusable == nil {
-		revision = filepath.Base(cached) // complete the cached commit; a newer one would mean new weights
+		revision = filepath.Base(cached) // finish the cached commit, because a newer one would mean downloading new weights
 	}
 	dir, err := f.fetchModel(ctx, revision, check)
 	switch {
@@ -104,7 +104,7 @@ type repo struct{ name, revision string }
 
 var namePattern = regexp.MustCompile(`^((?:\w[\w.-]{0,95}/)?\w[\w.-]{0,95})(?:@(\w[\w./-]{0,199}))?$`)
 
-// parseName also accepts the address of the model's page.
+// parseName parses "owner/model" or "owner/model@revision". It also accepts the URL of the model's page.
 func parseName(text string) (repo, error) {
 	name := strings.TrimSpace(text)
 	for _, prefix := range []string{"https://", "hf://", "huggingface.co/", "hf.co/"} {

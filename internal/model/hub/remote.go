@@ -17,7 +17,7 @@ var (
 	errNotFound    = errors.New("not found")
 )
 
-// etagPattern admits what is safe as the name of a blob.
+// etagPattern matches the ETags that are safe to use as a blob's file name.
 var etagPattern = regexp.MustCompile(`^\w[\w-]{0,127}$`)
 
 // remote makes the HTTP requests for one model.
@@ -40,7 +40,8 @@ func newRemote(s settings, name string) *remote {
 	return r
 }
 
-// checkRedirect keeps the token from other hosts. A HEAD stops at the redirect to the CDN, which has the file's metadata.
+// checkRedirect keeps the token from being sent to other hosts. It stops a HEAD request at the redirect to the CDN, because that response
+// has the file's metadata.
 func (r *remote) checkRedirect(req *http.Request, via []*http.Request) error {
 	if len(via) >= 10 {
 		return errors.New("too many redirects")
@@ -63,7 +64,7 @@ func (r *remote) request(ctx context.Context, method, revision, name string, off
 		return nil, withoutURL(err)
 	}
 	req.Header.Set("User-Agent", "serry")
-	req.Header.Set("Accept-Encoding", "identity") // sizes and ranges are those of the file
+	req.Header.Set("Accept-Encoding", "identity") // no compression, so that sizes and ranges refer to the file itself
 	if r.token != "" {
 		req.Header.Set("Authorization", "Bearer "+r.token)
 	}
@@ -104,7 +105,7 @@ func (r *remote) stat(ctx context.Context, revision, name string) (remoteFile, e
 		return remoteFile{}, err
 	}
 	resp.Body.Close()
-	// The hub's own headers take precedence, on whichever response of a chain of redirects they came.
+	// The hub's own headers take precedence over the standard ones, whichever response in the chain of redirects has them.
 	header := func(keys ...string) string {
 		for _, key := range keys {
 			for hop := resp; hop != nil; hop = hop.Request.Response {

@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/internal/base/knob"
 )
 
-// settings is what the environment says.
+// settings holds the values of Hugging Face's environment variables.
 type settings struct {
 	cacheDir        string
 	endpoint        *url.URL
@@ -33,12 +33,12 @@ func readSettings() (s settings, err error) {
 		return s, errors.New("there is no home folder for the Hugging Face cache; set HF_HOME")
 	}
 	if s.token = text(knob.HFToken); s.token == "" {
-		saved, _ := os.ReadFile(expandHome(cmp.Or(text(knob.HFTokenPath), filepath.Join(home, "token")))) // most users have none
+		saved, _ := os.ReadFile(expandHome(cmp.Or(text(knob.HFTokenPath), filepath.Join(home, "token")))) // most users have no token file
 		s.token = strings.TrimSpace(string(saved))
 	}
 	s.endpoint, err = url.Parse(text(knob.HFEndpoint))
 	if err != nil || s.endpoint.Host == "" || s.endpoint.Scheme != "http" && s.endpoint.Scheme != "https" {
-		return s, errors.New("HF_ENDPOINT must be a URL that begins with https:// or http://") // its value may hold a password
+		return s, errors.New("HF_ENDPOINT must be a URL that begins with https:// or http://") // omit the value, which may hold a password
 	}
 	var errs [3]error
 	s.offline, errs[0] = knob.HFOffline.Get()

@@ -8,14 +8,15 @@ type bpe struct {
 	charID  map[rune]int32 // nil in a byte-level model; a character that it lacks falls back to its bytes
 	merges  map[[2]int32]merge
 	whole   map[string]int32 // with ignore_merges: words that are tokens themselves
-	longest [256]int         // the length of the longest token that contains the byte
+	longest [256]int         // for each byte, the length of the longest token that contains it
 }
 
 const noToken = -1
 
+// merge is a merge rule: its priority, where a lower rank wins, and the token that it produces.
 type merge struct{ rank, id int32 }
 
-// symbol is an element of the linked list that a word is while it is merged.
+// symbol is one token of a word that is being merged. The word's symbols form a linked list.
 type symbol struct{ id, prev, next int32 }
 
 // mergeScratch is memory that the words of one text share.
@@ -40,7 +41,7 @@ func (b *bpe) minTokens(word string) int {
 func (b *bpe) firstSymbol(text string) (id int32, size int) {
 	if b.charID != nil {
 		r, size := utf8.DecodeRuneInString(text)
-		inCharacter := r == utf8.RuneError && size == 1 // after a fallback to the character's first byte
+		inCharacter := r == utf8.RuneError && size == 1 // in the middle of a character whose first byte fell back to a byte token
 		if id, ok := b.charID[r]; ok && !inCharacter {
 			return id, size
 		}
@@ -146,7 +147,7 @@ var byteOfRune = func() map[rune]byte {
 	return m
 }()
 
-// decodeAlphabet returns the bytes that a token's name spells. A name with other characters stands for itself.
+// decodeAlphabet returns the bytes that a token's name spells in GPT-2's alphabet. A name with other characters is returned unchanged.
 func decodeAlphabet(name string) (text []byte, inAlphabet bool) {
 	text = make([]byte, 0, len(name))
 	for _, r := range name {

@@ -35,6 +35,7 @@ func (t *Tokenizer) Chat(messages []Message) (string, error) {
 	return t.chat.render(messages)
 }
 
+// chatTemplate is a compiled chat template, with the variables that are the same for every conversation.
 type chatTemplate struct {
 	template *jinja.Template
 	globals  map[string]any

@@ -38,8 +38,8 @@ func readConfig(dir string) (*configFile, error) {
 	return c, nil
 }
 
-// adjust changes the stages of tokenizer.json where transformers 5 does: its class LlamaTokenizer has its own treatment of
-// spaces. Models of other types, such as Mistral and Phi-3, name that class too, but are loaded as the file says.
+// adjust changes the stages of tokenizer.json as transformers 5 does, whose class LlamaTokenizer has its own handling of spaces. Models of
+// other types, such as Mistral and Phi-3, name that class too, but their stages are left unchanged.
 func (c *configFile) adjust(dir string, file *tokenizerFile) error {
 	if !file.Model.ByteFallback {
 		if c.AddPrefixSpace != nil && *c.AddPrefixSpace {

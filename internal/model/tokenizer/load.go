@@ -209,7 +209,7 @@ func (f *tokenizerFile) buildCharacterVocab(t *Tokenizer) error {
 		name := fmt.Sprintf("<0x%02X>", c)
 		if id, ok := f.vocab[name]; ok {
 			b.byteID[c], b.longest[c], t.text[id] = id, max(b.longest[c], 1), []byte{byte(c)}
-		} else if _, ok := b.charID[rune(c)]; !ok || c >= utf8.RuneSelf { // an ASCII character needs no fallback
+		} else if _, ok := b.charID[rune(c)]; !ok || c >= utf8.RuneSelf { // an ASCII character that is a token itself needs no byte token
 			return unsupported("byte_fallback without the token %s", name)
 		}
 	}

@@ -27,7 +27,7 @@ func newSplitter(pattern string) (splitter, error) {
 // split calls piece for each non-empty piece of text, which must be valid UTF-8.
 func (s splitter) split(text string, piece func(string) error) error {
 	runes := []rune(text)
-	done := 0 // runes that have been handed out; text holds the rest
+	done := 0 // the number of runes already passed to piece; text holds the rest
 	cut := func(end int) error {
 		n := 0
 		for ; done < end; done++ {
@@ -66,7 +66,7 @@ type addedToken struct {
 	Special    bool   `json:"special"`
 }
 
-// addedTokens finds leftmost-longest matches. Tokens are indexed by their first byte, longest first.
+// addedTokens is a set of added tokens that finds leftmost-longest matches. Tokens are indexed by their first byte, longest first.
 type addedTokens [256][]addedToken
 
 func (a *addedTokens) add(t addedToken) {

@@ -87,7 +87,7 @@ func (f *tokenizerFile) buildPreTokenizers(t *Tokenizer) error {
 			err = unsupported("a pre-tokenizer after ByteLevel")
 		case s.Type == "Metaspace" && i == 0 && f.Model.ByteFallback:
 			pattern, err = s.buildMetaspace(t)
-		case s.Type == "Split" && s.Pattern.String == " " && noSpaces: // Gemma's, which never finds a space
+		case s.Type == "Split" && s.Pattern.String == " " && noSpaces: // Gemma has this stage; it does nothing, as no spaces are left
 		default:
 			pattern, err = s.splitPattern()
 		}
@@ -149,7 +149,7 @@ func (s *stage) splitPattern() (string, error) {
 // buildPostProcessors finds the tokens that go around a prompt. It needs the complete vocabulary.
 func (f *tokenizerFile) buildPostProcessors(t *Tokenizer) error {
 	for _, s := range f.PostProcessor.flatten() {
-		if s.Type == "ByteLevel" { // it changes only offsets
+		if s.Type == "ByteLevel" { // it changes only the tokens' offsets, which we do not report
 			continue
 		}
 		if s.Type != "TemplateProcessing" {

@@ -19,7 +19,7 @@ import (
 // ErrTooLong is returned by EncodeAtMost for a text with more tokens than the limit.
 var ErrTooLong = errors.New("the text has too many tokens")
 
-// Tokenizer is immutable and safe for concurrent use.
+// Tokenizer converts between text and token ids for one model. It is immutable and safe for concurrent use.
 type Tokenizer struct {
 	bytesOnly bool // a token is a byte, and none of the pipeline applies
 
@@ -33,7 +33,7 @@ type Tokenizer struct {
 	before, after []int32 // what the post-processor puts around a prompt
 	configuredBOS []int32 // what add_bos_token puts before it; nil if nothing
 
-	text [][]byte // by id; nil for special tokens
+	text [][]byte // each token's bytes, by id; nil for special tokens
 	eos  []int32
 	chat *chatTemplate // nil if the model has none
 }
@@ -89,8 +89,9 @@ func (t *Tokenizer) EncodeAtMost(text string, limit int) ([]int32, error) {
 	return e.ids, nil
 }
 
-// EncodePrompt is EncodeAtMost for the prompt of a completion: it adds the model's special tokens, such as BOS. The engines
-// differ in these: vLLM follows the post-processor in tokenizer.json, and SGLang prefers add_bos_token in tokenizer_config.json.
+// EncodePrompt is like EncodeAtMost, but for the prompt of a completion: it adds the model's special tokens, such as BOS. The engines
+// differ in which ones they add. vLLM follows the post-processor in tokenizer.json, and SGLang prefers add_bos_token in
+// tokenizer_config.json.
 func (t *Tokenizer) EncodePrompt(text string, limit int, asSGLang bool) ([]int32, error) {
 	before, after := t.before, t.after
 	if asSGLang && t.configuredBOS != nil {

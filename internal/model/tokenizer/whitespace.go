@@ -13,9 +13,10 @@ var (
 	escapeLiteral = strings.NewReplacer(`\`, `\\`, `"`, `\"`)
 )
 
-// resolveWhitespace applies Jinja's whitespace control to a template, with trim_blocks and lstrip_blocks as transformers sets
-// them. The library trims text that is not next to the tag, and knows neither {%+ nor raw blocks. So the result has no text
-// that it could trim: each text becomes a string expression. From an unclosed tag on, the source is left for it to report.
+// resolveWhitespace applies Jinja's whitespace control to a template, with trim_blocks and lstrip_blocks as transformers sets them. Our
+// Jinja library gets that wrong: it trims text that is not next to the tag, and supports neither {%+ nor raw blocks. So each literal text
+// becomes a string expression, which the library cannot trim. From an unclosed tag on, the source is copied unchanged, so that the library
+// reports the error.
 func resolveWhitespace(source string) string {
 	var out strings.Builder
 	writeText := func(text string) {
@@ -68,8 +69,8 @@ func resolveWhitespace(source string) string {
 	}
 }
 
-// scanTag reads what follows the opener of a tag, whose second character is kind. It returns the tag's body, the sign before
-// its closer or 0, and the bytes up to the end of the closer, or -1 if there is none.
+// scanTag parses the text that follows a tag's opening delimiter, whose second character is kind. It returns the tag's body, the + or -
+// before its closing delimiter or 0, and the number of bytes up to the end of that delimiter. size is -1 if the tag is not closed.
 func scanTag(source string, kind byte) (body string, sign byte, size int) {
 	closer := string(kind) + "}"
 	if kind == '{' {
@@ -100,7 +101,7 @@ func scanTag(source string, kind byte) (body string, sign byte, size int) {
 			depth++
 		case c == '}':
 			depth--
-			b = append(b, ' ') // the library takes the end of nested dictionaries for the end of the tag
+			b = append(b, ' ') // add a space, or the library would take the }} of nested dictionaries for the tag's end
 		}
 	}
 	return "", 0, -1

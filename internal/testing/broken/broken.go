@@ -1,5 +1,5 @@
-// Package broken says which line of the production code is broken in this process. Only files that mutate.Write has made
-// import it, and who builds with them: production code knows nothing of it.
+// Package broken selects which mutation of the production code is active in this process, for mutation testing. Only the files that
+// mutate.Write generates, and the tests that are built with them, import it. Production code never does.
 package broken
 
 import (
@@ -8,14 +8,14 @@ import (
 	"strings"
 )
 
-// Chosen is the number of the mutation that is in force, 0 if none is. It is to be set, by Choose, before anything runs.
+// Chosen is the number of the active mutation, or 0 for none. Set it with Choose before any mutated code runs.
 var Chosen int
 
 func init() {
 	flag.Func("broken", "break the line of production code that mutate's table has under this `name`", Choose)
 }
 
-// Choose puts the mutation of this name in force; "" is none.
+// Choose activates the named mutation, or none if name is empty.
 func Choose(name string) error {
 	if name == "" {
 		Chosen = 0

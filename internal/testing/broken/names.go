@@ -1,4 +1,4 @@
 package broken
 
-// names is in an overlay the names of its mutations.
+// names lists the mutations. It is empty here; a build overlay replaces this file with one that has the names.
 var names []string

@@ -13,21 +13,22 @@ import (
 	"time"
 )
 
-// ErrNoEtcd: there is none to run.
+// ErrNoEtcd means that no etcd binary is installed.
 var ErrNoEtcd = errors.New("there is no etcd in PATH: apt-get install etcd-server has one")
 
-// Etcd is a member of an etcd: the binary that Debian's etcd-server installs, as it is.
+// Etcd is one member of an etcd cluster, run from the unmodified binary in PATH, such as that of Debian's etcd-server.
 type Etcd struct {
 	*Proc
 	Addr string // host:port for clients
 }
 
-// leash runs a program so that it ends with us, however that is: then its standard input ends. The one who reads that is of
-// the program's process group, and kills this group: it can hit nobody else, also when the program has ended before.
+// leash is a shell script that runs a program and kills it when this process ends, however it ends. Our exit closes the program's standard
+// input, and a background reader then kills its own process group. Since the reader is in the program's group, it cannot kill an unrelated
+// process, even if the program has already ended.
 const leash = `exec 3<&0; { read -r _ <&3; kill -9 0; } >/dev/null 2>&1 & exec "$@"`
 
-// StartEtcd starts n members with their data under dir, on loopback or (on not nil) on a host, and returns when they serve,
-// which takes a leader. args are more flags for all.
+// StartEtcd starts n members with their data under dir, on the host on, or on loopback if that is nil. It returns when all of them serve
+// clients, which requires a leader. args are extra flags for every member.
 func StartEtcd(ctx context.Context, on *Host, dir string, n int, args ...string) (members []*Etcd, err error) {
 	bin, err := exec.LookPath("etcd")
 	if err != nil {
@@ -65,7 +66,7 @@ func StartEtcd(ctx context.Context, on *Host, dir string, n int, args ...string)
 			"--listen-client-urls", scheme + "://" + addr, "--advertise-client-urls", scheme + "://" + addr,
 			"--listen-peer-urls", peers[i], "--initial-advertise-peer-urls", peers[i], "--initial-cluster", strings.Join(cluster, ","),
 			"--logger", "zap", "--log-outputs", "stderr"}, args...)...)
-		cmd.Env = append(os.Environ(), "ETCD_UNSUPPORTED_ARCH=arm64") // some do not begin on arm64 without it
+		cmd.Env = append(os.Environ(), "ETCD_UNSUPPORTED_ARCH=arm64") // some etcd releases refuse to start on arm64 without it
 		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 		p, err := Spawn("etcd "+name, cmd, opts...)
 		if err != nil {
@@ -87,7 +88,7 @@ func StartEtcd(ctx context.Context, on *Host, dir string, n int, args ...string)
 	return members, nil
 }
 
-// freePorts are free on loopback, and on a host of ours, where nobody else listens.
+// freePorts returns n ports that are free on loopback. They are also free on a Host, where no other program listens.
 func freePorts(n int) (ports []int, err error) {
 	for range n {
 		port, err := freePort()
@@ -99,13 +100,13 @@ func freePorts(n int) (ports []int, err error) {
 	return ports, nil
 }
 
-// Kill ends the member and waits for its end.
+// Kill kills the member, and waits until it has exited.
 func (e *Etcd) Kill() {
 	e.Signal(syscall.SIGKILL)
 	<-e.Done()
 }
 
-// EtcdURL is the witness URL of members.
+// EtcdURL returns the etcd:// URL of the members.
 func EtcdURL(members []*Etcd) string {
 	var addrs []string
 	for _, e := range members {

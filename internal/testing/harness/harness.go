@@ -1,7 +1,6 @@
-// Package harness runs ranks as processes of their own, so that they can be killed, stopped and replaced like real ones,
-// and makes hosts for them: network namespaces that share nothing but a switch, and an etcd if they want one. Spawn, Network,
-// StartEtcd and what they return are for programs; Main, Start and Hosts for tests, whose binary starts itself again, once
-// for each rank.
+// Package harness runs ranks as separate processes, so that they can be killed, stopped and replaced like real ones. It also provides hosts
+// for them, which are network namespaces connected only by a switch, and an etcd cluster. Spawn, Network and StartEtcd can be used by any
+// program. Main, Start and Hosts are for tests, whose binary starts itself again for each rank.
 package harness
 
 import (
@@ -18,7 +17,7 @@ const (
 	argsEnv    = "SERRY_HARNESS_ARGS"
 )
 
-// TB is what is needed of a testing.TB.
+// TB is the subset of testing.TB that this package needs.
 type TB interface {
 	Helper()
 	Fatal(args ...any)
@@ -27,10 +26,10 @@ type TB interface {
 	Cleanup(f func())
 }
 
-// Program is what a process of a test runs. Lines that it prints to out reach the test as Proc.Lines.
+// Program is the main function of a test's child process. Lines that it prints to out reach the test as Proc.Lines.
 type Program func(args []string, out io.Writer) error
 
-// Main runs the program that this process was started for, or the tests (m is a *testing.M). Call it from TestMain.
+// Main runs the Program that Start has selected for this process, or otherwise the tests. m is a *testing.M. Call it from TestMain.
 func Main(m interface{ Run() int }, programs map[string]Program) {
 	name := os.Getenv(programEnv)
 	if name == "" {
@@ -48,10 +47,10 @@ func Main(m interface{ Run() int }, programs map[string]Program) {
 	os.Exit(0)
 }
 
-// Option changes the command line of a process: another binary, say, or where it runs.
+// Option changes how a process is started, for example its binary or its host.
 type Option func(*exec.Cmd)
 
-// Start runs a program as a process. It is killed when the test ends.
+// Start runs the named Program in a child process, which is killed when the test ends.
 func Start(t TB, name, program string, args []string, opts ...Option) *Proc {
 	t.Helper()
 	exe, err := os.Executable()
@@ -67,7 +66,7 @@ func Start(t TB, name, program string, args []string, opts ...Option) *Proc {
 	t.Cleanup(func() {
 		p.Signal(syscall.SIGKILL)
 		<-p.Done()
-		// A process that is killed has no exit status that says it.
+		// Look for a crash in the output, because the exit status of a killed process does not show one.
 		if p.Crashed() {
 			t.Errorf("%s:\n%s", p.Name, p.Stderr())
 		}
@@ -75,7 +74,7 @@ func Start(t TB, name, program string, args []string, opts ...Option) *Proc {
 	return p
 }
 
-// Hosts makes the hosts of a network that lasts as long as the test. Without the rights the test is skipped.
+// Hosts creates a network of n hosts that lasts until the test ends. It skips the test if it lacks the privileges for that.
 func Hosts(t TB, n int) []*Host {
 	t.Helper()
 	net, err := NewNetwork(n)

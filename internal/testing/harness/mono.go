@@ -6,11 +6,11 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// Mono is a clock that all processes of this system share, in nanoseconds.
+// Mono returns the time in nanoseconds on a monotonic clock that all processes of this machine share.
 func Mono() int64 { return host.Mono() }
 
-// MonoOf is a time on Mono's clock. Who is taken off its core between the two readings tries again: else what happened
-// would be told too early.
+// MonoOf converts a time to Mono's clock. It retries if the thread was preempted between reading the two clocks, because the result would
+// then be too early.
 func MonoOf(at time.Time) (mono int64) {
 	for range 100 {
 		before := Mono()

@@ -31,14 +31,14 @@ func (w *Network) Isolate(i int, isolated bool) error {
 	return w.in.LinkSetMaster(port, w.bridge)
 }
 
-// Unlimit takes Limit back.
+// Unlimit undoes Limit.
 func (w *Network) Unlimit() error {
 	return w.eachEnd(func(n *netlink.Handle, l netlink.Link) error {
 		return n.QdiscDel(&netlink.Tbf{QdiscAttrs: netlink.QdiscAttrs{LinkIndex: l.Attrs().Index, Parent: netlink.HANDLE_ROOT}})
 	})
 }
 
-// eachEnd calls f for both ends of every cable.
+// eachEnd calls f for both ends of every link between a host and the switch.
 func (w *Network) eachEnd(f func(n *netlink.Handle, l netlink.Link) error) error {
 	for i, h := range w.Hosts {
 		port, err := w.in.LinkByName(portName(i))
@@ -52,23 +52,23 @@ func (w *Network) eachEnd(f func(n *netlink.Handle, l netlink.Link) error) error
 	return nil
 }
 
-// Lose drops this share of the packets that arrive at the host, at random, until Unfilter.
+// Lose randomly drops this percentage of the packets that arrive at the host, until Unfilter.
 func (h *Host) Lose(percent int) error {
 	return h.filter("", fmt.Sprintf("numgen random mod 100 < %d drop", percent))
 }
 
-// LoseLarge drops the arriving packets of more than so many bytes without telling the sender, as a wrong MTU does, until Unfilter.
+// LoseLarge drops the arriving packets that are larger than bytes, until Unfilter. As with a wrong MTU, the sender is not told.
 func (h *Host) LoseLarge(bytes int) error {
 	return h.filter("", fmt.Sprintf("meta length > %d drop", bytes))
 }
 
-// Reject answers arriving TCP packets with a reset for d. The kernel ends that, so a busy machine does not prolong it.
+// Reject answers arriving TCP packets with a reset for the duration d. The kernel's timer ends that, so a busy machine does not prolong it.
 func (h *Host) Reject(d time.Duration) error {
 	set := fmt.Sprintf("set closed { type ipv4_addr; flags timeout; elements = { %s timeout %dms }; }", h.IP, d.Milliseconds())
 	return h.filter(set, "ip daddr @closed meta l4proto tcp reject with tcp reset")
 }
 
-// Unfilter takes Lose, LoseLarge and Reject back. It fails where they would, for lack of nftables.
+// Unfilter undoes Lose, LoseLarge and Reject. Like them, it fails if nftables is missing.
 func (h *Host) Unfilter() error { return h.filter("", "accept") }
 
 // filter replaces the host's rule for the packets that arrive on its interface.

@@ -13,27 +13,27 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Network is hosts that are joined by a switch. It takes the rights of root.
+// Network is a set of simulated hosts, connected by a switch. Creating one requires root.
 type Network struct {
 	Hosts  []*Host
 	sw     netns.NsHandle
-	in     *netlink.Handle // of the switch
+	in     *netlink.Handle // the netlink handle of the switch's namespace
 	bridge *netlink.Bridge
-	first  *Network // whose second rail this is
+	first  *Network // if this is a second rail, the network that owns the hosts
 }
 
-// Host is a network namespace: processes in different ones share neither abstract sockets nor, so, memory. It ends with
-// the last process in it, once the Network is closed.
+// Host is a network namespace that stands for a machine. Processes in different Hosts share no abstract sockets, and therefore no memory.
+// Once the Network is closed, the namespace ends with its last process.
 type Host struct {
 	IP   string
 	ns   netns.NsHandle
 	mac  net.HardwareAddr
-	name string // of its end of the cable, in its namespace
+	name string // the name of its interface, in its namespace
 
 	once sync.Once
 }
 
-// NewNetwork makes n hosts, each with a cable to a switch in a namespace of its own, so that each reaches each.
+// NewNetwork creates n hosts that can all reach each other. Each has a veth link to a switch, which is in a namespace of its own.
 func NewNetwork(n int) (*Network, error) {
 	if n < 1 || n > 250 {
 		return nil, fmt.Errorf("a network of %d hosts: from 1 to 250 can be", n)
@@ -77,10 +77,10 @@ func newNetwork(n int, first *Network) (_ *Network, err error) {
 	return w, nil
 }
 
-// make makes host i.
+// make creates host i.
 func (w *Network) make(i int) (err error) {
 	h := &Host{ns: netns.None(), IP: net.IPv4(10, 99, 0, byte(i+1)).String(), name: "serry0",
-		mac: net.HardwareAddr{0x02, 0x5e, 0x44, 0, 1, byte(i + 1)}} // the next one in its place has it too, as others know it
+		mac: net.HardwareAddr{0x02, 0x5e, 0x44, 0, 1, byte(i + 1)}} // fixed, because peers cache it and Renew replaces hosts
 	w.Hosts[i] = h
 	if w.first == nil {
 		h.ns, err = newNetns()
@@ -98,10 +98,11 @@ func (w *Network) make(i int) (err error) {
 	return nil
 }
 
-// Renew takes a host away, as if it had burnt, and makes another with its address. Its processes must have ended.
+// Renew destroys host i, as if the machine had failed, and creates a new one with the same address. The host's processes must have ended.
 func (w *Network) Renew(i int) error {
 	w.Hosts[i].Close()
-	if l, err := w.in.LinkByName(portName(i)); err == nil { // else it ended with the namespace, which it may still do now
+	// The link disappears with the old namespace. That may already have happened, or may happen right now.
+	if l, err := w.in.LinkByName(portName(i)); err == nil {
 		if err := w.in.LinkDel(l); err != nil && !errors.Is(err, unix.ENODEV) {
 			return fmt.Errorf("the cable of host %d: %w", i, err)
 		}
@@ -111,7 +112,7 @@ func (w *Network) Renew(i int) error {
 
 func portName(i int) string { return fmt.Sprintf("port%d", i) }
 
-// Close gives up the namespaces. Those in which processes run end with them.
+// Close releases the namespaces. A namespace in which processes still run ends with the last of them.
 func (w *Network) Close() {
 	for _, h := range w.Hosts {
 		if h != nil {
@@ -126,7 +127,7 @@ func (w *Network) Close() {
 	}
 }
 
-// Close gives up the namespace of one host, which ends with the last process in it.
+// Close releases the host's namespace, which ends with the last process in it.
 func (h *Host) Close() {
 	h.once.Do(func() {
 		if h.ns.IsOpen() {
@@ -135,13 +136,13 @@ func (h *Host) Close() {
 	})
 }
 
-// newNetns makes a namespace on a thread that ends afterwards.
+// newNetns creates a network namespace, using a thread that is discarded afterwards.
 func newNetns() (ns netns.NsHandle, err error) {
 	ns = netns.None()
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		runtime.LockOSThread() // and never unlocked: the thread ends with the goroutine
+		runtime.LockOSThread() // never unlocked, so that the thread ends with the goroutine
 		if err = unix.Unshare(unix.CLONE_NEWNET); err == nil {
 			ns, err = netns.Get()
 		}
@@ -150,7 +151,7 @@ func newNetns() (ns netns.NsHandle, err error) {
 	return ns, err
 }
 
-// join lays the cable.
+// join connects the host to the switch with a veth pair, and configures its address.
 func (h *Host) join(in *netlink.Handle, bridge netlink.Link, i int) error {
 	mine, err := netlink.NewHandleAt(h.ns)
 	if err != nil {
@@ -182,15 +183,15 @@ func (h *Host) join(in *netlink.Handle, bridge netlink.Link, i int) error {
 	return errors.Join(mine.LinkSetUp(l), in.LinkSetUp(port))
 }
 
-// In makes a process run on this host.
+// In returns an Option that runs a process on this host.
 func (h *Host) In() Option { return func(c *exec.Cmd) { places.Store(c, h) } }
 
-// Start starts the command from a thread in the namespace, which its process inherits.
+// Start starts the command on this host. It does so from a thread in the host's namespace, which the process inherits.
 func (h *Host) Start(cmd *exec.Cmd) (err error) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		runtime.LockOSThread() // and never unlocked: the thread ends with the goroutine
+		runtime.LockOSThread() // never unlocked, so that the thread ends with the goroutine
 		if err = netns.Set(h.ns); err == nil {
 			err = cmd.Start()
 		}
@@ -199,7 +200,7 @@ func (h *Host) Start(cmd *exec.Cmd) (err error) {
 	return err
 }
 
-// with runs f on the host's end of its cable.
+// with calls f for the host's interface.
 func (h *Host) with(f func(n *netlink.Handle, l netlink.Link) error) error {
 	n, err := netlink.NewHandleAt(h.ns)
 	if err != nil {
@@ -213,7 +214,7 @@ func (h *Host) with(f func(n *netlink.Handle, l netlink.Link) error) error {
 	return f(n, l)
 }
 
-// Sent is the bytes that the host's interface has sent, with the headers of Ethernet, IP and TCP.
+// Sent returns the number of bytes that the host's interface has sent, including Ethernet, IP and TCP headers.
 func (h *Host) Sent() (n uint64, err error) {
 	err = h.with(func(_ *netlink.Handle, l netlink.Link) error {
 		n = l.Attrs().Statistics.TxBytes
@@ -222,12 +223,12 @@ func (h *Host) Sent() (n uint64, err error) {
 	return n, err
 }
 
-// Limit gives every cable a speed, in both directions, by token buckets. After a pause a burst passes at once.
+// Limit limits the speed of every link, in both directions, with token buckets. After a pause, a short burst passes without delay.
 func (w *Network) Limit(bitsPerSecond uint64) error {
-	return w.LimitAndDrop(bitsPerSecond, 64<<20) // so that none is dropped
+	return w.LimitAndDrop(bitsPerSecond, 64<<20) // a queue so large that no packet is dropped
 }
 
-// LimitAndDrop is Limit with queues of so many bytes. A packet that finds its queue full is dropped.
+// LimitAndDrop is like Limit, with queues of queue bytes. A packet that finds its queue full is dropped.
 func (w *Network) LimitAndDrop(bitsPerSecond uint64, queue uint32) error {
 	const burst = 72 << 10 // the largest packet before segmentation
 	rate := bitsPerSecond / 8
@@ -243,7 +244,7 @@ func (w *Network) LimitAndDrop(bitsPerSecond uint64, queue uint32) error {
 	return nil
 }
 
-// Cut takes the way between this host and the others down or up.
+// Cut sets the host's interface down or up, which disconnects it from all other hosts or reconnects it.
 func (h *Host) Cut(down bool) error {
 	return h.with(func(n *netlink.Handle, l netlink.Link) error {
 		if down {
@@ -256,7 +257,7 @@ func (h *Host) Cut(down bool) error {
 // nobody is a hardware address that no host has.
 var nobody = net.HardwareAddr{0x02, 0x5e, 0x44, 0, 0, 1}
 
-// CutTo makes what this host sends to another vanish, or not any more. What that one sends still arrives here.
+// CutTo drops the packets that this host sends to other, or stops dropping them. Packets in the opposite direction still arrive.
 func (h *Host) CutTo(other *Host, down bool) error {
 	return h.with(func(n *netlink.Handle, l netlink.Link) error {
 		to := &netlink.Neigh{LinkIndex: l.Attrs().Index, IP: net.ParseIP(other.IP), State: netlink.NUD_PERMANENT, HardwareAddr: nobody}

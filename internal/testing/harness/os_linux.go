@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Touch takes n bytes of memory, in pages of the smallest size, and touches them: the kernel has to take all of them back
-// before it says that the process is gone.
+// Touch maps n bytes without huge pages, and writes to every page. That makes the process slow to die, because the kernel must free all the
+// pages before it reports the exit.
 func Touch(n int64) error {
 	if n == 0 {
 		return nil
@@ -25,7 +25,7 @@ func Touch(n int64) error {
 	return nil
 }
 
-// State is the process's, as /proc has it: "T" is stopped; "" once it is gone.
+// State returns the process's state letter from /proc, such as "T" for stopped, or "" once the process is gone.
 func (p *Proc) State() string {
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", p.Pid()))
 	if err != nil {

@@ -4,11 +4,11 @@ package harness
 
 import "errors"
 
-// Touch takes and touches memory; not on this system.
+// Touch always fails on this system.
 func Touch(n int64) error { return errors.New("memory is touched only on linux") }
 
-// State is not known on this system.
+// State always returns "" on this system.
 func (p *Proc) State() string { return "" }
 
-// ForbidCMA has nothing to forbid here.
+// ForbidCMA does nothing, because this system has no process_vm_readv.
 func ForbidCMA() error { return nil }

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// FreePort returns a port that the kernel gives to nobody else for a minute, because a closed connection is left on it in
-// TIME_WAIT. A server that sets SO_REUSEADDR, as Go's do, can listen there.
+// FreePort returns a port that the kernel will not assign to another socket for a minute, because a closed connection is left on it in
+// TIME_WAIT. A server that sets SO_REUSEADDR, as Go's do, can still listen there.
 func FreePort(t testing.TB) string {
 	t.Helper()
 	port, err := freePort()

@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// Proc is one process.
+// Proc is a child process whose output is captured. mu guards the fields below it.
 type Proc struct {
 	Name string
 	cmd  *exec.Cmd
@@ -25,10 +25,10 @@ type Proc struct {
 	more  chan struct{}
 }
 
-// places are the hosts that commands are to run on; others run on ours.
-var places sync.Map // *exec.Cmd: *Host
+// places records the Host on which a command is to run. Other commands run in our own namespace.
+var places sync.Map // maps *exec.Cmd to *Host
 
-// Spawn starts a process, whose standard input and outputs are ours. Who starts it must see to its end.
+// Spawn starts a process with pipes for its standard input, output and error. The caller must make sure that the process ends.
 func Spawn(name string, cmd *exec.Cmd, opts ...Option) (*Proc, error) {
 	for _, o := range opts {
 		o(cmd)
@@ -72,6 +72,7 @@ func (p *Proc) listen(out io.Reader) {
 	p.mu.Unlock()
 }
 
+// stderr collects about the first MiB of a process's standard error.
 type stderr struct{ p *Proc }
 
 func (s *stderr) Write(b []byte) (int, error) {
@@ -83,13 +84,13 @@ func (s *stderr) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Pid is the process's.
+// Pid returns the process id.
 func (p *Proc) Pid() int { return p.cmd.Process.Pid }
 
-// Done is closed when the process has ended and its last line is in.
+// Done returns a channel that is closed when the process has ended and all of its output has been read.
 func (p *Proc) Done() <-chan struct{} { return p.done }
 
-// Ended says that Done is closed.
+// Ended reports whether Done's channel is closed.
 func (p *Proc) Ended() bool {
 	select {
 	case <-p.done:
@@ -99,13 +100,13 @@ func (p *Proc) Ended() bool {
 	}
 }
 
-// Crashed says that it ended by a fault of a Go program: a data race, a panic. It is called after the end.
+// Crashed reports whether the process's standard error shows a data race, a panic or a fatal error. Call it after the process has ended.
 func (p *Proc) Crashed() bool {
 	out := "\n" + p.Stderr()
 	return strings.Contains(out, "WARNING: DATA RACE") || strings.Contains(out, "\nfatal error: ") || strings.Contains(out, "\npanic: ")
 }
 
-// Signal sends one; a process that has ended gets none.
+// Signal sends s to the process, unless it has ended.
 func (p *Proc) Signal(s syscall.Signal) {
 	if !p.Ended() {
 		_ = p.cmd.Process.Signal(s)
@@ -120,7 +121,8 @@ func (p *Proc) Tell(format string, a ...any) error {
 	return nil
 }
 
-// Wait waits for the end, at most d, and returns the exit code (-1: a signal) or an error with what it said on stderr.
+// Wait waits at most d for the process to end, and returns its exit code, which is -1 after a signal. If the process failed or is still
+// running, it also returns an error that includes its standard error.
 func (p *Proc) Wait(d time.Duration) (int, error) {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -136,7 +138,7 @@ func (p *Proc) Wait(d time.Duration) (int, error) {
 	}
 }
 
-// Line waits for a line with the prefix, at most d, and returns the rest of it.
+// Line waits at most d for an output line with the prefix, and returns the rest of that line.
 func (p *Proc) Line(prefix string, d time.Duration) (rest string, err error) {
 	_, err = p.Find(0, d, func(line string) (ok bool) {
 		rest, ok = strings.CutPrefix(line, prefix)
@@ -148,7 +150,7 @@ func (p *Proc) Line(prefix string, d time.Duration) (rest string, err error) {
 	return rest, nil
 }
 
-// Find waits for a line, from the nth on, of which is says that it is the one, at most d, and returns its number.
+// Find waits at most d for an output line, at index n or later, for which the function is returns true. It returns that line's index.
 func (p *Proc) Find(n int, d time.Duration, is func(line string) bool) (at int, err error) {
 	timeout := time.NewTimer(d)
 	defer timeout.Stop()
@@ -160,7 +162,7 @@ func (p *Proc) Find(n int, d time.Duration, is func(line string) bool) (at int, 
 				return at, nil
 			}
 		}
-		more, ended := p.more, p.Ended() // under the lock, or its last lines could be missed
+		more, ended := p.more, p.Ended() // under the lock, or the last lines could be missed
 		p.mu.Unlock()
 		if ended {
 			return at, fmt.Errorf("%s ended (%v) without it\n%s", p.Name, p.err, p.Stderr())
@@ -190,21 +192,21 @@ func (p *Proc) Follow(f func(line string)) {
 	}
 }
 
-// Lines are what it has printed so far.
+// Lines returns the lines that the process has printed to its standard output so far.
 func (p *Proc) Lines() []string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return append([]string(nil), p.lines...)
 }
 
-// Count is the number of Lines.
+// Count returns the number of lines printed so far.
 func (p *Proc) Count() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return len(p.lines)
 }
 
-// Stderr is what it has said so far.
+// Stderr returns what the process has written to its standard error so far.
 func (p *Proc) Stderr() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -1,5 +1,3 @@
-// Package lint holds the rules of the house as tests: which package may import
-// which, what is pure, where unsafe, cgo and the environment may be used, how
-// long a file may be, what git may track. They run on whatever packages there
-// are.
+// Package lint enforces the project's rules as tests: which package may import which, which packages must be pure, where unsafe, cgo and
+// environment variables may be used, how long a file may be, and what git may track. The rules apply to all packages in the module.
 package lint

@@ -1,17 +1,17 @@
-// Package rollout has the decisions of weight distribution, without I/O: how tensors are cut into pieces, which run and version are
+// Package rollout contains the logic of weight distribution, without I/O: how tensors are cut into pieces, which run and version are
 // current, which holder each piece is read from, how changed elements are encoded, and the messages between nodes.
 package rollout
 
 import "iter"
 
-// MaxDims is the most dimensions that a tensor may have.
+// MaxDims is the largest number of dimensions that a tensor may have.
 const MaxDims = 8
 
-// Box is the elements of a tensor from Lo up to Hi in each dimension. A dimension that the tensor lacks goes from 0 to 1. Memory that
-// holds a box has its elements in row-major order.
+// Box is a rectangular part of a tensor: the elements from Lo up to but excluding Hi in each dimension. A dimension that the tensor lacks
+// goes from 0 to 1. Memory that holds a box has its elements in row-major order.
 type Box struct{ Lo, Hi [MaxDims]int }
 
-// NewBox returns the box of a size at start, which is nil for the origin.
+// NewBox returns the box with the given start and size. A nil start is the origin.
 func NewBox(start, size []int) (b Box) {
 	copy(b.Lo[:], start)
 	for d := range MaxDims {
@@ -49,7 +49,7 @@ func (b Box) Contains(o Box) bool {
 	return true
 }
 
-// without returns disjoint boxes that make up the rest of b around inner.
+// without returns disjoint boxes that cover all of b except inner.
 func (b Box) without(inner Box) (rest []Box) {
 	for d := range MaxDims {
 		before, after := b, b
@@ -64,7 +64,7 @@ func (b Box) without(inner Box) (rest []Box) {
 	return rest
 }
 
-// index returns where an element is in memory that holds b.
+// index returns the row-major position of an element in memory that holds b.
 func (b Box) index(at [MaxDims]int) (i int) {
 	for d := range MaxDims {
 		i = i*(b.Hi[d]-b.Lo[d]) + at[d] - b.Lo[d]
@@ -72,8 +72,8 @@ func (b Box) index(at [MaxDims]int) (i int) {
 	return i
 }
 
-// corners yields the corners of b's cells, in row-major order. A cell is 1 long in the dimensions before last, step long in that one,
-// and whole in the others.
+// corners divides b into cells, and yields the low corner of each, in row-major order. A cell has length 1 in the dimensions before last,
+// length step in dimension last, and b's full length in the later ones.
 func (b Box) corners(last, step int) iter.Seq[[MaxDims]int] {
 	return func(yield func([MaxDims]int) bool) {
 		for at := b.Lo; b.Len() > 0 && yield(at); {
@@ -89,10 +89,11 @@ func (b Box) corners(last, step int) iter.Seq[[MaxDims]int] {
 	}
 }
 
-// Run is N elements that are adjacent in two memories, at the indices From and To.
+// Run is N elements that are contiguous in both a source and a destination buffer, where they start at the indices From and To.
 type Run struct{ From, To, N int }
 
-// Runs yields the elements of b in row-major order, for two memories that hold the boxes from and to, which contain b.
+// Runs yields the elements of b as runs, in row-major order, for a copy from a buffer that holds the box from to one that holds the box to.
+// Both boxes must contain b.
 func (b Box) Runs(from, to Box) iter.Seq[Run] {
 	d := MaxDims - 1
 	n := b.Hi[d] - b.Lo[d]
@@ -109,7 +110,7 @@ func (b Box) Runs(from, to Box) iter.Seq[Run] {
 	}
 }
 
-// cut divides b into boxes of at most n elements that follow each other in its memory.
+// cut divides b into boxes of at most n elements, which are contiguous and consecutive in b's memory.
 func (b Box) cut(n int) (boxes []Box) {
 	if b.Len() == 0 {
 		return nil

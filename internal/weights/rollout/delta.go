@@ -6,8 +6,9 @@ import (
 	"math/bits"
 )
 
-// A delta lists the changed elements of a box. Each is the number of unchanged elements before it as a varint, and then its new bytes.
-// It is encoded on request from the new version and its Changes, so no node keeps deltas or an old version for them.
+// A delta lists the changed elements of a box. Each entry is a varint with the number of unchanged elements since the previous entry,
+// followed by the element's new bytes. A delta is encoded on request from the new version and its Changes, so no node has to keep deltas or
+// the old version.
 
 // Changes has a bit for each element of a piece, which is set if the element differs from the previous version. Nil means unknown.
 type Changes []uint64
@@ -17,12 +18,12 @@ func NewChanges(elements int) Changes { return make(Changes, (elements+63)/64) }
 
 func (c Changes) set(i int) { c[i/64] |= 1 << (i % 64) }
 
-// Diff compares the bits of two versions of a piece.
+// Diff returns the elements whose bits differ between two versions of a piece.
 func Diff(old, now []byte, elementBytes int) Changes {
 	c, i := NewChanges(len(now)/elementBytes), 0
 	if lanes := 8 / elementBytes; 8%elementBytes == 0 { // a word at a time, without a branch for each element
 		width := 8 * elementBytes
-		var tops, gather uint64 // the top bit of each lane, and the factor that moves the lowest bits to the top byte
+		var tops, gather uint64 // the top bit of each lane, and a factor that gathers each lane's lowest bit in the top byte
 		for lane := range lanes {
 			tops |= 1 << (lane*width + width - 1)
 			gather |= 1 << (56 + lane - lane*width)
@@ -53,10 +54,11 @@ func (c Changes) Dense(elementBytes, pieceBytes int) bool {
 // Delta encodes the delta of a box, run by run.
 type Delta struct {
 	Bytes []byte
-	next  int // the element of the box after the last changed one
+	next  int // the index in the box that follows the last changed element
 }
 
-// Add appends the changed elements of a run from a piece to the box. It gives up, and returns false, when the delta has limit bytes.
+// Add appends the changed elements of a run. r.From indexes piece and c, and r.To indexes the box. It gives up and returns false if c is
+// nil, or once the delta has limit bytes.
 func (d *Delta) Add(piece []byte, c Changes, elementBytes int, r Run, limit int) bool {
 	if c == nil {
 		return false
@@ -77,7 +79,7 @@ func (d *Delta) Add(piece []byte, c Changes, elementBytes int, r Run, limit int)
 	return len(d.Bytes) < limit
 }
 
-// Apply writes the delta of a box into a piece, and marks the elements in c. The runs go from the box to the piece.
+// Apply writes the delta of a box into a piece, and marks the changed elements in c. In each run, From indexes the box and To the piece.
 func Apply(delta, piece []byte, c Changes, elementBytes int, runs iter.Seq[Run]) error {
 	next := 0
 	for r := range runs {

@@ -22,12 +22,12 @@ const (
 type Slice struct {
 	Name, Type   string
 	ElementBytes int
-	Shape        []int // of the whole tensor
+	Shape        []int // the shape of the whole tensor
 	Box          Box
 	TiedTo       string // the name of a tensor that has the same elements in this box, or empty
 }
 
-// Bytes is the size of its memory.
+// Bytes returns the size of the slice's memory.
 func (s *Slice) Bytes() int { return s.Box.Len() * s.ElementBytes }
 
 // Describe names a box of the tensor, as in "w"[0:4, 8:16].
@@ -39,7 +39,7 @@ func (s *Slice) Describe(b Box) string {
 	return fmt.Sprintf("%q[%s]", s.Name, strings.Join(ranges, ", "))
 }
 
-// Check reports whether the slice is valid.
+// Check returns an error if the slice is invalid.
 func (s *Slice) Check() error {
 	elements := 1.0
 	for _, n := range s.Shape {
@@ -62,7 +62,7 @@ func (s *Slice) sameTensor(o *Slice) bool {
 	return s.Type == o.Type && s.ElementBytes == o.ElementBytes && slices.Equal(s.Shape, o.Shape)
 }
 
-// Layout is the slices of one node. It may have several of one tensor, and does not change.
+// Layout is the immutable list of one node's slices. It may have several slices of one tensor.
 type Layout struct {
 	Slices  []Slice
 	Encoded []byte
@@ -70,7 +70,7 @@ type Layout struct {
 	byName  map[string][]int
 }
 
-// NewLayout checks the slices, and keeps them.
+// NewLayout validates the slices, and returns a layout that takes ownership of list.
 func NewLayout(list []Slice) (*Layout, error) {
 	l := &Layout{Slices: list, byName: map[string][]int{}}
 	var e codec.Encoder
@@ -111,7 +111,7 @@ func ParseLayout(b []byte) (*Layout, error) {
 	return NewLayout(list)
 }
 
-// Source returns the slice that has the memory of slice i. That is i, unless it is tied to another with the same box.
+// Source returns the index of the slice whose memory slice i uses. That is i, unless slice i is tied to another slice with the same box.
 func (l *Layout) Source(i int) int {
 	s := &l.Slices[i]
 	for _, j := range l.byName[s.TiedTo] {
@@ -122,7 +122,7 @@ func (l *Layout) Source(i int) int {
 	return i
 }
 
-// Tie returns l with ties between the equal slices of different tensors whose addresses are equal and not 0.
+// Tie returns a copy of l in which slices of different tensors are tied if they have the same non-zero address, box, type and shape.
 func (l *Layout) Tie(addresses []uint64) (*Layout, error) {
 	list, first := slices.Clone(l.Slices), map[uint64]int{}
 	for i := range list {
@@ -141,18 +141,18 @@ func (l *Layout) Tie(addresses []uint64) (*Layout, error) {
 type Piece struct {
 	Slice         int
 	Box           Box
-	Offset, Bytes int // in the slice's memory
+	Offset, Bytes int // its byte range in the slice's memory
 }
 
-// Pieces is the pieces of a layout, in the order of their memory.
+// Pieces holds the pieces of a layout, in memory order.
 type Pieces struct {
 	*Layout
 	All   []Piece
-	first []int // by slice, and then len(All)
+	first []int // the index in All of each slice's first piece, followed by len(All)
 }
 
-// Cut divides a layout into pieces of at most so many bytes. Nodes with equal slices get equal pieces. A slice whose
-// Source is another has none.
+// Cut divides a layout into pieces of at most the given size in bytes. Nodes with equal slices get equal pieces. A slice that uses another
+// slice's memory (see Source) has no pieces.
 func Cut(l *Layout, bytes int) *Pieces {
 	p := &Pieces{Layout: l, first: []int{0}}
 	for i, s := range l.Slices {
@@ -166,7 +166,7 @@ func Cut(l *Layout, bytes int) *Pieces {
 	return p
 }
 
-// Overlapping returns the pieces of a slice that have elements of a box inside it, in order.
+// Overlapping returns the indices of a slice's pieces that overlap b, in order. b must lie inside the slice.
 func (p *Pieces) Overlapping(slice int, b Box) (pieces []int) {
 	s, first := &p.Slices[slice], p.first[slice]
 	own, last := p.All[first:p.first[slice+1]], b.Hi
@@ -182,7 +182,8 @@ func (p *Pieces) Overlapping(slice int, b Box) (pieces []int) {
 	return pieces
 }
 
-// Order returns the pieces in the order in which all nodes fetch theirs, so that one rarely waits long for another.
+// Order returns the indices of the pieces in the order in which to fetch them. All nodes use the same order of tensors, so that a node
+// rarely waits long for a piece that its source is still fetching.
 func (p *Pieces) Order() []int {
 	order := make([]int, len(p.All))
 	for i := range order {

@@ -7,11 +7,12 @@ import (
 	"slices"
 )
 
-// ErrMismatch is the error of a worker whose tensors do not fit a version.
+// ErrMismatch means that a worker's tensors do not fit a version.
 var ErrMismatch = errors.New("the tensors differ from the published ones")
 
-// Manifest lists the tensors of a version, whole and in the order of their names. It needs the layouts of all trainer ranks, so workers
-// keep it for each other. Two tensors are tied in it if they are so on every rank that has a part of the second.
+// Manifest returns a layout with all tensors of a version, each as one whole slice, sorted by name. Building it needs the layouts of all
+// trainer ranks, so workers keep it and serve it to each other. A tensor is tied to another only if every rank that has a part of it
+// agrees.
 func Manifest(ranks []*Layout) (*Layout, error) {
 	var list []Slice
 	index := map[string]int{}
@@ -33,8 +34,8 @@ func Manifest(ranks []*Layout) (*Layout, error) {
 	return NewLayout(list)
 }
 
-// Fit checks that a manifest has the tensors of l, with their types and shapes. With all, it must have no others. Fit returns l with the
-// ties of the manifest, so that a worker fetches tied slices once.
+// Fit checks that a manifest has the tensors of l, with the same types and shapes. If all is set, the manifest must have no other tensors.
+// Fit returns a copy of l with the manifest's ties, so that a worker fetches tied slices only once.
 func (l *Layout) Fit(manifest *Layout, number uint64, all bool) (*Layout, error) {
 	list := slices.Clone(l.Slices)
 	for i := range list {

@@ -13,7 +13,7 @@ const (
 	AskBox               // a Request follows, and the answer is an Offer
 )
 
-// ErrMalformed is the error of all decoders.
+// ErrMalformed is returned for any message that cannot be decoded.
 var ErrMalformed = errors.New("a message is malformed: use the same release of serry on all nodes")
 
 func putInts(e *codec.Encoder, list ...int) {
@@ -39,14 +39,14 @@ func (v Version) encode(e *codec.Encoder) {
 	}
 }
 
-// Status is what two nodes tell each other when they meet.
+// Status is a node's description of itself, which two nodes exchange whenever one contacts the other.
 type Status struct {
 	Addr, Job       string
-	Session, Serial uint64   // of two statuses with one session, the one with the higher serial is newer
+	Session, Serial uint64   // Session identifies the node until it restarts; a higher Serial is a newer status
 	Trainer         *Trainer // nil for a worker
 	Holdings        []Holding
-	Peers           []string // other nodes that it knows
-	Named           bool     // is not sent: the program has given this node's address
+	Peers           []string // the addresses of the other nodes that it knows
+	Named           bool     // set locally and not sent: the node is in the reader's configured peers
 }
 
 // Append encodes the status after b.
@@ -116,8 +116,8 @@ func flag(d *codec.Decoder) bool {
 
 // Request asks a holder for a box of one of its slices.
 type Request struct {
-	Vote, LayoutID uint64 // of the holding
-	Base           uint64 // the version that the reader has, if it wants a delta
+	Vote, LayoutID uint64 // these identify the holding
+	Base           uint64 // the number of the version that the reader has, if it wants a delta; otherwise 0
 	Slice          int
 	Box            Box
 }
@@ -157,7 +157,7 @@ const (
 // Offer answers a Request.
 type Offer struct {
 	Kind     uint8
-	Checksum uint32 // of the box's elements in row-major order
+	Checksum uint32 // the checksum of the box's elements in row-major order
 	Key      struct{ ID, Secret uint64 }
 	Offset   uint64
 	Data     []byte
@@ -174,7 +174,7 @@ func (o *Offer) Encode() []byte {
 	return append(e, o.Data...)
 }
 
-// ParseOffer reads what Offer.Encode wrote. The data stays in b.
+// ParseOffer reads what Offer.Encode wrote. The offer's Data refers to b.
 func ParseOffer(b []byte) (Offer, error) {
 	d := codec.Decoder{Rest: b}
 	o := Offer{Kind: d.U8(), Checksum: d.U32()}

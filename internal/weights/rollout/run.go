@@ -6,25 +6,27 @@ import (
 	"slices"
 )
 
-// Trainer describes one rank of a trainer. Its parts are combined only with those of ranks of the same run.
+// Trainer describes one rank of a trainer. The parts that it publishes are combined only with those of ranks of the same run.
 //
-// Ranks that were given a Run belong together if it is equal. The others remember which ranks they have met, their mates. A rank that
-// restarts is not the mate of a survivor until that publishes again, so nothing from before the restart is combined with its parts.
+// Ranks that were given a Run belong together if their Run is equal. Ranks without one remember the session of each other rank that they
+// have met, which they call their mates. A restarted rank becomes a survivor's mate only when the survivor publishes again, so its parts
+// are never combined with parts from before the restart.
 type Trainer struct {
 	Session   uint64
-	Started   uint64 // nanoseconds since 1970, or more if an earlier run had a later clock
+	Started   uint64 // its start in nanoseconds since 1970, raised above that of any earlier run
 	Run       string
 	Rank      int
-	Mates     []uint64 // by rank: a session, or 0 if none is known
+	Mates     []uint64 // the session of each rank of its run, or 0 if unknown
 	Published bool
 }
 
-// accepts reports whether t knows no reason why o should be of another run.
+// accepts reports whether o may belong to t's run, as far as t knows.
 func (t *Trainer) accepts(o *Trainer) bool {
 	return t.Run == o.Run && len(t.Mates) == len(o.Mates) && (t.Run != "" || t.Mates[o.Rank] == 0 || t.Mates[o.Rank] == o.Session)
 }
 
-// Meet fills in the mates that t does not know, from another rank or from a version that a worker has put together.
+// Meet fills in the mates that t does not know yet, from a peer's status: from the peer itself if it is a trainer rank, and from its
+// versions that contain a part of t.
 func (t *Trainer) Meet(s *Status) {
 	if o := s.Trainer; o != nil && o.accepts(t) && t.Mates[o.Rank] == 0 {
 		t.Mates[o.Rank] = o.Session
@@ -38,7 +40,7 @@ func (t *Trainer) Meet(s *Status) {
 	}
 }
 
-// Successors returns by rank the newest peer that could take the place of a mate, or nil.
+// Successors returns, for each rank, the newest peer that could replace t's mate of that rank. It returns nil if there is no such peer.
 func (t *Trainer) Successors(peers []Status) (list []*Trainer) {
 	for _, s := range peers {
 		if o := s.Trainer; o != nil && o.Rank != t.Rank && o.accepts(t) && !t.accepts(o) {
@@ -53,7 +55,7 @@ func (t *Trainer) Successors(peers []Status) (list []*Trainer) {
 	return list
 }
 
-// Publish prepares t for its next version. Mates that are not among the peers any more give way to their successors.
+// Publish prepares t for its next version. Mates that are no longer among the peers are replaced by their successors.
 func (t *Trainer) Publish(peers []Status) {
 	if !t.Published {
 		t.startAfter(peers)
@@ -66,7 +68,7 @@ func (t *Trainer) Publish(peers []Status) {
 	}
 }
 
-// startAfter places t after the runs of which the peers have versions, whatever the clocks of their hosts said.
+// startAfter raises t.Started above that of every version that the peers hold, so that runs are ordered correctly even if clocks differ.
 func (t *Trainer) startAfter(peers []Status) {
 	for _, s := range peers {
 		for _, h := range s.Holdings {
@@ -134,17 +136,18 @@ func MixedRuns(peers []Status) (number uint64, runs []string) {
 
 // Follower decides which run a worker follows.
 //
-// A worker never goes back to a run that started before the one that it has, and a run is abandoned once a later trainer has published.
-// Nodes find each other through any peer, so without the name of a job they may be of several. Then the worker trusts only the trainers
-// that its program has named, if one runs. Versions from before their start count only if a named worker has them.
+// A worker never goes back to a run that started before its current one, and abandons a run once a later trainer has published. Nodes find
+// each other through any peer, so without a job name they may belong to different jobs. In that case the worker trusts only the trainers in
+// its configured peers (Status.Named), if one of them is running. A version from before their start counts only if a configured worker has
+// it.
 type Follower struct {
 	HasJob  bool
-	Started uint64 // of the last version that the worker has switched to
-	named   uint64 // the latest start of a trainer that the program has named
+	Started uint64 // Version.Started of the last version that the worker has switched to
+	named   uint64 // the latest Started of any trainer in the configured peers
 }
 
-// Candidates returns the versions with a number that the worker may take, best first. For 0 it returns those that are current somewhere,
-// so an update that no worker has switched to ends with its trainer. own are the worker's holdings.
+// Candidates returns the versions with this number that the worker may take, best first. For number 0 it returns the versions that are
+// current on some node, so an update that no worker has switched to is dropped when its trainer ends. own are the worker's holdings.
 func (f *Follower) Candidates(number uint64, own []Holding, peers []Status) (list []Version) {
 	var all, named []*Trainer
 	for _, s := range peers {

@@ -7,10 +7,10 @@ import (
 	"slices"
 )
 
-// ErrNoHolder is the error of a version, or of a part of one, that no peer has.
+// ErrNoHolder means that no peer has a version, or some part of it.
 var ErrNoHolder = errors.New("no holder has")
 
-// Check reports whether the holders of a version have all of a layout between them.
+// Check returns ErrNoHolder unless the holders of a version together have all the data of a layout.
 func Check(want *Layout, number uint64, holders []Holder) error {
 	for i := range want.Slices {
 		s := &want.Slices[i]
@@ -23,9 +23,9 @@ func Check(want *Layout, number uint64, holders []Holder) error {
 
 // Sources orders the holders of a version for a worker that is fetching it, best first.
 //
-// The workers form a chain in the order of their tickets, and each prefers its nearest predecessor. So every link carries the weights
-// once, however many workers there are. A worker waits only for predecessors, which rules out a cycle. Those that can give it deltas come
-// first, and successors that have finished come last.
+// The workers form a chain in the order of their tickets, and each prefers its nearest predecessor. So every link carries the weights once,
+// however many workers there are. A worker waits only for predecessors, which rules out a cycle. Predecessors that can give it deltas come
+// first, then the other predecessors, and last the successors that have finished fetching.
 func Sources(self Holder, holders []Holder) []Holder {
 	place := func(a, b Holder) int { return cmp.Or(cmp.Compare(a.Ticket, b.Ticket), cmp.Compare(a.Addr, b.Addr)) }
 	class := func(h Holder) int {
@@ -49,7 +49,7 @@ type Fragment struct {
 	Box    Box
 }
 
-// Assign takes each element of a box from the first holder that has it, and also returns the boxes that none has.
+// Assign takes each element of a box from the first holder that has it. missing has the boxes that no holder has.
 func Assign(name string, b Box, holders []Holder) (fragments []Fragment, missing []Box) {
 	if b.Len() > 0 {
 		missing = []Box{b}

@@ -1,5 +1,5 @@
-// Package verified copies weights from a peer's memory, and checks them against the checksum that they had at their origin. That
-// also finds what no transport can: memory that was overwritten before or during the read.
+// Package verified copies weights from a peer's memory, and checks them against the checksum that they had at their origin. That also
+// detects what a transport's checks cannot: memory that was overwritten before or during the read.
 package verified
 
 import (
@@ -11,13 +11,14 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// ChunkBytes is the most that is read at once. It is small so that a copy never holds a core for long, and a stall shows soon.
+// ChunkBytes is the largest size that is read at once. It is small so that a copy never occupies a core for long, and a stall is noticed
+// soon.
 const ChunkBytes = 512 << 10
 
-// ErrCorrupt is the error of a copy that has arrived with other bytes than it should have.
+// ErrCorrupt means that the bytes that arrived do not match their checksum.
 var ErrCorrupt = errors.New("the weights fail their checksum: they have changed in the holder's memory, or on the way")
 
-// Sum extends a checksum, which begins at 0, by host memory.
+// Sum returns sum extended by parts, which must be in host memory. The checksum of no bytes is 0.
 func Sum(sum uint32, parts ...[]byte) uint32 {
 	for _, part := range parts {
 		sum = wire.Checksum(sum, part)
@@ -27,13 +28,13 @@ func Sum(sum uint32, parts ...[]byte) uint32 {
 
 // Options modify a Read.
 type Options struct {
-	Timeout      time.Duration         // for each chunk
-	Before       func(bytes int) error // optional; is called before each chunk, to pace and count
+	Timeout      time.Duration         // the timeout of each chunk
+	Before       func(bytes int) error // if set, called before each chunk, for pacing and counting
 	Unregistered bool                  // the local memory is not registered
 }
 
-// Read reads into host memory, and fails with ErrCorrupt unless the requests' bytes, in order, have the checksum. After an error the
-// memory holds anything, and is not touched again.
+// Read reads the requests into host memory. It returns ErrCorrupt unless their bytes, in order, have the given checksum. After an error the
+// memory's contents are undefined, but Read does not write to it any more.
 func Read(ctx context.Context, peer *transfer.Peer, requests []transfer.Request, checksum uint32, o Options) error {
 	var (
 		chunk []transfer.Request
