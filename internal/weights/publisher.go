@@ -111,8 +111,8 @@ func (p *Publisher) Rebind(data [][]byte) error {
 	return err
 }
 
-// Write copies one slice of the next version from host or GPU memory. From then on, new workers cannot fetch the last version from this
-// rank. Writing a slice that is tied to another does nothing.
+// Write copies one slice of the next version from host or GPU memory. The first Write withdraws the last version, which may be kept only
+// for workers that are still fetching it. Writing a slice that is tied to another does nothing.
 func (p *Publisher) Write(slice int, data []byte) error {
 	p.calls.Lock()
 	defer p.calls.Unlock()

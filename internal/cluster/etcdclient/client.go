@@ -129,9 +129,9 @@ type answer[T any] struct {
 	member int
 }
 
-// Do makes a request, and returns the first successful answer of any member. It retries until ctx ends, unless etcd refuses the request
-// permanently. The request may run several times at once, and may still take effect after Do has returned. The error is ErrClosed or an
-// *Error.
+// Do makes a request, and returns the first successful answer of any member. It retries until ctx ends, or for Config.Timeout if ctx has no
+// deadline, unless etcd refuses the request permanently. The request may run several times at once, and may still take effect after Do has
+// returned. The error is ErrClosed or an *Error.
 func Do[T any](ctx context.Context, c *Client, request func(context.Context, *clientv3.Client) (T, error)) (none T, _ error) {
 	if !c.enter() {
 		return none, ErrClosed
