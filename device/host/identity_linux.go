@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -49,8 +50,18 @@ func networkID(path string, inode uint64) uint64 {
 		return inode
 	}
 	addrs, _ := net.InterfaceAddrs()
-	sum := sha256.Sum256(fmt.Append(nil, addrs))
-	return binary.LittleEndian.Uint64(sum[:])
+	return binary.LittleEndian.Uint64(digestOf("", addrs))
+}
+
+// digestOf hashes a name and a set of addresses. gVisor lists addresses in a random order.
+func digestOf(name string, addrs []net.Addr) []byte {
+	var texts []string
+	for _, a := range addrs {
+		texts = append(texts, a.String())
+	}
+	slices.Sort(texts)
+	sum := sha256.Sum256(fmt.Append(nil, name, texts))
+	return sum[:]
 }
 
 // bootID reads the kernel's boot id. Sandboxes such as older gVisor have none. There the host's name and addresses stand in for
@@ -61,7 +72,7 @@ func bootID(path, hostname string) string {
 		return id
 	}
 	addrs, _ := net.InterfaceAddrs()
-	return fmt.Sprintf("%.16x", sha256.Sum256(fmt.Append(nil, hostname, addrs)))
+	return fmt.Sprintf("%.16x", digestOf(hostname, addrs))
 }
 
 // StartTime is that of a process, as Ident has it.

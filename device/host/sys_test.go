@@ -4,6 +4,7 @@ package host
 
 import (
 	"io"
+	"net"
 	"os"
 	"runtime"
 	"testing"
@@ -179,6 +180,9 @@ func TestIdentity(t *testing.T) {
 func TestNetworkIDWithoutNamespaceFiles(t *testing.T) {
 	require.EqualValues(t, 7, networkID("/proc/thread-self/ns/net", 7))
 	require.Equal(t, networkID("/proc/self/stat", 7), networkID("/proc/self/status", 8), "the inodes of other files in /proc identify nothing")
+	v4, v6 := &net.IPAddr{IP: net.IPv4(127, 0, 0, 1)}, &net.IPAddr{IP: net.IPv6loopback}
+	require.Equal(t, digestOf("a", []net.Addr{v4, v6}), digestOf("a", []net.Addr{v6, v4}))
+	require.NotEqual(t, digestOf("a", []net.Addr{v4, v6}), digestOf("a", []net.Addr{v4}))
 }
 
 func TestHugePageSize(t *testing.T) {
