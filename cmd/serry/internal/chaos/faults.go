@@ -186,7 +186,7 @@ func firstLine(err error) string {
 
 // replace starts processes for ranks that are gone, and waits until they run.
 func (r *runner) replace(ranks ...int) error {
-	defer func(begin time.Time) { r.delayed = r.delayed || time.Since(begin) > 3*time.Second }(time.Now())
+	defer func(begin time.Time) { r.delayed = r.delayed || time.Since(begin) > r.scaled(3*time.Second) }(time.Now())
 	for _, x := range ranks {
 		if _, err := r.w.Start(x, func(a *RankArgs) { a.Rejoin = true }); err != nil {
 			return err

@@ -64,7 +64,8 @@ func TestRDMAKills(t *testing.T) {
 	r, err := Run(t.Context(), o, cfg)
 	clean(t, r, err)
 	countsAreMet(t, r)
-	require.Contains(t, r.Notes, "worlds whose last rank was checked for leaked queue pairs and registrations: 2")
+	// There are two worlds, and one more after each slow replacement.
+	require.Regexp(t, `checked for leaked queue pairs and registrations: ([2-9]|\d\d)`, fmt.Sprint(r.Notes))
 }
 
 // TestRDMAStops stops ranks until they are evicted: at any time, while others read them, and while they read.
