@@ -19,8 +19,8 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// Client reads and writes the objects of one tenant, and contributes memory and disks. It follows the master through restarts and
-// elections. It is safe for concurrent use.
+// Client reads and writes the objects of one tenant, and contributes memory and disks. It reconnects when the master restarts or a new one
+// is elected. It is safe for concurrent use.
 type Client struct {
 	cfg      Config
 	embedded *master.Master
@@ -31,7 +31,7 @@ type Client struct {
 	owner    *owner.Owner
 	segments segments
 
-	calls      sync.RWMutex // read-locked by every call that touches a caller's memory
+	calls      sync.RWMutex // read-locked by every call that touches a caller's memory, so that Close can wait for those calls
 	closed     atomic.Bool
 	closeOnce  sync.Once
 	operations sync.Pool
@@ -40,8 +40,9 @@ type Client struct {
 	warnedOfPrefetch atomic.Bool
 }
 
-// Open connects to the master, and returns when the contributed memory and disk are in the pool. If the master is not running yet, it
-// waits for Config.Timeout. ctx bounds only the call. A client that contributes memory starts without a disk that has failed, and warns.
+// Open connects to the master, and returns when the contributed memory and disk are in the pool. If the master is not running yet, Open
+// waits for up to Config.Timeout. ctx bounds only the call. If the disk has failed and the client also contributes memory, Open logs a
+// warning and starts without the disk.
 func Open(ctx context.Context, cfg Config) (*Client, error) {
 	cfg, err := cfg.resolve()
 	if err != nil {
@@ -127,7 +128,7 @@ func (c *Client) Name() string { return c.cfg.Name }
 // MasterAddr returns Config.Master, or the "host:port" of the client's own master.
 func (c *Client) MasterAddr() string { return c.cfg.Master }
 
-// Cluster returns Config.Cluster or its default, or Config.FallbackCluster if the client has joined that.
+// Cluster returns Config.Cluster or its default, or Config.FallbackCluster if the client has joined that cluster instead.
 func (c *Client) Cluster() string { return cmp.Or(c.locator.Cluster(), c.cfg.Cluster) }
 
 // Engine returns the transfer engine, with which buffers can be registered.
@@ -136,8 +137,8 @@ func (c *Client) Engine() *transfer.Engine { return c.engine }
 // Connected reports whether the master has answered recently. It does not wait.
 func (c *Client) Connected() bool { return !c.closed.Load() && c.link.Connected() }
 
-// Silence returns the time since a master last answered a heartbeat, of which the client sends at least one each second. Unlike
-// Connected, it shows a master that hangs before the client's leases have ended.
+// Silence returns the time since a master last answered a heartbeat. The client sends at least one each second, so Silence reveals a hung
+// master sooner than Connected, which stays true until the client's leases expire.
 func (c *Client) Silence() time.Duration { return c.link.Silence() }
 
 // Stats returns the client's counters.
@@ -146,9 +147,9 @@ func (c *Client) Stats() Stats {
 	return Stats{n.puts.Load(), n.putBytes.Load(), n.gets.Load(), n.getBytes.Load(), n.misses.Load(), n.diskReads.Load(), n.failovers.Load()}
 }
 
-// Close ends the running calls with ErrClosed and withdraws the client's segments. A client with a disk first waits up to 10 seconds
-// for the objects in its memory to be offloaded, and writes them itself if the master is gone. Otherwise those replicas are lost: call
-// Segment.Drain to keep them. It is idempotent.
+// Close ends the running calls with ErrClosed and withdraws the client's segments. A client with a disk first waits up to 10 seconds for
+// the objects in its memory to be offloaded, and writes them itself if the master is gone. A client without a disk loses the replicas in
+// its memory: call Segment.Drain first to keep them. Close is idempotent.
 func (c *Client) Close() (err error) {
 	c.closeOnce.Do(func() {
 		c.saveToDisk()

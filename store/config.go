@@ -22,31 +22,31 @@ type Config struct {
 	// is empty, the client runs a master of its own, which other processes of the host reach at Client.MasterAddr. That master
 	// keeps its state under DiskDir.
 	Master  string
-	Cluster string // tells pools apart that share an etcd (default "default")
+	Cluster string // distinguishes pools that share an etcd (default "default")
 	Tenant  string // the namespace of this client's keys (default "default")
-	Name    string // of the segments that this client contributes (default: the "host:port" of its engine)
+	Name    string // the name of this client's segments (default: the "host:port" of its engine)
 
-	// FallbackCluster is joined instead if etcd has records of it and none of Cluster. If neither is set, it is "mooncake_cluster",
-	// the default of mooncake_master.
+	// FallbackCluster is joined instead of Cluster if etcd has records for FallbackCluster and none for Cluster. If neither field is set,
+	// FallbackCluster is "mooncake_cluster", the default of mooncake_master.
 	FallbackCluster string
 
 	Memory    int64  // bytes of memory to contribute; they are committed up to 256 MiB ahead of their use
 	DiskDir   string // a directory or a block device to contribute as an SSD tier, which outlasts a restart; Client.MountDisk adds more
-	DiskBytes int64  // the most that it may hold (default: a whole device, or 90% of what a directory holds and has free)
+	DiskBytes int64  // the capacity of DiskDir (default: a whole device, or 90% of a directory's used plus free space)
 
 	// FormatDisk formats the device in DiskDir if it is blank. A plain file may stand in for a device.
 	FormatDisk bool
-	// TakeOver replaces the recorded owner of that device, or of one for MountFile, if it is on another host and has fallen silent.
-	// Set it only when that process has ended: one that is only stopped or cut off may still write.
+	// TakeOver lets the client claim a device (in DiskDir or MountFile) whose recorded owner is on another host and has stopped its
+	// heartbeat. Set it only when that process has ended: a process that is only stopped or cut off may still write.
 	TakeOver bool
 
 	// Engine is a transfer engine to share. It must stay open until Close has returned. By default the client opens one.
 	Engine *transfer.Engine
-	// Listen, Links and Devices are those of transfer.Config. The default host is the local address of the route to the master.
+	// Listen, Links and Devices are as in transfer.Config. The default host is the local address of the route to the master.
 	Listen  []string
 	Links   string
 	Devices string
-	Secret  string      // the same in all clients and masters (SERRY_SECRET)
+	Secret  string      // must be the same in all clients and masters (SERRY_SECRET)
 	TLS     *tls.Config // as in transfer.Config, and also for the connections to the master
 
 	NoVerify bool // gets skip the checksum; they still verify the version

@@ -18,7 +18,7 @@ package store
 //
 // A reader's checksum error does not drop a replica. The reader's own buffer may have been overwritten, so the owner checks first.
 //
-// The index is outside Go's heap. The collector would otherwise keep as much again in reserve.
+// The master's index is outside Go's heap. The garbage collector would otherwise double its memory.
 //
 // The store has its own calls to the master. The endpoint's calls pass through several goroutines in order to survive the loss of a
 // path. The store's calls run on the caller's goroutine, and within a host through shared memory. They take most of the time of a

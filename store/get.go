@@ -20,8 +20,8 @@ func (c *Client) Get(ctx context.Context, key string) ([]byte, error) {
 	return o.items[0].Buffers[0], nil
 }
 
-// GetInto reads the value of a key into the buffers, one after the other, and returns its size, also with ErrShortBuffer. After an
-// error the buffers hold anything.
+// GetInto reads the value of a key into the buffers, one after the other, and returns the value's size. It returns the size with
+// ErrShortBuffer too. After an error the contents of the buffers are undefined.
 func (c *Client) GetInto(ctx context.Context, key string, buffers ...[]byte) (int64, error) {
 	o := c.beginOne(ctx, key, buffers...)
 	defer o.free()
@@ -32,15 +32,15 @@ func (c *Client) GetInto(ctx context.Context, key string, buffers ...[]byte) (in
 	return o.items[0].Size, err
 }
 
-// GetBatch is GetInto for many keys. An item whose Buffers is nil gets one new buffer with the value. An item with Offsets gets those
-// ranges of one version of its object.
+// GetBatch is GetInto for many keys. An item whose Buffers is nil gets one new buffer with the value. An item with Offsets gets only those
+// ranges, all from the same version of its object.
 func (c *Client) GetBatch(ctx context.Context, items []Item) error {
 	o := c.begin(ctx, items)
 	defer o.free()
 	return o.getAll()
 }
 
-// Exists reports whether a key has a value. If so, the object is spared from eviction until it is read, for up to
+// Exists reports whether a key has a value. If so, the object is protected from eviction until it is read, for up to
 // master.Config.LeaseTime, unless a put finds nothing else to evict.
 func (c *Client) Exists(ctx context.Context, key string) (bool, error) {
 	o := c.beginOne(ctx, key)
@@ -49,7 +49,7 @@ func (c *Client) Exists(ctx context.Context, key string) (bool, error) {
 	return o.items[0].Err == nil, o.result("look up", ErrNotFound)
 }
 
-// Size returns the size of a key's value, or ErrNotFound. It counts as a call of Exists.
+// Size returns the size of a key's value, or ErrNotFound. It protects the object from eviction as Exists does.
 func (c *Client) Size(ctx context.Context, key string) (int64, error) {
 	o := c.beginOne(ctx, key)
 	defer o.free()
@@ -57,7 +57,8 @@ func (c *Client) Size(ctx context.Context, key string) (int64, error) {
 	return o.items[0].Size, o.result("look up", nil)
 }
 
-// ExistsBatch sets the Size of each item, or its Err to ErrNotFound. That error is not returned.
+// ExistsBatch sets the Size of each item that exists, and the Err of each missing item to ErrNotFound. The call itself does not return
+// ErrNotFound.
 func (c *Client) ExistsBatch(ctx context.Context, items []Item) error {
 	o := c.begin(ctx, items)
 	defer o.free()
@@ -65,7 +66,7 @@ func (c *Client) ExistsBatch(ctx context.Context, items []Item) error {
 	return o.result("look up", ErrNotFound)
 }
 
-// ProbeBatch is ExistsBatch, but does not count as a use of the objects, and does not spare them from eviction.
+// ProbeBatch is like ExistsBatch, but does not count as a use of the objects, and does not protect them from eviction.
 func (c *Client) ProbeBatch(ctx context.Context, items []Item) error {
 	o := c.begin(ctx, items)
 	defer o.free()
@@ -75,8 +76,8 @@ func (c *Client) ProbeBatch(ctx context.Context, items []Item) error {
 	return o.result("look up", ErrNotFound)
 }
 
-// PrefetchBatch is ExistsBatch, and also starts to copy the objects that are only on a disk into memory, so that a later get finds them
-// there. It does not wait for the copies, and they displace only objects that have another copy.
+// PrefetchBatch is like ExistsBatch, and also starts to copy the objects that are only on a disk into memory, so that a later get finds
+// them there. It does not wait for the copies. They evict only objects that have another copy.
 func (c *Client) PrefetchBatch(ctx context.Context, items []Item) error {
 	o := c.begin(ctx, items)
 	defer o.free()
@@ -140,7 +141,7 @@ func (o *operation) getAll() error {
 	return o.result("get", nil)
 }
 
-// lookup appends the layouts of a batch to o.objects, and leases them under a hold.
+// lookup appends the layouts of a batch to o.objects. The master leases those objects until the given hold ends.
 func (o *operation) lookup(s *session.Session, hold uint64, batch []int) error {
 	call, err := s.NewCall(o.ctx, o.deadline)
 	if err != nil {
@@ -173,7 +174,7 @@ func (o *operation) get(s *session.Session, batch []int) error {
 		return o.items[x.item].Err != nil
 	})
 	o.read(s)
-	// The bytes are of the version that was looked up only if the master has not given their space away meanwhile.
+	// The bytes belong to the version that was looked up only if the leases still hold. Otherwise the master may have reused their space.
 	current := s.Valid()
 	for n := range o.objects {
 		switch x := &o.objects[n]; {

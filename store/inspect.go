@@ -10,12 +10,12 @@ import (
 	"github.com/serry-project/serry/store/internal/session"
 )
 
-// query makes a call that has no items, and repeats it while that is safe.
+// query sends a request that has no items to the master, and retries it after failures that changed nothing.
 func (c *Client) query(ctx context.Context, method protocol.Method, q protocol.Query) (protocol.Answer, error) {
 	return c.queryIf(ctx, method, q, func(*session.Session) error { return nil })
 }
 
-// queryIf is query with a test of each master that it is sent to.
+// queryIf is like query, but first calls test on each session that it uses, and fails if test returns an error.
 func (c *Client) queryIf(ctx context.Context, method protocol.Method, q protocol.Query, test func(*session.Session) error) (a protocol.Answer, err error) {
 	o := c.beginOne(ctx, "query")
 	defer o.free()
@@ -49,8 +49,8 @@ func (c *Client) Stat(ctx context.Context, key string) (info.Object, error) {
 	return a.Objects[0], nil
 }
 
-// List yields the tenant's objects whose keys contain a match of a regular expression, in no order and without their copies. It ends
-// after an error. Objects that are put or removed meanwhile may be left out.
+// List yields the tenant's objects whose keys contain a match of a regular expression. The order is unspecified, and Copies is not set. The
+// sequence ends after an error. Objects that are put or removed meanwhile may be left out.
 func (c *Client) List(ctx context.Context, pattern string) iter.Seq2[info.Object, error] {
 	return protocol.Pages(pattern, func(q protocol.Query) (protocol.Answer, error) { return c.query(ctx, protocol.List, q) })
 }
@@ -64,7 +64,7 @@ func (c *Client) Status(ctx context.Context) (info.Pool, error) {
 	return a.Pool, nil
 }
 
-// Replicate copies an object into the memory of the clients named in add, and then drops its replicas from that of the clients named
+// Replicate copies an object into the memory of the clients named in add, and then drops its replicas from the memory of the clients named
 // in drop. Dropping the last replica evicts the object. It returns ErrNoSegment for a name in add that contributes no memory, and for a
 // name in drop that has no replica.
 func (c *Client) Replicate(ctx context.Context, key string, add, drop []string) error {

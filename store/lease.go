@@ -9,8 +9,9 @@ import (
 	"github.com/serry-project/serry/store/internal/session"
 )
 
-// Lease keeps one version of an object readable in memory, also if it is removed or replaced, and is renewed until Release. From a disk,
-// or after a restart of the master, reads go on while that version is current, and otherwise fail with ErrChanged or ErrNotFound.
+// Lease keeps one version of an object readable in memory, even if the object is removed or replaced. It is renewed until Release. It does
+// not protect a copy on a disk, and does not survive a restart of the master. In those cases reads succeed while that version is current,
+// and otherwise fail with ErrChanged or ErrNotFound.
 type Lease struct {
 	hold     *sharedHold
 	key      string
@@ -18,7 +19,7 @@ type Lease struct {
 	released atomic.Bool
 }
 
-// sharedHold is the hold of one call, which ends with the last of its leases or uploads.
+// sharedHold is a reference-counted hold, shared by all leases or uploads that one call has created. The last of them releases it.
 type sharedHold struct {
 	session *session.Session
 	id      uint64

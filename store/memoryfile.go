@@ -8,10 +8,12 @@ import (
 	"github.com/serry-project/serry/store/internal/raw"
 )
 
-// MountFile contributes a DAX device such as /dev/dax0.0, which is how Linux presents CXL memory, or a plain file in its place. It uses
-// the first size bytes, or all if size is 0, of which 2 MiB record the owner. If another process has the device, the error is ErrOwned.
+// MountFile contributes a DAX device such as /dev/dax0.0, which is how Linux presents CXL memory, or a plain file in its place. It uses the
+// first size bytes, or all if size is 0. The first 2 MiB are reserved for a record of the owner. If another process owns the device, the
+// error is ErrOwned.
 //
-// The bytes of a DAX device are overwritten. A plain file must be blank, or have been used in this way. No CXL hardware has run this.
+// The contents of a DAX device are overwritten. A plain file must be blank, or have been used by MountFile before. This has not been tested
+// on CXL hardware.
 func (c *Client) MountFile(ctx context.Context, path string, size int64) (*Segment, error) {
 	if size < 0 {
 		return nil, fmt.Errorf("store: %w: %d bytes of memory", ErrInvalid, size)

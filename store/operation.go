@@ -12,24 +12,25 @@ import (
 )
 
 const (
-	// A chunk of data that does not move for firstPatience is tried elsewhere. Each attempt waits twice as long.
+	// firstPatience is the timeout for one chunk of data on the first attempt, after which another replica is tried. Each later attempt
+	// waits twice as long.
 	firstPatience = time.Second
-	// After so many attempts, an item whose owner cannot be reached fails before its deadline.
+	// After unreachableAttempts attempts, an item whose owner cannot be reached fails without waiting for its deadline.
 	unreachableAttempts = 10
 )
 
-// operation is the state of one call. It is reused, so that calls allocate nothing.
+// operation is the state of one call of the Client. Operations are pooled, so that calls allocate nothing.
 type operation struct {
 	client   *Client
 	ctx      context.Context
 	items    []Item
 	single   [1]Item
-	buffers  [][]byte // of single
+	buffers  [][]byte // backs single[0].Buffers
 	deadline time.Time
 	attempt  int
 
-	todo, next []int // indices of items: for this attempt, and for the next
-	deferred   []int // those that the master has left for a later call of this attempt
+	todo, next []int // indices of the items for this attempt and for the next one
+	deferred   []int // indices of the items that the master asked to get again in a later request of this attempt
 
 	put       protocol.PutOptions
 	spaceWait time.Duration
@@ -40,15 +41,15 @@ type operation struct {
 	stripes   []stripe
 	spans     mover.Batch
 	checks    []mover.Check
-	allocated []bool // by item: GetBatch has made its buffer
+	allocated []bool // for each item, whether GetBatch allocates its buffer
 }
 
 // object is an item whose layout is known.
 type object struct {
 	item     int
-	position int // in the request that returned the layout
+	position int // its position in the request that returned the layout
 	layout   protocol.Layout
-	first    int // of its stripes in operation.stripes
+	first    int // the index of its first stripe in operation.stripes
 	err      error
 	mayLand  bool // a write to it has failed, and may still arrive
 }
@@ -60,14 +61,14 @@ func (c *Client) deadline(ctx context.Context) time.Time {
 	return time.Now().Add(c.cfg.Timeout)
 }
 
-// begin returns an operation on items, with all that have a valid key as its work. free must follow.
+// begin returns an operation on items, and queues those with a valid key in o.todo. The caller must call free.
 func (c *Client) begin(ctx context.Context, items []Item) *operation {
 	o := c.newOperation(ctx)
 	o.start(items)
 	return o
 }
 
-// beginOne is begin for one item, which is o.items[0].
+// beginOne is like begin for a single item, which is o.items[0].
 func (c *Client) beginOne(ctx context.Context, key string, buffers ...[]byte) *operation {
 	o := c.newOperation(ctx)
 	o.single[0].Key, o.buffers = key, append(o.buffers[:0], buffers...)
@@ -114,7 +115,7 @@ func checkKey(key string) error {
 	return nil
 }
 
-// check removes the items from the work for which fn returns an error.
+// check calls fn on each item in o.todo, and fails and removes the items for which fn returns an error.
 func (o *operation) check(fn func(*Item) error) {
 	kept := o.todo[:0]
 	for _, i := range o.todo {
@@ -125,11 +126,11 @@ func (o *operation) check(fn func(*Item) error) {
 	o.todo = kept
 }
 
-// step handles some items in one session. It gives each an outcome, or passes it to retry or postpone. If it returns an error
-// instead, that is the outcome of all.
+// step handles a batch of items in one session. It sets each item's Err, or passes the item to retry or postpone. An error that it returns
+// applies to the whole batch.
 type step func(o *operation, s *session.Session, batch []int) error
 
-// run repeats a step until every item has its outcome.
+// run calls a step on batches of o.todo, and retries until every item has succeeded or failed for good, or time runs out.
 func (o *operation) run(do step) {
 	for {
 		for rest := o.todo; len(rest) > 0; {
@@ -165,14 +166,14 @@ func (o *operation) runBatch(do step, batch []int) {
 	}
 }
 
-// retry leaves an item for the next attempt. If there is none, err is its outcome.
+// retry queues an item for the next attempt. If no attempt follows, err is the item's result.
 func (o *operation) retry(item int, err error) {
 	if o.items[item].Err = err; o.attempt < unreachableAttempts || !mover.Unreachable(err) {
 		o.next = append(o.next, item)
 	}
 }
 
-// postpone leaves an item for the next call.
+// postpone queues an item for the next request of the same attempt.
 func (o *operation) postpone(item int) { o.deferred = append(o.deferred, item) }
 
 // progress extends the deadline of a call that has moved data.
@@ -205,7 +206,7 @@ func (o *operation) pause() bool {
 	}
 }
 
-// result returns the error of the first item that has one other than harmless.
+// result returns the first error of an item, ignoring the error harmless.
 func (o *operation) result(verb string, harmless error) error {
 	for i := range o.items {
 		if item := &o.items[i]; item.Err != nil && item.Err != harmless {
@@ -245,7 +246,7 @@ func (o *operation) receiveLayouts(call *session.Call, batch []int) error {
 	return err
 }
 
-// keyError formats its text only when asked, because a miss is no rare event.
+// keyError adds the operation and the key to an error. It formats its text lazily, because misses are common.
 type keyError struct {
 	verb, key string
 	err       error

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// commitTime is how long a call waits at least for the end of its puts, even after its context has ended.
+// commitTime is the minimum time that a call allows for committing its puts, even after its context has ended.
 const commitTime = 2 * time.Second
 
 // Put stores a value under a key that has none, and otherwise returns ErrExists. Of two puts of one key, the first to finish wins. If the
@@ -49,7 +49,7 @@ func (o *operation) putAll(options PutOptions) error {
 	return o.result("put", nil)
 }
 
-// preparePut checks the options and the sizes.
+// preparePut copies the options into o, and fails the items for which an option, the size or the group is invalid.
 func (o *operation) preparePut(p PutOptions) {
 	o.put.Replace, o.put.Replicas, o.put.Pin, o.put.PinTime, o.put.Preferred = p.Replace, uint8(p.Replicas), p.Pin, p.PinTime, p.Preferred
 	o.put.DeviceReplicas, o.spaceWait = uint8(p.DeviceReplicas), p.SpaceWait
@@ -147,7 +147,7 @@ func (o *operation) write(s *session.Session) {
 	}
 }
 
-// commit ends the puts of o.objects: it publishes those without an error, and gives each its outcome.
+// commit ends the puts of o.objects. It publishes those without an error, aborts the others, and leaves each result in the object's err.
 func (o *operation) commit(s *session.Session, hold uint64) {
 	ctx, deadline := o.ctx, o.deadline
 	if least := time.Now().Add(commitTime); deadline.Before(least) || ctx.Err() != nil {

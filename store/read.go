@@ -12,10 +12,10 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// silentDistance puts the replicas of an owner that does not answer the master behind all others.
+// silentDistance is added to the distance of a replica whose owner does not answer the master, so that it is tried last.
 const silentDistance = 100
 
-// errSilent ends a read at once. Another attempt would hold up its batch until the master gives the owner up.
+// errSilent fails a read without a retry. Another attempt would delay the whole batch until the master declares the owner lost.
 var errSilent = errors.New("its owner does not answer the master either")
 
 // read fills the buffers of o.objects. Each stripe comes from its nearest replica, and from the next one if that fails. An object
@@ -46,8 +46,8 @@ func (o *operation) read(s *session.Session) {
 	}
 }
 
-// whole reports whether a stripe is read from its start to its end, so that it can be compared with its checksum. Otherwise its owner
-// verifies the ranges, and says which checksum they have.
+// whole reports whether a stripe is read from its start to its end, so that it can be compared with its stored checksum. Otherwise the
+// owner verifies the ranges and returns their checksum.
 func (o *operation) whole(st *stripe) bool {
 	return st.ordered && st.covered == o.objects[st.object].layout.Length(st.index)
 }
@@ -105,7 +105,7 @@ func (o *operation) addRange(x *object, st *stripe, f fragment) {
 	o.spans.Add(span)
 }
 
-// collectChecks gives the stripes of o.checks the checksums that their owners have computed.
+// collectChecks sets the expected checksum of each stripe in o.checks to the one that its owner has computed.
 func (o *operation) collectChecks() {
 	for i := range o.checks {
 		switch c, st := &o.checks[i], &o.stripes[o.checks[i].Tag]; {
@@ -119,7 +119,7 @@ func (o *operation) collectChecks() {
 	}
 }
 
-// chooseSource picks the nearest replica of a stripe that has not been tried, and at random among equally near ones.
+// chooseSource picks the nearest replica of a stripe that has not been tried. It breaks ties at random.
 func (o *operation) chooseSource(s *session.Session, st *stripe) error {
 	st.target, st.checksum, st.expected, st.planned = nil, 0, 0, 0
 	start, nearest := 0, 0
@@ -156,7 +156,7 @@ func (o *operation) chooseSource(s *session.Session, st *stripe) error {
 	return st.err
 }
 
-// collect adds the outcomes of o.spans to their stripes.
+// collect merges the checksums and errors of o.spans into their stripes.
 func (o *operation) collect() {
 	moved := false
 	for i := range o.spans.Spans {
@@ -191,7 +191,7 @@ func (o *operation) finishRead(s *session.Session, st *stripe) {
 	}
 	if st.err == nil && st.checksum != st.expected {
 		st.err = fmt.Errorf("%w, in segment %s (or the buffers were written meanwhile)", ErrCorrupt, st.target.Name)
-		// The owner checks its copy before it is dropped, because the fault may be in this process.
+		// Ask the owner to verify its copy instead of dropping it outright, because the fault may be in this process.
 		suspect := protocol.Query{Key: o.items[x.item].Key, Segment: at.Segment, Piece: protocol.PieceID{Version: x.layout.Version, Index: at.Index}}
 		_, _ = s.Query(o.ctx, o.deadline, protocol.Suspect, suspect)
 	}

@@ -8,7 +8,8 @@ import (
 	"github.com/serry-project/serry/store/internal/session"
 )
 
-// Remove removes a key, pinned or not. It returns ErrNotFound if the key has no value now; one on a disk that is away is removed even so.
+// Remove removes a key, pinned or not. It returns ErrNotFound if the key has no readable value. A value on a disk that is away is removed
+// even then.
 func (c *Client) Remove(ctx context.Context, key string, options RemoveOptions) error {
 	o := c.beginOne(ctx, key)
 	defer o.free()

@@ -26,16 +26,16 @@ type Segment struct {
 	size   int64
 	disk   bool
 	parts  []*owner.Segment
-	free   func() // gives back the memory, once nothing touches it
+	free   func() // releases the memory; called once nothing accesses it
 }
 
-// segments is the mounted segments of a client.
+// segments holds the mounted segments of a client.
 type segments struct {
 	mu   sync.Mutex
 	list []*Segment
 }
 
-// remove reports whether s was mounted.
+// remove takes s out of the list, and reports whether it was there.
 func (x *segments) remove(s *Segment) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -60,7 +60,7 @@ func (c *Client) Segments() []*Segment {
 	return slices.Clone(c.segments.list)
 }
 
-// Allocate contributes so many more bytes of memory.
+// Allocate allocates size more bytes of memory and contributes them.
 func (c *Client) Allocate(ctx context.Context, size int64) (*Segment, error) {
 	s, err := c.allocate(ctx, size)
 	if err != nil {
@@ -77,7 +77,8 @@ func (c *Client) allocate(ctx context.Context, size int64) (*Segment, error) {
 	return c.mountMemory(ctx, memory, func() { owner.Free(memory) })
 }
 
-// Mount contributes memory of the caller, who must keep it mapped and leave it alone until Unmount or Close has returned.
+// Mount contributes memory that the caller owns. The caller must keep it mapped, and must not access it, until Unmount or Close has
+// returned.
 func (c *Client) Mount(ctx context.Context, memory []byte) (*Segment, error) {
 	s, err := c.mountMemory(ctx, memory, func() {})
 	if err != nil {
@@ -189,9 +190,11 @@ func (s *Segment) Size() int64 { return s.size }
 func (s *Segment) Disk() bool { return s.disk }
 
 // Drain stops new objects from going to the segment, and moves its objects to other memory or disks: hard pins first, then the most
-// recently used. If the pool is full, it waits for free space for half of its time, 30 s at most. Then it evicts the least recently
-// used objects, and logs how many. An error says what stays in the segment, which takes objects again; it is ErrNoSpace if nothing
-// could take the only replica of some. With a deadline in ctx it waits even if no other segment is left, because a replacement may join.
+// recently used. If the pool is full, Drain waits for free space for half of its timeout, 30 s at most. Then it evicts the least recently
+// used objects, and logs how many. With a deadline in ctx it waits even if no other segment is left, because a replacement may join.
+//
+// After an error the segment accepts objects again, and the error describes what remains in it. The error is ErrNoSpace if no other segment
+// could take the only replica of some object.
 func (s *Segment) Drain(ctx context.Context) error {
 	_, leaving := ctx.Deadline()
 	a, err := s.client.queryIf(ctx, protocol.Drain, protocol.Query{Drop: partIDs(s), Leaving: leaving}, func(master *session.Session) error {
@@ -221,7 +224,8 @@ func partIDs(segments ...*Segment) (ids []string) {
 // saveTime is how long Close waits for the objects in memory to reach a disk.
 const saveTime = 10 * time.Second
 
-// saveToDisk writes what a client with a disk has only in memory. The master has that done if it answers, and otherwise the owner does it.
+// saveToDisk makes a client with a disk offload the objects that are only in its memory. The master directs that if it answers. Otherwise
+// the client's own owner writes them.
 func (c *Client) saveToDisk() {
 	all := c.Segments()
 	memory := slices.DeleteFunc(slices.Clone(all), (*Segment).Disk)
@@ -243,7 +247,7 @@ func (c *Client) saveToDisk() {
 	}
 }
 
-// offload asks the master to drain memory onto disks, and reports whether the master has gone instead.
+// offload asks the master to drain memory segments onto disks. gone is true if that failed because the master is no longer there.
 func (c *Client) offload(memory []*Segment) (gone bool, err error) {
 	deadline := time.Now().Add(saveTime)
 	s, err := c.link.Session(context.Background(), time.Now())
@@ -253,7 +257,7 @@ func (c *Client) offload(memory []*Segment) (gone bool, err error) {
 	return errors.Is(err, ErrUnavailable) && (time.Now().Before(deadline) || !errors.As(err, new(*protocol.RemoteError))), err
 }
 
-// Unmount withdraws the segment with the replicas that it has. When it returns, nothing touches the memory any more. It is idempotent.
+// Unmount withdraws the segment, and loses the replicas in it. When it returns, nothing accesses the memory any more. It is idempotent.
 func (s *Segment) Unmount() error {
 	if !s.client.segments.remove(s) {
 		return nil

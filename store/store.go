@@ -22,80 +22,82 @@ import (
 
 // Limits. Input beyond them is refused with ErrInvalid.
 const (
-	MaxKey      = protocol.MaxKey    // bytes of a key, which may be any bytes but not none
-	MaxObject   = protocol.MaxObject // bytes of a value, which has at least one
+	MaxKey      = protocol.MaxKey    // the maximum length of a key; a key may contain any bytes, but must not be empty
+	MaxObject   = protocol.MaxObject // the maximum size of a value; a value must not be empty
 	MaxReplicas = protocol.MaxReplicas
 )
 
 // Errors, for errors.Is.
 var (
 	ErrNotFound  = protocol.ErrNotFound
-	ErrExists    = protocol.ErrExists   // a put has left the existing value as it is
-	ErrNoSpace   = protocol.ErrNoSpace  // until the put's deadline
-	ErrTooLarge  = protocol.ErrTooLarge // also if no client contributes memory
+	ErrExists    = protocol.ErrExists   // a put found an existing value, and left it unchanged
+	ErrNoSpace   = protocol.ErrNoSpace  // no space became free before the put's deadline
+	ErrTooLarge  = protocol.ErrTooLarge // also returned if no client contributes memory
 	ErrQuota     = protocol.ErrQuota
 	ErrTenant    = protocol.ErrTenant
-	ErrLeased    = protocol.ErrLeased // only with RemoveOptions.KeepLeased
+	ErrLeased    = protocol.ErrLeased // returned only with RemoveOptions.KeepLeased
 	ErrNoSegment = protocol.ErrNoSegment
 	ErrInvalid   = protocol.ErrInvalid
 	ErrVersion   = protocol.ErrVersion
-	ErrCorrupt   = protocol.ErrCorrupt // in every replica
+	ErrCorrupt   = protocol.ErrCorrupt // every replica failed its checksum
 	// ErrUnknownDisk is an ErrInvalid for a disk of another pool, or an older copy of one. The disk is left as it is.
 	ErrUnknownDisk = protocol.ErrUnknownDisk
-	ErrOwned       = raw.ErrOwned // of a block device or a DAX device
-	// ErrDiskFailed says that the operating system cannot open or write a disk. Any other error of a mount needs another setting.
+	ErrOwned       = raw.ErrOwned // another process owns the block device or DAX device
+	// ErrDiskFailed means that the operating system cannot open or write a disk. Other errors of a mount are fixed by changing a setting.
 	ErrDiskFailed = errors.New("the disk has failed")
 
-	ErrUnavailable = protocol.ErrUnavailable // until the call's deadline; nothing was changed, unless ErrUncertain comes with it
+	// ErrUnavailable means that no master answered before the deadline. Nothing was changed, unless the error is also ErrUncertain.
+	ErrUnavailable = protocol.ErrUnavailable
 	// ErrUncertain accompanies the error of a put or a removal that the master may have applied. It is safe to repeat the call.
 	ErrUncertain = protocol.ErrUncertain
 
 	ErrShortBuffer = errors.New("the buffers are smaller than the object")
-	ErrTransfer    = errors.New("the data could not be moved") // it accompanies an error of package transfer
+	ErrTransfer    = errors.New("the data could not be moved") // wraps an error of package transfer
 	ErrChanged     = errors.New("the object was replaced, and its lease has ended")
 	ErrClosed      = errors.New("the store client was closed")
 )
 
-// Item is one key of a batch. A batch is not atomic: each item succeeds or fails by itself. The calls return the error of the first item
-// that has one.
+// Item is one key of a batch. A batch is not atomic: each item succeeds or fails by itself. Batch calls return the error of the first item
+// that failed.
 type Item struct {
 	Key string
 	// Buffers hold the value, one after the other. They may be any memory; registered memory (Client.Engine) saves system calls,
 	// and a copy over RDMA. No buffer is touched after its call has returned.
 	Buffers [][]byte
-	// Offsets, unless it is nil, has the place of each buffer in the object. It is for GetBatch and Write.
+	// Offsets, unless it is nil, gives the offset of each buffer within the object. Only GetBatch and Write accept it.
 	Offsets []int64
-	// Group makes the objects of a put count as used, and be evicted, together with all others that have this group.
+	// Group, in a put, ties together all objects with the same group: a use of one counts for all, and they are evicted together.
 	Group string
 
-	Size int64 // of the whole object; a result of every call, and the argument of Begin
+	Size int64 // the size of the whole object; set by every call, and the argument of Begin
 	Err  error // the item's outcome
 
-	Lease  *Lease  // a result of Client.Lease; GetBatch then reads that version without asking the master
-	Upload *Upload // a result of Begin, for Write and Commit
+	Lease  *Lease  // set by Client.Lease; GetBatch then reads that version without asking the master
+	Upload *Upload // set by Begin, and used by Write and Commit
 }
 
 // PutOptions modify a put.
 type PutOptions struct {
 	// Replace makes the put an upsert. Readers get the old value until the new one is complete, so the pool needs room for both.
 	Replace bool
-	// Replicas is the number of copies in memory, each with another client and if possible on another host. The default is that of
-	// the replaced object, or 1. If there are too few clients, the missing replicas are made when others come.
+	// Replicas is the number of copies in memory, each in a different client and if possible on a different host. The default is the number
+	// that the replaced object had, or 1. If there are too few clients, the missing replicas are made when more join.
 	Replicas int
 	Pin      info.Pin
 	PinTime  time.Duration // how long a soft pin lasts after the object's last use (default: master.Config.SoftPinTime)
 	// Preferred names the clients (Config.Name) whose memory is used first, as long as it has room.
 	Preferred []string
-	// SpaceWait limits the wait for space, if it ends before the call's deadline.
+	// SpaceWait, unless it is 0, limits the wait for free space. The call's deadline applies in any case.
 	SpaceWait time.Duration
-	// DeviceReplicas asks for copies on so many different block devices, which are written in the background. The default is that of the
-	// replaced object, or 0. A pool without such a device refuses the put. With too few, the missing copies are made when others come.
+	// DeviceReplicas is the number of copies on different block devices, which are written in the background. The default is the number
+	// that the replaced object had, or 0. A pool without a block device refuses the put. With too few, the missing copies are made when
+	// more join.
 	DeviceReplicas int
 }
 
 // RemoveOptions modify a removal.
 type RemoveOptions struct {
-	// KeepLeased spares the objects that were looked up within master.Config.LeaseTime. Their error is ErrLeased.
+	// KeepLeased keeps the objects that were looked up within the last master.Config.LeaseTime. Their error is ErrLeased.
 	KeepLeased bool
 }
 

@@ -10,22 +10,22 @@ import (
 
 // stripe is the state of one stripe of an object while its bytes move.
 type stripe struct {
-	object    int // in operation.objects
+	object    int // index into operation.objects
 	index     uint32
 	locations []protocol.Location
-	covered   uint64 // bytes that the item's buffers have in it
-	ordered   bool   // those buffers follow each other from its start
-	checksum  uint32 // of those bytes
+	covered   uint64 // the number of its bytes that the item's buffers cover
+	ordered   bool   // those buffers are contiguous and begin at the stripe's start
+	checksum  uint32 // the checksum of the bytes that were moved
 
-	// Of a read:
+	// The remaining fields are used only by reads.
 	pending  bool
-	expected uint32 // checksum
-	planned  uint64 // bytes of covered that operation.checks has
-	check    int    // its place there, until they run
-	source   int    // in locations
+	expected uint32 // the checksum that the bytes should have
+	planned  uint64 // how many of the covered bytes have been added to operation.checks
+	check    int    // its index in operation.checks, valid until the checks run
+	source   int    // the index in locations of the replica being read
 	target   *mover.Target
-	tried    uint64 // a bit for each location
-	failed   bool   // by something other than a wrong checksum
+	tried    uint64 // one bit for each location that has been tried
+	failed   bool   // some replica failed for a reason other than a wrong checksum
 	err      error
 }
 
@@ -49,11 +49,11 @@ func (o *operation) listStripes() {
 // fragment is the part of a buffer that belongs to one stripe.
 type fragment struct {
 	stripe int
-	offset uint64 // in the stripe
+	offset uint64 // the offset within the stripe
 	bytes  []byte
 }
 
-// fragments cuts the buffers of an item at the ends of stripes, and at the end of the object.
+// fragments splits the buffers of an item at stripe boundaries, and cuts off what lies beyond the end of the object.
 func fragments(item *Item, shape protocol.Shape) iter.Seq[fragment] {
 	return func(yield func(fragment) bool) {
 		at := uint64(0)

@@ -21,10 +21,10 @@ type Upload struct {
 
 	mu        sync.Mutex
 	layout    protocol.Layout
-	checksums []uint32   // by stripe
-	ranges    [][2]int64 // that have been written or are being written; sorted and disjoint
+	checksums []uint32   // one for each stripe
+	ranges    [][2]int64 // the byte ranges that are written or being written; sorted and disjoint
 	writers   int
-	broken    error // a write has failed
+	broken    error // the error of the first failed write
 	mayLand   bool
 	ended     bool
 }
@@ -130,13 +130,13 @@ func (o *operation) writeUploads(s *session.Session, batch []int) error {
 		}
 		u.mu.Unlock()
 		if o.items[x.item].Err = x.err; !x.mayLand && (errors.Is(x.err, transfer.ErrKey) || errors.Is(x.err, transfer.ErrCanceled)) {
-			o.retry(x.item, x.err) // another writer was fenced
+			o.retry(x.item, x.err) // fencing another writer has replaced the segment's key
 		}
 	}
 	return nil
 }
 
-// locate returns the layout. After the first attempt it asks the master for the keys that are valid now.
+// locate returns the upload's layout. On a retry it asks the master again, because the segments' access keys may have been replaced.
 func (u *Upload) locate(o *operation, s *session.Session) (layout protocol.Layout, err error) {
 	if u.hold.session != s {
 		return layout, fmt.Errorf("%w: %w", ErrUnavailable, protocol.ErrExpired)
@@ -184,7 +184,7 @@ func (c *Client) Abort(ctx context.Context, items []Item) error {
 	return o.result("abort", nil)
 }
 
-// endUploads makes one call for each run of items that began together.
+// endUploads commits the uploads, or aborts them if abort is not nil. Consecutive items from the same Begin share one request.
 func (o *operation) endUploads(abort error) {
 	o.check(func(item *Item) error { return item.Upload.end() })
 	for rest := o.todo; len(rest) > 0; {

@@ -9,11 +9,11 @@ import (
 // Pin says how an object is protected from eviction.
 type Pin uint8
 
-// The pins.
+// The kinds of pin.
 const (
-	KeepPin Pin = iota // in a put: the pin of the object that is replaced, or none
+	KeepPin Pin = iota // only in a put: inherit the pin of the replaced object, if any
 	NoPin
-	SoftPin // evicted only after all unpinned objects of its segment; it ends if the object is not used for a while
+	SoftPin // evicted only after all unpinned objects of its segment; expires if the object is not used for a while
 	HardPin // never evicted
 )
 
@@ -45,22 +45,22 @@ func (p *Pin) UnmarshalText(text []byte) error {
 // Object describes a stored value.
 type Object struct {
 	Tenant   string `json:"tenant"`
-	Key      string `json:"key"` // any bytes
+	Key      string `json:"key"` // may contain any bytes
 	Size     int64  `json:"size"`
-	Version  uint64 `json:"version"` // grows with every put of the pool
+	Version  uint64 `json:"version"` // increases with every put in the pool
 	Pin      Pin    `json:"pin"`
-	Replicas int    `json:"replicas"` // how many were asked for
+	Replicas int    `json:"replicas"` // the requested number of replicas
 	Copies   []Copy `json:"copies,omitempty"`
 }
 
 // Copy is one replica of one stripe of an object.
 type Copy struct {
-	Segment  string `json:"segment"` // its name
-	Address  string `json:"address"` // of its owner's transfer engine
+	Segment  string `json:"segment"` // the segment's name
+	Address  string `json:"address"` // the address of the owner's transfer engine
 	Disk     bool   `json:"disk"`
-	Start    int64  `json:"start"` // in the object
+	Start    int64  `json:"start"` // the stripe's offset within the object
 	Size     int64  `json:"size"`
-	Offset   uint64 `json:"offset"` // in a memory segment
+	Offset   uint64 `json:"offset"` // the offset within the segment, if that is memory
 	Checksum uint32 `json:"checksum"`
 }
 
@@ -71,9 +71,9 @@ type Segment struct {
 	Address string `json:"address"`
 	Host    string `json:"host"`
 	Disk    bool   `json:"disk"`
-	// State is "ok", "mounting", "draining", "slow" (its owner does not answer), "failing" (a disk whose writes fail) or "away" (its
-	// owner has left, and may return, or cannot use the disk). A disk that its owner could not open may have no ID.
-	// The master does not know what a segment holds that is away, and gives 0 for Used, Copies and Fragmented.
+	// State is "ok", "mounting", "draining", "slow" (its owner does not answer), "failing" (a disk whose writes fail) or "away" (its owner
+	// has left and may return, or cannot use the disk). A disk that its owner could not open may have no ID. The master does not know the
+	// contents of a segment that is away, so Used, Copies and Fragmented are 0 for it.
 	State  string `json:"state"`
 	Size   int64  `json:"size"`
 	Used   int64  `json:"used"`
@@ -83,23 +83,23 @@ type Segment struct {
 	// DrainEvictions counts the objects that the pool has lost to make room for drains of this segment.
 	DrainEvictions int64 `json:"drain_evictions"`
 
-	Path string `json:"path,omitempty"` // of a disk, on its owner's host; owners of 0.2.0 do not report it
+	Path string `json:"path,omitempty"` // a disk's path on its owner's host; owners of release 0.2.0 do not report it
 	// Error says why a disk is failing, or why its owner has left it out. It is empty while the disk works.
 	Error    string `json:"error,omitempty"`
-	IOErrors uint64 `json:"io_errors,omitempty"` // reads and writes of a disk that have failed since its owner started
+	IOErrors uint64 `json:"io_errors,omitempty"` // failed reads and writes of a disk since its owner started
 }
 
 // Recovery is the progress of a master that is "recovering".
 type Recovery struct {
-	Segments int   `json:"segments"` // that it expects
-	Mounted  int   `json:"mounted"`  // of those
-	Copies   int64 `json:"copies"`   // that their owners have reported so far
+	Segments int   `json:"segments"` // the number of segments that the master expects
+	Mounted  int   `json:"mounted"`  // how many of those have finished mounting
+	Copies   int64 `json:"copies"`   // the number of copies that owners have reported so far
 }
 
 // MountDrops counts the copies that segments held when they returned, and that the master has dropped.
 type MountDrops struct {
 	Removed uint64 `json:"removed"` // the key was removed or replaced meanwhile
-	Unknown uint64 `json:"unknown"` // the master had no record of the copy, so it cannot tell whether the key was
+	Unknown uint64 `json:"unknown"` // the master cannot tell whether the key was removed or replaced
 	Surplus uint64 `json:"surplus"` // the object has all its replicas elsewhere
 	Invalid uint64 `json:"invalid"` // the copy overlaps another, or is outside its segment
 }
@@ -107,18 +107,18 @@ type MountDrops struct {
 // Tenant describes a namespace of keys.
 type Tenant struct {
 	Name    string `json:"name"`
-	Quota   int64  `json:"quota"` // bytes of memory, replicas included; 0 without a limit
+	Quota   int64  `json:"quota"` // the limit in bytes of memory, replicas included; 0 if unlimited
 	Used    int64  `json:"used"`
 	Objects int64  `json:"objects"`
 }
 
-// Counters count from the moment at which a master began to lead. Requests are counted by key.
+// Counters count from the moment at which a master became the leader. A batch request counts once for each key.
 type Counters struct {
 	Puts         uint64 `json:"puts"`
 	PutBytes     uint64 `json:"put_bytes"`
-	PutsRefused  uint64 `json:"puts_refused"` // for lack of space or quota
+	PutsRefused  uint64 `json:"puts_refused"` // refused for lack of space or quota
 	PutsWaited   uint64 `json:"puts_waited"`  // calls that waited for space
-	PutsFenced   uint64 `json:"puts_fenced"`  // abandoned by their writers
+	PutsFenced   uint64 `json:"puts_fenced"`  // abandoned while a write could still arrive, so the writer was fenced
 	MemoryHits   uint64 `json:"memory_hits"`
 	DiskHits     uint64 `json:"disk_hits"`
 	Misses       uint64 `json:"misses"`
@@ -126,7 +126,7 @@ type Counters struct {
 	ExistsMisses uint64 `json:"exists_misses"`
 	Removes      uint64 `json:"removes"`
 
-	Evictions     uint64 `json:"evictions"` // objects, from memory
+	Evictions     uint64 `json:"evictions"` // objects evicted from memory
 	EvictedBytes  uint64 `json:"evicted_bytes"`
 	DiskEvictions uint64 `json:"disk_evictions"`
 	Offloads      uint64 `json:"offloads"`   // stripes copied to a disk
@@ -136,7 +136,7 @@ type Counters struct {
 
 	ReplicaEvictions uint64 `json:"replica_evictions"` // objects that lost a replica to a full segment, and kept another
 
-	SegmentsGivenUp uint64 `json:"segments_given_up"` // they were away for too long, or had missed too many removals
+	SegmentsGivenUp uint64 `json:"segments_given_up"` // segments that were away for too long, or had missed too many removals
 
 	DrainEvictions  uint64 `json:"drain_evictions"`  // objects that the pool has lost to make room for drains
 	VersionRefusals uint64 `json:"version_refusals"` // connections of peers that speak another version of the protocol
@@ -148,17 +148,17 @@ type Counters struct {
 type Peer struct {
 	Name    string `json:"name"`
 	Host    string `json:"host"`
-	Version int    `json:"version"` // of the store's protocol
+	Version int    `json:"version"` // its version of the store's protocol
 }
 
 // Pool describes a master and what it manages.
 type Pool struct {
 	ID      string `json:"id"`
 	Address string `json:"address"`
-	// Role is "leader", "recovering" (a leader that lacks reports of owners), "stale" (one that serves nobody,
-	// because its state is an older copy) or "standby", for which the rest is empty.
+	// Role is "leader", "recovering" (a leader that is still waiting for the owners' reports), "stale" (a leader that refuses all requests
+	// because it started from an outdated copy of its state) or "standby". For a standby, only Address is also set.
 	Role   string        `json:"role"`
-	Uptime time.Duration `json:"uptime_ns"` // as the leader
+	Uptime time.Duration `json:"uptime_ns"` // the time since it became the leader
 
 	Clients         int64 `json:"clients"`
 	Objects         int64 `json:"objects"`
@@ -166,15 +166,15 @@ type Pool struct {
 	HardPinned      int64 `json:"hard_pinned"`
 	UnderReplicated int64 `json:"under_replicated"` // objects with fewer replicas than were asked for, in memory or on block devices
 	Tombstones      int64 `json:"tombstones"`       // removals that are recorded for segments that are away
-	IndexBytes      int64 `json:"index_bytes"`      // memory of the master's index
+	IndexBytes      int64 `json:"index_bytes"`      // the memory that the master's index uses
 
 	Segments []Segment `json:"segments"`
 	Tenants  []Tenant  `json:"tenants"`
 	Counters Counters  `json:"counters"`
 
-	// StateError says why the master cannot write its state, and is empty while it can. Reads go on meanwhile.
+	// StateError says why the master cannot write its state, and is empty while it can. The master still serves reads meanwhile.
 	StateError string `json:"state_error,omitempty"`
-	// Refused has up to 64 peers that have tried to connect with another version of the protocol in the last 5 minutes.
+	// Refused lists up to 64 peers that have tried to connect with another version of the protocol in the last 5 minutes.
 	Refused []Peer `json:"refused,omitempty"`
 	// Recovery is nil unless the role is "recovering".
 	Recovery *Recovery `json:"recovery,omitempty"`

@@ -16,7 +16,7 @@ func (m *Master) Status() info.Pool {
 	return info.Pool{Address: m.Addr(), Role: "standby"}
 }
 
-// query answers as it would a client of the tenant. The errors are those of package store.
+// query runs a query as if a client of the tenant had sent it. It returns the errors of package store.
 func (m *Master) query(ctx context.Context, tenant string, method protocol.Method, q protocol.Query) (protocol.Answer, error) {
 	l, err := m.leading()
 	if err != nil {
@@ -40,21 +40,22 @@ func (m *Master) List(ctx context.Context, tenant, pattern string) iter.Seq2[inf
 	return protocol.Pages(pattern, func(q protocol.Query) (protocol.Answer, error) { return m.query(ctx, tenant, protocol.List, q) })
 }
 
-// RemoveMatching removes those objects, and returns their number. keepLeased is store.RemoveOptions.KeepLeased.
+// RemoveMatching removes the objects that List would yield, and returns their number. keepLeased is as in store.RemoveOptions.
 func (m *Master) RemoveMatching(ctx context.Context, tenant, pattern string, keepLeased bool) (int, error) {
 	a, err := m.query(ctx, tenant, protocol.RemoveMatching, protocol.Query{Pattern: pattern, KeepLeased: keepLeased})
 	return a.Count, err
 }
 
-// Drain does what store.Segment.Drain does, for the segments with the given names or IDs. If targets are named, only they take the
-// objects. It lasts until ctx ends at most; Status shows its progress, and info.Segment.DrainEvictions what it has evicted.
+// Drain is like store.Segment.Drain for the segments with the given names or IDs. If targets is not empty, only the clients with those
+// names receive the objects. Drain gives up when ctx ends. Status shows its progress, and info.Segment.DrainEvictions counts what it has
+// evicted.
 func (m *Master) Drain(ctx context.Context, segments, targets []string) error {
 	_, err := m.query(ctx, "", protocol.Drain, protocol.Query{Drop: segments, Add: targets})
 	return err
 }
 
-// SetQuota stores a limit on the memory of a tenant's objects, replicas included. 0 removes it. A tenant that is above its quota loses
-// objects at its next put.
+// SetQuota durably limits the memory of a tenant's objects, replicas included. 0 removes the limit. If the tenant is above its quota, its
+// next put evicts some of its objects.
 func (m *Master) SetQuota(ctx context.Context, tenant string, bytes int64) error {
 	l, err := m.leading()
 	if err == nil {
@@ -66,8 +67,8 @@ func (m *Master) SetQuota(ctx context.Context, tenant string, bytes int64) error
 	return l.setQuota(ctx, tenant, bytes)
 }
 
-// Forget gives up the segments with this name or ID that are away. The master stops recording removals for them, and if one
-// returns, it is emptied.
+// Forget gives up on the segments with this name or ID that are away. The master stops recording removals for them, and empties any that
+// returns.
 func (m *Master) Forget(ctx context.Context, segment string) error {
 	l, err := m.leading()
 	if err != nil {

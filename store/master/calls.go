@@ -19,9 +19,9 @@ import (
 )
 
 const (
-	// pollTime is how long a connection polls for the next request while they come back to back.
+	// pollTime is how long a connection busy-polls for the next request while requests arrive back to back.
 	pollTime = 100 * time.Microsecond
-	// settleTime is how long a change may take at least, even if its caller's deadline is nearer.
+	// settleTime is the minimum time that a request waits for its change to become final, even if the caller's deadline is sooner.
 	settleTime = 400 * time.Millisecond
 )
 
@@ -30,14 +30,14 @@ var errMalformed = fmt.Errorf("%w: malformed request", protocol.ErrInvalid)
 // connection answers the calls on one connection of a client. Its buffers are reused from call to call.
 type connection struct {
 	leader   *leader
-	opened   *catalog.Client // the session that ends with this connection
-	task     *task           // of the last long query
+	opened   *catalog.Client // the session that Hello opened here; it ends with this connection
+	task     *task           // the latest long-running query
 	header   protocol.Header
 	deadline time.Time
 	in       codec.Decoder
 	out      codec.Encoder
 
-	put     catalog.Put // its keys are those of every request
+	put     catalog.Put // put.Keys holds the keys of any request, not only of a put
 	groups  [][]byte
 	endings []catalog.Ending
 	numbers []uint64
@@ -60,10 +60,10 @@ func (l *leader) serveCalls(s *peernet.Stream) {
 		if err != nil {
 			return
 		}
-		// Polling for one connection would keep the others waiting.
+		// Poll only if this connection also sent the master's previous request. Otherwise polling would delay the other connections.
 		busy = l.served.Swap(x) == x && host.Nanotime()-idleSince < int64(2*pollTime)
 		status := x.answer(protocol.Method(method), body)
-		// A master whose lease has ended says nothing, because another may have changed what it has just read.
+		// A master whose etcd lease has expired must not answer, because a new leader may have changed what it has just read.
 		if !l.journal.Valid() || conn.WriteFrame(uint8(status), x.out) != nil {
 			return
 		}
@@ -106,7 +106,7 @@ func (x *connection) answer(method protocol.Method, body []byte) protocol.Status
 	return protocol.StatusOf(err)
 }
 
-// turn gives fn a turn with the catalog and the request's session, after the recovery.
+// turn calls fn with the locked catalog and the request's session, once the recovery has ended.
 func (x *connection) turn(fn func(c *catalog.Catalog, cl *catalog.Client)) error {
 	if !x.in.Complete() {
 		return errMalformed
@@ -137,7 +137,7 @@ func (x *connection) heartbeat() error {
 	return cmp.Or(err, expired)
 }
 
-// decodeKeys reads a list of keys, each with a size and a group if they are those of a put.
+// decodeKeys reads a list of keys. If put is true, each key is followed by a size and a group.
 func (x *connection) decodeKeys(put bool) {
 	n := protocol.Count(&x.in, 5)
 	x.put.Keys, x.groups, x.in.Bad = x.put.Keys[:0], x.groups[:0], x.in.Bad || n > protocol.MaxBatch
@@ -164,6 +164,7 @@ func (x *connection) hashKeys(c *catalog.Catalog, cl *catalog.Client) []catalog.
 	return x.put.Keys
 }
 
+// keyed answers the requests that have a list of keys: Exist, Prefetch, Lookup and Remove.
 func (x *connection) keyed(method protocol.Method) error {
 	var hold, round uint64
 	var flag bool
@@ -192,7 +193,7 @@ func (x *connection) keyed(method protocol.Method) error {
 	return x.await(round, method == protocol.Remove)
 }
 
-// await waits for a round. changed says that the request has changed something, so that an error leaves its outcome open.
+// await waits until a round is final. If the request has changed something, pass changed, so that an error is marked as uncertain.
 func (x *connection) await(round uint64, changed bool) error {
 	if round == 0 {
 		return nil
@@ -285,7 +286,7 @@ func (x *connection) commit() error {
 	return nil
 }
 
-// awaitOwners waits until the owners have recorded the new objects. A hard-pinned put for which that is not certain fails.
+// awaitOwners waits until the owners have confirmed the new objects. A hard-pinned put without that confirmation gets the status Uncertain.
 func (x *connection) awaitOwners() {
 	var open []*catalog.Ending
 	for i := range x.endings {
@@ -331,7 +332,7 @@ func (x *connection) query(method protocol.Method) error {
 	return err
 }
 
-// run answers a query, or the part of a long one that fits into this request.
+// run answers a query. A long query runs as a task, and run may return before it ends so that the client can resume it.
 func (x *connection) run(tenant string, method protocol.Method, q *protocol.Query) (protocol.Answer, error) {
 	switch long := method == protocol.RemoveMatching || method == protocol.Replicate || method == protocol.Drain; {
 	case !long || q.Patience == 0:

@@ -18,27 +18,27 @@ import (
 
 // Config configures a Master. The zero value listens on a free port of 127.0.0.1, and starts a new, empty pool.
 type Config struct {
-	// Listen is a host or an interface, either with an optional ":port". The default host is the local address of the route to
-	// Etcd, or else 127.0.0.1. "0.0.0.0" and "::" mean all addresses.
+	// Listen is a host or an interface name, with an optional ":port". The default host is the local address of the route to Etcd, or else
+	// 127.0.0.1. "0.0.0.0" and "::" mean all addresses.
 	Listen string
 	// Dir keeps the identity of the pool, its segments, quotas, and the removals that an absent owner has missed. A master that
 	// restarts with the same directory gets all objects back from their owners.
 	Dir string
-	// Etcd, such as "etcd://host:2379,host2:2379", keeps that state instead. Masters with the same Etcd and Cluster elect a leader.
+	// Etcd, such as "etcd://host:2379,host2:2379", keeps that state instead of Dir. Masters with the same Etcd and Cluster elect a leader.
 	Etcd    string
 	Cluster string // default "default"
 
-	Secret string      // the same in all clients and masters (SERRY_SECRET)
+	Secret string      // must be the same in all clients and masters (SERRY_SECRET)
 	TLS    *tls.Config // encrypts the TCP connections of clients
 
-	ClientTTL   time.Duration // a client that is silent for so long loses its leases and puts, and its segments count as away (10 s)
+	ClientTTL   time.Duration // after this much silence a client loses its leases and puts, and its segments count as away (10 s)
 	LeaseTime   time.Duration // how long an object counts as leased after a lookup (10 s)
 	SoftPinTime time.Duration // the default of PutOptions.PinTime (30 min)
 
-	// Eviction begins when the share HighWatermark of all memory is used (0.95), and frees the share EvictionRatio (0.02).
+	// Eviction begins when the fraction HighWatermark of all memory is used (0.95), and frees the fraction EvictionRatio (0.02).
 	HighWatermark, EvictionRatio float64
 	KeepSoftPinned               bool  // never evict an object while its soft pin lasts
-	MaxObjects                   int64 // beyond it, objects are evicted to bound the master's memory (50 million)
+	MaxObjects                   int64 // above this number, objects are evicted to bound the master's memory (50 million)
 	PreferLocal                  bool  // put objects into the memory of their writer while it has room
 
 	// NoEviction keeps every object until it is removed: a put into a full pool, or beyond a quota or MaxObjects, fails instead. An
@@ -46,9 +46,9 @@ type Config struct {
 	NoEviction bool
 
 	OffloadOnEvict bool // write objects to a disk when they are evicted, not as soon as they are put
-	PromoteAfter   int  // so many gets bring an object from a disk back into memory (2); negative: none do
+	PromoteAfter   int  // the number of gets after which an object on a disk is copied back into memory (2); never if negative
 
-	// Quotas has bytes of memory by tenant. It overrides what SetQuota has stored for those tenants.
+	// Quotas maps tenants to their limits in bytes of memory. It overrides what SetQuota has stored for those tenants.
 	Quotas        map[string]int64
 	StrictTenants bool // refuse the puts of tenants without a quota
 
@@ -103,5 +103,5 @@ func (c *Config) policy() catalog.Policy {
 	}
 }
 
-// place names where the state is kept.
+// place returns the directory or the redacted etcd URL in which the state is kept, or "" if there is none.
 func (c *Config) place() string { return cmp.Or(c.Dir, redact.URL(c.Etcd)) }

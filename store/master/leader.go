@@ -21,19 +21,20 @@ import (
 const (
 	idleTick = 100 * time.Millisecond
 	busyTick = 2 * time.Millisecond
-	// maxStep is the most that the catalog's time advances at once, so that a master that was stopped expires nobody.
+	// maxStep is the most that the catalog's clock advances at once, so that a master that was suspended does not expire all its clients.
 	maxStep = 3 * idleTick
-	// confirmTime is how long a round waits for an owner before it leaves tombstones instead.
+	// confirmTime is how long a round waits for an owner to confirm removals before it writes tombstones instead.
 	confirmTime = 250 * time.Millisecond
 	// hungTime is how long a write of the journal may take before the status shows it.
 	hungTime = 3 * time.Second
-	// stopTime is how long a master that stops waits for its last writes of the journal.
+	// stopTime is how long a stopping master waits for its last writes to the journal.
 	stopTime = 5 * time.Second
 )
 
 var errStopped = fmt.Errorf("%w: it no longer leads", protocol.ErrUnavailable)
 
-// leader runs a catalog for as long as a master leads: it gives it time, connections and a journal.
+// leader drives a catalog for one term of leadership, and supplies its clock, connections and journal. All access to the catalog goes
+// through the method with, which holds mu. One such call is a turn.
 type leader struct {
 	cfg     *Config
 	journal journal.Journal
@@ -41,27 +42,27 @@ type leader struct {
 	address string
 	ctx     context.Context
 	cancel  context.CancelFunc
-	// journalCtx outlasts ctx by stopTime, because no write may follow one that was cancelled.
+	// journalCtx ends up to stopTime after ctx, because the journal allows no further write after a cancelled one.
 	journalCtx    context.Context
 	cancelJournal context.CancelFunc
 	running       sync.WaitGroup
-	due           chan struct{}              // a round is
-	writes        chan []journal.Change      // from settle to write; one is under way at most
-	turn          chan struct{}              // held by the put for which space is being freed
-	served        atomic.Pointer[connection] // had the last request
+	due           chan struct{}              // signals settle that a round is due
+	writes        chan []journal.Change      // passes changes from settle to write; at most one write is in progress
+	turn          chan struct{}              // a lock, held by the put for which space is being freed
+	served        atomic.Pointer[connection] // the connection that sent the latest request
 
 	refusals     refusals
-	writingSince atomic.Int64 // host.Nanotime; 0 while the journal is not being written
+	writingSince atomic.Int64 // the host.Nanotime at which the journal write in progress began, or 0
 
 	mu       sync.Mutex
 	catalog  *catalog.Catalog // nil after close
 	now      time.Duration
-	read     int64         // host.Nanotime of now
-	changed  chan struct{} // closed by broadcast; nil while nobody waits
-	starving bool          // other puts must not take the space that is being freed
-	problem  error         // of the journal
+	read     int64         // the host.Nanotime at which the field now was last advanced
+	changed  chan struct{} // closed by broadcast; nil while no goroutine waits in until
+	starving bool          // space is being freed for a waiting put, and other puts must not take it
+	problem  error         // the error of the last journal write
 
-	activeUntil time.Duration // scans make way for the calls of clients until then
+	activeUntil time.Duration // until this time, scans pause to make way for the calls of clients
 }
 
 func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.Journal) (*leader, error) {
@@ -121,7 +122,8 @@ func (l *leader) close() error {
 	return l.journal.Close()
 }
 
-// recordKeys makes the last write of a leader that has stopped. l.mu is held, and no turn follows.
+// recordKeys makes the last journal write of a stopped leader, which records the keys that each segment holds. The caller holds l.mu, and
+// does not use the catalog afterwards.
 func (l *leader) recordKeys() error {
 	if l.cfg.place() == "" || !l.journal.Valid() || l.catalog.Owners.Stale() != nil {
 		return nil
@@ -140,7 +142,8 @@ func (l *leader) recordKeys() error {
 	return l.journal.Apply(ctx, changes)
 }
 
-// with gives fn a turn with the catalog, and then sends the commands that it has made. fn is not called once the leader has stopped.
+// with calls fn with the catalog locked, and then sends the owners the commands that fn has queued. Once the leader has stopped, it returns
+// errStopped without calling fn.
 func (l *leader) with(fn func(c *catalog.Catalog)) error {
 	var buffer [4]catalog.Sink
 	sinks, err := l.locked(fn, buffer[:0])
@@ -169,7 +172,7 @@ func (l *leader) locked(fn func(c *catalog.Catalog), sinks []catalog.Sink) ([]ca
 	return c.Flush(sinks), nil
 }
 
-// broadcast wakes all who wait in until. It is called within a turn.
+// broadcast wakes all goroutines that wait in until. The caller holds l.mu.
 func (l *leader) broadcast() {
 	if l.changed != nil {
 		close(l.changed)
@@ -177,7 +180,8 @@ func (l *leader) broadcast() {
 	}
 }
 
-// until gives done a turn now and after every change, until it returns true. It reports whether that happened before the deadline.
+// until calls done with the catalog locked, at once and after every broadcast, until done returns true. It reports whether that happened
+// before the deadline.
 func (l *leader) until(ctx context.Context, deadline time.Time, done func(c *catalog.Catalog) bool) (bool, error) {
 	var timer *time.Timer
 	for {
@@ -207,7 +211,7 @@ func (l *leader) until(ctx context.Context, deadline time.Time, done func(c *cat
 	}
 }
 
-// whenReady is with, after the recovery.
+// whenReady waits for the recovery to end, and then calls fn with the catalog locked.
 func (l *leader) whenReady(ctx context.Context, deadline time.Time, fn func(c *catalog.Catalog)) error {
 	var stale error
 	ready, err := l.until(ctx, deadline, func(c *catalog.Catalog) bool {
@@ -224,7 +228,7 @@ func (l *leader) whenReady(ctx context.Context, deadline time.Time, fn func(c *c
 	return cmp.Or(err, stale)
 }
 
-// awaitRound waits until a round is final, or not at all for 0.
+// awaitRound waits until a round is final. It returns at once if round is 0.
 func (l *leader) awaitRound(ctx context.Context, deadline time.Time, round uint64) error {
 	if round == 0 {
 		return nil
@@ -267,7 +271,7 @@ func (l *leader) tick() {
 	}
 }
 
-// settle runs the catalog's rounds.
+// settle runs the catalog's rounds, one after the other, until the leader stops.
 func (l *leader) settle() {
 	confirmed := func(c *catalog.Catalog) bool { return c.Rounds.Confirmed() }
 	for {
@@ -298,7 +302,7 @@ func (l *leader) settle() {
 	}
 }
 
-// stateError says why the journal cannot be written, if that is so. It is called within a turn.
+// stateError returns the reason why the journal cannot be written, or "" if it can. The caller holds l.mu.
 func (l *leader) stateError() string {
 	if l.problem != nil {
 		return l.problem.Error()

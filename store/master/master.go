@@ -27,7 +27,7 @@ import (
 type Master struct {
 	cfg      Config
 	endpoint *peernet.Endpoint
-	etcd     *etcdclient.Client // nil without standbys, as is election
+	etcd     *etcdclient.Client // etcd and election are nil unless Config.Etcd is set
 	election *journal.Election
 	leader   atomic.Pointer[leader]
 
@@ -36,7 +36,7 @@ type Master struct {
 	closeOnce sync.Once
 }
 
-// Start returns a master that listens. With Config.Etcd it is a standby until it is elected. ctx bounds only the call.
+// Start starts a master, and returns once it listens. With Config.Etcd it is a standby until it is elected. ctx bounds only the call.
 func Start(ctx context.Context, cfg Config) (*Master, error) {
 	cfg, err := cfg.resolve()
 	if err != nil {
@@ -91,7 +91,7 @@ func (m *Master) openElection(ctx context.Context) (server string, err error) {
 	return m.etcd.Config().Members[0], nil
 }
 
-// lead serves the pool of a journal, which it closes if it fails.
+// lead makes the master the leader of the pool that j stores. If that fails, it closes j.
 func (m *Master) lead(ctx context.Context, j journal.Journal) error {
 	l, err := newLeader(ctx, &m.cfg, m.endpoint, j)
 	if err != nil {

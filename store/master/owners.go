@@ -19,7 +19,7 @@ import (
 // reportBatch is how many reports the catalog gets at once.
 const reportBatch = 32
 
-// decodeReports returns the next reports in a buffer, up to one that is malformed.
+// decodeReports decodes as many reports as fit into buffer, and returns them. It stops before a malformed one.
 func decodeReports(d *codec.Decoder, buffer []protocol.Message) []protocol.Message {
 	for n := range buffer {
 		if len(d.Rest) == 0 {
@@ -75,10 +75,10 @@ func (l *leader) serveOwner(s *peernet.Stream) {
 	})
 }
 
-// prober seeks proof that the owners of segments that are away have exited.
+// prober watches the owners of segments that are away, and tells the catalog when it has proof that one has exited.
 type prober struct {
 	leader *leader
-	probes map[string]context.CancelFunc // by the owner's address
+	probes map[string]context.CancelFunc // keyed by the owner's address
 }
 
 func (p *prober) watch(away []*ledger.Segment) {
@@ -125,7 +125,8 @@ func (p *prober) start(owner []byte) context.CancelFunc {
 	return cancel
 }
 
-// canReach is false for an owner that listens only on the loopback of another host, whose absence here proves nothing.
+// canReach reports whether the master could connect to an owner. It cannot if the owner listens only on the loopback of another host, and a
+// refused connection then proves nothing.
 func (l *leader) canReach(a peernet.Address) bool {
 	return a.Network == l.channel.Address().Network || slices.ContainsFunc(a.TCP, func(address string) bool {
 		at, err := netip.ParseAddrPort(address)

@@ -7,22 +7,22 @@ import (
 )
 
 const (
-	// A scan pauses after scanSlice, for twice as long as it has worked and for maxScanPause at most.
+	// After working for scanSlice, a scan pauses for twice as long as it has worked, up to maxScanPause.
 	scanSlice    = 500 * time.Microsecond
 	maxScanPause = 50 * time.Millisecond
-	// activeTime is for how long after a lookup or a put the next one is expected.
+	// activeTime is how long clients count as active after a lookup or a put.
 	activeTime = time.Second
 )
 
-// pacer gives a scan of all keys its turns. While clients are active, the scan gets a third of the time, so that most of their calls
-// wait neither for the lock nor, on a busy host, for a core.
+// pacer throttles a scan of all keys. While clients are active, the scan gets a third of the time, so that most of their calls wait neither
+// for the lock nor, on a busy host, for a core.
 type pacer struct {
 	leader *leader
 	since  time.Time // the end of the last pause
-	active bool      // at the last turn
+	active bool      // whether clients were active at the last turn
 }
 
-// turn is leader.with, after a pause if one is due.
+// turn pauses if a pause is due, and then calls fn with the catalog locked.
 func (p *pacer) turn(fn func()) error {
 	if worked := time.Since(p.since); worked > scanSlice {
 		if p.active {

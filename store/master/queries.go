@@ -34,8 +34,8 @@ func (l *leader) overview() info.Pool {
 	return p
 }
 
-// query answers the calls that have a protocol.Query, for a client or an administrator. It calls advanced after each step of a
-// long one that has achieved something.
+// query runs a method whose arguments are a protocol.Query, for a client or an administrator. A long query calls advanced after each step
+// that makes progress.
 func (l *leader) query(ctx context.Context, tenant string, method protocol.Method, q *protocol.Query, advanced func()) (a protocol.Answer, err error) {
 	tenant = cmp.Or(tenant, protocol.DefaultTenant)
 	var problem error
@@ -95,7 +95,7 @@ const (
 	wipeWindow = 4096
 )
 
-// list returns some objects from a cursor on, which is 0 at first, and the next cursor, which is 0 at the end.
+// list returns one page of objects and the cursor for the next page. The cursor is 0 for the first page, and next is 0 after the last.
 func (l *leader) list(ctx context.Context, tenant string, pattern *regexp.Regexp, cursor uint64) (objects []info.Object, next uint64, err error) {
 	var s *catalog.Search
 	pace := pacer{leader: l}
@@ -137,7 +137,7 @@ func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp
 	return w.Removed, nil
 }
 
-// steps repeats a step after every change of the catalog, until it is done.
+// steps calls step after every change of the catalog, until it reports that it is done.
 func (l *leader) steps(ctx context.Context, step func(*catalog.Catalog) (done bool, err error)) (problem error) {
 	done, err := l.until(ctx, deadlineOf(ctx), func(c *catalog.Catalog) (done bool) {
 		if problem = c.Owners.Stale(); problem != nil {
@@ -168,7 +168,7 @@ func (l *leader) replicate(ctx context.Context, tenant string, q *protocol.Query
 // maxSpaceWait bounds the time for which a drain waits for free space.
 const maxSpaceWait = 30 * time.Second
 
-// drain returns what it has evicted, if anything.
+// drain empties the segments in q.Drop. It returns a description of the objects that it had to evict, or "".
 func (l *leader) drain(ctx context.Context, q *protocol.Query, advanced func()) (evicted string, err error) {
 	options := catalog.DrainOptions{Targets: q.Add, DiskOnly: q.DiskOnly, Leaving: q.Leaving}
 	if !q.DiskOnly {

@@ -12,31 +12,32 @@ import (
 )
 
 const (
-	// refusalTime is for how long a refused peer is listed after its last attempt. One that runs tries again much sooner.
+	// refusalTime is how long a refused peer stays listed after its last attempt. A peer that is still running retries much sooner.
 	refusalTime = 5 * time.Minute
 	maxRefused  = 64
 )
 
-// refusals remembers the peers whose version of the protocol this master does not speak. Such a peer may not say why it cannot
-// connect, so the master does. It is safe for concurrent use.
+// refusals remembers the peers whose protocol version this master does not speak. Such a peer may not report why it cannot connect, so the
+// master does. It is safe for concurrent use.
 type refusals struct {
 	mu     sync.Mutex
 	peers  []refusedPeer
 	count  uint64
-	logged time.Time // the last warning about a peer that did not fit into the list
+	logged time.Time // the time of the last warning about a peer that did not fit into the list
 }
 
+// refusedPeer is a refused peer and the time of its last attempt.
 type refusedPeer struct {
 	info.Peer
 	last time.Time
 }
 
-// admits reports whether a stream speaks the master's version. It logs each peer that does not once.
+// admits reports whether the peer of a stream speaks the master's protocol version. It logs each refused peer once.
 func (x *refusals) admits(s *peernet.Stream, log *slog.Logger) bool {
 	switch {
 	case protocol.CheckVersion(s) == nil:
 		return true
-	case len(s.Info) == 0: // a client that starts asks only for the master's addresses
+	case len(s.Info) == 0: // a starting client that only asks for the master's addresses
 		return false
 	}
 	peer := info.Peer{Name: s.Peer.Name, Host: s.Peer.Hostname, Version: int(s.Info[0])}
@@ -47,7 +48,7 @@ func (x *refusals) admits(s *peernet.Stream, log *slog.Logger) bool {
 	return false
 }
 
-// add reports whether the refusal should be logged.
+// add records a refusal, and reports whether it should be logged.
 func (x *refusals) add(peer info.Peer) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()

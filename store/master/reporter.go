@@ -12,7 +12,8 @@ import (
 // reportPeriod is how often the log sums up the evictions.
 const reportPeriod = time.Minute
 
-// reporter logs what a catalog has evicted, dropped and given up, and that it is stale. It reads within a turn, and writes outside of it.
+// reporter logs a catalog's evictions, dropped copies, abandoned segments and stale state. The method read collects them while the catalog
+// is locked, and write logs them after it is unlocked.
 type reporter struct {
 	log              *slog.Logger
 	now, next        time.Duration

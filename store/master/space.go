@@ -9,15 +9,15 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// A put that has waited for so long, or for a third and two thirds of its time, evicts more.
+// A waiting put evicts more aggressively after forceAfter or a third of its time limit, and again after desperateAfter or two thirds.
 const (
 	forceAfter     = time.Second
 	desperateAfter = 5 * time.Second
 	stuckPause     = 10 * time.Millisecond
 )
 
-// awaitSpace repeats the connection's Begin until it has its results. The puts that wait take turns, and while space is being freed for
-// one, no other begins. So small puts cannot starve a large one.
+// awaitSpace retries the connection's Begin until it has its results. Waiting puts take turns, and while space is being freed for one, no
+// other put begins. So small puts cannot starve a large one.
 func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
 	l, p, start := x.leader, &x.put, time.Now()
 	deadline, wait := start.Add(limit), catalog.Stuck
@@ -58,7 +58,7 @@ func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
 	}
 	p.Last = true
 	stopped := l.with(attempt)
-	if wait == catalog.Mounting { // clients repeat a call that fails so, until their own deadline
+	if wait == catalog.Mounting { // clients retry after ErrUnavailable, until their own deadline
 		err = fmt.Errorf("%w: it is recovering, and the memory that could take the object is still mounting", protocol.ErrUnavailable)
 	}
 	return round, cmp.Or(stopped, err)

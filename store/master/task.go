@@ -8,10 +8,10 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// task is a query of many steps, which may outlast the request that began it. It ends with its connection at the latest.
+// task is a long query that runs in the background, and may outlast the request that began it. It is cancelled when its connection ends.
 type task struct {
 	cancel   context.CancelFunc
-	advanced chan struct{} // has a value after progress
+	advanced chan struct{} // receives a value whenever the query makes progress
 	done     chan struct{}
 	answer   protocol.Answer
 	err      error
@@ -34,8 +34,8 @@ func (l *leader) startTask(tenant string, method protocol.Method, q *protocol.Qu
 	return t
 }
 
-// await returns the task's outcome, and ends the task at the deadline. If it advances and half of the time has passed, await leaves it
-// running and says so.
+// await returns the task's result, and cancels the task at the deadline. If the task is making progress when half of the time has passed,
+// await leaves it running and returns an Answer with Running set.
 func (t *task) await(deadline time.Time) (protocol.Answer, error) {
 	half, end := time.After(time.Until(deadline)/2), time.After(time.Until(deadline))
 	var advanced chan struct{}
@@ -47,7 +47,7 @@ func (t *task) await(deadline time.Time) (protocol.Answer, error) {
 			return protocol.Answer{Running: true}, nil
 		case <-end:
 			select {
-			case <-t.advanced: // this process was held up
+			case <-t.advanced: // there was progress, but this process was delayed past the deadline
 				return protocol.Answer{Running: true}, nil
 			default:
 				advanced = nil

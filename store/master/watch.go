@@ -7,7 +7,7 @@ import (
 
 func init() { storeport.Open = openWatch }
 
-// watch belongs to one term of a leader.
+// watch implements storeport.Watch. It is bound to one leader, and fails once that leader's term has ended.
 type watch struct {
 	leader *leader
 	watch  *catalog.Watch
@@ -30,7 +30,7 @@ func (w *watch) Scan() (done bool, err error) {
 	return done, err
 }
 
-// Close does not use leader.with, which would skip it while the lease in etcd is in doubt.
+// Close ends the watch. It locks the catalog directly, because leader.with would skip the call while the lease in etcd is in doubt.
 func (w *watch) Close() {
 	w.leader.mu.Lock()
 	defer w.leader.mu.Unlock()

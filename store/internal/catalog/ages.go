@@ -9,12 +9,13 @@ import (
 // maxCheckpoints bounds the memory of ages.
 const maxCheckpoints = 4096
 
-// ages estimates from its version when an object was put. A master uses that in place of the last use, which owners do not know.
+// ages estimates from an object's version when it was put. Owners do not know an object's last use, so the master uses this estimate for
+// the objects that they report.
 type ages struct {
-	checkpoints []checkpoint // in order; the first is the master's start
+	checkpoints []checkpoint // oldest first; the first is the master's start
 }
 
-// checkpoint says that the versions above one were given out after a time.
+// checkpoint records that all versions above version were handed out after the time at.
 type checkpoint struct {
 	version uint64
 	at      time.Duration
@@ -34,7 +35,7 @@ func (a *ages) note(version uint64, now time.Duration) {
 	a.checkpoints = append(a.checkpoints, checkpoint{version, now})
 }
 
-// of returns a time that grows with the version. It is negative for the versions of earlier masters.
+// of returns the estimated time at which a version was put. It is negative for the versions of earlier masters.
 func (a *ages) of(version uint64) time.Duration {
 	i := 0
 	if version > a.checkpoints[0].version {
@@ -82,7 +83,7 @@ func (x *index) after(l *list, which int, rid ref) ref {
 	return x.replicas.At(rid).links[which].next
 }
 
-// keepAge moves the copy that a drain has made from the front of its lists to where its last use puts it.
+// keepAge moves a copy that a drain has made from the front of its LRU lists to the position of its last use, so that it does not look new.
 func (c *Catalog) keepAge(rid ref) {
 	r := c.replicas.At(rid)
 	s, o, drained := c.segmentOf(r), c.objects.At(r.object), false
@@ -98,8 +99,8 @@ func (c *Catalog) keepAge(rid ref) {
 	}
 }
 
-// sortIn moves the first replica of a list behind those that were used later. A drain goes from new to old, so the search begins where
-// the last one has ended, and is short. If it reaches its bound, the place is approximate, and the next search goes on from there.
+// sortIn moves rid, the first replica of a list, behind those that were used later. A drain goes from new to old, so the search begins
+// where the last one ended, and is short. After maxAgeSteps it accepts an approximate position, and the next search goes on from there.
 func (x *index) sortIn(l *list, which int, rid ref) {
 	used := x.usedAt(rid)
 	if next := x.after(l, which, rid); next == 0 || x.usedAt(next) <= used {
@@ -113,7 +114,7 @@ func (x *index) sortIn(l *list, which int, rid ref) {
 	for range maxAgeSteps {
 		if next := x.after(l, which, at); next != 0 && x.usedAt(next) > used {
 			at = next
-		} else if x.usedAt(at) < used { // at is not 0, because the first was used later
+		} else if x.usedAt(at) < used { // at is not 0, because the list's first replica was used later
 			at = x.replicas.At(at).links[which].prev
 		} else {
 			break

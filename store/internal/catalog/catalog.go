@@ -1,12 +1,12 @@
 // Package catalog is the state of a master: which objects exist, where their replicas are, and who reads or writes them. It has no
-// clock, goroutine or socket. Its caller serializes all calls, begins each turn with Advance, and ends it with Flush.
+// clock, goroutine or socket. The caller serializes all calls, in turns that each begin with Advance and end with Flush.
 //
 // Three rules keep it safe:
 //
 //   - Space is reused only when its owner has confirmed that it forgot the old piece, no lease covers it, and no writer can reach it.
 //   - A put or a removal is answered, and its result is shown, only when every segment that might hold an older version has dropped
 //     it or the ledger has a tombstone. Such changes settle in numbered rounds (Rounds).
-//   - Owners are told of a new piece before its writer is.
+//   - Owners are told of a new piece before its put is answered.
 package catalog
 
 import (
@@ -30,10 +30,10 @@ type Policy struct {
 
 	NoEviction, KeepSoftPinned, PreferLocal, OffloadOnEvict, StrictTenants bool
 
-	BufferedSinks bool // a flushed command may still be in this process, as with TLS
+	BufferedSinks bool // set if a flushed command may still be buffered in this process, as with TLS
 }
 
-// Catalog is the state of one pool.
+// Catalog is a master's in-memory state of one pool. It is not safe for concurrent use.
 type Catalog struct {
 	index
 	policy Policy
@@ -41,11 +41,11 @@ type Catalog struct {
 	now    time.Duration
 
 	groups   groups
-	tenants  []*tenant // by ID; nil for those that were released
+	tenants  []*tenant // indexed by ID; nil for tenants that were released
 	byName   map[string]*tenant
 	counters info.Counters
 	counts   struct{ objects, bytes, soft, hard, degraded int64 }
-	wipes    []*Wipe // that are running
+	wipes    []*Wipe // the running wipes
 	watches  []*Watch
 
 	Clients      Clients
@@ -58,10 +58,10 @@ type Catalog struct {
 	ages         ages
 	tenantsSwept time.Duration
 
-	layout protocol.Layout // scratch
+	layout protocol.Layout // scratch space for encodeLayout
 }
 
-// New returns a catalog without objects, which waits for the segments of the ledger.
+// New returns a catalog without objects, which waits for the ledger's segments to mount.
 func New(policy Policy, l *ledger.Ledger, seed uint64) *Catalog {
 	c := &Catalog{policy: policy, ledger: l, groups: groups{}, byName: map[string]*tenant{}}
 	c.index.init()
@@ -80,7 +80,7 @@ func (c *Catalog) Close() { c.eachSlab((*slab.Bytes).Close) }
 // Advance sets the time, which starts at 0 and never goes back.
 func (c *Catalog) Advance(now time.Duration) { c.now = now }
 
-// Tick ends what has expired, and does a bounded amount of eviction and repair. It reports whether more of that is waiting.
+// Tick ends what has expired, and does a bounded amount of eviction and repair. It reports whether more such work remains.
 func (c *Catalog) Tick() (busy bool) {
 	c.Clients.expire()
 	c.Owners.purgeSome()
@@ -98,7 +98,7 @@ func (c *Catalog) Tick() (busy bool) {
 	return logging || c.evictor.active || c.copier.busy() || len(c.Owners.leaving) > 0
 }
 
-// SetQuota changes a quota. It is durable after the round that it returns.
+// SetQuota changes a quota, and returns the round after which the change is durable.
 func (c *Catalog) SetQuota(tenant string, bytes int64) uint64 {
 	c.ledger.SetQuota(tenant, bytes)
 	return c.Rounds.Next()
@@ -108,11 +108,11 @@ func (c *Catalog) SetQuota(tenant string, bytes int64) uint64 {
 type Key struct {
 	Bytes []byte
 	Hash  uint64 // ledger.KeyHash
-	Size  uint64 // of a put
+	Size  uint64 // the size of the value, in a put
 	Group uint64
 }
 
-// handle names an object that may be freed meanwhile.
+// handle refers to an object that may be freed while the handle is kept. The version tells whether the record has been reused.
 type handle struct {
 	id      ref
 	version uint64

@@ -2,16 +2,16 @@ package catalog
 
 import "iter"
 
-// census is the replicas of one stripe.
+// census summarizes where the replicas of one stripe are. Draining segments count only for readable and source.
 type census struct {
 	stripe         uint32
-	taken          []int      // memory segments that have it or are getting it, and stay in the pool
-	live           int        // of those
-	answering      int        // of the live ones: their owners are not slow
-	onDisk, toDisk bool       // of the disks that stay in the pool
-	devices        []*segment // block devices that have it or are getting it
-	readable       bool       // an owner that is not slow has it, in either tier
-	source         *Owner     // has it in memory
+	taken          []int      // the memory segments that have the stripe or are fetching it, as indices into placer.views
+	live           int        // how many of those have a readable replica
+	answering      int        // how many of the live ones have an owner that is not slow
+	onDisk, toDisk bool       // some disk has the stripe; some disk is fetching it
+	devices        []*segment // the block devices that have the stripe or are fetching it
+	readable       bool       // an owner that is not slow has the stripe, in memory or on a disk
+	source         *Owner     // an owner that has the stripe in memory, or nil
 }
 
 // censuses yields the census of each stripe that has a replica, in one pass. The caller may add replicas to the current stripe.
@@ -31,7 +31,8 @@ func (c *Catalog) census(o *object, stripe uint32) census {
 	return n
 }
 
-// censusFrom counts from a replica on, and returns the first one of a later stripe.
+// censusFrom takes the census of a stripe, walking the object's replicas from rid. It also returns the first replica of a later stripe, or
+// 0.
 func (c *Catalog) censusFrom(rid ref, stripe uint32) (n census, next ref) {
 	for n.stripe = stripe; rid != 0 && c.replicas.At(rid).index <= stripe; rid = c.replicas.At(rid).next {
 		if r := c.replicas.At(rid); r.index == stripe && (r.state == live || r.state == filling) {

@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// Clients has the sessions, and the leases and puts of each.
+// Clients holds the sessions of all clients, with their leases and open puts.
 type Clients struct {
 	c        *Catalog
 	sessions map[uint64]*Client
@@ -15,20 +15,20 @@ type Clients struct {
 	spare    []*hold
 }
 
-// Client is a session.
+// Client is the master's record of one client's session.
 type Client struct {
 	id     uint64
 	tenant *tenant
 	name   string
 	heard  time.Duration
 	holds  map[uint64]*hold
-	closed bool // only its leases are left, until they expire
+	closed bool // the connection has ended, and only its leases remain until they expire
 }
 
 // hold is what one Lookup has leased, or one Begin has reserved.
 type hold struct {
-	objects []ref // of a put: by position in the request, and 0 once it has ended
-	puts    int   // that are open
+	objects []ref // for a put, indexed by position in the request, and 0 once that put has ended
+	puts    int   // the number of puts that are still open
 	replace bool
 }
 
@@ -47,7 +47,7 @@ func (x *Clients) Open(tenant, name string) (*Client, error) {
 	return cl, nil
 }
 
-// ID names the session in requests.
+// ID returns the number that identifies the session in requests.
 func (cl *Client) ID() uint64 { return cl.id }
 
 // Tenant returns the name and the ledger.TenantHash of the client's tenant. It needs no lock.
@@ -67,7 +67,7 @@ func (x *Clients) Resume(h *protocol.Header) *Client {
 	return cl
 }
 
-// Heartbeat ends the holds up to newest that are not open. open is sorted.
+// Heartbeat ends the client's holds up to newest that are not listed in open, which must be sorted.
 func (x *Clients) Heartbeat(cl *Client, newest uint64, open []uint64) {
 	for id := range cl.holds {
 		if _, found := slices.BinarySearch(open, id); id <= newest && !found {
@@ -113,7 +113,7 @@ func (x *Clients) newHold() *hold {
 	return h
 }
 
-// keep registers a hold, unless it is empty.
+// keep registers h under id, and ends any earlier hold with that id. An empty hold is recycled instead.
 func (x *Clients) keep(cl *Client, id uint64, h *hold, empty bool) {
 	if x.end(cl, id); empty {
 		x.recycle(h)

@@ -11,46 +11,47 @@ import (
 )
 
 const (
-	// An owner runs at most so many fetches into each tier, and starts none beyond so many bytes.
+	// An owner gets no new fetch into a tier while this many fetches, or this many bytes, are in flight there.
 	maxFetches    = 32
 	maxFetchBytes = 64 << 20
 	// maxBatchedFetches replaces maxFetches for memory whose owner fetches in batches.
 	maxBatchedFetches = 512
 
-	fetchPause    = 100 * time.Millisecond // after a fetch has failed
-	diskPause     = time.Second            // after a disk has failed
+	fetchPause    = 100 * time.Millisecond // the pause of all restores after a fetch into memory has failed
+	diskPause     = time.Second            // how long a disk gets no fetches after one has failed
 	diskLimitTime = 10 * time.Second       // how long a disk that was full keeps its lower limit
-	retryPeriod   = 100 * time.Millisecond // of the copies that could not start
-	stallTime     = 5 * time.Second        // a tier whose fetches do not end for so long gets no more
+	retryPeriod   = 100 * time.Millisecond // how often the copies that could not start are retried
+	stallTime     = 5 * time.Second        // a tier gets no more fetches if none has ended for this long
 )
 
-// copier has owners copy stripes: to restore replicas, to offload them to a disk, and to promote them from one.
+// copier directs the owners to copy stripes: to restore lost replicas, to offload stripes to a disk, and to promote them from a disk to
+// memory.
 type copier struct {
 	c                  *Catalog
 	restores, offloads backlog
 	devices            backlog
 	pausedUntil        time.Duration
 	retried            time.Duration
-	cursor             ref // of the scan for objects that need something; 0 without one
+	cursor             ref // the next object of the scan that rescan starts; 0 if no scan is running
 }
 
 func (x *copier) init(c *Catalog) {
 	x.c, x.restores.member, x.offloads.member, x.devices.member = c, toRestore, toOffload, toDevices
 }
 
-// load is the running fetches into one tier of an owner.
+// load counts the running fetches into one tier of an owner.
 type load struct {
 	fetches int
 	bytes   uint64
 	batched bool
-	moved   time.Duration // when the first one began, or the latest one ended
+	moved   time.Duration // the last progress: when the first fetch began, or the latest one ended
 }
 
 func (l *load) full() bool {
 	return l.fetches >= maxBatchedFetches || l.fetches >= maxFetches && !l.batched || l.bytes >= maxFetchBytes
 }
 
-// stalled reports whether a segment should get no copies now, because they would not end.
+// stalled reports whether a segment should get no copies now, because it is slow, has just failed, or makes no progress.
 func (x *copier) stalled(s *segment) bool {
 	return s.owner.slow || x.c.now < s.pausedUntil || s.load().fetches > 0 && x.c.now-s.load().moved > stallTime
 }
@@ -71,7 +72,7 @@ func (x *copier) notePut(id ref, o *object) {
 	x.pumpDisks()
 }
 
-// pumpDisks begins with the devices, because a replica there makes an offload needless.
+// pumpDisks starts queued copies to disks. Replicas on block devices go first, because one of those makes an offload unnecessary.
 func (x *copier) pumpDisks() {
 	x.devices.pump(&x.c.index, x.toDevices)
 	x.offloads.pump(&x.c.index, x.offload)
@@ -97,7 +98,8 @@ func (x *copier) noteDiskHit(id ref, o *object) {
 	}
 }
 
-// rescan follows a change of the segments, after which other copies may be needed or possible.
+// rescan retries all waiting copies, and starts a scan of all objects. Call it when the set of segments has changed, since other copies may
+// be needed or possible then.
 func (x *copier) rescan() {
 	x.cursor = 1
 	x.restores.wake()
@@ -105,7 +107,7 @@ func (x *copier) rescan() {
 	x.devices.wake()
 }
 
-// scan tries some of the copies again that could not start, and takes a step of the scan that follows rescan.
+// scan retries some of the copies that could not start, and takes one step of the scan that rescan has started.
 func (x *copier) scan() {
 	c := x.c
 	if c.now-x.retried >= retryPeriod {
@@ -135,13 +137,14 @@ func (x *copier) pump() {
 	if x.c.Owners.Recovering() {
 		return
 	}
-	if x.c.now >= x.pausedUntil && x.c.Owners.recovered { // until then, a replica may only not be reported yet
+	if x.c.now >= x.pausedUntil && x.c.Owners.recovered { // during a recovery, a missing replica may just not have been reported yet
 		x.restores.pump(&x.c.index, x.restore)
 	}
 	x.pumpDisks()
 }
 
-// restore gives every stripe of an object its replicas in memory. It never evicts the last replica of another object.
+// restore starts the copies that give every stripe of an object its wanted replicas in memory. It never evicts the last replica of another
+// object.
 func (x *copier) restore(id ref) (result outcome) {
 	c, o := x.c, x.c.objects.At(id)
 	if o.flags&(degraded|promoted) == 0 {
@@ -162,12 +165,12 @@ func (x *copier) restore(id ref) (result outcome) {
 		result = impossible
 	}
 	if o.flags, o.hits = o.flags&^promoted, 0; o.flags&degraded == 0 {
-		return started // the next gets ask for the promotion again
+		return started // a failed promotion is not retried; later gets request it again
 	}
 	return result
 }
 
-// withinQuota reports whether the tenant of an object has room for one more replica, and makes that room for a promotion.
+// withinQuota reports whether an object's tenant has room in its quota for one more replica. For a promotion it first evicts to make room.
 func (x *copier) withinQuota(o *object) bool {
 	t := x.c.tenants[o.tenant]
 	quota := x.c.quota(t)
@@ -175,7 +178,7 @@ func (x *copier) withinQuota(o *object) bool {
 		return true
 	}
 	if t.used+o.size > quota && o.flags&promoted != 0 {
-		o.readers++ // it must not make room for itself
+		o.readers++ // keeps the eviction from choosing this object
 		x.c.evictor.fromTenant(t, t.used+o.size-quota, Demand, true)
 		o.readers--
 	}
@@ -210,7 +213,8 @@ func (x *copier) restoreStripe(id ref, n *census) outcome {
 	return result
 }
 
-// toMemory starts one more replica of a stripe for an administrator, in one of the given segments if there are any. It evicts like a put.
+// toMemory starts one more replica of a stripe for Replicate. If only is not empty, the replica goes to one of those segments. It evicts
+// like a put.
 func (x *copier) toMemory(id ref, stripe uint32, only []int) outcome {
 	c, o := x.c, x.c.objects.At(id)
 	n := c.census(o, stripe)
@@ -233,9 +237,9 @@ func (x *copier) copyTo(id ref, stripe uint32, short shortage, fits bool) outcom
 		return x.fetch(id, stripe, short.segment)
 	}
 	o := x.c.objects.At(id)
-	o.readers++ // it must not make room for itself
+	o.readers++ // keeps the eviction from choosing this object
 	defer func() { o.readers-- }()
-	short.hole = short.bytes // unlike a put, a copy cannot take smaller stripes
+	short.hole = short.bytes // unlike a put, a copy cannot fall back to smaller stripes
 	if x.c.evictor.makeRoom(short, Demand) {
 		return blocked
 	}
@@ -250,7 +254,7 @@ func (x *copier) offload(id ref) outcome {
 	return x.offloadStripes(id)
 }
 
-// offloadStripes copies the stripes that no disk has, or only one that is being drained.
+// offloadStripes copies to disks those stripes of an object that are on no disk, or only on a draining one.
 func (x *copier) offloadStripes(id ref) outcome {
 	c, o := x.c, x.c.objects.At(id)
 	if o.state != complete || len(c.Owners.disks) == 0 {
@@ -276,7 +280,7 @@ func (x *copier) toDisk(id ref, n *census, s *segment) outcome {
 		return impossible
 	case !n.readable || x.stalled(s):
 		return stalled
-	case c.Rounds.show(o) != 0: // a disk gets only what no older version can outlive
+	case c.Rounds.show(o) != 0: // a disk gets an object only once the removal of its older versions is final
 		return unsettled
 	case s.load().full():
 		return blocked
@@ -293,9 +297,9 @@ func (x *copier) toDisk(id ref, n *census, s *segment) outcome {
 	return x.fetch(id, n.stripe, s)
 }
 
-// chooseDisk prefers a disk that works, then one with room, then one of the owner who has the stripe, then the least busy one, then the
-// emptiest or that with the oldest object. With newDevice it takes only a block device that lacks the stripe, and with names only
-// a disk of those clients.
+// chooseDisk returns the best disk for a stripe, or nil. The criteria, most important first: the disk is not stalled; it has room; its
+// owner has the stripe in memory; it has the fewest fetches; it is the emptiest, or has the oldest object. With newDevice, only a block
+// device that lacks the stripe qualifies. If names is not empty, only the disks of those clients qualify.
 func (x *copier) chooseDisk(n *census, bytes uint64, newDevice bool, names []string) (found *segment) {
 	best := 0
 	for _, s := range x.c.Owners.disks {
@@ -307,7 +311,7 @@ func (x *copier) chooseDisk(n *census, bytes uint64, newDevice bool, names []str
 			continue
 		}
 		score := 1 + maxFetches - s.load().fetches
-		if n.source != nil && string(s.owner.address) == string(n.source.address) { // its memory and its disk have a connection each
+		if n.source != nil && string(s.owner.address) == string(n.source.address) { // by address, because each tier has its own Owner
 			score += 2 * maxFetches
 		}
 		if s.diskUsed+bytes <= s.diskLimit {
@@ -323,7 +327,8 @@ func (x *copier) chooseDisk(n *census, bytes uint64, newDevice bool, names []str
 	return found
 }
 
-// roomier compares two disks that both have room for so many bytes, or both have not.
+// roomier reports whether disk a is a better target than b. If bytes fit, that is the disk with more free space, and otherwise the one with
+// the older object. The bytes must fit on both disks, or on neither.
 func (x *copier) roomier(a, b *segment, bytes uint64) bool {
 	if a.diskUsed+bytes <= a.diskLimit {
 		return a.diskLimit-a.diskUsed > b.diskLimit-b.diskUsed
@@ -331,7 +336,7 @@ func (x *copier) roomier(a, b *segment, bytes uint64) bool {
 	return x.c.evictor.oldest(a) < x.c.evictor.oldest(b)
 }
 
-// fetch has the owner of a segment with room copy a stripe into it.
+// fetch tells the owner of a segment to copy a stripe into it. The segment must have room.
 func (x *copier) fetch(id ref, stripe uint32, s *segment) outcome {
 	c, o := x.c, x.c.objects.At(id)
 	piece := protocol.PieceID{Version: o.version, Index: stripe}
@@ -358,7 +363,7 @@ func (x *copier) fetch(id ref, stripe uint32, s *segment) outcome {
 	return started
 }
 
-// endFetch returns the object of a fetch, whose reader the caller must release.
+// endFetch removes a fetch from its segment, and returns its object. The caller must decrement that object's readers.
 func (x *copier) endFetch(s *segment, piece protocol.PieceID) ref {
 	id := x.c.replicas.At(s.fetches[piece]).object
 	delete(s.fetches, piece)
@@ -405,7 +410,7 @@ func (x *copier) failed(id ref, s *segment, piece protocol.PieceID, status proto
 				c.Suspect(r.segment, piece)
 			}
 		}
-	case s.Disk && status == protocol.NoSpace: // its file system is full, so its capacity is lowered
+	case s.Disk && status == protocol.NoSpace: // its file system is full, so lower its capacity for a while
 		s.diskLimit, s.limitedUntil = min(s.diskLimit, s.diskUsed-s.diskUsed/32), c.now+diskLimitTime
 	case s.Disk:
 		s.pausedUntil = c.now + diskPause

@@ -7,19 +7,19 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// A segment that leaves may have millions of replicas, so they are taken out of the index a few at a time (purged). Until then the
-// segment belongs to an owner that never answers, the ledger assumes that it may hold any key, and a request purges the objects that
-// it names first.
+// A segment that leaves may have millions of replicas, so they are taken out of the index a few at a time (purged). Until that is done, the
+// segment belongs to a dummy owner that never answers, and the ledger assumes that it may hold any key. A request first purges the objects
+// that it names.
 
-// nowhere is the sink of such an owner.
+// nowhere is the Sink of that dummy owner. It discards all commands.
 type nowhere struct{}
 
 func (nowhere) Send(*protocol.Message) {}
 func (nowhere) Flush()                 {}
 func (nowhere) Close()                 {}
 
-// leave begins to take a segment out of the index. withdrawn says that its owner has done that, and so has given up memory for
-// good, and saves nothing to a disk. Unless the segment is gone, the ledger learns which keys it may hold.
+// leave begins to take a segment out of the index. withdrawn is true if its owner has unmounted it. Withdrawn memory is gone for good, and
+// nothing is saved to a withdrawn disk. For a segment that may return, the ledger learns which keys it may hold.
 func (x *Owners) leave(s *segment, withdrawn bool) {
 	c, w, gone := x.c, s.owner, withdrawn && !s.Disk
 	x.endReport(s)
@@ -56,7 +56,7 @@ func (x *Owners) leave(s *segment, withdrawn bool) {
 		c.ledger.Left(s.Segment, filter, wipes, c.now)
 		c.Rounds.buryAll()
 	}
-	if s.Device { // its replicas are made again on the others
+	if s.Device { // recreate its replicas on the other devices
 		c.copier.rescan()
 	}
 	for _, id := range fetched {
@@ -69,7 +69,7 @@ func (x *Owners) leave(s *segment, withdrawn bool) {
 	x.purgeSome()
 }
 
-// purgeSome purges a bounded number of objects, and finishes the departures that have none left.
+// purgeSome purges a bounded number of replicas, and finishes the departure of each segment that has none left.
 func (x *Owners) purgeSome() {
 	c := x.c
 	for budget := x.purgeStep; len(x.leaving) > 0; {
@@ -109,7 +109,7 @@ func (c *Catalog) purge(id ref) (freed int) {
 	return freed
 }
 
-// current is find for a request: the object has no replica in a segment that has left.
+// current is like find, but first purges the object, so that it has no replica in a segment that has left. Requests must use it.
 func (c *Catalog) current(tenant uint16, k *Key) (ref, *object) {
 	id, o := c.find(tenant, k)
 	if o != nil && len(c.Owners.leaving) > 0 {

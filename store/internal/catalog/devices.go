@@ -28,9 +28,9 @@ func (x *copier) toDevices(id ref) (result outcome) {
 	return result
 }
 
-// admitToDevices refuses a put whose replicas on block devices could not even begin.
+// admitToDevices refuses a put with device replicas if the pool has no block device, or too little space on them besides hard pins.
 func (c *Catalog) admitToDevices(t *tenant, k *Key) protocol.Status {
-	if slices.ContainsFunc(c.ledger.Absent(), func(s *ledger.Segment) bool { return s.Disk }) { // it may be a device, and return
+	if slices.ContainsFunc(c.ledger.Absent(), func(s *ledger.Segment) bool { return s.Disk }) { // an absent disk may be a device
 		return protocol.OK
 	}
 	status, room := protocol.NoDevice, uint64(0)

@@ -29,23 +29,24 @@ type Drain struct {
 	options      DrainOptions
 	evictFrom    time.Duration
 	evictedBytes uint64
-	stuck        int    // replicas that the cursors have passed, because nothing could take them
-	starved      bool   // the last step has ended at a replica that waits for free space
-	marks        []Mark // that follow the Drained commands; nil until the segments are empty
+	stuck        int    // the number of replicas that were skipped, because no segment could take them
+	starved      bool   // the last step stopped at a replica that waits for free space
+	marks        []Mark // one after each Drained command; nil until the segments are empty
 
-	only   []int // the memory of the targets
-	window []ref // scratch
+	only   []int // the memory segments of options.Targets, as indices into placer.views
+	window []ref // the replicas that the current step visits
 }
 
 // DrainOptions modify a drain.
 type DrainOptions struct {
 	Targets   []string      // unless it is empty, only the clients with these names take objects
-	SpaceWait time.Duration // for how long it evicts nothing
-	Leaving   bool          // what stays is lost, so the wait is also for a first segment that could take it
+	SpaceWait time.Duration // how long to wait for free space before evicting
+	Leaving   bool          // the owner is leaving, so wait even if no segment could take the objects yet
 	DiskOnly  bool          // empty only the memory, and only onto disks
 }
 
-// NewDrain closes the segments with the given names or IDs. Cancel must follow unless Step succeeds.
+// NewDrain closes the segments with the given names or IDs to new objects, and begins to drain them. Unless Step succeeds, the caller must
+// call Cancel.
 func (c *Catalog) NewDrain(names []string, options DrainOptions) (*Drain, error) {
 	d := &Drain{c: c, options: options, evictFrom: c.now + options.SpaceWait}
 	for _, name := range names {
@@ -103,7 +104,7 @@ func (d *Drain) findTargets() error {
 	return nil
 }
 
-// rewind has the next steps begin with the most recently used replicas again.
+// rewind makes the next step start again from the most recently used replicas.
 func (d *Drain) rewind() {
 	d.stuck = 0
 	for _, s := range d.segments {
@@ -186,7 +187,7 @@ func (d *Drain) Unfinished() error {
 	return &protocol.RemoteError{Status: protocol.Unavailable, Text: "the drain has run out of time: " + d.summary() + "; give it longer"}
 }
 
-// summary says what stays in the segments, and what was evicted.
+// summary describes what remains in the segments, and what was moved and evicted.
 func (d *Drain) summary() string {
 	var memory, disks, pinned int
 	for _, s := range d.segments {
@@ -200,12 +201,12 @@ func (d *Drain) summary() string {
 		memory, disks, pinned, d.Moved, d.Evictions())
 }
 
-// Evictions describes what the pool has lost.
+// Evictions describes the number and size of the objects that the drain has evicted.
 func (d *Drain) Evictions() string {
 	return fmt.Sprintf("%d objects (%s)", d.Evicted, bytesize.Text(int64(d.evictedBytes)))
 }
 
-// fillWindow lists the next replicas behind the cursors. It merges the lists of all segments, so that their order is one.
+// fillWindow fills d.window with the next replicas after the lists' cursors. It merges the lists of all segments by pin and last use.
 func (d *Drain) fillWindow() {
 	c, next := d.c, make([]ref, len(d.segments))
 	d.window = d.window[:0]
@@ -229,14 +230,15 @@ func (d *Drain) fillWindow() {
 	}
 }
 
-// visit vacates the replicas of the next window. While one waits for free space, those behind it do not take any.
+// visit vacates the replicas of the next window. It stops at one that waits for free space, so that less important ones do not take that
+// space.
 func (d *Drain) visit() {
 	c := d.c
 	d.fillWindow()
 	d.starved = false
 	for _, rid := range d.window {
 		r := c.replicas.At(rid)
-		if r.state != live { // an eviction has taken it meanwhile
+		if r.state != live { // it was evicted meanwhile
 			continue
 		}
 		s, o, before := c.segmentOf(r), c.objects.At(r.object), c.counts
@@ -303,7 +305,7 @@ func (d *Drain) replace(rid ref, n *census) outcome {
 	switch {
 	case same == copying || other == copying:
 		return blocked
-	case survives && (o.pin != info.HardPin || s.Disk || same == noTarget): // a further copy is not worth another object
+	case survives && (o.pin != info.HardPin || s.Disk || same == noTarget): // do not evict another object just for an extra copy
 		return started
 	case c.now < d.evictFrom && (d.options.Leaving || same != noTarget || other != noTarget):
 		d.starved = true
@@ -328,9 +330,9 @@ func (d *Drain) replace(rid ref, n *census) outcome {
 type attempt uint8
 
 const (
-	copying   attempt = iota // the copy runs, or will once other copies or an eviction have ended
+	copying   attempt = iota // the copy is running, or will start once other copies or an eviction have ended
 	noTarget                 // no segment could hold the stripe
-	noRoom                   // none is free, or none can be freed
+	noRoom                   // no space is free, or none can be freed
 	onlyNewer                // room could be made only by evicting objects that should outlast this one
 )
 
@@ -369,7 +371,7 @@ func (d *Drain) crowds(o *object, bytes uint64) bool {
 	return o.pin != info.HardPin && !p.NoEviction && float64(capacity-available+bytes) > (p.HighWatermark-p.EvictionRatio)*float64(capacity)
 }
 
-// toDisk copies a stripe to the disk of a target, and to a block device if it lacks replicas on those.
+// toDisk copies a stripe to the disk of a target. It prefers a block device if the object lacks device replicas.
 func (d *Drain) toDisk(id ref, n *census, evict bool) attempt {
 	c, o := d.c, d.c.objects.At(id)
 	bytes := c.diskBytes(o, n.stripe)
@@ -389,7 +391,7 @@ func (d *Drain) toDisk(id ref, n *census, evict bool) attempt {
 	return attemptOf(c.copier.toDisk(id, n, s))
 }
 
-// outlasts reports whether an object could be evicted, and would be so before all that a segment can evict.
+// outlasts reports whether everything that segment s could evict should be kept longer than o, so that o should be evicted instead.
 func (e *evictor) outlasts(s *segment, o *object) bool {
 	oldest := e.oldest(s)
 	return !e.c.policy.NoEviction && oldest != math.MaxInt64 && oldest > e.rank(o)

@@ -8,21 +8,21 @@ import (
 	"github.com/serry-project/serry/store/info"
 )
 
-// Urgency says what an eviction may take. It grows while a put waits.
+// Urgency determines which objects an eviction may take. It rises while a put waits.
 type Urgency uint8
 
 // The urgencies.
 const (
-	background Urgency = iota // unpinned objects that nobody is about to read, and that are on a disk if there is one
+	background Urgency = iota // unpinned objects that no client is about to read; they are offloaded first if there is a disk
 	Demand                    // also soft-pinned ones, if there are no others
-	Force                     // also those that a client has asked for
-	Desperate                 // also those that are not on a disk yet
+	Force                     // also objects that a client has found with Exist, and not read yet
+	Desperate                 // also objects that are not on a disk yet
 )
 
 const (
 	// maxSkips bounds the objects that one eviction passes over.
 	maxSkips = 128
-	// neededTime is how long restores leave a segment alone after an eviction from it, so that they do not take what was freed for puts.
+	// neededTime is how long restores avoid a segment after an eviction from it, so that they do not take what was freed for puts.
 	neededTime = 5 * time.Second
 )
 
@@ -30,21 +30,21 @@ const (
 type evictor struct {
 	c        *Catalog
 	active   bool // the pool has passed its high watermark, and is not back below the low one
-	demanded bool // puts have filled the pool, and not copies, which must not cause evictions
-	cursor   ref  // of findEndedPins
+	demanded bool // a put has reserved space; only then may eviction start, because copies must not cause it
+	cursor   ref  // the last object that findEndedPins has visited
 }
 
-// sweep is one eviction.
+// sweep holds the parameters and the progress of one eviction from a segment or a tenant.
 type sweep struct {
 	lists   *[pins]list
 	which   int
 	disk    bool
 	urgency Urgency
-	bytes   uint64 // to free
-	objects int    // at most
+	bytes   uint64 // how many bytes to free
+	objects int    // the most objects that it may still evict
 
-	segment *segment // unless nil, only this one lacks room, so objects keep their other replicas
-	hole    uint64   // as in shortage
+	segment *segment // if not nil, only this segment lacks room, so objects keep their other replicas
+	hole    uint64   // hole and spare are as in shortage
 	spare   bool
 
 	freed      uint64
@@ -57,7 +57,7 @@ func (e *evictor) batchBytes() uint64 {
 
 func (e *evictor) objectOf(rid ref) *object { return e.c.objects.At(e.c.replicas.At(rid).object) }
 
-// pinEnded counts from the report of an object whose last use is not known.
+// pinEnded reports whether an object's soft pin has expired. If its last use is unknown, the pin counts from when an owner reported it.
 func (e *evictor) pinEnded(o *object) bool {
 	since := o.used
 	if o.flags&adopted != 0 {
@@ -66,8 +66,8 @@ func (e *evictor) pinEnded(o *object) bool {
 	return e.c.now-since > time.Duration(o.pinTime)*time.Second
 }
 
-// findEndedPins visits a few objects, and moves those whose soft pin has ended to where eviction looks. Pins differ in length, so
-// the least recently used one need not end first.
+// findEndedPins visits a few objects, and moves those whose soft pin has expired to the end of their lists, where eviction looks. Pins
+// differ in length, so the least recently used one need not expire first.
 func (e *evictor) findEndedPins() {
 	c := e.c
 	for n := min(scanStep/4, c.objects.End()-1); n > 0 && c.counts.soft > 0; n-- {
@@ -87,7 +87,7 @@ func (e *evictor) findEndedPins() {
 	}
 }
 
-// rank orders objects by when they are evicted. It is math.MaxInt64 for one that never is.
+// rank returns an object's position in the order of eviction, lowest first. It is math.MaxInt64 for an object that is never evicted.
 func (e *evictor) rank(o *object) int64 {
 	switch {
 	case o.pin == info.NoPin || o.pin == info.SoftPin && e.pinEnded(o):
@@ -98,7 +98,7 @@ func (e *evictor) rank(o *object) int64 {
 	return math.MaxInt64
 }
 
-// oldest is the rank of what a segment would lose next, or math.MaxInt64 if it has nothing to evict.
+// oldest returns the rank of the object that a segment would evict next, or math.MaxInt64 if it has nothing to evict.
 func (e *evictor) oldest(s *segment) int64 {
 	age := int64(math.MaxInt64)
 	for i := range hardPinned {
@@ -120,7 +120,7 @@ func (e *evictor) oldestOf(segments []*segment) (found *segment) {
 	return found
 }
 
-// background keeps some memory free, so that puts need not wait. It evicts at most so many objects.
+// background keeps some memory free, so that puts need not wait. The argument limits the number of objects that it evicts.
 func (e *evictor) background(objects int) {
 	p := &e.c.policy
 	for objects > 0 {
@@ -150,7 +150,7 @@ func (e *evictor) makeRoom(short shortage, u Urgency) bool {
 	}
 	s.neededUntil = e.c.now + neededTime
 	x := sweep{lists: &s.lists, urgency: u, bytes: short.bytes - s.freeing, objects: scanStep, segment: s, hole: short.hole, spare: short.spare}
-	if u >= Force { // the next puts should not wait as long
+	if u >= Force { // free extra space, so that the next puts do not wait as long
 		x.bytes = max(x.bytes, e.batchBytes())
 	}
 	e.run(&x)
@@ -200,10 +200,10 @@ func (e *evictor) run(x *sweep) {
 	}
 }
 
-// pass evicts unpinned objects and those whose soft pin has ended, or else soft-pinned ones.
+// pass makes one pass of a sweep. It evicts unpinned objects and those whose soft pin has expired, or soft-pinned ones if soft is set.
 func (e *evictor) pass(x *sweep, soft bool) {
 	c := e.c
-	var passed [pins]ref // the last replica of each list that stays where it is
+	var passed [pins]ref // for each list, the last replica that was skipped and left in place
 	next := func(list int) ref {
 		if passed[list] != 0 && c.replicas.At(passed[list]).state == live {
 			return c.replicas.At(passed[list]).links[x.which].prev
@@ -221,7 +221,7 @@ func (e *evictor) pass(x *sweep, soft bool) {
 		id, o := c.replicas.At(rid).object, e.objectOf(rid)
 		switch {
 		case x.urgency == background && float64(o.size) > float64(c.placer.capacity)*(1-c.policy.HighWatermark+c.policy.EvictionRatio):
-			return // it would free far more than was asked for, so it waits for a put that needs the space
+			return // evicting it would free far more than needed; leave it to a put that needs the space
 		case !e.redundant(x, o) && e.awaitsDisk(x, id, o):
 			passed[list], x.offloading = rid, true
 			skips++
@@ -240,7 +240,7 @@ func (e *evictor) pass(x *sweep, soft bool) {
 	}
 }
 
-// redundant reports whether the sweep is for one segment, and other memory has all that an object has there.
+// redundant reports whether the sweep can drop just o's replicas in x.segment, because each of those stripes is also in other memory.
 func (e *evictor) redundant(x *sweep, o *object) bool {
 	if x.segment == nil || o.wanted == 1 || e.c.policy.NoEviction {
 		return false
@@ -253,7 +253,7 @@ func (e *evictor) redundant(x *sweep, o *object) bool {
 	return true
 }
 
-// spared reports whether the sweep must leave an object alone, because it would take the last replica that can be read.
+// spared reports whether the sweep must skip an object, because x.spare is set and it would lose its last readable replica.
 func (e *evictor) spared(x *sweep, o *object) bool {
 	return x.spare && !e.redundant(x, o) && !e.onAnsweringDisks(o)
 }
@@ -289,7 +289,7 @@ func (e *evictor) inUse(x *sweep, o *object) bool {
 	return o.readers > 0 || x.urgency < Force && o.flags&promised != 0 && o.leased > e.c.now
 }
 
-// awaitsDisk starts the offload of an object that should not leave memory without it.
+// awaitsDisk reports whether an object must stay in memory until it has been offloaded to a disk. It starts that offload.
 func (e *evictor) awaitsDisk(x *sweep, id ref, o *object) bool {
 	return !x.disk && x.urgency < Desperate && o.flags&onDisk == 0 && e.c.copier.offload(id) < stalled
 }
@@ -308,7 +308,7 @@ func (e *evictor) evictGroup(x *sweep, id ref) {
 	}
 }
 
-// evict drops the replicas that an object has in one tier, and the rest of it if the other tier does not have it whole.
+// evict drops an object's replicas in the sweep's tier. If that leaves the object incomplete, it discards the whole object.
 func (e *evictor) evict(x *sweep, id ref) {
 	c := e.c
 	o, before := c.objects.At(id), x.freed

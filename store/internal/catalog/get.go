@@ -5,7 +5,7 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// fullResponse is the size from which a response leaves the remaining keys for later.
+// Once a response exceeds fullResponse bytes, the remaining keys get the status Later.
 const fullResponse = 1 << 20
 
 // Exist appends the results of protocol.Exist. Like the other requests, it returns the round to wait for before they are sent, or 0.
@@ -29,7 +29,7 @@ func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) 
 	return round
 }
 
-// Promote starts to copy those of the objects into memory that are not there, in the order of their keys.
+// Promote starts to copy into memory the objects that are only on a disk, in the order in which keys lists them.
 func (c *Catalog) Promote(cl *Client, keys []Key) {
 	for i := range keys {
 		if id, o := c.current(cl.tenant.id, &keys[i]); o != nil && o.flags&inMemory == 0 {
@@ -40,7 +40,7 @@ func (c *Catalog) Promote(cl *Client, keys []Key) {
 	c.copier.pump()
 }
 
-// reachable reports whether every stripe of an object is with an owner that is not silent.
+// reachable reports whether every stripe of an object has a live replica whose owner is not silent.
 func (c *Catalog) reachable(o *object) bool {
 	stripes := uint32(0)
 	for _, r := range c.replicasOf(o) {
@@ -96,7 +96,7 @@ func (c *Catalog) encodeLayout(o *object, state replicaState, out *codec.Encoder
 	l.Encode(out)
 }
 
-// Suspect has the owner of a replica check it, because a reader has found a wrong checksum.
+// Suspect asks the owner of a replica to verify it, after a reader has found a wrong checksum.
 func (c *Catalog) Suspect(number uint32, piece protocol.PieceID) {
 	if s := c.Owners.find(number); s != nil {
 		m := c.Owners.message(protocol.Verify, s)

@@ -43,7 +43,7 @@ func (x *Owners) withFaults(segments []info.Segment) []info.Segment {
 	return segments
 }
 
-// findDisk returns the index of the disk that an owner has at a path, or else of one that has left from there, or -1.
+// findDisk returns the index in segments of the disk that an owner has mounted at a path, or else of an absent disk that was there, or -1.
 func (x *Owners) findDisk(segments []info.Segment, w *Owner, path string) int {
 	for _, d := range x.disks {
 		if d.Path == path && string(d.Owner) == string(w.address) {

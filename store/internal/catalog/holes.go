@@ -9,11 +9,11 @@ import (
 	"github.com/serry-project/serry/store/internal/space"
 )
 
-// Evicting small objects in the order of their use frees scattered ranges, in which a larger stripe does not fit. So an eviction for
-// such a stripe takes an old object together with its neighbours in memory.
+// Evicting small objects in LRU order frees scattered ranges, in which a larger stripe does not fit. So an eviction for such a stripe
+// clears a hole: a contiguous range, with an old object and its neighbours in memory.
 
 const (
-	// granule is the range of a segment whose live replicas share one list.
+	// A segment's live replicas are also listed by address, with one list for each granule bytes.
 	granule = 64 << 10
 	// holeCandidates is how many of the least recently used replicas are compared as the start of a hole.
 	holeCandidates = 8
@@ -49,7 +49,7 @@ func (e *evictor) lastUse(x *sweep, start uint64, soft bool) (latest time.Durati
 	return latest, true
 }
 
-// chooseHole returns the replicas of the least recently used hole that starts at rid or at one of the next older replicas. If each
+// chooseHole returns the replicas in the least recently used hole that starts at rid, or at one of the next replicas in LRU order. If each
 // of those holes has an object that must stay, it returns rid alone.
 func (e *evictor) chooseHole(x *sweep, rid ref, soft bool) (victims []ref) {
 	c, best, start := e.c, time.Duration(math.MaxInt64), uint64(0)

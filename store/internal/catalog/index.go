@@ -11,59 +11,62 @@ import (
 	"github.com/serry-project/serry/store/internal/space"
 )
 
+// ref is the number of an object, a replica or a key in its slab. 0 means none.
 type ref = slab.Ref
 
 // object is one version of a key. It has no pointers, because it lives outside the heap.
 type object struct {
-	chain    ref // the next object of its bucket
+	chain    ref // the next object in its hash bucket
 	key      ref
 	hash     uint64
 	version  uint64
 	size     uint64
 	group    uint64
-	round    uint64 // it is not shown before this ticket is final
+	round    uint64 // the ticket that must be final before clients may see the object (see Rounds)
 	used     time.Duration
-	leased   time.Duration // until
+	leased   time.Duration // the time at which its lease ends
 	stripe   uint32
-	pinTime  uint32 // seconds
-	replicas ref    // the first; they are sorted by stripe
-	peers    links  // the ring of its group
-	readers  uint32 // leases and fetches; its memory is not reused while there are any
+	pinTime  uint32 // how long its soft pin lasts, in seconds
+	replicas ref    // the head of its list of replicas, which is sorted by stripe
+	peers    links  // links the objects of its group in a ring
+	readers  uint32 // the number of leases and fetches; its memory is not reused while there are any
 	keyBytes uint16
 	tenant   uint16
-	wanted   uint8 // replicas in memory
+	wanted   uint8 // the number of replicas that it should have in memory
 	pin      info.Pin
 	flags    flags
 	state    objectState
-	hits     uint8 // gets since it left memory
+	hits     uint8 // the number of gets since it left memory
 
-	onDevices uint8 // replicas that it should have on block devices
+	onDevices uint8 // the number of replicas that it should have on block devices
 }
 
+// objectState is the stage of an object's life.
 type objectState uint8
 
 const (
 	writing  objectState = 1 + iota // a put has reserved its space
 	complete                        // every stripe has a replica; a key has at most one such version
-	partial                         // the other stripes may be on segments that are away
-	dead                            // kept until its owners have dropped it
+	partial                         // some stripes are missing, and may be on segments that are away
+	dead                            // removed or replaced; kept until the owners have dropped its replicas
 )
 
+// flags are the boolean properties of an object.
 type flags uint16
 
 const (
 	indexed    flags = 1 << iota // it is in the hash table
-	inMemory                     // every stripe is
-	onDisk                       // every stripe is
+	inMemory                     // every stripe is in memory
+	onDisk                       // every stripe is on a disk
 	degraded                     // it should have more replicas in memory
 	offDevices                   // it should have more replicas on block devices
-	promised                     // a client was told that it exists, and has not read it yet
-	doubtful                     // an earlier master may not have removed its predecessors
+	promised                     // Exist has found it, and no client has read it since
+	doubtful                     // an earlier master may not have removed its older versions
 	promoted                     // it waits to be copied from a disk
-	toRestore                    // it is in that backlog
-	toOffload                    // it is in that backlog
-	toDevices                    // it is in that backlog
-	adopted                      // it has not been used since an owner reported it, which was at the time leased
+	toRestore                    // it is in copier.restores
+	toOffload                    // it is in copier.offloads
+	toDevices                    // it is in copier.devices
+	adopted                      // it has not been used since an owner reported it; the field leased holds that time
 )
 
 func (o *object) shape() protocol.Shape {
@@ -80,28 +83,30 @@ func (o *object) set(f flags, on bool) {
 type replica struct {
 	object   ref
 	next     ref
-	links    [3]links // bySegment, byTenant and byAddress
+	links    [3]links // indexed by bySegment, byTenant and byAddress
 	segment  uint32
 	index    uint32
 	checksum uint32
-	unit     uint32 // its offset, in space.Align bytes
+	unit     uint32 // its offset, in units of space.Align bytes
 	state    replicaState
 }
 
 func (r *replica) offset() uint64 { return uint64(r.unit) * space.Align }
 
+// replicaState is the stage of a replica's life. The order of the values matters, because code compares them.
 type replicaState uint8
 
 const (
-	reserved    replicaState = 1 + iota // a client writes it
-	filling                             // its owner fetches it
+	reserved    replicaState = 1 + iota // a client is writing it
+	filling                             // its owner is fetching it
 	live                                // it can be read
-	doomed                              // it is dropped once the owners know of its successor
+	doomed                              // it was replaced, and is dropped once the owners have confirmed the new version
 	dropping                            // its owner has been told to forget it
-	dropped                             // its space waits for the last reader
-	quarantined                         // its space waits until its writer is fenced
+	dropped                             // its owner has forgotten it; its space is freed after the last reader
+	quarantined                         // its put was abandoned; its space is freed once the writer is fenced
 )
 
+// links are the pointers of a node in a doubly linked list.
 type links struct{ prev, next ref }
 
 const (
@@ -110,18 +115,18 @@ const (
 	byAddress
 )
 
-// list has replicas, the most recently used first.
+// list is a doubly linked list of replicas, the most recently used first.
 type list struct {
 	head, tail ref
 	len        int
-	// cursor is a member, or 0 for before the first. In a segment that is being drained it is the last replica that has to stay, and
-	// elsewhere the last one that was sorted in.
+	// cursor is a replica in the list, or 0 for the position before the first. In a draining segment it is the last replica that could not
+	// be moved. Elsewhere it is the last one that sortIn has placed.
 	cursor ref
 }
 
 const (
 	keyUnit      = 16
-	splitBuckets = 64 // at a time, so that their cache misses overlap
+	splitBuckets = 64 // the number of buckets that are split together, so that their cache misses overlap
 )
 
 // index stores objects, their keys and their replicas. Its hash table grows by a few buckets at a time (linear hashing), so no insertion
@@ -129,11 +134,11 @@ const (
 type index struct {
 	objects  slab.Of[object]
 	replicas slab.Of[replica]
-	keys     [protocol.MaxKey/keyUnit + 1]slab.Bytes // by length
+	keys     [protocol.MaxKey/keyUnit + 1]slab.Bytes // one slab for each key length, rounded up to keyUnit
 	buckets  slab.Of[ref]
 	indexed  int
 
-	prefetched uint64 // keeps those loads from being optimized away
+	prefetched uint64 // the sum of the prefetching loads, which keeps the compiler from removing them
 }
 
 func (x *index) init() {
@@ -227,7 +232,8 @@ func (x *index) link(id ref) {
 	o.chain, *head = *head, id
 }
 
-// Prefetch loads what finding the keys will read. The loads do not depend on each other, so their cache misses overlap.
+// Prefetch loads the buckets and objects of keys into the CPU's cache. The loads do not depend on each other, so their cache misses
+// overlap.
 func (x *index) Prefetch(keys []Key) {
 	if len(keys) < 4 {
 		return
@@ -254,7 +260,7 @@ func (x *index) find(tenant uint16, k *Key) (ref, *object) {
 	return 0, nil
 }
 
-// newReplica adds a replica to an object. That is quickest for the lowest stripe.
+// newReplica adds a replica to an object. Adding stripes in descending order is fastest, because the list is searched from its head.
 func (x *index) newReplica(id ref, stripe uint32) (ref, *replica) {
 	at := &x.objects.At(id).replicas
 	for *at != 0 && x.replicas.At(*at).index < stripe {
@@ -332,7 +338,7 @@ func (x *index) toBack(l *list, which int, rid ref) {
 	}
 }
 
-// groups has one member of each group's ring.
+// groups maps the hash of each group to one member of its ring.
 type groups map[uint64]ref
 
 func (g groups) join(x *index, id ref) {

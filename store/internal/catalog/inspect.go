@@ -17,7 +17,7 @@ func (c *Catalog) describe(o *object) info.Object {
 	}
 }
 
-// Stat describes an object, if it exists, and returns the round to wait for before it is shown.
+// Stat describes an object, if it exists, and returns the round to wait for before a client may see the result.
 func (c *Catalog) Stat(tenant string, key []byte) (x info.Object, round uint64, found bool) {
 	_, o := c.findByName(tenant, key)
 	if o == nil {
@@ -35,7 +35,7 @@ func (c *Catalog) Stat(tenant string, key []byte) (x info.Object, round uint64, 
 	return x, c.Rounds.show(o), true
 }
 
-// Counters returns what has happened since the master began to lead.
+// Counters returns the counts of events since the master became the leader.
 func (c *Catalog) Counters() info.Counters { return c.counters }
 
 // Overview describes the pool, except for the master's address.

@@ -7,17 +7,17 @@ import (
 	"github.com/serry-project/serry/store/internal/ledger"
 )
 
-// logPeriod is how often the new keys of owners with disks go to the journal. A crash loses the record of the last ones.
+// logPeriod is how often the new keys of owners with disks are written to the journal. A crash loses the keys logged since the last write.
 const logPeriod = time.Second
 
 // keyLogger keeps the ledger's logs of keys up to date, and rebuilds them from the index in bounded steps.
 type keyLogger struct {
 	c       *Catalog
 	flushed time.Duration
-	cursor  ref // the next replica of a rebuild; 0 without one
+	cursor  ref // the next replica that the rebuild visits; 0 if no rebuild is running
 }
 
-// step reports whether a rebuild is under way.
+// step flushes the logs if that is due, and takes one step of a rebuild. It reports whether a rebuild is still running.
 func (x *keyLogger) step() (busy bool) {
 	c := x.c
 	if c.now-x.flushed >= logPeriod {
@@ -46,16 +46,16 @@ func (x *keyLogger) step() (busy bool) {
 
 func (x *keyLogger) pieces(record *ledger.Segment) int { return x.c.Owners.byID[record.ID].pieces() }
 
-// pieces counts its replicas in any state.
+// pieces returns the number of the segment's replicas, in any state.
 func (s *segment) pieces() int { return s.copies() + s.inactive.len }
 
-// LastChanges returns what a master writes when it has stopped. That includes which keys each segment has, so that the next master
-// needs no tombstones for other keys while it waits for one. Only Close may follow.
+// LastChanges returns the journal changes that a master writes when it stops. They record which keys each segment has, so that the next
+// master needs no tombstones for other keys while it waits for a segment. Only Close may be called afterwards.
 func (c *Catalog) LastChanges() []journal.Change {
 	for len(c.Owners.leaving) > 0 {
 		c.Owners.purgeSome()
 	}
-	sources := map[*segment][]*segment{} // the segments whose pieces one may hold when it returns
+	sources := map[*segment][]*segment{} // for each segment, the segments whose pieces it may hold when it returns
 	for _, s := range c.Owners.mounted {
 		if s.state >= opening {
 			sources[s] = append(sources[s], s)

@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/store/internal/space"
 )
 
-// Live replicas are listed by their pin.
+// Segments and tenants keep one list of live replicas for each kind of pin. These are the indices of the lists.
 const (
 	unpinned = iota
 	softPinned
@@ -25,7 +25,7 @@ func (c *Catalog) diskBytes(o *object, stripe uint32) uint64 {
 	return disk.Footprint(len(c.tenants[o.tenant].name)+int(o.keyBytes), o.shape().Length(stripe))
 }
 
-// setState moves a replica between the lists and sums of its segment and tenant. State 0 is in none.
+// setState changes a replica's state, and updates the lists and byte counts of its segment and tenant. In state 0 it is in none of them.
 func (c *Catalog) setState(rid ref, to replicaState) {
 	r := c.replicas.At(rid)
 	s := c.segmentOf(r)
@@ -60,7 +60,7 @@ func (c *Catalog) account(rid ref, r *replica, s *segment, add bool) {
 		c.Rounds.doomed += int(sign)
 	}
 	if s.Disk {
-		if r.state < dropping { // its owner deletes before it writes anything else
+		if r.state < dropping { // a dropped replica counts as free, because the owner deletes it before it runs out of space
 			s.diskUsed += sign * c.diskBytes(o, r.index)
 		}
 		if r.state <= live && o.pin == info.HardPin {
@@ -93,7 +93,7 @@ func (c *Catalog) release(rid ref) {
 	c.freeReplica(rid)
 }
 
-// drop tells the owner of a replica to forget it. The caller updates the object.
+// drop tells the owner of a replica to forget it. The caller must then call update on the object.
 func (c *Catalog) drop(rid ref) {
 	r := c.replicas.At(rid)
 	s := c.segmentOf(r)
@@ -125,11 +125,11 @@ func (c *Catalog) publish(rid ref) {
 	c.Owners.send(s.owner, m)
 }
 
-// coverage counts the replicas of an object that are in one state.
+// coverage counts those replicas of an object that are in a given state.
 type coverage struct {
-	stripes   int // that have any
-	memory    int // the fewest that a stripe has in memory
-	devices   int // the same on block devices
+	stripes   int // the number of stripes that have at least one
+	memory    int // the lowest number in memory, over all stripes
+	devices   int // the lowest number on block devices, over all stripes
 	anyMemory bool
 	disk      bool // every stripe is on a disk
 }
@@ -158,7 +158,7 @@ func (c *Catalog) coverage(o *object, state replicaState) coverage {
 	return x
 }
 
-// count adds an object to the totals, or with -1 takes it out.
+// count adds an object to the pool's totals if n is 1, or subtracts it if n is -1.
 func (c *Catalog) count(o *object, n int64) {
 	if o.state != complete {
 		return
@@ -177,7 +177,8 @@ func (c *Catalog) count(o *object, n int64) {
 	}
 }
 
-// update follows every change of an object's replicas or readers. It may free the object.
+// update recomputes an object's state, and frees the replicas that are no longer needed. It may free the object too. Call it after every
+// change of the object's replicas or readers.
 func (c *Catalog) update(id ref) {
 	o := c.objects.At(id)
 	if o.state == complete || o.state == partial {
@@ -216,7 +217,7 @@ func (c *Catalog) classify(id ref, o *object) {
 	}
 }
 
-// retire hides an object for good. Its replicas are dropped, or doomed. The caller updates it.
+// retire hides an object for good, and drops its replicas, or defers that if the state to asks for it. The caller must then call update.
 func (c *Catalog) retire(id ref, to replicaState) {
 	o := c.objects.At(id)
 	defer c.announce(o, o.tiers())
@@ -240,6 +241,7 @@ func (c *Catalog) discard(id ref) {
 	c.update(id)
 }
 
+// unread ends one lease of an object. It may free the object.
 func (c *Catalog) unread(id ref) {
 	o := c.objects.At(id)
 	if o.readers--; o.readers == 0 && (o.state != complete || c.replicas.At(o.replicas).next != 0) {
@@ -247,7 +249,7 @@ func (c *Catalog) unread(id ref) {
 	}
 }
 
-// touch counts an object and its group as used now.
+// touch marks an object and its group as used now, and moves their replicas to the front of the LRU lists.
 func (c *Catalog) touch(id ref) {
 	for at := id; ; {
 		o := c.objects.At(at)

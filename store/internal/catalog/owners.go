@@ -12,8 +12,9 @@ import (
 // slowTime is how long an owner may leave a Sync unanswered before new objects avoid it.
 const slowTime = time.Second
 
-// A command that is in a socket's buffer reaches its owner even if the master is killed. So a put is answered at once while no more than
-// the window is unconfirmed, which any socket holds. The other two estimate what a command, and a write, take of that buffer.
+// A command that is in a socket's buffer reaches its owner even if the master is killed. So a put is answered at once while at most window
+// bytes are unconfirmed, which any socket can buffer. commandBytes and writeBytes estimate how much of the buffer a command and a write
+// take.
 const (
 	window       = 64 << 10
 	commandBytes = 96
@@ -27,7 +28,8 @@ type Sink interface {
 	Close()
 }
 
-// Owner is the connection of a client that contributes segments.
+// Owner is the master's record of one connection on which a client contributes segments. A client has one for its memory and one for each
+// disk.
 type Owner struct {
 	sink     Sink
 	number   uint64
@@ -36,63 +38,64 @@ type Owner struct {
 	address  []byte
 	minor    protocol.Minor
 	segments map[protocol.ID]*segment
-	faults   map[string]protocol.DiskHealth // of all disks of its client, by path
-	name     string                         // of its client
+	faults   map[string]protocol.DiskHealth // the health of all disks of its client, by path
+	name     string                         // the name of its client
 
-	sent, synced uint64 // numbers of Syncs
+	sent, synced uint64 // the numbers of the last Sync sent and the last one answered
 	syncs        []pendingSync
-	drops        []ref // replicas that it has not confirmed, oldest first; 0 for those of a segment that has left
-	dropsAwaited int   // by syncs
+	drops        []ref // the replicas whose Drop it has not confirmed, oldest first; 0 for those of a segment that has left
+	dropsAwaited int   // how many of those drops the pending Syncs cover
 	heard, asked time.Duration
 
-	replacing, settled uint64 // the highest versions that it was sent with Piece.Replaces, and with Settled
+	replacing, settled uint64 // the highest versions that were sent to it with Piece.Replaces, and with Settled
 
-	queued, covered, confirmed int // bytes of commands: all, those before the last Sync, and those before the last Synced
+	queued, covered, confirmed int // bytes of commands: in total, up to the last Sync sent, and up to the last one answered
 
 	memoryLoad, diskLoad        load
 	needSync, dirty, slow, gone bool
 	silent                      bool // it is slow, and has sent nothing for slowTime either
 }
 
+// pendingSync is a Sync that an owner has not answered yet, with the drops and command bytes that the answer will confirm.
 type pendingSync struct {
 	drops  int
 	queued int
-	stamp  uint64 // the ledger's, if all drops up to it had been sent
+	stamp  uint64 // the ledger's stamp, if all drops up to it had been sent, and otherwise 0
 	sent   time.Duration
 }
 
-// Mark is a point in the commands to an owner.
+// Mark is a position in the stream of commands to an owner. It is reached when the owner answers the Sync that follows it.
 type Mark struct {
 	owner    *Owner
 	sync     uint64
-	Required bool // otherwise it is given up when the owner is slow
+	Required bool // keep waiting for the mark even if the owner is slow
 }
 
-// Reached reports whether the owner has carried out the commands before the mark, and whether that is final.
+// Reached reports whether the owner has carried out the commands before the mark. final is true if there is no point in waiting longer.
 func (m Mark) Reached() (reached, final bool) {
 	reached = m.owner.synced >= m.sync
 	return reached, reached || m.owner.gone || m.owner.slow && !m.Required
 }
 
-// Owners has the connected owners and their segments.
+// Owners holds the connected owners and their segments.
 type Owners struct {
 	c        *Catalog
 	all      map[*Owner]bool
 	attached uint64
 	dirty    []*Owner
 	scratch  protocol.Message
-	keys     []Key // scratch
+	keys     []Key // scratch space for HandleAll
 
-	byNumber       []*segment // nil for those that have left
+	byNumber       []*segment // indexed by segment number; nil for segments that have left
 	byID           map[protocol.ID]*segment
 	mounted, disks []*segment
 	leaving        []*segment
-	purgeStep      int  // replicas at a time
-	anySilent      bool // an owner was, at the last tick
+	purgeStep      int  // how many replicas purgeSome frees in one call
+	anySilent      bool // some owner was silent at the last tick
 
-	awaited   map[*ledger.Segment]bool // before the first call is served; nil afterwards
-	recovered bool                     // the segments that had begun to mount by then have finished
-	reported  int64                    // pieces
+	awaited   map[*ledger.Segment]bool // the segments that a new master waits for before it serves calls; nil afterwards
+	recovered bool                     // that wait has ended, and all mounts that had begun have finished
+	reported  int64                    // the number of pieces that owners have reported
 	dropped   []Dropped
 	stale     error
 	collected time.Duration
@@ -135,7 +138,7 @@ func (x *Owners) Detach(w *Owner) {
 	w.sink.Close()
 }
 
-// message returns the command that the next send sends.
+// message fills in and returns the scratch message, which is valid until the next command is built.
 func (x *Owners) message(op protocol.Op, s *segment) *protocol.Message {
 	x.scratch.Op, x.scratch.Segment = op, s.ID
 	return &x.scratch
@@ -158,15 +161,15 @@ func (x *Owners) flushLater(w *Owner) {
 	}
 }
 
-// mark returns the number of the Sync that follows the commands so far.
+// mark requests a Sync after the commands queued so far, and returns its number.
 func (x *Owners) mark(w *Owner) uint64 {
 	w.needSync = true
 	x.flushLater(w)
 	return w.sent + 1
 }
 
-// Flush appends the sinks that have commands. The caller flushes them before it answers the request of this turn, and may do so
-// without holding its lock.
+// Flush appends to sinks those that have queued commands, and returns the result. The caller must flush them before it answers the current
+// request, and may do so without holding its lock.
 func (c *Catalog) Flush(sinks []Sink) []Sink {
 	x := &c.Owners
 	for _, w := range x.dirty {
@@ -186,7 +189,7 @@ func (c *Catalog) Flush(sinks []Sink) []Sink {
 	return sinks
 }
 
-// HandleAll is Handle for several reports. It looks up the keys of their pieces together, so that the cache misses overlap.
+// HandleAll calls Handle for several reports. It first prefetches the keys of their pieces, so that the cache misses overlap.
 func (x *Owners) HandleAll(w *Owner, reports []protocol.Message) error {
 	x.keys = x.keys[:0]
 	for i := range reports {
@@ -203,7 +206,7 @@ func (x *Owners) HandleAll(w *Owner, reports []protocol.Message) error {
 	return nil
 }
 
-// Handle takes a report. After an error the caller detaches the owner.
+// Handle processes a report from an owner. After an error the caller must detach the owner.
 func (x *Owners) Handle(w *Owner, m *protocol.Message) error {
 	if w.heard, w.silent = x.c.now, false; w.gone {
 		return protocol.ErrExpired
@@ -286,11 +289,11 @@ func (x *Owners) setSlow(w *Owner, slow bool) {
 	}
 }
 
-// Farewell is a master's last word before it stops. It tells the owners what they need to save their memory without it.
+// Farewell sends the owners what they need to save their memory to their disks without a master. Call it just before the master stops.
 func (x *Owners) Farewell() {
 	x.tellSettled()
 	for w := range x.all {
-		x.mark(w) // any command shows that the master has counted the owner in until now
+		x.mark(w) // any command tells the owner that it was still part of the pool at this time
 	}
 }
 

@@ -10,23 +10,23 @@ import (
 	"github.com/serry-project/serry/store/internal/space"
 )
 
-// placer shows the memory segments to package place, and allocates where that decides.
+// placer keeps a view of the memory segments for package place, and allocates replicas in the segments that place chooses.
 type placer struct {
 	c        *Catalog
 	segments []*segment
-	views    []place.Segment // of those
+	views    []place.Segment // parallel to segments
 	byName   map[string][]int
 	largest  uint64
-	owners   int    // that take objects
-	others   uint64 // their memory, without that of the largest
+	owners   int    // the number of owners that accept objects
+	others   uint64 // the memory of all those owners except the largest
 
-	capacity, available, unpinned uint64 // sums over the segments that take objects
+	capacity, available, unpinned uint64 // sums over the segments that accept objects
 
 	request place.Request
 	draws   uint64
 }
 
-// rebuild follows a change of the set of segments that take objects.
+// rebuild recomputes all views and sums. Call it when a segment is added, removed, opened or closed.
 func (p *placer) rebuild() {
 	p.segments, p.views, p.byName, p.largest = nil, nil, map[string][]int{}, 0
 	p.capacity, p.available, p.unpinned = 0, 0, 0
@@ -49,12 +49,12 @@ func (p *placer) rebuild() {
 	p.owners, p.others = len(owners), p.capacity-most
 }
 
-// need returns the bytes of an object's replicas. Those that the smaller owners could never hold are left out.
+// need returns the total bytes of an object's replicas. It leaves out replicas for which the pool has too few or too small owners.
 func (p *placer) need(size uint64, replicas uint8) uint64 {
 	return size + min(size*uint64(min(int(replicas), max(p.owners, 1))-1), p.others)
 }
 
-// refresh follows every change of a segment.
+// refresh updates the view of a segment. Call it after every change of the segment.
 func (p *placer) refresh(s *segment) {
 	if s.Disk || s.state == leaving {
 		return
@@ -73,7 +73,7 @@ func (p *placer) totals() (capacity, available, unpinned uint64) {
 	return p.capacity, p.available, p.unpinned
 }
 
-// prepare sets the wishes for the next calls of place.
+// prepare sets the preferred and avoided segments for the next calls of place.
 func (p *placer) prepare(cl *Client, o *protocol.PutOptions) {
 	r := &p.request
 	r.Preferred, r.Avoid = r.Preferred[:0], r.Avoid[:0]
@@ -85,7 +85,7 @@ func (p *placer) prepare(cl *Client, o *protocol.PutOptions) {
 	}
 	for _, number := range o.Avoid {
 		if s := p.c.Owners.find(uint32(number)); s != nil && !s.Disk && !slices.Contains(r.Avoid, s.view) {
-			for _, same := range s.owner.segments { // the writer cannot reach the others either
+			for _, same := range s.owner.segments { // the writer cannot reach the owner's other segments either
 				if !same.Disk {
 					r.Avoid = append(r.Avoid, same.view)
 				}
@@ -94,7 +94,7 @@ func (p *placer) prepare(cl *Client, o *protocol.PutOptions) {
 	}
 }
 
-// choose returns the segment for a replica, or nil. If it has no room, something in it can be evicted or is being freed.
+// choose returns the segment for a replica, or nil. If fits is false, that segment can evict something, or is already freeing space.
 func (p *placer) choose(r *place.Request) (s *segment, fits bool) {
 	p.draws++
 	r.Draw = p.draws * 0xd1342543de82ef95
@@ -114,15 +114,15 @@ func (p *placer) choose(r *place.Request) (s *segment, fits bool) {
 	return p.segments[i], fits
 }
 
-// shortage is a segment in which so many bytes should be evicted.
+// shortage says how many bytes must be evicted from which segment to make room for a replica.
 type shortage struct {
 	segment *segment
 	bytes   uint64
-	hole    uint64 // unless 0, they should be in ranges of this size, because the free space is fragmented
+	hole    uint64 // unless 0, the freed ranges must have this size, because the free space is fragmented
 	spare   bool   // no object may lose its last replica
 }
 
-// place reserves the replicas of a new object, in the largest stripes that fit. need is the bytes of all replicas. With fewer, a
+// place reserves the replicas of a new object, in the largest stripes that fit. need is the bytes of all replicas. If fewer is set, a
 // stripe gets only those replicas that fit without an eviction, and at least one.
 func (p *placer) place(id ref, need uint64, fewer bool) (short shortage, placed bool) {
 	o := p.c.objects.At(id)
@@ -159,7 +159,7 @@ func (p *placer) placeStripes(id ref, o *object, fewer bool) (shortage, bool) {
 			r.FreeOnly, r.Now = fewer && len(r.Taken) > 0, math.MaxInt64
 			s, fits := p.choose(r)
 			if len(r.Taken) > 0 && (s == nil || s.owner.slow || slices.Contains(r.Avoid, s.view)) {
-				break // the replica is made when a segment can take it
+				break // the copier adds the missing replica later
 			}
 			if !fits {
 				return shortage{segment: s, bytes: min(r.Bytes+uint64(stripe)*uint64(o.stripe), protocol.MaxStripe)}, false

@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// Put is the arguments of protocol.Begin.
+// Put holds the arguments of protocol.Begin.
 type Put struct {
 	Hold    uint64
 	Options protocol.PutOptions
@@ -27,11 +27,12 @@ const (
 	NoWait   Wait = iota
 	Evicting      // space is being freed for it
 	Stuck         // nothing can be evicted now
-	Mounting      // the same, but memory is mounting; Put.Last does not end this wait
+	Mounting      // like Stuck, but a memory segment is mounting; Put.Last does not end this wait
 )
 
-// Begin reserves space and appends the results, unless the first key has to wait. Keys after one that has to wait are left for later,
-// because the earlier ones cannot be evicted before they are committed.
+// Begin reserves space for the keys, and appends the results of protocol.Begin. If the first key has to wait, it appends nothing and
+// returns the reason. If a later key has to wait, it and the rest get the status Later, because the earlier ones cannot be evicted before
+// they are committed.
 func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, round uint64) {
 	h := c.Clients.newHold()
 	h.replace = p.Options.Replace
@@ -108,7 +109,7 @@ func (c *Catalog) reserve(t *tenant, k *Key, p *Put, ahead uint64) (ref, protoco
 		short.bytes = max(short.bytes, min(ahead, c.evictor.batchBytes()))
 		evicting = c.evictor.makeRoom(short, p.Urgency)
 	}
-	if !placed && !evicting && wanted > 1 && p.Urgency >= Force { // an owner that can evict nothing gets no replica
+	if !placed && !evicting && wanted > 1 && p.Urgency >= Force { // accept fewer replicas if an owner can evict nothing
 		_, placed = c.placer.place(id, k.Size, true)
 	}
 	if placed {
@@ -148,7 +149,7 @@ func (c *Catalog) admit(t *tenant, k *Key, need uint64, u Urgency) (protocol.Sta
 	return protocol.OK, NoWait
 }
 
-// put returns an open put, or 0.
+// put returns the hold and the object of an open put. The object is 0 if there is none.
 func (cl *Client) put(hold uint64, position uint32) (*hold, ref) {
 	if h := cl.holds[hold]; h != nil && h.puts > 0 && int(position) < len(h.objects) {
 		return h, h.objects[position]
@@ -170,14 +171,14 @@ func (c *Catalog) Refresh(cl *Client, hold uint64, position uint32, out *codec.E
 	return c.coverage(o, reserved).memory > 0
 }
 
-// Ending is one element of protocol.Commit.
+// Ending is one element of a protocol.Commit request, and its result.
 type Ending struct {
 	Position  uint32
 	Action    protocol.Action
 	Checksums []uint32
 
 	Status protocol.Status // the result
-	Marks  []Mark          // it is safe from a crash of the master once these are reached
+	Marks  []Mark          // the object survives a crash of the master once these are reached
 }
 
 // Commit ends a put. It returns the round to wait for before its result is sent, or 0.
@@ -245,7 +246,7 @@ func (c *Catalog) install(id ref, k *Key, e *Ending) uint64 {
 	return o.round
 }
 
-// abandon ends a put whose writer may still write. Its space is freed when the keys of its segments have been replaced.
+// abandon ends a put whose writer may still write. Its space is freed once the access keys of its segments have been replaced.
 func (c *Catalog) abandon(id ref) {
 	o := c.objects.At(id)
 	o.state = dead

@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/store/internal/space"
 )
 
-// report is what the master keeps while a segment lists its pieces.
+// report is the master's state for a mounting segment whose owner is listing its pieces.
 type report struct {
 	last     uint64 // the version of the last piece
 	unsorted bool   // the pieces have not come in the order of their versions
@@ -27,7 +27,7 @@ func (r *report) countDrop(removed, stale bool) {
 	}
 }
 
-// Dropped is what a mount has dropped, for the log.
+// Dropped counts the copies that one mount has kept and dropped, for the log.
 type Dropped struct {
 	Name, Path string
 	ID         protocol.ID
@@ -52,11 +52,12 @@ func (x *Owners) Dropped() (mounts []Dropped) {
 	return mounts
 }
 
-// Recovering reports whether a new master serves no call yet, because it is waiting for the owners of its predecessor. One that is
-// stale waits for good.
+// Recovering reports whether a new master serves no calls yet, because it is waiting for the owners of its predecessor. It stays true for a
+// master whose state is stale.
 func (x *Owners) Recovering() bool { return x.awaited != nil || x.stale != nil }
 
-// checkRecovery ends the wait for the owners. The recovery as a whole ends when no segment is mounting after that.
+// checkRecovery ends the wait for the owners once all have mounted or time is up. It then sets x.recovered as soon as no segment is
+// mounting.
 func (x *Owners) checkRecovery() {
 	if x.awaited != nil && (len(x.awaited) == 0 || x.c.now >= min(recoveryTime, x.c.policy.ClientTTL)) {
 		x.awaited = nil
@@ -88,8 +89,8 @@ func (x *Owners) mountingMemory() bool {
 
 // adopt adds a piece that a mounting segment holds to the index, and drops it if it is out of date.
 //
-// The owners may have two versions of a key, if a master stopped in the middle of a replacement. That one was neither answered nor
-// shown, so either may win. The higher one does once it is complete.
+// The owners may have two versions of a key, if a master stopped in the middle of a replacement. No client has seen that replacement
+// succeed, so either version may win. The higher one does once it is complete.
 func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 	if c.ledger.LacksVersion(p.Version) {
 		c.Owners.foundStale(s.owner, s.Name)

@@ -43,7 +43,7 @@ type Wipe struct {
 	keepLeased bool
 }
 
-// NewWipe begins a wipe. End must follow.
+// NewWipe begins a wipe. The caller must call End.
 func (c *Catalog) NewWipe(tenant string, pattern *regexp.Regexp, keepLeased bool) *Wipe {
 	w := &Wipe{Search: *c.NewSearch(tenant, pattern, 0), keepLeased: keepLeased}
 	w.record = ledger.Wipe{Tenant: tenant, Pattern: pattern, Version: c.ledger.NextVersion()}
@@ -53,8 +53,8 @@ func (c *Catalog) NewWipe(tenant string, pattern *regexp.Regexp, keepLeased bool
 	return w
 }
 
-// Step removes some of the keys that have matched, or collects the next ones. It returns the round that makes its removals final, or
-// 0, and whether it was the last.
+// Step removes some of the keys that have matched, or collects the next candidates. It returns the round that makes its removals final, or
+// 0, and whether the wipe is done.
 func (w *Wipe) Step() (round uint64, done bool) {
 	c := w.c
 	if len(w.found) == 0 && !w.Collect() {

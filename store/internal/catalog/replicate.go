@@ -61,7 +61,7 @@ func (c *Catalog) Replicate(tenant string, key []byte, add, drop []string) (done
 	return true, nil
 }
 
-// hasReplica reports whether the memory of a client has a stripe, or with -1 any.
+// hasReplica reports whether the named client's memory has a replica of a stripe in the given state. A stripe of -1 matches any.
 func (c *Catalog) hasReplica(o *object, name string, stripe int, state replicaState) bool {
 	for _, r := range c.replicasOf(o) {
 		if s := c.segmentOf(r); r.state == state && !s.Disk && s.Name == name && (stripe < 0 || int(r.index) == stripe) {

@@ -7,22 +7,23 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// diskRevisionPeriod is how often a disk stores a revision at most. A copy of it that is older than that is recognized.
+// diskRevisionPeriod is the minimum time between two revisions that a disk stores. A backup of the disk is recognized as outdated if it is
+// older than that.
 const diskRevisionPeriod = 5 * time.Second
 
-// promptWitnesses is how many segments learn of a revision at once. The others do within 200 ms.
+// promptWitnesses is how many segments are sent a new revision at once. The others get it within 200 ms.
 const promptWitnesses = 4
 
-// witness is what a segment has been told of the ledger's revisions.
+// witness tracks which of the ledger's revisions a segment has been sent.
 type witness struct {
 	told     uint64
-	nextTime time.Duration // of a disk: it is told nothing before then
-	changed  bool          // a disk has mounted or dropped a piece since, so that a copy of it may have what it must not
-	record   uint64        // the revision whose confirmation the journal needs
+	nextTime time.Duration // for a disk: the earliest time at which it gets the next revision
+	changed  bool          // the disk has mounted or dropped a piece since its last revision, so a backup may have removed values
+	record   uint64        // the revision whose confirmation must be written to the journal at once
 }
 
-// Stale returns the proof that the master has started from an older copy of its state, or nil. Such a master cannot know what was
-// removed. It changes nothing more, and its caller refuses all requests.
+// Stale returns an error if the master has found that it started from an older copy of its state, and otherwise nil. Such a master cannot
+// know what was removed. It makes no further changes, and its caller refuses all requests.
 func (x *Owners) Stale() error { return x.stale }
 
 func (x *Owners) foundStale(w *Owner, segment string) {
@@ -37,8 +38,8 @@ func (x *Owners) foundStale(w *Owner, segment string) {
 	}
 }
 
-// tellRevision sends the ledger's revision to at most so many segments. A master that is recovering may yet prove to be stale, and
-// must not leave its revisions with anybody.
+// tellRevision sends the ledger's revision to at most limit segments. A recovering master sends none, because its state may yet prove to be
+// stale.
 func (x *Owners) tellRevision(limit int) {
 	for _, s := range x.mounted[:min(limit, len(x.mounted))] {
 		x.tell(s)

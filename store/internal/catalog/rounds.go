@@ -11,43 +11,46 @@ import (
 //
 //	Begin; wait for Confirmed; ReleaseDoomed; wait for Confirmed; End
 //
-// It may give up either wait. The round then leaves tombstones. The journal is written beside the later rounds, so a journal that is
-// slow or full delays only the changes that need a record.
+// The caller may give up either wait, and the round then writes tombstones instead. Later rounds run while the journal is being written,
+// so a journal that is slow or full delays only the changes that need a record.
 //
-// A caller waits for its round with a ticket, which it gives to Final. 0 is final. Of the tickets of one turn, the highest stands for all.
+// A request gets a ticket for its round, and waits until Final returns true for it. Ticket 0 is always final. Among the tickets that are
+// issued in one turn of the catalog, waiting for the highest is enough.
 type Rounds struct {
 	c             *Catalog
 	current, next round
-	doomed        int // replicas
+	doomed        int // the number of replicas whose drop waits for the confirmation of a new version
 
-	ended   uint64   // the last round that has
+	ended   uint64   // the last round that has ended
 	written uint64   // the last round whose changes the journal has
 	writing uint64   // the last round whose changes are being written; 0 while none are
-	buried  []uint64 // the rounds after written that have left tombstones in place of confirmations, in order
+	buried  []uint64 // the rounds after written that wrote tombstones for lack of confirmations, in order
 
-	settled, settling uint64 // the ledger's stamps at the beginning of the rounds written and writing; the puts up to settled are final
+	// The ledger's stamps at the start of the rounds in written and writing. All puts up to settled are final.
+	settled, settling uint64
 }
 
-// A ticket is the number of a round, shifted by needBits, and what it needs beyond the end of that round.
+// A ticket is (the number of a round << needBits) | a need. The need says what the ticket requires besides the end of that round.
 const (
 	needOwners   = iota // the owners' confirmations, or the tombstones that stand in for them
-	needPrevious        // the same for the round before
-	needJournal         // all changes of the ledger
+	needPrevious        // like needOwners, for both this round and the previous one
+	needJournal         // all changes of the ledger must be in the journal
 
 	needBits = 2
 )
 
+// round is one batch of removals and replacements, and the confirmations that it waits for.
 type round struct {
 	id        uint64
-	stamp     uint64            // the ledger's, when it began
-	mutations []mutation        // that owners have to confirm
-	marks     map[*Owner]uint64 // the Sync that each of those has to answer
-	doomed    []ref             // objects
+	stamp     uint64            // the ledger's stamp when the round began
+	mutations []mutation        // the removals that owners have to confirm
+	marks     map[*Owner]uint64 // for each of those owners, the Sync that it has to answer
+	doomed    []ref             // the replaced objects that are kept until their new versions are confirmed
 	wanted    bool
 	buried    bool
 }
 
-// mutation removes the versions of a key below one.
+// mutation is the removal of all versions of a key below version.
 type mutation struct{ hash, version uint64 }
 
 func (x *Rounds) init(c *Catalog) {
@@ -68,7 +71,7 @@ func (x *Rounds) finalUnwritten(ticket uint64) bool {
 	return id <= x.ended && need != needJournal && !buried
 }
 
-// Next returns a ticket for the ledger's present changes.
+// Next returns a ticket that is final once the ledger's current changes are in the journal.
 func (x *Rounds) Next() uint64 { return x.ticket(needJournal) }
 
 func (x *Rounds) ticket(need uint64) uint64 {
@@ -88,7 +91,7 @@ func (x *Rounds) Begin() {
 	x.current.stamp = x.c.ledger.Stamp()
 }
 
-// Confirmed reports whether the round waits for no owner that is expected to answer.
+// Confirmed reports whether every owner that the current round waits for has answered, is slow, or is gone.
 func (x *Rounds) Confirmed() bool {
 	for w, sync := range x.current.marks {
 		if w.synced < sync && !w.slow && !w.gone {
@@ -98,7 +101,8 @@ func (x *Rounds) Confirmed() bool {
 	return true
 }
 
-// ReleaseDoomed drops the hard-pinned objects that were replaced. Until now, a crash could have lost their successors.
+// ReleaseDoomed drops the old versions of the round's hard-pinned replacements. They were kept until now, because a crash could have lost
+// the new versions.
 func (x *Rounds) ReleaseDoomed() {
 	c := x.c
 	for _, id := range x.current.doomed {
@@ -113,7 +117,8 @@ func (x *Rounds) ReleaseDoomed() {
 	x.current.doomed = nil
 }
 
-// End ends the round. If it returns changes, the caller writes them to the journal and calls Written. Until then it returns no more.
+// End ends the round. If it returns changes, the caller must write them to the journal and call Written. Until then, End returns no more
+// changes.
 func (x *Rounds) End() []journal.Change {
 	for w, sync := range x.current.marks {
 		if w.synced < sync {
@@ -136,7 +141,7 @@ func (x *Rounds) End() []journal.Change {
 	return changes
 }
 
-// Written takes the outcome of writing the changes. After an error, a later End returns them again.
+// Written records the result of writing changes to the journal. After an error, a later End returns them again.
 func (x *Rounds) Written(changes []journal.Change, err error) {
 	if x.c.ledger.Written(changes, err); err == nil {
 		x.written, x.settled = x.writing, x.settling
@@ -148,6 +153,7 @@ func (x *Rounds) Written(changes []journal.Change, err error) {
 
 func (r *round) await(c *Catalog, w *Owner) { r.marks[w] = c.Owners.mark(w) }
 
+// bury writes tombstones for the round's mutations, so that they no longer depend on confirmations.
 func (r *round) bury(c *Catalog) {
 	for _, m := range r.mutations {
 		c.ledger.Bury(m.hash, m.version)
@@ -156,23 +162,24 @@ func (r *round) bury(c *Catalog) {
 	r.mutations = r.mutations[:0]
 }
 
-// buryAll leaves tombstones for all open mutations, because a segment has left that may not have dropped its pieces.
+// buryAll writes tombstones for all unconfirmed mutations. It is called when a segment leaves, which may not have dropped its pieces.
 func (x *Rounds) buryAll() {
 	x.current.bury(x.c)
 	x.next.bury(x.c)
 }
 
-// How supersede treats the old versions.
+// manner says how supersede treats the old versions of a key.
 type manner uint8
 
 const (
 	removing  manner = iota
-	replacing        // a hard-pinned one stays with its owners until they know the new one
-	pinning          // any does
+	replacing        // a hard-pinned old version is kept until the owners have confirmed the new one
+	pinning          // the new version is hard-pinned, so any old version is kept that long
 	wiping           // absent segments get the wipe instead of a tombstone
 )
 
-// supersede removes the versions of a key below one. It returns the ticket that makes this final, or 0 if it is. It frees no object.
+// supersede removes all versions of a key below version. It returns the ticket that makes this final, or 0 if it already is. It frees no
+// object.
 func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) uint64 {
 	c, needed := x.c, false
 	c.ledger.NoteChange(k.Hash)
@@ -186,7 +193,7 @@ func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) ui
 			o.readers++
 			x.next.doomed = append(x.next.doomed, id)
 		} else if o.state != dead {
-			c.retire(id, dropping) // it has a live replica, so it is not freed before that is dropped
+			c.retire(id, dropping) // it has a live replica, so it stays allocated until the drop is confirmed
 		}
 		for _, r := range c.replicasOf(o) {
 			if r.state == doomed || r.state == dropping {
@@ -206,13 +213,14 @@ func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) ui
 	return 0
 }
 
-// show returns the ticket to wait for before a client may learn of an object, or 0.
+// show returns the ticket to wait for before a client may learn of an object, or 0. If an earlier master may have left older versions, it
+// removes them first.
 func (x *Rounds) show(o *object) uint64 {
 	if o.flags&doubtful != 0 {
 		o.flags &^= doubtful
 		o.round = x.supersede(o.tenant, &Key{Bytes: x.c.key(o), Hash: o.hash}, o.version, removing)
 	}
-	// The ticket is always one of the next round, so that it can be compared with the others of this turn.
+	// Always return a ticket of the next round, so that the caller can combine the tickets of a request with max.
 	switch id := o.round >> needBits; {
 	case x.Final(o.round):
 		return 0

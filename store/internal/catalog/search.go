@@ -8,11 +8,11 @@ import (
 	"github.com/serry-project/serry/store/internal/ledger"
 )
 
-// searchStep is how many objects one step of a search visits. Other calls wait for that.
+// searchStep is how many objects one step of a search visits. It is small, because other calls wait during a step.
 const searchStep = 256
 
-// Search finds the keys of a tenant that match a pattern. A pattern can take any time, so Collect only copies keys during a turn, and
-// Match compares them outside of it. Only Collect needs a turn.
+// Search finds the keys of a tenant that match a pattern. Matching can be slow, so Collect only copies keys while the catalog is locked,
+// and Match compares them without the lock.
 type Search struct {
 	c         *Catalog
 	tenant    string
@@ -22,13 +22,13 @@ type Search struct {
 	cursor    ref
 	done      bool
 
-	found   []candidate // in buffer
-	matched int         // so many of the first ones are known to match
+	found   []candidate // the remaining candidates; a part of buffer
+	matched int         // how many at the start of found are known to match
 	buffer  []candidate
-	keys    []byte // of the candidates
+	keys    []byte // the bytes of the candidates' keys
 }
 
-// candidate is a copy of an object, which may be freed before it is matched.
+// candidate is a copy of an object's description, because the object may be freed before its key is matched.
 type candidate struct {
 	key           Key
 	size, version uint64
@@ -36,7 +36,7 @@ type candidate struct {
 	wanted        uint8
 }
 
-// NewSearch begins a search of the complete objects, at a result of Cursor or at 0.
+// NewSearch begins a search of the complete objects. cursor is 0, or the Cursor of an earlier search.
 func (c *Catalog) NewSearch(tenant string, pattern *regexp.Regexp, cursor uint64) *Search {
 	return &Search{
 		c: c, tenant: tenant, pattern: pattern, prefilter: ledger.Prefilter(pattern), cursor: ref(min(max(cursor, 1), uint64(c.objects.End()))),
@@ -79,7 +79,7 @@ func (s *Search) AppendObjects(objects []info.Object) []info.Object {
 	return objects
 }
 
-// Cursor returns where another search continues this one, or 0 if it has ended.
+// Cursor returns the position from which another search can continue this one, or 0 if it has ended.
 func (s *Search) Cursor() uint64 {
 	if s.done {
 		return 0

@@ -21,8 +21,8 @@ type segment struct {
 	owner     *Owner
 	number    uint32
 	state     segmentState
-	round     uint64 // that records its mount, and later the deletion of its filter
-	readySync uint64 // the first Sync after its report
+	round     uint64 // the ticket for recording its mount, and later for deleting its filter
+	readySync uint64 // the number of the first Sync after its report
 	draining  int
 	witness   witness
 	report    report
@@ -30,42 +30,44 @@ type segment struct {
 	drainEvictions int64 // objects that the pool has lost to its drains
 
 	lists    [pins]list // its live replicas
-	inactive list       // the others
+	inactive list       // its replicas in all other states
 	fetches  map[protocol.PieceID]ref
-	pinned   uint64        // the space of its hard-pinned replicas
-	keys     ledger.Filter // of its purged replicas, while it is leaving; nil if the ledger does not need them
+	pinned   uint64        // the bytes that its hard-pinned replicas take
+	keys     ledger.Filter // collects the keys of its purged replicas while it is leaving; nil if the ledger does not need them
 
-	// Of memory:
+	// Only for memory.
 	key                         device.Key
 	space                       *space.Space
-	view                        int // in placer.views
+	view                        int // its index in placer.views
 	freeing, padding, available uint64
 	incoming                    int
 	quarantine                  []ref
 	granules                    []list        // its live replicas, by address
-	neededUntil                 time.Duration // puts need its free space, so restores leave it alone
+	neededUntil                 time.Duration // until this time puts need its free space, so restores avoid it
 
-	// Of a disk:
+	// Only for a disk.
 	diskUsed, diskLimit       uint64
 	limitedUntil, pausedUntil time.Duration
 }
 
+// segmentState is the stage of a segment's mount. A segment passes through the states in this order, and skips confirming and opening if
+// the journal has no filter for it.
 type segmentState uint8
 
 const (
 	recording segmentState = iota // the journal does not have the mount yet
 	reporting
-	confirming // its owner has not confirmed the drops that ledger.Segment.FilterStored waits for
-	opening    // the journal still has its filter
+	confirming // waiting for the owner to confirm the drops from its report (see ledger.Segment.FilterStored)
+	opening    // waiting for its filter to be deleted from the journal
 	ready
-	leaving // some of its replicas are still in the index
+	leaving // it has left, but some of its replicas are still in the index
 )
 
 func (s *segment) open() bool { return s.state == ready && s.draining == 0 }
 
 func (s *segment) mounting() bool { return s.state < ready }
 
-// copies counts its live replicas.
+// copies returns the number of the segment's live replicas.
 func (s *segment) copies() int {
 	return s.lists[unpinned].len + s.lists[softPinned].len + s.lists[hardPinned].len
 }
@@ -129,7 +131,7 @@ func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 	return nil
 }
 
-// acceptMounts continues the mounts that have waited for the journal, and passes its revision on.
+// acceptMounts continues the mounts that were waiting for a journal write, and sends the new revision to a few segments.
 func (x *Owners) acceptMounts() {
 	x.tellRevision(promptWitnesses)
 	for _, s := range x.mounted {
@@ -143,7 +145,7 @@ func (x *Owners) acceptMounts() {
 	}
 }
 
-// finishReport follows the last piece of a segment.
+// finishReport continues a mount after the owner has reported the segment's last piece.
 func (x *Owners) finishReport(s *segment) {
 	if s.report.unsorted {
 		x.c.sortLists(&s.lists, bySegment)
@@ -156,7 +158,7 @@ func (x *Owners) finishReport(s *segment) {
 	}
 }
 
-// confirmReport follows the owner's answer to the Sync after its report.
+// confirmReport continues a mount after the owner has answered the Sync that follows its report.
 func (x *Owners) confirmReport(s *segment) {
 	x.c.ledger.Mounted(s.Segment)
 	s.state, s.round = opening, x.c.Rounds.Next()
@@ -179,8 +181,8 @@ func (x *Owners) forget(s *ledger.Segment, gone bool) {
 	x.checkRecovery()
 }
 
-// giveUp forgets a segment whose owner may still run. That owner must not save such memory to its disks, which it could until they have
-// mounted again.
+// giveUp forgets a segment whose owner may still be running. If it is memory, giveUp also disconnects that owner's disks, so that they
+// mount again. That keeps the owner from saving the forgotten memory to them.
 func (x *Owners) giveUp(s *ledger.Segment) {
 	for w := range x.all {
 		if !s.Disk && bytes.Equal(w.address, s.Owner) && slices.ContainsFunc(x.disks, func(d *segment) bool { return d.owner == w }) {
@@ -197,9 +199,9 @@ func (x *Owners) Away() []*ledger.Segment {
 	return slices.DeleteFunc(x.c.ledger.Absent(), func(s *ledger.Segment) bool { return !x.away(s) })
 }
 
-// Dead takes the proof that the owner with an address has exited. Its memory is lost, and its disk may return with another.
+// Dead records that the owner with an address has certainly exited. Its memory is lost, and its disks may return with another owner.
 func (x *Owners) Dead(address []byte) {
-	for w := range x.all { // its memory and its disk have a connection each, and the proof comes once
+	for w := range x.all { // the owner has one connection for its memory and one for each disk
 		if bytes.Equal(w.address, address) {
 			x.Detach(w)
 		}
@@ -240,14 +242,14 @@ func (x *Owners) absentMemory() (bytes uint64) {
 	return bytes
 }
 
-// fence has the key of a segment replaced, after which a quarantined replica is free.
+// fence quarantines a replica, and asks the owner to replace the segment's access key. The replica's space is free after that.
 func (x *Owners) fence(s *segment, rid ref) {
 	if s.quarantine = append(s.quarantine, rid); len(s.quarantine) == 1 {
 		x.send(s.owner, x.message(protocol.Fence, s))
 	}
 }
 
-// fenced frees the whole quarantine: no put that was abandoned until now has had the new key.
+// fenced records a segment's new access key. It frees all quarantined replicas, because none of their writers has that key.
 func (x *Owners) fenced(s *segment, m *protocol.Message) {
 	for _, rid := range s.quarantine {
 		id := x.c.replicas.At(rid).object

@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// tenantLinger is how long an idle tenant is kept at least, so that a watch that begins again still clears its keys.
+// tenantLinger is the minimum time for which an idle tenant is kept, so that a restarted watch still reports its keys as cleared.
 const tenantLinger = time.Minute
 
 // tenant is a namespace of keys. Its ID is reused once no session and no object refers to it.
@@ -18,13 +18,13 @@ type tenant struct {
 	id       uint16
 	name     []byte
 	hash     uint64
-	used     uint64     // bytes of memory
-	objects  int64      // that are complete
-	lists    [pins]list // of its replicas in memory
+	used     uint64     // the bytes of memory that its replicas use
+	objects  int64      // the number of its complete objects
+	lists    [pins]list // its replicas in memory, in LRU order
 	unsorted bool       // mounts have added to the lists out of order
 
 	sessions, records int  // records counts its objects in any state
-	wasIdle           bool // it has not been named since the last sweep, at which it was idle
+	wasIdle           bool // it was idle at the last sweep, and has not been used since
 }
 
 func (t *tenant) idle() bool { return t.sessions == 0 && t.records == 0 }
@@ -77,7 +77,7 @@ func (c *Catalog) releaseTenants(chosen func(*tenant) bool) {
 	}
 }
 
-// newObject and freeObject are those of the index, and also count the records of the tenant.
+// newObject and freeObject wrap the index's methods, and also keep count of the tenant's records.
 func (c *Catalog) newObject(tenant uint16, k *Key) (ref, *object) {
 	c.tenants[tenant].records++
 	return c.index.newObject(tenant, k)

@@ -9,8 +9,8 @@ import (
 // watchStep is how many objects one Scan visits.
 const watchStep = 512
 
-// Watch reports on which tiers each key can be read. Scan and the later changes both describe a key as it is at that moment, so
-// they can be interleaved in any way.
+// Watch reports to an observer in which tiers (memory, disk) each key can be read. Scan and the notifications of later changes both
+// describe a key's current state, so they can be interleaved in any way.
 type Watch struct {
 	c       *Catalog
 	observe storeport.Observer
@@ -18,7 +18,7 @@ type Watch struct {
 	end     ref // objects beyond it were made after the watch began
 }
 
-// NewWatch begins a watch. End must follow.
+// NewWatch begins a watch. The caller must call End.
 func (c *Catalog) NewWatch(observe storeport.Observer) *Watch {
 	w := &Watch{c: c, observe: observe, cursor: 1, end: c.objects.End()}
 	for _, t := range c.tenants {
@@ -30,7 +30,7 @@ func (c *Catalog) NewWatch(observe storeport.Observer) *Watch {
 	return w
 }
 
-// Scan reports some of the existing objects, and whether they were the last.
+// Scan reports the next few existing objects to the observer. It returns true after the last one.
 func (w *Watch) Scan() (done bool) {
 	end := min(w.end, w.c.objects.End())
 	for stop := min(w.cursor+watchStep, end); w.cursor < stop; w.cursor++ {
@@ -64,14 +64,14 @@ func (o *object) tiers() flags {
 	return o.flags & (inMemory | onDisk)
 }
 
-// announce tells the watches if an object's tiers are no longer those from before. It repeats the remaining tier after a removal,
+// announce notifies the watches if an object's tiers differ from before. After a removal from one tier it reports the other tier again,
 // because Dynamo's router ignores tiers and would forget the key.
 func (c *Catalog) announce(o *object, before flags) {
 	if len(c.watches) == 0 || o.tiers() == before {
 		return
 	}
 	now, k := o.tiers(), Key{Bytes: c.key(o), Hash: o.hash}
-	for id := *c.bucket(o.hash); id != 0; id = c.objects.At(id).chain { // an adopted version is complete before it replaces the older one
+	for id := *c.bucket(o.hash); id != 0; id = c.objects.At(id).chain { // during a recovery, two versions can be complete
 		if other := c.objects.At(id); other != o && c.is(other, o.tenant, &k) {
 			now |= other.tiers()
 		}

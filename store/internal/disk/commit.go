@@ -5,16 +5,16 @@ import (
 	"slices"
 )
 
-// batch is the puts and deletions that share one sync of each file.
+// batch is a group commit: the puts and deletions that share one sync of each file.
 type batch struct {
 	puts    []*record
 	refused []error // for each put: why it did not reach the index
-	err     error   // of writing the index
+	err     error   // the error of writing the index
 	done    bool
 }
 
-// commit adds r, unless it is nil, to the index, and erases all deleted records. The caller holds mu, which is released meanwhile. The first
-// caller to find no commit in progress does the work of all that have arrived.
+// commit adds r, unless it is nil, to the index, and erases all deleted records. The caller holds mu, which commit releases during the I/O.
+// The first caller to find no commit in progress writes the batch for all waiting callers.
 func (v *Volume) commit(r *record) error {
 	if v.next == nil {
 		v.next = &batch{}
@@ -44,7 +44,7 @@ func (v *Volume) commit(r *record) error {
 }
 
 func (v *Volume) writeBatch(b *batch, erased []*record) (err error) {
-	if len(erased)+len(b.puts) == 0 { // the batch before has erased what this one was made for
+	if len(erased)+len(b.puts) == 0 { // the previous batch has already erased the records
 		return nil
 	}
 	for _, r := range erased {
@@ -64,7 +64,7 @@ func (v *Volume) writeBatch(b *batch, erased []*record) (err error) {
 	}
 	if err = cmp.Or(err, v.index.file.Sync()); err != nil {
 		for _, r := range b.puts {
-			_ = v.index.erase(r.slots) // The next commit does it again, and syncs.
+			_ = v.index.erase(r.slots) // best effort; the next commit erases them again, and syncs
 		}
 	}
 	return err

@@ -15,14 +15,14 @@ const (
 // dataFile is serry.data and its free pages.
 type dataFile struct {
 	file  file
-	limit uint64 // pages up to which the file grows
+	limit uint64 // the size in pages up to which the file grows ahead of need
 
 	mu   sync.Mutex
-	size uint64 // pages
+	size uint64 // the file's size in pages
 	free *space
 }
 
-// allocate returns n pages, adjacent ones if the file has them or may grow.
+// allocate allocates n pages. They are contiguous if the file has such a run, or may grow.
 func (d *dataFile) allocate(n uint64) ([]extent, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -59,7 +59,7 @@ func (d *dataFile) release(extents []extent) {
 	}
 }
 
-// cutTo shortens the file, and makes free its set of free pages.
+// cutTo truncates the file to a number of pages, and replaces its set of free pages with free.
 func (d *dataFile) cutTo(pages uint64, free *space) error {
 	d.size, d.free = pages, free
 	return d.file.Truncate(int64(pages * pageBytes))
@@ -85,7 +85,7 @@ func runs(extents []extent, offset uint64, b []byte) iter.Seq2[int64, []byte] {
 
 var bounces = sync.Pool{New: func() any { return (*[bounceBytes]byte)(raw.Aligned(bounceBytes)) }}
 
-// write stores a piece. What direct I/O cannot take from the caller's memory passes through an aligned buffer.
+// write stores a piece in its extents. Bytes that are not aligned for direct I/O pass through a bounce buffer.
 func (d *dataFile) write(extents []extent, data []byte) error {
 	done := 0
 	if raw.IsAligned(data) && (len(data)%pageBytes == 0 || len(data) > bounceBytes) {

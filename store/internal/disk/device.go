@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	indexAt   = 1 << 20 // on a device
-	indexStep = 1 << 20 // by which the index on a device grows
+	indexAt   = 1 << 20 // the offset of the index on a device
+	indexStep = 1 << 20 // the index on a device grows by this many bytes at a time
 )
 
 // OpenDevice is Open for a block device, or a plain file in its place. A capacity of 0 is all of it.
@@ -51,7 +51,7 @@ type deviceDirectory struct {
 func newDeviceDirectory(device *raw.Device) *deviceDirectory {
 	cached, direct := device.Files()
 	usable := device.Size() - indexAt - raw.EdgeBytes
-	indexBytes := usable / 9 &^ (blockBytes - 1) // one slot for each page of the data
+	indexBytes := usable / 9 &^ (blockBytes - 1) // room for one 512-byte slot for each page of data
 	d := &deviceDirectory{
 		identity: &window{device, &osFile{File: cached}, raw.HeaderBytes, 2 * pageBytes},
 		index:    &indexWindow{window: window{device, &osFile{File: cached}, indexAt, indexBytes}},

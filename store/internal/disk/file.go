@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/internal/base/fork"
 )
 
-// file and directory are what a volume needs of the file system. Tests replace them to simulate crashes.
+// file is what a volume needs from one of its files. Tests replace it to simulate crashes.
 type file interface {
 	io.ReaderAt
 	io.WriterAt
@@ -23,6 +23,7 @@ type file interface {
 	Allocate(offset, n int64) error
 }
 
+// directory is where a volume keeps its files: a real directory, ranges of a device, or a simulation in tests.
 type directory interface {
 	// Lock creates the directory, opens or creates a file in it, and locks the file until it is closed.
 	Lock(name string) (file, error)
@@ -32,6 +33,7 @@ type directory interface {
 	Free() (uint64, error)
 }
 
+// osDirectory implements directory with a path in the file system.
 type osDirectory string
 
 func (d osDirectory) open(name string, flag int) (*os.File, error) {
@@ -118,7 +120,7 @@ func (f *osFile) WriteAt(b []byte, at int64) (int, error) {
 	return f.File.WriteAt(b, at)
 }
 
-// refusedDirect reports whether an error may be due to the alignment or the kind of the memory.
+// refusedDirect reports whether direct I/O may have failed only because of the buffer's alignment or kind of memory.
 func refusedDirect(err error) bool {
 	return err != nil && (errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.EFAULT))
 }

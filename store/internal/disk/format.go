@@ -30,13 +30,13 @@ const Slack = 2 * blockBytes
 
 var le = binary.LittleEndian
 
-// pins lists the pins by their stored number.
+// pins maps the number that is stored on disk to its pin.
 var pins = [...]info.Pin{info.NoPin, info.SoftPin, info.HardPin}
 
 func ceil(n, unit uint64) uint64 { return (n + unit - 1) / unit }
 
-// Footprint returns the capacity that a piece uses. keyBytes is the length of its tenant and key together. The result allows for the
-// worst fragmentation, so a Put succeeds whenever the footprints fit.
+// Footprint returns how much of a volume's capacity a piece uses. keyBytes is the length of its tenant and key together. The result allows
+// for the worst fragmentation, so a Put succeeds whenever the footprints fit.
 func Footprint(keyBytes int, length uint64) uint64 {
 	pages := ceil(length, pageBytes)
 	record := recordFixed + uint64(keyBytes) + 8*pages + 4*ceil(length, blockBytes)
@@ -60,7 +60,7 @@ func (i identity) encode() []byte {
 	return b
 }
 
-// decodeIdentity reads one copy. The version is 0 if the magic is missing; valid says whether the checksum matches.
+// decodeIdentity reads one copy of the identity. version is 0 if the magic is missing, and valid is true if the checksum matches.
 func decodeIdentity(b []byte) (i identity, version uint32, valid bool) {
 	if len(b) < slotBytes || string(b[4:16]) != magic {
 		return i, 0, false
@@ -162,7 +162,7 @@ func cloneNames(tenant, key []byte) ([]byte, []byte) {
 	return b[:len(tenant):len(tenant)], b[len(tenant):]
 }
 
-// slotSum returns the checksum of a slot, which is only valid at its own place in its own volume.
+// slotSum returns the checksum of a slot. It covers the volume's ID and the slot's number, so a slot that is copied elsewhere is invalid.
 func slotSum(volume protocol.ID, number uint64, slot []byte) uint32 {
 	var place [24]byte
 	copy(place[:], volume[:])

@@ -6,7 +6,8 @@ import (
 	"io"
 )
 
-// readIdentity returns the newest valid copy, and how many copies equal it. It fails if the format is not this release's.
+// readIdentity returns the newest valid copy of the identity, and how many of the two copies equal it. It fails for an unknown format
+// version.
 func readIdentity(f file) (best identity, copies int, err error) {
 	var doubtful uint32 // the version of a copy whose checksum does not match
 	var failed []error

@@ -18,9 +18,9 @@ var zeroPage [pageBytes]byte
 type indexFile struct {
 	file   file
 	volume protocol.ID
-	slots  uint64   // in the file
-	free   []uint64 // taken from the end
-	serial uint64   // the highest in use
+	slots  uint64   // the number of slots in the file
+	free   []uint64 // a stack of the free slots' numbers
+	serial uint64   // the highest serial number of a record
 	buf    []byte
 }
 
@@ -74,7 +74,7 @@ func (x *indexFile) writeSlot(number uint64, slot []byte) error {
 	at := int64(number * slotBytes)
 	_, err := x.file.WriteAt(slot, at)
 	if errors.Is(err, syscall.EIO) {
-		// The kernel reads a page to change a part of it. If the page is unreadable, only a write of all of it succeeds.
+		// A partial write makes the kernel read the page first. If the page is unreadable, only writing the whole page succeeds.
 		page, start := make([]byte, pageBytes), at&^(pageBytes-1)
 		if _, unreadable := x.file.ReadAt(page, start); unreadable != nil {
 			clear(page)

@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// Open opens or creates the volume in dir, and locks it. A capacity of 0 is 90 % of what the volume holds and the free space together.
+// Open opens or creates the volume in dir, and locks it. A capacity of 0 means 90% of the volume's size plus the file system's free space.
 // If the volume holds more than the capacity, nothing is lost, and Put fails until enough is deleted.
 func Open(dir string, capacity int64, log *slog.Logger) (*Volume, error) {
 	v, err := open(osDirectory(dir), capacity, cmp.Or(log, slog.Default()).With("dir", dir))
@@ -109,7 +109,8 @@ func (v *Volume) load(log *slog.Logger) error {
 		end = max(end, e.end())
 	}
 	if shared {
-		// Only a disk that drops synced writes, or a mix of two backups, gets here. Either may bring deleted pieces back.
+		// This happens only if the disk drops synced writes, or the files come from two different backups. Either may bring deleted pieces
+		// back.
 		log.Error("the disk's index gives the same pages to two pieces; starting with an empty disk")
 		return v.reset()
 	}

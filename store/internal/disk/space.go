@@ -9,10 +9,11 @@ import (
 type space struct {
 	bins    [64][]extent
 	byFirst map[uint64]binPlace
-	byEnd   map[uint64]uint64 // to the first page
+	byEnd   map[uint64]uint64 // maps the end of each extent to its first page
 	pages   uint64
 }
 
+// binPlace locates an extent: it is space.bins[bin][at].
 type binPlace struct{ bin, at int }
 
 func newSpace() *space { return &space{byFirst: map[uint64]binPlace{}, byEnd: map[uint64]uint64{}} }
@@ -55,7 +56,7 @@ func (s *space) cut(p binPlace, n uint64) extent {
 	return extent{e.first, n}
 }
 
-// take returns n adjacent pages, or nil. It looks at only a few extents that may be too short.
+// take allocates n contiguous pages, or returns nil. It checks only the last few extents of each bin, so it may miss one that fits.
 func (s *space) take(n uint64) []extent {
 	for bin := binOf(n); bin < len(s.bins); bin++ {
 		for at := len(s.bins[bin]) - 1; at >= max(0, len(s.bins[bin])-8); at-- {

@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/store/internal/raw"
 )
 
-// ErrIO accompanies an error that the operating system has returned for a read or a write, other than for a lack of space.
+// ErrIO wraps an error that the operating system has returned for a read or a write, other than a lack of space.
 var ErrIO = errors.New("I/O error")
 
 // Volume is an open disk directory or device. It is safe for concurrent use. The tenants and keys of the pieces that it returns must not be changed.
@@ -25,11 +25,11 @@ type Volume struct {
 	capacity uint64
 	device   *raw.Device // nil for a directory
 
-	files        sync.RWMutex // held for reading during I/O; Reset and Close exclude that
+	files        sync.RWMutex // read-locked during I/O, and write-locked by Reset and Close
 	unusable     error        // os.ErrClosed, or why the last Reset failed
 	identityFile file
 	data         dataFile
-	index        indexFile // belongs to the caller that is committing
+	index        indexFile // used only by the goroutine that is committing
 
 	identityWrite sync.Mutex
 
@@ -38,8 +38,8 @@ type Volume struct {
 	identity   identity
 	records    map[protocol.PieceID]*record
 	writing    map[protocol.PieceID]bool
-	used       uint64    // footprints of the records, the puts in progress and unerased
-	unerased   []*record // deleted, and perhaps still in the index
+	used       uint64    // the sum of the footprints in records, writing and unerased
+	unerased   []*record // records that were deleted, but may still be in the index file
 	next       *batch
 	committing bool
 }
@@ -62,7 +62,7 @@ func (v *Volume) currentIdentity() identity {
 	return v.identity
 }
 
-// Revision returns the number that SetRevision has stored since SetPool, or a small one.
+// Revision returns the revision that SetRevision last stored. After SetPool it is 1 until the next SetRevision.
 func (v *Volume) Revision() uint64 { return v.currentIdentity().generation }
 
 // SetPool records the pool durably.
@@ -80,7 +80,8 @@ func (v *Volume) change(pool protocol.ID, generation uint64) error {
 	return v.setIdentity(identity{generation, v.ID(), pool})
 }
 
-// setIdentity may lower the generation. If a crash then leaves one old copy, the change has not happened.
+// setIdentity durably replaces the identity. The new generation may be lower than the old one. In that case the change takes effect only
+// when both copies are written.
 func (v *Volume) setIdentity(next identity) error {
 	v.identityWrite.Lock()
 	defer v.identityWrite.Unlock()
@@ -139,8 +140,8 @@ func (v *Volume) Close() (err error) {
 	return err
 }
 
-// Pieces yields the pieces that the volume holds when the iteration starts, except those that are deleted before their turn.
-// They come in the order of their versions, which spares the master a sort.
+// Pieces yields the pieces that the volume holds when the iteration starts, except those that are deleted meanwhile. They are sorted by
+// version, which saves the master a sort.
 func (v *Volume) Pieces() iter.Seq[protocol.Piece] {
 	return func(yield func(protocol.Piece) bool) {
 		v.mu.Lock()
@@ -169,8 +170,9 @@ func (v *Volume) record(id protocol.PieceID) *record {
 	return v.records[id]
 }
 
-// Put stores a piece durably, without its Offset and Replaces. Concurrent calls share their syncs. It returns protocol.ErrCorrupt if data
-// does not match the checksum, protocol.ErrNoSpace if the capacity or the file system is full, and nil if the piece is there already.
+// Put stores a piece durably, except for its fields Offset and Replaces. Concurrent calls share their syncs. It returns protocol.ErrCorrupt
+// if data does not match the checksum, protocol.ErrNoSpace if the capacity or the file system is full, and nil if the piece is there
+// already.
 func (v *Volume) Put(p protocol.Piece, data []byte) error {
 	if !validPiece(&p) || uint64(len(data)) != p.Bytes() {
 		return fmt.Errorf("%w: %d bytes for stripe %d of key %q", protocol.ErrInvalid, len(data), p.Index, p.Key)
@@ -182,7 +184,7 @@ func (v *Volume) Put(p protocol.Piece, data []byte) error {
 	}
 	r := &record{piece: p, sums: make([]uint32, 0, ceil(p.Bytes(), blockBytes))}
 	r.piece.Offset, r.piece.Replaces = 0, false
-	if v.device == nil { // the format of a directory has no place for it
+	if v.device == nil { // only the format of a device stores this field
 		r.piece.DeviceReplicas = 0
 	}
 	r.piece.Tenant, r.piece.Key = cloneNames(p.Tenant, p.Key)
@@ -258,8 +260,8 @@ func (v *Volume) release(r *record) {
 	v.used -= r.footprint()
 }
 
-// Forget makes a piece unreadable, and ignores an unknown ID. It does no I/O: the piece may return at the next Open until a Flush has
-// succeeded. A Put that needs its space erases it too.
+// Forget makes a piece unreadable, and ignores an unknown ID. It does no I/O, so the piece may reappear at the next Open unless a Flush or
+// a later Put has erased it.
 func (v *Volume) Forget(id protocol.PieceID) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -331,7 +333,7 @@ func (v *Volume) Read(id protocol.PieceID, offset, n uint64, buf []byte) (start 
 	return int(offset - from), nil
 }
 
-// unreadable is the error of a read that has failed. It counts as protocol.ErrCorrupt, but its text does not blame a checksum.
+// unreadable wraps the I/O error of a read. It matches protocol.ErrCorrupt, but its text does not mention a checksum.
 type unreadable struct{ error }
 
 func (e unreadable) Unwrap() []error { return []error{e.error, protocol.ErrCorrupt} }

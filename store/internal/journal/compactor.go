@@ -17,21 +17,21 @@ import (
 const (
 	// revisionBytes is about what etcd stores for a change besides its name and value.
 	revisionBytes = 100
-	// The history is compacted whenever the masters have added minHistory to it, or one part in historyShare of all that etcd holds.
+	// The history is compacted whenever the masters have added minHistory bytes to it, or 1/historyShare of etcd's size if that is more.
 	minHistory    = 128 << 10
 	historyShare  = 8
-	compactPeriod = 100 * time.Millisecond // between looks at that
+	compactPeriod = 100 * time.Millisecond // how often that condition is checked
 )
 
 // compactor bounds what a master adds to etcd's history, which keeps every value that a key has had and is not compacted by default.
 //
-// A compaction covers the keys of all users of that etcd. So it goes only up to the revision of the compaction before it, and is the
-// rarer the more the etcd holds.
+// A compaction affects all users of that etcd. To leave them some history, it goes only up to the revision at which the previous compaction
+// ran, and runs less often the more the etcd holds.
 type compactor struct {
 	client *etcdclient.Client
-	key    string // written at each compaction
+	key    string // written at each compaction, so that its revision marks where the next one stops
 	log    *slog.Logger
-	added  atomic.Int64 // bytes since then
+	added  atomic.Int64 // the bytes added to the history since the last compaction
 }
 
 func (c *compactor) note(bytes int) { c.added.Add(int64(bytes)) }
@@ -40,11 +40,11 @@ func (c *compactor) run(ctx context.Context) {
 	if c.client.Config().NoCompact {
 		return
 	}
-	// Earlier masters have added an unknown share of the revisions since the last compaction.
+	// Count all revisions since the last compaction, because earlier masters may have added any of them.
 	if r, err := c.client.Get(ctx, c.key); err == nil && len(r.Kvs) > 0 {
 		c.added.Add((r.Header.Revision - r.Kvs[0].ModRevision) * revisionBytes)
 	} else if err == nil {
-		_ = c.mark(ctx) // the first compaction does it otherwise
+		_ = c.mark(ctx) // if this fails, the first compaction writes the key
 	}
 	ticker := time.NewTicker(compactPeriod)
 	defer ticker.Stop()
@@ -68,7 +68,7 @@ func (c *compactor) run(ctx context.Context) {
 	}
 }
 
-// size returns the bytes that etcd holds, or 0 if it does not tell.
+// size returns the bytes that etcd's database uses, or 0 if the request fails.
 func (c *compactor) size(ctx context.Context) int64 {
 	r, _ := etcdclient.Do(ctx, c.client, func(ctx context.Context, etcd *clientv3.Client) (*etcdserverpb.StatusResponse, error) {
 		r, err := etcdserverpb.NewMaintenanceClient(etcd.ActiveConnection()).Status(ctx, &etcdserverpb.StatusRequest{})

@@ -31,6 +31,7 @@ const closeTime = 10 * time.Second
 
 var bucket = []byte("records")
 
+// file is a Journal in a bbolt database. bbolt's file lock keeps other masters out.
 type file struct {
 	exclusive
 	db   *bbolt.DB
@@ -71,7 +72,8 @@ func OpenDir(dir string) (_ Journal, err error) {
 	return &file{db: db, path: path}, nil
 }
 
-// create makes the file appear whole, so that an empty one is a sign of damage. Of two masters that start at once, one creates it.
+// create creates the database atomically, so that an empty file is always a sign of damage. If two masters start at once, only one creates
+// it.
 func create(path string) error {
 	temporary := fmt.Sprintf("%s.%s", path, rand.Text())
 	defer os.Remove(temporary)
@@ -85,11 +87,11 @@ func create(path string) error {
 	if err := os.Link(temporary, path); err == nil || errors.Is(err, os.ErrExist) {
 		return nil
 	}
-	return os.Rename(temporary, path) // the file system has no links
+	return os.Rename(temporary, path) // the file system has no hard links
 }
 
-// metaPagesIntact checks both of bbolt's meta pages. With only one it would open the state before the last transaction, which may
-// lack a tombstone. A crash cannot tear one, because it lies within a sector.
+// metaPagesIntact reports whether both of bbolt's meta pages are valid. If one is damaged, bbolt may silently open the state before the
+// last transaction, which may lack a tombstone. A crash cannot tear a meta page, because its content lies within one sector.
 func metaPagesIntact(path string, pageBytes int) bool {
 	const headerBytes, metaBytes = 16, 56
 	f, err := os.Open(path)
@@ -108,7 +110,7 @@ func metaPagesIntact(path string, pageBytes int) bool {
 	return true
 }
 
-// contain turns a panic of bbolt over a damaged page into an error.
+// contain turns a panic of bbolt on a damaged page into an error, and restores the panic-on-fault setting. It must be deferred.
 func contain(path string, panicOnFault bool, err *error) {
 	debug.SetPanicOnFault(panicOnFault)
 	if r := recover(); r != nil {

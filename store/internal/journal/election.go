@@ -18,10 +18,10 @@ import (
 const (
 	leaseSeconds  = 5
 	requestTime   = 3 * time.Second
-	standbyPeriod = 100 * time.Millisecond // between a standby's looks at the leader's key
+	standbyPeriod = 100 * time.Millisecond // how often a standby checks the leader's key
 )
 
-// ErrNoLeader says that etcd answers, and no master leads.
+// ErrNoLeader means that etcd is reachable, but no master leads the cluster.
 var ErrNoLeader = errors.New("no master leads the cluster")
 
 // Election is a cluster's keys in etcd. They are under PREFIX/store/CLUSTER/, and the default prefix is serry:
@@ -66,7 +66,8 @@ func (e *Election) Used(ctx context.Context) (bool, error) {
 	return r.Count > 0, nil
 }
 
-// Campaign makes the master at an address the leader if there is none. Otherwise it waits briefly, and returns nil.
+// Campaign tries to make the master at address the leader, and returns its journal if it wins. If another master leads, Campaign waits
+// briefly and returns nil.
 func (e *Election) Campaign(ctx context.Context, address string, log *slog.Logger) (Journal, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTime)
 	defer cancel()
@@ -94,7 +95,7 @@ func (e *Election) Campaign(ctx context.Context, address string, log *slog.Logge
 		if r.Succeeded {
 			return r.Header.Revision, nil
 		}
-		if kv := r.Responses[0].GetResponseRange().Kvs[0]; clientv3.LeaseID(kv.Lease) == lease.ID { // this request has run before
+		if kv := r.Responses[0].GetResponseRange().Kvs[0]; clientv3.LeaseID(kv.Lease) == lease.ID { // an earlier try of this request has won
 			return kv.CreateRevision, nil
 		}
 		return 0, nil

@@ -13,21 +13,21 @@ type Change struct {
 	Value []byte
 }
 
-// Journal is the records of one pool, held by the master that leads it.
+// Journal stores the records of one pool. Only the master that leads the pool has it open.
 type Journal interface {
 	// Load returns all records.
 	Load(ctx context.Context) (map[string][]byte, error)
-	// Apply makes changes durable, in order. After an error, any number of the first ones may have been made, and the
-	// next call must begin with the same changes. Once ctx has ended, only Close may follow.
+	// Apply makes changes durable, in order. After an error, any prefix of them may have been applied, and the next call must begin with
+	// the same changes. Once ctx has ended, only Close may be called.
 	Apply(ctx context.Context, changes []Change) error
 	// Valid reports whether it is certain that no other master has begun to lead.
 	Valid() bool
-	// Lost is closed when another one may.
+	// Lost returns a channel that is closed when another master may have become the leader.
 	Lost() <-chan struct{}
 	Close() error
 }
 
-// exclusive is the leadership of a master that has no standby.
+// exclusive implements Valid and Lost for a master without standbys, which never loses its leadership.
 type exclusive struct{}
 
 func (exclusive) Valid() bool           { return true }
@@ -36,6 +36,7 @@ func (exclusive) Lost() <-chan struct{} { return nil }
 // None returns a journal that keeps nothing.
 func None() Journal { return none{} }
 
+// none is the Journal that None returns.
 type none struct{ exclusive }
 
 func (none) Load(context.Context) (map[string][]byte, error) { return nil, nil }

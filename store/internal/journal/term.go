@@ -19,28 +19,28 @@ import (
 
 const (
 	renewPeriod = 500 * time.Millisecond
-	loadPage    = 256 // records
+	loadPage    = 256 // the number of records that Load reads per request
 	maxTxnOps   = 100 // etcd allows 128 by default
 )
 
 var errDeposed = errors.New("another master leads, or etcd has lost earlier writes")
 
-// term is the journal of an elected master. Its writes succeed only while its key exists.
+// term is the journal of an elected master, stored in etcd. Its writes succeed only while the leader's key that it created exists.
 type term struct {
 	*Election
 	lease      clientv3.LeaseID
-	revision   int64        // that created the leader's key
-	validUntil atomic.Int64 // host.Nanotime
+	revision   int64        // the etcd revision that created the leader's key
+	validUntil atomic.Int64 // the host.Nanotime until which the lease is certain to last
 	lost       chan struct{}
 	stop       context.CancelFunc
 	running    sync.WaitGroup
 	compactor  compactor
 
-	sent, confirmed uint64 // numbers of transactions; that of the election is 1
-	applied         int    // how many of its first changes the last Apply has made, if it failed
+	sent, confirmed uint64 // the numbers of the last transaction sent and confirmed; the election is number 1
+	applied         int    // after a failed Apply, how many of its changes were applied
 }
 
-// startTerm begins to renew a lease that was asked for at a time of host.Nanotime.
+// startTerm starts a term, and renews its lease in the background. asked is the host.Nanotime at which the lease was requested.
 func startTerm(e *Election, lease *clientv3.LeaseGrantResponse, asked, revision int64, log *slog.Logger) *term {
 	t := &term{Election: e, lease: lease.ID, revision: revision, sent: 1, confirmed: 1, lost: make(chan struct{})}
 	t.compactor.client, t.compactor.key, t.compactor.log = e.client, e.compacted, log
@@ -56,7 +56,7 @@ func startTerm(e *Election, lease *clientv3.LeaseGrantResponse, asked, revision 
 	return t
 }
 
-// extend leaves a tenth of the lease for the difference between clocks.
+// extend moves validUntil after the lease was granted or renewed. It leaves a tenth of the lease as a margin for clock drift.
 func (t *term) extend(asked, seconds int64) {
 	t.validUntil.Store(asked + seconds*int64(time.Second)/10*9)
 }
@@ -83,7 +83,8 @@ func (t *term) renew(ctx context.Context) {
 	}
 }
 
-// keepAlive reads the leader's key first. A renewal needs no quorum, so a member that has just been cut off could still confirm it.
+// keepAlive renews the lease. It reads the leader's key first, which needs a quorum. A renewal alone does not, so an etcd member that has
+// just been cut off could still confirm it.
 func (t *term) keepAlive(ctx context.Context, etcd *clientv3.Client) (seconds int64, err error) {
 	r, err := etcd.Get(ctx, t.leader)
 	if err != nil {
@@ -115,7 +116,8 @@ func (t *term) Load(ctx context.Context) (map[string][]byte, error) {
 	}
 }
 
-// Apply resumes where a failed call stopped. To repeat its earlier transactions would bring back records that later ones have deleted.
+// Apply resumes where a failed call stopped. Repeating that call's earlier transactions would bring back records that later ones have
+// deleted.
 func (t *term) Apply(ctx context.Context, changes []Change) error {
 	for t.applied < len(changes) {
 		ops, bytes := t.transaction(changes[t.applied:])
@@ -145,11 +147,11 @@ func (t *term) transaction(changes []Change) (ops []clientv3.Op, bytes int) {
 	return ops, bytes
 }
 
-// sequenceText sorts as its number does.
+// sequenceText formats n with a fixed width, so that etcd's string comparisons order the numbers correctly.
 func sequenceText(n uint64) string { return fmt.Sprintf("%016x", n) }
 
-// commit runs a transaction. Its number keeps a copy that was sent to a slow member, or that timed out, from following a later one.
-// It also ends the term if etcd has lost an earlier one, as it has when it was restored from a snapshot.
+// commit runs a transaction. Transactions are numbered, so that a delayed copy of one, sent to a slow member or timed out, cannot be
+// applied after a later one. commit ends the term if etcd has lost an earlier transaction, as after a restore from a snapshot.
 func (t *term) commit(ctx context.Context, ops []clientv3.Op) error {
 	t.sent++
 	number, lost := sequenceText(t.sent), sequenceText(t.confirmed-1)
@@ -178,7 +180,7 @@ func (t *term) commit(ctx context.Context, ops []clientv3.Op) error {
 	return err
 }
 
-// Close lets a standby take over at once.
+// Close ends the term and revokes its lease, so that a standby can take over at once.
 func (t *term) Close() error {
 	t.stop()
 	t.running.Wait()

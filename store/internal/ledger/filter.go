@@ -6,13 +6,13 @@ import "math/bits"
 type Filter []byte
 
 const (
-	// With so many bits, about one in a million other keys is contained. Each put of such a key leaves a tombstone.
+	// At this many bits per key, the false-positive rate is about one in a million. Each put of a false positive costs a tombstone.
 	bitsPerKey     = 32
 	minFilterBytes = 4 << 10
 	probes         = 11 // part of the stored format
 )
 
-// NewFilter returns an empty filter for so many keys.
+// NewFilter returns an empty filter that is sized for the given number of keys.
 func NewFilter(keys int) Filter { return make(Filter, keys*bitsPerKey/8+minFilterBytes) }
 
 func (f Filter) bit(hash uint64, probe int) (index uint64, mask byte) {

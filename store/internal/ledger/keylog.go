@@ -12,43 +12,45 @@ import (
 )
 
 const (
-	// minLogRoom is how many keys a log takes at least between two rebuilds.
+	// minLogRoom is the minimum number of keys that a log can take between two rebuilds.
 	minLogRoom = 16 << 10
 	// maxLogRecords is how many records of added keys a log may have before it is rebuilt.
 	maxLogRecords = 1024
 )
 
-// keyLog has the keys in the memory and on the disks of one owner that has a disk. It answers two questions that the keys of a single
-// segment cannot: what an owner may save to a disk that has left, and what a disk held when the master crashed.
+// keyLog records the keys in all segments of one owner that has a disk. It answers two questions that the keys of a single segment cannot:
+// which keys the owner may still save to a disk that has left, and which keys a disk held when the master crashed.
 //
-// It is a Bloom filter, so keys are only added, until it is rebuilt from the master's index. The journal has the filter as it was
-// built, and the keys that were added since. That copy lacks the last keys before a crash, so a new master may use it only as bind does.
+// It is a Bloom filter, so keys are only added until it is rebuilt from the master's index. The journal stores the filter as it was built,
+// and the keys that were added since. That copy lacks the last keys before a crash, so a new master may use it only where a missing key
+// makes it drop the piece (see overflow.go).
 type keyLog struct {
-	prefix  string   // of the names of its records
-	records []string // in the journal
-	added   int      // of those, the ones with added keys
+	prefix  string   // the prefix of its records' names
+	records []string // the names of its records in the journal
+	added   int      // how many of those records hold added keys
 
 	filter     Filter // nil if nothing is known
-	complete   bool   // with recent, filter has every key of the owner's mounted segments, and of its memory that has left
+	complete   bool   // filter and recent cover every key of the owner's mounted segments, and of its memory that has left
 	recent     []uint64
-	used, room int // how many keys were added since the rebuild, and how many the filter was made for
+	used, room int // how many keys were added since the rebuild, and how many more the filter was sized for
 
-	building     Filter // nil unless it is being rebuilt
+	building     Filter // the new filter during a rebuild, and otherwise nil
 	buildingRoom int
 
 	followers []*follower
 }
 
-// follower is a disk that has left while its owner's memory was in the pool. Its filter gets the later keys too, while it has room.
+// follower is a disk that has left while its owner's memory was still in the pool. The owner may yet save that memory to it, so the owner's
+// new keys are also added to the disk's filter, up to room keys.
 type follower struct {
 	disk    *Segment
 	room    int
-	changed bool // since its filter was written
+	changed bool // its filter has changed since it was last written to the journal
 }
 
 func logPrefix(owner []byte) string { return fmt.Sprintf("%s%016x/", keysPrefix, xxhash.Sum64(owner)) }
 
-// joinLog gives a segment that begins to mount the log of its owner. The owner's first disk starts the log.
+// joinLog attaches a segment that begins to mount to its owner's log. The owner's first disk creates the log.
 func (l *Ledger) joinLog(s *Segment) {
 	if s.log != nil {
 		s.log.followers = slices.DeleteFunc(s.log.followers, func(f *follower) bool { return f.disk == s })
@@ -66,7 +68,8 @@ func (l *Ledger) joinLog(s *Segment) {
 	s.log.invalidate()
 }
 
-// invalidate follows a mount, whose keys are not logged one by one. k may be nil.
+// invalidate marks the log as incomplete, and cancels a rebuild. A mount needs that, because its keys are not logged one by one. k may be
+// nil.
 func (k *keyLog) invalidate() {
 	if k != nil {
 		k.complete, k.building = false, nil
@@ -80,7 +83,7 @@ func (s *Segment) LogKey(hash uint64) {
 	}
 }
 
-// FlushKeys adds the keys of the calls of LogKey to the changes, and deletes the logs that no disk needs.
+// FlushKeys queues journal changes for the keys that LogKey has recorded, and deletes the logs that no disk needs.
 func (l *Ledger) FlushKeys() {
 	needed := map[*keyLog]bool{}
 	for _, s := range l.segments {
@@ -101,7 +104,7 @@ func (l *Ledger) FlushKeys() {
 	}
 }
 
-// sortedLogs keeps the order of the changes, and so a simulation, repeatable.
+// sortedLogs returns the logs in a fixed order, so that the journal changes are deterministic and a simulation is repeatable.
 func (l *Ledger) sortedLogs() (logs []*keyLog) {
 	for _, prefix := range slices.Sorted(maps.Keys(l.logs)) {
 		logs = append(logs, l.logs[prefix])
@@ -136,7 +139,7 @@ func (l *Ledger) flush(k *keyLog) {
 	}
 }
 
-// MayBeSavedTo reports whether a segment is a disk to which its owner may yet write memory without a master.
+// MayBeSavedTo reports whether the owner of a disk has memory that it may still save to that disk without a master.
 func (l *Ledger) MayBeSavedTo(disk *Segment) bool {
 	for _, s := range l.segments {
 		if s.SavesTo(disk) {
@@ -146,7 +149,8 @@ func (l *Ledger) MayBeSavedTo(disk *Segment) bool {
 	return false
 }
 
-// OwnerFilter returns the filter for Left of such a disk: all keys of its owner, or nil if they are not known.
+// OwnerFilter returns the filter to pass to Left for a disk for which MayBeSavedTo is true. It has all keys of the disk's owner, or is nil
+// if they are not known.
 func (l *Ledger) OwnerFilter(disk *Segment) Filter {
 	k := disk.log
 	l.flush(k)
@@ -168,8 +172,9 @@ func (l *Ledger) writeFollowers(k *keyLog) {
 	}
 }
 
-// BeginRebuild starts to rebuild the logs that need it, and reports whether there are any. pieces counts those of a mounted segment.
-// The caller then passes the key of every piece in its index to Rebuild, and calls EndRebuild. Other calls may come in between.
+// BeginRebuild starts to rebuild the logs that need it, and reports whether there are any. pieces must return the number of pieces in a
+// mounted segment. The caller then passes the key of every piece in its index to Rebuild, and calls EndRebuild. Other calls may come in
+// between.
 func (l *Ledger) BeginRebuild(pieces func(*Segment) int) bool {
 	keys, due := map[*keyLog]int{}, false
 	for _, s := range l.segments {
@@ -201,10 +206,11 @@ func (s *Segment) reliesOnLog() bool { return !s.Disk || s.filter == nil }
 // Rebuilding reports whether Rebuild needs the keys of a segment.
 func (s *Segment) Rebuilding() bool { return s.log != nil && s.log.building != nil }
 
-// Rebuild adds a key of such a segment.
+// Rebuild adds a key to the log that is being rebuilt. Call it only while Rebuilding is true.
 func (s *Segment) Rebuild(hash uint64) { s.log.building.Add(hash) }
 
-// EndRebuild replaces the logs with those that were built. The new records come first, so that a crash leaves one whole.
+// EndRebuild replaces the logs with the rebuilt ones. It writes the new records before it deletes the old, so that a crash leaves a whole
+// log.
 func (l *Ledger) EndRebuild() {
 	for _, k := range l.sortedLogs() {
 		if k.building == nil {
@@ -218,7 +224,7 @@ func (l *Ledger) EndRebuild() {
 	}
 }
 
-// loadLogs reads the logs. Each is its last whole filter, with the keys of all other records. names is sorted.
+// loadLogs restores the logs from the journal's records. Each log is its last whole filter plus all its added keys. names must be sorted.
 func (l *Ledger) loadLogs(names []string, records map[string][]byte) {
 	prefixBytes, serialBytes := len(logPrefix(nil)), 16
 	for _, name := range names {

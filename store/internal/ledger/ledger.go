@@ -1,10 +1,10 @@
-// Package ledger is what a master must remember across restarts, so that a removed or replaced value never returns: the segments
-// that may hold pieces, and the removals that some of them have missed. It does no I/O: its owner writes its changes to a journal.
+// Package ledger holds what a master must remember across restarts, so that a removed or replaced value never returns: the segments that
+// may hold pieces, and the removals that some of them have missed. It does no I/O: the caller writes its changes to a journal.
 //
-// A removal needs no record if every segment that might hold the key confirms it. Otherwise it leaves a tombstone, which is kept until
-// all segments have caught up, and so is a removal by pattern (a wipe). An absent segment needs tombstones only for the keys in its
-// filter, and its other pieces are dropped when it returns. No record that a segment needs is dropped to meet a limit: the segment is
-// given up instead. A segment that the ledger does not know is emptied when it returns.
+// A removal needs no record if every segment that might hold the key confirms it. Otherwise it leaves a tombstone, which is kept until all
+// segments have caught up. A removal by pattern (a wipe) is kept in the same way. An absent segment needs tombstones only for the keys in
+// its filter, and its other pieces are dropped when it returns. To meet a limit, the ledger gives up a segment rather than drop a record
+// that the segment needs. A segment that the ledger does not know is emptied when it returns.
 package ledger
 
 import (
@@ -21,7 +21,7 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// A segment that is absent is given up after these times, or when it has missed too much.
+// An absent segment is given up after its retention time, or when it has missed more tombstones or wipes than these limits allow.
 const (
 	MemoryRetention = 10 * time.Minute
 	DiskRetention   = 7 * 24 * time.Hour
@@ -35,42 +35,42 @@ const versionBlock = 1 << 36
 // TenantHash returns the seed of a tenant's key hashes.
 func TenantHash(name []byte) uint64 { return xxhash.Sum64(name) }
 
-// KeyHash names a key in tombstones and filters.
+// KeyHash returns the hash that stands for a key in tombstones and filters. tenant is a TenantHash.
 func KeyHash(tenant uint64, key []byte) uint64 { return xxhash.Sum64(key) ^ tenant }
 
-// Segment is a segment that may hold pieces.
+// Segment is the ledger's record of a segment that may hold pieces.
 type Segment struct {
 	ID protocol.ID
 	protocol.MountInfo
 	Owner []byte // an encoded endpoint.Address
-	Path  string // of a disk, if its owner has told it
+	Path  string // the path of a disk, if its owner has reported it
 
-	absent bool          // not all of its pieces are in the master's index
+	absent bool          // it is away or mounting, so the master's index lacks some of its pieces
 	since  time.Duration // when it left
-	filter Filter        // of the keys that it may hold while it is absent
-	stored []string      // records of that filter
-	bound  uint64        // unless 0, bind has made that filter, which counts once this revision is durable
-	log    *keyLog       // of its owner; nil if that has no disk
+	filter Filter        // the keys that it may hold while it is absent; nil if they are unknown
+	stored []string      // the names of that filter's records in the journal
+	bound  uint64        // if not 0, filter comes from the owner's log, and is valid once this revision is durable
+	log    *keyLog       // its owner's log; nil if the owner has no disk
 	clean  uint64        // it has applied all removals up to this stamp
 
-	revision  uint64 // that a disk has confirmed
+	revision  uint64 // the last revision that a disk has confirmed storing
 	firstWipe uint64 // it has missed the stored wipes from this version on; 0 if none
 }
 
-// Ledger is the state of one pool.
+// Ledger is the durable state of one pool. Its methods queue journal changes, which Changes returns. It is not safe for concurrent use.
 type Ledger struct {
 	Pool   protocol.ID
-	Quotas map[string]int64 // read only
+	Quotas map[string]int64 // by tenant; change it only through SetQuota
 
-	MaxTombstones int // that a segment may miss; tests lower it
+	MaxTombstones int // the most tombstones that a segment may miss; tests lower it
 
-	next, reserved uint64 // versions
+	next, reserved uint64 // the last version handed out, and the bound on versions that the journal stores
 	segments       map[protocol.ID]*Segment
-	absent         []*Segment // also those that were forgotten, until that is durable
+	absent         []*Segment // includes forgotten segments, until their deletion is durable
 	tombstones     tombstones
-	shedAbove      int                // the number of tombstones from which shed looks at them again
-	changed        Filter             // the keys that have changed since the segments left that are bound; nil without any
-	logs           map[string]*keyLog // by prefix
+	shedAbove      int                // the number of tombstones above which the next compaction is tried
+	changed        Filter             // the keys that the segments with bound != 0 may have missed changes of; nil if there are none
+	logs           map[string]*keyLog // keyed by keyLog.prefix
 	wipes          wipes
 	revisions      revisions
 
@@ -87,7 +87,7 @@ func (l *Ledger) NextVersion() uint64 {
 	return l.next
 }
 
-// Stamp names the present for CaughtUp.
+// Stamp returns the last version handed out, which marks the current point in the order of removals (see CaughtUp).
 func (l *Ledger) Stamp() uint64 { return l.next }
 
 // SetQuota stores a quota, or with 0 removes it.
@@ -103,8 +103,8 @@ func (l *Ledger) Absent() []*Segment {
 	return slices.DeleteFunc(slices.Clone(l.absent), func(s *Segment) bool { return l.segments[s.ID] != s })
 }
 
-// Admit records that a segment begins to mount. pool is the one that it has belonged to, or zero. It returns nil if the segment must
-// start anew. Nothing may be put into the segment until the changes are durable.
+// Admit records that a segment begins to mount. pool is the pool that it has belonged to, or zero. Admit returns nil if the segment must be
+// emptied and mounted under a new ID. Nothing may be put into the segment until the changes are durable.
 func (l *Ledger) Admit(id, pool protocol.ID, info protocol.MountInfo, owner []byte) *Segment {
 	s := l.segments[id]
 	if pool != (protocol.ID{}) && (pool != l.Pool || s == nil) {
@@ -131,21 +131,21 @@ func (l *Ledger) SetPath(s *Segment, path string) {
 	}
 }
 
-// SavesTo reports whether a segment is memory whose owner may write it to a disk, which it does if it stops while there is no master.
+// SavesTo reports whether s is memory that may be saved to disk. Their common owner does that if it stops while there is no master.
 func (s *Segment) SavesTo(disk *Segment) bool {
 	return !s.Disk && disk.Disk && bytes.Equal(s.Owner, disk.Owner)
 }
 
-// inherit keeps the tombstones that memory has missed for a disk to which it may have been saved. It precedes whatever ends the link
-// between the two. Wipes are recorded for both from the start.
+// inherit makes disk s need the tombstones that memory has missed, if that memory may have been saved to s. Call it before anything that
+// ends the link between the two. Wipes need no such step, because they are recorded for both from the start.
 func (s *Segment) inherit(memory *Segment) {
 	if memory.SavesTo(s) {
 		s.clean = min(s.clean, memory.clean)
 	}
 }
 
-// FilterStored reports whether the journal has a filter of a segment. Mounted deletes it, so the owner must first have confirmed the
-// drops of the pieces that are not in it. Nothing may be put into the segment until that deletion is durable.
+// FilterStored reports whether the journal has a filter for the segment. Mounted deletes that filter, so the owner must first have
+// confirmed that it dropped the pieces outside the filter. Nothing may be put into the segment until the deletion is durable.
 func (s *Segment) FilterStored() bool { return len(s.stored) > 0 }
 
 // Mounted records that all pieces of a segment have been reported.
@@ -175,12 +175,13 @@ func (l *Ledger) savesMissedWipes(disk *Segment) bool {
 	return false
 }
 
-// Left records that a segment is away. The filter has its keys, unless it was still mounting. It misses the given wipes.
+// Left records that a segment is away. filter has its keys, or is nil if they are unknown. A segment that was still mounting keeps its old
+// filter. wipes are the running wipes, which the segment misses.
 func (l *Ledger) Left(s *Segment, filter Filter, wipes []Wipe, now time.Duration) {
 	if s.since = now; !s.absent {
 		s.absent, s.filter, l.absent = true, filter, append(l.absent, s)
 	}
-	if s.Disk && !s.FilterStored() { // memory is soon proved gone, or returns
+	if s.Disk && !s.FilterStored() { // a filter for memory is not worth storing: it soon returns or is proved gone
 		l.writeFilter(s)
 	}
 	if s.log != nil && s.reliesOnLog() {
@@ -202,8 +203,8 @@ func (l *Ledger) Narrow(s *Segment, filter Filter) {
 	}
 }
 
-// Stop stores the keys of the mounted segments for the next master. Those of a disk include those of its owner's memory. Only Changes
-// may follow.
+// Stop stores the filters of the mounted segments for the next master. A disk's filter must include the keys in its owner's memory. Only
+// Changes may be called afterwards.
 func (l *Ledger) Stop(filters map[*Segment]Filter) {
 	for _, k := range l.sortedLogs() {
 		l.writeFollowers(k)
@@ -216,7 +217,7 @@ func (l *Ledger) Stop(filters map[*Segment]Filter) {
 	}
 }
 
-// Forget gives a segment up. If it is gone for certain, removals need not wait until that is durable.
+// Forget gives up a segment. Removals still leave tombstones for it until that is durable, unless gone says that it can never return.
 func (l *Ledger) Forget(s *Segment, gone bool) {
 	if l.segments[s.ID] != s {
 		return
@@ -226,7 +227,7 @@ func (l *Ledger) Forget(s *Segment, gone bool) {
 	}
 	delete(l.segments, s.ID)
 	l.changes = append(l.changes, journal.Change{Name: segmentPrefix + s.ID.String()})
-	l.deleteFilter(s) // afterwards, because without it the segment's other pieces would be accepted
+	l.deleteFilter(s) // after the segment's record, or a crash could leave a segment that accepts any piece
 	s.log = nil
 	if gone {
 		l.Mounted(s)
@@ -245,10 +246,10 @@ func (l *Ledger) MayHold(hash uint64) bool {
 	return false
 }
 
-// Bury leaves a tombstone for the versions of a key below one.
+// Bury adds a tombstone that removes all versions of a key below version.
 func (l *Ledger) Bury(hash, version uint64) { l.tombstones.add(hash, version, l.NextVersion()) }
 
-// Tombstones returns their number.
+// Tombstones returns the number of tombstones.
 func (l *Ledger) Tombstones() int { return l.tombstones.count }
 
 // AddWipe records a wipe for all absent segments.
@@ -259,7 +260,7 @@ func (l *Ledger) AddWipe(w Wipe) {
 }
 
 func (l *Ledger) addWipe(s *Segment, w Wipe) {
-	_ = l.storeWipe(wipeKey{tenant: w.Tenant, pattern: w.Pattern.String()}, w.Version, true) // the pattern has been compiled
+	_ = l.storeWipe(wipeKey{tenant: w.Tenant, pattern: w.Pattern.String()}, w.Version, true) // cannot fail, because the pattern has compiled
 	for _, missing := range l.segments {
 		if (missing == s || s.SavesTo(missing)) && (missing.firstWipe == 0 || w.Version < missing.firstWipe) {
 			missing.firstWipe = w.Version
@@ -268,7 +269,7 @@ func (l *Ledger) addWipe(s *Segment, w Wipe) {
 	}
 }
 
-// Lagging reports whether some segment may have to learn of a wipe from the journal.
+// Lagging reports whether a wipe must be written to the journal, because some segment is absent or has yet to apply a stored wipe.
 func (l *Ledger) Lagging() bool { return len(l.absent) > 0 || l.wipes.bytes > 0 }
 
 // Stale reports whether a piece that a mounting segment holds was removed or replaced while it was away.
@@ -282,8 +283,8 @@ type Expired struct {
 	Reason string
 }
 
-// Collect drops the tombstones and wipes that no segment needs. It returns the absent segments that should be given up, of those for
-// which away reports true.
+// Collect drops the tombstones and wipes that no segment needs. It returns the absent segments that should be given up, considering only
+// those for which away returns true.
 func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired []Expired) {
 	if l.tombstones.count > 0 {
 		floor := l.next
@@ -312,7 +313,7 @@ func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired [
 	return expired
 }
 
-// collectWipes drops the wipes below the first that a segment has missed, and returns the version of that one.
+// collectWipes drops the wipes that no segment has missed, and returns the version of the oldest one that remains.
 func (l *Ledger) collectWipes() (first uint64) {
 	if first = math.MaxUint64; l.wipes.bytes == 0 {
 		return first
@@ -333,7 +334,7 @@ func (l *Ledger) Dirty() bool {
 	return len(l.changes) > 0 || l.tombstones.dirty() || l.revisions.wanted
 }
 
-// Changes returns what must be written. Written must follow before the next call.
+// Changes returns the changes that must be written to the journal. The caller must call Written before it calls Changes again.
 func (l *Ledger) Changes() []journal.Change {
 	var changes []journal.Change
 	if l.Dirty() {
@@ -344,7 +345,7 @@ func (l *Ledger) Changes() []journal.Change {
 	return changes
 }
 
-// Written takes the outcome of writing the changes. After an error, the next Changes has them again.
+// Written records the result of writing changes to the journal. After an error, the next call of Changes returns them again.
 func (l *Ledger) Written(changes []journal.Change, err error) {
 	if err != nil {
 		l.changes = append(slices.DeleteFunc(changes, func(c journal.Change) bool { return c.Name == revisionName }), l.changes...)

@@ -11,9 +11,9 @@ import (
 // unknown reports whether an absent segment needs a tombstone for every key.
 func (l *Ledger) unknown(s *Segment) bool { return s.filter == nil || s.bound > l.revisions.durable }
 
-// bind gives a disk whose keys are unknown the filter of its owner's log. That is safe although the log may lack the last keys, because
-// a piece that is not in a segment's filter is dropped when it returns. This master spares such a piece if it has seen no change of
-// its key.
+// bind gives a disk whose keys are unknown the filter of its owner's log. The log may lack the last keys before a crash. That is safe,
+// because a piece outside a segment's filter is dropped when the segment returns. The current master keeps such a piece if it has seen no
+// change of its key.
 func (l *Ledger) bind(disk *Segment) {
 	disk.filter = NewFilter(0)
 	if disk.log != nil && disk.log.filter != nil {
@@ -22,7 +22,7 @@ func (l *Ledger) bind(disk *Segment) {
 	l.writeFilter(disk)
 	disk.bound = l.NextVersion()
 	if l.changed == nil {
-		l.changed = NewFilter(4 * l.MaxTombstones) // 16 MiB; after 12 million changes it contains 1% of other keys
+		l.changed = NewFilter(4 * l.MaxTombstones) // 16 MiB; 1% false positives after 12 million changes
 	}
 	for hash := range l.tombstones.byHash {
 		l.changed.Add(hash)
@@ -36,14 +36,15 @@ func (l *Ledger) NoteChange(hash uint64) {
 	}
 }
 
-// Covers reports whether the ledger knows all changes of a key that a mounting segment has missed. If not, the piece must be dropped.
-// The filter of memory has all its keys, and is not asked, because that would take a quarter of a recovery.
+// Covers reports whether the ledger knows all changes of a key that a mounting segment has missed. If not, the piece must be dropped. A
+// memory segment's filter has all its keys, so Covers skips that lookup, which would take a quarter of a recovery's time.
 func (l *Ledger) Covers(s *Segment, hash uint64) bool {
 	return !s.Disk || s.filter.contains(hash) || s.bound != 0 && !l.changed.contains(hash)
 }
 
-// shed keeps the tombstones within their limit. It deletes those that no segment needs, and binds the disks that need all. It returns
-// the segments that must be given up: memory that needs all, or else the segment that has missed the most changes of its own keys.
+// shed keeps the number of tombstones within its limit. It deletes those that no segment needs, and gives a filter to each disk whose keys
+// are unknown. It returns the segments that must be given up: memory whose keys are unknown, or else the segment that has missed the most
+// changes of its own keys.
 func (l *Ledger) shed(away func(*Segment) bool) (expired []Expired) {
 	if !slices.ContainsFunc(l.absent, func(s *Segment) bool { return s.bound != 0 }) {
 		l.changed = nil
@@ -59,7 +60,7 @@ func (l *Ledger) shed(away func(*Segment) bool) (expired []Expired) {
 		}
 		waiting = true
 		switch {
-		case l.segments[s.ID] != s || s.filter != nil: // it waits for the journal
+		case l.segments[s.ID] != s || s.filter != nil: // already forgotten or given a filter, but that is not durable yet
 		case s.Disk:
 			l.bind(s)
 		default:
@@ -77,8 +78,8 @@ func (l *Ledger) shed(away func(*Segment) bool) (expired []Expired) {
 	return expired
 }
 
-// compactTombstones deletes those that only segments with a filter have missed, and that are in none of these filters. It returns how
-// many stay for these segments, and the one that needs the most.
+// compactTombstones deletes the tombstones that only segments with a filter have missed, and whose keys are in none of those filters. It
+// returns how many remain for those segments, and the segment that needs the most.
 func (l *Ledger) compactTombstones() (needed int, worst *Segment) {
 	floor := l.next
 	for _, s := range l.segments {

@@ -17,12 +17,12 @@ import (
 // Format is the version of the records:
 //
 //	pool              JSON: the format, the pool's ID, a bound on all versions, and the ranges of revisions that were skipped
-//	revision          that of the last write, in decimal
+//	revision          the revision of the last write, in decimal
 //	quota/TENANT      bytes, in decimal
 //	segment/ID        JSON: a segment, the version of the first wipe that it has missed, and the revision that a disk has confirmed
 //	wipe/VERSION[/ID] JSON: a tenant and a pattern; with an ID, it applies to that segment alone
 //	filter/ID/I/N     part I of N of the Bloom filter of an absent segment; without all parts, it may hold any key
-//	keys/OWNER/SERIAL/I/N  the same of a keyLog; OWNER is the hash of its address
+//	keys/OWNER/SERIAL/I/N  part I of N of the Bloom filter of a keyLog; OWNER is the hash of its address
 //	keys/OWNER/SERIAL      KeyHashes that were added to a keyLog, as little-endian 64-bit numbers
 //	tombstones/SERIAL a stamp, and pairs of KeyHash and version, as little-endian 64-bit numbers
 //
@@ -41,6 +41,7 @@ const (
 	tombstonePrefix = "tombstones/"
 )
 
+// poolRecord is the JSON of the journal record "pool".
 type poolRecord struct {
 	Format   int    `json:"format"`
 	ID       string `json:"id"`
@@ -48,6 +49,7 @@ type poolRecord struct {
 	Gaps     []gap  `json:"gaps,omitempty"`
 }
 
+// segmentRecord is the JSON of a journal record "segment/ID".
 type segmentRecord struct {
 	Name   string `json:"name"`
 	Engine string `json:"engine"`
@@ -58,17 +60,18 @@ type segmentRecord struct {
 	Path      string       `json:"path,omitempty"`
 	Revision  uint64       `json:"revision,omitempty"`
 	FirstWipe uint64       `json:"first_wipe,omitempty"`
-	Wipes     []wipeRecord `json:"wipes,omitempty"` // format 1
+	Wipes     []wipeRecord `json:"wipes,omitempty"` // only in format 1
 }
 
+// wipeRecord is the JSON of a journal record "wipe/VERSION".
 type wipeRecord struct {
 	Tenant  string `json:"tenant"`
 	Pattern string `json:"pattern"`
-	Version uint64 `json:"version,omitempty"` // format 1
+	Version uint64 `json:"version,omitempty"` // only in format 1
 }
 
 func (l *Ledger) writeJSON(name string, record any) {
-	value, _ := json.Marshal(record) // these types can be encoded
+	value, _ := json.Marshal(record) // cannot fail for these types
 	l.changes = append(l.changes, journal.Change{Name: name, Value: value})
 }
 
@@ -90,7 +93,7 @@ func (l *Ledger) writeSegment(s *Segment) {
 	})
 }
 
-// storeWipe adds a wipe, with its record if write is set, and deletes the record that this makes obsolete.
+// storeWipe adds a wipe, and also writes its journal record if write is set. It deletes the record of a wipe that this one makes obsolete.
 func (l *Ledger) storeWipe(key wipeKey, version uint64, write bool) error {
 	added, obsolete, err := l.wipes.add(key, version)
 	if added != nil && write {
@@ -114,7 +117,8 @@ func (l *Ledger) writeParts(base string, f Filter) (names []string) {
 	return names
 }
 
-// joinParts returns a filter and the names of its records, or nil unless first names the first part of one that has all its parts.
+// joinParts reassembles the filter whose first part is the record named first, and returns it with the names of its records. It returns nil
+// if first is not a first part, or if a part is missing.
 func joinParts(first string, records map[string][]byte) (base string, f Filter, names []string) {
 	at := strings.LastIndex(first, "/0/")
 	if at < 0 {
@@ -137,7 +141,7 @@ func (l *Ledger) deleteRecords(names []string) {
 	}
 }
 
-// writeFilter stores the filter of a segment. One that is stored already has the same size, and a part of the keys.
+// writeFilter stores the filter of a segment. It overwrites any stored filter, which has the same size and a subset of the keys.
 func (l *Ledger) writeFilter(s *Segment) {
 	s.stored = l.writeParts(filterPrefix+s.ID.String(), s.filter)
 }
@@ -147,8 +151,8 @@ func (l *Ledger) deleteFilter(s *Segment) {
 	s.stored = nil
 }
 
-// Load returns the ledger of a new master, for which all segments are absent. Without records it is that of a new pool. Its changes
-// must be durable before any version is used.
+// Load builds a new master's ledger from the journal's records. All segments start as absent. Without records, it creates a new pool. The
+// ledger's changes must be durable before any version is used.
 func Load(records map[string][]byte) (*Ledger, error) {
 	l := &Ledger{Pool: protocol.NewID(), Quotas: map[string]int64{}, segments: map[protocol.ID]*Segment{}, logs: map[string]*keyLog{}, MaxTombstones: maxTombstones}
 	if len(records) > 0 {

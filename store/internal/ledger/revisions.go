@@ -9,31 +9,33 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// Revisions expose a state or a disk that was restored from an older copy. Every write of the journal ends with a new revision, which
-// is a version. Segments are told revisions that are durable, and name the last one when they mount. One that this state never had
-// proves that the state is an older copy. A disk that names a lower one than it has confirmed is an older copy itself.
+// Revisions detect a master's state or a disk that was restored from an older copy. Every write to the journal ends with a new revision,
+// which is drawn from the same sequence as versions. The master sends durable revisions to the segments, and a segment reports its last one
+// when it mounts. If the master's state never had that revision, the state is an older copy. If a disk reports a lower revision than it has
+// confirmed before, the disk is an older copy.
 
 const (
-	// A new master skips a random number of versions up to this one. So two masters that start from copies of one state are very
-	// unlikely to use the same versions, even if nobody notices.
+	// A new master skips a random number of versions, up to maxSkip. So two masters that start from copies of one state are very unlikely
+	// to use the same versions, even if the copy is never detected.
 	maxSkip = 1 << 40
-	// maxGaps is for how many starts of a master the state remembers which revisions were skipped.
+	// maxGaps is the number of master restarts for which the state remembers the skipped revisions.
 	maxGaps = 256
 )
 
-// gap is a range of numbers, without its first and with its last.
+// gap is the range of numbers n with gap[0] < n <= gap[1].
 type gap [2]uint64
 
 func (g gap) contains(n uint64) bool { return g[0] < n && n <= g[1] }
 
+// revisions tracks the last durable revision, the one being written, and the ranges that this state has never used.
 type revisions struct {
 	durable, writing uint64
-	wanted           bool  // a new one, even without other changes
-	gaps             []gap // between the last revision of a master and the start of the next
+	wanted           bool  // write a new revision even if nothing else has changed
+	gaps             []gap // the numbers between each master's last revision and the next master's start
 	skipped          gap   // the versions that this master has skipped
 }
 
-// start continues a stored state, in which all versions are at most reserved. It returns the version before this master's first.
+// start resumes from a stored revision. No version of the stored state exceeds reserved. It returns the version before this master's first.
 func (r *revisions) start(stored []byte, reserved uint64) (next uint64, err error) {
 	if r.durable = reserved; stored != nil { // format 1 has no revision
 		r.durable, err = strconv.ParseUint(string(stored), 10, 64)
@@ -52,27 +54,29 @@ func (r *revisions) seal(changes []journal.Change, revision uint64) []journal.Ch
 // Revision returns the last revision that is durable.
 func (l *Ledger) Revision() uint64 { return l.revisions.durable }
 
-// Revise asks for a new revision.
+// Revise makes the next Changes write a new revision, even if nothing else has changed.
 func (l *Ledger) Revise() { l.revisions.wanted = true }
 
-// LacksRevision reports whether a segment of a pool names a revision that proves this state to be an older copy.
+// LacksRevision reports whether a segment of this pool has seen a revision that this state never had, which proves the state an older copy.
 func (l *Ledger) LacksRevision(pool protocol.ID, revision uint64) bool {
 	return pool == l.Pool && (revision > l.next || slices.ContainsFunc(l.revisions.gaps, func(g gap) bool { return g.contains(revision) }))
 }
 
-// LacksVersion reports the same of the version of a piece.
+// LacksVersion is like LacksRevision for the version of a piece.
 func (l *Ledger) LacksVersion(version uint64) bool {
 	return version > l.next || l.revisions.skipped.contains(version)
 }
 
-// Confirm records that a disk has stored a revision. With write, that goes to the journal now, and otherwise with the disk's next record.
+// Confirm records that a disk has stored a revision. If write is set, it writes the disk's journal record now. Otherwise the revision goes
+// into the next such write.
 func (l *Ledger) Confirm(s *Segment, revision uint64, write bool) {
 	if s.revision = revision; write {
 		l.writeSegment(s)
 	}
 }
 
-// Outdated reports whether a disk of a pool names a lower revision than it has confirmed.
+// Outdated reports whether a disk of this pool mounts with a lower revision than it has confirmed before, which proves the disk an older
+// copy.
 func (l *Ledger) Outdated(id, pool protocol.ID, revision uint64) bool {
 	s := l.segments[id]
 	return s != nil && pool == l.Pool && revision < s.revision

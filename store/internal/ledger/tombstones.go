@@ -11,19 +11,21 @@ import (
 const (
 	// batchSize is the most tombstones in a record.
 	batchSize = 256
-	// A record with fewer than smallBatch tombstones is written again with the next ones. That keeps both the records few and the
-	// writes small, each of which stays in etcd's history.
+	// A record with fewer than smallBatch tombstones is rewritten to take the next ones too. That balances the number of records against
+	// the size of the writes, each of which stays in etcd's history.
 	smallBatch = 16
 )
 
+// tombstone is the latest removal of a key, with the serial of the batch that stores it.
 type tombstone struct {
-	version uint64 // lower ones are removed
+	version uint64 // all versions below this one are removed
 	batch   uint64
 }
 
+// batch is the tombstones of one journal record. Each entry is a key hash and a version.
 type batch struct {
 	serial  uint64
-	stamp   uint64 // of its last tombstone
+	stamp   uint64 // the stamp of its newest tombstone
 	entries [][2]uint64
 	dirty   bool
 }
@@ -32,6 +34,7 @@ func (b *batch) closed() bool {
 	return len(b.entries) >= batchSize || !b.dirty && len(b.entries) >= smallBatch
 }
 
+// tombstones holds all tombstones, both by key hash and in the batches in which they are stored.
 type tombstones struct {
 	byHash  map[uint64]tombstone
 	batches []*batch // oldest first
@@ -110,8 +113,8 @@ func (t *tombstones) after(stamp uint64) (n int) {
 	return n
 }
 
-// compact removes from the batches up to a stamp the tombstones that a later one repeats, and those for which keep reports false. It
-// appends the changes, after those of the later tombstones.
+// compact removes tombstones from the batches up to a stamp: those that a later one supersedes, and those for which keep returns false. It
+// appends the journal changes, starting with any unwritten tombstones, so that a superseding one is stored first.
 func (t *tombstones) compact(changes []journal.Change, stamp uint64, keep func(hash uint64) bool) []journal.Change {
 	changes = t.encodeDirty(changes)
 	for _, b := range t.batches {
@@ -137,7 +140,7 @@ func (t *tombstones) compact(changes []journal.Change, stamp uint64, keep func(h
 	return changes
 }
 
-// decode adds a stored batch. They come in the order of their serials.
+// decode adds a stored batch, and reports whether it was well-formed. Batches must be added in the order of their serials.
 func (t *tombstones) decode(serial uint64, value []byte) bool {
 	d := codec.Decoder{Rest: value}
 	b := &batch{serial: serial, stamp: d.U64()}

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// Wipe removes the keys of a tenant that match a pattern, in all versions below one.
+// Wipe is a removal by pattern. It removes all versions below Version of the tenant's keys that match Pattern.
 type Wipe struct {
 	Tenant  string
 	Pattern *regexp.Regexp
@@ -28,21 +28,22 @@ type storedWipe struct {
 	wipeKey
 	version  uint64
 	literal  literal
-	compiled *regexp.Regexp // nil until a key has the literal; a compiled pattern takes kilobytes
+	compiled *regexp.Regexp // nil until some key contains the literal, because a compiled pattern takes kilobytes
 }
 
-// wipeKey is equal for two wipes if the later one removes all that the earlier one does.
+// wipeKey identifies wipes that supersede each other: of two with the same wipeKey, only the later one is needed.
 type wipeKey struct {
 	tenant, pattern string
 	only            protocol.ID // the one segment that it applies to, or zero for all that have missed it
 }
 
-// literal is text that every key has that a pattern matches.
+// literal is a substring that every key must contain to match a pattern.
 type literal struct {
 	text     string
-	anchored bool // the key starts with it
+	anchored bool // the key must start with it
 }
 
+// literalShape is the length and anchoring of a literal. It says which substrings of a key to look up.
 type literalShape struct {
 	length   int
 	anchored bool
@@ -67,7 +68,7 @@ type wipes struct {
 	bytes     int
 }
 
-// add stores a wipe, and returns the one of the two with its key that is no longer needed, if any.
+// add stores a wipe. If one with the same key exists, the older of the two is returned as obsolete. added is nil if nothing was stored.
 func (x *wipes) add(key wipeKey, version uint64) (added, obsolete *storedWipe, err error) {
 	w := &storedWipe{wipeKey: key, version: version}
 	if obsolete = x.byKey[key]; obsolete != nil && obsolete.version == version {
@@ -146,12 +147,12 @@ func (w *storedWipe) removes(s *Segment, p *protocol.Piece) bool {
 		return false
 	}
 	if w.compiled == nil {
-		w.compiled = regexp.MustCompile(w.pattern) // literals has parsed it
+		w.compiled = regexp.MustCompile(w.pattern) // cannot panic, because the function literals has parsed it
 	}
 	return w.compiled.Match(p.Key)
 }
 
-// literals returns the literals of a pattern, or the empty one if it has none.
+// literals returns the substrings that every match of a pattern contains. If there are none, it returns one empty literal.
 func literals(pattern string) (found []literal, err error) {
 	re, err := syntax.Parse(pattern, syntax.Perl)
 	if err != nil {
@@ -166,7 +167,7 @@ func literals(pattern string) (found []literal, err error) {
 			}
 			return
 		}
-		// The replacement character also matches bytes that are not UTF-8.
+		// Skip a literal with U+FFFD, because that also matches bytes that are not valid UTF-8.
 		if text := string(re.Rune); re.Op == syntax.OpLiteral && re.Flags&syntax.FoldCase == 0 && !strings.ContainsRune(text, utf8.RuneError) {
 			found = append(found, literal{text, anchored})
 		}
@@ -179,9 +180,9 @@ func literals(pattern string) (found []literal, err error) {
 	return found, nil
 }
 
-// Prefilter returns a test that is true for every key that a pattern matches, and is much quicker than the pattern.
+// Prefilter returns a cheap test that accepts every key that the pattern matches, and rejects most others.
 func Prefilter(pattern *regexp.Regexp) func(key []byte) bool {
-	found, _ := literals(pattern.String()) // it has been compiled
+	found, _ := literals(pattern.String()) // cannot fail, because the pattern has compiled
 	longest := slices.MaxFunc(found, func(a, b literal) int { return len(a.text) - len(b.text) })
 	text := []byte(longest.text)
 	if longest.anchored {

@@ -23,10 +23,10 @@ import (
 const (
 	maxWorkers    = 32
 	maxChunkSpans = 512
-	keptSpans     = 1 << 16 // a larger batch does not keep its memory
+	keptSpans     = 1 << 16 // Reset frees the slices of a batch that has grown beyond this many spans
 )
 
-// ErrLocalMemory says that a buffer cannot be accessed.
+// ErrLocalMemory means that a caller's buffer cannot be accessed.
 var ErrLocalMemory = fmt.Errorf("a buffer is %w", region.ErrNotMapped)
 
 // Span is a range of one replica of a stripe, and the local memory for it.
@@ -34,51 +34,51 @@ type Span struct {
 	Target  *Target
 	Piece   protocol.PieceID
 	Key     transfer.Key
-	Offset  uint64 // in the memory segment, or in the piece on a disk
+	Offset  uint64 // the offset within the memory segment, or within the piece on a disk
 	Local   []byte
-	Tag     int    // the caller's name for the stripe
+	Tag     int    // the caller's number for the stripe
 	Sum     bool   // compute Checksum
-	Compare bool   // from a disk: compare the range with the checksum that its owner has computed
-	After   uint64 // bytes of the stripe that follow the range; with a Check, those of its later ranges
+	Compare bool   // for a disk: compare the range with the checksum that its owner has computed
+	After   uint64 // the bytes of the stripe after this range; with a Check, the bytes of its later ranges
 
-	// The exclusive or of the checksums of spans that cover a stripe once is the stripe's CRC32C.
+	// Checksum is this span's share of the stripe's CRC32C. The XOR over spans that cover a stripe exactly once is the stripe's CRC32C.
 	Checksum uint32
 	Err      error
 
-	gpu      *gpu.Device // that holds Local
-	overlaps bool        // another span of the read shares Local
-	unusable error       // why Local is neither host memory nor that of one GPU
+	gpu      *gpu.Device // the GPU that holds Local, or nil
+	overlaps bool        // Local overlaps that of another span in the same read
+	unusable error       // set if Local is neither all host memory nor all on one GPU
 }
 
-// Batch is a list of spans. Its zero value is empty, and it can be reused.
+// Batch is a list of spans that are moved together. Its zero value is an empty batch, and Reset makes it reusable.
 type Batch struct {
 	Spans []Span
 
 	lanes    []lane
-	order    []*Span // by target
+	order    []*Span // the spans, grouped by target
 	requests []transfer.Request
 	chunks   []chunk
 	extents  []extent
 	bytes    int
-	gpu      *gpu.Device // of the first span on one
-	staged   bool        // a span is on a GPU, or is unusable
+	gpu      *gpu.Device // the GPU of the first span that is on one
+	staged   bool        // some span is on a GPU, or is unusable
 
 	ctx     context.Context
 	timeout time.Duration
-	next    atomic.Int64 // in chunks
+	next    atomic.Int64 // the index of the next chunk that a worker takes
 	workers sync.WaitGroup
 	mu      sync.Mutex // guards lane.err
 	overlap sync.Mutex // held while an overlapping span moves
 }
 
-// lane is the spans of one target.
+// lane groups the spans that have the same target.
 type lane struct {
 	target     *Target
-	start, end int   // in Batch.order
+	start, end int   // its range in Batch.order
 	err        error // makes the remaining chunks fail at once
 }
 
-// chunk is the spans that one transfer moves.
+// chunk is the range of Batch.order that one transfer moves. rank is its position within its lane.
 type chunk struct{ lane, rank, start, end int }
 
 // Reset empties the batch.
@@ -109,7 +109,7 @@ func (b *Batch) Add(s Span) {
 	b.Spans = append(b.Spans, s)
 }
 
-// Run moves all spans, and gives each its outcome. A chunk fails if it takes longer than timeout.
+// Run moves all spans, and sets the Checksum and Err of each. A chunk fails if it takes longer than timeout.
 func (b *Batch) Run(ctx context.Context, op transfer.Op, timeout time.Duration) {
 	b.ctx, b.timeout = ctx, timeout
 	if b.gpu != nil {
@@ -161,7 +161,8 @@ func (b *Batch) sortByTarget() {
 	}
 }
 
-// cut makes the requests and the chunks, in an order in which the targets take turns. It returns how many can move at once.
+// cut builds the requests and groups them into chunks, which it interleaves across the targets. It returns how many chunks can move at
+// once.
 func (b *Batch) cut(op transfer.Op) (workers int) {
 	b.requests, b.chunks = b.requests[:0], b.chunks[:0]
 	for n, l := range b.lanes {
@@ -214,7 +215,7 @@ func (b *Batch) work() {
 	}
 }
 
-// tryMove returns an error if memory has vanished during the move.
+// tryMove moves a chunk, and returns an error instead of crashing if memory is unmapped meanwhile.
 func (b *Batch) tryMove(c chunk) (err error) {
 	defer region.CatchFault(debug.SetPanicOnFault(true), &err)
 	b.move(c)
@@ -223,7 +224,7 @@ func (b *Batch) tryMove(c chunk) (err error) {
 
 func (b *Batch) move(c chunk) {
 	l, spans := &b.lanes[c.lane], b.order[c.start:c.end]
-	if spans[0].overlaps { // it is alone in its chunk
+	if spans[0].overlaps { // an overlapping span is always alone in its chunk
 		b.overlap.Lock()
 		defer b.overlap.Unlock()
 	}
@@ -276,7 +277,8 @@ func (b *Batch) move(c chunk) {
 	}
 }
 
-// sum computes one CRC for each run of spans that follow each other. add is called for every span, and continues a CRC with it.
+// sum computes one CRC for each run of contiguous spans, and stores it in the run's last span. It calls add for every span to extend the
+// running CRC with that span's bytes.
 func sum(spans []*Span, add func(i int, crc uint32) uint32) {
 	crc := uint32(0)
 	for i, s := range spans {

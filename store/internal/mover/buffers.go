@@ -15,7 +15,7 @@ func accessible(requests []transfer.Request) bool {
 	return !slices.ContainsFunc(requests, func(r transfer.Request) bool { return !region.Accessible(r.Local, r.Op == transfer.Read) })
 }
 
-// extent is the addresses of a span's local memory.
+// extent is the address range of a span's local memory.
 type extent struct {
 	start, end uint64
 	span       int

@@ -2,7 +2,7 @@ package mover
 
 import "hash/crc32"
 
-// A CRC is linear: that of a concatenation AB is shift(crc(A), len(B)) ^ crc(B). So the ranges of a stripe can be summed in any order.
+// CRCs are linear: crc(AB) = shift(crc(A), len(B)) ^ crc(B). So the ranges of a stripe can be checksummed in any order.
 
 // powers[k] is x^(8 * 2^k) modulo the polynomial, with x^0 in the highest bit.
 var powers = func() (p [64]uint32) {
@@ -21,7 +21,7 @@ func multiply(a, b uint32) (product uint32) {
 	return product
 }
 
-// shift returns the share of a range's CRC32C in that of a message in which so many bytes follow it.
+// shift returns what a range with the given CRC32C contributes to the CRC32C of a message that has the given number of bytes after it.
 func shift(crc uint32, bytes uint64) uint32 {
 	for k := 0; bytes != 0; k, bytes = k+1, bytes>>1 {
 		if bytes&1 != 0 {

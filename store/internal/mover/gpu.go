@@ -26,13 +26,14 @@ func (b *Batch) awaitStream() error {
 	return before.Wait(b.ctx, streamTime)
 }
 
-// stage stands in for the GPU memory of a chunk. The checksums need its bytes on the host, where the segments are too.
+// stage is a pinned host buffer through which the GPU memory of a chunk passes. The segments are in host memory, and checksums are computed
+// there.
 type stage struct {
 	buffer []byte
 	copier gpucopy.Copier
 }
 
-// enter points the requests of spans on a GPU at a pinned buffer, and fills that for a write.
+// enter redirects the requests of GPU spans to the pinned buffer. For a write, it also copies their bytes into the buffer.
 func (x *stage) enter(spans []*Span, requests []transfer.Request) (err error) {
 	used := 0
 	for i, s := range spans {
@@ -55,7 +56,7 @@ func (x *stage) enter(spans []*Span, requests []transfer.Request) (err error) {
 	return localError(err)
 }
 
-// leave empties the buffer after a read.
+// leave copies the bytes of a read from the pinned buffer to the GPU.
 func (x *stage) leave(spans []*Span, requests []transfer.Request) error {
 	for i, s := range spans {
 		if s.gpu != nil && requests[i].Op == transfer.Read {

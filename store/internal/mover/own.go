@@ -17,15 +17,15 @@ const streamedRead = 1 << 20
 // cachedBytes is how much is copied with ordinary stores before it is summed, so that the checksum finds it in the core's cache.
 const cachedBytes = 64 << 10
 
-// workerBytes is the least that is worth a worker of its own within this process: waking a thread, and then being woken by it, takes
-// about as long as copying that.
+// workerBytes is the least data that justifies another worker for a copy within this process. Waking a thread, and then being woken by it,
+// takes about as long as copying that much.
 const workerBytes = 1 << 20
 
 // copyOwn moves a chunk between host memory and a segment of this engine, and computes the checksums in the same pass. It reports
 // whether the segment's key was valid. If it was not, the caller repeats the chunk through the engine, which returns the error.
 func (b *Batch) copyOwn(regions *region.Table, spans []*Span, requests []transfer.Request) (ok bool) {
 	stream := requests[0].Op == transfer.Write || b.bytes >= streamedRead
-	regions.RLock() // a key cannot be revoked meanwhile
+	regions.RLock() // keeps the keys from being revoked during the copy
 	defer regions.RUnlock()
 	ok = true
 	sum(spans, func(i int, crc uint32) uint32 {

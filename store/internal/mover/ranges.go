@@ -12,21 +12,22 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// One call to an owner has at most so many ranges, and ends after its stripes exceed so many bytes, all of which it may have to read.
+// These limit one call to an owner. The byte limit counts whole stripes, because the owner may have to read all of each.
 const (
 	maxCheckRanges = 1 << 14
 	maxCheckBytes  = 64 << 20
 )
 
-// Check is the ranges that are read from one replica in memory, and do not make up its stripe.
+// Check asks an owner to verify the ranges of a partial read from one replica in memory.
 type Check struct {
 	protocol.RangeCheck // Sum is the result
 	Target              *Target
-	Tag                 int // the caller's name for the stripe
+	Tag                 int // the caller's number for the stripe
 	Err                 error
 }
 
-// RunChecks has the owners verify ranges and return their checksums. It calls meanwhile, and returns when that and all checks have ended.
+// RunChecks asks the owners to verify ranges and return their checksums. It calls the function meanwhile in parallel, and returns when that
+// and all checks have ended.
 func RunChecks(ctx context.Context, checks []Check, timeout time.Duration, meanwhile func()) {
 	slices.SortFunc(checks, func(a, b Check) int { return int(a.Target.Number) - int(b.Target.Number) })
 	var running sync.WaitGroup
@@ -49,7 +50,7 @@ func RunChecks(ctx context.Context, checks []Check, timeout time.Duration, meanw
 // check runs the checks of one target, in as many calls as they need.
 func (t *Target) check(ctx context.Context, checks []Check, timeout time.Duration) {
 	var parts []protocol.RangeCheck
-	var of []*Check // by part
+	var of []*Check // for each part, the check that it belongs to
 	var err error
 	ranges, bytes := 0, 0
 	call := func() {
@@ -76,7 +77,7 @@ func (t *Target) check(ctx context.Context, checks []Check, timeout time.Duratio
 	call()
 }
 
-// add takes the result of the next ranges.
+// add merges the result for the next part of c's ranges into c.
 func (c *Check) add(part *protocol.RangeCheck, err error) {
 	var bytes uint64
 	for _, r := range part.Ranges {

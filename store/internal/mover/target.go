@@ -22,26 +22,27 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// suspicion is how long a segment is read last after it has failed.
+// suspicion is how long a segment is tried last after a transfer to or from it has failed.
 const suspicion = 5 * time.Second
 
-// Home is the process that moves the bytes.
+// Home is the local side of all transfers: this process's engine and channel.
 type Home struct {
 	Engine  *transfer.Engine
 	Channel *peernet.Channel
-	Stager  Stager // for its own segments
+	Stager  Stager // serves this process's own segments
 }
 
-// Stager is an owner. It reads from its disk into registered memory, and verifies ranges of its memory.
+// Stager is what a reader needs from a segment's owner: reading from a disk into registered memory, and verifying ranges of memory.
 type Stager interface {
 	Stage(ctx context.Context, r protocol.StageRequest) (protocol.Staged, error)
-	// Unstage reports whether the memory was reserved until now.
+	// Unstage frees the memory of a Stage, and reports whether it was still reserved. If not, the bytes read from it are invalid.
 	Unstage(ctx context.Context, ticket uint64) bool
-	// Check sets the results of the checks.
+	// Check sets the Status and the Sum of each check.
 	Check(ctx context.Context, segment protocol.ID, checks []protocol.RangeCheck) error
 }
 
-// Target is a segment as seen from a Home.
+// Target is a segment as seen from a Home: how to reach it, how far away it is, and how to split transfers to it. It is safe for concurrent
+// use.
 type Target struct {
 	Number uint32
 	Name   string
@@ -55,7 +56,7 @@ type Target struct {
 	chunkBytes  int
 	workers     int
 	stager      Stager
-	own         *region.Table // has its memory, if that is registered with the home's engine
+	own         *region.Table // set if the segment is registered with this process's engine, and can be copied directly
 
 	peer         atomic.Pointer[transfer.Peer]
 	suspectUntil atomic.Int64
@@ -93,7 +94,8 @@ func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, err
 	return t, nil
 }
 
-// Distance orders the replicas of a stripe: this process, this host, other hosts, then disks, and last what has failed recently.
+// Distance orders the replicas of a stripe, lowest first: this process, this host, other hosts, disks, and last the segments that have
+// failed recently.
 func (t *Target) Distance() int {
 	if until := t.suspectUntil.Load(); t.unreachable != nil || until != 0 && host.Nanotime() < until {
 		return t.distance + 6
@@ -108,13 +110,13 @@ func (t *Target) Close() {
 	}
 }
 
-// Unreachable reports whether an error says that a segment's owner cannot be reached, rather than that it is slow.
+// Unreachable reports whether an error means that a segment's owner cannot be reached, rather than that it is slow.
 func Unreachable(err error) bool {
 	return errors.Is(err, transfer.ErrUnreachable) || errors.Is(err, transfer.ErrPeerLost) || errors.Is(err, transfer.ErrSecret) ||
 		errors.Is(err, transfer.ErrProtocol) || errors.Is(err, transfer.ErrClosed)
 }
 
-// move runs one batch. With a disk, the requests are contiguous reads of the piece of first.
+// move runs the requests of one chunk. For a disk, they must be contiguous reads of first.Piece.
 func (t *Target) move(ctx context.Context, first *Span, requests []transfer.Request, timeout time.Duration) (err error) {
 	if t.Disk {
 		err = t.readDisk(ctx, first, requests, timeout)

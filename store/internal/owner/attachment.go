@@ -16,8 +16,9 @@ import (
 const (
 	// lingerTime is how long the connection outlasts its session, so that the last commands of a dead master are still read.
 	lingerTime  = time.Second
-	reportBatch = 4096 // pieces
-	// A master gives up a silent former owner of a disk within about 2 seconds, so a disk that it refuses for longer is a copy.
+	reportBatch = 4096 // a report waits for the socket after this many pieces
+	// A master drops a silent former owner of a disk within about 2 seconds. If it answers Busy for longer, the disk is a copy of a mounted
+	// one.
 	maxRefusals  = 16
 	refusalPause = 250 * time.Millisecond
 )
@@ -33,9 +34,9 @@ type attachment struct {
 	syncer  syncer
 	command protocol.Message
 	scratch codec.Encoder
-	added   bool // an Add has begun a range of tier.settled
+	added   bool // an Add on this connection has started the last range of tier.settled
 
-	unmounts []chan struct{} // each is closed when the master has answered an Unmount, in order
+	unmounts []chan struct{} // one for each unanswered Unmount, in order; closed when the master answers
 }
 
 // attach mounts all segments, and runs the master's commands until the connection ends.
@@ -83,7 +84,7 @@ func (a *attachment) send(m protocol.Message) { a.out.Send(&m) }
 func (a *attachment) serve() error {
 	var limit time.Time
 	for {
-		if ttl := a.session.TTL(); time.Until(limit) < 3*ttl { // the master sends a Sync much more often
+		if ttl := a.session.TTL(); time.Until(limit) < 3*ttl { // a live master sends a Sync much more often
 			limit = time.Now().Add(4 * ttl)
 			_ = a.conn.SetReadDeadline(limit)
 		}
@@ -145,7 +146,7 @@ func (a *attachment) run(m *protocol.Message) {
 		}
 	}
 	switch {
-	case s == nil: // the master has not seen its Unmount yet
+	case s == nil: // the segment was withdrawn, and the master has not seen the Unmount yet
 	case m.Op == protocol.Accept:
 		a.report(s, m.Pool)
 	case m.Op == protocol.Reject:
@@ -170,10 +171,10 @@ func (a *attachment) run(m *protocol.Message) {
 		a.fetches.add(s, m)
 	case m.Op == protocol.Drained:
 		s.drained = true
-	case s.volume != nil: // the rest is for memory; a disk verifies every read
+	case s.volume != nil: // the remaining commands apply only to memory; a disk verifies every read
 	case m.Op == protocol.Add:
 		s.add(&m.Piece, &a.scratch)
-		if !a.added { // a master's versions only grow, so those from here on are its own
+		if !a.added { // versions only increase, so all from this one on come from this master
 			a.added, a.tier.settled = true, append(a.tier.settled, versionRange{first: m.Piece.Version})
 		}
 	case m.Op == protocol.Verify:
@@ -203,7 +204,8 @@ func (a *attachment) flushDeletes() {
 	}
 }
 
-// mount offers a segment. Puts and leases of an earlier master are unknown to this one, so their key is replaced first.
+// mount offers a segment to the master. If an earlier master has had the segment's access key, mount replaces it first, because the new
+// master does not know that master's puts and leases.
 func (a *attachment) mount(s *Segment) {
 	cfg := &a.owner.cfg
 	info := protocol.MountInfo{Name: cfg.Name, Engine: cfg.Engine.Addr(), Disk: s.volume != nil, Size: uint64(len(s.memory)), Drained: s.drained}
@@ -222,17 +224,19 @@ func (a *attachment) mount(s *Segment) {
 	}
 }
 
-// revise remembers a revision of the master's state. A disk that cannot store it keeps an earlier one, which the master accepts.
+// revise remembers a revision of the master's state. A disk that cannot store it keeps an earlier one, which the master accepts. A disk is
+// flushed first, so that no copy of it can have both this revision and a piece that was dropped earlier.
 func (a *attachment) revise(s *Segment, revision uint64) {
 	if s.volume == nil {
 		s.revision = revision
-	} else if s.volume.Flush() == nil && s.volume.SetRevision(revision) == nil { // no copy has the revision and what was dropped before it
+	} else if s.volume.Flush() == nil && s.volume.SetRevision(revision) == nil {
 		s.revision = revision
 		a.send(protocol.Message{Op: protocol.Revised, Segment: s.ID(), Number: revision})
 	}
 }
 
-// refuse leaves a segment as it is. If it has been in use, the next master is offered it again.
+// refuse handles a mount that the master has refused, and leaves the segment's contents unchanged. A segment that has been in use before is
+// offered to the next master again.
 func (a *attachment) refuse(s *Segment, err error) {
 	if !s.finishMount(err) {
 		a.owner.cfg.Log.Error("the store's master has refused a segment", "reason", err)
@@ -274,7 +278,8 @@ func (a *attachment) report(s *Segment, pool protocol.ID) {
 	a.send(protocol.Message{Op: protocol.Mounted, Segment: s.ID()})
 }
 
-// startAnew empties a segment whose pieces the master cannot trust, because it has not recorded the removals that they missed.
+// startAnew handles a Reject. The master has no record of the removals that the segment has missed, so the segment is emptied and mounted
+// under a new ID. A disk with objects of another pool is refused instead.
 func (a *attachment) startAnew(s *Segment, pool protocol.ID) {
 	o := a.owner
 	switch {

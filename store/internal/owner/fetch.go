@@ -20,29 +20,30 @@ import (
 const (
 	// fetchPatience is how long a chunk of a fetch may take before another source is tried.
 	fetchPatience = 3 * time.Second
-	// Fetches into memory that come together are one batch, up to these sizes.
+	// Fetches into memory that arrive together form one batch, up to these limits.
 	batchPieces = 256
 	batchBytes  = 4 << 20
-	// batchPatience is how long the drop of one piece waits for its batch, before it cancels the other pieces too.
+	// batchPatience is how long the drop of one piece waits for its batch to finish, before it cancels the whole batch.
 	batchPatience = 50 * time.Millisecond
 )
 
 // fetches copy pieces into an owner's segments, in the background. The master limits how many run at once.
 type fetches struct {
 	attachment *attachment
-	next       *batch // has not been launched; the tier's lock guards it, and is never released while there is one
+	next       *batch // the batch that has not been launched yet; guarded by the tier's lock, and nil when that is released
 
 	mu      sync.Mutex
 	running map[fetchKey]*batch
 	warned  time.Time
 }
 
+// fetchKey identifies a running fetch.
 type fetchKey struct {
 	segment *Segment
 	piece   protocol.PieceID
 }
 
-// batch is fetches into one segment that share a goroutine and their transfers. One into a disk has a single piece.
+// batch is a group of fetches into one segment that share a goroutine and their transfers. A batch for a disk has a single piece.
 type batch struct {
 	target  *Segment
 	fetches []fetch
@@ -52,18 +53,19 @@ type batch struct {
 	done    chan struct{}
 }
 
+// fetch is the copy of one piece from another segment.
 type fetch struct {
 	piece   protocol.Piece
-	sources []protocol.Location // that have not been tried
+	sources []protocol.Location // the replicas that have not been tried yet
 	into    []byte
-	err     error // nil once the piece is in into
+	err     error // nil once the piece has been read and verified
 }
 
 var errNoSource = errors.New("no replica can be read")
 
 func (x *fetches) init(a *attachment) { x.attachment, x.running = a, map[fetchKey]*batch{} }
 
-// add queues a Fetch. launch must follow before the tier's lock is released.
+// add queues a Fetch. The caller must call launch before it releases the tier's lock.
 func (x *fetches) add(target *Segment, m *protocol.Message) {
 	if b := x.next; b != nil && (b.target != target || target.volume != nil || len(b.fetches) == batchPieces || b.bytes+m.Piece.Bytes() > batchBytes) {
 		x.launch()
@@ -97,7 +99,7 @@ func (x *fetches) launch() {
 	}()
 }
 
-// finish reports the outcomes of a batch. Unless failure is nil, it is that of every piece.
+// finish sends the master the result of each fetch in a batch. If failure is not nil, it is the result of all of them.
 func (x *fetches) finish(ctx context.Context, b *batch, failure error) {
 	a := x.attachment
 	defer a.out.Flush()
@@ -115,7 +117,7 @@ func (x *fetches) finish(ctx context.Context, b *batch, failure error) {
 	}
 }
 
-// cancel returns when a piece is no longer being copied into a segment, and the master has been told the outcome.
+// cancel stops the fetch of a piece into a segment, if there is one. It returns once the fetch has ended and its result has been reported.
 func (x *fetches) cancel(s *Segment, id protocol.PieceID) {
 	x.mu.Lock()
 	b := x.running[fetchKey{s, id}]
@@ -133,7 +135,7 @@ func (x *fetches) cancel(s *Segment, id protocol.PieceID) {
 	<-b.done
 }
 
-// stop cancels all fetches into a segment, or with nil into any, and waits for them.
+// stop cancels all fetches into s, or into any segment if s is nil, and waits for them.
 func (x *fetches) stop(s *Segment) {
 	var stopped []*batch
 	x.mu.Lock()
@@ -149,7 +151,7 @@ func (x *fetches) stop(s *Segment) {
 	}
 }
 
-// buffers has those from which disks are written. A disk never writes straight from a segment, because that memory could not be
+// buffers pools the buffers from which disks are written. A disk never writes straight from a segment, because that memory could not be
 // withdrawn while the disk hangs.
 var buffers = sync.Pool{New: func() any { return new([]byte) }}
 
@@ -166,7 +168,7 @@ func (x *fetches) copy(ctx context.Context, b *batch) error {
 	x.read(ctx, b)
 	var scratch codec.Encoder
 	for i := range b.fetches {
-		if f := &b.fetches[i]; f.err == nil { // once the master hears of the copy, it may drop the source and stop
+		if f := &b.fetches[i]; f.err == nil { // record the piece first: after the report, the master may drop the source and crash
 			b.target.add(&f.piece, &scratch)
 		}
 	}
@@ -214,7 +216,7 @@ func (x *fetches) read(ctx context.Context, b *batch) {
 	}
 }
 
-// nextSource takes the nearest of the sources that a fetch has not tried, or returns nil. targets remembers the master's answers.
+// nextSource removes and returns the nearest source that a fetch has not tried, or nil. targets caches the segments that were looked up.
 func (x *fetches) nextSource(ctx context.Context, f *fetch, targets map[uint32]*mover.Target) (nearest *mover.Target, at protocol.Location) {
 	chosen := 0
 	for i, source := range f.sources {
@@ -233,7 +235,7 @@ func (x *fetches) nextSource(ctx context.Context, f *fetch, targets map[uint32]*
 	return nearest, at
 }
 
-// check gives the fetches of some spans their outcomes. The spans of a piece follow each other.
+// check sets the err of each fetch from the errors and checksums of its spans. The spans of one piece must be adjacent.
 func (b *batch) check(spans []mover.Span) {
 	for i := 0; i < len(spans); {
 		tag, checksum := spans[i].Tag, uint32(0)

@@ -12,8 +12,8 @@ import (
 // healthLogPeriod is how often the log repeats that a disk fails.
 const healthLogPeriod = time.Minute
 
-// health has the faults of an owner's disks, also of those that it could not open. It reports them on the connection of the memory,
-// which outlasts any disk.
+// health tracks the faults of an owner's disks, including disks that it could not open. It reports them on the memory tier's connection,
+// which stays open when a disk is withdrawn.
 type health struct {
 	owner *Owner
 
@@ -21,6 +21,7 @@ type health struct {
 	byPath map[string]*diskHealth
 }
 
+// diskHealth is the health of one disk, and the time at which its failure was last logged.
 type diskHealth struct {
 	protocol.DiskHealth
 	logged time.Time
@@ -31,7 +32,7 @@ func (o *Owner) ReportUnusable(path string, why error) {
 	o.health.change(path, func(h *diskHealth) { h.Problem = why.Error() })
 }
 
-// noteWrite takes the outcome of a write. A disk is failing from an I/O error until a write succeeds.
+// noteWrite records the result of a write. A disk counts as failing from an I/O error until a write succeeds.
 func (x *health) noteWrite(path string, err error) {
 	switch {
 	case err == nil:
@@ -74,7 +75,7 @@ func (x *health) change(path string, fn func(*diskHealth)) {
 	x.send(x.byPath[path])
 }
 
-// sendAll tells a new master.
+// sendAll reports the health of all disks to a new master.
 func (x *health) sendAll() {
 	x.mu.Lock()
 	defer x.mu.Unlock()

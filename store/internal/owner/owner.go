@@ -32,7 +32,7 @@ type Config struct {
 	Log     *slog.Logger
 }
 
-// Owner has the segments of one client. It is safe for concurrent use.
+// Owner serves the segments of one client. It is safe for concurrent use.
 type Owner struct {
 	cfg    Config
 	ctx    context.Context
@@ -44,7 +44,7 @@ type Owner struct {
 	sums    blockSums
 	health  health
 
-	mu    sync.Mutex // it is not held during I/O
+	mu    sync.Mutex // guards disks; never held during I/O
 	disks []*Segment // each has a tier of its own
 }
 
@@ -61,7 +61,7 @@ func New(cfg Config) *Owner {
 	return o
 }
 
-// Start mounts the segments with every master that the link finds. It precedes AddDisk.
+// Start begins to mount the segments with every master that the link connects to. Call it before AddDisk.
 func (o *Owner) Start(link *session.Link) {
 	o.link = link
 	o.memory.start()
@@ -78,7 +78,7 @@ func (o *Owner) AddMemory(memory []byte) (*Segment, error) {
 	return s, o.memory.add(s)
 }
 
-// AddDisk adds a disk, and closes it with the segment.
+// AddDisk adds a disk as a segment. The volume is closed when the segment is withdrawn.
 func (o *Owner) AddDisk(volume *disk.Volume, dir string) (*Segment, error) {
 	s := newSegment(volume.ID())
 	s.volume, s.dir, s.pool = volume, dir, volume.Pool()
@@ -107,7 +107,7 @@ func (o *Owner) findDisk(id protocol.ID) *Segment {
 	return nil
 }
 
-// AwaitMount waits until a master uses the segment. It waits beyond the deadline while pieces are being reported.
+// AwaitMount waits until a master has put the segment to use. It waits beyond the deadline as long as pieces are still being reported.
 func (o *Owner) AwaitMount(ctx context.Context, deadline time.Time, s *Segment) error {
 	for {
 		before := s.tier.progress.Load()
@@ -134,7 +134,7 @@ func (o *Owner) Remove(segments ...*Segment) error {
 
 // Close withdraws all segments.
 func (o *Owner) Close() error {
-	o.cancel() // leaves the attachments a moment for what follows
+	o.cancel() // the connections stay open for lingerTime, which is enough for the Unmounts below
 	err := errors.Join(o.memory.close(), o.closeDisks(func(*Segment) bool { return true }))
 	if o.link != nil {
 		<-o.memory.done

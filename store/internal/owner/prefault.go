@@ -13,13 +13,14 @@ const (
 	prefaultStep  = 4 << 20
 )
 
+// prefault is the state of the goroutine that commits a segment's pages, up to the offset wanted.
 type prefault struct {
 	wanted  atomic.Uint64
 	running atomic.Bool
-	done    uint64 // belongs to the goroutine that runs
+	done    uint64 // the offset reached so far; only the running goroutine uses it
 }
 
-// prefault follows the use of the memory up to an offset.
+// prefault records that the memory is in use up to an offset, and commits the pages after it in the background.
 func (s *Segment) prefault(used uint64) {
 	p, size := &s.faults, uint64(len(s.memory))
 	if p.wanted.Load() >= min(used+prefaultBytes/2, size) {

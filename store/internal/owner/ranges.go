@@ -15,19 +15,20 @@ import (
 const (
 	// sumBlock is the unit in which the ranges of a stripe in memory are verified.
 	sumBlock = 4 << 10
-	// maxSumBytes bounds the memory of blockSums, which then covers about 1,000 times as much.
+	// maxSumBytes bounds the memory of blockSums. That is enough for stripes of about 1,000 times as many bytes.
 	maxSumBytes   = 32 << 20
 	sumEntryBytes = 96
 )
 
-// blockSums has, for stripes of which ranges were read, the checksum from the stripe's start to the end of each block. They are computed
-// at the first such read, so puts pay nothing. They describe a content and not a place, so no entry can become wrong.
+// blockSums caches, for each stripe that was read in part, the running checksum at the end of each block. The sums are computed at the
+// first partial read, so puts pay nothing. They are keyed by content and not by address, so an entry never needs to be invalidated.
 type blockSums struct {
 	mu    sync.Mutex
 	known map[content][]uint32
 	bytes int
 }
 
+// content identifies the bytes of a stripe, wherever they are stored.
 type content struct {
 	piece            protocol.PieceID
 	length, checksum uint32
@@ -51,7 +52,7 @@ func (b *blockSums) of(expected content, stripe []byte) []uint32 {
 	return sums
 }
 
-// keep adds an entry, and forgets arbitrary ones beyond the bound.
+// keep adds an entry, and evicts arbitrary others to stay within maxSumBytes.
 func (b *blockSums) keep(key content, sums []uint32) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -87,8 +88,8 @@ func (b *blockSums) check(c *protocol.RangeCheck, stripe []byte) protocol.Status
 	return protocol.OK
 }
 
-// Check implements mover.Stager. It goes by the reader's description of a stripe, because a lease keeps one readable after the master
-// has dropped it.
+// Check implements mover.Stager. It trusts the reader's description of a stripe rather than the segment's own pieces, because a lease keeps
+// a stripe readable after the master has dropped it.
 func (o *Owner) Check(_ context.Context, segment protocol.ID, checks []protocol.RangeCheck) error {
 	s := o.findMemory(segment)
 	if s == nil {

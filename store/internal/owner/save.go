@@ -15,22 +15,24 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// An owner that stops without a master writes its memory to its own disks. No removed or replaced value can return through that:
+// An owner that stops without a master writes its memory to its own disks. Three rules keep that from bringing a removed value back:
 //
-//   - The master's ledger has a disk answer for the removals that the memory of its owner has missed (package ledger).
-//   - Memory is saved only if the master still counted it in after the disk had last mounted, so that ledger knew both.
+//   - The master's ledger applies the removals that an owner's memory has missed to that owner's disks too (package ledger).
+//   - Memory is saved only if it was still in the pool after the disk last mounted, so that the ledger knew of both.
 //   - A piece is left out while older versions of its key may exist, because a disk cannot record that.
 
 const (
 	// saveWorkers is how many pieces are written at once. They share the syncs of a disk.
 	saveWorkers = 32
-	// saveBytes bounds the buffers of those.
+	// saveBytes bounds the total size of the workers' buffers.
 	saveBytes = 256 << 20
 )
 
-// settledVersions has the versions whose Piece.Replaces no longer holds: one range for each connection to a master.
+// settledVersions holds the versions for which the master has confirmed that all older ones are gone, so that their Piece.Replaces can be
+// ignored. It has one range for each connection to a master.
 type settledVersions []versionRange
 
+// versionRange is a range of versions that includes both ends.
 type versionRange struct{ first, last uint64 }
 
 func (x settledVersions) contains(version uint64) bool {
@@ -42,7 +44,7 @@ func (x settledVersions) contains(version uint64) bool {
 	return false
 }
 
-// unsaved is a piece that only memory has.
+// unsaved is a piece that is in memory and on none of the owner's disks.
 type unsaved struct {
 	protocol.Piece
 	from *Segment
@@ -57,8 +59,8 @@ type saver struct {
 	victims map[*Segment][]protocol.Piece // what each disk may evict, oldest first
 }
 
-// Save ends the connections to the master for good, and writes what only the memory has to the disks: hard pins first, then the latest
-// puts. The error says how much is left. Only Close may follow.
+// Save ends the connections to the master for good, and writes the pieces that are only in memory to the disks: hard pins first, then the
+// latest puts. An error says how many were not saved. Only Close may be called afterwards.
 func (o *Owner) Save(ctx context.Context) error {
 	o.cancel()
 	o.mu.Lock()
@@ -87,7 +89,8 @@ func (o *Owner) Save(ctx context.Context) error {
 	return nil
 }
 
-// maySaveTo reports whether the last master's ledger has a disk answer for this memory. Both tiers have stopped.
+// maySaveTo reports whether this memory tier may be saved to disk d. It may if the last master's ledger keeps, for d, the removals that the
+// memory has missed. Both tiers must have stopped.
 func (t *tier) maySaveTo(d *Segment) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -95,7 +98,7 @@ func (t *tier) maySaveTo(d *Segment) bool {
 	return t.maySave && d.tier.maySave && d.readyAt != 0 && d.readyAt < t.heardAt && !d.drained && !otherPool
 }
 
-// unsavedPieces returns the pieces that no disk has in the order of saving, and counts those that must not be saved.
+// unsavedPieces returns the pieces that no disk has, in the order in which to save them. left counts those that must not be saved.
 func (o *Owner) unsavedPieces(disks []*Segment) (pieces []unsaved, left int) {
 	o.memory.mu.Lock()
 	defer o.memory.mu.Unlock()
@@ -114,7 +117,7 @@ func (o *Owner) unsavedPieces(disks []*Segment) (pieces []unsaved, left int) {
 	return pieces, left
 }
 
-// writeAll returns when ctx ends, even if a disk hangs.
+// writeAll writes pieces in parallel, and returns how many it has saved. It returns when ctx ends, even if a disk hangs.
 func (x *saver) writeAll(ctx context.Context, pieces []unsaved) (int64, error) {
 	largest := uint64(1)
 	for i := range pieces {
@@ -152,8 +155,8 @@ func (x *saver) writeAll(ctx context.Context, pieces []unsaved) (int64, error) {
 	return saved.Load(), cmp.Or(err, ctx.Err())
 }
 
-// write saves a piece on a disk that has room, or else on one that can evict for it. The disks take turns. As in a fetch, the piece goes
-// through a buffer.
+// write saves a piece on a disk that has room, or else on one that can evict for it. turn rotates the disk that is tried first. As in a
+// fetch, the piece goes through a buffer.
 func (x *saver) write(p *unsaved, turn int, buffer []byte) error {
 	data := buffer[:p.Bytes()]
 	err := p.from.use(func() error {
@@ -181,8 +184,8 @@ func (x *saver) write(p *unsaved, turn int, buffer []byte) error {
 	return err
 }
 
-// evict deletes as much from a disk as a piece needs, and reports whether it found anything. The owner does not know when objects
-// were read, so it takes the unpinned ones that were put first.
+// evict deletes enough pieces from disk d to make room for p, and reports whether it deleted any. The owner does not know when objects were
+// read, so it takes the unpinned ones that were put first.
 func (x *saver) evict(d *Segment, p *protocol.Piece) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -17,32 +17,32 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// Segment is a range of memory under one key, or a disk. The lock of its tier guards it.
+// Segment is a range of memory under one access key, or a disk. The lock of its tier guards it.
 type Segment struct {
 	id       atomic.Pointer[protocol.ID]
 	tier     *tier
 	pool     protocol.ID // zero until a master has recorded the segment
-	revision uint64      // the last that a master of that pool has told it
-	readyAt  int64       // host.Nanotime at which the last master began to use it; 0 while it is offered
+	revision uint64      // the last revision of the master's state that the segment was told
+	readyAt  int64       // the host.Nanotime at which the last master sent Ready; 0 while a mount is pending
 	drained  bool
 
 	memory    []byte
 	key       transfer.Key
 	faults    prefault
-	published bool // a master has had the key
+	published bool // the key has been sent to a master
 
-	piecesMu sync.Mutex                  // fetches add pieces without the tier's lock
-	pieces   map[protocol.PieceID][]byte // encoded
+	piecesMu sync.Mutex                  // guards pieces, because fetches add to it without the tier's lock
+	pieces   map[protocol.PieceID][]byte // the encoded protocol.Piece of each piece in memory
 
 	volume   *disk.Volume
 	dir      string
 	calls    calls
-	refusals int // in a row, because the master has it mounted
+	refusals int // the number of consecutive Busy answers to its mount
 
-	mounted chan struct{} // closed with the outcome of the first mount, which is problem
+	mounted chan struct{} // closed when the first mount has ended; problem is its result
 	problem error
 
-	access   sync.RWMutex // read-locked by those who touch the memory or the disk without the tier's lock
+	access   sync.RWMutex // read-locked by goroutines that use the memory or the disk without the tier's lock
 	released bool
 }
 
@@ -52,7 +52,7 @@ func newSegment(id protocol.ID) *Segment {
 	return s
 }
 
-// ID changes when the segment has to start anew.
+// ID returns the segment's ID, which changes when the segment is emptied after a Reject.
 func (s *Segment) ID() protocol.ID { return *s.id.Load() }
 
 func (s *Segment) howToErase() string {
@@ -62,7 +62,7 @@ func (s *Segment) howToErase() string {
 	return "delete the directory"
 }
 
-// finishMount reports whether this is the outcome of the first mount.
+// finishMount records the result of a mount if it is the segment's first, and reports whether it was.
 func (s *Segment) finishMount(err error) (first bool) {
 	select {
 	case <-s.mounted:
@@ -74,7 +74,7 @@ func (s *Segment) finishMount(err error) (first bool) {
 	}
 }
 
-// register gives the memory a new key. Whoever has the old one is fenced: none of their writes lands afterwards.
+// register gives the memory a new access key. That fences all holders of the old key: none of their writes arrives afterwards.
 func (s *Segment) register(engine *transfer.Engine) (err error) {
 	if s.key != (transfer.Key{}) {
 		s.key, err = engine.Rekey(s.key)
@@ -96,7 +96,7 @@ func (s *Segment) release(engine *transfer.Engine) error {
 	return nil
 }
 
-// use runs fn unless the segment has been released. It survives the truncation of a memory file.
+// use runs fn unless the segment has been released. A memory fault, as after the truncation of a mapped file, becomes an error.
 func (s *Segment) use(fn func() error) (err error) {
 	defer region.CatchFault(debug.SetPanicOnFault(true), &err)
 	s.access.RLock()
@@ -158,7 +158,7 @@ func (s *Segment) drop(id protocol.PieceID) {
 	delete(s.pieces, id)
 }
 
-// find returns a piece in memory.
+// find returns the description of a piece in a memory segment.
 func (s *Segment) find(id protocol.PieceID) (protocol.Piece, bool) {
 	s.piecesMu.Lock()
 	defer s.piecesMu.Unlock()
@@ -166,7 +166,8 @@ func (s *Segment) find(id protocol.PieceID) (protocol.Piece, bool) {
 	return protocol.DecodePiece(&codec.Decoder{Rest: b}), ok
 }
 
-// all yields the pieces. Those in memory come in the order of their offsets, in which the master claims their space several times faster.
+// all yields the segment's pieces. Those in memory are sorted by offset, because the master claims their space several times faster in that
+// order.
 func (s *Segment) all() iter.Seq[protocol.Piece] {
 	if s.volume != nil {
 		return s.volume.Pieces()

@@ -34,11 +34,12 @@ type staging struct {
 	closed  bool
 }
 
+// slot is one staging buffer. The lock of staging guards its ticket and time.
 type slot struct {
 	memory []byte
 	key    transfer.Key
-	ticket uint64    // 0: free
-	filled time.Time // zero while the disk is read
+	ticket uint64    // identifies the read that holds the slot; 0 if the slot is free
+	filled time.Time // when the slot was handed to its reader; zero while the disk is being read
 }
 
 func (x *staging) init(e *transfer.Engine) { x.engine, x.freed = e, make(chan struct{}, maxSlots) }
@@ -86,7 +87,7 @@ func (x *staging) take() (*slot, error) {
 	return x.slots[i], nil
 }
 
-// hand starts the time of a slot's reader, and returns its ticket.
+// hand marks a slot as filled, which starts its reader's slotTime, and returns the ticket.
 func (x *staging) hand(s *slot) uint64 {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -108,7 +109,7 @@ func (x *staging) release(ticket uint64) bool {
 	return i >= 0
 }
 
-// close frees the slots, except those into which a disk that hangs may still read.
+// close frees the slots, except those that a hung disk read may still write to.
 func (x *staging) close() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -151,7 +152,7 @@ func (o *Owner) Stage(ctx context.Context, r protocol.StageRequest) (protocol.St
 	}
 }
 
-// fill reads from the disk into a slot, which it frees after an error.
+// fill reads a range from the disk into a slot. After an error it frees the slot.
 func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.Staged, error) {
 	var start int
 	var sum uint32

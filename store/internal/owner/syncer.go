@@ -8,10 +8,10 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// hangTime is how long a read or a write of a disk may take before the master is left to count the disk as slow.
+// Once a read or a write of a disk has taken hangTime, Syncs wait for it, so that the master sees the disk as slow.
 const hangTime = 3 * time.Second
 
-// syncer answers the Syncs of a disk beside its other commands, so that many deletions and writes share one sync of the files.
+// syncer answers a disk's Syncs on a separate goroutine, so that other commands go on and many deletions and writes share one fsync.
 type syncer struct {
 	attachment *attachment
 	running    sync.WaitGroup
@@ -21,7 +21,7 @@ type syncer struct {
 	busy            bool
 }
 
-// ask has a Sync answered when the earlier deletions are durable. The tier's lock is held.
+// ask arranges for a Sync to be answered once the earlier deletions are durable. The caller holds the tier's lock.
 func (x *syncer) ask(disk *Segment, number uint64) {
 	if x.asked = number; !x.busy {
 		x.busy = true
@@ -38,7 +38,7 @@ func (x *syncer) run(disk *Segment, through uint64) {
 		disk.calls.awaitOlder(hangTime)
 		err := disk.use(disk.volume.Flush)
 		a.tier.mu.Lock()
-		if err != nil && !disk.released { // the disk leaves the pool first, and the master records its deletions instead
+		if err != nil && !disk.released { // withdraw the disk before answering, so that the master writes tombstones
 			a.tier.fail(disk, err)
 		}
 		for x.answered < through {
@@ -52,13 +52,13 @@ func (x *syncer) run(disk *Segment, through uint64) {
 	}
 }
 
-// calls is the reads and writes of a disk that are under way.
+// calls tracks the reads and writes of a disk that are in progress, to detect a disk that hangs.
 type calls struct {
 	mu      sync.Mutex
 	started map[chan struct{}]time.Time // each channel is closed when its call ends
 }
 
-// watch runs fn as one of the calls.
+// watch runs fn, and tracks it until it returns.
 func (c *calls) watch(fn func() error) error {
 	done := make(chan struct{})
 	c.mu.Lock()

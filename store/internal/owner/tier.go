@@ -12,15 +12,15 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// tier is an owner's memory, or one of its disks. Each has its own lock and its own connection to the master, which judges them apart.
-// So a disk that is slow or hangs holds up nothing else.
+// tier is an owner's memory, or one of its disks. Each tier has its own lock and its own connection, and the master tracks the health of
+// each separately. So a disk that is slow or hangs delays nothing else.
 type tier struct {
 	owner    *Owner
 	disk     *Segment // nil for the memory
 	ctx      context.Context
 	cancel   context.CancelFunc
 	done     chan struct{} // closed when run has returned
-	needed   chan struct{} // there has been a segment, or a fault to report
+	needed   chan struct{} // closed once there is a segment or a fault to report, and so a reason to connect
 	once     sync.Once
 	attached atomic.Pointer[attachment]
 	progress atomic.Uint64 // counts reported pieces
@@ -28,10 +28,10 @@ type tier struct {
 	mu       sync.Mutex // guards the segments; it is held while commands run
 	segments []*Segment
 
-	// For Save, of the last master:
-	heardAt           int64 // host.Nanotime of its last commands
+	// What Save needs to know about the last master.
+	heardAt           int64 // the host.Nanotime of its last commands
 	maySave, mayEvict bool
-	settled           settledVersions // also of earlier ones
+	settled           settledVersions // also covers earlier masters
 }
 
 func (t *tier) init(o *Owner) {
@@ -95,7 +95,7 @@ func (t *tier) add(s *Segment) error {
 	return nil
 }
 
-// withdraw removes the segments that chosen reports, and waits briefly for the master's answer.
+// withdraw removes the segments for which chosen returns true, and waits briefly for the master's answer.
 func (t *tier) withdraw(chosen func(*Segment) bool) (err error) {
 	var answered chan struct{}
 	t.mu.Lock()

@@ -1,4 +1,5 @@
-// Package place decides into which stripes an object is cut, and which segment gets each replica of a stripe. It is pure.
+// Package place decides how an object is cut into stripes, and which segment gets each replica of a stripe. It has no state and does no
+// I/O.
 package place
 
 import (
@@ -10,7 +11,7 @@ import (
 // MinStripe is the smallest stripe, except the last of an object.
 const MinStripe = 64 << 10
 
-// Stripes yields the stripe sizes to try for an object, from the largest on. The later ones fit into fragmented space.
+// Stripes yields the stripe sizes to try for an object, largest first. The smaller ones fit into fragmented space.
 func Stripes(size, largest uint64, maxStripes int) iter.Seq[uint64] {
 	const page = 4 << 10
 	least := max(MinStripe, (size/uint64(maxStripes)+page)/page*page)
@@ -25,23 +26,23 @@ func Stripes(size, largest uint64, maxStripes int) iter.Seq[uint64] {
 type Segment struct {
 	Owner, Host uint64
 	Name        int    // equal for the segments of clients with one name
-	Size        uint64 // its share of the new objects is proportional to this, so an empty segment does not get them all
-	Largest     uint64 // free range
+	Size        uint64 // its share of the new objects is proportional to its size, so an empty segment does not get them all
+	Largest     uint64 // the size of its largest free range
 	Unpinned    uint64 // bytes that are free or could be evicted
-	Oldest      int64  // last use of what would be evicted next
-	NeededUntil int64  // puts have evicted from it, and need its free space until then
-	Closed      bool   // takes nothing
-	Slow        bool   // used only if no other can be
+	Oldest      int64  // the last use of the object that it would evict next
+	NeededUntil int64  // puts have evicted from it, and need its free space until this time
+	Closed      bool   // it accepts no new replicas
+	Slow        bool   // it is chosen only if no other segment is usable
 }
 
-// Request describes one replica of a stripe. Its lists have indices of segments.
+// Request describes one replica of a stripe that needs a place. Its lists hold indices into the slice of segments.
 type Request struct {
 	Bytes     uint64
-	Taken     []int // the stripe's other replicas; their owners get no second one
-	Preferred []int // in this order, while they have room
-	Avoid     []int // treated as slow
-	Only      []int // unless empty, no others
-	FreeOnly  bool  // only segments that have room, and whose room is not needed at the time Now
+	Taken     []int // the segments with the stripe's other replicas; their owners get no second one
+	Preferred []int // tried first, in this order, while they have room
+	Avoid     []int // treated as if they were Slow
+	Only      []int // unless empty, the only segments that may be chosen
+	FreeOnly  bool  // choose only a segment that has room, and whose NeededUntil is not after Now
 	Now       int64
 	Draw      uint64
 }
@@ -49,11 +50,11 @@ type Request struct {
 // probes is how many segments are sampled before all are compared.
 const probes = 8
 
-// Choose returns the segment for a replica, or -1 if there is none. If it does not fit there, the caller must evict from that segment.
+// Choose returns the segment for a replica, or -1 if there is none. If fits is false, the caller must first evict from that segment.
 //
-// In the order of importance, a segment should answer, have a name without a replica, be preferred and have room, be on a host without a
-// replica, and have room. Among equals, one with room is drawn at random, and otherwise the one with the oldest object is taken.
-// largestSize bounds all sizes.
+// The criteria, most important first: the segment is not slow; no client with its name has a replica; it is preferred and has room; its
+// host has no replica; it has room. Among equal segments with room, one is drawn at random, weighted by size. Among equal segments without
+// room, the one with the oldest object is chosen. largestSize must be at least the Size of every segment.
 func Choose(segments []Segment, largestSize uint64, r *Request) (index int, fits bool) {
 	for _, i := range r.Preferred {
 		if rank := r.rank(segments, i); rank&(healthy|room) == healthy|room && (rank&otherName != 0 || !r.hasOtherName(segments)) {
@@ -83,7 +84,7 @@ func Choose(segments []Segment, largestSize uint64, r *Request) (index int, fits
 	return index, best&room != 0
 }
 
-// hasOtherName reports whether a segment that answers could take the replica, under a name that has none.
+// hasOtherName reports whether the replica could go to a segment that is not slow, and whose client's name has no replica yet.
 func (r *Request) hasOtherName(segments []Segment) bool {
 	for i := range segments {
 		if r.rank(segments, i)&(healthy|otherName) == healthy|otherName {
@@ -93,7 +94,7 @@ func (r *Request) hasOtherName(segments []Segment) bool {
 	return false
 }
 
-// The bits of a rank.
+// The bits of a segment's rank, least important first. A higher rank is better, and 0 means unusable.
 const (
 	usable = 1 << iota
 	room

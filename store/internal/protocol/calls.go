@@ -12,27 +12,28 @@ import (
 	"github.com/serry-project/serry/store/info"
 )
 
-// Method is the kind of a request. A hold is a number that the client chooses for the leases or the reserved space of one call.
+// Method is the kind of a request. Several methods take a hold: a number that the client chooses to identify the leases or the reserved
+// space of one call.
 type Method uint8
 
-// The methods. A list is a count (4 bytes) and its elements.
+// The methods. A list is encoded as a count (4 bytes) followed by its elements.
 const (
-	// Heartbeat renews the session: the newest hold, and a list of the open ones. The master ends all others up to the newest.
+	// Heartbeat renews the session. It takes the newest hold and a list of the open ones. The master ends all other holds up to the newest.
 	Heartbeat Method = 1 + iota
-	// Exist has a flag that makes it count as no use, and a list of keys. For each it returns a Status and the size.
+	// Exist takes a flag and a list of keys, and returns a Status and a size for each key. With the flag set, it does not count as a use.
 	Exist
-	// Lookup has a hold and a list of keys. For each it returns a Status and, if that is OK, a Layout.
+	// Lookup takes a hold and a list of keys. For each key it returns a Status and, if that is OK, a Layout.
 	Lookup
-	// Begin has a hold, the longest wait for space, PutOptions and a list of (key, size, group). It returns the same as Lookup.
+	// Begin takes a hold, the longest wait for space, PutOptions and a list of (key, size, group). Its results are as for Lookup.
 	Begin
-	// Refresh has a hold and the index of a key in its Begin. It returns the Layout with the keys that are valid now.
+	// Refresh takes a hold and the position of a key in its Begin. It returns the Layout with the segments' current access keys.
 	Refresh
-	// Commit has a hold and a list of (index, Action, list of checksums). For each it returns a Status.
+	// Commit takes a hold and a list of (position, Action, list of checksums). It returns a Status for each element.
 	Commit
-	// Remove has a flag that spares leased objects, and a list of keys. For each it returns a Status.
+	// Remove takes a flag that keeps leased objects, and a list of keys. It returns a Status for each key.
 	Remove
 
-	// The methods up to Drain have a Query and return an Answer. The session of Hello ends with its connection.
+	// The methods from Hello to Drain take a Query and return an Answer. Hello opens a session, which ends with its connection.
 	Hello
 	Describe
 	Suspect
@@ -43,7 +44,7 @@ const (
 	Replicate
 	Drain
 
-	// Prefetch is Exist, and also starts to copy the objects that only disks have into memory. It needs MinorDrains.
+	// Prefetch is like Exist, and also starts to copy the objects that are only on disks into memory. It needs MinorDrains.
 	Prefetch
 )
 
@@ -53,15 +54,15 @@ type Action uint8
 // The actions.
 const (
 	Publish Action = iota
-	Abort          // no write is under way
-	Abandon        // a write may still land
+	Abort          // give up the put; no write is in flight
+	Abandon        // give up the put; a write may still arrive, so the writer must be fenced
 )
 
 // Header starts every request.
 type Header struct {
 	Session  uint64
 	Timeout  time.Duration
-	Released []uint64 // holds of reads that have ended
+	Released []uint64 // the holds of reads that have ended
 }
 
 // Encode appends h.
@@ -77,7 +78,7 @@ func (h *Header) Decode(d *codec.Decoder) {
 	h.Released = DecodeNumbers(d, h.Released[:0])
 }
 
-// Count reads the length of a list whose elements have at least so many bytes.
+// Count reads the length of a list. It marks d as bad if the rest of the input is too short for that many elements of elementBytes.
 func Count(d *codec.Decoder, elementBytes int) int {
 	n := int(d.U32())
 	if n > len(d.Rest)/elementBytes {
@@ -87,7 +88,7 @@ func Count(d *codec.Decoder, elementBytes int) int {
 	return n
 }
 
-// EncodeNumbers appends a list.
+// EncodeNumbers appends a list of 64-bit numbers.
 func EncodeNumbers(e *codec.Encoder, list []uint64) {
 	e.U32(uint32(len(list)))
 	for _, x := range list {
@@ -103,7 +104,7 @@ func DecodeNumbers(d *codec.Decoder, list []uint64) []uint64 {
 	return list
 }
 
-// EncodeText appends a string without converting it.
+// EncodeText appends a length-prefixed string, without first copying it into a byte slice.
 func EncodeText(e *codec.Encoder, s string) {
 	e.U32(uint32(len(s)))
 	*e = append(*e, s...)
@@ -112,13 +113,13 @@ func EncodeText(e *codec.Encoder, s string) {
 // PutOptions apply to all keys of a Begin.
 type PutOptions struct {
 	Replace   bool
-	Replicas  uint8 // 0: those of the replaced object, or 1
+	Replicas  uint8 // 0 means as many as the replaced object had, or 1
 	Pin       info.Pin
-	PinTime   time.Duration // of a soft pin; 0: the master's default
+	PinTime   time.Duration // how long a soft pin lasts; 0 means the master's default
 	Preferred []string      // names of segments
 	Avoid     []uint64      // numbers of segments to which a write has failed
 
-	DeviceReplicas uint8 // 0: those of the replaced object
+	DeviceReplicas uint8 // 0 means as many as the replaced object had
 }
 
 // Encode appends o.
@@ -162,16 +163,16 @@ func (s Shape) Valid() bool {
 // Stripes returns the number of stripes.
 func (s Shape) Stripes() int { return int((s.Size + s.Stripe - 1) / s.Stripe) }
 
-// Length returns the bytes of a stripe.
+// Length returns the size in bytes of the stripe with the given index.
 func (s Shape) Length(index uint32) uint64 { return min(s.Stripe, s.Size-uint64(index)*s.Stripe) }
 
 // Location is where one replica of a stripe is.
 type Location struct {
-	Segment  uint32 // a number that holds for one session
-	Index    uint32 // of the stripe
+	Segment  uint32 // the segment's number, valid for one session
+	Index    uint32 // the index of the stripe
 	Checksum uint32
 	Silent   bool       // its owner does not answer the master
-	Key      device.Key // of a memory segment
+	Key      device.Key // the access key, if the segment is memory
 	Offset   uint64
 }
 
@@ -233,7 +234,7 @@ func (l *Layout) Decode(d *codec.Decoder, arena []Location) []Location {
 	return arena
 }
 
-// Query has the arguments of the methods whose speed does not matter.
+// Query holds the arguments of the methods whose speed does not matter. A field's comment names the methods that use it.
 type Query struct {
 	Tenant  string // Hello
 	Name    string
@@ -248,25 +249,25 @@ type Query struct {
 	DiskOnly   bool     // Drain: copy nothing to other memory
 	Leaving    bool     // Drain: wait for space even if no other segment is left
 
-	// With a Patience, RemoveMatching, Replicate and Drain go on for as long as they advance within that time. The master answers
-	// Running meanwhile, and the client then sends the query again on the same connection, with Resume.
+	// If Patience is not 0, RemoveMatching, Replicate and Drain continue for as long as they make progress within each such period. The
+	// master answers with Running meanwhile, and the client sends the query again on the same connection, with Resume set.
 	Patience time.Duration
 	Resume   bool
 }
 
-// Answer has their results.
+// Answer holds the results of the methods that take a Query.
 type Answer struct {
 	Session uint64 // Hello
 	TTL     time.Duration
 	Segment SegmentAddress
 	Objects []info.Object
-	Cursor  uint64 // 0 after the last objects
+	Cursor  uint64 // List: where the next page starts, or 0 after the last page
 	Count   int
 	Pool    info.Pool
 	Running bool
 
 	NoEviction bool   // Hello: the master's policy
-	Evicted    string // Drain: what it has evicted, if anything
+	Evicted    string // Drain: a description of the evicted objects, if any
 }
 
 // SegmentAddress says how to reach a segment.
@@ -281,7 +282,7 @@ type SegmentAddress struct {
 // EncodeValue appends a Query or an Answer.
 func EncodeValue[T Query | Answer](e *codec.Encoder, v *T) {
 	b := bytes.NewBuffer(*e)
-	_ = gob.NewEncoder(b).Encode(v) // these types can be encoded
+	_ = gob.NewEncoder(b).Encode(v) // cannot fail for these types
 	*e = b.Bytes()
 }
 

@@ -12,19 +12,19 @@ type PieceID struct {
 	Index   uint32
 }
 
-// Piece is what an owner knows of a stripe that it holds. A master rebuilds its index from all pieces.
+// Piece is an owner's description of a stripe that it holds. A new master rebuilds its index from the pieces that the owners report.
 type Piece struct {
 	PieceID
 	Shape
 	Tenant, Key    []byte
 	Checksum       uint32 // CRC32C of the stripe
-	Offset         uint64 // in a memory segment
-	Group          uint64 // 0: none
+	Offset         uint64 // the offset within the segment, if that is memory
+	Group          uint64 // the hash of the object's group, or 0
 	Replicas       uint8
 	DeviceReplicas uint8
 	Pin            info.Pin
 	PinSeconds     uint32
-	// Replaces says that owners may still hold older versions of the key. It is never set for a disk.
+	// Replaces is true if owners may still hold older versions of the key. A disk never stores it.
 	Replaces bool
 }
 
@@ -71,39 +71,39 @@ func DecodePieceID(d *codec.Decoder) PieceID { return PieceID{d.U64(), d.U32()} 
 // Op is the kind of a Message.
 type Op uint8
 
-// What a master tells an owner, and the fields of Message that go with it.
+// The commands from a master to an owner. Each comment lists the fields of Message that the command uses, and then its meaning.
 const (
-	Accept    Op = 1 + iota // Segment, Pool: report its pieces
-	Reject                  // Segment, Pool: what it holds is of another pool, or has been forgotten; mount it empty under a new ID
-	Busy                    // Segment is mounted by another owner, which answers
-	Ready                   // Segment is in use
-	Add                     // Segment, Piece: a client has written it
-	Drop                    // Segment, Piece.PieceID: forget it, and end a Fetch of it
-	Fetch                   // Segment, Piece, Sources: copy it here, and answer Fetched
-	Verify                  // Segment, Piece.PieceID: answer Damaged if it is
-	Fence                   // Segment: replace its key, and answer Fenced
-	Unmounted               // Segment: the master has taken its replicas out of the index
-	Sync                    // Number: answer Synced when all earlier commands have taken effect, on a disk durably
+	Accept    Op = 1 + iota // Segment, Pool: the mount is accepted; report the segment's pieces
+	Reject                  // Segment, Pool: the segment is from another pool, or was given up; mount it empty under a new ID
+	Busy                    // Segment: another owner has it mounted, and still answers
+	Ready                   // Segment: the mount is complete
+	Add                     // Segment, Piece: record this piece, which a client has written
+	Drop                    // Segment, Piece.PieceID: forget the piece, and cancel any Fetch of it
+	Fetch                   // Segment, Piece, Sources: copy the piece into the segment, and answer Fetched
+	Verify                  // Segment, Piece.PieceID: check the piece, and answer Damaged if it is corrupt
+	Fence                   // Segment: replace the segment's access key, and answer Fenced
+	Unmounted               // Segment: the master has taken the segment's replicas out of the index
+	Sync                    // Number: answer Synced when all earlier commands have taken effect (durably, for a disk)
 	Revise                  // Segment, Number: remember this revision of the master's state; a disk stores it, and answers Revised
-	Outdated                // Segment: the disk is an older copy of itself, and is refused
-	Halted                  // Segment is refused, because the master's own state is an older copy
-	Drained                 // Segment has been drained: set MountInfo.Drained in every later Mount
-	Settled                 // Number: Piece.Replaces no longer holds for this master's versions up to it; needs MinorDrains
+	Outdated                // Segment: the mount is refused, because the disk was restored from an older copy
+	Halted                  // Segment: the mount is refused, because the master's state was restored from an older copy
+	Drained                 // Segment: the drain is complete; set MountInfo.Drained in every later Mount
+	Settled                 // Number: this master's versions up to Number no longer count as Piece.Replaces; needs MinorDrains
 )
 
-// What an owner tells a master.
+// The reports from an owner to a master, described in the same way.
 const (
-	Mount   Op = 32 + iota // Segment, Pool (zero for a new segment), Mount, Key, Number: its last revision
-	Holds                  // Segment, Piece
+	Mount   Op = 32 + iota // Segment, Pool (zero for a new segment), Mount, Key, Number (its last revision): offers a segment
+	Holds                  // Segment, Piece: the segment holds this piece
 	Mounted                // Segment: all pieces have been reported
-	Unmount                // Segment: a disk may return, memory will not
-	Fetched                // Segment, Piece, Status
-	Damaged                // Segment, Piece
-	Fenced                 // Segment, Key
-	Synced                 // Number
-	Revised                // Segment, Number
-	Located                // Segment, Disk.Path; needs MinorDisks
-	Faulty                 // Disk, which need not be mounted; needs MinorDisks
+	Unmount                // Segment: the segment is withdrawn; a disk may return, memory will not
+	Fetched                // Segment, Piece, Status: answers Fetch
+	Damaged                // Segment, Piece: the piece is corrupt
+	Fenced                 // Segment, Key: answers Fence with the new key
+	Synced                 // Number: answers Sync
+	Revised                // Segment, Number: answers Revise
+	Located                // Segment, Disk.Path: gives the path of a disk; needs MinorDisks
+	Faulty                 // Disk: gives the health of a disk, which need not be mounted; needs MinorDisks
 )
 
 func (op Op) hasOnlyNumber() bool { return op == Sync || op == Synced || op == Settled }
@@ -125,7 +125,7 @@ type DiskHealth struct {
 	Errors  uint64 // reads and writes that have failed
 }
 
-// Message is a command to an owner, or its report. A frame has any number of them.
+// Message is a command to an owner, or a report from one. A frame carries any number of messages.
 type Message struct {
 	Op      Op
 	Segment ID
@@ -222,12 +222,12 @@ func (m *Message) Decode(d *codec.Decoder) {
 
 // The calls that a client makes on the channel of an owner.
 const (
-	// MethodStage reads a range of a piece into registered memory: StageRequest, and a Status that is followed by Staged if it is OK.
-	// After Corrupt, a text may follow.
+	// MethodStage reads a range of a piece from a disk into registered memory. It takes a StageRequest, and returns a Status. OK is
+	// followed by a Staged, and Corrupt may be followed by an error text.
 	MethodStage = 1 + iota
-	// MethodUnstage frees that memory: the ticket, and a flag that says whether the memory was still reserved.
+	// MethodUnstage frees the memory of a MethodStage. It takes the ticket, and returns whether the memory was still reserved.
 	MethodUnstage
-	// MethodCheck has a memory segment and a list of RangeCheck. For each it returns the Status and the Sum.
+	// MethodCheck takes the ID of a memory segment and a list of RangeCheck. It returns the Status and the Sum of each.
 	MethodCheck
 )
 
@@ -257,7 +257,7 @@ func (r *StageRequest) Decode(d *codec.Decoder) {
 	d.Bad = d.Bad || r.Length > MaxStaged || r.Offset > MaxStripe
 }
 
-// Staged says where the range is.
+// Staged says where in the owner's registered memory a staged range can be read, and has the ticket that frees it.
 type Staged struct {
 	Ticket   uint64
 	Key      device.Key

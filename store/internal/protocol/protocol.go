@@ -1,8 +1,8 @@
 // Package protocol defines the messages between the clients, owners and master of the store.
 //
 // A client makes calls, one at a time on each connection. A request is a Header and the arguments of its Method. The kind of a
-// response is a Status: after OK the results follow, otherwise a text. An owner has one more connection, on which the master sends
-// Commands and the owner sends Reports, each in order.
+// response is a Status: after OK the results follow, otherwise an error text. An owner has further connections, on which the master
+// sends commands and the owner sends reports (see Message), each in order.
 package protocol
 
 import (
@@ -14,11 +14,11 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// Version is the same on both sides of a connection. It is frozen, so that a pool can be upgraded one process at a time: no message
+// Version must be the same on both sides of a connection. It is frozen, so that a pool can be upgraded one process at a time: no message
 // may change its layout or meaning. An addition gets a new Minor, and is sent only to a peer that has announced it.
 const Version = 4
 
-// Minor counts the additions to Version. A peer announces the latest that it knows, and one that announces nothing has 0.
+// Minor numbers the backward-compatible additions to Version. A peer announces the latest one that it knows. No announcement means 0.
 type Minor uint8
 
 // The additions.
@@ -31,7 +31,7 @@ const (
 	latestMinor = MinorDisks
 )
 
-// MinorOf returns what the other side of a stream has announced.
+// MinorOf returns the Minor that the peer of a stream has announced.
 func MinorOf(s *peernet.Stream) Minor {
 	if len(s.Info) < 2 {
 		return 0
@@ -42,15 +42,15 @@ func MinorOf(s *peernet.Stream) Minor {
 // Limits.
 const (
 	MaxKey      = 4096
-	MaxName     = 255 // of a tenant or a segment
+	MaxName     = 255 // bytes in the name of a tenant or a segment
 	MaxPattern  = 1024
-	MaxText     = 1024 // of a disk's path or error in a Message; the rest is cut off
+	MaxText     = 1024 // bytes of a disk's path or error in a Message; the rest is cut off
 	MaxObject   = 1 << 40
 	MaxReplicas = 8
 	MaxBatch    = 1024 // keys in one call
 	MaxStripe   = 64 << 20
 	MaxStripes  = MaxObject / MaxStripe
-	MaxSegment  = 4 << 30 // bytes of memory under one key, which a fence replaces
+	MaxSegment  = 4 << 30 // bytes of memory under one access key; a fence replaces the key of the whole segment
 	MaxMessage  = 32 << 20
 )
 
@@ -67,7 +67,7 @@ const (
 	StreamOwner
 )
 
-// Channel returns what the channels of all clients and masters have in common.
+// Channel returns the channel settings that all clients and masters share.
 func Channel(secret string) peernet.ChannelConfig {
 	cfg := peernet.ChannelConfig{ID: [16]byte([]byte("serry store     ")), Info: []byte{Version, byte(latestMinor)}}
 	if secret != "" {
@@ -86,7 +86,7 @@ func CheckVersion(s *peernet.Stream) error {
 	return nil
 }
 
-// ID names a pool or a segment for good.
+// ID identifies a pool or a segment permanently.
 type ID [16]byte
 
 // NewID returns a random ID.

@@ -5,11 +5,11 @@ import "github.com/serry-project/serry/internal/base/codec"
 // Range is a part of a stripe.
 type Range struct{ Offset, Length uint32 }
 
-// RangeCheck asks the owner of memory for the checksum of some ranges of a stripe. The owner answers only if they agree with the
-// checksum of the whole stripe, which a reader of those ranges cannot compute.
+// RangeCheck asks the owner of a memory segment for the checksum of some ranges of a stripe. A reader of those ranges cannot verify them
+// against the checksum of the whole stripe, so the owner does that first.
 type RangeCheck struct {
 	Piece    PieceID
-	Offset   uint64 // of the stripe in its segment
+	Offset   uint64 // the stripe's offset within its segment
 	Length   uint32
 	Checksum uint32
 	Ranges   []Range
@@ -36,7 +36,7 @@ func EncodeRangeChecks(e *codec.Encoder, segment ID, checks []RangeCheck) {
 	}
 }
 
-// DecodeRangeChecks reads that request. Every range is within its stripe, and is not empty.
+// DecodeRangeChecks reads the request of MethodCheck. It marks d as bad if a range is empty or lies outside its stripe.
 func DecodeRangeChecks(d *codec.Decoder) (segment ID, checks []RangeCheck) {
 	segment = d.ID()
 	for range Count(d, 32) {

@@ -22,13 +22,13 @@ var (
 	ErrVersion     = errors.New("the master is of another version")
 	ErrCorrupt     = errors.New("the stored bytes do not match their checksum")
 
-	// ErrStale says that the master has started from an older copy of its state. Waiting does not help.
+	// ErrStale means that the master has started from an outdated copy of its state. Retrying does not help.
 	ErrStale = fmt.Errorf("%w: its state is an older copy", ErrUnavailable)
 
 	errNoDevice    = fmt.Errorf("%w: the put asks for replicas on block devices, and the pool has none; add one with serry store serve --disk", ErrInvalid)
 	errDevicesFull = fmt.Errorf("%w on its block devices: they are smaller than the object, or full of hard-pinned ones", ErrNoSpace)
 
-	// ErrExpired says that the master has ended a client's session, with all its reads and puts.
+	// ErrExpired means that the master has ended a client's session, with all its reads and puts.
 	ErrExpired = errors.New("the master has restarted, or has not heard from this client for too long")
 )
 
@@ -84,7 +84,7 @@ func StatusOf(err error) Status {
 	return Unavailable
 }
 
-// RemoteError is an error of another process.
+// RemoteError is an error that another process has sent. It unwraps to the error of its Status.
 type RemoteError struct {
 	Status Status
 	Text   string

@@ -15,22 +15,22 @@ import (
 	"github.com/serry-project/serry/internal/base/bug"
 )
 
-// ErrOwned says that another process has the device.
+// ErrOwned means that another process owns the device.
 var ErrOwned = errors.New("it has another owner")
 
 // timing is in a variable so that tests can shorten it.
 var timing = struct {
-	beat    time.Duration // between two heartbeats
-	settle  time.Duration // how long a new owner waits before it believes that no other has written its record too
+	beat    time.Duration // the time between two heartbeats
+	settle  time.Duration // how long a new owner waits before it checks that no competitor has overwritten its record
 	silence time.Duration // how long a heartbeat must stand still before its owner can be replaced
 }{time.Second, 250 * time.Millisecond, 6 * time.Second}
 
-// claim keeps this process in the owner's record of a device.
+// claim is this process's ownership of a device. It writes the owner's record on the device, and renews its heartbeat until release.
 type claim struct {
 	medium  medium
-	usable  func() error  // an error ends the claim
-	renewed atomic.Int64  // by host.Nanotime: when the last successful renewal began
-	lost    chan struct{} // closed when the claim ends against its will
+	usable  func() error  // checked at each renewal; an error ends the claim
+	renewed atomic.Int64  // the host.Nanotime at which the last successful renewal began
+	lost    chan struct{} // closed when the claim ends other than by release
 	stop    chan struct{}
 
 	mu      sync.Mutex
@@ -63,7 +63,8 @@ func (c *claim) write(r record) error {
 	return err
 }
 
-// acquire makes this process the owner, and starts its heartbeat. Two that find no owner both write their record, and the later one wins.
+// acquire makes this process the owner, and starts its heartbeat. If two processes find no owner, both write their record, and the later
+// write wins.
 func (c *claim) acquire(takeOver bool) error {
 	if err := c.awaitVacancy(takeOver); err != nil {
 		return err
@@ -81,7 +82,7 @@ func (c *claim) acquire(takeOver bool) error {
 		return err
 	}
 	wait := timing.settle
-	if time.Duration(host.Nanotime()-began) > wait { // another may have won meanwhile, and needs time to see that it has lost
+	if time.Duration(host.Nanotime()-began) > wait { // another process may have won meanwhile, and needs time to see this write
 		wait = timing.silence
 	}
 	time.Sleep(wait)
@@ -92,11 +93,12 @@ func (c *claim) acquire(takeOver bool) error {
 	return nil
 }
 
-// awaitVacancy returns nil if the device has no owner, or one that may be replaced. It leaves the record in c.page.
+// awaitVacancy returns nil if the device has no owner, or one that may be replaced. It leaves the record that it last read in c.page.
 func (c *claim) awaitVacancy(takeOver bool) error {
 	old, err := c.read()
 	sameBoot := old.boot == c.self.boot
-	if err != nil || blank(c.page) || sameBoot && old.lock == c.self.lock { // in the last case, the kernel has freed its lock
+	// Within one boot, holding the same kernel lock proves that the old owner is gone.
+	if err != nil || blank(c.page) || sameBoot && old.lock == c.self.lock {
 		return err
 	}
 	first := bytes.Clone(c.page)
@@ -166,7 +168,7 @@ func (c *claim) lose(why error) error {
 	return why
 }
 
-// check returns nil if no other process can have become the owner. After a pause, it asks the device.
+// check returns nil if no other process can have become the owner. If the last renewal was too long ago, it renews the claim first.
 func (c *claim) check() error {
 	if time.Duration(host.Nanotime()-c.renewed.Load()) < timing.silence/2 {
 		return nil
@@ -174,7 +176,7 @@ func (c *claim) check() error {
 	return c.renew()
 }
 
-// release erases the record if it is still this process's, and ends the heartbeat.
+// release ends the heartbeat, and erases the owner's record if it still names this process.
 func (c *claim) release() error {
 	close(c.stop)
 	c.mu.Lock()

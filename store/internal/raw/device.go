@@ -15,7 +15,7 @@ import (
 // openTime is how long Open waits for a device that does not answer.
 const openTime = 40 * time.Second
 
-// medium reads and writes whole pages of a device past the caches of this host, so that other hosts see the same.
+// medium reads and writes whole pages of a device. It bypasses this host's caches, so that other hosts see the same bytes.
 type medium interface {
 	io.ReaderAt
 	io.WriterAt
@@ -25,9 +25,9 @@ type medium interface {
 // Options say how to open a device.
 type Options struct {
 	Kind     Kind
-	Format   bool  // label a blank device; memory needs no permission
-	TakeOver bool  // replace a silent owner on another host
-	Bytes    int64 // of memory: how much of the device to use, or 0 for all
+	Format   bool  // allow labelling a blank volume; blank memory is always labelled
+	TakeOver bool  // replace an owner on another host whose heartbeat has stopped
+	Bytes    int64 // for Memory: how much of the device to use, or 0 for all
 }
 
 // Device is a device that this process owns.
@@ -85,13 +85,13 @@ func open(path string, o Options, identify func(lock string) record) (_ *Device,
 	}
 	d.claim = c
 	h.dropCache()
-	if err := d.readLabel(o); err != nil { // the owner before may have changed it
+	if err := d.readLabel(o); err != nil { // the previous owner may have changed the label
 		return nil, err
 	}
 	return d, d.writeLabel(d.label)
 }
 
-// readLabel sets d.label to the one that the device has, or that it may be given.
+// readLabel reads the device's label into d.label. For a blank device that may be formatted, it sets d.label to a new label.
 func (d *Device) readLabel(o Options) error {
 	page := Aligned(pageBytes)
 	var failed error
@@ -131,7 +131,7 @@ func (d *Device) readLabel(o Options) error {
 
 const eraseAdvice = "if nothing on it is needed, fill its first and last MiB with zeros (blkdiscard --zeroout does), and format it"
 
-// advice says how to make the device blank.
+// advice returns the part of an error message that tells the user how to make the device blank.
 func (d *Device) advice() string {
 	if d.mapped != nil && !d.volatile {
 		return "if nothing in it is needed, remove it, and create an empty one with truncate"
@@ -139,7 +139,8 @@ func (d *Device) advice() string {
 	return eraseAdvice
 }
 
-// checkBlank reads the two ends of a volume. It reads all data of a memory file, which is used without a permission.
+// checkBlank returns an error if the device holds data. It reads only the two ends of a volume. It reads all data of a memory file, because
+// that is formatted without Options.Format.
 func (d *Device) checkBlank() error {
 	buffer := Aligned(EdgeBytes)
 	for start := int64(0); start < d.size; {
@@ -148,7 +149,7 @@ func (d *Device) checkBlank() error {
 			return err
 		}
 		for page := range slices.Chunk(part, pageBytes) {
-			// An owner that is formatting the device, or has died doing so, has left only its record.
+			// An owner's record alone does not count as data: it comes from a process that is formatting the device, or died doing so.
 			if !blank(page) && (start != recordAt || !sealed(page)) {
 				return fmt.Errorf("it holds a file system, a partition table or other data (at byte %d); %s", start, d.advice())
 			}
@@ -198,17 +199,16 @@ func (d *Device) SetIndexBytes(n int64) error {
 	return d.writeLabel(label{d.label.kind, d.label.size, uint64(n)})
 }
 
-// Check returns an error if the device fails, or has another owner now. It is called before each write, and is cheap while the
-// heartbeat runs.
+// Check returns an error if the device fails, or has another owner now. Call it before each write. It does no I/O while the heartbeat runs.
 func (d *Device) Check() error { return d.claim.check() }
 
-// Lost is closed when another owner has replaced this one, or the file of a memory device was truncated.
+// Lost returns a channel that is closed when another owner has replaced this one, or the file of a memory device was truncated.
 func (d *Device) Lost() <-chan struct{} { return d.claim.lost }
 
-// Closed is closed by Close.
+// Closed returns a channel that Close closes.
 func (d *Device) Closed() <-chan struct{} { return d.claim.stop }
 
-// Close gives the device up. It is called once.
+// Close releases the ownership and closes the device. It must be called only once.
 func (d *Device) Close() (err error) {
 	if d.claim != nil {
 		err = d.claim.release()

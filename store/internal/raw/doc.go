@@ -1,5 +1,5 @@
 // Package raw opens storage that has no file system, and that other hosts may see too: a block device such as an NVMe-oF namespace, a DAX
-// device, or a plain file in place of either. It labels the device, and keeps it to one owner.
+// device, or a plain file in place of either. It labels the device, and allows only one owner at a time.
 //
 // # Format, version 1
 //

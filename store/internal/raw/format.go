@@ -15,9 +15,9 @@ const (
 	pageBytes   = 4096
 	sealedBytes = 512
 	textBytes   = 64
-	recordAt    = 64 << 10 // the parts are far apart, so that no page of the kernel's cache spans two
+	recordAt    = 64 << 10 // the offset of the owner's record; far from the label, so that no cached page spans both
 
-	// HeaderBytes is where the part of a device begins that belongs to its user.
+	// HeaderBytes is the size of the header with the label and the owner's record. The rest of a device belongs to the caller.
 	HeaderBytes = 128 << 10
 	// EdgeBytes is how much at each end of a device must be blank before it is formatted. File systems, partition tables, LVM and RAID
 	// keep their signatures there.
@@ -44,6 +44,7 @@ func (k Kind) String() string {
 	return "a disk"
 }
 
+// label marks a device as formatted by serry. size is its size at that time, and index is the length of a volume's index.
 type label struct {
 	kind        Kind
 	size, index uint64
@@ -63,7 +64,7 @@ func (l label) encode(b []byte) {
 	seal(b)
 }
 
-// decodeLabel reads one copy. found is false if it is absent or damaged.
+// decodeLabel reads one copy of the label. found is false if it is absent or damaged.
 func decodeLabel(b []byte) (l label, found bool, err error) {
 	if string(b[4:16]) != magic || !sealed(b) {
 		return l, false, nil
@@ -99,7 +100,7 @@ func (r record) encode(b []byte) {
 	seal(b)
 }
 
-// decodeRecord returns the zero record for anything but a valid one.
+// decodeRecord reads an owner's record. It returns the zero record if the checksum does not match.
 func decodeRecord(b []byte) (r record) {
 	if !sealed(b) {
 		return r
@@ -111,5 +112,5 @@ func decodeRecord(b []byte) (r record) {
 	return r
 }
 
-// blank reports whether b looks as a new or an erased device does: all bits are 0, or all are 1.
+// blank reports whether b looks like a new or erased device: all bits are 0, or all are 1.
 func blank(b []byte) bool { return (b[0] == 0 || b[0] == 0xff) && bytes.Count(b, b[:1]) == len(b) }

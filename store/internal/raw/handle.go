@@ -28,16 +28,16 @@ type handle struct {
 	mapped       mapping
 	medium       medium
 	size         int64
-	lock         string // equal for two handles of one boot only if they exclude each other
+	lock         string // names the kernel lock; within one boot, handles with the same name exclude each other
 	volatile     bool   // it is a DAX device, whose bytes are arbitrary at first
 }
 
-// IsDevice reports whether a path names a device or a file, and not a directory that exists or may be created.
+// IsDevice reports whether a path names a device or a plain file, rather than a directory that exists or may be created.
 func IsDevice(path string) bool {
 	if info, err := os.Stat(path); err == nil {
 		return !info.IsDir()
 	}
-	path, _ = filepath.Abs(path) // a namespace that is not connected must not become a directory in /dev
+	path, _ = filepath.Abs(path) // a disconnected NVMe namespace must not be created as a directory in /dev
 	return strings.HasPrefix(path, "/dev/") && !strings.HasPrefix(path, "/dev/shm/")
 }
 
@@ -51,7 +51,7 @@ func openHandle(path string, o Options) (_ *handle, err error) {
 	h, kind, flags := &handle{}, info.Mode().Type(), os.O_RDWR
 	switch {
 	case kind == fs.ModeDevice && o.Kind == Volume:
-		flags |= os.O_EXCL // which the kernel refuses if the device or a partition of it is mounted or held
+		flags |= os.O_EXCL // the open then fails if the device or one of its partitions is mounted or in use
 	case kind == fs.ModeDevice|fs.ModeCharDevice && o.Kind == Memory:
 		h.volatile = true
 	case kind != 0 && o.Kind == Volume:
@@ -126,12 +126,12 @@ func daxGeometry(number uint64) (size, align int64, err error) {
 		}
 		return strconv.ParseInt(strings.TrimSpace(string(text)), 0, 64)
 	}
-	align, _ = read("align") // which Linux has since 5.10
+	align, _ = read("align") // this file exists since Linux 5.10
 	size, err = read("size")
 	return size, max(align, memoryAt), err
 }
 
-// mapMemory uses a descriptor of its own, because a mapping in a forked child would keep the lock of the first.
+// mapMemory maps the device. It opens a second descriptor, because a mapping that a forked child inherits would keep the first one's lock.
 func (h *handle) mapMemory(path string, align int64) error {
 	f, err := os.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
@@ -148,7 +148,7 @@ func (h *handle) mapMemory(path string, align int64) error {
 	return os.NewSyscallError("mmap", err)
 }
 
-// nextData returns the first page of a plain file, from at on, that is not a hole, or else the size.
+// nextData returns the offset of the first page of a plain file, at or after at, that is not a hole. If there is none, it returns the size.
 func (h *handle) nextData(at int64) int64 {
 	next, err := h.file.Seek(at, unix.SEEK_DATA)
 	if errors.Is(err, unix.ENXIO) {
@@ -183,7 +183,7 @@ func copyMapped(dst, src []byte) (n int, err error) {
 	return copy(dst, src), nil
 }
 
-// checkSize returns an error if the plain file of a mapping has become shorter than it.
+// checkSize returns an error if a mapped plain file has been truncated.
 func (h *handle) checkSize() error {
 	if h.mapped == nil || h.volatile {
 		return nil

@@ -9,7 +9,7 @@ import (
 
 const directFlag = unix.O_DIRECT
 
-// dropCache forgets what this host has read of a volume while another owned it.
+// dropCache drops a volume's pages from this host's page cache, because another owner may have changed them since they were read.
 func (h *handle) dropCache() {
 	if h.mapped == nil {
 		_ = unix.Fadvise(int(h.file.Fd()), 0, 0, unix.FADV_DONTNEED)

@@ -31,7 +31,7 @@ const (
 	keptBytes   = 1 << 20 // a larger buffer is released after use
 )
 
-// ErrFrame says that a connection has delivered something other than a frame.
+// ErrFrame means that a connection has delivered a malformed frame.
 var ErrFrame = errors.New("malformed message")
 
 // Start empties e, and leaves room for the head of a frame.
@@ -52,21 +52,21 @@ func intact(frame []byte) bool {
 	return wire.Checksum(0, frame[8:]) == binary.LittleEndian.Uint32(frame[4:])
 }
 
-// Conn reads and writes frames. Each direction is for one goroutine at a time.
+// Conn reads and writes frames. At most one goroutine may read, and one may write, at a time.
 type Conn struct {
 	net.Conn
 	raw syscall.RawConn // nil with TLS
 
 	buffer     []byte
-	start, end int // of the unread bytes
+	start, end int // the unread bytes are buffer[start:end]
 	pollUntil  int64
 	poll       func(fd uintptr)
 
-	shared  *host.Segment // nil without mailboxes
+	shared  *host.Segment // the memory of the mailboxes, or nil if there are none
 	in, out mailbox
 
 	mirror   *host.Segment
-	received uint64 // bytes of whole frames
+	received uint64 // the total bytes of the frames that ReadFrame has returned
 
 	unsent []byte
 	send   func(fd uintptr)
@@ -91,7 +91,7 @@ func (c *Conn) Close() error {
 	return c.Conn.Close()
 }
 
-// Free is Close, and unmaps the shared memory. It is for the goroutine that reads the connection.
+// Free closes the connection and unmaps its shared memory. Only the goroutine that reads the connection may call it.
 func (c *Conn) Free() {
 	_ = c.Close()
 	for _, s := range []*host.Segment{c.shared, c.mirror} {
@@ -128,13 +128,13 @@ func (c *Conn) sendSome(fd uintptr) {
 	}
 }
 
-// pollers counts the goroutines in Poll. They leave one processor to the others.
+// pollers counts the goroutines in Poll. maxPollers limits those that spin, so that one processor is left for other work.
 var (
 	pollers    atomic.Int64
 	maxPollers = int64(max(1, runtime.GOMAXPROCS(0)-1))
 )
 
-// Poll waits for at most d without sleeping, and reports whether ReadFrame will find bytes.
+// Poll busy-waits for input for at most d, and reports whether ReadFrame will find bytes.
 func (c *Conn) Poll(d time.Duration) bool {
 	if c.start < c.end || c.raw == nil {
 		return c.start < c.end
@@ -190,7 +190,7 @@ func (c *Conn) ReadFrame() (kind uint8, body []byte, err error) {
 	return frame[8], frame[headBytes:], nil
 }
 
-// fill reads until n bytes are unread.
+// fill reads from the socket until the buffer has at least n unread bytes.
 func (c *Conn) fill(n int) error {
 	if c.start+n > len(c.buffer) {
 		c.start, c.end = 0, copy(c.buffer, c.buffer[c.start:c.end])

@@ -8,21 +8,23 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// Within a host, a frame for a side that is polling goes through shared memory, which saves the system calls and wakes no thread. Each
-// direction has one mailbox, so the two sides must take turns. The socket carries all other frames, and tells when a side has gone.
+// Within a host, a frame goes through shared memory if its receiver is polling, which saves the system calls and wakes no thread. Each
+// direction has one mailbox, so requests and responses must alternate. The socket carries all other frames, and signals that a side has
+// gone.
 const (
-	mailboxBytes  = 256 << 10 // a full batch of ordinary keys fits
+	mailboxBytes  = 256 << 10 // enough for a full batch of keys of typical length
 	spinsPerYield = 64
 )
 
 // The states of a mailbox.
 const (
 	asleep   = iota // the receiver reads the socket
-	awake           // the receiver will look here first
-	full            // a frame is here
-	bypassed        // a frame is in the socket
+	awake           // the receiver will check the mailbox before the socket
+	full            // the mailbox holds a frame
+	bypassed        // the frame was sent through the socket, or withdrawn
 )
 
+// mailbox is room for one frame in shared memory, with a state word that both processes change atomically.
 type mailbox struct {
 	state *atomic.Uint32
 	frame []byte
@@ -32,7 +34,7 @@ func newMailbox(memory []byte) mailbox {
 	return mailbox{host.Word32(memory, 0), memory[host.LineBytes:mailboxBytes]}
 }
 
-// OfferMailboxes is the master's part of setting them up.
+// OfferMailboxes creates the mailboxes and sends them to the client, if that is on this host. The master calls it.
 func (c *Conn) OfferMailboxes(s *peernet.Stream) (err error) {
 	if c.shared, err = offerMemory(s, 2*mailboxBytes); c.shared != nil {
 		c.in, c.out = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
@@ -40,7 +42,7 @@ func (c *Conn) OfferMailboxes(s *peernet.Stream) (err error) {
 	return err
 }
 
-// AcceptMailboxes is the client's part.
+// AcceptMailboxes maps the mailboxes that the master has offered, if any.
 func (c *Conn) AcceptMailboxes(s *peernet.Stream) (err error) {
 	if c.shared, err = acceptMemory(s, 2*mailboxBytes); c.shared != nil {
 		c.out, c.in = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
@@ -48,7 +50,7 @@ func (c *Conn) AcceptMailboxes(s *peernet.Stream) (err error) {
 	return err
 }
 
-// post reports whether a frame has gone through the mailbox. This side's own is ready for the answer in any case.
+// post tries to send a frame through the mailbox, and reports whether it did. Either way it opens the incoming mailbox for the answer.
 func (c *Conn) post(frame []byte) bool {
 	if c.shared == nil {
 		return false
@@ -63,7 +65,7 @@ func (c *Conn) post(frame []byte) bool {
 	return false
 }
 
-// Withdraw takes the last frame back, and reports whether it is certain that the other side has not received it.
+// Withdraw tries to take the last frame back out of the mailbox. If it returns true, the other side has certainly not received the frame.
 func (c *Conn) Withdraw() bool { return c.shared != nil && c.out.state.CompareAndSwap(full, bypassed) }
 
 func (c *Conn) pollMailbox() bool {
@@ -78,8 +80,8 @@ func (c *Conn) pollMailbox() bool {
 	return c.collect()
 }
 
-// collect moves a frame from the mailbox into the buffer, where the other side cannot change it. Without one, the next frame will come
-// through the socket.
+// collect moves a frame from the mailbox into the buffer, where the other side cannot change it, and reports whether there was one. If not,
+// it closes the mailbox, so that the next frame comes through the socket.
 func (c *Conn) collect() bool {
 	if c.in.state.CompareAndSwap(awake, asleep) || c.in.state.Load() != full {
 		return false

@@ -8,21 +8,22 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// An owner needs the description of a small piece only if the master stops, and waking it for each would take longer than the put. So an
-// Outbox holds such messages back until another follows, and keeps a copy in shared memory, which the owner reads when the connection
-// has ended. The memory starts with one word: the position of the copy in the stream << lengthBits | its length.
+// An owner needs the description of a small piece only if the master stops, and waking the owner for each would take longer than the put.
+// So an Outbox holds such messages back until an urgent one follows. It keeps a copy in shared memory, the mirror, which the owner reads
+// when the connection has ended. The mirror starts with one word: (the copy's position in the stream << lengthBits) | its length.
 const (
 	lengthBits  = 20
 	mirrorBytes = 128<<10 - host.LineBytes
 )
 
+// mirror is the sender's state for that shared memory. The lock of its Outbox guards it.
 type mirror struct {
 	shared *host.Segment
-	start  uint64 // bytes of the stream before the held frames
-	length int    // of those that have been copied
+	start  uint64 // the position of the held frames in the stream
+	length int    // the number of bytes that have been copied into the mirror
 }
 
-// hold copies frames, of which the first may have been copied before, and reports whether they fit.
+// hold copies frames into the mirror, and reports whether they fit. It skips the prefix that an earlier call has copied.
 func (m *mirror) hold(frames []byte) bool {
 	if m.shared == nil || len(frames) > mirrorBytes {
 		return false
@@ -37,22 +38,23 @@ func (m *mirror) hold(frames []byte) bool {
 	return true
 }
 
-// sent follows the passing of so many bytes to the socket.
+// sent records that n bytes were passed to the socket, which empties the mirror.
 func (m *mirror) sent(n int) { m.start, m.length = m.start+uint64(n), 0 }
 
-// OfferMirror lets the outbox hold messages back. It comes before the first Send.
+// OfferMirror creates the mirror that lets the outbox hold messages back, if the peer is on this host. Call it before the first Send.
 func (o *Outbox) OfferMirror(s *peernet.Stream) (err error) {
 	o.mirror.shared, err = offerMemory(s, host.LineBytes+mirrorBytes)
 	return err
 }
 
-// AcceptMirror is the other side's part.
+// AcceptMirror maps the mirror that the master has offered, if any.
 func (c *Conn) AcceptMirror(s *peernet.Stream) (err error) {
 	c.mirror, err = acceptMemory(s, host.LineBytes+mirrorBytes)
 	return err
 }
 
-// HeldBack returns the bodies of the frames that follow those that were read, and that the other side had not sent.
+// HeldBack returns the bodies of the frames that are in the mirror, and that ReadFrame has not returned. Call it after the connection has
+// ended.
 func (c *Conn) HeldBack() (bodies [][]byte) {
 	if c.mirror == nil {
 		return nil

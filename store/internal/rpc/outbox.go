@@ -10,21 +10,21 @@ import (
 
 const (
 	frameBytes = 128 << 10 // from this size on, a frame takes no more messages
-	smallPiece = 1 << 20   // its Add may be held back
+	smallPiece = 1 << 20   // the Add of a piece below this size may be held back
 )
 
-// Outbox sends messages in order, and never makes its caller wait for the other side. It is safe for concurrent use. A failed write
-// only ends the sending: the connection's reader may still have messages to read, and closes it.
+// Outbox sends messages in order, and never makes its caller wait for the other side. It is safe for concurrent use. A failed write stops
+// the sending, but does not close the connection, because its reader may still have messages to read. The reader closes it.
 type Outbox struct {
 	conn *Conn
 
 	mu      sync.Mutex
 	idle    sync.Cond
 	queued  codec.Encoder
-	open    int  // where the frame starts that takes the next message; -1 if there is none
+	open    int  // the offset in queued of the unfinished frame, or -1 if there is none
 	writing bool // a goroutine is waiting for the socket
 	failed  bool
-	urgent  bool // not all queued messages may be held back
+	urgent  bool // some queued message must not be held back
 	mirror  mirror
 }
 
@@ -107,7 +107,7 @@ func (o *Outbox) Close() {
 	}
 }
 
-// Drain is Flush, and waits until the socket has taken everything or the connection is closed. It reports which.
+// Drain flushes, and waits until the socket has taken all messages or the connection has failed. It reports whether all were sent.
 func (o *Outbox) Drain() (sent bool) {
 	o.Flush()
 	o.mu.Lock()

@@ -10,7 +10,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// Over a Unix socket, the master's first message after the handshake has memory that the two sides share, if it can create any.
+// sharedMessage is the master's first message after the handshake on a Unix socket. It carries the descriptor of the memory that the two
+// sides share, unless the master could not create any.
 const sharedMessage = peernet.FirstCustomMessage
 
 func offerMemory(s *peernet.Stream, size int) (*host.Segment, error) {
@@ -28,7 +29,8 @@ func offerMemory(s *peernet.Stream, size int) (*host.Segment, error) {
 	return shared, nil
 }
 
-// acceptMemory returns an error if memory was offered and cannot be mapped, because the master may rely on it.
+// acceptMemory maps the memory that the master has offered, or returns nil if it offered none. A failure to map it is an error, because the
+// master may rely on that memory.
 func acceptMemory(s *peernet.Stream, size int) (*host.Segment, error) {
 	if _, ok := s.Conn.(*net.UnixConn); !ok {
 		return nil, nil

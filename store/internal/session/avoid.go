@@ -16,13 +16,13 @@ import (
 // probeTime is how long a probe of a segment may take, and the pause before the next.
 const probeTime = time.Second
 
-// avoided is the segments that this client cannot reach, although the master may.
+// avoided is the set of segments that this client cannot reach, although the master may.
 type avoided struct {
-	mu      sync.Mutex               // orders the changes
-	numbers atomic.Pointer[[]uint64] // replaced at each change
+	mu      sync.Mutex               // serializes writers; readers need no lock
+	numbers atomic.Pointer[[]uint64] // copied on write
 }
 
-// set reports whether it has changed anything.
+// set adds a segment to the set or removes it, and reports whether the set has changed.
 func (x *avoided) set(number uint64, avoid bool) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -45,8 +45,8 @@ func (x *avoided) get() []uint64 {
 // Avoided returns the numbers of the segments that puts should avoid. The caller must not change them.
 func (s *Session) Avoided() []uint64 { return s.avoided.get() }
 
-// Failed takes a span that could not be written. If its segment did not answer, puts avoid that until a read in the background gets an
-// answer, so that no put has to find out.
+// Failed records that a span could not be written. If its segment did not answer, puts avoid that segment until a background probe gets an
+// answer, so that later puts do not each wait for a timeout.
 func (s *Session) Failed(span *mover.Span) {
 	if !silent(span.Err) || !s.avoided.set(uint64(span.Target.Number), true) {
 		return
@@ -64,7 +64,7 @@ func (s *Session) Failed(span *mover.Span) {
 	}()
 }
 
-// answers reads a byte. A refusal of its key is an answer too.
+// answers reads one byte from a segment, and reports whether the owner answered. A rejected key counts as an answer.
 func (s *Session) answers(probe mover.Span) bool {
 	var batch mover.Batch
 	probe.Local = make([]byte, 1)

@@ -34,10 +34,10 @@ type Call struct {
 	limit   time.Time // the connection's deadline
 	broken  bool
 
-	unhurried bool // it does not poll
+	unhurried bool // sleep at once instead of polling for the response
 }
 
-// callPool has the connections of a session.
+// callPool holds the connections of a session, so that calls can reuse idle ones and the end of the session can close all.
 type callPool struct {
 	mu     sync.Mutex
 	idle   []*Call
@@ -80,7 +80,7 @@ func (p *callPool) close() {
 	p.idle, p.closed = nil, true
 }
 
-// NewCall starts a request. Close must follow.
+// NewCall starts a request. The caller must call Close.
 func (s *Session) NewCall(ctx context.Context, deadline time.Time) (*Call, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -101,7 +101,7 @@ func (s *Session) NewCall(ctx context.Context, deadline time.Time) (*Call, error
 }
 
 func (c *Call) start(ctx context.Context, deadline time.Time) {
-	// Setting a deadline can wake a thread, so one that is nearly right is kept.
+	// Setting a deadline can wake a thread, so keep the current one if it is close enough.
 	if late := c.limit.Sub(deadline); late < answerTime/2 || late > answerTime {
 		c.limit = deadline.Add(answerTime)
 		_ = c.conn.SetDeadline(c.limit)

@@ -7,21 +7,21 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// holds are the leases and puts of a session that are in use.
+// holds tracks the open holds of a session. A hold is the number under which the master keeps the leases or reserved space of one call.
 type holds struct {
-	released chan struct{} // ended is no longer empty
+	released chan struct{} // signals that ended is no longer empty
 
 	mu        sync.Mutex
 	newest    uint64
 	open      map[uint64]struct{}
-	ended     []uint64 // that the master has not been told of
+	ended     []uint64 // released holds that the master has not been told about
 	signalled bool
 	abandoned bool
 }
 
 func (h *holds) init() { h.open, h.released = map[uint64]struct{}{}, make(chan struct{}, 1) }
 
-// NewHold returns a number for a Lookup or a Begin. Heartbeats renew it until Release or Forget.
+// NewHold returns a new hold for a Lookup or a Begin. Heartbeats renew it until Release or Forget.
 func (s *Session) NewHold() uint64 {
 	h := &s.holds
 	h.mu.Lock()
@@ -31,7 +31,7 @@ func (s *Session) NewHold() uint64 {
 	return h.newest
 }
 
-// Forget stops renewing a hold that has probably ended. If it has not, the next heartbeat ends it.
+// Forget stops renewing a hold that the master has probably ended already, as it does after a Commit. If not, the next heartbeat ends it.
 func (s *Session) Forget(hold uint64) {
 	h := &s.holds
 	h.mu.Lock()
@@ -39,7 +39,7 @@ func (s *Session) Forget(hold uint64) {
 	delete(h.open, hold)
 }
 
-// Release ends a hold with the next request.
+// Release ends a hold. The next request carries that to the master.
 func (s *Session) Release(hold uint64) {
 	h := &s.holds
 	h.mu.Lock()
@@ -51,7 +51,7 @@ func (s *Session) Release(hold uint64) {
 	}
 }
 
-// unreported follows a receive from released, and reports whether ended holds are still waiting for a request.
+// unreported reports whether some ended holds have not been sent to the master yet. Call it after each receive from h.released.
 func (h *holds) unreported() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -59,7 +59,7 @@ func (h *holds) unreported() bool {
 	return len(h.ended) > 0
 }
 
-// encodeHeader starts a request, which takes the ended holds along.
+// encodeHeader appends the header of a request, including the holds that have ended since the last one.
 func (h *holds) encodeHeader(e *codec.Encoder, header protocol.Header) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

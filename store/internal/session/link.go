@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	retryTime    = 50 * time.Millisecond // between attempts to connect; ten times that after the first seconds
-	connectTime  = 3 * time.Second       // of one attempt
+	retryTime    = 50 * time.Millisecond // the pause between attempts to connect; grows tenfold after repeated failures
+	connectTime  = 3 * time.Second       // the timeout of one attempt
 	leaderPeriod = 500 * time.Millisecond
 )
 
@@ -34,7 +34,7 @@ type Config struct {
 	Log          *slog.Logger
 }
 
-// Link opens a new session whenever the last one has ended.
+// Link keeps a client connected to the master: it opens a new session whenever the last one has ended. It is safe for concurrent use.
 type Link struct {
 	cfg     Config
 	ctx     context.Context
@@ -45,7 +45,7 @@ type Link struct {
 
 	mu      sync.Mutex
 	changed chan struct{} // closed after each attempt to connect
-	problem error         // of the last attempt
+	problem error         // the error of the last attempt
 }
 
 // Start begins to connect.
@@ -103,7 +103,7 @@ func (l *Link) connect() (*Session, error) {
 	return s, nil
 }
 
-// permanent reports whether waiting would not help.
+// permanent reports whether an error in connecting would recur on every retry.
 func permanent(err error) bool {
 	var refusal *peernet.Refusal
 	return errors.Is(err, protocol.ErrVersion) || errors.Is(err, protocol.ErrInvalid) || errors.Is(err, peernet.ErrProtocol) ||
@@ -139,7 +139,7 @@ func (l *Link) Session(ctx context.Context, deadline time.Time) (*Session, error
 	}
 }
 
-// Connected reports whether there is a session whose leases hold.
+// Connected reports whether there is a session whose leases are still valid.
 func (l *Link) Connected() bool {
 	s := l.current.Load()
 	return s != nil && s.ctx.Err() == nil && s.Valid()

@@ -1,4 +1,4 @@
-// Package session keeps a client connected to the master that leads: it finds it, renews the client's leases, and makes its calls.
+// Package session keeps a client connected to the leading master. It finds that master, renews the client's leases, and carries its calls.
 package session
 
 import (
@@ -23,16 +23,16 @@ import (
 
 // Locator finds the address of the master.
 type Locator struct {
-	name    string // without secrets
+	name    string // the master's address or URL for messages, with secrets removed
 	address string
 
 	etcd       *etcdclient.Client // nil with a fixed address
 	candidates []*journal.Election
-	election   atomic.Pointer[journal.Election] // the candidate that the client keeps to; nil until one is found in use
+	election   atomic.Pointer[journal.Election] // the candidate that the client has chosen; nil until one is found in use
 }
 
-// NewLocator takes "host:port" or the URL of an etcd. With a fallback, the client joins that cluster if its own has no records.
-// It does not connect.
+// NewLocator returns a locator for master, which is "host:port" or the URL of an etcd. If fallback is set, the client joins that cluster
+// when etcd has no records of cluster. NewLocator does not connect.
 func NewLocator(master, cluster, fallback string) (*Locator, error) {
 	l := &Locator{name: redact.URL(master)}
 	if strings.Contains(master, "://") {
@@ -84,8 +84,8 @@ func (l *Locator) Cluster() string {
 	return ""
 }
 
-// Listen completes the addresses on which a client listens. Those without a host get the one at which the master's other clients
-// can reach it. It waits for the master until the deadline.
+// Listen returns the addresses on which a client should listen. If the first address has no host, it gets the local address at which the
+// master's other clients can reach this one. Listen waits for the master until the deadline.
 func (l *Locator) Listen(ctx context.Context, deadline time.Time, listen []string, secret string) ([]string, error) {
 	switch {
 	case len(listen) == 0 && knob.SocketIfname.Value() != "":
@@ -158,7 +158,7 @@ func (l *Locator) Close() {
 	}
 }
 
-// pause waits, and reports whether ctx has outlasted that.
+// pause sleeps for d. It returns false if ctx ends first.
 func pause(ctx context.Context, d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()

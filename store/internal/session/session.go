@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// releaseDelay is how long the end of a read waits for a request that can carry it.
+	// releaseDelay is how long a released hold waits for another request to carry it to the master, before a heartbeat does.
 	releaseDelay = 10 * time.Millisecond
 	goodbyeTime  = 200 * time.Millisecond
 )
@@ -34,9 +34,9 @@ type Session struct {
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
 
-	lifeline   *Call         // carries the heartbeats
-	validUntil atomic.Int64  // host.Nanotime
-	heard      *atomic.Int64 // the link's
+	lifeline   *Call         // the connection that opened the session, and carries its heartbeats
+	validUntil atomic.Int64  // the host.Nanotime until which the master is certain to keep the leases
+	heard      *atomic.Int64 // points to Link.heard
 	holds      holds
 	calls      callPool
 	avoided    avoided
@@ -104,7 +104,7 @@ func (s *Session) run(ctx context.Context) (err error) {
 
 func (s *Session) heartbeat() error {
 	sent := host.Nanotime()
-	// A master that was stopped keeps its sessions, so it is given more time than it gives.
+	// A master that was only suspended keeps its sessions, so wait for it longer than the TTL.
 	s.lifeline.start(context.Background(), time.Now().Add(3*s.ttl))
 	open := s.holds.encode(&s.lifeline.Out)
 	err := s.lifeline.Do(protocol.Heartbeat)
@@ -115,7 +115,7 @@ func (s *Session) heartbeat() error {
 	return err
 }
 
-// watch ends the session when its master has exited or another one leads, and shortly after ctx.
+// watch ends the session when its master has exited or another master leads, or goodbyeTime after ctx has ended.
 func (s *Session) watch(ctx context.Context) {
 	var tick <-chan time.Time
 	if s.cfg.Locator.etcd != nil {
@@ -166,10 +166,10 @@ func (s *Session) close(why error) {
 	s.targets = nil
 }
 
-// Context ends with the session.
+// Context returns a context that ends with the session.
 func (s *Session) Context() context.Context { return s.ctx }
 
-// TTL is the silence after which the master gives a client up.
+// TTL returns how long the master keeps the session of a client that is silent.
 func (s *Session) TTL() time.Duration { return s.ttl }
 
 // Evicts reports whether the master's policy allows evictions.
@@ -204,7 +204,7 @@ func (s *Session) Open(ctx context.Context, kind peernet.Kind) (*rpc.Conn, error
 	return conn, nil
 }
 
-// Target returns the segment with a number from a Location.
+// Target returns the segment that a Location's number refers to. It asks the master the first time, and caches the answer.
 func (s *Session) Target(ctx context.Context, deadline time.Time, number uint32) (*mover.Target, error) {
 	s.mu.RLock()
 	t := s.targets[number]
@@ -229,7 +229,7 @@ func (s *Session) Target(ctx context.Context, deadline time.Time, number uint32)
 	return t, err
 }
 
-// Query makes a call that has a protocol.Query.
+// Query makes a call that takes a protocol.Query, and resumes it for as long as the master reports that it is still running.
 func (s *Session) Query(ctx context.Context, deadline time.Time, method protocol.Method, q protocol.Query) (protocol.Answer, error) {
 	call, err := s.NewCall(ctx, deadline)
 	if err != nil {
@@ -246,7 +246,7 @@ func (s *Session) Query(ctx context.Context, deadline time.Time, method protocol
 	return a, err
 }
 
-// Repeatable reports whether a call has failed for want of a master, and has changed nothing.
+// Repeatable reports whether a call can be retried safely: it failed because no master was available, and has changed nothing.
 func Repeatable(err error) bool {
 	return errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrUncertain) && !errors.Is(err, protocol.ErrStale)
 }

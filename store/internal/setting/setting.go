@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// CheckName refuses a name of a tenant, a segment or a cluster that is too long or not printable.
+// CheckName returns an error if the name of a tenant, a segment or a cluster is too long or not printable.
 func CheckName(what, name string) error {
 	switch {
 	case len(name) > protocol.MaxName:

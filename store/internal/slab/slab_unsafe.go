@@ -9,18 +9,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Ref names a record. 0 is none.
+// Ref identifies a record in a slab. 0 means no record.
 type Ref uint32
 
-const chunkBytes = 2 << 20 // at least
+const chunkBytes = 2 << 20 // the minimum size of the chunks by which a slab grows
 
-// Bytes has records of one size, which is at least 4.
+// Bytes is a slab of records that all have the same size, at least 4 bytes. It is not safe for concurrent use.
 type Bytes struct {
 	size   int
 	shift  uint
 	chunks [][]byte
-	end    Ref // beyond the records that were ever used
-	free   Ref // the first 4 bytes of a free record link to the next
+	end    Ref // one more than the highest Ref that was ever allocated
+	free   Ref // the head of the free list; the first 4 bytes of a free record link to the next
 	used   int
 }
 
@@ -33,10 +33,10 @@ func (s *Bytes) pointer(r Ref) unsafe.Pointer {
 	return unsafe.Pointer(&s.chunks[r>>(s.shift&31)][int(r&(1<<(s.shift&31)-1))*s.size])
 }
 
-// At returns a record.
+// At returns the bytes of record r.
 func (s *Bytes) At(r Ref) []byte { return unsafe.Slice((*byte)(s.pointer(r)), s.size) }
 
-// New returns a record of zeros.
+// New allocates a zeroed record.
 func (s *Bytes) New() Ref {
 	s.used++
 	if r := s.free; r != 0 {
@@ -57,7 +57,7 @@ func (s *Bytes) New() Ref {
 	return s.end - 1
 }
 
-// Free makes a record available again. All of it but the first 4 bytes reads as zeros until then.
+// Free makes a record available for reuse. Until it is reused, all but its first 4 bytes read as zeros.
 func (s *Bytes) Free(r Ref) {
 	clear(s.At(r))
 	*(*Ref)(s.pointer(r)), s.free = s.free, r
@@ -70,22 +70,22 @@ func (s *Bytes) End() Ref { return s.end }
 // Len returns the number of records in use.
 func (s *Bytes) Len() int { return s.used }
 
-// Committed returns the memory that the slab has used.
+// Committed returns the bytes of memory that the slab has touched.
 func (s *Bytes) Committed() int64 { return int64(s.end) * int64(s.size) }
 
 // Close releases the memory. No record may be touched afterwards.
 func (s *Bytes) Close() {
 	for _, chunk := range s.chunks {
-		_ = unix.Munmap(chunk) // refuses what came from the heap
+		_ = unix.Munmap(chunk) // fails harmlessly for a chunk from the Go heap
 	}
 	s.chunks = nil
 }
 
-// Of has records of a type without pointers.
+// Of is a slab of records of type T, which must not contain pointers.
 type Of[T any] struct{ Bytes }
 
 // New returns an empty slab.
 func New[T any]() Of[T] { return Of[T]{NewBytes(int(unsafe.Sizeof(*new(T))))} }
 
-// At returns a record.
+// At returns a pointer to record r.
 func (s *Of[T]) At(r Ref) *T { return (*T)(s.pointer(r)) }

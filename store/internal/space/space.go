@@ -13,15 +13,16 @@ const Align = 64
 // Round returns the bytes that an allocation of n takes.
 func Round(n uint64) uint64 { return (n + Align - 1) / Align * Align }
 
+// extent is a range of bytes in a segment.
 type extent struct{ start, size uint64 }
 
 func (e extent) end() uint64 { return e.start + e.size }
 
-// Space is the free ranges of one segment.
+// Space tracks the free ranges of one segment. It is not safe for concurrent use.
 type Space struct {
 	tail             extent // the free range at the end, which is not in the trees; it may be empty
 	byStart, bySize  *btree.BTreeG[extent]
-	free, small, max uint64 // max is the largest size in the trees
+	free, small, max uint64 // all free bytes; the result of SmallBytes; the largest size in the trees
 }
 
 // New returns a space in which everything is free.
@@ -44,7 +45,8 @@ func (s *Space) SmallBytes() uint64 { return s.small }
 // Largest returns the size of the largest free range.
 func (s *Space) Largest() uint64 { return max(s.max, s.tail.size) }
 
-// Allocate returns the start of n bytes, which must not exceed Largest. It reuses freed ranges first, because their memory is committed.
+// Allocate allocates n bytes, and returns their offset. n must not exceed Largest. It prefers freed ranges to the tail, because their
+// memory is already committed.
 func (s *Space) Allocate(n uint64) uint64 {
 	n, from := Round(n), s.tail
 	if n <= s.max {
@@ -82,7 +84,7 @@ func (s *Space) take(from, part extent) {
 	s.insert(extent{from.start, part.start - from.start})
 }
 
-// Free returns a range from Allocate or Claim.
+// Free frees a range that Allocate or Claim has allocated.
 func (s *Space) Free(start, n uint64) {
 	e := extent{start, Round(n)}
 	s.free += e.size
