@@ -131,7 +131,7 @@ its results so far.`,
 	return cmd
 }
 
-// chaosResults writes what came out, for people only if text, and says by its error whether a promise was not kept.
+// chaosResults writes the results as JSON to file, and also prints them if text is set. It returns an error if a guarantee was violated.
 func chaosResults(out io.Writer, results []*chaos.Result, file *outfile.File, text, all bool) error {
 	var doc any = results
 	if !all {

@@ -32,9 +32,10 @@ type diagnosis struct {
 	Findings []checks.Finding `json:"findings"`
 	Failures int              `json:"failures"`
 	Warnings int              `json:"warnings"`
-	Address  string           `json:"address,omitempty"` // of --listen
+	Address  string           `json:"address,omitempty"` // the address on which --listen waits for peers
 }
 
+// doctorFlags holds the flags of serry doctor.
 type doctorFlags struct {
 	asJSON, strict  bool
 	listen, devices string
@@ -103,7 +104,7 @@ func (o *doctorFlags) run(out io.Writer, args []string) error {
 		return &exitCode{128 + int(sig), nil}
 	}
 	if o.listen != "" {
-		if strings.HasPrefix(o.listen, ":") { // the engine would take loopback, which no peer reaches
+		if strings.HasPrefix(o.listen, ":") { // without a host the engine would listen on loopback, which no peer reaches
 			o.listen = "0.0.0.0" + o.listen
 		}
 		if engine, err := doctor.Listen(s.ctx, o.listen, o.devices); err != nil {
@@ -127,7 +128,7 @@ func (o *doctorFlags) run(out io.Writer, args []string) error {
 }
 
 func printFinding(out io.Writer, f checks.Finding) {
-	detail := strings.Join(strings.FieldsFunc(f.Detail, unicode.IsControl), " ") // it may quote a peer or a file
+	detail := strings.Join(strings.FieldsFunc(f.Detail, unicode.IsControl), " ") // the text may come from a peer or a file
 	fmt.Fprintf(out, "%-8s %-14s %s\n", f.Level, f.Check, detail)
 	if f.Fix != "" {
 		fmt.Fprintf(out, "%23s fix: %s\n", "", f.Fix)

@@ -19,7 +19,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// variable is a line of serry env.
+// variable describes one environment variable in the output of serry env.
 type variable struct {
 	Name    string   `json:"name"`
 	Aliases []string `json:"aliases,omitempty"`
@@ -27,7 +27,7 @@ type variable struct {
 	Allowed string   `json:"allowed,omitempty"`
 	Default string   `json:"default"`
 	Value   string   `json:"value"`
-	From    string   `json:"from,omitempty"` // the variable that it comes from; empty: the default
+	From    string   `json:"from,omitempty"` // the variable that supplied the value, or empty for the default
 	Doc     string   `json:"doc"`
 	Error   string   `json:"error,omitempty"`
 }
@@ -67,11 +67,11 @@ that start with SERRY_TEST_ or SERRY_HARNESS_ are reserved for tests. The rendez
 	return cmd
 }
 
-// variables are those to list, each with what is wrong with it.
+// variables returns the variables to list, each with its error from bad, if it has one.
 func variables(all bool, bad []error) (vs []variable) {
 	for _, s := range knob.List() {
 		if !all && !strings.HasPrefix(s.Name, "SERRY_") && s.Name != knob.ElasticRunID.Name() && s.From == "" {
-			continue // what launchers set, but for what somebody without one may want
+			continue // skip the unset variables that only a launcher would set
 		}
 		v := variable{Name: s.Name, Aliases: s.Aliases, Type: s.Type, Allowed: s.Allowed, Default: s.Default, Value: s.Value, From: s.From, Doc: s.Doc}
 		for _, err := range bad {
@@ -132,10 +132,10 @@ func wrap(b *strings.Builder, indent, text string) {
 	b.WriteString(indent + line + "\n")
 }
 
-// checkEnv returns what pg.FromEnv and pg.Join would refuse, as far as that shows without contacting a peer.
+// checkEnv returns the errors that pg.FromEnv and pg.Join would find in the environment without contacting a peer.
 func checkEnv() []error {
 	bad := knob.Check()
-	if len(bad) > 0 { // they would be said again
+	if len(bad) > 0 { // the checks below would report the same errors again
 		return bad
 	}
 	wrong := func(name, value, want string) {
@@ -174,14 +174,14 @@ func checkEnv() []error {
 	return bad
 }
 
-// What pg takes without options: a test compares them.
+// These repeat constants and defaults of package pg. A test checks that they match.
 const (
 	invitation  = "serry1:"
 	worldSlot   = 1 << 20
 	worldBeside = 64 << 10
 )
 
-// arena is the shared memory that a world takes by default.
+// arena returns the bytes of shared memory that a world of this size needs with the default staging buffers.
 func arena(size, depth int) int64 {
 	return int64(collectives.Shape{Size: max(size, 1), SlotBytes: worldSlot, Depth: depth, Lanes: 1}.Bytes()) + worldBeside
 }

@@ -44,21 +44,23 @@ type eplbFlags struct {
 	json                                 bool
 }
 
-// placedLayer is one layer in its output.
+// placedLayer is one layer in the output of serry eplb.
 type placedLayer struct {
-	Layer  *int        `json:"layer"` // nil in a file of an earlier version
+	Layer  *int        `json:"layer"` // nil in a file from an earlier release
 	Layout eplb.Layout `json:"layout"`
 	eplb.Report
 	BalanceBefore float64     `json:"balance_before"`
 	Moves         []eplb.Move `json:"moves"`
 }
 
+// placedLayers is the JSON that --json prints and --current reads.
 type placedLayers struct {
 	Experts int           `json:"experts"`
 	Layers  []placedLayer `json:"layers"`
 }
 
-// layoutOf returns the layout of a layer: by its position if the layers have no numbers, and nil if there are no layers.
+// layoutOf returns the layout of layer id. If the layers have no numbers, it goes by position. If p has no layers, the layout is nil and ok
+// is true.
 func (p placedLayers) layoutOf(id, position int) (_ eplb.Layout, ok bool) {
 	if len(p.Layers) == 0 {
 		return nil, true
@@ -158,7 +160,7 @@ func (o *eplbFlags) check() error {
 
 const maxExpertsFlag = 1 << 16
 
-// padToExperts gives each layer as many experts as --experts says. A list of loads cannot show unused experts after its last.
+// padToExperts adds experts without load until each layer has --experts. A list of loads cannot show unused experts after its last row.
 func (o *eplbFlags) padToExperts(file string, layers []loads.Layer) error {
 	has := len(layers[0].Loads)
 	if o.experts == 0 {

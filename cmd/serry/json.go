@@ -5,10 +5,10 @@ import (
 	"io"
 )
 
-// jsonUsage is what --json means where a command prints a text as well.
+// jsonUsage is the help text of --json for the commands where that flag takes a file name.
 const jsonUsage = "write the result as JSON to this file (-: stdout, instead of the text)"
 
-// printJSON writes a result for programs.
+// printJSON writes result as indented JSON.
 func printJSON(out io.Writer, result any) error {
 	b, err := json.MarshalIndent(result, "", "  ")
 	if err == nil {

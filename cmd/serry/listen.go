@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// errPortInUse is wrapped by the error of listenFlag.
+// errPortInUse is wrapped by the error that listenFlag returns if the port is taken.
 var errPortInUse = errors.New("is in use")
 
 // listenFlag listens on the address that a flag names.
@@ -38,7 +38,8 @@ func httpURL(l net.Listener, path string) string {
 	return "http://" + net.JoinHostPort(host, strconv.Itoa(address.Port)) + path
 }
 
-// serveHTTP serves until the result is closed. It then, or after a failure, sends an error to ended, which must have room for it.
+// serveHTTP serves in the background until the returned server is closed or fails. It then sends an error to ended, which must have room
+// for it.
 func serveHTTP(l net.Listener, h http.Handler, writeTimeout time.Duration, ended chan<- error) *http.Server {
 	server := &http.Server{Handler: h, ReadTimeout: 30 * time.Second, WriteTimeout: writeTimeout, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10}
 	go func() { ended <- server.Serve(l) }()

@@ -1,4 +1,4 @@
-// Command serry starts groups of ranks, and looks at them.
+// Command serry launches, inspects, benchmarks and tests groups of ranks, and runs the store, the proxy and their supporting servers.
 package main
 
 import (
@@ -13,14 +13,15 @@ import (
 )
 
 func main() {
-	// Mooncake's commands execute this one under their own names, which pgrep and killall must find too.
+	// The wrappers for Mooncake's commands execute this binary under their own names. Set the process name, so that pgrep and killall find
+	// it.
 	if strings.HasPrefix(os.Args[0], "mooncake_") {
 		_ = os.WriteFile("/proc/self/comm", []byte(os.Args[0]), 0)
 	}
 	os.Exit(run(os.Args[1:], os.Stdout, os.Stderr))
 }
 
-// Exit codes beside those of the ranks. Help says them too.
+// The command's own exit codes; serry run also passes on those of its ranks. Keep help in sync with them.
 const (
 	exitFailed = 1
 	exitUsage  = 2
@@ -37,7 +38,7 @@ Exit codes
 
 serry run exits with the code of the first rank that failed.`
 
-// root is the command with all its subcommands: a file and a line each.
+// root returns the top-level command with all its subcommands, each of which is defined in its own file.
 func root() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:           "serry",
@@ -74,7 +75,7 @@ func root() *cobra.Command {
 	return cmd
 }
 
-// groups has each command that does nothing itself say what it has, and refuse what it has not.
+// groups makes each command that only groups subcommands print its help, and reject an unknown subcommand.
 func groups(cmd *cobra.Command) {
 	for _, c := range cmd.Commands() {
 		if c.HasSubCommands() && !c.Runnable() {
@@ -103,13 +104,13 @@ func helpCommand() *cobra.Command {
 	}
 }
 
-// run is main without the process around it.
+// run executes a command line and returns its exit code. It is separate from main so that tests can call it.
 func run(args []string, stdout, stderr io.Writer) int {
 	cmd := root()
 	cmd.SetArgs(args)
 	cmd.SetOut(stdout)
 	cmd.SetErr(stderr)
-	started := false // so that what fails before is the caller's use of it
+	started := false // an error before the command has started is a usage error
 	cmd.PersistentPreRun = func(*cobra.Command, []string) { started = true }
 	c, err := cmd.ExecuteC()
 	if err == nil {
@@ -124,10 +125,10 @@ func run(args []string, stdout, stderr io.Writer) int {
 		code = exitUsage
 	}
 	text := err.Error()
-	if text == "" { // it is a rank's, and was told
+	if text == "" { // there is nothing to print, as when a rank's failure has been reported already
 		return code
 	}
-	for _, line := range strings.Split(text, "\n") { // cobra's suggestions have empty ones
+	for _, line := range strings.Split(text, "\n") { // cobra's suggestions contain empty lines
 		if line = strings.TrimSpace(line); line != "" {
 			fmt.Fprintln(stderr, "serry:", line)
 		}
@@ -138,7 +139,7 @@ func run(args []string, stdout, stderr io.Writer) int {
 	return code
 }
 
-// exitCode is an error of a subcommand that wants a certain exit code. Without err nothing is printed.
+// exitCode is an error that sets the process's exit code. If err is nil, nothing is printed.
 type exitCode struct {
 	code int
 	err  error
@@ -151,10 +152,10 @@ func (e *exitCode) Error() string {
 	return e.err.Error()
 }
 
-// ExitStatus is the code.
+// ExitStatus returns the exit code.
 func (e *exitCode) ExitStatus() int { return e.code }
 
-// oneAtATime lets several goroutines write to w.
+// oneAtATime is a writer that serializes the writes of several goroutines to w.
 type oneAtATime struct {
 	mu *sync.Mutex
 	w  io.Writer

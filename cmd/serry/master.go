@@ -172,7 +172,7 @@ func (m *masterFlags) run(cmd *cobra.Command, s *signals) error {
 	}
 	var web, names net.Listener
 	if m.http != "off" {
-		// Several masters on one host should not need a flag for a page that nobody asked for.
+		// If the default port is taken, use a free one, so that several masters can run on one host without setting --http.
 		if web, err = listenFlag("--http", m.http); errors.Is(err, errPortInUse) && !cmd.Flags().Changed("http") {
 			web, err = listenFlag("--http", "127.0.0.1:0")
 		}

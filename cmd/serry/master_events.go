@@ -36,7 +36,7 @@ func (e *eventFlags) add(f *pflag.FlagSet) {
 	f.BoolVar(&e.envelope.NoLegacy, "kv-events-no-legacy", false, "leave out its fields type, block_hashes and parent_block_hash")
 }
 
-// listen returns nil if the events are off.
+// listen opens the listener for --kv-events. It returns nil if the events are off.
 func (e *eventFlags) listen(f *pflag.FlagSet, stderr io.Writer) (net.Listener, error) {
 	if address := strings.TrimSpace(e.address); address == "" || strings.EqualFold(address, "off") {
 		f.Visit(func(flag *pflag.Flag) {
@@ -56,7 +56,8 @@ func (e *eventFlags) listen(f *pflag.FlagSet, stderr io.Writer) (net.Listener, e
 	return listenFlag("--kv-events", net.JoinHostPort(host, port))
 }
 
-// splitEndpoint reads a TCP endpoint, also in ZeroMQ's notation. All addresses are 0.0.0.0, and a port alone is on loopback.
+// splitEndpoint parses a TCP endpoint, and also accepts ZeroMQ's notation. The host "*" or "" becomes 0.0.0.0, and a bare port gets
+// 127.0.0.1.
 func splitEndpoint(text string) (host, port string, ok bool) {
 	text = strings.TrimSpace(text)
 	if scheme, rest, found := strings.Cut(text, "://"); found && strings.EqualFold(scheme, "tcp") {

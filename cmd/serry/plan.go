@@ -24,7 +24,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
-// question is the flags of serry plan.
+// question holds the flags of serry plan.
 type question struct {
 	ranks, hosts                 int
 	ops, bytes                   []string
@@ -34,7 +34,7 @@ type question struct {
 	anyOrder, all, measure, json bool
 }
 
-// planned is a line of its answer.
+// planned is one row in the output of serry plan: the algorithm chosen for an operation and a size.
 type planned struct {
 	Op    string `json:"op"`
 	Bytes int    `json:"bytes"`
@@ -102,7 +102,7 @@ func parseSizes(texts []string) (sizes []int, err error) {
 	return sizes, nil
 }
 
-// named finds a flag's value among those that it may have.
+// named returns the element of all whose String is name, or a usage error for the flag.
 func named[T fmt.Stringer](flag, name string, all []T) (x T, err error) {
 	if i := slices.IndexFunc(all, func(x T) bool { return x.String() == name }); i >= 0 {
 		return all[i], nil
@@ -127,7 +127,7 @@ func (q *question) requests() (rs []plan.Request, err error) {
 			return nil, err
 		}
 		sizes := sizes
-		if op == ops.Barrier || op == ops.AllToAll { // size does not count
+		if op == ops.Barrier || op == ops.AllToAll { // their choice of algorithm does not depend on the size
 			sizes = []int{0}
 		}
 		for _, n := range sizes {

@@ -98,7 +98,8 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	if cfg.Retries == 0 && (cfg.MoveUnlisted || cfg.AnyWeights) {
 		cfg.Log.Warn("--move-unlisted and --continue-on-any-weights have no effect, because no stream is continued with --retries 0")
 	}
-	// With a small heap the collector would run every few hundred requests, and delay all streams. This is never touched.
+	// Allocate a heap ballast, whose pages are never touched. With a small heap the collector would run every few hundred requests, and
+	// delay all streams.
 	defer runtime.KeepAlive(make([]byte, 64<<20))
 	p := proxy.New(cfg)
 	defer p.Close()

@@ -48,7 +48,8 @@ func (v secondsValue) String() string {
 
 func (v secondsValue) Set(text string) error {
 	d, err := knob.ParseDuration(text)
-	_, notNumber := strconv.ParseFloat(strings.TrimSpace(text), 64) // people give TBT in milliseconds, and TTFT in either unit
+	// Require a unit: users tend to give TBT in milliseconds, and TTFT in seconds or milliseconds.
+	_, notNumber := strconv.ParseFloat(strings.TrimSpace(text), 64)
 	if err != nil || d < 0 || d > 0 && notNumber == nil {
 		return errors.New("want a duration with its unit, such as 30s or 100ms")
 	}
@@ -76,10 +77,11 @@ func (v tokensValue) Set(text string) error {
 type givenInstance struct {
 	flag, url string
 	role      policy.Role
-	arguments int // the number of plain arguments before it
+	arguments int // the number of positional arguments before it
 }
 
-// instancesValue records where such a flag stands among the plain arguments, because a bootstrap port may follow --prefill.
+// instancesValue is the flag value of --prefill, --decode and --instance. It records the flag's place among the positional arguments,
+// because a bootstrap port may follow --prefill.
 type instancesValue struct {
 	givenInstance
 	flags *pflag.FlagSet
@@ -248,12 +250,13 @@ func (o *proxyFlags) resolveSecrets() (err error) {
 	return err
 }
 
-// keyFile reads the file of a flag, if that was given. An empty name, as from an unset variable, must not leave the proxy open.
+// keyFile reads the key file that a flag names, or returns nil if the flag was not given. An empty path, as from an unset shell variable,
+// is an error, because it must not turn authentication off.
 func (o *proxyFlags) keyFile(flag, path string) (*proxy.Secret[proxy.Keys], error) {
 	if !o.flags.Changed(flag) {
 		return nil, nil
 	}
-	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) { // the name may be the key itself, so it is not repeated
+	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) { // do not print the path: the user may have passed the key itself
 		return nil, fmt.Errorf("--%s: there is no such file; give the path of a file that has the key", flag)
 	}
 	keys, err := proxy.KeyFile(path)

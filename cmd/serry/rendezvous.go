@@ -52,7 +52,7 @@ func rendezvousCommand() *cobra.Command {
 				host = named
 			} else if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() {
 				if name, err := os.Hostname(); err == nil {
-					host = name // which others can reach
+					host = name // other hosts cannot connect to the wildcard address
 				}
 			}
 			url := "tcp://" + net.JoinHostPort(host, port)

@@ -86,9 +86,9 @@ Exit status: 1 if an output differs from the recorded one, or if a tape cannot b
 	return cmd
 }
 
-// readTape reads a file that may be anything, and as large.
+// readTape reads a tape. The file may be something else of any size, so it checks the header first, and limits how much it reads.
 func readTape(file string) ([]byte, error) {
-	const most = 1 << 30 // a machine writes 64 MiB, and a process has few of them
+	const most = 1 << 30 // a state machine records up to 64 MiB, and a process has only a few of them
 	f, err := os.Open(file)
 	if err != nil {
 		return nil, err
@@ -103,7 +103,7 @@ func readTape(file string) ([]byte, error) {
 		return nil, err
 	}
 	if !fault.IsTape(head) {
-		return head, nil // Replay says what is wrong
+		return head, nil // Replay reports the error
 	}
 	rest, err := io.ReadAll(io.LimitReader(f, most))
 	if err == nil && len(rest) == most {

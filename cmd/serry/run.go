@@ -73,16 +73,17 @@ const runExample = `  serry run -n 4 -- ./worker --steps 100
   serry run -n 8 --nnodes 2 --node-rank 1 --rdzv node0:29500 --run-id job1 -- ./worker
   srun --nodes 4 --ntasks-per-node 1 --no-kill serry run --slurm -n 8 --max-restarts 3 train.py`
 
+// runFlags holds the flags of serry run, and the launcher's configuration that is built from them.
 type runFlags struct {
 	launch.Config
 	json, color string
 	witness     string
 	tag, quiet  bool
 	slurm       bool
-	stopSignals []os.Signal // in addition to the usual ones
+	stopSignals []os.Signal // signals that stop the job, besides SIGINT, SIGTERM and SIGHUP
 	torchrun    torchrunFlags
-	warnings    []string // about flags that are not obeyed
-	notice      string   // what a person needs in order to bring a node back
+	warnings    []string // warnings about flags that are ignored
+	notice      string   // printed at the start: the flags that a user needs to bring a node back
 }
 
 func runCommand() *cobra.Command {
@@ -155,7 +156,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	f.Stdout, f.Stderr, f.Invitations, f.Founding = stdout, stderr, probe.Invitations, probe.Founding
 	f.Evicted = probe.Evicted
 	if f.tag {
-		mu := &sync.Mutex{} // one for both: they may be the same terminal
+		mu := &sync.Mutex{} // shared by stdout and stderr, which may be the same terminal
 		f.Stdout, f.Stderr = oneAtATime{mu, stdout}, oneAtATime{mu, stderr}
 	}
 	say := f.Stderr
@@ -194,7 +195,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 		if sig := s.first(); sig != 0 {
 			return &exitCode{128 + int(sig), nil}
 		}
-		var usage *launch.UsageError // check has left nothing else that can be wrong
+		var usage *launch.UsageError // check has validated all other flags, so this can only be about --rdzv
 		if errors.As(err, &usage) {
 			return fmt.Errorf("--rdzv: %w", err)
 		}
@@ -203,7 +204,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	s.deliver(l)
 	s.forward(l)
 	if events != nil {
-		_ = events.Truncate(0) // now that there is something new; what cannot be cut is a pipe or a terminal
+		_ = events.Truncate(0) // only now that the run starts; fails harmlessly for a pipe or a terminal
 	}
 	if err = l.StartAll(); err != nil {
 		_ = l.Wait()
@@ -213,7 +214,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	if !f.quiet {
 		summary(say, l.Results())
 	}
-	_ = l.Linger(s.ctx) // a signal ends it
+	_ = l.Linger(s.ctx) // a signal ends the wait
 	closeErr := l.Close()
 	var failed *launch.ExitError
 	if errors.As(err, &failed) {
@@ -222,7 +223,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	return errors.Join(err, closeErr)
 }
 
-// check returns all that is wrong with the flags, by name, and takes a zero as it is meant.
+// check returns an error for each invalid flag. It also replaces durations of 0, which launch.Config would take for its defaults.
 func (f *runFlags) check() error {
 	var bad []error
 	want := func(ok bool, flag string, value any, want string, a ...any) bool {
@@ -242,7 +243,7 @@ func (f *runFlags) check() error {
 	if want(f.Backoff >= 0, "--backoff", f.Backoff, "a duration of 0 or more") {
 		want(f.BackoffMax >= f.Backoff, "--backoff-max", f.BackoffMax, "at least --backoff (%v)", f.Backoff)
 	}
-	if strings.HasPrefix(f.witness, "etcd") { // the program may know others
+	if strings.HasPrefix(f.witness, "etcd") { // the program may support other kinds of witness
 		if _, err := etcd.Parse(f.witness); err != nil {
 			bad = append(bad, fmt.Errorf("--witness: %w", err))
 		}
@@ -250,13 +251,13 @@ func (f *runFlags) check() error {
 	bad = append(bad, knob.Check()...) // every rank would refuse these values
 	for _, d := range []*time.Duration{&f.Grace, &f.Backoff, &f.BackoffMax} {
 		if *d == 0 {
-			*d = 1 // in a Config 0 is the default
+			*d = 1 // 1 ns, because 0 selects the default in a Config
 		}
 	}
 	return errors.Join(bad...)
 }
 
-// tell says to a person what they could not see otherwise.
+// tell prints the launcher's decisions for the user: restarting a rank, giving up on it, or stopping the job.
 func tell(w io.Writer, e launch.Event, cfg *launch.Config) {
 	switch e.Kind {
 	case launch.Restarting:
@@ -308,7 +309,7 @@ func summary(w io.Writer, results []launch.Result) {
 	}
 }
 
-// logger writes warnings as a person reads them: no time, since they concern what is on the screen around them.
+// logger returns a logger for a terminal. It omits timestamps, because the messages appear amid the output that they refer to.
 func logger(w io.Writer) *slog.Logger {
 	return slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
 		if a.Key == slog.TimeKey {

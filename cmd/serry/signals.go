@@ -16,11 +16,11 @@ import (
 	"github.com/serry-project/serry/internal/cluster/launch"
 )
 
-// signals are those that this process gets, from before the ranks are there.
+// signals catches the signals that stop a command. It remembers them, so that it can pass them on to a launcher that is created later.
 type signals struct {
-	ctx    context.Context // ends with the first
+	ctx    context.Context // cancelled by the first signal
 	cancel context.CancelFunc
-	again  chan struct{} // closed by the second
+	again  chan struct{} // closed by the second signal
 	got    chan os.Signal
 	done   chan struct{}
 	tasks  sync.WaitGroup
@@ -28,16 +28,16 @@ type signals struct {
 	mu       sync.Mutex
 	launcher *launch.Launcher
 	all      []syscall.Signal
-	last     time.Time // when the last of all came
+	last     time.Time // when the latest signal in all arrived
 }
 
 // catch begins to receive the signals that stop a command: Ctrl-C, SIGTERM, SIGHUP, and the given ones.
 func catch(more ...os.Signal) *signals {
 	s := &signals{got: make(chan os.Signal, 8), done: make(chan struct{}), again: make(chan struct{})}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	// A reader of our output that goes away must not end us by SIGPIPE: the ranks go on.
+	// Catch SIGPIPE too, so that the launcher and its ranks keep running if the reader of our output exits.
 	want := []os.Signal{os.Interrupt, syscall.SIGTERM, syscall.SIGPIPE}
-	if !signal.Ignored(syscall.SIGHUP) { // nohup
+	if !signal.Ignored(syscall.SIGHUP) { // it is ignored under nohup
 		want = append(want, syscall.SIGHUP)
 	}
 	signal.Notify(s.got, append(want, more...)...)
@@ -78,11 +78,11 @@ func (s *signals) take(sig syscall.Signal) {
 	}
 	if len(s.all) == 2 {
 		close(s.again)
-		signal.Stop(s.got) // so that a third one ends us, should a rank not even die of SIGKILL
+		signal.Stop(s.got) // a third signal then kills this process, in case a rank survives even SIGKILL
 	}
 }
 
-// deliver passes on to l what has come and what comes.
+// deliver passes all past and future stop signals to l.
 func (s *signals) deliver(l *launch.Launcher) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -92,7 +92,7 @@ func (s *signals) deliver(l *launch.Launcher) {
 	}
 }
 
-// forward passes SIGUSR1 and SIGUSR2 on to the ranks, until release. They stop nothing.
+// forward passes SIGUSR1 and SIGUSR2 on to the ranks until release is called. They do not stop the job.
 func (s *signals) forward(l *launch.Launcher) {
 	got := make(chan os.Signal, 8)
 	signal.Notify(got, syscall.SIGUSR1, syscall.SIGUSR2)
@@ -109,8 +109,8 @@ func (s *signals) forward(l *launch.Launcher) {
 	})
 }
 
-// parseSignals reads torchrun's --signals-to-handle. It returns the signals that stop the job in addition to those that always do, and
-// warnings about what is not obeyed.
+// parseSignals parses torchrun's --signals-to-handle. It returns the signals that stop the job besides SIGINT, SIGTERM and SIGHUP, and
+// warnings about the parts of the list that it cannot honor.
 func parseSignals(list string) (more []os.Signal, warnings []string) {
 	lacking := []string{"SIGINT", "SIGTERM", "SIGHUP"}
 	for _, name := range strings.Fields(strings.ReplaceAll(strings.ToUpper(list), ",", " ")) {

@@ -55,7 +55,7 @@ Exit status: 1 if a guarantee was violated.`,
 			if o.Faults != 0 && (o.Faults < sim.LeastFaults || o.Faults > 100) {
 				return &exitCode{exitUsage, fmt.Errorf("--faults must be %d to 100, or 0 for random", sim.LeastFaults)}
 			}
-			if o.Ranks > 64 { // such a world holds up to 12 GB, and by default the heap grows to twice that
+			if o.Ranks > 64 { // such a world uses up to 12 GB, and by default the heap would grow to twice that
 				defer debug.SetGCPercent(debug.SetGCPercent(30))
 				if !cmd.Flags().Changed("threads") {
 					threads = 1

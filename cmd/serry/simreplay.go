@@ -108,7 +108,7 @@ func simReplayCommand() *cobra.Command {
 	return cmd
 }
 
-// parseChoices parses the values of a flag, of which there must be some.
+// parseChoices parses a flag's list of values, and drops duplicates. An empty list is an error.
 func parseChoices[T ~string](flag string, names []string, all []T) (chosen []T, err error) {
 	if len(names) == 0 {
 		names = []string{""}

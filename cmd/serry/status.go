@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// exitStuck is what serry status ends with when somebody is stuck or lost.
+// exitStuck is the exit code of serry status when a rank is stuck or lost.
 const exitStuck = 3
 
 func statusCommand() *cobra.Command {
@@ -53,7 +53,7 @@ A rank without a quorum counts as stuck.`,
 				return err
 			}
 			var ws []*status.World
-			var silent []error // one that does not answer hides no other
+			var silent []error // a world that does not answer must not hide the others
 			for _, f := range from {
 				if w, err := probe.Look(cmd.Context(), f, after, timeout); err != nil {
 					silent = append(silent, err)
@@ -82,7 +82,7 @@ A rank without a quorum counts as stuck.`,
 	return cmd
 }
 
-// sources are the worlds that are asked for, each once.
+// sources returns the worlds that the arguments name, without duplicates. Without arguments it returns all worlds on this host.
 func sources(args []string) (from []probe.Source, err error) {
 	add := func(more ...probe.Source) {
 		for _, m := range more {
@@ -96,7 +96,7 @@ func sources(args []string) (from []probe.Source, err error) {
 		switch pid, no := strconv.Atoi(a); {
 		case no == nil && pid > 0:
 			more, err = probe.Process(pid)
-		case isAddress(a): // first: a host may be called serry
+		case isAddress(a): // before the test for an invitation, because a host's name may start with "serry"
 			more, err = probe.Listens(a)
 		case strings.HasPrefix(a, "serry"):
 			var one probe.Source

@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/store"
 )
 
-// exitKey is the exit code for a key that is missing, or that a put has found.
+// exitKey is the exit code when a key is not found, or when a put finds that it exists.
 const exitKey = 3
 
 const storeHelp = `Contribute memory and disks to a KV store, and read, write and inspect its objects. Start its master first: serry master.
@@ -59,7 +59,7 @@ func (c *storeFlags) open(ctx context.Context) (_ *store.Client, err error) {
 	return store.Open(ctx, c.Config)
 }
 
-// storeAction is the work of a subcommand. Signals end ctx.
+// storeAction is the body of a subcommand of serry store. A signal cancels ctx.
 type storeAction func(ctx context.Context, cmd *cobra.Command, client *store.Client, args []string) error
 
 // connected returns the RunE of a subcommand that needs a client.
@@ -76,7 +76,7 @@ func (c *storeFlags) connected(do storeAction) func(*cobra.Command, []string) er
 	}
 }
 
-// takesKeys adds --quoted to a subcommand, and has up to its first n arguments checked and unquoted before it connects.
+// takesKeys adds --quoted to a subcommand whose first n arguments are keys, and checks and unquotes those before it connects.
 func (c *storeFlags) takesKeys(cmd *cobra.Command, n int) *cobra.Command {
 	cmd.Flags().BoolVar(&c.quoted, "quoted", false, "a KEY in double quotes has Go's escapes, as ls prints them")
 	cmd.PreRunE = func(_ *cobra.Command, args []string) error {
@@ -96,7 +96,7 @@ func (c *storeFlags) takesKeys(cmd *cobra.Command, n int) *cobra.Command {
 	return cmd
 }
 
-// keyError names the key of an error, unless the error does.
+// keyError prefixes an error with its key, unless the error already names it.
 func keyError(key string, err error) error {
 	if err == nil || strings.Contains(err.Error(), strconv.Quote(key)) {
 		return err

@@ -14,8 +14,9 @@ import (
 	"github.com/serry-project/serry/store"
 )
 
-// diskPaths returns the disks that the value of one --disk names. Commas and semicolons separate them, and ~ is the home directory.
-// Earlier releases took the value as it is, so it stays whole if a disk is there; literal reports that.
+// diskPaths returns the disks that the value of one --disk names. Commas and semicolons separate them, and ~ is the home directory. Earlier
+// releases did not split the value, so it is kept whole if a disk exists under that exact name. literal is true if that is a directory
+// whose name would otherwise have been split or changed.
 func diskPaths(value string) (paths []string, literal bool) {
 	for _, path := range strings.FieldsFunc(value, func(r rune) bool { return r == ',' || r == ';' }) {
 		path = strings.TrimSpace(path)
@@ -39,7 +40,7 @@ func diskPaths(value string) (paths []string, literal bool) {
 	return paths, false
 }
 
-// splitDisks replaces each --disk with the disks that it names. Each gets its --disk-size, if it has one of its own.
+// splitDisks replaces each --disk value with the disks that it names. If each value has its own --disk-size, its disks all get that size.
 func (v *serveFlags) splitDisks(warnings io.Writer) {
 	var disks []string
 	var sizes []int64
@@ -58,7 +59,7 @@ func (v *serveFlags) splitDisks(warnings io.Writer) {
 	v.disks = disks
 }
 
-// mountDisks leaves out the disks that have failed, unless nothing else is contributed.
+// mountDisks mounts all disks. It skips a failed disk with a warning, unless the client would then contribute nothing.
 func (v *serveFlags) mountDisks(ctx context.Context, client *store.Client, notices io.Writer) error {
 	var failures []error
 	for i, path := range v.disks {

@@ -49,7 +49,7 @@ func (c *storeFlags) getCommand() *cobra.Command {
 	}, 1)
 }
 
-// isStdout also recognizes /dev/stdout, which must not be replaced when it leads to a file.
+// isStdout reports whether path is "-" or the same file as stdout. /dev/stdout must not be replaced, even if it leads to a regular file.
 func isStdout(path string) bool {
 	named, err1 := os.Stat(path)
 	stdout, err2 := os.Stdout.Stat()
@@ -85,7 +85,7 @@ func download(ctx context.Context, client *store.Client, leased store.Item, w io
 	return nil
 }
 
-// replaceFile gives a regular file its new content whole or not at all. Devices and pipes are written directly.
+// replaceFile replaces a regular file atomically with what write produces. Devices and pipes are written directly.
 func replaceFile(path string, write func(io.Writer) error) error {
 	if target, err := filepath.EvalSymlinks(path); err == nil {
 		path = target

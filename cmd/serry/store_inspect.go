@@ -23,7 +23,7 @@ import (
 	"github.com/serry-project/serry/store/info"
 )
 
-// sortedKeys is how many objects ls holds at a time.
+// sortedKeys is how many objects ls collects and sorts at a time.
 const sortedKeys = 100_000
 
 func (c *storeFlags) listCommand() *cobra.Command {

@@ -49,7 +49,7 @@ func (c *storeFlags) removeCommand() *cobra.Command {
 	return c.takesKeys(cmd, math.MaxInt)
 }
 
-// removeKeys returns the errors of all keys. Its exit code says "not found" only if nothing else went wrong.
+// removeKeys removes keys, and returns the errors of all of them. The exit code is exitKey only if missing keys were the only errors.
 func removeKeys(ctx context.Context, client *store.Client, keys []string) (removed int, err error) {
 	items := make([]store.Item, len(keys))
 	for i, key := range keys {

@@ -38,13 +38,13 @@ type serveFlags struct {
 	grace      time.Duration
 	metrics    string
 	memoryFile string
-	fileBytes  int64 // 0: all of the file
+	fileBytes  int64 // how much of memoryFile to use, or 0 for all
 	disks      []string
 	diskSizes  []int64 // none, one for all disks, or one for each
 }
 
 func (c *storeFlags) serveCommand() *cobra.Command {
-	// The other subcommands share c, and must contribute nothing.
+	// Keep --memory out of c until serve runs, because the other subcommands share c and must contribute no memory.
 	v, memory := &serveFlags{storeFlags: c}, int64(1<<30)
 	cmd := &cobra.Command{
 		Use: "serve", Short: "Contribute memory and disks to the pool", Long: serveHelp, Args: cobra.NoArgs,
@@ -104,13 +104,13 @@ func (v *serveFlags) resolve(warnings io.Writer) error {
 	case v.grace < 0:
 		return &exitCode{exitUsage, fmt.Errorf("--grace %v: want a duration of 0 or more", v.grace)}
 	}
-	if v.FormatDisk { // before the master is awaited; a device in /dev may have failed
+	if v.FormatDisk { // check before waiting for the master; a missing device in /dev counts as failed, not as misnamed
 		if about, err := os.Stat(v.disks[0]); err == nil && about.IsDir() || err != nil && !strings.HasPrefix(v.disks[0], "/dev/") {
 			return &exitCode{exitUsage, fmt.Errorf("only a block device or an existing file can be formatted, and the disk is %q", v.disks[0])}
 		}
 	}
 	if v.memoryFile != "" {
-		if _, err := os.Stat(v.memoryFile); err != nil { // before the disk is formatted and joins the pool
+		if _, err := os.Stat(v.memoryFile); err != nil { // check before a disk is formatted and joins the pool
 			return fmt.Errorf("--memory-file: %w; name a DAX device, or create a file of the wanted size with truncate", err)
 		}
 	}

@@ -57,13 +57,13 @@ Exit codes: 0 success, 1 a variable or the topology file cannot be used, 2 wrong
 	f.StringVar(&devices, "devices", "", devicesUsage)
 	f.StringVar(&root, "root", "", "read a copy of another host's /sys from `DIR`/sys")
 	f.BoolP("matrix", "m", true, "print the matrix")
-	_ = f.MarkHidden("matrix") // for those who are used to nvidia-smi
+	_ = f.MarkHidden("matrix") // accepted for users who are used to nvidia-smi topo -m
 	cmd.MarkFlagsMutuallyExclusive("json", "svg", "mooncake")
 	cmd.MarkFlagsMutuallyExclusive("devices", "root")
 	return cmd
 }
 
-// checkFlagGroups gives flags that exclude each other the exit code of a wrong command line.
+// checkFlagGroups reports flags that exclude each other as a usage error, with exit code 2.
 func checkFlagGroups(cmd *cobra.Command) error {
 	if err := cmd.ValidateFlagGroups(); err != nil {
 		return &exitCode{exitUsage, err}

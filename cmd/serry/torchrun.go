@@ -29,7 +29,7 @@ func normalizeFlag(_ *pflag.FlagSet, name string) pflag.NormalizedName {
 	return pflag.NormalizedName(cmp.Or(flagAliases[name], name))
 }
 
-// torchrunFlags are the flags of torchrun that are more than another name for one of ours.
+// torchrunFlags holds the flags of torchrun that are not just aliases of ours.
 type torchrunFlags struct {
 	masterAddr, masterPort, backend string
 	standalone, module, noPython    bool
@@ -37,7 +37,7 @@ type torchrunFlags struct {
 	output                          outputFlags
 }
 
-// ignoredFlags are the flags of torchrun that are accepted with a warning, and what the warning adds.
+// ignoredFlags are the flags of torchrun that are ignored with a warning, each with the advice that the warning gives.
 var ignoredFlags = []struct {
 	name, instead string
 	isSwitch      bool // it takes no value
@@ -100,7 +100,7 @@ func (t *torchrunFlags) apply(f *runFlags, flags *pflag.FlagSet) error {
 	if t.backend == "c10d" {
 		f.AssignNode = f.Nodes > 1 && !flags.Changed("node-rank") && !f.slurm
 		if f.Rendezvous != "" && (!strings.Contains(f.Rendezvous, ":") || strings.HasSuffix(f.Rendezvous, "]")) {
-			f.Rendezvous += ":29400" // the default of that backend
+			f.Rendezvous += ":29400" // the default port of torchrun's c10d backend
 		}
 	}
 	var err error
@@ -116,15 +116,15 @@ func (t *torchrunFlags) apply(f *runFlags, flags *pflag.FlagSet) error {
 		f.warnings = append(f.warnings, "ignoring --start-method "+t.startMethod+": ranks are always spawned")
 	}
 	for _, x := range ignoredFlags {
-		if flags.Changed(x.name) { // without its value, which may hold a secret
+		if flags.Changed(x.name) { // do not print its value, which may hold a secret
 			f.warnings = append(f.warnings, fmt.Sprintf("ignoring --%s: %s", x.name, x.instead))
 		}
 	}
 	return nil
 }
 
-// command returns what to execute: a Python script or module goes to the interpreter, unbuffered as under torchrun. An executable
-// script with a #! line chooses its own.
+// command returns the command line of a rank. A Python script or module runs under the interpreter, unbuffered as with torchrun. An
+// executable script with a #! line runs directly.
 func (t *torchrunFlags) command(args []string) ([]string, error) {
 	python, _ := knob.Python.Get()
 	switch {
@@ -169,7 +169,7 @@ func (v ranksValue) Set(s string) (err error) {
 	return nil
 }
 
-// nodesValue is the value of --nnodes: a number, or torchrun's MIN:MAX with both the same.
+// nodesValue is the value of --nnodes: a number, or torchrun's MIN:MAX with MIN equal to MAX.
 type nodesValue struct{ n *int }
 
 func (v nodesValue) String() string { return strconv.Itoa(*v.n) }
@@ -183,7 +183,7 @@ func (v nodesValue) Set(s string) (err error) {
 	return nil
 }
 
-// durationValue is a flag that takes durations as the environment does, so that 5 means 5s.
+// durationValue is a flag that parses durations like serry's environment variables, so that 5 means 5s.
 type durationValue struct{ d *time.Duration }
 
 func durationFlag(flags *pflag.FlagSet, d *time.Duration, name string, value time.Duration, usage string) {

@@ -102,7 +102,7 @@ silence from a whole host.`,
 
 func ms(d time.Duration) float64 { return d.Seconds() * 1000 }
 
-// checkWorlds refuses --ranks and --plot before the work begins.
+// checkWorlds validates --ranks and --plot before the simulation begins.
 func checkWorlds(ranks []int, plotFile string) error {
 	for _, n := range ranks {
 		if n < 2 || n > fault.MaxSlots {
@@ -114,7 +114,7 @@ func checkWorlds(ranks []int, plotFile string) error {
 	}
 	plot, err := outfile.Open("--plot", plotFile)
 	if err == nil {
-		plot.GiveUp() // it is opened again to be drawn
+		plot.GiveUp() // this was only a check; the plot opens the file again
 	}
 	return err
 }

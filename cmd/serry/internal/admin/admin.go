@@ -20,9 +20,9 @@ var static embed.FS
 // callTimeout bounds a request that waits for the master.
 const callTimeout = 5 * time.Minute
 
-// Server is the http.Handler.
+// Server is the http.Handler for one master's status page, metrics and admin routes.
 type Server struct {
-	Events *kvevents.Counters // of the master's KV events, if it publishes any; set it before the first request
+	Events *kvevents.Counters // the counters of the master's KV events, or nil; set it before the first request
 
 	master *master.Master
 	guard  adminguard.Guard
@@ -30,8 +30,8 @@ type Server struct {
 	drains *drains
 }
 
-// New returns the handler for a server that is bound to an address. Calls that change anything need the token. If it is empty, they
-// are allowed only if that address is a loopback address.
+// New returns the handler for a server that listens at bound. Requests that change anything need the token. If the token is empty, they are
+// allowed only if bound is a loopback address.
 func New(m *master.Master, bound net.Addr, token string) *Server {
 	tcp, ok := bound.(*net.TCPAddr)
 	guard := adminguard.Guard{Loopback: ok && tcp.IP.IsLoopback(), Token: token}
@@ -93,7 +93,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // Close cancels the drain jobs, and waits for them to end.
 func (s *Server) Close() { s.drains.close() }
 
-// check lets anybody read, and only an administrator change the pool.
+// check authorizes a request: any client may read, and only an administrator may change the pool.
 func (s *Server) check(r *http.Request) error {
 	refusal := s.guard.Public(r)
 	if refusal == nil && r.Method != http.MethodGet && r.Method != http.MethodHead {

@@ -18,10 +18,10 @@ import (
 
 const (
 	drainTimeout = time.Hour
-	keptJobs     = 1000 // that have ended
+	keptJobs     = 1000 // the number of jobs from which the oldest finished one is forgotten
 )
 
-// jobState has Mooncake's numbers.
+// jobState is the state of a drain job, numbered as in Mooncake's API.
 type jobState int
 
 const (
@@ -35,17 +35,18 @@ func (s jobState) String() string {
 	return [...]string{"RUNNING", "SUCCEEDED", "FAILED", "CANCELED"}[s-running]
 }
 
+// job is one drain that was requested over HTTP. drains.mu guards the fields that change.
 type job struct {
 	id            string
-	segments      []string // as they were named
+	segments      []string // the names or IDs from the request
 	ids           []string
 	created       time.Time
 	before        Usage
-	evictedBefore int64 // by earlier drains of its segments
+	evictedBefore int64 // the objects that earlier drains of its segments had evicted
 	stop          context.CancelFunc
 	done          chan struct{}
 
-	// These are set when it ends.
+	// These are set when the job ends.
 	state   jobState
 	ended   time.Time
 	after   Usage
@@ -161,7 +162,7 @@ func (d *drains) start(j *job, targets []string) error {
 	return nil
 }
 
-// drained reports whether the latest job for a closed segment has succeeded, or without a job whether the segment is empty.
+// drained reports whether the drain of a segment is complete: its latest job has succeeded, or it has no job and is empty.
 func (d *drains) drained(s *info.Segment) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -185,7 +186,7 @@ func (d *drains) find(r *http.Request) (job, error) {
 	return job{}, &apiError{http.StatusNotFound, codeNoJob, "JOB_NOT_FOUND"}
 }
 
-// query counts the copies that have left the segments as the job's units.
+// query answers with the progress of a job. Mooncake's "units" are the copies in the segments.
 func (d *drains) query(w http.ResponseWriter, r *http.Request) error {
 	j, err := d.find(r)
 	if err != nil {

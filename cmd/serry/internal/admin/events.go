@@ -15,7 +15,7 @@ func (s *Server) kvEvents(w http.ResponseWriter, _ *http.Request) error {
 		"dropped_events": c.Dropped.Load(), "skipped_unparsed_keys": c.Skipped.Load(), "subscribers": c.Subscribers.Load()})
 }
 
-// eventCollector has the metrics of the KV events, if the master publishes any.
+// eventCollector exports the metrics of the KV events, if the master publishes any.
 type eventCollector struct{ server *Server }
 
 func (eventCollector) Describe(chan<- *prometheus.Desc) {}

@@ -12,20 +12,20 @@ func (s *Server) status(w http.ResponseWriter, _ *http.Request) error {
 	return writeJSON(w, s.master.Status())
 }
 
-// haState returns Mooncake's words for a master's role and state.
+// haState returns a master's role and state in Mooncake's terms.
 func haState(pool *info.Pool) (role, state string) {
 	switch pool.Role {
 	case "standby":
 		return "standby", "standby"
 	case "recovering":
 		return "leader", "recovering"
-	case "stale": // Mooncake has no word for it
+	case "stale": // Mooncake has no such state
 		return "stale", "stale"
 	}
 	return "leader", "serving"
 }
 
-// leaderAddress is nil on a standby, which does not follow the leader.
+// leaderAddress returns the leader's address, or nil on a standby, which does not track the leader.
 func leaderAddress(pool *info.Pool) any {
 	if pool.Role == "standby" {
 		return nil
@@ -41,7 +41,7 @@ func healthOf(pool info.Pool) fields {
 	role, state := haState(&pool)
 	body := fields{"status": "ok", "role": role, "ha_state": state, "service_ready": state == "serving",
 		"leader_address": leaderAddress(&pool), "view_version": nil}
-	switch { // always with 200, because a restart would not help
+	switch { // the HTTP status is 200 in all these cases, because a restart would not help
 	case role == "stale":
 		body["status"] = role
 	case pool.StateError != "":

@@ -19,7 +19,7 @@ const maxObjects = 1000
 
 func tenantOf(query url.Values) string { return cmp.Or(query.Get("tenant_id"), "default") }
 
-// objects is the key search of the page.
+// objects answers the key search of the status page.
 func (s *Server) objects(w http.ResponseWriter, r *http.Request) error {
 	query := r.URL.Query()
 	limit, err := strconv.Atoi(cmp.Or(query.Get("limit"), "100"))

@@ -44,7 +44,7 @@ func one(b bool) int64 {
 	return 0
 }
 
-// poolCollector turns a master's status into metrics. A standby has only its role.
+// poolCollector turns a master's status into metrics. A standby exports only its role.
 type poolCollector struct{ status func() info.Pool }
 
 func (poolCollector) Describe(chan<- *prometheus.Desc) {}
@@ -139,7 +139,8 @@ func segmentMetrics(out samples, segments []info.Segment) {
 	}
 }
 
-// diskMetrics has a series for each path. A disk that is away may share its labels with the one that has replaced it.
+// diskMetrics exports one series for each disk path. It sums the segments by path, because a disk that is away may have the same labels as
+// its replacement.
 func diskMetrics(out samples, segments []info.Segment) {
 	type sums struct {
 		Usage
@@ -170,7 +171,7 @@ func diskMetrics(out samples, segments []info.Segment) {
 
 const mooncakeHelp = "Mooncake's name for a value of the serry_store metrics."
 
-// mooncakeMetrics repeats values under the names that dashboards made for Mooncake query.
+// mooncakeMetrics also exports some values under Mooncake's metric names, so that existing dashboards work.
 func mooncakeMetrics(out samples, p *info.Pool) {
 	memory, disk := Tiers(p.Segments)
 	for name, value := range map[string]int64{
@@ -200,7 +201,7 @@ func mooncakeMetrics(out samples, p *info.Pool) {
 	}
 }
 
-// ownerCollector describes a client that contributes segments.
+// ownerCollector exports the metrics of a client that contributes segments.
 type ownerCollector struct{ client *store.Client }
 
 func (ownerCollector) Describe(chan<- *prometheus.Desc) {}
@@ -216,7 +217,8 @@ func (c ownerCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-// Owner returns the handler of a process that contributes segments: /metrics, its engine's at /metrics/transfer, and /healthz.
+// Owner returns the HTTP handler of a process that contributes segments. It serves /metrics, the transfer engine's metrics at
+// /metrics/transfer, and /healthz.
 func Owner(client *store.Client) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", metricsHandler(ownerCollector{client}))

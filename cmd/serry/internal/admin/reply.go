@@ -36,6 +36,7 @@ const maxBody = 1 << 20
 // fields is a JSON object.
 type fields = map[string]any
 
+// apiError is an error with the HTTP status and the Mooncake error code of its reply.
 type apiError struct {
 	status, code int
 	text         string
@@ -47,7 +48,7 @@ func invalid(format string, a ...any) error {
 	return &apiError{http.StatusBadRequest, codeInvalid, fmt.Sprintf(format, a...)}
 }
 
-// classify returns the HTTP status and the code of an error. Where Mooncake's clients compare the text, it is Mooncake's.
+// classify maps an error to its HTTP status and code. It uses Mooncake's texts for the errors whose text Mooncake's clients compare.
 func classify(err error) *apiError {
 	var known *apiError
 	switch {
@@ -77,7 +78,8 @@ func writeError(w http.ResponseWriter, err error) {
 	_ = json.NewEncoder(w).Encode(fields{"success": false, "error_code": e.code, "error_message": e.text})
 }
 
-// writeJSON and writeText return nil, as a route does that has answered: a failed write means that the client has gone.
+// writeJSON sends a reply. Like writeText it always returns nil, so that a route can return its result. A failed write only means that the
+// client has gone.
 func writeJSON(w http.ResponseWriter, value any) error {
 	w.Header().Set("Content-Type", "application/json; charset=utf-8")
 	_ = json.NewEncoder(w).Encode(value)
@@ -136,7 +138,7 @@ func parameters(r *http.Request, known ...string) (url.Values, error) {
 	return query, nil
 }
 
-// leading returns the status of a master that is not a standby.
+// leading returns the master's status, and an error if the master is a standby.
 func leading(m *master.Master) (info.Pool, error) {
 	pool := m.Status()
 	if pool.Role == "standby" {

@@ -18,13 +18,13 @@ func named(segments []info.Segment, names ...string) []info.Segment {
 	})
 }
 
-// mounted returns what Mooncake calls segments: memory whose owner is there.
+// mounted returns what Mooncake calls segments: the memory segments that are not away.
 func (s *Server) mounted() ([]info.Segment, error) {
 	pool, err := leading(s.master)
 	return slices.DeleteFunc(slices.Clone(pool.Segments), func(s info.Segment) bool { return s.Disk || s.State == "away" }), err
 }
 
-// requested returns those of them that the parameter segment names.
+// requested returns the mounted memory segments that the query parameter "segment" names.
 func (s *Server) requested(r *http.Request) ([]info.Segment, error) {
 	all, err := s.mounted()
 	if all = named(all, r.URL.Query().Get("segment")); err == nil && len(all) == 0 {
@@ -98,7 +98,7 @@ func (s *Server) segmentStatus(w http.ResponseWriter, r *http.Request) error {
 	}
 	number, name := s.mooncakeStatus(&all[0])
 	for _, other := range named(s.master.Status().Segments, r.URL.Query().Get("segment")) {
-		if number == statusDrained && other.Copies > 0 { // as a disk of the same name may
+		if number == statusDrained && other.Copies > 0 { // a disk with the same name may still hold copies
 			number, name = statusDraining, "DRAINING"
 		}
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/store/info"
 )
 
-// KeyText returns a key as it is shown: itself if that is unambiguous on one line, and otherwise quoted, with Go's escapes.
+// KeyText returns a key for display. A key that would be ambiguous or unprintable on one line is quoted, with Go's escapes.
 func KeyText(key string) string {
 	if key == "" || key[0] == '"' || strings.TrimSpace(key) != key || !utf8.ValidString(key) ||
 		strings.ContainsFunc(key, func(r rune) bool { return !strconv.IsPrint(r) }) {
@@ -17,16 +17,16 @@ func KeyText(key string) string {
 	return key
 }
 
-// Object is an object as JSON. JSON has no strings of arbitrary bytes, so only KeyText is exact for every key.
+// Object is an info.Object for JSON output. JSON strings cannot hold arbitrary bytes, so only KeyText is exact for every key.
 type Object struct {
 	info.Object
 	KeyText string `json:"key_text"`
 }
 
-// Show adds the text of its key to an object.
+// Show returns o with its KeyText.
 func Show(o info.Object) Object { return Object{o, KeyText(o.Key)} }
 
-// Usage is the sum over some segments.
+// Usage sums the sizes and contents of some segments.
 type Usage struct{ Size, Used, Copies, Fragmented int64 }
 
 func (u *Usage) add(s *info.Segment) {
@@ -47,7 +47,7 @@ func Tiers(segments []info.Segment) (memory, disk Usage) {
 	return memory, disk
 }
 
-// Tier returns the name of a tier.
+// Tier returns "disk" or "memory".
 func Tier(disk bool) string {
 	if disk {
 		return "disk"

@@ -6,7 +6,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// examineCUDA creates no context, so it takes no memory from running programs.
+// examineCUDA gathers the facts about the driver and the GPUs. It creates no CUDA context, so it takes no GPU memory from running programs.
 func examineCUDA() checks.CUDA {
 	if err := gpu.Load(); err != nil {
 		on, invalid := knob.CUDA.Get()

@@ -20,7 +20,7 @@ import (
 // Host is what the doctor has found out about this host.
 type Host struct {
 	Facts   checks.Facts
-	ports   []rdma.Port // that serry uses
+	ports   []rdma.Port // the RDMA ports that serry would use
 	devices string      // as given to Examine
 }
 

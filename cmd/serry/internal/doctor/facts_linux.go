@@ -12,7 +12,8 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
 )
 
-// readLimits reads the soft limits. The Go runtime has raised that on open files to the hard limit, as it does in a rank.
+// readLimits reads the soft resource limits. The Go runtime has already raised the limit on open files to the hard limit, as it does in a
+// rank.
 func readLimits(f *checks.Facts) {
 	for resource, value := range map[int]*uint64{unix.RLIMIT_NOFILE: &f.OpenFiles, unix.RLIMIT_AS: &f.AddressSpace,
 		unix.RLIMIT_FSIZE: &f.FileSize, unix.RLIMIT_MEMLOCK: &f.Memlock} {
@@ -22,7 +23,8 @@ func readLimits(f *checks.Facts) {
 	}
 }
 
-// kernelIsOld reports whether it is older than Linux 5.12, which registers a dma-buf for RDMA, and copies pinned pages at a fork.
+// kernelIsOld reports whether the kernel is older than Linux 5.12, which can register a dma-buf for RDMA, and copies pinned pages at a
+// fork.
 func kernelIsOld() bool {
 	var name unix.Utsname
 	var major, minor int

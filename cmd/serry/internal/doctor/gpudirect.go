@@ -31,7 +31,7 @@ func examinePCIe(h *hardware.Host, gpus []hardware.GPU, devices []string) checks
 	}
 	for _, end := range ends {
 		p.Translated = p.Translated || sysfs.Translated(end.Address)
-		for _, port := range end.Bridges[min(1, len(end.Bridges)):] { // what reaches the root port has left the switches anyway
+		for _, port := range end.Bridges[min(1, len(end.Bridges)):] { // skip the root port: its traffic goes to the CPU anyway
 			redirects, known := sysfs.Redirects(port)
 			if p.ACSUnknown = p.ACSUnknown || !known; redirects && !slices.Contains(p.Redirecting, port) {
 				p.Redirecting = append(p.Redirecting, port)
@@ -47,7 +47,7 @@ type memory struct {
 	gpu   *gpu.Device
 }
 
-// onGPU runs a test with memory of the kind that collectives use there.
+// onGPU runs a test with the memory of a GPU, allocated as the collectives would allocate it.
 func onGPU(ordinal int, test func(memory) (outcome, error)) (outcome, error) {
 	d, err := gpu.Open(ordinal)
 	if err != nil {

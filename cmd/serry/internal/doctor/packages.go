@@ -6,8 +6,8 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
 )
 
-// packagesScript prints a list of checks.Package. It needs no serry in that Python, and imports nothing of another project, whose
-// packages load CUDA. An editable or linked package has no record of its files, so serry's is recognized by its text.
+// packagesScript prints a JSON list of checks.Package. It does not need serry in that Python, and never imports another project's package,
+// which would load CUDA. An editable or linked package has no record of its files, so serry's is recognized by a phrase in its __init__.py.
 const packagesScript = `
 import importlib.metadata, importlib.util, json, pathlib, sys
 sys.path = [p for p in sys.path if p]
@@ -33,7 +33,8 @@ for name, p in packages.items():
 print(json.dumps(list(packages.values())))
 `
 
-// ExaminePackages says whose mooncake and deep_ep the Python of serry run would import. Without a Python, it says nothing.
+// ExaminePackages reports whether the Python of serry run would import serry's mooncake and deep_ep, or another project's. It returns nil
+// if there is no Python.
 func ExaminePackages(ctx context.Context) []checks.Finding {
 	python := findPython()
 	if python == "" {

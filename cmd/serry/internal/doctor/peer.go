@@ -58,7 +58,7 @@ func (h *Host) TestPaths(ctx context.Context, address string, timeout time.Durat
 	}
 	if !test("tcp "+address, transfer.Config{Links: "tcp", Devices: "none"},
 		"run serry doctor --listen on the peer, and check the address, the firewall and that the MTU is the same along the path") {
-		return // RDMA connections are set up over TCP
+		return // skip the RDMA tests, because RDMA connections are set up over TCP
 	}
 	for _, p := range h.ports {
 		test("rdma "+checks.PortName(p.Device, p.Number), transfer.Config{Links: "rdma", Devices: fmt.Sprintf("%s:%d", p.Device, p.Number)},
@@ -70,7 +70,7 @@ func (h *Host) TestPaths(ctx context.Context, address string, timeout time.Durat
 }
 
 func failed(check, name string, err error, fix string) checks.Finding {
-	detail, _, _ := strings.Cut(err.Error(), " (RDMA is forced") // by this test, not by the user
+	detail, _, _ := strings.Cut(err.Error(), " (RDMA is forced") // this test has forced RDMA, not the user
 	return checks.Finding{Check: check, Level: checks.Failure, Detail: name + ": " + detail, Fix: fix}
 }
 
@@ -95,12 +95,12 @@ func (h *Host) testGPUs(ctx context.Context, address string, timeout time.Durati
 
 // outcome is the result of a test that has passed.
 type outcome struct {
-	verified []transfer.PathStatus // after the bytes that were compared
-	timed    []transfer.PathStatus // after the reads that were timed
+	verified []transfer.PathStatus // the paths' counters after the write and read that were compared
+	timed    []transfer.PathStatus // the paths' counters after the timed reads
 	gbps     float64
 }
 
-// reportEach reports the paths of one transport. The data has arrived, so one that has failed is only a warning.
+// reportEach reports a finding for each path of one transport. A failed path is only a warning, because the data has arrived over others.
 func (o outcome) reportEach(links, fix string, report func(checks.Finding)) {
 	var names []string
 	for _, p := range o.verified {
@@ -119,7 +119,7 @@ func (o outcome) reportEach(links, fix string, report func(checks.Finding)) {
 	report(checks.Finding{Check: "speed", Level: checks.OK, Detail: fmt.Sprintf("%s %s: reads at %.2f Gb/s", links, strings.Join(names, ", "), o.gbps)})
 }
 
-// shares names the paths that have carried the timed reads.
+// shares lists the paths that carried the timed reads, each with its percentage of the bytes.
 func (o outcome) shares() string {
 	var total uint64
 	for _, p := range o.timed {
@@ -134,7 +134,8 @@ func (o outcome) shares() string {
 	return strings.Join(shares, ", ")
 }
 
-// ofDefaults says which paths the default settings have taken, and warns if that is TCP although the host has RDMA ports.
+// ofDefaults returns the finding for the default settings. It names the paths used, and is a warning if they include TCP although the host
+// has RDMA ports.
 func (o outcome) ofDefaults(ports []rdma.Port, fix string) checks.Finding {
 	f := checks.Finding{Check: "default path", Level: checks.OK, Detail: fmt.Sprintf("reads of host memory at %.2f Gb/s over %s", o.gbps, o.shares())}
 	if len(ports) > 0 && slices.ContainsFunc(o.timed, func(p transfer.PathStatus) bool { return p.Transport == "tcp" && p.Read > 0 }) {
@@ -158,7 +159,7 @@ func measure(ctx context.Context, peer *transfer.Peer, read transfer.Request, en
 
 // exchange writes random bytes to the scratch region, reads them back and compares them. It then times reads.
 func exchange(ctx context.Context, cfg transfer.Config, address string, local memory) (o outcome, err error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*cfg.Timeout+time.Second) // the engine's own timeouts say more
+	ctx, cancel := context.WithTimeout(ctx, 2*cfg.Timeout+time.Second) // let the engine time out first, because its errors say more
 	defer cancel()
 	e, err := transfer.Open(ctx, cfg)
 	if err != nil {

@@ -6,7 +6,7 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
 )
 
-// torchScript prints the fields of checks.Torch. A folder named serry in the working directory is not the package.
+// torchScript prints the fields of checks.Torch as JSON. It ignores a folder named serry in the working directory.
 const torchScript = `
 import importlib.util, sys
 sys.path = [p for p in sys.path if p]
@@ -17,7 +17,7 @@ else:
     print("{}")
 `
 
-// ExamineTorch asks the Python that serry run would use. That imports torch, and so takes seconds.
+// ExamineTorch gathers the facts about torch from the Python that serry run would use. That imports torch, and so takes seconds.
 func ExamineTorch(ctx context.Context) (t checks.Torch) {
 	python := findPython()
 	if python == "" {

@@ -13,9 +13,10 @@ import (
 	"strings"
 )
 
-// maxCells bounds layers times experts in a list, whose indices could ask for any amount of memory.
+// maxCells bounds layers times experts. Without it, one large index in a file could cause a huge allocation.
 const maxCells = 1 << 24
 
+// row is one row of a table, with its line number for error messages.
 type row struct {
 	line  int
 	cells []string
@@ -28,7 +29,7 @@ type table struct {
 	comma  rune
 }
 
-// The names of columns and rows that hold no expert's load, in lower case.
+// These match the lower-case names of the columns and rows that have a special meaning.
 var (
 	layerName   = regexp.MustCompile(`^(moe[ _]?)?layer([ _]?(id|idx|index|no|num|number|name))?$`)
 	expertName  = regexp.MustCompile(`^expert([ _]?(id|idx|index|no|num|number))?$`)
@@ -66,7 +67,7 @@ func (t *table) layers() ([]Layer, error) {
 	return t.matrix(layer)
 }
 
-// formulaError matches a spreadsheet's error at the start of a line, where it would pass for a comment.
+// formulaError matches a spreadsheet error such as #DIV/0! at the start of a line, where it would be mistaken for a comment.
 var formulaError = regexp.MustCompile(`(?m)^#(DIV/0!|N/A|NAME\?|NULL!|NUM!|REF!|VALUE!|SPILL!|CALC!|ERROR!)`)
 
 // spaced matches a row of numbers with spaces between them, as numpy.savetxt writes it.
@@ -80,7 +81,7 @@ func readTable(text []byte) (*table, error) {
 	t := &table{comma: ','}
 	data := bytes.TrimSpace(text)
 	last := data[bytes.LastIndexByte(data, '\n')+1:]
-	for len(last) > 0 && last[0] == '#' { // a comment does not show the separator
+	for len(last) > 0 && last[0] == '#' { // skip comments: the separator is guessed from the last row of data
 		data = bytes.TrimSpace(data[:len(data)-len(last)])
 		last = data[bytes.LastIndexByte(data, '\n')+1:]
 	}
@@ -108,7 +109,7 @@ func readTable(text []byte) (*table, error) {
 		switch {
 		case len(cells) == 0:
 		case len(t.rows) == 0 && isHeader(cells):
-			if t.column(layerName) < 0 && t.column(expertName) < 0 { // otherwise this is a row of units below it
+			if t.column(layerName) < 0 && t.column(expertName) < 0 { // once a header is found, a second such row holds units
 				t.header = strings.Split(strings.ToLower(strings.Join(cells, "\x00")), "\x00")
 			}
 		default:
@@ -127,7 +128,7 @@ func isHeader(cells []string) bool {
 	indices := slices.DeleteFunc(slices.Clone(cells), func(c string) bool {
 		return isLabel(c) || strings.HasPrefix(strings.ToLower(c), "layer") && !strings.ContainsAny(c, "0123456789")
 	})
-	if len(cells) < 4 && numeric.MatchString(cells[0]) { // too likely to be loads
+	if len(cells) < 4 && numeric.MatchString(cells[0]) { // a short row such as 0,1,2 is more likely to be loads
 		return false
 	}
 	for i, c := range indices {
@@ -157,7 +158,7 @@ func (t *table) number(r row, column int) (float64, error) {
 	return x, nil
 }
 
-// matrix reads a row for each layer, or a single column as one layer. layerColumn, unless it is -1, names the layer.
+// matrix reads a table that has a row for each layer, or a single column for one layer. layerColumn is the column of layer names, or -1.
 func (t *table) matrix(layerColumn int) ([]Layer, error) {
 	t.rows = slices.DeleteFunc(t.rows, func(r row) bool {
 		return layerColumn >= 0 && slices.ContainsFunc(r.cells[:min(layerColumn+1, len(r.cells))], func(c string) bool { return summaryName.MatchString(strings.ToLower(c)) })
@@ -192,7 +193,7 @@ func (t *table) matrix(layerColumn int) ([]Layer, error) {
 
 var digits = regexp.MustCompile(`\d+`)
 
-// identify gives the layers of a matrix the first number in their names, such as 3 or "layers.3.mlp", if all have one.
+// identify sets each layer's ID to the first number in its name, such as 3 in "layers.3.mlp", if all names contain a number.
 func (t *table) identify(layers []Layer, layerColumn int) ([]Layer, error) {
 	if layerColumn < 0 || layerColumn >= len(t.rows[0].cells) {
 		return layers, nil
@@ -213,8 +214,8 @@ func (t *table) identify(layers []Layer, layerColumn int) ([]Layer, error) {
 
 var lastNumber = regexp.MustCompile(`\d+$`)
 
-// expertColumns returns the column of each expert: by the numbers in their names if all have one, and else in order. It leaves out
-// indices, steps and totals, and refuses a column whose name stands out from the numbered ones.
+// expertColumns returns the column of each expert. They are sorted by the numbers in their names if all have one, and otherwise keep their
+// order. It leaves out indices, steps and totals. An unnumbered column among numbered ones is an error.
 func (t *table) expertColumns(layerColumn int) (columns []int, err error) {
 	numbers, odd, width := map[int]int{}, -1, len(t.rows[0].cells)
 	for i := range width {
@@ -242,7 +243,7 @@ func (t *table) expertColumns(layerColumn int) (columns []int, err error) {
 	if len(numbers) == len(columns) {
 		slices.SortStableFunc(columns, func(a, b int) int { return numbers[a] - numbers[b] })
 		for i := 1; i < len(columns); i++ {
-			if a, b := columns[i-1], columns[i]; numbers[b] != numbers[a]+1 { // as in a pivot table, which omits unused experts
+			if a, b := columns[i-1], columns[i]; numbers[b] != numbers[a]+1 { // a pivot table, for one, omits unused experts
 				return nil, fmt.Errorf("the column %.40q follows %.40q; want one column for each expert, also if it has no load", t.header[b], t.header[a])
 			}
 		}
@@ -250,7 +251,7 @@ func (t *table) expertColumns(layerColumn int) (columns []int, err error) {
 	return columns, nil
 }
 
-// list reads a row for each expert. Rows for the same expert are added up, and an expert without a row has no load.
+// list reads a table that has a row for each expert. Rows for the same expert are added up, and an expert without a row has no load.
 func (t *table) list(layerColumn, expertColumn int) ([]Layer, error) {
 	loadColumn := t.column(loadName)
 	if loadColumn < 0 {

@@ -24,12 +24,12 @@ func isDataFrame(text []byte) bool {
 	return found
 }
 
-// fromDataFrame reads such a table like a CSV file with a header. Its lines are the rows, from 1 on.
+// fromDataFrame reads a pandas table like a CSV file with a header. Line numbers in its errors count the rows, from 1.
 func fromDataFrame(text []byte) ([]Layer, error) {
 	t, root := &table{comma: ','}, gjson.ParseBytes(text)
 	rows, columns, cells := map[string]int{}, map[string]int{}, 0
 	if root.IsObject() {
-		t.header, columns[""] = []string{""}, 0 // the index
+		t.header, columns[""] = []string{""}, 0 // the first column is the DataFrame's index
 	}
 	for outer, members := range root.ForEach {
 		for inner, value := range members.ForEach {

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/text/transform"
 )
 
-// MaxBytes is the size of the largest file.
+// MaxBytes is the size of the largest file that is accepted.
 const MaxBytes = 64 << 20
 
 // ReadText returns a file as UTF-8 without a byte order mark.
@@ -117,7 +117,7 @@ func quoteNonFinite(text []byte) []byte {
 	})
 }
 
-// findNonNumber returns an error for the first value that stands in the place of a load and is none. path leads to v.
+// findNonNumber returns an error for the first load in v that is not a number. path holds the indices that lead to v, for the message.
 func findNonNumber(v any, path []int) error {
 	list, _ := v.([]any)
 	holdsLists := slices.ContainsFunc(list, func(v any) bool { _, ok := v.([]any); return ok })

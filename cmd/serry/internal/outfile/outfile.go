@@ -1,5 +1,5 @@
-// Package outfile is for the results of long work: where they go is opened before it, so that a name that cannot be written
-// is refused then, and not when the work would be lost.
+// Package outfile opens the output files of long-running commands before the work starts. A path that cannot be written is then refused at
+// once, and not after the work is done.
 package outfile
 
 import (
@@ -11,14 +11,14 @@ import (
 	"path/filepath"
 )
 
-// File is where a result will be written. What is there stays until then.
+// File is the destination of a result. An existing file keeps its content until the result is written.
 type File struct {
 	flag, name string
-	file       *os.File // nil: stdout, or nowhere
-	fresh      bool     // it was not there
+	file       *os.File // nil if the result goes to stdout, or is discarded
+	fresh      bool     // Open has created the file
 }
 
-// Open opens what a flag names: "-" is stdout, "" is nowhere.
+// Open opens the file name, which is the value of flag. "-" means stdout, and "" discards the result.
 func Open(flag, name string) (*File, error) {
 	f := &File{flag: flag, name: name}
 	if name == "" || name == "-" {
@@ -32,7 +32,7 @@ func Open(flag, name string) (*File, error) {
 	return f, nil
 }
 
-// JSON writes the result for programs, in place of what is there. It is called once.
+// JSON replaces the file's content with result as JSON, and closes the file. Call it only once.
 func (f *File) JSON(stdout io.Writer, result any) error {
 	if f.name == "" {
 		return nil
@@ -46,7 +46,7 @@ func (f *File) JSON(stdout io.Writer, result any) error {
 		_, err = stdout.Write(b)
 		return err
 	}
-	_ = f.file.Truncate(0) // what cannot be cut is a pipe or a terminal
+	_ = f.file.Truncate(0) // fails harmlessly for a pipe or a terminal
 	_, err = f.file.Write(b)
 	if closeErr := f.file.Close(); err == nil {
 		err = closeErr
@@ -57,14 +57,15 @@ func (f *File) JSON(stdout io.Writer, result any) error {
 	return nil
 }
 
-// GiveUp leaves things as they were; after the result is written it does nothing.
+// GiveUp closes the file, and removes it if Open has created it. It does nothing once the result is written, so it can be deferred.
 func (f *File) GiveUp() {
 	if f.file != nil && f.file.Close() == nil && f.fresh {
 		_ = os.Remove(f.name)
 	}
 }
 
-// Dir finds out whether files can be put into the directory that a flag names, which may have to be made then: it is not now.
+// Dir checks that files can be created in the directory name, which is the value of flag. If the directory does not exist, Dir checks its
+// nearest existing parent, and does not create it.
 func Dir(flag, name string) error {
 	dir, err := filepath.Abs(name)
 	if err != nil {

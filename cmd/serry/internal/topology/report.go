@@ -96,9 +96,9 @@ type Matrix struct {
 // Row has the paths from a device or a NUMA node.
 type Row struct {
 	Name     string   `json:"name"`
-	Location string   `json:"location,omitempty"` // of its memory
+	Location string   `json:"location,omitempty"` // the memory location, such as cuda:0 or cpu:0
 	Node     int      `json:"numa_node"`
-	Paths    []string `json:"paths"` // X, NV and the number of NVLinks, or a hardware.Distance
+	Paths    []string `json:"paths"` // for each column: "X" for itself, "NV" with the number of NVLinks, or a hardware.Distance
 }
 
 func gpuName(g hardware.GPU) string { return fmt.Sprintf("GPU%d", g.Index) }
@@ -156,7 +156,7 @@ func (m Matrix) legend() (entries [][2]string) {
 	})
 }
 
-// kind returns a path without its number of NVLinks.
+// kind returns the legend's name for a path, which is "NV#" for any number of NVLinks.
 func kind(path string) string {
 	if strings.HasPrefix(path, "NV") {
 		return "NV#"

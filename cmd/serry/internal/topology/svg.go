@@ -15,11 +15,11 @@ import (
 const (
 	margin     = 20
 	lineHeight = 22
-	charWidth  = 8 // of the monospace font, rounded up
+	charWidth  = 8 // the width of a character in the monospace font, rounded up
 	indent     = 22
 )
 
-// fills are the colours of the kinds of path, of devices and of the nodes of the PCIe tree.
+// fills maps each kind of path, device or tree node to its colour.
 var fills = map[string]string{"X": "#ffffff", "NV#": "#c9b8e8", "PIX": "#74c69d", "PXB": "#b7e4c7", "PHB": "#e6f2b8", "NODE": "#fff1bf",
 	"SYS": "#f8d3c5", "GPU": "#c9b8e8", "NIC": "#a9d3f0", "NUMA": "#fff1bf"}
 
@@ -131,7 +131,7 @@ type branch struct {
 	children []*branch
 }
 
-// child returns the child that looks like d, and adds it if there is none.
+// child returns the child with the name and description of d, and adds it if there is none.
 func (b *branch) child(d device) *branch {
 	i := slices.IndexFunc(b.children, func(c *branch) bool { return c.name == d.name && c.description == d.description })
 	if i < 0 {
@@ -155,7 +155,7 @@ func (r *Report) trees() []*branch {
 		if d.pci.Root != "" {
 			at = at.child(device{name: "host bridge", description: d.pci.Root})
 		}
-		for i := 1; i < len(d.pci.Bridges); i += 2 { // the upstream ports
+		for i := 1; i < len(d.pci.Bridges); i += 2 { // every second bridge is the upstream port of a switch
 			at = at.child(device{name: "switch", description: d.pci.Bridges[i]})
 		}
 		at.child(d)

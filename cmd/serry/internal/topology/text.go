@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/internal/hardware"
 )
 
-// withoutRDMA stands in place of the choices on a host that has no usable device.
+// withoutRDMA is shown instead of the chosen NICs on a host that has no usable RDMA device.
 const withoutRDMA = "Data moves through shared memory within this host, and over TCP between hosts."
 
 // WriteText writes the matrix, the devices and the choices as tables.

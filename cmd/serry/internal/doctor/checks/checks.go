@@ -1,4 +1,4 @@
-// Package checks holds the decisions of `serry doctor`: it turns facts about a host into findings and remedies. It is pure.
+// Package checks holds the decisions of `serry doctor`: it turns facts about a host into findings and remedies. It does no I/O.
 package checks
 
 import (
@@ -31,43 +31,43 @@ type Finding struct {
 // Unlimited is the value of a limit that is not set.
 const Unlimited = math.MaxUint64
 
-// Facts are what the checks know about a host and this process. Errors are texts, and empty if there is none.
+// Facts are what the checks know about a host and this process. Errors are stored as strings, which are empty if there was no error.
 type Facts struct {
 	BadVariables, UnknownVariables []string
 
 	SharedMemoryError string
-	PtraceScope       int // of Yama; 0 without it
+	PtraceScope       int // kernel.yama.ptrace_scope, or 0 without Yama
 	CMA               string
 
-	OpenFiles, AddressSpace, FileSize, Memlock uint64 // limits; 0 if they are unknown
+	OpenFiles, AddressSpace, FileSize, Memlock uint64 // resource limits; 0 if they are unknown
 
 	FreeMemory  uint64
-	CgroupLimit bool // a cgroup, not the host, sets FreeMemory
+	CgroupLimit bool // FreeMemory is limited by a cgroup, not by the host
 	Cores, CPUs int  // Cores is less than CPUs under a CPU quota
 
-	Address, AddressError string // at which other hosts would reach this one
+	Address, AddressError string // the address at which other hosts would reach this one, or why there is none
 	LoopbackHostname      string // the host's name, if it resolves to loopback
 
 	RDMA RDMA
 	CUDA CUDA
 }
 
-// RDMA are the facts about RDMA.
+// RDMA holds the facts about a host's RDMA devices.
 type RDMA struct {
 	Forced, Off  bool
-	Absent       string // why nothing was examined
+	Absent       string // why no port was examined, or empty
 	Problems     []string
 	MemlockError string
-	Devices      []hardware.NIC // all that sysfs lists
-	Ports        []Port         // those that serry uses
+	Devices      []hardware.NIC // all devices that sysfs lists
+	Ports        []Port         // the ports that serry would use
 
 	GPUs               int
 	PeerMemory, DMABuf bool
 	PCIe               PCIe
-	OldKernel          bool // before Linux 5.12
+	OldKernel          bool // the kernel is older than Linux 5.12
 }
 
-// Port is a port that serry uses. The fields from Address on are those of RoCE.
+// Port is an RDMA port that serry would use. The fields from Address on are set only for RoCE.
 type Port struct {
 	Name, Fabric string
 	Gbps         float64
@@ -81,8 +81,8 @@ type Port struct {
 type Interface struct {
 	Name                                        string
 	MTU                                         int
-	ARPIgnore, ARPAnnounce, ARPFilter, RPFilter int  // the effective values
-	Gateway                                     bool // a route through a gateway leaves by it
+	ARPIgnore, ARPAnnounce, ARPFilter, RPFilter int  // the effective sysctl values
+	Gateway                                     bool // some route through a gateway uses this interface
 	OwnTable                                    bool // a rule or a VRF routes by source address
 }
 

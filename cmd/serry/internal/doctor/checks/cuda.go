@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// CUDA are the facts about the CUDA driver.
+// CUDA holds the facts about the CUDA driver.
 type CUDA struct {
 	Error   string // why no GPU can be used
 	Off     bool
@@ -20,9 +20,9 @@ type CUDA struct {
 // GPU is a GPU as the driver describes it.
 type GPU struct {
 	Name       string
-	Capability int  // 90 for 9.0
-	Shares     bool // it can export memory by descriptor
-	Peers      int  // how many of the others it can access
+	Capability int  // the compute capability, as 90 for 9.0
+	Shares     bool // it can export memory as a file descriptor
+	Peers      int  // how many of the other GPUs it can access
 }
 
 func cuda(f Facts) []Finding {
@@ -56,7 +56,7 @@ func cuda(f Facts) []Finding {
 	return append(all, streamQueues(c.Connections))
 }
 
-// defaultConnections is the number of hardware queues that the streams of a process share, unless the variable says otherwise.
+// defaultConnections is the number of hardware queues that a process's streams share if CUDA_DEVICE_MAX_CONNECTIONS is not set.
 const defaultConnections = 8
 
 func streamQueues(value string) Finding {

@@ -5,20 +5,20 @@ import (
 	"strings"
 )
 
-// Package are the facts about a Python package that both serry and another project provide. pip lets either overwrite the other
-// without a warning, so an engine can bypass serry unnoticed.
+// Package holds the facts about a Python package that both serry and another project provide. pip lets either overwrite the other without a
+// warning, so an engine can bypass serry unnoticed.
 type Package struct {
-	Name      string         // as it is imported
-	Folder    string         // from which it would be imported; empty if it is missing
+	Name      string         // its import name
+	Folder    string         // the folder that it would be imported from; empty if it is missing
 	Ours      bool           // the __init__.py there is serry's
-	Installed []Distribution // all that provide a package of this name
-	Error     string         // of importing serry's
+	Installed []Distribution // all distributions that provide a package of this name
+	Error     string         // the error from importing serry's package, if any
 }
 
-// Distribution is what pip installs.
+// Distribution is a project that pip has installed.
 type Distribution struct {
 	Name, Version string
-	Folder        string // of its package
+	Folder        string // the folder of its package
 }
 
 func (d Distribution) ours() bool { return strings.HasPrefix(d.Name, "serry-") }
@@ -31,7 +31,7 @@ func describe(distributions []Distribution) string {
 	return strings.Join(names, " and ")
 }
 
-// Finding says whose package a Python imports. Another project's is a warning only if serry's is installed too.
+// Finding reports which project's package a Python imports. Importing another project's is a warning only if serry's is installed too.
 func (p Package) Finding(python string) Finding {
 	own := "serry-" + strings.ReplaceAll(p.Name, "_", "-")
 	var here, hidden []Distribution

@@ -5,11 +5,11 @@ import (
 	"strings"
 )
 
-// PCIe are the facts about the paths between the GPUs and the RDMA ports. They are empty on a host that lacks either.
+// PCIe holds the facts about the paths between the GPUs and the RDMA ports. There are none on a host that lacks either.
 type PCIe struct {
 	Level       string   // SERRY_RDMA_GDR_LEVEL
-	FarGPUs     []string // with no port within it
-	Grace       bool     // the CPUs are NVIDIA's
+	FarGPUs     []string // the GPUs that have no RDMA port within the distance Level
+	Grace       bool     // the CPUs are NVIDIA Grace
 	Translated  bool     // an IOMMU translates the DMA of a GPU or a port
 	Redirecting []string // switch ports on which ACS redirects traffic
 	ACSUnknown  bool

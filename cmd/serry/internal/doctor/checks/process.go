@@ -2,7 +2,7 @@ package checks
 
 import "fmt"
 
-// Below these, jobs of ordinary size run out.
+// Below these limits, jobs of ordinary size run out of descriptors or memory.
 const (
 	minOpenFiles = 4000
 	minMemory    = 1 << 30

@@ -42,7 +42,7 @@ func fork(r RDMA) []Finding {
 		`start workers with exec (Python: the start method "spawn"), or update the kernel`}}
 }
 
-// problem splits an error of package rdma, which has its remedy after a semicolon.
+// problem turns an error text of package rdma into a finding. Such a text has its remedy after a semicolon.
 func problem(check string, level Level, text string) Finding {
 	detail, fix, _ := strings.Cut(text, "; ")
 	return Finding{check, level, detail, fix}
@@ -113,7 +113,7 @@ func routes(ports []Port) (all []Finding) {
 			if !i.Gateway {
 				local = append(local, i.Name)
 			}
-			if !strings.Contains(subnet, ":") { // the settings are IPv4's
+			if !strings.Contains(subnet, ":") { // the settings apply only to IPv4
 				settings = append(settings, sharedSubnetSettings(i)...)
 			}
 		}
@@ -133,7 +133,7 @@ func routes(ports []Port) (all []Finding) {
 
 // sharedSubnetSettings returns the sysctl settings that an interface lacks if it shares its subnet with another one.
 func sharedSubnetSettings(i Interface) (settings []string) {
-	prefix := "net.ipv4.conf." + strings.ReplaceAll(i.Name, ".", "/") + "." // sysctl's spelling of a VLAN
+	prefix := "net.ipv4.conf." + strings.ReplaceAll(i.Name, ".", "/") + "." // sysctl writes the dot in a VLAN's name as a slash
 	if i.ARPIgnore == 0 && (i.ARPFilter == 0 || !i.OwnTable) {
 		settings = append(settings, prefix+"arp_ignore=1")
 	}

@@ -1,15 +1,15 @@
 package checks
 
-// Torch are the facts about the Python that serry run starts scripts with.
+// Torch holds the facts about torch in the Python that serry run uses for scripts.
 type Torch struct {
 	Python  string // its path; empty if there is none
-	Package bool   // it has the package serry
-	Version string // of torch; empty if that is missing
-	Adapter string // the compiled adapter, which has loaded; empty if there is none yet
+	Package bool   // the package serry is installed
+	Version string // the version of torch; empty if torch is missing
+	Adapter string // the compiled adapter that was loaded; empty if it is not compiled yet
 	Error   string
 }
 
-// Finding says whether init_process_group("serry") can work. It is never a failure, because Go and C programs do not need that.
+// Finding reports whether init_process_group("serry") can work. It is never a failure, because Go and C programs do not need that.
 func (t Torch) Finding() Finding {
 	const check = "torch"
 	switch {
