@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// AllReduceConfig is what to time.
+// AllReduceConfig holds the flags of serry bench allreduce.
 type AllReduceConfig struct {
 	Ranks int    `json:"ranks"`
 	Bytes int    `json:"bytes"`
@@ -25,7 +25,7 @@ func AllReduceDefaults() AllReduceConfig {
 	return AllReduceConfig{Ranks: 2, Bytes: 8, Links: "auto", N: 100_000}
 }
 
-// The rows of AllReduce: the first two are timed between barriers that are not.
+// The rows of AllReduce's result. In the first two, an untimed barrier precedes each call.
 const (
 	rowApart   = "out of place"
 	rowInPlace = "in place"
@@ -52,8 +52,8 @@ func AllReduce(ctx context.Context, o Options, cfg AllReduceConfig) (*Result, er
 	return res, nil
 }
 
-// timed runs a program that times calls on every rank, puts their histograms, merged, into res, and returns the highest
-// median of any rank by row.
+// timed runs a rank program on n processes, and merges their histograms into res.Rows. For each row, it returns the highest median of any
+// rank.
 func timed(ctx context.Context, o Options, res *Result, n int, a rankArgs) (worst map[string]time.Duration, err error) {
 	c, err := newCrew(ctx, o)
 	if err != nil {
@@ -105,7 +105,7 @@ func timed(ctx context.Context, o Options, res *Result, n int, a rankArgs) (wors
 	return worst, bad
 }
 
-// allreduce is one rank of AllReduce.
+// allreduce is the program that each rank of AllReduce runs.
 func (r *rank) allreduce() error {
 	w, err := r.join()
 	if err != nil {

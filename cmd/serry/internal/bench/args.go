@@ -11,24 +11,24 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// UsageError is a measurement that cannot be meant: values of flags that do not go together, or not at all.
+// UsageError reports flags whose values are invalid, alone or in combination.
 type UsageError struct{ Err error }
 
 func (e *UsageError) Error() string { return e.Err.Error() }
 
-// Unwrap returns all that is wrong, joined.
+// Unwrap returns the errors of all flags, joined.
 func (e *UsageError) Unwrap() error { return e.Err }
 
-// ExitStatus is that of a command line which is wrong.
+// ExitStatus returns the exit code of a usage error.
 func (e *UsageError) ExitStatus() int { return 2 }
 
-// most is beyond what anybody waits for, and far from where numbers overflow.
+// most is the upper limit of counts and sizes in flags: more than any real run needs, and far from overflow.
 const most = 1 << 40
 
-// checks collects what is wrong with the values of flags.
+// checks collects the errors in the values of flags.
 type checks []error
 
-// that refuses the value of a flag unless ok.
+// that records an error for a flag's value unless ok is true. want describes the valid values.
 func (c *checks) that(ok bool, flag string, value any, want string, a ...any) {
 	if !ok {
 		*c = append(*c, fmt.Errorf("--%s %v: want %s", flag, value, fmt.Sprintf(want, a...)))
@@ -60,7 +60,7 @@ func (c checks) err() error {
 	return &UsageError{errors.Join(c...)}
 }
 
-// size is a flag: a number of bytes, with KiB, MiB or GiB if wanted.
+// size is a flag value for a number of bytes, with an optional unit such as KiB.
 type size int64
 
 func (s *size) String() string {
@@ -68,10 +68,10 @@ func (s *size) String() string {
 	return strings.TrimSuffix(text, "B") + "B"
 }
 
-// Type is what help calls the value.
+// Type implements pflag.Value.
 func (s *size) Type() string { return "bytes" }
 
-// Set takes the value.
+// Set implements pflag.Value.
 func (s *size) Set(text string) error {
 	n, ok := bytesize.Parse(text)
 	if !ok || n > most {
@@ -81,7 +81,7 @@ func (s *size) Set(text string) error {
 	return nil
 }
 
-// sizes is a flag: several numbers of bytes.
+// sizes is a flag value for a comma-separated list of sizes.
 type sizes []int64
 
 func (s *sizes) String() string {
@@ -92,10 +92,10 @@ func (s *sizes) String() string {
 	return strings.Join(texts, ",")
 }
 
-// Type is what help calls the value.
+// Type implements pflag.Value.
 func (s *sizes) Type() string { return "list" }
 
-// Set takes the value.
+// Set implements pflag.Value.
 func (s *sizes) Set(text string) error {
 	*s = nil
 	for one := range strings.SplitSeq(text, ",") {
@@ -108,10 +108,10 @@ func (s *sizes) Set(text string) error {
 	return nil
 }
 
-// part of a whole, at least 1.
+// part returns the fraction p of a count, and at least 1.
 func part(of int, p float64) int { return max(1, int(float64(of)*p)) }
 
-// partOf is a part of a time, long enough to measure something.
+// partOf returns the fraction p of a duration, and at least 100 ms, so that there is still something to measure.
 func partOf(d time.Duration, p float64) time.Duration {
 	return max(100*time.Millisecond, time.Duration(float64(d)*p))
 }

@@ -15,25 +15,27 @@ import (
 	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
-// chart is a grid of panels that share their logarithmic axes: a value by the size of the message.
+// chart is a grid of panels that plot a value against the message size, on shared logarithmic axes.
 type chart struct {
 	sizes  []int64
 	panels []panel
-	label  string               // of the y axis
-	steps  []float64            // where its ticks are in each decade
-	tick   func(float64) string // their text
+	label  string               // the label of the y axis
+	steps  []float64            // the positions of the y ticks within each decade
+	tick   func(float64) string // formats the label of a y tick
 }
 
+// panel is one plot in a chart.
 type panel struct {
 	title  string
 	legend bool
 	curves []curve
 }
 
+// curve is one line in a panel.
 type curve struct {
-	name  string // empty: not in the legend
+	name  string // empty for a curve that is not in the legend
 	style draw.LineStyle
-	at    func(bytes int64) float64 // 0: not measured
+	at    func(bytes int64) float64 // returns the value at a size, or 0 if it was not measured
 }
 
 func solid(c color.Color) draw.LineStyle { return draw.LineStyle{Color: c, Width: 1.4} }

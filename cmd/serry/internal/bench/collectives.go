@@ -14,19 +14,19 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// CollectivesConfig is what to time.
+// CollectivesConfig holds the flags of serry bench collectives.
 type CollectivesConfig struct {
 	Ranks int      `json:"ranks"`
-	Link  string   `json:"link"` // shm, tcp
+	Link  string   `json:"link"` // shm, tcp or rdma
 	Ops   []string `json:"ops"`
 	Bytes []int64  `json:"bytes"`
-	DType string   `json:"dtype"` // f32, bf16
+	DType string   `json:"dtype"` // f32 or bf16
 	Turns Turns    `json:"turns"`
-	Hosts int      `json:"hosts,omitempty"` // network namespaces; 0: all ranks are in ours
-	Rate  string   `json:"rate,omitempty"`  // of their cables
+	Hosts int      `json:"hosts,omitempty"` // the number of network namespaces; 0 runs all ranks in this one
+	Rate  string   `json:"rate,omitempty"`  // the link speed of each of those hosts
 }
 
-// CollectivesDefaults has every operation, from 8 bytes to 16 MiB.
+// CollectivesDefaults returns the default flags: every collective, from 8 bytes to 16 MiB.
 func CollectivesDefaults() CollectivesConfig {
 	return CollectivesConfig{
 		Ranks: 2, Link: "shm", Ops: collectiveOps, Bytes: []int64{8, 1 << 10, 16 << 10, 256 << 10, 1 << 20, 16 << 20}, DType: "f32",
@@ -34,7 +34,7 @@ func CollectivesDefaults() CollectivesConfig {
 	}
 }
 
-// longest is the largest buffer that is timed.
+// longest is the size of the largest buffer that can be timed.
 const longest = 1 << 30
 
 func (c *checks) collectives(cfg CollectivesConfig) {
@@ -54,7 +54,7 @@ func (c *checks) collectives(cfg CollectivesConfig) {
 	c.that(time.Millisecond <= cfg.Turns.For && cfg.Turns.For <= time.Minute, "turn", cfg.Turns.For, "a time from 1ms to 1m")
 }
 
-// cases lists what there is to time. Where an operation has a form in place and another one, both are cases of their own.
+// cases returns the cases to time. An operation that can run both in place and out of place gets a case for each.
 func (cfg CollectivesConfig) cases() (cs []Case) {
 	for _, op := range cfg.Ops {
 		for i, n := range cfg.Bytes {
@@ -65,7 +65,7 @@ func (cfg CollectivesConfig) cases() (cs []Case) {
 					cs = append(cs, c)
 				}
 				continue
-			case opBroadcast, opSend: // have one buffer
+			case opBroadcast, opSend: // these have only one buffer
 				c.InPlace = true
 			case opAllReduce, opAllGather, opReduceScatter:
 				cs = append(cs, c)
@@ -77,7 +77,7 @@ func (cfg CollectivesConfig) cases() (cs []Case) {
 	return cs
 }
 
-// arena is the memory that a rank needs for the buffers of these cases.
+// arena returns the bytes of memory that a rank needs for the buffers of these cases. cache is the size of the last-level cache.
 func arena(cs []Case, cache int64) (n int64) {
 	for _, c := range cs {
 		n = max(n, c.room()*c.sets(cache))
@@ -85,23 +85,25 @@ func arena(cs []Case, cache int64) (n int64) {
 	return max(n, page)
 }
 
-// Speed is how long an operation took. GB/s are 10^9 bytes per second, of the mean, as nccl-tests define them: algbw is the length
-// of the longer buffer by the time, and busbw is made to be comparable between operations and numbers of ranks.
+// Speed is the result of one case. AlgBW and BusBW are as nccl-tests define them, in 10^9 bytes per second. AlgBW is the size of the larger
+// buffer divided by the mean time, and BusBW scales it to be comparable across operations and numbers of ranks.
 type Speed struct {
-	Who string `json:"who,omitempty"` // where there are several
+	Who string `json:"who,omitempty"` // the library, if several are compared
 	Case
 	Calls int     `json:"calls"`
 	P50   float64 `json:"p50_us"`
 	P99   float64 `json:"p99_us"`
 	Mean  float64 `json:"mean_us"`
-	// InARow is the mean without barriers between the calls: it has what a call leaves to be done after it, or before it is timed.
+	// InARow is the mean time of back-to-back calls without barriers. It includes any work that falls outside the timed part of a single
+	// call.
 	InARow float64 `json:"in_a_row_us"`
 	AlgBW  float64 `json:"algbw"`
 	BusBW  float64 `json:"busbw"`
-	// The same if all calls use the same buffers, where P50 and Mean are of buffers that are not in the cache.
+	// SameP50 and SameMean are measured with the same buffers in every call. They are set only where P50 and Mean rotate the buffers to
+	// keep them out of the cache.
 	SameP50  float64 `json:"same_buffer_p50_us,omitempty"`
 	SameMean float64 `json:"same_buffer_mean_us,omitempty"`
-	// Sent is what the interface of each host sent for a call in a row, headers and acknowledgements too.
+	// Sent is the bytes that each host's interface sent per back-to-back call, including headers and acknowledgements.
 	Sent []int64 `json:"host_sent_bytes,omitempty"`
 }
 
@@ -115,7 +117,7 @@ func mean(ds []time.Duration) time.Duration {
 	return sum / time.Duration(max(1, len(ds)))
 }
 
-// quantile of durations, which it sorts.
+// quantile returns the q-quantile of ds. It sorts ds in place.
 func quantile(ds []time.Duration, q float64) time.Duration {
 	slices.Sort(ds)
 	return ds[min(len(ds)-1, int(q*float64(len(ds))))]
@@ -139,7 +141,7 @@ func speed(c Case, rounds []round) Speed {
 	return s
 }
 
-// busFactor is what nccl-tests multiply algbw with (doc/PERFORMANCE.md there).
+// busFactor returns the factor that turns algbw into busbw, as in doc/PERFORMANCE.md of nccl-tests.
 func busFactor(op string, ranks int) float64 {
 	n := float64(ranks)
 	switch op {
@@ -151,7 +153,7 @@ func busFactor(op string, ranks int) float64 {
 	return 1
 }
 
-// Collectives times operations of one group, then kills a rank and looks whether the group goes on.
+// Collectives times the operations of one group. It then kills a rank, and checks that the group continues.
 func Collectives(ctx context.Context, o Options, cfg CollectivesConfig) (*Result, error) {
 	var bad checks
 	bad.collectives(cfg)
@@ -219,16 +221,16 @@ func Collectives(ctx context.Context, o Options, cfg CollectivesConfig) (*Result
 
 const teamGo = "serry-go"
 
-// serryLinks is what serry calls the links of a case: it takes shared memory where it can.
+// serryLinks maps the link of a case to serry's setting. "auto" uses shared memory where it can.
 var serryLinks = map[string]string{"shm": "auto", "tcp": "tcp", "rdma": "rdma"}
 
-// serryGo starts ranks of this program.
+// serryGo starts a team of n ranks that call serry from Go, using this binary.
 func (s *stage) serryGo(name string, n int, link string, arena int64) (*team, error) {
 	ps, err := s.founders(n, rankArgs{Program: "orders", Links: serryLinks[link], Stage: s.path(), Arena: arena, Team: name, NoChecksum: name == peerNoCRC, Shared: name == peerAlloc})
 	return s.enlist(name, n, ps), err
 }
 
-// speeds are the rows of collectives.
+// speeds is the result table of Collectives and Peers.
 type speeds []Speed
 
 func (rows speeds) print(w io.Writer) {

@@ -18,7 +18,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// Command is `serry bench`.
+// Command returns the command `serry bench`.
 func Command() *cobra.Command {
 	c := &command{}
 	root := &cobra.Command{
@@ -42,7 +42,7 @@ SIGTERM.`,
 	return root
 }
 
-// rankCommand is what a process of a measurement runs.
+// rankCommand returns the hidden subcommand that the child processes of a benchmark run.
 func rankCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "rank JSON", Hidden: true, Args: cobra.ExactArgs(1), SilenceUsage: true,
@@ -76,16 +76,17 @@ all times and a plot for each operation are written next to it.`,
 	return cmd
 }
 
+// command holds the flags that all subcommands of serry bench share.
 type command struct {
 	o     Options
 	json  string
-	file  *outfile.File // of json
+	file  *outfile.File // the opened file of --json
 	quiet bool
 
 	killable string // --faultpoint
 }
 
-// sub makes a subcommand that runs one measurement, or several.
+// sub returns a subcommand that calls run and prints its results. It handles signals and the shared flags.
 func (c *command) sub(use, short, long string, run func(ctx context.Context) ([]*Result, error)) *cobra.Command {
 	return &cobra.Command{
 		Use: use, Short: short, Long: long, Args: cobra.NoArgs,
@@ -127,7 +128,7 @@ func (c *command) sub(use, short, long string, run func(ctx context.Context) ([]
 			if early != nil && (use != "all" || len(rs) == 0) {
 				return early
 			}
-			err = c.finish(cmd.OutOrStdout(), rs, use == "all") // what was whole when it ended early
+			err = c.finish(cmd.OutOrStdout(), rs, use == "all") // after an early end, this prints the results that are complete
 			if early != nil {
 				return errors.Join(early, err)
 			}
@@ -136,20 +137,20 @@ func (c *command) sub(use, short, long string, run func(ctx context.Context) ([]
 	}
 }
 
-// Interrupted is a measurement that a signal has ended.
+// Interrupted is the error of a benchmark that a signal has stopped.
 type Interrupted struct{ Signal syscall.Signal }
 
 func (e *Interrupted) Error() string { return fmt.Sprintf("interrupted (%v)", e.Signal) }
 
-// ExitStatus is that of a shell for a program which the signal has ended.
+// ExitStatus returns 128 plus the signal's number, as a shell does.
 func (e *Interrupted) ExitStatus() int { return 128 + int(e.Signal) }
 
-// untilSignal returns a context that the first signal to end ends, with an Interrupted as its cause. The second one ends
+// untilSignal returns a context that the first SIGINT, SIGTERM or SIGHUP cancels, with an Interrupted as its cause. A second signal kills
 // the process.
 func untilSignal(parent context.Context) (ctx context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(parent)
 	want := []os.Signal{os.Interrupt, syscall.SIGTERM}
-	if !signal.Ignored(syscall.SIGHUP) { // nohup
+	if !signal.Ignored(syscall.SIGHUP) { // it is ignored under nohup
 		want = append(want, syscall.SIGHUP)
 	}
 	got := make(chan os.Signal, 1)
@@ -257,7 +258,7 @@ their median is reported.
 	measure := cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		err := measure(cmd, args)
-		if res != nil && report != "" { // after the JSON, which a page that cannot be written must not cost
+		if res != nil && report != "" { // after the JSON, so that a failure to write the page does not lose the results
 			err = errors.Join(err, res.report(report))
 		}
 		return err
@@ -286,7 +287,7 @@ func (c *command) sharing() *cobra.Command {
 	return cmd
 }
 
-// selection is the flags that say what to time, and for how long.
+// selection adds the flags that select what to time, and for how long.
 func selection(cmd *cobra.Command, ops *[]string, bytes *[]int64, turns *Turns) {
 	f := cmd.Flags()
 	f.StringSliceVar(ops, "ops", *ops, "comma-separated operations")
@@ -383,14 +384,15 @@ func (c *command) all() *cobra.Command {
 	return cmd
 }
 
-// largeKills is how many ranks with 1 and 2 GiB All kills: each takes a second or two to touch that much.
+// largeKills is the number of kills in All's failover runs with 1 and 2 GiB resident. It is small, because each victim takes a second or
+// two to touch that much memory.
 const largeKills = 20
 
-// All runs every measurement with a part of its default number of samples. What this binary cannot run is skipped. If it ends
-// early, those that were whole come beside the error.
+// All runs the basic benchmarks, each with a fraction of its default number of samples. It skips those that this binary cannot run. If it
+// ends early, it returns the complete results along with the error.
 func All(ctx context.Context, o Options, fraction float64) ([]*Result, error) {
 	var bad checks
-	bad.that(0 < fraction && fraction <= 1, "part", fraction, "more than 0, at most 1") // not so for NaN
+	bad.that(0 < fraction && fraction <= 1, "part", fraction, "more than 0, at most 1") // this also rejects NaN
 	if err := bad.err(); err != nil {
 		return nil, err
 	}

@@ -15,10 +15,11 @@ import (
 //go:embed peers/reno.c
 var renoSource string
 
-// useReno gives the processes that are started with o the congestion control that serry uses on loopback. No peer has a
-// setting for it, and the host's default needs root, so a preloaded library sets it. If that fails, the result gets a note.
+// useReno makes the processes that are started with o use the congestion control reno, which serry uses on loopback. The other libraries
+// have no setting for it, and changing the host's default needs root, so a preloaded library sets it. If that fails, the result gets a
+// note.
 func (o *Options) useReno(ctx context.Context, r *Result) (cleanup func()) {
-	if runtime.GOOS != "linux" { // serry keeps the host's default there
+	if runtime.GOOS != "linux" { // on other systems serry also uses the host's default
 		return func() {}
 	}
 	dir, err := os.MkdirTemp("", "serry-bench-")

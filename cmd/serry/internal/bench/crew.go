@@ -16,17 +16,17 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// Options are what all measurements share.
+// Options are the settings that all benchmarks share.
 type Options struct {
-	// Self is the command line that ends in Rank: a process started with it and one more argument is a rank.
+	// Self is the command line that starts a rank. With one more argument appended, it must lead to a call of Rank.
 	Self []string
-	// Killable is Self of a binary with fault points, for failover; none: Self is, if this is built with them.
+	// Killable is like Self for a binary with fault points, which failover needs. If it is nil, Self must have them.
 	Killable []string
-	// Progress is where to say how far it is; nil is nowhere.
+	// Progress receives progress messages. It may be nil.
 	Progress io.Writer
 	// Profile is a directory for a CPU profile of each rank, "" for none.
 	Profile string
-	// Keep is a directory for what ranks wrote to stderr when something went wrong, "" for none.
+	// Keep is a directory in which the ranks' output is saved after a failure, or "" for none.
 	Keep string
 
 	env []string // set by useReno
@@ -35,20 +35,21 @@ type Options struct {
 // environ returns the environment of a child process.
 func (o *Options) environ(more ...string) []string { return slices.Concat(os.Environ(), o.env, more) }
 
-// crew is the processes of a measurement, and the directory where they meet.
+// crew manages the child processes of one benchmark, and the temporary directory that serves as their rendezvous. Their output arrives as
+// events on one channel.
 type crew struct {
 	o      Options
 	ctx    context.Context
 	dir    string
-	world  string // below dir: one for each world
+	world  string // the rendezvous of the current world, a subdirectory of dir
 	worlds int
 	events chan event
 	over   chan struct{}
 	all    []*proc
-	hosts  []*harness.Host // on which the ranks run, in blocks; none: on ours
+	hosts  []*harness.Host // the hosts over which the ranks are divided in blocks; if empty, all run on this one
 }
 
-// event is a line that a process printed, or its end.
+// event is a line that a process has printed, or the exit of the process.
 type event struct {
 	p    *proc
 	text string
@@ -71,7 +72,7 @@ func newCrew(ctx context.Context, o Options) (*crew, error) {
 	return c, c.fresh()
 }
 
-// fresh begins another world.
+// fresh creates a new rendezvous directory, so that the next ranks form a new world.
 func (c *crew) fresh() error {
 	c.worlds++
 	c.world = fmt.Sprintf("%s/%d", c.dir, c.worlds)
@@ -95,7 +96,7 @@ func (c *crew) endAll() {
 	c.all = c.all[:0]
 }
 
-// restart ends all processes, forgets what they said, and begins another world.
+// restart kills all processes, discards their pending events, and prepares a new world.
 func (c *crew) restart() error {
 	for _, p := range c.all {
 		p.kill()
@@ -116,7 +117,7 @@ func (c *crew) restart() error {
 	return c.fresh()
 }
 
-// proc is one rank.
+// proc is a child process: a rank, or a launcher of ranks.
 type proc struct {
 	*harness.Proc
 	rank int
@@ -128,7 +129,7 @@ type proc struct {
 
 func (p *proc) stderr() string { return strings.TrimSpace(p.Stderr()) }
 
-// start starts a rank. It ends when the crew does, or when we do: it reads our end of its standard input.
+// start starts a rank. The rank exits when its standard input is closed, so it does not outlive this process.
 func (c *crew) start(a rankArgs) (*proc, error) {
 	a.Dir, a.Profile = c.world, c.o.Profile
 	var on *harness.Host
@@ -144,11 +145,11 @@ func (c *crew) start(a rankArgs) (*proc, error) {
 	return p, c.launch(p, append(c.o.Self[:len(c.o.Self):len(c.o.Self)], string(text)), nil)
 }
 
-// launch starts a process by its command line, with more in its environment than we have.
+// launch starts a process with a command line, and adds env to its environment.
 func (c *crew) launch(p *proc, line, env []string) (err error) {
 	p.done, p.cmd = make(chan struct{}), exec.Command(line[0], line[1:]...)
 	p.cmd.Env = c.o.environ(env...)
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is ours to handle
+	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // so that Ctrl-C reaches only this process
 	if p.host != nil {
 		p.host.In()(p.cmd)
 	}
@@ -173,7 +174,7 @@ func (c *crew) put(e event) {
 
 func (p *proc) kill() { p.Signal(syscall.SIGKILL) }
 
-// end asks the process to end, and those that it has started itself.
+// end sends SIGTERM, which lets a launcher stop its own children too.
 func (p *proc) end() { p.Signal(syscall.SIGTERM) }
 
 func (p *proc) ended() string {
@@ -186,7 +187,7 @@ func (p *proc) ended() string {
 
 var errTimeout = errors.New("timed out")
 
-// next is the next event, errTimeout after d, or ctx's end.
+// next returns the next event. It fails with errTimeout after d, or when the crew's context ends.
 func (c *crew) next(d time.Duration) (event, error) {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -200,8 +201,8 @@ func (c *crew) next(d time.Duration) (event, error) {
 	}
 }
 
-// gather waits, at most d, until each of ps has printed a line with the prefix, and hands the rest of it to f. A process
-// that ends before is an error; other lines go to other (or nowhere).
+// gather waits for at most d until each of ps has printed a line with the prefix, and passes the rest of that line to f. It fails if a
+// process exits first. Other lines go to other. Both functions may be nil.
 func (c *crew) gather(ps []*proc, prefix string, d time.Duration, f func(p *proc, rest string) error, other func(p *proc, text string)) error {
 	missing := map[*proc]bool{}
 	for _, p := range ps {
@@ -238,7 +239,7 @@ func (c *crew) gather(ps []*proc, prefix string, d time.Duration, f func(p *proc
 	return nil
 }
 
-// founders starts the ranks of a world.
+// founders starts the n initial ranks of a world.
 func (c *crew) founders(n int, a rankArgs) ([]*proc, error) {
 	var ps []*proc
 	for r := range n {

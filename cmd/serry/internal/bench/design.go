@@ -2,8 +2,8 @@ package bench
 
 // Design decisions of this package, with their reasons. RATIONALE.md has those of the whole system.
 //
-// Other libraries' ranks are driven by serry bench. The libraries must take turns within a second, or the machine's drift is what gets
-// measured. All ranks stay alive and return raw clock readings, so one function defines a time. A library that is far behind gets
+// Other libraries' ranks are driven by serry bench. The libraries must take turns within a second, or changes in the machine's speed would
+// dominate. All ranks stay alive and return raw clock readings, so one function defines a time. A library that is far behind gets
 // shorter turns but is still shown. Rejected: each library's own benchmark, which defines time differently; a launch per turn, which
 // outlasts the turn.
 //

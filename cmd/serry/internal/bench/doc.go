@@ -1,4 +1,3 @@
-// Package bench measures serry as its users meet it: each measurement starts its ranks as processes and times what one rank
-// sees. It is the command `serry bench`; Rank is what the
-// processes that it starts run.
+// Package bench implements `serry bench`. It measures serry as users run it: each benchmark starts its ranks as child processes, which call
+// Rank, and times their calls.
 package bench

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// shape is that of the steps that a rank runs.
+// shape holds the dimensions of an expert-parallel step. Tokens is per rank.
 type shape struct {
 	Tokens   int `json:"tokens"`
 	Hidden   int `json:"hidden"`
@@ -22,7 +22,7 @@ type shape struct {
 	Replicas int `json:"replicas"`
 }
 
-// EPConfig is what to time.
+// EPConfig holds the flags of serry bench ep.
 type EPConfig struct {
 	Ranks int    `json:"ranks"`
 	Links string `json:"links"`
@@ -35,14 +35,14 @@ func EPDefaults() EPConfig {
 	return EPConfig{Ranks: 4, Links: "auto", N: 20_000, Shape: shape{Tokens: 8, Hidden: 128, TopK: 2, Experts: 16, Replicas: 1}}
 }
 
-// The rows of EP.
+// The rows of EP's result.
 const (
 	rowStep     = "dispatch + combine"
 	rowDispatch = "dispatch"
 	rowCombine  = "combine"
 )
 
-// EP times dispatch and combine with experts that give back what they get.
+// EP times dispatch and combine with experts that return their input unchanged.
 func EP(ctx context.Context, o Options, cfg EPConfig) (*Result, error) {
 	var c checks
 	c.ranks(cfg.Ranks, 1)
@@ -77,7 +77,7 @@ type layer struct {
 	mass []float32
 }
 
-// open makes the Buffer, or takes it over from the members.
+// open creates the rank's ep.Buffer and its batch. In a replacement rank, ep.New joins the members' existing buffer.
 func (r *rank) open(w *pg.World) (*layer, error) {
 	s := r.Shape
 	place, err := route.Contiguous(s.Experts, r.Size, s.Replicas)
@@ -101,7 +101,7 @@ func (r *rank) open(w *pg.World) (*layer, error) {
 	return l, nil
 }
 
-// fill makes the batch of a step, and what must come out: expert e scales by factor(e).
+// fill generates the batch of a step and its expected result, given that expert e multiplies its input by factor(e).
 func (l *layer) fill(step int, factor func(e int32) float32) {
 	for t := range l.Tokens {
 		at := (step*7 + l.rank*5 + t*3) % l.Experts
@@ -130,7 +130,7 @@ func (l *layer) fill(step int, factor func(e int32) float32) {
 	}
 }
 
-// wrong says how the result differs from what it must be, bit for bit; "" if it does not.
+// wrong compares the result with the expected one, bit for bit. It describes the first difference, or returns "" if there is none.
 func (l *layer) wrong() string {
 	for i, v := range l.y {
 		if math.Float32bits(v) != math.Float32bits(l.want[i]) {
@@ -147,7 +147,7 @@ func (l *layer) wrong() string {
 
 func one(int32) float32 { return 1 }
 
-// ep is one rank of EP.
+// ep is the program that each rank of EP runs.
 func (r *rank) ep() error {
 	w, err := r.join()
 	if err != nil {

@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
-// epMPIConfig is what `serry bench ep --mpi` compares.
+// epMPIConfig holds the flags of `serry bench ep --mpi`.
 type epMPIConfig struct {
 	Program string `json:"program"`
 	Links   string `json:"links"`
@@ -37,15 +37,15 @@ type epCase struct {
 	OverMPI   float64       `json:"f32_over_mpi"`
 	BF16      float64       `json:"bf16_over_f32"`
 	Step      float64       `json:"open_and_step_over_mpi"`
-	PSS       int64         `json:"pss_bytes"`  // of all ranks, with Step
-	RowsBytes int64         `json:"rows_bytes"` // of their inputs, received rows, expert outputs and results
+	PSS       int64         `json:"pss_bytes"`  // the proportional set size of all ranks, with ep.Step
+	RowsBytes int64         `json:"rows_bytes"` // the size of their inputs, received rows, expert outputs and results
 }
 
-// epComparison is the table of the result, and its Args.
+// epComparison is both the table and the Args of the result of --mpi.
 type epComparison struct {
 	epMPIConfig
 	Cases []epCase           `json:"cases"`
-	Cast  map[string]float64 `json:"fp8_cast_gb_per_s"` // of bf16 on one core, by number of tokens
+	Cast  map[string]float64 `json:"fp8_cast_gb_per_s"` // the speed of casting bf16 to FP8 on one core, by number of tokens
 }
 
 func (x *epComparison) print(w io.Writer) {
@@ -132,7 +132,7 @@ func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, erro
 			p.Say("ep: %d ranks, %d tokens (case %d of %d)", ranks, s.Tokens, len(x.Cases)+1, len(cfg.Ranks)*len(cfg.Tokens))
 			one, err := compareCase(ctx, o, res, &cfg, ranks, s)
 			if err != nil {
-				if p.Clear(); terminal != nil && len(x.Cases) > 0 { // what has been measured is not lost
+				if p.Clear(); terminal != nil && len(x.Cases) > 0 { // print the cases that are already measured
 					x.print(terminal)
 				}
 				return nil, fmt.Errorf("%d ranks, %d tokens: %w", ranks, s.Tokens, err)
@@ -191,7 +191,7 @@ func runMPI(ctx context.Context, o Options, cfg *epMPIConfig, ranks int, s shape
 	var stderr strings.Builder
 	cmd := exec.CommandContext(ctx, "mpirun.openmpi", args...)
 	cmd.Env, cmd.Stderr, cmd.WaitDelay = o.environ(), &stderr, 5*time.Second
-	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // so that it ends its ranks
+	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // SIGTERM lets mpirun stop its ranks
 	out, err := cmd.Output()
 	if err != nil {
 		return 0, fmt.Errorf("%s: %w: %s", program, err, lastLines(stderr.String()))
@@ -203,7 +203,7 @@ func runMPI(ctx context.Context, o Options, cfg *epMPIConfig, ranks int, s shape
 	return us * 1000, nil
 }
 
-// castSpeed is the median speed of ep.CastFP8, in GB/s of bf16.
+// castSpeed returns the median speed of ep.CastFP8, in GB/s of bf16 input.
 func castSpeed(tokens, hidden int) float64 {
 	x := testRows(tokens*hidden, dtype.BF16)
 	dst, scales := make([]byte, tokens*hidden), make([]float32, tokens*((hidden+127)/128))
@@ -211,7 +211,7 @@ func castSpeed(tokens, hidden int) float64 {
 	for begin := time.Now(); len(speeds) < 5 || time.Since(begin) < 200*time.Millisecond; {
 		at := time.Now()
 		if err := ep.CastFP8(dst, scales, x, hidden, false); err != nil {
-			panic(err) // the sizes are ours
+			panic(err) // unreachable: the buffers were sized above
 		}
 		speeds = append(speeds, float64(len(x.Data))/float64(time.Since(at)))
 	}

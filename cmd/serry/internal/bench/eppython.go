@@ -20,7 +20,7 @@ import (
 //go:embed peers/ep.py
 var epPythonProgram string
 
-// epPythonConfig is what `serry bench ep --python` compares.
+// epPythonConfig holds the flags of `serry bench ep --python`.
 type epPythonConfig struct {
 	Python string `json:"python"`
 	Links  string `json:"links"`
@@ -29,7 +29,7 @@ type epPythonConfig struct {
 	Rounds int    `json:"rounds"`
 }
 
-// epPythonCase is one row of that comparison. Times are medians over the rounds, and ratios are medians of each round's ratio.
+// epPythonCase is one row of the comparison with Python. Times are medians over the rounds, and ratios are medians of each round's ratio.
 type epPythonCase struct {
 	Ranks      int           `json:"ranks"`
 	Go         time.Duration `json:"go_ns"`
@@ -40,7 +40,7 @@ type epPythonCase struct {
 	Speedup    float64       `json:"gloo_over_low_latency"`
 }
 
-// epPythonComparison is the table of the result, and its Args.
+// epPythonComparison is both the table and the Args of the result of --python.
 type epPythonComparison struct {
 	epPythonConfig
 	Cases []epPythonCase `json:"cases"`
@@ -157,7 +157,7 @@ func runEPPython(ctx context.Context, o Options, cfg *epPythonConfig, ranks, ste
 	cmd := exec.CommandContext(ctx, cfg.Python, args...)
 	cmd.Env = o.environ("SERRY_LINKS="+cfg.Links, "GLOO_SOCKET_IFNAME=lo")
 	cmd.Stderr, cmd.WaitDelay = &stderr, 5*time.Second
-	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) } // so that it ends its ranks
+	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) } // an interrupt lets the script stop its ranks
 	out, err := cmd.Output()
 	if err != nil {
 		return t, fmt.Errorf("%s with %d ranks: %w: %s", cfg.Python, ranks, err, lastLines(stderr.String()))

@@ -15,12 +15,12 @@ import (
 
 // The variants of the program "rows". The experts do nothing while a step is timed, as in peers/mpi_ep.c.
 const (
-	rowsF32  = "f32"  // ep.New; the received rows are combined where they lie
+	rowsF32  = "f32"  // Dispatch and Combine with f32; the received rows are combined in place
 	rowsBF16 = "bf16" // the same with bf16
-	rowsStep = "step" // ep.Step, with f32; the results have memory of their own
+	rowsStep = "step" // ep.Step with f32; the experts' outputs have a separate buffer
 )
 
-// testRows is n small integers.
+// testRows returns a tensor of n small integers.
 func testRows(n int, dt dtype.DType) ep.Tensor {
 	t := ep.Tensor{DType: dt, Data: make([]byte, n*dt.Size())}
 	f32, bf16 := ep.As[float32](t.Data), ep.As[uint16](t.Data)
@@ -41,7 +41,7 @@ func (r *rank) openRows(w *pg.World, cfg ep.Config) (_ *ep.Buffer, err error) {
 	return ep.New(r.ctx, w.Group, cfg)
 }
 
-// rows is one rank of the comparison with MPI.
+// rows is the program that each of serry's ranks runs in the comparisons with MPI and Python.
 func (r *rank) rows() error {
 	w, err := r.join()
 	if err != nil {
@@ -113,7 +113,7 @@ func (r *rank) rowsStep(buf *ep.Buffer, in ep.Batch, out *ep.Output, warmup bool
 	return err
 }
 
-// pss is this process's proportional set size in bytes, or 0 if the system does not tell.
+// pss returns this process's proportional set size in bytes, or 0 if it is not available.
 func pss() (n int64) {
 	text, _ := os.ReadFile("/proc/self/smaps_rollup")
 	if _, rest, ok := bytes.Cut(text, []byte("\nPss:")); ok {

@@ -16,15 +16,15 @@ import (
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
-// FailoverConfig is whom to kill, where, and how often.
+// FailoverConfig holds the flags of serry bench failover.
 type FailoverConfig struct {
 	Ranks    int      `json:"ranks"`
 	Kills    int      `json:"kills"`
 	Resident int64    `json:"resident"` // bytes that the victim has touched
-	Points   []string `json:"points"`   // none: all that a step passes
+	Points   []string `json:"points"`   // the fault points to use; if empty, all that a step passes
 	Links    string   `json:"links"`
 	Seed     uint64   `json:"seed"`
-	// Pace is how long each rank sleeps before a step, so that all together do not fill the processors.
+	// Pace is how long each rank sleeps before a step, so that the ranks do not saturate the CPUs.
 	Pace  time.Duration `json:"pace_ns"`
 	Shape shape         `json:"shape"`
 }
@@ -36,10 +36,10 @@ func FailoverDefaults() FailoverConfig {
 	return FailoverConfig{Ranks: 4, Kills: 200, Resident: 256 << 20, Links: "auto", Seed: 1, Shape: s}
 }
 
-// ErrNoFaultpoints: this binary cannot die at a named point.
+// ErrNoFaultpoints means that the binary was built without fault points, so a rank cannot be killed at a named point.
 var ErrNoFaultpoints = errors.New("bench: failover needs a binary with fault points: run go build -tags faultpoint -o serry-faultpoint ./cmd/serry, then pass --faultpoint ./serry-faultpoint")
 
-// The points that each phase of a step passes, and how often it passes them at least.
+// The fault points that each phase of a step passes, each with the minimum number of times that it is passed.
 var (
 	epPoints = map[string]int{
 		faultpoint.PublishBefore: 2, faultpoint.PublishMid: 2, faultpoint.SealBefore: 2, faultpoint.SealAfter: 2, faultpoint.WakeBefore: 2,
@@ -58,14 +58,14 @@ func FailoverPoints() []string {
 	return slices.DeleteFunc(faultpoint.All(), func(s string) bool { return epPoints[s] == 0 && worldPoints[s] == 0 })
 }
 
-// Kill is one that was measured.
+// Kill describes one kill and the pause that it caused.
 type Kill struct {
 	Rank  int           `json:"rank"`
 	Phase string        `json:"phase"`
 	Point string        `json:"point"`
-	Nth   int           `json:"nth"`     // pass of the point in its phase
-	At    int64         `json:"at"`      // CLOCK_MONOTONIC, in nanoseconds
-	View  time.Duration `json:"view_ns"` // until the last survivor had agreed on the new view
+	Nth   int           `json:"nth"`     // the rank died at the Nth pass of the point in its phase
+	At    int64         `json:"at"`      // the time of death on CLOCK_MONOTONIC, in nanoseconds
+	View  time.Duration `json:"view_ns"` // the time until the last survivor had installed the new view
 	Pause time.Duration `json:"pause_ns"`
 }
 
@@ -116,22 +116,23 @@ func (c *FailoverConfig) check() error {
 	return bad.err()
 }
 
+// failover is the state of one run of Failover.
 type failover struct {
 	*population
 	cfg      FailoverConfig
 	rng      *rand.Rand
 	progress *progress.Line
-	points   map[string][]string // by phase
+	points   map[string][]string // the fault points of each phase, in random order
 	kills    []Kill
 	missed   int
 	slowest  Kill
 }
 
-// choose orders the points of each phase by chance.
+// choose selects the fault points of each phase, and shuffles them.
 func (f *failover) choose() {
 	f.points = map[string][]string{}
 	for phase, all := range map[string]map[string]int{phaseEP: epPoints, phaseWorld: worldPoints} {
-		for _, p := range faultpoint.All() { // in a fixed order: the seed decides
+		for _, p := range faultpoint.All() { // a fixed order, so that the shuffle depends only on the seed
 			if all[p] > 0 && (len(f.cfg.Points) == 0 || slices.Contains(f.cfg.Points, p)) {
 				f.points[phase] = append(f.points[phase], p)
 			}
@@ -143,7 +144,7 @@ func (f *failover) choose() {
 	}
 }
 
-// plan is the i-th kill: every rank in turn, each in both phases in turn, with another point every time.
+// plan returns the i-th kill. The kills rotate through the ranks, the phases and the fault points.
 func (f *failover) plan(i int) Kill {
 	k := Kill{Rank: i % f.cfg.Ranks}
 	round := i / f.cfg.Ranks
@@ -189,7 +190,7 @@ func (f *failover) run() error {
 	return nil
 }
 
-// kill makes one rank die, measures, and replaces it.
+// kill makes one rank die, measures the survivors' pause, and replaces the rank.
 func (f *failover) kill(k Kill) error {
 	time.Sleep(time.Duration(f.rng.Int64N(int64(20 * time.Millisecond))))
 	v := f.live[k.Rank]

@@ -11,8 +11,8 @@ import (
 	"github.com/serry-project/serry/internal/hardware/cgroup"
 )
 
-// cpu is the processor time of a process: utime + stime of /proc/pid/stat, in clock ticks, and what its own clock says,
-// exactly.
+// cpu returns the CPU time of a process from two sources: ticked is utime + stime from /proc/PID/stat, which counts clock ticks, and exact
+// is from the process's CPU clock.
 func cpu(pid int) (ticked, exact time.Duration, err error) {
 	b, err := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
 	if err != nil {
@@ -27,13 +27,13 @@ func cpu(pid int) (ticked, exact time.Duration, err error) {
 		ticked += time.Duration(n) * (time.Second / 100) // USER_HZ
 	}
 	var t unix.Timespec
-	if err := unix.ClockGettime(^int32(pid)<<3|2, &t); err != nil { // the clock of the process, clock_getcpuclockid(3)
+	if err := unix.ClockGettime(^int32(pid)<<3|2, &t); err != nil { // the ID of its CPU clock, as in clock_getcpuclockid(3)
 		return 0, 0, err
 	}
 	return ticked, time.Duration(t.Nano()), nil
 }
 
-// used reads the processor time that the host and we have used so far.
+// used returns the CPU time that the host, and this process with its children, have used so far.
 func used() (u usage) {
 	u.throttled = cgroup.Host.Throttled()
 	b, _ := os.ReadFile("/proc/stat")
@@ -41,7 +41,8 @@ func used() (u usage) {
 	for i, s := range strings.Fields(line) {
 		n, _ := strconv.ParseInt(s, 10, 64)
 		d := time.Duration(n) * (time.Second / 100)
-		switch i { // cpu user nice system idle iowait irq softirq steal; what follows is in user and nice
+		// The fields are: cpu user nice system idle iowait irq softirq steal. The later ones are included in user and nice.
+		switch i {
 		case 1, 2, 3, 6, 7, 8:
 			u.busy += d
 			u.all += d
@@ -58,7 +59,7 @@ func used() (u usage) {
 	return u
 }
 
-// processor is its name.
+// processor returns the CPU's model name.
 func processor() string {
 	b, _ := os.ReadFile("/proc/cpuinfo")
 	_, rest, _ := strings.Cut(string(b), "model name")

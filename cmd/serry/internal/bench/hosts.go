@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// bitsPerSecond reads a rate as tc writes it; 0 if it is none, or not from 1mbit to 100gbit.
+// bitsPerSecond parses a rate in tc's notation, such as 500mbit. It returns 0 unless the rate is from 1mbit to 100gbit.
 func bitsPerSecond(rate string) uint64 {
 	for suffix, unit := range map[string]float64{"mbit": 1e6, "gbit": 1e9} {
 		number, ok := strings.CutSuffix(strings.ToLower(rate), suffix)
@@ -17,7 +17,7 @@ func bitsPerSecond(rate string) uint64 {
 	return 0
 }
 
-// sent is the bytes that each of the team's hosts sends while f runs, for one of its calls.
+// sent runs f, which makes the given number of calls, and returns the bytes that each of the team's hosts sent per call.
 func (t *team) sent(calls int, f func() error) ([]int64, error) {
 	before, err := t.counters()
 	if err == nil {

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
-// IdleConfig is what to watch.
+// IdleConfig holds the flags of serry bench idle.
 type IdleConfig struct {
 	Ranks int           `json:"ranks"`
 	Links string        `json:"links"`
@@ -59,7 +59,7 @@ func Idle(ctx context.Context, o Options, cfg IdleConfig) (*Result, error) {
 		}
 		return err
 	}
-	if err := wait(min(2*time.Second, cfg.For)); err != nil { // what they do after joining is over
+	if err := wait(min(2*time.Second, cfg.For)); err != nil { // let the work that follows a join finish
 		return nil, err
 	}
 	read := func() (ticked, exact []time.Duration, err error) {
@@ -95,7 +95,7 @@ func Idle(ctx context.Context, o Options, cfg IdleConfig) (*Result, error) {
 	return res, nil
 }
 
-// idle is one rank of Idle.
+// idle is the program that each rank of Idle runs.
 func (r *rank) idle() error {
 	w, err := r.join()
 	if err != nil {
@@ -105,6 +105,6 @@ func (r *rank) idle() error {
 		return err
 	}
 	r.say("ready")
-	<-r.told // until the crew goes
+	<-r.told // block until the parent ends this process
 	return nil
 }

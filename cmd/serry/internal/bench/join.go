@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
-// JoinConfig is how many replacements to time.
+// JoinConfig holds the flags of serry bench join.
 type JoinConfig struct {
 	Ranks int    `json:"ranks"`
 	N     int    `json:"n"`
@@ -22,8 +22,8 @@ func JoinDefaults() JoinConfig {
 	return JoinConfig{Ranks: 4, N: 50, Links: "auto", Shape: FailoverDefaults().Shape}
 }
 
-// Join kills a rank, starts a process for its place, and times that from its call of pg.Join to the end of its first
-// step. The others run steps all the time.
+// Join repeatedly kills a rank and starts a replacement, which it times from its call of pg.Join to the end of its first step. The other
+// ranks keep running steps.
 func Join(ctx context.Context, o Options, cfg JoinConfig) (*Result, error) {
 	var bad checks
 	bad.ranks(cfg.Ranks, 3)

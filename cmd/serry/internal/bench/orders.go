@@ -18,7 +18,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// orders is a rank that does what it is told over a socket, as those of other libraries do (peers/rank.h).
+// orders is the rank program that runs the commands it receives over a socket. The ranks of the other libraries speak the same protocol
+// (peers/rank.h).
 func (r *rank) orders() error {
 	w, err := r.join()
 	if err != nil {
@@ -33,7 +34,7 @@ func (r *rank) orders() error {
 	if err != nil {
 		return fmt.Errorf("allocating %s for buffers: %w", bytesize.Text(r.Arena), err)
 	}
-	for i := 0; i < len(arena); i += 4 { // pages of its own, and no odd numbers
+	for i := 0; i < len(arena); i += 4 { // fault in the pages, and fill them with an ordinary float
 		binary.LittleEndian.PutUint32(arena[i:], math.Float32bits(1))
 	}
 	conn, err := net.Dial("unix", r.Stage)
@@ -60,6 +61,7 @@ func (r *rank) orders() error {
 	}
 }
 
+// performer executes the commands that the program orders receives, on buffers that it cuts from arena.
 type performer struct {
 	*rank
 	w          *pg.World
@@ -99,7 +101,7 @@ type call struct {
 	in, out pg.Buffer
 }
 
-// place says where the buffers of a call lie: two places for each set.
+// place returns the buffers of a case in the given set. Each set has room in the arena for an input and an output.
 func (p *performer) place(c Case, set int) call {
 	n, part := int(c.Bytes), int(c.Bytes)/p.Size
 	first := p.arena[int(c.room())*set:][:n:n]
@@ -107,7 +109,7 @@ func (p *performer) place(c Case, set int) call {
 	if !c.InPlace {
 		second = p.arena[int(c.room())*set+int(c.room())/2:][:n:n]
 	}
-	mine := 0 // where the shorter buffer begins
+	mine := 0 // the offset of the smaller buffer within the larger one
 	if c.InPlace {
 		mine = part * p.Rank
 	}
@@ -181,7 +183,7 @@ func (p *performer) turn(order string) (string, error) {
 			at[i] = reading{entered, left}
 		}
 	}
-	if check == 1 || calls > 20 { // the check, or a long answer, would take the core of a rank that is still timed
+	if check == 1 || calls > 20 { // checking or formatting a long answer could take the core of a rank that is still being timed
 		if _, err := p.w.Barrier(p.ctx); err != nil {
 			return "", err
 		}
@@ -199,10 +201,10 @@ func (p *performer) turn(order string) (string, error) {
 	return s.String(), nil
 }
 
-// value is element i of what a rank gives: a small number, so that sums are exact.
+// value returns element i of a rank's input. It is a small integer, so that sums are exact.
 func value(rank, i, salt int) int { return i%5 + 5*rank + salt }
 
-// expected is element i of the result.
+// expected returns element i of the correct result.
 func (p *performer) expected(c *call, i, salt int) int {
 	n, part := p.Size, len(c.in.Data)/p.Size/c.in.DType.Size()
 	switch c.Op {
@@ -214,7 +216,7 @@ func (p *performer) expected(c *call, i, salt int) int {
 	case opBroadcast:
 		return value(0, i, salt)
 	case opSend:
-		if p.Rank == 1 { // only it gets something
+		if p.Rank == 1 { // only rank 1 receives
 			return value(0, i, salt)
 		}
 	case opReduceScatter:
@@ -226,7 +228,7 @@ func (p *performer) expected(c *call, i, salt int) int {
 	return value(p.Rank, i, salt)
 }
 
-// check runs the call once more, with other values, and looks at all of the result.
+// check runs the call once more with new values, and verifies the whole result.
 func (p *performer) check(c *call) (wrong string, err error) {
 	p.salt = (p.salt + 1) % 4
 	size := c.in.DType.Size()
@@ -254,7 +256,7 @@ func (p *performer) check(c *call) (wrong string, err error) {
 	return "", nil
 }
 
-// survive runs an all_reduce over those who are left.
+// survive runs an all_reduce after a kill, and checks that exactly left ranks have contributed.
 func (p *performer) survive(left int) (string, error) {
 	x := []float32{1}
 	res, err := p.w.AllReduce(p.ctx, pg.F32(x), pg.F32(x), pg.Sum)

@@ -27,7 +27,7 @@ func readRecord(text []byte) (*record, error) {
 	return x, nil
 }
 
-// report goes by way of the JSON, so that it gives the same page later.
+// report writes the result into a Markdown page. It goes through the result's JSON, so that `serry bench report` gives the same page later.
 func (r *Result) report(file string) error {
 	text, err := json.Marshal(r)
 	if err != nil {
@@ -111,7 +111,8 @@ func appendNew[T comparable](all []T, x T) []T {
 	return append(all, x)
 }
 
-// replaceRun puts text between the marks of a page, which gets them at its end if it has none. All else stays.
+// replaceRun replaces the text between the markers beginRun and endRun in a page, and keeps the rest. If the page has no markers, it
+// appends them.
 func replaceRun(file, text string) error {
 	old, err := os.ReadFile(file)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {

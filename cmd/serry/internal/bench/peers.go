@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/costs"
 )
 
-// PeersConfig is what to time with every library.
+// PeersConfig holds the flags of serry bench peers.
 type PeersConfig struct {
 	Ranks  []int    `json:"ranks"`
 	Links  []string `json:"links"`
@@ -25,8 +25,8 @@ type PeersConfig struct {
 	Ops    []string `json:"ops"`
 	Bytes  []int64  `json:"bytes"`
 	Turns  Turns    `json:"turns"`
-	Dir    string   `json:"-"` // the programs of peers/build.sh
-	Python string   `json:"-"` // with torch and serry
+	Dir    string   `json:"-"` // the directory of the programs that peers/build.sh builds
+	Python string   `json:"-"` // a Python with torch and serry
 }
 
 // PeersDefaults returns the default flags.
@@ -38,11 +38,11 @@ func PeersDefaults() PeersConfig {
 	}
 }
 
-// peer is a library as a language calls it.
+// peer is one contestant: a library, called from one language with one configuration.
 type peer struct {
 	name, text string
-	links      []string // over which it can be measured
-	missing    string   // what to do where its program is not there
+	links      []string // the links over which it can be measured
+	missing    string   // the advice to print if its program is missing
 	start      func(g *gathering) ([]*proc, error)
 }
 
@@ -53,13 +53,13 @@ const (
 	peerOpenMPI     = "openmpi"
 	peerOpenMPICopy = "openmpi-copy"
 	peerMPICH       = "mpich"
-	peerAlloc       = "serry-go-alloc" // with buffers of World.Alloc
+	peerAlloc       = "serry-go-alloc" // with buffers from World.Alloc
 	peerNoCRC       = "serry-go-nocrc"
 )
 
 var (
 	ours    = []string{teamGo, peerC, peerAlloc, peerNoCRC}
-	sockets = []string{"sockets-1", "sockets-2", "sockets-4"} // with so many connections
+	sockets = []string{"sockets-1", "sockets-2", "sockets-4"} // plain TCP with 1, 2 or 4 connections
 	mpis    = []string{peerOpenMPI, peerOpenMPICopy, peerMPICH}
 	both    = []string{"shm", "tcp"}
 	peers   = []peer{
@@ -100,13 +100,13 @@ func peerText(name string) string {
 	return name
 }
 
-// gathering is the teams of all libraries with the same number of ranks, over the same kind of link.
+// gathering starts and holds the teams of all libraries for one number of ranks and one kind of link.
 type gathering struct {
 	*stage
 	cfg   PeersConfig
 	ranks int
 	link  string
-	arena string // bytes
+	arena string // the bytes of buffer memory for each rank, as a command-line argument
 }
 
 // each starts a process for every rank, with the environment that serry and torch read.
@@ -133,17 +133,18 @@ func (g *gathering) each(name string, line ...string) ([]*proc, error) {
 	return ps, nil
 }
 
-// plain starts the program that only sends messages.
+// plain starts the baseline program that sends messages over plain sockets.
 func (g *gathering) plain(name, streams string) ([]*proc, error) {
 	p := &proc{}
 	return []*proc{p}, g.launch(p, []string{filepath.Join(g.cfg.Dir, "sockets"), g.path(), name, g.arena, streams}, nil)
 }
 
-// launcher starts one of an MPI, with a program of the same name. What it leaves behind goes with our directory.
+// launcher starts an MPI launcher with the program that was built for that MPI. Its temporary files go into the crew's directory, and are
+// removed with it.
 func (g *gathering) launcher(name string, line ...string) ([]*proc, error) {
 	program, _, _ := strings.Cut(name, "-")
 	program = filepath.Join(g.cfg.Dir, program)
-	if _, err := os.Stat(program); err != nil { // a launcher says it in many more words
+	if _, err := os.Stat(program); err != nil { // the launcher's own error would be much longer
 		return nil, err
 	}
 	p := &proc{}
@@ -151,12 +152,13 @@ func (g *gathering) launcher(name string, line ...string) ([]*proc, error) {
 	return []*proc{p}, g.launch(p, line, []string{"TMPDIR=" + g.dir})
 }
 
-// openMPI has defaults but for what is asked: one copy from the memory of the other process, or two through shared memory; or TCP.
+// openMPI starts Open MPI with its default settings, except for the transport. Over shared memory, copies selects the single-copy
+// mechanism: "cma", or "none" for two copies.
 func (g *gathering) openMPI(name, copies string) ([]*proc, error) {
 	line := []string{"mpirun.openmpi", "--allow-run-as-root", "--oversubscribe", "-n", fmt.Sprint(g.ranks), "--mca", "pml", "ob1"}
 	if g.link == "tcp" {
 		line = append(line, "--mca", "btl", "self,tcp", "--mca", "btl_tcp_if_include", "lo")
-	} else { // the name in version 4, and the one from 5 on
+	} else { // the parameter's name in Open MPI 4, and its name from version 5 on
 		line = append(line, "--mca", "btl_vader_single_copy_mechanism", copies, "--mca", "btl_sm_single_copy_mechanism", copies)
 	}
 	return g.launcher(name, line...)
@@ -176,7 +178,7 @@ func (g *gathering) unchecked() bool {
 	return g.messages() || g.link == "tcp" && slices.ContainsFunc(g.cfg.Bytes, func(n int64) bool { return n >= uncheckedBytes })
 }
 
-// gather starts all teams. Who cannot come is out, and says why.
+// gather starts all teams, and waits for their ranks. A team that cannot start gets the reason in its field out.
 func (g *gathering) gather(arena int64) error {
 	g.arena = fmt.Sprint(arena)
 	wanted := func(name string) bool {
@@ -195,7 +197,7 @@ func (g *gathering) gather(arena int64) error {
 	}
 	for _, name := range []string{teamGo, peerAlloc, peerNoCRC} {
 		if wanted(name) && (name != peerAlloc || g.link == "shm") {
-			if err := g.fresh(); err != nil { // each its own meeting place
+			if err := g.fresh(); err != nil { // each team needs its own rendezvous
 				return err
 			}
 			if _, err := g.serryGo(name, g.ranks, g.link, arena); err != nil {
@@ -221,13 +223,13 @@ func (g *gathering) gather(arena int64) error {
 			}
 		}
 	}
-	return g.report(2 * time.Minute) // torch takes its time
+	return g.report(2 * time.Minute) // importing torch is slow
 }
 
-// mostOverTCP is the most ranks that run over TCP by default. More take long, and are run only if TCP alone is asked for.
+// mostOverTCP is the most ranks that run over TCP by default. Larger worlds take long, and run only if TCP is the only link requested.
 const mostOverTCP = 4
 
-// Peers times the same operations with serry and with other libraries, by turns.
+// Peers times the same operations with serry and with other libraries, which take turns.
 func Peers(ctx context.Context, o Options, cfg PeersConfig) (*Result, error) {
 	if err := cfg.check(); err != nil {
 		return nil, err
@@ -254,7 +256,7 @@ func Peers(ctx context.Context, o Options, cfg PeersConfig) (*Result, error) {
 	return res, nil
 }
 
-// one is what each library has to do with so many ranks. Messages are no part of it.
+// one returns the configuration of the collectives for one number of ranks and one link. It leaves out opSend, which is added separately.
 func (cfg PeersConfig) one(ranks int, link string) CollectivesConfig {
 	ops := slices.DeleteFunc(slices.Clone(cfg.Ops), func(op string) bool { return op == opSend })
 	return CollectivesConfig{Ranks: ranks, Link: link, Ops: ops, Bytes: cfg.Bytes, DType: "f32", Turns: cfg.Turns}
@@ -279,7 +281,7 @@ func (cfg PeersConfig) check() error {
 	return bad.err()
 }
 
-// hasBF16 says that the case is also measured with bf16.
+// hasBF16 reports whether a case is also measured with bf16.
 func hasBF16(c Case) bool {
 	return c.Op == opAllReduce && c.Bytes == 16<<20 && c.Link == "shm" && !c.InPlace
 }

@@ -6,31 +6,33 @@ import (
 	"time"
 )
 
-// Turns is how long and how often each team runs a case.
+// Turns says how often and for how long each team runs a case. A turn is one run of a case by one team.
 type Turns struct {
-	Rounds int           `json:"rounds"`  // the teams take turns, so many times
-	For    time.Duration `json:"turn_ns"` // how long a turn is to take, if that is not too few calls or too many
+	Rounds int           `json:"rounds"`  // the number of turns of each team
+	For    time.Duration `json:"turn_ns"` // the target duration of a turn; its number of calls is bounded on both sides
 }
 
-// round is what a team's calls took in one round: each by itself, with buffers by turns. The rest is not measured in every round.
+// round holds one team's times in one round. apart has the calls between barriers with rotating buffers, same has those that reuse one set
+// of buffers, and inARow is the mean of back-to-back calls. Only apart is measured in every round.
 type round struct {
 	apart, same []time.Duration
 	inARow      time.Duration
-	sent        []int64 // by each host, for a call in a row
+	sent        []int64 // the bytes that each host sent per back-to-back call
 }
 
-// warm is how many calls go before the first that is timed.
+// warm is the number of untimed calls before the first timed one.
 const warm = 20
 
-// A player is a team in one case.
+// player is the state of one team in one case.
 type player struct {
 	measured
 	t         *team
 	sets      int64
-	each, p50 time.Duration // of a call in its last turn: with the barrier, and without
+	each, p50 time.Duration // the time of a call in its last turn: the mean with the barrier, and the median without
 }
 
-// play has the teams run cases by turns. Who cannot is not in what it returns; whom something happens to is out.
+// play runs the cases, with the teams taking turns in each round. It returns no results for a team that lacks the operation, or that has
+// failed and was retired.
 func play(ctx context.Context, cs []Case, teams []*team, turns Turns, cache int64) (all []measured) {
 	var players []*player
 	for _, c := range cs {
@@ -48,12 +50,12 @@ func play(ctx context.Context, cs []Case, teams []*team, turns Turns, cache int6
 	}
 	for i := range turns.Rounds {
 		for j := range players {
-			p := players[(i+j)%len(players)] // not always the same one first
+			p := players[(i+j)%len(players)] // rotate which team goes first
 			if p.t.out != nil {
 				continue
 			}
 			l, last := p.loop(turns.For, players), i == turns.Rounds-1
-			l.check = last || p.c.Bytes < large && slices.Contains(ours, p.who) // a check of much takes longer than the turn
+			l.check = last || p.c.Bytes < large && slices.Contains(ours, p.who) // checking a large result takes longer than the turn
 			if err := p.round(ctx, l, last || len(teams) == 1); err != nil {
 				p.t.retire(err)
 			}
@@ -67,7 +69,7 @@ func play(ctx context.Context, cs []Case, teams []*team, turns Turns, cache int6
 	return all
 }
 
-// warmUp has barriers between its last calls only, which say how many make a turn.
+// warmUp runs the warm-up calls. It times the last two, between barriers, to estimate how many calls fit into a turn.
 func (p *player) warmUp(ctx context.Context) error {
 	const apart = 2
 	_, _, err := p.t.turn(ctx, p.c, loop{sets: p.sets, calls: warm - apart})
@@ -84,7 +86,8 @@ func (p *player) timed(ctx context.Context, l loop) (took []time.Duration, err e
 	return took, err
 }
 
-// decides reports whether this player's time may enter a Ratio. Python's rarely does, and never that of an MPI far behind another.
+// decides reports whether this player's time may enter a Ratio. A time from Python does only where gloo is a baseline, and an MPI's does
+// not if another MPI is more than twice as fast.
 func (p *player) decides(players []*player) bool {
 	switch {
 	case p.who == peerPython || p.who == peerGloo:
@@ -95,7 +98,7 @@ func (p *player) decides(players []*player) bool {
 	return true
 }
 
-// loop is the player's next turn. A few calls before it bring back what was in the caches.
+// loop plans the player's next turn, which should last about d. The turn begins with a few untimed calls that warm the caches again.
 func (p *player) loop(d time.Duration, players []*player) loop {
 	const most = 2000
 	fewest := min(max(5, int(3*d/p.each)), 10)
@@ -106,7 +109,8 @@ func (p *player) loop(d time.Duration, players []*player) loop {
 	return loop{sets: p.sets, warm: min(warm, (calls+2)/4), calls: calls, apart: true}
 }
 
-// round runs a turn, and if wanted those for the figures that are given beside.
+// round runs the player's turn of one round. If beside is set, it also measures the secondary figures: back-to-back calls, and calls that
+// reuse one set of buffers.
 func (p *player) round(ctx context.Context, l loop, beside bool) (err error) {
 	p.rounds = append(p.rounds, round{})
 	r := &p.rounds[len(p.rounds)-1]

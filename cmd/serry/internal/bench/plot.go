@@ -20,7 +20,7 @@ var opColors = map[string]color.Color{
 // and for the machine's limits. It uses the form of the operation that all libraries have.
 func (x *record) plot(op, file string) (drawn bool, err error) {
 	ch := chart{label: "median time", steps: []float64{1}, tick: microText}
-	var setups []Case // without a size
+	var setups []Case // the cases of the panels, with Bytes set to 0
 	for _, s := range x.Rows {
 		if c := s.Case; c.Op == op && c.DType == "f32" && c.InPlace == inPlaceOf(op) && c.Bytes > 0 && s.P50 > 0 {
 			ch.sizes, setups = appendNew(ch.sizes, c.Bytes), appendNew(setups, c.sized(0))
@@ -72,5 +72,5 @@ func (c Case) sized(bytes int64) Case {
 	return c
 }
 
-// inPlaceOf is the form of an operation that all libraries have: torch reduces in place only.
+// inPlaceOf reports whether an operation is compared in place. That is the form that all libraries have, since torch reduces only in place.
 func inPlaceOf(op string) bool { return op == opAllReduce || op == opBroadcast }

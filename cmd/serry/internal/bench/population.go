@@ -12,16 +12,16 @@ import (
 	"time"
 )
 
-// population is a world of ranks that run steps (stepper), some of which die and are replaced.
+// population is a world of ranks that run the program steps, and that the benchmark kills and replaces.
 type population struct {
 	*crew
 	res    *Result
 	args   rankArgs
 	live   map[int]*member // by rank
-	trials int             // for the names of what is kept
+	trials int             // counts the failures, to number the files that keep writes
 }
 
-// member is what a rank has said.
+// member is a rank's process, and what it has reported so far.
 type member struct {
 	*proc
 	epochs          []epochLine
@@ -29,11 +29,11 @@ type member struct {
 	entered         string
 	armed, missed   bool
 	gone, mayBeGone bool
-	dies            string   // where
-	heard           []string // all that it said
+	dies            string   // where it was told to die, for messages
+	heard           []string // all lines that it has printed
 }
 
-// epochLine is the first step of an epoch: the same on all ranks but for when it was complete.
+// epochLine is a rank's report of its first step in an epoch. All ranks must report the same, except for the time at.
 type epochLine struct {
 	epoch, seq uint64
 	step       int
@@ -41,7 +41,7 @@ type epochLine struct {
 	set        string
 }
 
-// lostLine is a new view without some ranks.
+// lostLine is a rank's report of a new view that has lost some ranks.
 type lostLine struct {
 	epoch     uint64
 	at        int64
@@ -52,17 +52,17 @@ func (e epochLine) String() string {
 	return fmt.Sprintf("epoch %d with ranks %s at step %d, operation %d", e.epoch, e.set, e.step, e.seq)
 }
 
-// errBroken: the world cannot be used any more; a violation says why.
+// errBroken means that the world cannot be used any more. A violation in the result says why.
 var errBroken = errors.New("bench: the world has failed")
 
 const (
-	hang     = 5 * time.Second  // a survivor that has not gone on by then never will
-	patience = 60 * time.Second // for what is not measured
+	hang     = 5 * time.Second  // a survivor that has not resumed after this time counts as hung
+	patience = 60 * time.Second // the timeout of the waits that are not measured
 )
 
 func (p *population) everybody() string { return p.ranks(nil) }
 
-// ranks lists the living ones but for one.
+// ranks returns a comma-separated list of the live ranks, except but.
 func (p *population) ranks(but *member) string {
 	var rs []int
 	for _, r := range slices.Sorted(maps.Keys(p.live)) {
@@ -73,7 +73,7 @@ func (p *population) ranks(but *member) string {
 	return list(rs)
 }
 
-// found starts a world and waits until all ranks step.
+// found starts a new world, and waits until all its ranks have completed a step.
 func (p *population) found() error {
 	p.live = map[int]*member{}
 	for r := range p.args.Size {
@@ -93,12 +93,12 @@ func (p *population) found() error {
 	return err
 }
 
-// grave is the file for the time at which a rank dies.
+// grave returns the path of the file in which a rank records its time of death.
 func (p *population) grave(rank int) string {
 	return filepath.Join(p.dir, fmt.Sprintf("grave.%d", rank))
 }
 
-// in says that the rank has completed a step with that set last.
+// in reports whether the latest epoch that the rank has reported has the given set of ranks.
 func (m *member) in(set string) bool {
 	return len(m.epochs) > 0 && m.epochs[len(m.epochs)-1].set == set
 }
@@ -112,7 +112,7 @@ func (p *population) all(but *member, f func(m *member) bool) bool {
 	return true
 }
 
-// until takes in what ranks say until cond holds. errTimeout: it did not in time; errBroken: a rank ended that should not.
+// until processes the ranks' output until cond is true. It returns errTimeout after d, and errBroken if a rank exits unexpectedly.
 func (p *population) until(d time.Duration, what string, cond func() bool) error {
 	for end := time.Now().Add(d); !cond(); {
 		e, err := p.next(time.Until(end))
@@ -170,7 +170,7 @@ func (m *member) hear(text string, res *Result) error {
 	return nil
 }
 
-// doom forgets what all have said so far and says that a rank is about to die.
+// doom prepares for a kill: it clears what the ranks have reported so far, and marks the victim as expected to exit.
 func (p *population) doom(victim *member, where string) {
 	for _, m := range p.live {
 		m.epochs, m.lost, m.entered, m.armed, m.missed = nil, nil, "", false, false
@@ -178,8 +178,8 @@ func (p *population) doom(victim *member, where string) {
 	victim.mayBeGone, victim.dies = true, where
 }
 
-// outlive waits until all but the victim have gone on without it, checks what they say, and returns when the last of them
-// had agreed on a view without it, and had completed its first step (on the clock of mono).
+// outlive waits until all survivors have completed a step without the victim, and checks that their reports agree. It returns when the last
+// of them installed the new view, and when the last completed that step, both on the clock of harness.Mono.
 func (p *population) outlive(victim *member) (view, last int64, err error) {
 	err = p.until(hang, "the survivors to resume", func() bool {
 		return p.all(victim, func(m *member) bool { return len(m.epochs) > 0 && len(m.lost) > 0 })
@@ -225,7 +225,7 @@ func (p *population) outlive(victim *member) (view, last int64, err error) {
 	return view, last, nil
 }
 
-// replace starts a process for the victim's place and waits until all run with it.
+// replace starts a replacement for the victim, and waits until all ranks have completed a step with it.
 func (p *population) replace(victim *member) (*member, error) {
 	a := victim.args
 	a.Rejoin = true
@@ -247,8 +247,8 @@ func (p *population) replace(victim *member) (*member, error) {
 	return m, err
 }
 
-// keep asks what still lives where it is, and for its goroutines, by SIGQUIT, which ends it, and writes down what all have
-// said.
+// keep saves diagnostics after a failure, if Options.Keep is set. It asks each live rank for its state, kills it with SIGQUIT to get its
+// goroutines' stacks, and writes all output to files.
 func (p *population) keep() {
 	p.trials++
 	if p.o.Keep == "" {

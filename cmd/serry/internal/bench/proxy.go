@@ -20,7 +20,7 @@ import (
 type ProxyConfig struct {
 	Parts    []string
 	Trace    string
-	Requests int // of the generated trace
+	Requests int // the number of requests in the generated trace
 	Streams  int
 	Rounds   int
 	Turn     time.Duration
@@ -85,7 +85,7 @@ func Proxy(ctx context.Context, o Options, cfg ProxyConfig) (*Result, error) {
 	return r, nil
 }
 
-// proxyIndex fills the indexes through events. Instance i has the first (i+1)/8 of each prompt.
+// proxyIndex times prefix lookups in 8 indexes, which it fills through events. Instance i matches the first (i+1)/8 of each prompt.
 func proxyIndex(_ context.Context, _ Options, cfg ProxyConfig, r *Result) error {
 	const instances, length, capacity = 8, 128 << 10, 3_000_000
 	random := rand.New(rand.NewPCG(1, 2))
@@ -115,7 +115,7 @@ func proxyIndex(_ context.Context, _ Options, cfg ProxyConfig, r *Result) error 
 	var p prefix.Prompt
 	tokens := make([]int32, length)
 	for n := range 1000 * cfg.Rounds {
-		copy(tokens, prompts[n%len(prompts)]) // as a tokenizer would just have written them
+		copy(tokens, prompts[n%len(prompts)]) // puts them into the cache, as if a tokenizer had just written them
 		begin := time.Now()
 		p = prefix.Hash(prefix.Root("", ""), tokens, p.Keys)
 		hashed := time.Now()
@@ -151,7 +151,7 @@ func conversations(n int) *replay.Trace {
 	return t
 }
 
-// repeated returns a trace so many times in a row, each time with other prompts.
+// repeated returns the trace t repeated several times in a row, each time with different prompts.
 func repeated(t *replay.Trace, times int) *replay.Trace {
 	all, span := &replay.Trace{Block: t.Block}, t.Requests[len(t.Requests)-1].At+1
 	for i := range times {

@@ -29,11 +29,11 @@ const (
 	promptBytes                = 2000
 )
 
-// mockFleet is engines in this process. A token's text is the time of its sending.
+// mockFleet is a set of mock engines in this process. The text of each token is the time at which it was sent.
 type mockFleet struct {
 	epoch   time.Time
 	direct  string   // the URL of a plain engine
-	flags   []string // that name the others, for both proxies
+	flags   []string // the flags that name the prefill and decode engines, valid for both proxies
 	servers []*http.Server
 }
 
@@ -68,12 +68,12 @@ func (m *mockFleet) close() {
 	}
 }
 
-// streamer is the clients of one server.
+// streamer runs the clients of one contestant, and collects their latencies.
 type streamer struct {
 	name, url string
 	fleet     *mockFleet
 	client    *http.Client
-	process   *serverProcess // nil for the direct one
+	process   *serverProcess // the proxy; nil if the clients call an engine directly
 
 	mu           sync.Mutex
 	first, later times
@@ -113,14 +113,14 @@ func (s *streamer) stream(ctx context.Context, tokens int, latencies []int64) ([
 
 var promptFiller = strings.Repeat("word ", promptBytes/5)
 
-// turn runs the streams, which start at random within the time warmup. It counts the requests that begin after that.
+// turn runs the streams for one round. They start at random times within warmup, and only the requests that begin after that are counted.
 func (s *streamer) turn(ctx context.Context, cfg ProxyConfig, tokens int, warmup time.Duration) error {
 	group, ctx := errgroup.WithContext(ctx)
 	var requests atomic.Int64
 	from := time.Now().Add(warmup)
 	for range cfg.Streams {
 		group.Go(func() (err error) {
-			time.Sleep(rand.N(warmup)) // even steps would line up with the interval between tokens
+			time.Sleep(rand.N(warmup)) // evenly spaced starts would line up with the interval between tokens
 			var latencies []int64
 			for begin, counted := time.Now(), false; !counted || begin.Sub(from) < cfg.Turn; begin = time.Now() {
 				if latencies, err = s.stream(ctx, tokens, latencies); err != nil {

@@ -22,8 +22,8 @@ import (
 	"github.com/serry-project/serry/internal/proxy/prefix"
 )
 
-// The part replicas shrinks a trace: each of its blocks becomes one of prefix.Block tokens, and everything runs faster, including
-// the proxies' health checks.
+// The benchmark part "replicas" shrinks a trace: each of its blocks becomes one of prefix.Block tokens, and everything runs replicaSpeed
+// times faster, including the proxies' health checks.
 const (
 	replicaEngines = 8
 	replicaSpeed   = 50
@@ -47,7 +47,7 @@ func proxyReplicas(ctx context.Context, o Options, cfg ProxyConfig, r *Result) e
 	return nil
 }
 
-// replayThrough sends each request of a trace to a random one of some new proxies, and returns the engines' hit rate.
+// replayThrough starts the given number of proxies, sends each request of a trace to a random one, and returns the engines' hit rate.
 func replayThrough(ctx context.Context, o Options, trace *replay.Trace, proxies int, latency times) (float64, error) {
 	engines, flags, stop, err := startCachingEngines(ctx, trace.Block)
 	defer stop()

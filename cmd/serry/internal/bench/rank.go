@@ -18,36 +18,36 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// rankArgs say what a process is to run. They travel as JSON in its last argument.
+// rankArgs tell a child process what to run. They are passed as JSON in its last argument.
 type rankArgs struct {
-	Program    string // allreduce, ep, steps, idle, orders
+	Program    string // a key of programs
 	Rank, Size int
-	Dir        string // where the ranks meet
+	Dir        string // the rendezvous directory
 	Links      string
 	Listen     string        `json:",omitempty"`
 	Rejoin     bool          `json:",omitempty"`
-	N          int           `json:",omitempty"` // calls to time
+	N          int           `json:",omitempty"` // the number of calls to time
 	Bytes      int           `json:",omitempty"`
-	Allocated  bool          `json:",omitempty"` // by the transfer engine
-	Shape      shape         `json:",omitzero"`  // of an ep step
-	Variant    string        `json:",omitempty"` // of the program rows
+	Allocated  bool          `json:",omitempty"` // let the transfer engine allocate the buffer
+	Shape      shape         `json:",omitzero"`  // the dimensions of an ep step
+	Variant    string        `json:",omitempty"` // the variant of the program "rows"
 	Resident   int64         `json:",omitempty"` // bytes to touch before a kill
-	Pace       time.Duration `json:",omitempty"` // to sleep before each step
-	Grave      string        `json:",omitempty"` // file for the time of death
+	Pace       time.Duration `json:",omitempty"` // how long to sleep before each step
+	Grave      string        `json:",omitempty"` // the file in which to record the time of death
 	Profile    string        `json:",omitempty"`
-	Stage      string        `json:",omitempty"` // socket from which orders come
-	Team       string        `json:",omitempty"` // as whom to report there
+	Stage      string        `json:",omitempty"` // the socket from which the rank gets its commands
+	Team       string        `json:",omitempty"` // the team's name, which the rank announces on that socket
 	NoChecksum bool          `json:",omitempty"`
-	Shared     bool          `json:",omitempty"` // the buffers are memory of World.Alloc
-	Arena      int64         `json:",omitempty"` // bytes for their buffers
+	Shared     bool          `json:",omitempty"` // allocate the buffers with World.Alloc
+	Arena      int64         `json:",omitempty"` // the bytes of memory for the buffers
 }
 
-// rank is a process that runs one of the programs.
+// rank is the state of a child process that runs one of the programs.
 type rank struct {
 	rankArgs
 	ctx  context.Context
 	out  io.Writer
-	told chan string // lines from the crew
+	told chan string // the lines that the parent writes to stdin
 }
 
 var programs = map[string]func(*rank) error{
@@ -64,8 +64,8 @@ var programs = map[string]func(*rank) error{
 	"store-master": (*rank).storeMaster,
 }
 
-// Rank is one rank of a measurement: what the command line Options.Self, with one more argument, has to call. It ends when
-// in does.
+// Rank runs the program that args describes in a child process. The command line Options.Self must call it with its last argument. The
+// process exits when in is closed.
 func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) error {
 	r := &rank{ctx: ctx, out: out, told: make(chan string, 16)}
 	if err := json.Unmarshal([]byte(args), &r.rankArgs); err != nil {
@@ -80,7 +80,7 @@ func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) error {
 		for sc.Scan() {
 			r.told <- sc.Text()
 		}
-		os.Exit(3) // who started us is gone
+		os.Exit(3) // the parent has exited
 	}()
 	if r.Profile != "" {
 		f, err := os.Create(filepath.Join(r.Profile, fmt.Sprintf("%s.%d.pprof", r.Program, r.Rank)))
@@ -101,7 +101,7 @@ func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) error {
 
 func (r *rank) say(format string, a ...any) { fmt.Fprintf(r.out, format+"\n", a...) }
 
-// give hands a histogram over.
+// give sends a histogram to the parent.
 func (r *rank) give(name string, t times) error {
 	text, err := t.text()
 	if err != nil {
@@ -126,11 +126,11 @@ func (r *rank) join() (*pg.World, error) {
 	if r.Shared && cfg.ArenaBytes > 0 {
 		cfg.ArenaBytes = max(cfg.ArenaBytes, 64<<20+r.Arena)
 	}
-	if dir, _ := knob.FlightDir.Get(); dir == "" { // the deaths are ours
+	if dir, _ := knob.FlightDir.Get(); dir == "" { // no flight dumps, because the benchmark kills ranks on purpose
 		cfg.DumpDir = ""
 	}
 	return pg.Join(r.ctx, cfg)
 }
 
-// fileURL escapes the name: a # or ? in TMPDIR would end it.
+// fileURL returns the file URL of a directory. It escapes the path, which a # or ? in TMPDIR would otherwise cut short.
 func fileURL(dir string) string { return (&url.URL{Scheme: "file", Path: dir}).String() }

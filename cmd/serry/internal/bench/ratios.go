@@ -24,7 +24,7 @@ func baselines(c Case) [][]string {
 	return [][]string{mpis}
 }
 
-// halved is the same with as many bf16 as there are f32, and asF32 the way back.
+// halved returns the bf16 case with as many elements as the f32 case c. asF32 is its inverse.
 func (c Case) halved() Case {
 	c.DType, c.Bytes = "bf16", c.Bytes/2
 	return c
@@ -35,20 +35,20 @@ func (c Case) asF32() Case {
 	return c
 }
 
-// Ratio is serry's time by a peer's. The rounds are compared one by one: Ratio is the median, Low and High say how far they are
-// apart. It is that of the peer with the highest one, so the best of them.
+// Ratio is serry's time divided by a peer's. A ratio is computed for each round, and P50, Low and High are the median and the range of
+// those. Of is the fastest peer of its group, which gives the highest ratio.
 type Ratio struct {
 	Case
 	Who    string  `json:"who"`
 	Of     string  `json:"of"`
-	P50    float64 `json:"p50"` // of the medians
+	P50    float64 `json:"p50"` // compares the median times
 	Low    float64 `json:"low"`
 	High   float64 `json:"high"`
-	Mean   float64 `json:"mean"`     // of the means, by the peer with the best of those
-	InARow float64 `json:"in_a_row"` // of calls without barriers, by the best peer at that
+	Mean   float64 `json:"mean"`     // compares the mean times, with the peer that has the best mean
+	InARow float64 `json:"in_a_row"` // compares back-to-back calls, with the peer that is best at those
 }
 
-// ratio compares two, round by round.
+// ratio divides the times of a by those of b, round by round.
 func ratio(a, b []round) (r Ratio) {
 	var p50, means []float64
 	for i := range min(len(a), len(b)) {
@@ -69,14 +69,14 @@ func median(x []float64) float64 {
 	return (x[(len(x)-1)/2] + x[len(x)/2]) / 2
 }
 
-// measured is what one team did in one case.
+// measured holds one team's times in one case.
 type measured struct {
 	who    string
 	c      Case
 	rounds []round
 }
 
-// comparison is all that was measured.
+// comparison holds the times of all teams in all cases.
 type comparison struct {
 	who []string
 	all []measured
@@ -95,7 +95,7 @@ func (x *comparison) find(who string, c Case) []round {
 	return nil
 }
 
-// memcpy is the least time in which all ranks at once copy as much as the case has; 0: nobody has measured it.
+// memcpy returns the shortest measured time in which all ranks at once copy the case's bytes, or 0 if that was not measured.
 func (rows speeds) memcpy(c Case) (least time.Duration) {
 	c.Op, c.InPlace = opMemcpy, false
 	for _, s := range rows {
@@ -120,7 +120,7 @@ func (x *comparison) ratios() (rs []Ratio) {
 				if of == ofF32 {
 					theirs = x.find(m.who, m.c.asF32())
 				}
-				if inPlace := m.c; theirs == nil && of == peerGloo { // torch has all_reduce in place only
+				if inPlace := m.c; theirs == nil && of == peerGloo { // torch has only an in-place all_reduce
 					inPlace.InPlace = true
 					theirs = x.find(of, inPlace)
 				}

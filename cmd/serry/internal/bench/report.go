@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
-// speeds has a row for each library and case.
+// speeds returns a row for each library and case.
 func (x *comparison) speeds() speeds {
 	rows := speeds{}
 	for _, m := range x.all {
@@ -32,7 +32,7 @@ func (rows speeds) find(who string, c Case) Speed {
 // MarshalJSON writes the rows.
 func (x *comparison) MarshalJSON() ([]byte, error) { return json.Marshal(x.speeds()) }
 
-// A record is the JSON of a run of peers: all that tables and plots are made of.
+// record is the JSON of a run of Peers, from which all tables and plots are made.
 type record struct {
 	Result
 	Args PeersConfig `json:"args"`
@@ -51,7 +51,7 @@ const sheetKey = "Times are medians; those in brackets reuse the same buffers in
 
 func (s *opSheet) title() string { return fmt.Sprintf("%s, %d ranks, %s", s.op, s.ranks, s.link) }
 
-// sheets has them in the order in which the cases were run.
+// sheets returns a table for each operation, number of ranks and link, in the order in which the cases were run.
 func (x *record) sheets() (all []*opSheet) {
 	done := map[Case]bool{}
 	for _, m := range x.Rows {
@@ -74,7 +74,7 @@ func (x *record) sheets() (all []*opSheet) {
 	return all
 }
 
-// label names a case among those of its operation.
+// label returns the label of a case's row in the table of its operation.
 func (c Case) label() string {
 	if c.InPlace && c.Op != opBroadcast && c.Op != opSend {
 		return bytesize.Text(c.Bytes) + ", in place"

@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/internal/hardware/cgroup"
 )
 
-// Row is a line of a result: how long something took. Durations are nanoseconds in JSON.
+// Row is one line of a result, and summarizes a distribution of times. Durations are nanoseconds in JSON.
 type Row struct {
 	Name  string        `json:"name"`
 	Count int64         `json:"count"`
@@ -31,15 +31,15 @@ type Figure struct {
 	Measured time.Duration `json:"measured_ns"`
 }
 
-// Result is what one measurement came to.
+// Result is the outcome of one benchmark.
 type Result struct {
 	Name       string                   `json:"name"`
 	Args       any                      `json:"args"`
 	Load       string                   `json:"load"`   // the host's load averages when it began
-	Others     float64                  `json:"others"` // part of the processors' time that went to other processes meanwhile, 0 to 1
+	Others     float64                  `json:"others"` // the fraction of the host's CPU time that other programs used meanwhile
 	Cores      int                      `json:"cores"`
 	Machine    string                   `json:"machine,omitempty"`
-	Congestion string                   `json:"congestion_control,omitempty"` // of all libraries on loopback
+	Congestion string                   `json:"congestion_control,omitempty"` // the congestion control of all libraries on loopback
 	Costs      plan.Costs               `json:"costs,omitzero"`
 	Rows       []Row                    `json:"rows"`
 	Notes      []string                 `json:"notes,omitempty"`
@@ -47,20 +47,20 @@ type Result struct {
 	Ratios     []Ratio                  `json:"ratios,omitempty"`
 	Transfers  []TransferRow            `json:"transfers,omitempty"`
 	Store      []StoreRow               `json:"store,omitempty"`
-	Violations []string                 `json:"violations,omitempty"` // of what serry promises
+	Violations []string                 `json:"violations,omitempty"` // the violations of serry's guarantees
 	Kills      []Kill                   `json:"kills,omitempty"`
-	Survived   int                      `json:"survived,omitempty"` // groups that went on after a kill
-	Spent      map[string]time.Duration `json:"spent_ns,omitempty"` // on the turns of each library
+	Survived   int                      `json:"survived,omitempty"` // the number of groups that continued after a kill
+	Spent      map[string]time.Duration `json:"spent_ns,omitempty"` // the total time of each library's turns
 	Skipped    string                   `json:"skipped,omitempty"`  // why it was not run
-	rows       table                    // in the place of Rows, if they are of another kind
+	rows       table                    // replaces Rows for a benchmark with its own kind of table
 	about      string
 	began      usage
 }
 
-// table is rows that print themselves.
+// table is a benchmark's own kind of result table.
 type table interface{ print(w io.Writer) }
 
-// ErrViolations: something came out that serry promises never to happen. The result says what.
+// ErrViolations means that a benchmark has seen a violation of serry's guarantees. Result.Violations has the details.
 var ErrViolations = errors.New("bench: a guarantee was violated")
 
 func (r *Result) note(format string, a ...any) { r.Notes = append(r.Notes, fmt.Sprintf(format, a...)) }
@@ -73,7 +73,7 @@ func (r *Result) figure(what string, measured time.Duration) {
 	r.Figures = append(r.Figures, Figure{what, measured})
 }
 
-// MarshalJSON puts rows of another kind where those of Row are. The figures appear under both of their released names.
+// MarshalJSON writes r.rows, if it is set, in place of Rows. It writes the figures under both of their released names, "bars" and "told".
 func (r *Result) MarshalJSON() ([]byte, error) {
 	type plain Result
 	var rows any = r.Rows
@@ -91,28 +91,28 @@ func newResult(name string, args any, about string, a ...any) *Result {
 	return &Result{Name: name, Args: args, Load: load(), Cores: runtime.NumCPU(), about: fmt.Sprintf(about, a...), began: used()}
 }
 
-// noteThrottling says if a quota stopped the processes: then that is what was measured, not the machine.
+// noteThrottling adds a note if the cgroup's CPU quota has throttled the processes, because the times then reflect the quota.
 func (r *Result) noteThrottling() {
 	if n := cgroup.Host.Throttled() - r.began.throttled; n > 0 {
 		r.note("the cgroup's CPU quota throttled the ranks %d times, so these times are too high", n)
 	}
 }
 
-// usage is processor time: of the whole host, of all that ran, and of this process and those that it started and that
-// have ended.
+// usage is a snapshot of CPU time. all is the host's total including idle time, and busy excludes idle time. ours is the time of this
+// process and its children that have exited.
 type usage struct {
 	all, busy, ours time.Duration
-	throttled       int // how often a quota stopped us
+	throttled       int // how often the cgroup's CPU quota has throttled this process
 }
 
-// end is called when all processes of the measurement have ended.
+// end computes r.Others. Call it after all processes of the benchmark have exited.
 func (r *Result) end() {
 	if u := used(); u.all > r.began.all {
 		r.Others = max(0, float64(u.busy-r.began.busy-u.ours+r.began.ours)/float64(u.all-r.began.all))
 	}
 }
 
-// load is the host's load averages, "" where it does not say.
+// load returns the host's load averages, or "" if they are not available.
 func load() string {
 	b, _ := os.ReadFile("/proc/loadavg")
 	f := strings.Fields(string(b))
@@ -122,7 +122,7 @@ func load() string {
 	return strings.Join(f[:3], " ")
 }
 
-// print writes the result for people.
+// print writes the result as text.
 func (r *Result) print(w io.Writer) {
 	fmt.Fprintf(w, "%s: %s", r.Name, r.about)
 	if r.Load != "" {

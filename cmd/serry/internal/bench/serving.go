@@ -19,7 +19,7 @@ import (
 type ServingConfig struct {
 	Model        string `json:"model"`
 	Server       string `json:"server"` // the binary of examples/moe/cmd/serve
-	VLLM         string `json:"vllm"`   // a virtual environment; "" leaves vLLM out
+	VLLM         string `json:"vllm"`   // a virtual environment with vLLM; "" skips vLLM
 	VLLMArgs     string `json:"vllm_args"`
 	Workers      int    `json:"workers"`
 	Repeat       int    `json:"repeat"`
@@ -65,7 +65,7 @@ func (c *command) withServing(cmd *cobra.Command) *cobra.Command {
 	f.IntVar(&cfg.Kills, "kills", cfg.Kills, "with --model: workers to kill; 0 measures throughput only")
 	f.BoolVar(&cfg.Repair, "repair", false, "with --model: also measure the repair of a dead worker's replicas")
 
-	// foreign returns a flag that was given and that belongs to the other benchmark.
+	// foreign returns the name of a flag that was given although it belongs to the other mode, or "".
 	foreign := func(forServing bool) (name string) {
 		cmd.Flags().Visit(func(given *pflag.Flag) {
 			if (f.Lookup(given.Name) != nil) != forServing && cmd.InheritedFlags().Lookup(given.Name) == nil {
@@ -170,7 +170,7 @@ func (r *servingReport) print(w io.Writer) {
 	}
 }
 
-// middle returns the median of a list that is not empty; of an even number of values, the lower one.
+// middle returns the median of a list, which must not be empty. For an even number of values it returns the lower of the middle two.
 func middle[T ~int64 | ~float64](values []T) T {
 	return slices.Sorted(slices.Values(values))[(len(values)-1)/2]
 }

@@ -16,7 +16,7 @@ import (
 
 const servingRequestTimeout = 15 * time.Minute
 
-// servingClient calls /v1/completions of either server.
+// servingClient calls /v1/completions of serry's model server or of vLLM.
 type servingClient struct {
 	url  string
 	http *http.Client
@@ -26,7 +26,7 @@ func newServingClient(url string) *servingClient {
 	return &servingClient{url, &http.Client{Timeout: servingRequestTimeout, Transport: &http.Transport{DisableKeepAlives: true}}}
 }
 
-// completionRequest always generates MaxTokens tokens.
+// completionRequest is the body of a request. It always generates MaxTokens tokens, because post sets IgnoreEOS.
 type completionRequest struct {
 	Model       string  `json:"model"`
 	Prompt      string  `json:"prompt"`
@@ -38,6 +38,7 @@ type completionRequest struct {
 	Trace       bool    `json:"trace,omitempty"`
 }
 
+// tokenUsage holds the token counts of an answer.
 type tokenUsage struct {
 	Prompt     int `json:"prompt_tokens"`
 	Completion int `json:"completion_tokens"`
@@ -50,7 +51,7 @@ type streamedToken struct {
 	Hash string `json:"logits_hash"`
 
 	arrived time.Time
-	step    serverStep // zero if its event was not seen
+	step    serverStep // the step that sampled it; zero if that step's event was not seen
 }
 
 func (c *servingClient) healthy(ctx context.Context) bool {
@@ -63,7 +64,7 @@ func (c *servingClient) healthy(ctx context.Context) bool {
 	return err == nil
 }
 
-// settled reports whether our server is healthy and copies no experts.
+// settled reports whether serry's server is healthy and is not copying experts.
 func (c *servingClient) settled(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
@@ -119,7 +120,7 @@ func (c *servingClient) complete(ctx context.Context, req completionRequest) (to
 	return answer.Usage, nil
 }
 
-// stream returns the tokens of a request to our server. It calls received with the count after each one.
+// stream sends a streaming request to serry's server, and returns its tokens. After each token it calls received with the count so far.
 func (c *servingClient) stream(ctx context.Context, req completionRequest, received func(count int)) (tokens []streamedToken, err error) {
 	req.Stream, req.Trace = true, true
 	body, err := c.post(ctx, req)
@@ -152,7 +153,7 @@ func (c *servingClient) stream(ctx context.Context, req completionRequest, recei
 	return nil, errors.Join(fmt.Errorf("a stream broke off after %d of %d tokens", len(tokens), req.MaxTokens), lines.Err())
 }
 
-// promptSentences are ordinary prose, so that tokens reach experts as they do in use.
+// promptSentences are ordinary prose, so that tokens are routed to experts as in real use.
 var promptSentences = []string{
 	"The harbour town woke early, and the fishing boats were out before the bakery had opened.",
 	"A hash table finds a value in constant time on average, provided that few keys collide.",

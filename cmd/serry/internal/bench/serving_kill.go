@@ -17,8 +17,8 @@ import (
 const (
 	killWorkers     = 4
 	killStreams     = 8
-	killTokens      = 24 // of each stream
-	killAfterTokens = 4  // that every stream has before the kill
+	killTokens      = 24 // the number of tokens in each stream
+	killAfterTokens = 4  // the kill comes once every stream has this many tokens
 )
 
 // killLoad sends the same streams to a server again and again.
@@ -28,7 +28,7 @@ type killLoad struct {
 	streams int
 }
 
-// run streams all answers. It calls during, which may be nil, once every stream is decoding.
+// run sends all streams, and returns their tokens. It calls during, which may be nil, once every stream is decoding.
 func (l killLoad) run(ctx context.Context, during func(context.Context) error) ([][]streamedToken, error) {
 	streams := make([][]streamedToken, l.streams)
 	var decoding atomic.Int32
@@ -72,8 +72,8 @@ func (l killLoad) prefills(ctx context.Context) error {
 	return nil
 }
 
-// calibrate times steps without a failure. After a kill the survivors decode fewer streams, and prefill the dead rank's
-// requests beside them, so further runs have steps of those sizes.
+// calibrate records the reference tokens and the times of steps without a failure. After a kill the survivors decode fewer streams while
+// they prefill the dead rank's requests, so it also times steps of those sizes.
 func (l killLoad) calibrate(ctx context.Context) (reference [][]streamedToken, normal stepTimes, err error) {
 	normal = stepTimes{}
 	if _, err = l.run(ctx, nil); err != nil { // the first steps fault in weights and buffers

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// stepTimes holds the times between two tokens of a stream without failures, by the rows of the step.
+// stepTimes holds the times between two tokens of a stream without failures, keyed by the number of rows in the step.
 type stepTimes map[int][]time.Duration
 
 func (s stepTimes) add(streams [][]streamedToken) {
@@ -32,7 +32,7 @@ func (s stepTimes) of(rows int) time.Duration {
 	return low + (high-low)*time.Duration(rows-sizes[i-1])/time.Duration(sizes[i]-sizes[i-1])
 }
 
-// streamPause is the time between two tokens of a stream, beside a normal step of as many rows.
+// streamPause is the time between two tokens of a stream, along with the normal time of a step with as many rows.
 type streamPause struct {
 	Pause  time.Duration `json:"pause_ns"`
 	Rows   int           `json:"rows"`
@@ -52,18 +52,18 @@ func worsePause(a, b *streamPause) *streamPause {
 // servingKill is what clients saw of one kill. A pause is nil if no stream of another rank was open.
 type servingKill struct {
 	Rank           int           `json:"rank"`
-	AtKill         *streamPause  `json:"at_kill"`         // the worst, up to the first step without the dead rank
-	DuringTakeover *streamPause  `json:"during_takeover"` // the worst of the later steps, up to the end of the takeover
+	AtKill         *streamPause  `json:"at_kill"`         // the worst pause up to the first step without the dead rank
+	DuringTakeover *streamPause  `json:"during_takeover"` // the worst pause after that, up to the end of the takeover
 	TakenOver      int           `json:"streams_taken_over"`
 	Takeover       time.Duration `json:"takeover_ns"`
 	Tokens         int           `json:"tokens"`
-	Differing      int           `json:"differing_tokens"` // in their id or in any bit of their logits
+	Differing      int           `json:"differing_tokens"` // the tokens whose ID or logits differ from the run without kills
 }
 
 // analyzeKill compares the streams of a run in which rank was killed with the equally long ones of a run without kills.
 func analyzeKill(streams, reference [][]streamedToken, normal stepTimes, rank int, killed time.Time) servingKill {
 	k := servingKill{Rank: rank}
-	var others [][]streamedToken // from the last token before the kill on
+	var others [][]streamedToken // the other ranks' streams, each from its last token before the kill
 	for i, tokens := range streams {
 		for j, t := range tokens {
 			if k.Tokens++; t.ID != reference[i][j].ID || t.Hash != reference[i][j].Hash {
@@ -95,6 +95,7 @@ func analyzeKill(streams, reference [][]streamedToken, normal stepTimes, rank in
 	return k
 }
 
+// killReport is the result of all kills in the model server.
 type killReport struct {
 	Workers int           `json:"workers"`
 	Streams int           `json:"streams"`

@@ -30,7 +30,7 @@ const (
 type serverProcess struct {
 	*harness.Proc
 	echo   io.Writer // gets its stderr during await; may be nil
-	echoed int       // bytes
+	echoed int       // the bytes of its stderr that have been echoed
 }
 
 func startServerProcess(name string, cmd *exec.Cmd, echo io.Writer) (*serverProcess, error) {
@@ -45,7 +45,7 @@ func startServerProcess(name string, cmd *exec.Cmd, echo io.Writer) (*serverProc
 func (p *serverProcess) stop() {
 	p.Signal(syscall.SIGTERM)
 	_, _ = p.Wait(serverStopTimeout)
-	_ = syscall.Kill(-p.Pid(), syscall.SIGKILL) // what is left of its group
+	_ = syscall.Kill(-p.Pid(), syscall.SIGKILL) // kill any children that remain in its process group
 	_, _ = p.Wait(serverStopTimeout)
 }
 
@@ -77,27 +77,28 @@ func (p *serverProcess) await(ctx context.Context, what string, done func() bool
 	return nil
 }
 
-// serryServer is examples/moe/cmd/serve, with what its --json events have said.
+// serryServer is a running examples/moe/cmd/serve, with the state that its --json events have reported.
 type serryServer struct {
 	*serverProcess
 	workers int
 
 	mu    sync.Mutex
 	url   string
-	pids  map[int]int           // of the workers that serve, by rank
-	steps map[string]serverStep // by the logits hash of each token that a step sampled
+	pids  map[int]int           // the workers that are serving, by rank
+	steps map[string]serverStep // keyed by the logits hash of each token that a step sampled
 
 	timed     []timedStep
 	streaming bool // the latest step has left a stream open
 	repaired  time.Time
 }
 
+// serverStep is the size and the epoch of one step of the server.
 type serverStep struct {
 	rows  int
 	epoch uint64
 }
 
-// startSerry returns when all workers serve.
+// startSerry starts serry's model server, and returns when all its workers are serving.
 func startSerry(ctx context.Context, o Options, cfg ServingConfig, workers int, flags ...string) (*serryServer, error) {
 	cmd := exec.Command(cfg.Server, "--model="+cfg.Model, "--served-model-name", servedName, "--workers", strconv.Itoa(workers),
 		"--host", "127.0.0.1", "--port", "0", "--json")
@@ -112,7 +113,7 @@ func startSerry(ctx context.Context, o Options, cfg ServingConfig, workers int, 
 		s.stop()
 		return nil, s.explain(err)
 	}
-	s.echo = nil // the progress of a download was worth showing
+	s.echo = nil // its stderr was echoed only to show the progress of a download
 	return s, nil
 }
 
@@ -209,7 +210,7 @@ func (s *serryServer) attachSteps(ctx context.Context, streams [][]streamedToken
 		for _, tokens := range streams {
 			for i := range tokens {
 				step, ok := s.steps[tokens[i].Hash]
-				if !ok && i == len(tokens)-1 { // events come in order; an earlier one may have been dropped
+				if !ok && i == len(tokens)-1 { // events come in order, so wait only for the last; earlier ones may have been dropped
 					return false
 				}
 				tokens[i].step = step
@@ -229,7 +230,7 @@ func startVLLM(ctx context.Context, cfg ServingConfig, waiting func(time.Duratio
 	args := []string{"serve", cfg.Model, "--served-model-name", servedName, "--host", "127.0.0.1", "--port", port,
 		"--max-model-len", "4096", "--kv-cache-memory-bytes", strconv.Itoa(2 << 30), "--no-enable-prefix-caching"}
 	cmd := exec.Command(cfg.vllmBinary(), append(args, strings.Fields(cfg.VLLMArgs)...)...)
-	// vLLM's own choice would reserve a core for its front end. Of equal variables the last one counts, so the user's win.
+	// By default vLLM would reserve a core for its front end. The user's environment comes last, so it overrides these values.
 	cmd.Env = append([]string{"VLLM_CPU_OMP_THREADS_BIND=" + allowedCores(), "VLLM_HOST_IP=127.0.0.1", "GLOO_SOCKET_IFNAME=lo",
 		"VLLM_NO_USAGE_STATS=1", "HF_HUB_DISABLE_TELEMETRY=1"}, os.Environ()...)
 	p, err := startServerProcess("vLLM", cmd, nil)

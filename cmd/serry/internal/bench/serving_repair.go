@@ -16,7 +16,7 @@ const repairTimeout = 10 * time.Minute
 // timedStep is a step as the server reported it.
 type timedStep struct {
 	end  time.Time
-	took time.Duration // since the end of the previous step, if a stream was open then
+	took time.Duration // the time since the end of the previous step, if a stream was open then
 	rows int
 }
 
@@ -28,26 +28,27 @@ func byRows(steps []timedStep) stepTimes {
 	return times
 }
 
-// repairStep is a step during a repair, beside normal steps of as many rows.
+// repairStep is a step during a repair, along with the normal times of steps with as many rows.
 type repairStep struct {
 	Took   time.Duration `json:"step_ns"`
 	Rows   int           `json:"rows"`
-	Before time.Duration `json:"normal_before_ns"` // on all workers
-	After  time.Duration `json:"normal_after_ns"`  // on the survivors, when nothing is copied any more
+	Before time.Duration `json:"normal_before_ns"` // on all workers, before the kill
+	After  time.Duration `json:"normal_after_ns"`  // on the survivors, after the repair
 }
 
 func (s repairStep) slowdown() float64 { return float64(s.Took) / float64(s.Before) }
 
+// repairReport is the result of one kill without a replacement, after which the survivors restore the lost replicas of experts.
 type repairReport struct {
 	Workers   int           `json:"workers"`
 	Streams   int           `json:"streams"`
-	Repair    time.Duration `json:"repair_ns"` // from the kill until the server can survive another
-	Steps     []repairStep  `json:"steps"`     // all that overlap with that time
+	Repair    time.Duration `json:"repair_ns"` // the time from the kill until the server can survive another
+	Steps     []repairStep  `json:"steps"`     // all steps that overlap with that time
 	Tokens    int           `json:"tokens"`
 	Differing int           `json:"differing_tokens"`
 }
 
-// normalSteps times steps without a failure, with and without prefill beside the streams.
+// normalSteps times steps without a failure, both with and without concurrent prefills.
 func (l killLoad) normalSteps(ctx context.Context) (streams [][]streamedToken, normal stepTimes, err error) {
 	l.server.takeSteps()
 	if streams, err = l.run(ctx, nil); err != nil {

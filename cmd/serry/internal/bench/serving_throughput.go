@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
-// shortPromptWords is the length of the prompts that are answered at length.
+// shortPromptWords is the length of the prompts in the workloads that measure decoding.
 const shortPromptWords = 12
 
 // servingWorkload is a set of requests that are sent at the same time.
@@ -33,13 +33,14 @@ func (cfg *ServingConfig) workloads() []servingWorkload {
 type tokenRates struct {
 	Median       float64   `json:"tokens_per_s"`
 	Runs         []float64 `json:"runs"`
-	PromptTokens int       `json:"prompt_tokens"` // of all runs
+	PromptTokens int       `json:"prompt_tokens"` // the total over all runs
 }
 
 func (r tokenRates) String() string {
 	return fmt.Sprintf("%.1f (%.1f to %.1f)", r.Median, slices.Min(r.Runs), slices.Max(r.Runs))
 }
 
+// throughputRow compares serry's server with vLLM on one workload.
 type throughputRow struct {
 	Workload string      `json:"workload"`
 	Serry    tokenRates  `json:"serry"`

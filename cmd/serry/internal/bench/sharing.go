@@ -16,12 +16,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// SharingConfig is who shares the cores.
+// SharingConfig holds the flags of serry bench sharing.
 type SharingConfig struct {
 	Ranks  int           `json:"ranks"`
 	Late   time.Duration `json:"late_ns"` // how late one rank is
-	Loops  int           `json:"loops"`   // busy ones
-	Groups int           `json:"groups"`  // at once, a thread for each
+	Loops  int           `json:"loops"`   // the number of busy loops
+	Groups int           `json:"groups"`  // the number of concurrent groups, each with its own goroutine
 	Rounds int           `json:"rounds"`
 }
 
@@ -30,7 +30,7 @@ func SharingDefaults() SharingConfig {
 	return SharingConfig{Ranks: 2, Late: time.Second, Loops: 2, Groups: 4, Rounds: 5}
 }
 
-// Sharing measures what a waiting group takes from others, and what a group loses to busy loops and to other groups.
+// Sharing measures the CPU time of a waiting group, and how much busy loops and other groups slow a group down.
 func Sharing(ctx context.Context, o Options, cfg SharingConfig) (*Result, error) {
 	var bad checks
 	bad.ranks(cfg.Ranks, 2)
@@ -68,7 +68,7 @@ func Sharing(ctx context.Context, o Options, cfg SharingConfig) (*Result, error)
 	return res, nil
 }
 
-// waiting is the processor time of ranks that wait for a late one.
+// waiting measures the CPU time that ranks use while they wait for a late one.
 func waiting(ctx context.Context, t *team, cfg SharingConfig, res *Result) error {
 	answers, err := t.ask(ctx, "late %d", cfg.Late)
 	if err != nil {
@@ -86,7 +86,7 @@ func waiting(ctx context.Context, t *team, cfg SharingConfig, res *Result) error
 	return nil
 }
 
-// busy times a small all_reduce alone and beside busy loops, by turns.
+// busy times a small all_reduce, alternately alone and while busy loops run.
 func busy(ctx context.Context, t *team, cfg SharingConfig, res *Result) error {
 	c := Case{Op: opAllReduce, Bytes: 8, DType: "f32", Ranks: cfg.Ranks, Link: "shm"}
 	const calls = 1000
@@ -118,7 +118,7 @@ func busy(ctx context.Context, t *team, cfg SharingConfig, res *Result) error {
 	return nil
 }
 
-// groups times an all_reduce in each of several groups at once, and as many in one group.
+// groups times all_reduce calls in several concurrent groups, and the same number of calls in one group.
 func groups(ctx context.Context, t *team, cfg SharingConfig, res *Result) error {
 	const calls = 50
 	took := map[int][]time.Duration{}
@@ -143,7 +143,7 @@ func groups(ctx context.Context, t *team, cfg SharingConfig, res *Result) error 
 // sharedBytes is the length of the buffers that are reduced in several groups.
 const sharedBytes = 1 << 20
 
-// late says how much processor time this process used while the last rank was late.
+// late runs an all_reduce at which the last rank arrives late by ns, and answers with the CPU time that this process used meanwhile.
 func (p *performer) late(ns time.Duration) (string, error) {
 	if _, err := p.w.Barrier(p.ctx); err != nil {
 		return "", err
@@ -169,7 +169,7 @@ func processorTime() (time.Duration, error) {
 	return time.Duration(r.Utime.Nano() + r.Stime.Nano()), err
 }
 
-// groups runs calls in each of n groups at once.
+// groups makes the given number of all_reduce calls in each of n concurrent groups.
 func (p *performer) groups(n, calls int) (string, error) {
 	for len(p.more) < n {
 		g, err := p.w.Sub(p.ctx, nil, pg.Options{})

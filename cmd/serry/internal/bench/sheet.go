@@ -16,7 +16,7 @@ type sheet struct {
 
 func newSheet(head ...string) *sheet { return &sheet{head: head} }
 
-// add appends a line, whose cells are separated by tabs. It has one for each column.
+// add appends a line. The formatted text must have one tab-separated cell for each column.
 func (s *sheet) add(format string, a ...any) {
 	s.lines = append(s.lines, strings.Split(fmt.Sprintf(format, a...), "\t"))
 }

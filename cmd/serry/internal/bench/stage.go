@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// stage is where the ranks of all teams report, and wait for their turn.
+// stage is a crew with a Unix socket. The ranks of all teams connect to it, and get their commands through it.
 type stage struct {
 	*crew
 	teams   []*team
@@ -18,7 +18,7 @@ type stage struct {
 	arrived chan arrival
 }
 
-// arrival is a rank that has reported.
+// arrival is a rank that has connected to the stage and identified itself.
 type arrival struct {
 	team string
 	rank int
@@ -62,10 +62,10 @@ func (s *stage) greet(conn net.Conn) {
 	_ = conn.Close()
 }
 
-// path is where ranks connect.
+// path returns the path of the socket to which ranks connect.
 func (s *stage) path() string { return s.l.Addr().String() }
 
-// enlist expects a team of n ranks from processes that were started for it.
+// enlist registers a team of n ranks, which the given processes will connect.
 func (s *stage) enlist(name string, n int, procs []*proc) *team {
 	t := &team{name: name, ranks: make([]*orders, n), procs: procs, hosts: s.hosts}
 	s.teams = append(s.teams, t)
@@ -74,7 +74,7 @@ func (s *stage) enlist(name string, n int, procs []*proc) *team {
 
 func (t *team) complete() bool { return !slices.Contains(t.ranks, nil) }
 
-// report waits, at most d, until all ranks have. Those of whom some do not are out, and say why.
+// report waits for at most d until the ranks of all teams have connected. A team with missing ranks gets the reason in its field out.
 func (s *stage) report(d time.Duration) error {
 	late := time.After(d)
 	for {
@@ -106,10 +106,11 @@ func (s *stage) report(d time.Duration) error {
 	}
 }
 
-// lastLines is the end of what a process said, where the reason mostly is.
+// lastLines returns the end of a process's output, which usually holds the reason for its failure.
 func lastLines(s string) string { return strings.TrimSpace(s[max(0, len(s)-600):]) }
 
-// close has all ranks end by themselves, if they do: launchers and libraries leave things behind when they are killed.
+// close disconnects the ranks, and gives them time to exit before it kills them. Launchers and libraries leave files behind when they are
+// killed.
 func (s *stage) close() {
 	defer s.crew.close()
 	_ = s.l.Close()
@@ -117,7 +118,7 @@ func (s *stage) close() {
 		t.hangUp()
 	}
 	patience := 5 * time.Second
-	if s.ctx.Err() != nil { // who wants to end it does not wait for a turn
+	if s.ctx.Err() != nil { // after an interrupt, do not wait for the current turn to end
 		patience = 0
 	}
 	late := time.AfterFunc(patience, func() {

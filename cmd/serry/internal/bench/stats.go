@@ -9,19 +9,19 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// times is a histogram of durations, from 1 ns to 100 s with three digits.
+// times is a histogram of durations from 1 ns to 100 s, with three significant digits.
 type times struct{ h *hdrhistogram.Histogram }
 
 func newTimes() times { return times{hdrhistogram.New(1, int64(100*time.Second), 3)} }
 
-// add records one; what is out of range counts as its end.
+// add records a duration in nanoseconds, clamped to the histogram's range.
 func (t times) add(ns int64) {
 	_ = t.h.RecordValue(min(max(ns, 1), int64(100*time.Second)))
 }
 
 func (t times) merge(from times) { t.h.Merge(from.h) }
 
-// text is how a rank hands its histogram over, in one word.
+// text encodes the histogram as one word, which a rank can print for its parent. timesOf decodes it.
 func (t times) text() (string, error) {
 	b, err := t.h.Encode(hdrhistogram.V2CompressedEncodingCookieBase)
 	return base64.RawStdEncoding.EncodeToString(b), err
@@ -36,7 +36,7 @@ func timesOf(text string) (times, error) {
 	return times{h}, err
 }
 
-// summary is one row of a table.
+// summary returns the histogram's statistics as a Row.
 func (t times) summary(name string) Row {
 	return Row{
 		Name: name, Count: t.h.TotalCount(), Min: time.Duration(t.h.Min()), P50: time.Duration(t.h.ValueAtQuantile(50)),
@@ -44,7 +44,7 @@ func (t times) summary(name string) Row {
 	}
 }
 
-// short writes a duration with three digits and its unit.
+// short formats a duration with three significant digits and a unit.
 func short(d time.Duration) string {
 	v, unit := float64(d), "ns"
 	switch {

@@ -18,14 +18,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The places of a step in which a rank can be told to die.
+// The phases of a step in which a rank can be told to die.
 const (
 	phaseEP       = "ep"       // in dispatch or combine
 	phaseWorld    = "world"    // in the all_reduce or all_gather after it
-	phaseBoundary = "boundary" // before both
+	phaseBoundary = "boundary" // in the Boundary that starts the step
 )
 
-// order is what the crew tells a rank: "die PHASE POINT NTH".
+// order is a parsed command "die PHASE POINT NTH" from the parent. tries counts the steps that did not reach the point.
 type order struct {
 	phase, point string
 	nth          int
@@ -38,25 +38,25 @@ type stepper struct {
 	w     *pg.World
 	l     *layer
 	step  int
-	last  uint64 // epoch of the last step
-	grave []byte // where the time of death goes; a file that outlives us
+	last  uint64 // the epoch of the last step
+	grave []byte // a mapped file that receives the time of death, and outlives the process
 	dies  atomic.Pointer[order]
 	wrong int
-	at    atomic.Int64 // step
+	at    atomic.Int64 // a copy of step for the goroutine that answers "state"
 	where atomic.Pointer[string]
 
 	mine, sum []int64
 	each, in1 []int64
 }
 
-// steps is a rank of Failover and Join: in a loop a Boundary, a step of experts, and an all_reduce or, in odd steps, an
-// all_gather in the world. It checks what comes out, and says:
+// steps is the program that each rank of Failover and Join runs. Each step is a Boundary, an ep.Step, and an all_reduce in the world, or
+// an all_gather in odd steps. It checks the results, and prints these lines:
 //
-//	ready                            it is a member and begins
-//	entered JOIN OPEN STEP           a replacement has completed its first step: nanoseconds of each part
-//	epoch E SEQ STEP NS A,B,C        the first step whose world operation ran in epoch E: when it was complete, and the set
-//	lost E NS A,B why                an event of the world: the view of epoch E, installed at that time, is without A and B
-//	armed, missed                    an order to die has been prepared; its point was not passed in many steps
+//	ready                            the rank has joined, and begins its steps
+//	entered JOIN OPEN STEP           a replacement has completed its first step; the parts took these nanoseconds
+//	epoch E SEQ STEP NS A,B,C        the first step in epoch E was complete at time NS, with the ranks A, B and C
+//	lost E NS A,B why                the view of epoch E, installed at time NS, has lost the ranks A and B
+//	armed, missed                    an order to die is ready; its fault point was not reached in 200 steps
 //	violation ...
 //	state: ...                       the answer to "state"
 func (r *rank) steps() error {
@@ -98,7 +98,7 @@ func (r *rank) steps() error {
 	}
 }
 
-// one is one step. A newcomer stands in the Boundary of its first already.
+// one runs one step. fresh is true for a replacement's first step, whose Boundary it has passed by joining.
 func (s *stepper) one(fresh bool) error {
 	ctx := s.ctx
 	s.in("boundary")
@@ -165,7 +165,7 @@ func (s *stepper) gather() error {
 	return nil
 }
 
-// complete is called right after the last operation of a step.
+// complete reports the first step of each epoch to the parent. It is called right after the last operation of a step.
 func (s *stepper) complete(res pg.Result) {
 	if res.Epoch == s.last {
 		return
@@ -175,7 +175,7 @@ func (s *stepper) complete(res pg.Result) {
 	s.say("epoch %d %d %d %d %s", res.Epoch, res.Seq, s.step, now, list(res.Active.Slots()))
 }
 
-// news passes on what the world has said since.
+// news reports to the parent the losses of ranks that the world has announced since the last call.
 func (s *stepper) news() {
 	for {
 		select {
@@ -196,7 +196,7 @@ func (s *stepper) violation(format string, a ...any) {
 	}
 }
 
-// factor is by how much an expert scales: no two alike.
+// factor returns the number by which an expert multiplies its input. Each expert has a different one.
 func factor(e int32) float32 { return 1 + float32(e)/8 }
 
 func (s *stepper) compute(h ep.Handle, y []float32) error {
@@ -211,7 +211,7 @@ func (s *stepper) compute(h ep.Handle, y []float32) error {
 	return nil
 }
 
-// dig maps the file for the time of our death, so that nothing but a store lies between the clock and the kill.
+// dig maps the file that receives the time of death, so that only a memory store lies between reading the clock and the kill.
 func (s *stepper) dig() error {
 	if s.Grave == "" {
 		return nil
@@ -226,7 +226,7 @@ func (s *stepper) dig() error {
 	}
 	s.grave, err = unix.Mmap(int(f.Fd()), 0, 8, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err == nil {
-		s.grave[0] = 0 // the page is there
+		s.grave[0] = 0 // fault in the page now
 	}
 	return err
 }
@@ -252,7 +252,7 @@ func (s *stepper) in(place string) {
 	s.where.Store(&place)
 }
 
-// obey prepares orders to die, and answers "state".
+// obey reads the parent's commands: it prepares each order to die, and answers "state".
 func (s *stepper) obey() {
 	for line := range s.told {
 		if line == "state" {
@@ -273,7 +273,7 @@ func (s *stepper) obey() {
 	}
 }
 
-// arm arms the point of an order, if there is one for this phase, until the function that it returns is called.
+// arm arms the fault point of the pending order, if that is for this phase. The caller must call disarm at the end of the phase.
 func (s *stepper) arm(phase string) (disarm func()) {
 	o := s.dies.Load()
 	if o == nil || o.phase != phase {

@@ -18,16 +18,16 @@ import (
 // StoreConfig holds the flags of serry bench store.
 type StoreConfig struct {
 	Parts          []string
-	Bytes          int64 // of the large object
-	Pool           int64 // bytes of memory in the parts own and other
+	Bytes          int64 // the size of the large object
+	Pool           int64 // the pool's memory in the parts "own" and "other"
 	Rounds         int
 	Turn           time.Duration
-	Objects        []int // of the part scale
+	Objects        []int // the numbers of objects in the part "scale"
 	RestartObjects int
 	DiskBytes      int64
 	DiskDir        string
-	Python         string // has serry-mooncake
-	Mooncake       string // has Mooncake's own store
+	Python         string // a Python with serry-mooncake
+	Mooncake       string // a Python with Mooncake's own store
 }
 
 var storeParts = []string{"own", "other", "master", "scale", "restart", "disk"}
@@ -81,13 +81,14 @@ type StoreRow struct {
 	Who   string  `json:"who"`
 	Value float64 `json:"value"`
 	Unit  string  `json:"unit"`
-	Bytes int     `json:"bytes,omitempty"` // that are moved in the time
+	Bytes int     `json:"bytes,omitempty"` // the bytes that are moved in the time Value
 	Ratio float64 `json:"ratio,omitempty"`
 	Of    string  `json:"ratio_of,omitempty"` // what the ratio compares
 }
 
 const nanoseconds = "ns"
 
+// storeTable is the result table of Store.
 type storeTable []StoreRow
 
 func (rows storeTable) print(w io.Writer) {
@@ -110,7 +111,7 @@ type storeRun struct {
 	o      Options
 	result *Result
 	rows   storeTable
-	kinds  []storeKind // serry's first
+	kinds  []storeKind // the contestants, with serry's first
 	part   string
 }
 

@@ -11,9 +11,9 @@ import (
 // storeCase is one kind of call to the store.
 type storeCase struct {
 	batchShape
-	calls int           // at least; each has its own keys
-	pause time.Duration // before each call
-	note  string        // if it has one, the case makes no more calls than that
+	calls int           // the minimum number of calls; each has its own keys
+	pause time.Duration // how long to sleep before each call
+	note  string        // added to the name; a case with a note makes exactly that many calls
 }
 
 func (c storeCase) String() string {
@@ -32,7 +32,7 @@ func (c storeCase) moves() bool {
 	return c.puts() || strings.HasPrefix(c.Op, "get") || c.Op == "upsert"
 }
 
-// storeCases returns what a new pool runs, in order. The first two fill it twice over, so the other puts find it full.
+// storeCases returns the cases to run on a new pool, in order. The first two fill it twice over, so the other puts find it full.
 func storeCases(pool int64, large int) []storeCase {
 	const block, page, small = 2 << 20, 64 << 10, 4 << 10
 	blocks := int(min(64, pool/16/block))
@@ -45,7 +45,7 @@ func storeCases(pool int64, large int) []storeCase {
 		c := storeCase{batchShape: batchShape{op, entries, size}, calls: leastCalls, pause: pause}
 		if pause > 0 {
 			c.calls = 15
-		} else if !c.puts() { // so many values that they are not in the processor's caches
+		} else if !c.puts() { // enough values that they are not in the CPU's caches
 			c.calls = max(1, min(int(pool/4)/(entries*size), 4096/entries))
 		}
 		cases = append(cases, c)
@@ -115,7 +115,8 @@ func (s *storeRun) runAll(kind storeKind, cases []storeCase, times [][]float64) 
 	if err := p.start(s.Pool, s.part == "own", 2*half); err != nil {
 		return err
 	}
-	// A virtual machine's host takes free pages back, and their next fault costs ten times as much. This makes it less a matter of luck.
+	// A hypervisor takes free pages back, and their next fault then costs ten times as much. Touch and free as much memory as the pool will
+	// use, so that the times depend less on that.
 	pages, err := touchedMemory(int(s.Pool), false)
 	if err != nil {
 		return err
@@ -131,7 +132,7 @@ func (s *storeRun) runAll(kind storeKind, cases []storeCase, times [][]float64) 
 	return nil
 }
 
-// calls is the parts own and other.
+// calls runs the part "own" or "other", whichever s.part names.
 func (s *storeRun) calls() error {
 	cases := storeCases(s.Pool, int(s.Bytes))
 	times := make([][][]float64, len(s.kinds)) // by contestant, case and round

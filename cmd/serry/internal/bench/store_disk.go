@@ -22,7 +22,7 @@ import (
 
 const (
 	diskObject = 1 << 20
-	diskBatch  = 32 // objects in a call, and fio's jobs
+	diskBatch  = 32 // the number of objects in a call, and of fio's jobs
 )
 
 // diskBench writes objects through memory to a disk, and reads them from the disk.
@@ -30,7 +30,7 @@ type diskBench struct {
 	ctx     context.Context
 	client  *store.Client
 	objects int
-	source  []byte // of one batch
+	source  []byte // the values of one batch
 	dest    []byte
 }
 
@@ -165,7 +165,7 @@ func (d *diskBench) round(r *Result, memory []byte) (written, read time.Duration
 	return written, read, err
 }
 
-// await waits until no segment is pending.
+// await waits until pending is false for every segment of the pool.
 func (d *diskBench) await(what string, pending func(info.Segment) bool) error {
 	for end := time.Now().Add(workerPatience); time.Now().Before(end); time.Sleep(2 * time.Millisecond) {
 		if pool, err := d.client.Status(d.ctx); err != nil || !slices.ContainsFunc(pool.Segments, pending) {

@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/store"
 )
 
-// master loads a master on one core from this process, which also holds the memory.
+// master measures the throughput of a master that runs on one core. This process makes the calls, and holds the pool's memory.
 func (s *storeRun) master() error {
 	const callers, batch = 4, 128
 	p := s.newPool(goStore)
@@ -83,7 +83,7 @@ func (s *storeRun) master() error {
 	return nil
 }
 
-// serry returns the contestant that stands for serry where one is enough: the Python one, if it is there.
+// serry returns serry's contestant for the parts that run only one: the Python one if it is installed, and otherwise the Go one.
 func (s *storeRun) serry() storeKind {
 	if len(s.kinds) > 1 && s.kinds[1].name != mooncakeName {
 		return s.kinds[1]

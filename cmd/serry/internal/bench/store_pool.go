@@ -23,8 +23,8 @@ const mooncakeName = "Mooncake"
 // storeKind says how to start the processes of one contestant.
 type storeKind struct {
 	name   string
-	python string // empty: Go
-	master string // Mooncake's program; empty: serry's master
+	python string // the Python to run, or empty for the Go worker
+	master string // the path of Mooncake's master, or empty for serry's
 }
 
 var goStore = storeKind{name: "serry, Go"}
@@ -35,8 +35,8 @@ type storePool struct {
 	o       Options
 	ctx     context.Context
 	cancel  context.CancelFunc
-	oneCore bool   // for the master
-	dir     string // of its state
+	oneCore bool   // confine the master to one core
+	dir     string // the master's state directory
 	addr    string
 	master  *harness.Proc
 	client  *worker
@@ -50,7 +50,8 @@ func (s *storeRun) newPool(kind storeKind) *storePool {
 	return p
 }
 
-// start starts the master, and a client with a buffer. The pool's memory is in the client's process or in another.
+// start starts the master, and a client with a buffer of the given size. The pool's memory is in the client's process if own is set, and
+// otherwise in another.
 func (p *storePool) start(memory int64, own bool, buffer int) (err error) {
 	if err := p.startMaster(); err != nil {
 		return err
@@ -105,7 +106,7 @@ func (p *storePool) startMaster() error {
 	return err
 }
 
-// startMooncakeMaster chooses the ports, because that master cannot report one.
+// startMooncakeMaster starts Mooncake's master. It picks free ports itself, because that master cannot report the ones it gets.
 func (p *storePool) startMooncakeMaster() error {
 	var listeners [2]net.Listener
 	var ports [2]int
@@ -157,7 +158,7 @@ func (p *storePool) close() {
 	p.procs = nil
 }
 
-// order gives the client an order, and returns the numbers of its answer. A wrong value is a violation.
+// order sends the client a command, and returns the times in its answer. It records a violation if the client has read a wrong value.
 func (p *storePool) order(r *Result, format string, a ...any) ([]time.Duration, error) {
 	if err := p.client.Tell(format, a...); err != nil {
 		return nil, err
@@ -178,7 +179,7 @@ func (p *storePool) order(r *Result, format string, a ...any) ([]time.Duration, 
 	return times, nil
 }
 
-// fill puts so many small objects, in orders that each take far less than a worker's patience.
+// fill puts the given number of small objects. It splits the work, so that each command ends well within the worker's timeout.
 func (p *storePool) fill(r *Result, objects int) error {
 	for first := 0; first < objects; first += 50_000 {
 		if _, err := p.order(r, "fill %d %d", first, min(50_000, objects-first)); err != nil {

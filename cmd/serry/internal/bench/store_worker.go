@@ -15,12 +15,12 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// A worker of serry bench store contributes memory, registers one buffer, and prints "ready". It answers each order with "done right" or
-// "done wrong", by whether the values that it read were those that it put, and ends if a call fails.
+// A worker of serry bench store contributes memory, registers one buffer, and prints "ready". It answers each command with "done right" if
+// the values that it read were those that it put, and otherwise with "done wrong". It exits if a call fails.
 //
-//	run OP ENTRIES SIZE CALLS NANOSECONDS PAUSE  also returns the times of so many calls, and of more until the time is over
+//	run OP ENTRIES SIZE CALLS NANOSECONDS PAUSE  makes at least CALLS calls, for at least NANOSECONDS, and appends their times
 //	fill FIRST COUNT                             puts small objects
-//	check FIRST COUNT                            gets them, and asks again for up to a minute for those that it does not get
+//	check FIRST COUNT                            gets them, and retries failed batches for up to a minute
 //
 // OP is put, whose calls all have new keys; or get, exists, miss, upsert or remove, which go through CALLS batches of keys that were put
 // before, untimed. A put or get may end in -bytes, for memory that is not registered, or in -parts, for 4 buffers for each value.
@@ -101,7 +101,7 @@ func (r *rank) store() error {
 		if _, notRun := fmt.Sscanf(line, "run %s %d %d %d %d %d", &c.Op, &c.Entries, &c.Size, &c.calls, &duration, &c.pause); notRun == nil {
 			times, err = w.run(c, duration)
 		} else if _, unknown := fmt.Sscan(line, &order, &first, &count); unknown != nil {
-			return nil // Any other line ends the worker in order, which completes its profile.
+			return nil // any other line ends the worker cleanly, which completes its profile
 		} else {
 			err = w.small(order == "fill", first, count)
 		}
@@ -127,7 +127,7 @@ func (w *storeWorker) newItems(c storeCase) []store.Item {
 	return items
 }
 
-// lay gives the items consecutive values in memory, each in so many buffers.
+// lay points the items' buffers at consecutive values of size bytes in memory, and splits each value into parts buffers.
 func lay(items []store.Item, memory []byte, size, parts int) []store.Item {
 	for i := range items {
 		items[i].Buffers = slices.Collect(slices.Chunk(memory[i*size:][:size], max(1, size/parts)))

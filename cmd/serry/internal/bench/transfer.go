@@ -18,13 +18,13 @@ import (
 // TransferConfig holds the flags of serry bench transfer.
 type TransferConfig struct {
 	Parts    []string
-	Bytes    int64 // of the large transfer
+	Bytes    int64 // the size of the large transfer
 	Rounds   int
 	Turn     time.Duration
-	Rate     string   // of each network path
-	Python   string   // has serry-mooncake
-	Mooncake string   // has Mooncake's own engine
-	Devices  []string // of the initiator and the target in the part rdma
+	Rate     string   // the speed of each network path
+	Python   string   // a Python with serry-mooncake
+	Mooncake string   // a Python with Mooncake's own engine
+	Devices  []string // the RDMA devices of the initiator and the target in the part "rdma"
 }
 
 var transferParts = []string{"host", "tcp", "batch", "paths", "rdma"}
@@ -67,11 +67,12 @@ type TransferRow struct {
 	batchShape
 	Who    string        `json:"who"`
 	P50    time.Duration `json:"p50_ns"`
-	Memory int64         `json:"peak_memory_bytes,omitempty"` // growth in both processes
+	Memory int64         `json:"peak_memory_bytes,omitempty"` // the growth of both processes' peak memory
 	Ratio  float64       `json:"ratio,omitempty"`
 	Of     string        `json:"ratio_of,omitempty"` // what the ratio compares
 }
 
+// transferTable is the result table of Transfer.
 type transferTable []TransferRow
 
 func (rows transferTable) print(w io.Writer) {
@@ -145,7 +146,7 @@ func (t *transferRun) ours(links string) []engineKind {
 	return kinds
 }
 
-// compare lets the contestants take turns. The last one is the baseline, if it is named so.
+// compare times the contestants in turns, and adds their rows. If the last one is named baseline, the others get a ratio to it.
 func (t *transferRun) compare(part string, kinds []engineKind, baseline string, shapes ...batchShape) error {
 	bytes := 0
 	for _, c := range shapes {
@@ -217,8 +218,8 @@ func (t *transferRun) tcp() error {
 		batchShape{"write", 1, 4 << 10}, batchShape{"write", 256, 64 << 10})
 }
 
-// batch measures the growth of the peak memory over that of a pair that has moved the same bytes in one entry. It includes
-// the caller's own list of entries.
+// batch measures the time and the memory of batches with many entries. The memory is the growth of the peak after the pair has moved the
+// same bytes in one entry, and includes the caller's own list of entries.
 func (t *transferRun) batch() error {
 	const entryBytes = 256
 	for _, kind := range append(t.ours("auto"), t.ours("tcp")...) {
@@ -266,7 +267,7 @@ func (t *transferRun) paths() error {
 		t.result.note("skipped the part paths: %v", err)
 		return nil
 	}
-	s := batchShape{"write", 1, int(min(rate/8/4, 1<<30))} // a quarter of a second on one path
+	s := batchShape{"write", 1, int(min(rate/8/4, 1<<30))} // takes a quarter of a second on one path
 	var rows [2]TransferRow
 	var places [2]placement
 	var p *enginePair
@@ -304,8 +305,8 @@ func (t *transferRun) paths() error {
 	return err
 }
 
-// recovery returns how long after the cut the first of three batches in a row began that each took at most full. The batches ran
-// back to back from time 0. If there are no such three, it returns the rest of the run.
+// recovery returns the time from the cut until full speed, which is the start of three consecutive batches that each took at most full. The
+// batches ran back to back from time 0. If full speed never returned, it returns the rest of the run.
 func recovery(times []time.Duration, cut, full time.Duration) time.Duration {
 	var begun time.Duration
 	for i, d := range times {

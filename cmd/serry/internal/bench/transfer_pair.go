@@ -18,14 +18,14 @@ import (
 //go:embed peers/transfer.py
 var pythonWorker string
 
-// workerPatience is how long a worker may take for one order.
+// workerPatience is how long a worker may take for one command.
 const workerPatience = 2 * time.Minute
 
-// worker is a process that follows the orders of transfer_worker.go.
+// worker is a child process that answers line-based commands, such as those described in transfer_worker.go.
 type worker struct {
 	*harness.Proc
 	addr string
-	read int // lines
+	read int // the number of its output lines that next has consumed
 }
 
 // next waits for the next line that begins with word, and returns its other words.
@@ -52,7 +52,7 @@ func (w *worker) checksum(order string, s batchShape) (string, error) {
 // engineKind says how to start the workers of one contestant.
 type engineKind struct {
 	name      string
-	python    string // empty: Go
+	python    string // the Python to run, or empty for the Go worker
 	links     string
 	allocated bool // the engine allocates the memory
 }

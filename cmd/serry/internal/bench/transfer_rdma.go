@@ -18,7 +18,7 @@ import (
 
 const perftest = "ib_read_bw"
 
-// rdmaPort is where a worker of the part rdma runs.
+// rdmaPort is the port that a worker uses in the part "rdma".
 type rdmaPort struct {
 	device string
 	number int
@@ -37,7 +37,7 @@ func findPort(device string) (rdmaPort, error) {
 
 func (p rdmaPort) String() string { return fmt.Sprintf("%s:%d", p.device, p.number) }
 
-// rdma lets batches of 1 MiB reads take turns with ib_read_bw, on the same ports and with as many reads outstanding.
+// rdma compares batches of 1 MiB reads with ib_read_bw. They take turns on the same ports, with the same number of reads outstanding.
 func (t *transferRun) rdma() error {
 	names := append(slices.Clone(t.Devices), "")
 	var ports [2]rdmaPort
@@ -89,7 +89,7 @@ func (t *transferRun) rdma() error {
 	return nil
 }
 
-// readBandwidth runs ib_read_bw for so many reads, and returns its average in bytes per second.
+// readBandwidth runs ib_read_bw for the given number of reads, and returns its average in bytes per second.
 func readBandwidth(ctx context.Context, ports [2]rdmaPort, s batchShape, reads int) (float64, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

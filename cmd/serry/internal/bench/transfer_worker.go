@@ -38,7 +38,8 @@ func (s batchShape) String() string {
 
 func (s batchShape) span() int { return (2*s.Entries - 1) * s.Size }
 
-// touchedMemory returns memory like the Python worker's: outside the Go heap, and without page faults to come.
+// touchedMemory returns memory outside the Go heap whose pages are already faulted in, like the Python worker's. If allocated is set, the
+// transfer engine allocates it.
 func touchedMemory(size int, allocated bool) (b []byte, err error) {
 	if allocated {
 		b, err = transfer.Alloc(size)
@@ -51,7 +52,7 @@ func touchedMemory(size int, allocated bool) (b []byte, err error) {
 	return b, err
 }
 
-// transfer is the Go worker.
+// transfer is the program of the Go worker.
 func (r *rank) transfer() error {
 	memory, err := touchedMemory(r.Bytes, r.Allocated)
 	if err != nil {
@@ -77,7 +78,7 @@ func (r *rank) transfer() error {
 			continue
 		}
 		if _, err := fmt.Sscan(line, &order, &s.Entries, &s.Size); err != nil {
-			return nil // any other line ends the worker in order, which completes its profile
+			return nil // any other line ends the worker cleanly, which completes its profile
 		}
 		if order == "fill" {
 			n, _ := rand.Read(memory[:min(4099, s.span())])

@@ -16,7 +16,7 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// Operations that are timed, in the order of tables.
+// The operations that are timed, in the order in which tables list them.
 const (
 	opAllReduce     = "all_reduce"
 	opAllGather     = "all_gather"
@@ -25,7 +25,7 @@ const (
 	opAllToAll      = "all_to_all"
 	opBarrier       = "barrier"
 	opSend          = "send"   // from rank 0 to rank 1
-	opMemcpy        = "memcpy" // within each rank, all at once: a limit, not an operation
+	opMemcpy        = "memcpy" // a local copy on all ranks at once, as a lower bound for the others
 )
 
 var collectiveOps = []string{opAllReduce, opAllGather, opReduceScatter, opBroadcast, opAllToAll, opBarrier}
@@ -33,13 +33,13 @@ var collectiveOps = []string{opAllReduce, opAllGather, opReduceScatter, opBroadc
 // A Case is one operation to time.
 type Case struct {
 	Op string `json:"op"`
-	// Bytes is the length of the longer one of a rank's two buffers, as nccl-tests count: of what all_gather gives and of what
-	// reduce_scatter takes. 0 for a barrier.
+	// Bytes is the size of the larger of a rank's two buffers, as in nccl-tests: the output of all_gather, and the input of reduce_scatter.
+	// It is 0 for a barrier.
 	Bytes int64  `json:"bytes"`
 	DType string `json:"dtype"`
 	Ranks int    `json:"ranks"`
-	Link  string `json:"link"` // shm, tcp
-	// InPlace: both buffers are the same memory, or one is the rank's part of the other.
+	Link  string `json:"link"` // shm, tcp or rdma
+	// InPlace is true if both buffers are the same memory, or the smaller one is the rank's part of the larger.
 	InPlace bool `json:"in_place"`
 }
 
@@ -51,7 +51,7 @@ func (c Case) String() string {
 	return s
 }
 
-// length is Bytes, or a little more where that cannot be divided among the ranks.
+// length returns Bytes, rounded up to whole elements, and where necessary to equal parts for all ranks.
 func (c Case) length() int64 {
 	if c.Op == opBarrier {
 		return 0
@@ -70,25 +70,25 @@ func elementSize(dtype string) int {
 	return 4
 }
 
-// page is where buffers begin.
+// page is the alignment of buffers.
 const page = 4096
 
-// room is what a set of buffers takes in a rank's memory: two, though in place one is used.
+// room returns the bytes that one set of buffers takes in a rank's memory. A set has room for two buffers, even if the case is in place.
 func (c Case) room() int64 { return (c.length() + page - 1) / page * page * 2 }
 
-// large is from where on it matters whether a buffer is in the cache.
+// large is the size from which it matters whether a buffer is in the cache.
 const large = 1 << 20
 
-// used is how much of a set a rank reads and writes, at least.
+// used returns a lower bound on the bytes of a set that a rank reads and writes.
 func (c Case) used() int64 {
-	if c.InPlace || c.Op == opAllGather || c.Op == opReduceScatter { // the shorter buffer counts for nothing
+	if c.InPlace || c.Op == opAllGather || c.Op == opReduceScatter { // the smaller buffer is ignored
 		return c.length()
 	}
 	return 2 * c.length()
 }
 
-// sets is how many sets of buffers the ranks use by turns: from 1 MiB on those of all ranks together are at least four times as
-// large as the last-level cache, so that none is there when its turn comes again.
+// sets returns how many sets of buffers the ranks rotate through. From 1 MiB on, the sets of all ranks together are at least four times as
+// large as the last-level cache, so that a set has left the cache before it is used again.
 func (c Case) sets(cache int64) int64 {
 	if c.Bytes < large {
 		return 1
@@ -97,21 +97,21 @@ func (c Case) sets(cache int64) int64 {
 	return max(2, (4*cache+all-1)/all)
 }
 
-// lastLevelCache is the bytes of all that the host has.
+// lastLevelCache returns the total size of the host's last-level caches.
 func lastLevelCache() int64 {
 	_, all := host.Topology().LLCBytes()
 	return all
 }
 
-// A reading is what the clock said when a rank entered a call and when it returned.
+// reading holds the clock's values when a rank entered a call and when it returned.
 type reading struct{ entered, left int64 }
 
-// suits says whether a team is to run the case.
+// suits reports whether a team should run the case.
 func (c Case) suits(t *team) bool {
 	switch {
 	case c.DType == "bf16":
 		return t.name == teamGo
-	case c.Op == opMemcpy: // Go's and the C library's
+	case c.Op == opMemcpy: // Go's copy and the C library's memcpy
 		return t.name == teamGo || t.name == peerC
 	case slices.Contains(sockets, t.name):
 		return c.Op == opSend
@@ -123,9 +123,11 @@ func (c Case) suits(t *team) bool {
 	return true
 }
 
-// durations is the one definition of time in these measurements: a call takes from when the last rank has entered it until the last
-// one has returned, on the clock that all processes of a host share. readings are those of each rank. inARow is the time of a call if
-// all are taken for one, from the first entry of any rank: where ranks share cores, some are far before the last one begins.
+// durations computes the times of calls from each rank's readings. It defines time for all libraries: a call lasts from when the last rank
+// enters it until the last rank returns, on the clock that all processes of a host share.
+//
+// inARow is the time of the whole sequence divided by the number of calls. It counts from the first entry of any rank, because ranks that
+// share cores can be far ahead before the last one begins.
 func durations(readings [][]reading) (took []time.Duration, inARow time.Duration, err error) {
 	all := slices.Clone(readings[0])
 	first := all[0].entered
@@ -144,31 +146,31 @@ func durations(readings [][]reading) (took []time.Duration, inARow time.Duration
 	return took, time.Duration(all[len(all)-1].left-first) / time.Duration(len(all)), nil
 }
 
-// team is the ranks of one library, which wait for orders: rank.h has the words.
+// team is the ranks of one library, which wait for commands. peers/rank.h describes the protocol.
 type team struct {
 	name  string
-	ranks []*orders // by rank
-	procs []*proc   // that were started for it: one for each rank, or a launcher
+	ranks []*orders // the connection to each rank; nil until it has connected
+	procs []*proc   // its processes: one for each rank, or one launcher
 	hosts []*harness.Host
-	spent time.Duration // on its turns
-	out   error         // why it plays no more
+	spent time.Duration // the total time of its turns
+	out   error         // why it was retired, or nil while it takes part
 }
 
-// orders is the connection to a rank.
+// orders is the connection on which a rank gets its commands.
 type orders struct {
 	net.Conn
 	in *bufio.Reader
 }
 
-// errNone: the library has no such operation.
+// errNone means that a library does not have the operation.
 var errNone = errors.New("no such operation")
 
-// wrongError is a result that is not what the ranks gave.
+// wrongError reports that an operation has returned a wrong result.
 type wrongError struct{ what string }
 
 func (e *wrongError) Error() string { return "bench: wrong result: " + e.what }
 
-// ask has all ranks do the same, and returns what each answers.
+// ask sends the same command to all ranks, and returns their answers without the first word.
 func (t *team) ask(ctx context.Context, format string, a ...any) ([]string, error) {
 	stop := context.AfterFunc(ctx, t.hangUp)
 	defer stop()
@@ -199,7 +201,7 @@ func (t *team) ask(ctx context.Context, format string, a ...any) ([]string, erro
 	return answers, bad
 }
 
-// lost is the error when a rank answers no more.
+// lost returns the error for a rank that has stopped answering, with the stderr of the team's processes.
 func (t *team) lost(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
@@ -215,21 +217,21 @@ func (t *team) lost(ctx context.Context, err error) error {
 
 func (t *team) hangUp() {
 	for _, r := range t.ranks {
-		if r != nil { // it has not come
+		if r != nil { // nil for a rank that never connected
 			_ = r.Close()
 		}
 	}
 }
 
-// A loop is the calls of one turn.
+// loop describes the calls of one turn.
 type loop struct {
 	sets        int64
-	warm, calls int  // not timed, and timed
-	apart       bool // a barrier lies before each call; else before the first one
-	check       bool // one more call follows, with other values, whose result is checked
+	warm, calls int  // the numbers of untimed and of timed calls
+	apart       bool // run a barrier before every call, and not only before the first timed one
+	check       bool // make one more call with new values, and verify its result
 }
 
-// turn has the team run a case and returns what each call took, and all as a whole.
+// turn makes the team run a case. It returns the time of each call, and the average over the whole sequence (see durations).
 func (t *team) turn(ctx context.Context, c Case, l loop) (took []time.Duration, inARow time.Duration, err error) {
 	number, begin := map[bool]int{true: 1}, time.Now()
 	answers, err := t.ask(ctx, "turn %s %s %d %d %d %d %d %d %d", c.Op, c.DType, number[c.InPlace], c.length(), l.sets, l.warm, l.calls, number[l.apart], number[l.check])
@@ -240,7 +242,7 @@ func (t *team) turn(ctx context.Context, c Case, l loop) (took []time.Duration, 
 	return t.times(answers, l.calls)
 }
 
-// times is what calls took by the readings of all ranks.
+// times parses the clock readings in the ranks' answers, and passes them to durations.
 func (t *team) times(answers []string, calls int) (took []time.Duration, inARow time.Duration, err error) {
 	readings := make([][]reading, len(answers))
 	for i, a := range answers {
@@ -260,7 +262,7 @@ func (t *team) times(answers []string, calls int) (took []time.Duration, inARow 
 	return durations(readings)
 }
 
-// survive ends the last rank with SIGKILL, and has the others run an all_reduce in the same group.
+// survive kills the last rank with SIGKILL, and checks that the others can still run an all_reduce in the same group.
 func (t *team) survive(ctx context.Context) error {
 	last := len(t.ranks) - 1
 	t.procs[last].kill()
@@ -271,7 +273,8 @@ func (t *team) survive(ctx context.Context) error {
 	return err
 }
 
-// retire takes a team out, unless it only lacks an operation. Ranks that wait for a lost one would take the cores from the others.
+// retire takes a team out of the benchmark after an error, unless it only lacks an operation. It stops the team's processes, because ranks
+// that wait for a lost one would take the cores from other teams.
 func (t *team) retire(err error) {
 	if errors.Is(err, errNone) {
 		return

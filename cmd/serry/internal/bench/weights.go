@@ -45,6 +45,7 @@ An update lasts from the trainer's copy of its weights until the last worker has
 	return cmd
 }
 
+// weightsRun is the state of one run of serry bench weights.
 type weightsRun struct {
 	WeightsConfig
 	ctx     context.Context
@@ -52,7 +53,7 @@ type weightsRun struct {
 	result  *Result
 	line    *progress.Line
 	hosts   []*harness.Host
-	ranks   []*worker // the trainer first
+	ranks   []*worker // rank 0 is the trainer
 	version int
 }
 
@@ -90,7 +91,7 @@ func (w *weightsRun) run() error {
 		err = w.start(rank)
 	}
 	if err == nil {
-		_, err = w.update(100, 0) // commits the staging copies
+		_, err = w.update(100, 0) // an untimed update faults in the staging buffers
 	}
 	if err != nil {
 		return err
@@ -121,7 +122,7 @@ func (w *weightsRun) run() error {
 	return err
 }
 
-// measure adds a row, and returns its median.
+// measure calls once in each round, adds a row with the times, and returns their median.
 func (w *weightsRun) measure(name string, once func() (time.Duration, error)) (time.Duration, error) {
 	all := newTimes()
 	for round := range w.Rounds {
@@ -197,11 +198,11 @@ func (w *weightsRun) sent() (total uint64) {
 	return total
 }
 
-// tellAll gives an order, unless it is empty, and returns the rest of each process's next line that begins with word.
+// tellAll sends a command to all ranks, unless it is empty, and returns the rest of each one's next line that begins with word.
 func tellAll(ranks []*worker, order, word string) (answers []string, err error) {
 	for _, r := range ranks {
 		if order != "" {
-			_ = r.Tell("%s", order) // next reports a process that has ended
+			_ = r.Tell("%s", order) // if the process has exited, next reports that below
 		}
 	}
 	for _, r := range ranks {
@@ -214,8 +215,8 @@ func tellAll(ranks []*worker, order, word string) (answers []string, err error) 
 	return answers, nil
 }
 
-// update changes a share of the elements, and times their way to the workers. If kill is not 0, the first worker is killed so long after
-// it has begun, and is restarted afterwards.
+// update changes percent of the elements, and times their delivery to the workers. If kill is not 0, the first worker is killed that long
+// after it has begun, and is restarted afterwards.
 func (w *weightsRun) update(percent int, kill time.Duration) (took time.Duration, err error) {
 	step := func(ranks []*worker, order, word string) (answers []string) {
 		if err == nil {
@@ -230,7 +231,7 @@ func (w *weightsRun) update(percent int, kill time.Duration) (took time.Duration
 	step(trainer, fmt.Sprint("publish ", w.version), "done")
 	victim := workers[0]
 	if kill > 0 {
-		step(workers[:1], update, "begun") // so that all others are behind it
+		step(workers[:1], update, "begun") // start the victim first, so that all others fetch through it
 		defer time.AfterFunc(kill, func() { victim.Signal(syscall.SIGKILL) }).Stop()
 		workers = workers[1:]
 	}

@@ -15,9 +15,9 @@ import (
 // weights is a process of serry bench weights: the trainer if it is rank 0, or else a worker. It prints "ready ADDRESS", and then
 // answers each order with "done".
 //
-//	train PERCENT        changes so many of the elements
+//	train PERCENT        changes this percentage of the elements
 //	publish VERSION
-//	update VERSION PEER  fetches, prints "begun" in between, and switches
+//	update VERSION PEER  starts to fetch the version, prints "begun", waits for it, and switches to it
 //	sum                  adds the checksum of the weights to its answer
 func (r *rank) weights() error {
 	data, err := touchedMemory(r.Bytes, false)
