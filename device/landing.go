@@ -8,13 +8,16 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Landing lets a link receive payloads where their receiver wants them: the parts of one message (Offer), or single frames that are
-// expected (Post). A link need not. The zero value is ready. Take and End may be called on nil. Claim, Hold and Release are for the link.
+// Landing lets a link receive payloads directly into the receiver's memory, which saves a copy. Such a payload is said to land. Offer gives
+// the destination for the remaining parts of a message, and Post for a single expected frame. A link may ignore a Landing. Claim, Hold and
+// Release are for the link to call.
+//
+// The zero value is ready to use. Take and End may be called on nil.
 type Landing struct {
 	mu    sync.Mutex
-	whole []byte      // nil: it is not offered
-	next  wire.Header // of the part that may land, as place leaves it
-	part  []byte      // the payload that is on its way
+	whole []byte      // the buffer of the offered message, or nil
+	next  wire.Header // the header expected for the next part, normalized by place
+	part  []byte      // the destination of the payload that is being received
 	posts []post
 }
 
@@ -24,18 +27,18 @@ type post struct {
 	dst    []byte
 }
 
-// Post says that the payload of the frame with that CallDigest and the length of dst belongs into dst. Until Withdraw or End, dst may
-// be written at any time, also with bytes that then fail their checksum. The header has not passed its checksum either when it is
-// matched, so a digest must be a hash of all that identifies the frame.
+// Post posts a receive: the payload of the frame with this CallDigest and the length of dst may be received into dst. Until Withdraw or
+// End, dst may be written at any time, even with bytes that then fail their checksum. The header is also matched before its checksum is
+// verified, so the digest must be a hash of everything that identifies the frame.
 //
-// A link looks at the Landing that was last set in a frame which it delivered.
+// A link uses the Landing that the receiver has most recently set in a delivered frame.
 func (l *Landing) Post(digest uint64, dst []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.posts = append(l.posts, post{digest, dst})
 }
 
-// Withdraw removes a posted receive whose frame has been delivered, in its place or not.
+// Withdraw removes a posted receive after its frame has been delivered, whether or not the payload landed.
 func (l *Landing) Withdraw(digest uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -49,14 +52,15 @@ func (l *Landing) Posted() bool {
 	return len(l.posts) > 0
 }
 
-// place is h without what differs between the parts of a message, but for the offset, or is set on the way.
+// place clears the fields of h that do not identify a part's position in a message: its length, and the fields that are filled in during
+// sending.
 func place(h wire.Header) wire.Header {
 	h.Length, h.Inc, h.LinkSeq, h.LinkAck = 0, 0, 0, 0
 	return h
 }
 
-// Offer says, while Poll delivers f, that the part which follows f belongs into whole, which has f.Total bytes. Until End, what
-// lies behind f there may be written at any time, also with bytes that then fail their checksum.
+// Offer is called while Poll delivers f, a part of a message. It lets the link receive the next part into whole, which has f.Total bytes.
+// Until End, the bytes of whole after f's range may be written at any time, even with bytes that then fail their checksum.
 func (l *Landing) Offer(f *Frame, whole []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -64,8 +68,8 @@ func (l *Landing) Offer(f *Frame, whole []byte) {
 	l.next.Offset += uint64(f.Length)
 }
 
-// Take is the payload of f, valid until End or the end of its delivery. A frame that has landed has none in Payload: the memory
-// may have been taken back while it was on its way from the link.
+// Take returns the payload of f, which is valid until End or until the delivery of f ends. A frame that has landed has a nil Payload,
+// because End may take the memory back before the frame reaches the receiver.
 func (l *Landing) Take(f *Frame) (payload []byte) {
 	if l == nil || f.Landing != l {
 		return f.Payload
@@ -76,7 +80,7 @@ func (l *Landing) Take(f *Frame) (payload []byte) {
 	return payload
 }
 
-// End takes the memory back. A part that has begun to land goes on in a copy. It waits for no peer.
+// End takes the memory back from the link. If a payload has begun to land, it is completed in a copy. End waits for no peer.
 func (l *Landing) End() {
 	if l == nil {
 		return
@@ -87,7 +91,8 @@ func (l *Landing) End() {
 	l.whole, l.part, l.posts = nil, bytes.Clone(l.part), l.posts[:0]
 }
 
-// Claim says whether the payload of h, which need not have passed its checksum, lands here.
+// Claim reports whether this Landing has a destination for the payload of h, and if so selects it for Hold. h need not have passed its
+// checksum.
 func (l *Landing) Claim(h *wire.Header) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -105,11 +110,11 @@ func (l *Landing) Claim(h *wire.Header) bool {
 	return true
 }
 
-// Hold is the memory of the payload that was claimed. It stays there until Release.
+// Hold locks the Landing and returns the destination of the claimed payload. End cannot take that memory back before Release.
 func (l *Landing) Hold() []byte {
 	l.mu.Lock()
 	return l.part
 }
 
-// Release ends Hold.
+// Release releases the lock that Hold took.
 func (l *Landing) Release() { l.mu.Unlock() }

@@ -7,10 +7,10 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Loan lets links use payloads where they lie instead of copying them (Frame.Loan). The sender does not change such a payload
-// before End, unless it knows that the peer has received it. The zero value is ready; it is for one goroutine at a time.
+// Loan lets links use the sender's payloads in place instead of copying them (Frame.Loan). The sender must not change such a payload before
+// End, unless it knows that the peer has received it. The zero value is ready to use. A Loan is not safe for concurrent use.
 type Loan struct {
-	// More says that more frames follow at once, and then a Poll: a link may leave the writing to that.
+	// More promises that more frames and then a Poll follow immediately, so a link may defer writing until that Poll.
 	More bool
 
 	// Deprecated: Lasting and Received have no effect.
@@ -19,25 +19,25 @@ type Loan struct {
 	links []Borrower
 }
 
-// MaxUnderWay is how many bytes a Borrower takes, and one frame, before the peer has the first of them.
+// MaxUnderWay bounds the bytes that a Borrower accepts before the peer has received the first of them. One more frame may exceed it.
 const MaxUnderWay = 16 << 20
 
 // Borrower is a link that makes use of loans.
 type Borrower interface {
-	// Return copies what the link still needs of the payloads of l, and does not touch them afterwards. It waits for no peer.
+	// Return copies those payloads of l that the link still needs, and never touches the originals again. It waits for no peer.
 	Return(l *Loan)
-	// Pending says whether it has a backlog.
+	// Pending reports whether the link has bytes that it has not written yet.
 	Pending() bool
 }
 
-// Borrow is called by a link, in Send.
+// Borrow records that link b uses a payload of the loan. A link calls it in Send.
 func (l *Loan) Borrow(b Borrower) {
 	if !slices.Contains(l.links, b) {
 		l.links = append(l.links, b)
 	}
 }
 
-// Pending says whether a link that has borrowed has a backlog.
+// Pending reports whether any link that has borrowed from l has bytes that it has not written yet.
 func (l *Loan) Pending() bool { return slices.ContainsFunc(l.links, Borrower.Pending) }
 
 // End takes all payloads back. The Loan may be used again.
@@ -49,7 +49,7 @@ func (l *Loan) End() {
 	l.links = l.links[:0]
 }
 
-// Cork lets links write several frames in one system call (Frame.Cork). The zero value is ready. It is for one goroutine at a time.
+// Cork lets links write several frames in one system call (Frame.Cork). The zero value is ready to use. It is not safe for concurrent use.
 type Cork struct{ links []Flusher }
 
 // Flusher is a link that makes use of corks.
@@ -58,7 +58,7 @@ type Flusher interface {
 	Flush()
 }
 
-// Hold is called by a link that holds a frame back, in Send.
+// Hold records that link is holding back a frame until Flush. A link calls it in Send.
 func (c *Cork) Hold(link Flusher) {
 	if !slices.Contains(c.links, link) {
 		c.links = append(c.links, link)
@@ -86,7 +86,7 @@ var (
 	buffers [len(classes)]sync.Pool
 )
 
-// NewBuffer returns one of n bytes, at most 4 MiB, that hold anything.
+// NewBuffer returns a buffer of n bytes with arbitrary contents. n must be at most 4 MiB.
 func NewBuffer(n int) *Buffer {
 	class := 0
 	for classes[class] < n {
@@ -100,10 +100,10 @@ func NewBuffer(n int) *Buffer {
 	return b
 }
 
-// Free gives it back, from any goroutine.
+// Free returns the buffer to the pool. Any goroutine may call it.
 func (b *Buffer) Free() { buffers[b.class].Put(b) }
 
-// Keep makes the payload of a frame that Poll delivers the caller's: without a copy if it lies in a Buffer of its own.
+// Keep gives the caller ownership of the payload of a frame that Poll is delivering. It copies the payload unless f.Buffer is set.
 func (f *Frame) Keep() *Buffer {
 	b := f.Buffer
 	if f.Buffer = nil; b == nil {

@@ -24,13 +24,13 @@ type Span struct {
 	Shared bool
 	FD     int
 
-	// Transient says that the region is revoked as soon as its readers have read it once. Each of them then takes one RDMA port for
-	// all of it, because pinning it on another would cost more than that port gains.
+	// Transient says that the region is revoked as soon as its readers have read it once. Each reader then uses a single RDMA port for the
+	// whole region, because pinning it for a second port would take longer than that port saves.
 	Transient bool
 }
 
-// Registry holds the regions that a process offers to its peers. It is safe for concurrent use, and allocates nothing once it
-// has held as many regions before.
+// Registry holds the regions that a process offers to its peers. It is safe for concurrent use. It allocates only when the number of
+// regions reaches a new maximum.
 type Registry interface {
 	// Register makes memory accessible to every peer that knows the key. Regions may overlap.
 	Register(Span, Access) (Key, error)

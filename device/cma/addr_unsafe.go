@@ -2,5 +2,5 @@ package cma
 
 import "unsafe"
 
-// Addr is where others read b, which must not lie on a goroutine's stack: that moves.
+// Addr returns the address at which other processes can read b. b must not be on a goroutine's stack, because stacks move.
 func Addr(b []byte) uint64 { return uint64(uintptr(unsafe.Pointer(unsafe.SliceData(b)))) }

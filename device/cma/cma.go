@@ -1,7 +1,7 @@
-// Package cma reads the private memory of another process of this host in one copy (cross-memory attach: process_vm_readv).
+// Package cma reads the private memory of another process on this host with a single copy (cross-memory attach: process_vm_readv).
 //
-// The kernel names the process by a pid, which may be another's by now, or that of another program after an exec. So each
-// process keeps a random word that no child inherits, and every read fetches it along, in the same system call.
+// The kernel identifies the process by its pid, which may have been reused, or may belong to another program after an exec. Each process
+// therefore keeps a random word that children do not inherit, and every read fetches and checks that word in the same system call.
 //
 // Programs normally use packages pg and ep instead.
 package cma
@@ -13,10 +13,10 @@ import (
 	"syscall"
 )
 
-// Token tells a process from all others: the word at Addr of its memory is Value. The zero Token is of one that is not to be read.
+// Token identifies a process: the word at Addr in its memory equals Value. The zero Token means that the process must not be read.
 type Token struct{ Addr, Value uint64 }
 
-// Why a read fails. After ErrFault the next one may succeed; the others are final.
+// The errors of a read. After ErrFault the next read may succeed; the other errors are final.
 var (
 	ErrFault   = errors.New("the memory is not mapped, or cannot be pinned")
 	ErrGone    = errors.New("the process is gone")
@@ -24,14 +24,14 @@ var (
 		"in a container allow it in the seccomp profile")
 )
 
-// Process is one whose memory can be read. It is safe for concurrent use.
+// Process is another process whose memory this one reads. It is safe for concurrent use.
 type Process struct {
 	pid   int
 	token Token
 	over  atomic.Pointer[error]
 }
 
-// Probe tries to read a process. pid is its number in our pid namespace, 0 if it has none. Err says what came of it.
+// Probe tests whether a process can be read, and Err returns the outcome. pid is its id in our pid namespace, or 0 if it has none there.
 func Probe(pid int, t Token) *Process {
 	p := &Process{pid: pid, token: t}
 	switch {
@@ -49,7 +49,7 @@ func Probe(pid int, t Token) *Process {
 
 func (p *Process) end(why error) { p.over.CompareAndSwap(nil, &why) }
 
-// Err says why the process cannot be read, or not any more; nil if it can.
+// Err returns the reason why the process cannot be read, or nil if it can.
 func (p *Process) Err() error {
 	if e := p.over.Load(); e != nil {
 		return *e
@@ -57,17 +57,17 @@ func (p *Process) Err() error {
 	return nil
 }
 
-// piece is the most for one system call: the kernel would cut it short at 2 GiB.
+// piece is the maximum number of bytes per system call. The kernel would truncate a read at 2 GiB.
 const piece = 2 << 20
 
-// Read fills dst with the bytes at addr. After an error dst holds anything. It allocates nothing.
+// Read fills dst with the bytes at addr. After an error the contents of dst are unspecified. It allocates nothing.
 func (p *Process) Read(dst []byte, addr uint64) error {
 	for len(dst) > 0 && p.Err() == nil {
 		want := min(len(dst), piece)
 		value, n, errno := readv(p.pid, p.token.Addr, dst[:want], addr)
 		switch {
 		case errno == syscall.ESRCH, errno == 0 && value != p.token.Value:
-			clear(dst[:want]) // it may be a stranger's
+			clear(dst[:want]) // the bytes may have come from an unrelated process
 			p.end(ErrGone)
 		case errno == syscall.EFAULT, errno == syscall.ENOMEM, errno == 0 && n != want:
 			return ErrFault

@@ -7,10 +7,10 @@ import (
 	"syscall"
 )
 
-// Self is the Token of this process.
+// Self is unsupported here.
 func Self() (Token, error) { return Token{}, errors.ErrUnsupported }
 
-// AllowAny lets every process of this user read this one.
+// AllowAny is unsupported here.
 func AllowAny() error { return errors.ErrUnsupported }
 
 func readv(int, uint64, []byte, uint64) (uint64, int, syscall.Errno) { return 0, 0, syscall.ENOSYS }

@@ -5,11 +5,11 @@ import (
 	"syscall"
 )
 
-// MaxRanges is the most ranges in one Gather.
+// MaxRanges is the maximum number of ranges in one Gather.
 const MaxRanges = 256
 
-// Gather fills each dst[i] with the bytes at addrs[i], in one system call. The ranges must add up to less than 2 GiB. After an error
-// dst holds anything. It allocates nothing.
+// Gather fills each dst[i] with the bytes at addrs[i], in one system call. The ranges must add up to less than 2 GiB. After an error the
+// contents of dst are unspecified. It allocates nothing.
 func (p *Process) Gather(dst [][]byte, addrs []uint64) error {
 	if err := p.Err(); err != nil {
 		return err

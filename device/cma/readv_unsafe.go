@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Self is the Token of this process.
+// Self returns the Token of this process.
 func Self() (Token, error) { return self() }
 
 var self = sync.OnceValues(func() (Token, error) {
@@ -29,16 +29,16 @@ var self = sync.OnceValues(func() (Token, error) {
 	return Token{Addr(b), binary.NativeEndian.Uint64(b)}, nil
 })
 
-// AllowAny lets every process of this user read this one, and trace it, where Yama would let only its ancestors.
+// AllowAny lets every process of this user read and trace this one, where the Yama security module would allow only its ancestors.
 func AllowAny() error {
 	err := unix.Prctl(unix.PR_SET_PTRACER, unix.PR_SET_PTRACER_ANY, 0, 0, 0)
-	if err != nil && !errors.Is(err, unix.EINVAL) { // EINVAL: there is no Yama
+	if err != nil && !errors.Is(err, unix.EINVAL) { // EINVAL means that the kernel has no Yama
 		return fmt.Errorf("cma: PR_SET_PTRACER: %w", err)
 	}
 	return nil
 }
 
-// readv reads the word at token, and n bytes at addr. It may wait, while the other process forks or unmaps.
+// readv reads the word at token into value, and the n bytes at addr into dst. It may block while the other process forks or unmaps memory.
 func readv(pid int, token uint64, dst []byte, addr uint64) (value uint64, n int, errno syscall.Errno) {
 	local := [2]unix.Iovec{{Base: (*byte)(unsafe.Pointer(&value)), Len: 8}, {Base: &dst[0]}}
 	local[1].SetLen(len(dst))

@@ -17,7 +17,7 @@ var (
 	ErrNoDriver = gpu.ErrNoDriver
 	// ErrOutOfMemory means that an allocation of device memory or of pinned host memory failed.
 	ErrOutOfMemory = gpu.ErrOutOfMemory
-	// ErrCapture refuses an operation on a stream that is capturing a graph. Nothing was issued.
+	// ErrCapture means that an operation was refused because its stream is capturing a graph. Nothing was issued.
 	ErrCapture = gpu.ErrCapture
 	// ErrSticky means that a context has had an error after which all its calls fail. The process must be restarted.
 	ErrSticky = gpu.ErrSticky
@@ -37,12 +37,12 @@ func Bytes(address uint64, n int) []byte {
 	return gpu.Bytes(address, n)
 }
 
-// Address returns the device address of b, for a kernel of the program's.
+// Address returns the device address of b, to pass to one of the program's own kernels.
 func Address(b []byte) uint64 { return gpu.Address(b) }
 
-// WithStream returns a context for operations whose inputs are produced on a CUstream or cudaStream_t. They start after the work
-// that is on it when they are issued. Without one, they follow the legacy default stream. Since goroutines move between threads,
-// handle must not be the per-thread default stream.
+// WithStream returns a context for operations whose inputs are produced on a CUstream or cudaStream_t. Each operation starts after the work
+// that is already on that stream when it is issued. Without WithStream, operations use the legacy default stream. Since goroutines move
+// between threads, handle must not be the per-thread default stream.
 func WithStream(ctx context.Context, handle uintptr) context.Context {
 	return gpu.WithStream(ctx, handle)
 }
@@ -63,13 +63,13 @@ func Open(ordinal int) (*Device, error) {
 
 func (d *Device) String() string { return d.d.String() }
 
-// Alloc allocates n bytes of device memory with any content.
+// Alloc allocates n bytes of uninitialised device memory.
 func (d *Device) Alloc(n int) ([]byte, error) { return d.d.Alloc(n) }
 
 // Free frees memory from Alloc. It may wait for all work on the GPU.
 func (d *Device) Free(b []byte) { d.d.Free(b) }
 
-// Copy copies between host and device memory on the stream of ctx, and waits for that. If ctx ends first, the copy may still run.
+// Copy copies between host and device memory on the stream of ctx, and waits for the copy. If ctx ends first, the copy may still run.
 func (d *Device) Copy(ctx context.Context, dst, src []byte) error {
 	return d.stream(ctx).CopyAndWait(ctx, dst, src)
 }
@@ -97,12 +97,12 @@ func (d *Device) NewStream() (*Stream, error) {
 // Handle returns the CUstream, for WithStream.
 func (s *Stream) Handle() uintptr { return s.s.Handle() }
 
-// Copy enqueues a copy between buffers of one length. Both must stay valid and unchanged until it has run, so keep Go
-// memory reachable until then, as with runtime.KeepAlive.
+// Copy enqueues a copy between buffers of equal length. Both must stay valid and unchanged until it has run, so keep Go memory reachable
+// until then, as with runtime.KeepAlive.
 func (s *Stream) Copy(dst, src []byte) error { return s.s.Copy(dst, src) }
 
 // Synchronize waits for the work enqueued so far.
 func (s *Stream) Synchronize(ctx context.Context) error { return s.s.Synchronize(ctx) }
 
-// Close destroys the stream. Work that it holds still runs.
+// Close destroys the stream. Work that is already enqueued still runs.
 func (s *Stream) Close() { s.s.Close() }

@@ -22,7 +22,7 @@ func caps(s *state) {
 	}
 }
 
-// idle: a Poll with nothing to do does nothing, at once.
+// idle checks that Poll on an idle link returns quickly and delivers nothing.
 func idle(s *state) {
 	begin := time.Now()
 	for range 1000 {
@@ -51,7 +51,7 @@ func sizes(s *state) {
 	s.settle()
 }
 
-// order: many frames both ways, polled in fits and starts.
+// order checks that many frames in both directions arrive in order when the ends are polled at irregular intervals.
 func order(s *state) {
 	r := rand.New(rand.NewPCG(1, 2))
 	for range count(4000) {
@@ -69,7 +69,7 @@ func order(s *state) {
 	s.settle()
 }
 
-// sendOwnsNothing: frame and payload are the caller's again when Send returns.
+// sendOwnsNothing checks that the caller may overwrite the frame and its payload as soon as Send returns.
 func sendOwnsNothing(s *state) {
 	s.streams(1, func(n uint64) int { return int(n * 977 % 20000) })
 	for range count(1000) {
@@ -86,7 +86,7 @@ func sendOwnsNothing(s *state) {
 	s.settle()
 }
 
-// fill sends from A until it is full, while B does not poll.
+// fill sends from A, without polling B, until A's backlog is full.
 func (s *state) fill() {
 	s.Helper()
 	const bound = 64 << 20
@@ -98,7 +98,7 @@ func (s *state) fill() {
 			}
 			continue
 		}
-		// It is full when it stays so although A runs.
+		// The link counts as full only if polling A does not make room.
 		full := true
 		for range 50 {
 			s.poll(s.a)
@@ -124,7 +124,7 @@ func (s *state) sendKind(e *end, kind wire.Kind) {
 }
 
 func backpressure(s *state) {
-	// The receiver learns from a frame's number of what kind it has to be.
+	// special maps the numbers of the control frames to their kinds, so that the receiver knows what to expect.
 	special := make(map[uint64]wire.Kind)
 	s.streams(1, func(n uint64) int {
 		if special[n] != 0 {
@@ -150,7 +150,7 @@ func backpressure(s *state) {
 			special[out.n] = kind
 			s.sendKind(s.a, kind)
 		}
-		// The other way is open: A hears B, which polls little, to flush.
+		// The opposite direction must still work. B is polled only rarely, just enough to flush what it sends.
 		if !s.send(s.b) {
 			s.Fatalf("B is full although it has hardly sent anything")
 		}
@@ -218,7 +218,7 @@ func concurrentSend(s *state) {
 	}
 }
 
-// sendFromPoll: fn answers a frame at once.
+// sendFromPoll checks that the callback of Poll may call Send.
 func sendFromPoll(s *state) {
 	var sendErr error
 	answered := 0
@@ -245,10 +245,10 @@ func sendFromPoll(s *state) {
 	}
 }
 
-// random: anything in any order, frames of up to the largest size.
+// random interleaves sends and polls at random, with frames of up to the maximum size.
 func random(s *state) { mixed(s, nil) }
 
-// cutRandom is random with breaks.
+// cutRandom is like random, and also breaks the connection at random times.
 func cutRandom(s *state) {
 	if s.Pair.Cut == nil {
 		s.Skip("this link has no connection to break")
@@ -285,7 +285,7 @@ func mixed(s *state, cut func()) {
 	s.settle()
 }
 
-// cut: a broken connection costs time, and no frame.
+// cut checks that no frame is lost when the connection breaks.
 func cut(s *state) {
 	if s.Pair.Cut == nil {
 		s.Skip("this link has no connection to break")
@@ -296,10 +296,10 @@ func cut(s *state) {
 			s.mustSend(s.b)
 		}
 		if round%2 == 0 {
-			s.poll(s.a) // some of it is under way
+			s.poll(s.a) // some frames are in flight at the cut
 		}
 		if round%3 == 0 {
-			s.settle() // none
+			s.settle() // no frame is in flight at the cut
 		}
 		s.Pair.Cut()
 		if round%2 == 1 {
@@ -313,7 +313,7 @@ func cut(s *state) {
 	}
 }
 
-// cutFull: a full backlog survives a break.
+// cutFull checks that a full backlog is still delivered after the connection breaks.
 func cutFull(s *state) {
 	if s.Pair.Cut == nil {
 		s.Skip("this link has no connection to break")
@@ -333,7 +333,7 @@ func cutFull(s *state) {
 func closing(s *state)      { closed(s, s.a, s.NameB) }
 func closingOther(s *state) { closed(s, s.b, s.NameA) }
 
-// closed: what a closed end says, with frames under way in both directions.
+// closed closes e with frames in flight in both directions, and checks the errors that e returns afterwards.
 func closed(s *state, e *end, peer string) {
 	for range 50 {
 		s.mustSend(s.a)
@@ -343,7 +343,7 @@ func closed(s *state, e *end, peer string) {
 	var group sync.WaitGroup
 	defer group.Wait()
 	for range 4 {
-		group.Go(func() { // Send may run at the time
+		group.Go(func() { // Send may run concurrently with Close
 			f := device.Frame{Header: wire.Header{Kind: wire.KindControl, World: s.World}}
 			for range 1000 {
 				if err := e.link.Send(&f); err != nil && !errors.Is(err, device.ErrClosed) {
@@ -374,7 +374,7 @@ func closed(s *state, e *end, peer string) {
 	}
 }
 
-// peerGone: the survivor gets what arrived, in order, and then ErrLost for good.
+// peerGone checks that after the peer's death a link delivers what has arrived, in order, and from then on returns ErrLost.
 func peerGone(s *state) {
 	for range 50 {
 		s.mustSend(s.a)
@@ -410,12 +410,12 @@ func peerGone(s *state) {
 	}
 	want := device.ErrClosed
 	if _, err = s.B.Poll(s.b.recv); errors.Is(err, device.ErrLost) {
-		want = device.ErrLost // the first word may stay the last
+		want = device.ErrLost // the link may keep returning its first final error
 	}
 	s.names("Poll after Close after the peer is gone", err, want, s.NameA)
 }
 
-// noAllocation: small frames cost no garbage once everything is warm.
+// noAllocation checks that small frames allocate nothing after a warm-up.
 func noAllocation(s *state) {
 	if race.Enabled {
 		s.Skip("the race detector allocates")

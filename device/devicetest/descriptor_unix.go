@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// descriptor: who sleeps on Fd is woken by every frame, whenever it comes.
+// descriptor checks that a goroutine that sleeps on Fd is woken by every frame, whenever it arrives.
 func descriptor(s *state) {
 	waitable := func() bool {
 		fd, _ := s.B.Fd()
@@ -45,7 +45,7 @@ func descriptor(s *state) {
 				err = errors.New("full with one frame")
 			}
 			for i := 0; i < 3 && err == nil; i++ {
-				_, err = s.A.Poll(s.a.recv) // flushes
+				_, err = s.A.Poll(s.a.recv) // flushes A's backlog
 			}
 			sent <- err
 		}
@@ -78,7 +78,7 @@ func descriptor(s *state) {
 	}
 }
 
-// noLeak: a closed link leaves neither goroutines nor descriptors.
+// noLeak checks that a closed link leaks neither goroutines nor descriptors.
 func noLeak(t *testing.T, open func(t *testing.T) Pair) {
 	use := func() {
 		t.Run("use", func(t *testing.T) {
@@ -106,7 +106,7 @@ func noLeak(t *testing.T, open func(t *testing.T) Pair) {
 	}
 }
 
-// openFiles counts descriptors where the system lists them.
+// openFiles returns the number of open descriptors, or 0 on a system without /proc.
 func openFiles() int {
 	entries, err := os.ReadDir("/proc/self/fd")
 	if err != nil {

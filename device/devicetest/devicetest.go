@@ -1,4 +1,4 @@
-// Package devicetest is what every link must do, as one suite of tests: the contract of device.Link, run.
+// Package devicetest is the conformance suite for the interfaces of package device. Every link must pass it.
 //
 // A new link calls it like this:
 //
@@ -23,19 +23,19 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Pair is two ends of one link, connected, and what a test can do to it. The suite closes both ends, twice.
+// Pair is the two connected ends of a link, with hooks for injecting faults. The suite closes each end twice.
 type Pair struct {
 	A, B         device.Link
-	NameA, NameB string        // how an error of the other end names this one
-	Caps         device.Caps   // what both ends say
+	NameA, NameB string        // the name of each end in the other end's errors
+	Caps         device.Caps   // what Caps must return at both ends
 	World        [16]byte      // goes into every header
-	Step         func()        // lets a little time pass; nil: Nap
-	Cut          func()        // breaks the connection between the living ends at any time; nil: there is none to break
-	Gone         func()        // ends A's process, or what stands for it; nil: A.Close
-	Limit        time.Duration // how long a test may take; 0: 20 s
+	Step         func()        // lets a little time pass; the default is Nap()
+	Cut          func()        // breaks the connection while both ends stay alive; nil if the link has no connection
+	Gone         func()        // simulates the death of A's process; the default is A.Close
+	Limit        time.Duration // the timeout of each test; the default is 20 s
 }
 
-// limit is how long a test waits for what must come.
+// limit is the default timeout of a test.
 const limit = 20 * time.Second
 
 // Run runs the suite. open makes a new pair for each test and leaves its clean-up to t.
@@ -77,12 +77,12 @@ type state struct {
 	since time.Time
 }
 
-// end is one end, with what it has sent and expects.
+// end is one end of the link under test, with the frames that it has sent and those that it expects.
 type end struct {
 	name string
 	link device.Link
 	out  []*stream
-	in   []*stream // the peer's out, as seen here
+	in   []*stream // the receiving copies of the peer's out streams
 	got  int
 	bad  error
 	recv func(*device.Frame)
@@ -114,7 +114,7 @@ func start(t *testing.T, open func(t *testing.T) Pair) *state {
 	return s
 }
 
-// Nap returns a Step for real time: it yields, and sleeps a little now and then.
+// Nap returns a Pair.Step for links that run in real time. It yields, and occasionally sleeps briefly.
 func Nap() func() {
 	steps := 0
 	return func() {
@@ -125,7 +125,7 @@ func Nap() func() {
 	}
 }
 
-// streams starts n streams each way, of frames with so many bytes.
+// streams sets up n streams in each direction. size gives the payload length for each frame number.
 func (s *state) streams(n int, size func(n uint64) int) {
 	s.a.out, s.b.out, s.a.in, s.b.in = nil, nil, nil, nil
 	for i := range n {
@@ -137,7 +137,7 @@ func (s *state) streams(n int, size func(n uint64) int) {
 	}
 }
 
-// send sends the next frame of the end's first stream, false on ErrFull.
+// send sends the next frame of e's first stream. It returns false on ErrFull.
 func (s *state) send(e *end) bool {
 	s.Helper()
 	ok, err := e.send(0)
@@ -163,7 +163,7 @@ func (e *end) send(stream int) (bool, error) {
 	return false, err
 }
 
-// mustSend sends the next frame and lets the link run while it is full.
+// mustSend sends the next frame, and polls both ends for as long as the link is full.
 func (s *state) mustSend(e *end) {
 	s.Helper()
 	for !s.send(e) {
@@ -171,7 +171,7 @@ func (s *state) mustSend(e *end) {
 	}
 }
 
-// receive checks a frame against what the peer sent. It only takes down what is wrong: a test must not end in Poll.
+// receive checks a frame against what the peer sent. It only records the error, because a test must not exit from inside Poll.
 func (e *end) receive(f *device.Frame) {
 	e.got++
 	if e.bad != nil {
@@ -207,6 +207,7 @@ func (s *state) move(what string) {
 	s.patience(what)
 }
 
+// patience fails the test if it has run for longer than Limit. what describes the event that it is waiting for.
 func (s *state) patience(what string) {
 	s.Helper()
 	if time.Since(s.since) > s.Limit {
@@ -222,7 +223,7 @@ func counts(streams []*stream) (n []uint64) {
 	return n
 }
 
-// settle moves until all that was sent has arrived, and a little longer: nothing may come twice.
+// settle polls until all frames have arrived, and then a little longer to detect duplicates.
 func (s *state) settle() {
 	s.Helper()
 	for !s.settled() {
@@ -245,7 +246,7 @@ func (s *state) settled() bool {
 	return true
 }
 
-// names checks that a final error is of the right kind and says whom it is about.
+// names checks that a final error wraps want and names the peer.
 func (s *state) names(what string, err, want error, peer string) {
 	s.Helper()
 	switch {
@@ -260,7 +261,7 @@ func (s *state) names(what string, err, want error, peer string) {
 	}
 }
 
-// count is n, or a tenth of it in short mode.
+// count returns n, or a tenth of it in short mode.
 func count(n int) int {
 	if testing.Short() {
 		return n / 10

@@ -14,13 +14,14 @@ func anySize(n uint64) int {
 	return large(n)
 }
 
-// loans: a lent payload is the sender's again when its loan has ended or the peer has it, whatever becomes of the connection.
+// loans checks that the sender may overwrite a lent payload once the loan has ended or the peer has received it, even if the connection
+// then breaks.
 func loans(s *state) {
 	s.streams(1, anySize)
 	r := rand.New(rand.NewPCG(7, 8))
 	out, in := s.a.out[0], s.b.in[0]
 	var two [2]device.Loan
-	var lent [][]byte // frame n is of loan n%2
+	var lent [][]byte // frame n belongs to loan n%2
 	for round := range 12 {
 		first := len(lent)
 		two[0].More = round%4 < 2
@@ -45,7 +46,7 @@ func loans(s *state) {
 	}
 }
 
-// keep: a payload that was kept stays what it is while others come.
+// keep checks that a payload taken with Frame.Keep is not overwritten by later frames.
 func keep(s *state) {
 	s.streams(1, anySize)
 	kept := map[uint64]*device.Buffer{}

@@ -16,23 +16,23 @@ import (
 	"github.com/serry-project/serry/internal/base/race"
 )
 
-// Target is the regions of one process, another's access to them, and what a test can do in between.
+// Target is what RunQueues tests: the Registry of one process, another process's Remote for it, and hooks for injecting faults.
 type Target struct {
 	Registry device.Registry
 	Remote   device.Remote
 
-	Step  func()                     // lets a little time pass; nil: a short sleep
-	Stall func() (resume func())     // holds up everything that the target's process or the network would do; nil: not possible
-	Cut   func()                     // breaks the connections between the living ends; nil: there are none
-	Gone  func()                     // ends the target's process, or what stands for it; nil: not possible
-	Share func(size int) device.Span // returns memory that Remote.Map can map; nil: it maps nothing
+	Step  func()                     // lets a little time pass; the default is a short sleep
+	Stall func() (resume func())     // pauses the target's process or the network; nil if that is not possible
+	Cut   func()                     // breaks the connections while both ends stay alive; nil if there are none
+	Gone  func()                     // simulates the death of the target's process; nil if that is not possible
+	Share func(size int) device.Span // returns memory that Remote.Map can map; nil if Map is unsupported
 
-	// For memory that the host cannot touch. Region and Local return memory of the target and of the initiator that holds
-	// content, and Copy copies between any two kinds. If one is nil, that memory is on the host.
+	// These hooks support memory that the CPU cannot access, such as a GPU's. Region allocates memory at the target and Local at the
+	// initiator, initialized with content. If either is nil, host memory is used there. Copy copies between any two kinds of memory.
 	Region, Local func(content []byte) []byte
 	Copy          func(dst, src []byte)
 
-	Allocates bool // the transport is no hot path
+	Allocates bool // skips the check that the transport does not allocate
 }
 
 // RunQueues runs the suite for one-sided access: the contracts of device.Registry, Remote and Queue. open makes a new Target for
@@ -74,6 +74,7 @@ func RunQueues(t *testing.T, open func(t *testing.T) Target) {
 	}
 }
 
+// access is the state of one test of RunQueues.
 type access struct {
 	*testing.T
 	Target
@@ -124,7 +125,7 @@ func (a *access) pass(steps int) {
 	}
 }
 
-// content returns what memory of either side holds.
+// content returns the bytes of memory, copied to the host if necessary.
 func (a *access) content(memory []byte) []byte {
 	if a.Copy == nil {
 		return memory
@@ -134,7 +135,7 @@ func (a *access) content(memory []byte) []byte {
 	return b
 }
 
-// fill sets every byte of memory of either side.
+// fill sets every byte of host or device memory to value.
 func (a *access) fill(memory []byte, value byte) {
 	if b := bytes.Repeat([]byte{value}, len(memory)); a.Copy == nil {
 		copy(memory, b)
@@ -279,7 +280,7 @@ func (a *access) revokeDuringWrite() {
 	}
 }
 
-// scribble quickly puts the value 2 all over memory.
+// scribble overwrites memory with the value 2. For speed, it writes only every 512th byte of host memory.
 func (a *access) scribble(memory []byte) {
 	if a.Copy != nil {
 		a.fill(memory, 2)
@@ -438,7 +439,7 @@ func (a *access) noAllocation() {
 			a.Registry.Revoke(requests[0].Key)
 		}
 		allocations := testing.AllocsPerRun(50, step)
-		for round := 0; allocations > 0 && round < 5; round++ { // the state is not steady while connections are being opened
+		for round := 0; allocations > 0 && round < 5; round++ { // retry, because opening connections allocates
 			allocations = testing.AllocsPerRun(50, step)
 		}
 		require.Zero(a, allocations, "operation %d of %d bytes", r.Op, len(r.Local))

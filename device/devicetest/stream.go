@@ -9,15 +9,15 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// stream is a sequence of frames that follows from its seed: the sender makes frame n, the receiver makes it too and
-// compares.
+// stream is a deterministic sequence of frames, generated from a seed. The sender generates frame n, and the receiver generates it again to
+// compare.
 type stream struct {
 	seed  uint64
 	tag   uint32
 	world [16]byte
 	size  func(n uint64) int
-	kind  wire.Kind // 0: all kinds that the users of a link send
-	n     uint64    // frames sent, or received
+	kind  wire.Kind // the kind of every frame, or 0 to pick at random from kinds
+	n     uint64    // the number of frames sent or received so far
 	f     device.Frame
 	buf   []byte
 }
@@ -35,7 +35,7 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// small sizes: mostly a few bytes, now and then some thousand.
+// small returns a payload size for frame n: mostly under 200 bytes, and sometimes a few thousand.
 func small(n uint64) int {
 	r := mix(n)
 	if r%16 == 0 {
@@ -44,10 +44,10 @@ func small(n uint64) int {
 	return int(r >> 8 % 200)
 }
 
-// large sizes: up to the largest.
+// large returns a payload size for frame n of up to wire.MaxPayload.
 func large(n uint64) int { return int(mix(n) % (wire.MaxPayload + 1)) }
 
-// noise is what payloads are cut out of: fast also under the race detector.
+// noise holds precomputed random bytes. Copying payloads from it is fast even under the race detector.
 var noise = func() []byte {
 	b := make([]byte, 0, wire.MaxPayload+noiseExtra)
 	for i := uint64(0); len(b) < cap(b); i++ {
@@ -58,7 +58,7 @@ var noise = func() []byte {
 
 const noiseExtra = 64 << 10
 
-// frame is frame n. It is valid until the next call.
+// frame returns frame number s.n. The result is valid until the next call.
 func (s *stream) frame() *device.Frame {
 	r := mix(s.seed<<32 + s.n)
 	size := s.size(s.n)

@@ -1,5 +1,5 @@
-// Package faulty puts faults into any link: it wraps one and drops, delays, corrupts or refuses the frames that a small
-// script names, or closes the link at one of them.
+// Package faulty injects faults into any link. It wraps the link and drops, delays, corrupts or refuses the frames that a small script
+// selects, or closes the link at one of them.
 //
 // Programs normally use packages pg and ep instead.
 //
@@ -22,21 +22,21 @@
 //
 // Numbers are decimal or 0x..., ranges include both ends, durations are Go's (5ms), the fraction is from 0 to 1.
 //
-// A rule is about frames that this end sends or, with recv, that it receives. It matches if all its predicates do, left to
-// right, the rest not being looked at after one that does not. The first rule that matches a frame acts, and later rules
-// do not see the frame. nth counts, from 1, how often it has been looked at (so (nth 3) after other predicates is the
-// third frame that they match); every k matches each k-th time. Counts are those of one wrapped link, and a frame that
-// the wrapped link refuses as full is not counted until it is accepted.
+// A rule applies to frames that this end sends or, with recv, to those that it receives. It matches if all its predicates do. They are
+// evaluated left to right, up to the first that does not match. Only the first matching rule acts, and later rules do not see the frame.
+// nth counts its own evaluations from 1, so (nth 3) after other predicates selects the third frame that they match. (every k) matches on
+// each k-th evaluation. Each wrapped link has its own counts, and a frame that the wrapped link refuses as full is not counted until it is
+// accepted.
 //
 // The actions:
 //
-//   - drop: the frame vanishes, this once, as a broken peer would lose it: the link neither knows nor sends it again, so
-//     its promise of delivery is broken. What relies on that promise is tested with delay, close and full.
-//   - delay: the frame and all behind it in its direction wait so long. Order is kept.
-//   - corrupt: one bit of the payload is flipped (of the sequence where there is no payload), beneath no checksum: the
-//     sender's memory was wrong.
-//   - close: the link is over: this end says ErrLost, and the other one too, once this one has been polled or closed.
-//   - full: Send says ErrFull. Rules of this kind do not look at control kinds, which no link refuses.
+//   - drop: the frame is discarded, as by a faulty peer. The link does not resend it, which breaks its guarantee of delivery. To test code
+//     that relies on that guarantee, use delay, close and full.
+//   - delay: the frame waits for the duration, and later frames in its direction wait behind it.
+//   - corrupt: one bit of the payload is flipped, or of Seq if there is no payload. No checksum detects this, as if the sender's memory
+//     were corrupt.
+//   - close: the link ends. This end returns ErrLost, and so does the other end once this one has been polled or closed.
+//   - full: Send returns ErrFull. Such rules skip control frames, which no link refuses.
 //
 // Examples: (drop (kind data) (nth 3)); (delay 5ms (to 2)); (corrupt (group 7) (not (phase 0))); (close (seq 10));
 // (full (kind data p2p) (chance 0.1)); (delay 1ms recv (every 100)).
@@ -54,40 +54,41 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// backlog is how much may be held back in one direction, as for any link.
+// backlog limits the bytes that are held back in one direction. It equals the backlog of other links.
 const backlog = 8 << 20
 
 // Options of a wrapped link. The zero value works.
 type Options struct {
-	Seed uint64               // of chance and corrupt
-	Peer string               // how errors name the peer (default: what the link prints as, or "the peer")
-	Now  func() time.Duration // clock for delays; delayed frames then leave in Poll (default: real time, which needs no Poll)
+	Seed uint64 // seeds the predicate chance and the action corrupt
+	Peer string // the peer's name in errors (default: the wrapped link's String, or "the peer")
+	// Now is the clock for delays. If it is set, delayed frames are sent only during Poll. By default a timer sends them in real time.
+	Now func() time.Duration
 }
 
-// Link is a link with faults.
+// Link wraps a device.Link and applies the rules of a Script to its frames.
 type Link struct {
 	inner   device.Link
 	opts    Options
-	plain   bool // no rules
-	virtual bool // the clock is not real time
+	plain   bool // there are no rules, so calls pass straight through
+	virtual bool // Options.Now was set
 	recv    func(*device.Frame)
 
-	mu     sync.Mutex // guards the way out and how it ended
+	mu     sync.Mutex // guards out, lost, closed and timer
 	out    side
-	lost   error // final: a rule closed the link, or Poll said so
+	lost   error // the final error, from a close rule or from the wrapped link's Poll
 	closed bool
-	timer  *time.Timer // flushes out, in real time
+	timer  *time.Timer // sends delayed frames; unused with a virtual clock
 
-	in    side // this and what follows is Poll's
+	in    side // only the polling goroutine uses this field and those below
 	fn    func(*device.Frame)
 	count int
-	deaf  bool  // a rule closed the link in this Poll
-	over  error // the wrapped link's last word, while frames are held back
+	deaf  bool  // a close rule has matched a received frame, so later ones are dropped
+	over  error // the wrapped link's final error, which Poll returns after the held frames
 }
 
 var _ device.Link = (*Link)(nil)
 
-// side is one direction: its rules with their counts, and what it holds back.
+// side is the state of one direction: its rules, their counters, and the frames that it holds back.
 type side struct {
 	rules  []*rule
 	state  state
@@ -96,16 +97,17 @@ type side struct {
 	held   []held
 	bytes  int
 	free   [][]byte
-	frame  device.Frame // a changed copy
+	frame  device.Frame // the copy that corrupted returns
 	buffer []byte
 }
 
+// held is a copy of a delayed frame, with the time at which it may continue.
 type held struct {
 	frame device.Frame
 	due   time.Duration
 }
 
-// Wrap puts the faults of s around l. A nil or empty Script changes nothing.
+// Wrap returns a link that applies the rules of s to l. A nil or empty Script changes nothing.
 func (s *Script) Wrap(l device.Link, o Options) *Link {
 	w := &Link{inner: l, opts: o, plain: s == nil || len(s.rules) == 0, virtual: o.Now != nil}
 	w.recv = w.receive
@@ -139,10 +141,10 @@ func (s *Script) Wrap(l device.Link, o Options) *Link {
 	return w
 }
 
-// Unwrap is the link inside.
+// Unwrap returns the wrapped link.
 func (l *Link) Unwrap() device.Link { return l.inner }
 
-// Fired is how often each rule of the script has acted. It is called from where Poll is.
+// Fired returns how often each rule of the script has acted. It must not run concurrently with Poll.
 func (l *Link) Fired() []uint64 {
 	if l.plain {
 		return nil
@@ -156,7 +158,7 @@ func (l *Link) Fired() []uint64 {
 	return sum
 }
 
-// match finds the rule for a frame and notes how to take it back.
+// match returns the first rule that matches f, or nil. It saves the previous state for takeBack.
 func (d *side) match(f *device.Frame) *rule {
 	d.undo.copy(&d.state)
 	for _, r := range d.rules {
@@ -171,7 +173,7 @@ func (d *side) match(f *device.Frame) *rule {
 	return nil
 }
 
-// takeBack undoes the last match, which was r: the frame comes again.
+// takeBack undoes the last call of match, which returned r, because the frame was refused and will be sent again.
 func (d *side) takeBack(r *rule) {
 	d.state.copy(&d.undo)
 	if r != nil {
@@ -179,7 +181,7 @@ func (d *side) takeBack(r *rule) {
 	}
 }
 
-// corrupted is a copy of f with one bit flipped.
+// corrupted returns a copy of f with one bit flipped.
 func (d *side) corrupted(f *device.Frame) *device.Frame {
 	d.buffer = append(d.buffer[:0], f.Payload...)
 	d.frame = device.Frame{Header: f.Header, Payload: d.buffer}
@@ -192,7 +194,7 @@ func (d *side) corrupted(f *device.Frame) *device.Frame {
 	return &d.frame
 }
 
-// hold keeps a copy of f until due, or as long as what is before it.
+// hold queues a copy of f until due. It never lets the copy overtake earlier held frames.
 func (d *side) hold(f *device.Frame, due time.Duration) {
 	if k := len(d.held); k > 0 {
 		due = max(due, d.held[k-1].due)
@@ -215,7 +217,7 @@ func (d *side) pass(k int) {
 	d.held = slices.Delete(d.held, 0, k)
 }
 
-// Send queues one frame, or does with it what a rule says.
+// Send queues one frame, after applying the first rule that matches it.
 func (l *Link) Send(f *device.Frame) error {
 	if l.plain {
 		return l.inner.Send(f)
@@ -264,12 +266,12 @@ func (l *Link) lose(r *rule) {
 	l.lost = fmt.Errorf("faulty: %s: %w by the rule %v", l.opts.Peer, device.ErrLost, r)
 }
 
-// arm sets the timer for the first held frame, if time is real.
+// arm sets the timer for the first held frame, unless the clock is virtual.
 func (l *Link) arm(now time.Duration) {
 	if l.virtual || len(l.out.held) == 0 {
 		return
 	}
-	wait := max(l.out.held[0].due-now, 100*time.Microsecond) // also the time between tries on a full link
+	wait := max(l.out.held[0].due-now, 100*time.Microsecond) // the minimum is also the retry interval on a full link
 	if l.timer == nil {
 		l.timer = time.AfterFunc(wait, func() {
 			l.mu.Lock()
@@ -281,7 +283,7 @@ func (l *Link) arm(now time.Duration) {
 	}
 }
 
-// flush sends what is due.
+// flush sends the held frames that are due. The caller holds mu.
 func (l *Link) flush() {
 	if l.closed || l.lost != nil || len(l.out.held) == 0 {
 		return
@@ -292,7 +294,7 @@ func (l *Link) flush() {
 		if errors.Is(err, device.ErrFull) {
 			break
 		}
-		if err != nil { // final: Poll of the wrapped link will say so
+		if err != nil { // the error is final, and the wrapped link's Poll will report it
 			k = len(l.out.held)
 			break
 		}
@@ -302,7 +304,7 @@ func (l *Link) flush() {
 	l.arm(now)
 }
 
-// Poll lets the wrapped link run and hands over what the rules leave.
+// Poll polls the wrapped link, and delivers the frames that the rules let through.
 func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
 	if l.plain {
 		return l.inner.Poll(fn)
@@ -328,22 +330,22 @@ func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
 	l.fn = nil
 	if lost != nil {
 		l.in.pass(len(l.in.held))
-		l.inner.Close() // so that the peer sees it
+		l.inner.Close() // so that the peer sees the loss too
 		return l.count, lost
 	}
 	if err != nil {
 		l.over = err
 	}
 	if len(l.in.held) > 0 || l.over == nil {
-		return l.count, nil // what is held comes first
+		return l.count, nil // deliver the held frames before reporting the error
 	}
 	l.mu.Lock()
-	l.lost = l.over // for Send
+	l.lost = l.over // Send now fails too
 	l.mu.Unlock()
 	return l.count, l.over
 }
 
-// release hands over the held frames that are due.
+// release delivers the held incoming frames that are due.
 func (l *Link) release() {
 	k := 0
 	for now := l.opts.Now(); k < len(l.in.held) && l.in.held[k].due <= now; k++ {
@@ -353,7 +355,7 @@ func (l *Link) release() {
 	l.in.pass(k)
 }
 
-// receive is what the wrapped link's Poll calls.
+// receive is the callback for the wrapped link's Poll. It applies the recv rules.
 func (l *Link) receive(f *device.Frame) {
 	if l.deaf {
 		return
@@ -381,10 +383,10 @@ func (l *Link) receive(f *device.Frame) {
 	}
 	l.count++
 	l.fn(f)
-	f.Landing = nil // rules need payloads
+	f.Landing = nil // turn direct receives off, because the rules need the payload in f.Payload
 }
 
-// Fd is the wrapped link's, or -1 while Poll has something to do that no descriptor tells of.
+// Fd returns the wrapped link's descriptor, or -1 while Poll has work that no descriptor would signal.
 func (l *Link) Fd() (fd int, write bool) {
 	if !l.plain {
 		l.mu.Lock()
@@ -398,10 +400,10 @@ func (l *Link) Fd() (fd int, write bool) {
 	return l.inner.Fd()
 }
 
-// Caps says what the wrapped link can do.
+// Caps returns the wrapped link's capabilities.
 func (l *Link) Caps() device.Caps { return l.inner.Caps() }
 
-// Close ends it, with what is held back.
+// Close closes the wrapped link and discards the held frames.
 func (l *Link) Close() error {
 	l.mu.Lock()
 	l.closed = true

@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Parse reads a script. Its errors say where and what was expected.
+// Parse parses a script. Its errors give the position, and what was expected there.
 func Parse(text string) (*Script, error) {
 	p := &parser{text: text, script: new(Script)}
 	for {
@@ -27,7 +27,7 @@ func Parse(text string) (*Script, error) {
 	}
 }
 
-// MustParse is Parse of a script that is part of the program.
+// MustParse is like Parse, but panics on an error. It is meant for constant scripts.
 func MustParse(text string) *Script {
 	s, err := Parse(text)
 	if err != nil {
@@ -45,15 +45,15 @@ func (s *Script) Set(text string) error {
 	return err
 }
 
-// maxDepth bounds how deep and, or, not nest.
+// maxDepth limits the nesting of the predicates "and", "or" and "not".
 const maxDepth = 50
 
-// parser reads token by token; after the first error it only reports that.
+// parser reads a script token by token. It keeps only the first error.
 type parser struct {
 	text   string
-	at     int    // behind tok
+	at     int    // the offset just after tok
 	tok    string // "(", ")", a word, or "" at the end
-	start  int    // of tok
+	start  int    // the offset of tok
 	depth  int
 	script *Script
 	err    error
@@ -84,10 +84,10 @@ func (p *parser) next() {
 	}
 }
 
-// isWord says whether the current token is neither a parenthesis nor the end.
+// isWord reports whether the current token is neither a parenthesis nor the end.
 func (p *parser) isWord() bool { return p.tok != "" && p.tok != "(" && p.tok != ")" }
 
-// found names the current token in an error.
+// found describes the current token for an error message.
 func (p *parser) found() string {
 	if p.tok == "" {
 		return "the end"

@@ -17,6 +17,7 @@ type Script struct {
 	counters int
 }
 
+// action is what a rule does with a frame that it matches.
 type action uint8
 
 const (
@@ -29,14 +30,16 @@ const (
 
 var actions = []string{drop: "drop", delay: "delay", corrupt: "corrupt", closes: "close", full: "full"}
 
+// rule applies an action to the frames that match all of its predicates.
 type rule struct {
 	action action
 	delay  time.Duration
 	recv   bool
 	preds  []pred
-	index  int // in the script
+	index  int // the rule's position in the script
 }
 
+// op is the type of a predicate.
 type op uint8
 
 const (
@@ -53,16 +56,16 @@ const (
 // pred is a node of a predicate's tree.
 type pred struct {
 	op      op
-	name    string // of a field
+	name    string // the field's name, for opField
 	get     func(*wire.Header) uint64
 	kinds   []wire.Kind
-	lo, hi  uint64  // range; every: lo
-	p       float64 // chance
+	lo, hi  uint64  // the inclusive range; opEvery keeps its period in lo
+	p       float64 // the probability, for opChance
 	kids    []pred
 	counter int
 }
 
-// state is what changes in a script's predicates: counts and luck.
+// state is the mutable state of a script's predicates: the counters of nth and every, and the random generator of chance.
 type state struct {
 	counts []uint64
 	chance rand.PCG
@@ -73,7 +76,7 @@ func (s *state) copy(from *state) {
 	s.chance = from.chance
 }
 
-// all looks at predicates up to the first that does not match.
+// all reports whether f matches all preds. It stops at the first that does not match.
 func (s *state) all(preds []pred, f *device.Frame) bool {
 	for i := range preds {
 		if !s.matches(&preds[i], f) {
@@ -155,7 +158,7 @@ var kinds = []struct {
 	{"quit", wire.KindQuit},
 }
 
-// String is the script in the form that Parse reads.
+// String returns the script in the form that Parse reads.
 func (s *Script) String() string {
 	if s == nil {
 		return ""

@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// highAddress returns where the kernel places a new mapping, which is near the top of the address space. That is smaller
-// than 47 bits on some arm64 kernels, under emulators and under valgrind.
+// highAddress returns the address at which the kernel places a new mapping, which is near the top of the address space. The address space
+// is smaller than 47 bits on some arm64 kernels, under emulators and under valgrind.
 func highAddress() uint64 {
 	page, err := unix.Mmap(-1, 0, unix.Getpagesize(), unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS)
 	if err != nil {

@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// mapAligned maps a file shared. A large one begins at a multiple of the huge page size, without which the kernel could neither
-// give it huge pages nor map those whole. The result is released with unmap.
+// mapAligned creates a shared mapping of a file. A mapping of at least one huge page is aligned to the huge page size, because the kernel
+// could not otherwise back or map it with huge pages. The result is released with unmap.
 func mapAligned(fd, size, prot int) ([]byte, error) {
 	huge := HugePageSize()
 	if size < huge {

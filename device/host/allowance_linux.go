@@ -5,16 +5,16 @@ import (
 	"time"
 )
 
-// allowance is how much this process may commit without asking the kernel again what is free. Asking takes longer than
-// committing the memory of a small group.
+// allowance is how much memory this process may commit before it checks the free memory again. That check takes longer than committing the
+// memory of a small group.
 var allowance struct {
 	sync.Mutex
 	bytes   uint64
 	granted time.Time
 }
 
-// hasMemory reports whether need bytes are free, of which the caller commits next bytes now. If not, it says how much the
-// host or the cgroup has.
+// hasMemory reports whether need bytes are free. The caller is about to commit next of them. If they are not free, hasMemory also returns
+// how many bytes are, and whether the host or a cgroup sets that limit.
 func hasMemory(need, next uint64) (ok bool, free uint64, what string) {
 	a := &allowance
 	a.Lock()

@@ -9,15 +9,14 @@ import (
 	"github.com/serry-project/serry/internal/hardware/cgroup"
 )
 
-// Cores is the number of cores that this process may use at once: its
-// affinity, or the CPU quota of its cgroup (rounded up) where that is less.
-// At least 1.
+// Cores returns the number of cores that this process may use at once: the size of its affinity mask, or its cgroup's CPU quota (rounded
+// up) if that is smaller. The result is at least 1.
 func Cores() int { return cgroup.Host.Cores(affinity()) }
 
 func affinity() int {
 	var set unix.CPUSet
 	if err := unix.SchedGetaffinity(0, &set); err != nil {
-		return runtime.NumCPU() // more CPUs than a CPUSet has bits
+		return runtime.NumCPU() // the host has more CPUs than a CPUSet can hold
 	}
 	return max(set.Count(), 1)
 }

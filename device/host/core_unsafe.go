@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Core is the one that the calling thread runs on, or -1.
+// Core returns the core that the calling thread runs on, or -1 if that is unknown.
 func Core() int {
 	var core uint32
 	if _, _, e := unix.RawSyscall(unix.SYS_GETCPU, uintptr(unsafe.Pointer(&core)), 0, 0); e != 0 {
@@ -21,8 +21,7 @@ func Core() int {
 
 var loadavg = []byte("/proc/loadavg\x00")
 
-// Runnable is how many threads of the machine want a core at this moment; 0 if
-// that is not told. It allocates nothing.
+// Runnable returns the number of threads on the host that are running or ready to run, or 0 if that is unknown. It allocates nothing.
 func Runnable() (n int) {
 	fd, _, e := unix.RawSyscall(unix.SYS_OPENAT, 0, uintptr(unsafe.Pointer(&loadavg[0])), unix.O_RDONLY|unix.O_CLOEXEC)
 	if e != 0 {
@@ -38,8 +37,8 @@ func Runnable() (n int) {
 	return n
 }
 
-// Avoid moves the calling thread to a core that is none of these, and says
-// whether it may use such a one. Afterwards it may run wherever it might before.
+// Avoid moves the calling thread to a core that is not in cores, and reports whether its affinity mask allowed that. The mask is restored
+// afterwards.
 func Avoid(cores []int) bool {
 	return confined(func(s unix.CPUSet) unix.CPUSet {
 		for _, c := range cores {
@@ -61,7 +60,7 @@ func Allowed() (cores []int) {
 	return cores
 }
 
-// On calls f on that core, if the calling thread may use it.
+// On calls f on the given core, if the calling thread may use that core, and reports whether it did.
 func On(core int, f func()) bool {
 	return confined(func(s unix.CPUSet) (one unix.CPUSet) {
 		if s.IsSet(core) {
@@ -71,7 +70,8 @@ func On(core int, f func()) bool {
 	}, f)
 }
 
-// confined calls f on those of the thread's cores that choose leaves, if any.
+// confined calls f with the thread's affinity narrowed to the set that choose returns, and then restores it. It returns false without
+// calling f if that set is empty or cannot be applied.
 func confined(choose func(unix.CPUSet) unix.CPUSet, f func()) bool {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -83,8 +83,8 @@ func confined(choose func(unix.CPUSet) unix.CPUSet, f func()) bool {
 		return false
 	}
 	f()
-	// The kernel remembers a mask that was asked for: who had none goes on
-	// following its cpuset, also where that grows.
+	// The kernel remembers an explicit mask. A thread that had none must keep following its cpuset, even if that grows later, so first try
+	// the mask of all CPUs, and restore the old one only if the result differs.
 	all.Fill()
 	if unix.SchedSetaffinity(0, &all) != nil || unix.SchedGetaffinity(0, &now) != nil || now != before {
 		_ = unix.SchedSetaffinity(0, &before)

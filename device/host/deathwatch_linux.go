@@ -8,11 +8,10 @@ import (
 	"github.com/serry-project/serry/internal/base/bug"
 )
 
-// DeathWatch waits for the death words of many peers and reports each that the
-// kernel marks. It holds one sleeping goroutine (and so one thread) for each
-// 127 words.
+// DeathWatch detects the death of peers on this host. It waits on their death words, which are robust futex words that the kernel marks
+// when their owner dies (see RegisterRobust). It uses one sleeping goroutine, and so one thread, for every 127 words.
 //
-// All methods may be called from any goroutine, also from the callback.
+// All methods may be called from any goroutine, including from the callback.
 type DeathWatch struct {
 	onDeath func(id uint64)
 
@@ -21,36 +20,32 @@ type DeathWatch struct {
 	closed bool
 }
 
-// deathShard is one sleeper. Its words are read only while its mutex is held
-// or while waiting is set.
+// deathShard is a set of words that one goroutine sleeps on. The words are read only while mu is held or waiting is set.
 type deathShard struct {
-	control *atomic.Uint32 // first of the words; changes with the set
+	control *atomic.Uint32 // the first word of every wait; kick changes it to wake the goroutine
 
 	mu      sync.Mutex
-	idle    sync.Cond // waiting became false
+	idle    sync.Cond // signalled when waiting becomes false
 	waiting bool
-	rounds  uint64 // how often it did
+	rounds  uint64 // how often waiting has become false
 	closed  bool
 	ids     []uint64
 	words   []*atomic.Uint32
 
-	// of the sleeper's goroutine
+	// Scratch space of run.
 	snap []*atomic.Uint32
 	vals []uint32
 	dead []uint64
 }
 
-// NewDeathWatch returns a watch without peers. onDeath is called on a goroutine
-// of the watch, once for each id, and should be short: while it runs, other
-// deaths wait.
+// NewDeathWatch returns a watch without peers. onDeath is called once for each id, on a goroutine of the watch. It should return quickly,
+// because it delays the reports of other deaths.
 func NewDeathWatch(onDeath func(id uint64)) (*DeathWatch, error) {
 	return &DeathWatch{onDeath: onDeath}, nil
 }
 
-// Add watches a death word under an id of the caller's choice. The word stays
-// mapped until Remove or Close has returned; being reported is not enough. A
-// word that is marked already is reported at once. The id must not be watched
-// already.
+// Add watches a death word under an id of the caller's choice, which must not be in use. The caller must keep the word mapped until Remove
+// or Close has returned, even after its death was reported. A word that is already marked is reported at once.
 func (w *DeathWatch) Add(id uint64, word *atomic.Uint32) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -75,9 +70,8 @@ func (w *DeathWatch) Add(id uint64, word *atomic.Uint32) error {
 	return nil
 }
 
-// Remove ends the watching of id, if it is watched. When it has returned, the
-// watch does not touch the word any more; a callback for it may still be
-// running.
+// Remove stops watching id, if it is watched. After Remove returns, the watch no longer accesses the word, but a callback for it may still
+// be running.
 func (w *DeathWatch) Remove(id uint64) {
 	w.mu.Lock()
 	shards := w.shards[:len(w.shards):len(w.shards)]
@@ -132,8 +126,8 @@ func (s *deathShard) remove(id uint64) {
 	if i := s.index(id); i >= 0 {
 		s.drop(i)
 	}
-	// Also for an id that is not there: it may have been reported a moment ago
-	// by a sleeper that still waits on the others.
+	// Settle even if the id was not found. Its death may have been reported a moment ago by the goroutine, which still waits on the other
+	// words.
 	s.settle()
 }
 
@@ -152,7 +146,7 @@ func (s *deathShard) drop(i int) {
 	s.ids, s.words = s.ids[:last], s.words[:last]
 }
 
-// settle returns when the sleeper has seen the present set.
+// settle wakes the shard's goroutine, and returns once it no longer waits on an outdated set of words. The caller holds mu.
 func (s *deathShard) settle() {
 	s.kick()
 	for r := s.rounds; s.waiting && s.rounds == r; {
@@ -194,9 +188,8 @@ func (s *deathShard) run(onDeath func(uint64)) {
 		}
 		s.waiting = true
 		s.mu.Unlock()
-		// An error means that a word is not mapped: the caller broke the
-		// contract of Add, and there is nobody to tell but by the crash that
-		// the next load is.
+		// An error means that a word is not mapped, so the caller has broken the contract of Add. There is no way to return it, and the
+		// next load of that word will crash.
 		_, _ = FutexWaitv(s.snap, s.vals, -1)
 		s.mu.Lock()
 		s.waiting = false

@@ -1,7 +1,6 @@
 package host
 
-// Event is what Epoll.Wait returns: the token given to Add and which of the
-// Ready bits are up.
+// Event is one result of Epoll.Wait: the token that was passed to Add, and the conditions that hold.
 type Event struct {
 	Token uint64
 	Ready Ready
@@ -11,16 +10,16 @@ type Event struct {
 type Ready uint32
 
 const (
-	// ReadyIn: there is something to read, or to accept.
+	// ReadyIn means that there is something to read or to accept.
 	ReadyIn Ready = 0x1
-	// ReadyOut: there is room to write.
+	// ReadyOut means that there is room to write.
 	ReadyOut Ready = 0x4
-	// ReadyErr: the descriptor has an error. Always reported.
+	// ReadyErr means that the descriptor has an error. It is always reported.
 	ReadyErr Ready = 0x8
-	// ReadyHup: both directions are closed. Always reported.
+	// ReadyHup means that both directions are closed. It is always reported.
 	ReadyHup Ready = 0x10
-	// ReadyPeerClosed: the peer will send no more.
+	// ReadyPeerClosed means that the peer will send no more.
 	ReadyPeerClosed Ready = 0x2000
-	// ReadyEdge asks for one report a change instead of one a Wait.
+	// ReadyEdge requests edge-triggered events: one for each change, instead of one in every Wait.
 	ReadyEdge Ready = 0x80000000
 )

@@ -23,8 +23,7 @@ func NewEventfd() (int, error) {
 	return fd, nil
 }
 
-// EventfdSignal adds one to the count, which wakes whoever polls it. It cannot
-// block and does not allocate.
+// EventfdSignal adds one to the eventfd's count, which wakes threads that poll it. It cannot block and does not allocate.
 func EventfdSignal(fd int) error {
 	one := uint64(1)
 	_, _, errno := unix.RawSyscall(unix.SYS_WRITE, uintptr(fd), uintptr(unsafe.Pointer(&one)), 8)
@@ -57,7 +56,7 @@ func NewTimerfd() (int, error) {
 	return fd, nil
 }
 
-// TimerfdSet makes it readable after d, and not before.
+// TimerfdSet sets the timer to d. The descriptor is not readable until then.
 func TimerfdSet(fd int, d time.Duration) error {
 	return unix.TimerfdSettime(fd, 0, &unix.ItimerSpec{Value: unix.NsecToTimespec(int64(d))}, nil)
 }
@@ -86,13 +85,12 @@ func (e *Epoll) Add(fd int, want Ready, token uint64) error {
 	return e.ctl(unix.EPOLL_CTL_ADD, "add", fd, want, token)
 }
 
-// Mod changes what fd is watched for and its token.
+// Mod changes the conditions that fd is watched for, and its token.
 func (e *Epoll) Mod(fd int, want Ready, token uint64) error {
 	return e.ctl(unix.EPOLL_CTL_MOD, "mod", fd, want, token)
 }
 
-// Del stops the watching of fd. An event of it that Wait has returned already
-// is still in the caller's hands.
+// Del stops watching fd. The caller may still hold an event for fd from an earlier Wait.
 func (e *Epoll) Del(fd int) error { return e.ctl(unix.EPOLL_CTL_DEL, "del", fd, 0, 0) }
 
 func (e *Epoll) ctl(op int, name string, fd int, want Ready, token uint64) error {
@@ -103,9 +101,8 @@ func (e *Epoll) ctl(op int, name string, fd int, want Ready, token uint64) error
 	return nil
 }
 
-// Wait returns the descriptors that are ready, or none after the timeout
-// (rounded up to milliseconds; negative is none) or a signal. With timeout 0 it
-// cannot block. The slice is valid until the next Wait. It does not allocate.
+// Wait returns the events of the descriptors that are ready. It returns none after a signal or the timeout, which is rounded up to
+// milliseconds. A negative timeout waits forever, and 0 never blocks. The slice is valid until the next Wait. Wait does not allocate.
 func (e *Epoll) Wait(timeout time.Duration) ([]Event, error) {
 	var n uintptr
 	var errno syscall.Errno
@@ -135,7 +132,7 @@ func events(out []Event, raw []unix.EpollEvent) []Event {
 	return out[:len(raw)]
 }
 
-// Peek is Wait(0) into the caller's memory, so any goroutine may call it.
+// Peek is like Wait(0), but stores the events in out, so any goroutine may call it.
 func (e *Epoll) Peek(out *[16]Event) []Event {
 	var raw [len(out)]unix.EpollEvent
 	n, _, errno := unix.RawSyscall6(unix.SYS_EPOLL_PWAIT, uintptr(e.fd), uintptr(unsafe.Pointer(&raw)), uintptr(len(raw)), 0, 0, 0)
@@ -145,7 +142,7 @@ func (e *Epoll) Peek(out *[16]Event) []Event {
 	return events(out[:], raw[:n])
 }
 
-// FD is the descriptor of the instance, which can itself be polled.
+// FD returns the descriptor of the instance, which can itself be polled.
 func (e *Epoll) FD() int { return e.fd }
 
 // Close closes the instance. No Wait may be running.

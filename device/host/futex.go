@@ -1,15 +1,14 @@
 package host
 
-// FutexResult says why a futex wait ended. None of them says what the word is
-// now: the caller loads it again.
+// FutexResult says why a futex wait ended. It says nothing about the word's current value, which the caller must load again.
 type FutexResult uint8
 
 const (
-	// FutexWoken: somebody woke the word, or a signal ended the wait.
+	// FutexWoken means that another thread woke the word, or that a signal ended the wait.
 	FutexWoken FutexResult = iota
-	// FutexChanged: the word did not have the expected value.
+	// FutexChanged means that the word did not have the expected value.
 	FutexChanged
-	// FutexTimedOut: the timeout passed.
+	// FutexTimedOut means that the timeout passed.
 	FutexTimedOut
 )
 

@@ -19,9 +19,8 @@ const (
 	futex2Size32 = 2
 )
 
-// FutexWait sleeps until addr is woken, as long as it holds val. It works
-// across processes (the word lies in a shared mapping) and on a read-only
-// mapping. A negative timeout is none. It does not allocate.
+// FutexWait sleeps until addr is woken. It returns at once if addr does not hold val. It works across processes if the word is in a shared
+// mapping, even a read-only one. A negative timeout waits forever. It does not allocate.
 func FutexWait(addr *atomic.Uint32, val uint32, timeout time.Duration) (FutexResult, error) {
 	var ts unix.Timespec
 	var tsp *unix.Timespec
@@ -34,8 +33,7 @@ func FutexWait(addr *atomic.Uint32, val uint32, timeout time.Duration) (FutexRes
 	return futexResult(errno, "futex wait")
 }
 
-// FutexWake wakes at most n of those who wait on addr and returns how many it
-// woke. It cannot block.
+// FutexWake wakes at most n threads that wait on addr, and returns how many it woke. It cannot block.
 func FutexWake(addr *atomic.Uint32, n int) (int, error) {
 	r, _, errno := unix.RawSyscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(addr)), futexWake,
 		uintptr(max(min(n, 1<<30), 0)), 0, 0, 0)
@@ -56,16 +54,14 @@ type waitv struct {
 // noWaitv is set once the kernel, or a seccomp filter, refused futex_waitv.
 var noWaitv atomic.Bool
 
-// waitvSlice is how often the fallback looks at all words but the first.
+// waitvSlice is the interval at which the fallback polls all words but the first.
 const waitvSlice = 2 * time.Millisecond
 
-// FutexWaitv sleeps until one of the words is woken, as long as each holds its
-// value. At most FutexWaitvMax words. A negative timeout is none. The words lie
-// outside the Go stack, in a mapping that lasts at least as long as the wait.
+// FutexWaitv sleeps until one of at most FutexWaitvMax words is woken. It returns at once if a word does not hold its value in vals. A
+// negative timeout waits forever. The words must not be on a Go stack, and must stay mapped during the wait.
 //
-// Before Linux 5.16, and under seccomp filters that do not know futex_waitv,
-// it sleeps on the first word and looks at the others every 2 ms: put the word
-// that must wake at once first.
+// Before Linux 5.16, and under seccomp filters that reject futex_waitv, it sleeps on the first word and polls the others every 2 ms. The
+// most urgent word should therefore come first.
 func FutexWaitv(words []*atomic.Uint32, vals []uint32, timeout time.Duration) (FutexResult, error) {
 	if len(words) == 0 || len(words) > FutexWaitvMax || len(vals) != len(words) {
 		return 0, fmt.Errorf("host: futex_waitv: %d words and %d values: want 1 to %d of each", len(words), len(vals), FutexWaitvMax)
@@ -75,7 +71,7 @@ func FutexWaitv(words []*atomic.Uint32, vals []uint32, timeout time.Duration) (F
 	}
 	var ts unix.Timespec
 	var tsp *unix.Timespec
-	if timeout >= 0 { // the system call takes a point in time
+	if timeout >= 0 { // the system call takes an absolute deadline
 		ts = unix.NsecToTimespec(Mono() + int64(timeout))
 		tsp = &ts
 	}

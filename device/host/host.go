@@ -1,10 +1,9 @@
-// Package host wraps what the shared-memory runtime needs from the operating
-// system: sealed anonymous segments, futexes on shared words, death words that
-// the kernel marks, pidfds, descriptor passing, epoll and eventfd, and who and
-// where this process is.
+// Package host wraps what the shared-memory runtime needs from the operating system: sealed anonymous segments, futexes on shared words,
+// death words (futex words that the kernel marks when a process dies), pidfds, descriptor passing, epoll, eventfd, and the identity of this
+// process and its host.
 //
-// It knows nothing of ranks, groups or messages. On systems other than Linux
-// everything compiles and what cannot work returns [ErrUnsupported].
+// It knows nothing of ranks, groups or messages. On systems other than Linux everything compiles, and what cannot work returns
+// [ErrUnsupported].
 //
 // Programs normally use packages pg and ep instead.
 package host
@@ -19,8 +18,7 @@ import (
 	"time"
 )
 
-// ErrUnsupported is what every operation returns that this operating system or
-// this kernel does not have. It wraps errors.ErrUnsupported.
+// ErrUnsupported is returned by every operation that this operating system or kernel does not support. It wraps errors.ErrUnsupported.
 var ErrUnsupported = fmt.Errorf("host: %w", errors.ErrUnsupported)
 
 // ErrNoMemory is wrapped by the error of CreateSegment and CreateShared when
@@ -50,7 +48,8 @@ var hugePageSize = sync.OnceValue(func() int {
 	return parseHugePageSize(string(text), os.Getpagesize())
 })
 
-// parseHugePageSize falls back to what one page of a page table maps, at 8 bytes for each entry. A container may lack the kernel's file.
+// parseHugePageSize parses the kernel's hpage_pmd_size file, which a container may lack. If text is invalid, it returns the size that one
+// page of 8-byte page table entries maps.
 func parseHugePageSize(text string, page int) int {
 	if n, err := strconv.Atoi(strings.TrimSpace(text)); err == nil && n >= page && n&(n-1) == 0 {
 		return n

@@ -1,15 +1,14 @@
 package host
 
-// Ident says which process this is and what it can share with others. Two
-// processes are on one host if their BootID is equal; they reach each other by
-// abstract unix sockets if NetNS is equal too, and their PIDs mean the same if
-// PidNS is. (PID, StartTime) within BootID and PidNS never comes twice.
+// Ident identifies a process, and tells what it can share with others. Two processes are on the same host if their BootID is equal. If
+// NetNS is equal too, they can reach each other over abstract unix sockets. If PidNS is equal too, a pid names the same process for both.
+// The pair (PID, StartTime) is unique within one BootID and PidNS.
 type Ident struct {
-	BootID    string // of the running kernel, random
+	BootID    string // the random id of the running kernel
 	Hostname  string
 	PID       int
-	StartTime uint64 // of the process, in clock ticks since boot
-	NetNS     uint64 // inode numbers of the namespaces
+	StartTime uint64 // when the process started, in clock ticks since boot
+	NetNS     uint64 // NetNS, PidNS and IpcNS are the inode numbers of the namespaces
 	PidNS     uint64
 	IpcNS     uint64
 }

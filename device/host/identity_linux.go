@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Identity reads who and where this process is.
+// Identity returns the Ident of this process.
 func Identity() (Ident, error) {
 	id := Ident{PID: os.Getpid()}
 	var err error
@@ -30,8 +30,9 @@ func Identity() (Ident, error) {
 		ino  *uint64
 	}{{"net", &id.NetNS}, {"pid", &id.PidNS}, {"ipc", &id.IpcNS}} {
 		var st unix.Stat_t
-		// Not /proc/self: a program may have moved its main thread into another namespace, and ended its goroutine there.
-		if err := unix.Stat("/proc/thread-self/ns/"+ns.name, &st); err != nil && err != unix.ENOENT { // a kernel without such namespaces has one for all
+		// Do not use /proc/self, which describes the main thread. A program may have moved that thread into another namespace and left it
+		// there.
+		if err := unix.Stat("/proc/thread-self/ns/"+ns.name, &st); err != nil && err != unix.ENOENT { // ENOENT: the kernel lacks this kind of namespace
 			return id, fmt.Errorf("host: identity: stat of the %s namespace: %w", ns.name, err)
 		}
 		*ns.ino = st.Ino
@@ -42,8 +43,8 @@ func Identity() (Ident, error) {
 	return id, nil
 }
 
-// networkID returns the inode of a network namespace's file, if that identifies it. Older gVisor has no file system for namespaces,
-// and gives the file of each thread another inode. There the addresses of the interfaces stand in for it.
+// networkID returns the inode of a network namespace's file, if that identifies the namespace. Older gVisor has no file system for
+// namespaces, and gives each thread's file a different inode. There it returns a hash of the interface addresses instead.
 func networkID(path string, inode uint64) uint64 {
 	var fs unix.Statfs_t
 	if unix.Statfs(path, &fs) == nil && fs.Type == unix.NSFS_MAGIC {
@@ -64,8 +65,8 @@ func digestOf(name string, addrs []net.Addr) []byte {
 	return sum[:]
 }
 
-// bootID reads the kernel's boot id. Sandboxes such as older gVisor have none. There the host's name and addresses stand in for
-// it: two hosts that share both cannot reach each other anyway.
+// bootID reads the kernel's boot id. Sandboxes such as older gVisor have none, so there it returns a hash of the host's name and addresses.
+// Two hosts that share both cannot reach each other anyway.
 func bootID(path, hostname string) string {
 	b, _ := os.ReadFile(path)
 	if id := strings.TrimSpace(string(b)); id != "" {
@@ -75,7 +76,7 @@ func bootID(path, hostname string) string {
 	return fmt.Sprintf("%.16x", digestOf(hostname, addrs))
 }
 
-// StartTime is that of a process, as Ident has it.
+// StartTime returns the start time of a process, as in Ident.StartTime.
 func StartTime(pid int) (uint64, error) { return startTimeOf(strconv.Itoa(pid)) }
 
 func startTimeOf(process string) (uint64, error) {
@@ -86,8 +87,7 @@ func startTimeOf(process string) (uint64, error) {
 	return startTime(stat)
 }
 
-// startTime is field 22 of a /proc/PID/stat line. The second field, the name,
-// may hold spaces and parentheses.
+// startTime returns field 22 of a /proc/PID/stat line. The second field, the name, may contain spaces and parentheses.
 func startTime(stat []byte) (uint64, error) {
 	f := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
 	if len(f) < 20 {

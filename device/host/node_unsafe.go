@@ -8,8 +8,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// keepNear asks that pages of a shared mapping come from the NUMA node of the calling thread, whichever thread reserves them
-// later; from others when that is full. A policy of the user's (numactl) stays, and a refusal changes speed only.
+// keepNear asks the kernel to allocate the pages of a shared mapping on the calling thread's NUMA node, whichever thread reserves them
+// later. Other nodes are used when that one is full. It does nothing if the user has set a memory policy (numactl). Errors are ignored,
+// because they affect only speed.
 func keepNear(mem []byte) {
 	t := Topology()
 	node := t.CPU(Core()).Node

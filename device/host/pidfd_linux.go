@@ -18,11 +18,10 @@ func PidfdOpen(pid int) (int, error) {
 	return fd, nil
 }
 
-// SelfPidfd returns a pidfd of this process, to be passed to peers: it tells
-// them of our death in whatever namespace they are.
+// SelfPidfd returns a pidfd of this process. Peers that receive it can detect our death from any pid namespace.
 func SelfPidfd() (int, error) { return PidfdOpen(unix.Getpid()) }
 
-// Exited says whether the process of a pidfd has ended. It does not block.
+// Exited reports whether the process of a pidfd has ended. It does not block.
 func Exited(pidfd int) (bool, error) {
 	return waitExit(pidfd, 0)
 }

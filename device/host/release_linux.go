@@ -10,8 +10,8 @@ import (
 	"github.com/serry-project/serry/internal/base/fork"
 )
 
-// CreateReleasable is CreateSparse for a segment whose pages can be returned with Release. The kernel refuses that for a
-// segment that is sealed against writes, so this one is not: pass others the descriptor from ReadOnlyFD, never FD.
+// CreateReleasable is like CreateSparse, but the segment's pages can be returned with Release. The kernel refuses that for a segment that
+// is sealed against writes, so this one is not sealed that way. Give other processes the descriptor from ReadOnlyFD, never from FD.
 func CreateReleasable(name string, size, reserve int) (*Segment, error) {
 	s, err := create(name, size, reserve, sizeSeals|unix.F_SEAL_SEAL)
 	if err == nil {

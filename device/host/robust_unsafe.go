@@ -16,8 +16,7 @@ type robustHead struct {
 	pending uintptr
 }
 
-// robustNode is the kernel's struct robust_list, as far from the next one as
-// the words are.
+// robustNode is the kernel's struct robust_list, padded to RobustStride so that all nodes have the same offset to their words.
 type robustNode struct {
 	next uintptr
 	_    [RobustStride - unsafe.Sizeof(uintptr(0))]byte
@@ -30,14 +29,12 @@ type Robust struct {
 	n     int
 }
 
-// RegisterRobust makes the kernel mark the first n words of region (see
-// RobustStride) when the calling thread dies. region is shared memory that
-// stays mapped as long as the process lives, or until Close.
+// RegisterRobust makes the kernel mark the first n words of region (see RobustStride) when the calling thread dies. region is shared memory
+// that must stay mapped as long as the process lives, or until Close.
 //
-// The caller has called runtime.LockOSThread, on a goroutine that lives as
-// long as the process: when that thread ends, the process counts as dead. The
-// thread must not run C code that holds robust mutexes, because a thread has
-// one such list and this call replaces it.
+// The caller must have called runtime.LockOSThread, on a goroutine that lives as long as the process, because peers take the end of that
+// thread for the death of the process. The thread must not run C code that holds robust mutexes, because a thread has only one robust list
+// and this call replaces it.
 func RegisterRobust(region []byte, n int) (*Robust, error) {
 	if n < 1 || n > RobustMax || len(region) < RobustBytes(n) {
 		return nil, fmt.Errorf("host: robust list: %d words in %d bytes: want 1 to %d words and %d bytes each",
@@ -74,10 +71,8 @@ func RegisterRobust(region []byte, n int) (*Robust, error) {
 	return &Robust{list: list, words: region, n: n}, nil
 }
 
-// Close takes the registration back: the thread's death is marked nowhere, and
-// the region may be unmapped. It may be called from any thread and more than
-// once. The list itself, a page or two, stays mapped, because the kernel still
-// knows its address.
+// Close cancels the registration, so that the thread's death no longer marks the words and the region may be unmapped. It may be called
+// from any thread and more than once. The list itself, a page or two, stays mapped, because the kernel still knows its address.
 func (r *Robust) Close() {
 	if r.list == nil {
 		return

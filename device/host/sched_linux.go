@@ -11,13 +11,11 @@ import (
 // release the goroutine's P: the Go scheduler does not notice it.
 func SchedYield() { _, _, _ = unix.RawSyscall(unix.SYS_SCHED_YIELD, 0, 0, 0) }
 
-// promptSlice is the shortest that the kernel takes.
+// promptSlice is the shortest time slice that the kernel accepts.
 const promptSlice = 100 * time.Microsecond
 
-// SchedPrompt asks for short turns of the calling thread: it gets no more of a
-// core than others, but on one that others use it gets it sooner after it was
-// woken. It takes no privilege. Linux before 6.12 accepts it and does nothing;
-// of a thread with another policy than the usual one nothing changes.
+// SchedPrompt requests short time slices for the calling thread. The thread gets no more CPU time than others, but runs sooner after a
+// wake-up on a busy core. It needs no privilege. It has no effect before Linux 6.12, or on a thread whose policy is not SCHED_NORMAL.
 func SchedPrompt() error {
 	a, err := unix.SchedGetAttr(0, 0)
 	if err != nil {

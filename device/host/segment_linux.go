@@ -11,47 +11,41 @@ import (
 	"github.com/serry-project/serry/internal/base/fork"
 )
 
-// Segment is anonymous memory with a descriptor that can be passed to another
-// process. Its size never changes, it vanishes with its last user, and the
-// pages that were reserved exist, so that no load or store in them can raise
-// SIGBUS.
+// Segment is anonymous shared memory with a descriptor that can be passed to another process. Its size never changes, and it is freed when
+// its last user closes it. Reserved pages are allocated up front, so no access to them can raise SIGBUS.
 //
-// The methods may be called from several goroutines. The memory may not be
-// used after Close.
+// The methods are safe for concurrent use. The memory must not be used after Close.
 type Segment struct {
 	mu  sync.Mutex
 	mem []byte
 	fd  int
 
-	growing  sync.Mutex // held while pages come into being, which may take long; before mu
-	reserved int        // bytes from the start whose pages exist; of what was created here
+	growing  sync.Mutex // held while pages are allocated, which can be slow; lock it before mu
+	reserved int        // the length of the allocated prefix, for a segment that this process created
 }
 
 const (
 	sizeSeals   = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW
-	undumped    = 1 << 30 // a core dump would make all pages of such a sparse segment exist
+	undumped    = 1 << 30 // segments this large are left out of core dumps, which would allocate all their pages
 	maxNameByte = 200     // the kernel's limit is 249
 )
 
-// CreateSegment makes a segment that only this process can write: it is sealed
-// with F_SEAL_FUTURE_WRITE once it is mapped here, so whoever gets the
-// descriptor can map it read-only and no more. Kernels before 5.1 lack that
-// seal, and the segment goes without it. The memory is zero.
+// CreateSegment creates a zeroed segment that only this process can write. After mapping the segment, it seals it with F_SEAL_FUTURE_WRITE,
+// so other processes can map it only read-only. Kernels before 5.1 lack that seal, and the segment is created without it.
 //
-// size is rounded up to whole pages. An error that wraps ErrNoMemory says how
-// much was asked and what to do.
+// size is rounded up to whole pages. An error that wraps ErrNoMemory says how much was requested and what to do.
 func CreateSegment(name string, size int) (*Segment, error) {
 	return CreateSparse(name, size, size)
 }
 
-// CreateSparse is CreateSegment, but only the first reserve bytes exist; the
-// others come with Reserve, and nobody may touch them before.
+// CreateSparse is like CreateSegment, but allocates only the first reserve bytes. The rest must not be accessed until Reserve has allocated
+// it.
 func CreateSparse(name string, size, reserve int) (*Segment, error) {
 	return create(name, size, reserve, sizeSeals|unix.F_SEAL_FUTURE_WRITE|unix.F_SEAL_SEAL)
 }
 
-// CreateShared makes a segment that every process with the descriptor may map
-// writable: for the few words that change by compare-and-swap.
+// CreateShared creates a segment that every process with the descriptor may map writable. It is meant for the few words that several
+// processes change by compare-and-swap.
 func CreateShared(name string, size int) (*Segment, error) {
 	return create(name, size, size, sizeSeals|unix.F_SEAL_SEAL)
 }
@@ -108,8 +102,7 @@ func addSeals(fd, seals, optional int) error {
 	return err
 }
 
-// ReserveAt is Reserve for n bytes from off on. The caller keeps track of what
-// exists.
+// ReserveAt allocates the pages of n bytes at offset off. Unlike with Reserve, the caller must track which ranges are allocated.
 func (s *Segment) ReserveAt(off, n int) error {
 	size, fd := len(s.Bytes()), s.FD()
 	switch {
@@ -124,10 +117,9 @@ func (s *Segment) ReserveAt(off, n int) error {
 	return nil
 }
 
-// Reserve makes the first n bytes of a segment that was created here exist,
-// which takes 0.4 ms a MiB; what exists already costs nothing. An error that
-// wraps ErrNoMemory says how much was asked and what to do; nothing has changed
-// then.
+// Reserve allocates the pages of the first n bytes of a segment that this process created. That takes 0.4 ms per MiB, and nothing for pages
+// that are already reserved. An error that wraps ErrNoMemory says how much was requested and what to do, and leaves the reservation
+// unchanged.
 func (s *Segment) Reserve(n int) error {
 	s.growing.Lock()
 	defer s.growing.Unlock()
@@ -187,22 +179,21 @@ func OpenSegment(fd, size int, writable bool) (_ *Segment, err error) {
 	return &Segment{mem: mem, fd: fd}, nil
 }
 
-// Bytes is the mapped memory, nil after Close. It faults on a store if the
-// segment was opened read-only.
+// Bytes returns the mapped memory, or nil after Close. A store to it faults if the segment was opened read-only.
 func (s *Segment) Bytes() []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.mem
 }
 
-// FD is the descriptor, to be passed on; it stays the segment's. -1 after Keep or Close.
+// FD returns the descriptor, for passing to another process, or -1 after Keep or Close. The segment still owns it.
 func (s *Segment) FD() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.fd
 }
 
-// Keep closes the descriptor and keeps the memory: for a segment that nobody will be passed.
+// Keep closes the descriptor but keeps the mapping. It is for a segment that will not be passed to another process.
 func (s *Segment) Keep() {
 	s.growing.Lock()
 	defer s.growing.Unlock()
@@ -246,9 +237,8 @@ func memfd(name string) (int, error) {
 	return fd, err
 }
 
-// mapShared maps all of fd, keeps it out of forked children and asks for huge
-// pages. The last two are requests: a kernel that refuses them changes speed,
-// not meaning.
+// mapShared maps all of fd, excludes the mapping from forked children, and asks for huge pages. The last two are only advice, and their
+// failure affects speed but not correctness.
 func mapShared(fd, size int, writable bool) ([]byte, error) {
 	prot := unix.PROT_READ
 	if writable {
@@ -268,8 +258,7 @@ func mapShared(fd, size int, writable bool) ([]byte, error) {
 	return mem, nil
 }
 
-// mayGrow refuses a size beyond the file size limit: the kernel would send
-// SIGXFSZ.
+// mayGrow returns an error if size exceeds the file size limit, for which the kernel would send SIGXFSZ.
 func mayGrow(size int) error {
 	var lim unix.Rlimit
 	if unix.Getrlimit(unix.RLIMIT_FSIZE, &lim) == nil && uint64(size) > lim.Cur {
@@ -279,12 +268,10 @@ func mayGrow(size int) error {
 	return nil
 }
 
-// headroom is what a process needs itself to go on: the kernel kills who takes
-// the last page of a cgroup.
+// headroom is the memory that is left free for the process's other needs. The kernel kills a process that exhausts its cgroup's memory.
 const headroom = 16 << 20
 
-// fallocate makes pages exist. It refuses a size that cannot fit before any
-// page is touched.
+// fallocate allocates the pages of a range of fd. If the range cannot fit in memory, it fails before allocating any.
 func fallocate(fd, off, size int) error {
 	// Other ranks of the host take memory at the same time, so what is left is checked again for each piece.
 	const piece = 32 << 20

@@ -2,7 +2,7 @@
 
 package host
 
-// spin is the loop that the assembly equals, without its PAUSE.
+// spin is the portable version of the assembly loop, without the PAUSE instruction.
 func spin(n int) {
 	for ; n > 0; n-- {
 	}

@@ -9,5 +9,5 @@ import (
 
 var topology = sync.OnceValue(func() topo.Topology { return topo.Read(os.DirFS("/sys/devices/system")) })
 
-// Topology is that of this host, as it was when first asked for. It must not be changed.
+// Topology returns this host's CPU topology, which is read on the first call. The caller must not change it.
 func Topology() topo.Topology { return topology() }

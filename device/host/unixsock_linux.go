@@ -11,10 +11,9 @@ import (
 // MaxFds is the largest number of descriptors in one message.
 const MaxFds = 16
 
-// SendFds sends payload (at least a byte) and descriptors over a unix stream
-// socket and returns the number of bytes that the socket took. The descriptors
-// travel with the first of them and stay the caller's. EAGAIN: the socket
-// buffer is full and nothing was sent.
+// SendFds sends payload (at least one byte) and descriptors over a unix stream socket, and returns the number of bytes sent. The
+// descriptors travel with the first byte, and the caller still owns them. The error wraps EAGAIN if the socket buffer is full and nothing
+// was sent.
 func SendFds(sockfd int, payload []byte, fds ...int) (int, error) {
 	if len(payload) == 0 || len(fds) > MaxFds {
 		return 0, fmt.Errorf("host: send descriptors: %d bytes and %d descriptors: want at least 1 byte and at most %d descriptors",
@@ -36,10 +35,9 @@ func SendFds(sockfd int, payload []byte, fds ...int) (int, error) {
 	}
 }
 
-// RecvFds receives bytes and the descriptors that came with them, which are
-// close-on-exec and the caller's. io.EOF: the peer has closed. EAGAIN: there is
-// nothing yet. One call returns the descriptors of one SendFds at most, and
-// never bytes from before and behind descriptors together.
+// RecvFds receives bytes and the descriptors that came with them. The descriptors are close-on-exec, and the caller owns them. The error is
+// io.EOF if the peer has closed the socket, and wraps EAGAIN if nothing has arrived. One call returns the descriptors of at most one
+// SendFds, and never joins bytes from before and after a SendFds with descriptors.
 func RecvFds(sockfd int, buf []byte) (n int, fds []int, err error) {
 	if len(buf) == 0 {
 		return 0, nil, errors.New("host: receive descriptors: the buffer is empty")
@@ -92,9 +90,8 @@ func parseRights(oob []byte) (fds []int, err error) {
 	return fds, nil
 }
 
-// PeerCred is the process and user at the other end of a connected unix
-// socket, as they were when it connected or listened. pid is 0 if that process
-// is in a pid namespace that ours cannot see.
+// PeerCred returns the process and user at the other end of a connected unix socket, as they were when it connected or listened. pid is 0
+// if that process is in a pid namespace that ours cannot see.
 func PeerCred(sockfd int) (pid, uid int, err error) {
 	c, err := unix.GetsockoptUcred(sockfd, unix.SOL_SOCKET, unix.SO_PEERCRED)
 	if err != nil {

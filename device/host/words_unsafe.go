@@ -6,13 +6,12 @@ import (
 	"unsafe"
 )
 
-// LineBytes is the distance that words of different writers keep from each
-// other: two cache lines, because adjacent lines are prefetched in pairs.
+// LineBytes is the spacing that avoids false sharing between words of different writers. It is two cache lines, because adjacent lines are
+// prefetched in pairs.
 const LineBytes = 128
 
-// Word32 returns the 4 bytes at b[off:] as an atomic word. It panics if they
-// are not all inside b or not aligned: offsets come from a layout that is
-// fixed, never from a peer.
+// Word32 returns the 4 bytes at b[off:] as an atomic word. It panics if they are out of range or not aligned, so offsets must come from a
+// fixed layout, never from a peer.
 func Word32(b []byte, off int) *atomic.Uint32 {
 	return (*atomic.Uint32)(word(b, off, 4))
 }

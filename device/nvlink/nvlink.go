@@ -19,8 +19,8 @@ var topology = sync.OnceValue(func() []hardware.GPU {
 	return gpus
 })
 
-// PeerAccess returns nil if a GPU should map memory of the one with this UUID, and otherwise why it stages through host memory.
-// The driver cannot be asked about a GPU that CUDA_VISIBLE_DEVICES hides, so the mapping may still fail.
+// PeerAccess returns nil if local should map the memory of the GPU whose UUID is remote. Otherwise it returns the reason why copies must be
+// staged through host memory. The driver cannot be asked about a GPU that CUDA_VISIBLE_DEVICES hides, so the mapping may still fail.
 func PeerAccess(local *gpu.Device, remote [16]byte) error {
 	mode, _ := knob.CUDAPeerAccess.Get()
 	switch {
@@ -38,7 +38,7 @@ func PeerAccess(local *gpu.Device, remote [16]byte) error {
 	return direct(topology(), local.UUID, remote)
 }
 
-// direct asks the topology. It has no objection to a GPU that it does not know.
+// direct returns an error if the topology is unsuitable for direct copies between GPUs a and b. It returns nil if either is unknown.
 func direct(gpus []hardware.GPU, a, b [16]byte) error {
 	i := slices.IndexFunc(gpus, func(g hardware.GPU) bool { return g.UUID == uuidText(a) })
 	j := slices.IndexFunc(gpus, func(g hardware.GPU) bool { return g.UUID == uuidText(b) })

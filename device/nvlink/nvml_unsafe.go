@@ -33,10 +33,10 @@ import (
 	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
-// GPUs returns the GPUs of this host, with their NVLinks. CUDA_VISIBLE_DEVICES hides none.
+// GPUs returns all GPUs of this host with their NVLinks, including those that CUDA_VISIBLE_DEVICES hides.
 func GPUs() ([]hardware.GPU, error) { return Query(nvml.New()) }
 
-// Query is GPUs with a given library.
+// Query is like GPUs, but uses the given NVML library.
 func Query(lib nvml.Interface) ([]hardware.GPU, error) {
 	if ret := lib.Init(); ret != nvml.SUCCESS {
 		return nil, fmt.Errorf("NVML does not start (%w)", ret)

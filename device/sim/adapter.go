@@ -17,9 +17,9 @@ type Adapter interface {
 // connection is the state of a Remote on an Adapter. The Remote's mutex guards it.
 type connection struct {
 	adapter Adapter // nil on any other Path
-	number  int     // grows with each break
+	number  int     // incremented each time the connection breaks
 	broken  bool
-	waiting []*post // for the next connection
+	waiting []*post // the posts that wait for the next connection
 }
 
 // send starts a post, or holds it until there is a connection. It releases the mutex.
@@ -36,7 +36,8 @@ func (r *Remote) send(p *post) {
 // interrupted reports whether the connection that carried a post has broken since.
 func (r *Remote) interrupted(p *post) bool { return p.queue != nil && p.connection != r.conn.number }
 
-// refuse breaks the connection because of a post, which learns its error on the next one. It releases the mutex.
+// refuse breaks the connection because the owner refused p. p is sent again, and completes with its error on the next connection. refuse
+// releases the mutex.
 func (r *Remote) refuse(p *post) {
 	r.conn.number++
 	r.conn.broken, p.refused = true, true

@@ -10,36 +10,36 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Link is one end of a simulated connection. Misuse that a real link would only suffer from (a header that does not
-// parse, Poll inside of Poll) panics, and a payload that is kept after fn has returned is overwritten.
+// Link is one end of a simulated connection. It exposes misuse that a real link might not detect: it panics on an invalid header or a
+// nested Poll, and it overwrites each payload after fn has returned.
 type Link struct {
 	net        *Network
 	node, peer int
 	out, in    *direction
-	ended      bool  // closed, or its node has crashed
-	err        error // final
+	ended      bool  // the link is closed, or its node has crashed
+	err        error // the final error
 	polling    bool
-	frame      device.Frame // what fn gets
+	frame      device.Frame // the frame that Poll passes to fn
 	ready      chan struct{}
-	lost       func() // of a Remote's end: called when the end of the stream arrives
+	lost       func() // set only for a Remote's end; called when the end of the stream arrives
 }
 
 var _ device.Link = (*Link)(nil)
 
-// parcel is a frame on its way, or the end of the stream.
+// parcel is an item in flight: a frame, one-sided traffic, or the end of the stream.
 type parcel struct {
 	header         wire.Header
 	payload        []byte // from the pool
 	depart, arrive time.Duration
 	end            bool
 
-	carried int    // bytes of one-sided traffic, which has no payload here
-	arrived func() // nil: it is a frame
+	carried int    // the size of one-sided traffic, which has no payload
+	arrived func() // called when one-sided traffic arrives; nil for a frame
 }
 
 func (p *parcel) size() int { return wire.Size + len(p.payload) + p.carried }
 
-// credit is bytes that the peer has polled, and when the sender learns of it.
+// credit is a flow-control acknowledgement: the number of bytes that the peer has polled, and the time when the sender learns of them.
 type credit struct {
 	at    time.Duration
 	bytes int
@@ -53,22 +53,22 @@ type direction struct {
 	chance   *rand.Rand
 	order    int
 
-	queue   ring[parcel] // under way
-	inbox   ring[parcel] // arrived, not polled
+	queue   ring[parcel] // parcels in flight
+	inbox   ring[parcel] // parcels that have arrived and were not polled yet
 	credits ring[credit]
-	bytes   int           // sent, and not known to be polled
-	full    bool          // the sender was told ErrFull and waits for credit
-	dead    bool          // the receiving end is no more
-	blocked bool          // by a partition
-	free    time.Duration // when the sender's wire is free again
-	last    time.Duration // arrival of the last one under way
+	bytes   int           // bytes sent and not yet credited
+	full    bool          // Send has returned ErrFull, and the sender waits for credit
+	dead    bool          // the receiving end is closed or has crashed
+	blocked bool          // a partition blocks this direction
+	free    time.Duration // when the sender finishes transmitting what it has queued
+	last    time.Duration // the arrival time of the last parcel in flight
 	seq     uint64
 
-	due   time.Duration // of its next event
-	index int           // in Network.events, or -1
+	due   time.Duration // the time of its next event
+	index int           // its index in Network.events, or -1
 }
 
-// date says when a parcel sent now leaves and arrives.
+// date sets the departure and arrival times of a parcel that is sent now.
 func (d *direction) date(p *parcel, now time.Duration) {
 	d.free = max(d.free, now)
 	if d.params.Bandwidth > 0 && !p.end {
@@ -92,7 +92,7 @@ func (d *direction) draw(limit time.Duration) time.Duration {
 	return time.Duration(d.chance.Int64N(int64(limit) + 1))
 }
 
-// replay dates everything under way again, after a reconnect.
+// replay recomputes the times of all parcels in flight, as if they were resent after a reconnect.
 func (d *direction) replay(now time.Duration) {
 	d.free = now + d.params.Reconnect + d.draw(d.params.Jitter)
 	d.last = d.free
@@ -101,7 +101,7 @@ func (d *direction) replay(now time.Duration) {
 	}
 }
 
-// truncate loses all that is under way but the first keep.
+// truncate drops all parcels in flight except the first keep.
 func (d *direction) truncate(keep int) {
 	for d.queue.len() > keep {
 		d.drop(d.queue.popBack())
@@ -116,7 +116,7 @@ func (d *direction) drop(p parcel) {
 	d.from.net.recycle(p.payload)
 }
 
-// next is when something happens in this direction.
+// next returns the time of this direction's next event, if there is one.
 func (d *direction) next() (due time.Duration, ok bool) {
 	if !d.blocked && d.queue.len() > 0 {
 		due, ok = d.queue.at(0).arrive, true
@@ -144,7 +144,7 @@ func (d *direction) deliver(now time.Duration) {
 	d.reap(now)
 }
 
-// reap takes the credits that have come.
+// reap applies the credits that have reached the sender.
 func (d *direction) reap(now time.Duration) {
 	for !d.back.blocked && d.credits.len() > 0 && d.credits.at(0).at <= now {
 		d.bytes -= d.credits.pop().bytes
@@ -155,7 +155,7 @@ func (d *direction) reap(now time.Duration) {
 	}
 }
 
-// polled tells the sender, as far away as it is, that so many bytes have been polled.
+// polled sends a credit for bytes that the receiver has polled. It reaches the sender after the latency of the return path.
 func (d *direction) polled(bytes int) {
 	n := d.from.net
 	c := credit{at: n.now + d.back.params.Latency, bytes: bytes}
@@ -191,7 +191,7 @@ func (l *Link) Send(f *device.Frame) error {
 		n.schedule(d)
 		return device.ErrFull
 	}
-	// What is not on the wire does not arrive, and what a peer would refuse must not be sent.
+	// Encode and parse the header. This drops fields that are not on the wire, and catches headers that a real peer would reject.
 	var p parcel
 	f.Put(n.scratch[:], nil, false)
 	if err := p.header.Parse(n.scratch[:]); err != nil {
@@ -213,7 +213,7 @@ func (l *Link) Send(f *device.Frame) error {
 	return nil
 }
 
-// Poll hands over what Advance has delivered.
+// Poll calls fn for each frame that Advance has delivered.
 func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
 	n := l.net
 	n.mu.Lock()
@@ -253,10 +253,10 @@ func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
 	return count, err
 }
 
-// Fd is -1: there is nothing to wait on but Ready.
+// Fd returns -1, because a simulated link has no descriptor. Wait on Ready instead.
 func (l *Link) Fd() (int, bool) { return -1, false }
 
-// Ready gets a value when there may be something to Poll, or to Send again after ErrFull.
+// Ready returns a channel that receives a value when Poll may have a frame, or when Send may succeed again after ErrFull.
 func (l *Link) Ready() <-chan struct{} { return l.ready }
 
 func (l *Link) signal() {
@@ -266,13 +266,13 @@ func (l *Link) signal() {
 	}
 }
 
-// Caps says what the link can do: nothing but frames.
+// Caps reports no capabilities besides frames.
 func (l *Link) Caps() device.Caps { return device.Caps{Name: "sim"} }
 
 func (l *Link) String() string { return fmt.Sprintf("link of node %d to node %d", l.node, l.peer) }
 
-// Close ends it. What has left for the peer still arrives, before the peer sees the loss; what waits for bandwidth does
-// not.
+// Close closes the link. Frames that have been transmitted still arrive before the peer sees ErrLost. Frames that are waiting for bandwidth
+// are dropped.
 func (l *Link) Close() error {
 	n := l.net
 	n.mu.Lock()
@@ -293,7 +293,7 @@ func (l *Link) Close() error {
 	return nil
 }
 
-// end makes this end the past: the peer learns it after what is under way.
+// end shuts this end down. The peer sees the loss after the parcels that are in flight.
 func (l *Link) end(why string) {
 	n := l.net
 	l.ended = true
@@ -348,7 +348,7 @@ func (n *Network) buffer(size int) []byte {
 	return make([]byte, size, 1<<class)
 }
 
-// recycle takes a payload buffer back and spoils it for who kept it.
+// recycle returns a payload buffer to the pool. It overwrites the buffer, to expose callers that still use it.
 func (n *Network) recycle(b []byte) {
 	if len(b) == 0 {
 		return
@@ -358,7 +358,7 @@ func (n *Network) recycle(b []byte) {
 	n.pool[class] = append(n.pool[class], b)
 }
 
-// spoil overwrites memory whose contents nobody may rely on.
+// spoil fills b with garbage, so that code that relies on its contents fails.
 func spoil(b []byte) {
 	for done := copy(b, "\xDB"); done < len(b); done *= 2 {
 		copy(b[done:], b[:done])

@@ -1,14 +1,14 @@
-// Package sim is a network of links on a virtual clock: latency, bandwidth, partitions, broken connections and crashes,
-// the same for the same seed.
+// Package sim simulates a network of links on a virtual clock, with latency, bandwidth, partitions, broken connections and crashes. The
+// same seed gives the same run.
 //
-// Nothing happens by itself. Send dates a frame's arrival, Advance moves the clock and delivers what is due to the other
-// end, Poll hands it over. The chance of every direction of every link is a stream of its own, so what befalls a frame
-// depends on the seed and on what was sent before it in that direction, not on how goroutines interleave elsewhere.
+// The network does nothing on its own. Send computes a frame's arrival time, Advance moves the clock and delivers the frames that are due
+// to the other end, and Poll passes them to the caller. Each direction of each link has its own random generator. A frame's fate therefore
+// depends only on the seed and on earlier frames in that direction, not on how goroutines interleave elsewhere.
 //
 // One-sided access (Registry, Remote) runs on the same network, or on any other clock through a Path.
 //
-// A test steps the clock itself, from Next to Next, or lets Drive do it in a goroutine, in real time or in the bubble of
-// testing/synctest; there a waiter sleeps on Link.Ready.
+// A test either steps the clock itself with Next and Advance, or runs Drive in a goroutine, in real time or in a testing/synctest bubble.
+// With Drive, goroutines wait on Link.Ready.
 //
 // Programs normally use packages pg and ep instead.
 package sim
@@ -23,15 +23,15 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Params is what a connection is like. The zero value is an ideal one.
+// Params describes a connection. The zero value is an ideal connection.
 type Params struct {
-	Latency    time.Duration // from end to end
-	Jitter     time.Duration // up to so much more, drawn for each frame; frames do not overtake
-	Bandwidth  int64         // bytes per second, headers included; 0: not limited
-	Loss       float64       // chance in [0, 1) that a frame has to be sent again; links are reliable, so it is a delay
-	Retransmit time.Duration // delay of the first time again, doubling (default 2 x (Latency + Jitter) + 1 ms)
-	Reconnect  time.Duration // delay of replay after Cut and Heal (default 3 x Latency + Jitter + 1 ms)
-	Backlog    int           // bytes sent and not yet polled by the peer before Send says ErrFull (default 8 MiB)
+	Latency    time.Duration // the one-way delay
+	Jitter     time.Duration // the maximum random extra delay of a frame; frames stay in order
+	Bandwidth  int64         // bytes per second, headers included; 0 means unlimited
+	Loss       float64       // the probability in [0, 1) that a frame must be resent, which only delays it
+	Retransmit time.Duration // the delay of the first resend, then doubled (default 2 x (Latency + Jitter) + 1 ms)
+	Reconnect  time.Duration // the delay before frames are resent after Cut or Heal (default 3 x Latency + Jitter + 1 ms)
+	Backlog    int           // the bytes that the peer may leave unpolled before Send returns ErrFull (default 8 MiB)
 }
 
 func (p Params) filled() Params {
@@ -55,13 +55,13 @@ type Network struct {
 	mu      sync.Mutex
 	seed    uint64
 	now     time.Duration
-	clock   func() time.Duration // while Drive runs
-	kick    chan struct{}        // tells Drive of an earlier event
-	events  events               // directions in which something is going to happen
-	links   []*Link              // open at one end at least
-	serial  int                  // of the next direction
+	clock   func() time.Duration // set while Drive runs
+	kick    chan struct{}        // wakes Drive when an earlier event is scheduled
+	events  events               // the directions that have a pending event
+	links   []*Link              // the ends of all links with at least one open end
+	serial  int                  // the order number of the next direction
 	made    map[[2]int]int       // how many links were made between two nodes
-	oneWay  map[[2]int]bool      // from, to: nothing gets through
+	oneWay  map[[2]int]bool      // the blocked (from, to) pairs
 	alone   map[int]bool         // nodes that Isolate cut off
 	pool    [25][][]byte         // free payload buffers by log2 of their size
 	arrived ring[func()]         // one-sided traffic that is due
@@ -115,7 +115,7 @@ func (n *Network) join(from, to *Link, p Params, nth int) {
 	from.out, to.in = d, d
 }
 
-// Shape changes what frames sent from now on from one node to another meet.
+// Shape sets the parameters for the frames that are sent from now on from one node to another.
 func (n *Network) Shape(from, to int, p Params) {
 	p = p.filled()
 	n.mu.Lock()
@@ -127,7 +127,7 @@ func (n *Network) Shape(from, to int, p Params) {
 	}
 }
 
-// Now is the time of the clock.
+// Now returns the current virtual time.
 func (n *Network) Now() time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -135,14 +135,14 @@ func (n *Network) Now() time.Duration {
 	return n.now
 }
 
-// tick reads the clock if there is one that runs.
+// tick brings n.now up to date if Drive is running.
 func (n *Network) tick() {
 	if n.clock != nil {
 		n.now = max(n.now, n.clock())
 	}
 }
 
-// Next is when something will happen, ok false if nothing will.
+// Next returns the time of the next event. ok is false if no event is pending.
 func (n *Network) Next() (at time.Duration, ok bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -152,8 +152,8 @@ func (n *Network) Next() (at time.Duration, ok bool) {
 	return max(n.now, n.events[0].due), true
 }
 
-// Advance moves the clock to now, which is never back, and delivers what is due by then. An answer to a frame is dated
-// from the clock as it is then: for exact times go from Next to Next.
+// Advance moves the clock forward to now, and delivers what is due by then. A reply to a frame is timed from the new clock value, so for
+// exact times advance only to the time that Next returns.
 func (n *Network) Advance(now time.Duration) {
 	n.mu.Lock()
 	n.advance(now)
@@ -170,8 +170,7 @@ func (n *Network) advance(now time.Duration) {
 	}
 }
 
-// Settle goes from Next to Next, calling each before every step (nil: nothing), until nothing is going to happen or the
-// clock has reached limit.
+// Settle advances from event to event until none is pending or the next one is after limit. It calls each, if not nil, before every step.
 func (n *Network) Settle(limit time.Duration, each func()) {
 	for {
 		if each != nil {
@@ -185,7 +184,7 @@ func (n *Network) Settle(limit time.Duration, each func()) {
 	}
 }
 
-// Drive moves the clock as time goes by, from now on until stop is closed.
+// Drive advances the clock along with real time until stop is closed.
 func (n *Network) Drive(stop <-chan struct{}) {
 	start := time.Now()
 	n.mu.Lock()
@@ -218,20 +217,19 @@ func (n *Network) Drive(stop <-chan struct{}) {
 	}
 }
 
-// Partition lets nothing through between a and b, either way. Both stay alive and hear nothing: what is sent waits and
-// is replayed when it heals.
+// Partition blocks all traffic between a and b, in both directions. Neither gets an error. Frames wait, and are resent after Heal.
 func (n *Network) Partition(a, b int) {
 	n.reblock(func() { n.oneWay[[2]int{a, b}], n.oneWay[[2]int{b, a}] = true, true })
 }
 
-// PartitionOneWay lets nothing through from one node to another; the other way still works, but what it delivers is not
-// acknowledged, so its sender gets ErrFull in the end.
+// PartitionOneWay blocks traffic from one node to another. The opposite direction still delivers frames, but they are not acknowledged, so
+// its sender eventually gets ErrFull.
 func (n *Network) PartitionOneWay(from, to int) {
 	n.reblock(func() { n.oneWay[[2]int{from, to}] = true })
 }
 
-// Isolate cuts a node off from all others, also from those that it is paired with later, as if its host had lost power:
-// no peer gets evidence of anything. HealAll takes it back.
+// Isolate cuts a node off from all others, including those that it is paired with later. As when a host loses power, no peer gets an error.
+// HealAll undoes it.
 func (n *Network) Isolate(node int) {
 	n.reblock(func() { n.alone[node] = true })
 }
@@ -269,13 +267,12 @@ func (n *Network) reblock(change func()) {
 			d.replay(n.now)
 		}
 	}
-	for _, l := range n.links { // after all: the way back counts too
+	for _, l := range n.links { // a second pass, because scheduling also depends on the opposite direction
 		n.schedule(l.out)
 	}
 }
 
-// Cut breaks the connections between a and b: what is under way is replayed after they have reconnected. No frame is
-// lost, none comes twice.
+// Cut breaks the connections between a and b. Frames in flight are resent after they reconnect, and none is lost or duplicated.
 func (n *Network) Cut(a, b int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -288,8 +285,8 @@ func (n *Network) Cut(a, b int) {
 	}
 }
 
-// Crash ends a node's process: its ends are closed, and of what it had sent and is still under way the first so many
-// frames arrive, chosen by the seed; then each peer's Poll says ErrLost. Restarting it is a matter of new Pairs.
+// Crash simulates the death of a node's process, and closes its ends. A random prefix of its frames in flight still arrives, and then each
+// peer's Poll returns ErrLost. To restart the node, call Pair again.
 func (n *Network) Crash(node int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -302,7 +299,7 @@ func (n *Network) Crash(node int) {
 	}
 }
 
-// schedule puts a direction where its next event belongs.
+// schedule updates a direction's position in the event heap.
 func (n *Network) schedule(d *direction) {
 	due, ok := d.next()
 	switch {
@@ -323,7 +320,7 @@ func (n *Network) schedule(d *direction) {
 	}
 }
 
-// events is a heap of directions by due time, then by order of making.
+// events is a heap of directions, ordered by due time and then by creation.
 type events []*direction
 
 func (e events) Len() int { return len(e) }

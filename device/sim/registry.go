@@ -16,6 +16,7 @@ type Registry struct {
 
 var _ device.Registry = (*Registry)(nil)
 
+// region is registered memory with its access rights.
 type region struct {
 	bytes  []byte
 	access device.Access
@@ -56,7 +57,7 @@ func (r *Registry) Any(match func([]byte) bool) bool {
 	return false
 }
 
-// serve checks a request and carries it out. Of a read that is not delivered yet, it only spoils the destination.
+// serve validates a request and performs it. For a read, it fills the destination with garbage unless delivered is set.
 func (r *Registry) serve(q *device.Request, delivered bool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -10,23 +10,23 @@ import (
 	"github.com/serry-project/serry/device"
 )
 
-// Path delays the traffic between a Remote and the owner of the regions. Network.Remote makes one; a simulation with its own
-// clock brings its own.
+// Path delays the traffic between a Remote and the owner of the regions. Network.Remote creates one. A simulation with its own clock
+// provides its own implementation.
 type Path interface {
 	// Carry calls arrive once n bytes that are sent now have reached the owner (toOwner) or the Remote, or never if the path stays
 	// cut. It does not call arrive itself.
 	Carry(toOwner bool, n int, arrive func())
 }
 
-// Remote is a device.Remote on a virtual clock. It moves bytes as late as a transport may, so that a caller who revokes a key or
-// reuses a buffer too early is noticed: the destination of a read holds garbage from when the owner accepts it, and the bytes
-// are copied when the last of them has arrived.
+// Remote is a device.Remote on a virtual clock. It moves bytes as late as a real transport may, to expose a caller that revokes a key or
+// reuses a buffer too early. The destination of a read is filled with garbage when the owner accepts the request, and the data is copied
+// only when its last byte would have arrived.
 type Remote struct {
 	owner *Registry
 	path  Path
 
 	mu      sync.Mutex
-	err     error   // why all work fails
+	err     error   // once set, all requests fail with it
 	pending []*post // oldest first
 	free    []*post
 	conn    connection
@@ -41,19 +41,19 @@ func NewRemote(owner *Registry, path Path) *Remote {
 	return r
 }
 
-// requestBytes is what a request, or a response without data, takes on the path.
+// requestBytes is the size on the path of a request, or of a response without data.
 const requestBytes = 32
 
 // post is the work of one Post. It travels to the owner and back.
 type post struct {
-	queue       *queue // nil: it was drained, or has failed
+	queue       *queue // nil once the post was drained or has failed
 	id          uint64
 	requests    []device.Request
-	sent, reads int // bytes
+	sent, reads int // the bytes that it sends to the owner, and that it reads
 	err         error
 
-	connection int  // on which it was sent
-	refused    bool // it has broken a connection
+	connection int  // the number of the connection on which it was sent
+	refused    bool // its refusal has already broken a connection
 
 	atOwner, atRemote, atProcess func()
 }
@@ -122,8 +122,8 @@ func (r *Remote) newPost() *post {
 	return p
 }
 
-// serve passes the requests of a post to the owner, up to the first that is refused: all on their arrival, and the reads again
-// on delivery.
+// serve passes the requests of a post to the owner, and stops at the first refusal. It is called for all requests when they reach the
+// owner, and again for the reads, with delivered set, when the response arrives.
 func (r *Remote) serve(p *post, delivered bool) {
 	for i := 0; i < len(p.requests) && p.err == nil; i++ {
 		if q := &p.requests[i]; q.Op == device.Read || !delivered {
@@ -243,7 +243,8 @@ func (q *queue) Arm(wake func()) {
 	}
 }
 
-// Drain does not wait, because the clock stands still meanwhile. So the owner confirms nothing, although no drained write lands.
+// Drain cannot wait for the owner's confirmation, because the virtual clock would not advance meanwhile. It therefore returns ErrMayLand if
+// any write was pending, although a drained write never lands here.
 func (q *queue) Drain(context.Context) (err error) {
 	r := q.remote
 	r.mu.Lock()

@@ -1,6 +1,6 @@
 package sim
 
-// ring is a queue that grows and keeps its memory.
+// ring is a FIFO queue in a circular buffer that grows and never shrinks.
 type ring[T any] struct {
 	items []T // len is a power of two, or 0
 	head  int
@@ -9,7 +9,7 @@ type ring[T any] struct {
 
 func (r *ring[T]) len() int { return r.count }
 
-// at is the i-th from the front.
+// at returns the i-th item from the front.
 func (r *ring[T]) at(i int) *T { return &r.items[(r.head+i)&(len(r.items)-1)] }
 
 func (r *ring[T]) push(x T) {
@@ -33,7 +33,7 @@ func (r *ring[T]) pop() T {
 	return x
 }
 
-// popBack removes the last one.
+// popBack removes and returns the last item.
 func (r *ring[T]) popBack() T {
 	var zero T
 	p := r.at(r.count - 1)

@@ -6,27 +6,27 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Pipe is a connection that is no socket: an RDMA connection, or a simulation's. No method blocks.
+// Pipe is a byte stream that is not a socket, such as an RDMA connection or a simulated one. No method blocks.
 type Pipe interface {
-	Send(b []byte) (int, error) // unix.EAGAIN: no room now
-	Recv(b []byte) (int, error) // unix.EAGAIN: nothing has come; 0, nil: the end
+	Send(b []byte) (int, error) // returns unix.EAGAIN if there is no room
+	Recv(b []byte) (int, error) // returns unix.EAGAIN if nothing has arrived, and 0, nil at the end of the stream
 	CloseWrite()
 	Close()
 }
 
-// fd is a descriptor of ours that several goroutines use: it is closed when the last of them has let go, so its number
-// can not come to mean another file under anybody's hands.
+// fd is a reference-counted connection that several goroutines use. Its descriptors are closed only after the last user has called done, so
+// the kernel cannot reuse their numbers during a call.
 type fd struct {
-	n       int // to wait on
+	n       int // the descriptor to wait on, or -1 for a pipe
 	socks   []int
-	stripes *stripes     // if they are several
-	pipe    Pipe         // in their place
-	refs    atomic.Int64 // uses, plus closedBit once close was called
+	stripes *stripes     // set if there are several sockets
+	pipe    Pipe         // if set, used instead of sockets
+	refs    atomic.Int64 // the number of users, plus closedBit once close was called
 }
 
 const closedBit = 1 << 40
 
-// maxVector is how many runs of bytes one call of the kernel takes.
+// maxVector is the maximum number of buffers in one vectored system call.
 const maxVector = 64
 
 func length(v [][]byte) (n int) {
@@ -56,7 +56,7 @@ func (f *fd) recv(v [][]byte) (int, error) {
 	return recv(f.n, v...)
 }
 
-// each makes a vectored call of plain ones.
+// each emulates a vectored call by calling move for each buffer, until a call is short.
 func each(v [][]byte, move func([]byte) (int, error)) (n int, _ error) {
 	for _, b := range v {
 		k, err := move(b)
@@ -97,7 +97,7 @@ func (f *fd) free() {
 	}
 }
 
-// use returns the number, valid until done.
+// use takes a reference and returns the descriptor, which stays open until done. It returns false after close.
 func (f *fd) use() (int, bool) {
 	for {
 		r := f.refs.Load()
@@ -116,9 +116,9 @@ func (f *fd) done() {
 	}
 }
 
-// close ends it for new users; who is inside a call gets end of file.
+// close makes later calls of use fail, and shuts the sockets down so that calls in progress see end of file.
 func (f *fd) close() {
-	if _, ok := f.use(); !ok { // or the last user might free the numbers before the shutdown
+	if _, ok := f.use(); !ok { // hold a reference, or the last user might close the sockets before the shutdown
 		return
 	}
 	if f.refs.Or(closedBit) > 1 && f.pipe == nil {

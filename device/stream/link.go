@@ -1,6 +1,6 @@
-// Package stream is the part that the links over a byte stream share: a link that outlives its connection. Frames are
-// numbered, kept until the peer has acknowledged them, and sent again over the next connection; what comes twice is
-// dropped. Packages tcp and shm say which socket, and what else the two processes share.
+// Package stream implements a reliable link over a byte stream, which survives the loss of its connection. Frames are numbered, kept until
+// the peer has acknowledged them, and resent over the next connection. Duplicates are dropped. Packages tcp and shm configure it for their
+// kind of socket.
 //
 // Programs normally use packages pg and ep instead.
 package stream
@@ -23,12 +23,14 @@ import (
 // Options of a Link.
 type Options struct {
 	Caps    device.Caps
-	Peer    string // whom errors name
-	Sum     bool   // CRC32C over every frame, and none without it accepted
-	Backlog int    // bytes that may wait for the connection (default 8 MiB); twice that may wait for acknowledgement
-	Wake    func() // called, without a lock, when Send left bytes for Poll to write; nil: nobody asks
-	Buffer  []byte // for receiving; it holds two of the largest frames that come (default: made when it is needed)
-	Inline  int    // a larger payload lies apart from its header, where it is lent or lands (default and most: 17 KiB)
+	Peer    string // the peer's name in errors
+	Sum     bool   // add a CRC32C to every frame, and reject frames without one
+	Backlog int    // the limit of unsent bytes (default 8 MiB); twice as many may be unacknowledged
+	Wake    func() // if set, called without a lock when Send leaves bytes for Poll to write
+	Buffer  []byte // the receive buffer, for at least two of the largest frames (default: allocated on first use)
+	// Inline is the largest payload that is copied into one buffer with its header. A larger one is kept separately, so that it can be lent
+	// or received in place. The default and maximum is 17 KiB.
+	Inline int
 
 	// Deprecated: ZeroCopy and Log have no effect.
 	ZeroCopy ZeroCopy
@@ -47,37 +49,37 @@ const (
 
 const (
 	defaultBacklog = device.MaxUnderWay / 2
-	ackEvery       = 768 << 10 // received bytes that no frame of ours has acknowledged, after which one is sent for that
-	pollBudget     = 2 << 20   // received bytes after which Poll returns to its caller
+	ackEvery       = 768 << 10 // send an explicit acknowledgement once this many received bytes are unacknowledged
+	pollBudget     = 2 << 20   // Poll returns after receiving this many bytes
 )
 
-// Link implements device.Link. It starts without a connection; Attach gives it one.
+// Link implements device.Link. It has no connection until Attach is called.
 type Link struct {
 	o Options
 
-	wmu    sync.Mutex // what goes out
+	wmu    sync.Mutex // guards the sending state in this block; lock it before rmu
 	q      queue
-	broken bool // the current connection takes no more
+	broken bool // a write to the current connection has failed
 	corked bool // the unsent bytes wait for Flush, and not for room in the socket (device.Cork)
 	down   error
 	final  error
 	vec    [maxVector][]byte
 
-	rmu  sync.Mutex // the frame that is being accepted, against Reset
-	gen  uint64     // of the connection
-	recv uint64     // last sequence delivered; written under rmu
+	rmu  sync.Mutex // guards gen and recv, so that Reset cannot run while a frame is being accepted
+	gen  uint64     // the generation of the connection, which Reset increments
+	recv uint64     // the sequence number of the last frame delivered
 
 	conn      atomic.Pointer[fd]
-	pending   atomic.Bool // bytes wait for Poll to write
+	pending   atomic.Bool // there are unsent bytes for Poll to write
 	dead      atomic.Bool // final is set
 	ackNow    atomic.Uint64
-	unacked   atomic.Int64  // bytes accepted since a frame took ackNow along
-	peerHas   atomic.Uint64 // its last acknowledgement, which q may not know yet
+	unacked   atomic.Int64  // the bytes received since an outgoing frame last acknowledged ackNow
+	peerHas   atomic.Uint64 // the peer's last acknowledgement, which may not have been applied to q yet
 	delivered atomic.Int64
 	attachN   atomic.Int64
 	in, out   atomic.Int64
 
-	rd    reader // Poll's own, as is what follows
+	rd    reader // only Poll uses this field and those below
 	rdGen uint64
 	frame device.Frame
 }
@@ -100,14 +102,14 @@ func New(o Options) *Link {
 	return l
 }
 
-// ErrStale says that a connection was overtaken by another one before it was attached. Nothing is lost by it.
+// ErrStale means that Attach rejected a connection because a newer one has superseded it. No frames are lost.
 var ErrStale = errors.New("another connection was set up meanwhile")
 
-// Attach makes sock, a connected stream socket that the link owns from here on, the connection. gen is what Reset said
-// before the peers told each other what they have; peerHas is the last sequence that the peer has received. After an
-// error Err says whether another connection is of any use.
+// Attach makes sock, a connected stream socket, the link's connection, and takes ownership of it. gen is the generation that Reset returned
+// before the two sides exchanged their sequence numbers. peerHas is the last sequence number that the peer has received. After an error,
+// Err tells whether the link has failed for good or another connection may be tried.
 //
-// With more sockets, in the same order on both sides, the bytes are striped over all.
+// If more sockets are given, in the same order on both sides, the bytes are striped over all of them.
 func (l *Link) Attach(sock int, peerHas, gen uint64, more ...int) (err error) {
 	c := &fd{n: sock, socks: append([]int{sock}, more...)}
 	for _, sock := range c.socks {
@@ -123,7 +125,7 @@ func (l *Link) Attach(sock int, peerHas, gen uint64, more ...int) (err error) {
 	return l.attach(c, peerHas, gen)
 }
 
-// AttachPipe is Attach for a connection that is no socket. Fd is of no use then.
+// AttachPipe is like Attach for a connection that is not a socket. Fd then returns -1.
 func (l *Link) AttachPipe(p Pipe, peerHas, gen uint64) error {
 	return l.attach(&fd{n: -1, pipe: p}, peerHas, gen)
 }
@@ -154,8 +156,8 @@ func (l *Link) attach(c *fd, peerHas, gen uint64) error {
 	return nil
 }
 
-// Reset gives the connection up and returns the last sequence received, which stays true until an Attach with the same
-// generation.
+// Reset drops the connection and starts a new generation. It returns the last sequence number received, which cannot change until Attach is
+// called with that generation.
 func (l *Link) Reset() (recv, gen uint64) {
 	l.wmu.Lock()
 	defer l.wmu.Unlock()
@@ -166,7 +168,7 @@ func (l *Link) Reset() (recv, gen uint64) {
 	return l.recv, l.gen
 }
 
-// cut drops the connection; wmu is held.
+// cut drops the connection. The caller holds wmu.
 func (l *Link) cut(why error) {
 	if c := l.conn.Swap(nil); c != nil {
 		c.close()
@@ -174,10 +176,10 @@ func (l *Link) cut(why error) {
 	}
 }
 
-// Down says why there is no connection; nil: there is one.
+// Down returns the reason why the link has no connection, or nil if it has one.
 func (l *Link) Down() error {
 	if l.conn.Load() != nil {
-		return nil // without waiting for who writes
+		return nil // the fast path does not wait for a writer that holds wmu
 	}
 	l.wmu.Lock()
 	defer l.wmu.Unlock()
@@ -187,10 +189,10 @@ func (l *Link) Down() error {
 	return l.down
 }
 
-// Err is the final error of the link, nil while it can go on.
+// Err returns the link's final error, or nil if it is still usable.
 func (l *Link) Err() error { return l.finalError() }
 
-// Fail ends the link for good: err wraps device.ErrLost or device.ErrClosed.
+// Fail ends the link permanently. err must wrap device.ErrLost or device.ErrClosed.
 func (l *Link) Fail(err error) {
 	l.wmu.Lock()
 	l.fail(err)
@@ -215,7 +217,7 @@ func (l *Link) Send(f *device.Frame) error {
 	return l.send(f.Header, f.Pieces, f.Loan, f.Cork)
 }
 
-// SendHeader is Send for a header that is the caller's own copy.
+// SendHeader is like Send, but takes the header by value instead of a Frame.
 func (l *Link) SendHeader(h wire.Header, payload []byte, loan *device.Loan) error {
 	return l.send(h, [][]byte{payload}, loan, nil)
 }
@@ -248,7 +250,7 @@ func (l *Link) send(h wire.Header, payload [][]byte, loan *device.Loan, cork *de
 	switch {
 	case c.tailBytes == 0:
 	case loan == nil:
-		c.keep() // while the peer reads
+		c.keep() // copy the payload after the write, so that the copy overlaps with the peer's read
 	default:
 		c.loan = loan
 		loan.Borrow(l)
@@ -288,7 +290,7 @@ func (l *Link) put(h wire.Header, payload [][]byte) *chunk {
 func (l *Link) Return(loan *device.Loan) {
 	l.wmu.Lock()
 	defer l.wmu.Unlock()
-	l.q.ack(l.peerHas.Load()) // the Poll that gave the lender its answer may not have ended
+	l.q.ack(l.peerHas.Load()) // the Poll that delivered the peer's reply may not have applied its acknowledgement yet
 	for _, c := range l.q.chunks {
 		if c.loan == loan {
 			c.keep()
@@ -296,7 +298,8 @@ func (l *Link) Return(loan *device.Loan) {
 	}
 }
 
-// Beat sends a frame of the link's own if nothing waits, and says so: a heartbeat, or an acknowledgement.
+// Beat sends a frame without payload, as a heartbeat or an acknowledgement, and reports whether it did. It sends nothing if there is no
+// connection, or if other bytes are waiting to be written.
 func (l *Link) Beat(kind wire.Kind, seq uint64) bool {
 	l.wmu.Lock()
 	defer l.wmu.Unlock()
@@ -308,7 +311,7 @@ func (l *Link) Beat(kind wire.Kind, seq uint64) bool {
 	return true
 }
 
-// flush writes what the kernel takes; wmu is held.
+// flush writes as many unsent bytes as the connection accepts. The caller holds wmu.
 func (l *Link) flush() {
 	c := l.conn.Load()
 	if c == nil || l.broken {
@@ -333,7 +336,7 @@ func (l *Link) flush() {
 		clear(v)
 		if err != nil {
 			if !noRoom(err) {
-				// The receiving side finds out, after it has read what still came.
+				// Keep the connection. Poll drops it after reading what the peer has still sent.
 				l.broken = true
 				c.closeWrite()
 			}
@@ -346,7 +349,7 @@ func (l *Link) flush() {
 	l.pending.Store(l.q.unsent > 0 && !l.broken)
 }
 
-// CloseWrite tells the peer that nothing more comes over this connection; false: there is none.
+// CloseWrite tells the peer that nothing more will be sent over this connection. It returns false if there is no connection.
 func (l *Link) CloseWrite() bool {
 	l.wmu.Lock()
 	defer l.wmu.Unlock()
@@ -357,7 +360,7 @@ func (l *Link) CloseWrite() bool {
 	return c != nil
 }
 
-// Streams is the number of sockets of the connection.
+// Streams returns the number of sockets of the connection.
 func (l *Link) Streams() int {
 	if c := l.conn.Load(); c != nil {
 		return len(c.socks)
@@ -365,10 +368,10 @@ func (l *Link) Streams() int {
 	return 0
 }
 
-// Delivered is about how many bytes the peer has acknowledged.
+// Delivered returns approximately how many bytes the peer has acknowledged.
 func (l *Link) Delivered() int64 { return l.delivered.Load() }
 
-// Pending says whether bytes wait for the kernel to take them.
+// Pending reports whether bytes are waiting to be written to the connection.
 func (l *Link) Pending() bool { return l.pending.Load() }
 
 // Fd implements device.Link; any goroutine may call it.
@@ -380,7 +383,7 @@ func (l *Link) Fd() (int, bool) {
 	return c.n, l.pending.Load()
 }
 
-// WithFd calls fn with the descriptor, which stays open meanwhile; false: there is none.
+// WithFd calls fn with the descriptor, which stays open during the call. It returns false if there is no connection.
 func (l *Link) WithFd(fn func(fd int)) bool {
 	c := l.conn.Load()
 	if c == nil {
@@ -394,10 +397,10 @@ func (l *Link) WithFd(fn func(fd int)) bool {
 	return ok
 }
 
-// Poll implements device.Link. A lost connection is no error: Down tells.
+// Poll implements device.Link. It returns no error for a lost connection, which Down reports.
 func (l *Link) Poll(fn func(*device.Frame)) (int, error) { return l.poll(fn, pollBudget) }
 
-// PollBriefly is Poll that returns after about one frame of the largest size, so that its caller finds that in the cache.
+// PollBriefly is like Poll, but returns after about one maximum-size frame, so that the caller can process it while it is in the CPU cache.
 func (l *Link) PollBriefly(fn func(*device.Frame)) (int, error) { return l.poll(fn, wire.MaxPayload/2) }
 
 func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
@@ -458,13 +461,13 @@ func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
 			l.rd.done(f)
 		}
 		if !more {
-			break // all there was, or the end, which the next call sees
+			break // the socket is drained; if the stream has ended, the next call sees that
 		}
 	}
 	c.done()
 	if ack > 0 || why != nil {
 		l.wmu.Lock()
-		if l.final == nil && l.conn.Load() == c { // else somebody has replaced the connection meanwhile
+		if l.final == nil && l.conn.Load() == c { // otherwise the link has failed, or the connection was replaced meanwhile
 			if !l.q.ack(ack) && why == nil {
 				why = fmt.Errorf("frame %d is acknowledged, %d is the last that was written", ack, l.q.written())
 			}
@@ -475,15 +478,15 @@ func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
 		}
 		l.wmu.Unlock()
 	}
-	// What waits to be written acknowledges what had come when it was put there. So this is owed until nothing waits, or two
-	// links that are full of what the other has not acknowledged stand still.
+	// A queued frame acknowledges only what had arrived when it was queued. So keep trying an explicit acknowledgement until Beat can send
+	// one. Otherwise both sides could fill up with unacknowledged bytes and deadlock.
 	if l.unacked.Load() >= ackEvery && why == nil {
 		l.Beat(wire.KindAck, 0)
 	}
 	return got, l.finalError()
 }
 
-// accept decides about one frame: it is new, it came twice, or the stream is broken.
+// accept checks the sequence number of f. It returns true for a new frame, false for a duplicate, and an error if the stream is broken.
 func (l *Link) accept(f *device.Frame, gen uint64) (bool, error) {
 	l.rmu.Lock()
 	defer l.rmu.Unlock()
@@ -520,8 +523,8 @@ func (l *Link) Close() error {
 	return nil
 }
 
-// Bytes is what was received and sent over all connections, headers included.
+// Bytes returns the number of bytes received and sent over all connections, headers included.
 func (l *Link) Bytes() (in, out int64) { return l.in.Load(), l.out.Load() }
 
-// Attached says how many connections there have been.
+// Attached returns how many connections the link has had.
 func (l *Link) Attached() int { return int(l.attachN.Load()) }

@@ -9,19 +9,19 @@ import (
 
 const (
 	smallChunk = 64 << 10
-	maxInline  = 17 << 10 // a larger payload lies apart from its header, on both sides; this holds 16 KiB of data and its description
-	maxWrite   = 1 << 20  // one write covers no further frame once it has this many bytes
+	maxInline  = 17 << 10 // the upper bound of Options.Inline; enough for 16 KiB of data and its metadata
+	maxWrite   = 1 << 20  // no further frame is added to a write that has this many bytes
 )
 
-// chunk is a run of whole encoded frames, as they go to the kernel: buf, then tail.
+// chunk is a run of complete encoded frames. Its bytes are written in the order buf, then tail.
 type chunk struct {
-	buf         []byte         // len: filled
+	buf         []byte         // headers and inline payloads
 	tail        [][]byte       // the pieces of the last frame's payload, if that is large
 	tailBytes   int            // their total length
-	loan        *device.Loan   // whose tail is,
-	own         *device.Buffer // or where it lies
+	loan        *device.Loan   // set if tail is borrowed from the sender
+	own         *device.Buffer // set if tail is the link's own copy
 	unsealed    bool           // the last frame still lacks its checksum
-	first, last uint64         // link sequences
+	first, last uint64         // the sequence numbers of its first and last frame
 }
 
 var (
@@ -31,7 +31,7 @@ var (
 
 func (c *chunk) size() int { return len(c.buf) + c.tailBytes }
 
-// keep replaces the sender's memory by a copy.
+// keep copies the tail, so that the chunk no longer refers to the sender's memory.
 func (c *chunk) keep() {
 	c.own = device.NewBuffer(c.tailBytes)
 	concatenate(c.own.Bytes, c.tail)
@@ -61,21 +61,22 @@ func (c *chunk) free() {
 	}
 }
 
-// queue holds the frames that the peer has not acknowledged, in order: those before (at, off) were written to the
-// current connection, the rest waits.
+// queue holds the frames that the peer has not acknowledged, in order. The bytes before offset off of chunks[at] have been written to the
+// current connection, and the rest are unsent.
 type queue struct {
 	inline   int  // Options.Inline
 	sum      bool // Options.Sum
 	chunks   []*chunk
 	at, off  int
-	seq      uint64 // of the last frame put in
-	acked    uint64 // by the peer
-	total    int64  // bytes that were ever put in
+	seq      uint64 // the sequence number of the last frame added
+	acked    uint64 // the last sequence number that the peer has acknowledged
+	total    int64  // all bytes ever added
 	retained int    // bytes in chunks
-	unsent   int    // bytes behind (at, off)
+	unsent   int    // bytes from (at, off) on
 }
 
-// add encodes a frame behind the others and gives it the next sequence. A large payload is not copied: it is the chunk's tail.
+// add encodes a frame at the end of the queue and gives it the next sequence number. A large payload is not copied, and becomes the tail of
+// the returned chunk.
 func (q *queue) add(h *wire.Header, payload [][]byte) *chunk {
 	n, pool, large := wire.Size+int(h.Length), &smallChunks, int(h.Length) > q.inline
 	if large {
@@ -106,12 +107,12 @@ func (q *queue) add(h *wire.Header, payload [][]byte) *chunk {
 	q.total += int64(n)
 	q.retained += n
 	q.unsent += n
-	q.wrote(0) // at is the chunk of the next byte
+	q.wrote(0) // advance at to the chunk of the next unsent byte
 	return c
 }
 
-// head appends the next runs of bytes to write to v, as many as it has room for. A large frame gets its checksum only now, so that the
-// kernel finds its bytes in the cache.
+// head appends the next unsent buffers to v, up to its capacity. A large frame's checksum is computed only now, so that its bytes are still
+// in the CPU cache when the kernel copies them.
 func (q *queue) head(v [][]byte) [][]byte {
 	skip, total := q.off, 0
 	add := func(b []byte) {
@@ -136,7 +137,7 @@ func (q *queue) head(v [][]byte) [][]byte {
 	return v
 }
 
-// wrote moves on by n bytes of head.
+// wrote records that n more bytes were written to the connection.
 func (q *queue) wrote(n int) {
 	q.off += n
 	q.unsent -= n
@@ -146,7 +147,7 @@ func (q *queue) wrote(n int) {
 	}
 }
 
-// written is the last sequence of which the last byte has gone to the connection, or a lower one.
+// written returns the sequence number of the last frame that was completely written to the connection, or a lower one.
 func (q *queue) written() uint64 {
 	if len(q.chunks) == 0 {
 		return q.seq
@@ -157,7 +158,7 @@ func (q *queue) written() uint64 {
 	return q.seqAt(q.at, q.off) - 1
 }
 
-// seqAt is the sequence of the frame of chunk i that holds byte off.
+// seqAt returns the sequence number of the frame that contains byte off of chunk i.
 func (q *queue) seqAt(i, off int) uint64 {
 	c := q.chunks[i]
 	s := c.first
@@ -169,7 +170,7 @@ func (q *queue) seqAt(i, off int) uint64 {
 	}
 }
 
-// ack frees what the peer has. False: it acknowledges what it can not have got.
+// ack frees the frames up to sequence number a. It returns false if the peer cannot have received that frame yet.
 func (q *queue) ack(a uint64) bool {
 	if a <= q.acked {
 		return true
@@ -180,7 +181,7 @@ func (q *queue) ack(a uint64) bool {
 	q.acked = a
 	k := 0
 	for k < len(q.chunks) && q.chunks[k].last <= a {
-		if k == len(q.chunks)-1 { // all of it: start again at the front of the same memory
+		if k == len(q.chunks)-1 { // everything is acknowledged, so reuse the last chunk from its start
 			c := q.chunks[k]
 			if cap(c.buf) == smallChunk {
 				q.retained -= c.size()
@@ -205,13 +206,14 @@ func (q *queue) ack(a uint64) bool {
 	return true
 }
 
-// rewind makes a new connection start behind sequence a, the last that the peer has. False: that can not be.
+// rewind prepares for a new connection, which resumes after frame a, the last that the peer has received. It returns false if a is out of
+// range.
 func (q *queue) rewind(a uint64) bool {
 	if a < q.acked || a > q.seq {
 		return false
 	}
 	q.at, q.off, q.unsent = 0, 0, q.retained
-	has := 0 // bytes; none of them may go again, for a lender may have changed them
+	has := 0 // the bytes that the peer has; they must not be resent, because the sender may have reused lent payloads
 	for _, c := range q.chunks {
 		if c.last <= a {
 			has += c.size()

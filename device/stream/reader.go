@@ -8,33 +8,33 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// What is read before its header is known has to be copied if it turns out to be of a large payload, so it is not much.
+// Read-ahead is kept small, because bytes that are read before their header is parsed must be copied if they belong to a large payload.
 const (
 	readAhead   = maxInline + 4*wire.Size
-	behindLarge = 4 * wire.Size // read with the end of a large payload
-	bufSize     = 2 * readAhead // unless asked for otherwise: a whole small frame always fits behind the rest of another
+	behindLarge = 4 * wire.Size // the read-ahead after the end of a large payload
+	bufSize     = 2 * readAhead // the default; a whole small frame always fits after the remainder of another
 )
 
-// reader cuts a stream of bytes into frames.
+// reader splits a byte stream into frames.
 type reader struct {
 	buf    []byte
 	r, w   int  // unread bytes are buf[r:w]
-	sum    bool // a frame without a checksum is refused
-	size   int  // of buf
+	sum    bool // reject frames without a checksum
+	size   int  // the size of buf, which may be allocated later
 	inline int  // Options.Inline
 
-	// If the header at r is of a large payload, that goes into one of these.
+	// If the header at r announces a large payload, that payload is received into either large or landing.
 	large   *device.Buffer
 	landing *device.Landing
-	have    int // bytes of it
+	have    int // the bytes of the large payload that have arrived
 
-	offer *device.Landing // the receiver's last
+	offer *device.Landing // the Landing that the receiver last set in a delivered frame
 	vec   [2][]byte
 }
 
 func (d *reader) reset() { d.r, d.w, d.large, d.landing, d.offer = 0, 0, nil, nil, nil }
 
-// hold is the memory of the large payload, until release; nil: none has begun.
+// hold returns the destination of the large payload that is being received, or nil if there is none. It is valid until release.
 func (d *reader) hold() []byte {
 	switch {
 	case d.landing != nil:
@@ -51,7 +51,7 @@ func (d *reader) release() {
 	}
 }
 
-// fill reads once, after next has said that a frame is incomplete. more: there may be more to read.
+// fill calls recv once. It is called after next has found an incomplete frame. more reports whether there may be more to read.
 func (d *reader) fill(recv func([][]byte) (int, error)) (n int, more bool, err error) {
 	if d.buf == nil {
 		d.buf = make([]byte, d.size)
@@ -78,8 +78,8 @@ func (d *reader) fill(recv func([][]byte) (int, error)) (n int, more bool, err e
 
 var errNoSum = errors.New("frame without a checksum on a link that has checksums")
 
-// next fills f with the next frame, if all of it is there. A small payload is valid until fill, a large one until done. An
-// error is final for this stream.
+// next stores the next frame in f, and returns false if that frame is incomplete. A small payload is valid until fill, and a large one
+// until done. After an error the stream cannot be used.
 func (d *reader) next(f *device.Frame) (bool, error) {
 	b := d.buf[d.r:d.w]
 	if len(b) < wire.Size {
@@ -138,7 +138,7 @@ func (d *reader) check(f *device.Frame, head, payload []byte) error {
 	return nil
 }
 
-// done follows the delivery of f.
+// done is called after f was delivered. It frees the payload unless the receiver has kept it, and remembers the receiver's Landing.
 func (d *reader) done(f *device.Frame) {
 	if f.Buffer != nil {
 		f.Buffer.Free()

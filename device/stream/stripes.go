@@ -12,26 +12,27 @@ import (
 
 const stripe = 256 << 10
 
-// stripes is one byte stream over several sockets. In each direction, whatever the frames:
+// stripes spreads one byte stream over several sockets. Each direction uses the sockets in turn, regardless of frame boundaries:
 //
 //	0          stripe     2*stripe     n*stripe
 //	| socket 0 | socket 1 | ...        | socket 0 | ...
 //
-// What comes early waits in the kernel, so nothing is put in order here, and all sockets are lost together: who sees any of
-// them end, or break, ends its own direction of all. The peer sees that and does the same, so the end comes to the socket whose turn
-// it is, behind all that was sent.
+// Bytes that arrive early wait in the kernel, so no reordering is needed here. The sockets fail together: a side that sees any of them
+// close or break shuts down all of them for writing. The peer sees that and does the same, so the reader finds end of file on its current
+// socket, after all the data that was sent.
 type stripes struct {
 	socks   []int
 	in, out cursor
 
-	// ep is readable when the socket whose turn it is can go on, or the first has ended. More would keep a waiter awake in vain.
+	// ep is readable when the current socket of a direction is ready, or when the peer first closes any socket. Watching all sockets for
+	// data would cause useless wake-ups.
 	ep               *host.Epoll
 	mu               sync.Mutex
-	reading, writing int  // the sockets that it has; -1: no write waits
-	ending           bool // one has ended; only recv writes it
+	reading, writing int  // the sockets that ep watches; writing is -1 unless a write is blocked
+	ending           bool // the peer has closed a socket; only recv writes this field
 }
 
-// cursor is where a direction is.
+// cursor is the position of one direction: the current socket, and the offset in its stripe.
 type cursor struct {
 	sock, off int
 	vec       [maxVector][]byte
@@ -52,7 +53,7 @@ func newStripes(socks []int) (*stripes, error) {
 	return s, nil
 }
 
-// within is what the current stripe takes of v, after skip bytes.
+// within returns the part of v, after skip bytes, that fits in the current stripe.
 func (c *cursor) within(v [][]byte, skip int) [][]byte {
 	out, room := c.vec[:0], stripe-c.off
 	for _, b := range v {
@@ -71,7 +72,7 @@ func (s *stripes) moved(c *cursor, n int) {
 	}
 }
 
-// send makes one call of the kernel.
+// send writes to the current stripe with a single system call.
 func (s *stripes) send(v [][]byte) (int, error) {
 	n, err := sendTo(s.socks[s.out.sock], s.out.within(v, 0))
 	s.moved(&s.out, n)
@@ -102,7 +103,7 @@ func (s *stripes) recv(v [][]byte) (n int, _ error) {
 	return n, s.watch(&s.reading, s.in.sock)
 }
 
-// passEndOn ends our direction of all sockets if one has ended.
+// passEndOn shuts down all sockets for writing if the peer has closed any of them.
 func (s *stripes) passEndOn() error {
 	events, err := s.ep.Wait(0)
 	if !slices.ContainsFunc(events, func(e host.Event) bool { return e.Ready&host.ReadyPeerClosed != 0 }) {
@@ -118,7 +119,7 @@ func (s *stripes) passEndOn() error {
 	return err
 }
 
-// watch sets reading or writing.
+// watch sets *which, which is s.reading or s.writing, to sock, and updates ep.
 func (s *stripes) watch(which *int, sock int) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -128,7 +129,7 @@ func (s *stripes) watch(which *int, sock int) error {
 	return cmp.Or(s.update(changed[0], before[0]), s.update(changed[1], before[1]))
 }
 
-// update tells ep what is wanted of a socket now.
+// update changes the events that ep watches on a socket from before to those that are wanted now.
 func (s *stripes) update(sock int, before host.Ready) error {
 	switch want := s.wanted(sock); {
 	case sock < 0 || want == before:

@@ -16,8 +16,9 @@ func recv(fd int, v ...[]byte) (int, error) {
 	return move(unix.SYS_RECVFROM, unix.SYS_RECVMSG, fd, v, unix.MSG_DONTWAIT)
 }
 
-// move does not tell Go's scheduler of its system call, which never blocks and copies about a megabyte at most. The scheduler would take
-// the thread's processor away during a longer copy, and that costs several thread switches.
+// move sends or receives with a raw system call, which Go's scheduler does not see. The call never blocks, and copies about a megabyte at
+// most. With a normal system call, the scheduler would hand the thread's P to another thread during a long copy, which costs several thread
+// switches.
 func move(plain, vectored uintptr, fd int, v [][]byte, flags uintptr) (int, error) {
 	for {
 		var n uintptr

@@ -2,8 +2,8 @@ package tcp
 
 import "golang.org/x/sys/unix"
 
-// congestion returns the name of a connection's congestion control. Where there is no wire it first takes one that does not pace,
-// and that every user may choose.
+// congestion returns the name of a connection's congestion control algorithm. For a local connection it first selects reno, which does not
+// pace and needs no privilege.
 func congestion(fd int, local bool) string {
 	if local {
 		_ = unix.SetsockoptString(fd, unix.IPPROTO_TCP, unix.TCP_CONGESTION, "reno")

@@ -7,17 +7,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Route is the way that the kernel has chosen for a connection, and what Tune has set for it.
+// Route describes the path that the kernel has chosen for a connection, and the options that Tune has set.
 type Route struct {
-	Local bool // both ends are in one network stack: there is no wire
+	Local bool // both ends are in the same network stack
 
 	from       net.IP
 	noDelay    bool
 	congestion string
 }
 
-// Tune sets what a connection of such a link needs. The buffers are left to the kernel, which sizes
-// them by what it measures, and stops that once they are set.
+// Tune sets the socket options of a link's connection. It does not set buffer sizes, because that turns off the kernel's autotuning.
 func Tune(fd int) Route {
 	from, to := ip(unix.Getsockname(fd)), ip(unix.Getpeername(fd))
 	r := Route{from: from, Local: to.IsLoopback() || to.Equal(from)}

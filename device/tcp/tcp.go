@@ -1,5 +1,5 @@
-// Package tcp is the link between any two hosts: frames over a TCP connection, checked by CRC32C, replayed over the next
-// connection when one is lost.
+// Package tcp is the link between any two hosts. It sends frames over a TCP connection, checks them with CRC32C, and resends them over the
+// next connection if one is lost.
 //
 // Programs normally use packages pg and ep instead.
 package tcp
@@ -13,8 +13,8 @@ import (
 
 // Options of a Link.
 type Options struct {
-	Peer    string // whom errors name
-	NoSum   bool   // leave the checksum out; both sides alike
+	Peer    string // the peer's name in errors
+	NoSum   bool   // omit the checksum; both sides must agree
 	Backlog int    // default 8 MiB
 	Wake    func() // see stream.Options
 
@@ -23,7 +23,7 @@ type Options struct {
 	Log      *slog.Logger
 }
 
-// New returns a link without a connection: Attach gives it one.
+// New returns a link without a connection. Call Attach to connect it.
 func New(o Options) *stream.Link {
 	return stream.New(stream.Options{
 		Caps: device.Caps{Name: "tcp"}, Peer: o.Peer, Sum: !o.NoSum, Backlog: o.Backlog, Wake: o.Wake,

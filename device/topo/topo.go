@@ -1,4 +1,4 @@
-// Package topo reads from sysfs which CPUs share a core, a cache and a NUMA node, and says where a thread should go.
+// Package topo reads from sysfs which CPUs share a core, a cache and a NUMA node, and helps to choose a CPU for a thread.
 //
 // Programs normally use packages pg and ep instead.
 package topo
@@ -13,29 +13,29 @@ import (
 	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
-// Unknown stands for a number that sysfs does not tell.
+// Unknown stands for a number that sysfs does not provide.
 const Unknown = -1
 
-// maxCPUs is the most that Linux can be built for.
+// maxCPUs is the largest number of CPUs that Linux can be configured for.
 const maxCPUs = 8192
 
 // A CPU is a hardware thread.
 type CPU struct {
-	Core    int // the lowest CPU of its core; Unknown: it is offline
-	Node    int // the kernel's number, or Unknown
+	Core    int // the lowest-numbered CPU of its core, or Unknown if it is offline
+	Node    int // the NUMA node, or Unknown
 	L2, LLC Cache
 }
 
-// A Cache is the zero value where there is none.
+// A Cache is a CPU cache. The zero value means that the cache is absent or unknown.
 type Cache struct {
-	First int // the lowest CPU that has it
+	First int // the lowest-numbered CPU that shares it
 	Bytes int64
 }
 
-// Topology has the CPUs by the kernel's numbers. Without sysfs it is empty, and restricts nothing.
+// Topology lists the CPUs, indexed by the kernel's CPU numbers. Without sysfs it is empty, and places no restrictions on threads.
 type Topology []CPU
 
-// Read takes /sys/devices/system. What is missing there, or makes no sense, is unknown.
+// Read reads the topology from these files of system, which is /sys/devices/system. Missing or invalid values are left unknown.
 //
 //	cpu/cpuN/online                      0 or 1
 //	cpu/cpuN/topology/thread_siblings    a mask: 00000000,00010001
@@ -59,7 +59,7 @@ func Read(system fs.FS) (t Topology) {
 			}
 		}
 	}
-	// What CPUs share is read from the first of them only: a large host has thousands of these files.
+	// Read each shared core or cache only from its first CPU, because a large host has thousands of these files.
 	l2, llc := Unknown, Unknown
 	for _, n := range online {
 		cpu, dir := &t[n], fmt.Sprintf("cpu/cpu%d/cache", n)
@@ -93,7 +93,7 @@ func Read(system fs.FS) (t Topology) {
 	return t
 }
 
-// numbered lists the N of dir/prefixN, in order.
+// numbered returns the numbers N of all entries dir/prefixN, sorted.
 func numbered(system fs.FS, dir, prefix string) (all []int) {
 	entries, _ := fs.ReadDir(system, dir)
 	for _, e := range entries {
@@ -106,7 +106,7 @@ func numbered(system fs.FS, dir, prefix string) (all []int) {
 	return all
 }
 
-// CPU takes any number.
+// CPU returns CPU n. If n is out of range, the result's core and node are Unknown.
 func (t Topology) CPU(n int) CPU {
 	if n < 0 || n >= len(t) {
 		return CPU{Core: Unknown, Node: Unknown}
@@ -128,7 +128,7 @@ func (t Topology) Nodes() []int { return distinct(t, Unknown, func(c CPU) int { 
 
 func (t Topology) llcs() []Cache { return distinct(t, Cache{}, func(c CPU) Cache { return c.LLC }) }
 
-// LLCBytes is the size of the largest last-level cache, and of all together. Where none is told it assumes one of 32 MiB.
+// LLCBytes returns the size of the largest last-level cache, and the total of all. If sysfs lists none, it assumes one of 32 MiB.
 func (t Topology) LLCBytes() (one, all int64) {
 	for _, c := range t.llcs() {
 		one, all = max(one, c.Bytes), all+c.Bytes
@@ -139,16 +139,16 @@ func (t Topology) LLCBytes() (one, all int64) {
 	return one, all
 }
 
-// A Reach is how far a thread goes for a CPU. None leaves the NUMA node, where its memory is.
+// A Reach says which CPUs a thread may move to. A thread never leaves its NUMA node, because its memory is there.
 type Reach struct {
 	OtherCache bool
-	Sibling    bool // of a CPU that is taken
+	Sibling    bool // allows a CPU whose core is shared with a CPU that is taken
 }
 
-// Reaches has the best first: half of a core costs more than another cache does.
+// Reaches lists the values of Reach, best first. Sharing a core is slower than moving to another last-level cache.
 var Reaches = [...]Reach{{}, {OtherCache: true}, {Sibling: true}, {OtherCache: true, Sibling: true}}
 
-// Beyond appends the CPUs that are taken, or out of reach for a thread on from.
+// Beyond appends to cpus the CPUs that a thread on CPU from must avoid: those in taken, and those that r does not allow.
 func (t Topology) Beyond(cpus []int, from int, taken []int, r Reach) []int {
 	cpus = append(cpus, taken...)
 	here := t.CPU(from)
@@ -164,7 +164,7 @@ func (t Topology) Beyond(cpus []int, from int, taken []int, r Reach) []int {
 	return cpus
 }
 
-// String is one line, for logs.
+// String returns a one-line summary for logs.
 func (t Topology) String() string {
 	cpus := len(slices.DeleteFunc(slices.Clone(t), func(c CPU) bool { return c.Core == Unknown }))
 	if cpus == 0 {
