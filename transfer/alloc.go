@@ -8,8 +8,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// Alloc returns zeroed host memory outside Go's heap. Peers on the same host map it read-only, and copy from it faster than from
-// other memory: when it is registered whole and they read it, and when it is the local memory of a write to them.
+// Alloc returns zeroed host memory outside Go's heap. Peers on the same host can map it read-only, and so copy from it faster than from
+// other memory. That applies when they read it, provided it is registered as a whole, and when it is the source of a write to them.
 func Alloc(size int) ([]byte, error) {
 	b, err := region.Allocate(size, false)
 	if err != nil {
@@ -21,7 +21,7 @@ func Alloc(size int) ([]byte, error) {
 // openRegions holds the *regions of every open engine.
 var openRegions sync.Map
 
-// Free releases a result of Alloc, which must not be in a batch any more. It fails with ErrInvalid while any part is registered.
+// Free releases memory from Alloc, which no batch may still be using. It fails with ErrInvalid while any part of it is registered.
 func Free(b []byte) error {
 	for x := range openRegions.Range {
 		if x.(*regions).holds(b) {

@@ -10,20 +10,21 @@ import (
 
 // BatchOptions modify one batch.
 type BatchOptions struct {
-	// Timeout cancels the batch if it has not completed by then. The default follows from Config.Timeout.
+	// Timeout cancels the batch if it has not completed in this time. The default is derived from Config.Timeout.
 	Timeout time.Duration
-	// Notification, unless it is nil, is delivered to the peer after all data has arrived, and only then. The batch completes when
-	// the peer has it.
+	// Notification, if not nil, is delivered to the peer only after all data has arrived. The batch completes when the peer has received
+	// it.
 	Notification []byte
 	// UnregisteredLocal allows local memory that is not registered. Each such request costs system calls that check it.
 	UnregisteredLocal bool
-	// Stream, unless it is 0, is a CUDA stream of the GPU that holds the local memory, or DefaultStream. The batch starts when the work
-	// that is now in it has run. Transfer also takes the stream of cuda.WithStream. Without one, GPU memory must be ready.
+	// Stream, if not 0, is a CUDA stream of the GPU that holds the local memory, or DefaultStream. The batch starts after the work that is
+	// already enqueued on it. Transfer also accepts a stream from cuda.WithStream. Without a stream, the GPU must have finished with the
+	// memory.
 	Stream uintptr
 }
 
-// Transfer runs a batch and waits for it. The requests are not ordered, so their destinations should not overlap. The end of ctx
-// cancels the batch. After an error the destinations hold anything.
+// Transfer runs a batch and waits for it. The requests are not ordered, so their destinations should not overlap. The batch is canceled
+// when ctx is done. After an error the contents of the destinations are unspecified.
 func (p *Peer) Transfer(ctx context.Context, requests []Request, o BatchOptions) error {
 	if ctx.Err() != nil {
 		return p.batchError(len(requests), contextError(ctx))
@@ -75,7 +76,7 @@ func (b *Batch) Poll() (done bool, err error) {
 	}
 }
 
-// Wait returns the outcome of the batch. If ctx ends first, Wait returns ctx.Err() and the batch goes on, with its memory.
+// Wait returns the outcome of the batch. If ctx ends first, Wait returns ctx.Err(), and the batch keeps running and using its memory.
 func (b *Batch) Wait(ctx context.Context) error {
 	select {
 	case <-b.done:
@@ -87,8 +88,8 @@ func (b *Batch) Wait(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// Cancel stops the batch and returns its outcome: nil if it had completed. It takes up to a second if the peer does not confirm
-// that unfinished writes have ended.
+// Cancel stops the batch and returns its outcome, which is nil if it had already completed. Cancel waits up to a second for the peer to
+// confirm that unfinished writes have stopped.
 func (b *Batch) Cancel() error {
 	b.cancel()
 	<-b.done

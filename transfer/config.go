@@ -24,14 +24,14 @@ import (
 type Config struct {
 	// Name is published in Metadata, and tells peers who sent a notification. The default is the engine's "host:port".
 	Name string
-	// Listen has a host or an interface, either with an optional ":port", for each network path (SERRY_SOCKET_IFNAME). Batches are
-	// spread over all of them, and over those in SERRY_TRANSFER_INTERFACES. The default host, also of ":7000", is the local
-	// address of the route to Metadata, or else 127.0.0.1. "0.0.0.0" and "::" mean all addresses.
+	// Listen has one entry for each network path: a host or an interface name, with an optional ":port" (SERRY_SOCKET_IFNAME). Batches are
+	// spread over all of them, and over those in SERRY_TRANSFER_INTERFACES. If the host is omitted, as in ":7000", it is the local address
+	// of the route to Metadata, or else 127.0.0.1. "0.0.0.0" and "::" mean all addresses.
 	Listen []string
 	// Metadata is the service in which names are published and looked up: "http://host:8080/metadata" or "etcd://host:2379".
 	// Without one, peers connect by address.
 	Metadata string
-	// Endpoint shares the listeners of worlds in this process. Listen must then be empty.
+	// Endpoint, if set, makes the engine share the listeners that worlds in this process use. Listen must then be empty.
 	Endpoint *endpoint.Endpoint
 
 	Secret     string      // authenticates every connection; the same in all peers (SERRY_SECRET)
@@ -40,15 +40,15 @@ type Config struct {
 	Devices    string      // the RDMA devices to use, such as "mlx5_0,mlx5_1", or "none" (SERRY_RDMA_DEVICES)
 	NoChecksum bool        // leaves the CRC32C out of this engine's TCP data, in both directions (SERRY_CRC=off)
 
-	// Timeout limits Connect, Regions and Notify, unless their context ends earlier (default 30 s). A batch without its own timeout
-	// gets this, and one second more for each 100 MB.
+	// Timeout limits Connect, Regions and Notify, unless their context ends earlier (default 30 s). It is also the default timeout of a
+	// batch, plus one second for each 100 MB.
 	Timeout time.Duration
 
 	MetricsAddr string       // "host:port" at which to serve /metrics (SERRY_TRANSFER_METRICS_ADDR)
 	Log         *slog.Logger // default: stderr, at the level of SERRY_LOG
 }
 
-// settings is a Config with its defaults.
+// settings is a Config with the environment and the defaults applied.
 type settings struct {
 	Config
 	socketDir string

@@ -28,9 +28,9 @@ type directory struct {
 	log    *slog.Logger
 }
 
-// record is what is published under a name.
+// record is the value that an engine publishes under its name.
 type record struct {
-	TCP     []string `json:"tcp"` // for people
+	TCP     []string `json:"tcp"` // for human readers; peers use Address
 	Address []byte   `json:"address"`
 }
 
@@ -100,7 +100,8 @@ func (d *directory) publish(ctx context.Context, name string, c *peernet.Channel
 	return fmt.Errorf("cannot publish %q: %w by %s; give each engine its own name, or wait 30 s if that one has died", name, ErrNameTaken, by)
 }
 
-// mayRun reports whether the owner of a name answers, or cannot be asked because it listens on the loopback of another host.
+// mayRun reports whether the owner of a name may still be running. That is so if it answers a ping, or if it cannot be pinged because it
+// listens only on the loopback interface of another host.
 func mayRun(ctx context.Context, c *peernet.Channel, owner peernet.Address) bool {
 	routable := func(hostport string) bool {
 		a, err := netip.ParseAddrPort(hostport)
@@ -117,7 +118,7 @@ func mayRun(ctx context.Context, c *peernet.Channel, owner peernet.Address) bool
 	return err == nil || errors.Is(err, peernet.ErrSecret)
 }
 
-// lookup returns the address under a name. The error wraps metadata.ErrNotFound if there is none.
+// lookup returns the address that is published under a name. The error wraps metadata.ErrNotFound if there is none.
 func (d *directory) lookup(ctx context.Context, name string) (peernet.Address, error) {
 	b, err := d.client.Get(ctx, keyPrefix+name)
 	if err != nil {

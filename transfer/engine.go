@@ -29,7 +29,7 @@ type Engine struct {
 	inbox   inbox
 	metrics exporter
 
-	ctx        context.Context // ends with Close
+	ctx        context.Context // canceled by Close
 	cancel     context.CancelCauseFunc
 	closeOnce  sync.Once
 	pinWarning sync.Once

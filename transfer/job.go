@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// A caller polls for spinTime for a batch of up to spinBytes, because being woken takes longer than such a batch.
+	// For a batch of up to spinBytes, the caller polls for up to spinTime before it sleeps, because a wake-up takes longer than the batch.
 	spinBytes = 64 << 10
 	spinTime  = 200 * time.Microsecond
 
@@ -25,13 +25,13 @@ const (
 	maxSpareJobs = 64
 )
 
-// job runs one batch at a time, and is reused for the next.
+// job is the state of one running batch. Each Peer keeps finished jobs, with their queues, for reuse.
 type job struct {
 	peer  *Peer
 	queue device.Queue
 	wake  func()
 	woken chan struct{}
-	stop  chan error // running.stop says why the batch must let go of its memory
+	stop  chan error // receives the reason when running.stop cancels the batch
 	timer *time.Timer
 
 	requests     []Request
@@ -40,11 +40,11 @@ type job struct {
 	started      time.Time
 	timeout      time.Duration
 	outcome      [1]device.Completion
-	before       gpu.Mark // work in a CUDA stream
+	before       gpu.Mark // the CUDA work that must finish before the batch is posted
 	posted       bool
 	complete     bool
 
-	index  int // in running.jobs
+	index  int // its position in running.jobs
 	serial uint64
 }
 
@@ -109,7 +109,7 @@ func (p *Peer) start(ctx context.Context, requests []Request, o BatchOptions) (*
 	j := p.newJob()
 	j.requests, j.notification, j.bytes, j.started = requests, o.Notification, bytes, time.Now()
 	j.timeout = cmp.Or(o.Timeout, max(e.settings.Timeout, e.settings.Timeout+time.Duration(bytes)*timePerByte))
-	// The job is listed before its memory is checked, so that Unregister either stops it or fails the check.
+	// Add the job before checking its memory. A concurrent Unregister then either stops the job or makes the check fail.
 	if err = e.running.add(j); err == nil {
 		var d *gpu.Device
 		if d, err = e.regions.checkLocal(requests, o.UnregisteredLocal); err == nil {
@@ -185,7 +185,8 @@ func (j *job) await(ctx context.Context) error {
 	return j.explain(j.outcome[0].Err)
 }
 
-// cancel takes the memory back, unless the batch has just completed.
+// cancel drains the queue and returns why, or returns the batch's outcome if it has just completed. patience limits the wait for the peer
+// to confirm that unfinished writes have stopped.
 func (j *job) cancel(why error, patience time.Duration) error {
 	if j.poll() {
 		return j.explain(j.outcome[0].Err)
@@ -195,7 +196,8 @@ func (j *job) cancel(why error, patience time.Duration) error {
 	return withLanding(why, j.queue.Drain(ctx))
 }
 
-// explain turns the error of a completion into that of the batch. A transport reports only that it was closed when the peer has ended.
+// explain converts the error of a completion into the error of the batch. If the transport reports only ErrClosed, explain looks up the
+// real cause, such as the peer's death.
 func (j *job) explain(err error) error {
 	p := j.peer
 	if err == nil {
@@ -210,7 +212,7 @@ func (j *job) explain(err error) error {
 	return withLanding(cmp.Or(context.Cause(p.ctx), ErrClosed), err)
 }
 
-// withLanding adds to why whether the transport's error leaves a write under way.
+// withLanding extends why to say whether a remote write may still land, according to the transport's error.
 func withLanding(why, transport error) error {
 	if errors.Is(transport, ErrMayLand) {
 		return fmt.Errorf("%w; %w", why, ErrMayLand)
@@ -227,7 +229,7 @@ func (j *job) notify(ctx context.Context) error {
 	return nil
 }
 
-// trouble describes the paths that have failed, for the text of a timeout.
+// trouble describes the paths that have failed, for the error message of a timeout.
 func (p *Peer) trouble() string {
 	var failed []string
 	for _, path := range p.stats().Paths {

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// checkListen refuses the entries of a setting on which this host cannot listen.
+// checkListen returns an error if this host cannot listen on one of the entries. setting names their source in the error.
 func checkListen(setting string, entries []string) error {
 	for _, entry := range entries {
 		if _, port, err := net.SplitHostPort(entry); err == nil {

@@ -95,7 +95,7 @@ func (p *Peer) stats() rma.Stats {
 	return rma.Stats{}
 }
 
-// maxServed limits the series of initiators. Further ones are added up as "other".
+// maxServed limits the number of initiators that get their own metric series. Further ones are summed under the label "other".
 const maxServed = 1024
 
 // exporter collects an engine's metrics when they are scraped.
@@ -144,7 +144,7 @@ func (x *exporter) close() {
 	}
 }
 
-// Describe implements prometheus.Collector, as an unchecked one.
+// Describe implements prometheus.Collector. It sends nothing, which makes the collector unchecked.
 func (x *exporter) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.

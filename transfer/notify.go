@@ -6,7 +6,7 @@ import (
 	"sync"
 )
 
-// Limits on the notifications that wait in an engine. Beyond them the sender gets an error.
+// Limits on an engine's unread notifications. Beyond them the sender gets an error.
 const (
 	maxUnread      = 1 << 20
 	maxUnreadBytes = 256 << 20
@@ -18,8 +18,8 @@ type Notification struct {
 	Message []byte
 }
 
-// Notification returns the oldest unread notification, and waits for one until ctx is done or the engine is closed. One that has
-// already arrived is returned even then.
+// Notification returns the oldest unread notification. If there is none, it waits until one arrives, ctx is done or the engine is closed. A
+// notification that has already arrived is returned even if ctx is done or the engine is closed.
 func (e *Engine) Notification(ctx context.Context) (Notification, error) {
 	for {
 		n, arrival := e.inbox.take()
@@ -36,8 +36,8 @@ func (e *Engine) Notification(ctx context.Context) (Notification, error) {
 	}
 }
 
-// Notify returns once the message is in the peer's queue of notifications. It is delivered at most once, also after an error. To
-// send it after the data of a batch, use BatchOptions.Notification.
+// Notify returns once the message is in the peer's queue of notifications. The message is delivered at most once, and may have been
+// delivered even if Notify fails. To send it after the data of a batch, use BatchOptions.Notification.
 func (p *Peer) Notify(ctx context.Context, message []byte) error {
 	err := checkNotification(message)
 	if err == nil {

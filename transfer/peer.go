@@ -12,17 +12,17 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// Peer is the engine of one other process, or this engine itself. It is safe for concurrent use. Once the process has ended, every
-// call fails with ErrPeerLost, and Engine.Connect finds its successor.
+// Peer is a connection to the engine of another process, or to this engine itself. It is safe for concurrent use. Once that process has
+// ended, every call fails with ErrPeerLost. Call Engine.Connect again to reach a restarted peer.
 type Peer struct {
 	engine *Engine
-	key    string // as given to Connect
+	key    string // the name or address that was passed to Connect
 	link   *peernet.Peer
 	remote device.Remote
 
 	ctx      context.Context // its cause says why the peer has ended
 	end      context.CancelCauseFunc
-	doubted  atomic.Bool  // something has timed out, so its name may have moved to another process
+	doubted  atomic.Bool  // a call has timed out, so the next Connect resolves the name again
 	lookedUp atomic.Int64 // host.Nanotime when the metadata service was last asked; 0 without one
 
 	counters peerCounters
@@ -44,7 +44,7 @@ func (p *Peer) Name() string { return p.link.Address().Name }
 // it is a prediction.
 func (p *Peer) Transport() string { return p.remote.Caps().Name }
 
-// PathStatus describes one way to a peer.
+// PathStatus describes one network path to a peer.
 type PathStatus struct {
 	Name          string // a socket's address, or a pair of RDMA ports such as "mlx5_0 -> mlx5_0"
 	Transport     string // as Peer.Transport, or "cuda" for GPU peer copies; empty if the path was never used
@@ -53,7 +53,7 @@ type PathStatus struct {
 	Err           error  // why it has no connection, if it has failed
 }
 
-// Paths describes the ways to the peer. Those over RDMA are known after the first batch.
+// Paths describes the network paths to the peer. RDMA paths appear only after the first batch.
 func (p *Peer) Paths() (paths []PathStatus) {
 	for _, x := range p.stats().Paths {
 		paths = append(paths, PathStatus(x))
@@ -93,7 +93,7 @@ func (p *Peer) call(ctx context.Context, method uint16, request []byte) ([]byte,
 	return b, nil
 }
 
-// note draws conclusions about the peer from an error, and returns it.
+// note updates the peer's state after an error, and returns the error.
 func (p *Peer) note(err error) error {
 	switch {
 	case errors.Is(err, ErrPeerLost):
@@ -104,7 +104,7 @@ func (p *Peer) note(err error) error {
 	return err
 }
 
-// classify gives an error of a lower layer its kind.
+// classify wraps an error from a lower layer so that it also matches the corresponding error of this package.
 func classify(ctx context.Context, err error) error {
 	switch {
 	case errors.Is(err, ErrProtocol), errors.Is(err, peernet.ErrSecret):
@@ -123,7 +123,7 @@ func classify(ctx context.Context, err error) error {
 	return err
 }
 
-// contextError says why ctx is done, both as this package does and as package context does.
+// contextError returns an error for a done ctx that matches both ctx.Err() and ErrTimeout or ErrCanceled.
 func contextError(ctx context.Context) error {
 	if ctx.Err() == context.DeadlineExceeded {
 		return classified{ErrTimeout, ctx.Err()}

@@ -19,8 +19,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// Connect returns the engine that has published name, or else the one that listens at name as "host:port". A Peer is one process,
-// and is cached while that process lives. Call Connect for each batch to follow a peer that restarts.
+// Connect returns the Peer that has published name, or else the one that listens at name, taken as "host:port". A Peer stands for one
+// process, and is cached while that process lives. Call Connect for each batch to follow a peer that restarts.
 func (e *Engine) Connect(ctx context.Context, name string) (*Peer, error) {
 	name = strings.TrimSpace(name)
 	if p := e.peers.cached(name); p != nil && !p.doubted.Load() && !e.peers.moved(ctx, p) {
@@ -65,15 +65,15 @@ func (x *peers) all() []*Peer {
 	return slices.Collect(maps.Values(x.byName))
 }
 
-// A cached name is looked up again after nameAge, for at most recheckTimeout. If the service does not answer, it is left alone for
-// recheckPause.
+// A cached name is looked up again after nameAge, with a timeout of recheckTimeout. If the metadata service does not answer, the next
+// lookup is postponed by recheckPause.
 const (
 	nameAge        = time.Second
 	recheckTimeout = 250 * time.Millisecond
 	recheckPause   = 10 * time.Second
 )
 
-// moved reports whether another process has published the name of a peer. That happens if the peer was silent for a while.
+// moved reports whether another process has taken over a peer's name. That can happen if the peer did not answer for a while.
 func (x *peers) moved(ctx context.Context, p *Peer) bool {
 	last := p.lookedUp.Load()
 	if last == 0 || host.Nanotime()-last < int64(nameAge) {
@@ -93,7 +93,7 @@ func (x *peers) moved(ctx context.Context, p *Peer) bool {
 	return false
 }
 
-// connect finds out which process has a name now. It keeps the cached Peer if that is the one.
+// connect resolves a name and connects to its current owner. It returns the cached Peer if that is the same process.
 func (x *peers) connect(name string) (_ *Peer, err error) {
 	defer bug.Returned(&err)
 	ctx, cancel := context.WithTimeout(x.engine.ctx, x.engine.settings.Timeout)
@@ -169,7 +169,7 @@ func (x *peers) watch(p *Peer) {
 	}
 }
 
-// close waits for the peers, which end with the engine's context.
+// close empties the cache and waits until all peers are released. The caller has canceled the engine's context, which ends them.
 func (x *peers) close() {
 	x.mu.Lock()
 	x.byName = nil

@@ -20,8 +20,8 @@ type RegionOptions struct {
 	Name     string // optional; unique in the engine
 	ReadOnly bool   // peers may not write it; implied by a read-only mapping
 	Listed   bool   // every peer that can connect learns its key from Peer.Regions
-	// Location, such as "cpu:0" or "cuda:1", makes Register fail if the memory is not on the host or on that GPU. It is optional,
-	// because the address tells where memory is.
+	// Location, such as "cpu:0" or "cuda:1", makes Register fail if the memory is not on the host or on that GPU, respectively. It is
+	// optional, because Register determines the location from the address.
 	Location string
 }
 
@@ -72,7 +72,7 @@ func (e *Engine) Unregister(k Key) error {
 	stop := func(r *registered) {
 		e.running.stop(errUnregistered, func(requests []Request) bool { return slices.ContainsFunc(requests, r.overlaps) })
 	}
-	if r := e.regions.find(k); r != nil && e.regions.rails != nil { // an adapter must let go of local memory before it is unpinned
+	if r := e.regions.find(k); r != nil && e.regions.rails != nil { // stop the batches first, because the adapter must not use unpinned memory
 		e.regions.rails.Unlist(k)
 		stop(r)
 	}
@@ -96,10 +96,11 @@ func (e *Engine) Rekey(k Key) (Key, error) {
 
 var errUnregistered = fmt.Errorf("%w: its local memory was unregistered", ErrCanceled)
 
+// registered is a region of this engine. It is immutable once it is in the index, so it may be read without the lock.
 type registered struct {
 	RegionInfo
 	listed   bool
-	writable bool // by this process
+	writable bool // this process can write the memory
 	serial   uint64
 	gpu      *gpu.Device
 }
@@ -152,7 +153,7 @@ func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 	if err := checkName(o.Name); err != nil {
 		return key, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
-	gpu.Probe() // managed memory would pass for host memory
+	gpu.Probe() // load the CUDA driver if present, or managed memory would be mistaken for host memory
 	d, err := region.Find(b, false)
 	if err == region.ErrNotMapped {
 		return key, fmt.Errorf("%w: it is %w", ErrInvalid, err)
@@ -207,7 +208,7 @@ func checkLocation(location string, d *gpu.Device) error {
 	return nil
 }
 
-// lookup is called with x.mu held.
+// lookup returns the region with key k, or an error. The caller holds x.mu.
 func (x *regions) lookup(k Key) (*registered, error) {
 	r := x.byKey[k]
 	switch {
@@ -226,7 +227,7 @@ func (x *regions) rekey(k Key) (*registered, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := *old // others read the old one without the lock
+	r := *old // copy it, because other goroutines read the old one without the lock
 	if r.Key, err = x.table.Rekey(k); err != nil {
 		return nil, err
 	}
@@ -260,8 +261,8 @@ func (x *regions) close() {
 	x.byAddr, x.byKey, x.closed = nil, nil, true
 }
 
-// checkLocal returns an error unless the local memory of each request is inside one region or, if that is allowed, is other mapped
-// memory. first is the first GPU that holds any of it.
+// checkLocal returns an error unless the local memory of each request lies inside one region. If unregistered is set, any other mapped
+// memory is accepted too. first is the first GPU that holds any of the memory, or nil.
 func (x *regions) checkLocal(requests []Request, unregistered bool) (first *gpu.Device, _ error) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()

@@ -5,10 +5,10 @@ import (
 	"sync"
 )
 
-// running is the jobs of an engine that may touch local memory.
+// running is the set of jobs that may still access local memory. Unregister, Rekey and Close use it to stop them.
 type running struct {
 	mu     sync.Mutex
-	left   sync.Cond // a job was removed
+	left   sync.Cond // signalled when a job is removed
 	jobs   []*job
 	serial uint64
 	closed bool
@@ -42,7 +42,7 @@ func (x *running) remove(j *job) {
 	x.left.Broadcast()
 }
 
-// stop cancels the jobs whose requests match, and waits until they have let go of their memory.
+// stop cancels the jobs whose requests match, and waits until they no longer access their memory.
 func (x *running) stop(why error, match func([]Request) bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

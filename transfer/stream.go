@@ -11,7 +11,8 @@ import (
 // DefaultStream names CUDA's legacy default stream in BatchOptions.Stream, as CU_STREAM_LEGACY does.
 const DefaultStream uintptr = 1
 
-// mark notes the work that a batch must wait for: that in o.Stream, or else in the stream of ctx. d holds its local memory.
+// mark records the CUDA work that the batch must wait for: the work now in stream or, if stream is 0, in the stream of ctx. d is the GPU
+// that holds the batch's local memory, or nil.
 func (j *job) mark(ctx context.Context, d *gpu.Device, stream uintptr) error {
 	if stream != 0 && d == nil {
 		return fmt.Errorf("%w: the batch has a CUDA stream, and no local memory on a GPU; synchronise the stream first instead", ErrInvalid)
@@ -28,7 +29,7 @@ func (j *job) mark(ctx context.Context, d *gpu.Device, stream uintptr) error {
 	return err
 }
 
-// awaitStream posts a batch once the work before it has run.
+// awaitStream waits for the CUDA work that mark has recorded, and then posts the batch.
 func (j *job) awaitStream(ctx context.Context) error {
 	defer j.before.Release()
 	for {

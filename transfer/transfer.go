@@ -60,8 +60,8 @@ var (
 	ErrKey    = device.ErrKey    // the key is stale or wrong
 	ErrRange  = device.ErrRange  // a local or remote range is not inside one registered region
 	ErrAccess = device.ErrAccess // a write to a read-only region
-	// ErrMayLand accompanies another error. The destination may change until the peer unregisters it, or until a later write to
-	// the same Peer has succeeded.
+	// ErrMayLand is wrapped together with another error, and means that a failed write may still take effect. Its destination may change
+	// until the peer unregisters it, or until a later write to the same Peer has succeeded.
 	ErrMayLand = device.ErrMayLand
 
 	ErrPeerLost    = errors.New("the peer is not running")
@@ -75,7 +75,7 @@ var (
 	ErrInvalid     = errors.New("invalid argument")
 )
 
-// The methods of the engine's channel.
+// The RPC methods that engines call on each other.
 const (
 	methodPing uint16 = iota + 1
 	methodRegions
@@ -83,7 +83,7 @@ const (
 	methodPort
 )
 
-// classified gives an error one of this package's kinds without changing its text.
+// classified makes an error match one of this package's error values, without changing its text.
 type classified struct {
 	error
 	kind error

@@ -1,5 +1,5 @@
-// Package hardware describes the NUMA nodes, GPUs and NICs of a host, and ranks the NICs for each memory location. It is pure;
-// package discover reads the description from sysfs.
+// Package hardware describes the NUMA nodes, GPUs and NICs of a host, and ranks the NICs for each memory location. It does no I/O; package
+// sysfs reads the description.
 package hardware
 
 import (
@@ -18,7 +18,7 @@ type Host struct {
 	GPUs       []GPU       `json:"gpus"`
 	NICs       []NIC       `json:"rdma_devices"`
 	Interfaces []Interface `json:"interfaces"`
-	// Grace says that the CPUs are NVIDIA's. Their GPUs are attached by NVLink-C2C, and every NIC reaches those through the CPU.
+	// Grace says that the CPUs are NVIDIA Grace. The GPUs are then attached by NVLink-C2C, and every NIC reaches them through the CPU.
 	Grace bool `json:"grace,omitempty"`
 }
 
@@ -30,7 +30,7 @@ type Node struct {
 	Distances   map[int]int `json:"distances,omitempty"` // to each node, from the firmware; 10 is local
 }
 
-// PCI is the position of a device. A software device has no Address.
+// PCI is the position of a device in the PCIe tree. A software device has no Address.
 type PCI struct {
 	Address string   `json:"address,omitempty"`
 	Node    int      `json:"numa_node"`             // or Unknown
@@ -51,7 +51,7 @@ type Port struct {
 	State     string  `json:"state"`      // ACTIVE, DOWN, INIT or ARMED
 	LinkLayer string  `json:"link_layer"` // InfiniBand or Ethernet
 	Gbps      float64 `json:"gbps"`
-	Interface string  `json:"interface,omitempty"` // of RoCE
+	Interface string  `json:"interface,omitempty"` // the network interface of a RoCE port
 }
 
 // Active reports whether the port can carry traffic.
@@ -70,7 +70,7 @@ func (n NIC) Gbps() (rate float64) {
 	return rate
 }
 
-// Interface is a network interface that has a device.
+// Interface is a network interface that is backed by hardware.
 type Interface struct {
 	Name string  `json:"name"`
 	PCI  PCI     `json:"pci"`
@@ -115,7 +115,7 @@ func (h *Host) NumberGPUs(visible string) {
 	}
 }
 
-// NIC returns the device with this name. If there is none, it returns one of which nothing else is known.
+// NIC returns the device with this name. If there is none, it returns a placeholder that has only the name.
 func (h *Host) NIC(name string) (nic NIC, found bool) {
 	if i := slices.IndexFunc(h.NICs, func(n NIC) bool { return n.Name == name }); i >= 0 {
 		return h.NICs[i], true
@@ -146,13 +146,13 @@ const (
 
 func (d Distance) String() string { return [...]string{"PIX", "PXB", "PHB", "NODE", "?", "SYS"}[d] }
 
-// Meaning describes the distance.
+// Meaning describes the distance in words.
 func (d Distance) Meaning() string {
 	return [...]string{"same PCIe switch", "several PCIe switches, no host bridge", "same PCIe host bridge", "same NUMA node",
 		"position unknown", "another NUMA node"}[d]
 }
 
-// Between returns the distance of two devices.
+// Between returns the distance between two devices.
 func Between(a, b PCI) Distance {
 	if a.Address == "" || b.Address == "" || a.Root != b.Root {
 		return FromNode(a.Node, b)
@@ -189,8 +189,8 @@ func CPULocation(node int) string { return fmt.Sprintf("cpu:%d", node) }
 // CUDALocation names the memory of a GPU.
 func CUDALocation(index int) string { return fmt.Sprintf("cuda:%d", index) }
 
-// Within returns those of the named NICs that are at most level from a GPU. The levels are NCCL's: loc, pix, pxb, phb and sys, where
-// phb is the whole NUMA node. A device that sysfs does not show counts as near.
+// Within returns the named NICs whose distance from a GPU is at most level. The levels are NCCL's: loc, pix, pxb, phb and sys, where phb
+// covers the whole NUMA node. A device that sysfs does not show counts as near.
 func (h *Host) Within(level string, gpu PCI, names []string) (near []string) {
 	limit, some := map[string]Distance{"pix": PIX, "pxb": PXB, "phb": Unplaced, "sys": SYS}[level]
 	for _, name := range names {

@@ -18,10 +18,10 @@ import (
 // Matrix is Mooncake's topology JSON: for each memory location, the preferred NICs and the others.
 type Matrix map[string][2][]string
 
-// MaxMatrixBytes is the size of the largest topology file.
+// MaxMatrixBytes is the size limit of a topology file.
 const MaxMatrixBytes = 1 << 20
 
-// anyLocation is the key of the entry for all locations that have none.
+// anyLocation is the key of the default entry, which applies to locations without their own.
 const anyLocation = "*"
 
 const matrixExample = `{"cpu:0": [["mlx5_0"], ["mlx5_1"]]}`
@@ -110,8 +110,8 @@ func (m Matrix) Devices() (names []string) {
 	return slices.Compact(names)
 }
 
-// Check returns the names in the matrix that are not among the host's devices. A container may see only some of them, so it
-// is an error only if the host has devices and the matrix names none of those.
+// Check returns the names in the matrix that are not among the host's devices. A container may see only some devices, so missing ones are
+// an error only if the host has devices and the matrix names none of them.
 func (m Matrix) Check(present []string) (missing []string, err error) {
 	named := m.Devices()
 	missing = slices.DeleteFunc(slices.Clone(named), func(name string) bool { return slices.Contains(present, name) })

@@ -17,9 +17,10 @@ import (
 // a virtual machine does not show the real tree. A nil PCITree lists nothing.
 type PCITree map[string]PCI
 
-// maxTreeDepth bounds the switches above a device.
+// maxTreeDepth limits the number of switches above a device.
 const maxTreeDepth = 16
 
+// xmlDevice is a <pci> element of NCCL's topology file.
 type xmlDevice struct {
 	Address  string      `xml:"busid,attr"`
 	Children []xmlDevice `xml:"pci"`
@@ -58,7 +59,7 @@ func ParsePCITree(data []byte) (PCITree, error) {
 	return tree, nil
 }
 
-// add lists devices and all that is below them. parent has no Address if it is a CPU.
+// add adds devices and their descendants to the tree. parent has no Address if it is a CPU.
 func (t PCITree) add(devices []xmlDevice, parent PCI) error {
 	for _, d := range devices {
 		address := strings.ToLower(strings.TrimSpace(d.Address))
@@ -76,7 +77,8 @@ func (t PCITree) add(devices []xmlDevice, parent PCI) error {
 	return nil
 }
 
-// below returns the position of a device that is attached to parent. The file names no ports, so each is named after what it leads to.
+// below returns the position of a device that is attached to parent. The file does not list ports, so below makes up a port that is named
+// after the device.
 func below(parent PCI, address string) PCI {
 	bridges := slices.Clone(parent.Bridges)
 	if parent.Address != "" {
@@ -85,8 +87,8 @@ func below(parent PCI, address string) PCI {
 	return PCI{Address: address, Node: parent.Node, Root: parent.Root, Bridges: append(bridges, "port of "+address)}
 }
 
-// Place corrects a position from sysfs. A device that is not listed goes below the nearest of its bridges that is, because some
-// files list only the NICs. Any other device keeps its position.
+// Place corrects a position from sysfs according to the file. A device that is not listed is placed below its nearest listed bridge,
+// because some files list only the NICs. If none of its bridges is listed either, it keeps its position.
 func (t PCITree) Place(p PCI) PCI {
 	if listed, ok := t[p.Address]; ok {
 		return listed

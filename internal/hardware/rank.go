@@ -15,8 +15,8 @@ type Choice struct {
 	Reason    string   `json:"reason"`
 }
 
-// Rank ranks the given devices for each NUMA node and each visible GPU. A location that the override lists takes its ranking
-// from there. Every choice has all the devices, and prefers at least one if there is any.
+// Rank ranks the given devices for each NUMA node and each visible GPU. A location that override lists takes its ranking from there. Every
+// Choice contains all the devices, and prefers at least one unless there are none.
 func (h *Host) Rank(devices []string, override Matrix) (choices []Choice) {
 	var nics []NIC
 	for i, name := range devices {
@@ -44,19 +44,19 @@ func (h *Host) Rank(devices []string, override Matrix) (choices []Choice) {
 	return choices
 }
 
-// path is the way from a memory location to a NIC.
+// path describes the route from a memory location to a NIC, for ranking.
 type path struct {
 	nic      string
 	handicap handicap
 	distance Distance
-	numa     int // of SYS: the firmware's distance between the nodes
+	numa     int // the firmware's distance between the NUMA nodes, if distance is SYS
 }
 
-// handicap puts a NIC behind all that have none, however close it is.
+// handicap is a defect that ranks a NIC after all NICs without one, however close it is.
 type handicap int
 
 const (
-	slow handicap = iota + 1 // below half the rate of the fastest NIC, as a management port is
+	slow handicap = iota + 1 // less than half as fast as the fastest NIC, such as a management port
 	down
 )
 

@@ -1,5 +1,4 @@
-// Package cgroup reads the limits that cgroups of version 1 and 2 put on this process. Where there are none, or no /proc, nothing is
-// limited.
+// Package cgroup reads the limits that cgroups v1 and v2 put on this process. Without cgroups, or without /proc, it reports no limits.
 package cgroup
 
 import (
@@ -21,7 +20,7 @@ type Root string
 // Host is the root of the running system.
 const Host Root = "/"
 
-// Cores lowers a number of cores to the CPU quota, rounded up. The result is at least 1.
+// Cores returns the smaller of cores and the CPU quota, rounded up. The result is at least 1.
 func (root Root) Cores(cores int) int {
 	for _, dir := range root.dirs("cpu") {
 		quota, period := cpuQuota(dir)
@@ -42,8 +41,7 @@ func (root Root) Throttled() (n int) {
 	return n
 }
 
-// cpuQuota reads the quota of one cgroup directory, of either version; 0 is no
-// quota.
+// cpuQuota reads the CPU quota of one cgroup directory, v1 or v2. A quota of 0 means unlimited.
 func cpuQuota(dir string) (quota, period int64) {
 	if b, err := os.ReadFile(filepath.Join(dir, "cpu.max")); err == nil {
 		f := strings.Fields(string(b))
@@ -61,8 +59,8 @@ func cpuQuota(dir string) (quota, period int64) {
 	return quota, period
 }
 
-// FreeMemory is what the host or a cgroup around this process could still
-// give, page cache counted as free, and the name of the tighter one.
+// FreeMemory returns how many more bytes this process can get, counting the page cache as free. what says whether the host or a cgroup sets
+// that limit.
 func (root Root) FreeMemory() (free uint64, what string, err error) {
 	b, err := os.ReadFile(filepath.Join(string(root), "proc/meminfo"))
 	if err != nil {
@@ -113,16 +111,16 @@ func memoryOf(dir string) (limit, usage, cache uint64, ok bool) {
 	return uint64(l), uint64(u), pageCache(stat, "total_"), true
 }
 
-// pageCache returns the file pages in a memory.stat. The kernel reclaims active ones too before it runs out of memory.
+// pageCache returns the bytes of file pages in a memory.stat. It includes active pages, which the kernel also reclaims before it runs out
+// of memory.
 func pageCache(stat []byte, prefix string) uint64 {
 	active, _ := field(stat, prefix+"active_file")
 	inactive, _ := field(stat, prefix+"inactive_file")
 	return active + inactive
 }
 
-// dirs lists the directories whose limits bind this process for one
-// controller, from its own up to the mount point: in the unified hierarchy, in
-// the controller's own, or in both where a host has both.
+// dirs lists the cgroup directories whose limits for one controller apply to this process, from its own cgroup up to the mount point. It
+// covers the unified hierarchy (v2) and the controller's own (v1), whichever the host has.
 func (root Root) dirs(controller string) []string {
 	own, err := os.ReadFile(filepath.Join(string(root), "proc/self/cgroup"))
 	if err != nil {
@@ -144,7 +142,7 @@ func (root Root) dirs(controller string) []string {
 		}
 		rel, err := filepath.Rel(mountRoot, f[2])
 		if err != nil || rel == ".." || strings.HasPrefix(rel, "../") {
-			rel = "." // the path is told from another namespace: the mount is what binds us
+			rel = "." // the path is relative to another cgroup namespace, so use the limits at the mount point
 		}
 		top := filepath.Join(string(root), mount)
 		for dir := filepath.Join(top, rel); ; dir = filepath.Dir(dir) {
@@ -157,8 +155,7 @@ func (root Root) dirs(controller string) []string {
 	return dirs
 }
 
-// cgroupMount finds where a hierarchy is mounted and which of its directories
-// the mount shows.
+// cgroupMount returns the mount point of a hierarchy, and the cgroup directory that is mounted there.
 func cgroupMount(mountinfo []byte, unified bool, controller string) (mount, mountRoot string) {
 	for line := range strings.Lines(string(mountinfo)) {
 		pre, post, ok := strings.Cut(strings.TrimSpace(line), " - ")
@@ -182,7 +179,7 @@ func readInt(path string) (int64, bool) {
 	return v, err == nil
 }
 
-// field finds "name value ..." on a line of its own.
+// field returns the value from a line of the form "name value ...".
 func field(b []byte, name string) (uint64, bool) {
 	sc := bufio.NewScanner(bytes.NewReader(b))
 	for sc.Scan() {

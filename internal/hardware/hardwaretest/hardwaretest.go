@@ -12,13 +12,13 @@ import (
 	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
-// Tree is a directory with a sys in it.
+// Tree is a temporary directory that contains a fake sys directory.
 type Tree struct {
 	Dir string
 	t   testing.TB
 }
 
-// New returns an empty tree, which package discover reads until the test ends.
+// New returns an empty tree, which package sysfs reads until the test ends.
 func New(t testing.TB) *Tree {
 	tree := &Tree{t.TempDir(), t}
 	t.Cleanup(sysfs.UseRoot(tree.Dir))
@@ -73,7 +73,7 @@ func (tree *Tree) NIC(device, name, iface string) {
 	tree.link("sys/class/net/"+iface, dir)
 }
 
-// GPUAddress returns the PCI address of a GPU of EightGPUs.
+// GPUAddress returns the PCI address of GPU i in the tree of EightGPUs.
 func GPUAddress(i int) string { return fmt.Sprintf("0000:%02x:00.0", i/2*0x40+i%2*0x10+6) }
 
 // EightGPUs returns a host with two sockets, each with two host bridges. Below each host bridge is a switch with two more
@@ -94,7 +94,7 @@ func EightGPUs(t testing.TB) *Tree {
 	return tree
 }
 
-// GraceGPUAddress returns the PCI address of a GPU of Grace.
+// GraceGPUAddress returns the PCI address of GPU i in the tree of Grace.
 func GraceGPUAddress(i int) string { return fmt.Sprintf("00%d%d:01:00.0", i/2, 8+i%2) }
 
 // Grace returns a host with two Grace CPUs. Each has two GPUs and two NICs, all on root ports of their own, behind an SMMU that translates.

@@ -19,7 +19,7 @@ func Counters() (all []Counter) {
 			n, _ := strconv.Atoi(port)
 			standard, _ := rdmamap.GetRdmaSysfsStats(device, n)
 			specific, _ := rdmamap.GetRdmaSysfsHwStats(device, n)
-			seen := map[string]bool{"lifespan": true} // a setting: for how long the driver caches the counters
+			seen := map[string]bool{"lifespan": true} // skip lifespan, which is the driver's cache time and not a counter
 			for _, c := range append(standard, specific...) {
 				if !seen[c.Name] {
 					seen[c.Name] = true

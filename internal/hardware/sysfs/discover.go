@@ -41,7 +41,7 @@ func Host() *hardware.Host {
 	return h
 }
 
-// isGrace looks for the identity that Grace's firmware reports: NVIDIA's JEP106 code, and the number of the chip.
+// isGrace reports whether the host has Grace CPUs. Their firmware reports a SoC id with NVIDIA's JEP106 code and the chip's number.
 func isGrace() bool {
 	const dir = "sys/devices"
 	return slices.ContainsFunc(list(dir), func(name string) bool {
@@ -122,7 +122,8 @@ func nodes() (all []hardware.Node) {
 
 var pciAddress = regexp.MustCompile(`^[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]$`)
 
-// position follows a link into sys/devices, where the path of a device lists the bridges above it. NCCL_TOPO_FILE overrides that.
+// position returns the PCI position of a device. It resolves the device's symlink into sys/devices, where the path lists the bridges above
+// it. NCCL_TOPO_FILE overrides the result.
 func position(link ...string) hardware.PCI {
 	p := hardware.PCI{Node: hardware.Unknown}
 	resolved, _ := filepath.EvalSymlinks(filepath.Join(root, filepath.Join(link...)))
@@ -163,7 +164,7 @@ func Position(address string) hardware.PCI {
 func nic(name string) hardware.NIC {
 	dir := filepath.Join("sys/class/infiniband", name)
 	n := hardware.NIC{Name: name, PCI: position(dir), Ports: Ports(name)}
-	if parent := read(dir, "parent"); n.PCI.Address == "" && parent != "" { // Soft-RoCE is where its interface is
+	if parent := read(dir, "parent"); n.PCI.Address == "" && parent != "" { // a Soft-RoCE device takes the position of its network interface
 		n.PCI = position("sys/class/net", parent)
 	}
 	return n

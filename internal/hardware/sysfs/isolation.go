@@ -14,13 +14,13 @@ func Translated(address string) bool {
 	return strings.HasPrefix(read(pciDevices, address, "iommu_group", "type"), "DMA")
 }
 
-// Redirects reports whether Access Control Services make a PCIe port send traffic between devices up to the root complex. Only root
-// can read that, so it may not be known.
+// Redirects reports whether Access Control Services make a PCIe port send peer-to-peer traffic up to the root complex. Only the root user
+// can read that setting, so known may be false.
 func Redirects(address string) (redirects, known bool) {
 	const (
-		firstExtended = 0x100 // capability
+		firstExtended = 0x100 // the offset of the first extended capability
 		acs           = 0x000d
-		redirect      = 1<<2 | 1<<3 // of requests and of completions, in the control register
+		redirect      = 1<<2 | 1<<3 // the control register's bits for redirecting requests and completions
 	)
 	config, _ := os.ReadFile(filepath.Join(root, pciDevices, address, "config"))
 	for at, steps := firstExtended, 0; at >= firstExtended && at+8 <= len(config) && steps < len(config)/4; steps++ {

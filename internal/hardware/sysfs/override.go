@@ -53,7 +53,7 @@ func PCITree() (tree hardware.PCITree, err error) {
 }
 
 func readTopologyFile(path string) ([]byte, error) {
-	if rest, ok := strings.CutPrefix(path, "~/"); ok { // env files and container specs leave it unexpanded
+	if rest, ok := strings.CutPrefix(path, "~/"); ok { // env files and container specs do not expand ~
 		if home, err := os.UserHomeDir(); err == nil {
 			path = filepath.Join(home, rest)
 		}

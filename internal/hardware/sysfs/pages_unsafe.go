@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// samples is the number of pages by which a buffer is located.
+// samples is the number of pages that NodesOf examines.
 const samples = 8
 
 // NodesOf returns the NUMA nodes of a few evenly spaced pages of b. It returns none if those pages have not been touched yet,
