@@ -16,13 +16,13 @@ import (
 )
 
 const (
-	format        = 1 // of the file, and of what the numbers mean
+	format        = 1 // the version of the file's format and of the measurements
 	maxFileBytes  = 4096
 	life          = 10 * time.Minute
-	disturbedLife = 5 * time.Second // for the ranks that start together
+	disturbedLife = 5 * time.Second // just long enough for ranks that start together to share the result
 )
 
-// An entry is what the file has:
+// An entry is the content of a cache file:
 //
 //	{"costs": {"hop": 61.5, ...}, "missing": ["no hop: ..."], "disturbed": false, "boot": "BOOT ID", "at": "RFC 3339"}
 type entry struct {
@@ -36,7 +36,7 @@ func (e entry) fresh() bool {
 	return age >= 0 && age < life && (!e.Disturbed || age < disturbedLife)
 }
 
-// parse returns the zero entry for all that no measurement since this boot can have written.
+// parse decodes a cache file. It returns the zero entry if the file is invalid, has implausible values, or is from another boot.
 func parse(text []byte, boot string) (e entry) {
 	if json.Unmarshal(text, &e) != nil || e.Boot != boot {
 		return entry{}
@@ -52,14 +52,15 @@ func parse(text []byte, boot string) (e entry) {
 	return e
 }
 
+// cache is the file through which the processes of one user on one host share a measurement.
 type cache struct {
 	dir, name, boot string
-	patience        time.Duration // with another process that measures: it may be stopped
+	patience        time.Duration // how long to wait for another process that is measuring, since it may be stopped
 }
 
-// hostCache has in the name of the file what makes processes of one host measure differently.
+// hostCache returns this process's cache. The file's name includes the settings that make processes on one host measure different values.
 func hostCache(tmp string) cache {
-	id, _ := host.Identity() // without a boot id the age alone ends an entry
+	id, _ := host.Identity() // without a boot id, entries expire by age alone
 	name := fmt.Sprintf("v%d-%s-%dcores-%dp", format, runtime.GOARCH, len(host.Allowed()), min(runtime.GOMAXPROCS(0), 2))
 	if !pins() {
 		name += "-unpinned"
@@ -72,7 +73,7 @@ func hostCache(tmp string) cache {
 
 func (c cache) path() string { return filepath.Join(c.dir, c.name) }
 
-// open refuses a directory that another user has prepared, or can write.
+// open creates and opens the cache directory. It refuses a directory that another user owns or can access.
 func (c cache) open() (*os.Root, error) {
 	if err := os.Mkdir(c.dir, 0o700); err != nil && !os.IsExist(err) {
 		return nil, err
@@ -119,7 +120,8 @@ func (c cache) write(dir *os.Root, e entry) error {
 	return err
 }
 
-// lock waits until it has the directory, that is needless, or patience ends. Without it a measurement is only worse.
+// lock takes an exclusive flock on the directory. It gives up when needless returns true or after patience, since measuring without the
+// lock is only less accurate.
 func lock(dir *os.Root, patience time.Duration, needless func() bool) (unlock func()) {
 	f, err := dir.Open(".")
 	if err != nil {
@@ -130,7 +132,7 @@ func lock(dir *os.Root, patience time.Duration, needless func() bool) (unlock fu
 		time.Sleep(2 * time.Millisecond)
 	}
 	return func() {
-		_ = syscall.Flock(fd, syscall.LOCK_UN) // a forked child may have the descriptor too
+		_ = syscall.Flock(fd, syscall.LOCK_UN) // unlock explicitly, because a forked child may share the descriptor
 		f.Close()
 	}
 }

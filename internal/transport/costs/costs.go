@@ -1,4 +1,5 @@
-// Package costs measures what plans are chosen by, in a few milliseconds, and caches it for the processes of the host.
+// Package costs measures the host's costs by which collective algorithms are chosen (plan.Costs). That takes a few milliseconds, and the
+// result is cached for all processes of the host.
 package costs
 
 import (
@@ -14,14 +15,14 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// A measurement has 0 for what could not be measured.
+// A measurement is the result of measuring the host. A cost that could not be measured is 0.
 type measurement struct {
 	Costs     plan.Costs `json:"costs"`
-	Missing   []string   `json:"missing"`   // what, and why
-	Disturbed bool       `json:"disturbed"` // other work wanted the cores
+	Missing   []string   `json:"missing"`   // the costs that could not be measured, with the reasons
+	Disturbed bool       `json:"disturbed"` // other work was competing for the cores
 }
 
-// tmp is not TMPDIR, which is often of one job, or on a file system of many hosts.
+// tmp holds the cache directory. It ignores TMPDIR, which is often private to one job, or on a file system that many hosts share.
 var tmp = "/tmp"
 
 var process struct {
@@ -32,13 +33,13 @@ var process struct {
 
 var noAffinity atomic.Bool
 
-// NoAffinity has this process measure wherever the kernel runs its threads, without sched_setaffinity. Switch may then be no more than
-// the cost of a yield.
+// NoAffinity makes this process measure without sched_setaffinity, on whichever cores the kernel chooses. Switch may then measure only the
+// cost of a yield.
 func NoAffinity() { noAffinity.Store(true) }
 
 func pins() bool { return !noAffinity.Load() }
 
-// on runs f on a core, if that may be chosen.
+// on runs f on the given core, or on any core after NoAffinity.
 func on(core int, f func()) {
 	if pins() {
 		host.On(core, f)
@@ -47,9 +48,9 @@ func on(core int, f func()) {
 	}
 }
 
-// Host is what this host costs, but for Wire, and where that comes from. What cannot be measured is 0 or, for Switch, a
-// typical value, and source says why.
-// Two processes may get different numbers: who must choose alike has to agree on them.
+// Host returns this host's costs, except for Wire, and a description of their source. A cost that cannot be measured is 0 (a typical value
+// for Switch), and source says why. Two processes may get different numbers, so ranks that must choose the same plan have to agree on one
+// set.
 func Host() (c plan.Costs, source string) {
 	process.Lock()
 	defer process.Unlock()
@@ -62,14 +63,14 @@ func Host() (c plan.Costs, source string) {
 // typicalSwitch is in nanoseconds.
 const typicalSwitch = 3000
 
-// withWaits makes waiting cost something. On busy cores neither Hop nor Switch may be measured, and algorithms with more hops would
-// then be chosen for the smallest operations.
+// withWaits gives Switch a typical value if it was not measured. On busy cores both Hop and Switch may be missing. Waiting would then seem
+// free, and algorithms with more hops would be chosen for the smallest operations.
 func withWaits(c plan.Costs) plan.Costs {
 	c.Switch = cmp.Or(c.Switch, typicalSwitch)
 	return c
 }
 
-// Measure is Host without what is cached, which it replaces. The error says what was not measured; the rest is valid.
+// Measure is like Host, but always measures, and updates the cache. The error lists the costs that were not measured; the others are valid.
 func Measure() (plan.Costs, error) {
 	process.Lock()
 	defer process.Unlock()
@@ -80,7 +81,7 @@ func Measure() (plan.Costs, error) {
 	return process.Costs, nil
 }
 
-// get reads the cache, or measures and fills it. Of those who come at once one measures, and the others leave it the cores.
+// get reads the cache, or measures and fills it. If several processes call it at once, one measures while the others sleep.
 func (c cache) get(measure func() measurement, anew bool) (e entry, source string) {
 	dir, err := c.open()
 	if err == nil {
@@ -97,7 +98,7 @@ func (c cache) get(measure func() measurement, anew bool) (e entry, source strin
 	begin := time.Now()
 	e = entry{measurement: measure(), Boot: c.boot, At: time.Now()}
 	source = fmt.Sprintf("measured in %.0f ms", e.At.Sub(begin).Seconds()*1e3)
-	// A loopback that is down says nothing of other network namespaces.
+	// Do not cache a result without TCP costs. Loopback may be down only in this network namespace.
 	if err == nil && e.Costs.Message > 0 {
 		err = c.write(dir, e)
 	}

@@ -21,7 +21,7 @@ import (
 const (
 	smallFrame = 128
 	largeFrame = 256 << 10
-	// stepLimit bounds each of the steps: time for two threads to get their turn on busy cores.
+	// stepLimit is the time limit of each step. It is long enough for two threads to be scheduled on busy cores.
 	stepLimit = 10 * time.Millisecond
 )
 
@@ -32,7 +32,7 @@ type meter struct {
 	measurement
 	unpinned bool
 	limit    time.Duration
-	end      int64 // of the step
+	end      int64 // the deadline of the current step, as host.Nanotime
 }
 
 func measure() measurement { return measureOn(host.Allowed(), stepLimit) }
@@ -58,7 +58,7 @@ func measureOn(cores []int, limit time.Duration) measurement {
 	return m.measurement
 }
 
-// neighbour is the one of cores that a second rank would move to, or any other, or -1.
+// neighbour returns the core in cores that a second rank would move to, or else any core other than here, or -1.
 func neighbour(here int, cores []int) int {
 	for _, t := range []topo.Topology{host.Topology(), nil} {
 		for _, reach := range topo.Reaches {
@@ -71,7 +71,7 @@ func neighbour(here int, cores []int) int {
 	return -1
 }
 
-// step runs f within the limit, and notes why it failed.
+// step runs one measurement under the time limit, records why it failed, and reports whether it succeeded.
 func (m *meter) step(what string, f func() error) bool {
 	m.end = host.Nanotime() + int64(m.limit)
 	err := f()
@@ -84,9 +84,9 @@ func (m *meter) step(what string, f func() error) bool {
 
 func (m *meter) late() bool { return host.Nanotime() > m.end }
 
-// sample is the lower quartile of the times of n calls, or of as many as the step has time for: a disturbance only adds.
+// sample times n calls of f, or as many as fit in the step, and returns the lower quartile, since disturbances only add time.
 func (m *meter) sample(n int, f func() error) (ns float64, err error) {
-	const least = 3 // the first is cold
+	const least = 3 // the first call runs with cold caches
 	times := make([]int64, 0, n)
 	for len(times) < least || len(times) < n && !m.late() {
 		begin := host.Nanotime()
@@ -103,12 +103,12 @@ func (m *meter) sample(n int, f func() error) (ns float64, err error) {
 }
 
 func (m *meter) memory() error {
-	n := int(min(max(host.Topology().CPU(host.Core()).L2.Bytes, 1<<20), 2<<20)) // two of them are more than a core's own cache
+	n := int(min(max(host.Topology().CPU(host.Core()).L2.Bytes, 1<<20), 2<<20)) // two buffers of this size exceed the core's L2 cache
 	mem, err := unix.Mmap(-1, 0, 2*n, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE|populate)
 	if err != nil {
 		return fmt.Errorf("mmap: %w", err)
 	}
-	clear(mem) // or all pages might be the one of zeros
+	clear(mem) // touch the pages, or they might all map the shared zero page
 	ns, _ := m.sample(6, func() error { vec.Copy(mem[:n], mem[n:]); return nil })
 	m.Costs.Copy = ns / float64(n)
 	n = len(mem) / 3 &^ 4095
@@ -118,7 +118,7 @@ func (m *meter) memory() error {
 	return unix.Munmap(mem)
 }
 
-// rally is the time of ping on one core, while pong answers on another, or the same.
+// rally returns the time of ping on core here, while pong answers on core there, which may be the same.
 func (m *meter) rally(here, there int, ping, pong func() error) (ns float64, err error) {
 	const samples = 24
 	if there < 0 || runtime.GOMAXPROCS(0) < 2 {
@@ -139,14 +139,14 @@ func (m *meter) rally(here, there int, ping, pong func() error) (ns float64, err
 	// The other thread may be queued behind this one, which is about to spin.
 	on(here, func() { host.SchedYield(); ns, err = m.sample(samples, ping) })
 	threads.Wait()
-	// On a core that a third wants, each answer comes a time slice later.
+	// If a third thread competes for a core, each answer is a time slice late, and the result is useless.
 	if err == nil && ns > float64(m.limit)/samples {
 		return 0, errBusy
 	}
 	return ns, err
 }
 
-// words is the time until one thread sees what the other has stored. A sample is so many round trips.
+// words returns the time until one thread sees another's store. Each sample consists of trips round trips.
 func (m *meter) words(here, there, trips int, pause func()) (float64, error) {
 	lines := new([3]struct {
 		atomic.Uint64
@@ -155,7 +155,8 @@ func (m *meter) words(here, there, trips int, pause func()) (float64, error) {
 	play := func(mine, theirs *atomic.Uint64, behind uint64) func() error {
 		return func() error {
 			for range trips {
-				// The clock takes about as long as a hop, and a yield may take a time slice.
+				// Read the clock rarely when spinning, because that takes about as long as a hop. Read it after every yield, which may take
+				// a time slice.
 				for i, n := 1, mine.Load()+behind; theirs.Load() < n; i++ {
 					if pause(); (here == there || i%64 == 0) && m.late() {
 						return errBusy
@@ -171,7 +172,8 @@ func (m *meter) words(here, there, trips int, pause func()) (float64, error) {
 	return ns / float64(2*trips), err
 }
 
-// tcp has one thread on both ends of a connection for what frames cost a core, and two for how long they are under way.
+// tcp measures a loopback connection. One thread on both ends measures the CPU cost per message and per byte, and two threads measure the
+// latency.
 func (m *meter) tcp(here, there int) {
 	a, b, err := connection()
 	if !m.step("message, byte and latency", func() error { return err }) {
@@ -183,7 +185,7 @@ func (m *meter) tcp(here, there int) {
 	out, in := buf[:largeFrame], buf[largeFrame:]
 	clear(buf)
 	if !m.step("message, byte and latency", func() error {
-		ns, err := m.sample(16, func() error { // there and back, so that frames carry the acknowledgements
+		ns, err := m.sample(16, func() error { // send in both directions, so that the data carries the ACKs
 			return errors.Join(m.move(a, out[:smallFrame], b, in[:smallFrame]), m.move(b, out[:smallFrame], a, in[:smallFrame]))
 		})
 		c.Message = ns / 2
@@ -212,7 +214,7 @@ func (m *meter) tcp(here, there int) {
 	})
 }
 
-// move sends out and receives in, polling. It gives up only while nothing moves.
+// move sends out on socket to and receives in on socket from, by polling. It times out only while it makes no progress.
 func (m *meter) move(to int, out []byte, from int, in []byte) error {
 	for len(out)+len(in) > 0 {
 		var sent, got int
@@ -230,7 +232,7 @@ func (m *meter) move(to int, out []byte, from int, in []byte) error {
 			if m.late() {
 				return errBusy
 			}
-			if m.unpinned { // the other end may wait for this core
+			if m.unpinned { // the other end may be waiting for this core
 				host.SchedYield()
 			}
 		}

@@ -12,7 +12,7 @@ import (
 
 const populate = unix.MAP_POPULATE
 
-// connection is both ends of one over loopback. Those of package net would wake Go's poller with each frame.
+// connection returns both sockets of a new loopback TCP connection. Sockets of package net would wake Go's poller for each frame.
 func connection() (a, b int, err error) {
 	const flags = unix.SOCK_NONBLOCK | unix.SOCK_CLOEXEC
 	fail := func(call string, err error) (int, int, error) {
@@ -50,7 +50,8 @@ func connection() (a, b int, err error) {
 	return a, b, nil
 }
 
-// Wire is the nanoseconds of a byte on the interface that has this address, by the speed that its driver tells; 0 if it tells none.
+// Wire returns the time per byte, in nanoseconds, of the interface that has this address. It uses the link speed that the driver reports,
+// and returns 0 if that is unknown.
 func Wire(ip net.IP) float64 {
 	if ip.IsLoopback() {
 		return 0

@@ -8,7 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// speed is that of an interface in Mbit/s; 0, -1 or 65535 if unknown. sysfs would tell of the network namespace that mounted it.
+// speed returns an interface's speed in Mbit/s, or 0, -1 or 65535 if it is unknown. It does not use sysfs, which shows the network
+// namespace that mounted it.
 func speed(name string) int32 {
 	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {

@@ -1,6 +1,6 @@
-// Package demux takes a world's data frames from their link to their group. A Gate admits the frames of members, and Groups
-// finds the group and the sender's rank in it. Both buffer frames that arrive a moment before the view or the group that they
-// belong to. They are used on the event loop only.
+// Package demux routes a world's data frames from their link to their group. A Gate admits the frames of members, and Groups finds the
+// group and the sender's rank in it. Both buffer frames that arrive shortly before the view or the group that they belong to. Only the
+// event loop may use them.
 package demux
 
 import (
@@ -10,21 +10,22 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// FrameCost is what a buffered frame counts for besides its payload.
+// FrameCost is the overhead in bytes that is counted for each buffered frame, in addition to its payload.
 const FrameCost = 256
 
 // Sender is the process at the other end of a link.
 type Sender interface{ Nonce() [16]byte }
 
-// Gate passes on the data frames of a world's members, under the identity that their link has proved.
+// Gate passes on the data frames of a world's members, labelled with the identity that their link has authenticated.
 type Gate struct {
 	// Deliver gets the frames of members.
 	Deliver func(from fault.ID, f *device.Frame)
-	// Watch, while it is set, sees each of them first.
+	// Watch, if set, sees each frame before Deliver does, except for frames that were buffered.
 	Watch func(from fault.ID, f *device.Frame)
 	// Expects reports whether a non-member may still become one. Its frames are buffered if so, and dropped otherwise.
 	Expects func(Sender) bool
-	// Limit is how many bytes are buffered for one non-member. Beyond it a frame is lost, and Overflow must end the link or the world.
+	// Limit is how many bytes may be buffered for one non-member. A frame beyond it is dropped and Overflow is called, which must end the
+	// link or the world.
 	Limit    int
 	Overflow func(Sender)
 
@@ -33,6 +34,7 @@ type Gate struct {
 	closed  bool
 }
 
+// backlog holds the frames of a process that is not a member yet.
 type backlog struct {
 	frames []device.Frame
 	bytes  int
@@ -43,7 +45,7 @@ func Clone(f *device.Frame) device.Frame {
 	return device.Frame{Header: f.Header, Payload: bytes.Clone(f.Payload)}
 }
 
-// Frame takes a frame of kind wire.KindData or above.
+// Frame delivers, buffers or drops a frame, whose kind must be wire.KindData or above.
 func (g *Gate) Frame(from Sender, f *device.Frame) {
 	nonce := from.Nonce()
 	if id, ok := g.members[nonce]; ok {

@@ -13,15 +13,17 @@ const keepRemoved = 1024
 // Groups delivers frames to the groups of a world. The zero value has none.
 type Groups struct {
 	open    map[uint64]group
-	early   map[uint64][]earlyFrame // for groups that peers have created first
-	removed []uint64                // oldest first; their frames are late, not early
+	early   map[uint64][]earlyFrame // frames for groups that peers have created before this process
+	removed []uint64                // the ids of removed groups, oldest first; their frames are dropped
 }
 
+// group is the receiver of an open group's frames.
 type group struct {
-	ranks   []int32 // by slot of the world; -1: not in the group
+	ranks   []int32 // the group rank of each world slot, or -1
 	receive func(rank int, f *device.Frame)
 }
 
+// earlyFrame is a buffered frame with its sender.
 type earlyFrame struct {
 	from fault.ID
 	device.Frame
@@ -34,7 +36,7 @@ func (gs *Groups) Frame(from fault.ID, f *device.Frame) {
 	switch {
 	case ok:
 		if from.Slot < len(g.ranks) && g.ranks[from.Slot] >= 0 {
-			f.Inc = from.Inc // what the handshake proved, not what the header says
+			f.Inc = from.Inc // trust the incarnation from the handshake, not the header
 			g.receive(int(g.ranks[from.Slot]), f)
 		}
 	case !slices.Contains(gs.removed, f.Group):
@@ -45,7 +47,7 @@ func (gs *Groups) Frame(from fault.ID, f *device.Frame) {
 	}
 }
 
-// Add opens a group whose ranks have the given slots, and delivers the frames that came before it.
+// Add opens a group whose ranks have the given slots, and delivers the frames that were buffered for it.
 func (gs *Groups) Add(id uint64, slots []int, receive func(rank int, f *device.Frame)) {
 	ranks := slices.Repeat([]int32{-1}, slices.Max(slots)+1)
 	for rank, slot := range slots {

@@ -15,11 +15,11 @@ import (
 	"github.com/serry-project/serry/internal/base/fork"
 )
 
-// Limits on the connections of one listener that have not proved a channel's key yet.
+// Limits on a listener's connections that are not authenticated yet.
 const (
 	maxUnproved  = 256
-	silentGrace  = 250 * time.Millisecond // before one that has sent no valid hello may be closed to make room
-	greetedGrace = time.Second            // the same for one that has
+	silentGrace  = 250 * time.Millisecond // a connection without a valid hello may be closed to make room after this time
+	greetedGrace = time.Second            // the same for a connection that has sent a valid hello
 )
 
 // unproved holds the accepted connections that are not authenticated yet. When it is full, the oldest makes room for a new one,
@@ -29,13 +29,14 @@ type unproved struct {
 	conns []*incoming // oldest first
 }
 
+// incoming is an accepted connection whose handshake is in progress.
 type incoming struct {
 	net.Conn
 	since   time.Time
 	greeted atomic.Bool // its hello names a channel of this endpoint
 }
 
-// add waits for room. It returns nil if ctx ends first.
+// add adds c to the set, and waits for room if necessary. It returns nil if ctx ends first.
 func (u *unproved) add(ctx context.Context, c net.Conn) *incoming {
 	for {
 		if in := u.tryAdd(c); in != nil {
@@ -117,7 +118,8 @@ func (e *Endpoint) accept(l net.Listener) {
 				serve()
 				return
 			}
-			// The dialling side retries or reports every other failure, and gives up handshakes in normal operation.
+			// Warn only of misconfiguration. The dialler retries or reports all other failures, and abandons handshakes in normal
+			// operation.
 			if refusedFor(err, Mismatch) || refusedFor(err, WrongKey) {
 				e.log.Log(ctx, e.warn.level(), "refused a connection", "from", c.RemoteAddr().String(), "error", err)
 			} else if ctx.Err() == nil {
@@ -128,7 +130,8 @@ func (e *Endpoint) accept(l net.Listener) {
 	}
 }
 
-// greet finds out whom a connection is for, and authenticates it. serve passes it on.
+// greet identifies the protocol and the channel of a new connection, and authenticates it. The returned function passes the connection to
+// its handler.
 func (e *Endpoint) greet(in *incoming) (serve func(), err error) {
 	c := in.Conn
 	var usedTLS *tls.Config

@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/internal/base/codec"
 )
 
-// Address says who a process is and where it listens.
+// Address identifies a process and says where it listens.
 type Address struct {
 	Nonce    [16]byte // random; names the endpoint for its lifetime
 	Host     uint64   // equal for processes that reach each other's Unix sockets
@@ -20,8 +20,8 @@ type Address struct {
 	Unix     string   // "@" and an abstract name, or a path; empty if there is no Unix socket
 	TCP      []string // "host:port" of each listener, the main one first
 
-	// The rest describes a channel, and is zero in Endpoint.Address.
-	Session [16]byte // random; a channel that is closed and opened again has another
+	// The remaining fields describe a channel, and are zero in Endpoint.Address.
+	Session [16]byte // random; it changes if the channel is closed and opened again
 	Name    string
 	OnlyTCP bool
 }
@@ -84,7 +84,7 @@ func ParseAddress(b []byte) (Address, error) {
 	return a, nil
 }
 
-// hostHash makes a host's number from what its processes have in common.
+// hostHash derives a nonzero Address.Host or Address.Network from values that the processes in question share.
 func hostHash(boot, what string, x ...uint64) uint64 {
 	var e codec.Encoder
 	e.Text(boot)

@@ -15,25 +15,26 @@ import (
 // ChannelConfig describes one user of an endpoint.
 type ChannelConfig struct {
 	ID      [16]byte    // equal in all processes that talk to each other
-	Key     []byte      // every connection proves it
-	Name    string      // of this side, for errors and logs
+	Key     []byte      // the shared secret that authenticates every connection
+	Name    string      // this side's name in errors and logs
 	TLS     *tls.Config // if set, TCP connections must use it, in both directions
 	OnlyTCP bool        // calls and one-sided access use TCP also within a host
 	RMA     rma.Options // the channel closes RMA.Rails
-	// Served, if set, returns the counters for what a peer moves over one connection to this channel's regions, or nil.
+	// Served, if set, is called for each connection that accesses this channel's regions. It returns the counters for that peer's traffic,
+	// or nil.
 	Served func(from Address) *rma.Counters
 
-	// The rest is for an owner with streams of its own.
+	// The remaining fields are for owners that define their own kinds of streams.
 
 	Session [16]byte // Address.Session (default: random)
 	// BySession refuses diallers that do not know the session. Several such channels of an endpoint may have one ID.
 	BySession bool
-	// Info reaches the other side of every stream, at most 4 KiB.
+	// Info is sent to the other side in every handshake. The limit is 4 KiB.
 	Info []byte
 	// Streams has a handler for each kind of stream that peers may open. A handler owns the connection, and may block. Close
 	// closes the connections of handlers that still run.
 	Streams map[Kind]func(*Stream)
-	// Admit may refuse such a stream before the key is proved. session is what the dialler claims to be.
+	// Admit may refuse a stream of one of those kinds before it is authenticated. session is the session that the dialler claims.
 	Admit func(kind Kind, session [16]byte) error
 }
 
@@ -52,7 +53,7 @@ type Channel struct {
 
 	mu         sync.Mutex
 	peers      map[*Peer]struct{}   // nil after Close
-	initiators map[*Stream]struct{} // the connections of one-sided access to this channel
+	initiators map[*Stream]struct{} // the connections over which peers access this channel's regions
 }
 
 // OpenChannel adds a channel, which accepts connections at once.
@@ -78,13 +79,13 @@ func (e *Endpoint) OpenChannel(cfg ChannelConfig) (*Channel, error) {
 	return c, nil
 }
 
-// Address is the endpoint's address with this channel's session, name and options.
+// Address returns the endpoint's address with this channel's session, name and options.
 func (c *Channel) Address() Address { return c.addr }
 
-// Regions holds the memory that peers of this channel can access.
+// Regions returns the table of the memory that peers of this channel can access.
 func (c *Channel) Regions() *region.Table { return c.regions }
 
-// Server serves the Regions.
+// Server returns the server that gives peers access to Regions.
 func (c *Channel) Server() *rma.Server { return c.rma }
 
 // EngineChannel is the channel ID of all transfer engines, so an endpoint has at most one.
@@ -125,8 +126,8 @@ func (c *Channel) Close() error {
 
 var errChannelClosed = closedError("the connection to the peer was closed by this process")
 
-// OpenStream authenticates a connection from Dial to a session of this channel's ID. It ends with ctx, and closes the connection
-// if it fails.
+// OpenStream runs the handshake on a connection from Dial, with the given session of a channel that has this channel's ID. It gives up when
+// ctx ends, and closes the connection if it fails.
 func (c *Channel) OpenStream(ctx context.Context, conn net.Conn, kind Kind, session [16]byte) (*Stream, error) {
 	host, _, _ := net.SplitHostPort(conn.RemoteAddr().String())
 	return c.openStream(ctx, conn, kind, session, host)
@@ -149,7 +150,7 @@ func (c *Channel) openStream(ctx context.Context, conn net.Conn, kind Kind, want
 	return s, nil
 }
 
-// admit decides on a stream whose hello has named this channel.
+// admit returns a refusal if the channel does not accept a stream whose hello has named it.
 func (c *Channel) admit(s *Stream, session [16]byte, usedTLS *tls.Config) error {
 	_, unix := s.Conn.(*net.UnixConn)
 	switch builtIn := s.Kind == kindCalls || s.Kind == kindRMA; {

@@ -17,16 +17,16 @@ import (
 )
 
 const (
-	maxCalls        = 64 // open at once to one peer; further ones wait
+	maxCalls        = 64 // the limit of concurrent calls to one peer; further calls wait
 	defaultCallTime = 30 * time.Second
 	maxCallTime     = time.Hour
 
-	pingEvery  = 100 * time.Millisecond // while a call waits
-	moveAfter  = 600 * time.Millisecond // without a byte from the peer, another connection is sought
-	idleAfter  = 5 * time.Second        // of such silence, the search ends unless a call waits
-	maxBackoff = 500 * time.Millisecond // between attempts to connect
+	pingEvery  = 100 * time.Millisecond // the ping interval while a call is open
+	moveAfter  = 600 * time.Millisecond // after this much silence from the peer, try to open another connection
+	idleAfter  = 5 * time.Second        // after this much silence, stop probing unless a call is open
+	maxBackoff = 500 * time.Millisecond // the longest pause between attempts to connect
 
-	smallResponse = 4 << 10 // the server may keep one of this size until the next request
+	smallResponse = 4 << 10 // a larger response is released at once, and not with the next request
 )
 
 // HandlerError is the error that the peer's handler returned.
@@ -41,23 +41,24 @@ type client struct {
 	route *router
 	name  [16]byte
 	slots chan struct{}
-	wake  chan struct{} // a call has begun while the connection was not being watched
+	wake  chan struct{} // tells use to start pinging, because a call has begun
 
 	mu         sync.Mutex
 	calls      map[uint64]*call
 	lastID     uint64
 	generation uint64
 	out        *outbox   // nil without a connection
-	asked      time.Time // when the first frame was sent after which nothing has come; zero if there is none
+	asked      time.Time // when the oldest unanswered frame was sent, or zero if there is none
 	watched    bool
 	problem    error // why the last attempt to connect failed
 }
 
+// call is an open call of a client.
 type call struct {
 	request  frame
 	deadline time.Time
 	answer   chan frame
-	repeated bool // the server may know it from an earlier connection
+	repeated bool // the request was resent, so the server may have it from an earlier connection
 }
 
 func newClient(t *tasks, r *router) *client {
@@ -96,7 +97,7 @@ func (c *client) call(ctx context.Context, method uint16, request []byte) ([]byt
 	case <-ctx.Done():
 	case <-c.tasks.ctx.Done():
 	}
-	if len(k.answer) > 0 { // the peer answered before it went away
+	if len(k.answer) > 0 { // prefer an answer that arrived before the cancellation or the peer's end
 		f = <-k.answer
 	}
 	c.end(k, f.typ == 0 || len(f.body) > smallResponse)
@@ -131,7 +132,7 @@ func (c *client) begin(k *call) {
 	}
 }
 
-// send queues a request on the current connection; mu is held.
+// send queues a request on the current connection. The caller holds mu.
 func (c *client) send(k *call) {
 	k.request.timeout = time.Until(k.deadline)
 	c.out.send(k.request)
@@ -144,7 +145,7 @@ func (c *client) send(k *call) {
 	}
 }
 
-// end lets the server forget a call: at once if urgent, otherwise with the next request.
+// end removes a call and tells the server to forget it, at once if urgent and otherwise with the next request.
 func (c *client) end(k *call, urgent bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -158,7 +159,7 @@ func (c *client) end(k *call, urgent bool) {
 	}
 }
 
-// run keeps a connection until tasks ends.
+// run keeps a connection open until tasks ends, starting with next if that has a stream.
 func (c *client) run(next attempt) {
 	ctx := c.tasks.ctx
 	var backoff time.Duration
@@ -178,7 +179,7 @@ func (c *client) run(next attempt) {
 	}
 }
 
-// connect seeks a connection, and ends the peer if it turns out to be gone.
+// connect tries to open a connection, and cancels tasks if the peer turns out to be gone.
 func (c *client) connect(ctx context.Context, avoid *path) attempt {
 	a := c.route.race(ctx, kindCalls, avoid)
 	if errors.Is(a.err, device.ErrLost) {
@@ -192,7 +193,7 @@ func (c *client) connect(ctx context.Context, avoid *path) attempt {
 	return a
 }
 
-// use carries calls over a connection until it breaks, or falls silent and another is found. It returns that other one.
+// use carries calls over a connection until it breaks. If the connection falls silent and another can be opened, use returns the new one.
 func (c *client) use(current attempt) (next attempt) {
 	ctx, cancel := context.WithCancel(c.tasks.ctx)
 	out, broken := c.attach(current.stream), make(chan struct{})
@@ -201,7 +202,7 @@ func (c *client) use(current attempt) (next attempt) {
 		defer close(broken)
 		c.read(current.stream)
 	}()
-	var found chan attempt // not nil during a search
+	var found chan attempt // not nil while another connection is being opened
 	defer func() {
 		c.mu.Lock()
 		c.out = nil
@@ -262,7 +263,8 @@ func (c *client) attach(s *Stream) *outbox {
 	return c.out
 }
 
-// probe pings the peer if something is unanswered. It returns how long the peer has been silent, and whether to probe again.
+// probe pings the peer, unless no call is open and the connection is idle. It returns how long the peer has been silent, and whether to
+// probe again.
 func (c *client) probe() (silence time.Duration, again bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

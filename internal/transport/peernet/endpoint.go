@@ -21,11 +21,11 @@ import (
 
 // Config says where an endpoint listens. The zero value of a field means its default.
 type Config struct {
-	// Listen has one entry for each network interface to use: a host or the name of an interface, either with an optional
-	// ":port". The first is the main one. The default host is the local address of the route to Via, or else 127.0.0.1.
-	// 0.0.0.0 and :: listen on all interfaces, and tell peers the address of one.
+	// Listen has one entry for each network interface to use: a host or an interface name, with an optional ":port". The first entry is the
+	// main one. The default host is the local address of the route to Via, or else 127.0.0.1. 0.0.0.0 and :: listen on all interfaces, and
+	// advertise the address of one of them.
 	Listen []string
-	Via    string // "host:port"
+	Via    string // a "host:port" whose route selects the default local address
 	// SocketDir holds the Unix socket, for containers that share no network namespace (default: an abstract socket).
 	SocketDir string
 	Log       *slog.Logger
@@ -51,7 +51,7 @@ type Endpoint struct {
 	mu        sync.Mutex
 	closed    bool
 	channels  []*Channel
-	ended     [][16]byte // the sessions that were closed last
+	ended     [][16]byte // the most recently closed sessions
 	onForeign func(net.Conn)
 }
 
@@ -118,7 +118,7 @@ func (e *Endpoint) listenUnix(ctx context.Context, cfg Config) (err error) {
 		return err
 	}
 	if err != nil {
-		// A process that shares nothing is a host of its own: no peer may count on its memory or report its death.
+		// Without the socket, this process counts as a separate host, so that no peer tries to map its memory or reports its death.
 		e.addr.Host, e.unixErr = hostHash(e.ident.BootID, "alone "+string(e.addr.Nonce[:])), err
 		e.log.Warn("cannot listen on a Unix socket; using TCP instead of shared memory", "error", err)
 		return nil
@@ -138,12 +138,12 @@ func (e *Endpoint) Address() Address { return e.addr }
 // Identity describes the process and its namespaces.
 func (e *Endpoint) Identity() host.Ident { return e.ident }
 
-// UnixErr says why Address.Unix is empty.
+// UnixErr returns the reason why Address.Unix is empty, or nil.
 func (e *Endpoint) UnixErr() error { return e.unixErr }
 
-// HandleForeign passes to fn the TCP connections that begin with neither serry's handshake nor TLS, with their first bytes
-// unread, and those that stay silent for two seconds. fn runs on a goroutine of its own and owns the connection. Close closes the
-// connections of calls that still run, and waits for them. With nil, the default, such connections are refused.
+// HandleForeign passes to fn the TCP connections that begin with neither serry's handshake nor TLS, with their first bytes unread, and
+// those that stay silent for two seconds. fn runs on its own goroutine and owns the connection. Close closes the connections of the calls
+// of fn that are still running, and waits for them. If fn is nil, which is the default, such connections are refused.
 func (e *Endpoint) HandleForeign(fn func(net.Conn)) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -190,7 +190,7 @@ func (e *Endpoint) add(c *Channel) error {
 	return nil
 }
 
-// remove takes a channel out, and reports whether the listeners are due to close.
+// remove removes a channel, and reports whether the listeners should now be closed.
 func (e *Endpoint) remove(c *Channel) (last bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()

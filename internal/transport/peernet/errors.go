@@ -15,7 +15,7 @@ var (
 	ErrSecret   = errors.New("the peer has another secret")
 )
 
-// InterfaceError says that Config.Listen names nothing that this host has, so another attempt would fail too.
+// InterfaceError means that Config.Listen names an interface or host that does not exist, so retrying is useless.
 type InterfaceError struct{ error }
 
 // Unwrap returns the cause.
@@ -26,7 +26,7 @@ type Reason uint8
 
 // The reasons.
 const (
-	Declined  Reason = iota // none of the others
+	Declined  Reason = iota // any reason that is not listed here
 	NotHere                 // the listener has no such channel or session
 	Ended                   // the session was at this listener, and has been closed
 	Foreign                 // the other side speaks another protocol
@@ -38,12 +38,12 @@ const (
 	FirstCustomReason Reason = 64
 )
 
-// Refusal says that one side of a handshake has turned the other down.
+// Refusal is the error of a handshake in which one side has rejected the other.
 type Refusal struct {
 	Reason Reason
 	Text   string
-	Said   string // of a received refusal: the other side's own words, which Text quotes
-	Proved bool   // it came from the wanted session, after that had proved the key
+	Said   string // for a received refusal, the other side's own text, which Text quotes
+	Proved bool   // the sender was the wanted session, and had been authenticated
 }
 
 func (r *Refusal) Error() string { return r.Text }
@@ -69,13 +69,13 @@ func refusedFor(err error, reason Reason) bool {
 	return ok && r.Reason == reason
 }
 
-// final reports whether another attempt at the same address is of no use.
+// final reports whether it is useless to try the same address again.
 func final(err error) bool {
 	_, refused := errors.AsType[*Refusal](err)
 	return refused || errors.Is(err, ErrAbsent)
 }
 
-// Any client can provoke errNotHere, so it names neither a channel nor a process.
+// An unauthenticated client can provoke errNotHere, so its text names neither a channel nor a process.
 var (
 	errNotHere      = refusal(NotHere, "the requested process is not here: it has exited, or the address belongs to another job")
 	errSessionEnded = refusal(Ended, "it has shut down")
@@ -88,7 +88,7 @@ type closedError string
 func (e closedError) Error() string { return string(e) }
 func (closedError) Unwrap() error   { return device.ErrClosed }
 
-// lostError is a device.ErrLost that reads like its cause.
+// lostError matches device.ErrLost, and has the text of its cause.
 type lostError struct{ cause error }
 
 func (e lostError) Error() string   { return e.cause.Error() }

@@ -15,27 +15,28 @@ import (
 	"github.com/serry-project/serry/internal/base/bug"
 )
 
-// MaxMessage is the limit on a request and on a response.
+// MaxMessage is the size limit of a request and of a response.
 const MaxMessage = 16 << 20
 
-// The frames of a stream of calls. Each has a head of 28 bytes:
+// The frame types of a stream of calls. Each frame has a header of 28 bytes:
 //
 //	0 type   1 0   2 method (2)   4 length of the body (4)   8 id (8)   16 timeout in ns (8)   24 CRC32C of the rest (4)
 //
-// The client sends attach first. The server keeps every response until the client forgets the call, so a request that is
-// repeated on a later connection gets the first one's response.
+// The client sends frameAttach first. The server keeps every response until the client sends frameForget, so a request that is resent on a
+// later connection gets the original response, and does not run twice.
 const (
-	frameAttach   = iota + 1 // id counts the client's connections; the body is the client's name (16) and the ids of its open calls
-	frameRequest             // client
+	frameAttach   = iota + 1 // client: id numbers its connections; the body is its name (16 bytes) and the ids of its open calls
+	frameRequest             // client: starts a call
 	frameForget              // client: the call has returned or was cancelled
-	framePing                // client
-	frameResponse            // server
+	framePing                // client: asks for a pong
+	frameResponse            // server: the body is the handler's response
 	frameFailure             // server: the body is the text of an error
-	framePong                // server
+	framePong                // server: shows that the connection is alive
 
 	frameHead = 28
 )
 
+// frame is a decoded frame of a stream of calls.
 type frame struct {
 	typ     uint8
 	method  uint16
@@ -54,7 +55,7 @@ func (f *frame) write(w *bufio.Writer) error {
 	le := binary.LittleEndian
 	head := le.AppendUint16(append(w.AvailableBuffer(), f.typ, 0), f.method)
 	head = le.AppendUint64(le.AppendUint64(le.AppendUint32(head, uint32(len(f.body))), f.id), uint64(f.timeout))
-	_, _ = w.Write(le.AppendUint32(head, checksum(head, f.body))) // w keeps an error
+	_, _ = w.Write(le.AppendUint32(head, checksum(head, f.body))) // w remembers an error, and the next Write returns it
 	_, err := w.Write(f.body)
 	return err
 }
@@ -111,7 +112,7 @@ func newOutbox(c net.Conn) *outbox {
 	return o
 }
 
-// hold queues a frame that can wait for the next one.
+// hold queues a frame without waking the writer, so it goes out with the next one.
 func (o *outbox) hold(f frame) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -123,7 +124,7 @@ func (o *outbox) send(f frame) {
 	signal(o.wake)
 }
 
-// nudge sends a frame without a body, unless one of its type is waiting.
+// nudge sends a frame without a body, unless one of that type is already queued.
 func (o *outbox) nudge(typ uint8) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -133,7 +134,7 @@ func (o *outbox) nudge(typ uint8) {
 	}
 }
 
-// withdraw removes the waiting request or response of a call, and reports whether there was one.
+// withdraw removes the queued request or response of a call, and reports whether there was one.
 func (o *outbox) withdraw(id uint64) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()

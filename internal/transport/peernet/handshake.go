@@ -24,9 +24,10 @@ import (
 // HandshakeTime is how long a handshake may take, from the first byte to the last.
 const HandshakeTime = 5 * time.Second
 
-// firstWord is how long an accepted connection may stay silent.
+// firstWord is how long an accepted connection may take to send its first message.
 const firstWord = 2 * time.Second
 
+// hello is each side's first message in the handshake.
 type hello struct {
 	kind                   Kind
 	channel, session, want [16]byte
@@ -56,7 +57,7 @@ func (h *hello) decode(b []byte) error {
 	return nil
 }
 
-// credentials is what one side brings to its handshakes.
+// credentials holds the identity and the key that one side presents in its handshakes.
 type credentials struct {
 	id    [16]byte
 	key   []byte
@@ -141,7 +142,7 @@ func (h *handshake) wrongKey() error {
 	return refusal(WrongKey, "authentication failed: %s has no key, but %s has one; %s", other, mine, advice)
 }
 
-// open runs the dialler's side. It ends with ctx, and closes the connection if it fails.
+// open runs the dialler's side of the handshake. It gives up when ctx ends, and closes the connection if it fails.
 func (s *Stream) open(ctx context.Context, own *credentials, want [16]byte) error {
 	limit := HandshakeTime
 	if d, ok := ctx.Deadline(); ok {
@@ -187,7 +188,7 @@ func (h *handshake) dial(want [16]byte) error {
 func (s *Stream) accept(e *Endpoint, usedTLS *tls.Config, greeted func()) (*Channel, error) {
 	h := &handshake{Stream: s}
 	if err := h.receiveHello(); final(err) {
-		return nil, s.Refuse(err) // its head names our version
+		return nil, s.Refuse(err) // the refusal's header tells the dialler our version
 	} else if err != nil {
 		return nil, err
 	}

@@ -51,7 +51,7 @@ func advertised(l net.Listener, via string) string {
 	return netip.AddrPortFrom(ip, at.Port()).String()
 }
 
-// railsOf returns the listeners' addresses with the lengths of their subnets, or nil for a single listener.
+// railsOf returns the listeners' addresses with the prefix lengths of their subnets, or nil if there is only one listener.
 func railsOf(listeners []string) (rails []netip.Prefix) {
 	if len(listeners) < 2 {
 		return nil
@@ -69,8 +69,8 @@ func railsOf(listeners []string) (rails []netip.Prefix) {
 	return rails
 }
 
-// sourceFor pairs a peer's i-th address with one of ours, if several of ours are in its subnet. The kernel would use the same
-// for all.
+// sourceFor returns the local address from which to dial to, which is the peer's i-th address. If several local addresses are in its
+// subnet, they are used in turn, because the kernel would always pick the same. Otherwise it returns the zero Addr, and the kernel chooses.
 func sourceFor(rails []netip.Prefix, to netip.Addr, i int) netip.Addr {
 	near := slices.DeleteFunc(slices.Clone(rails), func(r netip.Prefix) bool { return !r.Contains(to) })
 	if len(near) < 2 {
@@ -85,8 +85,8 @@ func CheckListen(listen string) error {
 	return err
 }
 
-// listenHost is where to listen: listen, a host or the name of an interface, either with a port if need be; else the
-// own address on the way to via; else loopback.
+// listenHost returns the "host:port" to listen on. listen is a host or an interface name, with an optional port. If it has no host, the
+// result has the local address of the route to via, or else the loopback address.
 func listenHost(listen, via string) (string, error) {
 	port := "0"
 	if h, p, err := net.SplitHostPort(listen); err == nil {
@@ -127,8 +127,9 @@ func listenHost(listen, via string) (string, error) {
 	return net.JoinHostPort("127.0.0.1", port), nil
 }
 
-// matchInterface is the interface that a name, or a list in NCCL's syntax, chooses: prefixes separated by commas, of which
-// the first that matches counts; with = in front whole names; with ^ any other than those. nil: it may be a host.
+// matchInterface returns the interface that spec selects. spec is a name, or a list in NCCL's syntax: comma-separated prefixes, of which
+// the first that matches wins. A leading = requires whole names, and a leading ^ selects an interface that is not listed. The result is
+// nil, nil if nothing matches and spec may be a host name.
 func matchInterface(spec string) (*net.Interface, error) {
 	if ifi, err := net.InterfaceByName(spec); err == nil {
 		return ifi, nil
@@ -174,7 +175,7 @@ func matchInterface(spec string) (*net.Interface, error) {
 	return nil, nil
 }
 
-// interfaceAddr prefers what others can reach.
+// interfaceAddr returns the interface's address that peers are most likely to reach: IPv4 first, and link-local IPv6 last.
 func interfaceAddr(ifi *net.Interface) (string, error) {
 	addrs, err := ifi.Addrs()
 	if err != nil {
@@ -203,7 +204,7 @@ func interfaceAddr(ifi *net.Interface) (string, error) {
 	return best, nil
 }
 
-// hostOfDir is the Address.Host of processes that meet in a directory.
+// hostOfDir returns the Address.Host for processes that share a socket directory.
 func hostOfDir(boot, dir string) (uint64, error) {
 	var st unix.Stat_t
 	if err := unix.Stat(dir, &st); err != nil {
@@ -212,8 +213,8 @@ func hostOfDir(boot, dir string) (uint64, error) {
 	return hostHash(boot, "dir", uint64(st.Dev), st.Ino), nil
 }
 
-// sweep removes the sockets that killed processes have left in dir: those that are older than a start takes and to which
-// nobody listens any more.
+// sweep removes the sockets that killed processes have left in dir. A socket is stale if it refuses connections and is more than a minute
+// old, so that its owner cannot still be starting.
 func sweep(dir string) {
 	names, _ := filepath.Glob(dir + "/serry-*")
 	for _, name := range names {

@@ -18,11 +18,11 @@ import (
 // connectTimeout bounds Connect if its context has no deadline.
 const connectTimeout = 10 * time.Second
 
-// Peer is the same channel in another process, or in this one. Every Peer has its own connections and must be closed, also after
-// Done. It is safe for concurrent use.
+// Peer is a connection to the channel with the same ID in another process, or in this one. Every Peer has its own sockets and must be
+// closed, even after Done. It is safe for concurrent use.
 type Peer struct {
 	c      *Channel
-	tasks  *tasks // its context ends with the peer
+	tasks  *tasks // its context is cancelled when the peer is lost or closed
 	route  *router
 	client *client
 	start  sync.Once
@@ -32,7 +32,8 @@ type Peer struct {
 	closed bool
 }
 
-// Peer returns the process with the given address, and never a later one at the same port. It connects at the first Call or Done.
+// Peer returns a Peer for the process with the given address. It never connects to a later process on the same port. It connects at the
+// first Call or Done.
 func (c *Channel) Peer(a Address) *Peer { return c.newPeer(newRouter(c, a, "")) }
 
 func (c *Channel) newPeer(r *router) *Peer {
@@ -79,8 +80,8 @@ func (c *Channel) Connect(ctx context.Context, hostport string) (*Peer, error) {
 	return p, nil
 }
 
-// connect repeats the handshake if it is cut short. A serry process does that when it is exiting or crowded, but a server that
-// hangs up every time speaks another protocol.
+// connect dials and runs the handshake, and retries if the other side hangs up. A serry process hangs up when it is exiting or has too many
+// pending handshakes, but a server that does so three times is taken to speak another protocol.
 func (c *Channel) connect(ctx context.Context, hostport, host string) (*Stream, error) {
 	for hangUps := 0; ; {
 		conn, err := Dial(ctx, "tcp", hostport)
@@ -115,7 +116,7 @@ func endWith(ctx, other context.Context) (context.Context, context.CancelFunc) {
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-// Address returns the peer's address, as its channel reports it once there has been a connection.
+// Address returns the peer's address. If the Peer was created without a session, the first handshake fills in the channel's fields.
 func (p *Peer) Address() Address { return p.route.address() }
 
 // Call runs the peer's handler of a method at most once, and returns its response. The error is a *HandlerError, or wraps Err or
@@ -136,23 +137,24 @@ func (p *Peer) OpenStream(ctx context.Context, kind Kind) (*Stream, error) {
 
 func (p *Peer) watch() { p.start.Do(func() { p.run(attempt{}) }) }
 
-// run keeps a connection until the peer ends, beginning with that of first if it has one.
+// run starts the goroutine that keeps a connection open until the peer ends. It starts with first.stream, if that is set.
 func (p *Peer) run(first attempt) {
 	if !p.tasks.start(func() { p.client.run(first); p.closeRemote() }) && first.stream != nil {
 		abort(first.stream.Conn)
 	}
 }
 
-// Done is closed when the process has exited, restarted or closed the channel, and by Close. Silence never closes it.
+// Done returns a channel that is closed when the peer's process has exited, restarted or closed its Channel, and by Close. A peer that
+// merely stops answering never closes it.
 func (p *Peer) Done() <-chan struct{} {
 	p.watch()
 	return p.tasks.ctx.Done()
 }
 
-// Err is nil until Done is closed. Then it wraps device.ErrLost, or device.ErrClosed if this side ended it.
+// Err returns nil until Done is closed. After that the error wraps device.ErrLost, or device.ErrClosed if this side closed the Peer.
 func (p *Peer) Err() error { return context.Cause(p.tasks.ctx) }
 
-// Remote gives one-sided access to the regions of the peer's channel. It is the same on every call, and is closed when Done is.
+// Remote returns one-sided access to the regions of the peer's channel. Every call returns the same value, which is closed when Done is.
 func (p *Peer) Remote() device.Remote {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -16,29 +16,29 @@ import (
 )
 
 const (
-	dialTimeout = 2 * time.Second        // of one attempt to connect, without the handshake
-	dialStagger = 150 * time.Millisecond // before the next path is tried beside those that have not answered
-	goneGrace   = time.Second            // in which another path may contradict one that says that the peer is gone
+	dialTimeout = 2 * time.Second        // the limit of one attempt to connect, without the handshake
+	dialStagger = 150 * time.Millisecond // the delay before the next path is tried in parallel
+	goneGrace   = time.Second            // after one path reports the peer gone, how long others may still reach it
 )
 
-// path is one way to a peer.
+// path is one address at which a peer can be dialled.
 type path struct {
 	network, address string
-	source           netip.Addr  // invalid: the kernel chooses
-	worked           atomic.Bool // it has led to the peer
+	source           netip.Addr  // the local address; if invalid, the kernel chooses
+	worked           atomic.Bool // a handshake with the peer has succeeded on this path
 }
 
 // router holds the paths to one session of another process, and opens streams over them.
 type router struct {
 	c          *Channel
 	paths      []*path // the Unix socket first, if it can be used
-	serverName string  // for TLS; empty: the host of each path
+	serverName string  // the server name for TLS; if empty, each path's host is used
 
 	mu   sync.Mutex
 	addr Address // its Session is set by the first handshake at the latest
 }
 
-// newRouter chooses the paths to a. dialled, if not empty, is a TCP address that has just led there.
+// newRouter chooses the paths to a. dialled, if not empty, is a TCP address at which that process has just been reached.
 func newRouter(c *Channel, a Address, dialled string) *router {
 	r, own := &router{c: c, addr: a}, &c.addr
 	if a.Unix != "" && a.Host == own.Host && a.User == own.User && !a.OnlyTCP && !own.OnlyTCP {
@@ -46,7 +46,7 @@ func newRouter(c *Channel, a Address, dialled string) *router {
 	}
 	tcp := a.TCP
 	if dialled != "" && !slices.Contains(tcp, dialled) {
-		tcp = []string{dialled} // the peer is behind address translation, so its own addresses mean nothing here
+		tcp = []string{dialled} // the peer is behind NAT, so its advertised addresses are useless here
 	}
 	for i, t := range tcp {
 		at, _ := netip.ParseAddrPort(t)
@@ -66,7 +66,7 @@ func (r *router) address() Address {
 	return r.addr
 }
 
-// open makes one attempt on one path.
+// open dials one path once, and runs the handshake.
 func (r *router) open(ctx context.Context, p *path, kind Kind) (*Stream, error) {
 	dctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	conn, err := dialFrom(dctx, p.network, p.address, p.source)
@@ -101,8 +101,9 @@ type attempt struct {
 	err    error
 }
 
-// race opens a stream over the first path that answers, and tries the path avoid last. The error is a lostError if the peer is
-// gone: all paths say so, or one that has led to it says so and no other reaches it.
+// race dials the paths with staggered starts, with avoid last, and returns the first stream that opens. The error is a lostError if the
+// peer is gone. That is concluded if all paths report it gone, or if a path that has worked before does and no other reaches the peer
+// within goneGrace.
 func (r *router) race(ctx context.Context, kind Kind, avoid *path) attempt {
 	if len(r.paths) == 0 {
 		a := r.address()

@@ -9,15 +9,15 @@ import (
 	"time"
 )
 
-// Handler answers a request, which is its own to keep. It may block; ctx ends with the caller's deadline, when the caller gives
-// up, and when the channel closes. The response must not be modified afterwards. The text of an error reaches the caller.
+// Handler answers a request, and may keep its bytes. It may block. ctx ends at the caller's deadline, when the caller gives up, and when
+// the channel closes. The handler must not modify the response after returning it. The text of an error is sent to the caller.
 type Handler = func(ctx context.Context, from Address, request []byte) ([]byte, error)
 
 const (
-	maxHandlers  = 1024        // that run at once in a channel
-	maxErrorText = 4 << 10     // of a handler's error
-	keepCaller   = time.Minute // without a connection, at least
-	handlerGrace = time.Second // after the opening of a channel, in which its owner sets the handlers
+	maxHandlers  = 1024        // the limit of concurrent handlers in a channel
+	maxErrorText = 4 << 10     // a handler's error text is truncated to this length
+	keepCaller   = time.Minute // the minimum time for which a disconnected client is remembered
+	handlerGrace = time.Second // after a channel opens, requests wait this long for their handler to be set
 )
 
 // server runs the handlers of a channel.
@@ -33,8 +33,8 @@ type server struct {
 
 // caller is what the server remembers of one client across its connections. server.mu guards it.
 type caller struct {
-	generation uint64  // of its latest connection
-	out        *outbox // of that connection; nil if it has ended
+	generation uint64  // the number of its latest connection
+	out        *outbox // writes to that connection; nil if it has ended
 	calls      map[uint64]*served
 	expiry     *time.Timer
 }
@@ -63,7 +63,7 @@ func (s *server) handle(method uint16, fn Handler) {
 func (s *server) serve(st *Stream) {
 	out := newOutbox(st.Conn)
 	defer out.close()
-	// A ping waits behind a long request, so the arrival of that request's bytes is answered too.
+	// A ping may be queued behind a long request, so also send pongs while that request's bytes are arriving.
 	var quietSince time.Time
 	r := bufio.NewReader(notifyingReader{st.Conn, func() {
 		if now := time.Now(); quietSince.IsZero() {
@@ -92,8 +92,8 @@ func (s *server) serve(st *Stream) {
 	}
 }
 
-// attach makes out the connection of a client, and forgets the calls that are not in open. It returns nil if the client has a
-// later connection.
+// attach makes out the client's current connection, and forgets the calls whose ids are not in open. It returns nil if the client already
+// has a newer connection.
 func (s *server) attach(name [16]byte, generation uint64, open []byte, out *outbox) *caller {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -124,7 +124,7 @@ func (s *server) attach(name [16]byte, generation uint64, open []byte, out *outb
 	return c
 }
 
-// detach keeps a client without a connection for as long as it may repeat a request.
+// detach records that a client's connection has ended. The client is remembered for as long as it may resend a request.
 func (s *server) detach(name [16]byte, c *caller, out *outbox) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -156,7 +156,7 @@ func (s *server) forgetAll() {
 	clear(s.callers)
 }
 
-// take acts on a frame, and reports whether the connection goes on.
+// take handles one frame from a client, and reports whether to keep the connection.
 func (s *server) take(c *caller, out *outbox, from Address, f frame) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

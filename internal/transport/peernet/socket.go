@@ -27,7 +27,7 @@ func Dial(ctx context.Context, network, address string) (net.Conn, error) {
 	return dialFrom(ctx, network, address, netip.Addr{})
 }
 
-// dialFrom is Dial from a local address, if that is valid.
+// dialFrom is like Dial, but binds to the local address source if that is valid.
 func dialFrom(ctx context.Context, network, address string, source netip.Addr) (net.Conn, error) {
 	d := net.Dialer{Control: fork.Control, KeepAliveConfig: keepAlive}
 	if source.IsValid() {
@@ -76,7 +76,7 @@ func abort(c net.Conn) {
 	_ = c.Close()
 }
 
-// protocol is what the first bytes of a connection belong to.
+// protocol is the protocol of a connection, as detected from its first bytes.
 type protocol uint8
 
 const (

@@ -15,11 +15,11 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// Every handshake message has a head of 16 bytes:
+// Every handshake message has a header of 16 bytes:
 //
 //	0 "serry\r\n\n"   8 major   9 minor   10 type   11 0   12 length of the body (4)
 //
-// A refusal, which is a Reason and a text, may stand in place of any message.
+// Either side may send a refusal, which is a Reason and a text, instead of any message.
 const (
 	headBytes = 16
 	magic     = "serry\r\n\n" // the line ends make a line-based server answer
@@ -44,17 +44,17 @@ const (
 	kindRMA   Kind = 129
 )
 
-// Stream is a connection whose two sides have proved the key of a channel. Its owner may continue the handshake with Send and
-// Receive, which read no byte beyond their message. Conn still has the handshake's deadline.
+// Stream is a connection on which both sides have proved that they know the channel's key. Its owner may continue the handshake with Send
+// and Receive, which never read beyond their message. Conn still has the handshake's deadline.
 type Stream struct {
 	Conn net.Conn
 	Kind Kind
-	Peer Address  // of the other side's channel
+	Peer Address  // the address of the other side's channel
 	Info []byte   // the other side's ChannelConfig.Info
 	ID   [32]byte // random, and the same on both sides
 
-	ctx    context.Context // when it has ended, Within grants no more time
-	name   string          // of the other side, as it claims
+	ctx    context.Context // once it is done, Within no longer extends the deadline
+	name   string          // the name that the other side claims
 	proved bool
 }
 
@@ -87,7 +87,7 @@ func message(typ uint8, body []byte) []byte {
 	return append(b, body...)
 }
 
-// Send writes a message of at most 16 KiB. Over a Unix socket it can pass descriptors, which stay the caller's.
+// Send writes a message of at most 16 KiB. Over a Unix socket it can also pass descriptors, which the caller still owns.
 func (s *Stream) Send(typ uint8, body []byte, fds ...int) (err error) {
 	b := message(typ, body)
 	if len(fds) > 0 {
@@ -99,7 +99,7 @@ func (s *Stream) Send(typ uint8, body []byte, fds ...int) (err error) {
 	if err == nil {
 		return nil
 	}
-	// The other side may have left a refusal before it closed the connection.
+	// The other side may have sent a refusal before it closed the connection, which is the better error.
 	if _, rerr := s.Receive(msgRefuse); final(rerr) || rerr == errHungUp {
 		return rerr
 	}
@@ -137,7 +137,7 @@ func (s *Stream) Receive(typ uint8) ([]byte, error) {
 	return s.receiveBody(typ, head[:n], err)
 }
 
-// ReceiveFiles is Receive for a message with descriptors. They are the caller's, unless there is an error.
+// ReceiveFiles is like Receive for a message with descriptors. The caller owns them, and gets none if there is an error.
 func (s *Stream) ReceiveFiles(typ uint8) (body []byte, fds []int, err error) {
 	rc, err := s.rawUnix()
 	if err != nil {
@@ -163,7 +163,7 @@ func (s *Stream) ReceiveFiles(typ uint8) (body []byte, fds []int, err error) {
 	return body, fds, nil
 }
 
-// receiveBody checks a head, whose read ended with err, and reads the body.
+// receiveBody checks a message's header and reads its body. err is the error from reading the header.
 func (s *Stream) receiveBody(typ uint8, head []byte, err error) ([]byte, error) {
 	switch n := min(len(head), len(magic)); {
 	case string(head[:n]) != magic[:n]:
@@ -177,7 +177,8 @@ func (s *Stream) receiveBody(typ uint8, head []byte, err error) ([]byte, error) 
 	}
 	size := binary.LittleEndian.Uint32(head[12:])
 	if head[8] != versionMajor || head[9] != versionMinor {
-		_, _ = io.CopyN(io.Discard, s.Conn, int64(min(size, maxBody))) // unread bytes would reset the connection before our answer
+		// Drain the body, or closing would reset the connection before our refusal arrives.
+		_, _ = io.CopyN(io.Discard, s.Conn, int64(min(size, maxBody)))
 		return nil, refusal(Mismatch, "%s uses protocol version %d.%d, this process uses %d.%d: use the same serry version in both",
 			s, head[8], head[9], versionMajor, versionMinor)
 	}
@@ -201,7 +202,7 @@ func hungUp(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
 }
 
-// Refuse tells the other side why the handshake ends, as far as that is possible, and returns err. A *Refusal keeps its Reason.
+// Refuse tries to send err to the other side as the reason for ending the handshake, and returns err. A *Refusal keeps its Reason.
 func (s *Stream) Refuse(err error) error {
 	reason, text := Declined, err.Error()
 	if r, ok := errors.AsType[*Refusal](err); ok {

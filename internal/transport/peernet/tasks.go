@@ -36,7 +36,7 @@ func (t *tasks) start(fn func()) bool {
 	return true
 }
 
-// serve is start for a function that owns a connection. The connection is closed if the set stops before fn returns.
+// serve is like start for a function that owns a connection. The connection is closed if the set stops before fn returns.
 func (t *tasks) serve(c net.Conn, fn func()) {
 	if !t.start(func() {
 		defer context.AfterFunc(t.ctx, func() { abort(c) })()

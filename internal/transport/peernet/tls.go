@@ -23,7 +23,7 @@ func channelTLS(cfg *tls.Config, id [16]byte) *tls.Config {
 	return cfg
 }
 
-// acceptTLS runs the server's handshake. It also returns the configuration that the client has satisfied.
+// acceptTLS runs the server's side of the TLS handshake. It also returns the configuration of the channel that the client has named.
 func (e *Endpoint) acceptTLS(c net.Conn) (_ net.Conn, used *tls.Config, _ error) {
 	_ = c.SetDeadline(time.Now().Add(HandshakeTime))
 	t := tls.Server(c, &tls.Config{GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
@@ -68,7 +68,7 @@ func dialTLS(ctx context.Context, c net.Conn, cfg *tls.Config, serverName string
 	return t, nil
 }
 
-// explainTLS turns the failures of TLS that another attempt would repeat into a Refusal.
+// explainTLS converts a permanent TLS failure into a Refusal, so that it is not retried.
 func explainTLS(c net.Conn, err error) error {
 	if r, ok := errors.AsType[tls.RecordHeaderError](err); ok {
 		return refusal(Foreign, "%s is not a serry process: it sent %q", c.RemoteAddr(), r.RecordHeader[:])

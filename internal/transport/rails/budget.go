@@ -7,18 +7,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// MaxBudget is the number of connections for reads and writes that a process keeps, as initiator and as target together. Each is a
-// queue pair and a socket. With the links to 255 peers, that makes about 1,000 queue pairs.
+// MaxBudget limits a process's RDMA connections for reads and writes, as initiator and as target together. Each uses a queue pair and a
+// socket. With the links to 255 peers, that makes about 1,000 queue pairs.
 const MaxBudget = 768
 
 // Need says how much a connection matters. The budget refuses the least important ones first.
 type Need uint8
 
-// The needs. They are sent to peers.
+// The values of Need. They are part of the wire protocol.
 const (
-	Essential   Need = iota // some work has no other connection; it is never refused
-	AnotherPort             // it adds a pair of ports
-	SamePort                // its pair of ports has a connection already
+	Essential   Need = iota // some work has no other connection, so this one is never refused
+	AnotherPort             // the first connection on another pair of ports
+	SamePort                // a further connection on a pair of ports
 )
 
 // Budget counts the connections of one or more Sets, and the peers that compete for their ports. It is safe for concurrent use.
@@ -27,7 +27,7 @@ type Budget struct {
 	used, busy atomic.Int64
 }
 
-// NewBudget returns a budget of so many connections.
+// NewBudget returns a budget of limit connections.
 func NewBudget(limit int) *Budget { return &Budget{limit: int64(limit)} }
 
 // processBudget leaves half of the limit on open files to the rest of the program.
@@ -39,7 +39,8 @@ var processBudget = sync.OnceValue(func() *Budget {
 	return NewBudget(int(min(files.Cur/2, MaxBudget)))
 })
 
-// Take reports whether there is room for a connection, and counts it until Release if so.
+// Take reserves room for a connection until Release, and reports whether there was room. SamePort connections are refused once half of the
+// budget is used.
 func (b *Budget) Take(need Need) bool {
 	used := b.used.Add(1)
 	if need == Essential || need == AnotherPort && used <= b.limit || used <= b.limit/2 {
@@ -49,23 +50,24 @@ func (b *Budget) Take(need Need) bool {
 	return false
 }
 
-// Release ends a Take that has succeeded.
+// Release undoes a successful Take.
 func (b *Budget) Release() { b.used.Add(-1) }
 
-// Tight reports whether the next large transfer might not get all its ports, so that idle connections should make room.
+// Tight reports whether the budget is nearly used up. Idle connections should then be closed, so that the next large transfer can use all
+// its ports.
 func (b *Budget) Tight() bool { return b.used.Load() > b.limit-b.limit/12 }
 
 // Exceeded reports whether essential connections have taken the count beyond the limit.
 func (b *Budget) Exceeded() bool { return b.used.Load() > b.limit }
 
-// AddBusy changes the number of peers with much work under way.
+// AddBusy adds n to the count of peers that have large transfers in progress.
 func (b *Budget) AddBusy(n int) { b.busy.Add(int64(n)) }
 
-// Busy returns that number.
+// Busy returns the number of peers that have large transfers in progress.
 func (b *Budget) Busy() int { return int(b.busy.Load()) }
 
-// Share returns how many connections one of so many equal flows gets. It could use pairs pairs of ports, which can have most connections
-// in all. A single flow gets everything. Several divide the ports, and fill them together.
+// Share returns how many connections a flow gets when flows equal flows run at once. The flow could use pairs pairs of ports, with at most
+// most connections in total. A single flow gets them all. Several flows divide the ports among them, and saturate them together.
 func Share(pairs, most, flows int) int {
 	switch {
 	case flows <= 1:

@@ -9,13 +9,13 @@ import (
 	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
-// maxInheritedTimeout bounds NCCL_IB_TIMEOUT, so that a connection fails within 2 s. Clusters set it to minutes, because a failure ends
-// an NCCL job. Here it only moves the slices, and until then they wait.
+// maxInheritedTimeout caps NCCL_IB_TIMEOUT, so that a broken connection fails within 2 s. Clusters set that variable to minutes, because a
+// failure ends an NCCL job. In serry a failure only moves the slices to another connection, and a long timeout delays that.
 const maxInheritedTimeout = 16
 
-// Config reads the RDMA settings from the environment. devices, if not empty, overrides the variables that select devices. Its
-// names are exact, as in Mooncake's device_name, and it may have NCCL_IB_HCA's ^ and ":port". "none" turns RDMA off.
-// The error lists invalid variables, in whose place the Config has the defaults.
+// Config reads the RDMA settings from the environment. devices, if not empty, overrides the variables that select devices. It lists exact
+// names, as Mooncake's device_name does, and may use NCCL_IB_HCA's ^ and ":port". "none" turns RDMA off. The error lists the invalid
+// variables, for which the Config has the defaults.
 func Config(devices string) (rdma.Config, error) {
 	var errs []error
 	cfg := rdma.Config{
@@ -30,7 +30,7 @@ func Config(devices string) (rdma.Config, error) {
 		AddressRange: get(&errs, knob.RDMAAddressRange),
 		Provider:     get(&errs, knob.RDMAProvider),
 	}
-	get(&errs, knob.RDMAConnections) // only checked here: see Connections
+	get(&errs, knob.RDMAConnections) // these three are only validated here, and read where they are used
 	get(&errs, knob.RDMAGDRLevel)
 	get(&errs, knob.RDMAGDRC2C)
 	if _, err := sysfs.PCITree(); err != nil {

@@ -7,9 +7,9 @@ import (
 
 // Costs is what RDMA costs on this host, in nanoseconds. It converts to plan.RDMACosts.
 type Costs struct {
-	Wire     float64 // a byte on all ports together; 0 if their speed is not known
-	Register float64 // to register and deregister a page
-	Pin      float64 // and each byte more
+	Wire     float64 // the time per byte over all ports together; 0 if their speed is unknown
+	Register float64 // the time to register and deregister one page
+	Pin      float64 // the additional time for each further byte
 }
 
 // Measure times registrations on the first rail that works. It fails only if none does.

@@ -2,10 +2,10 @@ package rails
 
 // Design decisions of this package, with their reasons. RATIONALE.md has those of the whole system.
 //
-// Remote keys are granted on request, not carried in serry's keys. A region has a remote key for each port and piece, so keys would
-// have no fixed size, and a collective would have to register its input with every port before knowing who reads it. The price is a
-// round trip at the first access to a piece, which a collective on the program's own memory pays in every operation. It takes the
-// group's link, and so RDMA.
+// Remote keys are granted on request, not carried in serry's keys. A region has a remote key for each port and piece, so serry's keys would
+// have no fixed size, and a collective would have to register its input with every port before knowing who reads it. The price is a round
+// trip at the first access to a piece, which a collective on the program's own memory pays in every operation. That round trip uses the
+// group's link, which also runs over RDMA.
 //
 // Only serry's own shared memory stays registered. Its pages are committed and returned through serry, so a cache of registrations
 // needs no hook in an allocator. Each version of a group has its own keys, because revoking a key is how an evicted reader is fenced,
@@ -27,9 +27,9 @@ package rails
 // A shared completion queue has an entry for every request of its queue pairs. After an error all requests complete, and an overrun
 // would end every connection of the queue. A port therefore has several queues of growing size, and not one.
 //
-// A registered region is pinned only on the ports near it, and initiators come to those. Pinning it on all would take twice as long on
-// two sockets, and would send half of its data over the link between them. The target tells a layout only when it is asked on a wrong
-// port, so keys stay small, and hosts with one NUMA node never exchange one.
+// A registered region is pinned only on the ports near it, and initiators connect to those. Pinning it on all ports would take twice as
+// long on a host with two sockets, and would send half of its data over the link between them. The target sends a region's layout only when
+// it is asked on a wrong port, so keys stay small, and hosts with one NUMA node never exchange a layout.
 //
 // A process has a budget of connections, and the first to each peer is never refused. Closing the least recently used one instead would
 // make an all_to_all of more peers than the budget set up every connection in every operation.

@@ -17,11 +17,12 @@ import (
 
 // gpuDirect says which rails may access the memory of a GPU. PCIe transfers between distant devices are slow, or fail.
 type gpuDirect struct {
-	rails func(*gpu.Device) uint64 // a bit mask; nil means all
+	rails func(*gpu.Device) uint64 // returns a GPU's rails as a bit mask; if nil, all rails may access every GPU
 	log   *slog.Logger
 }
 
-// LimitGPUDirect has GPU memory staged through host memory on all rails but those that near returns. It is called before the Set is used.
+// LimitGPUDirect restricts GPUDirect RDMA to the rails that near returns. On other rails, GPU memory is staged through host memory. It must
+// be called before the Set is used.
 func (s *Set) LimitGPUDirect(near func(*gpu.Device) uint64, log *slog.Logger) {
 	s.direct = gpuDirect{near, log}
 }
@@ -31,7 +32,7 @@ func (r *Rail) reaches(g *gpu.Device) bool {
 	return g == nil || r.set.direct.rails == nil || r.set.direct.rails(g)&r.Mask() != 0
 }
 
-// warnOfDistance logs once for each GPU that its data takes a rail which does not reach it.
+// warnOfDistance warns, once per GPU, that the GPU's data is staged because this rail is too far from it.
 func (r *Rail) warnOfDistance(g *gpu.Device) {
 	if _, again := logged.LoadOrStore(g, true); !again {
 		r.set.direct.log.Warn("an RDMA port is too far from a GPU for GPUDirect RDMA; staging through host memory (see serry topo, and SERRY_RDMA_GDR_LEVEL)",
@@ -39,8 +40,8 @@ func (r *Rail) warnOfDistance(g *gpu.Device) {
 	}
 }
 
-// GDRLevel returns the greatest distance between a GPU and a port that may access it. On Grace no port shares a switch with a GPU,
-// and the way through the CPU is as fast as the port.
+// GDRLevel returns the greatest distance between a GPU and a port that may access it directly. On Grace the default is wider, because no
+// port shares a switch with a GPU, and the path through the CPU is as fast as the port.
 func GDRLevel(h *hardware.Host) string {
 	_, set, err := knob.RDMAGDRLevel.Lookup()
 	if h.Grace && (!set || err != nil) && get(new([]error), knob.RDMAGDRC2C) {

@@ -5,21 +5,22 @@ import (
 	"math/bits"
 )
 
-// Layout says on which of its owner's ports a region is pinned. It does not change while the region's key is valid. The zero value is
-// that of a region which is pinned wherever a peer asks for it.
+// Layout says on which of its owner's ports a region is pinned. It does not change while the region's key is valid. The zero value means
+// that the region is pinned on demand, on whichever port a peer uses.
 type Layout struct {
 	Ports uint64 // a bit mask
-	// Shift is 0 if each of those ports has the whole region. Otherwise they take turns with stripes of 1<<Shift bytes.
+	// Shift is 0 if the whole region is pinned on each of Ports. Otherwise it is striped over them round-robin, in stripes of 1<<Shift
+	// bytes.
 	Shift uint8
-	// Firm says that other ports should not be asked although the initiator's nearest ones reach no other: the region would not fit on
-	// them, or is on a GPU.
+	// Firm says that the initiator should use Ports even if its preferred local ports cannot reach them, because the region would not fit
+	// on other ports, or is on a GPU.
 	Firm bool
 }
 
-// StripeBit is set in the index of a piece if that counts the stripes of a Layout.
+// StripeBit is set in the index of a piece to show that it is the number of a Layout's stripe.
 const StripeBit = 1 << 63
 
-// A stripe is small, so that one large transfer takes many ports. But each takes a registration, and a request from each peer.
+// Stripes should be small, so that one large transfer uses many ports. But each costs a registration, and a grant request from each peer.
 const (
 	minStripeShift = 23
 	maxStripes     = 1 << 14
@@ -35,7 +36,7 @@ func (l Layout) Valid() bool {
 	return l.Ports != 0 && (l.Shift == 0 || l.Shift >= MinPieceShift && l.Shift <= MaxPieceShift)
 }
 
-// At returns the ports that have the byte at an offset, and how many bytes from there on they have.
+// At returns the ports on which the byte at offset is pinned, and for how many bytes from offset on they stay the same.
 func (l Layout) At(offset uint64) (ports uint64, bytes int) {
 	if l.Shift == 0 {
 		return l.Ports, math.MaxInt

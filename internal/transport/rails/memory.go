@@ -13,41 +13,43 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// memory is the registrations of a table's regions. A piece of a region is pinned on a rail by Pin, or when a peer first asks for
-// it, and stays so exactly until its key is revoked. No registration outlives its memory, because none outlives a key.
+// memory tracks the RDMA registrations of a table's regions. Regions are registered in pieces of a fixed size. A piece is pinned on a rail
+// by Pin, or when a peer first asks for it, and stays pinned until its key is revoked. No registration outlives its memory, because none
+// outlives its key.
 type memory struct {
 	table      *region.Table
-	hasWriters atomic.Bool // a piece has had one
+	hasWriters atomic.Bool // some piece has had an entry in piece.writers
 
 	mu     sync.RWMutex
-	bySlot []*pinned // by Key.ID; an entry is reused for the next key of its slot
-	byAddr []*pinned // those that Pin has made usable as local memory
+	bySlot []*pinned // indexed by Key.ID; an entry is reused for the next key of its slot
+	byAddr []*pinned // the regions that Pin has made usable as local memory, sorted by address
 }
 
-// pinned is the registrations of one region.
+// pinned holds the registrations of one region.
 type pinned struct {
 	mu     sync.Mutex // held while pieces are registered; taken after memory.mu
 	key    device.Key // zero once it is revoked
 	bytes  []byte
 	gpu    *gpu.Device
 	access device.Access
-	pieces []piece // in the order of their indices
+	pieces []piece // sorted by index
 
 	// Set by Pin, and constant while the region is in byAddr:
 	addr      uint64
 	writable  bool
 	preferred uint64
 	layout    Layout
-	local     [][]rdma.Memory // by rail and piece; nil for a rail on which Pin has not pinned it
-	localOn   []*Rail         // by rail: whose domain local belongs to
+	local     [][]rdma.Memory // indexed by rail and piece; nil for a rail on which Pin has not pinned the region
+	localOn   []*Rail         // for each rail index, the Rail whose domain holds the registrations in local
 }
 
+// piece is the registration of one piece or stripe of a region on one rail.
 type piece struct {
 	rail  *Rail
-	index uint64 // it may have StripeBit
+	index uint64 // the piece's number, or a stripe's number with StripeBit
 	rdma.Memory
-	granted bool  // a peer knows it
-	writers lanes // on a shared endpoint: the lanes to which it has been granted, if it is writable
+	granted bool  // its remote key has been given to a peer
+	writers lanes // on a shared endpoint, the lanes that were granted write access
 }
 
 // Attach makes the Set serve the regions of a table. It is called once, before any other use of either.
@@ -55,10 +57,10 @@ func (s *Set) Attach(t *region.Table) {
 	s.table = t
 	t.OnRevoke(s.revoke)
 	t.OnRekey(s.rekey)
-	t.OnOwnGPUMemory(func(k device.Key) { _ = s.Pin(k, true) }) // if that fails, it is staged
+	t.OnOwnGPUMemory(func(k device.Key) { _ = s.Pin(k, true) }) // if pinning fails, the memory is staged
 }
 
-// find returns the locked entry of a valid key.
+// find returns the entry of a key with its mutex locked, or device.ErrKey.
 func (m *memory) find(k device.Key) (*pinned, error) {
 	m.table.RLock()
 	b, access, err := m.table.Lookup(k)
@@ -80,8 +82,8 @@ func (m *memory) find(k device.Key) (*pinned, error) {
 	if err != nil {
 		return nil, err
 	}
-	// The key is checked again under the entry's lock, which a later revoke must take. The table's lock is not held while waiting
-	// for that, because registering takes long and would hold up all other regions.
+	// Check the key again under the entry's lock, which a later revoke must take. The table's lock is released first, because the entry may
+	// be locked for a slow registration, which would then block all other regions.
 	p.mu.Lock()
 	if p.key != k {
 		if !m.table.Valid(k) {
@@ -93,7 +95,7 @@ func (m *memory) find(k device.Key) (*pinned, error) {
 	return p, nil
 }
 
-// piece returns the registration of a piece on an open rail, and makes it if there is none.
+// piece returns the registration of a piece on an open rail, and creates it if necessary.
 func (p *pinned) piece(r *Rail, index uint64) (*piece, error) {
 	i, _ := slices.BinarySearchFunc(p.pieces, index, func(x piece, index uint64) int { return cmp.Compare(x.index, index) })
 	for ; i < len(p.pieces) && p.pieces[i].index == index; i++ {
@@ -109,7 +111,7 @@ func (p *pinned) piece(r *Rail, index uint64) (*piece, error) {
 	return &p.pieces[i], nil
 }
 
-// bytesOf returns the memory of a piece or a stripe, or nil if the region has no such one.
+// bytesOf returns the memory of a piece or a stripe, or nil if the index is out of range.
 func (p *pinned) bytesOf(r *Rail, index uint64) []byte {
 	shift := r.limits.PieceShift
 	if index&StripeBit != 0 {
@@ -124,23 +126,23 @@ func (p *pinned) bytesOf(r *Rail, index uint64) []byte {
 
 // Grant is what a peer needs to access one piece of a region.
 type Grant struct {
-	Size      uint64 // of the region
+	Size      uint64 // the size of the whole region
 	Access    device.Access
-	Addr, Key uint64 // of the piece; zero if the region has no such piece
-	Flush     bool   // writes to it must be followed by a flush of its GPU
-	Bounce    bool   // the rail does not reach its GPU, so it has no Addr and Key
-	Layout    Layout // if it has Ports, there is no Addr and Key: the peer should ask again as it says
+	Addr, Key uint64 // the piece's address and remote key; zero if the region has no such piece
+	Flush     bool   // writes to the piece must be followed by a flush of its GPU
+	Bounce    bool   // the rail is too far from the GPU, so use a bounce buffer; Addr and Key are not set
+	Layout    Layout // if Layout.Ports is set, Addr and Key are not, and the peer should ask on those ports
 }
 
-// Grantee is the lane that asks for a grant.
+// Grantee describes the lane (a connection of package rma) that asks for a grant.
 type Grantee struct {
 	Lane    uint64
-	Bounces bool // it knows Grant.Bounce, which earlier releases do not
-	Follows bool // it can go to other ports, and does not know the region's Layout yet
+	Bounces bool // the peer understands Grant.Bounce, which earlier releases do not
+	Follows bool // the peer can switch to other ports, and does not know the region's Layout yet
 }
 
-// Grant pins a piece of a region on a rail that has made an End. The error is device.ErrKey or a PinError. d is the
-// region's GPU, if it has one.
+// Grant pins a piece of a region on r, and returns what a peer needs to access it. NewEnd must have opened r. The error is device.ErrKey or
+// a PinError. d is the region's GPU, if it has one.
 func (m *memory) Grant(r *Rail, to Grantee, k device.Key, index uint64) (_ Grant, d *gpu.Device, _ error) {
 	p, err := m.find(k)
 	if err != nil {
@@ -188,8 +190,8 @@ func (m *memory) after(addr uint64) int {
 	return low
 }
 
-// Unlist ends the use of a region as local memory by requests that are posted from now on. Its owner then drains the others, and
-// revokes the key.
+// Unlist stops new requests from using a region as local memory. The region's owner then drains the requests in flight, and revokes the
+// key.
 func (m *memory) Unlist(k device.Key) { m.unlist(k) }
 
 func (m *memory) unlist(k device.Key) *pinned {
@@ -205,19 +207,19 @@ func (m *memory) unlist(k device.Key) *pinned {
 	return p
 }
 
-// revoke is called when the key is not valid any more, and before its slot is reused.
+// revoke unpins a region. The table calls it after the key has become invalid, and before its slot is reused.
 func (m *memory) revoke(k device.Key) {
 	if p := m.unlist(k); p != nil {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		if p.key == k { // otherwise rekey has kept it
+		if p.key == k { // otherwise rekey has moved the registrations to a new key
 			p.reset()
 		}
 	}
 }
 
-// rekey keeps the registrations of a region under its new key. The server closes the connections that hold grants for the old one.
-// On a shared endpoint that would not stop their requests, so what may have been granted there is unpinned.
+// rekey moves the registrations of a region to its new key. The server closes the connections that hold grants for the old key. On a shared
+// endpoint that would not stop their requests, so the pieces that may have been granted there are unpinned.
 func (m *memory) rekey(old, next device.Key) {
 	m.mu.Lock()
 	if old.ID >= uint64(len(m.bySlot)) || m.bySlot[old.ID] == nil {
@@ -236,7 +238,7 @@ func (m *memory) rekey(old, next device.Key) {
 	})
 }
 
-// reset is called with p.mu held.
+// reset unpins the region and clears the entry. The caller holds p.mu.
 func (p *pinned) reset() {
 	p.unpinIf(func(piece) bool { return true })
 	p.key, p.bytes, p.writable, p.local, p.layout = device.Key{}, nil, false, nil, Layout{}
@@ -256,7 +258,7 @@ func (m *memory) close() {
 	}
 }
 
-// Preferred returns the rails that suit local memory, as a bit mask.
+// Preferred returns the rails that are closest to the local memory b, as a bit mask.
 func (s *Set) Preferred(b []byte, onGPU bool) uint64 {
 	l := s.Locals()
 	defer l.Done()
@@ -269,7 +271,7 @@ func (s *Set) Preferred(b []byte, onGPU bool) uint64 {
 	return s.usual
 }
 
-// Locals looks up local memory among the pinned regions. They stay pinned until Done.
+// Locals looks up local memory among the pinned regions. It holds a read lock, so the regions stay pinned until Done.
 type Locals struct {
 	m    *memory
 	last *pinned
@@ -300,8 +302,8 @@ func (l *Locals) region(b []byte) *pinned {
 	return nil
 }
 
-// Find returns how a request on a rail names the first n bytes of b, which lie in one piece. n is 0 if b is not pinned there, if
-// it is to be stored into and is read-only, or if the rail could not cancel the request.
+// Find returns the address and local key with which a request on r can access the first n bytes of b. n ends at a piece boundary. n is 0 if
+// b must be staged: it is not pinned on r, store is set and it is read-only, or r is a shared endpoint, which cannot cancel requests.
 func (l *Locals) Find(r *Rail, b []byte, store bool) (addr, key uint64, n int) {
 	p := l.region(b)
 	if p == nil || r.limits.shared || p.local[r.index] == nil || p.localOn[r.index] != r || store && !p.writable {

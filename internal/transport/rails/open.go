@@ -24,7 +24,7 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 	}
 	forced := links == "rdma"
 	cfg, err := Config(devices)
-	if err != nil { // of NCCL or Mooncake: serry's own were checked before
+	if err != nil { // an NCCL or Mooncake variable; serry's own were validated earlier
 		logOnce(log.Warn, "ignoring an invalid variable", err)
 	}
 	survey := Discover(cfg)
@@ -63,7 +63,8 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 	return s, nil
 }
 
-// isMistake is false for a port that is down. The other ports are used then, so that a process can restart after a link has failed.
+// isMistake reports whether a problem is fatal when RDMA is forced. A port that is down is not: the other ports are used, so that a process
+// can restart after a link has failed.
 func isMistake(problem error) bool { return !errors.Is(problem, rdma.ErrPortDown) }
 
 func oneLine(err error) string { return strings.ReplaceAll(fmt.Sprint(err), "\n", "; ") }

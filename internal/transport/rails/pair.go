@@ -14,9 +14,9 @@ type Pair struct{ Local, Remote int }
 // How well two ports can be expected to reach each other. Only a test read tells whether they do.
 const (
 	apart      = iota
-	linkLocal  // unused ports and virtual functions have such addresses too
+	linkLocal  // ranked low, because unused ports and virtual functions have such addresses too
 	routed     // RoCE ports of one IP family
-	sameSubnet // or two EFA ports
+	sameSubnet // the same subnet, or two EFA ports
 )
 
 func nearness(a, b rdma.Port) int {
@@ -39,7 +39,7 @@ func nearness(a, b rdma.Port) int {
 // Reachable reports whether two ports are worth a test read.
 func Reachable(a, b rdma.Port) bool { return nearness(a, b) != apart }
 
-// PairsWith is Pairs for the remote ports in a bit mask.
+// PairsWith is like Pairs, but considers only the remote ports in mask.
 func PairsWith(local, remote []rdma.Port, mask uint64) (pairs []Pair) {
 	var chosen []rdma.Port
 	var index []int
@@ -54,8 +54,8 @@ func PairsWith(local, remote []rdma.Port, mask uint64) (pairs []Pair) {
 	return pairs
 }
 
-// Match pairs the local ports in a bit mask with the remote ones in another, each port at most once, the nearest first. Among equals,
-// ports that have the same position on their hosts' NUMA nodes are paired, so that different ports get different partners.
+// Match pairs the local ports in localMask with the remote ports in remoteMask, nearest first, and uses each port at most once. Among
+// equally near ports it pairs those at the same position within their NUMA nodes, so that different ports get different partners.
 func Match(local, remote []rdma.Port, localMask, remoteMask uint64) (pairs []Pair) {
 	period := max(bits.OnesCount64(localMask<<(Max-len(local))), bits.OnesCount64(remoteMask<<(Max-len(remote))))
 	for {
@@ -78,11 +78,11 @@ func Match(local, remote []rdma.Port, localMask, remoteMask uint64) (pairs []Pai
 	}
 }
 
-// Pairs chooses the ports to connect first. Each port takes a partner in its own subnet if there is one, and otherwise a routed one.
-// Link-local addresses are paired only if nothing else is. As few ports as possible are used twice.
+// Pairs chooses the pairs of ports to connect first. Each port gets a partner in its own subnet if there is one, and otherwise a routed
+// one. Link-local addresses are paired only if nothing else is. As few ports as possible are used twice.
 //
-// Both lists are in PCI order, and equal partners are taken in that order, which keeps traffic on its rail in a rail-optimised
-// network. Lists of different lengths do not line up, so there equal names come first.
+// Both lists are in PCI order, and equally good partners are taken in that order, which keeps traffic on its rail in a rail-optimised
+// network. Lists of different lengths do not line up, so in that case ports with equal names are paired first.
 func Pairs(local, remote []rdma.Port) []Pair {
 	p := pairing{local: local, remote: remote, localUses: make([]int, len(local)), remoteUses: make([]int, len(remote))}
 	p.pairAt(sameSubnet)
@@ -139,7 +139,7 @@ func (p *pairing) pairAt(near int) {
 		if p.remoteUses[r] > 0 {
 			continue
 		}
-		// A port that only the peer has takes no data from a much faster port here, nor from one with a nearer partner.
+		// Pair a leftover remote port only if it is not much slower than the local port, and the local port has no nearer partner.
 		l := partner(b, near, p.local, p.localUses)
 		nearer := func(other rdma.Port) bool { return nearness(p.local[l], other) > near }
 		if l >= 0 && !slower(b, p.local[l]) && !slices.ContainsFunc(p.remote, nearer) {
@@ -151,7 +151,7 @@ func (p *pairing) pairAt(near int) {
 // slower reports whether a is known to have less than half of b's speed.
 func slower(a, b rdma.Port) bool { return a.Gbps > 0 && a.Gbps < b.Gbps/2 }
 
-// partner returns the index of the least used of the others that have the given nearness to a, or -1. Much slower ones come last.
+// partner returns the index of the least used port in others that has the given nearness to a, or -1. Much slower ports are chosen last.
 func partner(a rdma.Port, near int, others []rdma.Port, uses []int) int {
 	cost := func(i int) int {
 		if slower(others[i], a) {
@@ -168,7 +168,7 @@ func partner(a rdma.Port, near int, others []rdma.Port, uses []int) int {
 	return best
 }
 
-// inPCIOrder sorts adapters by the address of their device. Those without one keep their order, in front.
+// inPCIOrder sorts adapters by the PCI address of their device. Adapters without an address come first, in their original order.
 func inPCIOrder(adapters []rdma.Adapter, address func(device string) string) []rdma.Adapter {
 	return slices.SortedStableFunc(slices.Values(adapters), func(a, b rdma.Adapter) int {
 		return cmp.Compare(address(a.Port().Device), address(b.Port().Device))

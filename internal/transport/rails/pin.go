@@ -10,9 +10,11 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 )
 
-// Pin pins a region on the rails that suit it, so that no peer waits for that, and so that local requests use it without a copy. It
-// must overlap no other such region. Host memory that does not fit on each of those rails is divided among them, or among all rails,
-// and is then staged when it is local memory. After an error the region is still pinned on the rails that could take it whole.
+// Pin pins a region in advance on its preferred rails, so that no peer waits for the registration, and local requests use the region
+// without a copy. The region must not overlap another one that was passed to Pin.
+//
+// Host memory that does not fit whole on each preferred rail is striped over those rails, or else over all rails. As local memory it is
+// then staged. After an error, the region stays pinned on the rails that could take it whole.
 func (s *Set) Pin(k device.Key, writable bool) error {
 	p, err := s.find(k)
 	if err != nil {
@@ -33,13 +35,13 @@ func (s *Set) Pin(k device.Key, writable bool) error {
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.table.Valid(k) { // otherwise revoke has run, or will not find it
+	if s.table.Valid(k) { // otherwise the key was revoked meanwhile, and nothing would remove the entry again
 		s.byAddr = slices.Insert(s.byAddr, s.after(p.addr), p)
 	}
 	return err
 }
 
-// place pins the region and sets its layout. It may unpin what it has pinned, because p.mu keeps peers from learning of that.
+// place pins the region and sets its layout. It may undo its own registrations, because p.mu keeps them from being granted meanwhile.
 func (p *pinned) place() error {
 	divisible := p.gpu == nil && p.access != 0 && len(p.localOn) > 1
 	err := p.pinWhole(divisible)
@@ -58,7 +60,7 @@ func (p *pinned) place() error {
 
 func (p *pinned) allRails() uint64 { return ^uint64(0) >> (Max - len(p.localOn)) }
 
-// pinWhole pins the whole region on each preferred rail. With giveUp it ends at the first rail that has no room.
+// pinWhole pins the whole region on each preferred rail. If giveUp is set, it returns at the first rail that has no room.
 func (p *pinned) pinWhole(giveUp bool) (err error) {
 	p.layout = Layout{Firm: p.gpu != nil}
 	for i, r := range p.localOn {
@@ -94,8 +96,8 @@ func (p *pinned) all(r *Rail) (list []rdma.Memory, err error) {
 	return list, nil
 }
 
-// divide pins each stripe on one of the given rails, and reports whether all have fitted. Otherwise it pins nothing. One copy leaves
-// the most room for other regions, and for the other processes that share the ports.
+// divide stripes the region over the given rails, and reports whether all stripes fitted. If not, it pins nothing. Pinning each byte only
+// once leaves the most room for other regions, and for other processes that share the ports.
 func (p *pinned) divide(ports uint64) bool {
 	pieceShift := uint(MaxPieceShift)
 	for _, r := range p.localOn {
@@ -119,7 +121,8 @@ func (p *pinned) divide(ports uint64) bool {
 	return true
 }
 
-// Near returns the rails that suit the pinned GPU memory, and those that have host memory which peers may access. A nil Set has none.
+// Near returns two bit masks: the preferred rails of the pinned GPU memory, and the rails on which host memory with remote access is
+// pinned. Both are 0 for a nil Set.
 func (s *Set) Near() (gpus, host uint64) {
 	if s == nil {
 		return 0, 0

@@ -30,7 +30,7 @@ type Preference struct {
 // gpuPorts are the results of For and Direct for a GPU.
 type gpuPorts struct{ preferred, direct uint64 }
 
-// NewPreference ranks the devices, such as "mlx5_0", for each NUMA node. A device is named once for each of its ports in use.
+// NewPreference ranks the devices, such as "mlx5_0", for each NUMA node. devices has one entry for each port in use, so a name may repeat.
 // It fails if the topology file (SERRY_TOPOLOGY) cannot be used.
 func NewPreference(devices []string) (*Preference, error) {
 	if len(devices) == 0 || len(devices) > maxDevices {
@@ -68,7 +68,7 @@ func NewPreference(devices []string) (*Preference, error) {
 	return p, nil
 }
 
-// forGPU finds a GPU by its PCI address, so the order of CUDA's ordinals does not matter.
+// forGPU returns the cached masks of a GPU. It locates the GPU by its PCI address, so the order of CUDA's ordinals does not matter.
 func (p *Preference) forGPU(d *gpu.Device) gpuPorts {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -83,8 +83,8 @@ func (p *Preference) forGPU(d *gpu.Device) gpuPorts {
 // Direct returns the mask of the devices that are near enough to a GPU to access its memory.
 func (p *Preference) Direct(d *gpu.Device) uint64 { return p.forGPU(d).direct }
 
-// For returns a mask in which bit i is set if devices[i] is preferred for b. It is never 0. If b is nil or its pages cannot be
-// located, the NUMA nodes on which the calling thread may run decide.
+// For returns a mask in which bit i is set if devices[i] is preferred for b. It is never 0. If b is nil or its pages cannot be located, For
+// uses the NUMA nodes on which the calling thread may run.
 func (p *Preference) For(b []byte) uint64 {
 	if d, _ := gpu.Locate(b); d != nil {
 		return p.forGPU(d).preferred

@@ -1,5 +1,5 @@
-// Package rails holds the RDMA ports of one channel: which are used, which of a peer's they are paired with, and the memory that is
-// pinned on them. A rail is one local port.
+// Package rails manages the RDMA ports of one channel: it selects them, pairs them with a peer's ports, and pins memory on them. A rail is
+// one local port.
 package rails
 
 import (
@@ -11,17 +11,17 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 )
 
-// Max is the most rails in a Set, so that a uint64 can hold a subset.
+// Max is the maximum number of rails in a Set, so that a uint64 can hold any subset.
 const Max = 64
 
-// Set is the rails of a channel. Its ports are opened when they are first used. It is safe for concurrent use.
+// Set holds the rails of a channel. Each port is opened on first use. It is safe for concurrent use.
 type Set struct {
 	Budget *Budget // it may be replaced before the Set is used
 
 	rails  []*Rail
 	forced bool
 	prefer func(b []byte) uint64
-	usual  uint64 // preferred for memory that is not pinned
+	usual  uint64 // the preferred rails for memory that is not pinned
 	direct gpuDirect
 
 	memory
@@ -73,14 +73,14 @@ func (s *Set) Close() {
 // Rail is one port, with its protection domain and its staging buffers.
 type Rail struct {
 	Port    rdma.Port
-	Lanes   atomic.Int32 // the connections that the Set's initiators have on it or are setting up
+	Lanes   atomic.Int32 // the number of outgoing connections on this rail, including those being set up
 	index   int
 	adapter rdma.Adapter
 	set     *Set
 
 	mu         sync.Mutex
 	domain     rdma.Domain
-	next       *Rail // takes its place after the device has been reset
+	next       *Rail // the Rail that replaces this one after a reset of the device
 	limits     Limits
 	probe      *Buffer
 	spare      []*Buffer
@@ -89,14 +89,14 @@ type Rail struct {
 	closed     bool
 }
 
-// Limits are those of an open rail.
+// Limits describes what an open rail supports.
 type Limits struct {
 	rdma.Limits
 	PieceShift uint // regions are pinned in pieces of 1<<PieceShift bytes
 	shared     bool // the domain is an rdma.SharedDomain
 }
 
-// Bounds of Limits.PieceShift. Larger pieces would make a peer wait too long for one of them.
+// Bounds of Limits.PieceShift. A larger piece would make a peer wait too long for its registration.
 const (
 	MinPieceShift = 20
 	MaxPieceShift = 30
@@ -119,8 +119,8 @@ func (r *Rail) Messenger() rdma.Messenger {
 // Mask returns the rail's bit in a subset.
 func (r *Rail) Mask() uint64 { return 1 << r.index }
 
-// current returns the Rail that serves the port now. After a reset of the device that is a new one, with a domain of its own. The old
-// one stays until the Set is closed, so that its connections, buffers and registrations end in the usual way.
+// current returns the Rail that serves the port now. After a reset of the device, that is a new Rail with its own domain. The old one is
+// kept until the Set is closed, so that its connections, buffers and registrations can be released as usual.
 func (r *Rail) current() *Rail {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -162,16 +162,16 @@ func (r *Rail) open() error {
 // ProbeBytes is the size of the read that tests a new connection: a packet of the largest MTU.
 const ProbeBytes = 4096
 
-// End is a new connection of a rail.
+// End is the local end of an RDMA connection on a rail.
 type End struct {
 	rdma.Conn
-	Rail   *Rail // whose memory and buffers it can use
+	Rail   *Rail // the rail whose registrations and buffers it can use
 	Limits Limits
-	// Probe is 2*ProbeBytes of memory without meaning. Peers read its first half into the second half of theirs.
+	// Probe is 2*ProbeBytes of scratch memory for test reads. A peer reads its first half into the second half of its own Probe.
 	Probe rdma.Memory
 }
 
-// NewEnd returns a connection that is not connected yet. A passive one cannot post.
+// NewEnd returns a connection that is not connected yet. A passive one only serves the peer's requests, and cannot post any.
 func (r *Rail) NewEnd(passive bool) (End, error) {
 	r = r.current()
 	if err := r.open(); err != nil {

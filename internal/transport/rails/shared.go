@@ -6,21 +6,21 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 )
 
-// On an rdma.SharedDomain, closing a connection stops nothing. This file has what takes the place of that at each end:
+// On an rdma.SharedDomain, closing a connection does not stop its requests. This file implements the substitutes for that at each end:
 //
-//   - The initiator's requests name only staging buffers, which stay out of use until those requests have completed.
+//   - The initiator's requests use only staging buffers, which are not reused until those requests have completed.
 //   - The target fences a connection by ending the registrations that it has granted to it.
 
-// maxWriters bounds piece.writers. Beyond it, the piece is registered again.
+// maxWriters limits piece.writers. A piece that reaches it is unpinned and registered again, with no writers.
 const maxWriters = 4096
 
-// quarantined is the staging buffers of a closed connection.
+// quarantined holds the staging buffers of a closed connection until the adapter no longer uses them.
 type quarantined struct {
 	conn    rdma.Conn
 	buffers []*Buffer
 }
 
-// Settled reports whether a closed End is known to have no write under way.
+// Settled reports whether a closed End is known to have no write in flight.
 func (e End) Settled() bool {
 	d, shared := e.Rail.domain.(rdma.SharedDomain)
 	if !shared {
@@ -30,7 +30,7 @@ func (e End) Settled() bool {
 	return writes == 0
 }
 
-// PutAll takes back the staging buffers that the unfinished requests of a closed End name.
+// PutAll takes back the staging buffers of a closed End's unfinished requests. They are reused only once the adapter is done with them.
 func (e End) PutAll(buffers []*Buffer) {
 	r := e.Rail
 	r.mu.Lock()
@@ -39,7 +39,7 @@ func (e End) PutAll(buffers []*Buffer) {
 	r.endQuarantine()
 }
 
-// endQuarantine makes the buffers spare that the adapter has let go of. r.mu is held.
+// endQuarantine moves the buffers that the adapter no longer uses to the spare list. The caller holds r.mu.
 func (r *Rail) endQuarantine() {
 	d, shared := r.domain.(rdma.SharedDomain)
 	r.quarantine = slices.DeleteFunc(r.quarantine, func(q quarantined) bool {
@@ -56,15 +56,15 @@ func (r *Rail) endQuarantine() {
 	})
 }
 
-// Fence ends the registrations through which a lane on a shared endpoint could still write. Other lanes that hold the same grants
-// are refused once, and ask again. A nil Set has none.
+// Fence ends the registrations through which a lane on a shared endpoint could still write. Other lanes that hold the same grants are
+// refused once, and then ask again. It does nothing for a nil Set.
 func (s *Set) Fence(lane uint64) {
 	if s != nil && s.hasWriters.Load() {
 		s.unpinIf(func(x piece) bool { return x.writers.has(lane) })
 	}
 }
 
-// FenceAll ends every registration on a shared endpoint, so that no grant of any lane works any more. A nil Set has none.
+// FenceAll ends every registration on a shared endpoint, which invalidates the grants of all lanes. It does nothing for a nil Set.
 func (s *Set) FenceAll() {
 	if s != nil {
 		s.unpinIf(func(x piece) bool { return x.rail.limits.shared })
@@ -85,7 +85,7 @@ func (m *memory) unpinIf(chosen func(piece) bool) {
 	}
 }
 
-// lanes is a set of lane ids. The first takes no allocation.
+// lanes is a set of lane ids. It stores the first id without allocating.
 type lanes struct {
 	count  int
 	first  uint64

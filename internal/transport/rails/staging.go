@@ -16,15 +16,16 @@ import (
 const (
 	// StagingBytes is the size of a staging buffer.
 	StagingBytes = gpucopy.BufferBytes
-	// trimEvery is the least time for which a staging buffer is unused before it is freed.
+	// trimEvery is the minimum time for which a staging buffer must be unused before it is freed.
 	trimEvery = 10 * time.Second
 )
 
-// Buffer is pinned memory of a rail, through which data is copied if the user's own memory is not pinned. Pinning that for one
-// transfer would cost about as much as the copy, and the pin could not be kept: nothing tells serry when the memory is freed.
+// Buffer is a pinned staging buffer of a rail, through which data is copied if the user's own memory is not pinned. Pinning the user's
+// memory for one transfer would cost about as much as the copy. The pin could not be cached either, because serry does not learn when that
+// memory is freed.
 type Buffer struct {
 	Bytes []byte
-	For   *gpu.Device // whose memory it stages; Bytes may then be on that GPU
+	For   *gpu.Device // the GPU whose memory it stages, or nil; Bytes may be on that GPU
 	rdma.Memory
 
 	onGPU *gpu.Memory
@@ -36,7 +37,7 @@ type PinError struct{ error }
 
 func (e PinError) Unwrap() error { return e.error }
 
-// NewPinError returns a PinError with the text of a peer's.
+// NewPinError returns a PinError with the error text that a peer has sent.
 func NewPinError(text string) error { return PinError{errors.New(text)} }
 
 // IsPinError reports whether err wraps a PinError.
@@ -78,8 +79,8 @@ func (r *Rail) Spare(d *gpu.Device) *Buffer {
 	return nil
 }
 
-// NewBuffer pins a new staging buffer. One for a GPU is on that GPU if the rail is among its nearest, reaches it and can
-// register it. The rail must have made an End.
+// NewBuffer pins a new staging buffer. A buffer for GPU d is allocated on d if the rail is one of d's preferred rails, may access d
+// directly, and can register the memory. Otherwise it is in host memory. NewEnd must have opened the rail.
 func (r *Rail) NewBuffer(d *gpu.Device) (b *Buffer, err error) {
 	if d == nil {
 		return r.newBuffer(r.domain, StagingBytes, false)
@@ -99,7 +100,8 @@ func (r *Rail) NewBuffer(d *gpu.Device) (b *Buffer, err error) {
 	return r.newHostBuffer(d, 0)
 }
 
-// NewBounceBuffer pins host memory that peers read and write in place of memory of a GPU. It is for one connection, and ends with Free.
+// NewBounceBuffer pins host memory that a peer reads and writes in place of the memory of GPU d. The buffer belongs to one connection, and
+// is released with Free.
 func (r *Rail) NewBounceBuffer(d *gpu.Device) (*Buffer, error) {
 	return r.newHostBuffer(d, device.RemoteRead|device.RemoteWrite)
 }
@@ -116,7 +118,7 @@ func (r *Rail) newHostBuffer(d *gpu.Device, remote device.Access) (b *Buffer, er
 	return b, nil
 }
 
-// Put takes back a staging buffer that no request names any more.
+// Put takes back a staging buffer that no request uses any more.
 func (r *Rail) Put(b *Buffer) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

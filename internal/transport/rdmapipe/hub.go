@@ -10,22 +10,22 @@ import (
 // ErrFull says that a Hub takes no more pipes: it has too many, or it is closed.
 var ErrFull = errors.New("the completion queue takes no more connections")
 
-// Hub is the pipes of one completion queue. It closes the queue with its last pipe. It is safe for concurrent use.
+// Hub manages the pipes that share one completion queue. It closes the queue when its last pipe is closed. It is safe for concurrent use.
 type Hub struct {
 	mu     sync.Mutex
 	queue  rdma.MessageQueue // nil once it is closed
 	pipes  map[uint32]*Pipe
-	open   int // pipes, with those that are being made
+	open   int // the number of pipes, including those being created
 	lastID uint32
 	armed  bool
 	ready  []*Pipe
 	events [32]rdma.MessageEvent
 }
 
-// NewHub takes over a queue. The caller then calls NewPipe at least once.
+// NewHub takes ownership of a queue. The caller must then call NewPipe at least once, because only the last pipe's end closes the queue.
 func NewHub(q rdma.MessageQueue) *Hub { return &Hub{queue: q, pipes: map[uint32]*Pipe{}} }
 
-// NewPipe returns a pipe that is not connected yet. Ready names it by the token.
+// NewPipe returns a pipe that is not connected yet. Ready identifies it by token.
 func (h *Hub) NewPipe(token uint64) (*Pipe, error) {
 	h.mu.Lock()
 	q := h.queue
@@ -38,7 +38,7 @@ func (h *Hub) NewPipe(token uint64) (*Pipe, error) {
 	p := &Pipe{hub: h, id: h.lastID, token: token}
 	h.mu.Unlock()
 
-	conn, err := q.NewConn(p.id) // takes long, and the other pipes go on meanwhile
+	conn, err := q.NewConn(p.id) // this is slow, so do not hold the lock that the other pipes need
 	if err != nil {
 		h.remove(p)
 		return nil, err
@@ -74,7 +74,8 @@ func (h *Hub) Closed() bool {
 	return h.queue == nil
 }
 
-// Poll passes the queue's events to their pipes, and reports whether Ready has any. It makes no system call on real adapters.
+// Poll passes the queue's events to their pipes, and reports whether any pipe is ready (see Ready). It makes no system call on real
+// adapters.
 func (h *Hub) Poll() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -110,7 +111,7 @@ func (h *Hub) failAll(err error) {
 	}
 }
 
-// Arm is Poll for a caller who sleeps next: any later event makes the queue's descriptor readable.
+// Arm is like Poll, for a caller that is about to sleep: any later event makes the queue's descriptor readable.
 func (h *Hub) Arm() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -130,7 +131,7 @@ func (h *Hub) Acknowledge() {
 	}
 }
 
-// Ready appends the tokens of the pipes on which Recv or Send may get further than before the last call.
+// Ready appends the tokens of the pipes on which Recv or Send may have become able to make progress since the last call.
 func (h *Hub) Ready(tokens []uint64) []uint64 {
 	h.mu.Lock()
 	defer h.mu.Unlock()

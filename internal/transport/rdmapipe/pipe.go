@@ -1,8 +1,8 @@
-// Package rdmapipe makes a byte stream of RDMA sends and receives. A Pipe takes the place of a socket under a stream.Link, which
-// numbers the frames, and sends them again over its next connection if the pipe fails.
+// Package rdmapipe implements a byte stream over RDMA sends and receives. A Pipe replaces the socket under a stream.Link, which numbers the
+// frames, and resends them over its next connection if the pipe fails.
 //
-// Bytes land only in buffers that the receiver has posted, so no peer has a key to any memory. Credits keep the sender within those
-// buffers: a receiver that is slow or stopped holds the sender back as a full socket does, and breaks nothing.
+// Bytes arrive only in buffers that the receiver has posted, so no peer holds a key to any memory. Credit-based flow control keeps the
+// sender within those buffers. A slow or stopped receiver therefore blocks the sender, as a full socket does, and causes no error.
 //
 // The package has no goroutine and no clock. Its user polls the Hub, or sleeps on its descriptor.
 package rdmapipe
@@ -18,13 +18,13 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 )
 
-// A message is a header and the next bytes of the stream, which may be none. The header is the number of receive buffers that its
-// sender has posted so far, modulo 2^32, little endian.
+// A message is a header followed by zero or more bytes of the stream. The header carries the credits: the number of receive buffers that
+// its sender has posted so far, modulo 2^32, little endian.
 const headerBytes = 4
 
 var (
 	errMalformed = errors.New("the peer has sent a malformed RDMA message")
-	// ErrStalled is the failure of a pipe that Check has given up.
+	// ErrStalled is the error of a pipe on which Check has found no progress for too long.
 	ErrStalled = errors.New("the adapter has neither completed a send nor reported an error")
 )
 
@@ -33,51 +33,52 @@ type Pipe struct {
 	hub   *Hub
 	id    uint32
 	token uint64
-	ready bool // it is in Hub.ready; under Hub.mu
+	ready bool // the pipe is in Hub.ready; guarded by Hub.mu
 
 	mu      sync.Mutex       // taken after Hub.mu
 	conn    rdma.MessageConn // nil after Close
 	err     error            // the first failure
 	ended   bool             // no more messages will arrive
 	out, in [][]byte
-	lengths []uint32 // of the messages in in
-	batch   []uint32 // of those being sent
-	offset  int      // of the next unread byte in the oldest message
+	lengths []uint32 // the length of the message in each receive buffer
+	batch   []uint32 // the lengths of the messages that post is sending
+	offset  int      // the offset of the next unread byte in the oldest message
 
 	// These count messages, and wrap around:
 	sent, completed uint32
-	limit           uint32 // up to which the peer has posted buffers
+	limit           uint32 // the number of receive buffers that the peer has posted
 	arrived, read   uint32
-	posted, told    uint32 // receive buffers, and how many of them the peer knows of
+	posted, told    uint32 // the receive buffers posted here, and how many of them the peer was told of
 
-	checked uint32 // completed, at the last Check
-	stalls  int    // checks in a row that found sends under way, and none completed
+	checked uint32 // the value of completed at the last Check
+	stalls  int    // consecutive checks that found sends in flight and no new completion
 }
 
-// size is the length of the rings, a power of two from 4 on.
+// size returns the number of buffers in each ring, which is a power of two and at least 4.
 func (p *Pipe) size() uint32 { return uint32(len(p.in)) }
 
 // Address returns what the other end passes to Connect.
 func (p *Pipe) Address() []byte { return p.conn.Address() }
 
-// Connect makes the pipe ready. It comes before any call but Address and Close.
+// Connect connects the pipe to the other end's address. It must precede all calls other than Address and Close.
 func (p *Pipe) Connect(address []byte) error { return p.conn.Connect(address) }
 
-// Probe sends a message without bytes, on a pipe that has sent nothing. Once that is Flushed, the path works in both directions.
+// Probe sends an empty message on a pipe that has sent nothing yet. Once Flushed returns true, the path is known to work in both
+// directions.
 func (p *Pipe) Probe() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.post(nil, 1)
 }
 
-// Flushed reports whether the peer's adapter has all that was sent, or returns why it never will.
+// Flushed reports whether the peer's adapter has received everything that was sent. It returns an error if the pipe has failed.
 func (p *Pipe) Flushed() (bool, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.err == nil && p.completed == p.sent, p.err
 }
 
-// Failure returns why the pipe has failed, or nil if it has not, or only by its Close.
+// Failure returns the reason why the pipe has failed. It returns nil if the pipe works, or was merely closed.
 func (p *Pipe) Failure() error {
 	if _, err := p.Flushed(); err != device.ErrClosed {
 		return err
@@ -85,12 +86,13 @@ func (p *Pipe) Failure() error {
 	return nil
 }
 
-// room returns how many messages can be sent now, if some credits are kept back.
+// room returns how many messages can be sent now while leaving keep credits unused.
 func (p *Pipe) room(keep uint32) int {
 	return min(int(p.limit-p.sent)-int(keep), int(p.size()-(p.sent-p.completed)))
 }
 
-// Send implements stream.Pipe. It leaves the last credit to returnCredits, or two ends that have none could never tell each other.
+// Send implements stream.Pipe. It leaves the last credit to returnCredits. Otherwise both ends could run out, and neither could send the
+// other new credits.
 func (p *Pipe) Send(b []byte) (int, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -107,7 +109,7 @@ func (p *Pipe) Send(b []byte) (int, error) {
 	return n, p.err
 }
 
-// post sends the front of b in at least one and at most room messages, and returns its length.
+// post sends a prefix of b in at least one and at most room messages, and returns the prefix's length.
 func (p *Pipe) post(b []byte, room int) (n int) {
 	p.batch = p.batch[:0]
 	for len(p.batch) == 0 || n < len(b) && len(p.batch) < room {
@@ -121,7 +123,7 @@ func (p *Pipe) post(b []byte, room int) (n int) {
 	return n
 }
 
-// Recv implements stream.Pipe. What has arrived before a failure or the End is returned first.
+// Recv implements stream.Pipe. It returns the bytes that have arrived before it reports a failure or the end of the stream.
 func (p *Pipe) Recv(b []byte) (n int, _ error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -143,15 +145,16 @@ func (p *Pipe) Recv(b []byte) (n int, _ error) {
 	return 0, unix.EAGAIN
 }
 
-// Unread reports whether Recv has something to return. A reader that has stopped early learns by it that it must come back.
+// Unread reports whether Recv would return bytes, an error or the end of the stream. A reader that has stopped early uses it to learn that
+// it must call Recv again.
 func (p *Pipe) Unread() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.read != p.arrived || p.err != nil || p.ended
 }
 
-// returnCredits posts the buffers that were read again, several at a time. The next message tells the peer. If half of the ring is
-// untold, it sends one for that.
+// returnCredits reposts the receive buffers that have been read, in batches. The next outgoing message tells the peer. Once half of the
+// ring's credits are unreported, it sends an empty message for that.
 func (p *Pipe) returnCredits() {
 	if free := p.read + p.size() - p.posted; free > p.size()/8 && p.err == nil {
 		p.posted += free
@@ -168,7 +171,7 @@ func (p *Pipe) fail(err error) {
 	}
 }
 
-// handle takes an event of the connection, and reports whether Recv or Send may now get further.
+// handle applies an event of the connection, and reports whether Recv or Send may now make progress.
 func (p *Pipe) handle(e *rdma.MessageEvent) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -185,7 +188,7 @@ func (p *Pipe) handle(e *rdma.MessageEvent) bool {
 	default:
 		i := p.arrived % p.size()
 		limit := binary.LittleEndian.Uint32(p.in[i])
-		if limit-p.limit > p.sent+p.size()-p.limit { // it has gone back, or counts buffers that we have not filled
+		if limit-p.limit > p.sent+p.size()-p.limit { // the limit has decreased, or includes buffers that the peer cannot have reposted yet
 			p.fail(errMalformed)
 			break
 		}
@@ -194,15 +197,15 @@ func (p *Pipe) handle(e *rdma.MessageEvent) bool {
 	return true
 }
 
-// End says that the peer has closed its end. The caller has polled the Hub since it learned that.
+// End records that the peer has closed its end. The caller must have polled the Hub after learning that, so that no message is lost.
 func (p *Pipe) End() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.ended = true
 }
 
-// Check is called at intervals. It fails the pipe, and reports so, if sends have been under way for more than patience intervals
-// and none has completed. An adapter's own timeout can be set to minutes.
+// Check is called periodically. It fails the pipe if sends have been in flight for more than patience periods without any completion,
+// because the adapter's own timeout can be set to minutes. It reports whether the pipe has failed.
 func (p *Pipe) Check(patience int) (failed bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -215,10 +218,10 @@ func (p *Pipe) Check(patience int) (failed bool) {
 	return p.err != nil
 }
 
-// CloseWrite implements stream.Pipe. It does nothing: the peer learns of the end by other means, and calls End.
+// CloseWrite implements stream.Pipe. It does nothing, because the peer learns of the end by other means and calls End.
 func (p *Pipe) CloseWrite() {}
 
-// Close implements stream.Pipe. To destroy a queue pair can take milliseconds. It is idempotent.
+// Close implements stream.Pipe. It can take milliseconds to destroy the queue pair. It is idempotent.
 func (p *Pipe) Close() {
 	p.mu.Lock()
 	conn := p.conn

@@ -1,5 +1,5 @@
-// Package regcache keeps a process's arena registered from one operation to the next. That needs no hook in an allocator, because
-// every page of the arena is committed and returned through serry. Only committed pages are ever registered.
+// Package regcache keeps a process's shared-memory arena registered for RDMA from one operation to the next. That needs no hook in an
+// allocator, because every page of the arena is committed and returned through serry. Only committed pages are ever registered.
 package regcache
 
 import (
@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/device/cma"
 )
 
-// window bounds how much is registered beyond the bytes that are asked for.
+// window is the alignment to which a registration is extended beyond the requested bytes, within committed memory.
 const window = 64 << 20
 
 // Pinner makes regions usable as the destination of reads, as *rails.Set does.
@@ -20,14 +20,14 @@ type Pinner interface {
 	Unlist(k device.Key)
 }
 
-// Readers names who may read a region: the members of one version of a group. Each has its own keys, so that fencing one group
-// disturbs no other. The zero value is nobody: the region is the destination of this process's reads.
+// Readers identifies who may read a region: the members of one group in one epoch. Each gets its own keys, so that fencing one group
+// disturbs no other. The zero value allows no remote access, and is for the destinations of this process's reads.
 type Readers struct {
 	Remote       bool
 	Group, Epoch uint64
 }
 
-// Range is the bytes from From up to To.
+// Range is the half-open byte range [From, To).
 type Range struct{ From, To int }
 
 func (r Range) overlaps(o Range) bool { return r.From < o.To && o.From < r.To }
@@ -41,17 +41,17 @@ type Region struct {
 	at      Range
 	readers Readers
 	holders int
-	dropped bool // it is not in Cache.regions, and its last holder revokes it
+	dropped bool // it was removed from Cache.regions, and its last holder revokes it
 }
 
-// Cache is safe for concurrent use. A nil Cache holds nothing.
+// Cache tracks the committed ranges of an arena, and their registrations. It is safe for concurrent use. A nil Cache holds nothing.
 type Cache struct {
 	arena    []byte
 	registry device.Registry
 	pinner   Pinner
 
 	mu        sync.Mutex
-	committed []Range // ascending, and apart from each other
+	committed []Range // sorted, and neither overlapping nor adjacent
 	regions   []*Region
 }
 
@@ -65,7 +65,7 @@ func (c *Cache) after(off int) int {
 	return sort.Search(len(c.committed), func(i int) bool { return c.committed[i].To > off })
 }
 
-// Commit records that n bytes from off on exist.
+// Commit records that the pages of n bytes at offset off have been committed.
 func (c *Cache) Commit(off, n int) {
 	if c == nil || n == 0 {
 		return
@@ -80,7 +80,8 @@ func (c *Cache) Commit(off, n int) {
 	c.committed = slices.Replace(c.committed, first, end, r)
 }
 
-// Decommit is called before pages are returned. An adapter would go on using the old ones, so their regions are never found again.
+// Decommit must be called before pages are returned to the system. It drops the regions that overlap them, because an adapter would keep
+// using the old pages.
 func (c *Cache) Decommit(off, n int) {
 	if c == nil || n == 0 {
 		return
@@ -101,7 +102,7 @@ func (c *Cache) Decommit(off, n int) {
 	c.drop(func(r *Region) bool { return r.at.overlaps(gone) })
 }
 
-// locate returns where b lies in the arena.
+// locate returns the range of b in the arena. ok is false if b is not inside the arena.
 func (c *Cache) locate(b []byte) (_ Range, ok bool) {
 	if c == nil || len(b) == 0 {
 		return Range{}, false
@@ -130,7 +131,8 @@ func (c *Cache) Committed(runs []Range, b []byte) (_ []Range, sparse bool) {
 	return runs, true
 }
 
-// Hold returns a region that contains b, until Release. It returns nil if b is not committed memory of the arena, or cannot be registered.
+// Hold returns a registered region that contains b, and keeps it valid until Release. It returns nil if b is not committed memory of the
+// arena, or cannot be registered.
 func (c *Cache) Hold(b []byte, readers Readers) *Region {
 	at, ok := c.locate(b)
 	if !ok {
@@ -149,7 +151,7 @@ func (c *Cache) Hold(b []byte, readers Readers) *Region {
 		return nil
 	}
 	at = Range{max(c.committed[i].From, at.From&^(window-1)), min(c.committed[i].To, (at.To+window-1)&^(window-1))}
-	for _, r := range c.regions { // it replaces those that it overlaps, so that two ranges cannot evict each other for ever
+	for _, r := range c.regions { // absorb overlapping regions, so that two ranges cannot keep evicting each other
 		if r.readers == readers && r.at.overlaps(at) {
 			at = Range{min(at.From, r.at.From), max(at.To, r.at.To)}
 		}
@@ -173,7 +175,7 @@ func (c *Cache) Hold(b []byte, readers Readers) *Region {
 	return r
 }
 
-// Release ends a Hold. fence says that a peer may still be reading: the key is revoked at once then, also for its other holders.
+// Release ends a Hold. fence means that a peer may still be reading, and revokes the key at once, even if it has other holders.
 func (c *Cache) Release(r *Region, fence bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -185,7 +187,7 @@ func (c *Cache) Release(r *Region, fence bool) {
 	}
 }
 
-// DropGroup revokes the keys of a group, each as soon as nobody holds it.
+// DropGroup revokes the keys of a group, each as soon as its last holder has released it.
 func (c *Cache) DropGroup(group uint64) {
 	if c != nil {
 		c.mu.Lock()

@@ -4,7 +4,7 @@ import "unsafe"
 
 const pointerBytes = int(unsafe.Sizeof(uintptr(0)))
 
-// Address is where a View finds the table in this process's memory.
+// Address returns the address of the table's page directory, from which a View in another process reads the table.
 func (t *Table) Address() uint64 { return uint64(uintptr(unsafe.Pointer(t.pages))) }
 
 // A View relies on this size.

@@ -8,7 +8,8 @@ import (
 )
 
 const (
-	// commitBytes is how much one request commits, unless one huge page is larger. Each request waits for work on other cores, whatever its size.
+	// commitBytes is how much one request to the kernel commits, unless one huge page is larger. Pages are batched because each request
+	// waits for work on other cores, whatever its size.
 	commitBytes = 8 << 20
 	// writeAhead is how far beyond its range a writer may commit pages.
 	writeAhead = 32 << 20
@@ -21,11 +22,11 @@ const (
 	committed
 )
 
-// hugePages commits each huge page of a Memory once. Clearing a new page takes longer than the copy into it, and in a virtual machine
-// many times longer. So a thread that needs a page which another is committing does not wait, but commits the next ones.
+// hugePages commits each huge page of a Memory once. Zeroing a new page takes longer than the copy into it, and in a virtual machine many
+// times longer. A thread that needs a page which another thread is committing therefore commits the following pages instead of waiting.
 type hugePages struct {
 	bytes   []byte
-	size    int             // of a page
+	size    int             // the size of a huge page
 	state   []atomic.Uint32 // changed under mu
 	request func([]byte) bool
 
@@ -39,8 +40,8 @@ func newHugePages(b []byte, size int, request func([]byte) bool) *hugePages {
 	return h
 }
 
-// Commit gives huge pages to b if it is part of a Memory that wants them. It is called before b is first written or pinned, because
-// a fault would commit a small page. It may also commit pages in the ahead bytes that follow b.
+// Commit backs b with huge pages if it is part of a Memory that uses them. Call it before b is first written or pinned, because a page
+// fault would commit a small page. It may also commit pages up to ahead bytes beyond b.
 func Commit(b []byte, ahead int) {
 	if m := Owner(b); m != nil && m.huge != nil {
 		offset := int(cma.Addr(b) - cma.Addr(m.Bytes))
@@ -48,7 +49,7 @@ func Commit(b []byte, ahead int) {
 	}
 }
 
-// commit returns when the pages from the offset start to end are committed.
+// commit returns once the pages between the offsets start and end are committed.
 func (h *hugePages) commit(start, end, ahead int) {
 	limit := min((end+ahead+h.size-1)/h.size, len(h.state))
 	for page := start / h.size; page < limit && page*h.size < end; page++ {
@@ -78,7 +79,7 @@ func (h *hugePages) advance(page, limit int) {
 		return
 	}
 	h.mu.Unlock()
-	h.request(h.bytes[first*h.size : end*h.size]) // if it fails, faults commit small pages
+	h.request(h.bytes[first*h.size : end*h.size]) // if this fails, page faults commit small pages instead
 	h.mu.Lock()
 	for i := first; i < end; i++ {
 		h.state[i].Store(committed)

@@ -8,8 +8,8 @@ import (
 	"github.com/serry-project/serry/device/cma"
 )
 
-// Accessible reports whether b, which may come from a raw address, is mapped, and whether its first and last page can be read or
-// written. It catches wild pointers without touching every page. Find is for memory that may be on a GPU.
+// Accessible reports whether b, which may come from a raw address, is mapped, and whether its first and last page can be read, or written
+// if write is set. It catches wild pointers without touching every page. Use Find for memory that may be on a GPU.
 func Accessible(b []byte, write bool) bool {
 	if len(b) == 0 {
 		return true
@@ -27,17 +27,18 @@ func Accessible(b []byte, write bool) bool {
 	if last == first {
 		return true
 	}
-	_, _, errno := unix.Syscall(unix.SYS_MSYNC, first, last-first+page, unix.MS_ASYNC) // fails only for a hole
+	_, _, errno := unix.Syscall(unix.SYS_MSYNC, first, last-first+page, unix.MS_ASYNC) // fails only if part of the range is unmapped
 	return errno != unix.ENOMEM && probe(last)
 }
 
-// readable has the kernel read a word: rt_sigprocmask does that before it refuses an invalid operation.
+// readable reports whether the kernel can read the word at addr. It uses rt_sigprocmask, which reads its argument before it rejects the
+// invalid operation.
 func readable(addr uintptr) bool {
 	_, _, errno := unix.Syscall6(unix.SYS_RT_SIGPROCMASK, ^uintptr(0), addr, 0, 8, 0, 0)
 	return errno != unix.EFAULT
 }
 
-// writable has the kernel add 0 to a word atomically.
+// writable reports whether the kernel can write the word at addr. It uses a futex operation that atomically adds 0.
 func writable(addr uintptr) bool {
 	const privateWakeOp, addZero = 5 | 128, 1 << 28
 	_, _, errno := unix.Syscall6(unix.SYS_FUTEX, addr, privateWakeOp, 0, 0, addr, addZero)

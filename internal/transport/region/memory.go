@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// Each shared allocation takes a descriptor, so small ones and those beyond a number stay private.
+// Each shared allocation uses a descriptor, so Allocate returns private memory below minShared bytes and after maxAllocations.
 const (
 	minShared      = 1 << 20
 	maxAllocations = 256
@@ -44,12 +44,12 @@ func allocated() []*Memory {
 	return nil
 }
 
-// Allocate returns zeroed memory outside Go's heap, which is committed as it is written. If it can, it returns shared memory.
+// Allocate returns zeroed memory outside Go's heap, whose pages are committed as they are written. It returns shared memory if it can.
 //
-// huge is for a large pool, which would take ten times as long to fill in small pages: it stays private if the kernel has no huge
-// pages for shared memory. A pool is also kept from forked children and from core dumps.
+// huge is for a large pool, which would take ten times as long to fill with small pages. Such memory stays private if the kernel has no
+// huge pages for shared memory. It is also excluded from forked children and from core dumps.
 func Allocate(size int, huge bool) ([]byte, error) {
-	// Only a private mapping is refused when it exceeds what the kernel would ever commit.
+	// Map private memory first, because the kernel checks only private mappings against its overcommit limit.
 	private, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
 		return nil, err
@@ -93,7 +93,7 @@ func Free(b []byte) error {
 	allocations.mu.Lock()
 	defer allocations.mu.Unlock()
 	m := Owner(b)
-	if m == nil && unix.Munmap(b) == nil { // it knows its own mappings
+	if m == nil && unix.Munmap(b) == nil { // unix.Munmap rejects anything but a whole result of unix.Mmap
 		return nil
 	}
 	if m == nil || len(b) != len(m.Bytes) {
@@ -120,7 +120,7 @@ func Owner(b []byte) *Memory {
 	return list[i]
 }
 
-// SpanOf returns b as a span, which is Shared if b is a whole Memory. A peer that maps it could read all of its file.
+// SpanOf returns b as a span. The span is Shared only if b is a whole Memory, because a peer that maps it can read the entire file.
 func SpanOf(b []byte) device.Span {
 	if m := Owner(b); m != nil && len(b) == len(m.Bytes) {
 		return device.Span{Bytes: b, Shared: true, FD: m.segment.FD()}
@@ -128,8 +128,8 @@ func SpanOf(b []byte) device.Span {
 	return device.Span{Bytes: b}
 }
 
-// Lend returns a read-only descriptor of the memory, which the caller closes. Until forget is called, Free calls onFree before it
-// gives up the addresses.
+// Lend returns a read-only descriptor of the memory, which the caller closes. Unless forget was called, Free calls onFree before it unmaps
+// the memory.
 func (m *Memory) Lend(onFree func()) (fd int, forget func(), err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -16,8 +16,8 @@ func advise(b []byte, pool bool) {
 	}
 }
 
-// commitHuge commits aligned huge pages of shared memory without changing them. By default Linux gives shared memory no huge pages
-// in a fault, but since 6.1 it makes one on request from a range that has a small page.
+// commitHuge commits aligned huge pages of shared memory without changing their contents. By default a page fault in shared memory gets no
+// huge page. Since Linux 6.1, MADV_COLLAPSE creates one, provided that the range already has a small page.
 func commitHuge(b []byte) bool {
 	for at := 0; at < len(b); at += host.HugePageSize() {
 		if unix.Madvise(b[at:at+1], unix.MADV_POPULATE_WRITE) != nil {

@@ -20,11 +20,11 @@ const (
 	pageSlots = 256
 	maxPages  = 4096
 
-	// MaxRegions is the most regions that a Table holds at once.
+	// MaxRegions is the maximum number of regions in a Table.
 	MaxRegions = pageSlots * maxPages
 )
 
-// slot is the part of a region that peers read. Its secret is 0 while it is free.
+// slot is the table entry of a region, which peers on this host read directly. Its secret is 0 while it is free.
 type slot struct {
 	secret             atomic.Uint64
 	addr, size, access uint64
@@ -35,7 +35,7 @@ const slotBytes = 32
 // onGPU is set in slot.access, above the bits of a device.Access.
 const onGPU = 1 << 8
 
-// mappable is set in the secret of a Shared region, so that peers know without asking.
+// mappable is set in the secret of a Shared region, so that peers can tell from the key that they may map it.
 const mappable = 1
 
 // Mappable reports whether a key is that of a region that peers on its host can map.
@@ -47,10 +47,10 @@ const transient = 2
 // marks are the bits of a secret that are not random.
 const marks = mappable | transient
 
-// Transient reports whether a key is that of a region which was registered so.
+// Transient reports whether a key belongs to a region that was registered with Span.Transient.
 func Transient(k device.Key) bool { return k.Secret&transient != 0 }
 
-// page starts with its slots, so its address is that of the first slot.
+// page holds pageSlots entries of a Table. slots must come first, because a View takes the page's address for that of the first slot.
 type page struct {
 	slots [pageSlots]slot
 	spans [pageSlots]device.Span
@@ -59,9 +59,9 @@ type page struct {
 
 // Table is a device.Registry. A key's ID is the index of its slot, and its secret is random.
 type Table struct {
-	mu    sync.RWMutex     // keeps keys valid; Register does not take it
+	mu    sync.RWMutex     // a read lock keeps all keys valid; Register does not take it
 	pages *[maxPages]*page // neither the directory nor a page ever moves
-	used  atomic.Uint64    // slots that have been handed out
+	used  atomic.Uint64    // the number of slots that have ever been used
 
 	onRevoke []func(device.Key)
 	onRekey  []func(old, next device.Key)
@@ -89,7 +89,7 @@ func (t *Table) Register(s device.Span, access device.Access) (device.Key, error
 		return device.Key{}, err
 	}
 	if d != nil {
-		_ = kernels.Load(d) // otherwise the first transfer would; on a GPU that cannot run them, it makes plain copies
+		_ = kernels.Load(d) // load now instead of at the first transfer; without kernels, transfers use plain copies
 	}
 	key, err := t.add(s, d, access)
 	if d != nil && err == nil && t.onOwnGPU != nil {
@@ -181,15 +181,16 @@ func (t *Table) Rekey(k device.Key) (next device.Key, _ error) {
 	return next, nil
 }
 
-// OnRekey has Rekey call fn when the old key has become invalid, before the functions of OnRevoke. It is called before the table is used.
+// OnRekey makes Rekey call fn after the old key has become invalid, and before the OnRevoke functions. OnRekey must be called before the
+// table is used.
 func (t *Table) OnRekey(fn func(old, next device.Key)) { t.onRekey = append(t.onRekey, fn) }
 
-// OnRevoke has Revoke call fn when a key has become invalid, and before its ID is reused. It is for a transport that reaches memory
-// without the table. It is called before the table is used.
+// OnRevoke makes Revoke and Rekey call fn after a key has become invalid, and before its ID is reused. It is for transports that access
+// memory without going through the table. OnRevoke must be called before the table is used.
 func (t *Table) OnRevoke(fn func(device.Key)) { t.onRevoke = append(t.onRevoke, fn) }
 
-// OnOwnGPUMemory has Register call fn for a region that is a whole gpu.Memory, which serry also uses as local memory. It is called
-// before the table is used.
+// OnOwnGPUMemory makes Register call fn for a region that is a whole gpu.Memory, which serry also uses as local memory. OnOwnGPUMemory must
+// be called before the table is used.
 func (t *Table) OnOwnGPUMemory(fn func(device.Key)) { t.onOwnGPU = fn }
 
 // Valid reports whether a key is valid now. It needs no lock.
@@ -227,8 +228,8 @@ func (t *Table) RLock() { t.mu.RLock() }
 // RUnlock ends RLock.
 func (t *Table) RUnlock() { t.mu.RUnlock() }
 
-// Resolve returns n bytes of a region from offset on, or device.ErrKey, ErrAccess or ErrRange. The caller holds RLock for as long
-// as it uses them, and does not touch them if GPU returns a device.
+// Resolve returns n bytes of a region at offset, or device.ErrKey, ErrAccess or ErrRange. The caller must hold RLock while it uses the
+// bytes, and must not access them with the CPU if Table.GPU returns a device.
 func (t *Table) Resolve(k device.Key, offset, n uint64, need device.Access) ([]byte, error) {
 	e, span := t.find(k)
 	if e == nil {

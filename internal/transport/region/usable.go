@@ -6,7 +6,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// ErrNotMapped says that a raw address leads to no memory that allows an access.
+// ErrNotMapped means that a raw address does not point to memory that allows the requested access.
 var ErrNotMapped = errors.New("neither GPU memory nor host memory that allows this access: was it freed, or is SERRY_CUDA off?")
 
 // Find checks memory that may come from a raw address, and returns its GPU, or nil for host memory. It looks for a CUDA driver

@@ -12,17 +12,17 @@ import (
 type Range struct {
 	Key    device.Key
 	Offset uint64
-	Extent uint64 // the bytes from Offset on that must be inside the region: at least as many as are read
+	Extent uint64 // this many bytes from Offset must be inside the region; at least as many as are read
 }
 
 // ErrOnGPU says that a View cannot read a region, because it is in GPU memory.
 var ErrOnGPU = errors.New("the region is in GPU memory")
 
-// View reads the regions of another process on this host in one copy. It is for one goroutine at a time.
+// View reads the regions of another process on this host with a single copy. It is not safe for concurrent use.
 type View struct {
 	process   *cma.Process
 	directory uint64
-	pages     map[uint64]uint64 // addresses, by index
+	pages     map[uint64]uint64 // caches the addresses of the table's pages, by index
 
 	// Scratch. Consecutive ranges with the same key share a slot.
 	slots     [cma.MaxRanges][slotBytes]byte
@@ -33,14 +33,13 @@ type View struct {
 	pointer   [8]byte
 }
 
-// NewView returns the view of the table whose Address in the process is directory.
+// NewView returns a View of a table in process p. directory is that table's Address.
 func NewView(p *cma.Process, directory uint64) *View {
 	return &View{process: p, directory: directory, pages: map[uint64]uint64{}}
 }
 
-// Read fills each dst[i] from ranges[i], for at most cma.MaxRanges ranges. It checks the keys before and after the copy, and clears
-// dst if one was revoked meanwhile. The error is one of package device, about the range with the returned index, ErrOnGPU, or one
-// of package cma.
+// Read fills each dst[i] from ranges[i], for at most cma.MaxRanges ranges. It checks the keys before and after the copy, and clears dst if
+// one was revoked meanwhile. The error is ErrOnGPU, an error of package cma, or an error of package device about ranges[index].
 func (v *View) Read(dst [][]byte, ranges []Range) (index int, err error) {
 	v.slotBufs, v.slotAddrs, v.slotOf = v.slotBufs[:0], v.slotAddrs[:0], v.slotOf[:0]
 	for i, r := range ranges {
@@ -107,7 +106,7 @@ func (v *View) resolve(ranges []Range) (int, error) {
 	return 0, nil
 }
 
-// gone reports a table that cannot be read as the end of its process.
+// gone converts a fault while reading the table into cma.ErrGone, because it means that the process has ended.
 func gone(err error) error {
 	if errors.Is(err, cma.ErrFault) {
 		return cma.ErrGone

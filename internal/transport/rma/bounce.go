@@ -11,17 +11,18 @@ import (
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
-// A target whose port is too far from a region's GPU grants no access to that memory. The adapter then reaches a bounce buffer in the
-// target's host memory, and the target copies between that and the GPU: before a read, and after a write.
+// If the target's port is too far from a region's GPU, the target grants no direct access to that memory. The adapter accesses a bounce
+// buffer in the target's host memory instead. On request, the target copies between that buffer and the GPU, before a read and after a
+// write. The messages are:
 //
 //	request  the buffer (1), the action (1), the entries of the slice
 //	answer   a status (1), the index of the refused entry (4), the buffer's address and remote key
 const (
 	bounceFill  uint8 = iota // copy the entries into the buffer
-	bounceName               // only tell where the buffer is
+	bounceName               // only return the buffer's address and key
 	bounceEmpty              // copy the buffer into the entries
 
-	bounceBuffers = 4 // of a lane, which uses them in turn
+	bounceBuffers = 4 // the number of buffers per lane, which are used in turn
 )
 
 // bounces is the initiator's state of a lane's bounce buffers.
@@ -32,20 +33,21 @@ type bounces struct {
 	// Guarded by lane.sending:
 	next     int
 	action   uint8
-	prepared bool // the target has answered for the slice that is to be sent next
+	prepared bool // the target's answer for the next unsent slice has been requested
 }
 
-// bounceBuffer belongs to the sender until its chain is posted, and then to the receiver until that is finished.
+// bounceBuffer is the initiator's record of one of the target's bounce buffers. The lane's sender owns it until the chain is posted, and
+// then the lane's receiver until the chain has completed.
 type bounceBuffer struct {
 	index     uint8
 	entries   []entry
 	addr, key uint64
 	named     bool
-	status    status // of the last answer
+	status    status // the status of the last answer
 	part      int
 }
 
-// buildBounced is chainBuilder.build for a slice that needs a bounce buffer.
+// buildBounced is like chainBuilder.build, for a slice that needs a bounce buffer.
 func (l *railLane) buildBounced(s *slice) (lack, error) {
 	l.mu.Lock()
 	full := l.bounced == bounceBuffers
@@ -70,7 +72,7 @@ func (l *railLane) buildBounced(s *slice) (lack, error) {
 	return l.chain.buildPacked(s, b)
 }
 
-// askBounce sends a request about a buffer, and records the answer there. l.calling is held.
+// askBounce sends a request about bounce buffer b, and stores the answer in b. The caller holds l.calling.
 func (l *railLane) askBounce(b *bounceBuffer, action uint8) error {
 	e := l.conn.control.begin()
 	e.U8(controlBounce)
@@ -89,7 +91,8 @@ func (l *railLane) askBounce(b *bounceBuffer, action uint8) error {
 	return nil
 }
 
-// emptyBounce has the target copy a completed write to its regions. outcome is that of the write.
+// emptyBounce makes the target copy a completed write from the bounce buffer to its regions. outcome is the write's error, and err is the
+// lane's.
 func (l *railLane) emptyBounce(s *slice, b *bounceBuffer) (outcome, err error) {
 	l.calling.Lock()
 	defer l.calling.Unlock()
@@ -103,7 +106,7 @@ func (l *railLane) emptyBounce(s *slice, b *bounceBuffer) (outcome, err error) {
 	return s.refused(b.part, statusErrors[b.status]), nil
 }
 
-// bounceStage is the target's side. It is guarded by railSession.answering.
+// bounceStage holds the target's bounce buffers for one lane. It is guarded by railSession.answering.
 type bounceStage struct {
 	buffers [bounceBuffers]*rails.Buffer
 	entries []entry
@@ -141,7 +144,8 @@ func (x *railSession) bounce(d *codec.Decoder, e *codec.Encoder) (err error) {
 	return nil
 }
 
-// copyBounced performs the entries of a request, or returns which one it refuses.
+// copyBounced copies the request's entries between the regions and buffer. If it refuses an entry, it returns the status and that entry's
+// index.
 func (x *railSession) copyBounced(buffer []byte, op device.Op) (_ status, part int) {
 	table, stage := x.server.table, &x.stage
 	table.RLock()
@@ -157,7 +161,7 @@ func (x *railSession) copyBounced(buffer []byte, op device.Op) (_ status, part i
 	return x.server.gpuStatus(stage.copyPacked(op, buffer)), 0
 }
 
-// noteGrant records what a grant for memory of a GPU asks of the session.
+// noteGrant records whether a grant for GPU memory requires bounce buffers or flushes from this session.
 func (x *railSession) noteGrant(g rails.Grant, holder *gpu.Device) {
 	if g.Bounce {
 		x.farGPU = holder
@@ -167,7 +171,7 @@ func (x *railSession) noteGrant(g rails.Grant, holder *gpu.Device) {
 	}
 }
 
-// freeBounces is called after the last request.
+// freeBounces frees the session's bounce buffers, after its last request.
 func (x *railSession) freeBounces() {
 	for _, b := range x.stage.buffers {
 		if b != nil {

@@ -13,40 +13,42 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// maxRequestsPerPart follows from a part being no larger than a piece: it crosses at most one local and one remote border.
+// maxRequestsPerPart is the most work requests that one part of a slice needs. A part is no larger than a piece, so it crosses at most one
+// local and one remote piece boundary.
 const maxRequestsPerPart = 3
 
-// chainBuilder turns slices into work requests.
+// chainBuilder turns a slice into a chain, which is a list of RDMA work requests that are posted together. It caches the target's grants.
 type chainBuilder struct {
 	set         *rails.Set
 	rail        *rails.Rail
-	pieceShift  uint // of the target
+	pieceShift  uint // the target's Limits.PieceShift
 	inlineBytes int
 	hasLayouts  bool // the target has featureLayouts
 
 	grants  map[pieceID]grant
 	wanted  []wantedGrant
-	invalid []wantedGrant // of the last answer; they are not kept, so that wrong keys cannot fill the map
-	moved   []keyLayout   // of the last answer: the regions that other ports should serve
-	recent  [128]struct { // in front of grants, whose lookup would be a quarter of a request's cost
+	invalid []wantedGrant // the invalid keys in the last answer; they are not cached, so that wrong keys cannot fill grants
+	moved   []keyLayout   // the regions that the last answer has redirected to other ports
+	recent  [128]struct { // caches grants, because a map lookup would be a quarter of a request's cost
 		wantedGrant
 		rails.Grant
 	}
 
 	// The outcome of build:
 	requests    []rdma.Request
-	direct      bool          // the adapter touches the user's memory after Post has returned
-	stage       *rails.Buffer // stays for the next chain if this one does not use it
+	direct      bool          // the adapter accesses the user's memory directly, after Post has returned
+	stage       *rails.Buffer // the staging buffer; kept for the next chain if this one does not use it
 	stagedBytes int
 	copies      [][]byte
-	placed      bool          // the slice follows its layout as far as it can, so the target must grant what it wants
-	flush       bool          // it writes to a GPU that the target must flush
-	bounce      *bounceBuffer // that it reads or writes in place of the regions
+	placed      bool          // the slice was already routed by its layout, so the target must not redirect it again
+	flush       bool          // the chain writes to a GPU that the target must flush
+	bounce      *bounceBuffer // the bounce buffer that the chain accesses instead of the regions, or nil
 
-	gpu    *gpu.Device // of the slice
+	gpu    *gpu.Device // the GPU of the slice's local memory
 	copier gpucopy.Copier
 }
 
+// wantedGrant identifies a piece for which a grant is needed.
 type wantedGrant struct {
 	key   device.Key
 	index uint64
@@ -56,7 +58,8 @@ func (b *chainBuilder) init(set *rails.Set, rail *rails.Rail, c *railConnection)
 	*b = chainBuilder{set: set, rail: rail, pieceShift: c.pieceShift, inlineBytes: c.Limits.InlineBytes, hasLayouts: c.control.hasLayouts(), grants: map[pieceID]grant{}}
 }
 
-// build makes the chain of a slice, under the guard of its queue. It may lack something, or return why the slice fails.
+// build builds the chain of a slice. The caller holds the guard of the slice's queue. build returns what must be obtained before it can
+// succeed, or the error with which the slice fails.
 func (b *chainBuilder) build(s *slice) (missing lack, refusal error) {
 	b.begin(s)
 	need, locals, bounces := device.RemoteRead<<s.op, b.set.Locals(), false
@@ -107,7 +110,7 @@ func (b *chainBuilder) begin(s *slice) {
 	}
 }
 
-// buildPacked is build for a slice whose parts follow each other in a bounce buffer.
+// buildPacked is like build, for a slice whose parts are stored back to back in a bounce buffer.
 func (b *chainBuilder) buildPacked(s *slice, to *bounceBuffer) (missing lack, refusal error) {
 	b.begin(s)
 	at, locals := to.addr, b.set.Locals()
@@ -124,7 +127,7 @@ func (b *chainBuilder) buildPacked(s *slice, to *bounceBuffer) (missing lack, re
 	return missing, nil
 }
 
-// checkGrant refuses a request whole, as the target's session would.
+// checkGrant checks the whole request against a grant, so that it is refused as a whole, as the target's session would refuse it.
 func checkGrant(g *rails.Grant, r *device.Request, need device.Access) error {
 	if g.Size == 0 {
 		return device.ErrKey
@@ -132,7 +135,7 @@ func checkGrant(g *rails.Grant, r *device.Request, need device.Access) error {
 	return region.Check(g.Size, g.Access, r.Offset, uint64(len(r.Local)), need)
 }
 
-// grant returns the grant for a piece, or notes that it is wanted.
+// grant returns the cached grant for a piece. If there is none, it adds the piece to b.wanted and returns nil.
 func (b *chainBuilder) grant(w wantedGrant) *rails.Grant {
 	recent := &b.recent[(w.key.ID+w.index*37)%uint64(len(b.recent))]
 	if recent.wantedGrant == w && recent.Size > 0 {
@@ -176,7 +179,8 @@ func (b *chainBuilder) add(locals *rails.Locals, op device.Op, local []byte, rem
 	return true
 }
 
-// push appends a request, or extends the last one if both of its sides continue that. A queue pair has few reads outstanding.
+// push appends a request, or merges it into the last one if they are contiguous both locally and remotely. Merging matters because a queue
+// pair allows only a few outstanding reads.
 func (b *chainBuilder) push(r rdma.Request) {
 	if n := len(b.requests); n > 0 && !r.Inline {
 		last := &b.requests[n-1]
@@ -211,7 +215,7 @@ func (b *chainBuilder) appendGrantRequest(e *codec.Encoder) {
 	}
 }
 
-// takeGrants keeps the answer to appendGrantRequest.
+// takeGrants parses the answer to appendGrantRequest, and caches the grants.
 func (b *chainBuilder) takeGrants(d *codec.Decoder) error {
 	b.moved = b.moved[:0]
 	for _, w := range b.wanted {

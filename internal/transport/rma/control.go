@@ -13,9 +13,10 @@ import (
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
-// A connection whose hello has flagRails controls an RDMA connection. After the hellos the initiator sends requests, and the target
-// answers each. A message is its length (4), its checksum (4) and its fields. A request begins with its kind, and an answer with
-// the text of an error, after which nothing follows unless it is empty.
+// A connection whose hello has flagRails is the control connection of an RDMA connection. After the hellos, the initiator sends requests
+// and the target answers each. A message consists of its length (4 bytes), its checksum (4) and its fields. A request begins with its kind.
+// An answer begins with an error text, and has its other fields only if that text is empty. For each kind, the table lists the fields of
+// the request, and then those of the answer:
 //
 //	ports    nothing                          those near the target's GPU memory (with flagNear), the target's ports
 //	connect  a port, the initiator's address  the target's address, the size of its pieces, its probe
@@ -38,11 +39,11 @@ const (
 	maxGrants     = 2 * maxEntries // a part of a slice lies in at most two pieces
 )
 
-// control reads and writes the messages of such a connection. Each direction is for one goroutine.
+// control reads and writes the messages of a control connection. Each direction is for one goroutine.
 type control struct {
 	conn   net.Conn
 	near   bool  // both hellos have flagNear
-	theirs hello // of the initiator's end: the target's hello
+	theirs hello // the target's hello; set only at the initiator
 	header [controlHeader]byte
 	in     []byte
 	out    codec.Encoder
@@ -62,7 +63,7 @@ func (c *control) write() error {
 	return err
 }
 
-// read returns the fields of the next message, which are valid until the one after it arrives.
+// read returns the fields of the next message. They are valid until another message is read.
 func (c *control) read() ([]byte, error) {
 	if _, err := io.ReadFull(c.conn, c.header[:]); err != nil {
 		return nil, err
@@ -100,7 +101,7 @@ func parseAnswer(b []byte) (codec.Decoder, error) {
 	return d, nil
 }
 
-// appendOutcome begins an answer.
+// appendOutcome appends the first field of an answer: the text of err, or an empty text for success.
 func appendOutcome(e *codec.Encoder, err error) {
 	if err == nil {
 		e.U32(0)
@@ -111,7 +112,7 @@ func appendOutcome(e *codec.Encoder, err error) {
 	e.Bool(rails.IsPinError(err))
 }
 
-// AppendPorts describes ports to a peer.
+// AppendPorts encodes a list of ports for a peer.
 func AppendPorts(e *codec.Encoder, ports []rdma.Port) {
 	e.U8(uint8(len(ports)))
 	for _, p := range ports {
@@ -125,7 +126,7 @@ func AppendPorts(e *codec.Encoder, ports []rdma.Port) {
 	}
 }
 
-// ParsePorts reads the result of AppendPorts, which ends the message.
+// ParsePorts decodes the result of AppendPorts, which must be the last field of the message.
 func ParsePorts(d *codec.Decoder) (ports []rdma.Port, err error) {
 	for n := d.U8(); n > 0 && !d.Bad; n-- {
 		p := rdma.Port{Device: d.Text(), Number: int(d.U8()), Fabric: rdma.Fabric(d.U8()), Subnet: d.U64()}
@@ -141,7 +142,7 @@ func ParsePorts(d *codec.Decoder) (ports []rdma.Port, err error) {
 	return ports, nil
 }
 
-// pieceID names a piece of whichever region has a slot of the target's table.
+// pieceID identifies a piece by the region's slot in the target's table (Key.ID) and the piece's index.
 type pieceID struct{ slot, index uint64 }
 
 // grant is a rails.Grant for one key. Its Size is 0 if the key is not valid.

@@ -18,7 +18,7 @@ import (
 const (
 	firstBackoff = 10 * time.Millisecond
 	maxBackoff   = 500 * time.Millisecond
-	// pinBackoff is how long a rail is left alone after memory could not be pinned for it.
+	// pinBackoff is how long a rail is not used after memory could not be pinned on it.
 	pinBackoff = 30 * time.Second
 	// unprovenBackoff is the longest pause between the tests of a rail that has never passed one. Most such rails never will.
 	unprovenBackoff = 2 * time.Minute
@@ -32,14 +32,14 @@ func isTimeout(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, errStalled)
 }
 
-// attempt is one dial of a path. It gives a lane's connection, or else the peer's RDMA ports, which the first dial asks for.
+// attempt is one dial of a path. It yields the connection for a lane or, if ask is set, the list of the peer's RDMA ports.
 type attempt struct {
 	path      *path
-	via       int // of a rail: paths.control
+	via       int // for a rail, the network path of the control connection (paths.control)
 	dial      func(ctx context.Context) (net.Conn, error)
 	timeout   time.Duration
 	ask       bool
-	need      rails.Need // of a rail
+	need      rails.Need // for a rail, the connection's priority in the budget
 	initiator uint64
 
 	stream *connection
@@ -49,12 +49,12 @@ type attempt struct {
 	err    error
 }
 
-// mayDial reports false if a path has enough lanes or must wait.
+// mayDial reports whether a path may be dialled now: it has room for another lane, and is neither being dialled nor backing off.
 func (p *pool) mayDial(x *path) bool {
 	return !x.dialing && x.lanes < max(x.most, x.ramp.lanes) && now() >= x.retryAt && p.ctx.Err() == nil
 }
 
-// startDial dials a path if it may. A rail is essential if the pool has no lane on any.
+// startDial dials a path if that is allowed. A lane on a rail counts as essential if the pool has no lane on any rail.
 func (p *pool) startDial(x *path) {
 	have := 0
 	if x.kind == rail && slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.path.kind == rail }) {
@@ -63,7 +63,7 @@ func (p *pool) startDial(x *path) {
 	p.dial(x, needOf(x, have))
 }
 
-// dial reports whether it has begun to dial a path.
+// dial starts to dial a path in the background, and reports whether it did.
 func (p *pool) dial(x *path, need rails.Need) bool {
 	if !p.mayDial(x) || x.kind == rail && !p.reserve(x, need) {
 		return false
@@ -98,7 +98,7 @@ func (a *attempt) run(pool context.Context, o Options) (err error) {
 		a.ports, err = askPorts(c)
 	case a.path.kind == rail:
 		limit := testTimeout
-		if o.Rails.Forced() { // a failure is an error then
+		if o.Rails.Forced() { // allow more time, because there is no fallback to TCP
 			limit = setupTimeout
 		}
 		a.rail, err = openRail(pool, c, a.path.rail, a.path.port, a.need, limit)
@@ -117,7 +117,7 @@ func (p *pool) dialed(a *attempt) {
 	r, x := p.remote, a.path
 	x.dialing = false
 	switch {
-	case x.trial && !slices.Contains(p.all, x): // another partner has answered first
+	case x.trial && !slices.Contains(p.all, x): // the local port has connected to another partner first
 		if a.err == nil {
 			a.rail.Close()
 			abort(a.rail.control.conn)
@@ -174,14 +174,14 @@ func (p *pool) newLane(a *attempt) *lane {
 		return newRailLane(r, x, a.rail, patience)
 	}
 	for _, other := range p.lanes {
-		if other.path == x { // this setup has queued behind its data
+		if other.path == x { // the new lane's handshake queued behind this lane's data, which inflates its RTT
 			a.stream.rtt = min(a.stream.rtt, other.pacer.rtt)
 		}
 	}
 	return newStreamLane(r, x, a.stream)
 }
 
-// failed notes an error on a path, and delays the next attempt from the second error on.
+// failed records an error on a path. The first error is retried at once, and later ones after a backoff.
 func (p *pool) failed(x *path, err error) {
 	x.err, x.retryAt, x.blamed = err, now(), !errors.As(err, new(controlError))
 	if x.failures++; x.failures > 1 {
@@ -194,23 +194,23 @@ func (p *pool) failed(x *path, err error) {
 	case rails.IsPinError(err) && !p.set.Forced():
 		x.failures, x.retryAt = max(x.failures, 2), now()+pinBackoff
 	case errors.As(err, new(unreachableError)) && !x.worked:
-		x.failures = max(x.failures, 2) // the adapter has tried several times
-		if !p.refusesTCP() {            // otherwise work waits for the next attempt
+		x.failures = max(x.failures, 2) // count the path as down at once, because the adapter has already retried
+		if !p.refusesTCP() {            // without TCP as a fallback, keep the backoff short, because work is waiting
 			x.retryAt = now() + min(maxBackoff<<min(2*(x.failures-2), 8), unprovenBackoff)
 		}
-		if !x.across { // its port has a partner, which may well work
+		if !x.across { // a path that cover has added needs no alternatives, since its port has another partner
 			p.widen(x.rail)
 		}
 	}
 }
 
-// giveUp fails the waiting work if there is no hope for it, after a dial has failed with err.
+// giveUp is called after a dial has failed with err. It fails the waiting work if retrying cannot help.
 func (p *pool) giveUp(err error) {
 	r := p.remote
 	if len(p.lanes) == 0 && (errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)) {
 		err = fmt.Errorf("cannot connect to %s: %w; raise the limit on open files (ulimit -n)", r.route.Peer, err)
 	} else if err = p.lost(r.route.Peer); err == nil && p.refusesTCP() {
-		if err = p.railFailure(); isTimeout(err) { // the peer may only be stopped
+		if err = p.railFailure(); isTimeout(err) { // keep trying, because the peer may only be stopped
 			err = nil
 		} else if err != nil {
 			err = p.forcedError(err)

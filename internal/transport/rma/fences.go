@@ -6,17 +6,18 @@ import (
 	"github.com/serry-project/serry/device/cma"
 )
 
-// fences are the dead lanes on which a write may still be under way. Every lane asks the target to fence them before it carries
-// anything else, until the target has confirmed it. They are guarded by Remote.mu.
+// fences lists the dead lanes on which a write may still be in flight. Until the target has confirmed that it has fenced them, every live
+// lane sends it that request ahead of further slices. Remote.mu guards the list.
 type fences struct {
 	open    []fence
-	awaited int           // by so many Drains
-	change  chan struct{} // closed when a Drain should look again
+	awaited int           // the number of Drain calls that wait for confirmations
+	change  chan struct{} // closed when a waiting Drain should check again
 }
 
+// fence is a dead lane that the target has not confirmed as fenced yet.
 type fence struct {
 	lane   uint64
-	permit *cma.Permit // withdrawn; its address stays reserved for as long as the target may try it
+	permit *cma.Permit // already withdrawn; its address stays reserved while the target may still read it
 	sentOn []*lane
 }
 
@@ -52,7 +53,7 @@ func (f *fences) list() (lanes []uint64, pulled bool) {
 	return lanes, pulled
 }
 
-// next returns a channel that changed closes.
+// next returns a channel that is closed by the next call of changed.
 func (f *fences) next() <-chan struct{} {
 	if f.change == nil {
 		f.change = make(chan struct{})

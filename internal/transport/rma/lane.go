@@ -10,27 +10,27 @@ import (
 	"github.com/serry-project/serry/internal/base/bug"
 )
 
-// lane is the initiator's end of one connection. One goroutine sends its slices and another reads the replies. The caller of Post
-// and Poll takes their place for a small slice.
+// lane is the initiator's end of one connection. One goroutine sends its slices and another reads the replies. For a small slice, the
+// caller of Post and Poll does both itself, which is called inline.
 type lane struct {
 	carrier   carrier
 	remote    *Remote
 	path      *path
-	id        uint64 // by which the target fences it
+	id        uint64 // identifies the lane at the target, for fences
 	transport string
 	permit    *cma.Permit // lets the target read this process; nil without single-copy access
 	longPulls bool        // the target accepts pulls of up to maxLongPullBytes
 
 	requests, replies chan struct{} // wake the two goroutines
 	ended             chan struct{} // closed by Remote.kill
-	steps             atomic.Uint64 // counts progress
+	steps             atomic.Uint64 // incremented on any progress, so that the pool can detect a stall
 
 	// Guarded by Remote.mu:
 	unsent, sent sliceList
-	held         int // the cost of its slices
+	held         int // the total slice.cost of its slices
 	pacer        pacer
-	opened       uint64 // pool.opened when it was
-	optional     bool   // it is on a rail, and was not rails.Essential
+	opened       uint64 // the value of pool.opened when the lane was opened
+	optional     bool   // the lane is on a rail, and was not opened as rails.Essential
 	surplus      bool   // its path has more lanes than it needs, so it gets no more work
 	dead         bool
 	fenced       bool // it is or was in Remote.fences
@@ -42,13 +42,14 @@ type lane struct {
 
 // carrier is the transport of a lane.
 type carrier interface {
-	// send starts the lane's unsent slices until none is left. Without wait it does not block, and stops after one.
+	// send sends the lane's unsent slices until none is left. If wait is false, it does not block, and stops after one slice.
 	send(wait bool) (done bool, err error)
-	// receive finishes the lane's sent slices, in order, until none is left. Without wait it does not block.
+	// receive completes the lane's sent slices, in order, until none is left. If wait is false, it does not block.
 	receive(wait bool) (done bool, err error)
-	// close ends all waits. When it returns, memory is touched only by send and receive. It is called once, under Remote.mu.
+	// close unblocks all waits. After it returns, no adapter accesses user memory, and only running calls of send and receive do. It is
+	// called once, under Remote.mu.
 	close()
-	// free releases the rest, after close and the last other call.
+	// free releases the remaining resources. It is called after close, once all other calls have returned.
 	free()
 }
 
@@ -61,7 +62,7 @@ func newLane(r *Remote, p *path, id uint64, transport string) *lane {
 	}
 }
 
-// run serves the lane until it is killed, and then returns its slices.
+// run serves the lane until it is killed, and then gives its unfinished slices back to the Remote.
 func (l *lane) run() {
 	defer bug.Caught()
 	var replies sync.WaitGroup
@@ -71,7 +72,7 @@ func (l *lane) run() {
 	})
 	l.loop(l.requests, &l.sending, l.carrier.send)
 	replies.Wait()
-	// An inline caller may still be at work. Later ones find the lane dead.
+	// Wait for an inline caller that is still running. Later ones find the lane dead.
 	l.sending.Lock()
 	l.receiving.Lock()
 	l.carrier.free()
@@ -96,7 +97,7 @@ func (l *lane) loop(wake <-chan struct{}, role *sync.Mutex, serve func(wait bool
 	}
 }
 
-// sendInline sends what the lane holds without waiting, and leaves the rest to its goroutine.
+// sendInline sends the lane's next slice on the caller's goroutine without blocking, and leaves any remainder to the lane's goroutine.
 func (l *lane) sendInline() {
 	if !l.inline(&l.sending, l.carrier.send) {
 		signal(l.requests)

@@ -16,6 +16,7 @@ import (
 // NewLocal returns the device.Remote for this process's own regions. Its queues copy inside Post.
 func NewLocal(t *region.Table) device.Remote { return &local{table: t} }
 
+// local implements device.Remote for this process's own regions.
 type local struct {
 	table  *region.Table
 	closed atomic.Bool
@@ -73,7 +74,7 @@ func (q *localQueue) perform(requests []device.Request) (err error) {
 	return err
 }
 
-// copySlice holds the table's lock for one slice, so that Revoke does not wait for all of a Post.
+// copySlice copies one slice. It holds the table's lock only for that slice, so that Revoke does not wait for a whole Post.
 func (q *localQueue) copySlice(s *slice) (err error) {
 	defer region.CatchFault(debug.SetPanicOnFault(true), &err)
 	table := q.local.table
@@ -98,12 +99,13 @@ func (q *localQueue) copySlice(s *slice) (err error) {
 	return cmp.Or(err, q.copier.Wait())
 }
 
+// localQueue is the device.Queue of a local. All of its work completes inside Post.
 type localQueue struct {
 	local *local
 	done  []device.Completion
 	wake  func()
 
-	// Of the Post that is running:
+	// Scratch space of Post.
 	gpus    []*gpu.Device
 	locator gpu.Locator
 	work    work

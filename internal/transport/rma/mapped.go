@@ -13,19 +13,20 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// mapping is another process's memory, mapped read-only. It is valid for as long as its lease is: the socket over which its file came,
-// on which nothing more is sent. The owner shuts that down before it reuses the memory, and the kernel does when the owner dies.
+// mapping is another process's memory, mapped read-only. It is valid as long as its lease holds. The lease is the socket over which the
+// file was passed, and on which nothing more is sent. The owner shuts that socket down before it reuses the memory, and the kernel does so
+// when the owner dies.
 type mapping struct {
 	segment *host.Segment
 	bytes   []byte
 	socket  *net.UnixConn
 	lease   syscall.RawConn
 
-	key             device.Key // of a target's region
-	initiator, addr uint64     // of an initiator's local memory
+	key             device.Key // set if this maps a target's region
+	initiator, addr uint64     // set if this maps an initiator's local memory: its id, and the address there
 }
 
-// receiveMapping maps the file that comes next on a socket.
+// receiveMapping receives a descriptor from a socket, and maps its file.
 func receiveMapping(socket *net.UnixConn, size, fileSize uint64) (*mapping, error) {
 	lease, err := socket.SyscallConn()
 	if err != nil {
@@ -50,7 +51,7 @@ func (m *mapping) source(e *entry, initiator uint64) []byte {
 	return m.bytes[offset:][:e.length]
 }
 
-// lease is either end of a mapping's socket, as a server lists it.
+// lease wraps either end of a mapping's socket, so that a Server can treat it as a fencer.
 type lease struct{ *net.UnixConn }
 
 // fence ends the lease. Unlike Close, that also holds if a forked child has the descriptor.
@@ -62,13 +63,13 @@ func (l lease) await() {
 	_, _ = l.Read(make([]byte, 1))
 }
 
-// mappings are those that lanes can copy from.
+// mappings is the set of mappings that lanes can copy from.
 type mappings struct {
 	mu  sync.RWMutex // read-locked during a copy
 	all []*mapping
 }
 
-// keep lists a mapping until its lease ends, and then unmaps it, so that the owner's memory can be freed.
+// keep adds a mapping to the set and blocks until its lease ends. It then unmaps it, so that the owner's memory can be freed.
 func (x *mappings) keep(m *mapping) {
 	x.mu.Lock()
 	x.all = append(x.all, m)
@@ -89,18 +90,18 @@ func (x *mappings) find(e *entry, initiator uint64) *mapping {
 	return nil
 }
 
-// has reports whether the first of some entries is mapped.
+// has reports whether entries[0] lies in a mapping.
 func (x *mappings) has(entries []entry, initiator uint64) bool {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	return x.find(&entries[0], initiator) != nil
 }
 
-// gather fills each dst[i] with the bytes of entries[i]. If it returns false, the caller moves them in another way, which also finds
-// the error if there is one.
+// gather fills each dst[i] with the bytes of entries[i] from the mappings. If it returns false, the caller must use another method, which
+// also finds the error if there is one.
 //
-// A read checks the lease after its copy, since the key may be revoked at any time. A pull checks it before, since the initiator
-// keeps its memory during a write, but may have freed an earlier allocation at the same address.
+// A read checks the lease after its copy, since the key may be revoked at any time. A pull checks it before, since the initiator keeps its
+// memory during a write, but may have freed an earlier allocation at the same address.
 func (x *mappings) gather(dst [][]byte, entries []entry, initiator uint64, probe *leaseProbe) (done bool) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()

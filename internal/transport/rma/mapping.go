@@ -17,11 +17,11 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// This file sets mappings up (mapped.go). An initiator asks for the regions that it reads, and offers the memory that it writes
-// from. Both happen in the background, while the first slices move in another way.
+// This file sets up the mappings of mapped.go. An initiator asks to map the regions that it reads, and offers the target a mapping of the
+// memory that it writes from. Both happen in the background, while the first slices use another method.
 
 const (
-	// maxMappings bounds the descriptors that a Remote takes for leases, on each side.
+	// maxMappings limits the leases of a Remote. Each uses a descriptor on both sides.
 	maxMappings = 32
 	// mappingRetry is the time after which a mapping that has failed is tried again.
 	mappingRetry = 30 * time.Second
@@ -39,7 +39,7 @@ func (r *Remote) Map(ctx context.Context, key device.Key) ([]byte, func(), error
 	return m.bytes, func() { _ = m.segment.Close() }, nil
 }
 
-// greet opens a connection for a mapping, and returns the target's answer. The socket has the deadline of a setup.
+// greet opens a connection for a mapping, sends h, and returns the target's hello. The socket still has the setupTimeout deadline.
 func (r *Remote) greet(ctx context.Context, h hello) (*net.UnixConn, hello, error) {
 	if r.route.SameHost == nil {
 		return nil, h, errNotMappable
@@ -86,13 +86,14 @@ func (r *Remote) mapRegion(ctx context.Context, key device.Key) (*mapping, error
 	return m, nil
 }
 
-// leased names what a Remote has or is getting a lease for: a region of the target, or local memory.
+// leased identifies the memory of a lease: either a region of the target, or local memory.
 type leased struct {
 	key   device.Key
 	local *region.Memory
 }
 
-// share has a region mapped here, or local memory mapped by the target, unless that is under way or has just failed.
+// share starts to map a target's region here, or to have the target map local memory. It does nothing if that mapping exists, is being set
+// up, or has failed recently.
 func (r *Remote) share(what leased) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -119,7 +120,7 @@ func (r *Remote) startSharing(what leased) {
 	})
 }
 
-// holdLease sets a mapping up, and returns when it has ended.
+// holdLease sets up a mapping, and returns when its lease has ended.
 func (r *Remote) holdLease(ctx context.Context, what leased) error {
 	if what.local != nil {
 		return r.offer(ctx, what.local)
@@ -144,13 +145,13 @@ func (r *Remote) offer(ctx context.Context, memory *region.Memory) error {
 	defer context.AfterFunc(ctx, lease{socket}.fence)()
 	fd, forget, err := memory.Lend(lease{socket}.fence)
 	if err != nil {
-		return nil // it has been freed
+		return nil // the memory has been freed
 	}
 	defer forget()
 	err = sendFile(socket, fd)
 	_ = unix.Close(fd)
 	if err == nil {
-		_, err = readHello(socket) // the target has mapped it
+		_, err = readHello(socket) // this hello confirms that the target has mapped it
 	}
 	if err == nil {
 		lease{socket}.await()
@@ -158,7 +159,7 @@ func (r *Remote) offer(ctx context.Context, memory *region.Memory) error {
 	return err
 }
 
-// lent is the leases on the regions of a server.
+// lent tracks the leases on a server's regions, so that revoking a key can end them.
 type lent struct {
 	mu     sync.Mutex
 	leases map[lease]device.Key
@@ -219,7 +220,7 @@ func (s *Server) lend(socket *net.UnixConn, key device.Key) error {
 	if err == nil {
 		fd, fileSize, err = reopenReadOnly(span.FD)
 	}
-	s.lent.add(lease{socket}, key) // before the key can be revoked
+	s.lent.add(lease{socket}, key) // add it under the table's lock, so that a revocation cannot miss it
 	s.table.RUnlock()
 	defer s.lent.remove(lease{socket})
 	if err != nil {

@@ -7,7 +7,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// stepBytes is the most payload in one step. The checksum and the copy then share it in the cache, and locks are held briefly.
+// stepBytes is the maximum payload of one step. It is small enough to stay in the CPU cache between the checksum and the copy, and to hold
+// locks only briefly.
 const stepBytes = 256 << 10
 
 // buffers is a list of byte slices that is consumed from the front. Its storage is reused.
@@ -41,8 +42,8 @@ type sender struct {
 	pipe     pipe
 	checksum bool
 
-	payload buffers // not summed yet
-	ready   buffers // summed, and not sent yet
+	payload buffers // the payload that has not been checksummed yet
+	ready   buffers // the bytes that are checksummed and not sent yet
 	head    []byte
 	crc     uint32
 	trailer [trailerBytes]byte
@@ -88,7 +89,7 @@ func (s *sender) prepare() {
 	}
 }
 
-// receiveBuffer holds the largest request, or a small one with its payload.
+// receiveBuffer is the size of a receiver's buffer, which holds the largest request, or a small one with its payload.
 const receiveBuffer = 12 << 10
 
 // receiver reads messages in non-blocking steps: headers through its buffer, and payloads straight into their destination.
@@ -146,7 +147,7 @@ func (r *receiver) step() (moved bool, err error) {
 		}
 		room -= len(b)
 	}
-	if r.missing <= stepBytes { // the trailer and the next header come in the same call
+	if r.missing <= stepBytes { // read the trailer and the next header in the same call
 		r.v = append(r.v, r.buf[:requestBytes+trailerBytes+entryBytes])
 	}
 	n, err := r.pipe.tryRecv(r.v)
@@ -167,7 +168,7 @@ func (r *receiver) landed(b []byte) {
 	}
 }
 
-// skip is step for a payload that is discarded.
+// skip is like step, but discards the payload.
 func (r *receiver) skip() (moved bool, err error) {
 	if b, err := r.peek(1); b == nil {
 		return false, err

@@ -6,20 +6,22 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// outboxes are the staging memory of one end of a peer lane: its own, and its mappings of the other end's.
+// outboxes holds the GPU staging buffers of one end of a peer lane: its own, and its mappings of the other end's.
 type outboxes struct {
-	own    []outbox // the index names one
+	own    []outbox // indexed by the outbox's id
 	theirs map[importedOutbox]*gpu.Memory
 }
 
+// outbox is a staging buffer on a GPU, which its owner writes and the other process reads.
 type outbox struct {
 	*gpu.Memory
 	gpu *gpu.Device
 }
 
+// importedOutbox identifies a mapping of one of the other end's outboxes.
 type importedOutbox struct {
 	id  uint8
-	gpu *gpu.Device // that has it mapped
+	gpu *gpu.Device // the local GPU that has mapped it
 }
 
 // halfOf returns half 0 or 1 of an outbox.
@@ -27,7 +29,7 @@ func halfOf(box *gpu.Memory, half uint8) []byte {
 	return box.Bytes[int(half)*outboxBytes:][:outboxBytes]
 }
 
-// on returns the outbox on a GPU, and makes it if there is none.
+// on returns the id of the outbox on GPU d, and creates the outbox if necessary.
 func (x *outboxes) on(d *gpu.Device) (id uint8, err error) {
 	for i := range x.own {
 		if x.own[i].gpu == d {
@@ -46,9 +48,9 @@ func (x *outboxes) on(d *gpu.Device) (id uint8, err error) {
 	return uint8(len(x.own) - 1), nil
 }
 
-// file returns the descriptor of an outbox, which keeps it.
+// file returns the descriptor of an outbox. The outbox still owns it.
 func (x *outboxes) file(id uint8) int {
-	fd, _ := x.own[id].FD() // on has made it
+	fd, _ := x.own[id].FD() // cannot fail, because outboxes.on has already created the descriptor
 	return fd
 }
 

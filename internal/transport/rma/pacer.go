@@ -14,31 +14,32 @@ const (
 	// decay is the weight of earlier samples against a new one.
 	decay = 0.85
 
-	// firstExpiry is how long a slow estimate lasts without a new sample. That doubles while the estimates stay slow.
+	// firstExpiry is how long a low estimate is kept without a new sample. The time doubles while the estimates stay low.
 	firstExpiry    = 20 * time.Millisecond
 	maxExpiryShift = 8
 )
 
-// pacer measures the speed of a lane, and derives how much work it should hold: enough to keep its path busy, and so little that
-// a slow path does not hold up the end of a batch, and that other traffic does not queue long behind it. Times are arguments.
+// pacer estimates the bandwidth of a lane, and derives how much work the lane should hold. That is enough to keep its path busy, but so
+// little that a slow path does not delay the end of a batch, and that other traffic does not queue for long. The caller supplies all times.
 type pacer struct {
 	bytes, seconds float64 // decayed sums of the samples
 	rtt            time.Duration
 	lastDone       time.Duration
 	lastSample     time.Duration
-	expiries       int     // in a row
-	portRate       float64 // of a rail, in bytes per second; 0 if it is not known
+	expiries       int     // how often in a row the estimate has expired
+	portRate       float64 // a rail's nominal speed in bytes per second, or 0 if unknown
 
-	// local says that the path is loopback. Its rate then only tells how many lanes share the cores, and small slices would lower it.
+	// local is set for a loopback path. Its rate only reflects how many lanes share the cores, and small slices would lower it, so it
+	// always gets the largest.
 	local bool
-	// rail says that an adapter moves the data. Each slice then costs an interrupt and nothing per byte, so they are larger.
+	// rail is set if an RDMA adapter moves the data. The CPU then pays one interrupt per slice and nothing per byte, so slices are larger.
 	rail bool
-	// peer says that GPUs move the data, which needs large copies.
+	// peer is set if GPUs move the data, which is efficient only for large copies.
 	peer bool
 }
 
-// observe records a slice that was given to the lane at start and has completed now. A batched one extends the last sample,
-// because its own time is unknown.
+// observe records a slice that was given to the lane at start and has completed now. A batched slice, whose completion was seen together
+// with the previous one, extends the last sample, because its own time is unknown.
 func (p *pacer) observe(bytes int, start, now time.Duration, batched bool) {
 	p.rtt = min(p.rtt, now-start)
 	switch {
@@ -52,7 +53,8 @@ func (p *pacer) observe(bytes int, start, now time.Duration, batched bool) {
 	p.lastDone = now
 }
 
-// expire forgets an old estimate that is far below the fastest lane's. Only a slice corrects it, and it keeps slices away.
+// expire discards an old estimate that is far below the fastest lane's. Such an estimate would never be corrected, because it keeps the
+// lane from getting slices.
 func (p *pacer) expire(now time.Duration, fastest float64) {
 	switch {
 	case p.seconds == 0:
@@ -64,7 +66,7 @@ func (p *pacer) expire(now time.Duration, fastest float64) {
 	}
 }
 
-// rate is in bytes per second.
+// rate returns the estimated bandwidth in bytes per second.
 func (p *pacer) rate() float64 {
 	if p.seconds == 0 {
 		return initialRate
@@ -86,7 +88,7 @@ func (p *pacer) sliceBytes() int {
 	return int(min(max(p.rate()*sliceTime.Seconds(), least), maxSliceBytes)) &^ (minSliceBytes - 1)
 }
 
-// window is the bytes that the lane may hold. It covers two round trips, so it doubles until the path is the limit.
+// window returns how many bytes the lane may hold. It covers two round trips, so the rate can double until the path is saturated.
 func (p *pacer) window() int {
 	slices := 3
 	if p.local {
@@ -95,8 +97,8 @@ func (p *pacer) window() int {
 	return max(slices*p.sliceBytes(), int(min(p.rate()*(2*p.rtt+time.Millisecond).Seconds(), maxWindow)))
 }
 
-// finish estimates the seconds until a lane that holds so many bytes would complete one more small slice.
-// A rail without an estimate counts as fast, so that it gets one. Its window is small until then.
+// finish estimates the seconds until the lane, which holds held bytes, would complete one more small slice. A rail without an estimate
+// counts as fast, so that it gets a slice to measure. Its window stays small until then.
 func (p *pacer) finish(held int) float64 {
 	if p.rail && p.seconds == 0 {
 		return float64(held) / max(initialRate, p.portRate)

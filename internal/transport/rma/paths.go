@@ -16,64 +16,64 @@ import (
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
-// pathKind orders the paths: work takes the first kind that has a path which is not down.
+// pathKind ranks the paths. Work uses the first kind that has a path which is not down.
 type pathKind uint8
 
 const (
 	sameHost pathKind = iota
 	rail
 	network
-	peerGPU // only for work that asks for it: pool.usesPeer
+	peerGPU // used only for GPU memory; see pool.usesPeer
 )
 
-// path is one way to the peer, and its state.
+// path is one route to the peer, with its state. A path of kind rail is a pair of RDMA ports. Remote.mu guards it.
 type path struct {
-	Path   // a rail has no Dial: its control connection takes a network path
+	Path   // Dial is nil for a rail, whose control connection uses a network path
 	kind   pathKind
 	rail   *rails.Rail
-	port   int     // of a rail: the index of the peer's
-	via    int     // of a rail: paths.control at its last dial
-	spare  bool    // of a rail: only bytes that the peer has pinned on its port take it, unless all other rails are down
-	across bool    // of a rail: cover has added it
-	trial  bool    // of a rail: it is one of the partners that are tried after the first has failed its test read
-	worked bool    // of a rail: it has passed a test read
-	most   int     // of a rail: how many lanes it may have
-	rate   float64 // of a rail: bytes per second of its slower port; 0 if that is not known
-	ramp   ramp    // of another kind: how many lanes it may have
+	port   int     // rails only: the index of the peer's port
+	via    int     // rails only: paths.control at the last dial
+	spare  bool    // rails only: used just for bytes that are pinned on its port, unless all other rails are down
+	across bool    // rails only: it was added by paths.cover
+	trial  bool    // rails only: an alternative that is tried after the local port's first partner failed
+	worked bool    // rails only: it has passed a test read
+	most   int     // rails only: the maximum number of lanes
+	rate   float64 // rails only: the speed of the slower port in bytes per second, or 0 if unknown
+	ramp   ramp    // other kinds only: decides the maximum number of lanes
 
 	lanes     int
 	dialing   bool
-	err       error // of the last dial or lane; nil once a lane is open
-	blamed    bool  // err is not that of a rail's control connection, which says nothing about the rail
+	err       error // the error of the last dial or lane; nil once a lane is open
+	blamed    bool  // err came from the path itself, and not from a rail's control connection
 	failures  int
-	refusals  int // lanes in a row that the peer's adapter has broken because of a grant
+	refusals  int // consecutive lanes that the peer's adapter has broken because of a stale grant
 	retryAt   time.Duration
 	transport string
-	bytes     [2]uint64 // by device.Op
+	bytes     [2]uint64 // the payload bytes moved, indexed by device.Op
 }
 
-// down reports whether a path has failed, and failed again when it was tried at once.
+// down reports whether a path has no lane, and has failed again on its immediate retry.
 func (x *path) down() bool { return x.lanes == 0 && x.failures > 1 }
 
 // doubtful reports whether a rail is less likely to connect than the others.
 func (x *path) doubtful() bool { return x.trial || x.err != nil && x.blamed }
 
-// paths decides which of the ways to a peer carry work.
+// paths holds all paths to a peer, and decides which of them carry work.
 type paths struct {
-	all []*path // the same-host one first
+	all []*path // the same-host path comes first
 
 	set     *rails.Set // nil without local RDMA
 	asked   bool       // the peer's ports are known
 	theirs  []rdma.Port
-	near    uint64             // those of theirs that are near the peer's GPU memory; 0 if all count alike
-	widened uint64             // the local rails whose other partners have been added
+	near    uint64             // a mask of the peer's ports that are near its GPU memory, or 0 if none is preferred
+	widened uint64             // a mask of the local rails for which widen has added paths
 	covered map[[2]uint64]bool // the arguments of earlier calls of cover
 	unfit   error              // why no rail leads to the peer
 	worked  bool               // a rail has been connected
-	control int                // index in Route.Network of the path for control connections
+	control int                // the index in Route.Network of the path for control connections
 }
 
-// lanesPerPath is the number of lanes on one host, and that with which a ramp begins.
+// lanesPerPath is the number of lanes on a same-host path, and the initial number on a network path.
 var lanesPerPath = sync.OnceValue(func() int { return min(max(host.Cores()/2, 2), 4) })
 
 func (p *paths) init(route Route, set *rails.Set) {
@@ -121,7 +121,7 @@ func (p *paths) addRail(local *rails.Rail, port int, trial bool) *path {
 	return x
 }
 
-// cover adds paths between those of some local and some remote ports that no path between the two sets joins yet.
+// cover adds paths between two sets of ports, given as bit masks. It pairs those ports that have no path to the other set yet.
 func (p *paths) cover(local, remote uint64) {
 	if p.covered[[2]uint64{local, remote}] {
 		return
@@ -143,12 +143,13 @@ func (p *paths) cover(local, remote uint64) {
 	}
 }
 
-// joins reports whether a path is a rail between ports of two bit masks.
+// joins reports whether x is a rail from a port in the mask local to a port in the mask remote.
 func (x *path) joins(local, remote uint64) bool {
 	return x.kind == rail && x.rail.Mask()&local != 0 && remote>>x.port&1 != 0
 }
 
-// widen adds the other partners of a local port whose first one does not answer. If no rail is left, it does that for all ports.
+// widen adds trial paths from a local port to all other reachable remote ports, after its first partner has failed. If no rail is up, it
+// does so for all local ports.
 func (p *paths) widen(failed *rails.Rail) {
 	mask := failed.Mask()
 	if p.railsUp() == 0 {
@@ -164,7 +165,7 @@ func (p *paths) widen(failed *rails.Rail) {
 	p.widened |= mask
 }
 
-// narrow ends the other trials of a local port, once the path x from it has passed its test read.
+// narrow removes the other trial paths of a local port, once its path x has passed a test read.
 func (p *paths) narrow(x *path) {
 	x.trial, x.worked = false, true
 	p.all = slices.DeleteFunc(p.all, func(other *path) bool { return other.trial && other.rail == x.rail && (other.spare || !x.spare) })
@@ -190,7 +191,7 @@ func (p *paths) railsUp() uint64 {
 	return p.up(true)
 }
 
-// up is railsUp for the spare paths, or for the others.
+// up returns a mask of the local rails that have a path which is not down, among either the spare paths or the others.
 func (p *paths) up(spare bool) (mask uint64) {
 	for _, x := range p.all {
 		if x.kind == rail && x.spare == spare && !x.down() {
@@ -200,7 +201,8 @@ func (p *paths) up(spare bool) (mask uint64) {
 	return mask
 }
 
-// refusesTCP reports whether RDMA is forced and has never worked. Once it has, the loss of all rails is a fault to survive.
+// refusesTCP reports whether falling back to TCP is forbidden, because RDMA is forced and has never worked. Once RDMA has worked, the loss
+// of all rails is a fault that TCP may cover.
 func (p *paths) refusesTCP() bool { return p.set != nil && p.set.Forced() && !p.worked }
 
 // inUse returns the kind of the paths that should carry work. A peer that does not answer is no reason to leave the same-host path.
@@ -216,21 +218,21 @@ func (p *paths) inUse() pathKind {
 	return network
 }
 
-// choice is the paths for some memory.
+// choice describes the set of paths that may carry some bytes.
 type choice struct {
 	least, kind pathKind
-	rails       uint64 // of this process
-	ports       uint64 // of the peer
+	rails       uint64 // a mask of the allowed local rails
+	ports       uint64 // a mask of the allowed remote ports
 	spare       bool
-	only        bool // as in place
+	only        bool // the bytes must use one particular port; see place.only
 }
 
 const anyRail = ^uint64(0)
 
-// choose returns the paths for memory that prefers some rails. It takes the others if none of those is up.
+// choose returns the paths for memory whose preferred rails are given as a mask. It allows all rails if none of those is up.
 func (p *paths) choose(preferred uint64) choice { return p.among(choice{kind: p.inUse()}, preferred) }
 
-// chooseRails is choose for memory that should take a rail although the peer is on this host.
+// chooseRails is like choose, for memory that should use a rail even though the peer is on this host.
 func (p *paths) chooseRails(preferred uint64) choice {
 	return p.among(choice{least: rail, kind: rail}, preferred)
 }
@@ -250,7 +252,8 @@ func (p *paths) among(c choice, preferred uint64) choice {
 	return c
 }
 
-// towards narrows a choice of rails to a place. If no rail leads there, the choice stays, and the peer pins the bytes again.
+// towards narrows a choice of rails to those that lead to the ports in at. If none does, it leaves the choice unchanged, and the peer pins
+// the bytes on another port too.
 func (p *paths) towards(c choice, preferred uint64, at place) choice {
 	if at.ports == 0 {
 		return c
@@ -268,12 +271,12 @@ func (p *paths) towards(c choice, preferred uint64, at place) choice {
 	return c
 }
 
-// has reports whether a path is chosen. Paths of an earlier kind are, since they have a lane only if they are up again.
+// has reports whether the choice includes path x. It includes paths of a better kind, which have a lane only if they have recovered.
 func (c choice) has(x *path) bool {
 	return c.least <= x.kind && x.kind <= c.kind && (x.kind != rail || x.joins(c.rails, c.ports) && (c.spare || !x.spare))
 }
 
-// railFailure returns why no rail works, or nil if one may.
+// railFailure returns the reason why no rail works, or nil if one may still work.
 func (p *paths) railFailure() error {
 	if p.unfit != nil || !p.asked || p.railsUp() != 0 {
 		return p.unfit
@@ -297,7 +300,7 @@ func joinInLine(list []error) (all error) {
 	return all
 }
 
-// lost returns an error if the peer is gone from every path of a socket.
+// lost returns an error if no path has a lane, and every socket path has reported the peer gone.
 func (p *paths) lost(peer string) (err error) {
 	for _, x := range p.all {
 		if x.lanes > 0 || x.kind != rail && !errors.Is(x.err, device.ErrLost) {

@@ -11,20 +11,21 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// peerImports are a Remote's mappings of the target's GPU memory. To map or unmap may synchronise the GPU, so each allocation is
-// mapped once, whatever keys name it, and stays mapped when they are revoked or the lane ends. It is unmapped when the target frees it
-// or ends, and when the Remote is closed. A mapping gives no right to read: every read is validated by its key.
+// peerImports holds a Remote's mappings of the target's GPU memory. Mapping or unmapping may synchronise the GPU, so each allocation is
+// mapped only once, however many keys refer to it. It stays mapped when those keys are revoked or the lane ends. It is unmapped when the
+// target frees it or exits, or when the Remote is closed. A mapping gives no right to read: every read is validated by its key.
 type peerImports struct {
 	mu   sync.Mutex
 	byID map[importKey]*peerMapping
 }
 
+// importKey identifies one allocation of the target as mapped on one local GPU.
 type importKey struct {
 	id    uint64 // gpu.Export.ID
 	local *gpu.Device
 }
 
-// peerMapping is unmapped by its last user.
+// peerMapping is a reference-counted mapping of a peer's GPU memory. Its last user unmaps it.
 type peerMapping struct {
 	*gpu.Memory
 	users atomic.Int32
@@ -44,8 +45,8 @@ func (m *peerMapping) release() {
 	}
 }
 
-// acquire returns the mapping of a shared region's allocation, which the caller releases. It may take the lifeline out of m. It is called
-// by a lane of p.
+// acquire returns the mapping of a shared region's allocation, which the caller must release. If it creates the mapping, it takes over
+// m.lifeline, a descriptor that reaches end of file when the target frees the allocation. Only a lane of p may call it.
 func (x *peerImports) acquire(p *pool, local *gpu.Device, about *description, m *peerMessage) (*peerMapping, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -19,14 +19,14 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// errNoPeerAccess is the outcome of a slice that the peer lane gives back. Another lane then moves it, or reports why it is refused.
+// errNoPeerAccess is the outcome of a slice that the peer lane cannot move. Another lane then moves it, or reports why it is refused.
 var errNoPeerAccess = errors.New("no peer access")
 
-// peerLane copies between the GPUs of two processes on one host, over NVLink or PCIe. It reads shared regions in place. Other
-// memory goes through an outbox of the side that has the data, and the side that wants it copies from there. So a process writes
-// only its own memory, and maps only memory that outlives its owner.
+// peerLane copies between the GPUs of two processes on one host, over NVLink or PCIe. It reads shared regions in place. For other memory,
+// the side that has the data copies it into its outbox, and the other side copies it from there. A process therefore writes only its own
+// memory, and maps only memory that stays valid after its owner's death.
 //
-// Its goroutine performs one slice at a time, and waits for the GPU under the guard of the slice's queue.
+// The lane's goroutine performs one slice at a time, and holds the guard of the slice's queue while it waits for the GPU.
 type peerLane struct {
 	*lane
 	*peerConnection
@@ -84,7 +84,8 @@ func (l *peerLane) free() {
 	l.outboxes.free()
 }
 
-// readAnswers also ends an idle lane when the target hangs up, so that its regions do not keep the target's memory allocated.
+// readAnswers passes the target's answers to the lane. It also ends an idle lane when the target hangs up, so that the lane's mappings do
+// not keep the target's memory allocated.
 func (l *peerLane) readAnswers() {
 	defer bug.Caught()
 	for {
@@ -146,13 +147,14 @@ func (l *peerLane) fence(lane uint64) error {
 	return err
 }
 
-// peerTask is the slice that a peer lane performs. Its functions return the errors of the lane, and leave that of the slice here.
+// peerTask is the slice that a peer lane is performing. Functions that take a peerTask return only errors that break the lane, and store
+// the slice's own error in outcome.
 type peerTask struct {
 	*slice
 	queue   *queue
 	epoch   uint64
-	list    *sliceList // that holds the slice
-	remote  [16]byte   // the GPU of its first region
+	list    *sliceList // the lane's list that holds the slice
+	remote  [16]byte   // the UUID of the GPU of its first region
 	outcome error
 }
 
@@ -189,7 +191,7 @@ func (l *peerLane) perform(t *peerTask) error {
 	return l.moveStaged(t)
 }
 
-// describe returns a region of the target, or nil if the key is not valid.
+// describe returns the description of a target's region, and asks the target if it is not cached. It returns nil if the key is not valid.
 func (l *peerLane) describe(key device.Key, local *gpu.Device) (*peerRegion, error) {
 	if r := l.regions.find(key, local); r != nil {
 		return r, nil
@@ -219,11 +221,11 @@ func (l *peerLane) describe(key device.Key, local *gpu.Device) (*peerRegion, err
 	return r, nil
 }
 
-// bar sends the slices between two GPUs through RDMA adapters or host memory until a time.
+// bar disables peer copies between two GPUs until the given time. Their slices then use RDMA adapters or host memory.
 func (l *peerLane) bar(pair gpuPair, until time.Duration, why error) {
 	if _, again := l.regions.barred[pair]; !again {
 		level := slog.LevelInfo
-		if until != math.MaxInt64 { // neither the hardware nor a setting forbids it
+		if until != math.MaxInt64 { // an unexpected failure, and not a limit of the hardware or a setting
 			if level = slog.LevelWarn; gpu.ByUUID(pair.remote) == nil {
 				why = fmt.Errorf("CUDA_VISIBLE_DEVICES hides the peer's GPU; show each process all GPUs of the host: %w", why)
 			}
@@ -234,21 +236,21 @@ func (l *peerLane) bar(pair gpuPair, until time.Duration, why error) {
 	l.regions.barred[pair] = until
 }
 
-// giveBack ends a task for which peer access has failed.
+// giveBack ends a task whose peer access has failed, so that another lane repeats it, and bars its GPUs for peerBackoff.
 func (l *peerLane) giveBack(t *peerTask, why error) {
 	l.bar(gpuPair{t.gpu, t.remote}, now()+peerBackoff, why)
 	t.outcome, t.barred = errNoPeerAccess, true
 }
 
-// revoked reports whether the target has hung up, which it does before a key that it has exported counts as revoked.
-// An answer that is on its way looks the same, so only the lane's own goroutine can be sure.
+// revoked reports whether the target has hung up, which it does before Revoke returns for a key that it has exported. An unread answer also
+// makes the socket readable, so the result is exact only on the lane's own goroutine.
 func (l *peerLane) revoked() bool {
 	l.probing.Lock()
 	defer l.probing.Unlock()
 	return l.raw.Control(l.probe) != nil || l.hungUp
 }
 
-// readInPlace needs nothing of the target's process.
+// readInPlace copies directly from the mapped regions, without involving the target's process.
 func (l *peerLane) readInPlace(t *peerTask) error {
 	if l.revoked() {
 		return errRevoked
@@ -262,7 +264,7 @@ func (l *peerLane) readInPlace(t *peerTask) error {
 		r := &t.work.requests[request]
 		if from := l.regions.find(r.Key, t.gpu); from != nil {
 			l.copier.Copy(t.gpu, local, from.bytes[r.Offset+uint64(offset):][:len(local)])
-		} else { // a later key of the slice has taken its slot
+		} else { // a later key of this slice has replaced it in the cache
 			t.outcome = errNoPeerAccess
 		}
 	})
@@ -281,8 +283,8 @@ func (l *peerLane) readInPlace(t *peerTask) error {
 	return nil
 }
 
-// usesRailsWithinHost reports whether slices between two GPUs of this host that lack peer access go to the rails. With
-// GPUDirect RDMA the adapters are faster than copies through host memory.
+// usesRailsWithinHost reports whether slices between two GPUs of this host that lack peer access should use the rails. With GPUDirect RDMA,
+// the adapters are faster than copies through host memory.
 func (p *pool) usesRailsWithinHost() bool {
 	if p.set == nil || len(p.remote.route.Network) == 0 || p.inUse() != sameHost {
 		return false

@@ -11,9 +11,10 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// A connection whose hello has flagPeer is a Unix socket over which two processes arrange copies between their GPUs. The initiator
-// sends one request at a time. Messages are framed as in control.go. Their first byte is the number of descriptors that follow them, and
-// their second is the kind of a request or the peerStatus of an answer.
+// A connection whose hello has flagPeer is a Unix socket over which two processes arrange copies between their GPUs. The initiator sends
+// one request at a time. Messages are framed as in control.go. A message's first byte is the number of descriptors that follow it, and the
+// second is the kind of a request or the peerStatus of an answer. For each kind, the table lists the fields of the request, and then those
+// of the answer:
 //
 //	describe  a key, whether legacy IPC is allowed  a description; with the descriptor and the lifeline of a shared region
 //	stage     a half, entries                       the target's outbox, into which it has copied them
@@ -30,14 +31,16 @@ const (
 	peerPull
 	peerFence
 
-	outboxBytes = 8 << 20 // of a half
-	// maxPeerSliceBytes bounds how long Drain waits for a copy.
+	outboxBytes = 8 << 20 // the size of one half of an outbox
+	// maxPeerSliceBytes limits a slice of the peer lane, and so how long Drain waits for a copy.
 	maxPeerSliceBytes = 64 << 20
-	// maxPeerParts lets a slice of small blocks have several rounds, which overlap.
+	// maxPeerParts limits the parts of such a slice. It exceeds maxEntries, so that a slice of small blocks has several rounds, which
+	// overlap.
 	maxPeerParts = 16 * maxEntries
 )
 
-// peerStatus is the outcome of a request. After any but the first two, the slice takes the ordinary path, which reports its error.
+// peerStatus is the outcome of a request. After peerRefused or peerFailed, the slice is repeated on an ordinary lane, which reports any
+// error.
 type peerStatus uint8
 
 const (
@@ -52,21 +55,22 @@ type placement uint8
 
 const (
 	inHostMemory placement = iota
-	staged                 // through an outbox
+	staged                 // it is copied through an outbox
 	shared                 // it is cuMemCreate memory, which a peer imports
 	legacy                 // a peer opens it with cuIpcOpenMemHandle
 )
 
+// description is the target's answer to peerDescribe: where a region is, and how the initiator can reach it.
 type description struct {
 	placement placement
 	access    device.Access
 	size      uint64
 	uuid      [16]byte
 
-	// Of shared and legacy regions: where they lie in their allocation.
+	// For shared and legacy regions, the offset in their allocation, and the allocation's size.
 	offset, total uint64
-	id            uint64        // of a shared one: gpu.Export.ID
-	handle        gpu.IPCHandle // of a legacy one
+	id            uint64        // gpu.Export.ID, for a shared region
+	handle        gpu.IPCHandle // for a legacy region
 }
 
 func (x *description) append(e *codec.Encoder) {
@@ -101,7 +105,7 @@ func appendPeerEntries(e *codec.Encoder, entries []entry) {
 	}
 }
 
-// parsePeerEntries appends the rest of a message to entries. Together they fit in half an outbox.
+// parsePeerEntries parses the rest of a message and appends it to entries. It rejects entries whose total exceeds half an outbox.
 func parsePeerEntries(d *codec.Decoder, entries []entry) (_ []entry, bytes uint64, err error) {
 	for len(d.Rest) > 0 || len(entries) == 0 {
 		e := entry{key: device.Key{ID: d.U64(), Secret: d.U64()}, offset: d.U64(), extent: d.U64(), length: d.U32()}
@@ -144,7 +148,7 @@ func (c *peerControl) send(fds ...int) error {
 	return err
 }
 
-// peerMessage is valid until the next one arrives. Its receiver calls close.
+// peerMessage is a received message with its descriptors. Its bytes are valid until the next message is read. The receiver must call close.
 type peerMessage struct {
 	codec.Decoder
 	first        uint8

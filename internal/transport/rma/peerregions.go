@@ -24,31 +24,34 @@ func legacyIPC() bool {
 type peerRegions struct {
 	mu     sync.Mutex // held to change known, and by other goroutines to read it
 	known  map[regionOnGPU]*peerRegion
-	barred map[gpuPair]time.Duration // until then
+	barred map[gpuPair]time.Duration // the time until which each pair must not use peer copies
 }
 
+// regionOnGPU identifies a slot of the target's table (Key.ID) as seen from one local GPU.
 type regionOnGPU struct {
 	slot  uint64
 	local *gpu.Device
 }
 
+// gpuPair is a local GPU and the UUID of one of the target's.
 type gpuPair struct {
 	local  *gpu.Device
 	remote [16]byte
 }
 
+// peerRegion is a peer lane's cached description of a target's region. It implements gpu.View.
 type peerRegion struct {
 	description
 	lane   *peerLane
 	secret uint64
 
-	// If it is read in place:
+	// Set only if the region is read in place:
 	mapping *peerMapping
 	bytes   []byte
-	proven  atomic.Bool // the lane has read it
+	proven  atomic.Bool // the lane has read from the mapping successfully
 }
 
-// find returns nil if the key must be described.
+// find returns the cached region of a key, or nil if the target must be asked to describe it.
 func (x *peerRegions) find(k device.Key, local *gpu.Device) *peerRegion {
 	if r := x.known[regionOnGPU{k.ID, local}]; r != nil && r.secret == k.Secret {
 		return r
@@ -56,7 +59,7 @@ func (x *peerRegions) find(k device.Key, local *gpu.Device) *peerRegion {
 	return nil
 }
 
-// add keeps a description in place of that of the slot's earlier key.
+// add caches a description, which replaces that of an earlier key with the same slot.
 func (x *peerRegions) add(l *peerLane, k device.Key, local *gpu.Device, about description) *peerRegion {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -66,7 +69,7 @@ func (x *peerRegions) add(l *peerLane, k device.Key, local *gpu.Device, about de
 	r := x.known[regionOnGPU{k.ID, local}]
 	if r != nil && r.mapping != nil {
 		r.mapping.release()
-		r = nil // it may still be held as a View
+		r = nil // do not reuse it, because a caller of ViewGPU may still hold it
 	}
 	if r == nil {
 		r = new(peerRegion)
@@ -76,7 +79,7 @@ func (x *peerRegions) add(l *peerLane, k device.Key, local *gpu.Device, about de
 	return r
 }
 
-// open maps a region that can be read in place. m has described it. After an error the region is staged.
+// open maps the region if it can be read in place. m is the message that described it. After an error the region is staged instead.
 func (r *peerRegion) open(local *gpu.Device, m *peerMessage) (err error) {
 	switch remote := r.lane.remote; r.placement {
 	case shared:
@@ -109,8 +112,8 @@ func (x *peerRegions) free() {
 	}
 }
 
-// ViewGPU returns the source of a read as local sees it, so that the caller can queue the copy together with other work. The View is
-// nil unless an earlier read of a queue has mapped that memory. Any goroutine may call it.
+// ViewGPU returns the source of a read as mapped on the GPU local, so that the caller can enqueue the copy itself, together with other
+// work. The View is nil unless an earlier read through a queue has mapped that memory. Any goroutine may call it.
 func (r *Remote) ViewGPU(local *gpu.Device, read *device.Request) ([]byte, gpu.View) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

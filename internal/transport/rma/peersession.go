@@ -36,7 +36,7 @@ func (x *peerSession) fence() {
 	x.hangUp()
 }
 
-// hangUp ends the connection. The initiator can see that when it returns, even if a forked child holds the socket.
+// hangUp shuts the connection down. The initiator can observe that as soon as hangUp returns, even if a forked child holds the socket.
 func (x *peerSession) hangUp() {
 	_ = x.control.socket.CloseWrite()
 	abort(x.control.socket)
@@ -117,7 +117,7 @@ func (x *peerSession) export(key device.Key, allowLegacy bool) (about descriptio
 	}
 	if m, offset := gpu.Owner(b); m != nil {
 		if e, err := m.Export(); err == nil {
-			files = [2]int{duplicate(e.FD), duplicate(e.Lifeline)} // m may be closed once the key is revoked
+			files = [2]int{duplicate(e.FD), duplicate(e.Lifeline)} // duplicate them, because m may be closed once the key is revoked
 			if !slices.Contains(files[:], noFile) {
 				about.placement, about.id, about.offset, about.total = shared, e.ID, uint64(offset), uint64(len(m.Bytes))
 			}
@@ -133,7 +133,7 @@ func (x *peerSession) export(key device.Key, allowLegacy bool) (about descriptio
 	return about, files, nil
 }
 
-// move copies entries into an outbox of this end for a read, or out of one of the initiator for a write.
+// move serves one round. For a read, it copies the entries into an outbox of this end. For a write, it copies them out of the initiator's.
 func (x *peerSession) move(op device.Op, m *peerMessage) error {
 	half, id := m.U8(), uint8(0)
 	if half > 1 {
@@ -196,15 +196,16 @@ func (x *peerSession) copyEntries(op device.Op, id, half uint8, fd int) (_ uint8
 	return id, peerOK, nil
 }
 
-// exports lists the sessions whose initiators read a region in place. Revoking its key ends them, as it ends an RDMA connection:
-// an initiator validates a read by finding its connection still open, and asks for its keys again when it does not.
+// exports lists, for each key, the sessions whose initiators read that region in place. Revoking the key ends those sessions, as it ends an
+// RDMA connection. An initiator validates each read by checking that its connection is still open. If it is not, the initiator reconnects
+// and asks about its keys again.
 type exports struct {
 	any      atomic.Bool
 	mu       sync.Mutex
 	sessions map[device.Key][]*peerSession
 }
 
-// add is called under the table's lock, so the key's revocation comes later.
+// add records that session x has exported k. The caller holds the table's lock, so a revocation cannot miss the entry.
 func (e *exports) add(k device.Key, x *peerSession) {
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -16,7 +16,8 @@ type round struct {
 	entries []entry
 }
 
-// next takes the round after previous from the front of rest, and reports whether there is one to perform. If so, the caller has the guard.
+// next makes r the round after previous, taken from the front of rest, and reports whether there is one to perform. If so, the caller then
+// holds the queue's guard.
 func (r *round) next(t *peerTask, rest *slice, previous *round) bool {
 	if rest.bytes == 0 || !t.enter() {
 		return false
@@ -84,7 +85,7 @@ func (l *peerLane) pulled(t *peerTask, id uint8, r *round) error {
 // fetch performs a read.
 func (l *peerLane) fetch(t *peerTask) error {
 	rest, ready, next := t.slice.clone(), &l.rounds[0], &l.rounds[1]
-	var staged []byte // holds ready
+	var staged []byte // the half of the target's outbox that holds the round ready
 	for ; ; ready, next = next, ready {
 		more := next.next(t, &rest, ready)
 		if more {

@@ -13,19 +13,19 @@ import (
 
 // pipe is a byte stream whose data calls never block, so that they can run under a lock. Each direction is for one goroutine at a time.
 type pipe interface {
-	// trySend takes a prefix of v and returns its size: 0 if the caller must wait.
+	// trySend sends a prefix of v and returns its size, or 0 if the caller must wait.
 	trySend(v [][]byte) (int, error)
-	// tryRecv fills a prefix of v and returns its size: 0 if the caller must wait.
+	// tryRecv fills a prefix of v and returns its size, or 0 if the caller must wait.
 	tryRecv(v [][]byte) (int, error)
 	// waitSend blocks until trySend may take more.
 	waitSend() error
-	// flush blocks until what trySend took is on its way.
+	// flush blocks until the bytes that trySend has accepted are written to the connection.
 	flush() error
-	// waitRecv blocks until tryRecv may return more, and not at all if it would now. It may first poll for as long as spin.
+	// waitRecv blocks until tryRecv may return more, and returns at once if it already can. It may busy-poll for up to spin first.
 	waitRecv(spin time.Duration) error
 	// close ends all waits, and discards unsent bytes. It may be called from any goroutine, more than once.
 	close()
-	// free releases the pipe's memory, after close and the last other call.
+	// free releases the pipe's memory. It is called after close, once all other calls have returned.
 	free()
 }
 
@@ -39,7 +39,7 @@ func transmitted() {
 
 var transmissions atomic.Uint64
 
-// newPipe returns the pipe for a connection that carries its own payloads.
+// newPipe returns a pipe that sends its bytes through c itself, unlike a ringPipe.
 func newPipe(c net.Conn) (pipe, error) {
 	s, ok := c.(syscall.Conn)
 	if !ok {
@@ -101,7 +101,8 @@ func (p *socketPipe) waitRecv(spin time.Duration) error {
 	return p.raw.Read(p.readable)
 }
 
-// pollReadable must look at the socket even without a spin, because Go's poller reports only later edges.
+// pollReadable polls the socket for up to p.spin. It checks at least once, because Go's poller is edge-triggered and reports only later
+// data.
 func (p *socketPipe) pollReadable(fd uintptr) bool {
 	until := host.Nanotime() + int64(p.spin)
 	for p.spin = 0; !isReadable(fd); host.SchedYield() {
@@ -112,7 +113,8 @@ func (p *socketPipe) pollReadable(fd uintptr) bool {
 	return true
 }
 
-// bufferedPipe adapts a connection that has only blocking calls, such as TLS. Those calls touch only its own buffers.
+// bufferedPipe adapts a connection that has only blocking calls, such as TLS. Those calls access only the pipe's own buffers, never user
+// memory.
 type bufferedPipe struct {
 	conn    net.Conn
 	out     []byte

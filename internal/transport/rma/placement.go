@@ -6,24 +6,27 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// place is the ports of the target through which some bytes should go, so that it pins them once. The zero value allows any.
+// place names the target's ports through which some bytes should go, so that the target pins them only once. The zero value allows any
+// port.
 type place struct {
 	ports  uint64
-	firm   bool         // those ports matter more than the local ones that suit the local memory
-	only   bool         // it is one port, and later bytes have others
-	layout rails.Layout // of the region, if the target has told it
+	firm   bool         // use these ports even if that requires local ports that are far from the local memory
+	only   bool         // ports is a single port, and the following bytes may have other ports
+	layout rails.Layout // the region's layout, if the target has sent it
 }
 
-// placements is what an initiator knows of where the target has pinned its regions. It is guarded by Remote.mu.
+// placements is what an initiator knows about where the target has pinned its regions. It is guarded by Remote.mu.
 //
-// A target tells the layout of a region when a lane asks for it on another port. Until then, the ports that had any of its regions
-// are the best guess. A transient region has no layout: it is pinned where it is first read, so the rest of it must follow there.
+// The target sends a region's layout when a lane asks for a grant on the wrong port. Until then, the best guess is the ports on which it
+// had pinned any region. A transient region has no layout. It is pinned on the port where it is first read, so the rest of it must use that
+// port too.
 type placements struct {
-	layouts    map[uint64]keyLayout // by a key's ID, so it is no larger than the target's table
+	layouts    map[uint64]keyLayout // indexed by Key.ID, so it is no larger than the target's table
 	likely     uint64
-	transients bool // the target marks its keys; in those of 0.2.0 the mark is a random bit
+	transients bool // the target marks its transient keys; in release 0.2.0 that bit is random
 }
 
+// keyLayout is the layout of the region with a given key.
 type keyLayout struct {
 	key device.Key
 	rails.Layout
@@ -45,7 +48,7 @@ func (m *placements) learn(k keyLayout) {
 
 func (m *placements) transient(k device.Key) bool { return m.transients && region.Transient(k) }
 
-// at returns the place of the first byte of a work from a position on, and for how many bytes of its request that holds at most.
+// at returns the place of the first byte of w at or after from, and the number of bytes of that request to which the place applies.
 func (m *placements) at(w *work, from position) (_ place, bytes int) {
 	from = w.skipEmpty(from)
 	r := &w.requests[from.request]
@@ -63,8 +66,8 @@ func (m *placements) at(w *work, from position) (_ place, bytes int) {
 	return place{ports: m.likely}, bytes
 }
 
-// span returns how many bytes from a position on can be one slice, up to limit, and their layout. It begins no further transient region
-// that it cannot take whole, so that another port can take that.
+// span returns how many bytes of w, starting at from and at most limit, can form one slice, and their layout. The slice does not extend
+// into a further transient region unless all of it fits, so that another port can take that region.
 func (m *placements) span(w *work, from position, limit int) (bytes int, _ rails.Layout) {
 	from = w.skipEmpty(from)
 	key := w.requests[from.request].Key

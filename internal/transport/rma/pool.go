@@ -17,9 +17,10 @@ import (
 
 const (
 	watchEvery = 50 * time.Millisecond
-	// failoverAfter is how long a lane may stand still while another path works.
+	// failoverAfter is how long a lane may make no progress before it is abandoned, if another path works.
 	failoverAfter = 400 * time.Millisecond
-	// reconnectAfter is the same without another path. The peer may be stopped, but a firewall may also have dropped the connection.
+	// reconnectAfter is that limit if no other path works. The peer may only be stopped, but a firewall may also have dropped the
+	// connection.
 	reconnectAfter = 10 * time.Second
 
 	// maxRefusals is how often in a row a rail may break because of a revoked key before that counts as its own failure.
@@ -30,18 +31,18 @@ const (
 
 var errStalled = errors.New("no progress")
 
-// pool keeps the lanes of a Remote: it opens them on demand, notices those that stall, and retries failed paths while there is work.
-// An idle pool has no timer but that which closes its lanes on rails. It is guarded by Remote.mu.
+// pool manages the lanes of a Remote: it opens them on demand, detects those that stall, and retries failed paths while there is work. An
+// idle pool runs only the timer that closes unused lanes on rails. It is guarded by Remote.mu.
 type pool struct {
 	remote *Remote
 	paths
-	lanes     []*lane // that are alive
-	peer      *path   // between the GPUs of one host; nil until local memory is on one
+	lanes     []*lane // the live lanes
+	peer      *path   // the path for GPU peer copies; nil until a request has local memory on a GPU
 	pending   int     // the bytes of the work that is not complete
-	opened    uint64  // counts lanes
-	wanted    uint64  // the rails that any work has preferred
-	warned    bool    // of the fallback to TCP, since a rail last carried data
-	warnedFar bool    // of a rail that its memory does not prefer
+	opened    uint64  // the number of lanes opened so far
+	wanted    uint64  // a mask of the rails that any work has preferred
+	warned    bool    // the fallback to TCP was logged; reset when a rail carries data
+	warnedFar bool    // the use of a rail far from its memory was logged
 
 	refusedUntil time.Duration // the peer's budget counts as full until then
 
@@ -50,7 +51,7 @@ type pool struct {
 	watching  bool
 	lastTick  time.Duration
 
-	ctx        context.Context // ends with close
+	ctx        context.Context // cancelled by close
 	cancel     context.CancelFunc
 	goroutines sync.WaitGroup
 }
@@ -74,8 +75,8 @@ func (p *pool) close() {
 	}
 }
 
-// best returns the chosen lane with room that would complete another slice first, or nil. Bytes that only one port can take queue beyond
-// the window of its lane, since they would otherwise keep the bytes behind them from the other ports.
+// best returns the lane in c that has room and would complete another slice first, or nil. Bytes that must use one particular port may
+// exceed their lane's window, because they would otherwise block the bytes behind them from reaching the other ports.
 func (p *pool) best(c choice) (best *lane) {
 	for _, l := range p.lanes {
 		room := l.held < l.pacer.window() || c.only && l.held < maxWindow
@@ -86,7 +87,7 @@ func (p *pool) best(c choice) (best *lane) {
 	return best
 }
 
-// usesPeer reports whether slices of GPU memory go to the peer lane, and dials that if there is none.
+// usesPeer reports whether slices of GPU memory should go to the peer lane. It dials that lane if there is none.
 func (p *pool) usesPeer() bool {
 	if p.inUse() != sameHost {
 		return false
@@ -110,7 +111,7 @@ func (p *pool) peerLane() *lane {
 	return nil
 }
 
-// idle returns a chosen lane that holds nothing and whose calls never block, or nil.
+// idle returns a lane in c that holds no slices and whose calls never block, or nil.
 func (p *pool) idle(c choice) *lane {
 	for _, l := range p.lanes {
 		if l.held == 0 && l.transport != "tls" && c.has(l.path) {
@@ -120,7 +121,7 @@ func (p *pool) idle(c choice) *lane {
 	return nil
 }
 
-// grow opens one more lane on each path that may have one, if they are needed. While rails are in use, laneFor opens theirs.
+// grow dials one more lane on each path that may have one, if needed is set. While rails are in use, laneFor dials their lanes instead.
 func (p *pool) grow(needed bool) {
 	if !needed || p.ctx.Err() != nil {
 		return
@@ -137,13 +138,13 @@ func (p *pool) grow(needed bool) {
 			p.startDial(x)
 		}
 	}
-	if c.kind == rail && !p.remote.hasWork() && len(p.lanes) == 0 { // for a fence
+	if c.kind == rail && !p.remote.hasWork() && len(p.lanes) == 0 { // a fence needs a lane to be sent on
 		p.dialRails(c, 1)
 	}
 	p.watch()
 }
 
-// measure passes a completed slice to the ramp of its path, and retires the lanes that the ramp has given up.
+// measure passes a completed slice to the ramp of its path. If the ramp lowers the number of lanes, it marks the extra ones as surplus.
 func (p *pool) measure(x *path, s *slice, t time.Duration) {
 	before := x.ramp.lanes
 	x.ramp.observe(s.bytes, s.since, t, x.lanes == before && p.remote.hasWork())
@@ -192,7 +193,7 @@ func (p *pool) remove(l *lane, why error) {
 		p.remote.failHeld(l, p.forcedError(why))
 		return
 	}
-	if l.pacer.lastDone > 0 || l.path == p.peer && l.steps.Load() > 0 { // it has worked, so this is a first failure
+	if l.pacer.lastDone > 0 || l.path == p.peer && l.steps.Load() > 0 { // the lane had worked, so count this as the path's first failure
 		l.path.failures = 0
 	}
 	if l.path.kind == rail && p.set.Forced() && why != errStalled && !errors.As(why, new(controlError)) {
@@ -201,7 +202,7 @@ func (p *pool) remove(l *lane, why error) {
 	p.failed(l.path, why)
 	r := p.remote
 	r.options.Log.Info("transfer connection lost", "peer", r.route.Peer, "path", l.path.Name, "error", why)
-	if l.path.kind == rail && why != errStalled { // its other lanes would each wait for the adapter's timeout
+	if l.path.kind == rail && why != errStalled { // kill the rail's other lanes now, or each would wait for the adapter's timeout
 		for _, other := range slices.Clone(p.lanes) {
 			if other.path == l.path {
 				r.kill(other, errDrained)
@@ -210,8 +211,9 @@ func (p *pool) remove(l *lane, why error) {
 	}
 }
 
-// blameSlice handles the failure of a request while RDMA is forced. Only a test read may then take the rail out of use, since TCP would
-// otherwise hide a rail that passes those and fails all else.
+// blameSlice charges the failure of a lane to its oldest slice, and fails that slice's work after maxBreaks. It is used when RDMA is
+// forced. Only a failed test read may then mark the rail as down, because the fallback to TCP would otherwise hide a rail that passes test
+// reads and fails all other requests.
 func (p *pool) blameSlice(l *lane, why error) {
 	s := cmp.Or(l.sent.head, l.unsent.head)
 	if s == nil || s.work == nil {
@@ -240,7 +242,7 @@ func (p *pool) retryStarved(t time.Duration) {
 	}
 }
 
-// watch starts the timer.
+// watch starts the timer that calls tick, unless it is running.
 func (p *pool) watch() {
 	switch {
 	case p.watching:
@@ -259,14 +261,14 @@ func (p *pool) tick() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	t := now()
-	late := t-p.lastTick > 3*watchEvery // this process did not run, which says nothing about the paths
+	late := t-p.lastTick > 3*watchEvery // this process was paused, so a lack of progress is not the paths' fault
 	p.watching = false
 	for _, l := range p.lanes {
 		if steps := l.steps.Load(); steps != l.lastSteps || late {
 			l.lastSteps, l.lastProgress = steps, t
 		}
 		if l.held > 0 {
-			signal(l.replies) // its caller may neither poll nor arm
+			signal(l.replies) // an inline slice's caller might call neither Poll nor Arm
 			p.watch()
 		}
 	}
@@ -283,7 +285,7 @@ func (p *pool) tick() {
 				r.onStall()
 			}
 		}
-		if x.kind == rail && x.err != nil && (x.blamed || x.down()) { // other paths may take all work, so that grow is not called
+		if x.kind == rail && x.err != nil && (x.blamed || x.down()) { // retry here, because grow does nothing while other paths take all the work
 			p.startDial(x)
 		}
 	}
@@ -294,11 +296,11 @@ func (l *lane) stalledFor(t, limit time.Duration) bool {
 	return l.held > 0 && t-l.lastProgress > limit+4*l.pacer.rtt
 }
 
-// stalled reports whether a path's work should be taken away.
+// stalled reports whether a path has made no progress for so long that its lanes should be abandoned.
 func (p *pool) stalled(x *path, t time.Duration) bool {
 	limit, c := reconnectAfter, p.choose(anyRail)
 	for _, other := range p.all {
-		if other == x || !c.has(other) || x.kind == rail { // the adapter notices a rail that is cut
+		if other == x || !c.has(other) || x.kind == rail { // rails get no early failover, because the adapter detects a broken link
 			continue
 		}
 		suspect := func(l *lane) bool { return l.path == other && l.stalledFor(t, failoverAfter/2) }
@@ -307,13 +309,13 @@ func (p *pool) stalled(x *path, t time.Duration) bool {
 		}
 	}
 	if slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.stalledFor(t, failoverAfter/2) }) && len(p.remote.route.Network) > 1 {
-		p.grow(true) // small transfers may have used only one path so far
+		p.grow(true) // open the other paths, which small transfers may not have needed so far
 	}
 	return x.kind != sameHost && slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.path == x && l.stalledFor(t, limit) })
 }
 
-// Reconnect tells the Remote that the network has returned after an outage. It replaces the connections that stand still, since TCP
-// may wait many seconds for its next retransmission, and lets failed paths be dialled again at once.
+// Reconnect tells the Remote that the network has returned after an outage. It replaces the stalled connections, since TCP may wait many
+// seconds for its next retransmission, and lets failed paths be dialled again at once.
 func (r *Remote) Reconnect() {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -18,7 +18,7 @@ import (
 //	entry    0 key (16)  16 offset (8)  24 extent (8)  32 address in the initiator, for a pull (8)  40 length (4)
 //	reply    0 checksum of the rest (4)  4 status  5 zero  6 index of the refused entry (2)
 //
-// A payload follows a write request, and the reply to a read if that is statusOK. It is the entries' bytes and their checksum (4).
+// A payload follows each write request, and each statusOK reply to a read. It consists of the entries' bytes and their checksum (4).
 const (
 	requestBytes = 16
 	entryBytes   = 44
@@ -28,31 +28,33 @@ const (
 	maxEntries    = cma.MaxRanges
 	maxSliceBytes = 1 << 20
 
-	// maxLongPullBytes limits a pull of one entry into a mappable region, which needs no staging buffer. Each reply wakes both
-	// processes, and at the speed of a plain copy that costs a fifth of the time of a slice of maxSliceBytes.
+	// maxLongPullBytes limits a long pull: a pull of a single entry into a mappable region, which needs no staging buffer. It exceeds
+	// maxSliceBytes because each reply wakes both processes, which takes a fifth of the time needed to copy maxSliceBytes.
 	maxLongPullBytes = 8 << 20
 )
 
 var le = binary.LittleEndian
 
+// kind is the type of a request.
 type kind uint8
 
 const (
 	kindRead  kind = 1
 	kindWrite kind = 2
 	kindPull  kind = 3 // a write whose bytes the target reads from the initiator's memory
-	kindFence kind = 4 // nothing may land from the named lane any more
+	kindFence kind = 4 // the target must accept no further writes from the named lane
 )
 
 // entry is one contiguous part of a slice.
 type entry struct {
 	key    device.Key
 	offset uint64
-	extent uint64 // to the end of the request that it was cut from, so that a request that does not fit is refused whole
+	extent uint64 // the bytes from offset to the end of the original request, so that one out of range is refused whole
 	source uint64
 	length uint32
 }
 
+// request is the decoded header of a request.
 type request struct {
 	kind    kind
 	entries int
@@ -78,7 +80,7 @@ func appendRequest(b []byte, k kind, lane uint64, entries []entry) []byte {
 	return b
 }
 
-// requestSize returns the size of the request that starts with b, which has requestBytes.
+// requestSize returns the total size of a request from its header b, which has requestBytes bytes.
 func requestSize(b []byte) (int, error) {
 	n := int(le.Uint16(b[6:]))
 	if n > maxEntries {
@@ -113,6 +115,7 @@ func parseRequest(b []byte, entries []entry) (request, []entry, error) {
 	return r, entries, nil
 }
 
+// status is the target's verdict on a request. statusErrors maps it to an error.
 type status uint8
 
 const (

@@ -14,18 +14,19 @@ import (
 // inlineBytes is the largest Post that the caller sends itself and whose reply Poll reads, which saves two thread wake-ups.
 const inlineBytes = 64 << 10
 
-// pullGrace is the least time that Drain gives a same-host target to end a read of this process's memory that it has begun.
+// pullGrace is the minimum time that Drain waits for a same-host target to finish a pull from this process's memory.
 const pullGrace = 100 * time.Millisecond
 
 // queue implements device.Queue.
 type queue struct {
 	remote  *Remote
-	inline  *lane         // whose replies Poll reads; it belongs to the caller
-	gpus    []*gpu.Device // of the Post that is running
+	inline  *lane         // the lane whose replies Poll reads, or nil; only the queue's caller uses this field
+	gpus    []*gpu.Device // scratch space of Post
 	locator gpu.Locator
 	flows   int // see SetFlows
 
-	// guard is held for reading while a lane touches the requests or the local memory of a work. It is taken before Remote.mu.
+	// guard is read-locked while a lane accesses the requests or the local memory of this queue's work. Drain write-locks it. Lock it
+	// before Remote.mu.
 	guard sync.RWMutex
 	epoch uint64 // counts Drains; changed under guard and Remote.mu
 
@@ -35,10 +36,10 @@ type queue struct {
 	wake  func()
 	ready atomic.Bool // done is not empty
 
-	unfenced bool // a completion in done says ErrMayLand
+	unfenced bool // a completion in done wraps ErrMayLand
 }
 
-// enter takes the guard, unless the work of that epoch was drained.
+// enter read-locks the guard until leave. It returns false without the lock if the work of that epoch has been drained.
 func (q *queue) enter(epoch uint64) bool {
 	if q.guard.RLock(); q.epoch != epoch {
 		q.guard.RUnlock()
@@ -49,8 +50,8 @@ func (q *queue) enter(epoch uint64) bool {
 
 func (q *queue) leave() { q.guard.RUnlock() }
 
-// SetFlows says that each later Post is one of n equal flows that this process runs at once, with different peers. The flows may
-// not begin together, and the first would otherwise connect on all RDMA ports.
+// SetFlows declares that each later Post is one of n equal flows that this process runs at once with different peers. The flows may not
+// start together, and without this hint the first would connect on all RDMA ports.
 func (q *queue) SetFlows(n int) { q.flows = n }
 
 // Post implements device.Queue.
@@ -101,7 +102,7 @@ func (q *queue) Arm(wake func()) {
 	}
 }
 
-// fire and complete are called with Remote.mu held.
+// fire calls and clears the wake function, if one is set. The callers of fire and complete hold Remote.mu.
 func (q *queue) fire() {
 	if wake := q.wake; wake != nil {
 		q.wake = nil

@@ -18,19 +18,19 @@ import (
 // maxStaged is how many staging buffers a lane may hold.
 const maxStaged = 8
 
-// railLane is a lane whose slices are chains of work requests on an RDMA connection. It asks the target over a control connection
-// for the address and remote key of each piece that it accesses, and keeps these grants. A grant for a key that has been revoked
-// since makes the adapter break the connection, and the next lane is then told that the key is not valid.
+// railLane is a lane whose slices are chains of work requests on an RDMA connection. Over a control connection, it asks the target for a
+// grant (an address and a remote key) for each piece that it accesses, and caches the grants. If a key has been revoked since its grant,
+// the adapter breaks the connection. The next lane then asks again, and learns that the key is not valid.
 type railLane struct {
 	*lane
 	conn     *railConnection
 	rail     *rails.Rail
-	patience time.Duration // for an answer; 0 if there is no other path for the control connection
+	patience time.Duration // the timeout for an answer; 0 if the control connection has no other path to try
 
 	answers chan []byte
 	reader  sync.WaitGroup
 
-	asked   atomic.Bool // through the Relay; whoever resets it owns answer, and sends it to relayed
+	asked   atomic.Bool // a request is open on the Relay; the goroutine that clears this fills answer and sends it to relayed
 	answer  []byte
 	relayed chan []byte
 
@@ -39,28 +39,28 @@ type railLane struct {
 	bounces bounces
 
 	// Guarded by lane.receiving:
-	polled int // chains that are complete, and whose slices are not finished
+	polled int // completed chains that an inline Poll has left to the lane's goroutine
 	copier gpucopy.Copier
 
-	calling sync.Mutex // held from the beginning of a control message until its answer has been read
+	calling sync.Mutex // held from the start of a control request until its answer has been read
 	timer   *time.Timer
 
 	mu       sync.Mutex // guards what follows
 	posted   []postedChain
-	first    int // index of the oldest in posted
+	first    int // the index of the oldest chain in the ring posted
 	count    int
 	requests int
 	staged   int
 	bounced  int
-	room     chan struct{} // a chain has completed
+	room     chan struct{} // signalled when a chain completes
 }
 
-// postedChain is what a sent slice holds until it completes.
+// postedChain records the resources that a sent slice holds until it completes.
 type postedChain struct {
 	requests int
 	flush    bool
 	bounce   *bounceBuffer
-	empties  bool // it is a write to that buffer
+	empties  bool // it writes to bounce, which the target must then copy to the regions
 	stage    *rails.Buffer
 	copies   [][]byte // the destinations of a read's staged bytes, in order
 }
@@ -100,7 +100,8 @@ func (l *railLane) free() {
 	}
 }
 
-// readAnswers also notices at once when the target's process or session has ended, which the adapter does only by a timeout.
+// readAnswers passes the target's answers to the lane. It also detects at once that the target's process or session has ended, which the
+// adapter would report only after a timeout.
 func (l *railLane) readAnswers() {
 	defer bug.Caught()
 	for {
@@ -117,7 +118,8 @@ func (l *railLane) readAnswers() {
 	}
 }
 
-// call sends the control message that was begun, and waits for the answer. Without patience the pool's check for stalls bounds it.
+// call sends the control message that was begun, and waits for the answer. If l.patience is 0, only the pool's check for stalls limits the
+// wait.
 func (l *railLane) call() (d codec.Decoder, err error) {
 	if err := l.conn.control.write(); err != nil {
 		return d, controlError{err}
@@ -162,7 +164,7 @@ func (l *railLane) send(wait bool) (done bool, err error) {
 	}
 }
 
-// lack is what a slice needs before it can be posted. Getting it blocks, so that is done without the guard of the slice's queue.
+// lack is what a slice still needs before it can be posted. Obtaining it blocks, so that is done without the guard of the slice's queue.
 type lack uint8
 
 const (
@@ -180,7 +182,7 @@ func (l *railLane) obtain(what lack, s *slice) (err error) {
 		defer l.calling.Unlock()
 	}
 	switch what {
-	case lacksFence: // later slices do not pass through the target's process, so they wait for its answer here
+	case lacksFence: // wait for the answer, because later slices bypass the target's process and could overtake the fence
 		e := l.conn.control.begin()
 		e.U8(controlFence)
 		e.U64(s.fence)
@@ -200,7 +202,7 @@ func (l *railLane) obtain(what lack, s *slice) (err error) {
 		l.bounces.prepared = true
 		err = l.askBounce(&l.bounces.buffers[l.bounces.next], l.bounces.action)
 	case lacksStage:
-		if l.chain.stage == nil { // a later part of the slice may have found a spare one
+		if l.chain.stage == nil { // a later part of the slice may have found a spare buffer
 			l.chain.stage, err = l.rail.NewBuffer(s.gpu)
 		}
 	case lacksRoom:
@@ -213,7 +215,8 @@ func (l *railLane) obtain(what lack, s *slice) (err error) {
 	return err
 }
 
-// post starts a slice or ends it, unless it lacks something. own says that the caller is the lane's goroutine.
+// post posts a slice, or finishes it if it is refused or drained, or returns what it lacks. own is set if the caller is the lane's
+// goroutine.
 func (l *railLane) post(s *slice, q *queue, epoch uint64, own bool) (missing lack, _ error) {
 	defer func() { l.bounces.prepared = l.bounces.prepared && missing != lacksNothing }()
 	if !q.enter(epoch) {
@@ -305,7 +308,7 @@ func (l *railLane) receive(wait bool) (done bool, err error) {
 		if err == nil && flush {
 			unflushed, err = l.flush()
 		}
-		if err != nil && calls { // they will be repeated
+		if err != nil && calls { // these chains need the target to complete, so their slices will be repeated
 			return false, err
 		}
 		for i := range chains {
@@ -332,8 +335,8 @@ func (l *railLane) receive(wait bool) (done bool, err error) {
 	return true, nil
 }
 
-// needsTarget reports whether one of the oldest chains has written to a GPU that the target must flush, and whether one needs the
-// target's process at all.
+// needsTarget examines the given number of oldest chains. flush reports whether one has written to a GPU that the target must flush, and
+// calls whether one needs any control request to complete.
 func (l *railLane) needsTarget(chains int) (flush, calls bool) {
 	if chains == 0 {
 		return false, false
@@ -347,7 +350,7 @@ func (l *railLane) needsTarget(chains int) (flush, calls bool) {
 	return flush, calls
 }
 
-// flush has the target make the completed writes visible to its GPUs. outcome is that of those writes.
+// flush asks the target to make the completed writes visible to its GPUs. outcome is the error for those writes, and err is the lane's.
 func (l *railLane) flush() (outcome, err error) {
 	l.calling.Lock()
 	defer l.calling.Unlock()

@@ -9,26 +9,26 @@ import (
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
-// This file decides how many lanes on rails a pool has. Each is a queue pair and a socket at both ends, so a peer gets only as many as
-// its work can fill, as its share of the ports allows, and as the budgets of both processes have room for.
+// This file decides how many RDMA lanes a pool has. Each uses a queue pair and a socket at both ends. The number is therefore limited by
+// the amount of pending work, by the peer's share of the ports, and by the budgets of both processes.
 
 const (
-	// idleAfter is the least time for which a lane on a rail is unused before it is closed. It pins memory at both ends.
+	// idleAfter is how long a lane on a rail must be unused before it is closed. An open lane pins memory at both ends.
 	idleAfter = 2 * time.Minute
-	// yieldAfter is the same for a lane that is not essential, while the budget is tight.
+	// yieldAfter replaces idleAfter for a lane that is not essential, while the budget is tight.
 	yieldAfter = time.Second
 	// refusedFor is how long a peer whose budget was full is asked only for essential lanes.
 	refusedFor = 10 * time.Second
-	// bytesPerLane is the pending work that is worth one lane.
+	// bytesPerLane is the amount of pending work that justifies one lane.
 	bytesPerLane = maxSliceBytes
 )
 
-// addPending changes the bytes of the work that is not complete.
+// addPending adds bytes to p.pending, and updates the budget's count of busy peers.
 func (p *pool) addPending(bytes int) {
 	was := p.pending >= bytesPerLane
 	p.pending += bytes
 	switch is := p.pending >= bytesPerLane; {
-	case p.set == nil || p.remote.route.SameHost != nil || is == was: // a peer on this host takes no port
+	case p.set == nil || p.remote.route.SameHost != nil || is == was: // a peer on this host does not compete for RDMA ports
 	case is:
 		p.set.Budget.AddBusy(1)
 	default:
@@ -44,7 +44,7 @@ func (p *pool) laneFor(c choice, w *work) *lane {
 	return p.best(c)
 }
 
-// dialRails dials chosen rails until they have enough lanes. flows is work.flows.
+// dialRails dials the rails in c until they have enough lanes. flows is the work's number of concurrent flows (see SetFlows).
 func (p *pool) dialRails(c choice, flows int) {
 	var pairs, most, have, failed int
 	for _, x := range p.all {
@@ -61,7 +61,7 @@ func (p *pool) dialRails(c choice, flows int) {
 	want := max(min(p.pending/bytesPerLane, rails.Share(pairs, most, max(flows, p.set.Budget.Busy()))), 1)
 	switch {
 	case failed > 1 && !slices.ContainsFunc(p.lanes, func(l *lane) bool { return c.has(l.path) }):
-		want = pairs // each further failure could take the adapter's timeout, so they are not awaited in turn
+		want = pairs // try all rails in parallel, because each failure could take the adapter's full timeout
 	case c.only:
 		want = 1
 	}
@@ -69,7 +69,7 @@ func (p *pool) dialRails(c choice, flows int) {
 		return
 	}
 	for _, x := range p.all {
-		if x.kind == rail && x.doubtful() && c.has(x) { // nothing counts on these, so they take no turn
+		if x.kind == rail && x.doubtful() && c.has(x) { // dial doubtful rails in addition, and do not count them towards want
 			p.dial(x, needOf(x, have))
 		}
 	}
@@ -80,7 +80,7 @@ func (p *pool) dialRails(c choice, flows int) {
 	}
 }
 
-// needOf returns the need for a lane on a path, for work that has so many lanes.
+// needOf returns the priority of a new lane on x, for work that can already use have lanes.
 func needOf(x *path, have int) rails.Need {
 	switch {
 	case have == 0:
@@ -91,8 +91,8 @@ func needOf(x *path, have int) rails.Need {
 	return rails.SamePort
 }
 
-// nextRail returns the chosen path that should get a lane next, or nil. That is one without a lane, on the local port with the fewest
-// lanes to all peers. Each Remote breaks ties differently, so that the peers of a target do not all take its first port.
+// nextRail returns the path in c that should get the next lane, or nil. It prefers the path with the fewest lanes, and then the local port
+// with the fewest lanes to all peers. Each Remote breaks ties differently, so that the peers of a target do not all use its first port.
 func (p *pool) nextRail(c choice) (best *path) {
 	start := int(p.remote.id >> 1 % uint64(len(p.all)))
 	for i := range p.all {
@@ -107,7 +107,7 @@ func (p *pool) nextRail(c choice) (best *path) {
 	return best
 }
 
-// reserve reports whether a rail may have another lane, and counts that until unreserve if so.
+// reserve takes room in the budget for another lane on a rail, until unreserve. It reports whether there was room.
 func (p *pool) reserve(x *path, need rails.Need) bool {
 	if need != rails.Essential && now() < p.refusedUntil || !p.set.Budget.Take(need) {
 		return false
@@ -142,7 +142,7 @@ func (p *pool) watchIdle() {
 	}
 }
 
-// closeIdle closes the lanes on rails that have had no work for long, or whose room others need. The next work dials them again.
+// closeIdle closes the lanes on rails that have been idle for long, and optional ones if the budget is short. Later work dials them again.
 func (p *pool) closeIdle() {
 	defer bug.Caught()
 	r, budget := p.remote, p.set.Budget

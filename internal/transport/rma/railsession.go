@@ -23,16 +23,16 @@ type railSession struct {
 	nearGPUs uint64 // the ports near this process's GPU memory when the session began
 
 	answering sync.Mutex  // guards what follows; it is taken before mu
-	rail      *rails.Rail // once it is connected
+	rail      *rails.Rail // set once the RDMA connection exists
 	grants    []rails.Grant
-	gpus      []*gpu.Device // of the regions that it has granted
-	farGPU    *gpu.Device   // one for which it has granted a bounce
+	gpus      []*gpu.Device // the GPUs of granted regions that need a flush after writes
+	farGPU    *gpu.Device   // a GPU for which a grant has required a bounce buffer
 	stage     bounceStage
 
 	mu     sync.Mutex
 	end    rails.End
 	fenced bool
-	asked  map[uint64]uint64 // by a key's ID: the secret for which it last wanted a grant
+	asked  map[uint64]uint64 // maps a Key.ID to the secret for which the lane last asked for a grant
 }
 
 // holds reports whether the lane may have a grant for a key.
@@ -42,7 +42,7 @@ func (x *railSession) holds(k device.Key) bool {
 	return x.asked[k.ID] == k.Secret
 }
 
-// noteAsked is called before a grant, so that Server.endGrants cannot miss one.
+// noteAsked records that the lane asks for k. It is called before the grant is made, so that Server.endGrants cannot miss it.
 func (x *railSession) noteAsked(k device.Key) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -77,7 +77,7 @@ func (x *railSession) run(id uint64, need rails.Need) error {
 	x.nearGPUs, mine.words[3] = set.Near()
 	defer x.freeBounces()
 	defer x.relayed.end()
-	defer x.fence() // does not wait for a registration
+	defer x.fence() // runs before relayed.end, which may wait for a slow registration
 	if _, err := x.control.conn.Write(mine.encode()); err != nil {
 		return err
 	}
@@ -155,7 +155,7 @@ func (x *railSession) connect(d *codec.Decoder, e *codec.Encoder) error {
 	return x.control.conn.SetDeadline(time.Time{})
 }
 
-// adopt connects an end, unless the session has been fenced.
+// adopt connects end to the initiator's address and makes it the session's connection, unless the session has been fenced.
 func (x *railSession) adopt(end rails.End, rail *rails.Rail, address []byte) error {
 	x.mu.Lock()
 	defer x.mu.Unlock()

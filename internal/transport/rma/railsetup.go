@@ -87,11 +87,12 @@ type railConnection struct {
 	rails.End
 	control    *control
 	id         uint64
-	pieceShift uint // of the target
+	pieceShift uint // the target's Limits.PieceShift
 	rtt        time.Duration
 }
 
-// openRail connects a local rail to the target's port with the given index, over the control connection c. limit bounds the test read.
+// openRail connects a local rail to the target's port with the given index, over the control connection c. limit is the timeout of the test
+// read.
 func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int, need rails.Need, limit time.Duration) (_ *railConnection, err error) {
 	conn := new(railConnection)
 	if conn.control, err = openControl(c, need); err != nil {
@@ -111,7 +112,7 @@ func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int, need 
 	e.U8(uint8(port))
 	e.Bytes(conn.Address())
 	d, err := conn.control.call()
-	if err != nil && !rails.IsPinError(err) && !errors.As(err, new(controlError)) { // on RoCE, the target has found no route
+	if err != nil && !rails.IsPinError(err) && !errors.As(err, new(controlError)) { // on RoCE this means that the target has no route to our port
 		err = unreachableError{err}
 	}
 	if err != nil {
@@ -132,7 +133,8 @@ func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int, need 
 	return conn, c.SetDeadline(time.Time{})
 }
 
-// test performs one read. A connection can be set up on a rail that is cut, and would hold up the first slices until they time out.
+// test performs one read to verify the connection. Setup can succeed on a rail whose link is broken, and the first slices would then stall
+// until they time out.
 func (c *railConnection) test(ctx context.Context, probe rdma.Request, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()

@@ -8,22 +8,22 @@ import (
 )
 
 const (
-	// A sample of the rate covers at least this much. The median of rampSamples counts.
+	// A sample of the rate covers at least rampBytes and rampTime. Each decision uses the median of rampSamples samples.
 	rampBytes   = 8 << 20
 	rampTime    = 20 * time.Millisecond
 	rampSamples = 5
-	// rampGain is how much faster more lanes must be to stay.
+	// rampGain is the factor by which more lanes must raise the rate to be kept.
 	rampGain = 1.2
 )
 
-// ramp finds the number of lanes for a path over TCP. Clouds limit each flow to a fraction of the link, so it doubles the number
-// while that raises the rate, and takes the last doubling back if it did not. It decides once. Times are arguments.
+// ramp finds the best number of lanes for a TCP path. Clouds limit each flow to a fraction of the link, so it doubles the number while that
+// raises the rate, and undoes the last doubling if it did not. The result is then final. The caller supplies all times.
 type ramp struct {
-	lanes   int  // that the path may have
+	lanes   int  // the number of lanes that the path may have
 	settled bool // lanes does not change any more
 
 	fewer     int     // the number before the last doubling
-	fewerRate float64 // and its rate, in bytes per second
+	fewerRate float64 // the rate with fewer lanes, in bytes per second
 
 	lastDone time.Duration
 	bytes    int
@@ -32,8 +32,8 @@ type ramp struct {
 	samples  int
 }
 
-// observe records a slice that was given to a lane at start and has completed now. It counts only if the lanes were the limit: all
-// were open, and more work was waiting.
+// observe records a slice that was given to a lane at start and has completed now. The slice counts only if limiting is set, which means
+// that all lanes were open and more work was waiting.
 func (r *ramp) observe(bytes int, start, now time.Duration, limiting bool) {
 	took := now - max(start, r.lastDone)
 	r.lastDone = now

@@ -7,19 +7,19 @@ import (
 	"github.com/serry-project/serry/internal/base/codec"
 )
 
-// Relay is a faster way to a peer than the control connections of its RDMA lanes, and carries their requests for grants and bounce
-// buffers. It loses no message while the peer lives. Its methods do not block, and copy what they are given.
+// Relay carries the grant and bounce requests of RDMA lanes to a peer faster than their control connections do. It must lose no message
+// while the peer lives. Its methods must not block, and must copy their arguments.
 type Relay interface {
-	// Ask has the peer call Server.Ask. If it reports false, the control connection is used.
+	// Ask makes the peer call Server.Ask. If it returns false, the control connection is used instead.
 	Ask(lane uint64, request []byte) bool
-	// Reply has the peer call Remote.Answer.
+	// Reply makes the peer call Remote.Answer.
 	Reply(lane uint64, answer []byte)
 }
 
-// SetRelay is called before the Remote is used.
+// SetRelay sets the Relay for the Remote's lanes. It must be called before the Remote is used.
 func (r *Remote) SetRelay(relay Relay) { r.relay = relay }
 
-// Answer passes a relayed answer to its lane, and copies it.
+// Answer copies a relayed answer and passes it to its lane.
 func (r *Remote) Answer(lane uint64, answer []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -31,7 +31,7 @@ func (r *Remote) Answer(lane uint64, answer []byte) {
 	}
 }
 
-// ask is call for a request for grants or about a bounce buffer.
+// ask is like call, but uses the Relay if it can. It is for grant and bounce requests.
 func (l *railLane) ask() (codec.Decoder, error) {
 	if relay := l.remote.relay; relay != nil {
 		l.asked.Store(true)
@@ -43,8 +43,8 @@ func (l *railLane) ask() (codec.Decoder, error) {
 	return l.call()
 }
 
-// Ask has a lane's relayed request for grants answered by another goroutine, and copies it. If the lane has ended here, there is no
-// answer: the initiator learns that from its control connection.
+// Ask copies a lane's relayed request, and answers it on another goroutine. If the lane has ended here, there is no answer, and the
+// initiator learns of the end from its control connection.
 func (s *Server) Ask(lane uint64, request []byte, relay Relay) {
 	s.mu.Lock()
 	x, ok := s.sessions[lane].(*railSession)
@@ -54,8 +54,8 @@ func (s *Server) Ask(lane uint64, request []byte, relay Relay) {
 	}
 }
 
-// relayedGrants answers the relayed requests of a session, of which one is open at a time. Pinning takes too long for the goroutine
-// that delivers them.
+// relayedGrants answers a session's relayed requests, one at a time, on its own goroutine. Pinning memory would block the goroutine that
+// delivers them for too long.
 type relayedGrants struct {
 	mu      sync.Mutex
 	request []byte
@@ -98,7 +98,7 @@ func (g *relayedGrants) serve(x *railSession, lane uint64, relay Relay) {
 	}
 }
 
-// end waits for the request that is being answered.
+// end stops the worker, and waits for the request that it is answering.
 func (g *relayedGrants) end() {
 	g.mu.Lock()
 	if g.ended = true; g.work != nil {

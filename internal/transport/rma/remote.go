@@ -24,17 +24,17 @@ type Remote struct {
 	relay   Relay  // may be nil
 	onStall func() // may be nil
 
-	id       uint64      // by which the target knows the memory that it was offered; not 0
-	mappings mappings    // of the target's regions
-	imports  peerImports // of its GPU memory
+	id       uint64      // nonzero; identifies this initiator's offered memory at the target
+	mappings mappings    // mappings of the target's host memory
+	imports  peerImports // mappings of the target's GPU memory
 
 	mu      sync.Mutex
 	pool    pool
 	fences  fences
 	places  placements
-	waiting []*work   // with bytes that are in no slice; they take turns
-	turn    int       // index in waiting
-	repeat  sliceList // from broken lanes, or damaged
+	waiting []*work   // the works with bytes that are not cut into slices yet, served round-robin
+	turn    int       // the index in waiting of the next work to serve
+	repeat  sliceList // slices to send again, such as those of a broken lane or with a wrong checksum
 	err     error     // why it is closed
 	stats   Stats
 	sharing map[leased]bool
@@ -50,7 +50,8 @@ func NewRemote(route Route, o Options) *Remote {
 	return r
 }
 
-// OnStall has f called whenever a path has made no progress for too long. f must not block. It is set before the Remote is used.
+// OnStall makes the Remote call f whenever a path has made no progress for too long. f must not block. OnStall must be called before the
+// Remote is used.
 func (r *Remote) OnStall(f func()) { r.onStall = f }
 
 // now is replaced in tests that run on a virtual clock.
@@ -73,7 +74,8 @@ func (r *Remote) Close() error {
 	return nil
 }
 
-// post takes new work. If it returns a lane, the work is one small slice there, and the caller sends it.
+// post adds a new work. If the work is one small slice that an idle lane can take, post returns that lane, and the caller sends the slice
+// inline.
 func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error) *lane {
 	preferred := anyRail
 	if set := r.options.Rails; set != nil && len(requests) > 0 {
@@ -124,7 +126,7 @@ func (r *Remote) choose(w *work, from position) choice {
 	return r.towards(r.pool.choose(w.preferred), w, from)
 }
 
-// towards narrows a choice of rails to those that lead to where the target has pinned those bytes.
+// towards narrows a choice of rails to those that lead to the ports on which the target has pinned the bytes of w at from.
 func (r *Remote) towards(c choice, w *work, from position) choice {
 	if c.kind != rail {
 		return c
@@ -155,10 +157,11 @@ func (r *Remote) dispatch() {
 	r.pool.grow(r.hasWork() || len(r.pool.lanes) == 0 && r.fences.awaited > 0)
 }
 
-// maxSkipped is how many waiting works are passed over because their rails are full.
+// maxSkipped limits how many waiting works nextLane skips because their rails are full.
 const maxSkipped = 16
 
-// nextLane returns the lane for nextSlice, or nil. It passes the turn on if the rails of a work are full and others are not.
+// nextLane returns the lane for the next slice, or nil if no suitable lane has room. If a work's rails are full while others are not, it
+// moves on to the next work.
 func (r *Remote) nextLane() *lane {
 	if s := r.repeat.head; s != nil {
 		if s.gpu != nil && !s.noPeer && r.pool.usesPeer() {
@@ -238,8 +241,8 @@ func (r *Remote) nextSlice(l *lane, limit int) *slice {
 	return s
 }
 
-// nextRepeat returns the first slice to repeat. It returns only its front if it was cut for another kind of lane, or has bytes for
-// other ports.
+// nextRepeat returns the first slice to repeat. It splits off and returns only a prefix if the slice is too large for this kind of lane, or
+// if its later bytes belong on other ports.
 func (r *Remote) nextRepeat(l *lane, limit int) *slice {
 	s := r.repeat.head
 	foreign := s.bytes > max(limit, maxSliceBytes) || s.parts > maxEntries
@@ -299,7 +302,7 @@ func (r *Remote) markSent(l *lane) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := l.unsent.pop()
-	if l.pacer.rail { // the wait for a grant says nothing about the rail's speed
+	if l.pacer.rail { // restart the clock, so that the wait for a grant does not count against the rail's speed
 		s.since = now()
 	}
 	if l.sent.push(s); l.dead && s.writes() {
@@ -319,7 +322,7 @@ func (r *Remote) oldestSent(l *lane) *slice {
 // errMoved ends a slice whose regions the target serves through other ports. It is repeated there.
 var errMoved = errors.New("the region is pinned on other ports")
 
-// relocate takes back a lane's next unsent slice, for which the target has answered with layouts.
+// relocate records the layouts with which the target has answered a grant request, and reschedules the lane's next unsent slice by them.
 func (r *Remote) relocate(l *lane, layouts []keyLayout) {
 	r.mu.Lock()
 	for _, k := range layouts {
@@ -365,7 +368,7 @@ func (r *Remote) finish(l *lane, list *sliceList, err error) {
 	r.dispatch()
 }
 
-// fail stops a work. It completes when the slices that lanes hold have ended.
+// fail records the error of a work, and stops scheduling it. The work completes once the lanes have finished its remaining slices.
 func (r *Remote) fail(w *work, err error) {
 	if w.err != nil {
 		return
@@ -385,7 +388,7 @@ func (r *Remote) fail(w *work, err error) {
 	}
 }
 
-// release ends a slice of a work.
+// release frees a finished slice, and completes its work if it was the last.
 func (r *Remote) release(s *slice) {
 	w := s.work
 	s.work = nil
@@ -394,7 +397,7 @@ func (r *Remote) release(s *slice) {
 	r.settle(w)
 }
 
-// settle completes a work if nothing of it is left.
+// settle delivers the completion of a work if it has no slices and no unscheduled bytes left.
 func (r *Remote) settle(w *work) {
 	q := w.queue
 	if w.slices > 0 || w.waiting || w.epoch != q.epoch {
@@ -441,7 +444,7 @@ func (r *Remote) broken(l *lane, err error) {
 	r.kill(l, err)
 }
 
-// kill closes a lane. Its slices are repeated once its goroutines have let go of them (retire).
+// kill closes a lane. Once the lane's goroutines have stopped, retire reschedules its slices.
 func (r *Remote) kill(l *lane, why error) {
 	if l.dead {
 		return
@@ -460,7 +463,7 @@ func (r *Remote) kill(l *lane, why error) {
 	r.pool.remove(l, why)
 }
 
-// orphan notes a write that may be under way on a dead lane.
+// orphan records that write s may still be in flight on dead lane l, so that the lane must be fenced.
 func (r *Remote) orphan(l *lane, s *slice) {
 	if x, ok := l.carrier.(*railLane); ok && x.settled() {
 		return
@@ -469,7 +472,7 @@ func (r *Remote) orphan(l *lane, s *slice) {
 	r.fences.add(l)
 }
 
-// retire takes back the slices of a dead lane.
+// retire takes back the slices of a dead lane, and repeats those whose work has not failed.
 func (r *Remote) retire(l *lane) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -23,7 +23,7 @@ const (
 
 // ringPipe carries bytes through shared memory, in two copies. A byte on its Unix socket wakes the other side.
 type ringPipe struct {
-	bell        pipe // only close and trySend are used, the latter under ringing
+	bell        pipe // the socket, for wake-ups; only close and trySend are used, the latter while holding ringing
 	ringing     atomic.Bool
 	note        [1][]byte
 	own, theirs *host.Segment
@@ -31,15 +31,16 @@ type ringPipe struct {
 
 	data, room chan struct{}
 	ended      chan struct{}
-	err        error // why, after ended
+	err        error // the socket's error; valid once ended is closed
 }
 
+// ringSide is one direction of a ringPipe: the ring, and its two byte counters.
 type ringSide struct {
 	ring           []byte
 	sent, received *atomic.Uint64
 }
 
-// newRingPipe exchanges segments over c. The initiator goes first.
+// newRingPipe creates a ringPipe by exchanging segments over c. first is set at the initiator, which sends its segment first.
 func newRingPipe(c *net.UnixConn, first bool) (_ pipe, err error) {
 	p := &ringPipe{data: make(chan struct{}, 1), room: make(chan struct{}, 1), ended: make(chan struct{}), note: [1][]byte{{0}}}
 	defer func() {
@@ -95,7 +96,7 @@ func signal(c chan<- struct{}) {
 	}
 }
 
-// ring wakes the peer. A full socket already does.
+// ring wakes the peer by writing a byte to the socket. If the socket is full, a wake-up is already pending.
 func (p *ringPipe) ring() error {
 	for p.ringing.Swap(true) {
 		host.SchedYield()
@@ -105,7 +106,7 @@ func (p *ringPipe) ring() error {
 	return err
 }
 
-// used returns the counters of a ring, one of which is the peer's and is not trusted.
+// used returns the ring's counters. It validates them, because the peer writes one of them.
 func (s *ringSide) used() (sent, received uint64, err error) {
 	sent, received = s.sent.Load(), s.received.Load()
 	if sent-received > ringBytes {

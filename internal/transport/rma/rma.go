@@ -1,7 +1,8 @@
 // Package rma implements one-sided access (device.Remote) over RDMA, TCP, TLS and same-host memory.
 //
-// A Remote cuts posted work into slices and spreads them over lanes. A lane is one connection on one path to the peer, whose Server
-// answers its slices in order. The payload of a slice moves in one of five ways:
+// The initiator is the process that posts reads and writes, and the target is the one that owns the regions. The initiator's Remote cuts
+// posted work into slices and spreads them over lanes. A lane is one connection on one path to the target, whose Server answers the lane's
+// slices in order. The payload of a slice moves in one of five ways:
 //
 //   - By RDMA, as one chain of work requests. The connection then only sets the lane up, and grants access to regions.
 //   - Through the connection, with a CRC32C unless TLS protects it.
@@ -33,7 +34,7 @@ import (
 
 // Options configure a Server or a Remote.
 type Options struct {
-	NoChecksum bool       // leave the CRC32C out of TCP payloads; one side is enough
+	NoChecksum bool       // omit the CRC32C from TCP payloads; it is enough to set this on one side
 	NoCMA      bool       // do not read other processes' memory, and do not offer this one's
 	Rails      *rails.Set // nil: no RDMA. A Server and its Remotes share one, which their owner closes after them.
 	Log        *slog.Logger
@@ -46,7 +47,7 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// Path is one way to a peer.
+// Path is one way to connect to a peer.
 type Path struct {
 	Name string
 	// Dial returns an authenticated connection whose other end is given to Server.Serve. An error that wraps device.ErrLost says
@@ -54,7 +55,7 @@ type Path struct {
 	Dial func(ctx context.Context) (net.Conn, error)
 }
 
-// Route is all paths to a peer.
+// Route lists all paths to a peer.
 type Route struct {
 	Peer     string // for errors and logs
 	SameHost *Path  // a Unix socket; while it works, Network is not used

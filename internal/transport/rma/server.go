@@ -22,8 +22,8 @@ type Server struct {
 	options   Options
 	exports   exports
 	lent      lent
-	offered   mappings    // the local memory of initiators
-	gpuFailed atomic.Bool // and the log has said so
+	offered   mappings    // mappings of the local memory that initiators have offered
+	gpuFailed atomic.Bool // a GPU copy has failed, and the failure was logged
 	faulted   atomic.Bool // the kernel could not access a region, so sessions now check the memory of each request
 
 	mu       sync.Mutex
@@ -67,13 +67,13 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 	_ = c.SetDeadline(time.Now().Add(setupTimeout))
 	theirs, err := readHello(c)
 	switch {
-	case errors.Is(err, device.ErrLost): // the answer tells the initiator our version
+	case errors.Is(err, device.ErrLost): // the versions differ, so answer to tell the initiator ours
 		_, _ = c.Write(hello{}.encode())
 		return err
 	case err != nil:
 		return err
 	}
-	// The session is listed before its id is sent, so that a fence cannot overtake it.
+	// Each session is added before its id is sent, so that a fence for that id always finds it.
 	var id [8]byte
 	_, _ = rand.Read(id[:])
 	if theirs.flags&(flagMap|flagOffer) != 0 {
@@ -108,7 +108,7 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 	}
 	defer conn.pipe.free()
 	defer conn.pipe.close()
-	if err = x.run(conn); errors.Is(err, syscall.EFAULT) && !s.faulted.Swap(true) { // the initiator repeats the slice, and is then told why
+	if err = x.run(conn); errors.Is(err, syscall.EFAULT) && !s.faulted.Swap(true) { // the initiator repeats the slice, and then gets statusFault
 		s.options.Log.Error("a registered region is not accessible; unregister memory before freeing it", "error", err)
 	}
 	return err
@@ -140,7 +140,8 @@ func (s *Server) fence(id uint64) {
 	s.options.Rails.Fence(id)
 }
 
-// endGrants closes the RDMA connections that have been granted a region under a key, since its registrations outlast that.
+// endGrants closes the RDMA connections that hold a grant for k after Rekey. Their grants would otherwise keep working, because Rekey keeps
+// the region's registrations.
 func (s *Server) endGrants(k, _ device.Key) {
 	s.mu.Lock()
 	all := slices.Collect(maps.Values(s.sessions))

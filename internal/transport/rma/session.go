@@ -18,15 +18,15 @@ import (
 // than serving one.
 const requestSpin = 60 * time.Microsecond
 
-// spinBytes is the size up to which a request counts as small for that.
+// spinBytes is the largest request after which a session polls for requestSpin.
 const spinBytes = 64 << 10
 
-// session is the target's end of a lane.
+// session is the target's end of a stream lane.
 type session struct {
 	server    *Server
 	socket    net.Conn
 	counters  *Counters
-	initiator uint64 // its id, or 0
+	initiator uint64 // the initiator's Remote.id, or 0
 
 	mu     sync.Mutex // held while region memory is touched; taken before the table's lock
 	fenced bool
@@ -35,7 +35,7 @@ type session struct {
 	in      receiver
 	out     sender
 	entries []entry
-	bytes   int // of the entries
+	bytes   int // the total length of entries
 	sources []uint64
 	probe   leaseProbe
 	stage   regionStage
@@ -43,7 +43,7 @@ type session struct {
 	spin    time.Duration
 }
 
-// errRevoked ends a lane in the middle of a payload. The initiator repeats the slice, and is then told why.
+// errRevoked breaks a lane whose region is revoked in the middle of a payload. The initiator repeats the slice, and then gets statusKey.
 var errRevoked = errors.New("a region was revoked during a request")
 
 func (x *session) fence() {
@@ -120,7 +120,8 @@ func (x *session) await(n int) ([]byte, error) {
 	}
 }
 
-// resolve adds the memory of the entries to list, or returns why one is refused. If any is on a GPU, it adds x.stage instead.
+// resolve adds the memory of the entries to list. If it refuses an entry, it returns the status and that entry's index. If any entry is on
+// a GPU, list gets the buffer of x.stage instead.
 func (x *session) resolve(list *buffers, need device.Access) (status, int) {
 	x.stage.release()
 	x.server.table.RLock()
@@ -143,7 +144,7 @@ func (x *session) resolve(list *buffers, need device.Access) (status, int) {
 	return statusOK, 0
 }
 
-// guarded runs a step that touches the memory of the entries, if it is still allowed.
+// guarded runs a step that accesses the memory of the entries, unless the session is fenced or one of the keys has been revoked.
 func (x *session) guarded(step func() (bool, error)) (bool, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -188,7 +189,7 @@ func (x *session) moveStage(op device.Op) (s status, err error) {
 	return s, err
 }
 
-// landed ends a write whose payload has arrived.
+// landed completes and answers a write whose payload has arrived.
 func (x *session) landed() error {
 	s, err := x.moveStage(device.Write)
 	if err != nil {
@@ -252,7 +253,7 @@ func (x *session) pull() error {
 func (x *session) gather() error {
 	dst, offered := x.in.payload.rest(), &x.server.offered
 	if x.initiator != 0 && offered.has(x.entries, x.initiator) {
-		if err := x.conn.source.Gather(nil, nil); err != nil { // the initiator has withdrawn its permit
+		if err := x.conn.source.Gather(nil, nil); err != nil { // an empty read fails if the initiator has withdrawn its permit
 			return err
 		}
 		if offered.gather(dst, x.entries, x.initiator, &x.probe) {

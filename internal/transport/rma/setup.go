@@ -25,7 +25,8 @@ import (
 //	                    lane, the lane's id, and the ports that have its host memory (control.go). In 0.2.0 all but the id are 0
 //	GPU peer access     the same (peerprotocol.go)
 //
-// On a Unix socket the initiator then sends one byte: 1 if each side can read the other's memory, or 0, and the two exchange rings.
+// On a Unix socket the initiator then sends one byte. It is 1 if each side can read the other's memory. Otherwise it is 0, and the two
+// sides exchange the segments of a ringPipe.
 const (
 	helloBytes = 40
 	version    = 1
@@ -35,18 +36,19 @@ const (
 	flagRails    = 1 << 2
 	flagNear     = 1 << 4 // with flagRails: the answer about ports begins with those near GPUs
 	flagBounce   = 1 << 5 // with flagRails: the initiator can use bounce buffers
-	flagPeer     = 1 << 6 // 1 << 3 was that of an earlier protocol between GPUs; such a peer copies through the host
+	flagPeer     = 1 << 6 // 1 << 3 belonged to an earlier GPU protocol, whose peers now copy through the host
 	flagOffer    = 1 << 7
 
 	// flagLongPulls, in the target's hello for a lane, says that it accepts pulls of up to maxLongPullBytes.
 	flagLongPulls = flagOffer
 
-	// featureLayouts says that a process knows controlLocate, and marks the keys of transient regions.
+	// featureLayouts says that a process supports controlLocate, and marks the keys of transient regions.
 	featureLayouts = 1 << 0
 
 	setupTimeout = 5 * time.Second
 )
 
+// hello is each side's first message on a connection. The meaning of words depends on flags, as listed above.
 type hello struct {
 	flags  uint8
 	status status

@@ -12,8 +12,8 @@ import (
 // vector has room for the entries of a slice, a header and a trailer.
 type vector [maxEntries + 2]unix.Iovec
 
-// rawLimit is the most bytes that a system call moves without telling Go's scheduler. It covers a step, because the
-// scheduler would hand the P to another thread during each of them.
+// rawLimit is the most bytes that are moved with a raw system call, which Go's scheduler does not see. It covers a whole step, because the
+// scheduler would otherwise hand the P to another thread during each step.
 const rawLimit = stepBytes + 2*receiveBuffer
 
 func (c *socketCall) send(fd uintptr) { c.move(unix.SYS_SENDMSG, fd, unix.MSG_NOSIGNAL) }

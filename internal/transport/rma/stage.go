@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// localStage stands in for the local memory of a slice that is on a GPU. Lanes overlap each other's copies and sends.
+// localStage is a pinned host buffer that stages a slice whose local memory is on a GPU. One lane's copy overlaps with other lanes' sends.
 type localStage struct {
 	buffer []byte
 	copier gpucopy.Copier
@@ -40,7 +40,7 @@ func (x *localStage) move(s *slice) error {
 	return s.copyPacked(&x.copier, x.buffer)
 }
 
-// copyPacked copies the local memory of a write to the start of packed, or that of a read from there.
+// copyPacked gathers the local memory of a write into packed, or scatters packed into the local memory of a read.
 func (s *slice) copyPacked(c *gpucopy.Copier, packed []byte) error {
 	s.each(func(_, _ int, local []byte) {
 		if s.op == device.Write {
@@ -59,6 +59,7 @@ type regionParts struct {
 	copier gpucopy.Copier
 }
 
+// regionPart is one range of a region, with its GPU or nil.
 type regionPart struct {
 	bytes []byte
 	gpu   *gpu.Device
@@ -69,7 +70,7 @@ func (x *regionParts) reset() {
 	x.parts = x.parts[:0]
 }
 
-// copyPacked copies the parts to the start of packed for a read, or from there for a write.
+// copyPacked gathers the parts into packed for a read, or scatters packed into them for a write.
 func (x *regionParts) copyPacked(op device.Op, packed []byte) error {
 	for _, p := range x.parts {
 		if op == device.Read {
@@ -82,13 +83,14 @@ func (x *regionParts) copyPacked(op device.Op, packed []byte) error {
 	return x.copier.Wait()
 }
 
-// regionStage stands in for the regions of a request if any of them is on a GPU.
+// regionStage is a pinned host buffer that stages the regions of a request if any of them is on a GPU.
 type regionStage struct {
 	regionParts
 	buffer []byte // nil if the request does not need it
 }
 
-// replace puts a pinned buffer in the place of list, which has the memory of each entry. The caller holds the table's lock.
+// replace redirects list, which has the memory of each entry, to a pinned buffer if any entry is on a GPU. The caller holds the table's
+// lock.
 func (x *regionStage) replace(list *buffers, entries []entry, table *region.Table) (err error) {
 	var first *gpu.Device
 	for i := 0; i < len(entries) && first == nil; i++ {

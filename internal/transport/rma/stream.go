@@ -17,7 +17,7 @@ type streamLane struct {
 
 	// Guarded by lane.sending:
 	out      sender
-	outQueue *queue // whose memory the message in out carries, if any
+	outQueue *queue // the queue whose memory out is sending, or nil
 	outEpoch uint64
 	head     []byte
 	entries  []entry
@@ -96,7 +96,7 @@ func (l *streamLane) sendStep() (moved bool, err error) {
 	return moved, err
 }
 
-// begin takes the next slice, if there is one, and either performs it or starts its message. own says that the caller is the
+// begin takes the next slice, if there is one, and either performs it directly or starts its message. own is set if the caller is the
 // lane's goroutine.
 func (l *streamLane) begin(own bool) (taken bool, err error) {
 	s, q, epoch := l.remote.nextUnsent(l.lane)
@@ -131,7 +131,7 @@ func (l *streamLane) begin(own bool) (taken bool, err error) {
 	return true, nil
 }
 
-// encode starts the message of a slice. Its error is that of the slice.
+// encode starts the message of a slice. An error fails only the slice, not the lane.
 func (l *streamLane) encode(s *slice) error {
 	k := kindRead
 	if s.writes() {
@@ -154,7 +154,7 @@ func (l *streamLane) encode(s *slice) error {
 	return nil
 }
 
-// readMapped performs a read into host memory from regions that are mapped here, and otherwise returns false.
+// readMapped performs a read into host memory by copying from mapped regions. It returns false if that is not possible.
 func (l *streamLane) readMapped(s *slice) bool {
 	key, mapped := s.work.requests[s.start.request].Key, &l.remote.mappings
 	if !region.Mappable(key) || s.gpu != nil || l.transport != "cma" && l.transport != "shm" {
@@ -173,7 +173,8 @@ func (l *streamLane) readMapped(s *slice) bool {
 	return true
 }
 
-// readDirectly performs a read from a process on this host, unless it returns region.ErrOnGPU.
+// readDirectly performs a read from a process on this host with a single copy. It returns region.ErrOnGPU if the target must serve it
+// instead.
 func (l *streamLane) readDirectly(s *slice) error {
 	l.entries, l.ranges = s.appendEntries(l.entries[:0], false), l.ranges[:0]
 	for i := range l.entries {

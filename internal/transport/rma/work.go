@@ -12,33 +12,33 @@ import (
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
-// work is one Post. Its fields are guarded by Remote.mu.
+// work is the state of one Post. Its fields are guarded by Remote.mu.
 type work struct {
 	queue     *queue
-	epoch     uint64 // of the queue: the work is drained once they differ
+	epoch     uint64 // queue.epoch at the Post; if they differ, the work has been drained
 	id        uint64
 	requests  []device.Request
-	gpus      []*gpu.Device // of each request's local memory; empty if all is host memory
-	index     int           // in queue.works
-	preferred uint64        // the rails that suit its local memory
-	bytes     int           // that it adds to pool.pending
-	flows     int           // queue.flows at its Post
+	gpus      []*gpu.Device // the GPU of each request's local memory; empty if all is host memory
+	index     int           // its position in queue.works
+	preferred uint64        // a mask of the rails closest to its local memory
+	bytes     int           // its size, as counted in pool.pending
+	flows     int           // queue.flows at the Post
 
-	begun   device.Key // the last transient region of which a slice was cut
-	begunOn uint64     // and the mask of the target's port that it took
+	begun   device.Key // the last transient region from which a slice was cut
+	begunOn uint64     // the target's port that this slice used, as a mask
 
-	next    position // the first byte that is in no slice yet
-	slices  int      // that are not finished
+	next    position // the first byte that has not been cut into a slice
+	slices  int      // the number of its unfinished slices
 	waiting bool     // it is in Remote.waiting
 	err     error
-	orphans bool // a write of it was on a lane that broke
+	orphans bool // one of its writes was in flight on a lane that broke
 }
 
 // position is a byte in a list of requests.
 type position struct{ request, offset int }
 
-// slice is up to maxEntries consecutive parts of a work's requests, all in one direction and one kind of local memory; or a fence. One
-// that is cut for the peer lane may have more parts.
+// slice is the unit of scheduling: up to maxEntries consecutive parts of a work's requests, all in one direction and with their local
+// memory on one GPU or on the host. A slice for the peer lane may have more parts. A slice without a work is a request to fence a lane.
 type slice struct {
 	work   *work // nil for a fence
 	fence  uint64
@@ -46,23 +46,23 @@ type slice struct {
 	start  position
 	bytes  int
 	parts  int
-	gpu    *gpu.Device  // that holds its local memory
-	layout rails.Layout // on a rail: that of all its regions, if it is known
-	noPeer bool         // the peer lane has given it back
-	barred bool         // because it is between two GPUs without peer access
+	gpu    *gpu.Device  // the GPU of its local memory, or nil
+	layout rails.Layout // on a rail, the layout that all its regions share, if known
+	noPeer bool         // the peer lane could not move it
+	barred bool         // noPeer is set because its two GPUs have no peer access
 
 	since    time.Duration // when it was given to its lane
-	failures int           // of its checksum
-	breaks   int           // of rails, each on a connection that was opened after the one before had broken
-	brokeAt  uint64        // pool.opened at the last of them
+	failures int           // how often it has failed its checksum
+	breaks   int           // the RDMA connections that it has broken, each opened after the previous break
+	brokeAt  uint64        // pool.opened at the last break
 	inline   bool          // Poll reads its reply
-	direct   bool          // an adapter touches its local memory, until its lane is killed
-	batched  bool          // it was found complete together with the slice before it
+	direct   bool          // an adapter may access its local memory until it completes or its lane is killed
+	batched  bool          // its completion was polled together with that of the previous slice
 	next     *slice
 }
 
-// cost is what a slice takes of a lane's window, which also limits the number of small ones.
-// A long pull counts as an ordinary slice, so that the next one waits behind it.
+// cost returns how much of a lane's window the slice uses. It includes an overhead, which limits the number of small slices. A long pull
+// counts only as an ordinary slice, so that the next slice can be queued behind it.
 func (s *slice) cost() int {
 	bytes := s.bytes
 	if s.gpu == nil {
@@ -73,7 +73,7 @@ func (s *slice) cost() int {
 
 func (s *slice) writes() bool { return s.work != nil && s.op == device.Write }
 
-// check refuses what no region can hold.
+// check rejects requests with an unknown operation, or with a range that overflows.
 func check(requests []device.Request) error {
 	for i := range requests {
 		r := &requests[i]
@@ -115,7 +115,7 @@ func locate(locator *gpu.Locator, gpus []*gpu.Device, requests []device.Request)
 	return gpus, nil
 }
 
-// nextGPU returns where the next byte to cut lies.
+// nextGPU returns the GPU that holds the next local byte to cut, or nil for host memory.
 func (w *work) nextGPU() *gpu.Device {
 	if len(w.gpus) == 0 {
 		return nil
@@ -137,8 +137,8 @@ func (w *work) skipEmpty(at position) position {
 	return at
 }
 
-// longPull returns the size of the next slice if it can be a long pull, or 0. The work must not be exhausted. A request is still cut
-// into at least 8 slices, so that all lanes share it.
+// longPull returns the size of the next slice if it can be a long pull (see maxLongPullBytes), or 0. The work must not be exhausted. A
+// request is still cut into at least 8 slices, so that all lanes share it.
 func (w *work) longPull() int {
 	r := &w.requests[w.next.request]
 	n := min(len(r.Local)/8, len(r.Local)-w.next.offset, maxLongPullBytes)
@@ -148,7 +148,7 @@ func (w *work) longPull() int {
 	return n
 }
 
-// cut fills s with the next bytes, at most limit. The work must not be exhausted.
+// cut makes s a slice of the work's next bytes, at most limit of them. The work must not be exhausted.
 func (w *work) cut(s *slice, limit int) {
 	*s = slice{work: w, op: w.requests[w.next.request].Op, start: w.next, gpu: w.nextGPU()}
 	most := maxEntries
@@ -192,7 +192,7 @@ func (s *slice) each(fn func(request, offset int, local []byte)) {
 	}
 }
 
-// appendEntries appends the slice as it is sent. The addresses of local memory are included only for a pull.
+// appendEntries appends one entry for each part of the slice. The addresses of local memory are included only for a pull.
 func (s *slice) appendEntries(entries []entry, pull bool) []entry {
 	s.each(func(request, offset int, local []byte) {
 		r := &s.work.requests[request]
@@ -210,7 +210,7 @@ func (s *slice) addLocal(list *buffers) {
 	s.each(func(_, _ int, local []byte) { list.add(local) })
 }
 
-// refused describes the failure of the part with this index.
+// refused wraps err with a description of the request to which the given part of the slice belongs.
 func (s *slice) refused(part int, err error) error {
 	index := s.start.request
 	s.each(func(request, _ int, _ []byte) {
@@ -234,7 +234,7 @@ func (l *sliceList) push(s *slice) {
 	l.tail = s
 }
 
-// pop returns nil if the list is empty.
+// pop removes and returns the first slice, or nil if the list is empty.
 func (l *sliceList) pop() *slice {
 	s := l.head
 	if s != nil {
