@@ -8,15 +8,15 @@ import (
 	"net/netip"
 )
 
-// queueAddress is what the two ends of a verbs connection tell each other.
+// queueAddress describes a queue pair. The two ends of a verbs connection exchange it in order to connect.
 type queueAddress struct {
 	Version  uint8
 	Fabric   Fabric
 	V2       bool  // RoCE v2
 	NeedsGRH bool  // InfiniBand: the port needs a global route header even within its subnet
-	MTU      uint8 // as verbs count it: 1 is 256 bytes, 5 is 4096
-	ReadsOut uint8 // that it can have outstanding
-	ReadsIn  uint8 // that it can serve at once
+	MTU      uint8 // in the encoding of verbs: 1 is 256 bytes, 5 is 4096
+	ReadsOut uint8 // the number of reads that this end can have outstanding
+	ReadsIn  uint8 // the number of reads that this end can serve at once
 	LID      uint16
 	QPN, PSN uint32
 	GID      [16]byte
@@ -24,7 +24,7 @@ type queueAddress struct {
 
 const queueAddressVersion = 1
 
-// mtuCode returns the largest MTU, as verbs count it, that is within a limit in bytes. 0 is no limit.
+// mtuCode returns the verbs encoding of the largest MTU that does not exceed bytes. 0 bytes means no limit.
 func mtuCode(bytes int) uint8 {
 	if bytes <= 0 {
 		return 5
@@ -58,13 +58,13 @@ func (a queueAddress) String() string {
 	return a.ip().String()
 }
 
-// path holds the settings of one end that depend on both.
+// path holds those settings of a queue pair that are negotiated between the two ends.
 type path struct {
 	mtu, readsOut, readsIn uint8
 	global                 bool // packets carry a global route header
 }
 
-// agree returns the local end's path. The remote end computes its mirror image.
+// agree returns the local end's path settings, or an error if the ends are incompatible. The remote end computes matching ones.
 func agree(local, remote queueAddress) (path, error) {
 	const remedy = "set SERRY_RDMA_GID_INDEX to entries of one kind on both hosts"
 	switch {

@@ -20,8 +20,8 @@ type Config struct {
 	// Devices has NCCL_IB_HCA's syntax: comma-separated name prefixes, each with an optional ":port". A leading ^ excludes them,
 	// and a leading = (after the ^) asks for exact names. Empty selects all.
 	Devices      string
-	Port         int  // the only port number to use of a device for which Devices names none; 0 is all
-	GIDIndex     *int // nil chooses one
+	Port         int  // the only port to use on a device for which Devices gives no port; 0 means all
+	GIDIndex     *int // if nil, a GID is chosen automatically
 	MTU          int  // an upper bound in bytes; 0 is the port's active MTU
 	TrafficClass int
 	ServiceLevel int

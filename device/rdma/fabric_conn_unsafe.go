@@ -17,22 +17,25 @@ import (
 )
 
 const (
-	// fabricSilence is how many polls in a row, at most one in each progressInterval, may find no request completed before the
-	// connection fails. Providers wait for a dead peer for ever. Counting polls leaves out the time that this process was stopped.
+	// fabricSilence is the number of consecutive polls without a completion after which a connection fails, because providers wait forever
+	// for a dead peer. At most one poll counts per progressInterval. Counting polls instead of time excludes periods in which this process
+	// was stopped.
 	fabricSilence = 5000
-	// fabricSpins is how often Wait polls before it leaves that to the endpoint.
+	// fabricSpins is how often Wait polls before it sleeps and leaves the polling to the endpoint's goroutine.
 	fabricSpins = 1000
-	// fabricDrain is how many polls in a row, counted as for fabricSilence, Close waits for a write to complete.
+	// fabricDrain is how many consecutive polls without a completion, counted as for fabricSilence, Close waits for pending writes.
 	fabricDrain = 100
 	// maxAbandoned bounds fabricPeer.abandoned, so that a dead peer cannot fill the queue that all peers share.
 	maxAbandoned = 16
-	// fabricTag begins an address.
+	// fabricTag is the prefix of every connection address.
 	fabricTag = "fi1"
-	// contextBytes is the size and the alignment of fabricConn.contexts, so the address of a context names its connection and its slot.
+	// contextBytes is both the size and the alignment of fabricConn.contexts, so that a context's address identifies its connection and its
+	// slot.
 	contextBytes = maxRequests * C.sizeof_struct_fi_context2
 )
 
-// fabricConn is the requests of the domain's endpoint to one peer. They complete in any order, and chains are reported in theirs.
+// fabricConn implements Conn as a stream of requests from the domain's shared endpoint to one peer. The requests may complete in any order,
+// but chains are reported in the order of posting.
 type fabricConn struct {
 	domain   *fabricDomain
 	contexts unsafe.Pointer // the provider's memory for each slot of ring
@@ -41,17 +44,19 @@ type fabricConn struct {
 	// Guarded by the endpoint's lock:
 	peer *fabricPeer // nil until it is connected
 	ring [maxRequests]fabricSlot
-	// Requests are counted from the first: those before oldest are complete, and those from issued on wait for room in the provider.
+	// These count requests since the start. Those before oldest are complete, and those from issued to posted wait for room in the
+	// provider.
 	oldest, issued, posted int
-	pending                [2]int // requests that the provider has, by device.Op
+	pending                [2]int // the requests in flight in the provider, indexed by device.Op
 	done                   int    // complete chains that Poll has not returned
-	silent                 int    // towards fabricSilence
+	silent                 int    // consecutive polls without a completion; see fabricSilence
 	counted                time.Time
 	busy                   bool // it is in fabricEndpoint.busy
 	abandoned              bool // it counts in fabricPeer.abandoned
 	err                    error
 }
 
+// fabricSlot is a posted request with its state.
 type fabricSlot struct {
 	Request
 	op                          device.Op
@@ -126,7 +131,7 @@ func (c *fabricConn) Post(op device.Op, chain []Request) error {
 	return nil
 }
 
-// issue hands the provider as many requests as it takes.
+// issue passes as many waiting requests to the provider as it accepts.
 func (c *fabricConn) issue() {
 	for c.issued < c.posted && c.err == nil {
 		i := c.issued % len(c.ring)
@@ -237,8 +242,8 @@ func (c *fabricConn) Wait() error {
 	}
 }
 
-// Close cannot cancel the requests that the provider has. It waits for the writes among them unless they stand still, since a
-// write that is left over costs the target its remote keys.
+// Close cannot cancel the requests in flight in the provider. It waits for the writes among them as long as they make progress, because an
+// unfinished write forces the target to invalidate its remote keys.
 func (c *fabricConn) Close() {
 	x := &c.domain.endpoint
 	c.lock()

@@ -52,10 +52,10 @@ func (e fabricError) Error() string { return C.GoString(C.fabric_error(C.int(e))
 type fabricAdapter struct {
 	provider, name string
 	cfg            Config
-	mrMode         C.int // the rules for memory that we offer to follow
+	mrMode         C.int // the FI_MR_* mode bits that we support
 }
 
-// efaMemoryRules are those that EFA imposes. Other providers drop some.
+// efaMemoryRules are the memory registration modes that EFA requires. Other providers need only some of them.
 const efaMemoryRules = C.FI_MR_LOCAL | C.FI_MR_VIRT_ADDR | C.FI_MR_ALLOCATED | C.FI_MR_PROV_KEY
 
 // dmabufVersion is the first version of libfabric that registers a DMA-BUF.
@@ -116,16 +116,17 @@ type fabricDomain struct {
 	fabric       *C.struct_fid_fabric
 	domain       *C.struct_fid_domain
 	limits       Limits
-	virtual      bool // requests name memory by virtual address, not by offset
+	virtual      bool // requests address memory by virtual address, not by offset
 	providerKeys bool
 	endpoint     fabricEndpoint
-	noGPU        error // why GPU memory cannot be used
+	noGPU        error // why GPU memory cannot be used, or nil
 
 	mu      sync.RWMutex
 	memory  map[uint64]fabricMemory // by Memory.LocalKey
 	revoked revokedKeys
 }
 
+// fabricMemory is one registration of a fabricDomain.
 type fabricMemory struct {
 	mr    *C.struct_fid_mr
 	bytes []byte
@@ -138,7 +139,7 @@ func (m fabricMemory) grant() grant { return grant{uint64(m.mr.key), m.addr, uin
 var fabricKeys atomic.Uint64
 
 func (a *fabricAdapter) Open() (Domain, error) {
-	if a.provider == "efa" { // it offers GPU memory if it was built with CUDA, and the host has a GPU
+	if a.provider == "efa" { // try with GPU memory first, which needs a provider built with CUDA, and a GPU
 		if d, err := a.open(a.mrMode | C.FI_MR_HMEM); err == nil {
 			return d, nil
 		}
@@ -180,7 +181,7 @@ func (a *fabricAdapter) open(mrMode C.int) (Domain, error) {
 	switch code := d.endpoint.e.cuda_error; {
 	case info.caps&C.FI_HMEM == 0:
 		d.noGPU = errors.New("this libfabric provider does not offer GPU memory (FI_HMEM)")
-	case code != 0 && fabricVersion() >= 1<<16|18: // earlier ones lack the option, and call CUDA only when they register
+	case code != 0 && fabricVersion() >= 1<<16|18: // earlier versions lack the option, and call CUDA only to register memory
 		d.noGPU = fmt.Errorf("libfabric cannot reach GPU memory without calling CUDA (FI_OPT_CUDA_API_PERMITTED: %w)", fabricError(-code))
 	}
 	return d, nil
@@ -204,7 +205,7 @@ func (d *fabricDomain) RegisterGPU(m GPUMemory, remote device.Access, writable b
 	return d.register(m.Bytes, &m, remote, writable)
 }
 
-// register takes host memory if gpu is nil.
+// register registers b, which is host memory if gpu is nil.
 func (d *fabricDomain) register(b []byte, gpu *GPUMemory, remote device.Access, writable bool) (Memory, error) {
 	if len(b) == 0 || len(b) > d.limits.MemoryBytes {
 		return Memory{}, fmt.Errorf("cannot register %d bytes: want 1 to %d", len(b), d.limits.MemoryBytes)
@@ -275,7 +276,8 @@ func (d *fabricDomain) resolve(r *Request) (address, descriptor C.uintptr_t, err
 	if !ok || offset > size || uint64(r.Length) > size-offset {
 		return 0, 0, errLocalMemory
 	}
-	return C.uintptr_t(virtualAddress(m.bytes) + offset), *(*C.uintptr_t)(unsafe.Pointer(&m.mr.mem_desc)), nil // it need not be a pointer
+	// The descriptor need not be a valid pointer, so it is read as an integer.
+	return C.uintptr_t(virtualAddress(m.bytes) + offset), *(*C.uintptr_t)(unsafe.Pointer(&m.mr.mem_desc)), nil
 }
 
 func (d *fabricDomain) Shutdown() { d.endpoint.close() }

@@ -23,14 +23,16 @@ import (
 const (
 	// progressInterval is how often the endpoint is polled while requests are under way, or if it has no descriptor to wait on.
 	progressInterval = time.Millisecond
-	// idleInterval is the same for an idle endpoint with a descriptor. A provider's timers run only while it is polled.
+	// idleInterval is the polling interval of an idle endpoint that has a descriptor. It is still polled, because a provider's timers run
+	// only then.
 	idleInterval = 100 * time.Millisecond
 	// idleAfter is how many polls without an event make an endpoint idle.
 	idleAfter = 20
 )
 
-// fabricEndpoint is the one reliable datagram endpoint of a domain. A device has only some hundred, and each has large packet pools.
-// With manual progress a provider serves peers only while it is polled, so a goroutine does that for as long as there are connections.
+// fabricEndpoint is the single reliable datagram endpoint that all connections of a domain share. A device supports only a few hundred
+// endpoints, and each has large packet pools. With manual progress, a provider serves peers only while it is polled, so a goroutine polls
+// for as long as there are connections.
 type fabricEndpoint struct {
 	address []byte
 	events  *os.File // readable when the provider has work; nil if it offers no such descriptor
@@ -38,12 +40,12 @@ type fabricEndpoint struct {
 
 	mu sync.Mutex                // also guards the connections
 	e  *C.struct_fabric_endpoint // nil after close
-	// Peers are never removed from the address vector. The efa provider would forget a peer's handshake, which that sends only once.
+	// Peers are never removed from the address vector. The efa provider would forget the peer's handshake, which the peer sends only once.
 	peers   map[string]*fabricPeer
-	conns   map[uintptr]*fabricConn // by their contexts: those that are open, or whose requests the provider still has
-	busy    []*fabricConn           // with requests that are not complete
+	conns   map[uintptr]*fabricConn // keyed by the address of contexts; includes closed ones with requests in flight
+	busy    []*fabricConn           // the connections with incomplete requests
 	polling bool
-	asleep  bool // for idleInterval
+	asleep  bool // the poller is sleeping for idleInterval
 	reaped  [C.fabric_batch]C.struct_fabric_completion
 }
 
@@ -112,7 +114,7 @@ func (x *fabricEndpoint) forget(c *fabricConn) {
 	C.free(c.contexts)
 }
 
-// markBusy has advance look after a connection until its requests are complete.
+// markBusy adds c to the connections that advance serves until their requests are complete, and shortens the poller's sleep.
 func (x *fabricEndpoint) markBusy(c *fabricConn) {
 	if !c.busy {
 		c.busy, x.busy = true, append(x.busy, c)
@@ -144,7 +146,7 @@ func (x *fabricEndpoint) advance() {
 	x.busy = slices.DeleteFunc(x.busy, (*fabricConn).advance)
 }
 
-// poll runs while there are connections.
+// poll drives the provider's progress for as long as there are connections.
 func (x *fabricEndpoint) poll() {
 	defer bug.Caught()
 	var raw syscall.RawConn
@@ -188,7 +190,7 @@ func (x *fabricEndpoint) poll() {
 	}
 }
 
-// close discards all requests. If the provider refuses, they stay pending.
+// close destroys the endpoint, which discards all requests. If the provider refuses that, they stay pending.
 func (x *fabricEndpoint) close() {
 	x.mu.Lock()
 	if x.e != nil && C.fabric_destroy(x.e) == 0 {

@@ -15,6 +15,7 @@ type filter struct {
 	port           int // Config.Port
 }
 
+// entry is one item of the device list: a name or prefix, with an optional port.
 type entry struct {
 	name string
 	port int // 0 is any
@@ -39,7 +40,7 @@ func parseFilter(text string, port int) (filter, error) {
 	return f, nil
 }
 
-// includes reports whether the filter names the ports to use.
+// includes reports whether the filter lists the ports to use, as opposed to excluding some or selecting all.
 func (f filter) includes() bool { return !f.exclude && len(f.entries) > 0 }
 
 func (f filter) matches(e entry, device string, number int) bool {

@@ -19,8 +19,8 @@ func (g gid) addr() netip.Addr { return netip.AddrFrom16(g.value).Unmap() }
 
 func (g gid) routable() bool { return g.v2 && !g.addr().IsLinkLocalUnicast() }
 
-// chooseGID returns the entry at index, or the best one if index is nil. networks are the addresses of this network namespace:
-// a container also sees the GIDs of others. InfiniBand ports get their first entry.
+// chooseGID returns the entry at index, or the best entry if index is nil. networks are the addresses of this network namespace, which are
+// preferred because a container also sees the GIDs of other namespaces. InfiniBand ports get their first entry.
 func chooseGID(table []gid, index *int, networks []netip.Prefix) (gid, error) {
 	if len(table) == 0 {
 		return gid{}, errors.New("no usable GID: the table is empty; give the port's network interface an IP address")
@@ -55,8 +55,8 @@ func inRange(table []gid, cfg Config) []gid {
 	return inside
 }
 
-// findGID returns the entry to use now in the place of one that was chosen earlier. Entries go and come with the link, and may
-// come back at another index.
+// findGID returns the current entry that corresponds to one chosen earlier, or else chooses a new one. Entries disappear while the link is
+// down, and may return at another index.
 func findGID(table []gid, earlier gid, index *int, networks func() []netip.Prefix) (gid, error) {
 	if i := slices.IndexFunc(table, func(g gid) bool { return g.value == earlier.value && g.v2 == earlier.v2 }); i >= 0 && index == nil {
 		return table[i], nil
@@ -68,7 +68,7 @@ func findGID(table []gid, earlier gid, index *int, networks func() []netip.Prefi
 	return g, err
 }
 
-// networkOf returns addr with the length of its network, or with its full length and false if it is not among networks.
+// networkOf returns addr with the prefix length of its network. If addr is not in networks, it returns the full length and false.
 func networkOf(addr netip.Addr, networks []netip.Prefix) (netip.Prefix, bool) {
 	if i := slices.IndexFunc(networks, func(p netip.Prefix) bool { return p.Addr() == addr }); i >= 0 {
 		return networks[i], true

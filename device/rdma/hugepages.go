@@ -7,10 +7,10 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// registerInHugePages registers a range that libibverbs may refuse because it ends within a huge page. Before Linux 5.12 the library
-// keeps each registration from forked children with madvise, which fails for a part of such a page. It skips pages that another
-// registration covers, so a cover of whole huge pages is made first, without remote access. The cover is nil if none was needed, and
-// must be released last.
+// registerInHugePages calls exact to register a range, and works around a refusal because the range starts or ends inside a huge page.
+// Before Linux 5.12, libibverbs applies MADV_DONTFORK to each registration, which fails for part of a huge page. The library skips pages
+// that another registration already covers. So after EINVAL this function calls local to register a cover of whole huge pages without
+// remote access, and tries again. The cover is nil if none was needed, and must be released after r.
 func registerInHugePages[R any](start, length uint64, exact func() (*R, error), local func(start, length uint64) *R, release func(*R)) (r, cover *R, err error) {
 	r, err = exact()
 	for _, page := range slices.Compact([]uint64{2 << 20, uint64(host.HugePageSize()), 1 << 30}) {

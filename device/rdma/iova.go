@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 )
 
-// addressSpace hands out the addresses by which requests name registered memory. Adapters reuse keys, so no address is handed out
-// twice: a request with a stale key then falls outside the registration that has the key now.
+// addressSpace allocates the I/O virtual addresses by which requests refer to registered memory. Adapters reuse keys, so no address is ever
+// reused: a request with a stale key then falls outside the registration that has that key now.
 type addressSpace struct{ used atomic.Uint64 }
 
 const (

@@ -8,11 +8,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// minMemlock is the least limit on locked memory with which ports are used. The defaults of Linux (8 MiB) and Docker (64 KiB) hold
-// hardly one buffer.
+// minMemlock is the lowest limit on locked memory with which RDMA is used. The defaults of Linux (8 MiB) and Docker (64 KiB) would hardly
+// hold one buffer.
 const minMemlock = 256 << 20
 
-// checkMemlock returns an error if this process may lock too little memory.
+// checkMemlock returns an error if this process's limit on locked memory is too low.
 func checkMemlock() error {
 	var limit unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit); err != nil || limit.Cur >= minMemlock || mayLockAnyAmount() {

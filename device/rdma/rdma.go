@@ -1,8 +1,9 @@
-// Package rdma drives RDMA adapters: InfiniBand and RoCE through libibverbs, and AWS EFA through libfabric. Both libraries are
-// loaded at run time. It has run on Soft-RoCE and on libfabric's tcp provider only, never on a real adapter.
+// Package rdma drives RDMA adapters: InfiniBand and RoCE through libibverbs, and AWS EFA through libfabric. Both libraries are loaded at
+// run time. It has run on Soft-RoCE and on libfabric's tcp provider only, never on a real adapter.
 //
-// The package offers what the hardware does: registered memory, and reliable connections that read and write it or carry messages.
-// Package internal/transport/rma builds device.Remote on the former, with keys, slicing and failover, and internal/transport/rdmapipe a byte stream on the latter.
+// The package offers what the hardware does: registered memory, and reliable connections that read and write it or carry messages. Package
+// internal/transport/rma builds device.Remote on the reads and writes, and adds keys, slicing and failover. Package
+// internal/transport/rdmapipe builds a byte stream on the messages.
 //
 // Programs normally use packages pg and ep instead.
 package rdma
@@ -58,7 +59,7 @@ type Domain interface {
 	// Register pins b, which has at most Limits.MemoryBytes. With writable, b can be the destination of local reads.
 	// device.RemoteWrite implies writable. The error wraps ErrMemlock if the limit on locked memory is the cause.
 	Register(b []byte, remote device.Access, writable bool) (Memory, error)
-	// Deregister unpins memory. When it returns, the adapter does not touch it any more, and requests that name it fail.
+	// Deregister unpins memory. After it returns, the adapter no longer accesses the memory, and requests that refer to it fail.
 	Deregister(Memory)
 	// NewConn returns a connection that is not connected yet. It fails if the port is down now.
 	NewConn() (Conn, error)
@@ -70,30 +71,31 @@ type Domain interface {
 // GPUDomain is a Domain that can register GPU memory for GPUDirect RDMA. That has never run on a real adapter or GPU.
 type GPUDomain interface {
 	Domain
-	// RegisterGPU is Register for GPU memory. It does not keep m.FD.
+	// RegisterGPU is like Register for GPU memory. It does not keep m.FD.
 	RegisterGPU(m GPUMemory, remote device.Access, writable bool) (Memory, error)
 }
 
-// PassiveDomain is a Domain that has a smaller kind of connection for an end that never posts.
+// PassiveDomain is a Domain that offers a cheaper connection for an end that never posts requests.
 type PassiveDomain interface {
 	Domain
-	// NewPassiveConn is NewConn for such an end.
+	// NewPassiveConn is like NewConn for an end that never posts requests.
 	NewPassiveConn() (Conn, error)
 }
 
 // MonitoredDomain is a Domain that learns when its device is reset or removed. That has never run on a real adapter.
 type MonitoredDomain interface {
 	Domain
-	// Lost reports whether that has happened. The domain then stays useless, and Adapter.Open gives a new one once the device is back.
+	// Lost reports whether the device was reset or removed. The domain is then permanently unusable, and Adapter.Open returns a new one
+	// once the device is back.
 	Lost() bool
 }
 
-// SharedDomain is a Domain whose connections share one endpoint, as those of libfabric do. Closing such a connection stops no request
-// that has begun, of either end. The local memory of those must stay registered and unused until they have completed, and only
-// Deregister keeps the other end from memory here.
+// SharedDomain is a Domain whose connections share one endpoint, as those of libfabric do. Closing such a connection does not stop the
+// requests that either end has started. Their local memory must stay registered and unused until they have completed. Only Deregister stops
+// the other end from accessing memory here.
 type SharedDomain interface {
 	Domain
-	// Pending returns how many requests of a closed connection have not completed yet. Those to a dead peer may never do so.
+	// Pending returns how many requests of a closed connection have not completed yet. Requests to a dead peer may never complete.
 	Pending(Conn) (reads, writes int)
 	// Shutdown discards all pending requests. It is called after all connections are closed, and no new one can be made then.
 	Shutdown()
@@ -108,19 +110,19 @@ type GPUMemory struct {
 	FD, Offset int
 }
 
-// Limits are those of a Domain.
+// Limits describes what a Domain supports.
 type Limits struct {
-	MemoryBytes int // of one registration; at least 1 MiB
-	Requests    int // that a connection can hold; at least 1024
-	InlineBytes int // up to which a write needs no registered source
+	MemoryBytes int // the largest registration; at least 1 MiB
+	Requests    int // the most outstanding requests on a connection; at least 1024
+	InlineBytes int // the largest write that needs no registered source
 }
 
-// Memory is one registration. A pair of an address and a remote key is never valid for two registrations, although adapters reuse keys.
+// Memory is one registration. Adapters reuse keys, but a pair of an address and a remote key is never valid for two registrations.
 type Memory struct {
-	Addr      uint64 // by which requests name the first byte, local ones too; not its virtual address
+	Addr      uint64 // the address of the first byte in requests, local or remote; it may differ from the virtual address
 	LocalKey  uint64
 	RemoteKey uint64
-	Handle    uintptr // for the Domain
+	Handle    uintptr // for the Domain's own use
 }
 
 // Request moves Length bytes, from 1 to 1 MiB, within one local and one remote registration.
@@ -138,24 +140,25 @@ type Conn interface {
 	Address() []byte
 	// Connect checks the address, which comes from the network, and makes the connection ready. It waits for no peer.
 	Connect(address []byte) error
-	// Post starts a chain of requests, and keeps no reference to the slice. The caller never has more than Limits.Requests
-	// in chains that are not complete.
+	// Post starts a chain of requests, and keeps no reference to the slice. The caller must not have more than Limits.Requests requests in
+	// incomplete chains.
 	Post(op device.Op, chain []Request) error
-	// Poll returns how many more chains are complete, in the order of their posting. All bytes of a complete chain are in their
-	// destination. After an error no later chain completes, and any part of one may have been performed. An error is no
-	// verdict on the peer's process, and neither is a completion: a stopped process can be read.
+	// Poll returns how many more chains have completed, in the order of posting. All bytes of a complete chain are in their destination.
+	// After an error no later chain completes, but any part of such a chain may have been performed. Neither an error nor a completion says
+	// whether the peer's process is running: a stopped process can still be read.
 	Poll() (chains int, err error)
-	// Wait blocks until Poll may have something to return, and not at all if it has now. It uses no CPU where the adapter can interrupt.
+	// Wait blocks until Poll may have something to return, and returns at once if it already has. It uses no CPU if the adapter supports
+	// interrupts.
 	Wait() error
 	// Close destroys this end. When it returns, the adapter touches no memory on behalf of either end (but see
 	// SharedDomain), and the other calls return device.ErrClosed. It is idempotent.
 	Close()
 }
 
-// MaxAddress is the most bytes in a connection's address.
+// MaxAddress is the maximum length of a connection's address.
 const MaxAddress = 256
 
-// Errors that others wrap.
+// Errors for errors.Is. The package returns them wrapped.
 var (
 	// ErrRefused says that the other end has refused a request, because its memory is not registered any more.
 	ErrRefused = errors.New("remote access error")

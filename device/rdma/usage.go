@@ -12,7 +12,7 @@ type Usage struct {
 
 var live struct{ domains, conns, registrations, bytes atomic.Int64 }
 
-// Live returns the present usage. What an adapter has refused to destroy stays counted.
+// Live returns the current usage. Resources that an adapter has refused to destroy stay counted.
 func Live() Usage {
 	return Usage{int(live.domains.Load()), int(live.conns.Load()), int(live.registrations.Load()), live.bytes.Load()}
 }

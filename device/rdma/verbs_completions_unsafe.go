@@ -15,25 +15,28 @@ import (
 	"github.com/serry-project/serry/internal/base/fork"
 )
 
-// The sizes of a domain's completion queues double from the first to the last. mlx5 adds one entry and rounds up to a power of two.
+// Each new completion queue of a domain is twice as large as the previous, from firstCompletions up to lastCompletions. The sizes are one
+// less than a power of two, because mlx5 adds one entry and rounds up.
 const (
 	firstCompletions = 1<<12 - 1
 	lastCompletions  = 1<<15 - 1
 )
 
-// completions is a completion queue that the connections of a domain share. After an error every request completes, signalled or not,
-// and an overrun would end all its queue pairs. So each connection reserves an entry for each request that it can hold.
+// completions is a completion queue that several connections of a domain share. After an error every request completes, signalled or not,
+// and an overrun would break all of the queue's queue pairs. Each connection therefore reserves an entry for every request that it can
+// hold.
 //
-// Whoever polls it hands the completions to their connections. It raises interrupts only while one of those waits.
+// The goroutine that polls the queue passes the completions to their connections. The queue raises interrupts only while a connection
+// waits.
 type completions struct {
 	events *os.File      // the completion channel, which it owns
-	demand chan struct{} // a connection has begun to wait
+	demand chan struct{} // signalled when a connection begins to wait
 	waker  sync.WaitGroup
 
 	mu      sync.Mutex // also guards the results of its connections
 	q       *C.struct_verbs_queue
 	free    int                       // entries that are not reserved
-	conns   map[C.uint64_t]*verbsConn // by the id of their requests, which is never reused
+	conns   map[C.uint64_t]*verbsConn // keyed by the wr_id of the connection's requests, which is never reused
 	lastID  C.uint64_t
 	waiting int
 	armed   bool // an event has been requested, and not yet read
@@ -105,7 +108,8 @@ func (s *completions) admit(c *verbsConn) bool {
 	return true
 }
 
-// release takes back the entries of a connection whose queue pair is destroyed. Some providers leave its completions in the queue.
+// release frees the entries that a connection had reserved, after its queue pair was destroyed. It polls first, because some providers
+// leave the old completions in the queue.
 func (s *completions) release(c *verbsConn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -114,7 +118,7 @@ func (s *completions) release(c *verbsConn) {
 	s.free += c.requests
 }
 
-// poll empties the queue.
+// poll empties the queue, and passes each completion to its connection. The caller holds mu.
 func (s *completions) poll() {
 	for n := len(s.entries); n == len(s.entries) && !s.failed; {
 		if n = int(C.verbs_completions(s.q, &s.entries[0], C.verbs_poll_batch)); n < 0 {
@@ -143,7 +147,7 @@ func (s *completions) fail(err error) {
 	}
 }
 
-// await has c.wake signalled at the connection's next result.
+// await arranges for c.wake to be signalled at the connection's next result. The caller holds mu.
 func (s *completions) await(c *verbsConn) {
 	c.waiting = true
 	if s.waiting++; s.waiting == 1 {
@@ -161,7 +165,8 @@ func (s *completions) wake(c *verbsConn) {
 	}
 }
 
-// arm reports whether no connection waits any more. If one does, the next completion makes the channel readable.
+// arm polls the queue, and reports whether no connection is waiting any more. Otherwise it requests an event, so that the next completion
+// makes the channel readable.
 func (s *completions) arm(uintptr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -172,7 +177,7 @@ func (s *completions) arm(uintptr) bool {
 			s.fail(syscall.Errno(code))
 		}
 		s.armed = true
-		s.poll() // what completed before the request raises no event
+		s.poll() // poll again, because completions from before the request raise no event
 	}
 	return s.waiting == 0
 }

@@ -19,16 +19,16 @@ import (
 	"github.com/serry-project/serry/device"
 )
 
-// A chain is passed to C as it is.
+// Request must have the size of the C struct, because chains are passed to C without conversion.
 var _ [unsafe.Sizeof(Request{})]byte = [C.sizeof_struct_verbs_request]byte{}
 
 // verbsConn is a reliable-connected queue pair.
 type verbsConn struct {
-	verbsEnd // under postMu
+	verbsEnd // guarded by postMu
 	shared   *completions
 	id       C.uint64_t
-	requests int                   // that it can hold
-	failure  atomic.Pointer[error] // the first
+	requests int                   // the most requests that it can hold
+	failure  atomic.Pointer[error] // the first error
 	wake     chan struct{}
 	closing  sync.Once
 

@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/device"
 )
 
-// addresses is shared by all domains, since an adapter's keys are.
+// addresses is shared by all domains, because an adapter draws the keys of all its domains from one pool.
 var addresses addressSpace
 
 // verbsDomain is a protection domain on a device context of its own.
@@ -31,6 +31,7 @@ type verbsDomain struct {
 	lost   bool
 }
 
+// verbsMemory is one registration of a verbsDomain.
 type verbsMemory struct {
 	mr    *C.struct_ibv_mr
 	cover *C.struct_ibv_mr // see registerInHugePages
@@ -57,7 +58,7 @@ func (a *verbsAdapter) Open() (Domain, error) {
 	return d, nil
 }
 
-// inlineBytes finds out by trial how much the device can send inline, since no attribute says so.
+// inlineBytes finds out by trial how much the device can send inline, since no device attribute reports that.
 func (d *verbsDomain) inlineBytes() int {
 	cq := C.verbs_create_cq(d.dev.context, 1, 0)
 	if cq == nil {
@@ -93,7 +94,7 @@ func (d *verbsDomain) RegisterGPU(m GPUMemory, remote device.Access, writable bo
 // gpuPage is the unit in which nvidia-peermem pins memory.
 const gpuPage = 64 << 10
 
-// register takes host memory if gpu is nil.
+// register registers b, which is host memory if gpu is nil.
 func (d *verbsDomain) register(b []byte, gpu *GPUMemory, remote device.Access, writable bool) (Memory, error) {
 	if len(b) == 0 || len(b) > d.limits.MemoryBytes {
 		return Memory{}, fmt.Errorf("cannot register %d bytes: want 1 to %d", len(b), d.limits.MemoryBytes)
@@ -111,7 +112,7 @@ func (d *verbsDomain) register(b []byte, gpu *GPUMemory, remote device.Access, w
 	start := virtualAddress(b)
 	extent := uint64(len(b))
 	if gpu != nil {
-		extent = max(extent, gpuPage) // so that the two addresses agree within such a page
+		extent = max(extent, gpuPage) // so that the reserved and the virtual address have the same offset in a GPU page
 	}
 	addr, ok := addresses.reserve(start, extent)
 	if !ok {

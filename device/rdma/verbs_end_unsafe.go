@@ -21,7 +21,7 @@ const (
 	retries        = 6 // with 7, Soft-RoCE retries for ever
 )
 
-// verbsEnd is the address of a reliable-connected queue pair, and the steps that connect it.
+// verbsEnd holds the local address of a reliable-connected queue pair, and implements the steps that connect it.
 type verbsEnd struct {
 	domain    *verbsDomain
 	local     queueAddress
@@ -52,7 +52,7 @@ func (d *verbsDomain) vector() C.int {
 	return C.int(fork.Rand.IntN(max(int(d.dev.context.num_comp_vectors), 1)))
 }
 
-// init binds a new queue pair to the port. access is what the other end may do through it.
+// init binds a new queue pair to the port. access lists the operations that the other end may perform.
 func (c *verbsEnd) init(q *C.struct_verbs_queue, access C.uint) error {
 	c.local.QPN = uint32(q.qp.qp_num)
 	return modify(q, &C.struct_ibv_qp_attr{

@@ -27,8 +27,8 @@ const (
 	bufferBytes = C.verbs_buffer_bytes
 	ringBytes   = ringBuffers * bufferBytes
 
-	// completionEntries has room for every request of every connection, and nearly as much again for what closed ones have left.
-	// Drivers round one more than this up to a power of two.
+	// completionEntries has room for every request of every connection, and nearly as many again for the leftover completions of closed
+	// connections. It is one less than a power of two, because drivers add one and round up.
 	completionEntries = 2*MaxMessageConns*2*ringBuffers - 1
 )
 
@@ -123,7 +123,7 @@ func (m *verbsMessages) NewConn(id uint32) (_ MessageConn, err error) {
 	if c.verbsEnd, err = m.domain.newEnd(); err != nil {
 		return nil, err
 	}
-	for _, c.inlineBytes = range []C.uint32_t{256, 64, 0} { // no attribute says how much the device can send inline
+	for _, c.inlineBytes = range []C.uint32_t{256, 64, 0} { // no device attribute reports the inline limit, so find it by trial
 		if c.q, err = C.verbs_create_qp(m.q, m.domain.pd, ringBuffers, ringBuffers, C.int(c.inlineBytes)); c.q != nil {
 			break
 		}

@@ -97,7 +97,7 @@ func probeVerbs(cfg Config, f filter, names []string) (found []candidate, absent
 }
 
 func localNetworks() (networks []netip.Prefix) {
-	addrs, _ := net.InterfaceAddrs() // without them, a GID is still chosen
+	addrs, _ := net.InterfaceAddrs() // a GID can still be chosen without them
 	for _, a := range addrs {
 		if p, err := netip.ParsePrefix(a.String()); err == nil {
 			networks = append(networks, p)

@@ -22,13 +22,13 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 )
 
-// Network joins adapters. Its fields are set before the first one is made.
+// Network connects simulated adapters. Its fields must be set before the first NewAdapter.
 type Network struct {
-	Timeout time.Duration // until a request without an answer fails
-	Latency time.Duration // from a chain's last byte until Poll returns it
-	NoData  bool          // requests are checked and take their time, and move no bytes
-	Instant bool          // chains complete during Post, unchecked: for measuring what their caller costs
-	// GPU returns the bytes that an adapter reaches for GPU memory, or why it cannot register that. If it is nil, none can.
+	Timeout time.Duration // the time after which an unanswered request fails
+	Latency time.Duration // the time from a chain's last byte until Poll returns it
+	NoData  bool          // requests are checked and timed as usual, but move no bytes
+	Instant bool          // chains complete unchecked during Post, for measuring the caller's own cost
+	// GPU returns the host bytes that stand in for GPU memory, or the reason why it cannot be registered. If GPU is nil, RegisterGPU fails.
 	GPU func(rdma.GPUMemory) ([]byte, error)
 
 	mu      sync.Mutex // guards everything in the package
@@ -36,7 +36,7 @@ type Network struct {
 	ends    map[uint64]*messageConn
 	serial  uint64
 	address uint64
-	held    chan struct{} // closed when requests may go on
+	held    chan struct{} // not nil during Hold, and closed by its resume
 }
 
 // Hold stops all requests until resume is called, as a congested switch does.
@@ -66,18 +66,18 @@ type Adapter struct {
 
 // State is what a test can change while an adapter is in use.
 type State struct {
-	Cut     bool    // nothing passes
+	Cut     bool    // the adapter's link is down
 	Plane   int     // requests and messages pass only between adapters of one plane
 	Rate    float64 // bytes per second; 0: no limit
 	Memlock int     // the most bytes that can be registered; 0: no limit
-	// CallsCUDA refuses requests whose local memory is on a GPU, as EFA does for that of cuMemCreate with FI_OPT_CUDA_API_PERMITTED.
+	// CallsCUDA refuses requests whose local memory is on a GPU, as EFA does for cuMemCreate memory under FI_OPT_CUDA_API_PERMITTED.
 	CallsCUDA bool
 }
 
 // Usage counts what an adapter holds and has done.
 type Usage struct {
 	Domains, Conns, Registrations, Pinned int
-	Bytes                                 int // of the requests that it has started and completed
+	Bytes                                 int // the bytes of the requests that it has initiated and completed
 }
 
 // NewAdapter adds an adapter to the network.
@@ -90,7 +90,7 @@ func (a *Adapter) Set(s State) {
 	a.state = s
 }
 
-// Reset makes the open domains useless, as a reset of the firmware does.
+// Reset makes the open domains unusable, as a firmware reset does.
 func (a *Adapter) Reset() {
 	a.network.mu.Lock()
 	defer a.network.mu.Unlock()
@@ -121,6 +121,7 @@ func (a *Adapter) Open() (rdma.Domain, error) {
 
 func (a *Adapter) shared() bool { return a.port.Fabric == rdma.EFA }
 
+// sharedDomain implements rdma.SharedDomain, for EFA ports.
 type sharedDomain struct{ *domain }
 
 func (d sharedDomain) Limits() rdma.Limits {
@@ -150,16 +151,18 @@ func (d sharedDomain) Shutdown() {
 	}
 }
 
-// The limits are the least that the interface allows, so that tests cross them.
+// limits has the lowest values that the interface allows, so that tests reach them.
 var limits = rdma.Limits{MemoryBytes: 1 << 20, Requests: 1024, InlineBytes: 64}
 
+// domain implements rdma.Domain.
 type domain struct {
 	*Adapter
-	memory []registration // by key; free if bytes is nil
+	memory []registration // indexed by key; an entry is free if its bytes are nil
 	conns  int
-	opened int // Adapter.resets then
+	opened int // the value of Adapter.resets when it was opened
 }
 
+// registration is one range of registered memory.
 type registration struct {
 	addr     uint64
 	bytes    []byte

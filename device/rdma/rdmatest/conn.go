@@ -20,18 +20,19 @@ type conn struct {
 
 	queue     []request
 	first     int
-	completed int // chains
+	completed int // the completed chains that Poll has not returned
 	err       error
 
 	work, events, closed chan struct{}
-	stopped              chan struct{} // it performs no more requests
+	stopped              chan struct{} // closed to stop the goroutine that performs the requests
 	timer                *time.Timer
 }
 
+// request is a queued request, with a copy of its inline data.
 type request struct {
 	rdma.Request
 	op     device.Op
-	last   bool // of its chain
+	last   bool // it is the last request of its chain
 	inline [64]byte
 }
 
@@ -165,10 +166,10 @@ func (c *conn) run() {
 	}
 }
 
-// halted reports whether it performs no more requests.
+// halted reports whether the connection has stopped performing requests.
 func (c *conn) halted() bool { return c.network.conns[c.id] == nil || c.err != nil && !c.shared() }
 
-// target returns the other end if requests reach it.
+// target returns the other end, or nil if requests cannot reach it.
 func (c *conn) target() *conn {
 	if to := c.network.conns[c.peer]; to != nil && to.peer == c.id && !to.halted() && !to.state.Cut && !c.state.Cut && to.state.Plane == c.state.Plane &&
 		!c.lost() && !to.lost() {
@@ -177,7 +178,7 @@ func (c *conn) target() *conn {
 	return nil
 }
 
-// step performs the next request, or returns what it waits for.
+// step performs the next request, or returns the channel or the time that it must wait for.
 func (c *conn) step() (wait <-chan struct{}, until time.Time) {
 	switch {
 	case c.halted():
@@ -199,7 +200,7 @@ func (c *conn) step() (wait <-chan struct{}, until time.Time) {
 	return nil, until
 }
 
-// arrive ends the next request.
+// arrive performs the next request, and reports its error or the completion of its chain.
 func (c *conn) arrive() {
 	if c.halted() {
 		return

@@ -85,7 +85,7 @@ type messageConn struct {
 	send, receive [][]byte
 
 	sent, arrived, posted int
-	lost                  *time.Timer // a message has not arrived, and neither do later ones; the timer reports that
+	lost                  *time.Timer // set once a message is lost, after which all are; it reports the error after Timeout
 }
 
 func (q *messageQueue) NewConn(id uint32) (rdma.MessageConn, error) {

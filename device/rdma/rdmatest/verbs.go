@@ -14,8 +14,8 @@ import (
 	"github.com/serry-project/serry/internal/hardware/hardwaretest"
 )
 
-// Verbs is a host with many ports of 400 Gb/s on one NUMA node, for the processes that a test starts. They run the real code for
-// libibverbs on testdata/verbs.c. Each must pass Sysfs to sysfs.UseRoot.
+// Verbs simulates a host with many 400 Gb/s ports on one NUMA node, for the processes that a test starts. They run serry's real verbs code
+// against a fake libibverbs, built from testdata/verbs.c. Each process must pass Sysfs to sysfs.UseRoot.
 type Verbs struct {
 	Sysfs string
 	t     testing.TB
@@ -30,7 +30,8 @@ type Event struct {
 	Port, Bytes, FarPort int
 }
 
-// NewVerbs sets the environment that later processes inherit. A port can have pinnable bytes registered, or any number if that is 0.
+// NewVerbs builds the fake library, and sets the environment that later child processes inherit. pinnable limits the registered bytes of
+// each port, and 0 means no limit.
 func NewVerbs(t testing.TB, ports, pinnable int) *Verbs {
 	dir, err := os.MkdirTemp("", "verbs") // the paths of its sockets must be short
 	require.NoError(t, err)
@@ -56,7 +57,7 @@ func (v *Verbs) Events() (events []Event) {
 	text, err := os.ReadFile(v.log)
 	require.NoError(v.t, err)
 	for line := range strings.Lines(string(text)) {
-		if strings.HasSuffix(line, "\n") { // otherwise it is being written
+		if strings.HasSuffix(line, "\n") { // otherwise the line is still being written
 			var e Event
 			_, err := fmt.Sscan(line, &e.PID, &e.Kind, &e.Port, &e.Bytes, &e.FarPort)
 			require.NoError(v.t, err, line)
