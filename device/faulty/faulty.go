@@ -15,7 +15,7 @@
 //	          | "(" "chance" fraction ")"
 //	          | "(" ( "and" | "or" ) { predicate } ")"
 //	          | "(" "not" predicate ")" .
-//	kind      = "control" | "agent" | "data" | "hold" | "need" | "forward" | "done" | "p2p" | "name" | number .
+//	kind      = "control" | "agent" | "data" | "step" | "hold" | "need" | "forward" | "done" | "p2p" | "name" | "quit" | number .
 //	field     = "op" | "phase" | "flags" | "group" | "version" | "seq" | "completed" | "slot" | "to" | "inc" | "toinc"
 //	          | "tag" | "offset" | "total" | "size" .
 //	range     = number | number ".." | ".." number | number ".." number .
