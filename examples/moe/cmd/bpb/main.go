@@ -1,9 +1,8 @@
-// Command bpb measures how well the model foretells Go source it has not seen:
-// its bits per byte over a sample of the held-out files of the installed GOROOT,
-// beside what xz -9 reaches on the same bytes.
+// Command bpb measures how well the model predicts Go source that it was not trained on. It prints the model's bits per byte over a sample
+// of the held-out files of the installed GOROOT, and what xz -9 achieves on the same bytes.
 //
-// With --logits it prints the logits of a text instead (for
-// examples/moe/train/compare.py), with --greedy a text's likeliest continuation.
+// With --logits it prints the logits of a text instead, for examples/moe/train/compare.py. With --greedy it prints a text's likeliest
+// continuation.
 package main
 
 import (
@@ -21,6 +20,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/model"
 )
 
+// options holds the command-line flags.
 type options struct {
 	weights, goroot string
 	sample          int
@@ -39,7 +39,8 @@ type report struct {
 	SampleBytes  int     `json:"sample_bytes"`
 	BitsPerByte  float64 `json:"bits_per_byte"`
 	Seconds      float64 `json:"seconds"`
-	// XZ is null when there is no xz; XZNote then says so.
+	// XZ and XZAll are the results of xz -9 on the sample and on all held-out files. They are null if xz is missing or fails, and XZNote
+	// then gives the reason.
 	XZ     *float64 `json:"xz_bits_per_byte"`
 	XZAll  *float64 `json:"xz_bits_per_byte_all_held_out"`
 	XZNote string   `json:"xz_note,omitempty"`
@@ -176,8 +177,8 @@ func printReport(w io.Writer, r *report) error {
 	return err
 }
 
-// printLogits prints {"vocab":V,"logits":[...]}: one row for the zero byte in
-// front and one for each byte of the text.
+// printLogits prints {"vocab":V,"logits":[...]}, with one row for the zero byte that starts every sequence and one for each byte of the
+// text.
 func printLogits(m *model.Model, file string, stdin io.Reader, stdout io.Writer) error {
 	var text []byte
 	var err error

@@ -13,22 +13,23 @@ import (
 	"github.com/serry-project/serry/internal/cluster/launch"
 )
 
-// cluster is the worker processes. A process that ends before it should is replaced, whoever ended it.
+// cluster supervises the worker processes. It replaces a worker that is killed before the end of the run, whether by the demo or from
+// outside.
 type cluster struct {
 	o     options
 	w     *watcher
 	pool  *pool.Pool
-	ctx   context.Context // ends with the demo's, and with the first thing that cannot be mended, which is its cause
+	ctx   context.Context // canceled with the demo's context, or by the first unrecoverable error, which is then its cause
 	stop  context.CancelCauseFunc
 	tasks sync.WaitGroup
 
-	// Under the watcher's lock.
+	// The watcher's lock guards these fields.
 	kills   []*kill
 	rejoins []rejoin
-	ending  bool // the ranks may end: nobody is replaced any more
+	ending  bool // the ranks have been told to exit, so none is replaced any more
 }
 
-// errClosed is the end of a cluster's context when all is over.
+// errClosed is the cause with which close cancels the cluster's context.
 var errClosed = errors.New("the run is over")
 
 func startCluster(ctx context.Context, o options, j job, env []string, w *watcher) (_ *cluster, err error) {
@@ -56,14 +57,14 @@ func (c *cluster) open() error {
 	return nil
 }
 
-// close ends all processes at once, and returns when they are gone.
+// close kills all workers, and waits until they and the cluster's goroutines have ended.
 func (c *cluster) close() {
 	c.stop(errClosed)
 	c.pool.Close()
 	c.tasks.Wait()
 }
 
-// event takes a line of JSON that a rank printed.
+// event passes a JSON line from a rank's stdout to the watcher. It ignores a line that does not parse.
 func (c *cluster) event(line []byte) {
 	var e serve.Event
 	if json.Unmarshal(line, &e) == nil {
@@ -71,12 +72,12 @@ func (c *cluster) event(line []byte) {
 	}
 }
 
-// said takes a line of a rank's stderr.
+// said shows a line of a rank's stderr on the screen.
 func (c *cluster) said(line string) { c.w.say(plain, "%s", line) }
 
-// start starts a rank that does not run.
+// start starts a process for a rank that has none running.
 func (c *cluster) start(rank int) (p *process, err error) {
-	c.w.mu.Lock() // what it says waits for the lock
+	c.w.mu.Lock() // holds back the new process's events until it is recorded in procs
 	defer c.w.mu.Unlock()
 	p = &process{tries: c.w.procs[rank].tries, started: time.Now()}
 	if p.pid, err = c.pool.Start(rank); err == nil {
@@ -85,7 +86,7 @@ func (c *cluster) start(rank int) (p *process, err error) {
 	return p, err
 }
 
-// happened takes the end of a process: here it is decided what that means.
+// happened handles the exit of a worker: it records a kill, and either starts a replacement or stops the run with an error.
 func (c *cluster) happened(e launch.Event) {
 	w := c.w
 	w.mu.Lock()
@@ -111,8 +112,10 @@ func (c *cluster) happened(e launch.Event) {
 		p.tries++
 	}
 	switch {
-	case c.ending && k != nil: // all was answered: nobody waits for a replacement
-	case c.ending || k == nil && (p.serves() || len(c.kills) == 0): // after a kill at the founding another may end too
+	case c.ending && k != nil: // all prompts are answered, so no replacement is needed
+	// An exit without a signal is an error. The exception is a rank that has not served yet when another is killed: a kill during startup
+	// can make its Join fail.
+	case c.ending || k == nil && (p.serves() || len(c.kills) == 0):
 		c.stop(fmt.Errorf("%w, before it finished its work; ranks that were down at the time: %v", how, w.down()))
 	case w.nobody():
 		c.stop(fmt.Errorf("%w, and it was the last one: no rank is left to continue", how))
@@ -127,10 +130,10 @@ func (c *cluster) happened(e launch.Event) {
 	}
 }
 
-// until waits for something that the ranks tell, or for the reason why it will not be.
+// until waits until cond, a condition on the ranks' events, is true. It returns an error if the run is stopped first.
 func (c *cluster) until(what string, cond func() bool) error { return c.w.until(c.ctx, what, cond) }
 
-// finish lets the ranks end once all is answered and all of them serve, and waits for their ends.
+// finish waits until all prompts are answered and all ranks serve. It then tells the ranks to exit, and waits until they have.
 func (c *cluster) finish() error {
 	err := c.until("all answers and all replacements", func() bool {
 		c.ending = len(c.w.down()) == 0 && c.w.answered()
@@ -152,8 +155,8 @@ func (c *cluster) finish() error {
 	})
 }
 
-// watchdog ends the run if nothing has happened for the demo's patience: there is no other end to its waiting for the
-// ranks. It warns before. Time in which the demo itself was stopped, or could not print, does not count.
+// watchdog stops the run if no rank has reported anything for --patience, and warns after a quarter of that time. No other timeout limits
+// the waits for the ranks. It counts ticks, so time in which the demo itself was stopped, or blocked on its output, does not count.
 func (c *cluster) watchdog() {
 	const beats = 80
 	t := time.NewTicker(c.o.patience / beats)

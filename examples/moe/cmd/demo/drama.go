@@ -7,40 +7,41 @@ import (
 	"time"
 )
 
-// kill is the end of a process by a signal, and what came of it. Times are in milliseconds from the kill. If it was not
-// the demo's, nobody knows when that was: they count from when it was first noticed.
+// kill records the death of a worker by a signal, and how the survivors recovered. Durations are in milliseconds since the kill. If the
+// demo did not send the signal, the time of the kill is unknown, and they count from when the death was first noticed.
 type kill struct {
 	Rank     int     `json:"rank"`
 	Signal   string  `json:"signal"`
-	Planned  bool    `json:"planned"` // by the demo
-	Served   bool    `json:"served"`  // it had made a step; if not, nobody had to notice
+	Planned  bool    `json:"planned"` // the demo sent the signal
+	Served   bool    `json:"served"`  // the process had completed a step; if not, no recovery is measured
 	AtToken  int     `json:"at_token"`
-	DetectMs float64 `json:"detect_ms"` // until the first survivor has installed a view without it
-	ResumeMs float64 `json:"resume_ms"` // until the last survivor has completed a step without it
-	Epoch    uint64  `json:"epoch"`     // of that step; 0 if there was none, because all was answered
+	DetectMs float64 `json:"detect_ms"` // time until the first survivor installed a view without the rank
+	ResumeMs float64 `json:"resume_ms"` // time until the last survivor completed a step without the rank
+	Epoch    uint64  `json:"epoch"`     // the epoch of that step; 0 if there was none, because all prompts were answered
 	Taken    int     `json:"requests_taken_over"`
 
 	at, resumed time.Time
-	after       uint64 // epoch of its last step
-	down        []int  // ranks that did not serve at that time, it too
+	after       uint64 // the epoch of the killed process's last step
+	down        []int  // the ranks that were not serving at the time of the kill, including this one
 }
 
-// rejoin is one replacement.
+// rejoin records how long a replacement took to start serving.
 type rejoin struct {
 	Rank    int     `json:"rank"`
-	JoinMs  float64 `json:"join_ms"`  // from its call of Join (weights loaded) to its first completed step
-	TotalMs float64 `json:"total_ms"` // from the start of its process
+	JoinMs  float64 `json:"join_ms"`  // time from its call of Join, with its weights loaded, to its first completed step
+	TotalMs float64 `json:"total_ms"` // time from the start of its process to that step
 	Epoch   uint64  `json:"epoch"`
 
 	at time.Time
 }
 
-// drama kills two ranks in mid-sentence, rank 0 last. Each is replaced like one that somebody else has killed.
+// drama kills two ranks while they generate text, rank 0 last, and waits after each kill until the rank serves again. The cluster replaces
+// them as it does a rank that is killed from outside.
 func (c *cluster) drama() error {
 	w := c.w
 	for _, act := range []struct {
 		rank int
-		at   float64 // share of the bytes
+		at   float64 // the fraction of all tokens after which the rank is killed
 	}{{c.o.ranks / 2, 0.2}, {0, 0.55}} {
 		at := int(act.at * float64(w.total))
 		var p *process
@@ -70,7 +71,8 @@ func (c *cluster) drama() error {
 	return nil
 }
 
-// replace starts a rank again, whose process has ended, and waits until it serves. k is nil if no signal ended it.
+// replace starts a new process for a rank whose process has ended, and waits until it serves. k is nil if the old process did not die from
+// a signal.
 func (c *cluster) replace(rank int, k *kill) error {
 	w := c.w
 	if k != nil && k.Served {
@@ -79,7 +81,7 @@ func (c *cluster) replace(rank int, k *kill) error {
 		}
 		w.say(plain, "%s", k)
 	}
-	if k != nil && k.Planned { // the survivors serve alone for a moment
+	if k != nil && k.Planned { // let the survivors generate some text before the replacement starts
 		alone := k.AtToken + w.total/20
 		if err := c.until("output from the survivors", func() bool { return w.tokens >= alone || w.answered() }); err != nil {
 			return err
@@ -96,7 +98,7 @@ func (c *cluster) replace(rank int, k *kill) error {
 			j.Epoch, j.at, j.JoinMs, j.TotalMs = p.entered, p.served, ms(p.served.Sub(p.joining)), ms(p.served.Sub(p.started))
 			c.rejoins = append(c.rejoins, j)
 		}
-		return p.serves() || p.ended // if that comes first, happened has seen to it
+		return p.serves() || p.ended // happened handles a replacement that exits before it serves
 	})
 	if err == nil && j.Epoch > 0 {
 		w.say(good, "rank %d serves again, %.0f ms after its call of Join", rank, j.JoinMs)
@@ -104,8 +106,8 @@ func (c *cluster) replace(rank int, k *kill) error {
 	return err
 }
 
-// finish computes what came of a kill from what the ranks have said so far, and says whether they all serve on. Under the
-// watcher's lock.
+// finish fills in the recovery figures of a kill from the events received so far, and reports whether all survivors have resumed. The
+// caller must hold the watcher's lock.
 func (k *kill) finish(w *watcher) bool {
 	var ok bool
 	k.Epoch, k.resumed, ok = w.resumed(k.Rank, k.after)
@@ -121,7 +123,7 @@ func (k *kill) finish(w *watcher) bool {
 	return true
 }
 
-// String is what came of it.
+// String describes the recovery from the kill.
 func (k *kill) String() string {
 	switch {
 	case !k.Served:

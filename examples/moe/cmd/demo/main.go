@@ -1,5 +1,5 @@
-// Command demo serves a language model expert-parallel over worker processes, kills two of them in mid-sentence, and shows
-// that no bit of any answer changes.
+// Command demo serves a language model with expert parallelism over worker processes, kills two of them while they generate text, and shows
+// that all answers stay bit-identical.
 package main
 
 import (
@@ -22,11 +22,12 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// errDiffers is the demo's one unforgivable result.
+// errDiffers means that the workers' answers differ from the single-process reference. The demo then exits with code 3.
 var errDiffers = errors.New("the answers are NOT identical to those of a single process")
 
 func main() { os.Exit(run(os.Args[1:], os.Stdout, os.Stderr)) }
 
+// options holds the command-line flags.
 type options struct {
 	ranks, prompts, most, replicas, flip int
 	given                                func(flag string) bool
@@ -39,13 +40,13 @@ type options struct {
 // grace is how long the demo may take to end after a signal.
 const grace = 5 * time.Second
 
-// stopped is the signal that ended the demo.
+// stopped is the error for a run that a signal has interrupted.
 type stopped struct{ sig syscall.Signal }
 
 func (s stopped) Error() string { return "stopped by " + s.sig.String() }
 
-// run is main with its surroundings as arguments. Exit codes: 0, 1 an error, 2 bad usage, 3 not identical, 128 and the
-// number of a signal that ended it.
+// run runs the command and returns its exit code: 0 for success, 1 for an error, 2 for bad usage, 3 if the answers are not identical, or
+// 128 plus the number of the signal that interrupted it.
 func run(args []string, stdout, stderr io.Writer) int {
 	ctx, stop := context.WithCancelCause(context.Background())
 	defer stop(nil)
@@ -58,10 +59,10 @@ func run(args []string, stdout, stderr io.Writer) int {
 		select {
 		case s := <-sigs:
 			sig := s.(syscall.Signal)
-			stop(stopped{sig}) // which ends all workers
+			stop(stopped{sig}) // this kills all workers
 			select {
 			case <-returned:
-			case <-time.After(grace): // nobody reads what we print
+			case <-time.After(grace): // the demo is probably blocked on output that is not being read
 				os.Exit(128 + int(sig))
 			}
 		case <-returned:
@@ -89,7 +90,8 @@ func run(args []string, stdout, stderr io.Writer) int {
 	return 1
 }
 
-// command reads the command line and runs what it says. usage becomes false once that is understood.
+// command parses the command line, and calls demo or, in a worker process, worker. It sets *usage to false once the arguments have proved
+// valid.
 func command(stdout, stderr io.Writer, args []string, usage *bool, demo func(options) error, worker func(string) error) error {
 	var o options
 	cmd := &cobra.Command{
@@ -165,7 +167,7 @@ func (o *options) check() error {
 	return nil
 }
 
-// demo is the whole of it.
+// demo computes the reference answers in this process, runs the workers, and writes the report and the other result files.
 func demo(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	show := stdout
 	if o.json {
@@ -182,7 +184,7 @@ func demo(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	if err := l.answer(ctx, o, show); err != nil {
 		return err
 	}
-	debug.FreeOSMemory() // the workers need the memory of the whole model
+	debug.FreeOSMemory() // return the memory of the reference model, which the workers will need
 	fmt.Fprintf(show, "%d processes: every expert on %d of them, %s links\n", o.ranks, o.replicas, o.links)
 	s := newScreen(show, o.plain)
 	defer s.close()
@@ -209,7 +211,7 @@ func demo(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	return errors.Join(r.verdict(), written, err)
 }
 
-// play runs the workers and what happens to them, until all is answered.
+// play starts the KV store and the workers, carries out the planned kills, and returns when all prompts are answered.
 func play(ctx context.Context, o options, l *workload, w *watcher) (kills []*kill, rejoins []rejoin, err error) {
 	store, err := kvstore.StartHost(ctx, l.storeBytes, o.links)
 	if err != nil {

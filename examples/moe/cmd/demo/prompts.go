@@ -1,6 +1,6 @@
 package main
 
-// prompts are beginnings of Go code, as the model's training text is; none is a line of it.
+// prompts are the prompts for the byte model, which was trained on Go source. None of them is taken from its training data.
 var prompts = []string{
 	"// Package tree implements a balanced binary tree.\npackage tree\n\nimport (\n",
 	"// ReadLine reads one line from r, without its end.\nfunc ReadLine(r io.Reader) (line []byte, err error) {\n",

@@ -17,14 +17,14 @@ import (
 	"gonum.org/v1/plot/vg"
 )
 
-// rankReport is one process's share of the work. Who was replaced took its count along: that of its last process is left.
+// rankReport is one rank's share of the work. A killed process reports no statistics, so only the rank's last process counts.
 type rankReport struct {
 	Rank int `json:"rank"`
 	serve.Stats
-	RemoteShare float64 `json:"remote_share"` // of its requests' expert rows, computed by another rank
+	RemoteShare float64 `json:"remote_share"` // the fraction of its requests' expert rows that other ranks computed
 }
 
-// report is report.json.
+// report is the content of report.json.
 type report struct {
 	World       int          `json:"world"`
 	Links       string       `json:"links"`
@@ -47,11 +47,11 @@ type report struct {
 	During      float64      `json:"tokens_per_s_during"` // from the first kill to the last rejoin
 	After       float64      `json:"tokens_per_s_after"`
 	Seconds     float64      `json:"seconds"`
-	RemoteShare float64      `json:"remote_share"` // over all ranks
+	RemoteShare float64      `json:"remote_share"` // the fraction of all expert rows that a rank other than the request's owner computed
 	Ranks       []rankReport `json:"ranks"`
 }
 
-// report says what came of it, once all ranks have ended.
+// report builds the report of the run. All ranks must have exited.
 func (w *watcher) report(o options, kills []*kill, rejoins []rejoin) *report {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -62,7 +62,7 @@ func (w *watcher) report(o options, kills []*kill, rejoins []rejoin) *report {
 		Identical: len(differs) == 0, Differs: differs, Kills: []kill{}, Rejoins: append([]rejoin{}, rejoins...),
 	}
 	for i, a := range w.final {
-		if a != nil { // it may have a byte more than was shown
+		if a != nil { // the full answer may have one token more than the token events delivered
 			w.text[i], w.hashes[i] = a.Text, a.Hashes
 			r.LostMass += a.Lost
 		}
@@ -104,7 +104,7 @@ func (w *watcher) report(o options, kills []*kill, rejoins []rejoin) *report {
 	return r
 }
 
-// verdict is the error that the run comes to.
+// verdict returns nil if the answers are identical to the reference, and otherwise an error that wraps errDiffers.
 func (r *report) verdict() error {
 	if r.Identical {
 		return nil
@@ -122,7 +122,7 @@ func (r *report) verdict() error {
 		errDiffers, down, r.Replicas, r.Replicas-1)
 }
 
-// back is the replacement of a rank that was killed; nil if none came.
+// back returns the first rejoin of a killed rank after the kill, or nil if there was none.
 func (r *report) back(k *kill) *rejoin {
 	for i := range r.Rejoins {
 		if j := &r.Rejoins[i]; j.Rank == k.Rank && j.at.After(k.at) {
@@ -139,7 +139,7 @@ func share(part, all int64) float64 {
 	return float64(part) / float64(all)
 }
 
-// span is from the first byte to the last. Under the lock.
+// span returns the times of the first and the last generated token. The caller must hold the lock.
 func (w *watcher) span() (begin, end time.Time) {
 	for _, t := range w.times {
 		if begin.IsZero() || t.Before(begin) {
@@ -152,16 +152,16 @@ func (w *watcher) span() (begin, end time.Time) {
 	return begin, end
 }
 
-// results is the folder of the files that are left.
+// results is the folder into which the demo writes its result files.
 type results struct{ dir string }
 
 var resultFiles = []string{"report.json", "answers.txt", "timeline.svg", "timeline.png"}
 
-// roomFor is what the results take at most.
+// roomFor is an upper bound on the total size of the result files, in bytes.
 const roomFor = 512 << 10
 
-// newResults makes the folder, takes an earlier run's results out of it, and sees that there is room for new ones: it
-// would be sad to find out at the end.
+// newResults creates the folder, removes the results of an earlier run, and checks that there is room for new ones, so that a full disk is
+// noticed before the run and not after it.
 func newResults(dir string) (*results, error) {
 	fail := func(err error) (*results, error) { return nil, fmt.Errorf("--out: %w", err) }
 	if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -181,7 +181,7 @@ func newResults(dir string) (*results, error) {
 
 func (r *results) path(name string) string { return filepath.Join(r.dir, name) }
 
-// put writes a file, whole or not at all.
+// put writes a file atomically.
 func (r *results) put(name string, b []byte) error {
 	part := r.path("." + name + ".part")
 	err := os.WriteFile(part, b, 0o644)
@@ -194,7 +194,7 @@ func (r *results) put(name string, b []byte) error {
 	return err
 }
 
-// write leaves all results, or none.
+// write writes all result files. If one fails, it removes the others.
 func (r *results) write(w *watcher, rep *report) error {
 	files := map[string][]byte{"answers.txt": w.text4people()}
 	b, err := json.MarshalIndent(rep, "", "  ")
@@ -228,7 +228,7 @@ func (r *results) write(w *watcher, rep *report) error {
 	return nil
 }
 
-// text4people are all answers in full.
+// text4people returns the content of answers.txt: every prompt with its full answer.
 func (w *watcher) text4people() []byte {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -239,7 +239,7 @@ func (w *watcher) text4people() []byte {
 	return []byte(b.String())
 }
 
-// summary is what a person wants to know at the end.
+// summary prints the beginning of each answer and the main figures of the report.
 func (w *watcher) summary(out io.Writer, r *report, dir string) {
 	for i, t := range w.text {
 		fmt.Fprintf(out, "#%-2d %s\n", i, head(oneLine(w.prompts[i]), 80))
@@ -282,10 +282,10 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 	fmt.Fprintf(out, "identical to a single process, every byte and every logit's bits: %v\n", r.Identical)
 }
 
-// summaryLines is how much of an answer the summary shows: lines that are not empty.
+// summaryLines is how many non-empty lines of each answer the summary shows.
 const summaryLines = 3
 
-// head is the beginning of a text, at most n runes.
+// head shortens s to at most n runes, with an ellipsis in place of its end.
 func head(s string, n int) string {
 	if r := []rune(s); len(r) > n {
 		return string(r[:n-1]) + "…"

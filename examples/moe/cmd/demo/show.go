@@ -12,7 +12,7 @@ import (
 	"unicode/utf8"
 )
 
-// mood is what kind of event a line tells.
+// mood classifies an event as neutral, bad or good, which selects its color on a terminal.
 type mood int
 
 const (
@@ -21,7 +21,7 @@ const (
 	good
 )
 
-// view is how things stand.
+// view is a snapshot of the demo's progress, for display. It is unrelated to a membership view.
 type view struct {
 	at            time.Duration
 	tokens, total int
@@ -29,27 +29,28 @@ type view struct {
 	epoch         uint64
 	active        []int
 	ranks         int
-	unit          string // of tokens; empty is bytes
+	unit          string // what a token is called; empty means "bytes"
 	rows          []row
 }
 
-// row is one request.
+// row is the state of one request in a view.
 type row struct {
-	owner        int  // -1: none yet
-	moved        bool // it has another owner than a moment ago
+	owner        int  // the rank that generates the answer, or -1 before the first token
+	moved        bool // the owner has changed recently
 	done         bool
-	want         int // bytes
+	want         int // the length of the reference answer, in tokens
 	prompt, text string
 }
 
-// screen shows what happens. Its methods may be called from any goroutine.
+// screen displays the demo's events and progress. Its methods may be called from any goroutine.
 type screen interface {
 	event(m mood, line string)
 	update(v view)
 	close()
 }
 
-// newScreen is a picture that is redrawn if out is a terminal, and lines otherwise.
+// newScreen returns a screen that redraws in place if out is a terminal and lines is false. Otherwise it returns one that prints plain
+// lines.
 func newScreen(out io.Writer, lines bool) screen {
 	if f, ok := out.(*os.File); ok && !lines {
 		if _, _, ok := terminalSize(f); ok {
@@ -68,15 +69,15 @@ func isTerminal(w io.Writer) bool {
 	return ok
 }
 
-// logSteps is how many lines of progress there are in all.
+// logSteps is about how many progress lines a log prints in a whole run.
 const logSteps = 25
 
-// log prints lines: events, and now and then how things stand, with a piece of the text as it is written.
+// log is the screen for plain output. It prints every event, and at intervals a progress line with the newest text of one answer.
 type log struct {
 	mu    sync.Mutex
 	out   io.Writer
-	shown []int // bytes of each answer
-	next  int   // bytes at which to print the next line
+	shown []int // how many bytes of each answer have been shown
+	next  int   // the token count at which to print the next progress line
 }
 
 func (l *log) event(_ mood, line string) {
@@ -95,7 +96,7 @@ func (l *log) update(v view) {
 	if l.shown == nil {
 		l.shown = make([]int, len(v.rows))
 	}
-	best := 0 // the one that has moved furthest since it was shown last
+	best := 0 // the answer that has grown most since it was last shown
 	for i, r := range v.rows {
 		if len(r.text)-l.shown[i] > len(v.rows[best].text)-l.shown[best] {
 			best = i
@@ -109,13 +110,14 @@ func (l *log) update(v view) {
 
 func (l *log) close() {}
 
-// picture is a line for each request and one for all, which are redrawn in place; events are printed above and stay.
+// picture is the screen for a terminal. It redraws one line for each request and a status line in place. Events are printed above them, and
+// stay.
 type picture struct {
 	mu     sync.Mutex
 	out    io.Writer
 	size   func() (width, height int)
 	last   view
-	lines  int // of the picture on the screen
+	lines  int // the height of the picture that is now on the terminal
 	closed bool
 }
 
@@ -160,7 +162,7 @@ func (p *picture) close() {
 	p.lines, p.closed = 0, true
 }
 
-// draw prints lines that stay, and the picture below them, in one write.
+// draw prints the permanent lines in stay and redraws the picture below them, in one write. The caller must hold p.mu.
 func (p *picture) draw(stay []string) {
 	var b strings.Builder
 	if p.lines > 0 {
@@ -179,7 +181,7 @@ func (p *picture) draw(stay []string) {
 	_, _ = io.WriteString(p.out, b.String())
 }
 
-// lines are the picture, at most so wide and high.
+// lines renders the view for a terminal of the given width and height.
 func (v *view) lines(width, height int) []string {
 	width = max(width, 20)
 	active := make([]string, v.ranks)
@@ -196,7 +198,7 @@ func (v *view) lines(width, height int) []string {
 	room := height - 2
 	hidden := max(0, len(v.rows)-room)
 	for i, r := range v.rows {
-		if hidden > 0 && r.done { // on a low screen those that are written
+		if hidden > 0 && r.done { // if the terminal has too few lines, hide finished requests first
 			hidden--
 			continue
 		}
@@ -208,7 +210,7 @@ func (v *view) lines(width, height int) []string {
 	return append(ls, status)
 }
 
-// line is one request: its number, rank and length, and the end of its text.
+// line renders one request: its number, its owner, the length of its answer, and the end of its text.
 func (r *row) line(i, width int) string {
 	owner, color := "  ", ""
 	switch {
@@ -230,7 +232,7 @@ func (r *row) line(i, width int) string {
 	return color + head + reset + dim + string(prompt) + reset + string(text)
 }
 
-// oneLine makes text fit for one line of a screen: every rune has width 1.
+// oneLine replaces newlines, tabs and all other characters outside printable ASCII by symbols that are one column wide.
 func oneLine(s string) string {
 	return strings.Map(func(r rune) rune {
 		switch {
@@ -245,8 +247,8 @@ func oneLine(s string) string {
 	}, s)
 }
 
-// clean makes text fit for a terminal: a tab becomes four spaces, and of what is no line's end and cannot be printed (ESC
-// above all) a dot is left.
+// clean makes text safe to print on a terminal. It keeps newlines, expands a tab to four spaces, and replaces every other unprintable
+// character, such as ESC, by a dot.
 func clean(s string) string {
 	var b strings.Builder
 	for i := 0; i < len(s); {
@@ -264,7 +266,7 @@ func clean(s string) string {
 	return b.String()
 }
 
-// tail is the end of a text, at most n runes.
+// tail shortens s to at most n runes, with an ellipsis in place of its beginning.
 func tail(s string, n int) string {
 	if r := []rune(s); len(r) > n {
 		return "…" + string(r[len(r)-n+1:])

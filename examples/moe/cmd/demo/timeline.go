@@ -22,7 +22,8 @@ var (
 	greenInk  = color.RGBA{32, 132, 76, 255}
 )
 
-// timeline draws the bytes per second, above them a bar for the life of each rank, and kills and rejoins in both.
+// timeline plots the tokens per second over time. Above the plot, a bar for each rank shows when it was alive. Dashed lines mark the kills
+// and rejoins.
 func (w *watcher) timeline(r *report) (*plot.Plot, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -71,24 +72,24 @@ func (w *watcher) timeline(r *report) (*plot.Plot, error) {
 	return p, t.err
 }
 
-// drawing is a timeline that is being drawn.
+// drawing holds the plot and the scales of a timeline while it is drawn.
 type drawing struct {
 	p          *plot.Plot
 	begin, end time.Time
-	top        float64 // end of the scale of bytes per second
-	unit       float64 // distance of its ticks
+	top        float64 // the upper end of the scale of tokens per second
+	unit       float64 // the distance between the ticks of that scale
 	err        error
 }
 
-// x is a time on the scale: what was before or after is at its end.
+// x returns the x coordinate of a time: the seconds since begin, clamped to the plotted range.
 func (t *drawing) x(at time.Time) float64 {
 	return min(max(0, at.Sub(t.begin)), t.end.Sub(t.begin)).Seconds()
 }
 
-// bar is the height of a rank's bar: they lie above the scale, rank 0 on top.
+// bar returns the y coordinate of a rank's bar. The bars lie above the rate scale, with rank 0 on top.
 func (t *drawing) bar(rank int) float64 { return t.p.Y.Max - t.top*0.14*(float64(rank)+0.75) }
 
-// rates are the bytes per second in steps.
+// rates returns the tokens per second as a step curve, and sets t.top and t.unit to fit it.
 func (t *drawing) rates(w *watcher) (pts plotter.XYs) {
 	bins := make([]int, min(120, max(10, int(t.end.Sub(t.begin)/(20*time.Millisecond)))))
 	step := t.end.Sub(t.begin).Seconds() / float64(len(bins))
@@ -106,7 +107,7 @@ func (t *drawing) rates(w *watcher) (pts plotter.XYs) {
 	return pts
 }
 
-// nice is the next number upwards of the form 1, 2 or 5 times a power of ten, at least 1.
+// nice rounds v up to 1, 2 or 5 times a power of ten, and to at least 1.
 func nice(v float64) float64 {
 	for unit := 1.0; ; unit *= 10 {
 		for _, f := range []float64{1, 2, 5} {
@@ -117,7 +118,7 @@ func nice(v float64) float64 {
 	}
 }
 
-// axes has whole numbers on y up to the end of the scale, and the ranks' names above.
+// axes sets the ranges, ticks and colors of both axes. The y axis shows rates up to t.top, and the names of the ranks above that.
 func (t *drawing) axes(ranks int) {
 	p := t.p
 	p.Y.Min, p.Y.Max = 0, t.top*(1.06+0.14*float64(ranks))
@@ -178,16 +179,16 @@ func (t *drawing) life(rank int, r *report) {
 	}
 }
 
-// upright goes from the bottom to the bar of a rank.
+// upright draws a dashed vertical line at the given time, from the x axis up to a rank's bar.
 func (t *drawing) upright(at time.Time, rank int, c color.Color) {
 	t.add(plotter.XYs{{X: t.x(at), Y: 0}, {X: t.x(at), Y: t.bar(rank)}},
 		draw.LineStyle{Color: c, Width: vg.Points(0.8), Dashes: []vg.Length{vg.Points(3), vg.Points(2)}})
 }
 
-// label is a text above a point, on a ground of its own so that lines do not cross it.
+// label is a text above a point. It has a white background, so that no line crosses it.
 type label struct {
 	x, y  float64
-	right bool // it ends at x
+	right bool // the text is right-aligned and ends at x
 	text  string
 }
 

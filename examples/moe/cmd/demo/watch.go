@@ -14,7 +14,8 @@ import (
 	"github.com/serry-project/serry/examples/moe/serve"
 )
 
-// watcher collects what the ranks say, and compares it with the reference. Its methods may be called from any goroutine.
+// watcher collects the events of all ranks, and compares their output with the reference answers. It is safe for concurrent use: mu guards
+// its mutable fields, and each method either takes mu or requires the caller to hold it.
 type watcher struct {
 	mu      sync.Mutex
 	begin   time.Time
@@ -22,64 +23,65 @@ type watcher struct {
 	prompts []string
 	want    []serve.Answer
 	ranks   int
-	total   int // bytes that there will be
+	total   int // the number of tokens in all reference answers
 	changed chan struct{}
 
-	// newWatcher sets these for the byte model.
+	// newWatcher sets these fields for the byte model, and workload.watcher overrides them for the model in use.
 	unit       string                   // what a token is called
-	wantTokens [][]int32                // of want, with a final stop token
-	decode     func(token int32) []byte // gives nothing for a stop token
+	wantTokens [][]int32                // the tokens of each answer in want, including a final stop token
+	decode     func(token int32) []byte // returns a token's text, which is empty for a stop token
 
 	text    [][]byte
 	hashes  [][]uint64
 	owner   []int
-	moved   []time.Time // when the owner changed
+	moved   []time.Time // by request: when its owner last changed
 	tokens  int
-	times   []time.Time // of each token
+	times   []time.Time // when each token was generated
 	differs []string
-	early   []map[int]serve.Event // by request and position: bytes that came before those before them
+	early   []map[int]serve.Event // by request and position: tokens that arrived before their predecessors
 
-	procs    []*process                   // of each rank the latest
-	waits    []string                     // what the demo waits for
-	epoch    uint64                       // the last one in which a step was made
-	first    time.Time                    // of all steps
-	sets     map[uint64][]int             // by epoch of a step: the active ranks
-	steps    map[uint64]map[int]time.Time // by epoch and rank: its first step
+	procs    []*process                   // the latest process of each rank
+	waits    []string                     // descriptions of the conditions that until is waiting for
+	epoch    uint64                       // the latest epoch in which a step was completed
+	first    time.Time                    // when the first step of the run was reported
+	sets     map[uint64][]int             // by epoch: the active ranks of its steps
+	steps    map[uint64]map[int]time.Time // by epoch and rank: when the rank completed its first step in that epoch
 	views    map[uint64]sight             // by epoch
 	taken    map[takeover]took
 	restored map[uint64][]engine.Restored // by step
-	final    []*serve.Answer              // by request, as a rank gave it
+	final    []*serve.Answer              // by request: the full answer that a rank reported at the end
 	stats    map[int]*serve.Stats
 }
 
-// process is one process of a rank.
+// process is what the watcher knows about one process of a rank. The watcher's lock guards it.
 type process struct {
 	pid           int
-	tries         int // processes of its rank that ended before they served, since one did
+	tries         int // how many processes of this rank in a row have ended before they served
 	started       time.Time
-	joining       time.Time // it called Join
-	served        time.Time // it made its first step
-	heard         time.Time // it said something
-	entered, last uint64    // epochs of its first step and its latest one
-	answers       int       // that it has given in full
-	kill          *kill     // its end by a signal
+	joining       time.Time // when it called Join
+	served        time.Time // when it completed its first step
+	heard         time.Time // when its latest event arrived
+	entered, last uint64    // the epochs of its first and its latest step
+	answers       int       // how many full answers it has reported
+	kill          *kill     // set if a signal has killed it, or the demo is about to
 	ended         bool
 }
 
 func (p *process) serves() bool { return !p.served.IsZero() }
 
-// sight is a view, when the first rank had it.
+// sight records a membership view: when the first rank installed it, and its active ranks.
 type sight struct {
 	at     time.Time
 	active []int
 }
 
-// takeover is the step in which a dead rank's requests got other owners, took which they were and the epoch.
+// takeover identifies a takeover by the step in which it happened and the dead rank whose requests were reassigned.
 type takeover struct {
 	step uint64
 	from int
 }
 
+// took records the epoch of a takeover and the requests that were reassigned.
 type took struct {
 	epoch    uint64
 	requests []int
@@ -111,12 +113,12 @@ func newWatcher(scr screen, prompts []string, want []serve.Answer, ranks, total 
 	return w
 }
 
-// say shows that something has happened.
+// say shows a message on the screen, with the time since the start.
 func (w *watcher) say(m mood, f string, a ...any) {
 	w.scr.event(m, fmt.Sprintf("%7.3fs  %s", time.Since(w.begin).Seconds(), fmt.Sprintf(f, a...)))
 }
 
-// event takes what a rank printed.
+// event records an event from a rank, and checks it against the reference and the events of the other ranks.
 func (w *watcher) event(e serve.Event) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -170,13 +172,14 @@ func (w *watcher) event(e serve.Event) {
 	w.signal()
 }
 
-// signal makes those who wait look again. Under the lock.
+// signal wakes the callers of until, so that they check their conditions again. The caller must hold the lock.
 func (w *watcher) signal() {
 	close(w.changed)
 	w.changed = make(chan struct{})
 }
 
-// token is one agreed byte. A rank that took a request over says again what a dead one said: it must be the same.
+// token records a generated token and compares it with the reference. A rank that takes over a request reports its last token again, and
+// both reports must agree. The caller must hold the lock.
 func (w *watcher) token(e serve.Event, at time.Time) {
 	r := e.Request
 	if r < 0 || r >= len(w.want) {
@@ -202,7 +205,7 @@ func (w *watcher) token(e serve.Event, at time.Time) {
 			w.differ("request %d, byte %d: two ranks gave different logits", r, e.Pos)
 		}
 		return
-	case e.Pos > n: // of the bytes before some are in another rank's pipe
+	case e.Pos > n: // earlier tokens are still in the stdout pipe of the previous owner
 		w.early[r][e.Pos] = e
 		return
 	}
@@ -215,7 +218,7 @@ func (w *watcher) token(e serve.Event, at time.Time) {
 	}
 }
 
-// answer is a whole answer, as a rank has it at the end.
+// answer compares a rank's full answer to a request with the reference. The caller must hold the lock.
 func (w *watcher) answer(e serve.Event) {
 	r := e.Request
 	if r < 0 || r >= len(w.want) || e.Answer == nil {
@@ -244,8 +247,8 @@ func (w *watcher) differ(f string, a ...any) {
 	}
 }
 
-// until waits for a condition on what the ranks have said, which is checked under the lock. It ends with ctx, with its
-// cause.
+// until waits until cond, which it calls with the lock held, is true. If ctx ends first, it returns the context's cause. what describes the
+// condition for the watchdog's message.
 func (w *watcher) until(ctx context.Context, what string, cond func() bool) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -269,14 +272,15 @@ func (w *watcher) until(ctx context.Context, what string, cond func() bool) erro
 	return nil
 }
 
-// news is another one each time that something has happened.
+// news returns a channel that is replaced at every event. Two equal results mean that nothing has happened in between.
 func (w *watcher) news() <-chan struct{} {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.changed
 }
 
-// stuck says who is to blame that nothing has happened for so long, as far as can be seen from here.
+// stuck returns the error for a run that has made no progress for d. It names the stopped processes, or if there are none, says when each
+// rank last reported.
 func (w *watcher) stuck(d time.Duration) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -300,14 +304,14 @@ func (w *watcher) stuck(d time.Duration) error {
 	return fmt.Errorf("no progress for %v, waiting for %s: %s", d, strings.Join(w.waits, " and "), who)
 }
 
-// isStopped says that a process was sent SIGSTOP or the like, where the system tells it.
+// isStopped reports whether a process is stopped, by SIGSTOP for example. It returns false on systems without /proc.
 func isStopped(pid int) bool {
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	_, rest, _ := strings.Cut(string(b), ") ") // the name before may be anything
+	_, rest, _ := strings.Cut(string(b), ") ") // the state follows the command name, which may contain spaces
 	return err == nil && strings.HasPrefix(rest, "T")
 }
 
-// down are the ranks that do not serve. Under the lock, as all that follow.
+// down returns the ranks that are not serving. The caller must hold the lock, as for all methods from here to verdict.
 func (w *watcher) down() (ranks []int) {
 	for rank, p := range w.procs {
 		if p.ended || !p.serves() {
@@ -317,7 +321,7 @@ func (w *watcher) down() (ranks []int) {
 	return ranks
 }
 
-// nobody says that no process is left of those that were members: a replacement alone has nobody to ask.
+// nobody reports whether all members of the world have ended, so that a replacement has no member to join.
 func (w *watcher) nobody() bool {
 	var members []pool.Member
 	for _, p := range w.procs {
@@ -326,12 +330,13 @@ func (w *watcher) nobody() bool {
 	return pool.AllGone(members, w.first)
 }
 
-// answered says that all is answered.
+// answered reports whether some rank has reported the full answers to all prompts.
 func (w *watcher) answered() bool {
 	return slices.ContainsFunc(w.procs, func(p *process) bool { return p.answers == len(w.want) })
 }
 
-// noticed is when the first rank had a view without a rank, after an epoch in which that lived.
+// noticed returns when any rank first installed a view without the given rank, in an epoch later than after. It returns the zero time if
+// none has.
 func (w *watcher) noticed(rank int, after uint64) (at time.Time) {
 	for e, v := range w.views {
 		if e > after && !slices.Contains(v.active, rank) && (at.IsZero() || v.at.Before(at)) {
@@ -341,8 +346,8 @@ func (w *watcher) noticed(rank int, after uint64) (at time.Time) {
 	return at
 }
 
-// resumed is the first epoch without a rank, after one in which that lived, in which all others have completed a step, and
-// when the last of them had.
+// resumed returns the first epoch later than after that lacks the given rank and in which all active ranks have completed a step. last is
+// when the slowest of them did.
 func (w *watcher) resumed(rank int, after uint64) (epoch uint64, last time.Time, ok bool) {
 	for e, set := range w.sets {
 		if e <= after || (ok && e > epoch) || slices.Contains(set, rank) || len(w.steps[e]) < len(set) {
@@ -358,7 +363,7 @@ func (w *watcher) resumed(rank int, after uint64) (epoch uint64, last time.Time,
 	return epoch, last, ok
 }
 
-// takenFrom is how many requests of a rank others took over, the first time after an epoch in which that lived.
+// takenFrom returns how many of a rank's requests were reassigned in its first takeover in an epoch later than after.
 func (w *watcher) takenFrom(rank int, after uint64) int {
 	var first took
 	for key, t := range w.taken {
@@ -369,7 +374,7 @@ func (w *watcher) takenFrom(rank int, after uint64) int {
 	return len(first.requests)
 }
 
-// rate is bytes per second between two times.
+// rate returns the tokens per second between two times.
 func (w *watcher) rate(from, to time.Time) float64 {
 	n, d := 0, to.Sub(from).Seconds()
 	for _, t := range w.times {
@@ -383,8 +388,8 @@ func (w *watcher) rate(from, to time.Time) float64 {
 	return float64(n) / d
 }
 
-// verdict says what differs from the reference, now that all ranks have ended. Who was killed after all was answered need
-// not have said so; the others must.
+// verdict returns the differences from the reference, once all ranks have exited. Every rank must have reported all answers, unless it was
+// killed and another rank has reported them.
 func (w *watcher) verdict() []string {
 	bad := slices.Clone(w.differs)
 	for r, p := range w.procs {
@@ -393,7 +398,7 @@ func (w *watcher) verdict() []string {
 		}
 	}
 	for r := range w.want {
-		// Who made the last byte may have died before it could say so, when nothing was left to take over.
+		// The last token may be missing: its rank can die before reporting it, and no other rank takes over a finished request.
 		if n := len(w.hashes[r]); n < len(w.want[r].Hashes)-1 || len(w.early[r]) > 0 {
 			bad = append(bad, fmt.Sprintf("request %d: no rank reported byte %d", r, n))
 		}
@@ -401,7 +406,7 @@ func (w *watcher) verdict() []string {
 	return bad
 }
 
-// view is how things stand, for the screen.
+// view returns a snapshot of the progress, for the screen.
 func (w *watcher) view() view {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -420,7 +425,7 @@ func (w *watcher) view() view {
 	return v
 }
 
-// painter shows how things stand, again and again, until stop is called.
+// painter starts a goroutine that updates the screen every 100 ms, until stop is called.
 func (w *watcher) painter() (stop func()) {
 	quit, done := make(chan struct{}), make(chan struct{})
 	go func() {

@@ -14,22 +14,23 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// endCommand is the demo's only command: it tells the workers to end when all is answered.
+// endCommand is the demo's only command. It tells the workers to exit once all prompts are answered.
 type endCommand struct{}
 
-// job is what the demo tells its workers, as JSON on their command line.
+// job is the configuration of a worker, which gets it as JSON on its command line.
 type job struct {
 	Weights string // the model's file or folder
-	Flip    *flip  // nil: all weights are right
+	Flip    *flip  // the weight bit to corrupt, or nil
 	Batch   batch.Config
 }
 
-// flip is one wrong bit in one rank's replica of an expert, as a negative control.
+// flip names one rank's replica of an expert, in which one bit is flipped. This negative control shows that the comparison detects a wrong
+// weight.
 type flip struct{ Rank, Layer, Expert int }
 
-// worker is one rank: it loads its share of the model, joins, serves, and prints events as JSON lines. Beside those of
-// serve there are "joining" (its share is loaded, and it calls Join) and "view" (Epoch, Active: it has a new view). It ends
-// when the demo sends endCommand, or has ended itself.
+// worker runs one rank: it loads its share of the model, joins, serves, and prints events as JSON lines. It adds two kinds of events to
+// those of serve.Event: "joining" just before it calls Join, and "view", with Epoch and Active, for each new view. It ends when the demo
+// sends endCommand or exits.
 func worker(ctx context.Context, text string) error {
 	var j job
 	p, err := pool.Connect[endCommand](ctx, text, &j)
@@ -75,8 +76,8 @@ func worker(ctx context.Context, text string) error {
 	return w.Leave(ctx)
 }
 
-// findFlip finds an expert of a rank that has a bit which matters to the first logits of that rank's own first request.
-// (Many do not: what they weigh may be zero.) m is as it was in the end.
+// findFlip finds an expert of the given rank in which FlipBit changes the first logits of that rank's first request. Many flips change
+// nothing, because the weight's input may be zero. m is unchanged when findFlip returns.
 func findFlip(ctx context.Context, m *llm.Model, cfg batch.Config, ranks, rank int) (*flip, error) {
 	p, err := engine.Placement(m.Experts, ranks, cfg.Replicas)
 	if err != nil {
@@ -97,7 +98,7 @@ func findFlip(ctx context.Context, m *llm.Model, cfg batch.Config, ranks, rank i
 	for layer := range m.Layers {
 		for _, e := range p.Resident(rank) {
 			if p.Replicas[e][0] != rank {
-				continue // its rows go to the other replica
+				continue // another replica is the primary, and computes this expert's rows
 			}
 			if err := m.FlipBit(layer, e); err != nil {
 				return nil, err

@@ -23,7 +23,7 @@ const (
 	chatPatience = 2 * time.Minute
 )
 
-// workload is what the workers are asked, and what a single process answers.
+// workload holds the model and the prompts of a run, and the reference answers that a single process computes.
 type workload struct {
 	src        *source.Model
 	job        job
@@ -31,9 +31,9 @@ type workload struct {
 	unit       string // what a token is called
 	digest     string
 	want       []serve.Answer
-	tokens     [][]int32 // of want
+	tokens     [][]int32 // the tokens of each answer in want
 	total      int       // tokens in all answers
-	storeBytes int64     // for copies of the KV caches
+	storeBytes int64     // the size of the store for copies of the KV caches
 }
 
 // newWorkload finds the model, sets the defaults in o that depend on it, and tokenizes the prompts.

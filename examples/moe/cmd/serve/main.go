@@ -32,6 +32,7 @@ const defaultModel = "ibm-granite/granite-3.1-1b-a400m-instruct"
 // shutdownTimeout is how long clients get to read their last error when the server ends.
 const shutdownTimeout = 2 * time.Second
 
+// options holds the command-line flags.
 type options struct {
 	model, name, host, links                   string
 	port, workers, replicas, rows, prefillRows int
@@ -41,7 +42,7 @@ type options struct {
 	json, noReplace, noKVStore                 bool
 }
 
-// stopped is the signal that ended the server.
+// stopped is the error for a server that a signal has stopped.
 type stopped struct{ sig syscall.Signal }
 
 func (s stopped) Error() string { return "the server was stopped by a signal (" + s.sig.String() + ")" }
@@ -180,7 +181,7 @@ func (o *options) check() error {
 
 // serve runs until ctx ends or an error occurs. All workers have ended when it returns.
 func serve(ctx context.Context, o options, stdout, stderr io.Writer) error {
-	// The port comes first, so that nobody waits for a download to learn that it is taken.
+	// Listen first, so that a port that is in use is reported before the model is downloaded.
 	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(strings.Trim(o.host, "[]"), strconv.Itoa(o.port)))
 	if err != nil {
 		return fmt.Errorf("%w; choose another --host or --port (0 picks a free port)", err)
@@ -240,5 +241,5 @@ func serve(ctx context.Context, o options, stdout, stderr io.Writer) error {
 func shutDown(server *http.Server, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	_ = server.Shutdown(ctx) // it fails when the time is over
+	_ = server.Shutdown(ctx) // the error only reports that the timeout has passed
 }

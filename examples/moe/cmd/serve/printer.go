@@ -41,7 +41,7 @@ func newPrinter(stdout, stderr io.Writer, asJSON bool, address string) *printer 
 	return p
 }
 
-// close prints what is left, unless nobody reads it.
+// close prints the remaining events. It gives up after a second if the output is blocked.
 func (p *printer) close() {
 	close(p.lines)
 	select {
@@ -79,7 +79,7 @@ func (p *printer) print(l line) {
 	}
 }
 
-// describe returns the text of an event, or nothing if it is too frequent to show.
+// describe returns the text of an event, or "" if the event is too frequent to show.
 func describe(l line) string {
 	switch l.Kind {
 	case "worker_started":
