@@ -1,5 +1,5 @@
-// Package batch answers a fixed list of prompts on the engine, and reports progress as events. It is the implementation
-// of package serve for any model and tokenizer, and what the demo runs.
+// Package batch answers a fixed list of prompts on the engine, and reports progress as events. It works with any model and tokenizer. The
+// demo runs it, and package serve wraps it for the byte model.
 package batch
 
 import (
@@ -20,13 +20,13 @@ const DefaultRows = 32
 // Config says what to answer. It must be equal on all ranks.
 type Config struct {
 	Prompts  [][]int32
-	Max      int // tokens for each prompt, or fewer where the context ends
+	Max      int // the tokens to generate for each prompt; fewer if the model's context is full first
 	Stop     []int32
 	Sampling sample.Params // Stream is set to the prompt's index
 	Replicas int
-	Rows     int    // of one rank in a step
+	Rows     int    // the most rows that one rank computes in a step
 	Cores    int    // see engine.Config
-	KVStore  string // likewise
+	KVStore  string // see engine.Config
 }
 
 func (c *Config) spec(m *llm.Model, i int) sched.Spec {
@@ -54,11 +54,11 @@ func (c *Config) Text(decode Decoder, tokens ...int32) (text []byte) {
 // Answer is the continuation of a prompt.
 type Answer struct {
 	Text   []byte   `json:"text"`
-	Hashes []uint64 `json:"hashes"`    // of the logits behind each token, a final stop token included
-	Lost   float64  `json:"lost_mass"` // routing weight of experts that had no live replica
+	Hashes []uint64 `json:"hashes"`    // for each token, including a final stop token: the hash of its logits
+	Lost   float64  `json:"lost_mass"` // the total routing weight of experts that had no live replica
 }
 
-// Event is serve.Event, which documents the kinds.
+// Event reports the progress of Run. Its kinds are documented at serve.Event, which is an alias of it.
 type Event struct {
 	Kind     string            `json:"kind"`
 	Rank     int               `json:"rank"`
@@ -67,19 +67,19 @@ type Event struct {
 	Request  int               `json:"request,omitempty"`
 	Pos      int               `json:"pos,omitempty"`
 	Token    int               `json:"token,omitempty"`
-	Hash     uint64            `json:"hash,omitempty"` // of the logits' bits
+	Hash     uint64            `json:"hash,omitempty"` // the hash of the logits that Token was sampled from
 	Lost     float64           `json:"lost_mass,omitempty"`
 	Epoch    uint64            `json:"epoch,omitempty"`
 	From     int               `json:"from,omitempty"`
 	Active   []int             `json:"active,omitempty"`
 	Requests []int             `json:"requests,omitempty"`
 	Answer   *Answer           `json:"answer,omitempty"`
-	Restored []engine.Restored `json:"restored,omitempty"` // the kind "restored", which only a run with a KVStore has
+	Restored []engine.Restored `json:"restored,omitempty"` // set for the kind "restored", which occurs only with Config.KVStore
 	Stats    *engine.Stats     `json:"stats,omitempty"`
 }
 
-// Run answers all prompts as one rank of w. The ranks then stay, so that a replacement finds them, until end is closed on
-// any of them; nil counts as closed. out is called on this goroutine.
+// Run answers all prompts as one rank of w. The ranks then stay in the world, so that a replacement can still join, until end is closed on
+// any of them. A nil end counts as closed. out is called on the caller's goroutine.
 func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, decode Decoder, end <-chan struct{}, out func(Event)) error {
 	ec := engine.Config{
 		Replicas: cfg.Replicas, Cores: cfg.Cores, KVStore: cfg.KVStore, Keep: true, DropMissing: true,

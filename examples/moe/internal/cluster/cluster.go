@@ -1,8 +1,8 @@
 // Package cluster runs the serving engine in worker processes, and presents them to the HTTP server as one openai.Engine.
 //
-// The server's process is not a rank. It sends every request to all workers and hears every token from all of them, so the
-// death of any worker loses nothing. It replaces workers that die. If all die, it starts new ones and submits the open
-// requests again, with the tokens that they already have. It also holds the store with the copies of the KV caches.
+// The server's process is not a rank. It sends every request to all workers and receives every token from all of them, so the death of any
+// worker loses nothing. It replaces workers that die. If all die, it starts new ones and submits the open requests again, with the tokens
+// that they already have. It also holds the store with the copies of the KV caches.
 package cluster
 
 import (
@@ -39,41 +39,42 @@ type Config struct {
 	Workers, Replicas int
 	Links             string
 	Rows, PrefillRows int   // see sched.Limits
-	KVBytes           int64 // limit of each worker
-	// KVStoreBytes is the memory for copies of the KV caches. 0 is enough for all of them, or less if the host's memory is short. A
-	// negative value keeps no copies.
+	KVBytes           int64 // the limit on each worker's KV cache memory
+	// KVStoreBytes is the memory for copies of the KV caches. 0 selects a size that holds all caches, or less if the host's memory is
+	// short. A negative value disables the copies.
 	KVStoreBytes int64
 	// Slots, CopyBytesPerSecond and RebalanceEvery are as in engine.Config, but 0 Slots means engine.DefaultSlots.
 	Slots              int
 	CopyBytesPerSecond int64
 	RebalanceEvery     int
-	// NoReplace starts no process for a worker that has died, while any other is left.
+	// NoReplace disables the replacement of dead workers. If all workers die, they are still restarted.
 	NoReplace bool
-	// StallTimeout is how long open requests wait while no step completes, for replacements for example, before they fail.
+	// StallTimeout is how long open requests may wait without a completed step, for example for a replacement, before they fail.
 	StallTimeout time.Duration
 	// OnEvent is called with the cluster locked: it must not block or call the cluster.
 	OnEvent func(Event)
 }
 
-// Cluster implements openai.Engine.
+// Cluster is the supervisor of the workers, and implements openai.Engine. mu guards the fields below it and the current group.
 type Cluster struct {
 	cfg       Config
 	job       job
 	pageBytes int64
-	store     *kvstore.Host // while Run runs, and if there is one
+	store     *kvstore.Host // set while Run runs, unless the store is disabled
 
 	mu       sync.Mutex
 	group    *group // the current workers; nil between two groups
 	streams  map[uint64]*stream
 	lastID   uint64
-	progress time.Time // of the last step with rows, or the arrival of a request at an idle cluster
-	ready    bool      // all workers have served at the same time
+	progress time.Time // when the last step with rows completed, or a request arrived at an idle cluster
+	ready    bool      // at some point, all workers have been serving at once
 	err      error     // why no more requests are accepted
 	counts   openai.Stats
-	crashes  []int // by rank: processes in a row that failed by themselves within crashWindow
+	crashes  []int // by rank: consecutive processes that exited within crashWindow of their start without being killed
 }
 
-// New checks that the host has memory for all workers, without their spare slots. Run starts them.
+// New returns a cluster whose workers Run will start. It checks that the host has enough memory for them, not counting their spare expert
+// slots.
 func New(cfg Config) (*Cluster, error) {
 	m := cfg.Model
 	c := &Cluster{cfg: cfg, streams: map[uint64]*stream{}, crashes: make([]int, cfg.Workers), pageBytes: m.KVBytesPerToken() * llm.PageTokens}
@@ -105,7 +106,7 @@ func New(cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
-// sizeStore chooses the size of the KV store, beside so many other bytes.
+// sizeStore chooses the size of the KV store, and checks that it fits in memory together with the other bytes that the workers need.
 func (c *Cluster) sizeStore(other int64) error {
 	size, least := c.cfg.KVStoreBytes, kvstore.SizeFor(2*c.pageBytes)
 	check := func() error { return llm.CheckMemory("the workers and the KV store", other+size) }
@@ -126,7 +127,7 @@ func (c *Cluster) sizeStore(other int64) error {
 	return nil
 }
 
-// Context returns the most tokens that one request can have: the model's context, or fewer if a worker's KV memory ends first.
+// Context returns the most tokens that one request can have: the model's context, or fewer if a worker's KV memory cannot hold that many.
 func (c *Cluster) Context() int {
 	return min(c.cfg.Model.Context, c.job.Engine.Limits.KVPages*llm.PageTokens) - len(c.cfg.Model.Start)
 }
@@ -196,7 +197,7 @@ func (c *Cluster) cancel(s *stream, err error) {
 	}
 	delete(c.streams, s.spec.ID)
 	s.fail(err)
-	_ = c.send(sched.Command{Cancel: &s.spec.ID}) // it always encodes
+	_ = c.send(sched.Command{Cancel: &s.spec.ID}) // Append fails only if the command cannot be encoded, and this one always can
 }
 
 func (c *Cluster) cancelAll(err error) {
@@ -278,8 +279,8 @@ func (c *Cluster) Stats() openai.Stats {
 	return stats
 }
 
-// ExpertLoads returns the recent rows of each replica by rank, layer and expert, and NotHeld where there is no replica. A rank
-// that does not serve has no layers.
+// ExpertLoads returns the recent load of each replica in rows, indexed by rank, layer and expert. The value is NotHeld where the rank has
+// no replica. The slice of a rank that is not serving is nil.
 func (c *Cluster) ExpertLoads() [][][]float32 {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -6,21 +6,21 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/engine"
 )
 
-// Event is something that happened in a cluster. The fields beside Kind and Time depend on the kind:
+// Event is something that happened in a cluster. The fields other than Kind and Time depend on the kind:
 //
 //	worker_started  Rank, PID
-//	worker_ready    Rank, PID, Millis since its start: it has completed its first step
+//	worker_ready    Rank, PID, Millis since its start: the worker has completed its first step
 //	worker_exited   Rank, PID, Message
 //	worker_log      Message: a line of a worker's stderr
 //	ready           all workers serve for the first time
 //	restart         Message: all workers are started anew, and open requests resume
 //	paused          an expert has no live replica, and requests wait until a worker has loaded it
 //	degraded        a worker is lost, and the loss of another might leave an expert without a replica
-//	repaired        Millis since then: every expert has two replicas again
+//	repaired        Millis since the degraded event: every expert has two replicas again
 //	placement       Version: the experts have a new placement
-//	assigned        Request, Rank, Rows: its tokens so far
+//	assigned        Request, Rank, Rows: the request, which has Rows tokens so far, is assigned to the rank
 //	takeover        Rank, Requests: that rank died, and its requests need a new owner
-//	restored        Request, Rank: of the KV cache that it had lost, so many tokens are Restored from the store, and so many Recomputed
+//	restored        Request, Rank, Restored, Recomputed: how many tokens of a lost KV cache came from the store, and how many did not
 //	resumed         Request, Rank, Millis since the request's previous token: its first token after a takeover
 //	step            Step, Epoch, Rows of all ranks, Reruns of layers, Millis, Tokens
 //	error           Message: requests failed, or the cluster is about to end

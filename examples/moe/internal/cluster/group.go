@@ -19,11 +19,11 @@ const (
 	startTimeout = 10 * time.Minute // for a worker to load the model and join
 	checkEvery   = 250 * time.Millisecond
 	maxBackoff   = 10 * time.Second
-	maxDeferral  = 3 * time.Second // of a replacement's start, while the survivors take over
-	crashWindow  = time.Minute     // MaxAttempts crashes of a rank, each this soon after its start, end the cluster
+	maxDeferral  = 3 * time.Second // how long the start of a replacement may wait for the survivors' takeover
+	crashWindow  = time.Minute     // the cluster ends if pool.MaxAttempts processes of a rank in a row crash this soon after starting
 )
 
-// errRestart is wrapped by the reason for which a group ends and a new one takes over.
+// errRestart is wrapped by the error of a group that has ended and is to be replaced by a new group.
 var errRestart = errors.New("restarting all workers")
 
 // group supervises one set of worker processes that form a world, and their replacements. The cluster's lock guards it.
@@ -33,12 +33,12 @@ type group struct {
 	ctx     context.Context
 	stop    context.CancelCauseFunc
 	workers []worker
-	founded time.Time // of the first step
+	founded time.Time // when the first step completed; zero before that
 
-	nextPlan, nextStep uint64 // messages about earlier steps are duplicates
+	nextPlan, nextStep uint64 // the next steps for which a plan and a result are expected; earlier ones are duplicates
 	load               load
-	requests           []int // by rank
-	active             []int // in the latest step
+	requests           []int // by rank: the number of running requests that it owns
+	active             []int // the active ranks of the latest step
 	placement          placement
 }
 
@@ -46,10 +46,10 @@ type group struct {
 type worker struct {
 	pool.Member
 	pid       int
-	epoch     uint64 // of its first step
+	epoch     uint64 // the epoch of its first step
 	usage     usage
 	lastLog   string
-	attempts  int       // earlier processes in a row that ended before they served
+	attempts  int       // how many processes of this rank in a row have ended before they served
 	replaceAt time.Time // the earliest start of its replacement; zero if none is due
 }
 
@@ -64,7 +64,7 @@ func (c *Cluster) Run(ctx context.Context) error {
 	return err
 }
 
-// runGroups runs the store, and one group after the other.
+// runGroups starts the KV store and runs a group of workers. It starts a new group whenever one ends with errRestart.
 func (c *Cluster) runGroups(ctx context.Context) error {
 	cfg := pool.Config{Ranks: c.cfg.Workers, Links: c.cfg.Links}
 	j := c.job

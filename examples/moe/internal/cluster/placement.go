@@ -10,13 +10,13 @@ import (
 // placement follows what the workers report about their replicas, and turns its changes into events.
 type placement struct {
 	status   elastic.Status
-	epoch    uint64    // of the step that reported status
-	outdated uint64    // a member of this epoch has died, which the reports of it do not know
-	survives bool      // another failure
+	epoch    uint64    // the epoch of the step that reported status
+	outdated uint64    // the latest epoch of which a member has died; a status from this epoch or an earlier one is stale
+	survives bool      // every expert would still have a replica after one more failure
 	degraded time.Time // when survives last became false
 }
 
-// report takes the status of a step.
+// report records the placement status that a step has reported.
 func (p *placement) report(s elastic.Status, epoch uint64, emit func(Event)) {
 	if s.Version != p.status.Version {
 		emit(Event{Kind: "placement", Version: s.Version})
@@ -25,7 +25,7 @@ func (p *placement) report(s elastic.Status, epoch uint64, emit func(Event)) {
 	p.update(emit)
 }
 
-// memberDied takes the end of a process that took part in the latest step.
+// memberDied marks the status as stale, because a process that took part in the latest step has ended.
 func (p *placement) memberDied(emit func(Event)) {
 	p.outdated = p.epoch
 	p.update(emit)
@@ -53,16 +53,16 @@ func (p *placement) stats() openai.Placement {
 // NotHeld stands for the load of an expert on a rank that has no replica of it.
 const NotHeld = -1
 
-// loadDecay is the share of a replica's load that is kept at each report.
+// loadDecay is the factor by which a replica's earlier load decays at each report.
 const loadDecay = 0.9
 
 // usage is what one worker reports about its own experts.
 type usage struct {
-	loads        [][]float32 // by layer and expert; a layer's slice is never changed
+	loads        [][]float32 // by layer and expert; a layer's slice is replaced and never modified, so readers may share it
 	storageReads int
 }
 
-// add takes a report. Those of the first round come in the order of the layers.
+// add merges the report of one layer into the decayed loads. A worker's first reports must arrive in layer order.
 func (u *usage) add(m *usageMessage) {
 	if m.Layer == len(u.loads) {
 		u.loads = append(u.loads, make([]float32, len(m.Rows)))

@@ -6,7 +6,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// backgroundNice leaves a thread about a quarter of a core that it shares with one other.
+// backgroundNice is the increase of a background thread's nice value. Such a thread gets about a quarter of a core that it shares with one
+// normal thread.
 const backgroundNice = 5
 
 // inBackground runs f on a thread of lower priority. An unprivileged thread cannot raise its priority again, so the thread

@@ -16,7 +16,7 @@ import (
 type stream struct {
 	spec sched.Spec
 	ctx  context.Context
-	wake chan struct{} // has room for one signal
+	wake chan struct{} // signals a new token or an error to Next; its capacity is 1
 
 	// The cluster's lock guards these.
 	lastToken time.Time
@@ -33,8 +33,8 @@ func newStream(ctx context.Context, spec sched.Spec) *stream {
 	return &stream{spec: spec, ctx: ctx, wake: make(chan struct{}, 1), early: map[int]engine.Token{}, lastToken: time.Now()}
 }
 
-// add takes a rank's report of a token. It returns how many tokens became readable, and whether the last one did.
-// Two reports that disagree are an error: the ranks no longer compute the same bits.
+// add records a rank's report of a token. It returns how many tokens became readable, and whether the request's final token is among them.
+// Two reports that disagree are an error, because the ranks no longer compute the same bits.
 func (s *stream) add(t engine.Token) (added int, finished bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -54,7 +54,7 @@ func (s *stream) add(t engine.Token) (added int, finished bool, err error) {
 	return added, finished, nil
 }
 
-// fail ends the stream with err, after the tokens that it has.
+// fail ends the stream. Next returns err once it has delivered the tokens received so far.
 func (s *stream) fail(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

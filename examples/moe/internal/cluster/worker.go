@@ -22,7 +22,7 @@ var ErrCannotLoad = errors.New("cannot load the model")
 // ExitCannotLoad is the exit code for ErrCannotLoad.
 const ExitCannotLoad = 4
 
-// job is what every worker is started with.
+// job is the configuration that every worker gets on its command line.
 type job struct {
 	Model  string
 	Engine engine.Config
@@ -38,13 +38,14 @@ type message struct {
 	Usage *usageMessage `json:",omitempty"`
 }
 
-// usageEvery is how often a worker that computes reports the loads of its experts.
+// usageEvery is how often a busy worker reports the loads of its experts.
 const usageEvery = time.Second
 
-// usageMessage describes the sender's own experts in one layer. All layers might not fit in a line.
+// usageMessage describes the sender's own experts in one layer. Each layer has its own message, because all layers together might exceed
+// the length limit of a line.
 type usageMessage struct {
 	Layer        int
-	Rows         []int64 // by expert: computed since the previous message, or NotHeld
+	Rows         []int64 // by expert: the rows computed since the previous message, or NotHeld
 	StorageReads int
 }
 
@@ -53,15 +54,17 @@ type planMessage struct {
 	Orphans  []sched.Orphans `json:",omitempty"`
 	Admitted []admission     `json:",omitempty"`
 	Load     load
-	Requests []int // by rank
+	Requests []int // by rank: the number of running requests that it owns
 }
 
+// admission reports that a request has been assigned to a rank.
 type admission struct {
 	Request uint64
 	Owner   int
-	Tokens  int // of its prompt and output
+	Tokens  int // the length of its prompt and its output so far
 }
 
+// load counts the requests and the KV pages of all ranks in a plan. Paused is true while some expert has no live replica.
 type load struct {
 	Running, Waiting, Pages int
 	Paused                  bool
@@ -83,7 +86,7 @@ func Worker(ctx context.Context, arg string) error {
 	}
 	var m *llm.Model
 	if w.Config.Rejoin {
-		inBackground(func() { m, err = engine.LoadWithoutExperts(j.Model) }) // open streams come first
+		inBackground(func() { m, err = engine.LoadWithoutExperts(j.Model) }) // leave the cores to the workers that serve open streams
 	} else {
 		m, err = engine.Load(j.Model, w.Config.Rank, w.Config.Size, j.Engine.Replicas)
 	}
@@ -114,7 +117,7 @@ type reporter struct {
 	model      *llm.Model
 	reported   []int64 // Report.ExpertRows at the last usageMessage
 	reportedAt time.Time
-	computed   bool // since then
+	computed   bool // a step with rows has run since reportedAt
 }
 
 func (r *reporter) Scheduled(s *sched.State, p *engine.Planned) {
@@ -125,7 +128,7 @@ func (r *reporter) Scheduled(s *sched.State, p *engine.Planned) {
 	}
 	changed := now != r.load || len(p.Orphans)+len(p.Admitted) > 0
 	r.load = now
-	if !changed || r.epoch == 0 && s.Step > 0 { // a replacement's first plan lacks the orphans of the step before it
+	if !changed || r.epoch == 0 && s.Step > 0 { // skip a replacement's first plan: it lacks the previous step's orphans
 		return
 	}
 	m := &planMessage{Orphans: p.Orphans, Load: now, Requests: slices.Clone(r.requests)}

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/sched"
 )
 
-// caches holds the KV caches of the requests that this rank owns, and has them saved to the store and restored from it.
+// caches holds the KV caches of the requests that this rank owns. Its keeper saves them to the store and restores them in the background.
 type caches struct {
 	rank   int
 	model  *llm.Model
@@ -16,12 +16,12 @@ type caches struct {
 	owned  map[uint64]*sequence // by request ID
 }
 
-// sequence is what the owner of a request keeps beside the shared state.
+// sequence is the state of a request that only its owner has, in addition to the sched.Request that all ranks share.
 type sequence struct {
 	request  *sched.Request
 	cache    *llm.Cache
 	entry    *kvstore.Entry
-	lostMass float64 // since the last token
+	lostMass float64 // the routing weight of the experts that its rows have missed since the last token
 	tainted  bool    // some of its rows have missed an expert, so the cache is not saved any more
 	openAt   uint64  // the last step in which the request was unfinished
 }
@@ -30,8 +30,8 @@ func newCaches(rank int, m *llm.Model, store string) *caches {
 	return &caches{rank: rank, model: m, keeper: kvstore.NewKeeper(store, m.Config), owned: map[uint64]*sequence{}}
 }
 
-// update follows a plan. It releases the caches of requests that this rank no longer owns, has the positions that all ranks have
-// agreed on saved, and makes the caches of admitted requests.
+// update brings the caches in line with a new plan. It releases the caches of requests that this rank no longer owns, queues the committed
+// positions of the others for saving, and creates the caches of newly admitted requests.
 func (c *caches) update(s *sched.State, p *sched.Plan) {
 	for _, r := range p.Preempted {
 		c.release(r.ID, 0)
@@ -68,7 +68,8 @@ func (c *caches) release(id uint64, remove int) {
 	}
 }
 
-// restored waits for the cache of a Restoring request until the deadline. If that is done, it returns the positions that it holds.
+// restored waits, at most until the deadline, for the restore of a request's cache to end. If it has ended, restored returns the number of
+// positions in the cache and true.
 func (c *caches) restored(r *sched.Request, deadline time.Time) (positions int, done bool) {
 	if seq := c.owned[r.ID]; seq.entry.Restored(deadline) {
 		return seq.cache.Len(), true

@@ -9,7 +9,8 @@
 //  4. One AllGather exchanges the sampled tokens and the number of commands that each rank has received. All ranks commit
 //     the tokens, apply the commands that all of them have, and queue the requests of dead ranks again.
 //
-// The new owner of such a request restores its KV cache from the store in the background, and says in a later AllGather how far it came.
+// The new owner of such a request restores its KV cache from the store in the background, and reports in a later AllGather how many
+// positions it has restored.
 package engine
 
 import (
@@ -27,7 +28,7 @@ import (
 
 // Config must be equal on all ranks; Run checks that.
 type Config struct {
-	Replicas int // of each expert
+	Replicas int // the number of replicas of each expert
 	Limits   sched.Limits
 	Requests []sched.Spec // queued at the start
 	Keep     bool         // see sched.State.Keep
@@ -43,8 +44,8 @@ type Config struct {
 	// runs on its first live replica.
 	Balance bool
 
-	// Cores is the number of cores that all ranks share, if they run on one host. Each computes on its share of them, and
-	// uses them all for attention and logits while the other ranks have no rows. 0 is one thread for each rank.
+	// Cores is the number of cores that all ranks share, if they run on one host. Each rank computes on its share of them, and borrows the
+	// others' for attention and logits while only it has rows. 0 means one thread for each rank.
 	Cores int
 
 	// KVStore is the address of a kvstore.Host. Without one, the requests of a dead rank are prefilled again.
@@ -55,17 +56,18 @@ type Config struct {
 	DropMissing bool
 }
 
-// Input is what reaches a rank from outside.
+// Input holds a rank's channels for requests and for shutdown.
 type Input struct {
-	// Commands, if set, is called once and returns the commands that follow the first skip. Every rank must be sent the
-	// same commands in the same order, and every Spec in them must pass Check and Limits.Fits.
+	// Commands, if set, is called once and returns the stream of commands without its first skip. Every rank must be sent the same commands
+	// in the same order, and every Spec in them must pass Check and Limits.Fits.
 	Commands func(skip uint64) <-chan sched.Command
 
 	// End, once it is closed on any rank, makes Run return on all ranks when no request is left.
 	End <-chan struct{}
 }
 
-// Observer is called on the goroutine of Run. It must not change or keep its arguments.
+// Observer is notified before and after each step. Its methods are called on the goroutine of Run, and must not change or keep their
+// arguments.
 type Observer interface {
 	// Scheduled is called before each step, also before an empty one.
 	Scheduled(s *sched.State, p *Planned)
@@ -83,52 +85,52 @@ type Planned struct {
 // Report is the outcome of a step.
 type Report struct {
 	Epoch    uint64
-	Rows     int // of all ranks; 0 if the engine was idle or paused
+	Rows     int // the rows of all ranks together; 0 if the engine was idle or paused
 	Reruns   int // layers repeated because a rank died
 	Duration time.Duration
 	Tokens   []Token
 	Restored []Restored `json:",omitempty"`
 
-	Placement elastic.Status // with Config.Slots
+	Placement elastic.Status // set only with Config.Slots
 
 	// These describe this process only.
-	ExpertRows   [][]int64 `json:"-"` // computed so far, by layer and expert
+	ExpertRows   [][]int64 `json:"-"` // the rows computed so far, by layer and expert
 	StorageReads int       `json:"-"` // with Config.Slots: experts read from the model's files
 }
 
 // Token is one generated token.
 type Token struct {
 	Request  uint64       `json:"request"`
-	Pos      int          `json:"pos"` // in the request's output
+	Pos      int          `json:"pos"` // its index in the request's output
 	Token    int32        `json:"token"`
-	Hash     uint64       `json:"hash"` // of the logits
+	Hash     uint64       `json:"hash"` // the hash of the logits that it was sampled from
 	Owner    int          `json:"owner"`
 	Finish   sched.Finish `json:"finish,omitempty"`
 	LostMass float64      `json:"lost_mass,omitempty"`
 }
 
-// Restored says that a request which had lost its KV cache has got back what the store has of it.
+// Restored reports how much of a request's lost KV cache was restored from the store.
 type Restored struct {
 	Request    uint64 `json:"request"`
 	Owner      int    `json:"owner"`
 	Tokens     int    `json:"restored_tokens"`
-	Recomputed int    `json:"recomputed_tokens"` // the rest of the lost cache
+	Recomputed int    `json:"recomputed_tokens"` // the lost positions that the store did not have
 }
 
 // Stats counts the work of one process.
 type Stats struct {
 	ExpertBytes int64 `json:"resident_expert_bytes"`
 	AllExperts  int64 `json:"all_expert_bytes"`
-	Rows        int64 `json:"expert_rows"`        // of its own requests
-	RemoteRows  int64 `json:"expert_rows_remote"` // of those, computed by another rank
-	Computed    int64 `json:"expert_rows_here"`   // computed here, for any rank
-	LinkBytes   int64 `json:"link_bytes"`         // of rows sent to other ranks' experts, and of results sent back
-	SocketBytes int64 `json:"socket_bytes"`       // sent over sockets, for any purpose
+	Rows        int64 `json:"expert_rows"`        // the expert rows of this process's own requests
+	RemoteRows  int64 `json:"expert_rows_remote"` // those of Rows that another rank computed
+	Computed    int64 `json:"expert_rows_here"`   // the expert rows computed here, for any rank
+	LinkBytes   int64 `json:"link_bytes"`         // bytes of rows sent to other ranks' experts, and of results sent back
+	SocketBytes int64 `json:"socket_bytes"`       // bytes sent over sockets, for any purpose
 	Steps       int64 `json:"steps"`
 	Reruns      int64 `json:"reruns"`
 }
 
-// engine is the loop of one rank.
+// engine holds the state of one rank's serving loop. Only the goroutine of Run uses it.
 type engine struct {
 	cfg     Config
 	world   *pg.World
@@ -144,8 +146,8 @@ type engine struct {
 	send, recv []byte
 }
 
-// Run serves as one rank of w until in.End ends it, ctx ends or an error occurs. m must be from Load or
-// LoadWithoutExperts. With Config.Slots it has no experts afterwards.
+// Run serves as one rank of w until in.End is closed and no request is left, ctx ends, or an error occurs. m must come from Load or
+// LoadWithoutExperts. With Config.Slots, m holds no experts after Run returns.
 func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, in Input, observe Observer) (Stats, error) {
 	mem, err := newMembership(w, m, &cfg)
 	if err != nil {
@@ -198,7 +200,7 @@ func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, in Input, o
 	return stats, nil
 }
 
-// place routes the following steps by the placement that the ranks agree on.
+// place updates the routing of all layers if the ranks have agreed on a new placement.
 func (e *engine) place(ctx context.Context) error {
 	changed, err := e.placer.sync(ctx)
 	for layer := 0; changed && err == nil && layer < len(e.runner.layers); layer++ {
@@ -220,8 +222,8 @@ func (e *engine) schedule(orphans []sched.Orphans) {
 // A rank's contribution to a step's AllGather is a header, a word for each request that it is restoring, and a record for each of its
 // chunks that samples.
 const (
-	headerBytes = 16 // commands received (8), told to end (1)
-	wordBytes   = 4  // 0 while the request is being restored, and then 1 + its positions
+	headerBytes = 16 // the number of commands received (8 bytes), and whether Input.End is closed (1 byte)
+	wordBytes   = 4  // 0 while the restore is running, and then 1 + the number of restored positions
 	recordBytes = 20 // token (4), hash (8), lost mass (8)
 )
 
@@ -305,7 +307,7 @@ func (e *engine) encode(b []byte, results []sched.Result) {
 	}
 }
 
-// commitRestored applies the words that one rank sent.
+// commitRestored applies one rank's restore results to the state. words has one word for each request that the rank was restoring.
 func (e *engine) commitRestored(rp *sched.RankPlan, words []byte) {
 	for i, r := range rp.Restoring {
 		if positions := int(binary.LittleEndian.Uint32(words[i*wordBytes:])) - 1; positions >= 0 {

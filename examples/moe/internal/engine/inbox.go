@@ -11,8 +11,8 @@ import (
 const (
 	idlePoll = 50 * time.Millisecond // how often an idle rank checks, locally, for a death or a replacement
 	idleStep = time.Second           // how often idle ranks run an empty step, which finds ranks that hang
-	joinStep = 2 * time.Millisecond  // the same while a replacement waits for a Boundary
-	busyStep = 20 * time.Millisecond // the same while the placement is changing
+	joinStep = 2 * time.Millisecond  // the interval of empty steps while a replacement waits for a Boundary
+	busyStep = 20 * time.Millisecond // the interval of empty steps while the placement is changing
 )
 
 // inbox holds the input that this rank has received and the ranks have not applied yet.
@@ -43,8 +43,8 @@ func (in *inbox) pop() sched.Command {
 	return c
 }
 
-// wait sleeps until there is a reason for a step. Every rank gets the same commands and views, so all wake at about the
-// same time. epoch is that of the previous step, and busy says that the placement is changing.
+// wait sleeps until there is a reason to run a step. Every rank gets the same commands and views, so all wake at about the same time. epoch
+// is the epoch of the previous step, and busy is true while the placement is changing.
 func (in *inbox) wait(ctx context.Context, w *pg.World, epoch uint64, busy bool) error {
 	if len(in.pending) > 0 {
 		return nil

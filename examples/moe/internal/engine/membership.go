@@ -19,8 +19,8 @@ type membership struct {
 	world       *pg.World
 	model       *llm.Model
 	cfg         *Config
-	fingerprint [sha256.Size]byte // of the weights and cfg
-	joining     bool              // this process is a replacement, and stands in the Boundary at which it entered
+	fingerprint [sha256.Size]byte // a hash of the weights' digest and cfg, which must be equal on all ranks
+	joining     bool              // this process is a replacement that has just joined, which counts as its first Boundary
 }
 
 func newMembership(w *pg.World, m *llm.Model, cfg *Config) (*membership, error) {
@@ -42,7 +42,8 @@ func newMembership(w *pg.World, m *llm.Model, cfg *Config) (*membership, error) 
 	return &membership{w, m, cfg, sha256.Sum256(append(b, m.Digest[:]...)), w.Joined().Replacement}, nil
 }
 
-// initialState returns the state that the members attached for a replacement, or the founders' first state.
+// initialState returns the scheduler state to start from. A replacement decodes the state that the members attached. The initial ranks
+// compare their fingerprints, and queue Config.Requests.
 func (mem *membership) initialState(ctx context.Context) (*sched.State, error) {
 	w, mine := mem.world, mem.fingerprint[:]
 	if mem.joining {
@@ -69,8 +70,8 @@ func (mem *membership) initialState(ctx context.Context) (*sched.State, error) {
 	return s, nil
 }
 
-// boundary admits waiting replacements and records them in s. orphans are the requests of the processes that they replace,
-// if no step has noticed those deaths.
+// boundary admits waiting replacements and records them in s. If no step has yet noticed the deaths of the processes that they replace,
+// orphans lists the requests of those processes.
 func (mem *membership) boundary(ctx context.Context, s *sched.State) (joined bool, orphans []sched.Orphans, err error) {
 	w, isNew := mem.world, byte(1)
 	if !mem.joining {

@@ -41,12 +41,13 @@ func LoadWithoutExperts(path string) (*llm.Model, error) {
 	return llm.Load(path, func(_, _ int) bool { return false })
 }
 
-// MinSlots returns the experts of a layer that a rank holds at the start, at most.
+// MinSlots returns the most experts of a layer that any rank holds in the initial placement.
 func MinSlots(experts, ranks, replicas int) int {
 	return (min(replicas, ranks)*experts + ranks - 1) / ranks
 }
 
-// DefaultSlots returns the slots with which the survivors of one loss can restore all replicas. With one replica none is spare.
+// DefaultSlots returns the number of slots that lets the survivors of one loss restore all replicas. With one replica or one rank, it adds
+// no spare slots.
 func DefaultSlots(experts, ranks, replicas int) int {
 	if replicas == 1 || ranks == 1 {
 		return MinSlots(experts, ranks, replicas)
@@ -54,7 +55,7 @@ func DefaultSlots(experts, ranks, replicas int) int {
 	return MinSlots(experts, ranks-1, replicas)
 }
 
-// placer keeps the experts of the model in step with the placement that the ranks agree on.
+// placer keeps the model's resident experts consistent with the placement that the ranks agree on.
 type placer struct {
 	model   *llm.Model
 	rank    int
@@ -85,14 +86,15 @@ func newPlacer(ctx context.Context, w *pg.World, m *llm.Model, cfg *Config) (_ *
 	return p, err
 }
 
-// sync follows each Boundary. It reports, alike on all ranks, whether placement may return something new.
+// sync must be called after each Boundary. It installs the experts of a new placement, and reports whether the result of p.placement may
+// have changed. All ranks get the same answer.
 func (p *placer) sync(ctx context.Context) (changed bool, err error) {
 	if p.manager == nil {
 		return false, nil
 	}
 	wasBusy := p.status.Busy
 	if p.status, err = p.manager.Sync(ctx); err != nil || !p.status.Changed {
-		return p.status.Busy != wasBusy, err // the loads have been examined
+		return p.status.Busy != wasBusy, err // the primaries are chosen anew when Busy changes, because the loads may be new
 	}
 	p.model.DropExperts(func(_, _ int) bool { return true })
 	for layer := range p.model.Layers {
@@ -108,14 +110,14 @@ func (p *placer) placement(layer int) *route.Placement {
 	return sched.ChoosePrimaries(p.manager.Placement(layer), p.manager.Loads(layer))
 }
 
-// observe counts the experts that this rank's rows have chosen.
+// observe reports the experts that this rank's rows have chosen to the manager, which balances by these loads.
 func (p *placer) observe(layer int, experts []int32) {
 	if p.manager != nil {
 		p.manager.Observe(layer, experts)
 	}
 }
 
-// describe adds the placement to the report of a step. lost says that a rank has died since sync.
+// describe adds the placement to the report of a step. lost is true if a rank has died since the last sync.
 func (p *placer) describe(r *Report, lost bool) {
 	if p.manager == nil {
 		return
@@ -128,7 +130,7 @@ func (p *placer) describe(r *Report, lost bool) {
 
 func (p *placer) close() {
 	if p.manager != nil {
-		_ = p.manager.Close() // nothing depends on how its connections end
+		_ = p.manager.Close() // an error in closing its connections does not matter here
 		p.store.Close()
 	}
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/sched"
 )
 
-// Reference generates a request's tokens in this process, with the hash of the logits behind each. It uses the model and
-// the sampler but no scheduler and no communication: it is what the engine's output is compared with. m must hold all experts.
+// Reference generates a request's tokens in this process, and returns them with the hash of each token's logits. It is the baseline for the
+// engine's output, and uses the same model and sampler but no scheduler and no communication. m must hold all experts.
 func Reference(ctx context.Context, m *llm.Model, spec sched.Spec) (tokens []int32, hashes []uint64, err error) {
 	if err := spec.Check(m.Vocab, m.Context); err != nil {
 		return nil, nil, err

@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// maxSoloThreads bounds the threads that one rank borrows from the others: a few of them use up the memory bandwidth.
+// maxSoloThreads limits the threads of a rank that borrows the cores of idle ranks. A few threads already saturate the memory bandwidth.
 const maxSoloThreads = 8
 
 // runner runs the model: the forward pass over this rank's rows, and this rank's experts on the rows of all ranks.
@@ -28,10 +28,10 @@ type runner struct {
 	caches  *caches
 	stats   Stats
 
-	expertRows [][]int64 // computed here, by layer and expert
+	expertRows [][]int64 // the rows computed on this rank, by layer and expert
 
 	layer                         int                              // the layer that is being computed
-	experts                       func(ep.Handle, []float32) error // runExperts, bound once
+	experts                       func(ep.Handle, []float32) error // the method value of runExperts, stored so that no step allocates it
 	out                           ep.Output
 	rows                          []llm.Row
 	x, xn, y, weights, mass, head []float32
@@ -40,7 +40,7 @@ type runner struct {
 	sent                          route.Plan
 }
 
-// layerRoute takes the rows of one layer to its experts. The buffers of all layers share their memory.
+// layerRoute is the router and the dispatch buffer of one layer. The buffers of all layers share their memory.
 type layerRoute struct {
 	router *sched.Router
 	buf    *ep.Buffer
@@ -61,7 +61,7 @@ func (r *runner) bufferConfig(router *sched.Router) ep.Config {
 	return ep.Config{Experts: router.Aliases.Experts, TopK: r.model.TopK, Hidden: r.model.Hidden, Placement: router.Aliases, Policy: ep.Rerun}
 }
 
-// setPlacement must be called on all ranks between the same two steps.
+// setPlacement switches a layer to a new placement. All ranks must call it between the same two steps.
 func (r *runner) setPlacement(layer int, p *route.Placement) (err error) {
 	l := &r.layers[layer]
 	l.router = sched.NewRouter(p, r.rank)
@@ -137,7 +137,8 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 	return r.sample(chunks), true, nil
 }
 
-// threads returns this rank's share of the cores, which grows while other ranks are dead or, with solo, only wait for it.
+// threads returns this rank's share of the cores, which grows when other ranks die. solo is true if the other ranks have no rows and only
+// wait for this one, which may then borrow their cores.
 func (r *runner) threads(solo bool) int {
 	share := max(1, r.cfg.Cores/r.active.Len())
 	if solo {
@@ -146,7 +147,8 @@ func (r *runner) threads(solo bool) int {
 	return share
 }
 
-// runExperts computes the rows that this rank received. The blocks of one expert's aliases are adjacent, and run as one.
+// runExperts computes the rows that this rank has received. The blocks for the aliases of one expert (see sched.Router) are adjacent, so
+// they run in one call.
 func (r *runner) runExperts(h ep.Handle, y []float32) error {
 	x, width, blocks, router := h.X(), r.model.Hidden, h.Blocks(), r.layers[r.layer].router
 	r.batch.Threads = r.threads(false)
@@ -167,7 +169,7 @@ func (r *runner) runExperts(h ep.Handle, y []float32) error {
 	return nil
 }
 
-// sample computes logits for the last row of each chunk that samples, and for no other row.
+// sample picks the next token for each chunk that samples. It computes logits only for the last rows of those chunks.
 func (r *runner) sample(chunks []sched.Chunk) []sched.Result {
 	m, n, end := r.model, 0, 0
 	for _, c := range chunks {
@@ -205,7 +207,7 @@ func (r *runner) addLostMass(chunks []sched.Chunk) {
 	}
 }
 
-// count adds one layer to the statistics.
+// count adds the rows and bytes of one layer to the statistics.
 func (r *runner) count(router *sched.Router, rep ep.Report) error {
 	s, rowBytes := &r.stats, int64(4*r.model.Hidden)
 	s.Reruns += int64(rep.Reruns)
@@ -217,7 +219,7 @@ func (r *runner) count(router *sched.Router, rep ep.Report) error {
 		s.Rows += int64(r.sent.Count(rank))
 		if rank != r.rank {
 			s.RemoteRows += int64(r.sent.Count(rank))
-			s.LinkBytes += rowBytes * int64(r.sent.TokenCount(rank)) // a token goes to a rank once
+			s.LinkBytes += rowBytes * int64(r.sent.TokenCount(rank)) // a token is sent once to each rank, however many of its experts are there
 		}
 	}
 	s.LinkBytes += rowBytes * int64(rep.Rows-r.sent.Count(r.rank))

@@ -9,7 +9,7 @@ const hugePage = 2 << 20
 // huge pages and does not raise the garbage collector's heap target. It is unmapped when none of its matrices is
 // reachable any more.
 type Arena struct {
-	free   []float32 // nil if the matrices are on the Go heap
+	free   []float32 // the memory not handed out yet; nil if the matrices are on the Go heap
 	parent *Arena    // keeps free mapped
 }
 
@@ -40,6 +40,6 @@ func (a *Arena) Take(bytes int64) []byte {
 	return asBytes(w)
 }
 
-// ArenaOver returns an arena whose matrices lie in b, and so have its contents. b is from parent's Take. If parent is nil,
-// the caller keeps that arena reachable.
+// ArenaOver returns an arena that places its matrices in b without clearing it, so they keep the contents of b. b must come from parent's
+// Take. If parent is nil, the caller must keep the arena that owns b reachable.
 func ArenaOver(b []byte, parent *Arena) *Arena { return &Arena{free: asFloats(b), parent: parent} }

@@ -56,7 +56,7 @@ func Softmax(s []float32, scale float32) {
 // SumRows sets sums[r] to the sum, in order, of the n values from x[r*stride].
 func SumRows(sums, x []float32, stride, n int) {
 	last := len(sums) - 1
-	for r := 0; r <= last; r += 4 { // four rows hide the latency of an addition; the last row fills a short group
+	for r := 0; r <= last; r += 4 { // four sums at once hide the latency of an addition; a short group repeats the last row
 		r1, r2, r3 := min(r+1, last), min(r+2, last), min(r+3, last)
 		x1, x2, x3 := x[r1*stride:][:n], x[r2*stride:][:n], x[r3*stride:][:n]
 		var s0, s1, s2, s3 float32
@@ -92,7 +92,7 @@ func exp32(x float32) float32 {
 		ln2lo = 1.90821492927058770002e-10
 	)
 	f := float64(x)
-	k := int64(float64(f*log2e)+1024.5) - 1024 // rounds to nearest: the sum is positive
+	k := int64(float64(f*log2e)+1024.5) - 1024 // rounds to nearest: the offset makes the sum positive, so the conversion rounds down
 	r := f - float64(float64(k)*ln2hi)
 	r -= float64(float64(k) * ln2lo)
 	p := 1.0 / 3628800

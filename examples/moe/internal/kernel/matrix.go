@@ -28,7 +28,7 @@ func panels(out int) int { return (out + Panel - 1) / Panel }
 // odd returns the distance from the weights of an even input to those of the next input.
 func (m *Matrix) odd() int { return len(m.w) / 2 }
 
-// panel returns the weights from panel p on.
+// panel returns the weights from the start of panel p to the end of the matrix.
 func (m *Matrix) panel(p int) []float32 { return m.w[p*m.In/2*m.format.words():] }
 
 // PackFloat32 sets panel p of a float32 matrix from its rows [Panel][In], and reports whether all are finite.
@@ -53,7 +53,7 @@ func (m *Matrix) PackBF16(p int, rows []byte) (finite bool) {
 		sign     = 0x8000_8000_8000_8000
 		even     = 0x0000_ffff_0000_ffff
 	)
-	const chunk = 256 // bytes of a row at a time, so what is being written stays in the L1 cache
+	const chunk = 256 // pack this many bytes of each row at a time, so that the output stays in the L1 cache
 	w, stride := m.panel(p), 2*m.In
 	var carries uint64
 	for from := 0; from < stride; from += chunk {
@@ -102,9 +102,9 @@ func (m *Matrix) FlipBit() {
 
 const (
 	blockRows     = 96       // rows multiplied in one pass over the weights; they stay in the L2 cache
-	taskWords     = 16 << 10 // weights in one thread's task
+	taskWords     = 16 << 10 // float32 words of weights in one thread's task
 	prefetchWords = 512      // how far ahead of the product the weights are prefetched
-	lineWords     = 16       // of a cache line
+	lineWords     = 16       // float32 words in a cache line
 )
 
 // Multiplier holds the scratch memory and the threads of one goroutine's matrix products. The zero value is ready to use.
@@ -116,7 +116,7 @@ type Multiplier struct {
 	block  block
 }
 
-// block is the product of up to blockRows rows, as a loop over groups of panels.
+// block is the parallel.Job that multiplies up to blockRows rows with a matrix. Each task computes panelsPerTask panels.
 type block struct {
 	m             *Matrix
 	y, x, tail    []float32

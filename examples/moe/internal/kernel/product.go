@@ -27,7 +27,7 @@ const (
 	F32Unfused
 )
 
-// words returns how many float32 hold the weights from one input to a panel of outputs.
+// words returns how many float32 words hold the weights that connect one input to one panel of outputs.
 func (f Format) words() int {
 	if f == BF16 {
 		return Panel / 2
@@ -50,7 +50,7 @@ var active = detect()
 // InstructionSet returns "AVX-512", "AVX2" or "pure Go".
 func InstructionSet() string { return [...]string{"pure Go", "AVX2", "AVX-512"}[active] }
 
-// Product describes Y[r][o] = sum over k of X[r][k] * W[k][o], for Panel outputs o. Strides count float32.
+// Product describes Y[r][o] = sum over k of X[r][k] * W[k][o], for Panel outputs o. Strides are in float32 elements.
 type Product struct {
 	Format           Format
 	Rows, K          int // K is at least 1
@@ -58,9 +58,10 @@ type Product struct {
 	YStride, XStride int
 	// The weights of input k start at W[k/2*WStride + k%2*WOdd].
 	WStride, WOdd int
-	// Continue starts the sums from the values in Y, which gives the bits of one longer product.
+	// Continue starts the sums from the values in Y instead of zero. The result has the same bits as one product over all inputs.
 	Continue bool
-	// Prefetch, if not empty, is where the caller reads next. It is prefetched at the offsets that are read of W.
+	// Prefetch, if not empty, is the memory that the caller will read next. For each offset that it reads in W, a vector kernel prefetches
+	// the same offset of Prefetch.
 	Prefetch []float32
 }
 

@@ -26,6 +26,7 @@ func detect() instructionSet {
 	return avx2
 }
 
+// productFunc is the signature of the assembly kernels for a Product. Strides are in bytes, and resume is Product.Continue.
 type productFunc func(y, x, w, prefetch *float32, yStride, xStride, wStride, wOdd, rows, k int, resume bool)
 
 // products holds the kernels of each instruction set by Format, and the most rows that one call takes.
@@ -49,7 +50,7 @@ func (p *Product) runVector() {
 	}
 }
 
-// The functions below process the first values of their slices and return how many. The caller does the rest in Go.
+// The functions below process a prefix of their slices with vector instructions, and return its length. The caller does the rest in Go.
 
 // wholeSteps rounds n down to a multiple of step, a power of two, or to 0 without vector instructions.
 func wholeSteps(n, step int) int {

@@ -6,18 +6,18 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/llm"
 )
 
-// Entry is the cache of one request, from Keeper.Track until Release.
+// Entry tracks the KV cache of one request and its copy in the store, from Keeper.Track until Release.
 type Entry struct {
 	keeper   *Keeper
-	prefix   string // of its keys
+	prefix   string // the common prefix of its keys in the store
 	cache    *llm.Cache
-	restored chan struct{} // closed when the restorer has left the cache; nil if it never had it
+	restored chan struct{} // closed when the restorer has finished with the cache; nil if no restore was started
 	limit    int           // the most positions to restore
-	saved    int           // positions in the store; the restorer's, and then the saver's
+	saved    int           // the positions that the store has; set by the restorer, and afterwards used only by the saver
 
 	// The keeper's lock guards these.
 	offered  llm.Prefix
-	queued   bool // for the saver
+	queued   bool // the entry is in the saver's queue
 	borrowed bool // a background goroutine is using the cache
 	released bool
 	remove   int // the blocks below this position are to be removed
@@ -28,8 +28,8 @@ func (k *Keeper) Track(request uint64, cache *llm.Cache) *Entry {
 	return &Entry{keeper: k, prefix: keyPrefix(request), cache: cache}
 }
 
-// Restore begins to fill the cache with up to limit positions from the store. The caller must leave the cache alone until Restored
-// reports that this has ended.
+// Restore starts to fill the cache in the background, with up to limit positions from the store. The caller must not use the cache until
+// Restored returns true.
 func (e *Entry) Restore(limit int) {
 	k := e.keeper
 	if k.restores.wake == nil {
@@ -58,7 +58,7 @@ func (e *Entry) Restored(deadline time.Time) bool {
 	}
 }
 
-// Save has the positions that the cache holds now saved. They must not change afterwards.
+// Save queues the positions that the cache now holds for saving in the background. They must not change afterwards.
 func (e *Entry) Save() {
 	e.keeper.mu.Lock()
 	defer e.keeper.mu.Unlock()
@@ -82,7 +82,7 @@ func (e *Entry) Release(remove int) {
 	}
 }
 
-// enqueue needs the keeper's lock.
+// enqueue adds the entry to the saver's queue, unless it is there already or there is no store. The caller must hold the keeper's lock.
 func (e *Entry) enqueue() {
 	if q := &e.keeper.saves; !e.queued && q.wake != nil {
 		e.queued = true
@@ -90,7 +90,8 @@ func (e *Entry) enqueue() {
 	}
 }
 
-// borrow runs f, which may use the cache, unless that has been released. It reports whether it did.
+// borrow runs f, and keeps the cache from being released meanwhile. If the entry has been released already, it returns false without
+// running f.
 func (e *Entry) borrow(f func()) bool {
 	mu := &e.keeper.mu
 	mu.Lock()

@@ -13,12 +13,12 @@ import (
 
 const (
 	callTimeout = 5 * time.Second // for one call of the store
-	retryAfter  = time.Second     // a failed call
-	batchBytes  = 16 << 20        // of the blocks in one call, unless a page is larger
+	retryAfter  = time.Second     // the saver's pause after a failed call
+	batchBytes  = 16 << 20        // the most bytes of blocks in one call, unless a single page is larger
 )
 
-// Keeper saves and restores the caches of one worker. Its methods and those of its entries do not wait for the store. They must be
-// called from the goroutine that runs the passes.
+// Keeper saves and restores the caches of one worker. Its methods and those of its entries do not wait for the store. They must be called
+// from the goroutine that runs the model's forward passes.
 type Keeper struct {
 	tokenBytes int
 	stop       context.CancelFunc
@@ -32,10 +32,10 @@ type Keeper struct {
 	restores queue
 }
 
-// queue is the entries that a background goroutine has yet to look at.
+// queue holds the entries that wait for the saver or the restorer. The keeper's lock guards entries.
 type queue struct {
 	entries []*Entry
-	wake    chan struct{} // has room for one signal; nil without a store
+	wake    chan struct{} // signals new entries; its capacity is 1, and it is nil without a store
 }
 
 func (q *queue) add(e *Entry) {
@@ -46,8 +46,8 @@ func (q *queue) add(e *Entry) {
 	}
 }
 
-// NewKeeper connects to the store at master in the background. Without an address it saves nothing, and restores nothing at once.
-// The Keeper must be closed.
+// NewKeeper connects to the store at master in the background. If master is empty, the Keeper saves nothing, and every restore ends at once
+// with an empty cache. The Keeper must be closed.
 func NewKeeper(master string, cfg llm.Config) *Keeper {
 	ctx, stop := context.WithCancel(context.Background())
 	k := &Keeper{tokenBytes: int(cfg.KVBytesPerToken()), stop: stop, opened: make(chan struct{})}
@@ -90,7 +90,8 @@ func (k *Keeper) Close() {
 	}
 }
 
-// take waits for entries in a queue, and returns them in place of spare. It returns none when ctx has ended.
+// take waits until q has entries, and removes and returns all of them. The queue reuses the memory of spare. take returns nil when ctx has
+// ended.
 func (k *Keeper) take(ctx context.Context, q *queue, spare []*Entry) (entries []*Entry) {
 	clear(spare)
 	for entries = spare[:0]; len(entries) == 0; {
@@ -111,7 +112,7 @@ func (k *Keeper) newBuffer() []byte {
 	return make([]byte, max(batchBytes, llm.PageTokens*k.tokenBytes))
 }
 
-// keyPrefix begins the keys of a request's blocks, and is their group, so that they are evicted together.
+// keyPrefix returns the prefix of the keys of a request's blocks. It is also their group in the store, so they are evicted together.
 func keyPrefix(request uint64) string { return "kv/" + strconv.FormatUint(request, 10) + "/" }
 
 // keysBelow returns an item for each block of a request that could begin before position end.

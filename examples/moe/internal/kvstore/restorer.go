@@ -28,7 +28,7 @@ func (r *restorer) run(ctx context.Context) {
 	for entries := r.take(ctx, &r.restores, nil); entries != nil; entries = r.take(ctx, &r.restores, entries) {
 		err := r.awaitClient(ctx)
 		for _, e := range entries {
-			if err == nil { // the others do not wait for a store that has just failed
+			if err == nil { // after a failure of the store, the remaining entries skip it instead of waiting for it
 				err = r.restore(ctx, e)
 			}
 			e.borrow(func() {
@@ -55,7 +55,8 @@ func (r *restorer) awaitClient(ctx context.Context) error {
 	return errNotConnected
 }
 
-// restore fills a cache up to the first position that the store lacks. Its error is a failure of the store.
+// restore fills a cache up to the first position that the store lacks. It returns an error only if the store has failed, and not for
+// missing blocks.
 func (r *restorer) restore(ctx context.Context, e *Entry) error {
 	items := keysBelow(e.prefix, e.limit)
 	if err := r.client.ExistsBatch(ctx, items); err != nil {
@@ -85,8 +86,8 @@ func (r *restorer) restore(ctx context.Context, e *Entry) error {
 	return nil
 }
 
-// chain returns blocks that cover the positions from 0 on without a gap, as far as there are any. Item i is the lookup of the block that
-// begins at position i. An object that cannot be a block is ignored.
+// chain returns the blocks that cover the longest gapless run of positions from 0. Item i is the lookup of the block that begins at
+// position i. An object whose size is impossible for a block is ignored.
 func chain(items []store.Item, tokenBytes int) (blocks []storedBlock) {
 	for from, end := 0, 0; from <= end && from < len(items); from++ {
 		size := int(items[from].Size)

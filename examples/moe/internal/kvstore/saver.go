@@ -19,12 +19,13 @@ const saveEvery = 20 * time.Millisecond
 type saver struct {
 	*Keeper
 	buffer  []byte
-	used    int // bytes of buffer
+	used    int // the bytes of buffer that the current batch uses
 	items   []store.Item
 	blocks  []savedBlock // one for each item
 	failing bool         // the last round has failed, and that was logged
 }
 
+// savedBlock records which positions of which entry an item of the batch holds.
 type savedBlock struct {
 	entry    *Entry
 	from, to int
@@ -40,7 +41,7 @@ func (s *saver) run(ctx context.Context) {
 			}
 			s.mu.Lock()
 			for _, e := range entries {
-				if !e.released { // the blocks of the others are left to eviction
+				if !e.released { // retry live entries only; the store will evict the blocks of released ones
 					e.enqueue()
 				}
 			}
@@ -51,7 +52,8 @@ func (s *saver) run(ctx context.Context) {
 	}
 }
 
-// round removes the blocks of the entries that have ended, and saves what the others offer. It stops at the first error.
+// round removes the blocks of finished requests from the store, and saves the new positions of the other entries. It stops at the first
+// error.
 func (s *saver) round(ctx context.Context, entries []*Entry) (err error) {
 	for _, e := range entries {
 		s.mu.Lock()

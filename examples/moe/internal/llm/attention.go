@@ -18,7 +18,7 @@ type attention struct {
 	scratch [parallel.MaxThreads]*headAttention
 }
 
-// rowRange is rows of the batch at consecutive positions of one sequence.
+// rowRange is a range of the batch's rows that hold consecutive positions of one sequence.
 type rowRange struct{ first, n int }
 
 // plan cuts the rows of b's pass into blocks.

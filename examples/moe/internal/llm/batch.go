@@ -34,10 +34,12 @@ type Batch struct {
 // NewBatch returns scratch memory for passes over m.
 func (m *Model) NewBatch() *Batch { return &Batch{m: m} }
 
-// Begin starts a pass over the rows and keeps the slice until Commit. The rows of one cache must be in ascending order
-// of position without gaps, the first at most at Cache.Len: a smaller position overwrites what followed it. Any mix of
-// sequences, prompt chunks and single steps is a batch. An error names the row, and no pass has begun. Another Begin
-// abandons a pass at any stage: the caches count only committed rows.
+// Begin starts a pass over the rows, and keeps the slice until Commit. A batch may mix sequences, prompt chunks and single decoding steps.
+// The rows of one cache must have consecutive, ascending positions. The first may be at most Cache.Len, and a smaller one overwrites the
+// cache from that position on.
+//
+// An error names the offending row, and no pass has then begun. Calling Begin again abandons a pass at any stage, because the caches count
+// only committed rows.
 func (b *Batch) Begin(rows []Row) error {
 	if err := b.m.checkRows(rows); err != nil {
 		return err

@@ -64,7 +64,7 @@ func (c *Cache) reserve(n int) {
 	}
 }
 
-// keys returns a page from one head's keys on, or nil past the last page.
+// keys returns the rest of a page, starting at the keys of one head. It returns nil if the cache has no such page.
 func (c *Cache) keys(page, layer, head int) []float32 {
 	if page >= len(c.pages) {
 		return nil
@@ -72,7 +72,8 @@ func (c *Cache) keys(page, layer, head int) []float32 {
 	return c.pages[page].words[(layer*c.layout.heads+head)*c.layout.headWords():]
 }
 
-// values returns a page from one head's panel of values for dimension dim on, or nil past the last page.
+// values returns the rest of a page, starting at one head's panel of values for dimension dim. It returns nil if the cache has no such
+// page.
 func (c *Cache) values(page, layer, head, dim int) []float32 {
 	if page >= len(c.pages) {
 		return nil

@@ -2,10 +2,10 @@ package llm
 
 import "github.com/serry-project/serry/examples/moe/internal/kernel"
 
-// A block is the keys and values of consecutive positions within one page, packed. It has KVBytesPerToken for each position.
+// A block is a packed copy of the keys and values of consecutive positions within one page. It takes KVBytesPerToken for each position.
 
-// Prefix is the positions that a Cache held at some moment. Another goroutine may read it while passes extend the cache, until the
-// cache is truncated or released.
+// Prefix is a read-only snapshot of the positions that a Cache held at some moment, and shares the cache's memory. Another goroutine may
+// read it while passes extend the cache, until the cache is truncated or released.
 type Prefix struct {
 	layout cacheLayout
 	pages  []*page
@@ -18,12 +18,12 @@ func (c *Cache) Prefix() Prefix { return Prefix{c.layout, c.pages, c.n} }
 // Len returns the number of positions.
 func (p Prefix) Len() int { return p.n }
 
-// ReadBlock fills a block with the positions from from on.
+// ReadBlock fills a block with the keys and values that start at position from.
 func (p Prefix) ReadBlock(block []float32, from int) {
 	p.layout.eachRun(p.pages[from/PageTokens], from, block, func(inPage, inBlock []float32) { copy(inBlock, inPage) })
 }
 
-// WriteBlock copies a block to the positions from from on, which is at most Len. The cache then ends with the block.
+// WriteBlock copies a block into the cache at position from, which must be at most Len. The cache then ends with the block.
 func (c *Cache) WriteBlock(block []float32, from int) {
 	c.n = from + len(block)/c.layout.tokenWords()
 	c.reserve(c.n)
@@ -32,10 +32,10 @@ func (c *Cache) WriteBlock(block []float32, from int) {
 
 func (l cacheLayout) tokenWords() int { return l.pageWords() / PageTokens }
 
-// eachRun pairs the parts of a block with their places in a page.
+// eachRun calls f for each contiguous part of a block, with the matching part of the page.
 func (l cacheLayout) eachRun(p *page, from int, block []float32, f func(inPage, inBlock []float32)) {
 	at, n, words := from%PageTokens, len(block)/l.tokenWords(), p.words
-	// A row of keys has one word for each position, and a panel of values has a Panel of them.
+	// A row of keys has one word for each position, and a panel of values has kernel.Panel words for each position.
 	runs := func(count, width int) {
 		for range count {
 			f(words[at*width:(at+n)*width:PageTokens*width], block[:n*width])

@@ -20,15 +20,15 @@ type Config struct {
 	Architecture string
 	Vocab        int     // number of tokens
 	Hidden       int     // width of a row
-	Layers       int     // each has attention and experts
+	Layers       int     // number of layers, each with attention and experts
 	Heads        int     // query heads
 	KVHeads      int     // key and value heads; divides Heads
 	Experts      int     // experts of a layer
 	TopK         int     // experts that a row is sent to
 	FFN          int     // inner width of an expert
-	Context      int     // most positions of a sequence
+	Context      int     // maximum length of a sequence
 	RopeBase     float64 // base of the rotary angles
-	Eps          float64 // of the RMS norms
+	Eps          float64 // epsilon of the RMS norms
 
 	embeddingScale, attentionScale, residualScale, logitsDivisor float32
 
@@ -46,7 +46,7 @@ func (c Config) HeadDim() int { return c.Hidden / c.Heads }
 // qkvWidth returns the width of a row's queries, keys and values together.
 func (c Config) qkvWidth() int { return c.Hidden + 2*c.KVHeads*c.HeadDim() }
 
-// upWidth returns the outputs of an expert's first matrix.
+// upWidth returns the number of outputs of an expert's first matrix.
 func (c Config) upWidth() int {
 	if c.gated {
 		return 2 * c.FFN
@@ -66,7 +66,7 @@ func (c Config) ExpertBytes() int64 {
 	return int64(c.upWidth()+c.FFN) * int64(c.Hidden) * size
 }
 
-// packedExpertBytes is ExpertBytes with the padding of widths that are not whole panels.
+// packedExpertBytes returns ExpertBytes plus the padding that fills the last panel of each matrix.
 func (c Config) packedExpertBytes() int64 {
 	return kernel.MatrixBytes(c.weights, c.upWidth(), c.Hidden) + kernel.MatrixBytes(c.weights, c.Hidden, c.FFN)
 }
@@ -84,13 +84,14 @@ func (c Config) DenseBytes() int64 {
 // ErrNoMemory is wrapped by the errors of CheckMemory, Load and LoadExperts when memory is short.
 var ErrNoMemory = errors.New("not enough memory")
 
-// CheckMemory returns an error if the host or a cgroup of this process has fewer than need bytes available; what names
-// their use, such as "4 workers". Load checks only its own weights, so a program that starts several workers should
-// check their total first.
+// CheckMemory returns an error if the host, or a cgroup of this process, has fewer than need bytes available. what names their use in the
+// error, such as "4 workers". Load checks only its own weights, so a program that starts several workers should check their total first.
 func CheckMemory(what string, need int64) error {
 	free, limit, err := host.FreeMemory()
 	if err != nil || need <= int64(free) {
-		return nil // Linux grants an allocation either way, and kills a process later. Other systems do not tell.
+		// The check is needed because Linux grants an allocation without the memory for it, and kills a process later. On other systems
+		// FreeMemory fails, and the check is skipped.
+		return nil
 	}
 	return fmt.Errorf("%w for %s: need %s, %s has %s available; free some memory, raise the limit or run fewer workers on this host",
 		ErrNoMemory, what, bytesize.Text(need), limit, bytesize.Text(free))

@@ -79,7 +79,7 @@ type graniteConfig struct {
 
 	RopeTheta      float64     `json:"rope_theta"`
 	RopeScaling    ropeSection `json:"rope_scaling"`
-	RopeParameters ropeSection `json:"rope_parameters"` // replaces both in transformers 5
+	RopeParameters ropeSection `json:"rope_parameters"` // replaces rope_theta and rope_scaling in transformers 5
 
 	Activation    string         `json:"hidden_act"`
 	AttentionBias bool           `json:"attention_bias"`
@@ -87,6 +87,7 @@ type graniteConfig struct {
 	Quantization  map[string]any `json:"quantization_config"`
 }
 
+// ropeSection is the object under rope_scaling or rope_parameters in config.json.
 type ropeSection struct {
 	Type    string  `json:"rope_type"`
 	OldType string  `json:"type"`
@@ -120,7 +121,8 @@ func parseGraniteConfig(text []byte) (Config, error) {
 	}, nil
 }
 
-// checkArchitecture runs first, because other architectures give other types to the same fields.
+// checkArchitecture rejects a config that is not for GraniteMoE. It must run before the rest is decoded, because other architectures give
+// other types to the same fields.
 func checkArchitecture(text []byte) error {
 	var j struct {
 		Architectures []string `json:"architectures"`

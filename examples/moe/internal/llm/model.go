@@ -39,9 +39,8 @@ var ErrNotResident = errors.New("expert not resident")
 // Model is a loaded model. Its methods are safe for concurrent use, each goroutine with its own Batch.
 type Model struct {
 	Config
-	// Digest identifies the weights: ranks that serve one model must agree on it. For the byte model it is the SHA-256
-	// of the file. For a folder it covers the config and samples of every tensor, so it tells models and revisions
-	// apart but is no checksum.
+	// Digest identifies the weights: ranks that serve one model must agree on it. For the byte model it is the SHA-256 of the file. For a
+	// folder it covers the config and samples of every tensor, so it tells models and revisions apart but does not detect every corruption.
 	Digest [sha256.Size]byte
 
 	path        string
@@ -50,19 +49,22 @@ type Model struct {
 	layers      []layer
 	frequencies []float64 // of the rotary embedding, [HeadDim/2]
 	resident    atomic.Int64
-	pages       sync.Pool // of *page, from released caches
+	pages       sync.Pool // holds the *page values of released caches, for reuse
 }
 
+// layer holds the weights of one transformer layer. An element of experts is nil while that expert is not resident, and is atomic so that
+// experts can be loaded and dropped during a pass.
 type layer struct {
 	attnNorm, ffnNorm, qNorm, kNorm []float32
 	qkv, o, router                  kernel.Matrix
 	experts                         []atomic.Pointer[expert]
 }
 
+// expert holds the two matrices of a resident expert.
 type expert struct {
 	up, down kernel.Matrix
-	packed   []byte        // the memory of both
-	arena    *kernel.Arena // keeps it mapped; nil if an ExpertStore does
+	packed   []byte        // the memory of both matrices
+	arena    *kernel.Arena // keeps packed mapped; nil if an ExpertStore owns the memory
 }
 
 // ReadConfig returns the config of the model at path, a Hugging Face folder or the byte model's file. It reads no
@@ -209,7 +211,7 @@ func (m *Model) DropExperts(drop func(layer, expert int) bool) {
 	}
 }
 
-// HasExpert reports whether the expert is resident. An index outside the model is not.
+// HasExpert reports whether the expert is resident. It returns false for an index outside the model.
 func (m *Model) HasExpert(layer, e int) bool {
 	return layer >= 0 && layer < m.Layers && e >= 0 && e < m.Experts && m.layers[layer].experts[e].Load() != nil
 }

@@ -46,7 +46,7 @@ func (r *reader) matrix(parts ...tensor) kernel.Matrix {
 	}
 	m := r.arena.NewMatrix(r.format, out, in)
 	raw, wide := grow(&r.raw, kernel.Panel*in*4), grow(&r.wide, kernel.Panel*in)
-	row := 0 // of the matrix
+	row := 0 // the next row of the matrix to fill
 	for _, t := range parts {
 		for at := 0; at < t.rows(); {
 			n := min(t.rows()-at, kernel.Panel-row%kernel.Panel)
@@ -75,7 +75,8 @@ func (r *reader) matrix(parts ...tensor) kernel.Matrix {
 	return m
 }
 
-// readRows reads n rows of t from row first into the panel buffer from row to: raw for BF16, otherwise wide.
+// readRows reads n rows of t, starting at row first, into the panel buffer at row to. The buffer is r.raw for BF16 matrices, and r.wide
+// otherwise.
 func (r *reader) readRows(t tensor, first, n, to int) error {
 	file, info, err := r.files.Find(t.name, t.shape...)
 	if err != nil {

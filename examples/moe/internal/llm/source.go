@@ -12,7 +12,7 @@ import (
 type tensor struct {
 	name  string
 	shape []int
-	index int // in a stack [n][rows][columns]: which matrix
+	index int // for a stack of matrices [n][rows][columns]: the index of the one that is meant
 }
 
 func named(name string, shape ...int) tensor { return tensor{name: name, shape: shape} }
@@ -27,10 +27,11 @@ type layout struct {
 	unused            string // a tensor that may be present and is not read
 }
 
+// layerLayout says where a checkpoint keeps the weights of one layer.
 type layerLayout struct {
 	attnNorm, ffnNorm, qNorm, kNorm tensor
 	q, k, v, o, router              tensor
-	up, down                        []tensor // of each expert
+	up, down                        []tensor // indexed by expert
 }
 
 func (l *layout) tensors() []tensor {

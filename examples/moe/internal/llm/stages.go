@@ -58,9 +58,9 @@ func (m *Model) normRows(y, x, gain []float32) []float32 {
 	return y
 }
 
-// Route chooses the experts of x [n][Hidden]. It sets xn [n][Hidden] to the normed rows, which are the experts' input,
-// experts [n][TopK] to the chosen experts, the best first and the lower number first among equals, and weights
-// [n][TopK] to their shares, which sum to one.
+// Route chooses the experts for the rows x [n][Hidden]. It sets xn [n][Hidden] to the normed rows, which are the experts' input. It sets
+// experts [n][TopK] to the chosen experts, best first, with ties going to the lower number. It sets weights [n][TopK] to their routing
+// weights, which sum to one for each row.
 func (m *Model) Route(b *Batch, layer int, x, xn []float32, experts []int32, weights []float32) {
 	n, e, k := len(x)/m.Hidden, m.Experts, m.TopK
 	mustLen("Route: xn", len(xn), n*m.Hidden)
@@ -99,8 +99,8 @@ func topK(experts []int32, weights, logits []float32) {
 	}
 }
 
-// Expert sets out [n][Hidden] to the expert's results for the rows in [n][Hidden], which Route has normed. in and out
-// may be the same slice. The error wraps ErrNotResident when this process does not hold the expert.
+// Expert runs expert e on in [n][Hidden], rows that Route has normed, and writes the results to out [n][Hidden]. in and out may be the same
+// slice. The error wraps ErrNotResident when this process does not hold the expert.
 func (m *Model) Expert(b *Batch, layer, e int, in, out []float32) error {
 	if layer < 0 || layer >= m.Layers || e < 0 || e >= m.Experts {
 		return fmt.Errorf("layer %d, expert %d: the model has %d layers of %d experts", layer, e, m.Layers, m.Experts)
@@ -164,7 +164,7 @@ func (m *Model) Head(b *Batch, x, logits []float32) {
 	}
 }
 
-// mustLen panics on a slice of the wrong length: an error of the caller's code.
+// mustLen panics if a slice has the wrong length, which is a bug in the caller.
 func mustLen(what string, got, want int) {
 	if got != want {
 		panic(fmt.Sprintf("model: %s has %d values, want %d", what, got, want))

@@ -1,11 +1,11 @@
 package llm
 
-// stepScratch is what Step needs beside the stages' own scratch.
+// stepScratch is the scratch memory that Step needs in addition to that of the stages.
 type stepScratch struct {
 	x, xn, y, weights, logits []float32
 	gathered                  []float32 // the rows of one expert
 	experts                   []int32
-	slots                     [][]int32 // of each expert: the row*TopK+k that it serves
+	slots                     [][]int32 // by expert: the indices row*TopK+k that are routed to it
 }
 
 // Step runs one whole pass over the rows in this process and commits it. It is the reference that any distribution of

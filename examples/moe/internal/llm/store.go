@@ -8,11 +8,11 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/kernel"
 )
 
-// expertsPerArena share huge pages. Those that are not in use take only address space.
+// expertsPerArena is how many experts are allocated together, so that they share huge pages. Unused ones take only address space.
 const expertsPerArena = 16
 
-// ExpertStore is the memory of a model whose experts come and go. An expert is a block of bytes, equal in every process, that may
-// be copied between processes. The methods are safe for concurrent use.
+// ExpertStore owns the experts' memory for a model whose experts move between ranks. An expert is a block of bytes that is equal in every
+// process, so it may be copied between processes. The methods are safe for concurrent use.
 type ExpertStore struct {
 	model *Model
 	reads atomic.Int64
@@ -22,11 +22,12 @@ type ExpertStore struct {
 	free   [][]byte
 
 	fileMu sync.Mutex
-	loaded map[[2]int][]byte // by layer and expert: read with the model, and not handed out yet
+	loaded map[[2]int][]byte // by layer and expert: those that were loaded with the model, and that Load has not returned yet
 	source *source           // opened when it is first needed
 }
 
-// NewExpertStore takes over the resident experts, which Load then returns without reading them again. None is resident until Use.
+// NewExpertStore moves the model's resident experts into a new store, whose Load returns them without reading them again. No expert is
+// resident in the model until Use is called for it.
 func (m *Model) NewExpertStore() *ExpertStore {
 	s := &ExpertStore{model: m, loaded: map[[2]int][]byte{}}
 	m.DropExperts(func(l, e int) bool {
@@ -93,7 +94,7 @@ func (s *ExpertStore) Load(layer, e int) (b []byte, err error) {
 	r.matrix(t.up[e])
 	if r.matrix(t.down[e]); r.err != nil {
 		s.Free(b)
-		s.closeSource() // the next call finds a file that has been restored
+		s.closeSource() // the next call reopens the files, in case they have been restored
 		return nil, r.err
 	}
 	s.reads.Add(1)
@@ -103,7 +104,7 @@ func (s *ExpertStore) Load(layer, e int) (b []byte, err error) {
 // Reads returns how many experts have been read from the model's files, with the model or by Load.
 func (s *ExpertStore) Reads() int { return int(s.reads.Load()) }
 
-// Use makes the bytes of an expert resident, without a copy. They must not be freed until the expert is dropped.
+// Use makes an expert resident with b as its weights, without a copy. b must not be freed until the expert is dropped.
 func (s *ExpertStore) Use(layer, e int, b []byte) {
 	m, arena := s.model, kernel.ArenaOver(b, nil)
 	x := &expert{up: arena.NewMatrix(m.weights, m.upWidth(), m.Hidden), down: arena.NewMatrix(m.weights, m.Hidden, m.FFN), packed: b}

@@ -55,7 +55,7 @@ func (c *conn) readBody() ([]byte, error) {
 		_, _ = io.CopyN(io.Discard, c.r.Body, maxDrainBytes)
 		return nil, tooLarge()
 	}
-	_ = c.control.SetReadDeadline(time.Time{}) // its expiry would cancel the request
+	_ = c.control.SetReadDeadline(time.Time{}) // if the read deadline expired later, net/http would cancel the request
 	return body, nil
 }
 
@@ -96,8 +96,7 @@ func (c *conn) startStream() error {
 	return c.write(nil)
 }
 
-// Python's splitlines breaks a line at U+0085, which encoding/json leaves unescaped. It does escape
-// U+2028 and U+2029.
+// Events escape U+0085, because Python's splitlines breaks a line there. encoding/json leaves it unescaped, unlike U+2028 and U+2029.
 var nextLine, nextLineEscaped = []byte("\u0085"), []byte(`\u0085`)
 
 func (c *conn) writeEvent(v any) error {

@@ -12,9 +12,9 @@ import (
 
 // Engine generates tokens. Its methods are called from many goroutines.
 type Engine interface {
-	// Submit queues a request and returns without waiting for it to start. The end of ctx cancels the request and frees
-	// its KV cache; the handler always ends ctx, also after a finish. An error that wraps ErrQueueFull, ErrTooLarge or
-	// ErrUnavailable selects the HTTP status, and its text is shown to the client.
+	// Submit queues a request and returns without waiting for it to start. Canceling ctx cancels the request and frees its KV cache. The
+	// handler always cancels ctx, even after the request has finished. An error that wraps ErrQueueFull, ErrTooLarge or ErrUnavailable
+	// selects the HTTP status, and its text is shown to the client.
 	Submit(ctx context.Context, req Request) (Stream, error)
 
 	// Health returns nil if requests can be served, and the reason otherwise.
@@ -67,7 +67,7 @@ type FinishReason string
 // The reasons for which a sequence ends.
 const (
 	FinishStop   FinishReason = "stop"   // a stop token or a stop string
-	FinishLength FinishReason = "length" // MaxTokens
+	FinishLength FinishReason = "length" // MaxTokens was reached
 )
 
 // Stats is a snapshot of an engine. The handler counts requests, tokens and latencies itself.
@@ -79,12 +79,12 @@ type Stats struct {
 	Steps        uint64 // forward passes since the start
 	Failures     uint64 // workers lost since the start
 	Takeovers    uint64 // requests that moved to another worker after a failure
-	Epoch        uint64 // of the workers' latest step
+	Epoch        uint64 // the epoch of the workers' latest step
 	Workers      []Worker
 	Placement    Placement
 
 	KVStoreBytes int64 // the size of the store with copies of the KV caches
-	// Of the tokens in lost KV caches, those that came back from the store, and the others.
+	// RestoredTokens counts the tokens of lost KV caches that were restored from the store, and RecomputedTokens counts the rest.
 	RestoredTokens, RecomputedTokens uint64
 }
 
@@ -92,9 +92,9 @@ type Stats struct {
 type Placement struct {
 	Version         uint64 `json:"version"`
 	SurvivesFailure bool   `json:"survives_failure"` // every expert would have a replica after the loss of any one more worker
-	Missing         int    `json:"missing_experts"`  // of all layers: those without a live replica
-	Busy            bool   `json:"busy"`             // the workers are planning or copying
-	FetchedBytes    int64  `json:"fetched_bytes"`    // of PlannedBytes, while Busy
+	Missing         int    `json:"missing_experts"`  // the experts without a live replica, summed over all layers
+	Busy            bool   `json:"busy"`             // the workers are planning a new placement, or copying experts for it
+	FetchedBytes    int64  `json:"fetched_bytes"`    // while Busy: how much of PlannedBytes has been copied
 	PlannedBytes    int64  `json:"planned_bytes"`
 }
 
@@ -106,7 +106,7 @@ type Worker struct {
 	Requests int  `json:"requests"` // running requests that it owns
 
 	Epoch        uint64 `json:"joined_epoch,omitempty"`
-	Experts      int    `json:"experts,omitempty"`       // of all layers: those that it serves
+	Experts      int    `json:"experts,omitempty"`       // the experts that it holds, summed over all layers
 	StorageReads int    `json:"storage_reads,omitempty"` // experts that its process has read from the model's files
 }
 

@@ -15,6 +15,7 @@ type apiError struct {
 	Code    *string `json:"code"`
 }
 
+// errorBody is the JSON object in which an error is sent.
 type errorBody struct {
 	Error *apiError `json:"error"`
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/model/tokenizer"
 )
 
-// delta is one token of one choice with the text that it releases, or the error that ends the choice.
+// delta is one token of one choice and the text that can now be sent, or the error that ends the choice.
 type delta struct {
 	index int
 	token Token
@@ -60,7 +60,7 @@ type choiceReader struct {
 	text    *textDecoder
 	metrics *metrics
 	count   int       // tokens so far
-	last    time.Time // of the previous token, or of the submission
+	last    time.Time // when the previous token arrived, or the request was submitted
 }
 
 func (c *choiceReader) forward(ctx context.Context, to chan<- delta) {

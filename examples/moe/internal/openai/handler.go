@@ -14,13 +14,14 @@ const (
 	// clientTimeout bounds each wait for a client: for its headers, for its body, and for it to accept a write.
 	clientTimeout = 30 * time.Second
 
-	// keepAlive is the interval of comments in a stream, so that proxies keep the connection of a queued request open.
+	// keepAlive is the interval between SSE comments in a stream, which keep proxies from closing the connection of a queued request.
 	keepAlive = 15 * time.Second
 
 	// statusClientGone is nginx's status for a request that its client abandoned. It appears in metrics only.
 	statusClientGone = 499
 )
 
+// handler serves all routes of the API for one engine and model. Its fields do not change while it serves.
 type handler struct {
 	engine  Engine
 	tok     *tokenizer.Tokenizer
@@ -47,10 +48,11 @@ func Unavailable(reason string) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c := &conn{w: w, r: r, control: http.NewResponseController(w), timeout: clientTimeout}
 		err := route{method: r.Method, serve: refuse}.dispatch(c)
-		_ = c.writeError(asAPIError(err)) // there is nobody else to tell
+		_ = c.writeError(asAPIError(err)) // if the write fails, the client is gone
 	})
 }
 
+// route is the HTTP method and the function of one path. serve is nil for an unknown path.
 type route struct {
 	name   string // the label in metrics
 	method string // "" for an unknown route
@@ -85,7 +87,7 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	} else if err != nil {
 		e := asAPIError(err)
 		status = e.status
-		_ = c.writeError(e) // there is nobody else to tell
+		_ = c.writeError(e) // if the write fails, the client is gone
 	}
 	h.metrics.requests.WithLabelValues(rt.name, strconv.Itoa(status)).Inc()
 }
@@ -113,7 +115,7 @@ func (h *handler) complete(c *conn, chat bool) error {
 	if err != nil {
 		return err
 	}
-	c.body = nil // a queued request should not hold it
+	c.body = nil // free the body, since the request may be queued for a long time
 	choices, promptTokens, err := req.plan(h.tok, h.model)
 	if err != nil {
 		return err

@@ -14,7 +14,7 @@ import (
 func decodeTokens(name string, raw json.RawMessage) ([]int32, error) {
 	const want = "a list of token ids"
 	var ids []int32
-	if bytes.Contains(raw, []byte("null")) { // it would decode as id 0
+	if bytes.Contains(raw, []byte("null")) { // encoding/json would decode a null element as id 0
 		return nil, mustBe(name, raw, want)
 	}
 	err := decode(name, raw, &ids, want)
@@ -69,7 +69,7 @@ func decodeMessages(raw json.RawMessage) ([]tokenizer.Message, error) {
 	return messages, nil
 }
 
-// decodeMessage ignores fields that it does not know, because clients send whole response messages back.
+// decodeMessage decodes one chat message. It ignores unknown fields, because clients send whole response messages back.
 func decodeMessage(name string, raw json.RawMessage) (m tokenizer.Message, err error) {
 	var fields map[string]json.RawMessage
 	if err := decode(name, raw, &fields, "an object with role and content"); err != nil {
@@ -92,7 +92,7 @@ func decodeMessage(name string, raw json.RawMessage) (m tokenizer.Message, err e
 	return m, err
 }
 
-// decodeContent joins text parts with newlines, as vLLM does.
+// decodeContent decodes a message's content, which is a string or a list of text parts. It joins the parts with newlines, as vLLM does.
 func decodeContent(name string, raw json.RawMessage) (text string, err error) {
 	const want = `a string or a list of parts such as {"type": "text", "text": "..."}`
 	if len(raw) == 0 || raw[0] != '[' {

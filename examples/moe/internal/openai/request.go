@@ -23,7 +23,8 @@ const (
 	maxStopTokens = 256
 )
 
-// request is a decoded body of either endpoint. It is valid, except for what depends on the model.
+// request is the decoded body of a chat or a completion request. It has passed all checks except those that depend on the model, which plan
+// makes.
 type request struct {
 	chat         bool
 	model        string
@@ -182,7 +183,7 @@ func checkUnimplemented(name string, raw json.RawMessage) error {
 	return newError(http.StatusBadRequest, "unsupported_parameter", name, "%s is not supported by this server; %s", name, advice)
 }
 
-// canonical returns a value as compact JSON in which equal numbers are spelled alike, or "" if it has none.
+// canonical returns a value as compact JSON in which equal numbers have the same spelling. It returns "" if the value cannot be decoded.
 func canonical(raw json.RawMessage) string {
 	var v any
 	if json.Unmarshal(raw, &v) != nil {
@@ -239,7 +240,7 @@ func decodeSeed(raw json.RawMessage) (*uint64, error) {
 	return nil, mustBe("seed", raw, "a 64-bit integer")
 }
 
-// decodeStop drops empty strings, which clients send for "none".
+// decodeStop decodes the stop parameter, a string or a list of strings. It drops empty strings, which clients send for "none".
 func decodeStop(raw json.RawMessage) ([]string, error) {
 	stop := make([]string, 1)
 	var target any = &stop

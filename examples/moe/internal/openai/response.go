@@ -17,7 +17,7 @@ type completion struct {
 	Usage   *usage   `json:"usage,omitempty"`
 }
 
-// choice has exactly one of Text, Message and Delta.
+// choice is one element of a completion's choices. Exactly one of Text, Message and Delta is set.
 type choice struct {
 	Index    int           `json:"index"`
 	Text     *string       `json:"text,omitempty"`
@@ -28,6 +28,7 @@ type choice struct {
 	Trace    []tracedToken `json:"trace,omitempty"`
 }
 
+// message is the assistant's message in a chat response, or a part of it in a stream.
 type message struct {
 	Role    string `json:"role,omitempty"`
 	Content string `json:"content"`
@@ -40,6 +41,7 @@ type tracedToken struct {
 	LogitsHash string `json:"logits_hash"` // in hexadecimal, because many JSON readers round 64-bit numbers
 }
 
+// usage holds the token counts of a response.
 type usage struct {
 	PromptTokens     int `json:"prompt_tokens"`
 	CompletionTokens int `json:"completion_tokens"`
@@ -55,6 +57,7 @@ type response struct {
 	open    int      // choices that have not finished
 }
 
+// output collects the text and the trace of one choice until take returns them.
 type output struct {
 	text   strings.Builder
 	finish FinishReason

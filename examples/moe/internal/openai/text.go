@@ -9,7 +9,7 @@ import (
 // character, and any suffix that could still become a stop string.
 type textDecoder struct {
 	stop    [][]byte
-	partial []byte // the start of a character
+	partial []byte // the first bytes of an incomplete UTF-8 character
 	held    []byte // valid UTF-8 that has not been released
 }
 
@@ -21,8 +21,8 @@ func newTextDecoder(stop []string) *textDecoder {
 	return d
 }
 
-// add takes the bytes of the next token and returns the text that they release. If stopped is true, the text ends just
-// before a stop string. With last set, nothing is held back.
+// add takes the bytes of the next token, and returns the text that can now be sent. If stopped is true, the text ends just before a stop
+// string. With last set, nothing is held back.
 func (d *textDecoder) add(token []byte, last bool) (text string, stopped bool) {
 	d.decode(token, last)
 	end := len(d.held)

@@ -13,22 +13,23 @@ const (
 	maxEvents = 100
 )
 
-// shown are the kinds of events that the page lists.
+// shown holds the kinds of events that the page lists.
 var shown = []string{"worker_exited", "worker_ready", "repaired", "paused", "restart", "error"}
 
 // History keeps the recent token rates and failures, so that a page which is opened later shows them too. The zero value is empty.
 type History struct {
 	mu      sync.Mutex
-	seconds [window + 1]second // by Unix time, modulo the length
+	seconds [window + 1]second // a ring buffer, indexed by Unix time modulo its length
 	events  []cluster.Event
 }
 
+// second counts the tokens that were generated in one second of Unix time.
 type second struct {
 	unix   int64
 	tokens int
 }
 
-// Record takes an event of the cluster. It does not block.
+// Record adds an event of the cluster to the history. It does not block.
 func (h *History) Record(e cluster.Event) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -39,7 +40,7 @@ func (h *History) Record(e cluster.Event) {
 	}
 }
 
-// second returns the count of a second, in place of that of an older one.
+// second returns the counter for a Unix time, after resetting it if it still holds an older second. The caller must hold h.mu.
 func (h *History) second(unix int64) *second {
 	s := &h.seconds[uint64(unix)%uint64(len(h.seconds))]
 	if s.unix != unix {
@@ -48,6 +49,7 @@ func (h *History) second(unix int64) *second {
 	return s
 }
 
+// recent is the part of the /status response that comes from the History.
 type recent struct {
 	Until  int64           `json:"until"`  // Unix time at the end of Tokens
 	Tokens []int           `json:"tokens"` // generated in each whole second, oldest first

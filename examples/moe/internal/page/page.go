@@ -14,14 +14,15 @@ import (
 //go:embed static
 var static embed.FS
 
-// securityPolicy allows the page's own files and requests only, and makes the browser refuse any string as markup.
+// securityPolicy is the page's Content-Security-Policy. It allows only the page's own files and requests, and makes the browser refuse to
+// insert strings as HTML.
 const securityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; " +
 	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
 
-// clientTimeout bounds the wait for a client that sends a body, or does not read.
+// clientTimeout bounds the wait for a client that is slow to send a body or to read the response.
 const clientTimeout = 30 * time.Second
 
-// Source is what the page shows; *cluster.Cluster implements it.
+// Source provides the data that the page shows. *cluster.Cluster implements it.
 type Source interface {
 	Health() error
 	Stats() openai.Stats
@@ -69,7 +70,7 @@ func NewHandler(model string, source Source, history *History, api http.Handler)
 			return
 		}
 		control, deadline := http.NewResponseController(w), time.Now().Add(clientTimeout)
-		_, _ = control.SetReadDeadline(deadline), control.SetWriteDeadline(deadline) // they fail only without a connection
+		_, _ = control.SetReadDeadline(deadline), control.SetWriteDeadline(deadline) // both fail only on a writer without a connection
 		w.Header().Set("Content-Security-Policy", securityPolicy)
 		w.Header().Set("X-Content-Type-Options", "nosniff")
 		w.Header().Set("Cache-Control", "no-cache")

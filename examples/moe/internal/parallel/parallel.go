@@ -1,5 +1,5 @@
-// Package parallel runs loops of short tasks on several threads, without allocating. The caller takes tasks too and
-// never waits for a helper to start, so a loop on a busy machine takes about as long as on one thread.
+// Package parallel runs loops of short tasks on several threads, without allocating. The caller runs tasks too, and never waits for a
+// helper goroutine to start, so a loop on a busy machine takes about as long as on one thread.
 package parallel
 
 import (
@@ -18,7 +18,7 @@ const linger = 40 * time.Microsecond
 
 // Job is the body of a loop.
 type Job interface {
-	// Do runs one task. No two running tasks have the same thread, which is below MaxThreads.
+	// Do runs one task. thread is below MaxThreads, and no two concurrent calls get the same value, so it can index scratch memory.
 	Do(task, thread int)
 }
 
@@ -31,7 +31,7 @@ type Team struct {
 	helpers []*helper
 }
 
-// queue is a range of tasks. Each thread starts with its own, so it mostly reads consecutive memory.
+// queue is a range of tasks. Each thread starts with its own queue, so it mostly reads consecutive memory, and then steals from the others.
 type queue struct {
 	bounds atomic.Uint64 // the end in the high half, the next task in the low half
 	_      [56]byte      // fills a cache line
@@ -49,6 +49,7 @@ func (q *queue) take() (task int, ok bool) {
 	}
 }
 
+// helper is a goroutine that runs tasks for a Team. It exits after linger without work, and the next loop starts it again.
 type helper struct {
 	running atomic.Bool
 	main    func() // stored, because a go statement with arguments allocates
@@ -82,7 +83,7 @@ func (t *Team) Run(threads, n int, job Job) {
 	t.work(0)
 	for spins := 0; t.pending.Load() > 0; spins++ {
 		host.Spin(4)
-		if spins > 1000 { // a helper lost its core in the middle of a task
+		if spins > 1000 { // a helper was probably descheduled in the middle of a task
 			runtime.Gosched()
 			host.SchedYield()
 		}
@@ -95,7 +96,7 @@ func (t *Team) work(thread int) (worked bool) {
 	for i := range queues {
 		q := &t.queues[(thread+i)%queues]
 		for task, ok := q.take(); ok; task, ok = q.take() {
-			t.job.Do(task, thread) // an unfinished task keeps Run from replacing job
+			t.job.Do(task, thread) // t.job is safe to read: Run does not return while this task is pending
 			t.pending.Add(-1)
 			worked = true
 		}

@@ -58,7 +58,7 @@ func (l *Log) Append(command any) error {
 	return nil
 }
 
-// Trim forgets the first n commands, which no present or future worker may need.
+// Trim discards the commands with an index below n. The caller must know that no present or future worker needs them.
 func (l *Log) Trim(n uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -67,7 +67,8 @@ func (l *Log) Trim(n uint64) {
 	}
 }
 
-// entry returns command i, or else a channel on which to wait for it, or neither if it was trimmed.
+// entry returns command i if the log has it. If the command has not been appended yet, it returns a channel that the next Append closes. If
+// it was trimmed, both results are nil.
 func (l *Log) entry(i uint64) ([]byte, <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -84,7 +85,7 @@ func (l *Log) serve(runID string) {
 	l.tasks.Go(func() {
 		for l.ctx.Err() == nil {
 			conn, err := l.listener.Accept()
-			if err != nil { // closed, or out of file descriptors for now
+			if err != nil { // the listener is closed, or file descriptors are exhausted for now
 				time.Sleep(10 * time.Millisecond)
 				continue
 			}
@@ -103,7 +104,7 @@ func (l *Log) feed(conn net.Conn, runID string) {
 	if _, err := io.ReadFull(conn, id); err != nil || subtle.ConstantTimeCompare(id, []byte(runID)) != 1 {
 		return
 	}
-	_ = conn.SetReadDeadline(time.Time{}) // the worker loads and joins first
+	_ = conn.SetReadDeadline(time.Time{}) // no deadline: the worker sends its skip count only after it has loaded and joined
 	var next uint64
 	if binary.Read(conn, binary.LittleEndian, &next) != nil {
 		return

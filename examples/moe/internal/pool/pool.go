@@ -1,8 +1,8 @@
-// Package pool supervises the worker processes of the demo and the server. It starts them through internal/cluster/launch, sends
-// all of them the same ordered log of commands, hands on what they print, and decides what the end of a process means.
+// Package pool supervises the worker processes of the demo and the server. It starts them through internal/cluster/launch, sends all of
+// them the same ordered log of commands, and passes their output and their exits to callbacks.
 //
-// A worker is this program, run as `PROGRAM worker JOB`. It ends when its connection to the pool closes, so no worker
-// outlives the supervisor, however that ends.
+// A worker is this program, run as `PROGRAM worker JOB`. It exits when its connection to the pool closes, so no worker outlives the
+// supervisor, even if the supervisor is killed.
 package pool
 
 import (
@@ -18,18 +18,19 @@ import (
 	"github.com/serry-project/serry/internal/cluster/launch"
 )
 
-// Config says what to run. The callbacks are called from the pool's goroutines; OnExit follows the process's last line.
+// Config says what to run. The callbacks are called from the pool's goroutines. OnExit is called after the process's last line of output
+// has been delivered.
 type Config struct {
 	Ranks  int
 	Links  string   // auto or tcp
 	Env    []string // added to the workers' environment
-	Job    any      // reaches Connect as JSON
+	Job    any      // passed as JSON to Connect in each worker
 	OnLine func(json []byte)
-	OnLog  func(line string) // a line of a worker's stderr, after its rank
+	OnLog  func(line string) // gets each line of a worker's stderr, prefixed with its rank
 	OnExit func(launch.Event)
 }
 
-// envelope is the JOB on a worker's command line.
+// envelope is the JOB argument on a worker's command line, as JSON.
 type envelope struct {
 	Log string // the address of the command log
 	Job json.RawMessage
@@ -79,7 +80,7 @@ func New(ctx context.Context, cfg Config) (*Pool, error) {
 	return &Pool{log, l, context.AfterFunc(ctx, func() { l.Stop(syscall.SIGKILL) })}, nil
 }
 
-// lineFunc is a Writer that the launcher gives whole lines.
+// lineFunc adapts a function to io.Writer. The launcher writes one whole line in each call.
 type lineFunc func([]byte)
 
 func (f lineFunc) Write(b []byte) (int, error) {
@@ -87,8 +88,8 @@ func (f lineFunc) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Start starts a rank for the first time, or a replacement once OnExit has been called. It returns the process id, which is
-// 0 if the process has ended already.
+// Start starts the first process of a rank, or a replacement once OnExit has reported the previous process. It returns the process id,
+// which is 0 if the process has exited already.
 func (p *Pool) Start(rank int) (pid int, err error) {
 	if err := p.launcher.Start(rank); err != nil {
 		return 0, err
@@ -99,14 +100,14 @@ func (p *Pool) Start(rank int) (pid int, err error) {
 // Kill sends SIGKILL to a rank. The error is os.ErrProcessDone if it is not running.
 func (p *Pool) Kill(rank int) error { return p.launcher.Kill(rank, syscall.SIGKILL) }
 
-// Close kills all workers and waits for their ends. It must not be called from a callback.
+// Close kills all workers and waits for them to exit. It must not be called from a callback.
 func (p *Pool) Close() {
 	p.unhook()
 	_ = p.launcher.Close()
 	p.Log.close()
 }
 
-// MaxAttempts is how many processes of one rank in a row may end before they serve.
+// MaxAttempts is the number of consecutive processes of one rank that may exit before serving, after which a supervisor gives up.
 const MaxAttempts = 5
 
 // Member is what a supervisor knows about the latest process of a rank.
@@ -132,7 +133,7 @@ func ExitError(e launch.Event) error {
 	return &launch.ExitError{Rank: e.Rank, Code: e.Code, Signal: e.Signal}
 }
 
-// GaveUp returns the error for a rank of which MaxAttempts processes ended before they served; e is the last end.
+// GaveUp returns the error for a rank whose last MaxAttempts processes all exited before they served. e is the last of those exits.
 func GaveUp(e launch.Event) error {
 	return fmt.Errorf("%w; %d processes of rank %d ended before they served", ExitError(e), MaxAttempts, e.Rank)
 }

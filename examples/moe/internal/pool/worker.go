@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// connectTimeout is enough to reach a supervisor, which listens before it starts any worker.
+// connectTimeout bounds a worker's connection setup. It can be short, because the supervisor listens before it starts any worker.
 const connectTimeout = 10 * time.Second
 
 // Worker is the side of a pool that runs in a worker process. C is the type of the commands.

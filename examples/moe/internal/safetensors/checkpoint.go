@@ -16,10 +16,10 @@ import (
 const (
 	singleName = "model.safetensors"
 	indexName  = "model.safetensors.index.json"
-	maxJSON    = 16 << 20 // bytes of an index or a config
+	maxJSON    = 16 << 20 // the size limit of an index or a config file, in bytes
 )
 
-// Checkpoint is the open safetensors files of one model.
+// Checkpoint holds the open safetensors files of one model, and finds the file of each tensor.
 type Checkpoint struct {
 	path    string // the single file, or the index
 	files   map[string]*Tensors
@@ -103,8 +103,8 @@ func parseIndex(text []byte) (map[string]string, error) {
 	return index.WeightMap, nil
 }
 
-// ReadJSON returns the text of one of a model's JSON files, without a byte order mark. It refuses what is not a regular
-// file or is larger than 16 MiB.
+// ReadJSON returns the text of one of a model's JSON files, without a byte order mark. It returns an error unless path is a regular file of
+// at most 16 MiB.
 func ReadJSON(path string) ([]byte, error) {
 	st, err := os.Stat(path)
 	if err != nil {

@@ -6,7 +6,8 @@ import (
 	"math"
 )
 
-// This file has functions, not methods, because package model exports Tensors with all its methods.
+// These are functions and not methods of Tensors, because package model exports that type through an alias, and methods would become public
+// API.
 
 // Floats lists the floating-point dtypes.
 var Floats = []string{"F16", "BF16", "F32"}

@@ -1,5 +1,5 @@
-// Package safetensors reads tensors from safetensors files. It checks the whole header first, and reads values with
-// ReadAt, so a file that is truncated, also while it is open, gives an error and never a signal.
+// Package safetensors reads tensors from safetensors files. It checks the whole header first. It reads values with ReadAt and not through
+// mmap, so a file that is truncated, even while it is open, gives an error and never a SIGBUS.
 package safetensors
 
 import (
@@ -27,7 +27,7 @@ type TensorInfo struct {
 	Name  string
 	DType string // "F16", "BF16", "F32", "U8" or "I32"
 	Shape []int
-	begin int64 // within the data section
+	begin int64 // begin and end are byte offsets within the data section
 	end   int64
 }
 
@@ -55,10 +55,8 @@ type Tensors struct {
 // dtypeSize maps the dtypes this reader knows to the bytes of a value.
 var dtypeSize = map[string]int64{"F16": 2, "BF16": 2, "F32": 4, "U8": 1, "I32": 4}
 
-// NewTensors reads and checks the safetensors header of the size bytes of r.
-// The name is what errors call the file. An error says what is wrong with the
-// file, naming the tensor where there is one, what was wanted and what was
-// found.
+// NewTensors reads and checks the header of the safetensors file in r, which is size bytes long. name is the file's name in errors. An
+// error says what was expected and what was found, and names the tensor if it concerns one.
 func NewTensors(name string, r io.ReaderAt, size int64) (*Tensors, error) {
 	bad := func(format string, a ...any) error {
 		return fmt.Errorf("%s: not a usable safetensors file: %s", name, fmt.Sprintf(format, a...))
@@ -192,13 +190,13 @@ func parseInfo(name string, raw json.RawMessage, size int64) (TensorInfo, error)
 	return info, nil
 }
 
+// entry is one key of the header's JSON object, with its undecoded value.
 type entry struct {
 	key string
 	raw json.RawMessage
 }
 
-// objectEntries splits a JSON object, refusing a key that occurs twice and
-// anything but blanks after it.
+// objectEntries splits a JSON object into its entries. A duplicate key is an error, and so is anything but white space after the object.
 func objectEntries(b []byte) ([]entry, error) {
 	d := json.NewDecoder(bytes.NewReader(b))
 	tok, err := d.Token()
@@ -248,14 +246,14 @@ func (t *Tensors) Names() []string {
 	return out
 }
 
-// Info returns what the header says of the named tensor.
+// Info returns the header's description of the named tensor, and whether the file has that tensor.
 func (t *Tensors) Info(name string) (TensorInfo, bool) {
 	i, ok := t.infos[name]
 	return i, ok
 }
 
-// Check returns the named tensor when its shape is the wanted one (a negative
-// dimension fits any) and its dtype is among dtypes.
+// Check returns the description of the named tensor, or an error unless it has the given shape and one of the dtypes. A negative dimension
+// matches any size.
 func Check(t *Tensors, name string, dtypes []string, shape ...int) (TensorInfo, error) {
 	i, ok := t.infos[name]
 	if !ok {

@@ -36,7 +36,7 @@ var powers = func() (t [tableSize]float64) {
 	return t
 }()
 
-// tableExp is exp with a table in place of most terms of the series, for use on a whole vocabulary.
+// tableExp is a faster exp, for use on a whole vocabulary. A table lookup replaces most terms of the series.
 func tableExp(x float64) float64 {
 	if !(x >= -700) {
 		return 0

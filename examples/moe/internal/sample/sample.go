@@ -8,7 +8,7 @@ import "math"
 type Params struct {
 	Temperature float64 // 0 is greedy decoding
 	TopK        int     // keep the TopK likeliest tokens; 0 keeps all
-	TopP        float64 // of those, keep the fewest whose probabilities sum to TopP; 0 and 1 keep all
+	TopP        float64 // among those, keep the fewest whose probabilities sum to at least TopP; 0 and 1 keep all
 	Seed        uint64
 	Stream      uint64 // selects one of a seed's independent random sequences
 }
@@ -60,7 +60,7 @@ func (s *Sampler) Pick(p *Params, logits []float32, pos int) int32 {
 			return c.token
 		}
 	}
-	return s.at(0).token // rounding used up the sum, or no logit is finite
+	return s.at(0).token // rounding errors carried the draw past the last candidate, or no logit is finite
 }
 
 func (s *Sampler) reset(logits []float32, temperature float64) {

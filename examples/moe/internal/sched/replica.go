@@ -9,12 +9,12 @@ import (
 
 // Router chooses the replica of an expert that computes a rank's rows.
 //
-// ep sends all rows with one expert id to one holder, so the Router gives each expert an alias per replica. All aliases
-// of an expert live on all its holders, and ep's routing spreads them over the live ones. Choosing an alias thus chooses a
-// holder, and ep still reroutes the rows if that holder dies during the step.
+// Package ep sends all rows with the same expert id to one holder, so the Router gives each expert one alias id per replica. All aliases of
+// an expert are placed on all its holders, and ep's routing spreads them over the live ones. Choosing an alias thus chooses a holder, and
+// ep still reroutes the rows if that holder dies during the step.
 //
-// Reading an expert's weights costs as much as computing several rows, so each expert runs on one rank per layer. When
-// several ranks have rows, that is its first live holder. When one rank has all rows, it balances them over the holders.
+// Reading an expert's weights costs as much as computing several rows, so each expert runs on one rank per layer. When several ranks have
+// rows, an expert runs on its first live holder. When one rank has all rows, that rank balances the experts over their holders.
 type Router struct {
 	Aliases *route.Placement // the placement to give ep
 
@@ -99,11 +99,12 @@ func (r *Router) Route(ids []int32, balance bool) {
 	}
 }
 
-// priorRows is added to each expert's load, so that the first few tokens decide nothing.
+// priorRows is added to each expert's load, so that the first few tokens do not sway the choice of primaries.
 const priorRows = 64
 
-// ChoosePrimaries returns p with each expert's holders reordered, so that the ranks have about equal work if every expert runs
-// on its first holder. loads has the rows of each expert. Half of the work is taken to be reading weights, whatever the load.
+// ChoosePrimaries returns a copy of p with each expert's holders reordered, so that the ranks have about equal work if every expert runs on
+// its first holder. loads has the rows of each expert. An expert's cost is its load plus the mean load, which stands for the time to read
+// its weights.
 func ChoosePrimaries(p *route.Placement, loads []float64) *route.Placement {
 	q := *p
 	q.Replicas = make([][]int, p.Experts)
@@ -119,7 +120,7 @@ func ChoosePrimaries(p *route.Placement, loads []float64) *route.Placement {
 		}
 	}
 	slices.SortStableFunc(held, func(a, b int) int { return cmp.Compare(costs[b], costs[a]) })
-	for moved := true; moved; { // each move lowers the sum of the squares of work
+	for moved := true; moved; { // this ends, because each move lowers the sum of the squares of work
 		moved = false
 		for _, e := range held {
 			holders := q.Replicas[e]

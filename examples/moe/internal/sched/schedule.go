@@ -2,22 +2,22 @@ package sched
 
 import "slices"
 
-// Limits bound what one rank does and holds.
+// Limits bound the work and the KV memory of one rank.
 type Limits struct {
-	Rows        int // rows in a step, and so running requests
-	PrefillRows int // of Rows, those for prompts and lost KV caches while any request is decoding
-	KVPages     int // pages in all its KV caches; 0 is no limit
+	Rows        int // the most rows in a step, and therefore the most running requests
+	PrefillRows int // how many of Rows may go to prompts and lost KV caches while any request is decoding
+	KVPages     int // the most pages in all KV caches of the rank; 0 means no limit
 	PageTokens  int // positions in a page; at least 1
 }
 
-// headroom is the growth in tokens for which a request needs room when it is admitted. Requests that outgrow the KV limit
-// later are preempted, so a large MaxTokens does not keep other requests waiting.
+// headroom is how many tokens of growth a request must have room for when it is admitted. Requests that outgrow the KV limit later are
+// preempted, so a large MaxTokens does not keep other requests waiting.
 const headroom = 256
 
 func (l *Limits) pages(tokens int) int { return (tokens + l.PageTokens - 1) / l.PageTokens }
 
-// Fits reports whether a request could run to MaxTokens on a rank of its own. Other requests must be refused: they would
-// block the queue.
+// Fits reports whether a request could run to MaxTokens if it had a rank to itself. A request that does not fit must be refused, because it
+// would block the queue.
 func (l *Limits) Fits(s *Spec) bool { return l.KVPages == 0 || l.pages(s.positions()) <= l.KVPages }
 
 // positions returns the largest size of the request's cache. The last token is never fed back.
@@ -27,7 +27,7 @@ func (s *Spec) positions() int { return len(s.Prompt) + s.MaxTokens - 1 }
 type Chunk struct {
 	Request  *Request
 	From, To int
-	Samples  bool // it ends at the request's last token, so its last row's logits give the next one
+	Samples  bool // the chunk ends at the request's last token, so the next token is sampled from its last row
 }
 
 // RankPlan is one rank's part of a step.
@@ -35,34 +35,34 @@ type RankPlan struct {
 	Rank      int
 	Chunks    []Chunk
 	Restoring []*Request
-	Rows      int // in Chunks
-	Samples   int // chunks that sample
-	Requests  int // running requests that it owns
-	Pages     int // KV pages that they hold or are filling
+	Rows      int // the rows in all Chunks
+	Samples   int // the number of chunks that sample
+	Requests  int // the number of running requests that the rank owns
+	Pages     int // the KV pages that those requests hold or are filling
 
-	promised int // Pages with headroom
+	promised int // Pages plus the pages for each request's headroom
 }
 
-// Plan is one step. Reusing it saves allocations.
+// Plan describes what every rank does in one step. Reusing it saves allocations.
 type Plan struct {
 	Ranks     []RankPlan // one for each of State.Active
-	Admitted  []*Request // got an owner in this step; their caches start empty
-	Preempted []*Request // returned to the queue because their rank ran out of KV memory
-	Rows      int        // of all ranks
-	Restoring int        // requests of all ranks
-	Waiting   int        // requests in the queue
+	Admitted  []*Request // requests that got an owner in this step; their caches start empty
+	Preempted []*Request // requests that returned to the queue because their rank ran out of KV memory
+	Rows      int        // the rows of all ranks together
+	Restoring int        // the number of requests that are Restoring, on all ranks
+	Waiting   int        // the number of requests in the queue
 }
 
-// Of returns a live rank's part.
+// Of returns the part of the plan for a rank, which must be active.
 func (p *Plan) Of(rank int) *RankPlan {
 	return &p.Ranks[slices.IndexFunc(p.Ranks, func(r RankPlan) bool { return r.Rank == rank })]
 }
 
-// Schedule plans the next step, and updates the owners of requests to match. With pause it only counts: no request is
-// admitted and the step has no rows.
+// Schedule plans the next step in p, and updates the owners of requests to match. With pause, no request is admitted and the step has no
+// rows, but the plan's counts are still filled in.
 //
-// A step in which a request begins Restoring has no rows either. A short cache is back within it, and its request then need not sit out a
-// whole forward pass.
+// A step in which a request begins Restoring has no rows either. A short cache is restored during that empty step, so its request does not
+// have to wait for a whole forward pass.
 func (s *State) Schedule(l *Limits, p *Plan, pause bool) {
 	p.Ranks = slices.Grow(p.Ranks[:0], len(s.Active))[:len(s.Active)]
 	for i, rank := range s.Active {
@@ -90,7 +90,8 @@ func (rp *RankPlan) hold(l *Limits, r *Request) {
 	}
 }
 
-// preempt counts the running requests, oldest first, and queues those for which their rank has no more KV pages.
+// preempt adds the running requests to their owners' plans, oldest first. It returns a request to the queue if its rank has no KV pages
+// left for it.
 func (s *State) preempt(l *Limits, p *Plan) {
 	for _, r := range s.Requests {
 		if !r.Running() {

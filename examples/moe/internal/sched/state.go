@@ -1,8 +1,8 @@
-// Package sched makes the serving engine's scheduling decisions: which rank owns a request, which rows a step computes,
-// and which replica of an expert computes a row.
+// Package sched makes the serving engine's scheduling decisions: which rank owns a request, which rows a step computes, and which replica
+// of an expert computes a row.
 //
-// It is pure. Every rank holds a copy of the State and applies the same calls to it in the same order, so all ranks
-// know the whole schedule without exchanging it.
+// It is deterministic and does no I/O. Every rank holds a copy of the State and applies the same calls to it in the same order, so all
+// ranks know the whole schedule without exchanging it.
 package sched
 
 import (
@@ -47,8 +47,8 @@ type Finish uint8
 // The values of Finish.
 const (
 	Unfinished Finish = iota
-	Stopped           // by a stop token
-	Length            // by MaxTokens
+	Stopped           // a stop token was sampled
+	Length            // MaxTokens was reached
 )
 
 // Queued is the Owner of a request that waits for a rank.
@@ -61,12 +61,12 @@ type Request struct {
 	Cached int // positions in that cache
 	Finish Finish
 
-	// Lost is the positions of a cache that it has lost, until its next token. While it is Restoring, its owner fetches what the store has
-	// of that cache, and it gets no rows.
+	// Lost is the number of positions in a KV cache that the request has lost, and is reset by its next token. While Restoring is true, its
+	// owner fetches the store's copy of that cache, and the request gets no rows.
 	Lost      int
 	Restoring bool
 
-	// With State.Keep: the hash of the logits behind each token, and the routing weight of experts that were missing.
+	// With State.Keep, Hashes has the hash of each token's logits, and LostMass is the total routing weight of experts that were missing.
 	Hashes   []uint64
 	LostMass float64
 }
@@ -89,7 +89,7 @@ func (r *Request) requeue() {
 	r.Owner, r.Cached, r.Lost, r.Restoring = Queued, 0, max(r.Lost, r.Cached), false
 }
 
-// Restored records that the owner of a Restoring request has so many positions in its cache, which are fewer than Len.
+// Restored ends a request's Restoring, and records how many positions its owner's cache now holds. positions must be less than Len.
 func (r *Request) Restored(positions int) { r.Cached, r.Restoring = positions, false }
 
 // State is what all ranks agree on between two steps.
@@ -123,7 +123,7 @@ func (s *State) Apply(c Command) {
 func (s *State) Add(spec Spec) {
 	spec.Output = slices.Clone(spec.Output)
 	r := &Request{Spec: spec, Owner: Queued}
-	if len(r.Output) > 0 { // it comes from ranks that have all died
+	if len(r.Output) > 0 { // a request with output is being resubmitted after all ranks have died
 		r.Lost = r.Len() - 1
 	}
 	s.Requests = append(s.Requests, r)
@@ -135,8 +135,8 @@ type Orphans struct {
 	IDs  []uint64 `json:"requests"`
 }
 
-// SetActive records the live ranks, of which those in joined are new processes. Requests whose owner died or was replaced
-// return to the queue, at their original place. It returns them by former owner, ascending. No other request moves.
+// SetActive records the live ranks; those in joined are new processes. Requests whose owner has died or been replaced return to their
+// original place in the queue, and no other request moves. SetActive returns those requests, grouped by former owner in ascending order.
 func (s *State) SetActive(active, joined []int) (orphans []Orphans) {
 	for _, rank := range s.Active {
 		if slices.Contains(active, rank) && !slices.Contains(joined, rank) {
@@ -160,7 +160,7 @@ func (s *State) SetActive(active, joined []int) (orphans []Orphans) {
 // Result is the token that an owner sampled after a chunk.
 type Result struct {
 	Token    int32
-	Hash     uint64  // of the logits
+	Hash     uint64  // the hash of the logits that Token was sampled from
 	LostMass float64 // routing weight of missing experts since the previous token
 }
 

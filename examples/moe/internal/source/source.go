@@ -21,8 +21,8 @@ type Model struct {
 	Start     []int32 // tokens that precede every prompt, and that the tokenizer does not add
 }
 
-// Open takes a Hugging Face model name, a model folder, the byte model's file, or "embedded". It downloads a named model
-// that is not in the Hugging Face cache, and shows that on progress.
+// Open finds a model by its Hugging Face name, its folder, the byte model's file, or "embedded". It downloads a named model that is not in
+// the Hugging Face cache, and writes the download's progress to progress.
 func Open(ctx context.Context, name string, progress io.Writer) (*Model, error) {
 	if info, err := os.Stat(name); err == nil && info.Mode().IsRegular() || strings.HasSuffix(name, ".safetensors") || name == llm.Embedded {
 		return Local(name)

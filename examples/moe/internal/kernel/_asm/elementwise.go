@@ -8,14 +8,15 @@ import (
 	. "github.com/mmcloughlin/avo/reg"
 )
 
-// begin starts a function whose argument n counts float32 and is a positive multiple of the step of its loop.
+// begin starts an assembly function. Its argument n is a number of float32 values, and must be a positive multiple of its loop's step.
 func begin(name, signature, doc string) {
 	TEXT(name, NOSPLIT, signature)
 	Pragma("noescape")
 	Doc(name + " " + doc)
 }
 
-// loop runs body for every step values. at gives the address of the current value of a parameter.
+// loop emits a loop over n values that advances by step. body emits one iteration, and at maps each of params to the address of its current
+// value.
 func loop(step int, params []string, body func(at map[string]Mem)) {
 	i, n, at := GP64(), Load(Param("n"), GP64()), map[string]Mem{}
 	for _, name := range params {
@@ -113,7 +114,7 @@ func writeExp(s isa) {
 			power, y := s.vector(), s.half()
 			VPMOVSXDQ(k[i], power)
 			VPSLLQ(U8(52), power, power)
-			VPADDQ(constant(len(expConstants)-1), power, power) // adds k to the exponent of 1
+			VPADDQ(constant(len(expConstants)-1), power, power) // multiplies 1.0 by 2**k, by adding k to its exponent
 			VMULPD(power, p[i], p[i])
 			if s == avx512 {
 				VCVTPD2PS(p[i], y)

@@ -14,7 +14,7 @@ import (
 // isa is an instruction set.
 type isa struct {
 	name  string
-	lanes int // float32 in a register
+	lanes int // the number of float32 values in a vector register
 }
 
 var (

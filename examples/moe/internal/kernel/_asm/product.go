@@ -11,7 +11,7 @@ import (
 // panel is the number of outputs of each row.
 const panel = 32
 
-// format is a kernel.Format.
+// format describes one kernel.Format to the generator.
 type format struct {
 	name        string
 	bf16, fused bool
@@ -23,16 +23,16 @@ var formats = map[string]format{
 	"unfused": {"Unfused", false, false},
 }
 
-// product writes one function. Strides are in bytes.
+// product holds the state for generating one product kernel. Strides are in bytes.
 type product struct {
 	isa
 	format
 	// The registers of the tile that is being written.
-	x        []Register // each points at four rows
+	x        []Register // each is the base address of a group of four input rows
 	xStride  Register
 	xStride3 Register
 	w        [2]Register // the weights of the next even and the next odd input
-	prefetch Register    // the distance from w
+	prefetch Register    // the offset from w of the address to prefetch
 	mask     VecVirtual
 }
 
@@ -69,7 +69,8 @@ func writeProduct(s isa, f format) {
 	}
 }
 
-// tile computes, for each column c, the vectors of outputs from c and from c+16.
+// tile emits the code that computes two vectors of outputs for each row and each c in columns: those that start at output c and at output
+// c+16.
 func (p *product) tile(label string, rows int, columns []int) {
 	var outputs []int
 	for _, c := range columns {
@@ -94,7 +95,7 @@ func (p *product) tile(label string, rows int, columns []int) {
 	Label(label + "_start")
 	p.loadPointers(rows)
 
-	// The loop takes two inputs at a time, and an odd last one follows.
+	// The loop takes two inputs at a time. If k is odd, the last input is handled after the loop.
 	k, wStride := Load(Param("k"), GP64()), Load(Param("wStride"), GP64())
 	SUBQ(U8(2), k)
 	JL(LabelRef(label + "_odd"))

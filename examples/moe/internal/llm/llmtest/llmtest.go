@@ -27,7 +27,7 @@ type Options struct {
 	TopK    int // 3
 	FFN     int // 32
 	Context int // 512
-	Shards  int // 1: model.safetensors without an index
+	Shards  int // 1, which writes model.safetensors without an index
 	Seed    uint64
 	Float32 bool           // store the same values as F32 instead of BF16
 	Untied  bool           // give the model its own lm_head
@@ -74,6 +74,7 @@ func WriteModel(t testing.TB, dir string, o Options) {
 	write("model.safetensors.index.json", marshal(t, map[string]any{"metadata": map[string]any{}, "weight_map": shardOf}))
 }
 
+// tensor is one generated tensor, with its data as the file stores it.
 type tensor struct {
 	name, dtype string
 	shape       []int
