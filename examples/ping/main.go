@@ -1,4 +1,4 @@
-// Command ping counts, in each of its steps, the ranks that live: an example of a program that others' deaths do not end.
+// Command ping counts the live ranks in each step. It is an example of a program that keeps running when other ranks die.
 package main
 
 import (
@@ -15,23 +15,23 @@ import (
 )
 
 func main() {
-	ctx := context.Background() // of the operations: to end it in one would fail it for all
+	ctx := context.Background() // for the operations: canceling one would fail the group on all ranks
 	stop, _ := signal.NotifyContext(ctx, syscall.SIGINT, syscall.SIGTERM)
 	cfg, err := pg.FromEnv(stop) // RANK, WORLD_SIZE and the rendezvous, as the launcher sets them
 	check(err)
-	w, err := pg.Join(stop, cfg) // a founder waits for all; who is started again enters at a Boundary of the others
+	w, err := pg.Join(stop, cfg) // initial ranks wait for each other; a replacement joins at the others' next Boundary
 	check(err)
-	step, _ := strconv.Atoi(string(w.Joined().Attach)) // where the others are; 0 for a founder
+	step, _ := strconv.Atoi(string(w.Joined().Attach)) // the step that the other ranks have reached; 0 for an initial rank
 	for epoch := uint64(0); stop.Err() == nil; time.Sleep(10 * time.Millisecond) {
 		one, sum := []float32{1}, []float32{0}
-		res, err := w.AllReduce(ctx, pg.F32(sum), pg.F32(one), pg.Sum) // over whoever lives, alike on all
+		res, err := w.AllReduce(ctx, pg.F32(sum), pg.F32(one), pg.Sum) // sums over the live ranks; all get the same result
 		check(err)
 		if res.Epoch != epoch {
 			epoch = res.Epoch
 			fmt.Printf("rank %d (pid %d), step %d: %v of ranks %v (epoch %d)\n", w.Rank(), os.Getpid(), step, sum[0], res.Active, epoch)
 		}
 		step++
-		_, err = w.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(step)) }) // here newcomers enter
+		_, err = w.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(step)) }) // replacements join here, and receive the step
 		check(err)
 	}
 	check(w.Leave(ctx))

@@ -1,5 +1,6 @@
-// Command slurm is a job for a scheduler. It survives the loss of ranks, saves its step when it gets SIGUSR1 or SIGTERM, and resumes from
-// there when it is started again. Its argument is the checkpoint's path, on a file system that all nodes share.
+// Command slurm is an example job for a batch scheduler. It survives the loss of ranks, saves its step number when it gets SIGUSR1 or
+// SIGTERM, and resumes from that step when it is started again. Its argument is the checkpoint's path, on a file system that all nodes
+// share.
 package main
 
 import (
@@ -29,12 +30,12 @@ func main() {
 	check(err)
 	state := w.Joined().Attach // a replacement continues where the others are
 	if !w.Joined().Replacement {
-		state, _ = os.ReadFile(checkpoint) // there is none at the first start
+		state, _ = os.ReadFile(checkpoint) // the file does not exist at the first start
 	}
 	step, _ := strconv.Atoi(string(state))
 	for epoch := uint64(0); ; time.Sleep(50 * time.Millisecond) {
-		// A signal reaches the ranks at different steps, so they agree on it as on any other data.
-		// Only the ranks that get SIGTERM stop: those of a replacement have a time limit of their own.
+		// A signal reaches the ranks at different steps, so they agree on it in an all_reduce. Only the ranks that get SIGTERM stop,
+		// because a replacement may run in another job, which has its own time limit.
 		stop := received(ended)
 		signals := []int64{received(warned) + stop}
 		res, err := w.AllReduce(ctx, pg.I64(signals), pg.I64(signals), pg.Max)

@@ -20,9 +20,9 @@ import (
 )
 
 const (
-	corpusPiece      = 2048    // bytes a file gives to the held-out sample
-	corpusMaxFile    = 200_000 // bytes
-	corpusHeldOut    = 26      // first hash byte of a held-out directory lies below
+	corpusPiece      = 2048    // the most bytes that one file contributes to the held-out sample
+	corpusMaxFile    = 200_000 // larger files are left out of the corpus
+	corpusHeldOut    = 26      // a directory is held out if the first byte of its hash is below this
 	corpusGenerated  = 1024    // bytes searched for "Code generated"
 	bitsStride       = 256     // bytes from one scoring window to the next
 	bitsBatchWindows = 4       // windows scored in one batch
@@ -93,7 +93,7 @@ func Corpus(goroot string) (train, heldOut []File, err error) {
 	return unseen(train, seen), unseen(heldOut, seen), nil
 }
 
-// unseen sorts the files by path and keeps the first of each content.
+// unseen sorts the files by path, drops those whose content is in seen or repeats an earlier file, and adds the others to seen.
 func unseen(files []File, seen map[[sha256.Size]byte]bool) []File {
 	slices.SortFunc(files, func(a, b File) int { return cmp.Compare(a.Path, b.Path) })
 	return slices.DeleteFunc(files, func(f File) bool {
@@ -104,10 +104,9 @@ func unseen(files []File, seen map[[sha256.Size]byte]bool) []File {
 	})
 }
 
-// Sample returns pieces of the held-out files, n bytes in all or fewer where the
-// files have less to give: the files in the order of the SHA-256 of their
-// paths, of each one piece of at most 2048 bytes at the offset (first 8 bytes of
-// that hash, big endian) mod (size-2048+1), the last piece cut to n.
+// Sample returns a deterministic sample of n bytes from the held-out files, or fewer if the files run out. It takes the files in the order
+// of the SHA-256 of their paths, and one piece of at most 2048 bytes from each. The piece starts at the offset h mod (size-2048+1), where h
+// is the first 8 bytes of that hash, big-endian. The last piece is cut so that the total is n.
 func Sample(heldOut []File, n int) []File {
 	type keyed struct {
 		hash [sha256.Size]byte
@@ -135,19 +134,18 @@ func Sample(heldOut []File, n int) []File {
 	return out
 }
 
-// window is a stretch of a piece: the bytes from begin to end are fed, those
-// from score on are scored.
+// window is the part of a piece that the model reads as one sequence. The bytes from begin to end are its input, and those from score to
+// end are scored.
 type window struct {
 	text              []byte
 	begin, score, end int
 }
 
-// Bits returns the model's code length for the pieces in bits and the number of
-// bytes scored, which is all of them. Each piece is read in windows of the
-// model's context that begin every 256 bytes, a zero byte in front; the first
-// window scores all its bytes, each later one only those that no window before
-// it has scored. It runs on GOMAXPROCS goroutines. An error names the missing
-// expert.
+// Bits returns the model's code length for the pieces in bits, and the number of bytes scored, which is all of them. Each piece is read in
+// windows as long as the model's context. A window begins every 256 bytes, and is preceded by a zero byte. The first window scores all its
+// bytes, and each later one only those that no earlier window has scored.
+//
+// Bits runs on GOMAXPROCS goroutines. It fails if an expert is not resident, with an error that names the expert.
 func (m *Model) Bits(pieces [][]byte) (bits float64, n int, err error) {
 	var windows []window
 	for _, text := range pieces {
@@ -174,7 +172,7 @@ func (m *Model) Bits(pieces [][]byte) (bits float64, n int, err error) {
 		})
 	}
 	wg.Wait()
-	for g, group := range groups { // in order: the result is the same with any number of goroutines
+	for g, group := range groups { // summed in order, so the result does not depend on the number of goroutines
 		bits += sums[g]
 		for _, w := range group {
 			n += w.end - w.score
@@ -227,7 +225,7 @@ func (s *scorer) score(group []window) (bits float64, err error) {
 	return bits, nil
 }
 
-// codeLength returns -log2 of the softmax share of the byte.
+// codeLength returns -log2 of the probability that the softmax of the logits gives to b.
 func codeLength(logits []float32, b byte) float64 {
 	top := float64(slices.Max(logits))
 	var sum float64

@@ -19,8 +19,7 @@ type Cache = llm.Cache
 // positions are added.
 func (m *Model) NewCache() *Cache { return m.llm.NewCache() }
 
-// Row is one token of one sequence: the token stands at position Pos of the
-// sequence in Cache, and the logits of the row foretell position Pos+1.
+// Row is one token of one sequence. The token is at position Pos of the sequence in Cache, and the row's logits predict position Pos+1.
 type Row struct {
 	Cache *Cache
 	Pos   int
@@ -32,7 +31,7 @@ type Row struct {
 // [Model.NewBatch].
 type Batch struct {
 	llm         *llm.Batch
-	rows, spare []llm.Row // of the current pass, and for the next one
+	rows, spare []llm.Row // the rows of the current pass, and a buffer for those of the next
 }
 
 // NewBatch returns scratch memory for passes over m.
@@ -40,8 +39,7 @@ func (m *Model) NewBatch() *Batch { return &Batch{llm: m.llm.NewBatch()} }
 
 func (r Row) widen() llm.Row { return llm.Row{Cache: r.Cache, Pos: r.Pos, Token: int32(r.Token)} }
 
-// widen converts the rows without touching those of the current pass, which
-// goes on if the new ones are refused.
+// widen converts the rows into b.spare. It leaves b.rows unchanged, because the current pass continues if Begin rejects the new rows.
 func (b *Batch) widen(rows []Row) []llm.Row {
 	b.spare = b.spare[:0]
 	for _, r := range rows {
@@ -50,12 +48,11 @@ func (b *Batch) widen(rows []Row) []llm.Row {
 	return b.spare
 }
 
-// Begin starts a pass over the rows and keeps the slice until Commit. The rows
-// of one cache must stand in ascending order of position without gaps, the
-// first at most at Cache.Len: a smaller position goes back to it and overwrites
-// what followed. Any mix of sequences, of prompt chunks and of single steps is
-// a batch. An error names the row; then no pass has begun. A pass may be given
-// up at any stage by another Begin: the caches count only committed rows.
+// Begin starts a pass over the rows. A batch may mix sequences, prompt chunks and single decoding steps. The rows of one cache must have
+// consecutive, ascending positions. The first may be at most Cache.Len, and a smaller one overwrites the cache from that position on.
+//
+// An error names the offending row, and no pass has then begun. Calling Begin again abandons a pass at any stage, because the caches count
+// only committed rows.
 func (b *Batch) Begin(rows []Row) error {
 	if err := b.llm.Begin(b.widen(rows)); err != nil {
 		return err
@@ -80,35 +77,32 @@ func (m *Model) Embed(rows []Row, x []float32) {
 	}
 }
 
-// Attend adds to x [n][Hidden], the rows of b's pass, the attention of the
-// layer, and writes the rows' keys and values into their caches.
+// Attend adds the layer's attention to x [n][Hidden], the rows of b's pass, and writes their keys and values into their caches.
 func (m *Model) Attend(b *Batch, layer int, x []float32) {
 	m.llm.Attend(b.llm, layer, x)
 }
 
-// Route chooses the experts of x [n][Hidden]: it sets xn [n][Hidden] to the
-// normed rows, which are the experts' input, experts [n][TopK] to the chosen
-// experts, the best first and the lower number first among equals, and weights
-// [n][TopK] to their shares, which sum to one.
+// Route chooses the experts for the rows x [n][Hidden]. It sets xn [n][Hidden] to the normed rows, which are the experts' input. It sets
+// experts [n][TopK] to the chosen experts, best first, with ties going to the lower number. It sets weights [n][TopK] to their routing
+// weights, which sum to one for each row.
 func (m *Model) Route(b *Batch, layer int, x, xn []float32, experts []int32, weights []float32) {
 	m.llm.Route(b.llm, layer, x, xn, experts, weights)
 }
 
-// Expert sets out [m][Hidden] to the expert's results for the rows in
-// [m][Hidden], which Route has normed. It returns an error wrapping
-// ErrNotResident when this process does not hold the expert.
+// Expert runs expert e on in [n][Hidden], rows that Route has normed, and writes the results to out [n][Hidden]. It returns an error
+// wrapping ErrNotResident when this process does not hold the expert.
 func (m *Model) Expert(b *Batch, layer, e int, in, out []float32) error {
 	return m.llm.Expert(b.llm, layer, e, in, out)
 }
 
-// Combine adds to x [n][Hidden] each row's sum of weights [n][TopK] times its
-// experts' results y [n][TopK][Hidden], taken in the order of k.
+// Combine adds to each row of x [n][Hidden] the weighted sum of its experts' results. y [n][TopK][Hidden] holds the results and weights
+// [n][TopK] their weights. The terms are added in the order of k.
 func (m *Model) Combine(x, y, weights []float32) {
 	m.llm.Combine(x, y, weights)
 }
 
-// Head sets logits [n][Vocab] to the scores of the byte that follows each of
-// the rows x [n][Hidden]. Rows whose logits nobody wants may be left out.
+// Head sets logits [n][Vocab] to the scores of the byte that follows each of the rows x [n][Hidden]. Rows whose logits are not needed may
+// be left out.
 func (m *Model) Head(b *Batch, x, logits []float32) {
 	m.llm.Head(b.llm, x, logits)
 }

@@ -1,11 +1,12 @@
 // Package model runs a small byte-level mixture-of-experts transformer on the
-// CPU, shaped for expert-parallel serving.
+// CPU, in stages for expert-parallel serving.
 //
-// Every row of a batch (one token of one sequence) is computed by itself: the
-// bits of its results depend on its own inputs and the weights, not on the rows
-// beside it, the size of the batch, how a prompt was cut into chunks or which
-// process ran an expert. So the stages below, run anywhere and in any mix, give
-// exactly the bits of [Model.Step], which runs them in one process.
+// Every row of a batch (one token of one sequence) is computed independently.
+// Its results depend only on its own inputs and the weights. They do not depend
+// on the other rows, on the size of the batch, on how a prompt was cut into
+// chunks or on which process ran an expert. The stages below therefore give
+// exactly the bits of [Model.Step], which runs them in one process, wherever
+// they run.
 //
 // A pass over n rows is:
 //
@@ -36,22 +37,21 @@ import (
 type Config struct {
 	Vocab    int     `json:"vocab"`     // always 256: a token is a byte
 	Hidden   int     `json:"hidden"`    // width of a row
-	Layers   int     `json:"layers"`    // attention + experts each
+	Layers   int     `json:"layers"`    // number of layers, each with attention and experts
 	Heads    int     `json:"heads"`     // attention heads
 	Experts  int     `json:"experts"`   // experts of a layer
 	TopK     int     `json:"top_k"`     // experts a row is sent to
 	FFN      int     `json:"ffn"`       // inner width of an expert
-	Context  int     `json:"context"`   // most positions of a sequence
+	Context  int     `json:"context"`   // maximum length of a sequence
 	RopeBase float64 `json:"rope_base"` // base of the rotary angles
-	Eps      float64 `json:"eps"`       // of the RMS norms
+	Eps      float64 `json:"eps"`       // epsilon of the RMS norms
 }
 
 // HeadDim returns the width of one attention head.
 func (c Config) HeadDim() int { return c.Hidden / c.Heads }
 
-// Model is a loaded model. Its weights do not change after Load, apart from the
-// experts that LoadExperts and DropExperts bring and remove; all methods are
-// safe for concurrent use, each goroutine with its own Batch.
+// Model is a loaded model. Its weights do not change after Load, except that LoadExperts and DropExperts add and remove experts. Its
+// methods are safe for concurrent use if each goroutine has its own Batch.
 type Model struct {
 	Config
 	// Digest is the SHA-256 of the weight file: members that serve one model
@@ -61,10 +61,8 @@ type Model struct {
 	llm *llm.Model
 }
 
-// Load reads the model at path (safetensors, written by examples/moe/train).
-// Of the experts only those for which keep returns true are read and held; a
-// nil keep holds all. Errors name the file, the tensor, what was wanted and
-// what was found.
+// Load reads the model at path, a safetensors file written by examples/moe/train. It reads only the experts for which keep returns true; a
+// nil keep reads all. Errors name the file and the tensor, and say what was expected and what was found.
 func Load(path string, keep func(layer, expert int) bool) (*Model, error) {
 	m, err := llm.LoadByteModel(path, keep)
 	if err != nil {
@@ -80,9 +78,8 @@ func Load(path string, keep func(layer, expert int) bool) (*Model, error) {
 // LLM returns the transformer that runs m, for the other packages of examples/moe.
 func (m *Model) LLM() *llm.Model { return m.llm }
 
-// LoadExperts reads, from the file the model was loaded from, those experts for
-// which keep returns true and which are not resident yet. It refuses a file
-// whose content is no longer that of Digest. Passes may run meanwhile.
+// LoadExperts reads the experts for which keep returns true and that are not resident yet, from the file that the model was loaded from. It
+// fails if that file no longer matches Digest. Passes may run meanwhile.
 func (m *Model) LoadExperts(keep func(layer, expert int) bool) error {
 	return m.llm.LoadExperts(keep)
 }
@@ -92,8 +89,7 @@ func (m *Model) DropExperts(drop func(layer, expert int) bool) {
 	m.llm.DropExperts(drop)
 }
 
-// HasExpert reports whether the expert is resident. An index outside the model
-// is not.
+// HasExpert reports whether the expert is resident. It returns false for an index outside the model.
 func (m *Model) HasExpert(layer, e int) bool {
 	return m.llm.HasExpert(layer, e)
 }
@@ -109,7 +105,5 @@ func (m *Model) ResidentExpertBytes() int64 {
 	return m.llm.ResidentExpertBytes()
 }
 
-// FlipBit changes the lowest bit of the exponent of one weight of a resident
-// expert: the kind of fault that a wrong replica is, for tests that must notice
-// it.
+// FlipBit flips the lowest exponent bit of one weight of a resident expert. It simulates a corrupt replica, for tests that must detect one.
 func (m *Model) FlipBit(layer, e int) error { return m.llm.FlipBit(layer, e) }

@@ -2,16 +2,14 @@ package model
 
 import "fmt"
 
-// Step runs one whole pass over the rows in this process and commits it: the
-// reference that any distribution of the stages must equal bit for bit. It
-// returns the logits [n][Vocab], valid until b's next use. On an error, which
-// names the row or the missing expert, no cache has changed its length.
+// Step runs one whole pass over the rows in this process and commits it. It is the reference that any distribution of the stages must equal
+// bit for bit. It returns the logits [n][Vocab], valid until b's next use. After an error, which names the row or the missing expert, no
+// cache has changed its length.
 func (m *Model) Step(b *Batch, rows []Row) ([]float32, error) {
 	return m.llm.Step(b.llm, b.widen(rows))
 }
 
-// Argmax returns the index of the largest of one row's logits, the lowest among
-// equals.
+// Argmax returns the index of the largest of one row's logits. Ties go to the lowest index.
 func Argmax(logits []float32) byte {
 	best := 0
 	for i, v := range logits {
@@ -25,10 +23,9 @@ func Argmax(logits []float32) byte {
 // Prompt returns the tokens of a text: a zero byte and the text's own bytes.
 func Prompt(text string) []byte { return append([]byte{0}, text...) }
 
-// Greedy continues the text by up to n bytes, always the likeliest one. It ends
-// sooner when the model foretells the end of the text (a zero byte, not
-// returned) or the context is full. An error says that the prompt does not fit
-// the context or which expert is missing.
+// Greedy continues the text by up to n bytes, always choosing the likeliest one. It stops early when the context is full, or when the model
+// predicts the end of the text, a zero byte that is not returned. It fails if the prompt does not fit the context or an expert is not
+// resident.
 func (m *Model) Greedy(text string, n int) ([]byte, error) {
 	tokens := Prompt(text)
 	if len(tokens) > m.Context {

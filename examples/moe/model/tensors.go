@@ -17,8 +17,7 @@ type TensorInfo = safetensors.TensorInfo
 // read on demand. It is safe for concurrent use when its io.ReaderAt is.
 type Tensors = safetensors.Tensors
 
-// NewTensors reads and checks the safetensors header of the size bytes of r.
-// The name is what errors call the file.
+// NewTensors reads and checks the header of the safetensors file in r, which is size bytes long. name is the file's name in errors.
 func NewTensors(name string, r io.ReaderAt, size int64) (*Tensors, error) {
 	return safetensors.NewTensors(name, r, size)
 }

@@ -20,24 +20,24 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// Config says what to serve; it is equal on all ranks.
+// Config says what to serve. It must be equal on all ranks.
 type Config struct {
 	Prompts  []string
-	Max      int // bytes to generate for each prompt; less where the model's context ends before
+	Max      int // the bytes to generate for each prompt; fewer if the model's context is full first
 	Sampling Sampling
-	Replicas int // of each expert (default 2)
-	Rows     int // rows of one rank in a step: prompts are read in pieces of what is left (default 32)
+	Replicas int // the number of replicas of each expert (default 2)
+	Rows     int // the most rows of one rank in a step (default 32); prompts are prefilled in chunks that fit
 }
 
-// Sampling says how the next byte is chosen from its logits. The choice is a function of the logits, the request and the
-// position alone: it comes to the same on whatever rank, in whatever step, and in a process of its own.
+// Sampling says how the next byte is chosen from its logits. The choice depends only on the logits, the request and the position, so it is
+// the same on every rank, in every step, and in a single process.
 type Sampling struct {
-	Temperature float64 // 0: always the likeliest byte
-	TopK        int     // choose among so many of the likeliest; 0: among all
+	Temperature float64 // 0 always picks the likeliest byte
+	TopK        int     // sample from this many of the likeliest bytes; 0 means all
 	Seed        uint64
 }
 
-// batch checks c, and returns it with defaults and tokens.
+// batch checks c and converts it to a batch.Config, with the defaults filled in and the prompts tokenized.
 func (c *Config) batch(m *model.Model) (batch.Config, error) {
 	b := batch.Config{
 		Max: c.Max, Stop: []int32{0}, Replicas: cmp.Or(c.Replicas, 2), Rows: cmp.Or(c.Rows, batch.DefaultRows),
@@ -59,27 +59,27 @@ func (c *Config) batch(m *model.Model) (batch.Config, error) {
 	return b, nil
 }
 
-// Event is something that happened, for who watches. Which fields it has beside Kind, Rank, Step and Time (Unix
-// nanoseconds), by Kind:
+// Event reports the progress of Run. Every event has Kind, Rank, Step and Time (Unix nanoseconds). The other fields depend on Kind:
 //
-//	token    Request, Pos, Token (0: the end of the text), Hash, Lost: one agreed byte, from the rank that made it. A
-//	         request's next owner gives its last byte again: who made it may have died before it could say so
-//	step     Epoch, Active: the first step of an epoch is complete here
-//	taken    From, Requests: those of a rank that is gone, alike on all ranks; Epoch of the last step, 0 for a newcomer
-//	answer   Request, Answer: all of it, from every rank as soon as everything is answered
-//	done     Stats: the last event
+//	token    Request, Pos, Token (0 ends the text), Hash, Lost: one byte that all ranks have agreed on, reported by the rank that
+//	         generated it. A request's new owner reports its last byte again, since the old owner may have died before it could.
+//	step     Epoch, Active: this rank has completed its first step in an epoch.
+//	taken    From, Requests: rank From is lost, and these requests of it are reassigned. All ranks report the same requests.
+//	         Epoch is the epoch of the previous step, or 0 on a rank that has just joined.
+//	answer   Request, Answer: a full answer. Every rank reports all answers as soon as all prompts are answered.
+//	done     Stats: the last event.
 type Event = batch.Event
 
 // Answer is a prompt's continuation: its bytes (Text), the hash of the logits that each came from (Hashes), and the summed
 // routing weight of experts that had no live replica (Lost). If the model ends the text, Hashes has one more element than Text.
 type Answer = batch.Answer
 
-// Stats is what a process has done: the bytes of its experts and of all (ExpertBytes, AllExperts), the expert rows of its
-// requests (Rows, of which RemoteRows ran elsewhere), the rows it computed (Computed), the bytes it sent (LinkBytes,
-// SocketBytes), and its Steps and Reruns.
+// Stats counts the work of one process. ExpertBytes is the size of its resident experts, and AllExperts that of all experts. Rows counts
+// the expert rows of its own requests, of which RemoteRows ran on other ranks. Computed counts the rows that it computed for any rank.
+// LinkBytes and SocketBytes count what it sent, Steps its forward passes, and Reruns the layers repeated after a loss.
 type Stats = engine.Stats
 
-// Placement is where the experts of every layer live.
+// Placement returns the ranks that hold each expert. It is the same in every layer.
 func Placement(experts, ranks, replicas int) (*route.Placement, error) {
 	return engine.Placement(experts, ranks, replicas)
 }
@@ -94,8 +94,8 @@ func Load(path string, rank, ranks, replicas, experts int) (*model.Model, error)
 	return model.Load(path, func(_, e int) bool { return slices.Contains(mine, e) })
 }
 
-// Run serves all prompts to their end as one rank of the world. When everything is answered the ranks stay, so that a
-// replacement finds them, until end is closed on any of them; nil is closed. out is called on this goroutine.
+// Run answers all prompts as one rank of the world. The ranks then stay in the world, so that a replacement can still join, until end is
+// closed on any of them. A nil end counts as closed. out is called on the caller's goroutine.
 func Run(ctx context.Context, w *pg.World, m *model.Model, cfg Config, end <-chan struct{}, out func(Event)) error {
 	b, err := cfg.batch(m)
 	if err != nil {
@@ -104,8 +104,8 @@ func Run(ctx context.Context, w *pg.World, m *model.Model, cfg Config, end <-cha
 	return batch.Run(ctx, w, m.LLM(), b, batch.Bytes, end, out)
 }
 
-// Reference answers the prompts in this process, one after the other, a row at a time after the prompt: with the same
-// model code, and nothing of serry.
+// Reference answers the prompts one after the other in this process, as the baseline for Run. It uses the same model code, but no scheduler
+// and no communication. progress, if not nil, is called after each prompt.
 func Reference(ctx context.Context, m *model.Model, cfg Config, progress func(done int)) ([]Answer, error) {
 	b, err := cfg.batch(m)
 	if err != nil {
