@@ -21,24 +21,25 @@ type Space interface {
 // Use separates blocks by purpose, so that each is reused for requests of a similar size.
 type Use uint8
 
-// The uses.
+// The purposes for which blocks are used.
 const (
-	Parts    Use = iota // an exchange that is larger than its slot
+	Parts    Use = iota // the data of an exchange that does not fit into its staging buffer
 	Tokens              // rows that a rank dispatches
 	Received            // rows that a rank receives
 	Results             // rows that its experts produce
 	Returned            // results that are read from other hosts
 	Sums                // combined rows that wait for their caller
-	Scratch             // values of a schedule
+	Scratch             // intermediate values of a scheduled collective
 	Relayed             // rows that a rank passes on between its host and another
 )
 
-// Loan names the operation in which peers were told to read a block.
+// Loan identifies the operation in which peers were told to read a block. The block must not be overwritten until the loan has ended.
 type Loan struct {
-	Epoch uint64 // of the group's version; 0 if the block was not lent
+	Epoch uint64 // the epoch in which the operation runs, or 0 if the block is not lent
 	Seq   uint64
 	Slot  int
-	// Provisional marks the dispatch half of a pair. Every peer has read it by the time the pair completes here.
+	// Provisional marks the dispatch half of a dispatch and combine pair. Every peer has read the block by the time that the combine
+	// completes on this rank.
 	Provisional bool
 }
 
@@ -47,15 +48,15 @@ const chunkBytes = 64 << 10
 
 // Block is a range of shared memory. Between Pool.Get and Pool.Put it belongs to one goroutine.
 type Block struct {
-	Data   []byte // all of its addresses; only committed ranges may be touched
-	Offset int    // of Data in the arena
+	Data   []byte // the whole address range; only committed parts may be touched
+	Offset int    // the offset of Data in the arena
 	Loan   Loan
 
 	space     Space
 	use       Use
 	committed bitmap        // chunks whose pages exist
 	used      bitmap        // chunks asked for since the last trim
-	trimmed   time.Duration // when that was
+	trimmed   time.Duration // the time of the last trim
 }
 
 // Commit makes n bytes from offset off of the block usable. It costs no system call if they were used recently.
@@ -81,7 +82,7 @@ func (b *Block) span(first, end int) (offset, n int) {
 	return b.Offset + first*chunkBytes, min(end*chunkBytes, len(b.Data)) - first*chunkBytes
 }
 
-// trim returns the chunks that were not used since the last trim, and reports whether any are left.
+// trim decommits the chunks that were not used since the last trim, and reports whether any committed chunks remain.
 func (b *Block) trim(now time.Duration) bool {
 	end := 64 * len(b.used)
 	for i, used := range b.used {

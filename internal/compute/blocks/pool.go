@@ -13,7 +13,7 @@ const (
 	// as filling them, so a server that alternates between prefill and decode should keep them.
 	trimEvery = 10 * time.Second
 
-	// A new block has addresses for twice the request, within these bounds, so that it can grow in place.
+	// A new block reserves addresses for twice the requested size, so that it can grow in place. These constants bound the extra part.
 	leastHeadroom = 1 << 20
 	mostHeadroom  = 1 << 30
 
@@ -35,7 +35,7 @@ type Pool struct {
 	readers Readers
 
 	mu       sync.Mutex
-	idle     []*Block // given back; peers may still be reading them
+	idle     []*Block // blocks returned by Put; peers may still be reading them
 	draining bool     // idle blocks are freed instead of kept, until the next Get
 	closed   bool     // no peer reads anything any more
 }
@@ -59,7 +59,7 @@ func (p *Pool) Get(use Use, n int) (*Block, error) {
 			return b, nil
 		}
 	}
-	p.free(func(b *Block) bool { return b.use == use && p.unread(b) }, false) // too small
+	p.free(func(b *Block) bool { return b.use == use && p.unread(b) }, false) // the remaining unread blocks of this use are too small
 	size := n
 	if !p.space.Capped() {
 		size += min(max(n, leastHeadroom), mostHeadroom)
@@ -108,7 +108,7 @@ func (p *Pool) Drain() bool {
 	return len(p.idle) == 0
 }
 
-// Tidy ends the loans that are over, and continues a Drain. It does not block, and reports whether it has to be called again.
+// Tidy ends the loans whose readers have finished, and continues a Drain. It does not block, and reports whether it has to be called again.
 func (p *Pool) Tidy() bool {
 	if !p.mu.TryLock() {
 		return true
@@ -126,7 +126,7 @@ func (p *Pool) Close() {
 	p.free(p.unread, true)
 }
 
-// Locked reports whether a goroutine is inside the pool. A simulation then runs no other goroutine of the process.
+// Locked reports whether a goroutine holds the pool's lock. The simulator must then not switch to another goroutine of the process.
 func (p *Pool) Locked() bool {
 	if !p.mu.TryLock() {
 		return true
@@ -135,6 +135,7 @@ func (p *Pool) Locked() bool {
 	return false
 }
 
+// unread reports whether no peer reads b any more, and if so clears its loan.
 func (p *Pool) unread(b *Block) bool {
 	if b.Loan.Epoch != 0 && (p.closed || p.readers.EndLoan(&b.Loan)) {
 		b.Loan = Loan{}
@@ -142,7 +143,7 @@ func (p *Pool) unread(b *Block) bool {
 	return b.Loan.Epoch == 0
 }
 
-// free gives the chosen idle blocks back to the space. If the caller is in a hurry, another goroutine frees the large ones.
+// free returns the chosen idle blocks to the Space. With hurry, large blocks are freed in the background. The caller holds p.mu.
 func (p *Pool) free(chosen func(*Block) bool, hurry bool) {
 	p.idle = slices.DeleteFunc(p.idle, func(b *Block) bool {
 		if !chosen(b) {

@@ -18,7 +18,8 @@ var escape struct {
 	to    []byte
 }
 
-// fixedAddress is Address for memory that the driver uses after the call. It keeps b off the goroutine's stack, which may move.
+// fixedAddress is like Address, for memory that the driver still uses after the call has returned. It makes b escape to the heap, because a
+// goroutine's stack may move.
 func fixedAddress(b []byte) uint64 {
 	if escape.never {
 		escape.to = b

@@ -31,21 +31,23 @@ func (d *Device) allocate(o op, n int) ([]byte, error) {
 // Alloc allocates device memory as cudaMalloc does. It cannot be shared safely with other processes.
 func (d *Device) Alloc(n int) ([]byte, error) { return d.allocate(opAlloc, n) }
 
-// Free frees memory from Alloc. It waits for all work on the GPU, and stops the context's other calls meanwhile.
+// Free frees memory from Alloc. It waits for all work on the GPU, and meanwhile blocks all other driver calls in the context.
 func (d *Device) Free(b []byte) {
 	if cap(b) > 0 {
 		_ = d.do(opFree, Address(b))
 	}
 }
 
-// Pinned returns n bytes of page-locked host memory with any content. Copies and kernels of every GPU reach it at its host address.
+// Pinned returns n bytes of uninitialized page-locked host memory. Copies and kernels on every GPU can access it at its host address.
 func (d *Device) Pinned(n int) (_ []byte, err error) {
 	if err := checkSize(n); err != nil {
 		return nil, err
 	}
 	b := d.sparePinned.take(n)
 	if b == nil {
-		b, err = d.allocate(opAllocHost, 1<<bits.Len(uint(n-1))) // with powers of two, all outgrown buffers together are smaller than the last
+		// Sizes are rounded up to a power of two, so that all the buffers that a caller has outgrown are together smaller than its latest
+		// one.
+		b, err = d.allocate(opAllocHost, 1<<bits.Len(uint(n-1)))
 	}
 	if err != nil {
 		return nil, err
@@ -53,13 +55,14 @@ func (d *Device) Pinned(n int) (_ []byte, err error) {
 	return b[:n], nil
 }
 
-// FreePinned keeps memory from Pinned for a later call of that. No pending work may use it.
+// FreePinned keeps memory from Pinned for reuse by a later call of Pinned. No pending work may use the memory.
 func (d *Device) FreePinned(b []byte) { d.sparePinned.put(b) }
 
-// Pin locks host memory for the copies of every GPU, until the process ends. It fails if a part of b is pinned already.
+// Pin page-locks host memory for copies by any GPU, until the process ends. It fails if a part of b is pinned already.
 func (d *Device) Pin(b []byte) error { return d.do(opPin, fixedAddress(b), uint64(len(b))) }
 
-// spares keeps allocations for reuse, because the driver would wait for the whole GPU to free them. It is safe for concurrent use.
+// spares keeps released allocations for reuse, because freeing one makes the driver wait for all work on the GPU. It is safe for concurrent
+// use.
 type spares struct {
 	mu   sync.Mutex
 	idle [][]byte // sorted by length
@@ -83,7 +86,7 @@ func (s *spares) take(n int) []byte {
 	return b
 }
 
-// put adds the allocation that starts at b and has its capacity. b may be nil.
+// put adds a whole allocation, which starts at b and is cap(b) bytes long. b may be nil.
 func (s *spares) put(b []byte) {
 	if cap(b) == 0 {
 		return

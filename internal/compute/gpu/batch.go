@@ -9,19 +9,20 @@ import (
 // MaxParams is the largest parameter of a kernel, in bytes.
 const MaxParams = 4096
 
-// perThreadStream is CU_STREAM_PER_THREAD. It would name another stream once a goroutine has moved to another thread.
+// perThreadStream is CU_STREAM_PER_THREAD. serry refuses it, because it names a different stream once a goroutine has moved to another
+// thread.
 const perThreadStream = 2
 
-// command is an op of a Batch. It is gpu_command in driver.h.
+// command is one queued operation of a Batch. Its layout must match gpu_command in driver.h.
 type command struct {
 	op         uint64
 	a, b, c, d uint64
-	at, size   uint64 // of its data in Batch.data
+	at, size   uint64 // the position of the command's data in Batch.data
 }
 
-// Batch collects the copies, kernels and events of a phase. Submit or Await queues them in one cgo call, with the context entered
-// once. Their memory must stay valid and reachable until they have run. A Batch is for one goroutine at a time, and allocates
-// nothing in a steady state.
+// Batch collects copies, kernel launches and events, so that Submit or Await can queue them all in one cgo call, which enters the context
+// only once. The memory that they use must stay valid and reachable until they have run. A Batch is not safe for concurrent use, and
+// allocates nothing in a steady state.
 type Batch struct {
 	stream   Stream
 	commands []command
@@ -34,7 +35,7 @@ func (s Stream) NewBatch() *Batch { return &Batch{stream: s} }
 // Stream returns the stream to which work is added.
 func (b *Batch) Stream() Stream { return b.stream }
 
-// Use adds later work to another stream of the same context.
+// Use directs the work that is added from now on to s, which must belong to the same context.
 func (b *Batch) Use(s Stream) { b.stream = s }
 
 func (b *Batch) add(o op, x, y, z uint64, data []byte) {
@@ -42,21 +43,22 @@ func (b *Batch) add(o op, x, y, z uint64, data []byte) {
 	b.data = append(b.data, data...)
 }
 
-// Copy adds a copy of len(src) bytes, as Stream.Copy makes it.
+// Copy adds a copy of len(src) bytes. The rules of Stream.Copy apply.
 func (b *Batch) Copy(dst, src []byte) {
 	if len(src) > 0 {
 		b.add(opCopy, fixedAddress(dst[:len(src)]), fixedAddress(src), uint64(len(src)), nil)
 	}
 }
 
-// Zero adds the clearing of device memory.
+// Zero adds a command that fills device memory with zeros.
 func (b *Batch) Zero(memory []byte) {
 	if len(memory) > 0 {
 		b.add(opZero, Address(memory), uint64(len(memory)), 0, nil)
 	}
 }
 
-// Launch adds a kernel whose only parameter is a struct. params holds its first bytes, and the rest is zero. params is copied.
+// Launch adds a launch of a kernel whose only parameter is a struct. params holds the first bytes of the struct, and the rest is zero.
+// Launch copies params.
 func (b *Batch) Launch(f Function, gridX, gridY, block int, params []byte) error {
 	if len(params) > MaxParams || gridX>>31 != 0 || gridY>>16 != 0 {
 		return fmt.Errorf("cannot launch a grid of %d by %d blocks with %d bytes of parameters", gridX, gridY, len(params))
@@ -65,10 +67,12 @@ func (b *Batch) Launch(f Function, gridX, gridY, block int, params []byte) error
 	return nil
 }
 
-// Record makes e stand for the work so far. e must be of the stream's context.
+// Record adds a command that records e on the stream, so that e completes after the work added so far. e must belong to the stream's
+// context.
 func (b *Batch) Record(e *Event) { b.add(opRecord, e.handle, 0, 0, nil) }
 
-// Mark is Record for a caller's stream. If serry cannot use that stream, the batch ends there with a *StreamError.
+// Mark is like Record, for a stream that a caller has supplied. If serry cannot use that stream, the batch stops at this command and fails
+// with a *StreamError.
 func (b *Batch) Mark(e *Event) { b.add(opMark, e.handle, 0, 0, nil) }
 
 // Discard empties the batch.
@@ -83,7 +87,7 @@ func (b *Batch) Submit() error {
 	return err
 }
 
-// Await is Submit and then Event.Poll, in the same entry of the context.
+// Await does Submit and then e.Poll, but enters the context only once.
 func (b *Batch) Await(e *Event, since time.Time, limit time.Duration) (done bool, err error) {
 	return b.submit(poll{e.handle, time.Since(since), limit})
 }
@@ -93,13 +97,13 @@ func (b *Batch) submit(p poll) (bool, error) {
 	return b.stream.d.submit(b.commands, b.data, p)
 }
 
-// poll is the wait that follows the commands of a batch.
+// poll describes a wait for an event, which follows the commands of a batch in the same cgo call.
 type poll struct {
-	event         uint64 // 0: none
+	event         uint64 // the event's handle, or 0 for no wait
 	waited, limit time.Duration
 }
 
-// submit reports whether the event of p is done.
+// submit queues the commands, waits as p describes, and reports whether p's event has completed.
 func (d *Device) submit(commands []command, data []byte, p poll) (bool, error) {
 	for i := range commands {
 		if commands[i].op == uint64(opMark) && commands[i].a == perThreadStream {
@@ -127,7 +131,8 @@ func (d *Device) submit(commands []command, data []byte, p poll) (bool, error) {
 var errPerThread = errors.New("the per-thread default stream (cudaStreamPerThread) cannot be used, because serry makes its calls " +
 	"on several threads: pass a stream from cudaStreamCreate, or the legacy default stream")
 
-// StreamError refuses a caller's stream, on which nothing was queued. It wraps ErrCapture if the stream is capturing a graph.
+// StreamError reports that serry cannot use a caller's stream. Nothing was queued on that stream. The error wraps ErrCapture if the stream
+// is capturing a graph.
 type StreamError struct{ err error }
 
 func (e *StreamError) Error() string { return e.err.Error() }

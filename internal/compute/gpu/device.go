@@ -14,11 +14,11 @@ import (
 // Device is a context on a GPU. There is one Device for each context, and it is never freed. The primary context is created by the
 // first call that needs it, so describing a peer's GPU takes none of its memory.
 type Device struct {
-	Ordinal    int // in this process: it depends on CUDA_VISIBLE_DEVICES
+	Ordinal    int // the GPU's index in this process, which depends on CUDA_VISIBLE_DEVICES
 	UUID       [16]byte
 	Name       string
-	PCI        string // as in sysfs: 0000:07:00.0
-	Processors int    // streaming multiprocessors
+	PCI        string // the PCI address in the form that sysfs uses: 0000:07:00.0
+	Processors int    // the number of streaming multiprocessors
 	Capability int    // 90 for compute capability 9.0
 
 	handle   uint64
@@ -30,13 +30,13 @@ type Device struct {
 	modules map[*string]uint64
 
 	sparePinned spares
-	sparePlain  spares // the memory of Create on a GPU that cannot share
+	sparePlain  spares // memory released by Memory.Close, on a GPU that cannot share memory
 
 	shared struct {
 		sync.Mutex
 		streams [purposes]Stream
 	}
-	idle struct { // the events of released marks
+	idle struct { // the events of released Marks, kept for reuse
 		sync.Mutex
 		events []*Event
 	}
@@ -98,10 +98,10 @@ func ByUUID(uuid [16]byte) *Device {
 
 func (d *Device) String() string { return fmt.Sprintf("GPU %d (%s)", d.Ordinal, d.PCI) }
 
-// Context returns the CUcontext, or 0 if it has not been needed yet.
+// Context returns the CUcontext, or 0 if no call has needed it yet.
 func (d *Device) Context() uintptr { return uintptr(d.context.Load()) }
 
-// Err returns the context's sticky error, once a call has seen one.
+// Err returns the context's sticky error, or nil if no call has seen one.
 func (d *Device) Err() error {
 	if err := d.sticky.Load(); err != nil {
 		return *err
@@ -129,7 +129,7 @@ func (d *Device) CanDMABUF() bool { return d.features&canDMABUF != 0 }
 
 var firstUse sync.Once
 
-// enter returns the context. It keeps a reference to a primary context for the life of the process.
+// enter returns the CUcontext. On first use it retains the GPU's primary context, for the life of the process.
 func (d *Device) enter() (uint64, error) {
 	if c := d.context.Load(); c != 0 {
 		return c, nil
@@ -163,6 +163,7 @@ func (d *Device) call(o op, data []byte, args ...uint64) (result, error) {
 	return r, d.failed(r)
 }
 
+// failed returns the error of a failed call, and records it in d if it is sticky.
 func (d *Device) failed(r result) error {
 	err := r.err(d)
 	if errors.Is(err, ErrSticky) {
@@ -171,7 +172,7 @@ func (d *Device) failed(r result) error {
 	return err
 }
 
-// do is call for an op without data or results.
+// do is like call, for an op that has no data and no results.
 func (d *Device) do(o op, args ...uint64) error {
 	_, err := d.call(o, nil, args...)
 	return err
@@ -180,8 +181,8 @@ func (d *Device) do(o op, args ...uint64) error {
 // Function is a kernel in one context.
 type Function struct{ handle uint64 }
 
-// Function returns a kernel of a PTX module, which is identified by its address and compiled once for each context. The first call
-// for a kernel waits for all work on the GPU, and stops the context's other calls meanwhile.
+// Function returns the named kernel of a PTX module. The pointer ptx identifies the module, which is compiled once for each context. The
+// first call for a kernel waits for all work on the GPU, and meanwhile blocks all other driver calls in the context.
 func (d *Device) Function(ptx *string, name string) (Function, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -73,7 +73,7 @@ func keepFromChildren(fd int) {
 
 func closeFD(fd int) { _ = unix.Close(fd) }
 
-// newPipe returns the ends for reading and writing. They do not block, so that Go's poller can wait for them.
+// newPipe returns the read end and the write end of a new pipe. They are non-blocking, so that Go's poller can wait for them.
 func newPipe() (ends [2]int, err error) {
 	if err := unix.Pipe2(ends[:], unix.O_CLOEXEC|unix.O_NONBLOCK); err != nil {
 		return ends, os.NewSyscallError("pipe2", err)

@@ -11,7 +11,7 @@ var (
 	ErrNoDriver = errors.New("no usable CUDA driver")
 	// ErrOutOfMemory means that an allocation of device memory or of pinned host memory failed.
 	ErrOutOfMemory = errors.New("out of GPU memory")
-	// ErrCapture refuses an operation on a stream that is capturing a graph.
+	// ErrCapture means that an operation was refused because its stream is capturing a CUDA graph.
 	ErrCapture = errors.New("collectives and expert parallelism cannot be captured in a CUDA graph: make this call outside the capture; " +
 		"docs/reference/gpu.md has the flags for the breakable graphs of vLLM and SGLang")
 	// ErrSticky means that a context has had an error after which all its calls fail.
@@ -40,7 +40,7 @@ const (
 	codeCaptureLast    code = 908 // CUDA_ERROR_STREAM_CAPTURE_WRONG_THREAD
 )
 
-// stickyCodes leave a context unusable.
+// stickyCodes are the errors that leave a context unusable.
 var stickyCodes = []code{
 	214, // CUDA_ERROR_ECC_UNCORRECTABLE
 	220, // CUDA_ERROR_NVLINK_UNCORRECTABLE
@@ -60,7 +60,7 @@ var stickyCodes = []code{
 	911, // CUDA_ERROR_EXTERNAL_DEVICE
 }
 
-// err describes a failed call on d, which may be nil.
+// err returns the error for a failed driver call on d, with advice for the user. d may be nil.
 func (r *result) err(d *Device) error {
 	what := r.call
 	if d != nil {

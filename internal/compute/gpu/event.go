@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// PollSlice is how long a wait stays in the driver's context before it looks at its deadline.
+// PollSlice is how long a wait polls inside the driver before it returns to Go and checks its deadline.
 const PollSlice = 10 * time.Millisecond
 
-// Event marks a point in a stream. It is done until it is first recorded.
+// Event marks a point in a stream. An event that has never been recorded counts as complete.
 type Event struct {
 	d      *Device
 	handle uint64
@@ -24,7 +24,7 @@ func (d *Device) NewEvent() (*Event, error) {
 	return &Event{d, r.v[0]}, nil
 }
 
-// Close destroys the event, which may be nil. Streams that wait for it still do.
+// Close destroys the event, which may be nil. Waits for the event that streams have already queued stay in effect.
 func (e *Event) Close() {
 	if e != nil && e.handle != 0 {
 		_ = e.d.do(opCloseEvent, e.handle)
@@ -32,9 +32,9 @@ func (e *Event) Close() {
 	}
 }
 
-// Poll reports whether the recorded work has run, and waits for that for up to limit, in one entry of the context. since is when
-// the whole wait began: the thread spins for its first milliseconds, and then sleeps between queries. It does not use Go's timers,
-// which take a millisecond in an idle process, nor a blocking call of the driver, which could not be cancelled.
+// Poll waits for up to limit until the recorded work has run, and reports whether it has. It enters the context once. since is the start of
+// the caller's whole wait: the thread spins for the first milliseconds after it, and later sleeps between queries. Poll uses neither Go's
+// timers, which take a millisecond in an idle process, nor a blocking driver call, which could not be cancelled.
 func (e *Event) Poll(since time.Time, limit time.Duration) (bool, error) {
 	return e.d.submit(nil, nil, poll{e.handle, time.Since(since), limit})
 }

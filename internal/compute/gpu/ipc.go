@@ -9,7 +9,7 @@ import (
 // IPCHandle names an allocation for legacy CUDA IPC. A mapping made from it may fault once its exporter has died or freed it.
 type IPCHandle [64]byte
 
-// Allocation returns the whole cuMemAlloc allocation, or the one mapping, that contains b's first byte.
+// Allocation returns the whole cuMemAlloc allocation, or the single cuMemMap mapping, that contains b's first byte.
 func (d *Device) Allocation(b []byte) ([]byte, error) {
 	r, err := d.call(opMapping, nil, Address(b))
 	if err != nil {
@@ -44,8 +44,9 @@ func (d *Device) OpenIPC(h IPCHandle) (*Memory, error) {
 
 const closeIPCTimeout = 2 * time.Second
 
-// closeIPC unmaps the memory of OpenIPC. The driver may wait for all work on the GPU first, and no call can replace that one. The program's
-// own kernels may never end, so after closeIPCTimeout the call continues in the background, where it still stops the context's other calls.
+// closeIPC unmaps memory from OpenIPC. The driver may first wait for all work on the GPU, and offers no other way to unmap. Since the
+// program's own kernels may never end, closeIPC returns after closeIPCTimeout. The driver call then continues in the background, where it
+// still blocks the context's other calls.
 func (d *Device) closeIPC(b []byte) {
 	done := make(chan struct{})
 	go func() {

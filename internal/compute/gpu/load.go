@@ -21,9 +21,11 @@ const DefaultDriver = "libcuda.so.1"
 
 var driver struct {
 	sync.Mutex
-	opened  atomic.Bool   // the library's functions are known
-	loaded  atomic.Bool   // it is initialised and can tell device memory from host memory; the fields below are set
-	probed  atomic.Uint64 // the value of libraries when Probe last found no driver
+	opened atomic.Bool // the library is open and its functions are resolved
+	// loaded is set once the driver is initialised and can tell device memory from host memory. version, err and devices are valid from
+	// then on.
+	loaded  atomic.Bool
+	probed  atomic.Uint64 // the result of libraries() when Probe last found no driver
 	version int
 	err     error     // why no GPU can be used although the driver is loaded
 	devices []*Device // the primary contexts
@@ -42,8 +44,9 @@ func Load() error {
 	return driver.err
 }
 
-// Probe is Loaded, after loading the driver if the program has initialised it. Otherwise the program has no device memory, and
-// initialising CUDA would break it in the children that the program forks.
+// Probe loads the driver if the program has already initialised CUDA, and reports whether the driver is loaded. It never initialises CUDA
+// itself: a program that has not done so has no device memory, and initialising CUDA would make it unusable in the program's forked
+// children.
 func Probe() bool {
 	switch {
 	case Loaded():
@@ -70,6 +73,7 @@ func Version() string {
 	return versionText(driver.version)
 }
 
+// load opens the driver and lists the GPUs. With passive, it succeeds only if the program has already loaded and initialised the driver.
 func load(passive bool) error {
 	driver.Lock()
 	defer driver.Unlock()

@@ -15,14 +15,14 @@ type pointer struct {
 	kind        uint64
 	context     uint64 // 0 for memory from cuMemMap or from a memory pool
 	ordinal     int
-	start, size uint64 // of the allocation, or of the reserved address range
+	start, size uint64 // the extent of the allocation, or of the reserved address range
 }
 
 func (p pointer) onDevice() bool { return p.kind == kindDevice || p.kind == kindManaged }
 
 func lookUp(address uint64) (pointer, error) {
 	r := invoke(opPointer, 0, nil, address)
-	if r.code == codeInvalidContext { // the driver may want a context, and to take GPU memory for host memory would crash
+	if r.code == codeInvalidContext { // retry with a context: mistaking GPU memory for host memory would crash
 		if context := anyContext(); context != 0 {
 			r = invoke(opPointer, context, nil, address)
 		}
@@ -58,14 +58,14 @@ func Locate(b []byte) (*Device, error) {
 	return in.d, err
 }
 
-// extent is a range of addresses that is mapped on one GPU, or with d nil, stands for host memory.
+// extent is a range of addresses that is mapped on the GPU d. An extent with a nil d stands for host memory.
 type extent struct {
 	start, end uint64
 	d          *Device
 }
 
-// Locator is Locate for the buffers of one call. It asks the driver once for each allocation, so no memory may be freed between two
-// calls of Reset. The zero value is ready.
+// Locator caches the results of Locate for the buffers of one call. It asks the driver once for each allocation, so no memory may be freed
+// between two calls of Reset. The zero value is ready to use.
 type Locator struct {
 	known []extent // sorted by start
 }
@@ -73,7 +73,7 @@ type Locator struct {
 // Reset forgets all allocations.
 func (l *Locator) Reset() { l.known = l.known[:0] }
 
-// Locate is the function Locate.
+// Locate is like the package's function Locate, but answers from the cache if it can.
 func (l *Locator) Locate(b []byte) (*Device, error) {
 	if !Loaded() || len(b) == 0 {
 		return nil, nil
@@ -107,7 +107,7 @@ func StartsOnDevice(b []byte) bool {
 	return err == nil && p.onDevice()
 }
 
-// locate returns a range around b that is mapped like it.
+// locate returns a range of mapped GPU memory that contains b, or the zero extent if b is host memory.
 func locate(b []byte) (extent, error) {
 	first, end := Address(b), Address(b)+uint64(len(b))
 	if m, _ := mapped.find(b); m != nil {
@@ -136,7 +136,7 @@ func locate(b []byte) (extent, error) {
 	return in.usable()
 }
 
-// IsPinned reports whether b is host memory that a stream may write after the call that queued the copy has returned.
+// IsPinned reports whether b is pinned host memory, which a stream may write after the call that queued the copy has returned.
 func IsPinned(b []byte) bool {
 	if !Loaded() || len(b) == 0 {
 		return false
@@ -152,14 +152,14 @@ func (x extent) usable() (extent, error) {
 	return x, nil
 }
 
-// mappedUpTo follows adjacent mappings on d from an address that is mapped, until they stop or reach end. torch's expandable segments
-// map many allocations into one reserved range, and leave holes.
+// mappedUpTo returns the extent of the adjacent mappings on d that begin with the mapped address at. It stops at the first hole, or once it
+// has reached end. torch's expandable segments map many allocations into one reserved range, and leave holes.
 func (d *Device) mappedUpTo(at, end uint64) extent {
 	in := extent{at, at, d}
 	for {
 		if r, err := d.call(opMapping, nil, in.end); err == nil && r.v[0]+r.v[1] > in.end {
 			in.start, in.end = min(in.start, r.v[0]), r.v[0]+r.v[1]
-		} else { // the call is only documented for cuMemAlloc
+		} else { // the query is documented only for cuMemAlloc memory, so advance by one granule
 			in.start, in.end = min(in.start, in.end&^(granule-1)), in.end&^(granule-1)+granule
 		}
 		if in.end >= end {
@@ -171,7 +171,7 @@ func (d *Device) mappedUpTo(at, end uint64) extent {
 	}
 }
 
-// others are the contexts that the program created itself.
+// others holds the Devices of non-primary contexts, which the program created itself.
 var others struct {
 	sync.Mutex
 	byHandle map[uint64]*Device

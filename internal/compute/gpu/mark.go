@@ -6,12 +6,13 @@ import (
 	"time"
 )
 
-// Mark is a point in a caller's stream: what the caller has queued there before a call. The host waits for it, so that a call
-// which is given up has queued nothing that could touch the caller's memory later. The zero Mark has been reached.
+// Mark is a point in a caller's stream, after the work that the caller queued there before it called serry. The host waits for the mark
+// instead of queueing work behind it, so that an abandoned call leaves nothing that could touch the caller's memory later. The zero Mark
+// counts as reached.
 type Mark struct {
 	event   *Event
 	reached bool
-	since   time.Time // the first query
+	since   time.Time // the time of the first query
 }
 
 // Mark marks the present end of a caller's stream. It fails with ErrCapture if the stream is capturing a graph. The Mark must
@@ -44,7 +45,7 @@ func (d *Device) idleEvent() (*Event, error) {
 // Reached reports whether the stream has passed the mark.
 func (m *Mark) Reached() (bool, error) { return m.ReachedWithin(0) }
 
-// ReachedWithin is Reached, but waits for up to d.
+// ReachedWithin is like Reached, but waits for up to d.
 func (m *Mark) ReachedWithin(d time.Duration) (_ bool, err error) {
 	if m.event == nil || m.reached {
 		return true, nil
@@ -59,7 +60,7 @@ func (m *Mark) ReachedWithin(d time.Duration) (_ bool, err error) {
 // Wait waits until the stream has passed the mark, ctx ends, or limit has passed.
 func (m *Mark) Wait(ctx context.Context, limit time.Duration) error {
 	for start := time.Now(); ; {
-		waited := time.Since(start) // before the query: the process may be stopped in between
+		waited := time.Since(start) // read before the query, in case the process is suspended in between
 		if reached, err := m.ReachedWithin(min(PollSlice, limit)); reached || err != nil {
 			return err
 		}
@@ -72,12 +73,12 @@ func (m *Mark) Wait(ctx context.Context, limit time.Duration) error {
 	}
 }
 
-// Late is the error of a mark that was not reached in time.
+// Late returns the error for a mark that was not reached within limit.
 func (m *Mark) Late(limit time.Duration) error {
 	return fmt.Errorf("the work queued on %v before the call has not finished within %v: %w", m.event.d, limit, context.DeadlineExceeded)
 }
 
-// Release makes m the zero Mark, which it may be already.
+// Release keeps the mark's event for reuse, and resets m to the zero Mark. It does nothing if m is zero already.
 func (m *Mark) Release() {
 	if m.event != nil {
 		idle := &m.event.d.idle
@@ -88,7 +89,7 @@ func (m *Mark) Release() {
 	*m = Mark{}
 }
 
-// Check asks the driver whether the context has an error, such as a sticky one that the program's own calls have met.
+// Check asks the driver whether the context has an error, such as a sticky error caused by the program's own calls.
 func (d *Device) Check() error {
 	e, err := d.NewEvent()
 	if err != nil {

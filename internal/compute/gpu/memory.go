@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 )
 
-// Memory is device memory that can be mapped by several processes, and stays valid in each whatever happens to the others.
+// Memory is device memory that several processes can map. Each mapping stays valid whatever happens to the other processes.
 type Memory struct {
 	Bytes  []byte  // the size is rounded up to the GPU's granularity
 	Device *Device // the context that mapped it
@@ -19,23 +19,25 @@ type Memory struct {
 
 	mu     sync.Mutex
 	export Export // zero until it is exported
-	alive  int    // the other end of its lifeline
+	alive  int    // the write end of the pipe export.Lifeline
 	closed bool
 }
 
+// origin records how a Memory was obtained, which decides how Close frees it.
 type origin int
 
 const (
-	created   origin = iota // cuMemCreate
-	allocated               // cuMemAlloc, on a GPU that cannot share
-	imported                // by descriptor
-	legacyIPC               // cuIpcOpenMemHandle
+	created   origin = iota // from cuMemCreate
+	allocated               // from cuMemAlloc, on a GPU that cannot share memory
+	imported                // imported from a peer's file descriptor
+	legacyIPC               // from cuIpcOpenMemHandle
 )
 
-// Create allocates at least n bytes that can be exported by descriptor, and registered with a NIC if the GPU supports that. On a
-// GPU without virtual memory management it returns plain memory that is not Shareable.
+// Create allocates at least n bytes that can be exported by descriptor, and registered with a NIC if the GPU supports that. On a GPU
+// without virtual memory management it returns plain memory that is not Shareable.
 //
-// If the GPU is full, Create calls the function of OnExhaustion, which may wait for all work on the GPU, and tries once more.
+// If the GPU is full, Create calls the function that was set with OnExhaustion, which may wait for all work on the GPU, and tries once
+// more.
 func (d *Device) Create(n int) (*Memory, error) {
 	m, err := d.create(n)
 	if release := onExhaustion.Load(); errors.Is(err, ErrOutOfMemory) && release != nil && *release != nil {
@@ -45,7 +47,7 @@ func (d *Device) Create(n int) (*Memory, error) {
 	return m, err
 }
 
-// createPlain is create on a GPU that cannot share.
+// createPlain allocates ordinary device memory, for a GPU that cannot share memory.
 func (d *Device) createPlain(n int) (_ *Memory, err error) {
 	b := d.sparePlain.take(n)
 	if b == nil {
@@ -57,7 +59,7 @@ func (d *Device) createPlain(n int) (_ *Memory, err error) {
 	return d.adopt(b, allocated, 0), nil
 }
 
-// create is Create without its last resort.
+// create is like Create, but does not call the OnExhaustion function if the GPU is full.
 func (d *Device) create(n int) (*Memory, error) {
 	if !d.CanShare() {
 		return d.createPlain(n)
@@ -163,7 +165,7 @@ func Owner(b []byte) (m *Memory, offset int) {
 // mapped holds every open Memory.
 var mapped memoryTable
 
-// memoryTable is a list sorted by address, which is read without a lock.
+// memoryTable is a copy-on-write list of Memory, sorted by address. Readers take no lock, and mu serializes the writers.
 type memoryTable struct {
 	mu  sync.Mutex
 	all atomic.Pointer[[]*Memory]

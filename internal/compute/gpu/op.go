@@ -1,6 +1,7 @@
 package gpu
 
-// op is one or a few calls of the driver. driver.c has their arguments and results, and driver.h lists them in the same order.
+// op identifies an operation of the C shim, which consists of one or a few driver calls. driver.c defines the arguments and results of
+// each, and driver.h lists them in the same order.
 type op int
 
 const (

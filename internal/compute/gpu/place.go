@@ -1,6 +1,6 @@
 package gpu
 
-// Place says for an error message where memory is that Locate has found.
+// Place describes a result of Locate for an error message, as "in host memory" or "on GPU ...".
 func Place(d *Device) string {
 	if d == nil {
 		return "in host memory"

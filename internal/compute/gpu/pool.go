@@ -9,7 +9,7 @@ import (
 
 const (
 	blockAlign = 256
-	maxGrowth  = 256 << 20 // a chunk is larger than this only if one block is
+	maxGrowth  = 256 << 20 // the largest chunk that is added, unless a single block needs more
 )
 
 // Pool carves blocks from a few chunks of Memory. Chunks stay until Close, so that each is registered and imported once. It is
@@ -23,26 +23,28 @@ type Pool struct {
 	closed bool
 }
 
+// chunk is one Memory of a Pool, with the list of its free ranges. Pool.mu guards it.
 type chunk struct {
 	memory *Memory
 	free   []span // sorted, and never adjacent
 }
 
+// span is a range of byte offsets in a chunk. end is exclusive.
 type span struct{ start, end int }
 
 // NewPool returns an empty pool.
 func (d *Device) NewPool() *Pool { return &Pool{d: d} }
 
-// Get returns a block of n bytes with any content, aligned to 256 bytes, and the chunk that it is in. For 0 bytes both are nil.
+// Get returns an uninitialized block of n bytes, aligned to 256 bytes, and the Memory that contains it. If n is 0, both are nil.
 func (p *Pool) Get(n int) (b []byte, in *Memory, err error) { return p.get(n, true, (*chunk).take) }
 
-// GetLasting is Get for a block that outlives many others. It comes from the end of a chunk, where it does not divide the free space.
+// GetLasting is like Get, for a long-lived block. It takes the block from the end of a chunk, where it does not fragment the free space.
 func (p *Pool) GetLasting(n int) ([]byte, error) {
 	b, _, err := p.get(n, true, (*chunk).takeLast)
 	return b, err
 }
 
-// Take is Get without growth. It returns nil if the pool has no room.
+// Take is like Get, but never grows the pool. It returns nil if the pool has no room.
 func (p *Pool) Take(n int) []byte {
 	b, _, _ := p.get(n, false, (*chunk).take)
 	return b
@@ -76,8 +78,9 @@ func (p *Pool) get(n int, mayGrow bool, take func(*chunk, int) []byte) (b []byte
 	}
 }
 
-// grow adds a chunk of at least a quarter of the pool, or if the GPU is nearly full, one that just holds size bytes. The chunk of a large block
-// has a quarter to spare, because the sizes of successive steps differ a little, and each new largest would need another.
+// grow adds a chunk for a block of size bytes. The chunk adds at least a quarter to the pool, up to maxGrowth. It is also a quarter larger
+// than the block, because the sizes of successive steps differ a little, and each new maximum would otherwise need another chunk. If the
+// GPU is nearly full, the chunk just holds the block.
 func (p *Pool) grow(size int) error {
 	m, err := p.d.create(max(size+size/4, min(p.size/4, maxGrowth), granule))
 	if errors.Is(err, ErrOutOfMemory) {
@@ -125,7 +128,7 @@ func (p *Pool) Put(b []byte) {
 	panic("a block of GPU memory was returned to the wrong pool")
 }
 
-// Size returns the bytes of all chunks.
+// Size returns the total size of all chunks in bytes.
 func (p *Pool) Size() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -8,11 +8,11 @@ import (
 // A program such as torch keeps the GPU memory that it has freed, so the driver may have none left for serry. Memory that no peer reads
 // therefore comes from the program's allocator if possible, and the program is asked to give up its cache before an allocation fails.
 
-// Allocator is a program's allocator of GPU memory, whose blocks are ordered by streams. Any goroutine may call it.
+// Allocator is a program's stream-ordered allocator of GPU memory. Any goroutine may call it.
 type Allocator interface {
-	// Alloc returns n bytes that are aligned to 256 bytes, or nil. The work that is on the stream now may still use them.
+	// Alloc returns n bytes that are aligned to 256 bytes, or nil. Work that is already queued on the stream may still use them.
 	Alloc(d *Device, n int, stream uintptr) []byte
-	// Free returns a block that only work on its stream may still use.
+	// Free releases a block. Only work on the stream that was given to Alloc may still be using it.
 	Free(b []byte)
 }
 
@@ -31,6 +31,6 @@ func AllocatorOf(ctx context.Context) Allocator {
 
 var onExhaustion atomic.Pointer[func(*Device)]
 
-// OnExhaustion sets the function with which the program returns its unused memory of a GPU to the driver. It may be nil. The function must
-// not use a Pool.
+// OnExhaustion sets the function that Create calls when a GPU is full, so that the program can return its cached memory to the driver.
+// release may be nil, and must not use a Pool.
 func OnExhaustion(release func(*Device)) { onExhaustion.Store(&release) }

@@ -5,19 +5,19 @@ import (
 	"sync/atomic"
 )
 
-// Export is what a peer needs to import a Memory. Its descriptors belong to the Memory, and Close closes them.
+// Export is what a peer needs to import a Memory. The Memory owns the descriptors, and Memory.Close closes them.
 type Export struct {
-	ID uint64 // no other Memory of this process has it
-	FD int    // for Import
+	ID uint64 // unique among the Memories of this process
+	FD int    // the descriptor to pass to Import
 
-	// Lifeline is a pipe that reaches its end when the Memory is closed or this process ends. A mapping keeps the memory allocated,
-	// so that is when importers should drop theirs.
+	// Lifeline is the read end of a pipe that reports EOF when the Memory is closed or this process ends. Importers should then drop their
+	// mappings, which would otherwise keep the memory allocated.
 	Lifeline int
 }
 
 var lastExport atomic.Uint64
 
-// Export prepares the memory for other processes.
+// Export returns the descriptors with which other processes can import the memory. It creates them on the first call.
 func (m *Memory) Export() (Export, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -42,7 +42,7 @@ func (m *Memory) Export() (Export, error) {
 	return m.export, nil
 }
 
-// FD returns the descriptor of Export.
+// FD exports the memory, and returns the descriptor to pass to Import.
 func (m *Memory) FD() (int, error) {
 	x, err := m.Export()
 	if err != nil {
@@ -59,9 +59,10 @@ func (m *Memory) closeExport() {
 	}
 }
 
-// View is a hold on a mapping of a peer's GPU memory, from which the holder queues copies itself.
+// View is a reference to a mapping of a peer's GPU memory. It keeps the mapping alive while its holder queues copies from it directly.
 type View interface {
-	// Release ends the hold once the copies of so many bytes have run, and reports whether the memory's key was valid until now. If that
-	// is not known, a read with the same key tells: a key that is valid has never been revoked.
+	// Release drops the reference. The holder calls it after its copies have run, with the number of bytes that they moved. It reports
+	// whether the memory's key is known to have stayed valid. If not, the holder can find out by a read with the same key, because a
+	// revoked key never becomes valid again.
 	Release(bytes int) (valid bool)
 }

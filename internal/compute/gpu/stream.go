@@ -25,16 +25,16 @@ func (d *Device) NewStream() (Stream, error) {
 // Purpose names one of the streams that serry keeps in each context.
 type Purpose int
 
-// The purposes. They have a stream each, so that a large transfer does not hold up a collective.
+// Each purpose has its own stream, so that a large transfer does not hold up a collective.
 const (
 	ForGroups    Purpose = iota // collectives, messages and expert parallelism
 	ForTransfers                // one-sided access
 	purposes
 )
 
-// SharedStream returns a stream that all users of a purpose share, and that is never closed. The streams of a process share
-// CUDA_DEVICE_MAX_CONNECTIONS hardware queues, so each further one may put serry's work behind the program's. Work on it must wait for
-// no peer and for no other stream.
+// SharedStream returns the stream that all users with the given purpose share. It is never closed. serry keeps its streams few, because all
+// streams of a process share CUDA_DEVICE_MAX_CONNECTIONS hardware queues, and each additional one may put serry's work behind the
+// program's. Work on a shared stream must not wait for a peer or for another stream.
 func (d *Device) SharedStream(p Purpose) (_ Stream, err error) {
 	d.shared.Lock()
 	defer d.shared.Unlock()
@@ -44,7 +44,7 @@ func (d *Device) SharedStream(p Purpose) (_ Stream, err error) {
 	return d.shared.streams[p], err
 }
 
-// Stream returns a stream of the caller's. Handle 0 is the legacy default stream.
+// Stream wraps the handle of a caller's stream. Handle 0 is the legacy default stream.
 func (d *Device) Stream(handle uintptr) Stream { return Stream{d, uint64(handle)} }
 
 // Device returns the stream's context, or nil for the zero Stream.
@@ -53,7 +53,7 @@ func (s Stream) Device() *Device { return s.d }
 // Handle returns the CUstream.
 func (s Stream) Handle() uintptr { return uintptr(s.handle) }
 
-// Close destroys a stream from NewStream. Work that it holds still runs.
+// Close destroys a stream from NewStream. Work that is already queued still runs.
 func (s Stream) Close() {
 	if s.handle != 0 {
 		_ = s.d.do(opCloseStream, s.handle)
@@ -75,7 +75,7 @@ func (s Stream) Copy(dst, src []byte) error {
 	return err
 }
 
-// CopyAndWait is Copy and Synchronize. It keeps Go memory from being collected while the stream uses it.
+// CopyAndWait calls Copy and then Synchronize. It keeps Go memory from being collected while the stream uses it.
 func (s Stream) CopyAndWait(ctx context.Context, dst, src []byte) error {
 	err := s.Copy(dst, src)
 	if err == nil {
@@ -86,10 +86,10 @@ func (s Stream) CopyAndWait(ctx context.Context, dst, src []byte) error {
 	return err
 }
 
-// Wait makes later work wait for what e stands for now. e may be of any context.
+// Wait makes later work on the stream wait for the most recent recording of e. e may belong to any context.
 func (s Stream) Wait(e *Event) error { return s.d.do(opWaitEvent, s.handle, e.handle) }
 
-// Record makes e stand for the work enqueued so far. e must be of the stream's context.
+// Record records e on the stream, so that e completes after the work enqueued so far. e must belong to the stream's context.
 func (s Stream) Record(e *Event) error { return s.do(opRecord, s.handle, e.handle) }
 
 func (s Stream) do(o op, args ...uint64) error {
@@ -99,7 +99,7 @@ func (s Stream) do(o op, args ...uint64) error {
 	return s.d.do(o, args...)
 }
 
-// Synchronize waits for the work enqueued so far. It creates an event, so hot paths keep one of their own.
+// Synchronize waits for the work enqueued so far. It creates an event each time, so hot paths should use Record with an event of their own.
 func (s Stream) Synchronize(ctx context.Context) error {
 	e, err := s.d.NewEvent()
 	if err != nil {

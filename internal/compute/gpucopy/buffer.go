@@ -12,14 +12,15 @@ import (
 // BufferBytes is the size of a staging buffer.
 const BufferBytes = 1 << 20
 
-// Buffers are never freed, because unpinning memory synchronises the GPU. Their number is the most that were in use at once.
+// buffers holds the idle staging buffers. They are never freed, because unpinning memory synchronises the GPU, so their number is the peak
+// number in use at once.
 var buffers struct {
 	sync.Mutex
 	idle [][]byte
 }
 
-// Buffer returns pinned host memory. It is an ordinary mapping, so sockets, process_vm_readv and RDMA adapters can use it too,
-// which does not hold for all memory of cuMemHostAlloc.
+// Buffer returns a staging buffer of pinned host memory. It is an ordinary mapping, so sockets, process_vm_readv and RDMA adapters can use
+// it too, which is not true of all memory from cuMemHostAlloc.
 func Buffer(d *gpu.Device) ([]byte, error) {
 	buffers.Lock()
 	if n := len(buffers.idle); n > 0 {
@@ -37,7 +38,7 @@ func Buffer(d *gpu.Device) ([]byte, error) {
 	return b, nil
 }
 
-// Release takes back *b, if it is not nil, and sets it to nil. It is a Buffer or a prefix of one.
+// Release keeps *b for reuse, and sets it to nil. *b must be nil, a result of Buffer, or a prefix of one.
 func Release(b *[]byte) {
 	if *b == nil {
 		return

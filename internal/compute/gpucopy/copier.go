@@ -13,10 +13,10 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
-// hangTime is when a GPU that has not finished a copy counts as hung.
+// hangTime is how long a copy may take before its GPU counts as hung.
 const hangTime = time.Minute
 
-// Copier is a list of copies, which start in Wait. The zero value is ready. It is for one goroutine at a time, and holds nothing
+// Copier collects copies, and runs them in Wait. The zero value is ready to use. It is not safe for concurrent use, and holds no resources
 // after Wait.
 type Copier struct {
 	busy  []*list
@@ -34,21 +34,21 @@ func (c *Copier) Copy(d *gpu.Device, dst, src []byte) {
 	}
 }
 
-// OnGPU promises that until Wait, the kernels of each copy's GPU can reach both of its sides. Many small copies then take one kernel.
-// It returns c.
+// OnGPU declares that, for all copies until the next Wait, the kernels of the copy's GPU can access both the source and the destination.
+// Many small copies can then share one kernel launch. It returns c.
 func (c *Copier) OnGPU() *Copier {
 	c.onGPU = true
 	return c
 }
 
-// Zero adds the clearing of memory of a GPU.
+// Zero adds a command that fills memory of the GPU d with zeros.
 func (c *Copier) Zero(d *gpu.Device, b []byte) {
 	if l := c.listOf(d); l != nil {
 		l.Zero(b)
 	}
 }
 
-// Wait returns when all copies have ended, with the first error. Every stream may then use their destinations.
+// Wait runs the copies, waits until all have ended, and returns the first error. Any stream may then use their destinations.
 func (c *Copier) Wait() error {
 	err := c.err
 	for i, l := range c.busy {
@@ -64,7 +64,7 @@ func (c *Copier) Wait() error {
 	return err
 }
 
-// listOf returns nil after an error.
+// listOf returns the Copier's list for d, which it takes from the pool on first use. It returns nil after an error.
 func (c *Copier) listOf(d *gpu.Device) *list {
 	if c.err != nil {
 		return nil
@@ -82,15 +82,15 @@ func (c *Copier) listOf(d *gpu.Device) *list {
 	return l
 }
 
-// list is a Copier's work on one GPU.
+// list is a Copier's work on one GPU. Lists are reused through listPool, unless they have failed.
 type list struct {
 	*gpu.Batch
 	device  *gpu.Device
 	event   *gpu.Event
-	drained bool // its work has ended after a failure
+	drained bool // after a failure, all of the queued work is known to have finished
 
 	blocks  []kernels.Block   // copies that are not in the batch yet
-	pool    *gpu.Pool         // for the lists of kernels
+	pool    *gpu.Pool         // memory for the kernels' index lists
 	kernels *kernels.Launcher // nil until it is needed
 }
 
@@ -126,7 +126,7 @@ func (l *list) finish() error {
 	l.addBlocks()
 	l.Record(l.event)
 	for since := time.Now(); ; {
-		waited := time.Since(since) // before the query: the process may be stopped in between
+		waited := time.Since(since) // read before the query, in case the process is suspended in between
 		done, err := l.Await(l.event, since, gpu.PollSlice)
 		if err != nil {
 			l.drain()
@@ -141,14 +141,14 @@ func (l *list) finish() error {
 	}
 }
 
-// drain waits for the copies that were queued before one that the driver has refused.
+// drain waits, after a driver error, for the copies that were queued before the failed one.
 func (l *list) drain() {
 	ctx, cancel := context.WithTimeout(context.Background(), hangTime)
 	defer cancel()
 	l.drained = l.Stream().Synchronize(ctx) == nil
 }
 
-// close frees what no queued work can use.
+// close frees a failed list's event. It frees the kernels' memory only if no queued work can still use it.
 func (l *list) close() {
 	l.event.Close()
 	if l.kernels != nil && l.drained {
@@ -159,6 +159,7 @@ func (l *list) close() {
 
 var lists listPool
 
+// listPool keeps the idle lists of each GPU, so that a copy need not create an event. It is safe for concurrent use.
 type listPool struct {
 	mu   sync.Mutex
 	idle map[*gpu.Device][]*list

@@ -8,8 +8,8 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// Fetch copies memory of d to the host, after the work that is on a caller's stream. Unlike a copy of the driver to pageable memory, it
-// gives up after limit. dst is not touched after it has returned.
+// Fetch copies memory of d to the host, after the work that is queued on a caller's stream. Unlike the driver's own copy to pageable
+// memory, it gives up after limit. Nothing writes to dst after Fetch has returned.
 func Fetch(d *gpu.Device, dst, src []byte, stream uintptr, limit time.Duration) error {
 	staging, err := Buffer(d)
 	if err != nil {
@@ -28,7 +28,7 @@ func Fetch(d *gpu.Device, dst, src []byte, stream uintptr, limit time.Duration) 
 		l.Record(l.event)
 		done, err := l.Await(l.event, began, gpu.PollSlice)
 		for !done && err == nil {
-			waited := time.Since(began) // before the query: the process may be stopped in between
+			waited := time.Since(began) // read before the query, in case the process is suspended in between
 			if done, err = l.event.Poll(began, gpu.PollSlice); !done && err == nil && waited > limit {
 				err = fmt.Errorf("the work queued on %v before the call has not finished within %v: %w", d, limit, context.DeadlineExceeded)
 			}

@@ -6,21 +6,23 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// kernel is a function in assembly; 0 is none. Its run takes k sources and n bytes of the shorter of its two types.
+// kernel identifies an assembly function, or none if it is 0. Its method run takes k sources and a length n, which counts bytes of the
+// narrower of the source and destination types.
 type kernel uint8
 
-// What is no reduction is in the table of kernels under these.
+// Scale and AddScaled are not reductions. The kernel table lists them under these pseudo-operators.
 const opScale, opAddScaled = dtype.PremulSum, 0
 
 const (
-	// asmLeast is how many bytes a kernel in assembly takes at least.
+	// asmLeast is the smallest number of bytes that an assembly kernel accepts.
 	asmLeast = 64
 
-	// asmMost is how many of each source it takes at most: it cannot be preempted, and holds up every stop-the-world.
+	// asmMost is the most bytes of each source that one kernel call processes. Assembly cannot be preempted, so a long call would delay the
+	// runtime's stop-the-world pauses.
 	asmMost = 4096
 )
 
-// asmPiece is how many of the bytes that are left the next call takes: so many that the last has enough.
+// asmPiece returns how many of the remaining bytes the next kernel call should process. It leaves at least asmLeast for the last call.
 func asmPiece(left, most int) int {
 	if left > most {
 		return min(most, left-asmLeast)
@@ -28,7 +30,8 @@ func asmPiece(left, most int) int {
 	return left
 }
 
-// zeros are what an absent rank adds: to integers 0, and to floating point, by its size, -0, since x + -0 is x where x is 0 too.
+// zeros holds the additive identities that stand in for an absent rank. zeros[0] is integer 0. zeros[1] to zeros[4] are -0 in
+// floating-point types of 1, 2, 4 and 8 bytes, because x + -0 is x even if x is -0.
 var zeros = func() (all [5][asmMost]byte) {
 	for i := range all[1:] {
 		for at := 1<<i - 1; at < asmMost; at += 1 << i {
@@ -38,7 +41,8 @@ var zeros = func() (all [5][asmMost]byte) {
 	return all
 }()
 
-// absent is what stands in for a rank without changing the result. For Max and Min that is the first source once more.
+// absent returns data that can stand in for an absent rank without changing the result. For Max and Min that is first, the first present
+// source.
 func (r *reduction) absent(dt dtype.DType, first *byte) *byte {
 	switch {
 	case r.op == dtype.Max || r.op == dtype.Min:
@@ -49,8 +53,8 @@ func (r *reduction) absent(dt dtype.DType, first *byte) *byte {
 	return &zeros[0][0]
 }
 
-// inAsm reduces with the kernels in assembly, up to 8 ranks in one pass. It returns how many bytes of dst it has done: all, or
-// too few for a kernel remain, or none.
+// inAsm reduces with the assembly kernels, which take up to 8 ranks in one pass. It returns the number of bytes of dst that it has
+// computed: all of them, all but a tail that is too short for a kernel, or 0 if no kernel applies.
 func (r *reduction) inAsm() int {
 	total := len(r.dst) >> r.widens
 	if r.asm == 0 || total < asmLeast {
@@ -99,7 +103,7 @@ func (r *reduction) inAsm() int {
 	return len(r.dst)
 }
 
-// by is what the kernels divide a sum by, or 0.
+// by returns the divisor that the kernels apply to a sum, or 0 for no division.
 func (r *reduction) by() float64 {
 	if r.op == dtype.Avg {
 		return float64(r.n)
@@ -107,7 +111,8 @@ func (r *reduction) by() float64 {
 	return 0
 }
 
-// octets reduces more than 8 ranks: 8 at a time, and then 8 of these sums, which stay in the first-level cache.
+// octets reduces a tree that spans more than 8 ranks. It reduces groups of 8 ranks, then groups of 8 of those results, and so on. It works
+// on blocks small enough that the intermediate results stay in the L1 cache, and returns the number of bytes of dst that it has computed.
 func (r *reduction) octets(first []byte) int {
 	height := (bits.Len(uint(len(r.srcs)-1)) - 1) / 3
 	least := asmLeast / min(r.size, r.outSize)
@@ -125,16 +130,17 @@ func (r *reduction) octets(first []byte) int {
 	return done * r.outSize
 }
 
-// block is a part of dst that octets makes.
+// block is the state of octets while it computes one part of dst.
 type block struct {
 	*reduction
-	first []byte // of the sources
-	tmp   []byte // 8 sums for each height above 0
-	room  int    // bytes of a sum
-	lo, n int    // where it lies, in elements
+	first []byte // the first source that is present
+	tmp   []byte // space for 8 intermediate results at each height above 0
+	room  int    // the size of one intermediate result in bytes
+	lo, n int    // the block's offset and length, in elements
 }
 
-// sum makes d of the ranks from first on, 8 at height 0 and 8 times as many at each height above.
+// sum reduces the subtree that starts at rank first into d. The subtree covers 8 ranks at height 0, and 8 times as many at each greater
+// height.
 func (b *block) sum(d *byte, first, height int, root bool) {
 	var s [8]*byte
 	at := b.lo * b.size

@@ -23,11 +23,11 @@ var (
 	useAsm    = cpu.X86.HasAVX2 && cpu.X86.HasF16C
 	useAVX512 = useAsm && cpu.X86.HasAVX512F
 
-	// On Skylake and Cascade Lake servers one core copies faster through the caches than past them, at every size.
+	// On Skylake and Cascade Lake servers, one core copies faster with ordinary stores than with non-temporal ones, at every size.
 	slowStreaming = cpu.X86.HasAVX512F && !cpu.X86.HasAVX512VBMI
 )
 
-// entry says what a kernel does.
+// entry is a row of the generated kernel table: the source type, destination type and operator that a kernel implements.
 type entry struct {
 	from, to dtype.DType
 	op       dtype.ReduceOp

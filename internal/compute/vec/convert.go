@@ -6,7 +6,7 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// conversions is indexed by the types from and to. A conversion is a sum of one source.
+// conversions holds the plans of Convert, indexed by source type and destination type. A conversion runs as a sum with a single source.
 var conversions = func() (all [32][32]*plan) {
 	for _, dt := range dtype.All() {
 		wide := accType(dt, dtype.Avg)
@@ -21,8 +21,8 @@ var conversions = func() (all [32][32]*plan) {
 	return all
 }()
 
-// Convert is dst[i] = src[i], between f32 and another floating-point type or between i64 and a shorter integer. It rounds as
-// Reduce does, NaN becomes canonical, and integers wrap. dst and src have as many elements, and do not overlap.
+// Convert sets dst[i] = src[i]. It converts between f32 and another floating-point type, or between i64 and a narrower integer type. It
+// rounds as Reduce does, NaN becomes canonical, and integers wrap. dst and src must have the same number of elements, and must not overlap.
 func Convert(dst []byte, to dtype.DType, src []byte, from dtype.DType) {
 	p := conversions[from][to]
 	if p == nil {
@@ -36,7 +36,7 @@ func Convert(dst []byte, to dtype.DType, src []byte, from dtype.DType) {
 	}
 }
 
-// The value of each f8.
+// e4m3 and e5m2 map each f8 bit pattern to its value.
 var e4m3, e5m2 = values(dtype.FromF8E4M3), values(dtype.FromF8E5M2)
 
 func values(from func(uint8) float32) (all [256]float32) {
@@ -46,7 +46,7 @@ func values(from func(uint8) float32) (all [256]float32) {
 	return all
 }
 
-// widenFloat makes f32 of floating point that is shorter.
+// widenFloat converts a, whose type dt is a floating-point type of 8 or 16 bits, to f32 in db.
 func widenFloat(dt dtype.DType, db, a []byte) {
 	if dt.Size() == 2 {
 		widenHalf(dt, db, a)
@@ -61,7 +61,7 @@ func widenFloat(dt dtype.DType, db, a []byte) {
 	}
 }
 
-// roundFloat is the way back.
+// roundFloat rounds the f32 elements of a to dt, a floating-point type of 8 or 16 bits, and stores them in d.
 func roundFloat(dt dtype.DType, d, a []byte) {
 	switch dt {
 	case dtype.F8E4M3:

@@ -6,13 +6,11 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// fewBytes is how much is reduced before it is finished, so that the second pass
-// finds it in the first-level cache.
+// fewBytes is the size of the blocks that are reduced and then finalized, so that the second pass finds its input in the L1 cache.
 const fewBytes = 2048
 
-// few does the common cases with little or no scratch memory: up to 4 ranks, whose
-// tree has one shape with 3 of them and another with 4. It says whether it was one
-// of them.
+// few is the fast path for up to 4 ranks, which needs little or no scratch memory. It handles both tree shapes of 3 ranks, and the balanced
+// tree of 4. It reports whether it has done the reduction.
 func (r *reduction) few() bool {
 	var s [4][]byte
 	var rank [4]int
@@ -27,8 +25,8 @@ func (r *reduction) few() bool {
 		s[k], rank[k] = b, i
 		k++
 	}
-	meet := func(i int) int { return bits.Len(uint(rank[i] ^ rank[i+1])) } // height in the tree
-	last := k == 3 && meet(0) > meet(1)                                    // the last two belong together
+	meet := func(i int) int { return bits.Len(uint(rank[i] ^ rank[i+1])) } // the height at which sources i and i+1 meet
+	last := k == 3 && meet(0) > meet(1)                                    // the tree is a op (b op c)
 	if k == 4 && (meet(1) < meet(0) || meet(1) < meet(2)) {
 		return false
 	}
@@ -62,8 +60,8 @@ func (r *reduction) fewIn(tmp []byte, s *[4][]byte, k int, last bool) {
 	}
 }
 
-// same reduces straight into dst, which may be one of the sources: so it is written
-// last. tmp has room for a block, if 3 or 4 have no kernel of their own.
+// same reduces k sources whose type is also the accumulator's. dst may be one of the sources, so it is written last. tmp must hold one
+// block, unless a single kernel reduces all k sources. last selects the tree a op (b op c) for 3 sources.
 func (r *reduction) same(tmp []byte, s *[4][]byte, k int, last bool) {
 	for lo := 0; lo < len(r.dst); lo += fewBytes {
 		hi := min(lo+fewBytes, len(r.dst))
@@ -96,7 +94,7 @@ func (r *reduction) same(tmp []byte, s *[4][]byte, k int, last bool) {
 	}
 }
 
-// halves sums floating point of 16 bits, in two blocks of f32 at tmp.
+// halves sums k sources of a 16-bit floating-point type. It uses tmp for two blocks of f32.
 func (r *reduction) halves(tmp []byte, s *[4][]byte, k int, last bool) {
 	block := len(tmp) / 4
 	for lo := 0; lo < len(r.dst); lo += block {

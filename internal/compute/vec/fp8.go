@@ -38,9 +38,9 @@ func QuantizeFP8(dst []byte, scales []float32, src []byte, dt dtype.DType, power
 	}
 }
 
-// quantizeInAsm casts some whole groups, up to the first that is not finite, and returns how many.
+// quantizeInAsm quantizes up to 32 whole groups, and returns their number. It stops before the first group that has an infinity or a NaN.
 func quantizeInAsm(dst []byte, scales []float32, src []byte, dt dtype.DType, powerOfTwo bool) int {
-	var factors [32]float32 // so few that the second pass finds its input in the first-level cache
+	var factors [32]float32 // few enough groups that the second pass finds its input in the L1 cache
 	groups := min(len(dst)/FP8Group, len(factors))
 	if groups == 0 {
 		return 0
@@ -89,7 +89,7 @@ func quantizeGroup(dst, src []byte, dt dtype.DType, powerOfTwo bool) (scale floa
 	return scale
 }
 
-// fp8Scale returns what the elements of a group are multiplied by, and the scale that undoes it.
+// fp8Scale returns the factor by which a group's elements are multiplied, and the scale that undoes it.
 func fp8Scale(amax float32, powerOfTwo bool) (factor, scale float32) {
 	if amax < leastAmax {
 		amax = leastAmax

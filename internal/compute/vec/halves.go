@@ -7,11 +7,11 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// Floating point of 16 bits is summed and multiplied in f32. These kernels take
-// four elements as a word, and the rest one by one; d, or what is rounded, is f32.
+// The 16-bit floating-point types are summed and multiplied in f32. The kernels in this file convert between them and f32. They process a
+// 64-bit word of elements at a time, and the remainder one by one.
 
-// f16 is the value of each f16. To look it up is twice as fast as any arithmetic
-// here; of ordinary data it needs 64 KiB.
+// f16 maps each f16 bit pattern to its value. A lookup is twice as fast as any arithmetic conversion in Go, and typical data touches only
+// 64 KiB of the table.
 var f16 struct {
 	once  sync.Once
 	value [1 << 16]float32
@@ -33,7 +33,7 @@ func quadBF16(x uint64) (a, b, c, d float32) {
 		math.Float32frombits(hi << 16), math.Float32frombits(hi & 0xffff0000)
 }
 
-// half is one element.
+// half converts one f16 or bf16 element to f32.
 func half(dt dtype.DType, v uint16) float32 {
 	if dt == dtype.F16 {
 		return f16.value[v]
@@ -41,7 +41,7 @@ func half(dt dtype.DType, v uint16) float32 {
 	return dtype.FromBF16(v)
 }
 
-// widenHalf is d[i] = a[i].
+// widenHalf sets d[i] = a[i], where a has the 16-bit type dt and d is f32.
 func widenHalf(dt dtype.DType, db, ab []byte) {
 	d, a := view[[4]float32](db), view[uint64](ab)
 	a = a[:len(d)]
@@ -60,7 +60,7 @@ func widenHalf(dt dtype.DType, db, ab []byte) {
 	}
 }
 
-// addHalf is d[i] = a[i] + b[i].
+// addHalf sets d[i] = a[i] + b[i], where a and b have the 16-bit type dt and d is f32.
 func addHalf(dt dtype.DType, db, ab, bb []byte) {
 	d, a, b := view[[4]float32](db), view[uint64](ab), view[uint64](bb)
 	a, b = a[:len(d)], b[:len(d)]
@@ -88,8 +88,8 @@ const (
 	top32  = ones32 << 31
 )
 
-// roundHalf is d[i] = a[i], rounded to nearest, ties to even, and NaN made
-// canonical. d may begin where a does.
+// roundHalf rounds the f32 elements of a to the 16-bit type dt, to nearest even, and stores them in d. NaN becomes canonical. d may start
+// at the same address as a.
 func roundHalf(dt dtype.DType, db, ab []byte) {
 	d, a := view[uint32](db), view[uint64](ab)
 	a = a[:len(d)]
@@ -108,8 +108,8 @@ func roundHalf(dt dtype.DType, db, ab []byte) {
 	}
 }
 
-// roundBF16 takes two at once: half a unit is added, or a bit less if the result is
-// even without it. Only a NaN could carry into the other.
+// roundBF16 rounds two f32 values per word to bf16. It adds half a unit in the last place, or just under half if the truncated result is
+// even, and then truncates. Only a NaN could carry into the other value, so NaNs take a slow path.
 func roundBF16(d []uint32, a []uint64) {
 	for i, x := range a {
 		if (x&^top32+ones32*(0x7fffffff-0x7f800000))&top32 != 0 {
@@ -122,8 +122,8 @@ func roundBF16(d []uint32, a []uint64) {
 	}
 }
 
-// roundF16 does the same where both are normal numbers of f16; their exponents
-// differ by 112.
+// roundF16 rounds two f32 values per word to f16, in the same way as roundBF16. The fast path needs both results to be normal f16 numbers.
+// The exponent biases of f32 and f16 differ by 112.
 func roundF16(d []uint32, a []uint64) {
 	const least, beyond = 113 << 23, 143<<23 - 1<<12
 	for i, x := range a {

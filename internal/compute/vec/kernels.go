@@ -6,11 +6,11 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// The kernels take elements as bytes, of one length where nothing else is said,
-// and d may be exactly one of the others. Those that matter take four elements at a
-// time, as an array, and then the rest: the compiler finds no bounds to check.
+// These kernels take their arrays as byte slices, which have equal lengths unless a comment says otherwise. The destination d may be
+// exactly one of the inputs. The hot kernels process arrays of four elements and then the remainder, which lets the compiler drop the
+// bounds checks.
 
-// pair is d[i] = a[i] op b[i], where dt is the type that the tree is made in.
+// pair sets d[i] = a[i] op b[i]. dt is the accumulator type.
 func pair(dt dtype.DType, op dtype.ReduceOp, d, a, b []byte) {
 	switch op {
 	case dtype.Sum, dtype.Avg:
@@ -63,7 +63,7 @@ func pair(dt dtype.DType, op dtype.ReduceOp, d, a, b []byte) {
 	}
 }
 
-// rest is the last elements, fewer than 4.
+// rest returns the elements of b that remain after the last whole group of 4.
 func rest[T number](b []byte) []T {
 	v := view[T](b)
 	return v[len(v)&^3:]
@@ -85,7 +85,7 @@ func add2[T number](db, ab, bb []byte) {
 	}
 }
 
-// sum2 is add2 and settle in one pass, for two ranks alone.
+// sum2 is add2 and settle fused into one pass, for a sum of exactly two ranks.
 func sum2[T float](db, ab, bb []byte) {
 	d, a, b := view[[4]T](db), view[[4]T](ab), view[[4]T](bb)
 	a, b = a[:len(d)], b[:len(d)]
@@ -117,7 +117,7 @@ func sum2[T float](db, ab, bb []byte) {
 	}
 }
 
-// add4 is d[i] = (a[i] + b[i]) + (c[i] + e[i]).
+// add4 sets d[i] = (a[i] + b[i]) + (c[i] + e[i]).
 func add4[T number](db, ab, bb, cb, eb []byte) {
 	d, a, b, c, e := view[[4]T](db), view[[4]T](ab), view[[4]T](bb), view[[4]T](cb), view[[4]T](eb)
 	a, b, c, e = a[:len(d)], b[:len(d)], c[:len(d)], e[:len(d)]
@@ -150,7 +150,7 @@ func mul2[T number](db, ab, bb []byte) {
 	}
 }
 
-// pick2 takes the greater of two, or the lesser; of those that are NaN the first.
+// pick2 sets d[i] to the maximum or the minimum of a[i] and b[i]. If either is NaN, it takes the first NaN.
 func pick2[T number](db, ab, bb []byte, op dtype.ReduceOp) {
 	d, a, b := view[T](db), view[T](ab), view[T](bb)
 	a, b = a[:len(d)], b[:len(d)]
@@ -165,8 +165,8 @@ func pick2[T number](db, ab, bb []byte, op dtype.ReduceOp) {
 	}
 }
 
-// first is v, or if that is NaN the one that it comes from. The branch is never
-// taken in ordinary data.
+// first returns v, unless v is NaN. It then returns the first of a and b that is NaN, which preserves the payload. Ordinary data never
+// takes that branch.
 func first[T number](v, a, b T) T {
 	if v != v {
 		if a != a {
@@ -177,7 +177,7 @@ func first[T number](v, a, b T) T {
 	return v
 }
 
-// times is d[i] = a[i] * f.
+// times sets d[i] = a[i] * f.
 func times[T float](db, ab []byte, f T) {
 	d, a := view[[4]T](db), view[[4]T](ab)
 	a = a[:len(d)]
@@ -191,8 +191,7 @@ func times[T float](db, ab []byte, f T) {
 	}
 }
 
-// over is d[i] = a[i] / n. To multiply with the inverse of a power of two gives the
-// same bits, several times as fast.
+// over sets d[i] = a[i] / n. If n is a power of two it multiplies by 1/n, which gives the same bits and is several times as fast.
 func over[T float](db, ab []byte, n int) {
 	f := T(n)
 	if n&(n-1) == 0 {
@@ -206,8 +205,8 @@ func over[T float](db, ab []byte, n int) {
 	}
 }
 
-// settle makes NaN canonical. It looks at 32 bytes at a time, as words: what is
-// added to more than infinity reaches the highest bit.
+// settle replaces each NaN in d with the canonical NaN. It tests 32 bytes at a time with integer arithmetic: adding the constant more to a
+// magnitude carries into the sign bit exactly if the magnitude is above that of infinity.
 func settle(dt dtype.DType, d []byte) {
 	top, more := uint64(top32), uint64(ones32*(1<<31-1-0xff<<23))
 	if dt == dtype.F64 {
@@ -239,10 +238,10 @@ func canon[T float](d []T) {
 	}
 }
 
-// quiet is the canonical NaN.
+// quiet returns the canonical NaN.
 func quiet[T float]() T { return T(math.Float64frombits(0x7ff8000000000000)) }
 
-// cast is d[i] = a[i].
+// cast sets d[i] = a[i], converted from type S to type D.
 func cast[D, S number](db, ab []byte) {
 	d, a := view[D](db), view[S](ab)
 	a = a[:len(d)]
@@ -251,7 +250,7 @@ func cast[D, S number](db, ab []byte) {
 	}
 }
 
-// narrow is d[i] = a[i] / n, truncated toward zero.
+// narrow sets d[i] = a[i] / n, truncated toward zero.
 func narrow[D, A integer](db, ab []byte, n int) {
 	d, a := view[D](db), view[A](ab)
 	a = a[:len(d)]

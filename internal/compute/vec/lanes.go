@@ -2,16 +2,15 @@ package vec
 
 import "github.com/serry-project/serry/internal/base/dtype"
 
-// Elements of 8 and 16 bits are reduced as lanes of a word of 64: several times as
-// fast as one by one, which for the greater of two is a branch each. What is
-// bitwise does not care for lanes at all.
+// Elements of 8 and 16 bits are reduced as lanes of a 64-bit word (SWAR). That is several times as fast as one element at a time, where Max
+// and Min cost a branch each. Bitwise operators work on whole words, whatever the element size.
 
 const (
 	ones8, ones16 = 0x0101010101010101, 0x0001000100010001 // 1 in each lane
-	top8, top16   = ones8 << 7, ones16 << 15               // the highest bit of each
+	top8, top16   = ones8 << 7, ones16 << 15               // the highest bit of each lane
 )
 
-// lanes is d[i] = a[i] op b[i].
+// lanes sets d[i] = a[i] op b[i], one 64-bit word at a time.
 func lanes(d, a, b []byte, dt dtype.DType, op dtype.ReduceOp) {
 	words(view[uint64](d), view[uint64](a), view[uint64](b), dt, op)
 	if k := len(d) &^ 7; k < len(d) {
@@ -67,8 +66,8 @@ func words(d, a, b []uint64, dt dtype.DType, op dtype.ReduceOp) {
 	}
 }
 
-// addLanes keeps what carries out of a lane from the next one: it adds without the
-// highest bits, top, and puts these in after.
+// addLanes adds lane by lane. To keep a carry from reaching the next lane, it adds without the highest bit of each lane (the mask top), and
+// then xors those bits in.
 func addLanes(d, a, b []uint64, top uint64) {
 	for i := range d {
 		x, y := a[i], b[i]
@@ -76,15 +75,15 @@ func addLanes(d, a, b []uint64, top uint64) {
 	}
 }
 
-// atLeast fills each lane in which x >= y with ones.
+// atLeast returns a mask with all ones in each lane in which x >= y, compared as unsigned integers.
 func atLeast(x, y, top uint64, shift uint) uint64 {
-	low := (x | top) - y&^top // its highest bit: x >= y without the highest bits
+	low := (x | top) - y&^top // a lane's highest bit is set if x >= y in its lower bits
 	m := (x&^y | low&^(x^y)) & top
 	return m | (m - m>>(shift&63))
 }
 
-// pickLanes takes the greater of two integers, once flip has made numbers without
-// sign of them; it also turns the order round for the lesser.
+// pickLanes takes the greater integer in each lane. It compares the lanes as unsigned numbers after an xor with flip. The caller flips the
+// sign bit for signed types, and all bits to get the minimum.
 func pickLanes(d, a, b []uint64, top uint64, shift uint, flip uint64) {
 	for i := range d {
 		x, y := a[i], b[i]
@@ -93,10 +92,10 @@ func pickLanes(d, a, b []uint64, top uint64, shift uint, flip uint64) {
 	}
 }
 
-// pickFloats is pickLanes for floating point, which above largest is NaN: of those
-// that are it takes the first.
+// pickFloats is like pickLanes, for floating-point lanes. A magnitude above largest is NaN. If either input is NaN, the result is the first
+// NaN.
 func pickFloats(d, a, b []uint64, top uint64, shift uint, largest, flip uint64) {
-	over := ^top - largest // added to a NaN, it reaches the highest bit
+	over := ^top - largest // adding this to the magnitude of a NaN sets the lane's highest bit
 	shift &= 63
 	for i := range d {
 		x, y := a[i], b[i]
@@ -109,14 +108,14 @@ func pickFloats(d, a, b []uint64, top uint64, shift uint, largest, flip uint64) 
 	}
 }
 
-// ordered makes integers without sign, in the same order, of floating point: what
-// is negative is turned round and put below.
+// ordered maps floating-point lanes to unsigned integers that sort in the same order. It inverts negative numbers, and sets the highest bit
+// of positive ones.
 func ordered(x, top uint64, shift uint) uint64 {
 	sign := x & top
 	return x ^ (sign - sign>>shift) ^ top
 }
 
-// truths is d[i] = a[i] op b[i] of bools, which are 0 or 1 then.
+// truths sets d[i] = a[i] op b[i] for bools. Each result is 0 or 1.
 func truths(d, a, b []uint64, op dtype.ReduceOp) {
 	for i := range d {
 		x, y := truth(a[i]), truth(b[i])
@@ -132,5 +131,5 @@ func truths(d, a, b []uint64, op dtype.ReduceOp) {
 	}
 }
 
-// truth is 1 in each byte that is not 0.
+// truth replaces each nonzero byte of x with 1.
 func truth(x uint64) uint64 { return (x&^top8 + (top8 - ones8) | x) >> 7 & ones8 }

@@ -2,13 +2,15 @@ package vec
 
 import "github.com/serry-project/serry/internal/base/dtype"
 
-// A reduction may be made in steps, on several hosts: Partial of the ranks of a subtree, Merge of subtrees to a larger one, and
-// Finish at the root. With each partial result at the index of its lowest rank, the bits are those of Reduce.
+// A reduction can be done in steps, on several hosts. Partial reduces the ranks of a subtree, Merge combines subtrees into a larger one,
+// and Finish computes the root. If each partial result is passed at the index of its lowest rank, the result is bit-identical to that of
+// Reduce.
 //
-// srcs are as in Reduce, with as many elements as dst; dst may be one of them where its elements are as large. A partial result
-// is an array of the type that the tree is made in, the same on every machine.
+// srcs is as in Reduce, and each source has as many elements as dst. dst may be one of the sources if their elements have the same size. A
+// partial result is an array of the accumulator type, and is the same on every machine.
 
-// PartialSize is the bytes of an element of a partial result. Where that is dt.Size(), elements are partial results as they are.
+// PartialSize returns the size in bytes of one element of a partial result. If that equals dt.Size(), ordinary elements can be used as
+// partial results without conversion.
 func PartialSize(dt dtype.DType, op dtype.ReduceOp) int {
 	return planOf(dt, op).merge.elem
 }
@@ -18,12 +20,12 @@ func Partial(dst []byte, srcs [][]byte, dt dtype.DType, op dtype.ReduceOp) {
 	planOf(dt, op).partial.reduce(dst, srcs, 1)
 }
 
-// Merge reduces partial results to one.
+// Merge reduces several partial results to one partial result.
 func Merge(dst []byte, srcs [][]byte, dt dtype.DType, op dtype.ReduceOp) {
 	planOf(dt, op).merge.reduce(dst, srcs, 1)
 }
 
-// Finish reduces partial results to elements.
+// Finish reduces partial results to the final result, of type dt.
 func Finish(dst []byte, srcs [][]byte, dt dtype.DType, op dtype.ReduceOp, contributors int) {
 	planOf(dt, op).finish.reduce(dst, srcs, contributors)
 }

@@ -6,31 +6,31 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// plan is how elements of a type are reduced.
+// plan holds the types, sizes and kernels for one combination of element type and operator. Plans are computed at startup and never change.
 type plan struct {
-	dt      dtype.DType    // of the sources, as the kernels know it: there are fewer than types of elements
-	op      dtype.ReduceOp // likewise
-	acc     dtype.DType    // that the tree is made in
-	out     dtype.DType    // of the result: dt, but in a step of a reduction
-	size    int            // bytes of a dt
-	wide    int            // bytes of an acc
-	outSize int            // bytes of an out
-	elem    int            // bytes of an element of the result as the caller sees it; 0: there is no such reduction
+	dt      dtype.DType    // the type of the sources, as mapped by simpler
+	op      dtype.ReduceOp // the operator, as mapped by simpler
+	acc     dtype.DType    // the accumulator type, in which the tree is computed
+	out     dtype.DType    // the type of the result; it differs from dt only in conversions and partial steps
+	size    int            // the size of a dt in bytes
+	wide    int            // the size of an acc
+	outSize int            // the size of an out
+	elem    int            // the size of a result element as the caller sees it; 0 if the reduction is invalid
 
-	joins2 bool // two sources have a kernel that makes one acc of them
-	joins4 bool // so have four
-	ends   bool // the tree's result is not yet what is stored
+	joins2 bool // a Go kernel can reduce two sources directly to acc
+	joins4 bool // a Go kernel can reduce four sources directly to acc
+	ends   bool // the tree's result needs the final step, reduction.end
 
-	widens, narrows uint8 // log2 of how much longer, or shorter, an out is than a dt
+	widens, narrows uint8 // log2 of the factor by which an out is wider, or narrower, than a dt
 
-	asm                        kernel // from dt to out
-	asmLeaf, asmInner, asmRoot kernel // with it, for more than 8 ranks: dt to acc, acc to acc, acc to out
+	asm                        kernel // reduces up to 8 ranks from dt to out
+	asmLeaf, asmInner, asmRoot kernel // for more than 8 ranks: from dt to acc, from acc to acc, and from acc to out
 	asmScale, asmAddScaled     kernel
 
-	partial, merge, finish *plan // its steps
+	partial, merge, finish *plan // the plans of Partial, Merge and Finish
 }
 
-// plans is indexed by type and reduction.
+// plans holds the plan of each valid reduction, indexed by type and operator.
 var plans = func() (all [32][16]plan) {
 	for _, dt := range dtype.All() {
 		for _, op := range dtype.Ops() {
@@ -72,13 +72,13 @@ func makePlan(dt dtype.DType, op dtype.ReduceOp) plan {
 	return p
 }
 
-// newPlan is for elements of so many parts: complex numbers have two.
+// newPlan returns the plan that reduces dt to out through acc. parts is the number of values in an element: 2 for complex numbers, else 1.
 func newPlan(dt, acc, out dtype.DType, op dtype.ReduceOp, parts int) *plan {
 	p := &plan{dt: dt, op: op, acc: acc, out: out, size: dt.Size(), wide: acc.Size(), outSize: out.Size(), elem: parts * out.Size()}
 	sum, same := p.op == dtype.Sum || p.op == dtype.Avg, p.acc == p.dt
 	p.joins2 = same || p.acc == dtype.F32 && p.size == 2 && sum
 	p.joins4 = same && sum && p.size >= 4
-	// One bool alone may be any byte.
+	// Bools always need the final step, because a single source may have any nonzero byte for true.
 	p.ends = out != acc || p.op == dtype.Avg || p.dt == dtype.Bool || p.acc.Float() && p.op != dtype.Max && p.op != dtype.Min
 	longer := bits.Len(uint(p.outSize)) - bits.Len(uint(p.size))
 	p.widens, p.narrows = uint8(max(longer, 0)), uint8(max(-longer, 0))
@@ -98,9 +98,8 @@ func newPlan(dt, acc, out dtype.DType, op dtype.ReduceOp, parts int) *plan {
 	return p
 }
 
-// simpler is the same reduction of fewer types, by fewer operations: complex
-// numbers are twice as many real ones, a sum that wraps knows no sign, and all
-// that bool has is bitwise.
+// simpler maps a type and an operator to an equivalent pair, so that fewer kernels are needed. A complex number becomes two real ones,
+// wrapping and bitwise operators use unsigned integers, and all operators on bool become bitwise.
 func simpler(dt dtype.DType, op dtype.ReduceOp) (dtype.DType, dtype.ReduceOp) {
 	if op == dtype.PremulSum {
 		op = dtype.Sum
@@ -134,8 +133,7 @@ func simpler(dt dtype.DType, op dtype.ReduceOp) (dtype.DType, dtype.ReduceOp) {
 	return dt, op
 }
 
-// accType is the type that the tree is made in. An average of integers is in I64
-// wherever that holds it.
+// accType returns the accumulator type, in which the tree is computed. Integers are averaged in I64, except for U64, which does not fit.
 func accType(dt dtype.DType, op dtype.ReduceOp) dtype.DType {
 	switch {
 	case op == dtype.Avg && dt.Integer() && dt != dtype.U64:
@@ -146,5 +144,5 @@ func accType(dt dtype.DType, op dtype.ReduceOp) dtype.DType {
 	return dt
 }
 
-// inSource is how many bytes of a source make n of the result.
+// inSource returns the number of source bytes that correspond to n bytes of the result.
 func (p *plan) inSource(n int) int { return n >> p.widens << p.narrows }

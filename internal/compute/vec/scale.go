@@ -6,10 +6,9 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// Scale is what a rank does to its contribution to a PremulSum: dst[i] = src[i] *
-// factor, in the type that is summed in, rounded once to the type of the elements.
-// The factor is taken in that type, too, and multiplies both parts of a complex
-// number. dst and src have one length, and may be the same.
+// Scale sets dst[i] = src[i] * factor, which is how a rank prepares its contribution to a PremulSum. The factor is converted to the
+// accumulator type, the product is computed in that type, and it is rounded once to dt. Both parts of a complex number are multiplied. dst
+// and src must have the same length, and may be the same slice.
 func Scale(dst, src []byte, dt dtype.DType, factor float64) {
 	p := planOf(dt, dtype.PremulSum)
 	if len(dst) != len(src) || len(src)%p.elem != 0 {
@@ -40,8 +39,8 @@ func Scale(dst, src []byte, dt dtype.DType, factor float64) {
 	}
 }
 
-// AddScaled is acc[i] += src[i] * factor, where acc is f32 and src is f32 or bf16. The product is rounded before it is added, on
-// every machine; which NaN a result is depends on the machine.
+// AddScaled does acc[i] += src[i] * factor, where acc is f32 and src is f32 or bf16. The product is rounded before it is added, on every
+// machine. The payload of a NaN result depends on the machine.
 func AddScaled(acc, src []byte, dt dtype.DType, factor float32) {
 	p, longer := planOf(dt, dtype.Sum), 1
 	if dt == dtype.BF16 {

@@ -2,8 +2,8 @@ package vec
 
 import "unsafe"
 
-// Stream is Copy with stores that go past the caches, where the machine has such: for bytes that no core of this cache reads
-// soon. dst and src do not overlap.
+// Stream is like Copy, but uses non-temporal stores, which bypass the caches, if the machine has them. It is for data that no core sharing
+// this cache will read soon. dst and src must not overlap.
 func Stream(dst, src []byte) {
 	if useAsm && len(dst) == len(src) && len(dst) >= 256 {
 		at := int(-uintptr(unsafe.Pointer(&dst[0])) & 63)
@@ -18,14 +18,14 @@ func Stream(dst, src []byte) {
 	Copy(dst, src)
 }
 
-// StreamsFaster reports whether stores past the caches are worth using on this machine.
+// StreamsFaster reports whether non-temporal stores are worth using on this machine.
 func StreamsFaster() bool { return !slowStreaming }
 
-// ShouldStream reports whether n bytes of rows are better written past the caches, because they would be evicted before
-// they are read.
+// ShouldStream reports whether n bytes of rows should be written with non-temporal stores, because they would be evicted from the caches
+// before they are read.
 func ShouldStream(n int) bool { return n >= 4<<20 && !slowStreaming }
 
-// Move is Stream or Copy, whichever is better for a piece of total bytes of rows.
+// Move copies one piece of a larger set of rows, whose size is total bytes. It uses Stream or Copy, whichever is faster.
 func Move(dst, src []byte, total int) {
 	if len(dst) >= 1024 && ShouldStream(total) {
 		Stream(dst, src)

@@ -7,27 +7,26 @@ import (
 )
 
 const (
-	// treeBytes of scratch hold the values that wait for their other half, and the
-	// one that is being made: one for each height of the tree. So a block of each is
-	// in the first-level cache, and all are on the stack.
+	// treeBytes is the size of the scratch space, which holds one block of intermediate results for each height of the tree. It is small
+	// enough for the L1 cache and for the goroutine's stack.
 	treeBytes = 8192
 
 	maxLevels = 11 // log2(MaxRanks) + 1
 
-	// For a few elements, clearing all that would take longer than the sum.
+	// smallBytes sets the size of the scratch space for short inputs, where zeroing treeBytes would take longer than the reduction.
 	smallBytes = 128
 )
 
-// reduction is one call.
+// reduction holds the arguments and the progress of one call of Reduce, Partial, Merge, Finish or Convert.
 type reduction struct {
 	*plan
 	dst  []byte
 	srcs [][]byte
-	n    int // contributors
-	lo   int // bytes that inAsm has done
+	n    int // the number of contributors, by which Avg divides
+	lo   int // the number of bytes of dst that inAsm has computed
 }
 
-// run reduces any number of ranks.
+// run reduces dst from byte r.lo on. It is the general path in Go, for any number of ranks.
 func (r *reduction) run() {
 	levels := bits.Len(uint(len(r.srcs)-1)) + 1
 	if (len(r.dst)-r.lo)/r.outSize*r.wide*levels <= 8*smallBytes {
@@ -43,15 +42,14 @@ func (r *reduction) small(levels int) {
 	r.blocks(bytesOf(tmp[:]), levels)
 }
 
-// blocks reduces one block after the other and stores each only when all its
-// sources are read, so that dst may be one of them.
+// blocks reduces one block after another. It stores each block only after reading all its sources, so dst may be one of them.
 func (r *reduction) blocks(tmp []byte, levels int) {
-	room := len(tmp) / levels &^ 7 // bytes of a value
+	room := len(tmp) / levels &^ 7 // the size of one intermediate result in bytes
 	block := room / r.wide * r.outSize
 	for lo := r.lo; lo < len(r.dst); lo += block {
 		hi := min(lo+block, len(r.dst))
 		sum := r.tree(tmp, room, r.inSource(lo), r.inSource(hi))
-		if r.narrows > 0 && r.op == dtype.Avg && &sum[0] != &tmp[0] { // a lone partial result: end would divide it where it lies
+		if r.narrows > 0 && r.op == dtype.Avg && &sum[0] != &tmp[0] { // end divides in place, which must not change a lone source
 			sum = tmp[:copy(tmp, sum)]
 		}
 		if r.ends {
@@ -62,16 +60,15 @@ func (r *reduction) blocks(tmp []byte, levels int) {
 	}
 }
 
-// tree returns the reduction of the bytes from lo to hi, as elements of acc: in
-// tmp, or in a source if there is only one.
+// tree returns the reduction of the source bytes from lo to hi, in the accumulator type. The result is in tmp, or in the source if only one
+// is present.
 //
-// Ranks are pushed in order on a stack of values. Between two neighbours stands
-// the height at which their paths to the root meet; the heights on the stack
-// fall, and whoever comes with a greater one first makes everything below it
-// one value. That is the tree with absent ranks skipped.
+// The present ranks are pushed on a stack of values, in order. For each two neighbours on the stack, meet holds the height at which their
+// paths to the root join. These heights decrease towards the top: before a rank is pushed, the values that meet lower than it does are
+// combined into one. This evaluates the fixed tree with the absent ranks skipped.
 func (r *reduction) tree(tmp []byte, room, lo, hi int) []byte {
 	var stack [maxLevels][]byte
-	var meet [maxLevels]int // meet[i]: height between stack[i-1] and stack[i]
+	var meet [maxLevels]int // meet[i] is the height at which stack[i-1] and stack[i] meet
 	n := (hi - lo) / r.size * r.wide
 	depth, last := 0, 0
 	for rank := 0; rank < len(r.srcs); rank++ {
@@ -109,8 +106,7 @@ func (r *reduction) tree(tmp []byte, room, lo, hi int) []byte {
 	return stack[0]
 }
 
-// fused is how many ranks from this one on are a full subtree that one kernel
-// reduces: 4, 2 or 1.
+// fused returns how many ranks, starting with this one, form a complete subtree that a single kernel can reduce: 4, 2 or 1.
 func (r *reduction) fused(rank int) int {
 	s := r.srcs[rank:]
 	switch {
@@ -122,7 +118,7 @@ func (r *reduction) fused(rank int) int {
 	return 4
 }
 
-// join2 is d = a op b, as elements of acc.
+// join2 sets d = a op b. a and b have the source type, and d has the accumulator type.
 func (r *reduction) join2(d, a, b []byte) {
 	if r.acc == r.dt {
 		pair(r.dt, r.op, d, a, b)
@@ -131,7 +127,7 @@ func (r *reduction) join2(d, a, b []byte) {
 	}
 }
 
-// join4 is d = (a + b) + (c + e).
+// join4 sets d = (a + b) + (c + e).
 func (r *reduction) join4(d, a, b, c, e []byte) {
 	switch r.dt {
 	case dtype.F32:
@@ -145,8 +141,7 @@ func (r *reduction) join4(d, a, b, c, e []byte) {
 	}
 }
 
-// leaf is one source as elements of acc: where it lies, if it can be used there,
-// else in own.
+// leaf returns the source b in the accumulator type. That is b itself if the types are the same, and otherwise a converted copy in own.
 func (r *reduction) leaf(own, b []byte) []byte {
 	if r.dt == r.acc {
 		return b
@@ -172,8 +167,9 @@ func (r *reduction) leaf(own, b []byte) []byte {
 	return own
 }
 
-// end makes the result of what the tree came to. acc may begin where d begins: each
-// element is read before anything at its place or behind it is written.
+// end is the final step, which turns the tree's result acc into the output d: it divides for Avg, converts to the output type, and makes
+// NaNs and bools canonical. acc may start at the same address as d, because no element is overwritten before it has been read. end may
+// modify acc.
 func (r *reduction) end(d, acc []byte) {
 	n := 1
 	if r.op == dtype.Avg {

@@ -13,10 +13,10 @@ type Term struct {
 	Weight float32
 }
 
-// WeightedSum sets dst[i] to 0 + terms[0].Weight*terms[0].Row[i] + terms[1].Weight*terms[1].Row[i] + ..., from left to right
-// in f32. Each product is rounded before it is added, on every machine, and the sum is rounded once to dt, which is f32, bf16
-// or f16. Which NaN an f32 result is depends on the machine. All rows have dst's length and do not overlap it. With stream, dst is written past the
-// caches where that is possible.
+// WeightedSum sets dst[i] to 0 + terms[0].Weight*terms[0].Row[i] + terms[1].Weight*terms[1].Row[i] + ..., from left to right in f32. Each
+// product is rounded before it is added, on every machine, and the sum is rounded once to dt, which is f32, bf16 or f16. The payload of an
+// f32 NaN depends on the machine. All rows must have dst's length, and must not overlap it. With stream, dst is written with non-temporal
+// stores where possible.
 func WeightedSum(dst []byte, terms []Term, dt dtype.DType, stream bool) {
 	for i := range terms {
 		if len(terms[i].Row) != len(dst) {
@@ -48,7 +48,7 @@ func WeightedSum(dst []byte, terms []Term, dt dtype.DType, stream bool) {
 	}
 }
 
-// weightedSumFrom is WeightedSum in Go, from byte at on.
+// weightedSumFrom computes WeightedSum in Go, starting at byte offset at.
 func weightedSumFrom(dst []byte, terms []Term, dt dtype.DType, at int) {
 	var sums, wide [256]float32
 	for size := dt.Size(); at < len(dst); at += len(sums) * size {

@@ -29,12 +29,12 @@ type Executor struct {
 
 	queued, recorded, completed Ticket
 	recordedAt                  time.Time
-	freedBefore                 uint64 // Pool.freed at the last Follow
+	freedBefore                 uint64 // the value of Pool.freed at the last Follow
 	err                         error
-	hung                        bool // queued work may still run, and is not waited for any more
+	hung                        bool // a wait has timed out, so queued work may still run at any time
 }
 
-// Ticket stands for the work that was queued before some moment.
+// Ticket identifies all the work that an Executor had queued at some moment. Later tickets are greater.
 type Ticket uint64
 
 // New returns an Executor for d that takes its memory from pools.
@@ -54,8 +54,9 @@ func New(pools *Pools, d *gpu.Device) (_ *Executor, err error) {
 	return x, nil
 }
 
-// Close gives up the share in the pool. Finish has followed all work. If the stream hangs, all stays:
-// its work may still use the pinned memory, and unmapping the pool under its work would end the context, which is the program's too.
+// Close frees the Executor's resources and releases its reference to the pool. The caller must have called Finish after the last work. If
+// the stream hangs, Close frees nothing: the queued work may still use the pinned memory, and unmapping the pool under it would break the
+// context, which the program uses too.
 func (x *Executor) Close() {
 	if x.hung {
 		return
@@ -75,7 +76,7 @@ func (x *Executor) Err() error {
 	return x.err
 }
 
-// Hung reports whether queued work may still run, although nobody waits for it any more.
+// Hung reports whether the Executor has given up waiting for queued work, which may therefore still run.
 func (x *Executor) Hung() bool { return x.hung }
 
 func (x *Executor) note(err error) {
@@ -91,7 +92,7 @@ func (x *Executor) Copy(dst, src []byte) {
 	}
 }
 
-// Zero queues the clearing of b.
+// Zero queues a command that fills b with zeros.
 func (x *Executor) Zero(b []byte) {
 	if x.err == nil && len(b) > 0 {
 		x.batch.Zero(b)
@@ -113,7 +114,7 @@ func (x *Executor) Scale(b []byte, dt dtype.DType, factor float64) {
 	}
 }
 
-// Reserve is kernels.Launcher.Reserve. Its failure is not kept.
+// Reserve calls kernels.Launcher.Reserve. Its error does not make the Executor fail.
 func (x *Executor) Reserve(n int) error { return x.kernels.Reserve(n) }
 
 // MoveRows queues kernels.Launcher.MoveRows. Finish must follow.
@@ -145,11 +146,11 @@ func (x *Executor) WeightedSum(dst []byte, terms []vec.Term, ends []int32, dt dt
 	}
 }
 
-// Ticket returns a ticket for all work so far.
+// Ticket returns a ticket for all work queued so far.
 func (x *Executor) Ticket() Ticket { return x.queued }
 
-// Follow puts the work up to the next Finish on a caller's stream, behind what that holds, so that one wait covers both. No earlier
-// work may be unfinished.
+// Follow directs all work until the next Finish to a caller's stream, behind the work that is already queued there. One wait then covers
+// both. All earlier work of the Executor must have finished.
 func (x *Executor) Follow(stream uintptr) {
 	if x.err == nil {
 		x.batch.Use(x.Device.Stream(stream))
@@ -159,7 +160,7 @@ func (x *Executor) Follow(stream uintptr) {
 	}
 }
 
-// record has the event stand for all work so far, unless it still stands for unfinished work.
+// record records the event after all work queued so far, unless the event's previous recording has not been seen to complete.
 func (x *Executor) record() {
 	if x.recorded == x.completed {
 		x.recorded, x.recordedAt = x.queued, time.Now()
@@ -167,7 +168,7 @@ func (x *Executor) record() {
 	}
 }
 
-// Submit starts the work so far, and does not wait for it.
+// Submit starts the work queued so far, and does not wait for it.
 func (x *Executor) Submit() {
 	if x.err == nil && x.recorded < x.queued {
 		x.record()
@@ -178,14 +179,14 @@ func (x *Executor) Submit() {
 // briefly is how long Reached waits. A small copy or kernel ends sooner than its caller could sleep and wake.
 const briefly = 100 * time.Microsecond
 
-// Reached reports whether the work of a ticket has run, and waits only briefly for that. If the stream stands still for longer than
+// Reached reports whether the work of a ticket has run, and waits only briefly for that. If the stream makes no progress for longer than
 // limit, the Executor fails.
 func (x *Executor) Reached(t Ticket, limit time.Duration) bool { return x.await(t, briefly, limit) }
 
 func (x *Executor) await(t Ticket, slice, limit time.Duration) bool {
 	for x.completed < t && x.err == nil {
 		x.record()
-		waited := time.Since(x.recordedAt) // before the query: the process may be stopped in between
+		waited := time.Since(x.recordedAt) // read before the query, in case the process is suspended in between
 		var done bool
 		if done, x.err = x.batch.Await(x.event, x.recordedAt, slice); !done {
 			if x.err == nil && waited > limit {
@@ -203,8 +204,8 @@ func (x *Executor) await(t Ticket, slice, limit time.Duration) bool {
 	return x.completed >= t && x.err == nil
 }
 
-// Finish waits for all queued work, for at most limit, and returns Err. If it returns a *gpu.StreamError for the stream of Follow,
-// none of the work was queued, and the Executor has not failed.
+// Finish waits for all queued work, for at most limit, and returns Err. If the stream given to Follow is unusable, Finish returns a
+// *gpu.StreamError. None of the work was queued in that case, and the Executor has not failed.
 func (x *Executor) Finish(limit time.Duration) error {
 	defer x.batch.Use(x.stream)
 	for !x.await(x.queued, gpu.PollSlice, limit) && x.Err() == nil {
@@ -228,5 +229,6 @@ func (x *Executor) Finish(limit time.Duration) error {
 	return x.err
 }
 
-// Limit is how long a rank waits for its own GPU in a group with this timeout. Peers that wait for the rank evict it earlier.
+// Limit returns how long a rank waits for its own GPU in a group with the given timeout. It is longer than the timeout, so peers that wait
+// for the rank evict it first.
 func Limit(timeout time.Duration) time.Duration { return 2*min(timeout, 1<<60) + 10*time.Second }

@@ -15,8 +15,8 @@ type Pools struct {
 	byDevice map[*gpu.Device]*Pool
 }
 
-// Process is shared by all worlds of the process. An engine that changes its set of ranks makes a world for each set, and has budgeted
-// its GPU memory by the first one.
+// Process holds the pools that all worlds of this process share. An inference engine that changes its set of ranks creates a world for each
+// set, but has budgeted GPU memory only for the first one.
 var Process Pools
 
 // Pool is memory that peers can read, on one GPU. It grows with use, and is freed when its last user has released
@@ -38,8 +38,8 @@ type Pool struct {
 type waitingBlock struct {
 	b      []byte
 	stream uintptr
-	number uint64   // of its FreeAfter
-	mark   gpu.Mark // zero: the stream was capturing
+	number uint64   // the value of Pool.freed after the FreeAfter call that added the block
+	mark   gpu.Mark // zero if the stream was capturing a graph and could not be marked
 }
 
 func (ps *Pools) acquire(d *gpu.Device) *Pool {
@@ -57,7 +57,8 @@ func (ps *Pools) acquire(d *gpu.Device) *Pool {
 	return p
 }
 
-// Reserve grows the pool of a GPU to the sum of its reservations, of which this one has n bytes. The pool stays until release is called.
+// Reserve adds a reservation of n bytes, and grows the GPU's pool to the sum of all reservations. The pool stays alive at least until
+// release is called.
 func (ps *Pools) Reserve(d *gpu.Device, n int) (release func(), err error) {
 	p := ps.acquire(d)
 	release = func() {
@@ -93,7 +94,8 @@ func (p *Pool) Release() {
 	}
 }
 
-// close frees everything. Memory must not be unmapped under a kernel, so the chunks stay if a stream does not finish with its block.
+// close waits for the streams that still use freed blocks, and then frees all chunks. If a stream does not finish in time, close leaks the
+// chunks, because memory must not be unmapped while a kernel uses it.
 func (p *Pool) close() {
 	for start := time.Now(); p.collect() && p.Device.Err() == nil; time.Sleep(time.Millisecond) {
 		if time.Since(start) > Limit(0) {
@@ -110,7 +112,7 @@ func (p *Pool) HasRoom(n int) bool {
 	return len(b) == n
 }
 
-// Alloc returns a block of n bytes with any content, aligned to 256 bytes.
+// Alloc returns an uninitialized block of n bytes, aligned to 256 bytes.
 func (p *Pool) Alloc(n int) ([]byte, error) {
 	if b := p.blocks.Take(n); b != nil || n == 0 {
 		return b, nil
@@ -120,24 +122,25 @@ func (p *Pool) Alloc(n int) ([]byte, error) {
 	return b, err
 }
 
-// Free returns a block that no queued work uses, with the capacity that Alloc gave it. It may be nil.
+// Free returns a block to the pool. No queued work may use it. b must have the capacity that Alloc gave it, or be nil.
 func (p *Pool) Free(b []byte) { p.blocks.Put(b) }
 
-// FreeAfter returns a block once a caller's stream has finished what it holds now.
+// FreeAfter returns a block to the pool once the work that is now queued on a caller's stream has finished.
 func (p *Pool) FreeAfter(b []byte, stream uintptr) {
 	if cap(b) == 0 {
 		return
 	}
 	mark, err := p.Device.Mark(stream)
 	if err != nil && !errors.Is(err, gpu.ErrCapture) {
-		return // nothing tells when it is free
+		return // leak the block, since there is no way to learn when the stream has finished with it
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.waiting = append(p.waiting, waitingBlock{b, stream, p.freed.Add(1), mark})
 }
 
-// passed frees the blocks that wait for a stream, up to a number, without asking the driver. Later work of that stream has run.
+// passed frees the blocks that wait for the stream and were added by FreeAfter calls up to the given number. It need not ask the driver,
+// because the caller has seen later work on that stream complete.
 func (p *Pool) passed(stream uintptr, number uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

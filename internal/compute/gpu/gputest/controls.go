@@ -13,8 +13,8 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// Call calls any function of the driver with d's context current, or with none if d is nil, and returns its CUresult. An argument
-// is an int, a uint64, a uintptr, or a []byte for its address.
+// Call calls any function of the driver with d's context current, or with no context if d is nil, and returns its CUresult. Each argument
+// is an int, a uint64, a uintptr, or a []byte, whose address is passed.
 func Call(d *gpu.Device, function string, args ...any) int {
 	var pinner runtime.Pinner
 	defer pinner.Unpin()
@@ -59,9 +59,9 @@ type Counters struct {
 	HostBytes   int64 // copied to, from or through host memory, and accessed there by kernels
 	DeviceBytes int64 // copied within a GPU
 	PeerBytes   int64 // copied directly between GPUs
-	Allocations int64 // of device or pinned memory; also imports, host registrations and module loads
+	Allocations int64 // allocations of device or pinned memory, imports, host registrations and module loads
 	Syncs       int64 // device-wide synchronisations, which include freeing memory
-	Flushes     int64 // of GPUDirect writes
+	Flushes     int64 // flushes of GPUDirect writes
 	Live        int64 // allocations not yet freed
 }
 
@@ -76,7 +76,7 @@ func Counts() (c Counters) {
 	return c
 }
 
-// Since returns what was counted after before.
+// Since returns how much the counters have grown since the snapshot before.
 func Since(before Counters) Counters {
 	c := Counts()
 	return Counters{
@@ -87,11 +87,11 @@ func Since(before Counters) Counters {
 
 // Calls count this process's calls of the test driver. They stay 0 on real GPUs.
 type Calls struct {
-	All     int64 // including those that enter and leave a context
+	All     int64 // all calls, including those that enter and leave a context
 	Polls   int64 // event queries
 	Waits   int64 // recorded events that a query has found unfinished, and synchronisations of a stream or a context
 	Copies  int64
-	Imports int64 // of a peer's memory
+	Imports int64 // imports of a peer's memory
 	Unmaps  int64
 }
 
@@ -106,7 +106,7 @@ func CallCounts() (c Calls) {
 	return c
 }
 
-// CallsSince returns the calls after before.
+// CallsSince returns the calls that were made since the snapshot before.
 func CallsSince(before Calls) Calls {
 	c := CallCounts()
 	return Calls{
@@ -126,12 +126,12 @@ func Work(t testing.TB, s gpu.Stream, d time.Duration) {
 const (
 	InvalidValue   = 1
 	OutOfMemory    = 2
-	IllegalAddress = 700 // package gpu takes it as sticky, so use it with Fresh
+	IllegalAddress = 700 // sticky for package gpu, so inject it only into a context from Fresh
 	NotSupported   = 801
 )
 
-// Fail lets a function of the driver, such as cuMemCreate or cuMemAlloc_v2, succeed so many more times in this process. After that
-// it returns code, until the test ends or calls stop.
+// Fail injects an error into a driver function, such as cuMemCreate or cuMemAlloc_v2. In this process, the next `after` calls still
+// succeed. Later ones return code, until the test ends or calls stop.
 func Fail(t testing.TB, function string, code, after int) (stop func()) {
 	t.Helper()
 	Simulated(t)
@@ -173,11 +173,11 @@ func Poison(d *gpu.Device) {
 	}
 }
 
-// Hold stops a stream after its present work, as a long kernel would, until release is called. Freeing memory waits for that, so call
-// release before the test ends.
+// Hold blocks a stream after its queued work, as a long kernel would, until release is called. Freeing GPU memory waits for the stream, so
+// call release before the test ends.
 func Hold(t testing.TB, s gpu.Stream) (release func()) {
 	t.Helper()
-	gate, err := s.Device().Pinned(4) // never reused, since the stream may look at it at any later time
+	gate, err := s.Device().Pinned(4) // never freed, since the stream may read it at any later time
 	require.NoError(t, err)
 	clear(gate)
 	must(t, s.Device(), "cuStreamWaitValue32_v2", s.Handle(), gpu.Address(gate), 1, 0)

@@ -36,7 +36,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// builtVariable tells child processes where the test driver is.
+// builtVariable is the environment variable that passes the test driver's path to child processes.
 const builtVariable = "SERRY_TEST_CUDA_LIBRARY"
 
 // Real reports whether tests run on real GPUs.
@@ -54,7 +54,7 @@ var Path = sync.OnceValues(func() (string, error) {
 	for _, pattern := range []string{"build.sh", "driver/*", "ptx2cpp/*", "../kernels/*.ptx"} {
 		sources, _ := filepath.Glob(filepath.Join(dir, pattern))
 		for _, source := range sources {
-			_, _ = os.Stat(source) // makes go test run again when it changes
+			_, _ = os.Stat(source) // makes go test's cache depend on the file
 		}
 	}
 	var stderr bytes.Buffer
@@ -67,7 +67,7 @@ var Path = sync.OnceValues(func() (string, error) {
 	return strings.TrimSpace(string(out)), nil
 })
 
-// Load is Use for a TestMain or a child process.
+// Load is like Use, for a TestMain or a child process, which has no testing.TB.
 var Load = sync.OnceValue(func() error {
 	if !Real() {
 		path, err := Path()
@@ -80,7 +80,7 @@ var Load = sync.OnceValue(func() error {
 	return gpu.Load()
 })
 
-// Use loads the driver into this process, for good, and names it in the environment for child processes. It skips the test in a
+// Use loads the driver for the life of this process, and sets the environment so that child processes load it too. It skips the test in a
 // build without cgo.
 func Use(t testing.TB) {
 	t.Helper()
@@ -90,7 +90,7 @@ func Use(t testing.TB) {
 	require.NoError(t, Load())
 }
 
-// Need is Use for a test that needs so many different GPUs. It skips on a host with fewer.
+// Need is like Use, but skips the test if the host has fewer than the given number of GPUs.
 func Need(t testing.TB, gpus int) {
 	t.Helper()
 	Use(t)
@@ -99,8 +99,8 @@ func Need(t testing.TB, gpus int) {
 	}
 }
 
-// Simulated is Use for a test that real GPUs cannot run: it needs the test driver's counters, injected failures or variables, or a
-// sticky error, which would end the other tests of its process too.
+// Simulated is like Use, but skips the test on real GPUs. It is for tests that need the test driver's counters, injected failures or
+// variables, and for those that cause a sticky error, which on a real GPU would break the other tests of the process.
 func Simulated(t testing.TB) {
 	t.Helper()
 	if Real() {
@@ -109,7 +109,7 @@ func Simulated(t testing.TB) {
 	Use(t)
 }
 
-// Open is Use, and returns the primary context of GPU i modulo the number of GPUs.
+// Open calls Use, and returns the primary context of GPU i modulo the number of GPUs.
 func Open(t testing.TB, i int) *gpu.Device {
 	t.Helper()
 	Use(t)

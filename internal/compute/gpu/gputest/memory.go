@@ -68,8 +68,8 @@ func Copy(dst, src []byte) error {
 	return s.CopyAndWait(ctx, dst, src)
 }
 
-// Expandable returns an address range like one of torch's expandable segments: so many allocations of 2 MiB that cannot be
-// exported, mapped one after the other. The capacity includes a further 2 MiB that are reserved and not mapped.
+// Expandable returns an address range like one of torch's expandable segments. It consists of the given number of 2 MiB allocations, which
+// are mapped back to back and cannot be exported. The capacity includes a further 2 MiB that are reserved but not mapped.
 func Expandable(t testing.TB, d *gpu.Device, pieces int) []byte {
 	t.Helper()
 	const piece = 2 << 20

@@ -7,17 +7,19 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// Block is a copy between two ranges of one length that kernels can reach.
+// Block is a copy between two ranges of equal length, both of which the GPU's kernels can access.
 type Block struct{ Dst, Src []byte }
 
 const (
-	// LeastBlocks is the number of copies from which a kernel and its list take fewer driver calls.
+	// LeastBlocks is the number of copies from which one kernel launch, with the upload of its lists, takes fewer driver calls than
+	// separate copies do.
 	LeastBlocks = 4
-	// largestBlock bounds what one thread block copies. A larger copy takes longer than its driver call.
+	// largestBlock is the most bytes that one thread block copies. A larger copy outlasts its own driver call, so a kernel would save
+	// nothing.
 	largestBlock = 256 << 10
 )
 
-// Suits reports whether the kernel copies a block well: it is small, and can be moved 16 bytes at a time.
+// Suits reports whether the copy kernel handles b efficiently: b must be small, and aligned to 16 bytes.
 func (b Block) Suits() bool {
 	return len(b.Src) <= largestBlock && (gpu.Address(b.Dst)|gpu.Address(b.Src))%16 == 0
 }
@@ -51,7 +53,7 @@ func (l *Launcher) MoveBlocks(blocks []Block) error {
 		p, skip := &l.rows, uint64(8*first)
 		*p = rowsParams{from: from + skip, to: to + skip, ends: ends, moves: uint32(end - first), columns: 1}
 		p.column[0] = Column{Src: Side{Stride: 1}, Dst: Side{Stride: 1}, Bytes: uint64(size)}
-		_ = l.launch(l.moveRows, end-first, bytesOf(p)) // the grid and the parameter are within their limits
+		_ = l.launch(l.moveRows, end-first, bytesOf(p)) // cannot fail: the grid and the parameter are within their limits
 	}
 	return nil
 }

@@ -15,18 +15,18 @@ var ptx string
 
 const (
 	blockThreads = 256
-	// blocksPerProcessor bounds a grid. The kernels loop over the rest.
+	// blocksPerProcessor limits a grid's thread blocks per streaming multiprocessor. The kernels loop over any remaining work.
 	blocksPerProcessor = 8
 )
 
-// format says how a kernel reads or writes an element. It is Format in kernels.cu.
+// format says how a kernel reads or writes an element. It mirrors Format in kernels.cu.
 type format uint32
 
 const (
 	unsigned   format = iota
 	signed            // sign-extended
-	truth             // 0 or 1
-	topAligned        // in the highest bits of a word, where every floating-point type orders alike
+	truth             // a bool, normalized to 0 or 1
+	topAligned        // shifted to the top of a word, where all floating-point types compare in the same way
 	float             // f32 or f64; NaN is made canonical
 	bf16
 	f16
@@ -34,15 +34,15 @@ const (
 	e5m2
 )
 
-// floatFormats is indexed by the floating-point types.
+// floatFormats maps each floating-point type to its format.
 var floatFormats = [...]format{dtype.F32: float, dtype.F64: float, dtype.BF16: bf16, dtype.F16: f16, dtype.F8E4M3: e4m3, dtype.F8E5M2: e5m2}
 
-// functions are the kernels in one context. They never change.
+// functions holds the loaded kernels of one context. It is immutable.
 type functions struct {
 	reduce32, reduce64, sumBF16, sumF32, moveRows, castRows, weightedSum gpu.Function
 }
 
-var loaded sync.Map // the *functions of each *gpu.Device
+var loaded sync.Map // maps each *gpu.Device to its *functions
 
 // Load loads the kernels into a context, unless they are there already. Loading waits for all work on the GPU, so it belongs where a
 // group, a buffer or a region is set up.

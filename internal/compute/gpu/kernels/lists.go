@@ -8,7 +8,8 @@ import (
 
 var le = binary.LittleEndian
 
-// lists carries the index lists of one launch to the GPU, through pinned memory. It holds one launch's at a time.
+// lists stages the index lists of a kernel launch in pinned memory, and uploads them to the GPU. It holds the lists of one launch at a
+// time.
 type lists struct {
 	device       *gpu.Device
 	pool         *gpu.Pool
@@ -34,7 +35,8 @@ func (x *lists) reserve(n int) (err error) {
 	return err
 }
 
-// take returns the device address of a list of n bytes, and the memory to write it into. Lists with wider elements come first.
+// take allocates a list of n bytes, and returns its device address and the host memory to write it into. To keep lists aligned, the caller
+// takes those with wider elements first.
 func (x *lists) take(n int) (address uint64, b []byte) {
 	at := x.used
 	x.used += n

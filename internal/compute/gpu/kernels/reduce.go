@@ -11,10 +11,10 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// MaxSources is the most sources of one reduction.
+// MaxSources is the largest number of sources in one reduction.
 const MaxSources = 256
 
-// operator is Operator in kernels.cu.
+// operator selects how a kernel combines two values. It mirrors Operator in kernels.cu.
 type operator uint32
 
 const (
@@ -31,7 +31,7 @@ const (
 	xor
 )
 
-// final is Final in kernels.cu: what happens to the root of the tree.
+// final selects the last step that a kernel applies to the reduced value, such as the division of Avg. It mirrors Final in kernels.cu.
 type final uint32
 
 const (
@@ -42,13 +42,14 @@ const (
 	divByUnsigned
 )
 
-// reduceParams is ReduceParams in kernels.cu.
+// reduceParams is the parameter of the reduction kernels. Its layout must match ReduceParams in kernels.cu.
 type reduceParams struct {
 	reduceHead
 	sources [MaxSources]uint64
 	depths  [MaxSources]uint8
 }
 
+// reduceHead is the part of reduceParams that precedes the source arrays. It is separate so that describe can reset it cheaply.
 type reduceHead struct {
 	dst, elements, limit, operand uint64
 	inFormat                      format
@@ -65,8 +66,8 @@ type Reduction struct {
 	DType        dtype.DType
 	Op           dtype.ReduceOp
 	FromPartials bool // the sources are partial results
-	ToPartial    bool // so is the destination
-	Contributors int  // what Avg divides by
+	ToPartial    bool // the destination is a partial result
+	Contributors int  // the divisor of Avg
 }
 
 // Reduce queues a reduction. Its buffers are as in vec.Reduce, but must be aligned to their elements, and at most MaxSources
@@ -80,7 +81,7 @@ func (l *Launcher) Reduce(dst []byte, srcs [][]byte, r Reduction) error {
 	return l.launchReduce(dst, wide)
 }
 
-// Scale queues vec.Scale.
+// Scale queues the GPU counterpart of vec.Scale.
 func (l *Launcher) Scale(dst, src []byte, dt dtype.DType, factor float64) error {
 	p := &l.reduce
 	wide := p.describe(Reduction{DType: dt, Op: dtype.Sum})
@@ -104,19 +105,20 @@ func (l *Launcher) launchReduce(dst []byte, wide bool) error {
 	return l.launch(f, (n+perBlock-1)/perBlock, bytesOf(p))
 }
 
-// shallowDepth is kShallowDepth in kernels.cu. It suffices for 16 ranks.
+// shallowDepth is the stack depth of the specialised sum kernels, which suffices for 16 ranks. It mirrors kShallowDepth in kernels.cu.
 const shallowDepth = 4
 
-// isPlainSum reports whether a reduction in 32 bits suits the specialised kernels.
+// isPlainSum reports whether a reduction that computes in 32 bits can use the specialised sum kernels.
 func (p *reduceParams) isPlainSum() bool {
 	common := func(f format) bool { return f == bf16 || f == float }
 	return p.op == addFloat && common(p.inFormat) && common(p.outFormat) && p.count > 0 && slices.Max(p.depths[:p.count]) < shallowDepth
 }
 
-// push lists the present sources, each with the depth of the stack below it after it has absorbed its left siblings.
-// Two neighbours meet at the height of the highest bit in which their ranks differ.
+// push fills in the non-nil sources, and reports false if there are more than MaxSources. The kernel evaluates the reduction tree with a
+// stack. depths[i] is the stack position at which the value of source i ends up, after it has been combined with the finished subtrees to
+// its left. Two neighbouring ranks meet in the tree at the height of the highest bit in which they differ.
 func (p *reduceParams) push(srcs [][]byte) bool {
-	var meet [bits.UintSize]int // meet[d]: between the values at d-1 and d
+	var meet [bits.UintSize]int // meet[d] is the height at which the values at stack positions d-1 and d meet
 	top, last := 0, 0
 	absorb := func(below int) {
 		for ; top > 1 && meet[top-1] < below; top-- {
@@ -139,7 +141,7 @@ func (p *reduceParams) push(srcs [][]byte) bool {
 	return true
 }
 
-// describe translates types and operator, and reports whether the kernel computes in 64 bits.
+// describe sets the formats, sizes and operator for r, and reports whether the kernel computes in 64 bits.
 func (h *reduceHead) describe(r Reduction) (wide bool) {
 	dt := r.DType
 	switch dt {
@@ -168,7 +170,7 @@ func (h *reduceHead) describe(r Reduction) (wide bool) {
 	return wide
 }
 
-// largestNumbers has, top-aligned, the largest magnitude of each floating-point type that is not NaN.
+// largestNumbers holds, for each floating-point type, the bits of the largest magnitude that is not NaN, in the format topAligned.
 var largestNumbers = [...]uint64{dtype.F32: 0x7f800000, dtype.BF16: 0x7f800000, dtype.F16: 0x7c000000, dtype.F8E5M2: 0x7c000000,
 	dtype.F8E4M3: 0x7e000000, dtype.F64: 0x7ff << 52}
 

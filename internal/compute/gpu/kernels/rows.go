@@ -8,17 +8,17 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// MaxColumns is the most tensors that one launch moves.
+// MaxColumns is the largest number of tensors that one launch moves.
 const MaxColumns = 10
 
-// Side is where the rows of a tensor are: row i starts at Address + i*Stride. With a Stride of 1, i can be an address.
+// Side locates the rows of a tensor: row i starts at Address + i*Stride. With an Address of 0 and a Stride of 1, i is the row's address.
 type Side struct{ Address, Stride uint64 }
 
-// Column is one tensor whose rows move. It is Column in kernels.cu.
+// Column is one tensor whose rows are moved. Its layout must match Column in kernels.cu.
 type Column struct {
 	Src, Dst Side
-	Bytes    uint64 // of a row
-	// BlockRows, if not 0, makes Dst a sequence of column-major blocks of so many rows, whose elements have 4 bytes.
+	Bytes    uint64 // the size of a row
+	// If BlockRows is not 0, Dst is a sequence of column-major blocks of BlockRows rows each, with 4-byte elements.
 	BlockRows uint64
 }
 
@@ -42,12 +42,12 @@ func (m *Moves) Add(from, to uint64) {
 
 // Cast makes CopyRows apply vec.QuantizeFP8 to its first column. The second column is then the destination of the scales.
 type Cast struct {
-	From       dtype.DType // 0: no cast
+	From       dtype.DType // the type of the source, or 0 for no cast
 	Hidden     int
 	PowerOfTwo bool
 }
 
-// rowsParams is RowsParams in kernels.cu.
+// rowsParams is the parameter of the kernels that move rows. Its layout must match RowsParams in kernels.cu.
 type rowsParams struct {
 	from, to, ends   uint64
 	moves, columns   uint32
@@ -57,7 +57,7 @@ type rowsParams struct {
 	column           [MaxColumns]Column
 }
 
-// sumParams is SumParams in kernels.cu.
+// sumParams is the parameter of the weighted sum kernel. Its layout must match SumParams in kernels.cu.
 type sumParams struct {
 	dst, rows, weights, ends uint64
 	tokens, hidden           uint32
@@ -66,13 +66,13 @@ type sumParams struct {
 	table                    uint64
 }
 
-// Weights are the weights of a sum's terms in GPU memory. The zero value stands for those of the terms themselves.
+// Weights selects the weights of a sum's terms from a table in GPU memory. With the zero value, each term's own Weight is used.
 type Weights struct {
-	Table []byte   // of float32
-	Index []uint32 // into Table for each term, or Unweighted
+	Table []byte   // float32 values in GPU memory
+	Index []uint32 // for each term, its index into Table, or Unweighted
 }
 
-// Unweighted is the index of the weight 1.
+// Unweighted is the entry of Weights.Index for a term whose weight is 1.
 const Unweighted = math.MaxUint32
 
 // MoveRows queues one kernel that copies rows of all columns. The stream must have finished the last MoveRows or WeightedSum.
@@ -145,6 +145,6 @@ func (l *Launcher) WeightedSum(dst []byte, terms []vec.Term, ends []int32, dt dt
 	return l.launch(l.weightedSum, len(ends)*((len(dst)/len(ends)+blockBytes-1)/blockBytes), bytesOf(p))
 }
 
-// Reserve makes sure that MoveRows and WeightedSum need no new memory for up to n rows, terms or tokens. The stream must have
-// finished the last of them.
+// Reserve allocates enough memory that MoveRows and WeightedSum need no more for up to n rows, terms or tokens. The stream must have
+// finished the last MoveRows or WeightedSum.
 func (l *Launcher) Reserve(n int) error { return l.lists.reserve(20 * n) }

@@ -6,7 +6,7 @@ import (
 	. "github.com/mmcloughlin/avo/reg"
 )
 
-// streamLines writes the copy with non-temporal stores. (An ordinary copy is as fast in Go.)
+// streamLines generates the copy with non-temporal stores. An ordinary copy needs no assembly, since it is just as fast in Go.
 func streamLines() {
 	TEXT("streamLines", NOSPLIT, "func(d, s *byte, n int)")
 	Pragma("noescape")

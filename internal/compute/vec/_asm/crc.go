@@ -8,20 +8,20 @@ import (
 	. "github.com/mmcloughlin/avo/reg"
 )
 
-// CRC32 and VPCLMULQDQ run in different units, so each takes half of a block:
+// CRC32 and VPCLMULQDQ run in different execution units, so each processes half of a block:
 //
 //	0        64           128      192          256
 //	| CRC32  | vectors    | CRC32  | vectors    |
 //
-// A CRC is linear: bytes may be replaced by zeros if their CRC is xored into the 4 bytes behind them. So no run of CRC32 waits for
-// another, the vectors are folded onto those of the next block, and memory is read in one stream.
+// A CRC is linear: bytes may be replaced by zeros if their CRC is xored into the 4 bytes that follow them. Each run of CRC32 therefore
+// starts from zero and does not wait for another run. The vectors are folded onto those of the next block, and memory is read sequentially.
 const (
 	crcRun   = 64
 	crcBlock = 2 * (crcRun + 64)
-	crcAhead = 2048 // bytes of prefetch
+	crcAhead = 2048 // the prefetch distance in bytes
 )
 
-// power is x^n modulo the polynomial, reflected.
+// power returns x^n modulo the CRC-32C polynomial, in bit-reflected form.
 func power(n int) U64 {
 	p := uint32(1) << 31
 	for range n {
@@ -30,7 +30,7 @@ func power(n int) U64 {
 	return U64(p)
 }
 
-// crcKernels writes the checksum of package wire.
+// crcKernels generates the checksum kernels of package wire.
 func crcKernels() {
 	fold := GLOBL("fold", RODATA|NOPTR)
 	DATA(0, power(8*crcBlock+31))
@@ -42,7 +42,7 @@ func crcKernels() {
 	crcVectorBytes()
 }
 
-// crcBlocks writes the kernel for vectors of width bytes. With stream, it also copies.
+// crcBlocks generates the CRC kernel for vectors of width bytes. With stream, the kernel also copies its input with non-temporal stores.
 func crcBlocks(name string, fold Mem, width int, vector func() VecVirtual, stream bool) {
 	perHalf := 64 / width
 	var to Mem
@@ -124,7 +124,8 @@ func crcBlocks(name string, fold Mem, width int, vector func() VecVirtual, strea
 	RET()
 }
 
-// crcVectorBytes is ours because package cpu tells of VPCLMULQDQ only where there is AVX-512.
+// crcVectorBytes generates the check of the processor's features. Package cpu cannot be used, because it reports VPCLMULQDQ only on
+// processors with AVX-512.
 func crcVectorBytes() {
 	TEXT("crcVectorBytes", NOSPLIT, "func() int")
 	Doc("crcVectorBytes returns the width of the widest kernel that the processor and the system can run: 0, 16 or 32.")

@@ -9,19 +9,22 @@ import (
 	. "github.com/mmcloughlin/avo/reg"
 )
 
-// elements is a type: a part of a source becomes one register, or two of the type that it is summed in.
+// elements describes how kernels load, add and store one element type. A kernel reads each source in parts. A part becomes one register of
+// the accumulator type, or two.
 type elements struct {
-	of, acc    string // its name, and what it is summed in
-	but        string // what is special about results
-	part, step int    // bytes of it in a part, and in a turn of the loop
+	of, acc    string // the names of the element type and of the accumulator type
+	but        string // a remark on the results, for the generated doc comment
+	part, step int    // the bytes of this type in one part, and in one iteration of the loop
 	add, div   instruction
-	setup      func(f *function) // puts constants in registers
-	load       loader            // makes registers of a part
-	pack       packer            // makes of them what is stored
+	setup      func(f *function) // loads constants into registers
+	load       loader            // loads a part into registers of the accumulator type
+	pack       packer            // converts such registers to the form that is stored
 }
 
 type (
+	// A loader emits the load of the part at m, and returns the registers that hold it.
 	loader func(f *function, m Mem) []VecVirtual
+	// A packer emits the conversion of results to the form that is stored, and returns the registers to store.
 	packer func(f *function, v []VecVirtual) []VecVirtual
 )
 
@@ -50,18 +53,18 @@ func integers(of string, add instruction) elements {
 	return elements{of: of, acc: of, but: "It wraps.", part: 32, step: 64, add: add, load: whole}
 }
 
-// in64 are integers that are averaged.
+// in64 describes an integer type that is averaged in I64.
 func in64(of string, load instruction) elements {
 	return elements{of, "I64", "It is computed in I64, and what is divided is less than 1<<51.", 4 * sizes[of], 4 * sizes[of],
 		VPADDQ, divideI64, nil, extend(load), packIntegers}
 }
 
-// number is the Go type of what results are divided by.
+// number returns the Go type of a kernel's parameter by, which is its divisor or factor.
 func (e *elements) number() string { return fmt.Sprint("float", 8*sizes[e.acc]) }
 
 var constants = map[uint64]Mem{}
 
-// each64 is memory with x in each 64 bits of a vector: for constants that no register is left for.
+// each64 returns a read-only vector in memory with x in each 64-bit lane. It is for constants for which no register is left.
 func each64(x uint64) Mem {
 	if _, ok := constants[x]; !ok {
 		constants[x] = GLOBL(fmt.Sprintf("x%016x", x), RODATA|NOPTR)
@@ -72,7 +75,7 @@ func each64(x uint64) Mem {
 	return constants[x]
 }
 
-// each is the same for 32 bits.
+// each is like each64, for 32-bit lanes.
 func each(x uint32) Mem { return each64(uint64(x)<<32 | uint64(x)) }
 
 func vector() VecVirtual {
@@ -90,7 +93,7 @@ func move(from, to Op) {
 	}
 }
 
-// all is a register with x in each 32 bits.
+// all returns a register with x in each 32-bit lane.
 func all(x uint32) VecVirtual {
 	r, v := GP32(), vector()
 	MOVL(U32(x), r)
@@ -111,7 +114,7 @@ func forBF16(f *function) {
 	f.high, f.less = all(0xffff0000), all(0x7fff)
 }
 
-// whole takes a part as it is.
+// whole loads a part without converting it.
 func whole(f *function, m Mem) (v []VecVirtual) {
 	for at := 0; at < f.part*f.stride(f.from); at += width {
 		x := vector()
@@ -129,7 +132,7 @@ func extend(load instruction) loader {
 	}
 }
 
-// loadBF16 makes f32 of the elements with even numbers, and of those with odd ones.
+// loadBF16 converts a part to two registers of f32: one with the even-numbered elements, and one with the odd-numbered ones.
 func loadBF16(f *function, m Mem) []VecVirtual {
 	even, odd := vector(), vector()
 	move(m, odd)
@@ -142,7 +145,7 @@ func loadBF16(f *function, m Mem) []VecVirtual {
 	return []VecVirtual{even, odd}
 }
 
-// loadF16 makes f32 of the first half and of the second.
+// loadF16 converts a part to two registers of f32: one with its first half, and one with its second.
 func loadF16(_ *function, m Mem) []VecVirtual {
 	a, b := vector(), vector()
 	VCVTPH2PS(m, a)
@@ -150,7 +153,7 @@ func loadF16(_ *function, m Mem) []VecVirtual {
 	return []VecVirtual{a, b}
 }
 
-const unordered = 3 // a comparison: is one of them NaN
+const unordered = 3 // the VCMPPS predicate that is true if either operand is NaN
 
 func canon32(f *function, v []VecVirtual) []VecVirtual {
 	for _, x := range v {
@@ -174,7 +177,8 @@ func canon64(f *function, v []VecVirtual) []VecVirtual {
 	return v
 }
 
-// roundBF16 adds half a unit of what is kept, or a bit less if the result is even without it.
+// roundBF16 rounds to nearest even, and leaves the result in the upper 16 bits of each lane. It adds half a unit in the last place, or just
+// under half if the truncated result is even.
 func roundBF16(f *function, v []VecVirtual) {
 	for _, x := range canon32(f, v) {
 		odd := vector()
@@ -210,7 +214,8 @@ func packF16(f *function, v []VecVirtual) []VecVirtual {
 	return v[:1]
 }
 
-// loadBF16InOrder is slower than loadBF16: it is for f32 that others see.
+// loadBF16InOrder is slower than loadBF16, but keeps the elements in order. Kernels need it if their f32 values are also read from or
+// written to memory.
 func loadBF16InOrder(_ *function, m Mem) []VecVirtual {
 	v := []VecVirtual{YMM(), YMM()}
 	for i, x := range v {
@@ -227,7 +232,7 @@ func packBF16InOrder(f *function, v []VecVirtual) []VecVirtual {
 	return words(v)
 }
 
-// words makes one register with lanes of 16 bits of two with lanes of 32.
+// words packs two registers of 32-bit lanes into one register of 16-bit lanes.
 func words(v []VecVirtual) []VecVirtual {
 	VPACKUSDW(v[1], v[0], v[0])
 	VPERMQ(Imm(0xd8), v[0], v[0])
@@ -247,7 +252,7 @@ func fromF16(x VecVirtual) []VecVirtual {
 	return []VecVirtual{x, y}
 }
 
-// loadE5M2 is dtype.FromF8E5M2.
+// loadE5M2 is the vector form of dtype.FromF8E5M2.
 func loadE5M2(_ *function, m Mem) []VecVirtual {
 	x := YMM()
 	VPMOVZXBW(m, x)
@@ -255,7 +260,8 @@ func loadE5M2(_ *function, m Mem) []VecVirtual {
 	return fromF16(x)
 }
 
-// loadE4M3 is dtype.FromF8E4M3. The highest bit of the exponent begins as a copy of the sign, and ends as what carries out of a NaN.
+// loadE4M3 is the vector form of dtype.FromF8E4M3. It shifts each element into an f16 with 1/256 of its value. The top bit of that f16's
+// exponent starts as a copy of the sign, and is then replaced with a carry that is set only for a NaN.
 func loadE4M3(_ *function, m Mem) []VecVirtual {
 	x, t := YMM(), YMM()
 	VPMOVSXBW(m, x)
@@ -270,7 +276,7 @@ func loadE4M3(_ *function, m Mem) []VecVirtual {
 	return v
 }
 
-// packF8 is roundF8 of package dtype.
+// packF8 returns the vector form of roundF8 in package dtype.
 func packF8(fraction uint32, normal, largest float32, nan uint32) packer {
 	lowest, cut := math.Float32bits(normal), 23-fraction
 	return func(_ *function, v []VecVirtual) []VecVirtual {
@@ -298,8 +304,9 @@ func packF8(fraction uint32, normal, largest float32, nan uint32) packer {
 	}
 }
 
-// divideI64 divides in f64, where the quotient of so few bits never rounds up to a whole number, and leaves the low 32 bits right.
-// AVX2 has no conversion of I64, but near 1.5 * 2^52 the bits of an f64 count whole numbers.
+// divideI64 divides I64 lanes by way of f64, and leaves the truncated quotient in the low 32 bits of each. The sums have so few bits that a
+// quotient never rounds up to the next integer. AVX2 cannot convert between I64 and f64, so the code adds 1.5 * 2^52, near which the low
+// bits of an f64 hold an integer directly.
 func divideI64(ops ...Op) {
 	const truncate = 3
 	by, x, offset := ops[0], ops[1], each64(math.Float64bits(0x1.8p52))

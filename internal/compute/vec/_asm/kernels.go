@@ -8,17 +8,17 @@ import (
 	. "github.com/mmcloughlin/avo/reg"
 )
 
-// kernel is a loop over elements.
+// kernel describes one assembly function to generate, which is a loop over the elements of its sources.
 type kernel struct {
 	elements
 	name, is string
-	from, to string                   // the types of the sources and of d, as package dtype names them
-	ops      []string                 // the reductions that it is in the table for
-	sources  []int                    // how many there may be
-	join     func(b Op, a VecVirtual) // a = a op b
-	plain    bool                     // b may be in memory
-	last     instruction              // what is done with a number to the result of that
-	adds     bool                     // and that is added to d
+	from, to string                   // the types of the sources and of the destination d, as package dtype names them
+	ops      []string                 // the operators under which the kernel table lists it
+	sources  []int                    // the numbers of sources that it supports
+	join     func(b Op, a VecVirtual) // emits a = a op b
+	plain    bool                     // join accepts a memory operand for b, which needs no conversion
+	last     instruction              // divides or multiplies the reduced value by the parameter by; may be nil
+	adds     bool                     // the result is added to d, instead of replacing it
 }
 
 type instruction = func(ops ...Op)
@@ -43,7 +43,7 @@ var groups = map[string][]*kernel{
 	},
 	"max":    picks("Max"),
 	"min":    picks("Min"),
-	"avx512": {avx512(sum(bf16)), avx512(sum(f16))}, // where it is faster
+	"avx512": {avx512(sum(bf16)), avx512(sum(f16))}, // only for the types where AVX-512 is faster
 }
 
 func sum(e elements) *kernel {
@@ -69,7 +69,7 @@ func avx512(k *kernel) *kernel {
 	return k
 }
 
-// widen makes sums that are not yet rounded or divided.
+// widen returns the kernel that sums sources of type e into the accumulator type, without rounding or dividing.
 func widen(e elements) *kernel {
 	e.div, e.step = nil, e.part
 	e.but, e.pack = "It is computed in "+e.acc+".", nil
@@ -81,7 +81,7 @@ func widen(e elements) *kernel {
 	return k
 }
 
-// narrow sums what widen made.
+// narrow returns the kernel that sums sources of the accumulator type, as widen produces them, and rounds the result to type e.
 func narrow(e elements) *kernel {
 	e.load, e.step = whole, e.part
 	k := sum(e)
@@ -89,7 +89,7 @@ func narrow(e elements) *kernel {
 	return k
 }
 
-// convert is for a type that nothing is summed in.
+// convert restricts a kernel to one source, for a pair of types that is only converted and never summed.
 func convert(k *kernel) *kernel {
 	k.is, k.sources = "d[i] = s[0][i].", []int{1}
 	return k
@@ -106,12 +106,12 @@ func addScaled(e elements) *kernel {
 		last: VMULPS, adds: true}
 }
 
-// picks are the kernels of Max or of Min.
+// picks returns the kernels of op, which is Max or Min.
 func picks(op string) []*kernel {
 	either := func(greater, lesser instruction) instruction {
 		return map[string]instruction{"Max": greater, "Min": lesser}[op]
 	}
-	// beats makes of a comparison one that says where its first operand is to be taken.
+	// beats turns a greater-than instruction into one whose mask marks the lanes in which the first operand wins.
 	beats := func(greater instruction) instruction {
 		return either(func(o ...Op) { greater(o[1], o[0], o[2]) }, greater)
 	}
@@ -142,12 +142,14 @@ func picks(op string) []*kernel {
 	}
 }
 
-// pickFloats uses an instruction that returns the second of two numbers if one is NaN or both are 0: both says which 0 it is to be.
+// pickFloats returns the join of Max or Min for f32 or f64. Its first parameter is VMAX or VMIN, which returns a fixed operand if either is
+// NaN or both are zero, and therefore runs in both orders. The second (AND for Max, OR for Min) merges the two results, which selects the
+// sign of a zero.
 func pickFloats(of, both, compare instruction) func(b Op, a VecVirtual) {
 	return func(b Op, a VecVirtual) {
 		ab, ba, nan := YMM(), YMM(), YMM()
-		of(b, a, ab) // b, if one is NaN
-		of(a, b, ba) // a
+		of(b, a, ab) // yields b if either is NaN
+		of(a, b, ba) // yields a if either is NaN
 		both(ab, ba, ba)
 		compare(Imm(unordered), b, b, nan)
 		VBLENDVPS(nan, b, ba, ba)
@@ -156,7 +158,8 @@ func pickFloats(of, both, compare instruction) func(b Op, a VecVirtual) {
 	}
 }
 
-// pickBits compares floating point as integers, whose order is the reverse where both are negative. Above largest is NaN.
+// pickBits returns the join of Max or Min for floating-point types of 8 or 16 bits. It compares them as signed integers, and reverses the
+// result where both are negative. A magnitude above largest is NaN.
 func pickBits(beats, greater instruction, abs, largest uint32) func(b Op, a VecVirtual) {
 	return func(b Op, a VecVirtual) {
 		take, t, zero := YMM(), YMM(), YMM()

@@ -1,5 +1,5 @@
-// Command _asm writes the kernels of packages vec and wire in assembly: run go generate in these. It is a module of its own,
-// so that serry does not depend on avo.
+// Command _asm generates the amd64 assembly kernels of packages vec and wire. Run it with go generate in those packages. It is a separate
+// module, so that serry does not depend on avo.
 package main
 
 import (
@@ -12,7 +12,7 @@ import (
 	. "github.com/mmcloughlin/avo/reg"
 )
 
-// width is the bytes of a register.
+// width is the size of a vector register in bytes.
 var width = 32
 
 func main() {
@@ -44,7 +44,7 @@ func main() {
 	Generate()
 }
 
-// write writes the function of a kernel, with a loop for each number of sources.
+// write generates the kernel's function, with one loop for each supported number of sources.
 func (k *kernel) write() {
 	args := "d *byte, s *[8]*byte, "
 	if len(k.sources) > 1 {
@@ -78,15 +78,15 @@ func (k *kernel) write() {
 	}
 }
 
-// function is what a function has in registers.
+// function holds the registers of the kernel function that is being generated.
 type function struct {
 	*kernel
 	table, d        Register
 	s               []Register
-	at, end         Register   // the bytes that are done, and where the last step begins
-	by              VecVirtual // what the result is divided by, or multiplied with
-	divides         GPVirtual  // 0: it is not
-	nan, high, less VecVirtual // constants
+	at, end         Register   // the offset of the current step, and of the last step
+	by              VecVirtual // the divisor or factor, in every lane
+	divides         GPVirtual  // the bits of by; 0 skips the division
+	nan, high, less VecVirtual // constants that elements.setup loads
 }
 
 func (f *function) loadBy() {
@@ -104,8 +104,8 @@ func (f *function) loadBy() {
 	}
 }
 
-// loop reduces n sources. The last step may overlap the one before: it is made first, while d is not yet written, and stored
-// last.
+// loop emits the loop that reduces n sources. The last step may overlap the one before it, and d may be a source. The last step is
+// therefore computed first, before anything is written to d, and stored last.
 func (f *function) loop(n int) {
 	name := fmt.Sprint("from", n)
 	Label(name)
@@ -132,7 +132,7 @@ func (f *function) loop(n int) {
 	RET()
 }
 
-// compute makes one step of the result.
+// compute emits the code for one step of the loop, and returns the registers with its result.
 func (f *function) compute(label string) (result []VecVirtual) {
 	var parts [][]VecVirtual
 	for i := 0; i < f.step; i += f.part {
@@ -164,10 +164,10 @@ func (f *function) compute(label string) (result []VecVirtual) {
 	return result
 }
 
-// stride is how many bytes of a type go with a byte that n counts.
+// stride returns how many bytes of the named type correspond to one byte of the kernel's element type, in which n and at count.
 func (f *function) stride(of string) int { return sizes[of] / sizes[f.of] }
 
-// place is the part at off of the step, in an array of a type.
+// place returns the address of the part at offset off of the current step, in an array of the named type.
 func (f *function) place(array Register, of string, off int) Mem {
 	return Mem{Base: array, Index: f.at, Scale: uint8(f.stride(of)), Disp: off * f.stride(of)}
 }
@@ -186,7 +186,7 @@ func (f *function) put(result []VecVirtual) {
 	}
 }
 
-// tree reduces the part at off.
+// tree emits the reduction of the sources s for the part at offset off, and returns the registers with the result.
 func (f *function) tree(s []Register, off int) []VecVirtual {
 	m := func(i int) Mem { return f.place(s[i], f.from, off) }
 	if len(s) == 1 {

@@ -8,7 +8,7 @@ import (
 	. "github.com/mmcloughlin/avo/reg"
 )
 
-// rowKernels writes the kernels of dispatch and combine.
+// rowKernels generates the kernels of dispatch and combine.
 func rowKernels() {
 	for _, e := range []elements{f32, bf16, f16} {
 		weightedSum(e)
@@ -20,14 +20,14 @@ func rowKernels() {
 }
 
 const (
-	sumStep      = 128 // bytes of each row in a turn of the loop
-	termBytes    = 32  // size of a Term
-	termWeight   = 24  // offset of its weight
+	sumStep      = 128 // the bytes of each row in one iteration of the loop
+	termBytes    = 32  // the size of a vec.Term
+	termWeight   = 24  // the offset of Term.Weight
 	prefetchAway = 1024
 	fp8Group     = 128 // elements that share a scale
 )
 
-// functionOf returns a function that can load and pack e.
+// functionOf returns a minimal function, which is enough to call e's load and pack.
 func functionOf(e elements) *function {
 	return &function{kernel: &kernel{elements: e, from: e.of, to: e.of}}
 }
@@ -75,7 +75,7 @@ func weightedSum(e elements) {
 	JB(LabelRef("term"))
 
 	for i := range sums {
-		if e.of != "F32" { // which keeps the payload of a NaN
+		if e.of != "F32" { // f32 is stored as it is, which keeps the payload of a NaN
 			sums[i] = e.pack(f, sums[i])
 		}
 	}
@@ -99,7 +99,8 @@ func weightedSum(e elements) {
 	RET()
 }
 
-// largest compares magnitudes as integers, so NaN is the largest.
+// largest generates the kernel that finds the largest magnitude in each FP8 group. It compares magnitudes as integers, so NaN is the
+// largest.
 func largest(e elements) {
 	name, size := "largest"+e.of, sizes[e.of]
 	TEXT(name, NOSPLIT, "func(d *float32, s *byte, groups int)")
@@ -141,8 +142,8 @@ func largest(e elements) {
 	RET()
 }
 
-// quantize rounds as dtype.ToF8E4M3 does. Adding a power of two whose last place is that of the e4m3 result makes the
-// hardware round, to nearest even, for normal and subnormal results alike.
+// quantize generates the kernel that scales groups and casts them to e4m3. It rounds as dtype.ToF8E4M3 does: adding a power of two whose
+// last place is that of the e4m3 result makes the hardware round to nearest even, for normal and subnormal results alike.
 func quantize(e elements) {
 	name, size := "quantize"+e.of, sizes[e.of]
 	TEXT(name, NOSPLIT, "func(d, s *byte, factors *float32, groups int)")
@@ -153,18 +154,18 @@ func quantize(e elements) {
 	factors, groups := Load(Param("factors"), GP64()), Load(Param("groups"), GP64())
 	// Exponents and codes are handled in 16-bit lanes, two elements in each 32 bits.
 	twice := func(x uint32) VecVirtual { return all(x<<16 | x) }
-	const unit = 20 << 7 // the bits of an f32's fraction that e4m3 lacks, as an exponent
+	const unit = 20 << 7 // added to an exponent; 20 is the number of f32 fraction bits that e4m3 lacks
 	normal := math.Float32bits(0x1p-6) >> 16
 	exponent, lowest, magic, factor := twice(0x7f80), twice(normal), twice(normal+unit), YMM()
 	abs := twice(0x7fff)
 	f.high = all(0xffff0000)
-	halves := func(even, odd VecVirtual) VecVirtual { // their upper 16 bits, interleaved
+	halves := func(even, odd VecVirtual) VecVirtual { // interleaves the upper 16 bits of the lanes of even and odd
 		x := YMM()
 		VPSRLD(Imm(16), even, x)
 		VPBLENDW(Imm(0xaa), odd, x, x)
 		return x
 	}
-	// sixteen returns the codes of 16 elements without their signs, and lanes that have those signs.
+	// sixteen returns the unsigned e4m3 codes of 16 elements, and a register whose 16-bit lanes carry their signs.
 	sixteen := func(m Mem) (codes, signs VecVirtual) {
 		even, odd := YMM(), YMM()
 		if e.of == "BF16" {

@@ -2,9 +2,10 @@ package main
 
 import "math"
 
-// element is a floating-point type, with the conversions of a block from and to f32. Both advance the address.
+// element describes a floating-point type, with the functions that emit the load and the store of a block. These convert to and from f32,
+// and advance the address register.
 type element struct {
-	name  string // in package dtype
+	name  string // the type's name in package dtype
 	shift int    // log2 of its size
 	load  func(f *function, address string, b block)
 	store func(f *function, address string, b block) // rounds as package dtype does, makes NaN canonical, and overwrites b
@@ -42,7 +43,7 @@ func loadBF16(f *function, address string, b block) {
 	}
 }
 
-// storeBF16 adds half a unit, or a little less if the result is even without it.
+// storeBF16 rounds to nearest even. It adds half a unit in the last place, or just under half if the truncated result is even.
 func storeBF16(f *function, address string, b block) {
 	canonicalise(f, b)
 	for i := range 4 {
@@ -56,7 +57,7 @@ func storeBF16(f *function, address string, b block) {
 	f.write(address, b.at(0), 2)
 }
 
-// widenF16 makes a block of the f16 in its last two registers.
+// widenF16 converts the 16 f16 elements in the last two registers of b to f32, which fill all of b.
 func widenF16(f *function, b block) {
 	for i := range 2 {
 		f.word(fcvtl, b.at(2*i), b.at(2+i))
@@ -78,8 +79,8 @@ func storeF16(f *function, address string, b block) {
 	f.write(address, b.at(0), 2)
 }
 
-// loadE4M3 puts each magnitude into the lower bits of an f16's exponent and the upper ones of its fraction. That f16 is a 256th of the
-// value, also for a subnormal.
+// loadE4M3 converts by way of f16. It puts each magnitude into the lower bits of an f16's exponent and the upper bits of its fraction. That
+// f16 is 1/256 of the value, even for a subnormal.
 func loadE4M3(f *function, address string, b block) {
 	f.read(address, b.at(3), 1)
 	f.op("VZIP1", "B16", b.at(2), f.constant(0), b.at(3))
@@ -95,7 +96,7 @@ func loadE4M3(f *function, address string, b block) {
 	f.with(fmul, b, f.constant(math.Float32bits(256)))
 }
 
-// storeE4M3 saturates. It replaces NaN with 480, which has the code of NaN.
+// storeE4M3 saturates at 448, rounds and stores. It replaces NaN with 480, which rounds to the bit pattern of e4m3's NaN.
 func storeE4M3(f *function, address string, b block) {
 	for i := range 4 {
 		v := b.at(i)
@@ -108,8 +109,9 @@ func storeE4M3(f *function, address string, b block) {
 	roundE4M3(f, address, b)
 }
 
-// roundE4M3 stores a block that needs no saturation. Adding a power of two whose last place is that of the result makes the hardware round
-// to nearest even, for normal and subnormal results alike. The lowest byte of the sum then counts those places.
+// roundE4M3 rounds and stores a block that needs no saturation. Adding a power of two whose last place is that of the result makes the
+// hardware round to nearest even, for normal and subnormal results alike. The lowest byte of the sum then holds the value in units of that
+// place.
 func roundE4M3(f *function, address string, b block) {
 	const cut = 20 // the bits of an f32's fraction that e4m3 lacks
 	leastNormal := math.Float32bits(0x1p-6)

@@ -14,18 +14,18 @@ const (
 	firstConstant     vector = 18
 )
 
-// block is 16 elements as f32, in this register and the next three.
+// block names the first of four consecutive registers, which hold 16 elements as f32.
 type block vector
 
 const blockElements = 16
 
 func (b block) at(i int) vector { return vector(b) + vector(i) }
 
-// function is the text of one function. It uses R15 to make constants.
+// function collects the assembly text of one function. Its prologue uses R15 to load constants.
 type function struct {
 	prologue, body strings.Builder
 	constants      map[uint32]vector
-	reserved       vector // how many registers from firstConstant on are taken
+	reserved       vector // the number of registers in use, starting at firstConstant
 }
 
 func (f *function) emit(format string, a ...any) { fmt.Fprintf(&f.body, "\t"+format+"\n", a...) }
@@ -59,7 +59,7 @@ func (f *function) op(name, lanes string, d, n, m vector) {
 	f.emit("%s V%d.%s, V%d.%s, V%d.%s", name, m, lanes, n, lanes, d, lanes)
 }
 
-// shift is op for a shift by a constant.
+// shift is like op, for a shift by a constant.
 func (f *function) shift(name, lanes string, d, n vector, by int) {
 	f.emit("%s $%d, V%d.%s, V%d.%s", name, by, n, lanes, d, lanes)
 }
@@ -73,17 +73,18 @@ func registers(first vector, n int) string {
 	return "[" + strings.Join(list, ", ") + "]"
 }
 
-// read loads n registers from the address in a general register, and advances that.
+// read loads n vector registers from the address in a general register, and advances the address.
 func (f *function) read(address string, first vector, n int) {
 	f.emit("VLD1.P %d(%s), %s", 16*n, address, registers(first, n))
 }
 
-// write is the counterpart of read.
+// write stores n vector registers at the address in a general register, and advances the address.
 func (f *function) write(address string, first vector, n int) {
 	f.emit("VST1.P %s, %d(%s)", registers(first, n), 16*n, address)
 }
 
-// instruction is one that Go's assembler lacks: its encoding with all registers 0, and its text in Arm's syntax.
+// instruction is a NEON instruction that Go's assembler lacks. bits is its encoding with all registers 0, and text is its form in Arm's
+// syntax.
 type instruction struct {
 	bits uint32
 	text string
@@ -102,7 +103,7 @@ var (
 	umaxvHalves = instruction{0x6e70a800, "umaxv h%d, v%d.8h"}
 )
 
-// word emits such an instruction. Its operands are the destination and one or two sources.
+// word emits an instruction as a WORD directive. The operands are the destination and one or two sources.
 func (f *function) word(in instruction, operands ...vector) {
 	bits, numbers := in.bits, make([]any, len(operands))
 	for i, v := range operands {
@@ -112,7 +113,7 @@ func (f *function) word(in instruction, operands ...vector) {
 	f.emit("WORD $0x%08x // %s", bits, fmt.Sprintf(in.text, numbers...))
 }
 
-// with combines each register of a block with v.
+// with emits b[i] = in(b[i], v) for each register of the block.
 func (f *function) with(in instruction, b block, v vector) {
 	for i := range 4 {
 		f.word(in, b.at(i), b.at(i), v)

@@ -3,7 +3,7 @@ package main
 import "fmt"
 
 const (
-	lastBlockBytes = 4 * blockElements // the frame of a kernel
+	lastBlockBytes = 4 * blockElements // the size of a kernel's stack frame, which holds its last block
 	termBytes      = 32                // the size of a vec.Term
 	termWeight     = 24                // the offset of its weight
 	fp8Group       = 128               // elements that share a scale
@@ -24,9 +24,11 @@ func (f *function) begin(from, to element) (by vector) {
 	return by
 }
 
-// loop stores the block that compute leaves in V0, for all elements, and returns. compute finds their index in R5.
+// loop emits the loop over all blocks, and the return. compute emits code that finds the index of the block's first element in R5, and
+// leaves the result in the block at V0.
 //
-// The last block may overlap the one before it, and d may be a source. The last block is therefore computed first, and waits in the frame.
+// The last block may overlap the one before it, and d may be a source. The last block is therefore computed first, and kept in the stack
+// frame until the end.
 func (f *function) loop(name string, to element, compute func()) {
 	f.emit("MOVD R2, R5")
 	f.emit("MOVD $last-%d(SP), R6", lastBlockBytes)
@@ -46,7 +48,7 @@ func (f *function) loop(name string, to element, compute func()) {
 	f.emit("RET")
 }
 
-// tree sums n sources from first on into a block, in the order of package vec. It uses the blocks above that too.
+// tree sums n sources, starting with source first, into b, in the order of package vec. It uses the blocks after b as scratch.
 func (f *function) tree(e element, b block, first, n int) {
 	if n == 1 {
 		f.emit("MOVD %d(R1), R8", 8*first)
@@ -131,7 +133,8 @@ func (o *output) weightedSum(e element) {
 		"d, terms *byte, k, from, to int, stream bool", 0, 41)
 }
 
-// largest compares magnitudes as integers, so NaN is the largest.
+// largest generates the kernel that finds the largest magnitude in each FP8 group. It compares magnitudes as integers, so NaN is the
+// largest.
 func (o *output) largest(e element) {
 	f := new(function)
 	lanes, mask, across := "H8", uint32(0x7fff7fff), umaxvHalves
@@ -143,7 +146,7 @@ func (o *output) largest(e element) {
 	f.emit("MOVD groups+16(FP), R2")
 	f.label("group")
 	for at := 0; at < fp8Group<<e.shift; at += 64 {
-		first := vector(min(at, 4)) // the first four registers start the maxima
+		first := vector(min(at, 4)) // the first load goes to V0 to V3, which hold the running maxima
 		f.read("R1", first, 4)
 		for v := range vector(4) {
 			f.op("VAND", "B16", first+v, first+v, f.constant(mask))

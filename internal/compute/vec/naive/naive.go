@@ -1,6 +1,5 @@
-// Package naive reduces one element at a time, in the simplest way: what vec is
-// compared with, by its own tests and wherever results are checked. It shares no
-// code with vec, nor the conversions of dtype.
+// Package naive is the reference implementation of vec: it reduces one element at a time, in the simplest way. vec's tests and other checks
+// of results compare against it. It shares no code with vec, and does not use the conversions of package dtype.
 package naive
 
 import (
@@ -13,7 +12,7 @@ import (
 
 var le = binary.LittleEndian
 
-// Reduce is what vec.Reduce stores: the reduction of srcs, of which nil are absent.
+// Reduce returns the bytes that vec.Reduce must store. A nil source is an absent rank.
 func Reduce(srcs [][]byte, dt dtype.DType, op dtype.ReduceOp, contributors int) []byte {
 	n := 0
 	for _, b := range srcs {
@@ -74,7 +73,7 @@ func element(out []byte, srcs [][]byte, i int, dt dtype.DType, op dtype.ReduceOp
 	}
 }
 
-// quiet makes any NaN the canonical one.
+// quiet replaces a NaN with the canonical NaN.
 func quiet[T float32 | float64](x T) T {
 	if x != x {
 		return T(math.Float64frombits(0x7ff8 << 48))
@@ -174,7 +173,7 @@ func unsigned(dt dtype.DType) bool {
 	return dt == dtype.U8 || dt == dtype.U16 || dt == dtype.U32 || dt == dtype.U64 || dt == dtype.Bool
 }
 
-// whole is an integer in 64 bits: what falls away at the end wraps as if it had at each step.
+// whole reads an integer and extends it to 64 bits. Truncating at the end gives the same result as wrapping at each step.
 func whole(b []byte, dt dtype.DType) uint64 {
 	switch dt {
 	case dtype.I8:
@@ -193,7 +192,7 @@ func whole(b []byte, dt dtype.DType) uint64 {
 	return uint64(b[0])
 }
 
-// Scale is what vec.Scale stores: each element times factor.
+// Scale returns the bytes that vec.Scale must store: each element times factor.
 func Scale(src []byte, dt dtype.DType, factor float64) []byte {
 	out := make([]byte, len(src))
 	if dt == dtype.F64 || dt == dtype.C128 {
@@ -211,7 +210,7 @@ func Scale(src []byte, dt dtype.DType, factor float64) []byte {
 	return out
 }
 
-// Float is the f32, or shorter floating point, at the beginning of b.
+// Float returns the first element of b, whose type is f32 or a narrower floating-point type.
 func Float(b []byte, dt dtype.DType) float32 {
 	switch dt {
 	case dtype.F32:
@@ -263,8 +262,9 @@ func PutFloat(b []byte, x float32, dt dtype.DType) {
 	}
 }
 
-// nearest counts the units of the last place in x, for floating point with so many bits of fraction. most is where it
-// saturates, or what the bits of its infinity would be worth.
+// nearest rounds |x| to nearest even, in a floating-point format with the given number of fraction bits and exponent bias. It returns the
+// bits of the result, with the sign from bit 15 of sign. |x| is first limited to most, which is the value at which the format saturates, or
+// the value that its infinity's bits would have as a finite number.
 func nearest(x float32, sign uint32, fraction, bias int, most float64) uint16 {
 	a := min(math.Abs(float64(x)), most)
 	e := 1 - bias
@@ -275,7 +275,8 @@ func nearest(x float32, sign uint32, fraction, bias int, most float64) uint16 {
 	return uint16(sign)&0x8000 | uint16((e+bias-1)<<fraction+int(units))
 }
 
-// Fill makes ordinary elements of the numbers that next gives: floating point in [-4, 4), any integers, bool of 0 and 1.
+// Fill fills b with ordinary elements derived from the random numbers that next returns: floating-point numbers in [-4, 4), integers of any
+// value, and bools of 0 or 1.
 func Fill(b []byte, dt dtype.DType, next func() uint64) {
 	switch dt {
 	case dtype.C64:

@@ -29,7 +29,7 @@ var (
 	floatBits   = regexp.MustCompile(`^0[fd]`)
 )
 
-// spelling turns the names in an operand into those of C++.
+// spelling translates the PTX names in an operand into C++ names.
 var spelling = strings.NewReplacer("%tid", "threadIdx", "%ntid", "blockDim", "%ctaid", "blockIdx", "%nctaid", "gridDim",
 	"%", "", "$", "", "[", "", "]", "", "+", " + ")
 
@@ -102,7 +102,7 @@ func call(opcode, operands string) string {
 	var types, arguments []string
 	for part := range strings.SplitSeq(opcode, ".") {
 		if typeName.MatchString(part) {
-			types = append(types, "ptx::"+part) // f32 is also the name of a register
+			types = append(types, "ptx::"+part) // qualified, because f32 is also the name of a register
 		} else if part != "v2" && part != "v4" {
 			name += strings.ToUpper(part[:1]) + part[1:]
 		}
