@@ -1,12 +1,13 @@
 //go:build ignore
 
-// Reliability puts what the proofs have measured into docs/design/reliability.md, between the marks <!-- NAME --> and <!-- end -->:
+// Reliability writes the results of the reliability tests into docs/design/reliability.md, between the markers <!-- NAME --> and
+// <!-- end -->:
 //
 //	go run scripts/reliability.go DIR
 //
-// DIR has what make reliability leaves there: sim*.json (serry sim), scenarios.json (serry chaos --scenario all), drawn-*.json
-// (serry chaos), and the output of the tests that explore states and break code (*.log). What is missing is
-// named, and its part of the page stays as it was.
+// DIR holds the output of make reliability: sim*.json (serry sim), scenarios.json (serry chaos --scenario all), drawn-*.json
+// (serry chaos), and the logs of the state exploration and mutation tests (*.log). If an input is missing, the program says so,
+// and leaves that part of the page unchanged.
 package main
 
 import (
@@ -25,7 +26,7 @@ import (
 
 const page = "docs/design/reliability.md"
 
-// batch is what is read of serry sim's result.
+// batch holds the fields that this program uses from the JSON output of serry sim.
 type batch struct {
 	Command, Error string
 	Schedules      int
@@ -35,7 +36,7 @@ type batch struct {
 	Operations     int64
 }
 
-// run is what is read of one of serry chaos.
+// run holds the fields that this program uses from the JSON output of one run of serry chaos.
 type run struct {
 	Name, Command, Skipped    string
 	Ranks, Hosts              int
@@ -49,6 +50,7 @@ type run struct {
 	Machine                   struct{ System, Load string }
 }
 
+// bar is one measurement of a run, with its required limit Asked. That is a minimum if Least is set, and otherwise a maximum.
 type bar struct {
 	What, Unit      string
 	Asked, Measured float64
@@ -100,7 +102,7 @@ func write(dir string) error {
 	return nil
 }
 
-// between puts table between a mark and the end that follows it.
+// between replaces the text between a marker and the next <!-- end --> with table.
 func between(text []byte, mark, table string) ([]byte, error) {
 	begin := []byte("<!-- " + mark + " -->\n")
 	_, after, ok := bytes.Cut(text, begin)
@@ -175,10 +177,10 @@ func scenarios(dir string) (string, error) {
 		broken += r.Violations + r.Hangs + r.WrongBlames
 		for _, b := range r.Bars {
 			if b.OK && slices.Contains([]string{"violations", "hangs", "wrong blames"}, b.What) {
-				continue // their sum follows
+				continue // the total of these three is printed below the table
 			}
 			if b.OK && strings.HasPrefix(b.What, "time from the kill") {
-				continue // the page has a section on that
+				continue // the page has a separate section on recovery times
 			}
 			result := strings.TrimSpace(fmt.Sprintf("%g %s", math.Round(b.Measured*10)/10, b.Unit))
 			if b.Least && b.Unit == "" && b.Measured <= b.Asked { // a count of the runs that behaved correctly
@@ -215,7 +217,8 @@ func drawn(dir string) (string, error) {
 
 var said = regexp.MustCompile(`^\s+\w+_test\.go:\d+: (.*)$`)
 
-// logged makes a table from the output of go test -v: a row for each subtest, with the first match of result in what it logged.
+// logged returns a function that makes a table from the output of go test -v in the file name. The table has a row for each subtest, with
+// the first match of result in its log. what and came are the column headings.
 func logged(name, what, came string, result *regexp.Regexp) func(dir string) (string, error) {
 	return func(dir string) (string, error) {
 		text, err := os.ReadFile(filepath.Join(dir, name))
@@ -244,7 +247,7 @@ func logged(name, what, came string, result *regexp.Regexp) func(dir string) (st
 	}
 }
 
-// thousands writes 1234567 as 1,234,567.
+// thousands formats 1234567 as 1,234,567.
 func thousands(n int64) string {
 	s := fmt.Sprint(n)
 	for i := len(s) - 3; i > 0; i -= 3 {

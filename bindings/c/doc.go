@@ -1,7 +1,8 @@
-// Command c is libserry.so.0: the functions of serry.h, for programs in C and for whatever can call C. build.sh makes it.
+// Command c is built into libserry.so.0, which implements serry.h for C and for any language that can call C. build.sh builds it.
 //
-// A call passes entry.c, which refuses a forked child and brings structs of other versions of the header to today's size, and
-// then the Go function of the same name. Without cgo, and on other systems than Linux, there is nothing here.
+// Each call first goes through entry.c, which refuses calls from a forked child and resizes structs from other versions of the header. It
+// then reaches the corresponding Go function, such as goJoin for serry_join. Without cgo, or on systems other than Linux, the package is
+// empty.
 package main
 
 func main() {}

@@ -17,8 +17,8 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// repairer is an elastic.Manager that C has a handle of. It shares the lock of its layer. Its collectives run in a private group, so
-// that they are outside the order of the program's own.
+// repairer is the object behind a serry_elastic handle, and wraps an elastic.Manager. The lock of its layer guards it. Its collectives run
+// in a private group, so they need not be ordered with the program's own collectives.
 type repairer struct {
 	*layer
 	manager         *elastic.Manager
@@ -27,7 +27,7 @@ type repairer struct {
 	placed, closed  bool
 }
 
-// privatePort is what a repairer needs of a group beyond its exported methods.
+// privatePort is the part of a group's internal interface that a repairer needs.
 type privatePort interface {
 	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
 	Quit(ctx context.Context) (abandoned bool, err error)
@@ -89,7 +89,7 @@ func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_ela
 			}
 			err = errHandles
 		}
-		_ = r.close() // so that the others do not wait for this rank
+		_ = r.close() // so that the other ranks do not wait for this one
 		return err
 	})
 }
@@ -103,7 +103,8 @@ func (r *repairer) close() error {
 	return err
 }
 
-// withRepairer runs f while it has the repairer and its layers to itself, and reports its error.
+// withRepairer runs f on the repairer behind a handle, with the lock of its layers held. It reports f's error in e, and returns the error's
+// code.
 func withRepairer(id C.serry_elastic, e *C.serry_error, f func(*repairer) error) C.int {
 	r, ok := get[*repairer](uint64(id))
 	if !ok {
@@ -163,8 +164,8 @@ func goElasticDerive(id C.serry_elastic, layer C.uint32_t, config C.ep_config_in
 			return err
 		}
 		p := *r.manager.Placement(int(layer))
-		p.Ranks = r.g.Size()                                    // the private group also has the ranks that the world can still grow by
-		p.Version = p.Version*elastic.MaxLayers + uint64(layer) // so that ranks in different layers fail the step
+		p.Ranks = r.g.Size()                                    // the private group's size includes the world's unused capacity
+		p.Version = p.Version*elastic.MaxLayers + uint64(layer) // a step then fails if ranks are in different layers
 		if p.Hosts != nil {
 			p.Hosts = p.Hosts[:p.Ranks]
 		}

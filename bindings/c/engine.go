@@ -33,13 +33,13 @@ var (
 	errEngineHandles = refuse(C.SERRY_ERR_SYSTEM, "too many handles: free peers and batches")
 )
 
-// The header repeats these limits.
+// These declarations fail to compile if the limits in the header differ from those in Go.
 var (
 	_ [C.SERRY_MAX_BATCH]struct{}        = [transfer.MaxBatch]struct{}{}
 	_ [C.SERRY_MAX_NOTIFICATION]struct{} = [transfer.MaxNotification]struct{}{}
 )
 
-// engineCodes is searched in order, because an error may have several causes.
+// engineCodes maps the errors of package transfer to C codes. The first match wins, because an error may wrap several of them.
 var engineCodes = []struct {
 	is   error
 	code C.int
@@ -57,7 +57,8 @@ var engineCodes = []struct {
 	{transfer.ErrClosed, C.SERRY_ERR_CLOSED},
 }
 
-// engineError gives an error of package transfer its code. The same causes have other codes in a group's errors.
+// engineError attaches a C code to an error, which overrides the usual mapping in codeOf. The same cause can have different codes in an
+// engine's error and in a group's.
 type engineError struct {
 	error
 	code C.int
@@ -81,7 +82,7 @@ func outcome(to *C.serry_error, err error) C.int {
 // endpointOwner is an engine whose listeners a world can share.
 type endpointOwner interface{ Endpoint() *endpoint.Endpoint }
 
-// owned is the handles that end with an engine.
+// owned is the set of handles that become invalid when their engine or store client is closed. It is safe for concurrent use.
 type owned struct {
 	mu     sync.Mutex
 	all    map[uint64]bool
@@ -105,7 +106,7 @@ func (o *owned) add(thing any) (uint64, error) {
 	return id, nil
 }
 
-// remove ends a handle, and reports whether it was one of these.
+// remove invalidates a handle, and reports whether it belonged to this set.
 func (o *owned) remove(id uint64) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -114,7 +115,7 @@ func (o *owned) remove(id uint64) bool {
 	return ours && handles.remove(id)
 }
 
-// close reports whether this is the first call.
+// close invalidates all handles in the set, and reports whether this is the first call.
 func (o *owned) close() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -126,13 +127,14 @@ func (o *owned) close() bool {
 	return !was
 }
 
+// engine is the object behind a serry_engine handle. It owns the C strings name and address, and frees them when it is closed.
 type engine struct {
 	*transfer.Engine
 	owned         owned
 	name, address *C.char
 }
 
-// lookup returns the object behind a handle, or the error missing.
+// lookup returns the object of type T behind a handle. If there is none, it returns the error that was passed as missing.
 func lookup[T any](id C.uint64_t, missing error) (T, error) {
 	thing, ok := get[T](uint64(id))
 	if !ok {
@@ -141,7 +143,8 @@ func lookup[T any](id C.uint64_t, missing error) (T, error) {
 	return thing, nil
 }
 
-// prepareEngine does what precedes each new engine.
+// prepareEngine does the process-wide setup that a new engine needs, which includes rereading the environment. It fails after an earlier
+// panic.
 func prepareEngine() error {
 	if b := broken.Load(); b != nil {
 		return b
@@ -184,7 +187,7 @@ func mutualTLS(certFile, keyFile, caFile string) (*tls.Config, error) {
 	return &tls.Config{Certificates: []tls.Certificate{cert}, RootCAs: pool, ClientCAs: pool, ClientAuth: tls.RequireAndVerifyClientCert}, nil
 }
 
-// bounded runs f with a deadline, and ends it early if the program's interrupt check says so.
+// bounded runs f with a timeout, and cancels it early if the program's interrupt callback asks for that.
 func bounded[T any](timeout time.Duration, f func(context.Context) (T, error)) (T, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -247,10 +250,10 @@ func goEngineDescribe(id C.serry_engine, info *C.serry_engine_info, e *C.serry_e
 	return outcome(e, err)
 }
 
-// maxBytes is more than any process can map.
+// maxBytes is larger than any range that a process can map.
 const maxBytes = 1 << 56
 
-// bytesAt returns the program's memory. ok is false if the range cannot be memory.
+// bytesAt returns a slice over the program's memory. ok is false if the pointer and the length cannot describe a valid range.
 func bytesAt(data unsafe.Pointer, bytes C.uint64_t) (b []byte, ok bool) {
 	if data == nil && bytes != 0 || bytes > maxBytes || uintptr(data)+uintptr(bytes) < uintptr(data) {
 		return nil, false

@@ -17,11 +17,13 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
+// peer is the object behind a serry_peer handle, which its engine owns.
 type peer struct {
 	*transfer.Peer
 	engine *engine
 }
 
+// batch is the object behind a serry_batch handle, which its engine owns.
 type batch struct {
 	*transfer.Batch
 	engine *engine
@@ -91,7 +93,7 @@ func goEngineNotify(id C.serry_peer, message C.bytes_in, bytes C.size_t, timeout
 	return outcome(e, err)
 }
 
-// notificationAt copies a message of the program's.
+// notificationAt checks a notification in the program's memory, and returns a copy of it.
 func notificationAt(data unsafe.Pointer, bytes C.uint64_t) ([]byte, error) {
 	b, ok := bytesAt(data, bytes)
 	switch {
@@ -169,7 +171,8 @@ func goEngineTransfer(id C.serry_peer, in C.transfer_in, e *C.serry_error) (code
 	return outcome(e, err)
 }
 
-// await returns the outcome of a batch, or why the wait has ended before the batch.
+// await waits for a batch. If the batch ends, await returns true and the batch's error. If the wait times out or is interrupted first, it
+// returns false and that reason.
 func await(b *transfer.Batch, timeout time.Duration) (ended bool, err error) {
 	p := within(timeout)
 	defer p.stop()
@@ -190,7 +193,7 @@ func await(b *transfer.Batch, timeout time.Duration) (ended bool, err error) {
 	}
 }
 
-// batchOutcome tells a batch's own timeout from that of a wait.
+// batchOutcome is like outcome, but reports a batch's own timeout as SERRY_ERR_LATE, to distinguish it from a wait that timed out.
 func batchOutcome(e *C.serry_error, err error) C.int {
 	if errors.Is(err, transfer.ErrTimeout) {
 		err = late{err}

@@ -20,28 +20,28 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// layer is an ep.Buffer that C has a handle of. An ep.Buffer is for one goroutine at a time: mu.
+// layer is the object behind a serry_ep handle. It wraps an ep.Buffer, which is not safe for concurrent use, so all calls hold family.mu.
 type layer struct {
 	g *group
 	*family
 	buf *ep.Buffer
 
 	derived bool
-	observe func(experts []int32) // counts the loads of a layer from serry_elastic_derive; else nil
+	observe func(experts []int32) // counts expert loads; nil unless the layer is from serry_elastic_derive
 	ids     []int32               // scratch for 64-bit expert ids
 }
 
-// family is what a layer shares with those that are derived from it.
+// family is the state that a layer shares with the layers derived from it. mu serializes the calls on all of them and on their steps.
 type family struct {
 	mu  sync.Mutex
 	gpu layerGPU
 
-	// The ranks and the epoch of the newest dispatch or combine that has ended.
+	// The active ranks and the epoch of the newest dispatch or combine that has ended.
 	ranks pg.Set
 	epoch uint64
 }
 
-// ended records the outcome of a dispatch or combine. Overlapping steps may end in another order than that of their epochs.
+// ended records the outcome of a dispatch or combine. Overlapping steps may end out of epoch order, so it keeps the highest epoch.
 func (l *layer) ended(ranks pg.Set, epoch uint64) {
 	if epoch >= l.epoch {
 		l.ranks, l.epoch = ranks, epoch
@@ -49,7 +49,8 @@ func (l *layer) ended(ranks pg.Set, epoch uint64) {
 	l.g.reflect(epoch, nil)
 }
 
-// agreed returns the ranks of the newest dispatch, combine or join, and its epoch. A replacement gets the same as the survivors.
+// agreed returns the active ranks and the epoch of the newest dispatch, combine or join. A replacement rank gets the same answer as the
+// survivors.
 func (l *layer) agreed() (pg.Set, uint64) {
 	views := l.g.views()
 	if grown := views.GrownAt(); grown > l.epoch {
@@ -63,6 +64,7 @@ func (f *family) context() *patience { return &patience{values: f.gpu.values} }
 
 var errLayer = refuse(C.SERRY_ERR_HANDLE, "no such serry_ep: it was closed, or never existed")
 
+// places converts the program's array of n expert ids, one for each physical slot, to a placement.
 func places(p *C.int32_t, n C.uint32_t, experts, ranks int) (*route.Placement, error) {
 	slots := make([]int, int(n))
 	for i, e := range array[int32](p, int(n)) {
@@ -71,7 +73,7 @@ func places(p *C.int32_t, n C.uint32_t, experts, ranks int) (*route.Placement, e
 	return route.FromPhysical(slots, experts, ranks)
 }
 
-// epConfig is a layer for a group of so many ranks.
+// epConfig converts and validates the configuration of a layer, for a group with the given number of ranks.
 func epConfig(c *C.serry_ep_config, ranks int) (cfg ep.Config, err error) {
 	cfg = ep.Config{
 		Experts: int(c.experts), TopK: int(c.top_k), Hidden: int(c.hidden), DType: dtype.DType(c.dtype), MaxTokens: int(c.max_tokens),
@@ -100,7 +102,7 @@ func epConfig(c *C.serry_ep_config, ranks int) (cfg ep.Config, err error) {
 		cfg.Placement, err = places(c.placement, c.places, cfg.Experts, ranks)
 	} else {
 		cfg.Replicas = max(1, int(c.replicas))
-		_, err = route.Contiguous(cfg.Experts, ranks, cfg.Replicas) // only as a check: package ep knows the hosts
+		_, err = route.Contiguous(cfg.Experts, ranks, cfg.Replicas) // only validates; package ep builds the placement, since it knows the hosts
 	}
 	if err == nil {
 		err = cfg.Validate(ranks)
@@ -168,7 +170,7 @@ func openLayer(name string, id C.serry_group, config C.ep_config_in, handle *C.s
 	return C.SERRY_OK
 }
 
-// withLayer runs f while it has the layer to itself, and reports its error.
+// withLayer runs f on the layer behind a handle, with the layer's lock held. It reports f's error in e, and returns the error's code.
 func withLayer(handle C.serry_ep, e *C.serry_error, f func(*layer) error) C.int {
 	l, ok := get[*layer](uint64(handle))
 	if !ok {

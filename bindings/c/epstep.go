@@ -16,11 +16,11 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// step is an ep.Handle that C has a handle of.
+// step is the object behind a serry_ep_step handle, and wraps an ep.Handle. The lock of its layer guards it.
 type step struct {
 	*layer
 	h    ep.Handle
-	pins runtime.Pinner // what serry_ep_receive gave
+	pins runtime.Pinner // pins the Go memory that C has been given pointers to
 
 	unsummed bool // serry_ep_combine_options.unsummed
 }
@@ -30,12 +30,12 @@ var (
 	errRouting = refuse(C.SERRY_ERR_HANDLE, "no such routing: it was freed, or never existed")
 )
 
-// tensor is n elements of the program's.
+// tensor returns a Tensor over n elements of the program's memory. p may be NULL.
 func tensor(p unsafe.Pointer, n int, dt ep.DType) ep.Tensor {
 	return ep.Tensor{DType: dt, Data: optional[byte]((*C.char)(p), n*dt.Size())}
 }
 
-// optional is array for memory that may be NULL.
+// optional is like array, but returns nil if p is NULL.
 func optional[T, C any](p *C, n int) []T {
 	if p == nil {
 		return nil
@@ -43,7 +43,8 @@ func optional[T, C any](p *C, n int) []T {
 	return array[T](p, n)
 }
 
-// batchOf views a batch of the program's. What is missing in it, but for x and experts, fails the step on all ranks.
+// batchOf converts the program's batch, without copying its data. It refuses a missing x or experts on this rank alone. Any other missing
+// input fails the step on all ranks.
 func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra][]byte) (in ep.Batch, err error) {
 	if b.invalid != nil {
 		return ep.Batch{Invalid: errors.New(C.GoString(b.invalid))}, nil
@@ -79,7 +80,7 @@ func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra
 	return in, nil
 }
 
-// destinationOf views a destination of the program's, which may be NULL.
+// destinationOf converts the program's destination, which may be NULL, without copying its data.
 func destinationOf(p *C.serry_ep_destination, cfg *ep.Config) (ep.Destination, error) {
 	d, err := read(p)
 	if err != nil || p == nil {
@@ -102,7 +103,7 @@ func goEPDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_step, e
 	})
 }
 
-// dispatch starts a step, and gives C its handle. located is ep.Batch.Located.
+// dispatch starts a step, and stores its handle in *id. located sets ep.Batch.Located.
 func (l *layer) dispatch(batch C.ep_batch_in, id *C.serry_ep_step, located bool) (*step, error) {
 	b, err := read(batch)
 	if err = first(err, given("serry_ep_dispatch", "batch", batch), given("serry_ep_dispatch", "step", id)); err != nil {
@@ -143,7 +144,7 @@ func (s *step) receive() (active pg.Set, epoch uint64, err error) {
 	return pg.Set(ranks), epoch, nil
 }
 
-// pinned is where a slice of the step's lies, for C to keep until the release.
+// pinned pins a slice of the step and returns its address, which C may keep until the step is released. It returns nil for an empty slice.
 func pinned[T any](s *step, x []T) unsafe.Pointer {
 	if len(x) == 0 {
 		return nil
@@ -184,7 +185,7 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (c
 	return C.SERRY_OK
 }
 
-// An ep.Block is a serry_ep_block.
+// C reads an ep.Block as a serry_ep_block. This declaration fails to compile if their sizes differ.
 var _ = [1]struct{}{}[unsafe.Sizeof(ep.Block{})-unsafe.Sizeof(C.serry_ep_block{})]
 
 //export goEPPrepareCombine
@@ -315,7 +316,7 @@ func goEPOutputRows(id C.serry_ep_step, y *unsafe.Pointer, e *C.serry_error) (co
 	return C.SERRY_OK
 }
 
-// withStep runs f while it has the step's layer to itself, and reports its error.
+// withStep runs f on the step behind a handle, with its layer's lock held. It reports f's error in e, and returns the error's code.
 func withStep(id C.serry_ep_step, e *C.serry_error, f func(*step) error) C.int {
 	s, ok := get[*step](uint64(id))
 	if !ok {
@@ -342,7 +343,8 @@ func goEPReserve(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (c
 	})
 }
 
-// keptRows is memory that C has a handle of. The group keeps the World alive, whose arena would otherwise be unmapped.
+// keptRows is the object behind a serry_ep_memory handle: rows that outlive their step. g keeps the World reachable, so that its arena is
+// not unmapped.
 type keptRows struct {
 	g    *group
 	free func()

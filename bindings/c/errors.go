@@ -27,7 +27,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// refusal is an error of this package's own.
+// refusal is an error that this package creates itself, such as for an invalid argument or handle. It carries its C code.
 type refusal struct {
 	code C.int
 	why  string
@@ -45,7 +45,7 @@ var (
 	errInterrupted = refuse(C.SERRY_ERR_INTERRUPTED, "interrupted")
 )
 
-// codes lists what errors.Is may find in an error. The first counts: an error may have several causes.
+// codes maps sentinel errors to C codes. The first match wins, because an error may wrap several of them.
 var codes = []struct {
 	is   error
 	code C.int
@@ -69,12 +69,13 @@ var codes = []struct {
 	{ep.ErrGrown, C.SERRY_ERR_ARGUMENT},
 }
 
-// late is the error of a work that has ended because its own time was over: who waits for it waits no more.
+// late wraps the error of an operation that has ended at its own timeout. Its code is SERRY_ERR_LATE, which tells the caller not to wait
+// again. SERRY_ERR_TIMEOUT means that only the wait has timed out.
 type late struct{ error }
 
 func (l late) Unwrap() error { return l.error }
 
-// has says that there is an error of type T in err.
+// has reports whether err wraps an error of type T.
 func has[T error](err error) bool {
 	var t T
 	return errors.As(err, &t)
@@ -125,7 +126,8 @@ func codeOf(err error) C.int {
 	return C.SERRY_ERR_SYSTEM
 }
 
-// fail tells the program of an error, and returns its code. g is the group that it is about, or nil; op the operation, or 0.
+// fail fills in the program's serry_error, if to is not NULL, and returns the error's code. g is the group that the error concerns, or nil.
+// op is the operation, or 0.
 func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 	if b := broken.Load(); b != nil && errors.Is(err, pg.ErrClosed) {
 		err = b
@@ -149,7 +151,7 @@ func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 	var mismatch *ep.ErrMismatch
 	switch {
 	case errors.As(err, &lost):
-		if inStep := (*ep.RankLost)(nil); errors.As(err, &inStep) { // it may cover several of the group's losses
+		if inStep := (*ep.RankLost)(nil); errors.As(err, &inStep) { // a step's error may cover several of the group's losses
 			lost = &pg.RankLost{Lost: inStep.Lost, Epoch: inStep.Epoch}
 		}
 		e.epoch, e.lost = C.uint64_t(lost.Epoch), bits(setOf(lost.Lost))
@@ -173,7 +175,7 @@ func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 	return code
 }
 
-// put copies a text, cut off where it has no room, and ends it with 0.
+// put copies text into a C buffer, truncates it if necessary, and terminates it with NUL.
 func put(to []C.char, text string) {
 	b := array[byte](&to[0], len(to))
 	b[copy(b[:len(b)-1], text)] = 0
@@ -190,12 +192,13 @@ func setOf(members []int) (s pg.Set) {
 	return s
 }
 
-// broken is the first panic. After it nothing here can be relied on: this process joins no world any more.
+// broken holds the first panic, or nil. After a panic the library's state cannot be trusted, so the process joins no more worlds.
 var broken atomic.Pointer[bug.Error]
 
 func init() { bug.Handle(broke) }
 
-// broke ends this process's part in all worlds, so that the others go on without it, and the program by itself.
+// broke handles a panic. It records and prints the first one, and aborts all worlds of this process. The other ranks then continue without
+// this one, and the program keeps running.
 func broke(e *bug.Error) {
 	if !broken.CompareAndSwap(nil, e) {
 		return
@@ -206,7 +209,7 @@ func broke(e *bug.Error) {
 	}
 }
 
-// caught is deferred by each function that C calls: no panic goes there.
+// caught recovers from a panic and reports it as an error. Functions that C calls defer it, so that no panic reaches C.
 func caught(code *C.int, to *C.serry_error) {
 	if r := recover(); r != nil {
 		e := bug.Of(r)
@@ -215,7 +218,7 @@ func caught(code *C.int, to *C.serry_error) {
 	}
 }
 
-// frames is a stack in one line: function (file:line) < its caller < ..., from where it panicked.
+// frames condenses a stack trace into one line, starting at the panic: "function (file:line) < caller (file:line) < ...".
 func frames(stack []byte) string {
 	var all []string
 	lines := bytes.Split(stack, []byte("\n"))

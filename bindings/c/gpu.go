@@ -30,7 +30,7 @@ func prepareMemory(kind, stream C.uint64_t) error {
 	return nil
 }
 
-// onHost refuses an argument in GPU memory.
+// onHost returns an error if the argument p points to GPU memory.
 func onHost[T any](name string, p *T) error {
 	if d, err := gpu.Locate(optional[byte](p, 1)); d != nil || err != nil {
 		return refuse(C.SERRY_ERR_ARGUMENT, "%s must be host memory", name)
@@ -48,12 +48,12 @@ func goEPSetStream(handle C.serry_ep, stream C.uint64_t, e *C.serry_error) (code
 	})
 }
 
-// layerGPU is what the program has set for the GPU steps of a family.
+// layerGPU holds what the program has set for the GPU steps of a family of layers. family.mu guards it.
 type layerGPU struct {
 	stream       uintptr
-	allocator    gpu.Allocator   // or nil
-	values       context.Context // has the two above; nil until one is set
-	reservations []func()        // each ends one
+	allocator    gpu.Allocator   // nil if the program has set none
+	values       context.Context // carries stream and allocator; nil until one of them is set
+	reservations []func()        // each function releases one reservation of GPU memory
 }
 
 func (g *layerGPU) update() {
@@ -67,7 +67,7 @@ func (g *layerGPU) endReservations() {
 	g.reservations = nil
 }
 
-// programAllocator is a gpu.Allocator whose functions are the program's.
+// programAllocator implements gpu.Allocator with the program's callbacks.
 type programAllocator struct{ functions C.serry_gpu_allocator }
 
 func (a *programAllocator) Alloc(d *gpu.Device, n int, stream uintptr) []byte {

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// group is a pg.Group that C has a handle of.
+// group is the object behind a serry_group handle.
 type group struct {
 	*pg.Group
 	id     C.serry_group
@@ -29,7 +29,7 @@ func groupOf(id C.serry_group) (*group, error) {
 	return nil, errGroup
 }
 
-// ranks turns slots of the world into ranks of the group.
+// ranks converts a set of world ranks to ranks of the group.
 func (g *group) ranks(s pg.Set) (r pg.Set) {
 	if g == g.world.all {
 		return s
@@ -42,7 +42,8 @@ func (g *group) ranks(s pg.Set) (r pg.Set) {
 	return r
 }
 
-// optionsIn is what a group is made with; what is not said is its parent's.
+// optionsIn returns the options for a new subgroup of g. It inherits KeepMessages from g, and also the mode and the timeout if c leaves
+// them unset.
 func (g *group) optionsIn(c *C.serry_group_config) (pg.Options, error) {
 	o, err := optionsOf(c.mode, c.timeout, c.slot_bytes, c.manual_resume, c.pairs)
 	if c.mode == C.SERRY_DEFAULT_MODE {
@@ -89,7 +90,7 @@ func goGroupNew(parent C.serry_group, ranks C.ranks_in, count C.uint32_t, config
 	if err != nil {
 		return fail(e, err, g, 0)
 	}
-	if x == nil { // this rank is not in it
+	if x == nil { // this rank is not a member of the group
 		return C.SERRY_OK
 	}
 	n := g.world.enlist(x)
@@ -146,8 +147,8 @@ func goClose(id C.serry_group, e *C.serry_error) (code C.int) {
 // abortWait limits how long an abort waits for a peer that has stopped.
 const abortWait = 2 * time.Second
 
-// awaitPeers waits until the other members have completed the operations that this rank has, in the groups that an abort of g ends.
-// Otherwise the abort would fail them there, although they have returned here.
+// awaitPeers waits, for at most abortWait, until the other members have completed every operation that this rank has completed. It covers
+// all groups that an abort of g ends. Without the wait, the abort could fail an operation on peers that has already succeeded on this rank.
 func (g *group) awaitPeers() {
 	groups, deadline := []*pg.Group{g.Group}, time.Now().Add(abortWait)
 	if g == g.world.all {

@@ -7,13 +7,13 @@ import (
 	"sync/atomic"
 )
 
-// table gives things the numbers by which C knows them: {serial (44 bits), place (20 bits)}. No number comes twice, so one
-// that is over finds nothing. get takes no lock.
+// table maps the numeric handles that C holds to Go objects. A handle has a serial number in its upper 44 bits, and a table index (its
+// place) in the lower 20. Handles are never reused, so a stale one finds nothing. mu serializes add and remove, and get takes no lock.
 type table struct {
 	mu     sync.Mutex
 	serial uint64
-	free   []uint64 // places
-	next   uint64   // the first place that nobody had
+	free   []uint64 // places that can be reused
+	next   uint64   // the first place that has never been used
 	blocks [1 << (placeBits - blockBits)]atomic.Pointer[block]
 }
 
@@ -23,8 +23,10 @@ const (
 )
 
 type (
+	// block is a part of the table, which is allocated when its first place is used.
 	block [1 << blockBits]atomic.Pointer[held]
-	held  struct {
+	// held is an entry of the table. It is immutable.
+	held struct {
 		number uint64
 		thing  any
 	}
@@ -32,7 +34,7 @@ type (
 
 var handles table
 
-// add returns 0 if there is no place left.
+// add returns a new handle for thing, or 0 if the table is full.
 func (t *table) add(thing any) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -63,7 +65,7 @@ func (t *table) at(number uint64) *atomic.Pointer[held] {
 	return nil
 }
 
-// remove ends a number, and says whether it was one.
+// remove invalidates a handle, and reports whether it was valid.
 func (t *table) remove(number uint64) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -79,7 +81,7 @@ func (t *table) remove(number uint64) bool {
 	return true
 }
 
-// get is the thing of that number and type, if there is one.
+// get returns the object behind a handle. ok is false if the handle is invalid, or if the object is not a T.
 func get[T any](number uint64) (thing T, ok bool) {
 	if p := handles.at(number); p != nil {
 		if h := p.Load(); h != nil && h.number == number {

@@ -20,7 +20,7 @@ import (
 
 var errKV = refuse(C.SERRY_ERR_HANDLE, "no such store client: it was closed, or never existed")
 
-// The header repeats these values.
+// These declarations fail to compile if the values in the header differ from those in Go.
 var (
 	_ [C.SERRY_KV_MAX_KEY]struct{}      = [store.MaxKey]struct{}{}
 	_ [C.SERRY_KV_MAX_REPLICAS]struct{} = [store.MaxReplicas]struct{}{}
@@ -28,7 +28,8 @@ var (
 	_ [C.SERRY_KV_HARD_PIN]struct{}     = [info.HardPin]struct{}{}
 )
 
-// kvCodes has the codes of serry_kv.h and those of Mooncake. It is searched in order, because an error may have several causes.
+// kvCodes maps the store's errors to the codes of serry_kv.h and to those of Mooncake. The first match wins, because an error may wrap
+// several of them.
 var kvCodes = []struct {
 	is       error
 	code     C.int
@@ -116,7 +117,7 @@ func goKVOpen(config C.kv_config_in, id *C.serry_kv, e *C.serry_error) (code C.i
 		return kvOutcome(e, err)
 	}
 	x := &kv{}
-	// cfg.Timeout limits each wait. A deadline for all of it would also limit the time in which a large disk is read.
+	// cfg.Timeout limits each single wait. There is no overall deadline, because reading a large disk may take a long time.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	if _, err := asking(cancel, func() (any, error) { return nil, x.open(ctx, cfg) }); err != nil {
@@ -139,7 +140,7 @@ func (x *kv) close() error {
 	return err
 }
 
-// withKV runs f on the client behind a handle, and returns its outcome.
+// withKV runs f on the client behind a handle. It reports f's error in e, and returns the error's code.
 func withKV(id C.serry_kv, e *C.serry_error, f func(*kv) error) (code C.int) {
 	defer caught(&code, e)
 	x, err := lookup[*kv](id, errKV)

@@ -18,33 +18,34 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// kvClient is a store client with what its callers know by number or address: leases, uploads and registered buffers. serry_kv.h and
-// mooncake.store share it.
+// kvClient is a store client, with the objects that its callers refer to by handle or address: leases, uploads and registered buffers. Both
+// serry_kv.h and mooncake.store use it.
 type kvClient struct {
 	*store.Client
 	owned owned
 
 	mu         sync.Mutex
-	registered map[uint64]transfer.Key // by address
+	registered map[uint64]transfer.Key // keyed by address; guarded by mu; nil after close
 }
 
-// kvHold is a lease or an upload.
+// kvHold is the object behind the handle of a lease or an upload. Exactly one of the two is set.
 type kvHold struct {
 	client *kvClient
 	lease  *store.Lease
 	upload *store.Upload
 }
 
+// kvOptions holds the options of one call. Each operation uses the part that applies to it.
 type kvOptions struct {
 	put    store.PutOptions
 	remove store.RemoveOptions
 }
 
-// kvBatch is the arguments of one call. It is reused, so that calls allocate nothing.
+// kvBatch holds the arguments of one call. Batches are pooled, so that calls allocate nothing.
 type kvBatch struct {
 	items   []store.Item
-	handles []uint64 // by item; 0: none
-	buffers [][]byte // of all items
+	handles []uint64 // the handle of each item's lease or upload, or 0
+	buffers [][]byte // the backing array of all items' Buffers
 }
 
 var (
@@ -61,7 +62,8 @@ func (b *kvBatch) free() {
 	kvBatches.Put(b)
 }
 
-// add appends an item without buffers. Its Buffers is not nil, which would make a get allocate.
+// add appends an item without buffers. The item's Buffers is empty but not nil, because a get with nil Buffers would allocate memory for
+// the value.
 func (b *kvBatch) add(key string, handle uint64) *store.Item {
 	b.items, b.handles = append(b.items, store.Item{Key: key, Buffers: b.buffers[len(b.buffers):]}), append(b.handles, handle)
 	return &b.items[len(b.items)-1]
@@ -76,7 +78,8 @@ func (b *kvBatch) addBuffer(address, size uint64) error {
 	return err
 }
 
-// memoryAt returns the program's memory. An address in the first page is refused because Go's runtime aborts on such a pointer.
+// memoryAt returns a slice over the program's memory. It refuses an address in the first page, because Go's runtime aborts on such a
+// pointer.
 func memoryAt(address, size uint64) ([]byte, error) {
 	if size == 0 {
 		return nil, nil
@@ -88,10 +91,11 @@ func memoryAt(address, size uint64) ([]byte, error) {
 	return unsafe.Slice(*(**byte)(unsafe.Pointer(&word)), size), nil
 }
 
-// textAt is a view of the program's memory, which must not be kept beyond the call.
+// textAt returns a string that aliases the program's memory, and must not be kept after the call from C has returned.
 func textAt(data unsafe.Pointer, bytes uint64) string { return unsafe.String((*byte)(data), bytes) }
 
-// attach gives the items the leases or uploads of their handles.
+// attach resolves each item's handle to its lease or upload. For operations that create leases or uploads it copies the keys, which outlive
+// the call.
 func (x *kvClient) attach(op C.int, b *kvBatch) error {
 	for i, handle := range b.handles {
 		switch {
@@ -108,7 +112,7 @@ func (x *kvClient) attach(op C.int, b *kvBatch) error {
 	return nil
 }
 
-// run applies an operation to a batch, gives every item its outcome, and returns the first error.
+// run applies an operation to a batch, stores each item's outcome in the item, and returns the first error.
 func (x *kvClient) run(ctx context.Context, op C.int, b *kvBatch, options *kvOptions) error {
 	if err := x.attach(op, b); err != nil {
 		return b.fail(err)
@@ -152,6 +156,8 @@ func (b *kvBatch) fail(err error) error {
 	return err
 }
 
+// addHolds creates a handle for the new lease or upload of each successful item. If it cannot, it ends the lease or upload and fails the
+// item.
 func (x *kvClient) addHolds(b *kvBatch) (err error) {
 	for i := range b.items {
 		item := &b.items[i]
@@ -216,13 +222,13 @@ func (x *kvClient) open(ctx context.Context, cfg store.Config) (err error) {
 	return err
 }
 
-// close reports whether this is the first call.
+// close closes the client and unregisters its buffers. first reports whether this is the first call.
 func (x *kvClient) close() (first bool, err error) {
 	first, err = x.owned.close(), x.Close()
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for _, key := range x.registered {
-		_ = x.Engine().Unregister(key) // a shared engine lives on
+		_ = x.Engine().Unregister(key) // needed because a shared engine outlives the client
 	}
 	x.registered = nil
 	return first, err

@@ -13,12 +13,13 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// shared is what serry_alloc has given of arenas. With a World its memory stays, also after its end.
+// shared records, by address, the blocks that serry_alloc has taken from the worlds' arenas.
 var shared struct {
 	sync.Mutex
 	pieces map[unsafe.Pointer]piece
 }
 
+// piece is a block of an arena. Its reference to the World keeps the arena mapped, even after the world has ended.
 type piece struct {
 	w     *pg.World
 	bytes []byte
@@ -43,13 +44,13 @@ func goAlloc(id C.serry_group, bytes C.size_t, memory *unsafe.Pointer, e *C.serr
 			return C.SERRY_OK
 		}
 	}
-	if *memory = C.memory_for(bytes); *memory == nil { // peers get copies of it
+	if *memory = C.memory_for(bytes); *memory == nil { // fall back to private memory, which peers cannot read in place
 		return fail(e, refuse(C.SERRY_ERR_MEMORY, "serry_alloc: cannot allocate %d bytes", bytes), w.all, 0)
 	}
 	return C.SERRY_OK
 }
 
-// goFree says whether the memory was of an arena.
+// goFree frees memory that came from an arena, and reports whether it did. Otherwise the C caller passes the memory to free.
 //
 //export goFree
 func goFree(memory unsafe.Pointer) C.uint32_t {

@@ -15,7 +15,8 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// viewPort gives the views that all members know at the same place of their program. pg.Group.Active may be ahead of those.
+// viewPort is the part of a group's internal interface that returns the views which all members know at the same point of their program.
+// pg.Group.Active may already show a later view.
 type viewPort interface {
 	GrownAt() uint64
 	WorldAt(epoch uint64) pg.Set
@@ -23,8 +24,8 @@ type viewPort interface {
 
 func (g *group) views() viewPort { return epport.Of(g.Group).(viewPort) }
 
-// mirror is memory of the program's that shows who is active. It follows the outcomes of the program's calls, so survivors see the
-// same ranks in it after the same collective.
+// mirror is an array in the program's memory that flags the active ranks. It changes only with the outcomes of the program's own calls, so
+// all survivors see the same ranks in it after the same collective. mu guards the array and the epochs.
 type mirror struct {
 	mu     sync.Mutex
 	views  viewPort
@@ -33,7 +34,8 @@ type mirror struct {
 	shown  uint64 // the epoch that ranks shows; after a failed message it may be newer than agreed
 }
 
-// reflect updates the mirror after a call that ends alike on all survivors. epoch is that of its result, or 0 if it has none.
+// reflect updates the mirror after a call that has the same outcome on all survivors. epoch is the epoch of the call's result, or 0 if it
+// has none.
 func (g *group) reflect(epoch uint64, err error) {
 	m := g.mirror.Load()
 	if m == nil {
@@ -51,7 +53,8 @@ func (g *group) reflect(epoch uint64, err error) {
 	m.show(g, m.agreed)
 }
 
-// reflectLocal shows an epoch that only this rank may know of, until the next call of reflect. With 0 it only shows who has joined.
+// reflectLocal makes the mirror show an epoch that other ranks may not know yet, until the next call of reflect. With epoch 0 it only
+// catches up with the latest join.
 func (g *group) reflectLocal(epoch uint64) {
 	if m := g.mirror.Load(); m != nil {
 		m.mu.Lock()

@@ -32,6 +32,7 @@ const (
 	statusTimedOut = -2
 )
 
+// mooncakeEngine is the object behind the handle of a Mooncake TransferEngine. It owns the handles of its batches.
 type mooncakeEngine struct {
 	*mooncake.Engine
 	log   *slog.Logger
@@ -142,6 +143,7 @@ func goMooncakeUnregister(id C.uint64_t, addresses C.words_in, count C.size_t) C
 	}))
 }
 
+// ofPeer adds a peer's name to err, which may be nil.
 func ofPeer(name string, err error) error {
 	if err == nil {
 		return nil
@@ -173,7 +175,7 @@ func goMooncakeTransfer(id C.uint64_t, name C.text_in, op C.int, entries C.words
 		}
 		handle, err := x.owned.add(&mooncakeBatch{b.Peer, pending})
 		if *to = C.uint64_t(handle); err != nil {
-			_ = pending.Wait() // the caller has no other way to learn when its memory is free
+			_ = pending.Wait() // the caller gets no handle, so it could not learn when its memory is free
 		}
 		return err
 	}))

@@ -15,17 +15,18 @@ import (
 	"github.com/serry-project/serry/store"
 )
 
-// mooncakeRequest is a rare call of mooncake.store.
+// mooncakeRequest is the JSON form of an infrequent call of mooncake.store. Call names the call, and decides which other fields are used.
 type mooncakeRequest struct {
 	Call          string
 	Key           []byte // a key or a pattern
 	Address, Size uint64
-	Add, Drop     []string // names of segments
-	Segment       string   // an ID
+	Add, Drop     []string // the segments on which replicate adds and drops replicas, by name
+	Segment       string   // the ID of the segment to unmount
 	Seconds       int32
 	KeepLeased    bool
 }
 
+// mooncakeSegment describes one of the client's segments in the answer to describe.
 type mooncakeSegment struct {
 	ID   string `json:"id"`
 	Disk bool   `json:"disk"`

@@ -13,11 +13,11 @@ import (
 )
 
 const (
-	// outageTime is how long the master may be silent before the calls of mooncake.store fail, because an inference engine does
-	// better to recompute than to wait in every request.
+	// outageTime is how long the master may be silent before the calls of mooncake.store fail. An inference engine is better off
+	// recomputing than waiting in every request.
 	outageTime = 5 * time.Second
-	// usualSilence is two periods of the client's heartbeat. Silence beyond it is counted in ticks, so that a process which was itself
-	// stopped does not blame the master.
+	// usualSilence is two periods of the client's heartbeat. Longer silence is measured in ticks of the watcher and not by the clock, so
+	// that a process that was suspended does not blame the master.
 	usualSilence = 2 * time.Second
 	outageTick   = 250 * time.Millisecond
 )
@@ -54,7 +54,7 @@ func watchForOutages(silence func() time.Duration) *outage {
 func (o *outage) watch(ctx context.Context) {
 	defer bug.Caught()
 	for silent := usualSilence; ctx.Err() == nil; time.Sleep(outageTick) {
-		calls := o.calls.Load() // before the silence, so that a context which is renewed meanwhile is spared
+		calls := o.calls.Load() // load first, so that a context renewed after the check below is not cancelled
 		if o.silence() < usualSilence {
 			silent = usualSilence
 			continue
@@ -66,7 +66,7 @@ func (o *outage) watch(ctx context.Context) {
 	}
 }
 
-// context returns the context for a call. During an outage it has ended.
+// context returns the context for a call. During an outage that context is already cancelled.
 func (o *outage) context() context.Context {
 	calls := o.calls.Load()
 	if calls.ctx.Err() != nil && o.silence() < usualSilence {

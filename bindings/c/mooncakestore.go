@@ -34,36 +34,40 @@ const (
 	mooncakeRPCFailed = -900
 )
 
-// mooncakeSpaceWait is how long a put waits for eviction. Mooncake's callers expect -200 soon, and back off.
+// mooncakeSpaceWait is how long a put waits for eviction to free space. It is short, because Mooncake's callers expect a prompt error -200
+// (no space), and then back off.
 const mooncakeSpaceWait = 3 * time.Second
 
 // mooncakeStoreConfig holds the arguments of MooncakeDistributedStore.setup.
 type mooncakeStoreConfig struct {
 	Hostname, Protocol, Devices string
 	Master, Cluster, Tenant     string
-	Name                        string // of the segments; the default follows from Hostname
+	Name                        string // the name of the client's segments; by default derived from Hostname
 	Memory                      int64
 	Disks                       []mooncakeDisk
-	Timeout                     int      // milliseconds; 0: MC_RPC_TIMEOUT_MS
-	Preferred                   []string // for puts that name no segment
+	Timeout                     int      // in milliseconds; 0 selects MC_RPC_TIMEOUT_MS
+	Preferred                   []string // the preferred segments of puts that name none
 }
 
+// mooncakeDisk is a directory that the client contributes as a disk segment.
 type mooncakeDisk struct {
 	Path  string
 	Bytes int64
 	Bad   bool // its directory could not be made or locked; such disks come last
 }
 
+// mooncakeStore is the object behind the handle of a MooncakeDistributedStore.
 type mooncakeStore struct {
 	kvClient
 	log       *slog.Logger
-	engine    *transfer.Engine // nil if it is shared
+	engine    *transfer.Engine // the store's own engine; nil if it shares a mooncakeEngine's
 	preferred []string
 	outage    *outage
 
-	// When a failure was last logged. Invalid arguments have the second clock, so that a full pool does not hide them.
+	// The times at which a failure was last logged. Invalid arguments use the second entry, so that the errors of a full pool do not hide
+	// them.
 	loggedAt [2]atomic.Int64
-	unlogged atomic.Int64 // failures since then
+	unlogged atomic.Int64 // the number of failures skipped since the last log line
 }
 
 func mooncakeCode(err error) int64 {
@@ -116,13 +120,13 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 		Master: c.Master, Tenant: c.Tenant, Memory: c.Memory,
 		Timeout: time.Duration(milliseconds) * time.Millisecond, Log: x.log,
 	}
-	if c.Master == "" && len(c.Disks) > 0 && !c.Disks[0].Bad { // its own master keeps its state there
+	if c.Master == "" && len(c.Disks) > 0 && !c.Disks[0].Bad { // the embedded master keeps its state on the first disk
 		cfg.DiskDir, cfg.DiskBytes, c.Disks = c.Disks[0].Path, c.Disks[0].Bytes, c.Disks[1:]
 	}
 	cfg.Cluster, _ = knob.MCStoreCluster.Get()
 	cfg.Cluster = cmp.Or(c.Cluster, cfg.Cluster)
 	if _, named, _ := knob.MCStoreCluster.Lookup(); c.Cluster == "" && !named {
-		cfg.FallbackCluster = "default" // that of serry master
+		cfg.FallbackCluster = "default" // the default cluster of `serry master`
 	}
 	if shared != 0 {
 		e, err := lookup[*mooncakeEngine](shared, fmt.Errorf("%w: the engine has been closed", store.ErrInvalid))
@@ -142,8 +146,9 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 	return x.join(cfg, c.Disks)
 }
 
-// join opens the client and mounts its disks. Mooncake's master needs no volume, so its deployments lose the state whenever they replace
-// it. An engine must start then too, so it goes without a disk that the master refuses, as it does without one that has failed.
+// join opens the client and mounts its disks. Mooncake's master needs no persistent volume, so such deployments lose the master's state
+// whenever they replace it, and the new master refuses the old disks. The inference engine must still start, so join skips a refused disk,
+// as it skips a failed one.
 func (x *mooncakeStore) join(cfg store.Config, disks []mooncakeDisk) error {
 	if err := x.open(context.Background(), cfg); err != nil {
 		return err
@@ -162,8 +167,8 @@ func (x *mooncakeStore) join(cfg store.Config, disks []mooncakeDisk) error {
 	return nil
 }
 
-// setupCXL contributes the DAX device of MC_CXL_DEV_PATH in place of global_segment_size. All of Mooncake's clients name the same
-// device, so those that find it owned contribute nothing.
+// setupCXL contributes the DAX device of MC_CXL_DEV_PATH in place of global_segment_size. All of Mooncake's clients name the same device,
+// so a client contributes nothing if another one already owns it.
 func (x *mooncakeStore) setupCXL(c mooncakeStoreConfig, shared C.uint64_t) error {
 	path, _ := knob.MCCXLPath.Get()
 	size, err := knob.MCCXLSize.Get()
@@ -225,11 +230,12 @@ func withMooncakeStore(id C.uint64_t, f func(*mooncakeStore) error) (code int64)
 	return mooncakeCode(err)
 }
 
+// ordinary reports whether err is nil or a normal answer of the store, which is not worth logging.
 func ordinary(err error) bool {
 	return err == nil || errors.Is(err, store.ErrNotFound) || errors.Is(err, store.ErrExists) || errors.Is(err, store.ErrLeased)
 }
 
-// report logs an error, unless it is an ordinary answer. Errors may recur in every call, so one a second is logged.
+// report logs an error, unless it is an ordinary answer. An error may recur in every call, so logging is limited to once a second.
 func (x *mooncakeStore) report(err error) {
 	if ordinary(err) {
 		return
@@ -250,6 +256,8 @@ func (x *mooncakeStore) report(err error) {
 	x.log.Error("mooncake.store: a call failed", "code", code, "err", err, "earlier_failures_not_logged", x.unlogged.Swap(0))
 }
 
+// options decodes the options that Python has packed, which may be NULL. They are six 64-bit words, followed by the names of the preferred
+// segments, separated by NUL.
 func (x *mooncakeStore) options(packed C.bytes_in) (o kvOptions) {
 	o.put = store.PutOptions{Preferred: x.preferred, SpaceWait: mooncakeSpaceWait}
 	if packed == nil {
@@ -270,7 +278,8 @@ func (x *mooncakeStore) options(packed C.bytes_in) (o kvOptions) {
 func (x *mooncakeStore) apply(op C.int, b *kvBatch, options C.bytes_in, results []int64) {
 	ctx, o := x.outage.context(), x.options(options)
 	var err error
-	if ctx.Err() == nil || op == C.SERRY_KV_RELEASE || op == C.SERRY_KV_COMMIT || op == C.SERRY_KV_ABORT { // these end their handles in any case
+	// These three must free their handles even in an outage.
+	if ctx.Err() == nil || op == C.SERRY_KV_RELEASE || op == C.SERRY_KV_COMMIT || op == C.SERRY_KV_ABORT {
 		err = x.run(ctx, op, b, &o)
 	} else {
 		err = b.fail(errMasterLost)
@@ -284,6 +293,7 @@ func (x *mooncakeStore) apply(op C.int, b *kvBatch, options C.bytes_in, results 
 	x.report(err)
 }
 
+// mooncakeResult returns Mooncake's result for an item: a size or 0 on success, and otherwise a negative code.
 func mooncakeResult(op C.int, item *store.Item) int64 {
 	switch {
 	case item.Err == store.ErrNotFound:

@@ -22,7 +22,7 @@ import (
 
 var errNull = fmt.Errorf("%w: a pointer is NULL", mooncake.ErrInvalid)
 
-// mooncakeTasks is a batch of allocateBatchID.
+// mooncakeTasks is the object behind a batch ID from Mooncake's allocateBatchID.
 type mooncakeTasks struct {
 	*mooncake.Tasks
 	engine *mooncakeEngine

@@ -19,11 +19,11 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// operation is a call as Go wants it. A group keeps one that is not in use, so that a call allocates nothing.
+// operation holds the Go form of a collective call from C. Each group keeps one spare operation, so that a call allocates nothing.
 type operation struct {
 	ctx       patience
 	call      collectives.Call
-	ins, outs [][]byte // pieces
+	ins, outs [][]byte // reused storage for the lists of input and output buffers
 }
 
 func (g *group) take() *operation {
@@ -33,7 +33,7 @@ func (g *group) take() *operation {
 	return new(operation)
 }
 
-// give takes an operation back; it knows no memory of the program's any more.
+// give keeps an operation as the group's spare, after clearing its references to the program's memory.
 func (g *group) give(o *operation) {
 	clear(o.ins)
 	clear(o.outs)
@@ -41,7 +41,8 @@ func (g *group) give(o *operation) {
 	g.spare.Store(o)
 }
 
-// memory is one or several buffers of the program's.
+// memory converts an array of count serry_buffers to slices. It returns a single buffer as one, and several as many, which reuses *scratch.
+// what names the argument in errors.
 func memory(what string, b *C.serry_buffer, count C.uint32_t, scratch *[][]byte) (one []byte, many [][]byte, err error) {
 	if count > 0 && b == nil {
 		return nil, nil, refuse(C.SERRY_ERR_ARGUMENT, "%s is NULL, and %s_count is %d", what, what, count)
@@ -62,7 +63,7 @@ func memory(what string, b *C.serry_buffer, count C.uint32_t, scratch *[][]byte)
 	return one, nil, nil
 }
 
-// read takes over what the program asks for. Its part sizes are used where they lie.
+// read checks the program's call, and converts it into o.call. The part sizes are not copied, and still point to the program's memory.
 func (o *operation) read(g *group, c *C.serry_call) (err error) {
 	x := &o.call
 	x.Kind, x.DType, x.Reduce = collectives.Kind(c.op), dtype.DType(c.dtype), dtype.ReduceOp(c.reduce)
@@ -95,7 +96,7 @@ func (o *operation) read(g *group, c *C.serry_call) (err error) {
 	return nil
 }
 
-// result tells the program how an operation ended.
+// result fills in the program's serry_result, which may be NULL.
 func (g *group) result(to *C.serry_result, r *pg.Result, peer int) { g.resultWith(to, r, peer, 0) }
 
 func (g *group) resultWith(to *C.serry_result, r *pg.Result, peer, bytes int) {
@@ -155,7 +156,7 @@ func goRun(id C.serry_group, call C.call_in, result *C.serry_result, e *C.serry_
 	return C.SERRY_OK
 }
 
-// message reads a send or a receive: its memory, and the other rank.
+// message checks a send or a receive, including its peer rank, and returns its buffer.
 func (g *group) message(c *C.serry_call) (b pg.Buffer, err error) {
 	send := c.op == C.SERRY_OP_SEND
 	what, from, count := "out", c.out, c.out_count
@@ -175,7 +176,7 @@ func (g *group) message(c *C.serry_call) (b pg.Buffer, err error) {
 	return b, first(err, prepareMemory(c.memory, c.stream))
 }
 
-// startMessage is serry_start for a message.
+// startMessage implements serry_start for a send or a receive.
 func (g *group) startMessage(c *C.serry_call) (*pg.Work, error) {
 	b, err := g.message(c)
 	if err != nil {
@@ -192,13 +193,13 @@ func (g *group) startMessage(c *C.serry_call) (*pg.Work, error) {
 	return g.StartRecvWith(b, int(c.root), uint32(c.tag), o)
 }
 
-// runMessage is serry_run for a message.
+// runMessage implements serry_run for a send or a receive.
 func (g *group) runMessage(c *C.serry_call, result *C.serry_result) error {
 	if c.timeout != 0 || c.flags != 0 || c.stream != 0 {
 		w, err := g.startMessage(c)
 		if err == nil {
 			if _, err = w.Wait(&patience{}); !w.Done() {
-				w.Cancel(err) // its memory is the program's again
+				w.Cancel(err) // the buffer must be free for the program to reuse when this call returns
 			}
 			g.sent(result, w.From(), w.Bytes())
 		}
@@ -224,7 +225,8 @@ func (g *group) runMessage(c *C.serry_call, result *C.serry_result) error {
 	return err
 }
 
-// sent is the result of a message: it has no place among the operations, but a time.
+// sent fills in the result of a send or a receive. A message has no sequence number, so the result has only the current epoch and ranks,
+// the sender and the size.
 func (g *group) sent(to *C.serry_result, from, bytes int) {
 	s, epoch := g.Active()
 	g.resultWith(to, &pg.Result{Epoch: epoch, Active: s}, from, bytes)
@@ -232,7 +234,7 @@ func (g *group) sent(to *C.serry_result, from, bytes int) {
 
 func isMessage(op C.uint8_t) bool { return op == C.SERRY_OP_SEND || op == C.SERRY_OP_RECV }
 
-// work is an operation that was started.
+// work is the object behind a serry_work handle: an asynchronous operation from serry_start.
 type work struct {
 	*pg.Work
 	g  *group
@@ -255,7 +257,7 @@ func goStart(id C.serry_group, call C.call_in, handle *C.serry_work, e *C.serry_
 	if isMessage(c.op) {
 		w, err = g.startMessage(&c)
 	} else {
-		var o operation // its slices are the work's from now on
+		var o operation // not the group's spare, because the work keeps its slices
 		if err = o.read(g, &c); err == nil {
 			o.call.InParts, o.call.OutParts = slices.Clone(o.call.InParts), slices.Clone(o.call.OutParts)
 			w, err = g.Start(&o.call)
@@ -265,7 +267,7 @@ func goStart(id C.serry_group, call C.call_in, handle *C.serry_work, e *C.serry_
 		return fail(e, err, g, c.op)
 	}
 	if *handle = C.serry_work(handles.add(&work{w, g, c.op})); *handle == 0 {
-		_, _ = w.Wait(context.Background()) // its memory is the program's again
+		_, _ = w.Wait(context.Background()) // the buffers must be free for the program to reuse when this call returns
 		return fail(e, errHandles, g, c.op)
 	}
 	return C.SERRY_OK
@@ -304,7 +306,7 @@ func goWait(handle C.serry_work, timeout C.int64_t, result *C.serry_result, e *C
 	}
 	if err != nil {
 		if w.Done() && errors.Is(err, context.DeadlineExceeded) {
-			if _, own := w.Outcome(); own == err { // not that of this wait, after which it ended
+			if _, own := w.Outcome(); own == err { // the operation's own timeout, and not that of this wait
 				err = late{err}
 			}
 		} else if timeout > 0 && errors.Is(err, context.DeadlineExceeded) {

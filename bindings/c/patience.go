@@ -13,27 +13,27 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// patience is the context of a call from C. It ends at its deadline, if it has one, or when the program's interrupt check says
-// so, which is asked on the thread that waits: where pg looks at Err, which it does ten times a second.
+// patience is the context.Context of a call from C. It ends at its deadline, if it has one, or when the program's interrupt callback asks
+// for that. The callback must run on the waiting thread, so Err calls it. Package pg polls Err ten times a second while it waits.
 type patience struct {
-	end    int64 // by host.Nanotime; 0: none
-	next   int64 // when to ask again
+	end    int64 // the deadline, by host.Nanotime, or 0 for none
+	next   int64 // when Err next calls the interrupt callback
 	err    error
 	done   chan struct{}
 	closer *time.Timer
-	values context.Context // or nil
+	values context.Context // supplies the context's values; may be nil
 }
 
-// askEvery is how often a waiting call asks.
+// askEvery is how often a waiting call runs the program's interrupt callback.
 const askEvery = 100 * time.Millisecond
 
-// check is what the program wants to be asked; nil: nothing.
+// check is the program's interrupt callback, or nil if it has set none.
 var check atomic.Pointer[C.check_call]
 
-// forever is long enough, and can be added to the clock.
+// forever is a duration that never ends in practice, and can be added to the clock without overflow.
 const forever = 1 << 62
 
-// within is the context of a call that waits at most d. It must be stopped.
+// within returns the context for a call that waits for at most d. The caller must call its method stop.
 func within(d time.Duration) *patience {
 	d = min(d, forever)
 	p := &patience{end: host.Nanotime() + int64(d), done: make(chan struct{})}
@@ -51,7 +51,7 @@ func (p *patience) Deadline() (t time.Time, ok bool) {
 	return time.Now().Add(time.Duration(p.end - host.Nanotime())), true
 }
 
-// Done implements context.Context. It does not tell of an interrupt: see Every.
+// Done implements context.Context. The channel closes only at the deadline. To notice an interrupt, a waiter must poll Err: see Every.
 func (p *patience) Done() <-chan struct{} { return p.done }
 
 // Err implements context.Context.
@@ -61,7 +61,7 @@ func (p *patience) Err() error {
 	}
 	now := host.Nanotime()
 	switch {
-	case p.end != 0 && now >= p.end: // before anything is written: a timer may ask too
+	case p.end != 0 && now >= p.end: // checked before any write to p, because a timer's goroutine may call Err too
 		return context.DeadlineExceeded
 	case p.err != nil:
 		return p.err
@@ -84,12 +84,12 @@ func (p *patience) Value(key any) any {
 	return p.values.Value(key)
 }
 
-// AfterFunc is how package context learns of the end without a goroutine.
+// AfterFunc lets package context propagate the deadline to derived contexts without a goroutine.
 func (p *patience) AfterFunc(f func()) (stop func() bool) {
 	return time.AfterFunc(time.Duration(p.end-host.Nanotime()), f).Stop
 }
 
-// Every makes who waits for something else than shared memory ask as often.
+// Every implements pg.Asked. It makes waits that block on the Done channel poll Err too, as waits on shared memory do.
 func (p *patience) Every() time.Duration { return askEvery }
 
 //export goSetInterrupt

@@ -19,10 +19,10 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// callbackStore is a rendezvous.Store over the program's functions.
+// callbackStore implements rendezvous.Store with the program's callbacks.
 type callbackStore struct{ c C.serry_store }
 
-// newStore checks what the program gave; nil is no store.
+// newStore checks the program's callbacks, and wraps them in a Store. It returns nil if s is NULL.
 func newStore(s *C.serry_store) (rendezvous.Store, error) {
 	if s == nil {
 		return nil, nil
@@ -35,13 +35,13 @@ func newStore(s *C.serry_store) (rendezvous.Store, error) {
 
 const (
 	whyBytes = 512
-	// waitSlice is how long one call of get may wait: in between we look whether the whole wait is over.
+	// waitSlice is how long one call of the get callback may wait. Between calls, Get checks whether its context has ended.
 	waitSlice = 100 * time.Millisecond
-	// lookEvery is how soon get is called again at most, if it does not wait itself.
+	// lookEvery is the longest pause between two calls of a get callback that returns without waiting.
 	lookEvery = 50 * time.Millisecond
 )
 
-// failed is the error of a call that returned a code.
+// failed returns the error for a callback that has returned an error code, with the reason that it wrote to why.
 func (s *callbackStore) failed(op, key string, code C.int, why *[whyBytes]C.char) error {
 	text := C.GoString(&why[0])
 	if text == "" {
@@ -54,7 +54,7 @@ func (s *callbackStore) failed(op, key string, code C.int, why *[whyBytes]C.char
 	return e
 }
 
-// value is what a callback has handed over.
+// value returns a copy of the bytes that a callback has passed to give, or nil if it has not called give. It frees the C copy.
 func value(g *C.given) []byte {
 	defer C.free(g.data)
 	if g.some == 0 {
@@ -63,8 +63,8 @@ func value(g *C.given) []byte {
 	return append([]byte{}, unsafe.Slice((*byte)(g.data), int(g.bytes))...)
 }
 
-// handed calls a function that hands something over, and returns that. It is given back on the thread that got it, so that tools
-// which watch over C, and see nothing of Go, see no race.
+// handed runs a callback that returns bytes through give, and returns those bytes and its code. The C copy is freed on the thread that
+// allocated it, because C race detectors cannot see Go's synchronization, and would otherwise report a race.
 func handed(call func(*C.given) C.int) ([]byte, C.int) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -77,12 +77,13 @@ func bytesOf(b []byte) (unsafe.Pointer, C.size_t) {
 	return unsafe.Pointer(unsafe.SliceData(b)), C.size_t(len(b))
 }
 
-// keyOf is a key as C wants it, in Go's memory.
+// keyOf returns key as a NUL-terminated string in Go memory.
 func keyOf(key string) *C.char {
 	return (*C.char)(unsafe.Pointer(unsafe.SliceData(append([]byte(key), 0))))
 }
 
-// Get implements rendezvous.Store. The program's get waits in slices, or not at all.
+// Get implements rendezvous.Store. It calls the get callback until the key exists. The callback may wait for up to waitSlice, or return at
+// once.
 func (s *callbackStore) Get(ctx context.Context, key string) ([]byte, error) {
 	k := keyOf(key)
 	for pause := time.Millisecond; ; pause = min(2*pause, lookEvery) {
@@ -151,10 +152,10 @@ func (s *callbackStore) CompareAndSet(_ context.Context, key string, expected, d
 	return b, nil
 }
 
-// Close implements rendezvous.Store: the store is the program's.
+// Close implements rendezvous.Store. It does nothing, because the program owns the store.
 func (s *callbackStore) Close() error { return nil }
 
-// invitations splits a list with commas.
+// invitations splits a comma-separated list of invitations, and checks each one.
 func invitations(list string) (peers []string, err error) {
 	for p := range strings.SplitSeq(list, ",") {
 		if p = strings.TrimSpace(p); p == "" {

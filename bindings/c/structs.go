@@ -7,14 +7,15 @@ import "C"
 
 import "unsafe"
 
-// Structs begin with their size (4 bytes), by which older and newer versions of serry.h understand each other: of the other's
-// struct we read and write only what both know.
+// sizeBytes is the length of the size field with which each struct of serry.h begins. The field keeps older and newer versions of the
+// header compatible: the library reads and writes only the prefix that both versions have.
 
 const sizeBytes = 4
 
 var errSize = refuse(C.SERRY_ERR_ARGUMENT, "a struct has no size: begin each with SERRY_INIT")
 
-// read is what a struct of the program's says in today's form; what it has not is zero. NULL is all zero, with size 0.
+// read returns a copy of the program's struct in the current version's layout. Fields that the program's version lacks are zero. For NULL
+// it returns the zero struct.
 func read[T any](p *T) (v T, err error) {
 	if p == nil {
 		return v, nil
@@ -30,7 +31,7 @@ func read[T any](p *T) (v T, err error) {
 	return v, nil
 }
 
-// sized says whether a struct that is to be filled has a size.
+// sized returns an error if an output struct's size field is not set. p may be NULL.
 func sized[T any](p *T) error {
 	if p != nil && *(*uint32)(unsafe.Pointer(p)) <= sizeBytes {
 		return errSize
@@ -38,7 +39,8 @@ func sized[T any](p *T) error {
 	return nil
 }
 
-// write fills a struct of the program's, if it is not NULL and has a size.
+// write copies *v to the program's struct, as far as that reaches, and leaves its size field unchanged. It does nothing if p is NULL or its
+// size is not set.
 func write[T any](p *T, v *T) {
 	if p == nil || sized(p) != nil {
 		return
@@ -51,10 +53,10 @@ func copyBytes(to, from unsafe.Pointer, n uintptr) {
 	copy(unsafe.Slice((*byte)(to), n), unsafe.Slice((*byte)(from), n))
 }
 
-// array is memory of the program's.
+// array returns a slice of n elements of type T over the program's memory.
 func array[T, C any](p *C, n int) []T { return unsafe.Slice((*T)(unsafe.Pointer(p)), n) }
 
-// given says that an argument is not NULL.
+// given returns an error if the argument p is NULL.
 func given[T any](function, argument string, p *T) error {
 	if p == nil {
 		return refuse(C.SERRY_ERR_ARGUMENT, "%s: %s is NULL", function, argument)
@@ -62,7 +64,7 @@ func given[T any](function, argument string, p *T) error {
 	return nil
 }
 
-// first is the first error of several.
+// first returns the first error that is not nil.
 func first(errs ...error) error {
 	for _, err := range errs {
 		if err != nil {

@@ -22,7 +22,7 @@ const weightsTimeout = 10 * time.Minute
 
 var errWeights = refuse(C.SERRY_ERR_HANDLE, "no such serry_weights: it was closed, never existed, or has the other role")
 
-// The header repeats this limit.
+// This declaration fails to compile if the limit in the header differs from the one in Go.
 var _ [C.SERRY_WEIGHTS_MAX_DIMS]struct{} = [rollout.MaxDims]struct{}{}
 
 // weightsNode is a *weights.Publisher or a *weights.Receiver.
@@ -136,7 +136,7 @@ func goWeightsPublish(id C.serry_weights, version C.uint64_t, e *C.serry_error) 
 	return withWeights(id, e, func(p *weights.Publisher) error { return p.Publish(context.Background(), uint64(version)) })
 }
 
-// searching runs a search for *version, and sets that to what was found.
+// searching adds peers to the receiver behind a handle, and runs search on it. On success it stores the version that was found in *version.
 func searching(id C.serry_weights, version *C.uint64_t, peers *C.char, e *C.serry_error, search func(*weights.Receiver) (uint64, error)) C.int {
 	return withWeights(id, e, func(r *weights.Receiver) error {
 		if err := given("serry_weights", "version", version); err != nil {

@@ -2,4 +2,4 @@
 
 package main
 
-import _ "github.com/serry-project/serry/witness/etcd" // 8 MB
+import _ "github.com/serry-project/serry/witness/etcd" // registers the etcd witness, which adds 8 MB to the library

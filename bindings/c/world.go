@@ -26,18 +26,18 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// world is a membership, and the groups in it that C has handles of.
+// world is this process's membership in a pg.World, with the groups for which C has handles. mu guards the fields below it.
 type world struct {
 	*pg.World
 	all *group
 
 	mu     sync.Mutex
-	groups []*group // all is the first
+	groups []*group // the groups that have handles; the first is the field all
 	over   bool
-	came   pg.Set // at the Boundary that it passed last
+	came   pg.Set // the ranks that joined at the last Boundary that this rank passed
 }
 
-// registry is the worlds that this process is in.
+// registry lists the worlds of this process, so that a panic can abort them all. It is safe for concurrent use.
 type registry struct {
 	mu  sync.Mutex
 	all []*world
@@ -63,7 +63,7 @@ func (r *registry) remove(w *world) {
 	r.all = slices.DeleteFunc(r.all, func(x *world) bool { return x == w })
 }
 
-// What a call waits at most if its timeout is 0 and no group has one for it.
+// The default timeouts of calls that have no group timeout to fall back on. They apply if the program passes 0.
 const (
 	joinTimeout  = 10 * time.Minute
 	leaveTimeout = time.Minute
@@ -77,7 +77,7 @@ func timeoutOr(t C.int64_t, other time.Duration) time.Duration {
 	return time.Duration(t)
 }
 
-// configOf is what the program asks for, over what the environment says.
+// configOf returns the configuration for pg.Join. Values in c override those from the environment.
 func configOf(ctx context.Context, c *C.serry_config) (cfg pg.Config, err error) {
 	var st C.serry_store
 	if st, err = read(c.store); err != nil {
@@ -131,7 +131,7 @@ func configOf(ctx context.Context, c *C.serry_config) (cfg pg.Config, err error)
 	return cfg, err
 }
 
-// optionsOf is what a group is made with. SERRY_DEFAULT_MODE is pg's zero value.
+// optionsOf converts the options of a group. SERRY_DEFAULT_MODE becomes the zero value of pg's mode, which is Continue.
 func optionsOf(mode C.uint32_t, timeout C.int64_t, slot C.uint64_t, manual, pairs C.uint32_t) (o pg.Options, err error) {
 	switch mode {
 	case C.SERRY_DEFAULT_MODE, C.SERRY_CONTINUE:
@@ -144,7 +144,7 @@ func optionsOf(mode C.uint32_t, timeout C.int64_t, slot C.uint64_t, manual, pair
 	return o, nil
 }
 
-// environment copies that of the program.
+// environment returns a copy of the program's current environment variables, as C sees them.
 func environment() (all []string) {
 	for p := C.environment(); p != nil && *p != nil; p = (**C.char)(unsafe.Add(unsafe.Pointer(p), unsafe.Sizeof(*p))) {
 		all = append(all, C.GoString(*p))
@@ -152,8 +152,8 @@ func environment() (all []string) {
 	return all
 }
 
-// settle is done once, before the first world: a write of ours to an output that nobody reads does not end the program, and where
-// `serry run` reads it, one of the program's does not either.
+// settle sets up the handling of SIGPIPE, once, before the first world or engine. A write by the library to a closed pipe then does not
+// kill the program. Under `serry run`, which reads the program's output, the program's own writes do not kill it either.
 var settle = sync.OnceFunc(func() {
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	if piped, _ := knob.Piped.Get(); piped {
@@ -195,7 +195,7 @@ func goJoin(config C.config_in, timeout C.int64_t, id *C.serry_group, joined *C.
 		return fail(e, errHandles, nil, 0)
 	}
 	worlds.add(w)
-	if b := broken.Load(); b != nil { // meanwhile
+	if b := broken.Load(); b != nil { // a panic during the join could not abort this world yet
 		w.Abort(b.Error())
 	}
 	*id = w.all.id
@@ -213,7 +213,8 @@ func flag(b bool) C.uint32_t {
 	return 0
 }
 
-// asking runs f elsewhere, because it waits in ways that a patience does not reach, and asks the program meanwhile.
+// asking runs f on another goroutine, and meanwhile polls the program's interrupt callback on this thread. On an interrupt it calls cancel,
+// and still waits for f. It is for functions whose waits do not poll their context's Err.
 func asking[T any](cancel func(), f func() (T, error)) (T, error) {
 	var x T
 	var err error
@@ -242,7 +243,8 @@ func asking[T any](cancel func(), f func() (T, error)) (T, error) {
 	}
 }
 
-// enlist gives a group its handle, the same each time; nil: there is none.
+// enlist returns the wrapper of g, and creates it with a handle on the first call. It returns nil if the world has ended or the handle
+// table is full.
 func (w *world) enlist(g *pg.Group) *group {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -260,7 +262,7 @@ func (w *world) enlist(g *pg.Group) *group {
 	return x
 }
 
-// forget ends the handle of a group; that of the world ends all.
+// forget invalidates the handle of a group. If g is the whole world, it invalidates the handles of all groups.
 func (w *world) forget(g *group) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -275,7 +277,7 @@ func (w *world) forget(g *group) {
 	w.groups = slices.DeleteFunc(w.groups, func(x *group) bool { return w.over || x == g })
 }
 
-// worldOf is the world of a handle that stands for one.
+// worldOf returns the world behind a handle from serry_join. It refuses the handle of a subgroup.
 func worldOf(id C.serry_group) (*world, error) {
 	g, err := groupOf(id)
 	if err != nil {
@@ -300,7 +302,7 @@ func goAttached(id C.serry_group, to unsafe.Pointer, capacity C.size_t) C.size_t
 	return C.size_t(len(b))
 }
 
-// text copies one with its 0, if there is room for all of it, and returns how many bytes it takes.
+// text copies s and a terminating NUL to a C buffer, if all of it fits. It returns the size that is needed, whether or not it has copied.
 func text(to *C.char, capacity C.size_t, s string) C.size_t {
 	n := C.size_t(len(s) + 1)
 	if to != nil && n <= capacity {
@@ -321,7 +323,7 @@ func goInvite(id C.serry_group, to *C.char, capacity C.size_t, e *C.serry_error)
 	return text(to, capacity, w.Invite())
 }
 
-// What serry_status counts as stuck, and how long it waits for other hosts, as `serry status` does.
+// The time after which serry_status counts a rank as stuck, and how long it waits for other hosts. `serry status` uses the same values.
 const (
 	stuckAfter  = time.Second
 	statusLimit = 2 * time.Second
@@ -459,7 +461,7 @@ func goNextEvent(id C.serry_group, timeout C.int64_t, event *C.serry_event, e *C
 	return C.SERRY_OK
 }
 
-// next waits for an event. One that is there counts, also if the time is over.
+// next waits for an event. It returns an event that is already queued even if ctx has ended.
 func next(ctx *patience, events <-chan pg.Event) (pg.Event, error) {
 	ask := time.NewTicker(askEvery)
 	defer ask.Stop()

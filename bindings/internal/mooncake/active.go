@@ -5,18 +5,19 @@ import (
 	"sync"
 )
 
-// activeBatches holds the batches that may still touch local memory, from the call that starts them on.
+// activeBatches tracks every batch from the call that starts it until it can no longer touch local memory, so that Unregister and Close can
+// cancel it. It is safe for concurrent use.
 type activeBatches struct {
 	mu  sync.Mutex
 	all map[*Pending]struct{}
 
-	spare []*Pending // of synchronous batches that nobody has cancelled
+	spare []*Pending // ended synchronous batches that were never cancelled, kept for reuse
 }
 
 const maxSpare = 64
 
-// beginSync is begin for a batch that nobody else waits for. It copies b, and allocates nothing in a steady state. ctx must be the
-// same in every call. The caller calls endSync.
+// beginSync is like begin, for a batch that only the caller waits for. It copies b, and allocates nothing in a steady state. ctx must be
+// the same in every call. The caller must call endSync afterwards.
 func (a *activeBatches) beginSync(ctx context.Context, b *Batch) *Pending {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -51,7 +52,7 @@ func newPending(ctx context.Context, b *Batch) *Pending {
 	return p
 }
 
-// begin lists a batch. The caller runs it under Pending.ctx, and then calls end.
+// begin adds a batch to the set. The caller runs it under Pending.ctx, and then calls end.
 func (a *activeBatches) begin(ctx context.Context, b *Batch) *Pending {
 	p := newPending(ctx, b)
 	a.mu.Lock()

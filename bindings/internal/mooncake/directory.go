@@ -15,20 +15,20 @@ import (
 
 var errPrivate = errors.New("SERRY_SECRET is set, so only serry engines with the same secret can be peers")
 
-// peer is what was known of another engine at one moment. It does not change.
+// peer is an immutable snapshot of another engine's address and registered buffers. Exactly one of native and foreign is set.
 type peer struct {
-	addr    string              // of its handshake port
-	native  *transfer.Peer      // for a serry engine
-	foreign *tcpproto.Initiator // for a Mooncake engine
+	addr    string              // the address of its handshake port
+	native  *transfer.Peer      // set for a serry engine
+	foreign *tcpproto.Initiator // set for a Mooncake engine
 	buffers layout
 	first   uint64 // the address of the buffer that it has registered first, or 0
 }
 
-// directory finds peers by name, and remembers them.
+// directory looks peers up by name, and caches the results. It is safe for concurrent use.
 type directory struct {
 	settings
 	native *transfer.Engine
-	names  *metadata.Client // nil: names are addresses
+	names  *metadata.Client // nil without a metadata server, where names are addresses
 	self   *host
 
 	mu    sync.RWMutex
@@ -41,7 +41,7 @@ func (d *directory) cached(name string) *peer {
 	return d.known[name]
 }
 
-// replace remembers p under name; nil forgets the name.
+// replace caches p under name, or removes the entry if p is nil. It closes the old entry's idle connections to a Mooncake engine.
 func (d *directory) replace(name string, p *peer) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -64,10 +64,10 @@ func (d *directory) close() {
 	clear(d.known)
 }
 
-// refresh asks the engine that has the name now for its buffers.
+// refresh fetches the registered buffers of the engine that currently has the name, and updates the cache.
 func (d *directory) refresh(ctx context.Context, name string) (p *peer, err error) {
 	if old := d.cached(name); old != nil && old.native != nil {
-		if p, err = listRegions(ctx, old.addr, old.native); err != nil && ctx.Err() != nil { // no time is left to look it up
+		if p, err = listRegions(ctx, old.addr, old.native); err != nil && ctx.Err() != nil { // no time is left for a new lookup
 			d.replace(name, nil)
 			return nil, fmt.Errorf("the peer does not answer: %w", err)
 		}
@@ -100,7 +100,7 @@ func (d *directory) byAddress(ctx context.Context, name string) (*peer, error) {
 	case errors.Is(err, tcpproto.ErrUnreachable), errors.Is(err, context.DeadlineExceeded):
 		return nil, err
 	}
-	p, nativeErr := d.connect(ctx, addr) // an engine with a secret, or one of package transfer
+	p, nativeErr := d.connect(ctx, addr) // it may be a serry engine with a secret, or a plain transfer.Engine
 	if errors.Is(nativeErr, transfer.ErrProtocol) {
 		return nil, err
 	}
@@ -167,7 +167,8 @@ func (d *directory) foreign(addr, dataHost string, s tcpproto.Segment) *peer {
 	return p
 }
 
-// lives reports whether the engine that published a location under name may still run. One that does not answer may only be stopped.
+// lives reports whether the engine that published a location under name may still be running. An engine that accepts the connection but
+// does not answer counts as running, because it may only be suspended.
 func (d *directory) lives(ctx context.Context, name string, l tcpproto.Location) bool {
 	ctx, cancel := context.WithTimeout(ctx, d.timeout/2)
 	defer cancel()
@@ -177,11 +178,11 @@ func (d *directory) lives(ctx context.Context, name string, l tcpproto.Location)
 		return s.Name == name
 	case errors.Is(err, tcpproto.ErrUnreachable):
 		return false
-	case l.Serry == "": // with a metadata server, Mooncake answers only a probe, which does not tell its name
+	case l.Serry == "": // with a metadata server, Mooncake answers only probes, which do not reveal its name
 		err := tcpproto.Probe(ctx, l.Addr())
 		return err == nil || errors.Is(err, context.DeadlineExceeded)
 	}
-	native, err := d.native.Connect(ctx, l.Addr()) // an engine with a secret answers only this
+	native, err := d.native.Connect(ctx, l.Addr()) // an engine with a secret answers only serry's protocol
 	if err != nil {
 		return !errors.Is(err, transfer.ErrProtocol) && !errors.Is(err, transfer.ErrPeerLost)
 	}

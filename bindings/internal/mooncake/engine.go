@@ -37,14 +37,14 @@ const PeerToPeer = "P2PHANDSHAKE"
 
 // Config holds the arguments of TransferEngine.initialize. The MC_ variables are read from the environment.
 type Config struct {
-	Name     string // with PeerToPeer a host, whose port is ignored; otherwise the name to publish
+	Name     string // with PeerToPeer, a host (any port is ignored); otherwise the name to publish
 	Metadata string // PeerToPeer, or the URL of a metadata server
 	Protocol string
-	Devices  string       // comma-separated RDMA devices; empty: all
-	Log      *slog.Logger // not nil
+	Devices  string       // comma-separated RDMA devices; empty selects all
+	Log      *slog.Logger // must not be nil
 }
 
-// Engine is safe for concurrent use.
+// Engine implements Mooncake's TransferEngine on top of a transfer.Engine. It is safe for concurrent use.
 type Engine struct {
 	settings
 	log     *slog.Logger
@@ -64,7 +64,7 @@ type Engine struct {
 
 	publishing sync.Mutex
 	names      *metadata.Client // nil with PeerToPeer
-	segment    *metadata.Entry  // nil unless Mooncake peers can look it up
+	segment    *metadata.Entry  // the published tcpproto.Segment; nil with PeerToPeer or SERRY_SECRET
 }
 
 var fallbackWarning sync.Once
@@ -117,7 +117,8 @@ func Open(cfg Config) (_ *Engine, err error) {
 	return e, nil
 }
 
-// nativeConfig applies the protocol and the devices of cfg. asked is the protocol, or empty for TCP.
+// nativeConfig returns the configuration of the transfer.Engine for the protocol and the devices of cfg. asked is the requested protocol,
+// or empty for TCP.
 func (s *settings) nativeConfig(cfg Config) (native transfer.Config, asked string, err error) {
 	native = transfer.Config{Devices: cfg.Devices, Timeout: s.timeout, Log: cfg.Log}
 	if asked = strings.ToLower(strings.TrimSpace(cfg.Protocol)); asked == "tcp" || s.forceTCP {
@@ -125,13 +126,13 @@ func (s *settings) nativeConfig(cfg Config) (native transfer.Config, asked strin
 			err = fmt.Errorf("%w: SERRY_LINKS=rdma contradicts the protocol tcp or MC_FORCE_TCP; unset one of them", ErrInvalid)
 		}
 	}
-	if asked == "rpc_only" { // a client that only asks the master, and so wants no transport in particular
+	if asked == "rpc_only" { // such a client talks only to the master, so any transport will do
 		asked = ""
 	}
 	return native, asked, err
 }
 
-// warnOfFallback warns once if the protocol that was asked for is not in use, unless the engine has already said why.
+// warnOfFallback warns once if the requested protocol is not in use, unless the transport has already logged why.
 func warnOfFallback(native *transfer.Engine, asked string, log *slog.Logger) {
 	hasRDMA := len(native.Devices()) > 0
 	if asked == "" || hasRDMA && (asked == "rdma" || asked == "efa") || !hasRDMA && asked != "ascend" && rails.Warned() {
@@ -219,11 +220,12 @@ func (e *Engine) publish(ctx context.Context) error {
 }
 
 func encode(v any) []byte {
-	text, _ := json.Marshal(v) // cannot fail for the types of package protocol
+	text, _ := json.Marshal(v) // cannot fail for the types of package tcpproto
 	return text
 }
 
-// republish shows the registered buffers to Mooncake peers. After a failure, the entry's next renewal does it.
+// republish updates the list of registered buffers that Mooncake peers read from the metadata server. If that fails, the entry's next
+// renewal publishes the list.
 func (e *Engine) republish() {
 	if e.segment == nil {
 		return
@@ -250,7 +252,8 @@ func (e *Engine) Endpoint() *endpoint.Endpoint { return e.endpoint }
 // Native returns the engine that serry peers talk to, for a store client to share.
 func (e *Engine) Native() *transfer.Engine { return e.native }
 
-// Register offers ranges of memory to all peers: either all of them or none. The slices have equal lengths.
+// Register makes ranges of memory accessible to all peers. It registers all of the ranges, or none on an error. The slices must have equal
+// lengths.
 func (e *Engine) Register(addrs, sizes []uint64) error {
 	err := e.host.memory.add(addrs, sizes)
 	if err == nil {
@@ -259,13 +262,13 @@ func (e *Engine) Register(addrs, sizes []uint64) error {
 	return err
 }
 
-// RegisterPrivate records a range that no peer can reach, so that Unregister knows it.
+// RegisterPrivate records a range that no peer can access, only so that Unregister accepts it later.
 func (e *Engine) RegisterPrivate(addr, size uint64) error {
 	return e.host.memory.addPrivate(addr, size)
 }
 
-// Unregister withdraws the buffers that begin at the addresses, and cancels this engine's batches that use them. Nothing lands in
-// them after it has returned.
+// Unregister withdraws the buffers that begin at the addresses, and cancels this engine's batches that use them. No transfer writes to them
+// after it has returned.
 func (e *Engine) Unregister(addrs []uint64) error {
 	defer e.republish()
 	removed, err := e.host.memory.remove(addrs)

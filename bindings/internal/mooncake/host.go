@@ -18,9 +18,9 @@ const (
 	maxQueuedBytes = 64 << 20
 )
 
-// host is an engine as Mooncake peers see it. It implements tcpproto.Owner.
+// host is the local engine as Mooncake peers see it. It implements tcpproto.Owner. mu guards the queue of notifications.
 type host struct {
-	name           string // empty without a metadata server: then it is the address
+	name           string // empty without a metadata server, where the address serves as the name
 	address        string
 	port, dataPort int
 	memory         *registry

@@ -12,10 +12,10 @@ import (
 // buffer is a registered range of one process.
 type buffer struct {
 	addr, size uint64
-	key        device.Key // in package transfer
+	key        device.Key // its key in package transfer
 
-	// Only for buffers of this process:
-	served device.Key // in the table that Mooncake peers reach
+	// These two are set only for buffers of this process.
+	served device.Key // its key in registry.served, which Mooncake peers access
 	serial uint64     // the order of registration
 }
 

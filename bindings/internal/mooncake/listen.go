@@ -21,8 +21,8 @@ const everywhere = "0.0.0.0"
 
 const lookupTimeout = 2 * time.Second
 
-// splitName splits "host", "host:port", "[IPv6]:port" or a bare IPv6 address. The port is 0 if there is none. vLLM writes a
-// peer as "IPv6:port" without brackets, which may also be a valid address: wantPort says to read it as the former.
+// splitName splits "host", "host:port", "[IPv6]:port" or a bare IPv6 address. The port is 0 if there is none. vLLM writes a peer as
+// "IPv6:port" without brackets, which may also be a valid IPv6 address. With wantPort, the last part of such a name is read as a port.
 func splitName(name string, wantPort bool) (host string, port int) {
 	name = strings.TrimSpace(name)
 	_, err := netip.ParseAddr(name)
@@ -49,9 +49,10 @@ func isWildcard(host string) bool {
 	return host == "" || err == nil && a.IsUnspecified()
 }
 
-// localAddress returns an address of a host name that belongs to this machine, IPv4 if possible, or else the zero address.
+// localAddress resolves host, and returns one of its addresses that belongs to this machine, IPv4 if possible. It returns the zero Addr if
+// none does.
 func localAddress(ctx context.Context, host string) (netip.Addr, error) {
-	a, err := netip.ParseAddr(host) // the resolver would drop a zone
+	a, err := netip.ParseAddr(host) // tried first, because the resolver would drop an IPv6 zone
 	all := []netip.Addr{a}
 	if badPort(host) {
 		return netip.Addr{}, fmt.Errorf("%q has no valid port", host)
@@ -76,8 +77,8 @@ func localAddress(ctx context.Context, host string) (netip.Addr, error) {
 	return netip.Addr{}, nil
 }
 
-// bindFor returns where an engine listens whose peers know it as host. If that is no address of this machine, as behind NAT, it
-// listens everywhere.
+// bindFor returns the address to listen on, for an engine that its peers know as host. If host is not an address of this machine, as behind
+// NAT, it returns the wildcard address.
 func bindFor(ctx context.Context, host string) (string, error) {
 	if isWildcard(host) || localaddr.LoopbackAlias(host) {
 		return everywhere, nil
@@ -92,8 +93,9 @@ func bindFor(ctx context.Context, host string) (string, error) {
 	return a.String(), nil
 }
 
-// bindForPublished is bindFor for a name in the metadata server at server. The name need not be a host. A server on this host
-// says nothing about the network, so the engine stays on loopback only if its name asks for that too.
+// bindForPublished is like bindFor, for an engine whose name is published in the metadata server at the address server. That name need not
+// be a host name, so the fallback is the local address that routes to the server. If that is loopback, it says nothing about where peers
+// are, and the engine listens on all addresses unless its name is a loopback address too.
 func bindForPublished(ctx context.Context, host, server string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()

@@ -8,10 +8,11 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// sizeClass is Mooncake's smallest managed buffer. Programs rely on the room up to its multiple.
+// sizeClass is the size of Mooncake's smallest managed buffer. Allocate rounds sizes up to a multiple of it, because programs rely on that
+// extra room.
 const sizeClass = 8192
 
-// managed is the buffers that an engine has allocated, by address.
+// managed holds the buffers from Engine.Allocate, keyed by address. mu guards the map.
 type managed struct {
 	mu      sync.Mutex
 	buffers map[uint64][]byte
@@ -50,7 +51,7 @@ func (e *Engine) Free(addr uint64) error {
 	return e.Unregister([]uint64{addr})
 }
 
-// close releases the buffers of an engine that touches no memory any more.
+// close frees all buffers. The engine's transfers must have ended.
 func (m *managed) close() {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -11,16 +11,16 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// registry is the memory that a program has registered by address. Serry's peers reach it through package transfer. Mooncake's
-// reach it through a table that holds nothing else.
+// registry tracks the memory that a program has registered by address. serry peers access it through package transfer. Mooncake peers
+// access it through the separate table served, so they cannot reach any other region of the engine. Readers load current without a lock.
 type registry struct {
 	native  *transfer.Engine
 	served  *region.Table
 	current atomic.Pointer[layout]
 
-	mu      sync.Mutex // for writers
+	mu      sync.Mutex // serializes changes, and guards the fields below
 	serial  uint64
-	private map[uint64]uint64 // the sizes of the ranges that are not for peers
+	private map[uint64]uint64 // the sizes of the ranges from RegisterPrivate, by address
 }
 
 func newRegistry(native *transfer.Engine) *registry {
@@ -84,7 +84,8 @@ func (r *registry) addPrivate(addr, size uint64) error {
 	return nil
 }
 
-// remove unregisters the buffers that begin at the addresses, and returns them. It also removes the others if one of them is unknown.
+// remove unregisters the buffers that begin at the addresses, and returns them. An unknown address is reported as an error, but does not
+// keep the others from being removed.
 func (r *registry) remove(addrs []uint64) (gone layout, unknown error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -8,20 +8,20 @@ import (
 	"github.com/serry-project/serry/internal/base/knob"
 )
 
-// minTimeout is the least that MC_TRANSFER_TIMEOUT can be.
+// minTimeout is the lower bound of MC_TRANSFER_TIMEOUT.
 const minTimeout = 5 * time.Second
 
-// settings is what the environment says.
+// settings holds the values of the environment variables that configure an engine.
 type settings struct {
 	timeout          time.Duration
 	bind, socketDir  string
-	interfaces       []string // further network paths
+	interfaces       []string // additional addresses to listen on
 	minPort, maxPort int
 	legacyPort       bool // the port in the engine's name is the handshake port
-	handshakePort    int  // of a name without a port
+	handshakePort    int  // the default for a name without a port
 	keys             tcpproto.Keys
 	forceTCP         bool
-	version, lanes   int  // towards Mooncake peers
+	version, lanes   int  // the data protocol's version, and the connections for each Mooncake peer
 	private          bool // SERRY_SECRET is set, so Mooncake's protocol is off
 }
 

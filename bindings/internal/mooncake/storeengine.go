@@ -50,7 +50,7 @@ func OpenForStore(ctx context.Context, cfg Config, master string) (*transfer.Eng
 		return nil, "", err
 	}
 	warnOfFallback(engine, asked, cfg.Log)
-	if isWildcard(host) && port == 0 { // such a name would recur on other hosts
+	if isWildcard(host) && port == 0 { // a wildcard with a port would not be unique across hosts
 		name = engine.Addr()
 	}
 	return engine, name, nil
@@ -61,7 +61,7 @@ func firstServer(master string) string {
 	if strings.Contains(master, "://") {
 		etcd, err := etcdclient.Parse(master)
 		if err != nil {
-			return "127.0.0.1:2379" // the store reports the URL
+			return "127.0.0.1:2379" // a placeholder; opening the store then reports the invalid URL
 		}
 		return etcd.Members[0]
 	}

@@ -54,7 +54,7 @@ type Task struct {
 	Local, Remote, Size uint64
 }
 
-// TaskState says how far a task is.
+// TaskState is the progress of a task.
 type TaskState uint8
 
 // The states. A task that is not Running touches no memory.
@@ -71,10 +71,11 @@ type Tasks struct {
 
 	mu      sync.Mutex
 	tasks   []submitted
-	batches []*Pending // that the tasks run in
+	batches []*Pending // the transfers in which the tasks run
 	bytes   uint64
 }
 
+// submitted records a task's size, and the transfer in which it runs.
 type submitted struct {
 	in   *Pending
 	size uint64
@@ -83,8 +84,8 @@ type submitted struct {
 // NewTasks returns an empty batch.
 func (e *Engine) NewTasks() *Tasks { return &Tasks{engine: e} }
 
-// Submit starts n tasks, which at returns. A notification goes to the peer of the first one, after all tasks so far have succeeded.
-// If a task is invalid, none is started and all count as Failed: callers poll them even after an error.
+// Submit starts the n tasks at(0) to at(n-1). A notification goes to the peer of the first of them, after all tasks submitted so far have
+// succeeded. If a task is invalid, none is started and all count as Failed, because callers poll them even after an error.
 func (t *Tasks) Submit(n int, at func(i int) Task, notification *tcpproto.Notification) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -100,7 +101,7 @@ func (t *Tasks) Submit(n int, at func(i int) Task, notification *tcpproto.Notifi
 		return err
 	}
 	started := make([]*Pending, len(batches))
-	for i, b := range slices.Backward(batches) { // the first has the notification, and so may wait for the others
+	for i, b := range slices.Backward(batches) { // the first starts last, since its notification must wait for the others
 		var after []*Pending
 		if b.Notification != nil {
 			after = slices.Clip(t.batches)
@@ -115,12 +116,13 @@ func (t *Tasks) Submit(n int, at func(i int) Task, notification *tcpproto.Notifi
 	return nil
 }
 
+// checkedBatch is a Batch that Engine.deadline has validated, with its deadline.
 type checkedBatch struct {
 	*Batch
 	deadline time.Time
 }
 
-// group sorts tasks into one Batch for each peer and direction, and returns the number of each task's Batch.
+// group sorts tasks into one Batch for each peer and direction. of[i] is the index of the Batch that holds task i.
 func (e *Engine) group(n int, at func(int) Task, notification *tcpproto.Notification) (batches []checkedBatch, of []int32, err error) {
 	if n == 0 && notification != nil {
 		return nil, nil, fmt.Errorf("%w: a notification needs a request that names its peer; use genNotifyInEngine", ErrInvalid)
@@ -176,7 +178,8 @@ func (t *Tasks) State(i uint64) (TaskState, uint64, error) {
 	return t.tasks[i].in.state(), t.tasks[i].size, nil
 }
 
-// Overall is Running while any task is, and then Failed if any is. It also returns the size of all.
+// Overall returns the state of the whole batch, and the total size of its tasks. The state is Running if any task is running, otherwise
+// Failed if any has failed, and otherwise Completed.
 func (t *Tasks) Overall() (TaskState, uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

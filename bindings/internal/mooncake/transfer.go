@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// maxPayload caps the bytes that extend a timeout.
+// maxPayload caps the size from which a batch's timeout is computed, so that the timeout cannot overflow.
 const maxPayload = 1 << 50
 
 // Batch moves Sizes[i] bytes between the addresses Local[i] and Remote[i]. The slices have equal lengths. Local memory need not
@@ -62,7 +62,7 @@ func (e *Engine) Transfer(b *Batch) error {
 
 // Pending is a batch that runs in the background.
 type Pending struct {
-	batch  *Batch // until it ends
+	batch  *Batch // nil after the batch has ended
 	ctx    context.Context
 	cancel context.CancelFunc
 	done   chan struct{}
@@ -79,7 +79,7 @@ func (p *Pending) Done() bool {
 	}
 }
 
-// Wait returns the outcome of the batch, at the latest after its timeout.
+// Wait waits until the batch has ended, which its timeout guarantees, and returns its error.
 func (p *Pending) Wait() error {
 	<-p.done
 	return p.err
@@ -99,8 +99,8 @@ func (e *Engine) Submit(b *Batch) (*Pending, error) {
 	return e.start(own, deadline, nil, false), nil
 }
 
-// start runs a checked batch in the background, once the batches in after have succeeded. It logs a failure if the caller will learn
-// only that there was one.
+// start runs a validated batch in the background, once the batches in after have succeeded. With logged, it logs a failure. That is for
+// callers who get only a status code.
 func (e *Engine) start(b *Batch, deadline time.Time, after []*Pending, logged bool) *Pending {
 	p := e.active.begin(e.ctx, b)
 	allowed := time.Until(deadline)
@@ -138,7 +138,8 @@ func (e *Engine) refresh(ctx context.Context, name string, deadline time.Time) (
 	return e.peers.refresh(ctx, name)
 }
 
-// run tries what it knows of the peer. If that is out of date, it asks the peer and tries once more.
+// run performs a batch with the cached description of the peer. If that is missing or out of date, it fetches a new one and tries once
+// more.
 func (e *Engine) run(ctx context.Context, b *Batch, deadline time.Time) (err error) {
 	if e.ctx.Err() != nil {
 		return transfer.ErrClosed
@@ -211,7 +212,7 @@ func toSerry(ctx context.Context, p *transfer.Peer, b *Batch, requests []transfe
 	return p.Transfer(ctx, requests, o)
 }
 
-// toMooncake takes requests whose offsets are addresses.
+// toMooncake performs a batch with a Mooncake peer. The Offset of each request is an absolute address in the peer.
 func (e *Engine) toMooncake(ctx context.Context, p *peer, b *Batch, requests []transfer.Request, deadline time.Time) error {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()

@@ -23,9 +23,10 @@ const (
 	statusRejected = statusOK | 1
 )
 
-// ErrRejected says that the target has no registered buffer that contains a range.
+// ErrRejected means that no registered buffer of the target contains the requested range.
 var ErrRejected = errors.New("the range is not inside one registered buffer")
 
+// header is the decoded form of a request's header on the data port.
 type header struct {
 	size, addr uint64
 	op         device.Op

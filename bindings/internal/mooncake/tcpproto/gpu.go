@@ -10,8 +10,8 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpucopy"
 )
 
-// moveStaged moves size bytes between a stream and memory of a GPU, through a pinned buffer. access copies between that buffer and
-// the memory from an offset on.
+// moveStaged sends or receives size bytes of GPU memory on a connection, in chunks, through a pinned buffer. For each chunk it calls
+// access, which copies between that buffer and the GPU memory at the given offset.
 func moveStaged(c io.ReadWriter, d *gpu.Device, receive bool, size uint64, access func(staged []byte, offset uint64) error) error {
 	buffer, err := gpucopy.Buffer(d)
 	defer gpucopy.Release(&buffer)
@@ -40,7 +40,7 @@ func copyStaged(c *gpucopy.Copier, d *gpu.Device, toGPU bool, memory, staged []b
 	return c.Wait()
 }
 
-// moveGPU sends or receives the local memory of a request that is on a GPU.
+// moveGPU sends or receives a request's local memory, which is on a GPU.
 func (r *Request) moveGPU(c io.ReadWriter, receive bool) error {
 	var copier gpucopy.Copier
 	return moveStaged(c, r.GPU, receive, uint64(len(r.Local)), func(staged []byte, at uint64) error {
@@ -58,7 +58,7 @@ func (t *Target) gpuOf(key device.Key) *gpu.Device {
 	return t.table.GPU(key)
 }
 
-// moveGPU is move for a region on a GPU.
+// moveGPU is like move, for a region on a GPU.
 func (t *Target) moveGPU(c net.Conn, d *gpu.Device, key device.Key, offset, size uint64, need device.Access) error {
 	var copier gpucopy.Copier
 	_ = c.SetDeadline(time.Now().Add(t.stall))

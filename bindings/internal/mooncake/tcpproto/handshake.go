@@ -32,7 +32,7 @@ const (
 	connectTimeout   = 5 * time.Second
 )
 
-// ErrUnreachable says that no connection could be made.
+// ErrUnreachable means that no connection could be made.
 var ErrUnreachable = errors.New("cannot connect")
 
 // Notification is a message from one engine's program to another's.

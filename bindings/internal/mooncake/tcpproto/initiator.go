@@ -20,7 +20,7 @@ const window = 128
 type Request struct {
 	Addr  uint64
 	Local []byte
-	GPU   *gpu.Device // that holds Local, or nil
+	GPU   *gpu.Device // the GPU that holds Local, or nil for host memory
 }
 
 // Initiator reads and writes through one peer's data port. A batch is pipelined on one connection, which is kept for the next
@@ -40,7 +40,7 @@ func NewInitiator(addr string, version, lanes int) *Initiator {
 	return &Initiator{addr: addr, version2: version >= 2, lanes: make(chan struct{}, lanes)}
 }
 
-// Close closes the idle connections. Running batches go on, and then close theirs.
+// Close closes the idle connections. Running batches continue, and close their connections when they end.
 func (i *Initiator) Close() {
 	i.mu.Lock()
 	defer i.mu.Unlock()

@@ -11,7 +11,7 @@ import (
 	"strings"
 )
 
-// ErrProtocol says that a peer sent something that is not Mooncake's protocol.
+// ErrProtocol means that a peer sent something that is not Mooncake's protocol.
 var ErrProtocol = errors.New("the peer does not speak Mooncake's protocol")
 
 // Segment describes an engine and its registered memory.
@@ -20,7 +20,7 @@ type Segment struct {
 	Protocol  any      `json:"protocol"` // a name, or a list of names
 	DataHost  string   `json:"tcp_data_host"`
 	DataPort  uint16   `json:"tcp_data_port"`
-	Version   int      `json:"tcp_proto_version"` // of the data port; 0 means 1
+	Version   int      `json:"tcp_proto_version"` // the data port's protocol version; 0 means 1
 	Timestamp string   `json:"timestamp"`
 	Buffers   []Buffer `json:"buffers"`
 	Serry     bool     `json:"serry,omitempty"` // the handshake port also speaks serry's protocol
@@ -33,7 +33,7 @@ type Buffer struct {
 	Length uint64 `json:"length"`
 }
 
-// DecodeSegment reads a segment that can be reached over TCP.
+// DecodeSegment parses the JSON of a segment. It fails if the segment cannot be reached over TCP.
 func DecodeSegment(text []byte) (Segment, error) {
 	var s Segment
 	if err := json.Unmarshal(text, &s); err != nil {

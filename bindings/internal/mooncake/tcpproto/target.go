@@ -20,7 +20,7 @@ import (
 const (
 	maxConnections = 16384            // Mooncake may open one for each entry of a batch
 	stallTimeout   = 30 * time.Second // for a request that makes no progress; an idle connection has no limit
-	maxSyscall     = 1 << 20          // bytes moved while the table is locked
+	maxSyscall     = 1 << 20          // the most bytes moved by one system call, which holds the table's lock
 )
 
 // Owner is the engine that a Target serves. Its methods are called concurrently.
@@ -29,12 +29,12 @@ type Owner interface {
 	Segment(local net.Addr) Segment
 	// Locate finds the registered buffer that contains a range.
 	Locate(addr, size uint64) (key device.Key, offset uint64, ok bool)
-	// Notified takes a notification, or refuses it.
+	// Notified queues a notification for the program, or returns an error to refuse it.
 	Notified(Notification) error
 }
 
-// Target serves the handshake and data ports. It touches memory only in non-blocking system calls and GPU copies under the table's lock, so
-// nothing lands after a key is revoked, and a stalled peer cannot delay the revocation.
+// Target serves the handshake and data ports. It touches registered memory only under the table's lock, in non-blocking system calls and
+// GPU copies. No write can therefore arrive after a key is revoked, and a stalled peer cannot delay the revocation.
 type Target struct {
 	owner   Owner
 	table   *region.Table
@@ -47,7 +47,7 @@ type Target struct {
 	conns map[net.Conn]bool // nil after Close
 }
 
-// NewTarget serves the data port on a TCP listener, which it closes in the end. The keys of owner are those of table.
+// NewTarget starts serving the data port on a TCP listener, which Close closes. The keys that owner returns must be keys of table.
 func NewTarget(owner Owner, table *region.Table, data net.Listener, log *slog.Logger) *Target {
 	t := &Target{owner: owner, table: table, data: data, log: log, stall: stallTimeout, conns: map[net.Conn]bool{}}
 	t.serving.Go(t.accept)
@@ -113,7 +113,7 @@ func (t *Target) serve(c net.Conn, handle func(net.Conn) error) {
 func (t *Target) handshake(c net.Conn) error {
 	_ = c.SetDeadline(time.Now().Add(handshakeTimeout))
 	kind, text, err := readFrame(c)
-	if err == io.EOF { // a health check
+	if err == io.EOF { // a connection without a request, such as a health check
 		return nil
 	} else if err != nil {
 		return err
@@ -149,7 +149,7 @@ func (t *Target) requests(c net.Conn) error {
 		key, offset, ok := t.owner.Locate(h.addr, h.size)
 		switch {
 		case !ok || h.size == 0:
-			if status(h, statusRejected) == nil && h.version2 { // closing with unread data could discard the status
+			if status(h, statusRejected) == nil && h.version2 { // drain the request, since closing with unread data could discard the status
 				_ = c.SetReadDeadline(time.Now().Add(time.Second))
 				_, _ = io.Copy(io.Discard, c)
 			}
@@ -169,7 +169,8 @@ func (t *Target) requests(c net.Conn) error {
 	}
 }
 
-// move copies between the socket and a region. wait is the Read or Write of the socket's RawConn, and call the system call.
+// move copies between the socket and a region. wait is the Read or Write method of the socket's RawConn, and call is the matching system
+// call.
 func (t *Target) move(c net.Conn, wait func(func(uintptr) bool) error, call func(int, []byte) (int, error),
 	key device.Key, offset, size uint64, need device.Access) error {
 	if d := t.gpuOf(key); d != nil {

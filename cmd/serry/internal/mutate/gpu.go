@@ -1,6 +1,7 @@
 package mutate
 
-// GPU leaves out waits for CUDA events, and lets the host touch GPU memory. Test notices each on the test driver (TestGPUMutations).
+// GPU lists mutations that omit a wait for a CUDA event, or let the host touch GPU memory. TestGPUMutations checks that the test named in
+// Test detects each one on the simulated driver.
 var GPU = []Mutation{
 	{
 		Name: "a rank arrives before its input is ready", Property: "P2", File: "collectives/gpuop.go",

@@ -1,7 +1,7 @@
 package mutate
 
-// Paxos breaks the rules of proxy votes, closed groups and the witness. The simulator in the tests of package fault finds these
-// mutations, because it reaches their rare races much sooner than serry sim: see TestPaxos.
+// Paxos lists mutations that break the rules of proxy votes, closed groups and the witness. TestPaxos checks that the simulator in the
+// tests of package fault detects them. That simulator reaches their rare races much sooner than `serry sim` does.
 var Paxos = []Mutation{
 	{
 		Name: "a proxy promises without reading the board", Property: "P3", File: "fault/acceptor.go",

@@ -2,13 +2,13 @@ package mutate
 
 import "slices"
 
-// All is every mutation that there is.
+// All returns the mutations of all tables.
 func All() []Mutation { return slices.Concat(Collectives, Machine, Paxos, Mended, GPU) }
 
-// Collectives breaks the protocol on shared words.
+// Collectives lists mutations of the shared-memory protocol that the ranks of one host use for collectives.
 var Collectives = []Mutation{
 	{
-		// Arrival is the count of those who have published, not what each says in its own sealed word.
+		// Ranks detect arrival by a shared count of those that have published, instead of by each rank's own stamp.
 		Name: "arrival is a shared count, not each rank's stamp", Property: "P2", File: "collectives/publish.go",
 		Old: "		faultpoint.Hit(faultpoint.WakeBefore)\n		sp.waker.wakeWaiters()\n",
 		New: `		faultpoint.Hit(faultpoint.WakeBefore)
