@@ -67,8 +67,9 @@ wheel: python ## build manylinux_2_28 wheels in dist/ and try them in a new virt
 release: wheel manual ## build all files of a release in dist/, with checksums, and compare the Go API with the last release's
 	@scripts/release.sh
 
-reference: python ## write the manual's pages on commands, variables and the Python API from the code
+reference: python ## write the manual's pages on commands, variables, metrics and the Python API, and the README's figures
 	build/venv/bin/python scripts/reference.py
+	build/venv/bin/python scripts/headlines.py
 
 manual: python ## build the manual as a site with search, in build/site; mkdocs serve shows it
 	NO_MKDOCS_2_WARNING=1 build/venv/bin/python -m mkdocs build

@@ -25,7 +25,9 @@ markdown_extensions:
 nav:
   - Overview: README.md
   - Concepts:
+      - docs/reference/deployments.md
       - docs/reference/failures.md
+      - docs/reference/platforms.md
   - Guides:
       - docs/guides/install.md
       - docs/guides/vllm.md
@@ -41,6 +43,7 @@ nav:
       - docs/guides/ray.md
       - examples/README.md
   - Running:
+      - docs/reference/production.md
       - docs/reference/operating.md
       - docs/reference/proxy.md
       - docs/reference/store-operations.md
@@ -51,9 +54,11 @@ nav:
       - docs/reference/commands.md
       - Commands that measure and test: docs/reference/commands-testing.md
       - docs/reference/variables.md
+      - docs/reference/metrics.md
       - docs/reference/glossary.md
   - Programming:
       - docs/reference/python.md
+      - docs/reference/torch.md
       - docs/reference/ep.md
       - docs/reference/ep-torch.md
       - docs/reference/placement.md

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the manual's pages on the commands, the variables and the Python API from the code.
+"""Writes the manual's pages on the commands, the variables, the metrics and the Python API from the code.
 
 Run it with build/venv/bin/python after make python: it asks the commands that are installed beside that Python.
 """
@@ -23,6 +23,34 @@ TESTING = ["bench", "chaos", "sim"]  # the commands that have a page of their ow
 MODULES = ["serry", "serry.ep", "serry.eplb", "serry.weights", "serry.transformers", "serry.trainer", "serry.torchft"]
 MODULES += ["serry_vllm.weights", "serry_sglang.weights"]
 
+METRICS = [  # the heading, where they are served, the prefix that the code adds, and the files that define them
+    (
+        "Ranks",
+        "Each rank serves these at `SERRY_METRICS_ADDR`. [Operating a job](operating.md#metrics) has a query for stragglers.",
+        "",
+        "internal/observe/metrics/table.go internal/observe/metrics/rdma.go",
+    ),
+    (
+        "The proxy",
+        "It serves these at `/metrics`. [Its page](proxy.md#metrics) has the labels.",
+        "serry_proxy_",
+        "internal/proxy/metrics.go",
+    ),
+    ("serry-vllm serve", "It adds these to those of its proxy.", "serry_vllm_", "bindings/vllm/src/serry_vllm/_watch.py"),
+    (
+        "The store's master",
+        "It serves these at `--http`. [Operating the store](store-operations.md#metrics) has the labels, and Mooncake's names.",
+        "",
+        "cmd/serry/internal/admin/metrics.go cmd/serry/internal/admin/events.go",
+    ),
+    (
+        "Transfer engines",
+        "Each serves these at `SERRY_TRANSFER_METRICS_ADDR`, and an owner of the store at `--metrics`.",
+        "serry_transfer_",
+        "transfer/metrics.go",
+    ),
+]
+
 
 def output(command: str, *arguments: str) -> str:
     """Returns what an installed command prints when no variable of the caller affects it."""
@@ -34,10 +62,10 @@ def output(command: str, *arguments: str) -> str:
 def helps(*words: str) -> Iterator[str]:
     """Yields a section for a command, and one for each command below it."""
     text = output(*words, "--help")
-    own = re.sub(r"(?s)\nGlobal Flags:\n.*?(\n\n|\Z)|\nUse \"serry.*", "", text).strip()
+    own = re.sub(r"(?s)\nGlobal Flags:\n.*?(\n\n|\Z)|\nUse \"serry[^\n]*\n", "", text).strip()
     own = re.sub(r"(?m)^(  -\w)( [A-Z]+)(, --\S+\2)", lambda m: m[1] + m[3] + " " * len(m[2]), own)  # as argparse prints it from 3.13 on
     yield f"{'###' if len(words) > 2 else '##'} {' '.join(words)}\n\n```text\n{own}\n```"
-    listed = re.search(r"(?s)Available Commands:\n(.*?)\n\n", text)
+    listed = re.search(r"(?s)\n(?:Available Commands|Run and serve):\n(.*?)\nFlags:", text)
     for name in re.findall(r"(?m)^  (\S+)", listed[1] if listed else ""):
         if name != "help" and (len(words) > 1 or name not in TESTING):
             yield from helps(*words, name)
@@ -83,13 +111,28 @@ def variables() -> Iterator[str]:
         "Durations take ms, s, m or h, and a bare number is seconds. The variables of Mooncake's modules are in "
         "[Differences from Mooncake](mooncake-api.md)."
     )
-    for variable in sorted(json.loads(output("serry", "env", "--all", "--json")), key=lambda v: (v["name"][:6] != "SERRY_", v["name"])):
+    group = None
+    for variable in json.loads(output("serry", "env", "--all", "--json")):
+        if variable["group"] != group:
+            group = variable["group"]
+            yield f"## {group}"
         facts = [f"Values: {markdown(variable['allowed'])}."] if variable["type"] != "string" else []
         if variable["default"]:
             facts.append(f"Default: `{variable['default']}`.")
         if aliases := variable.get("aliases"):
             facts.append(f"Falls back to `{'`, then `'.join(aliases)}`.")
-        yield f"## {variable['name']}\n\n{markdown(variable['doc'])}\n\n{' '.join(facts)}".strip()
+        yield f"### {variable['name']}\n\n{markdown(variable['doc'])}\n\n{' '.join(facts)}".strip()
+
+
+def metrics() -> Iterator[str]:
+    yield "# Metrics"
+    yield "All are in Prometheus' format. A name that ends in `_total` is a counter. [The checklist](production.md#monitoring) says which ones need an alert."
+    for heading, about, prefix, files in METRICS:
+        source = "".join((ROOT / name).read_text() for name in files.split())
+        found = re.findall(r'(?:\(|metricPrefix \+ )"(\w+)",\s*(?:"(?:gauge|counter)", |Help:\s*)?"([A-Z01][^"]*\.)"', source)
+        rows = {name if name.startswith("serry_") else prefix + name: text for name, text in found}
+        yield f"## {heading}\n\n{about}"
+        yield "| name | meaning |\n|---|---|\n" + "\n".join(f"| `{name}` | {markdown(text)} |" for name, text in rows.items())
 
 
 def describe(path: str, member: griffe.Object, level: str) -> Iterator[str]:
@@ -140,6 +183,7 @@ PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "commands": commands,
     "commands-testing": testing,
     "variables": variables,
+    "metrics": metrics,
     "python": python,
 }
 

@@ -21,6 +21,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -38,7 +39,7 @@ type batch struct {
 
 // run holds the fields that this program uses from the JSON output of one run of serry chaos.
 type run struct {
-	Name, Command, Skipped    string
+	Name, Skipped             string
 	Ranks, Hosts              int
 	Links                     string
 	Faults, Violations, Hangs int
@@ -46,15 +47,13 @@ type run struct {
 	Operations                int
 	Resume                    struct{ Max float64 } `json:"resume_ms"`
 	Bars                      []bar
-	Notes                     []string
-	Machine                   struct{ System, Load string }
 }
 
-// bar is one measurement of a run, with its required limit Asked. That is a minimum if Least is set, and otherwise a maximum.
+// bar is one measurement of a run, and whether it has met its limit.
 type bar struct {
-	What, Unit      string
-	Asked, Measured float64
-	Least, OK       bool
+	What, Unit string
+	Measured   float64
+	OK         bool
 }
 
 func main() {
@@ -79,7 +78,7 @@ func write(dir string) error {
 		make func(dir string) (string, error)
 	}{
 		{"simulation", simulation}, {"scenarios", scenarios}, {"drawn", drawn},
-		{"states", logged("states.log", "exploration", "states", regexp.MustCompile(`^\d+`))},
+		{"states", explored},
 		{"mutations", logged("mutations.log", "mutation", "violated property", regexp.MustCompile(`\bP\d+\b`))},
 	} {
 		table, err := p.make(dir)
@@ -152,49 +151,60 @@ func matching(dir, pattern string) ([]string, error) {
 	return files, err
 }
 
+// recoveries selects the scenarios' measurements that the page shows, and describes them.
+var recoveries = []struct{ scenario, measurement, label string }{
+	{"coordinator", "longest time from the death to the new epoch", "a rank dies while the coordinator is stopped, until the new view"},
+	{"cut", "longest time from the partition to the majority's next operation", "one of 3 hosts is cut off, until the others' next operation"},
+	{"halves", "with a witness: lower half lost: longest time until it continued", "one of 2 hosts is lost, until the other goes on with a witness"},
+	{"halves", "lower half lost: longest time until the other half got ErrNoQuorum", "the same without a witness, until the other gives up"},
+	{"outage", "all links down for 5 s: longest time from the repair to the next operation", "all links return after 5 s, until the next operation"},
+	{"mtu", "longest time until the eviction", "a host drops large packets, until its eviction"},
+}
+
 func scenarios(dir string) (string, error) {
 	var rs []run
 	if err := read(dir, "scenarios.json", &rs); err != nil {
 		return "", err
 	}
 	var w strings.Builder
+	fmt.Fprintf(&w, "| fault | longest time |\n|---|--:|\n")
 	faults, operations, broken := 0, 0, 0
-	var commands []string
-	for _, r := range rs {
-		if c := "`" + r.Command + "`"; !slices.Contains(commands, c) {
-			commands = append(commands, c)
-		}
-	}
-	fmt.Fprintf(&w, "%s:\n\n", strings.Join(commands, ", "))
-	fmt.Fprintf(&w, "| scenario | measurement | result |\n|---|---|---|\n")
 	for _, r := range rs {
 		if r.Skipped != "" {
-			fmt.Fprintf(&w, "| %s | not run: %s | |\n", r.Name, r.Skipped)
-			continue
+			return "", fmt.Errorf("the scenario %s did not run: %s", r.Name, r.Skipped)
 		}
-		name := r.Name
 		faults, operations = faults+r.Faults, operations+r.Operations
 		broken += r.Violations + r.Hangs + r.WrongBlames
 		for _, b := range r.Bars {
-			if b.OK && slices.Contains([]string{"violations", "hangs", "wrong blames"}, b.What) {
-				continue // the total of these three is printed below the table
+			if !b.OK {
+				return "", fmt.Errorf("the scenario %s has failed: %s", r.Name, b.What)
 			}
-			if b.OK && strings.HasPrefix(b.What, "time from the kill") {
-				continue // the page has a separate section on recovery times
+			for _, x := range recoveries {
+				if x.scenario == r.Name && x.measurement == b.What {
+					fmt.Fprintf(&w, "| %s | %s %s |\n", x.label, thousands(int64(math.Round(b.Measured))), b.Unit)
+				}
 			}
-			result := strings.TrimSpace(fmt.Sprintf("%g %s", math.Round(b.Measured*10)/10, b.Unit))
-			if b.Least && b.Unit == "" && b.Measured <= b.Asked { // a count of the runs that behaved correctly
-				result += fmt.Sprintf(" of %g", b.Asked)
-			}
-			fmt.Fprintf(&w, "| %s | %s | %s |\n", name, b.What, result)
-			name = ""
 		}
 	}
-	if len(rs) > 0 {
-		fmt.Fprintf(&w, "\nIn total, %s faults were injected and %s operations checked. Violations, hangs and wrongly blamed ranks: %d.\n", thousands(int64(faults)), thousands(int64(operations)), broken)
-		fmt.Fprintf(&w, "Measured on %s, with load averages of %s at the start.\n", rs[0].Machine.System, rs[0].Machine.Load)
-	}
+	fmt.Fprintf(&w, "\nIn total, %s faults were injected and %s operations checked. Violations, hangs and wrongly blamed ranks: %d.\n",
+		thousands(int64(faults)), thousands(int64(operations)), broken)
 	return w.String(), nil
+}
+
+// explored sums up a table of explorations and their numbers of states.
+func explored(dir string) (string, error) {
+	table, err := logged("states.log", "exploration", "states", regexp.MustCompile(`^\d+`))(dir)
+	rows := regexp.MustCompile(`(?m)^\| (.*) \| (\d+) \|$`).FindAllStringSubmatch(table, -1)
+	var total, most int64
+	largest := ""
+	for _, row := range rows {
+		n, _ := strconv.ParseInt(row[2], 10, 64)
+		total += n
+		if n > most {
+			most, largest = n, row[1]
+		}
+	}
+	return fmt.Sprintf("%d explorations visit %s states, without a violation. The largest has %s: %s.\n", len(rows), thousands(total), thousands(most), largest), err
 }
 
 func drawn(dir string) (string, error) {
@@ -203,7 +213,7 @@ func drawn(dir string) (string, error) {
 		return "", err
 	}
 	var w strings.Builder
-	fmt.Fprintf(&w, "| ranks | hosts | links | faults | operations checked | violations | hangs | wrong blames | longest recovery |\n---|---|---|---|---|---|---|---|---|\n")
+	fmt.Fprintf(&w, "| ranks | hosts | links | faults | operations checked | violations | hangs | wrong blames | longest recovery |\n|---|---|---|---|---|---|---|---|---|\n")
 	for _, f := range files {
 		var r run
 		if err := read(dir, filepath.Base(f), &r); err != nil {

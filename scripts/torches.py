@@ -23,7 +23,7 @@ import _build  # noqa: E402
 
 OLDEST = (2, 9)
 
-# docs/guides/torch.md lists these: the oldest supported version, and those of vLLM 0.32's CPU build and SGLang 1.0.1.
+# docs/reference/torch.md lists these: the oldest supported version, and those of vLLM 0.32's CPU build and SGLang 1.0.1.
 TESTED = ["2.9.1", "2.13.0", "2.15.0"]
 SUITES = ["bindings/python/tests", "bindings/mooncake/tests", "bindings/deep_ep/tests"]
 PACKAGE = ROOT / "bindings/python"

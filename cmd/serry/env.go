@@ -22,6 +22,7 @@ import (
 // variable describes one environment variable in the output of serry env.
 type variable struct {
 	Name    string   `json:"name"`
+	Group   string   `json:"group"`
 	Aliases []string `json:"aliases,omitempty"`
 	Type    string   `json:"type"`
 	Allowed string   `json:"allowed,omitempty"`
@@ -83,6 +84,7 @@ func variables(all bool, bad []error) (vs []variable) {
 		}
 		vs = append(vs, v)
 	}
+	sortIntoGroups(vs)
 	return vs
 }
 
@@ -96,7 +98,10 @@ const (
 func table(out io.Writer, vs []variable) error {
 	var b strings.Builder
 	wrap(&b, "", envHeader)
-	for _, v := range vs {
+	for i, v := range vs {
+		if i == 0 || v.Group != vs[i-1].Group {
+			fmt.Fprintf(&b, "\n# %s\n", v.Group)
+		}
 		switch {
 		case v.From == v.Name:
 			fmt.Fprintf(&b, "\n%s=%s (set)\n", v.Name, v.Value)

@@ -40,6 +40,14 @@ func TestEnv(t *testing.T) {
 	require.Contains(t, out.String(), "WORLD_SIZE ")
 }
 
+func TestEveryVariableHasAGroup(t *testing.T) {
+	all := variables(true, nil)
+	for _, v := range all {
+		require.NotEmpty(t, v.Group, "add %s to variableGroups", v.Name)
+	}
+	require.Equal(t, "SERRY_SECRET", all[0].Name)
+}
+
 func TestEnvWarnsAndMasks(t *testing.T) {
 	bare(t)
 	for name, value := range map[string]string{

@@ -21,15 +21,15 @@ func main() {
 	os.Exit(run(os.Args[1:], os.Stdout, os.Stderr))
 }
 
-// The command's own exit codes; serry run also passes on those of its ranks. Keep help in sync with them.
+// The command's own exit codes. serry run also passes on those of its ranks.
 const (
 	exitFailed = 1
 	exitUsage  = 2
 )
 
-const help = `serry runs fault-tolerant collectives: a group of processes keeps working while ranks die and rejoin.
+const help = "serry keeps mixture-of-experts inference running when a process or a host fails."
 
-Exit codes
+const exitCodes = `Exit codes
   0              success
   1              failure
   2              wrong command line; nothing was done
@@ -38,7 +38,9 @@ Exit codes
 
 serry run exits with the code of the first rank that failed.`
 
-// root returns the top-level command with all its subcommands, each of which is defined in its own file.
+func init() { cobra.EnableCommandSorting = false }
+
+// root returns the command with all its subcommands.
 func root() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:           "serry",
@@ -50,25 +52,12 @@ func root() *cobra.Command {
 	}
 	cmd.SetVersionTemplate("{{.Version}}\n")
 	cmd.CompletionOptions.HiddenDefaultCmd = true
-	cmd.AddCommand(
-		runCommand(),
-		benchCommand(),
-		simCommand(),
-		chaosCommand(),
-		replayCommand(),
-		statusCommand(),
-		topoCommand(),
-		doctorCommand(),
-		rendezvousCommand(),
-		metadataCommand(),
-		masterCommand(),
-		storeCommand(),
-		proxyCommand(),
-		planCommand(),
-		eplbCommand(),
-		envCommand(),
-		versionCommand(),
-	)
+	addCommands(cmd, "Run and serve", runCommand(), proxyCommand(), masterCommand(), storeCommand(), rendezvousCommand(), metadataCommand())
+	addCommands(cmd, "Check and diagnose", doctorCommand(), statusCommand(), envCommand(), topoCommand(), versionCommand(), replayCommand())
+	addCommands(cmd, "Plan", eplbCommand(), planCommand())
+	addCommands(cmd, "Measure and test serry itself", benchCommand(), chaosCommand(), simCommand())
+	cmd.SetHelpCommandGroupID("Check and diagnose")
+	cmd.SetHelpTemplate(cmd.HelpTemplate() + "{{if not .HasParent}}\n" + exitCodes + "\n{{end}}")
 	cmd.InitDefaultCompletionCmd()
 	cmd.SetHelpCommand(helpCommand())
 	groups(cmd)

@@ -194,8 +194,10 @@ func TestUsage(t *testing.T) {
 		code int
 		want string
 	}{
-		{"", 0, "Available Commands"},
-		{"--help", 0, "Available Commands"},
+		{"", 0, "Run and serve:\n  run "},
+		{"--help", 0, "Exit codes"},
+		{"proxy --help", 0, "Other flags:"},
+		{"master --help", 0, "Other flags:"},
 		{"run --help", 0, "--max-restarts"},
 		{"rendezvous --help", 0, "--listen"},
 		{"frobnicate", 2, `unknown command "frobnicate"`},

@@ -87,6 +87,14 @@ func masterCommand() *cobra.Command {
 	f.BoolVar(&m.StrictTenants, "strict-tenants", false, "refuse the puts of tenants that have no quota")
 	m.events.add(f)
 	f.BoolVar(&m.json, "json", false, "print the addresses as one line of JSON")
+	groupFlags(cmd,
+		flagGroup{"Addresses and state", "listen http dir etcd cluster ephemeral metadata"},
+		flagGroup{"Security", "token-file tls-cert tls-key tls-ca"},
+		flagGroup{"Eviction and placement", "high-watermark eviction-ratio no-eviction keep-soft-pinned max-objects prefer-local offload-on-evict promote-after"},
+		flagGroup{"Tenants", "quota strict-tenants"},
+		flagGroup{"Times", "client-ttl lease-time soft-pin-time"},
+		flagGroup{"KV events", "kv-events kv-events-queue kv-events-backend-id kv-events-model-name kv-events-block-size " +
+			"kv-events-additional-salt kv-events-lora-name kv-events-dp-rank kv-events-no-legacy"})
 	return cmd
 }
 

@@ -53,6 +53,13 @@ func proxyCommand() *cobra.Command {
 		},
 	}
 	o.add(cmd.Flags())
+	groupFlags(cmd,
+		flagGroup{"Instances", "instance prefill decode protocol instance-selector prefill-selector decode-selector namespace selector-port kube-api"},
+		flagGroup{"Address and security", "host port tls-cert tls-key api-key-file engine-key-file"},
+		flagGroup{"Failures", "recover-vllm recovery-timeout move-unlisted retries stall-timeout max-crashes health-interval health-timeout grace " +
+			"continue-on-any-weights inner"},
+		flagGroup{"Routing", "policy ttft tbt reject tokenizer cache-tokens store-tokens store-events replication-budget max-model-error"},
+		flagGroup{"Limits", "timeout client-timeout max-body max-buffered max-requests"})
 	return cmd
 }
 

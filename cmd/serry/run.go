@@ -141,6 +141,11 @@ func runCommand() *cobra.Command {
 	flags.StringVar(&f.color, "color", "auto", "color the rank prefixes: auto (on a terminal), always or never")
 	flags.BoolVarP(&f.quiet, "quiet", "q", false, "do not print restarts or the final summary")
 	f.torchrun.register(f, flags)
+	groupFlags(cmd,
+		flagGroup{"Ranks and restarts", "ranks max-restarts restart-all stateless fail-fast grace backoff backoff-max"},
+		flagGroup{"Several hosts", "nnodes node-rank rdzv run-id slurm witness"},
+		flagGroup{"Output", "log-dir json tag color quiet local-ranks-filter redirects tee"},
+		flagGroup{"As in torchrun", "module no-python master-addr master-port rdzv-backend standalone role signals-to-handle monitor-interval start-method"})
 	return cmd
 }
 

@@ -5,6 +5,7 @@ import json
 import re
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -26,6 +27,25 @@ def test_each_policy_names_a_test_that_exists():
 
 def test_the_reference_is_current():
     run("scripts/reference.py", "--check")
+
+
+def test_the_page_has_every_metric_that_is_served_or_alerted_on():
+    names = set(re.findall(r"\bserry_\w+", (ROOT / "deploy/helm/serry/alerts.yaml").read_text()))
+    for arguments in "master --listen 127.0.0.1:0 --http 127.0.0.1:0", "proxy --port 0 --instance http://127.0.0.1:1":
+        command = [Path(sys.executable).with_name("serry"), *arguments.split(), "--json"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as server:
+            try:
+                url = re.search(r"http://[\d.:]+", server.stdout.readline())[0]
+                with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{url}/metrics", timeout=120) as answer:
+                    names |= set(re.findall(r"# HELP (serry_\w+)", answer.read().decode()))
+            finally:
+                server.kill()
+    assert len(names) > 40
+    assert names - set(re.findall(r"`(serry_\w+)`", (ROOT / "docs/reference/metrics.md").read_text())) == set()
+
+
+def test_the_readme_has_the_published_figures():
+    run("scripts/headlines.py", "--check")
 
 
 def test_the_site_builds_strictly_and_can_be_searched(tmp_path):

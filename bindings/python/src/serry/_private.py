@@ -18,7 +18,7 @@ from torch.distributed import distributed_c10d
 def step_aside(target: str, effect: str) -> None:
     """Warns, once for each target, that serry leaves a private part of another package alone. effect says what that costs."""
     warnings.warn(f"serry: {target} is not as this release of serry expects, so {effect}. "
-                  "Upgrade serry, or install the versions that its docs/guides/torch.md lists", RuntimeWarning, stacklevel=2)
+                  "Upgrade serry, or install the versions that its docs/reference/torch.md lists", RuntimeWarning, stacklevel=2)
 
 
 def world_state(name: str, kind: type, effect: str) -> Any:
