@@ -1,5 +1,5 @@
-// Package bug is what becomes of a panic in one of our goroutines. A Go program ends with it, as with any panic. Inside of
-// libserry.so.0, where the program is somebody else's, it is caught: a handler ends the worlds, and their calls return it.
+// Package bug handles panics in serry's goroutines. In a Go program a panic ends the process, as usual. In libserry.so.0 it must not end
+// the host program, so a handler catches it and ends all worlds, whose calls then return it as an error.
 package bug
 
 import (
@@ -16,20 +16,20 @@ type Error struct {
 
 func (e *Error) Error() string { return fmt.Sprintf("serry: BUG: %v", e.Value) }
 
-// Of makes an error of what recover has returned; it is called in the deferred function, where the stack is still that of the panic.
+// Of converts the result of recover into an error. Call it in the deferred function, where the stack is still that of the panic.
 func Of(r any) *Error {
 	if e, ok := r.(*Error); ok {
-		return e // it was passed on
+		return e // a panic that was caught and raised again
 	}
 	return &Error{r, debug.Stack()}
 }
 
 var handler atomic.Pointer[func(*Error)]
 
-// Handle has f called with each panic, on the goroutine that it ends.
+// Handle installs f as the handler of panics. It runs on the goroutine that has panicked.
 func Handle(f func(*Error)) { handler.Store(&f) }
 
-// Caught is the first thing that a goroutine of ours defers.
+// Caught passes a panic to the handler, if there is one. Every goroutine of serry must defer it first.
 func Caught() {
 	if f := handler.Load(); f != nil {
 		if r := recover(); r != nil {
@@ -38,7 +38,7 @@ func Caught() {
 	}
 }
 
-// Returned is Caught for one that returns an error: it then returns the panic.
+// Returned is like Caught, for a function that returns an error. It also stores the panic in err.
 func Returned(err *error) {
 	if f := handler.Load(); f != nil {
 		if r := recover(); r != nil {

@@ -36,14 +36,14 @@ func parse(text string, kB int64) (int64, bool) {
 	}
 	f, err := strconv.ParseFloat(m[1], 64)
 	f *= float64(unit)
-	if base == 1000 { // 2.3 has no exact binary form
+	if base == 1000 { // round, because a fraction such as 2.3 has no exact binary form
 		f = math.Round(f)
 	}
 	return int64(f), err == nil && (unit > 1 || f == math.Trunc(f)) && f < math.MaxInt64
 }
 
-// Text writes a size for people. It is exact if a whole number of up to four digits can be, as in 8 B or 1280 KiB, and otherwise
-// rounded to three digits, as in 19.5 GiB.
+// Text formats a size for messages. It prints a whole number of up to four digits where that is exact, as in 8 B or 1280 KiB. Otherwise it
+// rounds to three digits, as in 19.5 GiB.
 func Text[N ~int | ~int64 | ~uint64](n N) string {
 	if n < 1024 {
 		return fmt.Sprintf("%d B", n)

@@ -2,13 +2,13 @@ package dtype
 
 import "math"
 
-// NaNBF16 is the only NaN that ToBF16 gives: which one a sum of several comes to depends on the machine.
+// NaNBF16 is the only NaN that ToBF16 returns. The payload of a sum of NaNs depends on the machine, so it is dropped.
 const NaNBF16 = 0x7fc0
 
-// FromBF16 is exact.
+// FromBF16 converts a bf16 to an f32, without rounding.
 func FromBF16(v uint16) float32 { return math.Float32frombits(uint32(v) << 16) }
 
-// ToBF16 rounds to nearest, ties to even; beyond the largest is infinity, and NaN is NaNBF16.
+// ToBF16 rounds to nearest, ties to even. An overflow gives infinity, and every NaN gives NaNBF16.
 func ToBF16(f float32) uint16 {
 	if f != f {
 		return NaNBF16

@@ -1,6 +1,5 @@
-// Package dtype names the element types and the reductions that operations
-// know, and says which of them go together. The numbers travel in frames and
-// slot headers, so they never change.
+// Package dtype names the element types and the reductions of operations, and says which combinations are valid. Their numbers are sent in
+// frames and slot headers, so they never change.
 package dtype
 
 import (
@@ -8,7 +7,7 @@ import (
 	"math"
 )
 
-// DType is the type of the elements of a buffer. The zero value is none.
+// DType is the type of the elements of a buffer. The zero value is invalid.
 type DType uint8
 
 // The element types. Floating point has 1 to 15, integers and bool have 16 and up.
@@ -20,7 +19,7 @@ const (
 	F8E4M3 DType = 5 // e4m3fn: no infinity, results saturate at 448
 	F8E5M2 DType = 6
 	C64    DType = 7 // real and imaginary part, f32 each
-	C128   DType = 8 // the same of f64
+	C128   DType = 8 // real and imaginary part, f64 each
 	I32    DType = 16
 	I64    DType = 17
 	U8     DType = 18
@@ -32,24 +31,23 @@ const (
 	Bool   DType = 24 // a byte: anything but 0 is true, and results are 0 or 1
 )
 
-// ReduceOp is how the elements of several ranks become one. The zero value is
-// none.
+// ReduceOp is how the elements of several ranks are combined. The zero value is invalid.
 type ReduceOp uint8
 
-// The reductions. Reducible says for which types.
+// The reductions. Reducible says which types each one supports.
 const (
-	Sum       ReduceOp = 1 // of bool: or
+	Sum       ReduceOp = 1 // for bool: or
 	Avg       ReduceOp = 2 // Sum divided by the number of contributors
-	Max       ReduceOp = 3 // of bool: or
-	Min       ReduceOp = 4 // of bool: and
-	Product   ReduceOp = 5 // of bool: and
+	Max       ReduceOp = 3 // for bool: or
+	Min       ReduceOp = 4 // for bool: and
+	Product   ReduceOp = 5 // for bool: and
 	BAnd      ReduceOp = 6 // bitwise
 	BOr       ReduceOp = 7
 	BXor      ReduceOp = 8
-	PremulSum ReduceOp = 9 // Sum of what each rank gives times its own factor
+	PremulSum ReduceOp = 9 // the sum of each rank's input times that rank's factor
 )
 
-// class is what the reductions of a type depend on.
+// class is a family of types that support the same reductions.
 type class uint8
 
 const (
@@ -61,13 +59,14 @@ const (
 	boolean
 )
 
+// info describes one element type.
 type info struct {
 	size int
 	class
 	name string
 }
 
-// types is indexed by the type; its holes, and 0, are none.
+// types is indexed by DType. Unused numbers have the class none.
 var types = [...]info{
 	F32:    {4, float, "f32"},
 	BF16:   {2, float, "bf16"},
@@ -122,13 +121,13 @@ func (d DType) Size() int { return d.info().size }
 // Valid says whether this build knows the type.
 func (d DType) Valid() bool { return d.info().class != none }
 
-// Float says whether it is a floating-point type; complex is none.
+// Float reports whether it is a real floating-point type. Complex types are not.
 func (d DType) Float() bool { return d.info().class == float }
 
 // Complex says whether an element is a real and an imaginary part.
 func (d DType) Complex() bool { return d.info().class == complexes }
 
-// Integer says whether it is an integer type, with or without a sign; bool is none.
+// Integer reports whether it is a signed or unsigned integer type. Bool is not.
 func (d DType) Integer() bool { return d.info().class == signed || d.info().class == unsigned }
 
 // String is the short name, such as "bf16".
@@ -159,7 +158,7 @@ var reducible = [...]uint16{
 	boolean:   1<<Sum | 1<<Max | 1<<Min | 1<<Product | 1<<BAnd | 1<<BOr | 1<<BXor,
 }
 
-// Reducible is nil if elements of type d can be reduced by o, else what is wrong: the one place that knows.
+// Reducible returns an error unless elements of type d support the reduction o. No other code decides that.
 func Reducible(d DType, o ReduceOp) error {
 	if reducible[d.info().class]>>o&1 != 0 {
 		return nil
@@ -186,8 +185,8 @@ func refuse(d DType, o ReduceOp) error {
 	return fmt.Errorf("%v of %v: %s", o, d, why)
 }
 
-// Factor is nil if a PremulSum of elements of type d can multiply with f: it must be finite in the type that is summed in,
-// which is f32 but for f64 and c128.
+// Factor returns an error unless f is a valid factor for a PremulSum of type d. It must be finite in the accumulator's type, which is f64
+// for f64 and c128, and f32 otherwise.
 func Factor(d DType, f float64) error {
 	in := F32
 	if d == F64 || d == C128 {

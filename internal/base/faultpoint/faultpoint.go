@@ -1,9 +1,8 @@
-// Package faultpoint names the places at which a process may die worst, so that
-// a test can make it die at each of them. Built without the tag "faultpoint",
-// [Hit] is an empty function that the compiler removes.
+// Package faultpoint names the places in the code at which a process's death is hardest to handle, so that tests can kill it at each of
+// them. Without the build tag "faultpoint", [Hit] is an empty function that the compiler removes.
 package faultpoint
 
-// The points. "mid" is after half of the bytes.
+// The fault points. Those with "mid" are reached after half of the bytes.
 const (
 	PublishBefore    = "publish.before"
 	PublishMid       = "publish.mid"

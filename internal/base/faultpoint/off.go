@@ -8,7 +8,7 @@ const Enabled = false
 // Hit does nothing in this build.
 func Hit(name string) {}
 
-// Arm panics in this build: a test that needs it has the build tag.
+// Arm panics in this build. A test that calls it must have the build tag.
 func Arm(name string, nth int, action func()) {
 	panic("faultpoint: built without -tags faultpoint: " + name + " cannot be armed")
 }

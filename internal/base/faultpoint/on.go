@@ -13,6 +13,7 @@ import (
 // Enabled says whether points can be armed in this build.
 const Enabled = true
 
+// arm is an action that runs when a point's count of hits reaches nth.
 type arm struct {
 	nth    int
 	action func()
@@ -25,8 +26,7 @@ var (
 	hits  = map[string]int{}
 )
 
-// Hit says that the caller has come to the point. It panics for a name that All
-// does not list.
+// Hit is called when the code reaches a fault point. It panics for a name that All does not list.
 func Hit(name string) {
 	if action := count(name); action != nil {
 		action()
@@ -60,7 +60,7 @@ func Arm(name string, nth int, action func()) {
 	arms[name] = arm{nth: hits[name] + nth, action: action}
 }
 
-// Disarm forgets all that was armed and counted.
+// Disarm cancels all actions, and resets the counts.
 func Disarm() {
 	mu.Lock()
 	defer mu.Unlock()
@@ -85,5 +85,5 @@ func mustKnow(name string) {
 
 func kill() {
 	_ = syscall.Kill(os.Getpid(), syscall.SIGKILL)
-	select {} // nothing of this goroutine may happen after the point
+	select {} // this goroutine must do nothing after the point
 }

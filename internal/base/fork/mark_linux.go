@@ -2,8 +2,8 @@ package fork
 
 import "golang.org/x/sys/unix"
 
-// mark is a signal that the file would send if it were asked to (O_ASYNC): the last one, which nobody has use for there. It belongs to
-// the open file, so other descriptors of it have the mark too, and it goes when the file is closed.
+// mark is a signal number that F_SETSIG stores in the open file. The file would send that signal under O_ASYNC, which we never set, and
+// other code is unlikely to choose the highest one. All descriptors of the file share the mark, and it ends when the file is closed.
 const mark = 64
 
 // Mark marks the file behind a descriptor.

@@ -9,8 +9,8 @@ import (
 // given is the environment that From was called with, or nil.
 var given atomic.Pointer[[]string]
 
-// From has all knobs read this environment, of "NAME=value", from now on. Inside libserry.so.0 Go knows only the one that the process
-// began with, and the program (os.environ in Python) may have changed it since.
+// From makes all knobs read the given "NAME=value" list from now on. Inside libserry.so.0, Go knows only the environment that the process
+// started with, and the program may have changed it since, for example through Python's os.environ.
 func From(environ []string) { given.Store(&environ) }
 
 func environ() []string {

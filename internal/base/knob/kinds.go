@@ -56,7 +56,7 @@ func list(name, def string) *Knob[[]string] {
 		}}
 }
 
-// synonyms are other spellings of the values of a choice. The first that the choice has counts.
+// synonyms maps other spellings to the values of a choice. The first listed value that the choice allows is used.
 var synonyms = map[string][]string{
 	"on": {"on", "auto"}, "off": {"off"}, "none": {"off"}, "never": {"off"}, "always": {"on"},
 	"warning": {"warn"}, "err": {"error"}, "trace": {"debug"},

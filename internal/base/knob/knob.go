@@ -1,9 +1,7 @@
-// Package knob is the only reader of the environment. Each variable has a name,
-// a type, a default and a sentence in one table, which "serry env" prints; a
-// value that cannot be used is an error that says what is allowed.
+// Package knob is the only reader of the environment. One table has each variable's name, type, default and description, and "serry env"
+// prints it. An invalid value gives an error that says what is allowed.
 //
-// Nothing writes the environment. A value is read when it is asked for, so a
-// program may set variables before it opens anything.
+// Nothing writes the environment. A value is read when it is asked for, so a program may set variables before it opens anything.
 package knob
 
 import (
@@ -19,7 +17,7 @@ type Knob[T any] struct {
 	name    string
 	aliases []string // honoured if the variable itself is not set
 	kind    string
-	def     string // "" is no default
+	def     string // "" means that there is no default
 	allowed string
 	doc     string
 	secret  bool
@@ -56,7 +54,6 @@ func (k *Knob[T]) Get() (T, error) {
 	return v, err
 }
 
-// text is the value and the variable that it comes from, "" if none is set.
 // Value returns the value of a variable that Check has accepted.
 func (k *Knob[T]) Value() T {
 	v, _ := k.Get()
@@ -103,11 +100,11 @@ type Setting struct {
 	Aliases []string
 	Type    string // string, list, bool, int, bytes, duration, address, one of
 	Allowed string
-	Default string // "" is none
+	Default string // "" means that there is no default
 	Doc     string
 
 	Value string // as set but without secrets, else the default
-	From  string // the variable that it comes from; "" is the default
+	From  string // the variable that the value comes from, or "" for the default
 	Err   error  // why Value cannot be used
 }
 
@@ -122,6 +119,7 @@ func (k *Knob[T]) setting() Setting {
 	return s
 }
 
+// entry is a Knob of any type, in the table.
 type entry interface {
 	setting() Setting
 	Name() string
@@ -148,7 +146,7 @@ func Check() []error {
 	return append(errs, together()...)
 }
 
-// together returns what is wrong with values that can be used alone.
+// together returns errors for values that are valid alone, but conflict with each other.
 func together() []error {
 	every, err := Heartbeat.Get()
 	limit, limitSet, err2 := HeartbeatLimit.Lookup()
@@ -156,7 +154,7 @@ func together() []error {
 		return nil
 	}
 	e := &Error{HeartbeatLimit.name, limit.String(), fmt.Sprintf("at least twice %s, which is %v", Heartbeat.name, every)}
-	if !limitSet { // so the other is
+	if !limitSet { // blame the variable that the user has set
 		e = &Error{Heartbeat.name, every.String(), fmt.Sprintf("at most half of %s, which is %v", HeartbeatLimit.name, limit)}
 	}
 	return []error{e}

@@ -11,7 +11,7 @@ func Logger(log *slog.Logger) *slog.Logger {
 	switch {
 	case log != nil:
 		return log
-	case level.UnmarshalText([]byte(Log.Value())) != nil: // off
+	case level.UnmarshalText([]byte(Log.Value())) != nil: // the value is "off"
 		return slog.New(slog.DiscardHandler)
 	}
 	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level}))

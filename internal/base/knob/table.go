@@ -196,7 +196,7 @@ var SGLangWeights = add(text("SERRY_SGLANG_WEIGHTS", "")).hidden().
 	does("Arguments of serry.weights.Receiver for an SGLang server, as a JSON object: listen, peers, job and others. " +
 		"A server with peers starts with their current version.")
 
-// What the Go runtime reads itself; here because it overrides what we would do.
+// The Go runtime reads GOMAXPROCS itself. It is in the table because setting it overrides serry's own choice.
 var GoMaxProcs = add(integer("GOMAXPROCS", "", 1, 1<<20)).
 	does("Number of threads that may run Go code at once. If unset, the usable cores plus 4, because a waiting caller occupies a thread.")
 

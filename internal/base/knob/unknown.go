@@ -6,8 +6,7 @@ import (
 	"strings"
 )
 
-// reserved begin the variables by which tests talk to the processes that they
-// start, which may read the environment as any rank.
+// reserved lists the prefixes of the variables that tests pass to their child processes. They cause no warning.
 var reserved = []string{prefix + "TEST_", prefix + "HARNESS_"}
 
 func isReserved(name string) bool {
@@ -63,7 +62,7 @@ func nearest(name string) (best string) {
 	return best
 }
 
-// letters returns the letters of a name in order, which is the same after some were swapped.
+// letters returns the sorted letters of a name, so that names with swapped letters compare equal.
 func letters(name string) string {
 	b := []byte(name)
 	slices.Sort(b)

@@ -1,10 +1,10 @@
-// Package ops names what a group does and how that ends, for whoever tells people or other programs of it: metrics, the
-// flight recorder, the state of a group. The names never change; the numbers are good within one process.
+// Package ops names a group's operations and their outcomes, for metrics, the flight recorder and status reports. The names never change.
+// The numbers are valid only within one process.
 package ops
 
 import "strconv"
 
-// Op is an operation of a group. The zero value is none.
+// Op is an operation of a group. The zero value is invalid.
 type Op uint8
 
 // The operations. Up to Exchange the numbers are those of collectives.Kind.
@@ -36,23 +36,23 @@ func (o Op) String() string {
 	return "operation " + strconv.Itoa(int(o))
 }
 
-// Local says that the operation has no place in the order of its group: Send, Recv and Boundary.
+// Local reports whether the operation is outside its group's order, as Send, Recv and Boundary are.
 func (o Op) Local() bool { return o == Send || o == Recv || o == Boundary }
 
-// Outcome is how an operation ended. The zero value: not yet.
+// Outcome is how an operation ended. The zero value means that it has not ended.
 type Outcome uint8
 
 // The outcomes.
 const (
 	OK         Outcome = iota + 1
-	RankLost           // the first operations after a cut, in a Raise group
+	RankLost           // a loss has failed it, in a Raise group
 	SourceLost         // the only source of the data was lost
-	Failed             // the group is failed for good
-	Late               // the deadline of a Send or Recv
+	Failed             // the group has failed permanently
+	Late               // a Send or Recv missed its deadline
 	Evicted            // the others have gone on without this process
 	NoQuorum           // too few members can be reached
-	AllGone            // no member lives any more
-	Closed             // closed, left, or given up here
+	AllGone            // no member is alive any more
+	Closed             // this process closed or left the group, or gave up the operation
 	NumOutcomes
 )
 

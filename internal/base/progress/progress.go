@@ -1,4 +1,4 @@
-// Package progress says on one line how far long work is: over and over on a terminal, every ten seconds elsewhere.
+// Package progress reports the progress of long work. On a terminal it rewrites one line, and elsewhere it prints a line every ten seconds.
 package progress
 
 import (
@@ -9,15 +9,15 @@ import (
 	"time"
 )
 
-// Line is that line. A nil one is silent. One goroutine at a time may use it.
+// Line prints progress messages. A nil Line prints nothing. It is not safe for concurrent use.
 type Line struct {
 	w     io.Writer
 	every time.Duration
-	again string // what goes before a line that replaces the last one; "": w is no terminal
+	again string // the escape sequence that erases the last line; empty if w is not a terminal
 	last  time.Time
 }
 
-// On returns a line on w, usually stderr; a nil w is silent.
+// On returns a Line that writes to w, usually stderr. For a nil w it returns nil.
 func On(w io.Writer) *Line {
 	if w == nil {
 		return nil
@@ -30,7 +30,7 @@ func On(w io.Writer) *Line {
 	return &Line{w: w, every: 10 * time.Second}
 }
 
-// Say says how things stand, if it is time to say it again.
+// Say prints a progress message, unless the last one is too recent.
 func (l *Line) Say(format string, a ...any) {
 	if l == nil || time.Since(l.last) < l.every {
 		return
@@ -43,21 +43,21 @@ func (l *Line) Say(format string, a ...any) {
 	fmt.Fprintf(l.w, l.again+format+end, a...)
 }
 
-// Keep says something that stays.
+// Keep prints a message that later ones do not overwrite.
 func (l *Line) Keep(format string, a ...any) {
 	if l != nil {
 		fmt.Fprintf(l.w, l.again+format+"\n", a...)
 	}
 }
 
-// Clear takes back what Say has written over.
+// Clear erases the last progress message from a terminal.
 func (l *Line) Clear() {
 	if l != nil && l.again != "" {
 		fmt.Fprint(l.w, l.again)
 	}
 }
 
-// Count is a number of things for people: "1 host", "2 hosts", "3 processes".
+// Count formats a number with its noun: "1 host", "2 hosts", "3 processes".
 func Count[T int | int64 | uint64](n T, thing string) string {
 	switch {
 	case n == 1:

@@ -1,4 +1,4 @@
-// Package slots is the set of slots of a world, as a value.
+// Package slots provides a set of a world's slots, as a value type.
 package slots
 
 import (
@@ -20,13 +20,13 @@ func Of(slots ...int) (s Set) {
 	return s
 }
 
-// Add puts slot i in.
+// Add adds slot i.
 func (s *Set) Add(i int) { s[i>>6] |= 1 << (i & 63) }
 
-// Del takes slot i out.
+// Del removes slot i.
 func (s *Set) Del(i int) { s[i>>6] &^= 1 << (i & 63) }
 
-// Has says whether slot i is in; a slot out of range is not.
+// Has reports whether the set has slot i. It is false for a slot that is out of range.
 func (s *Set) Has(i int) bool { return uint(i) < Max && s[i>>6]&(1<<(i&63)) != 0 }
 
 // Len counts the slots.
@@ -37,7 +37,7 @@ func (s *Set) Len() (n int) {
 	return n
 }
 
-// Empty says that no slot is in.
+// Empty reports whether the set has no slot.
 func (s *Set) Empty() bool { return *s == Set{} }
 
 // Next returns the lowest slot >= i, or -1.
@@ -87,7 +87,7 @@ func (s Set) Slots() []int {
 	return r
 }
 
-// String is "[0 2 3]".
+// String returns a text such as "[0 2 3]".
 func (s Set) String() string { return fmt.Sprint(s.Slots()) }
 
 // Digest is a 64-bit FNV-1a hash of the set, the same on every machine.

@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// Ranks names some ranks, in ascending order, for people: "rank 7", "ranks 0-3,7".
+// Ranks formats a sorted list of ranks for messages: "rank 7", "ranks 0-3,7".
 func Ranks(rs []int) string {
 	if len(rs) == 1 {
 		return "rank " + strconv.Itoa(rs[0])
@@ -13,7 +13,7 @@ func Ranks(rs []int) string {
 	return "ranks " + List(rs)
 }
 
-// List writes numbers in ascending order, with runs: "0-3,7".
+// List formats a sorted list of numbers, with ranges: "0-3,7".
 func List(rs []int) string {
 	var b strings.Builder
 	for i := 0; i < len(rs); {

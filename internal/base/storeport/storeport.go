@@ -8,14 +8,14 @@ type Kind uint8
 // The kinds of changes. Stored may be repeated for a key that is already on its tier.
 const (
 	Stored  Kind = iota // the key can be read from a tier
-	Removed             // it no longer can
+	Removed             // the key can no longer be read from that tier
 	Cleared             // forget all keys of the tenant
 )
 
 // Change says where a key can be read. Its slices are valid only during the call that passes it.
 type Change struct {
 	Kind        Kind
-	Disk        bool // the tier, if it is not memory
+	Disk        bool // the tier is the disk, not memory
 	Tenant, Key []byte
 }
 

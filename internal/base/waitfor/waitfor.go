@@ -1,6 +1,6 @@
-// Package waitfor is the wait-for graph of a world: who waits for whom, who is the cause, and the sentence that names it.
-// It serves two: the machine of package fault, which asks along the graph when the deadline of an operation is over and puts
-// the sentence into the errors that follow, and `serry status`, which judges a picture of all ranks. So both say the same.
+// Package waitfor analyses a world's wait-for graph. It finds the ranks that hold up the others, and describes them in a sentence. The
+// state machine of package fault uses it when an operation times out, and `serry status` uses it on a snapshot, so both give the same
+// explanation.
 package waitfor
 
 import (
@@ -11,17 +11,17 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// Op is something for which a rank waits: the operation of a group with that sequence, one half of it (see Half), or a Send
-// or Recv (see Message).
+// Op is something that a rank waits for. Seq is an operation's sequence number in the group, or the result of Half or Message.
 type Op struct{ Group, Seq uint64 }
 
 // Boundaries is the Group of an Op whose Seq is the number of a Boundary. No real group has this id.
 const Boundaries = 1 << 63
 
-// combine marks the sequence of an operation whose second half is meant: the combine of a dispatch.
+// combine is set in a sequence number that means the operation's second half.
 const combine = 1 << 61
 
-// Half is the sequence of one half of an operation: 0 is the dispatch, or the whole of one that has no halves; 1 the combine.
+// Half returns the sequence number of one half of an operation. Half 0 is the dispatch, or the whole of any other operation. Half 1 is the
+// combine.
 func Half(seq uint64, half uint8) uint64 {
 	if half > 0 {
 		seq |= combine
@@ -29,16 +29,16 @@ func Half(seq uint64, half uint8) uint64 {
 	return seq
 }
 
-// Halved is the operation and the half that a sequence of Half stands for.
+// Halved is the inverse of Half.
 func Halved(seq uint64) (op uint64, half uint8) { return seq &^ combine, uint8(seq & combine >> 61) }
 
 // Reached says how far a rank has come in the order of a group.
 type Reached struct {
 	Op   uint64 // the last operation at which it has arrived
-	Owes uint64 // the first that it has dispatched and not combined; 0: none
+	Owes uint64 // the first operation that it has dispatched and not combined, or 0
 }
 
-// At says whether it has arrived there: at an operation, at one half of it, never at a Send or Recv.
+// At reports whether the rank has arrived at an operation, or at one half of it. It is always false for a Send or Recv.
 func (r Reached) At(seq uint64) bool {
 	if IsMessage(seq) {
 		return false
@@ -47,11 +47,11 @@ func (r Reached) At(seq uint64) bool {
 	return op <= r.Op && (half == 0 || r.Owes == 0 || op < r.Owes)
 }
 
-// messages marks the sequence of a call that waits in Send or Recv, above those of all operations: then whether it sends
-// (1 bit), a count that no other waiting call has (29), and its tag (32).
+// messages is set in the sequence number of a waiting Send or Recv, which puts it above those of all operations. The lower bits say whether
+// it is a Send (1 bit), and hold a number that is unique among the waiting calls (29 bits) and the tag (32 bits).
 const messages = 1 << 62
 
-// Message is the sequence of a waiting Send or Recv.
+// Message returns the sequence number of a waiting Send or Recv.
 func Message(call uint64, tag uint32, send bool) uint64 {
 	seq := messages | call&(1<<29-1)<<32 | uint64(tag)
 	if send {
@@ -60,7 +60,7 @@ func Message(call uint64, tag uint32, send bool) uint64 {
 	return seq
 }
 
-// IsMessage says that a sequence is one of Message.
+// IsMessage reports whether a sequence number comes from Message.
 func IsMessage(seq uint64) bool { return seq >= messages }
 
 func (o Op) String() string {
@@ -80,24 +80,25 @@ func (o Op) String() string {
 	return fmt.Sprintf("a receive with tag %d of group %x", uint32(o.Seq), o.Group)
 }
 
-// Answer is what is known of a rank that an operation misses: an edge of the graph leads to it.
+// Answer describes a rank that the operation About waits for. It is one edge of the graph.
 type Answer struct {
 	Rank    int
 	About   Op
-	Mute    bool      // it does not answer: then nothing else is known
-	Dead    bool      // it never will
-	Arrived Reached   // in that group
-	Waits   Op        // what it waits for itself; group 0: nothing
-	Missing slots.Set // and for whom
-	Held    bool      // it stands in a Boundary until a newcomer is in: it is not late
+	Mute    bool      // it does not answer, so the fields below Dead are unknown
+	Dead    bool      // it will never answer
+	Arrived Reached   // how far it has come in the group of About
+	Waits   Op        // what it waits for itself; the group is 0 if it does not wait
+	Missing slots.Set // the ranks that it waits for
+	Held    bool      // it waits in a Boundary for a joining rank, so it is not late
 
 	// Concurrent is set if another thread of the rank has used the group of About since the wait began. The wait is then not
 	// what keeps the rank from arriving.
 	Concurrent bool
 }
 
-// Judge finds the sinks of the graph, who are late, or if there are none a ring, which is a deadlock. Only an operation
-// whose deadline is over blames anybody. It returns places in as; as a ring, in the order of waiting.
+// Judge finds the late ranks, which are waited for and wait for nobody themselves. If there are none, it looks for a cycle, which is a
+// deadlock. A rank is late only for an operation whose deadline is over. The results are indexes into as, and ring is in the order of
+// waiting.
 func Judge(as []Answer, over func(Op) bool) (late, ring []int) {
 	for i, a := range as {
 		sink := a.Mute || !a.Arrived.At(a.About.Seq) && a.Waits.Group == 0 && !a.Held
@@ -111,9 +112,9 @@ func Judge(as []Answer, over func(Op) bool) (late, ring []int) {
 	return nil, findRing(as, over)
 }
 
-// findRing looks for a ring of ranks, each waiting for an operation at which the next has not arrived. The answer of each
-// is the one about the operation in which the one before it waits. A rank whose answers differ has moved: it is on none.
-// Nor is a rank whose other thread still has time to arrive.
+// findRing looks for a cycle of ranks, each of which waits in an operation at which the next has not arrived. For each rank it returns the
+// answer about its predecessor's operation. A rank whose answers differ has made progress, and is in no cycle. Nor is a rank whose other
+// thread still has time to arrive.
 func findRing(as []Answer, over func(Op) bool) []int {
 	state := map[int]Op{}
 	var moved slots.Set
@@ -123,7 +124,7 @@ func findRing(as []Answer, over func(Op) bool) []int {
 		}
 		state[a.Rank] = a.Waits
 	}
-	about := map[Op][]int{} // the answers about an operation, in their order
+	about := map[Op][]int{} // the indexes of the answers about each operation
 	for i, a := range as {
 		about[a.About] = append(about[a.About], i)
 	}
@@ -137,7 +138,7 @@ func findRing(as []Answer, over func(Op) bool) []int {
 		}
 		if onPath.Has(a.Rank) {
 			ring := slices.Clone(path[slices.IndexFunc(path, func(j int) bool { return as[j].Rank == a.Rank }):])
-			ring[0] = i // about the operation of the last one on the ring
+			ring[0] = i // the answer about the operation of the cycle's last rank
 			return ring
 		}
 		onPath.Add(a.Rank)
@@ -162,7 +163,7 @@ func findRing(as []Answer, over func(Op) bool) []int {
 	return nil
 }
 
-// Late names a rank that is waited for.
+// Late describes a rank that others wait for.
 func Late(a Answer) string {
 	switch {
 	case a.Dead:
@@ -175,7 +176,7 @@ func Late(a Answer) string {
 	return fmt.Sprintf("rank %d is late: it has not arrived at %v, and is not blocked in serry", a.Rank, a.About)
 }
 
-// Deadlock names a ring. It starts at its lowest rank, so that all who find it say the same.
+// Deadlock describes a cycle. It starts at the lowest rank, so that all ranks that find the cycle produce the same text.
 func Deadlock(ring []Answer) string {
 	low := 0
 	for i, a := range ring {

@@ -8,12 +8,12 @@ import "hash/crc32"
 
 const (
 	crcBlock = 256
-	crcLeast = 2048 // the kernel's last block is slow
+	crcLeast = 2048 // below this size the kernel does not pay, because its last block is slow
 )
 
 var vectorBytes = crcVectorBytes()
 
-// update is crc32.Update. The kernel cannot be preempted, but no payload is longer than MaxPayload.
+// update is like crc32.Update. The assembly kernel cannot be preempted, which is harmless because no payload exceeds MaxPayload.
 func update(crc uint32, b []byte) uint32 {
 	if vectorBytes > 0 && len(b) >= crcLeast {
 		n := len(b) - len(b)%crcBlock

@@ -1,4 +1,4 @@
-// Package wire is the frame header that every link carries, and the digests in it.
+// Package wire defines the header of the frames on every link, and its checksums and digests.
 package wire
 
 import (
@@ -7,8 +7,8 @@ import (
 	"hash/crc32"
 )
 
-// Header precedes every frame between processes; a slot in shared memory carries the same facts in its own layout
-// (collectives). Little endian, 128 bytes:
+// Header precedes every frame between processes. A slot in shared memory has the same facts in its own layout (see collectives).
+// The encoding is little endian, and has 128 bytes:
 //
 //	 0  magic 'S' 'Y'          2  version major  3  minor
 //	 4  crc32c over bytes 8.. of the header and the payload (0: not checked)
@@ -20,30 +20,34 @@ import (
 //	72  digest of the set      80 digest of the call
 //	88  offset of this payload in the whole  96 length of the whole
 //	104 tag (4)  108 to incarnation (4)
-//	112 link sequence          120 link acknowledgement (both the link's own)
+//	112 link sequence          120 link acknowledgement (both set by the link)
 //
-// The length has a check of its own: the checksum is looked at when the payload is there, and with a wrong bit in the length
-// that may be never.
+// The length has its own check bits. The checksum is verified only when the payload has arrived, and with a corrupt length it
+// might never arrive.
 //
-// What a field says is the kind's business. Data, hold, need, forward and done: sequence and phase are the operation's,
-// version is the group's, completed-through is the sender's. Need and forward: tag is the rank in the group (not the slot)
-// of who contributed. P2P (pg) is outside of the group's sequence, and uses these fields in its own way; its counts are of
-// bytes, 256 more for each message, of one process to another in a group, from the first message on:
+// The meaning of a field depends on the kind. In data, hold, need, forward and done frames, the sequence and phase are the
+// operation's, the version is the group's, and completed-through is the sender's. In need and forward frames, the tag is the
+// contributor's rank in the group, not its slot.
 //
-//	flags 0  a part of a message: tag is the caller's, version the group's when it was sent, offset and length of the whole
-//	         the message's; sequence is the count of what was sent, this message with it
-//	flags 1  (credit) completed-through: the count of what the receiver does not hold any more
-//	flags 2  (ask) the sender waits for credit: completed-through is the credit that it knows of
-//	flags 3  (cancel) the rest of the last message does not come: sequence is the count sent
-//	flags 4  (wants) the answer to an ask: sequence is the count sent, as the receiver knows it; the payload has the tags
-//	         (4 each) under which receives wait there: a message for one of them goes without credit
-//	flags 5  (last) sequence 1: the sender leaves, and asks whether all has come, completed-through is the count sent;
-//	         0: the answer, that so much has
+// P2P frames (package pg) are outside the group's sequence. Their counts are the total bytes that one process has sent to another
+// in a group, plus 256 for each message. The flags select one of these forms:
 //
-// Name (pg): group and sequence name a register, the payload is offered to it (flags 0) or is what it holds (flags 1).
+//	0  a part of a message. The tag is the caller's, the version is the group's at the time of sending, and the offset and
+//	   whole length are the message's. The sequence is the count sent, including this message.
+//	1  credit. Completed-through is the count that the receiver no longer buffers.
+//	2  ask: the sender waits for credit. Completed-through is the credit that it knows of.
+//	3  cancel: the rest of the last message will not come. The sequence is the count sent.
+//	4  wants: the answer to an ask. The sequence is the count sent, as the receiver knows it. The payload has the tags of the
+//	   waiting receives, 4 bytes each. A message with one of these tags needs no credit.
+//	5  last. With sequence 1, a sender that leaves asks whether everything has arrived, and completed-through is the count
+//	   sent. With sequence 0, the receiver answers with the count that has arrived.
 //
-// Step is like data, but phase is the algorithm (plan.ID; 0: the completion hop), tag that of the step, offset where the wave
-// begins in each block, and the whole ends with the step's last wave. Its digest also covers tag and offset.
+// In a name frame (package pg), the group and the sequence identify a register. The payload is a proposal for it (flags 0), or
+// its value (flags 1).
+//
+// A step frame is like a data frame, with these differences. The phase is the algorithm (a plan.ID, or 0 for the completion hop),
+// and the tag is the step's. The offset is where the wave begins in each block, and the whole length ends with the step's last
+// wave. The digest also covers the tag and the offset.
 //
 // collectives/extent.go defines the flags of data and step frames. Flags are 0 in all other kinds.
 type Header struct {
@@ -68,24 +72,24 @@ type Header struct {
 	LinkAck    uint64
 }
 
-// Kind says whom a frame is for.
+// Kind is a frame's type, and decides which layer handles it.
 type Kind uint8
 
-// The kinds. Below KindControl a frame is the link's own business.
+// The kinds of frames. The link itself handles those below KindControl.
 const (
 	KindHello     Kind = 1  // the handshake of a link
 	KindAck       Kind = 2  // nothing but the link acknowledgement
 	KindHeartbeat Kind = 3  // liveness, with a counter in Seq
 	KindGrant     Kind = 4  // a request for the address and remote key of registered memory, or its answer
 	KindControl   Kind = 16 // payload: a message of package fault
-	KindAgent     Kind = 17 // reserved: nobody sends it, and who gets it drops it
+	KindAgent     Kind = 17 // reserved: it is never sent, and dropped if it arrives
 	KindData      Kind = 32 // a contribution to an operation
-	KindHold      Kind = 33 // "I hold all of Seq"
+	KindHold      Kind = 33 // the sender has all contributions to operation Seq
 	KindNeed      Kind = 34 // asks for the contribution of rank Tag of the group to Seq
-	KindForward   Kind = 35 // answers it: the contribution of rank Tag
-	KindDone      Kind = 36 // nothing but completed-through
-	KindP2P       Kind = 37 // send/recv, and its window: see Flags in Header
-	KindName      Kind = 38 // a proposal for a group that its members make alone
+	KindForward   Kind = 35 // answers KindNeed with the contribution of rank Tag
+	KindDone      Kind = 36 // carries only the field Completed
+	KindP2P       Kind = 37 // a part of a message, or its flow control: see Header
+	KindName      Kind = 38 // a proposed id for a group that only its own members create
 	KindStep      Kind = 39 // a message of a schedule (collectives/plan)
 	KindQuit      Kind = 40 // the sender has stopped using the group
 )
@@ -93,7 +97,7 @@ const (
 // Size of an encoded Header in bytes.
 const Size = 128
 
-// The version that this code speaks. The same major and minor interoperate.
+// The protocol's version. Peers must have the same major and minor number.
 const (
 	Major = 1
 	Minor = 5
@@ -104,7 +108,7 @@ const MaxPayload = 256 << 10
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Put writes h and, if sum, the checksum over it and the payload into b, which has at least Size bytes.
+// Put encodes h into b, which must have at least Size bytes. If sum is set, it includes the checksum of the header and the payload.
 func (h *Header) Put(b []byte, payload []byte, sum bool) {
 	_ = b[Size-1]
 	le := binary.LittleEndian
@@ -146,10 +150,10 @@ const lengthBits = 19
 
 func checkOf(length uint32) uint32 { return length * 0x9e3779b1 >> lengthBits }
 
-// LengthOf is the payload's length in an encoded header that is known to be whole.
+// LengthOf returns the payload's length from an encoded header that is known to be valid.
 func LengthOf(b []byte) int { return int(binary.LittleEndian.Uint32(b[8:]) & (1<<lengthBits - 1)) }
 
-// Parse reads the header at the start of b and checks all that can be known before the payload is there.
+// Parse decodes the header at the start of b. It makes all checks that do not need the payload.
 func (h *Header) Parse(b []byte) error {
 	if len(b) < Size {
 		return fmt.Errorf("header of %d bytes, want %d", len(b), Size)

@@ -4,7 +4,7 @@ package wire
 
 import "unsafe"
 
-// streamBlocks is Stream for as many bytes as suit the kernel, and returns their number.
+// streamBlocks does the work of Stream for the prefix that the assembly kernel can handle, and returns that prefix's length.
 func streamBlocks(crc uint32, dst, src []byte) (uint32, int) {
 	if vectorBytes == 0 || len(src) < crcLeast {
 		return crc, 0

@@ -1,6 +1,6 @@
-// Package adminguard decides who may use the admin routes of the store's master and of the proxy. With a token, whoever sends it
-// may. Without one, only programs on this host may, and not the web pages that a browser on this host has open, nor the clients of
-// a reverse proxy on this host.
+// Package adminguard decides who may use the admin routes of the store's master and of the proxy. If the server has a token, any request
+// with that token may. Otherwise only programs on this host may. That excludes web pages in a local browser, and the clients of a local
+// reverse proxy.
 package adminguard
 
 import (

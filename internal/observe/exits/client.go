@@ -15,14 +15,14 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// sendTimeout bounds the connection to the launcher, and a write to one that is stopped.
+// sendTimeout limits the time to connect to the launcher, and to write to one that is stopped.
 const sendTimeout = time.Second
 
-// Client is a rank's side, for one world. A nil Client does nothing.
+// Client tells the launcher about the members of one world. A nil Client does nothing.
 type Client struct {
 	socket string
 	host   uint64
-	self   contacts // without members
+	self   contacts // the fields of each list that never change
 	log    *slog.Logger
 
 	latest chan []fault.Member // holds the newest view that the goroutine has not taken
@@ -57,7 +57,7 @@ func (c *Client) SetMembers(members []fault.Member) {
 	c.latest <- members
 }
 
-// Close withdraws the list: a mesh that closes says so itself.
+// Close sends the launcher an empty list, because a mesh that closes tells its peers itself.
 func (c *Client) Close() {
 	if c != nil {
 		c.stop()
@@ -68,7 +68,7 @@ func (c *Client) Close() {
 func (c *Client) run(stopped <-chan struct{}) {
 	defer bug.Caught()
 	defer close(c.done)
-	var conn net.Conn // made when there is somebody to tell
+	var conn net.Conn // opened when there first is a member on another host
 	var err error
 	for err == nil {
 		select {
@@ -89,7 +89,7 @@ func (c *Client) run(stopped <-chan struct{}) {
 		}
 	}
 	c.log.Info("cannot reach the launcher; other hosts may notice this rank's exit only by its heartbeats", "err", err)
-	<-stopped // a launcher that is merely stopped would take the end of the connection for this rank's exit
+	<-stopped // keep the connection: a launcher that is only stopped would take its end for this rank's exit
 	if conn != nil {
 		_ = conn.Close()
 	}

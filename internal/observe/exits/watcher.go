@@ -24,7 +24,7 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// contacts is what a rank sends, as JSON: whom to tell if it exits.
+// contacts is the list that a rank sends to its launcher, as JSON: the members to notify if the rank exits.
 type contacts struct {
 	World   [16]byte
 	Key     []byte
@@ -32,20 +32,21 @@ type contacts struct {
 	Members []contact // lowest rank first, since that one coordinates the view change
 }
 
+// contact is the identity and address of a member on another host.
 type contact struct {
 	Nonce mesh.Nonce
 	TCP   string
 }
 
 const (
-	reportTimeout = time.Second // by then the heartbeats have told the members
+	reportTimeout = time.Second // after this time the members have noticed the missing heartbeats anyway
 	reportsAtOnce = 32
 )
 
-// Watcher is the launcher's side.
+// Watcher receives the ranks' lists in the launcher, and reports their exits.
 type Watcher struct {
 	log      *slog.Logger
-	listener net.Listener    // nil: there is none
+	listener net.Listener    // nil if the socket could not be opened
 	ctx      context.Context // ends with Close
 	cancel   context.CancelFunc
 	tasks    sync.WaitGroup
@@ -68,7 +69,7 @@ func Watch(log *slog.Logger) *Watcher {
 	return w
 }
 
-// listen opens an abstract socket. Other systems would create a file of that name.
+// listen opens an abstract Unix socket. It fails on systems other than Linux, which would create a file of that name.
 func listen(name string) (net.Listener, error) {
 	if runtime.GOOS != "linux" {
 		return nil, errors.ErrUnsupported
@@ -114,10 +115,10 @@ func (w *Watcher) accept() {
 func (w *Watcher) follow(c net.Conn) {
 	defer c.Close()
 	_, err := peernet.PeerPID(c)
-	if err != nil { // another user
+	if err != nil { // the peer belongs to another user
 		return
 	}
-	// The launcher ends right after its last rank, so the end of this connection may be unread at Close.
+	// The launcher exits right after its last rank. Keep reading briefly after Close, so that this rank's exit is not missed.
 	defer context.AfterFunc(w.ctx, func() { _ = c.SetReadDeadline(time.Now().Add(100 * time.Millisecond)) })()
 	var last contacts
 	for d := json.NewDecoder(c); err == nil; {

@@ -8,22 +8,22 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// Cause is what a suspicion rests on.
+// Cause is the evidence on which a process is suspected to have failed.
 type Cause uint8
 
 // The causes.
 const (
-	RobustFutex Cause = iota + 1 // the kernel marked the death word of a process of this host
-	Pidfd                        // or said that it has exited
-	EOF                          // its socket ended
+	RobustFutex Cause = iota + 1 // the kernel has marked the robust futex of a process on this host
+	Pidfd                        // the kernel has reported its exit through a pidfd
+	EOF                          // its socket was closed
 	Goodbye                      // it closed its mesh
-	Heartbeat                    // a process of another host was not heard for the limit
-	Voucher                      // others have seen its death, or do not hear it
+	Heartbeat                    // a process on another host sent nothing for the heartbeat limit
+	Voucher                      // other members have seen its death, or do not hear it
 	Deadline                     // it was late for an operation
 	Unreachable                  // it and another member cannot reach each other
-	NoWord                       // it gave no answer to a change of the view
+	NoWord                       // it did not answer during a view change
 	Replaced                     // a new incarnation asks for its slot
-	Told                         // a view came without it, and this process does not know why
+	Told                         // a view without it arrived, and this process does not know why
 	Launcher                     // the launcher of another host has seen it exit
 	numCauses
 )
@@ -38,9 +38,8 @@ func (c Cause) String() string {
 	return "unknown"
 }
 
-// Durations are counted in buckets whose limits are powers of the fourth root of two in seconds, which are those of
-// Prometheus' native histograms of schema 2: bucket i ends at 2^((i+bucketLow)/4) s. What is shorter than the first or
-// longer than the last is counted in it.
+// Durations are counted in the buckets of Prometheus' native histograms of schema 2, whose limits are powers of the fourth root of two.
+// Bucket i ends at 2^((i+bucketLow)/4) seconds. The first and the last bucket also count all shorter and longer durations.
 const (
 	schema     = 2
 	bucketLow  = -24 << schema // 60 ns
@@ -48,14 +47,14 @@ const (
 	numBuckets = bucketHigh - bucketLow + 1
 )
 
-// The fractions of 2^(1/4), 2^(1/2), 2^(3/4), as the bits of a float64.
+// The mantissas of 2^(1/4), 2^(1/2) and 2^(3/4) as float64.
 var (
 	quarter1 = math.Float64bits(math.Exp2(0.25)) & (1<<52 - 1)
 	quarter2 = math.Float64bits(math.Exp2(0.50)) & (1<<52 - 1)
 	quarter3 = math.Float64bits(math.Exp2(0.75)) & (1<<52 - 1)
 )
 
-// bucketOf is the bucket of a duration.
+// bucketOf returns the index of a duration's bucket.
 func bucketOf(d time.Duration) int {
 	if d <= 0 {
 		return 0
@@ -76,22 +75,22 @@ func bucketOf(d time.Duration) int {
 	return min(max(i, 0), numBuckets-1)
 }
 
-// perOp is what is counted of one operation in one lane. Buckets count those that ended well; by is indexed by the other
-// outcomes.
+// perOp holds the counters of one kind of operation in one lane. buckets counts the successful operations by duration, and by counts the
+// others by outcome.
 type perOp struct {
 	buckets [numBuckets]atomic.Uint64
 	nanos   atomic.Uint64
 	bytes   atomic.Uint64
 	by      [ops.NumOutcomes]atomic.Uint64
-	_       [128]byte // the next one is another core's
+	_       [128]byte // padding, so that other cores' counters are on other cache lines
 }
 
-// Lane is where the operations of one group are counted, or of a few: an operation costs a group three uncontended
-// additions. A nil Lane counts nothing.
+// Lane counts the operations of one group, or of a few. An operation costs three atomic additions, which are rarely contended. A nil Lane
+// counts nothing.
 type Lane struct{ ops [ops.NumOps]perOp }
 
-// Ended counts an operation that has ended: the bytes that this rank gave, and how long it took from issue to end. Bytes and
-// duration count only if it ended well. It allocates nothing, takes no lock and may be called from any goroutine.
+// Ended counts an operation that has ended, with this rank's input bytes and the time since it was issued. Bytes and time count only for a
+// success. Ended does not allocate or lock, and is safe for concurrent use.
 func (l *Lane) Ended(op ops.Op, out ops.Outcome, bytes int, took time.Duration) {
 	if l != nil {
 		l.ended(op, out, bytes, took)
@@ -100,7 +99,7 @@ func (l *Lane) Ended(op ops.Op, out ops.Outcome, bytes int, took time.Duration) 
 
 func (l *Lane) ended(op ops.Op, out ops.Outcome, bytes int, took time.Duration) {
 	if op >= ops.NumOps || out >= ops.NumOutcomes {
-		op, out = 0, 0 // nobody's: not shown
+		op, out = 0, 0 // an index that is never reported
 	}
 	p := &l.ops[op]
 	if out != ops.OK {
@@ -113,20 +112,20 @@ func (l *Lane) ended(op ops.Op, out ops.Outcome, bytes int, took time.Duration) 
 	if bytes > 0 {
 		p.bytes.Add(uint64(bytes))
 	}
-	p.buckets[bucketOf(took)].Add(1) // last: who has counted it has its time and bytes
+	p.buckets[bucketOf(took)].Add(1) // last, so that a reader who sees the count also sees the time and the bytes
 }
 
-// Groups of operations, as their label says.
+// The values of the label "group".
 const (
 	groupWorld = "world"
 	groupSub   = "sub"
 )
 
-// subLanes is among how many lanes the subgroups of a process are spread, so that two that work at once seldom meet.
+// subLanes is the number of lanes that a process's subgroups share. With several, two busy groups rarely use the same one.
 const subLanes = 8
 
-// Counters are what a process counts where it happens. They only grow. The zero value is ready; all methods of a nil
-// *Counters do nothing, which is how a process without metrics runs. They may be called from any goroutine.
+// Counters holds a process's counts of events. They only grow. The zero value is ready to use, and all methods are safe for concurrent use.
+// A process without metrics has a nil *Counters, whose methods do nothing.
 type Counters struct {
 	world Lane
 	subs  [subLanes]Lane
@@ -139,7 +138,7 @@ type Counters struct {
 	_          [128]byte
 }
 
-// Lane is where a new group counts: that of the world its own, subgroups a few.
+// Lane returns the lane for a new group. The world has its own, and subgroups take the others in turn.
 func (c *Counters) Lane(world bool) *Lane {
 	switch {
 	case c == nil:
@@ -157,8 +156,7 @@ func (c *Counters) Detected(cause Cause) {
 	}
 }
 
-// View counts a view that was installed here, the slots that it lost, and those that came back to it: an incarnation
-// above the first.
+// View counts an installed view, with the number of ranks that it has lost and the number of replacements that it has admitted.
 func (c *Counters) View(lost, rejoined int) {
 	if c != nil {
 		c.views.Add(1)
@@ -167,18 +165,18 @@ func (c *Counters) View(lost, rejoined int) {
 	}
 }
 
-// Counts is what Counters have come to.
+// Counts is a copy of Counters at one time.
 type Counts struct {
-	Ops        []OpCounts // those of which any has ended, by group and operation
+	Ops        []OpCounts // the kinds of operations that have run at least once
 	Detections [numCauses]uint64
 	Evictions  uint64
 	Rejoins    uint64
 	Views      uint64
 }
 
-// OpCounts is what was counted of an operation, in the world or in all subgroups.
+// OpCounts holds the counts of one kind of operation, in the world or in all subgroups together.
 type OpCounts struct {
-	Group    string // world, sub
+	Group    string // "world" or "sub"
 	Op       ops.Op
 	Outcomes [ops.NumOutcomes]uint64
 	Bytes    uint64
@@ -186,8 +184,8 @@ type OpCounts struct {
 	Buckets  [numBuckets]uint64 // not cumulative; their sum is Outcomes[OK]
 }
 
-// Read returns the counts. Each operation's are of one moment, unless operations end so fast that there is none; then
-// time and bytes are of up to a few more operations than the count.
+// Read returns the current counts. Each operation's counts are consistent with each other. If operations end too fast for that, the time
+// and the bytes may include a few more operations than the count.
 func (c *Counters) Read() *Counts {
 	out := &Counts{}
 	if c == nil {
@@ -221,7 +219,7 @@ func (c *Counts) keep(x OpCounts) {
 	}
 }
 
-// readTries bounds how often a lane is read until it stands still.
+// readTries limits how often a lane is read again because it has changed meanwhile.
 const readTries = 16
 
 func (x *OpCounts) add(p *perOp) {
@@ -243,7 +241,7 @@ func (x *OpCounts) add(p *perOp) {
 	}
 }
 
-// read reads the buckets before what is added to before them.
+// read reads the buckets first, because writers update them last.
 func (x *OpCounts) read(p *perOp) {
 	var n uint64
 	for i := range p.buckets {

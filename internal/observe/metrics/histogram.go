@@ -8,15 +8,15 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Limits of the classic buckets, for who does not take native ones: each power of two of seconds from 2^-20 (1 µs) to 2^5
-// (32 s). They are limits of native buckets too, so both count the same.
+// The classic buckets, for scrapers without native histograms, end at each power of two from 2^-20 seconds (1 µs) to 2^5 (32 s). Native
+// buckets end there too, so the two forms agree.
 const (
 	classicLow  = -20
 	classicHigh = 5
 )
 
-// durationMetric is the durations of one operation, both as a classic and as a native histogram: client_golang makes
-// constant metrics of one sort or the other.
+// durationMetric is one operation's histogram in both the classic and the native form. client_golang's constant metrics have only one of
+// them.
 type durationMetric struct {
 	buckets [numBuckets]uint64
 	nanos   uint64
@@ -37,7 +37,7 @@ func (m *durationMetric) Write(out *dto.Metric) error {
 		ZeroCount:     proto.Uint64(0),
 	}
 	var total, last uint64
-	end := math.MinInt // index after the last span
+	end := math.MinInt // the bucket index after the last span
 	for i, n := range m.buckets {
 		total += n
 		at := i + bucketLow
@@ -58,7 +58,7 @@ func (m *durationMetric) Write(out *dto.Metric) error {
 			h.Bucket = append(h.Bucket, &dto.Bucket{UpperBound: proto.Float64(math.Exp2(float64(k))), CumulativeCount: proto.Uint64(total)})
 		}
 	}
-	if h.PositiveSpan == nil { // or it would not be read as a native one
+	if h.PositiveSpan == nil { // a histogram without a span is not recognized as native
 		h.PositiveSpan = []*dto.BucketSpan{{Offset: proto.Int32(0), Length: proto.Uint32(0)}}
 	}
 	h.SampleCount = proto.Uint64(total)

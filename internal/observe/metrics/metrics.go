@@ -1,9 +1,8 @@
-// Package metrics is what a process tells Prometheus: one table of names for the whole project, counters that the hot path
-// can afford, and an HTTP server, if one is asked for.
+// Package metrics exports a process's metrics to Prometheus. It has the table of a world's metrics, counters that are cheap enough for the
+// hot path, and an optional HTTP server.
 //
-// What happens often is counted where it happens, in Counters. What is, as epoch and active set, comes from a Snapshot
-// that the world makes when it is asked. A scrape asks once, so all that it shows is of one moment. Nothing runs between
-// scrapes but the server's listener.
+// Events are counted where they happen, in Counters. State, such as the epoch and the active ranks, comes from a Snapshot that the world
+// takes on request. A scrape takes one snapshot, so its values are consistent. Between scrapes, only the server's listener runs.
 package metrics
 
 import (
@@ -18,27 +17,27 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// Snapshot is a world as one scrape shows it: plain data, of one moment.
+// Snapshot is the state of a world at one moment, as plain data.
 type Snapshot struct {
 	Slot           int
 	Incarnation    uint32
-	Down           string // why this process is no member any more; empty: it is one
+	Down           string // why this process is no longer a member; empty while it is one
 	Epoch          uint64
 	Active         int
 	Size           int
 	Capacity       int
 	Groups         int
 	InFlight       int    // operations issued and not ended, in all groups
-	MissingExperts int    // without a live replica, in all expert-parallel buffers
-	Links          []Link // one for each kind of link; totals include links that are no more
+	MissingExperts int    // experts without a live replica, in all expert-parallel buffers
+	Links          []Link // one for each kind of link; the totals include closed links
 	Counts         *Counts
 
-	QuorumWait time.Duration         // how long the current one has lasted; 0: there is none
-	Waited     time.Duration         // in operations and messages
-	WaitedFor  map[int]time.Duration // by the world rank that an operation was missing
+	QuorumWait time.Duration         // how long the process has been waiting for a quorum, or 0
+	Waited     time.Duration         // the total time spent waiting in operations and messages
+	WaitedFor  map[int]time.Duration // the time spent waiting for each world rank
 }
 
-// Link is what has gone over all links of a kind (shm, tcp).
+// Link holds the totals of all links of one kind, such as shm or tcp.
 type Link struct {
 	Kind       string
 	Received   uint64 // bytes
@@ -46,19 +45,19 @@ type Link struct {
 	Reconnects uint64
 }
 
-// Exporter turns snapshots into metrics. Other layers register their own collectors, made of rows of the table.
+// Exporter turns snapshots into metrics. Other layers can register their own collectors with it.
 type Exporter struct {
 	reg      *prometheus.Registry
-	process  *prometheus.Registry // what is of the process, not of serry: in the Handler alone
+	process  *prometheus.Registry // the Go runtime's and the process's metrics, which only Handler serves
 	mux      *http.ServeMux
 	snapshot func() Snapshot
 
-	mu   sync.Mutex      // one scrape at a time: counters never go back
-	last map[string]Link // by kind
+	mu   sync.Mutex      // allows one scrape at a time, so that no counter seems to fall
+	last map[string]Link // the last totals, by kind
 }
 
-// New makes an exporter. It calls snapshot once for each scrape and each question for health, from any goroutine, one call
-// at a time; it must not wait for anything that may not come.
+// New returns an exporter. It calls snapshot once for each scrape and each health check, from any goroutine but never concurrently.
+// snapshot must not block indefinitely.
 func New(snapshot func() Snapshot) *Exporter {
 	e := &Exporter{reg: prometheus.NewRegistry(), process: prometheus.NewRegistry(), mux: http.NewServeMux(), snapshot: snapshot, last: map[string]Link{}}
 	e.reg.MustRegister(worldCollector{e})
@@ -67,10 +66,10 @@ func New(snapshot func() Snapshot) *Exporter {
 	return e
 }
 
-// Register adds a layer's collector. It must describe what it collects, with rows of the table.
+// Register adds another layer's collector, which must describe all metrics that it collects.
 func (e *Exporter) Register(c prometheus.Collector) error { return e.reg.Register(c) }
 
-// Gatherer is for who has an HTTP server of his own, which tells of the process itself.
+// Gatherer returns serry's metrics without those of the process, for a program that has its own metrics server.
 func (e *Exporter) Gatherer() prometheus.Gatherer { return e.reg }
 
 func (e *Exporter) down() string {
@@ -79,9 +78,10 @@ func (e *Exporter) down() string {
 	return e.snapshot().Down
 }
 
+// worldCollector is the prometheus.Collector of a world's metrics.
 type worldCollector struct{ e *Exporter }
 
-// world are the rows that worldCollector shows.
+// world lists the metrics that worldCollector reports.
 var world = []*Metric{Epoch, Member, QuorumWait, Slot, Incarnation, Active, Size, Capacity, Groups, InFlight, MissingExperts, Operations, OperationBytes,
 	OperationSeconds, Waited, WaitedFor, Detections, Evictions, Rejoins, Views, LinkReceived, LinkSent, LinkReconnects}
 

@@ -24,11 +24,11 @@ const (
 	readTimeout   = 5 * time.Second
 )
 
-// Handler serves /metrics, /healthz (200 while this process is a member of its world, else 503 with the reason), and what
-// Handle has added.
+// Handler serves /metrics, /healthz and the pages that Handle has added. /healthz answers 200 while this process is a member of its world,
+// and otherwise 503 with the reason.
 func (e *Exporter) Handler() http.Handler { return e.mux }
 
-// Handle adds a page, before Serve.
+// Handle adds a page. Call it before Serve.
 func (e *Exporter) Handle(pattern string, h http.Handler) { e.mux.Handle(pattern, h) }
 
 func (e *Exporter) routes() {
@@ -46,8 +46,8 @@ func (e *Exporter) routes() {
 	})
 }
 
-// Addr is the address for one of several processes of a host that were given the same: its port is offset higher. Port 0
-// stays, any free one is meant.
+// Addr adds offset to the port of addr, so that several processes of a host can share one setting. Port 0, which means any free port, stays
+// 0.
 func Addr(addr string, offset int) (string, error) {
 	host, text, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -104,11 +104,11 @@ func listenError(addr string, err error) error {
 	return fmt.Errorf("cannot serve on %q: %w%s", addr, err, why)
 }
 
-// Addr is where it listens.
+// Addr returns the address on which the server listens.
 func (s *Server) Addr() string { return s.addr }
 
-// Close stops listening and lets scrapes that have begun end, until ctx does; then it cuts them off. It returns the error
-// of a server that ended before, or that of ctx.
+// Close stops listening, and lets running scrapes finish until ctx ends. It returns the error with which the server had failed earlier, if
+// any, or else that of ctx.
 func (s *Server) Close(ctx context.Context) error {
 	err := s.http.Shutdown(ctx)
 	if err != nil {

@@ -6,18 +6,17 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Metric is one row of the table: a name, what it says, and its labels, each with few values that do not grow with the
-// run.
+// Metric is one row of the table: a name, a help text and labels. Each label has a small set of values that does not grow with time.
 type Metric struct {
 	Name   string
 	Help   string
-	Type   prometheus.ValueType // of a histogram: UntypedValue
+	Type   prometheus.ValueType // UntypedValue for a histogram
 	Labels []string
 
 	desc *prometheus.Desc
 }
 
-// At is the metric with a value, for a collector. The labels' values are in the order of Labels.
+// At returns a sample of the metric, for a collector. The label values must be in the order of Labels.
 func (m *Metric) At(v float64, labels ...string) prometheus.Metric {
 	return prometheus.MustNewConstMetric(m.desc, m.Type, v, labels...)
 }
@@ -77,7 +76,7 @@ var (
 		"Reconnections, by kind of link.", "link")
 )
 
-// table holds the metrics in the order of their declaration. It is the only place where a name of ours is made.
+// table holds the metrics of a world in the order of their declaration.
 var table []*Metric
 
 // Table returns all metrics, in the order of the table.

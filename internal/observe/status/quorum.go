@@ -11,14 +11,14 @@ import (
 // QuorumWait is the wait of a rank that cannot reach a quorum.
 type QuorumWait struct {
 	Seconds     float64 `json:"seconds"`
-	Limit       float64 `json:"limit_seconds"` // after which the rank gives up
+	Limit       float64 `json:"limit_seconds"` // the time after which the rank gives up
 	Unreachable []int   `json:"unreachable"`
 }
 
-// quorumVerdict is the verdict while members wait for a quorum; ok is false if none does. It blames no rank, because nothing tells
-// a dead host from a broken network, and the operations wait only as a consequence.
+// quorumVerdict returns the verdict while members wait for a quorum; ok is false if none does. It blames no rank, because a dead host
+// cannot be told from a broken network, and the operations wait only as a consequence.
 func quorumVerdict(members []*Rank) (v Verdict, ok bool) {
-	type side struct { // the ranks that miss the same others
+	type side struct { // the ranks that cannot reach the same set of others
 		ranks   []int
 		longest *QuorumWait
 	}

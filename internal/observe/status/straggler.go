@@ -8,7 +8,7 @@ import (
 // Straggler is a rank that steadily holds up others, although the job goes on.
 type Straggler struct {
 	Rank  int     `json:"rank"`
-	Share float64 `json:"share"` // of the time that another rank loses to it
+	Share float64 `json:"share"` // the largest share of its time that another rank loses to it
 }
 
 func (s Straggler) String() string {
@@ -18,8 +18,9 @@ func (s Straggler) String() string {
 // stragglerShare is the least share of its time that a rank must lose to a straggler.
 const stragglerShare = 0.2
 
-// stragglers finds the ranks that others lose time to. A rank loses to another the time that it waits for it, but no more than it waits
-// longer than the other does itself. That clears a rank that only passes a delay on, and ranks that wait for each other's data.
+// stragglers finds the ranks that slow others down. The time that rank A loses to rank B is the time that A waits for B, but at most the
+// amount by which A's total waiting exceeds B's. That excludes a rank that only passes a delay on, and ranks that wait for each other's
+// data.
 //
 // If most ranks qualify, none is a straggler: the few that wait have less to do.
 func stragglers(members []*Rank) (found []Straggler) {

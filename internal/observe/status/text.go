@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
-// Print writes the picture for people: a line for each rank, then the verdict.
+// Print writes the snapshot as text: a line for each rank, and then the verdict.
 func (w *World) Print(out io.Writer) error {
 	fmt.Fprintf(out, "world %.8s, epoch %d, active ranks %s of %d", w.ID, w.Epoch, slots.List(w.Active), w.Size)
 	if w.Change != "" {
@@ -44,7 +44,7 @@ func (w *World) Print(out io.Writer) error {
 			}
 			fmt.Fprintf(t, "%v\t%d\t%d\t%s\t%d\t%s\t%s\n", g.ID, g.Entered, g.Completed, known(what != "", what), g.Bytes, who, since)
 		} else {
-			fmt.Fprintln(t, strings.Repeat("\t", 6)) // so that the columns go on below it
+			fmt.Fprintln(t, strings.Repeat("\t", 6)) // empty cells, which keep the columns of later lines aligned
 		}
 	}
 	if err := t.Flush(); err != nil {
@@ -83,7 +83,7 @@ func brief(seconds float64) string {
 	return d.Round(100 * time.Millisecond).String()
 }
 
-// main is the group of which the one line of a rank tells: where it waits longest, else its first one, the world's.
+// main returns the group to show in a rank's line, and the rank's wait in it. That is the group with the longest wait, or else the world.
 func (r *Rank) main() (*Group, *Wait) {
 	if len(r.Groups) == 0 {
 		return nil, nil

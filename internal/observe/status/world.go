@@ -1,5 +1,5 @@
-// Package status is a picture of a world at one moment: which ranks there are, what each does and for whom it waits, and
-// what follows from that: who is stuck, and by whom. It is pure; package probe takes the picture.
+// Package status describes a world at one moment: its ranks, what each one does, and for whom it waits. From that it concludes which ranks
+// are stuck, and which rank is the cause. It does no I/O; package probe collects the data.
 package status
 
 import (
@@ -13,19 +13,19 @@ import (
 	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
-// World is the picture. Its JSON is what `serry status --json` prints.
+// World is a snapshot of a world. `serry status --json` prints it as JSON.
 type World struct {
 	ID       string `json:"world"`
-	Epoch    uint64 `json:"epoch"`    // of the newest view that any rank shows
-	Active   []int  `json:"active"`   // its ranks
-	Size     int    `json:"size"`     // ranks so far
-	Capacity int    `json:"capacity"` // that can ever be
+	Epoch    uint64 `json:"epoch"`    // the epoch of the newest view that any rank shows
+	Active   []int  `json:"active"`   // the ranks of that view
+	Size     int    `json:"size"`     // the number of ranks, active or not
+	Capacity int    `json:"capacity"` // the number of ranks to which the world can grow
 	Change   string `json:"last_change,omitempty"`
-	Ranks    []Rank `json:"ranks"` // by rank; also those that have no process in the view, and processes that it has dropped
+	Ranks    []Rank `json:"ranks"` // sorted by rank; includes lost ranks, and evicted processes that still run
 	Verdict  `json:"verdict"`
 }
 
-// State is that of a process.
+// State is the state of a process.
 type State string
 
 // The states.
@@ -33,8 +33,8 @@ const (
 	Running State = "running"
 	Stopped State = "stopped" // by a signal or a debugger
 	Dead    State = "dead"
-	Silent  State = "silent" // it does not answer, and nobody else speaks for it
-	Out     State = "out"    // it was dropped from the view, or has left
+	Silent  State = "silent" // neither it nor another process of its host answers
+	Out     State = "out"    // it is not a member: it was evicted, has left, or has not joined yet
 )
 
 // Rank is one process.
@@ -43,19 +43,19 @@ type Rank struct {
 	Incarnation uint32  `json:"incarnation"`
 	PID         int     `json:"pid,omitempty"`
 	Host        string  `json:"host,omitempty"`
-	Address     string  `json:"address,omitempty"` // where it listens, as logs have it
+	Address     string  `json:"address,omitempty"` // where it listens, in the form that logs use
 	State       State   `json:"state"`
-	Lost        bool    `json:"lost,omitempty"` // it is out without having left, and no process has its place
-	Why         string  `json:"why,omitempty"`  // it is out, or silent
+	Lost        bool    `json:"lost,omitempty"` // it was evicted or died, and has not been replaced
+	Why         string  `json:"why,omitempty"`  // why it is out or silent
 	Epoch       uint64  `json:"epoch,omitempty"`
 	Groups      []Group `json:"groups,omitempty"`
-	Boundary    uint64  `json:"held_in_boundary,omitempty"` // it stands there until a newcomer is in
+	Boundary    uint64  `json:"held_in_boundary,omitempty"` // the Boundary in which it waits until another rank has joined
 
-	Quorum *QuorumWait `json:"quorum_wait,omitempty"` // nil: it has a quorum
+	Quorum *QuorumWait `json:"quorum_wait,omitempty"` // nil if it has a quorum
 
 	Links map[string][]int `json:"links,omitempty"` // the other ranks, by the transport of large data: shm, tcp or rdma
 
-	// The typical share of the recent time, from 0 to 1, in which it has waited: in all, and for each other rank.
+	// The typical share of the recent time, from 0 to 1, that it has spent waiting: in total, and for each other rank.
 	WaitShare    float64         `json:"wait_share,omitempty"`
 	WaitShareFor map[int]float64 `json:"wait_share_for,omitempty"`
 }
@@ -63,18 +63,18 @@ type Rank struct {
 // Group is what a rank does in one group.
 type Group struct {
 	ID        ID     `json:"group"`
-	Epoch     uint64 `json:"epoch"` // of its last change
+	Epoch     uint64 `json:"epoch"` // the epoch of the group's last change
 	Failed    bool   `json:"failed,omitempty"`
 	Active    []int  `json:"active"`
 	Entered   uint64 `json:"entered"`              // the last operation at which the rank has arrived
-	Completed uint64 `json:"completed"`            // and from which it has returned
-	Owes      uint64 `json:"uncombined,omitempty"` // the first that it has dispatched and not combined
+	Completed uint64 `json:"completed"`            // the last one from which it has returned
+	Owes      uint64 `json:"uncombined,omitempty"` // the first operation that it has dispatched and not combined
 	Operation string `json:"operation,omitempty"`
-	Bytes     uint64 `json:"bytes"` // that it gives in it
+	Bytes     uint64 `json:"bytes"` // the size of its input to that operation
 	Waits     []Wait `json:"waits,omitempty"`
 }
 
-// ID is that of a group, in hexadecimal; 1 is the world.
+// ID identifies a group, and is printed in hexadecimal. The world's is 1.
 type ID uint64
 
 func (id ID) String() string { return strconv.FormatUint(uint64(id), 16) }
@@ -93,25 +93,25 @@ func (id *ID) UnmarshalText(b []byte) error {
 type Wait struct {
 	Seq     uint64  `json:"seq"` // see waitfor.Op
 	What    string  `json:"what"`
-	For     []int   `json:"for,omitempty"` // ranks
+	For     []int   `json:"for,omitempty"` // the ranks that have not arrived
 	Seconds float64 `json:"seconds"`
 }
 
-// Verdict says who is stuck, and by whom.
+// Verdict says whether the world is stuck, and which ranks are the cause.
 type Verdict struct {
-	Stuck    bool     `json:"stuck"`              // somebody waits for long, or a rank is lost
-	Culprits []int    `json:"culprits,omitempty"` // ranks for whom the others wait, or that are lost; of a deadlock all of them
+	Stuck    bool     `json:"stuck"`              // a rank has waited for a long time, or is lost
+	Culprits []int    `json:"culprits,omitempty"` // the ranks that others wait for, that are lost, or that are in a deadlock
 	Sentence string   `json:"sentence"`
-	Advice   []string `json:"advice,omitempty"` // what a person can do
+	Advice   []string `json:"advice,omitempty"` // what the operator can do
 
-	NoQuorum   []int       `json:"waiting_for_quorum,omitempty"` // the ranks that do
-	Stragglers []Straggler `json:"stragglers,omitempty"`         // they do not make the world stuck
+	NoQuorum   []int       `json:"waiting_for_quorum,omitempty"` // the ranks that wait for a quorum
+	Stragglers []Straggler `json:"stragglers,omitempty"`         // stragglers alone do not make the world stuck
 }
 
-// Judge finds the culprit. Who waits for less than after is not stuck, unless for one who cannot come.
+// Judge sets the verdict. A wait counts as stuck if it has lasted for after, or if the missing rank is dead, stopped or silent.
 func (w *World) Judge(after time.Duration) {
 	var members []*Rank
-	at := map[int]*Rank{} // the same, by rank
+	at := map[int]*Rank{} // the members by rank
 	for i := range w.Ranks {
 		if r := &w.Ranks[i]; r.State != Out {
 			members, at[r.Rank] = append(members, r), r
@@ -198,9 +198,9 @@ func (w *World) Judge(after time.Duration) {
 	w.judgeLost()
 }
 
-// judgeLost adds those who are lost: the others go on without them, and with less than there should be.
+// judgeLost adds the lost ranks to the verdict. The others continue without them, but the world is incomplete.
 func (w *World) judgeLost() {
-	var lost, gone []int // gone: nobody asks to have its place
+	var lost, gone []int // gone are the lost ranks for which no replacement is waiting
 	for i := range w.Ranks {
 		r := &w.Ranks[i]
 		if !r.Lost || slices.Contains(lost, r.Rank) {
@@ -229,10 +229,10 @@ func (w *World) judgeLost() {
 	}
 }
 
-// asks says that a process is not a member yet, and wants to be.
+// isJoining reports whether the process is waiting to be admitted.
 func (r *Rank) asks() bool { return r.State == Out && r.PID != 0 && r.Epoch == 0 }
 
-// answer is what the rank would say if it were asked about an operation that it is missed in.
+// answer returns what the rank would reply if the membership protocol asked it about an operation that waits for it.
 func (r *Rank) answer(o waitfor.Op) waitfor.Answer {
 	a := waitfor.Answer{Rank: r.Rank, About: o, Mute: r.State != Running, Dead: r.State == Dead, Held: r.Boundary != 0}
 	for _, g := range r.Groups {
@@ -248,7 +248,7 @@ func (r *Rank) answer(o waitfor.Op) waitfor.Answer {
 	return a
 }
 
-// advice is what a person can do about a rank for whom others wait.
+// advice says what the operator can do about a rank that others wait for.
 func (r *Rank) advice() string {
 	at := fmt.Sprintf("pid %d", r.PID)
 	if r.Host != "" {

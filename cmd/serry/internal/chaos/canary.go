@@ -5,22 +5,23 @@ import (
 	"slices"
 )
 
-// canaries are the buffers of the last calls that have returned, with what was in them then: nothing may touch them any
-// more, whoever finishes late what it had begun.
+// canaries holds the buffers of the last calls that have returned, with their checksums. A buffer must not change after its call has
+// returned, not even by a peer that finishes a copy late.
 type canaries struct {
 	kept []canary
 	next int
 }
 
+// canary is one watched buffer, with its checksum at the time of the return.
 type canary struct {
 	what string
-	data []byte // the buffer itself
+	data []byte // the buffer itself, not a copy
 	sum  uint64
 }
 
 const canaryCount = 24
 
-// keep takes a buffer in. After an error nothing is said of what is in it, so it is filled first.
+// keep starts to watch buffers. After an error their contents are undefined, so it first fills them with a pattern.
 func (c *canaries) keep(what string, failed bool, buffers ...[]byte) {
 	for _, b := range buffers {
 		if len(b) == 0 {
@@ -41,7 +42,7 @@ func (c *canaries) keep(what string, failed bool, buffers ...[]byte) {
 	}
 }
 
-// check says whether all are as they were, and which is not.
+// check returns an error that names the first buffer that has changed.
 func (c *canaries) check() error {
 	for _, x := range c.kept {
 		if s := sum(x.data); s != x.sum {
@@ -51,7 +52,7 @@ func (c *canaries) check() error {
 	return nil
 }
 
-// guarded is n bytes between bytes that nobody may write.
+// guarded is a buffer between two guard areas, which nothing may write.
 type guarded struct{ all []byte }
 
 const guardBytes = 64
@@ -65,12 +66,12 @@ func guard(b []byte) guarded {
 	return g
 }
 
-// inner is the bytes.
+// inner returns the buffer without its guard areas.
 func (g guarded) inner() []byte {
 	return g.all[guardBytes : len(g.all)-guardBytes : len(g.all)-guardBytes]
 }
 
-// whole says that nobody has written around them.
+// whole reports whether both guard areas are unchanged.
 func (g guarded) whole() bool {
 	bad := func(b byte) bool { return b != 0x96 }
 	return !slices.ContainsFunc(g.all[:guardBytes], bad) && !slices.ContainsFunc(g.all[len(g.all)-guardBytes:], bad)

@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// kind is a sort of fault.
+// kind is one kind of fault. do injects it, and can, unless it is nil, reports whether this run allows it.
 type kind struct {
 	name   string
 	weight int
@@ -34,7 +34,7 @@ var allKinds = []kind{
 	{"host", 1, "a host is lost with all its ranks", (*runner).loseHost, func(r *runner) bool { return r.net != nil }},
 }
 
-// Kinds lists the kinds of faults, with what they are.
+// Kinds returns the names of the kinds of faults, and their descriptions.
 func Kinds() (names, about []string) {
 	for _, k := range allKinds {
 		names, about = append(names, k.name), append(about, k.about)
@@ -44,7 +44,7 @@ func Kinds() (names, about []string) {
 
 func (r *runner) hasTCP() bool { return r.cfg.Links != "shm" || r.net != nil }
 
-// kinds are those that were asked for and can be done.
+// kinds returns the requested kinds that are possible in this run.
 func (r *runner) kinds() (ks []kind) {
 	for _, k := range allKinds {
 		if (len(r.cfg.Kinds) == 0 || slices.Contains(r.cfg.Kinds, k.name)) && (k.can == nil || k.can(r)) {
@@ -54,7 +54,7 @@ func (r *runner) kinds() (ks []kind) {
 	return ks
 }
 
-// pick draws one by its weight.
+// pick draws the index of a kind, according to the weights.
 func (r *runner) pick(ks []kind) int {
 	sum := 0
 	for _, k := range ks {
@@ -101,18 +101,18 @@ func (c *Config) check() error {
 	return nil
 }
 
-// UsageError is a run that cannot be meant.
+// UsageError reports an invalid configuration.
 type UsageError struct{ Err error }
 
 func (e *UsageError) Error() string { return e.Err.Error() }
 
-// Unwrap returns all that is wrong, joined.
+// Unwrap returns all the configuration's errors, joined.
 func (e *UsageError) Unwrap() error { return e.Err }
 
-// ExitStatus is that of a command line which is wrong.
+// ExitStatus returns the exit code for a wrong command line.
 func (e *UsageError) ExitStatus() int { return 2 }
 
-// one does one fault, and has the world whole again after it.
+// inject injects one fault after a random pause, and returns when all ranks are members again.
 func (r *runner) one(k kind) error {
 	if err := r.sleep(time.Duration(r.rng.IntN(20_000)) * time.Microsecond); err != nil {
 		return err
@@ -132,11 +132,11 @@ func (r *runner) sleep(d time.Duration) error {
 }
 
 const (
-	hang     = 10 * time.Second // a survivor that has not gone on by then never will
-	patience = 30 * time.Second // for what is not measured
+	hang     = 10 * time.Second // a survivor that has not continued by then counts as hung
+	patience = 30 * time.Second // the limit on waits whose length is not under test
 )
 
-// victim draws a rank, of those that were hit least: each as often as the others.
+// victim draws one of the ranks that have had the fewest faults, so that all are hit equally often.
 func (r *runner) victim() int {
 	var least []int
 	for x := range r.cfg.Ranks {
@@ -151,7 +151,7 @@ func (r *runner) victim() int {
 	return least[r.rng.IntN(len(least))]
 }
 
-// marks are how many lines each rank had printed.
+// marks returns how many lines each rank has printed so far. Later searches start there.
 func (r *runner) marks() []int {
 	n := make([]int, len(r.w.Live))
 	for i, m := range r.w.Live {
@@ -160,7 +160,7 @@ func (r *runner) marks() []int {
 	return n
 }
 
-// survive waits until all but the dead have completed an operation of the world without them.
+// survive waits until every other rank has completed an operation of the world without the dead ones.
 func (r *runner) survive(marks []int, where string, dead ...int) error {
 	return r.all(dead, func(m *Member) error {
 		err := r.find(m, marks[m.Args.Rank], hang, func(line string) bool {
@@ -184,7 +184,7 @@ func firstLine(err error) string {
 	return s
 }
 
-// replace starts processes for ranks that are gone, and waits until they run.
+// replace starts replacements for ranks, and waits until they run the program.
 func (r *runner) replace(ranks ...int) error {
 	defer func(begin time.Time) { r.delayed = r.delayed || time.Since(begin) > r.scaled(3*time.Second) }(time.Now())
 	for _, x := range ranks {
@@ -200,7 +200,7 @@ func (r *runner) replace(ranks ...int) error {
 	return nil
 }
 
-// killAnyTime kills a rank from outside.
+// killAnyTime sends SIGKILL to a rank at a random moment.
 func (r *runner) killAnyTime() error {
 	v := r.victim()
 	m := r.w.Live[v]
@@ -216,7 +216,7 @@ func (r *runner) killAnyTime() error {
 	return r.replace(v)
 }
 
-// fill has a rank take the memory that a victim is to have.
+// growVictim makes a rank touch the extra memory that the scenario wants its victims to have.
 func (r *runner) fill(m *Member) error {
 	if r.touch == 0 {
 		return nil
@@ -224,7 +224,7 @@ func (r *runner) fill(m *Member) error {
 	return r.tell(m, "touch %d", r.touch)
 }
 
-// tell gives a rank an order and waits until it has carried it out.
+// tell sends a rank a command, and waits until it has run it.
 func (r *runner) tell(m *Member, format string, a ...any) error {
 	order := fmt.Sprintf(format, a...)
 	from := m.Count()
@@ -237,7 +237,7 @@ func (r *runner) tell(m *Member, format string, a ...any) error {
 	return nil
 }
 
-// killTwo kills two, one right after the other.
+// killTwo kills two ranks within a few milliseconds.
 func (r *runner) killTwo() error {
 	v := r.victim()
 	u := (v + 1 + r.rng.IntN(r.cfg.Ranks-1)) % r.cfg.Ranks
@@ -254,7 +254,7 @@ func (r *runner) killTwo() error {
 	return r.replace(v, u)
 }
 
-// target is a point, and the operation in which a rank is to come to it ("": any).
+// target is a fault point, and the operation in which a rank must reach it. An empty op means any operation.
 type target struct{ point, op string }
 
 func (t target) String() string {
@@ -268,7 +268,7 @@ func (t target) String() string {
 var algorithms = []string{"all_reduce", "all_gather", "all_to_all", "broadcast", "barrier", "reduce", "reduce_scatter", "gather", "scatter",
 	"pair", "step"}
 
-// targets are those that can be met with these links: each phase of each algorithm, and what is no phase of one.
+// targets returns the targets that can be reached with these links: each phase of each collective, and the other fault points.
 func (r *runner) targets() (ts []target) {
 	for _, p := range faultpoint.All() {
 		if len(r.cfg.Points) > 0 && !slices.Contains(r.cfg.Points, p) || p == faultpoint.TCPFrameMid && !r.hasTCP() {
@@ -287,10 +287,10 @@ func (r *runner) targets() (ts []target) {
 	return slices.DeleteFunc(ts, func(t target) bool { return r.never[t] >= misses })
 }
 
-// misses is after how many misses a target counts as one that no rank comes to.
+// misses is the number of failed attempts after which a target counts as unreachable.
 const misses = 3
 
-// killAtPoint has a rank kill itself at a point; each target in turn.
+// killAtPoint makes a rank kill itself at a fault point. Successive calls take the targets in turn.
 func (r *runner) killAtPoint() error {
 	ts := r.targets()
 	if len(ts) == 0 {
@@ -301,7 +301,7 @@ func (r *runner) killAtPoint() error {
 	v := r.victim()
 	switch point := t.point; point {
 	case faultpoint.AgentPrepare, faultpoint.AgentAccept:
-		// Only the coordinator comes there: the lowest that lives.
+		// Only the coordinator reaches these points, and that is the lowest live rank.
 		if v == 0 {
 			return r.killInChange(point, 1, 0)
 		}
@@ -342,7 +342,7 @@ func (r *runner) killAtPoint() error {
 	return r.replace(v)
 }
 
-// arm orders a rank to die at a point and waits until it has; died is false if it does not come there.
+// arm tells a rank to die at a target, and waits for that. died is false if the rank did not reach the target.
 func (r *runner) arm(m *Member, t target, nth int) (died bool, err error) {
 	from := m.Count()
 	if err := m.Tell("die %s %d %s", t.point, nth, t.op); err != nil {
@@ -351,7 +351,7 @@ func (r *runner) arm(m *Member, t target, nth int) (died bool, err error) {
 	return r.dies(m, from, t.String())
 }
 
-// dies waits until a rank that was armed dies, or says that it did not come to the point.
+// dies waits until an armed rank dies, or reports that it did not reach its fault point.
 func (r *runner) dies(m *Member, from int, point string) (died bool, err error) {
 	err = r.find(m, from, patience, func(line string) bool {
 		return strings.HasPrefix(line, "missed ") || strings.HasPrefix(line, "over ")
@@ -361,7 +361,7 @@ func (r *runner) dies(m *Member, from int, point string) (died bool, err error) 
 		if killed, _ := readGrave(m.Args.Grave); killed == 0 {
 			return false, r.broken("", "%s should have died at %s but exited for another reason: %s", m.Name, point, m.Stderr())
 		}
-		m.killed = 1 // the grave says when
+		m.killed = 1 // its signal file has the time
 		return true, nil
 	case err != nil:
 		return false, r.broken("P5", "%s should have died at %s but hung", m.Name, point)
@@ -370,12 +370,12 @@ func (r *runner) dies(m *Member, from int, point string) (died bool, err error) 
 	return false, nil
 }
 
-// killInChange kills one rank, and another at a point of the change of view that follows.
+// killInChange kills the rank first, and then rank v at a fault point of the view change that follows.
 func (r *runner) killInChange(point string, v, first int) error {
 	if !r.outlived(v, first) {
-		first = r.cfg.Ranks - 1 // of another host
+		first = r.cfg.Ranks - 1 // a rank of another host
 		if point == faultpoint.AgentPrepare || point == faultpoint.AgentAccept {
-			v = 0 // which coordinates then
+			v = 0 // the coordinator of that change
 		}
 	}
 	m, marks := r.w.Live[v], r.marks()
@@ -400,7 +400,7 @@ func (r *runner) killInChange(point string, v, first int) error {
 	return r.replace(dead...)
 }
 
-// outlived says that the others have a quorum if these die: the dead count through the living of their host.
+// keepsQuorum reports whether the other ranks have a quorum if these die. A live rank votes for the dead ones on its host.
 func (r *runner) outlived(dead ...int) bool {
 	votes, lowest := 0, false
 	for x := range r.cfg.Ranks {
@@ -412,7 +412,7 @@ func (r *runner) outlived(dead ...int) bool {
 	return 2*votes > r.cfg.Ranks || 2*votes == r.cfg.Ranks && lowest
 }
 
-// killInGrowth kills a rank that stands in a Boundary where another comes back.
+// killInGrowth kills rank v in the Boundary at which another rank's replacement joins.
 func (r *runner) killInGrowth(point string, v int) error {
 	back := (v + 1 + r.rng.IntN(r.cfg.Ranks-1)) % r.cfg.Ranks
 	m, marks := r.w.Live[v], r.marks()
@@ -444,7 +444,7 @@ func (r *runner) killInGrowth(point string, v int) error {
 	return nil
 }
 
-// killJoiner kills a rank, and its first replacement at a point of its way in.
+// killJoiner kills a rank, and then its first replacement at a fault point of the join.
 func (r *runner) killJoiner(point string, v int) error {
 	m, marks := r.w.Live[v], r.marks()
 	m.counted = r.res.fault("kill", v)
@@ -478,7 +478,7 @@ func (r *runner) pause() error {
 	return r.step(m)
 }
 
-// step waits until a rank has begun another ten steps.
+// step waits until a rank reports progress, which it does every ten steps.
 func (r *runner) step(m *Member) error {
 	if err := r.find(m, m.Count(), hang, func(line string) bool { return strings.HasPrefix(line, "step ") }); err != nil {
 		return r.broken("P5", "%s made no progress: %s", m.Name, firstLine(err))
@@ -486,7 +486,7 @@ func (r *runner) step(m *Member) error {
 	return nil
 }
 
-// stop stops a rank until the others have excluded it, and continues it: it must end, and is replaced.
+// stop suspends a rank until the others have evicted it, and resumes it. The rank must then exit, and is replaced.
 func (r *runner) stop() error {
 	v := r.victim()
 	m, marks := r.w.Live[v], r.marks()
@@ -502,7 +502,7 @@ func (r *runner) stop() error {
 	return r.replace(v)
 }
 
-// hurt does something to a connection of a rank: nobody may be excluded for that.
+// breakConnection resets or garbles one of a rank's connections. No rank may be evicted for that.
 func (r *runner) hurt(how string) error {
 	v := r.victim()
 	m := r.w.Live[v]
@@ -526,7 +526,7 @@ func (r *runner) hurt(how string) error {
 	return r.step(m)
 }
 
-// onHost are the ranks of a host.
+// onHost returns the ranks of a host.
 func (r *runner) onHost(h int) (ranks []int) {
 	for x := range r.w.Live {
 		if r.hostOf(x) == h {
@@ -536,7 +536,7 @@ func (r *runner) onHost(h int) (ranks []int) {
 	return ranks
 }
 
-// loseHost kills all ranks of a host, without which the others have a quorum, and takes the host away.
+// loseHost kills all ranks of a host, and replaces the host. It chooses one whose loss leaves a quorum.
 func (r *runner) loseHost() error {
 	h := r.rng.IntN(r.cfg.Hosts)
 	gone := r.onHost(h)
@@ -563,7 +563,7 @@ func (r *runner) loseHost() error {
 	return r.replace(gone...)
 }
 
-// cutHost cuts a host off, until its ranks have ended without a quorum, and lets their replacements in after the cut.
+// cutHost cuts a host off until its ranks have exited for lack of a quorum. It then reconnects the host, and starts replacements.
 func (r *runner) cutHost() error {
 	h := r.rng.IntN(r.cfg.Hosts)
 	cut := r.onHost(h)
@@ -577,7 +577,7 @@ func (r *runner) cutHost() error {
 		r.w.Deed(m, history.Cut, true)
 		r.w.Deed(m, history.Minority, true)
 	}
-	defer func() { _ = r.net.Hosts[h].Cut(false) }() // the next world is founded on these hosts
+	defer func() { _ = r.net.Hosts[h].Cut(false) }() // the next world uses the same hosts
 	if err := r.net.Hosts[h].Cut(true); err != nil {
 		return err
 	}

@@ -12,11 +12,11 @@ import (
 // rankGPU gives a rank's calls GPU memory in place of their host buffers. With a nil *rankGPU the calls stay in host memory.
 // A rank cannot go on without its GPU, so failures panic.
 type rankGPU struct {
-	ctx     context.Context // names stream
+	ctx     context.Context // carries stream
 	stream  gpu.Stream
 	pool    *gpu.Pool
-	retired []mirror // of the last calls; nothing may touch them any more
-	changed error    // the first of those that was touched
+	retired []mirror // the buffers of the last calls, which must not change any more
+	changed error    // reports the first of them that has changed
 }
 
 // mirror is a copy of a host buffer on the GPU.
@@ -46,7 +46,7 @@ func mustOnGPU(err error) {
 	}
 }
 
-// upload queues the copy on the rank's stream and does not wait: that is the task of the call that gets the memory.
+// upload queues a copy to the GPU on the rank's stream. It does not wait, because the call under test must do that.
 func (g *rankGPU) upload(host []byte) mirror {
 	if g == nil {
 		return mirror{device: host}
@@ -70,7 +70,7 @@ func (g *rankGPU) read(device []byte) []byte {
 	return b
 }
 
-// download brings back the memory of a call that has returned, and watches it for a while.
+// download copies the buffers of a call that has returned back to the host. It keeps them for some more calls, to see whether they change.
 func (g *rankGPU) download(mirrors ...mirror) {
 	for _, m := range mirrors {
 		if len(m.host) == 0 {
@@ -89,7 +89,7 @@ func (g *rankGPU) download(mirrors ...mirror) {
 	}
 }
 
-// call returns c with its buffers on the GPU. At least one of them lies in whole.
+// call returns a copy of c whose buffers are on the GPU. At least one of c's buffers is a part of whole.
 func (g *rankGPU) call(c *collectives.Call, whole []byte) (*collectives.Call, []mirror) {
 	if g == nil {
 		return c, nil

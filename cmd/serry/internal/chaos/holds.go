@@ -9,20 +9,20 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 )
 
-// Holding is what a process holds of the system.
+// Holding counts the system resources that a process holds.
 type Holding struct {
 	Goroutines, Descriptors, Mappings, Memfds int
 	Resident                                  int64 // bytes
 	RDMA                                      rdma.Usage
 }
 
-// holds counts it, after a collection of garbage.
+// holds counts this process's resources, after a garbage collection.
 func holds() (h Holding) {
 	runtime.GC()
-	runtime.GC() // what the first one has found finalizers of
+	runtime.GC() // the second one frees the objects that had finalizers
 	h.Goroutines, h.RDMA = runtime.NumGoroutine(), rdma.Live()
 	if es, err := os.ReadDir("/proc/self/fd"); err == nil {
-		h.Descriptors = len(es) - 1 // that of the directory
+		h.Descriptors = len(es) - 1 // without the descriptor that reads the directory
 		for _, e := range es {
 			if to, err := os.Readlink("/proc/self/fd/" + e.Name()); err == nil && strings.HasPrefix(to, "/memfd:") {
 				h.Memfds++

@@ -10,8 +10,8 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// The steps of package ep: every rank holds every expert, so no loss changes a bit. That holds in the layout PerRank too, because
-// the sum of two f32 terms does not depend on who adds them.
+// The shape of the steps of package ep. Every rank holds every expert, so no loss changes a bit. That holds in the layout PerRank too,
+// because the sum of two f32 terms does not depend on who adds them.
 const (
 	epExperts = 8
 	epTopK    = 2
@@ -20,13 +20,13 @@ const (
 	epSlot    = 64 << 10
 )
 
-// layer is what a rank needs for them.
+// layer is a rank's state for the steps of package ep.
 type layer struct {
 	buf  *ep.Buffer
 	mass []float32
 }
 
-// openEP opens the Buffer of group E: by New in half of the worlds, and by Open in the others if they are in host memory.
+// openEP opens the Buffer of group E. Half of the worlds use ep.New. The others use ep.Open, unless they are in GPU memory.
 func (r *rank) openEP(joining bool) error {
 	g := r.groups["E"]
 	if g == nil {
@@ -36,7 +36,7 @@ func (r *rank) openEP(joining bool) error {
 	if err != nil {
 		return err
 	}
-	place.Spread = true // else no row would leave its rank
+	place.Spread = true // otherwise no row would leave its rank
 	cfg := ep.Config{Experts: epExperts, TopK: epTopK, Hidden: epHidden, MaxTokens: epTokens, Placement: place, Policy: ep.Rerun, Joining: joining}
 	if r.prog.Seed%4 == 0 {
 		cfg.Layout = ep.PerRank
@@ -54,7 +54,7 @@ func (r *rank) openEP(joining bool) error {
 	return err
 }
 
-// batch is what a rank gives to a step: rows, experts, weights.
+// batch returns a rank's input to a step: rows, experts and weights.
 func (o *op) batch(rank int) (x []float32, experts []int32, w []float32) {
 	h := mix(uint64(o.Step)<<32 | uint64(o.At)<<16 | uint64(rank))
 	draw := func() uint64 { h = mix(h); return h }
@@ -73,10 +73,10 @@ func (o *op) batch(rank int) (x []float32, experts []int32, w []float32) {
 	return x, experts, w
 }
 
-// factor is by how much an expert scales: no two alike.
+// factor returns the number by which an expert multiplies its rows. Each expert has a different one.
 func factor(e int32) float32 { return 1 + float32(e)/8 }
 
-// stepped is what a rank gets back.
+// stepped returns a rank's expected output of a step.
 func (o *op) stepped(rank int) []byte {
 	x, experts, w := o.batch(rank)
 	var out []byte

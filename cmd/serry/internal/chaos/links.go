@@ -14,27 +14,27 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// links are the links of a rank: with faults by a script, or watched.
+// links wraps a rank's links, either to inject scripted faults or to watch their frames.
 type links struct {
 	die func()
 
 	mu     sync.Mutex
 	count  uint64
-	hurt   []*scripted // that are open
-	closed uint64      // frames that the script has hurt on the others
-	beats  []int64     // when heartbeats were sent over the first link that was made
+	hurt   []*scripted // the scripted links that are open
+	closed uint64      // the number of frames that the script has disturbed on closed links
+	beats  []int64     // the times of the heartbeats on the first link
 
-	armed atomic.Bool // die in the next all_to_all, once one peer has been sent to
+	armed atomic.Bool // die in the next all_to_all, after sending to one peer
 	one   atomic.Pointer[sentTo]
 }
 
-// sentTo is the all_to_all under way, and whom it was sent to first.
+// sentTo identifies the running all_to_all, and the link on which it sent first.
 type sentTo struct {
 	group, seq uint64
 	link       *tap
 }
 
-// wrap is for pg.Config.Wrap. Where nothing is to be wrapped it is nil.
+// wrap returns the function for pg.Config.Wrap, or nil if the links need no wrapper.
 func (l *links) wrap(a *RankArgs) (func(device.Link) device.Link, error) {
 	switch {
 	case a.LinkFaults != "":
@@ -61,7 +61,7 @@ func (l *links) wrap(a *RankArgs) (func(device.Link) device.Link, error) {
 	return nil, nil
 }
 
-// fired is how many frames the script has hurt. It is called when the links are over.
+// fired returns the number of frames that the script has disturbed. Call it after the links have stopped.
 func (l *links) fired() (n uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -71,7 +71,7 @@ func (l *links) fired() (n uint64) {
 	return n + l.closed
 }
 
-// scripted is a link with faults. It is forgotten when it is closed, because a link keeps its peer's memory mapped.
+// scripted is a link with scripted faults. links drops it when it is closed, because a link keeps its peer's memory mapped.
 type scripted struct {
 	*faulty.Link
 	all *links
@@ -95,17 +95,17 @@ func (s *scripted) Close() error {
 	return s.Link.Close()
 }
 
-// tap is a link that is watched.
+// tap is a link that records the times of heartbeats, and can kill the process between two frames.
 type tap struct {
 	device.Link
 	all   *links
 	first bool
 }
 
-// soon is time for what was sent to be on its way.
+// soon is how long a process waits before it dies, so that the frames it has sent can leave.
 const soon = 5 * time.Millisecond
 
-// Send sends, unless it is where the process is to die.
+// Send sends a frame, or kills the process if it was told to die before this frame.
 func (t *tap) Send(f *device.Frame) error {
 	if t.first && f.Kind == wire.KindHeartbeat {
 		now := harness.Mono()

@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// attach is what a newcomer gets: the step, and the ids of the groups by name.
+// attach returns the state for a joining rank: the step, and the id of each named group.
 func (r *rank) attach(step int) []byte {
 	b := binary.LittleEndian.AppendUint32(nil, uint32(step))
 	ids := map[string]uint64{}
@@ -23,7 +23,7 @@ func (r *rank) attach(step int) []byte {
 	return append(b, j...)
 }
 
-// takeOver finds the groups of a newcomer, and the step. A group whose last other member died while it came in is no more.
+// takeOver finds a replacement's groups, and the step at which it starts. A group is missing if its last other member died during the join.
 func (r *rank) takeOver(attached []byte) (step int, err error) {
 	if len(attached) < 4 {
 		return 0, fmt.Errorf("chaos: rank %d received no attached state when it joined", r.Rank)
@@ -54,7 +54,7 @@ func (r *rank) takeOver(attached []byte) (step int, err error) {
 	return step, nil
 }
 
-// event is the operation as a history has it.
+// event returns the history's event for an operation, without a kind or an outcome.
 func (r *rank) event(o *op) history.Event {
 	e := history.Event{Op: o.code(), Call: o.place(), Group: r.w.ID()}
 	if g := r.groups[o.Group]; g != nil && o.Kind != "sub" {
@@ -69,14 +69,14 @@ func (r *rank) event(o *op) history.Event {
 	return e
 }
 
-// issue writes down that an operation is called.
+// issue records that an operation is called.
 func (r *rank) issue(e history.Event) {
 	e.Kind = history.Issue
 	r.rec.put(&e)
 	r.take(e.Op)
 }
 
-// note writes down how it ended. It returns an error if the program is over for this rank.
+// note records the outcome of an operation. It returns an error if this rank must end its program.
 func (r *rank) note(o *op, res pg.Result, err error, data []byte) error {
 	e := r.event(o)
 	return r.end(&e, res, err, sum(data))
@@ -119,7 +119,7 @@ func (r *rank) move(m move) error {
 	}
 	g := r.groups[o.Group]
 	if g == nil {
-		return nil // not a member, or it could not be made, alike on all
+		return nil // this rank is not a member, or all members failed to create the group
 	}
 	members := o.members(o.Group)
 	rank := slices.Index(members, r.w.Rank())
@@ -163,7 +163,7 @@ func (r *rank) move(m move) error {
 	return r.pairMove(m, g, rank)
 }
 
-// returned writes down how an operation with buffers ended, and watches them from here on.
+// returned records the outcome of a collective, and starts to watch its buffers.
 func (r *rank) returned(o *op, c *collectives.Call, g guarded, res pg.Result, err error) error {
 	over := r.note(o, res, err, c.Out)
 	if !g.whole() {
@@ -176,7 +176,7 @@ func (r *rank) returned(o *op, c *collectives.Call, g guarded, res pg.Result, er
 	return over
 }
 
-// checkCanaries says if a buffer was touched after its call had returned.
+// checkCanaries reports a violation if a buffer has changed after its call returned.
 func (r *rank) checkCanaries() {
 	if err := r.canaries.check(); err != nil {
 		r.say("violation %v", err)
@@ -188,7 +188,7 @@ func (r *rank) checkCanaries() {
 	}
 }
 
-// sub makes a group for one step.
+// sub creates group D, which lives for one step.
 func (r *rank) sub(o *op) error {
 	e := r.event(o)
 	r.issue(e)
@@ -272,7 +272,7 @@ func (r *rank) pairMove(m move, g *pg.Group, rank int) error {
 		return nil
 	}
 	if s == nil {
-		return nil // it has failed before
+		return nil // an earlier part of the pair has failed
 	}
 	switch m.do {
 	case "dispatched":

@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec/naive"
 )
 
-// The oracle computes results in the simplest way, from the contributors alone.
+// The oracle computes the expected results in the simplest way, from nothing but the set of contributing ranks.
 
 var crcTable = crc64.MakeTable(crc64.ECMA)
 
@@ -22,7 +22,7 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// input is what rank from gives to rank to (0 where all get the same).
+// input returns the n elements that rank from sends to rank to. Callers pass 0 for to if all ranks get the same data.
 func (o *op) input(from, to, n int) []byte {
 	b := make([]byte, n*o.DType.Size())
 	h := mix(uint64(o.Step)<<32 | uint64(o.At)<<16 | uint64(from)<<8 | uint64(to))
@@ -33,10 +33,10 @@ func (o *op) input(from, to, n int) []byte {
 	return b
 }
 
-// factorOf is that of a rank for premul_sum.
+// factorOf returns a rank's factor in a premul_sum.
 func factorOf(rank int) float64 { return float64(rank+2) / 3 }
 
-// pairInput is what one rank gives another in a half of a pair.
+// pairInput returns what one rank sends to another in the dispatch or the combine of a pair.
 func (o *op) pairInput(from, to int, combine bool) []byte {
 	p := *o
 	if combine {
@@ -45,7 +45,7 @@ func (o *op) pairInput(from, to int, combine bool) []byte {
 	return p.input(from, to, o.pairCount(from, to, combine))
 }
 
-// want is the result of the operation at a rank of its group, if the ranks in active contribute.
+// want returns a rank's expected result of the operation, if the group ranks in active contribute.
 func (o *op) want(rank, size int, active []int) []byte {
 	es := o.DType.Size()
 	var out []byte
@@ -95,15 +95,15 @@ func (o *op) want(rank, size int, active []int) []byte {
 	return out
 }
 
-// oracle knows the sum of what an operation of the program must have given the rank in a slot, for history.Run.
+// oracle computes the checksum that an operation of the program must have given the rank in a slot, for history.Run.
 type oracle struct {
 	*Program
 	world uint64
-	steps map[int]map[uint64]*op // by place
+	steps map[int]map[uint64]*op // the operations of each step, by call number
 	known map[known]uint64
 }
 
-// known is an operation whose result is alike on all, and its set.
+// known is the key of a cached checksum: an operation that gives all ranks the same result, and its contributors.
 type known struct {
 	call uint64
 	set  history.Set
@@ -113,7 +113,7 @@ func newOracle(p *Program, world uint64) *oracle {
 	return &oracle{Program: p, world: world, steps: map[int]map[uint64]*op{}, known: map[known]uint64{}}
 }
 
-// find is the operation at a place of the program, nil if there is none.
+// find returns the operation with a call number, or nil.
 func (w *oracle) find(call uint64) *op {
 	at := stepOf(call)
 	ops, ok := w.steps[at]

@@ -10,22 +10,22 @@ import (
 	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
-// tries is in how many steps a point has to be passed, or the order to die there is given up.
+// tries is the number of steps in which a rank must reach its fault point. After that, it cancels the command to die there.
 const tries = 100
 
-// obey carries out the orders that have come, before a step:
+// runCommands runs the commands that have arrived. It is called before each step.
 //
-//	die POINT NTH [OP] kill yourself the Nth time that you come to the point, from now on or in an operation of that name
-//	stop POINT NTH [OP] stop yourself there
-//	late DURATION      be late in this step
-//	reset N            close the Nth of your TCP connections
-//	garble N           write garbage into it
-//	pace DURATION      sleep so long between steps from now on
-//	touch BYTES        take so much memory; at once, beside the program
-//	onepeer            kill yourself in the next all_to_all when you have sent to exactly one peer
-//	leave              leave the world
-//	stats              say what this process holds: "stats JSON"
-//	invite             say what a newcomer can be given: "invite TEXT"
+//	die POINT NTH [OP]  die on reaching the fault point for the Nth time, counted from now or within an operation OP
+//	stop POINT NTH [OP] stop there instead
+//	late DURATION       sleep before this step
+//	reset N             close TCP connection N
+//	garble N            write garbage into TCP connection N
+//	pace DURATION       sleep this long between all later steps
+//	touch BYTES         touch more memory; listen does that at once
+//	onepeer             die in the next all_to_all, after sending to exactly one peer
+//	leave               leave the world
+//	stats               print the resources that this process holds, as "stats JSON"
+//	invite              print the value of SERRY_PEERS for a joining rank, as "invite TEXT"
 func (r *rank) obey(step int) {
 	if r.armed != "" && step >= r.until {
 		faultpoint.Disarm()
@@ -39,7 +39,7 @@ func (r *rank) obey(step int) {
 				r.say("cannot %s: %v", line, err)
 			}
 			if strings.HasPrefix(line, "late ") {
-				return // once in a step
+				return // at most one delay in each step
 			}
 			continue
 		default:
@@ -48,22 +48,22 @@ func (r *rank) obey(step int) {
 	}
 }
 
-// aim is where a rank is to die, or to stop.
+// aim is the fault point at which a rank must kill or stop itself.
 type aim struct {
 	point string
 	nth   int
-	op    history.Op // in this one; 0: anywhere
+	op    history.Op // only in an operation of this kind, unless it is 0
 	stop  bool
 }
 
-// take arms the point for an operation that begins, if it is the one.
+// armFor arms the fault point if the operation that begins is of the kind that the rank aims at.
 func (r *rank) take(op history.Op) {
 	if a := r.aim; a.op != 0 && a.op == op {
 		faultpoint.Arm(a.point, a.nth, r.fate(a.stop))
 	}
 }
 
-// miss says that the operation has ended without it: the next one of its kind will do.
+// disarmAfter disarms the fault point when such an operation has ended without reaching it. The next one arms it again.
 func (r *rank) miss(op history.Op) {
 	if a := r.aim; a.op != 0 && a.op == op {
 		faultpoint.Disarm()

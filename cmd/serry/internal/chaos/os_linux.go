@@ -12,10 +12,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// errNoSocket: the process has no TCP connection to hurt.
+// errNoSocket means that the process has no TCP connection to break.
 var errNoSocket = errors.New("chaos: this rank has no TCP connection")
 
-// hurtSocket closes the nth of this process's TCP connections in both directions, or writes into it what is no frame.
+// breakSocket shuts down the nth of this process's TCP connections, or with garble writes an invalid frame into it.
 func hurtSocket(n int, garble bool) error {
 	entries, err := os.ReadDir("/proc/self/fd")
 	if err != nil {
@@ -53,15 +53,15 @@ func hurtSocket(n int, garble bool) error {
 	return nil
 }
 
-// stopHere stops the process, this thread first: kill(2) lets another thread take the signal, and this one go on for a
-// while, beyond the point at which it was to stop.
+// stopHere stops the process, and this thread first. With kill(2), another thread may take the signal while this one runs past the fault
+// point.
 func stopHere() {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	_ = unix.Tgkill(os.Getpid(), unix.Gettid(), unix.SIGSTOP)
 }
 
-// pin keeps this thread on the nth core that it may use.
+// pin binds this thread to the nth core that it may use.
 func pin(n int) {
 	var may, set unix.CPUSet
 	if unix.SchedGetaffinity(0, &may) != nil {

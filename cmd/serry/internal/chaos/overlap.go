@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// killOverlapping is the drawn form of overlap. It does nothing if the others would lose their quorum.
+// killOverlapping runs overlap on two random ranks. It does nothing if the others would lose their quorum.
 func (r *runner) killOverlapping() error {
 	first := r.victim()
 	second := (first + 1 + r.rng.IntN(r.cfg.Ranks-1)) % r.cfg.Ranks
@@ -50,7 +50,7 @@ func (r *runner) overlap(first, second int) error {
 	return r.replace(first, second)
 }
 
-// deadSegments counts the shared segments of dead processes that the ranks still map, after these have had time to give them back.
+// deadSegments counts the shared segments of dead processes that the ranks still map. It waits for the ranks to unmap them first.
 func (r *runner) deadSegments() (int, error) {
 	for until := time.Now().Add(r.scaled(hang)); ; {
 		owners := map[int]bool{}
@@ -74,8 +74,8 @@ func (r *runner) deadSegments() (int, error) {
 	}
 }
 
-// mappedOwners adds the pids of the processes whose segments a process maps. It reads /proc, because to ask the process would run its
-// garbage collector for it.
+// mappedOwners adds to owners the pids of the processes whose segments a process maps. It reads /proc, because asking the process would run
+// its garbage collector, and that could hide a leak.
 func mappedOwners(pid int, owners map[int]bool) error {
 	maps, err := os.ReadFile(fmt.Sprintf("/proc/%d/maps", pid))
 	if err != nil {
@@ -93,7 +93,7 @@ func mappedOwners(pid int, owners map[int]bool) error {
 		if err != nil || offset != 0 || !strings.Contains(line, "/memfd:"+mesh.SegmentName+" ") {
 			continue
 		}
-		if s, err := mesh.ReadSegment(io.NewSectionReader(mem, from, 1<<47)); err == nil { // else it was unmapped meanwhile
+		if s, err := mesh.ReadSegment(io.NewSectionReader(mem, from, 1<<47)); err == nil { // it fails if the segment was unmapped meanwhile
 			owners[s.PID] = true
 		}
 	}
@@ -103,7 +103,7 @@ func mappedOwners(pid int, owners map[int]bool) error {
 	return nil
 }
 
-// stillMapped is the name of the limit on deadSegments.
+// stillMapped names the result of deadSegments in reports.
 const stillMapped = "dead ranks' segments still mapped"
 
 // overlaps repeats overlapping kills in one world of two hosts. Each host keeps its lower rank throughout.

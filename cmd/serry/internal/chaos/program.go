@@ -11,12 +11,12 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Program is what the ranks run, alike on all: steps of moves, each the start, the end or the whole of an operation of one
-// group, drawn from the seed.
+// Program is what all ranks run. It is drawn from the seed, and consists of steps of moves. A move starts an operation of one group, or
+// waits for it, or does both.
 type Program struct {
 	Seed  uint64
-	Ranks int // founders; at least 3
-	// Sync: each operation is waited for at once, so that whatever a rank does is for the last one that it called.
+	Ranks int // the number of initial ranks, at least 3
+	// Sync makes a rank wait for each operation at once, so that it is never in more than one.
 	Sync bool
 }
 
@@ -26,7 +26,7 @@ const (
 	halfSlot    = slotSize / 2
 )
 
-// capacity is how many slots the world has.
+// capacity returns the number of slots of the world.
 func (p *Program) capacity() int { return 2 * p.Ranks }
 
 // groupNames are the groups that live as long as the program, in the order in which they are made. W is the world, P runs
@@ -60,35 +60,35 @@ func (p *Program) members(group string) []int {
 // op is one operation of the program.
 type op struct {
 	*Program
-	Step, At int // its place
+	Step, At int // its position in the program
 	Group    string
-	Kind     string // of collectives.Kind, or pair, step, p2p, sub, close, stop
+	Kind     string // the name of a collectives.Kind, or pair, step, p2p, sub, close or stop
 	DType    dtype.DType
 	Reduce   dtype.ReduceOp
-	N        int // elements: of the vector, or what the parts are sized by
-	Root     int // of p2p: who sends
-	To       int // of p2p: who receives
-	Messages int // of p2p: so many of N bytes each, one after the other
+	N        int // the number of elements, from which the sizes of uneven parts follow
+	Root     int // the root; for p2p, the sender
+	To       int // for p2p, the receiver
+	Messages int // for p2p, the number of messages, of N bytes each
 	InPlace  bool
-	Cut      int // its buffers are given in pieces of so many elements; 0: in one
+	Cut      int // its buffers are split into pieces of this many elements, unless it is 0
 }
 
 func (o *op) String() string {
 	return fmt.Sprintf("step %d.%d %s of %s, %v x %d, in place %v", o.Step, o.At, o.Kind, o.Group, o.DType, o.N, o.InPlace)
 }
 
-const stopAt = 1000 // the place in a step of the operation that ends it
+const stopAt = 1000 // the position, within a step, of the all_reduce that ends it
 
-// place is the operation's place in the program, as one number, a history's Call.
+// place returns the operation's position in the program as one number, which is its Call in a history.
 func (o *op) place() uint64 { return uint64(o.Step)<<10 | uint64(o.At+1) }
 
-// boundaryCall is that of the Boundary that a step begins with.
+// boundaryCall returns the call number of the Boundary at the start of a step.
 func boundaryCall(step int) uint64 { return uint64(step) << 10 }
 
-// stepOf is the step of a call.
+// stepOf returns the step of a call number.
 func stepOf(call uint64) int { return int(call >> 10) }
 
-// code is the operation in a history.
+// code returns the operation's kind in a history.
 func (o *op) code() history.Op {
 	if o.Kind == "stop" {
 		return history.AllReduce
@@ -96,13 +96,13 @@ func (o *op) code() history.Op {
 	return history.ParseOp(o.Kind)
 }
 
-// move is what a rank does next.
+// move is one call that a rank makes.
 type move struct {
 	do string // call, start, wait, dispatch, dispatched, combine, combined, p2p
 	op *op
 }
 
-// step draws a step.
+// step draws the moves of a step.
 func (p *Program) step(step int) (moves []move) {
 	r := rand.New(rand.NewPCG(p.Seed, uint64(step)))
 	at := 0
@@ -120,7 +120,7 @@ func (p *Program) step(step int) (moves []move) {
 		case 1:
 			o.N = []int{slotSize/size - 1, slotSize / size, slotSize/size + 1, halfSlot / size}[r.IntN(4)]
 		case 2:
-			o.N = r.IntN(2) // or nothing
+			o.N = r.IntN(2) // one element or none
 		default:
 			o.N = 1 + r.IntN(600)
 		}
@@ -154,7 +154,7 @@ func (p *Program) step(step int) (moves []move) {
 		return o
 	}
 	groups := []string{"W", "A", "B", "C"}
-	var open []*op // started, in order
+	var open []*op // started and not yet waited for, in order
 	for n := 6 + r.IntN(6); n > 0; n-- {
 		g := groups[r.IntN(len(groups))]
 		switch k := r.IntN(13); {
@@ -207,7 +207,7 @@ func (p *Program) step(step int) (moves []move) {
 	return moves
 }
 
-// count is how many elements rank from gives to rank to; but for all_to_all it is how many are the part of rank from.
+// count returns how many elements rank from sends to rank to in an all_to_all. For other operations it returns the size of from's part.
 func (o *op) count(from, to int) int {
 	if o.Kind == "all_to_all" {
 		if o.InPlace {
@@ -218,7 +218,7 @@ func (o *op) count(from, to int) int {
 	return o.N*(1+(from*5+o.Step)%4)/4 + from%2
 }
 
-// pairCount is the bytes of a half of a pair.
+// pairCount returns how many bytes rank from sends to rank to in the dispatch or the combine of a pair.
 func (o *op) pairCount(from, to int, combine bool) int {
 	if combine {
 		from, to = to, from
@@ -226,22 +226,22 @@ func (o *op) pairCount(from, to int, combine bool) int {
 	return o.N * (1 + (from*3+to*5+o.Step)%4) / 4
 }
 
-// message is what the sender of a p2p gives, the ith time.
+// message returns message i of a p2p.
 func (o *op) message(i int) []byte {
 	p := *o
 	p.At += 1000 * (i + 1)
 	return p.input(o.Root, o.To, o.N)
 }
 
-// tag is the one of a p2p, whose messages have it in common, so that their order shows. No other has it: a call that returned a loss,
-// or came too late, leaves its messages where they are.
+// tag returns the tag of a p2p. Its messages share one tag, so that a wrong order is noticed. Each p2p has its own tag, because a failed
+// receive leaves its messages queued.
 func (o *op) tag() uint32 { return uint32(o.Step<<8 | o.At) }
 
-// call makes rank's buffers for the operation, in a group of size ranks. What is written has guards around it.
+// call allocates and fills a rank's buffers for the operation, in a group of size ranks. The output has guard areas around it.
 func (o *op) call(rank, size int) (c *collectives.Call, g guarded) {
 	es := o.DType.Size()
 	c = &collectives.Call{DType: o.DType, Root: o.Root, Factor: factorOf(rank)}
-	at := -1 // where the input lies in the output
+	at := -1 // the input's offset in the output, if it is in place
 	parts := func() (parts []int, own, total int) {
 		for r := range size {
 			if r == rank {
@@ -334,7 +334,7 @@ func (o *op) call(rank, size int) (c *collectives.Call, g guarded) {
 	return c, g
 }
 
-// cut is the call with its buffers in pieces, if the operation is to have them so.
+// cut returns the call with its buffers split into pieces, if the operation asks for that.
 func (o *op) cut(c *collectives.Call) *collectives.Call {
 	if o.Cut == 0 || c.Kind == collectives.Barrier {
 		return c
@@ -346,7 +346,7 @@ func (o *op) cut(c *collectives.Call) *collectives.Call {
 	return &d
 }
 
-// dirty is memory that was used before.
+// dirty returns a buffer that is filled with a pattern, as used memory would be.
 func dirty(n int) []byte {
 	b := make([]byte, n)
 	for i := range b {

@@ -29,55 +29,55 @@ import (
 	"go.uber.org/goleak"
 )
 
-// RankArgs is what a rank is started with. It travels as JSON.
+// RankArgs is the configuration of one rank's process. It is passed as JSON on the command line.
 type RankArgs struct {
 	Rank, Ranks int
-	Dir         string  // where the ranks meet, and the file that ends the program
+	Dir         string  // the rendezvous directory; a file named stop in it ends the program
 	Links       string  // auto, tcp or rdma
 	Listen      string  `json:",omitempty"`
 	Witness     string  `json:",omitempty"`
-	Mode        pg.Mode // of all groups but those for dispatch and combine
+	Mode        pg.Mode // the mode of all groups except those for dispatch and combine
 	Plan        plan.ID `json:",omitempty"`
-	Seed        uint64  // of the program
+	Seed        uint64  // the program's seed
 	Rejoin      bool    `json:",omitempty"`
-	GPU         bool    `json:",omitempty"` // its buffers are GPU memory
-	Sync        bool    `json:",omitempty"` // of the program
-	FromEnv     bool    `json:",omitempty"` // how to join is in the environment
-	History     string  // the file to write
-	Tape        string  // the file for the steps of its machine
-	Grave       string  // the file for when it kills or stops itself
+	GPU         bool    `json:",omitempty"` // its buffers are in GPU memory
+	Sync        bool    `json:",omitempty"` // see Program.Sync
+	FromEnv     bool    `json:",omitempty"` // join as the environment says
+	History     string  // the file for its history
+	Tape        string  // the file for its membership log
+	Grave       string  // the file for the times at which it kills or stops itself
 
-	Point      string        `json:",omitempty"` // where it dies, the Nth time
+	Point      string        `json:",omitempty"` // it dies when it reaches this fault point for the Nth time
 	Nth        int           `json:",omitempty"`
-	Stop       bool          `json:",omitempty"` // it stops there, and dies not
-	DieAt      int           `json:",omitempty"` // step at which it dies; 0: none
-	Late       time.Duration `json:",omitempty"` // deadline of operations (0: UsualLate)
-	Pause      time.Duration `json:",omitempty"` // between steps
-	Limit      time.Duration `json:",omitempty"` // heartbeats
-	Beat       time.Duration `json:",omitempty"` // how often (0: a tenth of Limit)
+	Stop       bool          `json:",omitempty"` // it stops at Point instead of dying
+	DieAt      int           `json:",omitempty"` // the step at which it dies, or 0
+	Late       time.Duration `json:",omitempty"` // the timeout of operations (0: UsualLate)
+	Pause      time.Duration `json:",omitempty"` // the pause between steps
+	Limit      time.Duration `json:",omitempty"` // the heartbeat limit
+	Beat       time.Duration `json:",omitempty"` // the interval of heartbeats (0: a tenth of Limit)
 	Patient    bool          `json:",omitempty"` // without a quorum it waits for pg's default time, not for 3/8 of Limit
-	LinkFaults string        `json:",omitempty"` // a script of device/faulty for each link
-	Tap        bool          `json:",omitempty"` // links can be watched, and die on order
-	Wait       time.Duration `json:",omitempty"` // instead of the program: wait, see collect
-	Sum        int           `json:",omitempty"` // instead of the program: sum so many bytes in each step, with pg's default sizes
+	LinkFaults string        `json:",omitempty"` // a script of device/faulty, for all its links
+	Tap        bool          `json:",omitempty"` // wrap its links in taps
+	Wait       time.Duration `json:",omitempty"` // run collect for this long, instead of the program
+	Sum        int           `json:",omitempty"` // sum this many bytes in each step, with pg's default sizes, instead of the program
 
-	Resident int64         `json:",omitempty"` // memory that it touches
-	Life     time.Duration `json:",omitempty"` // after which it gives up (0: a minute)
+	Resident int64         `json:",omitempty"` // how many bytes of memory it touches
+	Life     time.Duration `json:",omitempty"` // the time after which it gives up (0: a minute)
 	Debug    bool          `json:",omitempty"`
-	Busy     bool          `json:",omitempty"` // use a processor, and nothing else
+	Busy     bool          `json:",omitempty"` // only run a busy loop
 }
 
-// ours are the goroutines of a rank that last as long as it.
+// ours lists the goroutines that run as long as the rank's process, and so are not leaks.
 var ours = []goleak.Option{
 	goleak.IgnoreAnyFunction("github.com/serry-project/serry/cmd/serry/internal/chaos.(*rank).listen"),
 	goleak.IgnoreAnyFunction("github.com/serry-project/serry/cmd/serry/internal/chaos.(*rank).watch"),
 	goleak.IgnoreAnyFunction("os/signal.loop"),
 }
 
-// lateWriters is how long a rank that is out waits for whoever may still write into its buffers.
+// lateWriters is how long an evicted rank waits before it checks its buffers for late writes.
 const lateWriters = 20 * time.Millisecond
 
-// UsualLate is a deadline that nobody misses.
+// UsualLate is a timeout for operations that no healthy rank misses.
 const UsualLate = 20 * time.Second
 
 // rank is a process that runs the program.
@@ -91,19 +91,20 @@ type rank struct {
 	w        *pg.World
 	groups   map[string]*pg.Group
 	ep       *layer
-	gpu      *rankGPU // nil: host memory
+	gpu      *rankGPU // nil if the buffers are in host memory
 	works    map[*op]*started
 	faults   links
-	orders   chan string // lines from who started it, to be obeyed between two steps
-	armed    string      // the order that waits for its point
-	until    int         // the step in which it has waited long enough
-	seen     uint64      // epoch of the last operation of the world
+	orders   chan string // commands from the parent process, which run between two steps
+	armed    string      // the command whose fault point has not been reached yet
+	until    int         // the step at which that command is cancelled
+	seen     uint64      // the epoch of the world's last operation
 	canaries canaries
 	summed   []int64 // the buffer of sumStep
 	aim      aim
-	leaves   bool // between two steps
+	leaves   bool // leave the world before the next step
 }
 
+// started is an operation that the rank has started, and not yet waited for.
 type started struct {
 	work    *pg.Work
 	call    *collectives.Call
@@ -113,20 +114,22 @@ type started struct {
 	got     [2][][]byte
 }
 
-// Rank is one rank: what a process runs that World.Start has started. It ends when in does. Lines on out:
+// Rank is the main function of a process that World.Start has started. It reads commands from in, and exits when in ends. It prints
+// these lines on out:
 //
-//	joined N            it is a member, by Boundary N (0: a founder)
-//	begins STEP
-//	step STEP           every tenth
-//	summed STEP         with RankArgs.Sum
-//	hits JSON           after CalmSteps, in a build with fault points: how often it has come to each
-//	epoch E SLOTS       the first operation of the world in an epoch
-//	lost=SLOT           a view without it
-//	did ORDER           an order has been carried out; "missed": its point was not passed in many steps
-//	hurt N              so many frames were hurt by LinkFaults
-//	violation WHY       something that the rank sees for itself
-//	over WHY            the program is over for this rank
-//	left
+//	joined N            it became a member at Boundary N, or is an initial rank if N is 0
+//	begins STEP         it starts the program at this step
+//	step STEP           every tenth step
+//	summed STEP         every step, with RankArgs.Sum
+//	hits JSON           how often it has reached each fault point, after CalmSteps, in a build with fault points
+//	epoch E SLOTS       it has ended its first step in an epoch
+//	lost=SLOT           it has installed a view without that slot
+//	did COMMAND         it has run a command
+//	missed COMMAND      it did not reach the command's fault point
+//	hurt N              LinkFaults has disturbed N frames
+//	violation WHY       it has found a violation itself
+//	over WHY            an error has ended its program
+//	left                it has left the world
 func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) (err error) {
 	r := &rank{out: out, groups: map[string]*pg.Group{}, works: map[*op]*started{}, orders: make(chan string, 16)}
 	if err := json.Unmarshal([]byte(args), &r.RankArgs); err != nil {
@@ -209,7 +212,7 @@ func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) (err er
 
 func (r *rank) say(format string, a ...any) { fmt.Fprintf(r.out, format+"\n", a...) }
 
-// listen takes orders, and ends the process when who started it is gone.
+// listen reads commands, and ends the process when its parent is gone.
 func (r *rank) listen(in io.Reader) {
 	sc := bufio.NewScanner(in)
 	for sc.Scan() {
@@ -225,7 +228,7 @@ func (r *rank) listen(in io.Reader) {
 	os.Exit(3)
 }
 
-// fate is what happens at a fault point.
+// atFaultPoint returns the function that kills or stops the process at a fault point.
 func (r *rank) fate(stop bool) func() {
 	return func() {
 		if stop {
@@ -247,7 +250,7 @@ func (r *rank) options() pg.Options {
 	return pg.Options{Mode: r.Mode, SlotBytes: slotSize, Timeout: r.Late, Plan: r.Plan}
 }
 
-// join makes the process a member, with its groups, and returns the step to begin with.
+// join makes the process a member of the world and its groups, and returns the step at which it starts.
 func (r *rank) join() (step int, err error) {
 	var st rendezvous.Store
 	if !r.FromEnv {
@@ -269,7 +272,7 @@ func (r *rank) join() (step int, err error) {
 		cfg.Options.SlotBytes, cfg.ArenaBytes = 0, 0
 	} else {
 		faultpoint.InlineBytes = inlineBytes
-		if r.Seed&2 != 0 { // else it would be rare, with buffers so small
+		if r.Seed&2 != 0 { // cross-memory attach would otherwise be rare with such small buffers
 			cfg.CMA = "always"
 		}
 	}
@@ -324,7 +327,7 @@ func (r *rank) logger() *slog.Logger {
 	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level})).With("rank", r.Rank)
 }
 
-// watch writes down the views.
+// watch records the views in the history.
 func (r *rank) watch() {
 	for e := range r.w.Events() {
 		if e.Over {
@@ -345,7 +348,7 @@ func (r *rank) watch() {
 	}
 }
 
-// adopt takes a group in.
+// adopt stores a group under its name, and records it in the history.
 func (r *rank) adopt(name string, g *pg.Group) {
 	r.groups[name] = g
 	e := &history.Event{Kind: history.Made, Group: g.ID()}
@@ -355,7 +358,7 @@ func (r *rank) adopt(name string, g *pg.Group) {
 	r.rec.put(e)
 }
 
-// makeGroups makes the groups that live as long as the program. A loss meanwhile is met by another try, alike on all.
+// makeGroups creates the groups that live as long as the program. After a loss, all survivors try again.
 func (r *rank) makeGroups() error {
 	for _, name := range groupNames[1:] {
 		o := r.options()
@@ -364,7 +367,7 @@ func (r *rank) makeGroups() error {
 			o.Pairs, o.Mode = true, pg.Raise
 		case "E":
 			o.Pairs, o.Mode, o.SlotBytes = true, pg.Raise, epSlot
-			o.Plan, o.AnyOrder = plan.TwoLevel, true // between hosts every rank is then a relay, so every kill is that of one
+			o.Plan, o.AnyOrder = plan.TwoLevel, true // between hosts every rank is then a relay, so every kill hits one
 		}
 		for {
 			g, err := r.w.Sub(r.ctx, r.prog.members(name), o)
@@ -452,7 +455,7 @@ func (r *rank) boundary(step int) error {
 	return err
 }
 
-// agreeToStop says that somebody has seen the file that ends the program, alike on all.
+// agreeToStop reports whether any rank has seen the file that ends the program. All ranks get the same answer.
 func (r *rank) agreeToStop(step int) (bool, error) {
 	x := []int64{0}
 	if _, err := os.Stat(filepath.Join(r.Dir, "stop")); err == nil {

@@ -13,8 +13,8 @@ import (
 
 // rdmaRun is what a run with --links rdma checks besides the histories.
 type rdmaRun struct {
-	packets uint64 // that the devices had received before
-	worlds  int    // checked for leaks
+	packets uint64 // the packets that the devices had received before the run
+	worlds  int    // the number of worlds that were checked for leaks
 }
 
 // startRDMA fails if the ranks could not use RDMA.
@@ -58,7 +58,8 @@ func (r *runner) checkRDMALeaks() error {
 		if err := json.Unmarshal([]byte(answer), &h); err != nil {
 			return err
 		}
-		// A rail keeps one small buffer and its staging buffers. All that the program registers is smaller than those.
+		// A rail keeps one small buffer and its staging buffers registered. The program's own registrations are all smaller than a staging
+		// buffer.
 		leaked := h.RDMA.Registrations - h.RDMA.Domains - int(h.RDMA.PinnedBytes/rails.StagingBytes)
 		if h.RDMA.Conns == 0 && leaked == 0 {
 			r.rdma.worlds++
@@ -71,7 +72,8 @@ func (r *runner) checkRDMALeaks() error {
 	return err
 }
 
-// scaled stretches a limit on waiting in a run over RDMA as much as its deadline exceeds the default. An emulated machine needs both.
+// scaled lengthens a wait in a run over RDMA, by the factor by which the run's deadline exceeds the default. An emulated machine needs
+// both.
 func (r *runner) scaled(d time.Duration) time.Duration {
 	if r.rdma == nil {
 		return d

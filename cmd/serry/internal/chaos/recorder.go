@@ -14,8 +14,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// recorder writes the history of this process to a file, each event with one write(2): what was written survives the
-// process.
+// recorder writes this process's history to a file. Each event takes one write(2) without buffering, so a kill loses none.
 type recorder struct {
 	mu   sync.Mutex
 	file *os.File
@@ -28,7 +27,7 @@ func newRecorder(path string) (*recorder, error) {
 	return &recorder{file: f}, err
 }
 
-// create makes a file for what a process writes until it is killed.
+// create creates a file to which the process appends until it is killed.
 func create(path string) (*os.File, error) {
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL|os.O_APPEND, 0o600)
 	if err != nil {
@@ -37,7 +36,7 @@ func create(path string) (*os.File, error) {
 	return f, nil
 }
 
-// put stamps the event, if it is not, and writes it.
+// put writes an event. It sets the event's time if that is 0.
 func (r *recorder) put(e *history.Event) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -50,7 +49,7 @@ func (r *recorder) put(e *history.Event) {
 	}
 }
 
-// outcome is how an error of an operation is written down, with what it tells.
+// outcome converts an operation's error into the outcome and the details of an event.
 func outcome(err error, local bool, e *history.Event) {
 	var lost *pg.RankLost
 	var source *collectives.ErrSourceLost
@@ -73,14 +72,14 @@ func outcome(err error, local bool, e *history.Event) {
 		e.Outcome = history.Failed
 	case local && errors.Is(err, context.DeadlineExceeded):
 		e.Outcome = history.Late
-		return // when, and after how many bytes, is each end's own
+		return // the text has a time and a count of bytes, which differ between the two ends
 	default:
 		e.Outcome = ending(err)
 	}
 	e.Why = err.Error()
 }
 
-// ending is how an error ends a process.
+// ending returns the outcome of a process that ends with an error.
 func ending(err error) history.Outcome {
 	switch {
 	case errors.Is(err, pg.ErrEvicted):
@@ -95,10 +94,10 @@ func ending(err error) history.Outcome {
 	return history.Other
 }
 
-// grave is a file for the times at which a process was killed, or stopped, by itself.
+// signalFile holds the times at which a process has killed and stopped itself. The parent cannot observe those precisely.
 type grave struct{ file *os.File }
 
-const graveBytes = 16 // when it was killed (8), when it was stopped (8)
+const graveBytes = 16 // the time of the kill, then that of the stop; 8 bytes each
 
 func dig(path string) (*grave, error) {
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
@@ -114,7 +113,7 @@ func (g *grave) note(at int64) {
 	_, _ = g.file.WriteAt(b, at)
 }
 
-// readGrave reads the times; 0: it was not.
+// readSignalFile returns the times of a signalFile. A time is 0 if that has not happened.
 func readGrave(path string) (killed, stopped int64) {
 	b, err := os.ReadFile(path)
 	if err != nil || len(b) != graveBytes {

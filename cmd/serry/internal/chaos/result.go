@@ -16,7 +16,7 @@ import (
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
-// Millis are times in milliseconds.
+// Millis summarizes a set of durations, in milliseconds.
 type Millis struct {
 	Count int     `json:"count"`
 	P50   float64 `json:"p50"`
@@ -24,7 +24,7 @@ type Millis struct {
 	Max   float64 `json:"max"`
 }
 
-// millis sums up times in nanoseconds.
+// millis summarizes durations that are given in nanoseconds.
 func millis(ns []int64) (m Millis) {
 	if len(ns) == 0 {
 		return m
@@ -36,40 +36,40 @@ func millis(ns []int64) (m Millis) {
 
 func ms(ns int64) float64 { return float64(ns/1000) / 1000 }
 
-// Point is what happened at a fault point, or to another kind of fault.
+// Point counts the faults at one fault point, or of one other kind, with their recovery times.
 type Point struct {
 	Faults int    `json:"faults"`
 	Resume Millis `json:"resume_ms"`
 }
 
-// Bar is what is asked of a run, and what was measured.
+// Bar is a limit that a run must meet, and the measured value.
 type Bar struct {
 	What     string  `json:"what"`
 	Asked    float64 `json:"asked"`
 	Measured float64 `json:"measured"`
 	Unit     string  `json:"unit,omitempty"`
-	Least    bool    `json:"least,omitempty"` // Asked is the least, not the most
+	Least    bool    `json:"least,omitempty"` // Asked is a minimum, not a maximum
 	OK       bool    `json:"ok"`
 }
 
-// Found is a promise that was not kept.
+// Found is a violation.
 type Found struct {
-	Property string `json:"property"` // P1 to P10; "" for what is none of them: a process that crashed, say
+	Property string `json:"property"` // P1 to P10, or "" for another problem such as a crash
 	Text     string `json:"text"`
-	World    int    `json:"world"`          // of the run, from 1
-	Seed     uint64 `json:"seed"`           // of that world's program
+	World    int    `json:"world"`          // the world's number in the run, from 1
+	Seed     uint64 `json:"seed"`           // the seed of that world's program
 	Kept     string `json:"kept,omitempty"` // the directory with its histories
 }
 
-// Machine is where it ran.
+// Machine describes the host of a run.
 type Machine struct {
 	System string `json:"system"`
 	Kernel string `json:"kernel,omitempty"`
 	Cores  int    `json:"cores"`
-	Load   string `json:"load,omitempty"` // when it began
+	Load   string `json:"load,omitempty"` // the load average at the start
 }
 
-// Result is what a run came to.
+// Result is the outcome of a run, as serry chaos prints it.
 type Result struct {
 	Name        string           `json:"name"`
 	Command     string           `json:"command"`
@@ -84,17 +84,17 @@ type Result struct {
 	WrongBlames int              `json:"wrong_blames"`
 	Resume      Millis           `json:"resume_ms"`
 	ByPoint     map[string]Point `json:"by_point"`
-	ByOperation map[string]int   `json:"by_operation,omitempty"` // kills at a point in an operation
+	ByOperation map[string]int   `json:"by_operation,omitempty"` // kills for each combination of fault point and operation
 	ByRank      map[string]int   `json:"by_rank"`
-	Frames      int              `json:"frames"`         // that were also delayed or refused
-	Operations  int              `json:"operations"`     // that ranks returned from, and that were checked
-	Steps       int              `json:"steps_replayed"` // of the machines of Machines processes, which gave the same again
+	Frames      int              `json:"frames"`         // frames that were delayed or refused besides the faults
+	Operations  int              `json:"operations"`     // returns from operations that were checked
+	Steps       int              `json:"steps_replayed"` // membership steps that were replayed from the logs of Machines processes
 	Machines    int              `json:"machines_replayed"`
 	Bars        []Bar            `json:"bars,omitempty"`
 	Found       []Found          `json:"found,omitempty"`
 	Notes       []string         `json:"notes,omitempty"`
-	Skipped     string           `json:"skipped,omitempty"`     // why it, or a part of it, was not run
-	Ended       string           `json:"ended_early,omitempty"` // why it did not do all that it was to do
+	Skipped     string           `json:"skipped,omitempty"`     // why the run, or a part of it, was skipped
+	Ended       string           `json:"ended_early,omitempty"` // why the run ended early
 	Seconds     float64          `json:"seconds"`
 
 	began  time.Time
@@ -102,6 +102,7 @@ type Result struct {
 	points map[string]*point
 }
 
+// point collects the data of a Point during the run.
 type point struct {
 	faults int
 	resume []int64
@@ -131,7 +132,7 @@ func (r *Result) atLeast(what string, asked, measured float64, unit string) {
 	r.Bars = append(r.Bars, Bar{What: what, Asked: asked, Measured: measured, Unit: unit, Least: true, OK: measured >= asked})
 }
 
-// fault counts one.
+// fault counts a fault that hits the given ranks.
 func (r *Result) fault(name string, ranks ...int) *point {
 	p := r.points[name]
 	if p == nil {
@@ -146,7 +147,7 @@ func (r *Result) fault(name string, ranks ...int) *point {
 	return p
 }
 
-// violate takes in what was found, in the terms of history: "P5: ...".
+// violate records a violation.
 func (r *Result) violate(f Found) {
 	r.Found = append(r.Found, f)
 	r.Violations++
@@ -158,7 +159,7 @@ func (r *Result) violate(f Found) {
 	}
 }
 
-// take takes in the report of a world.
+// take adds the report of one world.
 func (r *Result) take(rep *Report, f Found) {
 	for _, v := range rep.Violations {
 		f.Property, f.Text = v.Property, v.Text
@@ -177,7 +178,7 @@ func (r *Result) take(rep *Report, f Found) {
 	}
 }
 
-// end fills in what is computed from the rest.
+// end computes the summary fields.
 func (r *Result) end() {
 	r.Resume = millis(r.resume)
 	r.ByPoint = map[string]Point{}
@@ -187,10 +188,10 @@ func (r *Result) end() {
 	r.Seconds = float64(time.Since(r.began).Milliseconds()) / 1000
 }
 
-// Failed says that a promise was not kept.
+// Failed reports whether the run had a violation.
 func (r *Result) Failed() bool { return r.Violations > 0 }
 
-// Print writes the result for people.
+// Print writes the result as text.
 func (r *Result) Print(w io.Writer) {
 	count := progress.Count[int]
 	fmt.Fprintf(w, "%s: seed %d, %s on %s, links %s; %s, load %s\n", r.Name, r.Seed, count(r.Ranks, "rank"), count(r.Hosts, "host"),

@@ -21,21 +21,21 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// Config is what to run.
+// Config describes the worlds and the faults of a run.
 type Config struct {
 	Ranks    int
-	Hosts    int // network namespaces; 1: all on this host
+	Hosts    int // the number of network namespaces; with 1, the ranks use this host's network
 	Faults   int
 	Seed     uint64
 	Links    string   // shm, tcp, mixed, rdma
-	Kinds    []string // of faults; none: all
-	Points   []string // at which to kill; none: all
-	Resident int64    // memory that each rank has touched
+	Kinds    []string // the kinds of faults; empty means all
+	Points   []string // the fault points at which ranks are killed; empty means all
+	Resident int64    // how many bytes of memory each rank touches
 	Deadline time.Duration
-	Frames   bool   // in every other world: frames are delayed, and links are full
+	Frames   bool   // in every second world, delay frames and report links as full
 	GPU      bool   // collectives, messages and ep use GPU memory
-	PerWorld int    // faults before another program is begun
-	Command  string // for the record
+	PerWorld int    // the number of faults after which a new world starts
+	Command  string // the command line, for the report
 
 	spare int  // hosts without ranks
 	brief bool // for tests: smaller sums and shorter faults
@@ -46,21 +46,21 @@ func Defaults() Config {
 	return Config{Ranks: 4, Hosts: 1, Faults: 1000, Seed: 1, Links: "shm", Deadline: 2 * time.Second, PerWorld: 25, Frames: true}
 }
 
-// Options are where to run it.
+// Options say how a run starts its ranks, and where its output goes.
 type Options struct {
-	// Self is the command line that ends in Rank: a process that is started with it and one more argument is a rank.
+	// Self is a command line that calls Rank with one further argument.
 	Self []string
-	// Tagged says that Self was built with fault points.
+	// Tagged is set if Self was built with fault points.
 	Tagged bool
-	// Progress is where to say how far it is; nil is nowhere.
+	// Progress receives progress messages, unless it is nil.
 	Progress io.Writer
-	// Keep is the directory for the histories of worlds in which something was not kept.
+	// Keep is the directory in which the histories of worlds with violations are saved.
 	Keep string
 
-	env func(rank int) []string // more environment for a rank
+	env func(rank int) []string // returns further environment variables for a rank
 }
 
-// runner is one run.
+// runner is the state of one run. It has one world at a time.
 type runner struct {
 	ctx      context.Context
 	o        Options
@@ -69,29 +69,30 @@ type runner struct {
 	rng      *rand.Rand
 	progress *progress.Line
 	net      *harness.Network
-	rdma     *rdmaRun // nil with other links
+	rdma     *rdmaRun // nil unless the links are RDMA
 
 	w       *World
 	worlds  int
-	checked int            // faults of the worlds before
-	failed  error          // of the world
-	delayed bool           // the members have begun to delay a rank that they evict again and again, so the next fault gets a new world
-	turn    int            // of the points
-	never   map[target]int // how often no rank came there
-	missed  int            // points that the victim did not come to
-	touch   int64          // bytes that a victim takes before it dies
+	checked int            // the number of faults in worlds that have been checked
+	failed  error          // why the current world cannot continue
+	delayed bool           // the members have begun to delay a rank that they often evict, so the next fault needs a new world
+	turn    int            // the index of the next target
+	never   map[target]int // how often in a row no rank reached a target
+	missed  int            // the number of attempts in which the victim did not reach its fault point
+	touch   int64          // how many more bytes a victim touches before it dies
 	after   func(run *history.Run)
-	edit    func(a *RankArgs)       // of every rank
-	env     func(rank int) []string // more environment for a rank
+	edit    func(a *RankArgs)       // changes the arguments of every rank
+	env     func(rank int) []string // returns further environment variables for a rank
 }
 
-// frameFaults delays frames of each kind now and then, and says that a link is full.
+// frameFaults is a script that sometimes delays a frame, or reports a link as full.
 const frameFaults = "(full (kind data p2p) (chance 0.02)) (delay 2ms (every 53)) (delay 1ms recv (every 71))"
 
-// errBroken: the world cannot be used any more; a violation says why.
+// errBroken means that the current world cannot continue. A violation has been recorded with the reason.
 var errBroken = errors.New("chaos: the world has failed")
 
-// Run does faults to worlds, and checks all that their ranks saw. If it ends early it returns, beside the error, what it has.
+// Run injects random faults into worlds, and checks the histories of their ranks. If it ends early, it returns the partial result with the
+// error.
 func Run(ctx context.Context, o Options, cfg Config) (*Result, error) {
 	if err := cfg.check(); err != nil {
 		return nil, err
@@ -110,7 +111,7 @@ func Run(ctx context.Context, o Options, cfg Config) (*Result, error) {
 	return r.result(err), err
 }
 
-// drawn does faults of these kinds.
+// drawn injects random faults of the given kinds, until the run has had enough.
 func (r *runner) drawn(kinds []kind) error {
 	mapped := 0
 	defer func() { r.res.atMost(stillMapped, 0, float64(mapped), "") }()
@@ -141,7 +142,7 @@ func (r *runner) drawn(kinds []kind) error {
 	return nil
 }
 
-// result is what the run came to; err has ended it early.
+// result completes the run's result. err is why the run ended early, or nil.
 func (r *runner) result(err error) *Result {
 	if err != nil {
 		r.res.Ended = err.Error()
@@ -159,7 +160,7 @@ func (r *runner) result(err error) *Result {
 	return r.res
 }
 
-// sayNever lists the points to which no rank came.
+// noteUnreached lists the fault points that no rank has reached.
 func (r *runner) sayNever() {
 	var ts []string
 	for t, n := range r.never {
@@ -206,10 +207,10 @@ func (r *runner) close() {
 	}
 }
 
-// hostOf is where a rank is: neighbours together.
+// hostOf returns a rank's host. Consecutive ranks share a host.
 func (r *runner) hostOf(rank int) int { return rank * r.cfg.Hosts / r.cfg.Ranks }
 
-// world begins a world, whose program and mode follow from the seed and the worlds before.
+// world starts the next world. Its program and mode follow from the seed and the world's number.
 func (r *runner) world() error {
 	r.worlds++
 	r.failed, r.delayed = nil, false
@@ -218,7 +219,7 @@ func (r *runner) world() error {
 	if r.cfg.Frames && r.worlds%2 == 0 {
 		args.LinkFaults = frameFaults
 	}
-	if r.rdma != nil { // so that a longer deadline also suits an emulated machine
+	if r.rdma != nil { // an emulated machine needs a longer heartbeat limit as well as a longer deadline
 		args.Limit = max(time.Second, r.cfg.Deadline/2)
 	}
 	if r.edit != nil {
@@ -271,10 +272,11 @@ func (r *runner) launch(rank int, args string) (*harness.Proc, error) {
 	return r.launchOn(host, fmt.Sprintf("rank %d", rank), args, env...)
 }
 
-// launchOn starts a process (nil: on our host) that ends when we do: it reads our end of its standard input.
+// launchOn starts a process on a host, or on this one if host is nil. The process ends with this one, because its standard input then
+// closes.
 func (r *runner) launchOn(host *harness.Host, name, args string, env ...string) (*harness.Proc, error) {
 	cmd := exec.Command(r.o.Self[0], append(r.o.Self[1:len(r.o.Self):len(r.o.Self)], args)...)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is ours to handle
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // so that Ctrl-C reaches only this process
 	if len(env) > 0 {
 		cmd.Env = append(os.Environ(), env...)
 	}
@@ -285,7 +287,7 @@ func (r *runner) launchOn(host *harness.Host, name, args string, env ...string) 
 	return harness.Spawn(name, cmd, opts...)
 }
 
-// all calls f for each rank that lives but for some.
+// all calls f for the current process of each rank, except for the ranks in but.
 func (r *runner) all(but []int, f func(m *Member) error) error {
 	for rank, m := range r.w.Live {
 		if m == nil || slices.Contains(but, rank) {
@@ -298,7 +300,7 @@ func (r *runner) all(but []int, f func(m *Member) error) error {
 	return nil
 }
 
-// broken notes what has gone wrong, and that the world cannot be used any more.
+// broken records a violation after which the world cannot continue, and returns errBroken.
 func (r *runner) broken(property, format string, a ...any) error {
 	if err := r.ctx.Err(); err != nil {
 		return err
@@ -309,6 +311,7 @@ func (r *runner) broken(property, format string, a ...any) error {
 	return errBroken
 }
 
+// problem is a violation that the runner has found itself, without the checker.
 type problem struct{ property, text string }
 
 func (p *problem) Error() string { return p.text }
@@ -320,8 +323,8 @@ func (r *runner) begun(m *Member, d time.Duration) error {
 	return nil
 }
 
-// find waits for a line in small parts, so that the end of ctx ends it. A rank that still writes its history does not hang,
-// it is slow: it has five times as long.
+// find waits for a line of a rank's output, or until ctx ends. A rank whose history still grows is slow and not hung, so it gets up to five
+// times d.
 func (r *runner) find(m *Member, from int, d time.Duration, is func(string) bool) error {
 	wrote, d := m.wrote(), r.scaled(d)
 	for until, most := time.Now().Add(d), time.Now().Add(5*d); ; {
@@ -343,7 +346,7 @@ func (r *runner) find(m *Member, from int, d time.Duration, is func(string) bool
 	}
 }
 
-// wait waits for the end of a process.
+// wait waits for a process to exit, and reports whether it did so in time.
 func (r *runner) wait(m *Member, d time.Duration) bool {
 	t := time.NewTimer(r.scaled(d))
 	defer t.Stop()
@@ -378,12 +381,12 @@ func (r *runner) endWorld() error {
 			dead = append(dead, rank)
 		}
 	}
-	if r.failed != nil { // who lives may never end
+	if r.failed != nil { // the live ranks may never exit by themselves
 		for _, m := range w.Live {
 			if !m.Ended() {
 				m.doomed = true
 				m.Signal(syscall.SIGCONT)
-				m.Signal(syscall.SIGQUIT) // its goroutines are kept
+				m.Signal(syscall.SIGQUIT) // prints its goroutines, which are saved with the histories
 			}
 		}
 		for _, m := range w.Live {
@@ -433,8 +436,7 @@ func (r *runner) endWorld() error {
 	return nil
 }
 
-// measure finds out how long the survivors of each kill needed to go on: from kill(2) to the last survivor's next
-// operation of a later epoch.
+// measure computes the recovery time of each kill: from kill(2) until the last survivor has completed an operation of a later epoch.
 func (r *runner) measure(run *history.Run) {
 	for p, m := range r.w.Ever {
 		if m.counted == nil || run.Procs[p].Killed == 0 {
@@ -447,13 +449,12 @@ func (r *runner) measure(run *history.Run) {
 	}
 }
 
-// resumed is how long that was after the death of a process; 0: it is not known.
+// resumed returns the recovery time after the death of a process, or 0 if it is unknown.
 func resumed(run *history.Run, dead int) int64 {
 	return resumedAfter(run, dead, run.Procs[dead].Killed)
 }
 
-// resumedAfter is how long after a time the last of the others needed to complete an operation of an epoch without a
-// process, 0 if there was none.
+// resumedAfter returns how long after the time at the last survivor completed an operation without the process gone, or 0 if none did.
 func resumedAfter(run *history.Run, gone int, at int64) int64 {
 	_, epoch, _ := lostAt(run, run.Procs[gone].Slot, at)
 	if epoch == 0 {

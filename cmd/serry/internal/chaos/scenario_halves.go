@@ -17,13 +17,13 @@ import (
 // Two hosts have two ranks each: the lower half and the upper one.
 var lower, upper = []int{0, 1}, []int{2, 3}
 
-// halving is a way to have only one half left, and what must come of it.
+// halving is one way to separate the two halves, and its required outcome.
 type halving struct {
 	name    string
 	witness bool
-	cut     func(a, b *harness.Host, down bool) error // nil: the lower half is killed
-	on      []int                                     // the half that must go on; nil: one of them
-	nobody  bool                                      // or none
+	cut     func(a, b *harness.Host, down bool) error // cuts or restores the network; if it is nil, the lower half is killed instead
+	on      []int                                     // the half that must continue; nil means either
+	nobody  bool                                      // neither half may continue
 }
 
 var halvings = []halving{
@@ -35,7 +35,7 @@ var halvings = []halving{
 		cut: func(a, _ *harness.Host, down bool) error { return a.Cut(down) }},
 }
 
-// apart takes the way between two hosts down, or up. Both still reach the others.
+// apart cuts or restores the path between two hosts. Both still reach the other hosts.
 func apart(a, b *harness.Host, down bool) error {
 	if err := a.CutTo(b, down); err != nil {
 		return err
@@ -43,7 +43,7 @@ func apart(a, b *harness.Host, down bool) error {
 	return b.CutTo(a, down)
 }
 
-// etcd runs one on a host, as a witness, until stop.
+// etcd starts an etcd server on a host, to serve as the witness. It runs until stop is called.
 func (r *runner) etcd(host *harness.Host) (url string, stop func(), err error) {
 	dir, err := os.MkdirTemp("", "serry-etcd-")
 	if err != nil {
@@ -117,7 +117,7 @@ func halves(r *runner, n int) error {
 	return nil
 }
 
-// halve does it once. It says whether one half has gone on, and what the other one was told.
+// halve runs one trial. It reports whether one half has continued, and returns the error that the other half got.
 func (r *runner) halve(h *halving) (on bool, why string, err error) {
 	marks := r.marks()
 	for rank, m := range r.w.Live {
@@ -134,7 +134,7 @@ func (r *runner) halve(h *halving) (on bool, why string, err error) {
 	}
 	if h.cut != nil {
 		a, b := r.net.Hosts[0], r.net.Hosts[1]
-		defer func() { _ = h.cut(a, b, false) }() // the next world is founded on these hosts
+		defer func() { _ = h.cut(a, b, false) }() // the next world uses the same hosts
 		if err := h.cut(a, b, true); err != nil {
 			return false, "", err
 		}
@@ -169,7 +169,7 @@ func (r *runner) halve(h *halving) (on bool, why string, err error) {
 	return true, why, r.replace(out...)
 }
 
-// ended waits until all ranks of one of some sets have ended, and returns it; nil: none has.
+// ended waits until all ranks of one of the sets have exited, and returns that set. It returns nil after a timeout.
 func (r *runner) ended(sets ...[]int) []int {
 	for until := time.Now().Add(hang); time.Now().Before(until) && r.ctx.Err() == nil; time.Sleep(5 * time.Millisecond) {
 		for _, s := range sets {

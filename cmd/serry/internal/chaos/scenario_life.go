@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// onePeer kills ranks in all_to_all, when they have sent to one peer and not to the next.
+// onePeer kills ranks in an all_to_all, after they have sent to one peer and before they send to the next.
 func onePeer(r *runner, n int) error {
 	r.edit = func(a *RankArgs) { a.Tap = true }
 	err := r.within(n, r.cfg.PerWorld, func(int) error {
@@ -37,8 +37,8 @@ func onePeer(r *runner, n int) error {
 	return err
 }
 
-// environment founds worlds by torch's variables, with the store in rank 0, kills rank 0, and lets its replacement in by
-// SERRY_PEERS alone.
+// environment founds worlds through torch's variables, so that rank 0 serves the store. It kills rank 0, whose replacement must join
+// through SERRY_PEERS alone.
 func environment(r *runner, n int) error {
 	r.edit = func(a *RankArgs) { a.FromEnv = true }
 	joined := 0
@@ -66,7 +66,7 @@ func environment(r *runner, n int) error {
 	return err
 }
 
-// torchEnv is the environment of founders as torch has it: rank 0 serves the store.
+// torchEnv returns torch's environment variables for the initial ranks. Rank 0 serves the store.
 func (r *runner) torchEnv() (func(rank int) []string, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -81,7 +81,7 @@ func (r *runner) torchEnv() (func(rank int) []string, error) {
 	}, nil
 }
 
-// ask gives an order that is answered with a line that begins with it.
+// ask sends a command, and returns the answer. That is the rest of the next line that starts with the command.
 func (r *runner) ask(m *Member, order string) (answer string, err error) {
 	from := m.Count()
 	if err := m.Tell("%s", order); err != nil {
@@ -97,7 +97,8 @@ func (r *runner) ask(m *Member, order string) (answer string, err error) {
 	return answer, nil
 }
 
-// cycles kills ranks, has them leave and kills two with an overlap, in turn, and looks at what rank 0, which stays, holds.
+// cycles repeats three faults in turn: a kill, a clean departure, and two overlapping kills. It checks that rank 0, which stays, leaks
+// nothing.
 func cycles(r *runner, n int) error {
 	warm := min(20, n/2)
 	var first, last Holding
@@ -117,7 +118,7 @@ func cycles(r *runner, n int) error {
 			first, err = stats()
 		} else if i == n-1 {
 			mapped, err = r.deadSegments()
-			// What is there for a moment only, a dial say, has time to end.
+			// Give short-lived goroutines and sockets, such as those of a dial, time to end.
 			for try := 0; err == nil && (try == 0 || try < 40 && (last.Goroutines > first.Goroutines || last.Descriptors > first.Descriptors)); try++ {
 				if try > 0 {
 					time.Sleep(50 * time.Millisecond)
@@ -140,7 +141,7 @@ func cycles(r *runner, n int) error {
 	return err
 }
 
-// cycle is the ith fault of cycles, and the replacement of its victims.
+// cycle injects fault i of cycles, and replaces its victims.
 func (r *runner) cycle(i int) error {
 	others := r.cfg.Ranks - 1
 	v := 1 + i/3%others
@@ -172,13 +173,13 @@ const (
 	beatEvery  = 10 * time.Millisecond
 )
 
-// collecting has the callers of a rank wait while it collects garbage without a pause, and looks when its agent sends
-// heartbeats to another host.
+// collecting measures the delay of a rank's heartbeats to another host, while its callers wait and its garbage collector runs in a loop.
 func collecting(r *runner, n int) error {
 	r.edit = func(a *RankArgs) {
 		a.Tap, a.Beat, a.Limit, a.Wait, a.Late = true, beatEvery, patience, collectFor, time.Minute
 	}
-	var late, calm, own []int64 // while garbage is collected, and before; late for another reason than the machine
+	// The delays of heartbeats with the garbage collector, before it, and with it but without the machine's own stalls.
+	var late, calm, own []int64
 	st := watchStalls()
 	defer st.end()
 	err := r.within(n, 1, func(int) error {
@@ -195,7 +196,7 @@ func collecting(r *runner, n int) error {
 				if err := json.Unmarshal([]byte(rest), &beats); err != nil {
 					return err
 				}
-				for i := 2; i < len(beats); i++ { // the first is when it began
+				for i := 2; i < len(beats); i++ { // beats[0] is when the garbage collection began
 					d := max(0, beats[i]-beats[i-1]-int64(beatEvery))
 					if beats[i-1] > beats[0] {
 						late = append(late, d)
@@ -218,8 +219,8 @@ func collecting(r *runner, n int) error {
 	return err
 }
 
-// collect is the rank of that: rank 0's goroutines wait, in an operation and for messages that do not come, and in the
-// second half of the time one collects garbage; the others come to the operation at the end.
+// collect is a rank's part of collecting. Rank 0's goroutines wait in a barrier and in receives, and in the second half of the time another
+// one collects garbage. The other ranks arrive only at the end.
 func (r *rank) collect() error {
 	r.say("begins 0")
 	if r.Rank != 0 {

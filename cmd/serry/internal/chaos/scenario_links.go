@@ -9,12 +9,12 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// poorLinks runs n worlds that sum so many bytes in each step. In each, impair makes the links poor and repair restores them. Until then
-// the ranks must complete sums, for at least the given time, and none may be evicted.
+// poorLinks runs n worlds that sum the given number of bytes in each step. In each world it calls impair, waits for two sums and for at
+// least the given time, and calls repair. No rank may be evicted.
 func (r *runner) poorLinks(n, bytes int, atLeast time.Duration, impair func(trial int) error, repair func() error) error {
 	r.edit = func(a *RankArgs) { a.Patient, a.Sum = true, bytes }
 	var took []int64
-	var from, to int64 // of the fault in the current world
+	var from, to int64 // the start and the end of the fault in the current world
 	lost, wentOn := 0, 0
 	err := r.within(n, 1, func(trial int) error {
 		r.res.fault(r.res.Name)
@@ -23,7 +23,7 @@ func (r *runner) poorLinks(n, bytes int, atLeast time.Duration, impair func(tria
 		}
 		from = harness.Mono()
 		err := r.disturb(func() (err error) {
-			for sums := 0; err == nil && (sums < 2 || harness.Mono()-from < int64(atLeast)); sums++ { // the first may have begun earlier
+			for sums := 0; err == nil && (sums < 2 || harness.Mono()-from < int64(atLeast)); sums++ { // the first sum may have begun before the fault
 				err = r.allGoOn("on poor links", "summed ")
 			}
 			return err

@@ -7,10 +7,10 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/history"
 )
 
-// reached are times from a deed to what it led to.
+// reached collects the times from a partition to the majority's next operation (on), and to the minority's ErrNoQuorum (out).
 type reached struct{ on, out []int64 }
 
-// report holds them against 1.5 s: the majority goes on (on), the others get ErrNoQuorum (out).
+// report adds the times to a result. barOn and barOut say which of them must stay below 1.5 s.
 func (x *reached) report(r *Result, n int, barOn, barOut bool) {
 	on, out := millis(x.on), millis(x.out)
 	r.atLeast("trials", float64(n), float64(len(x.on)), "")
@@ -26,7 +26,7 @@ func (x *reached) report(r *Result, n int, barOn, barOut bool) {
 	}
 }
 
-// quorumLost is when a process was told so; 0: it was not.
+// quorumLost returns when a process got ErrNoQuorum, or 0.
 func quorumLost(p *history.Process) int64 {
 	for i := range p.Events {
 		if e := &p.Events[i]; e.Outcome == history.NoQuorum {
@@ -36,7 +36,7 @@ func quorumLost(p *history.Process) int64 {
 	return 0
 }
 
-// add takes in each cut of a run.
+// add adds the times of each partition of a run.
 func (x *reached) add(run *history.Run) {
 	for i := range run.Deeds {
 		d := &run.Deeds[i]
@@ -53,7 +53,7 @@ func (x *reached) add(run *history.Run) {
 	}
 }
 
-// cutOne cuts one of three hosts off, each in turn, and heals the cut.
+// cutOne cuts off one of three hosts at a time, and reconnects it.
 func cutOne(r *runner, n int) error {
 	var x reached
 	err := r.within(n, 3, func(int) error { return r.cutHost() }, x.add)
@@ -80,7 +80,7 @@ func pairCut(r *runner, n int) error {
 		heal := func() error {
 			return errors.Join(hosts[a].CutTo(hosts[b], false), hosts[b].CutTo(hosts[a], false))
 		}
-		defer func() { _ = heal() }() // the next world is founded on these hosts
+		defer func() { _ = heal() }() // the next world uses the same hosts
 		if err := hosts[a].CutTo(hosts[b], true); err != nil {
 			return err
 		}

@@ -34,7 +34,8 @@ var outageCases = []outageCase{
 	{name: "all links down for 20 s", do: linksDown(20 * time.Second)},
 }
 
-// linksDown takes the switch away in even trials, so that packets vanish, and the hosts' interfaces in odd ones, so that sending fails.
+// linksDown turns the switch off in even trials, so that packets vanish. In odd trials it turns the hosts' interfaces off, so that sending
+// fails.
 func linksDown(d time.Duration) func(r *runner, trial int) error {
 	return func(r *runner, trial int) error {
 		set := r.net.SwitchOff
@@ -102,7 +103,7 @@ func outages(r *runner, n int) error {
 			r.res.Skipped = fmt.Sprintf("%s: %v", c.name, noFilter)
 			continue
 		}
-		var repaired int64 // in the current world; 0: the trial has failed
+		var repaired int64 // when the current world's network was repaired, or 0 if the trial has failed
 		var resumed []int64
 		lost := 0
 		err := r.within(trials, 1, func(trial int) error {
@@ -166,7 +167,7 @@ func lostRanks(run *history.Run) (n int) {
 	return n
 }
 
-// nextOperation is how long after a time the last rank completed an operation of the world that it issued after that time.
+// nextOperation returns how long after the time at the last rank completed an operation of the world that it had issued after that time.
 func nextOperation(run *history.Run, at int64) (longest int64) {
 	for p := range run.Procs {
 		events := run.Procs[p].Events

@@ -121,7 +121,7 @@ type launchedJob struct {
 	flag      string
 	hosts     [restartNodes]int           // by node
 	launchers [restartNodes]*harness.Proc // by node
-	pids      [restartNodes]int           // of the ranks, when they last worked together
+	pids      [restartNodes]int           // the ranks' pids when they last worked together
 	ever      []*harness.Proc
 }
 
@@ -164,7 +164,7 @@ func (j *launchedJob) launch(node int) error {
 		restartNodes, node, net.Hosts[0].IP, j.r.worlds, j.flag)
 	argv := slices.Concat(serry, strings.Fields(flags), serry, []string{"chaos", "steps", strconv.Itoa(os.Getpid())})
 	cmd := exec.Command(argv[0], argv[1:]...)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is ours to handle
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // so that Ctrl-C reaches only this process
 	cmd.Env = append(os.Environ(), "SERRY_FR_DIR=off", "SERRY_QUORUM_TIMEOUT=3s", "TMPDIR="+j.scratch())
 	p, err := harness.Spawn(fmt.Sprintf("node %d", node), cmd, host.In())
 	if err != nil {
@@ -177,7 +177,7 @@ func (j *launchedJob) launch(node int) error {
 // scratch is the launchers' temporary directory, which those that are killed cannot clean up.
 func (j *launchedJob) scratch() string {
 	dir := filepath.Join(os.TempDir(), fmt.Sprintf("serry-chaos-restarts-%d-%d", os.Getpid(), j.r.worlds))
-	_ = os.Mkdir(dir, 0o700) // without it, the launchers warn
+	_ = os.Mkdir(dir, 0o700) // without the directory, the launchers warn
 	return dir
 }
 
@@ -243,8 +243,8 @@ func (j *launchedJob) moveHosts() error {
 	return nil
 }
 
-// goesOn waits until all ranks report the same epoch of the same world, with all of them active. Each fault kills a rank, so such a
-// report follows the fault if it has other processes than the one before. Otherwise it records a violation.
+// goesOn waits until all ranks report the same epoch of the same world, with all of them active. Each fault kills a rank, so a report is
+// newer than the fault if its pids differ from the last report's. After a timeout it records a violation.
 func (j *launchedJob) goesOn(after string) (bool, error) {
 	for end := time.Now().Add(restartWithin); ; {
 		pids, together, wrong := j.lastReports()
@@ -303,7 +303,7 @@ func (j *launchedJob) violate(property, text string) error {
 	return err
 }
 
-// What Steps prints.
+// The formats of the lines that Steps prints.
 const (
 	allActive = "all active: pid %d, world %s"
 	wentOn    = "went on: at %d, reported by a launcher: %t"

@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// lostAt is the earliest view that is without a slot after a time, and why it says so; epoch 0: there is none.
+// lostAt finds the first loss of a slot after a given time, and returns its time, epoch and reason. The epoch is 0 if there is none.
 func lostAt(run *history.Run, slot int, after int64) (at int64, epoch uint64, why string) {
 	for p := range run.Procs {
 		for i := range run.Procs[p].Events {
@@ -38,7 +38,7 @@ func excludedIn(run *history.Run) (n int) {
 	return n
 }
 
-// ended is how a process ended by itself.
+// ended returns the outcome with which a process ended by itself, or 0.
 func ended(p *history.Process) history.Outcome {
 	for i := range p.Events {
 		if e := &p.Events[i]; e.Kind == history.Ended {
@@ -48,7 +48,7 @@ func ended(p *history.Process) history.Outcome {
 	return 0
 }
 
-// stopDeed is the stop of a process.
+// stopFault returns the first Stop fault of a process, or nil.
 func stopDeed(run *history.Run, p int) *history.Deed {
 	for i := range run.Deeds {
 		if d := &run.Deeds[i]; d.Proc == p && d.What == history.Stop {
@@ -58,10 +58,10 @@ func stopDeed(run *history.Run, p int) *history.Deed {
 	return nil
 }
 
-// exclusions adds up what became of ranks that were stopped beyond the deadline.
+// exclusions counts what happened to ranks that were stopped for longer than the deadline.
 type exclusions struct {
 	count, named, evicted int
-	first, last           int64 // from the stop to the exclusion
+	first, last           int64 // the shortest and the longest time from the stop to the eviction
 }
 
 func (x *exclusions) add(run *history.Run) {
@@ -95,7 +95,7 @@ func (x *exclusions) report(r *Result, n int) {
 	r.atLeast("resumed ranks that got ErrEvicted", float64(n), float64(x.evicted), "")
 }
 
-// stopped stops ranks at any time.
+// stopped stops ranks at random moments, for longer than the deadline.
 func stopped(r *runner, n int) error {
 	var x exclusions
 	if err := r.within(n, 5, func(int) error { return r.stop() }, x.add); err != nil {
@@ -107,8 +107,8 @@ func stopped(r *runner, n int) error {
 	return nil
 }
 
-// stopAt has a rank stop itself at a point, waits until the others have excluded it, calls f and continues it: then it
-// must end.
+// stopAt makes a rank stop itself at a fault point. Once the others have evicted it, stopAt calls f and resumes the rank, which must then
+// exit.
 func (r *runner) stopAt(point string, nth int, f func(v int) error) error {
 	v := r.victim()
 	m, marks := r.w.Live[v], r.marks()
@@ -146,7 +146,7 @@ func midCopy(r *runner, n int) error {
 			if err := r.replace(v); err != nil {
 				return err
 			}
-			return r.step(r.w.Live[v]) // the slots are used
+			return r.step(r.w.Live[v]) // the staging buffers are in use again
 		})
 	}, x.add)
 	x.report(r.res, n)
@@ -154,7 +154,7 @@ func midCopy(r *runner, n int) error {
 	return err
 }
 
-// reader stops ranks that read what was decided.
+// reader stops ranks while they read the result of a completed operation, and resumes them after its buffers were reused.
 func reader(r *runner, n int) error {
 	r.edit = func(a *RankArgs) { a.Sync = true }
 	points := []string{faultpoint.PullMid, faultpoint.DecideAfter}
@@ -165,7 +165,7 @@ func reader(r *runner, n int) error {
 		err := r.stopAt(points[i%len(points)], 1+r.rng.IntN(12), func(v int) error {
 			gone = v
 			u := (v + 1) % r.cfg.Ranks
-			for range 3 { // at least 30 steps: each slot is used again
+			for range 3 { // at least 30 steps, which reuse every staging buffer
 				if err := r.step(r.w.Live[u]); err != nil {
 					return err
 				}
@@ -189,8 +189,8 @@ func reader(r *runner, n int) error {
 	return err
 }
 
-// successAfter counts the processes that returned success from the operation in which they had been stopped until they
-// were excluded. Their program is Sync: it is the one that was under way.
+// successAfter counts the processes that were stopped in an operation until their eviction, and still returned success from it. The program
+// must be Sync, so that only one operation was running.
 func successAfter(run *history.Run) (n int) {
 	for p := range run.Procs {
 		d := stopDeed(run, p)
@@ -202,7 +202,7 @@ func successAfter(run *history.Run) (n int) {
 				if e.Outcome == history.OK {
 					n++
 				}
-				break // the first one is of what was under way
+				break // only the first return is from the interrupted operation
 			}
 		}
 	}
@@ -252,7 +252,7 @@ func coordinator(r *runner, n int) error {
 	return err
 }
 
-// late has ranks be late by half of the deadline, with busy loops beside them.
+// late delays ranks by half of the deadline, while busy loops run beside them.
 func late(r *runner, n int) error {
 	stop, err := r.busy(4)
 	if err != nil {

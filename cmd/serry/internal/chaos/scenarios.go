@@ -10,17 +10,17 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/history"
 )
 
-// Scenario is a row of what the project asks for: faults of one sort, with bars.
+// Scenario is a named test with faults of one kind, and with limits that its measurements must meet.
 type Scenario struct {
 	Name, About string
-	hosts       int                          // network namespaces that it takes; 0: none
-	points      bool                         // it takes fault points
-	times       int                          // faults, unless the caller wants fewer
-	set         func(cfg *Config)            // what it changes
-	run         func(r *runner, n int) error // does n faults
+	hosts       int                          // the number of network namespaces that it needs, or 0
+	points      bool                         // it needs a binary with fault points
+	times       int                          // the number of faults, unless the caller wants fewer
+	set         func(cfg *Config)            // changes the configuration, unless it is nil
+	run         func(r *runner, n int) error // injects n faults
 }
 
-// Scenarios lists them, the most important first.
+// Scenarios returns all scenarios, the most important first.
 func Scenarios() []Scenario {
 	return []Scenario{
 		{"kills", "kill ranks, rank 0 included, at every fault point and time the recovery (64 MiB resident)", 0, true, 1000, nil, kills(64<<20, 10, 50)},
@@ -50,11 +50,11 @@ func Scenarios() []Scenario {
 
 func halfSecond(c *Config) { c.Deadline = 500 * time.Millisecond }
 
-// three ranks, whose deadline does not come before the silence of a host is noticed.
+// three configures three ranks, with a deadline that is longer than the time to notice a silent host.
 func three(c *Config) { c.Ranks, c.Deadline = 3, 10*time.Second }
 
-// RunScenarios runs the named scenario, all of them, or (no name) drawn faults. With fewer cfg.Faults than a scenario has
-// it does so many. What ends early is the last of the results, which come beside the error.
+// RunScenarios runs the named scenario, all of them for "all", or random faults for "". cfg.Faults limits each scenario's number of faults.
+// After an error it also returns the results so far, of which the last may be partial.
 func RunScenarios(ctx context.Context, o Options, cfg Config, name string) (rs []*Result, err error) {
 	if name == "" {
 		r, err := Run(ctx, o, cfg)
@@ -115,7 +115,8 @@ func (s *Scenario) do(ctx context.Context, o Options, cfg Config) (*Result, erro
 	return r.result(nil), nil
 }
 
-// within runs worlds, of per faults each, until n faults were done by f. after (or nil) looks at each world's histories.
+// runWorlds calls f n times to inject a fault, and starts a new world after every per faults. after, unless it is nil, gets each world's
+// histories.
 func (r *runner) within(n, per int, f func(i int) error, after func(run *history.Run)) error {
 	for i, idle := 0, 0; i < n; {
 		began := i
@@ -144,7 +145,8 @@ func (r *runner) within(n, per int, f func(i int) error, after func(run *history
 	return nil
 }
 
-// kills kills ranks at each point, by a bar for the time until the survivors go on (p50 0: none).
+// kills returns a scenario that kills ranks at every fault point. p50 and p99 limit the recovery time in milliseconds; a p50 of 0 sets no
+// limit.
 func kills(resident int64, p50, p99 float64) func(r *runner, n int) error {
 	return func(r *runner, n int) error {
 		if resident > 1<<30 {

@@ -11,27 +11,27 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// stalls are the times in which a core did not even wake a thread that only sleeps: a hypervisor or another program had it.
-// Who is late then is late because of the machine.
+// stalls records the periods in which a core did not even wake a sleeping thread, because the hypervisor or another program had it. A delay
+// in such a period is not serry's fault.
 type stalls struct {
 	stop context.CancelFunc
 	wait sync.WaitGroup
 	mu   sync.Mutex
-	all  [][2]int64 // of harness.Mono
+	all  [][2]int64 // the start and end of each period, on the clock of harness.Mono
 }
 
 const (
 	napFor    = 500 * time.Microsecond
-	stallFrom = 2 * time.Millisecond // what the kernel's scheduler may take for itself
+	stallFrom = 2 * time.Millisecond // shorter delays are normal for the kernel's scheduler
 )
 
-// watchStalls has a thread of this process nap on each core until the result is asked for.
+// watchStalls starts a thread on each core that sleeps briefly in a loop, until end is called.
 func watchStalls() *stalls {
 	ctx, cancel := context.WithCancel(context.Background())
 	s := &stalls{stop: cancel}
 	for core := range runtime.NumCPU() {
 		s.wait.Go(func() {
-			runtime.LockOSThread() // and ends with the goroutine, as it is pinned
+			runtime.LockOSThread() // never unlocked, so the pinned thread ends with the goroutine
 			pin(core)
 			for ctx.Err() == nil {
 				due := harness.Mono() + int64(napFor)
@@ -53,7 +53,7 @@ func (s *stalls) end() {
 	s.wait.Wait()
 }
 
-// in is for how much of the time between two moments some core stood still.
+// in returns how much of the time between from and to at least one core was stalled.
 func (s *stalls) in(from, to int64) (still int64) {
 	slices.SortFunc(s.all, func(a, b [2]int64) int { return cmp.Compare(a[0], b[0]) })
 	for _, x := range s.all {

@@ -6,7 +6,7 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// sumAt is the place in a step of the operation of sumStep. The oracle does not know it.
+// sumAt is the position of sumStep's operation within a step. The oracle has no operation there, so it does not check it.
 const sumAt = stopAt - 1
 
 // sumStep is the step of a rank with RankArgs.Sum: one all_reduce of the world, whose result the rank checks itself.

@@ -16,18 +16,18 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// World is the processes that run one program together, those that have ended included.
+// World is the set of processes that run one program together, including those that have exited.
 type World struct {
-	Args RankArgs // of all; Start fills in what is each one's own
-	Dir  string   // where they meet, and where their histories are
+	Args RankArgs // the arguments that all ranks share; Start adds each rank's own
+	Dir  string   // the directory for the rendezvous and the histories
 	// Launch starts a rank with its arguments.
 	Launch func(rank int, args string) (*harness.Proc, error)
-	// Edit changes the arguments of a rank; it may be nil.
+	// Edit, unless it is nil, changes the arguments of each rank before it starts.
 	Edit func(a *RankArgs)
-	// Host is which host a rank is on; nil: all on one.
+	// Host returns a rank's host. If it is nil, all ranks are on one host.
 	Host func(rank int) int
 
-	Live []*Member // by rank: the last that was started; nil: none
+	Live []*Member // each rank's latest process, or nil
 	Ever []*Member
 
 	deeds []history.Deed
@@ -37,16 +37,16 @@ type World struct {
 type Member struct {
 	*harness.Proc
 	Args   RankArgs
-	index  int   // in World.Ever
-	killed int64 // 0: not; 1: its grave says when
-	doomed bool  // it is left where it is, stopped
-	stop   int   // index in World.deeds, of a stop that lasts
-	cont   int64 // when it was continued last
+	index  int   // its index in World.Ever
+	killed int64 // when it was killed; 0 if it was not, and 1 if its signal file has the time
+	doomed bool  // see history.Process.Abandoned
+	stop   int   // the index in World.faults of its current stop, or -1
+	cont   int64 // when it was last resumed
 
-	counted *point // its death is measured there
+	counted *point // where the recovery time after its death is added
 }
 
-// wrote is how long its history is by now.
+// wrote returns the current size of the process's history file.
 func (m *Member) wrote() int64 {
 	st, err := os.Stat(m.Args.History)
 	if err != nil {
@@ -77,7 +77,7 @@ func (w *World) Close() {
 	_ = os.RemoveAll(w.Dir)
 }
 
-// Start starts a rank; edit (or nil) changes its arguments.
+// Start starts a process for a rank. edit, unless it is nil, changes its arguments.
 func (w *World) Start(rank int, edit func(*RankArgs)) (*Member, error) {
 	m := &Member{Args: w.Args, index: len(w.Ever), stop: -1}
 	a := &m.Args
@@ -103,7 +103,7 @@ func (w *World) Start(rank int, edit func(*RankArgs)) (*Member, error) {
 	return m, nil
 }
 
-// StartAll starts the founders.
+// StartAll starts the initial ranks.
 func (w *World) StartAll() error {
 	for r := range w.Live {
 		if _, err := w.Start(r, nil); err != nil {
@@ -113,13 +113,13 @@ func (w *World) StartAll() error {
 	return nil
 }
 
-// Deed notes what is done to a process.
+// Record tells the checker about a fault of a process that begins now, and returns the fault's index for Until.
 func (w *World) Deed(m *Member, what history.Done, fair bool) int {
 	w.deeds = append(w.deeds, history.Deed{Time: harness.Mono(), What: what, Proc: m.index, Fair: fair})
 	return len(w.deeds) - 1
 }
 
-// Until notes that a deed is over.
+// Until records that a fault ends now.
 func (w *World) Until(deed int) { w.deeds[deed].Until = harness.Mono() }
 
 // Kill kills a process.
@@ -128,13 +128,13 @@ func (w *World) Kill(m *Member) {
 	m.Signal(syscall.SIGKILL)
 }
 
-// Stop stops a process; fair says that it may be excluded for that.
+// Stop suspends a process. mayEvict says whether the others may evict it for that.
 func (w *World) Stop(m *Member, fair bool) {
 	m.stop = w.Deed(m, history.Stop, fair)
 	m.Signal(syscall.SIGSTOP)
 }
 
-// Cont lets it go on.
+// Cont resumes a stopped process.
 func (w *World) Cont(m *Member) {
 	m.Signal(syscall.SIGCONT)
 	m.cont = harness.Mono()
@@ -144,8 +144,7 @@ func (w *World) Cont(m *Member) {
 	}
 }
 
-// Finish ends the program, waits for the ranks that are not among the dead (who were killed, or may have been), and checks
-// the histories of all.
+// Finish ends the program, and checks the histories of all processes. It does not wait for the ranks in dead, which may have been killed.
 func (w *World) Finish(dead ...int) (r *Report, err error) {
 	if err := os.WriteFile(filepath.Join(w.Dir, "stop"), nil, 0o644); err != nil {
 		return nil, err
@@ -169,13 +168,13 @@ func (w *World) Finish(dead ...int) (r *Report, err error) {
 // finishIn is how long a rank may need to end once it is told to.
 const finishIn = 25 * time.Second
 
-// Report is what became of a World.
+// Report is the result of checking a World.
 type Report struct {
-	Problems   []string // what was not kept, or went wrong otherwise; none: all is well
+	Problems   []string // the violations and other failures; empty if all is well
 	Violations []history.Violation
-	Count      map[string]int // outcomes, and of messages "send ok" and the like
+	Count      map[string]int // the number of returns with each outcome, and for messages also by keys such as "send ok"
 	Run        *history.Run
-	Steps      int // of the machines of Machines processes, that were run again and gave the same
+	Steps      int // the membership steps that were replayed from the logs of Machines processes
 	Machines   int
 }
 
@@ -220,12 +219,12 @@ func (w *World) Check() (*Report, error) {
 	return r, nil
 }
 
-// replay runs the machines of all processes again: each must do again what it did.
+// replay runs each process's membership log through a new state machine, which must give the same outputs.
 func (w *World) replay(r *Report) error {
 	for _, m := range w.Ever {
 		b, err := os.ReadFile(m.Args.Tape)
 		if os.IsNotExist(err) {
-			continue // it did not come so far
+			continue // the process ended before it created its log
 		}
 		if err != nil {
 			return err
@@ -244,7 +243,7 @@ func (w *World) replay(r *Report) error {
 	return nil
 }
 
-// run puts the histories and what was done together.
+// run assembles the checker's input from the histories and the faults.
 func (w *World) run() (*history.Run, error) {
 	run := &history.Run{End: harness.Mono(), Deadline: int64(w.Args.Late), Witness: w.Args.Witness != ""}
 	if w.Args.Late == 0 {
@@ -257,7 +256,7 @@ func (w *World) run() (*history.Run, error) {
 	for _, m := range w.Ever {
 		run.Frames = run.Frames || m.Args.Links == "tcp" || m.Args.Links == "rdma" || m.Args.Listen != ""
 	}
-	run.Detect = int64(limit + 4*time.Second) // the rest is for a machine that has other things to do
+	run.Detect = int64(limit + 4*time.Second) // the extra time allows for a busy machine
 	run.Deeds = append(run.Deeds, w.deeds...)
 	for i, m := range w.Ever {
 		p := history.Process{Slot: m.Args.Rank, Killed: m.killed, Doomed: m.doomed}
@@ -275,7 +274,7 @@ func (w *World) run() (*history.Run, error) {
 			if e := &p.Events[j]; e.Kind == history.Joined {
 				p.Inc = e.Inc
 			} else if e.Kind == history.Made && run.World == 0 {
-				run.World = e.Group // the first that a process has is the world
+				run.World = e.Group // a process's first group is the world
 			}
 		}
 		killed, stopped := readGrave(m.Args.Grave)
@@ -294,14 +293,14 @@ func (w *World) run() (*history.Run, error) {
 		}
 		run.Procs = append(run.Procs, p)
 	}
-	if w.Args.Mode == pg.Continue { // P and E raise always, but no messages go in them
+	if w.Args.Mode == pg.Continue { // groups P and E always raise, but they carry no messages
 		run.Continue = func(uint64) bool { return true }
 	}
 	run.Want = newOracle(&Program{Seed: w.Args.Seed, Ranks: w.Args.Ranks}, run.World).sum
 	return run, nil
 }
 
-// Keep copies the histories and tapes, and what the processes have said, into a directory.
+// Keep copies the histories, the membership logs and the processes' output into a directory.
 func (w *World) Keep(dir string) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err

@@ -6,59 +6,62 @@ import (
 	"slices"
 )
 
-// Checker checks histories. It keeps its memory from one to the next; its zero value is ready. It is for one goroutine.
+// Checker checks histories, and reuses its memory from one to the next. Its zero value is ready to use. It is not safe for concurrent use.
 type Checker struct {
 	run   *Run
 	bad   []Violation
 	views []view
 	lives []life
-	joins []int // procs that came in at a Boundary
+	joins []int // the processes that joined at a Boundary
 	made  map[uint64]Set
 	rets  []ret
 	open  []opened
 
-	// The last answer of next.
+	// The arguments and the result of the last call of next, which the checks repeat often.
 	nextGroup, nextEpoch, nextIs uint64
 }
 
-// view is one that somebody has installed.
+// view is a view that at least one process has installed, merged from all histories. Its set is empty if the histories have only its Lost
+// event.
 type view struct {
 	epoch uint64
 	set   Set
 	lost  Set
 	size  uint32
-	at    int64 // when the first did
+	at    int64 // when the first process installed it
 	ref   Ref
 }
 
-// life is what the views say of a process.
+// membership is the time that one process spent in the world, according to the views and the faults.
 type life struct {
-	from, to uint64 // epochs: it is in views from <= e < to; to 0: it was never lost; from 0: it was never let in
+	// The process is in the views of the epochs from <= e < to. from is 0 if it never joined, and to is 0 if it was never lost.
+	from, to uint64
 	lostAt   int64
-	ended    Outcome // by itself; 0: not
+	ended    Outcome // how the process ended by itself, or 0
 	endedAt  int64
-	left     bool // in order
+	left     bool // it left the world cleanly
 	minority bool
-	fair     int64 // the first deed that it may be excluded for; 0: none
+	fair     int64 // the time of the first fault that justifies its eviction, or 0
 
-	first, last, said uint64 // calls, while one group is looked at
+	// Scratch space of checkGroupReturns: the process's first and last call in the group, and the latest call that it has returned from.
+	first, last, said uint64
 }
 
-// ret is the end of an operation.
+// ret is one process's return from one operation.
 type ret struct {
 	group, call uint64
-	epoch       uint64 // that it is of
+	epoch       uint64 // the epoch in which the operation ran
 	ref         Ref
 }
 
-// opened is an operation under way in the process that is looked at.
+// pendingCall is an operation that the process under check has called, and has not yet returned from.
 type opened struct {
 	group, call, boundary uint64
 	at                    int64
 	ref                   Ref
 }
 
-// Check returns what was not kept, in the order of the promises. The slice is the Checker's, until its next Check.
+// Check returns the violations, sorted by promise. The slice is valid until the next Check.
 func (c *Checker) Check(r *Run) []Violation {
 	c.run, c.bad, c.views, c.joins, c.rets = r, c.bad[:0], c.views[:0], c.joins[:0], c.rets[:0]
 	c.nextGroup, c.nextEpoch, c.nextIs = 0, 0, 0
@@ -83,7 +86,7 @@ func (c *Checker) Check(r *Run) []Violation {
 	return c.bad
 }
 
-// Check is that of a new Checker.
+// Check checks a run with a new Checker.
 func Check(r *Run) []Violation { return new(Checker).Check(r) }
 
 func (c *Checker) violate(property string, refs []Ref, format string, a ...any) {
@@ -100,7 +103,7 @@ func (c *Checker) who(p int) string {
 
 func text(s Set) string { return fmt.Sprint(s.Slots()) }
 
-// find is the view of an epoch, nil if nobody has told it.
+// find returns the view of an epoch, or nil if no history has it.
 func (c *Checker) find(epoch uint64) *view {
 	i, ok := slices.BinarySearchFunc(c.views, epoch, func(v view, e uint64) int { return cmp.Compare(v.epoch, e) })
 	if !ok {
@@ -109,7 +112,7 @@ func (c *Checker) find(epoch uint64) *view {
 	return &c.views[i]
 }
 
-// collectViews merges what all say of the views. That they say the same is P3.
+// collectViews merges the views of all histories, and checks that they agree (P3).
 func (c *Checker) collectViews() {
 	for p := range c.run.Procs {
 		events := c.run.Procs[p].Events
@@ -168,7 +171,7 @@ func bit(b bool) int {
 	return 0
 }
 
-// collectLives finds out from when to when each process was a member.
+// collectLives finds the first and the last epoch of each process, and the faults that it suffered.
 func (c *Checker) collectLives() {
 	r := c.run
 	c.lives = append(c.lives[:0], make([]life, len(r.Procs))...)
@@ -205,7 +208,7 @@ func (c *Checker) collectLives() {
 	}
 }
 
-// occupant is the process that holds a slot in the view of an epoch, -1 if that is not known.
+// occupant returns the process that holds a slot in the view of an epoch, or -1 if the histories do not say.
 func (c *Checker) occupant(slot int, epoch uint64) int {
 	for p := range c.lives {
 		l := &c.lives[p]
@@ -216,13 +219,13 @@ func (c *Checker) occupant(slot int, epoch uint64) int {
 	return -1
 }
 
-// checkViews looks at each change: who was lost had it coming (P6), those who decided were enough (P7), and the size only
-// grows, with newcomers (P9).
+// checkViews checks each view change. A fault must justify every loss (P6), a quorum must have been able to agree (P7), and the world's
+// size may only grow, when ranks join (P9).
 func (c *Checker) checkViews() {
 	for i := range c.views {
 		v := &c.views[i]
 		if v.set.Empty() {
-			continue // somebody died between two events
+			continue // the process died between its Lost and its View event
 		}
 		if both := v.set.And(v.lost); both != (Set{}) {
 			c.violate("P3", []Ref{v.ref}, "the view of epoch %d has %s, which were lost in it", v.epoch, text(both))
@@ -244,7 +247,7 @@ func (c *Checker) checkViews() {
 	}
 }
 
-// checkBlame: what may a slot have been lost for? Each process is lost once.
+// checkCause checks that a slot was not lost more often than faults and clean departures explain (P6). Each process explains one loss.
 func (c *Checker) checkBlame(v *view, slot int) {
 	losses, fair := 0, 0
 	for i := range c.views {
@@ -263,9 +266,9 @@ func (c *Checker) checkBlame(v *view, slot int) {
 	}
 }
 
-// checkQuorum: more than half of the last view must be behind the next one. Those count that are in it, those that left
-// or ended by themselves (they say so), the dead of whose host somebody is in it, and the living that were lost and can have
-// agreed to it.
+// checkQuorum checks that a quorum of the previous view can have agreed to the next one (P7). A member of the previous view counts if it is
+// in the new view, or has left or ended by itself, which it announces. A killed member counts if a process on its host can have voted for
+// it. An evicted member counts if it can have voted itself.
 func (c *Checker) checkQuorum(prev, v *view) {
 	gone := prev.set.Minus(v.set)
 	if gone.Empty() {
@@ -275,7 +278,7 @@ func (c *Checker) checkQuorum(prev, v *view) {
 	for s := gone.Next(0); s >= 0; s = gone.Next(s + 1) {
 		p := c.occupant(s, prev.epoch)
 		if p < 0 {
-			return // not told
+			return // the histories do not say which process held the slot
 		}
 		x := &c.run.Procs[p]
 		if l := &c.lives[p]; l.left || l.ended != 0 && l.endedAt <= v.at || x.Killed != 0 && x.Killed <= v.at && c.hasMate(x, prev, v) || c.spoke(p, max(prev.at, c.lives[p].fair), v) {
@@ -289,9 +292,9 @@ func (c *Checker) checkQuorum(prev, v *view) {
 	c.violate("P7", []Ref{prev.ref, v.ref}, "the view of epoch %d is %s after %s: only %s can have agreed", v.epoch, text(v.set), text(prev.set), text(behind))
 }
 
-// spoke says that a process can have been heard between two times: it lived, and was not stopped or cut off all the while.
-// Who votes for its own exclusion does so after the deed that it is excluded for. A cut does not part it from who is in the view
-// on its own host.
+// couldVote reports whether process p could reach the others at some time between from and the installation of v: it was alive, and not
+// stopped or cut off for all of that time. A process votes for its own eviction only after the fault that causes it, so callers pass no
+// earlier time. A network cut does not matter if a member of v is on p's host.
 func (c *Checker) spoke(p int, from int64, v *view) bool {
 	to, near := v.at, c.onHost(c.run.Procs[p].Host, v)
 	if x := &c.run.Procs[p]; x.Killed != 0 {
@@ -313,8 +316,8 @@ func (c *Checker) spoke(p int, from int64, v *view) bool {
 	return from <= to
 }
 
-// hasMate says that somebody of the host of one who was killed can have voted for it: one that is in the view, or was in the last
-// one and can have agreed after that death.
+// hostCouldVote reports whether another process on the host of a killed one can have voted for it. That is a member of v, or a member of
+// prev that could vote after the kill.
 func (c *Checker) hasMate(dead *Process, prev, v *view) bool {
 	for s := prev.set.Next(0); s >= 0; s = prev.set.Next(s + 1) {
 		if p := c.occupant(s, prev.epoch); p >= 0 && c.run.Procs[p].Host == dead.Host && c.spoke(p, max(prev.at, c.lives[p].fair, dead.Killed), v) {
@@ -324,7 +327,7 @@ func (c *Checker) hasMate(dead *Process, prev, v *view) bool {
 	return c.onHost(dead.Host, v)
 }
 
-// onHost says that a member of the view is on a host.
+// onHost reports whether a member of the view runs on the host.
 func (c *Checker) onHost(host int, v *view) bool {
 	for s := v.set.Next(0); s >= 0; s = v.set.Next(s + 1) {
 		if p := c.occupant(s, v.epoch); p >= 0 && c.run.Procs[p].Host == host {
@@ -334,7 +337,7 @@ func (c *Checker) onHost(host int, v *view) bool {
 	return false
 }
 
-// checkJoins: an identity is one process's, and rises (P8).
+// checkJoins checks that no two processes have the same rank and incarnation, and that a rank's incarnations rise (P8).
 func (c *Checker) checkJoins() {
 	for p := range c.lives {
 		if c.lives[p].from == 0 {
@@ -356,7 +359,7 @@ func (c *Checker) checkJoins() {
 	}
 }
 
-// next is the epoch of the group's version after that of an epoch, 0 if there is none.
+// next returns the first epoch after the given one in which the group's members change, or 0 if they do not.
 func (c *Checker) next(group, epoch uint64) uint64 {
 	if group == c.nextGroup && epoch == c.nextEpoch {
 		return c.nextIs
@@ -388,13 +391,14 @@ func (c *Checker) next(group, epoch uint64) uint64 {
 	return c.nextIs
 }
 
-// in says that a process is a member in an epoch.
+// in reports whether a process is a member in an epoch. One that left cleanly also counts in the epoch that removes it.
 func (c *Checker) in(p int, epoch uint64) bool {
 	l := &c.lives[p]
 	return l.from <= epoch && (l.to == 0 || epoch < l.to || l.left && epoch == l.to)
 }
 
-// counts says whether what a process returned in a version of a group binds the others.
+// mustAgree reports whether the other members must agree with what process p returned in an epoch of a group. They must if p is still a
+// member after the group's next change, or if there is no such change and p has survived.
 func (c *Checker) counts(p int, group, epoch uint64) bool {
 	l, x := &c.lives[p], &c.run.Procs[p]
 	n := c.next(group, epoch)

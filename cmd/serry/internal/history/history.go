@@ -1,14 +1,14 @@
-// Package history is what the processes of a world have seen, each of its own operations and views, and the checker of
-// the promises P1 to P10 over it. It shares no code with the protocol: it knows what is promised, not how it is kept.
+// Package history records what each process of a world has seen of its operations and views, and checks those histories against the
+// promises P1 to P10. It shares no code with the protocol, so that a mistake there cannot hide in the checker too.
 //
-// A process tells its history as [Event]s: when it came in, each view, each group that it was made a member of, and for
-// each operation a call (Issue) and how it ended (Return). The checker gets the histories of all processes, those that
-// were killed included, what was done to them ([Deed]), and a function that says what a result must be.
+// A history is a list of [Event]s: the join, each view, each group that the process was made a member of, and the call (Issue) and the end
+// (Return) of each operation. The checker gets the histories of all processes, including killed ones, the injected faults ([Fault]), and a
+// function that computes the expected results.
 //
-// Who is bound by a promise is what makes this more than a comparison. "No two members of the next view": a process that
-// was killed, or evicted, may have returned from its last operations with what the others redid without it. So what a
-// process returned in version v of a group counts if it is a member of the group's next version, or, if there is none,
-// if it lives at the end. Whatever counts or not: a result is whole (P2), and views are everybody's (P3).
+// The histories need not be equal. A process that was killed or evicted may have returned from operations that the others then repeated
+// without it. Its results in one epoch of a group must therefore match the others' only if it is still a member after the group's next
+// change or, without such a change, if it is alive at the end. Two promises hold for every process: a result has exactly the contributions
+// that it reports (P2), and all processes see the same views (P3).
 package history
 
 import (
@@ -18,17 +18,17 @@ import (
 // Set is a set of slots of the world.
 type Set = slots.Set
 
-// Kind is what an event is of.
+// Kind is the type of an Event.
 type Kind uint8
 
 // The kinds, with the fields of Event that they use beside Time.
 const (
-	Joined Kind = iota + 1 // the process is a member: Epoch (of the first view that has it), N (the Boundary), Inc
+	Joined Kind = iota + 1 // the process became a member: Epoch (of its first view), N (the Boundary), Inc
 	View                   // a view was installed: Epoch, Set (its members), Size
-	Lost                   // who is not in the view before it: Epoch, Set (slots), Why
-	Made                   // a group: Group, Set (its slots, with members or not)
+	Lost                   // members of the previous view were lost: Epoch, Set (their slots), Why
+	Made                   // a group was created: Group, Set (its slots, also vacant ones)
 	Issue                  // an operation was called: Group, Op, Call, Peer
-	Return                 // it ended: those of Issue, Outcome, and by outcome Seq, Epoch, Set, Sum, N, Why
+	Return                 // it ended: the fields of Issue, Outcome, and depending on that Seq, Epoch, Set, Sum, N, Why
 	Ended                  // the process ends by itself: Outcome, Why
 )
 
@@ -47,24 +47,24 @@ const (
 	Gather
 	Scatter
 	Pair // dispatch and combine
-	Step // of package ep: pairs until one succeeds
+	Step // a step of package ep, which repeats the pair until it succeeds
 	Send
 	Recv
 	Sub
 	Close
 	Boundary
-	Resume // after an operation of the group has returned RankLost: Epoch and Set are those with which the group goes on
+	Resume // acknowledges a RankLost of the group: Epoch and Set are those with which the group continues
 )
 
-// Alike says that all members get the same bits.
+// SameBits reports whether the operation gives all members the same bits.
 func (o Op) Alike() bool {
 	return o == Barrier || o == AllReduce || o == AllGather || o == Broadcast
 }
 
-// Local says that the operation has no place in the order of its group, and that its outcome is its own.
+// Local reports whether the operation is outside its group's order, so that members need not agree on its outcome.
 func (o Op) Local() bool { return o == Send || o == Recv }
 
-// ordered says that the operation has a sequence, an epoch and a set.
+// ordered reports whether the operation's result has a sequence number, an epoch and a set of members.
 func (o Op) ordered() bool { return o != 0 && o < Send }
 
 // Outcome is how an operation, or a process, ended.
@@ -75,94 +75,97 @@ const (
 	OK         Outcome = iota + 1
 	RankLost           // Epoch, Set (the slots that were lost)
 	SourceLost         // the only source of the data was lost: Epoch
-	Failed             // the group is failed for good
-	Late               // of Send and Recv: its deadline
+	Failed             // the group has failed permanently
+	Late               // a Send or Recv missed its deadline
 	Evicted            // the others have gone on without this process
-	NoQuorum           // too few can be reached
-	AllGone            // nobody is left to join
-	ClosedHere         // by the process itself
-	Left               // of a process: in order
+	NoQuorum           // too few members can be reached
+	AllGone            // no member is left that could admit the process
+	ClosedHere         // the process closed the group itself
+	Left               // the process left the world cleanly
 	Other              // anything else: always a violation
 )
 
-// over says that the process is out of the group, or the world, with it.
+// removed reports whether the outcome means that the process is no longer in the group or the world.
 func (o Outcome) over() bool { return o >= Evicted && o <= ClosedHere }
 
-// Event is one thing that a process saw. It is a plain value.
+// Event is one entry of a process's history. It holds no pointer to memory that changes, so it may be copied.
 type Event struct {
 	Time    int64 // nanoseconds on a clock that all processes of the history share
 	Kind    Kind
 	Op      Op
 	Outcome Outcome
-	Peer    int16  // of Send and Recv: the other's slot
-	Inc     uint32 // of Joined
-	N       uint32 // of Send and Recv: messages that went; of Joined and Boundary: its number
-	Size    uint32 // of View: ranks of the world, 0 if that was not told
+	Peer    int16  // for Send and Recv, the other rank's slot
+	Inc     uint32 // for Joined, the incarnation
+	N       uint32 // for Send and Recv, the count of messages so far; for Joined and Boundary, the Boundary's number
+	Size    uint32 // for View, the world's size, or 0 if it is unknown
 	Group   uint64
-	Call    uint64 // the operation's place in the program: rising, and alike on all members
+	Call    uint64 // the operation's position in the program; it rises, and is the same on all members
 	Seq     uint64
 	Epoch   uint64
-	Sum     uint64 // of what came out
+	Sum     uint64 // a checksum of the output
 	Set     Set
-	Why     string // of what is no success
+	Why     string // the reason for a failure
 }
 
 // Process is one process and its history, in the order in which it was seen.
 type Process struct {
 	Slot   int
-	Inc    uint32 // 0: it was never let in, or died before it could say so
+	Inc    uint32 // 0 if the process never joined, or died before it recorded that
 	Host   int    // processes of one host see each other's deaths
 	Events []Event
-	Killed int64 // when; 0: it was not
-	// Doomed: it is neither alive at the end nor killed, and may have said nothing more: it was left stopped, say.
+	Killed int64 // when it was killed, or 0
+	// Abandoned is set for a process that was neither killed nor running at the end, for example one that was left stopped. Its history may
+	// end anywhere.
 	Doomed bool
 }
 
-// Done is what was done to a process.
+// FaultKind is what a Fault did to a process.
 type Done uint8
 
-// The deeds.
+// The kinds of faults. Minority and Alone are consequences of faults of other processes.
 const (
 	Kill     Done = iota + 1
-	Stop          // from Time to Until
-	Cut           // from the others, from Time to Until
-	Slow          // what it says or does is late
-	Leave         // it was asked to
-	Minority      // so many others are out of its reach that it may end with NoQuorum
-	Alone         // no quorum is in its reach from Time to Until, whatever it does: it must end, and not late
+	Stop          // the process was suspended from Time to Until
+	Cut           // it was cut off from the network from Time to Until
+	Slow          // its messages or its work were delayed
+	Leave         // it was asked to leave
+	Minority      // it cannot reach so many others that it may end with NoQuorum
+	Alone         // it cannot reach a quorum from Time to Until, so it must end within the promised time
 )
 
-// Deed is something that was done to a process.
+// Fault is one injected fault, as it affects one process.
 type Deed struct {
-	Time, Until int64 // Until 0: to the end
+	Time, Until int64 // Until is 0 if the fault lasts to the end
 	What        Done
 	Proc        int  // index in Run.Procs
-	Fair        bool // the process may be excluded for it
+	Fair        bool // the fault justifies an eviction of the process
 }
 
-// Run is all that a checker needs to know.
+// Run is the checker's input: all histories of one world, its faults, and the limits that were promised.
 type Run struct {
 	Procs []Process
 	Deeds []Deed
 	World uint64 // the group of all ranks
 	End   int64  // when the histories end
 
-	// Want is the sum of what an operation that succeeded must have given the process in a slot, from the set that it
-	// reports (of Recv: from N); ok is false where nothing is known. Nil: nothing is.
+	// Want returns the checksum that a successful operation must have given the process in a slot. It computes that from the members that
+	// the event reports, or for a Recv from N. ok is false if the result is unknown. With a nil Want, no result is checked.
 	Want func(slot int, e *Event) (sum uint64, ok bool)
 
-	// Detect (detection and agreement) and Deadline (the longest) bound a call: (f+1) x Detect + Deadline, with one more
-	// Deadline for each stop, where f is what was done meanwhile. Detect 0: only calls without an end are found.
+	// Detect is the longest time to detect a loss and agree on it, and Deadline is the longest timeout of an operation. A call may take
+	// (f+1) x Detect + Deadline, where f is the number of faults during it, and one more Deadline for each stop. If Detect is 0, only calls
+	// that never return are reported.
 	Detect, Deadline int64
 
-	// Frames: data may travel in frames. What was under way to a process when it was excluded may complete its operation.
+	// Frames is set if data may travel in network frames. Frames that were on their way to a process when it was evicted may still complete
+	// its operation.
 	Frames bool
-	// Witness: a tie may be decided for the half without the lowest slot.
+	// Witness is set if a witness breaks ties, so that the half without the lowest slot may win.
 	Witness bool
-	// Live: the run went on after the last deed until it was told to end, so whoever is left must have completed an
-	// operation of the world that it called since, and the first of these within 2 x Detect + Deadline.
+	// Live is set if the run continued after the last fault until it was told to end. Every survivor must then have called and completed an
+	// operation of the world after that fault, the first one within 2 x Detect + Deadline.
 	Live bool
-	// Continue: groups redo what a loss interrupts, and messages between the living are not lost.
+	// Continue reports whether a group repeats interrupted operations. Such a group may lose no message between live ranks.
 	Continue func(group uint64) bool
 }
 

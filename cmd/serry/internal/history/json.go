@@ -30,7 +30,7 @@ func (o Op) String() string      { return name(opNames, int(o)) }
 func (o Outcome) String() string { return name(outcomeNames, int(o)) }
 func (d Done) String() string    { return name(doneNames, int(d)) }
 
-// ParseOp is the operation of that name, 0 if there is none.
+// ParseOp returns the operation with the given name, or 0 if there is none.
 func ParseOp(s string) Op { return Op(max(0, slices.Index(opNames, s))) }
 
 // AppendJSON appends the event as one line of JSON, with its newline. Fields that are zero are left out.
@@ -79,6 +79,7 @@ func (e *Event) AppendJSON(b []byte) []byte {
 	return append(b, '}', '\n')
 }
 
+// line is the JSON form of an Event, for decoding.
 type line struct {
 	T                            int64
 	Kind, Op, Outcome            string
@@ -89,7 +90,7 @@ type line struct {
 	Why                          string
 }
 
-// MarshalJSON is AppendJSON for package json.
+// MarshalJSON implements json.Marshaler with AppendJSON.
 func (e Event) MarshalJSON() ([]byte, error) { return bytes.TrimSpace(e.AppendJSON(nil)), nil }
 
 // UnmarshalJSON reads what AppendJSON wrote.

@@ -26,8 +26,10 @@ func (c *Checker) checkOutcomes() {
 	c.checkSilence()
 }
 
+// checkOutcome compares the returns of all processes from one operation.
 func (c *Checker) checkOutcome(rs []ret) {
-	// The last version that one of them is of. A cut falls if those who returned below it are lost: then they count no more.
+	// Find the last epoch in which a process returned. If the processes that returned in an earlier epoch were lost too, the survivors may
+	// have lowered the cut, and those returns no longer count.
 	last := uint64(0)
 	for i := range rs {
 		if !c.event(rs[i].ref).Outcome.over() && c.counts(rs[i].ref.Proc, rs[i].group, rs[i].epoch) {
@@ -55,7 +57,7 @@ func (c *Checker) checkOutcome(rs []ret) {
 	}
 }
 
-// differ says in what two outcomes of one operation differ that must not.
+// differ names the first difference between two returns from one operation that breaks a promise. It returns "" if there is none.
 func differ(a, b *Event) (what, property string) {
 	switch {
 	case a.Op != b.Op:
@@ -91,8 +93,8 @@ func describe(e *Event) string {
 	return fmt.Sprintf("%v, epoch %d, ranks %s %s", e.Outcome, e.Epoch, text(e.Set), e.Why)
 }
 
-// checkSilence: who takes part in a group before and after an operation takes part in it (P1). It is asked only of who
-// lives at the end: others may have been interrupted.
+// checkMissingReturns checks that a process which returned from an earlier and a later operation of a group has also returned from each one
+// between them (P1). Only survivors are checked, because the others may have been interrupted.
 func (c *Checker) checkSilence() {
 	for i := 0; i < len(c.rets); {
 		group, j := c.rets[i].group, i
@@ -104,6 +106,7 @@ func (c *Checker) checkSilence() {
 	}
 }
 
+// checkGroupReturns does the work of checkMissingReturns for the returns of one group.
 func (c *Checker) silent(rs []ret) {
 	for p := range c.lives {
 		l := &c.lives[p]
@@ -115,7 +118,7 @@ func (c *Checker) silent(rs []ret) {
 		}
 	}
 	for i, j := 0, 0; i < len(rs); i = j {
-		said := -1 // one whose return counts
+		said := -1 // a return from this call with which the others must agree
 		for j = i; j < len(rs) && rs[j].call == rs[i].call; j++ {
 			r := &rs[j]
 			c.lives[r.ref.Proc].said = r.call
@@ -137,8 +140,8 @@ func (c *Checker) silent(rs []ret) {
 	}
 }
 
-// checkOrders: in the order of the program, the operations of a group that a process returned from have rising sequences
-// and epochs that never fall, and what it was told of as lost is what the group's next version is without (P3, P6).
+// checkOrders checks each process's operations of a group in program order. Sequence numbers must rise, epochs must not fall, and a
+// reported loss must be a real one (P3, P6).
 func (c *Checker) checkOrders() {
 	slices.SortFunc(c.rets, func(a, b ret) int {
 		return cmp.Or(cmp.Compare(a.ref.Proc, b.ref.Proc), cmp.Compare(a.group, b.group), cmp.Compare(a.call, b.call))
@@ -154,7 +157,7 @@ func (c *Checker) checkOrders() {
 		if last != nil && (last.ref.Proc != r.ref.Proc || last.group != r.group) {
 			last, seq = nil, 0
 		}
-		// A cut that falls fails an operation with a later loss than those after it.
+		// Epochs may fall between two failures: when a second loss lowers the cut, it fails an earlier operation than the first loss did.
 		if last != nil && e.Epoch < c.event(last.ref).Epoch && (e.Outcome == OK || c.event(last.ref).Outcome == OK) {
 			c.violate("P3", []Ref{last.ref, r.ref}, "%s: group %x falls back from epoch %d to %d", c.who(r.ref.Proc), r.group, c.event(last.ref).Epoch, e.Epoch)
 		}
@@ -193,7 +196,7 @@ func (c *Checker) checkResumes() {
 	}
 }
 
-// checkNames: a loss names ranks that were lost, by its epoch (P6).
+// checkNames checks that the ranks which a RankLost names had been lost by its epoch (P6).
 func (c *Checker) checkNames(r *ret) {
 	e := c.event(r.ref)
 	if c.find(e.Epoch) == nil {
@@ -210,8 +213,7 @@ func (c *Checker) checkNames(r *ret) {
 	}
 }
 
-// checkMessages: a message between two ranks that live is not lost in a group that goes on (P6), and nothing is sent to a
-// rank that the group has completed something without (P4).
+// checkMessages checks that a group which repeats its operations fails no message to or from a rank that was never lost (P6).
 func (c *Checker) checkMessages() {
 	for i := range c.rets {
 		r := &c.rets[i]

@@ -1,6 +1,6 @@
 package history
 
-// checkProcess goes through one history.
+// checkProcess checks the promises that concern one history alone, and collects its returns for the comparisons.
 func (c *Checker) checkProcess(p int) {
 	x, l := &c.run.Procs[p], &c.lives[p]
 	alive := x.Killed == 0 && !x.Doomed && l.ended == 0
@@ -10,9 +10,11 @@ func (c *Checker) checkProcess(p int) {
 		}
 	}
 	epoch, boundary := l.from, uint64(0)
-	busy := int64(0) // when the program last called something, or came back
+	busy := int64(0) // when the program last called an operation or returned from one
 	fault := c.lastFault()
-	since, again := fault, int64(0) // when it has completed an operation of the world that it called since then
+	// since is the time of the last fault or of the join. again is when the process first completed an operation of the world that it
+	// called after the last fault.
+	since, again := fault, int64(0)
 	c.open = c.open[:0]
 	for i := range x.Events {
 		e, ref := &x.Events[i], Ref{p, i}
@@ -77,13 +79,13 @@ func (c *Checker) checkProcess(p int) {
 	c.checkEnd(p)
 }
 
-// checkEnd: who was excluded, or has no quorum in its reach, ends soon (P4, P7).
+// checkEnd checks that a process ends in time once it is evicted or cannot reach a quorum (P4, P7).
 func (c *Checker) checkEnd(p int) {
 	x, l := &c.run.Procs[p], &c.lives[p]
 	if l.from == 0 || x.Doomed || c.run.Detect == 0 {
 		return
 	}
-	end := c.run.End // of what is known of it
+	end := c.run.End // the end of this process's history
 	if l.ended != 0 {
 		end = l.endedAt
 	} else if x.Killed != 0 {
@@ -113,8 +115,8 @@ func (c *Checker) checkEnd(p int) {
 	}
 }
 
-// soon is how long a process may take after the last fault, also after many, which are found out side by side: one detection
-// and agreement, another one that was under way, and one deadline. Time in which it was stopped does not count.
+// recoveryLimit returns how long process p may take to react to the last fault. Several faults are detected concurrently, so the limit is
+// one view change, another that was already running, and one deadline. Time between from and to in which p was stopped is added.
 func (c *Checker) soon(p int, from, to int64) int64 {
 	bound := 2*c.run.Detect + c.run.Deadline
 	for i := range c.run.Deeds {
@@ -129,8 +131,8 @@ func (c *Checker) soon(p int, from, to int64) int64 {
 	return bound
 }
 
-// lastFault is when the last fault was over. A leave is none: others may be done by then. One that ends without a quorum
-// is one to the others.
+// lastFault returns when the last fault ended. A clean departure is not a fault, because the others may have finished by then. A process
+// that ends without a quorum is one, because the others lose it.
 func (c *Checker) lastFault() (at int64) {
 	for i := range c.run.Deeds {
 		if d := &c.run.Deeds[i]; d.What.fault() {
@@ -145,10 +147,10 @@ func (c *Checker) lastFault() (at int64) {
 	return at
 }
 
-// fault says that it does something to the process, and does not only tell of it.
+// disturbs reports whether the fault interferes with the process, unlike a request to leave or a consequence of other faults.
 func (d Done) fault() bool { return d != Leave && d != Minority && d != Alone }
 
-// took finds the call that returns, and takes it from those under way. The result is valid until the next call.
+// takePending removes the call that a Return event ends from c.open, and returns it, or nil. The result is valid until c.open changes.
 func (c *Checker) took(ref Ref) *opened {
 	e := c.event(ref)
 	for i := range c.open {
@@ -163,7 +165,7 @@ func (c *Checker) took(ref Ref) *opened {
 	return nil
 }
 
-// checkTime: a call ends within its bound, where the program has waited in it since from (P5).
+// checkTime checks that a call returned in time (P5). The time counts from when the program began to wait for it.
 func (c *Checker) checkTime(ref Ref, o *opened, from int64) {
 	r, e := c.run, c.event(ref)
 	if r.Detect == 0 || e.Time-from <= r.Detect+r.Deadline {
@@ -174,8 +176,8 @@ func (c *Checker) checkTime(ref Ref, o *opened, from int64) {
 	}
 }
 
-// bound is how long a process may wait for the others between two times: (f+1) x Detect + Deadline, with f the deeds
-// that may have delayed it.
+// bound returns how long a process may wait for the others between two times: (f+1) x Detect + Deadline, where f is the number of faults
+// that may have delayed it. A fault that is noticed only by a timeout adds a Deadline.
 func (c *Checker) bound(p int, from, to int64) int64 {
 	r := c.run
 	bound := r.Detect + r.Deadline
@@ -193,11 +195,11 @@ func (c *Checker) bound(p int, from, to int64) int64 {
 			continue
 		}
 		bound += r.Deadline
-		if d.Proc == p { // it could not return
+		if d.Proc == p { // the process could not return during its own fault
 			bound += max(0, min(until, to)-max(d.Time, from))
 		}
 	}
-	for i := range c.lives { // one that ends without a quorum is lost to the others
+	for i := range c.lives { // a process that ends without a quorum is one more loss for the others
 		if l := &c.lives[i]; l.ended == NoQuorum && l.endedAt <= to && l.endedAt >= from-r.Detect {
 			bound += r.Detect
 		}
@@ -205,13 +207,13 @@ func (c *Checker) bound(p int, from, to int64) int64 {
 	return bound
 }
 
-// others says that a group has members in the view of an epoch: else nobody goes on in it.
+// groupSurvives reports whether a group still has members in the view of an epoch.
 func (c *Checker) others(group, epoch uint64) bool {
 	v, m := c.find(epoch), c.made[group]
 	return v == nil || v.set.And(m) != (Set{})
 }
 
-// checkSuccess is what must hold of a result whoever returned it.
+// checkSuccess checks what must hold for every successful result, also that of a process which is lost later.
 func (c *Checker) checkSuccess(ref Ref, o *opened) {
 	e, p := c.event(ref), ref.Proc
 	x, l := &c.run.Procs[p], &c.lives[p]
@@ -247,7 +249,7 @@ func (c *Checker) checkSuccess(ref Ref, o *opened) {
 	}
 }
 
-// boundary is where a process came in.
+// boundary returns the number of the Boundary at which a process joined.
 func (c *Checker) boundary(p int) uint32 {
 	for i := range c.run.Procs[p].Events {
 		if e := &c.run.Procs[p].Events[i]; e.Kind == Joined {
@@ -257,7 +259,8 @@ func (c *Checker) boundary(p int) uint32 {
 	return 0
 }
 
-// checkMinority: who was excluded is told so (P4), and who has a quorum goes on (P10).
+// checkMinority checks that a process had a reason to report NoQuorum. An evicted process must report its eviction instead (P4), and one
+// that can reach a quorum must continue (P10).
 func (c *Checker) checkMinority(ref Ref) {
 	l := &c.lives[ref.Proc]
 	switch {

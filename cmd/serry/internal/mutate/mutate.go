@@ -16,19 +16,19 @@ import (
 	"strings"
 )
 
-// Mutation breaks one line. Several entries of one Name are one mutation, in several places.
+// Mutation breaks one line. Entries with the same Name form one mutation in several places.
 type Mutation struct {
-	Name     string // what the checker is asked to find
+	Name     string // describes the bug that the checker must find
 	Property string // the promise that it breaks: P1 to P10
 	File     string // relative to the root of the module
 	Old      string // occurs exactly once in File
-	New      string // what stands there instead: Go source that does what Old does unless broken.Is(Name)
-	Test     string // of Mended: the package and its test that fails then
+	New      string // the replacement: Go source that behaves like Old unless broken.Is(Name)
+	Test     string // for the table Mended, the package and the test that must then fail
 }
 
 func (m *Mutation) String() string { return fmt.Sprintf("mutation %q of %s", m.Name, m.File) }
 
-// Names lists the names of a table, each once, in its order: the number of a mutation is its place here, from 1 on.
+// Names returns the distinct names of a table, in order. A mutation's number is its position in that list, from 1.
 func Names(ms []Mutation) (names []string) {
 	for _, m := range ms {
 		if !slices.Contains(names, m.Name) {
@@ -40,8 +40,8 @@ func Names(ms []Mutation) (names []string) {
 
 const brokenDir = "internal/testing/broken"
 
-// Write writes the files of the module at root with all these mutations in them to dir, and the overlay that puts them in
-// the place of the originals. An entry that does not fit the code any more is an error that names it.
+// Write writes mutated copies of the module's files to dir, and an overlay that replaces the originals with them. It returns an error that
+// names any entry which no longer fits the code.
 func Write(root, dir string, ms []Mutation) (overlay string, err error) {
 	if root, err = filepath.Abs(root); err != nil {
 		return "", err
@@ -100,7 +100,7 @@ func Write(root, dir string, ms []Mutation) (overlay string, err error) {
 	return overlay, os.WriteFile(overlay, b, 0o644)
 }
 
-// edit is a mutation as it is made.
+// edit is a located mutation: its offset in the file, and the text to insert.
 type edit struct {
 	m    *Mutation
 	at   int
@@ -109,7 +109,7 @@ type edit struct {
 
 var asks = regexp.MustCompile(`\bbroken\.Is\("([^"]*)"\)`)
 
-// locate finds the place of a mutation, and writes the question whether it is in force as a comparison.
+// locate finds a mutation's place in its file, and turns each call of broken.Is into a comparison with the mutation's number.
 func locate(root string, m *Mutation, names []string) (e edit, err error) {
 	if m.Name == "" || m.Property == "" {
 		return e, fmt.Errorf("mutate: %v: it needs a name and the property that it breaks", m)
@@ -134,8 +134,8 @@ func locate(root string, m *Mutation, names []string) (e edit, err error) {
 	return edit{m, strings.Index(string(src), m.Old), asks.ReplaceAllString(m.New, is)}, nil
 }
 
-// apply makes the edits of one file. The import stands on the line of the package clause, so that lines keep their numbers
-// down to the first edit.
+// apply makes the edits of one file. It adds the import on the line of the package clause, so that line numbers stay the same up to the
+// first edit.
 func apply(root, file, module string, es []edit) ([]byte, error) {
 	src, err := os.ReadFile(filepath.Join(root, filepath.FromSlash(file)))
 	if err != nil {

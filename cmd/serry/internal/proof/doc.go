@@ -1,4 +1,3 @@
-// Package proof is the proof that the foundations hold, as a test: ranks as processes run one varied program, one of them
-// is killed at each of the worst places, and the survivors' outcomes, sets, epochs and bits are compared with each other
-// and with what the contributors give.
+// Package proof is a test suite for the core guarantees, with real processes. Ranks run a varied program, and one is killed at each fault
+// point. The tests compare the survivors' outcomes, members, epochs and bits with each other, and with the expected results.
 package proof

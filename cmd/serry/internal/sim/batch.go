@@ -9,11 +9,11 @@ import (
 	"time"
 )
 
-// Batch is many schedules, and what came of them.
+// Batch is the result of many schedules, as serry sim prints it.
 type Batch struct {
 	Command     string   `json:"command,omitempty"`
 	Schedules   int      `json:"schedules"`
-	Seed        uint64   `json:"seed"` // of the first
+	Seed        uint64   `json:"seed"` // the first schedule's seed
 	Violations  int      `json:"violations"`
 	SeedsFailed []uint64 `json:"seeds_failed"`
 	PerSecond   float64  `json:"schedules_per_s"`
@@ -22,20 +22,21 @@ type Batch struct {
 	EndStates   int      `json:"distinct_end_states"`
 	Views       int64    `json:"views"`
 	Operations  int64    `json:"operations"`
-	Accesses    int64    `json:"accesses"` // to shared words
+	Accesses    int64    `json:"accesses"` // accesses to words in shared memory
 	Virtual     float64  `json:"virtual_seconds"`
 	Deepest     int      `json:"ranks_max"`
 
-	// Short is how many had less than Least says, because nobody was left that could go on. Any other schedule that has less
-	// is a violation.
+	// Short counts the schedules that ended before the minimum of Least, because no rank was left. In any other schedule, falling short of
+	// that minimum is a violation.
 	Short int `json:"ended_early"`
 
-	// Coverage is, by kind of fault, the part of the schedules that it is in; Uncovered names the kinds that are in too few
-	// of them: 2 %, or 0.5 % for a death in a phase of an agreement.
+	// Coverage is the share of the schedules that had each kind of fault. Uncovered names the kinds whose share is too small: under 2%, or
+	// under 0.5% for a death in one phase of a view change.
 	Coverage  map[string]float64 `json:"coverage"`
 	Uncovered []string           `json:"uncovered,omitempty"`
 
-	// Failed are those that failed, the first 20 with as few faults as still make them (up to 64 ranks).
+	// Failed describes the schedules with violations. The first 20 are shrunk to the fewest faults that still fail, if they have at most 64
+	// ranks.
 	Failed []*Failure `json:"failed,omitempty"`
 }
 
@@ -44,11 +45,11 @@ type Failure struct {
 	Seed       uint64   `json:"seed"`
 	Ranks      int      `json:"ranks"`
 	Violations []string `json:"violations"`
-	Faults     []string `json:"faults"`  // of the plan
-	Without    []int    `json:"without"` // those of them that are not needed
+	Faults     []string `json:"faults"`  // all planned faults
+	Without    []int    `json:"without"` // indexes of the faults that the failure does not need
 }
 
-// Run runs n schedules from a seed on, on so many threads, until ctx ends. progress is called now and then.
+// Run runs n schedules with consecutive seeds on the given number of threads, or until ctx ends. It calls progress about once a second.
 func Run(ctx context.Context, seed uint64, n, threads int, o Options, progress func(done, failed int)) *Batch {
 	b := &Batch{Seed: seed, Cores: runtime.NumCPU(), Coverage: map[string]float64{}}
 	var mu sync.Mutex
@@ -99,7 +100,7 @@ func Run(ctx context.Context, seed uint64, n, threads int, o Options, progress f
 	return b
 }
 
-// least is the part of the schedules that a kind has to be in.
+// least returns the smallest share of the schedules in which a kind of fault must occur.
 func (k Kind) least() float64 {
 	if k.Death() {
 		return 0.005
@@ -132,10 +133,10 @@ func (b *Batch) add(w *Result, in *[kinds]int, ends map[uint64]struct{}, f *Fail
 	}
 }
 
-// shrunk is how many failures are looked into.
+// shrunk is the largest number of failures that one batch shrinks.
 const shrunk = 20
 
-// failure describes what has failed, and shrinks it.
+// failure describes a failed schedule, after shrinking it if shrink is set.
 func (r *Runner) failure(ctx context.Context, w *Result, o Options, shrink bool) *Failure {
 	least := w
 	if shrink {

@@ -18,7 +18,8 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// element is what a process contributes to a call: nobody else's, and never 0.
+// element returns word j of a process's input to a call. It is a hash, so a word from another process or call is noticed, and it is never
+// 0.
 func element(slot int, inc uint32, call uint64, salt, j int) uint64 {
 	return mix(mix(uint64(slot)<<32|uint64(inc))^mix(call*0x9e3779b97f4a7c15+uint64(salt))+uint64(j)*0x632be59bd9b4e019) | 1
 }
@@ -29,10 +30,11 @@ func fill(b []byte, slot int, inc uint32, call uint64, salt int) {
 	}
 }
 
-// sum is of what came out: the sum of a mix of each element and its place; zeros count nothing.
+// sum returns the checksum of an output: the sum of a hash of each word and its position. Words that are 0 add nothing.
 func sum(b []byte) uint64 { return sumAt(b, 0) }
 
-// consume returns the sum of a call's output, and overwrites both buffers as a program would. So it shows if a link still uses them.
+// consume returns the checksum of a call's output, and overwrites both buffers as a program would. A link that still uses them then causes
+// a wrong result.
 func consume(in, out []byte) uint64 {
 	s := sum(out)
 	clear(in)
@@ -54,8 +56,8 @@ func place(x uint64, j int) uint64 {
 	return mix(x + uint64(j)*0xd1342543de82ef95)
 }
 
-// drawType gives one step in five any type and reduction. The others sum up i64, where every wrong contribution shows. So do all steps if
-// the order of summation is free, because only such sums have one right result then.
+// drawType gives one step in five a random type and reduction. The other steps sum i64, which exposes every wrong contribution. If the
+// order of summation is free, all steps sum i64, because a floating-point sum then has no single right result.
 func (st *step) drawType(x uint64, anyOrder bool) {
 	st.dt, st.reduce = dtype.I64, dtype.Sum
 	x = mix(x)
@@ -72,10 +74,10 @@ func (st *step) drawType(x uint64, anyOrder bool) {
 	}
 }
 
-// factor is that of a slot in a PremulSum.
+// factor returns a slot's factor in a PremulSum.
 func factor(slot int) float64 { return float64(slot + 2) }
 
-// reduced is the reduction of a step over the contributors of an event.
+// reduced computes the expected reduction of a step over the members that an event reports.
 func (w *World) reduced(st *step, e *history.Event, salt int) []byte {
 	srcs, n := make([][]byte, len(w.slots[e.Group])), 0
 	for rank, slot := range w.slots[e.Group] {
@@ -95,7 +97,7 @@ func (w *World) reduced(st *step, e *history.Event, salt int) []byte {
 	return naive.Reduce(srcs, st.dt, st.reduce, n)
 }
 
-// input is memory for one: of those that go in chunks every other lies where peers read it directly, as long as there is room.
+// input allocates an input buffer. Half of the large ones are in shared memory, where peers read them directly, as long as it has room.
 func (p *proc) input(n int, call uint64) []byte {
 	if n > 8<<10 && mix(call+uint64(p.pid))%2 == 0 {
 		if b := p.seat.Shared(n); b != nil {
@@ -105,7 +107,7 @@ func (p *proc) input(n int, call uint64) []byte {
 	return make([]byte, n)
 }
 
-// buffers makes the call of a step.
+// buffers allocates and fills the buffers of a step, and returns its call.
 func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *collectives.Call) {
 	size, n := g.Size(), 8*st.n
 	c = &collectives.Call{DType: st.dt, Reduce: st.reduce, Factor: factor(p.slot)}
@@ -147,7 +149,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		c.Kind, c.Root = collectives.Reduce, st.root%p.w.baseOf(st.group, g)
 		in = p.input(n, call)
 		fill(in, p.slot, p.inc, call, 0)
-		if st.within { // on the others it must stay what it is
+		if st.within { // in place, the buffer of a rank other than the root must not change
 			out = in
 		} else if g.Rank() == c.Root {
 			out = make([]byte, n)
@@ -185,7 +187,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 	return in, out, c
 }
 
-// cut is a buffer in pieces of n bytes.
+// cut splits a buffer into pieces of n bytes.
 func cut(b []byte, n int) (ps [][]byte) {
 	for ; len(b) > n; b = b[n:] {
 		ps = append(ps, b[:n])
@@ -193,7 +195,7 @@ func cut(b []byte, n int) (ps [][]byte) {
 	return append(ps, b)
 }
 
-// want computes from the contributors what a process must have got, without the code that is tested.
+// want computes the checksum that a process must have got from the members that it reports. It uses none of the code under test.
 func (w *World) want(slot int, e *history.Event) (uint64, bool) {
 	at := int(e.Call>>20) - 1
 	if at >= len(w.steps) || e.Op == history.Boundary || e.Op == history.Step || e.Op == history.Resume {
@@ -205,7 +207,7 @@ func (w *World) want(slot int, e *history.Event) (uint64, bool) {
 	var s uint64
 	op, salt, root := e.Op, 0, all[st.root%w.base(e.Group)]
 	switch op {
-	case history.Reduce, history.Gather: // that of all_reduce or all_gather, on the root
+	case history.Reduce, history.Gather: // the root gets the result of all_reduce or all_gather
 		if slot != root {
 			if op == history.Reduce && st.within {
 				for j := range st.n {
@@ -252,7 +254,7 @@ func (w *World) want(slot int, e *history.Event) (uint64, bool) {
 		}
 	case history.Broadcast:
 		if !e.Set.Has(root) {
-			return 1, true // it succeeds without a source
+			return 1, true // a broadcast must not succeed without its root, so no checksum is right
 		}
 		for j := range st.n {
 			s += place(element(root, w.incAt(root, e.Epoch), e.Call, salt, j), j)

@@ -19,7 +19,7 @@ const (
 	epGroup  = 2 // names the Buffer in histories; no real group has this id
 	epTopK   = 2
 	epHidden = 16
-	epTokens = 300 // at most; so many do not fit in a slot
+	epTokens = 300 // the most tokens in a step; this many do not fit in one staging buffer
 )
 
 // addExperts turns some operations into steps, in one world in four, and in half of those that can have relays. It draws from the seed
@@ -34,13 +34,13 @@ func (w *World) addExperts() {
 	if x>>16%3 == 0 {
 		w.experts.Layout = ep.PerRank
 	}
-	fewest := 0 // of a step's tokens
+	fewest := 0 // the smallest number of tokens in a step
 	if mayRelay && x>>24%8 != 0 {
 		w.kinds[0].Plan, fewest = plan.TwoLevel, 24 // with fewer tokens, a relay would rarely save a row
 		if x>>32%2 == 0 {
 			w.experts.Layout, w.kinds[0].AnyOrder = ep.PerRank, true
 		}
-		if x>>40%2 == 0 { // only this policy uses what is repeated after the loss of a relay
+		if x>>40%2 == 0 { // only this policy uses the sums that are repeated after the loss of a relay
 			w.experts.Policy = ep.Continue
 		}
 	}
@@ -63,7 +63,7 @@ func (p *proc) placement() *route.Placement {
 	return place
 }
 
-// openExperts makes the Buffer, or finds it; false: the process is out.
+// openExperts creates the Buffer, or in a replacement opens the inherited one. It returns false if the process is no longer a member.
 func (p *proc) openExperts(ctx context.Context) bool {
 	cfg := *p.w.experts
 	cfg.Placement = p.placement()
@@ -101,8 +101,8 @@ func (p *proc) tokens(st *step, call uint64) (x []float32, experts []int32, weig
 	return x, experts, weights
 }
 
-// expertStep runs one dispatch and combine, with a barrier of the world in between if st.cut is 0, and with the results in
-// place of the received rows if st.within is set. false: the process is out.
+// expertStep runs one dispatch and combine. If st.cut is 0, a barrier of the world runs between them. If st.inPlace is set, the results
+// overwrite the received rows. It returns false if the process is no longer a member.
 func (p *proc) expertStep(ctx context.Context, st *step) bool {
 	buf, world := p.prog.experts, p.seat.World.Group
 	if st.opens {
@@ -116,7 +116,7 @@ func (p *proc) expertStep(ctx context.Context, st *step) bool {
 	var err error
 	if buf != nil {
 		if buf.Config().Placement.Ranks != world.Size() {
-			_ = buf.SetPlacement(p.placement()) // else the dispatch fails
+			_ = buf.SetPlacement(p.placement()) // if this fails, so does the dispatch
 		}
 		p.note(e)
 		h, err = buf.Dispatch(ctx, x, experts, weights)
@@ -190,7 +190,7 @@ func (p *proc) compute(ctx context.Context, buf *ep.Buffer, h ep.Handle, inPlace
 	return buf.CombineTensor(ctx, h, pg.F32(y), nil, &ep.Output{Y: out})
 }
 
-// wantTokens is the output for a batch that was routed over one set of ranks, of which another has answered.
+// wantTokens returns the expected output of a batch that was routed over the ranks in routed, of which those in answered returned results.
 func (p *proc) wantTokens(x []float32, experts []int32, weights []float32, routed, answered route.Ranks) []float32 {
 	place, y := p.prog.experts.Config().Placement, make([]float32, len(x))
 	for j, e := range experts {

@@ -12,47 +12,47 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Kind is a kind of fault, or of what comes with one.
+// Kind is a kind of fault, or of another event whose coverage is counted.
 type Kind uint8
 
 // The kinds.
 const (
 	Crash       Kind = iota // a process dies at any time
-	CrashAccess             // at an access to shared memory
-	CrashTwo                // two at once
+	CrashAccess             // a process dies at an access to shared memory
+	CrashTwo                // two processes die at nearly the same time
 	CrashThree
-	CrashHost // all processes of a host
+	CrashHost // all processes of a host die
 	CrashAllButOne
-	CoordPrepare // the coordinator of a change, as it sends its prepare to somebody
+	CoordPrepare // the coordinator of a view change dies while it sends its prepare messages
 	CoordAccept
 	CoordCommit
-	CoordGrowth // of a growth, in one of its phases
+	CoordGrowth // the coordinator dies while the world admits a rank
 	VoterPromise
 	VoterAccepted
-	Restart // a new incarnation
+	Restart // a dead process is replaced
 	PauseShort
-	PauseLong // beyond the deadline: it is excluded, and goes on
-	Cut       // between two hosts
+	PauseLong // a pause longer than the deadline: the process is evicted, and then continues
+	Cut       // the network fails between two hosts
 	CutOneWay
-	CutHost // from all others, so that links are not transitive, or a minority is cut off
-	Reset   // a connection, with what is under way
-	Corrupt // a bit on the way
-	Delay   // between two hosts, for a while
+	CutHost // some hosts are cut off from all others
+	Reset   // a connection breaks, and loses the bytes in flight
+	Corrupt // a bit flips in flight
+	Delay   // the latency between two hosts rises for a while
 	FullPipe
 	Skew // a clock that is slow or fast
 	Jump // a clock that jumps forward
 	Leave
-	Join // of one more rank
+	Join // one more rank joins
 	Replay
-	WitnessAsked // for the vote that decides between two halves
-	WitnessAway  // from some hosts
+	WitnessAsked // the witness is asked to break a tie
+	WitnessAway  // some hosts cannot reach the witness
 	OnRail       // a link moves to RDMA
 	RailFails    // a Reset of such a link
-	Outage       // of all links between hosts
+	Outage       // all links between hosts fail
 	SlowLink
 	LossyLink
 	CrashOverlap // a second crash during the recovery from the first
-	RestartHosts // ranks on several hosts, under launchers
+	RestartHosts // ranks die on several hosts, and their launchers report and restart them
 	kinds
 )
 
@@ -63,7 +63,7 @@ var kindNames = [kinds]string{"crash", "crash_at_access", "crash_two", "crash_th
 
 func (k Kind) String() string { return kindNames[k] }
 
-// strike is a fault that the plan has, at a place of the program.
+// plannedFault is a fault that is injected some time after the first process has reached a given step of the program.
 type strike struct {
 	kind Kind
 	step int
@@ -75,16 +75,16 @@ func (s *strike) String() string {
 	return fmt.Sprintf("%v at step %d, after %v", s.kind, s.step, s.wait)
 }
 
-// Coverage counts what happened.
+// Coverage counts the events of one world.
 type Coverage struct {
 	Kinds    [kinds]int
 	Views    int
-	Returns  int // of all processes, from their operations
+	Returns  int // returns from operations, over all processes
 	Accesses uint64
 
-	Operations int // of the program, that somebody returned from
-	Groups     int // in which they were
-	Faults     int // after the group had formed; what comes with them (Restart, Replay, Skew, Join, the rails) is none
+	Operations int // steps of the program from which at least one process returned
+	Groups     int // groups in which those steps ran
+	Faults     int // faults after the world had formed; Restart, Replay, Skew, Join, OnRail and RailFails do not count
 }
 
 func (w *World) count(k Kind) {
@@ -96,17 +96,18 @@ func (w *World) count(k Kind) {
 	}
 }
 
+// weight is the relative frequency of a kind of fault.
 type weight struct {
 	k Kind
 	n int
 }
 
-// weights of the kinds that a plan draws from.
+// weights is the distribution from which faults are drawn.
 var weights = [...]weight{{Crash, 10}, {CrashAccess, 14}, {CrashTwo, 5}, {CrashThree, 4}, {CrashHost, 4}, {CrashAllButOne, 3}, {CoordPrepare, 6}, {CoordAccept, 6},
 	{CoordCommit, 6}, {CoordGrowth, 5}, {VoterPromise, 5}, {VoterAccepted, 5}, {PauseShort, 6}, {PauseLong, 6}, {Cut, 5}, {CutOneWay, 5},
 	{CutHost, 5}, {Reset, 8}, {Corrupt, 5}, {Delay, 6}, {FullPipe, 4}, {Jump, 4}, {Leave, 3}, {Join, 4}}
 
-// threaten draws the faults (n: 0 for three to five), after the world has formed.
+// drawFaults plans n faults, or three to five if n is 0. They are injected after the world has formed.
 func (w *World) threaten(n int, only []Kind) {
 	weights := weights[:]
 	if w.outages != nil && len(only) == 0 {
@@ -135,7 +136,7 @@ func (w *World) threaten(n int, only []Kind) {
 		}
 	}
 	if len(w.hosts) == 1 {
-		for _, f := range w.faults { // there is nothing to cut
+		for _, f := range w.faults { // one host has no network faults
 			switch f.kind {
 			case Cut, CutOneWay, CutHost, Delay, Corrupt:
 				f.kind = []Kind{Crash, CrashAccess, PauseLong, CrashTwo, Reset}[w.rnd.IntN(5)]
@@ -144,7 +145,7 @@ func (w *World) threaten(n int, only []Kind) {
 	}
 }
 
-// strikeAt sets off the faults of a place of the program, once two groups have worked.
+// injectAt schedules the faults that are planned up to a step of the program. None is injected before two groups have run an operation.
 func (w *World) strikeAt(front int) {
 	if w.Coverage.Groups < leastGroups {
 		return
@@ -161,7 +162,7 @@ func (w *World) strikeAt(front int) {
 	}
 }
 
-// members are the living ones.
+// members returns the members that are alive and not stopped.
 func (w *World) members() (ps []*proc) {
 	for _, p := range w.procs {
 		if !p.dead && p.member && !p.stopped {
@@ -187,7 +188,7 @@ func (w *World) deed(p *proc, what history.Done, d time.Duration, fair bool) {
 	w.deeds = append(w.deeds, x)
 }
 
-// kill is SIGKILL; a replacement may follow.
+// kill simulates SIGKILL. A replacement may follow.
 func (w *World) kill(p *proc, k Kind) {
 	if p.dead {
 		return
@@ -201,7 +202,7 @@ func (w *World) kill(p *proc, k Kind) {
 	w.crash(p, 0)
 }
 
-// later ends a fault.
+// later runs f after d, and counts a fault as running until then. The run does not end while a fault is running.
 func (w *World) later(d time.Duration, f func()) {
 	w.running++
 	w.after(d, func() { w.running--; f() })
@@ -280,7 +281,8 @@ func (w *World) strike(f *strike) {
 	case PauseLong:
 		d := w.limits.op + w.between(50*time.Millisecond, 700*time.Millisecond)
 		if w.chance(0.05) {
-			d = 4 * (w.limits.detect + w.limits.op) // who waits for it, and not for its deadline, waits longer than was promised
+			// A rank that waits for the process to continue, instead of for the deadline, then breaks its time limit.
+			d = 4 * (w.limits.detect + w.limits.op)
 		}
 		w.pause(p, d, f.kind, true)
 	case Cut, CutOneWay:
@@ -300,7 +302,7 @@ func (w *World) strike(f *strike) {
 	case Reset:
 		w.count(f.kind)
 		for _, x := range p.linked {
-			if x.conn != nil && !x.gone && (w.chance(0.5) || x.conn.rails[0] != nil) { // few worlds have rails
+			if x.conn != nil && !x.gone && (w.chance(0.5) || x.conn.rails[0] != nil) { // always fail a rail, because few worlds have one
 				x.conn.fail()
 			}
 		}
@@ -345,7 +347,7 @@ func (w *World) strike(f *strike) {
 	}
 }
 
-// another starts one more rank, or the replacement of one that lives (which is excluded for it).
+// addRank starts a process in a vacant slot. If there is none, it starts a replacement for a live process, which is then evicted.
 func (w *World) another() {
 	used := map[int]bool{}
 	for _, p := range w.procs {
@@ -375,7 +377,7 @@ func (w *World) pause(p *proc, d time.Duration, k Kind, fair bool) {
 	w.later(d, func() { w.cont(p) })
 }
 
-// sever cuts ways between hosts for a while.
+// cutLinks blocks the traffic from host x to host y for a while, for all pairs that which selects.
 func (w *World) sever(k Kind, which func(x, y *hostOf) bool) {
 	w.count(k)
 	d := w.between(10*time.Millisecond, 100*time.Millisecond)
@@ -423,7 +425,7 @@ func (w *World) sever(k Kind, which func(x, y *hostOf) bool) {
 	})
 }
 
-// flood delivers what has waited at cuts that are healed.
+// releaseHeld delivers the bytes that were held at network cuts which have healed.
 func (w *World) flood() {
 	w.resumeReads()
 	for _, p := range w.procs {
@@ -441,7 +443,7 @@ func (w *World) flood() {
 	}
 }
 
-// burnt says that a process dies at this access to memory.
+// crashesAtAccess counts down to a planned CrashAccess, and reports whether the process dies at this access to memory.
 func (w *World) burnt(p *proc) bool {
 	f := &w.fuse
 	if !f.on || f.p != nil && f.p != p || !p.member {
@@ -463,7 +465,7 @@ func (w *World) burnt(p *proc) bool {
 	return true
 }
 
-// sending looks at a message for whose sender a trap is set.
+// sending is called before each frame is sent. It kills the sender if a crash is planned at this message.
 func (w *World) sending(x *peer, f *device.Frame) {
 	w.tellMessage(x, f)
 	t := &w.trap
@@ -484,10 +486,10 @@ func (w *World) sending(x *peer, f *device.Frame) {
 	w.kill(x.p, t.kind)
 }
 
-// leaves says that the process was asked to leave at the end.
+// leaves reports whether the process was asked to leave at the end of its program.
 func (p *proc) leaves() bool { return p.prog.leaving }
 
-// Kinds lists them all.
+// Kinds returns all kinds.
 func Kinds() []Kind {
 	ks := make([]Kind, kinds)
 	for i := range ks {
@@ -496,7 +498,7 @@ func Kinds() []Kind {
 	return ks
 }
 
-// Death says that the kind is a death in a phase of an agreement, which needs one to happen.
+// Death reports whether the kind is a death in one phase of a view change. Such a fault is rare, because it needs a view change.
 func (k Kind) Death() bool {
 	switch k {
 	case CoordPrepare, CoordAccept, CoordCommit, CoordGrowth, VoterPromise, VoterAccepted:

@@ -9,19 +9,20 @@ import (
 // kernel is a virtual clock and the coroutines that it runs, one at a time, in the order of their events.
 type kernel struct {
 	now   time.Duration
-	limit time.Duration // when everything ends
+	limit time.Duration // the time at which the run is ended
 	n     uint64
 	q     []event // a heap
 	rnd   *rand.Rand
 	cur   *thread
 	turns int
-	most  int // of turns
+	most  int // the limit on turns
 }
 
+// event resumes a thread or calls f at a given time. n orders the events of one time, so that runs are deterministic.
 type event struct {
 	at    time.Duration
 	n     uint64
-	t     *thread // resume it, if token is its last
+	t     *thread // the thread to resume, unless it has got a newer token since
 	token uint64
 	f     func()
 }
@@ -77,7 +78,7 @@ func (k *kernel) pop() event {
 // after runs f when d has passed.
 func (k *kernel) after(d time.Duration, f func()) { k.push(event{at: k.now + max(d, 0), f: f}) }
 
-// between draws a duration.
+// between returns a random duration from lo to hi.
 func (k *kernel) between(lo, hi time.Duration) time.Duration {
 	if hi <= lo {
 		return lo
@@ -95,11 +96,11 @@ type thread struct {
 	token uint64
 	over  bool
 	dies  bool
-	futex *word32Key         // on which it sleeps
-	chs   [2]<-chan struct{} // in Await
+	futex *word32Key         // the word on which the thread sleeps
+	chs   [2]<-chan struct{} // the channels that it waits for in Await
 }
 
-// killed unwinds a thread whose process is dead.
+// killed is the panic value that unwinds a thread of a dead process.
 type killed struct{}
 
 func (t *thread) run() {
@@ -114,16 +115,16 @@ func (t *thread) run() {
 	}
 }
 
-// kill unwinds the thread, which is not the one that runs.
+// kill unwinds the thread. It must not be the running thread.
 func (t *thread) kill() {
-	if t.over { // by a panic of its own
+	if t.over { // it has already panicked
 		return
 	}
 	t.dies = true
 	t.next()
 }
 
-// coroutine runs one thread after the other, of one world after the other.
+// coroutine runs one thread at a time. It is reused by later threads and worlds, because creating one is expensive.
 type coroutine struct {
 	t     *thread
 	next  func() (struct{}, bool)
@@ -153,13 +154,13 @@ func (k *kernel) spawn(p *proc, f func()) *thread {
 	return t
 }
 
-// wake resumes a thread when d has passed, and not when it was to be resumed before.
+// wake resumes a thread after d, and cancels any earlier wake-up of it.
 func (k *kernel) wake(t *thread, d time.Duration) {
 	t.token++
 	k.push(event{at: k.now + max(d, 0), t: t, token: t.token})
 }
 
-// pause gives way: the thread goes on when somebody wakes it.
+// pause yields until the thread is woken.
 func (t *thread) pause() {
 	t.p.look()
 	if !t.dies {
@@ -170,7 +171,7 @@ func (t *thread) pause() {
 	}
 }
 
-// sleep gives way for d. Who is next anyway goes on at once: that saves two switches.
+// sleep yields for d. If no event is due before then, it only advances the clock, which saves two coroutine switches.
 func (k *kernel) sleep(t *thread, d time.Duration) {
 	p := t.p
 	p.look()
@@ -185,7 +186,7 @@ func (k *kernel) sleep(t *thread, d time.Duration) {
 	t.pause()
 }
 
-// run goes from event to event until done says that it is over, or nothing is left to happen.
+// run processes events until done returns true, and then returns "". Otherwise it returns why it had to stop.
 func (k *kernel) run(done func() bool) (why string) {
 	for !done() {
 		if len(k.q) == 0 {
@@ -217,7 +218,7 @@ func (k *kernel) resume(t *thread) {
 		return
 	}
 	if b := p.inside; b != nil && b != t {
-		if !b.over && p.seat.Locked() { // b was stopped with a lock in its hands
+		if !b.over && p.seat.Locked() { // b has yielded while it holds the process's lock
 			k.wake(t, k.between(time.Microsecond, 3*time.Microsecond))
 			return
 		}

@@ -8,13 +8,13 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// memory is how a process reaches the memory of its host: each access is a place where others may run, or where it dies.
-// Only its own arena may be stored to; what is shared changes by compare-and-swap.
+// memory is a process's access to the shared memory of its host. At each access another thread may run, or the process may die. A process
+// may write only to its own arena and to the host's shared words.
 type memory struct{ p *proc }
 
 var _ collectives.Memory = memory{}
 
-// access gives way now and then. What a dead process still does while its stack unwinds has no effect.
+// access is called before each access to shared memory, and yields at random. It does nothing for a dead process whose stack still unwinds.
 func (p *proc) access() {
 	w := p.w
 	t := w.cur
@@ -27,7 +27,7 @@ func (p *proc) access() {
 	}
 	d := time.Duration(w.rnd.Uint32() & 4095)
 	if w.rnd.Uint32()&127 == 0 {
-		d = w.between(0, w.away) // off its core
+		d = w.between(0, w.away) // the thread is descheduled
 	}
 	d = w.stalls.grant(w.now, d)
 	if w.burnt(p) {
@@ -37,12 +37,13 @@ func (p *proc) access() {
 	w.sleep(t, d)
 }
 
-// owner says whose memory b is: this process's, shared words, or a peer's.
+// mine reports whether b is this process's arena, or the host's shared words. Otherwise it is a peer's memory.
 func (m memory) mine(b []byte) (own, shared bool) {
 	same := func(a []byte) bool { return len(a) > 0 && len(b) > 0 && &a[0] == &b[0] }
 	return same(m.p.arena), same(m.p.words)
 }
 
+// word is a 64-bit word in shared memory. It may yield before each access, and reports a write to a peer's memory as a violation.
 type word struct {
 	*atomic.Uint64
 	p           *proc
@@ -84,8 +85,10 @@ func (m memory) Word64(b []byte, off int) collectives.Word {
 	return x
 }
 
+// word32Key identifies the word on which a thread sleeps, by its address.
 type word32Key = atomic.Uint32
 
+// word32 is a 32-bit word in shared memory that may yield before each access.
 type word32 struct {
 	*atomic.Uint32
 	p *proc
@@ -117,7 +120,7 @@ func (x word32) Add(d uint32) uint32 {
 // Word32 implements collectives.Memory.
 func (m memory) Word32(b []byte, off int) collectives.Word32 { return word32{host.Word32(b, off), m.p} }
 
-// Copy implements collectives.Memory: others may run in the middle of it.
+// Copy implements collectives.Memory. Other threads may run in the middle of the copy.
 func (m memory) Copy(dst, src []byte) {
 	n := len(src) / 2
 	copy(dst, src[:n])

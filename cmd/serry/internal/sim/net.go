@@ -14,23 +14,23 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// peer is another process as one sees it: the end of a link.
+// peer is process p's end of its link to process to. It implements pg.Peer.
 type peer struct {
 	p, to   *proc
 	link    *stream.Link
 	conn    *conn
-	side    int  // of the connection
-	gone    bool // forgotten here
-	dead    bool // Died was said
+	side    int  // this end's index in conn
+	gone    bool // p has forgotten the peer
+	dead    bool // p's agent was told that the peer died
 	silent  bool
-	dirty   bool          // the loop has to poll it
-	since   time.Duration // nothing can come from it since then; -1: something can
-	resumed time.Duration // when such a time last ended, if it was half the heartbeat limit or more
-	watch   uint64        // of the last watch: earlier ones are void
+	dirty   bool          // the loop must poll the link
+	since   time.Duration // since when nothing from the peer can arrive, or -1 if it can
+	resumed time.Duration // when the last such gap ended that lasted half the heartbeat limit or more
+	watch   uint64        // the number of the current heartbeat timer; earlier timers do nothing
 	takes   func(*device.Frame)
 	remote  *devsim.Remote // nil until it is asked for
 
-	landings []*device.Landing // that the link has been given
+	landings []*device.Landing // the receives that were posted on the link
 }
 
 var _ pg.Peer = (*peer)(nil)
@@ -46,7 +46,7 @@ func (x *peer) Forget() {
 	}
 }
 
-// Arena is the other's memory, if processes of one host share it.
+// Arena returns the peer's arena, or nil if the two processes share no memory.
 func (x *peer) Arena() []byte {
 	if x.p.w.onlyTCP || x.to.host != x.p.host {
 		return nil
@@ -54,7 +54,7 @@ func (x *peer) Arena() []byte {
 	return x.to.arena
 }
 
-// Board is readable on the same host, whatever carries the data.
+// Board returns the board of a peer on the same host, also in a world whose data travels only over TCP.
 func (x *peer) Board() []byte {
 	if x.to.host != x.p.host {
 		return nil
@@ -62,7 +62,7 @@ func (x *peer) Board() []byte {
 	return x.to.board
 }
 
-// Gathers is the optional part of pg.Peer. Some worlds do without it, as links that Config.Wrap has wrapped do.
+// Gathers is an optional method of pg.Peer. It is false in some worlds, as it is for links that Config.Wrap has wrapped.
 func (x *peer) Gathers() bool { return x.p.w.Seed%5 != 0 }
 
 // Send implements pg.Peer.
@@ -81,37 +81,37 @@ func (x *peer) Send(f *device.Frame) error {
 type conn struct {
 	w    *World
 	ends [2]*peer
-	dirs [2]direction // by the side that sends
+	dirs [2]direction // indexed by the sending side
 	over bool
 
 	heldUntil time.Duration // a slow or lossy link holds up bytes until then
 
-	rails   [2]*railEnd // nil: it is TCP
+	rails   [2]*railEnd // nil for a TCP connection
 	railCut bool
 }
 
-// direction is one way of a connection. buf has what is not read yet: to here it has arrived, the rest is under way.
+// direction is one direction of a connection. buf[read:here] has arrived and is unread, and buf[here:] is in flight.
 type direction struct {
 	buf        []byte
-	read, here int       // in buf
-	fly        []segment // under way
+	read, here int       // offsets in buf
+	fly        []segment // the bytes in flight
 	last       time.Duration
-	eof        bool // nothing more will come
+	eof        bool // the sender has closed the connection or died
 	full       bool // its sender waits for room
-	held       bool // something has arrived at a cut
+	held       bool // bytes are held at a network cut
 	closed     bool
-	arrive     func() // looks what has arrived
+	arrive     func() // delivers the segments that are due
 }
 
-// segment is bytes that arrive together.
+// segment is a run of bytes that arrive together.
 type segment struct {
-	end int // in buf
+	end int // its end, as an offset in buf
 	at  time.Duration
 }
 
 func (d *direction) bytes() int { return len(d.buf) - d.read }
 
-// reuse makes room when everything is read, or much.
+// reuse moves the unread bytes to the start of buf, once all or many have been read.
 func (d *direction) reuse() {
 	if n := d.read; n == len(d.buf) || n > 64<<10 {
 		d.buf = d.buf[:copy(d.buf, d.buf[n:])]
@@ -122,7 +122,7 @@ func (d *direction) reuse() {
 	}
 }
 
-// newConn makes a connection of the memory of one that was.
+// newConn returns a connection between a and b. It reuses the buffers of an earlier world.
 func (w *World) newConn(a, b *peer) *conn {
 	pl := w.pool
 	if len(pl.conns) == pl.conn {
@@ -178,7 +178,7 @@ func (q pipe) Send(b []byte) (int, error) {
 	return n, nil
 }
 
-// arrive delivers what is due, unless the way is cut.
+// arrive delivers the bytes that are due, unless the network is cut.
 func (c *conn) arrive(side int) {
 	w, d := c.w, &c.dirs[side]
 	from, to := c.ends[side].p, c.ends[1-side].p
@@ -200,7 +200,7 @@ func (c *conn) arrive(side int) {
 	}
 }
 
-// touch makes the loop look after a link.
+// touch makes the process's loop poll the link.
 func (x *peer) touch() {
 	if !x.dirty {
 		x.dirty = true
@@ -240,7 +240,7 @@ func (q pipe) Close() {
 	q.c.w.after(q.c.w.between(0, time.Millisecond), func() { q.c.reset() })
 }
 
-// reset breaks a connection: what is under way is lost, of what has arrived nothing. Both sides find out.
+// reset breaks a connection. Bytes in flight are lost, and those that have arrived can still be read. Both sides notice.
 func (c *conn) reset() {
 	if c.over {
 		return
@@ -254,7 +254,7 @@ func (c *conn) reset() {
 	c.w.reconnect(c.ends[0], c.ends[1])
 }
 
-// connect gives two links a connection, as a handshake does: each says what it has received.
+// connect attaches a new connection to both ends of a link. As in the real handshake, each end learns how much the other has received.
 func (w *World) connect(a, b *peer, onRail bool) {
 	c := w.newConn(a, b)
 	hasA, genA := a.link.Reset()
@@ -272,12 +272,12 @@ func (w *World) connect(a, b *peer, onRail bool) {
 	b.touch()
 }
 
-// open says that two processes can shake hands now.
+// open reports whether two processes can connect now.
 func (w *World) open(p, q *proc) bool {
 	return !p.dead && !q.dead && !p.stopped && !q.stopped && !w.isCut(p.host, q.host) && !w.isCut(q.host, p.host)
 }
 
-// reconnect makes a new connection in the place of a broken one as soon as that is possible.
+// reconnect replaces a broken connection as soon as the two processes can reach each other.
 func (w *World) reconnect(a, b *peer) {
 	w.after(w.between(200*time.Microsecond, 12*time.Millisecond), func() {
 		switch {
@@ -302,7 +302,7 @@ func (w *World) reconnect(a, b *peer) {
 	})
 }
 
-// refused: the other lives and has forgotten this process.
+// refused tells the agent that the peer is alive, and has forgotten this process.
 func (x *peer) refused(by *peer) {
 	x.p.do(func() { x.p.seat.Agent.Refused(x, fmt.Errorf("%v has forgotten this process", by.p)) })
 }
@@ -322,16 +322,16 @@ func (w *World) newPeer(p, q *proc) *peer {
 	x.link = stream.New(stream.Options{
 		Caps: device.Caps{Name: "sim", SharesMemory: p.host == q.host}, Peer: "peer", Sum: p.host != q.host, Backlog: 1 << 20,
 		Buffer: w.pool.take(w.frameBytes, true), Wake: func() { x.touch() },
-		Inline: w.oneSided.inlineBytes, // so that small payloads are lent and land too
+		Inline: w.oneSided.inlineBytes, // so that small payloads also take the zero-copy path
 	})
 	x.takes = x.take
 	return x
 }
 
-// mute says that nothing of p reaches q now.
+// mute reports whether nothing that p sends can reach q now.
 func (w *World) mute(p, q *proc) bool { return p.dead || p.stopped || w.isCut(p.host, q.host) }
 
-// watchAll looks again at who can be heard, after something has changed.
+// watchAll updates all heartbeat timers, after a fault has begun or ended.
 func (w *World) watchAll() {
 	w.minorities()
 	for _, q := range w.procs {
@@ -371,7 +371,8 @@ func (w *World) watchOne(x *peer) {
 	}
 }
 
-// arm waits for the heartbeat limit. Time in which the observer itself did not run counts for nobody.
+// arm starts the timer that reports the peer as silent after the heartbeat limit. It starts again if the observer itself was stopped
+// meanwhile.
 func (x *peer) arm() {
 	w := x.p.w
 	x.watch++

@@ -9,16 +9,16 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// outages is what sets apart the worlds whose ranks wait for a quorum, as they do by default. Only these worlds have outages, slow
-// and lossy links, and launchers that report exits. In the other worlds a rank gives up within 3/8 of the heartbeat limit.
+// outages is the state of a world whose ranks wait for a quorum, as they do by default. Only such worlds have outages, slow and lossy
+// links, and launchers that report exits. In the other worlds a rank gives up within 3/8 of the heartbeat limit.
 type outages struct {
-	// calm: no other fault cuts a link or outlasts a timeout, so an outage in which no side has a quorum excuses no eviction.
+	// In a calm world no other fault cuts a link or outlasts a timeout. An outage in which no side has a quorum must then evict nobody.
 	calm bool
 
 	running bool           // an outage has begun, and not all hosts are back
-	total   bool           // and none of them is
-	short   bool           // it ends before a half would notice that the witness is away
-	excused bool           // an outage may have cost a rank
+	total   bool           // no host is back yet
+	short   bool           // the outage ends before half of the ranks would notice that the witness is unreachable
+	excused bool           // an outage has justified evictions
 	slow    map[[2]int]int // by pair of hosts, the number of faults that make its link slow
 	lossy   map[[2]int]int
 }
@@ -31,7 +31,7 @@ var calmWeights = []weight{{Outage, 14}, {SlowLink, 5}, {LossyLink, 5}, {Restart
 
 var roughWeights = append([]weight{{Outage, 60}, {SlowLink, 15}, {LossyLink, 15}, {RestartHosts, 15}, {CrashOverlap, 15}}, weights[:]...)
 
-// drawOutages decides whether the ranks of this world wait for a quorum. It has its own dice.
+// drawOutages decides whether the ranks of this world wait for a quorum. It has its own random generator, so that it changes no other draw.
 func (w *World) drawOutages() {
 	w.limits = limits{op: opTimeout, quorum: heartbeatLimit * 3 / 8, detect: detect}
 	rnd := rand.New(rand.NewPCG(w.Seed, 0x0a7a9e))
@@ -67,7 +67,7 @@ func (w *World) outage() {
 			w.deed(p, history.Slow, d+heartbeatLimit, false)
 		}
 	}
-	w.later(d+heartbeatLimit, func() {}) // the program runs until the deeds are over
+	w.later(d+heartbeatLimit, func() {}) // keeps the program running until the recorded faults have ended
 	away := len(w.hosts)
 	for _, h := range w.hosts {
 		w.unplug(h, 1)
@@ -83,7 +83,7 @@ func (w *World) outage() {
 	w.watchAll()
 }
 
-// unplug adds n faults to all ways from and to a host.
+// unplug adds n to the count of cuts on all paths from and to a host.
 func (w *World) unplug(h *hostOf, n int) {
 	for _, x := range w.hosts {
 		w.cut[[2]int{h.id, x.id}] += n
@@ -94,7 +94,7 @@ func (w *World) unplug(h *hostOf, n int) {
 	}
 }
 
-// judgeOutage excuses evictions from the moment at which one host has a quorum during an outage. It runs after each change.
+// judgeOutage allows evictions once a single host has a quorum during an outage. It must run after each change of the view or the network.
 func (w *World) judgeOutage() {
 	o := w.outages
 	if o == nil || !o.total {
@@ -142,12 +142,12 @@ func (w *World) degrade(h *hostOf, k Kind) {
 	}
 	change(1)
 	w.later(d, func() { change(-1) })
-	w.later(d+longestHoldUp, func() {}) // as in outage
+	w.later(d+longestHoldUp, func() {}) // keeps the program running until the recorded faults have ended
 }
 
 const longestHoldUp = 3 * heartbeatLimit
 
-// holdUp returns how long a slow or lossy link holds up n bytes that have a backlog of this duration before them.
+// holdUp returns how long a slow or lossy link delays n bytes. backlog is how long the bytes before them still need.
 func (w *World) holdUp(from, to *proc, n int, backlog time.Duration) (d time.Duration) {
 	if w.outages == nil || from.host == to.host {
 		return 0
@@ -162,7 +162,7 @@ func (w *World) holdUp(from, to *proc, n int, backlog time.Duration) (d time.Dur
 	return min(d, longestHoldUp)
 }
 
-// Health is what a mesh would say of the link.
+// Health reports the link's state as a real mesh would.
 func (x *peer) Health() mesh.Health {
 	w := x.p.w
 	if x.to.host == x.p.host {
@@ -202,7 +202,7 @@ func (w *World) crashOverlapping(p *proc) {
 	})
 }
 
-// checkOutages requires that a world in which only the network suffered has all of its ranks at the end.
+// checkOutages checks that a world with network faults alone still has all of its ranks at the end.
 func (w *World) checkOutages() {
 	if o := w.outages; o == nil || !o.calm || o.excused || slices.ContainsFunc(w.procs, func(p *proc) bool { return p.dead && p.ended != history.NoQuorum }) {
 		return

@@ -7,25 +7,27 @@ type pool struct {
 	free   map[int][][]byte // by size
 	used   []lent
 	queue  []event
-	conns  []*conn // the first conn of them are in use
+	conns  []*conn // conns[:conn] are in use
 	conn   int
-	words  [][]word // so are the first word of these
+	words  [][]word // blocks of words, of which the first word are in use
 	word   int
 	events [][]history.Event
 	idle   []*coroutine
 
-	keepAll bool // the next world has as many ranks, and needs all of its buffers
+	keepAll bool // the next world has the same number of ranks, and needs all the buffers
 }
 
+// lent is a buffer that a world uses.
 type lent struct {
 	b []byte
-	n int // of which so many bytes may be used, and the next user wants zeros there
+	n int // how many bytes must be cleared for the next world
 }
 
-// keep is how much of one size a pool keeps: the few worlds of 64 ranks have thousands of buffers.
+// keep limits the bytes that a pool keeps of one buffer size. The rare worlds of 64 ranks have thousands of buffers.
 const keep = 64 << 20
 
-// take gives n bytes to a world; dirty: whatever is in them.
+// take returns a buffer of n bytes for the current world. With dirty, the caller accepts old contents, and the buffer is not cleared
+// afterwards.
 func (pl *pool) take(n int, dirty bool) []byte {
 	var b []byte
 	if s := pl.free[n]; len(s) > 0 {
@@ -40,7 +42,7 @@ func (pl *pool) take(n int, dirty bool) []byte {
 	return b
 }
 
-// giveBack takes what a world has used for the next one, which wants zeros.
+// giveBack takes back the memory of a finished world, and clears it for the next one.
 func (pl *pool) giveBack(w *World) {
 	if pl.free == nil {
 		pl.free = map[int][][]byte{}
@@ -52,7 +54,7 @@ func (pl *pool) giveBack(w *World) {
 		}
 	}
 	clear(pl.used)
-	for _, c := range pl.conns[:pl.conn] { // nothing may hold a world that is over: a large one has a GB of buffers
+	for _, c := range pl.conns[:pl.conn] { // drop all references to the world, since a large one has a gigabyte of buffers
 		c.w, c.ends, c.rails = nil, [2]*peer{}, [2]*railEnd{}
 		for side := range c.dirs {
 			if d := &c.dirs[side]; cap(d.buf) > frameBytes {
@@ -72,7 +74,7 @@ func (pl *pool) giveBack(w *World) {
 	}
 }
 
-// newWord makes a word of the memory of one that was.
+// newWord returns an unused word, which may be one of an earlier world.
 func (pl *pool) newWord() *word {
 	at := pl.word
 	pl.word++
@@ -82,4 +84,4 @@ func (pl *pool) newWord() *word {
 	return &pl.words[at/wordBlock][at%wordBlock]
 }
 
-const wordBlock = 512 // words of a pool that are made at once
+const wordBlock = 512 // how many words a pool allocates at once

@@ -20,12 +20,12 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// proc is a process: what its kernel, its mesh and its clock are to it.
+// proc is a simulated process. It implements pg.Ground, and so stands in for the operating system, the mesh and the clock.
 type proc struct {
 	w    *World
 	pid  int
 	host *hostOf
-	slot int // that it asks for
+	slot int // the slot that it asks for
 	inc  uint32
 
 	nonce mesh.Nonce
@@ -37,10 +37,10 @@ type proc struct {
 	regions *devsim.Registry
 
 	loop, caller, second *thread
-	idle, posted         bool // of the loop
+	idle, posted         bool // the loop is asleep; it has new work
 	inbox                []func()
-	waiting              []*thread // in Await
-	inside               *thread   // gave way at an access to memory
+	waiting              []*thread // the threads in Await
+	inside               *thread   // the thread that has yielded at an access to memory
 	frozen               []*thread
 
 	peers  map[int]*peer // by pid
@@ -48,15 +48,15 @@ type proc struct {
 	dirty  []*peer       // to be polled
 
 	dead, stopped bool
-	reported      bool // its launcher tells the other hosts of its death
+	reported      bool // its launcher reports its death to the other hosts
 	ended         history.Outcome
-	over          bool          // its program has come to the end
-	ran           time.Duration // when it was stopped last, or when it went on
+	over          bool          // its program has finished
+	ran           time.Duration // when it was last stopped or continued
 	killed, born  time.Duration
 	member        bool
-	alone         int // the deed that says so, from 1; 0: it may have a quorum in its reach
+	alone         int // one more than the index of its running Alone fault, or 0
 
-	// Its clock: base + (now - since) x rate.
+	// The process's clock shows base + (now - since) x rate.
 	base, since time.Duration
 	rate        float64
 
@@ -72,13 +72,13 @@ func (p *proc) Now() time.Duration {
 	return p.base + time.Duration(float64(p.w.now-p.since)*p.rate)
 }
 
-// setClock makes the clock go on from now at another rate, after a jump.
+// setClock moves the process's clock forward by jump, and changes its rate.
 func (p *proc) setClock(rate float64, jump time.Duration) {
 	p.base, p.since, p.rate = p.Now()+jump, p.w.now, rate
 	p.kick()
 }
 
-// real is how long d of this process's time takes.
+// real converts a duration on the process's clock into virtual time.
 func (p *proc) real(d time.Duration) time.Duration {
 	return time.Duration(float64(max(d, 0))/p.rate) + 1
 }
@@ -106,12 +106,12 @@ func (p *proc) kick() {
 // Post implements pg.Ground.
 func (p *proc) Post() { p.kick() }
 
-// turn is what a mesh's loop does over and over.
+// turn is the process's loop. Like a mesh's, it runs posted functions, polls links and ticks the agent.
 func (p *proc) turn() {
 	w := p.w
 	for {
 		p.posted = false
-		for i := 0; i < len(p.inbox); i++ { // they may put in more
+		for i := 0; i < len(p.inbox); i++ { // a function may append to the inbox
 			p.inbox[i]()
 		}
 		p.inbox = p.inbox[:0]
@@ -137,23 +137,23 @@ func (p *proc) turn() {
 	}
 }
 
-// take is a frame that has come: so the other is heard.
+// take delivers a frame to the agent. A frame also proves that its sender is not silent.
 func (x *peer) take(f *device.Frame) {
 	if x.silent {
 		x.silent = false
-		if x.since >= 0 { // it was under way for long, and nothing follows
+		if x.since >= 0 { // the frame was delayed, and nothing more can arrive
 			x.arm()
 		}
 		x.p.seat.Agent.Heard(x)
 	}
 	x.p.seat.Agent.Frame(x, f)
-	// the receives for a stream may precede its operation, and then lie in the inbox
+	// Receives for a stream may arrive before its operation, and then wait in the inbox.
 	if f.Landing != nil && f.Kind != wire.KindData && !slices.Contains(x.landings, f.Landing) {
 		x.landings = append(x.landings, f.Landing)
 	}
 }
 
-// look wakes the callers for whom something has come.
+// wakeWaiters wakes the threads in Await of which a channel is ready.
 func (p *proc) look() {
 	for i := 0; i < len(p.waiting); i++ {
 		if t := p.waiting[i]; t.came() {
@@ -164,7 +164,7 @@ func (p *proc) look() {
 	}
 }
 
-// came takes what has come from one of the channels that a thread waits for.
+// received receives from one of the channels that a thread waits for, and reports whether one was ready.
 func (t *thread) came() bool {
 	for _, ch := range t.chs {
 		select {
@@ -185,7 +185,7 @@ func (p *proc) Await(ctx context.Context, d time.Duration, chs ...<-chan struct{
 	t.chs = [2]<-chan struct{}{}
 	copy(t.chs[:], chs)
 	for end := p.Now() + d; !t.came() && ctx.Err() == nil; {
-		left := 100 * time.Millisecond // nobody tells us of the end of ctx
+		left := 100 * time.Millisecond // poll, because the end of ctx wakes no thread
 		if d > 0 {
 			if p.Now() >= end {
 				return
@@ -196,13 +196,13 @@ func (p *proc) Await(ctx context.Context, d time.Duration, chs ...<-chan struct{
 		w.sleep(t, left)
 		i := slices.Index(p.waiting, t)
 		if i < 0 {
-			return // something came
+			return // a channel was ready
 		}
 		p.waiting = slices.Delete(p.waiting, i, i+1)
 	}
 }
 
-// The rest of pg.Ground.
+// The other methods of pg.Ground. Go does nothing, because the thread second drives asynchronous operations.
 func (p *proc) Board() []byte              { return p.board }
 func (p *proc) Host() uint64               { return uint64(p.host.id) + 1 }
 func (p *proc) Nonce() mesh.Nonce          { return p.nonce }
@@ -211,9 +211,9 @@ func (p *proc) Memory() collectives.Memory { return memory{p} }
 func (p *proc) Cores() int                 { return 0 }
 func (p *proc) Spin()                      {}
 func (p *proc) Yield()                     { p.yield() }
-func (p *proc) Go(func())                  {} // second does it
+func (p *proc) Go(func())                  {}
 
-// Step gives way between two accesses to a board.
+// Step may yield between two accesses to a board.
 func (p *proc) Step() {
 	w := p.w
 	if t := w.cur; t != nil && t.p == p && !p.dead && w.rnd.Uint32()&3 == 0 {
@@ -259,7 +259,7 @@ func (p *proc) Link(_ context.Context, ms []fault.Member) (err error) {
 	return err
 }
 
-// crash ends a process where it stands. Of what it has sent a part still arrives; its host sees it soon.
+// crash ends a process at once. Some of the bytes that it has sent still arrive, and the processes of its host notice the death soon.
 func (w *World) crash(p *proc, ended history.Outcome) {
 	if p.dead {
 		return
@@ -284,7 +284,7 @@ func (w *World) crash(p *proc, ended history.Outcome) {
 	for _, x := range p.linked {
 		if c := x.conn; c != nil && !c.over {
 			d := &c.dirs[x.side]
-			if ended == 0 { // nobody flushes what a killed process has not sent
+			if ended == 0 { // a killed process does not flush its output
 				d.cutTail(w)
 			}
 			d.eof = true
@@ -296,9 +296,9 @@ func (w *World) crash(p *proc, ended history.Outcome) {
 			continue
 		}
 		switch {
-		case q.host == p.host: // the kernel's word
+		case q.host == p.host: // the operating system reports the death
 			w.after(w.between(100*time.Microsecond, 5*time.Millisecond), func() { y.died() })
-		case ended != 0, p.reported && !w.isCut(p.host, q.host): // its own, or its launcher's
+		case ended != 0, p.reported && !w.isCut(p.host, q.host): // the process or its launcher announces the exit
 			w.farewell(x, y)
 		}
 	}
@@ -308,25 +308,25 @@ func (w *World) crash(p *proc, ended history.Outcome) {
 	}
 }
 
-// panicked: production code has a bug, which ends its process.
+// panicked reports a panic of the production code as a violation, and kills the process.
 func (p *proc) panicked(why any) {
 	p.w.violate("P5", "%v panics: %v", p, why)
 	p.w.tell("%s", debug.Stack())
 	p.w.after(0, func() { p.w.kill(p, Crash) })
 }
 
-// farewell tells the other side that a process has closed its mesh, when all that it sent has come.
+// farewell tells the peer y that x's process has exited. The notice is lost if the connection is broken or cut.
 func (w *World) farewell(x, y *peer) {
 	w.after(w.between(200*time.Microsecond, 3*time.Millisecond), func() {
 		c := x.conn
 		if c == nil || c.over || y.conn != c || len(c.dirs[x.side].fly) > 0 && w.isCut(x.p.host, y.p.host) {
-			return // it never comes
+			return
 		}
 		y.died()
 	})
 }
 
-// died says for good that the other is gone: after all frames that it has sent, as far as they have come.
+// died delivers the frames that have arrived from the peer, and then tells the agent that the peer is dead.
 func (y *peer) died() {
 	y.p.do(func() {
 		if y.dead || y.gone {
@@ -341,13 +341,13 @@ func (y *peer) died() {
 	})
 }
 
-// cutTail loses a part of what is under way.
+// cutTail drops a random tail of the bytes in flight.
 func (d *direction) cutTail(w *World) {
 	keep, end := w.rnd.IntN(len(d.fly)+1), d.here
 	if keep > 0 {
 		end = d.fly[keep-1].end
 	}
-	if keep < len(d.fly) && w.chance(0.5) { // and the next one in the middle
+	if keep < len(d.fly) && w.chance(0.5) { // keep a part of the next segment too
 		end += w.rnd.IntN(d.fly[keep].end - end + 1)
 		d.fly[keep].end = end
 		keep++
@@ -355,7 +355,7 @@ func (d *direction) cutTail(w *World) {
 	d.buf, d.fly = d.buf[:end], d.fly[:keep]
 }
 
-// stop is SIGSTOP, and cont SIGCONT.
+// stop simulates SIGSTOP, and cont simulates SIGCONT.
 func (w *World) stop(p *proc) {
 	if !p.dead && !p.stopped {
 		p.stopped, p.ran = true, w.now
@@ -378,8 +378,8 @@ func (w *World) cont(p *proc) {
 	w.watchAll()
 }
 
-// Describe implements pg.Ground. The costs put the sizes at which plans change among those of the program, and differ from host to
-// host and from world to world.
+// Describe implements pg.Ground. The costs are chosen so that the program's sizes get different plans. They differ between hosts and
+// between worlds.
 func (p *proc) Describe(m *fault.Member) plan.Member {
 	d := plan.Member{Host: m.Host, Costs: plan.Costs{Hop: 20, Copy: 0.03, Reduce: 0.03, Latency: 1000, Byte: 0.3, Wire: 0.3}}
 	if d.Costs.Message = float64(m.Host * 20 << (p.w.Seed % 6)); p.w.onlyTCP {

@@ -17,24 +17,24 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// step is a place of the program that all ranks run. Who is not in its group goes on.
+// step is one operation of the program that all ranks run. Ranks outside its group skip it.
 type step struct {
 	op     history.Op
-	group  int   // index; of Sub: the parent
-	child  int   // of Sub: the index of what it makes
-	slots  []int // of Sub
+	group  int   // the group's index in World.kinds; for Sub, the parent's
+	child  int   // for Sub, the new group's index
+	slots  []int // for Sub, the new group's slots
 	opts   pg.Options
-	root   int // rank
-	n      int // words of 8 bytes
+	root   int // the root's rank
+	n      int // the size, in words of 8 bytes
 	dt     dtype.DType
 	reduce dtype.ReduceOp
 	async  bool
-	within bool // in place
-	cut    int  // its buffers lie in pieces of so many words; 0: in one
-	opens  bool // of Step: it makes the Buffer
+	within bool
+	cut    int  // the buffers are split into pieces of this many words, unless it is 0
+	opens  bool // for Step: create the Buffer instead of running a step
 }
 
-// program is where a process is in it.
+// program is one process's position and state in the program.
 type program struct {
 	at      int
 	groups  map[int]*pg.Group
@@ -46,6 +46,7 @@ type program struct {
 	raised  bool // an operation has returned RankLost, and the program has not handled that yet
 }
 
+// issued is an asynchronous operation that the program has not yet waited for.
 type issued struct {
 	w    *pg.Work
 	st   *step
@@ -55,7 +56,7 @@ type issued struct {
 	g    *pg.Group
 }
 
-// slotsOf is a World's draw of n slots.
+// draw returns n different random slots below of, sorted.
 func (w *World) draw(n, of int) (s []int) {
 	for len(s) < n {
 		if x := w.rnd.IntN(of); !slices.Contains(s, x) {
@@ -66,12 +67,12 @@ func (w *World) draw(n, of int) (s []int) {
 	return s
 }
 
-// plan draws the program: at least 20 operations in at least two groups, a Boundary every few of them.
+// plan draws the program: at least 20 operations in at least two groups, with a Boundary after every few.
 func (w *World) plan() {
 	mode := func() pg.Mode { return pg.Mode(w.rnd.IntN(2)) }
 	opts := func() pg.Options {
 		o := pg.Options{Mode: mode(), Timeout: w.limits.op, SlotBytes: slotBytes * w.scale(), Depth: 1 + w.rnd.IntN(4)}
-		if w.chance(0.6) { // one of those that keep the order of summation
+		if w.chance(0.6) { // force one of the plans that keep the order of summation
 			o.Plan = plan.ID(w.rnd.IntN(int(plan.Rabenseifner)))
 		}
 		if o.Mode == pg.Raise && w.chance(0.5) {
@@ -154,7 +155,8 @@ func (w *World) plan() {
 	w.steps = append(w.steps, step{op: history.Boundary})
 }
 
-// call numbers of the program: places rise, and a tail follows that goes on until the world is quiet.
+// call returns the number of the current call, which rises and is the same on all ranks. After the last step, the program repeats a tail of
+// two calls until all faults are over.
 func (p *proc) call() uint64 { return uint64(p.prog.at+1)<<20 + uint64(p.prog.tail) }
 
 func (p *proc) note(e history.Event) {
@@ -165,10 +167,10 @@ func (p *proc) note(e history.Event) {
 	p.events = append(p.events, e)
 }
 
-// news takes the views that have come into the history.
+// recordViews adds the views that the world has reported to the history.
 func (p *proc) news() {
 	if !p.member {
-		return // it has not begun yet
+		return // the process has not joined yet
 	}
 	for {
 		select {
@@ -187,7 +189,7 @@ func (p *proc) news() {
 	}
 }
 
-// live is what the caller of a process does: it becomes a member, and runs the program.
+// live is the caller's thread. It founds or joins the world, and runs the program.
 func (p *proc) live(found bool) {
 	ctx := context.Background()
 	w := p.w
@@ -223,7 +225,7 @@ func (p *proc) live(found bool) {
 	}
 }
 
-// came notes that the process is a member.
+// joined records that the process has become a member.
 func (p *proc) came(epoch uint64, boundary uint64) {
 	p.member = true
 	if r := p.seat.World.Rank(); r != p.slot {
@@ -232,18 +234,19 @@ func (p *proc) came(epoch uint64, boundary uint64) {
 	p.slot, p.inc = p.seat.World.Rank(), p.seat.World.Incarnation()
 	p.note(history.Event{Kind: history.Joined, Epoch: epoch, N: uint32(boundary), Inc: p.inc})
 	if boundary > 0 && epoch < uint64(len(p.w.since)) && p.w.now-p.w.since[epoch] > heartbeatLimit/2 {
-		// It was let in and could not begin: it waited for one that has died, to learn of a group that both are in.
+		// The process was admitted long ago, but had to wait for a member that died before it described a common group. The others may
+		// evict it for that delay.
 		p.w.deeds = append(p.w.deeds, history.Deed{Time: int64(p.w.since[epoch]), What: history.Slow, Proc: p.pid, Fair: true})
 	}
 	if set, e := p.seat.World.Active(); e == epoch {
 		p.note(history.Event{Kind: history.View, Epoch: epoch, Set: set})
 	}
 	p.w.founded(p, epoch)
-	p.w.minorities() // a newcomer may make others a quorum
+	p.w.minorities() // with the new rank, others may have a quorum again
 	p.has(0, p.seat.World.Group)
 }
 
-// has takes a group in under its index of the program.
+// addGroup stores a group under its index in the program.
 func (p *proc) has(i int, g *pg.Group) {
 	p.prog.groups[i] = g
 	all := slots.Of(g.Slots()...)
@@ -256,7 +259,7 @@ func (p *proc) has(i int, g *pg.Group) {
 	p.w.groupIs(i, g)
 }
 
-// join asks members to be let in, until one does.
+// join asks random members for admission, until one grants it.
 func (p *proc) join(ctx context.Context) bool {
 	w := p.w
 	for try := 0; ; try++ {
@@ -279,7 +282,7 @@ func (p *proc) join(ctx context.Context) bool {
 			break
 		}
 		w.tell("%v is not let in: %v", p, err)
-		if strings.HasPrefix(err.Error(), "refused: ") { // its launcher starts it again
+		if strings.HasPrefix(err.Error(), "refused: ") { // exit, so that the launcher starts the process again
 			p.note(history.Event{Kind: history.Ended, Outcome: history.Evicted, Why: err.Error()})
 			w.gone(p, history.Evicted)
 		}
@@ -301,14 +304,14 @@ func (p *proc) join(ctx context.Context) bool {
 			p.has(i, g)
 		}
 	}
-	// It stands in that Boundary: its own call of it is the next step.
+	// The process has joined at a Boundary, and its next step is its own call of that Boundary.
 	if p.prog.at == len(w.steps) {
 		p.prog.tail--
 	}
 	return !p.hasExperts() || p.openExperts(ctx)
 }
 
-// ends tells why the membership of a process is over, and ends it.
+// ends records why the process is no longer a member, and ends it.
 func (p *proc) ends(err error) {
 	o := outcome(err)
 	if err == nil {
@@ -319,7 +322,7 @@ func (p *proc) ends(err error) {
 		why = err.Error()
 	}
 	p.news()
-	if !p.member { // it had not begun: the others may have dropped it for that
+	if !p.member { // it had not finished joining, so the others may have evicted it as late
 		p.w.deeds = append(p.w.deeds, history.Deed{Time: int64(p.born), What: history.Slow, Proc: p.pid, Fair: true})
 	}
 	p.note(history.Event{Kind: history.Ended, Outcome: o, Why: why})
@@ -349,7 +352,7 @@ func outcome(err error) history.Outcome {
 	return history.Other
 }
 
-// do1 runs a step; false: the process is out.
+// runStep runs a step. It returns false if the process is no longer a member.
 func (p *proc) do1(ctx context.Context, st *step) bool {
 	w := p.w
 	if !st.async && len(p.prog.works) > 0 || len(p.prog.works) > 0 && p.prog.works[0].st.group != st.group {
@@ -397,7 +400,7 @@ func (p *proc) do1(ctx context.Context, st *step) bool {
 	return p.returned(st, g, call, res, consume(in, out), err)
 }
 
-// reap waits for what was issued.
+// reap waits for all asynchronous operations. It returns false if the process is no longer a member.
 func (p *proc) reap(ctx context.Context) bool {
 	ws := p.prog.works
 	p.prog.works = nil
@@ -413,7 +416,7 @@ func (p *proc) reap(ctx context.Context) bool {
 	return true
 }
 
-// returned notes how an operation has ended; false: the process is out.
+// returned records the outcome of an operation. It returns false if the process is no longer a member.
 func (p *proc) returned(st *step, g *pg.Group, call uint64, res pg.Result, sum uint64, err error) bool {
 	if p.pending == 0 {
 		p.checkIdle()
@@ -465,7 +468,7 @@ func (p *proc) handleLoss(ctx context.Context, st *step, call uint64) {
 	p.note(e)
 }
 
-// explain notes what an error says.
+// explain copies the details of an error into an event.
 func explain(e *history.Event, err error) {
 	var lost *pg.RankLost
 	var source *collectives.ErrSourceLost
@@ -513,14 +516,15 @@ func (p *proc) sub(ctx context.Context, g *pg.Group, st *step, call uint64) bool
 	return true
 }
 
-// quiet asks all whether something is still to come; so all end the tail at the same place.
+// quiet agrees with all ranks on whether faults are still to come, so that all end the program at the same call.
 func (p *proc) quiet(ctx context.Context) bool {
 	w := p.w
 	g := p.prog.groups[0]
 	x := make([]byte, 8)
 	if !w.settled() || !w.enough() {
 		x[0] = 1
-		// Twice, if a loss is returned in between: and who was held up by others until now is late after AskTimeout, 200 ms.
+		// Sleep less than half of AskTimeout (200 ms), after which a rank that others have held up is late. A rank sleeps twice if a loss
+		// fails the call.
 		w.sleep(p.caller, w.between(70e6, 95e6))
 	}
 	p.prog.tail++
@@ -534,12 +538,12 @@ func (p *proc) quiet(ctx context.Context) bool {
 	return p.returned(st, g, call, res, sum(x), err)
 }
 
-// second drives what the caller does not wait for.
+// serve is the thread second, which drives asynchronous operations.
 func (p *proc) serve() {
 	w := p.w
 	for {
 		if p.pending == 0 {
-			p.second.pause() // until something is issued
+			p.second.pause() // until an operation is issued
 			continue
 		}
 		if !p.seat.Serve() {
@@ -559,7 +563,7 @@ func (p *proc) pair(ctx context.Context, g *pg.Group, st *step, call uint64) (re
 		return &pg.Exchange{
 			Sizes: sizes,
 			Fill:  func(r int, dst []byte) { fill(dst, p.slot, p.inc, call, pairSalt(k, g.Slots()[r])) },
-			Take: func(parts [][]byte) error { // once more if they have changed meanwhile
+			Take: func(parts [][]byte) error { // is called again if the parts have changed during the first call
 				s = before
 				for r, b := range parts {
 					s += sumAt(b, k<<20+r<<10)

@@ -9,8 +9,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
-// In a world with RDMA, a link between hosts moves to a rail soon after it has got a TCP connection. It then runs on an rdmapipe.Pipe
-// whose messages, each behind its length, take the directions of a conn. The rings are small, so that credits run out.
+// In a world with RDMA, a link between hosts moves to a rail soon after it has got a TCP connection. It then runs on an rdmapipe.Pipe,
+// whose messages travel through a conn with a length prefix. The rings are small, so that credits run out.
 const (
 	ringBuffers = 8
 	bufferBytes = 1024
@@ -18,7 +18,7 @@ const (
 
 var errRail = errors.New("transport retry counter exceeded")
 
-// seekRail replaces a link's new TCP connection by a rail, unless something has happened to it by then.
+// seekRail soon replaces a link's new TCP connection by a rail, unless the connection has failed by then.
 func (w *World) seekRail(c *conn) {
 	a, b := c.ends[0], c.ends[1]
 	if !w.oneSided.hardware || a.p.host == b.p.host {
@@ -28,7 +28,7 @@ func (w *World) seekRail(c *conn) {
 		if c.over || c.dirs[0].closed || c.dirs[1].closed || !w.open(a.p, b.p) {
 			return
 		}
-		c.over = true // what is under way is lost
+		c.over = true // the bytes in flight are lost
 		w.count(OnRail)
 		w.connect(a, b, true)
 	})
@@ -42,7 +42,7 @@ type railEnd struct {
 	events                []rdma.MessageEvent
 }
 
-// railPipe is what mesh makes of a Pipe: it polls the hub, and learns of the end from the socket.
+// railPipe wraps a Pipe as mesh does: it polls the hub, and learns from the socket that the connection has ended.
 type railPipe struct {
 	*rdmapipe.Pipe
 	hub *rdmapipe.Hub
@@ -71,6 +71,7 @@ func (p railPipe) Recv(b []byte) (int, error) {
 	return p.Pipe.Recv(b)
 }
 
+// railQueue is the rdma.MessageQueue of one railEnd.
 type railQueue struct{ *railEnd }
 
 func (q railQueue) NewConn(uint32) (rdma.MessageConn, error) { return q.railEnd, nil }
@@ -79,7 +80,7 @@ func (railQueue) Acknowledge() bool                          { return false }
 func (railQueue) Fd() int                                    { return -1 }
 func (railQueue) Close()                                     {}
 
-// Poll puts the messages that have arrived whole into receive buffers.
+// Poll copies the messages that have completely arrived into receive buffers.
 func (q railQueue) Poll(events []rdma.MessageEvent) (int, error) {
 	for d := &q.c.dirs[1-q.side]; d.here-d.read >= 2; d.reuse() {
 		b := d.buf[d.read:d.here]
@@ -100,11 +101,11 @@ func (q railQueue) Poll(events []rdma.MessageEvent) (int, error) {
 }
 
 func (e *railEnd) add(event rdma.MessageEvent) {
-	event.Conn = 1 // the first of its hub
+	event.Conn = 1 // each hub has only this connection
 	e.events = append(e.events, event)
 }
 
-// report has the end's process find an event.
+// report queues an event, and wakes the end's process.
 func (e *railEnd) report(event rdma.MessageEvent) {
 	if !e.c.over {
 		e.add(event)
@@ -145,13 +146,13 @@ func (e *railEnd) Send(lengths []uint32) error {
 	return nil
 }
 
-// timeOut fails the end a little later.
+// timeOut reports a transport error to this end after a short time.
 func (e *railEnd) timeOut() {
 	w := e.c.w
 	w.later(w.between(0, 20*time.Millisecond), func() { e.report(rdma.MessageEvent{Err: errRail}) })
 }
 
-// fail breaks a connection. A rail first loses messages without a word.
+// fail breaks a connection. A rail first drops messages silently, and reports the error later.
 func (c *conn) fail() {
 	if c.rails[0] == nil || c.over {
 		c.reset()

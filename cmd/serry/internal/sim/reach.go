@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// minorities notes who may now find out that too few are in its reach.
+// recordMinorities tells the checker which processes may, and which must, now give up for lack of a quorum.
 func (w *World) minorities() {
 	if w.formed < w.size {
 		return
@@ -20,7 +20,7 @@ func (w *World) minorities() {
 			continue
 		}
 		var seen, looked fault.Set
-		for i := len(w.procs) - 1; i >= 0; i-- { // who holds a slot now is the last that came in there
+		for i := len(w.procs) - 1; i >= 0; i-- { // a slot belongs to the last process that joined in it
 			q := w.procs[i]
 			if !q.member || !w.last.Has(q.slot) || looked.Has(q.slot) {
 				continue
@@ -45,8 +45,8 @@ func (w *World) minorities() {
 	}
 }
 
-// hasQuorum says that a process may have a quorum in its reach, if all is well for it: whoever lives answers it, and all
-// that one way of a link is good for is enough.
+// hasQuorum reports whether a process can reach a quorum in the best case: all live processes answer, and one working direction of a link
+// is enough.
 func (w *World) hasQuorum(p *proc) bool {
 	var seen, looked fault.Set
 	reaches := func(q *proc) bool {
@@ -66,7 +66,7 @@ func (w *World) hasQuorum(p *proc) bool {
 	return n > w.last.Len() || n == w.last.Len() && (w.witness != nil || seen.Has(w.last.Next(0)))
 }
 
-// alone begins or ends the time in which a process has no quorum in its reach.
+// alone begins or ends a process's Alone fault, during which it cannot reach a quorum.
 func (w *World) alone(p *proc, is bool) {
 	switch {
 	case is && p.alone == 0:

@@ -11,7 +11,7 @@ import (
 // oneSided is how the processes of a world read each other's memory.
 type oneSided struct {
 	inlineBytes  int
-	hardware     bool     // RDMA: a stopped process still serves reads, its own still land, and the rules of devsim.Adapter apply
+	hardware     bool     // RDMA's rules apply (devsim.Adapter): a stopped process still serves reads, and its own reads still complete
 	twoAddresses bool     // every process listens at two addresses, so large data is read over TCP too
 	held         []func() // traffic that waits for a cut to heal or a process to continue
 }
@@ -54,7 +54,7 @@ func (a adapter) Report(done func()) {
 	}
 }
 
-// within calls f at some time up to limit from now, if the process still lives then.
+// within calls f after a random time of at most limit, if the process is still alive.
 func (x *peer) within(limit time.Duration, f func()) {
 	x.p.w.after(x.p.w.between(0, limit), func() {
 		if !x.p.dead {
@@ -73,7 +73,7 @@ func (x *peer) Carry(toOwner bool, _ int, arrive func()) {
 	deliver = func() {
 		switch {
 		case x.p.dead:
-		case x.to.dead && w.oneSided.hardware: // its memory is gone at once, and only a timeout says so
+		case x.to.dead && w.oneSided.hardware: // its memory is gone at once, but only a timeout reports that
 			x.within(retryTime, x.remote.Lose)
 		case x.to.dead, x.gone, x.to.peers[x.p.pid].gone:
 			x.remote.Lose()

@@ -11,23 +11,23 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Options of a run; the zero value draws everything from the seed.
+// Options restrict a run. With the zero value, everything is drawn from the seed.
 type Options struct {
 	Ranks, Hosts int
 	Trace        bool
-	Faults       int    // of each world (default: 3 to 5)
-	Kinds        []Kind // of faults: none but these (default: all)
-	Without      []int  // faults of the plan that do not happen
+	Faults       int    // the number of faults in each world (default: 3 to 5)
+	Kinds        []Kind // the allowed kinds of faults (default: all)
+	Without      []int  // indexes of planned faults that are skipped
 }
 
-// Result is what is left of a world.
+// Result is the outcome of one world. It does not refer to the world's memory, which is reused.
 type Result struct {
 	Seed       uint64
 	Ranks      int
 	Violations []history.Violation
-	Faults     []string // of the plan, where a promise was broken
+	Faults     []string // the planned faults, if there is a violation
 	Coverage   Coverage
-	End        uint64        // a hash of how it ended
+	End        uint64        // a hash of the final view and of all outcomes
 	Took       time.Duration // on the virtual clock
 	Trace      string
 }
@@ -57,7 +57,7 @@ func (r *Runner) Run(seed uint64, o Options) *Result {
 	return x
 }
 
-// Shrink leaves out faults of a world that fails, as many as it can while it still does, until ctx ends.
+// Shrink removes faults from a failing world one at a time, as long as it still fails, or until ctx ends.
 func (r *Runner) Shrink(ctx context.Context, seed uint64, o Options) (*Result, Options) {
 	best := r.Run(seed, o)
 	for i := 0; i < len(best.Faults) && len(best.Violations) > 0 && ctx.Err() == nil; i++ {
@@ -100,7 +100,7 @@ func (r *Runner) run(seed uint64, o *Options) *World {
 	return w
 }
 
-// close ends the coroutines.
+// close ends the world's threads.
 func (w *World) close() {
 	w.cur = nil
 	for _, p := range w.procs {
@@ -150,7 +150,7 @@ func (w *World) check(c *history.Checker) {
 	}
 }
 
-// alive says that somebody is left.
+// alive reports whether any member is alive.
 func (w *World) alive() bool {
 	for _, p := range w.procs {
 		if !p.dead && p.member {
@@ -160,7 +160,7 @@ func (w *World) alive() bool {
 	return false
 }
 
-// where says what each process is at.
+// where describes each live process's position in the program.
 func (w *World) where() string {
 	var b strings.Builder
 	for _, p := range w.procs {
@@ -172,7 +172,7 @@ func (w *World) where() string {
 	return b.String()
 }
 
-// plotted describes the plan of faults.
+// faultPlan describes the planned faults.
 func (w *World) plotted() (s []string) {
 	for _, f := range w.faults {
 		s = append(s, f.String())
@@ -180,7 +180,7 @@ func (w *World) plotted() (s []string) {
 	return s
 }
 
-// end hashes how the world has ended: the last view, and how each process and operation did.
+// end returns a hash of the last view, and of the outcomes of all processes and operations.
 func (w *World) end() uint64 {
 	h := w.last.Digest()
 	for _, p := range w.procs {

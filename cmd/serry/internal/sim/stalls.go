@@ -15,7 +15,7 @@ const (
 
 // stallBudget is a leaky bucket of the time during which some thread of a world is stalled.
 type stallBudget struct {
-	used  time.Duration // as of at
+	used  time.Duration // the bucket's level at the time at
 	at    time.Duration
 	until time.Duration // the end of the last stall
 }

@@ -11,14 +11,14 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// tell writes a line of the trace, if one is wanted.
+// tracef adds a line to the trace, if tracing is on.
 func (w *World) tell(f string, a ...any) {
 	if w.trace != nil {
 		fmt.Fprintf(w.trace, "%12v  "+f+"\n", append([]any{w.now}, a...)...)
 	}
 }
 
-// tellMessage writes what two machines say to each other.
+// traceMessage adds a message of the membership protocol to the trace.
 func (w *World) tellMessage(x *peer, f *device.Frame) {
 	if w.trace == nil || f.Kind != wire.KindControl || f.Total != 0 {
 		return
@@ -28,7 +28,7 @@ func (w *World) tellMessage(x *peer, f *device.Frame) {
 	}
 }
 
-// Trace is what happened, line by line (Options.Trace).
+// Trace returns the trace, which is empty without Options.Trace.
 func (w *World) Trace() string {
 	if w.trace == nil {
 		return ""
@@ -36,7 +36,7 @@ func (w *World) Trace() string {
 	return w.trace.String()
 }
 
-// logger takes what a process logs into the trace.
+// logger returns a logger that writes a process's log into the trace, or nil if tracing is off.
 func (w *World) logger(p *proc) *slog.Logger {
 	if w.trace == nil {
 		return nil
@@ -44,6 +44,7 @@ func (w *World) logger(p *proc) *slog.Logger {
 	return slog.New(&tracer{p: p})
 }
 
+// tracer is the slog.Handler behind logger.
 type tracer struct {
 	p *proc
 }

@@ -9,13 +9,13 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// register is the witness of a world: it is outside of all hosts, and compares and sets when a question arrives, whatever
-// has become of who asked. Its dice are its own, so worlds without one run as if there were none.
+// register is a world's witness, which runs on none of its hosts. It does its compare-and-set when a request arrives, even if the sender
+// has died since. It has its own random generator, so that it changes no other draw.
 type register struct {
 	w    *World
 	rnd  *rand.Rand
 	held []byte
-	away []int // by host: how many faults keep it from the witness
+	away []int // for each host, the number of faults that cut it off from the witness
 	lost float64
 }
 
@@ -27,7 +27,7 @@ func (w *World) witnessed() {
 	}
 }
 
-// trouble comes with a cut between hosts, for as long: some do not reach the witness either.
+// trouble may cut some hosts off from the witness during a network cut of length d.
 func (r *register) trouble(d time.Duration) {
 	if r == nil || r.rnd.IntN(2) == 0 {
 		return
@@ -48,7 +48,7 @@ func (r *register) trouble(d time.Duration) {
 	})
 }
 
-// way is how long a question or an answer takes. lost: it never comes.
+// way draws the delay of a request or a reply, and whether it is lost.
 func (r *register) way(p *proc) (d time.Duration, lost bool) {
 	d = time.Duration(r.rnd.Int64N(int64(2 * time.Millisecond)))
 	if r.rnd.IntN(8) == 0 {
@@ -57,7 +57,7 @@ func (r *register) way(p *proc) (d time.Duration, lost bool) {
 	return d, r.away[p.host.id] > 0 || r.rnd.Float64() < r.lost
 }
 
-// vote is how a process asks it (agent.Vote).
+// vote implements agent.Vote with the world's witness.
 func (p *proc) vote(q fault.AskWitness, answer func(fault.Witnessed)) {
 	w, r := p.w, p.w.witness
 	w.count(WitnessAsked)

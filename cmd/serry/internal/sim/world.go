@@ -18,28 +18,28 @@ import (
 const (
 	heartbeatLimit = 300 * time.Millisecond
 	opTimeout      = 600 * time.Millisecond
-	detect         = time.Second // detection and agreement, generously: P5's bound is made of it
+	detect         = time.Second // a generous limit for detection and agreement, from which P5's bound follows
 	endOfTime      = 120 * time.Second
 	mostTurns      = 3_000_000
 )
 
-// hostOf is a machine.
+// machine is a simulated host.
 type hostOf struct {
 	id    int
 	words []byte
-	delay time.Duration // to others
+	delay time.Duration // its latency to other hosts
 }
 
-// World is a simulated world, and what is known of it.
+// World is one simulated run: its hosts, processes, program and faults, and what the processes have reported so far.
 type World struct {
 	experts *ep.Config // nil: its program has no steps of package ep
 
 	kernel
 	Seed     uint64
-	size     int // founders
+	size     int // the number of initial ranks
 	capacity int
 	onlyTCP  bool
-	grain    uint32 // how seldom an access to memory gives way: a mask
+	grain    uint32 // a mask: one access to memory in grain+1 yields
 
 	hosts   []*hostOf
 	procs   []*proc
@@ -52,7 +52,7 @@ type World struct {
 	sleepers  []*thread
 	accesses  uint64
 	changes   int
-	cut       map[[2]int]int // from, to: by how many faults
+	cut       map[[2]int]int // for each pair (from, to) of hosts, the number of faults that cut it
 	slow      map[[2]int]time.Duration
 	corrupt   int
 	pipeBytes int
@@ -60,21 +60,21 @@ type World struct {
 
 	frameBytes int
 	large      int           // elements of the largest operations
-	largely    float64       // their share
-	away       time.Duration // how long a thread may be off its core
+	largely    float64       // the share of such operations
+	away       time.Duration // how long a thread may be descheduled
 	stalls     stallBudget
 	retain     int
 
 	steps []step
-	kinds []pg.Options // by group
+	kinds []pg.Options // the options of each group
 	ids   []uint64
-	slots map[uint64][]int // of a group
+	slots map[uint64][]int // the slots of each group, by id
 
 	faults  []*strike
-	running int // faults that are not over
+	running int // the number of faults that have not ended
 	fuse    struct {
 		on   bool
-		p    *proc // nil: who comes first
+		p    *proc // the process that will die, or nil for any
 		left int
 	}
 	trap struct {
@@ -84,15 +84,15 @@ type World struct {
 	}
 	front    int
 	formed   int
-	did      []bool // places of the program that somebody returned from
-	tail     uint64 // the last call after it that somebody returned from
-	used     []bool // groups that had one
+	did      []bool // for each step, whether a process has returned from it
+	tail     uint64 // the last call of the program's tail from which a process has returned
+	used     []bool // for each group, whether an operation of it has returned
 	deeds    []history.Deed
-	last     fault.Set // members of the newest view that somebody has
+	last     fault.Set // the members of the newest view that any process has installed
 	epoch    uint64
-	since    []time.Duration // by epoch: when somebody had that view
-	whys     []string        // by epoch: the reason that everybody was told
-	joined   [][]entry       // by slot, in the order of coming
+	since    []time.Duration // for each epoch, when its view was first installed
+	whys     []string        // for each epoch, the reason for its view, which must be the same on all processes
+	joined   [][]entry       // for each slot, its incarnations in the order in which they joined
 	Coverage Coverage
 	Bad      []history.Violation
 	Stuck    string
@@ -109,8 +109,8 @@ func (w *World) violate(property, f string, a ...any) {
 const (
 	slotBytes  = 8 << 10
 	arenaBytes = 1 << 20
-	heapBytes  = 128 << 10       // a few large inputs and copies: then they are private
-	wordsBytes = 16<<10 + 16*512 // for so many groups of a host at once
+	heapBytes  = 128 << 10       // shared memory for a few large inputs and copies; further ones use private memory
+	wordsBytes = 16<<10 + 16*512 // enough for 16 groups on a host at once
 	boardBytes = 16 << 10
 	frameBytes = 32 << 10
 )
@@ -154,13 +154,14 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 		w.frameBytes = 256 << 10
 	}
 	if w.chance(0.1) {
-		w.frameBytes, w.large, w.largely, w.away = 256<<10, 1100+w.rnd.IntN(1500), 0.2, 20*time.Millisecond // more than a slot: in chunks
+		// Larger than a staging buffer, so they go in chunks.
+		w.frameBytes, w.large, w.largely, w.away = 256<<10, 1100+w.rnd.IntN(1500), 0.2, 20*time.Millisecond
 	}
 	if w.scale() > 1 {
 		w.frameBytes = 40 << 10 // two of the largest inline frames: 256 ranks have 65,000 of these buffers
 	}
 	if w.chance(0.2) {
-		w.retain = -1 // everything takes the completion hop
+		w.retain = -1 // retain no results, so that every operation needs the completion hop
 	}
 	for i := range hosts {
 		h := &hostOf{id: i, delay: w.between(20*time.Microsecond, 400*time.Microsecond)}
@@ -252,7 +253,7 @@ func (p *proc) memberOf() fault.Member {
 	return m
 }
 
-// found puts the founders on hosts and links them.
+// found places the initial ranks on hosts, and links them.
 func (w *World) found() {
 	w.first = fault.View{Epoch: 1, Size: w.size, Capacity: w.capacity}
 	for s := range w.size {
@@ -279,7 +280,7 @@ func (w *World) capacityOf(group int) int {
 	return 0
 }
 
-// baseOf is how many ranks a group had at first.
+// baseOf returns the initial size of group i of the program.
 func (w *World) baseOf(i int, g *pg.Group) int {
 	if i == 0 {
 		return w.size
@@ -294,7 +295,7 @@ func (w *World) base(id uint64) int {
 	return len(w.slots[id])
 }
 
-// What processes tell.
+// Processes report their progress to the world through the following methods.
 
 func (w *World) founded(p *proc, epoch uint64) {
 	w.joined[p.slot] = append(w.joined[p.slot], entry{epoch, p.inc})
@@ -314,7 +315,7 @@ func (w *World) viewed(p *proc, e *pg.Event) {
 	}
 	if why := &w.whys[e.Epoch]; *why == "" {
 		*why = e.Why
-	} else if *why != e.Why { // two ballots with different values
+	} else if *why != e.Why { // two ballots have decided different values
 		w.violate("P3", "%v has epoch %d because %q, others because %q", p, e.Epoch, e.Why, *why)
 	}
 	if e.Epoch > w.epoch {
@@ -327,7 +328,7 @@ func (w *World) viewed(p *proc, e *pg.Event) {
 	}
 }
 
-// incAt is the incarnation that held a slot in an epoch.
+// incAt returns the incarnation that held a slot in an epoch.
 func (w *World) incAt(slot int, epoch uint64) (inc uint32) {
 	best := uint64(0)
 	for _, x := range w.joined[slot] {
@@ -338,7 +339,7 @@ func (w *World) incAt(slot int, epoch uint64) (inc uint32) {
 	return inc
 }
 
-// entry is the epoch in which an incarnation came in.
+// entry records the epoch in which an incarnation joined.
 type entry struct {
 	epoch uint64
 	inc   uint32
@@ -353,7 +354,7 @@ func (w *World) groupIs(i int, g *pg.Group) {
 	}
 }
 
-// place: a process has come to a place of the program.
+// place is called when a process reaches a step. The first process to do so triggers the step's faults.
 func (w *World) place(p *proc) {
 	if p.prog.at > w.front {
 		w.front = p.prog.at
@@ -361,19 +362,19 @@ func (w *World) place(p *proc) {
 	}
 }
 
-// The least that happens in a world, after the group has formed.
+// The minimum that must happen in every world after it has formed.
 const (
 	leastOperations = 20
 	leastGroups     = 2
-	LeastFaults     = 3 // as Options.Faults may be
+	LeastFaults     = 3 // the smallest value of Options.Faults
 )
 
-// Least says that in words.
+// Least describes that minimum for the command's output.
 func Least() string {
 	return fmt.Sprintf("at least %d operations in %d groups, and %d faults", leastOperations, leastGroups, LeastFaults)
 }
 
-// progress: a process has returned from an operation.
+// progress counts a process's return from an operation.
 func (w *World) progress(st *step, call uint64) {
 	c := &w.Coverage
 	c.Returns++
@@ -387,11 +388,12 @@ func (w *World) progress(st *step, call uint64) {
 	if !w.used[st.group] {
 		w.used[st.group] = true
 		c.Groups++
-		w.strikeAt(w.front) // it may have waited for that
+		w.strikeAt(w.front) // faults may have waited for a second group
 	}
 }
 
-// enough says that the least has happened. If all is over and it has not, something more does.
+// enough reports whether the world has had its minimum of faults and operations. If the planned faults are over and were too few, it
+// injects another.
 func (w *World) enough() bool {
 	c := &w.Coverage
 	if ps := w.members(); c.Faults < LeastFaults && w.running == 0 && len(ps) > 0 && !slices.ContainsFunc(w.faults, func(f *strike) bool { return !f.done }) {
@@ -409,14 +411,14 @@ func (w *World) enough() bool {
 	return c.Faults >= LeastFaults && c.Operations >= leastOperations
 }
 
-// short says that the least has not happened.
+// short reports whether the world had less than the minimum.
 func (c *Coverage) short() bool {
 	return c.Faults < LeastFaults || c.Operations < leastOperations || c.Groups < leastGroups
 }
 
-// gone: a process ends by itself.
+// exit ends a process that has left or was evicted, or that has no quorum. A replacement may follow.
 func (w *World) gone(p *proc, o history.Outcome) {
-	if o == history.NoQuorum { // the others may go on without it, if they find that they can
+	if o == history.NoQuorum { // the others may evict it, if they have a quorum
 		w.deed(p, history.Minority, 0, true)
 	}
 	if o != history.Left && w.chance(0.8) && !w.memberless(p) && !w.taken(p) {
@@ -425,7 +427,7 @@ func (w *World) gone(p *proc, o history.Outcome) {
 	w.crash(p, o)
 }
 
-// someone is a living member that a newcomer asks.
+// anyMember returns a random live member that a joining process can ask, or nil.
 func (w *World) someone(p *proc) *proc {
 	var qs []*proc
 	for _, q := range w.procs {
@@ -439,7 +441,7 @@ func (w *World) someone(p *proc) *proc {
 	return qs[w.rnd.IntN(len(qs))]
 }
 
-// memberless says that nobody but p is a member any more.
+// memberless reports whether p is the last live member.
 func (w *World) memberless(p *proc) bool {
 	for _, q := range w.procs {
 		if q != p && !q.dead && q.member {
@@ -449,7 +451,7 @@ func (w *World) memberless(p *proc) bool {
 	return true
 }
 
-// taken says that another living process asks for p's slot, or has it.
+// taken reports whether another live process holds p's slot, or asks for it.
 func (w *World) taken(p *proc) bool {
 	for _, q := range w.procs {
 		if q != p && !q.dead && q.slot == p.slot {
@@ -469,26 +471,27 @@ func (w *World) restart(p *proc, d time.Duration) {
 	})
 }
 
-// settled says that nothing is still to come.
+// settled reports whether all faults are over, and all live processes are running members of the newest view.
 func (w *World) settled() bool {
 	if w.running > 0 || w.front < len(w.steps)-1 {
 		return false
 	}
-	w.fuse.on, w.trap.msg = false, "" // what has not gone off by now does not any more
+	w.fuse.on, w.trap.msg = false, "" // cancel the planned crashes that were never triggered
 	for _, f := range w.faults {
 		if !f.done {
 			return false
 		}
 	}
 	for _, p := range w.procs {
-		if !p.dead && (p.stopped || !p.member || p.inside != nil && p.seat.Locked() || p.seat.World.Epoch() != w.epoch) { // one that does not know yet that it is out
+		// An evicted process may not know it yet.
+		if !p.dead && (p.stopped || !p.member || p.inside != nil && p.seat.Locked() || p.seat.World.Epoch() != w.epoch) {
 			return false
 		}
 	}
 	return true
 }
 
-// done says that the run is over.
+// done reports whether the run is over.
 func (w *World) done() bool {
 	if w.formed < w.size {
 		return false
@@ -502,7 +505,7 @@ func (w *World) done() bool {
 			}
 		}
 	}
-	return !members || w.settled() || w.running == 0 // who came too late is not let in any more
+	return !members || w.settled() || w.running == 0 // a process that started too late is never admitted
 }
 
 func (w *World) latency(p, q *proc) time.Duration {

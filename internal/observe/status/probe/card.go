@@ -1,6 +1,6 @@
-// Package probe takes the picture of a world (package status). Each process shows in its own shared memory who it is and
-// what it does; that memory can be read through /proc, whatever its process does or does not do. Other hosts are asked by
-// the network: a living process answers for all of its host. The pictures are of people's use: no rank depends on them.
+// Package probe collects the snapshot of a world for package status. Each process publishes its identity and its current activity in its
+// own shared memory. That memory can be read through /proc even if the process hangs or is stopped. Other hosts are asked over the network,
+// where one live process answers for its whole host. The snapshots are for diagnosis only: no rank depends on them.
 package probe
 
 import (
@@ -18,7 +18,8 @@ import (
 	"github.com/serry-project/serry/internal/observe/status"
 )
 
-// Card is what a process shows of itself. It has the key of the world: who may read the memory of a member may ask all.
+// Card is what a process publishes about itself. It includes the world's key, so whoever may read one member's memory may query all
+// members.
 type Card struct {
 	World, Key     [16]byte
 	Slot           int
@@ -27,9 +28,9 @@ type Card struct {
 	Size, Capacity int
 	Members        []Member
 	Gone           []Gone
-	Change         string // why the view is what it is
-	Over           string // why this process is in it no more; empty: it is
-	Invite         string // with which others join at this process
+	Change         string // the reason for the current view
+	Over           string // why this process is no longer a member; empty while it is one
+	Invite         string // the invitation with which others join through this process
 }
 
 // Member is a process of a view.
@@ -41,44 +42,48 @@ type Member struct {
 	TCP   string   `json:"tcp"`
 }
 
-// Gone is a rank that had a process and has none in the view.
+// Gone is a rank that has lost its process, and has none in the current view.
 type Gone struct {
 	Slot  int    `json:"slot"`
-	Epoch uint64 `json:"epoch,omitempty"` // the first without it; 0: before this process came
-	Why   string `json:"why,omitempty"`   // in a few words
-	Left  bool   `json:"left,omitempty"`  // it went by itself
+	Epoch uint64 `json:"epoch,omitempty"` // the first epoch without it, or 0 if that was before this process joined
+	Why   string `json:"why,omitempty"`   // a short reason
+	Left  bool   `json:"left,omitempty"`  // it left cleanly
 
-	// If the rank was evicted several times in a row, Evictions says how often, and Delay how long after the last its replacement must wait.
+	// If the rank was evicted several times in a row, Evictions is that number. Delay is then how long after the last eviction its
+	// replacement must wait.
 	Evictions int           `json:"evictions,omitempty"`
 	Delay     time.Duration `json:"delay,omitempty"`
 }
 
-// A card lies in mesh.Shown, two copies deep, little endian:
+// The status page is in mesh.Shown. It has two records for the card, so that one is complete while the other is written. Numbers
+// are little endian, and sizes in parentheses are bytes:
 //
-//	0      number of the last record; record (number & 1) is whole
-//	8      the clock that all processes of the host share, when this process's own was 0 (8)
-//	16     the Boundary in which its caller is held (8), 0: none; 24 since when, by its own clock (8)
+//	0      the number of the newest record (8); record (number & 1) is complete
+//	8      the host's monotonic clock at the time when this process's clock was 0 (8)
+//	16     the Boundary in which the program waits, or 0 (8)
+//	24     since when it waits there, on the process's clock (8)
 //	32     1 if the process has been evicted, and its program has not been told (8)
 //	64     the transport of the link to each rank (1 each)
 //	1088   the shares of time that it has waited (shares.go), then its wait for a quorum (quorum.go)
-//	4096   record 0, and at half of it all record 1: number (8), length (4), then
-//	       version (1), world (16), key (16), slot (4), incarnation (4), epoch (8), size (4), capacity (4),
-//	       change, why it is over, invitation (length (2) and bytes, each), members (4); for each: slot (4), incarnation (4),
-//	       nonce (16), host (8), where it listens (length (2) and bytes);
-//	       ranks that are gone (4); for each: slot (4), epoch (8), it left (1), why (length (2) and bytes),
-//	       evictions (4), delay (8)
+//	4096   record 0; record 1 starts in the middle of the remaining space
+//
+// A record has its number (8) and length (4), and then these fields. A text is its length (2) and its bytes.
+//
+//	version (1), world (16), key (16), slot (4), incarnation (4), epoch (8), size (4), capacity (4)
+//	the texts Change, Over and Invite
+//	the number of members (4), and for each: slot (4), incarnation (4), nonce (16), host (8), address (text)
+//	the number of gone ranks (4), and for each: slot (4), epoch (8), left (1), reason (text), evictions (4), delay (8)
 const (
 	cardVersion = 3
 	cardHead    = 4096
 	recordHead  = 12
 	maxText     = 1 << 10
 	maxInvite   = 4 << 10
-	maxTCP      = 80 // of an address; 1024 members with the longest fit
-	maxWhy      = 80 // of who is gone: such a rank takes less than a member
+	maxTCP      = 80 // bytes of an address; 1024 members with the longest one fit
+	maxWhy      = 80 // bytes of a Gone's reason, so that it takes no more space than a Member
 )
 
-// Show is the writer of a process's card. A nil one shows nothing: in a simulation. Its methods may be called from any
-// goroutine.
+// Show writes a process's card. A nil Show, as in a simulation, writes nothing. It is safe for concurrent use.
 type Show struct {
 	mem []byte
 
@@ -87,14 +92,14 @@ type Show struct {
 	card Card
 }
 
-// NewShow shows things in mem, which is mesh.Shown. now is the process's own clock.
+// NewShow returns a Show that writes to mem, which is mesh.Shown. now is the time on the process's own clock.
 func NewShow(mem []byte, now time.Duration) *Show {
 	s := &Show{mem: mem}
 	host.Word64(mem, 8).Store(uint64(host.Mono() - int64(now)))
 	return s
 }
 
-// Change changes the card. What f puts into it must not be changed afterwards.
+// Change lets f change the card, and publishes it. The caller must not modify slices that f has put into it.
 func (s *Show) Change(f func(*Card)) {
 	if s == nil {
 		return
@@ -106,7 +111,7 @@ func (s *Show) Change(f func(*Card)) {
 	s.n++
 	at := record(s.mem, s.n)
 	if recordHead+len(b) > len(at) {
-		return // cannot be: see maxTCP
+		return // impossible with the limits above
 	}
 	host.Begin(host.Word64(at, 0), 0)
 	binary.LittleEndian.PutUint32(at[8:], uint32(len(b)))
@@ -115,7 +120,7 @@ func (s *Show) Change(f func(*Card)) {
 	host.Word64(s.mem, 0).Store(s.n)
 }
 
-// Held shows that the caller is held in a Boundary since then; 0: in none.
+// Held publishes that the program has waited in a Boundary since the given time. Boundary 0 means that it waits in none.
 func (s *Show) Held(boundary uint64, since time.Duration) {
 	if s != nil {
 		host.Word64(s.mem, 24).Store(uint64(since))
@@ -175,7 +180,7 @@ func (c Card) encode(b []byte) []byte {
 	return b
 }
 
-// printable keeps a process from writing to the terminal of who looks at it.
+// printable replaces control characters, so that a process cannot send escape sequences to the reader's terminal.
 func printable(r rune) rune {
 	switch {
 	case r == '\n':
@@ -227,13 +232,13 @@ func decodeCard(b []byte) (c Card, err error) {
 	return c, nil
 }
 
-// errNoCard: the process is no member yet.
+// errNoCard means that the process has not published a card yet.
 var errNoCard = errors.New("it has not joined a world yet")
 
-// look is what stands around a card.
+// statusPage is a card together with the other fields of a process's status page.
 type look struct {
 	Card
-	zero     time.Duration // of the process's clock, on that of the host
+	zero     time.Duration // the host's clock at the time when the process's clock was 0
 	boundary uint64
 	since    time.Duration
 	links    map[string][]int
@@ -245,7 +250,7 @@ type look struct {
 	waitShareFor map[int]float64
 }
 
-// readCard reads the card of a process that may be writing it, or have been ended while it did.
+// readCard reads a process's status page. The process may be writing it meanwhile, or may have died while writing it.
 func readCard(r *io.SectionReader) (l look, err error) {
 	le := binary.LittleEndian
 	if r.Size() < 2*cardHead || r.Size() > 1<<30 {

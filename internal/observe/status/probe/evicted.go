@@ -9,16 +9,16 @@ import (
 	"github.com/serry-project/serry/internal/observe/status"
 )
 
-// Evicted finds the ranks that hang outside of their world: they have been evicted, and their program has not been told. ranks has the
-// world rank of each process group, and the results are process groups too. A stopped process cannot learn of its eviction, so the other
-// members are asked about it, until ctx ends. It is in unknown if they do not say that it is out.
+// Evicted finds the ranks that hang outside of their world: they have been evicted, and their program has not been told. ranks maps the id
+// of each Unix process group to its world rank, and the results are such ids too. A stopped process cannot learn of its eviction, so
+// Evicted asks the other members about it, until ctx ends. If they do not confirm an eviction, the process is in unknown.
 func Evicted(ctx context.Context, ranks map[int]int) (evicted, unknown []int) {
 	stopped, joining := map[int]Card{}, map[[16]byte]bool{}
 	allInGroups(slices.Collect(maps.Keys(ranks)), func(group int, s *seen) {
 		switch {
 		case s.Epoch == 0:
 			joining[s.World] = joining[s.World] || s.state == status.Running
-		case s.Slot != ranks[group]: // another world of the same process
+		case s.Slot != ranks[group]: // this is another world of the same process
 		case s.unreported:
 			evicted = append(evicted, group)
 		case s.Over == "" && s.state == status.Stopped:

@@ -24,12 +24,12 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// seen is a process of this host in one world, as its memory shows it.
+// seen is a process of this host in one world, as read from its shared memory. It must be closed.
 type seen struct {
 	look
-	pid   int // as we see it; of one that is gone as it saw itself
+	pid   int // in the reader's pid namespace; for a dead process, in its own
 	state status.State
-	start uint64 // as host.Ident has it
+	start uint64 // its start time, as in host.Ident
 	nonce [16]byte
 	arena *io.SectionReader
 	f     *os.File
@@ -37,7 +37,7 @@ type seen struct {
 
 func (s *seen) close() { _ = s.f.Close() }
 
-// self is the process as a member of the view that it shows; nil: it is out of it.
+// self returns the process's own entry in the view that it publishes, or nil if it is not a member.
 func (s *seen) self() *Member {
 	for i := range s.Members {
 		if s.Members[i].Nonce == s.nonce {
@@ -56,8 +56,8 @@ func closeAll(ss []*seen) {
 // segmentLink is how /proc names the segment of a process, as a descriptor and as a mapping.
 const segmentLink = "/memfd:" + mesh.SegmentName + " (deleted)"
 
-// process opens what a process shows of each world that it is in. Of descriptors that it has of others, or from its parent,
-// nothing is taken.
+// process opens a process's status page for each world that it is in. It ignores the segments of peers and of its parent, for which it may
+// also have descriptors.
 func process(pid int) (out []*seen, err error) {
 	dir := fmt.Sprintf("/proc/%d/fd", pid)
 	fds, err := os.ReadDir(dir)
@@ -88,7 +88,7 @@ func process(pid int) (out []*seen, err error) {
 	return out, nil
 }
 
-// read reads a segment; its pid is as the owner sees it.
+// read reads a segment. The resulting pid is in the owner's pid namespace.
 func read(r io.ReaderAt, f *os.File) (*seen, error) {
 	seg, err := mesh.ReadSegment(r)
 	if err != nil {
@@ -102,7 +102,7 @@ func read(r io.ReaderAt, f *os.File) (*seen, error) {
 	return s, err
 }
 
-// stateOf is the state of a process, and the number that it has in its own namespace.
+// stateOf returns the state of a process, and its pid in its own pid namespace.
 func stateOf(pid int) (s status.State, inner int) {
 	s, inner = status.Running, pid
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
@@ -125,14 +125,13 @@ func stateOf(pid int) (s status.State, inner int) {
 	return s, inner
 }
 
-// sameProcess says whether the process that has this number here is the one that started then, not one of another
-// namespace.
+// sameProcess reports whether the process with this pid has the given start time. Otherwise the pid is from another namespace.
 func sameProcess(pid int, start uint64) bool {
 	t, err := host.StartTime(pid)
 	return err == nil && t == start
 }
 
-// everybody opens what the processes of this host show that we may read; denied are those that we may not.
+// allProcesses opens the status pages on this host that the filter accepts. denied counts the processes that this user may not inspect.
 func everybody(is func(*seen) bool) (out []*seen, denied int) {
 	dirs, _ := os.ReadDir("/proc")
 	for _, d := range dirs {
@@ -186,8 +185,7 @@ func allInGroups(groups []int, f func(group int, s *seen)) {
 	}
 }
 
-// Invitations are those of the members of worlds among these processes and what they have started (their process groups), for
-// who starts one of their neighbours anew.
+// Invitations returns the invitations of all members in the given Unix process groups. A launcher passes them to a rank that it restarts.
 func Invitations(groups []int) (invites []string) {
 	inGroups(groups, func(s *seen) {
 		if s.Invite != "" {
@@ -207,7 +205,7 @@ func Founding(groups []int, size int) (waits bool) {
 func descends(pid, ancestor int) bool {
 	for pid > 1 {
 		b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-		f := strings.Fields(string(b[bytes.LastIndexByte(b, ')')+1:])) // state, parent, ...
+		f := strings.Fields(string(b[bytes.LastIndexByte(b, ')')+1:])) // the fields are the state, the parent's pid, and more
 		if err != nil || len(f) < 2 {
 			return false
 		}
@@ -218,8 +216,8 @@ func descends(pid, ancestor int) bool {
 	return false
 }
 
-// remains reads the memory of processes where it is mapped too, in their neighbours: of the dead, and of other containers.
-// Who is none of those neighbours needs the right to trace them.
+// mappedByPeers reads the wanted segments through the mappings that the processes in by have of them. That reaches dead processes, and
+// those in other containers. Reading another process's mappings needs the permission to trace it.
 func remains(by []*seen, wanted func(nonce [16]byte) bool) (out []*seen) {
 	for _, n := range by {
 		maps, err := os.Open(fmt.Sprintf("/proc/%d/maps", n.pid))
@@ -227,7 +225,7 @@ func remains(by []*seen, wanted func(nonce [16]byte) bool) (out []*seen) {
 			continue
 		}
 		for sc := bufio.NewScanner(maps); sc.Scan(); {
-			// address-end rights offset device inode path
+			// The fields are the address range, permissions, offset, device, inode and path.
 			f := strings.Fields(sc.Text())
 			if len(f) < 6 || strings.Join(f[5:], " ") != segmentLink || strings.Trim(f[2], "0") != "" {
 				continue
@@ -256,7 +254,7 @@ func remains(by []*seen, wanted func(nonce [16]byte) bool) (out []*seen) {
 	return out
 }
 
-// rank is the process for the picture.
+// rank returns the process's entry in the snapshot.
 func (s *seen) rank(hostname string) status.Rank {
 	r := status.Rank{Rank: s.Slot, Incarnation: s.Inc, PID: s.pid, Host: hostname, State: s.state, Epoch: s.Epoch, Boundary: s.boundary}
 	if m := s.self(); m != nil {
@@ -291,6 +289,6 @@ func (s *seen) rank(hostname string) status.Rank {
 		}
 		r.Groups = append(r.Groups, x)
 	}
-	slices.SortFunc(r.Groups, func(a, b status.Group) int { return cmp.Compare(a.ID, b.ID) }) // the world's first
+	slices.SortFunc(r.Groups, func(a, b status.Group) int { return cmp.Compare(a.ID, b.ID) }) // the world comes first
 	return r
 }

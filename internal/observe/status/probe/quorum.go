@@ -10,14 +10,14 @@ import (
 	"github.com/serry-project/serry/internal/observe/status"
 )
 
-// quorumAt is the offset in mesh.Shown of a wait for a quorum: since when, by the process's clock (8), 0 for none; its limit (8); and
-// the unreachable ranks (a slots.Set).
+// quorumAt is the offset in mesh.Shown of a wait for a quorum. Its fields are the start on the process's clock, or 0 for no wait (8 bytes),
+// the time limit (8 bytes), and the unreachable ranks (a slots.Set).
 const (
 	quorumAt    = (sharesAt + sharesBytes + 7) &^ 7
 	quorumBytes = 16 + slots.Max/8
 )
 
-// Quorum shows that the process has waited for a quorum since a time on its clock; 0 takes that back. The caller makes one call at a time.
+// Quorum publishes that the process has waited for a quorum since a time on its clock. A time of 0 ends the wait. Calls must not overlap.
 func (s *Show) Quorum(since, limit time.Duration, unreachable slots.Set) {
 	if since != 0 {
 		host.Word64(s.mem, quorumAt+8).Store(uint64(limit))

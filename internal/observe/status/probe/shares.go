@@ -9,19 +9,19 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// Shares is how much of the recent time a process has waited, in percent: in all, and for each rank.
+// Shares is the percentage of the recent time that a process has spent waiting: in total, and for each rank.
 type Shares struct {
 	All uint8
 	For [slots.Max]uint8
 }
 
-// sharesAt is the offset in mesh.Shown of the time until which the shares hold (8), followed by the Shares.
+// sharesAt is the offset in mesh.Shown of the time at which the shares expire (8 bytes), followed by the Shares.
 const (
 	sharesAt    = linksAt + slots.Max
 	sharesBytes = 8 + 1 + slots.Max
 )
 
-// Shares shows the shares until a time on the process's clock. The caller makes one call at a time.
+// Shares publishes the shares, which are valid until a time on the process's clock. Calls must not overlap.
 func (s *Show) Shares(x *Shares, until time.Duration) {
 	s.mem[sharesAt+8] = x.All
 	copy(s.mem[sharesAt+9:], x.For[:])

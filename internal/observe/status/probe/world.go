@@ -17,17 +17,18 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// view is the newest view that somebody shows, and what is known of processes. It travels as JSON from host to host.
+// view is the newest view that any process has published, with what is known about each process. Hosts exchange it as JSON.
 type view struct {
 	Epoch    uint64                `json:"epoch"`
 	Size     int                   `json:"size"`
 	Capacity int                   `json:"capacity"`
 	Change   string                `json:"change"`
 	Members  []Member              `json:"members"`
-	Gone     []Gone                `json:"gone,omitempty"` // as far as any process knows; some may be back
+	Gone     []Gone                `json:"gone,omitempty"` // from all processes, so some of these ranks may have been replaced since
 	Ranks    map[nonce]status.Rank `json:"ranks"`
 }
 
+// nonce identifies a process. It is a key of a JSON object, so it has a text form.
 type nonce [16]byte
 
 // MarshalText implements encoding.TextMarshaler.
@@ -42,7 +43,7 @@ func (n *nonce) UnmarshalText(b []byte) error {
 	return err
 }
 
-// merge takes over what another one has seen.
+// merge adds what another host or process knows.
 func (v *view) merge(o *view) {
 	known := slices.Concat(v.Gone, o.Gone)
 	if o.Epoch > v.Epoch {
@@ -61,8 +62,8 @@ func (v *view) merge(o *view) {
 	}
 }
 
-// latest keeps what is known last of each rank, and best: a newcomer knows only that it is gone, and who has not promised the
-// change not why.
+// latest keeps the newest and most detailed entry for each rank. Entries differ because a new member knows only that a rank is gone, and a
+// member that took no part in the view change does not know why.
 func latest(gs []Gone) []Gone {
 	slices.SortStableFunc(gs, func(a, b Gone) int {
 		return cmp.Or(cmp.Compare(a.Slot, b.Slot), cmp.Compare(b.Epoch, a.Epoch), cmp.Compare(b.Evictions, a.Evictions), cmp.Compare(len(b.Why), len(a.Why)))
@@ -70,7 +71,7 @@ func latest(gs []Gone) []Gone {
 	return slices.CompactFunc(gs, func(a, b Gone) bool { return a.Slot == b.Slot })
 }
 
-// here is what processes of a world show, and those whose memory they have: the dead too.
+// localView merges the status pages of the given processes, and those of the members whose segments they map, including dead ones.
 func here(living []*seen) *view {
 	name, _ := os.Hostname()
 	v := &view{Ranks: map[nonce]status.Rank{}}
@@ -92,8 +93,8 @@ func here(living []*seen) *view {
 	return v
 }
 
-// Answer is what mesh.Config.Status says for a process of a world: what it shows itself, and all of its host whose memory it
-// has. So one that hangs or is stopped needs not answer itself.
+// Answer implements mesh.Config.Status. It reports on this process, and on all members whose segments it maps. A process that hangs or is
+// stopped therefore need not answer itself.
 func Answer(world [16]byte) []byte {
 	ss, _ := process(os.Getpid())
 	defer closeAll(ss)
@@ -104,17 +105,17 @@ func Answer(world [16]byte) []byte {
 	return b
 }
 
-// Source is where a picture begins: a world and its key. Ask: by the network only, with these first; else what this host
-// shows comes first.
+// Source identifies the world to inspect, with its key. If Ask has members, they are queried over the network first. Otherwise the
+// processes of this host are read first.
 type Source struct {
 	World, Key [16]byte
 	Ask        []Member
 }
 
-// askNext is how long one process of a host is waited for before the next one is asked too.
+// askNext is how long to wait for one process of a host before asking the next one too.
 const askNext = 200 * time.Millisecond
 
-// World takes the picture. Whoever has not answered when ctx ends is silent.
+// World collects a snapshot. A member that has not answered when ctx ends is reported as silent.
 func World(ctx context.Context, from Source) (*status.World, error) {
 	v := &view{Ranks: map[nonce]status.Rank{}}
 	if len(from.Ask) == 0 {
@@ -122,9 +123,9 @@ func World(ctx context.Context, from Source) (*status.World, error) {
 		v = here(ss)
 		closeAll(ss)
 	}
-	asked := map[uint64]error{} // by host: why nobody answered
-	// Also of this host somebody is asked if we do not see all: he may look into his own memory, where that of the dead is.
-	// Who answers may know a newer view, with hosts that we have not heard of.
+	asked := map[uint64]error{} // for each host that was asked, why it did not answer, or nil
+	// This host is asked too if some of its members could not be read: a live process can read the segments of dead peers in its own
+	// memory. An answer may have a newer view, with more hosts to ask.
 	for more := true; more; {
 		more = false
 		known := append(slices.Clone(from.Ask), v.Members...)
@@ -175,9 +176,9 @@ func World(ctx context.Context, from Source) (*status.World, error) {
 	return v.picture(from.World, asked), nil
 }
 
-// Look takes the picture of a world and judges it: who has waited for longer than after is stuck. A host that has not answered in
-// timeout is silent. The ranks are read one after the other, so one may seem to wait for those who have let it go on meanwhile: who
-// waits, and for nobody's fault, is looked at again.
+// Look collects a snapshot of a world and judges it. A wait that is longer than after counts as stuck, and a host that does not answer
+// within timeout as silent. The ranks are not read at the same instant, so one may seem to wait for a rank that has already arrived. If a
+// wait has no culprit, Look therefore tries again.
 func Look(ctx context.Context, from Source, after, timeout time.Duration) (w *status.World, err error) {
 	for try := 0; try < 3; try++ {
 		if try > 0 {
@@ -198,7 +199,7 @@ func Look(ctx context.Context, from Source, after, timeout time.Duration) (w *st
 
 const lookAgain = 200 * time.Millisecond
 
-// ask asks the processes of one host, until one answers: it speaks for all.
+// ask queries the processes of one host until one answers for all of them.
 func ask(ctx context.Context, from *Source, ms []Member) (*view, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -246,7 +247,7 @@ func askOne(ctx context.Context, from *Source, m *Member) (*view, error) {
 	return v, nil
 }
 
-// picture draws the world: the members of the newest view, and who is there still and no member any more.
+// snapshot lists the members of the newest view, the lost ranks, and the processes that still run but are not members.
 func (v *view) picture(world [16]byte, asked map[uint64]error) *status.World {
 	w := &status.World{ID: hex.EncodeToString(world[:]), Epoch: v.Epoch, Size: v.Size, Capacity: v.Capacity, Change: v.Change}
 	for _, m := range v.Members {
@@ -282,7 +283,7 @@ func (v *view) picture(world [16]byte, asked map[uint64]error) *status.World {
 	return w
 }
 
-// lost says of a rank that has no process in the view what became of it. A process of it that is there still tells that itself.
+// lost adds a rank that has no process in the view, with the reason. If an old process of it is still listed, that entry is marked instead.
 func (v *view) lost(w *status.World, g Gone) {
 	there, delayed := false, ""
 	if g.Delay > 0 {
@@ -308,7 +309,7 @@ func (v *view) lost(w *status.World, g Gone) {
 	w.Ranks = append(w.Ranks, r)
 }
 
-// Worlds are those of the processes of this host; denied is how many processes may not be looked at.
+// Worlds returns the worlds of this host's processes. denied counts the processes that this user may not inspect.
 func Worlds() (from []Source, denied int) {
 	all, denied := everybody(func(s *seen) bool { return s.Over == "" && s.Epoch > 0 })
 	defer closeAll(all)
@@ -347,7 +348,7 @@ func Process(pid int) (from []Source, err error) {
 	return nil, fmt.Errorf("process %d is not a serry rank or launcher, or has not joined yet: give the pid of a rank (`serry status` without arguments finds them)", pid)
 }
 
-// Listens finds the world that has a member which listens there ("host:port"), if a process of this host is in it.
+// Listens finds the world in which a member listens on addr ("host:port"). A process of this host must be in that world.
 func Listens(addr string) (from []Source, err error) {
 	all, _ := everybody(func(s *seen) bool {
 		return slices.ContainsFunc(s.Members, func(m Member) bool { return m.TCP == addr })

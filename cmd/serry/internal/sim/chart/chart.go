@@ -16,14 +16,14 @@ import (
 	"gonum.org/v1/plot/vg/draw"
 )
 
-// Panel is one plot. Lines have their colours by their places.
+// Panel is one plot. A line's colour follows from its index.
 type Panel struct {
 	Title string
 	Lines []Line
-	Bar   float64 // is dashed in, unless it is 0
+	Bar   float64 // the height of a dashed horizontal line, or 0 for none
 }
 
-// Line is points above zero.
+// Line is a named series of points. All values must be above zero, because the axes are logarithmic.
 type Line struct {
 	Name   string
 	Points plotter.XYs
@@ -31,7 +31,7 @@ type Line struct {
 
 var colors = []color.RGBA{{192, 44, 52, 255}, {214, 126, 24, 255}, {32, 132, 76, 255}, {44, 102, 176, 255}, {136, 72, 168, 255}, {70, 70, 70, 255}}
 
-// Check says whether Draw can write a file of that name.
+// Check returns an error unless the file's name has an extension that Draw can write.
 func Check(file string) error {
 	if ext := filepath.Ext(file); ext != ".svg" && ext != ".png" {
 		return fmt.Errorf("%s: want a name that ends in .svg or .png", file)
@@ -39,7 +39,7 @@ func Check(file string) error {
 	return nil
 }
 
-// Draw writes rows of panels into a file. The first has the legend.
+// Draw writes rows of panels into a file. The first panel has the legend.
 func Draw(rows [][]Panel, file string) error {
 	if err := Check(file); err != nil {
 		return err

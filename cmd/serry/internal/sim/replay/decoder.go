@@ -14,13 +14,13 @@ type segment struct{ steps, seconds float64 }
 // decoder runs a continuous batch. The time of a step changes only when a job joins or leaves, so steps are not simulated singly.
 type decoder struct {
 	*cluster
-	waiting  []*job // for memory
+	waiting  []*job // jobs that wait for memory
 	running  timers // by the step at which each job ends
 	tokens   int
-	steps    float64 // done so far
+	steps    float64 // the number of steps done so far
 	updated  float64
 	segments []segment
-	version  int // of the timer for the next job's end
+	version  int // identifies the current timer for the next job's end; earlier timers do nothing
 	scratch  []segment
 }
 

@@ -31,7 +31,7 @@ var fieldNames = [fieldCount][]string{
 	{"hash_ids", "block_hashes"},
 }
 
-// fieldsByName has the keys of plainName. A field's own name takes precedence over the others.
+// fieldsByName maps the result of plainName to a field. Mooncake's name of a field has rank 0, and takes precedence over the other names.
 var fieldsByName = func() map[string]struct{ field, rank int } {
 	m := map[string]struct{ field, rank int }{}
 	for field, names := range fieldNames {

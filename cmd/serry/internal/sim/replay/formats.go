@@ -79,7 +79,7 @@ func readJSONLines(r io.Reader, add func(*record) error) error {
 	lines.Buffer(nil, maxLine)
 	for lines.Scan() {
 		number++
-		line := bytes.TrimSpace(bytes.TrimPrefix(lines.Bytes(), []byte("\ufeff"))) // concatenated files have several marks
+		line := bytes.TrimSpace(bytes.TrimPrefix(lines.Bytes(), []byte("\ufeff"))) // each of several concatenated files may have a byte order mark
 		if len(line) == 0 {
 			continue
 		}

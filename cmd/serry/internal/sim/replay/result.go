@@ -38,12 +38,12 @@ type Result struct {
 	Effective    float64 `json:"effective"` // the share of all requests that were served within both objectives
 	TTFT         Times   `json:"ttft_s"`
 	TBT          Times   `json:"tbt_s"`
-	HitRate      float64 `json:"hit_rate"` // of complete blocks
+	HitRate      float64 `json:"hit_rate"` // the share of complete blocks that were cached
 	Prefill      float64 `json:"mean_prefill_s"`
 	Fetched      int64   `json:"fetched_tokens"`
 	RejectedTTFT int     `json:"rejected_for_ttft"`
 	RejectedTBT  int     `json:"rejected_for_tbt"`
-	Wasted       float64 `json:"wasted_prefill_s"` // on requests that were rejected afterwards
+	Wasted       float64 `json:"wasted_prefill_s"` // prefill time spent on requests that were then rejected
 	Fallbacks    int     `json:"fallbacks"`        // decisions without a trusted cost model
 }
 

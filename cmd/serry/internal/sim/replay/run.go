@@ -15,7 +15,7 @@ type Config struct {
 	Policy                    policy.Config
 	Prefillers, Decoders      int
 	Speed                     float64 // how many times faster than recorded the requests arrive
-	DecodeTokens              int     // that fit into a decoder's memory
+	DecodeTokens              int     // how many tokens fit into a decoder's memory
 	PrefillScale, DecodeScale float64 // the engines' times, relative to the published ones
 }
 
@@ -33,7 +33,7 @@ type job struct {
 	ticket  *policy.Ticket
 	compute float64 // seconds of its prefill
 	ttft    float64
-	segment int // the decoder's first one with this job
+	segment int // the index of the decoder's first segment that includes this job
 }
 
 // prefiller computes one prompt at a time, in the order of arrival.
@@ -50,6 +50,7 @@ type timer struct {
 	action func()
 }
 
+// timers is a heap of timers.
 type timers []timer
 
 func (h timers) Len() int      { return len(h) }

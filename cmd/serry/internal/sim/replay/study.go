@@ -20,7 +20,7 @@ type Part string
 // The parts.
 const (
 	Policies Part = "policies" // one run for each routing
-	Split    Part = "split"    // the first routing, on each division of the instances into prefillers and decoders
+	Split    Part = "split"    // the first routing policy, on each division of the instances into prefillers and decoders
 	Speed    Part = "speed"    // the highest speed of each routing
 	Cache    Part = "cache"    // the hit rate of one LRU cache, by capacity
 )
@@ -41,7 +41,7 @@ const (
 // capacities are those of the paper's Figure 9, in tokens.
 var capacities = []int{1e4, 1e5, 1e6, 2e6, 4e6, 5e6, 8e6, 1e7, 5e7, 1e8}
 
-// HitRate is a point of the part Cache.
+// HitRate is one point of the curve that the part Cache measures.
 type HitRate struct {
 	Tokens int     `json:"capacity_tokens"`
 	Rate   float64 `json:"hit_rate"`
@@ -56,7 +56,7 @@ type Study struct {
 	Policies  []Result  `json:"policies,omitempty"`
 	Splits    []Result  `json:"splits,omitempty"`
 	BestSplit *Result   `json:"best_split,omitempty"`
-	Speeds    []Result  `json:"highest_speeds,omitempty"` // Speed is 0 if even the slowest misses
+	Speeds    []Result  `json:"highest_speeds,omitempty"` // Speed is 0 if even the lowest speed misses the objectives
 	Cache     []HitRate `json:"cache,omitempty"`
 
 	cfg Config

@@ -30,7 +30,7 @@ const (
 type Request struct {
 	At            float64 // seconds after the first request
 	Input, Output int
-	Keys          []prefix.Key // of the complete blocks; empty if the trace has no hash_ids
+	Keys          []prefix.Key // the keys of the complete blocks; empty if the trace has no hash_ids
 }
 
 // Trace is requests in the order of their arrival.

@@ -19,19 +19,20 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// Row is one operation, from when all enter it until the last returns: with the completion hop, where it has one.
+// Row is the measurement of one operation, from the moment when all ranks call it until the last one returns. That includes the completion
+// hop, if the operation has one.
 type Row struct {
 	Op       string        `json:"op"`
 	Ranks    int           `json:"ranks"`
-	Bytes    int           `json:"bytes"` // as asked for: of all parts together, though each has an element at least
+	Bytes    int           `json:"bytes"` // the requested size of all parts together; each part has at least one element
 	Plan     plan.ID       `json:"plan"`
 	Time     time.Duration `json:"ns"`
 	Bound    time.Duration `json:"bound_ns"`
-	Messages int           `json:"messages"`       // that the busiest rank sent
+	Messages int           `json:"messages"`       // the number of messages that the busiest rank sent
 	Rounds   int           `json:"bound_messages"` // ceil(log2 ranks)
 }
 
-// Ratio is the time in lower bounds.
+// Ratio returns the time as a multiple of its lower bound.
 func (r *Row) Ratio() float64 { return float64(r.Time) / float64(r.Bound) }
 
 var kinds = []collectives.Kind{collectives.Barrier, collectives.AllReduce, collectives.AllGather, collectives.ReduceScatter,
@@ -63,7 +64,7 @@ func (w *world) measure(ctx context.Context, kind collectives.Kind, bytes int) (
 	n, part := max(bytes/4, 1)*4, max(bytes/4/p, 1)*4
 	parts := slices.Repeat([]int{part}, p)
 	call := collectives.Call{Kind: kind, DType: dtype.I32, Reduce: dtype.Sum}
-	in, out, want, moved := n, n, 1, (p-1)*part // moved: the least that goes through a port
+	in, out, want, moved := n, n, 1, (p-1)*part // moved is the least number of bytes that must pass through one port
 	switch kind {
 	case collectives.Barrier:
 		in, out, moved = 0, 0, 0

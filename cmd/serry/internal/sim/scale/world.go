@@ -14,18 +14,20 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
+// world is the ranks and the network of one measurement, on a virtual clock.
 type world struct {
 	costs  plan.Costs
 	net    *sim.Network
 	ranks  []*rank
-	links  map[[2]int]*sim.Link // the end that the first has; made when it is used
+	links  map[[2]int]*sim.Link // each pair's link, at the first rank's end; created on first use
 	events events
 	count  int
 	seq    uint64
-	last   time.Duration // when a rank returned
+	last   time.Duration // when the last rank returned
 	err    error
 }
 
+// rank is one simulated rank, on a host of its own.
 type rank struct {
 	rank            int
 	comm            *collectives.Comm
@@ -34,7 +36,7 @@ type rank struct {
 	done            bool
 	sent            int
 	regions         *sim.Registry
-	outFree, inFree time.Duration // its port
+	outFree, inFree time.Duration // when its port is free to send and to receive
 }
 
 func newWorld(costs plan.Costs, n int) (*world, error) {
@@ -69,7 +71,7 @@ func newWorld(costs plan.Costs, n int) (*world, error) {
 	return w, nil
 }
 
-// run has all ranks make a call, each with an output of its own.
+// run makes all ranks run a call, each with its own output buffer, and returns the time until the last one has finished.
 func (w *world) run(ctx context.Context, call collectives.Call, out int) (time.Duration, error) {
 	begin := w.net.Now()
 	w.seq++
@@ -104,7 +106,7 @@ func (w *world) step(r *rank) {
 	}
 }
 
-// send dates a frame's way: the port that all links of the sender share, the link, the receiver's port.
+// send schedules a frame through the sender's port, which all its links share, then the link, and then the receiver's port.
 func (w *world) send(from *rank, f *device.Frame) error {
 	to, latency := w.ranks[f.To], time.Duration(w.costs.Latency)
 	here, there := [2]int{from.rank, to.rank}, [2]int{to.rank, from.rank}
@@ -180,12 +182,14 @@ func (w *world) at(t time.Duration, do func()) {
 	heap.Push(&w.events, event{t, w.count, do})
 }
 
+// event is a function that runs at a virtual time. count breaks ties.
 type event struct {
 	at    time.Duration
 	count int
 	do    func()
 }
 
+// events is a heap of events.
 type events []event
 
 func (e events) Len() int { return len(e) }
@@ -201,7 +205,7 @@ func (e *events) Pop() any {
 	return x
 }
 
-// memory is that of a rank that shares none, with the network's clock.
+// memory is the collectives.Memory of a rank that shares no memory. Its clock is the network's.
 type memory struct{ *sim.Network }
 
 func (memory) Word64(b []byte, off int) collectives.Word      { return host.Word64(b, off) }

@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// A process does no operations: it has one group, which stands at 0.
+// These processes run no operations. Each has one group, whose sequence number stays 0.
 
 // Close implements agent.Host.
 func (p *proc) Close(_ uint64, groups []uint64) (done []fault.GroupDone) {
@@ -37,7 +37,7 @@ func (p *proc) knows(q *proc) bool {
 	return false
 }
 
-// Hold implements agent.Host: callers come to the Boundary in a moment.
+// Hold implements agent.Host. The program reaches the Boundary after a fixed delay.
 func (p *proc) Hold(count uint64, _ fault.Set) {
 	if count == 0 {
 		return
@@ -57,7 +57,7 @@ func (p *proc) Entered() uint64 { return p.entered }
 // Over implements agent.Host.
 func (p *proc) Over(err error) { p.over = err }
 
-// What is of no interest here.
+// The other methods of agent.Host have no effect on the cost of a view change.
 func (p *proc) Reopen(uint64, []uint64)          {}
 func (p *proc) Release()                         {}
 func (p *proc) Left(bool)                        {}

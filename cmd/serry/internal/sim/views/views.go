@@ -12,28 +12,28 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// Config is a world.
+// Config describes the world to measure.
 type Config struct {
 	Ranks   int `json:"ranks"`
 	PerHost int `json:"ranks_per_host"`
-	// Near and Far are how long a frame is on its way inside a host and between two, besides what its bytes take.
+	// Near and Far are a frame's latency within a host and between two hosts, without the time for its bytes.
 	Near      time.Duration `json:"near_ns"`
 	Far       time.Duration `json:"far_ns"`
-	Bandwidth float64       `json:"bandwidth"` // of each host, in bytes a second
-	// HostUpTo is the largest world that loses a host: in a larger one that takes minutes to simulate.
+	Bandwidth float64       `json:"bandwidth"` // of each host's network, in bytes per second
+	// HostUpTo is the largest world in which the death of a host is measured. In a larger one that takes minutes to simulate.
 	HostUpTo int `json:"host_up_to"`
-	// CPU: what the agents compute takes the time that it takes here. Without it the same seed does the same again.
+	// CPU adds the real CPU time of the agents to the virtual clock. Without it, a seed always gives the same result.
 	CPU  bool   `json:"cpu"`
 	Seed uint64 `json:"seed"`
 }
 
-// Defaults has 25 and 50 microseconds for the way of a frame, and 10 Gbit/s between hosts. Measured on two busy cores, with
-// epoll on both sides, were 11 to 18 through a unix socket and 14 to 37 by TCP over loopback; a network adds to that.
+// Defaults returns latencies of 25 and 50 microseconds, and 10 Gbit/s between hosts. On two busy cores with epoll on both sides, a Unix
+// socket took 11 to 18 microseconds and TCP over loopback 14 to 37. A real network adds to that.
 func Defaults() Config {
 	return Config{Ranks: 64, PerHost: 8, Near: 25 * time.Microsecond, Far: 50 * time.Microsecond, Bandwidth: 1.25e9, HostUpTo: 512, CPU: true, Seed: 1}
 }
 
-// Cost is what one process, or all, did.
+// Cost is the traffic and CPU time of one process, or of all together.
 type Cost struct {
 	Sent      int           `json:"sent"` // messages
 	Got       int           `json:"got"`
@@ -54,14 +54,14 @@ func (p *proc) count(f *device.Frame, sent bool) {
 	}
 }
 
-// Change is what a change of the view cost, until nothing more came of it.
+// Change is the cost of one membership change, including the messages that follow the new view.
 type Change struct {
 	What    string        `json:"what"`
 	World   int           `json:"world"` // Config.Ranks
-	Ranks   int           `json:"ranks"` // before it
+	Ranks   int           `json:"ranks"` // the number of members before the change
 	Hosts   int           `json:"hosts"`
-	Views   int           `json:"views"`   // that it took
-	Took    time.Duration `json:"took_ns"` // from the first evidence, or wish, until the last one had the view
+	Views   int           `json:"views"`   // the number of views that the change needed
+	Took    time.Duration `json:"took_ns"` // from the first sign of the death, or the request to join, until the last member had the view
 	All     Cost          `json:"all"`
 	Busiest Cost          `json:"busiest"` // the process that sent the most
 }
@@ -74,9 +74,9 @@ const (
 	Host        = "a host dies"
 )
 
-// Measure founds a world, and makes each change in it, one after the other, until ctx ends. A world of less than three hosts loses none.
+// Measure founds a world and makes each change in it in turn, or until ctx ends. A world of fewer than three hosts loses no host.
 func Measure(ctx context.Context, cfg Config) ([]Change, error) {
-	runtime.LockOSThread() // whose time is counted
+	runtime.LockOSThread() // because CPU time is measured per thread
 	defer runtime.UnlockOSThread()
 	w := &world{Config: cfg, ctx: ctx, rng: rand.New(rand.NewPCG(cfg.Seed, 3)), wires: map[[2]int]time.Duration{}}
 	w.found()
@@ -135,7 +135,7 @@ func Measure(ctx context.Context, cfg Config) ([]Change, error) {
 					return false
 				}
 				sent++
-				return sent == cfg.Ranks*3/2 // it has asked all, and half of them to accept
+				return sent == cfg.Ranks*3/2 // by then it has sent all prepare messages, and half of the accept messages
 			}
 			w.procs[cfg.Ranks-2].die()
 		}); err != nil {
@@ -144,7 +144,7 @@ func Measure(ctx context.Context, cfg Config) ([]Change, error) {
 		w.before = nil
 	}
 	if hosts > 2 && cfg.Ranks <= cfg.HostUpTo {
-		n, victim := 0, w.procs[cfg.PerHost].me.Host // the second one
+		n, victim := 0, w.procs[cfg.PerHost].me.Host // the second host
 		for _, p := range w.living() {
 			if p.me.Host == victim {
 				n++
@@ -187,7 +187,7 @@ func (p *proc) begin(cfg fault.Config) {
 	p.agent.Start(cfg, nil, func() { p.enter(cfg.View) })
 }
 
-// join starts a process for the place of a dead one, which asks until it is let in.
+// join starts a replacement for a dead process. It repeats its request until it is admitted.
 func (w *world) join(old *proc) {
 	p := w.start(int(old.me.Host) - 1)
 	slot := old.me.Slot
@@ -201,7 +201,7 @@ func (w *world) join(old *proc) {
 		if x, ok := m.(fault.Welcome); ok && p.view.Epoch == 0 {
 			p.me.ID = x.Self
 			p.entered = x.At
-			p.view.Epoch = 1 // it has begun
+			p.view.Epoch = 1 // marks the process as started
 			p.begin(fault.Config{View: x.View, Groups: x.Groups, Change: x.Change, Gained: x.Gained})
 		}
 	})
@@ -229,7 +229,7 @@ func (w *world) living() (ps []*proc) {
 	return ps
 }
 
-// agree says that all who live are in one view, which has them and nobody else.
+// agree reports whether all live processes have the same view, and that view has exactly these processes.
 func (w *world) agree(members int) bool {
 	n, epoch := 0, uint64(0)
 	for _, p := range w.procs {

@@ -1,5 +1,5 @@
-// Package views counts what a change of the view costs, in worlds as large as a world can be: the agents that production
-// runs, with their machines, boards and messages, on a virtual clock, and nothing above them. See Measure.
+// Package views measures the cost of a view change in worlds up to the largest size. It runs the production agents, with their state
+// machines, boards and messages, on a virtual clock, and none of the layers above them. See Measure.
 package views
 
 import (
@@ -19,22 +19,24 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// What the world outside of the agents takes.
+// The sizes and delays of everything outside the agents.
 const (
-	heartbeats = time.Second            // the limit
+	heartbeats = time.Second            // the heartbeat limit
 	boardBytes = 64 << 10               // as in mesh/segment.go
-	addrBytes  = 190                    // of a member, as mesh's are
-	seen       = 200 * time.Microsecond // from a death to the word of the kernel
-	boundary   = time.Millisecond       // from a wish that callers stop at their next Boundary until they stand there
-	asks       = 50 * time.Millisecond  // how often a joiner asks
+	addrBytes  = 190                    // the length of a member's address in mesh
+	seen       = 200 * time.Microsecond // from a death until the operating system reports it
+	boundary   = time.Millisecond       // from the request to hold the next Boundary until the program reaches it
+	asks       = 50 * time.Millisecond  // the interval between a joining process's requests
 )
 
+// event is a function that runs at a virtual time. n breaks ties.
 type event struct {
 	at  time.Duration
 	n   uint64
 	run func()
 }
 
+// queue is a heap of events.
 type queue []event
 
 func (q queue) Len() int           { return len(q) }
@@ -49,6 +51,7 @@ func (q *queue) Pop() any {
 	return e
 }
 
+// world is the virtual clock, the network and the processes of one measurement.
 type world struct {
 	Config
 	ctx   context.Context
@@ -56,32 +59,32 @@ type world struct {
 	now   time.Duration
 	n     uint64
 	q     queue
-	procs []*proc // by nonce, from 1
-	last  []byte  // the payload that was sent last: who sends it to many shares it
+	procs []*proc // procs[i] has the nonce i+1
+	last  []byte  // the last payload sent, which the frames of a broadcast share
 	wires map[[2]int]time.Duration
 
 	count  bool
-	news   bool               // somebody has a new view
-	before func(p *proc) bool // called before each frame; true: p dies instead
+	news   bool               // a process has installed a view since the last check
+	before func(p *proc) bool // is called before each frame is sent; if it returns true, p dies instead
 }
 
-// proc is a process: the agent's mesh and host.
+// proc is a simulated process. It implements agent.Mesh and agent.Host.
 type proc struct {
 	w     *world
-	id    int // from 0
+	id    int // its index in world.procs
 	me    fault.Member
 	agent *agent.Agent
 	board []byte
 	dead  bool
 	over  error
 
-	inbox   []func() // what the loop has to do
-	running bool     // the loop's next turn is set
+	inbox   []func() // the work for the loop's next turn
+	running bool     // the loop's next turn is scheduled
 	free    time.Duration
 	due     time.Duration // when the agent wants its Tick
 	cpu     time.Duration // thread time at which this turn began
 	view    fault.View
-	since   time.Duration // when it was installed
+	since   time.Duration // when view was installed
 	entered uint64
 	cost    Cost
 }
@@ -91,7 +94,7 @@ func (w *world) at(t time.Duration, f func()) {
 	heap.Push(&w.q, event{max(t, w.now), w.n, f})
 }
 
-// run runs until nothing is left before a time, or done says so.
+// run processes the events up to the time until. It returns true as soon as done does.
 func (w *world) run(until time.Duration, done func() bool) bool {
 	for len(w.q) > 0 && w.q[0].at <= until && w.ctx.Err() == nil {
 		e := heap.Pop(&w.q).(event)
@@ -118,7 +121,7 @@ func (w *world) link(p, q *proc) {
 	q.agent.Linked(&peer{q, p})
 }
 
-// Now implements agent.Mesh: in a turn of the loop the time goes on as the processor works.
+// Now implements agent.Mesh. During a turn of the loop, the clock advances by the CPU time used.
 func (p *proc) Now() time.Duration {
 	if p.w.CPU && p.cpu != 0 {
 		return p.w.now + threadTime() - p.cpu
@@ -132,7 +135,7 @@ func (p *proc) Post() { p.do(func() {}) }
 // Board implements agent.Mesh.
 func (p *proc) Board() []byte { return p.board }
 
-// do has the loop do something in its next turn.
+// do runs f in the loop's next turn.
 func (p *proc) do(f func()) {
 	if p.dead {
 		return
@@ -148,7 +151,7 @@ func (p *proc) wake(t time.Duration) {
 	}
 }
 
-// turn is one of the loop: what has come, and then the agent's Tick.
+// turn runs one turn of the loop: the queued work, and then the agent's Tick.
 func (p *proc) turn() {
 	p.running = false
 	if p.dead {
@@ -185,7 +188,7 @@ func (p *proc) turn() {
 	}
 }
 
-// peer is a process as another sees it.
+// peer is process of's end of its link to process to.
 type peer struct{ of, to *proc }
 
 func (x *peer) Nonce() mesh.Nonce { return mesh.Nonce(x.to.me.Nonce) }
@@ -199,7 +202,7 @@ func (x *peer) Board() []byte {
 	return x.to.board
 }
 
-// Send implements agent.Peer: frames of one link come in order.
+// Send implements agent.Peer. The frames of one link arrive in order.
 func (x *peer) Send(f *device.Frame) error {
 	p, q, w := x.of, x.to, x.of.w
 	if w.before != nil && w.before(p) {
@@ -219,7 +222,7 @@ func (x *peer) Send(f *device.Frame) error {
 	if q.dead {
 		return nil
 	}
-	// The bytes leave one after the other through what joins the hosts.
+	// Frames to other hosts share their host's network port, and leave it one after another.
 	t, way := p.Now(), w.Near
 	if p.me.Host != q.me.Host {
 		way = w.Far
