@@ -78,7 +78,7 @@ demo-picture: demo ## run the demo, and make its timeline the README's picture
 	cp out/demo/timeline.svg docs/images/demo.svg
 
 test: deps ## run the static checks and the Go and Python tests (20 to 26 minutes on 2 cores)
-	$(call checks,lanes)
+	$(call checks,check-all)
 
 test-long: deps binaries ## run the full test matrices, soak tests, race detector, RDMA, arm64, wheels, every torch version, Mooncake and vLLM (hours)
 	$(call checks,$(addprefix check-,python cross wheels long tags-long race-long pylong rdma devices torches))

@@ -58,7 +58,7 @@ func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
 		return nil, err
 	}
 	b.inheritance = newInheritance(b, from)
-	p.dispatch.port.Bequeath(b.inheritance.encode)
+	p.dispatch.port.SetJoinerState(b.inheritance.encode)
 	return b, nil
 }
 

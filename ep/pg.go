@@ -65,7 +65,7 @@ type port interface {
 	Quit(ctx context.Context) (abandoned bool, err error)
 	Refuse()
 	Hosts() []uint64
-	Bequeath(state func() []byte)
+	SetJoinerState(state func() []byte)
 	Inherited() []byte
 	Log() *slog.Logger
 	CountMissingExperts(delta int)

@@ -62,11 +62,11 @@ func (p epPort) Refuse() { p.g.forEP.outOfStep.Store(true) }
 // Hosts returns an id of each rank's host. It is the same on all ranks, also after losses and replacements; 0 is unknown.
 func (p epPort) Hosts() []uint64 { return p.g.forEP.firstHosts() }
 
-// Bequeath sets the function that returns the state which a joiner inherits with the group. That function is called on another goroutine,
+// SetJoinerState sets the function that returns the state which a joiner inherits with the group. That function is called on another goroutine,
 // during a Boundary.
-func (p epPort) Bequeath(state func() []byte) { p.g.forEP.joinerState.Store(&state) }
+func (p epPort) SetJoinerState(state func() []byte) { p.g.forEP.joinerState.Store(&state) }
 
-// Inherited returns the state that a member's Bequeath function supplied when this process joined.
+// Inherited returns the state that a member's SetJoinerState function supplied when this process joined.
 func (p epPort) Inherited() []byte { return p.g.forEP.inherited }
 
 // Log returns the world's logger.

@@ -13,10 +13,8 @@ export PYTHONPYCACHEPREFIX = $(CURDIR)/build/pycache
 step = @scripts/step.sh $(@:check-%=%)
 submake = $(MAKE) --no-print-directory
 
-# Steps run in order, even under make -j. Only the two lanes below run in parallel.
-ifeq ($(filter lane-%,$(MAKECMDGOALS)),)
+# Steps run in order, even under make -j.
 .NOTPARALLEL:
-endif
 
 # $(call checks,TARGETS) runs the targets and prints the summary. The output is also written to $(CHECKLOG).
 CHECKLOG = build/check.log
@@ -39,20 +37,16 @@ gotest = $(if $(strip $(3)),$(step) $(1) $(4) go tool gotestsum --format pkgname
 pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python -m pytest --rootdir $(3) -m '$(2)' \
 	-p no:cacheprovider -o faulthandler_timeout=120 -rfEs --durations 5 $(3)
 
-# make test has two lanes. Tests run one step at a time. Steps that only compile or analyse run beside them at idle priority,
-# so they use the CPU time that the tests spend waiting, and their time limits allow for that.
+# While the tests run, the steps that only compile or analyse run beside them at idle priority, and fill Go's build cache with the CPU time
+# that the tests spend waiting. A busy machine has no such time, so their outcomes are ignored, and they are stopped when the tests end.
+# The same steps then run as checks, mostly from the cache.
 idle = $(shell chrt --idle 0 true 2>/dev/null && echo chrt --idle 0 || echo nice -n 19)
+analyses = vet staticcheck nocgo cross-quick
 
-lanes:
-	+@$(submake) -j2 lane-tests lane-static
-
-lane-tests:
-	+@$(submake) $(addprefix check-,python pylint ptx pytest test tags race-quick)
-
-lane-static:
-	+@$(idle) $(submake) $(addprefix check-,build precompile fmt style vet staticcheck nocgo cross-quick)
-
-.PHONY: lanes lane-tests lane-static
+check-all:
+	+@bash -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,build precompile $(analyses)) >/dev/null 2>&1 & \
+		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) $(addprefix check-,python pylint ptx fmt style pytest test tags race-quick)'
+	+@$(submake) $(addprefix check-,build $(analyses))
 
 # Static checks.
 

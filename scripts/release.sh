@@ -16,16 +16,14 @@ if tag=$(git describe --tags --exact-match --match 'v*' 2>/dev/null) && [ "$tag"
 	exit 1
 fi
 
-# Release 0.1.0 has no tag.
-previous=${PREVIOUS:-$(git describe --tags --abbrev=0 --match 'v*' --exclude "v$version" 2>/dev/null || echo c3d38e05)}
+# Release 0.2.0 has no tag.
+previous=${PREVIOUS:-$(git describe --tags --abbrev=0 --match 'v*' --exclude "v$version" 2>/dev/null || echo e1505149)}
 say "comparing the Go API with that of $previous ..."
 GOBIN=$scratch go install golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f
 mkdir "$scratch/previous"
 git archive "$previous" | tar -x -C "$scratch/previous"
 (cd "$scratch/previous" && ../apidiff -m -w ../previous.api "$module")
 breaks=$("$scratch/apidiff" -m -incompatible "$scratch/previous.api" "$module" 2>&1 | sed '/^Ignoring internal package/d')
-# Pull has the signature of the commits before 0.1.0 again. That of 0.1.0 took a type that no other module can name.
-[ "$previous" != c3d38e05 ] || breaks=$(grep -vF './collectives.(*Blocks).Pull: changed' <<<"$breaks" || true)
 if [ -n "$breaks" ]; then
 	say "programs written against $previous would break:"
 	echo "$breaks"

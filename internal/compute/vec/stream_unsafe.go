@@ -18,9 +18,6 @@ func Stream(dst, src []byte) {
 	Copy(dst, src)
 }
 
-// StreamsFaster reports whether non-temporal stores are worth using on this machine.
-func StreamsFaster() bool { return !slowStreaming }
-
 // ShouldStream reports whether n bytes of rows should be written with non-temporal stores, because they would be evicted from the caches
 // before they are read.
 func ShouldStream(n int) bool { return n >= 4<<20 && !slowStreaming }
