@@ -207,7 +207,7 @@ func (e *Env) open(ctx context.Context) (Store, error) {
 	if !e.Served || e.Rank > 0 && e.Rejoin == 0 {
 		return Open(ctx, e.Rendezvous)
 	}
-	if e.Rejoin > 0 && e.answers(ctx) {
+	if e.Rejoin > 0 && e.serverIsUp(ctx) {
 		return Open(ctx, e.Rendezvous)
 	}
 	store, err := e.host(ctx)
@@ -215,14 +215,14 @@ func (e *Env) open(ctx context.Context) (Store, error) {
 	case err == nil:
 		e.Hosts = true
 		return store, nil
-	case e.Rejoin > 0 || isInUse(err) && e.answers(ctx): // another rank has taken over as the server after this rank's predecessor died
+	case e.Rejoin > 0 || isInUse(err) && e.serverIsUp(ctx): // another rank has taken over as the server after this rank's predecessor died
 		return Open(ctx, e.Rendezvous)
 	}
 	return nil, err
 }
 
-// answers reports whether a server is running at e.Rendezvous now.
-func (e Env) answers(ctx context.Context) bool {
+// serverIsUp reports whether a server is running at e.Rendezvous now.
+func (e Env) serverIsUp(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, rejoinTries/2)
 	defer cancel()
 	_, addr, _ := strings.Cut(e.Rendezvous, "://")

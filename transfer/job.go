@@ -175,7 +175,7 @@ func (j *job) await(ctx context.Context) error {
 		select {
 		case <-j.woken:
 		case <-j.timer.C:
-			return j.cancel(fmt.Errorf("%w after %v%s", ErrTimeout, j.timeout.Truncate(min(j.timeout, time.Millisecond)), j.peer.trouble()), confirmTime)
+			return j.cancel(fmt.Errorf("%w after %v%s", ErrTimeout, j.timeout.Truncate(min(j.timeout, time.Millisecond)), j.peer.describeFailedPaths()), confirmTime)
 		case <-ctx.Done():
 			return j.cancel(contextError(ctx), confirmTime)
 		case why := <-j.stop:
@@ -229,8 +229,8 @@ func (j *job) notify(ctx context.Context) error {
 	return nil
 }
 
-// trouble describes the paths that have failed, for the error message of a timeout.
-func (p *Peer) trouble() string {
+// describeFailedPaths describes the paths that have failed, for the error message of a timeout.
+func (p *Peer) describeFailedPaths() string {
 	var failed []string
 	for _, path := range p.stats().Paths {
 		if path.Err != nil {

@@ -22,7 +22,7 @@ type Peer struct {
 
 	ctx      context.Context // its cause says why the peer has ended
 	end      context.CancelCauseFunc
-	doubted  atomic.Bool  // a call has timed out, so the next Connect resolves the name again
+	timedOut atomic.Bool  // a call has timed out, so the next Connect resolves the name again
 	lookedUp atomic.Int64 // host.Nanotime when the metadata service was last asked; 0 without one
 
 	counters peerCounters
@@ -99,7 +99,7 @@ func (p *Peer) note(err error) error {
 	case errors.Is(err, ErrPeerLost):
 		p.end(ErrPeerLost)
 	case errors.Is(err, ErrTimeout):
-		p.doubted.Store(true)
+		p.timedOut.Store(true)
 	}
 	return err
 }

@@ -23,7 +23,7 @@ import (
 // process, and is cached while that process lives. Call Connect for each batch to follow a peer that restarts.
 func (e *Engine) Connect(ctx context.Context, name string) (*Peer, error) {
 	name = strings.TrimSpace(name)
-	if p := e.peers.cached(name); p != nil && !p.doubted.Load() && !e.peers.moved(ctx, p) {
+	if p := e.peers.cached(name); p != nil && !p.timedOut.Load() && !e.peers.moved(ctx, p) {
 		return p, nil
 	}
 	var r singleflight.Result
@@ -103,7 +103,7 @@ func (x *peers) connect(name string) (_ *Peer, err error) {
 		return nil, classify(ctx, err)
 	}
 	if old := x.cached(name); old != nil && old.link.Address().Session == link.Address().Session {
-		old.doubted.Store(false)
+		old.timedOut.Store(false)
 		return old, link.Close()
 	} else if old != nil {
 		old.end(fmt.Errorf("%w: another process has taken its name", ErrPeerLost))

@@ -90,7 +90,7 @@ its results so far.`,
 			if err != nil {
 				return err
 			}
-			defer file.GiveUp()
+			defer file.Discard()
 			results, early := chaos.RunScenarios(s.ctx, o, cfg, scenario)
 			if len(results) > 0 {
 				err = chaosResults(cmd.OutOrStdout(), results, file, jsonFile != "-", scenario == "all")

@@ -156,7 +156,7 @@ func checkEnv() []error {
 	}
 	depth, _ := knob.Depth.Get()
 	shm, _ := knob.ShmBytes.Get()
-	if need := arena(size, depth); shm > 0 && need > shm {
+	if need := defaultShmBytes(size, depth); shm > 0 && need > shm {
 		wrong(knob.ShmBytes.Name(), bytesize.Exact(shm), fmt.Sprintf("at least %s for %s=%d and the default staging buffers",
 			bytesize.Exact((need+1<<20-1)>>20<<20), knob.Depth.Name(), depth))
 	}
@@ -186,7 +186,7 @@ const (
 	worldBeside = 64 << 10
 )
 
-// arena returns the bytes of shared memory that a world of this size needs with the default staging buffers.
-func arena(size, depth int) int64 {
+// defaultShmBytes returns the bytes of shared memory that a world of this size needs with the default staging buffers.
+func defaultShmBytes(size, depth int) int64 {
 	return int64(collectives.Shape{Size: max(size, 1), SlotBytes: worldSlot, Depth: depth, Lanes: 1}.Bytes()) + worldBeside
 }

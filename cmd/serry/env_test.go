@@ -118,7 +118,7 @@ func TestEnvAgreesWithJoin(t *testing.T) {
 	for _, size := range []int{1, 3, 700} {
 		for _, depth := range []int{1, 4, 64} {
 			for less, want := range map[int64]bool{0: false, 1: true} {
-				_, err := pg.Join(ctx, pg.Config{Size: size, Store: st, ArenaBytes: arena(size, depth) - less, Options: pg.Options{Depth: depth}})
+				_, err := pg.Join(ctx, pg.Config{Size: size, Store: st, ArenaBytes: defaultShmBytes(size, depth) - less, Options: pg.Options{Depth: depth}})
 				require.Error(t, err)
 				require.Equal(t, want, strings.Contains(err.Error(), "raise SERRY_SHM_BYTES"), "%d ranks, depth %d: %v", size, depth, err)
 			}

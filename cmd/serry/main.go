@@ -144,13 +144,13 @@ func (e *exitCode) Error() string {
 // ExitStatus returns the exit code.
 func (e *exitCode) ExitStatus() int { return e.code }
 
-// oneAtATime is a writer that serializes the writes of several goroutines to w.
-type oneAtATime struct {
+// lockedWriter is a writer that serializes the writes of several goroutines to w.
+type lockedWriter struct {
 	mu *sync.Mutex
 	w  io.Writer
 }
 
-func (o oneAtATime) Write(b []byte) (int, error) {
+func (o lockedWriter) Write(b []byte) (int, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.w.Write(b)

@@ -380,7 +380,7 @@ func TestSecondInterruptKills(t *testing.T) {
 	out.await(t, "pid ", 2)
 	require.NoError(t, cmd.Process.Signal(syscall.SIGINT))
 	out.await(t, "stopping all ranks", 1)
-	time.Sleep(echoWindow(syscall.SIGINT))
+	time.Sleep(duplicateWindow(syscall.SIGINT))
 	require.NoError(t, cmd.Process.Signal(syscall.SIGINT))
 	require.Equal(t, 130, exitCodeOf(t, cmd, out))
 	require.Contains(t, out.String(), "rank 0: ended by SIGKILL")

@@ -24,8 +24,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
-// question holds the flags of serry plan.
-type question struct {
+// planFlags holds the flags of serry plan.
+type planFlags struct {
 	ranks, hosts                 int
 	ops, bytes                   []string
 	dtype, plan                  string
@@ -42,7 +42,7 @@ type planned struct {
 }
 
 func planCommand() *cobra.Command {
-	var q question
+	var q planFlags
 	var list bool
 	cmd := &cobra.Command{
 		Use:   "plan",
@@ -110,7 +110,7 @@ func named[T fmt.Stringer](flag, name string, all []T) (x T, err error) {
 	return x, usagef("%s %s: want one of %v", flag, name, all)
 }
 
-func (q *question) requests() (rs []plan.Request, err error) {
+func (q *planFlags) requests() (rs []plan.Request, err error) {
 	sizes, err := parseSizes(q.bytes)
 	if err != nil {
 		return nil, err
@@ -137,7 +137,7 @@ func (q *question) requests() (rs []plan.Request, err error) {
 	return rs, nil
 }
 
-func (q *question) answer(out io.Writer) error {
+func (q *planFlags) answer(out io.Writer) error {
 	o := plan.Options{AnyOrder: q.anyOrder, SlotBytes: worldSlot}
 	switch err := o.Force.UnmarshalText([]byte(q.plan)); {
 	case err != nil:
@@ -192,7 +192,7 @@ func (q *question) answer(out io.Writer) error {
 }
 
 // rdmaCosts measures this host's RDMA ports, if ranks would use them.
-func (q *question) rdmaCosts() (plan.RDMACosts, error) {
+func (q *planFlags) rdmaCosts() (plan.RDMACosts, error) {
 	if q.hosts == 1 {
 		return plan.RDMACosts{}, nil
 	}
@@ -206,7 +206,7 @@ func (q *question) rdmaCosts() (plan.RDMACosts, error) {
 	return plan.RDMACosts(c), err
 }
 
-func (q *question) print(out io.Writer, rows []planned) error {
+func (q *planFlags) print(out io.Writer, rows []planned) error {
 	t := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(t, "op\tbytes\tplan\tmicroseconds\twhy")
 	took := func(c plan.Candidate) string {

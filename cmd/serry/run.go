@@ -162,7 +162,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	f.Evicted = probe.Evicted
 	if f.tag {
 		mu := &sync.Mutex{} // shared by stdout and stderr, which may be the same terminal
-		f.Stdout, f.Stderr = oneAtATime{mu, stdout}, oneAtATime{mu, stderr}
+		f.Stdout, f.Stderr = lockedWriter{mu, stdout}, lockedWriter{mu, stderr}
 	}
 	say := f.Stderr
 	if f.quiet {
@@ -181,7 +181,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	}
 
 	var events *os.File
-	onEvent := func(e launch.Event) { tell(say, e, &f.Config) }
+	onEvent := func(e launch.Event) { printEvent(say, e, &f.Config) }
 	if f.json != "" {
 		if events, err = os.OpenFile(f.json, os.O_WRONLY|os.O_CREATE, 0o644); err != nil {
 			return fmt.Errorf("--json: %w", err)
@@ -262,8 +262,8 @@ func (f *runFlags) check() error {
 	return errors.Join(bad...)
 }
 
-// tell prints the launcher's decisions for the user: restarting a rank, giving up on it, or stopping the job.
-func tell(w io.Writer, e launch.Event, cfg *launch.Config) {
+// printEvent prints the launcher's decisions for the user: restarting a rank, giving up on it, or stopping the job.
+func printEvent(w io.Writer, e launch.Event, cfg *launch.Config) {
 	switch e.Kind {
 	case launch.Restarting:
 		which := fmt.Sprintf("restart %d", e.Used)

@@ -41,7 +41,7 @@ more than a minute.`,
 			if err != nil {
 				return err
 			}
-			defer file.GiveUp()
+			defer file.Discard()
 			var line *progress.Line
 			if !quiet {
 				line = progress.On(cmd.ErrOrStderr())

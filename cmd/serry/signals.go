@@ -56,9 +56,9 @@ func catch(more ...os.Signal) *signals {
 	return s
 }
 
-// echoWindow is how long after a signal the same one counts as a duplicate, and not as a request to skip the grace period.
+// duplicateWindow is how long after a signal the same one counts as a duplicate, and not as a request to skip the grace period.
 // timeout(1) and systemd signal both the process and its group. The window for Ctrl-C is short, because a person may press it twice.
-func echoWindow(sig syscall.Signal) time.Duration {
+func duplicateWindow(sig syscall.Signal) time.Duration {
 	if sig == syscall.SIGINT {
 		return 200 * time.Millisecond
 	}
@@ -68,7 +68,7 @@ func echoWindow(sig syscall.Signal) time.Duration {
 func (s *signals) take(sig syscall.Signal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if n := len(s.all); n > 0 && s.all[n-1] == sig && time.Since(s.last) < echoWindow(sig) {
+	if n := len(s.all); n > 0 && s.all[n-1] == sig && time.Since(s.last) < duplicateWindow(sig) {
 		return
 	}
 	s.all, s.last = append(s.all, sig), time.Now()

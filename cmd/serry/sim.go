@@ -67,7 +67,7 @@ Exit status: 1 if a guarantee was violated.`,
 			if err != nil {
 				return err
 			}
-			defer file.GiveUp()
+			defer file.Discard()
 			if o.Trace {
 				var r sim.Runner
 				for i := uint64(0); i < uint64(n) && s.ctx.Err() == nil; i++ {

@@ -190,7 +190,7 @@ func (o *simReplayFlags) run(cmd *cobra.Command, name string) error {
 	if err != nil {
 		return err
 	}
-	defer file.GiveUp()
+	defer file.Discard()
 	var line *progress.Line
 	if !o.quiet {
 		line = progress.On(cmd.ErrOrStderr())

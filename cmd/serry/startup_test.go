@@ -47,7 +47,7 @@ func TestDoubledSignalKeepsGrace(t *testing.T) {
 	s.take(syscall.SIGTERM)
 	s.take(syscall.SIGTERM)
 	require.Len(t, s.all, 1)
-	s.last = s.last.Add(-echoWindow(syscall.SIGTERM))
+	s.last = s.last.Add(-duplicateWindow(syscall.SIGTERM))
 	s.take(syscall.SIGTERM)
 	require.Len(t, s.all, 2, "a later signal does skip the grace period")
 }

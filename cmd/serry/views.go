@@ -43,7 +43,7 @@ silence from a whole host.`,
 			if err != nil {
 				return err
 			}
-			defer file.GiveUp()
+			defer file.Discard()
 			out := cmd.OutOrStdout()
 			t := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
 			fmt.Fprintln(t, "ranks\thosts\tms\tmessages\tper rank\tKiB\tbusiest rank: messages\tCPU ms\tviews\t change\t")
@@ -114,7 +114,7 @@ func checkWorlds(ranks []int, plotFile string) error {
 	}
 	plot, err := outfile.Open("--plot", plotFile)
 	if err == nil {
-		plot.GiveUp() // this was only a check; the plot opens the file again
+		plot.Discard() // this was only a check; the plot opens the file again
 	}
 	return err
 }

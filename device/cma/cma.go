@@ -26,9 +26,9 @@ var (
 
 // Process is another process whose memory this one reads. It is safe for concurrent use.
 type Process struct {
-	pid   int
-	token Token
-	over  atomic.Pointer[error]
+	pid     int
+	token   Token
+	failure atomic.Pointer[error]
 }
 
 // Probe tests whether a process can be read, and Err returns the outcome. pid is its id in our pid namespace, or 0 if it has none there.
@@ -47,11 +47,11 @@ func Probe(pid int, t Token) *Process {
 	return p
 }
 
-func (p *Process) end(why error) { p.over.CompareAndSwap(nil, &why) }
+func (p *Process) end(why error) { p.failure.CompareAndSwap(nil, &why) }
 
 // Err returns the reason why the process cannot be read, or nil if it can.
 func (p *Process) Err() error {
-	if e := p.over.Load(); e != nil {
+	if e := p.failure.Load(); e != nil {
 		return *e
 	}
 	return nil

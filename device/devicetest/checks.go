@@ -160,7 +160,7 @@ func backpressure(s *state) {
 			}
 			s.poll(s.a)
 			s.Pair.Step()
-			s.patience("a frame against the full direction")
+			s.checkTimeout("a frame against the full direction")
 		}
 		s.settle()
 	}
@@ -360,9 +360,9 @@ func closed(s *state, e *end, peer string) {
 	group.Wait()
 	got := e.got
 	for range 3 {
-		s.names("Send after Close", e.link.Send(&device.Frame{Header: wire.Header{Kind: wire.KindControl, World: s.World}}), device.ErrClosed, peer)
+		s.checkError("Send after Close", e.link.Send(&device.Frame{Header: wire.Header{Kind: wire.KindControl, World: s.World}}), device.ErrClosed, peer)
 		n, err := e.link.Poll(e.recv)
-		s.names("Poll after Close", err, device.ErrClosed, peer)
+		s.checkError("Poll after Close", err, device.ErrClosed, peer)
 		if n != 0 || e.got != got {
 			s.Fatalf("Poll after Close delivered frames")
 		}
@@ -395,14 +395,14 @@ func peerGone(s *state) {
 			s.Fatalf("B received: %v", s.b.bad)
 		}
 		s.Pair.Step()
-		s.patience("B to learn that A is gone")
+		s.checkTimeout("B to learn that A is gone")
 	}
-	s.names("Poll after the peer is gone", err, device.ErrLost, s.NameA)
+	s.checkError("Poll after the peer is gone", err, device.ErrLost, s.NameA)
 	for range 3 {
 		f := device.Frame{Header: wire.Header{Kind: wire.KindControl, World: s.World}}
-		s.names("Send after the peer is gone", s.B.Send(&f), device.ErrLost, s.NameA)
+		s.checkError("Send after the peer is gone", s.B.Send(&f), device.ErrLost, s.NameA)
 		_, err = s.B.Poll(s.b.recv)
-		s.names("Poll after the peer is gone", err, device.ErrLost, s.NameA)
+		s.checkError("Poll after the peer is gone", err, device.ErrLost, s.NameA)
 		s.Pair.Step()
 	}
 	if err := s.B.Close(); err != nil {
@@ -412,7 +412,7 @@ func peerGone(s *state) {
 	if _, err = s.B.Poll(s.b.recv); errors.Is(err, device.ErrLost) {
 		want = device.ErrLost // the link may keep returning its first final error
 	}
-	s.names("Poll after Close after the peer is gone", err, want, s.NameA)
+	s.checkError("Poll after Close after the peer is gone", err, want, s.NameA)
 }
 
 // noAllocation checks that small frames allocate nothing after a warm-up.

@@ -57,7 +57,7 @@ func descriptor(s *state) {
 			if fd < 0 {
 				s.poll(s.b)
 				s.Pair.Step()
-				s.patience("a descriptor")
+				s.checkTimeout("a descriptor")
 				continue
 			}
 			events := int16(unix.POLLIN)

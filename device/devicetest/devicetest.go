@@ -204,11 +204,11 @@ func (s *state) move(what string) {
 	s.poll(s.a)
 	s.poll(s.b)
 	s.Pair.Step()
-	s.patience(what)
+	s.checkTimeout(what)
 }
 
-// patience fails the test if it has run for longer than Limit. what describes the event that it is waiting for.
-func (s *state) patience(what string) {
+// checkTimeout fails the test if it has run for longer than Limit. what describes the event that it is waiting for.
+func (s *state) checkTimeout(what string) {
 	s.Helper()
 	if time.Since(s.since) > s.Limit {
 		s.Fatalf("waited %v for %s; A has sent %v, B received %v; B has sent %v, A received %v",
@@ -246,8 +246,8 @@ func (s *state) settled() bool {
 	return true
 }
 
-// names checks that a final error wraps want and names the peer.
-func (s *state) names(what string, err, want error, peer string) {
+// checkError checks that a final error wraps want and names the peer.
+func (s *state) checkError(what string, err, want error, peer string) {
 	s.Helper()
 	switch {
 	case err == nil:

@@ -79,11 +79,11 @@ type Link struct {
 	closed bool
 	timer  *time.Timer // sends delayed frames; unused with a virtual clock
 
-	in    side // only the polling goroutine uses this field and those below
-	fn    func(*device.Frame)
-	count int
-	deaf  bool  // a close rule has matched a received frame, so later ones are dropped
-	over  error // the wrapped link's final error, which Poll returns after the held frames
+	in           side // only the polling goroutine uses this field and those below
+	fn           func(*device.Frame)
+	count        int
+	closedByRule bool  // a close rule has matched a received frame, so later ones are dropped
+	innerErr     error // the wrapped link's final error, which Poll returns after the held frames
 }
 
 var _ device.Link = (*Link)(nil)
@@ -320,7 +320,7 @@ func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
 	var err error
 	if lost == nil {
 		l.release()
-		if l.over == nil && l.in.bytes <= backlog {
+		if l.innerErr == nil && l.in.bytes <= backlog {
 			_, err = l.inner.Poll(l.recv)
 		}
 		l.mu.Lock()
@@ -334,15 +334,15 @@ func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
 		return l.count, lost
 	}
 	if err != nil {
-		l.over = err
+		l.innerErr = err
 	}
-	if len(l.in.held) > 0 || l.over == nil {
+	if len(l.in.held) > 0 || l.innerErr == nil {
 		return l.count, nil // deliver the held frames before reporting the error
 	}
 	l.mu.Lock()
-	l.lost = l.over // Send now fails too
+	l.lost = l.innerErr // Send now fails too
 	l.mu.Unlock()
-	return l.count, l.over
+	return l.count, l.innerErr
 }
 
 // release delivers the held incoming frames that are due.
@@ -357,7 +357,7 @@ func (l *Link) release() {
 
 // receive is the callback for the wrapped link's Poll. It applies the recv rules.
 func (l *Link) receive(f *device.Frame) {
-	if l.deaf {
+	if l.closedByRule {
 		return
 	}
 	if r := l.in.match(f); r != nil {
@@ -368,7 +368,7 @@ func (l *Link) receive(f *device.Frame) {
 			l.mu.Lock()
 			l.lose(r)
 			l.mu.Unlock()
-			l.deaf = true
+			l.closedByRule = true
 			return
 		case corrupt:
 			f = l.in.corrupted(f)
@@ -393,7 +393,7 @@ func (l *Link) Fd() (fd int, write bool) {
 		busy := l.lost != nil || l.virtual && len(l.out.held) > 0
 		closed := l.closed
 		l.mu.Unlock()
-		if !closed && (busy || len(l.in.held) > 0 || l.over != nil) {
+		if !closed && (busy || len(l.in.held) > 0 || l.innerErr != nil) {
 			return -1, false
 		}
 	}

@@ -64,8 +64,8 @@ type path struct {
 	global                 bool // packets carry a global route header
 }
 
-// agree returns the local end's path settings, or an error if the ends are incompatible. The remote end computes matching ones.
-func agree(local, remote queueAddress) (path, error) {
+// negotiatePath returns the local end's path settings, or an error if the ends are incompatible. The remote end computes matching ones.
+func negotiatePath(local, remote queueAddress) (path, error) {
 	const remedy = "set SERRY_RDMA_GID_INDEX to entries of one kind on both hosts"
 	switch {
 	case local.Fabric != remote.Fabric:

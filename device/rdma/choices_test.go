@@ -159,7 +159,7 @@ func TestAgree(t *testing.T) {
 		{a, v1, path{}, "RoCE v1"},
 		{a, end(RoCE, "2001:db8::1"), path{}, "192.0.2.1 cannot be connected to 2001:db8::1"},
 	} {
-		got, err := agree(c.local, c.remote)
+		got, err := negotiatePath(c.local, c.remote)
 		require.Equal(t, c.want, got)
 		if c.err != "" {
 			require.ErrorContains(t, err, c.err)
@@ -177,7 +177,7 @@ func FuzzQueueAddress(f *testing.F) {
 		again, err := decodeQueueAddress(a.encode())
 		require.NoError(t, err)
 		require.Equal(t, a, again)
-		if p, err := agree(end(a.Fabric, "192.0.2.1"), a); err == nil {
+		if p, err := negotiatePath(end(a.Fabric, "192.0.2.1"), a); err == nil {
 			require.True(t, p.mtu >= 1 && p.mtu <= 5 && p.readsIn > 0 && p.readsOut > 0)
 		}
 	})

@@ -77,7 +77,7 @@ func (c *verbsEnd) connect(q *C.struct_verbs_queue, address []byte) error {
 	if err != nil {
 		return err
 	}
-	p, err := agree(c.local, remote)
+	p, err := negotiatePath(c.local, remote)
 	switch {
 	case err != nil:
 		return err

@@ -68,8 +68,8 @@ type direction struct {
 	index int           // its index in Network.events, or -1
 }
 
-// date sets the departure and arrival times of a parcel that is sent now.
-func (d *direction) date(p *parcel, now time.Duration) {
+// setTimes sets the departure and arrival times of a parcel that is sent now.
+func (d *direction) setTimes(p *parcel, now time.Duration) {
 	d.free = max(d.free, now)
 	if d.params.Bandwidth > 0 && !p.end {
 		d.free += time.Duration(float64(p.size()) / float64(d.params.Bandwidth) * float64(time.Second))
@@ -97,7 +97,7 @@ func (d *direction) replay(now time.Duration) {
 	d.free = now + d.params.Reconnect + d.draw(d.params.Jitter)
 	d.last = d.free
 	for i := range d.queue.len() {
-		d.date(d.queue.at(i), now)
+		d.setTimes(d.queue.at(i), now)
 	}
 }
 
@@ -205,7 +205,7 @@ func (l *Link) Send(f *device.Frame) error {
 	p.payload = n.buffer(len(f.Payload))
 	copy(p.payload, f.Payload)
 	d.bytes += p.size()
-	d.date(&p, n.now)
+	d.setTimes(&p, n.now)
 	d.queue.push(p)
 	if d.queue.len() == 1 {
 		n.schedule(d)
@@ -316,7 +316,7 @@ func (l *Link) end(why string) {
 		}
 		l.out.free = n.now
 		end := parcel{end: true}
-		l.out.date(&end, n.now)
+		l.out.setTimes(&end, n.now)
 		l.out.queue.push(end)
 		n.schedule(l.out)
 		return

@@ -27,7 +27,7 @@ func (p linkPath) Carry(toOwner bool, bytes int, arrive func()) {
 	}
 	n.tick()
 	x := parcel{carried: bytes, arrived: arrive}
-	d.date(&x, n.now)
+	d.setTimes(&x, n.now)
 	d.queue.push(x)
 	n.schedule(d)
 }

@@ -10,9 +10,9 @@ import (
 // an abort only in vLLM's metrics, which count the requests that an engine has ended early. An engine ends all of its requests early when
 // it shuts down or pauses.
 
-// count records the counters in an engine's /metrics text, and notes whether they show progress or a new abort. requested is when the text
+// recordCounters records the counters in an engine's /metrics text, and notes whether they show progress or a new abort. requested is when the text
 // was requested; text that is older than the last one recorded is ignored.
-func (f *fleet) count(e *engine, requested time.Time, metrics []byte) {
+func (f *fleet) recordCounters(e *engine, requested time.Time, metrics []byte) {
 	counters, now := load.VLLMCounters(metrics), time.Now()
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -42,7 +42,7 @@ func (a *attempt) mayHaveAborted() bool {
 	if err != nil {
 		return isGone(err)
 	}
-	f.count(e, requested, metrics)
+	f.recordCounters(e, requested, metrics)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return e.aborted.After(a.started)

@@ -49,8 +49,8 @@ type attempt struct {
 
 	started time.Time
 
-	outlives bool          // the attempt is not cancelled when its client disconnects
-	leg      chan struct{} // closed when a prefill that runs concurrently with the decode has ended
+	outlivesClient bool          // the attempt is not cancelled when its client disconnects
+	leg            chan struct{} // closed when a prefill that runs concurrently with the decode has ended
 
 	mu          sync.Mutex
 	prefillDone bool
@@ -68,7 +68,7 @@ func (c *call) newAttempt(ctx context.Context, placed *placement, explained *att
 		a.engineID += "-retry" + strconv.Itoa(c.tries)
 	}
 	c.tries++
-	if a.outlives = a.prefiller != nil && p.cfg.Protocol == Mooncake && ctx.Err() == nil; a.outlives {
+	if a.outlivesClient = a.prefiller != nil && p.cfg.Protocol == Mooncake && ctx.Err() == nil; a.outlivesClient {
 		var cancel context.CancelFunc
 		ctx, cancel = outlivingClient(ctx)
 		a.cleanup = append(a.cleanup, cancel)
@@ -115,7 +115,7 @@ func (a *attempt) run() *failure {
 		if body, f = a.prefillFirst(tracked); f != nil {
 			return a.cause(f)
 		}
-		if a.outlives && !a.request.stream {
+		if a.outlivesClient && !a.request.stream {
 			a.after(a.http.Context(), a.abortDecode)
 		}
 	default:
@@ -239,7 +239,7 @@ func (a *attempt) commit(response *http.Response) bool {
 	a.mu.Lock()
 	a.committed = a.ctx.Err() == nil || a.answered // a continued stream has recorded its events already
 	a.mu.Unlock()
-	if a.committed && a.outlives && a.request.stream { // the decoder has pulled the blocks
+	if a.committed && a.outlivesClient && a.request.stream { // the decoder has pulled the blocks
 		a.after(a.http.Context(), func() { a.cancel(clientGone()) })
 	}
 	if a.committed && !a.answered {
@@ -293,7 +293,7 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 func engineError(e *engine, response *http.Response, memory *allowance) *failure {
 	status := response.StatusCode
 	if status < 400 || status > 599 {
-		return rubbish(e, "status %d", status)
+		return invalidResponse(e, "status %d", status)
 	}
 	f := blame(e, status, "instance_error", "answered with status "+strconv.Itoa(status), nil)
 	f.header = response.Header
@@ -339,9 +339,9 @@ func (a *attempt) readObject(from *rank, response *http.Response, memory *allowa
 	case a.api == generateAPI && json.Valid(answer) && gjson.ParseBytes(answer).IsArray(): // /generate returns an object for each prompt or choice
 	case !a.api.generates() && response.Header.Get("Content-Type") == "application/octet-stream": // embeddings as bytes
 	case !isObject(answer):
-		return nil, rubbish(from.engine, "the body is not a JSON object")
+		return nil, invalidResponse(from.engine, "the body is not a JSON object")
 	case a.api.completion && !gjson.GetBytes(answer, "choices").IsArray():
-		return nil, rubbish(from.engine, "the body has no choices")
+		return nil, invalidResponse(from.engine, "the body has no choices")
 	}
 	if a.api.prompt != nil {
 		from.engine.progressed.set(time.Now())
@@ -355,7 +355,7 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	if f != nil {
 		return 0, f
 	}
-	if a.outlives && a.http.Context().Err() != nil {
+	if a.outlivesClient && a.http.Context().Err() != nil {
 		return 0, clientGone()
 	}
 	unsure := a.api == responsesAPI && response.Header.Get(resume.NotesHeader) == "" && gjson.GetBytes(answer, "status").Str == "completed"

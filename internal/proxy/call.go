@@ -182,7 +182,7 @@ func (p *Proxy) refuse(why policy.Refusal, wait float64) *failure {
 }
 
 func (p *Proxy) noInstance() *failure {
-	f := fail(http.StatusServiceUnavailable, "no_instance", "%s; GET /instances says why", p.fleet.lack())
+	f := fail(http.StatusServiceUnavailable, "no_instance", "%s; GET /instances says why", p.fleet.unavailableReason())
 	f.retryAfter = p.cfg.ProbeInterval.Seconds()
 	return f
 }

@@ -125,7 +125,7 @@ func (a *attempt) detokenize(ids []int32) (string, error) {
 	}
 	text := gjson.GetBytes(answer, "prompt")
 	if response.StatusCode != http.StatusOK || text.Type != gjson.String {
-		return "", rubbish(from, "/detokenize answered with status %d and no text", response.StatusCode)
+		return "", invalidResponse(from, "/detokenize answered with status %d and no text", response.StatusCode)
 	}
 	return text.Str, nil
 }

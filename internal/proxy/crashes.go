@@ -17,7 +17,7 @@ const crashingCode = "request_crashes_instances"
 
 // crashed reports whether the failure of an attempt counts against its request.
 func (a *attempt) crashed(f *failure) bool {
-	if f == nil || f.culprit == nil || f.refusal || turnedAway(f) || a.proxy.fleet.leaving(f.culprit) {
+	if f == nil || f.culprit == nil || f.refusal || rejectedAsPaused(f) || a.proxy.fleet.leaving(f.culprit) {
 		return false
 	}
 	if a.faulted(f) && !a.newFault() || !a.faulted(f) && !died(f, a.committed) {

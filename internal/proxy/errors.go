@@ -57,8 +57,8 @@ func blame(e *engine, status int, code, what string, err error) *failure {
 	return f
 }
 
-// rubbish returns the failure of an engine that sent an invalid response.
-func rubbish(e *engine, format string, a ...any) *failure {
+// invalidResponse returns the failure of an engine that sent an invalid response.
+func invalidResponse(e *engine, format string, a ...any) *failure {
 	return blame(e, http.StatusBadGateway, "invalid_response", "returned an invalid response: "+fmt.Sprintf(format, a...), nil)
 }
 

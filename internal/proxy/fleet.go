@@ -41,25 +41,25 @@ type engine struct {
 	role policy.Role
 	wake chan struct{} // triggers a health check now
 
-	listed      int // how many sources list it; at 0, it is removed once its requests have ended
-	drain       drainState
-	problem     error // why it is not healthy; nil if it is
-	ranks       []*rank
-	identity    []string // identifies the current run: Mooncake's engine ids, or one empty id
-	offer       policy.Offer
-	maxLength   int         // the model's limit on prompt plus output tokens; 0 if unknown
-	vllm        bool        // it is a plain vLLM instance or decoder, whose streams can be continued
-	takesProbes bool        // it answers a plain completion whatever its role, as vLLM does
-	replays     bool        // it has the plugin serry-vllm or serry-sglang
-	checksState bool        // its plugin's release can check that its model matches a stream's
-	store       string      // the plugin's name for the KV store that it can load blocks from, or ""
-	sglang      atomic.Bool // its list of models shows that it is SGLang; read without the lock
-	moving      atomic.Bool // its streams should move to other engines; read without the lock
-	tolerant    bool        // it is a rank of a vLLM group that pauses after a fault
-	warning     string      // the last warning logged about its recovery
-	refusesKey  bool        // it refused the proxy's API key when asked for its models
-	reports     bool        // it reports its load
-	warned      bool        // the proxy has warned that its KV events do not confirm its prompts
+	listed        int // how many sources list it; at 0, it is removed once its requests have ended
+	drain         drainState
+	problem       error // why it is not healthy; nil if it is
+	ranks         []*rank
+	identity      []string // identifies the current run: Mooncake's engine ids, or one empty id
+	offer         policy.Offer
+	maxLength     int         // the model's limit on prompt plus output tokens; 0 if unknown
+	vllm          bool        // it is a plain vLLM instance or decoder, whose streams can be continued
+	takesProbes   bool        // it answers a plain completion whatever its role, as vLLM does
+	replays       bool        // it has the plugin serry-vllm or serry-sglang
+	checksState   bool        // its plugin's release can check that its model matches a stream's
+	store         string      // the plugin's name for the KV store that it can load blocks from, or ""
+	sglang        atomic.Bool // its list of models shows that it is SGLang; read without the lock
+	moving        atomic.Bool // its streams should move to other engines; read without the lock
+	faultTolerant bool        // it is a rank of a vLLM group that pauses after a fault
+	warning       string      // the last warning logged about its recovery
+	refusesKey    bool        // it refused the proxy's API key when asked for its models
+	reports       bool        // it reports its load
+	warned        bool        // the proxy has warned that its KV events do not confirm its prompts
 
 	counters            load.Counters
 	counted, aborted    time.Time // when the counters were requested, and when they last showed a new abort
@@ -186,8 +186,8 @@ func (f *fleet) ready() bool {
 	return f.scheduler.Ready()
 }
 
-// lack returns a message that names the role for which no instance is ready.
-func (f *fleet) lack() string {
+// unavailableReason returns a message that names the role for which no instance is ready.
+func (f *fleet) unavailableReason() string {
 	ready := f.healthy()
 	for _, s := range f.cfg.Sources {
 		if !slices.ContainsFunc(ready, func(e *engine) bool { return e.role == s.Role }) {

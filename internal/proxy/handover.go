@@ -58,7 +58,7 @@ func (a *attempt) discardBlocks(parameters gjson.Result) {
 		defer a.call.release()
 		ctx, cancel := context.WithTimeout(a.decoder.life, p.cfg.StallTimeout)
 		defer cancel()
-		p.tell(ctx, "discard", a.decoder.engine.URL+a.api.path, header, oneToken(a.request, parameters.Raw))
+		p.postForStatus(ctx, "discard", a.decoder.engine.URL+a.api.path, header, oneToken(a.request, parameters.Raw))
 	}()
 }
 
@@ -70,7 +70,7 @@ func (a *attempt) abortDecode() {
 	body := []byte(`{"request_ids":[` + quote("cmpl-"+a.engineID+"-0") + "," + quote("chatcmpl-"+a.engineID) + "]}")
 	for a.awaitsDecoder() && !a.decoder.refusesAborts.Load() {
 		if p.decisions.running(a.id) == 1 {
-			status := p.tell(a.ctx, "abort", e.URL+"/inference/v1/abort_requests", p.engineHeader(a.http.Header, a.engineID), body)
+			status := p.postForStatus(a.ctx, "abort", e.URL+"/inference/v1/abort_requests", p.engineHeader(a.http.Header, a.engineID), body)
 			if (status == http.StatusForbidden || status == http.StatusNotFound) && !a.decoder.refusesAborts.Swap(true) {
 				p.cfg.Log.Warn("requests that are not streamed run to their end after their client has left; start vLLM with --enable-scale-out to abort them",
 					"role", e.role, "url", e.URL)
@@ -90,8 +90,8 @@ func (a *attempt) awaitsDecoder() bool {
 	return !a.committed && a.ctx.Err() == nil
 }
 
-// tell sends a POST request and returns only the status of the response, or 0 if there was no response.
-func (p *Proxy) tell(ctx context.Context, name, url string, header http.Header, body []byte) int {
+// postForStatus sends a POST request and returns only the status of the response, or 0 if there was no response.
+func (p *Proxy) postForStatus(ctx context.Context, name, url string, header http.Header, body []byte) int {
 	response, err := p.send(ctx, name, http.MethodPost, url, header, body)
 	if err != nil {
 		return 0

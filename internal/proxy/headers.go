@@ -18,8 +18,8 @@ var hopHeaders = map[string]bool{"Connection": true, "Keep-Alive": true, "Proxy-
 	"Content-Length": true, "Content-Encoding": true, "Accept-Encoding": true, requestIDHeader: true, resume.Header: true,
 	resume.NotesHeader: true}
 
-// steers reports whether engines or their sidecars read addresses or ranks from the named header.
-func steers(name string) bool {
+// isRoutingHeader reports whether engines or their sidecars read addresses or ranks from the named header.
+func isRoutingHeader(name string) bool {
 	name = strings.ToLower(strings.ReplaceAll(name, "_", "-"))
 	for _, prefix := range []string{"x-data-parallel-", "x-prefiller-", "x-encoder-", "x-kv-", "x-override-"} {
 		if strings.HasPrefix(name, prefix) {
@@ -49,7 +49,7 @@ func (p *Proxy) engineHeader(from http.Header, id string) http.Header {
 	h := make(http.Header, len(from)+3)
 	copyResponseHeader(h, from)
 	for name := range h {
-		if steers(name) {
+		if isRoutingHeader(name) {
 			delete(h, name)
 		}
 	}

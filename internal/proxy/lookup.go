@@ -41,7 +41,7 @@ func (p *Proxy) preflight(w http.ResponseWriter, r *http.Request) *failure {
 		}
 		defer response.Body.Close()
 		if status := response.StatusCode; status/100 != 2 && status/100 != 4 {
-			return rubbish(e, "status %d", status)
+			return invalidResponse(e, "status %d", status)
 		}
 		copyResponseHeader(w.Header(), response.Header)
 		p.allowWrite(w)
@@ -51,35 +51,35 @@ func (p *Proxy) preflight(w http.ResponseWriter, r *http.Request) *failure {
 	})
 }
 
-// lookedUp is an engine's response whose body is a JSON object.
-type lookedUp struct {
+// jsonResponse is an engine's response whose body is a JSON object.
+type jsonResponse struct {
 	header http.Header
 	body   []byte
 }
 
 // fetch sends a request without a body to an engine, on behalf of the client request r.
-func (p *Proxy) fetch(r *http.Request, e *engine, method, path string, memory *allowance) (lookedUp, *failure) {
+func (p *Proxy) fetch(r *http.Request, e *engine, method, path string, memory *allowance) (jsonResponse, *failure) {
 	ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
 	defer cancel()
 	response, err := p.send(ctx, "lookup", method, e.URL+path, p.engineHeader(r.Header, requestID(r)), nil)
 	if err != nil {
-		return lookedUp{}, readFailure(e, err)
+		return jsonResponse{}, readFailure(e, err)
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return lookedUp{}, engineError(e, response, memory)
+		return jsonResponse{}, engineError(e, response, memory)
 	}
 	body, err := memory.readAll(response.Body, max(p.cfg.MaxBody, maxProbeBody))
 	if err != nil {
-		return lookedUp{}, readFailure(e, err)
+		return jsonResponse{}, readFailure(e, err)
 	}
 	if !isObject(body) {
-		return lookedUp{}, rubbish(e, "the body is not a JSON object")
+		return jsonResponse{}, invalidResponse(e, "the body is not a JSON object")
 	}
-	return lookedUp{response.Header, body}, nil
+	return jsonResponse{response.Header, body}, nil
 }
 
-func (p *Proxy) writeObject(w http.ResponseWriter, d lookedUp) {
+func (p *Proxy) writeObject(w http.ResponseWriter, d jsonResponse) {
 	copyResponseHeader(w.Header(), d.header)
 	p.allowWrite(w)
 	_, _ = w.Write(d.body)
@@ -90,7 +90,7 @@ func (p *Proxy) writeObject(w http.ResponseWriter, d lookedUp) {
 func (p *Proxy) models(w http.ResponseWriter, r *http.Request) *failure {
 	memory := p.bodyAllowance()
 	defer memory.release()
-	var answer lookedUp
+	var answer jsonResponse
 	var ids, entries []string
 	failed := p.noInstance()
 	for _, engines := range p.fleet.byOffer() {
@@ -126,7 +126,7 @@ func (p *Proxy) models(w http.ResponseWriter, r *http.Request) *failure {
 // findResponse returns the engine that has stored a response of the Responses API. It asks all engines instead of remembering the holder,
 // so that any of several proxies can find the response. If no engine has the response and one did not answer, it returns that engine's
 // failure instead of the others' 404.
-func (p *Proxy) findResponse(r *http.Request, id string) (holder *engine, found lookedUp, failed *failure) {
+func (p *Proxy) findResponse(r *http.Request, id string) (holder *engine, found jsonResponse, failed *failure) {
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
 	var mu sync.Mutex

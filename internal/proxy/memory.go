@@ -29,8 +29,8 @@ type allowance struct {
 	quota *semaphore.Weighted // if set, the share counts against it too
 	held  int64
 
-	waits    context.Context // if set, take waits for memory until this context ends or the duration below has passed
-	patience time.Duration
+	waitCtx context.Context // if set, take waits for memory until this context ends or the duration below has passed
+	maxWait time.Duration
 }
 
 // bodyQuota returns the part of the pool that bodies may take.
@@ -55,7 +55,7 @@ func (a *allowance) shrink(b []byte) []byte {
 	if cap(b) <= keptBuffer || len(b) > keptBuffer/2 {
 		return b
 	}
-	a.give(int64(cap(b) - keptBuffer))
+	a.giveBack(int64(cap(b) - keptBuffer))
 	return append(make([]byte, 0, keptBuffer), b...)
 }
 
@@ -65,8 +65,8 @@ func (a *allowance) take(n int64) bool {
 		return false
 	}
 	ok := a.pool.TryAcquire(n)
-	if !ok && a.waits != nil {
-		ctx, cancel := context.WithTimeout(a.waits, a.patience)
+	if !ok && a.waitCtx != nil {
+		ctx, cancel := context.WithTimeout(a.waitCtx, a.maxWait)
 		ok = a.pool.Acquire(ctx, n) == nil
 		cancel()
 	}
@@ -99,7 +99,7 @@ func (a *allowance) readAll(r io.Reader, limit int64) (b []byte, err error) {
 	return b, nil
 }
 
-func (a *allowance) give(n int64) {
+func (a *allowance) giveBack(n int64) {
 	a.pool.Release(n)
 	if a.quota != nil {
 		a.quota.Release(n)
@@ -107,4 +107,4 @@ func (a *allowance) give(n int64) {
 	a.held -= n
 }
 
-func (a *allowance) release() { a.give(a.held) }
+func (a *allowance) release() { a.giveBack(a.held) }

@@ -73,12 +73,12 @@ func TestStreamWaitsForMemoryBeforeNewRequests(t *testing.T) {
 	other := allowance{pool: r.proxy.buffered}
 	for other.take(1024) {
 	}
-	other.give(1024)
+	other.giveBack(1024)
 	r.enable(r.steppers[0])
 	r.until(func() bool { // the pool has room for this, but not for the stream's event
 		taken := other.take(1)
 		if taken {
-			other.give(1)
+			other.giveBack(1)
 			time.Sleep(time.Millisecond)
 		}
 		return !taken

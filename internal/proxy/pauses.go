@@ -41,13 +41,13 @@ func (s *survey) readFault(ctx context.Context, f *fleet, e *engine) {
 			return
 		}
 	}
-	s.intolerant = s.faultPath == ""
+	s.noFaultTolerance = s.faultPath == ""
 }
 
 // recordFault records the fault tolerance status from a successful health check. It returns why the engine must get no requests, or nil.
 // The caller holds the lock.
 func (f *fleet) recordFault(e *engine, s *survey) error {
-	if e.tolerant = s.faultPath != ""; !e.tolerant {
+	if e.faultTolerant = s.faultPath != ""; !e.faultTolerant {
 		return nil
 	}
 	switch removed := f.groups.observe(f, e, s); {
@@ -82,10 +82,10 @@ func (e *engine) paused() bool { return e.problem == errPaused && e.drain == ser
 
 // faulted reports whether an attempt failed because vLLM paused its engine, which then aborted or rejected the request.
 func (a *attempt) faulted(f *failure) bool {
-	return a.tolerant && f != nil && f.culprit != nil && (errors.Is(f.err, resume.ErrAborted) || turnedAway(f))
+	return a.faultTolerant && f != nil && f.culprit != nil && (errors.Is(f.err, resume.ErrAborted) || rejectedAsPaused(f))
 }
 
-func turnedAway(f *failure) bool { return bytes.Contains(f.body, []byte("engine has faulted")) }
+func rejectedAsPaused(f *failure) bool { return bytes.Contains(f.body, []byte("engine has faulted")) }
 
 // newFault reports whether the fault that has just aborted the call differs from the previous one. A single fault reaches the ranks of a
 // group one after another, and may abort the same call on each of them.

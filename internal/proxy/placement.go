@@ -20,7 +20,7 @@ type placement struct {
 	prefiller, decoder *rank
 	offered            offered // the decoder's properties when it was chosen
 	continuable        bool    // the decoder is vLLM, or has a plugin
-	tolerant           bool    // the prefiller or the decoder pauses after a fault
+	faultTolerant      bool    // the prefiller or the decoder pauses after a fault
 	replays            bool    // the stream is to be recorded with the plugin
 }
 
@@ -130,13 +130,13 @@ func (f *fleet) route(r policy.Request, c *call) (policy.Decision, *placement) {
 	}
 	p := &placement{ticket: t, decoder: f.ranks[t.Decoder]}
 	e := p.decoder.engine
-	p.continuable, p.replays, p.tolerant = e.vllm || e.replays, f.replays(e, usable), e.tolerant
+	p.continuable, p.replays, p.faultTolerant = e.vllm || e.replays, f.replays(e, usable), e.faultTolerant
 	p.offered = offered{e.offer.Model(), e.maxLength, e.store, e.replays, e.sglang.Load()}
 	e.requests++
 	if t.Prefiller != nil && t.Prefiller != t.Decoder {
 		p.prefiller = f.ranks[t.Prefiller]
 		p.prefiller.engine.requests++
-		p.tolerant = p.tolerant || p.prefiller.engine.tolerant
+		p.faultTolerant = p.faultTolerant || p.prefiller.engine.faultTolerant
 	}
 	return d, p
 }

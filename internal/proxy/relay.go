@@ -15,8 +15,8 @@ type relayState struct {
 	answer *http.Response
 	events *eventReader // nil until the decoder has begun a stream
 
-	preamble []byte // events held back until the first token, so that the request can still be retried elsewhere
-	unsure   bool   // the decoder would report an aborted response as complete
+	preamble    []byte // events held back until the first token, so that the request can still be retried elsewhere
+	hidesAborts bool   // the decoder would report an aborted response as complete
 
 	progress              int           // the number of events and token reports so far; comments do not count
 	silence               time.Duration // how long the attempt has waited for the decoder since the last progress
@@ -27,13 +27,13 @@ type relayState struct {
 // streamAllowance returns the allowance for a running stream. It waits for memory for twice the client timeout, because the uploads that
 // hold memory end within one.
 func (a *attempt) streamAllowance() allowance {
-	return allowance{pool: a.proxy.buffered, waits: a.ctx, patience: 2 * a.proxy.cfg.ClientTimeout}
+	return allowance{pool: a.proxy.buffered, waitCtx: a.ctx, maxWait: 2 * a.proxy.cfg.ClientTimeout}
 }
 
 // openStream checks the headers of the decoder's response, and prepares to read its events.
 func (a *attempt) openStream(response *http.Response) *failure {
 	if !isEventStream(response) {
-		return rubbish(a.decoder.engine, "the content type is not text/event-stream")
+		return invalidResponse(a.decoder.engine, "the content type is not text/event-stream")
 	}
 	if f := a.checkPlugin(response); f != nil {
 		return f
@@ -41,7 +41,7 @@ func (a *attempt) openStream(response *http.Response) *failure {
 	memory := a.streamAllowance()
 	a.cleanup = append(a.cleanup, memory.release)
 	a.answer, a.events = response, a.newEventReader(a.decoder, response.Body, &memory)
-	a.unsure = a.continuable && response.Header.Get(resume.Header) == ""
+	a.hidesAborts = a.continuable && response.Header.Get(resume.Header) == ""
 	return nil
 }
 
@@ -94,7 +94,7 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	if !a.answered && events.reported != nil {
 		return events.reported
 	}
-	if events.complete && events.done && a.unsure && a.mayHaveAborted() {
+	if events.complete && events.done && a.hidesAborts && a.mayHaveAborted() {
 		return a.resumeFailure(resume.ErrAborted)
 	}
 	recorded := false // whether the chunk reported new tokens, which may have no events yet
@@ -112,7 +112,7 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	}
 	switch {
 	case a.trial != nil:
-		if chunk, f = a.judge(chunk, events.done, f); a.trial != nil {
+		if chunk, f = a.advanceTrial(chunk, events.done, f); a.trial != nil {
 			return f
 		}
 	case a.answered:

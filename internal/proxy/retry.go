@@ -49,7 +49,7 @@ func (c *call) attempts(ctx context.Context) *failure {
 				return c.ended(ctx.Err())
 			}
 			// A refused connection to a fault-tolerant group uses up no retry either, since each rank of a dead pod would refuse one.
-		} else if !a.tolerant || !errors.Is(last.err, syscall.ECONNREFUSED) {
+		} else if !a.faultTolerant || !errors.Is(last.err, syscall.ECONNREFUSED) {
 			failures++
 		}
 		// An inner proxy must report a request that crashes instances as such, because its outer proxy would retry after any other error.

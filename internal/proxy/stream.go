@@ -53,7 +53,7 @@ func (r *eventReader) next() ([]byte, *failure) {
 			break
 		}
 		if r.err == io.EOF {
-			return nil, rubbish(r.from, "the stream has ended without %s", either(r.api.last == nil, "[DONE]", "its last event"))
+			return nil, invalidResponse(r.from, "the stream has ended without %s", either(r.api.last == nil, "[DONE]", "its last event"))
 		}
 		if r.err == nil && len(r.buffer) == cap(r.buffer) {
 			r.buffer, r.err = r.memory.grow(r.buffer, r.limit)
@@ -95,7 +95,7 @@ func (r *eventReader) scan() *failure {
 			}
 		case "event", "id", "retry":
 		default:
-			return rubbish(r.from, "a line of the stream is not a server-sent event")
+			return invalidResponse(r.from, "a line of the stream is not a server-sent event")
 		}
 		if len(line) == 0 {
 			r.whole, r.done = r.checked, r.ending
@@ -109,7 +109,7 @@ func (r *eventReader) data(value []byte) *failure {
 		return nil
 	}
 	if !isObject(value) {
-		return rubbish(r.from, "an event is not a JSON object")
+		return invalidResponse(r.from, "an event is not a JSON object")
 	}
 	kind := ""
 	if r.api.last != nil {

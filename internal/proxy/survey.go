@@ -19,14 +19,14 @@ const surveyChecks = 10
 // survey is what the health checks of one engine learn besides its health. Only their goroutine uses it.
 type survey struct {
 	checks  int
-	silent  bool        // the engine gave no load when it was last asked
+	noLoad  bool        // the engine gave no load when it was last asked
 	numbers []int       // the numbers of the engine's data-parallel ranks; nil while they are unknown
 	load    []load.Rank // the load from the latest check; nil if the engine reported none
 	own     []int       // the proxy's requests on each rank just before that report
 
-	faultPath  string          // the path of vLLM's fault tolerance status; empty if none is known
-	intolerant bool            // the engine is known to have no fault tolerance
-	fault      recovery.Status // the latest fault tolerance status
+	faultPath        string          // the path of vLLM's fault tolerance status; empty if none is known
+	noFaultTolerance bool            // the engine is known to have no fault tolerance
+	fault            recovery.Status // the latest fault tolerance status
 }
 
 // update queries an engine that has passed a health check. fresh is true if another server may have taken over its address, in which case
@@ -41,7 +41,7 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 		f.readModels(ctx, e)
 	}
 	sglang := f.isSGLang(e)
-	if e.takesProbes && (s.faultPath != "" || due && !s.intolerant) { // no lock is needed: only this goroutine writes takesProbes
+	if e.takesProbes && (s.faultPath != "" || due && !s.noFaultTolerance) { // no lock is needed: only this goroutine writes takesProbes
 		s.readFault(ctx, f, e)
 	}
 	// /server_info waits for SGLang's scheduler, so it is requested only until it has answered.
@@ -50,10 +50,10 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 			s.numbers = upTo(load.SGLangRanks(info))
 		}
 	}
-	if !due && s.silent {
+	if !due && s.noLoad {
 		return
 	}
-	defer func() { s.silent = s.load == nil }()
+	defer func() { s.noLoad = s.load == nil }()
 	s.own = f.ownRequests(e)
 	if sglang {
 		body, _ := f.get(ctx, e.URL+"/v1/loads?include=core", true)
@@ -65,7 +65,7 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 	}
 	requested := time.Now()
 	body, _ := f.get(ctx, e.URL+"/metrics", true)
-	f.count(e, requested, body)
+	f.recordCounters(e, requested, body)
 	if s.load = load.VLLM(body); s.load != nil {
 		s.numbers = make([]int, len(s.load))
 		for i, r := range s.load {

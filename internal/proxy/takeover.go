@@ -160,9 +160,9 @@ func (a *attempt) wantsMove(now time.Time) bool {
 	return s == nil || !s.Finished()
 }
 
-// judge decides whether an attempt on trial takes the stream over, given its next events and the failure, if any, that follows them. It
+// advanceTrial decides whether an attempt on trial takes the stream over, given its next events and the failure, if any, that follows them. It
 // holds the events back until the trial succeeds, and then clears a.trial and returns all of them for the client.
-func (a *attempt) judge(events []byte, done bool, f *failure) ([]byte, *failure) {
+func (a *attempt) advanceTrial(events []byte, done bool, f *failure) ([]byte, *failure) {
 	t := a.trial
 	if t.held = append(t.held, events...); int64(len(t.held)) > a.proxy.cfg.MaxBody {
 		return nil, cmp.Or(f, readFailure(a.decoder.engine, errTooLarge))

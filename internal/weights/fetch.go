@@ -24,8 +24,8 @@ const (
 	window = 4
 	// rounds is how often all holders are tried for a piece. Each round has twice the timeout of the one before.
 	rounds = 3
-	// quiet is how long an operation runs before it starts to show progress.
-	quiet = time.Second
+	// progressDelay is how long an operation runs before it starts to show progress.
+	progressDelay = time.Second
 )
 
 // fetch is the background transfer of one version into the staging copy. choice guards sources and failed.
@@ -104,7 +104,7 @@ func (f *fetch) run(ctx context.Context) error {
 		defer bug.Caught()
 		outcome <- group.Wait()
 	}()
-	line, tick := progress.On(f.Progress), time.NewTicker(quiet)
+	line, tick := progress.On(f.Progress), time.NewTicker(progressDelay)
 	defer line.Clear()
 	defer tick.Stop()
 	for {
@@ -126,10 +126,10 @@ func (f *fetch) run(ctx context.Context) error {
 func (f *fetch) refresh(ctx context.Context) {
 	self := rollout.Holder{Holding: rollout.Holding{Ticket: f.to.Ticket, Base: f.to.Base}, Addr: f.Engine.Addr()}
 	sources := rollout.Sources(self, f.holdersOf(ctx, f.to.Version))
-	f.choose(func() { f.sources = sources })
+	f.withLock(func() { f.sources = sources })
 }
 
-func (f *fetch) choose(change func()) {
+func (f *fetch) withLock(change func()) {
 	f.choice.Lock()
 	defer f.choice.Unlock()
 	change()
@@ -189,7 +189,7 @@ func (f *fetch) piece(ctx context.Context, i int) error {
 				avoid[x.Holder.Addr] = err
 			}
 			if err != nil || round > 0 { // a success in a later round clears the holder's failure
-				f.choose(func() { f.failed[x.Holder.Addr] = err })
+				f.withLock(func() { f.failed[x.Holder.Addr] = err })
 			}
 		}
 	}

@@ -82,8 +82,8 @@ func (n *node) learn(s rollout.Status) {
 	}
 }
 
-// meet exchanges statuses with the node at addr, and returns the addresses of that node's peers.
-func (n *node) meet(addr string, timeout time.Duration) []string {
+// exchangeStatus exchanges statuses with the node at addr, and returns the addresses of that node's peers.
+func (n *node) exchangeStatus(addr string, timeout time.Duration) []string {
 	began, request := time.Now(), n.status(false).Append([]byte{rollout.AskStatus})
 	peer, answer, err := n.call(n.ctx, addr, timeout, request)
 	if peer != nil && errors.Is(err, transfer.ErrPeerLost) { // try a new connection: another process may have the address by now
@@ -97,7 +97,7 @@ func (n *node) meet(addr string, timeout time.Duration) []string {
 		err = fmt.Errorf("it belongs to the job %q, and this node to %q", s.Job, n.Job)
 	}
 	if err != nil {
-		n.lose(addr, silence{err, time.Since(began) > timeout/2})
+		n.recordFailure(addr, silence{err, time.Since(began) > timeout/2})
 		return nil
 	}
 	n.learn(s)
@@ -110,8 +110,8 @@ func (n *node) meet(addr string, timeout time.Duration) []string {
 	return s.Peers
 }
 
-// lose records that a call to addr has failed. A node whose process has ended is forgotten, unless it is in Config.Peers.
-func (n *node) lose(addr string, why silence) {
+// recordFailure records that a call to addr has failed. A node whose process has ended is forgotten, unless it is in Config.Peers.
+func (n *node) recordFailure(addr string, why silence) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.peers.statuses, addr)
@@ -140,7 +140,7 @@ func (n *node) survey(ctx context.Context, round int) {
 			awaited := round > 0 || !silent[addr].slow
 			asked[addr] = true
 			started := n.spawn(func() {
-				if found := n.meet(addr, n.Stall<<round); awaited {
+				if found := n.exchangeStatus(addr, n.Stall<<round); awaited {
 					select {
 					case answers <- found:
 					case <-over:
@@ -201,7 +201,7 @@ func (n *node) layout(ctx context.Context, addr string, id uint64) *rollout.Layo
 		l, err = rollout.ParseLayout(answer)
 	}
 	if err != nil {
-		n.lose(addr, silence{err, errors.Is(err, transfer.ErrTimeout)})
+		n.recordFailure(addr, silence{err, errors.Is(err, transfer.ErrTimeout)})
 		return nil
 	}
 	n.mu.Lock()

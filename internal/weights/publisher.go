@@ -296,7 +296,7 @@ func (p *Publisher) Wait(ctx context.Context) error {
 		busy := slices.DeleteFunc(p.holders(), func(h rollout.Holder) bool { return h.State != rollout.Fetching })
 		if len(busy) == 0 {
 			return nil
-		} else if time.Since(began) > quiet {
+		} else if time.Since(began) > progressDelay {
 			line.Say("serry: waiting for %s to fetch version %d", progress.Count(len(busy), "worker"), busy[0].Version.Number)
 		}
 		select {

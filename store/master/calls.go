@@ -106,8 +106,8 @@ func (x *connection) answer(method protocol.Method, body []byte) protocol.Status
 	return protocol.StatusOf(err)
 }
 
-// turn calls fn with the locked catalog and the request's session, once the recovery has ended.
-func (x *connection) turn(fn func(c *catalog.Catalog, cl *catalog.Client)) error {
+// withSession calls fn with the locked catalog and the request's session, once the recovery has ended.
+func (x *connection) withSession(fn func(c *catalog.Catalog, cl *catalog.Client)) error {
 	if !x.in.Complete() {
 		return errMalformed
 	}
@@ -174,7 +174,7 @@ func (x *connection) keyed(method protocol.Method) error {
 		flag = x.in.Bool()
 	}
 	x.decodeKeys(false)
-	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) {
+	err := x.withSession(func(c *catalog.Catalog, cl *catalog.Client) {
 		switch keys := x.hashKeys(c, cl); method {
 		case protocol.Exist:
 			round = c.Exist(cl, keys, flag, &x.out)
@@ -219,8 +219,8 @@ func (x *connection) begin() error {
 	p.Options.Decode(&x.in)
 	x.decodeKeys(true)
 	wait, round := catalog.Evicting, uint64(0)
-	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) {
-		if x.hashKeys(c, cl); !x.leader.starving {
+	err := x.withSession(func(c *catalog.Catalog, cl *catalog.Client) {
+		if x.hashKeys(c, cl); !x.leader.freeingForPut {
 			wait, round = c.Begin(cl, p, &x.out)
 		}
 		if wait != catalog.NoWait {
@@ -242,7 +242,7 @@ func (x *connection) begin() error {
 
 func (x *connection) refresh() error {
 	hold, position, found := x.in.U64(), x.in.U32(), false
-	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) { found = c.Refresh(cl, hold, position, &x.out) })
+	err := x.withSession(func(c *catalog.Catalog, cl *catalog.Client) { found = c.Refresh(cl, hold, position, &x.out) })
 	if err == nil && !found {
 		return fmt.Errorf("%w: that of the put has left the pool", protocol.ErrNoSegment)
 	}
@@ -268,7 +268,7 @@ func (x *connection) decodeEndings() {
 func (x *connection) commit() error {
 	hold, round, marked := x.in.U64(), uint64(0), false
 	x.decodeEndings()
-	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) {
+	err := x.withSession(func(c *catalog.Catalog, cl *catalog.Client) {
 		for i := range x.endings {
 			round = max(round, c.Commit(cl, hold, &x.endings[i]))
 			marked = marked || len(x.endings[i].Marks) > 0

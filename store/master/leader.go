@@ -48,19 +48,19 @@ type leader struct {
 	running       sync.WaitGroup
 	due           chan struct{}              // signals settle that a round is due
 	writes        chan []journal.Change      // passes changes from settle to write; at most one write is in progress
-	turn          chan struct{}              // a lock, held by the put for which space is being freed
+	spaceWaitLock chan struct{}              // a lock, held by the put for which space is being freed
 	served        atomic.Pointer[connection] // the connection that sent the latest request
 
 	refusals     refusals
 	writingSince atomic.Int64 // the host.Nanotime at which the journal write in progress began, or 0
 
-	mu       sync.Mutex
-	catalog  *catalog.Catalog // nil after close
-	now      time.Duration
-	read     int64         // the host.Nanotime at which the field now was last advanced
-	changed  chan struct{} // closed by broadcast; nil while no goroutine waits in until
-	starving bool          // space is being freed for a waiting put, and other puts must not take it
-	problem  error         // the error of the last journal write
+	mu            sync.Mutex
+	catalog       *catalog.Catalog // nil after close
+	now           time.Duration
+	clockReadAt   int64         // the host.Nanotime at which the field now was last advanced
+	changed       chan struct{} // closed by broadcast; nil while no goroutine waits in until
+	freeingForPut bool          // space is being freed for a waiting put, and other puts must not take it
+	problem       error         // the error of the last journal write
 
 	activeUntil time.Duration // until this time, scans pause to make way for the calls of clients
 }
@@ -81,9 +81,9 @@ func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.
 		return nil, err
 	}
 	l := &leader{
-		cfg: cfg, journal: j, address: e.Address().TCP[0], due: make(chan struct{}, 1), turn: make(chan struct{}, 1),
+		cfg: cfg, journal: j, address: e.Address().TCP[0], due: make(chan struct{}, 1), spaceWaitLock: make(chan struct{}, 1),
 		writes:  make(chan []journal.Change, 1),
-		catalog: catalog.New(cfg.policy(), state, fork.Rand.Uint64()), read: host.Nanotime(),
+		catalog: catalog.New(cfg.policy(), state, fork.Rand.Uint64()), clockReadAt: host.Nanotime(),
 	}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	channel := protocol.Channel(cfg.Secret)
@@ -105,7 +105,7 @@ func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.
 }
 
 func (l *leader) close() error {
-	_ = l.with(func(c *catalog.Catalog) { c.Owners.Farewell() })
+	_ = l.with(func(c *catalog.Catalog) { c.Owners.PrepareStop() })
 	l.cancel()
 	_ = l.channel.Close()
 	defer l.cancelJournal()
@@ -161,7 +161,7 @@ func (l *leader) locked(fn func(c *catalog.Catalog), sinks []catalog.Sink) ([]ca
 		return nil, errStopped
 	}
 	read := host.Nanotime()
-	l.now, l.read = l.now+min(max(time.Duration(read-l.read), 1), maxStep), read
+	l.now, l.clockReadAt = l.now+min(max(time.Duration(read-l.clockReadAt), 1), maxStep), read
 	c.Advance(l.now)
 	if fn(c); c.Rounds.Due() {
 		select {
@@ -291,7 +291,7 @@ func (l *leader) settle() {
 		}
 		deadline := time.Now().Add(confirmTime)
 		_, _ = l.until(l.ctx, deadline, confirmed)
-		_ = l.with(func(c *catalog.Catalog) { c.Rounds.ReleaseDoomed() })
+		_ = l.with(func(c *catalog.Catalog) { c.Rounds.DropReplaced() })
 		_, _ = l.until(l.ctx, deadline, confirmed)
 		_ = l.with(func(c *catalog.Catalog) {
 			if changes := c.Rounds.End(); len(changes) > 0 {

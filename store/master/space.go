@@ -37,7 +37,7 @@ func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
 	defer timer.Stop()
 	for time.Now().Before(deadline) && l.ctx.Err() == nil {
 		select {
-		case l.turn <- struct{}{}:
+		case l.spaceWaitLock <- struct{}{}:
 		case <-timer.C:
 			continue
 		case <-l.ctx.Done():
@@ -45,13 +45,13 @@ func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
 		}
 		_, stopped := l.until(l.ctx, deadline, func(c *catalog.Catalog) bool {
 			attempt(c)
-			l.starving = wait == catalog.Evicting
-			return !l.starving
+			l.freeingForPut = wait == catalog.Evicting
+			return !l.freeingForPut
 		})
 		if wait == catalog.Evicting {
-			_ = l.with(func(*catalog.Catalog) { l.starving = false })
+			_ = l.with(func(*catalog.Catalog) { l.freeingForPut = false })
 		}
-		if <-l.turn; stopped != nil || wait == catalog.NoWait {
+		if <-l.spaceWaitLock; stopped != nil || wait == catalog.NoWait {
 			return round, cmp.Or(stopped, err)
 		}
 		time.Sleep(min(stuckPause, time.Until(deadline)))

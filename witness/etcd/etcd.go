@@ -69,7 +69,7 @@ func Open(o Options, world string, log *slog.Logger) (*Etcd, error) {
 	key := "/" + cmp.Or(strings.Trim(o.Prefix, "/"), "serry") + "/witness/" + world
 	w := &Etcd{client: client, key: key, ttl: cmp.Or(o.TTL, 24*time.Hour), log: log}
 	w.ctx, w.stop = context.WithCancel(context.Background())
-	w.keeping.Go(w.keep)
+	w.keeping.Go(w.renewLease)
 	client.Warm(key)
 	return w, nil
 }
@@ -107,7 +107,7 @@ func (e *Error) Unwrap() error { return e.err }
 
 // Create implements witness.Witness.
 func (w *Etcd) Create(ctx context.Context, vote []byte) error {
-	if err := size(vote); err != nil {
+	if err := checkVoteSize(vote); err != nil {
 		return err
 	}
 	made, err := ask(ctx, w, "create the world's record", func(ctx context.Context, c *clientv3.Client) (bool, error) {
@@ -134,7 +134,7 @@ func (w *Etcd) Create(ctx context.Context, vote []byte) error {
 
 // Swap implements witness.Witness.
 func (w *Etcd) Swap(ctx context.Context, old, new []byte) ([]byte, error) {
-	if err := size(new); err != nil {
+	if err := checkVoteSize(new); err != nil {
 		return nil, err
 	}
 	return ask(ctx, w, "vote", func(ctx context.Context, c *clientv3.Client) ([]byte, error) {
@@ -183,10 +183,10 @@ func (w *Etcd) Close() error {
 	return nil
 }
 
-// keep renews the lease until Close. It logs a warning whenever the witness is unreachable, so that the operator knows before a vote is
+// renewLease renews the lease until Close. It logs a warning whenever the witness is unreachable, so that the operator knows before a vote is
 // needed. The first round may come before the founder has created the register. It serves to open the connection early, because a vote must
 // succeed within tenths of a second.
-func (w *Etcd) keep() {
+func (w *Etcd) renewLease() {
 	defer bug.Caught()
 	t := time.NewTicker(min(w.ttl/4, time.Minute))
 	defer t.Stop()
@@ -218,7 +218,7 @@ func (w *Etcd) keep() {
 	}
 }
 
-func size(vote []byte) error {
+func checkVoteSize(vote []byte) error {
 	if len(vote) == 0 || len(vote) > witness.MaxVote {
 		return fmt.Errorf("witness: a vote of %d bytes: 1 to %d are kept", len(vote), witness.MaxVote)
 	}

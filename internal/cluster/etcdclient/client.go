@@ -275,7 +275,7 @@ func (c *Client) failure(errs []error) *Error {
 		if why := c.members[i].reason(); why != nil && errors.Is(err, context.DeadlineExceeded) {
 			errs[i] = fmt.Errorf("%w (%w)", err, why)
 		}
-		ended = ended && errors.Is(errs[i], errEnded)
+		ended = ended && errors.Is(errs[i], errServerClosed)
 		e.Parts = append(e.Parts, fmt.Sprintf("%s: %v", c.members[i].address, errs[i]))
 	}
 	e.err = errors.Join(errs...)

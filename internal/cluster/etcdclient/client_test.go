@@ -88,7 +88,7 @@ func TestRequestSkipsBackoff(t *testing.T) {
 	m := open(t, "127.0.0.1:1").members[0]
 	m.maxBackoff = time.Hour
 	for range 3 {
-		m.note(nil)
+		m.setProblem(nil)
 		require.Eventually(t, func() bool {
 			if etcd, err := m.connect(); err == nil {
 				etcd.ActiveConnection().Connect()

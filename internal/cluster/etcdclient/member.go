@@ -78,7 +78,7 @@ func (m *member) close() {
 	}
 }
 
-func (m *member) note(err error) { m.problem.Store(&err) }
+func (m *member) setProblem(err error) { m.problem.Store(&err) }
 
 func (m *member) reason() error {
 	if err := m.problem.Load(); err != nil {
@@ -90,7 +90,7 @@ func (m *member) reason() error {
 func (m *member) dial(ctx context.Context, addr string) (net.Conn, error) {
 	c, err := (&net.Dialer{Control: fork.Control}).DialContext(ctx, "tcp", addr)
 	if err != nil { // success does not clear the problem, since the server has not answered yet
-		m.note(err)
+		m.setProblem(err)
 	}
 	return c, err
 }
@@ -104,51 +104,51 @@ type handshake struct {
 func (h handshake) ClientHandshake(ctx context.Context, name string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	c, info, err := h.TransportCredentials.ClientHandshake(ctx, name, raw)
 	if err != nil {
-		h.m.note(fmt.Errorf("%w: %w", errEnded, err))
+		h.m.setProblem(fmt.Errorf("%w: %w", errServerClosed, err))
 		return c, info, err
 	}
-	return &refused{Conn: c, m: h.m}, info, nil
+	return &watchedConn{Conn: c, m: h.m}, info, nil
 }
 
 func (h handshake) Clone() credentials.TransportCredentials {
 	return handshake{h.TransportCredentials.Clone(), h.m}
 }
 
-// errEnded means that the server closed the connection before it answered. Servers do that, often without a reason, when they reject the
+// errServerClosed means that the server closed the connection before it answered. Servers do that, often without a reason, when they reject the
 // client's certificate or its TLS settings.
-var errEnded = errors.New("the server closed the connection")
+var errServerClosed = errors.New("the server closed the connection")
 
-// refused wraps a connection to record its errors in member.problem. A read or write error before the server's first frame is recorded as
-// errEnded. heard counts the bytes received.
-type refused struct {
+// watchedConn wraps a connection to record its errors in member.problem. A read or write error before the server's first frame is recorded as
+// errServerClosed. heard counts the bytes received.
+type watchedConn struct {
 	net.Conn
 	m     *member
 	heard atomic.Int64
 }
 
-func (c *refused) Read(b []byte) (int, error) {
+func (c *watchedConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	if c.heard.Add(int64(n)) >= aFrame && n > 0 {
-		c.m.note(nil)
+	if c.heard.Add(int64(n)) >= frameHeaderSize && n > 0 {
+		c.m.setProblem(nil)
 	}
 	return n, c.ended(err)
 }
 
-// aFrame is the size of an HTTP/2 frame header, which is the least that a working server sends. Anything shorter is a TLS alert.
-const aFrame = 9
+// frameHeaderSize is the size of an HTTP/2 frame header, which is the least that a working server sends. Anything shorter is a TLS alert.
+const frameHeaderSize = 9
 
-func (c *refused) Write(b []byte) (int, error) {
+func (c *watchedConn) Write(b []byte) (int, error) {
 	n, err := c.Conn.Write(b)
 	return n, c.ended(err)
 }
 
-func (c *refused) ended(err error) error {
+func (c *watchedConn) ended(err error) error {
 	switch {
 	case err == nil || errors.Is(err, net.ErrClosed):
-	case c.heard.Load() < aFrame:
-		c.m.note(fmt.Errorf("%w: %w", errEnded, err))
+	case c.heard.Load() < frameHeaderSize:
+		c.m.setProblem(fmt.Errorf("%w: %w", errServerClosed, err))
 	default:
-		c.m.note(err)
+		c.m.setProblem(err)
 	}
 	return err
 }

@@ -48,7 +48,7 @@ func isThisHost(ctx context.Context, addr string) bool {
 // rendezvous that is the only trace of the running launchers.
 func (n *nodes) assign(ctx context.Context) error {
 	first := 1
-	if n.cfg.outside() {
+	if n.cfg.externalRendezvous() {
 		first = 0
 	}
 	for node := first; node < n.cfg.Nodes; node++ {

@@ -234,10 +234,10 @@ func (c *Config) fillRendezvous() error {
 }
 
 // serves reports whether this launcher is to serve the rendezvous.
-func (c *Config) serves() bool { return c.Node == 0 && !c.outside() }
+func (c *Config) serves() bool { return c.Node == 0 && !c.externalRendezvous() }
 
-// outside reports whether the rendezvous is an external server, which is already running and may outlive this run.
-func (c *Config) outside() bool { return strings.Contains(c.Rendezvous, "://") }
+// externalRendezvous reports whether the rendezvous is an external server, which is already running and may outlive this run.
+func (c *Config) externalRendezvous() bool { return strings.Contains(c.Rendezvous, "://") }
 
 func (c *Config) world() int { return c.Nodes * c.Ranks }
 

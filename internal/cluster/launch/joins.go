@@ -64,7 +64,7 @@ func (l *Launcher) judge(r *rank, code int, sig syscall.Signal) verdict {
 		return verdict{excuse: failure{storeLost: true}.excuse()}
 	case sig != 0:
 		return verdict{}
-	case l.inVain(r.index):
+	case l.isMisconfigured(r.index):
 		return verdict{futile: misconfigured}
 	case path == "":
 		return verdict{}
@@ -78,8 +78,8 @@ func (l *Launcher) judge(r *rank, code int, sig syscall.Signal) verdict {
 	return f.verdict()
 }
 
-// inVain reports whether the rank has recorded in the rendezvous that its configuration is wrong, so that a restart would fail again.
-func (l *Launcher) inVain(rank int) bool {
+// isMisconfigured reports whether the rank has recorded in the rendezvous that its configuration is wrong, so that a restart would fail again.
+func (l *Launcher) isMisconfigured(rank int) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	return rendezvous.WasInVain(ctx, l.store, l.cfg.RunID, rank)

@@ -134,7 +134,7 @@ func (l *Launcher) openStore(ctx context.Context) (err error) {
 		}
 	} else {
 		l.url = addr
-		if !l.cfg.outside() {
+		if !l.cfg.externalRendezvous() {
 			l.url = "tcp://" + addr
 		}
 		if l.remote, err = openRemote(ctx, l.url, &l.cfg); err != nil {
@@ -145,7 +145,7 @@ func (l *Launcher) openStore(ctx context.Context) (err error) {
 	if l.cfg.Nodes == 1 {
 		return nil
 	}
-	if l.nodes, err = meet(ctx, l.store, &l.cfg); err != nil {
+	if l.nodes, err = registerNode(ctx, l.store, &l.cfg); err != nil {
 		_ = l.closeStore()
 	}
 	return err

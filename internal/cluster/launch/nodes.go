@@ -71,9 +71,9 @@ func adoptRunID(ctx context.Context, store rendezvous.Store, cfg *Config) error 
 	return nil
 }
 
-// meet registers this launcher in the rendezvous, and checks that its settings agree with the other launchers'.
-func meet(ctx context.Context, store rendezvous.Store, cfg *Config) (*nodes, error) {
-	if !cfg.outside() && !cfg.serves() {
+// registerNode registers this launcher in the rendezvous, and checks that its settings agree with the other launchers'.
+func registerNode(ctx context.Context, store rendezvous.Store, cfg *Config) (*nodes, error) {
+	if !cfg.externalRendezvous() && !cfg.serves() {
 		if err := adoptRunID(ctx, store, cfg); err != nil {
 			return nil, err
 		}
@@ -103,7 +103,7 @@ func meet(ctx context.Context, store rendezvous.Store, cfg *Config) (*nodes, err
 	if err := n.store.Set(ctx, n.key("ended"), []byte("0")); err != nil { // this launcher restarts its predecessor's ranks
 		return nil, err
 	}
-	if cfg.outside() {
+	if cfg.externalRendezvous() {
 		for key, base := range map[string]*atomic.Int64{"ended": &n.ended, "failures": &n.failures} {
 			count, err := n.store.Add(ctx, key, 0)
 			if err != nil {
@@ -190,7 +190,7 @@ func (n *nodes) tellFailed() {
 	ctx, cancel := context.WithTimeout(n.life, storeTime)
 	defer cancel()
 	var err error
-	if n.cfg.outside() {
+	if n.cfg.externalRendezvous() {
 		failures := n.failures.Load()
 		_, err = n.store.CompareAndSet(ctx, "failures", fmt.Append(nil, failures), fmt.Append(nil, failures+1))
 	}

@@ -14,10 +14,10 @@ import (
 )
 
 const (
-	longestLine = 64 << 10 // longer lines are split
-	readSize    = 32 << 10
-	drainTime   = 300 * time.Millisecond // how long to wait for more output after a rank's exit, from processes that share its pipe
-	drainMost   = 3 * time.Second        // the limit for all of those waits together
+	longestLine  = 64 << 10 // longer lines are split
+	readSize     = 32 << 10
+	drainTime    = 300 * time.Millisecond // how long to wait for more output after a rank's exit, from processes that share its pipe
+	maxDrainTime = 3 * time.Second        // the limit for all of those waits together
 )
 
 // printer writes the lines of all ranks to the launcher's own output, one at a time, so that lines are not interleaved.
@@ -190,7 +190,7 @@ func (s *stream) copy() {
 		if s.ended.Load() {
 			now := time.Now()
 			if last.IsZero() {
-				last = now.Add(drainMost)
+				last = now.Add(maxDrainTime)
 			}
 			if now.After(last) {
 				return

@@ -71,7 +71,7 @@ func (l *Launcher) begin(r *rank) error {
 	var streams []*stream
 	if l.cfg.Untagged {
 		cmd.Stdout, cmd.Stderr = l.cfg.Stdout, l.cfg.Stderr
-		cmd.WaitDelay = drainMost // limits the copying that exec does if the writers are not files
+		cmd.WaitDelay = maxDrainTime // limits the copying that exec does if the writers are not files
 	} else {
 		var err error
 		if streams, err = l.streams(r); err != nil {
@@ -313,7 +313,7 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 		set("SERRY_PIPED", "1")
 	}
 	if restart > 0 && !l.cfg.RestartAll {
-		invites, only := l.comeback(r)
+		invites, only := l.rejoinPlan(r)
 		if only {
 			number("SERRY_REJOIN", restart)
 		}
@@ -327,14 +327,14 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 	return env
 }
 
-// mostInvites is the largest number of invitations that a restarted rank gets.
-const mostInvites = 4
+// maxInvites is the largest number of invitations that a restarted rank gets.
+const maxInvites = 4
 
-// comeback decides how a restarted rank returns to its group. invites are invitations from members on this host; without any, the rank
+// rejoinPlan decides how a restarted rank returns to its group. invites are invitations from members on this host; without any, the rank
 // finds the members through the rendezvous. only is true if the rank must join an existing group and may not start a new one. That is the
 // case if a member is alive on this host, or if a rank on any node has ended permanently, since a new group needs all ranks. Otherwise the
 // rank starts as it did the first time, so that a new group can form if the old one is gone.
-func (l *Launcher) comeback(r *rank) (invites []string, only bool) {
+func (l *Launcher) rejoinPlan(r *rank) (invites []string, only bool) {
 	invites = l.invitations(r)
 	return invites, l.cfg.Invitations == nil || l.ended || len(invites) > 0 || l.anyResting()
 }
@@ -344,13 +344,13 @@ func (l *Launcher) anyResting() bool {
 	return slices.ContainsFunc(l.ranks, func(r *rank) bool { return r.state == resting && r.starts > 0 })
 }
 
-// invitations returns up to mostInvites invitations from the members on this host other than r. l.mu is held.
+// invitations returns up to maxInvites invitations from the members on this host other than r. l.mu is held.
 func (l *Launcher) invitations(r *rank) []string {
 	if l.cfg.Invitations == nil {
 		return nil
 	}
 	invites := l.cfg.Invitations(l.pids(r))
-	return invites[:min(len(invites), mostInvites)]
+	return invites[:min(len(invites), maxInvites)]
 }
 
 // pids returns the process ids of all running ranks other than except. l.mu is held.

@@ -15,8 +15,8 @@ import (
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
-// lockPatience is how long another process may hold a file's lock without its download growing, in multiples of the stall timeout.
-const lockPatience = 30
+// lockStallTimeouts is how long another process may hold a file's lock without its download growing, in multiples of the stall timeout.
+const lockStallTimeouts = 30
 
 // fetcher brings the files of a model into the cache.
 type fetcher struct {
@@ -146,7 +146,7 @@ func (f *fetcher) fetchLocked(ctx context.Context, file remoteFile) error {
 
 // acquire waits for the lock of a file for as long as the process that holds it makes progress.
 func (f *fetcher) acquire(ctx context.Context, lock *flock.Flock, file remoteFile) error {
-	patience := lockPatience * f.remote.stallTimeout
+	patience := lockStallTimeouts * f.remote.stallTimeout
 	seen, changed := int64(-1), time.Now()
 	for {
 		if ok, err := lock.TryLock(); ok || err != nil {

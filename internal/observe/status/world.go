@@ -207,7 +207,7 @@ func (w *World) judgeLost() {
 			continue
 		}
 		lost = append(lost, r.Rank)
-		if j := slices.IndexFunc(w.Ranks, func(x Rank) bool { return x.Rank == r.Rank && x.asks() }); j >= 0 {
+		if j := slices.IndexFunc(w.Ranks, func(x Rank) bool { return x.Rank == r.Rank && x.isJoining() }); j >= 0 {
 			w.Advice = append(w.Advice, fmt.Sprintf("rank %d, pid %d, is waiting to join: if that takes long, check that all members call Boundary", r.Rank, w.Ranks[j].PID))
 		} else {
 			gone = append(gone, r.Rank)
@@ -230,7 +230,7 @@ func (w *World) judgeLost() {
 }
 
 // isJoining reports whether the process is waiting to be admitted.
-func (r *Rank) asks() bool { return r.State == Out && r.PID != 0 && r.Epoch == 0 }
+func (r *Rank) isJoining() bool { return r.State == Out && r.PID != 0 && r.Epoch == 0 }
 
 // answer returns what the rank would reply if the membership protocol asked it about an operation that waits for it.
 func (r *Rank) answer(o waitfor.Op) waitfor.Answer {

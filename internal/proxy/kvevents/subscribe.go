@@ -74,8 +74,8 @@ type subscription struct {
 	lost    bool   // batches were skipped
 }
 
-// foreign reports whether the publisher's batches come from another rank than the expected one.
-func (s *subscription) foreign() bool {
+// wrongRank reports whether the publisher's batches come from another rank than the expected one.
+func (s *subscription) wrongRank() bool {
 	return s.Rank != AnyRank && s.decoder.hasRank && s.decoder.rank != uint64(s.Rank)
 }
 
@@ -88,7 +88,7 @@ func (s *subscription) run(ctx context.Context) error {
 	s.sink.Reset(true) // the engine may have restarted since the last connection
 	defer s.sink.Reset(false)
 	s.replay(ctx)
-	for !s.foreign() {
+	for !s.wrongRank() {
 		sequence, payload, err := receive(live)
 		if err != nil {
 			return err

@@ -22,10 +22,10 @@ type Etcd struct {
 	Addr string // host:port for clients
 }
 
-// leash is a shell script that runs a program and kills it when this process ends, however it ends. Our exit closes the program's standard
+// dieWithParentScript is a shell script that runs a program and kills it when this process ends, however it ends. Our exit closes the program's standard
 // input, and a background reader then kills its own process group. Since the reader is in the program's group, it cannot kill an unrelated
 // process, even if the program has already ended.
-const leash = `exec 3<&0; { read -r _ <&3; kill -9 0; } >/dev/null 2>&1 & exec "$@"`
+const dieWithParentScript = `exec 3<&0; { read -r _ <&3; kill -9 0; } >/dev/null 2>&1 & exec "$@"`
 
 // StartEtcd starts n members with their data under dir, on the host on, or on loopback if that is nil. It returns when all of them serve
 // clients, which requires a leader. args are extra flags for every member.
@@ -62,7 +62,7 @@ func StartEtcd(ctx context.Context, on *Host, dir string, n int, args ...string)
 	}()
 	for i := range n {
 		name, addr := fmt.Sprintf("m%d", i), fmt.Sprintf("%s:%d", ip, ports[i])
-		cmd := exec.Command("sh", append([]string{"-c", leash, "sh", bin, "--name", name, "--data-dir", filepath.Join(dir, name),
+		cmd := exec.Command("sh", append([]string{"-c", dieWithParentScript, "sh", bin, "--name", name, "--data-dir", filepath.Join(dir, name),
 			"--listen-client-urls", scheme + "://" + addr, "--advertise-client-urls", scheme + "://" + addr,
 			"--listen-peer-urls", peers[i], "--initial-advertise-peer-urls", peers[i], "--initial-cluster", strings.Join(cluster, ","),
 			"--logger", "zap", "--log-outputs", "stderr"}, args...)...)

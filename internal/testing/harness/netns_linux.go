@@ -184,7 +184,7 @@ func (h *Host) join(in *netlink.Handle, bridge netlink.Link, i int) error {
 }
 
 // In returns an Option that runs a process on this host.
-func (h *Host) In() Option { return func(c *exec.Cmd) { places.Store(c, h) } }
+func (h *Host) In() Option { return func(c *exec.Cmd) { commandHosts.Store(c, h) } }
 
 // Start starts the command on this host. It does so from a thread in the host's namespace, which the process inherits.
 func (h *Host) Start(cmd *exec.Cmd) (err error) {
@@ -254,13 +254,13 @@ func (h *Host) Cut(down bool) error {
 	})
 }
 
-// nobody is a hardware address that no host has.
-var nobody = net.HardwareAddr{0x02, 0x5e, 0x44, 0, 0, 1}
+// unusedMAC is a hardware address that no host has.
+var unusedMAC = net.HardwareAddr{0x02, 0x5e, 0x44, 0, 0, 1}
 
 // CutTo drops the packets that this host sends to other, or stops dropping them. Packets in the opposite direction still arrive.
 func (h *Host) CutTo(other *Host, down bool) error {
 	return h.with(func(n *netlink.Handle, l netlink.Link) error {
-		to := &netlink.Neigh{LinkIndex: l.Attrs().Index, IP: net.ParseIP(other.IP), State: netlink.NUD_PERMANENT, HardwareAddr: nobody}
+		to := &netlink.Neigh{LinkIndex: l.Attrs().Index, IP: net.ParseIP(other.IP), State: netlink.NUD_PERMANENT, HardwareAddr: unusedMAC}
 		if !down {
 			to.HardwareAddr = other.mac
 		}

@@ -19,14 +19,14 @@ type Proc struct {
 	done chan struct{}
 	err  error
 
-	mu    sync.Mutex
-	lines []string
-	err2  strings.Builder
-	more  chan struct{}
+	mu         sync.Mutex
+	lines      []string
+	stderrText strings.Builder
+	more       chan struct{}
 }
 
-// places records the Host on which a command is to run. Other commands run in our own namespace.
-var places sync.Map // maps *exec.Cmd to *Host
+// commandHosts records the Host on which a command is to run. Other commands run in our own namespace.
+var commandHosts sync.Map // maps *exec.Cmd to *Host
 
 // Spawn starts a process with pipes for its standard input, output and error. The caller must make sure that the process ends.
 func Spawn(name string, cmd *exec.Cmd, opts ...Option) (*Proc, error) {
@@ -42,7 +42,7 @@ func Spawn(name string, cmd *exec.Cmd, opts ...Option) (*Proc, error) {
 		return nil, err
 	}
 	cmd.Stderr = &stderr{p}
-	if h, ok := places.LoadAndDelete(cmd); ok {
+	if h, ok := commandHosts.LoadAndDelete(cmd); ok {
 		err = h.(*Host).Start(cmd)
 	} else {
 		err = cmd.Start()
@@ -78,8 +78,8 @@ type stderr struct{ p *Proc }
 func (s *stderr) Write(b []byte) (int, error) {
 	s.p.mu.Lock()
 	defer s.p.mu.Unlock()
-	if s.p.err2.Len() < 1<<20 {
-		s.p.err2.Write(b)
+	if s.p.stderrText.Len() < 1<<20 {
+		s.p.stderrText.Write(b)
 	}
 	return len(b), nil
 }
@@ -210,5 +210,5 @@ func (p *Proc) Count() int {
 func (p *Proc) Stderr() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.err2.String()
+	return p.stderrText.String()
 }

@@ -55,7 +55,7 @@ func parse(text []byte, boot string) (e entry) {
 // cache is the file through which the processes of one user on one host share a measurement.
 type cache struct {
 	dir, name, boot string
-	patience        time.Duration // how long to wait for another process that is measuring, since it may be stopped
+	lockTimeout     time.Duration // how long to wait for another process that is measuring, since it may be stopped
 }
 
 // hostCache returns this process's cache. The file's name includes the settings that make processes on one host measure different values.
@@ -120,14 +120,14 @@ func (c cache) write(dir *os.Root, e entry) error {
 	return err
 }
 
-// lock takes an exclusive flock on the directory. It gives up when needless returns true or after patience, since measuring without the
+// lock takes an exclusive flock on the directory. It gives up when needless returns true or after timeout, since measuring without the
 // lock is only less accurate.
-func lock(dir *os.Root, patience time.Duration, needless func() bool) (unlock func()) {
+func lock(dir *os.Root, timeout time.Duration, needless func() bool) (unlock func()) {
 	f, err := dir.Open(".")
 	if err != nil {
 		return func() {}
 	}
-	fd, end := int(f.Fd()), time.Now().Add(patience)
+	fd, end := int(f.Fd()), time.Now().Add(timeout)
 	for !needless() && syscall.Flock(fd, syscall.LOCK_EX|syscall.LOCK_NB) == syscall.EWOULDBLOCK && time.Now().Before(end) {
 		time.Sleep(2 * time.Millisecond)
 	}

@@ -90,7 +90,7 @@ func (c cache) get(measure func() measurement, anew bool) (e entry, source strin
 			e = c.read(dir)
 			return !anew && e.fresh()
 		}
-		defer lock(dir, c.patience, cached)()
+		defer lock(dir, c.lockTimeout, cached)()
 		if cached() {
 			return e, e.describe("cached in " + c.path())
 		}

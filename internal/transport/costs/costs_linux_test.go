@@ -87,7 +87,7 @@ func TestInANetworkNamespace(t *testing.T) {
 
 func TestOneOfManyMeasures(t *testing.T) {
 	c := hostCache(t.TempDir())
-	c.patience = time.Minute
+	c.lockTimeout = time.Minute
 	var n atomic.Int32
 	var ranks sync.WaitGroup
 	for range 8 {

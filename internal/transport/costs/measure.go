@@ -47,11 +47,11 @@ func measureOn(cores []int, limit time.Duration) measurement {
 	there := neighbour(here, cores)
 	m.step("copy and reduce", m.memory)
 	m.step("hop", func() (err error) {
-		c.Hop, err = m.words(here, there, 16, func() { host.Spin(1) })
+		c.Hop, err = m.storeLatency(here, there, 16, func() { host.Spin(1) })
 		return err
 	})
 	m.step("switch", func() (err error) {
-		c.Switch, err = m.words(here, here, 1, host.SchedYield)
+		c.Switch, err = m.storeLatency(here, here, 1, host.SchedYield)
 		return err
 	})
 	m.tcp(here, there)
@@ -118,8 +118,8 @@ func (m *meter) memory() error {
 	return unix.Munmap(mem)
 }
 
-// rally returns the time of ping on core here, while pong answers on core there, which may be the same.
-func (m *meter) rally(here, there int, ping, pong func() error) (ns float64, err error) {
+// pingPong returns the time of ping on core here, while pong answers on core there, which may be the same.
+func (m *meter) pingPong(here, there int, ping, pong func() error) (ns float64, err error) {
 	const samples = 24
 	if there < 0 || runtime.GOMAXPROCS(0) < 2 {
 		return 0, errors.New("this process may use one core only")
@@ -146,8 +146,8 @@ func (m *meter) rally(here, there int, ping, pong func() error) (ns float64, err
 	return ns, err
 }
 
-// words returns the time until one thread sees another's store. Each sample consists of trips round trips.
-func (m *meter) words(here, there, trips int, pause func()) (float64, error) {
+// storeLatency returns the time until one thread sees another's store. Each sample consists of trips round trips.
+func (m *meter) storeLatency(here, there, trips int, pause func()) (float64, error) {
 	lines := new([3]struct {
 		atomic.Uint64
 		_ [host.LineBytes - 8]byte
@@ -168,7 +168,7 @@ func (m *meter) words(here, there, trips int, pause func()) (float64, error) {
 		}
 	}
 	a, b := &lines[1].Uint64, &lines[2].Uint64
-	ns, err := m.rally(here, there, play(a, b, 0), play(b, a, 1))
+	ns, err := m.pingPong(here, there, play(a, b, 0), play(b, a, 1))
 	return ns / float64(2*trips), err
 }
 
@@ -194,7 +194,7 @@ func (m *meter) tcp(here, there int) {
 		return
 	}
 	m.step("latency", func() error {
-		ns, err := m.rally(here, there,
+		ns, err := m.pingPong(here, there,
 			func() error { return m.move(a, out[:smallFrame], a, out[:smallFrame]) },
 			func() error {
 				if err := m.move(b, nil, b, in[:smallFrame]); err != nil {

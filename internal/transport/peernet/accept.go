@@ -22,9 +22,9 @@ const (
 	greetedGrace = time.Second            // the same for a connection that has sent a valid hello
 )
 
-// unproved holds the accepted connections that are not authenticated yet. When it is full, the oldest makes room for a new one,
+// pendingHandshakes holds the accepted connections that are not authenticated yet. When it is full, the oldest makes room for a new one,
 // so idle connections cannot keep peers out. A peer whose connection is closed at this stage dials again.
-type unproved struct {
+type pendingHandshakes struct {
 	mu    sync.Mutex
 	conns []*incoming // oldest first
 }
@@ -37,7 +37,7 @@ type incoming struct {
 }
 
 // add adds c to the set, and waits for room if necessary. It returns nil if ctx ends first.
-func (u *unproved) add(ctx context.Context, c net.Conn) *incoming {
+func (u *pendingHandshakes) add(ctx context.Context, c net.Conn) *incoming {
 	for {
 		if in := u.tryAdd(c); in != nil {
 			return in
@@ -50,7 +50,7 @@ func (u *unproved) add(ctx context.Context, c net.Conn) *incoming {
 	}
 }
 
-func (u *unproved) tryAdd(c net.Conn) *incoming {
+func (u *pendingHandshakes) tryAdd(c net.Conn) *incoming {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if len(u.conns) >= maxUnproved {
@@ -67,7 +67,7 @@ func (u *unproved) tryAdd(c net.Conn) *incoming {
 	return in
 }
 
-func (u *unproved) remove(in *incoming) {
+func (u *pendingHandshakes) remove(in *incoming) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.conns = slices.DeleteFunc(u.conns, func(x *incoming) bool { return x == in })
@@ -92,7 +92,7 @@ func (t *throttle) level() slog.Level {
 // accept serves a listener.
 func (e *Endpoint) accept(l net.Listener) {
 	ctx := e.tasks.ctx
-	var pending unproved
+	var pending pendingHandshakes
 	for {
 		c, err := l.Accept()
 		if errors.Is(err, net.ErrClosed) {
@@ -135,7 +135,7 @@ func (e *Endpoint) accept(l net.Listener) {
 func (e *Endpoint) greet(in *incoming) (serve func(), err error) {
 	c := in.Conn
 	var usedTLS *tls.Config
-	_ = c.SetDeadline(time.Now().Add(firstWord))
+	_ = c.SetDeadline(time.Now().Add(helloTimeout))
 	if tcp, ok := c.(*net.TCPConn); ok {
 		proto, err := sniff(tcp)
 		e.mu.Lock()

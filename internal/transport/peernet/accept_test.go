@@ -15,7 +15,7 @@ import (
 // Connections that never authenticate are closed to make room, whether or not they have sent a hello.
 func TestIdleConnectionsMakeRoom(t *testing.T) {
 	for _, greeted := range []bool{false, true} {
-		var u unproved
+		var u pendingHandshakes
 		var far []net.Conn
 		for range maxUnproved {
 			a, b := net.Pipe()

@@ -24,8 +24,8 @@ import (
 // HandshakeTime is how long a handshake may take, from the first byte to the last.
 const HandshakeTime = 5 * time.Second
 
-// firstWord is how long an accepted connection may take to send its first message.
-const firstWord = 2 * time.Second
+// helloTimeout is how long an accepted connection may take to send its first message.
+const helloTimeout = 2 * time.Second
 
 // hello is each side's first message in the handshake.
 type hello struct {

@@ -268,7 +268,7 @@ func (s *Set) Preferred(b []byte, onGPU bool) uint64 {
 	if onGPU {
 		return s.prefer(b)
 	}
-	return s.usual
+	return s.defaultRails
 }
 
 // Locals looks up local memory among the pinned regions. It holds a read lock, so the regions stay pinned until Done.

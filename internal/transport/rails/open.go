@@ -30,7 +30,7 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 	survey := Discover(cfg)
 	problem, none := errors.Join(survey.Problems...), len(survey.Adapters) == 0
 	switch {
-	case forced && (none || slices.ContainsFunc(survey.Problems, isMistake)):
+	case forced && (none || slices.ContainsFunc(survey.Problems, isFatalProblem)):
 		return nil, fmt.Errorf("RDMA is forced, and cannot be used: %s (run serry doctor, or set SERRY_LINKS=auto to allow TCP)", oneLine(errors.Join(problem, survey.Absent)))
 	case survey.Absent != nil:
 		logOnce(log.Info, "not using RDMA", survey.Absent)
@@ -63,9 +63,9 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 	return s, nil
 }
 
-// isMistake reports whether a problem is fatal when RDMA is forced. A port that is down is not: the other ports are used, so that a process
+// isFatalProblem reports whether a problem is fatal when RDMA is forced. A port that is down is not: the other ports are used, so that a process
 // can restart after a link has failed.
-func isMistake(problem error) bool { return !errors.Is(problem, rdma.ErrPortDown) }
+func isFatalProblem(problem error) bool { return !errors.Is(problem, rdma.ErrPortDown) }
 
 func oneLine(err error) string { return strings.ReplaceAll(fmt.Sprint(err), "\n", "; ") }
 

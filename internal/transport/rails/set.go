@@ -18,11 +18,11 @@ const Max = 64
 type Set struct {
 	Budget *Budget // it may be replaced before the Set is used
 
-	rails  []*Rail
-	forced bool
-	prefer func(b []byte) uint64
-	usual  uint64 // the preferred rails for memory that is not pinned
-	direct gpuDirect
+	rails        []*Rail
+	forced       bool
+	prefer       func(b []byte) uint64
+	defaultRails uint64 // the preferred rails for memory that is not pinned
+	direct       gpuDirect
 
 	memory
 }
@@ -32,7 +32,7 @@ func New(adapters []rdma.Adapter, forced bool, prefer func(b []byte) uint64) *Se
 	if prefer == nil {
 		prefer = func([]byte) uint64 { return ^uint64(0) }
 	}
-	s := &Set{Budget: NewBudget(MaxBudget), forced: forced, prefer: prefer, usual: prefer(nil)}
+	s := &Set{Budget: NewBudget(MaxBudget), forced: forced, prefer: prefer, defaultRails: prefer(nil)}
 	for i, a := range adapters[:min(len(adapters), Max)] {
 		s.rails = append(s.rails, &Rail{Port: a.Port(), index: i, adapter: a, set: s})
 	}

@@ -51,7 +51,7 @@ type attempt struct {
 
 // mayDial reports whether a path may be dialled now: it has room for another lane, and is neither being dialled nor backing off.
 func (p *pool) mayDial(x *path) bool {
-	return !x.dialing && x.lanes < max(x.most, x.ramp.lanes) && now() >= x.retryAt && p.ctx.Err() == nil
+	return !x.dialing && x.lanes < max(x.maxLanes, x.ramp.lanes) && now() >= x.retryAt && p.ctx.Err() == nil
 }
 
 // startDial dials a path if that is allowed. A lane on a rail counts as essential if the pool has no lane on any rail.
@@ -165,13 +165,13 @@ func (p *pool) newLane(a *attempt) *lane {
 		return newPeerLane(r, x, a.peer)
 	}
 	if a.rail != nil {
-		var patience time.Duration
+		var answerTimeout time.Duration
 		if len(r.route.Network) > 1 {
-			patience = dialTimeout << min(x.failures, 3)
+			answerTimeout = dialTimeout << min(x.failures, 3)
 		}
 		x.via, p.worked = a.via, true
 		p.narrow(x)
-		return newRailLane(r, x, a.rail, patience)
+		return newRailLane(r, x, a.rail, answerTimeout)
 	}
 	for _, other := range p.lanes {
 		if other.path == x { // the new lane's handshake queued behind this lane's data, which inflates its RTT
@@ -198,7 +198,7 @@ func (p *pool) failed(x *path, err error) {
 		if !p.refusesTCP() {            // without TCP as a fallback, keep the backoff short, because work is waiting
 			x.retryAt = now() + min(maxBackoff<<min(2*(x.failures-2), 8), unprovenBackoff)
 		}
-		if !x.across { // a path that cover has added needs no alternatives, since its port has another partner
+		if !x.addedByCover { // a path that cover has added needs no alternatives, since its port has another partner
 			p.widen(x.rail)
 		}
 	}

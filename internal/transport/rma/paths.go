@@ -28,18 +28,18 @@ const (
 
 // path is one route to the peer, with its state. A path of kind rail is a pair of RDMA ports. Remote.mu guards it.
 type path struct {
-	Path   // Dial is nil for a rail, whose control connection uses a network path
-	kind   pathKind
-	rail   *rails.Rail
-	port   int     // rails only: the index of the peer's port
-	via    int     // rails only: paths.control at the last dial
-	spare  bool    // rails only: used just for bytes that are pinned on its port, unless all other rails are down
-	across bool    // rails only: it was added by paths.cover
-	trial  bool    // rails only: an alternative that is tried after the local port's first partner failed
-	worked bool    // rails only: it has passed a test read
-	most   int     // rails only: the maximum number of lanes
-	rate   float64 // rails only: the speed of the slower port in bytes per second, or 0 if unknown
-	ramp   ramp    // other kinds only: decides the maximum number of lanes
+	Path         // Dial is nil for a rail, whose control connection uses a network path
+	kind         pathKind
+	rail         *rails.Rail
+	port         int     // rails only: the index of the peer's port
+	via          int     // rails only: paths.control at the last dial
+	spare        bool    // rails only: used just for bytes that are pinned on its port, unless all other rails are down
+	addedByCover bool    // rails only: it was added by paths.cover
+	trial        bool    // rails only: an alternative that is tried after the local port's first partner failed
+	worked       bool    // rails only: it has passed a test read
+	maxLanes     int     // rails only: the maximum number of lanes
+	rate         float64 // rails only: the speed of the slower port in bytes per second, or 0 if unknown
+	ramp         ramp    // other kinds only: decides the maximum number of lanes
 
 	lanes     int
 	dialing   bool
@@ -62,15 +62,15 @@ func (x *path) doubtful() bool { return x.trial || x.err != nil && x.blamed }
 type paths struct {
 	all []*path // the same-host path comes first
 
-	set     *rails.Set // nil without local RDMA
-	asked   bool       // the peer's ports are known
-	theirs  []rdma.Port
-	near    uint64             // a mask of the peer's ports that are near its GPU memory, or 0 if none is preferred
-	widened uint64             // a mask of the local rails for which widen has added paths
-	covered map[[2]uint64]bool // the arguments of earlier calls of cover
-	unfit   error              // why no rail leads to the peer
-	worked  bool               // a rail has been connected
-	control int                // the index in Route.Network of the path for control connections
+	set       *rails.Set // nil without local RDMA
+	asked     bool       // the peer's ports are known
+	theirs    []rdma.Port
+	near      uint64             // a mask of the peer's ports that are near its GPU memory, or 0 if none is preferred
+	widened   uint64             // a mask of the local rails for which widen has added paths
+	covered   map[[2]uint64]bool // the arguments of earlier calls of cover
+	noRailErr error              // why no rail leads to the peer
+	worked    bool               // a rail has been connected
+	control   int                // the index in Route.Network of the path for control connections
 }
 
 // lanesPerPath is the number of lanes on a same-host path, and the initial number on a network path.
@@ -100,9 +100,9 @@ func (p *paths) addRails(theirs []rdma.Port, near uint64) {
 	}
 	switch {
 	case len(theirs) == 0:
-		p.unfit = fmt.Errorf("the peer has no usable RDMA port to connect to %s; run serry doctor there", describe(p.set.Ports()))
+		p.noRailErr = fmt.Errorf("the peer has no usable RDMA port to connect to %s; run serry doctor there", describe(p.set.Ports()))
 	case len(pairs) == 0:
-		p.unfit = fmt.Errorf("no port here (%s) is on the network of one of the peer's (%s); check SERRY_RDMA_DEVICES and SERRY_RDMA_GID_INDEX on both sides",
+		p.noRailErr = fmt.Errorf("no port here (%s) is on the network of one of the peer's (%s); check SERRY_RDMA_DEVICES and SERRY_RDMA_GID_INDEX on both sides",
 			describe(p.set.Ports()), describe(theirs))
 	}
 }
@@ -115,7 +115,7 @@ func (p *paths) addRail(local *rails.Rail, port int, trial bool) *path {
 	remote := p.theirs[port]
 	x := &path{
 		Path: Path{Name: rails.Name(local.Port) + " -> " + rails.Name(remote)}, kind: rail, rail: local, port: port, trial: trial,
-		spare: p.near != 0 && p.near>>port&1 == 0, most: rails.Connections(local.Port, remote), rate: min(local.Port.Gbps, remote.Gbps) * 1e9 / 8,
+		spare: p.near != 0 && p.near>>port&1 == 0, maxLanes: rails.Connections(local.Port, remote), rate: min(local.Port.Gbps, remote.Gbps) * 1e9 / 8,
 	}
 	p.all = append(p.all, x)
 	return x
@@ -138,7 +138,7 @@ func (p *paths) cover(local, remote uint64) {
 	}
 	for _, pair := range rails.Match(p.set.Ports(), p.theirs, freeLocal, freeRemote) {
 		if x := p.addRail(p.set.Rails()[pair.Local], pair.Remote, false); x != nil {
-			x.spare, x.across = true, true
+			x.spare, x.addedByCover = true, true
 		}
 	}
 }
@@ -278,8 +278,8 @@ func (c choice) has(x *path) bool {
 
 // railFailure returns the reason why no rail works, or nil if one may still work.
 func (p *paths) railFailure() error {
-	if p.unfit != nil || !p.asked || p.railsUp() != 0 {
-		return p.unfit
+	if p.noRailErr != nil || !p.asked || p.railsUp() != 0 {
+		return p.noRailErr
 	}
 	var failures []error
 	for _, x := range p.all {

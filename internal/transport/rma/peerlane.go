@@ -278,7 +278,7 @@ func (l *peerLane) readInPlace(t *peerTask) error {
 		return errors.Join(errRevoked, l.copier.Wait())
 	}
 	if l.steps.Add(1); t.outcome == nil {
-		l.regions.find(l.entries[0].key, t.gpu).proven.Store(true)
+		l.regions.find(l.entries[0].key, t.gpu).readSucceeded.Store(true)
 	}
 	return nil
 }

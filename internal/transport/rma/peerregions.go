@@ -46,9 +46,9 @@ type peerRegion struct {
 	secret uint64
 
 	// Set only if the region is read in place:
-	mapping *peerMapping
-	bytes   []byte
-	proven  atomic.Bool // the lane has read from the mapping successfully
+	mapping       *peerMapping
+	bytes         []byte
+	readSucceeded atomic.Bool // the lane has read from the mapping successfully
 }
 
 // find returns the cached region of a key, or nil if the target must be asked to describe it.
@@ -132,7 +132,7 @@ func (x *peerRegions) hold(local *gpu.Device, read *device.Request) *peerRegion 
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	r := x.find(read.Key, local)
-	if r == nil || !r.proven.Load() || r.placement != shared ||
+	if r == nil || !r.readSucceeded.Load() || r.placement != shared ||
 		region.Check(r.size, r.access, read.Offset, uint64(len(read.Local)), device.RemoteRead) != nil {
 		return nil
 	}

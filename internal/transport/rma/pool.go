@@ -129,8 +129,8 @@ func (p *pool) grow(needed bool) {
 	switch {
 	case len(p.all) == 0:
 		p.remote.failWaiting(p.lost(p.remote.route.Peer))
-	case p.unfit != nil && p.refusesTCP():
-		p.remote.failWaiting(p.forcedError(p.unfit))
+	case p.noRailErr != nil && p.refusesTCP():
+		p.remote.failWaiting(p.forcedError(p.noRailErr))
 	}
 	c := p.choose(p.wanted)
 	for _, x := range p.all {
@@ -162,7 +162,7 @@ func (p *pool) measure(x *path, s *slice, t time.Duration) {
 
 // noteUse warns once when work goes over TCP although this process has RDMA, and once when it takes a distant port.
 func (p *pool) noteUse(x *path, s *slice) {
-	r, far := p.remote, x.spare && !x.across
+	r, far := p.remote, x.spare && !x.addedByCover
 	if s.layout.Ports != 0 {
 		far = s.layout.Ports>>x.port&1 == 0
 	}
@@ -185,7 +185,7 @@ func (p *pool) remove(l *lane, why error) {
 	if why == errDrained || why == device.ErrClosed {
 		return
 	}
-	if errors.Is(why, rdma.ErrRefused) && l.path.refusals < maxRefusals*l.path.most {
+	if errors.Is(why, rdma.ErrRefused) && l.path.refusals < maxRefusals*l.path.maxLanes {
 		l.path.refusals++
 		return
 	}

@@ -23,9 +23,9 @@ const maxStaged = 8
 // the adapter breaks the connection. The next lane then asks again, and learns that the key is not valid.
 type railLane struct {
 	*lane
-	conn     *railConnection
-	rail     *rails.Rail
-	patience time.Duration // the timeout for an answer; 0 if the control connection has no other path to try
+	conn          *railConnection
+	rail          *rails.Rail
+	answerTimeout time.Duration // the timeout for an answer; 0 if the control connection has no other path to try
 
 	answers chan []byte
 	reader  sync.WaitGroup
@@ -67,7 +67,7 @@ type postedChain struct {
 
 func newRailLane(r *Remote, p *path, c *railConnection, patience time.Duration) *lane {
 	l := &railLane{
-		lane: newLane(r, p, c.id, "rdma"), conn: c, rail: c.Rail, patience: patience,
+		lane: newLane(r, p, c.id, "rdma"), conn: c, rail: c.Rail, answerTimeout: patience,
 		answers: make(chan []byte), room: make(chan struct{}, 1), posted: make([]postedChain, 128), timer: time.NewTimer(time.Hour),
 	}
 	l.relayed = make(chan []byte, 1)
@@ -118,7 +118,7 @@ func (l *railLane) readAnswers() {
 	}
 }
 
-// call sends the control message that was begun, and waits for the answer. If l.patience is 0, only the pool's check for stalls limits the
+// call sends the control message that was begun, and waits for the answer. If l.answerTimeout is 0, only the pool's check for stalls limits the
 // wait.
 func (l *railLane) call() (d codec.Decoder, err error) {
 	if err := l.conn.control.write(); err != nil {
@@ -128,8 +128,8 @@ func (l *railLane) call() (d codec.Decoder, err error) {
 }
 
 func (l *railLane) await(answers <-chan []byte) (d codec.Decoder, err error) {
-	if l.patience > 0 {
-		l.timer.Reset(l.patience)
+	if l.answerTimeout > 0 {
+		l.timer.Reset(l.answerTimeout)
 		defer l.timer.Stop()
 	}
 	select {

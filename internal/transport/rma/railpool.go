@@ -51,7 +51,7 @@ func (p *pool) dialRails(c choice, flows int) {
 		if x.kind != rail || !c.has(x) {
 			continue
 		}
-		pairs, most, have = pairs+1, most+x.most, have+x.lanes
+		pairs, most, have = pairs+1, most+x.maxLanes, have+x.lanes
 		if x.err != nil && x.blamed {
 			failed++
 		} else if x.dialing && !x.trial {

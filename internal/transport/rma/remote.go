@@ -406,7 +406,7 @@ func (r *Remote) settle(w *work) {
 	last := q.works[len(q.works)-1]
 	q.works[w.index], last.index = last, w.index
 	q.works = q.works[:len(q.works)-1]
-	if w.err != nil && w.orphans && !r.fences.none() {
+	if w.err != nil && w.hasOrphanedWrite && !r.fences.none() {
 		w.err = fmt.Errorf("%w; %w", w.err, device.ErrMayLand)
 		q.unfenced = true
 	}
@@ -468,7 +468,7 @@ func (r *Remote) orphan(l *lane, s *slice) {
 	if x, ok := l.carrier.(*railLane); ok && x.settled() {
 		return
 	}
-	s.work.orphans = true
+	s.work.hasOrphanedWrite = true
 	r.fences.add(l)
 }
 
@@ -509,7 +509,7 @@ func (r *Remote) cancel(q *queue) (unfenced []uint64, pulled bool) {
 		}
 	}
 	for _, w := range q.works {
-		q.unfenced = q.unfenced || w.orphans
+		q.unfenced = q.unfenced || w.hasOrphanedWrite
 		r.fail(w, errDrained)
 		r.pool.addPending(-w.bytes)
 	}

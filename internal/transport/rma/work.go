@@ -27,11 +27,11 @@ type work struct {
 	begun   device.Key // the last transient region from which a slice was cut
 	begunOn uint64     // the target's port that this slice used, as a mask
 
-	next    position // the first byte that has not been cut into a slice
-	slices  int      // the number of its unfinished slices
-	waiting bool     // it is in Remote.waiting
-	err     error
-	orphans bool // one of its writes was in flight on a lane that broke
+	next             position // the first byte that has not been cut into a slice
+	slices           int      // the number of its unfinished slices
+	waiting          bool     // it is in Remote.waiting
+	err              error
+	hasOrphanedWrite bool // one of its writes was in flight on a lane that broke
 }
 
 // position is a byte in a list of requests.

@@ -32,7 +32,7 @@ func (t *Trainer) Meet(s *Status) {
 		t.Mates[o.Rank] = o.Session
 	}
 	for _, h := range s.Holdings {
-		if h.Version.from(t) && len(h.Version.Parts) == len(t.Mates) {
+		if h.Version.hasPartOf(t) && len(h.Version.Parts) == len(t.Mates) {
 			for rank, part := range h.Version.Parts {
 				t.Mates[rank] = cmp.Or(t.Mates[rank], part.Session)
 			}
@@ -174,7 +174,7 @@ func (f *Follower) Candidates(number uint64, own []Holding, peers []Status) (lis
 		case named == nil:
 			return v.Started >= f.named || fromNamed
 		}
-		return slices.ContainsFunc(named, v.from) || newest == 0 && fromNamed
+		return slices.ContainsFunc(named, v.hasPartOf) || newest == 0 && fromNamed
 	}
 	add := func(v Version, ok bool) {
 		if ok && (number == 0 || number == v.Number) && v.complete() && !slices.ContainsFunc(list, v.Within) {

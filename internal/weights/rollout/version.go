@@ -28,8 +28,8 @@ func (v Version) Within(whole Version) bool {
 	return v.Number == whole.Number && slices.EqualFunc(v.Parts, whole.Parts, func(a, b Part) bool { return a == Part{} || a == b })
 }
 
-// from reports whether t has published a part of v.
-func (v Version) from(t *Trainer) bool {
+// hasPartOf reports whether t has published a part of v.
+func (v Version) hasPartOf(t *Trainer) bool {
 	return t.Rank < len(v.Parts) && v.Parts[t.Rank].Session == t.Session
 }
 

@@ -138,7 +138,7 @@ func (x *Clients) end(cl *Client, id uint64) {
 		if object != 0 && h.puts > 0 {
 			x.c.abandon(object)
 		} else if object != 0 {
-			x.c.unread(object)
+			x.c.releaseReader(object)
 		}
 	}
 	delete(cl.holds, id)

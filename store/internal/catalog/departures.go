@@ -54,7 +54,7 @@ func (x *Owners) leave(s *segment, withdrawn bool) {
 			wipes = append(wipes, wipe.record)
 		}
 		c.ledger.Left(s.Segment, filter, wipes, c.now)
-		c.Rounds.buryAll()
+		c.Rounds.tombstonePending()
 	}
 	if s.Device { // recreate its replicas on the other devices
 		c.copier.rescan()

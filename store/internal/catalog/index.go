@@ -55,18 +55,18 @@ const (
 type flags uint16
 
 const (
-	indexed    flags = 1 << iota // it is in the hash table
-	inMemory                     // every stripe is in memory
-	onDisk                       // every stripe is on a disk
-	degraded                     // it should have more replicas in memory
-	offDevices                   // it should have more replicas on block devices
-	promised                     // Exist has found it, and no client has read it since
-	doubtful                     // an earlier master may not have removed its older versions
-	promoted                     // it waits to be copied from a disk
-	toRestore                    // it is in copier.restores
-	toOffload                    // it is in copier.offloads
-	toDevices                    // it is in copier.devices
-	adopted                      // it has not been used since an owner reported it; the field leased holds that time
+	indexed      flags = 1 << iota // it is in the hash table
+	inMemory                       // every stripe is in memory
+	onDisk                         // every stripe is on a disk
+	degraded                       // it should have more replicas in memory
+	offDevices                     // it should have more replicas on block devices
+	promised                       // Exist has found it, and no client has read it since
+	mayHaveOlder                   // an earlier master may not have removed its older versions
+	promoted                       // it waits to be copied from a disk
+	toRestore                      // it is in copier.restores
+	toOffload                      // it is in copier.offloads
+	toDevices                      // it is in copier.devices
+	adopted                        // it has not been used since an owner reported it; the field leased holds that time
 )
 
 func (o *object) shape() protocol.Shape {
@@ -97,13 +97,13 @@ func (r *replica) offset() uint64 { return uint64(r.unit) * space.Align }
 type replicaState uint8
 
 const (
-	reserved    replicaState = 1 + iota // a client is writing it
-	filling                             // its owner is fetching it
-	live                                // it can be read
-	doomed                              // it was replaced, and is dropped once the owners have confirmed the new version
-	dropping                            // its owner has been told to forget it
-	dropped                             // its owner has forgotten it; its space is freed after the last reader
-	quarantined                         // its put was abandoned; its space is freed once the writer is fenced
+	reserved     replicaState = 1 + iota // a client is writing it
+	filling                              // its owner is fetching it
+	live                                 // it can be read
+	dropDeferred                         // it was replaced, and is dropped once the owners have confirmed the new version
+	dropping                             // its owner has been told to forget it
+	dropped                              // its owner has forgotten it; its space is freed after the last reader
+	quarantined                          // its put was abandoned; its space is freed once the writer is fenced
 )
 
 // links are the pointers of a node in a doubly linked list.

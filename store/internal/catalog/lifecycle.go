@@ -56,8 +56,8 @@ func (c *Catalog) account(rid ref, r *replica, s *segment, add bool) {
 	} else {
 		enlist(&s.inactive, bySegment)
 	}
-	if r.state == doomed {
-		c.Rounds.doomed += int(sign)
+	if r.state == dropDeferred {
+		c.Rounds.deferredDrops += int(sign)
 	}
 	if s.Disk {
 		if r.state < dropping { // a dropped replica counts as free, because the owner deletes it before it runs out of space
@@ -78,7 +78,7 @@ func (c *Catalog) account(rid ref, r *replica, s *segment, add bool) {
 		if t.used += sign * bytes; o.pin == info.HardPin {
 			s.pinned += sign * space.Round(bytes)
 		}
-	case doomed, dropping, quarantined:
+	case dropDeferred, dropping, quarantined:
 		s.freeing += sign * space.Round(bytes)
 	}
 }
@@ -110,7 +110,7 @@ func (c *Catalog) piece(o *object, r *replica) protocol.Piece {
 	return protocol.Piece{
 		PieceID: protocol.PieceID{Version: o.version, Index: r.index}, Shape: o.shape(), Tenant: c.tenants[o.tenant].name, Key: c.key(o),
 		Checksum: r.checksum, Offset: r.offset(), Group: o.group, Replicas: o.wanted, DeviceReplicas: o.onDevices, Pin: o.pin, PinSeconds: o.pinTime,
-		Replaces: o.flags&doubtful != 0 || !c.Rounds.Final(o.round),
+		Replaces: o.flags&mayHaveOlder != 0 || !c.Rounds.Final(o.round),
 	}
 }
 
@@ -227,8 +227,8 @@ func (c *Catalog) retire(id ref, to replicaState) {
 	for rid, r := range c.replicasOf(o) {
 		switch {
 		case r.state != live && r.state != filling:
-		case to == doomed:
-			c.setState(rid, doomed)
+		case to == dropDeferred:
+			c.setState(rid, dropDeferred)
 		default:
 			c.drop(rid)
 		}
@@ -241,8 +241,8 @@ func (c *Catalog) discard(id ref) {
 	c.update(id)
 }
 
-// unread ends one lease of an object. It may free the object.
-func (c *Catalog) unread(id ref) {
+// releaseReader ends one lease of an object. It may free the object.
+func (c *Catalog) releaseReader(id ref) {
 	o := c.objects.At(id)
 	if o.readers--; o.readers == 0 && (o.state != complete || c.replicas.At(o.replicas).next != 0) {
 		c.update(id)

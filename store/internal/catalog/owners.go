@@ -176,7 +176,7 @@ func (c *Catalog) Flush(sinks []Sink) []Sink {
 		if w.queued += writeBytes; w.needSync || w.queued-w.covered > window/3 {
 			p := pendingSync{drops: len(w.drops) - w.dropsAwaited, queued: w.queued, sent: c.now}
 			w.covered = w.queued
-			if c.Rounds.doomed == 0 {
+			if c.Rounds.deferredDrops == 0 {
 				p.stamp = c.ledger.Stamp()
 			}
 			w.sent, w.asked, w.syncs, w.dropsAwaited = w.sent+1, c.now, append(w.syncs, p), len(w.drops)
@@ -289,8 +289,8 @@ func (x *Owners) setSlow(w *Owner, slow bool) {
 	}
 }
 
-// Farewell sends the owners what they need to save their memory to their disks without a master. Call it just before the master stops.
-func (x *Owners) Farewell() {
+// PrepareStop sends the owners what they need to save their memory to their disks without a master. Call it just before the master stops.
+func (x *Owners) PrepareStop() {
 	x.tellSettled()
 	for w := range x.all {
 		x.mark(w) // any command tells the owner that it was still part of the pool at this time

@@ -231,7 +231,7 @@ func (c *Catalog) install(id ref, k *Key, e *Ending) uint64 {
 		r.checksum = e.Checksums[r.index]
 		c.publish(rid)
 		w := c.segmentOf(r).owner
-		if len(c.Rounds.next.doomed) > 0 {
+		if len(c.Rounds.next.replaced) > 0 {
 			c.Rounds.next.await(c, w)
 		}
 		if o.pin == info.HardPin || c.policy.BufferedSinks || w.queued-w.confirmed > window {

@@ -138,10 +138,10 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 	t.unsorted = t.unsorted || !s.Disk
 	c.setState(rid, live)
 	if c.classify(id, o); p.Replaces {
-		o.flags |= doubtful
+		o.flags |= mayHaveOlder
 	}
 	if o.state == complete && current != nil && current != o {
-		o.flags |= doubtful
+		o.flags |= mayHaveOlder
 		c.Rounds.show(o)
 	}
 	return nil

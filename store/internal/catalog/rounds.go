@@ -9,7 +9,7 @@ import (
 
 // Rounds makes removals and replacements final, many at a time. The caller runs one round after the other:
 //
-//	Begin; wait for Confirmed; ReleaseDoomed; wait for Confirmed; End
+//	Begin; wait for Confirmed; DropReplaced; wait for Confirmed; End
 //
 // The caller may give up either wait, and the round then writes tombstones instead. Later rounds run while the journal is being written,
 // so a journal that is slow or full delays only the changes that need a record.
@@ -19,12 +19,12 @@ import (
 type Rounds struct {
 	c             *Catalog
 	current, next round
-	doomed        int // the number of replicas whose drop waits for the confirmation of a new version
+	deferredDrops int // the number of replicas whose drop waits for the confirmation of a new version
 
-	ended   uint64   // the last round that has ended
-	written uint64   // the last round whose changes the journal has
-	writing uint64   // the last round whose changes are being written; 0 while none are
-	buried  []uint64 // the rounds after written that wrote tombstones for lack of confirmations, in order
+	ended      uint64   // the last round that has ended
+	written    uint64   // the last round whose changes the journal has
+	writing    uint64   // the last round whose changes are being written; 0 while none are
+	tombstoned []uint64 // the rounds after written that wrote tombstones for lack of confirmations, in order
 
 	// The ledger's stamps at the start of the rounds in written and writing. All puts up to settled are final.
 	settled, settling uint64
@@ -41,13 +41,13 @@ const (
 
 // round is one batch of removals and replacements, and the confirmations that it waits for.
 type round struct {
-	id        uint64
-	stamp     uint64            // the ledger's stamp when the round began
-	mutations []mutation        // the removals that owners have to confirm
-	marks     map[*Owner]uint64 // for each of those owners, the Sync that it has to answer
-	doomed    []ref             // the replaced objects that are kept until their new versions are confirmed
-	wanted    bool
-	buried    bool
+	id              uint64
+	stamp           uint64            // the ledger's stamp when the round began
+	mutations       []mutation        // the removals that owners have to confirm
+	marks           map[*Owner]uint64 // for each of those owners, the Sync that it has to answer
+	replaced        []ref             // the replaced objects that are kept until their new versions are confirmed
+	wanted          bool
+	wroteTombstones bool
 }
 
 // mutation is the removal of all versions of a key below version.
@@ -64,9 +64,9 @@ func (x *Rounds) Final(ticket uint64) bool {
 
 func (x *Rounds) finalUnwritten(ticket uint64) bool {
 	id, need := ticket>>needBits, ticket%(1<<needBits)
-	_, buried := slices.BinarySearch(x.buried, id)
+	_, buried := slices.BinarySearch(x.tombstoned, id)
 	if need == needPrevious && !buried {
-		_, buried = slices.BinarySearch(x.buried, id-1)
+		_, buried = slices.BinarySearch(x.tombstoned, id-1)
 	}
 	return id <= x.ended && need != needJournal && !buried
 }
@@ -101,20 +101,20 @@ func (x *Rounds) Confirmed() bool {
 	return true
 }
 
-// ReleaseDoomed drops the old versions of the round's hard-pinned replacements. They were kept until now, because a crash could have lost
+// DropReplaced drops the old versions of the round's hard-pinned replacements. They were kept until now, because a crash could have lost
 // the new versions.
-func (x *Rounds) ReleaseDoomed() {
+func (x *Rounds) DropReplaced() {
 	c := x.c
-	for _, id := range x.current.doomed {
+	for _, id := range x.current.replaced {
 		for rid, r := range c.replicasOf(c.objects.At(id)) {
-			if r.state == doomed {
+			if r.state == dropDeferred {
 				c.drop(rid)
 				x.current.await(c, c.segmentOf(r).owner)
 			}
 		}
-		c.unread(id)
+		c.releaseReader(id)
 	}
-	x.current.doomed = nil
+	x.current.replaced = nil
 }
 
 // End ends the round. If it returns changes, the caller must write them to the journal and call Written. Until then, End returns no more
@@ -123,12 +123,12 @@ func (x *Rounds) End() []journal.Change {
 	for w, sync := range x.current.marks {
 		if w.synced < sync {
 			x.c.Owners.setSlow(w, true)
-			x.current.bury(x.c)
+			x.current.writeTombstones(x.c)
 		}
 	}
 	x.current.mutations = x.current.mutations[:0]
-	if x.ended = x.current.id; x.current.buried {
-		x.buried = append(x.buried, x.ended)
+	if x.ended = x.current.id; x.current.wroteTombstones {
+		x.tombstoned = append(x.tombstoned, x.ended)
 	}
 	if x.writing != 0 {
 		return nil
@@ -145,7 +145,7 @@ func (x *Rounds) End() []journal.Change {
 func (x *Rounds) Written(changes []journal.Change, err error) {
 	if x.c.ledger.Written(changes, err); err == nil {
 		x.written, x.settled = x.writing, x.settling
-		x.buried = slices.DeleteFunc(x.buried, func(id uint64) bool { return id <= x.written })
+		x.tombstoned = slices.DeleteFunc(x.tombstoned, func(id uint64) bool { return id <= x.written })
 		x.c.Owners.acceptMounts()
 	}
 	x.writing = 0
@@ -153,34 +153,34 @@ func (x *Rounds) Written(changes []journal.Change, err error) {
 
 func (r *round) await(c *Catalog, w *Owner) { r.marks[w] = c.Owners.mark(w) }
 
-// bury writes tombstones for the round's mutations, so that they no longer depend on confirmations.
-func (r *round) bury(c *Catalog) {
+// writeTombstones writes tombstones for the round's mutations, so that they no longer depend on confirmations.
+func (r *round) writeTombstones(c *Catalog) {
 	for _, m := range r.mutations {
-		c.ledger.Bury(m.hash, m.version)
-		r.buried = true
+		c.ledger.AddTombstone(m.hash, m.version)
+		r.wroteTombstones = true
 	}
 	r.mutations = r.mutations[:0]
 }
 
-// buryAll writes tombstones for all unconfirmed mutations. It is called when a segment leaves, which may not have dropped its pieces.
-func (x *Rounds) buryAll() {
-	x.current.bury(x.c)
-	x.next.bury(x.c)
+// tombstonePending writes tombstones for all unconfirmed mutations. It is called when a segment leaves, which may not have dropped its pieces.
+func (x *Rounds) tombstonePending() {
+	x.current.writeTombstones(x.c)
+	x.next.writeTombstones(x.c)
 }
 
-// manner says how supersede treats the old versions of a key.
-type manner uint8
+// supersedeMode says how supersede treats the old versions of a key.
+type supersedeMode uint8
 
 const (
-	removing  manner = iota
-	replacing        // a hard-pinned old version is kept until the owners have confirmed the new one
-	pinning          // the new version is hard-pinned, so any old version is kept that long
-	wiping           // absent segments get the wipe instead of a tombstone
+	removing  supersedeMode = iota
+	replacing               // a hard-pinned old version is kept until the owners have confirmed the new one
+	pinning                 // the new version is hard-pinned, so any old version is kept that long
+	wiping                  // absent segments get the wipe instead of a tombstone
 )
 
 // supersede removes all versions of a key below version. It returns the ticket that makes this final, or 0 if it already is. It frees no
 // object.
-func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) uint64 {
+func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how supersedeMode) uint64 {
 	c, needed := x.c, false
 	c.ledger.NoteChange(k.Hash)
 	for id := *c.bucket(k.Hash); id != 0; id = c.objects.At(id).chain {
@@ -189,14 +189,14 @@ func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) ui
 			continue
 		}
 		if o.state == complete && (how == pinning || how == replacing && o.pin == info.HardPin) {
-			c.retire(id, doomed)
+			c.retire(id, dropDeferred)
 			o.readers++
-			x.next.doomed = append(x.next.doomed, id)
+			x.next.replaced = append(x.next.replaced, id)
 		} else if o.state != dead {
 			c.retire(id, dropping) // it has a live replica, so it stays allocated until the drop is confirmed
 		}
 		for _, r := range c.replicasOf(o) {
-			if r.state == doomed || r.state == dropping {
+			if r.state == dropDeferred || r.state == dropping {
 				x.next.await(c, c.segmentOf(r).owner)
 				needed = true
 			}
@@ -204,7 +204,7 @@ func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) ui
 	}
 	switch {
 	case how != wiping && c.ledger.MayHold(k.Hash):
-		c.ledger.Bury(k.Hash, version)
+		c.ledger.AddTombstone(k.Hash, version)
 		return x.Next()
 	case needed:
 		x.next.mutations = append(x.next.mutations, mutation{k.Hash, version})
@@ -216,8 +216,8 @@ func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) ui
 // show returns the ticket to wait for before a client may learn of an object, or 0. If an earlier master may have left older versions, it
 // removes them first.
 func (x *Rounds) show(o *object) uint64 {
-	if o.flags&doubtful != 0 {
-		o.flags &^= doubtful
+	if o.flags&mayHaveOlder != 0 {
+		o.flags &^= mayHaveOlder
 		o.round = x.supersede(o.tenant, &Key{Bytes: x.c.key(o), Hash: o.hash}, o.version, removing)
 	}
 	// Always return a ticket of the next round, so that the caller can combine the tickets of a request with max.

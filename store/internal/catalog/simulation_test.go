@@ -298,7 +298,7 @@ func (s *simulation) stepRound() {
 	case s.phase == 0 && r.Due():
 		r.Begin()
 	case s.phase == 1 && (r.Confirmed() || impatient):
-		r.ReleaseDoomed()
+		r.DropReplaced()
 	case s.phase == 2 && (r.Confirmed() || impatient):
 		if changes := r.End(); len(changes) > 0 {
 			s.changes = changes

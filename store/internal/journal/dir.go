@@ -51,7 +51,7 @@ func OpenDir(dir string) (_ Journal, err error) {
 	} else if err == nil && x.Size() == 0 {
 		return nil, damaged(path, "it is empty")
 	}
-	defer contain(path, debug.SetPanicOnFault(true), &err)
+	defer recoverDamage(path, debug.SetPanicOnFault(true), &err)
 	db, err := bbolt.Open(path, 0o600, &bbolt.Options{Timeout: 2 * time.Second, FreelistType: bbolt.FreelistMapType})
 	switch {
 	case errors.Is(err, bolterrors.ErrTimeout):
@@ -110,8 +110,8 @@ func metaPagesIntact(path string, pageBytes int) bool {
 	return true
 }
 
-// contain turns a panic of bbolt on a damaged page into an error, and restores the panic-on-fault setting. It must be deferred.
-func contain(path string, panicOnFault bool, err *error) {
+// recoverDamage turns a panic of bbolt on a damaged page into an error, and restores the panic-on-fault setting. It must be deferred.
+func recoverDamage(path string, panicOnFault bool, err *error) {
 	debug.SetPanicOnFault(panicOnFault)
 	if r := recover(); r != nil {
 		*err = damaged(path, r)
@@ -134,7 +134,7 @@ func storedDigest(b *bbolt.Bucket) uint64 {
 }
 
 func (f *file) Load(context.Context) (records map[string][]byte, err error) {
-	defer contain(f.path, debug.SetPanicOnFault(true), &err)
+	defer recoverDamage(f.path, debug.SetPanicOnFault(true), &err)
 	records = map[string][]byte{}
 	return records, f.db.View(func(tx *bbolt.Tx) error {
 		b := tx.Bucket(bucket)

@@ -67,7 +67,7 @@ func (o *loggedOwner) put(keys ...string) (givenUp []protocol.ID) {
 	for _, key := range keys {
 		o.NoteChange(hashOf(key))
 		if o.MayHold(hashOf(key)) {
-			o.Bury(hashOf(key), 100)
+			o.AddTombstone(hashOf(key), 100)
 		}
 		for _, s := range o.Collect(0, func(*Segment) bool { return true }) {
 			o.Forget(s.Segment, false)

@@ -68,7 +68,7 @@ type Ledger struct {
 	segments       map[protocol.ID]*Segment
 	absent         []*Segment // includes forgotten segments, until their deletion is durable
 	tombstones     tombstones
-	shedAbove      int                // the number of tombstones above which the next compaction is tried
+	compactAbove   int                // the number of tombstones above which the next compaction is tried
 	changed        Filter             // the keys that the segments with bound != 0 may have missed changes of; nil if there are none
 	logs           map[string]*keyLog // keyed by keyLog.prefix
 	wipes          wipes
@@ -246,8 +246,8 @@ func (l *Ledger) MayHold(hash uint64) bool {
 	return false
 }
 
-// Bury adds a tombstone that removes all versions of a key below version.
-func (l *Ledger) Bury(hash, version uint64) { l.tombstones.add(hash, version, l.NextVersion()) }
+// AddTombstone adds a tombstone that removes all versions of a key below version.
+func (l *Ledger) AddTombstone(hash, version uint64) { l.tombstones.add(hash, version, l.NextVersion()) }
 
 // Tombstones returns the number of tombstones.
 func (l *Ledger) Tombstones() int { return l.tombstones.count }
@@ -295,7 +295,7 @@ func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired [
 			l.changes = append(l.changes, journal.Change{Name: tombstoneName(serial)})
 		}
 	}
-	expired = l.shed(away)
+	expired = l.limitTombstones(away)
 	firstWipe := l.collectWipes()
 	for _, s := range l.Absent() {
 		retention := MemoryRetention

@@ -31,7 +31,7 @@ func withAbsentDisk(t testing.TB) (*Ledger, *Segment) {
 		filter.Add(hashOf(key))
 	}
 	l.Left(s, filter, nil, 0)
-	l.Bury(hashOf("removed"), 100)
+	l.AddTombstone(hashOf("removed"), 100)
 	l.AddWipe(Wipe{"t", regexp.MustCompile("^w"), 100})
 	return l, s
 }
@@ -169,7 +169,7 @@ func TestSingleTombstonesAreSmallWrites(t *testing.T) {
 	l.Changes()
 	records := map[string][]byte{}
 	for hash := range uint64(1000) {
-		l.Bury(hash, 1)
+		l.AddTombstone(hash, 1)
 		changes := l.Changes()
 		require.Len(t, changes, 2) // with the revision
 		require.LessOrEqual(t, len(changes[0].Value), 8+16*smallBatch)
@@ -204,7 +204,7 @@ func TestAbsentSegmentIsGivenUp(t *testing.T) {
 	require.Equal(t, []Expired{{s, "it has been away for 168h0m0s"}}, l.Collect(DiskRetention+1, away))
 	for n := range l.MaxTombstones {
 		s.filter.Add(hashOf(fmt.Sprint(n)))
-		l.Bury(hashOf(fmt.Sprint(n)), 1)
+		l.AddTombstone(hashOf(fmt.Sprint(n)), 1)
 	}
 	require.Equal(t, []Expired{{s, "it has missed more than 100 removals"}}, l.Collect(0, away))
 
@@ -250,7 +250,7 @@ func TestRevisionsExposeAnOlderCopy(t *testing.T) {
 	}
 	l := start(records)
 	backup, known := maps.Clone(records), l.Revision()
-	l.Bury(1, 1)
+	l.AddTombstone(1, 1)
 	apply(records, l.Changes())
 	l.Written(nil, nil)
 	later := start(records)
@@ -286,7 +286,7 @@ func TestDiskAnswersForTheMemoryOfItsOwner(t *testing.T) {
 		l.Mounted(memory)
 		l.Mounted(disk)
 		l.Left(memory, nil, nil, 0)
-		l.Bury(hashOf("removed"), 100)
+		l.AddTombstone(hashOf("removed"), 100)
 		l.AddWipe(Wipe{"t", regexp.MustCompile("^w"), 100})
 		l.CaughtUp(disk, l.Stamp())
 		l.Left(disk, nil, nil, 0)

@@ -42,15 +42,15 @@ func (l *Ledger) Covers(s *Segment, hash uint64) bool {
 	return !s.Disk || s.filter.contains(hash) || s.bound != 0 && !l.changed.contains(hash)
 }
 
-// shed keeps the number of tombstones within its limit. It deletes those that no segment needs, and gives a filter to each disk whose keys
+// limitTombstones keeps the number of tombstones within its limit. It deletes those that no segment needs, and gives a filter to each disk whose keys
 // are unknown. It returns the segments that must be given up: memory whose keys are unknown, or else the segment that has missed the most
 // changes of its own keys.
-func (l *Ledger) shed(away func(*Segment) bool) (expired []Expired) {
+func (l *Ledger) limitTombstones(away func(*Segment) bool) (expired []Expired) {
 	if !slices.ContainsFunc(l.absent, func(s *Segment) bool { return s.bound != 0 }) {
 		l.changed = nil
 	}
-	l.shedAbove = max(l.MaxTombstones, min(l.shedAbove, l.tombstones.count+l.MaxTombstones/4))
-	if l.tombstones.count <= l.shedAbove {
+	l.compactAbove = max(l.MaxTombstones, min(l.compactAbove, l.tombstones.count+l.MaxTombstones/4))
+	if l.tombstones.count <= l.compactAbove {
 		return nil
 	}
 	reason, waiting := fmt.Sprintf("it has missed more than %d removals", l.MaxTombstones), false
@@ -71,7 +71,7 @@ func (l *Ledger) shed(away func(*Segment) bool) (expired []Expired) {
 		return expired
 	}
 	needed, worst := l.compactTombstones()
-	l.shedAbove = l.tombstones.count + l.MaxTombstones/4
+	l.compactAbove = l.tombstones.count + l.MaxTombstones/4
 	if needed > l.MaxTombstones && l.segments[worst.ID] == worst && away(worst) {
 		expired = append(expired, Expired{worst, reason})
 	}

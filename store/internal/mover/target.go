@@ -22,8 +22,8 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// suspicion is how long a segment is tried last after a transfer to or from it has failed.
-const suspicion = 5 * time.Second
+// suspectTime is how long a segment is tried last after a transfer to or from it has failed.
+const suspectTime = 5 * time.Second
 
 // Home is the local side of all transfers: this process's engine and channel.
 type Home struct {
@@ -125,7 +125,7 @@ func (t *Target) move(ctx context.Context, first *Span, requests []transfer.Requ
 	}
 	if err != nil && (Unreachable(err) || errors.Is(err, transfer.ErrTimeout)) {
 		t.peer.Store(nil)
-		t.suspectUntil.Store(host.Nanotime() + int64(suspicion))
+		t.suspectUntil.Store(host.Nanotime() + int64(suspectTime))
 	}
 	return err
 }

@@ -18,13 +18,13 @@ import (
 )
 
 const (
-	// fetchPatience is how long a chunk of a fetch may take before another source is tried.
-	fetchPatience = 3 * time.Second
+	// fetchChunkTimeout is how long a chunk of a fetch may take before another source is tried.
+	fetchChunkTimeout = 3 * time.Second
 	// Fetches into memory that arrive together form one batch, up to these limits.
 	batchPieces = 256
 	batchBytes  = 4 << 20
-	// batchPatience is how long the drop of one piece waits for its batch to finish, before it cancels the whole batch.
-	batchPatience = 50 * time.Millisecond
+	// batchCancelDelay is how long the drop of one piece waits for its batch to finish, before it cancels the whole batch.
+	batchCancelDelay = 50 * time.Millisecond
 )
 
 // fetches copy pieces into an owner's segments, in the background. The master limits how many run at once.
@@ -128,7 +128,7 @@ func (x *fetches) cancel(s *Segment, id protocol.PieceID) {
 	if len(b.fetches) > 1 {
 		select {
 		case <-b.done:
-		case <-time.After(batchPatience):
+		case <-time.After(batchCancelDelay):
 		}
 	}
 	b.cancel()
@@ -211,7 +211,7 @@ func (x *fetches) read(ctx context.Context, b *batch) {
 		if len(spans.Spans) == 0 {
 			return
 		}
-		spans.Run(ctx, transfer.Read, fetchPatience)
+		spans.Run(ctx, transfer.Read, fetchChunkTimeout)
 		b.check(spans.Spans)
 	}
 }
@@ -222,7 +222,7 @@ func (x *fetches) nextSource(ctx context.Context, f *fetch, targets map[uint32]*
 	for i, source := range f.sources {
 		t, asked := targets[source.Segment]
 		if !asked {
-			t, _ = x.attachment.session.Target(ctx, time.Now().Add(fetchPatience), source.Segment)
+			t, _ = x.attachment.session.Target(ctx, time.Now().Add(fetchChunkTimeout), source.Segment)
 			targets[source.Segment] = t
 		}
 		if t != nil && (nearest == nil || t.Distance() < nearest.Distance()) {

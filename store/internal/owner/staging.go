@@ -87,8 +87,8 @@ func (x *staging) take() (*slot, error) {
 	return x.slots[i], nil
 }
 
-// hand marks a slot as filled, which starts its reader's slotTime, and returns the ticket.
-func (x *staging) hand(s *slot) uint64 {
+// markFilled marks a slot as filled, which starts its reader's slotTime, and returns the ticket.
+func (x *staging) markFilled(s *slot) uint64 {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	s.filled = time.Now()
@@ -172,7 +172,7 @@ func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.
 		}
 		return err
 	})
-	ticket := o.staging.hand(slot)
+	ticket := o.staging.markFilled(slot)
 	if err == nil {
 		return protocol.Staged{Ticket: ticket, Key: slot.key, Offset: uint64(start), Checksum: sum}, nil
 	}

@@ -34,7 +34,7 @@ type Call struct {
 	limit   time.Time // the connection's deadline
 	broken  bool
 
-	unhurried bool // sleep at once instead of polling for the response
+	noPoll bool // sleep at once instead of polling for the response
 }
 
 // callPool holds the connections of a session, so that calls can reuse idle ones and the end of the session can close all.
@@ -152,7 +152,7 @@ func (c *Call) Do(method protocol.Method) error {
 }
 
 func (c *Call) receive() (kind uint8, body []byte, err error) {
-	if !c.unhurried {
+	if !c.noPoll {
 		if c.conn.Poll(min(pollTime+time.Duration(len(c.Out))*pollPerByte, maxPollTime)) {
 			return c.conn.ReadFrame()
 		}

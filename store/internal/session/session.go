@@ -34,12 +34,12 @@ type Session struct {
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
 
-	lifeline   *Call         // the connection that opened the session, and carries its heartbeats
-	validUntil atomic.Int64  // the host.Nanotime until which the master is certain to keep the leases
-	heard      *atomic.Int64 // points to Link.heard
-	holds      holds
-	calls      callPool
-	avoided    avoided
+	heartbeatCall *Call         // the connection that opened the session, and carries its heartbeats
+	validUntil    atomic.Int64  // the host.Nanotime until which the master is certain to keep the leases
+	heard         *atomic.Int64 // points to Link.heard
+	holds         holds
+	calls         callPool
+	avoided       avoided
 
 	mu      sync.RWMutex
 	targets map[uint32]*mover.Target // nil after close
@@ -54,12 +54,12 @@ func newSession(cfg *Config, address string, peer *peernet.Peer, heard *atomic.I
 
 func (s *Session) hello(ctx context.Context) (err error) {
 	deadline, _ := ctx.Deadline()
-	if s.lifeline, err = s.NewCall(ctx, deadline); err != nil {
+	if s.heartbeatCall, err = s.NewCall(ctx, deadline); err != nil {
 		return err
 	}
-	s.lifeline.unhurried = true
+	s.heartbeatCall.noPoll = true
 	sent := host.Nanotime()
-	a, err := s.lifeline.query(protocol.Hello, &protocol.Query{Tenant: s.cfg.Tenant, Name: s.cfg.Name})
+	a, err := s.heartbeatCall.query(protocol.Hello, &protocol.Query{Tenant: s.cfg.Tenant, Name: s.cfg.Name})
 	s.id, s.ttl, s.evicts = a.Session, a.TTL, !a.NoEviction
 	s.validUntil.Store(sent + int64(s.ttl))
 	if err == nil {
@@ -105,9 +105,9 @@ func (s *Session) run(ctx context.Context) (err error) {
 func (s *Session) heartbeat() error {
 	sent := host.Nanotime()
 	// A master that was only suspended keeps its sessions, so wait for it longer than the TTL.
-	s.lifeline.start(context.Background(), time.Now().Add(3*s.ttl))
-	open := s.holds.encode(&s.lifeline.Out)
-	err := s.lifeline.Do(protocol.Heartbeat)
+	s.heartbeatCall.start(context.Background(), time.Now().Add(3*s.ttl))
+	open := s.holds.encode(&s.heartbeatCall.Out)
+	err := s.heartbeatCall.Do(protocol.Heartbeat)
 	if err == nil && open {
 		s.validUntil.Store(sent + int64(s.ttl))
 		s.heard.Store(host.Nanotime())
@@ -154,8 +154,8 @@ func (s *Session) end(why error) {
 }
 
 func (s *Session) close(why error) {
-	if s.end(why); s.lifeline != nil {
-		s.lifeline.Close()
+	if s.end(why); s.heartbeatCall != nil {
+		s.heartbeatCall.Close()
 	}
 	_ = s.peer.Close()
 	s.mu.Lock()

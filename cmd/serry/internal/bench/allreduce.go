@@ -38,7 +38,7 @@ func AllReduce(ctx context.Context, o Options, cfg AllReduceConfig) (*Result, er
 	var c checks
 	c.ranks(cfg.Ranks, 1)
 	c.that(8 <= cfg.Bytes && cfg.Bytes <= 1<<30 && cfg.Bytes%8 == 0, "bytes", cfg.Bytes, "a multiple of 8 from 8 to 1GiB")
-	c.number("n", cfg.N, 1, most)
+	c.number("n", cfg.N, 1, maxFlagValue)
 	c.links(cfg.Links)
 	if err := c.err(); err != nil {
 		return nil, err
@@ -63,7 +63,7 @@ func timed(ctx context.Context, o Options, res *Result, n int, a rankArgs) (wors
 	p := progress.On(o.Progress)
 	defer p.Clear()
 	p.Say("%s: starting %d ranks", res.Name, n)
-	ps, err := c.founders(n, a)
+	ps, err := c.startRanks(n, a)
 	if err != nil {
 		return nil, err
 	}
@@ -163,7 +163,7 @@ func (r *rank) allreduce() error {
 		rows[3].add(host.Nanotime() - begin)
 	}
 	for i, name := range []string{rowApart, rowInPlace, rowBack, rowClock} {
-		if err := r.give(name, rows[i]); err != nil {
+		if err := r.sendHistogram(name, rows[i]); err != nil {
 			return err
 		}
 	}

@@ -22,8 +22,8 @@ func (e *UsageError) Unwrap() error { return e.Err }
 // ExitStatus returns the exit code of a usage error.
 func (e *UsageError) ExitStatus() int { return 2 }
 
-// most is the upper limit of counts and sizes in flags: more than any real run needs, and far from overflow.
-const most = 1 << 40
+// maxFlagValue is the upper limit of counts and sizes in flags: more than any real run needs, and far from overflow.
+const maxFlagValue = 1 << 40
 
 // checks collects the errors in the values of flags.
 type checks []error
@@ -74,7 +74,7 @@ func (s *size) Type() string { return "bytes" }
 // Set implements pflag.Value.
 func (s *size) Set(text string) error {
 	n, ok := bytesize.Parse(text)
-	if !ok || n > most {
+	if !ok || n > maxFlagValue {
 		return errors.New("want a number of bytes, such as 8, 64KiB, 256MiB or 1GiB")
 	}
 	*s = size(n)

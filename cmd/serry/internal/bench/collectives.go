@@ -34,8 +34,8 @@ func CollectivesDefaults() CollectivesConfig {
 	}
 }
 
-// longest is the size of the largest buffer that can be timed.
-const longest = 1 << 30
+// maxBufferBytes is the size of the largest buffer that can be timed.
+const maxBufferBytes = 1 << 30
 
 func (c *checks) collectives(cfg CollectivesConfig) {
 	c.ranks(cfg.Ranks, 1)
@@ -45,7 +45,7 @@ func (c *checks) collectives(cfg CollectivesConfig) {
 		c.that(slices.Contains(collectiveOps, op) || op == opSend && cfg.Ranks > 1, "ops", op, "some of %s; send with 2 ranks or more", strings.Join(collectiveOps, ", "))
 	}
 	for _, n := range cfg.Bytes {
-		c.that(1 <= n && n <= longest, "bytes", n, "sizes from 1 to 1GiB")
+		c.that(1 <= n && n <= maxBufferBytes, "bytes", n, "sizes from 1 to 1GiB")
 	}
 	c.that(len(cfg.Bytes) > 0, "bytes", "", "at least one")
 	c.number("hosts", cfg.Hosts, 0, max(0, cfg.Ranks))
@@ -190,7 +190,7 @@ func Collectives(ctx context.Context, o Options, cfg CollectivesConfig) (*Result
 	if err != nil {
 		return nil, err
 	}
-	if err := s.report(patience); err != nil {
+	if err := s.awaitRanks(waitTimeout); err != nil {
 		return nil, err
 	}
 	var rows speeds
@@ -226,7 +226,7 @@ var serryLinks = map[string]string{"shm": "auto", "tcp": "tcp", "rdma": "rdma"}
 
 // serryGo starts a team of n ranks that call serry from Go, using this binary.
 func (s *stage) serryGo(name string, n int, link string, arena int64) (*team, error) {
-	ps, err := s.founders(n, rankArgs{Program: "orders", Links: serryLinks[link], Stage: s.path(), Arena: arena, Team: name, NoChecksum: name == peerNoCRC, Shared: name == peerAlloc})
+	ps, err := s.startRanks(n, rankArgs{Program: "orders", Links: serryLinks[link], Stage: s.path(), Arena: arena, Team: name, NoChecksum: name == peerNoCRC, Shared: name == peerAlloc})
 	return s.enlist(name, n, ps), err
 }
 

@@ -108,7 +108,7 @@ func (c *command) sub(use, short, long string, run func(ctx context.Context) ([]
 			if c.file, err = outfile.Open("--json", c.json); err != nil {
 				return err
 			}
-			defer c.file.GiveUp()
+			defer c.file.Discard()
 			path := strings.Fields(cmd.Parent().CommandPath())[1:]
 			c.o.Self = append(append([]string{exe}, path...), "rank")
 			if c.killable != "" {

@@ -239,8 +239,8 @@ func (c *crew) gather(ps []*proc, prefix string, d time.Duration, f func(p *proc
 	return nil
 }
 
-// founders starts the n initial ranks of a world.
-func (c *crew) founders(n int, a rankArgs) ([]*proc, error) {
+// startRanks starts the n initial ranks of a world.
+func (c *crew) startRanks(n int, a rankArgs) ([]*proc, error) {
 	var ps []*proc
 	for r := range n {
 		a.Rank, a.Size = r, n

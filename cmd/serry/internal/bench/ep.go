@@ -46,7 +46,7 @@ const (
 func EP(ctx context.Context, o Options, cfg EPConfig) (*Result, error) {
 	var c checks
 	c.ranks(cfg.Ranks, 1)
-	c.number("n", cfg.N, 1, most)
+	c.number("n", cfg.N, 1, maxFlagValue)
 	c.links(cfg.Links)
 	c.shape(cfg.Shape, cfg.Ranks, 1)
 	if err := c.err(); err != nil {
@@ -192,7 +192,7 @@ func (r *rank) ep() error {
 			r.say("at %d of %d steps", i, r.N)
 		}
 	}
-	err = errors.Join(r.give(rowStep, total), r.give(rowDispatch, dispatch), r.give(rowCombine, combine))
+	err = errors.Join(r.sendHistogram(rowStep, total), r.sendHistogram(rowDispatch, dispatch), r.sendHistogram(rowCombine, combine))
 	if err != nil {
 		return err
 	}

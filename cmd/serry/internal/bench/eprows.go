@@ -87,7 +87,7 @@ func (r *rank) rows() error {
 		return err
 	}
 	r.say("note %d", memory[0])
-	if err := r.give(rowStep, took); err != nil {
+	if err := r.sendHistogram(rowStep, took); err != nil {
 		return err
 	}
 	r.say("done")

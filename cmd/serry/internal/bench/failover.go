@@ -105,9 +105,9 @@ func Failover(ctx context.Context, o Options, cfg FailoverConfig) (*Result, erro
 func (c *FailoverConfig) check() error {
 	var bad checks
 	bad.ranks(c.Ranks, 3)
-	bad.number("kills", c.Kills, 1, most)
+	bad.number("kills", c.Kills, 1, maxFlagValue)
 	bad.that(0 <= c.Resident && c.Resident <= 64<<30, "resident", bytesize.Text(c.Resident), "at most 64 GiB")
-	bad.that(0 <= c.Pace && c.Pace <= hang/5, "pace", c.Pace, "a time from 0 to %v; a longer pause would count as a hang", hang/5)
+	bad.that(0 <= c.Pace && c.Pace <= hangTimeout/5, "pace", c.Pace, "a time from 0 to %v; a longer pause would count as a hang", hangTimeout/5)
 	for _, p := range c.Points {
 		bad.that(slices.Contains(FailoverPoints(), p), "points", fmt.Sprintf("%q", p), "points that a step passes: %s", strings.Join(FailoverPoints(), ","))
 	}
@@ -166,7 +166,7 @@ func (f *failover) plan(i int) Kill {
 
 func (f *failover) run() error {
 	f.progress.Say("failover: starting %d ranks", f.cfg.Ranks)
-	if err := f.found(); err != nil {
+	if err := f.startWorld(); err != nil {
 		return err
 	}
 	for i := range f.cfg.Kills {
@@ -178,7 +178,7 @@ func (f *failover) run() error {
 			if err := f.restart(); err != nil {
 				return err
 			}
-			if err := f.found(); err != nil {
+			if err := f.startWorld(); err != nil {
 				return err
 			}
 		case err != nil:
@@ -194,15 +194,15 @@ func (f *failover) run() error {
 func (f *failover) kill(k Kill) error {
 	time.Sleep(time.Duration(f.rng.Int64N(int64(20 * time.Millisecond))))
 	v := f.live[k.Rank]
-	f.doom(v, k.where())
+	f.expectDeath(v, k.where())
 	if err := v.Tell("die %s %s %d", k.Phase, k.Point, k.Nth); err != nil {
 		return err
 	}
-	err := f.until(patience, "the victim to die", func() bool { return v.gone || v.missed })
+	err := f.until(waitTimeout, "the victim to die", func() bool { return v.gone || v.missed })
 	switch {
 	case errors.Is(err, errTimeout):
-		f.res.violate("rank %d should have died in %s but hung for %v", k.Rank, k.where(), patience)
-		f.keep()
+		f.res.violate("rank %d should have died in %s but hung for %v", k.Rank, k.where(), waitTimeout)
+		f.saveDiagnostics()
 		return errBroken
 	case err != nil:
 		return err
@@ -212,12 +212,12 @@ func (f *failover) kill(k Kill) error {
 		f.res.note("rank %d never reached %s", k.Rank, k.where())
 		return nil
 	}
-	b, err := os.ReadFile(f.grave(k.Rank))
+	b, err := os.ReadFile(f.deathTimeFile(k.Rank))
 	if err != nil || len(b) != 8 || binary.LittleEndian.Uint64(b) == 0 {
 		f.res.violate("rank %d should have died in %s but exited for another reason: %s", k.Rank, k.where(), v.ended())
 		return errBroken
 	}
-	view, last, err := f.outlive(v)
+	view, last, err := f.awaitSurvivors(v)
 	if err != nil {
 		return err
 	}

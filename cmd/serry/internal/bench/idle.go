@@ -40,7 +40,7 @@ func Idle(ctx context.Context, o Options, cfg IdleConfig) (*Result, error) {
 	p.Say("idle: starting %d ranks", cfg.Ranks)
 	d := EPDefaults().Shape
 	d.Replicas = min(2, cfg.Ranks)
-	ps, err := c.founders(cfg.Ranks, rankArgs{Program: "idle", Links: cfg.Links, Shape: d})
+	ps, err := c.startRanks(cfg.Ranks, rankArgs{Program: "idle", Links: cfg.Links, Shape: d})
 	if err != nil {
 		return nil, err
 	}

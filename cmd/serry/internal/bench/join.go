@@ -27,7 +27,7 @@ func JoinDefaults() JoinConfig {
 func Join(ctx context.Context, o Options, cfg JoinConfig) (*Result, error) {
 	var bad checks
 	bad.ranks(cfg.Ranks, 3)
-	bad.number("n", cfg.N, 1, most)
+	bad.number("n", cfg.N, 1, maxFlagValue)
 	bad.links(cfg.Links)
 	bad.shape(cfg.Shape, cfg.Ranks, 2)
 	if err := bad.err(); err != nil {
@@ -43,7 +43,7 @@ func Join(ctx context.Context, o Options, cfg JoinConfig) (*Result, error) {
 	defer say.Clear()
 	p := &population{crew: c, res: res, args: rankArgs{Program: "steps", Links: cfg.Links, Size: cfg.Ranks, Shape: cfg.Shape}}
 	say.Say("join: starting %d ranks", cfg.Ranks)
-	if err := p.found(); err != nil {
+	if err := p.startWorld(); err != nil {
 		return nil, err
 	}
 	names := []string{"Join to first step", "Join", "open ep", "first step", "process start to first step"}
@@ -53,12 +53,12 @@ func Join(ctx context.Context, o Options, cfg JoinConfig) (*Result, error) {
 	}
 	once := func(i int) error {
 		v := p.live[i%cfg.Ranks]
-		p.doom(v, "its step, by its parent")
+		p.expectDeath(v, "its step, by its parent")
 		v.kill()
-		if err := p.until(patience, "the victim to exit", func() bool { return v.gone }); err != nil {
+		if err := p.until(waitTimeout, "the victim to exit", func() bool { return v.gone }); err != nil {
 			return err
 		}
-		if _, _, err := p.outlive(v); err != nil {
+		if _, _, err := p.awaitSurvivors(v); err != nil {
 			return err
 		}
 		begin := time.Now()
@@ -83,7 +83,7 @@ func Join(ctx context.Context, o Options, cfg JoinConfig) (*Result, error) {
 			if err := p.restart(); err != nil {
 				return nil, err
 			}
-			if err := p.found(); err != nil {
+			if err := p.startWorld(); err != nil {
 				return nil, err
 			}
 		case err != nil:

@@ -223,7 +223,7 @@ func (g *gathering) gather(arena int64) error {
 			}
 		}
 	}
-	return g.report(2 * time.Minute) // importing torch is slow
+	return g.awaitRanks(2 * time.Minute) // importing torch is slow
 }
 
 // mostOverTCP is the most ranks that run over TCP by default. Larger worlds take long, and run only if TCP is the only link requested.

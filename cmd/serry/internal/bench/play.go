@@ -86,9 +86,9 @@ func (p *player) timed(ctx context.Context, l loop) (took []time.Duration, err e
 	return took, err
 }
 
-// decides reports whether this player's time may enter a Ratio. A time from Python does only where gloo is a baseline, and an MPI's does
+// entersRatio reports whether this player's time may enter a Ratio. A time from Python does only where gloo is a baseline, and an MPI's does
 // not if another MPI is more than twice as fast.
-func (p *player) decides(players []*player) bool {
+func (p *player) entersRatio(players []*player) bool {
 	switch {
 	case p.who == peerPython || p.who == peerGloo:
 		return slices.ContainsFunc(baselines(p.c), func(group []string) bool { return slices.Contains(group, p.who) })
@@ -102,7 +102,7 @@ func (p *player) decides(players []*player) bool {
 func (p *player) loop(d time.Duration, players []*player) loop {
 	const most = 2000
 	fewest := min(max(5, int(3*d/p.each)), 10)
-	if !p.decides(players) {
+	if !p.entersRatio(players) {
 		fewest, d = 1, d/2
 	}
 	calls := min(max(fewest, int(d/p.each)), most)

@@ -18,7 +18,7 @@ type population struct {
 	res    *Result
 	args   rankArgs
 	live   map[int]*member // by rank
-	trials int             // counts the failures, to number the files that keep writes
+	trials int             // counts the failures, to number the files that saveDiagnostics writes
 }
 
 // member is a rank's process, and what it has reported so far.
@@ -56,8 +56,8 @@ func (e epochLine) String() string {
 var errBroken = errors.New("bench: the world has failed")
 
 const (
-	hang     = 5 * time.Second  // a survivor that has not resumed after this time counts as hung
-	patience = 60 * time.Second // the timeout of the waits that are not measured
+	hangTimeout = 5 * time.Second  // a survivor that has not resumed after this time counts as hung
+	waitTimeout = 60 * time.Second // the timeout of the waits that are not measured
 )
 
 func (p *population) everybody() string { return p.ranks(nil) }
@@ -73,12 +73,12 @@ func (p *population) ranks(but *member) string {
 	return list(rs)
 }
 
-// found starts a new world, and waits until all its ranks have completed a step.
-func (p *population) found() error {
+// startWorld starts a new world, and waits until all its ranks have completed a step.
+func (p *population) startWorld() error {
 	p.live = map[int]*member{}
 	for r := range p.args.Size {
 		a := p.args
-		a.Rank, a.Grave = r, p.grave(r)
+		a.Rank, a.Grave = r, p.deathTimeFile(r)
 		q, err := p.start(a)
 		if err != nil {
 			return err
@@ -86,15 +86,15 @@ func (p *population) found() error {
 		p.live[r] = &member{proc: q}
 	}
 	set := p.everybody()
-	err := p.until(patience, "the initial ranks to complete a step", func() bool { return p.all(nil, func(m *member) bool { return m.in(set) }) })
+	err := p.until(waitTimeout, "the initial ranks to complete a step", func() bool { return p.all(nil, func(m *member) bool { return m.in(set) }) })
 	if errors.Is(err, errBroken) {
 		return fmt.Errorf("%w: %s", err, p.res.Violations[len(p.res.Violations)-1])
 	}
 	return err
 }
 
-// grave returns the path of the file in which a rank records its time of death.
-func (p *population) grave(rank int) string {
+// deathTimeFile returns the path of the file in which a rank records its time of death.
+func (p *population) deathTimeFile(rank int) string {
 	return filepath.Join(p.dir, fmt.Sprintf("grave.%d", rank))
 }
 
@@ -130,7 +130,7 @@ func (p *population) until(d time.Duration, what string, cond func() bool) error
 			m.gone = true
 			if !m.mayBeGone {
 				p.res.violate("%s, while waiting for %s", e.p.ended(), what)
-				p.keep()
+				p.saveDiagnostics()
 				return errBroken
 			}
 			continue
@@ -170,18 +170,18 @@ func (m *member) hear(text string, res *Result) error {
 	return nil
 }
 
-// doom prepares for a kill: it clears what the ranks have reported so far, and marks the victim as expected to exit.
-func (p *population) doom(victim *member, where string) {
+// expectDeath prepares for a kill: it clears what the ranks have reported so far, and marks the victim as expected to exit.
+func (p *population) expectDeath(victim *member, where string) {
 	for _, m := range p.live {
 		m.epochs, m.lost, m.entered, m.armed, m.missed = nil, nil, "", false, false
 	}
 	victim.mayBeGone, victim.dies = true, where
 }
 
-// outlive waits until all survivors have completed a step without the victim, and checks that their reports agree. It returns when the last
+// awaitSurvivors waits until all survivors have completed a step without the victim, and checks that their reports agree. It returns when the last
 // of them installed the new view, and when the last completed that step, both on the clock of harness.Mono.
-func (p *population) outlive(victim *member) (view, last int64, err error) {
-	err = p.until(hang, "the survivors to resume", func() bool {
+func (p *population) awaitSurvivors(victim *member) (view, last int64, err error) {
+	err = p.until(hangTimeout, "the survivors to resume", func() bool {
 		return p.all(victim, func(m *member) bool { return len(m.epochs) > 0 && len(m.lost) > 0 })
 	})
 	if errors.Is(err, errTimeout) {
@@ -191,8 +191,8 @@ func (p *population) outlive(victim *member) (view, last int64, err error) {
 				stuck = append(stuck, fmt.Sprint(r))
 			}
 		}
-		p.res.violate("hang: %v after rank %d died in %s, ranks %s have not completed a step without it", hang, victim.rank, victim.dies, strings.Join(stuck, ","))
-		p.keep()
+		p.res.violate("hang: %v after rank %d died in %s, ranks %s have not completed a step without it", hangTimeout, victim.rank, victim.dies, strings.Join(stuck, ","))
+		p.saveDiagnostics()
 		return 0, 0, errBroken
 	}
 	if err != nil {
@@ -236,20 +236,20 @@ func (p *population) replace(victim *member) (*member, error) {
 	m := &member{proc: q}
 	p.live[a.Rank] = m
 	set := p.everybody()
-	err = p.until(2*hang, "the replacement to complete a step", func() bool {
+	err = p.until(2*hangTimeout, "the replacement to complete a step", func() bool {
 		return m.entered != "" && p.all(nil, func(m *member) bool { return m.in(set) })
 	})
 	if errors.Is(err, errTimeout) {
-		p.res.violate("the replacement of rank %d, killed in %s, did not join within %v", a.Rank, victim.dies, 2*hang)
-		p.keep()
+		p.res.violate("the replacement of rank %d, killed in %s, did not join within %v", a.Rank, victim.dies, 2*hangTimeout)
+		p.saveDiagnostics()
 		return nil, errBroken
 	}
 	return m, err
 }
 
-// keep saves diagnostics after a failure, if Options.Keep is set. It asks each live rank for its state, kills it with SIGQUIT to get its
+// saveDiagnostics saves diagnostics after a failure, if Options.Keep is set. It asks each live rank for its state, kills it with SIGQUIT to get its
 // goroutines' stacks, and writes all output to files.
-func (p *population) keep() {
+func (p *population) saveDiagnostics() {
 	p.trials++
 	if p.o.Keep == "" {
 		return

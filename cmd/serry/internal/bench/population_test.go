@@ -18,7 +18,7 @@ func staged(t *testing.T) (*population, func(rank int, text string)) {
 	for r := range 3 {
 		p.live[r] = &member{proc: &proc{rank: r, done: make(chan struct{})}}
 	}
-	p.doom(p.live[1], "a test")
+	p.expectDeath(p.live[1], "a test")
 	return p, func(rank int, text string) {
 		c.events <- event{p: p.live[rank].proc, text: text, end: text == ""}
 	}
@@ -30,7 +30,7 @@ func TestSurvivorsThatAgree(t *testing.T) {
 		say(r, fmt.Sprintf("epoch 5 70 9 %d 0,2", 1000+r))
 		say(r, fmt.Sprintf("lost 5 %d 1 its pidfd says so", 900-r))
 	}
-	view, last, err := p.outlive(p.live[1])
+	view, last, err := p.awaitSurvivors(p.live[1])
 	require.NoError(t, err)
 	require.Empty(t, p.res.Violations)
 	require.EqualValues(t, 1002, last)
@@ -52,7 +52,7 @@ func TestViolationsAreFound(t *testing.T) {
 				say(r, l)
 			}
 		}
-		_, _, err := p.outlive(p.live[1])
+		_, _, err := p.awaitSurvivors(p.live[1])
 		require.NoError(t, err)
 		require.Contains(t, strings.Join(p.res.Violations, "\n"), want)
 	}
@@ -64,9 +64,9 @@ func TestHangIsFound(t *testing.T) {
 		say(0, "epoch 5 70 9 1 0,2")
 		say(0, "lost 5 1 1 x")
 		begin := time.Now()
-		_, _, err := p.outlive(p.live[1])
+		_, _, err := p.awaitSurvivors(p.live[1])
 		require.ErrorIs(t, err, errBroken)
-		require.Equal(t, hang, time.Since(begin))
+		require.Equal(t, hangTimeout, time.Since(begin))
 		require.Contains(t, p.res.Violations[0], "hang: 5s after rank 1 died in a test, ranks 2")
 	})
 }
@@ -77,7 +77,7 @@ func TestSurvivorThatEndsIsFound(t *testing.T) {
 	require.NoError(t, (&crew{events: make(chan event, 1)}).launch(evicted, []string{"sh", "-c", "echo evicted >&2"}, nil))
 	<-evicted.done
 	say(2, "")
-	_, _, err := p.outlive(p.live[1])
+	_, _, err := p.awaitSurvivors(p.live[1])
 	require.ErrorIs(t, err, errBroken)
 	require.Contains(t, p.res.Violations[0], "rank 2 exited")
 	require.Contains(t, p.res.Violations[0], "evicted")

@@ -101,8 +101,8 @@ func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) error {
 
 func (r *rank) say(format string, a ...any) { fmt.Fprintf(r.out, format+"\n", a...) }
 
-// give sends a histogram to the parent.
-func (r *rank) give(name string, t times) error {
+// sendHistogram sends a histogram to the parent.
+func (r *rank) sendHistogram(name string, t times) error {
 	text, err := t.text()
 	if err != nil {
 		return err

@@ -54,7 +54,7 @@ func Sharing(ctx context.Context, o Options, cfg SharingConfig) (*Result, error)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.report(patience); err != nil {
+	if err := s.awaitRanks(waitTimeout); err != nil {
 		return nil, err
 	}
 	if t.out != nil {

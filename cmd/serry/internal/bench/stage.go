@@ -74,8 +74,8 @@ func (s *stage) enlist(name string, n int, procs []*proc) *team {
 
 func (t *team) complete() bool { return !slices.Contains(t.ranks, nil) }
 
-// report waits for at most d until the ranks of all teams have connected. A team with missing ranks gets the reason in its field out.
-func (s *stage) report(d time.Duration) error {
+// awaitRanks waits for at most d until the ranks of all teams have connected. A team with missing ranks gets the reason in its field out.
+func (s *stage) awaitRanks(d time.Duration) error {
 	late := time.After(d)
 	for {
 		if !slices.ContainsFunc(s.teams, func(t *team) bool { return t.out == nil && !t.complete() }) {
@@ -117,17 +117,17 @@ func (s *stage) close() {
 	for _, t := range s.teams {
 		t.hangUp()
 	}
-	patience := 5 * time.Second
+	delay := 5 * time.Second
 	if s.ctx.Err() != nil { // after an interrupt, do not wait for the current turn to end
-		patience = 0
+		delay = 0
 	}
-	late := time.AfterFunc(patience, func() {
+	late := time.AfterFunc(delay, func() {
 		for _, p := range s.all {
 			p.end()
 		}
 	})
 	defer late.Stop()
-	tooLate := time.After(patience + 3*time.Second)
+	tooLate := time.After(delay + 3*time.Second)
 	for _, p := range s.all {
 		select {
 		case <-p.done:

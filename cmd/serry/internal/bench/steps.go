@@ -35,15 +35,15 @@ type order struct {
 // stepper is a rank that runs steps until it is killed.
 type stepper struct {
 	*rank
-	w     *pg.World
-	l     *layer
-	step  int
-	last  uint64 // the epoch of the last step
-	grave []byte // a mapped file that receives the time of death, and outlives the process
-	dies  atomic.Pointer[order]
-	wrong int
-	at    atomic.Int64 // a copy of step for the goroutine that answers "state"
-	where atomic.Pointer[string]
+	w         *pg.World
+	l         *layer
+	step      int
+	last      uint64 // the epoch of the last step
+	deathTime []byte // a mapped file that receives the time of death, and outlives the process
+	dies      atomic.Pointer[order]
+	wrong     int
+	at        atomic.Int64 // a copy of step for the goroutine that answers "state"
+	where     atomic.Pointer[string]
 
 	mine, sum []int64
 	each, in1 []int64
@@ -61,7 +61,7 @@ type stepper struct {
 //	state: ...                       the answer to "state"
 func (r *rank) steps() error {
 	s := &stepper{rank: r, mine: make([]int64, 2), sum: make([]int64, 2), in1: make([]int64, 1)}
-	if err := s.dig(); err != nil {
+	if err := s.mapDeathTimeFile(); err != nil {
 		return err
 	}
 	begin := time.Now()
@@ -83,12 +83,12 @@ func (r *rank) steps() error {
 	s.in("start")
 	go s.obey()
 	for ; ; s.step++ {
-		s.news()
+		s.reportLosses()
 		if s.Pace > 0 && !fresh {
 			time.Sleep(s.Pace)
 		}
 		if err := s.one(fresh); err != nil {
-			s.news()
+			s.reportLosses()
 			return fmt.Errorf("step %d: %w", s.step, err)
 		}
 		if fresh {
@@ -175,8 +175,8 @@ func (s *stepper) complete(res pg.Result) {
 	s.say("epoch %d %d %d %d %s", res.Epoch, res.Seq, s.step, now, list(res.Active.Slots()))
 }
 
-// news reports to the parent the losses of ranks that the world has announced since the last call.
-func (s *stepper) news() {
+// reportLosses reports to the parent the losses of ranks that the world has announced since the last call.
+func (s *stepper) reportLosses() {
 	for {
 		select {
 		case e := <-s.w.Events():
@@ -211,8 +211,8 @@ func (s *stepper) compute(h ep.Handle, y []float32) error {
 	return nil
 }
 
-// dig maps the file that receives the time of death, so that only a memory store lies between reading the clock and the kill.
-func (s *stepper) dig() error {
+// mapDeathTimeFile maps the file that receives the time of death, so that only a memory store lies between reading the clock and the kill.
+func (s *stepper) mapDeathTimeFile() error {
 	if s.Grave == "" {
 		return nil
 	}
@@ -224,15 +224,15 @@ func (s *stepper) dig() error {
 	if _, err := f.Write(make([]byte, 8)); err != nil {
 		return err
 	}
-	s.grave, err = unix.Mmap(int(f.Fd()), 0, 8, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	s.deathTime, err = unix.Mmap(int(f.Fd()), 0, 8, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err == nil {
-		s.grave[0] = 0 // fault in the page now
+		s.deathTime[0] = 0 // fault in the page now
 	}
 	return err
 }
 
 func (s *stepper) die() {
-	binary.LittleEndian.PutUint64(s.grave, uint64(harness.Mono()))
+	binary.LittleEndian.PutUint64(s.deathTime, uint64(harness.Mono()))
 	_ = syscall.Kill(os.Getpid(), syscall.SIGKILL)
 	select {}
 }

@@ -179,7 +179,7 @@ func (s *storeRun) packageDir(flag, python string) (string, bool) {
 	if python == "" {
 		return "", false
 	}
-	ctx, cancel := context.WithTimeout(s.ctx, workerPatience)
+	ctx, cancel := context.WithTimeout(s.ctx, workerTimeout)
 	defer cancel()
 	dir, err := exec.CommandContext(ctx, python, "-c", "import mooncake.store; print(mooncake.__path__[0])").Output()
 	if err != nil {

@@ -167,17 +167,17 @@ func (d *diskBench) round(r *Result, memory []byte) (written, read time.Duration
 
 // await waits until pending is false for every segment of the pool.
 func (d *diskBench) await(what string, pending func(info.Segment) bool) error {
-	for end := time.Now().Add(workerPatience); time.Now().Before(end); time.Sleep(2 * time.Millisecond) {
+	for end := time.Now().Add(workerTimeout); time.Now().Before(end); time.Sleep(2 * time.Millisecond) {
 		if pool, err := d.client.Status(d.ctx); err != nil || !slices.ContainsFunc(pool.Segments, pending) {
 			return err
 		}
 	}
-	return fmt.Errorf("waited %v for %s", workerPatience, what)
+	return fmt.Errorf("waited %v for %s", workerTimeout, what)
 }
 
 // fio returns the time in which fio moves the same bytes.
 func (d *diskBench) fio(path string, write bool) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(d.ctx, 5*workerPatience)
+	ctx, cancel := context.WithTimeout(d.ctx, 5*workerTimeout)
 	defer cancel()
 	each := fmt.Sprint(d.objects / diskBatch * diskObject)
 	cmd := exec.CommandContext(ctx, "fio", "--name=bench", "--filename="+filepath.Base(path), "--bs=1M", "--direct=1", "--ioengine=psync", "--thread",

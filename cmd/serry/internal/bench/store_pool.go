@@ -125,7 +125,7 @@ func (p *storePool) startMooncakeMaster() error {
 		return err
 	}
 	p.master, p.addr = w.Proc, fmt.Sprint("127.0.0.1:", ports[0])
-	for end := time.Now().Add(workerPatience); !w.Ended() && time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
+	for end := time.Now().Add(workerTimeout); !w.Ended() && time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
 		if c, err := net.DialTimeout("tcp", p.addr, time.Second); err == nil {
 			return c.Close()
 		}

@@ -74,7 +74,7 @@ func run(t *testing.T, c *command, all bool, rs ...*Result) (string, error) {
 	var err error
 	c.file, err = outfile.Open("--json", c.json)
 	require.NoError(t, err)
-	defer c.file.GiveUp()
+	defer c.file.Discard()
 	err = c.finish(&b, rs, all)
 	return b.String(), err
 }

@@ -128,7 +128,7 @@ func Transfer(ctx context.Context, o Options, cfg TransferConfig) (*Result, erro
 
 // usable returns python if it has mooncake.engine, and otherwise "".
 func (t *transferRun) usable(flag, python string) string {
-	ctx, cancel := context.WithTimeout(t.ctx, workerPatience)
+	ctx, cancel := context.WithTimeout(t.ctx, workerTimeout)
 	defer cancel()
 	if python != "" && exec.CommandContext(ctx, python, "-c", "import mooncake.engine").Run() != nil {
 		t.result.note("skipped %s %s: it cannot import mooncake.engine (make bench-transfer installs it)", flag, python)

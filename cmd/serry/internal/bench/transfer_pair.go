@@ -18,8 +18,8 @@ import (
 //go:embed peers/transfer.py
 var pythonWorker string
 
-// workerPatience is how long a worker may take for one command.
-const workerPatience = 2 * time.Minute
+// workerTimeout is how long a worker may take for one command.
+const workerTimeout = 2 * time.Minute
 
 // worker is a child process that answers line-based commands, such as those described in transfer_worker.go.
 type worker struct {
@@ -30,7 +30,7 @@ type worker struct {
 
 // next waits for the next line that begins with word, and returns its other words.
 func (w *worker) next(word string) (rest []string, err error) {
-	at, err := w.Find(w.read, workerPatience, func(line string) bool {
+	at, err := w.Find(w.read, workerTimeout, func(line string) bool {
 		rest = strings.Fields(line)
 		return len(rest) > 0 && rest[0] == word
 	})

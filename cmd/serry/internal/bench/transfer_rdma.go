@@ -97,7 +97,7 @@ func readBandwidth(ctx context.Context, ports [2]rdmaPort, s batchShape, reads i
 	}
 	control := l.Addr().(*net.TCPAddr).Port
 	l.Close()
-	ctx, cancel := context.WithTimeout(ctx, workerPatience)
+	ctx, cancel := context.WithTimeout(ctx, workerTimeout)
 	defer cancel()
 	command := func(p rdmaPort, more ...string) *exec.Cmd {
 		args := strings.Fields(fmt.Sprintf("-F -N -i %d -p %d -s %d -t %d -n %d --output bandwidth", p.number, control, s.Size, s.Entries, reads))

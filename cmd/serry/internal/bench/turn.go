@@ -175,7 +175,7 @@ func (t *team) ask(ctx context.Context, format string, a ...any) ([]string, erro
 	stop := context.AfterFunc(ctx, t.hangUp)
 	defer stop()
 	for _, r := range t.ranks {
-		_ = r.SetDeadline(time.Now().Add(patience))
+		_ = r.SetDeadline(time.Now().Add(waitTimeout))
 		if _, err := fmt.Fprintf(r, format+"\n", a...); err != nil {
 			return nil, t.lost(ctx, err)
 		}

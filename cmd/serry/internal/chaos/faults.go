@@ -28,8 +28,8 @@ var allKinds = []kind{
 	{"overlap", 3, "a rank is killed, and then another that has not completed the last operation", (*runner).killOverlapping, nil},
 	{"pause", 3, "a rank is stopped for less than the deadline, then resumed", (*runner).pause, nil},
 	{"stop", 1, "a rank is stopped until it is evicted, then resumed", (*runner).stop, nil},
-	{"reset", 3, "one of a rank's connections is closed", func(r *runner) error { return r.hurt("reset") }, (*runner).hasTCP},
-	{"garble", 3, "garbage is written to a connection", func(r *runner) error { return r.hurt("garble") }, (*runner).hasTCP},
+	{"reset", 3, "one of a rank's connections is closed", func(r *runner) error { return r.breakConnection("reset") }, (*runner).hasTCP},
+	{"garble", 3, "garbage is written to a connection", func(r *runner) error { return r.breakConnection("garble") }, (*runner).hasTCP},
 	{"cut", 1, "a host is partitioned from the others, then reconnected", (*runner).cutHost, func(r *runner) bool { return r.net != nil && r.cfg.Hosts >= 3 }},
 	{"host", 1, "a host is lost with all its ranks", (*runner).loseHost, func(r *runner) bool { return r.net != nil }},
 }
@@ -113,7 +113,7 @@ func (e *UsageError) Unwrap() error { return e.Err }
 func (e *UsageError) ExitStatus() int { return 2 }
 
 // inject injects one fault after a random pause, and returns when all ranks are members again.
-func (r *runner) one(k kind) error {
+func (r *runner) inject(k kind) error {
 	if err := r.sleep(time.Duration(r.rng.IntN(20_000)) * time.Microsecond); err != nil {
 		return err
 	}
@@ -132,8 +132,8 @@ func (r *runner) sleep(d time.Duration) error {
 }
 
 const (
-	hang     = 10 * time.Second // a survivor that has not continued by then counts as hung
-	patience = 30 * time.Second // the limit on waits whose length is not under test
+	hangLimit  = 10 * time.Second // a survivor that has not continued by then counts as hung
+	setupLimit = 30 * time.Second // the limit on waits whose length is not under test
 )
 
 // victim draws one of the ranks that have had the fewest faults, so that all are hit equally often.
@@ -163,7 +163,7 @@ func (r *runner) marks() []int {
 // survive waits until every other rank has completed an operation of the world without the dead ones.
 func (r *runner) survive(marks []int, where string, dead ...int) error {
 	return r.all(dead, func(m *Member) error {
-		err := r.find(m, marks[m.Args.Rank], hang, func(line string) bool {
+		err := r.find(m, marks[m.Args.Rank], hangLimit, func(line string) bool {
 			rest, ok := strings.CutPrefix(line, "epoch ")
 			if !ok {
 				return false
@@ -193,7 +193,7 @@ func (r *runner) replace(ranks ...int) error {
 		}
 	}
 	for _, x := range ranks {
-		if err := r.begun(r.w.Live[x], patience); err != nil {
+		if err := r.begun(r.w.Live[x], setupLimit); err != nil {
 			return err
 		}
 	}
@@ -204,7 +204,7 @@ func (r *runner) replace(ranks ...int) error {
 func (r *runner) killAnyTime() error {
 	v := r.victim()
 	m := r.w.Live[v]
-	if err := r.fill(m); err != nil {
+	if err := r.growVictim(m); err != nil {
 		return err
 	}
 	marks := r.marks()
@@ -217,7 +217,7 @@ func (r *runner) killAnyTime() error {
 }
 
 // growVictim makes a rank touch the extra memory that the scenario wants its victims to have.
-func (r *runner) fill(m *Member) error {
+func (r *runner) growVictim(m *Member) error {
 	if r.touch == 0 {
 		return nil
 	}
@@ -231,7 +231,7 @@ func (r *runner) tell(m *Member, format string, a ...any) error {
 	if err := m.Tell("%s", order); err != nil {
 		return r.broken("", "%v", err)
 	}
-	if err := r.find(m, from, patience, func(line string) bool { return line == "did "+order }); err != nil {
+	if err := r.find(m, from, setupLimit, func(line string) bool { return line == "did "+order }); err != nil {
 		return r.broken("P5", "%s did not execute the command %q: %s", m.Name, order, firstLine(err))
 	}
 	return nil
@@ -284,7 +284,7 @@ func (r *runner) targets() (ts []target) {
 			ts = append(ts, target{point: p})
 		}
 	}
-	return slices.DeleteFunc(ts, func(t target) bool { return r.never[t] >= misses })
+	return slices.DeleteFunc(ts, func(t target) bool { return r.unreached[t] >= misses })
 }
 
 // misses is the number of failed attempts after which a target counts as unreachable.
@@ -315,7 +315,7 @@ func (r *runner) killAtPoint() error {
 		return r.killInGrowth(point, v)
 	}
 	m := r.w.Live[v]
-	if err := r.fill(m); err != nil {
+	if err := r.growVictim(m); err != nil {
 		return err
 	}
 	marks := r.marks()
@@ -328,10 +328,10 @@ func (r *runner) killAtPoint() error {
 		return err
 	}
 	if !died {
-		r.never[t]++
+		r.unreached[t]++
 		return nil
 	}
-	r.never[t] = 0
+	r.unreached[t] = 0
 	m.counted = r.res.fault(t.point, v)
 	if t.op != "" {
 		r.res.ByOperation[t.String()]++
@@ -353,12 +353,12 @@ func (r *runner) arm(m *Member, t target, nth int) (died bool, err error) {
 
 // dies waits until an armed rank dies, or reports that it did not reach its fault point.
 func (r *runner) dies(m *Member, from int, point string) (died bool, err error) {
-	err = r.find(m, from, patience, func(line string) bool {
+	err = r.find(m, from, setupLimit, func(line string) bool {
 		return strings.HasPrefix(line, "missed ") || strings.HasPrefix(line, "over ")
 	})
 	switch {
 	case m.Ended():
-		if killed, _ := readGrave(m.Args.Grave); killed == 0 {
+		if killed, _ := readSignalFile(m.Args.SignalFile); killed == 0 {
 			return false, r.broken("", "%s should have died at %s but exited for another reason: %s", m.Name, point, m.Stderr())
 		}
 		m.killed = 1 // its signal file has the time
@@ -372,7 +372,7 @@ func (r *runner) dies(m *Member, from int, point string) (died bool, err error) 
 
 // killInChange kills the rank first, and then rank v at a fault point of the view change that follows.
 func (r *runner) killInChange(point string, v, first int) error {
-	if !r.outlived(v, first) {
+	if !r.keepsQuorum(v, first) {
 		first = r.cfg.Ranks - 1 // a rank of another host
 		if point == faultpoint.AgentPrepare || point == faultpoint.AgentAccept {
 			v = 0 // the coordinator of that change
@@ -401,7 +401,7 @@ func (r *runner) killInChange(point string, v, first int) error {
 }
 
 // keepsQuorum reports whether the other ranks have a quorum if these die. A live rank votes for the dead ones on its host.
-func (r *runner) outlived(dead ...int) bool {
+func (r *runner) keepsQuorum(dead ...int) bool {
 	votes, lowest := 0, false
 	for x := range r.cfg.Ranks {
 		if !slices.Contains(dead, x) || slices.ContainsFunc(r.onHost(r.hostOf(x)), func(y int) bool { return !slices.Contains(dead, y) }) {
@@ -435,7 +435,7 @@ func (r *runner) killInGrowth(point string, v int) error {
 	if died {
 		r.res.fault(point, v)
 	}
-	if err := r.begun(r.w.Live[back], patience); err != nil {
+	if err := r.begun(r.w.Live[back], setupLimit); err != nil {
 		return err
 	}
 	if died {
@@ -480,7 +480,7 @@ func (r *runner) pause() error {
 
 // step waits until a rank reports progress, which it does every ten steps.
 func (r *runner) step(m *Member) error {
-	if err := r.find(m, m.Count(), hang, func(line string) bool { return strings.HasPrefix(line, "step ") }); err != nil {
+	if err := r.find(m, m.Count(), hangLimit, func(line string) bool { return strings.HasPrefix(line, "step ") }); err != nil {
 		return r.broken("P5", "%s made no progress: %s", m.Name, firstLine(err))
 	}
 	return nil
@@ -496,14 +496,14 @@ func (r *runner) stop() error {
 		return err
 	}
 	r.w.Cont(m)
-	if !r.wait(m, hang) {
+	if !r.wait(m, hangLimit) {
 		return r.broken("P5", "%s did not exit after it was stopped, evicted and resumed", m.Name)
 	}
 	return r.replace(v)
 }
 
 // breakConnection resets or garbles one of a rank's connections. No rank may be evicted for that.
-func (r *runner) hurt(how string) error {
+func (r *runner) breakConnection(how string) error {
 	v := r.victim()
 	m := r.w.Live[v]
 	from := m.Count()
@@ -511,7 +511,7 @@ func (r *runner) hurt(how string) error {
 		return r.broken("", "%v", err)
 	}
 	did := false
-	err := r.find(m, from, hang, func(line string) bool {
+	err := r.find(m, from, hangLimit, func(line string) bool {
 		did = strings.HasPrefix(line, "did ")
 		return did || strings.HasPrefix(line, "cannot ")
 	})
@@ -521,7 +521,7 @@ func (r *runner) hurt(how string) error {
 	if !did {
 		return nil // it had no connection
 	}
-	r.w.Deed(m, history.Slow, false)
+	r.w.Record(m, history.Slow, false)
 	r.res.fault(how, v)
 	return r.step(m)
 }
@@ -550,7 +550,7 @@ func (r *runner) loseHost() error {
 		r.w.Kill(r.w.Live[x])
 	}
 	for _, x := range gone {
-		if !r.wait(r.w.Live[x], hang) {
+		if !r.wait(r.w.Live[x], hangLimit) {
 			return r.broken("", "%s did not exit after it was killed", r.w.Live[x].Name)
 		}
 	}
@@ -574,8 +574,8 @@ func (r *runner) cutHost() error {
 	r.res.fault("cut", cut...)
 	for _, x := range cut {
 		m := r.w.Live[x]
-		r.w.Deed(m, history.Cut, true)
-		r.w.Deed(m, history.Minority, true)
+		r.w.Record(m, history.Cut, true)
+		r.w.Record(m, history.Minority, true)
 	}
 	defer func() { _ = r.net.Hosts[h].Cut(false) }() // the next world uses the same hosts
 	if err := r.net.Hosts[h].Cut(true); err != nil {
@@ -585,7 +585,7 @@ func (r *runner) cutHost() error {
 		return err
 	}
 	for _, x := range cut {
-		if m := r.w.Live[x]; !r.wait(m, hang) {
+		if m := r.w.Live[x]; !r.wait(m, hangLimit) {
 			return r.broken("P5", "%s did not exit after its host was partitioned", m.Name)
 		}
 	}

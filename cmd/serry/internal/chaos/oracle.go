@@ -147,7 +147,7 @@ func (w *oracle) sum(slot int, e *history.Event) (uint64, bool) {
 		return 0, false
 	}
 	k := known{e.Call, e.Set}
-	if s, ok := w.known[k]; ok && e.Op.Alike() {
+	if s, ok := w.known[k]; ok && e.Op.SameBits() {
 		return s, true
 	}
 	var active []int

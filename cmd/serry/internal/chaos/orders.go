@@ -26,7 +26,7 @@ const tries = 100
 //	leave               leave the world
 //	stats               print the resources that this process holds, as "stats JSON"
 //	invite              print the value of SERRY_PEERS for a joining rank, as "invite TEXT"
-func (r *rank) obey(step int) {
+func (r *rank) runCommands(step int) {
 	if r.armed != "" && step >= r.until {
 		faultpoint.Disarm()
 		r.say("missed %s", r.armed)
@@ -35,7 +35,7 @@ func (r *rank) obey(step int) {
 	for {
 		select {
 		case line := <-r.orders:
-			if err := r.carryOut(line, step); err != nil {
+			if err := r.runCommand(line, step); err != nil {
 				r.say("cannot %s: %v", line, err)
 			}
 			if strings.HasPrefix(line, "late ") {
@@ -57,20 +57,20 @@ type aim struct {
 }
 
 // armFor arms the fault point if the operation that begins is of the kind that the rank aims at.
-func (r *rank) take(op history.Op) {
+func (r *rank) armFor(op history.Op) {
 	if a := r.aim; a.op != 0 && a.op == op {
-		faultpoint.Arm(a.point, a.nth, r.fate(a.stop))
+		faultpoint.Arm(a.point, a.nth, r.atFaultPoint(a.stop))
 	}
 }
 
 // disarmAfter disarms the fault point when such an operation has ended without reaching it. The next one arms it again.
-func (r *rank) miss(op history.Op) {
+func (r *rank) disarmAfter(op history.Op) {
 	if a := r.aim; a.op != 0 && a.op == op {
 		faultpoint.Disarm()
 	}
 }
 
-func (r *rank) carryOut(line string, step int) error {
+func (r *rank) runCommand(line string, step int) error {
 	word, rest, _ := strings.Cut(line, " ")
 	switch word {
 	case "die", "stop":
@@ -84,7 +84,7 @@ func (r *rank) carryOut(line string, step int) error {
 		}
 		faultpoint.Disarm()
 		if a.op = history.ParseOp(op); op == "" {
-			faultpoint.Arm(a.point, a.nth, r.fate(a.stop))
+			faultpoint.Arm(a.point, a.nth, r.atFaultPoint(a.stop))
 		} else if a.op == 0 {
 			return fmt.Errorf("chaos: unknown operation %q", op)
 		}
@@ -105,7 +105,7 @@ func (r *rank) carryOut(line string, step int) error {
 		if _, err := fmt.Sscan(rest, &n); err != nil {
 			return err
 		}
-		if err := hurtSocket(n, word == "garble"); err != nil {
+		if err := breakSocket(n, word == "garble"); err != nil {
 			return err
 		}
 	case "leave":

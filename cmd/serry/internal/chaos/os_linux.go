@@ -16,7 +16,7 @@ import (
 var errNoSocket = errors.New("chaos: this rank has no TCP connection")
 
 // breakSocket shuts down the nth of this process's TCP connections, or with garble writes an invalid frame into it.
-func hurtSocket(n int, garble bool) error {
+func breakSocket(n int, garble bool) error {
 	entries, err := os.ReadDir("/proc/self/fd")
 	if err != nil {
 		return err

@@ -11,7 +11,7 @@ import (
 
 var errNoSocket = errors.New("chaos: connection faults need Linux")
 
-func hurtSocket(n int, garble bool) error { return errNoSocket }
+func breakSocket(n int, garble bool) error { return errNoSocket }
 
 func stopHere() { _ = syscall.Kill(os.Getpid(), syscall.SIGSTOP) }
 

@@ -52,7 +52,7 @@ func (r *runner) overlap(first, second int) error {
 
 // deadSegments counts the shared segments of dead processes that the ranks still map. It waits for the ranks to unmap them first.
 func (r *runner) deadSegments() (int, error) {
-	for until := time.Now().Add(r.scaled(hang)); ; {
+	for until := time.Now().Add(r.scaled(hangLimit)); ; {
 		owners := map[int]bool{}
 		for _, m := range r.w.Live {
 			if err := mappedOwners(m.Pid(), owners); err != nil {
@@ -110,7 +110,7 @@ const stillMapped = "dead ranks' segments still mapped"
 func overlaps(r *runner, n int) error {
 	r.edit = func(a *RankArgs) { a.Life = time.Hour }
 	mapped := 0
-	err := r.within(n, n, func(i int) error {
+	err := r.runWorlds(n, n, func(i int) error {
 		victims := [2]int{1, 3}
 		err := r.overlap(victims[i%2], victims[1-i%2])
 		if err == nil && i == n-1 {

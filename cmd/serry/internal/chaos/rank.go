@@ -45,7 +45,7 @@ type RankArgs struct {
 	FromEnv     bool    `json:",omitempty"` // join as the environment says
 	History     string  // the file for its history
 	Tape        string  // the file for its membership log
-	Grave       string  // the file for the times at which it kills or stops itself
+	SignalFile  string  // the file for the times at which it kills or stops itself
 
 	Point      string        `json:",omitempty"` // it dies when it reaches this fault point for the Nth time
 	Nth        int           `json:",omitempty"`
@@ -87,7 +87,7 @@ type rank struct {
 	ctx      context.Context
 	out      io.Writer
 	rec      *recorder
-	grave    *grave
+	signals  *signalFile
 	w        *pg.World
 	groups   map[string]*pg.Group
 	ep       *layer
@@ -160,7 +160,7 @@ func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) (err er
 	if r.rec, err = newRecorder(r.History); err != nil {
 		return err
 	}
-	if r.grave, err = dig(r.Grave); err != nil {
+	if r.signals, err = createSignalFile(r.SignalFile); err != nil {
 		return err
 	}
 	if err := harness.Touch(r.Resident); err != nil {
@@ -170,7 +170,7 @@ func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) (err er
 		if !faultpoint.Enabled {
 			return ErrNoFaultpoints
 		}
-		faultpoint.Arm(r.Point, r.Nth, r.fate(r.Stop))
+		faultpoint.Arm(r.Point, r.Nth, r.atFaultPoint(r.Stop))
 	}
 	step, err := r.join()
 	switch {
@@ -229,10 +229,10 @@ func (r *rank) listen(in io.Reader) {
 }
 
 // atFaultPoint returns the function that kills or stops the process at a fault point.
-func (r *rank) fate(stop bool) func() {
+func (r *rank) atFaultPoint(stop bool) func() {
 	return func() {
 		if stop {
-			r.grave.note(8)
+			r.signals.note(8)
 			stopHere()
 			return
 		}
@@ -241,7 +241,7 @@ func (r *rank) fate(stop bool) func() {
 }
 
 func (r *rank) die() {
-	r.grave.note(0)
+	r.signals.note(0)
 	_ = syscall.Kill(os.Getpid(), syscall.SIGKILL)
 	select {}
 }
@@ -412,7 +412,7 @@ func (r *rank) run(step int, fresh bool) error {
 			r.checkCanaries()
 			r.say("step %d", step)
 		}
-		r.obey(step)
+		r.runCommands(step)
 		if r.leaves {
 			return nil
 		}

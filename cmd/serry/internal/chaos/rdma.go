@@ -40,16 +40,16 @@ func (r *runner) checkRDMALeaks() error {
 	}
 	oldest := slices.MinFunc(r.w.Live, func(a, b *Member) int { return a.index - b.index })
 	err := r.all([]int{oldest.Args.Rank}, func(m *Member) error {
-		r.w.Deed(m, history.Leave, true)
+		r.w.Record(m, history.Leave, true)
 		if err := m.Tell("leave"); err != nil {
 			return r.broken("", "%v", err)
 		}
-		if !r.wait(m, patience) {
+		if !r.wait(m, setupLimit) {
 			return r.broken("P5", "%s did not leave", m.Name)
 		}
 		return nil
 	})
-	for deadline := time.Now().Add(r.scaled(hang)); err == nil; err = r.sleep(50 * time.Millisecond) {
+	for deadline := time.Now().Add(r.scaled(hangLimit)); err == nil; err = r.sleep(50 * time.Millisecond) {
 		answer, err := r.ask(oldest, "stats")
 		if err != nil {
 			return err

@@ -95,28 +95,28 @@ func ending(err error) history.Outcome {
 }
 
 // signalFile holds the times at which a process has killed and stopped itself. The parent cannot observe those precisely.
-type grave struct{ file *os.File }
+type signalFile struct{ file *os.File }
 
-const graveBytes = 16 // the time of the kill, then that of the stop; 8 bytes each
+const signalFileBytes = 16 // the time of the kill, then that of the stop; 8 bytes each
 
-func dig(path string) (*grave, error) {
+func createSignalFile(path string) (*signalFile, error) {
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return nil, err
 	}
-	_, err = f.Write(make([]byte, graveBytes))
-	return &grave{f}, err
+	_, err = f.Write(make([]byte, signalFileBytes))
+	return &signalFile{f}, err
 }
 
-func (g *grave) note(at int64) {
+func (g *signalFile) note(at int64) {
 	b := binary.LittleEndian.AppendUint64(nil, uint64(harness.Mono()))
 	_, _ = g.file.WriteAt(b, at)
 }
 
 // readSignalFile returns the times of a signalFile. A time is 0 if that has not happened.
-func readGrave(path string) (killed, stopped int64) {
+func readSignalFile(path string) (killed, stopped int64) {
 	b, err := os.ReadFile(path)
-	if err != nil || len(b) != graveBytes {
+	if err != nil || len(b) != signalFileBytes {
 		return 0, 0
 	}
 	return int64(binary.LittleEndian.Uint64(b)), int64(binary.LittleEndian.Uint64(b[8:]))

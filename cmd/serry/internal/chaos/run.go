@@ -71,18 +71,18 @@ type runner struct {
 	net      *harness.Network
 	rdma     *rdmaRun // nil unless the links are RDMA
 
-	w       *World
-	worlds  int
-	checked int            // the number of faults in worlds that have been checked
-	failed  error          // why the current world cannot continue
-	delayed bool           // the members have begun to delay a rank that they often evict, so the next fault needs a new world
-	turn    int            // the index of the next target
-	never   map[target]int // how often in a row no rank reached a target
-	missed  int            // the number of attempts in which the victim did not reach its fault point
-	touch   int64          // how many more bytes a victim touches before it dies
-	after   func(run *history.Run)
-	edit    func(a *RankArgs)       // changes the arguments of every rank
-	env     func(rank int) []string // returns further environment variables for a rank
+	w         *World
+	worlds    int
+	checked   int            // the number of faults in worlds that have been checked
+	failed    error          // why the current world cannot continue
+	delayed   bool           // the members have begun to delay a rank that they often evict, so the next fault needs a new world
+	turn      int            // the index of the next target
+	unreached map[target]int // how often in a row no rank reached a target
+	missed    int            // the number of attempts in which the victim did not reach its fault point
+	touch     int64          // how many more bytes a victim touches before it dies
+	after     func(run *history.Run)
+	edit      func(a *RankArgs)       // changes the arguments of every rank
+	env       func(rank int) []string // returns further environment variables for a rank
 }
 
 // frameFaults is a script that sometimes delays a frame, or reports a link as full.
@@ -107,7 +107,7 @@ func Run(ctx context.Context, o Options, cfg Config) (*Result, error) {
 		return nil, fmt.Errorf("chaos: none of these faults is possible with these ranks, hosts, links and binary: %s", strings.Join(cfg.Kinds, ","))
 	}
 	err = r.drawn(kinds)
-	r.sayNever()
+	r.noteUnreached()
 	return r.result(err), err
 }
 
@@ -119,7 +119,7 @@ func (r *runner) drawn(kinds []kind) error {
 		before := r.res.Faults
 		err := r.world()
 		for i := 0; err == nil && !r.delayed && i < r.cfg.PerWorld && r.res.Faults < r.cfg.Faults; i++ {
-			err = r.one(kinds[r.pick(kinds)])
+			err = r.inject(kinds[r.pick(kinds)])
 			r.progress.Say("chaos: %d of %d faults, %d violations, world %d", r.res.Faults, r.cfg.Faults, r.res.Violations, r.worlds)
 		}
 		if err == nil {
@@ -161,9 +161,9 @@ func (r *runner) result(err error) *Result {
 }
 
 // noteUnreached lists the fault points that no rank has reached.
-func (r *runner) sayNever() {
+func (r *runner) noteUnreached() {
 	var ts []string
-	for t, n := range r.never {
+	for t, n := range r.unreached {
 		if n >= misses {
 			ts = append(ts, t.String())
 		}
@@ -174,7 +174,7 @@ func (r *runner) sayNever() {
 }
 
 func newRunner(ctx context.Context, o Options, cfg Config, name string) (*runner, error) {
-	r := &runner{ctx: ctx, o: o, cfg: cfg, rng: rand.New(rand.NewPCG(cfg.Seed, 7)), never: map[target]int{}, progress: progress.On(o.Progress)}
+	r := &runner{ctx: ctx, o: o, cfg: cfg, rng: rand.New(rand.NewPCG(cfg.Seed, 7)), unreached: map[target]int{}, progress: progress.On(o.Progress)}
 	r.res, r.env = newResult(name, &cfg), o.env
 	if cfg.Links == "rdma" {
 		var err error
@@ -384,7 +384,7 @@ func (r *runner) endWorld() error {
 	if r.failed != nil { // the live ranks may never exit by themselves
 		for _, m := range w.Live {
 			if !m.Ended() {
-				m.doomed = true
+				m.abandoned = true
 				m.Signal(syscall.SIGCONT)
 				m.Signal(syscall.SIGQUIT) // prints its goroutines, which are saved with the histories
 			}

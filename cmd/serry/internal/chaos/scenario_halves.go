@@ -49,7 +49,7 @@ func (r *runner) etcd(host *harness.Host) (url string, stop func(), err error) {
 	if err != nil {
 		return "", nil, err
 	}
-	ctx, cancel := context.WithTimeout(r.ctx, patience)
+	ctx, cancel := context.WithTimeout(r.ctx, setupLimit)
 	defer cancel()
 	members, err := harness.StartEtcd(ctx, host, dir, 1)
 	if err != nil {
@@ -82,7 +82,7 @@ func halves(r *runner, n int) error {
 		}
 		var x reached
 		on, advised := 0, 0
-		if err := r.within(times, 1, func(int) error {
+		if err := r.runWorlds(times, 1, func(int) error {
 			went, why, err := r.halve(&h)
 			if went {
 				on++
@@ -124,12 +124,12 @@ func (r *runner) halve(h *halving) (on bool, why string, err error) {
 		switch {
 		case slices.Contains(h.on, rank):
 		case h.cut != nil:
-			r.w.Deed(m, history.Cut, true)
-			r.w.Deed(m, history.Minority, false)
+			r.w.Record(m, history.Cut, true)
+			r.w.Record(m, history.Minority, false)
 		case slices.Contains(lower, rank):
 			r.w.Kill(m)
 		default:
-			r.w.Deed(m, history.Minority, false)
+			r.w.Record(m, history.Minority, false)
 		}
 	}
 	if h.cut != nil {
@@ -171,7 +171,7 @@ func (r *runner) halve(h *halving) (on bool, why string, err error) {
 
 // ended waits until all ranks of one of the sets have exited, and returns that set. It returns nil after a timeout.
 func (r *runner) ended(sets ...[]int) []int {
-	for until := time.Now().Add(hang); time.Now().Before(until) && r.ctx.Err() == nil; time.Sleep(5 * time.Millisecond) {
+	for until := time.Now().Add(hangLimit); time.Now().Before(until) && r.ctx.Err() == nil; time.Sleep(5 * time.Millisecond) {
 		for _, s := range sets {
 			if !slices.ContainsFunc(s, func(rank int) bool { return !r.w.Live[rank].Ended() }) {
 				return s

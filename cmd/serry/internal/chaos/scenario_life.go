@@ -17,7 +17,7 @@ import (
 // onePeer kills ranks in an all_to_all, after they have sent to one peer and before they send to the next.
 func onePeer(r *runner, n int) error {
 	r.edit = func(a *RankArgs) { a.Tap = true }
-	err := r.within(n, r.cfg.PerWorld, func(int) error {
+	err := r.runWorlds(n, r.cfg.PerWorld, func(int) error {
 		v := r.victim()
 		m, marks := r.w.Live[v], r.marks()
 		if err := m.Tell("onepeer"); err != nil {
@@ -42,7 +42,7 @@ func onePeer(r *runner, n int) error {
 func environment(r *runner, n int) error {
 	r.edit = func(a *RankArgs) { a.FromEnv = true }
 	joined := 0
-	err := r.within(n, 1, func(int) error {
+	err := r.runWorlds(n, 1, func(int) error {
 		m, marks := r.w.Live[0], r.marks()
 		m.counted = r.res.fault("rank 0 with the store", 0)
 		r.w.Kill(m)
@@ -87,7 +87,7 @@ func (r *runner) ask(m *Member, order string) (answer string, err error) {
 	if err := m.Tell("%s", order); err != nil {
 		return "", r.broken("", "%v", err)
 	}
-	err = r.find(m, from, patience, func(line string) (ok bool) {
+	err = r.find(m, from, setupLimit, func(line string) (ok bool) {
 		answer, ok = strings.CutPrefix(line, order+" ")
 		return ok
 	})
@@ -110,7 +110,7 @@ func cycles(r *runner, n int) error {
 		}
 		return h, json.Unmarshal([]byte(s), &h)
 	}
-	err := r.within(n, n, func(i int) (err error) {
+	err := r.runWorlds(n, n, func(i int) (err error) {
 		if err := r.cycle(i); err != nil {
 			return err
 		}
@@ -154,11 +154,11 @@ func (r *runner) cycle(i int) error {
 		return r.overlap(v, 1+v%others)
 	default:
 		r.res.fault("leave", v)
-		r.w.Deed(m, history.Leave, true)
+		r.w.Record(m, history.Leave, true)
 		if err := m.Tell("leave"); err != nil {
 			return r.broken("", "%v", err)
 		}
-		if !r.wait(m, hang) {
+		if !r.wait(m, hangLimit) {
 			return r.broken("P5", "%s did not leave", m.Name)
 		}
 	}
@@ -176,16 +176,16 @@ const (
 // collecting measures the delay of a rank's heartbeats to another host, while its callers wait and its garbage collector runs in a loop.
 func collecting(r *runner, n int) error {
 	r.edit = func(a *RankArgs) {
-		a.Tap, a.Beat, a.Limit, a.Wait, a.Late = true, beatEvery, patience, collectFor, time.Minute
+		a.Tap, a.Beat, a.Limit, a.Wait, a.Late = true, beatEvery, setupLimit, collectFor, time.Minute
 	}
 	// The delays of heartbeats with the garbage collector, before it, and with it but without the machine's own stalls.
 	var late, calm, own []int64
 	st := watchStalls()
 	defer st.end()
-	err := r.within(n, 1, func(int) error {
+	err := r.runWorlds(n, 1, func(int) error {
 		r.res.fault("gc")
 		for _, m := range r.w.Live {
-			if !r.wait(m, patience) {
+			if !r.wait(m, setupLimit) {
 				return r.broken("P5", "%s did not exit", m.Name)
 			}
 		}

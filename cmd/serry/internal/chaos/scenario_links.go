@@ -16,7 +16,7 @@ func (r *runner) poorLinks(n, bytes int, atLeast time.Duration, impair func(tria
 	var took []int64
 	var from, to int64 // the start and the end of the fault in the current world
 	lost, wentOn := 0, 0
-	err := r.within(n, 1, func(trial int) error {
+	err := r.runWorlds(n, 1, func(trial int) error {
 		r.res.fault(r.res.Name)
 		if err := impair(trial); err != nil {
 			return err
@@ -124,7 +124,7 @@ func wrongMTU(r *runner, n int) error {
 	var took []int64
 	var began int64
 	named, replaced := 0, 0
-	err := r.within(n, 1, func(int) error {
+	err := r.runWorlds(n, 1, func(int) error {
 		r.res.fault("mtu", victim)
 		began = harness.Mono()
 		err := r.evictForMTU(victim)
@@ -159,11 +159,11 @@ func wrongMTU(r *runner, n int) error {
 // evictForMTU keeps large packets from a rank until the others go on without it, and then waits for it to exit.
 func (r *runner) evictForMTU(victim int) error {
 	m, host, marks := r.w.Live[victim], r.net.Hosts[r.hostOf(victim)], r.marks()
-	deed := r.w.Deed(m, history.Slow, true)
+	fault := r.w.Record(m, history.Slow, true)
 	if err := host.LoseLarge(1400); err != nil {
 		return err
 	}
-	err := r.find(r.w.Live[0], marks[0], patience, func(line string) bool { return line == fmt.Sprint("lost=", victim) })
+	err := r.find(r.w.Live[0], marks[0], setupLimit, func(line string) bool { return line == fmt.Sprint("lost=", victim) })
 	if err != nil {
 		err = r.broken("P5", "%s was not evicted, although it received no large packets: %s", m.Name, firstLine(err))
 	} else {
@@ -172,8 +172,8 @@ func (r *runner) evictForMTU(victim int) error {
 	if err := host.Unfilter(); err != nil {
 		return err
 	}
-	r.w.Until(deed)
-	if err == nil && !r.wait(m, hang) {
+	r.w.Until(fault)
+	if err == nil && !r.wait(m, hangLimit) {
 		return r.broken("P5", "%s did not exit after it was evicted", m.Name)
 	}
 	return err

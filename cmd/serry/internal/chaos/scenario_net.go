@@ -38,14 +38,14 @@ func quorumLost(p *history.Process) int64 {
 
 // add adds the times of each partition of a run.
 func (x *reached) add(run *history.Run) {
-	for i := range run.Deeds {
-		d := &run.Deeds[i]
+	for i := range run.Faults {
+		d := &run.Faults[i]
 		if d.What == history.Minority {
 			if at := quorumLost(&run.Procs[d.Proc]); at != 0 {
 				x.out = append(x.out, at-d.Time)
 			}
 		}
-		if d.What == history.Cut && d.Fair {
+		if d.What == history.Cut && d.MayEvict {
 			if t := resumedAfter(run, d.Proc, d.Time); t > 0 {
 				x.on = append(x.on, t)
 			}
@@ -56,7 +56,7 @@ func (x *reached) add(run *history.Run) {
 // cutOne cuts off one of three hosts at a time, and reconnects it.
 func cutOne(r *runner, n int) error {
 	var x reached
-	err := r.within(n, 3, func(int) error { return r.cutHost() }, x.add)
+	err := r.runWorlds(n, 3, func(int) error { return r.cutHost() }, x.add)
 	x.report(r.res, n, true, false)
 	r.res.note("after each partition, a replacement for the isolated rank joined")
 	return err
@@ -66,7 +66,7 @@ func cutOne(r *runner, n int) error {
 func pairCut(r *runner, n int) error {
 	evicted, right := 0, 0
 	var x reached
-	err := r.within(n, 1, func(i int) error {
+	err := r.runWorlds(n, 1, func(i int) error {
 		a, b := 0, 1+i/2%2
 		hosts := r.net.Hosts
 		marks := r.marks()
@@ -76,7 +76,7 @@ func pairCut(r *runner, n int) error {
 			name = fmt.Sprintf("cut from %d to %d", a, b)
 		}
 		r.res.fault(name, b)
-		deed := r.w.Deed(m, history.Cut, true)
+		fault := r.w.Record(m, history.Cut, true)
 		heal := func() error {
 			return errors.Join(hosts[a].CutTo(hosts[b], false), hosts[b].CutTo(hosts[a], false))
 		}
@@ -93,13 +93,13 @@ func pairCut(r *runner, n int) error {
 			return err
 		}
 		right++
-		if !r.wait(m, hang) {
+		if !r.wait(m, hangLimit) {
 			return r.broken("P5", "%s did not exit after it was evicted", m.Name)
 		}
 		if err := heal(); err != nil {
 			return err
 		}
-		r.w.Until(deed)
+		r.w.Until(fault)
 		return r.replace(b)
 	}, func(run *history.Run) {
 		x.add(run)
@@ -120,7 +120,7 @@ func resets(r *runner, n int) error {
 	excluded := 0
 	after := func(run *history.Run) { excluded += excludedIn(run) }
 	for r.res.Faults < n {
-		if err := r.within(min(25, n-r.res.Faults), 25, func(int) error { return r.hurt("reset") }, after); err != nil {
+		if err := r.runWorlds(min(25, n-r.res.Faults), 25, func(int) error { return r.breakConnection("reset") }, after); err != nil {
 			return err
 		}
 	}

@@ -106,7 +106,7 @@ func outages(r *runner, n int) error {
 		var repaired int64 // when the current world's network was repaired, or 0 if the trial has failed
 		var resumed []int64
 		lost := 0
-		err := r.within(trials, 1, func(trial int) error {
+		err := r.runWorlds(trials, 1, func(trial int) error {
 			r.res.fault(c.name)
 			if err := r.disturb(func() error { return c.do(r, trial) }); err != nil {
 				return err
@@ -139,7 +139,7 @@ func outages(r *runner, n int) error {
 // disturb tells the checker that all ranks are slow while f runs, and that none may be evicted for it.
 func (r *runner) disturb(f func() error) error {
 	for _, m := range r.w.Live {
-		defer r.w.Until(r.w.Deed(m, history.Slow, false))
+		defer r.w.Until(r.w.Record(m, history.Slow, false))
 	}
 	return f()
 }
@@ -148,7 +148,7 @@ func (r *runner) disturb(f func() error) error {
 func (r *runner) allGoOn(what, prefix string) error {
 	marks := r.marks()
 	return r.all(nil, func(m *Member) error {
-		if err := r.find(m, marks[m.Args.Rank], patience, func(line string) bool { return strings.HasPrefix(line, prefix) }); err != nil {
+		if err := r.find(m, marks[m.Args.Rank], setupLimit, func(line string) bool { return strings.HasPrefix(line, prefix) }); err != nil {
 			return r.broken("P5", "%s: %s did not go on: %s", what, m.Name, firstLine(err))
 		}
 		return nil

@@ -49,9 +49,9 @@ func ended(p *history.Process) history.Outcome {
 }
 
 // stopFault returns the first Stop fault of a process, or nil.
-func stopDeed(run *history.Run, p int) *history.Deed {
-	for i := range run.Deeds {
-		if d := &run.Deeds[i]; d.Proc == p && d.What == history.Stop {
+func stopFault(run *history.Run, p int) *history.Fault {
+	for i := range run.Faults {
+		if d := &run.Faults[i]; d.Proc == p && d.What == history.Stop {
 			return d
 		}
 	}
@@ -66,8 +66,8 @@ type exclusions struct {
 
 func (x *exclusions) add(run *history.Run) {
 	for p := range run.Procs {
-		d := stopDeed(run, p)
-		if d == nil || !d.Fair {
+		d := stopFault(run, p)
+		if d == nil || !d.MayEvict {
 			continue
 		}
 		at, epoch, why := lostAt(run, run.Procs[p].Slot, d.Time)
@@ -98,7 +98,7 @@ func (x *exclusions) report(r *Result, n int) {
 // stopped stops ranks at random moments, for longer than the deadline.
 func stopped(r *runner, n int) error {
 	var x exclusions
-	if err := r.within(n, 5, func(int) error { return r.stop() }, x.add); err != nil {
+	if err := r.runWorlds(n, 5, func(int) error { return r.stop() }, x.add); err != nil {
 		return err
 	}
 	x.report(r.res, n)
@@ -115,7 +115,7 @@ func (r *runner) stopAt(point string, nth int, f func(v int) error) error {
 	if err := r.tell(m, "stop %s %d", point, nth); err != nil {
 		return err
 	}
-	for until := time.Now().Add(r.scaled(patience)); m.State() != "T"; {
+	for until := time.Now().Add(r.scaled(setupLimit)); m.State() != "T"; {
 		if time.Now().After(until) || m.Ended() {
 			return r.broken("P5", "%s did not stop at %s", m.Name, point)
 		}
@@ -131,7 +131,7 @@ func (r *runner) stopAt(point string, nth int, f func(v int) error) error {
 		return err
 	}
 	r.w.Cont(m)
-	if !r.wait(m, hang) {
+	if !r.wait(m, hangLimit) {
 		return r.broken("P5", "%s did not exit after it was stopped at %s, evicted and resumed", m.Name, point)
 	}
 	return nil
@@ -141,7 +141,7 @@ func (r *runner) stopAt(point string, nth int, f func(v int) error) error {
 func midCopy(r *runner, n int) error {
 	points := []string{faultpoint.PublishMid, faultpoint.PullMid, faultpoint.PublishBefore, faultpoint.SealBefore}
 	var x exclusions
-	err := r.within(n, 5, func(i int) error {
+	err := r.runWorlds(n, 5, func(i int) error {
 		return r.stopAt(points[i%len(points)], 1+r.rng.IntN(12), func(v int) error {
 			if err := r.replace(v); err != nil {
 				return err
@@ -160,7 +160,7 @@ func reader(r *runner, n int) error {
 	points := []string{faultpoint.PullMid, faultpoint.DecideAfter}
 	var x exclusions
 	success := 0
-	err := r.within(n, 5, func(i int) error {
+	err := r.runWorlds(n, 5, func(i int) error {
 		gone := 0
 		err := r.stopAt(points[i%len(points)], 1+r.rng.IntN(12), func(v int) error {
 			gone = v
@@ -193,7 +193,7 @@ func reader(r *runner, n int) error {
 // must be Sync, so that only one operation was running.
 func successAfter(run *history.Run) (n int) {
 	for p := range run.Procs {
-		d := stopDeed(run, p)
+		d := stopFault(run, p)
 		if d == nil {
 			continue
 		}
@@ -215,7 +215,7 @@ func coordinator(r *runner, n int) error {
 	var trials []trial
 	var took []int64
 	excluded := 0
-	err := r.within(n, 5, func(int) error {
+	err := r.runWorlds(n, 5, func(int) error {
 		v := 1 + r.rng.IntN(r.cfg.Ranks-1)
 		marks := r.marks()
 		zero, dead := r.w.Live[0], r.w.Live[v]
@@ -260,13 +260,13 @@ func late(r *runner, n int) error {
 	}
 	defer stop()
 	excluded := 0
-	err = r.within(n, 100, func(int) error {
+	err = r.runWorlds(n, 100, func(int) error {
 		v := r.victim()
 		r.res.fault("late", v)
 		m := r.w.Live[v]
-		deed := r.w.Deed(m, history.Slow, false)
+		fault := r.w.Record(m, history.Slow, false)
 		err := r.tell(m, "late %v", r.cfg.Deadline/2)
-		r.w.Until(deed)
+		r.w.Until(fault)
 		return err
 	}, func(run *history.Run) {
 		excluded += excludedIn(run)

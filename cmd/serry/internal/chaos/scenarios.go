@@ -117,7 +117,7 @@ func (s *Scenario) do(ctx context.Context, o Options, cfg Config) (*Result, erro
 
 // runWorlds calls f n times to inject a fault, and starts a new world after every per faults. after, unless it is nil, gets each world's
 // histories.
-func (r *runner) within(n, per int, f func(i int) error, after func(run *history.Run)) error {
+func (r *runner) runWorlds(n, per int, f func(i int) error, after func(run *history.Run)) error {
 	for i, idle := 0, 0; i < n; {
 		began := i
 		err := r.world()
@@ -164,7 +164,7 @@ func kills(resident int64, p50, p99 float64) func(r *runner, n int) error {
 			return k
 		}
 		for done() < n {
-			if err := r.within(min(r.cfg.PerWorld, n-done()), r.cfg.PerWorld, func(int) error {
+			if err := r.runWorlds(min(r.cfg.PerWorld, n-done()), r.cfg.PerWorld, func(int) error {
 				if r.rng.IntN(10) == 0 {
 					return r.killAnyTime()
 				}
@@ -173,7 +173,7 @@ func kills(resident int64, p50, p99 float64) func(r *runner, n int) error {
 				return err
 			}
 		}
-		r.sayNever()
+		r.noteUnreached()
 		t := millis(r.res.resume)
 		r.res.atLeast("kills", float64(n), float64(r.res.Faults), "")
 		if p50 > 0 {

@@ -30,18 +30,18 @@ type World struct {
 	Live []*Member // each rank's latest process, or nil
 	Ever []*Member
 
-	deeds []history.Deed
+	faults []history.Fault
 }
 
 // Member is one process of a World.
 type Member struct {
 	*harness.Proc
-	Args   RankArgs
-	index  int   // its index in World.Ever
-	killed int64 // when it was killed; 0 if it was not, and 1 if its signal file has the time
-	doomed bool  // see history.Process.Abandoned
-	stop   int   // the index in World.faults of its current stop, or -1
-	cont   int64 // when it was last resumed
+	Args      RankArgs
+	index     int   // its index in World.Ever
+	killed    int64 // when it was killed; 0 if it was not, and 1 if its signal file has the time
+	abandoned bool  // see history.Process.Abandoned
+	stop      int   // the index in World.faults of its current stop, or -1
+	cont      int64 // when it was last resumed
 
 	counted *point // where the recovery time after its death is added
 }
@@ -84,7 +84,7 @@ func (w *World) Start(rank int, edit func(*RankArgs)) (*Member, error) {
 	a.Rank = rank
 	a.History = filepath.Join(w.Dir, fmt.Sprintf("history.%d.%d", rank, m.index))
 	a.Tape = filepath.Join(w.Dir, fmt.Sprintf("tape.%d.%d", rank, m.index))
-	a.Grave = filepath.Join(w.Dir, fmt.Sprintf("grave.%d.%d", rank, m.index))
+	a.SignalFile = filepath.Join(w.Dir, fmt.Sprintf("signals.%d.%d", rank, m.index))
 	if w.Edit != nil {
 		w.Edit(a)
 	}
@@ -114,13 +114,13 @@ func (w *World) StartAll() error {
 }
 
 // Record tells the checker about a fault of a process that begins now, and returns the fault's index for Until.
-func (w *World) Deed(m *Member, what history.Done, fair bool) int {
-	w.deeds = append(w.deeds, history.Deed{Time: harness.Mono(), What: what, Proc: m.index, Fair: fair})
-	return len(w.deeds) - 1
+func (w *World) Record(m *Member, what history.FaultKind, mayEvict bool) int {
+	w.faults = append(w.faults, history.Fault{Time: harness.Mono(), What: what, Proc: m.index, MayEvict: mayEvict})
+	return len(w.faults) - 1
 }
 
 // Until records that a fault ends now.
-func (w *World) Until(deed int) { w.deeds[deed].Until = harness.Mono() }
+func (w *World) Until(fault int) { w.faults[fault].Until = harness.Mono() }
 
 // Kill kills a process.
 func (w *World) Kill(m *Member) {
@@ -129,8 +129,8 @@ func (w *World) Kill(m *Member) {
 }
 
 // Stop suspends a process. mayEvict says whether the others may evict it for that.
-func (w *World) Stop(m *Member, fair bool) {
-	m.stop = w.Deed(m, history.Stop, fair)
+func (w *World) Stop(m *Member, mayEvict bool) {
+	m.stop = w.Record(m, history.Stop, mayEvict)
 	m.Signal(syscall.SIGSTOP)
 }
 
@@ -257,9 +257,9 @@ func (w *World) run() (*history.Run, error) {
 		run.Frames = run.Frames || m.Args.Links == "tcp" || m.Args.Links == "rdma" || m.Args.Listen != ""
 	}
 	run.Detect = int64(limit + 4*time.Second) // the extra time allows for a busy machine
-	run.Deeds = append(run.Deeds, w.deeds...)
+	run.Faults = append(run.Faults, w.faults...)
 	for i, m := range w.Ever {
-		p := history.Process{Slot: m.Args.Rank, Killed: m.killed, Doomed: m.doomed}
+		p := history.Process{Slot: m.Args.Rank, Killed: m.killed, Abandoned: m.abandoned}
 		if w.Host != nil {
 			p.Host = w.Host(m.Args.Rank)
 		}
@@ -277,19 +277,19 @@ func (w *World) run() (*history.Run, error) {
 				run.World = e.Group // a process's first group is the world
 			}
 		}
-		killed, stopped := readGrave(m.Args.Grave)
+		killed, stopped := readSignalFile(m.Args.SignalFile)
 		if killed != 0 {
 			p.Killed = killed
 		}
 		if p.Killed != 0 {
-			run.Deeds = append(run.Deeds, history.Deed{Time: p.Killed, Until: p.Killed, What: history.Kill, Proc: i, Fair: true})
+			run.Faults = append(run.Faults, history.Fault{Time: p.Killed, Until: p.Killed, What: history.Kill, Proc: i, MayEvict: true})
 		}
 		if stopped != 0 {
 			until := run.End
 			if m.cont > stopped {
 				until = m.cont
 			}
-			run.Deeds = append(run.Deeds, history.Deed{Time: stopped, Until: until, What: history.Stop, Proc: i, Fair: true})
+			run.Faults = append(run.Faults, history.Fault{Time: stopped, Until: until, What: history.Stop, Proc: i, MayEvict: true})
 		}
 		run.Procs = append(run.Procs, p)
 	}
@@ -323,7 +323,7 @@ func (w *World) Keep(dir string) error {
 			return err
 		}
 	}
-	b, err := json.MarshalIndent(w.deeds, "", "  ")
+	b, err := json.MarshalIndent(w.faults, "", "  ")
 	if err == nil {
 		err = os.WriteFile(filepath.Join(dir, "deeds.json"), b, 0o644)
 	}

@@ -11,11 +11,11 @@ type Checker struct {
 	run   *Run
 	bad   []Violation
 	views []view
-	lives []life
+	lives []membership
 	joins []int // the processes that joined at a Boundary
 	made  map[uint64]Set
 	rets  []ret
-	open  []opened
+	open  []pendingCall
 
 	// The arguments and the result of the last call of next, which the checks repeat often.
 	nextGroup, nextEpoch, nextIs uint64
@@ -33,18 +33,18 @@ type view struct {
 }
 
 // membership is the time that one process spent in the world, according to the views and the faults.
-type life struct {
+type membership struct {
 	// The process is in the views of the epochs from <= e < to. from is 0 if it never joined, and to is 0 if it was never lost.
-	from, to uint64
-	lostAt   int64
-	ended    Outcome // how the process ended by itself, or 0
-	endedAt  int64
-	left     bool // it left the world cleanly
-	minority bool
-	fair     int64 // the time of the first fault that justifies its eviction, or 0
+	from, to   uint64
+	lostAt     int64
+	ended      Outcome // how the process ended by itself, or 0
+	endedAt    int64
+	left       bool // it left the world cleanly
+	minority   bool
+	firstFault int64 // the time of the first fault that justifies its eviction, or 0
 
 	// Scratch space of checkGroupReturns: the process's first and last call in the group, and the latest call that it has returned from.
-	first, last, said uint64
+	first, last, returned uint64
 }
 
 // ret is one process's return from one operation.
@@ -55,7 +55,7 @@ type ret struct {
 }
 
 // pendingCall is an operation that the process under check has called, and has not yet returned from.
-type opened struct {
+type pendingCall struct {
 	group, call, boundary uint64
 	at                    int64
 	ref                   Ref
@@ -174,7 +174,7 @@ func bit(b bool) int {
 // collectLives finds the first and the last epoch of each process, and the faults that it suffered.
 func (c *Checker) collectLives() {
 	r := c.run
-	c.lives = append(c.lives[:0], make([]life, len(r.Procs))...)
+	c.lives = append(c.lives[:0], make([]membership, len(r.Procs))...)
 	for p := range r.Procs {
 		l, x := &c.lives[p], &r.Procs[p]
 		for i := range x.Events {
@@ -198,12 +198,12 @@ func (c *Checker) collectLives() {
 			}
 		}
 	}
-	for i := range r.Deeds {
-		d := &r.Deeds[i]
+	for i := range r.Faults {
+		d := &r.Faults[i]
 		l := &c.lives[d.Proc]
 		l.minority = l.minority || d.What == Minority
-		if d.Fair && (l.fair == 0 || d.Time < l.fair) {
-			l.fair = max(d.Time, 1)
+		if d.MayEvict && (l.firstFault == 0 || d.Time < l.firstFault) {
+			l.firstFault = max(d.Time, 1)
 		}
 	}
 }
@@ -231,7 +231,7 @@ func (c *Checker) checkViews() {
 			c.violate("P3", []Ref{v.ref}, "the view of epoch %d has %s, which were lost in it", v.epoch, text(both))
 		}
 		for s := v.lost.Next(0); s >= 0; s = v.lost.Next(s + 1) {
-			c.checkBlame(v, s)
+			c.checkCause(v, s)
 		}
 		if i == 0 || c.views[i-1].epoch != v.epoch-1 || c.views[i-1].set.Empty() {
 			continue
@@ -248,8 +248,8 @@ func (c *Checker) checkViews() {
 }
 
 // checkCause checks that a slot was not lost more often than faults and clean departures explain (P6). Each process explains one loss.
-func (c *Checker) checkBlame(v *view, slot int) {
-	losses, fair := 0, 0
+func (c *Checker) checkCause(v *view, slot int) {
+	losses, mayEvict := 0, 0
 	for i := range c.views {
 		if w := &c.views[i]; w.epoch <= v.epoch && w.lost.Has(slot) {
 			losses++
@@ -257,11 +257,11 @@ func (c *Checker) checkBlame(v *view, slot int) {
 	}
 	for p := range c.lives {
 		l := &c.lives[p]
-		if c.run.Procs[p].Slot == slot && (l.fair != 0 && l.fair <= v.at || l.left) {
-			fair++
+		if c.run.Procs[p].Slot == slot && (l.firstFault != 0 && l.firstFault <= v.at || l.left) {
+			mayEvict++
 		}
 	}
-	if fair < losses {
+	if mayEvict < losses {
 		c.violate("P6", []Ref{v.ref}, "rank %d is lost in epoch %d, and nothing was done to it that it may be excluded for", slot, v.epoch)
 	}
 }
@@ -281,7 +281,7 @@ func (c *Checker) checkQuorum(prev, v *view) {
 			return // the histories do not say which process held the slot
 		}
 		x := &c.run.Procs[p]
-		if l := &c.lives[p]; l.left || l.ended != 0 && l.endedAt <= v.at || x.Killed != 0 && x.Killed <= v.at && c.hasMate(x, prev, v) || c.spoke(p, max(prev.at, c.lives[p].fair), v) {
+		if l := &c.lives[p]; l.left || l.ended != 0 && l.endedAt <= v.at || x.Killed != 0 && x.Killed <= v.at && c.hostCouldVote(x, prev, v) || c.couldVote(p, max(prev.at, c.lives[p].firstFault), v) {
 			behind.Add(s)
 		}
 	}
@@ -295,15 +295,15 @@ func (c *Checker) checkQuorum(prev, v *view) {
 // couldVote reports whether process p could reach the others at some time between from and the installation of v: it was alive, and not
 // stopped or cut off for all of that time. A process votes for its own eviction only after the fault that causes it, so callers pass no
 // earlier time. A network cut does not matter if a member of v is on p's host.
-func (c *Checker) spoke(p int, from int64, v *view) bool {
+func (c *Checker) couldVote(p int, from int64, v *view) bool {
 	to, near := v.at, c.onHost(c.run.Procs[p].Host, v)
 	if x := &c.run.Procs[p]; x.Killed != 0 {
 		to = min(to, x.Killed-1)
 	}
 	for again := true; again && from <= to; {
 		again = false
-		for i := range c.run.Deeds {
-			d := &c.run.Deeds[i]
+		for i := range c.run.Faults {
+			d := &c.run.Faults[i]
 			if d.Proc != p || d.What != Stop && (near || d.What != Cut) || d.Time > from || d.Until != 0 && d.Until <= from {
 				continue
 			}
@@ -318,9 +318,9 @@ func (c *Checker) spoke(p int, from int64, v *view) bool {
 
 // hostCouldVote reports whether another process on the host of a killed one can have voted for it. That is a member of v, or a member of
 // prev that could vote after the kill.
-func (c *Checker) hasMate(dead *Process, prev, v *view) bool {
+func (c *Checker) hostCouldVote(dead *Process, prev, v *view) bool {
 	for s := prev.set.Next(0); s >= 0; s = prev.set.Next(s + 1) {
-		if p := c.occupant(s, prev.epoch); p >= 0 && c.run.Procs[p].Host == dead.Host && c.spoke(p, max(prev.at, c.lives[p].fair, dead.Killed), v) {
+		if p := c.occupant(s, prev.epoch); p >= 0 && c.run.Procs[p].Host == dead.Host && c.couldVote(p, max(prev.at, c.lives[p].firstFault, dead.Killed), v) {
 			return true
 		}
 	}
@@ -399,11 +399,11 @@ func (c *Checker) in(p int, epoch uint64) bool {
 
 // mustAgree reports whether the other members must agree with what process p returned in an epoch of a group. They must if p is still a
 // member after the group's next change, or if there is no such change and p has survived.
-func (c *Checker) counts(p int, group, epoch uint64) bool {
+func (c *Checker) mustAgree(p int, group, epoch uint64) bool {
 	l, x := &c.lives[p], &c.run.Procs[p]
 	n := c.next(group, epoch)
 	if n == 0 {
-		return l.to == 0 && x.Killed == 0 && !x.Doomed && (l.ended == 0 || l.left)
+		return l.to == 0 && x.Killed == 0 && !x.Abandoned && (l.ended == 0 || l.left)
 	}
 	return l.from <= n && (l.to == 0 || n < l.to || n == l.to && l.left)
 }

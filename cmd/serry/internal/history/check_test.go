@@ -76,12 +76,12 @@ func (s *story) view(epoch uint64, set, gone Set, ps ...int) {
 func (s *story) kill(p int) {
 	s.now += ms
 	s.Procs[p].Killed = s.now
-	s.Deeds = append(s.Deeds, Deed{Time: s.now, Until: s.now, What: Kill, Proc: p, Fair: true})
+	s.Faults = append(s.Faults, Fault{Time: s.now, Until: s.now, What: Kill, Proc: p, MayEvict: true})
 }
 
-func (s *story) deed(p int, what Done, fair bool) {
+func (s *story) fault(p int, what FaultKind, mayEvict bool) {
 	s.now += ms
-	s.Deeds = append(s.Deeds, Deed{Time: s.now, What: what, Proc: p, Fair: fair})
+	s.Faults = append(s.Faults, Fault{Time: s.now, What: what, Proc: p, MayEvict: mayEvict})
 }
 
 func want(_ int, e *Event) (uint64, bool) { return e.Set[0], e.Op == AllReduce }
@@ -232,7 +232,7 @@ var cases = []tale{
 
 	{"P4: success after the exclusion", "P4: after the rank was excluded", func() *story {
 		s := founded(4)
-		s.deed(3, Stop, true)
+		s.fault(3, Stop, true)
 		s.view(2, three, slots.Of(3), 0, 1, 2)
 		s.op(1, ok(1, 1, four), 3)
 		s.op(1, ok(1, 2, three), 0, 1, 2)
@@ -242,7 +242,7 @@ var cases = []tale{
 	{"P4: what was in flight in frames may complete it", "", func() *story {
 		s := founded(4)
 		s.Frames = true
-		s.deed(3, Stop, true)
+		s.fault(3, Stop, true)
 		s.view(2, three, slots.Of(3), 0, 1, 2)
 		s.op(1, ok(1, 1, four), 3)
 		s.op(1, ok(1, 2, three), 0, 1, 2)
@@ -252,7 +252,7 @@ var cases = []tale{
 	{"P4: what was called before may succeed", "", func() *story {
 		s := founded(4)
 		s.put(3, Event{Kind: Issue, Group: world, Op: AllReduce, Call: 1})
-		s.deed(3, Stop, true)
+		s.fault(3, Stop, true)
 		s.view(2, three, slots.Of(3), 0, 1, 2)
 		e := ok(1, 1, four)
 		e.Kind, e.Group, e.Op, e.Call = Return, world, AllReduce, 1
@@ -264,7 +264,7 @@ var cases = []tale{
 
 	{"P4: who is excluded is told so", "P4: told of no quorum", func() *story {
 		s := founded(4)
-		s.deed(3, Stop, true)
+		s.fault(3, Stop, true)
 		s.view(2, three, slots.Of(3), 0, 1, 2)
 		s.put(3, Event{Kind: Ended, Outcome: NoQuorum})
 		s.op(1, ok(1, 2, three), 0, 1, 2)
@@ -314,7 +314,7 @@ var cases = []tale{
 	}},
 	{"P6: it was not late enough", "P6: nothing was done", func() *story {
 		s := founded(4)
-		s.deed(3, Stop, false)
+		s.fault(3, Stop, false)
 		s.view(2, three, slots.Of(3), 0, 1, 2)
 		s.op(1, ok(1, 2, three), 0, 1, 2)
 		s.put(3, Event{Kind: Ended, Outcome: Evicted})
@@ -347,9 +347,9 @@ var cases = []tale{
 
 	{"P7: the half without the lowest", "P7: only [2 3] can have agreed", func() *story {
 		s := founded(4)
-		s.deed(0, Cut, true)
-		s.deed(1, Cut, true)
-		s.Procs[0].Doomed, s.Procs[1].Doomed = true, true
+		s.fault(0, Cut, true)
+		s.fault(1, Cut, true)
+		s.Procs[0].Abandoned, s.Procs[1].Abandoned = true, true
 		s.Procs[2].Host, s.Procs[3].Host = 1, 1
 		s.view(2, slots.Of(2, 3), slots.Of(0, 1), 2, 3)
 		s.op(1, ok(1, 2, slots.Of(2, 3)), 2, 3)
@@ -358,18 +358,18 @@ var cases = []tale{
 	{"P7: with a witness", "", func() *story {
 		s := founded(4)
 		s.Witness = true
-		s.deed(0, Cut, true)
-		s.deed(1, Cut, true)
-		s.Procs[0].Doomed, s.Procs[1].Doomed = true, true
+		s.fault(0, Cut, true)
+		s.fault(1, Cut, true)
+		s.Procs[0].Abandoned, s.Procs[1].Abandoned = true, true
 		s.view(2, slots.Of(2, 3), slots.Of(0, 1), 2, 3)
 		s.op(1, ok(1, 2, slots.Of(2, 3)), 2, 3)
 		return s
 	}},
 	{"P7: the half with the lowest", "", func() *story {
 		s := founded(4)
-		s.deed(2, Cut, true)
-		s.deed(3, Cut, true)
-		s.Procs[2].Doomed, s.Procs[3].Doomed = true, true
+		s.fault(2, Cut, true)
+		s.fault(3, Cut, true)
+		s.Procs[2].Abandoned, s.Procs[3].Abandoned = true, true
 		s.view(2, slots.Of(0, 1), slots.Of(2, 3), 0, 1)
 		s.op(1, ok(1, 2, slots.Of(0, 1)), 0, 1)
 		return s
@@ -397,10 +397,10 @@ var cases = []tale{
 	{"P7: who was cut off voted for its replacement on its own host", "", func() *story { // seed 215656
 		s := founded(4)
 		s.Procs[0].Host, s.Procs[1].Host = 1, 1
-		s.deed(1, Cut, true)
-		s.deed(2, Cut, true)
+		s.fault(1, Cut, true)
+		s.fault(2, Cut, true)
 		s.kill(3)
-		s.Procs[1].Doomed, s.Procs[2].Doomed = true, true
+		s.Procs[1].Abandoned, s.Procs[2].Abandoned = true, true
 		s.view(2, slots.Of(0), slots.Of(1, 2, 3), 0)
 		s.op(1, ok(1, 2, slots.Of(0)), 0)
 		return s
@@ -409,9 +409,9 @@ var cases = []tale{
 		s := founded(4)
 		s.Procs[0].Host, s.Procs[1].Host, s.Procs[3].Host = 1, 1, 2
 		s.kill(0)
-		s.deed(1, Slow, true)
-		s.deed(3, Cut, true)
-		s.Procs[1].Doomed, s.Procs[3].Doomed = true, true
+		s.fault(1, Slow, true)
+		s.fault(3, Cut, true)
+		s.Procs[1].Abandoned, s.Procs[3].Abandoned = true, true
 		s.view(2, slots.Of(2), slots.Of(0, 1, 3), 2)
 		s.kill(1)
 		s.op(1, ok(1, 2, slots.Of(2)), 2)
@@ -460,8 +460,8 @@ var cases = []tale{
 	}},
 	{"P10: no quorum of a minority", "", func() *story {
 		s := founded(4)
-		s.deed(3, Cut, true)
-		s.deed(3, Minority, false)
+		s.fault(3, Cut, true)
+		s.fault(3, Minority, false)
 		s.op(1, Event{Outcome: NoQuorum}, 3)
 		s.put(3, Event{Kind: Ended, Outcome: NoQuorum})
 		s.view(2, three, slots.Of(3), 0, 1, 2)

@@ -57,7 +57,7 @@ const (
 )
 
 // SameBits reports whether the operation gives all members the same bits.
-func (o Op) Alike() bool {
+func (o Op) SameBits() bool {
 	return o == Barrier || o == AllReduce || o == AllGather || o == Broadcast
 }
 
@@ -86,7 +86,7 @@ const (
 )
 
 // removed reports whether the outcome means that the process is no longer in the group or the world.
-func (o Outcome) over() bool { return o >= Evicted && o <= ClosedHere }
+func (o Outcome) removed() bool { return o >= Evicted && o <= ClosedHere }
 
 // Event is one entry of a process's history. It holds no pointer to memory that changes, so it may be copied.
 type Event struct {
@@ -116,37 +116,37 @@ type Process struct {
 	Killed int64 // when it was killed, or 0
 	// Abandoned is set for a process that was neither killed nor running at the end, for example one that was left stopped. Its history may
 	// end anywhere.
-	Doomed bool
+	Abandoned bool
 }
 
 // FaultKind is what a Fault did to a process.
-type Done uint8
+type FaultKind uint8
 
 // The kinds of faults. Minority and Alone are consequences of faults of other processes.
 const (
-	Kill     Done = iota + 1
-	Stop          // the process was suspended from Time to Until
-	Cut           // it was cut off from the network from Time to Until
-	Slow          // its messages or its work were delayed
-	Leave         // it was asked to leave
-	Minority      // it cannot reach so many others that it may end with NoQuorum
-	Alone         // it cannot reach a quorum from Time to Until, so it must end within the promised time
+	Kill     FaultKind = iota + 1
+	Stop               // the process was suspended from Time to Until
+	Cut                // it was cut off from the network from Time to Until
+	Slow               // its messages or its work were delayed
+	Leave              // it was asked to leave
+	Minority           // it cannot reach so many others that it may end with NoQuorum
+	Alone              // it cannot reach a quorum from Time to Until, so it must end within the promised time
 )
 
 // Fault is one injected fault, as it affects one process.
-type Deed struct {
+type Fault struct {
 	Time, Until int64 // Until is 0 if the fault lasts to the end
-	What        Done
+	What        FaultKind
 	Proc        int  // index in Run.Procs
-	Fair        bool // the fault justifies an eviction of the process
+	MayEvict    bool `json:"Fair"` // the fault justifies an eviction of the process
 }
 
 // Run is the checker's input: all histories of one world, its faults, and the limits that were promised.
 type Run struct {
-	Procs []Process
-	Deeds []Deed
-	World uint64 // the group of all ranks
-	End   int64  // when the histories end
+	Procs  []Process
+	Faults []Fault
+	World  uint64 // the group of all ranks
+	End    int64  // when the histories end
 
 	// Want returns the checksum that a successful operation must have given the process in a slot. It computes that from the members that
 	// the event reports, or for a Recv from N. ok is false if the result is unknown. With a nil Want, no result is checked.

@@ -25,10 +25,10 @@ func name(names []string, i int) string {
 	return strconv.Itoa(i)
 }
 
-func (k Kind) String() string    { return name(kindNames, int(k)) }
-func (o Op) String() string      { return name(opNames, int(o)) }
-func (o Outcome) String() string { return name(outcomeNames, int(o)) }
-func (d Done) String() string    { return name(doneNames, int(d)) }
+func (k Kind) String() string      { return name(kindNames, int(k)) }
+func (o Op) String() string        { return name(opNames, int(o)) }
+func (o Outcome) String() string   { return name(outcomeNames, int(o)) }
+func (d FaultKind) String() string { return name(doneNames, int(d)) }
 
 // ParseOp returns the operation with the given name, or 0 if there is none.
 func ParseOp(s string) Op { return Op(max(0, slices.Index(opNames, s))) }

@@ -15,11 +15,11 @@ func resumed(after int64) *story {
 // alone is a world with a rank that has no quorum in its reach, for a while or for good, and ends so long after that began.
 func alone(after, healed int64) *story {
 	s := founded(4)
-	s.deed(3, Cut, true)
-	s.deed(3, Minority, false)
-	s.deed(3, Alone, false)
+	s.fault(3, Cut, true)
+	s.fault(3, Minority, false)
+	s.fault(3, Alone, false)
 	if healed != 0 {
-		s.Deeds[2].Until = s.Deeds[2].Time + healed
+		s.Faults[2].Until = s.Faults[2].Time + healed
 	}
 	s.now += after
 	s.put(3, Event{Kind: Ended, Outcome: NoQuorum})
@@ -31,10 +31,10 @@ func alone(after, healed int64) *story {
 // evicted is a world with a rank that is excluded, is stopped for so long, and ends so long after it was excluded.
 func evicted(after, stopped int64) *story {
 	s := founded(4)
-	s.deed(3, Stop, true)
+	s.fault(3, Stop, true)
 	s.view(2, three, slots.Of(3), 0, 1, 2)
 	s.op(1, ok(1, 2, three), 0, 1, 2)
-	s.Deeds[0].Until = s.now + stopped
+	s.Faults[0].Until = s.now + stopped
 	s.op(2, ok(2, 2, three), 0, 1, 2)
 	s.now += after
 	s.put(3, Event{Kind: Ended, Outcome: Evicted})

@@ -23,7 +23,7 @@ func (c *Checker) checkOutcomes() {
 		c.checkOutcome(c.rets[i:j])
 		i = j
 	}
-	c.checkSilence()
+	c.checkMissingReturns()
 }
 
 // checkOutcome compares the returns of all processes from one operation.
@@ -32,14 +32,14 @@ func (c *Checker) checkOutcome(rs []ret) {
 	// have lowered the cut, and those returns no longer count.
 	last := uint64(0)
 	for i := range rs {
-		if !c.event(rs[i].ref).Outcome.over() && c.counts(rs[i].ref.Proc, rs[i].group, rs[i].epoch) {
+		if !c.event(rs[i].ref).Outcome.removed() && c.mustAgree(rs[i].ref.Proc, rs[i].group, rs[i].epoch) {
 			last = max(last, rs[i].epoch)
 		}
 	}
 	first := -1
 	for i := range rs {
 		e := c.event(rs[i].ref)
-		if e.Op.Local() || e.Outcome.over() || !c.counts(rs[i].ref.Proc, rs[i].group, rs[i].epoch) || rs[i].epoch < last && !c.in(rs[i].ref.Proc, last) {
+		if e.Op.Local() || e.Outcome.removed() || !c.mustAgree(rs[i].ref.Proc, rs[i].group, rs[i].epoch) || rs[i].epoch < last && !c.in(rs[i].ref.Proc, last) {
 			continue
 		}
 		if e.Op == Resume && e.Outcome != OK { // a local call: it may find the group failed before the other ranks do
@@ -80,7 +80,7 @@ func differ(a, b *Event) (what, property string) {
 		return "epochs", "P1"
 	case a.Seq != b.Seq:
 		return "sequences", "P1"
-	case a.Op.Alike() && a.Sum != b.Sum:
+	case a.Op.SameBits() && a.Sum != b.Sum:
 		return "bits", "P2"
 	}
 	return "", ""
@@ -95,22 +95,22 @@ func describe(e *Event) string {
 
 // checkMissingReturns checks that a process which returned from an earlier and a later operation of a group has also returned from each one
 // between them (P1). Only survivors are checked, because the others may have been interrupted.
-func (c *Checker) checkSilence() {
+func (c *Checker) checkMissingReturns() {
 	for i := 0; i < len(c.rets); {
 		group, j := c.rets[i].group, i
 		for j < len(c.rets) && c.rets[j].group == group {
 			j++
 		}
-		c.silent(c.rets[i:j])
+		c.checkGroupReturns(c.rets[i:j])
 		i = j
 	}
 }
 
 // checkGroupReturns does the work of checkMissingReturns for the returns of one group.
-func (c *Checker) silent(rs []ret) {
+func (c *Checker) checkGroupReturns(rs []ret) {
 	for p := range c.lives {
 		l := &c.lives[p]
-		l.first, l.last, l.said = ^uint64(0), 0, ^uint64(0)
+		l.first, l.last, l.returned = ^uint64(0), 0, ^uint64(0)
 	}
 	for i := range rs {
 		if l := &c.lives[rs[i].ref.Proc]; !c.event(rs[i].ref).Op.Local() {
@@ -121,8 +121,8 @@ func (c *Checker) silent(rs []ret) {
 		said := -1 // a return from this call with which the others must agree
 		for j = i; j < len(rs) && rs[j].call == rs[i].call; j++ {
 			r := &rs[j]
-			c.lives[r.ref.Proc].said = r.call
-			if e := c.event(r.ref); !e.Op.Local() && e.Op != Close && !e.Outcome.over() && c.counts(r.ref.Proc, r.group, r.epoch) {
+			c.lives[r.ref.Proc].returned = r.call
+			if e := c.event(r.ref); !e.Op.Local() && e.Op != Close && !e.Outcome.removed() && c.mustAgree(r.ref.Proc, r.group, r.epoch) {
 				said = j
 			}
 		}
@@ -131,7 +131,7 @@ func (c *Checker) silent(rs []ret) {
 		}
 		for p := range c.lives {
 			l, x, call := &c.lives[p], &c.run.Procs[p], rs[i].call
-			if x.Killed != 0 || x.Doomed || l.ended != 0 && !l.left || call <= l.first || call >= l.last || l.said == call {
+			if x.Killed != 0 || x.Abandoned || l.ended != 0 && !l.left || call <= l.first || call >= l.last || l.returned == call {
 				continue
 			}
 			e := c.event(rs[said].ref)

@@ -3,7 +3,7 @@ package history
 // checkProcess checks the promises that concern one history alone, and collects its returns for the comparisons.
 func (c *Checker) checkProcess(p int) {
 	x, l := &c.run.Procs[p], &c.lives[p]
-	alive := x.Killed == 0 && !x.Doomed && l.ended == 0
+	alive := x.Killed == 0 && !x.Abandoned && l.ended == 0
 	if l.from == 0 {
 		if alive && c.run.Live {
 			c.violate("P8", nil, "rank %d: a process was started and never let in", x.Slot)
@@ -25,10 +25,10 @@ func (c *Checker) checkProcess(p int) {
 		case View:
 			epoch = e.Epoch
 		case Issue:
-			c.open = append(c.open, opened{e.Group, e.Call, boundary, e.Time, ref})
+			c.open = append(c.open, pendingCall{e.Group, e.Call, boundary, e.Time, ref})
 			busy = e.Time
 		case Return:
-			o := c.took(ref)
+			o := c.takePending(ref)
 			if o == nil {
 				c.violate("P5", []Ref{ref}, "%s: %v %s returns twice, or was not called", c.who(p), e.Op, place(e))
 				continue
@@ -73,8 +73,8 @@ func (c *Checker) checkProcess(p int) {
 	case !alive || !c.run.Live || l.from == 0 || l.to != 0:
 	case again == 0:
 		c.violate("P10", nil, "%s has completed nothing of the world since the last fault", c.who(p))
-	case c.run.Detect != 0 && again-since > c.soon(p, since, again):
-		c.violate("P10", nil, "%s goes on %d ms after the last fault, at most %d were promised", c.who(p), (again-since)/1e6, c.soon(p, since, again)/1e6)
+	case c.run.Detect != 0 && again-since > c.recoveryLimit(p, since, again):
+		c.violate("P10", nil, "%s goes on %d ms after the last fault, at most %d were promised", c.who(p), (again-since)/1e6, c.recoveryLimit(p, since, again)/1e6)
 	}
 	c.checkEnd(p)
 }
@@ -82,7 +82,7 @@ func (c *Checker) checkProcess(p int) {
 // checkEnd checks that a process ends in time once it is evicted or cannot reach a quorum (P4, P7).
 func (c *Checker) checkEnd(p int) {
 	x, l := &c.run.Procs[p], &c.lives[p]
-	if l.from == 0 || x.Doomed || c.run.Detect == 0 {
+	if l.from == 0 || x.Abandoned || c.run.Detect == 0 {
 		return
 	}
 	end := c.run.End // the end of this process's history
@@ -92,7 +92,7 @@ func (c *Checker) checkEnd(p int) {
 		end = x.Killed
 	}
 	late := func(from, to int64) (int64, bool) {
-		b := c.soon(p, from, to)
+		b := c.recoveryLimit(p, from, to)
 		return b / 1e6, to-from > b
 	}
 	if l.to != 0 && !l.left {
@@ -100,8 +100,8 @@ func (c *Checker) checkEnd(p int) {
 			c.violate("P4", nil, "%s was excluded in epoch %d and goes on for %d ms, at most %d were promised", c.who(p), l.to, (end-l.lostAt)/1e6, b)
 		}
 	}
-	for i := range c.run.Deeds {
-		d := &c.run.Deeds[i]
+	for i := range c.run.Faults {
+		d := &c.run.Faults[i]
 		if d.What != Alone || d.Proc != p {
 			continue
 		}
@@ -117,10 +117,10 @@ func (c *Checker) checkEnd(p int) {
 
 // recoveryLimit returns how long process p may take to react to the last fault. Several faults are detected concurrently, so the limit is
 // one view change, another that was already running, and one deadline. Time between from and to in which p was stopped is added.
-func (c *Checker) soon(p int, from, to int64) int64 {
+func (c *Checker) recoveryLimit(p int, from, to int64) int64 {
 	bound := 2*c.run.Detect + c.run.Deadline
-	for i := range c.run.Deeds {
-		if d := &c.run.Deeds[i]; d.Proc == p && d.What == Stop {
+	for i := range c.run.Faults {
+		if d := &c.run.Faults[i]; d.Proc == p && d.What == Stop {
 			until := d.Until
 			if until == 0 {
 				until = to
@@ -134,8 +134,8 @@ func (c *Checker) soon(p int, from, to int64) int64 {
 // lastFault returns when the last fault ended. A clean departure is not a fault, because the others may have finished by then. A process
 // that ends without a quorum is one, because the others lose it.
 func (c *Checker) lastFault() (at int64) {
-	for i := range c.run.Deeds {
-		if d := &c.run.Deeds[i]; d.What.fault() {
+	for i := range c.run.Faults {
+		if d := &c.run.Faults[i]; d.What.disturbs() {
 			at = max(at, d.Time, d.Until)
 		}
 	}
@@ -148,10 +148,10 @@ func (c *Checker) lastFault() (at int64) {
 }
 
 // disturbs reports whether the fault interferes with the process, unlike a request to leave or a consequence of other faults.
-func (d Done) fault() bool { return d != Leave && d != Minority && d != Alone }
+func (d FaultKind) disturbs() bool { return d != Leave && d != Minority && d != Alone }
 
 // takePending removes the call that a Return event ends from c.open, and returns it, or nil. The result is valid until c.open changes.
-func (c *Checker) took(ref Ref) *opened {
+func (c *Checker) takePending(ref Ref) *pendingCall {
 	e := c.event(ref)
 	for i := range c.open {
 		if o := &c.open[i]; o.group == e.Group && o.call == e.Call && c.event(o.ref).Op == e.Op {
@@ -166,7 +166,7 @@ func (c *Checker) took(ref Ref) *opened {
 }
 
 // checkTime checks that a call returned in time (P5). The time counts from when the program began to wait for it.
-func (c *Checker) checkTime(ref Ref, o *opened, from int64) {
+func (c *Checker) checkTime(ref Ref, o *pendingCall, from int64) {
 	r, e := c.run, c.event(ref)
 	if r.Detect == 0 || e.Time-from <= r.Detect+r.Deadline {
 		return
@@ -181,8 +181,8 @@ func (c *Checker) checkTime(ref Ref, o *opened, from int64) {
 func (c *Checker) bound(p int, from, to int64) int64 {
 	r := c.run
 	bound := r.Detect + r.Deadline
-	for i := range r.Deeds {
-		d := &r.Deeds[i]
+	for i := range r.Faults {
+		d := &r.Faults[i]
 		until := d.Until
 		if until == 0 {
 			until = d.Time
@@ -208,16 +208,16 @@ func (c *Checker) bound(p int, from, to int64) int64 {
 }
 
 // groupSurvives reports whether a group still has members in the view of an epoch.
-func (c *Checker) others(group, epoch uint64) bool {
+func (c *Checker) groupSurvives(group, epoch uint64) bool {
 	v, m := c.find(epoch), c.made[group]
 	return v == nil || v.set.And(m) != (Set{})
 }
 
 // checkSuccess checks what must hold for every successful result, also that of a process which is lost later.
-func (c *Checker) checkSuccess(ref Ref, o *opened) {
+func (c *Checker) checkSuccess(ref Ref, o *pendingCall) {
 	e, p := c.event(ref), ref.Proc
 	x, l := &c.run.Procs[p], &c.lives[p]
-	if l.to != 0 && !l.left && o.at > l.lostAt && !e.Op.Local() && e.Op != Boundary && e.Op != Resume && !c.run.Frames && c.others(e.Group, l.to) {
+	if l.to != 0 && !l.left && o.at > l.lostAt && !e.Op.Local() && e.Op != Boundary && e.Op != Resume && !c.run.Frames && c.groupSurvives(e.Group, l.to) {
 		c.violate("P4", []Ref{o.ref, ref}, "%s: %v %s succeeds, called after the rank was excluded (epoch %d)", c.who(p), e.Op, place(e), l.to)
 	}
 	if c.run.Want != nil {

@@ -57,8 +57,8 @@ func (f *File) JSON(stdout io.Writer, result any) error {
 	return nil
 }
 
-// GiveUp closes the file, and removes it if Open has created it. It does nothing once the result is written, so it can be deferred.
-func (f *File) GiveUp() {
+// Discard closes the file, and removes it if Open has created it. It does nothing once the result is written, so it can be deferred.
+func (f *File) Discard() {
 	if f.file != nil && f.file.Close() == nil && f.fresh {
 		_ = os.Remove(f.name)
 	}

@@ -17,7 +17,7 @@ func TestFile(t *testing.T) {
 	for _, name := range []string{old, fresh, "", "-"} { // as they were
 		f, err := Open("--json", name)
 		require.NoError(t, err)
-		f.GiveUp()
+		f.Discard()
 	}
 	require.Equal(t, []string{"old"}, ls(t, dir))
 	require.Equal(t, strings.Repeat("old", 99), read(t, old))
@@ -26,7 +26,7 @@ func TestFile(t *testing.T) {
 		require.NoError(t, err)
 		var out bytes.Buffer
 		require.NoError(t, f.JSON(&out, 7))
-		f.GiveUp() // which changes nothing any more
+		f.Discard() // which changes nothing any more
 		require.Equal(t, "7\n", read(t, name))
 		require.Zero(t, out.Len())
 	}

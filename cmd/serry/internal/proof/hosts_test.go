@@ -103,8 +103,8 @@ func TestHostIsLost(t *testing.T) {
 				began := time.Now()
 				if cut {
 					for _, r := range []int{2, 3} {
-						w.Deed(w.Live[r], history.Cut, true)
-						w.Deed(w.Live[r], history.Minority, false)
+						w.Record(w.Live[r], history.Cut, true)
+						w.Record(w.Live[r], history.Minority, false)
 					}
 					require.NoError(t, hosts[lost].Cut(true))
 				} else {

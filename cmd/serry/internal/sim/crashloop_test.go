@@ -41,7 +41,7 @@ func crashLoop(t *testing.T, seed uint64, replacements int) {
 		p := w.victim()
 		p.reported = true // a rank that falls silent again and again would wait longer than the program runs
 		w.count(Crash)
-		w.deed(p, history.Kill, 0, true)
+		w.recordFault(p, history.Kill, 0, true)
 		w.restart(p, time.Millisecond)
 		w.after(0, func() { w.crash(p, 0) })
 		require.Empty(t, w.run(func() bool { return p.dead }))

@@ -125,7 +125,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		c.Kind = collectives.AllReduce
 		in = p.input(n, call)
 		fill(in, p.slot, p.inc, call, 0)
-		if out = in; !st.within {
+		if out = in; !st.inPlace {
 			out = make([]byte, n)
 		}
 	case history.AllGather:
@@ -149,7 +149,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		c.Kind, c.Root = collectives.Reduce, st.root%p.w.baseOf(st.group, g)
 		in = p.input(n, call)
 		fill(in, p.slot, p.inc, call, 0)
-		if st.within { // in place, the buffer of a rank other than the root must not change
+		if st.inPlace { // in place, the buffer of a rank other than the root must not change
 			out = in
 		} else if g.Rank() == c.Root {
 			out = make([]byte, n)
@@ -159,7 +159,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		in = p.input(n, call)
 		if g.Rank() == c.Root {
 			out = make([]byte, n*size)
-			if st.within {
+			if st.inPlace {
 				in = out[g.Rank()*n:][:n]
 			}
 		}
@@ -175,7 +175,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 			for r, s := range g.Slots() {
 				fill(in[r*n:(r+1)*n], p.slot, p.inc, call, 1+s)
 			}
-			if st.within {
+			if st.inPlace {
 				out = in[g.Rank()*n:][:n]
 			}
 		}
@@ -209,7 +209,7 @@ func (w *World) want(slot int, e *history.Event) (uint64, bool) {
 	switch op {
 	case history.Reduce, history.Gather: // the root gets the result of all_reduce or all_gather
 		if slot != root {
-			if op == history.Reduce && st.within {
+			if op == history.Reduce && st.inPlace {
 				for j := range st.n {
 					s += place(element(slot, w.incAt(slot, e.Epoch), e.Call, 0, j), j)
 				}

@@ -48,7 +48,7 @@ func (w *World) addExperts() {
 	w.steps = slices.Insert(w.steps, first, step{op: history.Step, opens: true})
 	for i := first + 2; i < len(w.steps); i++ {
 		if st := &w.steps[i]; st.op < history.Step && !st.async && mix(x+uint64(i))%3 != 0 {
-			*st = step{op: history.Step, n: min(max(st.n, fewest), epTokens), within: st.within, cut: int(mix(x-uint64(i)) % 3)}
+			*st = step{op: history.Step, n: min(max(st.n, fewest), epTokens), inPlace: st.inPlace, cut: int(mix(x-uint64(i)) % 3)}
 		}
 	}
 }
@@ -133,14 +133,14 @@ func (p *proc) expertStep(ctx context.Context, st *step) bool {
 		return true
 	}
 	if err == nil {
-		rep, err = p.compute(ctx, buf, h, st.within, y)
+		rep, err = p.compute(ctx, buf, h, st.inPlace, y)
 	}
 	p.checkIdle()
 	routed, version := h.Active()
 	if err == nil && !slices.Equal(y, p.wantTokens(x, experts, weights, routed, rep.Active)) {
 		p.w.violate("P2", "%v: step %x, routed over %v and combined from %v, differs from the reference", p, e.Call, routed, rep.Active)
 	}
-	p.news()
+	p.recordViews()
 	e.Kind, e.Outcome, e.Seq, e.Epoch, e.Set = history.Return, outcome(err), version<<32|rep.Seq, rep.Epoch, rep.Active
 	if lost := (*ep.RankLost)(nil); errors.As(err, &lost) {
 		e.Epoch, e.Set = lost.Epoch, slots.Of(lost.Lost...)

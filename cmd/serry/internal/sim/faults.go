@@ -64,14 +64,14 @@ var kindNames = [kinds]string{"crash", "crash_at_access", "crash_two", "crash_th
 func (k Kind) String() string { return kindNames[k] }
 
 // plannedFault is a fault that is injected some time after the first process has reached a given step of the program.
-type strike struct {
+type plannedFault struct {
 	kind Kind
 	step int
 	wait time.Duration
 	done bool
 }
 
-func (s *strike) String() string {
+func (s *plannedFault) String() string {
 	return fmt.Sprintf("%v at step %d, after %v", s.kind, s.step, s.wait)
 }
 
@@ -108,7 +108,7 @@ var weights = [...]weight{{Crash, 10}, {CrashAccess, 14}, {CrashTwo, 5}, {CrashT
 	{CutHost, 5}, {Reset, 8}, {Corrupt, 5}, {Delay, 6}, {FullPipe, 4}, {Jump, 4}, {Leave, 3}, {Join, 4}}
 
 // drawFaults plans n faults, or three to five if n is 0. They are injected after the world has formed.
-func (w *World) threaten(n int, only []Kind) {
+func (w *World) drawFaults(n int, only []Kind) {
 	weights := weights[:]
 	if w.outages != nil && len(only) == 0 {
 		weights = roughWeights
@@ -130,7 +130,7 @@ func (w *World) threaten(n int, only []Kind) {
 		n := w.rnd.IntN(all)
 		for _, x := range weights {
 			if n -= x.n; n < 0 {
-				w.faults = append(w.faults, &strike{kind: x.k, step: 1 + w.rnd.IntN(len(w.steps)-2), wait: w.between(0, 2*time.Millisecond)})
+				w.faults = append(w.faults, &plannedFault{kind: x.k, step: 1 + w.rnd.IntN(len(w.steps)-2), wait: w.between(0, 2*time.Millisecond)})
 				break
 			}
 		}
@@ -146,7 +146,7 @@ func (w *World) threaten(n int, only []Kind) {
 }
 
 // injectAt schedules the faults that are planned up to a step of the program. None is injected before two groups have run an operation.
-func (w *World) strikeAt(front int) {
+func (w *World) injectAt(front int) {
 	if w.Coverage.Groups < leastGroups {
 		return
 	}
@@ -155,7 +155,7 @@ func (w *World) strikeAt(front int) {
 			w.after(f.wait, func() {
 				if !f.done {
 					f.done = true
-					w.strike(f)
+					w.inject(f)
 				}
 			})
 		}
@@ -180,12 +180,12 @@ func (w *World) victim() *proc {
 	return ps[w.rnd.IntN(len(ps))]
 }
 
-func (w *World) deed(p *proc, what history.Done, d time.Duration, fair bool) {
-	x := history.Deed{Time: int64(w.now), What: what, Proc: p.pid, Fair: fair}
+func (w *World) recordFault(p *proc, what history.FaultKind, d time.Duration, mayEvict bool) {
+	x := history.Fault{Time: int64(w.now), What: what, Proc: p.pid, MayEvict: mayEvict}
 	if d > 0 {
 		x.Until = int64(w.now + d)
 	}
-	w.deeds = append(w.deeds, x)
+	w.injected = append(w.injected, x)
 }
 
 // kill simulates SIGKILL. A replacement may follow.
@@ -194,8 +194,8 @@ func (w *World) kill(p *proc, k Kind) {
 		return
 	}
 	w.count(k)
-	w.tell("-- kill %v: %v", p, k)
-	w.deed(p, history.Kill, 0, true)
+	w.tracef("-- kill %v: %v", p, k)
+	w.recordFault(p, history.Kill, 0, true)
 	if w.chance(0.6) {
 		w.restart(p, w.between(500*time.Microsecond, 150*time.Millisecond))
 	}
@@ -208,19 +208,19 @@ func (w *World) later(d time.Duration, f func()) {
 	w.after(d, func() { w.running--; f() })
 }
 
-func (w *World) strike(f *strike) {
+func (w *World) inject(f *plannedFault) {
 	p := w.victim()
 	if p == nil {
 		return
 	}
-	w.tell("-- %v, %v", f, p)
+	w.tracef("-- %v, %v", f, p)
 	switch f.kind {
 	case Crash:
 		w.kill(p, f.kind)
 	case CrashAccess:
-		w.fuse.on, w.fuse.left = true, w.rnd.IntN(40)
-		if w.fuse.p = nil; w.chance(0.5) {
-			w.fuse.p = p
+		w.accessCrash.on, w.accessCrash.left = true, w.rnd.IntN(40)
+		if w.accessCrash.p = nil; w.chance(0.5) {
+			w.accessCrash.p = p
 		}
 	case CrashTwo, CrashThree:
 		n := 2 + int(f.kind-CrashTwo)
@@ -263,15 +263,15 @@ func (w *World) strike(f *strike) {
 			}
 		}
 	case CoordPrepare, CoordAccept, CoordCommit, VoterPromise, VoterAccepted, CoordGrowth:
-		w.trap.kind = f.kind
-		w.trap.msg = map[Kind]string{CoordPrepare: "fault.prepare", CoordAccept: "fault.accept", CoordCommit: "fault.commit", VoterPromise: "fault.promise",
+		w.messageCrash.kind = f.kind
+		w.messageCrash.msg = map[Kind]string{CoordPrepare: "fault.prepare", CoordAccept: "fault.accept", CoordCommit: "fault.commit", VoterPromise: "fault.promise",
 			VoterAccepted: "fault.accepted", CoordGrowth: []string{"fault.holdRequest", "fault.holdAt"}[w.rnd.IntN(2)]}[f.kind]
-		w.trap.left = 1 + w.rnd.IntN(max(1, len(w.members())-1))
+		w.messageCrash.left = 1 + w.rnd.IntN(max(1, len(w.members())-1))
 		if f.kind == VoterPromise || f.kind == VoterAccepted {
-			w.trap.left = 1 + w.rnd.IntN(3)
+			w.messageCrash.left = 1 + w.rnd.IntN(3)
 		}
 		if f.kind == CoordGrowth {
-			w.another()
+			w.addRank()
 			return
 		}
 		w.kill(p, Crash)
@@ -290,7 +290,7 @@ func (w *World) strike(f *strike) {
 		if a == b {
 			b = w.hosts[(a.id+1)%len(w.hosts)]
 		}
-		w.sever(f.kind, func(x, y *hostOf) bool { return x == a && y == b || f.kind == Cut && x == b && y == a })
+		w.cutLinks(f.kind, func(x, y *machine) bool { return x == a && y == b || f.kind == Cut && x == b && y == a })
 	case CutHost:
 		some := map[int]bool{p.host.id: true}
 		for _, h := range w.hosts {
@@ -298,7 +298,7 @@ func (w *World) strike(f *strike) {
 				some[h.id] = true
 			}
 		}
-		w.sever(f.kind, func(x, y *hostOf) bool { return some[x.id] != some[y.id] })
+		w.cutLinks(f.kind, func(x, y *machine) bool { return some[x.id] != some[y.id] })
 	case Reset:
 		w.count(f.kind)
 		for _, x := range p.linked {
@@ -335,7 +335,7 @@ func (w *World) strike(f *strike) {
 		w.count(f.kind)
 		p.prog.leaving = true
 	case Join:
-		w.another()
+		w.addRank()
 	case Outage:
 		w.outage()
 	case SlowLink, LossyLink:
@@ -348,7 +348,7 @@ func (w *World) strike(f *strike) {
 }
 
 // addRank starts a process in a vacant slot. If there is none, it starts a replacement for a live process, which is then evicted.
-func (w *World) another() {
+func (w *World) addRank() {
 	used := map[int]bool{}
 	for _, p := range w.procs {
 		if !p.dead {
@@ -365,20 +365,20 @@ func (w *World) another() {
 	}
 	if p := w.victim(); p != nil && !w.taken(p) {
 		w.count(Join)
-		w.deed(p, history.Slow, time.Millisecond, true)
+		w.recordFault(p, history.Slow, time.Millisecond, true)
 		w.newProc(h, p.slot, true)
 	}
 }
 
-func (w *World) pause(p *proc, d time.Duration, k Kind, fair bool) {
+func (w *World) pause(p *proc, d time.Duration, k Kind, mayEvict bool) {
 	w.count(k)
-	w.deed(p, history.Stop, d, fair)
+	w.recordFault(p, history.Stop, d, mayEvict)
 	w.stop(p)
 	w.later(d, func() { w.cont(p) })
 }
 
 // cutLinks blocks the traffic from host x to host y for a while, for all pairs that which selects.
-func (w *World) sever(k Kind, which func(x, y *hostOf) bool) {
+func (w *World) cutLinks(k Kind, which func(x, y *machine) bool) {
 	w.count(k)
 	d := w.between(10*time.Millisecond, 100*time.Millisecond)
 	if w.chance(0.7) {
@@ -405,28 +405,28 @@ func (w *World) sever(k Kind, which func(x, y *hostOf) bool) {
 			x := q.host != p.host && (which(p.host, q.host) || which(q.host, p.host))
 			cut, all = cut || x, all && x
 		}
-		switch fair := d > heartbeatLimit/2; {
+		switch mayEvict := d > heartbeatLimit/2; {
 		case cut && all:
-			w.deed(p, history.Cut, d, fair)
+			w.recordFault(p, history.Cut, d, mayEvict)
 		case cut:
-			w.deed(p, history.Slow, d, fair)
+			w.recordFault(p, history.Slow, d, mayEvict)
 		}
 	}
-	w.tell("-- cut %v for %v", ways, d)
+	w.tracef("-- cut %v for %v", ways, d)
 	w.witness.trouble(d)
 	w.watchAll()
 	w.later(d, func() {
-		w.tell("-- healed %v", ways)
+		w.tracef("-- healed %v", ways)
 		for _, x := range ways {
 			w.cut[x]--
 		}
 		w.watchAll()
-		w.flood()
+		w.releaseHeld()
 	})
 }
 
 // releaseHeld delivers the bytes that were held at network cuts which have healed.
-func (w *World) flood() {
+func (w *World) releaseHeld() {
 	w.resumeReads()
 	for _, p := range w.procs {
 		for _, x := range p.linked {
@@ -444,8 +444,8 @@ func (w *World) flood() {
 }
 
 // crashesAtAccess counts down to a planned CrashAccess, and reports whether the process dies at this access to memory.
-func (w *World) burnt(p *proc) bool {
-	f := &w.fuse
+func (w *World) crashesAtAccess(p *proc) bool {
+	f := &w.accessCrash
 	if !f.on || f.p != nil && f.p != p || !p.member {
 		return false
 	}
@@ -457,8 +457,8 @@ func (w *World) burnt(p *proc) bool {
 		return false
 	}
 	w.count(CrashAccess)
-	w.tell("-- %v dies at an access to memory", p)
-	w.deed(p, history.Kill, 0, true)
+	w.tracef("-- %v dies at an access to memory", p)
+	w.recordFault(p, history.Kill, 0, true)
 	if w.chance(0.6) {
 		w.restart(p, w.between(500*time.Microsecond, 150*time.Millisecond))
 	}
@@ -467,8 +467,8 @@ func (w *World) burnt(p *proc) bool {
 
 // sending is called before each frame is sent. It kills the sender if a crash is planned at this message.
 func (w *World) sending(x *peer, f *device.Frame) {
-	w.tellMessage(x, f)
-	t := &w.trap
+	w.traceMessage(x, f)
+	t := &w.messageCrash
 	if t.msg == "" || f.Kind != wire.KindControl || f.Total != 0 {
 		return
 	}

@@ -162,7 +162,7 @@ func (k *kernel) wake(t *thread, d time.Duration) {
 
 // pause yields until the thread is woken.
 func (t *thread) pause() {
-	t.p.look()
+	t.p.wakeWaiters()
 	if !t.dies {
 		t.yield(struct{}{})
 	}
@@ -174,7 +174,7 @@ func (t *thread) pause() {
 // sleep yields for d. If no event is due before then, it only advances the clock, which saves two coroutine switches.
 func (k *kernel) sleep(t *thread, d time.Duration) {
 	p := t.p
-	p.look()
+	p.wakeWaiters()
 	at := k.now + max(d, 0)
 	if (len(k.q) == 0 || at < k.q[0].at) && at <= k.limit && k.turns < k.most && t == k.cur && (p.inside == nil || p.inside == t) {
 		k.turns++

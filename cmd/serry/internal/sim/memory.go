@@ -30,7 +30,7 @@ func (p *proc) access() {
 		d = w.between(0, w.away) // the thread is descheduled
 	}
 	d = w.stalls.grant(w.now, d)
-	if w.burnt(p) {
+	if w.crashesAtAccess(p) {
 		w.crash(p, 0)
 	}
 	p.inside = t

@@ -333,7 +333,7 @@ func (w *World) mute(p, q *proc) bool { return p.dead || p.stopped || w.isCut(p.
 
 // watchAll updates all heartbeat timers, after a fault has begun or ended.
 func (w *World) watchAll() {
-	w.minorities()
+	w.recordMinorities()
 	for _, q := range w.procs {
 		if q.dead {
 			continue

@@ -61,10 +61,10 @@ func (w *World) outage() {
 		d = w.between(heartbeatLimit, 8*heartbeatLimit)
 	}
 	o.running, o.total, o.short = true, true, d < 3*heartbeatLimit
-	w.tell("-- outage for %v", d)
+	w.tracef("-- outage for %v", d)
 	for _, p := range w.procs {
 		if !p.dead {
-			w.deed(p, history.Slow, d+heartbeatLimit, false)
+			w.recordFault(p, history.Slow, d+heartbeatLimit, false)
 		}
 	}
 	w.later(d+heartbeatLimit, func() {}) // keeps the program running until the recorded faults have ended
@@ -74,17 +74,17 @@ func (w *World) outage() {
 		w.later(d+w.between(0, heartbeatLimit), func() {
 			away--
 			o.running, o.total = away > 0, false
-			w.tell("-- host %d is back", h.id)
+			w.tracef("-- host %d is back", h.id)
 			w.unplug(h, -1)
 			w.watchAll()
-			w.flood()
+			w.releaseHeld()
 		})
 	}
 	w.watchAll()
 }
 
 // unplug adds n to the count of cuts on all paths from and to a host.
-func (w *World) unplug(h *hostOf, n int) {
+func (w *World) unplug(h *machine, n int) {
 	for _, x := range w.hosts {
 		w.cut[[2]int{h.id, x.id}] += n
 		w.cut[[2]int{x.id, h.id}] += n
@@ -100,7 +100,7 @@ func (w *World) judgeOutage() {
 	if o == nil || !o.total {
 		return
 	}
-	decides := func(h *hostOf) bool {
+	decides := func(h *machine) bool {
 		votes := 0
 		for _, s := range w.last.Slots() {
 			if slices.ContainsFunc(w.procs, func(p *proc) bool { return p.slot == s && p.host == h }) {
@@ -116,13 +116,13 @@ func (w *World) judgeOutage() {
 	o.excused, o.total = true, false
 	for _, p := range w.procs {
 		if !p.dead {
-			w.deed(p, history.Slow, time.Millisecond, true)
+			w.recordFault(p, history.Slow, time.Millisecond, true)
 		}
 	}
 }
 
 // degrade makes the links of a host slow or lossy for a while. Heartbeats still arrive, since they have a connection of their own.
-func (w *World) degrade(h *hostOf, k Kind) {
+func (w *World) degrade(h *machine, k Kind) {
 	w.count(k)
 	faults := w.outages.slow
 	if k == LossyLink {
@@ -137,7 +137,7 @@ func (w *World) degrade(h *hostOf, k Kind) {
 	d := w.between(heartbeatLimit/2, 4*heartbeatLimit)
 	for _, p := range w.procs {
 		if !p.dead {
-			w.deed(p, history.Slow, d+longestHoldUp, !w.outages.calm)
+			w.recordFault(p, history.Slow, d+longestHoldUp, !w.outages.calm)
 		}
 	}
 	change(1)
@@ -178,7 +178,7 @@ func (x *peer) Health() mesh.Health {
 func (w *World) restartHosts() {
 	ps := w.members()
 	w.rnd.Shuffle(len(ps), func(i, j int) { ps[i], ps[j] = ps[j], ps[i] })
-	var hosts []*hostOf
+	var hosts []*machine
 	for _, p := range ps[1:] {
 		if len(hosts) == 2 || slices.Contains(hosts, p.host) {
 			continue

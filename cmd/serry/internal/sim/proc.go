@@ -24,7 +24,7 @@ import (
 type proc struct {
 	w    *World
 	pid  int
-	host *hostOf
+	host *machine
 	slot int // the slot that it asks for
 	inc  uint32
 
@@ -123,7 +123,7 @@ func (p *proc) turn() {
 		}
 		p.dirty = p.dirty[:0]
 		next := p.seat.Agent.Tick(p.Now())
-		p.news()
+		p.recordViews()
 		if p.posted {
 			w.sleep(p.loop, 200*time.Nanosecond)
 			continue
@@ -154,9 +154,9 @@ func (x *peer) take(f *device.Frame) {
 }
 
 // wakeWaiters wakes the threads in Await of which a channel is ready.
-func (p *proc) look() {
+func (p *proc) wakeWaiters() {
 	for i := 0; i < len(p.waiting); i++ {
-		if t := p.waiting[i]; t.came() {
+		if t := p.waiting[i]; t.received() {
 			p.waiting = slices.Delete(p.waiting, i, i+1)
 			p.w.wake(t, p.w.between(100*time.Nanosecond, 20*time.Microsecond))
 			i--
@@ -165,7 +165,7 @@ func (p *proc) look() {
 }
 
 // received receives from one of the channels that a thread waits for, and reports whether one was ready.
-func (t *thread) came() bool {
+func (t *thread) received() bool {
 	for _, ch := range t.chs {
 		select {
 		case <-ch:
@@ -184,7 +184,7 @@ func (p *proc) Await(ctx context.Context, d time.Duration, chs ...<-chan struct{
 	}
 	t.chs = [2]<-chan struct{}{}
 	copy(t.chs[:], chs)
-	for end := p.Now() + d; !t.came() && ctx.Err() == nil; {
+	for end := p.Now() + d; !t.received() && ctx.Err() == nil; {
 		left := 100 * time.Millisecond // poll, because the end of ctx wakes no thread
 		if d > 0 {
 			if p.Now() >= end {
@@ -311,7 +311,7 @@ func (w *World) crash(p *proc, ended history.Outcome) {
 // panicked reports a panic of the production code as a violation, and kills the process.
 func (p *proc) panicked(why any) {
 	p.w.violate("P5", "%v panics: %v", p, why)
-	p.w.tell("%s", debug.Stack())
+	p.w.tracef("%s", debug.Stack())
 	p.w.after(0, func() { p.w.kill(p, Crash) })
 }
 
@@ -359,7 +359,7 @@ func (d *direction) cutTail(w *World) {
 func (w *World) stop(p *proc) {
 	if !p.dead && !p.stopped {
 		p.stopped, p.ran = true, w.now
-		w.tell("-- stop %v", p)
+		w.tracef("-- stop %v", p)
 		w.watchAll()
 	}
 }
@@ -369,7 +369,7 @@ func (w *World) cont(p *proc) {
 		return
 	}
 	p.stopped, p.ran = false, w.now
-	w.tell("-- continue %v", p)
+	w.tracef("-- continue %v", p)
 	for _, t := range p.frozen {
 		w.wake(t, w.between(0, 50*time.Microsecond))
 	}

@@ -19,19 +19,19 @@ import (
 
 // step is one operation of the program that all ranks run. Ranks outside its group skip it.
 type step struct {
-	op     history.Op
-	group  int   // the group's index in World.kinds; for Sub, the parent's
-	child  int   // for Sub, the new group's index
-	slots  []int // for Sub, the new group's slots
-	opts   pg.Options
-	root   int // the root's rank
-	n      int // the size, in words of 8 bytes
-	dt     dtype.DType
-	reduce dtype.ReduceOp
-	async  bool
-	within bool
-	cut    int  // the buffers are split into pieces of this many words, unless it is 0
-	opens  bool // for Step: create the Buffer instead of running a step
+	op      history.Op
+	group   int   // the group's index in World.kinds; for Sub, the parent's
+	child   int   // for Sub, the new group's index
+	slots   []int // for Sub, the new group's slots
+	opts    pg.Options
+	root    int // the root's rank
+	n       int // the size, in words of 8 bytes
+	dt      dtype.DType
+	reduce  dtype.ReduceOp
+	async   bool
+	inPlace bool
+	cut     int  // the buffers are split into pieces of this many words, unless it is 0
+	opens   bool // for Step: create the Buffer instead of running a step
 }
 
 // program is one process's position and state in the program.
@@ -121,8 +121,8 @@ func (w *World) plan() {
 			run = 2 + w.rnd.IntN(4)
 		}
 		for range run {
-			st := step{group: g, async: run > 1, n: 1 + w.rnd.IntN(8), within: w.chance(0.3)}
-			if w.chance(w.largely) {
+			st := step{group: g, async: run > 1, n: 1 + w.rnd.IntN(8), inPlace: w.chance(0.3)}
+			if w.chance(w.largeShare) {
 				st.n = w.large
 			}
 			if w.chance(0.1) {
@@ -162,13 +162,13 @@ func (p *proc) call() uint64 { return uint64(p.prog.at+1)<<20 + uint64(p.prog.ta
 func (p *proc) note(e history.Event) {
 	e.Time = int64(p.w.now)
 	if p.w.trace != nil {
-		p.w.tell("%v: %s", p, strings.TrimSpace(string(e.AppendJSON(nil))))
+		p.w.tracef("%v: %s", p, strings.TrimSpace(string(e.AppendJSON(nil))))
 	}
 	p.events = append(p.events, e)
 }
 
 // recordViews adds the views that the world has reported to the history.
-func (p *proc) news() {
+func (p *proc) recordViews() {
 	if !p.member {
 		return // the process has not joined yet
 	}
@@ -199,13 +199,13 @@ func (p *proc) live(found bool) {
 			w.violate("P8", "%v cannot found: %v", p, err)
 			return
 		}
-		p.came(1, 0)
+		p.joined(1, 0)
 	} else if !p.join(ctx) {
 		return
 	}
 	for p.prog.at < len(w.steps) {
 		st := &w.steps[p.prog.at]
-		if !p.do1(ctx, st) {
+		if !p.runStep(ctx, st) {
 			return
 		}
 		if !st.async {
@@ -215,18 +215,18 @@ func (p *proc) live(found bool) {
 	}
 	for !p.prog.quiet {
 		p.prog.tail++
-		if !p.do1(ctx, &step{op: history.Boundary}) || !p.quiet(ctx) {
+		if !p.runStep(ctx, &step{op: history.Boundary}) || !p.quiet(ctx) {
 			return
 		}
 	}
 	if p.over = true; p.leaves() {
-		w.deed(p, history.Leave, 0, true)
+		w.recordFault(p, history.Leave, 0, true)
 		p.ends(p.seat.World.Leave(ctx))
 	}
 }
 
 // joined records that the process has become a member.
-func (p *proc) came(epoch uint64, boundary uint64) {
+func (p *proc) joined(epoch uint64, boundary uint64) {
 	p.member = true
 	if r := p.seat.World.Rank(); r != p.slot {
 		p.w.violate("P9", "%v came in as rank %d", p, r)
@@ -236,18 +236,18 @@ func (p *proc) came(epoch uint64, boundary uint64) {
 	if boundary > 0 && epoch < uint64(len(p.w.since)) && p.w.now-p.w.since[epoch] > heartbeatLimit/2 {
 		// The process was admitted long ago, but had to wait for a member that died before it described a common group. The others may
 		// evict it for that delay.
-		p.w.deeds = append(p.w.deeds, history.Deed{Time: int64(p.w.since[epoch]), What: history.Slow, Proc: p.pid, Fair: true})
+		p.w.injected = append(p.w.injected, history.Fault{Time: int64(p.w.since[epoch]), What: history.Slow, Proc: p.pid, MayEvict: true})
 	}
 	if set, e := p.seat.World.Active(); e == epoch {
 		p.note(history.Event{Kind: history.View, Epoch: epoch, Set: set})
 	}
 	p.w.founded(p, epoch)
-	p.w.minorities() // with the new rank, others may have a quorum again
-	p.has(0, p.seat.World.Group)
+	p.w.recordMinorities() // with the new rank, others may have a quorum again
+	p.addGroup(0, p.seat.World.Group)
 }
 
 // addGroup stores a group under its index in the program.
-func (p *proc) has(i int, g *pg.Group) {
+func (p *proc) addGroup(i int, g *pg.Group) {
 	p.prog.groups[i] = g
 	all := slots.Of(g.Slots()...)
 	if i == 0 {
@@ -263,7 +263,7 @@ func (p *proc) has(i int, g *pg.Group) {
 func (p *proc) join(ctx context.Context) bool {
 	w := p.w
 	for try := 0; ; try++ {
-		q := w.someone(p)
+		q := w.anyMember(p)
 		if q == nil {
 			w.sleep(p.caller, w.between(5e6, 20e6))
 			continue
@@ -276,15 +276,15 @@ func (p *proc) join(ctx context.Context) bool {
 			w.meet(p, q)
 		}
 		me := p.memberOf()
-		w.tell("%v asks %v to be let in", p, q)
+		w.tracef("%v asks %v to be let in", p, q)
 		err := p.seat.Join(ctx, p.peers[q.pid], me)
 		if err == nil {
 			break
 		}
-		w.tell("%v is not let in: %v", p, err)
+		w.tracef("%v is not let in: %v", p, err)
 		if strings.HasPrefix(err.Error(), "refused: ") { // exit, so that the launcher starts the process again
 			p.note(history.Event{Kind: history.Ended, Outcome: history.Evicted, Why: err.Error()})
-			w.gone(p, history.Evicted)
+			w.exit(p, history.Evicted)
 		}
 		if p.seat.World.Incarnation() > 0 {
 			p.ends(err)
@@ -297,11 +297,11 @@ func (p *proc) join(ctx context.Context) bool {
 		w.violate("P8", "%v was given %d bytes that nobody attached", p, len(j.Attach))
 		return false
 	}
-	p.came(j.Epoch, j.Boundary)
+	p.joined(j.Epoch, j.Boundary)
 	p.prog.at, p.prog.tail = int(binary.LittleEndian.Uint32(j.Attach)), int(binary.LittleEndian.Uint32(j.Attach[4:]))
 	for _, g := range p.seat.World.Groups()[1:] {
 		if i := slices.Index(w.ids, g.ID()); i > 0 {
-			p.has(i, g)
+			p.addGroup(i, g)
 		}
 	}
 	// The process has joined at a Boundary, and its next step is its own call of that Boundary.
@@ -321,12 +321,12 @@ func (p *proc) ends(err error) {
 	if o != history.Left {
 		why = err.Error()
 	}
-	p.news()
+	p.recordViews()
 	if !p.member { // it had not finished joining, so the others may have evicted it as late
-		p.w.deeds = append(p.w.deeds, history.Deed{Time: int64(p.born), What: history.Slow, Proc: p.pid, Fair: true})
+		p.w.injected = append(p.w.injected, history.Fault{Time: int64(p.born), What: history.Slow, Proc: p.pid, MayEvict: true})
 	}
 	p.note(history.Event{Kind: history.Ended, Outcome: o, Why: why})
-	p.w.gone(p, o)
+	p.w.exit(p, o)
 }
 
 func outcome(err error) history.Outcome {
@@ -353,7 +353,7 @@ func outcome(err error) history.Outcome {
 }
 
 // runStep runs a step. It returns false if the process is no longer a member.
-func (p *proc) do1(ctx context.Context, st *step) bool {
+func (p *proc) runStep(ctx context.Context, st *step) bool {
 	w := p.w
 	if !st.async && len(p.prog.works) > 0 || len(p.prog.works) > 0 && p.prog.works[0].st.group != st.group {
 		if !p.reap(ctx) {
@@ -421,7 +421,7 @@ func (p *proc) returned(st *step, g *pg.Group, call uint64, res pg.Result, sum u
 	if p.pending == 0 {
 		p.checkIdle()
 	}
-	p.news()
+	p.recordViews()
 	e := history.Event{Kind: history.Return, Op: st.op, Group: g.ID(), Call: call, Outcome: outcome(err), Seq: res.Seq, Epoch: res.Epoch, Set: res.Active, Sum: sum}
 	if err != nil {
 		explain(&e, err)
@@ -460,7 +460,7 @@ func (p *proc) handleLoss(ctx context.Context, st *step, call uint64) {
 	e := history.Event{Kind: history.Issue, Op: history.Resume, Group: g.ID(), Call: call + resumeCall}
 	p.note(e)
 	set, epoch, err := g.Resume(ctx)
-	p.news()
+	p.recordViews()
 	e.Kind, e.Outcome, e.Epoch, e.Set = history.Return, outcome(err), epoch, set
 	if err != nil {
 		explain(&e, err)
@@ -492,7 +492,7 @@ func (p *proc) boundary(ctx context.Context) bool {
 		b := binary.LittleEndian.AppendUint32(nil, uint32(p.prog.at))
 		return binary.LittleEndian.AppendUint32(b, uint32(p.prog.tail))
 	})
-	p.news()
+	p.recordViews()
 	e := history.Event{Kind: history.Return, Op: history.Boundary, Group: p.w.ids[0], Call: call, Outcome: outcome(err), N: uint32(passed.Count), Set: slots.Of(passed.Joined...)}
 	if err != nil {
 		e.Why = err.Error()
@@ -511,7 +511,7 @@ func (p *proc) sub(ctx context.Context, g *pg.Group, st *step, call uint64) bool
 		return false
 	}
 	if err == nil && n != nil {
-		p.has(st.child, n)
+		p.addGroup(st.child, n)
 	}
 	return true
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // recordMinorities tells the checker which processes may, and which must, now give up for lack of a quorum.
-func (w *World) minorities() {
+func (w *World) recordMinorities() {
 	if w.formed < w.size {
 		return
 	}
@@ -39,7 +39,7 @@ func (w *World) minorities() {
 			}
 		}
 		if 2*seen.Len() <= n {
-			w.deeds = append(w.deeds, history.Deed{Time: int64(w.now), What: history.Minority, Proc: p.pid})
+			w.injected = append(w.injected, history.Fault{Time: int64(w.now), What: history.Minority, Proc: p.pid})
 		}
 		w.alone(p, !w.hasQuorum(p))
 	}
@@ -70,10 +70,10 @@ func (w *World) hasQuorum(p *proc) bool {
 func (w *World) alone(p *proc, is bool) {
 	switch {
 	case is && p.alone == 0:
-		w.deeds = append(w.deeds, history.Deed{Time: int64(w.now), What: history.Alone, Proc: p.pid})
-		p.alone = len(w.deeds)
+		w.injected = append(w.injected, history.Fault{Time: int64(w.now), What: history.Alone, Proc: p.pid})
+		p.alone = len(w.injected)
 	case !is && p.alone != 0:
-		w.deeds[p.alone-1].Until = int64(w.now)
+		w.injected[p.alone-1].Until = int64(w.now)
 		p.alone = 0
 	}
 }

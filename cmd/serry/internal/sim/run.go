@@ -51,7 +51,7 @@ func (r *Runner) Run(seed uint64, o Options) *Result {
 	w := r.run(seed, &o)
 	x := &Result{Seed: seed, Ranks: w.size, Violations: w.Bad, Coverage: w.Coverage, End: w.end(), Took: w.now, Trace: w.Trace()}
 	if len(w.Bad) > 0 {
-		x.Faults = w.plotted()
+		x.Faults = w.faultPlan()
 	}
 	r.pool.giveBack(w)
 	return x
@@ -79,7 +79,7 @@ func (r *Runner) run(seed uint64, o *Options) *World {
 	if o.Trace {
 		w.trace = &strings.Builder{}
 	}
-	w.threaten(o.Faults, o.Kinds)
+	w.drawFaults(o.Faults, o.Kinds)
 	for _, i := range o.Without {
 		if i < len(w.faults) {
 			w.faults[i].done = true
@@ -91,7 +91,7 @@ func (r *Runner) run(seed uint64, o *Options) *World {
 	if w.Stuck != "" {
 		for _, p := range w.procs {
 			if !p.dead {
-				w.tell("%v: %s", p, p.seat.Where())
+				w.tracef("%v: %s", p, p.seat.Where())
 			}
 		}
 	}
@@ -121,7 +121,7 @@ func (w *World) close() {
 // check gives the histories to the checker.
 func (w *World) check(c *history.Checker) {
 	run := history.Run{
-		Deeds: w.deeds, World: 1, End: int64(w.now), Want: w.want, Detect: int64(w.limits.detect), Deadline: int64(w.limits.op), Live: w.Stuck == "" && w.alive() && w.settled(), Frames: w.onlyTCP || len(w.hosts) > 1, Witness: w.witness != nil,
+		Faults: w.injected, World: 1, End: int64(w.now), Want: w.want, Detect: int64(w.limits.detect), Deadline: int64(w.limits.op), Live: w.Stuck == "" && w.alive() && w.settled(), Frames: w.onlyTCP || len(w.hosts) > 1, Witness: w.witness != nil,
 		Continue: func(g uint64) bool {
 			for i, id := range w.ids {
 				if id == g {
@@ -173,7 +173,7 @@ func (w *World) where() string {
 }
 
 // faultPlan describes the planned faults.
-func (w *World) plotted() (s []string) {
+func (w *World) faultPlan() (s []string) {
 	for _, f := range w.faults {
 		s = append(s, f.String())
 	}

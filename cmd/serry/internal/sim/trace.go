@@ -12,19 +12,19 @@ import (
 )
 
 // tracef adds a line to the trace, if tracing is on.
-func (w *World) tell(f string, a ...any) {
+func (w *World) tracef(f string, a ...any) {
 	if w.trace != nil {
 		fmt.Fprintf(w.trace, "%12v  "+f+"\n", append([]any{w.now}, a...)...)
 	}
 }
 
 // traceMessage adds a message of the membership protocol to the trace.
-func (w *World) tellMessage(x *peer, f *device.Frame) {
+func (w *World) traceMessage(x *peer, f *device.Frame) {
 	if w.trace == nil || f.Kind != wire.KindControl || f.Total != 0 {
 		return
 	}
 	if m, err := fault.ParseMsg(f.Payload); err == nil {
-		w.tell("%v to %v: %s%+v", x.p, x.to, strings.TrimPrefix(fmt.Sprintf("%T", m), "fault."), m)
+		w.tracef("%v to %v: %s%+v", x.p, x.to, strings.TrimPrefix(fmt.Sprintf("%T", m), "fault."), m)
 	}
 }
 
@@ -59,6 +59,6 @@ func (t *tracer) Handle(_ context.Context, r slog.Record) error {
 		fmt.Fprintf(&b, " %s=%v", a.Key, a.Value)
 		return true
 	})
-	t.p.w.tell("%v: %s%s", t.p, r.Message, b.String())
+	t.p.w.tracef("%v: %s%s", t.p, r.Message, b.String())
 	return nil
 }

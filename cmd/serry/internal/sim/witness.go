@@ -40,7 +40,7 @@ func (r *register) trouble(d time.Duration) {
 		}
 	}
 	r.w.count(WitnessAway)
-	r.w.tell("-- hosts %v do not reach the witness for %v", hosts, d)
+	r.w.tracef("-- hosts %v do not reach the witness for %v", hosts, d)
 	r.w.after(d, func() {
 		for _, h := range hosts {
 			r.away[h]--
@@ -70,7 +70,7 @@ func (p *proc) vote(q fault.AskWitness, answer func(fault.Witnessed)) {
 	w.after(d, func() {
 		if bytes.Equal(r.held, q.Old) {
 			r.held = slices.Clone(q.New)
-			w.tell("-- the witness takes the vote of %v", p)
+			w.tracef("-- the witness takes the vote of %v", p)
 		}
 		if d, lost := r.way(p); !lost {
 			tell(d, fault.Witnessed{Held: slices.Clone(r.held)})

@@ -24,7 +24,7 @@ const (
 )
 
 // machine is a simulated host.
-type hostOf struct {
+type machine struct {
 	id    int
 	words []byte
 	delay time.Duration // its latency to other hosts
@@ -41,7 +41,7 @@ type World struct {
 	onlyTCP  bool
 	grain    uint32 // a mask: one access to memory in grain+1 yields
 
-	hosts   []*hostOf
+	hosts   []*machine
 	procs   []*proc
 	byNonce map[mesh.Nonce]*proc
 	first   fault.View
@@ -60,7 +60,7 @@ type World struct {
 
 	frameBytes int
 	large      int           // elements of the largest operations
-	largely    float64       // the share of such operations
+	largeShare float64       // the share of such operations
 	away       time.Duration // how long a thread may be descheduled
 	stalls     stallBudget
 	retain     int
@@ -70,14 +70,14 @@ type World struct {
 	ids   []uint64
 	slots map[uint64][]int // the slots of each group, by id
 
-	faults  []*strike
-	running int // the number of faults that have not ended
-	fuse    struct {
+	faults      []*plannedFault
+	running     int // the number of faults that have not ended
+	accessCrash struct {
 		on   bool
 		p    *proc // the process that will die, or nil for any
 		left int
 	}
-	trap struct {
+	messageCrash struct {
 		kind Kind
 		msg  string
 		left int
@@ -87,7 +87,7 @@ type World struct {
 	did      []bool // for each step, whether a process has returned from it
 	tail     uint64 // the last call of the program's tail from which a process has returned
 	used     []bool // for each group, whether an operation of it has returned
-	deeds    []history.Deed
+	injected []history.Fault
 	last     fault.Set // the members of the newest view that any process has installed
 	epoch    uint64
 	since    []time.Duration // for each epoch, when its view was first installed
@@ -149,13 +149,13 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 	w.onlyTCP = w.chance(0.15)
 	w.grain = uint32(1)<<(1+w.rnd.IntN(6)) - 1
 	w.frameBytes, w.large, w.pipeBytes, w.retain = frameBytes, 200, 256<<10, 64<<10
-	w.largely, w.away = 0.05, 3*time.Millisecond
+	w.largeShare, w.away = 0.05, 3*time.Millisecond
 	if w.size > 12 {
 		w.frameBytes = 256 << 10
 	}
 	if w.chance(0.1) {
 		// Larger than a staging buffer, so they go in chunks.
-		w.frameBytes, w.large, w.largely, w.away = 256<<10, 1100+w.rnd.IntN(1500), 0.2, 20*time.Millisecond
+		w.frameBytes, w.large, w.largeShare, w.away = 256<<10, 1100+w.rnd.IntN(1500), 0.2, 20*time.Millisecond
 	}
 	if w.scale() > 1 {
 		w.frameBytes = 40 << 10 // two of the largest inline frames: 256 ranks have 65,000 of these buffers
@@ -164,7 +164,7 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 		w.retain = -1 // retain no results, so that every operation needs the completion hop
 	}
 	for i := range hosts {
-		h := &hostOf{id: i, delay: w.between(20*time.Microsecond, 400*time.Microsecond)}
+		h := &machine{id: i, delay: w.between(20*time.Microsecond, 400*time.Microsecond)}
 		h.words = pl.take(wordsBytes, false)
 		w.hosts = append(w.hosts, h)
 	}
@@ -197,7 +197,7 @@ func (p *proc) Reserve(n int) error {
 	return nil
 }
 
-func (w *World) newProc(h *hostOf, slot int, rejoin bool) *proc {
+func (w *World) newProc(h *machine, slot int, rejoin bool) *proc {
 	p := &proc{w: w, pid: len(w.procs), host: h, slot: slot, peers: map[int]*peer{}, rate: 1, since: w.now, born: w.now, base: w.now + w.between(0, time.Hour), ran: -time.Hour}
 	if w.chance(0.2) {
 		p.rate = 0.8 + 0.4*w.rnd.Float64()
@@ -324,7 +324,7 @@ func (w *World) viewed(p *proc, e *pg.Event) {
 			w.since = append(w.since, w.now)
 		}
 		w.Coverage.Views++
-		w.minorities()
+		w.recordMinorities()
 	}
 }
 
@@ -358,7 +358,7 @@ func (w *World) groupIs(i int, g *pg.Group) {
 func (w *World) place(p *proc) {
 	if p.prog.at > w.front {
 		w.front = p.prog.at
-		w.strikeAt(w.front)
+		w.injectAt(w.front)
 	}
 }
 
@@ -388,7 +388,7 @@ func (w *World) progress(st *step, call uint64) {
 	if !w.used[st.group] {
 		w.used[st.group] = true
 		c.Groups++
-		w.strikeAt(w.front) // faults may have waited for a second group
+		w.injectAt(w.front) // faults may have waited for a second group
 	}
 }
 
@@ -396,17 +396,17 @@ func (w *World) progress(st *step, call uint64) {
 // injects another.
 func (w *World) enough() bool {
 	c := &w.Coverage
-	if ps := w.members(); c.Faults < LeastFaults && w.running == 0 && len(ps) > 0 && !slices.ContainsFunc(w.faults, func(f *strike) bool { return !f.done }) {
+	if ps := w.members(); c.Faults < LeastFaults && w.running == 0 && len(ps) > 0 && !slices.ContainsFunc(w.faults, func(f *plannedFault) bool { return !f.done }) {
 		if len(ps) == 1 {
 			w.pause(ps[0], w.between(time.Millisecond, 80*time.Millisecond), PauseShort, false)
 			return false
 		}
-		f := &strike{kind: []Kind{Crash, PauseShort, PauseLong, Reset, Jump}[w.rnd.IntN(5)], step: w.front, done: true}
+		f := &plannedFault{kind: []Kind{Crash, PauseShort, PauseLong, Reset, Jump}[w.rnd.IntN(5)], step: w.front, done: true}
 		if f.kind == PauseLong && w.outages != nil {
 			f.kind = Outage
 		}
 		w.faults = append(w.faults, f)
-		w.later(0, func() { w.strike(f) })
+		w.later(0, func() { w.inject(f) })
 	}
 	return c.Faults >= LeastFaults && c.Operations >= leastOperations
 }
@@ -417,9 +417,9 @@ func (c *Coverage) short() bool {
 }
 
 // exit ends a process that has left or was evicted, or that has no quorum. A replacement may follow.
-func (w *World) gone(p *proc, o history.Outcome) {
+func (w *World) exit(p *proc, o history.Outcome) {
 	if o == history.NoQuorum { // the others may evict it, if they have a quorum
-		w.deed(p, history.Minority, 0, true)
+		w.recordFault(p, history.Minority, 0, true)
 	}
 	if o != history.Left && w.chance(0.8) && !w.memberless(p) && !w.taken(p) {
 		w.restart(p, w.between(time.Millisecond, 50*time.Millisecond))
@@ -428,7 +428,7 @@ func (w *World) gone(p *proc, o history.Outcome) {
 }
 
 // anyMember returns a random live member that a joining process can ask, or nil.
-func (w *World) someone(p *proc) *proc {
+func (w *World) anyMember(p *proc) *proc {
 	var qs []*proc
 	for _, q := range w.procs {
 		if q != p && !q.dead && q.member && w.last.Has(q.slot) {
@@ -476,7 +476,7 @@ func (w *World) settled() bool {
 	if w.running > 0 || w.front < len(w.steps)-1 {
 		return false
 	}
-	w.fuse.on, w.trap.msg = false, "" // cancel the planned crashes that were never triggered
+	w.accessCrash.on, w.messageCrash.msg = false, "" // cancel the planned crashes that were never triggered
 	for _, f := range w.faults {
 		if !f.done {
 			return false
@@ -519,4 +519,4 @@ func (w *World) latency(p, q *proc) time.Duration {
 	return d + w.slow[[2]int{p.host.id, q.host.id}]
 }
 
-func (w *World) isCut(p, q *hostOf) bool { return p != q && w.cut[[2]int{p.id, q.id}] > 0 }
+func (w *World) isCut(p, q *machine) bool { return p != q && w.cut[[2]int{p.id, q.id}] > 0 }

@@ -236,7 +236,7 @@ func decodeCard(b []byte) (c Card, err error) {
 var errNoCard = errors.New("it has not joined a world yet")
 
 // statusPage is a card together with the other fields of a process's status page.
-type look struct {
+type statusPage struct {
 	Card
 	zero     time.Duration // the host's clock at the time when the process's clock was 0
 	boundary uint64
@@ -251,7 +251,7 @@ type look struct {
 }
 
 // readCard reads a process's status page. The process may be writing it meanwhile, or may have died while writing it.
-func readCard(r *io.SectionReader) (l look, err error) {
+func readCard(r *io.SectionReader) (l statusPage, err error) {
 	le := binary.LittleEndian
 	if r.Size() < 2*cardHead || r.Size() > 1<<30 {
 		return l, fmt.Errorf("its status page has an invalid size of %d bytes", r.Size())
@@ -278,7 +278,7 @@ func readCard(r *io.SectionReader) (l look, err error) {
 		if le.Uint64(b) != n || le.Uint64(again[:]) != n || size > half-recordHead {
 			continue
 		}
-		l = look{zero: time.Duration(le.Uint64(h[8:])), boundary: le.Uint64(h[16:]), since: time.Duration(le.Uint64(h[24:]))}
+		l = statusPage{zero: time.Duration(le.Uint64(h[8:])), boundary: le.Uint64(h[16:]), since: time.Duration(le.Uint64(h[24:]))}
 		l.unreported = le.Uint64(h[unreportedAt:]) != 0
 		l.Card, err = decodeCard(b[recordHead:][:size])
 		l.links = readLinks(r, l.Members)

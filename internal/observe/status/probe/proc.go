@@ -26,7 +26,7 @@ import (
 
 // seen is a process of this host in one world, as read from its shared memory. It must be closed.
 type seen struct {
-	look
+	statusPage
 	pid   int // in the reader's pid namespace; for a dead process, in its own
 	state status.State
 	start uint64 // its start time, as in host.Ident
@@ -132,7 +132,7 @@ func sameProcess(pid int, start uint64) bool {
 }
 
 // allProcesses opens the status pages on this host that the filter accepts. denied counts the processes that this user may not inspect.
-func everybody(is func(*seen) bool) (out []*seen, denied int) {
+func allProcesses(is func(*seen) bool) (out []*seen, denied int) {
 	dirs, _ := os.ReadDir("/proc")
 	for _, d := range dirs {
 		pid, err := strconv.Atoi(d.Name())
@@ -218,7 +218,7 @@ func descends(pid, ancestor int) bool {
 
 // mappedByPeers reads the wanted segments through the mappings that the processes in by have of them. That reaches dead processes, and
 // those in other containers. Reading another process's mappings needs the permission to trace it.
-func remains(by []*seen, wanted func(nonce [16]byte) bool) (out []*seen) {
+func mappedByPeers(by []*seen, wanted func(nonce [16]byte) bool) (out []*seen) {
 	for _, n := range by {
 		maps, err := os.Open(fmt.Sprintf("/proc/%d/maps", n.pid))
 		if err != nil {

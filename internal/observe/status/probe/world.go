@@ -72,7 +72,7 @@ func latest(gs []Gone) []Gone {
 }
 
 // localView merges the status pages of the given processes, and those of the members whose segments they map, including dead ones.
-func here(living []*seen) *view {
+func localView(living []*seen) *view {
 	name, _ := os.Hostname()
 	v := &view{Ranks: map[nonce]status.Rank{}}
 	add := func(s *seen) {
@@ -82,7 +82,7 @@ func here(living []*seen) *view {
 	for _, s := range living {
 		add(s)
 	}
-	gone := remains(living, func(n [16]byte) bool {
+	gone := mappedByPeers(living, func(n [16]byte) bool {
 		_, known := v.Ranks[n]
 		return !known && slices.ContainsFunc(v.Members, func(m Member) bool { return m.Nonce == n })
 	})
@@ -98,7 +98,7 @@ func here(living []*seen) *view {
 func Answer(world [16]byte) []byte {
 	ss, _ := process(os.Getpid())
 	defer closeAll(ss)
-	b, err := json.Marshal(here(slices.DeleteFunc(slices.Clone(ss), func(s *seen) bool { return s.World != world })))
+	b, err := json.Marshal(localView(slices.DeleteFunc(slices.Clone(ss), func(s *seen) bool { return s.World != world })))
 	if err != nil {
 		return nil
 	}
@@ -119,8 +119,8 @@ const askNext = 200 * time.Millisecond
 func World(ctx context.Context, from Source) (*status.World, error) {
 	v := &view{Ranks: map[nonce]status.Rank{}}
 	if len(from.Ask) == 0 {
-		ss, _ := everybody(func(s *seen) bool { return s.World == from.World })
-		v = here(ss)
+		ss, _ := allProcesses(func(s *seen) bool { return s.World == from.World })
+		v = localView(ss)
 		closeAll(ss)
 	}
 	asked := map[uint64]error{} // for each host that was asked, why it did not answer, or nil
@@ -173,7 +173,7 @@ func World(ctx context.Context, from Source) (*status.World, error) {
 		}
 		return nil, errors.Join(errs...)
 	}
-	return v.picture(from.World, asked), nil
+	return v.snapshot(from.World, asked), nil
 }
 
 // Look collects a snapshot of a world and judges it. A wait that is longer than after counts as stuck, and a host that does not answer
@@ -248,7 +248,7 @@ func askOne(ctx context.Context, from *Source, m *Member) (*view, error) {
 }
 
 // snapshot lists the members of the newest view, the lost ranks, and the processes that still run but are not members.
-func (v *view) picture(world [16]byte, asked map[uint64]error) *status.World {
+func (v *view) snapshot(world [16]byte, asked map[uint64]error) *status.World {
 	w := &status.World{ID: hex.EncodeToString(world[:]), Epoch: v.Epoch, Size: v.Size, Capacity: v.Capacity, Change: v.Change}
 	for _, m := range v.Members {
 		w.Active = append(w.Active, m.Slot)
@@ -311,7 +311,7 @@ func (v *view) lost(w *status.World, g Gone) {
 
 // Worlds returns the worlds of this host's processes. denied counts the processes that this user may not inspect.
 func Worlds() (from []Source, denied int) {
-	all, denied := everybody(func(s *seen) bool { return s.Over == "" && s.Epoch > 0 })
+	all, denied := allProcesses(func(s *seen) bool { return s.Over == "" && s.Epoch > 0 })
 	defer closeAll(all)
 	for _, s := range all {
 		if !slices.ContainsFunc(from, func(f Source) bool { return f.World == s.World }) {
@@ -325,7 +325,7 @@ func Worlds() (from []Source, denied int) {
 func Process(pid int) (from []Source, err error) {
 	ss, err := process(pid)
 	if err == nil && len(ss) == 0 {
-		ss, _ = everybody(func(s *seen) bool { return descends(s.pid, pid) })
+		ss, _ = allProcesses(func(s *seen) bool { return descends(s.pid, pid) })
 	}
 	defer closeAll(ss)
 	for _, s := range ss {
@@ -350,7 +350,7 @@ func Process(pid int) (from []Source, err error) {
 
 // Listens finds the world in which a member listens on addr ("host:port"). A process of this host must be in that world.
 func Listens(addr string) (from []Source, err error) {
-	all, _ := everybody(func(s *seen) bool {
+	all, _ := allProcesses(func(s *seen) bool {
 		return slices.ContainsFunc(s.Members, func(m Member) bool { return m.TCP == addr })
 	})
 	defer closeAll(all)
