@@ -106,7 +106,8 @@ func (b *Buffer) Free() { buffers[b.class].Put(b) }
 // Keep gives the caller ownership of the payload of a frame that Poll is delivering. It copies the payload unless f.Buffer is set.
 func (f *Frame) Keep() *Buffer {
 	b := f.Buffer
-	if f.Buffer = nil; b == nil {
+	f.Buffer = nil
+	if b == nil {
 		b = NewBuffer(len(f.Payload))
 		copy(b.Bytes, f.Payload)
 	}

@@ -25,7 +25,8 @@ func TestEvictionLeavesTheOtherUsersAcrossHosts(t *testing.T) {
 // The same over RDMA, where the subject is stopped, evicted and continued.
 func TestRDMAEvictionLeavesTheOtherUsers(t *testing.T) {
 	set, err := rails.Open("rdma", "", slog.New(slog.DiscardHandler))
-	if set.Close(); err != nil {
+	set.Close()
+	if err != nil {
 		t.Skip(err)
 	}
 	t.Setenv("SERRY_LINKS", "rdma")

@@ -98,7 +98,8 @@ func member(args []string, out io.Writer) error {
 	w, err := join(args[0], pg.Config{Name: args[1], Rank: rank, Rejoin: rank == 0})
 	for epoch := uint64(1); err == nil; {
 		var res pg.Result
-		if res, err = step(w); err == nil && res.Epoch != epoch {
+		res, err = step(w)
+		if err == nil && res.Epoch != epoch {
 			epoch = res.Epoch
 			fmt.Fprintln(out, "new epoch", epoch)
 		}
@@ -127,7 +128,8 @@ func subject(args []string, out io.Writer) error {
 		w, err := join(args[0], pg.Config{Name: "b", Endpoint: e})
 		for ; err == nil; steps.Add(1) {
 			var res pg.Result
-			if res, err = step(w); err == nil && res.Epoch != 1 {
+			res, err = step(w)
+			if err == nil && res.Epoch != 1 {
 				err = errors.New("world b has a new view")
 			}
 		}

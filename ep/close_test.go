@@ -155,7 +155,8 @@ func TestReplacementInheritsOrFailsAlone(t *testing.T) {
 			}
 			require.NoError(t, err)
 			require.Equal(t, "state", string(buf.Attached()))
-			if _, err = checkedStep(ctx, buf, b); c.atStep != "" {
+			_, err = checkedStep(ctx, buf, b)
+			if c.atStep != "" {
 				require.ErrorAs(t, err, new(*ErrMismatch))
 				_, err = checkedStep(ctx, buf, b)
 				require.ErrorContains(t, err, c.atStep)

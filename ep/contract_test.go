@@ -482,7 +482,8 @@ func TestCancellation(t *testing.T) {
 			if err := compute(3)(h, y); err != nil {
 				panic(err)
 			}
-			if r.rep, r.err = buf.Combine(ctx, h, y, out); r.err != nil {
+			r.rep, r.err = buf.Combine(ctx, h, y, out)
+			if r.err != nil {
 				panic(r.err)
 			}
 			h.Release()

@@ -107,7 +107,8 @@ func TestReservedRowsAreKept(t *testing.T) {
 		for step := uint64(1); step < 5 && err == nil; step++ {
 			_, err = checkedStep(ctx, buf, randomBatch(1, uint64(w.Rank()), step, &buf.cfg, 4))
 		}
-		if err = errors.Join(err, buf.Close(ctx)); err == nil && !bytes.Equal(x, want) {
+		err = errors.Join(err, buf.Close(ctx))
+		if err == nil && !bytes.Equal(x, want) {
 			err = errors.New("later steps or Close have changed the kept rows")
 		}
 		return err

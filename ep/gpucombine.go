@@ -17,13 +17,15 @@ func (s *stepState) packOnStream(ctx context.Context, y []byte, weights []float3
 	lack := s.packResults(y)
 	g.sumWeights.put()
 	if lack == nil && onGPU.weights {
-		if lack = g.sumWeights.getOnGPU(g.exec.Pool, 4*len(weights), false); lack == nil {
+		lack = g.sumWeights.getOnGPU(g.exec.Pool, 4*len(weights), false)
+		if lack == nil {
 			g.exec.Copy(g.sumWeights.data, bytesOf(weights))
 		}
 	}
 	if lack == nil && onGPU.experts {
 		var host []byte
-		if host, lack = s.b.gpus().pinnedBuffer(g.exec.Device, 8*len(experts)); lack == nil {
+		host, lack = s.b.gpus().pinnedBuffer(g.exec.Device, 8*len(experts))
+		if lack == nil {
 			g.exec.Copy(host, bytesOf(experts))
 			experts = As[int64](host)
 		}

@@ -362,7 +362,8 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 	if err != nil {
 		return Report{}, err
 	}
-	if err = s.outcome(); err == nil && s.gpu.exec != nil {
+	err = s.outcome()
+	if err == nil && s.gpu.exec != nil {
 		if err := s.sumOnGPU(ctx, y); err != nil {
 			return Report{}, err
 		}

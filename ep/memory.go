@@ -53,7 +53,8 @@ func (m *rowMemory) get(from *collectives.Blocks, use blocks.Use, n int) (err er
 // getOnGPU sets data to n bytes of GPU memory with undefined contents.
 func (m *rowMemory) getOnGPU(pool *executor.Pool, n int, shown bool) (err error) {
 	m.put()
-	if m.data, err = pool.Alloc(n); m.data != nil {
+	m.data, err = pool.Alloc(n)
+	if m.data != nil {
 		pool.Retain()
 		m.onGPU, m.exposed = pool, shown
 	}

@@ -172,7 +172,8 @@ func TestMistakesFailTheStepOnAll(t *testing.T) {
 				if i == 6 {
 					y.DType = BF16
 				}
-				if _, err = buf.CombineTensor(ctx, h, y, weights, out); e != nil || err == nil {
+				_, err = buf.CombineTensor(ctx, h, y, weights, out)
+				if e != nil || err == nil {
 					return fmt.Errorf("case %d: %v, then %v", i, e, err)
 				}
 				h.Release()
@@ -251,7 +252,8 @@ func TestRoutingIsReusedUntilItIsStale(t *testing.T) {
 		if _, err := w.Barrier(ctx); err != nil || w.Rank() == 2 {
 			return errors.Join(err, w.Leave(ctx))
 		}
-		if _, err = buf.DispatchBatch(ctx, Batch{X: pg.F32(b.x), Routing: routing}); !errors.Is(err, ErrStaleRouting) {
+		_, err = buf.DispatchBatch(ctx, Batch{X: pg.F32(b.x), Routing: routing})
+		if !errors.Is(err, ErrStaleRouting) {
 			return fmt.Errorf("after a loss: %v", err)
 		}
 		_, err = checkedStep(ctx, buf, b)
@@ -298,7 +300,8 @@ func TestPoliciesWithACollectiveInBetween(t *testing.T) {
 				case !fails && (err != nil || rep.Active != route.All(2) || (rep.Tainted > 0) != (late && w.Rank() == 0)):
 					return fmt.Errorf("case %d: %+v, %v", i, rep, err)
 				}
-				if rep, err = checkedStep(ctx, buf, b); err != nil || rep.Tainted > 0 || rep.Reruns > 0 {
+				rep, err = checkedStep(ctx, buf, b)
+				if err != nil || rep.Tainted > 0 || rep.Reruns > 0 {
 					return fmt.Errorf("case %d, the next step: %+v, %v", i, rep, err)
 				}
 				return buf.Close(ctx)

@@ -198,7 +198,8 @@ func (h *hosts) step(tokens int, layout Layout) func(context.Context, *pg.World)
 				from, to := 4*hidden*block.Offset, 4*hidden*(block.Offset+block.Count)
 				copy(results.Data[from:to], s.XTensor().Data[from:to])
 			}
-			if _, err = b.CombineTensor(ctx, s, results, nil, &Output{YTensor: Tensor{DType: F32, Data: y}}); err == nil && !bytes.Equal(x, y) {
+			_, err = b.CombineTensor(ctx, s, results, nil, &Output{YTensor: Tensor{DType: F32, Data: y}})
+			if err == nil && !bytes.Equal(x, y) {
 				h.t.Errorf("rank %d: the tokens have not come back as they were", w.Rank())
 			}
 			return err

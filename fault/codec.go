@@ -89,7 +89,8 @@ func (c *codec) bool(p *bool) {
 	if *p {
 		v = 1
 	}
-	if v = c.limited(v, 1, "bool"); c.dec {
+	v = c.limited(v, 1, "bool")
+	if c.dec {
 		*p = v == 1
 	}
 }

@@ -94,7 +94,8 @@ func TestOverloadEvictsNoHealthyRank(t *testing.T) {
 		runs = *simRuns
 	}
 	for seed := range uint64(runs) {
-		if seed += *simFirst; *simSeed != 0 {
+		seed += *simFirst
+		if *simSeed != 0 {
 			seed = *simSeed
 		}
 		w := emptyWorld(seed, 4)
@@ -135,7 +136,8 @@ func TestAnAnswerBehindData(t *testing.T) {
 	lateAfter := func(data Time) (now Time) {
 		m := testMachine(ID{0, 1}, 0, 1, 2)
 		for m.Step(now, Overdue{1, 1, SetOf(2)}); m.Asking(); m.Step(now, Tick{}) {
-			if now += ms; now < data {
+			now += ms
+			if now < data {
 				m.Step(now, Carrying{ID{2, 1}})
 			}
 		}
@@ -201,7 +203,8 @@ func TestAPromiseBehindData(t *testing.T) {
 	}{{0, 2 * limit, true}, {3 * limit, 3*limit + ms, false}, {3 * limit, 4 * limit, true}, {99 * limit, 99 * limit, true}} {
 		m.now = c.carried
 		m.Step(m.lastStep, Carrying{ID{2, 1}})
-		if m.now = c.now; m.proposer.isOverdue(2) != c.slow {
+		m.now = c.now
+		if m.proposer.isOverdue(2) != c.slow {
 			t.Errorf("%+v", c)
 		}
 	}

@@ -53,7 +53,8 @@ func Replay(tape []byte, say func(line, fields string)) (r Replayed, err error) 
 		if p.m != nil {
 			r.Self, r.Epoch = p.m.self, p.m.view.Epoch
 		}
-		if r.Full = p.full; p.full {
+		r.Full = p.full
+		if p.full {
 			continue
 		}
 		if p.differs != "" {
@@ -95,7 +96,8 @@ func (p *player) entry(b []byte) {
 	if c.err == nil && !p.full && isFirst != (p.m == nil) {
 		c.fail(errors.New("fault: a machine begins once, and first"))
 	}
-	if p.err = c.err; p.err != nil || p.full {
+	p.err = c.err
+	if p.err != nil || p.full {
 		return
 	}
 	if p.say != nil {
@@ -110,7 +112,8 @@ func (p *player) entry(b []byte) {
 			p.say("    "+x.describe(), x.String())
 		}
 	}
-	if p.err = c.err; p.err != nil {
+	p.err = c.err
+	if p.err != nil {
 		return
 	}
 	es, panicked := p.step(p.now, ev, first)

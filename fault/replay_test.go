@@ -168,7 +168,8 @@ func TestTapeThatDiffers(t *testing.T) {
 			t.Fatal(err)
 		}
 		if r.Differs != "" {
-			if seen++; r.Steps < i-1 || !strings.Contains(r.Differs, "of rank 0") {
+			seen++
+			if r.Steps < i-1 || !strings.Contains(r.Differs, "of rank 0") {
 				t.Errorf("without step %d: %+v", i+1, r)
 			}
 		}

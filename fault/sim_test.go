@@ -370,7 +370,8 @@ func (p *proc) effects(es []Effect) {
 			return
 		}
 		if p.fuse > 0 {
-			if p.fuse--; p.fuse == 0 {
+			p.fuse--
+			if p.fuse == 0 {
 				p.w.tr("%v crashes in mid-step", p.id)
 				p.crash()
 				return
@@ -511,7 +512,8 @@ func (w *world) watchPair(p, q *proc) {
 		}
 		return
 	}
-	if q.heard[p.pid]++; q.silent[p.pid] {
+	q.heard[p.pid]++
+	if q.silent[p.pid] {
 		w.at(w.rnd(ms, 3*ms), func() {
 			q.do(func() {
 				if !w.mute(p, q) && q.silent[p.pid] {

@@ -223,7 +223,8 @@ func (w *world) onStep(n int, crash bool) {
 		if !ask || w.witness.asked == 0 || m == nil {
 			return false
 		}
-		if n--; n != 0 {
+		n--
+		if n != 0 {
 			return false
 		}
 		w.tr("%v %T is its last step for now (crash %v, after %v)", p.id, e, crash, after)
@@ -250,7 +251,8 @@ func TestSimulationOfHalves(t *testing.T) {
 	}
 	runs := *simRuns
 	if runs == 0 {
-		if runs = 3000; !long || testing.Short() {
+		runs = 3000
+		if !long || testing.Short() {
 			runs = 300
 		}
 	}
@@ -268,7 +270,8 @@ func TestSimulationOfHalves(t *testing.T) {
 			t.Errorf("seed %d: %s", *simFirst+i, f)
 		}
 		if len(w.fails) > 0 {
-			if bad++; bad > 10 {
+			bad++
+			if bad > 10 {
 				t.FailNow()
 			}
 		}

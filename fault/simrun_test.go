@@ -284,7 +284,8 @@ func TestSimulation(t *testing.T) {
 	}
 	runs := *simRuns
 	if runs == 0 {
-		if runs = 5000; !long || testing.Short() {
+		runs = 5000
+		if !long || testing.Short() {
 			runs = 500
 		}
 	}
@@ -299,14 +300,16 @@ func TestSimulation(t *testing.T) {
 				n++
 			}
 		}
-		if empty += n; n > 6 {
+		empty += n
+		if n > 6 {
 			t.Logf("seed %d: %d changes without a change", *simFirst+i, n)
 		}
 		for _, f := range w.fails {
 			t.Errorf("seed %d: %s", *simFirst+i, f)
 		}
 		if len(w.fails) > 0 {
-			if bad++; bad > 10 {
+			bad++
+			if bad > 10 {
 				t.FailNow()
 			}
 		}

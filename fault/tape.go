@@ -188,7 +188,8 @@ var (
 
 func (c *codec) time(p *Time) {
 	v := uint64(*p)
-	if c.u64(&v); c.dec {
+	c.u64(&v)
+	if c.dec {
 		*p = Time(v)
 	}
 }

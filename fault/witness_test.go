@@ -156,7 +156,8 @@ func TestDiesWithTheVote(t *testing.T) {
 							if p.id.Slot != slot || !is(e) || hit {
 								return false
 							}
-							if n++; n <= nth {
+							n++
+							if n <= nth {
 								return false
 							}
 							hit = true

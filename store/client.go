@@ -109,7 +109,8 @@ func (c *Client) start(ctx context.Context) (err error) {
 
 func (c *Client) openEngine(ctx context.Context) (err error) {
 	cfg := &c.cfg
-	if c.engine = cfg.Engine; c.engine != nil {
+	c.engine = cfg.Engine
+	if c.engine != nil {
 		return nil
 	}
 	listen, err := c.locator.Listen(ctx, c.deadline(ctx), cfg.Listen, cfg.Secret)

@@ -62,7 +62,8 @@ func TestExistsSparesAnObjectUntilItIsRead(t *testing.T) {
 	_, err := c.Exists(ctx, "asked")
 	require.NoError(t, err)
 	for i := range 400 {
-		if put(t, c, name(i), 64*kib, plain); i == 200 {
+		put(t, c, name(i), 64*kib, plain)
+		if i == 200 {
 			holds(t, c, "asked", value("asked", 64*kib))
 		}
 	}

@@ -50,7 +50,8 @@ func newCluster(t *testing.T, withLoopDevice bool) *cluster {
 	for i := range c.owners {
 		c.dirs[i] = t.TempDir()
 		c.freezable = withLoopDevice && i == len(c.owners)-1 && mountFreezable(t, c.dirs[i])
-		if c.fillable = c.freezable || syscall.Mount("tmpfs", c.dirs[i], "tmpfs", 0, "size=16m") == nil; c.fillable {
+		c.fillable = c.freezable || syscall.Mount("tmpfs", c.dirs[i], "tmpfs", 0, "size=16m") == nil
+		if c.fillable {
 			t.Cleanup(func() { _ = syscall.Unmount(c.dirs[i], syscall.MNT_DETACH) })
 		}
 		c.startOwner(i)

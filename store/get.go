@@ -196,7 +196,8 @@ func (o *operation) prepareBuffers(x *object) error {
 	if item.Lease != nil && item.Lease.layout.Version != x.layout.Version {
 		return ErrChanged
 	}
-	switch item.Size = int64(x.layout.Size); {
+	item.Size = int64(x.layout.Size)
+	switch {
 	case item.Offsets != nil:
 		return checkRanges(item, item.Size)
 	case o.allocated[x.item]:

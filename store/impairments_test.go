@@ -57,7 +57,8 @@ func carry(to, from net.Conn, gate *sync.RWMutex) {
 		n, err := from.Read(buffer)
 		gate.RLock()
 		_, _ = to.Write(buffer[:n])
-		if gate.RUnlock(); err != nil {
+		gate.RUnlock()
+		if err != nil {
 			return
 		}
 	}
@@ -196,7 +197,8 @@ func (c *cluster) restoreState(int) {
 		refused = stale(s)
 		return refused || settled(c.segments())(s)
 	})
-	if dwell(); refused {
+	dwell()
+	if refused {
 		c.restartMaster()
 	} else {
 		c.masterCfg = older

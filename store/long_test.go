@@ -37,14 +37,16 @@ func TestSoak(t *testing.T) {
 		if _, err := c.GetInto(ctx, name(n-rand.IntN(min(n+1, 2000))), buffer); outcome(err) != "missing" {
 			require.NoError(t, err)
 		}
-		if written += size; n%50 == 0 && turn > 2 {
+		written += size
+		if n%50 == 0 && turn > 2 {
 			worst = max(worst, 1-float64(p.master.Status().Tenants[0].Used)/capacity)
 		}
 		if written >= turn*capacity {
 			var heap runtime.MemStats
 			runtime.GC()
 			runtime.ReadMemStats(&heap)
-			if memory, turn = append(memory, int64(heap.HeapAlloc)+p.master.Status().IndexBytes), turn+1; turn%10 == 1 {
+			memory, turn = append(memory, int64(heap.HeapAlloc)+p.master.Status().IndexBytes), turn+1
+			if turn%10 == 1 {
 				t.Logf("turnover %d: %d bytes of heap and index; at most %.1f%% of the pool was not filled", turn-1, memory[turn-2], 100*worst)
 			}
 		}

@@ -92,7 +92,8 @@ func (c *Client) newOperation(ctx context.Context) *operation {
 func (o *operation) start(items []Item) {
 	o.items, o.todo, o.next, o.deferred = items, o.todo[:0], o.next[:0], o.deferred[:0]
 	for i := range items {
-		if items[i].Err = checkKey(items[i].Key); items[i].Err == nil {
+		items[i].Err = checkKey(items[i].Key)
+		if items[i].Err == nil {
 			o.todo = append(o.todo, i)
 		}
 	}
@@ -119,7 +120,8 @@ func checkKey(key string) error {
 func (o *operation) check(fn func(*Item) error) {
 	kept := o.todo[:0]
 	for _, i := range o.todo {
-		if o.items[i].Err = fn(&o.items[i]); o.items[i].Err == nil {
+		o.items[i].Err = fn(&o.items[i])
+		if o.items[i].Err == nil {
 			kept = append(kept, i)
 		}
 	}
@@ -140,7 +142,8 @@ func (o *operation) run(do step) {
 			copy(rest, o.deferred)
 			o.deferred = o.deferred[:0]
 		}
-		if o.todo, o.next = o.next, o.todo[:0]; len(o.todo) == 0 || !o.pause() {
+		o.todo, o.next = o.next, o.todo[:0]
+		if len(o.todo) == 0 || !o.pause() {
 			return
 		}
 		o.attempt++
@@ -160,7 +163,8 @@ func (o *operation) runBatch(do step, batch []int) {
 		err, again = ErrClosed, false
 	}
 	for _, i := range batch {
-		if o.items[i].Err = err; again {
+		o.items[i].Err = err
+		if again {
 			o.next = append(o.next, i)
 		}
 	}
@@ -168,7 +172,8 @@ func (o *operation) runBatch(do step, batch []int) {
 
 // retry queues an item for the next attempt. If no attempt follows, err is the item's result.
 func (o *operation) retry(item int, err error) {
-	if o.items[item].Err = err; o.attempt < unreachableAttempts || !mover.Unreachable(err) {
+	o.items[item].Err = err
+	if o.attempt < unreachableAttempts || !mover.Unreachable(err) {
 		o.next = append(o.next, item)
 	}
 }

@@ -103,7 +103,8 @@ func TestMemoryThatWasSavedAfterALostConnectionReturns(t *testing.T) {
 		p.await("the owner is mounted", settled(2))
 		eventually(t, "a sentinel is stored", func() bool { return c.Upsert(ctx, "follows both mounts", []byte{1}, hard) == nil })
 		owner.stop()
-		if saved = settled(2)(p.master.Status()); !saved {
+		saved = settled(2)(p.master.Status())
+		if !saved {
 			owner.Signal(syscall.SIGCONT)
 		}
 	}

@@ -57,7 +57,8 @@ func (p *pool) start() {
 	var err error
 	// Another process may hold the port for a moment, as the source of a connection.
 	for deadline := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) {
-		if p.master, err = master.Start(ctx, p.cfg); err == nil || p.cfg.Listen == "" || time.Now().After(deadline) {
+		p.master, err = master.Start(ctx, p.cfg)
+		if err == nil || p.cfg.Listen == "" || time.Now().After(deadline) {
 			break
 		}
 	}

@@ -87,7 +87,8 @@ func runClient(args []string, out io.Writer) error {
 			err = c.Put(ctx, key, want, store.PutOptions{Replicas: replicas})
 		case "get":
 			var got []byte
-			if got, err = c.Get(ctx, key); err == nil && !bytes.Equal(got, want) {
+			got, err = c.Get(ctx, key)
+			if err == nil && !bytes.Equal(got, want) {
 				err = errors.New("wrong bytes")
 			}
 		case "places":

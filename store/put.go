@@ -39,7 +39,8 @@ func (c *Client) PutBatch(ctx context.Context, items []Item, options PutOptions)
 
 func (o *operation) putAll(options PutOptions) error {
 	o.check(func(item *Item) error {
-		if item.Size = totalBytes(item.Buffers); item.Offsets != nil {
+		item.Size = totalBytes(item.Buffers)
+		if item.Offsets != nil {
 			return fmt.Errorf("%w: a put has no offsets; use Begin and Write", ErrInvalid)
 		}
 		return nil
@@ -105,7 +106,8 @@ func (o *operation) store(s *session.Session, batch []int) error {
 	o.commit(s, hold)
 	for n := range o.objects {
 		x := &o.objects[n]
-		if o.items[x.item].Err = x.err; errors.Is(x.err, ErrTransfer) || session.Repeatable(x.err) {
+		o.items[x.item].Err = x.err
+		if errors.Is(x.err, ErrTransfer) || session.Repeatable(x.err) {
 			o.retry(x.item, x.err)
 		}
 	}

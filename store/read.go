@@ -90,7 +90,8 @@ func (x *object) span(target *mover.Target, at *protocol.Location, f fragment, c
 func (o *operation) addRange(x *object, st *stripe, f fragment) {
 	at := &st.locations[st.source]
 	span := x.span(st.target, at, f, !st.target.Disk)
-	if span.Compare = st.target.Disk; !span.Compare {
+	span.Compare = st.target.Disk
+	if !span.Compare {
 		if st.planned == 0 {
 			st.check = len(o.checks)
 			o.checks = append(o.checks, mover.Check{Target: st.target, Tag: span.Tag, RangeCheck: protocol.RangeCheck{
@@ -197,7 +198,8 @@ func (o *operation) finishRead(s *session.Session, st *stripe) {
 	}
 	switch {
 	case st.err == nil:
-		if st.pending = false; st.target.Disk {
+		st.pending = false
+		if st.target.Disk {
 			o.client.counters.diskReads.Add(1)
 		}
 	case errors.Is(st.err, ErrInvalid), o.ctx.Err() != nil:

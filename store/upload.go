@@ -129,7 +129,8 @@ func (o *operation) writeUploads(s *session.Session, batch []int) error {
 			u.checksums[k] ^= o.stripes[x.first+k].checksum
 		}
 		u.mu.Unlock()
-		if o.items[x.item].Err = x.err; !x.mayLand && (errors.Is(x.err, transfer.ErrKey) || errors.Is(x.err, transfer.ErrCanceled)) {
+		o.items[x.item].Err = x.err
+		if !x.mayLand && (errors.Is(x.err, transfer.ErrKey) || errors.Is(x.err, transfer.ErrCanceled)) {
 			o.retry(x.item, x.err) // fencing another writer has replaced the segment's key
 		}
 	}

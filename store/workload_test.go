@@ -133,12 +133,14 @@ func perform(c *store.Client, events []event) {
 	}
 	for i, now := 0, harness.Mono(); i < len(items); i++ {
 		e, item := &events[i], items[i]
-		switch e.Outcome, e.Return = outcome(item.Err), now; {
+		e.Outcome, e.Return = outcome(item.Err), now
+		switch {
 		case item.Err != nil:
 		case verb == "range":
 			e.Value = binary.LittleEndian.Uint64(slices.Concat(item.Buffers[1], item.Buffers[0]))
 		case verb == "get":
-			if e.Value = binary.LittleEndian.Uint64(item.Buffers[0]); !bytes.Equal(item.Buffers[0], numbered(e.Key, e.Value)) {
+			e.Value = binary.LittleEndian.Uint64(item.Buffers[0])
+			if !bytes.Equal(item.Buffers[0], numbered(e.Key, e.Value)) {
 				e.Outcome = "wrong"
 			}
 		case item.Buffers != nil && options.Pin == info.HardPin:

@@ -60,7 +60,8 @@ func serverOf(url string) string {
 	url, _, _ = strings.Cut(url, "/")
 	url = url[strings.LastIndex(url, "@")+1:]
 	url, _, _ = strings.Cut(url, ",")
-	if url = strings.TrimSpace(url); url == "" {
+	url = strings.TrimSpace(url)
+	if url == "" {
 		return ""
 	}
 	if _, _, err := net.SplitHostPort(url); err != nil {

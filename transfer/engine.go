@@ -64,7 +64,8 @@ func (e *Engine) start(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	if e.endpoint = s.Endpoint; e.endpoint == nil {
+	e.endpoint = s.Endpoint
+	if e.endpoint == nil {
 		e.endpoint, err = endpoint.Open(ctx, endpoint.Config{Listen: s.Listen, Via: serverOf(s.Metadata), SocketDir: s.socketDir, Log: s.Log})
 		if errors.As(err, new(peernet.InterfaceError)) || errors.Is(err, syscall.EADDRNOTAVAIL) {
 			err = classified{err, ErrInvalid}

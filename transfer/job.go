@@ -154,7 +154,8 @@ func (j *job) finish(ctx context.Context) error {
 	if err == nil && j.notification != nil {
 		err = j.notify(ctx)
 	}
-	if p.counters.observe(time.Since(j.started), err); err != nil {
+	p.counters.observe(time.Since(j.started), err)
+	if err != nil {
 		return p.batchError(len(j.requests), p.note(err))
 	}
 	return nil

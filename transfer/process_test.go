@@ -227,7 +227,8 @@ func TestTwoRailsBetweenHosts(t *testing.T) {
 		t.Helper()
 		for deadline := time.Now().Add(limit); ; {
 			a, b := sent(first), sent(second)
-			if write(func() {}); sent(first)-a > size/4 && sent(second)-b > size/4 {
+			write(func() {})
+			if sent(first)-a > size/4 && sent(second)-b > size/4 {
 				return
 			}
 			require.True(t, time.Now().Before(deadline), "a rail is not used")

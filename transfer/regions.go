@@ -285,7 +285,8 @@ func (x *regions) checkLocal(requests []Request, unregistered bool) (first *gpu.
 			problem = "are not inside one registered region; register them first"
 		case !inside:
 			var err error
-			if d, err = region.Find(b, stores); err == region.ErrNotMapped {
+			d, err = region.Find(b, stores)
+			if err == region.ErrNotMapped {
 				problem = "are " + err.Error()
 			} else if err != nil {
 				return nil, classified{fmt.Errorf("request %d: %w", n, err), ErrRange}

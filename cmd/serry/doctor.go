@@ -85,7 +85,8 @@ func (o *doctorFlags) run(out io.Writer, args []string) error {
 	defer s.release()
 	var d diagnosis
 	report := func(f checks.Finding) {
-		if d.Findings = append(d.Findings, f); !o.asJSON {
+		d.Findings = append(d.Findings, f)
+		if !o.asJSON {
 			printFinding(out, f)
 		}
 	}

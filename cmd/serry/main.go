@@ -118,7 +118,8 @@ func run(args []string, stdout, stderr io.Writer) int {
 		return code
 	}
 	for _, line := range strings.Split(text, "\n") { // cobra's suggestions contain empty lines
-		if line = strings.TrimSpace(line); line != "" {
+		line = strings.TrimSpace(line)
+		if line != "" {
 			fmt.Fprintln(stderr, "serry:", line)
 		}
 	}

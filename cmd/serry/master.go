@@ -152,8 +152,11 @@ func defaultStateDir(port uint64) (string, error) {
 func (m *masterFlags) token() (token string, err error) {
 	if m.tokenFile == "" {
 		token, err = knob.AdminToken.Get()
-	} else if token, err = readText("--token-file", m.tokenFile); err == nil && token == "" {
-		err = fmt.Errorf("--token-file %s: the file is empty", m.tokenFile)
+	} else {
+		token, err = readText("--token-file", m.tokenFile)
+		if err == nil && token == "" {
+			err = fmt.Errorf("--token-file %s: the file is empty", m.tokenFile)
+		}
 	}
 	if err == nil && strings.ContainsFunc(token, func(r rune) bool { return r > unicode.MaxASCII || unicode.IsControl(r) }) {
 		err = errors.New("the admin token must be one line of ASCII; make one with: openssl rand -hex 32")
@@ -181,7 +184,8 @@ func (m *masterFlags) run(cmd *cobra.Command, s *signals) error {
 	var web, names net.Listener
 	if m.http != "off" {
 		// If the default port is taken, use a free one, so that several masters can run on one host without setting --http.
-		if web, err = listenFlag("--http", m.http); errors.Is(err, errPortInUse) && !cmd.Flags().Changed("http") {
+		web, err = listenFlag("--http", m.http)
+		if errors.Is(err, errPortInUse) && !cmd.Flags().Changed("http") {
 			web, err = listenFlag("--http", "127.0.0.1:0")
 		}
 		if err != nil {

@@ -275,7 +275,8 @@ func (o *proxyFlags) resolveURLs(args []string) error {
 		}
 		if in.role == policy.Prefill && in.arguments == used && used < end {
 			var err error
-			if port, err = discover.ParsePort(args[used]); err != nil && !strings.EqualFold(args[used], "none") {
+			port, err = discover.ParsePort(args[used])
+			if err != nil && !strings.EqualFold(args[used], "none") {
 				return fmt.Errorf("the bootstrap port after --prefill: %w", err)
 			}
 			used++

@@ -100,7 +100,8 @@ func replaceFile(path string, write func(io.Writer) error) error {
 	if err != nil {
 		return fmt.Errorf("cannot write %s: %w", path, errors.Unwrap(err))
 	}
-	if err = errors.Join(write(f), f.Close()); temporary == path {
+	err = errors.Join(write(f), f.Close())
+	if temporary == path {
 		return err
 	}
 	if err == nil {

@@ -58,7 +58,8 @@ func (c *storeFlags) listCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if batch, listed = append(batch, o), listed+1; listed == limit {
+			batch, listed = append(batch, o), listed+1
+			if listed == limit {
 				break
 			}
 			if len(batch) == sortedKeys {

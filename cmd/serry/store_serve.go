@@ -53,7 +53,8 @@ func (c *storeFlags) serveCommand() *cobra.Command {
 			defer s.release()
 			c.Memory = memory
 			if v.memoryFile != "" {
-				if c.Memory = 0; cmd.Flags().Changed("memory") {
+				c.Memory = 0
+				if cmd.Flags().Changed("memory") {
 					v.fileBytes = memory
 				}
 			}
@@ -210,7 +211,8 @@ func (v *serveFlags) drain(client *store.Client, s *signals, line *progress.Line
 				return
 			}
 		case err := <-done:
-			if line.Clear(); err != nil {
+			line.Clear()
+			if err != nil {
 				line.Keep("serry: leaving before all objects were moved; those without another copy are lost: %v", err)
 			}
 			return

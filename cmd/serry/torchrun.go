@@ -177,7 +177,8 @@ func (v nodesValue) Type() string   { return "int" }
 
 func (v nodesValue) Set(s string) (err error) {
 	least, most, isRange := strings.Cut(strings.TrimSpace(s), ":")
-	if *v.n, err = strconv.Atoi(least); err != nil || isRange && least != most {
+	*v.n, err = strconv.Atoi(least)
+	if err != nil || isRange && least != most {
 		return errors.New("want a fixed number of hosts")
 	}
 	return nil

@@ -25,7 +25,8 @@ func parseStreamChoice(text string) (streamChoice, error) {
 		rank := allRanks
 		if before, after, listed := strings.Cut(item, ":"); listed {
 			var err error
-			if rank, err = strconv.Atoi(strings.TrimSpace(before)); err != nil || rank < 0 {
+			rank, err = strconv.Atoi(strings.TrimSpace(before))
+			if err != nil || rank < 0 {
 				return nil, bad
 			}
 			item = after

@@ -61,7 +61,8 @@ silence from a whole host.`,
 					fmt.Fprintf(t, "%d\t%d\t%.1f\t%d\t%.1f\t%d\t%d\t%.1f\t%d\t %s\t\n", c.World, c.Hosts, ms(c.Took), c.All.Sent,
 						float64(c.All.Sent)/float64(n), c.All.SentBytes>>10, c.Busiest.Sent+c.Busiest.Got, ms(c.Busiest.CPU), c.Views, c.What)
 				}
-				if all = append(all, cs...); err != nil {
+				all = append(all, cs...)
+				if err != nil {
 					break
 				}
 			}

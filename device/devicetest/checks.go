@@ -93,7 +93,8 @@ func (s *state) fill() {
 	for sent := 0; ; {
 		size := s.a.out[0].size(s.a.out[0].n)
 		if s.send(s.a) {
-			if sent += size + wire.Size; sent > bound {
+			sent += size + wire.Size
+			if sent > bound {
 				s.Fatalf("Send took %d bytes that nobody polls and never said ErrFull", sent)
 			}
 			continue
@@ -134,7 +135,8 @@ func backpressure(s *state) {
 	})
 	in, out := s.b.in[0], s.a.out[0]
 	s.b.recv = func(f *device.Frame) {
-		if in.kind = wire.KindData; special[in.n] != 0 {
+		in.kind = wire.KindData
+		if special[in.n] != 0 {
 			in.kind = special[in.n]
 		}
 		s.b.receive(f)
@@ -409,7 +411,8 @@ func peerGone(s *state) {
 		s.Fatalf("Close after the peer is gone: %v", err)
 	}
 	want := device.ErrClosed
-	if _, err = s.B.Poll(s.b.recv); errors.Is(err, device.ErrLost) {
+	_, err = s.B.Poll(s.b.recv)
+	if errors.Is(err, device.ErrLost) {
 		want = device.ErrLost // the link may keep returning its first final error
 	}
 	s.checkError("Poll after Close after the peer is gone", err, want, s.NameA)
@@ -435,7 +438,8 @@ func noAllocation(s *state) {
 		for before := got; got < before+2 && bad == nil; {
 			_, errA := s.A.Poll(fn)
 			_, errB := s.B.Poll(fn)
-			if bad = errors.Join(errA, errB); bad == nil && time.Since(s.since) > s.Limit {
+			bad = errors.Join(errA, errB)
+			if bad == nil && time.Since(s.since) > s.Limit {
 				bad = errors.New("a frame does not arrive")
 			}
 			s.Pair.Step()

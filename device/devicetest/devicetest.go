@@ -118,7 +118,8 @@ func start(t *testing.T, open func(t *testing.T) Pair) *state {
 func Nap() func() {
 	steps := 0
 	return func() {
-		if steps++; steps%64 == 0 {
+		steps++
+		if steps%64 == 0 {
 			time.Sleep(50 * time.Microsecond)
 		}
 		runtime.Gosched()

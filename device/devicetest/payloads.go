@@ -51,20 +51,23 @@ func keep(s *state) {
 	s.streams(1, anySize)
 	kept := map[uint64]*device.Buffer{}
 	s.b.recv = func(f *device.Frame) {
-		if s.b.receive(f); f.Seq%3 > 0 {
+		s.b.receive(f)
+		if f.Seq%3 > 0 {
 			kept[f.Seq] = f.Keep()
 		}
 	}
 	for i := range 40 {
 		s.mustSend(s.a)
-		if s.poll(s.b); s.Pair.Cut != nil && i == 20 {
+		s.poll(s.b)
+		if s.Pair.Cut != nil && i == 20 {
 			s.Pair.Cut()
 		}
 	}
 	s.settle()
 	want := *s.b.in[0]
 	for n, b := range kept {
-		if want.n = n; !bytes.Equal(b.Bytes, want.frame().Payload) {
+		want.n = n
+		if !bytes.Equal(b.Bytes, want.frame().Payload) {
 			s.Errorf("the payload of frame %d has changed since it was kept", n)
 		}
 		b.Free()

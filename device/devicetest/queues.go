@@ -433,7 +433,8 @@ func (a *access) noAllocation() {
 			requests[0].Key, _ = a.Registry.Register(device.Span{Bytes: memory}, device.RemoteRead|device.RemoteWrite)
 			a.queue.Post(1, requests)
 			a.queue.Arm(wake)
-			if <-woken; a.queue.Poll(done) != 1 || done[0].Err != nil {
+			<-woken
+			if a.queue.Poll(done) != 1 || done[0].Err != nil {
 				a.Fatal(done[0].Err)
 			}
 			a.Registry.Revoke(requests[0].Key)

@@ -331,7 +331,8 @@ func TestClose(t *testing.T) {
 	if !errors.Is(err, device.ErrLost) {
 		t.Fatalf("error %v, want ErrLost", err)
 	}
-	if _, err = w.gets(w.peer, ms); !errors.Is(err, device.ErrLost) {
+	_, err = w.gets(w.peer, ms)
+	if !errors.Is(err, device.ErrLost) {
 		t.Fatalf("the peer's error is %v, want ErrLost", err)
 	}
 }

@@ -146,7 +146,8 @@ func (p *parser) preds() (list []pred) {
 
 // pred reads one predicate and leaves its closing parenthesis as the current token.
 func (p *parser) pred() (x pred) {
-	if p.depth++; p.depth > maxDepth {
+	p.depth++
+	if p.depth > maxDepth {
 		p.fail("predicates nest deeper than %d", maxDepth)
 		return x
 	}
@@ -171,7 +172,8 @@ func (p *parser) pred() (x pred) {
 		p.script.counters++
 		if name == "every" {
 			x.op = opEvery
-			if x.lo = p.number(p.tok); x.lo == 0 {
+			x.lo = p.number(p.tok)
+			if x.lo == 0 {
 				p.fail("found %s, want a number from 1", p.found())
 			}
 		} else {

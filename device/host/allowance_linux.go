@@ -18,7 +18,8 @@ var allowance struct {
 func hasMemory(need, next uint64) (ok bool, free uint64, what string) {
 	a := &allowance
 	a.Lock()
-	if ok = need <= a.bytes && time.Since(a.granted) < time.Second; ok {
+	ok = need <= a.bytes && time.Since(a.granted) < time.Second
+	if ok {
 		a.bytes -= next
 	}
 	a.Unlock()

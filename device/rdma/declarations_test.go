@@ -74,7 +74,8 @@ func assertions(t *testing.T, header string) string {
 	header = regexp.MustCompile(`,\n {4,}`).ReplaceAllString(header, ", ")
 	for line := range strings.SplitSeq(header, "\n") {
 		if m := structLine.FindStringSubmatch(line); m != nil {
-			if name, kind = m[1], m[2]; kind == "" {
+			name, kind = m[1], m[2]
+			if kind == "" {
 				check("sizeof(struct our_%s) == sizeof(struct %[1]s)", name)
 			}
 			fmt.Fprintf(&types, "struct our_%s {\n", name)

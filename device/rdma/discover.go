@@ -147,7 +147,8 @@ func survey(f filter, found []candidate, memlock error) (s Survey) {
 func portNames(found []candidate) string {
 	names := make([]string, len(found))
 	for i, c := range found {
-		if names[i] = c.device; c.number > 0 {
+		names[i] = c.device
+		if c.number > 0 {
 			names[i] = fmt.Sprintf("%s:%d", c.device, c.number)
 		}
 	}

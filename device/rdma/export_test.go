@@ -18,7 +18,8 @@ func UseFabric(t *testing.T, library string) {
 	real := loadFabric
 	loadFabric = func() error { return loadFabricFrom(library) }
 	t.Cleanup(func() {
-		if loadFabric = real; real() == nil {
+		loadFabric = real
+		if real() == nil {
 			_ = loadFabricFrom("libfabric.so.1") // it has been loaded before
 		}
 	})

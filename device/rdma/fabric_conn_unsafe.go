@@ -188,7 +188,8 @@ func (c *fabricConn) advance() (idle bool) {
 		}
 	}
 	c.issue()
-	if c.busy = c.pending != [2]int{} || c.err == nil && c.oldest < c.posted; !c.busy {
+	c.busy = c.pending != [2]int{} || c.err == nil && c.oldest < c.posted
+	if !c.busy {
 		if c.abandoned {
 			c.peer.abandoned--
 			c.domain.endpoint.forget(c)
@@ -196,7 +197,8 @@ func (c *fabricConn) advance() (idle bool) {
 		return true
 	}
 	if time.Since(c.counted) >= progressInterval {
-		if c.counted, c.silent = time.Now(), c.silent+1; c.silent == fabricSilence {
+		c.counted, c.silent = time.Now(), c.silent+1
+		if c.silent == fabricSilence {
 			c.fail(fmt.Errorf("no request has completed for %v: the path is down, or the peer is gone or stopped", fabricSilence*progressInterval))
 		}
 	}
@@ -217,7 +219,8 @@ func (c *fabricConn) Poll() (chains int, err error) {
 		return 0, c.err
 	}
 	c.domain.endpoint.advance()
-	if chains, c.done = c.done, 0; chains == 0 {
+	chains, c.done = c.done, 0
+	if chains == 0 {
 		return 0, c.err
 	}
 	return chains, nil
@@ -260,7 +263,8 @@ func (c *fabricConn) Close() {
 		return
 	}
 	live.conns.Add(-1)
-	if c.abandoned = c.busy; c.abandoned {
+	c.abandoned = c.busy
+	if c.abandoned {
 		c.peer.abandoned++
 	} else if x.conns != nil {
 		x.forget(c)

@@ -103,7 +103,8 @@ func (x *fabricEndpoint) peer(address []byte) (*fabricPeer, error) {
 }
 
 func (x *fabricEndpoint) add(c *fabricConn) {
-	if x.conns[uintptr(c.contexts)] = c; !x.polling {
+	x.conns[uintptr(c.contexts)] = c
+	if !x.polling {
 		x.polling = true
 		x.poller.Go(x.poll)
 	}
@@ -171,18 +172,21 @@ func (x *fabricEndpoint) poll() {
 			x.mu.Unlock()
 			return
 		}
-		if quiet++; len(x.busy) > 0 || ready {
+		quiet++
+		if len(x.busy) > 0 || ready {
 			quiet = 0
 		}
 		if raw != nil {
 			pause := progressInterval
-			if x.asleep = quiet > idleAfter; x.asleep {
+			x.asleep = quiet > idleAfter
+			if x.asleep {
 				pause = idleInterval
 			}
 			_ = x.events.SetReadDeadline(time.Now().Add(pause))
 		}
 		x.mu.Unlock()
-		if armed = false; raw == nil {
+		armed = false
+		if raw == nil {
 			time.Sleep(progressInterval)
 		} else {
 			ready = raw.Read(arm) == nil

@@ -28,7 +28,8 @@ func chooseGID(table []gid, index *int, networks []netip.Prefix) (gid, error) {
 	if index != nil {
 		valid := make([]int, len(table))
 		for i, g := range table {
-			if valid[i] = g.index; g.index == *index {
+			valid[i] = g.index
+			if g.index == *index {
 				return g, nil
 			}
 		}
@@ -37,7 +38,8 @@ func chooseGID(table []gid, index *int, networks []netip.Prefix) (gid, error) {
 	rank := func(g gid) (r int) {
 		_, ours := networkOf(g.addr(), networks)
 		for _, good := range []bool{g.v2, g.routable(), ours && g.v2, g.addr().Is4()} {
-			if r *= 2; good {
+			r *= 2
+			if good {
 				r++
 			}
 		}

@@ -18,10 +18,12 @@ func registerInHugePages[R any](start, length uint64, exact func() (*R, error), 
 			break
 		}
 		from, to := start&^(page-1), (start+length+page-1)&^(page-1)
-		if cover = local(from, to-from); cover == nil {
+		cover = local(from, to-from)
+		if cover == nil {
 			continue
 		}
-		if r, err = exact(); r == nil {
+		r, err = exact()
+		if r == nil {
 			release(cover)
 			cover = nil
 		}

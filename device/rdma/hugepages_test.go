@@ -13,7 +13,8 @@ func TestRegistrationWithinHugePages(t *testing.T) {
 	for page, wantCover := range map[uint64]*span{1: nil, 2 << 20: {3<<30 + 4<<20, 2 << 20}, 1 << 30: {3 << 30, 1 << 30}} {
 		covered := false
 		register := func(start, length uint64) *span {
-			if covered = covered || start%page+length%page == 0; !covered {
+			covered = covered || start%page+length%page == 0
+			if !covered {
 				return nil
 			}
 			return &span{start, length}

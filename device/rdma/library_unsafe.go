@@ -50,7 +50,8 @@ func loadLibrary(name string, required, optional symbols) error {
 		*pointer = find(symbol)
 	}
 	for symbol, pointer := range required {
-		if *pointer = find(symbol); *pointer == nil {
+		*pointer = find(symbol)
+		if *pointer == nil {
 			return fmt.Errorf("%s is too old: it lacks %s", name, symbol)
 		}
 	}

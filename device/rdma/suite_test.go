@@ -131,7 +131,8 @@ func await(c rdma.Conn, chains int) error {
 			return err
 		}
 		n, err := c.Poll()
-		if chains -= n; err != nil {
+		chains -= n
+		if err != nil {
 			return err
 		}
 	}
@@ -161,7 +162,8 @@ func (b *bench) settle(c rdma.Conn) {
 
 func (b *bench) refused(err error) {
 	b.Helper()
-	if require.Error(b, err); !b.libfabric || b.exactErrors {
+	require.Error(b, err)
+	if !b.libfabric || b.exactErrors {
 		require.ErrorIs(b, err, rdma.ErrRefused)
 		return
 	}
@@ -297,7 +299,8 @@ func testReusedKey(b *bench) {
 	seen := map[[2]uint64]bool{}
 	var stale, current *buffer
 	for range 300 {
-		if stale = current; stale != nil {
+		stale = current
+		if stale != nil {
 			stale.deregister()
 		}
 		current = b.register(b.far, memory, both)
@@ -326,7 +329,8 @@ func testClosedPeer(b *bench) {
 	want := bytes.Clone(remote.bytes)
 	clear(local.bytes)
 	err := b.do(near, device.Write, request(local, remote, 0, 100))
-	if require.Error(b, err); shared {
+	require.Error(b, err)
+	if shared {
 		b.refused(err)
 	}
 	b.same(want, remote.bytes)

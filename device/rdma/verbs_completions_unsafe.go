@@ -121,7 +121,8 @@ func (s *completions) release(c *verbsConn) {
 // poll empties the queue, and passes each completion to its connection. The caller holds mu.
 func (s *completions) poll() {
 	for n := len(s.entries); n == len(s.entries) && !s.failed; {
-		if n = int(C.verbs_completions(s.q, &s.entries[0], C.verbs_poll_batch)); n < 0 {
+		n = int(C.verbs_completions(s.q, &s.entries[0], C.verbs_poll_batch))
+		if n < 0 {
 			s.fail(syscall.EIO)
 			return
 		}
@@ -150,7 +151,8 @@ func (s *completions) fail(err error) {
 // await arranges for c.wake to be signalled at the connection's next result. The caller holds mu.
 func (s *completions) await(c *verbsConn) {
 	c.waiting = true
-	if s.waiting++; s.waiting == 1 {
+	s.waiting++
+	if s.waiting == 1 {
 		select {
 		case s.demand <- struct{}{}:
 		default:

@@ -53,7 +53,8 @@ func (d *verbsDomain) newConn(requests, inlineBytes int) (Conn, error) {
 	if err := d.reserve(c); err != nil {
 		return nil, err
 	}
-	if c.q, err = C.verbs_create_qp(c.shared.q, d.pd, C.int(requests), 1, C.int(inlineBytes)); c.q == nil {
+	c.q, err = C.verbs_create_qp(c.shared.q, d.pd, C.int(requests), 1, C.int(inlineBytes))
+	if c.q == nil {
 		c.shared.release(c)
 		return nil, fmt.Errorf("cannot create a queue pair: %w", explainPinning(errnoOf(err)))
 	}

@@ -49,7 +49,8 @@ func (a *verbsAdapter) Open() (Domain, error) {
 	if err != nil {
 		return nil, err
 	}
-	if d.pd, err = C.verbs_alloc_pd(d.dev.context); d.pd == nil {
+	d.pd, err = C.verbs_alloc_pd(d.dev.context)
+	if d.pd == nil {
 		d.dev.close()
 		return nil, fmt.Errorf("cannot allocate a protection domain: %w", errnoOf(err))
 	}

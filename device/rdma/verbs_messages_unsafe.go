@@ -95,7 +95,8 @@ func (m *verbsMessages) Poll(events []MessageEvent) (n int, _ error) {
 			}
 			events[n+i] = e
 		}
-		if n += found; found < room {
+		n += found
+		if found < room {
 			break
 		}
 	}
@@ -124,7 +125,8 @@ func (m *verbsMessages) NewConn(id uint32) (_ MessageConn, err error) {
 		return nil, err
 	}
 	for _, c.inlineBytes = range []C.uint32_t{256, 64, 0} { // no device attribute reports the inline limit, so find it by trial
-		if c.q, err = C.verbs_create_qp(m.q, m.domain.pd, ringBuffers, ringBuffers, C.int(c.inlineBytes)); c.q != nil {
+		c.q, err = C.verbs_create_qp(m.q, m.domain.pd, ringBuffers, ringBuffers, C.int(c.inlineBytes))
+		if c.q != nil {
 			break
 		}
 	}
@@ -143,7 +145,8 @@ func (m *verbsMessages) NewConn(id uint32) (_ MessageConn, err error) {
 func (c *verbsMessageConn) prepare() (err error) {
 	c.memory = make([]byte, 2*ringBytes)
 	start := C.uintptr_t(virtualAddress(c.memory))
-	if c.mr, err = C.verbs_register(c.domain.pd, start, 2*ringBytes, C.uint64_t(start), C.IBV_ACCESS_LOCAL_WRITE); c.mr == nil {
+	c.mr, err = C.verbs_register(c.domain.pd, start, 2*ringBytes, C.uint64_t(start), C.IBV_ACCESS_LOCAL_WRITE)
+	if c.mr == nil {
 		return fmt.Errorf("cannot register %d bytes: %w", len(c.memory), explainPinning(errnoOf(err)))
 	}
 	countMemory(+1, c.memory)
@@ -179,7 +182,8 @@ func (c *verbsMessageConn) Close() {
 	if C.verbs_destroy(c.q) == 0 {
 		live.conns.Add(-1)
 	}
-	if c.q = nil; c.mr != nil && C.verbs_deregister(c.mr) == 0 {
+	c.q = nil
+	if c.mr != nil && C.verbs_deregister(c.mr) == 0 {
 		countMemory(-1, c.memory)
 	}
 }

@@ -24,7 +24,8 @@ type connection struct {
 
 // send starts a post, or holds it until there is a connection. It releases the mutex.
 func (r *Remote) send(p *post) {
-	if p.connection = r.conn.number; r.conn.broken {
+	p.connection = r.conn.number
+	if r.conn.broken {
 		r.conn.waiting = append(r.conn.waiting, p)
 		r.mu.Unlock()
 		return

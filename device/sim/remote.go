@@ -193,7 +193,8 @@ func noWake() {}
 // complete adds a completion, and returns what to call once the mutex is released.
 func (q *queue) complete(id uint64, err error) (wake func()) {
 	q.done.push(device.Completion{ID: id, Err: err})
-	if wake, q.wake = q.wake, nil; wake == nil {
+	wake, q.wake = q.wake, nil
+	if wake == nil {
 		return noWake
 	}
 	return wake
@@ -234,7 +235,8 @@ func (q *queue) Poll(done []device.Completion) (n int) {
 func (q *queue) Arm(wake func()) {
 	q.remote.mu.Lock()
 	ready := q.done.len() > 0
-	if q.wake = wake; ready {
+	q.wake = wake
+	if ready {
 		q.wake = nil
 	}
 	q.remote.mu.Unlock()

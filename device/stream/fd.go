@@ -63,7 +63,8 @@ func each(v [][]byte, move func([]byte) (int, error)) (n int, _ error) {
 		if err != nil && n == 0 {
 			return 0, err
 		}
-		if n += k; k < len(b) {
+		n += k
+		if k < len(b) {
 			break
 		}
 	}

@@ -23,7 +23,8 @@ func TestLargeFramesAreNotCopied(t *testing.T) {
 	copies, came := 0, false
 	keep := func(f *device.Frame) {
 		kept := f.Keep()
-		if came = true; &kept.Bytes[0] != &f.Payload[0] {
+		came = true
+		if &kept.Bytes[0] != &f.Payload[0] {
 			copies++
 		}
 		kept.Free()
@@ -131,7 +132,8 @@ func TestLanding(t *testing.T) {
 				require.NoError(t, err)
 				_, _ = l.Poll(func(f *device.Frame) {
 					b := landing.Take(f)
-					if got = append(got, b...); &b[0] == &whole[f.Offset] {
+					got = append(got, b...)
+					if &b[0] == &whole[f.Offset] {
 						landed++
 					}
 					if !ended {

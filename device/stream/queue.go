@@ -54,7 +54,8 @@ func (c *chunk) empty() {
 }
 
 func (c *chunk) free() {
-	if c.empty(); cap(c.buf) == smallChunk {
+	c.empty()
+	if cap(c.buf) == smallChunk {
 		smallChunks.Put(c)
 	} else {
 		headerChunks.Put(c)

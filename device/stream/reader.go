@@ -118,7 +118,8 @@ func (d *reader) nextLarge(f *device.Frame, b []byte) (bool, error) {
 	}
 	err := d.check(f, b, d.hold())
 	d.release()
-	if f.Payload, f.Buffer, f.Landing = nil, d.large, d.landing; d.large != nil {
+	f.Payload, f.Buffer, f.Landing = nil, d.large, d.landing
+	if d.large != nil {
 		f.Payload = d.large.Bytes
 	}
 	d.r, d.large, d.landing = d.r+wire.Size, nil, nil

@@ -67,7 +67,8 @@ func (c *cursor) within(v [][]byte, skip int) [][]byte {
 
 func (s *stripes) moved(c *cursor, n int) {
 	clear(c.vec[:])
-	if c.off += n; c.off == stripe {
+	c.off += n
+	if c.off == stripe {
 		c.sock, c.off = (c.sock+1)%len(s.socks), 0
 	}
 }
@@ -90,7 +91,8 @@ func (s *stripes) recv(v [][]byte) (n int, _ error) {
 	for room := length(v); n < room; {
 		k, err := recv(s.socks[s.in.sock], s.in.within(v, n)...)
 		s.moved(&s.in, k)
-		if n += k; n == 0 {
+		n += k
+		if n == 0 {
 			if err == unix.EAGAIN && !s.ending {
 				err = cmp.Or(s.passEndOn(), err)
 			}

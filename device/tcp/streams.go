@@ -41,13 +41,15 @@ func (s *Streams) Observe(conn, streams int, delivered int64, now time.Duration)
 		return 0, ""
 	}
 	if s.Want > 0 {
-		if s.asked = true; s.Want > streams { // never reduce the number, because the peer may have asked for it
+		s.asked = true
+		if s.Want > streams { // never reduce the number, because the peer may have asked for it
 			return s.Want, "the link carries much"
 		}
 		return 0, ""
 	}
 	s.rates = append(s.rates, float64(delivered-s.bytes)/(now-s.since).Seconds())
-	if s.bytes, s.since = delivered, now; len(s.rates) < samples {
+	s.bytes, s.since = delivered, now
+	if len(s.rates) < samples {
 		return 0, ""
 	}
 	s.asked = true

@@ -35,7 +35,8 @@ func TestStreams(t *testing.T) {
 				now += time.Duration(1e6 / c.gain)
 			}
 			if n, _ := s.Observe(conn, c.streams, mib<<20, now); n > 0 {
-				if got = append(got, n); n != c.streams && c.gain > 0 {
+				got = append(got, n)
+				if n != c.streams && c.gain > 0 {
 					conn, c.streams = conn+1, n
 				}
 			}

@@ -76,7 +76,8 @@ func Read(system fs.FS) (t Topology) {
 			last := "1"
 			for _, i := range numbered(system, dir, "index") {
 				if level := read("%s/index%d/level", dir, i); level > last && read("%s/index%d/type", dir, i) != "Instruction" {
-					if llc, last = i, level; level == "2" {
+					llc, last = i, level
+					if level == "2" {
 						l2 = i
 					}
 				}

@@ -236,7 +236,8 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 		return
 	}
 	if f.Kind == wire.KindControl && f.Total != 0 {
-		if f = a.join(p, f); f == nil {
+		f = a.join(p, f)
+		if f == nil {
 			return
 		}
 	}
@@ -255,7 +256,8 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 		return
 	}
 	if a.machine == nil {
-		if a.kept[p.Nonce()] += len(f.Payload) + demux.FrameCost; a.kept[p.Nonce()] > a.gate.Limit {
+		a.kept[p.Nonce()] += len(f.Payload) + demux.FrameCost
+		if a.kept[p.Nonce()] > a.gate.Limit {
 			a.overflow(p)
 		} else {
 			a.early = append(a.early, early{p, demux.Clone(f)})
@@ -292,7 +294,8 @@ func (a *Agent) join(p Peer, f *device.Frame) *device.Frame {
 		delete(a.parts, p.Nonce())
 		return nil
 	}
-	if b = append(b, f.Payload...); uint64(len(b)) < f.Total {
+	b = append(b, f.Payload...)
+	if uint64(len(b)) < f.Total {
 		a.parts[p.Nonce()] = b
 		return nil
 	}
@@ -419,7 +422,8 @@ func (a *Agent) end() {
 }
 
 func (a *Agent) run(effs []fault.Effect) {
-	if a.gate.Watch = nil; a.machine.AwaitsAnswers() {
+	a.gate.Watch = nil
+	if a.machine.AwaitsAnswers() {
 		a.gate.Watch = a.watch
 	}
 	for _, e := range effs {

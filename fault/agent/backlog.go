@@ -48,7 +48,8 @@ func (a *Agent) watchBacklogs(now time.Duration) {
 		}
 		bytes, acked := p.Backlog()
 		before, sampled := d.acked[m.ID]
-		if d.acked[m.ID] = acked; sampled && acked > before && bytes >= bulk {
+		d.acked[m.ID] = acked
+		if sampled && acked > before && bytes >= bulk {
 			a.step(fault.Carrying{ID: m.ID})
 		}
 	}

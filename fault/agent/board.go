@@ -119,7 +119,8 @@ func (b *board) Read(id fault.ID) (r fault.Record, ok bool) {
 		r.Promised, r.Accepted = getBallot(c[recHead+8:]), getBallot(c[recHead+16:])
 		for i, at := 0, c[recHead+24:]; len(at) >= 4; i++ {
 			n := binary.LittleEndian.Uint32(at)
-			if at = at[4:]; uint64(n) > uint64(len(at)) {
+			at = at[4:]
+			if uint64(n) > uint64(len(at)) {
 				return r, false
 			}
 			if i == 0 {

@@ -20,7 +20,8 @@ type full struct {
 }
 
 func (f *full) Write(b []byte) (int, error) {
-	if f.room--; f.room < 0 {
+	f.room--
+	if f.room < 0 {
 		return 0, errors.New("no space")
 	}
 	return f.Buffer.Write(b)

@@ -99,7 +99,8 @@ func (g GPU) LinksTo(other GPU) int {
 // the list ends at the first entry that names no GPU.
 func (h *Host) NumberGPUs(visible string) {
 	for i := range h.GPUs {
-		if h.GPUs[i].CUDA = Unknown; visible == "" {
+		h.GPUs[i].CUDA = Unknown
+		if visible == "" {
 			h.GPUs[i].CUDA = h.GPUs[i].Index
 		}
 	}

@@ -68,7 +68,8 @@ func (c *call) newAttempt(ctx context.Context, placed *placement, explained *att
 		a.engineID += "-retry" + strconv.Itoa(c.tries)
 	}
 	c.tries++
-	if a.outlivesClient = a.prefiller != nil && p.cfg.Protocol == Mooncake && ctx.Err() == nil; a.outlivesClient {
+	a.outlivesClient = a.prefiller != nil && p.cfg.Protocol == Mooncake && ctx.Err() == nil
+	if a.outlivesClient {
 		var cancel context.CancelFunc
 		ctx, cancel = outlivingClient(ctx)
 		a.cleanup = append(a.cleanup, cancel)
@@ -112,7 +113,8 @@ func (a *attempt) run() *failure {
 			defer predicted.Stop()
 		}
 	case p.cfg.Protocol != SGLang:
-		if body, f = a.prefillFirst(tracked); f != nil {
+		body, f = a.prefillFirst(tracked)
+		if f != nil {
 			return a.cause(f)
 		}
 		if a.outlivesClient && !a.request.stream {

@@ -111,7 +111,8 @@ func (c *call) serve() *failure {
 	}
 	if previous := c.request.get("previous_response_id").Str; previous != "" && c.api == responsesAPI {
 		var f *failure
-		if c.holder, _, f = p.findResponse(c.http, previous); f != nil {
+		c.holder, _, f = p.findResponse(c.http, previous)
+		if f != nil {
 			return f
 		}
 	}

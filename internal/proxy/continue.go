@@ -29,7 +29,8 @@ func (a *attempt) track() (*request, *failure) {
 	}
 	switch {
 	case a.outer != "":
-		if a.resumeMode = a.outer; a.request.resumed != "" {
+		a.resumeMode = a.outer
+		if a.request.resumed != "" {
 			change.Add = `"` + resume.Field + `":` + a.request.resumed
 		}
 	case a.answered:

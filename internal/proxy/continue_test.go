@@ -312,7 +312,8 @@ func TestRequestThatCrashesItsInstances(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			r := startVLLM(t, 2, func(cfg *Config) {
-				if cfg.CrashWindow = patience; c.change != nil {
+				cfg.CrashWindow = patience
+				if c.change != nil {
 					c.change(cfg)
 				}
 			}, nil)

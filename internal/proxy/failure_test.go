@@ -171,7 +171,8 @@ func TestBrokenStreamsEndWithAnError(t *testing.T) {
 		"hang": "instance_stalled", "data: " + strings.Repeat("x", 5000): "response_too_large",
 	} {
 		r := start(t, func(c *Config) {
-			if c.MaxBody = 4096; rest == "hang" {
+			c.MaxBody = 4096
+			if rest == "hang" {
 				c.StallTimeout = 2 * time.Second
 			}
 		}, policy.Plain)

@@ -37,7 +37,8 @@ func copyResponseHeader(to, from http.Header) {
 	}
 	for _, list := range from["Connection"] {
 		for name := range strings.SplitSeq(list, ",") {
-			if name = http.CanonicalHeaderKey(strings.TrimSpace(name)); !hopHeaders[name] {
+			name = http.CanonicalHeaderKey(strings.TrimSpace(name))
+			if !hopHeaders[name] {
 				delete(to, name)
 			}
 		}

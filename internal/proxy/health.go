@@ -157,7 +157,8 @@ func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, header
 	_ = json.Unmarshal(body, &ranks)
 	identity = make([]string, max(len(ranks), 1))
 	for i := range identity {
-		if identity[i] = ranks[i].ID; identity[i] == "" {
+		identity[i] = ranks[i].ID
+		if identity[i] == "" {
 			return nil, nil, fmt.Errorf("%s/query has no engine id for rank %d", e.bootstrapURL(), i)
 		}
 	}

@@ -23,7 +23,8 @@ func (p *Proxy) firstAnswer(engines []*engine, ask func(*engine) *failure) *fail
 	}
 	var f *failure
 	for _, e := range engines[:min(len(engines), p.cfg.Retries+1)] {
-		if f = ask(e); f == nil || f.culprit == nil {
+		f = ask(e)
+		if f == nil || f.culprit == nil {
 			break
 		}
 	}

@@ -47,7 +47,8 @@ func (s *survey) readFault(ctx context.Context, f *fleet, e *engine) {
 // recordFault records the fault tolerance status from a successful health check. It returns why the engine must get no requests, or nil.
 // The caller holds the lock.
 func (f *fleet) recordFault(e *engine, s *survey) error {
-	if e.faultTolerant = s.faultPath != ""; !e.faultTolerant {
+	e.faultTolerant = s.faultPath != ""
+	if !e.faultTolerant {
 		return nil
 	}
 	switch removed := f.groups.observe(f, e, s); {

@@ -230,7 +230,8 @@ func (f *fleet) recordOutcome(p *placement, failed *failure) {
 }
 
 func (f *fleet) strike(e *engine) {
-	if e.strikes++; e.strikes >= maxStrikes {
+	e.strikes++
+	if e.strikes >= maxStrikes {
 		e.suspectUntil = time.Now().Add(suspectTime)
 	}
 	f.publish(e)

@@ -41,7 +41,8 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	defer response.Body.Close()
 	if a.proxy.cfg.Protocol == SGLang && isEventStream(response) {
 		for events := a.newEventReader(a.prefiller, response.Body, memory); f == nil && !events.done; {
-			if _, f = events.next(); f == nil {
+			_, f = events.next()
+			if f == nil {
 				f = events.reported
 			}
 			if events.refusal != "" {

@@ -100,7 +100,8 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	recorded := false // whether the chunk reported new tokens, which may have no events yet
 	if a.stream != nil {
 		before := a.stream.Tokens()
-		if chunk, f = a.rewrite(chunk); f != nil && !a.answered {
+		chunk, f = a.rewrite(chunk)
+		if f != nil && !a.answered {
 			return f
 		}
 		recorded = a.stream.Tokens() > before
@@ -112,7 +113,8 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	}
 	switch {
 	case a.trial != nil:
-		if chunk, f = a.advanceTrial(chunk, events.done, f); a.trial != nil {
+		chunk, f = a.advanceTrial(chunk, events.done, f)
+		if a.trial != nil {
 			return f
 		}
 	case a.answered:
@@ -122,7 +124,8 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 		a.open(a.answer)
 		return a.write(chunk)
 	case !hasEvents:
-		if a.preamble = append(a.preamble, chunk...); int64(len(a.preamble)) > a.proxy.cfg.MaxBody {
+		a.preamble = append(a.preamble, chunk...)
+		if int64(len(a.preamble)) > a.proxy.cfg.MaxBody {
 			return readFailure(a.decoder.engine, errTooLarge)
 		}
 		return nil

@@ -84,16 +84,19 @@ func parseRequest(body []byte, a *api) (*request, *failure) {
 		r.maxTokens = cmp.Or(r.maxTokens, int(max(r.at(path).Int(), 0)))
 	}
 	for _, name := range a.prompt {
-		if r.prompt = r.get(name); r.prompt.Type != gjson.Null {
+		r.prompt = r.get(name)
+		if r.prompt.Type != gjson.Null {
 			r.chat = name == "messages" || !a.batches
 			break
 		}
 	}
-	if r.chat = r.chat || a == chatAPI; r.chat {
+	r.chat = r.chat || a == chatAPI
+	if r.chat {
 		return r, nil
 	}
 	if first := r.prompt.Get("0"); r.prompt.IsArray() && first.Exists() && first.Type != gjson.Number {
-		if r.batch, r.prompt = int(r.prompt.Get("#").Int()), first; r.batch > maxBatch {
+		r.batch, r.prompt = int(r.prompt.Get("#").Int()), first
+		if r.batch > maxBatch {
 			return nil, fail(http.StatusBadRequest, "too_many_prompts", "a request may have at most %d prompts", maxBatch)
 		}
 	}

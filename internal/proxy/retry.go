@@ -34,7 +34,8 @@ func (c *call) attempts(ctx context.Context) *failure {
 		if a == nil {
 			return p.refuse(refusal.Refusal, refusal.RetryAfter)
 		}
-		if a, last = c.follow(ctx, a); last == nil || last.culprit == nil {
+		a, last = c.follow(ctx, a)
+		if last == nil || last.culprit == nil {
 			return last
 		}
 		if c.outer != "" && c.opened || c.answered && c.stream == nil {

@@ -137,7 +137,8 @@ func streamedError(e *engine, event json.RawMessage) *failure {
 		status = either(kind == "invalid_request_error" || kind == "BadRequestError", http.StatusBadRequest, http.StatusBadGateway)
 	}
 	f := blame(e, status, "instance_error", "reported an error in its stream", nil)
-	if f.body = bytes.Clone(event); status < 500 {
+	f.body = bytes.Clone(event)
+	if status < 500 {
 		f.culprit = nil
 	}
 	return f

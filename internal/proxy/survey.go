@@ -66,7 +66,8 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 	requested := time.Now()
 	body, _ := f.get(ctx, e.URL+"/metrics", true)
 	f.recordCounters(e, requested, body)
-	if s.load = load.VLLM(body); s.load != nil {
+	s.load = load.VLLM(body)
+	if s.load != nil {
 		s.numbers = make([]int, len(s.load))
 		for i, r := range s.load {
 			s.numbers[i] = r.Number

@@ -85,7 +85,8 @@ func (c *call) continueStream(ctx context.Context, last *failure) *failure {
 		if a == nil {
 			return c.giveUp(ctx, last, refusal)
 		}
-		if _, last = c.follow(ctx, a); last == nil || last.culprit == nil {
+		_, last = c.follow(ctx, a)
+		if last == nil || last.culprit == nil {
 			return last
 		}
 	}
@@ -164,7 +165,8 @@ func (a *attempt) wantsMove(now time.Time) bool {
 // holds the events back until the trial succeeds, and then clears a.trial and returns all of them for the client.
 func (a *attempt) advanceTrial(events []byte, done bool, f *failure) ([]byte, *failure) {
 	t := a.trial
-	if t.held = append(t.held, events...); int64(len(t.held)) > a.proxy.cfg.MaxBody {
+	t.held = append(t.held, events...)
+	if int64(len(t.held)) > a.proxy.cfg.MaxBody {
 		return nil, cmp.Or(f, readFailure(a.decoder.engine, errTooLarge))
 	}
 	if f != nil && (t.previous != nil || f.refusal) || !a.stream.Joined() && (f != nil || !done) {

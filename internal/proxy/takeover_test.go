@@ -78,7 +78,8 @@ func (s *stepper) generate(w http.ResponseWriter, r *http.Request) {
 		all += token
 		send(`data: {"id":"%d","choices":[{"index":0,"text":%q}]}`, id, token)
 	}
-	if send("data: [DONE]"); !streamed {
+	send("data: [DONE]")
+	if !streamed {
 		fmt.Fprintf(w, `{"choices":[{"text":%q}]}`, all)
 	}
 }

@@ -48,7 +48,8 @@ func (c *call) describe(ctx context.Context) (policy.Request, string) {
 	if !r.chat && r.prompt.IsArray() {
 		tokens, method = tokenIDs(r.prompt), "ids"
 	} else if tokenizable && p.cfg.Tokenizer != nil && p.tokenChecks.trusts(kind) {
-		if tokens = p.tokenizeHere(ctx, r, engine); tokens != nil {
+		tokens = p.tokenizeHere(ctx, r, engine)
+		if tokens != nil {
 			method = "tokenizer"
 			c.checkTokens(kind, engine, tokens)
 		}

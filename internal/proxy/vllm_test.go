@@ -116,7 +116,8 @@ const engineDead = `{"error":{"message":"EngineCore encountered an issue.","type
 func (m *mockVLLM) events(body gjson.Result, chat bool, id string) (events []string) {
 	prompt, limit := mockIDs(body.Get("prompt")), int(cmp.Or(body.Get("max_tokens").Int(), 16))
 	if chat {
-		if prompt = mockIDs(body.Get("kv_transfer_params.prompt_token_ids")); prompt == nil || m.noChatIDs {
+		prompt = mockIDs(body.Get("kv_transfer_params.prompt_token_ids"))
+		if prompt == nil || m.noChatIDs {
 			prompt = mockIDs(body.Get("messages.0.content"))
 		}
 		limit = int(cmp.Or(body.Get("max_completion_tokens").Int(), body.Get("max_tokens").Int(), mockContext))
@@ -221,7 +222,8 @@ func pluginBlocks(body gjson.Result, path, mode string) (blocks []string) {
 		for choice := range texts {
 			token := body.Get(fmt.Sprintf("%s.chunks.#(choice==%d)#|%d.token", resume.Field, choice, position)).Int()
 			if token == 0 || mode != resume.Replay {
-				if token = mockClock.Add(1); mode != "" {
+				token = mockClock.Add(1)
+				if mode != "" {
 					blocks = append(blocks, fmt.Sprintf(`: serry chunk 1 {"choice":%d,"token":%d}`, choice, token))
 				}
 			}

@@ -73,7 +73,8 @@ func (f *fetch) start(deadline time.Time) {
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) && err != nil {
 			err = fmt.Errorf("%w with %d of %d MiB", transfer.ErrTimeout, f.verified.Load()>>20, f.total>>20)
 		}
-		if stop(); err != nil {
+		stop()
+		if err != nil {
 			f.err = fmt.Errorf("cannot fetch version %d: %w", f.to.Version.Number, err)
 			f.withdraw(f.to)
 		} else {
@@ -163,7 +164,8 @@ func (f *fetch) piece(ctx context.Context, i int) error {
 		}
 		fragments, missing := f.assign(s, todo[0], avoid, round)
 		if len(missing) > 0 {
-			if round++; round == rounds {
+			round++
+			if round == rounds {
 				return errors.Join(fmt.Errorf("%w %s any more (%s)", ErrNoHolder, s.Describe(missing[0]), f.describePeers(0)), cause)
 			}
 			_, _, _ = f.surveying.Do("", func() (any, error) {

@@ -151,7 +151,8 @@ func (n *node) survey(ctx context.Context, round int) {
 				pending++
 			}
 		}
-		if pending--; pending < 0 {
+		pending--
+		if pending < 0 {
 			return
 		}
 		select {
@@ -178,7 +179,8 @@ func (n *node) holders() (list []rollout.Holder) {
 func (n *node) holdersOf(ctx context.Context, v rollout.Version) (list []rollout.Holder) {
 	for _, h := range n.holders() {
 		if h.Version.Within(v) {
-			if h.Layout = n.layout(ctx, h.Addr, h.LayoutID); h.Layout != nil {
+			h.Layout = n.layout(ctx, h.Addr, h.LayoutID)
+			if h.Layout != nil {
 				list = append(list, h)
 			}
 		}

@@ -45,7 +45,8 @@ type choice struct {
 // a program that copies them out with Read, to repack them.
 func NewReceiver(cfg Config, list []rollout.Slice, data [][]byte) (r *Receiver, err error) {
 	r = &Receiver{follower: rollout.Follower{HasJob: cfg.Job != ""}, subset: len(list) > 0}
-	if r.node, err = newNode(cfg, nil); err != nil || len(list) == 0 {
+	r.node, err = newNode(cfg, nil)
+	if err != nil || len(list) == 0 {
 		return r, err
 	}
 	if r.layout, err = newLayout(list); err != nil {
@@ -204,7 +205,8 @@ func (r *Receiver) find(ctx context.Context, number uint64) (choice, error) {
 // choose returns the best version for which the peers have all the data that this worker needs.
 func (r *Receiver) choose(ctx context.Context, number uint64) (c choice, err error) {
 	own := r.status(false).Holdings
-	if err = fmt.Errorf("%w version %d", ErrNoHolder, number); number == 0 {
+	err = fmt.Errorf("%w version %d", ErrNoHolder, number)
+	if number == 0 {
 		err = fmt.Errorf("%w a whole version of the current run", ErrNoHolder)
 	}
 	for _, v := range r.follower.Candidates(number, own, r.statuses()) {

@@ -123,7 +123,8 @@ func (x *connection) withSession(fn func(c *catalog.Catalog, cl *catalog.Client)
 
 func (x *connection) heartbeat() error {
 	newest := x.in.U64()
-	if x.numbers = protocol.DecodeNumbers(&x.in, x.numbers[:0]); !x.in.Complete() {
+	x.numbers = protocol.DecodeNumbers(&x.in, x.numbers[:0])
+	if !x.in.Complete() {
 		return errMalformed
 	}
 	slices.Sort(x.numbers)
@@ -156,7 +157,8 @@ func (x *connection) hashKeys(c *catalog.Catalog, cl *catalog.Client) []catalog.
 	_, tenant := cl.Tenant()
 	for i := range x.put.Keys {
 		k := &x.put.Keys[i]
-		if k.Hash = ledger.KeyHash(tenant, k.Bytes); len(x.groups) > 0 && len(x.groups[i]) > 0 {
+		k.Hash = ledger.KeyHash(tenant, k.Bytes)
+		if len(x.groups) > 0 && len(x.groups[i]) > 0 {
 			k.Group = ledger.KeyHash(tenant, x.groups[i]) | 1
 		}
 	}
@@ -220,7 +222,8 @@ func (x *connection) begin() error {
 	x.decodeKeys(true)
 	wait, round := catalog.Evicting, uint64(0)
 	err := x.withSession(func(c *catalog.Catalog, cl *catalog.Client) {
-		if x.hashKeys(c, cl); !x.leader.freeingForPut {
+		x.hashKeys(c, cl)
+		if !x.leader.freeingForPut {
 			wait, round = c.Begin(cl, p, &x.out)
 		}
 		if wait != catalog.NoWait {
@@ -251,7 +254,8 @@ func (x *connection) refresh() error {
 
 func (x *connection) decodeEndings() {
 	n := protocol.Count(&x.in, 9)
-	if x.in.Bad = x.in.Bad || n > protocol.MaxBatch; x.in.Bad {
+	x.in.Bad = x.in.Bad || n > protocol.MaxBatch
+	if x.in.Bad {
 		n = 0
 	}
 	x.endings = slices.Grow(x.endings[:0], n)[:n]
@@ -291,7 +295,8 @@ func (x *connection) awaitOwners() {
 	var open []*catalog.Ending
 	for i := range x.endings {
 		if e := &x.endings[i]; len(e.Marks) > 0 {
-			if open = append(open, e); e.Marks[0].Required {
+			open = append(open, e)
+			if e.Marks[0].Required {
 				e.Status = protocol.Uncertain
 			}
 		}
@@ -313,7 +318,8 @@ func (x *connection) awaitOwners() {
 func (x *connection) query(method protocol.Method) error {
 	var q protocol.Query
 	var a protocol.Answer
-	if protocol.DecodeValue(&x.in, &q); !x.in.Complete() {
+	protocol.DecodeValue(&x.in, &q)
+	if !x.in.Complete() {
 		return errMalformed
 	}
 	l, tenant, problem := x.leader, "", protocol.ErrExpired
@@ -325,7 +331,8 @@ func (x *connection) query(method protocol.Method) error {
 			tenant, problem = string(name), nil
 		}
 	})
-	if err = cmp.Or(err, problem); err == nil && method != protocol.Hello {
+	err = cmp.Or(err, problem)
+	if err == nil && method != protocol.Hello {
 		a, err = x.run(tenant, method, &q)
 	}
 	protocol.EncodeValue(&x.out, &a)

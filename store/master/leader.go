@@ -163,7 +163,8 @@ func (l *leader) locked(fn func(c *catalog.Catalog), sinks []catalog.Sink) ([]ca
 	read := host.Nanotime()
 	l.now, l.clockReadAt = l.now+min(max(time.Duration(read-l.clockReadAt), 1), maxStep), read
 	c.Advance(l.now)
-	if fn(c); c.Rounds.Due() {
+	fn(c)
+	if c.Rounds.Due() {
 		select {
 		case l.due <- struct{}{}:
 		default:
@@ -282,7 +283,8 @@ func (l *leader) settle() {
 		}
 		due := false
 		_ = l.with(func(c *catalog.Catalog) {
-			if due = c.Rounds.Due(); due {
+			due = c.Rounds.Due()
+			if due {
 				c.Rounds.Begin()
 			}
 		})
@@ -335,7 +337,8 @@ func (l *leader) write() {
 		case err == nil && failing:
 			l.cfg.Log.Warn("the store's master can write its state again")
 		}
-		if failing = err != nil; failing {
+		failing = err != nil
+		if failing {
 			select {
 			case <-time.After(idleTick):
 			case <-l.ctx.Done():

@@ -50,7 +50,8 @@ func (l *leader) query(ctx context.Context, tenant string, method protocol.Metho
 		a.Objects, err = l.stat(ctx, tenant, q.Key)
 	case protocol.List, protocol.RemoveMatching:
 		var pattern *regexp.Regexp
-		if pattern, err = compile(q.Pattern); err == nil && method == protocol.List {
+		pattern, err = compile(q.Pattern)
+		if err == nil && method == protocol.List {
 			a.Objects, a.Cursor, err = l.list(ctx, tenant, pattern, q.Cursor)
 		} else if err == nil {
 			a.Count, err = l.wipe(ctx, tenant, pattern, q.KeepLeased, advanced)
@@ -140,7 +141,8 @@ func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp
 // steps calls step after every change of the catalog, until it reports that it is done.
 func (l *leader) steps(ctx context.Context, step func(*catalog.Catalog) (done bool, err error)) (problem error) {
 	done, err := l.until(ctx, deadlineOf(ctx), func(c *catalog.Catalog) (done bool) {
-		if problem = c.Owners.Stale(); problem != nil {
+		problem = c.Owners.Stale()
+		if problem != nil {
 			return true
 		}
 		if !c.Owners.Recovering() {

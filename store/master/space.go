@@ -51,7 +51,8 @@ func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
 		if wait == catalog.Evicting {
 			_ = l.with(func(*catalog.Catalog) { l.freeingForPut = false })
 		}
-		if <-l.spaceWaitLock; stopped != nil || wait == catalog.NoWait {
+		<-l.spaceWaitLock
+		if stopped != nil || wait == catalog.NoWait {
 			return round, cmp.Or(stopped, err)
 		}
 		time.Sleep(min(stuckPause, time.Until(deadline)))

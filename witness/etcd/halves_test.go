@@ -47,7 +47,8 @@ func half(ctx context.Context, w *Etcd, slot int, limit time.Duration) (on bool,
 				wg.Go(func() {
 					var ev fault.Witnessed
 					held, err := w.Swap(ctx, e.Old, e.New)
-					if ev.Held = held; err != nil {
+					ev.Held = held
+					if err != nil {
 						ev.Err = err.Error()
 					}
 					select {

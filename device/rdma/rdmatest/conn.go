@@ -207,7 +207,8 @@ func (c *conn) arrive() {
 	}
 	r := &c.queue[c.first]
 	err := c.perform(r)
-	if c.first, c.err = c.first+1, cmp.Or(c.err, err); err == nil {
+	c.first, c.err = c.first+1, cmp.Or(c.err, err)
+	if err == nil {
 		c.usage.Bytes += int(r.Length)
 	}
 	switch n := c.network; {

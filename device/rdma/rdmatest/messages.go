@@ -39,7 +39,8 @@ func (a *Adapter) OpenMessages() (rdma.MessageQueue, error) {
 }
 
 func (q *messageQueue) add(e rdma.MessageEvent) {
-	if q.events = append(q.events, e); q.armed {
+	q.events = append(q.events, e)
+	if q.armed {
 		q.armed = false
 		_ = host.EventfdSignal(q.fd)
 	}
@@ -92,7 +93,8 @@ func (q *messageQueue) NewConn(id uint32) (rdma.MessageConn, error) {
 	n := q.network
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if q.conns++; q.conns > rdma.MaxMessageConns {
+	q.conns++
+	if q.conns > rdma.MaxMessageConns {
 		panic("rdmatest: a message queue has too many connections")
 	}
 	n.serial++
@@ -154,7 +156,8 @@ func (c *messageConn) timeOut() {
 func (c *messageConn) Repost(n int) error {
 	c.q.network.mu.Lock()
 	defer c.q.network.mu.Unlock()
-	if c.posted += n; c.posted > c.arrived+ringBuffers {
+	c.posted += n
+	if c.posted > c.arrived+ringBuffers {
 		panic("rdmatest: the receive queue overflows")
 	}
 	return nil

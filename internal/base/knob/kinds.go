@@ -48,7 +48,8 @@ func list(name, def string) *Knob[[]string] {
 		parse: func(s string) ([]string, error) {
 			var vs []string
 			for v := range strings.SplitSeq(s, ",") {
-				if v = strings.TrimSpace(v); v != "" {
+				v = strings.TrimSpace(v)
+				if v != "" {
 					vs = append(vs, v)
 				}
 			}
@@ -69,7 +70,8 @@ func oneOf(name, def string, values ...string) *Knob[string] {
 		parse: func(s string) (string, error) {
 			s = strings.ReplaceAll(strings.ToLower(s), "_", "-")
 			if on, err := parseBool(s); err == nil && slices.Contains(values, "off") {
-				if s = "off"; on {
+				s = "off"
+				if on {
 					s = "on"
 				}
 			}

@@ -21,7 +21,8 @@ func TestUpdateIsCRC32C(t *testing.T) {
 	for n := MaxPayload; n >= 0; n -= 1 + n/5000*101 {
 		part := b[n%61:][:n]
 		got := update(crc, part)
-		if crc = library(crc, part); got != crc {
+		crc = library(crc, part)
+		if got != crc {
 			t.Fatalf("%d bytes: %08x, want %08x", n, got, crc)
 		}
 	}
@@ -34,7 +35,8 @@ func TestStreamCopiesAndSums(t *testing.T) {
 		got, want := make([]byte, n+200), make([]byte, n+200)
 		copy(want[at:], src)
 		sum := Stream(crc, got[at:][:n], src)
-		if crc = library(crc, src); sum != crc || !bytes.Equal(got, want) {
+		crc = library(crc, src)
+		if sum != crc || !bytes.Equal(got, want) {
 			t.Fatalf("%d bytes: the copy differs, or %08x is not %08x", n, sum, crc)
 		}
 	}

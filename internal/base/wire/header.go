@@ -166,7 +166,8 @@ func (h *Header) Parse(b []byte) error {
 	}
 	le := binary.LittleEndian
 	x := le.Uint32(b[8:])
-	if h.Length = x & (1<<lengthBits - 1); x>>lengthBits != checkOf(h.Length) {
+	h.Length = x & (1<<lengthBits - 1)
+	if x>>lengthBits != checkOf(h.Length) {
 		return fmt.Errorf("the length of a frame is damaged (%08x)", x)
 	}
 	if h.Length > MaxPayload {

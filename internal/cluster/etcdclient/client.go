@@ -169,7 +169,8 @@ func Do[T any](ctx context.Context, c *Client, request func(context.Context, *cl
 				c.last.Store(int32(a.member))
 				return a.value, nil
 			}
-			if errs[a.member], pending[a.member] = a.err, pending[a.member]-1; isFinal(a.err) {
+			errs[a.member], pending[a.member] = a.err, pending[a.member]-1
+			if isFinal(a.err) {
 				clear(errs)
 				errs[a.member] = a.err
 				return none, c.failure(errs)
@@ -279,7 +280,8 @@ func (c *Client) failure(errs []error) *Error {
 		e.Parts = append(e.Parts, fmt.Sprintf("%s: %v", c.members[i].address, errs[i]))
 	}
 	e.err = errors.Join(errs...)
-	switch e.Advice = adviceFor(e.err); {
+	e.Advice = adviceFor(e.err)
+	switch {
 	case e.Advice != "":
 	case ended && c.tls != nil:
 		e.Advice = "check that cacert is the CA of the etcd's certificate, that it names the endpoint, and that cert and key are the client's"

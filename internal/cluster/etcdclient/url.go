@@ -53,7 +53,8 @@ func parse(s string) (c Config, err error) {
 	if !found {
 		scheme, rest = "etcd", s
 	}
-	if scheme = strings.ToLower(scheme); scheme != "etcd" && scheme != "etcds" {
+	scheme = strings.ToLower(scheme)
+	if scheme != "etcd" && scheme != "etcds" {
 		return c, errors.New("the scheme is etcd or etcds")
 	}
 	if redact.Unescaped("etcd://" + strings.ReplaceAll(rest, ";", ",")) {
@@ -96,7 +97,8 @@ func parseMembers(s, scheme string) (members []string, prefix string) {
 			members = append(members, member)
 		}
 		// A slash followed by a separator only ends a member. Any other slash starts the prefix.
-		if s = strings.TrimPrefix(s[end:], "/"); s != "" && !strings.Contains(separators, s[:1]) {
+		s = strings.TrimPrefix(s[end:], "/")
+		if s != "" && !strings.Contains(separators, s[:1]) {
 			break
 		}
 	}
@@ -155,7 +157,8 @@ func (c *Config) check() (*tls.Config, error) {
 		if err != nil {
 			return nil, fmt.Errorf("cacert: %w", err)
 		}
-		if secure.RootCAs = x509.NewCertPool(); !secure.RootCAs.AppendCertsFromPEM(pem) {
+		secure.RootCAs = x509.NewCertPool()
+		if !secure.RootCAs.AppendCertsFromPEM(pem) {
 			return nil, fmt.Errorf("cacert: %s has no certificate in PEM", c.CACert)
 		}
 	}

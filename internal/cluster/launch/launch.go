@@ -255,7 +255,8 @@ func (l *Launcher) stop(sig syscall.Signal, reason string, itself bool) {
 		return
 	}
 	l.endLife()
-	if l.stopping++; l.stopping > 1 {
+	l.stopping++
+	if l.stopping > 1 {
 		l.killAll()
 		return
 	}

@@ -248,7 +248,8 @@ func (l *Launcher) restForGood(r *rank) {
 }
 
 func (l *Launcher) lessActive() {
-	if l.active--; l.active == 0 {
+	l.active--
+	if l.active == 0 {
 		l.idle.Broadcast()
 	}
 }

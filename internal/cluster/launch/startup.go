@@ -23,7 +23,8 @@ func (l *Launcher) watchStartup(done <-chan struct{}) {
 			return
 		case <-tick.C:
 		}
-		if polls++; !l.startupIsStuck() {
+		polls++
+		if !l.startupIsStuck() {
 			polls = 0
 		}
 	}

@@ -45,7 +45,8 @@ func (l *Launcher) runRounds() error {
 	var spent budget
 	for {
 		var err error
-		if spent.used, err = l.gather(peers, spent.used); err != nil || l.life.Err() != nil {
+		spent.used, err = l.gather(peers, spent.used)
+		if err != nil || l.life.Err() != nil {
 			return err
 		}
 		began := time.Now()

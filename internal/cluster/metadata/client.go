@@ -78,7 +78,8 @@ func open(ctx context.Context, url string, lease time.Duration, log *slog.Logger
 	c := &Client{url: redact.URL(url), lease: lease, log: log, entries: map[*Entry]bool{}}
 	scheme, _, _ := strings.Cut(url, "://")
 	var err error
-	switch scheme = strings.ToLower(scheme); {
+	scheme = strings.ToLower(scheme)
+	switch {
 	case redact.Unescaped(strings.ReplaceAll(url, ";", ",")):
 		err = fmt.Errorf("percent-encode / and ? in the password: %w", ErrURL)
 	case scheme == "http" || scheme == "https":

@@ -36,7 +36,8 @@ func newHTTP(address string, lease time.Duration) (backend, error) {
 	if err != nil || u.Hostname() == "" { // the parser's error would show the password
 		return nil, fmt.Errorf("malformed URL: %w", ErrURL)
 	}
-	if u.Path = strings.TrimRight(u.Path, "/"); u.Path == "" {
+	u.Path = strings.TrimRight(u.Path, "/")
+	if u.Path == "" {
 		u.Path = "/metadata"
 	}
 	return &httpBackend{url: u, lease: lease, client: &http.Client{

@@ -43,7 +43,8 @@ func TaskOf(getenv func(string) string, rank, size int) (t Task) {
 // jobOf returns the name of the job, or "" if that is unknown, and its number of tasks, or -1. Open MPI is checked first, because its ranks
 // may have inherited Slurm's variables. Each variable contributes at most 255 bytes to the name, which is PMIx's limit.
 func jobOf(getenv func(string) string, rank int) (name string, tasks int) {
-	if tasks = number(getenv, "OMPI_COMM_WORLD_SIZE"); tasks > 0 {
+	tasks = number(getenv, "OMPI_COMM_WORLD_SIZE")
+	if tasks > 0 {
 		if id, _ := knob.MPIJob.Text(getenv); id != "" {
 			name = fmt.Sprintf("Open MPI job %.255s", id)
 		}

@@ -90,7 +90,8 @@ func (d *download) complete(ctx context.Context) error {
 		if _, disk := errors.AsType[*fs.PathError](err); err == nil || disk || ctx.Err() != nil {
 			return err
 		}
-		if failures++; d.have > furthest {
+		failures++
+		if d.have > furthest {
 			failures, furthest = 0, d.have
 		}
 		if failures == maxAttempts {

@@ -32,7 +32,8 @@ func readSettings() (s settings, err error) {
 	if strings.HasPrefix(s.cacheDir, "~/") {
 		return s, errors.New("there is no home folder for the Hugging Face cache; set HF_HOME")
 	}
-	if s.token = text(knob.HFToken); s.token == "" {
+	s.token = text(knob.HFToken)
+	if s.token == "" {
 		saved, _ := os.ReadFile(expandHome(cmp.Or(text(knob.HFTokenPath), filepath.Join(home, "token")))) // most users have no token file
 		s.token = strings.TrimSpace(string(saved))
 	}

@@ -101,7 +101,8 @@ func (t *Tokenizer) EncodePrompt(text string, limit int, asSGLang bool) ([]int32
 	if err != nil {
 		return nil, err
 	}
-	if ids = append(slices.Insert(ids, 0, before...), after...); len(ids) > limit {
+	ids = append(slices.Insert(ids, 0, before...), after...)
+	if len(ids) > limit {
 		return nil, ErrTooLong
 	}
 	return ids, nil

@@ -28,7 +28,8 @@ func resolveWhitespace(source string) string {
 		rest := source[at:]
 		opener := tagStart.FindStringIndex(rest)
 		if raw {
-			if opener = rawEnd.FindStringSubmatchIndex(rest); opener == nil {
+			opener = rawEnd.FindStringSubmatchIndex(rest)
+			if opener == nil {
 				return out.String() + "{% raw" + rest
 			}
 			opener = opener[2:]

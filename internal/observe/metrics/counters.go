@@ -226,7 +226,8 @@ func (x *OpCounts) add(p *perOp) {
 	var a, b OpCounts
 	a.read(p)
 	for range readTries {
-		if b.read(p); a == b {
+		b.read(p)
+		if a == b {
 			break
 		}
 		a = b

@@ -29,7 +29,8 @@ func stragglers(members []*Rank) (found []Straggler) {
 		for _, waiter := range members {
 			lost = max(lost, min(waiter.WaitShareFor[r.Rank], waiter.WaitShare-r.WaitShare))
 		}
-		if lost = math.Round(100*lost) / 100; lost >= stragglerShare {
+		lost = math.Round(100*lost) / 100
+		if lost >= stragglerShare {
 			found = append(found, Straggler{r.Rank, lost})
 		}
 	}

@@ -45,7 +45,8 @@ func (f File) Targets(context.Context) ([]Target, error) {
 	}
 	var targets []Target
 	for i, line := range strings.Split(strings.TrimPrefix(string(text), "\ufeff"), "\n") {
-		if line, _, _ = strings.Cut(line, "#"); strings.TrimSpace(line) == "" {
+		line, _, _ = strings.Cut(line, "#")
+		if strings.TrimSpace(line) == "" {
 			continue
 		}
 		source, err := Parse(line, f.bootstrap)

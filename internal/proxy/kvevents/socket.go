@@ -117,7 +117,8 @@ func (c *limitedConn) Read(p []byte) (int, error) {
 func (c *limitedConn) header(b byte) {
 	if c.digits > 0 {
 		c.length = c.length<<8 | uint64(b)
-		if c.digits--; c.digits == 0 {
+		c.digits--
+		if c.digits == 0 {
 			c.body = c.length
 		}
 		return

@@ -45,7 +45,8 @@ func (f *Fabric) meet(ctx context.Context, transfer string, wait bool) bool {
 		close(met)
 		delete(f.transfers, transfer)
 	} else {
-		if met = make(chan struct{}); f.transfers == nil {
+		met = make(chan struct{})
+		if f.transfers == nil {
 			f.transfers = map[string]chan struct{}{}
 		}
 		f.transfers[transfer] = met

@@ -14,7 +14,8 @@ import (
 // cluster returns a scheduler with blocks of 1000 tokens, and instances named p0, p1, ... and d0, d1, ...
 func cluster(prefillers, decoders int, change func(*Config)) *Scheduler {
 	cfg := Defaults()
-	if cfg.Block = 1000; change != nil {
+	cfg.Block = 1000
+	if change != nil {
 		change(&cfg)
 	}
 	s := New(cfg)
@@ -74,7 +75,8 @@ func TestSlowCacheHitsDoNotRepelAPrefix(t *testing.T) {
 	holders := map[int]string{}
 	for i := range 12 {
 		d, ticket := s.Route(now, prompt(i%6, 1))
-		if now += 1e-4; i < 6 {
+		now += 1e-4
+		if i < 6 {
 			holders[i] = d.Prefill.Instance
 		} else {
 			now += 1e-3 // the host was busy
@@ -155,7 +157,8 @@ func TestRejections(t *testing.T) {
 		var got [3]Refusal
 		short, ticket := s.Route(0, prompt(2, 1))
 		long, _ := s.Route(0, prompt(3, 60)) // its prefill outlasts the running request
-		if got[0], got[1] = short.Refusal, long.Refusal; ticket != nil {
+		got[0], got[1] = short.Refusal, long.Refusal
+		if ticket != nil {
 			got[2], short.RetryAfter = s.Prefilled(0.2, ticket, false)
 		}
 		require.Equal(t, want, got, rejection)
@@ -196,7 +199,8 @@ func TestSlowInstanceIsAvoidedAndTriedAgain(t *testing.T) {
 	s, now, used := cluster(2, 1, nil), 0.0, [3]int{}
 	for i := range 300 {
 		d, ticket := s.Route(now, prompt(i, 1))
-		if now += 0.3; d.Prefill.Instance == "p0" {
+		now += 0.3
+		if d.Prefill.Instance == "p0" {
 			now += 0.3
 			used[i/100]++
 		}
@@ -232,7 +236,8 @@ func TestTicketsLeaveNothing(t *testing.T) {
 		var tickets []*Ticket
 		now := 0.0
 		for _, n := range rapid.SliceOfN(rapid.IntRange(0, 1000), 0, 200).Draw(t, "steps") {
-			if now += float64(n%7) / 10; n%5 < 2 || len(tickets) == 0 {
+			now += float64(n%7) / 10
+			if n%5 < 2 || len(tickets) == 0 {
 				r := prompt(n%3, n%40)
 				r.DecodeOnly = n%11 == 0
 				d, ticket := s.Route(now, r)

@@ -69,7 +69,8 @@ func (s *Scheduler) prefillOptions(now float64, r *Request, output float64, trus
 			o.Score = float64(in.queue.tokens + in.queue.others.tokens + in.batch.tokens + in.batch.others.tokens)
 			continue
 		}
-		if o.Score = o.TTFT; s.cfg.Routing == Conductor {
+		o.Score = o.TTFT
+		if s.cfg.Routing == Conductor {
 			o.Score = s.score(o)
 		}
 		if in.Role == Plain { // the prefill stalls the running requests, and they slow this one down

@@ -171,7 +171,8 @@ func (x *Index) settle(now float64) {
 		if missing {
 			delete(x.awaited, r.awaited)
 			k, ok := x.lastReportable(r) // recomputed, since the block size may have been unknown earlier
-			if missing = ok && x.reported[k] == 0; missing {
+			missing = ok && x.reported[k] == 0
+			if missing {
 				x.assumed.Use(r.Keys)
 				x.overdue.Use([]Key{k})
 			}
@@ -228,13 +229,15 @@ func (x *Index) remove(hash uint64, medium Medium) {
 	if !ok {
 		return
 	}
-	if b.media &^= medium; b.media != 0 {
+	b.media &^= medium
+	if b.media != 0 {
 		x.blocks[hash] = b
 		return
 	}
 	delete(x.blocks, hash)
 	for _, k := range b.keys {
-		if x.reported[k]--; x.reported[k] == 0 {
+		x.reported[k]--
+		if x.reported[k] == 0 {
 			delete(x.reported, k)
 		}
 	}

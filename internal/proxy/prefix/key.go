@@ -35,7 +35,8 @@ type position struct {
 // after returns the position that follows the given tokens.
 func (p position) after(tokens []int32) position {
 	for _, t := range tokens {
-		if p.tokens++; p.tokens%2 == 1 {
+		p.tokens++
+		if p.tokens%2 == 1 {
 			p.key = p.key*base1 + pair(t, 0)
 		} else {
 			p.key += pair(0, t)

@@ -164,7 +164,8 @@ func TestLRUAgainstAList(t *testing.T) {
 			want, k := 0, Key(0)
 			for _, step := range path {
 				k = 3*k + Key(step)
-				if prompt = append(prompt, k); slices.Contains(list, k) {
+				prompt = append(prompt, k)
+				if slices.Contains(list, k) {
 					want++
 				}
 			}

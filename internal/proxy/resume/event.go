@@ -89,7 +89,8 @@ func appendObject(out []byte, object gjson.Result, member func(out []byte, name 
 		}
 		out = append(append(out, key.Raw...), ':')
 		named := len(out)
-		if out = member(out, key.Str, value); len(out) == named {
+		out = member(out, key.Str, value)
+		if len(out) == named {
 			out = out[:before]
 		}
 	}

@@ -164,7 +164,8 @@ func (s *Replayed) record(note []byte) error {
 	if err != nil || !json.Valid(chunk) {
 		return errNote
 	}
-	if s.tokens += int(count); s.grow(len(chunk) + 1) {
+	s.tokens += int(count)
+	if s.grow(len(chunk) + 1) {
 		s.chunks = appendListed(s.chunks, chunk)
 	}
 	return nil

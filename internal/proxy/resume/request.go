@@ -26,7 +26,8 @@ func readOptions(get Fields, chat bool) options {
 	if newer := get("max_completion_tokens"); chat && newer.Type != gjson.Null {
 		limit = newer
 	}
-	if o.maxTokens = int(limit.Int()); !chat && limit.Type == gjson.Null {
+	o.maxTokens = int(limit.Int())
+	if !chat && limit.Type == gjson.Null {
 		o.maxTokens = defaultMaxTokens
 	}
 	o.tools = chat && given(get("tools")) && get("tool_choice").Str != "none"

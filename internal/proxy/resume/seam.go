@@ -32,7 +32,8 @@ func (s *seam) check(ids []int32, e *event) (passed bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	if s.want += e.text; !strings.HasPrefix(text, s.want) {
+	s.want += e.text
+	if !strings.HasPrefix(text, s.want) {
 		return false, changedAtSeam
 	}
 	if e.toolCall && !callMarker.MatchString(text[len(s.want):]) {

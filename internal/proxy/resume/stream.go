@@ -69,7 +69,8 @@ type Change struct {
 
 // Set replaces the named field by value, which is JSON text.
 func (c *Change) Set(name, value string) {
-	if c.Drop = append(c.Drop, name); c.Add != "" {
+	c.Drop = append(c.Drop, name)
+	if c.Add != "" {
 		c.Add += ","
 	}
 	c.Add += `"` + name + `":` + value

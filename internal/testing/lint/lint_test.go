@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"go/ast"
 	"go/format"
+	"go/token"
+	"go/types"
 	"io"
 	"os"
 	"os/exec"
@@ -51,6 +53,7 @@ var rules = map[string]rule{
 	"random":      random,
 	"goroutines":  goroutines,
 	"errors":      errorNames,
+	"effects":     sideEffects,
 	"length":      length,
 	"comment":     packageComment,
 	"gofmt":       gofmt,
@@ -197,6 +200,33 @@ func errorNames(t *tree) (bad []string) {
 				if isSel && isText && slices.Contains([]string{"Errorf", "New"}, sel.Sel.Name) && strings.HasPrefix(text.Value, `"`+own+": ") {
 					bad = append(bad, fmt.Sprintf("%s: an error begins with %q, which says nothing to who reads it", f.at(n), own))
 				}
+			}
+			return true
+		})
+	})
+	return bad
+}
+
+// sideEffects allows two kinds of statement before the condition of an if or a switch: a declaration, and an assignment to err
+// that is then compared with nil.
+func sideEffects(t *tree) (bad []string) {
+	t.goFiles(func(f *file) {
+		if f.testOnly() || f.generated() {
+			return
+		}
+		ast.Inspect(f.ast, func(n ast.Node) bool {
+			var init ast.Stmt
+			var condition string
+			switch s := n.(type) {
+			case *ast.IfStmt:
+				init, condition = s.Init, types.ExprString(s.Cond)
+			case *ast.SwitchStmt:
+				init = s.Init
+			}
+			a, assigns := init.(*ast.AssignStmt)
+			checksError := assigns && types.ExprString(a.Lhs[len(a.Lhs)-1]) == "err" && (condition == "err != nil" || condition == "err == nil")
+			if init != nil && !checksError && (!assigns || a.Tok != token.DEFINE) {
+				bad = append(bad, f.at(n)+": write the side effect as a statement of its own")
 			}
 			return true
 		})

@@ -43,6 +43,9 @@ func TestRulesBite(t *testing.T) {
 			"ep/route/a.go": "package route\nimport t \"time\"\nvar a = t.Now()\nvar b t.Duration\nfunc f() { go f() }\n",
 			"fault/a.go":    "package fault\nimport \"time\"\nfunc f(time struct{ Now int }) int { return time.Now }\nvar x time.Duration\n",
 		}, []string{"ep/route/a.go:3: a pure package uses time.Now", "ep/route/a.go:5: a pure package starts a goroutine"}},
+		"side effect in a condition": {sideEffects, map[string]string{
+			"pg/a.go": "package pg\nfunc f(n int, err error) {\nif n++; n > 1 {}\nif err = g(); err != nil {}\nif m := n; m > 1 {}\nswitch g(); {}\n}\n",
+		}, []string{"pg/a.go:3: write the side effect", "pg/a.go:6: write the side effect"}},
 		"random": {random, map[string]string{
 			"pg/a.go":        "package pg\nimport \"math/rand/v2\"\nvar a = rand.Uint64()\nvar b = rand.New(rand.NewPCG(1, 2))\n",
 			"cmd/serry/a.go": "package main\nimport \"math/rand/v2\"\nvar a = rand.Uint64()\n",

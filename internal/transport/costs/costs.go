@@ -102,7 +102,8 @@ func (c cache) get(measure func() measurement, anew bool) (e entry, source strin
 	if err == nil && e.Costs.Message > 0 {
 		err = c.write(dir, e)
 	}
-	if source = e.describe(source); err != nil {
+	source = e.describe(source)
+	if err != nil {
 		source += "; not cached: " + err.Error()
 	}
 	return e, source

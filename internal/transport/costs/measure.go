@@ -158,7 +158,8 @@ func (m *meter) storeLatency(here, there, trips int, pause func()) (float64, err
 				// Read the clock rarely when spinning, because that takes about as long as a hop. Read it after every yield, which may take
 				// a time slice.
 				for i, n := 1, mine.Load()+behind; theirs.Load() < n; i++ {
-					if pause(); (here == there || i%64 == 0) && m.late() {
+					pause()
+					if (here == there || i%64 == 0) && m.late() {
 						return errBusy
 					}
 				}

@@ -36,7 +36,8 @@ func connection() (a, b int, err error) {
 	if a, err = unix.Socket(unix.AF_INET, unix.SOCK_STREAM|flags, 0); err != nil {
 		return fail("socket", err)
 	}
-	if err = unix.Connect(a, addr); err == nil || err == unix.EINPROGRESS {
+	err = unix.Connect(a, addr)
+	if err == nil || err == unix.EINPROGRESS {
 		_, _ = unix.Poll([]unix.PollFd{{Fd: int32(l), Events: unix.POLLIN}}, int(stepLimit/time.Millisecond))
 		b, _, err = unix.Accept4(l, flags)
 	}

@@ -60,12 +60,14 @@ func (g *Gate) Frame(from Sender, f *device.Frame) {
 	}
 	b := g.waiting[nonce]
 	if b == nil {
-		if b = new(backlog); g.waiting == nil {
+		b = new(backlog)
+		if g.waiting == nil {
 			g.waiting = map[[16]byte]*backlog{}
 		}
 		g.waiting[nonce] = b
 	}
-	if b.bytes += len(f.Payload) + FrameCost; b.bytes > g.Limit {
+	b.bytes += len(f.Payload) + FrameCost
+	if b.bytes > g.Limit {
 		g.Overflow(from)
 		return
 	}

@@ -127,7 +127,8 @@ func (c *client) begin(k *call) {
 	defer c.mu.Unlock()
 	c.lastID++
 	k.request.id = c.lastID
-	if c.calls[c.lastID] = k; c.out != nil {
+	c.calls[c.lastID] = k
+	if c.out != nil {
 		c.send(k)
 	}
 }
@@ -154,7 +155,8 @@ func (c *client) end(k *call, urgent bool) {
 	if c.out == nil || c.out.withdraw(id) && !k.repeated {
 		return
 	}
-	if c.out.hold(frame{typ: frameForget, id: id}); urgent {
+	c.out.hold(frame{typ: frameForget, id: id})
+	if urgent {
 		signal(c.out.wake)
 	}
 }
@@ -166,7 +168,8 @@ func (c *client) run(next attempt) {
 	for {
 		if next.stream != nil {
 			began := time.Now()
-			if next = c.use(next); time.Since(began) > maxBackoff {
+			next = c.use(next)
+			if time.Since(began) > maxBackoff {
 				backoff = 0
 			}
 			continue
@@ -209,7 +212,8 @@ func (c *client) use(current attempt) (next attempt) {
 		c.mu.Unlock()
 		out.close()
 		<-broken
-		if cancel(); found != nil {
+		cancel()
+		if found != nil {
 			if late := <-found; late.stream != nil {
 				abort(late.stream.Conn)
 			}
@@ -226,7 +230,8 @@ func (c *client) use(current attempt) (next attempt) {
 			tick = time.After(pingEvery)
 		case <-tick:
 			silence, watch := c.probe()
-			if tick = nil; watch {
+			tick = nil
+			if watch {
 				tick = time.After(pingEvery)
 			}
 			if watch && silence > moveAfter && found == nil {
@@ -238,7 +243,8 @@ func (c *client) use(current attempt) (next attempt) {
 				}()
 			}
 		case next = <-found:
-			if found = nil; next.stream != nil {
+			found = nil
+			if next.stream != nil {
 				return next
 			}
 		}
@@ -268,10 +274,12 @@ func (c *client) attach(s *Stream) *outbox {
 func (c *client) probe() (silence time.Duration, again bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.watched = len(c.calls) > 0 || time.Since(c.asked) < idleAfter; !c.watched {
+	c.watched = len(c.calls) > 0 || time.Since(c.asked) < idleAfter
+	if !c.watched {
 		return 0, false
 	}
-	if c.out.nudge(framePing); c.asked.IsZero() {
+	c.out.nudge(framePing)
+	if c.asked.IsZero() {
 		c.asked = time.Now()
 	}
 	return time.Since(c.asked), true

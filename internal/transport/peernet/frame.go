@@ -148,7 +148,8 @@ func (o *outbox) withdraw(id uint64) bool {
 func (o *outbox) next() (f frame, ok bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if ok = len(o.queue) > 0; ok {
+	ok = len(o.queue) > 0
+	if ok {
 		f = o.queue[0]
 		o.queue = slices.Delete(o.queue, 0, 1)
 	}

@@ -124,7 +124,8 @@ func (h *handshake) receiveProof(role string) error {
 	if h.Peer, err = ParseAddress(d.Bytes()); err != nil {
 		return h.Refuse(err)
 	}
-	if h.Info = d.Bytes(); !d.Complete() || h.Peer.Session != h.other.session {
+	h.Info = d.Bytes()
+	if !d.Complete() || h.Peer.Session != h.other.session {
 		return h.Refuse(refusal(Declined, "the address of %s belongs to another process", h.Stream))
 	}
 	return nil

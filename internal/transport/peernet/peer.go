@@ -159,7 +159,8 @@ func (p *Peer) Remote() device.Remote {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.remote == nil {
-		if p.remote = p.newRemote(); p.closed {
+		p.remote = p.newRemote()
+		if p.closed {
 			_ = p.remote.Close()
 		}
 	}

@@ -139,13 +139,15 @@ func (r *router) race(ctx context.Context, kind Kind, avoid *path) attempt {
 		case <-grace:
 			return attempt{err: lostError{gone}}
 		case a := <-results:
-			if running--; a.err == nil {
+			running--
+			if a.err == nil {
 				return a
 			}
 			if refusedFor(a.err, Ended) {
 				return attempt{err: lostError{a.err}}
 			}
-			if errs = append(errs, a.err); gone == nil && final(a.err) && a.path.worked.Load() {
+			errs = append(errs, a.err)
+			if gone == nil && final(a.err) && a.path.worked.Load() {
 				gone, grace = a.err, time.After(goneGrace)
 			}
 		}

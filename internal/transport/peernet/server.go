@@ -86,7 +86,8 @@ func (s *server) serve(st *Stream) {
 	defer s.detach(name, c, out)
 	for {
 		quietSince = time.Time{}
-		if f, err = readFrame(r); err != nil || !s.take(c, out, st.Peer, f) {
+		f, err = readFrame(r)
+		if err != nil || !s.take(c, out, st.Peer, f) {
 			return
 		}
 	}
@@ -203,7 +204,8 @@ func (s *server) answer(ctx context.Context, c *caller, call *served, from Addre
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if call.answer = &answer; c.out != nil && c.calls[request.id] == call {
+	call.answer = &answer
+	if c.out != nil && c.calls[request.id] == call {
 		c.out.send(answer)
 	}
 }

@@ -27,7 +27,8 @@ func channelTLS(cfg *tls.Config, id [16]byte) *tls.Config {
 func (e *Endpoint) acceptTLS(c net.Conn) (_ net.Conn, used *tls.Config, _ error) {
 	_ = c.SetDeadline(time.Now().Add(HandshakeTime))
 	t := tls.Server(c, &tls.Config{GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		if used = e.findTLS(hello.SupportedProtos); used == nil {
+		used = e.findTLS(hello.SupportedProtos)
+		if used == nil {
 			return nil, errors.New("TLS is not enabled here")
 		}
 		if used.GetConfigForClient != nil {

@@ -58,7 +58,8 @@ func Config(devices string) (rdma.Config, error) {
 		return rdma.Config{Off: from + " is " + list}, nil
 	case "", "all", "auto":
 	default:
-		if cfg.Devices = list; exact {
+		cfg.Devices = list
+		if exact {
 			cfg.Devices = "=" + list
 		}
 	}

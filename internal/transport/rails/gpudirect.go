@@ -77,7 +77,8 @@ func (r *Rail) registerGPU(b []byte, g *gpu.Device, remote device.Access, writab
 	peermem, _ := knob.NvidiaPeermem.Get()
 	failures := map[bool]error{}
 	for _, dmabuf := range [...]bool{!peermem, peermem} {
-		if m, failures[dmabuf] = registerBy(domain, rdma.GPUMemory{Bytes: b, Ordinal: g.Ordinal, DMABuf: dmabuf}, g, remote, writable); failures[dmabuf] == nil {
+		m, failures[dmabuf] = registerBy(domain, rdma.GPUMemory{Bytes: b, Ordinal: g.Ordinal, DMABuf: dmabuf}, g, remote, writable)
+		if failures[dmabuf] == nil {
 			return m, nil
 		}
 	}

@@ -126,7 +126,8 @@ func (r *Rail) Put(b *Buffer) {
 }
 
 func (r *Rail) put(b *Buffer) {
-	if b.idle, r.spare = false, append(r.spare, b); b.For == nil {
+	b.idle, r.spare = false, append(r.spare, b)
+	if b.For == nil {
 		r.trimLater()
 	}
 }
@@ -152,7 +153,8 @@ func (r *Rail) trim() {
 			r.Free(b)
 			return true
 		}
-		if b.idle = b.For == nil; b.idle {
+		b.idle = b.For == nil
+		if b.idle {
 			r.trimLater()
 		}
 		return false
@@ -161,7 +163,8 @@ func (r *Rail) trim() {
 
 // Free unpins a buffer and gives its memory back.
 func (r *Rail) Free(b *Buffer) {
-	if r.domain.Deregister(b.Memory); b.onGPU != nil {
+	r.domain.Deregister(b.Memory)
+	if b.onGPU != nil {
 		b.onGPU.Close()
 	} else if b.For != nil {
 		gpucopy.Release(&b.Bytes)

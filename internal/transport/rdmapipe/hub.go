@@ -58,7 +58,8 @@ func (h *Hub) remove(p *Pipe) {
 	var last rdma.MessageQueue
 	h.mu.Lock()
 	delete(h.pipes, p.id)
-	if h.open--; h.open == 0 {
+	h.open--
+	if h.open == 0 {
 		last, h.queue = h.queue, nil
 	}
 	h.mu.Unlock()

@@ -130,7 +130,8 @@ func (p *Pipe) Recv(b []byte) (n int, _ error) {
 	for p.read != p.arrived {
 		i := p.read % p.size()
 		k := copy(b[n:], p.in[i][headerBytes+p.offset:p.lengths[i]])
-		if n, p.offset = n+k, p.offset+k; headerBytes+p.offset < int(p.lengths[i]) {
+		n, p.offset = n+k, p.offset+k
+		if headerBytes+p.offset < int(p.lengths[i]) {
 			break
 		}
 		p.read, p.offset = p.read+1, 0
@@ -209,7 +210,8 @@ func (p *Pipe) End() {
 func (p *Pipe) Check(patience int) (failed bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.stalls++; p.completed != p.checked || p.completed == p.sent {
+	p.stalls++
+	if p.completed != p.checked || p.completed == p.sent {
 		p.checked, p.stalls = p.completed, 0
 	}
 	if p.stalls > patience {

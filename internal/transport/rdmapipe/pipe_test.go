@@ -113,7 +113,8 @@ func TestTwoFullEndsGoOn(t *testing.T) {
 		for i, e := range ends {
 			for e.hub.Poll(); ; e.hub.Poll() {
 				n, err := e.Send(buffer[:1+round*97])
-				if sent[i] += n; err != nil {
+				sent[i] += n
+				if err != nil {
 					require.Equal(t, unix.EAGAIN, err)
 					break
 				}

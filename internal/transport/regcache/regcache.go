@@ -182,7 +182,8 @@ func (c *Cache) Release(r *Region, fence bool) {
 	if fence {
 		c.drop(func(x *Region) bool { return x == r })
 	}
-	if r.holders--; fence || r.dropped && r.holders == 0 {
+	r.holders--
+	if fence || r.dropped && r.holders == 0 {
 		c.registry.Revoke(r.Key)
 	}
 }
@@ -207,7 +208,8 @@ func (c *Cache) DropAll() {
 
 func (c *Cache) drop(chosen func(*Region) bool) {
 	c.regions = slices.DeleteFunc(c.regions, func(r *Region) bool {
-		if r.dropped = chosen(r); r.dropped && r.holders == 0 {
+		r.dropped = chosen(r)
+		if r.dropped && r.holders == 0 {
 			c.registry.Revoke(r.Key)
 		} else if r.dropped {
 			c.pinner.Unlist(r.Key)

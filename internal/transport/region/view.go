@@ -76,7 +76,8 @@ func (v *View) locate(k device.Key) (uint64, error) {
 		if err := v.process.Read(v.pointer[:pointerBytes], v.directory+index*uint64(pointerBytes)); err != nil {
 			return 0, gone(err)
 		}
-		if addr = binary.LittleEndian.Uint64(v.pointer[:]); addr == 0 {
+		addr = binary.LittleEndian.Uint64(v.pointer[:])
+		if addr == 0 {
 			return 0, device.ErrKey
 		}
 		v.pages[index] = addr

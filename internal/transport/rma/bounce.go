@@ -57,9 +57,11 @@ func (l *railLane) buildBounced(s *slice) (lack, error) {
 	}
 	x := &l.bounces
 	b := &x.buffers[x.next]
-	if x.used.Store(true); !x.prepared {
+	x.used.Store(true)
+	if !x.prepared {
 		b.index, b.entries, b.status = uint8(x.next), s.appendEntries(b.entries[:0], false), statusOK
-		if x.action = bounceFill; s.op == device.Write {
+		x.action = bounceFill
+		if s.op == device.Write {
 			x.action = bounceName
 		}
 		if s.op == device.Read || !b.named {
@@ -96,7 +98,8 @@ func (l *railLane) askBounce(b *bounceBuffer, action uint8) error {
 func (l *railLane) emptyBounce(s *slice, b *bounceBuffer) (outcome, err error) {
 	l.calling.Lock()
 	defer l.calling.Unlock()
-	if err = l.askBounce(b, bounceEmpty); err != nil || b.status == statusOK {
+	err = l.askBounce(b, bounceEmpty)
+	if err != nil || b.status == statusOK {
 		return nil, err
 	}
 	if !s.work.queue.enter(s.work.epoch) {

@@ -64,7 +64,8 @@ func (b *chainBuilder) build(s *slice) (missing lack, refusal error) {
 	b.begin(s)
 	need, locals, bounces := device.RemoteRead<<s.op, b.set.Locals(), false
 	shift, stripe := b.pieceShift, uint64(0)
-	if b.placed = s.layout.Ports != 0; s.layout.Shift > 0 {
+	b.placed = s.layout.Ports != 0
+	if s.layout.Shift > 0 {
 		shift, stripe = uint(s.layout.Shift), rails.StripeBit
 	}
 	s.each(func(request, offset int, local []byte) {
@@ -104,7 +105,8 @@ func (b *chainBuilder) build(s *slice) (missing lack, refusal error) {
 func (b *chainBuilder) begin(s *slice) {
 	clear(b.copies)
 	b.requests, b.copies, b.wanted, b.direct, b.stagedBytes, b.bounce = b.requests[:0], b.copies[:0], b.wanted[:0], false, 0, nil
-	if b.gpu, b.flush = s.gpu, false; b.stage != nil && b.stage.For != s.gpu {
+	b.gpu, b.flush = s.gpu, false
+	if b.stage != nil && b.stage.For != s.gpu {
 		b.rail.Put(b.stage)
 		b.stage = nil
 	}
@@ -121,7 +123,8 @@ func (b *chainBuilder) buildPacked(s *slice, to *bounceBuffer) (missing lack, re
 		at += uint64(len(local))
 	})
 	locals.Done()
-	if b.bounce = to; missing == lacksNothing && s.op == device.Write {
+	b.bounce = to
+	if missing == lacksNothing && s.op == device.Write {
 		return lacksNothing, b.fillStage()
 	}
 	return missing, nil
@@ -161,11 +164,14 @@ func (b *chainBuilder) add(locals *rails.Locals, op device.Op, local []byte, rem
 		r, n := rdma.Request{Remote: remote, RemoteKey: key}, len(local)
 		if op == device.Write && n <= b.inlineBytes && b.gpu == nil {
 			r.Local, r.Inline = cma.Addr(local), true
-		} else if r.Local, r.LocalKey, n = locals.Find(b.rail, local, op == device.Read); n > 0 {
-			b.direct = true
 		} else {
+			r.Local, r.LocalKey, n = locals.Find(b.rail, local, op == device.Read)
+			b.direct = b.direct || n > 0
+		}
+		if n == 0 {
 			if b.stage == nil {
-				if b.stage = b.rail.Spare(b.gpu); b.stage == nil {
+				b.stage = b.rail.Spare(b.gpu)
+				if b.stage == nil {
 					return false
 				}
 			}

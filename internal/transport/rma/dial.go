@@ -135,7 +135,8 @@ func (p *pool) dialed(a *attempt) {
 		p.giveUp(a.err)
 		return
 	case a.ask:
-		if x.err, x.failures = nil, 0; !p.asked {
+		x.err, x.failures = nil, 0
+		if !p.asked {
 			p.addRails(a.ports.ports, a.ports.gpus)
 			r.places.init(a.ports)
 		}
@@ -184,7 +185,8 @@ func (p *pool) newLane(a *attempt) *lane {
 // failed records an error on a path. The first error is retried at once, and later ones after a backoff.
 func (p *pool) failed(x *path, err error) {
 	x.err, x.retryAt, x.blamed = err, now(), !errors.As(err, new(controlError))
-	if x.failures++; x.failures > 1 {
+	x.failures++
+	if x.failures > 1 {
 		x.retryAt += min(firstBackoff<<min(x.failures, 8), maxBackoff)
 	}
 	switch {
@@ -209,8 +211,12 @@ func (p *pool) giveUp(err error) {
 	r := p.remote
 	if len(p.lanes) == 0 && (errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)) {
 		err = fmt.Errorf("cannot connect to %s: %w; raise the limit on open files (ulimit -n)", r.route.Peer, err)
-	} else if err = p.lost(r.route.Peer); err == nil && p.refusesTCP() {
-		if err = p.railFailure(); isTimeout(err) { // keep trying, because the peer may only be stopped
+	} else {
+		err = p.lost(r.route.Peer)
+	}
+	if err == nil && p.refusesTCP() {
+		err = p.railFailure()
+		if isTimeout(err) { // keep trying, because the peer may only be stopped
 			err = nil
 		} else if err != nil {
 			err = p.forcedError(err)

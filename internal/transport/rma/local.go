@@ -125,7 +125,8 @@ func (q *localQueue) Poll(done []device.Completion) int {
 }
 
 func (q *localQueue) Arm(wake func()) {
-	if q.wake = wake; wake != nil && len(q.done) > 0 {
+	q.wake = wake
+	if wake != nil && len(q.done) > 0 {
 		q.wake = nil
 		wake()
 	}

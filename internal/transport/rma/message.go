@@ -79,10 +79,12 @@ func (s *sender) prepare() {
 	}
 	for room := stepBytes; room > 0 && !s.payload.empty(); {
 		b := s.payload.next(room)
-		if room -= len(b); s.checksum {
+		room -= len(b)
+		if s.checksum {
 			s.crc = wire.Checksum(s.crc, b)
 		}
-		if s.ready.add(b); s.payload.empty() {
+		s.ready.add(b)
+		if s.payload.empty() {
 			le.PutUint32(s.trailer[:], s.crc)
 			s.ready.add(s.trailer[:])
 		}
@@ -112,7 +114,8 @@ func (r *receiver) peek(n int) ([]byte, error) {
 		r.start, r.end = 0, copy(r.buf[:], r.buf[r.start:r.end])
 		r.v = append(r.v[:0], r.buf[r.end:])
 		k, err := r.pipe.tryRecv(r.v)
-		if r.end += k; k == 0 || err != nil {
+		r.end += k
+		if k == 0 || err != nil {
 			return nil, err
 		}
 	}
@@ -142,7 +145,8 @@ func (r *receiver) step() (moved bool, err error) {
 	r.v = r.v[:0]
 	room := stepBytes
 	for _, b := range r.payload.rest() {
-		if r.v = append(r.v, b[:min(len(b), room)]); len(b) >= room {
+		r.v = append(r.v, b[:min(len(b), room)])
+		if len(b) >= room {
 			break
 		}
 		room -= len(b)
@@ -163,7 +167,8 @@ func (r *receiver) step() (moved bool, err error) {
 }
 
 func (r *receiver) landed(b []byte) {
-	if r.missing -= len(b); r.checksum {
+	r.missing -= len(b)
+	if r.checksum {
 		r.crc = wire.Checksum(r.crc, b)
 	}
 }

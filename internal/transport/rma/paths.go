@@ -243,7 +243,8 @@ func (p *paths) among(c choice, preferred uint64) choice {
 		return c
 	}
 	up := p.up(false)
-	if c.spare = up == 0; c.spare {
+	c.spare = up == 0
+	if c.spare {
 		up = p.up(true)
 	}
 	if up&preferred == 0 {

@@ -181,7 +181,8 @@ func (l *peerLane) perform(t *peerTask) error {
 			t.outcome, t.barred = errNoPeerAccess, true
 			return nil
 		}
-		if inPlace = inPlace && r.bytes != nil; i == 0 {
+		inPlace = inPlace && r.bytes != nil
+		if i == 0 {
 			t.remote = r.uuid
 		}
 	}
@@ -226,7 +227,8 @@ func (l *peerLane) bar(pair gpuPair, until time.Duration, why error) {
 	if _, again := l.regions.barred[pair]; !again {
 		level := slog.LevelInfo
 		if until != math.MaxInt64 { // an unexpected failure, and not a limit of the hardware or a setting
-			if level = slog.LevelWarn; gpu.ByUUID(pair.remote) == nil {
+			level = slog.LevelWarn
+			if gpu.ByUUID(pair.remote) == nil {
 				why = fmt.Errorf("CUDA_VISIBLE_DEVICES hides the peer's GPU; show each process all GPUs of the host: %w", why)
 			}
 		}
@@ -277,7 +279,8 @@ func (l *peerLane) readInPlace(t *peerTask) error {
 		t.each(func(_, _ int, local []byte) { l.copier.Zero(t.gpu, local) })
 		return errors.Join(errRevoked, l.copier.Wait())
 	}
-	if l.steps.Add(1); t.outcome == nil {
+	l.steps.Add(1)
+	if t.outcome == nil {
 		l.regions.find(l.entries[0].key, t.gpu).readSucceeded.Store(true)
 	}
 	return nil

@@ -109,7 +109,8 @@ func appendPeerEntries(e *codec.Encoder, entries []entry) {
 func parsePeerEntries(d *codec.Decoder, entries []entry) (_ []entry, bytes uint64, err error) {
 	for len(d.Rest) > 0 || len(entries) == 0 {
 		e := entry{key: device.Key{ID: d.U64(), Secret: d.U64()}, offset: d.U64(), extent: d.U64(), length: d.U32()}
-		if bytes += uint64(e.length); d.Bad || len(entries) == maxEntries || e.length == 0 || uint64(e.length) > e.extent || bytes > outboxBytes {
+		bytes += uint64(e.length)
+		if d.Bad || len(entries) == maxEntries || e.length == 0 || uint64(e.length) > e.extent || bytes > outboxBytes {
 			return entries, 0, errControl
 		}
 		entries = append(entries, e)
@@ -176,7 +177,8 @@ func (c *peerControl) receive() (m peerMessage, err error) {
 		return m, err
 	}
 	files := m.U8()
-	if m.first = m.U8(); m.Bad || files > 2 {
+	m.first = m.U8()
+	if m.Bad || files > 2 {
 		return m, errControl
 	}
 	if files > 0 {

@@ -143,7 +143,8 @@ func (x *peerSession) move(op device.Op, m *peerMessage) error {
 		id = m.U8()
 	}
 	entries, bytes, err := parsePeerEntries(&m.Decoder, x.entries[:0])
-	if x.entries = entries; err != nil {
+	x.entries = entries
+	if err != nil {
 		return err
 	}
 	id, status, failure := x.copyEntries(op, id, half, m.fd)
@@ -179,10 +180,14 @@ func (x *peerSession) copyEntries(op device.Op, id, half uint8, fd int) (_ uint8
 		if id, err = x.outboxes.on(name.gpu); err == nil {
 			box = x.outboxes.own[id].Memory
 		}
-	} else if box = x.outboxes.theirs[name]; box == nil && fd == noFile {
-		return 0, peerNeedsFile, nil
-	} else if box == nil {
-		box, err = x.outboxes.adopt(name, fd)
+	} else {
+		box = x.outboxes.theirs[name]
+		if box == nil && fd == noFile {
+			return 0, peerNeedsFile, nil
+		}
+		if box == nil {
+			box, err = x.outboxes.adopt(name, fd)
+		}
 	}
 	if err == nil {
 		if !slices.ContainsFunc(x.regions.parts, func(p regionPart) bool { return p.gpu != box.Device }) {

@@ -70,7 +70,8 @@ func (l *peerLane) askToPull(id uint8, r *round, fd int) error {
 // pulled waits until the target has copied a round out of the outbox.
 func (l *peerLane) pulled(t *peerTask, id uint8, r *round) error {
 	m, err := l.answer()
-	if m.close(); err == nil && peerStatus(m.first) == peerNeedsFile {
+	m.close()
+	if err == nil && peerStatus(m.first) == peerNeedsFile {
 		if err = l.askToPull(id, r, l.outboxes.file(id)); err == nil {
 			m, err = l.answer()
 			m.close()
@@ -114,7 +115,8 @@ func (l *peerLane) fetch(t *peerTask) error {
 // staged waits until the target has copied a round into its outbox, and returns the memory that holds it, or nil if the task has ended.
 func (l *peerLane) staged(t *peerTask, r *round) ([]byte, error) {
 	m, err := l.answer()
-	if m.close(); err != nil || !l.accepted(t, &m) {
+	m.close()
+	if err != nil || !l.accepted(t, &m) {
 		return nil, err
 	}
 	name := importedOutbox{m.U8(), t.gpu}
@@ -128,7 +130,8 @@ func (l *peerLane) staged(t *peerTask, r *round) ([]byte, error) {
 			return nil, err
 		}
 		box, err = l.outboxes.adopt(name, m.fd)
-		if m.close(); err != nil {
+		m.close()
+		if err != nil {
 			l.giveBack(t, err)
 			return nil, nil
 		}

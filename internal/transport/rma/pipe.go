@@ -155,7 +155,8 @@ func (p *bufferedPipe) waitRecv(time.Duration) error {
 		p.buf = make([]byte, bufferedBytes)
 	}
 	n, err := p.conn.Read(p.buf)
-	if p.in = p.buf[:n]; n > 0 {
+	p.in = p.buf[:n]
+	if n > 0 {
 		return nil
 	}
 	return err

@@ -219,7 +219,8 @@ func (p *pool) blameSlice(l *lane, why error) {
 	if s == nil || s.work == nil {
 		return
 	}
-	if l.path.failures = 0; l.opened > s.brokeAt {
+	l.path.failures = 0
+	if l.opened > s.brokeAt {
 		s.breaks, s.brokeAt = s.breaks+1, p.opened
 	}
 	if s.breaks >= maxBreaks {

@@ -107,7 +107,8 @@ func parseRequest(b []byte, entries []entry) (request, []entry, error) {
 		if r.kind == kindPull && r.entries == 1 && region.Mappable(e.key) {
 			limit = maxLongPullBytes
 		}
-		if total += uint64(e.length); e.length == 0 || uint64(e.length) > e.extent || total > limit {
+		total += uint64(e.length)
+		if e.length == 0 || uint64(e.length) > e.extent || total > limit {
 			return r, entries, fmt.Errorf("%w: an entry of %d bytes", errCorrupt, e.length)
 		}
 		entries = append(entries, e)

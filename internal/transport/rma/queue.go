@@ -41,7 +41,8 @@ type queue struct {
 
 // enter read-locks the guard until leave. It returns false without the lock if the work of that epoch has been drained.
 func (q *queue) enter(epoch uint64) bool {
-	if q.guard.RLock(); q.epoch != epoch {
+	q.guard.RLock()
+	if q.epoch != epoch {
 		q.guard.RUnlock()
 		return false
 	}
@@ -57,7 +58,8 @@ func (q *queue) SetFlows(n int) { q.flows = n }
 // Post implements device.Queue.
 func (q *queue) Post(id uint64, requests []device.Request) {
 	err := check(requests)
-	if q.gpus = q.gpus[:0]; err == nil {
+	q.gpus = q.gpus[:0]
+	if err == nil {
 		q.gpus, err = locate(&q.locator, q.gpus, requests)
 	}
 	q.handOver()
@@ -97,7 +99,8 @@ func (q *queue) Arm(wake func()) {
 	q.handOver()
 	q.remote.mu.Lock()
 	defer q.remote.mu.Unlock()
-	if q.wake = wake; len(q.done) > 0 {
+	q.wake = wake
+	if len(q.done) > 0 {
 		q.fire()
 	}
 }

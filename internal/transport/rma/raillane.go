@@ -260,7 +260,8 @@ func (l *railLane) push(op device.Op) {
 	defer l.mu.Unlock()
 	c, b := &l.posted[(l.first+l.count)%len(l.posted)], &l.chain
 	c.requests, c.flush, c.copies, b.copies = len(b.requests), b.flush, b.copies, c.copies
-	if c.bounce = b.bounce; c.bounce != nil {
+	c.bounce = b.bounce
+	if c.bounce != nil {
 		c.empties, l.bounced, l.bounces.next = op == device.Write, l.bounced+1, (l.bounces.next+1)%bounceBuffers
 	}
 	if b.stagedBytes > 0 {
@@ -369,7 +370,8 @@ func (l *railLane) complete(s *slice, unflushed error) (broken error) {
 		err = unflushed
 	}
 	if c.empties {
-		if err, broken = l.emptyBounce(s, c.bounce); broken != nil {
+		err, broken = l.emptyBounce(s, c.bounce)
+		if broken != nil {
 			return broken
 		}
 	}

@@ -57,7 +57,8 @@ func (x *railSession) noteAsked(k device.Key) {
 func (x *railSession) fence() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if x.fenced = true; x.end.Conn != nil {
+	x.fenced = true
+	if x.end.Conn != nil {
 		x.end.Close()
 	}
 	abort(x.control.conn)
@@ -145,7 +146,8 @@ func (x *railSession) connect(d *codec.Decoder, e *codec.Encoder) error {
 	if err == nil {
 		err = x.adopt(end, end.Rail, address)
 	}
-	if appendOutcome(e, err); err != nil {
+	appendOutcome(e, err)
+	if err != nil {
 		return nil
 	}
 	e.Bytes(end.Address())

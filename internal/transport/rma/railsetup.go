@@ -146,7 +146,8 @@ func (c *railConnection) test(ctx context.Context, probe rdma.Request, limit tim
 			chains, err = c.Poll()
 		}
 	}
-	if c.rtt = now() - start; !stop() {
+	c.rtt = now() - start
+	if !stop() {
 		return fmt.Errorf("no answer in %v", c.rtt.Round(time.Millisecond))
 	}
 	return err

@@ -68,7 +68,8 @@ func BenchmarkWorkRequest(b *testing.B) {
 	batch := func() {
 		q.Post(1, requests)
 		q.Arm(wake)
-		if <-woken; q.Poll(done) != 1 || done[0].Err != nil {
+		<-woken
+		if q.Poll(done) != 1 || done[0].Err != nil {
 			b.Fatal(done[0].Err)
 		}
 	}

@@ -101,7 +101,8 @@ func (g *relayedGrants) serve(x *railSession, lane uint64, relay Relay) {
 // end stops the worker, and waits for the request that it is answering.
 func (g *relayedGrants) end() {
 	g.mu.Lock()
-	if g.ended = true; g.work != nil {
+	g.ended = true
+	if g.work != nil {
 		close(g.work)
 	}
 	g.mu.Unlock()

@@ -274,7 +274,8 @@ func (r *Remote) stopCutting(w *work) {
 }
 
 func (r *Remote) assign(l *lane, s *slice) {
-	if s.since = now(); l.held == 0 {
+	s.since = now()
+	if l.held == 0 {
 		l.lastProgress = s.since
 	}
 	l.held += s.cost()
@@ -289,7 +290,8 @@ func (r *Remote) assign(l *lane, s *slice) {
 func (r *Remote) nextUnsent(l *lane) (s *slice, q *queue, epoch uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if s = l.unsent.head; s == nil || l.dead {
+	s = l.unsent.head
+	if s == nil || l.dead {
 		return nil, nil, 0
 	}
 	if s.work == nil {
@@ -305,7 +307,8 @@ func (r *Remote) markSent(l *lane) {
 	if l.pacer.rail { // restart the clock, so that the wait for a grant does not count against the rail's speed
 		s.since = now()
 	}
-	if l.sent.push(s); l.dead && s.writes() {
+	l.sent.push(s)
+	if l.dead && s.writes() {
 		r.orphan(l, s)
 	}
 }
@@ -531,7 +534,8 @@ func (r *Remote) awaitFences(ctx context.Context, lanes []uint64) bool {
 	r.fences.awaited++
 	defer func() { r.fences.awaited-- }()
 	for slices.ContainsFunc(lanes, r.fences.has) {
-		if r.dispatch(); r.err != nil || ctx.Err() != nil || r.pool.lost(r.route.Peer) != nil {
+		r.dispatch()
+		if r.err != nil || ctx.Err() != nil || r.pool.lost(r.route.Peer) != nil {
 			return false
 		}
 		change := r.fences.next()

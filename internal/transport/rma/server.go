@@ -108,7 +108,8 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 	}
 	defer conn.pipe.free()
 	defer conn.pipe.close()
-	if err = x.run(conn); errors.Is(err, syscall.EFAULT) && !s.faulted.Swap(true) { // the initiator repeats the slice, and then gets statusFault
+	err = x.run(conn)
+	if errors.Is(err, syscall.EFAULT) && !s.faulted.Swap(true) { // the initiator repeats the slice, and then gets statusFault
 		s.options.Log.Error("a registered region is not accessible; unregister memory before freeing it", "error", err)
 	}
 	return err

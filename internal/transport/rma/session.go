@@ -240,7 +240,8 @@ func (x *session) pull() error {
 		return x.answer(s, index)
 	}
 	_, err := x.guarded(func() (bool, error) { return true, x.gather() })
-	switch x.in.payload.reset(); {
+	x.in.payload.reset()
+	switch {
 	case errors.Is(err, cma.ErrFault):
 		return x.answer(statusFault, 0)
 	case err != nil:

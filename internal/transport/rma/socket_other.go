@@ -15,7 +15,8 @@ func (c *socketCall) send(fd uintptr) {
 }
 
 func (c *socketCall) recv(fd uintptr) {
-	if c.n, _, _, _, c.err = unix.RecvmsgBuffers(int(fd), c.v, nil, unix.MSG_DONTWAIT); c.n == 0 && c.err == nil {
+	c.n, _, _, _, c.err = unix.RecvmsgBuffers(int(fd), c.v, nil, unix.MSG_DONTWAIT)
+	if c.n == 0 && c.err == nil {
 		c.err = io.EOF
 	}
 }

@@ -19,7 +19,8 @@ const rawLimit = stepBytes + 2*receiveBuffer
 func (c *socketCall) send(fd uintptr) { c.move(unix.SYS_SENDMSG, fd, unix.MSG_NOSIGNAL) }
 
 func (c *socketCall) recv(fd uintptr) {
-	if c.move(unix.SYS_RECVMSG, fd, 0); c.n == 0 && c.err == nil {
+	c.move(unix.SYS_RECVMSG, fd, 0)
+	if c.n == 0 && c.err == nil {
 		c.err = io.EOF
 	}
 }
@@ -41,7 +42,8 @@ func (c *socketCall) move(call, fd, flags uintptr) {
 		n, _, errno = unix.Syscall(call, fd, uintptr(unsafe.Pointer(&msg)), flags|unix.MSG_DONTWAIT)
 	}
 	clear(c.iov[:len(c.v)])
-	if c.n, c.err = int(n), nil; errno != 0 {
+	c.n, c.err = int(n), nil
+	if errno != 0 {
 		c.n, c.err = 0, errno
 	}
 }

@@ -90,7 +90,8 @@ func (l *streamLane) sendStep() (moved bool, err error) {
 		}
 		defer q.leave()
 	}
-	if moved, err = l.out.step(); moved {
+	moved, err = l.out.step()
+	if moved {
 		l.steps.Add(1)
 	}
 	return moved, err
@@ -125,7 +126,8 @@ func (l *streamLane) begin(own bool) (taken bool, err error) {
 		}
 	}
 	wakeReader := own || !s.inline
-	if l.remote.markSent(l.lane); wakeReader {
+	l.remote.markSent(l.lane)
+	if wakeReader {
 		signal(l.replies)
 	}
 	return true, nil
@@ -135,7 +137,8 @@ func (l *streamLane) begin(own bool) (taken bool, err error) {
 func (l *streamLane) encode(s *slice) error {
 	k := kindRead
 	if s.writes() {
-		if k = kindWrite; l.view != nil && s.gpu == nil {
+		k = kindWrite
+		if l.view != nil && s.gpu == nil {
 			k = kindPull
 			if memory := region.Owner(s.work.requests[s.start.request].Local); memory != nil && s.bytes > inlineBytes {
 				l.remote.share(leased{local: memory})
@@ -144,7 +147,8 @@ func (l *streamLane) encode(s *slice) error {
 	}
 	l.entries = s.appendEntries(l.entries[:0], k == kindPull)
 	l.outQueue, l.head = nil, appendRequest(l.head[:0], k, 0, l.entries)
-	if l.out.start(l.head); k == kindWrite {
+	l.out.start(l.head)
+	if k == kindWrite {
 		l.outQueue, l.outEpoch = s.work.queue, s.work.epoch
 		if err := cmp.Or(l.outStage.add(s, &l.out.payload), l.outStage.move(s)); err != nil {
 			l.out.start(nil)
@@ -209,7 +213,8 @@ func (l *streamLane) receive(wait bool) (done bool, err error) {
 		}
 		for finished := false; !finished; {
 			var moved bool
-			if moved, finished, err = l.receiveStep(s); moved {
+			moved, finished, err = l.receiveStep(s)
+			if moved {
 				l.steps.Add(1)
 			} else if err == nil && !wait {
 				return false, nil
@@ -236,14 +241,18 @@ func (l *streamLane) receiveStep(s *slice) (moved, finished bool, err error) {
 			return false, false, err
 		}
 		st, part, err := parseReply(b)
-		if l.in.consume(replyBytes); err != nil {
+		l.in.consume(replyBytes)
+		if err != nil {
 			return false, false, err
 		}
-		if outcome = statusErrors[st]; wanted && st != statusOK && st != statusChecksum {
+		outcome = statusErrors[st]
+		if wanted && st != statusOK && st != statusChecksum {
 			outcome = s.refused(part, outcome)
 		}
-		if l.inPayload = st == statusOK && s.work != nil && !s.writes(); l.inPayload {
-			if l.in.expect(s.bytes); wanted {
+		l.inPayload = st == statusOK && s.work != nil && !s.writes()
+		if l.inPayload {
+			l.in.expect(s.bytes)
+			if wanted {
 				err = l.inStage.add(s, &l.in.payload)
 			}
 			return true, false, err
@@ -259,7 +268,8 @@ func (l *streamLane) receiveStep(s *slice) (moved, finished bool, err error) {
 		if !done {
 			return false, false, err
 		}
-		if l.inPayload = false; !intact {
+		l.inPayload = false
+		if !intact {
 			outcome = errChecksum
 		} else if wanted {
 			outcome = l.inStage.move(s)

@@ -226,7 +226,8 @@ func (s *slice) refused(part int, err error) error {
 type sliceList struct{ head, tail *slice }
 
 func (l *sliceList) push(s *slice) {
-	if s.next = nil; l.head == nil {
+	s.next = nil
+	if l.head == nil {
 		l.head = s
 	} else {
 		l.tail.next = s

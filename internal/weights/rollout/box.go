@@ -15,7 +15,8 @@ type Box struct{ Lo, Hi [MaxDims]int }
 func NewBox(start, size []int) (b Box) {
 	copy(b.Lo[:], start)
 	for d := range MaxDims {
-		if b.Hi[d] = 1; d < len(size) {
+		b.Hi[d] = 1
+		if d < len(size) {
 			b.Hi[d] = b.Lo[d] + size[d]
 		}
 	}

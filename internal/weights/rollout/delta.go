@@ -69,7 +69,8 @@ func (d *Delta) Add(piece []byte, c Changes, elementBytes int, r Run, limit int)
 			i += 64 - i%64
 			continue
 		}
-		if i += bits.TrailingZeros64(word); i < r.From+r.N {
+		i += bits.TrailingZeros64(word)
+		if i < r.From+r.N {
 			at := r.To + i - r.From
 			d.Bytes = append(binary.AppendUvarint(d.Bytes, uint64(at-d.next)), piece[i*elementBytes:][:elementBytes]...)
 			d.next = at + 1

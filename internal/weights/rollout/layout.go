@@ -104,7 +104,8 @@ func ParseLayout(b []byte) (*Layout, error) {
 		for i := range min(len(s.Shape), MaxDims) {
 			s.Shape[i], s.Box.Lo[i], s.Box.Hi[i] = int(d.U64()), int(d.U64()), int(d.U64())
 		}
-		if list = append(list, s); d.Bad {
+		list = append(list, s)
+		if d.Bad {
 			return nil, ErrMalformed
 		}
 	}

@@ -147,7 +147,8 @@ func (f *Finder) Find(ctx context.Context, over []byte) (*Target, error) {
 
 // discover finds the world in the invitations or in the store, and proposes a new one if none is running.
 func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs [][]byte, founds bool, err error) {
-	if id, addrs, err = f.invited(); err != nil || len(addrs) > 0 {
+	id, addrs, err = f.invited()
+	if err != nil || len(addrs) > 0 {
 		return id, addrs, false, err
 	}
 	for begin := time.Now(); ; {

@@ -83,7 +83,10 @@ func (c *Call) read(m *message, requests []device.Request) error {
 		posted = queue.Poll(done[:]) == 0
 		if posted {
 			queue.Arm(func() { notify(wake) })
-		} else if failure = done[0].Err; failure == nil {
+			continue
+		}
+		failure = done[0].Err
+		if failure == nil {
 			return nil
 		} else if errors.Is(failure, gpu.ErrSticky) {
 			return c.gpuError(failure)

@@ -19,7 +19,8 @@ func (c *Catalog) censuses(o *object) iter.Seq[census] {
 	return func(yield func(census) bool) {
 		for rid := o.replicas; rid != 0; {
 			var n census
-			if n, rid = c.censusFrom(rid, c.replicas.At(rid).index); !yield(n) {
+			n, rid = c.censusFrom(rid, c.replicas.At(rid).index)
+			if !yield(n) {
 				return
 			}
 		}
@@ -60,7 +61,8 @@ func (n *census) add(s *segment, live bool) {
 		}
 		return
 	}
-	if n.taken = append(n.taken, s.view); live {
+	n.taken = append(n.taken, s.view)
+	if live {
 		n.live++
 	}
 	if live && !s.owner.slow {

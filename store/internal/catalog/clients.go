@@ -115,7 +115,8 @@ func (x *Clients) newHold() *hold {
 
 // keep registers h under id, and ends any earlier hold with that id. An empty hold is recycled instead.
 func (x *Clients) keep(cl *Client, id uint64, h *hold, empty bool) {
-	if x.end(cl, id); empty {
+	x.end(cl, id)
+	if empty {
 		x.recycle(h)
 	} else {
 		cl.holds[id] = h
@@ -123,7 +124,8 @@ func (x *Clients) keep(cl *Client, id uint64, h *hold, empty bool) {
 }
 
 func (x *Clients) recycle(h *hold) {
-	if *h = (hold{objects: h.objects[:0]}); len(x.spare) < 256 {
+	*h = (hold{objects: h.objects[:0]})
+	if len(x.spare) < 256 {
 		x.spare = append(x.spare, h)
 	}
 }

@@ -164,7 +164,8 @@ func (x *copier) restore(id ref) (result outcome) {
 	} else {
 		result = impossible
 	}
-	if o.flags, o.hits = o.flags&^promoted, 0; o.flags&degraded == 0 {
+	o.flags, o.hits = o.flags&^promoted, 0
+	if o.flags&degraded == 0 {
 		return started // a failed promotion is not retried; later gets request it again
 	}
 	return result
@@ -197,7 +198,8 @@ func (x *copier) restoreStripe(id ref, n *census) outcome {
 	request := place.Request{Bytes: o.shape().Length(n.stripe), Taken: n.taken, FreeOnly: true, Now: math.MaxInt64}
 	urgent := o.pin == info.HardPin || o.flags&promoted != 0
 	if capacity, available, _ := c.placer.totals(); !urgent {
-		if request.Now = int64(c.now); float64(capacity-available+request.Bytes) > c.policy.HighWatermark*float64(capacity) {
+		request.Now = int64(c.now)
+		if float64(capacity-available+request.Bytes) > c.policy.HighWatermark*float64(capacity) {
 			return impossible
 		}
 	}
@@ -287,7 +289,8 @@ func (x *copier) toDisk(id ref, n *census, s *segment) outcome {
 	case s.diskUsed+bytes > s.diskLimit:
 		o.readers++
 		c.evictor.fromDisk(s, s.diskUsed+bytes-s.diskLimit)
-		if o.readers--; s.diskUsed+bytes > s.diskLimit && s.load().fetches == 0 {
+		o.readers--
+		if s.diskUsed+bytes > s.diskLimit && s.load().fetches == 0 {
 			return impossible
 		}
 	}
@@ -355,7 +358,8 @@ func (x *copier) fetch(id ref, stripe uint32, s *segment) outcome {
 	m.Piece = c.piece(o, r)
 	c.Owners.send(s.owner, m)
 	o.readers++
-	if s.fetches[piece] = rid; s.load().fetches == 0 {
+	s.fetches[piece] = rid
+	if s.load().fetches == 0 {
 		s.load().moved = c.now
 	}
 	s.load().fetches++

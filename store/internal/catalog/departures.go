@@ -61,7 +61,8 @@ func (x *Owners) leave(s *segment, withdrawn bool) {
 	}
 	for _, id := range fetched {
 		o := c.objects.At(id)
-		if o.readers--; s.Disk && o.state == complete {
+		o.readers--
+		if s.Disk && o.state == complete {
 			c.copier.wantOffload(id, o)
 		}
 		c.purge(id)
@@ -82,7 +83,8 @@ func (x *Owners) purgeSome() {
 				budget -= c.purge(c.replicas.At(l.head).object)
 			}
 		}
-		if x.byNumber[s.number], x.leaving = nil, slices.Delete(x.leaving, 0, 1); s.keys != nil {
+		x.byNumber[s.number], x.leaving = nil, slices.Delete(x.leaving, 0, 1)
+		if s.keys != nil {
 			c.ledger.Narrow(s.Segment, s.keys)
 		}
 	}

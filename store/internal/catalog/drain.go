@@ -55,7 +55,8 @@ func (c *Catalog) NewDrain(names []string, options DrainOptions) (*Drain, error)
 			if s.Name != name && s.ID.String() != name {
 				continue
 			}
-			if found = true; !(s.Disk && options.DiskOnly) && !slices.Contains(d.segments, s) {
+			found = true
+			if !(s.Disk && options.DiskOnly) && !slices.Contains(d.segments, s) {
 				d.segments = append(d.segments, s)
 			}
 		}
@@ -191,7 +192,8 @@ func (d *Drain) Unfinished() error {
 func (d *Drain) summary() string {
 	var memory, disks, pinned int
 	for _, s := range d.segments {
-		if pinned += s.lists[hardPinned].len; s.Disk {
+		pinned += s.lists[hardPinned].len
+		if s.Disk {
 			disks += s.copies()
 		} else {
 			memory += s.copies()
@@ -311,7 +313,8 @@ func (d *Drain) replace(rid ref, n *census) outcome {
 		d.starved = true
 		return blocked
 	}
-	if same = sameTier(id, n, true); same != copying && !survives {
+	same = sameTier(id, n, true)
+	if same != copying && !survives {
 		other = otherTier(id, n, true)
 	}
 	switch {

@@ -126,7 +126,8 @@ func (e *evictor) background(objects int) {
 	for objects > 0 {
 		capacity, available, _ := e.c.placer.totals()
 		used, low := float64(capacity-available), max(p.HighWatermark-p.EvictionRatio, 0)*float64(capacity)
-		if e.active = e.demanded && used > p.HighWatermark*float64(capacity) || e.active && used > low; !e.active {
+		e.active = e.demanded && used > p.HighWatermark*float64(capacity) || e.active && used > low
+		if !e.active {
 			e.demanded = false
 			return
 		}
@@ -135,7 +136,8 @@ func (e *evictor) background(objects int) {
 			x.lists, s.neededUntil = &s.lists, e.c.now+neededTime
 			e.run(&x)
 		}
-		if objects -= 16; x.freed == 0 {
+		objects -= 16
+		if x.freed == 0 {
 			e.active = x.offloading
 			return
 		}
@@ -195,7 +197,8 @@ func (e *evictor) run(x *sweep) {
 		return
 	}
 	x.spare = x.spare || e.c.policy.NoEviction
-	if e.pass(x, false); x.urgency >= Demand && !e.c.policy.KeepSoftPinned && (x.lists[unpinned].len == 0 || x.urgency >= Force && !x.offloading) {
+	e.pass(x, false)
+	if x.urgency >= Demand && !e.c.policy.KeepSoftPinned && (x.lists[unpinned].len == 0 || x.urgency >= Force && !x.offloading) {
 		e.pass(x, true)
 	}
 }
@@ -317,18 +320,21 @@ func (e *evictor) evict(x *sweep, id ref) {
 		if r.state != live || s.Disk != x.disk {
 			continue
 		}
-		if c.drop(rid); x.disk && x.lists == &s.lists {
+		c.drop(rid)
+		if x.disk && x.lists == &s.lists {
 			x.freed += c.diskBytes(o, r.index)
 		} else if x.which == byTenant || x.lists == &s.lists {
 			x.freed += o.shape().Length(r.index)
 		}
 	}
-	if x.objects--; x.disk {
+	x.objects--
+	if x.disk {
 		c.counters.DiskEvictions++
 	} else if o.flags&inMemory != 0 || x.freed > before {
 		c.counters.Evictions, c.counters.EvictedBytes, o.hits = c.counters.Evictions+1, c.counters.EvictedBytes+o.size, 0
 	}
-	if c.update(id); o.state == partial {
+	c.update(id)
+	if o.state == partial {
 		c.discard(id)
 	}
 }

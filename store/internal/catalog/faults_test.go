@@ -133,10 +133,12 @@ func (s *simulation) restoreDisk(o *simOwner) {
 		return
 	}
 	var record struct{ Revision uint64 }
-	if _ = json.Unmarshal(s.records["segment/"+x.id.String()], &record); record.Revision <= x.backup.revision {
+	_ = json.Unmarshal(s.records["segment/"+x.id.String()], &record)
+	if record.Revision <= x.backup.revision {
 		return
 	}
-	if s.disconnect(o); x.backup.id == x.id {
+	s.disconnect(o)
+	if x.backup.id == x.id {
 		x.newest = &simSegment{revision: x.revision, pieces: x.pieces}
 		x.revision, x.pieces, x.backup = x.backup.revision, x.backup.pieces, nil
 	}
@@ -163,7 +165,8 @@ func (s *simulation) restore() {
 	if c.Owners.Recovering() || len(c.Owners.leaving) > 0 {
 		return
 	}
-	if c.copier.restores.pump(&c.index, c.copier.restore); c.counters.DiskEvictions == fromDisks {
+	c.copier.restores.pump(&c.index, c.copier.restore)
+	if c.counters.DiskEvictions == fromDisks {
 		require.Equal(s.t, objects, c.counts.objects, "a restore has evicted the last replica of an object")
 	}
 }

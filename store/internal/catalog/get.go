@@ -18,7 +18,8 @@ func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) 
 			out.U64(0)
 			continue
 		}
-		if round = max(round, c.Rounds.show(o)); !probe {
+		round = max(round, c.Rounds.show(o))
+		if !probe {
 			o.leased, o.flags = c.now+c.policy.LeaseTime, o.flags|promised
 			c.touch(id)
 		}
@@ -67,7 +68,8 @@ func (c *Catalog) Lookup(cl *Client, hold uint64, keys []Key, out *codec.Encoder
 		}
 		round, h.objects = max(round, c.Rounds.show(o)), append(h.objects, id)
 		o.readers, o.leased, o.flags = o.readers+1, c.now+c.policy.LeaseTime, o.flags&^promised
-		if c.touch(id); o.flags&inMemory != 0 {
+		c.touch(id)
+		if o.flags&inMemory != 0 {
 			c.counters.MemoryHits++
 		} else {
 			c.counters.DiskHits++

@@ -74,7 +74,8 @@ func (o *object) shape() protocol.Shape {
 }
 
 func (o *object) set(f flags, on bool) {
-	if o.flags &^= f; on {
+	o.flags &^= f
+	if on {
 		o.flags |= f
 	}
 }
@@ -203,7 +204,8 @@ func (x *index) bucket(hash uint64) *ref {
 func (x *index) insert(id ref) {
 	x.link(id)
 	x.objects.At(id).flags |= indexed
-	if x.indexed++; x.indexed <= x.buckets.Len()/2 {
+	x.indexed++
+	if x.indexed <= x.buckets.Len()/2 {
 		return
 	}
 	from := uint(x.buckets.Len())
@@ -298,7 +300,8 @@ func (x *index) replicasOf(o *object) func(func(ref, *replica) bool) {
 
 func (x *index) push(l *list, which int, rid ref) {
 	x.replicas.At(rid).links[which] = links{next: l.head}
-	if l.len++; l.head == 0 {
+	l.len++
+	if l.head == 0 {
 		l.tail = rid
 	} else {
 		x.replicas.At(l.head).links[which].prev = rid
@@ -311,7 +314,8 @@ func (x *index) unlink(l *list, which int, rid ref) {
 	if l.cursor == rid {
 		l.cursor = at.prev
 	}
-	if l.len--; at.prev == 0 {
+	l.len--
+	if at.prev == 0 {
 		l.head = at.next
 	} else {
 		x.replicas.At(at.prev).links[which].next = at.next

@@ -75,7 +75,8 @@ func (c *Catalog) account(rid ref, r *replica, s *segment, add bool) {
 	case live:
 		enlist(&t.lists[o.list()], byTenant)
 		enlist(&s.granules[r.offset()/granule], byAddress)
-		if t.used += sign * bytes; o.pin == info.HardPin {
+		t.used += sign * bytes
+		if o.pin == info.HardPin {
 			s.pinned += sign * space.Round(bytes)
 		}
 	case dropDeferred, dropping, quarantined:
@@ -152,7 +153,8 @@ func (c *Catalog) coverage(o *object, state replicaState) coverage {
 		x.memory, x.devices, x.anyMemory = min(x.memory, memory), min(x.devices, devices), x.anyMemory || memory > 0
 	}
 	stripes := o.shape().Stripes()
-	if x.disk = onDisk == stripes; x.stripes < stripes {
+	x.disk = onDisk == stripes
+	if x.stripes < stripes {
 		x.memory = 0
 	}
 	return x
@@ -205,14 +207,16 @@ func (c *Catalog) classify(id ref, o *object) {
 	}
 	defer c.announce(o, o.tiers())
 	c.count(o, -1)
-	if o.state = partial; x.stripes == o.shape().Stripes() {
+	o.state = partial
+	if x.stripes == o.shape().Stripes() {
 		o.state = complete
 	}
 	o.set(inMemory, x.memory > 0)
 	o.set(onDisk, x.disk)
 	o.set(offDevices, x.devices < int(o.onDevices))
 	o.set(degraded, o.state == complete && x.memory < int(o.wanted) && (x.anyMemory || o.pin == info.HardPin))
-	if c.count(o, 1); o.flags&degraded != 0 {
+	c.count(o, 1)
+	if o.flags&degraded != 0 {
 		c.copier.restores.push(id, o)
 	}
 }
@@ -244,7 +248,8 @@ func (c *Catalog) discard(id ref) {
 // releaseReader ends one lease of an object. It may free the object.
 func (c *Catalog) releaseReader(id ref) {
 	o := c.objects.At(id)
-	if o.readers--; o.readers == 0 && (o.state != complete || c.replicas.At(o.replicas).next != 0) {
+	o.readers--
+	if o.readers == 0 && (o.state != complete || c.replicas.At(o.replicas).next != 0) {
 		c.update(id)
 	}
 }
@@ -259,12 +264,14 @@ func (c *Catalog) touch(id ref) {
 		o.used, o.flags = c.now, o.flags&^adopted
 		for rid, r := range c.replicasOf(o) {
 			if s := c.segmentOf(r); r.state == live {
-				if c.toFront(&s.lists[o.list()], bySegment, rid); !s.Disk {
+				c.toFront(&s.lists[o.list()], bySegment, rid)
+				if !s.Disk {
 					c.toFront(&c.tenants[o.tenant].lists[o.list()], byTenant, rid)
 				}
 			}
 		}
-		if at = o.peers.next; at == 0 || at == id {
+		at = o.peers.next
+		if at == 0 || at == id {
 			return
 		}
 	}

@@ -146,7 +146,8 @@ func (x *Owners) message(op protocol.Op, s *segment) *protocol.Message {
 
 func (x *Owners) send(w *Owner, m *protocol.Message) {
 	w.sink.Send(m)
-	if w.queued += commandBytes; m.Op == protocol.Add || m.Op == protocol.Fetch {
+	w.queued += commandBytes
+	if m.Op == protocol.Add || m.Op == protocol.Fetch {
 		w.queued += len(m.Piece.Tenant) + len(m.Piece.Key)
 		if m.Piece.Replaces {
 			w.replacing = max(w.replacing, m.Piece.Version)
@@ -173,7 +174,8 @@ func (x *Owners) mark(w *Owner) uint64 {
 func (c *Catalog) Flush(sinks []Sink) []Sink {
 	x := &c.Owners
 	for _, w := range x.dirty {
-		if w.queued += writeBytes; w.needSync || w.queued-w.covered > window/3 {
+		w.queued += writeBytes
+		if w.needSync || w.queued-w.covered > window/3 {
 			p := pendingSync{drops: len(w.drops) - w.dropsAwaited, queued: w.queued, sent: c.now}
 			w.covered = w.queued
 			if c.Rounds.deferredDrops == 0 {
@@ -208,7 +210,8 @@ func (x *Owners) HandleAll(w *Owner, reports []protocol.Message) error {
 
 // Handle processes a report from an owner. After an error the caller must detach the owner.
 func (x *Owners) Handle(w *Owner, m *protocol.Message) error {
-	if w.heard, w.silent = x.c.now, false; w.gone {
+	w.heard, w.silent = x.c.now, false
+	if w.gone {
 		return protocol.ErrExpired
 	}
 	switch s := w.segments[m.Segment]; {
@@ -330,7 +333,8 @@ func (x *Owners) tick() {
 			x.mark(w)
 		}
 	}
-	if x.checkRecovery(); c.now-x.collected > 200*time.Millisecond && x.stale == nil {
+	x.checkRecovery()
+	if c.now-x.collected > 200*time.Millisecond && x.stale == nil {
 		x.collected = c.now
 		x.tellRevision(len(x.mounted))
 		for _, s := range c.ledger.Collect(c.now, x.away) {

@@ -102,7 +102,8 @@ func (p *placer) choose(r *place.Request) (s *segment, fits bool) {
 	if i >= 0 && !fits {
 		views := slices.Clone(p.views)
 		for n, s := range p.segments {
-			if views[n].Oldest = p.c.evictor.oldest(s); views[n].Oldest == math.MaxInt64 && s.freeing == 0 {
+			views[n].Oldest = p.c.evictor.oldest(s)
+			if views[n].Oldest == math.MaxInt64 && s.freeing == 0 {
 				views[n].Unpinned = 0
 			}
 		}
@@ -128,7 +129,8 @@ func (p *placer) place(id ref, need uint64, fewer bool) (short shortage, placed 
 	o := p.c.objects.At(id)
 	for stripe := range place.Stripes(o.size, protocol.MaxStripe, protocol.MaxStripes) {
 		o.stripe = uint32(stripe)
-		if short, placed = p.placeStripes(id, o, fewer); placed {
+		short, placed = p.placeStripes(id, o, fewer)
+		if placed {
 			return short, true
 		}
 		for rid := range p.c.replicasOf(o) {
@@ -174,7 +176,8 @@ func (p *placer) placeStripes(id ref, o *object, fewer bool) (shortage, bool) {
 // allocate adds a replica in a segment that has room for it.
 func (p *placer) allocate(id ref, stripe uint32, s *segment, state replicaState) (ref, *replica) {
 	rid, r := p.c.newReplica(id, stripe)
-	if r.segment = s.number; !s.Disk {
+	r.segment = s.number
+	if !s.Disk {
 		r.unit = uint32(s.space.Allocate(p.c.objects.At(id).shape().Length(stripe)) / space.Align)
 	}
 	p.c.setState(rid, state)

@@ -63,7 +63,8 @@ func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, roun
 			}
 		}
 		ahead, h.objects = ahead-k.Size, append(h.objects, id)
-		if out.U8(uint8(status)); id != 0 {
+		out.U8(uint8(status))
+		if id != 0 {
 			h.puts++
 			c.encodeLayout(c.objects.At(id), reserved, out)
 		} else if status != protocol.Later && status != protocol.Exists {
@@ -90,7 +91,8 @@ func (c *Catalog) reserve(t *tenant, k *Key, p *Put, ahead uint64) (ref, protoco
 	}
 	if _, old := c.find(t.id, k); old != nil {
 		onDevices = cmp.Or(onDevices, old.onDevices)
-		if wanted = cmp.Or(wanted, old.wanted); pin == info.KeepPin {
+		wanted = cmp.Or(wanted, old.wanted)
+		if pin == info.KeepPin {
 			pin, pinTime = old.pin, cmp.Or(pinTime, old.pinTime)
 		}
 	}
@@ -115,7 +117,8 @@ func (c *Catalog) reserve(t *tenant, k *Key, p *Put, ahead uint64) (ref, protoco
 	if placed {
 		return id, protocol.OK, NoWait
 	}
-	if c.freeObject(id); evicting {
+	c.freeObject(id)
+	if evicting {
 		return 0, protocol.NoSpace, Evicting
 	}
 	return 0, protocol.NoSpace, Stuck
@@ -142,7 +145,8 @@ func (c *Catalog) admit(t *tenant, k *Key, need uint64, u Urgency) (protocol.Sta
 		return used - min(used, quota)
 	}
 	if quota > 0 && excess() > 0 {
-		if c.evictor.fromTenant(t, excess(), u, false); excess() > 0 {
+		c.evictor.fromTenant(t, excess(), u, false)
+		if excess() > 0 {
 			return protocol.Quota, Stuck
 		}
 	}
@@ -184,12 +188,14 @@ type Ending struct {
 // Commit ends a put. It returns the round to wait for before its result is sent, or 0.
 func (c *Catalog) Commit(cl *Client, hold uint64, e *Ending) (round uint64) {
 	h, id := cl.put(hold, e.Position)
-	if e.Status, e.Marks = protocol.OK, e.Marks[:0]; id == 0 {
+	e.Status, e.Marks = protocol.OK, e.Marks[:0]
+	if id == 0 {
 		e.Status = protocol.Unavailable
 		return 0
 	}
 	replace := h.replace
-	if h.objects[e.Position], h.puts = 0, h.puts-1; h.puts == 0 {
+	h.objects[e.Position], h.puts = 0, h.puts-1
+	if h.puts == 0 {
 		c.Clients.end(cl, hold)
 	}
 	if len(c.Owners.leaving) > 0 {
@@ -238,7 +244,8 @@ func (c *Catalog) install(id ref, k *Key, e *Ending) uint64 {
 			e.Marks = append(e.Marks, Mark{w, c.Owners.mark(w), o.pin == info.HardPin})
 		}
 	}
-	if c.classify(id, o); o.peers.next != 0 {
+	c.classify(id, o)
+	if o.peers.next != 0 {
 		c.touch(o.peers.prev)
 	}
 	c.counters.Puts, c.counters.PutBytes = c.counters.Puts+1, c.counters.PutBytes+o.size

@@ -126,7 +126,8 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 	o.wanted, o.onDevices = max(o.wanted, p.Replicas), max(o.onDevices, p.DeviceReplicas)
 	surplus := !s.Disk && !c.Owners.Recovering() && c.census(o, p.Index).live >= int(o.wanted)
 	rid, r := c.newReplica(id, p.Index)
-	if r.segment, r.checksum = s.number, p.Checksum; !s.Disk {
+	r.segment, r.checksum = s.number, p.Checksum
+	if !s.Disk {
 		r.unit = uint32(p.Offset / space.Align)
 	}
 	if stale || surplus {
@@ -137,7 +138,8 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 	s.report.unsorted, s.report.last = s.report.unsorted || p.Version < s.report.last, p.Version
 	t.unsorted = t.unsorted || !s.Disk
 	c.setState(rid, live)
-	if c.classify(id, o); p.Replaces {
+	c.classify(id, o)
+	if p.Replaces {
 		o.flags |= mayHaveOlder
 	}
 	if o.state == complete && current != nil && current != o {
@@ -172,7 +174,8 @@ func (c *Catalog) dropDamaged(s *segment, p *protocol.Piece) {
 			c.drop(rid)
 		}
 	}
-	if c.update(id); o.state == partial && !c.ledger.MayHold(o.hash) {
+	c.update(id)
+	if o.state == partial && !c.ledger.MayHold(o.hash) {
 		c.discard(id)
 	} else if o.state == complete && s.Disk {
 		c.copier.notePut(id, o)

@@ -24,7 +24,8 @@ func (c *Catalog) Remove(cl *Client, keys []Key, keepLeased bool, out *codec.Enc
 		default:
 			c.counters.Removes++
 		}
-		if out.U8(uint8(status)); status != protocol.Leased {
+		out.U8(uint8(status))
+		if status != protocol.Leased {
 			round = max(round, c.Rounds.supersede(cl.tenant.id, &keys[i], c.ledger.NextVersion(), removing))
 		}
 	}

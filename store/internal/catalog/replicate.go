@@ -43,7 +43,8 @@ func (c *Catalog) Replicate(tenant string, key []byte, add, drop []string) (done
 			if c.hasReplica(o, name, stripe, live) {
 				continue
 			}
-			if done = false; !c.hasReplica(o, name, stripe, filling) && c.copier.toMemory(id, uint32(stripe), only) == impossible {
+			done = false
+			if !c.hasReplica(o, name, stripe, filling) && c.copier.toMemory(id, uint32(stripe), only) == impossible {
 				return true, fmt.Errorf("%w in %.300q", protocol.ErrNoSpace, name)
 			}
 		}

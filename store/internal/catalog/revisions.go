@@ -57,7 +57,8 @@ func (x *Owners) tell(s *segment) {
 		}
 		return
 	}
-	if w.told = c.ledger.Revision(); s.Disk {
+	w.told = c.ledger.Revision()
+	if s.Disk {
 		w.nextTime = c.now + diskRevisionPeriod
 	}
 	if w.changed {

@@ -127,7 +127,8 @@ func (x *Rounds) End() []journal.Change {
 		}
 	}
 	x.current.mutations = x.current.mutations[:0]
-	if x.ended = x.current.id; x.current.wroteTombstones {
+	x.ended = x.current.id
+	if x.current.wroteTombstones {
 		x.tombstoned = append(x.tombstoned, x.ended)
 	}
 	if x.writing != 0 {
@@ -143,7 +144,8 @@ func (x *Rounds) End() []journal.Change {
 
 // Written records the result of writing changes to the journal. After an error, a later End returns them again.
 func (x *Rounds) Written(changes []journal.Change, err error) {
-	if x.c.ledger.Written(changes, err); err == nil {
+	x.c.ledger.Written(changes, err)
+	if err == nil {
 		x.written, x.settled = x.writing, x.settling
 		x.tombstoned = slices.DeleteFunc(x.tombstoned, func(id uint64) bool { return id <= x.written })
 		x.c.Owners.acceptMounts()

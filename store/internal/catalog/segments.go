@@ -208,7 +208,8 @@ func (x *Owners) Dead(address []byte) {
 	}
 	for _, s := range x.Away() {
 		if bytes.Equal(s.Owner, address) {
-			if delete(x.awaited, s); !s.Disk {
+			delete(x.awaited, s)
+			if !s.Disk {
 				x.forget(s, true)
 			}
 		}
@@ -244,7 +245,8 @@ func (x *Owners) absentMemory() (bytes uint64) {
 
 // fence quarantines a replica, and asks the owner to replace the segment's access key. The replica's space is free after that.
 func (x *Owners) fence(s *segment, rid ref) {
-	if s.quarantine = append(s.quarantine, rid); len(s.quarantine) == 1 {
+	s.quarantine = append(s.quarantine, rid)
+	if len(s.quarantine) == 1 {
 		x.send(s.owner, x.message(protocol.Fence, s))
 	}
 }

@@ -48,7 +48,8 @@ func (w *wire) Close() { w.closed = true }
 
 func (w *wire) next() (m protocol.Message) {
 	d := codec.Decoder{Rest: w.queue[0]}
-	if m.Decode(&d); !d.Complete() {
+	m.Decode(&d)
+	if !d.Complete() {
 		panic(fmt.Sprintf("malformed: %+v", m))
 	}
 	w.queue = w.queue[1:]
@@ -130,7 +131,8 @@ func (s *simulation) newSegment(disk bool, size uint64) *simSegment {
 
 func (s *simulation) apply(changes []journal.Change) {
 	for _, c := range changes {
-		if s.records[c.Name] = slices.Clone(c.Value); c.Value == nil {
+		s.records[c.Name] = slices.Clone(c.Value)
+		if c.Value == nil {
 			delete(s.records, c.Name)
 		}
 	}
@@ -241,7 +243,8 @@ func (s *simulation) command(o *simOwner) {
 		s.refusals++
 		s.mount(o, x)
 	case protocol.Revise:
-		if x.revision = m.Number; x.disk {
+		x.revision = m.Number
+		if x.disk {
 			o.up.Send(&protocol.Message{Op: protocol.Revised, Segment: x.id, Number: m.Number})
 		}
 	case protocol.Add:
@@ -357,7 +360,8 @@ func (s *simulation) commit() {
 		s.answer(round, put.key, o.version)
 		if e.Status == protocol.OK {
 			require.Greater(s.t, o.version, s.superseded[put.key], "a version was given out twice")
-			if s.superseded[put.key] = o.version; s.c.copier.writesThrough() {
+			s.superseded[put.key] = o.version
+			if s.c.copier.writesThrough() {
 				s.owed[o.version] = s.c.counters.DiskEvictions
 			}
 		}
@@ -478,13 +482,15 @@ func (s *simulation) audit() {
 		}
 		for _, r := range c.replicasOf(o) {
 			x, bytes := want[c.segmentOf(r)], o.shape().Length(r.index)
-			if x.listed++; c.segmentOf(r).Disk && r.state < dropping {
+			x.listed++
+			if c.segmentOf(r).Disk && r.state < dropping {
 				x.disk += c.diskBytes(o, r.index)
 				if r.state <= live && o.pin == info.HardPin {
 					x.pinned += c.diskBytes(o, r.index)
 				}
 			} else if !c.segmentOf(r).Disk {
-				if x.bytes += space.Round(bytes); r.state <= live {
+				x.bytes += space.Round(bytes)
+				if r.state <= live {
 					used += bytes
 				}
 				if r.state == live && o.pin == info.HardPin {
@@ -510,7 +516,8 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 		ClientTTL: 300 * time.Millisecond, LeaseTime: time.Second, SoftPinTime: time.Second, HighWatermark: 0.8, EvictionRatio: 0.1,
 		MaxObjects: simKeys - int64(seed%4), PromoteAfter: 2, OffloadOnEvict: seed%3 == 0,
 	}}
-	if s.gentle = seed%2 == 1; s.gentle { // an owner is slow for a while before it is away
+	s.gentle = seed%2 == 1
+	if s.gentle { // an owner is slow for a while before it is away
 		s.policy.ClientTTL = 3 * time.Second
 	}
 	s.purgeStep = []int{1, scanStep}[s.random.IntN(2)]
@@ -527,7 +534,8 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 	s.startMaster()
 	defer func() { s.c.Close() }()
 	for n := 1; n <= 10_000 || s.shown == 0; n++ {
-		if s.step(true); n%10 == 0 {
+		s.step(true)
+		if n%10 == 0 {
 			s.audit()
 		}
 		if n%1000 == 0 {
@@ -550,7 +558,8 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 		return s.c.objects.Len()+s.c.replicas.Len()+s.c.ledger.Tombstones()+len(s.c.groups) == 0 && len(s.c.ledger.Absent()) == 0
 	}
 	for n := 0; !empty(); n++ {
-		if s.step(false); n%500 == 0 {
+		s.step(false)
+		if n%500 == 0 {
 			for _, x := range s.c.Owners.Away() { // memory whose proof of death a crash has lost
 				if !slices.ContainsFunc(s.owners, func(o *simOwner) bool { return o.find(x.ID) != nil }) {
 					s.c.Owners.forget(x, true)

@@ -54,7 +54,8 @@ func (v *Volume) writeBatch(b *batch, erased []*record) (err error) {
 		unsynced := v.data.file.Sync()
 		b.refused = make([]error, len(b.puts))
 		for i, r := range b.puts {
-			if b.refused[i] = cmp.Or(err, unsynced); b.refused[i] == nil {
+			b.refused[i] = cmp.Or(err, unsynced)
+			if b.refused[i] == nil {
 				b.refused[i] = v.index.reserve(r)
 			}
 			if b.refused[i] == nil {

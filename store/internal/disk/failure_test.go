@@ -212,7 +212,8 @@ func TestFootprintsFitWhateverTheFragmentation(t *testing.T) {
 	v := mustOpen(t, dir, int64(capacity))
 	var odd []uint64
 	for version := range uint64(pieces) {
-		if put(t, v, version+1, 1, 1); version%2 == 0 {
+		put(t, v, version+1, 1, 1)
+		if version%2 == 0 {
 			odd = append(odd, version+1)
 		}
 	}

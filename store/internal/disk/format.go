@@ -130,18 +130,21 @@ func decodeRecord(b []byte) (*record, error) {
 	p.Version, p.Index, p.Size, p.Stripe, p.Group = le.Uint64(b), le.Uint32(b[8:]), le.Uint64(b[12:]), le.Uint64(b[20:]), le.Uint64(b[28:])
 	p.Replicas, p.DeviceReplicas, p.Pin, p.PinSeconds = b[36]&15, b[36]>>4, pins[b[37]], le.Uint32(b[38:])
 	tenant, key, extents := int(le.Uint16(b[42:])), int(le.Uint16(b[44:])), int(le.Uint16(b[46:]))
-	if b = b[recordFixed:]; len(b) < tenant+key {
+	b = b[recordFixed:]
+	if len(b) < tenant+key {
 		return nil, errRecord
 	}
 	p.Tenant, p.Key = cloneNames(b[:tenant], b[tenant:tenant+key])
-	if b = b[tenant+key:]; !validPiece(p) || uint64(len(b)) < 8*uint64(extents)+4*ceil(p.Bytes(), blockBytes) {
+	b = b[tenant+key:]
+	if !validPiece(p) || uint64(len(b)) < 8*uint64(extents)+4*ceil(p.Bytes(), blockBytes) {
 		return nil, errRecord
 	}
 	r.extents, r.sums = make([]extent, extents), make([]uint32, ceil(p.Bytes(), blockBytes))
 	var pages uint64
 	for i := range r.extents {
 		word := le.Uint64(b[8*i:])
-		if r.extents[i] = (extent{word >> 16, word & 0xffff}); r.extents[i].pages == 0 {
+		r.extents[i] = (extent{word >> 16, word & 0xffff})
+		if r.extents[i].pages == 0 {
 			return nil, errRecord
 		}
 		pages += r.extents[i].pages

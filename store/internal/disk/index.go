@@ -140,7 +140,8 @@ func (x *indexFile) load() (records []*record, rejected []uint64, damaged int, e
 			return
 		}
 		serial, part, parts := le.Uint64(slot[4:]), int(le.Uint16(slot[12:])), int(le.Uint16(slot[14:]))
-		if x.serial = max(x.serial, serial); part == 0 && parts == 1 {
+		x.serial = max(x.serial, serial)
+		if part == 0 && parts == 1 {
 			finish(serial, slot[slotHeader:], []uint64{number})
 			return
 		}
@@ -153,7 +154,8 @@ func (x *indexFile) load() (records []*record, rejected []uint64, damaged int, e
 			rejected, damaged = append(rejected, number), damaged+1
 			return
 		}
-		if p.parts[part], p.slots = bytes.Clone(slot[slotHeader:]), append(p.slots, number); len(p.slots) == parts {
+		p.parts[part], p.slots = bytes.Clone(slot[slotHeader:]), append(p.slots, number)
+		if len(p.slots) == parts {
 			delete(open, serial)
 			finish(serial, slices.Concat(p.parts...), p.slots)
 		}

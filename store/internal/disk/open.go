@@ -62,7 +62,8 @@ func open(dir directory, capacity int64, log *slog.Logger) (_ *Volume, err error
 	if err != nil {
 		return nil, err
 	}
-	if v.capacity = uint64(capacity); capacity == 0 {
+	v.capacity = uint64(capacity)
+	if capacity == 0 {
 		free, err := dir.Free()
 		if err != nil {
 			return nil, err

@@ -57,7 +57,8 @@ func (c *compactor) run(ctx context.Context) {
 		if c.added.Load() < limit {
 			continue
 		}
-		if limit = max(minHistory, c.size(ctx)/historyShare); c.added.Load() < limit {
+		limit = max(minHistory, c.size(ctx)/historyShare)
+		if c.added.Load() < limit {
 			continue
 		}
 		c.added.Store(0)

@@ -103,7 +103,8 @@ func metaPagesIntact(path string, pageBytes int) bool {
 		var meta [metaBytes + 8]byte
 		_, err := f.ReadAt(meta[:], int64(page*pageBytes+headerBytes))
 		sum := fnv.New64a()
-		if _, _ = sum.Write(meta[:metaBytes]); err != nil || sum.Sum64() != binary.NativeEndian.Uint64(meta[metaBytes:]) {
+		_, _ = sum.Write(meta[:metaBytes])
+		if err != nil || sum.Sum64() != binary.NativeEndian.Uint64(meta[metaBytes:]) {
 			return false
 		}
 	}

@@ -75,7 +75,8 @@ func (t *term) renew(ctx context.Context) {
 		asked := host.Nanotime()
 		request, cancel := context.WithTimeout(ctx, 2*renewPeriod)
 		seconds, err := etcdclient.Do(request, t.client, t.keepAlive)
-		if cancel(); err == nil {
+		cancel()
+		if err == nil {
 			t.extend(asked, seconds)
 		} else if errors.Is(err, rpctypes.ErrLeaseNotFound) {
 			return
@@ -104,7 +105,8 @@ func (t *term) Load(ctx context.Context) (map[string][]byte, error) {
 	for from := t.records; ; {
 		request, cancel := context.WithTimeout(ctx, 10*requestTime)
 		r, err := t.client.Get(request, from, clientv3.WithRange(clientv3.GetPrefixRangeEnd(t.records)), clientv3.WithLimit(loadPage))
-		if cancel(); err != nil {
+		cancel()
+		if err != nil {
 			return nil, fmt.Errorf("cannot read the pool's state from etcd: %w", err)
 		}
 		for _, kv := range r.Kvs {

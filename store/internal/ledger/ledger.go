@@ -80,7 +80,8 @@ type Ledger struct {
 
 // NextVersion returns a number above all earlier ones of the pool.
 func (l *Ledger) NextVersion() uint64 {
-	if l.next++; l.reserved-l.next < versionBlock/2 {
+	l.next++
+	if l.reserved-l.next < versionBlock/2 {
 		l.reserved += versionBlock
 		l.writePool()
 	}
@@ -92,7 +93,8 @@ func (l *Ledger) Stamp() uint64 { return l.next }
 
 // SetQuota stores a quota, or with 0 removes it.
 func (l *Ledger) SetQuota(tenant string, quota int64) {
-	if l.Quotas[tenant] = quota; quota == 0 {
+	l.Quotas[tenant] = quota
+	if quota == 0 {
 		delete(l.Quotas, tenant)
 	}
 	l.writeQuota(tenant, quota)
@@ -178,7 +180,8 @@ func (l *Ledger) savesMissedWipes(disk *Segment) bool {
 // Left records that a segment is away. filter has its keys, or is nil if they are unknown. A segment that was still mounting keeps its old
 // filter. wipes are the running wipes, which the segment misses.
 func (l *Ledger) Left(s *Segment, filter Filter, wipes []Wipe, now time.Duration) {
-	if s.since = now; !s.absent {
+	s.since = now
+	if !s.absent {
 		s.absent, s.filter, l.absent = true, filter, append(l.absent, s)
 	}
 	if s.Disk && !s.FilterStored() { // a filter for memory is not worth storing: it soon returns or is proved gone
@@ -198,7 +201,8 @@ func (l *Ledger) Narrow(s *Segment, filter Filter) {
 	if s.bound != 0 {
 		return
 	}
-	if s.filter = filter; s.Disk && l.segments[s.ID] == s {
+	s.filter = filter
+	if s.Disk && l.segments[s.ID] == s {
 		l.writeFilter(s)
 	}
 }
@@ -315,7 +319,8 @@ func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired [
 
 // collectWipes drops the wipes that no segment has missed, and returns the version of the oldest one that remains.
 func (l *Ledger) collectWipes() (first uint64) {
-	if first = math.MaxUint64; l.wipes.bytes == 0 {
+	first = math.MaxUint64
+	if l.wipes.bytes == 0 {
 		return first
 	}
 	for _, s := range l.segments {

@@ -38,7 +38,8 @@ func withAbsentDisk(t testing.TB) (*Ledger, *Segment) {
 
 func apply(records map[string][]byte, changes []journal.Change) {
 	for _, c := range changes {
-		if records[c.Name] = c.Value; c.Value == nil {
+		records[c.Name] = c.Value
+		if c.Value == nil {
 			delete(records, c.Name)
 		}
 	}

@@ -187,7 +187,8 @@ func parseID(text string) (protocol.ID, error) {
 
 func (l *Ledger) decodePool(value []byte) (err error) {
 	var r poolRecord
-	if err = json.Unmarshal(value, &r); r.Format > Format {
+	err = json.Unmarshal(value, &r)
+	if r.Format > Format {
 		return fmt.Errorf("it has format %d, and this release reads formats up to %d; use a later release", r.Format, Format)
 	}
 	if err == nil {
@@ -210,7 +211,8 @@ func (l *Ledger) decode(name string, value []byte) (err error) {
 		err = l.decodeWipe(rest, value)
 	case tombstonePrefix:
 		var serial uint64
-		if serial, err = strconv.ParseUint(rest, 16, 64); err == nil && !l.tombstones.decode(serial, value) {
+		serial, err = strconv.ParseUint(rest, 16, 64)
+		if err == nil && !l.tombstones.decode(serial, value) {
 			err = errors.New("wrong length")
 		}
 	}

@@ -37,7 +37,8 @@ type revisions struct {
 
 // start resumes from a stored revision. No version of the stored state exceeds reserved. It returns the version before this master's first.
 func (r *revisions) start(stored []byte, reserved uint64) (next uint64, err error) {
-	if r.durable = reserved; stored != nil { // format 1 has no revision
+	r.durable = reserved
+	if stored != nil { // format 1 has no revision
 		r.durable, err = strconv.ParseUint(string(stored), 10, 64)
 	}
 	next = reserved + 1 + fork.Rand.Uint64N(maxSkip)
@@ -70,7 +71,8 @@ func (l *Ledger) LacksVersion(version uint64) bool {
 // Confirm records that a disk has stored a revision. If write is set, it writes the disk's journal record now. Otherwise the revision goes
 // into the next such write.
 func (l *Ledger) Confirm(s *Segment, revision uint64, write bool) {
-	if s.revision = revision; write {
+	s.revision = revision
+	if write {
 		l.writeSegment(s)
 	}
 }

@@ -71,7 +71,8 @@ type wipes struct {
 // add stores a wipe. If one with the same key exists, the older of the two is returned as obsolete. added is nil if nothing was stored.
 func (x *wipes) add(key wipeKey, version uint64) (added, obsolete *storedWipe, err error) {
 	w := &storedWipe{wipeKey: key, version: version}
-	if obsolete = x.byKey[key]; obsolete != nil && obsolete.version == version {
+	obsolete = x.byKey[key]
+	if obsolete != nil && obsolete.version == version {
 		return nil, nil, nil
 	} else if obsolete != nil && obsolete.version > version {
 		return nil, w, nil
@@ -117,7 +118,8 @@ func (x *wipes) dropBelow(version uint64) (dropped []*storedWipe) {
 			dropped = append(dropped, w)
 		}
 	}
-	if x.oldest = version; len(x.byKey) == 0 {
+	x.oldest = version
+	if len(x.byKey) == 0 {
 		*x = wipes{}
 	}
 	slices.SortFunc(dropped, func(a, b *storedWipe) int { return cmp.Compare(a.version, b.version) })

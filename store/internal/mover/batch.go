@@ -98,7 +98,8 @@ func (b *Batch) Add(s Span) {
 	}
 	limit := s.Target.chunkBytes
 	b.bytes += len(s.Local)
-	if s.gpu, s.unusable = gpu.Locate(s.Local); s.gpu != nil || s.unusable != nil {
+	s.gpu, s.unusable = gpu.Locate(s.Local)
+	if s.gpu != nil || s.unusable != nil {
 		limit, b.gpu, b.staged = min(limit, gpucopy.BufferBytes), cmp.Or(b.gpu, s.gpu), true
 	}
 	for ; len(s.Local) > limit; s.Local, s.Offset = s.Local[limit:], s.Offset+uint64(limit) {
@@ -139,7 +140,8 @@ func (b *Batch) sortByTarget() {
 	last := 0
 	laneOf := func(t *Target) *lane {
 		if last >= len(b.lanes) || b.lanes[last].target != t {
-			if last = slices.IndexFunc(b.lanes, func(l lane) bool { return l.target == t }); last < 0 {
+			last = slices.IndexFunc(b.lanes, func(l lane) bool { return l.target == t })
+			if last < 0 {
 				last, b.lanes = len(b.lanes), append(b.lanes, lane{target: t})
 			}
 		}

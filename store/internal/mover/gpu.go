@@ -37,7 +37,8 @@ type stage struct {
 func (x *stage) enter(spans []*Span, requests []transfer.Request) (err error) {
 	used := 0
 	for i, s := range spans {
-		if err = s.unusable; err == nil && s.gpu != nil && x.buffer == nil {
+		err = s.unusable
+		if err == nil && s.gpu != nil && x.buffer == nil {
 			x.buffer, err = gpucopy.Buffer(s.gpu)
 		}
 		if err != nil {

@@ -86,7 +86,8 @@ func (c *Check) add(part *protocol.RangeCheck, err error) {
 	if c.Sum != 0 {
 		c.Sum = shift(c.Sum, bytes)
 	}
-	if c.Sum ^= part.Sum; err != nil {
+	c.Sum ^= part.Sum
+	if err != nil {
 		c.Err = err
 	} else if part.Status != protocol.OK {
 		c.Err = protocol.ErrCorrupt

@@ -85,7 +85,8 @@ func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, err
 		t.unreachable = fmt.Errorf("%w: its owner listens only on the loopback of %s; give it an address that connects the hosts",
 			transfer.ErrUnreachable, owner.Hostname)
 	}
-	if t.stager = h.Stager; owner.Session != own.Session {
+	t.stager = h.Stager
+	if owner.Session != own.Session {
 		t.stager = &remoteStager{channel: h.Channel, address: owner}
 	}
 	if s.Disk {
@@ -160,7 +161,8 @@ func (t *Target) readDisk(ctx context.Context, first *Span, requests []transfer.
 	for i := range requests {
 		requests[i].Key, requests[i].Offset = staged.Key, requests[i].Offset-r.Offset+staged.Offset
 	}
-	if err = t.transfer(ctx, requests, timeout); !t.stager.Unstage(ctx, staged.Ticket) && err == nil {
+	err = t.transfer(ctx, requests, timeout)
+	if !t.stager.Unstage(ctx, staged.Ticket) && err == nil {
 		return fmt.Errorf("%w: the owner has reused its read buffer", transfer.ErrTimeout)
 	}
 	if err != nil || !r.Sum {
@@ -210,9 +212,12 @@ func (r *remoteStager) Stage(ctx context.Context, request protocol.StageRequest)
 		return staged, err
 	}
 	d := codec.Decoder{Rest: response}
-	if status := protocol.Status(d.U8()); status == protocol.Corrupt {
+	status := protocol.Status(d.U8())
+	if status == protocol.Corrupt {
 		return staged, &protocol.RemoteError{Status: status, Text: cmp.Or(string(d.Rest), protocol.ErrCorrupt.Error())}
-	} else if staged.Decode(&d); status != protocol.OK || !d.Complete() {
+	}
+	staged.Decode(&d)
+	if status != protocol.OK || !d.Complete() {
 		return staged, errors.New("the disk no longer has the object")
 	}
 	return staged, nil

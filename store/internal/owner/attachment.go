@@ -44,7 +44,8 @@ func (t *tier) attach(s *session.Session) error {
 	o := t.owner
 	dialling, cancel := context.WithTimeout(t.ctx, s.TTL())
 	conn, err := s.Open(dialling, protocol.StreamOwner)
-	if cancel(); err != nil {
+	cancel()
+	if err != nil {
 		return err
 	}
 	defer conn.Free()
@@ -108,7 +109,8 @@ func (a *attachment) runAll(body []byte) bool {
 	defer a.tier.mu.Unlock()
 	d := codec.Decoder{Rest: body}
 	for len(d.Rest) > 0 && !d.Bad {
-		if a.command.Decode(&d); !d.Bad {
+		a.command.Decode(&d)
+		if !d.Bad {
 			a.run(&a.command)
 		}
 	}
@@ -247,7 +249,8 @@ func (a *attachment) refuse(s *Segment, err error) {
 }
 
 func (a *attachment) mountLater(s *Segment) {
-	if s.refusals++; s.refusals > maxRefusals {
+	s.refusals++
+	if s.refusals > maxRefusals {
 		a.tier.fail(s, fmt.Errorf("%w: the disk %s is in the pool already, through another client; if it is a copy, delete it", protocol.ErrInvalid, s.dir))
 		return
 	}
@@ -271,7 +274,8 @@ func (a *attachment) report(s *Segment, pool protocol.ID) {
 	s.pool = pool
 	m := protocol.Message{Op: protocol.Holds, Segment: s.ID()}
 	for m.Piece = range s.all() {
-		if a.out.Send(&m); a.tier.progress.Add(1)%reportBatch == 0 && !a.out.Drain() {
+		a.out.Send(&m)
+		if a.tier.progress.Add(1)%reportBatch == 0 && !a.out.Drain() {
 			return
 		}
 	}

@@ -161,7 +161,8 @@ func (x *fetches) copy(ctx context.Context, b *batch) error {
 	}
 	for i := range b.fetches {
 		f := &b.fetches[i]
-		if f.into = b.target.bytesOf(&f.piece); f.into == nil {
+		f.into = b.target.bytesOf(&f.piece)
+		if f.into == nil {
 			return protocol.ErrInvalid
 		}
 	}

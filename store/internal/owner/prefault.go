@@ -26,7 +26,8 @@ func (s *Segment) prefault(used uint64) {
 	if p.wanted.Load() >= min(used+prefaultBytes/2, size) {
 		return
 	}
-	if p.wanted.Store(min(used+prefaultBytes, size)); p.running.Swap(true) {
+	p.wanted.Store(min(used+prefaultBytes, size))
+	if p.running.Swap(true) {
 		return
 	}
 	go func() {

@@ -38,7 +38,8 @@ type content struct {
 func (b *blockSums) of(expected content, stripe []byte) []uint32 {
 	b.mu.Lock()
 	sums := b.known[expected]
-	if b.mu.Unlock(); sums != nil {
+	b.mu.Unlock()
+	if sums != nil {
 		return sums
 	}
 	sums = make([]uint32, 1, len(stripe)/sumBlock+2)
@@ -75,7 +76,8 @@ func (b *blockSums) keep(key content, sums []uint32) {
 
 func (b *blockSums) check(c *protocol.RangeCheck, stripe []byte) protocol.Status {
 	sums := b.of(content{c.Piece, c.Length, c.Checksum}, stripe)
-	if c.Sum = 0; sums == nil {
+	c.Sum = 0
+	if sums == nil {
 		return protocol.Corrupt
 	}
 	for _, r := range c.Ranges {

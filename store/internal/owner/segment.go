@@ -90,7 +90,8 @@ func (s *Segment) release(engine *transfer.Engine) error {
 	}
 	s.access.Lock()
 	defer s.access.Unlock()
-	if s.released, s.pieces = true, nil; s.volume != nil {
+	s.released, s.pieces = true, nil
+	if s.volume != nil {
 		return s.volume.Close()
 	}
 	return nil

@@ -78,7 +78,8 @@ func (x *staging) take() (*slot, error) {
 		i, x.slots = len(x.slots), append(x.slots, &slot{memory: memory, key: key})
 	}
 	if i < 0 {
-		if i = slices.IndexFunc(x.slots, func(s *slot) bool { return !s.filled.IsZero() && time.Since(s.filled) > slotTime }); i < 0 {
+		i = slices.IndexFunc(x.slots, func(s *slot) bool { return !s.filled.IsZero() && time.Since(s.filled) > slotTime })
+		if i < 0 {
 			return nil, nil
 		}
 	}
@@ -176,7 +177,8 @@ func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.
 	if err == nil {
 		return protocol.Staged{Ticket: ticket, Key: slot.key, Offset: uint64(start), Checksum: sum}, nil
 	}
-	if o.staging.release(ticket); !errors.Is(err, protocol.ErrCorrupt) {
+	o.staging.release(ticket)
+	if !errors.Is(err, protocol.ErrCorrupt) {
 		err = errors.New("the disk no longer has the object")
 	}
 	return protocol.Staged{}, err
@@ -188,7 +190,8 @@ func (o *Owner) Unstage(_ context.Context, ticket uint64) bool { return o.stagin
 func (o *Owner) serveStage(ctx context.Context, _ peernet.Address, request []byte) ([]byte, error) {
 	var r protocol.StageRequest
 	d := codec.Decoder{Rest: request}
-	if r.Decode(&d); !d.Complete() {
+	r.Decode(&d)
+	if !d.Complete() {
 		return nil, protocol.ErrInvalid
 	}
 	staged, err := o.Stage(ctx, r)

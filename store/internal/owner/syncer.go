@@ -23,7 +23,8 @@ type syncer struct {
 
 // ask arranges for a Sync to be answered once the earlier deletions are durable. The caller holds the tier's lock.
 func (x *syncer) ask(disk *Segment, number uint64) {
-	if x.asked = number; !x.busy {
+	x.asked = number
+	if !x.busy {
 		x.busy = true
 		x.running.Go(func() {
 			defer bug.Caught()

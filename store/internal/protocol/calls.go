@@ -306,7 +306,8 @@ func Pages(pattern string, list func(Query) (Answer, error)) iter.Seq2[info.Obje
 					return
 				}
 			}
-			if q.Cursor = a.Cursor; q.Cursor == 0 {
+			q.Cursor = a.Cursor
+			if q.Cursor == 0 {
 				return
 			}
 		}

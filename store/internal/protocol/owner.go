@@ -141,7 +141,8 @@ type Message struct {
 
 // Encode appends the fields that go with m.Op.
 func (m *Message) Encode(e *codec.Encoder) {
-	if e.U8(uint8(m.Op)); m.Op.hasOnlyNumber() {
+	e.U8(uint8(m.Op))
+	if m.Op.hasOnlyNumber() {
 		e.U64(m.Number)
 		return
 	}
@@ -185,7 +186,8 @@ func (m *Message) Encode(e *codec.Encoder) {
 
 // Decode reads the next message. Fields that do not go with its Op keep their values.
 func (m *Message) Decode(d *codec.Decoder) {
-	if m.Op = Op(d.U8()); m.Op.hasOnlyNumber() {
+	m.Op = Op(d.U8())
+	if m.Op.hasOnlyNumber() {
 		m.Number = d.U64()
 		return
 	}

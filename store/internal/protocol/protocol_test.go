@@ -19,7 +19,8 @@ func FuzzMessage(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var m, again Message
 		d := codec.Decoder{Rest: b}
-		if m.Decode(&d); d.Bad {
+		m.Decode(&d)
+		if d.Bad {
 			return
 		}
 		var e codec.Encoder
@@ -39,7 +40,8 @@ func FuzzLayout(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var l Layout
 		d := codec.Decoder{Rest: b}
-		if l.Decode(&d, nil); !d.Bad {
+		l.Decode(&d, nil)
+		if !d.Bad {
 			require.Zero(t, l.Locations[0].Index)
 			require.EqualValues(t, l.Stripes()-1, l.Locations[len(l.Locations)-1].Index)
 		}

@@ -96,7 +96,8 @@ func openHandle(path string, o Options) (_ *handle, err error) {
 	case o.Bytes > h.size:
 		return nil, fmt.Errorf("it has %s, and %s were asked for", bytesize.Exact(h.size), bytesize.Exact(o.Bytes))
 	}
-	if h.size = cmp.Or(o.Bytes, h.size) &^ (pageBytes - 1); h.size < MinBytes {
+	h.size = cmp.Or(o.Bytes, h.size) &^ (pageBytes - 1)
+	if h.size < MinBytes {
 		return nil, fmt.Errorf("%s is too small; want at least %s", bytesize.Exact(h.size), bytesize.Exact(MinBytes))
 	}
 	if o.Kind == Memory {
@@ -104,7 +105,8 @@ func openHandle(path string, o Options) (_ *handle, err error) {
 	}
 	h.medium = h.file
 	if directFlag != 0 {
-		if h.direct, _ = os.OpenFile(path, os.O_RDWR|directFlag, 0); h.direct != nil {
+		h.direct, _ = os.OpenFile(path, os.O_RDWR|directFlag, 0)
+		if h.direct != nil {
 			h.medium = h.direct
 		}
 	}

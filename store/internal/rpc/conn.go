@@ -107,7 +107,8 @@ func (c *Conn) WriteFrame(kind uint8, frame []byte) error {
 	if len(frame)-headBytes > protocol.MaxMessage {
 		return fmt.Errorf("%w: a message of %d bytes", protocol.ErrInvalid, len(frame))
 	}
-	if seal(frame, kind); c.post(frame) {
+	seal(frame, kind)
+	if c.post(frame) {
 		return nil
 	}
 	_, err := c.Write(frame)
@@ -116,7 +117,8 @@ func (c *Conn) WriteFrame(kind uint8, frame []byte) error {
 
 // tryWrite sends what the socket takes without waiting, and returns the rest. A later Write reports errors.
 func (c *Conn) tryWrite(b []byte) (rest []byte) {
-	if c.unsent = b; c.raw != nil {
+	c.unsent = b
+	if c.raw != nil {
 		_ = c.raw.Control(c.send)
 	}
 	return c.unsent
@@ -139,7 +141,8 @@ func (c *Conn) Poll(d time.Duration) bool {
 	if c.start < c.end || c.raw == nil {
 		return c.start < c.end
 	}
-	if c.reset(); pollers.Add(1) <= maxPollers {
+	c.reset()
+	if pollers.Add(1) <= maxPollers {
 		c.pollUntil = host.Nanotime() + int64(d)
 		if c.shared == nil || !c.pollMailbox() && c.in.state.Load() == bypassed {
 			_ = c.raw.Control(c.poll)
@@ -152,7 +155,8 @@ func (c *Conn) Poll(d time.Duration) bool {
 func (c *Conn) pollSocket(fd uintptr) {
 	for {
 		n, err := unix.Read(int(fd), c.buffer)
-		if c.end = max(n, 0); err != unix.EAGAIN || host.Nanotime() > c.pollUntil {
+		c.end = max(n, 0)
+		if err != unix.EAGAIN || host.Nanotime() > c.pollUntil {
 			return
 		}
 		host.SchedYield()
@@ -160,7 +164,8 @@ func (c *Conn) pollSocket(fd uintptr) {
 }
 
 func (c *Conn) reset() {
-	if c.start, c.end = 0, 0; len(c.buffer) > keptBytes {
+	c.start, c.end = 0, 0
+	if len(c.buffer) > keptBytes {
 		c.buffer = make([]byte, bufferBytes)
 	}
 }
@@ -168,7 +173,8 @@ func (c *Conn) reset() {
 // ReadFrame returns the next frame. Its body is valid until the next call of ReadFrame or Poll.
 func (c *Conn) ReadFrame() (kind uint8, body []byte, err error) {
 	if c.start == c.end {
-		if c.reset(); c.shared != nil {
+		c.reset()
+		if c.shared != nil {
 			c.collect()
 		}
 	}
@@ -201,7 +207,8 @@ func (c *Conn) fill(n int) error {
 	}
 	for c.end-c.start < n {
 		got, err := c.Read(c.buffer[c.end:])
-		if c.end += got; err != nil && c.end-c.start < n {
+		c.end += got
+		if err != nil && c.end-c.start < n {
 			return err
 		}
 	}

@@ -46,7 +46,8 @@ func TestOutboxKeepsTheOrderWhileTheReaderIsBehind(t *testing.T) {
 	const n = 1_500_000
 	out, in := NewOutbox(NewConn(near)), NewConn(far)
 	for i := range uint64(n) {
-		if out.Send(&protocol.Message{Op: protocol.Sync, Number: i}); i%5000 == 0 {
+		out.Send(&protocol.Message{Op: protocol.Sync, Number: i})
+		if i%5000 == 0 {
 			out.Flush()
 		}
 	}
@@ -56,7 +57,8 @@ func TestOutboxKeepsTheOrderWhileTheReaderIsBehind(t *testing.T) {
 		_, body, err := in.ReadFrame()
 		require.NoError(t, err)
 		for d := (codec.Decoder{Rest: body}); len(d.Rest) > 0; next++ {
-			if m.Decode(&d); m.Number != next {
+			m.Decode(&d)
+			if m.Number != next {
 				t.Fatalf("message %d came in place of %d", m.Number, next)
 			}
 		}

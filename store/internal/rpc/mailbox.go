@@ -36,7 +36,8 @@ func newMailbox(memory []byte) mailbox {
 
 // OfferMailboxes creates the mailboxes and sends them to the client, if that is on this host. The master calls it.
 func (c *Conn) OfferMailboxes(s *peernet.Stream) (err error) {
-	if c.shared, err = offerMemory(s, 2*mailboxBytes); c.shared != nil {
+	c.shared, err = offerMemory(s, 2*mailboxBytes)
+	if c.shared != nil {
 		c.in, c.out = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
 	}
 	return err
@@ -44,7 +45,8 @@ func (c *Conn) OfferMailboxes(s *peernet.Stream) (err error) {
 
 // AcceptMailboxes maps the mailboxes that the master has offered, if any.
 func (c *Conn) AcceptMailboxes(s *peernet.Stream) (err error) {
-	if c.shared, err = acceptMemory(s, 2*mailboxBytes); c.shared != nil {
+	c.shared, err = acceptMemory(s, 2*mailboxBytes)
+	if c.shared != nil {
 		c.out, c.in = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
 	}
 	return err
@@ -57,7 +59,8 @@ func (c *Conn) post(frame []byte) bool {
 	}
 	c.in.state.Store(awake)
 	if len(frame) <= len(c.out.frame) && c.out.state.Load() == awake {
-		if copy(c.out.frame, frame); c.out.state.CompareAndSwap(awake, full) {
+		copy(c.out.frame, frame)
+		if c.out.state.CompareAndSwap(awake, full) {
 			return true
 		}
 	}
@@ -70,7 +73,8 @@ func (c *Conn) Withdraw() bool { return c.shared != nil && c.out.state.CompareAn
 
 func (c *Conn) pollMailbox() bool {
 	for n := 1; c.in.state.Load() == awake; n++ {
-		if host.Spin(1); n%spinsPerYield == 0 {
+		host.Spin(1)
+		if n%spinsPerYield == 0 {
 			if host.Nanotime() > c.pollUntil {
 				return false
 			}
@@ -88,7 +92,8 @@ func (c *Conn) collect() bool {
 	}
 	n := min(headBytes+int(binary.LittleEndian.Uint32(c.in.frame)), len(c.in.frame))
 	c.buffer = append(c.buffer[:0], c.in.frame[:n]...)
-	if c.buffer = c.buffer[:cap(c.buffer)]; c.in.state.CompareAndSwap(full, asleep) {
+	c.buffer = c.buffer[:cap(c.buffer)]
+	if c.in.state.CompareAndSwap(full, asleep) {
 		c.end = n
 	}
 	return c.end > 0

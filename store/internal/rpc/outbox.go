@@ -46,7 +46,8 @@ func (o *Outbox) Send(m *protocol.Message) {
 		o.open, o.queued = len(o.queued), append(o.queued, make([]byte, headBytes)...)
 	}
 	o.urgent = o.urgent || m.Op != protocol.Add || m.Piece.Bytes() >= smallPiece
-	if m.Encode(&o.queued); len(o.queued)-o.open >= frameBytes {
+	m.Encode(&o.queued)
+	if len(o.queued)-o.open >= frameBytes {
 		o.endFrame()
 	}
 }
@@ -66,7 +67,8 @@ func (o *Outbox) Flush() {
 	if o.writing || len(o.queued) == 0 {
 		return
 	}
-	if o.endFrame(); !o.urgent && o.mirror.hold(o.queued) {
+	o.endFrame()
+	if !o.urgent && o.mirror.hold(o.queued) {
 		return
 	}
 	o.urgent = false
@@ -88,7 +90,8 @@ func (o *Outbox) write(b []byte) {
 		o.endFrame()
 		o.mirror.sent(len(o.queued))
 		b, o.queued, o.failed = o.queued, nil, o.failed || err != nil
-		if more = len(b) > 0 && err == nil; !more {
+		more = len(b) > 0 && err == nil
+		if !more {
 			o.writing = false
 			o.idle.Broadcast()
 		}
@@ -101,7 +104,8 @@ func (o *Outbox) Close() {
 	_ = o.conn.Close()
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.failed = true; o.mirror.shared != nil {
+	o.failed = true
+	if o.mirror.shared != nil {
 		_ = o.mirror.shared.Close()
 		o.mirror.shared = nil
 	}

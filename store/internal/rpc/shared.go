@@ -37,7 +37,8 @@ func acceptMemory(s *peernet.Stream, size int) (*host.Segment, error) {
 	}
 	s.Within(peernet.HandshakeTime)
 	_, fds, err := s.ReceiveFiles(sharedMessage)
-	if _ = s.Conn.SetDeadline(time.Time{}); len(fds) == 0 {
+	_ = s.Conn.SetDeadline(time.Time{})
+	if len(fds) == 0 {
 		return nil, err
 	}
 	for _, fd := range fds[1:] {

@@ -63,7 +63,8 @@ func (p *callPool) add(c *Call) {
 	if p.all == nil {
 		p.all = map[*Call]bool{}
 	}
-	if p.all[c] = true; p.closed {
+	p.all[c] = true
+	if p.closed {
 		_ = c.conn.Close()
 	}
 }
@@ -116,7 +117,8 @@ func (c *Call) Close() {
 	p := &c.session.calls
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if c.ctx = nil; !c.broken && !p.closed && len(p.idle) < maxIdleCalls {
+	c.ctx = nil
+	if !c.broken && !p.closed && len(p.idle) < maxIdleCalls {
 		p.idle = append(p.idle, c)
 		return
 	}
@@ -132,7 +134,8 @@ func (c *Call) Do(method protocol.Method) error {
 	kind, body, err := c.receive()
 	if err != nil {
 		changes := method == protocol.Commit || method == protocol.Remove || method == protocol.RemoveMatching
-		if err = c.fail(err); !c.conn.Withdraw() && changes {
+		err = c.fail(err)
+		if !c.conn.Withdraw() && changes {
 			err = fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
 		}
 		return err

@@ -45,7 +45,8 @@ func (s *Session) Release(hold uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	delete(h.open, hold)
-	if h.ended = append(h.ended, hold); !h.signalled {
+	h.ended = append(h.ended, hold)
+	if !h.signalled {
 		h.signalled = true
 		h.released <- struct{}{}
 	}
@@ -78,7 +79,8 @@ func (h *holds) abandon() {
 func (h *holds) encode(e *codec.Encoder) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if e.U64(h.newest); h.abandoned {
+	e.U64(h.newest)
+	if h.abandoned {
 		e.U32(0)
 		return false
 	}

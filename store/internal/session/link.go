@@ -74,7 +74,8 @@ func (l *Link) run() {
 			if lost {
 				l.cfg.Log.Warn("connected to the store's master again", "master", s.address)
 			}
-			if failures, lost, err = 0, true, s.run(l.ctx); l.ctx.Err() == nil {
+			failures, lost, err = 0, true, s.run(l.ctx)
+			if l.ctx.Err() == nil {
 				l.cfg.Log.Warn("lost the store's master; reconnecting", "master", s.address, "reason", err)
 			}
 		}

@@ -40,7 +40,8 @@ func NewLocator(master, cluster, fallback string) (*Locator, error) {
 		if l.etcd, err = etcdclient.Open(master); err != nil {
 			return nil, fmt.Errorf("%w: cannot use %q as the etcd of the masters: %w", protocol.ErrInvalid, l.name, err)
 		}
-		if l.candidates = []*journal.Election{journal.NewElection(l.etcd, cluster)}; fallback == "" || fallback == cluster {
+		l.candidates = []*journal.Election{journal.NewElection(l.etcd, cluster)}
+		if fallback == "" || fallback == cluster {
 			l.election.Store(l.candidates[0])
 		} else {
 			l.candidates = append(l.candidates, journal.NewElection(l.etcd, fallback))

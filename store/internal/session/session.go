@@ -86,7 +86,8 @@ func (s *Session) run(ctx context.Context) (err error) {
 		select {
 		case <-ticker.C:
 		case <-s.holds.released:
-			if pause(s.ctx, releaseDelay); !s.holds.unreported() {
+			pause(s.ctx, releaseDelay)
+			if !s.holds.unreported() {
 				continue
 			}
 		case <-s.ctx.Done():
@@ -154,7 +155,8 @@ func (s *Session) end(why error) {
 }
 
 func (s *Session) close(why error) {
-	if s.end(why); s.heartbeatCall != nil {
+	s.end(why)
+	if s.heartbeatCall != nil {
 		s.heartbeatCall.Close()
 	}
 	_ = s.peer.Close()
@@ -221,7 +223,8 @@ func (s *Session) Target(ctx context.Context, deadline time.Time, number uint32)
 	if s.targets == nil {
 		return nil, fmt.Errorf("%w: %w", protocol.ErrUnavailable, protocol.ErrExpired)
 	}
-	if t = s.targets[number]; t == nil {
+	t = s.targets[number]
+	if t == nil {
 		if t, err = s.cfg.Home.NewTarget(number, a.Segment); err == nil {
 			s.targets[number] = t
 		}
@@ -239,7 +242,8 @@ func (s *Session) Query(ctx context.Context, deadline time.Time, method protocol
 	a, err := call.query(method, &q)
 	for q.Resume = true; err == nil && a.Running; {
 		call.start(ctx, time.Now().Add(q.Patience))
-		if a, err = call.query(method, &q); method == protocol.RemoveMatching && Repeatable(err) {
+		a, err = call.query(method, &q)
+		if method == protocol.RemoveMatching && Repeatable(err) {
 			err = fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
 		}
 	}

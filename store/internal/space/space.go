@@ -120,7 +120,8 @@ func (s *Space) insert(e extent) {
 	}
 	s.byStart.Set(e)
 	s.bySize.Set(e)
-	if s.max = max(s.max, e.size); e.size < place.MinStripe {
+	s.max = max(s.max, e.size)
+	if e.size < place.MinStripe {
 		s.small += e.size
 	}
 }

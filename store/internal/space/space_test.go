@@ -30,7 +30,8 @@ func TestAgainstABitmap(t *testing.T) {
 			"claim": func(t *rapid.T) {
 				e := extent{rapid.Uint64Range(0, units).Draw(t, "unit") * Align, size.Draw(t, "size")}
 				free := e.end() <= units*Align && !slices.Contains(taken[e.start/Align:Round(e.end())/Align], true)
-				if require.Equal(t, free, s.Claim(e.start, e.size)); free {
+				require.Equal(t, free, s.Claim(e.start, e.size))
+				if free {
 					live = append(live, e)
 					mark(e, true)
 				}
@@ -46,7 +47,8 @@ func TestAgainstABitmap(t *testing.T) {
 			"": func(t *rapid.T) {
 				var free, run, largest uint64
 				for _, used := range taken {
-					if run += Align; used {
+					run += Align
+					if used {
 						run = 0
 					}
 					free, largest = free+min(run, Align), max(largest, run)

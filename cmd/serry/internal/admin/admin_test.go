@@ -61,7 +61,8 @@ func call(h http.Handler, request string, headers ...string) *httptest.ResponseR
 	parts := append(strings.SplitN(request, " ", 3), "")
 	r, w := httptest.NewRequest(parts[0], "http://127.0.0.1:9003"+parts[1], strings.NewReader(parts[2])), httptest.NewRecorder()
 	for i := 0; i < len(headers); i += 2 {
-		if r.Header.Set(headers[i], headers[i+1]); headers[i] == "Host" {
+		r.Header.Set(headers[i], headers[i+1])
+		if headers[i] == "Host" {
 			r.Host = headers[i+1]
 		}
 	}

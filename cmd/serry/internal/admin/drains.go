@@ -147,7 +147,8 @@ func (d *drains) start(j *job, targets []string) error {
 		after, evicted := d.usage(j)
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		switch j.ended, j.after = time.Now(), after; {
+		j.ended, j.after = time.Now(), after
+		switch {
 		case err == nil && evicted > j.evictedBefore:
 			j.state, j.message = succeeded, fmt.Sprintf("the segments are empty; the pool was full, so %d objects were evicted, the least recently used first",
 				evicted-j.evictedBefore)

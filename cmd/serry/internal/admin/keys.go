@@ -31,7 +31,8 @@ func (s *Server) objects(w http.ResponseWriter, r *http.Request) error {
 		if err != nil {
 			return err
 		}
-		if more = len(found) == limit; more {
+		more = len(found) == limit
+		if more {
 			break
 		}
 		if o, err = s.master.Stat(r.Context(), tenantOf(query), o.Key); err == nil {
@@ -80,7 +81,8 @@ func (s *Server) queryKeys(w http.ResponseWriter, r *http.Request) error {
 	for _, key := range keys {
 		o, err := s.master.Stat(r.Context(), tenantOf(query), key)
 		entry := fields{"ok": err == nil, "error": nil, "values": nil, "disk_values": nil, "local_disk_values": nil, "nof_values": nil}
-		if data[key] = entry; err != nil {
+		data[key] = entry
+		if err != nil {
 			entry["error"] = classify(err).text
 			continue
 		}
@@ -99,7 +101,8 @@ func (s *Server) allKeys(w http.ResponseWriter, r *http.Request) error {
 		if err != nil && !begun {
 			return err
 		}
-		if begun = true; err == nil {
+		begun = true
+		if err == nil {
 			_, err = out.WriteString(KeyText(o.Key) + "\n")
 		}
 		if err != nil {
@@ -133,7 +136,8 @@ func (s *Server) removeAll(w http.ResponseWriter, r *http.Request) error {
 	removed := 0
 	for _, tenant := range tenants {
 		n, err := s.master.RemoveMatching(r.Context(), tenant, "", !force)
-		if removed += n; err != nil {
+		removed += n
+		if err != nil {
 			return err
 		}
 	}

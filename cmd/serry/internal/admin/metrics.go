@@ -69,7 +69,7 @@ func poolMetrics(out samples, p *info.Pool) {
 	out.gauge("serry_store_objects", "Objects in the pool.", p.Objects)
 	out.gauge("serry_store_pinned_objects", "Pinned objects.", p.SoftPinned, "pin", "soft")
 	out.gauge("serry_store_pinned_objects", "Pinned objects.", p.HardPinned, "pin", "hard")
-	out.gauge("serry_store_under_replicated_objects", "Objects in memory with fewer replicas than were asked for.", p.UnderReplicated)
+	out.gauge("serry_store_under_replicated_objects", "Objects in memory or on block devices with fewer replicas than were asked for.", p.UnderReplicated)
 	out.gauge("serry_store_tombstones", "Removals that are recorded for segments that are away.", p.Tombstones)
 	out.gauge("serry_store_index_bytes", "Memory of the master's index.", p.IndexBytes)
 	out.gauge("serry_store_state_writable", "0 while the master cannot write its state.", one(p.StateError == ""))
@@ -117,7 +117,8 @@ func segmentMetrics(out samples, segments []info.Segment) {
 	states := map[string]int64{"ok": 0, "mounting": 0, "draining": 0, "slow": 0, "failing": 0, "away": 0}
 	byName := map[[2]string]Usage{}
 	for _, s := range segments {
-		if states[s.State]++; s.State != "away" {
+		states[s.State]++
+		if s.State != "away" {
 			key := [2]string{s.Name, Tier(s.Disk)}
 			u := byName[key]
 			u.add(&s)

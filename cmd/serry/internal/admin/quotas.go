@@ -48,7 +48,8 @@ func (s *Server) setQuota(r *http.Request, bytes int64) (tenant string, err erro
 	if err != nil {
 		return "", err
 	}
-	if tenant = query.Get("tenant_id"); tenant == "" {
+	tenant = query.Get("tenant_id")
+	if tenant == "" {
 		return "", invalid("want ?tenant_id=NAME")
 	}
 	return tenant, s.master.SetQuota(r.Context(), tenant, bytes)

@@ -27,7 +27,8 @@ func (s *Server) mounted() ([]info.Segment, error) {
 // requested returns the mounted memory segments that the query parameter "segment" names.
 func (s *Server) requested(r *http.Request) ([]info.Segment, error) {
 	all, err := s.mounted()
-	if all = named(all, r.URL.Query().Get("segment")); err == nil && len(all) == 0 {
+	all = named(all, r.URL.Query().Get("segment"))
+	if err == nil && len(all) == 0 {
 		err = store.ErrNoSegment
 	}
 	return all, err

@@ -126,7 +126,8 @@ func (r *rank) allreduce() error {
 		_, err := w.AllReduce(ctx, pg.I64(out), pg.I64(x), dtype.Sum)
 		took := host.Nanotime() - begin
 		if err == nil && (out[0] != want || out[n-1] != want) {
-			if wrong++; wrong < 4 {
+			wrong++
+			if wrong < 4 {
 				r.say("violation the sum is %d, want %d", out[0], want)
 			}
 		}

@@ -61,7 +61,8 @@ func (cfg CollectivesConfig) cases() (cs []Case) {
 			c := Case{Op: op, Bytes: n, DType: cfg.DType, Ranks: cfg.Ranks, Link: cfg.Link}
 			switch op {
 			case opBarrier:
-				if c.Bytes = 0; i == 0 {
+				c.Bytes = 0
+				if i == 0 {
 					cs = append(cs, c)
 				}
 				continue
@@ -202,7 +203,8 @@ func Collectives(ctx context.Context, o Options, cfg CollectivesConfig) (*Result
 	}
 	res.rows = rows
 	if t.out == nil && cfg.Ranks > 1 {
-		if t.out = t.survive(ctx); t.out == nil {
+		t.out = t.survive(ctx)
+		if t.out == nil {
 			res.note("rank %d was then killed, and the group continued with the other %d", cfg.Ranks-1, cfg.Ranks-1)
 		}
 	}

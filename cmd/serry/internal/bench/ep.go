@@ -184,7 +184,8 @@ func (r *rank) ep() error {
 			total.add(t2 - t0)
 		}
 		if s := l.wrong(); s != "" {
-			if wrong++; wrong < 4 {
+			wrong++
+			if wrong < 4 {
 				r.say("violation step %d: %s", i, s)
 			}
 		}

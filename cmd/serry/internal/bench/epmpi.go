@@ -132,7 +132,8 @@ func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, erro
 			p.Say("ep: %d ranks, %d tokens (case %d of %d)", ranks, s.Tokens, len(x.Cases)+1, len(cfg.Ranks)*len(cfg.Tokens))
 			one, err := compareCase(ctx, o, res, &cfg, ranks, s)
 			if err != nil {
-				if p.Clear(); terminal != nil && len(x.Cases) > 0 { // print the cases that are already measured
+				p.Clear()
+				if terminal != nil && len(x.Cases) > 0 { // print the cases that are already measured
 					x.print(terminal)
 				}
 				return nil, fmt.Errorf("%d ranks, %d tokens: %w", ranks, s.Tokens, err)

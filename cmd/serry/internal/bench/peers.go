@@ -324,7 +324,8 @@ func (cfg PeersConfig) compare(ctx context.Context, o Options, p *progress.Line,
 	}
 	for _, t := range s.teams {
 		if t.out == nil && ranks > 1 && (t.name == peerPython || slices.Contains(ours, t.name)) {
-			if t.out = t.survive(ctx); t.out == nil {
+			t.out = t.survive(ctx)
+			if t.out == nil {
 				res.Survived++
 			}
 		}

@@ -114,7 +114,8 @@ func (p *player) loop(d time.Duration, players []*player) loop {
 func (p *player) round(ctx context.Context, l loop, beside bool) (err error) {
 	p.rounds = append(p.rounds, round{})
 	r := &p.rounds[len(p.rounds)-1]
-	if r.apart, err = p.timed(ctx, l); err != nil || !beside && p.c.Op != opMemcpy {
+	r.apart, err = p.timed(ctx, l)
+	if err != nil || !beside && p.c.Op != opMemcpy {
 		return err
 	}
 	r.sent, err = p.t.sent(l.calls, func() (err error) {

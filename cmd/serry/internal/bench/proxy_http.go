@@ -126,7 +126,8 @@ func (s *streamer) turn(ctx context.Context, cfg ProxyConfig, tokens int, warmup
 				if latencies, err = s.stream(ctx, tokens, latencies); err != nil {
 					return err
 				}
-				if counted = begin.After(from); counted {
+				counted = begin.After(from)
+				if counted {
 					requests.Add(1)
 					s.record(latencies)
 				}
@@ -196,10 +197,12 @@ func proxyContest(ctx context.Context, o Options, cfg ProxyConfig, tokens int, i
 	for i, name := range names {
 		s := &streamer{name: name, url: fleet.direct, fleet: fleet, first: newTimes(), later: newTimes(),
 			client: &http.Client{Timeout: time.Minute, Transport: &http.Transport{MaxIdleConnsPerHost: cfg.Streams}}}
-		if all = append(all, s); commands[i] == nil {
+		all = append(all, s)
+		if commands[i] == nil {
 			continue
 		}
-		if err = s.start(ctx, commands[i]); s.process != nil {
+		err = s.start(ctx, commands[i])
+		if s.process != nil {
 			defer s.process.stop()
 		}
 		if err != nil {

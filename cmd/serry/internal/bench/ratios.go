@@ -126,7 +126,8 @@ func (x *comparison) ratios() (rs []Ratio) {
 				}
 				if theirs != nil {
 					r := ratio(m.rounds, theirs)
-					if worstMean, worstInARow = max(worstMean, r.Mean), max(worstInARow, r.InARow); worst.Of == "" || r.P50 > worst.P50 {
+					worstMean, worstInARow = max(worstMean, r.Mean), max(worstInARow, r.InARow)
+					if worst.Of == "" || r.P50 > worst.P50 {
 						worst, worst.Of = r, of
 					}
 				}

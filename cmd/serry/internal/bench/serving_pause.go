@@ -66,7 +66,8 @@ func analyzeKill(streams, reference [][]streamedToken, normal stepTimes, rank in
 	var others [][]streamedToken // the other ranks' streams, each from its last token before the kill
 	for i, tokens := range streams {
 		for j, t := range tokens {
-			if k.Tokens++; t.ID != reference[i][j].ID || t.Hash != reference[i][j].Hash {
+			k.Tokens++
+			if t.ID != reference[i][j].ID || t.Hash != reference[i][j].Hash {
 				k.Differing++
 			}
 		}
@@ -74,7 +75,8 @@ func analyzeKill(streams, reference [][]streamedToken, normal stepTimes, rank in
 		if next < 1 {
 			continue // it was not decoding at the kill
 		}
-		if tokens = tokens[next-1:]; tokens[0].Rank != rank {
+		tokens = tokens[next-1:]
+		if tokens[0].Rank != rank {
 			others = append(others, tokens)
 		} else if j := slices.IndexFunc(tokens, func(t streamedToken) bool { return t.Rank != rank }); j >= 0 {
 			k.TakenOver++

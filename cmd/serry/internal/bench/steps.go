@@ -191,7 +191,8 @@ func (s *stepper) reportLosses() {
 }
 
 func (s *stepper) violation(format string, a ...any) {
-	if s.wrong++; s.wrong < 4 {
+	s.wrong++
+	if s.wrong < 4 {
 		s.say("violation step %d: "+format, append([]any{s.step}, a...)...)
 	}
 }
@@ -282,7 +283,8 @@ func (s *stepper) arm(phase string) (disarm func()) {
 	faultpoint.Arm(o.point, o.nth, s.die)
 	return func() {
 		faultpoint.Disarm()
-		if o.tries++; o.tries == 200 {
+		o.tries++
+		if o.tries == 200 {
 			s.dies.Store(nil)
 			s.say("missed")
 		}

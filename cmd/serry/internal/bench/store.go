@@ -150,7 +150,8 @@ func Store(ctx context.Context, o Options, cfg StoreConfig) (*Result, error) {
 		defer s.o.useReno(ctx, s.result)()
 	}
 	for i, run := range []func() error{s.calls, s.calls, s.master, s.scale, s.restart, s.disk} {
-		if s.part = storeParts[i]; !slices.Contains(cfg.Parts, s.part) {
+		s.part = storeParts[i]
+		if !slices.Contains(cfg.Parts, s.part) {
 			continue
 		}
 		s.progress("")

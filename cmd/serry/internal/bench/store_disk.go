@@ -149,7 +149,8 @@ func (d *diskBench) round(r *Result, memory []byte) (written, read time.Duration
 		begun := time.Now()
 		err = d.client.GetBatch(d.ctx, items)
 		read += time.Since(begun)
-		if d.stamp(first); err == nil && !bytes.Equal(d.source, d.dest) {
+		d.stamp(first)
+		if err == nil && !bytes.Equal(d.source, d.dest) {
 			r.violate("disk: a value differs from what was put")
 		}
 	}
@@ -182,7 +183,8 @@ func (d *diskBench) fio(path string, write bool) (time.Duration, error) {
 	each := fmt.Sprint(d.objects / diskBatch * diskObject)
 	cmd := exec.CommandContext(ctx, "fio", "--name=bench", "--filename="+filepath.Base(path), "--bs=1M", "--direct=1", "--ioengine=psync", "--thread",
 		fmt.Sprint("--numjobs=", diskBatch), "--size="+each, "--offset_increment="+each, "--group_reporting", "--output-format=json")
-	if cmd.Dir = filepath.Dir(path); write {
+	cmd.Dir = filepath.Dir(path)
+	if write {
 		cmd.Args = append(cmd.Args, "--rw=write", "--fdatasync=1", "--end_fsync=1")
 	} else {
 		cmd.Args = append(cmd.Args, "--rw=read")

@@ -41,7 +41,8 @@ func smallItems(first, count int, withValues bool) []store.Item {
 	items, values, buffers := make([]store.Item, count), make([]byte, count*smallValue), make([][]byte, count)
 	for i := range items {
 		items[i].Key, buffers[i] = fmt.Sprintf("%0*d", smallKey, first+i), values[i*smallValue:][:smallValue]
-		if items[i].Buffers = buffers[i : i+1]; withValues {
+		items[i].Buffers = buffers[i : i+1]
+		if withValues {
 			copy(buffers[i], items[i].Key[smallKey-smallValue:])
 		}
 	}
@@ -139,7 +140,8 @@ func lay(items []store.Item, memory []byte, size, parts int) []store.Item {
 func (w *storeWorker) call(c storeCase, items []store.Item, source []byte) (time.Duration, error) {
 	op, form, _ := strings.Cut(c.Op, "-")
 	parts := map[bool]int{false: 1, true: valueParts}[form == "parts"]
-	if lay(items, source, c.Size, parts); op == "get" {
+	lay(items, source, c.Size, parts)
+	if op == "get" {
 		lay(items, w.dest, c.Size, parts)
 	}
 	for i := 0; c.Op == "get-bytes" && i < len(items); i++ {
@@ -160,7 +162,8 @@ func (w *storeWorker) call(c storeCase, items []store.Item, source []byte) (time
 	}
 	spent := time.Since(begun)
 	for i, item := range items {
-		if w.wrong = w.wrong || (item.Err != nil) != (op == "miss"); c.Op == "get-bytes" && item.Err == nil {
+		w.wrong = w.wrong || (item.Err != nil) != (op == "miss")
+		if c.Op == "get-bytes" && item.Err == nil {
 			copy(w.dest[i*c.Size:], item.Buffers[0])
 			items[i].Buffers = nil
 		}
@@ -171,12 +174,14 @@ func (w *storeWorker) call(c storeCase, items []store.Item, source []byte) (time
 func (w *storeWorker) run(c storeCase, duration time.Duration) (times []time.Duration, err error) {
 	source := w.source[:c.Entries*c.Size]
 	_, _ = rand.Read(source[:min(len(source), 64)])
-	if clear(w.dest[:len(source)]); c.Op == "put-bytes" {
+	clear(w.dest[:len(source)])
+	if c.Op == "put-bytes" {
 		source = bytes.Clone(source)
 	}
 	var batches [][]store.Item
 	for !c.puts() && len(batches) < c.calls && err == nil {
-		if batches = append(batches, w.newItems(c)); c.Op != "miss" {
+		batches = append(batches, w.newItems(c))
+		if c.Op != "miss" {
 			err = w.client.PutBatch(w.ctx, lay(batches[len(batches)-1], source, c.Size, 1), store.PutOptions{})
 		}
 	}

@@ -67,7 +67,8 @@ func (t *transferRun) rdma() error {
 		if err != nil {
 			return err
 		}
-		if ours = append(ours, medianTime(times)); missing != nil {
+		ours = append(ours, medianTime(times))
+		if missing != nil {
 			continue
 		}
 		bytesPerSecond, err := readBandwidth(t.ctx, ports, s, len(times)*s.Entries)

@@ -236,7 +236,8 @@ func (w *weightsRun) update(percent int, kill time.Duration) (took time.Duration
 		workers = workers[1:]
 	}
 	step(workers, update, "done")
-	if took = time.Since(began); kill > 0 && err == nil {
+	took = time.Since(began)
+	if kill > 0 && err == nil {
 		victim.Signal(syscall.SIGKILL)
 		<-victim.Done()
 		err = w.start(1)

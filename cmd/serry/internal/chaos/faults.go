@@ -62,7 +62,8 @@ func (r *runner) pick(ks []kind) int {
 	}
 	at := r.rng.IntN(sum)
 	for i, k := range ks {
-		if at -= k.weight; at < 0 {
+		at -= k.weight
+		if at < 0 {
 			return i
 		}
 	}

@@ -78,7 +78,8 @@ func (g *rankGPU) download(mirrors ...mirror) {
 		}
 		g.copy(m.host, m.device)
 		m.host, m.sum = nil, sum(m.host)
-		if g.retired = append(g.retired, m); len(g.retired) > canaryCount {
+		g.retired = append(g.retired, m)
+		if len(g.retired) > canaryCount {
 			old := g.retired[0]
 			if sum(g.read(old.device)) != old.sum && g.changed == nil {
 				g.changed = fmt.Errorf("a GPU buffer of %d bytes changed after its call returned", len(old.device))

@@ -85,7 +85,8 @@ func (r *rank) note(o *op, res pg.Result, err error, data []byte) error {
 func (r *rank) end(e *history.Event, res pg.Result, err error, sum uint64) error {
 	e.Kind = history.Return
 	r.disarmAfter(e.Op)
-	if outcome(err, e.Op.Local(), e); err == nil {
+	outcome(err, e.Op.Local(), e)
+	if err == nil {
 		e.Seq, e.Epoch, e.Set, e.Sum = res.Seq, res.Epoch, res.Active, sum
 	}
 	if e.Epoch == 0 {
@@ -219,7 +220,8 @@ func (r *rank) p2pMove(o *op, g *pg.Group, rank int) (err error) {
 		b := dirty(o.N)
 		m := r.gpu.upload(b)
 		err = g.Recv(r.ctx, pg.U8(m.device), o.Root, tag)
-		if r.gpu.download(m); err == nil {
+		r.gpu.download(m)
+		if err == nil {
 			all = append(all, b...)
 		}
 	}

@@ -60,7 +60,8 @@ func (o *op) want(rank, size int, active []int) []byte {
 		}
 		in := make([][]byte, size)
 		for _, r := range active {
-			if in[r] = o.input(r, to, n); o.Reduce == dtype.PremulSum {
+			in[r] = o.input(r, to, n)
+			if o.Reduce == dtype.PremulSum {
 				in[r] = naive.Scale(in[r], o.DType, factorOf(r))
 			}
 		}

@@ -83,7 +83,8 @@ func (r *rank) runCommand(line string, step int) error {
 			return ErrNoFaultpoints
 		}
 		faultpoint.Disarm()
-		if a.op = history.ParseOp(op); op == "" {
+		a.op = history.ParseOp(op)
+		if op == "" {
 			faultpoint.Arm(a.point, a.nth, r.atFaultPoint(a.stop))
 		} else if a.op == 0 {
 			return fmt.Errorf("chaos: unknown operation %q", op)

@@ -69,7 +69,8 @@ func pin(n int) {
 	}
 	for core := range len(may) * 64 {
 		if may.IsSet(core) {
-			if n--; n < 0 {
+			n--
+			if n < 0 {
 				set.Set(core)
 				break
 			}

@@ -281,11 +281,13 @@ func (o *op) call(rank, size int) (c *collectives.Call, g guarded) {
 			}
 		}
 	case "reduce_scatter", "scatter":
-		if c.Kind, c.Reduce = collectives.ReduceScatter, o.Reduce; o.Kind == "scatter" {
+		c.Kind, c.Reduce = collectives.ReduceScatter, o.Reduce
+		if o.Kind == "scatter" {
 			c.Kind = collectives.Scatter
 		}
 		parts, own, _ := parts()
-		if c.InParts = parts; o.Kind == "reduce_scatter" || rank == o.Root {
+		c.InParts = parts
+		if o.Kind == "reduce_scatter" || rank == o.Root {
 			for r := range size {
 				c.In = append(c.In, o.input(rank, r, o.count(r, 0))...)
 			}
@@ -298,7 +300,8 @@ func (o *op) call(rank, size int) (c *collectives.Call, g guarded) {
 		}
 		c.Out = dirty(parts[rank])
 	case "all_gather", "gather":
-		if c.Kind = collectives.AllGather; o.Kind == "gather" {
+		c.Kind = collectives.AllGather
+		if o.Kind == "gather" {
 			c.Kind = collectives.Gather
 		}
 		parts, own, total := parts()

@@ -446,7 +446,8 @@ func (r *rank) boundary(step int) error {
 	r.issue(e)
 	p, err := r.w.Boundary(r.ctx, func() []byte { return r.attach(step) })
 	e.Kind, e.N = history.Return, uint32(p.Count)
-	if outcome(err, false, &e); err == nil {
+	outcome(err, false, &e)
+	if err == nil {
 		for _, s := range p.Joined {
 			e.Set.Add(s)
 		}

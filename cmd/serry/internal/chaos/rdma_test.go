@@ -30,7 +30,8 @@ import (
 
 func needRDMA(t *testing.T) {
 	set, err := rails.Open("rdma", "", slog.New(slog.DiscardHandler))
-	if set.Close(); os.Getenv("SERRY_TEST_RDMA_VM") == "" && err != nil {
+	set.Close()
+	if os.Getenv("SERRY_TEST_RDMA_VM") == "" && err != nil {
 		t.Skip(err)
 	}
 	require.NoError(t, err)

@@ -133,9 +133,10 @@ func (r *runner) drawn(kinds []kind) error {
 		if err := r.endWorld(); err != nil {
 			return err
 		}
+		idle++
 		if r.res.Faults > before {
 			idle = 0
-		} else if idle++; idle == 5 {
+		} else if idle == 5 {
 			return fmt.Errorf("chaos: could not inject a fault in %d worlds; last error: %w", idle, cmp.Or(r.failed, errors.New("no rank reached its fault point")))
 		}
 	}
@@ -168,7 +169,8 @@ func (r *runner) noteUnreached() {
 			ts = append(ts, t.String())
 		}
 	}
-	if slices.Sort(ts); len(ts) > 0 {
+	slices.Sort(ts)
+	if len(ts) > 0 {
 		r.res.note("fault points that no rank reached: %s", strings.Join(ts, ", "))
 	}
 }

@@ -76,7 +76,8 @@ func halves(r *runner, n int) error {
 			continue
 		}
 		r.edit = func(a *RankArgs) {
-			if a.Life = time.Minute; h.witness {
+			a.Life = time.Minute
+			if h.witness {
 				a.Witness = url
 			}
 		}
@@ -88,7 +89,8 @@ func halves(r *runner, n int) error {
 				on++
 			}
 			if strings.Contains(why, "SERRY_WITNESS") {
-				if advised++; advised == 1 {
+				advised++
+				if advised == 1 {
 					r.res.note("%s: %s", h.name, why)
 				}
 			}

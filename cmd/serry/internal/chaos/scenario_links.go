@@ -143,7 +143,8 @@ func wrongMTU(r *runner, n int) error {
 		if epoch == 0 {
 			return
 		}
-		if took = append(took, at-began); len(took) == 1 {
+		took = append(took, at-began)
+		if len(took) == 1 {
 			r.res.note("reason: %s", why)
 		}
 		if strings.Contains(why, "MTU") {

@@ -133,7 +133,8 @@ func (r *runner) runWorlds(n, per int, f func(i int) error, after func(run *hist
 		}
 		if i == began {
 			i++
-			if idle++; idle == 3 {
+			idle++
+			if idle == 3 {
 				return fmt.Errorf("chaos: could not start a world: %w", r.failed)
 			}
 		}

@@ -83,11 +83,13 @@ func (h *Host) examineRDMA(devices string) {
 	cfg, err := rails.Config(devices)
 	h.badVariable(err)
 	links, _ := knob.Links.Get()
-	if r.Forced = links == "rdma"; links == "tcp" {
+	r.Forced = links == "rdma"
+	if links == "tcp" {
 		cfg.Off = "SERRY_LINKS is tcp"
 	}
 	survey := rdma.Discover(cfg)
-	if r.Off = cfg.Off != ""; survey.Absent != nil {
+	r.Off = cfg.Off != ""
+	if survey.Absent != nil {
 		r.Absent = survey.Absent.Error()
 	}
 	for _, err := range survey.Problems {

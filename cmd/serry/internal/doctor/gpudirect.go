@@ -20,7 +20,8 @@ func examinePCIe(h *hardware.Host, gpus []hardware.GPU, devices []string) checks
 	}
 	var ends []hardware.PCI
 	for _, g := range gpus {
-		if ends = append(ends, g.PCI); len(h.Within(p.Level, g.PCI, devices)) == 0 {
+		ends = append(ends, g.PCI)
+		if len(h.Within(p.Level, g.PCI, devices)) == 0 {
 			p.FarGPUs = append(p.FarGPUs, fmt.Sprint(g.Index))
 		}
 	}
@@ -33,7 +34,8 @@ func examinePCIe(h *hardware.Host, gpus []hardware.GPU, devices []string) checks
 		p.Translated = p.Translated || sysfs.Translated(end.Address)
 		for _, port := range end.Bridges[min(1, len(end.Bridges)):] { // skip the root port: its traffic goes to the CPU anyway
 			redirects, known := sysfs.Redirects(port)
-			if p.ACSUnknown = p.ACSUnknown || !known; redirects && !slices.Contains(p.Redirecting, port) {
+			p.ACSUnknown = p.ACSUnknown || !known
+			if redirects && !slices.Contains(p.Redirecting, port) {
 				p.Redirecting = append(p.Redirecting, port)
 			}
 		}

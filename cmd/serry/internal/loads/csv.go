@@ -223,7 +223,8 @@ func (t *table) expertColumns(layerColumn int) (columns []int, err error) {
 		if i == layerColumn || i < len(t.header) && len(t.header) > 1 && !only && isLabel(t.header[i]) {
 			continue
 		}
-		if columns = append(columns, i); i >= len(t.header) {
+		columns = append(columns, i)
+		if i >= len(t.header) {
 			continue
 		}
 		if n, err := strconv.Atoi(lastNumber.FindString(t.header[i])); err != nil {
@@ -281,7 +282,8 @@ func (t *table) list(layerColumn, expertColumn int) ([]Layer, error) {
 			return nil, fmt.Errorf("line %d repeats expert %d, and the column %.40q may be its layer; name that column layer, or remove it to add the rows up", r.line, expert, t.header[unknown])
 		}
 		byLayer[layer][expert] += values[2]
-		if experts = max(experts, expert+1); experts*len(byLayer) > maxCells {
+		experts = max(experts, expert+1)
+		if experts*len(byLayer) > maxCells {
 			return nil, fmt.Errorf("line %d: more than %d experts in all layers together", r.line, maxCells)
 		}
 	}

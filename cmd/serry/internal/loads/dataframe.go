@@ -17,7 +17,8 @@ func isDataFrame(text []byte) bool {
 	}
 	root, found := gjson.ParseBytes(text), false
 	for _, member := range root.ForEach {
-		if found = member.IsObject(); !found {
+		found = member.IsObject()
+		if !found {
 			break
 		}
 	}
@@ -48,7 +49,8 @@ func fromDataFrame(text []byte) ([]Layer, error) {
 			}
 			r, column := &t.rows[rows[index]], columns[name]
 			more := max(column+1-len(r.cells), 0)
-			if cells += more; cells > maxCells {
+			cells += more
+			if cells > maxCells {
 				return nil, fmt.Errorf("the table has more than %d cells", maxCells)
 			}
 			r.cells = slices.Grow(r.cells, more)[:len(r.cells)+more]

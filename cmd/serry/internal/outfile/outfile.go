@@ -72,7 +72,8 @@ func Dir(flag, name string) error {
 		return fmt.Errorf("%s: %w", flag, err)
 	}
 	for {
-		if _, err = os.Stat(dir); !errors.Is(err, os.ErrNotExist) || dir == filepath.Dir(dir) {
+		_, err = os.Stat(dir)
+		if !errors.Is(err, os.ErrNotExist) || dir == filepath.Dir(dir) {
 			break
 		}
 		dir = filepath.Dir(dir)

@@ -85,7 +85,8 @@ func (w *World) reduced(st *step, e *history.Event, salt int) []byte {
 			continue
 		}
 		b := make([]byte, 8*st.n)
-		if fill(b, slot, w.incAt(slot, e.Epoch), e.Call, salt); st.reduce == dtype.PremulSum {
+		fill(b, slot, w.incAt(slot, e.Epoch), e.Call, salt)
+		if st.reduce == dtype.PremulSum {
 			b = naive.Scale(b, st.dt, factor(slot))
 		}
 		srcs[rank] = b
@@ -125,7 +126,8 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		c.Kind = collectives.AllReduce
 		in = p.input(n, call)
 		fill(in, p.slot, p.inc, call, 0)
-		if out = in; !st.inPlace {
+		out = in
+		if !st.inPlace {
 			out = make([]byte, n)
 		}
 	case history.AllGather:
@@ -180,7 +182,8 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 			}
 		}
 	}
-	if c.In, c.Out = in, out; st.cut > 0 && c.Kind != collectives.Barrier {
+	c.In, c.Out = in, out
+	if st.cut > 0 && c.Kind != collectives.Barrier {
 		c.In, c.Ins = nil, cut(in, 8*st.cut)
 		c.Out, c.Outs = nil, cut(out, 8*st.cut)
 	}

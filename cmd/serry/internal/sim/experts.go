@@ -68,7 +68,8 @@ func (p *proc) openExperts(ctx context.Context) bool {
 	cfg := *p.w.experts
 	cfg.Placement = p.placement()
 	var err error
-	if p.prog.experts, err = ep.New(ctx, p.seat.World.Group, cfg); err != nil && outcome(err) != history.Failed {
+	p.prog.experts, err = ep.New(ctx, p.seat.World.Group, cfg)
+	if err != nil && outcome(err) != history.Failed {
 		p.ends(err)
 		return false
 	}

@@ -129,7 +129,8 @@ func (w *World) drawFaults(n int, only []Kind) {
 	for range n {
 		n := w.rnd.IntN(all)
 		for _, x := range weights {
-			if n -= x.n; n < 0 {
+			n -= x.n
+			if n < 0 {
 				w.faults = append(w.faults, &plannedFault{kind: x.k, step: 1 + w.rnd.IntN(len(w.steps)-2), wait: w.between(0, 2*time.Millisecond)})
 				break
 			}
@@ -219,7 +220,8 @@ func (w *World) inject(f *plannedFault) {
 		w.kill(p, f.kind)
 	case CrashAccess:
 		w.accessCrash.on, w.accessCrash.left = true, w.rnd.IntN(40)
-		if w.accessCrash.p = nil; w.chance(0.5) {
+		w.accessCrash.p = nil
+		if w.chance(0.5) {
 			w.accessCrash.p = p
 		}
 	case CrashTwo, CrashThree:
@@ -449,7 +451,8 @@ func (w *World) crashesAtAccess(p *proc) bool {
 	if !f.on || f.p != nil && f.p != p || !p.member {
 		return false
 	}
-	if f.left--; f.left > 0 {
+	f.left--
+	if f.left > 0 {
 		return false
 	}
 	f.on = false
@@ -476,7 +479,8 @@ func (w *World) sending(x *peer, f *device.Frame) {
 	if err != nil || reflect.TypeOf(m).String() != t.msg {
 		return
 	}
-	if t.left--; t.left > 0 {
+	t.left--
+	if t.left > 0 {
 		return
 	}
 	t.msg = ""

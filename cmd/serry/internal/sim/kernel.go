@@ -53,7 +53,8 @@ func (k *kernel) pop() event {
 	e := q[last]
 	q[last] = event{}
 	q = q[:last]
-	if k.q = q; last == 0 {
+	k.q = q
+	if last == 0 {
 		return first
 	}
 	i := 0
@@ -192,7 +193,8 @@ func (k *kernel) run(done func() bool) (why string) {
 		if len(k.q) == 0 {
 			return "nothing is left to happen"
 		}
-		if k.turns++; k.turns > k.most {
+		k.turns++
+		if k.turns > k.most {
 			return "too many turns"
 		}
 		e := k.pop()

@@ -100,7 +100,8 @@ func (x word32) Load() uint32 {
 }
 
 func (x word32) Store(v uint32) {
-	if x.p.access(); !x.p.dead {
+	x.p.access()
+	if !x.p.dead {
 		x.Uint32.Store(v)
 	}
 }
@@ -111,7 +112,8 @@ func (x word32) CompareAndSwap(old, new uint32) bool {
 }
 
 func (x word32) Add(d uint32) uint32 {
-	if x.p.access(); x.p.dead {
+	x.p.access()
+	if x.p.dead {
 		return 0
 	}
 	return x.Uint32.Add(d)
@@ -160,7 +162,8 @@ func (t *thread) awake() {
 // Wake implements collectives.Memory.
 func (m memory) Wake(x collectives.Word32) {
 	p, w, key := m.p, m.p.w, x.(word32).Uint32
-	if p.access(); p.dead {
+	p.access()
+	if p.dead {
 		return
 	}
 	for _, t := range w.sleepers {

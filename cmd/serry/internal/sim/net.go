@@ -41,7 +41,8 @@ func (x *peer) Dead() bool             { return x.dead }
 func (x *peer) Silent() bool           { return x.silent }
 func (x *peer) Backlog() (int, uint64) { return x.link.Backlog() }
 func (x *peer) Forget() {
-	if x.gone = true; x.link != nil {
+	x.gone = true
+	if x.link != nil {
 		x.link.Fail(fmt.Errorf("%w: %v was dropped from the group", device.ErrClosed, x.to))
 	}
 }

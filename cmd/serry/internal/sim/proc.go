@@ -117,7 +117,8 @@ func (p *proc) turn() {
 		p.inbox = p.inbox[:0]
 		for i := 0; i < len(p.dirty); i++ {
 			x := p.dirty[i]
-			if x.dirty = false; !x.gone {
+			x.dirty = false
+			if !x.gone {
 				_, _ = x.link.Poll(x.takes)
 			}
 		}
@@ -382,7 +383,8 @@ func (w *World) cont(p *proc) {
 // between worlds.
 func (p *proc) Describe(m *fault.Member) plan.Member {
 	d := plan.Member{Host: m.Host, Costs: plan.Costs{Hop: 20, Copy: 0.03, Reduce: 0.03, Latency: 1000, Byte: 0.3, Wire: 0.3}}
-	if d.Costs.Message = float64(m.Host * 20 << (p.w.Seed % 6)); p.w.onlyTCP {
+	d.Costs.Message = float64(m.Host * 20 << (p.w.Seed % 6))
+	if p.w.onlyTCP {
 		d.Host = binary.LittleEndian.Uint64(m.Nonce[:])
 	}
 	if p.w.oneSided.hardware {

@@ -219,7 +219,8 @@ func (p *proc) live(found bool) {
 			return
 		}
 	}
-	if p.over = true; p.leaves() {
+	p.over = true
+	if p.leaves() {
 		w.recordFault(p, history.Leave, 0, true)
 		p.ends(p.seat.World.Leave(ctx))
 	}
@@ -389,7 +390,8 @@ func (p *proc) runStep(ctx context.Context, st *step) bool {
 		if err != nil {
 			return p.returned(st, g, call, pg.Result{}, 0, err)
 		}
-		if p.pending++; p.second != nil {
+		p.pending++
+		if p.second != nil {
 			w.wake(p.second, w.between(100, 20e3))
 		}
 		p.prog.works = append(p.prog.works, issued{work, st, call, out, in, g})

@@ -300,7 +300,8 @@ func (w *World) base(id uint64) int {
 func (w *World) founded(p *proc, epoch uint64) {
 	w.joined[p.slot] = append(w.joined[p.slot], entry{epoch, p.inc})
 	if epoch == 1 {
-		if w.formed++; w.formed == w.size {
+		w.formed++
+		if w.formed == w.size {
 			w.last, w.epoch = fault.Set{}, 1
 			for s := range w.size {
 				w.last.Add(s)

@@ -67,7 +67,8 @@ func GatherCopy(dir string) (*Report, error) {
 }
 
 func (r *Report) useGPUsOfSysfs(why string) {
-	if r.GPUs = sysfs.GPUs(); len(r.GPUs) > 0 {
+	r.GPUs = sysfs.GPUs()
+	if len(r.GPUs) > 0 {
 		r.Notes = append(r.Notes, "NVLinks are not shown, and GPUs are numbered by PCI address: "+why)
 	}
 }

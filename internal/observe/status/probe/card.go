@@ -218,7 +218,8 @@ func decodeCard(b []byte) (c Card, err error) {
 		bad = bad || m.Slot >= slots.Max
 		c.Members = append(c.Members, m)
 	}
-	if n = u32(); n > slots.Max {
+	n = u32()
+	if n > slots.Max {
 		bad = true
 	}
 	for ; n > 0 && !bad; n-- {

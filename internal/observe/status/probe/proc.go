@@ -209,7 +209,8 @@ func descends(pid, ancestor int) bool {
 		if err != nil || len(f) < 2 {
 			return false
 		}
-		if pid, _ = strconv.Atoi(f[1]); pid == ancestor {
+		pid, _ = strconv.Atoi(f[1])
+		if pid == ancestor {
 			return true
 		}
 	}

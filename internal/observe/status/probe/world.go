@@ -190,7 +190,8 @@ func Look(ctx context.Context, from Source, after, timeout time.Duration) (w *st
 		if err != nil {
 			return nil, err
 		}
-		if w.Judge(after); !w.Stuck || len(w.Culprits) > 0 || len(w.NoQuorum) > 0 {
+		w.Judge(after)
+		if !w.Stuck || len(w.Culprits) > 0 || len(w.NoQuorum) > 0 {
 			break
 		}
 	}
@@ -223,7 +224,8 @@ func ask(ctx context.Context, from *Source, ms []Member) (*view, error) {
 		}
 		select {
 		case r := <-replies:
-			if came++; r.err == nil {
+			came++
+			if r.err == nil {
 				return r.v, nil
 			}
 			if last == nil || ctx.Err() == nil {

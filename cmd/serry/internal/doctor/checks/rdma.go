@@ -101,7 +101,8 @@ func routes(ports []Port) (all []Finding) {
 			all = append(all, Finding{check, Warning, fmt.Sprintf("no interface in this network namespace has the address %s of %s", p.Address, p.Name),
 				"start the container with --network host, or move the interface into it"})
 		case !slices.Contains(members[p.Subnet], p.Interface):
-			if members[p.Subnet] = append(members[p.Subnet], p.Interface); len(members[p.Subnet]) == 1 {
+			members[p.Subnet] = append(members[p.Subnet], p.Interface)
+			if len(members[p.Subnet]) == 1 {
 				subnets = append(subnets, p.Subnet)
 			}
 		}
@@ -153,7 +154,8 @@ func mtu(ports []Port) []Finding {
 	var all, small []string
 	for _, p := range ports {
 		if i := p.Interface; i.Name != "" {
-			if all = append(all, fmt.Sprintf("%s has %d", i.Name, i.MTU)); i.MTU < fullMTU {
+			all = append(all, fmt.Sprintf("%s has %d", i.Name, i.MTU))
+			if i.MTU < fullMTU {
 				small = append(small, all[len(all)-1])
 			}
 		}

@@ -118,7 +118,8 @@ func (x *Panel) plot(legend bool) (*plot.Plot, error) {
 		line.Color, line.Width = Color(i), 1.4
 		// Later lines have smaller dots, so that equal points show as rings.
 		dots.Color, dots.Shape, dots.Radius = line.Color, draw.CircleGlyph{}, vg.Length(1+len(x.Lines)-i)
-		if p.Add(line, dots); legend {
+		p.Add(line, dots)
+		if legend {
 			p.Legend.Add(l.Name, line)
 		}
 		for _, pt := range l.Points {

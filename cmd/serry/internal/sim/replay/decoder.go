@@ -55,7 +55,8 @@ func (d *decoder) schedule() {
 		d.scheduler.Decoding(d.now, j.ticket)
 		heap.Push(&d.running, timer{at: d.steps + float64(max(j.Output-1, 0)), action: func() { d.end(j) }})
 	}
-	if d.version++; len(d.running) == 0 {
+	d.version++
+	if len(d.running) == 0 {
 		return
 	}
 	version := d.version

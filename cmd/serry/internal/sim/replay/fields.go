@@ -75,7 +75,8 @@ func matchFields(names []string) (at [fieldCount]int, err error) {
 		if best == nil {
 			best = ranks[1]
 		}
-		if at[field] = -1; len(best) > 0 {
+		at[field] = -1
+		if len(best) > 0 {
 			at[field] = best[0]
 		}
 		if len(best) > 1 {
@@ -119,7 +120,8 @@ const inMilliseconds = "milliseconds"
 // milliseconds returns a timestamp, and the name of its kind. A time without a zone counts as UTC.
 func (v value) milliseconds(unit time.Duration) (ms float64, kind string, err error) {
 	x, err := v.number()
-	switch ms = x * (float64(unit) / float64(time.Millisecond)); {
+	ms = x * (float64(unit) / float64(time.Millisecond))
+	switch {
 	case err != nil:
 		return 0, "", err
 	case x > 1e18 && x < 4e18:

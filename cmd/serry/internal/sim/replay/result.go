@@ -55,7 +55,8 @@ type tally struct {
 }
 
 func (t *tally) reject(why policy.Refusal, wasted float64) {
-	if t.Wasted += wasted; why == policy.MissesTBT {
+	t.Wasted += wasted
+	if why == policy.MissesTBT {
 		t.RejectedTBT++
 	} else {
 		t.RejectedTTFT++
@@ -68,7 +69,8 @@ func (t *tally) prefill(blocks, hits, fetched int, seconds float64) {
 }
 
 func (t *tally) finish(p *policy.Config, ttft, tbt float64) {
-	if t.ttft = append(t.ttft, ttft); tbt > 0 {
+	t.ttft = append(t.ttft, ttft)
+	if tbt > 0 {
 		t.tbt = append(t.tbt, tbt)
 	}
 	if (p.TTFT == 0 || ttft <= p.TTFT) && (p.TBT == 0 || tbt <= p.TBT) {

@@ -123,7 +123,8 @@ func (c *cluster) arrive(r *Request) {
 		return
 	}
 	p := c.prefillers[ticket.Prefiller]
-	if p.queue = append(p.queue, &job{Request: r, arrival: c.now, ticket: ticket}); len(p.queue) == 1 {
+	p.queue = append(p.queue, &job{Request: r, arrival: c.now, ticket: ticket})
+	if len(p.queue) == 1 {
 		c.prefill(p)
 	}
 }
@@ -135,7 +136,8 @@ func (c *cluster) prefill(p *prefiller) {
 	local := p.cache.Match(j.Keys)
 	hit, fetched, wait := local, 0, 0.0
 	if source := c.prefillers[j.ticket.Source]; source != nil {
-		if hit = max(hit, source.cache.Match(j.Keys)); hit > local {
+		hit = max(hit, source.cache.Match(j.Keys))
+		if hit > local {
 			fetched = tokens(hit) - tokens(local)
 			source.sendingUntil = max(source.sendingUntil, c.now) + cost.FetchPerToken*float64(fetched)
 			wait = source.sendingUntil - c.now
@@ -145,7 +147,8 @@ func (c *cluster) prefill(p *prefiller) {
 	c.tally.prefill(len(j.Keys), hit, fetched, j.compute)
 	c.after(wait+j.compute, func() {
 		p.cache.Use(j.Keys)
-		if p.queue = p.queue[1:]; len(p.queue) > 0 {
+		p.queue = p.queue[1:]
+		if len(p.queue) > 0 {
 			c.prefill(p)
 		}
 		c.prefilled(j)

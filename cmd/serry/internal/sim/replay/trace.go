@@ -94,7 +94,8 @@ func (b *traceBuilder) add(rec *record) (err error) {
 	if r.At, clock, err = rec[timeField].milliseconds(b.unit); err != nil {
 		return err
 	}
-	if b.clock = cmp.Or(b.clock, clock); clock != b.clock {
+	b.clock = cmp.Or(b.clock, clock)
+	if clock != b.clock {
 		return fmt.Errorf("%s is in %s, but the earlier ones are in %s", rec[timeField].name, clock, b.clock)
 	}
 	b.fractions = b.fractions || r.At != math.Trunc(r.At)

@@ -236,7 +236,8 @@ func (w *world) agree(members int) bool {
 		if p.dead {
 			continue
 		}
-		if n++; epoch == 0 {
+		n++
+		if epoch == 0 {
 			epoch = p.view.Epoch
 		}
 		if p.view.Epoch != epoch || len(p.view.Members) != members || p.over != nil {

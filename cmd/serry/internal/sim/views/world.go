@@ -99,7 +99,8 @@ func (w *world) run(until time.Duration, done func() bool) bool {
 	for len(w.q) > 0 && w.q[0].at <= until && w.ctx.Err() == nil {
 		e := heap.Pop(&w.q).(event)
 		w.now = e.at
-		if e.run(); done != nil && done() {
+		e.run()
+		if done != nil && done() {
 			return true
 		}
 	}
@@ -161,7 +162,8 @@ func (p *proc) turn() {
 	fs := p.inbox
 	p.inbox = nil
 	for _, f := range fs {
-		if f(); p.dead {
+		f()
+		if p.dead {
 			return
 		}
 	}
@@ -170,7 +172,8 @@ func (p *proc) turn() {
 	if p.w.count {
 		p.cost.CPU += spent
 	}
-	if p.free = p.w.now; p.w.CPU {
+	p.free = p.w.now
+	if p.w.CPU {
 		p.free += spent
 	}
 	p.cpu = 0
