@@ -105,9 +105,10 @@ func (v *serveFlags) resolve(warnings io.Writer) error {
 	case v.grace < 0:
 		return &exitCode{exitUsage, fmt.Errorf("--grace %v: want a duration of 0 or more", v.grace)}
 	}
-	if v.FormatDisk { // check before waiting for the master; a missing device in /dev counts as failed, not as misnamed
-		if about, err := os.Stat(v.disks[0]); err == nil && about.IsDir() || err != nil && !strings.HasPrefix(v.disks[0], "/dev/") {
-			return &exitCode{exitUsage, fmt.Errorf("only a block device or an existing file can be formatted, and the disk is %q", v.disks[0])}
+	for _, disk := range v.disks { // check before any is formatted; a missing device in /dev counts as failed, not as misnamed
+		about, err := os.Stat(disk)
+		if v.FormatDisk && (err == nil && about.IsDir() || err != nil && !strings.HasPrefix(disk, "/dev/")) {
+			return &exitCode{exitUsage, fmt.Errorf("only a block device or an existing file can be formatted, and the disk is %q", disk)}
 		}
 	}
 	if v.memoryFile != "" {
