@@ -142,14 +142,14 @@ type window struct {
 }
 
 // Bits returns the model's code length for the pieces in bits, and the number of bytes scored, which is all of them. Each piece is read in
-// windows as long as the model's context. A window begins every 256 bytes, and is preceded by a zero byte. The first window scores all its
+// windows as long as the model's context. A window begins every 256 bytes, or sooner if the context is shorter, and is preceded by a zero byte. The first window scores all its
 // bytes, and each later one only those that no earlier window has scored.
 //
 // Bits runs on GOMAXPROCS goroutines. It fails if an expert is not resident, with an error that names the expert.
 func (m *Model) Bits(pieces [][]byte) (bits float64, n int, err error) {
 	var windows []window
 	for _, text := range pieces {
-		for begin, scored := 0, 0; scored < len(text); begin += bitsStride {
+		for begin, scored := 0, 0; scored < len(text); begin += min(bitsStride, m.Context) {
 			end := min(begin+m.Context, len(text))
 			windows = append(windows, window{text, begin, scored, end})
 			scored = end

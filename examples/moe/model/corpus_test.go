@@ -104,6 +104,15 @@ func TestBitsScoreEveryByteOnce(t *testing.T) {
 	require.Equal(t, len(text)+1, n)
 	require.Less(t, bits/float64(n), 2.2)
 
+	short, err := Load(weightsPath, nil)
+	require.NoError(t, err)
+	short.Context = 13
+	line, _, err := short.Bits([][]byte{[]byte(text[:13])})
+	require.NoError(t, err)
+	bits, _, err = short.Bits([][]byte{[]byte(text)})
+	require.NoError(t, err)
+	require.InEpsilon(t, 60*line, bits, 1e-6, "each line is one window")
+
 	part, err := Load(weightsPath, func(int, int) bool { return false })
 	require.NoError(t, err)
 	_, _, err = part.Bits([][]byte{[]byte("x")})
