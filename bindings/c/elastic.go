@@ -79,12 +79,14 @@ func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_ela
 			return err
 		}
 		cfg, err := elasticConfig(&c)
-		if cfg.Log = privatePortOf(r.group).Log(); err == nil {
+		cfg.Log = privatePortOf(r.group).Log()
+		if err == nil {
 			r.manager, err = elastic.New(ctx, r.group, cfg)
 			err = asArgument(err)
 		}
 		if err == nil {
-			if *id = C.serry_elastic(handles.add(r)); *id != 0 {
+			*id = C.serry_elastic(handles.add(r))
+			if *id != 0 {
 				return nil
 			}
 			err = errHandles

@@ -215,7 +215,8 @@ func goEngineOpen(config C.engine_config_in, timeout C.int64_t, id *C.serry_engi
 	}
 	x := &engine{Engine: opened, name: C.CString(opened.Name()), address: C.CString(opened.Addr())}
 	handle, err := x.owned.add(x)
-	if *id = C.serry_engine(handle); err != nil {
+	*id = C.serry_engine(handle)
+	if err != nil {
 		_ = x.close()
 	}
 	return outcome(e, err)

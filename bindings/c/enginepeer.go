@@ -165,7 +165,8 @@ func goEngineTransfer(id C.serry_peer, in C.transfer_in, e *C.serry_error) (code
 	if ended, err := await(b, forever); ended {
 		return outcome(e, err)
 	}
-	if err = b.Cancel(); errors.Is(err, transfer.ErrCanceled) {
+	err = b.Cancel()
+	if errors.Is(err, transfer.ErrCanceled) {
 		err = fmt.Errorf("%w: %w", errInterrupted, err)
 	}
 	return outcome(e, err)
@@ -218,7 +219,8 @@ func goEngineSubmit(id C.serry_peer, in C.transfer_in, to *C.serry_batch, e *C.s
 		return outcome(e, err)
 	}
 	handle, err := p.engine.owned.add(b)
-	if *to = C.serry_batch(handle); err != nil {
+	*to = C.serry_batch(handle)
+	if err != nil {
 		err = errors.Join(err, b.Cancel())
 	}
 	return outcome(e, err)

@@ -164,7 +164,8 @@ func openLayer(name string, id C.serry_group, config C.ep_config_in, handle *C.s
 	if err != nil {
 		return fail(e, err, g, 0)
 	}
-	if *handle = C.serry_ep(handles.add(&layer{g: g, family: new(family), buf: buf})); *handle == 0 {
+	*handle = C.serry_ep(handles.add(&layer{g: g, family: new(family), buf: buf}))
+	if *handle == 0 {
 		return fail(e, errHandles, g, 0)
 	}
 	return C.SERRY_OK
@@ -217,7 +218,8 @@ func (l *layer) derive(name string, config C.ep_config_in, derived *C.serry_ep, 
 	if err != nil {
 		return asArgument(err)
 	}
-	if *derived = C.serry_ep(handles.add(&layer{g: l.g, family: l.family, buf: buf, derived: true, observe: observe})); *derived == 0 {
+	*derived = C.serry_ep(handles.add(&layer{g: l.g, family: l.family, buf: buf, derived: true, observe: observe}))
+	if *derived == 0 {
 		return errHandles
 	}
 	return nil
@@ -344,7 +346,8 @@ func goEPClose(handle C.serry_ep, e *C.serry_error) (code C.int) {
 	if !ok {
 		return fail(e, errLayer, nil, 0)
 	}
-	if handles.remove(uint64(handle)); l.derived {
+	handles.remove(uint64(handle))
+	if l.derived {
 		return C.SERRY_OK
 	}
 	l.mu.Lock()

@@ -31,7 +31,8 @@ func goEPLB(problem C.eplb_problem_in, placement *C.int32_t, e *C.serry_error) (
 	}
 	out, perRank := array[int32](placement, int(p.places)), int(p.places/p.ranks)
 	for i := range out {
-		if out[i] = eplb.Empty; len(layout[i/perRank]) > 0 {
+		out[i] = eplb.Empty
+		if len(layout[i/perRank]) > 0 {
 			out[i] = int32(layout[i/perRank][i%perRank])
 		}
 	}

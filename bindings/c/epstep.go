@@ -58,11 +58,13 @@ func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra
 	}
 	if b.routing != 0 {
 		var ok bool
-		if in.Routing, ok = get[*ep.Routing](uint64(b.routing)); !ok {
+		in.Routing, ok = get[*ep.Routing](uint64(b.routing))
+		if !ok {
 			return in, errRouting
 		}
 	}
-	if in.X = tensor(b.x, tokens*cfg.Hidden, cfg.DType); b.scales != nil {
+	in.X = tensor(b.x, tokens*cfg.Hidden, cfg.DType)
+	if b.scales != nil {
 		in.X, in.Scales = tensor(b.x, tokens*cfg.Hidden, ep.F8E4M3), array[float32](b.scales, tokens*((cfg.Hidden+127)/128))
 	}
 	if cfg.Encoding != 0 {
@@ -126,7 +128,8 @@ func (l *layer) dispatch(batch C.ep_batch_in, id *C.serry_ep_step, located bool)
 		l.observe(h.Experts())
 	}
 	s := &step{layer: l, h: h}
-	if *id = C.serry_ep_step(handles.add(s)); *id == 0 {
+	*id = C.serry_ep_step(handles.add(s))
+	if *id == 0 {
 		h.Release()
 		return nil, errHandles
 	}
@@ -310,7 +313,8 @@ func goEPOutputRows(id C.serry_ep_step, y *unsafe.Pointer, e *C.serry_error) (co
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t, err := s.h.YTensor()
-	if *y = pinned(s, t.Data); err != nil {
+	*y = pinned(s, t.Data)
+	if err != nil {
 		return fail(e, err, s.g, 0)
 	}
 	return C.SERRY_OK
@@ -358,10 +362,12 @@ func goEPKeepRows(id C.serry_ep_step, rows C.bytes_in, memory *C.serry_ep_memory
 			return err
 		}
 		free, err := s.h.Keep(optional[byte]((*C.char)(rows), 1))
-		if *memory = 0; err != nil {
+		*memory = 0
+		if err != nil {
 			return asArgument(err)
 		}
-		if *memory = C.serry_ep_memory(handles.add(&keptRows{s.g, free})); *memory == 0 {
+		*memory = C.serry_ep_memory(handles.add(&keptRows{s.g, free}))
+		if *memory == 0 {
 			free()
 			return errHandles
 		}
@@ -405,10 +411,12 @@ func goEPKeepRouting(id C.serry_ep_step, routing *C.serry_ep_routing, e *C.serry
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	r := s.h.Routing()
-	if *routing = 0; r == nil {
+	*routing = 0
+	if r == nil {
 		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_keep_routing: the step has not been received, or has failed"), s.g, 0)
 	}
-	if *routing = C.serry_ep_routing(handles.add(r)); *routing == 0 {
+	*routing = C.serry_ep_routing(handles.add(r))
+	if *routing == 0 {
 		return fail(e, errHandles, s.g, 0)
 	}
 	return C.SERRY_OK

@@ -224,7 +224,8 @@ func frames(stack []byte) string {
 	lines := bytes.Split(stack, []byte("\n"))
 	for i := 1; i+1 < len(lines); i += 2 {
 		name, at := string(lines[i]), strings.TrimSpace(string(lines[i+1]))
-		if name = path.Base(name); strings.HasPrefix(name, "panic(") {
+		name = path.Base(name)
+		if strings.HasPrefix(name, "panic(") {
 			all = all[:0]
 			continue
 		}

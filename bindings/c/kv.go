@@ -125,7 +125,8 @@ func goKVOpen(config C.kv_config_in, id *C.serry_kv, e *C.serry_error) (code C.i
 	}
 	x.name, x.master = C.CString(x.Name()), C.CString(x.MasterAddr())
 	handle, err := x.owned.add(x)
-	if *id = C.serry_kv(handle); err != nil {
+	*id = C.serry_kv(handle)
+	if err != nil {
 		_ = x.close()
 	}
 	return kvOutcome(e, err)
@@ -223,7 +224,8 @@ func goKVOne(id C.serry_kv, op C.int, key C.bytes_in, keyBytes C.size_t, address
 		if err = first(err, badKey, b.addBuffer(uint64(address), uint64(bytes))); err != nil {
 			return err
 		}
-		if err = x.run(context.Background(), op, b, &o); size != nil {
+		err = x.run(context.Background(), op, b, &o)
+		if size != nil {
 			*size = C.uint64_t(item.Size)
 		}
 		return err
@@ -254,7 +256,8 @@ func (b *kvBatch) addItem(op C.int, c *C.serry_kv_item) error {
 		return refuse(C.SERRY_ERR_ARGUMENT, "serry_kv_batch: an item has %d buffers at %p", c.buffer_count, c.buffers)
 	}
 	item := b.add(key, uint64(c.handle))
-	if item.Group = C.GoString(c.group); op == C.SERRY_KV_BEGIN {
+	item.Group = C.GoString(c.group)
+	if op == C.SERRY_KV_BEGIN {
 		item.Size = int64(c.bytes)
 	}
 	if c.offsets != nil {

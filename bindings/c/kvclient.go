@@ -165,13 +165,16 @@ func (x *kvClient) addHolds(b *kvBatch) (err error) {
 			continue
 		}
 		handle, refused := x.owned.add(&kvHold{x, item.Lease, item.Upload})
-		if b.handles[i] = handle; refused == nil {
+		b.handles[i] = handle
+		if refused == nil {
 			continue
 		}
-		if item.Lease.Release(); item.Upload != nil {
+		item.Lease.Release()
+		if item.Upload != nil {
 			_ = x.Abort(context.Background(), b.items[i:i+1])
 		}
-		if item.Err = store.ErrClosed; errors.Is(refused, errEngineHandles) {
+		item.Err = store.ErrClosed
+		if errors.Is(refused, errEngineHandles) {
 			item.Err = refuse(C.SERRY_ERR_SYSTEM, "too many handles: end leases and uploads")
 		}
 		err = cmp.Or(err, item.Err)

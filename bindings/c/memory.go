@@ -44,7 +44,8 @@ func goAlloc(id C.serry_group, bytes C.size_t, memory *unsafe.Pointer, e *C.serr
 			return C.SERRY_OK
 		}
 	}
-	if *memory = C.memory_for(bytes); *memory == nil { // fall back to private memory, which peers cannot read in place
+	*memory = C.memory_for(bytes)
+	if *memory == nil { // fall back to private memory, which peers cannot read in place
 		return fail(e, refuse(C.SERRY_ERR_MEMORY, "serry_alloc: cannot allocate %d bytes", bytes), w.all, 0)
 	}
 	return C.SERRY_OK

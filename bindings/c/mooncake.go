@@ -174,7 +174,8 @@ func goMooncakeTransfer(id C.uint64_t, name C.text_in, op C.int, entries C.words
 			return ofPeer(b.Peer, err)
 		}
 		handle, err := x.owned.add(&mooncakeBatch{b.Peer, pending})
-		if *to = C.uint64_t(handle); err != nil {
+		*to = C.uint64_t(handle)
+		if err != nil {
 			_ = pending.Wait() // the caller gets no handle, so it could not learn when its memory is free
 		}
 		return err

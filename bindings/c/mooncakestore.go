@@ -286,7 +286,8 @@ func (x *mooncakeStore) apply(op C.int, b *kvBatch, options C.bytes_in, results 
 	}
 	for i := range b.items {
 		item := &b.items[i]
-		if results[i] = mooncakeResult(op, item); item.Err != nil && ordinary(err) && !ordinary(item.Err) {
+		results[i] = mooncakeResult(op, item)
+		if item.Err != nil && ordinary(err) && !ordinary(item.Err) {
 			err = fmt.Errorf("%.200q: %w", item.Key, item.Err)
 		}
 	}
@@ -325,13 +326,15 @@ func goMooncakeStoreOne(id C.uint64_t, op C.int, key C.bytes_in, keyBytes C.size
 	code := withMooncakeStore(id, func(x *mooncakeStore) error {
 		b := newKVBatch()
 		defer b.free()
-		if b.add(textAt(unsafe.Pointer(key), uint64(keyBytes)), 0); handle != nil {
+		b.add(textAt(unsafe.Pointer(key), uint64(keyBytes)), 0)
+		if handle != nil {
 			b.handles[0] = uint64(*handle)
 		}
 		if err := b.addBuffer(uint64(address), uint64(bytes)); err != nil {
 			return err
 		}
-		if x.apply(op, b, options, result[:]); handle != nil {
+		x.apply(op, b, options, result[:])
+		if handle != nil {
 			if op == C.SERRY_KV_GET {
 				_ = x.run(context.Background(), C.SERRY_KV_RELEASE, b, nil)
 			}
@@ -352,7 +355,8 @@ func (b *kvBatch) addColumns(op C.int, c *C.serry_mooncake_columns) error {
 	for i := range uint64(c.count) {
 		n := *wordAt(c.key_bytes, i)
 		item := b.add(textAt(unsafe.Add(unsafe.Pointer(c.keys), keyAt), n), 0)
-		if keyAt += n; c.handles != nil {
+		keyAt += n
+		if c.handles != nil {
 			b.handles[i] = *wordAt(c.handles, i)
 		}
 		if c.groups != nil {
@@ -365,7 +369,8 @@ func (b *kvBatch) addColumns(op C.int, c *C.serry_mooncake_columns) error {
 		if c.addresses == nil {
 			continue
 		}
-		if n = 1; c.buffer_counts != nil {
+		n = 1
+		if c.buffer_counts != nil {
 			n = *wordAt(c.buffer_counts, i)
 		}
 		if c.offsets != nil {
@@ -388,7 +393,8 @@ func goMooncakeStoreBatch(id C.uint64_t, op C.int, c *C.serry_mooncake_columns, 
 		if err := b.addColumns(op, c); err != nil {
 			return err
 		}
-		if x.apply(op, b, options, array[int64](c.results, int(c.count))); c.handles != nil {
+		x.apply(op, b, options, array[int64](c.results, int(c.count)))
+		if c.handles != nil {
 			copy(array[uint64](c.handles, int(c.count)), b.handles)
 		}
 		return nil
@@ -408,7 +414,8 @@ func goMooncakeStoreKeys(id C.uint64_t, op C.int, keys C.bytes_in, keyBytes, cou
 	return C.int(withMooncakeStore(id, func(x *mooncakeStore) error {
 		x.apply(op, b, options, results)
 		for i := 0; i < len(results) && op != C.SERRY_KV_REMOVE; i++ {
-			if results[i] = min(results[i], 1); results[i] == mooncakeNotFound {
+			results[i] = min(results[i], 1)
+			if results[i] == mooncakeNotFound {
 				results[i] = 0
 			}
 		}

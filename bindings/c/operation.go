@@ -109,7 +109,8 @@ func (g *group) resultWith(to *C.serry_result, r *pg.Result, peer, bytes int) {
 	}
 	v.peer, v.sequence, v.epoch = C.int32_t(peer), C.uint64_t(r.Seq), C.uint64_t(r.Epoch)
 	v.bytes = C.uint64_t(bytes)
-	if v.active = bits(r.Active); g != g.world.all {
+	v.active = bits(r.Active)
+	if g != g.world.all {
 		v.active = bits(g.ranks(r.Active))
 	}
 	if v != to {
@@ -198,7 +199,8 @@ func (g *group) runMessage(c *C.serry_call, result *C.serry_result) error {
 	if c.timeout != 0 || c.flags != 0 || c.stream != 0 {
 		w, err := g.startMessage(c)
 		if err == nil {
-			if _, err = w.Wait(&patience{}); !w.Done() {
+			_, err = w.Wait(&patience{})
+			if !w.Done() {
 				w.Cancel(err) // the buffer must be free for the program to reuse when this call returns
 			}
 			g.sent(result, w.From(), w.Bytes())
@@ -266,7 +268,8 @@ func goStart(id C.serry_group, call C.call_in, handle *C.serry_work, e *C.serry_
 	if err != nil {
 		return fail(e, err, g, c.op)
 	}
-	if *handle = C.serry_work(handles.add(&work{w, g, c.op})); *handle == 0 {
+	*handle = C.serry_work(handles.add(&work{w, g, c.op}))
+	if *handle == 0 {
 		_, _ = w.Wait(context.Background()) // the buffers must be free for the program to reuse when this call returns
 		return fail(e, errHandles, g, c.op)
 	}

@@ -158,7 +158,8 @@ func (s *callbackStore) Close() error { return nil }
 // invitations splits a comma-separated list of invitations, and checks each one.
 func invitations(list string) (peers []string, err error) {
 	for p := range strings.SplitSeq(list, ",") {
-		if p = strings.TrimSpace(p); p == "" {
+		p = strings.TrimSpace(p)
+		if p == "" {
 			continue
 		}
 		if _, err := pg.Invited(p); err != nil {

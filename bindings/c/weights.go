@@ -89,7 +89,8 @@ func goWeightsOpen(handle C.serry_engine, config C.weights_config_in, id *C.serr
 		cfg.Progress = os.Stderr
 	}
 	var n weightsNode
-	if *id = 0; c.ranks > 0 {
+	*id = 0
+	if c.ranks > 0 {
 		n, err = weights.NewPublisher(cfg, list, int(c.rank), int(c.ranks), C.GoString(c.run))
 	} else {
 		n, err = weights.NewReceiver(cfg, list, data)
@@ -97,7 +98,8 @@ func goWeightsOpen(handle C.serry_engine, config C.weights_config_in, id *C.serr
 	if err != nil {
 		return outcome(e, err)
 	}
-	if *id = C.serry_weights(handles.add(n)); *id == 0 {
+	*id = C.serry_weights(handles.add(n))
+	if *id == 0 {
 		n.Close()
 		err = errEngineHandles
 	}

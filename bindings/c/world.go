@@ -190,7 +190,8 @@ func goJoin(config C.config_in, timeout C.int64_t, id *C.serry_group, joined *C.
 		return fail(e, err, nil, 0)
 	}
 	w := &world{World: x}
-	if w.all = w.enlist(x.Group); w.all == nil {
+	w.all = w.enlist(x.Group)
+	if w.all == nil {
 		_ = x.Close()
 		return fail(e, errHandles, nil, 0)
 	}
@@ -255,7 +256,8 @@ func (w *world) enlist(g *pg.Group) *group {
 	if w.over {
 		return nil
 	}
-	if x.id = C.serry_group(handles.add(x)); x.id == 0 {
+	x.id = C.serry_group(handles.add(x))
+	if x.id == 0 {
 		return nil
 	}
 	w.groups = append(w.groups, x)

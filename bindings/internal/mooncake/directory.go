@@ -48,7 +48,8 @@ func (d *directory) replace(name string, p *peer) {
 	if old := d.known[name]; old != nil && old.foreign != nil {
 		old.foreign.Close()
 	}
-	if delete(d.known, name); p != nil {
+	delete(d.known, name)
+	if p != nil {
 		d.known[strings.Clone(name)] = p
 	}
 }
@@ -67,7 +68,8 @@ func (d *directory) close() {
 // refresh fetches the registered buffers of the engine that currently has the name, and updates the cache.
 func (d *directory) refresh(ctx context.Context, name string) (p *peer, err error) {
 	if old := d.cached(name); old != nil && old.native != nil {
-		if p, err = listRegions(ctx, old.addr, old.native); err != nil && ctx.Err() != nil { // no time is left for a new lookup
+		p, err = listRegions(ctx, old.addr, old.native)
+		if err != nil && ctx.Err() != nil { // no time is left for a new lookup
 			d.replace(name, nil)
 			return nil, fmt.Errorf("the peer does not answer: %w", err)
 		}
@@ -167,9 +169,9 @@ func (d *directory) foreign(addr, dataHost string, s tcpproto.Segment) *peer {
 	return p
 }
 
-// lives reports whether the engine that published a location under name may still be running. An engine that accepts the connection but
+// mayBeRunning reports whether the engine that published a location under name may still be running. An engine that accepts the connection but
 // does not answer counts as running, because it may only be suspended.
-func (d *directory) lives(ctx context.Context, name string, l tcpproto.Location) bool {
+func (d *directory) mayBeRunning(ctx context.Context, name string, l tcpproto.Location) bool {
 	ctx, cancel := context.WithTimeout(ctx, d.timeout/2)
 	defer cancel()
 	s, err := tcpproto.ExchangeSegments(ctx, l.Addr(), d.self.summary(d.self.address))

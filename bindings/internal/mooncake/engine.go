@@ -86,7 +86,8 @@ func Open(cfg Config) (_ *Engine, err error) {
 	}
 	e.host = &host{}
 	if !strings.EqualFold(strings.TrimSpace(cfg.Metadata), PeerToPeer) {
-		if e.host.name = cfg.Name; cfg.Name == "" {
+		e.host.name = cfg.Name
+		if cfg.Name == "" {
 			return nil, fmt.Errorf("%w: an engine needs a name in the metadata server", ErrInvalid)
 		}
 		if e.names, err = metadata.Open(ctx, cfg.Metadata, e.log); err != nil {
@@ -121,8 +122,10 @@ func Open(cfg Config) (_ *Engine, err error) {
 // or empty for TCP.
 func (s *settings) nativeConfig(cfg Config) (native transfer.Config, asked string, err error) {
 	native = transfer.Config{Devices: cfg.Devices, Timeout: s.timeout, Log: cfg.Log}
-	if asked = strings.ToLower(strings.TrimSpace(cfg.Protocol)); asked == "tcp" || s.forceTCP {
-		if asked, native.Devices = "", "none"; setting(knob.Links, cfg.Log) == "rdma" {
+	asked = strings.ToLower(strings.TrimSpace(cfg.Protocol))
+	if asked == "tcp" || s.forceTCP {
+		asked, native.Devices = "", "none"
+		if setting(knob.Links, cfg.Log) == "rdma" {
 			err = fmt.Errorf("%w: SERRY_LINKS=rdma contradicts the protocol tcp or MC_FORCE_TCP; unset one of them", ErrInvalid)
 		}
 	}
@@ -208,7 +211,7 @@ func (e *Engine) publish(ctx context.Context) error {
 	self := tcpproto.Location{Host: e.host.address, Port: uint16(e.host.port), Serry: rand.Text()}
 	_, err := e.names.Publish(ctx, e.keys.Location(e.host.name), encode(self), func(ctx context.Context, old []byte) bool {
 		l, err := tcpproto.DecodeLocation(old)
-		return err != nil || l.Addr() == self.Addr() || !e.peers.lives(ctx, e.host.name, l)
+		return err != nil || l.Addr() == self.Addr() || !e.peers.mayBeRunning(ctx, e.host.name, l)
 	})
 	if errors.Is(err, metadata.ErrTaken) {
 		return fmt.Errorf("another running engine has the name %q; give each engine its own: %w", e.host.name, err)

@@ -118,7 +118,8 @@ func bindPort[T any](low, high int, bind func(port int) (T, error)) (v T, err er
 	n := high - low + 1
 	first := fork.Rand.IntN(n)
 	for i := range n {
-		if v, err = bind(low + (first+i)%n); !errors.Is(err, syscall.EADDRINUSE) {
+		v, err = bind(low + (first+i)%n)
+		if !errors.Is(err, syscall.EADDRINUSE) {
 			return v, err
 		}
 	}

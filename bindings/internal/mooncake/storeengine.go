@@ -38,7 +38,8 @@ func OpenForStore(ctx context.Context, cfg Config, master string) (*transfer.Eng
 	low, high := setting(knob.MCStoreMinPort, cfg.Log), setting(knob.MCStoreMaxPort, cfg.Log)
 	name := strings.TrimSpace(cfg.Name)
 	engine, err := bindPort(low, high, func(free int) (*transfer.Engine, error) {
-		if native.Listen = append([]string{joinName(bind, free)}, s.interfaces...); port == 0 {
+		native.Listen = append([]string{joinName(bind, free)}, s.interfaces...)
+		if port == 0 {
 			name = joinName(host, free)
 		}
 		return transfer.Open(ctx, native)

@@ -108,7 +108,8 @@ func (e *Engine) start(b *Batch, deadline time.Time, after []*Pending, logged bo
 		defer bug.Caught()
 		defer e.active.end(p)
 		defer bug.Returned(&p.err)
-		if p.err = awaitAll(p.ctx, after); p.err == nil {
+		p.err = awaitAll(p.ctx, after)
+		if p.err == nil {
 			p.err = e.run(p.ctx, b, time.Now().Add(allowed))
 		}
 		if p.err != nil && logged {
@@ -147,7 +148,8 @@ func (e *Engine) run(ctx context.Context, b *Batch, deadline time.Time) (err err
 	var first error
 	p := e.peers.cached(b.Peer)
 	if p != nil {
-		if first = e.attempt(ctx, p, b, deadline); first == nil {
+		first = e.attempt(ctx, p, b, deadline)
+		if first == nil {
 			return nil
 		} else if !p.outdated(first) {
 			e.peers.replace(b.Peer, nil)
@@ -193,7 +195,8 @@ func (e *Engine) attempt(ctx context.Context, p *peer, b *Batch, deadline time.T
 			return fmt.Errorf("entry %d, at the peer: %w", i, err)
 		}
 		r := transfer.Request{Op: b.Op, Key: remote.key, Offset: b.Remote[i] - remote.addr}
-		if r.Local, _ = memoryAt(b.Local[i], size); p.foreign != nil {
+		r.Local, _ = memoryAt(b.Local[i], size)
+		if p.foreign != nil {
 			r.Offset = b.Remote[i]
 		}
 		requests = append(requests, r)

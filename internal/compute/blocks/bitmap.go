@@ -23,7 +23,8 @@ func (m bitmap) next(first, end int, value bool) int {
 		if !value {
 			word = ^word
 		}
-		if word >>= first % 64; word != 0 {
+		word >>= first % 64
+		if word != 0 {
 			return min(first+bits.TrailingZeros64(word), end)
 		}
 		first += 64 - first%64

@@ -171,8 +171,8 @@ func (d *Device) mappedUpTo(at, end uint64) extent {
 	}
 }
 
-// others holds the Devices of non-primary contexts, which the program created itself.
-var others struct {
+// nonPrimaryDevices holds the Devices of non-primary contexts, which the program created itself.
+var nonPrimaryDevices struct {
 	sync.Mutex
 	byHandle map[uint64]*Device
 }
@@ -190,9 +190,9 @@ func deviceOf(p pointer) (*Device, error) {
 	if p.context == 0 || p.context == primary.context.Load() {
 		return primary, nil
 	}
-	others.Lock()
-	defer others.Unlock()
-	if d := others.byHandle[p.context]; d != nil {
+	nonPrimaryDevices.Lock()
+	defer nonPrimaryDevices.Unlock()
+	if d := nonPrimaryDevices.byHandle[p.context]; d != nil {
 		return d, nil
 	}
 	d, err := describe(p.ordinal)
@@ -200,9 +200,9 @@ func deviceOf(p pointer) (*Device, error) {
 		return nil, err
 	}
 	d.use(p.context)
-	if others.byHandle == nil {
-		others.byHandle = map[uint64]*Device{}
+	if nonPrimaryDevices.byHandle == nil {
+		nonPrimaryDevices.byHandle = map[uint64]*Device{}
 	}
-	others.byHandle[p.context] = d
+	nonPrimaryDevices.byHandle[p.context] = d
 	return d, nil
 }

@@ -17,10 +17,10 @@ type Memory struct {
 	origin origin
 	handle uint64
 
-	mu     sync.Mutex
-	export Export // zero until it is exported
-	alive  int    // the write end of the pipe export.Lifeline
-	closed bool
+	mu             sync.Mutex
+	export         Export // zero until it is exported
+	lifelineWriter int    // the write end of the pipe export.Lifeline
+	closed         bool
 }
 
 // origin records how a Memory was obtained, which decides how Close frees it.
@@ -156,7 +156,8 @@ func (m *Memory) Close() {
 
 // Owner returns the Memory from Create that contains b, and b's offset in it, or nil.
 func Owner(b []byte) (m *Memory, offset int) {
-	if m, offset = mapped.find(b); m == nil || m.origin != created && m.origin != allocated {
+	m, offset = mapped.find(b)
+	if m == nil || m.origin != created && m.origin != allocated {
 		return nil, 0
 	}
 	return m, offset

@@ -150,7 +150,8 @@ func (c *chunk) take(size int) []byte {
 		if s.end-s.start < size {
 			continue
 		}
-		if c.free[i].start += size; s.start+size == s.end {
+		c.free[i].start += size
+		if s.start+size == s.end {
 			c.free = slices.Delete(c.free, i, i+1)
 		}
 		return c.memory.Bytes[s.start : s.start+size : s.start+size]

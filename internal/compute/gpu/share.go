@@ -38,7 +38,7 @@ func (m *Memory) Export() (Export, error) {
 		closeFD(fd)
 		return Export{}, err
 	}
-	m.export, m.alive = Export{ID: lastExport.Add(1), FD: fd, Lifeline: pipe[0]}, pipe[1]
+	m.export, m.lifelineWriter = Export{ID: lastExport.Add(1), FD: fd, Lifeline: pipe[0]}, pipe[1]
 	return m.export, nil
 }
 
@@ -55,7 +55,7 @@ func (m *Memory) closeExport() {
 	if m.export.ID != 0 {
 		closeFD(m.export.FD)
 		closeFD(m.export.Lifeline)
-		closeFD(m.alive)
+		closeFD(m.lifelineWriter)
 	}
 }
 

@@ -53,7 +53,8 @@ func (c *Copier) Wait() error {
 	err := c.err
 	for i, l := range c.busy {
 		failure := l.finish()
-		if err = cmp.Or(err, failure); failure == nil {
+		err = cmp.Or(err, failure)
+		if failure == nil {
 			lists.put(l)
 		} else {
 			l.close()
@@ -75,7 +76,8 @@ func (c *Copier) listOf(d *gpu.Device) *list {
 		}
 	}
 	l, err := lists.get(d)
-	if c.err = err; err != nil {
+	c.err = err
+	if err != nil {
 		return nil
 	}
 	c.busy = append(c.busy, l)

@@ -29,7 +29,8 @@ func Fetch(d *gpu.Device, dst, src []byte, stream uintptr, limit time.Duration) 
 		done, err := l.Await(l.event, began, gpu.PollSlice)
 		for !done && err == nil {
 			waited := time.Since(began) // read before the query, in case the process is suspended in between
-			if done, err = l.event.Poll(began, gpu.PollSlice); !done && err == nil && waited > limit {
+			done, err = l.event.Poll(began, gpu.PollSlice)
+			if !done && err == nil && waited > limit {
 				err = fmt.Errorf("the work queued on %v before the call has not finished within %v: %w", d, limit, context.DeadlineExceeded)
 			}
 		}

@@ -68,8 +68,9 @@ func (r *reduction) inAsm() int {
 			continue
 		}
 		if present > 0 {
-			if heights |= 1 << bits.Len(uint(ranks[present-1]^i)) >> 1; bits.OnesCount(heights) > 3 {
-				return r.octets(r.srcs[ranks[0]])
+			heights |= 1 << bits.Len(uint(ranks[present-1]^i)) >> 1
+			if bits.OnesCount(heights) > 3 {
+				return r.reduceByEights(r.srcs[ranks[0]])
 			}
 		}
 		ranks[present] = i
@@ -98,22 +99,22 @@ func (r *reduction) inAsm() int {
 		for i, rank := range ranks[:present] {
 			s[places[i]] = &r.srcs[rank][lo<<r.narrows]
 		}
-		r.asm.run(&r.dst[lo<<r.widens], &s, k, n, r.by())
+		r.asm.run(&r.dst[lo<<r.widens], &s, k, n, r.divisor())
 	}
 	return len(r.dst)
 }
 
-// by returns the divisor that the kernels apply to a sum, or 0 for no division.
-func (r *reduction) by() float64 {
+// divisor returns the divisor that the kernels apply to a sum, or 0 for no division.
+func (r *reduction) divisor() float64 {
 	if r.op == dtype.Avg {
 		return float64(r.n)
 	}
 	return 0
 }
 
-// octets reduces a tree that spans more than 8 ranks. It reduces groups of 8 ranks, then groups of 8 of those results, and so on. It works
+// reduceByEights reduces a tree that spans more than 8 ranks. It reduces groups of 8 ranks, then groups of 8 of those results, and so on. It works
 // on blocks small enough that the intermediate results stay in the L1 cache, and returns the number of bytes of dst that it has computed.
-func (r *reduction) octets(first []byte) int {
+func (r *reduction) reduceByEights(first []byte) int {
 	height := (bits.Len(uint(len(r.srcs)-1)) - 1) / 3
 	least := asmLeast / min(r.size, r.outSize)
 	most := treeBytes / (8 * height) / r.wide &^ (least - 1)
@@ -130,7 +131,7 @@ func (r *reduction) octets(first []byte) int {
 	return done * r.outSize
 }
 
-// block is the state of octets while it computes one part of dst.
+// block is the state of reduceByEights while it computes one part of dst.
 type block struct {
 	*reduction
 	first []byte // the first source that is present
@@ -160,7 +161,7 @@ func (b *block) sum(d *byte, first, height int, root bool) {
 	}
 	switch {
 	case root:
-		b.asmRoot.run(d, &s, 8, b.n*b.outSize, b.by())
+		b.asmRoot.run(d, &s, 8, b.n*b.outSize, b.divisor())
 	case height == 0:
 		b.asmLeaf.run(d, &s, 8, b.n*b.size, 0)
 	default:

@@ -116,8 +116,8 @@ func TestAddScaled(t *testing.T) {
 				naive.PutFloat(want[4*j:], naive.Float(acc[4*j:], dtype.F32)+float32(factor*naive.Float(src[j*dt.Size():], dt)), dtype.F32)
 			}
 			AddScaled(acc, src, dt, factor)
-			settle(dtype.F32, acc)
-			settle(dtype.F32, want)
+			canonicalizeNaNs(dtype.F32, acc)
+			canonicalizeNaNs(dtype.F32, want)
 			mustEqual(t, want, acc, dtype.F32, fmt.Sprint(n, " of ", dt))
 		}
 	}

@@ -9,9 +9,9 @@ import (
 // fewBytes is the size of the blocks that are reduced and then finalized, so that the second pass finds its input in the L1 cache.
 const fewBytes = 2048
 
-// few is the fast path for up to 4 ranks, which needs little or no scratch memory. It handles both tree shapes of 3 ranks, and the balanced
+// reduceUpToFour is the fast path for up to 4 ranks, which needs little or no scratch memory. It handles both tree shapes of 3 ranks, and the balanced
 // tree of 4. It reports whether it has done the reduction.
-func (r *reduction) few() bool {
+func (r *reduction) reduceUpToFour() bool {
 	var s [4][]byte
 	var rank [4]int
 	k := 0
@@ -38,10 +38,10 @@ func (r *reduction) few() bool {
 		sum2[float32](r.dst, s[0], s[1])
 	case k == 2 && r.op == dtype.Sum && r.dt == dtype.F64:
 		sum2[float64](r.dst, s[0], s[1])
-	case k == 1 && !r.ends:
+	case k == 1 && !r.needsFinalStep:
 		Copy(r.dst, s[0])
 	case r.acc == r.dt && (k <= 2 || k == 4 && r.joins4):
-		r.same(nil, &s, k, last)
+		r.reduceSameType(nil, &s, k, last)
 	case len(r.dst) <= smallBytes/2:
 		var tmp [2 * smallBytes / 8]uint64
 		r.fewIn(bytesOf(tmp[:]), &s, k, last)
@@ -54,15 +54,15 @@ func (r *reduction) few() bool {
 
 func (r *reduction) fewIn(tmp []byte, s *[4][]byte, k int, last bool) {
 	if r.acc == r.dt {
-		r.same(tmp, s, k, last)
+		r.reduceSameType(tmp, s, k, last)
 	} else {
-		r.halves(tmp, s, k, last)
+		r.sumHalves(tmp, s, k, last)
 	}
 }
 
-// same reduces k sources whose type is also the accumulator's. dst may be one of the sources, so it is written last. tmp must hold one
+// reduceSameType reduces k sources whose type is also the accumulator's. dst may be one of the sources, so it is written last. tmp must hold one
 // block, unless a single kernel reduces all k sources. last selects the tree a op (b op c) for 3 sources.
-func (r *reduction) same(tmp []byte, s *[4][]byte, k int, last bool) {
+func (r *reduction) reduceSameType(tmp []byte, s *[4][]byte, k int, last bool) {
 	for lo := 0; lo < len(r.dst); lo += fewBytes {
 		hi := min(lo+fewBytes, len(r.dst))
 		d, a := r.dst[lo:hi], s[0][lo:hi]
@@ -88,14 +88,14 @@ func (r *reduction) same(tmp []byte, s *[4][]byte, k int, last bool) {
 			pair(r.dt, r.op, d, a, s[1][lo:hi])
 			pair(r.dt, r.op, d, d, t)
 		}
-		if r.ends {
+		if r.needsFinalStep {
 			r.end(d, d)
 		}
 	}
 }
 
-// halves sums k sources of a 16-bit floating-point type. It uses tmp for two blocks of f32.
-func (r *reduction) halves(tmp []byte, s *[4][]byte, k int, last bool) {
+// sumHalves sums k sources of a 16-bit floating-point type. It uses tmp for two blocks of f32.
+func (r *reduction) sumHalves(tmp []byte, s *[4][]byte, k int, last bool) {
 	block := len(tmp) / 4
 	for lo := 0; lo < len(r.dst); lo += block {
 		hi := min(lo+block, len(r.dst))

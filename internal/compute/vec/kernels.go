@@ -85,7 +85,7 @@ func add2[T number](db, ab, bb []byte) {
 	}
 }
 
-// sum2 is add2 and settle fused into one pass, for a sum of exactly two ranks.
+// sum2 is add2 and canonicalizeNaNs fused into one pass, for a sum of exactly two ranks.
 func sum2[T float](db, ab, bb []byte) {
 	d, a, b := view[[4]T](db), view[[4]T](ab), view[[4]T](bb)
 	a, b = a[:len(d)], b[:len(d)]
@@ -191,8 +191,8 @@ func times[T float](db, ab []byte, f T) {
 	}
 }
 
-// over sets d[i] = a[i] / n. If n is a power of two it multiplies by 1/n, which gives the same bits and is several times as fast.
-func over[T float](db, ab []byte, n int) {
+// divide sets d[i] = a[i] / n. If n is a power of two it multiplies by 1/n, which gives the same bits and is several times as fast.
+func divide[T float](db, ab []byte, n int) {
 	f := T(n)
 	if n&(n-1) == 0 {
 		times(db, ab, 1/f)
@@ -205,9 +205,9 @@ func over[T float](db, ab []byte, n int) {
 	}
 }
 
-// settle replaces each NaN in d with the canonical NaN. It tests 32 bytes at a time with integer arithmetic: adding the constant more to a
+// canonicalizeNaNs replaces each NaN in d with the canonical NaN. It tests 32 bytes at a time with integer arithmetic: adding the constant more to a
 // magnitude carries into the sign bit exactly if the magnitude is above that of infinity.
-func settle(dt dtype.DType, d []byte) {
+func canonicalizeNaNs(dt dtype.DType, d []byte) {
 	top, more := uint64(top32), uint64(ones32*(1<<31-1-0xff<<23))
 	if dt == dtype.F64 {
 		top, more = 1<<63, 1<<63-1-0x7ff<<52
@@ -216,13 +216,13 @@ func settle(dt dtype.DType, d []byte) {
 	for i := range w {
 		x := &w[i]
 		if ((x[0]&^top+more)|(x[1]&^top+more)|(x[2]&^top+more)|(x[3]&^top+more))&top != 0 {
-			settleEach(dt, d[32*i:32*i+32])
+			canonicalizeEachNaN(dt, d[32*i:32*i+32])
 		}
 	}
-	settleEach(dt, d[32*len(w):])
+	canonicalizeEachNaN(dt, d[32*len(w):])
 }
 
-func settleEach(dt dtype.DType, d []byte) {
+func canonicalizeEachNaN(dt dtype.DType, d []byte) {
 	if dt == dtype.F64 {
 		canon(view[float64](d))
 	} else {

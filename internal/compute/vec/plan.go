@@ -8,8 +8,8 @@ import (
 
 // plan holds the types, sizes and kernels for one combination of element type and operator. Plans are computed at startup and never change.
 type plan struct {
-	dt      dtype.DType    // the type of the sources, as mapped by simpler
-	op      dtype.ReduceOp // the operator, as mapped by simpler
+	dt      dtype.DType    // the type of the sources, as mapped by equivalentReduction
+	op      dtype.ReduceOp // the operator, as mapped by equivalentReduction
 	acc     dtype.DType    // the accumulator type, in which the tree is computed
 	out     dtype.DType    // the type of the result; it differs from dt only in conversions and partial steps
 	size    int            // the size of a dt in bytes
@@ -17,9 +17,9 @@ type plan struct {
 	outSize int            // the size of an out
 	elem    int            // the size of a result element as the caller sees it; 0 if the reduction is invalid
 
-	joins2 bool // a Go kernel can reduce two sources directly to acc
-	joins4 bool // a Go kernel can reduce four sources directly to acc
-	ends   bool // the tree's result needs the final step, reduction.end
+	joins2         bool // a Go kernel can reduce two sources directly to acc
+	joins4         bool // a Go kernel can reduce four sources directly to acc
+	needsFinalStep bool // the tree's result needs the final step, reduction.end
 
 	widens, narrows uint8 // log2 of the factor by which an out is wider, or narrower, than a dt
 
@@ -54,7 +54,7 @@ func planOf(dt dtype.DType, op dtype.ReduceOp) *plan {
 }
 
 func makePlan(dt dtype.DType, op dtype.ReduceOp) plan {
-	t, op := simpler(dt, op)
+	t, op := equivalentReduction(dt, op)
 	acc, parts := accType(t, op), dt.Size()/t.Size()
 	p := *newPlan(t, acc, t, op, parts)
 	if op == dtype.Sum {
@@ -64,9 +64,10 @@ func makePlan(dt dtype.DType, op dtype.ReduceOp) plan {
 	if op == dtype.Avg {
 		op = dtype.Sum
 	}
-	plain, _ := simpler(acc, op)
+	plain, _ := equivalentReduction(acc, op)
 	p.merge = newPlan(plain, plain, plain, op, parts)
-	if p.partial = p.merge; t != acc {
+	p.partial = p.merge
+	if t != acc {
 		p.partial = newPlan(t, acc, acc, op, parts)
 	}
 	return p
@@ -79,14 +80,14 @@ func newPlan(dt, acc, out dtype.DType, op dtype.ReduceOp, parts int) *plan {
 	p.joins2 = same || p.acc == dtype.F32 && p.size == 2 && sum
 	p.joins4 = same && sum && p.size >= 4
 	// Bools always need the final step, because a single source may have any nonzero byte for true.
-	p.ends = out != acc || p.op == dtype.Avg || p.dt == dtype.Bool || p.acc.Float() && p.op != dtype.Max && p.op != dtype.Min
+	p.needsFinalStep = out != acc || p.op == dtype.Avg || p.dt == dtype.Bool || p.acc.Float() && p.op != dtype.Max && p.op != dtype.Min
 	longer := bits.Len(uint(p.outSize)) - bits.Len(uint(p.size))
 	p.widens, p.narrows = uint8(max(longer, 0)), uint8(max(-longer, 0))
 	p.asm = kernelOf(dt, out, op)
 	if sum {
 		op = dtype.Sum
 	}
-	plain, _ := simpler(acc, op)
+	plain, _ := equivalentReduction(acc, op)
 	p.asmInner = kernelOf(plain, plain, op)
 	p.asmLeaf, p.asmRoot = p.asmInner, p.asmInner
 	if dt != acc {
@@ -98,9 +99,9 @@ func newPlan(dt, acc, out dtype.DType, op dtype.ReduceOp, parts int) *plan {
 	return p
 }
 
-// simpler maps a type and an operator to an equivalent pair, so that fewer kernels are needed. A complex number becomes two real ones,
+// equivalentReduction maps a type and an operator to an equivalent pair, so that fewer kernels are needed. A complex number becomes two real ones,
 // wrapping and bitwise operators use unsigned integers, and all operators on bool become bitwise.
-func simpler(dt dtype.DType, op dtype.ReduceOp) (dtype.DType, dtype.ReduceOp) {
+func equivalentReduction(dt dtype.DType, op dtype.ReduceOp) (dtype.DType, dtype.ReduceOp) {
 	if op == dtype.PremulSum {
 		op = dtype.Sum
 	}

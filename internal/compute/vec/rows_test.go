@@ -66,7 +66,7 @@ func TestWeightedSumMatchesALoop(t *testing.T) {
 					got := make([]byte, len(want))
 					got[0] = 0xff
 					WeightedSum(got, terms, dt, stream)
-					settle(dt, got[:len(got)*(dt.Size()/4)])
+					canonicalizeNaNs(dt, got[:len(got)*(dt.Size()/4)])
 					require.Equal(t, want, got, "%v, %d elements, %d terms", dt, n, k)
 				}
 			}

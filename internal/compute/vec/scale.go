@@ -25,10 +25,10 @@ func Scale(dst, src []byte, dt dtype.DType, factor float64) {
 		switch p.dt {
 		case dtype.F32:
 			times(dst[:n], src[:n], float32(factor))
-			settle(p.dt, dst[:n])
+			canonicalizeNaNs(p.dt, dst[:n])
 		case dtype.F64:
 			times(dst[:n], src[:n], factor)
-			settle(p.dt, dst[:n])
+			canonicalizeNaNs(p.dt, dst[:n])
 		default:
 			tmp := bytesOf(words[:])[:n/p.size*p.wide]
 			widenFloat(p.dt, tmp, src[:n])

@@ -13,7 +13,8 @@ func TestStream(t *testing.T) {
 		for off := range 65 {
 			got, want := make([]byte, n+256), make([]byte, n+256)
 			Stream(got[off:off+n], src[3:3+n])
-			if copy(want[off:], src[3:3+n]); !bytes.Equal(got, want) {
+			copy(want[off:], src[3:3+n])
+			if !bytes.Equal(got, want) {
 				t.Fatalf("%d bytes at %d differ", n, off)
 			}
 		}

@@ -52,7 +52,7 @@ func (r *reduction) blocks(tmp []byte, levels int) {
 		if r.narrows > 0 && r.op == dtype.Avg && &sum[0] != &tmp[0] { // end divides in place, which must not change a lone source
 			sum = tmp[:copy(tmp, sum)]
 		}
-		if r.ends {
+		if r.needsFinalStep {
 			r.end(r.dst[lo:hi], sum)
 		} else {
 			copy(r.dst[lo:hi], sum)
@@ -185,14 +185,14 @@ func (r *reduction) end(d, acc []byte) {
 				copy(d, acc)
 			}
 		case r.out == dtype.F32:
-			over[float32](d, acc, n)
+			divide[float32](d, acc, n)
 		default:
-			over[float64](d, acc, n)
+			divide[float64](d, acc, n)
 		}
-		settle(r.out, d)
+		canonicalizeNaNs(r.out, d)
 	case dtype.BF16, dtype.F16, dtype.F8E4M3, dtype.F8E5M2:
 		if n > 1 {
-			over[float32](acc, acc, n)
+			divide[float32](acc, acc, n)
 		}
 		roundFloat(r.out, d, acc)
 	case dtype.I8:

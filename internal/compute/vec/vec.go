@@ -52,7 +52,8 @@ func (p *plan) reduce(dst []byte, srcs [][]byte, contributors int) {
 	var r reduction // filled in place, because a struct literal would be copied
 	r.plan, r.dst, r.srcs, r.n = p, dst, srcs, contributors
 	r.check()
-	if r.lo = r.inAsm(); r.lo < len(dst) && (r.lo > 0 || !r.few()) {
+	r.lo = r.inAsm()
+	if r.lo < len(dst) && (r.lo > 0 || !r.reduceUpToFour()) {
 		r.run()
 	}
 }

@@ -182,7 +182,8 @@ func (t *Target) move(c net.Conn, wait func(func(uintptr) bool) error, call func
 		t.table.RLock()
 		defer t.table.RUnlock()
 		var b []byte
-		if b, failure = t.table.Resolve(key, offset, min(size, maxSyscall), need); failure == nil {
+		b, failure = t.table.Resolve(key, offset, min(size, maxSyscall), need)
+		if failure == nil {
 			n, failure = call(int(fd), b)
 		}
 		return failure != syscall.EAGAIN

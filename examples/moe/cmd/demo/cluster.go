@@ -35,7 +35,7 @@ var errClosed = errors.New("the run is over")
 func startCluster(ctx context.Context, o options, j job, env []string, w *watcher) (_ *cluster, err error) {
 	c := &cluster{o: o, w: w}
 	c.ctx, c.stop = context.WithCancelCause(ctx)
-	c.pool, err = pool.New(c.ctx, pool.Config{Ranks: o.ranks, Links: o.links, Env: env, Job: j, OnLine: c.event, OnLog: c.said, OnExit: c.happened})
+	c.pool, err = pool.New(c.ctx, pool.Config{Ranks: o.ranks, Links: o.links, Env: env, Job: j, OnLine: c.onLine, OnLog: c.onLog, OnExit: c.onExit})
 	if err != nil {
 		return nil, err
 	}
@@ -64,16 +64,16 @@ func (c *cluster) close() {
 	c.tasks.Wait()
 }
 
-// event passes a JSON line from a rank's stdout to the watcher. It ignores a line that does not parse.
-func (c *cluster) event(line []byte) {
+// onLine passes a JSON line from a rank's stdout to the watcher. It ignores a line that does not parse.
+func (c *cluster) onLine(line []byte) {
 	var e serve.Event
 	if json.Unmarshal(line, &e) == nil {
 		c.w.event(e)
 	}
 }
 
-// said shows a line of a rank's stderr on the screen.
-func (c *cluster) said(line string) { c.w.say(plain, "%s", line) }
+// onLog shows a line of a rank's stderr on the screen.
+func (c *cluster) onLog(line string) { c.w.say(plain, "%s", line) }
 
 // start starts a process for a rank that has none running.
 func (c *cluster) start(rank int) (p *process, err error) {
@@ -86,8 +86,8 @@ func (c *cluster) start(rank int) (p *process, err error) {
 	return p, err
 }
 
-// happened handles the exit of a worker: it records a kill, and either starts a replacement or stops the run with an error.
-func (c *cluster) happened(e launch.Event) {
+// onExit handles the exit of a worker: it records a kill, and either starts a replacement or stops the run with an error.
+func (c *cluster) onExit(e launch.Event) {
 	w := c.w
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -105,7 +105,7 @@ func (c *cluster) happened(e launch.Event) {
 			p.kill = k
 			w.say(bad, "%v (not by the demo) after %d %s", how, k.AtToken, w.unit)
 		}
-		k.Signal, k.Served, k.after, k.down = launch.SignalName(e.Signal), p.serves(), p.last, w.down()
+		k.Signal, k.Served, k.lastEpoch, k.down = launch.SignalName(e.Signal), p.serves(), p.last, w.down()
 		c.kills = append(c.kills, k)
 	}
 	if !p.serves() {
@@ -117,7 +117,7 @@ func (c *cluster) happened(e launch.Event) {
 	// can make its Join fail.
 	case c.ending || k == nil && (p.serves() || len(c.kills) == 0):
 		c.stop(fmt.Errorf("%w, before it finished its work; ranks that were down at the time: %v", how, w.down()))
-	case w.nobody():
+	case w.allMembersGone():
 		c.stop(fmt.Errorf("%w, and it was the last one: no rank is left to continue", how))
 	case p.tries == pool.MaxAttempts:
 		c.stop(pool.GaveUp(e))
@@ -161,7 +161,7 @@ func (c *cluster) watchdog() {
 	const beats = 80
 	t := time.NewTicker(c.o.patience / beats)
 	defer t.Stop()
-	quiet, seen := 0, c.w.news()
+	quiet, seen := 0, c.w.changedChan()
 	for {
 		select {
 		case <-t.C:
@@ -169,14 +169,14 @@ func (c *cluster) watchdog() {
 			return
 		}
 		quiet++
-		if now := c.w.news(); now != seen {
+		if now := c.w.changedChan(); now != seen {
 			quiet, seen = 0, now
 		}
 		switch quiet {
 		case beats / 4:
-			c.w.say(bad, "%v", c.w.stuck(c.o.patience/4))
+			c.w.say(bad, "%v", c.w.stallError(c.o.patience/4))
 		case beats:
-			c.stop(c.w.stuck(c.o.patience))
+			c.stop(c.w.stallError(c.o.patience))
 			return
 		}
 	}

@@ -29,12 +29,12 @@ func main() { os.Exit(run(os.Args[1:], os.Stdout, os.Stderr)) }
 
 // options holds the command-line flags.
 type options struct {
-	ranks, prompts, most, replicas, flip int
-	given                                func(flag string) bool
-	out, weights, model, links           string
-	patience                             time.Duration
-	sampling                             serve.Sampling
-	noKill, plain, json                  bool
+	ranks, prompts, maxTokens, replicas, flip int
+	given                                     func(flag string) bool
+	out, weights, model, links                string
+	patience                                  time.Duration
+	sampling                                  serve.Sampling
+	noKill, plain, json                       bool
 }
 
 // grace is how long the demo may take to end after a signal.
@@ -112,7 +112,7 @@ func command(stdout, stderr io.Writer, args []string, usage *bool, demo func(opt
 	o.given = f.Changed
 	f.IntVarP(&o.ranks, "ranks", "n", 4, "worker processes, 1 to 16; with fewer than 3, none is killed")
 	f.IntVar(&o.prompts, "prompts", len(prompts), fmt.Sprintf("prompts to answer, 1 to %d; %d for a Hugging Face model", len(prompts), chatPrompts))
-	f.IntVar(&o.most, "max", 400, fmt.Sprintf("tokens to generate for each prompt; %d for a Hugging Face model", chatMax))
+	f.IntVar(&o.maxTokens, "max", 400, fmt.Sprintf("tokens to generate for each prompt; %d for a Hugging Face model", chatMax))
 	f.IntVar(&o.replicas, "replicas", 2, "replicas of each expert; with 1, a kill loses experts and the answers differ")
 	f.Float64Var(&o.sampling.Temperature, "temperature", 0.7, "sampling temperature; 0 is greedy")
 	f.IntVar(&o.sampling.TopK, "top-k", 40, "sample from this many of the likeliest tokens; 0 means all")
@@ -144,8 +144,8 @@ func (o *options) check() error {
 		return fmt.Errorf("--ranks is %d, want 1 to 16", o.ranks)
 	case o.prompts < 1 || o.prompts > len(prompts):
 		return fmt.Errorf("--prompts is %d, want 1 to %d", o.prompts, len(prompts))
-	case o.most < 1:
-		return fmt.Errorf("--max is %d, want at least 1", o.most)
+	case o.maxTokens < 1:
+		return fmt.Errorf("--max is %d, want at least 1", o.maxTokens)
 	case o.replicas < 1 || o.replicas > 16:
 		return fmt.Errorf("--replicas is %d, want 1 to 16", o.replicas)
 	case o.flip < -1 || o.flip >= o.ranks:
@@ -189,7 +189,7 @@ func demo(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	s := newScreen(show, o.plain)
 	defer s.close()
 	w := l.watcher(s, o.ranks)
-	kills, rejoins, err := play(ctx, o, l, w)
+	kills, rejoins, err := runWorkers(ctx, o, l, w)
 	s.close()
 	if err != nil {
 		return err
@@ -211,8 +211,8 @@ func demo(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	return errors.Join(r.verdict(), written, err)
 }
 
-// play starts the KV store and the workers, carries out the planned kills, and returns when all prompts are answered.
-func play(ctx context.Context, o options, l *workload, w *watcher) (kills []*kill, rejoins []rejoin, err error) {
+// runWorkers starts the KV store and the workers, carries out the planned kills, and returns when all prompts are answered.
+func runWorkers(ctx context.Context, o options, l *workload, w *watcher) (kills []*kill, rejoins []rejoin, err error) {
 	store, err := kvstore.StartHost(ctx, l.storeBytes, o.links)
 	if err != nil {
 		return nil, nil, err
@@ -224,10 +224,10 @@ func play(ctx context.Context, o options, l *workload, w *watcher) (kills []*kil
 		return nil, nil, err
 	}
 	defer c.close()
-	stop := w.painter()
+	stop := w.startUpdates()
 	defer stop()
 	if !o.noKill {
-		if err := c.drama(); err != nil {
+		if err := c.runKills(); err != nil {
 			return nil, nil, err
 		}
 	}

@@ -57,7 +57,7 @@ func (w *watcher) report(o options, kills []*kill, rejoins []rejoin) *report {
 	defer w.mu.Unlock()
 	differs := w.verdict()
 	r := &report{
-		World: o.ranks, Links: o.links, Replicas: o.replicas, Prompts: len(w.prompts), Max: o.most,
+		World: o.ranks, Links: o.links, Replicas: o.replicas, Prompts: len(w.prompts), Max: o.maxTokens,
 		Temperature: o.sampling.Temperature, TopK: o.sampling.TopK, Seed: o.sampling.Seed,
 		Identical: len(differs) == 0, Differs: differs, Kills: []kill{}, Rejoins: append([]rejoin{}, rejoins...),
 	}
@@ -69,7 +69,7 @@ func (w *watcher) report(o options, kills []*kill, rejoins []rejoin) *report {
 		r.Tokens += len(w.hashes[i])
 	}
 	for _, k := range kills {
-		k.finish(w)
+		k.measureRecovery(w)
 		r.Kills = append(r.Kills, *k)
 	}
 	for _, step := range w.restored {
@@ -122,8 +122,8 @@ func (r *report) verdict() error {
 		errDiffers, down, r.Replicas, r.Replicas-1)
 }
 
-// back returns the first rejoin of a killed rank after the kill, or nil if there was none.
-func (r *report) back(k *kill) *rejoin {
+// rejoinAfter returns the first rejoin of a killed rank after the kill, or nil if there was none.
+func (r *report) rejoinAfter(k *kill) *rejoin {
 	for i := range r.Rejoins {
 		if j := &r.Rejoins[i]; j.Rank == k.Rank && j.at.After(k.at) {
 			return j
@@ -157,8 +157,8 @@ type results struct{ dir string }
 
 var resultFiles = []string{"report.json", "answers.txt", "timeline.svg", "timeline.png"}
 
-// roomFor is an upper bound on the total size of the result files, in bytes.
-const roomFor = 512 << 10
+// maxResultBytes is an upper bound on the total size of the result files, in bytes.
+const maxResultBytes = 512 << 10
 
 // newResults creates the folder, removes the results of an earlier run, and checks that there is room for new ones, so that a full disk is
 // noticed before the run and not after it.
@@ -173,7 +173,7 @@ func newResults(dir string) (*results, error) {
 			return fail(err)
 		}
 	}
-	if err := r.put("probe", make([]byte, roomFor)); err != nil {
+	if err := r.put("probe", make([]byte, maxResultBytes)); err != nil {
 		return fail(err)
 	}
 	return r, os.Remove(r.path("probe"))
@@ -196,7 +196,7 @@ func (r *results) put(name string, b []byte) error {
 
 // write writes all result files. If one fails, it removes the others.
 func (r *results) write(w *watcher, rep *report) error {
-	files := map[string][]byte{"answers.txt": w.text4people()}
+	files := map[string][]byte{"answers.txt": w.answersText()}
 	b, err := json.MarshalIndent(rep, "", "  ")
 	if err != nil {
 		return err
@@ -228,8 +228,8 @@ func (r *results) write(w *watcher, rep *report) error {
 	return nil
 }
 
-// text4people returns the content of answers.txt: every prompt with its full answer.
-func (w *watcher) text4people() []byte {
+// answersText returns the content of answers.txt: every prompt with its full answer.
+func (w *watcher) answersText() []byte {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	var b strings.Builder
@@ -245,7 +245,8 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 		fmt.Fprintf(out, "#%-2d %s\n", i, head(oneLine(w.prompts[i]), 80))
 		shown := 0
 		for l := range strings.Lines(clean(string(t))) {
-			if l = strings.TrimRight(l, " \n"); l != "" && shown < summaryLines {
+			l = strings.TrimRight(l, " \n")
+			if l != "" && shown < summaryLines {
 				fmt.Fprintf(out, "    %s\n", head(l, 80))
 				shown++
 			}

@@ -12,11 +12,11 @@ import (
 	"unicode/utf8"
 )
 
-// mood classifies an event as neutral, bad or good, which selects its color on a terminal.
-type mood int
+// severity classifies an event as neutral, bad or good, which selects its color on a terminal.
+type severity int
 
 const (
-	plain mood = iota
+	plain severity = iota
 	bad
 	good
 )
@@ -44,7 +44,7 @@ type row struct {
 
 // screen displays the demo's events and progress. Its methods may be called from any goroutine.
 type screen interface {
-	event(m mood, line string)
+	event(m severity, line string)
 	update(v view)
 	close()
 }
@@ -80,7 +80,7 @@ type log struct {
 	next  int   // the token count at which to print the next progress line
 }
 
-func (l *log) event(_ mood, line string) {
+func (l *log) event(_ severity, line string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	fmt.Fprintln(l.out, clean(line))
@@ -134,10 +134,10 @@ const (
 	reset    = "\x1b[0m"
 )
 
-func (p *picture) event(m mood, line string) {
+func (p *picture) event(m severity, line string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	color := map[mood]string{bad: red, good: green}[m]
+	color := map[severity]string{bad: red, good: green}[m]
 	line = clean(line)
 	if color != "" {
 		line = color + line + reset

@@ -48,13 +48,13 @@ func (w *watcher) timeline(r *report) (*plot.Plot, error) {
 	p.Add(line, grid)
 	t.axes(r.World)
 	for rank := range r.World {
-		t.life(rank, r)
+		t.drawRankBar(rank, r)
 	}
 	for _, k := range r.Kills {
-		t.upright(k.at, k.Rank, redInk)
+		t.verticalMark(k.at, k.Rank, redInk)
 	}
 	for _, j := range r.Rejoins {
-		t.upright(j.at, j.Rank, greenInk)
+		t.verticalMark(j.at, j.Rank, greenInk)
 	}
 	for _, k := range r.Kills {
 		if !k.Served {
@@ -64,7 +64,7 @@ func (w *watcher) timeline(r *report) (*plot.Plot, error) {
 		if k.Epoch > 0 {
 			says += fmt.Sprintf(": the others resume after %.0f ms", math.Ceil(k.ResumeMs))
 		}
-		if j := r.back(&k); j != nil {
+		if j := r.rejoinAfter(&k); j != nil {
 			says += fmt.Sprintf("; a replacement joins in %.0f ms", math.Ceil(j.JoinMs))
 		}
 		p.Add(&label{x: t.x(k.at), y: t.bar(k.Rank), right: t.x(k.at) > t.x(end)/2, text: says})
@@ -159,8 +159,8 @@ func (t *drawing) add(xys plotter.XYs, style draw.LineStyle) {
 	t.p.Add(l)
 }
 
-// life draws the bar of a rank, with a gap while it is dead.
-func (t *drawing) life(rank int, r *report) {
+// drawRankBar draws the bar of a rank, with a gap while it is dead.
+func (t *drawing) drawRankBar(rank int, r *report) {
 	y, from := t.bar(rank), t.begin
 	piece := func(to time.Time) {
 		t.add(plotter.XYs{{X: t.x(from), Y: y}, {X: t.x(to), Y: y}}, draw.LineStyle{Color: greenInk, Width: vg.Points(5)})
@@ -170,8 +170,9 @@ func (t *drawing) life(rank int, r *report) {
 			continue
 		}
 		piece(k.at)
-		if from = t.end; r.back(&k) != nil {
-			from = r.back(&k).at
+		from = t.end
+		if r.rejoinAfter(&k) != nil {
+			from = r.rejoinAfter(&k).at
 		}
 	}
 	if from.Before(t.end) {
@@ -179,8 +180,8 @@ func (t *drawing) life(rank int, r *report) {
 	}
 }
 
-// upright draws a dashed vertical line at the given time, from the x axis up to a rank's bar.
-func (t *drawing) upright(at time.Time, rank int, c color.Color) {
+// verticalMark draws a dashed vertical line at the given time, from the x axis up to a rank's bar.
+func (t *drawing) verticalMark(at time.Time, rank int, c color.Color) {
 	t.add(plotter.XYs{{X: t.x(at), Y: 0}, {X: t.x(at), Y: t.bar(rank)}},
 		draw.LineStyle{Color: c, Width: vg.Points(0.8), Dashes: []vg.Length{vg.Points(3), vg.Points(2)}})
 }

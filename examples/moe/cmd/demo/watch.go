@@ -46,8 +46,8 @@ type watcher struct {
 	first    time.Time                    // when the first step of the run was reported
 	sets     map[uint64][]int             // by epoch: the active ranks of its steps
 	steps    map[uint64]map[int]time.Time // by epoch and rank: when the rank completed its first step in that epoch
-	views    map[uint64]sight             // by epoch
-	taken    map[takeover]took
+	views    map[uint64]viewRecord        // by epoch
+	taken    map[takeoverKey]takeoverRecord
 	restored map[uint64][]engine.Restored // by step
 	final    []*serve.Answer              // by request: the full answer that a rank reported at the end
 	stats    map[int]*serve.Stats
@@ -69,20 +69,20 @@ type process struct {
 
 func (p *process) serves() bool { return !p.served.IsZero() }
 
-// sight records a membership view: when the first rank installed it, and its active ranks.
-type sight struct {
+// viewRecord records a membership view: when the first rank installed it, and its active ranks.
+type viewRecord struct {
 	at     time.Time
 	active []int
 }
 
-// takeover identifies a takeover by the step in which it happened and the dead rank whose requests were reassigned.
-type takeover struct {
+// takeoverKey identifies a takeover by the step in which it happened and the dead rank whose requests were reassigned.
+type takeoverKey struct {
 	step uint64
 	from int
 }
 
-// took records the epoch of a takeover and the requests that were reassigned.
-type took struct {
+// takeoverRecord records the epoch of a takeover and the requests that were reassigned.
+type takeoverRecord struct {
 	epoch    uint64
 	requests []int
 }
@@ -92,7 +92,7 @@ func newWatcher(scr screen, prompts []string, want []serve.Answer, ranks, total 
 	w := &watcher{
 		begin: time.Now(), scr: scr, prompts: prompts, want: want, ranks: ranks, total: total, changed: make(chan struct{}),
 		text: make([][]byte, n), hashes: make([][]uint64, n), owner: make([]int, n), moved: make([]time.Time, n), final: make([]*serve.Answer, n),
-		sets: map[uint64][]int{}, steps: map[uint64]map[int]time.Time{}, views: map[uint64]sight{}, taken: map[takeover]took{},
+		sets: map[uint64][]int{}, steps: map[uint64]map[int]time.Time{}, views: map[uint64]viewRecord{}, taken: map[takeoverKey]takeoverRecord{},
 		stats: map[int]*serve.Stats{}, restored: map[uint64][]engine.Restored{},
 	}
 	w.unit, w.decode = "bytes", func(token int32) []byte { return []byte{byte(token)}[:min(token, 1)] }
@@ -114,7 +114,7 @@ func newWatcher(scr screen, prompts []string, want []serve.Answer, ranks, total 
 }
 
 // say shows a message on the screen, with the time since the start.
-func (w *watcher) say(m mood, f string, a ...any) {
+func (w *watcher) say(m severity, f string, a ...any) {
 	w.scr.event(m, fmt.Sprintf("%7.3fs  %s", time.Since(w.begin).Seconds(), fmt.Sprintf(f, a...)))
 }
 
@@ -132,7 +132,7 @@ func (w *watcher) event(e serve.Event) {
 		w.token(e, at)
 	case "view":
 		if v, ok := w.views[e.Epoch]; !ok || at.Before(v.at) {
-			w.views[e.Epoch] = sight{at, e.Active}
+			w.views[e.Epoch] = viewRecord{at, e.Active}
 		}
 	case "step":
 		if w.steps[e.Epoch] == nil {
@@ -143,7 +143,8 @@ func (w *watcher) event(e serve.Event) {
 			w.differ("rank %d: epoch %d has ranks %v, but another rank reported %v", e.Rank, e.Epoch, e.Active, was)
 		}
 		w.sets[e.Epoch] = e.Active
-		if p.last = e.Epoch; !p.serves() {
+		p.last = e.Epoch
+		if !p.serves() {
 			p.served, p.entered, p.tries = at, e.Epoch, 0
 		}
 		if w.first.IsZero() {
@@ -154,12 +155,12 @@ func (w *watcher) event(e serve.Event) {
 			w.say(plain, "epoch %d: active ranks %v", e.Epoch, e.Active)
 		}
 	case "taken":
-		key := takeover{e.Step, e.From}
+		key := takeoverKey{e.Step, e.From}
 		was, ok := w.taken[key]
 		if ok && !slices.Equal(was.requests, e.Requests) {
 			w.differ("rank %d: took over requests %v of rank %d, but another rank reported %v", e.Rank, e.Requests, e.From, was.requests)
 		}
-		w.taken[key] = took{max(was.epoch, e.Epoch), e.Requests}
+		w.taken[key] = takeoverRecord{max(was.epoch, e.Epoch), e.Requests}
 	case "restored":
 		w.restored[e.Step] = e.Restored
 	case "joining":
@@ -239,10 +240,10 @@ func (w *watcher) answer(e serve.Event) {
 	w.final[r] = e.Answer
 }
 
-const mostDiffers = 20
+const maxDiffers = 20
 
 func (w *watcher) differ(f string, a ...any) {
-	if len(w.differs) < mostDiffers {
+	if len(w.differs) < maxDiffers {
 		w.differs = append(w.differs, fmt.Sprintf(f, a...))
 	}
 }
@@ -272,16 +273,16 @@ func (w *watcher) until(ctx context.Context, what string, cond func() bool) erro
 	return nil
 }
 
-// news returns a channel that is replaced at every event. Two equal results mean that nothing has happened in between.
-func (w *watcher) news() <-chan struct{} {
+// changedChan returns a channel that is replaced at every event. Two equal results mean that nothing has happened in between.
+func (w *watcher) changedChan() <-chan struct{} {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.changed
 }
 
-// stuck returns the error for a run that has made no progress for d. It names the stopped processes, or if there are none, says when each
+// stallError returns the error for a run that has made no progress for d. It names the stopped processes, or if there are none, says when each
 // rank last reported.
-func (w *watcher) stuck(d time.Duration) error {
+func (w *watcher) stallError(d time.Duration) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	var stopped, silent []string
@@ -321,8 +322,8 @@ func (w *watcher) down() (ranks []int) {
 	return ranks
 }
 
-// nobody reports whether all members of the world have ended, so that a replacement has no member to join.
-func (w *watcher) nobody() bool {
+// allMembersGone reports whether all members of the world have ended, so that a replacement has no member to join.
+func (w *watcher) allMembersGone() bool {
 	var members []pool.Member
 	for _, p := range w.procs {
 		members = append(members, pool.Member{Started: p.started, Served: p.serves(), Ended: p.ended})
@@ -365,7 +366,7 @@ func (w *watcher) resumed(rank int, after uint64) (epoch uint64, last time.Time,
 
 // takenFrom returns how many of a rank's requests were reassigned in its first takeover in an epoch later than after.
 func (w *watcher) takenFrom(rank int, after uint64) int {
-	var first took
+	var first takeoverRecord
 	for key, t := range w.taken {
 		if key.from == rank && t.epoch > after && (first.epoch == 0 || t.epoch < first.epoch) {
 			first = t
@@ -425,8 +426,8 @@ func (w *watcher) view() view {
 	return v
 }
 
-// painter starts a goroutine that updates the screen every 100 ms, until stop is called.
-func (w *watcher) painter() (stop func()) {
+// startUpdates starts a goroutine that updates the screen every 100 ms, until stop is called.
+func (w *watcher) startUpdates() (stop func()) {
 	quit, done := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(done)

@@ -59,8 +59,8 @@ func acted(t *testing.T) *acting {
 		}
 		a.tell(81, serve.Event{Kind: "done", Rank: r, Stats: &serve.Stats{ExpertBytes: 10, AllExperts: 20, Rows: 4, RemoteRows: int64(r)}})
 	}
-	k := &kill{Rank: 2, Signal: "SIGKILL", Planned: true, Served: true, at: a.at(18), after: 1}
-	require.True(t, k.finish(a.watcher))
+	k := &kill{Rank: 2, Signal: "SIGKILL", Planned: true, Served: true, at: a.at(18), lastEpoch: 1}
+	require.True(t, k.measureRecovery(a.watcher))
 	a.kills = []*kill{k}
 	a.rejoins = []rejoin{{Rank: 2, JoinMs: 12, at: a.at(62)}}
 	return a

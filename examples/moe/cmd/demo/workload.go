@@ -54,14 +54,14 @@ func newWorkload(ctx context.Context, o *options, progress io.Writer) (l *worklo
 			o.prompts = chatPrompts
 		}
 		if !o.given("max") {
-			o.most = chatMax
+			o.maxTokens = chatMax
 		}
 		if !o.given("patience") {
 			o.patience = chatPatience
 		}
 	}
 	l.prompts = l.prompts[:o.prompts]
-	l.job = job{Weights: l.src.Path, Batch: batch.Config{Max: o.most, Stop: tok.EOS(), Replicas: o.replicas, Rows: batch.DefaultRows}}
+	l.job = job{Weights: l.src.Path, Batch: batch.Config{Max: o.maxTokens, Stop: tok.EOS(), Replicas: o.replicas, Rows: batch.DefaultRows}}
 	b := &l.job.Batch
 	b.Sampling.Temperature, b.Sampling.TopK, b.Sampling.Seed = o.sampling.Temperature, o.sampling.TopK, o.sampling.Seed
 	if chat {
@@ -82,7 +82,7 @@ func newWorkload(ctx context.Context, o *options, progress io.Writer) (l *worklo
 	}
 	kv := int64(0)
 	for _, p := range b.Prompts {
-		kv += int64(min(len(p)+min(o.most, l.src.Context), l.src.Context)) * l.src.KVBytesPerToken()
+		kv += int64(min(len(p)+min(o.maxTokens, l.src.Context), l.src.Context)) * l.src.KVBytesPerToken()
 	}
 	l.storeBytes = kvstore.SizeFor(kv)
 	if err := llm.CheckMemory(fmt.Sprintf("%d workers", o.ranks), l.src.WeightBytes(o.ranks, o.replicas)+kv+l.storeBytes); err != nil {

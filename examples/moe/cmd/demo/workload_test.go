@@ -15,7 +15,7 @@ import (
 
 // For the byte model, the demo asks what package serve would be asked.
 func TestWorkloadEqualsPackageServe(t *testing.T) {
-	o := options{weights: weights, ranks: 1, replicas: 1, prompts: 2, most: 5, flip: -1, sampling: serve.Sampling{Temperature: 0.7, TopK: 40, Seed: 1}}
+	o := options{weights: weights, ranks: 1, replicas: 1, prompts: 2, maxTokens: 5, flip: -1, sampling: serve.Sampling{Temperature: 0.7, TopK: 40, Seed: 1}}
 	l, err := newWorkload(t.Context(), &o, io.Discard)
 	require.NoError(t, err)
 	require.NoError(t, l.answer(t.Context(), o, io.Discard))

@@ -186,7 +186,8 @@ func (f *fixture) submit(req openai.Request) *client {
 		defer close(c.done)
 		defer cancel()
 		for t := (openai.Token{}); t.Finish == ""; {
-			if t, c.err = s.Next(); c.err != nil {
+			t, c.err = s.Next()
+			if c.err != nil {
 				return
 			}
 			c.mu.Lock()

@@ -82,7 +82,8 @@ func (c *Cluster) runGroups(ctx context.Context) error {
 		if !errors.Is(err, errRestart) {
 			return err
 		}
-		if failures++; served {
+		failures++
+		if served {
 			failures = 0
 		}
 		if failures == pool.MaxAttempts {
@@ -220,11 +221,13 @@ func (g *group) onExit(e launch.Event) {
 	if slices.Contains(g.active, e.Rank) {
 		g.placement.memberDied(c.emit)
 	}
-	if w.attempts++; w.Served {
+	w.attempts++
+	if w.Served {
 		w.attempts = 0
 	}
 	killed := e.Signal == syscall.SIGKILL || e.Signal == syscall.SIGTERM
-	if c.crashes[e.Rank]++; killed || time.Since(w.Started) > crashWindow {
+	c.crashes[e.Rank]++
+	if killed || time.Since(w.Started) > crashWindow {
 		c.crashes[e.Rank] = 0
 	}
 	members := make([]pool.Member, len(g.workers))

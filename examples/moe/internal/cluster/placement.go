@@ -33,7 +33,8 @@ func (p *placement) memberDied(emit func(Event)) {
 
 func (p *placement) update(emit func(Event)) {
 	survived := p.survives
-	switch p.survives = p.status.SurvivesRank && p.epoch > p.outdated; {
+	p.survives = p.status.SurvivesRank && p.epoch > p.outdated
+	switch {
 	case survived && !p.survives:
 		p.degraded = time.Now()
 		emit(Event{Kind: "degraded"})
@@ -69,7 +70,8 @@ func (u *usage) add(m *usageMessage) {
 	}
 	loads := make([]float32, len(m.Rows))
 	for e, rows := range m.Rows {
-		if loads[e] = float32(rows); rows != NotHeld {
+		loads[e] = float32(rows)
+		if rows != NotHeld {
 			loads[e] += loadDecay * max(u.loads[m.Layer][e], 0)
 		}
 	}

@@ -40,7 +40,8 @@ func twoKills(t *testing.T, cfg Config) {
 		for _, c := range open[1:] {
 			c.cancel()
 		}
-		if clients = append(clients, open...); rank == 0 {
+		clients = append(clients, open...)
+		if rank == 0 {
 			f.until("the repair", func() bool { return len(f.eventsOf("repaired")) == 1 })
 			t.Logf("repaired in %.0f ms", f.eventsOf("repaired")[0].Millis)
 		}

@@ -156,7 +156,8 @@ func (r *reporter) reportUsage(rep *engine.Report) {
 	for layer, totals := range rep.ExpertRows {
 		reported := r.reported[layer*len(totals):]
 		for e, total := range totals {
-			if m.Rows[e] = total - reported[e]; !r.model.HasExpert(layer, e) {
+			m.Rows[e] = total - reported[e]
+			if !r.model.HasExpert(layer, e) {
 				m.Rows[e] = NotHeld
 			}
 		}

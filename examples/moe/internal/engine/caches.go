@@ -54,7 +54,8 @@ func (c *caches) update(s *sched.State, p *sched.Plan) {
 		}
 		cache := c.model.NewCache()
 		seq := &sequence{request: r, cache: cache, entry: c.keeper.Track(r.ID, cache), openAt: s.Step}
-		if c.owned[r.ID] = seq; r.Restoring {
+		c.owned[r.ID] = seq
+		if r.Restoring {
 			seq.entry.Restore(r.Len() - 1)
 		}
 	}

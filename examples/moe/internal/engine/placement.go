@@ -67,7 +67,8 @@ type placer struct {
 
 func newPlacer(ctx context.Context, w *pg.World, m *llm.Model, cfg *Config) (_ *placer, err error) {
 	p := &placer{model: m, rank: w.Rank()}
-	if p.initial, err = Placement(m.Experts, w.Size(), cfg.Replicas); err != nil || cfg.Slots == 0 {
+	p.initial, err = Placement(m.Experts, w.Size(), cfg.Replicas)
+	if err != nil || cfg.Slots == 0 {
 		return p, err
 	}
 	p.store = m.NewExpertStore()
@@ -93,7 +94,8 @@ func (p *placer) sync(ctx context.Context) (changed bool, err error) {
 		return false, nil
 	}
 	wasBusy := p.status.Busy
-	if p.status, err = p.manager.Sync(ctx); err != nil || !p.status.Changed {
+	p.status, err = p.manager.Sync(ctx)
+	if err != nil || !p.status.Changed {
 		return p.status.Busy != wasBusy, err // the primaries are chosen anew when Busy changes, because the loads may be new
 	}
 	p.model.DropExperts(func(_, _ int) bool { return true })

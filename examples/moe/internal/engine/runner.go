@@ -173,7 +173,8 @@ func (r *runner) runExperts(h ep.Handle, y []float32) error {
 func (r *runner) sample(chunks []sched.Chunk) []sched.Result {
 	m, n, end := r.model, 0, 0
 	for _, c := range chunks {
-		if end += c.To - c.From; c.Samples {
+		end += c.To - c.From
+		if c.Samples {
 			copy(r.xn[n*m.Hidden:], r.x[(end-1)*m.Hidden:end*m.Hidden])
 			n++
 		}

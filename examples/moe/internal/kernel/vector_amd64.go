@@ -61,28 +61,32 @@ func wholeSteps(n, step int) int {
 }
 
 func scaleVector(y, x, gain []float32, scale float32) (done int) {
-	if done = wholeSteps(len(y), 8); done > 0 {
+	done = wholeSteps(len(y), 8)
+	if done > 0 {
 		scaleAVX2(&y[0], &x[:done][0], &gain[:done][0], done, scale)
 	}
 	return done
 }
 
 func gateVector(y, gate, up []float32) (done int) {
-	if done = wholeSteps(len(y), 8); done > 0 {
+	done = wholeSteps(len(y), 8)
+	if done > 0 {
 		gateAVX2(&y[0], &gate[:done][0], &up[:done][0], done)
 	}
 	return done
 }
 
 func maxVector(x []float32) (top float32, done int) {
-	if done = wholeSteps(len(x), 32); done > 0 {
+	done = wholeSteps(len(x), 32)
+	if done > 0 {
 		return maxAVX2(&x[0], done), done
 	}
 	return float32(math.Inf(-1)), 0
 }
 
 func expVector(y, x []float32, scale, shift float32) (done int) {
-	if done = wholeSteps(len(y), 64); done > 0 {
+	done = wholeSteps(len(y), 64)
+	if done > 0 {
 		expSteps(y[:done], x[:done], scale, shift)
 	}
 	if active == pureGo || len(y)-done < 3 {

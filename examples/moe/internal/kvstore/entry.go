@@ -103,7 +103,8 @@ func (e *Entry) borrow(f func()) bool {
 	mu.Unlock()
 	f()
 	mu.Lock()
-	if e.borrowed = false; e.released {
+	e.borrowed = false
+	if e.released {
 		e.cache.Release()
 	}
 	return true

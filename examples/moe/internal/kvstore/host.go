@@ -18,11 +18,11 @@ import (
 	"github.com/serry-project/serry/store"
 )
 
-// leastBytes is the size of the smallest store that SizeFor returns.
-const leastBytes = 16 << 20
+// minStoreBytes is the size of the smallest store that SizeFor returns.
+const minStoreBytes = 16 << 20
 
 // SizeFor returns the size of a store that holds cacheBytes of KV caches without evicting any.
-func SizeFor(cacheBytes int64) int64 { return max(cacheBytes+cacheBytes/4, leastBytes) }
+func SizeFor(cacheBytes int64) int64 { return max(cacheBytes+cacheBytes/4, minStoreBytes) }
 
 // Host is the store's master and memory. The memory is committed as it is used.
 type Host struct {

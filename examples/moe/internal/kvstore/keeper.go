@@ -75,7 +75,8 @@ func (k *Keeper) open(ctx context.Context, master string) bool {
 			close(k.opened)
 			return true
 		}
-		if warn(ctx, err); !sleep(ctx, callTimeout) {
+		warn(ctx, err)
+		if !sleep(ctx, callTimeout) {
 			return false
 		}
 	}

@@ -127,7 +127,7 @@ func TestFullStoreEvicts(t *testing.T) {
 	f := start(t)
 	k, whole := f.keeper(), f.model.NewCache()
 	f.extend(whole, 1000)
-	last := uint64(3 * leastBytes / whole.Bytes())
+	last := uint64(3 * minStoreBytes / whole.Bytes())
 	for request := range last + 1 {
 		e := k.Track(request, whole)
 		e.Save()

@@ -36,7 +36,8 @@ func (s *saver) run(ctx context.Context) {
 	for entries := s.take(ctx, &s.saves, nil); entries != nil; entries = s.take(ctx, &s.saves, entries) {
 		err, pause := s.round(ctx, entries), saveEvery
 		if err != nil {
-			if pause = retryAfter; !s.failing {
+			pause = retryAfter
+			if !s.failing {
 				warn(ctx, err)
 			}
 			s.mu.Lock()
@@ -63,7 +64,8 @@ func (s *saver) round(ctx context.Context, entries []*Entry) (err error) {
 		switch {
 		case err != nil:
 		case remove > 0:
-			if err = s.client.RemoveBatch(ctx, keysBelow(e.prefix, remove), store.RemoveOptions{}); errors.Is(err, store.ErrNotFound) {
+			err = s.client.RemoveBatch(ctx, keysBelow(e.prefix, remove), store.RemoveOptions{})
+			if errors.Is(err, store.ErrNotFound) {
 				err = nil
 			}
 		case offered.Len() > 0:

@@ -92,7 +92,8 @@ func (h *headAttention) score() {
 	p := kernel.Product{Format: h.format, Rows: n, K: d, X: h.queries, XStride: d, WStride: 2 * PageTokens, WOdd: PageTokens, YStride: h.stride}
 	for page := range pages {
 		p.Y, p.W = scores[page*PageTokens:], h.cache.keys(page, h.layer, h.head)
-		if p.Prefetch = h.cache.keys(page+1, h.layer, h.head); page == pages-1 {
+		p.Prefetch = h.cache.keys(page+1, h.layer, h.head)
+		if page == pages-1 {
 			p.Prefetch = h.cache.values(0, h.layer, h.head, 0)
 		}
 		p.Run()

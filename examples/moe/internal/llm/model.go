@@ -166,7 +166,8 @@ func (m *Model) readDense(s *source) error {
 	r := reader{files: s.files, format: m.weights}
 	r.reserve(m.DenseBytes())
 	m.embed, m.norm = r.matrix(s.layout.embed), r.vector(s.layout.norm)
-	if m.head = m.embed; !m.tiedHead {
+	m.head = m.embed
+	if !m.tiedHead {
 		m.head = r.matrix(s.layout.head)
 	}
 	for i, t := range s.layout.layers {

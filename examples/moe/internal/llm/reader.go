@@ -29,7 +29,8 @@ func (r *reader) vector(t tensor) (v []float32) {
 		return nil
 	}
 	var file *safetensors.Tensors
-	if file, _, r.err = r.files.Find(t.name, t.shape...); r.err == nil {
+	file, _, r.err = r.files.Find(t.name, t.shape...)
+	if r.err == nil {
 		v, r.err = file.Float32(t.name, t.shape...)
 	}
 	return v
@@ -50,7 +51,8 @@ func (r *reader) matrix(parts ...tensor) kernel.Matrix {
 	for _, t := range parts {
 		for at := 0; at < t.rows(); {
 			n := min(t.rows()-at, kernel.Panel-row%kernel.Panel)
-			if r.err = r.readRows(t, at, n, row%kernel.Panel); r.err != nil {
+			r.err = r.readRows(t, at, n, row%kernel.Panel)
+			if r.err != nil {
 				return m
 			}
 			at, row = at+n, row+n
@@ -97,7 +99,8 @@ func (r *reader) readRows(t tensor, first, n, to int) error {
 // nonFinite returns the error that names the first NaN or infinity in the parts.
 func (r *reader) nonFinite(parts []tensor) error {
 	for _, t := range parts {
-		if r.vector(t); r.err != nil {
+		r.vector(t)
+		if r.err != nil {
 			return r.err
 		}
 	}

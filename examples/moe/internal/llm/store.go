@@ -92,7 +92,8 @@ func (s *ExpertStore) Load(layer, e int) (b []byte, err error) {
 	}
 	r, t := reader{files: s.source.files, format: s.model.weights, arena: kernel.ArenaOver(b, nil)}, &s.source.layout.layers[layer]
 	r.matrix(t.up[e])
-	if r.matrix(t.down[e]); r.err != nil {
+	r.matrix(t.down[e])
+	if r.err != nil {
 		s.Free(b)
 		s.closeSource() // the next call reopens the files, in case they have been restored
 		return nil, r.err

@@ -67,7 +67,8 @@ func (s *scriptedStream) Next() (Token, error) {
 		return Token{}, err
 	}
 	t := Token{ID: e.script[s.count%len(e.script)], Rank: 2, LogitsHash: uint64(s.count)}
-	if s.count++; slices.Contains(s.req.StopTokens, t.ID) {
+	s.count++
+	if slices.Contains(s.req.StopTokens, t.ID) {
 		t.Finish = FinishStop
 	} else if s.count == s.req.MaxTokens {
 		t.Finish = FinishLength

@@ -60,7 +60,8 @@ type route struct {
 }
 
 func (h *handler) route(path string) route {
-	switch path = strings.TrimSuffix(path, "/"); path {
+	path = strings.TrimSuffix(path, "/")
+	switch path {
 	case "/v1/chat/completions":
 		return route{path, http.MethodPost, func(c *conn) error { return h.complete(c, true) }}
 	case "/v1/completions":

@@ -46,7 +46,8 @@ func (r *request) plan(tok *tokenizer.Tokenizer, m Model) (choices []Request, pr
 		}
 		promptTokens += len(base.Prompt)
 		for j := range r.n {
-			if base.Seed = rand.Uint64(); r.seed != nil {
+			base.Seed = rand.Uint64()
+			if r.seed != nil {
 				base.Seed = *r.seed + uint64(j)
 			}
 			choices = append(choices, base)

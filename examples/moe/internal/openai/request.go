@@ -126,7 +126,8 @@ func (r *request) set(name string, raw json.RawMessage) (err error) {
 		r.prompts, err = decodePrompts(raw)
 	case "max_tokens", "max_completion_tokens":
 		var n int
-		if n, err = decodeInt(name, raw, 1, math.MaxInt32); r.maxTokens == 0 { // max_completion_tokens sorts first, and wins
+		n, err = decodeInt(name, raw, 1, math.MaxInt32)
+		if r.maxTokens == 0 { // max_completion_tokens sorts first, and wins
 			r.maxTokens = n
 		}
 	case "n":
@@ -143,7 +144,8 @@ func (r *request) set(name string, raw json.RawMessage) (err error) {
 	case "stop":
 		r.stop, err = decodeStop(raw)
 	case "stop_token_ids":
-		if r.stopTokens, err = decodeTokens(name, raw); len(r.stopTokens) > maxStopTokens {
+		r.stopTokens, err = decodeTokens(name, raw)
+		if len(r.stopTokens) > maxStopTokens {
 			return invalid(name, "may have at most %d ids", maxStopTokens)
 		}
 	case "ignore_eos":

@@ -89,7 +89,8 @@ func (r *response) add(d delta) {
 	if r.req.trace {
 		out.trace = append(out.trace, tracedToken{d.token.ID, d.token.Rank, fmt.Sprintf("%016x", d.token.LogitsHash)})
 	}
-	if out.finish = d.token.Finish; out.finish != "" {
+	out.finish = d.token.Finish
+	if out.finish != "" {
 		r.open--
 	}
 }

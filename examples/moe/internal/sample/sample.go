@@ -56,7 +56,8 @@ func (s *Sampler) Pick(p *Params, logits []float32, pos int) int32 {
 	left := float64(uniform(p.Seed, p.Stream, pos) * sum)
 	for i := 0; i < keep && sum > 0; i++ {
 		c := s.at(i)
-		if left -= c.weight; left < 0 {
+		left -= c.weight
+		if left < 0 {
 			return c.token
 		}
 	}

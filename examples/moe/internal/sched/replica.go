@@ -71,7 +71,8 @@ func (r *Router) Route(ids []int32, balance bool) {
 	clear(r.load)
 	r.used = r.used[:0]
 	for _, e := range ids {
-		if r.rows[e]++; r.rows[e] == 1 {
+		r.rows[e]++
+		if r.rows[e] == 1 {
 			r.used = append(r.used, e)
 		}
 	}
@@ -114,7 +115,8 @@ func ChoosePrimaries(p *route.Placement, loads []float64) *route.Placement {
 	}
 	var held []int
 	for e, holders := range p.Replicas {
-		if q.Replicas[e], costs[e] = slices.Clone(holders), int64(loads[e])+mean+priorRows; len(holders) > 0 {
+		q.Replicas[e], costs[e] = slices.Clone(holders), int64(loads[e])+mean+priorRows
+		if len(holders) > 0 {
 			held = append(held, e)
 			work[holders[0]] += costs[e]
 		}

@@ -40,7 +40,7 @@ type RankPlan struct {
 	Requests  int // the number of running requests that the rank owns
 	Pages     int // the KV pages that those requests hold or are filling
 
-	promised int // Pages plus the pages for each request's headroom
+	reservedPages int // Pages plus the pages for each request's headroom
 }
 
 // Plan describes what every rank does in one step. Reusing it saves allocations.
@@ -79,12 +79,14 @@ func (s *State) Schedule(l *Limits, p *Plan, pause bool) {
 	}
 }
 
-func (l *Limits) promise(r *Request) int { return l.pages(min(r.Len()+headroom, r.positions())) }
+func (l *Limits) pagesWithHeadroom(r *Request) int {
+	return l.pages(min(r.Len()+headroom, r.positions()))
+}
 
-func (rp *RankPlan) hold(l *Limits, r *Request) {
+func (rp *RankPlan) addRunning(l *Limits, r *Request) {
 	rp.Requests++
 	rp.Pages += l.pages(r.Len())
-	rp.promised += l.promise(r)
+	rp.reservedPages += l.pagesWithHeadroom(r)
 	if r.Restoring {
 		rp.Restoring = append(rp.Restoring, r)
 	}
@@ -98,7 +100,7 @@ func (s *State) preempt(l *Limits, p *Plan) {
 			continue
 		}
 		if rp := p.Of(r.Owner); l.KVPages == 0 || rp.Pages+l.pages(r.Len()) <= l.KVPages {
-			rp.hold(l, r)
+			rp.addRunning(l, r)
 		} else {
 			r.requeue()
 			p.Preempted = append(p.Preempted, r)
@@ -116,7 +118,7 @@ func (s *State) admit(l *Limits, p *Plan, blocked bool) {
 		var best *RankPlan
 		for i := 0; i < len(p.Ranks) && !blocked; i++ {
 			rp := &p.Ranks[i]
-			room := rp.Requests < l.Rows && (l.KVPages == 0 || rp.promised+l.promise(r) <= l.KVPages)
+			room := rp.Requests < l.Rows && (l.KVPages == 0 || rp.reservedPages+l.pagesWithHeadroom(r) <= l.KVPages)
 			if room && (best == nil || rp.Requests < best.Requests) {
 				best = rp
 			}
@@ -127,7 +129,7 @@ func (s *State) admit(l *Limits, p *Plan, blocked bool) {
 			continue
 		}
 		r.Owner, r.Restoring = best.Rank, r.Lost > 0
-		best.hold(l, r)
+		best.addRunning(l, r)
 		p.Admitted = append(p.Admitted, r)
 	}
 }

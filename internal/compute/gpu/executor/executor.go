@@ -188,7 +188,8 @@ func (x *Executor) await(t Ticket, slice, limit time.Duration) bool {
 		x.record()
 		waited := time.Since(x.recordedAt) // read before the query, in case the process is suspended in between
 		var done bool
-		if done, x.err = x.batch.Await(x.event, x.recordedAt, slice); !done {
+		done, x.err = x.batch.Await(x.event, x.recordedAt, slice)
+		if !done {
 			if x.err == nil && waited > limit {
 				what := "a copy or a kernel"
 				if x.batch.Stream() != x.stream {
@@ -212,7 +213,7 @@ func (x *Executor) Finish(limit time.Duration) error {
 	}
 	if x.Err() == nil {
 		if s := x.batch.Stream(); s != x.stream {
-			x.passed(s.Handle(), x.freedBefore)
+			x.freeUpTo(s.Handle(), x.freedBefore)
 		}
 		return nil
 	}

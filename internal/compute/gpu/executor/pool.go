@@ -139,9 +139,9 @@ func (p *Pool) FreeAfter(b []byte, stream uintptr) {
 	p.waiting = append(p.waiting, waitingBlock{b, stream, p.freed.Add(1), mark})
 }
 
-// passed frees the blocks that wait for the stream and were added by FreeAfter calls up to the given number. It need not ask the driver,
+// freeUpTo frees the blocks that wait for the stream and were added by FreeAfter calls up to the given number. It need not ask the driver,
 // because the caller has seen later work on that stream complete.
-func (p *Pool) passed(stream uintptr, number uint64) {
+func (p *Pool) freeUpTo(stream uintptr, number uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	left := p.waiting[:0]

@@ -351,7 +351,8 @@ func TestGPUWeightedSumHasTheBitsOfTheCPU(t *testing.T) {
 
 			table, index := make([]float32, len(terms)), make([]uint32, len(terms))
 			for i, at := range rng.Perm(len(terms)) {
-				if table[at], index[i] = terms[i].Weight, uint32(at); terms[i].Weight == 1 {
+				table[at], index[i] = terms[i].Weight, uint32(at)
+				if terms[i].Weight == 1 {
 					table[at], index[i] = 0, Unweighted
 				}
 				terms[i].Weight = 0

@@ -11,22 +11,23 @@ var le = binary.LittleEndian
 // lists stages the index lists of a kernel launch in pinned memory, and uploads them to the GPU. It holds the lists of one launch at a
 // time.
 type lists struct {
-	device       *gpu.Device
-	pool         *gpu.Pool
-	host, onCard []byte
-	used         int
+	device         *gpu.Device
+	pool           *gpu.Pool
+	host, onDevice []byte
+	used           int
 }
 
 const leastListBytes = 32 << 10
 
 // reserve empties the lists, and makes room for n bytes.
 func (x *lists) reserve(n int) (err error) {
-	if x.used = 0; n <= len(x.host) {
+	x.used = 0
+	if n <= len(x.host) {
 		return nil
 	}
 	x.free()
 	n = max(2*n, leastListBytes)
-	if x.onCard, err = x.pool.GetLasting(n); err == nil {
+	if x.onDevice, err = x.pool.GetLasting(n); err == nil {
 		x.host, err = x.device.Pinned(n)
 	}
 	if err != nil {
@@ -40,7 +41,7 @@ func (x *lists) reserve(n int) (err error) {
 func (x *lists) take(n int) (address uint64, b []byte) {
 	at := x.used
 	x.used += n
-	return gpu.Address(x.onCard) + uint64(at), x.host[at:x.used]
+	return gpu.Address(x.onDevice) + uint64(at), x.host[at:x.used]
 }
 
 func (x *lists) add(list []byte) uint64 {
@@ -49,14 +50,14 @@ func (x *lists) add(list []byte) uint64 {
 	return address
 }
 
-func (x *lists) upload(b *gpu.Batch) { b.Copy(x.onCard[:x.used], x.host[:x.used]) }
+func (x *lists) upload(b *gpu.Batch) { b.Copy(x.onDevice[:x.used], x.host[:x.used]) }
 
 func (x *lists) free() {
 	if x.host != nil {
 		x.device.FreePinned(x.host)
 	}
-	if x.onCard != nil {
-		x.pool.Put(x.onCard)
+	if x.onDevice != nil {
+		x.pool.Put(x.onDevice)
 	}
-	x.host, x.onCard = nil, nil
+	x.host, x.onDevice = nil, nil
 }

@@ -75,7 +75,8 @@ type Reduction struct {
 func (l *Launcher) Reduce(dst []byte, srcs [][]byte, r Reduction) error {
 	p := &l.reduce
 	wide := p.describe(r)
-	if p.count = 0; !p.push(srcs) {
+	p.count = 0
+	if !p.push(srcs) {
 		return fmt.Errorf("a reduction on a GPU takes at most %d sources", MaxSources)
 	}
 	return l.launchReduce(dst, wide)
@@ -203,11 +204,13 @@ func (h *reduceHead) describeInteger(dt dtype.DType, r Reduction, wide bool) for
 	}
 	f, division := unsigned, divByUnsigned
 	if dt == dtype.I8 || dt == dtype.I16 || dt == dtype.I32 || dt == dtype.I64 {
-		if f, division, h.limit = signed, divBySigned, 1<<31; wide {
+		f, division, h.limit = signed, divBySigned, 1<<31
+		if wide {
 			h.limit = 1 << 63
 		}
 	}
-	if h.op = integerOperators[r.Op]; r.Op == dtype.Avg {
+	h.op = integerOperators[r.Op]
+	if r.Op == dtype.Avg {
 		h.final, h.operand = division, uint64(r.Contributors)
 	}
 	return f

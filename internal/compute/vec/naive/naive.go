@@ -58,7 +58,7 @@ func element(out []byte, srcs [][]byte, i int, dt dtype.DType, op dtype.ReduceOp
 		}
 		PutFloat(out, x, dt)
 	default:
-		x := tree(srcs, i, func(b []byte) uint64 { return whole(b, dt) }, func(a, b uint64) uint64 { return integer(a, b, dt, op) })
+		x := tree(srcs, i, func(b []byte) uint64 { return readInteger(b, dt) }, func(a, b uint64) uint64 { return integer(a, b, dt, op) })
 		switch {
 		case dt == dtype.Bool:
 			x = truth(x)
@@ -173,8 +173,8 @@ func unsigned(dt dtype.DType) bool {
 	return dt == dtype.U8 || dt == dtype.U16 || dt == dtype.U32 || dt == dtype.U64 || dt == dtype.Bool
 }
 
-// whole reads an integer and extends it to 64 bits. Truncating at the end gives the same result as wrapping at each step.
-func whole(b []byte, dt dtype.DType) uint64 {
+// readInteger reads an integer and extends it to 64 bits. Truncating at the end gives the same result as wrapping at each step.
+func readInteger(b []byte, dt dtype.DType) uint64 {
 	switch dt {
 	case dtype.I8:
 		return uint64(int8(b[0]))

@@ -98,7 +98,7 @@ func read(r io.ReaderAt, f *os.File) (*seen, error) {
 	if seg.Dead {
 		s.state = status.Dead
 	}
-	s.look, err = readCard(seg.Shown)
+	s.statusPage, err = readCard(seg.Shown)
 	return s, err
 }
 

@@ -21,7 +21,7 @@ type kill struct {
 	Taken    int     `json:"requests_taken_over"`
 
 	at, resumed time.Time
-	after       uint64 // the epoch of the killed process's last step
+	lastEpoch   uint64 // the epoch of the killed process's last step
 	down        []int  // the ranks that were not serving at the time of the kill, including this one
 }
 
@@ -35,9 +35,9 @@ type rejoin struct {
 	at time.Time
 }
 
-// drama kills two ranks while they generate text, rank 0 last, and waits after each kill until the rank serves again. The cluster replaces
+// runKills kills two ranks while they generate text, rank 0 last, and waits after each kill until the rank serves again. The cluster replaces
 // them as it does a rank that is killed from outside.
-func (c *cluster) drama() error {
+func (c *cluster) runKills() error {
 	w := c.w
 	for _, act := range []struct {
 		rank int
@@ -76,7 +76,7 @@ func (c *cluster) drama() error {
 func (c *cluster) replace(rank int, k *kill) error {
 	w := c.w
 	if k != nil && k.Served {
-		if err := c.until("the survivors to complete a step", func() bool { return k.finish(w) }); err != nil {
+		if err := c.until("the survivors to complete a step", func() bool { return k.measureRecovery(w) }); err != nil {
 			return err
 		}
 		w.say(plain, "%s", k)
@@ -98,7 +98,7 @@ func (c *cluster) replace(rank int, k *kill) error {
 			j.Epoch, j.at, j.JoinMs, j.TotalMs = p.entered, p.served, ms(p.served.Sub(p.joining)), ms(p.served.Sub(p.started))
 			c.rejoins = append(c.rejoins, j)
 		}
-		return p.serves() || p.ended // happened handles a replacement that exits before it serves
+		return p.serves() || p.ended // onExit handles a replacement that exits before it serves
 	})
 	if err == nil && j.Epoch > 0 {
 		w.say(good, "rank %d serves again, %.0f ms after its call of Join", rank, j.JoinMs)
@@ -106,12 +106,12 @@ func (c *cluster) replace(rank int, k *kill) error {
 	return err
 }
 
-// finish fills in the recovery figures of a kill from the events received so far, and reports whether all survivors have resumed. The
+// measureRecovery fills in the recovery figures of a kill from the events received so far, and reports whether all survivors have resumed. The
 // caller must hold the watcher's lock.
-func (k *kill) finish(w *watcher) bool {
+func (k *kill) measureRecovery(w *watcher) bool {
 	var ok bool
-	k.Epoch, k.resumed, ok = w.resumed(k.Rank, k.after)
-	noticed := w.noticed(k.Rank, k.after)
+	k.Epoch, k.resumed, ok = w.resumed(k.Rank, k.lastEpoch)
+	noticed := w.noticed(k.Rank, k.lastEpoch)
 	if !k.Served || !ok || noticed.IsZero() {
 		k.Epoch = 0
 		return false
@@ -119,7 +119,7 @@ func (k *kill) finish(w *watcher) bool {
 	if !k.Planned && noticed.Before(k.at) {
 		k.at = noticed
 	}
-	k.DetectMs, k.ResumeMs, k.Taken = ms(noticed.Sub(k.at)), ms(k.resumed.Sub(k.at)), w.takenFrom(k.Rank, k.after)
+	k.DetectMs, k.ResumeMs, k.Taken = ms(noticed.Sub(k.at)), ms(k.resumed.Sub(k.at)), w.takenFrom(k.Rank, k.lastEpoch)
 	return true
 }
 
