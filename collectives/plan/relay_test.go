@@ -17,6 +17,7 @@ func TestOnlyLargeStepsUseRelays(t *testing.T) {
 		p := New(members, Options{})
 		for _, onGPU := range []bool{false, true} {
 			require.False(t, p.Relays(3*row, row, onGPU), name)
+			require.False(t, name == "TCP" && p.Relays(4*8*row, 8*row, onGPU), "one token of f32, with its result")
 			require.True(t, p.Relays(3*4096*row, 4096*row, onGPU), name)
 		}
 		require.True(t, New(members, Options{Force: TwoLevel}).Relays(2, 1, false))
