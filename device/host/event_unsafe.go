@@ -111,10 +111,10 @@ func (e *Epoll) Wait(timeout time.Duration) ([]Event, error) {
 	case timeout == 0:
 		n, _, errno = unix.RawSyscall6(unix.SYS_EPOLL_PWAIT, uintptr(e.fd), uintptr(unsafe.Pointer(&e.raw[0])), size, 0, 0, 0)
 	case timeout < 0:
-		n, _, errno = unix.Syscall6(unix.SYS_EPOLL_PWAIT, uintptr(e.fd), uintptr(unsafe.Pointer(&e.raw[0])), size, ^uintptr(0), 0, 0)
+		n, errno = blockInEpoll(e.fd, &e.raw[0], size, ^uintptr(0))
 	default:
 		ms := min((timeout+time.Millisecond-1)/time.Millisecond, 1<<30)
-		n, _, errno = unix.Syscall6(unix.SYS_EPOLL_PWAIT, uintptr(e.fd), uintptr(unsafe.Pointer(&e.raw[0])), size, uintptr(ms), 0, 0)
+		n, errno = blockInEpoll(e.fd, &e.raw[0], size, uintptr(ms))
 	}
 	if errno == unix.EINTR {
 		return nil, nil
@@ -157,3 +157,22 @@ func (e *Epoll) Close() error {
 	}
 	return nil
 }
+
+// blockInEpoll waits for events, and first gives the goroutine's P back to the runtime. An event loop never passes through Go's scheduler.
+// If it kept its P, the runtime's monitor thread would take it away every 10 ms, and then wake about fifty times, often on a rank's core.
+//
+//go:nosplit
+func blockInEpoll(fd int, events *unix.EpollEvent, size, ms uintptr) (n uintptr, errno syscall.Errno) {
+	entersyscallblock()
+	n, _, errno = syscall.RawSyscall6(unix.SYS_EPOLL_PWAIT, uintptr(fd), uintptr(unsafe.Pointer(events)), size, ms, 0, 0)
+	exitsyscall()
+	return n, errno
+}
+
+// Go has promised to keep these two for packages that link to them: see go.dev/issue/67401.
+
+//go:linkname entersyscallblock runtime.entersyscallblock
+func entersyscallblock()
+
+//go:linkname exitsyscall runtime.exitsyscall
+func exitsyscall()
