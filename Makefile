@@ -74,7 +74,10 @@ reference: python ## write the manual's pages on commands, variables, metrics an
 manual: python ## build the manual as a site with search, in build/site; mkdocs serve shows it
 	NO_MKDOCS_2_WARNING=1 build/venv/bin/python -m mkdocs build
 
-demo-picture: demo ## run the demo, and make its timeline the README's picture
+demo-picture: ## run the demo with and without kills, and make the timelines the README's pictures
+	go run ./examples/moe/cmd/demo --no-kill
+	cp out/demo/timeline.svg docs/images/demo-undisturbed.svg
+	go run ./examples/moe/cmd/demo
 	cp out/demo/timeline.svg docs/images/demo.svg
 
 test: deps ## run the static checks and the Go and Python tests (20 to 26 minutes on 2 cores)

@@ -83,7 +83,7 @@ type Event struct {
 func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, decode Decoder, end <-chan struct{}, out func(Event)) error {
 	ec := engine.Config{
 		Replicas: cfg.Replicas, Cores: cfg.Cores, KVStore: cfg.KVStore, Keep: true, DropMissing: true,
-		Limits: sched.Limits{Rows: cfg.Rows, PrefillRows: cfg.Rows, PageTokens: 1},
+		Limits: sched.Limits{Rows: cfg.Rows, PrefillRows: cfg.Rows, PageTokens: 1, Rebalance: cfg.KVStore != ""},
 	}
 	for i := range cfg.Prompts {
 		ec.Requests = append(ec.Requests, cfg.spec(m, i))

@@ -114,6 +114,18 @@ func TestScheduleUnderChurn(t *testing.T) {
 	})
 }
 
+func TestReplacementTakesItsShareOfABatch(t *testing.T) {
+	l, s := &Limits{Rows: 32, PrefillRows: 32, PageTokens: 1, Rebalance: true}, &State{Active: []int{1, 2}}
+	for id := range uint64(6) {
+		s.Add(spec(id, 5, 100))
+	}
+	step(s, l)
+	s.SetActive([]int{0, 1, 2}, []int{0})
+	require.Len(t, step(s, l).Preempted, 2)
+	require.Equal(t, []int{1, 2, 1, 2, 0, 0}, owners(s))
+	require.Empty(t, step(s, l).Preempted)
+}
+
 func TestReplacementGetsNewRequestsOnly(t *testing.T) {
 	l, s := &Limits{Rows: 32, PrefillRows: 8, PageTokens: 1}, &State{Active: []int{0, 1}}
 	for id := range uint64(4) {

@@ -8,6 +8,9 @@ type Limits struct {
 	PrefillRows int // how many of Rows may go to prompts and lost KV caches while any request is decoding
 	KVPages     int // the most pages in all KV caches of the rank; 0 means no limit
 	PageTokens  int // positions in a page; at least 1
+
+	// Rebalance moves running requests to a rank that has joined. It suits a batch, in which no new requests would give that rank work.
+	Rebalance bool
 }
 
 // headroom is how many tokens of growth a request must have room for when it is admitted. Requests that outgrow the KV limit later are
@@ -47,7 +50,7 @@ type RankPlan struct {
 type Plan struct {
 	Ranks     []RankPlan // one for each of State.Active
 	Admitted  []*Request // requests that got an owner in this step; their caches start empty
-	Preempted []*Request // requests that returned to the queue because their rank ran out of KV memory
+	Preempted []*Request // requests that returned to the queue because their rank ran out of KV memory, or to rebalance
 	Rows      int        // the rows of all ranks together
 	Restoring int        // the number of requests that are Restoring, on all ranks
 	Waiting   int        // the number of requests in the queue
@@ -93,13 +96,24 @@ func (rp *RankPlan) addRunning(l *Limits, r *Request) {
 }
 
 // preempt adds the running requests to their owners' plans, oldest first. It returns a request to the queue if its rank has no KV pages
-// left for it.
+// left for it, or has more than its share of the requests when the ranks rebalance.
 func (s *State) preempt(l *Limits, p *Plan) {
+	share := len(s.Requests)
+	if l.Rebalance && s.Joined {
+		finished := 0
+		for _, r := range s.Requests {
+			if r.Finish != Unfinished {
+				finished++
+			}
+		}
+		share = (share - finished + len(s.Active) - 1) / len(s.Active)
+	}
+	s.Joined = false
 	for _, r := range s.Requests {
 		if !r.Running() {
 			continue
 		}
-		if rp := p.Of(r.Owner); l.KVPages == 0 || rp.Pages+l.pages(r.Len()) <= l.KVPages {
+		if rp := p.Of(r.Owner); rp.Requests < share && (l.KVPages == 0 || rp.Pages+l.pages(r.Len()) <= l.KVPages) {
 			rp.addRunning(l, r)
 		} else {
 			r.requeue()

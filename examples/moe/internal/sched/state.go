@@ -98,6 +98,7 @@ type State struct {
 	Applied  uint64     // number of commands applied
 	Ending   bool       // some rank was told to end once all requests are finished
 	Keep     bool       // finished requests stay in Requests, with their hashes
+	Joined   bool       // a rank has joined since the last Schedule
 	Active   []int      // live ranks, ascending
 	Requests []*Request // in order of arrival
 }
@@ -153,7 +154,7 @@ func (s *State) SetActive(active, joined []int) (orphans []Orphans) {
 			orphans = append(orphans, o)
 		}
 	}
-	s.Active = active
+	s.Active, s.Joined = active, s.Joined || len(joined) > 0
 	return orphans
 }
 
