@@ -105,7 +105,8 @@ func (v *serveFlags) resolve(warnings io.Writer) error {
 	case v.grace < 0:
 		return &exitCode{exitUsage, fmt.Errorf("--grace %v: want a duration of 0 or more", v.grace)}
 	}
-	for _, disk := range v.disks { // check before any is formatted; a missing device in /dev counts as failed, not as misnamed
+	// Check all disks before any is formatted. A missing device in /dev is treated as a failed disk, not as a usage error.
+	for _, disk := range v.disks {
 		about, err := os.Stat(disk)
 		if v.FormatDisk && (err == nil && about.IsDir() || err != nil && !strings.HasPrefix(disk, "/dev/")) {
 			return &exitCode{exitUsage, fmt.Errorf("only a block device or an existing file can be formatted, and the disk is %q", disk)}

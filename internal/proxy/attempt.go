@@ -239,7 +239,8 @@ func (a *attempt) stalled() {
 // commit decides that the client gets the decoder's answer. It returns false if the attempt has ended.
 func (a *attempt) commit(response *http.Response) bool {
 	a.mu.Lock()
-	a.committed = a.ctx.Err() == nil || a.answered // a continued stream has recorded its events already
+	// An attempt that continues a stream commits even after its context has ended, because its events are already in the stream's record.
+	a.committed = a.ctx.Err() == nil || a.answered
 	a.mu.Unlock()
 	if a.committed && a.outlivesClient && a.request.stream { // the decoder has pulled the blocks
 		a.after(a.http.Context(), func() { a.cancel(clientGone()) })

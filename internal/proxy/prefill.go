@@ -76,8 +76,9 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 }
 
 // prefillerLost runs when the prefiller has died or restarted, and ends the attempt if it still needs the prefiller. SGLang's prefiller
-// answers after the KV transfer, and vLLM's before it. A vLLM decoder that does not stream gives no sign of the transfer either, so the
-// transfer counts as done if the prefiller has passed a health check since its answer.
+// answers only after the KV transfer, so its answer proves the transfer. vLLM's answers before it. If the request is not streamed, the
+// decoder does not report the transfer's end. The proxy then assumes that the transfer is done if the prefiller stayed alive until a later
+// health check.
 func (a *attempt) prefillerLost() {
 	end, _ := errors.AsType[*runEnd](context.Cause(a.prefiller.life))
 	a.mu.Lock()

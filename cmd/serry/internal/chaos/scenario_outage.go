@@ -60,7 +60,8 @@ func firewallRejects(r *runner, trial int) error {
 	return r.sleep(d)
 }
 
-// returnApart ends an outage for two hosts, which then have a quorum, and later for the third. Ten trials cover 0.1 to 1 heartbeat limit.
+// returnApart ends an outage for two hosts, which then have a quorum, and later for the third. Over ten trials, the third host's delay goes
+// from 0.1 to 1 heartbeat limit.
 func returnApart(r *runner, trial int) error {
 	last, apart := trial%r.cfg.Hosts, heartbeatLimit*time.Duration((trial+4)%10+1)/10
 	if err := r.net.SwitchOff(true); err != nil {

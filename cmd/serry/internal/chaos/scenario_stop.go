@@ -146,7 +146,7 @@ func midCopy(r *runner, n int) error {
 			if err := r.replace(v); err != nil {
 				return err
 			}
-			return r.step(r.w.Live[v]) // the staging buffers are in use again
+			return r.step(r.w.Live[v]) // so that the staging buffers are reused before the rank resumes
 		})
 	}, x.add)
 	x.report(r.res, n)

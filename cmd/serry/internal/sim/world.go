@@ -39,7 +39,7 @@ type World struct {
 	size     int // the number of initial ranks
 	capacity int
 	onlyTCP  bool
-	grain    uint32 // a mask: one access to memory in grain+1 yields
+	grain    uint32 // a thread yields at one of every grain+1 accesses to memory, on average
 
 	hosts   []*machine
 	procs   []*proc

@@ -154,7 +154,9 @@ func quantize(e elements) {
 	factors, groups := Load(Param("factors"), GP64()), Load(Param("groups"), GP64())
 	// Exponents and codes are handled in 16-bit lanes, two elements in each 32 bits.
 	twice := func(x uint32) VecVirtual { return all(x<<16 | x) }
-	const unit = 20 << 7 // added to an exponent; 20 is the number of f32 fraction bits that e4m3 lacks
+	// Adding a number whose exponent is 20 higher makes the hardware round away the 20 fraction bits that e4m3 lacks. unit is that
+	// difference, in the exponent field of a bf16.
+	const unit = 20 << 7
 	normal := math.Float32bits(0x1p-6) >> 16
 	exponent, lowest, magic, factor := twice(0x7f80), twice(normal), twice(normal+unit), YMM()
 	abs := twice(0x7fff)
