@@ -48,13 +48,18 @@ def test_packages_read_their_variables_in_one_place():
         ('"a"', ['"a"'], ["a"]),
         ('"a,b"', ['"a', 'b"'], ["a", "b"]),
         ("~/a", ["~/a"], ["home/a"]),
+        ("$HOME/a", ["$HOME/a"], ["home/a"]),
+        ("a,b,/rank_0_0", ["a,b,/rank_0_0"], ["a", "b/rank_0_0"]),
+        ("a, b /rank_0_0", ["a", "b /rank_0_0"], ["a", "b/rank_0_0"]),
+        ("'a'/rank_1", ["'a'/rank_1"], ["a/rank_1"]),
+        ('["a", "b"]/rank_1', ['["a", "b"]/rank_1'], ["a", "b/rank_1"]),
     ],
 )
 def test_a_disk_under_an_odd_name_stays_in_use(value, odd, plain, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "home")
     monkeypatch.setenv(PATH, value)
-    (directory := tmp_path / odd[0] / "serry-1").mkdir(parents=True)
+    (directory := tmp_path / odd[-1] / "serry-1").mkdir(parents=True)
     assert disks.roots("") == plain and not caplog.text
     (directory / "serry.volume").touch()
     assert disks.roots("") == odd and "delete it to use" in caplog.text

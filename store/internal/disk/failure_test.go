@@ -191,6 +191,7 @@ func TestFullFileSystem(t *testing.T) {
 			used := v.used
 			if err := v.Put(sample(uint64(len(stored)+1), 5000, 1200)); err != nil {
 				require.ErrorIs(t, err, protocol.ErrNoSpace)
+				require.NotErrorIs(t, err, ErrIO)
 				require.Equal(t, used, v.used)
 				break
 			}
@@ -204,6 +205,15 @@ func TestFullFileSystem(t *testing.T) {
 		require.Equal(t, append(stored[1:], 1000), versions(t, mustOpen(t, dir, 1<<30)))
 		require.NoError(t, v.Reset())
 	}
+}
+
+func TestEmptyVolumeOnAFullFileSystemFails(t *testing.T) {
+	dir := newMemoryDirectory()
+	v := mustOpen(t, dir, 1<<30)
+	dir.limit = 1
+	err := v.Put(sample(1, 5000, 1200))
+	require.ErrorIs(t, err, protocol.ErrNoSpace)
+	require.ErrorIs(t, err, ErrIO)
 }
 
 func TestFootprintsFitWhateverTheFragmentation(t *testing.T) {

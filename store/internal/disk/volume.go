@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/store/internal/raw"
 )
 
-// ErrIO wraps an error that the operating system has returned for a read or a write, other than a lack of space.
+// ErrIO wraps an error that the operating system has returned for a read or a write. A lack of space counts only if the volume is empty.
 var ErrIO = errors.New("I/O error")
 
 // Volume is an open disk directory or device. It is safe for concurrent use. The tenants and keys of the pieces that it returns must not be changed.
@@ -202,6 +202,9 @@ func (v *Volume) Put(p protocol.Piece, data []byte) error {
 	delete(v.writing, p.PieceID)
 	v.changed.Broadcast()
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) || errors.Is(err, syscall.EFBIG) {
+		if len(v.records)+len(v.writing)+len(v.unerased) == 0 { // no eviction can make room, so the disk is of no use
+			err = fmt.Errorf("%w: %w", ErrIO, err)
+		}
 		return fmt.Errorf("%w: %w", protocol.ErrNoSpace, err)
 	}
 	if err != nil && !errors.Is(err, protocol.ErrCorrupt) {

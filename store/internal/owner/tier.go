@@ -138,7 +138,7 @@ func (t *tier) fail(s *Segment, err error) {
 	if !s.finishMount(err) {
 		t.owner.cfg.Log.Error("withdrawing a segment from the store", "name", t.owner.cfg.Name, "disk", s.dir, "reason", err)
 		if s.volume != nil {
-			t.owner.ReportUnusable(s.dir, err)
+			t.owner.health.change(s.dir, func(h *diskHealth) { h.Problem, h.Errors = err.Error(), h.Errors+1 })
 		}
 	}
 	_ = t.remove(s)

@@ -19,6 +19,7 @@ from . import codes, forks
 
 _PATH_VARIABLE = "MOONCAKE_OFFLOAD_FILE_STORAGE_PATH"
 _MAX_DISK_USERS = 1024
+_RANK_DIRECTORY = re.compile(r"/rank(_\d+)+$")  # SGLang appends it to whatever the user has typed
 
 
 @dataclass(frozen=True)
@@ -42,7 +43,16 @@ def _disk_limit() -> int:
 
 
 def _split(paths: str) -> list[str]:
-    return [name.strip() for name in re.split("[,;]", paths) if name.strip()]
+    """Returns the paths of a list, without the spaces, quotes and brackets around them, and with ~ and $VARIABLES expanded."""
+    typed = _RANK_DIRECTORY.sub("", paths)
+    listed = typed.strip()
+    if listed.startswith("[") and listed.endswith("]"):
+        listed = listed[1:-1]
+    names = [name for part in re.split("[,;]", listed) if (name := part.strip(" \t\r\n\"'"))]
+    if not names:
+        return [paths] if typed != paths else []
+    names[-1] += paths[len(typed) :]
+    return [os.path.expanduser(os.path.expandvars(name)) for name in names]
 
 
 def _holds_disk(root: str) -> bool:
@@ -50,14 +60,14 @@ def _holds_disk(root: str) -> bool:
 
 
 def roots(paths: str) -> list[str]:
-    """Returns the SSDs that a setting names. Commas and semicolons separate them, and ~ is the home directory.
+    """Returns the SSDs that a setting names. Commas and semicolons separate them.
 
     The whole text may exist as a directory, because SGLang creates it. But release 0.2.0 took such a text, and one in quotes, for
     a single path. If it has left a disk there, that disk stays in use.
     """
     variable = variables.text(_PATH_VARIABLE)
     paths = paths or variable or "/data/file_storage"
-    names = [os.path.expanduser(name) for name in _split(paths)]
+    names = _split(paths)
     if not names:
         raise ValueError(f"{paths!r} names no directory")
     former = variables.verbatim(_PATH_VARIABLE) if paths == variable else paths
