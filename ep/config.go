@@ -75,7 +75,7 @@ type Config struct {
 	Placement *route.Placement // covers all ranks of the group; must not be modified afterwards
 	// Replicas, if Placement is nil, selects the default placement with this many replicas of each expert, on different hosts if there
 	// are several (route.AcrossHosts). With New, tokens then prefer a replica on their own host, unless that would unbalance the ranks,
-	// the layout is PerRank, or MaxRows or BlockRows is set. A replacement that calls New then adopts the current placement of the other ranks.
+	// the layout is PerRank, or MaxRows is set. A replacement that calls New then adopts the current placement of the other ranks.
 	Replicas int
 
 	Policy      Policy

@@ -31,9 +31,10 @@ func (c *Config) placeOn(hosts []uint64, mayPrefer bool) {
 	}
 }
 
-// toleratesAnyReplica reports whether the choice among an expert's replicas can neither change a bit nor overflow a limit on rows.
+// toleratesAnyReplica reports whether the choice among an expert's replicas can neither change a bit nor exceed MaxRows. BlockRows
+// must not count, because it may differ between ranks, and their placements must not.
 func (c *Config) toleratesAnyReplica() bool {
-	return c.Layout != PerRank && c.MaxRows == 0 && c.BlockRows == 0
+	return c.Layout != PerRank && c.MaxRows == 0
 }
 
 // coverage reports the experts that have no live replica, in the log and in the metrics. Most policies leave such experts out

@@ -14,7 +14,7 @@ func TestDefaultPlacementPrefersTheOwnHost(t *testing.T) {
 		"flat":       {Config{}, true},
 		"per rank":   {Config{Layout: PerRank}, false},
 		"max rows":   {Config{MaxRows: 100}, false},
-		"block rows": {Config{Layout: Padded, BlockRows: 8}, false},
+		"block rows": {Config{Layout: Padded, BlockRows: 8}, true},
 	} {
 		c.cfg.Experts, c.cfg.Replicas = 16, 2
 		c.cfg.placeOn([]uint64{1, 1, 2, 2}, true)

@@ -81,7 +81,7 @@ func (r *Report) rank() error {
 	if len(missing) > 0 {
 		r.Notes = append(r.Notes, fmt.Sprintf("the topology file names %q, which this host does not have", strings.Join(missing, ", ")))
 	}
-	if _, err := sysfs.PCITree(); err != nil {
+	if _, err := sysfs.PCITree(); err != nil && !slices.Contains(r.Notes, "ignoring "+err.Error()) {
 		r.Notes = append(r.Notes, "ignoring "+err.Error())
 	}
 	r.Interfaces, r.Choices, r.Matrix = sysfs.Interfaces(), r.Rank(r.Usable, override), matrixOf(r.Host)

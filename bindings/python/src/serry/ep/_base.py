@@ -272,6 +272,8 @@ class BufferBase(KernelSettings):
         """Returns the number of experts of a call."""
         if self._channel.backend.ranks != self.group_size:
             raise ValueError(f"the group has grown to {self._channel.backend.ranks} ranks: call set_placement on the earlier ranks")
+        if num_experts is None and self.num_experts is None:
+            raise ValueError("num_experts is None: pass it to this call, or to the buffer")
         experts = _checks.number("num_experts", self.num_experts if num_experts is None else num_experts, 1, _checks.MAX_EXPERTS)
         if self.num_experts not in (None, experts):
             raise ValueError(f"num_experts is {experts}, but the buffer has {self.num_experts}")
