@@ -30,8 +30,12 @@ def worst_case() -> str:
     """Describes the collective that is slowest beside MPI, from Go or C."""
     (lines,) = find(BENCHMARKS, r"relative to MPI\n\n.*\n\n((?:\|.*\n)+)")
     header, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines.splitlines())
-    ratios = [(float(r), *cells[:2], header[i]) for cells in rows for i in range(2, len(cells)) for r in re.findall(r"\d+\.\d+", cells[i])]
-    ratio, operation, size, column = max(ratios)
+    ratio, operation, size, column = max(
+        (float(figure), cells[0], cells[1], header[i])
+        for cells in rows
+        for i in range(2, len(cells))
+        for figure in re.findall(r"\d+\.\d+", cells[i])
+    )
     ranks, link = column.split(", ")
     path = "TCP" if link == "tcp" else "shared memory"
     return f"a {operation} of {size} among {ranks} on 2 cores over {path}, which takes {ratio:.0f} times as long as MPI's"
@@ -43,16 +47,21 @@ def table() -> str:
     stored, recomputed = find(VLLM, r"paused for ([\d.]+ s), and for ([\d.]+ s) without the store")
     step, remote, get = row(EXPERTS, "128"), row(EXPERTS, "128, loopback TCP"), row(STORE, "get 64 x 2 MiB")
     milliseconds = 128 * 2**20 / float(get[0].split()[0]) / 1e6
+    killed = f"[From `kill -9` of a rank to the survivors' next step]({RELIABILITY}#recovery-time), 4 ranks"
+    cut_off = f"[From the loss of a host's network to the others' next operation]({RELIABILITY}#fault-injection)"
+    paused = f"[The pause of a stream whose instance is killed]({VLLM}#moving-a-stream-with-its-blocks), 4,000 tokens"
+    getting = f"[Getting 64 blocks of 2 MiB from the store]({STORE}#speed)"
     rows = [
-        (f"[From `kill -9` of a rank to the survivors' next step]({RELIABILITY}#recovery-time), 4 ranks", median, f"at most {longest}"),
-        (f"[From the loss of a host's network to the others' next operation]({RELIABILITY}#fault-injection)", host, "1 s of that is the heartbeat limit"),
-        (f"[The pause of a stream whose instance is killed]({VLLM}#moving-a-stream-with-its-blocks), 4,000 tokens", stored, f"{recomputed} without the store"),
+        (killed, median, f"at most {longest}"),
+        (cut_off, host, "1 s of that is the heartbeat limit"),
+        (paused, stored, f"{recomputed} without the store"),
         (f"[Dispatch and combine]({EXPERTS}#speed), 128 tokens, shared memory", step[0], f"{step[1]} times MPI's time"),
         ("The same over TCP", remote[0], f"{remote[1]} times MPI's time"),
-        (f"[Getting 64 blocks of 2 MiB from the store]({STORE}#speed)", f"{milliseconds:.0f} ms", f"{1 / float(get[1]):.2f} times Mooncake's time"),
+        (getting, f"{milliseconds:.0f} ms", f"{1 / float(get[1]):.2f} times Mooncake's time"),
     ]
     text = "| case | time | for comparison |\n|---|--:|---|\n" + "".join(f"| {' | '.join(cells)} |\n" for cells in rows)
-    return f"{text}\nSmall collectives are often [slower than MPI's]({BENCHMARKS}#where-serry-is-slower-and-why). The worst case is {worst_case()}.\n"
+    slower = f"Small collectives are often [slower than MPI's]({BENCHMARKS}#where-serry-is-slower-and-why)."
+    return f"{text}\n{slower} The worst case is {worst_case()}.\n"
 
 
 def main() -> int:

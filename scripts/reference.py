@@ -126,7 +126,10 @@ def variables() -> Iterator[str]:
 
 def metrics() -> Iterator[str]:
     yield "# Metrics"
-    yield "All are in Prometheus' format. A name that ends in `_total` is a counter. [The checklist](production.md#monitoring) says which ones need an alert."
+    yield (
+        "All are in Prometheus' format. A name that ends in `_total` is a counter. "
+        "[The checklist](production.md#monitoring) says which ones need an alert."
+    )
     for heading, about, prefix, files in METRICS:
         source = "".join((ROOT / name).read_text() for name in files.split())
         found = re.findall(r'(?:\(|metricPrefix \+ )"(\w+)",\s*(?:"(?:gauge|counter)", |Help:\s*)?"([A-Z01][^"]*\.)"', source)
