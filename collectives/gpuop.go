@@ -63,14 +63,17 @@ func (gp *gpuPath) admit(o *Op) error {
 	case gp.cfg.Regions == nil:
 		return &ErrBadCall{o.Kind, "this group has no transport for GPU memory"}
 	}
-	x, err := gp.gpus.executor(d)
-	if err == nil {
-		o.gpu.ready, err = d.Mark(o.Stream)
-	}
+	// The mark comes first, because it refuses a capturing stream. A new executor may load kernels, which would invalidate the capture.
+	ready, err := d.Mark(o.Stream)
 	if err != nil {
 		return fmt.Errorf("serry: %v: %w", o.Kind, err)
 	}
-	o.gpu.on, o.gpu.exec = true, x
+	x, err := gp.gpus.executor(d)
+	if err != nil {
+		ready.Release()
+		return fmt.Errorf("serry: %v: %w", o.Kind, err)
+	}
+	o.gpu.on, o.gpu.exec, o.gpu.ready = true, x, ready
 	return nil
 }
 

@@ -54,9 +54,9 @@ func (c *Call) FindGPU(stream uintptr) error {
 		err = errors.New("this group has no transport for GPU memory")
 	case d != nil:
 		c.device = d
-		// fail now, rather than after a message has been matched and would be lost
-		if err = p.gpus.with(p.cfg.Pools, d, (*executor.Executor).Err); err == nil {
-			c.mark, err = d.Mark(stream)
+		c.mark, err = d.Mark(stream) // refuses a capturing stream, before a new executor loads kernels
+		if err == nil {              // fail now, rather than after a message has been matched and would be lost
+			err = p.gpus.with(p.cfg.Pools, d, (*executor.Executor).Err)
 		}
 	}
 	if err != nil {
