@@ -36,6 +36,11 @@ func install(t *testing.T, site, distribution, module string) {
 				files[module+"/"+name] = string(text)
 			}
 		}
+		for _, name := range []string{"_serry_plugin/__init__.py", "_serry_plugin/variables.py"} { // of serry, which they require
+			text, err := os.ReadFile("../../../../bindings/python/src/" + name)
+			require.NoError(t, err)
+			files[name] = string(text)
+		}
 	}
 	files[distribution+"-1.0.dist-info/METADATA"] = "Name: " + distribution + "\nVersion: 1.0\n"
 	files[distribution+"-1.0.dist-info/RECORD"] = module + "/__init__.py,,\n"
