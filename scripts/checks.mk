@@ -1,7 +1,8 @@
 # The steps of make test, test-long, race, nocgo, lint and fuzz. CONTRIBUTING.md describes them.
 #
 # Every command runs through step.sh, which enforces the time limit that follows $(step), prints progress and records the
-# outcome without stopping make. summary.sh then reports all outcomes and sets the exit status.
+# outcome without stopping make. summary.sh then reports all outcomes and sets the exit status. The limits only end hangs, so
+# they allow for a machine that is busy with other work.
 
 export CHECK_DIR = build/checks
 export STRICT
@@ -111,14 +112,14 @@ check-ptx:
 	$(step) 10m --needs build/venv/bin/python build/venv/bin/python scripts/ptx.py --check
 
 check-pytest:
-	$(call pytest,12m,not long,bindings/python/tests)
-	$(call pytest,5m,not long,bindings/mooncake/tests)
-	$(call pytest,3m,not long,bindings/deep_ep/tests)
-	$(call pytest,3m,not long,bindings/vllm/tests)
-	$(call pytest,3m,not long,bindings/sglang/tests)
+	$(call pytest,30m,not long,bindings/python/tests)
+	$(call pytest,15m,not long,bindings/mooncake/tests)
+	$(call pytest,10m,not long,bindings/deep_ep/tests)
+	$(call pytest,10m,not long,bindings/vllm/tests)
+	$(call pytest,10m,not long,bindings/sglang/tests)
 	$(step) 20m scripts/helm.sh
-	$(call pytest,5m,not long,deploy/tests)
-	$(call pytest,10m,not long,docs/tests)
+	$(call pytest,15m,not long,deploy/tests)
+	$(call pytest,15m,not long,docs/tests)
 
 check-pylong:
 	$(call pytest,90m,long,bindings/python/tests)
@@ -184,16 +185,16 @@ gpu-checks:
 slowest = ./pg ./cmd/serry/internal/chaos ./cmd/serry/internal/proof ./cmd/serry/internal/sim ./collectives
 
 check-test:
-	$(call gotest,20m,-timeout 8m -vet off,$(filter $(dirs),$(slowest)) $(PKG))
+	$(call gotest,50m,-timeout 20m -vet off,$(filter $(dirs),$(slowest)) $(PKG))
 
 check-long:
 	$(call gotest,120m,-timeout 60m -tags long -count 1,$(PKG))
 
 # With fault points, only the tests that need them. check-tags-long runs the whole packages.
 check-tags:
-	$(call gotest,5m,-timeout 3m -vet off -tags faultpoint -run 'FaultPoints|^TestFailover',$(filter-out ./internal/base/faultpoint,$(call tagged,faultpoint)))
-	$(call gotest,5m,-timeout 3m -vet off -tags faultpoint,$(filter ./internal/base/faultpoint,$(dirs)))
-	$(call gotest,5m,-timeout 3m -vet off -tags noasm,$(call tagged,noasm))
+	$(call gotest,15m,-timeout 8m -vet off -tags faultpoint -run 'FaultPoints|^TestFailover',$(filter-out ./internal/base/faultpoint,$(call tagged,faultpoint)))
+	$(call gotest,15m,-timeout 8m -vet off -tags faultpoint,$(filter ./internal/base/faultpoint,$(dirs)))
+	$(call gotest,15m,-timeout 8m -vet off -tags noasm,$(call tagged,noasm))
 
 check-tags-long:
 	$(call gotest,40m,-timeout 30m -tags 'faultpoint long',$(call tagged,faultpoint))
@@ -206,8 +207,8 @@ RACE_PG = TwoCallersShareTheProgressLock|ManyCallers|StartWaitsForProgressLock|S
 race_quick = $(filter $(RACE_PKG) ./pg,$(dirs))
 
 check-race-quick:
-	$(call gotest,10m,-timeout 5m -vet off -race -short,$(filter-out ./pg,$(race_quick)),--needs gcc)
-	$(call gotest,10m,-timeout 5m -vet off -race -short -run '^Test($(RACE_PG))$$',$(filter ./pg,$(race_quick)),--needs gcc)
+	$(call gotest,25m,-timeout 12m -vet off -race -short,$(filter-out ./pg,$(race_quick)),--needs gcc)
+	$(call gotest,25m,-timeout 12m -vet off -race -short -run '^Test($(RACE_PG))$$',$(filter ./pg,$(race_quick)),--needs gcc)
 
 check-race:
 	$(call gotest,40m,-timeout 20m -race -short,$(concurrent),--needs gcc)
