@@ -16,6 +16,7 @@ import pytest
 
 ROOT = pathlib.Path(__file__).parents[2]
 MOONCAKE = ROOT / "bindings/mooncake/src/mooncake"
+PLUGIN = ROOT / "bindings/python/src/_serry_plugin"
 THEIRS, VARIANT = "mooncake_transfer_engine", "mooncake_transfer_engine_cuda13"
 
 
@@ -37,7 +38,9 @@ class Image:
 
     def __init__(self, folder):
         self.wheels, self.target, index = folder / "wheels", folder / "serry", folder / "index"
-        for name in "serry", "serry_vllm", "serry_sglang":
+        plugin = {f"_serry_plugin/{name}": (PLUGIN / name).read_text() for name in ("__init__.py", "variables.py")}
+        wheel(self.wheels, "serry", {"serry/__init__.py": ""} | plugin)
+        for name in "serry_vllm", "serry_sglang":
             wheel(self.wheels, name, {f"{name}/__init__.py": ""})
         ours = {f"mooncake/{name}": (MOONCAKE / name).read_text() for name in ("__init__.py", "_variables.py")}
         ours["mooncake/cli.py"] = "def main(): print('serry')"
