@@ -1,7 +1,7 @@
 # Needs Go 1.26. The Python packages and some checks need more: see make deps.
 
 PKG       ?= ./...
-P         ?= 2
+P         ?= 3
 FUZZTIME  ?= 20s
 BENCHARGS ?= all
 PEERARGS  ?=
@@ -28,7 +28,7 @@ help: ## list the targets and variables
 	@echo 'Variables:'
 	@printf '  %-10s %s\n' \
 		PKG 'packages to build and check, such as PKG="./device/... ./mesh"' \
-		P 'number of packages tested at once (2)' \
+		P 'number of packages tested at once (3)' \
 		STRICT '1 makes a missing tool or Python environment a failure instead of a skip' \
 		PYTHON 'the Python that build/venv is made from (python3)' \
 		FUZZTIME 'time per fuzz target (20s)' \

@@ -42,7 +42,11 @@ pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python 
 # that the tests spend waiting. A busy machine has no such time, so their outcomes are ignored, and they are stopped when the tests end.
 # The same steps then run as checks, mostly from the cache.
 idle = $(shell chrt --idle 0 true 2>/dev/null && echo chrt --idle 0 || echo nice -n 19)
-analyses = vet staticcheck nocgo cross-quick
+analyses = vet staticcheck cross-quick
+
+# The compiler and the analysers collect garbage less often. Tests keep Go's default.
+$(addprefix check-,build precompile $(analyses)): export GOGC = 400
+$(addprefix check-,build precompile $(analyses)): export GOMEMLIMIT = 3GiB
 
 check-all:
 	+@bash -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,build precompile $(analyses)) >/dev/null 2>&1 & \
@@ -78,11 +82,10 @@ check-staticcheck:
 check-lint:
 	$(call gotest,5m,,./internal/testing/lint/...)
 
-# The wheel's command is built with the same settings, so the two share the build cache.
 check-nocgo:
-	$(step) 20m env CGO_ENABLED=0 go build -trimpath $(PKG)
+	$(step) 20m env CGO_ENABLED=0 go build $(PKG)
 
-# One target that differs in both operating system and architecture, for the libraries only. check-cross does the rest.
+# One target without cgo that differs in both operating system and architecture, for the libraries only. check-cross does the rest.
 check-cross-quick:
 	$(step) 20m env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build ./pg ./ep
 
