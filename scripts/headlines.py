@@ -52,7 +52,7 @@ def table() -> str:
     paused = f"[The pause of a stream whose instance is killed]({VLLM}#moving-a-stream-with-its-blocks), 4,000 tokens"
     getting = f"[Getting 64 blocks of 2 MiB from the store]({STORE}#speed)"
     rows = [
-        (killed, median, f"at most {longest}"),
+        (killed, median, f"that is the median; the slowest took {longest}"),
         (cut_off, host, "1 s of that is the heartbeat limit"),
         (paused, stored, f"{recomputed} without the store"),
         (f"[Dispatch and combine]({EXPERTS}#speed), 128 tokens, shared memory", step[0], f"{step[1]} times MPI's time"),
