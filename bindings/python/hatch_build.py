@@ -72,7 +72,7 @@ class Hook(BuildHookInterface):
     def command(self, bindings: Path, out: Path, policy: str) -> Path:
         """Builds the serry command into the folder out, with cgo, so that topo and doctor see the RDMA devices that the library uses."""
         self.say("compiling the serry command")
-        trim = ["-trimpath"] if policy else []  # a wheel for this machine shares Go's build cache with a plain go build
+        trim = ["-trimpath"] if policy else []  # without it, the build shares Go's cache with a plain go build
         go = ["go", "build", *trim, *_go_tags(policy), "-ldflags", "-s -w", "-o", str(out / "serry"), "./cmd/serry"]
         if subprocess.run(go, cwd=bindings.parent, env=_cgo_environment(policy), stdin=subprocess.DEVNULL).returncode != 0:
             sys.exit("serry: compiling the serry command failed: see the errors above")
