@@ -369,14 +369,19 @@ def test_collectives_are_breaks(run, backend, engine):  # noqa: F811
 
 def layers_share_memory(rank, device):
     layer, inputs, pool = Layer("mooncake elastic", rank, device), on(device, batch(rank, LIMIT)), torch.cuda.graph_pool_handle()
+    start = torch.cuda.memory_allocated()
+    with gpu_torch.BreakableGraph(pool) as empty:
+        pass
     before = torch.cuda.memory_allocated()
+    per_segment = before - start  # torch 2.13 itself keeps two small tensors for each segment
     with gpu_torch.BreakableGraph(pool) as graph:
         out = layer.model(*inputs)
+    before += per_segment * len(graph.parts[::2])
     assert torch.cuda.memory_allocated() - before == out.nbytes, "a break keeps its tensors allocated"
     graph.replay()
     handle = layer.dispatch(*inputs[:2])[2]
     assert torch.cuda.memory_allocated() - before <= out.nbytes + 1024, "an eager handle keeps its rows allocated"
-    del handle
+    del handle, empty
 
 
 def test_breaks_and_handles_keep_no_rows(run):  # noqa: F811
