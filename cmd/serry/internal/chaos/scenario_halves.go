@@ -149,9 +149,12 @@ func (r *runner) halve(h *halving) (on bool, why string, err error) {
 		return false, "", r.broken("P5", "%s: neither half stopped", h.name)
 	}
 	r.res.fault(h.name, out...)
-	for _, line := range r.w.Live[out[0]].Lines() {
-		if s, ok := strings.CutPrefix(line, "over "); ok {
-			why = s
+	// Once a rank has ended, its neighbour no longer sees an even split. So only the first to give up is sure to advise a witness.
+	for _, rank := range out {
+		for _, line := range r.w.Live[rank].Lines() {
+			if s, ok := strings.CutPrefix(line, "over "); ok && !strings.Contains(why, "SERRY_WITNESS") {
+				why = s
+			}
 		}
 	}
 	if h.nobody {
