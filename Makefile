@@ -80,7 +80,7 @@ demo-picture: ## run the demo with and without kills, and make the timelines the
 	go run ./examples/moe/cmd/demo
 	cp out/demo/timeline.svg docs/images/demo.svg
 
-test: deps ## run the static checks and the Go and Python tests
+test: ## run the static checks and the Go and Python tests
 	$(call checks,check-all)
 
 test-long: deps binaries ## run the full test matrices, soak tests, race detector, RDMA, arm64, wheels, every torch version, Mooncake and vLLM (hours)

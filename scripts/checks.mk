@@ -38,11 +38,11 @@ gotest = $(if $(strip $(3)),$(step) $(1) $(4) go tool gotestsum --format pkgname
 pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python -m pytest --rootdir $(3) -m '$(2)' \
 	-p no:cacheprovider -o faulthandler_timeout=120 -rfEs --durations 5 $(3)
 
-# While the tests run, the steps that only compile or analyse run beside them at idle priority, and fill Go's build cache with the CPU time
-# that the tests spend waiting. A busy machine has no such time, so their outcomes are ignored, and they are stopped when the tests end.
+# The steps that only compile or analyse run at idle priority beside the downloads and the tests, and fill Go's build cache with the CPU time
+# that those spend waiting. A busy machine has no such time, so their outcomes are ignored, and they are stopped when the tests end.
 # The same steps then run as checks, mostly from the cache.
 idle = $(shell chrt --idle 0 true 2>/dev/null && echo chrt --idle 0 || echo nice -n 19)
-analyses = vet staticcheck cross-quick
+analyses = vet staticcheck
 
 # The compiler and the analysers collect garbage less often. Tests keep Go's default.
 $(addprefix check-,build precompile $(analyses)): export GOGC = 400
@@ -50,7 +50,7 @@ $(addprefix check-,build precompile $(analyses)): export GOMEMLIMIT = 3GiB
 
 check-all:
 	+@bash -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,build precompile $(analyses)) >/dev/null 2>&1 & \
-		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) $(addprefix check-,python pylint ptx fmt style pytest test tags race-quick)'
+		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,python pylint ptx fmt style pytest precompile test tags race-quick)'
 	+@$(submake) $(addprefix check-,build $(analyses))
 
 # Static checks.
@@ -73,21 +73,18 @@ check-style:
 	$(step) 20m --needs clang-format scripts/style.sh clang-format
 	$(step) 20m --needs shellcheck scripts/style.sh shellcheck
 
+# The tag includes the long tests.
 check-vet:
-	$(step) 20m go vet $(PKG)
+	$(step) 20m go vet -tags long $(PKG)
 
 check-staticcheck:
-	$(step) 20m go tool staticcheck $(PKG)
+	$(step) 20m go tool staticcheck -tags long $(PKG)
 
 check-lint:
 	$(call gotest,5m,,./internal/testing/lint/...)
 
 check-nocgo:
 	$(step) 20m env CGO_ENABLED=0 go build $(PKG)
-
-# One target without cgo that differs in both operating system and architecture, for the libraries only. check-cross does the rest.
-check-cross-quick:
-	$(step) 20m env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build ./pg ./ep
 
 # These tests need what qemu-user lacks: robust futexes, memory limits, a 1 TiB mapping, MSG_CTRUNC, one start time for all threads.
 not_emulated = ^Test(DeathIsSeenEarly|DeathWatchManyPeers|Identity|RobustMarksThreadDeath|Pidfd|NoRoomIsAnError|Reserve|TruncatedDescriptors)$$
@@ -203,15 +200,18 @@ check-tags-long:
 	$(call gotest,40m,-timeout 30m -tags 'faultpoint long',$(call tagged,faultpoint))
 	$(call gotest,40m,-timeout 30m -tags 'noasm long',$(call tagged,noasm))
 
-# make test runs the race detector on the packages whose goroutines share state, and on the tests of pg that call one group
-# from several goroutines.
-RACE_PKG = ./device/devicetest ./device/stream ./ep ./fault/agent ./internal/compute/blocks ./internal/observe/metrics ./mesh ./store
+# make test runs the race detector on the small packages whose goroutines share state. Of the large ones, it takes the tests in which calls
+# overlap, or work goes on in the background.
+RACE_PKG = ./device/devicetest ./device/stream ./fault/agent ./internal/compute/blocks ./internal/observe/metrics ./mesh
+RACE_LARGE = ./pg ./ep ./store
 RACE_PG = TwoCallersShareTheProgressLock|ManyCallers|StartWaitsForProgressLock|StartBehindAnother|WaiterIsCancelled|LossReachesWaiters|AbortFromOutside|RaiseAsync|Then|SendsBeforeReceives|Scrape
-race_quick = $(filter $(RACE_PKG) ./pg,$(dirs))
+RACE_EP = RanksCloseOneByOne|OverlapWithKill|OverlappingStepsContinue|Cancellation|CloseWithLiveHandles|StartCallsWaitForNoRelay|GPUOverlappingSteps
+RACE_STORE = TwoPutsOfOneKey|BatchesBuffersAndRanges|PutWaitsForSpace|Uploads|DiskTier|ReplicateAndDrain|StoresShareAnEngine|HistoriesUnderFaults
+race_quick = $(filter $(RACE_PKG) $(RACE_LARGE),$(dirs))
 
 check-race-quick:
-	$(call gotest,25m,-timeout 12m -vet off -race -short,$(filter-out ./pg,$(race_quick)),--needs gcc)
-	$(call gotest,25m,-timeout 12m -vet off -race -short -run '^Test($(RACE_PG))$$',$(filter ./pg,$(race_quick)),--needs gcc)
+	$(call gotest,25m,-timeout 12m -vet off -race -short,$(filter $(RACE_PKG),$(dirs)),--needs gcc)
+	$(call gotest,25m,-timeout 12m -vet off -race -short -run '^Test($(RACE_PG)|$(RACE_EP)|$(RACE_STORE))$$',$(filter $(RACE_LARGE),$(dirs)),--needs gcc)
 
 check-race:
 	$(call gotest,40m,-timeout 20m -race -short,$(concurrent),--needs gcc)

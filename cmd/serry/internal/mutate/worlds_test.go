@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// all is set by the build tag long. Without it the mutations are compiled but not run.
+// all is set by the build tag long. Without it the mutations are applied, but neither compiled nor run.
 var all bool
 
 var broke = regexp.MustCompile(`_test\.go:\d+: (schedule \d+: .*)`)
@@ -52,11 +52,14 @@ func simulatorFinds(t *testing.T, mutations []Mutation, pkg string, flags ...str
 	}
 }
 
-// TestTablesFit checks that every mutation still applies to the production code and compiles.
+// TestTablesFit checks that every mutation still applies to the production code, and with the tag long that it compiles.
 func TestTablesFit(t *testing.T) {
 	root := filepath.Join("..", "..", "..", "..")
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)
+	if !all {
+		return
+	}
 	build := []string{"build", "-overlay", overlay}
 	for _, m := range All() {
 		build = append(build, "./"+path.Dir(m.File))
