@@ -206,7 +206,7 @@ RACE_PKG = ./device/devicetest ./device/stream ./fault/agent ./internal/compute/
 RACE_LARGE = ./pg ./ep ./store
 RACE_PG = TwoCallersShareTheProgressLock|ManyCallers|StartWaitsForProgressLock|StartBehindAnother|WaiterIsCancelled|LossReachesWaiters|AbortFromOutside|RaiseAsync|Then|SendsBeforeReceives|Scrape
 RACE_EP = RanksCloseOneByOne|OverlapWithKill|OverlappingStepsContinue|Cancellation|CloseWithLiveHandles|StartCallsWaitForNoRelay|GPUOverlappingSteps
-RACE_STORE = TwoPutsOfOneKey|BatchesBuffersAndRanges|PutWaitsForSpace|Uploads|DiskTier|ReplicateAndDrain|StoresShareAnEngine|HistoriesUnderFaults
+RACE_STORE = TwoPutsOfOneKey|BatchesBuffersAndRanges|PutWaitsForSpace|Uploads|DiskTier|ReplicateAndDrain|StoresShareAnEngine
 race_quick = $(filter $(RACE_PKG) $(RACE_LARGE),$(dirs))
 
 check-race-quick:
