@@ -293,11 +293,13 @@ func (x *Owners) setSlow(w *Owner, slow bool) {
 }
 
 // PrepareStop sends the owners what they need to save their memory to their disks without a master. Call it just before the master stops.
-func (x *Owners) PrepareStop() {
+// It returns a ticket that is final once the owners have answered, or are slow.
+func (x *Owners) PrepareStop() uint64 {
 	x.tellSettled()
 	for w := range x.all {
-		x.mark(w) // any command tells the owner that it was still part of the pool at this time
+		x.c.Rounds.next.await(x.c, w) // any command tells the owner that it was still part of the pool at this time
 	}
+	return x.c.Rounds.ticket(needOwners)
 }
 
 // tellSettled tells the owners which replacements have become final, so that they can save those pieces without a master.
