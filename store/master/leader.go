@@ -29,8 +29,8 @@ const (
 	hungTime = 3 * time.Second
 	// stopTime is how long a stopping master waits for its last writes to the journal.
 	stopTime = 5 * time.Second
-	// farewellTime is how long it waits before that for the journal, and then for the owners, in prepareStop.
-	farewellTime = time.Second
+	// prepareTime limits each wait of prepareStop: one for the journal, and one for the owners.
+	prepareTime = time.Second
 )
 
 var errStopped = fmt.Errorf("%w: it no longer leads", protocol.ErrUnavailable)
@@ -106,14 +106,14 @@ func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.
 	return l, nil
 }
 
-// prepareStop lets the owners save all their memory without a master. They may save a replacement only once the journal has it and they
-// have been told so, and a put waits for neither.
+// prepareStop lets the owners save the replacements that have returned so far. Without a master, an owner may save a replacement only once
+// the journal has it and the owner has been told so. A put waits for neither.
 func (l *leader) prepareStop() {
 	var round uint64
 	_ = l.with(func(c *catalog.Catalog) { round = c.Rounds.Next() })
-	_ = l.awaitRound(l.ctx, time.Now().Add(farewellTime), round)
+	_ = l.awaitRound(l.ctx, time.Now().Add(prepareTime), round)
 	_ = l.with(func(c *catalog.Catalog) { round = c.Owners.PrepareStop() })
-	_ = l.awaitRound(l.ctx, time.Now().Add(farewellTime), round)
+	_ = l.awaitRound(l.ctx, time.Now().Add(prepareTime), round)
 }
 
 func (l *leader) close() error {
