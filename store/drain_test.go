@@ -3,10 +3,13 @@ package store_test
 import (
 	"context"
 	"slices"
+	"strconv"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
@@ -93,6 +96,48 @@ func TestOwnerSavesWithoutAMaster(t *testing.T) {
 	lacks(t, c, name(2))
 	for i := 3; i < 40; i++ {
 		holds(t, c, name(i), value(name(i), 64*kib))
+	}
+}
+
+func TestUpsertsBesideAStoppingMasterAreSaved(t *testing.T) {
+	t.Parallel()
+	p, dir := newPool(t, master.Config{OffloadOnEvict: true}), t.TempDir()
+	owner, c := p.withDisks("a", 4*mib, 8*mib, dir), p.client(store.Config{})
+	writing, stop := context.WithCancel(ctx)
+	defer stop()
+	var writers errgroup.Group
+	acknowledged := make([]atomic.Int64, 8)
+	for w := range acknowledged {
+		writers.Go(func() error {
+			for n := int64(1); ; n++ {
+				err := c.Upsert(writing, name(w), strconv.AppendInt(nil, n, 10), plain)
+				if err != nil {
+					return err
+				}
+				acknowledged[w].Store(n)
+			}
+		})
+	}
+	p.await("every key has been replaced", func(info.Pool) bool {
+		for w := range acknowledged {
+			if acknowledged[w].Load() < 2 {
+				return false
+			}
+		}
+		return true
+	})
+	require.NoError(t, p.master.Close())
+	stop()
+	require.Error(t, writers.Wait())
+	require.NoError(t, owner.Close())
+
+	p.start()
+	p.withDisks("a", 0, 8*mib, dir)
+	for w := range acknowledged {
+		got, err := c.Get(ctx, name(w))
+		require.NoError(t, err)
+		last := acknowledged[w].Load() // the upsert after it may have lost only its answer
+		require.Contains(t, []string{strconv.FormatInt(last, 10), strconv.FormatInt(last+1, 10)}, string(got))
 	}
 }
 

@@ -121,6 +121,18 @@ func (x *connection) withSession(fn func(c *catalog.Catalog, cl *catalog.Client)
 	return cmp.Or(err, expired)
 }
 
+// withPut is withSession for the calls that begin and commit puts. A stopping master refuses them, and the client turns to the next one.
+func (x *connection) withPut(fn func(c *catalog.Catalog, cl *catalog.Client)) error {
+	refusal := errStopped
+	err := x.withSession(func(c *catalog.Catalog, cl *catalog.Client) {
+		if !x.leader.stopping {
+			refusal = nil
+			fn(c, cl)
+		}
+	})
+	return cmp.Or(err, refusal)
+}
+
 func (x *connection) heartbeat() error {
 	newest := x.in.U64()
 	x.numbers = protocol.DecodeNumbers(&x.in, x.numbers[:0])
@@ -221,7 +233,7 @@ func (x *connection) begin() error {
 	p.Options.Decode(&x.in)
 	x.decodeKeys(true)
 	wait, round := catalog.Evicting, uint64(0)
-	err := x.withSession(func(c *catalog.Catalog, cl *catalog.Client) {
+	err := x.withPut(func(c *catalog.Catalog, cl *catalog.Client) {
 		x.hashKeys(c, cl)
 		if !x.leader.freeingForPut {
 			wait, round = c.Begin(cl, p, &x.out)
@@ -272,7 +284,7 @@ func (x *connection) decodeEndings() {
 func (x *connection) commit() error {
 	hold, round, marked := x.in.U64(), uint64(0), false
 	x.decodeEndings()
-	err := x.withSession(func(c *catalog.Catalog, cl *catalog.Client) {
+	err := x.withPut(func(c *catalog.Catalog, cl *catalog.Client) {
 		for i := range x.endings {
 			round = max(round, c.Commit(cl, hold, &x.endings[i]))
 			marked = marked || len(x.endings[i].Marks) > 0

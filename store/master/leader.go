@@ -62,6 +62,7 @@ type leader struct {
 	clockReadAt   int64         // the host.Nanotime at which the field now was last advanced
 	changed       chan struct{} // closed by broadcast; nil while no goroutine waits in until
 	freeingForPut bool          // space is being freed for a waiting put, and other puts must not take it
+	stopping      bool          // prepareStop has begun, and puts are refused
 	problem       error         // the error of the last journal write
 
 	activeUntil time.Duration // until this time, scans pause to make way for the calls of clients
@@ -106,11 +107,11 @@ func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.
 	return l, nil
 }
 
-// prepareStop lets the owners save the replacements that have returned so far. Without a master, an owner may save a replacement only once
-// the journal has it and the owner has been told so. A put waits for neither.
+// prepareStop ends the puts, and lets the owners save all replacements. Without a master, an owner may save a replacement only once the
+// journal has it and the owner has been told so. A put waits for neither.
 func (l *leader) prepareStop() {
 	var round uint64
-	_ = l.with(func(c *catalog.Catalog) { round = c.Rounds.Next() })
+	_ = l.with(func(c *catalog.Catalog) { l.stopping, round = true, c.Rounds.Next() })
 	_ = l.awaitRound(l.ctx, time.Now().Add(prepareTime), round)
 	_ = l.with(func(c *catalog.Catalog) { round = c.Owners.PrepareStop() })
 	_ = l.awaitRound(l.ctx, time.Now().Add(prepareTime), round)
