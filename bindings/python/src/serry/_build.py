@@ -196,7 +196,7 @@ def check_tools() -> tuple[list[str], Path]:
 
 
 def compile_parts(root: Path, torch: Path, objects: Path) -> list[Path]:
-    """Compiles what is not yet in the folder objects, on all cores; of torch only the headers and version.py are needed."""
+    """Compiles what is not yet in the folder objects; of torch only the headers and version.py are needed."""
     compiler, include = check_tools()
     theirs = [torch / "include", torch / "include/torch/csrc/api/include", include]
     folders = [f"-I{root / 'torch'}", f"-I{root / 'c'}", *(f"-isystem{d}" for d in theirs)]
@@ -204,13 +204,17 @@ def compile_parts(root: Path, torch: Path, objects: Path) -> list[Path]:
     headers = [p for p in files if p.suffix != ".cpp"]
     version = (torch_version(torch), sys.version_info[:2], compiler)
 
-    def one(unit: Path) -> Path:
-        key = hashlib.sha256(repr((version, digest([unit, *headers]))).encode()).hexdigest()[:16]
-        out = objects / f"{unit.stem}-{key}.o"
+    # torch's headers take most of a file's time, so all files but the slowest are compiled as one unit.
+    slowest = root / "torch/module.cpp"
+    units = [[slowest], [p for p in files if p.suffix == ".cpp" and p != slowest]]
+
+    def one(unit: list[Path]) -> Path:
+        key = hashlib.sha256(repr((version, digest([*unit, *headers]))).encode()).hexdigest()[:16]
+        out = objects / f"{unit[0].stem}-{key}.o"
         if not out.exists():
             part = out.with_suffix(f".{os.getpid()}")
             try:
-                _run([*compiler, *_FLAGS, *folders, "-c", str(unit), "-o", str(part)])
+                _run([*compiler, *_FLAGS, *folders, *(f"--include={p}" for p in unit[:-1]), "-c", str(unit[-1]), "-o", str(part)])
                 part.replace(out)
             finally:
                 part.unlink(missing_ok=True)
@@ -218,7 +222,7 @@ def compile_parts(root: Path, torch: Path, objects: Path) -> list[Path]:
 
     objects.mkdir(parents=True, exist_ok=True)
     with concurrent.futures.ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        jobs = [pool.submit(one, p) for p in files if p.suffix == ".cpp"]
+        jobs = [pool.submit(one, unit) for unit in units]
         try:
             return [job.result() for job in jobs]
         except BaseException:
