@@ -22,8 +22,9 @@ CHECKLOG = build/check.log
 checks = @rm -rf $(CHECK_DIR) && mkdir -p $(CHECK_DIR) $(dir $(CHECKLOG)) && \
 	bash -o pipefail -c '{ $(submake) "$$@"; made=$$?; scripts/summary.sh && exit $$made; } 2>&1 | tee $(CHECKLOG)' checks $(1)
 
-# Package selection: the directories of PKG, and those of them in which a Go file matches a regular expression.
-dirs = $(patsubst $(shell go list -m)/%,./%,$(shell go list -e $(PKG)))
+# Package selection: the directories of PKG, and those of them in which a Go file matches a regular expression. The first use of
+# dirs computes it.
+dirs = $(eval dirs := $(patsubst $(shell go list -m)/%,./%,$(shell go list -e $(PKG))))$(dirs)
 having = $(patsubst %/,%,$(sort $(dir $(shell grep -lE '$(1)' /dev/null $(wildcard $(addsuffix /*.go,$(dirs)))))))
 tagged = $(call having,^//go:build .*\b$(1)\b|needs -tags $(1))
 goroutine = (^|[{;])[[:space:]]*go [[:alpha:]]|\.Go\(|"-race"
@@ -31,7 +32,8 @@ goroutine = (^|[{;])[[:space:]]*go [[:alpha:]]|\.Go\(|"-race"
 concurrent = $(call having,$(goroutine)|^//go:build .*noasm)
 
 # $(call gotest,LIMIT,FLAGS,PACKAGES,PREFIX) tests the packages, if there are any. PREFIX goes before the command.
-gotest = $(if $(strip $(3)),$(step) $(1) $(4) go tool gotestsum --format pkgname-and-test-fails --format-icons text \
+# The tools of go.mod start with go run: go tool ignores -gcflags in GOFLAGS, and would compile the standard library once more in CI.
+gotest = $(if $(strip $(3)),$(step) $(1) $(4) go run gotest.tools/gotestsum --format pkgname-and-test-fails --format-icons text \
 	--format-hide-empty-pkg --jsonfile $(CHECK_DIR)/$(@:check-%=%).json -- -p $(P) $(2) $(3))
 
 # $(call pytest,LIMIT,MARKS,DIRECTORY). pytest exits with 5 if no test has the marks.
@@ -44,27 +46,27 @@ pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python 
 idle = $(shell chrt --idle 0 true 2>/dev/null && echo chrt --idle 0 || echo nice -n 19)
 analyses = vet staticcheck
 
-# The compiler and the analysers collect garbage less often. Tests keep Go's default.
-$(addprefix check-,build precompile $(analyses)): export GOGC = 400
-$(addprefix check-,build precompile $(analyses)): export GOMEMLIMIT = 3GiB
+# The compiler and the analysers collect garbage less often, which saves up to a fifth of their time. Tests keep Go's default.
+check-precompile check-vet: export GOGC = off
+check-precompile check-vet: export GOMEMLIMIT = 1GiB
+check-staticcheck: export GOGC = 400
+check-staticcheck: export GOMEMLIMIT = 3GiB
 
 check-all:
-	+@bash -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,build precompile $(analyses)) >/dev/null 2>&1 & \
+	+@bash -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,precompile $(analyses)) >/dev/null 2>&1 & \
 		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,python pylint ptx fmt style pytest precompile test tags race-quick)'
-	+@$(submake) $(addprefix check-,build $(analyses))
+	+@$(submake) $(addprefix check-,$(analyses))
 
 # Static checks.
 
-check-build:
-	$(step) 20m go build $(PKG)
-
-# Fills the build cache for the Go test steps. Some tests build their own package again with fault points.
+# Fills the build cache for the Go test steps. Some tests build their own package again with fault points. The race detector's build
+# comes first, because it has nothing in common with the wheel, which compiles at the same time.
 with_points = $(call having,"faultpoint"|needs -tags faultpoint)
 
 check-precompile:
+	$(if $(race_quick),$(step) 20m --needs gcc go list $(race_flags) -export -test -f '{{""}}' $(race_quick))
 	$(step) 20m go list -export -test -f '{{""}}' $(PKG)
 	$(if $(with_points),$(step) 20m go list -tags faultpoint -export -test -f '{{""}}' $(with_points))
-	$(if $(race_quick),$(step) 20m --needs gcc go list -race -export -test -f '{{""}}' $(race_quick))
 
 check-fmt:
 	$(step) 20m gofmt -d $(filter-out build/ dist/ bin/ out/,$(wildcard */))
@@ -78,7 +80,7 @@ check-vet:
 	$(step) 20m go vet -tags long $(PKG)
 
 check-staticcheck:
-	$(step) 20m go tool staticcheck -tags long $(PKG)
+	$(step) 20m go run honnef.co/go/tools/cmd/staticcheck -tags long $(PKG)
 
 check-lint:
 	$(call gotest,5m,,./internal/testing/lint/...)
@@ -200,18 +202,16 @@ check-tags-long:
 	$(call gotest,40m,-timeout 30m -tags 'faultpoint long',$(call tagged,faultpoint))
 	$(call gotest,40m,-timeout 30m -tags 'noasm long',$(call tagged,noasm))
 
-# make test runs the race detector on the small packages whose goroutines share state. Of the large ones, it takes the tests in which calls
-# overlap, or work goes on in the background.
+# make test runs the race detector on the small packages whose goroutines share state, and on the tests of pg in which calls overlap.
+# Most of that time is compilation, which is shorter without inlining and without NVML.
 RACE_PKG = ./device/devicetest ./device/stream ./fault/agent ./internal/compute/blocks ./internal/observe/metrics ./mesh
-RACE_LARGE = ./pg ./ep ./store
 RACE_PG = TwoCallersShareTheProgressLock|ManyCallers|StartWaitsForProgressLock|StartBehindAnother|WaiterIsCancelled|LossReachesWaiters|AbortFromOutside|RaiseAsync|Then|SendsBeforeReceives|Scrape
-RACE_EP = RanksCloseOneByOne|OverlapWithKill|OverlappingStepsContinue|Cancellation|CloseWithLiveHandles|StartCallsWaitForNoRelay|GPUOverlappingSteps
-RACE_STORE = TwoPutsOfOneKey|BatchesBuffersAndRanges|PutWaitsForSpace|Uploads|DiskTier|ReplicateAndDrain|StoresShareAnEngine
-race_quick = $(filter $(RACE_PKG) $(RACE_LARGE),$(dirs))
+race_quick = $(filter $(RACE_PKG) ./pg,$(dirs))
+race_flags = -race -tags nonvml -gcflags 'all=-l -dwarf=false'
 
 check-race-quick:
-	$(call gotest,25m,-timeout 12m -vet off -race -short,$(filter $(RACE_PKG),$(dirs)),--needs gcc)
-	$(call gotest,25m,-timeout 12m -vet off -race -short -run '^Test($(RACE_PG)|$(RACE_EP)|$(RACE_STORE))$$',$(filter $(RACE_LARGE),$(dirs)),--needs gcc)
+	$(call gotest,25m,-timeout 12m -vet off $(race_flags) -short,$(filter $(RACE_PKG),$(dirs)),--needs gcc)
+	$(call gotest,25m,-timeout 12m -vet off $(race_flags) -short -run '^Test($(RACE_PG))$$',$(filter ./pg,$(dirs)),--needs gcc)
 
 check-race:
 	$(call gotest,40m,-timeout 20m -race -short,$(concurrent),--needs gcc)

@@ -1,6 +1,7 @@
 //go:build linux && cgo
 
-package main
+// The tests are in a package of their own, so that go test does not run cgo on the library a second time.
+package main_test
 
 import (
 	"bytes"

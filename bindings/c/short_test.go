@@ -1,5 +1,5 @@
 //go:build linux && cgo && !long
 
-package main
+package main_test
 
 const long = false

@@ -44,7 +44,7 @@ var tagged = sync.OnceValues(func() (string, error) {
 		return "", err
 	}
 	exe := filepath.Join(dir, "chaos.test")
-	args := []string{"test", "-c", "-tags", "faultpoint", "-o", exe}
+	args := []string{"test", "-c", "-vet=off", "-tags", "faultpoint", "-o", exe}
 	if race.Enabled {
 		args = append(args, "-race")
 	}

@@ -120,7 +120,7 @@ func TestSharedWords(t *testing.T) {
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)
 	bin := filepath.Join(t.TempDir(), "collectives.test")
-	run(t, root, "go", "test", "-overlay", overlay, "-c", "-o", bin, "./collectives")
+	run(t, root, "go", "test", "-vet=off", "-overlay", overlay, "-c", "-o", bin, "./collectives")
 	explore := func(name, test string) (out string, err error) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 		defer cancel()

@@ -35,7 +35,7 @@ func simulatorFinds(t *testing.T, mutations []Mutation, pkg string, flags ...str
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)
 	bin := filepath.Join(t.TempDir(), "sim.test")
-	run(t, root, "go", "test", "-overlay", overlay, "-c", "-o", bin, "./"+pkg)
+	run(t, root, "go", "test", "-vet=off", "-overlay", overlay, "-c", "-o", bin, "./"+pkg)
 	for _, name := range Names(mutations) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

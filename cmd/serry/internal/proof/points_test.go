@@ -30,7 +30,7 @@ var tagged = sync.OnceValues(func() (string, error) {
 		return "", err
 	}
 	exe := filepath.Join(dir, "proof.test")
-	args := []string{"test", "-c", "-tags", "faultpoint", "-o", exe}
+	args := []string{"test", "-c", "-vet=off", "-tags", "faultpoint", "-o", exe}
 	if race.Enabled {
 		args = append(args, "-race")
 	}

@@ -18,7 +18,7 @@ cached() {
   echo "$folder/$2"
 }
 
-kernels() { GOFLAGS='' go run ./ptx2cpp <../kernels/kernels.ptx | "${cxx[@]}" -w -Idriver -xc++ -c - -o "$1"; }
+kernels() { go run ./ptx2cpp <../kernels/kernels.ptx | "${cxx[@]}" -w -Idriver -xc++ -c - -o "$1"; }
 
 # The driver is one translation unit, so that the standard headers are parsed once.
 driver() {
