@@ -52,9 +52,11 @@ check-precompile check-vet: export GOMEMLIMIT = 1GiB
 check-staticcheck: export GOGC = 400
 check-staticcheck: export GOMEMLIMIT = 3GiB
 
+# The short Go steps run beside the main one, because they mostly wait. The pipe keeps both in the foreground, where Ctrl-C reaches them.
 check-all:
-	+@bash -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,precompile $(analyses)) >/dev/null 2>&1 & \
-		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,python pylint ptx fmt style pytest precompile test tags race-quick)'
+	+@bash -o pipefail -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,precompile $(analyses)) >/dev/null 2>&1 & \
+		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,python pylint ptx fmt style pytest precompile) && \
+		$(submake) check-tags check-race-quick >&2 | $(submake) check-test'
 	+@$(submake) $(addprefix check-,$(analyses))
 
 # Static checks.
@@ -184,7 +186,8 @@ gpu-checks:
 # Go tests.
 
 # The slowest packages start first, so that none of them runs alone at the end.
-slowest = ./pg ./cmd/serry/internal/chaos ./cmd/serry/internal/proof ./cmd/serry/internal/sim ./collectives
+slowest = ./pg ./cmd/serry/internal/chaos ./cmd/serry/internal/proof ./witness/etcd ./cmd/serry ./rendezvous ./store ./ep ./bindings/c \
+	./internal/transport/rma ./internal/proxy ./cmd/serry/internal/bench ./cmd/serry/internal/sim ./collectives ./transfer
 
 check-test:
 	$(call gotest,50m,-timeout 20m -vet off,$(filter $(dirs),$(slowest)) $(PKG))
