@@ -77,12 +77,16 @@ check-style:
 	$(step) 20m --needs clang-format scripts/style.sh clang-format
 	$(step) 20m --needs shellcheck scripts/style.sh shellcheck
 
-# The tag includes the long tests.
+# The tag long includes the long tests. Only one package has files with the tag faultpoint.
+points = $(filter ./internal/base/faultpoint,$(dirs))
+
 check-vet:
 	$(step) 20m go vet -tags long $(PKG)
+	$(if $(points),$(step) 20m go vet -tags faultpoint $(points))
 
 check-staticcheck:
 	$(step) 20m go run honnef.co/go/tools/cmd/staticcheck -tags long $(PKG)
+	$(if $(points),$(step) 20m go run honnef.co/go/tools/cmd/staticcheck -tags faultpoint $(points))
 
 check-lint:
 	$(call gotest,5m,,./internal/testing/lint/...)
@@ -197,8 +201,8 @@ check-long:
 
 # With fault points, only the tests that need them. check-tags-long runs the whole packages.
 check-tags:
-	$(call gotest,15m,-timeout 8m -vet off -tags faultpoint -run 'FaultPoints|^TestFailover',$(filter-out ./internal/base/faultpoint,$(call tagged,faultpoint)))
-	$(call gotest,15m,-timeout 8m -vet off -tags faultpoint,$(filter ./internal/base/faultpoint,$(dirs)))
+	$(call gotest,15m,-timeout 8m -vet off -tags faultpoint -run 'FaultPoints|^TestFailover',$(filter-out $(points),$(call tagged,faultpoint)))
+	$(call gotest,15m,-timeout 8m -vet off -tags faultpoint,$(points))
 	$(call gotest,15m,-timeout 8m -vet off -tags noasm,$(call tagged,noasm))
 
 check-tags-long:

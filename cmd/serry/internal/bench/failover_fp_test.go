@@ -1,5 +1,3 @@
-//go:build faultpoint
-
 package bench
 
 import (
@@ -10,7 +8,14 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+func needPoints(t *testing.T) {
+	if !faultpoint.Enabled {
+		t.Skip("needs -tags faultpoint")
+	}
+}
+
 func TestFailover(t *testing.T) {
+	needPoints(t)
 	c := FailoverDefaults()
 	c.Kills, c.Resident = 12, 1<<20
 	r, err := Failover(t.Context(), options(t), c)
@@ -24,6 +29,7 @@ func TestFailover(t *testing.T) {
 
 // One point that only dispatch passes: all kills are there.
 func TestFailoverAtOnePoint(t *testing.T) {
+	needPoints(t)
 	c := FailoverDefaults()
 	c.Ranks, c.Kills, c.Resident, c.Points, c.Links = 3, 3, 0, []string{faultpoint.EPDispatchWait}, "tcp"
 	r, err := Failover(t.Context(), options(t), c)
@@ -33,6 +39,7 @@ func TestFailoverAtOnePoint(t *testing.T) {
 
 // The tables of what a step passes are right: every point is reached in its phase.
 func TestEveryPointIsReached(t *testing.T) {
+	needPoints(t)
 	if testing.Short() {
 		t.Skip("minutes under the race detector")
 	}
