@@ -65,6 +65,16 @@ def test_a_replacement_reports_a_port_that_was_taken(tmp_path):
     assert f"cannot listen on port {port}" in Files(tmp_path, rank.pid).read().error
 
 
+@pytest.mark.parametrize("restarts", ["1", "2", "100"])
+def test_every_replacement_starts_vllm(tmp_path, restarts):
+    (command := tmp_path / "vllm/entrypoints/cli").mkdir(parents=True)
+    (tmp_path / "vllm/__init__.py").touch()
+    (command / "main.py").write_text("def main():\n    raise SystemExit(7)\n")
+    settings = Settings(str(tmp_path), 1, 2, 2, 30, 30, ["0", "1"])
+    env = os.environ | settings.environment() | {"RANK": "1", "LOCAL_RANK": "1", "SERRY_REJOIN": restarts}
+    assert subprocess.run([sys.executable, "-m", "serry_vllm._rank"], env=env, cwd=tmp_path, timeout=60).returncode == 7
+
+
 def test_where_the_ranks_listen(capsys):
     def host(flags):
         return _command.rank_host(_command.parse(["serve", "m", *flags.split()])[0])

@@ -38,6 +38,11 @@ def truth(value: str) -> bool | None:
     return True if value.lower() in _TRUE else False if value.lower() in _FALSE else None
 
 
+def is_on(name: str) -> bool:
+    """Is for what a launcher sets, which may be a count, as in SERRY_REJOIN. Every value that is not false is on."""
+    return truth(text(name) or "0") is not False
+
+
 def switch(name: str, default: bool = False) -> bool:
     """Raises ValueError if the variable is set to something other than a truth value."""
     if not (value := text(name)):

@@ -57,7 +57,7 @@ def locate(store: dist.Store, group: str, rank: int, size: int, *, rejoin: bool 
         host: the address at which other hosts reach this process, if the program has chosen one.
     """
     if rejoin is None:
-        rejoin = not worlds and _is_on("SERRY_REJOIN")
+        rejoin = not worlds and variables.is_on("SERRY_REJOIN")
     token = store.compare_set("serry/store", "", uuid.uuid4().hex).decode()
     # torch puts no run id into its keys, so two jobs on one store would otherwise share a world.
     run = _getenv("TORCHELASTIC_RUN_ID")
@@ -89,8 +89,8 @@ def _keep(store: dist.Store, token: str) -> str:
     That applies only to a store that outlives the ranks. When rank 0 or torchrun serves it, a new store belongs to a new world.
     """
     base = _base(store)
-    torchrun = _getenv("TORCHELASTIC_RESTART_COUNT") and not _is_on("SERRY_LAUNCHED")
-    if torchrun or not _is_on("TORCHELASTIC_USE_AGENT_STORE") or not isinstance(base, dist.TCPStore) or not hasattr(base, "list_keys"):
+    torchrun = _getenv("TORCHELASTIC_RESTART_COUNT") and not variables.is_on("SERRY_LAUNCHED")
+    if torchrun or not variables.is_on("TORCHELASTIC_USE_AGENT_STORE") or not isinstance(base, dist.TCPStore) or not hasattr(base, "list_keys"):
         return ""
     marker = f"serry/marker/{token}"  # a PrefixStore does not reveal its prefix, but the full name of a key does
     store.set(marker, "")
@@ -109,10 +109,6 @@ def _address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _is_on(name: str) -> bool:
-    return variables.truth(_getenv(name) or "0") is not False
-
-
 def entered(place: Place) -> None:
     """Records that this process has joined the world that :func:`locate` chose."""
     worlds[place.key] = place.count + 1
@@ -128,9 +124,9 @@ def register() -> None:
 
 def _by_invitation(rank: int) -> bool:
     """Whether this process comes into a running world whose store has died."""
-    if worlds or not _is_on("SERRY_REJOIN") or not _getenv("SERRY_PEERS"):
+    if worlds or not variables.is_on("SERRY_REJOIN") or not _getenv("SERRY_PEERS"):
         return False
-    if not _is_on("TORCHELASTIC_USE_AGENT_STORE") and rank == 0:
+    if not variables.is_on("TORCHELASTIC_USE_AGENT_STORE") and rank == 0:
         return True  # it was that of this rank
     if not (host := _getenv("MASTER_ADDR")):
         return True

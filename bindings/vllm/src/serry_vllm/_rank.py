@@ -38,7 +38,7 @@ def main() -> None:
         os.environ.update(settings.environment(), VLLM_CPU_OMP_THREADS_BIND=settings.cores[local_rank])
         if settings.connector_ports is not None:
             os.environ.update(_connector.environment(settings.connector_ports, local_rank))
-        if variables.switch("SERRY_REJOIN") and "nobind" in settings.cores:
+        if variables.is_on("SERRY_REJOIN") and "nobind" in settings.cores:
             time.sleep(_YIELD)
         sys.argv = ["vllm", "serve", *sys.argv[1:], "--host", host, "--port", str(port)]
 
