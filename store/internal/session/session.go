@@ -82,11 +82,17 @@ func (s *Session) run(ctx context.Context) (err error) {
 	})
 	ticker := time.NewTicker(min(s.ttl/10, time.Second))
 	defer ticker.Stop()
+	delay := time.NewTimer(releaseDelay) // reused, because gets arm it again and again
+	defer delay.Stop()
 	for err == nil {
 		select {
 		case <-ticker.C:
 		case <-s.holds.released:
-			pause(s.ctx, releaseDelay)
+			delay.Reset(releaseDelay)
+			select {
+			case <-delay.C:
+			case <-s.ctx.Done():
+			}
 			if !s.holds.unreported() {
 				continue
 			}
