@@ -52,11 +52,9 @@ check-precompile check-vet: export GOMEMLIMIT = 1GiB
 check-staticcheck: export GOGC = 400
 check-staticcheck: export GOMEMLIMIT = 3GiB
 
-# The short Go steps run beside the main one, because they mostly wait. The pipe keeps both in the foreground, where Ctrl-C reaches them.
 check-all:
-	+@bash -o pipefail -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,precompile $(analyses)) >/dev/null 2>&1 & \
-		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,python pylint ptx fmt style pytest precompile) && \
-		$(submake) check-tags check-race-quick >&2 | $(submake) check-test'
+	+@bash -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,precompile $(analyses)) >/dev/null 2>&1 & \
+		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,python pylint ptx fmt style pytest precompile test tags race-quick)'
 	+@$(submake) $(addprefix check-,$(analyses))
 
 # Static checks.
