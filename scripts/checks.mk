@@ -46,7 +46,7 @@ pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python 
 idle = $(shell chrt --idle 0 true 2>/dev/null && echo chrt --idle 0 || echo nice -n 19)
 analyses = vet staticcheck
 
-# The compiler and the analysers collect garbage less often, which saves up to a fifth of their time. Tests keep Go's default.
+# The compiler and the analysers are faster if they collect garbage less often. Tests keep Go's default.
 check-precompile check-vet: export GOGC = off
 check-precompile check-vet: export GOMEMLIMIT = 1GiB
 check-staticcheck: export GOGC = 400

@@ -48,7 +48,7 @@ sources() {
 wanted=$(sources | xargs -0 sha256sum | sha256sum)
 if [ "$(cat $venv/.ours 2>/dev/null)" != "$wanted" ]; then
 	rm -rf build/wheels $venv/.ours
-	# The Go compiler collects garbage only at a limit, which saves a fifth of its time.
+	# The Go compiler is faster if it collects garbage only at a memory limit.
 	for d in python mooncake deep_ep vllm sglang; do
 		(cd bindings/$d && GOGC=off GOMEMLIMIT=1GiB "$bin/python" -m hatchling build -t wheel -d ../../build/wheels)
 	done

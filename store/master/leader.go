@@ -107,8 +107,8 @@ func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.
 	return l, nil
 }
 
-// prepareStop ends the puts, and lets the owners save all replacements. Without a master, an owner may save a replacement only once the
-// journal has it and the owner has been told so. A put waits for neither.
+// prepareStop refuses further puts, and lets the owners save all replacements. Without a master, an owner may save a replacement only once
+// the journal has it and the owner has been told so. A put waits for neither.
 func (l *leader) prepareStop() {
 	var round uint64
 	_ = l.with(func(c *catalog.Catalog) { l.stopping, round = true, c.Rounds.Next() })

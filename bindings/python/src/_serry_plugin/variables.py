@@ -39,7 +39,7 @@ def truth(value: str) -> bool | None:
 
 
 def is_on(name: str) -> bool:
-    """Is for what a launcher sets, which may be a count, as in SERRY_REJOIN. Every value that is not false is on."""
+    """Returns whether the variable is set to anything but a false value. Unlike switch, it accepts a count, such as SERRY_REJOIN."""
     return truth(text(name) or "0") is not False
 
 

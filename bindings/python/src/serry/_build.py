@@ -204,7 +204,7 @@ def compile_parts(root: Path, torch: Path, objects: Path) -> list[Path]:
     headers = [p for p in files if p.suffix != ".cpp"]
     version = (torch_version(torch), sys.version_info[:2], compiler)
 
-    # torch's headers take most of a file's time, so all files but the slowest are compiled as one unit.
+    # Parsing torch's headers takes most of the compile time, so all files but the slowest share one translation unit.
     slowest = root / "torch/module.cpp"
     units = [[slowest], [p for p in files if p.suffix == ".cpp" and p != slowest]]
 
