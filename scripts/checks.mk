@@ -54,17 +54,15 @@ check-staticcheck: export GOMEMLIMIT = 3GiB
 
 check-all:
 	+@bash -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,precompile $(analyses)) >/dev/null 2>&1 & \
-		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,python pylint ptx fmt style pytest precompile test tags race-quick)'
+		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,python pylint ptx fmt style pytest precompile test tags)'
 	+@$(submake) $(addprefix check-,$(analyses))
 
 # Static checks.
 
-# Fills the build cache for the Go test steps. Some tests build their own package again with fault points. The race detector's build
-# comes first, because it has nothing in common with the wheel, which compiles at the same time.
+# Fills the build cache for the Go test steps. Some tests build their own package again with fault points.
 with_points = $(call having,"faultpoint"|needs -tags faultpoint)
 
 check-precompile:
-	$(if $(race_quick),$(step) 20m --needs gcc go list $(race_flags) -export -test -f '{{""}}' $(race_quick))
 	$(step) 20m go list -export -test -f '{{""}}' $(PKG)
 	$(if $(with_points),$(step) 20m go list -tags faultpoint -export -test -f '{{""}}' $(with_points))
 
@@ -206,17 +204,6 @@ check-tags:
 check-tags-long:
 	$(call gotest,40m,-timeout 30m -tags 'faultpoint long',$(call tagged,faultpoint))
 	$(call gotest,40m,-timeout 30m -tags 'noasm long',$(call tagged,noasm))
-
-# make test runs the race detector on the small packages whose goroutines share state, and on the tests of pg in which calls overlap.
-# Most of that time is compilation, which is shorter without inlining and without NVML.
-RACE_PKG = ./device/devicetest ./device/stream ./fault/agent ./internal/compute/blocks ./internal/observe/metrics ./mesh
-RACE_PG = TwoCallersShareTheProgressLock|ManyCallers|StartWaitsForProgressLock|StartBehindAnother|WaiterIsCancelled|LossReachesWaiters|AbortFromOutside|RaiseAsync|Then|SendsBeforeReceives|Scrape
-race_quick = $(filter $(RACE_PKG) ./pg,$(dirs))
-race_flags = -race -tags nonvml -gcflags 'all=-l -dwarf=false'
-
-check-race-quick:
-	$(call gotest,25m,-timeout 12m -vet off $(race_flags) -short,$(filter $(RACE_PKG),$(dirs)),--needs gcc)
-	$(call gotest,25m,-timeout 12m -vet off $(race_flags) -short -run '^Test($(RACE_PG))$$',$(filter ./pg,$(dirs)),--needs gcc)
 
 check-race:
 	$(call gotest,40m,-timeout 20m -race -short,$(concurrent),--needs gcc)
