@@ -82,7 +82,7 @@ func (k *task) verify(x *simRank, o *Op) error {
 // TestSizes runs each operation at the size limits of staging buffers and chunks, on 1 to 3 ranks (6 with the tag long), on 1 to 3 hosts.
 func TestSizes(t *testing.T) {
 	for size := 1; size <= 6; size++ {
-		if !long && size > 3 {
+		if !full && size > 3 {
 			continue
 		}
 		for hosts := 1; hosts <= min(size, 3); hosts++ {
@@ -100,7 +100,7 @@ func TestLargeStagingBuffers(t *testing.T) {
 	}
 	for size := 2; size <= 3; size++ {
 		for hosts := 1; hosts <= 2; hosts++ {
-			if !long && size+hosts != 3 {
+			if !full && size+hosts != 3 {
 				continue
 			}
 			t.Run(fmt.Sprintf("%d ranks on %d hosts", size, hosts), func(t *testing.T) {
@@ -170,7 +170,7 @@ func (x *simRank) share(c *Call) []byte {
 func TestSchedules(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	count := 600
-	if !long || testing.Short() {
+	if !full || testing.Short() {
 		count = 100
 	}
 	for i := range uint64(count) {

@@ -45,7 +45,7 @@ func (w *sim) all(k *task, keep bool, done func(*simRank, *Op)) {
 // reorders the sums must match the loop only for integers, but all ranks must still agree.
 func TestEveryPlanGivesTheSameBits(t *testing.T) {
 	sizes := []int{2, 3, 4, 5, 6, 7, 8, 11}
-	if !long {
+	if !full {
 		sizes = []int{2, 5, 8}
 	}
 	if race.Enabled || testing.Short() {

@@ -6,7 +6,13 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/testing/long"
 )
+
+// full selects all cases. They would take too long under the race detector.
+const full = long.Enabled && !race.Enabled
 
 // These tests visit every reachable state of the protocol on shared words. Two or three ranks of one host run two operations, and the
 // second reuses the staging buffer of the first. Meanwhile a rank may die before any step, a stopped rank may be evicted and resume at
@@ -69,7 +75,7 @@ func stConfigs() []stConfig {
 	if testing.Short() {
 		return cs[:2]
 	}
-	if long {
+	if full {
 		cs = append(cs,
 			stConfig{ranks: 2, depth: 1, ops: two, switches: -1, faults: 1, stop: true},
 			stConfig{ranks: 2, depth: 1, ops: two, switches: -1, faults: 1, crash: true, fine: true},
@@ -178,7 +184,7 @@ func TestStepsAreRemembered(t *testing.T) {
 		t.Skip("a matter of how states are visited, not of the protocol")
 	}
 	paths := 300
-	if long {
+	if full {
 		paths = 3_000
 	}
 	for _, cfg := range stConfigs() {
@@ -198,7 +204,7 @@ func TestReduced(t *testing.T) {
 		{ranks: 2, depth: 1, ops: two, switches: -1},
 		{ranks: 2, depth: 1, ops: two, switches: -1, faults: 1, crash: true},
 	}
-	if long {
+	if full {
 		cs = append(cs,
 			stConfig{ranks: 2, depth: 1, ops: two, switches: -1, faults: 1, stop: true},
 			stConfig{ranks: 3, depth: 1, ops: two, switches: -1},

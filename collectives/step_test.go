@@ -251,7 +251,7 @@ func (w *stepSim) decide() {
 func TestSteps(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	count := 400
-	if !long || testing.Short() {
+	if !full || testing.Short() {
 		count = 60
 	}
 	for i := range uint64(count) {

@@ -191,7 +191,7 @@ func wakes(programs ...string) (states int, bad string) {
 // TestWakes explores three threads with any four actions in total, or five with the build tag long.
 func TestWakes(t *testing.T) {
 	most, states := 4, 0
-	if long {
+	if full {
 		most = 5
 	}
 	programs := []string{""}

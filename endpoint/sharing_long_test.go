@@ -1,4 +1,4 @@
-//go:build linux && long
+//go:build linux
 
 package endpoint_test
 
@@ -10,11 +10,13 @@ import (
 
 	"github.com/serry-project/serry/internal/hardware/sysfs"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // The same between two hosts, where the subject misses the default timeout.
 func TestEvictionLeavesTheOtherUsersAcrossHosts(t *testing.T) {
+	long.Only(t)
 	hosts := harness.Hosts(t, 2)
 	scene{
 		subject: []harness.Option{hosts[0].In()}, others: []harness.Option{hosts[1].In()},
@@ -24,6 +26,7 @@ func TestEvictionLeavesTheOtherUsersAcrossHosts(t *testing.T) {
 
 // The same over RDMA, where the subject is stopped, evicted and continued.
 func TestRDMAEvictionLeavesTheOtherUsers(t *testing.T) {
+	long.Only(t)
 	set, err := rails.Open("rdma", "", slog.New(slog.DiscardHandler))
 	set.Close()
 	if err != nil {

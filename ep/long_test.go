@@ -1,5 +1,3 @@
-//go:build long
-
 package ep
 
 import (
@@ -8,10 +6,12 @@ import (
 
 	"github.com/serry-project/serry/internal/base/race"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // This test has only a quarter of the tokens of the one below, because the simulated GPUs use host memory.
 func TestGPURealSizeThroughKillAndReplacement(t *testing.T) {
+	long.Only(t)
 	gputest.Use(t)
 	if race.Enabled {
 		t.Skip("the reference is too slow under the race detector")
@@ -26,6 +26,7 @@ func TestGPURealSizeThroughKillAndReplacement(t *testing.T) {
 
 // A rank is killed and replaced at DeepSeek-V3's shape, with default settings.
 func TestRealSizeThroughKillAndReplacement(t *testing.T) {
+	long.Only(t)
 	if race.Enabled {
 		t.Skip("the reference is too slow under the race detector")
 	}

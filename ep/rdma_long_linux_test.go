@@ -1,5 +1,3 @@
-//go:build long
-
 package ep
 
 import (
@@ -9,11 +7,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // TestRDMASteadyState runs across the guest's first rail, or from this host's first port to itself.
 func TestRDMASteadyState(t *testing.T) {
+	long.Only(t)
 	cfg, err := rails.Config("")
 	require.NoError(t, err)
 	found, other := rdma.Discover(cfg), 0

@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // These tests check when a live rank may be evicted, and when it may not.
@@ -87,7 +89,7 @@ func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 // Several ranks stop, several die, and links go down briefly. Every rank that kept running must stay a member.
 func TestOverloadEvictsNoHealthyRank(t *testing.T) {
 	runs := 60
-	if long {
+	if long.Enabled {
 		runs = 300
 	}
 	if *simRuns > 0 {

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // taping makes every simulated process record a tape.
@@ -32,7 +34,7 @@ func tapes(t testing.TB, run func(seed uint64, trace bool) *world, seed uint64) 
 // TestTapes replays recorded tapes, to check that a machine depends only on its events.
 func TestTapes(t *testing.T) {
 	steps, size, n := 0, 0, uint64(100)
-	if !long || testing.Short() {
+	if !long.Enabled || testing.Short() {
 		n = 20
 	}
 	for seed := range n {

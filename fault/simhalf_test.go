@@ -6,6 +6,8 @@ import (
 	"os"
 	"testing"
 	"time"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // This file simulates worlds with a witness that are partitioned into exact halves. Both halves ask the witness at nearly the same time,
@@ -128,13 +130,13 @@ func simulateHalves(seed uint64, trace bool) *world {
 	w.found(at, subs, Set{})
 
 	t0 := w.rnd(20*ms, 80*ms)
-	long := 3 * time.Second
+	duration := 3 * time.Second
 	if w.chance(0.3) {
-		long = w.rnd(50*ms, 8*simHL)
+		duration = w.rnd(50*ms, 8*simHL)
 	}
 	oneWay := w.chance(0.1)
 	w.at(t0, func() {
-		w.cut(func(p, q *proc) bool { return right[p.host] != right[q.host] && (!oneWay || right[p.host]) }, long)
+		w.cut(func(p, q *proc) bool { return right[p.host] != right[q.host] && (!oneWay || right[p.host]) }, duration)
 	})
 	if w.chance(0.4) { // partition the surviving half again
 		w.at(t0+w.rnd(simHL, 4*simHL), func() {
@@ -252,7 +254,7 @@ func TestSimulationOfHalves(t *testing.T) {
 	runs := *simRuns
 	if runs == 0 {
 		runs = 3000
-		if !long || testing.Short() {
+		if !long.Enabled || testing.Short() {
 			runs = 300
 		}
 	}

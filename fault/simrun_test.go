@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 var (
@@ -285,7 +287,7 @@ func TestSimulation(t *testing.T) {
 	runs := *simRuns
 	if runs == 0 {
 		runs = 5000
-		if !long || testing.Short() {
+		if !long.Enabled || testing.Short() {
 			runs = 500
 		}
 	}

@@ -1,4 +1,4 @@
-//go:build linux && long
+//go:build linux
 
 package mesh
 
@@ -11,10 +11,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 func TestRDMAFramesGoOnOverTCPWhenTheRailIsCut(t *testing.T) {
+	long.Only(t)
 	if os.Getenv("SERRY_TEST_RDMA_VM") == "" {
 		t.Skip("runs only under scripts/rdma-vm.sh")
 	}

@@ -1,5 +1,3 @@
-//go:build long
-
 package pg
 
 import (
@@ -7,10 +5,12 @@ import (
 
 	"github.com/serry-project/serry/internal/base/race"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // Large collectives work with default settings, on buffers that take many waves.
 func TestGPULargeCollectives(t *testing.T) {
+	long.Only(t)
 	if race.Enabled {
 		t.Skip("too slow under the race detector")
 	}

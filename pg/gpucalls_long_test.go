@@ -1,5 +1,3 @@
-//go:build long
-
 package pg
 
 import (
@@ -10,11 +8,13 @@ import (
 
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // The simulated GPUs take about 4 GiB of memory. The test uses wide elements, which they sum fastest. The number of copies does not depend
 // on the type.
 func TestGPULargeAllReduceTakesFewCopies(t *testing.T) {
+	long.Only(t)
 	gputest.Simulated(t)
 	const ranks, size = 8, 128 << 20
 	ws, rs := gpuWorlds(t, ranks, size, Config{Options: Options{Timeout: time.Hour}}, gputest.Open)

@@ -12,6 +12,8 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // closeAndAwaitLoss closes a world, which the others see as a death, and waits until all have a view without it.
@@ -251,13 +253,14 @@ func TestMessages(t *testing.T) {
 	})
 }
 
-// This test creates and closes more groups than fit into the host's control words or the process's memory, so both must be reused.
+// This test creates and closes more groups than fit into the process's memory, which must therefore be reused. The long run
+// also exceeds the host's control words.
 func TestManyGroups(t *testing.T) {
 	t.Parallel()
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.ArenaBytes = 6 << 20 // room for about 20 groups
 		n := 100
-		if cfg.Links == "auto" {
+		if cfg.Links == "auto" && long.Enabled {
 			n = 2200
 		}
 		ws := worlds(t, 3, cfg)

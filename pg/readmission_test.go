@@ -13,6 +13,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // evictLate has the other ranks evict one that does not arrive.
@@ -126,7 +127,7 @@ func TestLeaveEvictsAStoppedRank(t *testing.T) {
 
 // The whole job is stopped for longer than the timeout. Rank 1 then needs a while, but less than the timeout, to reach its operation.
 func TestSuspendedJobLosesNoRank(t *testing.T) {
-	if !long {
+	if !long.Enabled {
 		t.Skip("needs the long tag")
 	}
 	t.Parallel()

@@ -46,9 +46,9 @@ pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python 
 idle = $(shell chrt --idle 0 true 2>/dev/null && echo chrt --idle 0 || echo nice -n 19)
 analyses = vet staticcheck
 
-# The compiler and the analysers are faster if they collect garbage less often. Tests keep Go's default.
-check-precompile check-vet: export GOGC = off
-check-precompile check-vet: export GOMEMLIMIT = 1GiB
+# The compiler, the linker and the analysers are faster if they collect garbage less often. Tests keep Go's default.
+check-precompile check-test check-vet: export GOGC = off
+check-precompile check-test check-vet: export GOMEMLIMIT = 1GiB
 check-staticcheck: export GOGC = 400
 check-staticcheck: export GOMEMLIMIT = 3GiB
 
@@ -73,15 +73,15 @@ check-style:
 	$(step) 20m --needs clang-format scripts/style.sh clang-format
 	$(step) 20m --needs shellcheck scripts/style.sh shellcheck
 
-# The tag long includes the long tests. Only one package has files with the tag faultpoint.
+# Only one package has files with the tag faultpoint.
 points = $(filter ./internal/base/faultpoint,$(dirs))
 
 check-vet:
-	$(step) 20m go vet -tags long $(PKG)
+	$(step) 20m go vet $(PKG)
 	$(if $(points),$(step) 20m go vet -tags faultpoint $(points))
 
 check-staticcheck:
-	$(step) 20m go run honnef.co/go/tools/cmd/staticcheck -tags long $(PKG)
+	$(step) 20m go run honnef.co/go/tools/cmd/staticcheck $(PKG)
 	$(if $(points),$(step) 20m go run honnef.co/go/tools/cmd/staticcheck -tags faultpoint $(points))
 
 check-lint:
@@ -115,8 +115,14 @@ check-pylint:
 check-ptx:
 	$(step) 10m --needs build/venv/bin/python build/venv/bin/python scripts/ptx.py --check
 
+# The Python tests often wait for a timeout, so two of their steps run at once.
 check-pytest:
+	+@printf '%s\n' check-pytest-serry check-pytest-others | xargs -n 1 -P 2 $(submake)
+
+check-pytest-serry:
 	$(call pytest,30m,not long,bindings/python/tests)
+
+check-pytest-others:
 	$(call pytest,15m,not long,bindings/mooncake/tests)
 	$(call pytest,10m,not long,bindings/deep_ep/tests)
 	$(call pytest,10m,not long,bindings/vllm/tests)
@@ -190,7 +196,7 @@ slowest = ./pg ./cmd/serry/internal/chaos ./cmd/serry/internal/proof ./witness/e
 	./internal/transport/rma ./internal/proxy ./cmd/serry/internal/bench ./cmd/serry/internal/sim ./collectives ./transfer
 
 check-test:
-	$(call gotest,50m,-timeout 20m -vet off,$(filter $(dirs),$(slowest)) $(PKG))
+	$(call gotest,50m,-timeout 20m -vet off -exec 'env -u GOGC -u GOMEMLIMIT',$(filter $(dirs),$(slowest)) $(PKG))
 
 check-long:
 	$(call gotest,120m,-timeout 60m -tags long -count 1,$(PKG))

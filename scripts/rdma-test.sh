@@ -97,7 +97,7 @@ mkdir -p "$out"
 say "compiling serry"
 go build -o "$out/serry" ./cmd/serry
 if [[ " $* " == *" go "* ]]; then
-	go list -tags long -f '{{.Dir}}' ./... | while read -r dir; do
+	go list -f '{{.Dir}}' ./... | while read -r dir; do
 		! grep -qs "^func ${RDMA_RUN:-TestRDMA}" -E "$dir"/*_test.go || echo "${dir#"$(pwd -P)"/}"
 	done | sort -r >"$out/packages" # the fault injection under cmd takes longest
 	while read -r dir; do

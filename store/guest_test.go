@@ -1,4 +1,4 @@
-//go:build long && linux
+//go:build linux
 
 package store_test
 
@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/master"
@@ -40,6 +41,7 @@ func awaitDevice(t *testing.T, pattern string) (path string) {
 }
 
 func TestGuestNVMe(t *testing.T) {
+	long.Only(t)
 	needGuest(t)
 	const name, nvmet = "nqn.2026-01.test:serry", "/sys/kernel/config/nvmet"
 	shell(t, `mount -t configfs none /sys/kernel/config; truncate -s 64M /tmp/ssd; cd `+nvmet+`
@@ -99,6 +101,7 @@ func TestGuestNVMe(t *testing.T) {
 }
 
 func TestGuestDAX(t *testing.T) {
+	long.Only(t)
 	needGuest(t)
 	shell(t, `cd /sys/bus/nd/devices/dax0.0; cat /proc/sys/kernel/random/uuid >uuid; echo ram >mode; echo namespace0.0 >namespace
 		echo dax0.0 >/sys/bus/nd/drivers/dax_pmem/bind`)

@@ -1,4 +1,4 @@
-//go:build long && linux
+//go:build linux
 
 package store_test
 
@@ -15,16 +15,21 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/master"
 )
 
 var faultCount = flag.Int("fault-count", 500, "how many faults TestHistoriesUnderManyFaults injects")
 
-func TestHistoriesUnderManyFaults(t *testing.T) { checkUnderFaults(t, *faultCount, true) }
+func TestHistoriesUnderManyFaults(t *testing.T) {
+	long.Only(t)
+	checkUnderFaults(t, *faultCount, true)
+}
 
 // Nothing is evicted ahead of need here, so whatever is not filled with values is lost to fragmentation.
 func TestSoak(t *testing.T) {
+	long.Only(t)
 	const capacity, turnovers = 128 * mib, 200
 	p := newPool(t, master.Config{HighWatermark: 1, EvictionRatio: 0.001})
 	p.client(store.Config{Memory: capacity / 2})
@@ -58,6 +63,7 @@ func TestSoak(t *testing.T) {
 
 // The object crosses stripes, and the segments into which more than 4 GiB of memory are split.
 func TestObjectOfSeveralGiB(t *testing.T) {
+	long.Only(t)
 	p, block := newPool(t, master.Config{}), value("block", 3*mib+1)
 	p.client(store.Config{Memory: 5 << 30})
 	c, item := p.client(store.Config{}), store.Item{Key: "weights", Buffers: slices.Repeat([][]byte{block}, 1500)}
@@ -72,6 +78,7 @@ func TestObjectOfSeveralGiB(t *testing.T) {
 }
 
 func TestRDMAStoppedWriterIsFenced(t *testing.T) {
+	long.Only(t)
 	if os.Getenv("SERRY_TEST_RDMA_VM") == "" {
 		t.Skip("runs only under scripts/rdma-vm.sh")
 	}

@@ -1,4 +1,4 @@
-//go:build long && linux
+//go:build linux
 
 package store_test
 
@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 )
@@ -134,6 +135,7 @@ func (p *rollingPool) awaitLoad() {
 }
 
 func TestUpgradeAndRollback(t *testing.T) {
+	long.Only(t)
 	previous, present := buildReleases(t)
 	t.Run("store", func(t *testing.T) { rollPool(t, previous, present) })
 	t.Run("transfer", func(t *testing.T) { pairEngines(t, previous, present) })

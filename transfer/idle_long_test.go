@@ -1,5 +1,3 @@
-//go:build long
-
 package transfer_test
 
 import (
@@ -9,10 +7,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/transfer"
 )
 
 func TestConnectionsSurviveIdleness(t *testing.T) {
+	long.Only(t)
 	t.Parallel()
 	e, local := open(t, transfer.Config{}), make([]byte, 4<<20)
 	register(t, e, local)

@@ -12,12 +12,10 @@ import (
 
 	"github.com/serry-project/serry/device/rdma/rdmatest"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // These tests count what real processes ask of libibverbs on a host with many ports.
-
-// portCounts gets 32 under the tag long.
-var portCounts = []int{8}
 
 func onManyPorts(t *testing.T, pinnable int, test func(t *testing.T, v *rdmatest.Verbs, ports int)) {
 	var locked unix.Rlimit
@@ -27,7 +25,11 @@ func onManyPorts(t *testing.T, pinnable int, test func(t *testing.T, v *rdmatest
 	if locked.Cur < 256<<20 && capabilities[0].Effective&(1<<unix.CAP_IPC_LOCK) == 0 {
 		t.Skip("serry uses no RDMA port under this limit on locked memory (ulimit -l)")
 	}
-	for _, ports := range portCounts {
+	counts := []int{8}
+	if long.Enabled {
+		counts = append(counts, 32)
+	}
+	for _, ports := range counts {
 		t.Run(fmt.Sprint(ports, " ports"), func(t *testing.T) { test(t, rdmatest.NewVerbs(t, ports, pinnable), ports) })
 	}
 }

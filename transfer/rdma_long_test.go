@@ -1,4 +1,4 @@
-//go:build long && linux
+//go:build linux
 
 package transfer_test
 
@@ -14,6 +14,7 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -115,6 +116,7 @@ func receivedPackets(t *testing.T, device string) int {
 }
 
 func TestRDMAEqualRailsShareTheBytes(t *testing.T) {
+	long.Only(t)
 	r := newTwoRails(t, 32<<20)
 	r.untilBothCarry()
 	before := [2]int{receivedPackets(t, "rxe0"), receivedPackets(t, "rxe2")}
@@ -128,6 +130,7 @@ func TestRDMAEqualRailsShareTheBytes(t *testing.T) {
 }
 
 func TestRDMARailIsCutAndHealed(t *testing.T) {
+	long.Only(t)
 	r := newTwoRails(t, 16<<20)
 	for _, fault := range []struct {
 		name, link string
@@ -164,6 +167,7 @@ func TestRDMARailIsCutAndHealed(t *testing.T) {
 }
 
 func TestRDMATargetIsStoppedUnregistersAndDies(t *testing.T) {
+	long.Only(t)
 	r := newTwoRails(t, 4<<20)
 	r.untilBothCarry()
 	want := digest(r.local)

@@ -22,6 +22,8 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestExports(t *testing.T) {
@@ -63,7 +65,7 @@ func TestExports(t *testing.T) {
 // TestExamples runs them as they are, and with what the sanitizers see of them.
 func TestExamples(t *testing.T) {
 	builds := [][]string{nil, {"-fsanitize=address,undefined"}, {"-fsanitize=thread"}}
-	if !long {
+	if !long.Enabled {
 		builds = builds[:1]
 	}
 	for _, flags := range builds {

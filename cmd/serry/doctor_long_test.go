@@ -1,5 +1,3 @@
-//go:build long
-
 package main
 
 import (
@@ -12,10 +10,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/transfer"
 )
 
 func TestRDMADoctor(t *testing.T) {
+	long.Only(t)
 	adapters := rdma.Discover(rdma.Config{}).Adapters
 	if len(adapters) == 0 {
 		t.Skip("this host has no usable RDMA port")

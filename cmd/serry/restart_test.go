@@ -13,6 +13,7 @@ import (
 
 	"github.com/serry-project/serry/cmd/serry/internal/chaos"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // job is three nodes of one rank each, on hosts of their own. Node 0 is on the first host, and all write to one output.
@@ -98,7 +99,7 @@ func TestStatelessJobAtNewAddresses(t *testing.T) {
 
 // Without --stateless the old members may be alive, so the ranks wait and say for whom.
 func TestJobWaitsForVanishedHosts(t *testing.T) {
-	if !long {
+	if !long.Enabled {
 		t.Skip("needs the long tag")
 	}
 	j := newJob(t, 5, "--max-restarts -1")
@@ -109,7 +110,7 @@ func TestJobWaitsForVanishedHosts(t *testing.T) {
 }
 
 func TestRestartAllAtNewAddresses(t *testing.T) {
-	if !long {
+	if !long.Enabled {
 		t.Skip("needs the long tag")
 	}
 	j := newJob(t, 5, "--max-restarts 1 --restart-all", "TEST_NO_BOUNDARY=1")
@@ -131,7 +132,7 @@ func TestStartNamesUnreachableRank(t *testing.T) {
 }
 
 func TestReplacementNamesUnreachableRank(t *testing.T) {
-	if !long {
+	if !long.Enabled {
 		t.Skip("needs the long tag")
 	}
 	j := newJob(t, 3, "--max-restarts -1 --backoff 1s")
@@ -188,7 +189,7 @@ func TestTheLauncherReportsAnExit(t *testing.T) {
 func launcherScenario(t *testing.T, name string) *chaos.Result {
 	t.Parallel()
 	cfg := chaos.Defaults()
-	if !long {
+	if !long.Enabled {
 		cfg.Faults = 1
 	}
 	o := chaos.Options{Self: []string{self(t), "--as", "serry", "chaos", "rank"}, Keep: t.TempDir()}

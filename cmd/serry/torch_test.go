@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // needPython returns a python that can import torch.
@@ -29,7 +31,7 @@ func TestRunTorch(t *testing.T) {
 	p := needPython(t)
 	t.Parallel()
 	sizes := []int{2}
-	if long {
+	if long.Enabled {
 		sizes = []int{1, 2, 3, 4, 8}
 	}
 	for _, n := range sizes {

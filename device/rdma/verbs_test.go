@@ -1,4 +1,4 @@
-//go:build linux && cgo && long
+//go:build linux && cgo
 
 package rdma_test
 
@@ -15,6 +15,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
@@ -42,6 +43,7 @@ func hostPair(t *testing.T) pair {
 }
 
 func TestRDMAAdapter(t *testing.T) {
+	long.Only(t)
 	p := hostPair(t)
 	t.Logf("%+v -> %+v", p.a.Port(), p.b.Port())
 	runSuite(t, p)
@@ -54,6 +56,7 @@ func cpuTime(t *testing.T) time.Duration {
 }
 
 func TestRDMAIdleWaitSleeps(t *testing.T) {
+	long.Only(t)
 	b := newBench(t, hostPair(t))
 	if b.a.Port().Fabric == rdma.EFA {
 		t.Skip("EFA is polled")
@@ -72,6 +75,7 @@ func TestRDMAIdleWaitSleeps(t *testing.T) {
 }
 
 func TestRDMAPinsMappings(t *testing.T) {
+	long.Only(t)
 	b := newBench(t, hostPair(t))
 	const n = 5 << 20
 	mapping, err := unix.Mmap(-1, 0, n, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS)
@@ -103,6 +107,7 @@ func onlyProblem(t *testing.T, cfg rdma.Config, want string) {
 }
 
 func TestRDMADiscover(t *testing.T) {
+	long.Only(t)
 	needVM(t)
 	s := rdma.Discover(rdma.Config{Devices: "^rxe0,rxe3:1"})
 	require.Empty(t, s.Problems)
@@ -118,6 +123,7 @@ func TestRDMADiscover(t *testing.T) {
 
 // TestRDMAPortChanges keeps its domains while a link goes down and up, its GID moves, and its MTU shrinks.
 func TestRDMAPortChanges(t *testing.T) {
+	long.Only(t)
 	needVM(t)
 	b := newBench(t, hostPair(t))
 	local, remote := b.register(b.near, random(1<<16), 0), b.register(b.far, random(1<<16), both)
@@ -162,6 +168,7 @@ func TestRDMAPortChanges(t *testing.T) {
 
 // TestRDMAMemlock runs itself again as a user without CAP_IPC_LOCK.
 func TestRDMAMemlock(t *testing.T) {
+	long.Only(t)
 	needVM(t)
 	if os.Getuid() == 0 {
 		out, err := exec.Command("sh", "-c", "chmod a+rw /dev/infiniband/*").CombinedOutput()

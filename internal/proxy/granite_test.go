@@ -1,5 +1,3 @@
-//go:build long
-
 package proxy
 
 import (
@@ -11,9 +9,11 @@ import (
 
 	"github.com/serry-project/serry/internal/model/hub"
 	"github.com/serry-project/serry/internal/model/tokenizer"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestChatHitsWithGranite(t *testing.T) {
+	long.Only(t)
 	dir, err := hub.Resolve(t.Context(), "ibm-granite/granite-3.1-1b-a400m-instruct", os.Stderr)
 	require.NoError(t, err)
 	words, err := tokenizer.Load(dir)

@@ -182,7 +182,7 @@ def replicas_of(states, *arguments):
     return ranks.run(compares, 1, states, *arguments, group=False, **HOW)[0]
 
 
-@pytest.mark.parametrize("seed", [0, 1, *map(ranks.long, range(2, 20))])
+@pytest.mark.parametrize("seed", [0, *map(ranks.long, range(1, 20))])
 def test_training_with_random_kills(seed):
     victims = random.Random(seed).sample(range(4), 2)
     results = [result for result in ranks.run(trains_with_kills, 4, seed, dead=victims, **HOW) if result]

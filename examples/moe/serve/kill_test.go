@@ -16,6 +16,8 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestMain(m *testing.M) { harness.Main(m, map[string]harness.Program{"rank": rankProgram}) }
@@ -227,7 +229,7 @@ func TestKillAndReplace(t *testing.T) {
 	want := reference(t, cfg)
 	for _, links := range []string{"auto", "tcp"} {
 		for victim := range 4 {
-			if (testing.Short() || !long) && (victim != 0 || links == "tcp") {
+			if (testing.Short() || !long.Enabled) && (victim != 0 || links == "tcp") {
 				continue
 			}
 			t.Run(fmt.Sprintf("%s/%d", links, victim), func(t *testing.T) {
@@ -244,7 +246,7 @@ func TestKillAndReplace(t *testing.T) {
 
 // Two ranks die one after the other, without and then with a replacement in between.
 func TestTwoKills(t *testing.T) {
-	if testing.Short() || !long {
+	if testing.Short() || !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	cfg := testConfig(50)
@@ -279,7 +281,7 @@ func TestTwoKills(t *testing.T) {
 
 // A replacement dies while it joins, at any moment; the next one comes in.
 func TestReplacementDiesWhileItJoins(t *testing.T) {
-	if testing.Short() || !long {
+	if testing.Short() || !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	cfg := testConfig(150)

@@ -14,6 +14,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const weights = "../weights/model.safetensors"
@@ -81,7 +83,7 @@ func TestSameBitsOnAnyNumberOfRanks(t *testing.T) {
 		want := reference(t, cfg)
 		for _, links := range []string{"auto", "tcp"} {
 			for n := 1; n <= 4; n++ {
-				if (testing.Short() || !long) && (n < 3 || temperature == 0 || (links == "tcp") == (n == 3)) || temperature == 0 && n < 4 {
+				if (testing.Short() || !long.Enabled) && (n < 3 || temperature == 0 || (links == "tcp") == (n == 3)) || temperature == 0 && n < 4 {
 					continue
 				}
 				t.Run(fmt.Sprintf("%v/%s/%d", temperature, links, n), func(t *testing.T) {
@@ -98,7 +100,7 @@ func TestSameBitsOnAnyNumberOfRanks(t *testing.T) {
 
 // How a prompt is cut into pieces changes nothing either.
 func TestSameBitsInAnyPieces(t *testing.T) {
-	if testing.Short() || !long {
+	if testing.Short() || !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	cfg := testConfig(6)

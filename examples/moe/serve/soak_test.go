@@ -1,14 +1,15 @@
-//go:build long
-
 package serve
 
 import (
 	"math/rand/v2"
 	"testing"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // Again and again a rank dies at any moment, also one that has just come, and is replaced.
 func TestSoak(t *testing.T) {
+	long.Only(t)
 	cfg := testConfig(400)
 	want := reference(t, cfg)
 	for _, links := range []string{"auto", "tcp"} {

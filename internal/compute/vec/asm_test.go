@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"testing"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func assemblyIsTheGoCode(t *testing.T) {
@@ -29,7 +31,7 @@ func assemblyIsTheGoCode(t *testing.T) {
 			twin.asm = 0
 			size := n << p.widens >> p.narrows
 			for round := range 8 {
-				if !long && round != 1 && round != 4 {
+				if !long.Enabled && round != 1 && round != 4 {
 					continue
 				}
 				fill(rng, other, p.dt, round != 1)

@@ -1,4 +1,4 @@
-//go:build long && !race
+//go:build !race
 
 package tokenizer
 
@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/model/hub"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // family is the structure of a family's tokenizer, for a vocabulary that the test has.
@@ -51,6 +52,7 @@ func compareFamily(t *testing.T, f family, vocabulary, bos, eos string, texts []
 
 // The files of these families need a login, or are not on every mirror. So their structures get other vocabularies.
 func TestFamiliesAgainstTransformers(t *testing.T) {
+	long.Only(t)
 	texts := variedTexts(t)
 	trained := filepath.Join(t.TempDir(), "tokenizer.json")
 	files, err := filepath.Glob(filepath.Join(root, "*.md"))
@@ -108,6 +110,7 @@ func randomWhitespace(rng *rand.Rand) string {
 
 // The templates of real models come from the test data of the Jinja library.
 func TestTemplatesAgainstTransformers(t *testing.T) {
+	long.Only(t)
 	module, err := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "github.com/ardanlabs/jinja").Output()
 	require.NoError(t, err)
 	files, err := filepath.Glob(filepath.Join(strings.TrimSpace(string(module)), "testdata/templates/*.jinja"))

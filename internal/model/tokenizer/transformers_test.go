@@ -1,4 +1,4 @@
-//go:build long && !race
+//go:build !race
 
 package tokenizer
 
@@ -19,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/model/hub"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const (
@@ -161,6 +162,7 @@ func compare(t *testing.T, dir string, texts []string, chats [][]Message) {
 }
 
 func TestAgainstTransformers(t *testing.T) {
+	long.Only(t)
 	dir, err := hub.Resolve(t.Context(), granite, os.Stderr)
 	require.NoError(t, err)
 	texts := variedTexts(t)

@@ -1,4 +1,4 @@
-//go:build linux && long
+//go:build linux
 
 package rdmapipe
 
@@ -9,11 +9,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // TestRDMAConformance runs across the guest's first rail, or from this host's first port to itself.
 func TestRDMAConformance(t *testing.T) {
+	long.Only(t)
 	cfg, err := rails.Config("")
 	require.NoError(t, err)
 	found := rdma.Discover(cfg)

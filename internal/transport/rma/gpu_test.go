@@ -16,15 +16,17 @@ import (
 	"github.com/serry-project/serry/internal/base/race"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
 // Each case is a transport, the initiator's memory and the target's.
 func TestGPUConformance(t *testing.T) {
-	for _, name := range []string{
-		"cma tensor shared", "cma tensor tensor", "cma tensor host", "cma host tensor", "shm tensor shared",
-		"tcp tensor tensor", "tls tensor tensor", "local tensor tensor", "rdma tensor tensor", "pinned tensor tensor",
-	} {
+	names := []string{"cma tensor tensor", "shm tensor shared", "tcp tensor tensor", "rdma tensor tensor"}
+	if long.Enabled || gputest.Real() {
+		names = append(names, "cma tensor shared", "cma tensor host", "cma host tensor", "tls tensor tensor", "local tensor tensor", "pinned tensor tensor")
+	}
+	for _, name := range names {
 		t.Run(name, func(t *testing.T) {
 			words := strings.Fields(name)
 			devicetest.RunQueues(t, func(t *testing.T) devicetest.Target {

@@ -1,5 +1,3 @@
-//go:build long
-
 package rma
 
 import (
@@ -12,11 +10,13 @@ import (
 
 	"github.com/serry-project/serry/device/devicetest"
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // TestRDMAConformance runs across the guest's first rail, or from this host's first port to itself.
 func TestRDMAConformance(t *testing.T) {
+	long.Only(t)
 	cfg, err := rails.Config("")
 	require.NoError(t, err)
 	cfg.MemoryBytes = 2 << 20 // so that regions have several pieces
@@ -35,6 +35,7 @@ func TestRDMAConformance(t *testing.T) {
 var interrupting = []string{"NothingLandsAfterRevoke", "NoBytesOfTheNextOwner", "Cut", "Close"}
 
 func TestConformanceOnLibfabric(t *testing.T) {
+	long.Only(t)
 	found := rdma.Discover(rdma.Config{Provider: "tcp", Devices: "=lo", MemoryBytes: 2 << 20})
 	if len(found.Adapters) == 0 {
 		t.Skip(found.Absent, found.Problems)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/ledger"
@@ -573,7 +574,10 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 }
 
 func TestSimulation(t *testing.T) {
-	refusals := 0
+	refusals, simulations := 0, 50
+	if long.Enabled {
+		simulations = 3000
+	}
 	for seed := range uint64(simulations) {
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { refusals += simulate(t, seed) }) {
 			break

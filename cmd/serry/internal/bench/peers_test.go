@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // invented is a comparison in which each library has its own latency and bandwidth.
@@ -231,7 +233,7 @@ func TestWhoDecidesHasLongTurns(t *testing.T) {
 
 // Every library that this machine has gives right results in every operation.
 func TestPeers(t *testing.T) {
-	if !long {
+	if !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	if testing.Short() {

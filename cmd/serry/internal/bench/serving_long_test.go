@@ -1,4 +1,4 @@
-//go:build long && linux
+//go:build linux
 
 package bench
 
@@ -8,10 +8,13 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // TestServing runs the benchmark against the real server, on the embedded model.
 func TestServing(t *testing.T) {
+	long.Only(t)
 	cfg := ServingDefaults()
 	cfg.Model, cfg.Server = "../../../../examples/moe/weights/model.safetensors", filepath.Join(t.TempDir(), "serve")
 	cfg.Repeat, cfg.PrefillWords, cfg.Kills, cfg.Repair = 1, 30, 4, true

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestStore(t *testing.T) {
@@ -15,7 +17,7 @@ func TestStore(t *testing.T) {
 	cfg := StoreDefaults()
 	cfg.Bytes, cfg.Rounds, cfg.Turn, cfg.Objects, cfg.RestartObjects = 1<<20, 1, time.Millisecond, []int{2000}, 2000
 	cfg.Pool, cfg.DiskBytes, cfg.DiskDir, cfg.Python, cfg.Mooncake = 128<<20, 32<<20, t.TempDir(), "", "no-such-python"
-	if long {
+	if long.Enabled {
 		cfg.Python = "../../../../" + StoreDefaults().Python
 	}
 	r, err := Store(t.Context(), options(t), cfg)

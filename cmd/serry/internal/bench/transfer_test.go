@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestTransfer(t *testing.T) {
@@ -14,7 +16,7 @@ func TestTransfer(t *testing.T) {
 	}
 	cfg := TransferDefaults()
 	cfg.Bytes, cfg.Rounds, cfg.Turn, cfg.Rate, cfg.Python, cfg.Mooncake = 1<<20, 1, time.Millisecond, "200mbit", "", "no-such-python"
-	if !long {
+	if !long.Enabled {
 		cfg.Parts = []string{"host", "tcp"}
 	} else {
 		cfg.Python = "../../../../" + TransferDefaults().Python

@@ -19,6 +19,7 @@ import (
 	"github.com/serry-project/serry/internal/base/faultpoint"
 	"github.com/serry-project/serry/internal/base/race"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -87,7 +88,7 @@ func counted(t *testing.T, r *Result) {
 
 // scale is how much is done: by default little, with the tag long much.
 func scale(n int) int {
-	if long && !race.Enabled {
+	if long.Enabled && !race.Enabled {
 		return 20 * n
 	}
 	return max(1, n/4)
@@ -150,7 +151,7 @@ var briefScenarios = map[string][2]int{"overlap": {4, 60}, "outage": {2, 10}, "s
 func TestScenarios(t *testing.T) {
 	few := map[string]int{"kills": 8, "kills-2g": 1, "reset": 10, "one-peer": 3, "cycles": 8, "late": 4, "cut": 1, "halves": 5}
 	for _, s := range Scenarios() {
-		if !long && !testing.Short() && !slices.Contains(quickScenarios, s.Name) {
+		if !long.Enabled && !testing.Short() && !slices.Contains(quickScenarios, s.Name) {
 			continue
 		}
 		t.Run(s.Name, func(t *testing.T) {
@@ -166,7 +167,7 @@ func TestScenarios(t *testing.T) {
 				cfg.Faults = scale(1)
 			}
 			if faults, ok := briefScenarios[s.Name]; ok {
-				cfg.brief = !long || race.Enabled
+				cfg.brief = !long.Enabled || race.Enabled
 				cfg.Faults = faults[b2i(!cfg.brief)]
 			}
 			rs, err := RunScenarios(t.Context(), options(t), cfg, s.Name)

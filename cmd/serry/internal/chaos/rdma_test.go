@@ -1,5 +1,3 @@
-//go:build long
-
 package chaos
 
 import (
@@ -23,6 +21,7 @@ import (
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/hardware/sysfs"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/rails"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
@@ -60,6 +59,7 @@ func countsAreMet(t *testing.T, r *Result) {
 }
 
 func TestRDMAKills(t *testing.T) {
+	long.Only(t)
 	o, cfg := rdmaRunner(t, 50)
 	cfg.Kinds = []string{"kill", "point"}
 	r, err := Run(t.Context(), o, cfg)
@@ -71,6 +71,7 @@ func TestRDMAKills(t *testing.T) {
 
 // TestRDMAStops stops ranks until they are evicted: at any time, while others read them, and while they read.
 func TestRDMAStops(t *testing.T) {
+	long.Only(t)
 	for _, s := range Scenarios() {
 		if !slices.Contains([]string{"stop", "midcopy", "reader"}, s.Name) {
 			continue
@@ -88,6 +89,7 @@ func TestRDMAStops(t *testing.T) {
 // TestRDMASameBits runs every collective and a step of ep over shared memory and over RDMA, with the default thresholds and with
 // sizes above them.
 func TestRDMASameBits(t *testing.T) {
+	long.Only(t)
 	needRDMA(t)
 	t.Cleanup(func() { require.Zero(t, rdma.Live()) })
 	const ranks = 3

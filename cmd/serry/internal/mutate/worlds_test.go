@@ -10,10 +10,13 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
-// all is set by the build tag long. Without it the mutations are applied, but neither compiled nor run.
-var all bool
+// Unless all is set, the mutations are applied, but neither compiled nor run.
+const all = long.Enabled && !race.Enabled
 
 var broke = regexp.MustCompile(`_test\.go:\d+: (schedule \d+: .*)`)
 

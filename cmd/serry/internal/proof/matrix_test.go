@@ -16,10 +16,12 @@ import (
 	"github.com/serry-project/serry/pg"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 var (
-	full = flag.Bool("proof.full", long, "every point with every rank, link and mode, several times")
+	full = flag.Bool("proof.full", long.Enabled, "every point with every rank, link and mode, several times")
 	only = flag.String("proof.point", "", "only this point, with every rank, link and mode")
 )
 

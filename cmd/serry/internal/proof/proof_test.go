@@ -16,6 +16,8 @@ import (
 	"github.com/serry-project/serry/pg"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const founders = 4
@@ -76,7 +78,7 @@ func (w *world) finish(dead ...int) (count map[string]int) {
 	return r.Count
 }
 
-var seedFlag = flag.Uint64("proof.seed", map[bool]uint64{false: 1, true: 0}[long], "what all is drawn from; 0: another one each time")
+var seedFlag = flag.Uint64("proof.seed", map[bool]uint64{false: 1, true: 0}[long.Enabled], "what all is drawn from; 0: another one each time")
 
 func seedOf(t testing.TB) uint64 {
 	seed := *seedFlag

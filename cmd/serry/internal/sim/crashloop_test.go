@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -67,7 +68,7 @@ func TestCrashLoopWithAnIdleGroup(t *testing.T) {
 	for seed := range uint64(3) {
 		crashLoop(t, seed+1, 6)
 	}
-	if long {
+	if long.Enabled {
 		crashLoop(t, 4, 300)
 	}
 }

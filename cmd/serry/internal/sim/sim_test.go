@@ -9,6 +9,8 @@ import (
 	"github.com/serry-project/serry/internal/base/race"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 var (
@@ -25,7 +27,7 @@ func TestSchedules(t *testing.T) {
 	switch {
 	case testing.Short():
 		n = 300
-	case race.Enabled || !long:
+	case race.Enabled || !long.Enabled:
 		n = 2000
 	}
 	if *runs > 0 {

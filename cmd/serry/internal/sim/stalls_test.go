@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestStallsCoverALimitedShareOfTime(t *testing.T) {
@@ -26,7 +28,7 @@ func TestLargeWorlds(t *testing.T) {
 		seed  uint64
 		ranks int
 	}{{220557, 0}, {9087, 50}, {30065, 64}, {32, 64}, {69, 64}}
-	if !long {
+	if !long.Enabled {
 		worlds = worlds[:1]
 	}
 	var r Runner

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const (
@@ -67,7 +69,7 @@ func readReport(t *testing.T, dir string) (r report, fields map[string]any) {
 // Two ranks are killed and replaced, rank 0 is one of them, and no bit differs.
 func TestDemo(t *testing.T) {
 	for _, links := range []string{"auto", "tcp"} {
-		if (testing.Short() || !long) && links == "tcp" {
+		if (testing.Short() || !long.Enabled) && links == "tcp" {
 			continue
 		}
 		t.Run(links, func(t *testing.T) {
@@ -142,7 +144,7 @@ func TestDemo(t *testing.T) {
 
 // Without a second replica a kill loses experts: the report says so, and the exit code.
 func TestOneReplicaIsNotEnough(t *testing.T) {
-	if testing.Short() || !long {
+	if testing.Short() || !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	dir := t.TempDir()
@@ -175,7 +177,7 @@ func TestOneFlippedBitIsNoticed(t *testing.T) {
 
 // A replacement that dies while it joins is replaced in turn.
 func TestReplacementThatDies(t *testing.T) {
-	if testing.Short() || !long {
+	if testing.Short() || !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	mark := filepath.Join(t.TempDir(), "died")

@@ -17,6 +17,8 @@ import (
 	"github.com/serry-project/serry/internal/base/race"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // demoProc is a demo in a process of its own.
@@ -178,7 +180,7 @@ func (d *demoProc) end(code int, results bool) {
 func TestInterrupt(t *testing.T) {
 	for _, when := range []string{"model:", "4 processes", "epoch 1", "kill -9", "started again"} {
 		for code, sig := range map[int]syscall.Signal{130: syscall.SIGINT, 143: syscall.SIGTERM} {
-			if (testing.Short() || !long) && (when != "epoch 1" || code != 130) || code == 143 && when != "kill -9" {
+			if (testing.Short() || !long.Enabled) && (when != "epoch 1" || code != 130) || code == 143 && when != "kill -9" {
 				continue
 			}
 			t.Run(fmt.Sprintf("%s/%v", when, sig), func(t *testing.T) {
@@ -198,7 +200,7 @@ func TestInterrupt(t *testing.T) {
 // A worker that is stopped for good ends the demo, with an error that says which one it was.
 func TestStoppedWorker(t *testing.T) {
 	for _, when := range []string{"4 processes", "epoch 1", "kill -9 rank 2"} {
-		if (testing.Short() || !long) && when != "epoch 1" {
+		if (testing.Short() || !long.Enabled) && when != "epoch 1" {
 			continue
 		}
 		t.Run(when, func(t *testing.T) {
@@ -216,7 +218,7 @@ func TestStoppedWorker(t *testing.T) {
 
 // One that is continued, or killed and so replaced, while the demo is still patient, does no harm.
 func TestWorkerThatStandsForAWhile(t *testing.T) {
-	if testing.Short() || !long {
+	if testing.Short() || !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	for _, sig := range []syscall.Signal{syscall.SIGCONT, syscall.SIGKILL} {
@@ -237,7 +239,7 @@ func TestWorkerThatStandsForAWhile(t *testing.T) {
 // Who is killed by somebody else is replaced too, whenever that is, and no bit differs.
 func TestKilledBySomebodyElse(t *testing.T) {
 	for _, when := range []string{"4 processes", "epoch 1", "rank 2 serves again", "rank 0 serves again"} {
-		if (testing.Short() || !long) && when != "epoch 1" {
+		if (testing.Short() || !long.Enabled) && when != "epoch 1" {
 			continue
 		}
 		t.Run(when, func(t *testing.T) {
@@ -283,7 +285,7 @@ func longer() []string {
 
 // More than the replicas cover, or everybody, is lost: an error that says so.
 func TestTooManyAtOnce(t *testing.T) {
-	if testing.Short() || !long {
+	if testing.Short() || !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	t.Run("two", func(t *testing.T) {
@@ -313,7 +315,7 @@ func TestTooManyAtOnce(t *testing.T) {
 
 // A demo that is killed itself takes its workers along: they see that it is gone.
 func TestKilledDemo(t *testing.T) {
-	if testing.Short() || !long {
+	if testing.Short() || !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	// The demo may be over as soon as the last replacement serves, so the moments are before that.
@@ -331,7 +333,7 @@ func TestKilledDemo(t *testing.T) {
 
 // A signal ends all also when nobody reads what the demo prints.
 func TestInterruptWithoutReader(t *testing.T) {
-	if testing.Short() || !long {
+	if testing.Short() || !long.Enabled {
 		t.Skip("with the build tag long")
 	}
 	r, w, err := os.Pipe()

@@ -1,9 +1,12 @@
-//go:build long
-
 package main
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/serry-project/serry/internal/testing/long"
+)
 
 func TestOpenAIClientThroughAKillOnGranite(t *testing.T) {
+	long.Only(t)
 	testOpenAIClient(t, 2000, "--kv-memory", "256MiB")
 }

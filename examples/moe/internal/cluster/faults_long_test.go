@@ -1,5 +1,3 @@
-//go:build long
-
 package cluster
 
 import (
@@ -9,10 +7,13 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // A worker that hangs is evicted after the group's timeout, killed and replaced.
 func TestHungWorkerIsReplaced(t *testing.T) {
+	long.Only(t)
 	f := start(t, tinyConfig(t))
 	clients := f.submitEndless(4)
 	hung := f.Stats().Workers[0].PID
@@ -24,6 +25,7 @@ func TestHungWorkerIsReplaced(t *testing.T) {
 
 // Random workers are killed in bursts, whatever state they and the others are in.
 func TestOverlappingKills(t *testing.T) {
+	long.Only(t)
 	for _, links := range []string{"auto", "tcp"} {
 		t.Run(links, func(t *testing.T) {
 			cfg := tinyConfig(t)

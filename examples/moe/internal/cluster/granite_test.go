@@ -1,5 +1,3 @@
-//go:build long
-
 package cluster
 
 import (
@@ -12,6 +10,8 @@ import (
 	"github.com/serry-project/serry/internal/model/tokenizer"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func graniteConfig(t *testing.T) Config {
@@ -20,15 +20,23 @@ func graniteConfig(t *testing.T) Config {
 	return Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 256, PrefillRows: 32, KVBytes: 128 << 20, StallTimeout: patience}
 }
 
-func TestTwoKillsWithARepairBetweenOnGranite(t *testing.T) { twoKills(t, graniteConfig(t)) }
+func TestTwoKillsWithARepairBetweenOnGranite(t *testing.T) {
+	long.Only(t)
+	twoKills(t, graniteConfig(t))
+}
 
-func TestReplacementFetchesItsExpertsOnGranite(t *testing.T) { replacementFetches(t, graniteConfig(t)) }
+func TestReplacementFetchesItsExpertsOnGranite(t *testing.T) {
+	long.Only(t)
+	replacementFetches(t, graniteConfig(t))
+}
 
 func TestRequestsResumeWithoutAPrefillOnGranite(t *testing.T) {
+	long.Only(t)
 	resumes(t, graniteConfig(t), 200, 1000, 2)
 }
 
 func TestFiftyKillsOnGranite(t *testing.T) {
+	long.Only(t)
 	cfg := graniteConfig(t)
 	m := cfg.Model
 	var requests []openai.Request

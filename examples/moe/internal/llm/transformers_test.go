@@ -1,5 +1,3 @@
-//go:build long
-
 package llm
 
 import (
@@ -20,6 +18,7 @@ import (
 
 	"github.com/serry-project/serry/internal/model/hub"
 	"github.com/serry-project/serry/internal/model/tokenizer"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const repository = "../../../.."
@@ -84,6 +83,7 @@ func compareWithTransformers(t *testing.T, dir string, sequences [][]int32) (pos
 }
 
 func TestGraniteMatchesTransformers(t *testing.T) {
+	long.Only(t)
 	dir := graniteFolder(t)
 	tok, err := tokenizer.Load(dir)
 	require.NoError(t, err)
@@ -112,6 +112,7 @@ func TestGraniteMatchesTransformers(t *testing.T) {
 
 // TestOddShapesMatchTransformers covers what Granite does not: padded panels, shards, an untied head, long positions.
 func TestOddShapesMatchTransformers(t *testing.T) {
+	long.Only(t)
 	o := oddShape
 	o.Shards, o.Context = 2, 4096
 	positions, same, median := compareWithTransformers(t, writeTiny(t, o), [][]int32{randomTokens(1, o.Context, o.Vocab)})

@@ -1,5 +1,0 @@
-//go:build linux && cgo && !long
-
-package main_test
-
-const long = false

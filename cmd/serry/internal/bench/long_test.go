@@ -1,6 +1,0 @@
-//go:build long
-
-package bench
-
-// long is set by make test-long, which runs every case and repetition.
-const long = true

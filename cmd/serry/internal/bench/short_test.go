@@ -1,5 +1,0 @@
-//go:build !long
-
-package bench
-
-const long = false

@@ -1,5 +1,0 @@
-//go:build !long
-
-package chaos
-
-const long = false

@@ -1,5 +1,0 @@
-//go:build long && !race
-
-package mutate
-
-func init() { all = true }

@@ -1,5 +1,0 @@
-//go:build !long
-
-package proof
-
-const long = false

@@ -1,5 +1,0 @@
-//go:build long
-
-package sim
-
-const long = true

@@ -1,5 +1,0 @@
-//go:build long && !race
-
-package collectives
-
-const long = true

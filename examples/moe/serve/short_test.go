@@ -1,5 +1,0 @@
-//go:build !long
-
-package serve
-
-const long = false

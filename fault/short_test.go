@@ -1,5 +1,0 @@
-//go:build !long
-
-package fault
-
-const long = false

@@ -1,5 +1,0 @@
-//go:build !long
-
-package vec
-
-const long = false

@@ -1,5 +1,0 @@
-//go:build long
-
-package pg
-
-const long = true

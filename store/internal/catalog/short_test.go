@@ -1,5 +1,0 @@
-//go:build !long
-
-package catalog
-
-const simulations = 100
