@@ -146,6 +146,7 @@ func TestGPUScatteredBlocksTakeFewDriverCalls(t *testing.T) {
 	const blocks, size = 4096, 1024
 	p, content := newOneHost(t, "cma"), random(blocks*size)
 	local, memory := p.memory.tensor(gputest.Open(t, 0), content), p.memory.tensor(gputest.Open(t, 1), make([]byte, len(content)))
+	p.register(local) // registering memory loads the kernels on its GPU
 	key, want := p.register(memory), make([]byte, len(content))
 	requests := make([]device.Request, blocks)
 	for i := range requests {
