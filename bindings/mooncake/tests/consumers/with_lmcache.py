@@ -4,13 +4,13 @@ import asyncio
 import sys
 
 import torch
-from lmcache.v1.config import LMCacheEngineConfig
-from lmcache.v1.lookup_client.mooncake_lookup_client import MooncakeLookupClient
+from lmcache.inprocess.v1.config import LMCacheEngineConfig
+from lmcache.inprocess.v1.lookup_client.mooncake_lookup_client import MooncakeLookupClient
+from lmcache.inprocess.v1.metadata import LMCacheMetadata
+from lmcache.inprocess.v1.storage_backend.connector import CreateConnector
+from lmcache.inprocess.v1.storage_backend.local_cpu_backend import LocalCPUBackend
+from lmcache.inprocess.v1.token_database import ChunkedTokenDatabase
 from lmcache.v1.memory_management import MemoryFormat
-from lmcache.v1.metadata import LMCacheMetadata
-from lmcache.v1.storage_backend.connector import CreateConnector
-from lmcache.v1.storage_backend.local_cpu_backend import LocalCPUBackend
-from lmcache.v1.token_database import ChunkedTokenDatabase
 
 MASTER = sys.argv[1]
 CHUNK = 32
