@@ -14,7 +14,7 @@ export PYTHONPYCACHEPREFIX = $(CURDIR)/build/pycache
 step = @scripts/step.sh $(@:check-%=%)
 submake = $(MAKE) --no-print-directory
 
-# Steps run in order, even under make -j.
+# make -j does not run steps at the same time.
 .NOTPARALLEL:
 
 # $(call checks,TARGETS) runs the targets and prints the summary. The output is also written to $(CHECKLOG).

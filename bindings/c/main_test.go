@@ -35,7 +35,8 @@ func TestMain(m *testing.M) {
 }
 
 var library = sync.OnceValues(func() (string, error) {
-	out, err := exec.Command("./build.sh", built).CombinedOutput()
+	// With full paths, the build shares Go's cache with the tests.
+	out, err := exec.Command("./build.sh", built, "-trimpath=false").CombinedOutput()
 	if err != nil {
 		return "", fmt.Errorf("build.sh: %w\n%s", err, out)
 	}

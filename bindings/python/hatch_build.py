@@ -63,7 +63,7 @@ class Hook(BuildHookInterface):
         if shutil.which("go") is None:
             sys.exit("serry: Go is missing: install version 1.26 or later (https://go.dev/doc/install)")
         self.say("compiling libserry.so.0 (this takes a minute or more the first time)")
-        build = [str(bindings / "c" / "build.sh"), str(out), *_go_flags(policy)]
+        build = [str(bindings / "c" / "build.sh"), str(out), f"-trimpath={bool(policy)}", *_go_tags(policy)]
         done = subprocess.run(build, env=_cgo_environment(policy), stdin=subprocess.DEVNULL)
         if done.returncode != 0:
             sys.exit("serry: compiling libserry.so.0 failed: see the errors above")
@@ -72,7 +72,8 @@ class Hook(BuildHookInterface):
     def command(self, bindings: Path, out: Path, policy: str) -> Path:
         """Builds the serry command into the folder out, with cgo, so that topo and doctor see the RDMA devices that the library uses."""
         self.say("compiling the serry command")
-        go = ["go", "build", *_go_flags(policy), "-ldflags", "-s -w", "-o", str(out / "serry"), "./cmd/serry"]
+        trim = ["-trimpath"] if policy else []  # without it, the build shares Go's cache with a plain go build
+        go = ["go", "build", *trim, *_go_tags(policy), "-ldflags", "-s -w", "-o", str(out / "serry"), "./cmd/serry"]
         if subprocess.run(go, cwd=bindings.parent, env=_cgo_environment(policy), stdin=subprocess.DEVNULL).returncode != 0:
             sys.exit("serry: compiling the serry command failed: see the errors above")
         return out / "serry"
@@ -121,9 +122,8 @@ def _machine(policy: str) -> str:
     return "aarch64" if policy and os.environ.get("GOARCH") == "arm64" else os.uname().machine
 
 
-def _go_flags(policy: str) -> list[str]:
-    """zig does not take go-nvml's linker flags. Only a release trims paths: other builds share Go's cache with a plain go build."""
-    return ["-trimpath", "-tags", "grpcnotrace,nonvml"] if policy else []
+def _go_tags(policy: str) -> list[str]:
+    return ["-tags", "grpcnotrace,nonvml"] if policy else []  # zig does not take go-nvml's linker flags
 
 
 def _cgo_environment(policy: str) -> dict[str, str]:

@@ -1,6 +1,6 @@
 // Package long tells tests whether they run with the build tag long, which make test-long sets.
 //
-// Test files do not carry that tag themselves. So make test compiles and lints them together with the short tests.
+// Test files do not carry that tag themselves, so make test compiles and lints the long tests with the short ones.
 package long
 
 import "testing"

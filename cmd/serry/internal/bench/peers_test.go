@@ -233,9 +233,7 @@ func TestWhoDecidesHasLongTurns(t *testing.T) {
 
 // Every library that this machine has gives right results in every operation.
 func TestPeers(t *testing.T) {
-	if !long.Enabled {
-		t.Skip("with the build tag long")
-	}
+	long.Only(t)
 	if testing.Short() {
 		t.Skip("it compiles libserry.so.0")
 	}
