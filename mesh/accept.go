@@ -30,6 +30,9 @@ func (m *Mesh) runAcceptor(s *peernet.Stream) (err error) {
 	if s.Kind == forStatus {
 		return m.serveStatus(s)
 	}
+	if s.Kind == forQuery {
+		return m.serveQuery(s)
+	}
 	if s.Kind == forExit {
 		return m.acceptExit(s)
 	}

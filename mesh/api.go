@@ -82,6 +82,8 @@ type Config struct {
 
 	// Status returns the answer to [Ask]. It may be called at any time and concurrently, and must not wait for other processes.
 	Status func() []byte
+	// Query returns the answer to [Mesh.Query], under the same rules.
+	Query func(n uint32) []byte
 
 	// Latency returns how long a message takes to reach another host, or 0 if that is unknown. Open calls it, unless the mesh listens on
 	// loopback. The mesh cannot measure this itself, since it has no peer yet.

@@ -43,6 +43,7 @@ const (
 	forRail     purpose = 8  // a new connection over RDMA for an existing link (rail.go)
 	forLifeline purpose = 9  // heartbeats that do not wait behind the link's data (lifeline.go)
 	forExit     purpose = 10 // no link: a launcher reports that a process has exited (exit.go)
+	forQuery    purpose = 11 // no link: a question from a process that wants to join (query.go)
 )
 
 const handshakeTime = peernet.HandshakeTime

@@ -207,7 +207,7 @@ func privateEndpoint(ctx context.Context, cfg *Config) (*peernet.Endpoint, error
 
 func (m *Mesh) channelConfig() peernet.ChannelConfig {
 	streams := map[purpose]func(*peernet.Stream){}
-	for why := forLink; why <= forExit; why++ {
+	for why := forLink; why <= forQuery; why++ {
 		streams[why] = m.serve
 	}
 	return peernet.ChannelConfig{

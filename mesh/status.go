@@ -27,10 +27,23 @@ const maxAnswer = 64 << 20
 
 // Ask returns the result of Config.Status in another process, for `serry status`. It gives up when ctx ends, or after the timeout of a
 // handshake.
-func Ask(ctx context.Context, q Question) (_ []byte, err error) {
+func Ask(ctx context.Context, q Question) ([]byte, error) {
+	channel := peernet.ChannelConfig{ID: q.World, Key: q.Key, Name: "serry status"}
+	return guestRequest{channel: channel, purpose: forStatus, nonce: q.Nonce}.send(ctx, "tcp", q.TCP)
+}
+
+// guestRequest is a request that has a connection of its own, and gets one answer.
+type guestRequest struct {
+	channel peernet.ChannelConfig
+	purpose purpose
+	nonce   Nonce
+	body    []byte
+}
+
+func (r guestRequest) send(ctx context.Context, network, addr string) (_ []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
 	defer cancel()
-	c, err := peernet.Dial(ctx, "tcp", q.TCP)
+	c, err := peernet.Dial(ctx, network, addr)
 	if err != nil {
 		return nil, err
 	}
@@ -41,9 +54,14 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 			err = fmt.Errorf("no answer: %w", cmp.Or(ctx.Err(), context.DeadlineExceeded))
 		}
 	}()
-	s, err := peernet.OpenGuestStream(ctx, c, peernet.ChannelConfig{ID: q.World, Key: q.Key, Name: "serry status"}, forStatus, q.Nonce)
+	s, err := peernet.OpenGuestStream(ctx, c, r.channel, r.purpose, r.nonce)
 	if err != nil {
 		return nil, fromEndpoint(err)
+	}
+	if len(r.body) > 0 {
+		if _, err := c.Write(r.body); err != nil {
+			return nil, err
+		}
 	}
 	var n [4]byte
 	if _, err := io.ReadFull(c, n[:]); err != nil {
@@ -63,7 +81,11 @@ func (m *Mesh) serveStatus(s *peernet.Stream) error {
 	if m.cfg.Status == nil {
 		return errors.New("mesh: this process does not answer status requests")
 	}
-	b := m.cfg.Status()
+	return writeAnswer(s, m.cfg.Status())
+}
+
+// writeAnswer answers a guestRequest.
+func writeAnswer(s *peernet.Stream, b []byte) error {
 	if len(b) > maxAnswer {
 		return fmt.Errorf("mesh: an answer of %d bytes", len(b))
 	}
