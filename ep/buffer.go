@@ -39,6 +39,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/serry-project/serry/ep/internal/risk"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
@@ -62,6 +63,9 @@ type Buffer struct {
 	version    uint64
 	active     route.Ranks
 	missing    int // the number of experts that no rank in active holds
+	atRisk     risk.Experts
+
+	weightsName string // the name of the last LoadExperts, or ""
 }
 
 // bufferCore is the state that a Buffer shares with the Buffers derived from it: the group, the memory and the steps in flight. Sharing
@@ -78,6 +82,7 @@ type bufferCore struct {
 	locator        gpu.Locator  // for one call at a time
 	inheritance    *inheritance // nil if the Buffer is from Open
 	coverage       coverage
+	risk           riskReporter
 	topology       topology
 
 	steps          []*stepState
@@ -201,7 +206,8 @@ func (b *Buffer) applyPlacement(p *route.Placement) error {
 
 // SetPlacement changes the placement, for example after rebalancing or because the group has grown. p must cover all ranks that the
 // group has now. All ranks must call it between the same two steps; otherwise the next step fails on all of them with *ErrMismatch.
-// Handles in flight keep the placement that they started with.
+// Handles in flight keep the placement that they started with. After LoadExperts, it also loads this
+// rank's experts if they change.
 func (b *Buffer) SetPlacement(p *route.Placement) error {
 	if b.closed {
 		return ErrClosed
@@ -220,6 +226,9 @@ func (b *Buffer) SetPlacement(p *route.Placement) error {
 	err := b.applyPlacement(p)
 	if err == nil && b.inheritance != nil && b.inheritance.root == b {
 		b.inheritance.placement.Store(p)
+	}
+	if err == nil && b.weightsName != "" {
+		err = b.LoadExperts(b.weightsName)
 	}
 	return err
 }
@@ -245,11 +254,13 @@ func (b *Buffer) updateTable(active route.Ranks, version uint64) {
 	if !b.tableValid || b.version != version || b.active != active {
 		b.table.Reset(b.cfg.Placement, active, b.rank)
 		b.version, b.active, b.tableValid = version, active, true
+		b.atRisk = b.risk.examine(b.coverage.port, b.cfg.Placement, version)
 		if !b.cfg.Quiet {
 			b.missing = b.coverage.examine(b.cfg.Placement, active)
 		}
 	}
 	b.coverage.count(b.missing)
+	b.risk.count(b.coverage.port, b.atRisk)
 }
 
 // freeStep returns a stepState that is not in use, or nil.
@@ -365,6 +376,7 @@ func (b *Buffer) Close(ctx context.Context) error {
 		return nil
 	}
 	b.coverage.count(0)
+	b.risk.count(b.coverage.port, risk.Experts{})
 	if b.private != nil {
 		b.closed, b.steps = true, nil
 		if b.onGPUs != nil {

@@ -1,7 +1,6 @@
 package ep
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -132,7 +131,5 @@ func (b *Buffer) leaveIfOutdated(mismatch *ErrMismatch) {
 		mismatch.Field != "Placement" || b.plDigest == l.placementAtJoin.Digest() {
 		return
 	}
-	b.private.err = fmt.Errorf("%w: this replacement has left the buffer; leave Config.Placement nil and set Replicas to take the present placement", mismatch)
-	_, _ = b.private.dispatch.port.Quit(context.Background()) // Quit does not wait for other ranks, so it needs no deadline
-	_, _ = b.private.combine.port.Quit(context.Background())
+	b.leave(fmt.Errorf("%w: this replacement has left the buffer; leave Config.Placement nil and set Replicas to take the present placement", mismatch))
 }

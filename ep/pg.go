@@ -69,6 +69,9 @@ type port interface {
 	Inherited() []byte
 	Log() *slog.Logger
 	CountMissingExperts(delta int)
+	CountExpertsAtRisk(rank, host int)
+	CheckLoad(name string) error
+	LoadExperts(name string, byRank [][]int) error
 }
 
 func portOf(g *pg.Group) port { return epport.Of(g).(port) }

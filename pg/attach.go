@@ -3,13 +3,15 @@ package pg
 import (
 	"encoding/binary"
 	"fmt"
+
+	"github.com/serry-project/serry/pg/internal/experts"
 )
 
 // groupRecord is what a joiner needs to create one of its rank's groups. The members send it ahead of the program's attached bytes:
 //
 //	count (4), then for each group {id (8), creation time (8), use (8), options (26), has a loss (1),
 //	then if it has {epoch (8), lost ranks (2), rank (2) each, length of the reason (4), reason},
-//	ranks (2), host (8) each, length of the state (4), state}
+//	ranks (2), host (8) each, length of the state (4), state, length of the experts (4), experts}
 //
 // The loss stands for all those that the members have not reported to their callers yet. They will report it after the Boundary, and
 // the joiner must do so at the same point.
@@ -17,10 +19,11 @@ type groupRecord struct {
 	createdAt uint64 // see groupDirectory
 	use       uint64 // Group.nameUse
 	opts      Options
-	loss      *RankLost // nil: there is none
-	hosts     []uint64  // epState.hosts
-	state     []byte    // epState.joinerState
-	unknown   bool      // every member that knew the group has died, so the group must fail
+	loss      *RankLost     // nil: there is none
+	hosts     []uint64      // epState.hosts
+	state     []byte        // epState.joinerState
+	experts   experts.Table // epState.experts
+	unknown   bool          // every member that knew the group has died, so the group must fail
 }
 
 // maxRecords is the most bytes that the groups' records may take. A Welcome has room for them beside MaxAttach.
@@ -56,6 +59,8 @@ func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) ([]byte
 			b = le.AppendUint64(b, host)
 		}
 		b = append(le.AppendUint32(b, uint32(len(state))), state...)
+		table := g.forEP.expertTable().Encode()
+		b = append(le.AppendUint32(b, uint32(len(table))), table...)
 	}
 	if len(b) > maxRecords {
 		return nil, fmt.Errorf("describing the %d groups of rank %d to the joining rank takes %d bytes; the limit is %d: close the groups that are not needed",
@@ -96,6 +101,9 @@ func decodeAttach(b []byte) (map[uint64]groupRecord, []byte, error) {
 			x.hosts = append(x.hosts, u64())
 		}
 		x.state = append(x.state, take(min(u32(), len(b)+1))...)
+		var err error
+		x.experts, err = experts.ParseTable(take(min(u32(), len(b)+1)))
+		short = short || err != nil
 		m[id] = x
 	}
 	if short {

@@ -56,6 +56,8 @@ func negative(field string, x any) error {
 // check is like Options.check, for the whole Config.
 func (c *Config) check() error {
 	switch {
+	case c.LoadExperts != nil && c.Rank < 0:
+		return fmt.Errorf("Config.Rank is %d, but LoadExperts needs the rank that this process replaces", c.Rank)
 	case c.ArenaBytes < 0:
 		return negative("Config.ArenaBytes", c.ArenaBytes)
 	case c.HeartbeatEvery < 0:
@@ -99,6 +101,14 @@ type Config struct {
 	Rejoin bool
 	// Peers are invitations from live members (World.Invite). With one of them, joining needs no Store.
 	Peers []string
+	// LoadExperts loads the weights of this rank's experts, in place of those that it has loaded under that
+	// name before. The ids are ascending, and there may be none. ep.Buffer.LoadExperts gives the name and
+	// makes the call.
+	//
+	// In a replacement, Join calls it for each of the members' names before it asks for admission, so nobody
+	// waits meanwhile. If the placement has changed by then, Join calls it again. The time that it takes is
+	// added to the deadline of Join's context. It runs on the caller's goroutine, and excludes a Rank of -1.
+	LoadExperts func(name string, experts []int) error
 
 	// Options configures the world's group. Join checks that it is equal on all ranks. A joiner inherits the fields that it leaves zero.
 	Options Options

@@ -75,6 +75,12 @@ func (p epPort) Log() *slog.Logger { return p.g.proc.log }
 // CountMissingExperts adds to the metric of experts without a live replica.
 func (p epPort) CountMissingExperts(delta int) { p.g.proc.obs.missingExperts.Add(int64(delta)) }
 
+// CountExpertsAtRisk adds to the metric of experts that depend on one rank, and on one host.
+func (p epPort) CountExpertsAtRisk(rank, host int) {
+	p.g.proc.obs.expertsOnOneRank.Add(int64(rank))
+	p.g.proc.obs.expertsOnOneHost.Add(int64(host))
+}
+
 // Start publishes a single exchange, which is an operation by itself rather than half of a pair. Pair.Combined waits for it.
 func (p epPort) Start(ctx context.Context, x *Exchange) (*Pair, error) {
 	if err := p.g.w.beginCall(); err != nil {

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/pg/internal/experts"
 )
 
 // epState is what a group keeps on behalf of package ep, which reaches it through epPort. Any goroutine may use it.
@@ -14,6 +15,15 @@ type epState struct {
 	hosts       atomic.Pointer[[]uint64]      // see firstHosts
 	joinerState atomic.Pointer[func() []byte] // returns the state that a joiner inherits with the group
 	inherited   []byte                        // the state that this process inherited as a joiner; it never changes
+	experts     atomic.Pointer[experts.Table] // see expertTable
+}
+
+// expertTable returns the experts that each rank must have loaded. The caller must not change it.
+func (s *epState) expertTable() experts.Table {
+	if t := s.experts.Load(); t != nil {
+		return *t
+	}
+	return nil
 }
 
 // firstHosts returns, by rank, the host of the first process that had each rank of the group, or 0 if the rank was vacant then. It is

@@ -23,6 +23,7 @@ import (
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/pg/internal/errs"
+	"github.com/serry-project/serry/pg/internal/experts"
 	"github.com/serry-project/serry/pg/internal/telemetry"
 	"github.com/serry-project/serry/rendezvous"
 	"github.com/serry-project/serry/witness"
@@ -30,7 +31,7 @@ import (
 
 // Join makes this process a member of a world. If the world is running, the process is admitted at the members' next Boundary. Otherwise it
 // waits for all other ranks, and founds the world with them. With Config.Rejoin it never founds a world, and replaces even a live member of
-// its rank. Join fails when ctx ends.
+// its rank. Join fails when ctx ends. A replacement first loads its experts, if Config.LoadExperts is set.
 //
 // If a Slurm step or an Open MPI job has all the ranks of a world, Join fails instead of mixing them with those of another such job.
 //
@@ -39,8 +40,15 @@ import (
 // replaces it. `serry run` restarts single ranks instead, and turns this rule off with SERRY_LAUNCHED.
 func Join(ctx context.Context, cfg Config) (*World, error) {
 	joinreport.Write(joinreport.Joining)
+	pre := &preload{loaded: experts.Share{}}
 	for over := []byte(nil); ; {
-		w, err := join(ctx, cfg, over)
+		w, err := join(ctx, cfg, over, pre)
+		if errors.Is(err, errMustLoad) {
+			err = pre.load(&cfg)
+			if err == nil {
+				continue
+			}
+		}
 		e, again := errors.AsType[*bootstrap.Restart](err)
 		if !again {
 			joinreport.Write(joinOutcome(err))
@@ -67,7 +75,12 @@ func joinOutcome(err error) joinreport.State {
 }
 
 // join is one attempt of Join. over identifies a world whose members are known to be gone, or is nil.
-func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
+func join(ctx context.Context, cfg Config, over []byte, pre *preload) (*World, error) {
+	if cfg.LoadExperts != nil {
+		var cancel context.CancelFunc
+		ctx, cancel = postpone(ctx, pre.spent)
+		defer cancel()
+	}
 	given := cfg
 	wrong := cfg.setDefaults()
 	finder := bootstrap.NewFinder(bootstrap.Config{
@@ -133,7 +146,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	if t.Founds {
 		err = w.found(ctx, t)
 	} else {
-		err = w.rejoin(ctx, t, differs)
+		err = w.rejoin(ctx, t, differs, pre)
 		if errors.Is(err, ErrAllGone) {
 			err = finder.After(ctx, t, err)
 		}
@@ -143,6 +156,9 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	}
 	if err != nil {
 		return fail("", err)
+	}
+	if err := pre.checkAfterAdmission(ctx, w); err != nil {
+		return nil, err
 	}
 	finder.Joined()
 	w.keepRegistered()
@@ -163,6 +179,7 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
 		Data:   func(p *mesh.Peer, f *device.Frame) { w.proc.agent.Gate().Frame(p, f) },
 		Status: func() []byte { return probe.Answer(t.World) },
+		Query:  w.answerQuery,
 	}
 	if cfg.Via != "" { // the rendezvous is on the network
 		mc.Latency = func() time.Duration { return finder.Latency(ctx) }
@@ -346,6 +363,7 @@ func (w *World) addInitialGroup(fg fault.Group, x groupRecord, view *fault.View)
 		return err
 	}
 	g.nameUse, g.quitting.absent, g.forEP.inherited = x.use, fg.Absent, x.state
+	g.forEP.experts.Store(&x.experts)
 	if x.hosts != nil {
 		g.forEP.hosts.Store(&x.hosts)
 	}

@@ -20,6 +20,8 @@ type observers struct {
 	events   events             // for World.Events
 
 	missingExperts atomic.Int64 // the experts without a live replica, summed over all expert-parallel buffers
+
+	expertsOnOneRank, expertsOnOneHost atomic.Int64 // likewise, those with live replicas on at most one
 }
 
 // startMetrics starts collecting metrics, if cfg asks for them. ended is closed when the membership ends.

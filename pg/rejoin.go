@@ -12,7 +12,7 @@ import (
 
 // rejoin asks live members for admission until one grants it. If differs is not nil, this process's settings do not match the world's,
 // and that is the error if a member is alive.
-func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) error {
+func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error, pre *preload) error {
 	w.proc.obs.card.Asking(w.proc.rank)
 	j := newJoiner(&w.proc, w.proc.cfg.Rejoin)
 	var err error
@@ -24,6 +24,9 @@ func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) 
 	return s.Seek(ctx, func(p *mesh.Peer) (done bool, err error) {
 		if differs != nil {
 			return true, differs
+		}
+		if err := pre.checkBeforeAdmission(ctx, &w.proc, p); err != nil {
+			return err == errMustLoad, err
 		}
 		faultpoint.Hit(faultpoint.JoinHello)
 		welcome, err := j.requestAdmission(ctx, p)
@@ -51,6 +54,8 @@ func (w *World) completeJoin(ctx context.Context, t *bootstrap.Target, m *fault.
 	if err := w.becomeMember(ctx, m, j); err != nil {
 		return err
 	}
+	ctx, cancel := context.WithTimeout(ctx, bootstrap.LinkTime) // the members are waiting for this process
+	defer cancel()
 	if err := t.Publish(ctx, w.proc.rank, w.proc.mesh.Addr()); err != nil { // not fatal: this process is a member already
 		w.proc.log.Warn("cannot register this rank's address at the rendezvous; joining ranks will use other members", "err", err)
 	}

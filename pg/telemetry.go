@@ -26,6 +26,8 @@ func (w *World) snapshot() metrics.Snapshot {
 	v := w.views.current()
 	s := metrics.Snapshot{Slot: w.proc.rank, Incarnation: w.proc.inc, Epoch: v.Epoch, Active: len(v.Members), Size: v.Size, Capacity: v.Capacity}
 	s.MissingExperts = int(w.proc.obs.missingExperts.Load())
+	s.ExpertsOnOneRank = int(w.proc.obs.expertsOnOneRank.Load())
+	s.ExpertsOnOneHost = int(w.proc.obs.expertsOnOneHost.Load())
 	s.Waited, s.WaitedFor = w.proc.obs.card.WaitTotals()
 	if err := w.proc.overErr(); err != nil {
 		s.Down = err.Error()

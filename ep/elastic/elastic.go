@@ -91,7 +91,7 @@ type Config struct {
 
 	// Engine transfers the weights between ranks. If it is nil, the Manager opens its own, on the network address that the group uses.
 	Engine *transfer.Engine
-	Log    *slog.Logger // default: none
+	Log    *slog.Logger // default: the world's
 }
 
 func (c *Config) check(g *pg.Group) error {
@@ -163,6 +163,8 @@ type Manager struct {
 	status     Status
 	unbalanced bool // the ranks have changed, and the plans since then have restored replicas but not balanced the load
 	degraded   time.Time
+	repairing  bool  // the ranks have changed, and Status.Busy has held since then
+	hostSafe   bool  // Status.SurvivesHost has held at some time
 	refusal    error // set if this rank has joined with settings or weights that differ from the others'
 
 	worker     *worker // nil while there is no plan
@@ -170,6 +172,10 @@ type Manager struct {
 }
 
 // New loads this rank's initial experts. It does not communicate: the first Sync does, and there is no placement before it.
+//
+// Call Sync only in the loop of steps, after the Boundary. A replacement enters in the middle of that loop,
+// so an extra Sync at its start would meet another call of the other ranks. ep.New needs no placement from
+// the Manager: give it Config.Replicas, as examples/experts does.
 func New(ctx context.Context, g *pg.Group, cfg Config) (*Manager, error) {
 	m, err := newManager(ctx, g, cfg)
 	if err != nil {
@@ -182,7 +188,7 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	if err := cfg.check(g); err != nil {
 		return nil, err
 	}
-	cfg.Log = cmp.Or(cfg.Log, slog.New(slog.DiscardHandler))
+	cfg.Log = cmp.Or(cfg.Log, epport.Of(g).(interface{ Log() *slog.Logger }).Log())
 	cfg.BytesPerSecond, cfg.Tolerance = cmp.Or(cfg.BytesPerSecond, DefaultBytesPerSecond), cmp.Or(cfg.Tolerance, DefaultTolerance)
 	cfg.RebalanceEvery = cmp.Or(cfg.RebalanceEvery, DefaultRebalanceEvery)
 	n := cfg.Layers * cfg.Experts

@@ -190,6 +190,7 @@ func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 		}
 	}
 	status.Busy = m.worker != nil
+	m.repairing = m.repairing || changed
 	m.report(status)
 	return nil
 }
@@ -204,5 +205,10 @@ func (m *Manager) report(s Status) {
 		m.cfg.Log.Info("the group can survive another failure", "after", time.Since(m.degraded).Round(time.Millisecond), "version", s.Version)
 		m.degraded = time.Time{}
 	}
-	m.status = s
+	if repaired := m.repairing && !s.Busy; repaired && m.hostSafe && !s.SurvivesHost {
+		m.cfg.Log.Warn("the repair has ended, but some experts have all replicas on one host: "+
+			"add ranks or slots on other hosts", "version", s.Version)
+	}
+	m.status, m.repairing = s, m.repairing && s.Busy
+	m.hostSafe = m.hostSafe || s.SurvivesHost
 }

@@ -32,6 +32,8 @@ type Snapshot struct {
 	Links          []Link // one for each kind of link; the totals include closed links
 	Counts         *Counts
 
+	ExpertsOnOneRank, ExpertsOnOneHost int // experts with live replicas on at most one, in all buffers
+
 	QuorumWait time.Duration         // how long the process has been waiting for a quorum, or 0
 	Waited     time.Duration         // the total time spent waiting in operations and messages
 	WaitedFor  map[int]time.Duration // the time spent waiting for each world rank
@@ -82,8 +84,8 @@ func (e *Exporter) down() string {
 type worldCollector struct{ e *Exporter }
 
 // world lists the metrics that worldCollector reports.
-var world = []*Metric{Epoch, Member, QuorumWait, Slot, Incarnation, Active, Size, Capacity, Groups, InFlight, MissingExperts, Operations, OperationBytes,
-	OperationSeconds, Waited, WaitedFor, Detections, Evictions, Rejoins, Views, LinkReceived, LinkSent, LinkReconnects}
+var world = []*Metric{Epoch, Member, QuorumWait, Slot, Incarnation, Active, Size, Capacity, Groups, InFlight, MissingExperts, ExpertsAtRisk,
+	Operations, OperationBytes, OperationSeconds, Waited, WaitedFor, Detections, Evictions, Rejoins, Views, LinkReceived, LinkSent, LinkReconnects}
 
 func (worldCollector) Describe(ch chan<- *prometheus.Desc) {
 	for _, m := range world {
@@ -106,6 +108,8 @@ func (c worldCollector) Collect(ch chan<- prometheus.Metric) {
 		MissingExperts: float64(s.MissingExperts), QuorumWait: s.QuorumWait.Seconds()} {
 		ch <- m.At(v)
 	}
+	ch <- ExpertsAtRisk.At(float64(s.ExpertsOnOneRank), "rank")
+	ch <- ExpertsAtRisk.At(float64(s.ExpertsOnOneHost), "host")
 	ch <- Waited.At(s.Waited.Seconds(), strconv.Itoa(s.Slot))
 	for rank, d := range s.WaitedFor {
 		ch <- WaitedFor.At(d.Seconds(), strconv.Itoa(rank))

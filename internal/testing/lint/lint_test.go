@@ -27,7 +27,8 @@ var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/
 	"internal/base/dtype", "internal/base/slots", "cmd/serry/internal/history", "internal/base/waitfor", "internal/observe/status", "examples/moe/internal/sched",
 	"examples/moe/internal/sample", "internal/hardware", "cmd/serry/internal/doctor/checks",
 	"internal/proxy/prefix", "internal/proxy/cost", "internal/proxy/policy",
-	"internal/proxy/resume", "internal/base/codec", "internal/base/bytesize", "internal/weights/rollout"}
+	"internal/proxy/resume", "internal/base/codec", "internal/base/bytesize", "internal/weights/rollout",
+	"ep/internal/risk", "pg/internal/experts"}
 
 // impure lists what those may not import, with everything below it.
 var impure = []string{"net", "os", "sync", "context", "syscall", "log", "golang.org/x/sys", "golang.org/x/sync"}
