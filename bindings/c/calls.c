@@ -59,3 +59,7 @@ int store_add(const serry_store *store, const char *key, int64_t delta, int64_t 
 void call_attach(attach_call attach, void *arg, given *value) { attach(arg, take, value); }
 
 void call_done(done_call f, void *arg) { f(arg); }
+
+int call_load(load_call f, uintptr_t arg, const char *name, const int32_t *experts, uint32_t count) {
+  return f((void *)arg, name, experts, count);
+}

@@ -56,6 +56,9 @@ void *memory_for(size_t bytes);
 typedef void (*attach_call)(void *arg, void (*give)(void *to, const void *bytes, size_t n), void *to);
 void call_attach(attach_call attach, void *arg, given *value);
 
+typedef int (*load_call)(void *arg, const char *name, const int32_t *experts, uint32_t count);
+int call_load(load_call f, uintptr_t arg, const char *name, const int32_t *experts, uint32_t count);
+
 typedef void (*done_call)(void *arg);
 void call_done(done_call f, void *arg);
 

@@ -10,9 +10,11 @@ import (
 	"errors"
 	"log/slog"
 	"math"
+	"slices"
 	"unsafe"
 
 	"github.com/serry-project/serry/ep/elastic"
+	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/pg"
 )
@@ -23,6 +25,7 @@ type repairer struct {
 	*layer
 	manager         *elastic.Manager
 	group           *pg.Group
+	original        *route.Placement // the layer's placement at serry_elastic_new
 	layers, experts int
 	placed, closed  bool
 }
@@ -74,6 +77,7 @@ func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_ela
 		}
 		*id = 0
 		r, ctx := &repairer{layer: l, layers: int(c.layers), experts: int(c.experts)}, &patience{}
+		r.original = l.buf.Config().Placement
 		r.group, _, err = privatePortOf(l.g.Group).Private(ctx, "repair")
 		if err != nil {
 			return err
@@ -140,12 +144,44 @@ func goElasticSync(id C.serry_elastic, status *C.serry_elastic_status, e *C.serr
 			return err
 		}
 		r.placed = true
+		if s.Changed {
+			r.checkOriginal()
+		}
 		write(status, &C.serry_elastic_status{
 			changed: flag(s.Changed), missing: C.uint32_t(s.Missing), survives_rank: flag(s.SurvivesRank), survives_host: flag(s.SurvivesHost),
 			busy: flag(s.Busy), version: C.uint64_t(s.Version), fetched_bytes: C.uint64_t(s.FetchedBytes), planned_bytes: C.uint64_t(s.PlannedBytes),
 		})
 		return nil
 	})
+}
+
+// checkOriginal notes whether the original placement would send rows to a rank that lacks their expert.
+func (r *repairer) checkOriginal() {
+	r.outdated = nil
+	if r.original.Experts != r.experts { // that layer serves other weights
+		return
+	}
+	inWorld, _ := r.group.Active()
+	active := r.g.ranks(inWorld)
+	for layer := range r.layers {
+		for expert, holders := range r.manager.Placement(layer).Replicas {
+			lacks := func(rank int) bool { return active.Has(rank) && !slices.Contains(holders, rank) }
+			if slices.ContainsFunc(r.original.Replicas[expert], lacks) {
+				r.outdated = r.original
+				return
+			}
+		}
+	}
+}
+
+var errOutdated = errors.New("the experts have moved: dispatch on a layer from serry_elastic_derive")
+
+// isOutdated reports whether p, the layer's placement, is one that a repair has made wrong.
+func (l *layer) isOutdated(p *route.Placement) bool {
+	if l.outdated == nil || l.observe != nil {
+		return false
+	}
+	return slices.EqualFunc(p.Replicas, l.outdated.Replicas, slices.Equal)
 }
 
 func (r *repairer) checkLayer(layer C.uint32_t) error {

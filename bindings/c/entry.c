@@ -149,6 +149,8 @@ int serry_ep_place(serry_ep ep, const int32_t *placement, uint32_t places, serry
   GO(goEPPlace(ep, placement, places, error));
 }
 
+int serry_ep_load_experts(serry_ep ep, const char *name, serry_error *error) { GO(goEPLoadExperts(ep, name, error)); }
+
 int serry_ep_attach(serry_ep ep, const void *state, uint32_t bytes, serry_error *error) { GO(goEPAttach(ep, state, bytes, error)); }
 
 int serry_ep_attached(serry_ep ep, void *state, uint32_t *bytes, serry_error *error) { GO(goEPAttached(ep, state, bytes, error)); }

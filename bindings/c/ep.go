@@ -36,6 +36,9 @@ type family struct {
 	mu  sync.Mutex
 	gpu layerGPU
 
+	// outdated is the placement that a serry_elastic has taken over, while it names replicas that are gone.
+	outdated *route.Placement
+
 	// The active ranks and the epoch of the newest dispatch or combine that has ended.
 	ranks pg.Set
 	epoch uint64

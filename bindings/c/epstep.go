@@ -118,6 +118,9 @@ func (l *layer) dispatch(batch C.ep_batch_in, id *C.serry_ep_step, located bool)
 	if err != nil {
 		return nil, err
 	}
+	if in.Invalid == nil && l.isOutdated(cfg.Placement) {
+		in = ep.Batch{Invalid: errOutdated}
+	}
 	in.Located = located
 	h, err := l.buf.StartDispatchBatch(l.context(), in)
 	if err != nil {

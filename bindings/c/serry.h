@@ -251,9 +251,10 @@ typedef struct serry_config {
   /* 1, with raise: messages between living ranks outlast the loss of another rank, also in the world's subgroups. A call that
    * is blocked reports the loss once and transfers nothing; calls queued behind it for the same peer and tag end with it. 0:
    * messages fail until the group has resumed, and those not received by then are dropped. */
-  uint32_t keep_messages;
-  uint32_t reserved;
+  uint32_t keep_messages, reserved;
   uint64_t engine;         /* a serry_engine whose listeners the world shares, whatever via says; 0: it opens its own */
+  int (*load_experts)(void *arg, const char *name, const int32_t *experts, uint32_t count); /* or NULL: see serry_elastic.h */
+  void *load_arg;
 } serry_config;
 
 typedef struct serry_joined {
@@ -382,8 +383,7 @@ SERRY_API int serry_next_event(serry_group world, int64_t timeout, serry_event *
  *     serry_ep_new(group, &config, &ep, &error);       once, on any group; a replacement makes the same call
  *     serry_ep_dispatch(ep, &batch, &step, &error);    gives the rows away; waits for no peer
  *     serry_ep_receive(step, &rows, &error);           waits for the rows that this rank computes
- *     serry_ep_output_rows(step, &y, &error);          memory for the experts' results, which peers read in place
- *     y[...] = ... rows.x ...
+ *     serry_ep_output_rows(step, &y, &error);          memory for the experts' results from rows.x, which peers read in place
  *     serry_ep_combine(step, y, &error);               gives the experts' rows back; waits for no peer
  *     serry_ep_result(step, &output, &result, &error); waits for the sums
  *     serry_ep_release(step);

@@ -14,6 +14,18 @@ extern "C" {
 SERRY_API int serry_ep_attach(serry_ep ep, const void *state, uint32_t bytes, serry_error *error);
 SERRY_API int serry_ep_attached(serry_ep ep, void *state, uint32_t *bytes, serry_error *error);
 
+/* serry_ep_load_experts calls serry_config.load_experts for this rank's experts, unless they are loaded, and so
+ * does serry_ep_place from then on. It is local. All ranks call it before the layer's first step, with one
+ * name for each placement. If loading fails, this rank is a lost rank of the layer.
+ *
+ * load_experts loads the weights of the experts (ascending, perhaps none), in place of those that it has loaded
+ * under that name before, and returns 0. It runs on the thread that has called the library, and must not call
+ * it for that layer. It and load_arg must stay valid as long as the world.
+ *
+ * A replacement loads in serry_join, before it asks for admission, and again if the placement has changed
+ * meanwhile. Nobody waits for that, and it does not count towards the timeout. */
+SERRY_API int serry_ep_load_experts(serry_ep ep, const char *name, serry_error *error);
+
 typedef uint64_t serry_elastic;
 
 /* One weight array of a layer, [slots][slot_bytes] in host memory. An expert has the same slot in all arrays of its layer. */
@@ -59,7 +71,8 @@ SERRY_API int serry_elastic_new(serry_ep ep, const serry_elastic_config *config,
  * step that began before one call must end before the next. */
 SERRY_API int serry_elastic_sync(serry_elastic elastic, serry_elastic_status *status, serry_error *error);
 
-/* serry_elastic_derive is serry_ep_derive with the present placement of a layer. Its dispatches count towards that layer's loads. */
+/* serry_elastic_derive is serry_ep_derive with the present placement of a layer. Its dispatches count towards that layer's loads.
+ * A step on the original layer fails with SERRY_ERR_STEP once an active rank lacks an expert of its placement. */
 SERRY_API int serry_elastic_derive(serry_elastic elastic, uint32_t layer, const serry_ep_config *config, serry_ep *derived,
                                    serry_error *error);
 

@@ -174,9 +174,13 @@ func goJoin(config C.config_in, timeout C.int64_t, id *C.serry_group, joined *C.
 	}
 	knob.From(environment())
 	settle()
-	ctx, cancel := context.WithTimeout(context.Background(), timeoutOr(timeout, joinTimeout))
+	interruptible, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	x, err := asking(cancel, func() (*pg.World, error) {
+	deadline := time.Now().Add(timeoutOr(timeout, joinTimeout))
+	ctx, stop := context.WithDeadline(interruptible, deadline)
+	defer stop()
+	load := &loader{f: c.load_experts, arg: uintptr(c.load_arg), joining: make(chan func())}
+	x, err := serving(cancel, load.joining, func() (*pg.World, error) {
 		cfg, err := configOf(ctx, &c)
 		if err != nil {
 			return nil, err
@@ -184,8 +188,13 @@ func goJoin(config C.config_in, timeout C.int64_t, id *C.serry_group, joined *C.
 		if c.store == nil && cfg.Store != nil && !cfg.Hosts {
 			defer func() { _ = cfg.Store.Close() }()
 		}
-		return pg.Join(ctx, cfg)
+		if load.f == nil {
+			return pg.Join(ctx, cfg)
+		}
+		cfg.LoadExperts = load.load
+		return pg.Join(postponable{interruptible, deadline}, cfg)
 	})
+	load.joining = nil
 	if err != nil {
 		return fail(e, err, nil, 0)
 	}
@@ -217,6 +226,11 @@ func flag(b bool) C.uint32_t {
 // asking runs f on another goroutine, and meanwhile polls the program's interrupt callback on this thread. On an interrupt it calls cancel,
 // and still waits for f. It is for functions whose waits do not poll their context's Err.
 func asking[T any](cancel func(), f func() (T, error)) (T, error) {
+	return serving(cancel, nil, f)
+}
+
+// serving is like asking, and also runs on this thread the functions that arrive on calls.
+func serving[T any](cancel func(), calls <-chan func(), f func() (T, error)) (T, error) {
 	var x T
 	var err error
 	done := make(chan struct{})
@@ -236,6 +250,8 @@ func asking[T any](cancel func(), f func() (T, error)) (T, error) {
 				err = p.err
 			}
 			return x, err
+		case call := <-calls:
+			call()
 		case <-t.C:
 			if p.err == nil && p.Err() != nil {
 				cancel()
