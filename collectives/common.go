@@ -138,7 +138,7 @@ func (c *common) arrive(o *Op) Status {
 			o.partial = o.partial || !h.whole
 		}
 		if h.digest != o.h.digest {
-			o.Err = fmt.Errorf("operation %d: %s", o.Seq, o.h.differs(&h, c.cfg.Slots[c.cfg.Rank], p.Slot))
+			o.Err = c.wrongCall(o, p, h)
 			return Mismatch
 		}
 		o.arrived++
@@ -169,7 +169,9 @@ func (c *common) mismatch(o *Op, err error) Status {
 }
 
 func (c *common) wrongLength(o *Op, r, has, want int) error {
-	return fmt.Errorf("operation %d: %v: length: rank %d sends %d bytes, rank %d expects %d", o.Seq, o.Kind, c.cfg.Slots[r], has, c.cfg.Slots[c.cfg.Rank], want)
+	err := fmt.Errorf("operation %d: %v: length: rank %d sends %d bytes, rank %d expects %d",
+		o.Seq, o.Kind, c.cfg.Slots[r], has, c.cfg.Slots[c.cfg.Rank], want)
+	return disagreement{err, c.cfg.Slots[r]}
 }
 
 // retains reports whether the operation skips the completion hop, because each rank keeps the data that others may lack. The TwoLevel

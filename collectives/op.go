@@ -18,7 +18,7 @@ const (
 	Progress               // advanced, and may advance again at once
 	Done                   // completed: the result is in place
 	Moved                  // the operation lies above the cut of its version, or the group has failed
-	Mismatch               // a peer made a different call: the caller must fail the group on all members
+	Mismatch               // a peer made a different call: the caller must fail the group on all members, or evict one
 	Failed                 // the operation fails on all members, because its only source was lost
 	Broken                 // this rank's GPU has failed: the rank must leave, so that the others can go on
 )

@@ -249,6 +249,9 @@ func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 			if !ok {
 				return false, nil
 			}
+			if h.digest != o.h.digest { // arrive may still be waiting for a lower rank's seal
+				return false, sp.wrongCall(o, p, h)
+			}
 			if h.length > maxPart || sp.chunksOf(o.Kind, int(h.length)) > maxChunks {
 				return false, fmt.Errorf("operation %d: %v: rank %d published an impossible length of %d bytes", o.Seq, o.Kind, p.Slot, h.length)
 			}
@@ -260,6 +263,9 @@ func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 				if o.parts[p.Rank] == nil {
 					return false, nil
 				}
+			}
+			if h := &o.parts[p.Rank].h; h.digest != o.h.digest {
+				return false, sp.wrongCall(o, p, *h)
 			}
 			b, err := sp.whole(o, p.Rank)
 			if err != nil {

@@ -86,14 +86,15 @@ type Cause uint8
 
 // These are the causes. If a member is suspected for several, the first one in this list is reported.
 const (
-	CauseDied     Cause = 1 + iota // its host has reported its death
-	CauseSilent                    // it sends no heartbeats, and no member on its host responds either
-	CauseLink                      // it is alive, but lacks a working link to another member
-	CauseSlow                      // it did not answer a prepare within HeartbeatLimit, and no member on its host reported its progress
-	CauseLate                      // it did not arrive at an operation within the timeout
-	CauseReplaced                  // a joiner has asked to take over its rank
-	CauseLeft                      // it has asked to leave
-	CauseAbort                     // it has aborted the world
+	CauseDied      Cause = 1 + iota // its host has reported its death
+	CauseSilent                     // it sends no heartbeats, and no member on its host responds either
+	CauseLink                       // it is alive, but lacks a working link to another member
+	CauseSlow                       // it did not answer a prepare within HeartbeatLimit, and no member on its host reported its progress
+	CauseLate                       // it did not arrive at an operation within the timeout
+	CauseReplaced                   // a joiner has asked to take over its rank
+	CauseLeft                       // it has asked to leave
+	CauseAbort                      // it has aborted the world
+	CauseProbation                  // it has caused a mismatch or deadlock while on probation
 	causeEnd
 )
 
@@ -196,6 +197,17 @@ type (
 		Held       bool   // the caller is held in a Boundary for an admission
 		Concurrent bool   // another thread has used AskWaiting.Group since the caller began to wait
 		Waited     Time   // the total time that callers have spent waiting for other ranks
+		Caller     Caller // a driver that leaves this zero puts no joiner on probation
+	}
+	// Mismatched reports that the call of this process for an operation differs from that of Peer, which is this
+	// process itself if no other is known. It acts like Abort, unless a joiner on probation is at fault. The driver
+	// repeats it in each epoch until a cut undoes the operation. If Seq is that of a receive, the driver has found
+	// that Peer is on probation and at fault.
+	Mismatched struct {
+		Group, Seq uint64 // as in Overdue
+		Peer       ID
+		Reason     string
+		Timeout    Time // the operation's timeout
 	}
 	// Abort fails a subgroup permanently on all members. For the world's group, it asks for the eviction of this process instead.
 	Abort struct {
@@ -235,6 +247,21 @@ type (
 	// Tick reports that time has passed. It is due at the time of the last Timer effect, and harmless at any other time.
 	Tick struct{}
 )
+
+// Caller is the part of a Waiting event from which the members tell whether a joiner on probation is at fault.
+type Caller struct {
+	Admitted uint64 // while this process is on probation, the epoch of its admission; otherwise 0
+	Threads  bool   // the program has at some time made a call while another one was waiting
+	Frames   uint64 // changes whenever a frame of a send arrives
+
+	Call   string // describes the call for the operation in AskWaiting; empty if it has not been made
+	Digest uint64 // equal for calls that match
+
+	WaitCall string // describes the call that the caller waits in
+	Ending   bool   // that wait ends before the group's timeout, even if no rank arrives
+	AnyOf    Set    // if it is a receive from any rank: the ranks that could end it
+	Boundary uint64 // the Boundary in which the caller is held until all members have reached it, or 0
+}
 
 // GroupDone is the progress of a closed group on this host.
 type GroupDone struct {
@@ -284,6 +311,7 @@ type (
 	AskWaiting struct {
 		Token uint64
 		Group uint64
+		Seq   uint64 // the operation of Group that Caller.Call is to describe
 	}
 	// AskWitness requests a compare-and-set of the witness's register: it becomes New if it equals Old. The driver does that in the
 	// background, and answers with Witnessed. It need not answer after Within, since the machine repeats its request.

@@ -25,7 +25,7 @@ import (
 // A Value in a Board record is encoded in the same way, but without the version and the type. The witness's register holds a version
 // (witnessVersion), followed by the fields of witnessRecord.
 const (
-	wireVersion = 5
+	wireVersion = 6
 
 	maxText   = 4096
 	maxAddr   = 4096
@@ -404,6 +404,19 @@ func (p *waitReply) code(c *codec) {
 	c.bool(&p.Held)
 	c.bool(&p.Concurrent)
 	c.time(&p.Waited)
+	p.Caller.code(c)
+}
+
+func (p *Caller) code(c *codec) {
+	c.u64(&p.Admitted)
+	c.bool(&p.Threads)
+	c.u64(&p.Frames)
+	c.text(&p.Call)
+	c.u64(&p.Digest)
+	c.text(&p.WaitCall)
+	c.bool(&p.Ending)
+	c.set(&p.AnyOf)
+	c.u64(&p.Boundary)
 }
 
 func (p *forwardedJoin) code(c *codec) {

@@ -40,7 +40,8 @@ func samples() []Msg {
 		promise{header: h, Ballot: b},
 		nack{h, b, c}, accept{h, b, sampleValue()}, accepted{h, b, []ID{{4, 4}}}, keepAlive{h, b}, commit{sampleValue()},
 		reportBatch{h, sampleReports()}, livenessQuery{h, ID{1, 2}}, livenessReply{h, ID{1, 2}, true},
-		waitQuery{h, 1, 2, 3}, waitReply{h, 1, 2, 3, 4, 3, 5, 6, SetOf(0, 1000), true, true, true, 7},
+		waitQuery{h, 1, 2, 3}, waitReply{h, 1, 2, 3, 4, 3, 5, 6, SetOf(0, 1000), true, true, true, 7,
+			Caller{8, true, 9, "barrier", 10, "gather", true, SetOf(2), 11}},
 		forwardedJoin{h, sampleMembers()[0]}, holdRequest{h, 1, SetOf(3)}, boundaryCount{h, 1, 2}, holdAt{h, 1, 2}, holdReady{h, 1, 2}, holdRefused{h, 1, []Nonce{{7}}}, holdRelease{h, 1}, gaveUp{h, "alone"},
 		Join{Member{ID: ID{Slot: -1}, Nonce: Nonce{5}, Host: 3, Addr: []byte{0}}, 8},
 		Welcome{ID{3, 2}, sampleView(), []Group{{ID: 1, Slots: SetOf(0, 3), Absent: SetOf(0), Active: SetOf(3), Version: 9, Cut: 40, Failed: "x"}}, 17, []byte("step 5"), SetOf(3, 5), sampleValue()},
@@ -81,9 +82,9 @@ func TestWire(t *testing.T) {
 		m    Msg
 		want string
 	}{
-		{accepted{header{300}, Ballot{5, 2}, []ID{{0, 1}, {7, 2}}}, "05 07 ac02 05 02 02 0101 0802"},
-		{Join{Member{ID: ID{Slot: -1}, Host: 3, Addr: []byte("a")}, 8}, "05 16 0000 00000000000000000000000000000000 03 0161 08"},
-		{Refused{"no"}, "05 18 02 6e6f"},
+		{accepted{header{300}, Ballot{5, 2}, []ID{{0, 1}, {7, 2}}}, "06 07 ac02 05 02 02 0101 0802"},
+		{Join{Member{ID: ID{Slot: -1}, Host: 3, Addr: []byte("a")}, 8}, "06 16 0000 00000000000000000000000000000000 03 0161 08"},
+		{Refused{"no"}, "06 18 02 6e6f"},
 	} {
 		if got := hex.EncodeToString(AppendMsg(nil, c.m)); got != strings.ReplaceAll(c.want, " ", "") {
 			t.Errorf("%T: %s, want %s", c.m, got, c.want)

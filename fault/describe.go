@@ -47,6 +47,8 @@ func describe(x any) string {
 		return fmt.Sprintf("%v timed out, and %s has not arrived", waitfor.Op{Group: x.Group, Seq: x.Seq}, describeRanks(x.Missing))
 	case Waiting:
 		return "the caller " + describeWait(x.Group, x.Seq, x.Missing, x.Held)
+	case Mismatched:
+		return fmt.Sprintf("the call of %s in group %x differs: %s", describeID(x.Peer), x.Group, x.Reason)
 	case Abort:
 		if x.Group == 1 {
 			return "this rank aborts: " + x.Reason

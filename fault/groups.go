@@ -54,6 +54,14 @@ func (t *groupTable) index(id uint64) int {
 	return -1
 }
 
+// members returns the active ranks of a group, or those of the world if this process does not know the group.
+func (t *groupTable) members(id uint64) Set {
+	if g := t.get(id); g != nil {
+		return g.Active.And(t.all)
+	}
+	return t.all
+}
+
 // hasFailed reports whether the group is known here and has failed permanently.
 func (t *groupTable) hasFailed(id uint64) bool {
 	g := t.get(id)

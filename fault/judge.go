@@ -33,6 +33,8 @@ type judge struct {
 	replaced []suspicion // members whose rank a joiner has asked for
 	slow     []suspicion // members that did not answer this process's prepare; other members are not told of these
 
+	mistaken []suspicion // joiners that have failed their probation; kept until they are evicted
+
 	brokenSince Time // when it became known that two live members have no link; 0: all links work
 
 	// If a proposer finds that it must be evicted itself because of its broken links, it stands down. It cannot reach all members, so
@@ -46,6 +48,7 @@ func (j *judge) ownReport() report {
 	r := j.detector.report()
 	r.Suspects = append(r.Suspects, j.late...)
 	r.Suspects = append(r.Suspects, j.replaced...)
+	r.Suspects = append(r.Suspects, j.mistaken...)
 	if j.leaving {
 		r.Suspects = append(r.Suspects, suspicion{ID: j.self, Kind: CauseLeft, Why: fmt.Sprintf("rank %d left", j.self.Slot)})
 	}
@@ -70,6 +73,14 @@ func (j *judge) onAbort(e Abort) {
 }
 
 func (j *judge) suspectLate(s suspicion) { j.late = appendSuspicion(j.late, s) }
+
+// suspectJoiner asks for the eviction of a joiner on probation. why says what it and the others have called.
+func (j *judge) suspectJoiner(id ID, why string) {
+	if j.member(id) != nil {
+		why = clip(fmt.Sprintf("rank %d %s: %s", id.Slot, waitfor.FailedProbation, why))
+		j.mistaken = appendSuspicion(j.mistaken, suspicion{ID: id, Kind: CauseProbation, Why: why})
+	}
+}
 
 func (j *judge) suspectReplaced(id ID) {
 	j.replaced = appendSuspicion(j.replaced, suspicion{ID: id, Kind: CauseReplaced,
@@ -169,7 +180,7 @@ func (j *judge) upholds(s *suspicion, reporter ID, silences map[int]Set, promise
 	switch s.Kind {
 	case CauseDied:
 		return s.ID != j.self
-	case CauseReplaced:
+	case CauseReplaced, CauseProbation:
 		return true
 	case CauseLeft, CauseAbort, CauseLink: // these count only if the suspect has reported them about itself
 		return s.ID == reporter
@@ -333,5 +344,6 @@ func (j *judge) due() Time {
 
 func (j *judge) newEpoch() {
 	j.late, j.replaced, j.slow = nil, nil, nil
+	j.mistaken = slices.DeleteFunc(j.mistaken, func(s suspicion) bool { return j.member(s.ID) == nil })
 	j.standDownUntil, j.standDownReason = 0, ""
 }

@@ -23,6 +23,8 @@ type Machine struct {
 	proposer *proposer
 	quorum   *quorumWatch
 	tracer   *tracer
+	arbiter  *arbiter
+	watch    *probationWatch
 	gate     *boundaryGate
 	admitter *admitter
 
@@ -55,6 +57,8 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 		witness: &witnessClient{env: e}, highest: ballotBase(view.Epoch), askedAt: map[int]Time{}}
 	m.quorum = &quorumWatch{env: e, detector: m.detector, judge: m.judge, proposer: m.proposer}
 	m.tracer = &tracer{env: e, detector: m.detector, groups: m.groups, judge: m.judge}
+	m.arbiter = &arbiter{env: e, groups: m.groups, judge: m.judge, tracer: m.tracer}
+	m.watch = &probationWatch{env: e, judge: m.judge, tracer: m.tracer}
 	m.gate = &boundaryGate{env: e, log: m.log, acceptor: m.acceptor}
 	m.admitter = &admitter{env: e, log: m.log, judge: m.judge, acceptor: m.acceptor, proposer: m.proposer}
 
@@ -66,6 +70,9 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.host = self.Host
 	if view.Epoch > 1 {
 		m.detector.broadcast(catchUpRequest{m.header()}) // the view may have changed since our admission
+		m.watch.nextAt = m.now
+	} else {
+		m.arbiter.founders = m.all
 	}
 	return m, m.finishStep()
 }
@@ -81,7 +88,7 @@ func (m *Machine) Group(id uint64) (Group, bool) {
 	return Group{}, false
 }
 
-// Asking reports whether the machine is asking members what they wait for, after an Overdue.
+// Asking reports whether the machine is asking members what they wait for or have called.
 func (m *Machine) Asking() bool { return len(m.tracer.traces) > 0 }
 
 // AwaitsAnswers reports whether a member could be evicted for not answering. The driver needs to report Carrying only then.
@@ -156,6 +163,8 @@ func (m *Machine) handle(ev Event) {
 		m.tracer.onOverdue(e)
 	case Waiting:
 		m.tracer.onWaiting(e)
+	case Mismatched:
+		m.arbiter.onMismatched(e)
 	case Abort:
 		m.judge.onAbort(e)
 	case Leave:
@@ -199,7 +208,8 @@ func (m *Machine) finishStep() []Effect {
 	}
 	m.effects = append(others, lastClose...)
 	at := Time(0)
-	due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorum.due(), m.tracer.due(), m.gate.due(), m.admitter.due())
+	due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorum.due(), m.tracer.due(), m.gate.due(), m.admitter.due(),
+		m.arbiter.due(), m.watch.due())
 	if due != 0 {
 		at = m.lastStep + max(min(due-m.now, m.longestStep()), 1)
 	}
@@ -213,6 +223,8 @@ func (m *Machine) finishStep() []Effect {
 // advance acts on the current state and time. It returns true if it should be called again.
 func (m *Machine) advance() bool {
 	m.detector.investigate()
+	m.arbiter.advance()
+	m.watch.advance()
 	m.tracer.finishTraces()
 	m.judge.expireStandDown()
 	why := m.quorum.check()
@@ -393,6 +405,8 @@ func (m *Machine) install(v *Value) {
 	m.proposer.newEpoch()
 	m.quorum.newEpoch()
 	m.tracer.newEpoch()
+	m.arbiter.newEpoch(ranksOf(v.New))
+	m.watch.newEpoch()
 	m.gate.newEpoch(v)
 	m.admitter.newEpoch(v)
 

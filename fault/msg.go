@@ -126,6 +126,7 @@ type (
 		Held               bool // see Waiting.Held
 		Concurrent         bool // see Waiting.Concurrent
 		Waited             Time // see Waiting.Waited
+		Caller             Caller
 	}
 
 	forwardedJoin struct { // a Join on its way to the leader
@@ -238,26 +239,27 @@ func (Welcome) msg()        {}
 func (Refused) msg()        {}
 func (Stale) msg()          {}
 
-func (Received) event()  {}
-func (Died) event()      {}
-func (Silent) event()    {}
-func (Stalled) event()   {}
-func (Faint) event()     {}
-func (Carrying) event()  {}
-func (Heard) event()     {}
-func (Closed) event()    {}
-func (Created) event()   {}
-func (Dropped) event()   {}
-func (Overdue) event()   {}
-func (Waiting) event()   {}
-func (Abort) event()     {}
-func (Depart) event()    {}
-func (Leave) event()     {}
-func (JoinAsk) event()   {}
-func (Entered) event()   {}
-func (Quiet) event()     {}
-func (Witnessed) event() {}
-func (Tick) event()      {}
+func (Received) event()   {}
+func (Died) event()       {}
+func (Silent) event()     {}
+func (Stalled) event()    {}
+func (Faint) event()      {}
+func (Carrying) event()   {}
+func (Heard) event()      {}
+func (Closed) event()     {}
+func (Created) event()    {}
+func (Dropped) event()    {}
+func (Overdue) event()    {}
+func (Waiting) event()    {}
+func (Mismatched) event() {}
+func (Abort) event()      {}
+func (Depart) event()     {}
+func (Leave) event()      {}
+func (JoinAsk) event()    {}
+func (Entered) event()    {}
+func (Quiet) event()      {}
+func (Witnessed) event()  {}
+func (Tick) event()       {}
 
 func (Send) effect()       {}
 func (Close) effect()      {}

@@ -31,7 +31,7 @@ type Tape struct {
 // The calls are those to the Board, in order. In both lists, a byte 1 precedes each item and a byte 0 follows the last. If the machine
 // has panicked, the entry ends early. If the process was killed during a write, the last entry is incomplete.
 const (
-	tapeMagic = "serry tape 7\n"
+	tapeMagic = "serry tape 8\n"
 	tapeLimit = 64 << 20
 	entryHead = 8
 )
@@ -177,7 +177,7 @@ var (
 		wireTypeOf[tapeStart](), wireTypeOf[tapeEnd](), wireTypeOf[Received](), wireTypeOf[Died](), wireTypeOf[Silent](), wireTypeOf[Heard](),
 		wireTypeOf[Closed](), wireTypeOf[Created](), wireTypeOf[Dropped](), wireTypeOf[Overdue](), wireTypeOf[Waiting](), wireTypeOf[Abort](),
 		wireTypeOf[Leave](), wireTypeOf[JoinAsk](), wireTypeOf[Entered](), wireTypeOf[Quiet](), wireTypeOf[Witnessed](), wireTypeOf[Tick](),
-		wireTypeOf[Carrying](), wireTypeOf[Depart](), wireTypeOf[Stalled](), wireTypeOf[Faint](),
+		wireTypeOf[Carrying](), wireTypeOf[Depart](), wireTypeOf[Stalled](), wireTypeOf[Faint](), wireTypeOf[Mismatched](),
 	}
 	effectTypes = []wireType{
 		wireTypeOf[Send](), wireTypeOf[Close](), wireTypeOf[Reopen](), wireTypeOf[Install](), wireTypeOf[Timer](), wireTypeOf[AskWaiting](),
@@ -291,6 +291,15 @@ func (p *Waiting) code(c *codec) {
 	c.bool(&p.Held)
 	c.bool(&p.Concurrent)
 	c.time(&p.Waited)
+	p.Caller.code(c)
+}
+
+func (p *Mismatched) code(c *codec) {
+	c.u64(&p.Group)
+	c.u64(&p.Seq)
+	c.id(&p.Peer)
+	c.text(&p.Reason)
+	c.time(&p.Timeout)
 }
 
 func (p *Abort) code(c *codec) {
@@ -358,6 +367,7 @@ func (p *Timer) code(c *codec) { c.time(&p.At) }
 func (p *AskWaiting) code(c *codec) {
 	c.u64(&p.Token)
 	c.u64(&p.Group)
+	c.u64(&p.Seq)
 }
 
 func (p *AskWitness) code(c *codec) {

@@ -1,6 +1,7 @@
 package fault
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/serry-project/serry/internal/base/waitfor"
@@ -17,6 +18,8 @@ type tracer struct {
 	detector *detector
 	groups   *groupTable
 	judge    *judge
+
+	onProbation bool // this process was on probation at the driver's last Waiting event
 
 	lastToken uint64
 	traces    []trace
@@ -36,6 +39,13 @@ type trace struct {
 	root    waitfor.Op // the operation that has timed out
 	answers []answer
 	cycle   []answer // the cycle that an earlier trace has found, if this trace only confirms it; otherwise nil
+
+	missing Set        // the ranks that root waits for; a joiner on probation asks the other members of the group too
+	graph   *waitGraph // set with cycle, if the cycle needs a joiner on probation
+
+	// These are set in a survey, which blames no rank.
+	report  func([]answer)
+	shallow bool // it asks only about root
 }
 
 // question asks a rank whether it has arrived at an operation.
@@ -73,14 +83,26 @@ func (t *tracer) onOverdue(e Overdue) {
 	if !slices.Contains(t.overdue, op) {
 		t.overdue = appendBounded(t.overdue, op, maxOverdue)
 	}
-	if slices.ContainsFunc(t.traces, func(x trace) bool { return x.root == op }) {
+	if slices.ContainsFunc(t.traces, func(x trace) bool { return x.root == op && x.report == nil }) {
 		return
 	}
 	t.lastToken++
-	x := trace{token: t.lastToken, root: op}
+	x := trace{token: t.lastToken, root: op, missing: e.Missing}
 	missing := e.Missing
 	missing.Del(t.self.Slot)
+	if t.onProbation {
+		missing = missing.Or(t.groups.members(e.Group))
+	}
 	t.askAll(&x, missing, op)
+	t.traces = append(t.traces, x)
+}
+
+// survey asks ranks about an operation that has not timed out, and passes the answers to report, unless the epoch
+// ends first. With follow, it goes on to the ranks that those wait for.
+func (t *tracer) survey(op waitfor.Op, ranks Set, follow bool, report func([]answer)) {
+	t.lastToken++
+	x := trace{token: t.lastToken, root: op, report: report, shallow: !follow}
+	t.askAll(&x, ranks, op)
 	t.traces = append(t.traces, x)
 }
 
@@ -135,20 +157,23 @@ func (t *tracer) extendDeadlines(rank int) {
 func (t *tracer) onQuery(from ID, x waitQuery) {
 	t.lastToken++
 	t.incoming = appendBounded(t.incoming, pendingQuery{t.lastToken, from, x}, maxRemembered)
-	t.emit(AskWaiting{t.lastToken, x.Group})
+	t.emit(AskWaiting{t.lastToken, x.Group, x.Seq})
 }
 
 func (t *tracer) onWaiting(e Waiting) {
+	t.onProbation = e.Caller.Admitted != 0
 	i := slices.IndexFunc(t.incoming, func(q pendingQuery) bool { return q.token == e.Token })
 	if i < 0 {
 		return
 	}
 	q := t.incoming[i]
 	t.incoming = slices.Delete(t.incoming, i, i+1)
+	// A joiner's call may be a mistake, so its timeout is no reason for the asking member to blame anyone.
+	over := !t.onProbation && slices.Contains(t.overdue, waitfor.Op{Group: e.Group, Seq: e.Seq})
 	t.send(q.from, waitReply{
 		header: t.header(), Token: q.query.Token, Group: q.query.Group, Seq: q.query.Seq, Arrived: e.Arrived, Owes: e.Owes,
-		WaitGroup: e.Group, WaitSeq: e.Seq, Missing: e.Missing, Over: slices.Contains(t.overdue, waitfor.Op{Group: e.Group, Seq: e.Seq}),
-		Held: e.Held, Concurrent: e.Concurrent, Waited: e.Waited,
+		WaitGroup: e.Group, WaitSeq: e.Seq, Missing: e.Missing, Over: over,
+		Held: e.Held, Concurrent: e.Concurrent, Waited: e.Waited, Caller: e.Caller,
 	})
 }
 
@@ -163,7 +188,16 @@ func (t *tracer) onReply(from ID, reply waitReply) {
 	if j < 0 {
 		return
 	}
+	if x.report != nil { // a survey also follows the waits that make no rank late
+		reply.Missing = reply.Missing.Or(reply.Caller.AnyOf)
+		if reply.WaitGroup == 0 && reply.Caller.Boundary != 0 {
+			reply.WaitGroup, reply.WaitSeq, reply.Missing = waitfor.Boundaries, reply.Caller.Boundary, t.all
+		}
+	}
 	x.answers[j].replied, x.answers[j].waitReply = true, reply
+	if x.shallow {
+		return
+	}
 	if !reply.reached().At(reply.Seq) && reply.WaitGroup != 0 && x.cycle == nil {
 		t.askAll(x, reply.Missing, reply.waitsIn())
 	}
@@ -186,18 +220,32 @@ func (t *tracer) finishTraces() {
 		}
 		t.traces = slices.Delete(t.traces, i, i+1)
 		i--
-		if x.cycle == nil {
+		switch {
+		case x.report != nil:
+			x.report(x.answers)
+		case x.cycle == nil:
 			t.conclude(&x)
-		} else {
+		default:
 			t.confirmDeadlock(&x)
 		}
 	}
 }
 
 // conclude suspects the late ranks of a trace. If it has none but a cycle, a second trace is started to confirm the cycle.
+//
+// Established members are not late for a call that only joiners on probation have made. The joiner is evicted instead.
 func (t *tracer) conclude(x *trace) {
+	alone, call := t.onProbation && x.lacksEstablished(), x.callOf(t.self.Slot)
+	x.answers = slices.DeleteFunc(x.answers, func(a answer) bool { return t.onProbation && x.isBystander(&a) })
 	late, cycle := analyse(x.root, x.answers)
 	late = slices.DeleteFunc(late, func(a answer) bool { return !a.timedOut && !t.staysIdle(&a) })
+	idleAtRoot := func(a answer) bool { return a.op == x.root && a.replied && !a.onProbation() }
+	if alone && slices.ContainsFunc(late, idleAtRoot) {
+		if !x.holdsUpEstablished(late) {
+			t.judge.suspectJoiner(t.self, describeAlone(call, x.root))
+		}
+		return
+	}
 	for _, a := range late {
 		if p := t.at(a.rank); p != nil {
 			// Programs written for gloo search the message for " timeout ", including the spaces.
@@ -210,10 +258,60 @@ func (t *tracer) conclude(x *trace) {
 	}
 	t.lastToken++
 	second := trace{token: t.lastToken, root: x.root, cycle: cycle}
-	for _, a := range cycle {
+	if isJoiner := func(a answer) bool { return a.onProbation() }; slices.ContainsFunc(cycle, isJoiner) {
+		_, second.cycle = analyse(x.root, slices.DeleteFunc(slices.Clone(x.answers), isJoiner))
+		if second.cycle == nil {
+			second.cycle, second.graph = cycle, newWaitGraph(x.answers)
+		}
+	}
+	for _, a := range second.cycle {
 		t.ask(&second, a.question)
 	}
 	t.traces = append(t.traces, second)
+}
+
+// isBystander reports whether a rank was asked about the root although that does not wait for it.
+func (x *trace) isBystander(a *answer) bool { return a.op == x.root && !x.missing.Has(a.rank) }
+
+// lacksEstablished reports whether the root's group has established members, and none of them has made the call.
+func (x *trace) lacksEstablished() (lacks bool) {
+	for _, a := range x.answers {
+		if a.op != x.root || a.onProbation() {
+			continue
+		}
+		if a.hasArrived() || !a.replied && x.isBystander(&a) {
+			return false
+		}
+		lacks = true
+	}
+	return lacks
+}
+
+// holdsUpEstablished reports whether an established member waits for a late rank in a collective operation. That
+// explains why it has not reached the root, and its own timeout decides about the late rank.
+func (x *trace) holdsUpEstablished(late []answer) bool {
+	var awaited Set
+	for _, a := range x.answers {
+		if !a.onProbation() && a.WaitGroup != 0 && !waitfor.IsMessage(a.WaitSeq) {
+			awaited = awaited.Or(a.Missing)
+		}
+	}
+	return slices.ContainsFunc(late, func(a answer) bool { return awaited.Has(a.rank) })
+}
+
+// callOf returns a rank's call for the root, or "".
+func (x *trace) callOf(rank int) string {
+	for _, a := range x.answers {
+		if a.question == (question{rank, x.root}) {
+			return a.Caller.Call
+		}
+	}
+	return ""
+}
+
+func describeAlone(call string, op waitfor.Op) string {
+	return fmt.Sprintf("it called %s, but the others called nothing there (the timeout expired)",
+		describeCall(call, op))
 }
 
 // staysIdle reports whether a rank has been idle for AskTimeout since it first replied that it waits for nothing. One such reply is not
@@ -227,7 +325,8 @@ func (t *tracer) staysIdle(a *answer) bool {
 	return false
 }
 
-// confirmDeadlock fails the groups of a cycle if each of its ranks is still in the same wait.
+// confirmDeadlock fails the groups of a cycle if each of its ranks is still in the same wait. If the cycle needs a
+// joiner on probation, it has that evicted instead.
 func (t *tracer) confirmDeadlock(x *trace) {
 	for _, before := range x.cycle {
 		unchanged := func(a answer) bool {
@@ -236,6 +335,15 @@ func (t *tracer) confirmDeadlock(x *trace) {
 		if !slices.ContainsFunc(x.answers, unchanged) {
 			return
 		}
+	}
+	if x.graph != nil {
+		culprits := x.graph.culprits()
+		for _, a := range x.cycle {
+			if culprits.Has(a.rank) {
+				t.judge.suspectJoiner(t.at(a.rank).ID, x.graph.describe(a.rank))
+			}
+		}
+		return
 	}
 	why := describeDeadlock(x.cycle)
 	for _, a := range x.cycle {

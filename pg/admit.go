@@ -21,6 +21,7 @@ import (
 func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 	defer w.proc.reportOver()
 	n, again := w.boundaries.enterAdmit()
+	w.proc.probation.countBoundary()
 	for {
 		if err := w.proc.overErr(); err != nil {
 			return Set{}, err

@@ -124,7 +124,7 @@ func (h worldHost) Refusal(rank int) string {
 		return errs.ErrNotMember.Error()
 	}
 	if evictions, left := h.backoff.Delay(rank, h.proc.ground.Now()); left > 0 {
-		return fmt.Sprintf("%srank %d was evicted %d times in a row, and waits another %v; check its host", refusalDelayed, rank, evictions, left.Round(askEvery))
+		return fmt.Sprintf("%srank %d was evicted %d times in a row, and waits another %v; check its host and its log", refusalDelayed, rank, evictions, left.Round(askEvery))
 	}
 	return ""
 }
@@ -142,7 +142,8 @@ func (h worldHost) Over(err error) {
 		h.proc.obs.card.Unreported(true)
 		defer h.proc.obs.watchEvents()
 	}
-	h.proc.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.proc.rank, o.Epoch, o.Why))
+	advice := h.proc.probation.advice(o.Why)
+	h.proc.end(fmt.Errorf("%w (rank %d, epoch %d): %s%s", kind, h.proc.rank, o.Epoch, o.Why, advice))
 }
 
 // Left implements agent.Host.

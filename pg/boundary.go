@@ -42,7 +42,7 @@ func (w *World) Newcomers() Set { return w.gate.waitingJoiners() }
 //
 // When a joiner's Join returns, it is in the Boundary at which it was admitted, and continues as the members do after that. If it calls
 // Boundary before its first operation, because its step begins that way, the call counts as that same Boundary, and at once returns what
-// the members got.
+// the members got. It must skip the calls that they made before, such as an opening Barrier. If it does not, it is evicted alone.
 //
 // After an error, such as the end of ctx, the process is still in the Boundary. Calling Boundary again before anything else repeats it.
 // If a group has several unreported losses and the members are already voting on the admission, that error waits for the vote.
@@ -59,6 +59,7 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 		return Passed{n, w.gate.admittedAt(n)}, w.proc.reportOver()
 	}
 	n, again := w.boundaries.enterBoundary()
+	w.proc.probation.countBoundary()
 	faultpoint.Hit(faultpoint.BoundaryEnter)
 	if !again && !w.gate.isHolding() {
 		if err := w.proc.overErr(); err != nil {
@@ -129,7 +130,7 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 		w.proc.obs.card.Held(n, since)
 		w.proc.ground.Await(ctx, min(longestGap, due-waited.read(begin)), wait)
 		w.proc.obs.card.Held(0, 0)
-		w.proc.waits.end(w.proc.ground.Now() - begin)
+		w.proc.waits.add(w.proc.ground.Now() - begin)
 		w.gate.endWait()
 		if err := ctx.Err(); err != nil {
 			return Passed{Count: n}, fmt.Errorf("serry: waiting in Boundary %d for a joining rank to be admitted: %w", n, err)
@@ -145,6 +146,7 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 // It fails if this process is leaving.
 func (w *World) beginCall() error {
 	w.boundaries.moveOn()
+	w.proc.waits.noteCall()
 	if w.proc.reportOver() == nil && w.proc.life.isLeaving() {
 		return errLeaving
 	}

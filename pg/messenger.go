@@ -32,6 +32,7 @@ func (m *messenger) open(g *groupCore, congested func()) {
 		ID: g.id, Rank: g.rank, Slots: g.worldRanks, Timeout: g.opts.Timeout, Raise: g.opts.Mode == Raise, KeepMessages: g.opts.KeepMessages,
 		Group: m, Process: g.proc.ground, Observer: messageObserver{m}, Guard: g.proc.guard, Congested: congested,
 		Regions: g.proc.regions(), Pools: g.comm.Blocks().Pools(), GPUFailed: g.proc.gpuFailed,
+		OnProbation: g.proc.probation.isOn, Rejected: g.reportMessage,
 	}
 	if g.proc.mesh != nil {
 		cfg.Links = g.proc.mesh
@@ -155,6 +156,9 @@ func (o messageObserver) Began(c flight.Call, now time.Duration) telemetry.Local
 }
 
 func (o messageObserver) Ended(l telemetry.Local, err error) {
+	if err == nil {
+		o.m.proc.probation.countOperation()
+	}
 	o.m.track.EndLocal(l, outcomeOf(err), o.m.epoch())
 }
 

@@ -205,7 +205,7 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 			d.pipe.queue.removeIf(func(w *Work) bool { return w == p.w })
 			return true
 		}
-		d.pipe.reportMismatch(o.Err)
+		d.pipe.reportMismatch(o)
 	}
 	return moved
 }

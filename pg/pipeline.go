@@ -23,10 +23,10 @@ type pipeline struct {
 	acks     *ackTimer
 	messages *messenger
 
-	queue        opQueue
-	losses       lossLog
-	fatal        error // once set, no operation completes any more
-	mismatchSent bool  // see reportMismatch
+	queue    opQueue
+	losses   lossLog
+	fatal    error          // once set, no operation completes any more
+	mismatch mismatchReport // see reportMismatch
 }
 
 // init starts the pipeline in a version. Its first operation has the sequence number done+1.
@@ -91,7 +91,7 @@ func (p *pipeline) advance() (moved bool) {
 				p.pop()
 				return true
 			}
-			p.reportMismatch(w.op.Err)
+			p.reportMismatch(&w.op)
 		}
 	}
 	return moved
@@ -109,6 +109,7 @@ func (p *pipeline) finish(w *Work, err error) {
 		if err == nil {
 			w.res = Result{Seq: w.op.Seq, Epoch: v.Epoch, Active: v.Active}
 			w.res.Plan, w.res.Reordered = w.op.Plan()
+			p.proc.probation.countOperation()
 		}
 	}
 	if p.track.On() && w.op.Ver != nil {
@@ -137,9 +138,15 @@ func (p *pipeline) shutDown(err error) {
 // giveUp fails the group on all members, because a caller's context has ended during an operation. The group is never driven again, so
 // nothing touches the caller's buffers any more. Only the returned error wraps err. Other callers get its text alone, since their
 // contexts have not ended.
+//
+// A joiner on probation leaves the world instead, because it may have waited in a call that only it has made.
 func (p *pipeline) giveUp(what string, err error) error {
 	p.shutDown(fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, p.proc.rank, what, err))
-	p.requestFailure(fmt.Sprintf("in %s: %v", what, err))
+	if reason := fmt.Sprintf("in %s: %v", what, err); p.id != worldID && p.proc.probation.isOn() {
+		p.proc.abort(reason, p.fatal)
+	} else {
+		p.requestFailure(reason)
+	}
 	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, p.proc.rank, what, err)
 }
 
@@ -166,14 +173,6 @@ func (p *pipeline) failIf(match func(*Work) bool, err error) {
 func (p *pipeline) pop() {
 	p.requestAck()
 	p.queue.pop()
-}
-
-// reportMismatch asks, once, for the group to be failed because the ranks' calls differ.
-func (p *pipeline) reportMismatch(err error) {
-	if !p.mismatchSent {
-		p.mismatchSent = true
-		p.requestFailure(mismatchReason + err.Error())
-	}
 }
 
 // canWait reports whether the queue, which must not be empty, can go without a driver for a while. That is so if it holds only one

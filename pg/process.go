@@ -29,6 +29,7 @@ type process struct {
 
 	life       lifecycle
 	waits      waitLog
+	probation  probation
 	obs        observers
 	localRanks atomic.Int32 // the number of members on this host
 	cores      atomic.Int32 // the number of cores that they may use

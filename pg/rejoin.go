@@ -74,6 +74,7 @@ func (w *World) becomeMember(ctx context.Context, m *fault.Welcome, j *joiner) e
 	if o, ok := opts[worldID]; ok {
 		w.proc.cfg.Options = o.opts
 	}
+	w.proc.probation.admitted.Store(m.View.Epoch)
 	w.boundaries.setCount(m.At)
 	w.gate.install(m.At, m.Gained.Slots())
 	w.joined = Joined{Replacement: true, Boundary: m.At, Attach: user, Epoch: m.View.Epoch}

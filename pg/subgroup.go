@@ -323,7 +323,7 @@ func (g *Group) Close(ctx context.Context) error {
 	}
 	g.stop()
 	if err != nil { // fail the group, so that peers neither wait for this rank nor read its memory after it is freed
-		g.proc.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.proc.rank, errs.Bare(err))})
+		g.requestFailure(fmt.Sprintf("rank %d could not close the group: %s", g.proc.rank, errs.Bare(err)))
 	}
 	g.closedByAll.Store(err == nil)
 	g.closedHere.Store(true)

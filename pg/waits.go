@@ -15,12 +15,29 @@ import (
 type waitLog struct {
 	begun atomic.Uint64 // numbers the waits
 	total atomic.Int64  // nanoseconds spent in waits that have ended
+
+	ended   atomic.Uint64 // counts the numbered waits that have ended
+	threads atomic.Bool   // a call has begun during a wait, so the program calls from several threads
 }
 
 // begin returns the number of a new wait.
 func (l *waitLog) begin() uint64 { return l.begun.Add(1) }
 
-func (l *waitLog) end(d time.Duration) { l.total.Add(int64(d)) }
+// end follows each begin, with the wait's duration.
+func (l *waitLog) end(d time.Duration) {
+	l.ended.Add(1)
+	l.add(d)
+}
+
+// add records the duration of a wait that has no number.
+func (l *waitLog) add(d time.Duration) { l.total.Add(int64(d)) }
+
+// noteCall records that the program begins a call.
+func (l *waitLog) noteCall() {
+	if l.begun.Load() > l.ended.Load() && !l.threads.Load() {
+		l.threads.Store(true)
+	}
+}
 
 // Waiting implements agent.Host.
 func (h worldHost) Waiting(group uint64) (out fault.Waiting) {

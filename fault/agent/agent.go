@@ -14,6 +14,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/waitfor"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
@@ -46,6 +47,12 @@ type Host interface {
 
 // unmapper is an optional interface of a Host. Unmap frees the shared memory of a process that died without becoming a member.
 type unmapper interface{ Unmap(p Peer) }
+
+// describer is an optional interface of a Host, without which no joiner is on probation. Caller completes the
+// result w of Waiting, for a question about an operation.
+type describer interface {
+	Caller(about waitfor.Op, w *fault.Waiting) fault.Caller
+}
 
 // Over is the error that ends this process's membership.
 type Over struct {
@@ -481,6 +488,9 @@ func (a *Agent) effect(e fault.Effect) {
 		a.next = append(a.next, func() fault.Event {
 			w := a.host.Waiting(e.Group)
 			w.Token = e.Token
+			if h, ok := a.host.(describer); ok {
+				w.Caller = h.Caller(waitfor.Op{Group: e.Group, Seq: e.Seq}, &w)
+			}
 			return w
 		})
 	case fault.AskWitness:

@@ -191,3 +191,6 @@ func Deadlock(ring []Answer) string {
 	}
 	return "deadlock: " + strings.Join(s, ", ")
 }
+
+// FailedProbation follows the rank in the reason for which a joiner is evicted after a mismatch or deadlock.
+const FailedProbation = "has just joined, and its calls do not match the others'"

@@ -247,7 +247,7 @@ func (c *Call) await(ctx context.Context) {
 			p.abort(c, c.timeoutError())
 			continue
 		case c.waitSeq == 0:
-			c.waitSeq = p.beginWait(c)
+			c.waitSeq = p.beginWait(ctx, c)
 			p.reportLoss()
 			continue
 		}
@@ -271,7 +271,7 @@ func (c *Call) Wait(ctx context.Context) error {
 		if _, limited := ctx.Deadline(); !limited {
 			c.startTimeout()
 		}
-		ended, edge := c.ended, p.beginWait(c)
+		ended, edge := c.ended, p.beginWait(ctx, c)
 		p.reportLoss()
 		p.mu.Unlock()
 		p.proc.Await(ctx, 0, ended)

@@ -32,6 +32,11 @@ type Config struct {
 	Pools   *executor.Pools
 	// GPUFailed takes the process out of the world, and returns the error for the caller.
 	GPUFailed func(error) error
+
+	// OnProbation reports whether this process is a joiner on probation. If it is nil, there is no probation.
+	OnProbation func() bool
+	// Rejected asks for the eviction of such a joiner, whose message does not fit its receive. It must not block.
+	Rejected func(rank int, inc uint32, why string)
 }
 
 // Group gives a Mailbox access to the membership of its group.

@@ -21,6 +21,8 @@ type message struct {
 	receiver *Call           // the matched receive, or nil
 	released bool            // the message no longer counts against the window
 	landing  *device.Landing // lets the link read directly into the receiver's buffer
+
+	fromJoiner bool // the sender was on probation
 }
 
 func (m *message) whole() bool { return len(m.data) == m.total }
@@ -63,7 +65,12 @@ func (p *Mailbox) startReceive(c *Call, unlock bool) {
 // matchOrPost removes and returns the oldest unexpected message that matches c. If it returns nil, it has posted or ended c.
 func (p *Mailbox) matchOrPost(c *Call) *message {
 	epoch, over := p.receiveEpoch()
-	if m := p.oldestMatch(c.key, epoch); m != nil {
+	m := p.oldestMatch(c.key, epoch)
+	for m != nil && !c.fits(m) && p.blamesSender(m) {
+		p.reject(c, m)
+		m = p.oldestMatch(c.key, epoch)
+	}
+	if m != nil {
 		if !c.fits(m) {
 			p.end(c, m.rank, sizeError(c, m))
 			return nil
@@ -192,7 +199,11 @@ func (p *Mailbox) postedTags(rank int) (tags []uint32) {
 func (p *Mailbox) onPart(in *inflow, k key, f *device.Frame) {
 	m := in.partial
 	if f.Offset == 0 {
+		if in.rejected {
+			return
+		}
 		m = &message{key: k, total: int(f.Total), length: int(f.Total), inc: f.Inc, version: f.Version}
+		m.fromJoiner = f.SetDigest == fromJoiner
 		if f.Phase == phaseReference {
 			m.id, m.length = f.Seq, int(f.CallDigest)
 		}
@@ -236,6 +247,11 @@ func (p *Mailbox) deliver(in *inflow, m *message) {
 			}
 			if c == nil {
 				break
+			}
+			if !c.fits(m) && p.blamesSender(m) {
+				p.reject(c, m)
+				in.partial = nil
+				return
 			}
 			p.unpost(c)
 			if c.fits(m) {

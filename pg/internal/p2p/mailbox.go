@@ -14,6 +14,7 @@
 package p2p
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"sync"
@@ -50,6 +51,7 @@ type Mailbox struct {
 	freeCalls     []*Call
 	waits         []Wait
 	calls         uint64
+	frames        uint64 // see Frames
 }
 
 // Anybody, as the rank of a receive, matches a message from any sender.
@@ -62,6 +64,9 @@ type Wait struct {
 	Rank   int
 	Since  time.Duration
 	Number uint64 // the number that Observer.WaitBegan returned
+
+	call *Call
+	ctx  context.Context // the waiting caller's
 }
 
 type key struct {
@@ -78,10 +83,10 @@ func New(cfg Config, epoch uint64) *Mailbox {
 }
 
 // beginWait records that a caller is blocked on c, until endWait. Callers of beginWait, endWait and publishWait must hold p.mu.
-func (p *Mailbox) beginWait(c *Call) (seq uint64) {
+func (p *Mailbox) beginWait(ctx context.Context, c *Call) (seq uint64) {
 	p.calls++
 	seq = waitfor.Message(p.calls, c.tag, c.op == ops.Send)
-	p.waits = append(p.waits, Wait{seq, c.rank, p.proc.Now(), p.observer.WaitBegan()})
+	p.waits = append(p.waits, Wait{seq, c.rank, p.proc.Now(), p.observer.WaitBegan(), c, ctx})
 	c.blocked++
 	p.publishWait()
 	return seq

@@ -71,6 +71,8 @@ type outflow struct {
 
 // inflow is the receiving side of a flow. Its counts refer to one incarnation of the sender, except for heldOld.
 type inflow struct {
+	rejected bool // the sender is about to be evicted for a message, and its later ones are dropped
+
 	inc        uint32   // the sender's incarnation
 	sent       uint64   // the sender's count of bytes, from its latest message
 	held       uint64   // the part of sent that is still buffered; sent-held is the credit
@@ -171,6 +173,9 @@ func (c *Call) beginTransmit(sent uint64) {
 		f.Completed = 1
 	}
 	f.Kind, f.Group, f.Tag, f.Version, f.Seq, f.Total = wire.KindP2P, c.p.cfg.ID, c.tag, epoch, sent, uint64(len(c.data))
+	if c.p.onProbation() {
+		f.SetDigest = fromJoiner
+	}
 	f.Loan = &c.loan
 	c.transmitting = true
 	if c.timer != nil {
@@ -276,7 +281,7 @@ func (c *Call) sendFrame(ctx context.Context, f *device.Frame, mayWait bool) err
 		}
 		p.mu.Lock()
 		if c.waitSeq == 0 && c.owner == nil {
-			c.waitSeq = p.beginWait(c)
+			c.waitSeq = p.beginWait(ctx, c)
 		}
 		stop := c.stop
 		p.mu.Unlock()
@@ -294,6 +299,7 @@ func (c *Call) sendFrame(ctx context.Context, f *device.Frame, mayWait bool) err
 func (p *Mailbox) Frame(rank int, f *device.Frame) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.frames++
 	p.onFrame(rank, f)
 	p.sendUpdates(rank)
 }

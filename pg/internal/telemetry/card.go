@@ -185,7 +185,7 @@ func goneRanks(v *fault.View, known []probe.Gone) (gone []probe.Gone) {
 var causeTexts = map[fault.Cause]string{
 	fault.CauseDied: "it died", fault.CauseSilent: "its host stopped sending heartbeats", fault.CauseLink: "its links to others were broken",
 	fault.CauseSlow: "it did not respond during a view change", fault.CauseLate: "it was late", fault.CauseReplaced: "it was replaced",
-	fault.CauseLeft: "it left", fault.CauseAbort: "it aborted",
+	fault.CauseLeft: "it left", fault.CauseAbort: "it aborted", fault.CauseProbation: "it had just joined, and made a wrong call",
 }
 
 // lostIn lists the members that a view change removes.

@@ -181,10 +181,10 @@ func (m *Metrics) CountView(in *fault.Install, peer func(fault.ID) Peer) {
 func (m *Metrics) Watch(h mesh.Handler) mesh.Handler { return evidenceCounter{h, m.counters} }
 
 // causeOf returns the kind of evidence under which a loss is counted, or 0 if it is not counted. It is not counted if the rank left or
-// aborted by itself, or if this process has already counted its death or silence.
+// aborted by itself or failed its probation, or if this process has already counted its death or silence.
 func causeOf(c fault.Cause, seen bool) metrics.Cause {
 	switch {
-	case c == fault.CauseLeft || c == fault.CauseAbort:
+	case c == fault.CauseLeft || c == fault.CauseAbort || c == fault.CauseProbation:
 		return 0
 	case c == fault.CauseLate:
 		return metrics.Deadline

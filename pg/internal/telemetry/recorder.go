@@ -106,11 +106,11 @@ func closedWithin(done <-chan struct{}, within time.Duration) bool {
 	}
 }
 
-// WorthDump reports whether the recorded operations may explain a view change: a rank was late for one, or a group has failed permanently.
-// The operations say nothing about why a process died, so a death is not worth a dump.
+// WorthDump reports whether the recorded operations may explain a view change: a rank was late for one, a joiner called a wrong one,
+// or a group has failed permanently. The operations say nothing about why a process died, so a death is not worth a dump.
 func WorthDump(in *fault.Install) bool {
 	for _, c := range in.Causes {
-		if c == fault.CauseLate {
+		if c == fault.CauseLate || c == fault.CauseProbation {
 			return true
 		}
 	}
