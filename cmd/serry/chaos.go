@@ -33,7 +33,7 @@ func chaosCommand() *cobra.Command {
 		Short: "Run fault-injection tests against real processes",
 		Long: `Start ranks as processes, run a random program on them, and inject faults. The program covers every operation,
 overlapping subgroups, asynchronous calls, messages, dispatch and combine. What the ranks observe is checked against
-the guarantees P1 to P10 (see docs/design/reliability.md), and every result against the inputs of its contributors.
+the guarantees P1 to P11 (see docs/design/reliability.md), and every result against the inputs of its contributors.
 The seed determines the program and the faults, but not how the kernel schedules the processes.
 
 Kinds of fault (--kinds):

@@ -54,7 +54,7 @@ type Bar struct {
 
 // Found is a violation.
 type Found struct {
-	Property string `json:"property"` // P1 to P10, or "" for another problem such as a crash
+	Property string `json:"property"` // P1 to P11, or "" for another problem such as a crash
 	Text     string `json:"text"`
 	World    int    `json:"world"`          // the world's number in the run, from 1
 	Seed     uint64 `json:"seed"`           // the seed of that world's program

@@ -1,5 +1,5 @@
 // Package history records what each process of a world has seen of its operations and views, and checks those histories against the
-// promises P1 to P10. It shares no code with the protocol, so that a mistake there cannot hide in the checker too.
+// promises P1 to P11. It shares no code with the protocol, so that a mistake there cannot hide in the checker too.
 //
 // A history is a list of [Event]s: the join, each view, each group that the process was made a member of, and the call (Issue) and the end
 // (Return) of each operation. The checker gets the histories of all processes, including killed ones, the injected faults ([Fault]), and a
@@ -131,6 +131,7 @@ const (
 	Leave              // it was asked to leave
 	Minority           // it cannot reach so many others that it may end with NoQuorum
 	Alone              // it cannot reach a quorum from Time to Until, so it must end within the promised time
+	Mistake            // it has just joined, and made a call that matches none of the others'; they lost it at Until
 )
 
 // Fault is one injected fault, as it affects one process.
@@ -156,6 +157,8 @@ type Run struct {
 	// (f+1) x Detect + Deadline, where f is the number of faults during it, and one more Deadline for each stop. If Detect is 0, only calls
 	// that never return are reported.
 	Detect, Deadline int64
+	// Probation is the longest time to find a Mistake, whatever Deadline is. If it is 0, that is not checked.
+	Probation int64
 
 	// Frames is set if data may travel in network frames. Frames that were on their way to a process when it was evicted may still complete
 	// its operation.
@@ -174,7 +177,7 @@ type Ref struct{ Proc, Index int }
 
 // Violation is a promise that was not kept.
 type Violation struct {
-	Property string // P1 to P10
+	Property string // P1 to P11
 	Text     string
 	Events   []Ref
 }

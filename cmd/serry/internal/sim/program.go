@@ -202,6 +202,9 @@ func (p *proc) live(found bool) {
 		p.joined(1, 0)
 	} else if !p.join(ctx) {
 		return
+	} else if p.errs() {
+		p.makeMistake(ctx)
+		return
 	}
 	for p.prog.at < len(w.steps) {
 		st := &w.steps[p.prog.at]

@@ -122,6 +122,7 @@ func (w *World) close() {
 func (w *World) check(c *history.Checker) {
 	run := history.Run{
 		Faults: w.injected, World: 1, End: int64(w.now), Want: w.want, Detect: int64(w.limits.detect), Deadline: int64(w.limits.op), Live: w.Stuck == "" && w.alive() && w.settled(), Frames: w.onlyTCP || len(w.hosts) > 1, Witness: w.witness != nil,
+		Probation: int64(probationLimit),
 		Continue: func(g uint64) bool {
 			for i, id := range w.ids {
 				if id == g {

@@ -71,6 +71,7 @@ type World struct {
 	slots map[uint64][]int // the slots of each group, by id
 
 	faults      []*plannedFault
+	mistakes    []mistake
 	running     int // the number of faults that have not ended
 	accessCrash struct {
 		on   bool
@@ -325,6 +326,7 @@ func (w *World) viewed(p *proc, e *pg.Event) {
 			w.since = append(w.since, w.now)
 		}
 		w.Coverage.Views++
+		w.endMistakes(e)
 		w.recordMinorities()
 	}
 }
@@ -474,7 +476,7 @@ func (w *World) restart(p *proc, d time.Duration) {
 
 // settled reports whether all faults are over, and all live processes are running members of the newest view.
 func (w *World) settled() bool {
-	if w.running > 0 || w.front < len(w.steps)-1 {
+	if w.running > 0 || w.front < len(w.steps)-1 || !w.mistakesOver() {
 		return false
 	}
 	w.accessCrash.on, w.messageCrash.msg = false, "" // cancel the planned crashes that were never triggered
