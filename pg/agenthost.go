@@ -56,6 +56,7 @@ func (h worldHost) Reopen(installed uint64, groups []uint64) {
 // Install implements agent.Host. It records the view, gives each affected group its cut, and then tells the gate and the observers.
 func (h worldHost) Install(in fault.Install) {
 	w := h.World
+	w.proc.endIfTooSmall(&in)
 	w.mu.Lock()
 	w.proc.obs.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.peers.get(id) })
 	w.peers.add(&in.View)

@@ -58,6 +58,10 @@ func (c *Config) check() error {
 	switch {
 	case c.LoadExperts != nil && c.Rank < 0:
 		return fmt.Errorf("Config.Rank is %d, but LoadExperts needs the rank that this process replaces", c.Rank)
+	case c.MinSize < 0:
+		return negative("Config.MinSize", c.MinSize)
+	case !c.Rejoin && c.MinSize > max(c.Size, 0):
+		return fmt.Errorf("Config.MinSize (SERRY_MIN_SIZE) is %d, but the world has only %d ranks", c.MinSize, c.Size)
 	case c.ArenaBytes < 0:
 		return negative("Config.ArenaBytes", c.ArenaBytes)
 	case c.HeartbeatEvery < 0:
@@ -85,6 +89,9 @@ type Config struct {
 	Rank int
 	// Size is the number of ranks that found the world. Capacity (default Size) is the most ranks that it can grow to.
 	Size, Capacity int
+	// MinSize is the fewest members with which this process goes on (default 1). When a loss leaves fewer, even an
+	// orderly one, its calls fail with ErrNoQuorum, except for Leave. A joiner does not inherit it.
+	MinSize int
 	// Store is the rendezvous at which the ranks find each other. It is used until Join returns.
 	Store rendezvous.Store
 	// Hosts is set by FromEnv if this process serves Store to the others, so that closing Store would stop the server. Otherwise the

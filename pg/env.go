@@ -66,6 +66,7 @@ func Settings(rank int) (Config, error) {
 	cfg.Witness, _ = knob.Witness.Get()
 	cfg.HeartbeatEvery, _ = knob.Heartbeat.Get()
 	cfg.HeartbeatLimit, _ = knob.HeartbeatLimit.Get()
+	cfg.MinSize, _ = knob.MinSize.Get()
 	cfg.QuorumTimeout, _ = knob.QuorumTimeout.Get()
 	if n, _ := knob.RetainBytes.Get(); n > 0 {
 		cfg.Retain = int(n)

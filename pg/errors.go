@@ -20,7 +20,8 @@ var (
 	// ErrEvicted means that the other ranks have continued without this process. They may have repeated its last operations without it,
 	// so their results must not be published.
 	ErrEvicted = errors.New("serry: evicted")
-	// ErrNoQuorum means that too few members were reachable, and they did not return within Config.QuorumTimeout.
+	// ErrNoQuorum means that too few members were reachable, and they did not return within Config.QuorumTimeout, or
+	// that fewer than Config.MinSize are left.
 	ErrNoQuorum = errors.New("serry: no quorum")
 	// ErrFailed means that the group has failed permanently, on all members. The error is a *GroupFailed, which has the reason.
 	ErrFailed = errors.New("serry: group failed")

@@ -2,6 +2,7 @@ package pg
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -25,7 +26,7 @@ var errLeaving = fmt.Errorf("%w: this rank is leaving; call Leave again until it
 func (w *World) Leave(ctx context.Context) error {
 	defer w.proc.reportOver()
 	if !w.proc.life.hasLeft() {
-		if err := w.requestLeave(ctx); err != nil {
+		if err := w.requestLeave(ctx); err != nil && !errors.Is(err, errTooSmall) {
 			return err
 		}
 	}

@@ -4,7 +4,9 @@
 package main
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"os"
@@ -26,6 +28,8 @@ func main() {
 	signal.Notify(ended, syscall.SIGTERM, syscall.SIGINT)
 	cfg, err := pg.FromEnv(ctx)
 	check(err)
+	// A replacement runs in a job of its own. It must not go on, and overwrite the checkpoint, after this job has ended.
+	cfg.MinSize = cmp.Or(cfg.MinSize, cfg.Size/2+1)
 	w, err := pg.Join(ctx, cfg)
 	check(err)
 	state := w.Joined().Attach // a replacement continues where the others are
@@ -33,12 +37,18 @@ func main() {
 		state, _ = os.ReadFile(checkpoint) // the file does not exist at the first start
 	}
 	step, _ := strconv.Atoi(string(state))
+	stop := int64(0)
+	// over reports whether the world has become too small because the job's other ranks have stopped a step earlier.
+	over := func(err error) bool { return errors.Is(err, pg.ErrNoQuorum) && stop+received(ended) > 0 }
 	for epoch := uint64(0); ; time.Sleep(50 * time.Millisecond) {
 		// A signal reaches the ranks at different steps, so they agree on it in an all_reduce. Only the ranks that get SIGTERM stop,
 		// because a replacement may run in another job, which has its own time limit.
-		stop := received(ended)
+		stop = received(ended)
 		signals := []int64{received(warned) + stop}
 		res, err := w.AllReduce(ctx, pg.I64(signals), pg.I64(signals), pg.Max)
+		if over(err) {
+			return
+		}
 		check(err)
 		save, first := signals[0] > 0, res.Active.Slots()[0] == w.Rank()
 		if res.Epoch != epoch {
@@ -56,6 +66,9 @@ func main() {
 			return
 		}
 		_, err = w.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(step)) })
+		if over(err) {
+			return
+		}
 		check(err)
 	}
 }

@@ -62,6 +62,9 @@ var (
 			does("Interval between heartbeats to other hosts.")
 	HeartbeatLimit = add(duration("SERRY_HEARTBEAT_LIMIT", "1s", 5*time.Millisecond, time.Hour)).
 			does("A rank on another host is suspected to have failed after this long without a heartbeat.")
+	MinSize = add(integer("SERRY_MIN_SIZE", "0", 0, 1024)).
+		does("A rank fails as if it had no quorum when fewer ranks than this are left, even if the others left in order. " +
+			"0 lets the world shrink to one rank.")
 	QuorumTimeout = add(duration("SERRY_QUORUM_TIMEOUT", "30s", time.Millisecond, 24*time.Hour)).
 			does("A rank that cannot reach a quorum waits this long for the network to return, or until its operation times out.")
 	RetainBytes = add(size("SERRY_RETAIN_BYTES", "64KiB", 0, 1<<30)).
