@@ -140,6 +140,7 @@ c10::intrusive_ptr<Backend> Backend::join(StorePtr store, int rank, int size, co
   c.keep = s.keep.empty() ? nullptr : s.keep.c_str();
   c.keep_messages = 1;
   c.engine = s.engine;
+  c.load_experts = reinterpret_cast<decltype(c.load_experts)>(s.load_experts);
   c.rejoin = s.rejoin, c.mode = s.mode, c.timeout = nanoseconds(s.timeout);
   serry_group group = 0;
   auto joined = SERRY_INIT(serry_joined);

@@ -76,6 +76,7 @@ struct Settings {
   std::string via;
   std::string keep;
   uint64_t engine = 0;
+  uintptr_t load_experts = 0;  // the address of a serry_config.load_experts
 };
 
 class Backend final : public c10d::Backend {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Literal
@@ -10,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Backend as _C10dBackend
 
-from . import _attached, _losses, _native, _patches, _private, _rendezvous
+from . import _attached, _loader, _losses, _native, _patches, _private, _rendezvous
 
 __all__ = ["Options", "create", "register"]
 
@@ -32,8 +33,14 @@ class Options:
     changes only inside calls for this group, and is equal on all survivors after a collective."""
     rejoin: bool | None = None
     """Whether this process takes the place of a rank in a running world. None: as SERRY_REJOIN says, for a process's first world."""
+    load_experts: Callable[[str, list[int]], object] | None = None
+    """``load_experts(name, experts)`` loads the weights of this rank's experts, in place of those that it has
+    loaded under that name before: see :meth:`serry.ep.Buffer.load_experts`. In a replacement, it runs inside
+    init_process_group, before the others wait and outside the timeout. Only for the default group."""
 
     def __post_init__(self) -> None:
+        if self.load_experts is not None and not callable(self.load_experts):
+            raise TypeError(f"serry.Options: load_experts must be a function, but is {self.load_experts!r}")
         if self.on_failure is not None:
             self.on_failure = _losses.mode("serry.Options: on_failure", self.on_failure)
         if self.capacity < 0:
@@ -111,7 +118,9 @@ def create(about: Any, options: Any = None, *, host: str | None = None, engine: 
         place = _rendezvous.locate(about.store, about.group_id, about.group_rank, about.group_size, rejoin=options.rejoin, host=host)
         s.capacity, s.name, s.rejoin = options.capacity, place.name, place.rejoin
         s.peers, s.via, s.keep = place.peers, place.via, place.keep
-        backend = native.Backend.join(place.store, about.group_rank, about.group_size, s)
+        s.load_experts = _loader.address_of(options.load_experts)
+        with _loader.reraising():
+            backend = native.Backend.join(place.store, about.group_rank, about.group_size, s)
         _rendezvous.entered(place)
         if backend.replacement:  # the others have called boundary
             _losses.handled()

@@ -59,6 +59,7 @@ class Settings:
     via: str
     keep: str
     engine: int
+    load_experts: int
 
 class Work(dist.Work):
     """What every operation of the backend returns. Its properties wait for the end of the operation."""

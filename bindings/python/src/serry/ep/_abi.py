@@ -135,6 +135,7 @@ _FUNCTIONS: dict[str, list[Any]] = {
     "describe": [POINTER(Info), c_void_p, c_uint32],
     "count": [c_uint32, c_void_p, c_void_p, c_void_p, c_void_p],
     "close": [],
+    "load_experts": [c_char_p],
     "attach": [c_char_p, c_uint32],
     "attached": [c_void_p, POINTER(c_uint32)],
     "dispatch": [POINTER(Batch), _handle],

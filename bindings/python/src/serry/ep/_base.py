@@ -12,6 +12,7 @@ from typing import Any, Literal
 import torch
 from torch.distributed import DistBackendError
 
+from .. import _loader
 from ..errors import ranks_of
 from . import _abi, _checks, _gradients, _world
 from ._channel import Channel, Settings, Shape, State
@@ -73,6 +74,7 @@ class BufferBase(KernelSettings):
         self.num_experts: int | None = None
         self._renormalise = self.on_failure in ("renormalise", "renormalize")
         self._local: dict[int, list[int]] = {}
+        self._weights_name: str | None = None
         self._repair: weakref.ref[Any] | None = None
         self._inherits_repair = False  # the others have one, which this replacement has yet to make
         self._joined = bool(self._channel.info().joined)  # a replacement: the others are in their steps
@@ -204,7 +206,8 @@ class BufferBase(KernelSettings):
     def set_placement(self, placement: Any = None, *, replicas: int = 1, num_experts: int | None = None) -> None:
         """Changes where the experts are. All ranks call it between the same two dispatches; steps in flight keep their placement.
 
-        It moves no weights. If it raises, the placement is as before. It is also needed after the group has grown.
+        It moves no weights, but after :meth:`load_experts` it loads this rank's experts if they change. If the
+        arguments are refused, the placement is as before. It is also needed after the group has grown.
         """
         before = self._channel.settings, self.num_experts, self.group_size
         try:
@@ -221,6 +224,29 @@ class BufferBase(KernelSettings):
             self._local.clear()
             raise
         self._bequeath()
+        if self._weights_name is not None:
+            self.load_experts(self._weights_name)
+
+    def load_experts(self, name: str) -> None:
+        """Calls the ``load_experts`` of :class:`serry.Options` with :meth:`local_experts`, unless they are loaded.
+
+        All ranks call it before the first step, with one name for each buffer. It does not communicate. A
+        replacement has loaded them in init_process_group, while the others went on serving, so there it returns
+        at once. If loading raises an exception, this rank is a lost rank of the buffer.
+        """
+        channel = self._channel
+        if not isinstance(name, str) or not name or "\0" in name:
+            raise ValueError(f"serry.ep: name must be a non-empty string without zero bytes, but is {name!r}")
+        if self._weights_name not in (None, name):
+            raise ValueError(f"serry.ep: this buffer has loaded its experts as {self._weights_name!r} already")
+        if self.num_experts is None:
+            raise ValueError("serry.ep: load_experts needs a buffer that was made with num_experts or placement")
+        if channel.derive is not None:
+            raise ValueError("serry.ep: load_experts cannot be used while a Repair places the experts")
+        layer = channel.layer(Shape(experts=self.num_experts))
+        with _loader.reraising():
+            channel.call(channel.library.serry_ep_load_experts, layer, name.encode())
+        self._weights_name = name
 
     def _place(self, placement: Any, replicas: Any, num_experts: Any) -> None:
         self.group_size = self._channel.backend.ranks
