@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
-	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/pg/internal/errs"
 	"github.com/serry-project/serry/pg/internal/experts"
@@ -36,17 +35,14 @@ var errMustLoad = errors.New("this rank's experts are not loaded")
 const maxWithdrawals = 3
 
 // checkBeforeAdmission returns errMustLoad unless this process has the experts that the members expect.
-// It asks all of them, because each knows only the groups that it is in.
-func (l *preload) checkBeforeAdmission(ctx context.Context, p *process, first *mesh.Peer) error {
+// It finds one at the known addresses, and then asks all, because each knows only the groups that it is in.
+func (l *preload) checkBeforeAdmission(ctx context.Context, p *process, known ...[]byte) error {
 	if p.cfg.LoadExperts == nil {
 		return nil
 	}
-	a, err := p.queryExperts(ctx, first.Addr(), queryMembers)
+	a, err := p.queryAnyMember(ctx, known)
 	if err != nil {
 		return err
-	}
-	if !a.Member {
-		return fmt.Errorf("%s: %w", first.Name(), errs.ErrNotMember)
 	}
 	answers, failures := make([]experts.Answer, len(a.Others)), make([]error, len(a.Others))
 	var asking sync.WaitGroup
@@ -69,6 +65,30 @@ func (l *preload) checkBeforeAdmission(ctx context.Context, p *process, first *m
 		return errMustLoad
 	}
 	return nil
+}
+
+// queryAnyMember returns the first answer of a member, with the addresses of the others.
+func (p *process) queryAnyMember(ctx context.Context, addrs [][]byte) (experts.Answer, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	answers, failures := make(chan experts.Answer, len(addrs)), make([]error, len(addrs))
+	var asking sync.WaitGroup
+	for i, addr := range addrs {
+		asking.Go(func() {
+			defer bug.Caught()
+			a, err := p.queryExperts(ctx, addr, queryMembers)
+			failures[i] = err
+			if a.Member {
+				answers <- a
+				cancel()
+			}
+		})
+	}
+	asking.Wait()
+	if len(answers) == 0 {
+		return experts.Answer{}, cmp.Or(cmp.Or(failures...), errs.ErrNotMember)
+	}
+	return <-answers, nil
 }
 
 func (p *process) queryExperts(ctx context.Context, addr []byte, flags uint32) (experts.Answer, error) {

@@ -21,11 +21,18 @@ func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error, 
 		return err
 	}
 	s := bootstrap.Seeker{Target: t, Links: w.proc.mesh, Rank: w.proc.cfg.Rank}
+	if differs == nil && w.proc.cfg.LoadExperts != nil {
+		// Ask before there are links, which the members would try to restore while this process loads.
+		// Seek deals with members that do not answer.
+		if err := pre.checkBeforeAdmission(ctx, &w.proc, s.Addresses(ctx)...); err == errMustLoad {
+			return err
+		}
+	}
 	return s.Seek(ctx, func(p *mesh.Peer) (done bool, err error) {
 		if differs != nil {
 			return true, differs
 		}
-		if err := pre.checkBeforeAdmission(ctx, &w.proc, p); err != nil {
+		if err := pre.checkBeforeAdmission(ctx, &w.proc, p.Addr()); err != nil {
 			return err == errMustLoad, err
 		}
 		faultpoint.Hit(faultpoint.JoinHello)

@@ -123,6 +123,11 @@ func (s *Seeker) checkWorld(ctx context.Context) error {
 	return err
 }
 
+// Addresses returns the addresses at which members may be found.
+func (s *Seeker) Addresses(ctx context.Context) [][]byte {
+	return s.known(ctx, make([][]byte, s.Target.Capacity))
+}
+
 // known reads the members' addresses from the store again. It returns the addresses from the invitations, followed by those.
 func (s *Seeker) known(ctx context.Context, stored [][]byte) [][]byte {
 	addrs := slices.Clone(s.Target.invited)
