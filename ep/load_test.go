@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"os"
 	"slices"
 	"sync"
 	"testing"
@@ -96,14 +98,15 @@ type loadingJob struct {
 	ctx   context.Context
 	cfg   pg.Config
 	ranks []*loadingRank
+	hosts []string // by rank, a socket directory that stands for its host; nil: one host
 }
 
 // newLoadingJob returns a job that has lost rank 2.
-func newLoadingJob(t *testing.T, cfg pg.Config) *loadingJob {
+func newLoadingJob(t *testing.T, cfg pg.Config, hosts ...string) *loadingJob {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	t.Cleanup(cancel)
 	cfg.Size, cfg.Store, cfg.Metrics, cfg.HeartbeatLimit = 3, rendezvous.NewMem(), true, time.Minute
-	j := &loadingJob{t: t, ctx: ctx, cfg: cfg, ranks: []*loadingRank{{}, {}, {}}}
+	j := &loadingJob{t: t, ctx: ctx, cfg: cfg, hosts: hosts, ranks: []*loadingRank{{}, {}, {}}}
 	j.each(func(r *loadingRank, _ context.Context) error { return j.join(r, slices.Index(j.ranks, r), r.load) })
 	j.each((*loadingRank).open)
 	j.each((*loadingRank).step)
@@ -116,6 +119,9 @@ func newLoadingJob(t *testing.T, cfg pg.Config) *loadingJob {
 func (j *loadingJob) join(r *loadingRank, rank int, load func(string, []int) error) (err error) {
 	cfg := j.cfg
 	cfg.Rank, cfg.LoadExperts, r.loaded = rank, load, map[string][]int{}
+	if j.hosts != nil {
+		cfg.SocketDir = j.hosts[rank]
+	}
 	r.w, err = pg.Join(j.ctx, cfg)
 	if err == nil {
 		j.t.Cleanup(func() { _ = r.w.Close() })
@@ -254,4 +260,28 @@ func TestLoadExpertsRefusesBadCalls(t *testing.T) {
 		return nil
 	})
 	require.ErrorContains(t, err, "pg.Config.LoadExperts")
+}
+
+func TestReplacementOnUsedHostWarns(t *testing.T) {
+	log, err := os.CreateTemp(t.TempDir(), "")
+	require.NoError(t, err)
+	defer log.Close()
+	cfg := pg.Config{Log: slog.New(slog.NewTextHandler(log, nil))}
+	j := newLoadingJob(t, cfg, t.TempDir(), t.TempDir(), t.TempDir())
+	replaceOn := func(host string) (logged string) {
+		j.hosts[2] = host
+		r, joined := &loadingRank{}, make(chan error, 1)
+		go func() { joined <- j.join(r, 2, r.load) }()
+		j.enter(r, joined)
+		text, err := os.ReadFile(log.Name())
+		require.NoError(t, err)
+		return string(text)
+	}
+	require.NotContains(t, replaceOn(t.TempDir()), "moved_ranks")
+	require.Zero(t, j.atRisk()["host"])
+	require.NoError(t, j.ranks[2].w.Leave(j.ctx))
+	j.ranks = j.ranks[:2]
+	require.Contains(t, replaceOn(j.hosts[0]), "moved_ranks=[2]")
+	require.Positive(t, j.atRisk()["host"])
+	require.Zero(t, j.atRisk()["rank"])
 }

@@ -59,8 +59,8 @@ var (
 	MissingExperts = gauge("serry_ep_missing_experts",
 		"Experts without a live replica in the latest step of each expert-parallel buffer. Tokens that choose them get incomplete output or an error.")
 	ExpertsAtRisk = gauge("serry_ep_experts_at_risk",
-		"Experts with live replicas on at most one rank or host, in the latest step of each expert-parallel "+
-			"buffer. At 0, every expert survives one more such loss.", "loss")
+		"Experts with live replicas on at most one rank or host, in the latest step of each buffer. At 0, all survive one more such loss.",
+		"loss")
 
 	Detections = counter("serry_detections_total",
 		"Suspected failures of other ranks, by cause. A suspicion alone evicts no rank.", "cause")
