@@ -130,6 +130,22 @@
 // Another view change, a joiner that stops asking, or a member that does not arrive ends the attempt, and the leader tries again later.
 // If a joiner asks for a rank that has a member, an ordinary view change evicts that member first.
 //
+// # Probation
+//
+// A joiner is on probation for as long as its driver says so ([Caller]). All other members are established. Nobody keeps a copy of that
+// state: a member that needs it asks, and a view change makes the outcome the same for all. If the established members agree among
+// themselves, a joiner's mistake leads to its eviction ([CauseProbation]) and fails no group. A mismatched or deadlocked operation is
+// decided nowhere, so it lies above the cut, and the survivors repeat or fail it as after any loss.
+//
+//   - A member that finds a mismatch ([Mismatched]) asks the group's members what they have called. It waits for all calls, or for
+//     six AskTimeouts and one established member's call. The joiners that differ from the established members are evicted. In a group
+//     of joiners only, the first one stands in for those. If established members differ, the mismatch is an [Abort].
+//   - A joiner that waits follows the wait-for graph every AskTimeout. It asks for its own eviction if it has been deadlocked for
+//     six AskTimeouts, and the others would not be without it. It does not if a member calls from several threads, if frames of an
+//     awaited message arrive, or if a wait ends by itself. This search finds nobody late.
+//   - If a timeout reveals a cycle, and the established members have none of their own, the joiners that close it are evicted.
+//   - If an operation times out that only joiners have called, they are evicted, and not the established members that are idle.
+//
 // # What a driver must guarantee
 //
 //   - For a member of this host, it reports [Died] only when no thread of that process can write the Board or send any more.

@@ -143,8 +143,7 @@ func (h worldHost) Over(err error) {
 		h.proc.obs.card.Unreported(true)
 		defer h.proc.obs.watchEvents()
 	}
-	advice := h.proc.probation.advice(o.Why)
-	h.proc.end(fmt.Errorf("%w (rank %d, epoch %d): %s%s", kind, h.proc.rank, o.Epoch, o.Why, advice))
+	h.proc.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.proc.rank, o.Epoch, explainEviction(h.proc.rank, o.Why)))
 }
 
 // Left implements agent.Host.

@@ -15,6 +15,8 @@
 //   - A view is the agreed set of members, and its epoch is its number. The exported names call a group's part of a view a version.
 //   - A rank is active if it has a member.
 //   - A joiner is a process that asks to become a member. The exported names call it a newcomer.
+//   - A joiner is on probation for its first two steps between Boundaries, or its first 1,024 operations. A mismatch or deadlock
+//     that it causes meanwhile evicts it, and fails no group.
 //   - A staging buffer is the shared memory in which a rank publishes its data. Its size is Options.SlotBytes.
 //
 // # Implementation

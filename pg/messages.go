@@ -67,6 +67,8 @@ func (g *Group) Send(ctx context.Context, buf Buffer, to int, tag uint32) (err e
 // until the loss is reported. At most Window bytes are kept from a rank's earlier processes. When a new one sends its first message, the
 // oldest are dropped, always all messages of a process together.
 //
+// If a message from a joiner on probation has the wrong length, that joiner is evicted, and the message is dropped.
+//
 // Recv waits at most Options.Timeout. Its errors are those of Send, and a *RankLost means that nothing more will come from that rank.
 func (g *Group) Recv(ctx context.Context, buf Buffer, from int, tag uint32) error {
 	_, err := g.runMessage(ctx, ops.Recv, buf, from, tag)

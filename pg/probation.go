@@ -1,6 +1,8 @@
 package pg
 
 import (
+	"fmt"
+	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -52,15 +54,20 @@ func (p *probation) countBoundary() {
 	}
 }
 
-// advice returns what to add to the reason for this process's eviction. A C program or a Python script gets the same
-// text as a Go program, so it covers all three.
-func (p *probation) advice(why string) string {
-	if !p.isOn() || !strings.Contains(why, waitfor.FailedProbation) {
-		return ""
+// skipOpeningCalls ends the error of a joiner that has failed its probation. C and Python pass on Go's text.
+const skipOpeningCalls = "A replacement continues at the Boundary where the others are, so it must skip the calls " +
+	"that they made at their start: test World.Joined().Replacement in Go, serry_joined.replacement in C, " +
+	"or serry.joined().replacement in Python"
+
+// explainEviction returns the reason of a view change for the error of a rank that it has evicted. If joiners have
+// failed their probation, it keeps only this rank's part, so that the advice still fits into C's error.
+func explainEviction(rank int, why string) string {
+	parts := strings.Split(why, "; ")
+	own := slices.IndexFunc(parts, func(s string) bool { return strings.HasPrefix(s, fmt.Sprintf("rank %d ", rank)) })
+	if part := parts[max(own, 0)]; strings.Contains(part, waitfor.FailedProbation) { // a reason lists only eight ranks
+		return part + ". " + skipOpeningCalls
 	}
-	return ". A replacement continues at the Boundary where the others are, so it must skip the calls that they " +
-		"made at their start: test World.Joined().Replacement in Go, serry_joined.replacement in C, " +
-		"or serry.joined().replacement in Python"
+	return why
 }
 
 // Caller describes the program's calls, for the answer x to a question about an operation. The agent calls it.

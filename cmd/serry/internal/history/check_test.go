@@ -496,7 +496,7 @@ func (s *story) boundary(call uint64, n uint32, joined Set, ps ...int) {
 
 func TestCheckerBites(t *testing.T) {
 	var c Checker
-	for _, x := range slices.Concat(cases, timely) {
+	for _, x := range slices.Concat(cases, timely, probationCases) {
 		t.Run(x.name, func(t *testing.T) {
 			s := x.make()
 			if s.Want == nil && !strings.Contains(x.name, "nothing is known") {

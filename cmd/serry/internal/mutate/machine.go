@@ -271,4 +271,29 @@ var Machine = []Mutation{
 	if leader == p.self {
 `,
 	},
+	{
+		Name: "a joiner's mismatch aborts the group", Property: "P11", File: "fault/arbiter.go",
+		Old: "case b.member(e.Peer) == nil ||",
+		New: `case broken.Is("a joiner's mismatch aborts the group") || b.member(e.Peer) == nil ||`,
+	},
+	{
+		Name: "a joiner's deadlock fails the groups", Property: "P11", File: "fault/tracer.go",
+		Old: "if x.graph != nil {",
+		New: `if x.graph != nil && !broken.Is("a joiner's deadlock fails the groups") {`,
+	},
+	{
+		Name: "a joiner's deadlock waits for the timeout", Property: "P11", File: "fault/probation.go",
+		Old: "if w.tracer.onProbation {",
+		New: `if w.tracer.onProbation && !broken.Is("a joiner's deadlock waits for the timeout") {`,
+	},
+	{
+		Name: "a mismatch evicts all joiners", Property: "P11", File: "fault/arbiter.go",
+		Old: "a.Caller.Digest == model.Digest",
+		New: `a.Caller.Digest == model.Digest && !(a.onProbation() && broken.Is("a mismatch evicts all joiners"))`,
+	},
+	{
+		Name: "a mismatch that a cut has undone is reported", Property: "P11", File: "pg/probation.go",
+		Old: "case !next.Retracts(seq):",
+		New: `case !next.Retracts(seq) || broken.Is("a mismatch that a cut has undone is reported"):`,
+	},
 }

@@ -269,4 +269,22 @@ var Mended = []Mutation{
 		Old:  "func (b *boundaryCounter) moveOn() {\n	if b.justJoined.Load() {",
 		New:  "func (b *boundaryCounter) moveOn() {\n	if b.justJoined.Load() && !broken.Is(\"a joiner stays in its Boundary after its first call\") {",
 	},
+	{
+		Name: "a message in transit is a deadlock", Property: "P11", File: "fault/probation.go",
+		Test: "fault TestMessageInTransitIsNoDeadlock",
+		Old:  "received := messages &&",
+		New:  `received := !broken.Is("a message in transit is a deadlock") && messages &&`,
+	},
+	{
+		Name: "members are late for a joiner's own call", Property: "P11", File: "fault/tracer.go",
+		Test: "fault TestJoinersTimeout",
+		Old:  "if alone && ",
+		New:  `if alone && !broken.Is("members are late for a joiner's own call") && `,
+	},
+	{
+		Name: "a joiner pays for the others' deadlock", Property: "P11", File: "fault/deadlock.go",
+		Test: "fault TestJoinerIsNotBlamedForADeadlockOfEstablishedRanks",
+		Old:  "if !none(g.stuck(kept)) {",
+		New:  `if !none(g.stuck(kept)) && !broken.Is("a joiner pays for the others' deadlock") {`,
+	},
 }

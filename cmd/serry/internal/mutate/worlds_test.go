@@ -76,7 +76,7 @@ func TestPromises(t *testing.T) {
 	for _, m := range Machine {
 		broken = append(broken, m.Property)
 	}
-	for _, p := range []string{"P1", "P2", "P3", "P4", "P5", "P6", "P7", "P8", "P9", "P10"} {
+	for _, p := range []string{"P1", "P2", "P3", "P4", "P5", "P6", "P7", "P8", "P9", "P10", "P11"} {
 		require.Contains(t, broken, p)
 	}
 }
