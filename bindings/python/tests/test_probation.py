@@ -4,10 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
+import ranks
 import torch
 import torch.distributed as dist
-
-import ranks
 from test_replaced import replace, run
 
 pytestmark = pytest.mark.serry
