@@ -77,8 +77,11 @@ func (c *Comm) Blocks() *Blocks { return &c.paths.staging.blocks }
 
 // Lend tells the block pool that peers will read b in this exchange, so that b is not reused before they have finished. It may be called
 // only from Fill.
-func (x *Blocks) Lend(b *blocks.Block) {
-	b.Loan = blocks.Loan{Epoch: x.op.Ver.Epoch, Seq: x.op.Seq, Slot: x.op.stagingIndex, Provisional: x.op.Provisional}
+func (x *Blocks) Lend(b *blocks.Block) { b.Loan = x.op.loan() }
+
+// loan describes the current attempt to the owner of memory that peers read in it.
+func (o *Op) loan() blocks.Loan {
+	return blocks.Loan{Epoch: o.Ver.Epoch, Seq: o.Seq, Slot: o.stagingIndex, Provisional: o.Provisional}
 }
 
 // Attach lets remote members read b in this exchange. b must lie in a block that was passed to Lend. Attach may be called only from Fill,

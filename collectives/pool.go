@@ -3,6 +3,8 @@ package collectives
 import (
 	"math/bits"
 	"slices"
+
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 // partPool recycles the parts of completed operations and their memory, because allocating costs more than the copy into it. inbox.mu
@@ -53,6 +55,7 @@ func (s *partPool) get(n int) []byte {
 		b := s.free[k][last]
 		s.free[k] = slices.Delete(s.free[k], last, last+1)
 		s.held -= cap(b)
+		faultpoint.CheckPoison(b, "a received part")
 		if cap(b) >= n { // a buffer that is too small is dropped, so that a larger one replaces it
 			return b[:n]
 		}
@@ -76,6 +79,7 @@ func (s *partPool) recycle(b []byte) {
 	for len(s.free) <= k {
 		s.free = append(s.free, nil)
 	}
+	faultpoint.Poison(b)
 	s.free[k] = append(s.free[k], b)
 	s.held += cap(b)
 }

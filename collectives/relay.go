@@ -16,6 +16,13 @@ func (x *Blocks) Members(epoch uint64) []Member {
 	return nil
 }
 
+// OwnPart returns the part that Fill has written for an active rank in this attempt. It may be called only
+// from fetch, and the memory is valid only until that returns.
+func (x *Blocks) OwnPart(rank int) []byte {
+	o := x.op
+	return o.ownParts(x.c.stagingOf(x.c.own, o))[o.offs[rank]:][:o.InParts[rank]]
+}
+
 // AttachFor is like Attach, for one rank. That rank gets b instead of the block that was passed to Attach.
 func (x *Blocks) AttachFor(rank int, b []byte) { x.op.remote.streamTo(x.op, rank).attached = b }
 

@@ -13,6 +13,7 @@ type stagingPath struct {
 	blocks Blocks
 	srcs   [][]byte // scratch: the contribution of each rank
 	cuts   [][]byte // scratch: slices of srcs, for a buffer in several pieces
+	poison stagingPoison
 }
 
 // stagingOp is the state of one attempt on the stagingPath.
@@ -24,6 +25,7 @@ type stagingOp struct {
 	viaUndo  bool // they read it from the undo log, which is filled chunk by chunk
 	sealed   bool // the staging buffer is sealed; used only with twoShot or direct, which seal later than their last chunk
 	balanced bool // the part sizes of an AllToAll match on all ranks
+	left     bool // the attempt has ended; set only in the build with fault points
 	consumed int  // rounds consumed so far
 	rounds   int  // the number of rounds; it is known once all ranks have arrived with their lengths
 	spread   int  // in a parted operation, the number of chunks of each contribution
@@ -227,4 +229,8 @@ func (sp *stagingPath) leave(o *Op, completed bool) {
 		sp.endStreams(o)
 	}
 	o.remote.end(completed)
+	if faultpoint.Enabled && !o.left {
+		o.left = true
+		sp.poison.giveBack(sp.common, o)
+	}
 }

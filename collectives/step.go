@@ -1,5 +1,7 @@
 package collectives
 
+import "github.com/serry-project/serry/internal/base/faultpoint"
+
 // Start begins operation seq in version v, the last version that the caller has seen. If v was cut before seq, Step returns Moved without
 // publishing anything.
 func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
@@ -52,6 +54,9 @@ func (c *Comm) Step(o *Op, head bool) Status {
 			c.Tell()
 		}
 		return Blocked
+	}
+	if faultpoint.Enabled && o.published == 0 {
+		c.paths.staging.poison.take(&c.common, o)
 	}
 	st, ready := path.advance(o, head, belowCut)
 	switch {

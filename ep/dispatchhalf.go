@@ -24,16 +24,22 @@ func (d *dispatchHalf) bind(s *stepState) {
 	d.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: d.fill, Take: d.take, Digest: digestDispatch, fetch: d.fetchRows, replan: d.planAgain}
 }
 
-func (d *dispatchHalf) reset() {
+// endAttempt drops every reference to the parts of an attempt, and to the memory that peers have lent in it.
+func (d *dispatchHalf) endAttempt() {
 	d.fetched = false
 	d.relay.block.put()
+	clear(d.relay.locations)
+	clear(d.relay.blocks)
+	for r := range d.step.in.sources {
+		d.step.in.sources[r].mem = nil
+	}
 }
 
 // planAgain implements Exchange.replan.
 func (d *dispatchHalf) planAgain(active route.Ranks, version uint64, cause error) bool {
 	s := d.step
 	if d.fetched { // a loss has cancelled the earlier attempt, so the errors found in its parts no longer count
-		d.fetched = false
+		d.endAttempt()
 		s.resetTake()
 	}
 	if cause != nil && !s.poisonIfOutOfMemory(cause) {

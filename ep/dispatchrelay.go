@@ -18,8 +18,7 @@ import (
 type dispatchRelay struct {
 	step      *stepState
 	block     rowMemory
-	published [][]byte            // by rank: the location in this rank's part for it, or nil
-	locations [][]byte            // by rank: the location in its part for this rank, or nil
+	locations [][]byte            // by rank: the location in its part for this rank, or nil; valid within the attempt
 	sizes     []int               // by rank: the size of its block
 	sets      []byte              // the memory of source.tokens
 	location  [locationBytes]byte // scratch
@@ -33,7 +32,7 @@ type dispatchRelay struct {
 
 func (x *dispatchRelay) bind(s *stepState) {
 	n := s.b.size
-	x.step, x.published, x.locations, x.sizes = s, make([][]byte, n), make([][]byte, n), make([]int, n)
+	x.step, x.locations, x.sizes = s, make([][]byte, n), make([]int, n)
 	x.blocks, x.again = make([][]byte, n), x.pullFromRelays
 }
 
@@ -68,13 +67,11 @@ func (x *dispatchRelay) putTrailer(r int, h *header, part []byte) []byte {
 	at := len(part) - x.trailerBytes(r)
 	trailer := part[at:]
 	clear(trailer)
-	x.published[r] = nil
 	if c := x.step.out.crossings.To(r); c != nil {
 		h.flags |= flagShared | flagRelayed
 		binary.LittleEndian.PutUint32(trailer, uint32(c.Direct))
 		copy(trailer[partAlign:], c.Tokens)
 	} else if len(trailer) > 0 {
-		x.published[r] = trailer
 		putFailure(trailer, ReasonCorrupt, 0, 0)
 	}
 	return part[:at]
@@ -168,11 +165,26 @@ func (x *dispatchRelay) fetch() {
 	if s.localErr != nil {
 		putFailure(location, s.reason, s.detailA, s.detailB)
 	}
-	for r := s.active.Next(0); r >= 0; r = s.active.Next(r + 1) {
-		copy(x.published[r], location)
-	}
+	x.announce(location)
 	if s.b.cfg.GPU && x.used && !s.poisoned() {
 		s.b.mem.dispatch.AfterLocalFetches(x.again)
+	}
+}
+
+// announce writes a location into the parts that this attempt has published for the ranks of this host.
+// A part's own header tells whether it has room for one.
+func (x *dispatchRelay) announce(location []byte) {
+	s := x.step
+	if s.hosts == nil || !x.used && !s.poisoned() { // a failed rank does not know who uses it as a relay
+		return
+	}
+	for _, r := range s.hosts.Members(s.hosts.Of(s.b.rank)) {
+		var h header
+		part := s.b.mem.dispatch.OwnPart(r)
+		err := h.parse(part, &s.raw)
+		if err == nil && !h.poisoned() && h.flags&flagRelays != 0 {
+			copy(part[len(part)-locationBytes:], location)
+		}
 	}
 }
 

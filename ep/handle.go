@@ -82,7 +82,7 @@ func (s *stepState) reset() {
 	s.state, s.abandoned, s.used = stateFree, false, false
 	s.pair, s.err, s.out.reused = nil, nil, nil
 	s.stepErrors = stepErrors{rank: s.rank, explains: s.explains}
-	s.disp.reset()
+	s.disp.endAttempt()
 	s.comb.reset()
 	s.form, s.out.skip = resultForm{}, s.out.skip[:0]
 	s.out.mem.put()
@@ -184,7 +184,7 @@ func (s *stepState) receive(ctx context.Context) error {
 		return s.b.onGroupError(ctx, s, err)
 	}
 	s.state = stateReceived
-	defer s.disp.relay.block.put()
+	defer s.disp.endAttempt()
 	if s.gpu.exec != nil && !s.poisoned() {
 		s.useStream(ctx)
 		if err := s.unpackTokens(); err != nil {

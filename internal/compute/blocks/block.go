@@ -3,7 +3,11 @@
 // once no peer reads it, and returns pages that have not been used for a while.
 package blocks
 
-import "time"
+import (
+	"time"
+
+	"github.com/serry-project/serry/internal/base/faultpoint"
+)
 
 // Space is the shared memory that blocks are taken from. Offsets count from the start of the process's arena.
 type Space interface {
@@ -57,6 +61,7 @@ type Block struct {
 	committed bitmap        // chunks whose pages exist
 	used      bitmap        // chunks asked for since the last trim
 	trimmed   time.Duration // the time of the last trim
+	poisoned  bool          // see poison
 }
 
 // Commit makes n bytes from offset off of the block usable. It costs no system call if they were used recently.
@@ -96,4 +101,31 @@ func (b *Block) trim(now time.Duration) bool {
 	clear(b.used)
 	b.trimmed = now
 	return b.committed.next(0, end, true) < end
+}
+
+// poison overwrites an idle block that no peer reads, in the build with fault points.
+func (b *Block) poison() {
+	if faultpoint.Enabled && !b.poisoned {
+		b.poisoned = true
+		b.eachCommitted(faultpoint.Poison)
+	}
+}
+
+// checkPoison panics if the block has been written since poison.
+func (b *Block) checkPoison() {
+	if faultpoint.Enabled && b.poisoned {
+		b.poisoned = false
+		b.eachCommitted(func(mem []byte) { faultpoint.CheckPoison(mem, "a block") })
+	}
+}
+
+// eachCommitted calls f for each range of the block that has pages.
+func (b *Block) eachCommitted(f func([]byte)) {
+	end := 64 * len(b.committed)
+	for at := b.committed.next(0, end, true); at < end; {
+		stop := b.committed.next(at, end, false)
+		offset, n := b.span(at, stop)
+		f(b.Data[offset-b.Offset:][:n])
+		at = b.committed.next(stop, end, true)
+	}
 }

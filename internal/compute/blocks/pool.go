@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 const (
@@ -51,11 +52,13 @@ func (p *Pool) Get(use Use, n int) (*Block, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.draining = false
+	p.poisonUnread()
 	now := p.readers.Now()
 	p.free(func(b *Block) bool { return now-b.trimmed > trimEvery && p.unread(b) && !b.trim(now) }, false)
 	for i, b := range slices.Backward(p.idle) { // the most recently used one is the most likely to be cached
 		if b.use == use && len(b.Data) >= n && p.unread(b) {
 			p.idle = slices.Delete(p.idle, i, i+1)
+			b.checkPoison()
 			return b, nil
 		}
 	}
@@ -97,6 +100,19 @@ func (p *Pool) Put(b *Block) {
 		return
 	}
 	p.idle = append(p.idle, b)
+	p.poisonUnread()
+}
+
+// poisonUnread poisons the idle blocks whose loans have ended, in the build with fault points.
+func (p *Pool) poisonUnread() {
+	if !faultpoint.Enabled {
+		return
+	}
+	for _, b := range p.idle {
+		if p.unread(b) {
+			b.poison()
+		}
+	}
 }
 
 // Drain frees the idle blocks that no peer reads, and reports whether that was all of them. Tidy frees the rest later.
