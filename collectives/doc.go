@@ -33,8 +33,8 @@
 //   - A staging buffer is the piece of an area in which a rank publishes its contribution to one operation. Only its owner writes it.
 //     Chunks pass through it in a ring. Exported names and messages call it a slot too (Shape.SlotBytes).
 //   - A stamp is the epoch and sequence number that a word of a staging buffer refers to.
-//   - A rank has arrived at an operation when it has published its call. It seals its staging buffer when the buffer holds
-//     everything that the peers still need from this rank.
+//   - A rank has arrived at an operation when it has published its call, and its peers need no further call from its program.
+//   - A rank seals its staging buffer when the buffer holds everything that the peers still need from this rank.
 //   - The control word is the one word per group and host that records the last decided operation.
 //
 // Between hosts:

@@ -228,8 +228,13 @@ func (gp *gpuPath) inputReady(o *Op) (bool, error) {
 func (o *Op) AwaitsStream() bool { return o.gpu.since != 0 }
 
 // Reached returns the last operation at which this rank has arrived, given the last that it has issued. That is lower than issued while the
-// head waits for the caller's CUDA stream. Any goroutine may call it.
-func (c *Comm) Reached(issued uint64) uint64 { return c.paths.gpu.reached(issued) }
+// head waits for the caller's CUDA stream, or an operation is withheld. The event loop may call it.
+func (c *Comm) Reached(issued uint64) uint64 {
+	if withheld := c.status.word(statusWithheld).Load(); withheld != 0 {
+		issued = min(issued, withheld-1)
+	}
+	return c.paths.gpu.reached(issued)
+}
 
 func (gp *gpuPath) reached(issued uint64) uint64 {
 	if seq := gp.unready.Load(); seq != 0 {

@@ -85,6 +85,7 @@ type agreement struct {
 	asked     time.Duration // when the data of a lost member was last requested
 	asks      int           // how many times that data has been requested
 	pulled    bool          // the result is in place, and validated
+	served    bool          // Serve has done all that the peers need
 	decided   bool
 }
 
@@ -168,6 +169,21 @@ func (o *Op) Published() bool { return o.published > 0 }
 func (o *Op) Sent() bool {
 	return o.published == o.chunks && o.sentTo == len(o.Ver.remotes) && o.remote.unsent == 0
 }
+
+// Served reports whether the peers can complete an Exchange without another step of this rank.
+func (o *Op) Served() bool {
+	hasHop := !o.Provisional && (len(o.Ver.remotes) > 0 || o.holds)
+	return o.served || !hasHop && o.Sent()
+}
+
+// Fetches reports whether an Exchange has callbacks that run between Fill and Take (see Blocks).
+func (o *Op) Fetches() bool { return o.remote.fetch != nil }
+
+// AllArrived reports whether a step has seen the calls of all members.
+func (o *Op) AllArrived() bool { return o.arrived == len(o.Ver.peers) }
+
+// Pulls reports whether an Exchange reads GPU memory.
+func (o *Op) Pulls() bool { return o.holds }
 
 // Brief reports whether the operation waits for frames or a GPU, and not for one-sided reads. Its caller may then poll the links between
 // steps.

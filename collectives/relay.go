@@ -34,8 +34,8 @@ func (x *remote) attachedFor(rank int) []byte {
 	return x.attached
 }
 
-// BeforeSend holds back the frames for remote members until prepare has written the rows that they refer to. prepare runs while the caller
-// waits for the exchange, once all local members have arrived. It gets their parts and this rank's own; those of remote members are nil. It
+// BeforeSend holds back the frames for remote members until prepare has written the rows that they refer to. prepare runs in Step or
+// Serve, once all local members have arrived. It gets their parts and this rank's own; those of remote members are nil. It
 // may call Pull, and is called again after those reads until it reports that it is done. An error fails the group. BeforeSend may be called
 // only from Fill.
 func (x *Blocks) BeforeSend(prepare func(parts [][]byte) (done bool, err error)) {

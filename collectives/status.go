@@ -22,6 +22,7 @@ import (
 //	768   the oldest Send or Recv that waits: sequence (8; see package waitfor), 0 for none; 776 world rank, or slots.Max for
 //	      any rank; 784 the start of the wait
 //	896   the first operation that it has dispatched and not combined (8), 0 for none
+//	904   the first published operation for which the peers need a further call from the program (8), 0 for none
 const (
 	statusBytes      = pageBytes - areaHeader
 	statusRanks      = 128
@@ -30,7 +31,8 @@ const (
 	statusWaitFor    = 640
 	statusMessage    = 768
 	statusUncombined = 896
-	statusEnd        = 904
+	statusWithheld   = 904
+	statusEnd        = 912
 )
 
 // statusPage is the memory of a status page. Each of its three records has one writer. The event loop writes the version, the driver writes
@@ -68,6 +70,10 @@ func (c *Comm) Owe(seq uint64) { c.status.word(statusUncombined).Store(seq) }
 
 // Owes returns the value last passed to Owe.
 func (c *Comm) Owes() uint64 { return c.status.word(statusUncombined).Load() }
+
+// Withhold records the first operation that this rank has published, but for which the peers need a further
+// call from its program, or 0 for none. The rank has not arrived at that operation, nor at later ones.
+func (c *Comm) Withhold(seq uint64) { c.status.word(statusWithheld).Store(seq) }
 
 // ShowWait records for Look that the caller has been waiting for the missing ranks in an operation since the given time. A seq of 0 clears
 // the record.
@@ -193,6 +199,9 @@ func (x *Seen) look(arena io.ReaderAt, off int64, s *Shape) error {
 			break
 		}
 		x.Done = now
+	}
+	if withheld := le.Uint64(b[statusWithheld:]); withheld > x.Done && withheld <= x.Entered {
+		x.Entered, x.Kind, x.Bytes = withheld-1, 0, 0
 	}
 	if owes := le.Uint64(b[statusUncombined:]); owes > x.Done && owes <= x.Entered {
 		x.Owes = owes

@@ -41,7 +41,18 @@ func (c *Comm) attempt(o *Op, v *Version) {
 
 // Step advances an operation as far as it can without waiting. head must be true only if all earlier operations have completed. Any other
 // operation only publishes its contribution, so operations complete in order.
-func (c *Comm) Step(o *Op, head bool) Status {
+func (c *Comm) Step(o *Op, head bool) Status { return c.step(o, head, true) }
+
+// Serve advances an Exchange until the peers need nothing more from this rank. It neither decides the exchange
+// nor calls Take, so it never returns Done. All earlier operations must be complete or Served.
+func (c *Comm) Serve(o *Op) Status {
+	if o.served {
+		return Blocked
+	}
+	return c.step(o, true, false)
+}
+
+func (c *Comm) step(o *Op, head, completes bool) Status {
 	v, path := o.Ver, o.path
 	cut, ended := v.cut()
 	if v.Fail != "" || ended && o.Seq > cut {
@@ -62,6 +73,9 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	switch {
 	case !ready:
 		return st
+	case !completes:
+		o.served = belowCut || c.heldByAll(o) || o.held > len(v.remotes)
+		return path.awaitHop(o, st)
 	case o.Provisional:
 		return path.complete(o, st)
 	case o.decided:
@@ -85,18 +99,21 @@ func (c *Comm) Step(o *Op, head bool) Status {
 }
 
 // reusable reports whether every member has completed the previous operation that used this staging buffer.
-func (c *Comm) reusable(o *Op) bool {
+func (c *Comm) reusable(o *Op) bool { return o.Phase > 0 || c.Reusable(o.Seq, o.Ver) }
+
+// Reusable reports whether operation seq could be published in version v without waiting for its staging buffer.
+func (c *Comm) Reusable(seq uint64, v *Version) bool {
 	d := uint64(c.cfg.Shape.Depth)
-	if o.Seq <= d || o.Phase > 0 {
+	if seq <= d {
 		return true
 	}
-	before := o.Seq - d
-	for _, p := range o.Ver.locals {
+	before := seq - d
+	for _, p := range v.locals {
 		if a, _ := c.bind(p); a == nil || a.done.Load() < before {
 			return false
 		}
 	}
-	for _, p := range o.Ver.remotes {
+	for _, p := range v.remotes {
 		if p.done.Load() < before {
 			return false
 		}

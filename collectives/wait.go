@@ -14,7 +14,17 @@ import (
 //
 // For an operation at or below a cut, the result is all other current members, since any of them may hold a lost member's data. For an
 // operation above a cut, it is empty.
-func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
+func (c *Comm) Missing(epoch, seq uint64, phase uint8) slots.Set {
+	return c.missing(epoch, seq, phase, false)
+}
+
+// Unserved is like Missing, for an Exchange between hosts. It has all ranks that have not joined the completion
+// hop, even if this rank is not in it yet. A missing rank may be waiting for one of them in the background.
+func (c *Comm) Unserved(epoch, seq uint64, phase uint8) slots.Set {
+	return c.missing(epoch, seq, phase, true)
+}
+
+func (c *Comm) missing(epoch, seq uint64, phase uint8, inHop bool) (s slots.Set) {
 	o := &Op{Seq: seq, Phase: phase, stagingIndex: c.stagingIndex(seq, phase), Ver: c.versionOf(epoch)}
 	if o.Ver == nil {
 		return s
@@ -28,7 +38,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	}
 	stamp := stampOf(o.Ver.Epoch, o.Seq)
 	own := c.stagingOf(c.own, o)
-	mine, held := own.pub.Load(), own.hold.Load() == stamp<<stampShift|1
+	mine, held := own.pub.Load(), inHop || own.hold.Load() == stamp<<stampShift|1
 	for i := range c.awaits {
 		if w := c.awaits[i].Load(); w>>stampShift == stamp && !held {
 			s.Add(int(w & (1<<stampShift - 1)))
@@ -41,7 +51,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 			chunks -= c.cfg.Shape.ringSize() - 1
 		}
 	}
-	preparing := c.preparing.Load() == stamp
+	preparing := !inHop && c.preparing.Load() == stamp
 	for r, p := range o.Ver.peers {
 		if p == nil || r == c.cfg.Rank {
 			continue
@@ -82,7 +92,7 @@ func (c *Comm) LongestDeadline(o *Op) time.Duration {
 }
 
 // Arrived returns the highest operation at which this rank has arrived, ignoring attempts that a cut has undone. An operation that waits
-// for its staging buffer counts, because the delay is not the fault of this rank's program.
+// for its staging buffer counts, because the delay is not the fault of this rank's program. One that was passed to Withhold does not.
 func (c *Comm) Arrived() (seq uint64) {
 	done := c.own.done.Load()
 	seq = done

@@ -69,10 +69,12 @@ type Buffer struct {
 }
 
 // bufferCore is the state that a Buffer shares with the Buffers derived from it: the group, the memory and the steps in flight. Sharing
-// it gives all their steps one order. It belongs to the goroutine that is calling one of these Buffers.
+// it gives all their steps one order. It belongs to the goroutine that is calling one of these Buffers, and between calls to the progress
+// goroutine.
 type bufferCore struct {
 	g              Group
 	private        *privateGroup // the same group as g, if the Buffer is from New; otherwise nil
+	progress       *progress     // nil if private is
 	mem            sharedMemory
 	inPlaceReaders route.Ranks // the ranks whose headers have shown that they can read rows from this rank's memory
 	rank           int
@@ -101,6 +103,7 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 	b.private, _ = g.(*privateGroup)
 	if b.private != nil {
 		b.inPlaceReaders = route.All(route.MaxRanks)
+		b.startServing()
 	} else if cfg.Policy == Continue {
 		return nil, errors.New("ep: the policy Continue needs a Buffer from New")
 	}
@@ -141,6 +144,8 @@ func (b *Buffer) configure(cfg Config) error {
 // Steps of both Buffers may be in flight together, up to b's Config.Handles in total. Each step keeps the configuration and placement that
 // it started with. Closing any of these Buffers closes all of them.
 func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
+	b.progress.enter()
+	defer b.progress.leave()
 	switch {
 	case b.closed:
 		return nil, ErrClosed
@@ -209,6 +214,8 @@ func (b *Buffer) applyPlacement(p *route.Placement) error {
 // Handles in flight keep the placement that they started with. After LoadExperts, it also loads this
 // rank's experts if they change.
 func (b *Buffer) SetPlacement(p *route.Placement) error {
+	b.progress.enter()
+	defer b.progress.leave()
 	if b.closed {
 		return ErrClosed
 	}
@@ -318,6 +325,17 @@ func (b *Buffer) driveAbandoned(ctx context.Context, wait bool) error {
 	return nil
 }
 
+// finishAbandoned waits for the outcomes of the abandoned steps, so that they do not keep a Boundary from admitting
+// a rank. The Buffer's next call reports an error.
+func (b *Buffer) finishAbandoned(ctx context.Context) {
+	if b.progress.callers.Load() > 0 { // another goroutine is in a step, which the Boundary will report
+		return
+	}
+	b.progress.enter()
+	defer b.progress.leave()
+	_ = b.driveAbandoned(ctx, true)
+}
+
 // freeAbandoned frees an abandoned step whose outcome is known. If the outcome is a loss that the caller has not seen, the next
 // StartDispatch returns that loss.
 func (b *Buffer) freeAbandoned(s *stepState) {
@@ -372,6 +390,8 @@ func (b *Buffer) collect(ctx context.Context, s *stepState) error {
 //
 // A Buffer from Open poisons its unfinished steps and waits for their outcomes. It returns an error if ctx ends first.
 func (b *Buffer) Close(ctx context.Context) error {
+	b.progress.enter()
+	defer b.progress.leave()
 	if b.closed {
 		return nil
 	}

@@ -41,6 +41,7 @@ type combineHalf struct {
 	survivors route.Ranks // the ranks of the dispatch that also take part in the combine
 	inPlace   route.Ranks // the ranks that read results straight from this rank's memory
 	relay     combineRelay
+	begun     bool // see stepState.beginCombine
 }
 
 func (c *combineHalf) bind(s *stepState) {
@@ -50,7 +51,7 @@ func (c *combineHalf) bind(s *stepState) {
 }
 
 func (c *combineHalf) reset() {
-	c.lastLoss = nil
+	c.lastLoss, c.begun = nil, false
 	c.relay.reset()
 }
 

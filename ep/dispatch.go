@@ -64,6 +64,8 @@ func recv(ctx context.Context, h Handle, err error) (Handle, error) {
 
 // start begins a step. If out is not nil, it is validated together with the batch, so that a wrong Output fails the step on all ranks.
 func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Output) (Handle, error) {
+	b.progress.enter()
+	defer b.progress.leave()
 	if in.X.DType == 0 && len(in.X.Data) == 0 { // the zero Batch has no tokens
 		in.X.DType = b.cfg.tokenType()
 	}

@@ -22,6 +22,7 @@ func (d *dispatchHalf) bind(s *stepState) {
 	d.step = s
 	d.relay.bind(s)
 	d.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: d.fill, Take: d.take, Digest: digestDispatch, fetch: d.fetchRows, replan: d.planAgain}
+	d.completed = s.combineIfFailed
 }
 
 // endAttempt drops every reference to the parts of an attempt, and to the memory that peers have lent in it.

@@ -10,15 +10,18 @@ import (
 )
 
 // exchangeQueue runs the dispatches, or the combines, of a Buffer from New in order, in one private group. After a loss it repeats the
-// exchanges that come after the cut, over the survivors. It belongs to the goroutine that calls the Buffer.
+// exchanges that come after the cut, over the survivors. The Buffer's lock guards it (see progress).
 //
 // The group reports each loss at the same operation on all survivors, including replacements. The queue records the loss in the Exchange of
 // that operation, so a given Exchange sees the same losses on all ranks.
 type exchangeQueue struct {
-	g        *pg.Group
-	port     port
-	pending  []*queuedExchange // not completed, oldest first
-	lastLoss *RankLost
+	g          *pg.Group
+	port       port
+	pending    []*queuedExchange // not completed, oldest first
+	lastLoss   *RankLost
+	takesEarly bool // serving also completes the exchanges
+	serving    bool // nothing may wait for a peer (serve.go)
+	delayed    bool // an exchange was not published for that reason
 }
 
 // queuedExchange tracks one exchange from add until it is complete.
@@ -63,6 +66,9 @@ func (l *exchangeQueue) publish(ctx context.Context) error {
 			i++
 			continue
 		}
+		if !l.mayPublish() {
+			break
+		}
 		active, version := activeRanks(l.g)
 		e.call.Version, e.x.lost, e.x.lastLoss = version, e.lost, l.lastLoss
 		if e.x.replan != nil {
@@ -94,14 +100,19 @@ func (l *exchangeQueue) wait(ctx context.Context, e *queuedExchange) error {
 		if l.pending[0].op == nil {
 			return ErrOutOfStep
 		}
-		err := l.complete(ctx)
-		if loss := asLoss(err); loss != nil {
-			err = l.recover(ctx, loss)
-		}
-		if err != nil || e.done {
+		if err := l.finishOldest(ctx); err != nil || e.done {
 			return err
 		}
 	}
+}
+
+// finishOldest waits until the oldest exchange is complete, or must be repeated.
+func (l *exchangeQueue) finishOldest(ctx context.Context) error {
+	err := l.complete(ctx)
+	if loss := asLoss(err); loss != nil {
+		return l.recover(ctx, loss)
+	}
+	return err
 }
 
 // complete waits for the oldest exchange, which must be published.
@@ -113,6 +124,9 @@ func (l *exchangeQueue) complete(ctx context.Context) error {
 	}
 	e.op, e.done, e.result = nil, true, Result{Seq: res.Seq, Epoch: res.Epoch, Active: ranksOf(l.g, res.Active)}
 	l.pending = slices.Delete(l.pending, 0, 1)
+	if e.x.completed != nil {
+		e.x.completed()
+	}
 	return nil
 }
 

@@ -67,6 +67,8 @@ type Exchange struct {
 	// attempt, or nil. It reports whether the queue should try to publish the half.
 	replan func(active route.Ranks, version uint64, cause error) bool
 
+	completed func() // an exchangeQueue calls it when the half is complete; it may be nil
+
 	// With a Buffer from New, the exchangeQueue sets these fields for the step.
 	lost     route.Ranks // the ranks whose loss was reported at this half
 	lastLoss *RankLost   // the latest loss that the queue has seen

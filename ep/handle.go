@@ -32,7 +32,8 @@ const (
 )
 
 // stepState holds everything about one step in flight. A Buffer has a fixed number of them and reuses them, so that a step allocates
-// nothing. gen changes when the caller releases the step, which makes its Handles stale. It belongs to the goroutine that calls the Buffer.
+// nothing. gen changes when the caller releases the step, which makes its Handles stale. The Buffer's lock guards it while one of
+// its halves is in flight. The progress goroutine does not change gen, state or err.
 type stepState struct {
 	b         *Buffer
 	gen       uint64
@@ -131,6 +132,15 @@ func (h Handle) Placement() *route.Placement {
 	return nil
 }
 
+// enter takes the lock of the handle's Buffer, and returns it.
+func (h Handle) enter() *progress {
+	if h.s == nil {
+		return nil
+	}
+	h.s.b.progress.enter()
+	return h.s.b.progress
+}
+
 // usable returns the handle's step, or the reason why it accepts no further calls.
 func (h Handle) usable() (*stepState, error) {
 	if h.s == nil || h.s.gen != h.gen || h.s.state == stateFree {
@@ -152,6 +162,8 @@ func (h Handle) usable() (*stepState, error) {
 // if it has one. While other steps are in flight, Recv instead returns nil and no rows, and Result returns the error later. That way all
 // ranks keep the same order of calls.
 func (h Handle) Recv(ctx context.Context) error {
+	lock := h.enter()
+	defer lock.leave()
 	s, err := h.usable()
 	if err != nil {
 		return err
@@ -221,9 +233,11 @@ func (s *stepState) combine(ctx context.Context, y []byte) error {
 			s.setLocalErr(err, ReasonMemory, 0, 0)
 		}
 	}
-	s.failedInDispatch, s.errFromTake = s.agreedErr != nil, false
+	s.beginCombine()
 	for {
-		s.comb.plan(s.active)
+		if s.b.private == nil { // an exchangeQueue plans each attempt itself
+			s.comb.plan(s.active)
+		}
 		err := s.pair.StartCombine(ctx, &s.comb.Exchange)
 		if err == nil {
 			break
@@ -234,6 +248,13 @@ func (s *stepState) combine(ctx context.Context, y []byte) error {
 	}
 	s.state = stateCombining
 	return nil
+}
+
+// beginCombine makes the errors of the dispatch final. For a failed step it may run before the caller's combine.
+func (s *stepState) beginCombine() {
+	if !s.comb.begun {
+		s.comb.begun, s.failedInDispatch, s.errFromTake = true, s.agreedErr != nil, false
+	}
 }
 
 // collect takes the step from stateCombining to stateDecided.
@@ -273,6 +294,8 @@ func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []floa
 // If experts is not nil and differs from the [T, TopK] ids that were dispatched, after Batch.Renumber, it starts nothing and returns false. For ids on a GPU,
 // that takes one wait for the stream less than a separate comparison.
 func (h Handle) StartCombineIfRouted(ctx context.Context, y Tensor, weights []float32, experts []int64) (started bool, err error) {
+	lock := h.enter()
+	defer lock.leave()
 	s, err := h.usable()
 	if err != nil {
 		return false, err
@@ -338,6 +361,8 @@ func (s *stepState) checkResults(y Tensor, weights []float32) error {
 // Three errors concern this rank alone. *ErrShape means that out has the wrong size, and the call had no effect. ErrOutOfStep means
 // that this step or an earlier one has not started its combine. *ErrCorrupt means that the results could not be read.
 func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
+	lock := h.enter()
+	defer lock.leave()
 	s, err := h.usable()
 	switch {
 	case err != nil:
@@ -379,6 +404,8 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 // Fail makes the step fail on all ranks with *ErrPoisoned. It waits for the outcome and returns it. That is *ErrPoisoned, which wraps
 // cause on this rank, or the loss of a rank, which takes precedence.
 func (h Handle) Fail(ctx context.Context, cause error) error {
+	lock := h.enter()
+	defer lock.leave()
 	s, err := h.usable()
 	switch {
 	case err != nil:
@@ -386,7 +413,7 @@ func (h Handle) Fail(ctx context.Context, cause error) error {
 	case s.state >= stateCombining && !s.poisoned():
 		return ErrOutOfStep
 	}
-	s.setLocalErr(cause, ReasonFailed, 0, 0)
+	s.giveUp(cause, ReasonFailed)
 	if err := s.combineWithoutResults(ctx); err != nil {
 		return err
 	}
@@ -402,6 +429,8 @@ func (h Handle) Fail(ctx context.Context, cause error) error {
 //
 // Release waits for no peer. If another goroutine is in an operation of the group, it waits until that operation has ended.
 func (h Handle) Release() {
+	lock := h.enter()
+	defer lock.leave()
 	s := h.s
 	if s == nil || s.gen != h.gen || s.state == stateFree {
 		return
@@ -421,11 +450,22 @@ func (h Handle) Release() {
 	} else if s.b.private != nil {
 		s.rejectArgument(s.argumentErr)
 	}
-	s.setLocalErr(errReleased, ReasonReleased, 0, 0)
+	s.giveUp(errReleased, ReasonReleased)
+	s.combineIfFailed()
 	if s.state == stateReceived {
 		// The peers are waiting for this combine. If it cannot be sent now, the Buffer's next call tries again and reports the error.
 		_ = s.combine(context.Background(), nil)
 	}
+}
+
+// giveUp fails the step for the caller, who will pass no results. Unlike an error that was found in an attempt,
+// that must outlast a loss.
+func (s *stepState) giveUp(err error, reason Reason) {
+	if s.state == stateStarted && s.errFromTake {
+		s.localErr, s.errFromTake = nil, false
+	}
+	s.unroutable = false
+	s.setLocalErr(err, reason, 0, 0)
 }
 
 var errReleased = errors.New("ep: handle released before its result")
@@ -433,11 +473,29 @@ var errReleased = errors.New("ep: handle released before its result")
 // Err returns the reason why the step will fail, if this rank knows it already. Use it when Recv returns no rows while other steps are
 // in flight, to tell an empty step from a failed one.
 func (h Handle) Err() error {
+	lock := h.enter()
+	defer lock.leave()
 	s, err := h.usable()
-	if err != nil || !s.poisoned() {
+	if err != nil {
 		return err
 	}
-	if s.agreedErr == nil {
+	return s.knownErr()
+}
+
+// knownToFail is like poisoned. It ignores what was found in the parts before Recv, which a loss may undo.
+func (s *stepState) knownToFail() bool {
+	if s.state == stateStarted {
+		return s.localErr != nil && !s.errFromTake
+	}
+	return s.poisoned()
+}
+
+// knownErr implements Handle.Err.
+func (s *stepState) knownErr() error {
+	if !s.knownToFail() {
+		return nil
+	}
+	if s.agreedErr == nil || s.state == stateStarted {
 		return &ErrPoisoned{Rank: s.b.rank, Reason: s.reason, A: s.detailA, B: s.detailB, Err: s.localErr}
 	}
 	return s.outcome()
@@ -461,7 +519,9 @@ func (h Handle) Tokens() int {
 
 // Experts returns the [T, TopK] expert ids that this rank dispatched, after Batch.Renumber. It returns nil if the step is known to fail.
 func (h Handle) Experts() []int32 {
-	if s := h.peek(); s != nil && !s.poisoned() {
+	lock := h.enter()
+	defer lock.leave()
+	if s := h.peek(); s != nil && !s.knownToFail() {
 		return s.out.experts
 	}
 	return nil
@@ -469,6 +529,8 @@ func (h Handle) Experts() []int32 {
 
 // Active returns the ranks and the version that the step was dispatched with. They are final once Recv has returned.
 func (h Handle) Active() (route.Ranks, uint64) {
+	lock := h.enter()
+	defer lock.leave()
 	if s := h.peek(); s != nil {
 		return s.active, s.version
 	}

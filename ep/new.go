@@ -64,11 +64,12 @@ func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
 
 // privateGroup is the Group of a Buffer from New. Dispatches run in one process group and combines in another, and each half is decided
 // separately. Survivors therefore agree on whether a dispatch has happened, and a combine can be repeated alone. With two groups, ranks
-// need not agree on how the halves of overlapping steps interleave. It belongs to the goroutine that calls the Buffer.
+// need not agree on how the halves of overlapping steps interleave. The Buffer's lock guards it.
 type privateGroup struct {
 	parent            *pg.Group
 	dispatch, combine exchangeQueue
 	freePairs         []*privatePair
+	attended          bool  // see attend
 	err               error // the error with which the groups have failed permanently, or nil
 }
 
@@ -103,6 +104,7 @@ func (p *privateGroup) fail(err error) error {
 		p.err = err
 		for _, g := range []*pg.Group{p.dispatch.g, p.combine.g} {
 			g.Abort("its expert-parallel buffer has failed: " + err.Error())
+			portOf(g).Abandon()
 		}
 	}
 	return err
@@ -138,6 +140,7 @@ func (q *privatePair) Dispatched(ctx context.Context) error {
 	if q.p.err != nil {
 		return q.p.err
 	}
+	q.p.attend(true)
 	return q.p.fail(q.p.dispatch.wait(ctx, &q.dispatch))
 }
 
@@ -154,6 +157,7 @@ func (q *privatePair) Combined(ctx context.Context) (Result, error) {
 	if p.err != nil {
 		return Result{}, p.err
 	}
+	p.attend(true)
 	if err := p.combine.wait(ctx, &q.combine); err != nil {
 		return Result{}, p.fail(err)
 	}

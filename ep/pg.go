@@ -57,6 +57,16 @@ type port interface {
 	Blocks() *collectives.Blocks
 	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
 	Start(ctx context.Context, x *pg.Exchange) (*pg.Pair, error)
+	CanStart() (now, later bool)
+	Serve(complete bool) (moved, more bool)
+	Outcome(x *pg.Pair) (ended bool, err error)
+	Attend(on bool)
+	WhileWaiting(serve func() (moved, more bool))
+	Sleep(check func() bool)
+	Remote() bool
+	BeforeAdmission(finish func(context.Context))
+	Go(f func())
+	Abandon()
 	Uncombined(delta int)
 	SetTimeout(d time.Duration)
 	Timeout() time.Duration

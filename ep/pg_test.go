@@ -23,7 +23,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, map[string]harness.Program{"ep": stepProgram, "bench": benchProgram, "new": newProgram})
+	harness.Main(m, map[string]harness.Program{"ep": stepProgram, "bench": benchProgram, "new": newProgram,
+		"drawn": drawnProgram, "overlap": overlapProgram})
 }
 
 // pairs creates a group of all ranks of a world, with the options that Open needs.

@@ -59,6 +59,8 @@ func (f *resultForm) describes(h *header) bool {
 // PrepareCombine sets the options of this step's combine, between Recv and StartCombine. If it changes the size of the results, the memory
 // that an earlier call of YTensor returned becomes invalid. It needs a Buffer from New. After an error nothing has changed.
 func (h Handle) PrepareCombine(o CombineOptions) error {
+	lock := h.enter()
+	defer lock.leave()
 	s, err := h.usable()
 	switch {
 	case err != nil:

@@ -15,8 +15,9 @@ type Block struct {
 
 var nothingReceived inbound
 
+// received returns the step's rows. Before Recv there are none, because the progress goroutine may be writing them.
 func (h Handle) received() *inbound {
-	if s := h.peek(); s != nil {
+	if s := h.peek(); s != nil && s.state != stateStarted {
 		return &s.in
 	}
 	return &nothingReceived
@@ -32,9 +33,9 @@ func (h Handle) XTensor() Tensor {
 	case s == nil:
 		return Tensor{}
 	case s.b.cfg.FP8:
-		return Tensor{DType: F8E4M3, Data: s.in.table[tensorX]}
+		return Tensor{DType: F8E4M3, Data: h.received().table[tensorX]}
 	}
-	return Tensor{DType: s.b.cfg.tokenType(), Data: s.in.table[tensorX]}
+	return Tensor{DType: s.b.cfg.tokenType(), Data: h.received().table[tensorX]}
 }
 
 // X is [Rows, Hidden], for F32 without Config.FP8; otherwise nil. Padding is not initialised.
@@ -69,6 +70,8 @@ func (h Handle) Extra(i int) []byte {
 //
 // If that memory cannot be allocated, the step has failed, and the caller should call Fail to tell all ranks.
 func (h Handle) YTensor() (Tensor, error) {
+	lock := h.enter()
+	defer lock.leave()
 	s, err := h.usable()
 	switch {
 	case err != nil:
@@ -85,7 +88,10 @@ func (h Handle) YTensor() (Tensor, error) {
 
 // Reserve returns the memory in which Recv will put the rows and their scales, for callers that must return these tensors before the rows
 // have arrived. It needs the layout Padded, whose size is known in advance. If there is no memory, the step fails on all ranks.
+// The contents are undefined until Recv has returned.
 func (h Handle) Reserve() (x []byte, scales []float32, err error) {
+	lock := h.enter()
+	defer lock.leave()
 	s, err := h.usable()
 	if err != nil {
 		return nil, nil, err
@@ -95,7 +101,7 @@ func (h Handle) Reserve() (x []byte, scales []float32, err error) {
 		return nil, nil, fmt.Errorf("%w: Reserve needs the layout Padded, and must come before combine", ErrOutOfStep)
 	}
 	if b.cfg.GPU && s.gpu.exec == nil {
-		return nil, nil, h.Err()
+		return nil, nil, s.knownErr()
 	}
 	rows := len(b.residents) * b.cfg.blockRows(b.size)
 	if rows > maxEntries {
@@ -116,6 +122,8 @@ func (h Handle) Reserve() (x []byte, scales []float32, err error) {
 // or YTensor, or the result of Reserve. Keeping the received rows also keeps their scales, their extra tensors and, in host memory,
 // their weights. Keep needs a Buffer from New.
 func (h Handle) Keep(rows []byte) (free func(), err error) {
+	lock := h.enter()
+	defer lock.leave()
 	s := h.peek()
 	if s == nil {
 		return nil, ErrStale

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -58,7 +59,7 @@ func (c cluster) run(t *testing.T, cfg Config, f func(ctx context.Context, w *pg
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
-	store, dirs := rendezvous.NewMem(), []string{t.TempDir(), t.TempDir(), t.TempDir()}
+	store, dirs := rendezvous.NewMem(), []string{socketDir(t), socketDir(t), socketDir(t)}
 	c.opts.Timeout = 5 * time.Minute
 	all, ctx := errgroup.WithContext(ctx)
 	for rank, host := range c.hosts {
@@ -87,6 +88,13 @@ func (c cluster) run(t *testing.T, cfg Config, f func(ctx context.Context, w *pg
 		})
 	}
 	require.NoError(t, all.Wait())
+}
+
+// socketDir is like t.TempDir, whose path may be too long for a socket. The ranks would then share no memory.
+func socketDir(t *testing.T) string {
+	dir := must(os.MkdirTemp("", "ep"))
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	return dir
 }
 
 func bothMemories(t *testing.T, f func(t *testing.T, c cluster)) {
@@ -171,6 +179,11 @@ func TestLostRelayCostsOnlyItsOwnResults(t *testing.T) {
 		cfg := Config{Experts: 12, TopK: 4, Hidden: 64, DType: BF16, Layout: PerRank, Policy: Continue, Renormalise: true}
 		c.run(t, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
 			next := func(step uint64) batch { return randomBatch(2, uint64(w.Rank()), step, &cfg, 20) }
+			if w.Rank() == 1 { // it must not send its sums before it leaves
+				buf.progress.callers.Add(1)
+				defer buf.progress.callers.Add(-1)
+				buf.private.dispatch.port.WhileWaiting(nil)
+			}
 			combine1, result1 := startStep(ctx, buf, next(1))
 			combine2, result2 := startStep(ctx, buf, next(2))
 			if err := errors.Join(combine1(), combine2()); err != nil {

@@ -23,6 +23,9 @@ type driver struct {
 	waiting  waitReporter
 	spreader spreader
 	ctxWaker contextWaker
+	sibling  sibling
+
+	beforeDrain atomic.Pointer[func(context.Context)] // see epPort.BeforeAdmission
 
 	attending bool // the holder polls the links in place of the event loop (inlinereceive.go)
 }
@@ -94,6 +97,9 @@ func (d *driver) handOver(ctx context.Context, w *Work) (held, over bool, err er
 
 // release frees the progress lock, and wakes the next driver.
 func (d *driver) release() {
+	if d.opts.Pairs {
+		d.pipe.publishArrival()
+	}
 	workLeft := !d.pipe.queue.empty()
 	d.lock.release(workLeft, workLeft && d.pipe.canWait())
 }
@@ -111,6 +117,9 @@ func (d *driver) ifIdle(f func()) bool {
 // drain drives the group until all issued operations have ended, and returns the losses that the next calls will report. It fails if a
 // dispatch still waits for its combine, which only the program can issue. uncombined counts those of package ep.
 func (d *driver) drain(ctx context.Context, uncombined *atomic.Int32) ([]*RankLost, error) {
+	if finish := d.beforeDrain.Load(); finish != nil {
+		(*finish)(ctx)
+	}
 	if err := d.lock.acquire(ctx); err != nil {
 		return nil, err
 	}

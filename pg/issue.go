@@ -112,7 +112,6 @@ func (d *driver) start(call *collectives.Call) (*Work, error) {
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // copied, because op may be cleared when it ends
-	d.lock.worker.startOnce(func() { d.proc.ground.Go(d.progressLoop) })
 	d.pipe.advance()
 	if w.done.Load() && d.pipe.queue.empty() {
 		return w, nil
@@ -120,9 +119,6 @@ func (d *driver) start(call *collectives.Call) (*Work, error) {
 	if !w.done.Load() {
 		d.trackIssue(w)
 	}
-	d.lock.worker.noteStart()
-	if !d.lock.worker.isDozing() || !d.pipe.canWait() {
-		d.lock.worker.wake()
-	}
+	d.handToWorker()
 	return w, nil
 }

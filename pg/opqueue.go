@@ -53,14 +53,9 @@ func (q *opQueue) firstPair() *Work {
 	return nil
 }
 
-// firstUncombined returns the sequence number of the oldest Pair whose combine is not published, or 0.
-func (q *opQueue) firstUncombined() uint64 {
-	for _, w := range q.works {
-		if w.pair != nil && !(w.pair.combining && w.op.Published()) {
-			return w.op.Seq
-		}
-	}
-	return 0
+// behindPair reports whether w is no pair, and cannot complete before the program has completed one.
+func (q *opQueue) behindPair(w *Work) bool {
+	return w.pair == nil && !q.empty() && q.head().pair != nil
 }
 
 // pop removes the oldest operation. It shifts the others, so that push keeps using the same array.

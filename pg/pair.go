@@ -33,7 +33,7 @@ type Exchange struct {
 // Combined has returned. Either Combined succeeds on all survivors, or all of them get a *RankLost.
 //
 // Each half has the group's timeout. A rank that delays its combine for longer than that after another rank's is late, like one that
-// does not dispatch.
+// does not dispatch. The peers need neither this rank's Dispatched nor its Combined.
 type Pair struct {
 	d         *driver
 	w         *Work
@@ -92,7 +92,7 @@ func (d *driver) startPair(ctx context.Context, x *Exchange, single bool) (*Pair
 	w.trace = d.track.Issue()
 	w.op.Ver, w.op.Seq, w.op.Deadline = first.Ver, first.Seq, first.Deadline
 	d.pipe.queue.push(w)
-	d.pipe.publishOwedCombine()
+	d.pipe.publishArrival()
 	err := d.stepAndRelock(ctx, func() bool { return d.pipe.advance() }, func() bool { return first.Published() || w.done.Load() }, w)
 	if !w.done.Load() {
 		d.trackIssue(w)
@@ -100,6 +100,7 @@ func (d *driver) startPair(ctx context.Context, x *Exchange, single bool) (*Pair
 	if single && err == nil && !d.pipe.queue.empty() {
 		d.comm.StartPulls(&d.pipe.queue.head().op)
 	}
+	d.handToWorker()
 	return p, p.end(ctx, err)
 }
 
@@ -170,7 +171,7 @@ func (p *Pair) Dispatched(ctx context.Context) error {
 		return err
 	}
 	defer p.d.release()
-	return p.end(ctx, p.d.stepAndRelock(ctx, func() bool { return p.step(&p.half, true) }, func() bool { return p.taken || p.w.done.Load() }, p.w))
+	return p.end(ctx, p.await(ctx, &p.half, func() bool { return p.taken || p.w.done.Load() }))
 }
 
 // step advances the queue, and the half o for which the caller is waiting.
@@ -180,7 +181,13 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 	if p.w.done.Load() || o == &p.half && p.taken { // the half may have ended already, in the last check before the driver slept
 		return true
 	}
-	switch d.comm.Step(o, head) {
+	return p.onStatus(o, d.comm.Step(o, head)) || moved
+}
+
+// onStatus handles the result of a step of the half o, and reports whether anything has changed.
+func (p *Pair) onStatus(o *collectives.Op, status collectives.Status) bool {
+	d := p.d
+	switch status {
 	case collectives.Progress:
 		return true
 	case collectives.Done:
@@ -207,7 +214,7 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 		}
 		d.pipe.reportMismatch(o)
 	}
-	return moved
+	return false
 }
 
 // StartCombine publishes the combine half. Dispatched must have returned.
@@ -229,7 +236,7 @@ func (p *Pair) StartCombine(ctx context.Context, x *Exchange) error {
 	}
 	p.combining, p.sent, p.w.started = true, false, 0
 	err := d.stepAndRelock(ctx, func() bool { return d.pipe.advance() }, func() bool { return p.w.op.Published() || p.w.done.Load() }, p.w)
-	d.pipe.publishOwedCombine()
+	d.handToWorker()
 	return p.end(ctx, err)
 }
 
@@ -249,8 +256,7 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 			return Result{}, fmt.Errorf("%w: operation %d must be combined before operation %d", ErrOutOfStep, first.op.Seq, p.w.op.Seq)
 		}
 	}
-	// Operations that were issued before the pair complete first.
-	err := d.stepAndRelock(ctx, func() bool { return p.step(&p.w.op, d.pipe.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
+	err := p.await(ctx, &p.w.op, p.w.done.Load)
 	res := p.w.res
 	err = p.end(ctx, err)
 	if err == nil {

@@ -23,10 +23,12 @@ type pipeline struct {
 	acks     *ackTimer
 	messages *messenger
 
-	queue    opQueue
-	losses   lossLog
-	fatal    error          // once set, no operation completes any more
-	mismatch mismatchReport // see reportMismatch
+	queue      opQueue
+	losses     lossLog
+	fatal      error          // once set, no operation completes any more
+	mismatch   mismatchReport // see reportMismatch
+	attendants int            // see serve.go
+	arrival    arrival        // as last published
 }
 
 // init starts the pipeline in a version. Its first operation has the sequence number done+1.
@@ -94,7 +96,7 @@ func (p *pipeline) advance() (moved bool) {
 			p.reportMismatch(&w.op)
 		}
 	}
-	return moved
+	return p.opts.Pairs && p.servePairs(false) || moved
 }
 
 // finish ends an operation, and wakes its waiters. It does not take w out of the queue.
@@ -166,7 +168,7 @@ func (p *pipeline) failIf(match func(*Work) bool, err error) {
 		p.finish(w, err)
 		return true
 	})
-	p.publishOwedCombine()
+	p.publishArrival()
 }
 
 // pop removes the oldest operation, which has ended.
@@ -176,14 +178,15 @@ func (p *pipeline) pop() {
 }
 
 // canWait reports whether the queue, which must not be empty, can go without a driver for a while. That is so if it holds only one
-// asynchronous operation, which has no listener and of which no peer needs a step.
+// asynchronous operation, which has no listener and of which no peer needs a step. A pair can wait too, because its caller
+// usually comes back at once.
 func (p *pipeline) canWait() bool {
 	w := p.queue.head()
+	if w.pair != nil {
+		return true
+	}
 	return p.queue.len() == 1 && w.async && w.listeners.Load() == nil && p.comm.Quiet(&w.op)
 }
-
-// publishOwedCombine publishes the first pair whose combine this rank has not published yet, for the peers that wait for it.
-func (p *pipeline) publishOwedCombine() { p.comm.Owe(p.queue.firstUncombined()) }
 
 // requestAck asks the event loop to acknowledge a completed operation, if the group has members on other hosts.
 func (p *pipeline) requestAck() {

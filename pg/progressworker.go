@@ -25,7 +25,7 @@ type progressWorker struct {
 
 func (p *progressWorker) init() { p.wakeup, p.stopped = make(chan struct{}, 1), make(chan struct{}) }
 
-// startOnce calls start the first time. A group that never uses Group.Start has no progress goroutine.
+// startOnce calls start the first time. A group whose callers always wait has no progress goroutine.
 func (p *progressWorker) startOnce(start func()) { p.once.Do(start) }
 
 // stop makes park return false. It may be called only once.
@@ -62,6 +62,19 @@ func (p *progressWorker) park(alarm *time.Timer) bool {
 	return true
 }
 
+// handToWorker makes sure that the progress goroutine drives what the caller leaves in the queue.
+func (d *driver) handToWorker() {
+	if !d.pipe.needsWorker() {
+		return
+	}
+	worker := &d.lock.worker
+	worker.startOnce(func() { d.proc.ground.Go(d.progressLoop) })
+	worker.noteStart()
+	if !worker.isDozing() || !d.pipe.canWait() {
+		worker.wake()
+	}
+}
+
 // progressLoop is the progress goroutine. It drives the operations that no caller waits for until the group is closed, and then fails
 // those that are left.
 func (d *driver) progressLoop() {
@@ -95,10 +108,10 @@ func (d *driver) runWorker() {
 			d.lock.worker.setAwaitingLock(false)
 		}
 		moved := d.backgroundStep()
-		idle = d.pipe.queue.empty()
+		idle = !d.pipe.needsWorker()
 		d.release()
 		if !moved && !idle {
-			d.comm.Sleep(time.Millisecond, d.shouldStayAwake)
+			d.comm.Sleep(servePoll, d.shouldStayAwake)
 		}
 	}
 }
@@ -110,14 +123,18 @@ func (d *driver) shouldStayAwake() bool {
 		return true
 	}
 	defer d.release()
-	return d.backgroundStep() || d.pipe.queue.empty()
+	return d.backgroundStep() || !d.pipe.needsWorker()
 }
 
 // backgroundStep advances the queue by one step while no caller waits.
 func (d *driver) backgroundStep() (moved bool) {
 	moved = d.pipe.advance()
 	d.waiting.meterBackground(moved)
-	if !d.pipe.queue.empty() {
+	switch {
+	case d.pipe.queue.empty():
+	case d.pipe.queue.tail().pair != nil && d.pipe.queue.head().pair != nil:
+		d.watchUnserved()
+	default:
 		d.waiting.reportOverdue(d.proc.ground.Now(), d.pipe.queue.head())
 	}
 	return moved

@@ -125,6 +125,8 @@ func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work)
 		limit := sleepAtMost
 		if d.lock.hasPairWaiters() {
 			limit = pairTimeSlice
+		} else if d.sibling.more {
+			limit = servePoll
 		}
 		d.comm.Sleep(limit, func() bool { return step() || done() || ctx.Err() != nil || d.lock.hasUrgentWaiters() })
 		d.lock.setHolderAsleep(false)

@@ -31,7 +31,7 @@ type waitReporter struct {
 
 // enter publishes that the driver waits in w.
 func (r *waitReporter) enter(w *Work, now time.Duration) {
-	if r.queue.awaitsStream() { // to its peers the rank is still in its program
+	if r.queue.awaitsStream() || r.queue.behindPair(w) { // to its peers the rank is still in its program
 		r.leave()
 		return
 	}
@@ -114,10 +114,14 @@ func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 	}
 	r.abortIfStalled(timeout)
 	epoch, seq, phase, trace := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.trace
+	servedInBackground := h.pair != nil && h.pair.single && !h.op.Pulls()
 	// This runs on the event loop, which installs views, so no rank is blamed for an operation that a view change has just moved on.
 	r.proc.agent.Do(func() {
 		if missing := r.comm.Missing(epoch, seq, phase); !missing.Empty() {
 			r.track.Waited(trace, missing)
+			if servedInBackground && r.comm.Remote() {
+				missing = missing.Or(r.comm.Unserved(epoch, seq, phase))
+			}
 			r.proc.agent.Step(fault.Overdue{Group: r.id, Seq: waitfor.Half(seq, phase), Missing: missing})
 		}
 	})
