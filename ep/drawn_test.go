@@ -75,7 +75,7 @@ func (a drawnWorld) onGPU() bool { return a.Seed%5 == 4 }
 
 func (a drawnWorld) options() pg.Options {
 	plans := []plan.ID{plan.TwoLevel, plan.TwoLevel, plan.TwoLevel, plan.Auto, plan.TwoLevel, plan.OneShot, plan.Auto}
-	return pg.Options{Plan: plans[a.Seed%7], AnyOrder: a.Seed%3 != 2, Timeout: 5 * time.Minute}
+	return pg.Options{Plan: plans[a.Seed%7], AnyOrder: a.Seed%3 != 2, Timeout: time.Minute}
 }
 
 // run starts the ranks, replaces each victim, and adds the outcomes of the steps to counts.

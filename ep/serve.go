@@ -26,9 +26,9 @@ func (b *Buffer) startServing() {
 }
 
 // inBackground reports whether the progress goroutine may serve the steps in flight. A step on a GPU uses the
-// program's stream and allocator, so it advances only within the program's calls.
+// program's stream and allocator, so it advances only within the program's calls, until it is released.
 func (c *bufferCore) inBackground() bool {
-	onGPU := func(s *stepState) bool { return s.b.cfg.GPU && s.undecided() }
+	onGPU := func(s *stepState) bool { return s.b.cfg.GPU && s.undecided() && !s.abandoned }
 	return !c.closed && c.private.err == nil && !slices.ContainsFunc(c.live, onGPU)
 }
 
