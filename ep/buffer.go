@@ -214,6 +214,15 @@ func (b *Buffer) applyPlacement(p *route.Placement) error {
 // Handles in flight keep the placement that they started with. After LoadExperts, it also loads this
 // rank's experts if they change.
 func (b *Buffer) SetPlacement(p *route.Placement) error {
+	err := b.switchPlacement(p)
+	if err == nil && b.weightsName != "" {
+		err = b.LoadExperts(b.weightsName) // without the lock, so that the steps in flight are served meanwhile
+	}
+	return err
+}
+
+// switchPlacement applies p, and leaves the old placement to the steps in flight.
+func (b *Buffer) switchPlacement(p *route.Placement) error {
 	b.progress.enter()
 	defer b.progress.leave()
 	if b.closed {
@@ -233,9 +242,6 @@ func (b *Buffer) SetPlacement(p *route.Placement) error {
 	err := b.applyPlacement(p)
 	if err == nil && b.inheritance != nil && b.inheritance.root == b {
 		b.inheritance.placement.Store(p)
-	}
-	if err == nil && b.weightsName != "" {
-		err = b.LoadExperts(b.weightsName)
 	}
 	return err
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/base/faultpoint"
 	"github.com/serry-project/serry/internal/compute/gpu"
@@ -181,14 +182,17 @@ func (r *drawnRank) round(n int, active pg.Set) error {
 		victim = active.Slots()[shared.IntN(active.Len())]
 	}
 	hangs := victim >= 0 && n%144 == 3
-	calls := r.order(steps, shared, own, !hangs && !r.onGPU())
+	var timeout time.Duration
+	if hangs {
+		timeout = 3 * time.Second
+	}
+	must(0, r.buf.SetTimeout(timeout))
+	calls := r.order(steps, shared, own, timeout)
 	last := own.IntN(len(calls))
 	if r.onGPU() {
 		gpuOf(r.buf).move(r.ctx, &Batch{}, &Output{})
 	}
-	must(0, r.buf.SetTimeout(0))
 	if hangs { // one more step must miss the victim, even if it hangs after its last call
-		must(0, r.buf.SetTimeout(3*time.Second))
 		s := r.drawStep(fmt.Sprintf("step %d.last", n), shared, own)
 		calls = append(calls, s.start, s.recv, s.combine, s.result)
 	}
@@ -224,13 +228,12 @@ func (r *drawnRank) fall(hangs bool, delay time.Duration) {
 
 // order returns the calls of a round. All ranks start halves and barriers in the same order, but each waits where
 // it likes. No wait then depends on a later call, so there is no real cycle.
-func (r *drawnRank) order(steps []*drawnStep, shared, own *rand.Rand, barriers bool) (calls []func() error) {
+func (r *drawnRank) order(steps []*drawnStep, shared, own *rand.Rand, timeout time.Duration) (calls []func() error) {
 	for started, combined, ended := 0, 0, 0; combined < len(steps); {
 		switch draw := shared.IntN(6); {
-		case draw == 0 && barriers:
+		case draw == 0 && !r.onGPU(): // a step on a GPU advances only within the Buffer's calls
 			calls = append(calls, func() error {
-				_, err := r.world.Barrier(r.ctx)
-				return err
+				return errOf(r.world.Do(r.ctx, &collectives.Call{Kind: collectives.Barrier, Deadline: timeout}))
 			})
 		case started < len(steps) && (draw < 4 || started == combined):
 			calls = append(calls, steps[started].start)

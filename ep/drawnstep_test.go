@@ -44,7 +44,7 @@ func (r *drawnRank) drawStep(name string, shared, own *rand.Rand) *drawnStep {
 		s.reason = reason // only New can fail with ReasonConfig
 	}
 	cfg := Config{Experts: drawnExperts, TopK: 4, MaxTokens: drawnTokens, Align: 4, Quiet: true,
-		Hidden: []int{8, 130, 400}[shared.IntN(3)], DType: []DType{F32, BF16, F16}[shared.IntN(3)],
+		Hidden: []int{8, 40, 260}[shared.IntN(3)], DType: []DType{F32, BF16, F16}[shared.IntN(3)],
 		Layout: Layout(min(shared.IntN(5), 3)), Policy: Policy(shared.IntN(3)), FP8: shared.IntN(4) == 0,
 		Placement: must(route.Contiguous(drawnExperts, size, 1+shared.IntN(3))),
 		GPU:       r.buf.cfg.GPU, Device: r.buf.cfg.Device}

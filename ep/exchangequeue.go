@@ -74,7 +74,7 @@ func (l *exchangeQueue) publish(ctx context.Context) error {
 		if e.x.replan != nil {
 			e.x.replan(active, version, nil)
 		}
-		op, err := l.port.Start(ctx, &e.call)
+		op, err := l.port.Start(ctx, &e.call, l.serving)
 		switch loss := asLoss(err); {
 		case err == nil:
 			e.op = op

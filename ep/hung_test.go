@@ -305,3 +305,34 @@ func TestGPUCycleIsADeadlock(t *testing.T) {
 		return nil
 	})
 }
+
+// Rank 0 waits in a barrier whose timeout has expired, while the others need it to repeat its dispatch.
+func TestRepeatingInTheBackgroundIsNoDeadlock(t *testing.T) {
+	cfg := hungConfig
+	cfg.Policy = Continue
+	cluster{hosts: []int{0, 0, 0, 0}}.run(t, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		g := must(w.Sub(ctx, []int{0, 1, 2}, pg.Options{Timeout: 3 * time.Second}))
+		if w.Rank() == hungRank {
+			return awaitEviction(ctx, w)
+		}
+		calls, at := stepScript(ctx, "", buf, 3*time.Second), 2
+		if w.Rank() == 0 {
+			at = 1
+			buf.progress.callers.Add(1) // delays its progress goroutine past the barrier's next question
+			go func() {
+				for w.IsActive(hungRank) && ctx.Err() == nil {
+					time.Sleep(time.Millisecond)
+				}
+				time.Sleep(250 * time.Millisecond)
+				buf.progress.callers.Add(-1)
+			}()
+		}
+		barrier := scriptCall{"Barrier", func() error { return errOf(g.Barrier(ctx)) }}
+		for _, call := range slices.Insert(calls, at, barrier) {
+			if err := call.do(); err != nil {
+				return fmt.Errorf("%s: %w", call.name, err)
+			}
+		}
+		return nil
+	})
+}

@@ -44,6 +44,8 @@ func (b *Buffer) LoadExperts(name string) error {
 	}
 	if err := port.LoadExperts(name, byRank); err != nil {
 		err = fmt.Errorf("ep: rank %d has left the buffer: %w", b.rank, err)
+		b.progress.enter()
+		defer b.progress.leave()
 		b.leave(err)
 		return err
 	}

@@ -56,7 +56,7 @@ func ranksOf(g *pg.Group, set pg.Set) (r route.Ranks) {
 type port interface {
 	Blocks() *collectives.Blocks
 	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
-	Start(ctx context.Context, x *pg.Exchange) (*pg.Pair, error)
+	Start(ctx context.Context, x *pg.Exchange, serving bool) (*pg.Pair, error)
 	CanStart() (now, later bool)
 	Serve(complete bool) (moved, more bool)
 	Outcome(x *pg.Pair) (ended bool, err error)
@@ -65,7 +65,7 @@ type port interface {
 	Sleep(check func() bool)
 	Remote() bool
 	BeforeAdmission(finish func(context.Context))
-	Go(f func())
+	InBackground(f func())
 	Abandon()
 	Uncombined(delta int)
 	SetTimeout(d time.Duration)

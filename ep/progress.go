@@ -73,7 +73,7 @@ func (p *progress) leave() {
 	p.mu.Unlock()
 	p.callers.Add(-1)
 	if start {
-		p.core.private.dispatch.port.Go(p.run)
+		p.core.private.dispatch.port.InBackground(p.run)
 	} else if wake {
 		select {
 		case p.wakeup <- struct{}{}:

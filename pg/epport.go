@@ -82,9 +82,12 @@ func (p epPort) CountExpertsAtRisk(rank, host int) {
 }
 
 // Start publishes a single exchange, which is an operation by itself rather than half of a pair. Pair.Combined waits for it.
-func (p epPort) Start(ctx context.Context, x *Exchange) (*Pair, error) {
-	if err := p.g.w.beginCall(); err != nil {
-		return nil, err
+// With serving set, it does not count as a call of the program, which may be in another one.
+func (p epPort) Start(ctx context.Context, x *Exchange, serving bool) (*Pair, error) {
+	if !serving {
+		if err := p.g.w.beginCall(); err != nil {
+			return nil, err
+		}
 	}
 	return p.g.driver.startPair(ctx, x, true)
 }

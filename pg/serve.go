@@ -202,8 +202,8 @@ func (p epPort) Sleep(check func() bool) {
 // Remote reports whether the group has a member on another host.
 func (p epPort) Remote() bool { return p.g.comm.Remote() }
 
-// Go runs f in the background. A panic in it ends the world.
-func (p epPort) Go(f func()) {
+// InBackground runs f on a goroutine. A panic in it ends the world.
+func (p epPort) InBackground(f func()) {
 	p.g.proc.ground.Go(func() {
 		defer p.g.proc.guard()
 		f()

@@ -41,7 +41,7 @@ func TestIdleGroupKeepsNoLostRank(t *testing.T) {
 			if err != nil {
 				return nil, err
 			}
-			p, err := epPort{g}.Start(ctx, &Exchange{Sizes: make([]int, 3), Fill: func(int, []byte) { mem.Lend(b) }, Take: func([][]byte) error { return nil }})
+			p, err := epPort{g}.Start(ctx, &Exchange{Sizes: make([]int, 3), Fill: func(int, []byte) { mem.Lend(b) }, Take: func([][]byte) error { return nil }}, false)
 			if err == nil {
 				_, err = p.Combined(ctx)
 			}

@@ -21,6 +21,7 @@ type waitReporter struct {
 	seq    atomic.Uint64 // the operation and its phase, as a waitfor.Half; 0: the driver does not wait
 	epoch  atomic.Uint64 // the operation's epoch
 	number atomic.Uint64 // the number of this wait in the waitLog
+	quiet  atomic.Int64  // until this time, describe names no missing rank: see serveGrace
 
 	since     time.Duration // when the wait began
 	awake     stopwatch     // the clock of timeouts
@@ -28,6 +29,10 @@ type waitReporter struct {
 	shownAt   time.Duration // when the wait was last published for `serry status`; 0: it is not published
 	meter     waitMeter
 }
+
+// serveGrace is how long a wait for an exchange of package ep is part of no cycle. A peer may be blocked in
+// another operation, and yet publish the exchange soon: its progress goroutine repeats it after a loss.
+const serveGrace = time.Second
 
 // enter publishes that the driver waits in w.
 func (r *waitReporter) enter(w *Work, now time.Duration) {
@@ -38,6 +43,9 @@ func (r *waitReporter) enter(w *Work, now time.Duration) {
 	if r.seq.Load() == 0 {
 		r.since, r.meter.from = now, cmp.Or(r.meter.from, now)
 		r.number.Store(r.proc.waits.begin())
+		if w.pair != nil && w.pair.single {
+			r.quiet.Store(int64(now + serveGrace))
+		}
 	}
 	r.epoch.Store(w.op.Ver.Epoch)
 	r.seq.Store(waitfor.Half(w.op.Seq, w.phase()))
@@ -136,5 +144,8 @@ func (r *waitReporter) describe(out *fault.Waiting) (number uint64) {
 	}
 	op, phase := waitfor.Halved(seq)
 	out.Group, out.Seq, out.Missing = r.id, seq, r.comm.Missing(r.epoch.Load(), op, phase)
+	if r.proc.ground.Now() < time.Duration(r.quiet.Load()) {
+		out.Missing = Set{}
+	}
 	return r.number.Load()
 }

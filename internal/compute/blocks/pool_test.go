@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 const page = 4096
@@ -112,4 +114,21 @@ func TestAFailedCommitLeavesNothing(t *testing.T) {
 	p.Close()
 	p.Put(b)
 	require.Empty(t, f.taken)
+}
+
+func TestFaultPointsFindAStaleBlock(t *testing.T) {
+	if !faultpoint.Enabled {
+		t.Skip("needs -tags faultpoint")
+	}
+	f, p := newFake()
+	b, other := alloc(t, p, page), alloc(t, p, page)
+	b.Loan = Loan{Epoch: 1, Seq: 7}
+	p.Put(b)
+	require.Zero(t, b.Data[9], "a peer still reads it")
+	f.read = 7
+	p.Put(other)
+	require.NotZero(t, b.Data[9])
+	b.Data[9] = 0
+	require.Same(t, other, alloc(t, p, page))
+	require.Panics(t, func() { alloc(t, p, page) })
 }
