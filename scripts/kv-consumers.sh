@@ -8,15 +8,18 @@ case ${1:-} in -*)
 	exit 0
 	;;
 esac
-build=$(dirname "${BASH_SOURCE[0]}")/../build
+here=$(dirname "${BASH_SOURCE[0]}")
+build=$here/../build
 folder=${1:-$build/kv-consumers}
 alone=(sglang==0.5.23 lmcache==0.5.7.post1 torchvision==0.28.0 gguf)
 others=(aiofile aiofiles ipython 'meteorjson<4' nvtx orjson sortedcontainers)
 
 [ "$(cat "$folder/.installed" 2>/dev/null)" != "${alone[*]} ${others[*]}" ] || exit 0
-echo "kv-consumers: installing ${alone[*]} into $folder ..."
-pip=("${SERRY_TEST_VLLM:-$build/vllm}/bin/python" -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --no-compile)
-pip+=(--only-binary :all: --upgrade --target "$folder")
-"${pip[@]}" --no-deps "${alone[@]}"
-"${pip[@]}" "${others[@]}"
+say() { echo "kv-consumers: $*"; }
+# shellcheck source=scripts/packages.sh
+. "$here/packages.sh"
+say "installing ${alone[*]} into $folder ..."
+use_environment "${SERRY_TEST_VLLM:-$build/vllm}"
+add_packages --only-binary :all: --target "$folder" --no-deps "${alone[@]}"
+add_packages --only-binary :all: --target "$folder" "${others[@]}"
 echo "${alone[*]} ${others[*]}" >"$folder/.installed"

@@ -1,4 +1,4 @@
-# For scripts that install Python packages with build/venv's uv, which source this. They end with 77 if that is for want of a network
+# For scripts that install Python packages with uv, which source this. They end with 77 if that is for want of a network
 # only, and with 1 if the fault is ours.
 bin=$PWD/build/venv/bin
 
@@ -16,4 +16,19 @@ missing() {
 	fi
 	say "$*: PyPI cannot be reached"
 	exit 77
+}
+
+# use_environment VENV makes a virtual environment with pip and uv, if there is none, and selects it for add_packages.
+# uv links files from the user's cache, so another clone gets the same packages in seconds.
+use_environment() {
+	bin=$1/bin
+	"$bin/python" -m pip --version >/dev/null 2>&1 || "${PYTHON:-python3}" -m venv "$1"
+	[ -x "$bin/uv" ] || "$bin/python" -m pip install --quiet --disable-pip-version-check uv ||
+		missing "could not install uv"
+	index
+}
+
+# add_packages takes the arguments of uv pip install.
+add_packages() {
+	"$bin/uv" pip install --python "$bin/python" "$@" || missing "could not install $*"
 }

@@ -14,9 +14,11 @@ wheel=sglang==1.0.1
 wanted="$wheel $(sha256sum <"$here/sglang-requirements.txt")"
 
 [ "$(cat "$venv/.sglang" 2>/dev/null)" != "$wanted" ] || exit 0
-echo "sglang: installing $wheel into $venv (some minutes, 3 GB to download) ..."
-"$venv/bin/python" -m pip --version >/dev/null 2>&1 || "${PYTHON:-python3}" -m venv "$venv"
-pip=("$venv/bin/python" -m pip install --disable-pip-version-check --no-warn-conflicts --no-compile --only-binary :all:)
-"${pip[@]}" --no-deps "$wheel"
-"${pip[@]}" --requirement "$here/sglang-requirements.txt"
+say() { echo "sglang: $*"; }
+# shellcheck source=scripts/packages.sh
+. "$here/packages.sh"
+say "installing $wheel into $venv (some minutes, 3 GB to download) ..."
+use_environment "$venv"
+add_packages --only-binary :all: --no-deps "$wheel"
+add_packages --only-binary :all: -r "$here/sglang-requirements.txt"
 echo "$wanted" >"$venv/.sglang"
