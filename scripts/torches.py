@@ -1,6 +1,6 @@
 """Tries serry with other versions of torch than that of build/venv. Run it with build/venv/bin/python, after make python.
 
-Without --torch, it runs the Python tests with the oldest supported version and with those that vLLM and SGLang require, and compiles the
+Without --torch, it runs the tests that use torch with the oldest supported version and with those that vLLM and SGLang require, and compiles the
 adapter against the headers of the last release of every other version. Exit codes: 1 a version fails, 2 bad usage, 77 no network.
 """
 
@@ -86,10 +86,19 @@ def environment(version: str) -> Path:
     subprocess.run([*install, f"torch=={version}", "setuptools", *others], cwd=ROOT, check=True)  # torch 2.9's tests import it
     subprocess.run([*install, "--no-deps", "--reinstall", *(ROOT / "build/wheels").glob("*.whl")], cwd=ROOT, check=True)
     say(f"{version}: compiling ...")
-    (site,) = venv.glob("lib/python*/site-packages")
-    adapter = site / "serry" / _build.file_name(version)
-    _build.compile_adapter(ROOT / "bindings", site / "torch", adapter, objects=ROOT / "build/objects")
+    subprocess.run([python, "-m", "serry._build"], check=True, stdout=sys.stderr)  # the engines share its cache
     return python
+
+
+def uses_torch(file: Path, seen: set[Path]) -> bool:
+    """Whether a test, or a module of the tests that it names, mentions torch or starts ranks, which import it."""
+    seen.add(file)
+    text = file.read_text()
+    if re.search(r"torch|\branks\b|\bmeeting\b", text):
+        return True
+    names = re.findall(r"(?m)^\s*(?:from|import) (\w+)", text) + re.findall(r"(\w+)\.py\b", text)
+    modules = [folder / f"{name}.py" for name in names for folder in (file.parent, PACKAGE / "tests")]
+    return any(uses_torch(module, seen) for module in modules if module.exists() and module not in seen)
 
 
 def test(version: str, tests: list[str], keyword: str) -> None:
@@ -100,6 +109,7 @@ def test(version: str, tests: list[str], keyword: str) -> None:
         if chosen := [t for t in tests if Path(t).is_relative_to(suite)]:
             say(f"{version}: testing {' '.join(chosen)} ...")
             options = ["--rootdir", suite, "-m", "not long", "-k", keyword, "-p", "no:cacheprovider", "-o", "faulthandler_timeout=120", "-rfEs"]
+            options += [f"--ignore={f}" for f in (ROOT / suite).glob("test_*.py") if not uses_torch(f, set())]
             codes.append(subprocess.run([python, "-m", "pytest", *options, *chosen], cwd=ROOT, stdout=sys.stderr).returncode)
     if 0 not in codes or set(codes) - {0, 5}:  # 5: the keyword matches no test of this suite
         raise RuntimeError("tests have failed, or none was selected")
