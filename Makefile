@@ -17,6 +17,7 @@ BENCHPKG  ?= ./collectives/... ./ep/...
 compiling = @echo 'compiling $(1) (this takes a minute or more the first time) ...'
 
 include scripts/checks.mk
+include scripts/engines.mk
 
 .DEFAULT_GOAL = build
 
@@ -86,6 +87,9 @@ test: ## run the static checks and the Go and Python tests
 test-long: deps binaries ## run the full test matrices, soak tests, race detector, RDMA, arm64, wheels, every torch version, Mooncake and vLLM (hours)
 	$(call checks,$(addprefix check-,python cross wheels long tags-long race-long pylong rdma devices torches))
 
+test-engines: ## kill real vLLM and SGLang instances under streams (installs both, 12 GB, the first time)
+	$(call checks,deps check-python check-engines)
+
 test-rdma: ## test RDMA on this host's devices, or else in an emulated guest with Soft-RoCE (installs QEMU)
 	$(call checks,$(addprefix check-,$(if $(filter python,$(RDMAPARTS)),python) rdma))
 
@@ -154,12 +158,13 @@ serve-vllm: ## serve Granite on 3 fault-tolerant vLLM ranks (installs vLLM, 6 GB
 	exec env -u PYTHONDONTWRITEBYTECODE build/vllm/bin/serry-vllm serve "$${MODEL:-ibm-granite/granite-3.1-1b-a400m-instruct}" --ranks 3 --enforce-eager $(VLLMARGS)
 
 .PHONY: bench-serving
-bench-serving: ## compare the model server with vLLM, and measure it under kills (installs vLLM, 6 GB, the first time)
+bench-serving: ## compare the model server with vLLM, and measure it and serry-vllm under kills (installs vLLM, 6 GB, the first time)
 	$(call compiling,serry and the server)
 	@go build -o build/serry ./cmd/serry
 	@go build -o build/serve ./examples/moe/cmd/serve
 	@scripts/vllm.sh build/vllm
 	build/serry bench ep --model "$${MODEL:-ibm-granite/granite-3.1-1b-a400m-instruct}" --vllm build/vllm --json build/bench-serving.json $(SERVINGARGS)
+	@$(submake) bench-vllm
 
 .PHONY: bench-transfer
 bench-transfer: ## compare the transfer engine with memcpy and with Mooncake's; as root also over two network paths (1 minute)

@@ -2,6 +2,7 @@ import pathlib
 import sys
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "bindings" / "python" / "tests"))  # loopback.py
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "bindings" / "engines" / "tests"))  # installs.py
 
 
 def pytest_configure(config):

@@ -15,6 +15,7 @@ import urllib.parse
 import urllib.request
 
 import pytest
+from installs import PRIVATE
 from loopback import free_port
 from manifests import CHART, NAMES, built, container, matches, of_kind, pods, ports
 from serry_vllm._watch import World
@@ -166,7 +167,7 @@ assert parse_router_args(arguments).prefill_selector == {"app": "serry-sglang", 
     + [("sglang.yaml", "proxy"), ("everything", "decode"), ("multi-node", "prefill-worker"), ("fault-tolerant", "moe")],
 )
 def test_the_engines_accept_their_arguments(name, role):
-    spec, env = container(pods(name)[role]), os.environ | {"HF_HUB_OFFLINE": "1"}
+    spec, env = container(pods(name)[role]), os.environ | PRIVATE | {"HF_HUB_OFFLINE": "1"}
     (program,) = PARSERS.keys() & set(spec["command"])
     python = built("sglang-router/bin/python", "sglang-router.sh") if role == "proxy" else built("vllm/bin/python", "vllm.sh")
     if program == "sglang.launch_server":

@@ -9,6 +9,8 @@ import time
 from pathlib import Path
 
 import pytest
+from installs import PRIVATE
+from sessions import Guard
 
 ROOT = Path(__file__).parents[2]
 GUIDES = ROOT / "docs" / "guides"
@@ -52,10 +54,11 @@ def test_first_commands(guide, tmp_path):
     language, commands = re.search(r"(?ms)^```(\w*)\n(.*?)^```", (GUIDES / f"{guide}.md").read_text()).groups()
     assert language == "sh"
     expected, log = (QUICK | LONG)[guide], tmp_path / "output"
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))} | PRIVATE
     with log.open("w") as output:
         shell = subprocess.Popen(["bash", "-e", "-c", commands], cwd=ROOT, env=environment, stdin=subprocess.DEVNULL, stdout=output,
                                  stderr=output, start_new_session=True)
+    guard = Guard(shell.pid)
     try:
         deadline = time.monotonic() + (2400 if guide in LONG else 300)
         while True:
@@ -67,3 +70,4 @@ def test_first_commands(guide, tmp_path):
             time.sleep(0.1)
     finally:
         stop(shell)
+        guard.close()

@@ -16,6 +16,6 @@ export SGLANG_USE_CPU_ENGINE=1 SGLANG_CPU_OMP_THREADS_BIND='0|0|0|0' SGLANG_HOST
 export SGLANG_MOONCAKE_EP_BF16_DISPATCH=${SGLANG_MOONCAKE_EP_BF16_DISPATCH:-1} # the model's own type, and not FP8
 
 exec "$python" -m sglang.launch_server --model-path "$1" --served-model-name tiny --host 127.0.0.1 --port "$2" \
-	--device cpu --dtype float32 --attention-backend torch_native --disable-overlap-schedule --sleep-on-idle \
+	--device cpu --dtype float32 --attention-backend torch_native --sleep-on-idle \
 	--cuda-graph-backend-decode disabled --cuda-graph-backend-prefill disabled \
 	--page-size 16 --max-total-tokens 8192 --max-running-requests 12 --mem-fraction-static 0.9 --enable-cache-report "${@:3}"

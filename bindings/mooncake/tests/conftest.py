@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "python" / "tests"))  # ranks.py
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "engines" / "tests"))  # the harness
 
 import ranks
 

@@ -11,23 +11,15 @@ import subprocess
 import sys
 import time
 
-import pytest
+from installs import installed
 from loopback import free_port
 
 ROOT = pathlib.Path(__file__).parents[3]
 PATIENCE = 60
 
 
-def environment(name, script):
-    """Returns the virtual environment that a script installs in build/NAME, or that SERRY_TEST_NAME points to."""
-    folder = pathlib.Path(os.environ.get(f"SERRY_TEST_{name.upper()}", ROOT / "build" / name))
-    if not (folder / "bin" / "python").exists():
-        (pytest.fail if os.environ.get("STRICT") == "1" else pytest.skip)(f"{folder} is missing: run scripts/{script}")
-    return folder
-
-
 def python(kind):
-    return sys.executable if kind == "serry" else str(environment("mooncake", "mooncake.sh") / "bin" / "python")
+    return sys.executable if kind == "serry" else str(installed("mooncake") / "bin" / "python")
 
 
 def until(condition, seconds=PATIENCE):

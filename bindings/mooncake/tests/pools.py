@@ -6,6 +6,7 @@ import select
 import subprocess
 
 import engines
+from installs import installed
 
 
 def ready(process):
@@ -44,7 +45,7 @@ class Pool(engines.Processes):
 
     def start_mooncake_master(self, *flags):
         """Starts the master of Mooncake itself."""
-        (master,) = engines.environment("mooncake", "mooncake.sh").glob("lib/*/site-packages/mooncake/mooncake_master")
+        (master,) = installed("mooncake").glob("lib/*/site-packages/mooncake/mooncake_master")
         listeners = f"--port={self.port} --rpc_address=127.0.0.1 --metrics_host=127.0.0.1 --metrics_port={engines.free_port()}"
         self.callback(self.enter_context(subprocess.Popen([master, *listeners.split(), *flags])).kill)
         engines.until(lambda: engines.listens(self.port))

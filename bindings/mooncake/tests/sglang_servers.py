@@ -1,43 +1,32 @@
-"""SGLang servers as processes, started by examples/sglang/serve.sh, and their answers."""
+"""Clusters of SGLang servers, and their answers."""
 
-import contextlib
-import importlib.metadata
-import importlib.util
 import json
-import os
-import pathlib
-import random
-import signal
 import subprocess
 import time
 from dataclasses import dataclass, field
 
 import engines
-import pytest
 from engines import until
+from installs import copy_model, installed, package, variables
+from instances import SGLang
 from pools import Pool, request
 
 EXAMPLE = engines.ROOT / "examples" / "sglang"
 START = 900  # seconds
 TOLERANCE = 1e-3  # SGLang's sums depend on which requests share a batch
 
-# SGLang binds its ports long after they were chosen, and derives further ones from some. So they are far apart, and not ephemeral.
-PORTS = (port for port in random.sample(range(20000, 30000, 50), 200) if not any(map(engines.listens, range(port, port + 20))))
+
+def environment(*paths):
+    """Returns the variables with which SGLang has the plugin and serry-mooncake. PYTHON is its Python."""
+    env = variables(*paths, package("serry_sglang"), package("mooncake"))
+    return env | {"HF_HUB_OFFLINE": "1", "PYTHON": str(installed("sglang") / "bin/python")}
 
 
-def environment(folder, *packages):
-    """Returns the variables with which serve.sh finds serry, the plugin and further packages. SGLang's environment stays as it is."""
-    linked = folder / "packages"
-    linked.mkdir()
-    paths = [pathlib.Path(importlib.util.find_spec(name).origin).parent for name in ("serry", "_serry_plugin", "serry_sglang", *packages)]
-    for path in *paths, importlib.metadata.distribution("serry-sglang")._path:
-        (linked / path.name).symlink_to(path)
-    env = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}  # SGLang would start far more slowly
-    return env | {
-        "PYTHONPATH": str(linked),
-        "HF_HUB_OFFLINE": "1",
-        "PYTHON": str(engines.environment("sglang", "sglang.sh") / "bin/python"),
-    }
+def new_cluster(folder):
+    """Returns a cluster with the guide's models, and compiles the adapter for SGLang's version of torch."""
+    env = environment()
+    subprocess.run([env["PYTHON"], "-m", "serry._build"], env=env, check=True, timeout=1800)
+    return Cluster(folder, copy_model("sglang", folder, EXAMPLE / "make_model.py"), env)
 
 
 @dataclass
@@ -88,34 +77,6 @@ def post(port, path, body, **headers):
     return data
 
 
-class Server:
-    """One sglang.launch_server, with all its processes."""
-
-    def __init__(self, cluster, name, model, flags, env):
-        self.cluster, self.port, self.log = cluster, next(PORTS), cluster.folder / f"{name}.log"
-        self.url, self.killed = f"http://127.0.0.1:{self.port}", False
-        command = [EXAMPLE / "serve.sh", cluster.models / model, str(self.port), *flags.split()]
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen(
-                command, cwd=cluster.folder, env=cluster.env | env, stdout=log, stderr=log, start_new_session=True
-            )
-        cluster.callback(self.kill)
-
-    def logged(self, text):
-        return text in self.log.read_text(errors="replace")
-
-    def healthy(self):
-        with contextlib.suppress(OSError):
-            return request(self.port, "GET", "/health")[0] == 200
-
-    def kill(self):
-        if not self.killed:
-            self.killed = True
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.process.pid, signal.SIGKILL)
-            self.process.wait()
-
-
 class Cluster(Pool):
     """Servers that are killed in the end."""
 
@@ -123,8 +84,11 @@ class Cluster(Pool):
         super().__init__(folder)
         self.models, self.env, self.servers = models, env, []
 
-    def serve(self, name, model, flags="", **env):
-        self.servers.append(Server(self, name, model, flags, env))
+    def serve(self, name, model, flags="", port=None, forked=True, **env):
+        log = self.folder / f"{name}.log"
+        server = SGLang(self.models / model, flags.split(), log, self.env | env, port, forked=forked)
+        server.cluster = self
+        self.servers.append(self.enter_context(server))
         return self.servers[-1]
 
     def until(self, condition):
@@ -141,5 +105,4 @@ class Cluster(Pool):
 
     def check_running(self):
         for server in self.servers:
-            if not server.killed and server.process.poll() is not None:
-                pytest.fail(f"{server.log} has ended:\n{server.log.read_text(errors='replace')[-5000:]}")
+            server.check_running()

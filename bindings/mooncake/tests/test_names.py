@@ -7,6 +7,7 @@ import subprocess
 
 import engines
 import pytest
+from installs import installed
 from mooncake import _master_flags, _variables, cli_bench, cli_client
 
 pytestmark = pytest.mark.long
@@ -27,7 +28,7 @@ OPAQUE = r"structured_object_store\.PreparedStructuredMemberRanges(\..*)?"
 
 @pytest.fixture(scope="module")
 def package():
-    (folder,) = engines.environment("mooncake", "mooncake.sh").glob("lib/*/site-packages/mooncake")
+    (folder,) = installed("mooncake").glob("lib/*/site-packages/mooncake")
     return folder
 
 

@@ -7,7 +7,6 @@ import json
 import random
 import signal
 import subprocess
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -15,19 +14,17 @@ import engines
 import openai
 import pytest
 from engines import until
+from instances import PORTS
 from mooncake._library import serry_file
 from pools import Pool, request
-from test_store_consumers import Instance, environment
-from test_vllm import EXAMPLE, TOKENS, Server
+from test_store_consumers import Instance
+from test_vllm import EXAMPLE, TOKENS, Server, environment, make_model
 
 pytestmark = pytest.mark.long
 
 GRANITE = "ibm-granite/granite-3.1-1b-a400m-instruct"
 BLOCK = 32
 WORDS = "the quick brown fox jumps over a lazy dog while moon rises café 你好 42".split()
-
-# vLLM binds its ports a minute after they were chosen. By then an ephemeral one may be some connection's.
-PORTS = (port for port in random.sample(range(20000, 30000), 100) if not engines.listens(port))
 
 
 def story(number):
@@ -53,10 +50,12 @@ def ask(port, prompt, stream=False, **options):
 
 
 class Decoder(Instance):
-    connector = "MooncakeConnector"
+    connector, forked = "MooncakeConnector", True
 
 
 class Prefiller(Server):
+    forked = False  # they share a store
+
     def __init__(self, cluster, name):
         super().__init__(cluster, "kv_producer")
         self.log = cluster.folder / f"{name}.log"
@@ -69,7 +68,7 @@ class Prefiller(Server):
     def launch(self):
         events = {"enable_kv_cache_events": True, "publisher": "zmq"}
         events |= {"endpoint": f"tcp://*:{self.events}", "replay_endpoint": f"tcp://*:{self.replay}"}
-        own = {"VLLM_MOONCAKE_BOOTSTRAP_PORT": str(self.bootstrap), "VLLM_RPC_BASE_PATH": self.cluster.sockets()}
+        own = {"VLLM_MOONCAKE_BOOTSTRAP_PORT": str(self.bootstrap)}
         # With statistics, vLLM 0.32 crashes when MultiConnector has a MooncakeConnector.
         return self.start("--disable-log-stats", "--enable-prompt-tokens-details", "--kv-events-config", json.dumps(events), **own)
 
@@ -111,29 +110,21 @@ class Proxy:
 
 
 class Cluster(Pool):
-    def sockets(self):
-        return self.enter_context(tempfile.TemporaryDirectory())
-
     def start_all(self):
-        self.venv = engines.environment("vllm", "vllm.sh")
-        make = [self.venv / "bin/python", EXAMPLE / "make_model.py", self.folder / "model", "--tokenizer", GRANITE]
-        subprocess.run(make, check=True, timeout=600)
+        make_model(self.folder, "--tokenizer", GRANITE)
         settings = {"metadata_server": "P2PHANDSHAKE", "master_server_address": self.address, "protocol": "tcp", "device_name": ""}
         settings |= {"mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "64MB"}
         (self.folder / "mooncake.json").write_text(json.dumps(settings))
-        self.env = environment(self.folder, EXAMPLE / "cpu") | {
+        self.env = environment(EXAMPLE / "cpu") | {
             "MOONCAKE_CONFIG_PATH": str(self.folder / "mooncake.json"),
             "PYTHONHASHSEED": "0",
-            "VLLM_HOST_IP": "127.0.0.1",
-            "VLLM_NO_USAGE_STATS": "1",
-            "VLLM_CPU_CI_ENV": "1",
             "VLLM_SERVER_DEV_MODE": "1",  # for /reset_prefix_cache
         }
         self.start_master().owner()
         self.inspector = self.store()
         self.prefillers = [Prefiller(self, name).launch() for name in ("first", "second")]
-        self.decoder = Decoder(self, "kv_consumer").start(VLLM_RPC_BASE_PATH=self.sockets())
-        self.single = Server(self).start(VLLM_RPC_BASE_PATH=self.sockets())
+        self.decoder = Decoder(self, "kv_consumer").start()
+        self.single = Server(self).start()
         for server in (*self.prefillers, self.decoder, self.single):
             server.wait()
 

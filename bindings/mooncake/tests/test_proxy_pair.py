@@ -6,18 +6,18 @@ import json
 import random
 import re
 import subprocess
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import engines
 import pytest
 from engines import until
+from installs import missing
+from instances import PORTS
 from mooncake._library import serry_file
 from pools import request
-from test_proxy import BLOCK, GRANITE, PORTS, story
-from test_store_consumers import environment
-from test_vllm import EXAMPLE, Server
+from test_proxy import BLOCK, GRANITE, story
+from test_vllm import EXAMPLE, Server, environment, make_model
 
 pytestmark = pytest.mark.long
 
@@ -41,17 +41,15 @@ class Deployment(contextlib.ExitStack):
 
     def __init__(self, folder, *model_flags, protocol="mooncake"):
         super().__init__()
-        self.folder, self.protocol, self.venv = folder, protocol, engines.environment("vllm", "vllm.sh")
-        subprocess.run([self.venv / "bin/python", EXAMPLE / "make_model.py", folder / "model", *model_flags], check=True, timeout=600)
+        self.folder, self.protocol = folder, protocol
+        make_model(folder, *model_flags)
         paths = [engines.ROOT / "build/nixl"] if protocol == "nixl" else []
         if paths and not paths[0].exists():
-            pytest.skip("NIXL is missing: run scripts/nixl.sh")
-        self.env = environment(folder, EXAMPLE / "cpu", *paths)
-        self.env |= {"VLLM_HOST_IP": "127.0.0.1", "VLLM_NO_USAGE_STATS": "1", "VLLM_CPU_CI_ENV": "1"}
+            missing("NIXL is missing: run scripts/nixl.sh")
+        self.env = environment(EXAMPLE / "cpu", *paths)
 
     def engine(self, role, *flags, **env):
-        sockets = self.enter_context(tempfile.TemporaryDirectory())
-        return Engine(self, role).start("--enable-prompt-tokens-details", *flags, VLLM_RPC_BASE_PATH=sockets, **env)
+        return Engine(self, role).start("--enable-prompt-tokens-details", *flags, **env)
 
     def proxy(self, *flags):
         """Returns the port of a new proxy, once that is ready."""
@@ -221,7 +219,7 @@ def test_predicted_cached_tokens(tmp_path, architecture, ranks):
         events, chance = next(PORTS), random.Random(1)
         flags = ["--kv-events-config", json.dumps({"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{events}"})]
         flags += ["--max-model-len", "2048", "--kv-cache-memory-bytes", str(24 << 20), "--data-parallel-size", str(ranks)]
-        engine = d.engine(None, *flags, "--api-server-count", "1", VLLM_CPU_OMP_THREADS_BIND="nobind", OMP_NUM_THREADS="1")
+        engine = d.engine(None, *flags, "--api-server-count", "1")
         engine.wait()
         port = d.proxy("--instance", f"{engine.url}?events={events}")
         until(lambda: [i["events"] for i in request(port, "GET", "/instances")[1]] == [True] * ranks)

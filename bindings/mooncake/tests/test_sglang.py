@@ -15,9 +15,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import engines
 import pytest
+from installs import missing
+from instances import PORTS
 from mooncake._library import serry_file
 from pools import request
-from sglang_servers import EXAMPLE, PORTS, Cluster, ask, environment, generate, post
+from sglang_servers import ask, generate, new_cluster, post
 
 pytestmark = pytest.mark.long
 
@@ -59,29 +61,19 @@ PROMPTS = [text(30 + n, 1 + n % 3) for n in range(16)]
 ELASTIC = "--elastic-ep-backend mooncake --moe-a2a-backend mooncake --deepep-mode low_latency --enable-dp-lm-head --moe-dense-tp-size 1"
 
 
-@pytest.fixture(scope="module")
-def new_cluster(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("sglang")
-    env = environment(folder, "mooncake")
-    python = env["PYTHON"]
-    subprocess.run([python, "-m", "serry._build"], env=env, check=True, timeout=1800)  # SGLang has another version of torch
-    subprocess.run([python, EXAMPLE / "make_model.py", folder], env=env, check=True, timeout=900)
-    return lambda name: Cluster(tmp_path_factory.mktemp(name), folder, env)
-
-
 @pytest.fixture
-def cluster(new_cluster, request):
-    with new_cluster(request.node.name) as made:
+def cluster(tmp_path):
+    with new_cluster(tmp_path) as made:
         yield made
 
 
 @pytest.fixture(scope="module")
-def reference(new_cluster):
+def reference(tmp_path_factory):
     """Returns the answers of a single instance, which has ended before the servers of a test start."""
 
     @functools.cache
     def answers(model):
-        with new_cluster(model) as cluster:
+        with new_cluster(tmp_path_factory.mktemp(model)) as cluster:
             single = cluster.serve("single", model)
             cluster.wait(single)
             if model == "moe":
@@ -162,14 +154,14 @@ def test_data_parallel_prefiller_behind_the_proxy(cluster, reference):
 
 def test_hierarchical_cache(cluster, reference):
     if not os.path.exists("/usr/include/openssl/sha.h"):  # SGLang compiles an extension that hashes the pages
-        (pytest.fail if os.environ.get("STRICT") == "1" else pytest.skip)("OpenSSL's headers are missing: install libssl-dev")
+        missing("OpenSSL's headers are missing: install libssl-dev")
     wanted = reference("llama")[len(TEXTS) :]
     flags = "--enable-hierarchical-cache --hicache-storage-backend mooncake --hicache-io-backend direct"
     flags += " --hicache-mem-layout page_first_direct --hicache-storage-prefetch-policy wait_complete"
     env = {"MOONCAKE_MASTER": cluster.address, "MOONCAKE_LOCAL_HOSTNAME": "127.0.0.1", "MOONCAKE_GLOBAL_SEGMENT_SIZE": str(64 << 20)}
     admin = next(PORTS)
     cluster.start_master(f"--metrics_port={admin}")
-    writer, reader = (cluster.serve(name, "llama", flags, **env) for name in ("writer", "reader"))
+    writer, reader = (cluster.serve(name, "llama", flags, forked=False, **env) for name in ("writer", "reader"))
     cluster.wait(writer, reader)
 
     def keys():
@@ -284,7 +276,8 @@ def test_a_rank_is_killed_and_recovered(cluster, reference):
     serve_some(cluster, [*clients, unpinned])
     assert set(unpinned.ranks) == {0, 2}
 
-    cluster.serve("replacement", "moe", f"{flags} 1 --elastic-ep-join-mode recover")  # SGLang admits it only while it serves requests
+    # SGLang admits it only while it serves requests.
+    cluster.serve("replacement", "moe", f"{flags} 1 --elastic-ep-join-mode recover", forked=False)
     serve_until(cluster, [*clients, unpinned], lambda: 1 in unpinned.ranks)
     clients += [unpinned, Client(cluster, head.port, 1, wanted)]
     serve_some(cluster, clients, len(PROMPTS))

@@ -1,41 +1,30 @@
 """Unmodified vLLM, SGLang and LMCache on mooncake.store."""
 
-import importlib.util
 import json
-import os
 import pathlib
 import subprocess
-import tempfile
 import threading
 import urllib.request
 
 import engines
 import pytest
 from engines import until
+from installs import installed, missing
 from mooncake._library import serry_file
 from pools import Pool
-from test_vllm import EXAMPLE, PROMPTS, TOKENS, TOLERANCE, Server, client, difference
+from test_vllm import EXAMPLE, PROMPTS, TOKENS, TOLERANCE, Server, client, difference, environment, make_model
 
 pytestmark = pytest.mark.long
 
 BLOCK = 32
 
 
-def environment(folder, *paths):
-    """Returns the variables with which vLLM's Python finds serry's packages."""
-    packages = folder / "packages"
-    packages.mkdir()
-    for name in ("mooncake", "serry", "_serry_plugin"):
-        (packages / name).symlink_to(pathlib.Path(importlib.util.find_spec(name).origin).parent)
-    return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [*paths, packages])), "HF_HUB_OFFLINE": "1"}
-
-
 def consumers(folder):
     """Returns the Python and the variables with which SGLang and LMCache run."""
-    python, installed = engines.environment("vllm", "vllm.sh") / "bin/python", engines.ROOT / "build/kv-consumers"
-    if not (installed / ".installed").exists():
-        (pytest.fail if os.environ.get("STRICT") == "1" else pytest.skip)(f"{installed} is missing: run scripts/kv-consumers.sh")
-    return python, environment(folder, installed) | {"LMCACHE_TRACK_USAGE": "false", "PYTHONHASHSEED": "0", "HOME": str(folder)}
+    python, packages = installed("vllm") / "bin/python", engines.ROOT / "build/kv-consumers"
+    if not (packages / ".installed").exists():
+        missing(f"{packages} is missing: run scripts/kv-consumers.sh")
+    return python, environment(packages) | {"LMCACHE_TRACK_USAGE": "false", "PYTHONHASHSEED": "0", "HOME": str(folder)}
 
 
 @pytest.mark.parametrize("name", ["sglang", "lmcache"])
@@ -91,7 +80,7 @@ def test_lmcache_servers_share_chunks(tmp_path):
 
 
 class Instance(Server):
-    connector = "MooncakeStoreConnector"
+    connector, forked = "MooncakeStoreConnector", False
 
     def hits(self):
         """Returns how many tokens have come from the store."""
@@ -104,25 +93,18 @@ class Cluster(Pool):
     """A writer and a reader, which contribute no memory, and two owners with a replica of every block each."""
 
     def start_all(self):
-        self.venv = engines.environment("vllm", "vllm.sh")
         settings = {"metadata_server": "P2PHANDSHAKE", "master_server_address": self.address, "protocol": "tcp", "device_name": ""}
         settings |= {"mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "64MB"}
         (self.folder / "mooncake.json").write_text(json.dumps(settings))
-        self.env = environment(self.folder, EXAMPLE / "cpu") | {
+        self.env = environment(EXAMPLE / "cpu") | {
             "MOONCAKE_CONFIG_PATH": str(self.folder / "mooncake.json"),
             "SERRY_STORE_REPLICAS": "2",
             "PYTHONHASHSEED": "0",  # the hashes of blocks are the keys
-            "VLLM_HOST_IP": "127.0.0.1",
-            "VLLM_NO_USAGE_STATS": "1",
-            "VLLM_CPU_CI_ENV": "1",
         }
-        subprocess.run([self.venv / "bin/python", EXAMPLE / "make_model.py", self.folder / "model"], env=self.env, check=True, timeout=600)
+        make_model(self.folder)
         self.owners = [self.start_master().owner(), self.owner()]
         self.inspector, self.unused = self.store(), list(PROMPTS)
-        self.writer, self.reader = (
-            Instance(self, role).start(VLLM_RPC_BASE_PATH=self.enter_context(tempfile.TemporaryDirectory()))
-            for role in ("kv_both", "kv_consumer")
-        )
+        self.writer, self.reader = (Instance(self, role).start() for role in ("kv_both", "kv_consumer"))
         self.writer.wait()
         self.reader.wait()
 

@@ -1,7 +1,6 @@
 """Unmodified vLLM: a prefiller and a decoder with MooncakeConnector answer as a single instance without a connector does."""
 
 import contextlib
-import importlib.util
 import json
 import os
 import pathlib
@@ -9,13 +8,14 @@ import runpy
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import engines
 import pytest
 from engines import until
+from installs import copy_model, package, variables
+from instances import PORTS, VLLM
 
 pytestmark = pytest.mark.long
 
@@ -30,71 +30,46 @@ KV_BYTES_PER_TOKEN = 2 * 2 * 128 * 4  # layers, keys and values, elements, float
 PROMPTS = [f"{i:03d} The quick brown fox jumps over the lazy dog while the moon rises over the lake. " * (1 + i % 4) for i in range(48)]
 
 
-class Server:
-    """One vllm serve, with all its processes."""
+def environment(*paths):
+    """Returns the variables with which vLLM has serry-mooncake, and no plugin."""
+    return variables(*paths, package("mooncake")) | {"HF_HUB_OFFLINE": "1", "VLLM_CPU_CI_ENV": "1"}
 
-    connector = "MooncakeConnector"
+
+def make_model(folder, *flags):
+    copy_model("vllm", folder / "model", EXAMPLE / "make_model.py", *flags)
+
+
+class Server:
+    """A role in a cluster. It keeps its port when it is started again."""
+
+    connector, forked = "MooncakeConnector", True
 
     def __init__(self, cluster, role=None):
-        self.cluster, self.role, self.port, self.process = cluster, role, engines.free_port(), None
+        self.cluster, self.role, self.port = cluster, role, next(PORTS)
         self.url, self.log = f"http://127.0.0.1:{self.port}", cluster.folder / f"{role or 'single'}.log"
-        cluster.callback(self.kill)
 
     def start(self, *more, **env):
-        flags = "--dtype float32 --enforce-eager --max-model-len 512 --block-size 32 --kv-cache-memory-bytes 268435456 --max-num-seqs 8"
-        command = [self.cluster.venv / "bin/vllm", "serve", "model", *flags.split(), "--host", "127.0.0.1", "--port", str(self.port)]
+        flags = "--dtype float32 --enforce-eager --max-model-len 512 --block-size 32 --max-num-seqs 8".split()
+        flags += ["--kv-cache-memory-bytes", "268435456", *more]
         if self.role:  # with vLLM's default protocol, rdma
-            command += ["--kv-transfer-config", json.dumps(self.transfer_config())]
-        command += more
-        cores = sorted(os.sched_getaffinity(0))
-        env = self.cluster.env | {"VLLM_CPU_OMP_THREADS_BIND": str(cores[-1 if self.role == "kv_consumer" else 0])} | env
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen(command, cwd=self.cluster.folder, env=env, stdout=log, stderr=log, start_new_session=True)
+            flags += ["--kv-transfer-config", json.dumps(self.transfer_config())]
+        core = sorted(os.sched_getaffinity(0))[-1 if self.role == "kv_consumer" else 0]
+        instance = VLLM("model", flags, self.log, self.cluster.env | env, self.port, str(core), self.forked)
+        self.wait, self.signal, self.kill = instance.wait, instance.signal, instance.kill
+        self.cluster.callback(instance.kill)
         return self
 
     def transfer_config(self):
         return {"kv_connector": self.connector, "kv_role": self.role}
 
-    def wait(self):
-        def healthy():
-            assert self.process.poll() is None, self.log.read_text()[-5000:]
-            with contextlib.suppress(OSError):
-                return client["fetch"](f"{self.url}/v1/models")
-            time.sleep(0.5)
-
-        until(healthy, 600)
-
-    def signal(self, number):
-        os.killpg(self.process.pid, number)
-
-    def kill(self):
-        if self.process:
-            with contextlib.suppress(ProcessLookupError):
-                self.signal(signal.SIGKILL)
-            self.process.wait()
-            self.process = None
-
 
 class Cluster(contextlib.ExitStack):
     def start(self, folder):
-        self.folder, self.venv = folder, engines.environment("vllm", "vllm.sh")
-        packages = folder / "packages"  # vLLM's environment stays as it is
-        packages.mkdir()
-        for name in ("mooncake", "serry", "_serry_plugin"):
-            (packages / name).symlink_to(pathlib.Path(importlib.util.find_spec(name).origin).parent)
-        bootstrap = engines.free_port()
+        self.folder, bootstrap = folder, next(PORTS)
         self.bootstrap = f"http://127.0.0.1:{bootstrap}"
-        self.env = os.environ | {
-            "PYTHONPATH": os.pathsep.join([str(pathlib.Path(__file__).with_name("vllm_hooks")), str(packages)]),
-            "SERRY_TEST_HOOKS": str(folder),
-            "VLLM_MOONCAKE_BOOTSTRAP_PORT": str(bootstrap),
-            "VLLM_RPC_BASE_PATH": self.enter_context(tempfile.TemporaryDirectory()),  # short enough for a socket
-            "VLLM_HOST_IP": "127.0.0.1",
-            "VLLM_NO_USAGE_STATS": "1",
-            "VLLM_CPU_CI_ENV": "1",
-            "HF_HUB_OFFLINE": "1",
-        }
-        subprocess.run([self.venv / "bin/python", EXAMPLE / "make_model.py", folder / "model"], env=self.env, check=True, timeout=600)
+        self.env = environment(pathlib.Path(__file__).with_name("vllm_hooks"))
+        self.env |= {"SERRY_TEST_HOOKS": str(folder), "VLLM_MOONCAKE_BOOTSTRAP_PORT": str(bootstrap)}
+        make_model(folder)
         single, self.prefiller, self.decoder = (Server(self, role).start() for role in (None, "kv_producer", "kv_consumer"))
         single.wait()
         self.unused = [(prompt, client["complete"](single.url, prompt, TOKENS)) for prompt in PROMPTS]

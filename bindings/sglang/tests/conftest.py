@@ -3,6 +3,7 @@ import sys
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "mooncake" / "tests"))  # sglang_servers.py
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "python" / "tests"))  # loopback.py
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "engines" / "tests"))  # the harness
 
 
 def pytest_configure(config):

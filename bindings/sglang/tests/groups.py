@@ -10,25 +10,15 @@ import time
 
 import engines
 import torch
+from instances import PORTS
 from mooncake._library import serry_file
 from pools import request
-from sglang_servers import EXAMPLE, PORTS, Cluster, environment, generate, post
+from sglang_servers import generate, post
 
 PROMPTS = [f"{n:03d} The quick brown fox jumps over the lazy dog while the moon rises over the lake. " * (1 + n % 2) for n in range(6)]
 KEY = "admin"
 ADMIN = {"Authorization": f"Bearer {KEY}"}
 ELASTIC = "--elastic-ep-backend mooncake --moe-a2a-backend mooncake --deepep-mode low_latency --enable-dp-lm-head --moe-dense-tp-size 1"
-
-
-def make_models(folder, env):
-    subprocess.run([env["PYTHON"], "-m", "serry._build"], env=env, check=True, timeout=1800)  # SGLang has another version of torch
-    subprocess.run([env["PYTHON"], EXAMPLE / "make_model.py", folder], env=env, check=True, timeout=900)
-
-
-def new_cluster(folder):
-    env = environment(folder, "mooncake")
-    make_models(folder, env)
-    return Cluster(folder, folder, env)
 
 
 @contextlib.contextmanager

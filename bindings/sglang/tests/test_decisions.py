@@ -3,10 +3,10 @@
 import json
 import shutil
 
-import engines
 import pytest
 import torch
 from _serry_plugin import source
+from installs import installed
 from serry_sglang._elastic import hooks as elastic
 from serry_sglang._elastic.assignments import Assignments
 from serry_sglang._weights import hooks as weights
@@ -82,7 +82,7 @@ def test_each_rank_has_its_own_port(monkeypatch):
     ],
 )
 def test_a_change_in_sglang_turns_off_only_its_feature(tmp_path, file, name, stay_off):
-    (root,) = engines.environment("sglang", "sglang.sh").glob("lib/*/site-packages/sglang/srt")
+    (root,) = installed("sglang").glob("lib/*/site-packages/sglang/srt")
     for used in {hook.file for hook in elastic.HOOKS + weights.HOOKS}:
         (tmp_path / used).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(root / used, tmp_path / used)

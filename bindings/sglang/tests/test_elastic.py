@@ -14,7 +14,7 @@ import serry.weights
 from groups import ADMIN, KEY, PROMPTS, Group, Repeater, admin, answers, check, long_stream, variant
 from pools import request
 from serry_sglang.weights import update
-from sglang_servers import post
+from sglang_servers import new_cluster, post
 
 pytestmark = pytest.mark.long
 
@@ -24,7 +24,7 @@ KILLS = 10
 @pytest.fixture(scope="module")
 def group(tmp_path_factory):
     """The tests share it in their order. Experts also move every 200 steps, so that each recovery meets another placement."""
-    with groups.new_cluster(tmp_path_factory.mktemp("elastic")) as cluster:
+    with new_cluster(tmp_path_factory.mktemp("elastic")) as cluster:
         made = Group(cluster, flags="--eplb-rebalance-num-iterations 200")
         cluster.wait(made.head)
         made.wanted = answers(made.port)

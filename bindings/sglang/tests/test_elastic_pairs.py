@@ -3,7 +3,8 @@
 import groups
 import pytest
 from groups import PROMPTS, Group
-from sglang_servers import PORTS, ask
+from instances import PORTS
+from sglang_servers import ask, new_cluster
 
 pytestmark = pytest.mark.long
 
@@ -11,7 +12,7 @@ pytestmark = pytest.mark.long
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
     """The groups by their role, the proxy's port, and its answers before any loss."""
-    with groups.new_cluster(tmp_path_factory.mktemp("pairs")) as cluster:
+    with new_cluster(tmp_path_factory.mktemp("pairs")) as cluster:
         bootstrap = next(PORTS)
         flags = f"--disaggregation-transfer-backend mooncake --disaggregation-bootstrap-port {bootstrap} --disaggregation-mode"
         backup = "--disaggregation-decode-retraction-backup cpu_tensor"  # a replacement that makes a host pool stops its group

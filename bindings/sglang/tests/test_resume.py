@@ -7,9 +7,11 @@ import subprocess
 
 import engines
 import pytest
+from installs import copy_model
+from instances import PORTS
 from mooncake._library import serry_file
 from pools import request
-from sglang_servers import PORTS, START, Cluster, environment, post
+from sglang_servers import START, Cluster, environment, post
 
 pytestmark = pytest.mark.long
 
@@ -22,14 +24,13 @@ PARSERS = "--reasoning-parser qwen3 --tool-call-parser qwen"
 def made(tmp_path_factory):
     """The folder of the models, and the variables of the servers and their clients."""
     folder = tmp_path_factory.mktemp("sglang")
-    env = environment(folder, "mooncake")
-    (plugin := folder / "packages/harness-0.dist-info").mkdir()
+    (plugin := folder / "packages/harness-0.dist-info").mkdir(parents=True)
     (plugin / "METADATA").write_text("Metadata-Version: 2.1\nName: harness\nVersion: 0\n")
     (plugin / "entry_points.txt").write_text("[sglang.srt.plugins]\nharness = resume.harness:register\n")
     (folder / "packages/resume").symlink_to(PROGRAMS)
-    env["PYTHONPATH"] += f":{engines.ROOT}/bindings/vllm/tests/resume"
-    subprocess.run([env["PYTHON"], PROGRAMS / "models.py", folder], env=env | {"HF_HUB_OFFLINE": "0"}, check=True, timeout=START)
-    return folder, env
+    shared = engines.ROOT / "bindings/vllm/tests/resume"
+    copy_model("sglang", folder, PROGRAMS / "models.py", uses=[shared / "model.py"])
+    return folder, environment(folder / "packages", shared)
 
 
 @pytest.fixture
@@ -82,9 +83,9 @@ class Rounds:
         assert self._proxy.continued() > before
 
     def kill(self, server):
-        server.killed = True
-        self.disturb(f"kill {server.process.pid}")
-        server.process.wait(60)
+        self.disturb(f"kill {server.pid}")
+        engines.until(lambda: not server.running())
+        server.kill()
 
 
 def twice(role, server):
@@ -93,7 +94,9 @@ def twice(role, server):
 
 
 def test_a_cut_after_every_event(cluster):
-    server = cluster.serve("scripted", "first", f"{FLAGS} --enable-response-store", SCRIPTED="1")
+    """The script needs each token before the next step begins, so this server has no overlap scheduler."""
+    flags = f"{FLAGS} --enable-response-store --disable-overlap-schedule"
+    server = cluster.serve("scripted", "first", flags, SCRIPTED="1")
     proxy = Proxy(cluster, twice("instance", server))
     command = [cluster.env["PYTHON"], PROGRAMS / "cuts.py", proxy.url, server.url]
     with (output := cluster.folder / "results").open("w") as file:
@@ -110,8 +113,8 @@ def test_a_cut_after_every_event(cluster):
 
 def test_ten_kills(cluster):
     """The instances differ in what does not matter to a client."""
-    flags = [f"{FLAGS} {PARSERS} --chunked-prefill-size 32", f"{FLAGS} {PARSERS} --page-size 1"]
-    servers = [cluster.serve(f"instance{i}", "first", flags[i]) for i in range(2)]
+    flags = [f"{FLAGS} {PARSERS} --chunked-prefill-size 32", f"{FLAGS} {PARSERS} --page-size 1 --disable-overlap-schedule"]
+    servers = [cluster.serve(f"instance{i}", "first", flags[i], forked=False) for i in range(2)]
     proxy = Proxy(cluster, " ".join(f"--instance {server.url}" for server in servers))
     rounds = Rounds(proxy, "single")
     for cuts in "6", "40 70":
@@ -120,8 +123,7 @@ def test_ten_kills(cluster):
         victim = servers[kill % 2]
         rounds.kill(victim)
         if kill < 9:
-            servers[kill % 2] = cluster.serve(f"instance{kill + 2}", "first", f"{flags[kill % 2]} --port {victim.port}")
-            servers[kill % 2].port, servers[kill % 2].url = victim.port, victim.url
+            servers[kill % 2] = cluster.serve(f"instance{kill + 2}", "first", flags[kill % 2], victim.port)
             proxy.wait()
 
 
@@ -155,7 +157,8 @@ def stream(server, record=None, **fields):
 def test_which_instance_continues_a_stream(cluster):
     (copy := cluster.folder / "copy").symlink_to(cluster.models / "first")
     first = cluster.serve("first", "first", f"{FLAGS} --enable-return-hidden-states --admin-api-key admin")
-    other = cluster.serve("other", copy, f"{FLAGS} --incremental-streaming-output --context-length 64 --tokenizer-worker-num 2")
+    flags = f"{FLAGS} --incremental-streaming-output --context-length 64 --tokenizer-worker-num 2"
+    other = cluster.serve("other", copy, flags, forked=False)  # uvicorn starts new Pythons
     cluster.wait(first, other)
 
     def record(**fields):

@@ -7,10 +7,11 @@ import pytest
 import serry.weights
 import torch
 from groups import ADMIN, KEY, admin, answers, check, long_stream, variant
+from instances import PORTS
 from mooncake.engine import TransferEngine
 from pools import request
 from serry_sglang.weights import UpdateFailed, update
-from sglang_servers import PORTS, post
+from sglang_servers import new_cluster, post
 
 pytestmark = pytest.mark.long
 
@@ -21,7 +22,7 @@ NO_NCCL = {"SGLANG_NCCL_SO_PATH": "absent"}  # with tensor parallelism SGLang wo
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     """A server, with the tensors of three versions and what it answers when SGLang itself loads them."""
-    with groups.new_cluster(tmp_path_factory.mktemp("weights")) as cluster:
+    with new_cluster(tmp_path_factory.mktemp("weights")) as cluster:
         flags = f"--remote-instance-weight-loader-start-seed-via-transfer-engine --engine-info-bootstrap-port {next(PORTS)}"
         made = cluster.serve(
             "first", "llama", f"{flags} --admin-api-key {KEY}", SERRY_SGLANG_WEIGHTS=json.dumps({"listen": LISTEN, "job": "test"})

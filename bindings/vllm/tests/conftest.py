@@ -1,5 +1,13 @@
+import os
+import pathlib
+import sys
+
 import pytest
-from resuming import run
+
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "engines" / "tests"))  # the harness
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "python" / "tests"))  # loopback.py
+
+import installs
 
 
 def pytest_configure(config):
@@ -10,6 +18,12 @@ def pytest_configure(config):
 @pytest.fixture(scope="session")
 def resume_model(tmp_path_factory):
     """The folder of the tiny model for the tests of continued streams."""
-    folder = tmp_path_factory.mktemp("model")
-    run("model.py", folder)
-    return str(folder)
+    program = pathlib.Path(__file__).with_name("resume") / "model.py"
+    return str(installs.copy_model("vllm", tmp_path_factory.mktemp("model"), program))
+
+
+@pytest.fixture(scope="session")
+def vllm_installed():
+    installs.installed("vllm")
+    if len(os.sched_getaffinity(0)) < 2:
+        installs.missing("needs two cores")

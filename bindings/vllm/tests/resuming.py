@@ -1,14 +1,15 @@
 """What the long tests of continued streams share. The programs in resume/ run in vLLM's environment."""
 
 import contextlib
-import importlib.util
 import json
 import pathlib
 import subprocess
 import sys
 
-import pytest
-from servers import PATIENCE, ROOT, VENV, free_port, get, until
+from installs import ROOT, package
+from instances import PATIENCE, until
+from loopback import free_port
+from servers import VENV, get
 
 PROGRAMS = pathlib.Path(__file__).with_name("resume")
 FLAGS = """--served-model-name m --dtype float32 --enforce-eager --max-model-len 1024 --block-size 32 --max-num-seqs 16
@@ -16,6 +17,9 @@ FLAGS = """--served-model-name m --dtype float32 --enforce-eager --max-model-len
 """.split()
 END_OF_THOUGHT = "I have to give the solution now.</think>"
 FLAGS += ["--reasoning-config", json.dumps({"reasoning_start_str": "<think>", "reasoning_end_str": END_OF_THOUGHT})]
+
+# With these folders on PYTHONPATH, vLLM's Mooncake connectors run on serry-mooncake.
+MOONCAKE = [package("mooncake"), ROOT / "examples/vllm/cpu"]
 
 
 def run(program, *arguments, env=None):
@@ -48,14 +52,6 @@ def continued(url):
     """Returns the number of times that another instance has taken over a stream."""
     names = tuple(f'serry_proxy_interrupted_streams_total{{outcome="{outcome}"}} ' for outcome in ("continued", "moved"))
     return sum(int(line.split()[1]) for line in get(f"{url}/metrics").splitlines() if line.startswith(names))
-
-
-def pair_paths(folder):
-    """Returns the folders for PYTHONPATH with which vLLM's MooncakeConnector runs on serry-mooncake."""
-    if not (mooncake := importlib.util.find_spec("mooncake")):
-        pytest.skip("needs serry-mooncake (make python)")
-    (folder / "mooncake").symlink_to(pathlib.Path(mooncake.origin).parent)
-    return [folder, ROOT / "examples/vllm/cpu"]
 
 
 def pair_flags(role):

@@ -2,86 +2,45 @@
 
 import contextlib
 import dataclasses
-import importlib.metadata
-import importlib.util
 import itertools
 import json
 import os
 import pathlib
-import signal
-import socket
 import subprocess
-import tempfile
 import threading
 import time
 import urllib.request
 
 import pytest
+from installs import ROOT, copy_model, location, package, variables
+from instances import INSIDE, ONE_THREAD, PATIENCE, VLLM, until
+from sessions import Guard, members, processes
 
-ROOT = pathlib.Path(__file__).parents[3]
-VENV = ROOT / "build" / "vllm"
+VENV = location("vllm")
 GRANITE = "ibm-granite/granite-3.1-1b-a400m-instruct"
 TOPICS = ["rivers", "the moon", "sorting algorithms", "bread", "the Roman Empire", "volcanoes", "chess", "vaccines"]
 PROMPTS = [f"{'Answer briefly and clearly. ' * (i % 3)}Here are three facts about {topic}:\n1." for i, topic in enumerate(TOPICS)]
 CORES = [str(core) for core in sorted(os.sched_getaffinity(0))[:2]]
-PATIENCE = 1500
 ADMIN_TOKEN = "for the tests"
 
-needs_vllm = pytest.mark.skipif(not (VENV / "bin/vllm").exists() or len(CORES) < 2, reason="needs two cores and vLLM (scripts/vllm.sh)")
+needs_vllm = pytest.mark.usefixtures("vllm_installed")
 direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def our_packages(folder):
-    """Returns a PYTHONPATH with serry and the plugin, so that vLLM's environment stays as it is."""
-    folder.mkdir(parents=True)
-    packages = [pathlib.Path(importlib.util.find_spec(package).origin).parent for package in ("serry", "_serry_plugin", "serry_vllm")]
-    for path in importlib.metadata.distribution("serry-vllm")._path, importlib.util.find_spec("_serry_command").origin, *packages:
-        (folder / pathlib.Path(path).name).symlink_to(path)
-    return str(folder)
-
-
-def environment(folder, path=()):
-    """path has further folders for PYTHONPATH."""
-    env = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}  # vLLM would start far more slowly
-    packages = os.pathsep.join([our_packages(folder / "packages"), *map(str, path)])
-    return env | {"PYTHONPATH": packages, "VLLM_HOST_IP": "127.0.0.1", "VLLM_NO_USAGE_STATS": "1"}
+def environment(*paths):
+    """Returns the variables with which vLLM has the plugin, and further folders on its path."""
+    return variables(*paths, package("serry_vllm"))
 
 
 def tiny_model(folder, architecture, seed=0):
-    command = [VENV / "bin/python", ROOT / "examples/vllm/make_model.py", folder / "model"]
-    command += ["--architecture", architecture, "--seed", str(seed)]
-    subprocess.run(command, check=True, timeout=600, env=environment(folder), capture_output=True)
-    return str(folder / "model")
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as s:
-        return s.getsockname()[1]
-
-
-def until(condition, explain, limit=PATIENCE):
-    deadline = time.monotonic() + limit
-    while not (value := condition()):
-        assert time.monotonic() < deadline, explain()
-        time.sleep(0.1)
-    return value
+    flags = "--architecture", architecture, "--seed", str(seed)
+    return str(copy_model("vllm", folder / "model", ROOT / "examples/vllm/make_model.py", *flags))
 
 
 def get(url):
     request = urllib.request.Request(url, headers={"Authorization": f"Bearer {ADMIN_TOKEN}"})
     with contextlib.suppress(OSError), direct.open(request, timeout=10) as response:
         return response.read().decode() or "ok"
-
-
-def processes():
-    """Yields the pid, the name, the process group, the session and the CPU seconds of each live process."""
-    for path in pathlib.Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            head, _, tail = path.read_text().rpartition(")")
-            f = tail.split()
-            if f[0] != "Z":
-                seconds = (int(f[11]) + int(f[12])) / os.sysconf("SC_CLK_TCK")
-                yield int(path.parent.name), head.partition("(")[2], int(f[2]), int(f[3]), seconds
 
 
 def shared_memory(pids):
@@ -94,41 +53,32 @@ def shared_memory(pids):
 
 
 @contextlib.contextmanager
-def plain_server(folder, model, flags, cores, path=()):
-    """Runs vllm serve, and gives its URL, its log and its process group."""
-    port, env = free_port(), environment(folder, path)
-    url, log = f"http://127.0.0.1:{port}", folder / "log"
-    with tempfile.TemporaryDirectory() as sockets, log.open("w") as output:
-        env |= {
-            "VLLM_CPU_OMP_THREADS_BIND": cores,
-            "VLLM_RPC_BASE_PATH": sockets,  # short enough for a socket
-            "GLOO_SOCKET_IFNAME": "lo",
-            "VLLM_ENGINE_READY_TIMEOUT_S": str(PATIENCE),
-        }
-        command = [VENV / "bin/vllm", "serve", model, "--host", "127.0.0.1", "--port", str(port), *flags]
-        process = subprocess.Popen(command, cwd=folder, env=env, stdout=output, stderr=output, start_new_session=True)
-        try:
-            until(lambda: process.poll() is not None or get(f"{url}/health"), lambda: log.read_text()[-8000:])
-            assert process.poll() is None, log.read_text()[-8000:]
-            yield url, log, process.pid
-        finally:
-            process.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(30)
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
+def plain_server(folder, model, flags, cores, path=(), forked=True):
+    """Runs vllm serve, and gives its URL, its log and its process group.
+
+    A server that uses several cores or compiles its model always starts normally.
+    """
+    forked = forked and cores.isdigit() and "--enforce-eager" in flags
+    with VLLM(model, flags, folder / "log", environment(*path), cores=cores, forked=forked) as server:
+        server.wait()
+        yield server.url, server.log, server.pid
 
 
 class Launcher:
-    """serry-vllm serve, in a session of its own. prefix enters a host."""
+    """serry-vllm serve, in a session of its own. prefix enters a host.
 
-    def __init__(self, folder, *arguments, prefix=(), env=None, path=()):
-        env = environment(folder, path) | (env or {"GLOO_SOCKET_IFNAME": "lo"})
+    With forked, each rank has one thread and forks its two children, so it imports vLLM only once.
+    """
+
+    def __init__(self, folder, *arguments, prefix=(), env=None, path=(), forked=False):
+        base = environment(INSIDE.with_name("forked_rank"), *path) | ONE_THREAD if forked else environment(*path)
+        env = base | (env or {"GLOO_SOCKET_IFNAME": "lo"})
+        folder.mkdir(parents=True, exist_ok=True)
         self._log, self.events, self._shared = folder / "log", [], set()
         command = [*prefix, VENV / "bin/python", "-m", "serry_vllm", "serve", "--port", "0", "--json", *map(str, arguments)]
         with self._log.open("w") as log:
             self.process = subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=log, start_new_session=True)
+        self._guard = Guard(self.process.pid)
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
@@ -146,15 +96,13 @@ class Launcher:
         self.process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(90)
-        for pid in self.left():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        self._guard.close()
 
     def log(self):
         return self._log.read_text()[-8000:]
 
     def left(self):
-        return [pid for pid, _, _, session, _ in processes() if session == self.process.pid]
+        return members(self.process.pid)
 
     def wait(self, condition):
         value = until(lambda: condition() or self.process.poll() is not None, self.log)

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import importlib.util
 import json
 import os
 import pathlib
@@ -14,7 +13,10 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from servers import PATIENCE, ROOT, direct, free_port, get, plain_server, until
+from instances import PATIENCE, until
+from loopback import free_port
+from resuming import MOONCAKE
+from servers import direct, get, plain_server
 
 BLOCK = 32
 FLAGS = f"--served-model-name m --enforce-eager --max-model-len 6144 --block-size {BLOCK} --max-num-seqs 4".split()
@@ -57,12 +59,8 @@ class Pool(contextlib.ExitStack):
     """A master and one store, and everything that is started beside them."""
 
     def start(self, folder):
-        if not (mooncake := importlib.util.find_spec("mooncake")):
-            pytest.skip("needs serry-mooncake (make python)")
         self.folder, master, metrics = folder, f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
         self.status = f"127.0.0.1:{free_port()}"
-        (folder / "path").mkdir()
-        (folder / "path/mooncake").symlink_to(pathlib.Path(mooncake.origin).parent)
         config = {"mode": "standalone-store", "master_server_address": master, "metadata_server": "P2PHANDSHAKE", "protocol": "tcp"}
         (folder / "mooncake.json").write_text(json.dumps(config | {"global_segment_size": 0, "local_buffer_size": "64MB"}))
         self.variables = self.enter_context(pytest.MonkeyPatch.context())
@@ -92,8 +90,8 @@ class Pool(contextlib.ExitStack):
         def start(name):
             model, cores, connector, *flags = named[name]
             flags += ["--kv-transfer-config", json.dumps(connector)] if connector else []
-            path = [self.folder / "path", ROOT / "examples/vllm/cpu"]
-            return Server(*self.enter_context(plain_server(self.folder / name, str(model), [*FLAGS, *flags], cores, path)))
+            server = plain_server(self.folder / name, model, [*FLAGS, *flags], cores, MOONCAKE, forked=False)
+            return Server(*self.enter_context(server))
 
         with ThreadPoolExecutor(len(named)) as pool:
             return list(pool.map(start, named))

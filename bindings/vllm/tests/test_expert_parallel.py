@@ -1,7 +1,6 @@
 """Unmodified vLLM with the plugin: two expert-parallel ranks answer as a single instance does. Run with -s to see tokens per second."""
 
 import json
-import os
 import pathlib
 import statistics
 import subprocess
@@ -10,7 +9,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from servers import CORES, GRANITE, PROMPTS, VENV, direct, needs_vllm, our_packages, plain_server
+from servers import CORES, GRANITE, PROMPTS, VENV, direct, environment, needs_vllm, plain_server
 
 FLAGS = "--max-model-len 512 --kv-cache-memory-bytes 536870912 --no-enable-prefix-caching".split()
 PARALLEL = ["--data-parallel-size", "2", "--enable-expert-parallel"]
@@ -52,7 +51,7 @@ def distance(ours, theirs):
 
 
 def test_layer_is_bit_identical(tmp_path):
-    env = os.environ | {"PYTHONPATH": our_packages(tmp_path / "packages"), "GLOO_SOCKET_IFNAME": "lo"}
+    env = environment() | {"GLOO_SOCKET_IFNAME": "lo"}
     command = [VENV / "bin/python", pathlib.Path(__file__).with_name("layer_rank.py"), tmp_path / "store"]
     ranks = [subprocess.Popen([*command, str(rank)], env=env) for rank in range(2)]
     try:

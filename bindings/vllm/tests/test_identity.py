@@ -298,4 +298,4 @@ assert len({of(tiny, **change) for change in changes}) == len(changes)
 @needs_vllm
 def test_vllms_own_configuration(tmp_path):
     model = tiny_model(tmp_path / "tiny", "llama")
-    subprocess.run([VENV / "bin/python", "-c", REAL, model], cwd=tmp_path, env=environment(tmp_path), check=True, timeout=900)
+    subprocess.run([VENV / "bin/python", "-c", REAL, model], cwd=tmp_path, env=environment(), check=True, timeout=900)

@@ -10,7 +10,8 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from servers import CORES, PATIENCE, VENV, Launcher, direct, needs_vllm, plain_server, stream, tiny_model
+from instances import PATIENCE
+from servers import CORES, VENV, Launcher, direct, needs_vllm, plain_server, stream, tiny_model
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
@@ -59,7 +60,7 @@ def through_kills(launcher):
 def compare(folder, model, path=()):
     with plain_server(folder / "single", model, FLAGS, CORES[0], path) as (url, _, _):
         single = answers(url), prompt_logprobs(url)
-    with Launcher(folder / "ranks", model, "--ranks", 3, "--max-restarts", 0, *FLAGS, path=path) as launcher:
+    with Launcher(folder / "ranks", model, "--ranks", 3, "--max-restarts", 0, *FLAGS, path=path, forked=True) as launcher:
         shared = through_kills(launcher)
         launcher.process.terminate()
         assert launcher.end() == (0, None)
@@ -91,7 +92,7 @@ def test_quantized(tmp_path, architecture, scheme):
 @pytest.mark.skipif("amx_tile" in FEATURES or "sse2" not in FEATURES, reason="needs an x86 processor without AMX")
 def test_missing_kernel_is_refused_before_the_weights_load(tmp_path):
     model = quantized_model(tmp_path, "qwen3_moe", "int8")
-    with Launcher(tmp_path / "ranks", model, "--ranks", 2, *FLAGS) as launcher:
+    with Launcher(tmp_path / "ranks", model, "--ranks", 2, *FLAGS, forked=True) as launcher:
         code, error = launcher.end()
     assert code == 1 and "need AMX" in error
     assert "Loading safetensors" not in launcher.log()

@@ -11,12 +11,12 @@ import sys
 
 import pytest
 import torch
+from instances import until
 from serry_vllm import _balance, _check, _command, _hooks, _host, _launcher, _watch
 from serry_vllm._fused import FusedCopies
 from serry_vllm._plan import GIB, Allowance, Refused, Shares, cache_bytes, divide_cores, element_bytes
 from serry_vllm._proxy import answers
 from serry_vllm._state import Coverage, Files, Report, Settings
-from servers import until
 
 
 def run_ranks(*arguments):

@@ -4,10 +4,8 @@ The weights are float32, so that batching and the prefill of a continued stream 
 """
 
 import contextlib
-import importlib.util
 import json
 import os
-import pathlib
 import random
 import signal
 import socket
@@ -17,8 +15,11 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from installs import package
+from instances import PATIENCE, until
+from loopback import free_port
 from resuming import continued, pair_flags, proxy
-from servers import PATIENCE, Launcher, direct, free_port, get, needs_vllm, stream, tiny_model, until
+from servers import Launcher, direct, get, needs_vllm, stream, tiny_model
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
@@ -130,15 +131,12 @@ def after_a_prefill(row):
 
 def start_groups(stack, folder, model):
     """Returns the prefillers, the decoders and the proxy's flags. Each decoder has a launcher of its own, as on two hosts."""
-    if not (mooncake := importlib.util.find_spec("mooncake")):
-        pytest.skip("needs serry-mooncake (make python)")
-    (folder / "mooncake").symlink_to(pathlib.Path(mooncake.origin).parent)
     port = free_ports(6)
     env = {"GLOO_SOCKET_IFNAME": "lo", "SERRY_SOCKET_IFNAME": "lo", "VLLM_MOONCAKE_BOOTSTRAP_PORT": str(port + 4)}
-    env |= {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1"}  # each launcher would take all cores
 
     def launch(name, role, *flags):
-        return stack.enter_context(Launcher(folder / name, model, *FLAGS, *pair_flags(role), *flags, env=env, path=[folder]))
+        options = {"env": env, "path": [package("mooncake")], "forked": True}
+        return stack.enter_context(Launcher(folder / name, model, *FLAGS, *pair_flags(role), *flags, **options))
 
     group = launch("prefill", "kv_producer", "--ranks", 2, "--rank-port", port)
     prefillers = [Member(group, rank, port + rank) for rank in range(2)]

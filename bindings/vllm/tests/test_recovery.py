@@ -5,21 +5,21 @@ import json
 import os
 import random
 import signal
-import subprocess
 import threading
 import time
 import urllib.request
 
 import pytest
-from resuming import continued, proxy, running
-from servers import PATIENCE, ROOT, VENV, direct, environment, free_port, get, needs_vllm, processes, tiny_model, until
-from test_versions import NEWEST, release
+from installs import ROOT, newest_vllm
+from instances import PATIENCE, PORTS, VLLM, until
+from resuming import continued, proxy
+from servers import direct, environment, needs_vllm, tiny_model
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
 PROGRAMS = ROOT / "bindings/vllm/tests/recovery"
 RANKS = 5
-FLAGS = f"""--host 127.0.0.1 --served-model-name m --max-model-len 512 --enforce-eager --no-async-scheduling --enable-expert-parallel
+FLAGS = f"""--served-model-name m --max-model-len 512 --enforce-eager --no-async-scheduling --enable-expert-parallel
 --data-parallel-size {RANKS} --data-parallel-address 127.0.0.1 --enable-fault-tolerance --cpu-distributed-timeout-seconds 5
 --distributed-executor-backend scripted_executor.Scripted""".split()
 
@@ -55,32 +55,18 @@ class Client(threading.Thread):
 @contextlib.contextmanager
 def group(folder):
     """Gives the URLs and the process groups of the ranks. Some abort their requests after a fault, and some keep them."""
-    model, ports, shared = tiny_model(folder / "made", "qwen3_moe"), [free_port() for _ in range(RANKS)], free_port()
-    env = environment(folder, [release(folder, NEWEST), PROGRAMS]) | {"VLLM_PLUGINS": "serry_resume", "GLOO_SOCKET_IFNAME": "lo"}
-    commands = [
-        [model, *FLAGS, f"--port={port}", f"--data-parallel-rank={rank}", f"--data-parallel-rpc-port={shared}"]
-        + ["--fault-tolerance-config", json.dumps({"request_failure_policy": "recompute" if rank % 2 else "fail"})]
-        for rank, port in enumerate(ports)
-    ]
-    command, urls = (
-        [VENV / "bin/python", PROGRAMS / "ranks.py", folder, json.dumps(commands)],
-        [f"http://127.0.0.1:{port}" for port in ports],
-    )
-    with running(command, log := folder / "log", env=env, stdin=subprocess.PIPE) as parent:
-        try:
-            until(lambda: parent.poll() is not None or "groups" in log.read_text(), log.read_text)
-            groups = [int(word) for word in log.read_text().partition("groups")[2].split()[:RANKS]]
-
-            def started():
-                assert set(groups) <= {pid for pid, *_ in processes()}, (folder / "rank0.log").read_text()[-8000:]
-                return all(get(f"{url}/health") for url in urls) or time.sleep(1)
-
-            assert groups, log.read_text()
-            until(started, (folder / "rank0.log").read_text)
-            yield urls, groups
-        finally:
-            parent.stdin.close()
-            parent.wait(60)
+    model, shared = tiny_model(folder / "made", "qwen3_moe"), next(PORTS)
+    env = environment(newest_vllm(), PROGRAMS) | {"VLLM_PLUGINS": "serry_resume"}
+    with contextlib.ExitStack() as stack:
+        ranks = []
+        for rank in range(RANKS):
+            policy = {"request_failure_policy": "recompute" if rank % 2 else "fail"}
+            flags = [*FLAGS, f"--data-parallel-rank={rank}", f"--data-parallel-rpc-port={shared}"]
+            flags += ["--fault-tolerance-config", json.dumps(policy)]
+            ranks.append(VLLM(model, flags, folder / f"rank{rank}.log", env, preload=["without_kernels"]))
+            stack.callback(ranks[-1].kill)
+        until(lambda: all([rank.healthy() for rank in ranks]), ranks[0].tail)
+        yield [rank.url for rank in ranks], [rank.pid for rank in ranks]
 
 
 def test_twenty_faults(tmp_path):

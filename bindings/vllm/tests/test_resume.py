@@ -7,9 +7,10 @@ import urllib.request
 import zipfile
 
 import pytest
-from resuming import END_OF_THOUGHT, FLAGS, PROGRAMS, continued, pair_flags, pair_paths, proxy, run
+from instances import PATIENCE, PORTS
+from resuming import END_OF_THOUGHT, FLAGS, MOONCAKE, PROGRAMS, continued, pair_flags, proxy, run
 from serry_vllm._resume import hooks
-from servers import CORES, PATIENCE, VENV, direct, environment, free_port, needs_vllm, plain_server
+from servers import CORES, VENV, direct, environment, needs_vllm, plain_server
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
@@ -23,7 +24,7 @@ def variables(monkeypatch):
 
 
 def test_single_classes_of_vllm(tmp_path):
-    (found,) = run("parts.py", env=environment(tmp_path))
+    (found,) = run("parts.py", env=environment())
     assert found["dates"]["replayed"] == "2001-02-03" and datetime.date.fromisoformat(found["dates"]["outside a session"]).year > 2001
     red, again, blue = found["media"]
     assert red == again != blue
@@ -68,8 +69,8 @@ def test_a_real_model(resume_model, tmp_path):
 
 def test_a_pair(resume_model, tmp_path, monkeypatch):
     """The decoder has no prefix cache, so it takes the prompt from the prefiller again, and computes only the output."""
-    paths = [PROGRAMS, *pair_paths(tmp_path)]
-    monkeypatch.setenv("VLLM_MOONCAKE_BOOTSTRAP_PORT", bootstrap := str(free_port()))
+    paths = [PROGRAMS, *MOONCAKE]
+    monkeypatch.setenv("VLLM_MOONCAKE_BOOTSTRAP_PORT", bootstrap := str(next(PORTS)))
 
     def server(role, core, *flags):
         return plain_server(tmp_path / role, resume_model, [*CUTTING, *pair_flags(role), *flags], core, paths)

@@ -14,8 +14,10 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from resuming import FLAGS, PROGRAMS, continued, pair_flags, pair_paths, proxy, running
-from servers import CORES, PATIENCE, VENV, direct, free_port, get, needs_vllm, plain_server, processes, until
+from instances import PATIENCE, PORTS, until
+from resuming import FLAGS, MOONCAKE, PROGRAMS, continued, pair_flags, proxy, running
+from servers import CORES, VENV, direct, get, needs_vllm, plain_server
+from sessions import processes
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
@@ -34,7 +36,9 @@ class Instance:
 
     def __init__(self, stack, folder, model, flags, core, paths=()):
         self.folder = folder
-        self.url, self.log, self.group = stack.enter_context(plain_server(folder, model, [*GATED, *flags], core, [PROGRAMS, *paths]))
+        forked = "--api-server-count" not in flags  # so one test has normal starts
+        server = plain_server(folder, model, [*GATED, *flags], core, [PROGRAMS, *paths], forked)
+        self.url, self.log, self.group = stack.enter_context(server)
 
     def gate(self, tokens):
         (self.folder / "next").write_text(str(tokens))
@@ -159,8 +163,8 @@ def test_ngram_speculation(resume_model, tmp_path, stack):
 
 
 def test_a_pair(resume_model, tmp_path, stack, monkeypatch):
-    paths = pair_paths(tmp_path)
-    monkeypatch.setenv("VLLM_MOONCAKE_BOOTSTRAP_PORT", bootstrap := str(free_port()))
+    paths = MOONCAKE
+    monkeypatch.setenv("VLLM_MOONCAKE_BOOTSTRAP_PORT", bootstrap := str(next(PORTS)))
     consumer = [*pair_flags("kv_consumer"), "--no-enable-prefix-caching"]
     prefiller, *decoders = start(stack, tmp_path, resume_model, [pair_flags("kv_producer"), *[consumer] * 3], paths)
     roles = ["--prefill", prefiller.url, bootstrap, *(f"--decode={decoder.url}" for decoder in decoders)]

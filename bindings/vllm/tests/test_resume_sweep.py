@@ -9,8 +9,11 @@ import urllib.error
 import urllib.request
 
 import pytest
+from installs import ROOT
+from instances import until
+from loopback import free_port
 from resuming import PROGRAMS, continued, proxy, run, running
-from servers import ROOT, VENV, direct, environment, free_port, get, needs_vllm, until
+from servers import VENV, direct, environment, get, needs_vllm
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
@@ -23,9 +26,9 @@ def scripted(folder, instances, plugins="serry_resume", package=None):
     """Gives the URLs of each of some named instances. package replaces the plugin's source."""
     described = [{"ports": [free_port() for _ in range(3)]} | instance for instance in instances.values()]
     urls = {name: [f"http://127.0.0.1:{port}" for port in d["ports"]] for name, d in zip(instances, described, strict=True)}
-    env, log = environment(folder) | {"VLLM_PLUGINS": plugins, "VLLM_ENABLE_RESPONSES_API_STORE": "1"}, folder / "log"
+    env, log = environment(folder / "packages") | {"VLLM_PLUGINS": plugins, "VLLM_ENABLE_RESPONSES_API_STORE": "1"}, folder / "log"
+    (folder / "packages").mkdir(parents=True)
     if package:
-        (folder / "packages/serry_vllm").unlink()
         (folder / "packages/serry_vllm").symlink_to(package)
     with running([VENV / "bin/python", PROGRAMS / "scripted.py", json.dumps(described)], log, env=env) as server:
         until(lambda: server.poll() is not None or all(get(f"{url}/health") for some in urls.values() for url in some), log.read_text)

@@ -8,7 +8,9 @@ import urllib.error
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from servers import CORES, Launcher, free_port, get, needs_vllm, plain_server, stream, tiny_model, until
+from instances import until
+from loopback import free_port
+from servers import CORES, Launcher, get, needs_vllm, plain_server, stream, tiny_model
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
@@ -37,7 +39,7 @@ def test_answers_equal_those_of_one_instance(tmp_path, architecture, mode):
     model, flags = tiny_model(tmp_path, architecture), EAGER if mode == "eager" else FLAGS
     with plain_server(tmp_path / "single", model, flags, CORES[0]) as (url, _, _):
         cold, cached = one_by_one(url), one_by_one(url)
-    with Launcher(tmp_path / "ranks", model, "--ranks", 3, *flags) as launcher:
+    with Launcher(tmp_path / "ranks", model, "--ranks", 3, *flags, forked=mode == "eager") as launcher:
         urls = [launcher.rank(rank)["url"] for rank in range(3)]
         with ThreadPoolExecutor(3) as pool:  # the ranks' prefills and decodes meet in the same rounds
             assert list(pool.map(one_by_one, urls)) == [cold] * 3

@@ -1,4 +1,4 @@
-"""A stream that moves loads its KV blocks from the store, and no other model does. The last test is a benchmark."""
+"""A stream that moves loads its KV blocks from the store, and no other model does."""
 
 import itertools
 import json
@@ -7,13 +7,16 @@ import shutil
 
 import pytest
 import torch
-from servers import CORES, free_port, get, needs_vllm, tiny_model, until
+from instances import until
+from loopback import free_port
+from servers import CORES, get, needs_vllm, tiny_model
 from stores import BLOCK, STORE, Pool, Proxy, generate, metric, post
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
 CONTEXT = 4000
 PROMPT = random.Random(0).choices(range(3, 259), k=CONTEXT - 200)
+TRAINED_PROMPT = random.Random(0).choices(range(1000, 30000), k=CONTEXT - 40)
 SHORT = PROMPT[: 4 * BLOCK + 1]
 TOKENS = 900  # the stream moves after 200 and after 450 of them
 EXACT = ["--dtype", "float32"]
@@ -161,22 +164,25 @@ def test_decoders(tmp_path):
         assert sum(prefiller.counts()) == 2 * len(PROMPT)  # no continuation has come to it
 
 
-def test_the_pause_with_and_without_the_store(tmp_path):
-    """One stream loses its instance to a kill -9 and goes on where the store is. Its repetition goes on where there is none."""
-    model, cores = "HuggingFaceTB/SmolLM2-135M-Instruct", ",".join(CORES)
-    prompt = random.Random(0).choices(range(1000, 30000), k=CONTEXT - 40)
+def trained_servers(pool):
+    """Returns two servers with the store, and one without."""
+    common = "HuggingFaceTB/SmolLM2-135M-Instruct", ",".join(CORES)
+    return pool.servers(a=(*common, STORE), b=(*common, STORE), c=(*common, None))
+
+
+def pause(pool, source, target):
+    """Kills the server of a stream of the trained model, and returns the longest wait for a later token."""
+    proxy = Proxy(pool, source, target)
+    _, times = generate(proxy.url, TRAINED_PROMPT, 70, "pause", {40: lambda: proxy.fail_over(source, target)})
+    return max(later - earlier for earlier, later in itertools.pairwise(times[39:]))
+
+
+def test_a_trained_model(tmp_path):
+    """A stream goes on where the store is. A second one goes on where there is none."""
     with Pool() as pool:
-        first, second, plain = pool.start(tmp_path).servers(a=(model, cores, STORE), b=(model, cores, STORE), c=(model, cores, None))
-        for server in second, plain:
-            generate(server.url, prompt[:100], 2, "first")  # a first request is slow
-
-        def pause(source, target):
-            proxy = Proxy(pool, source, target)
-            _, times = generate(proxy.url, prompt, 70, "pause", {40: lambda: proxy.fail_over(source, target)})
-            return max(later - earlier for earlier, later in itertools.pairwise(times[39:]))
-
+        first, second, plain = trained_servers(pool.start(tmp_path))
         counts = second.counts()
-        with_store = pause(first, second)
+        pause(pool, first, second)
         check_continuation("the kill", second, counts, CONTEXT)
-        without = pause(second, plain)
-    print(f"the pause at {CONTEXT} tokens: {with_store:.2f} s with the store, {without:.2f} s without, ratio {with_store / without:.3f}")
+        proxy = Proxy(pool, second, plain)
+        generate(proxy.url, TRAINED_PROMPT[:100], 70, "plain", {40: lambda: proxy.fail_over(second, plain)})

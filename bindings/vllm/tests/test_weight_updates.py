@@ -12,7 +12,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from servers import CORES, GRANITE, PATIENCE, VENV, Launcher, environment, free_port, needs_vllm, plain_server, stream, tiny_model
+from instances import PATIENCE
+from loopback import free_port
+from servers import CORES, GRANITE, VENV, Launcher, environment, needs_vllm, plain_server, stream, tiny_model
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
@@ -33,10 +35,10 @@ def answers(url):
 
 
 @contextlib.contextmanager
-def trainer(folder, model):
+def trainer(model):
     """Gives a function that sends an order to weights_trainer.py. The trainer is killed at the end."""
     command = [VENV / "bin/python", pathlib.Path(__file__).with_name("weights_trainer.py"), model]
-    process = subprocess.Popen(command, env=environment(folder / "trainer"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen(command, env=environment(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     watchdog = threading.Timer(2 * PATIENCE, process.kill)
     watchdog.start()
 
@@ -68,7 +70,7 @@ def test_granite_servers_with_a_kill_in_mid_update(tmp_path):
         return plain_server(tmp_path / name, GRANITE, [*EAGER, *BACKEND, *config], core)
 
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(2) as pool:
-        with trainer(tmp_path, GRANITE) as order:
+        with trainer(GRANITE) as order:
             starts = server("survivor", CORES[0], listen=listen), server("victim", CORES[1])
             (survivor, log, _), (victim, victim_log, group) = pool.map(stack.enter_context, starts)
             old = answers(survivor)
@@ -88,7 +90,7 @@ def test_granite_servers_with_a_kill_in_mid_update(tmp_path):
 
 def test_tensor_parallel_ranks_and_bad_input(tmp_path):
     model, flags, cores = tiny_model(tmp_path, "llama"), [*FLAGS, "--tensor-parallel-size", "2"], "|".join(CORES)
-    with trainer(tmp_path, model) as order, plain_server(tmp_path / "server", model, [*flags, *BACKEND], cores) as (url, log, _):
+    with trainer(model) as order, plain_server(tmp_path / "server", model, [*flags, *BACKEND], cores) as (url, log, _):
         answers(url)
         old = answers(url)  # with cached blocks, as the next ones
         for damage, want in {"name": "do not fit", "shape": "with the shape", "type": "as torch.int32", "missing": "lack all or"}.items():
@@ -106,8 +108,8 @@ def test_tensor_parallel_ranks_and_bad_input(tmp_path):
 
 def test_servers_that_share_experts(tmp_path):
     model = tiny_model(tmp_path, "qwen3_moe")
-    with Launcher(tmp_path / "ranks", model, "--ranks", 3, *EAGER, *BACKEND) as launcher, ThreadPoolExecutor(1) as pool:
-        with trainer(tmp_path, model) as order:
+    with Launcher(tmp_path / "ranks", model, "--ranks", 3, *EAGER, *BACKEND, forked=True) as launcher, ThreadPoolExecutor(1) as pool:
+        with trainer(model) as order:
             url, (lost, *urls) = launcher.url, [launcher.rank(rank) for rank in range(3)]
             urls = [rank["url"] for rank in urls]
             old = stream(urls[0], "short", 8).tokens

@@ -1,0 +1,86 @@
+"""The timings of docs/guides/vllm.md. make bench-serving names this file to pytest; no test run finds it."""
+
+import itertools
+import math
+import os
+import signal
+import statistics
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import test_stored_blocks as blocks
+from rank_kills import FLAGS, STREAMS, TOKENS, distance, kill_in_turn, load
+from servers import CORES, GRANITE, PROMPTS, Launcher, needs_vllm, plain_server, stream
+from sessions import processes
+from stores import Pool, generate
+
+pytestmark = [pytest.mark.long, needs_vllm]
+
+
+def pause(answers, kill):
+    """Returns the longest wait for a token that began before the kill, or in the step after it."""
+    waits = [[gap for start, gap in a.gaps() if start + gap > kill][:2] for a in answers if a.times[0] < kill]
+    return max(itertools.chain.from_iterable(waits), default=math.nan)  # all streams may just have ended
+
+
+def report(urls, outcome):
+    _, repeated, answers, others, kills = outcome
+    print(f"a normal step takes {statistics.median(gap for a in repeated for _, gap in a.gaps()):.3f} s")
+    print(f"the prefill of all {STREAMS} prompts takes {max(a.times[0] - a.begun for a in repeated):.2f} s")
+    for kill in kills:
+        moved = [a for a in answers if a not in others and a.times[0] < kill < a.times[-1]]
+        length = sum(a.usage["prompt_tokens"] + sum(t < kill for t in a.times) for a in moved)
+        alone = stream(urls[0], [1000 + len(kills) + i + int(kill) % 9999 for i in range(min(length, 500))], 1) if length else None
+        prefill = f", whose {length} tokens take {alone.times[0] - alone.begun:.2f} s to prefill" if alone else ""
+        print(f"pause {pause(answers, kill):.2f} s with {len(moved)} streams on the killed rank{prefill}")
+
+
+def test_pauses_at_kills(tmp_path):
+    with Launcher(tmp_path, GRANITE, "--ranks", 3, *FLAGS) as launcher:
+        report([launcher.url], kill_in_turn([launcher], 3, 10))
+        with load([launcher.rank(rank)["url"] for rank in (1, 2)]) as (answers, wait_for_all):
+            wait_for_all()
+            time.sleep(5)
+            kill = time.monotonic()
+            os.kill(launcher.rank(0)["pid"], signal.SIGKILL)
+        step = statistics.median(gap for a in answers for start, gap in a.gaps() if start + gap < kill)
+        print(f"pause {pause(answers, kill):.3f} s with no stream on the killed rank; a step before it took {step:.3f} s")
+
+
+def test_speed_and_idle_cpu(tmp_path):
+    """Both deployments run at once and take turns, so that they meet the same host."""
+    with (
+        plain_server(tmp_path / "single", GRANITE, FLAGS, ",".join(CORES)) as (single, _, plain),
+        Launcher(tmp_path / "ranks", GRANITE, "--ranks", 2, *FLAGS) as launcher,
+        ThreadPoolExecutor(8) as pool,
+    ):
+        rates, answers = {single: [], launcher.url: []}, {}
+        for _, url in itertools.product(range(4), rates):
+            begin = time.monotonic()
+            answers[url] = list(pool.map(lambda prompt, url=url: stream(url, prompt, TOKENS), PROMPTS))
+            rates[url].append(round(len(PROMPTS) * TOKENS / (time.monotonic() - begin), 1))
+            time.sleep(1.5)  # vLLM spins for a second
+        one, two = (statistics.median(r[1:]) for r in rates.values())
+        print(f"tokens/s at 8 requests, one instance on both cores and 2 ranks: {list(rates.values())}; ratio {two / one:.2f}")
+
+        def cpu():
+            return [sum(p[4] for p in processes() if p[2] == group) for group in (plain, launcher.rank(0)["pid"], launcher.rank(1)["pid"])]
+
+        time.sleep(5)
+        before = cpu()
+        time.sleep(30)
+        shares = [(b - a) / 30 for a, b in zip(before, cpu(), strict=True)]
+        print("idle, of a core: plain vLLM {:.1%}, the ranks {:.1%} and {:.1%}".format(*shares))
+        difference, share = distance(answers[launcher.url], answers[single])
+        print(f"against the single instance, log-probabilities differ by {difference:.4f}, and {share:.0%} of the tokens are equal")
+        assert difference < 0.05
+
+
+def test_the_pause_with_and_without_the_store(tmp_path):
+    with Pool() as pool:
+        first, second, plain = blocks.trained_servers(pool.start(tmp_path))
+        for server in second, plain:
+            generate(server.url, blocks.TRAINED_PROMPT[:100], 2, "first")  # a first request is slow
+        with_store, without = blocks.pause(pool, first, second), blocks.pause(pool, second, plain)
+    print(f"the pause at {blocks.CONTEXT} tokens: {with_store:.2f} s with the store, {without:.2f} s without")
