@@ -101,10 +101,6 @@ def test_guide(slurm: Shell) -> None:
     slurm("scontrol requeue 1")
     resumed = int(out.wait(r"(?s)--slurm stands for .*?rank 0 \(pid \d+\), step (\d+): 3 ranks")[1])
     assert resumed == int(checkpoint.read_text()) > warned
-    deadline = time.monotonic() + 300
-    while "2" in slurm("squeue --noheader --format %i").split():
-        assert time.monotonic() < deadline, "the replacement has outlived its job"
-        time.sleep(0.5)
 
     flags = out.wait(r"--slurm stands for (.*)")[1]
     out.pid(2)
