@@ -21,16 +21,20 @@ include scripts/engines.mk
 
 .DEFAULT_GOAL = build
 
+include scripts/long.mk
+
 .PHONY: help deps build python wheel test test-long test-rdma test-devices test-gpu race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-ep bench-peers demo serve clean binaries reliability
 
 help: ## list the targets and variables
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' Makefile
 	@echo
 	@echo 'Variables:'
 	@printf '  %-10s %s\n' \
 		PKG 'packages to build and check, such as PKG="./device/... ./mesh"' \
 		P 'number of packages tested at once (3)' \
 		STRICT '1 makes a missing tool or Python environment a failure instead of a skip' \
+		UNITS 'words that select units of test-long by name, such as "vllm :./ep"' \
+		BUDGET 'the time after which test-long stops, such as 90m' \
 		PYTHON 'the Python that build/venv is made from (python3)' \
 		FUZZTIME 'time per fuzz target (20s)' \
 		RDMAPARTS 'parts of test-rdma (go python bench); RDMA_VM=1 uses the guest even if there are devices' \
@@ -84,8 +88,12 @@ demo-picture: ## run the demo with and without kills, and make the timelines the
 test: ## run the static checks and the Go and Python tests
 	$(call checks,check-all)
 
-test-long: deps binaries ## run the full test matrices, soak tests, race detector, RDMA, arm64, wheels, every torch version, Mooncake and vLLM (hours)
-	$(call checks,$(addprefix check-,python cross wheels long tags-long race-long pylong rdma devices torches))
+test-long: deps binaries ## run the full test matrices, soak tests, race detector, RDMA, arm64, wheels, every torch version, Mooncake and the engines (hours; resumes)
+	@scripts/long.py --budget '$(BUDGET)' $(UNITS)
+
+.PHONY: test-long-status
+test-long-status: ## print which units of test-long have passed, at which commit, and how long they took
+	@scripts/long.py --status $(UNITS) || [ $$? = 3 ]
 
 test-engines: ## kill real vLLM and SGLang instances under streams (installs both, 12 GB, the first time)
 	$(call checks,deps check-python check-engines)

@@ -36,9 +36,9 @@ concurrent = $(call having,$(goroutine)|^//go:build .*noasm)
 gotest = $(if $(strip $(3)),$(step) $(1) $(4) go run gotest.tools/gotestsum --format pkgname-and-test-fails --format-icons text \
 	--format-hide-empty-pkg --jsonfile $(CHECK_DIR)/$(@:check-%=%).json -- -p $(P) $(2) $(3))
 
-# $(call pytest,LIMIT,MARKS,DIRECTORY). pytest exits with 5 if no test has the marks.
-pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python -m pytest --rootdir $(3) -m '$(2)' \
-	-p no:cacheprovider -o faulthandler_timeout=120 -rfEs --durations 5 $(3)
+# $(call pytest,LIMIT,MARKS,DIRECTORY,FILE). Without a file it tests the directory. pytest exits with 5 if no test has the marks.
+pytest = $(step) $(1) --needs build/venv/.ours --accept 5 --signal INT build/venv/bin/python -m pytest --rootdir $(3) -m '$(2)' \
+	-p no:cacheprovider -o faulthandler_timeout=120 -rfEs --durations 5 $(or $(4),$(3))
 
 # The steps that only compile or analyse run at idle priority beside the downloads and the tests, and fill Go's build cache with the CPU time
 # that those spend waiting. A busy machine has no such time, so their outcomes are ignored, and they are stopped when the tests end.
@@ -130,25 +130,7 @@ check-pytest-others:
 	$(step) 20m scripts/helm.sh
 	$(call pytest,15m,not long,deploy/tests)
 	$(call pytest,15m,not long,docs/tests)
-
-check-pylong:
-	$(call pytest,90m,long,bindings/python/tests)
-	$(step) 10m --needs build/venv/.ours scripts/mooncake.sh
-	$(step) 30m --needs build/venv/.ours scripts/vllm.sh
-	$(step) 10m --needs build/vllm/.vllm scripts/kv-consumers.sh
-	$(step) 10m --needs build/vllm/.vllm scripts/nixl.sh
-	$(step) 30m --needs build/venv/.ours scripts/sglang.sh
-	$(call pytest,90m,long,bindings/mooncake/tests)
-	$(call pytest,30m,long,bindings/deep_ep/tests)
-	$(call pytest,180m,long,bindings/vllm/tests)
-	$(call pytest,150m,long,bindings/sglang/tests)
-	$(step) 20m scripts/helm.sh
-	$(step) 10m scripts/kubernetes.sh
-	$(step) 10m scripts/promtool.sh
-	$(step) 10m scripts/sglang-router.sh
-	$(step) 60m --needs build/vllm/.vllm scripts/images.sh
-	$(call pytest,90m,long,deploy/tests)
-	$(call pytest,90m,long,docs/tests)
+	$(call pytest,10m,not long,scripts/tests)
 
 check-wheels:
 	$(step) 15m --needs build/venv/.ours scripts/wheels.sh

@@ -71,8 +71,13 @@ func TestTimeLimit(t *testing.T) {
 }
 
 func TestLeftoverProcessesAreKilled(t *testing.T) {
+	leavesNothing(t, "sleep 600 & echo $!")
+	leavesNothing(t, "setsid -f sh -c 'echo $$; sleep 600; true' | head -n 1")
+}
+
+func leavesNothing(t *testing.T, script string) {
 	dir := t.TempDir()
-	step(t, dir, "leaky", "1m", "sh", "-c", "sleep 600 & echo $!")
+	step(t, dir, "leaky", "1m", "sh", "-c", script)
 	log, err := os.ReadFile(filepath.Join(dir, "leaky.log"))
 	require.NoError(t, err)
 	_, pid, _ := strings.Cut(string(log), "\n")

@@ -15,6 +15,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/base/race"
 	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/master"
@@ -30,7 +31,11 @@ func TestHistoriesUnderManyFaults(t *testing.T) {
 // Nothing is evicted ahead of need here, so whatever is not filled with values is lost to fragmentation.
 func TestSoak(t *testing.T) {
 	long.Only(t)
-	const capacity, turnovers = 128 * mib, 200
+	const capacity = 128 * mib
+	turnovers := 200
+	if race.Enabled {
+		turnovers = 20
+	}
 	p := newPool(t, master.Config{HighWatermark: 1, EvictionRatio: 0.001})
 	p.client(store.Config{Memory: capacity / 2})
 	c, buffer := p.client(store.Config{Memory: capacity / 2}), value("soak", mib)
@@ -57,6 +62,9 @@ func TestSoak(t *testing.T) {
 		}
 	}
 	require.Less(t, worst, 0.10)
+	if race.Enabled { // the heap has not settled yet, and the run without the detector checks it
+		return
+	}
 	// The owners' maps double once, when enough of their entries have been replaced.
 	require.Less(t, float64(memory[turnovers-1]), 1.02*float64(memory[turnovers/2-1]))
 }

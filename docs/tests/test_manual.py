@@ -44,6 +44,11 @@ def test_the_page_has_every_metric_that_is_served_or_alerted_on():
     assert names - set(re.findall(r"`(serry_\w+)`", (ROOT / "docs/reference/metrics.md").read_text())) == set()
 
 
+def test_the_readme_starts_with_the_demo_and_the_tests():
+    first_screen = (ROOT / "README.md").read_text().splitlines()[:20]
+    assert {"make demo", "make test"} <= {line.split("#")[0].strip() for line in first_screen}
+
+
 def test_the_readme_has_the_published_figures():
     run("scripts/headlines.py", "--check")
 
