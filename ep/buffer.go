@@ -44,7 +44,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// Buffer runs the steps of one layer shape over a group. All ranks must make the same calls in the same order. Only one goroutine
+// Buffer runs the steps of one layer shape over a group. All ranks must start the same steps in the same order. Only one goroutine
 // may use it at a time. Its memory grows with the rows that steps actually receive, and Close frees it.
 type Buffer struct {
 	*bufferCore

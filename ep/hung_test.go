@@ -336,3 +336,45 @@ func TestRepeatingInTheBackgroundIsNoDeadlock(t *testing.T) {
 		return nil
 	})
 }
+
+// The others complete a step without the hung rank's last call, and then end their programs.
+func TestLeaveEndsBesideAHungCaller(t *testing.T) {
+	for _, last := range []string{"StartCombine", "Pair.StartCombine"} {
+		t.Run(last, func(t *testing.T) {
+			var left sync.WaitGroup
+			left.Add(3)
+			cluster{hosts: []int{0, 0, 1, 1}}.run(t, hungConfig, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+				calls := stepScript(ctx, "", buf, 0)
+				if last != "StartCombine" {
+					opts := pg.Options{Mode: pg.Raise, Pairs: true, SlotBytes: 1 << 20, Timeout: 3 * time.Second}
+					all := pairScript(ctx, must(w.Sub(ctx, nil, opts)))
+					calls = append(all[:3], all[4])
+				}
+				for _, call := range calls {
+					must(0, call.do())
+					if call.name == last && w.Rank() == hungRank {
+						left.Wait()
+						return nil
+					}
+				}
+				defer left.Done()
+				return w.Leave(ctx)
+			})
+		})
+	}
+}
+
+// Rank 1 closes its Buffer after one step. Rank 0 waits for the next dispatch before it has completed that step.
+func TestCloseBesideALateResult(t *testing.T) {
+	bothMemories(t, func(t *testing.T, c cluster) {
+		c.hosts = []int{0, 1}
+		c.run(t, hungConfig, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+			combine, result := startStep(ctx, buf, randomBatch(1, uint64(w.Rank()), 0, &buf.cfg, 20))
+			must(0, combine())
+			if w.Rank() == 0 {
+				must(buf.DispatchBatch(ctx, Batch{}))
+			}
+			return errors.Join(errOf(result()), buf.Close(ctx), errOf(w.Barrier(ctx)))
+		})
+	})
+}

@@ -45,6 +45,9 @@ func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bo
 	found = w.Given(name)
 	for {
 		g, err = w.Named(ctx, name, p.g.worldRanks, opts)
+		if err == nil {
+			g.forEP.purpose.Store(&purpose)
+		}
 		if lost := (*RankLost)(nil); !errors.As(err, &lost) {
 			return g, found, err
 		}

@@ -15,11 +15,15 @@ import (
 // failedGroupWait limits how long Leave waits for a failed group, in which a rank that gave up completes nothing more.
 const failedGroupWait = time.Second
 
+// askTime is added to a timeout, so that a member that does not respond is evicted before Leave stops waiting.
+const askTime = 2 * time.Second
+
 var errLeaving = fmt.Errorf("%w: this rank is leaving; call Leave again until it succeeds", ErrClosed)
 
 // Leave takes this process out of the world in an orderly way, and closes the World. It first completes everything that was issued, and
 // waits until the other members need none of its data. It must not be called during another call's operation. A member that keeps it
-// waiting for the group's timeout, and does not respond, is evicted.
+// waiting for the group's timeout, and does not respond, is evicted. If a member responds, but does not complete a Pair or a
+// step of package ep in that time, Leave goes on without waiting for it.
 //
 // If ctx ends during that wait, this process is still a member. If it ends later, before the others have agreed on the new view, the
 // process is leaving: they will continue without it, new operations fail with ErrClosed, and Leave may be called again to wait.
@@ -100,9 +104,15 @@ func (l *leaveWait) check(g *Group) {
 // awaitAcks waits until, in every group, all members have completed the operations that this process has.
 func (w *World) awaitAcks(ctx context.Context, wait *leaveWait) error {
 	begin := w.proc.ground.Now()
+	defer w.proc.waits.leaving.Store(false)
 	for _, g := range w.groups.all() {
 		for d := 100 * time.Microsecond; w.groups.get(g.id) != nil && !g.quitting.announced.Load() && !g.comm.Finished(); d = min(2*d, 5*time.Millisecond) {
 			if g.comm.Current().Fail != "" && w.proc.ground.Now()-begin > failedGroupWait {
+				break
+			}
+			// Only a member's program completes a Pair, and it may hang, or wait for this rank.
+			w.proc.waits.leaving.Store(g.opts.Pairs)
+			if g.opts.Pairs && w.proc.ground.Now()-begin-askTime > g.exchangeTimeout() {
 				break
 			}
 			wait.check(g)

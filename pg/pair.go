@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/serry-project/serry/collectives"
 )
@@ -43,7 +44,8 @@ type Pair struct {
 	taken     bool
 	combining bool
 	sent      bool
-	single    bool // there is no dispatch, and w.op is a single exchange (epPort.Start)
+	servedAt  time.Duration // when epPort.Serve first found it served
+	single    bool          // there is no dispatch, and w.op is a single exchange (epPort.Start)
 
 	// The current half has the program's callbacks in x. Its operation gets the wrappers, which are made once so that a step allocates nothing.
 	x    Exchange
@@ -107,7 +109,7 @@ func (d *driver) startPair(ctx context.Context, x *Exchange, single bool) (*Pair
 // newPair returns an unused Pair.
 func (d *driver) newPair() *Pair {
 	if p := d.pipe.queue.reusePair(); p != nil {
-		p.taken, p.combining, p.sent = false, false, false
+		p.taken, p.combining, p.sent, p.servedAt = false, false, false, 0
 		p.w.recycle()
 		return p
 	}

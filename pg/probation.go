@@ -79,7 +79,7 @@ func (h worldHost) Caller(about waitfor.Op, x *fault.Waiting) fault.Caller {
 	for _, g := range h.Groups() {
 		c.Frames += g.messages.box.Frames()
 		if g.id == about.Group && !waitfor.IsMessage(about.Seq) {
-			c.Call, c.Digest = g.comm.Called(waitfor.Halved(about.Seq))
+			c.Call, c.Digest = g.called(about.Seq)
 		}
 		if g.id == x.Group {
 			g.describeWait(x.Seq, &c)
@@ -88,10 +88,19 @@ func (h worldHost) Caller(about waitfor.Op, x *fault.Waiting) fault.Caller {
 	return c
 }
 
+// called names this rank's call for an operation of the group, and returns its digest.
+func (g *Group) called(seq uint64) (call string, digest uint64) {
+	call, digest = g.comm.Called(waitfor.Halved(seq))
+	if purpose := g.forEP.purpose.Load(); purpose != nil && call != "" {
+		call = "a " + *purpose
+	}
+	return call, digest
+}
+
 // describeWait fills in the fields of c that concern the call in which the program waits.
 func (g *Group) describeWait(seq uint64, c *fault.Caller) {
 	if !waitfor.IsMessage(seq) {
-		c.WaitCall, _ = g.comm.Called(waitfor.Halved(seq))
+		c.WaitCall, _ = g.called(seq)
 		return
 	}
 	var rank int

@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -113,7 +114,8 @@ func (p epPort) Attend(on bool) {
 }
 
 // Serve advances the group's exchanges by one step, without waiting. more means that peers need further steps.
-// It also tries to complete the oldest exchange if complete is set, or if a loss keeps later ones from starting.
+// It also tries to complete the oldest exchange if complete is set, if a loss keeps later ones from starting, or
+// after completeAfter.
 func (p epPort) Serve(complete bool) (moved, more bool) {
 	d := &p.g.driver
 	if !d.lock.tryLockFair() {
@@ -126,10 +128,22 @@ func (p epPort) Serve(complete bool) (moved, more bool) {
 		return moved, false
 	}
 	head, lost := d.pipe.queue.head(), d.pipe.losses.hasPending()
-	if lost || complete && head.op.Served() {
+	due := head.op.Served() && (complete || head.pair.leftForLong())
+	if lost || due {
 		moved = head.pair.step(&head.op, true) || moved
 	}
 	return moved, d.watchUnserved() || lost
+}
+
+// completeAfter is how long a served exchange is left for the program to complete. A peer that leaves the world, or
+// quits the group, waits for that.
+const completeAfter = 500 * time.Millisecond
+
+// leftForLong reports whether completeAfter has passed since its first call for this exchange.
+func (p *Pair) leftForLong() bool {
+	now := p.d.proc.ground.Now()
+	p.servedAt = cmp.Or(p.servedAt, now)
+	return now-p.servedAt >= completeAfter
 }
 
 // watchUnserved reports whether a pair is not served yet. It starts that pair's timeout only when all ranks

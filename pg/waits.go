@@ -18,6 +18,7 @@ type waitLog struct {
 
 	ended   atomic.Uint64 // counts the numbered waits that have ended
 	threads atomic.Bool   // a call has begun during a wait, so the program calls from several threads
+	leaving atomic.Bool   // Leave waits, for a limited time, until the other ranks' programs have completed a Pair
 }
 
 // begin returns the number of a new wait.
@@ -49,6 +50,7 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 	} else if g := w.groups.get(group); g != nil {
 		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
 		out.Held = out.Held || g.quitting.here.Load() // a rank that has quit the group is not late: a view change will take it out
+		out.Held = out.Held || w.proc.waits.leaving.Load()
 		out.Concurrent = number != 0 && g.usedAfter.Load() >= number
 	}
 	return out

@@ -150,6 +150,7 @@ func (w *World) Judge(after time.Duration) {
 		}
 	}
 	late, ring := waitfor.Judge(as, func(waitfor.Op) bool { return true })
+	held := slices.IndexFunc(as, func(a waitfor.Answer) bool { return a.Held && !a.Arrived.At(a.About.Seq) })
 	v := Verdict{Stuck: true}
 	var say []string
 	blame := func(r *Rank) {
@@ -186,6 +187,10 @@ func (w *World) Judge(after time.Duration) {
 		slices.Sort(v.Culprits)
 		v.Sentence = waitfor.Deadlock(rs)
 		v.Advice = []string{"these ranks call their groups in different orders; use the same order on every rank"}
+	case held >= 0:
+		v.Culprits = []int{as[held].Rank}
+		v.Sentence = fmt.Sprintf("rank %d waits in a Boundary, while others wait for it in %v", as[held].Rank, as[held].About)
+		v.Advice = []string{"call Boundary at the same points on all ranks; a replacement must skip warm-up steps"}
 	case who >= 0:
 		v.Sentence = fmt.Sprintf("rank %d waits in %s for %s, but every rank has arrived or is in a Boundary: the data is in transit, or a link is broken", who, longest.What, slots.Ranks(longest.For))
 	case !slices.ContainsFunc(w.Ranks, func(r Rank) bool { return r.State != Out }):

@@ -60,7 +60,7 @@ func TestJudge(t *testing.T) {
 		"not missed":                      {[]Rank{at(0, 1, 7, 0), in(Silent, at(1, 1, 7, 0)), at(2, 1, 7, 0)}, []int{1}, "rank 1: silent, but no rank is waiting for it yet"},
 		"a ring":                          {[]Rank{at(0, 5, 1, 3, 1), at(1, 6, 1, 3, 0), at(2, 1, 6, 3, 0, 1)}, []int{0, 1}, "deadlock: rank 0 waits in op 1 of group 5 for rank 1, rank 1 waits in op 1 of group 6 for rank 0"},
 		"all have arrived":                {[]Rank{at(0, 1, 7, 3, 1), at(1, 1, 7, 0), at(2, 1, 7, 0)}, nil, "rank 0 waits in op 7 of group 1 for rank 1, but every rank has arrived or is in a Boundary: the data is in transit, or a link is broken"},
-		"held in a Boundary":              {[]Rank{at(0, 1, 7, 3, 2), at(1, 1, 7, 3, 2), held}, nil, "rank 0 waits in op 7 of group 1 for rank 2, but every rank has arrived or is in a Boundary: the data is in transit, or a link is broken"},
+		"held in a Boundary":              {[]Rank{at(0, 1, 7, 3, 2), at(1, 1, 7, 3, 2), held}, []int{2}, "rank 2 waits in a Boundary, while others wait for it in op 7 of group 1"},
 		"a message":                       {[]Rank{message, at(1, 1, 6, 0)}, []int{1}, "rank 1 is late: another rank waits for it in a receive with tag 5 of group 1, and it is not blocked in serry"},
 		"dropped":                         {[]Rank{at(0, 1, 7, 0), in(Out, at(1, 1, 6, 0))}, nil, "no rank is stuck: none has waited for 1s or longer"},
 		"lost":                            {[]Rank{at(0, 1, 7, 0), lost(1), at(2, 1, 7, 0)}, []int{1}, "rank 1 is lost: the other ranks continue without it"},
