@@ -49,7 +49,7 @@ def test_4_ranks(name, tmp_path):
 
 def test_list_is_complete():
     """Each test that the installed torch has is in one list. An older torch may lack some of those that are left out."""
-    listed = Counter(name for part in ("run", "skip") for names in TESTS[part].values() for name in names)
+    listed = Counter(name for part in ("run", "gpu", "skip") for names in TESTS[part].values() for name in names)
     assert [name for name, n in listed.items() if n > 1] == []
     [there] = ranks.run(torch_suite.names, 1, group=False)
     absent = set(listed) - set(there) if torch.__version__ < TESTS["torch"] else set()

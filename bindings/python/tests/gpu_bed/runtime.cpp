@@ -164,6 +164,13 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) { IN_CONTEXT
 cudaError_t cudaEventQuery(cudaEvent_t event) { IN_CONTEXT(cuEventQuery(event)); }
 cudaError_t cudaEventSynchronize(cudaEvent_t event) { IN_CONTEXT(wait_for(event)); }
 
+// DDP's logger calls this. Simulated events have no clock, but as on a GPU, both must have completed.
+cudaError_t cudaEventElapsedTime(float* ms, cudaEvent_t start, cudaEvent_t end) {
+  *ms = 1;
+  cudaError_t error = cudaEventQuery(start);
+  return error != cudaSuccess ? error : cudaEventQuery(end);
+}
+
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned flags) {
   return flags ? cudaErrorNotSupported : cudaEventRecord(event, stream);
 }
