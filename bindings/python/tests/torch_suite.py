@@ -60,7 +60,8 @@ def run(rank, name, folder):
     module.INIT_METHOD = f"file://{folder}/again"  # for tests that destroy the default group and make it anew
 
     class Suite(module.TestDistBackend, module.DistributedTest._DistTestBase):
-        pass
+        def _barrier(self, wait_for=None, timeout=0):
+            module.Barrier.sync(wait_for, max(timeout, 120))  # torch's default is too short for a busy machine
 
     test = Suite(name)
     test.rank, test.file_name = rank, f"{folder}/file"
