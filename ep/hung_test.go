@@ -33,7 +33,10 @@ func errOf[T any](_ T, err error) error { return err }
 // scripts returns one rank's scripts, whose groups have the given timeout. The function finish must follow each.
 func scripts(ctx context.Context, w *pg.World, buf *Buffer, timeout time.Duration) (_ []script, finish func() pg.Set) {
 	g := must(w.Sub(ctx, nil, pg.Options{Timeout: timeout}))
-	finish = func() pg.Set { return must(g.Barrier(ctx)).Active }
+	finish = func() pg.Set {
+		result, _ := g.Barrier(ctx) // an error leaves the set empty
+		return result.Active
+	}
 	all := []script{stepScript(ctx, "", buf, timeout)}
 	if buf.cfg.GPU {
 		return all, finish
@@ -241,7 +244,8 @@ func (c cluster) hangAfter(t *testing.T, name string) {
 		named := func(call scriptCall) bool { return call.name == name }
 		for _, call := range all[slices.IndexFunc(all, func(s script) bool { return slices.ContainsFunc(s, named) })] {
 			err := call.do()
-			if errors.As(err, new(*pg.RankLost)) {
+			timedOut := call.name == "Wait for messages" && errors.Is(err, context.DeadlineExceeded)
+			if timedOut || errors.As(err, new(*pg.RankLost)) { // the timeout of a message evicts nobody
 				break
 			} else if err != nil {
 				return fmt.Errorf("%s: %w", call.name, err)

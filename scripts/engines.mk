@@ -8,7 +8,7 @@ engine_pytest = build/venv/bin/python -m pytest -m long -p no:cacheprovider -rfE
 check-engines:
 	$(step) 30m --needs build/venv/.ours scripts/vllm.sh
 	$(step) 30m --needs build/venv/.ours scripts/sglang.sh
-	$(step) 40m --needs build/venv/.ours $(engine_pytest) -v \
+	$(step) 40m --needs build/venv/.ours --signal INT $(engine_pytest) -v \
 		bindings/engines/tests/test_sessions.py bindings/engines/tests/test_kills.py
 
 # The second part of make bench-serving.

@@ -25,7 +25,7 @@ type Identity struct {
 }
 
 const (
-	identityFormat = 9
+	identityFormat = 10 // also raised with the membership protocol, so that ranks of other releases are refused
 	identityBytes  = 47 // the size of an encoded Identity without its name and terms
 )
 
