@@ -112,6 +112,7 @@ func (d *driver) start(call *collectives.Call) (*Work, error) {
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // copied, because op may be cleared when it ends
+	d.startWorker()
 	d.pipe.advance()
 	if w.done.Load() && d.pipe.queue.empty() {
 		return w, nil

@@ -62,13 +62,17 @@ func (p *progressWorker) park(alarm *time.Timer) bool {
 	return true
 }
 
+func (d *driver) startWorker() {
+	d.lock.worker.startOnce(func() { d.proc.ground.Go(d.progressLoop) })
+}
+
 // handToWorker makes sure that the progress goroutine drives what the caller leaves in the queue.
 func (d *driver) handToWorker() {
 	if !d.pipe.needsWorker() {
 		return
 	}
+	d.startWorker()
 	worker := &d.lock.worker
-	worker.startOnce(func() { d.proc.ground.Go(d.progressLoop) })
 	worker.noteStart()
 	if !worker.isDozing() || !d.pipe.canWait() {
 		worker.wake()
