@@ -18,7 +18,7 @@ import (
 // With Config.GPU the rows are GPU memory, and the routing stays on the host. This file connects a step to the caller's GPU and
 // stream. gpustep.go explains how the rows move.
 
-// gpus holds a Buffer's resources on the GPUs that it has used. Apart from close, only the goroutine that calls the Buffer uses it.
+// gpus holds a Buffer's resources on the GPUs that it has used. Apart from close, the Buffer's lock guards it.
 type gpus struct {
 	executors []*executor.Executor
 	device    *gpu.Device // the GPU for which pinned was allocated

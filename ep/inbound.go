@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// inbound holds the rows that this rank's experts receive in one step, and their results. Only the step's goroutine uses it, except for the
+// inbound holds the rows that this rank's experts receive in one step, and their results. It belongs to the step, except for the
 // descriptions of the rows, which the mutex describing guards.
 type inbound struct {
 	b       *Buffer

@@ -206,7 +206,7 @@ func (m *sums) sum() error {
 	m.direct = m.target != nil
 	if m.direct {
 		dst = m.target
-	} else if len(dst) != n { // no output is known yet, because a call for a later step is completing this one
+	} else if len(dst) != n { // no output is known yet, because the step completes before its Result
 		_ = m.staged.get(nil, blocks.Sums, n)
 		dst = m.staged.data
 	}
