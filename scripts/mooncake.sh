@@ -27,12 +27,12 @@ if ! "$venv/bin/python" -c 'import ctypes; ctypes.CDLL("libcuda.so.1")' 2>/dev/n
 		sed -n 's/.* \(cu[A-Z][A-Za-z0-9_]*\)$/int \1(void) { return 100; }/p' | sort -u |
 		"${CC:-cc}" -x c -shared -fPIC -Wl,-soname,libcuda.so.1 -o "$libs/libcuda.so.1" -
 fi
-if ! "$venv/bin/python" -c 'import ctypes; ctypes.CDLL("libibverbs.so.1")' 2>/dev/null; then
+if ! "$venv/bin/python" -c 'import ctypes; ctypes.CDLL("libibverbs.so.1"); ctypes.CDLL("libmlx5.so.1")' 2>/dev/null; then
 	if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
-		echo "mooncake: the wheel needs libibverbs; on Debian, run: sudo apt-get install libibverbs1" >&2
+		echo "mooncake: the wheel needs libibverbs and libmlx5; on Debian, run: sudo apt-get install ibverbs-providers" >&2
 		exit 1
 	fi
-	apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends libibverbs1
+	apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends ibverbs-providers
 fi
 "$venv/bin/python" -c 'import mooncake.engine, mooncake.store'
 echo "$wheel" >"$venv/.mooncake"
