@@ -27,3 +27,9 @@ def vllm_installed():
     installs.installed("vllm")
     if len(os.sched_getaffinity(0)) < 2:
         installs.missing("needs two cores")
+
+
+@pytest.fixture
+def eager_sampler(monkeypatch):
+    """Shortens each start of a rank: vLLM compiles its sampler even with --enforce-eager."""
+    monkeypatch.setenv("TORCH_COMPILE_DISABLE", "1")

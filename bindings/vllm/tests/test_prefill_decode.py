@@ -21,7 +21,7 @@ from loopback import free_port
 from resuming import continued, pair_flags, proxy
 from servers import Launcher, direct, get, needs_vllm, stream, tiny_model
 
-pytestmark = [pytest.mark.long, needs_vllm]
+pytestmark = [pytest.mark.long, needs_vllm, pytest.mark.usefixtures("eager_sampler")]
 
 KILLS, TOKENS = 10, 48
 # Without a prefix cache, each request needs a transfer. A token is a byte, so a prefill takes several steps.

@@ -11,7 +11,7 @@ from instances import INSIDE
 from rank_kills import FLAGS, distance, kill_in_turn, load
 from servers import ADMIN_TOKEN, Launcher, needs_vllm
 
-pytestmark = [pytest.mark.long, needs_vllm]
+pytestmark = [pytest.mark.long, needs_vllm, pytest.mark.usefixtures("eager_sampler")]
 
 
 @pytest.fixture

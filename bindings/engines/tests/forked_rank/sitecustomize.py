@@ -1,5 +1,7 @@
 """With this folder on PYTHONPATH, a rank of serry-vllm serve forks its engine core and its worker."""
 
+import atexit
+import gc
 import importlib.machinery
 import importlib.util
 import multiprocessing.util
@@ -16,6 +18,17 @@ def start_heartbeat(_):
         files = _state.Settings.inherited().files
         threading.Thread(target=_process._beat_forever, args=(files,), daemon=True).start()
 
+
+def resume_collection():
+    if not gc.isenabled():
+        gc.freeze()  # or each child's first collection would copy all pages
+        gc.enable()
+
+
+if {"serry_vllm._rank", "serry_vllm._check"} & set(sys.orig_argv):
+    gc.disable()  # it slows the imports, which leave little garbage
+    atexit.register(gc.freeze)  # Python would collect at its exit
+    os.register_at_fork(before=resume_collection)
 
 if "serry_vllm._rank" in sys.orig_argv:
     context = multiprocessing.get_context("fork")

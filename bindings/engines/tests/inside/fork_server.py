@@ -26,6 +26,7 @@ def serve():
 
 
 def main():
+    gc.disable()  # it slows the imports, which leave little garbage
     for name in sys.argv[1:]:
         importlib.import_module(name)
     context = multiprocessing.get_context("fork")  # for the engine's own children
@@ -34,6 +35,7 @@ def main():
     multiprocessing.set_start_method = lambda *_, **__: None
     gc.collect()
     gc.freeze()  # or each child's first collection would copy all pages
+    gc.enable()
     sys.stdout.flush()
 
     request = serve()
