@@ -1,12 +1,17 @@
 """Streams of real SGLang behind serry proxy: cut after every event, and under kills. Every answer must be the undisturbed one."""
 
+import http.client
 import json
+import os
 import pathlib
 import select
+import signal
 import subprocess
 
 import engines
+import protocol
 import pytest
+import sessions
 from installs import copy_model
 from instances import PORTS
 from mooncake._library import serry_file
@@ -157,7 +162,7 @@ def stream(server, record=None, **fields):
 def test_which_instance_continues_a_stream(cluster):
     (copy := cluster.folder / "copy").symlink_to(cluster.models / "first")
     first = cluster.serve("first", "first", f"{FLAGS} --enable-return-hidden-states --admin-api-key admin")
-    flags = f"{FLAGS} --incremental-streaming-output --context-length 64 --tokenizer-worker-num 2"
+    flags = f"{FLAGS} --incremental-streaming-output --context-length 64 --tokenizer-worker-num 2 --admin-api-key admin"
     other = cluster.serve("other", copy, flags, forked=False)  # uvicorn starts new Pythons
     cluster.wait(first, other)
 
@@ -177,3 +182,40 @@ def test_which_instance_continues_a_stream(cluster):
     post(first.port, "/update_weights_from_disk", {"model_path": str(cluster.models / "retrained")}, Authorization="Bearer admin")
     assert "other weights" in stream(first, begun)[2] and "other weights" in stream(other, record()[0])[2]
     assert stream(first, begun | {"any_weights": True})[0] == 200
+    check_pause(other)
+
+
+def check_pause(server):
+    for mode in "in_place", "abort":
+        protocol.call(f"{server.url}/pause_generation", {"mode": mode}).close()
+        for _ in range(10):  # any tokenizer worker may answer
+            protocol.await_state(server.url, "paused")
+        protocol.call(f"{server.url}/continue_generation", {}).close()
+        protocol.await_state(server.url)
+
+
+def test_the_queue_and_the_states_of_an_instance(cluster):
+    server = cluster.serve("alone", "first", f"{FLAGS} --max-running-requests 1 --admin-api-key admin").wait()
+
+    def waiting():
+        return request(server.port, "GET", "/v1/loads?include=core")[1]["loads"][0]["num_waiting_reqs"]
+
+    protocol.check_queue_order(server.url, waiting, 4000)
+    check_pause(server)
+    pids = {name[:13]: pid for pid, name, group, _, _ in sessions.processes() if group == server.pid}
+    os.kill(pids["sglang::detok"], signal.SIGSTOP)
+    protocol.await_state(server.url, stalled=True)
+    os.kill(pids["sglang::detok"], signal.SIGCONT)
+    protocol.await_state(server.url)
+
+    with protocol.open_stream(server.url, max_tokens=4000, ignore_eos=True) as running:
+        os.kill(pids["sglang::sched"], signal.SIGSTOP)
+        protocol.await_state(server.url, stalled=True)
+        os.kill(server.pid, signal.SIGTERM)
+        protocol.await_state(server.url, "draining", stalled=True)
+        assert request(server.port, "GET", "/health")[0] == 503
+
+        os.kill(server.pid, signal.SIGQUIT)  # as a rank does after an exception
+        with pytest.raises((http.client.IncompleteRead, ConnectionError)):
+            running.read()
+        assert not engines.listens(server.port) and server.running(), "SGLang still waits for its dumps"

@@ -2,15 +2,18 @@
 
 import datetime
 import json
+import os
+import signal
 import subprocess
 import urllib.request
 import zipfile
 
+import protocol
 import pytest
 from instances import PATIENCE, PORTS
 from resuming import END_OF_THOUGHT, FLAGS, MOONCAKE, PROGRAMS, continued, pair_flags, proxy, run
 from serry_vllm._resume import hooks
-from servers import CORES, VENV, direct, environment, needs_vllm, plain_server
+from servers import CORES, VENV, direct, environment, get, needs_vllm, plain_server
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
@@ -20,6 +23,7 @@ CUTTING = [*FLAGS, "--middleware", "cutting.Cutter"]
 @pytest.fixture(autouse=True)
 def variables(monkeypatch):
     monkeypatch.setenv("VLLM_ENABLE_RESPONSES_API_STORE", "1")
+    monkeypatch.setenv("VLLM_SERVER_DEV_MODE", "1")
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
 
 
@@ -83,6 +87,25 @@ def test_a_pair(resume_model, tmp_path, monkeypatch):
         results = run("real.py", url, "cuts")
         check(results)
         assert continued(url) >= 2 * len(results)
+
+
+def test_the_queue_and_the_states_of_an_instance(resume_model, tmp_path):
+    flags = [*FLAGS, "--max-num-seqs=1", "--max-model-len=4096", "--shutdown-timeout=600"]
+    with plain_server(tmp_path, resume_model, flags, CORES[0], [PROGRAMS]) as (url, _, pid):
+
+        def waiting():
+            lines = get(f"{url}/metrics").splitlines()
+            return sum(float(line.split()[-1]) for line in lines if line.startswith("vllm:num_requests_waiting{"))
+
+        protocol.check_queue_order(url, waiting, 4000)
+        with protocol.open_stream(url, max_tokens=4000, ignore_eos=True) as running:
+            running.readline()
+            protocol.call(f"{url}/pause?mode=keep", {}).close()
+            protocol.await_state(url, "paused")
+            protocol.call(f"{url}/resume", {}).close()
+            protocol.await_state(url)
+            os.kill(pid, signal.SIGTERM)
+            protocol.await_state(url, "draining")
 
 
 def test_the_newest_vllm_has_the_hooks(tmp_path):

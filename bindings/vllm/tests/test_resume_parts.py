@@ -204,7 +204,7 @@ class Engines:
     def __init__(self, api_servers):
         self.engine_core = self.output_processor = self
         self.vllm_config, self._client_count, self.engine_ranks_managed = None, api_servers, [0, 1]
-        self.calls, self.requests, self.asked = asyncio.Queue(), False, 0
+        self.calls, self.requests, self.asked, self.errored = asyncio.Queue(), False, 0, False
 
     async def call_utility_all_async(self, _):
         answer = asyncio.Future()
@@ -243,9 +243,18 @@ def test_the_time_without_a_step(monkeypatch, api_servers):
         unanswered.set_result([False, False])
         await engines.calls.get()
         assert stalled() == b"0.0"
+        with report.updating():
+            engines.requests = True
+            await until(lambda: float(stalled()) >= 0.2)
+            assert report.state()[:2] == [(health.STALLED, b"0.0"), (middleware.STATE, b"paused")]
+        with report.updating():
+            assert middleware.STATE not in dict(report.state()), "an update must not hide an earlier hang"
         engines.engine_ranks_managed = [0]  # the removed engine never answers
         (await engines.calls.get()).set_exception(Exception("Server shutting down"))
         await until(lambda: stalled() is None)
+        assert dict(report.state())[middleware.STATE] == b"draining"
+        engines.errored = True
+        assert report.state() is None
 
     asyncio.run(asyncio.wait_for(scenario(), 120))
 

@@ -11,11 +11,16 @@ from . import session, state
 from .session import Message, Record, Send
 
 Receive = Callable[[], Awaitable[Message]]
+Headers = list[tuple[bytes, bytes]]
 
 HEADER = b"x-serry-resume"
 PROTOCOL = b"1"
 NOTES = b"x-serry-notes"
 """Lists the kinds of notes that the proxy knows besides those of the first release. The answer names those that it will have."""
+REPORT = b"x-serry-report"
+"""Asks /health for the engine's state, which the plugin gives without waiting for the scheduler."""
+STALLED = b"x-serry-stalled"
+STATE = b"x-serry-state"
 FIELD = "serry_resume"
 SESSION = "serry_session"
 """The key of a request's session in its ASGI scope."""
@@ -31,9 +36,13 @@ class Middleware(abc.ABC):
     def decode_chunk(self, value: Any) -> Any:
         """Returns the chunk that some parsed JSON describes, or raises ValueError."""
 
-    def health(self, app: Any) -> list[tuple[bytes, bytes]]:
-        """Returns further headers for the answer to /health."""
+    def health(self, app: Any) -> Headers:
+        """Returns further headers for the engine's own answer to /health."""
         return []
+
+    @abc.abstractmethod
+    def report(self, app: Any) -> Headers | None:
+        """Returns the headers that describe a live engine. With None, the engine answers /health itself."""
 
     def prepare_replay(self, path: str, request: Message, record: Record) -> None:  # noqa: B027
         """May change the request that continues a stream."""
@@ -44,9 +53,9 @@ class Middleware(abc.ABC):
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return await self._app(scope, receive, send)
-        if scope["path"].endswith("/health"):
-            return await self._app(scope, receive, _announcing(send, [(NOTES, b"state"), *self.health(scope["app"])]))
         headers = dict(scope["headers"])
+        if scope["path"].endswith("/health"):
+            return await self._answer_health(scope, receive, send, REPORT in headers)
         if (mode := headers.get(HEADER)) is None:
             return await self._app(scope, receive, send)
         keeps_state = b"state" in headers.get(NOTES, b"").replace(b",", b" ").split()
@@ -71,6 +80,20 @@ class Middleware(abc.ABC):
             session.current.reset(token)
             begun.end()
             self.finished(scope["app"], begun)
+
+    async def _answer_health(self, scope: Message, receive: Receive, send: Send, wants_report: bool) -> None:
+        report = self.report(scope["app"]) if wants_report else None
+        send = _announcing(send, [(NOTES, b"state"), *(report or self.health(scope["app"]))])
+        if report is None:
+            return await self._app(scope, receive, send)
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"0")]})
+        await send({"type": "http.response.body", "body": b""})
+
+
+def state_headers(stalled: float, paused: bool, draining: bool) -> Headers:
+    """Returns the part of a report that both plugins have."""
+    name = b"draining" if draining else b"paused" if paused else b""
+    return [(STALLED, f"{stalled:.1f}".encode()), *([(STATE, name)] if name else [])]
 
 
 def parse(body: bytes, decode_chunk: Callable[[Any], Any]) -> tuple[Message, Record]:
@@ -103,7 +126,7 @@ def _keeping_item_ids(app: Any, response_id: Any, items: list[dict[str, str]], s
     return sending
 
 
-def _announcing(send: Send, headers: list[tuple[bytes, bytes]]) -> Send:
+def _announcing(send: Send, headers: Headers) -> Send:
     async def sending(message: Message) -> None:
         if message["type"] == "http.response.start":
             message = message | {"headers": [*message.get("headers", ()), (HEADER, PROTOCOL), *headers]}

@@ -6,6 +6,7 @@ the parsers. The scheduler, the sampler, the detokenizer and the routes are SGLa
 
 import os
 import re
+import time
 
 from _serry_plugin.imports import patch_on_import
 from cutting import Cutter
@@ -28,9 +29,15 @@ PARSERS = {  # for reasoning, and for tools
 
 def register():
     patches = {"sglang.srt.entrypoints.http_server": "harness.patch_app"}
+    patches["sglang.srt.managers.tokenizer_manager"] = "harness.patch_dumps"
     if "SCRIPTED" in os.environ:
         patches["sglang.srt.managers.scheduler"] = "harness.patch_scheduler"
     patch_on_import("resume", patches)
+
+
+def patch_dumps(module):
+    """Makes the dumps after a crash slow, as they are on GPUs."""
+    module.collect_scheduler_processes = lambda *_, **__: time.sleep(65)
 
 
 def patch_app(module):

@@ -11,10 +11,12 @@ PATCHES = {
     "sglang.srt.entrypoints.openai.serving_base": "server.patch_rendering",
     "sglang.srt.entrypoints.openai.serving_responses": "server.patch_responses",
     "sglang.srt.lora.lora_registry": "identity.patch_registry",
-    "sglang.srt.managers.scheduler": "scheduler.patch_scheduler",
+    "sglang.srt.managers.detokenizer_manager": "health.patch_detokenizer",
+    "sglang.srt.managers.schedule_policies.planner": "queueing.patch_planner",
+    "sglang.srt.managers.scheduler": "scheduler.patch_scheduler queueing.patch_scheduler health.patch_scheduler",
     "sglang.srt.managers.scheduler_components.output_streamer": "scheduler.patch_streamer",
     "sglang.srt.managers.scheduler_components.weight_updater": "scheduler.patch_weight_updater",
-    "sglang.srt.managers.tokenizer_manager": "frontend.patch_manager identity.patch_manager",
+    "sglang.srt.managers.tokenizer_manager": "frontend.patch_manager identity.patch_manager health.patch_manager crashes.patch_manager",
     "transformers.utils.chat_template_utils": "server.patch_clock",
 }
 
@@ -24,6 +26,7 @@ _REQUEST = "managers/req.py"
 _STREAMER = "managers/scheduler_components/output_streamer.py"
 _RESULTS = "managers/scheduler_components/batch_result_processor.py"
 _UPDATER = "managers/scheduler_components/weight_updater.py"
+_SCHEDULER = "managers/scheduler.py"
 _DECODE = "disaggregation/decode.py"
 
 WEIGHT_UPDATES = (*(f"update_weights_from_{kind}" for kind in ("disk", "distributed", "tensor", "ipc")), "plugin_weight_update")
@@ -63,5 +66,25 @@ HOOKS = (
     Hook(_DECODE, "DecodePreallocQueue._submit_prefill_recompute", "self decode_req"),
     Hook("sampling/penalties.py", "PenaltyStatePool.reset_history", uses="output_ids"),
     Hook("sampling/sampling_params.py", "SamplingParams", uses="custom_params beam_width sampling_seed structural_tag"),
+    Hook("entrypoints/http_server.py", "lifespan", uses="openai_serving_completion"),
+    Hook("entrypoints/http_server.py", "health_generate", uses="gracefully_exit server_status Starting"),
+    Hook("managers/detokenizer_manager.py", "DetokenizerManager.__init__", "self server_args port_args"),
+    Hook("managers/detokenizer_manager.py", "DetokenizerManager.event_loop", uses="_request_dispatcher"),
+    Hook("server_args.py", "PortArgs", uses="instance_id"),
+    Hook("utils/aio_rwlock.py", "RWLock", uses="_waiting_writers"),
+    Hook(_MANAGER, "TokenizerManager.init_ipc_channels", "self port_args"),
+    Hook(_MANAGER, "TokenizerManager.generate_request", uses="is_pause model_update_lock"),
+    Hook(_SCHEDULER, "Scheduler.init_ipc_channels", "self port_args", "get_parallel"),
+    Hook(_SCHEDULER, "Scheduler.event_loop_overlap", uses="ingest_requests pause_state paused"),
+    Hook(_SCHEDULER, "Scheduler._process_input_request", "self recv_req"),
+    Hook(_SCHEDULER, "Scheduler.init_weight_updater", uses="weight_updater"),
+    Hook(_UPDATER, "SchedulerWeightUpdaterManager", uses="offload_tags"),
+    Hook(_MANAGER, "TokenizerManager.dump_requests_before_crash", "self"),
+    Hook(_MANAGER, "TokenizerManager", uses="tokenizer_ipc_name get_serving"),
+    Hook("managers/schedule_policies/planner.py", "SchedulePlanner.calc_priority", "self waiting"),
+    Hook(_SCHEDULER, "Scheduler.request_lists", uses="disagg_prefill_bootstrap_queue disagg_decode_prealloc_queue"),
+    Hook(_DECODE, "SchedulerDisaggregationDecodeMixin._get_new_prebuilt_batch", uses="waiting_queue reorder"),
+    Hook(_DECODE, "DecodePreallocQueue.move_preallocated", uses="queue items reorder"),
+    Hook("managers/scheduler_components/request_list.py", "IndexedReqList.req_of", "self item"),
     *(Hook(_UPDATER, f"SchedulerWeightUpdaterManager.{name}") for name in WEIGHT_UPDATES),
 )

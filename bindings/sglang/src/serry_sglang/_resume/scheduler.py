@@ -10,6 +10,8 @@ import array
 import dataclasses
 import functools
 import hashlib
+import itertools
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +20,8 @@ from sglang.srt.runtime_context import get_serving
 
 from .._versions import WEIGHTS
 from . import hooks, messages
+
+_ARRIVALS = itertools.count()
 
 
 @dataclasses.dataclass
@@ -52,7 +56,7 @@ def patch_scheduler(module: Any) -> None:
         return original(self, req, *more, **named)
 
     module.Scheduler._add_request_to_queue = _add_request_to_queue
-    module.Req.serry = None
+    module.Req.serry, module.Req.serry_arrival = None, math.inf
 
 
 def _obey(scheduler: Any, req: Any, order: messages.Order) -> None:
@@ -60,6 +64,8 @@ def _obey(scheduler: Any, req: Any, order: messages.Order) -> None:
     role, params = scheduler.disaggregation_mode.value, req.sampling_params
     media = _digest(req.origin_input_ids) if req.multimodal_inputs else ""  # SGLang fills a picture's tokens with its hash
     prompt = Prompt(_digest(req.origin_input_ids_unpadded), media, order.sampling, params.max_new_tokens)
+    if order.earlier_model or order.tokens:
+        req.serry_arrival = next(_ARRIVALS)
     if order.earlier_model:
         check_model(order.earlier_model, order.model._replace(version=_version()), order.any_weights)
     if order.earlier_prompt:

@@ -8,12 +8,15 @@ from typing import Any
 
 from _serry_plugin import clock, middleware, session
 
-from . import chunks
+from . import chunks, health
 
 patch_clock = clock.patch
 
 
 class Middleware(middleware.Middleware):
+    def report(self, app: Any) -> middleware.Headers | None:
+        return health.report(app.state.openai_serving_completion.tokenizer_manager)
+
     def decode_chunk(self, value: Any) -> chunks.Chunk:
         return chunks.decode(value)
 

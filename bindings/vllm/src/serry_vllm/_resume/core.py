@@ -14,9 +14,11 @@ OUTPUT = "serry_output"
 
 
 def with_output(params: Any, tokens: list[int]) -> Any:
-    """Returns sampling parameters that carry a request's output."""
+    """Returns sampling parameters that carry a continuation's output. On a prefiller it has none."""
     params = copy.copy(params)
     params.extra_args = (params.extra_args or {}) | {OUTPUT: {"tokens": tokens, "max_tokens": params.max_tokens}}
+    if not tokens:
+        return params
     # An engine core without the plugin would start the answer again. It fails a request without max_tokens instead.
     params.max_tokens = None
     # These were replayed. The scheduler cannot take them from a step that ends the prompt but samples nothing.

@@ -138,6 +138,8 @@ class Generation:
             if chunks and not self._refusal:
                 self._resume(processor, state, request, chunks)
                 self._begun.add(choice)
+            elif self._session.earlier:
+                request.sampling_params = core.with_output(request.sampling_params, [])
         except ValueError as error:
             self._refusal = self._refusal or str(error)
         if self._refusal:
@@ -183,7 +185,7 @@ class Generation:
             self._unseen += 1
         if finished:
             request.abort_immediately = True
-        elif tokens:
+        else:
             request.sampling_params = core.with_output(params, tokens)
 
 

@@ -1,18 +1,22 @@
-"""What the answer to /health tells the proxy: for how long the engine has made no step, and which store has its KV blocks."""
+"""What the answer to /health tells the proxy: whether the engine steps, pauses or drains, and which store has its KV blocks."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
+from collections.abc import Iterator
 from typing import Any
+
+from _serry_plugin.middleware import STALLED, Headers, state_headers
 
 from . import store
 
-STALLED = b"x-serry-stalled"
 STORE = b"x-serry-store"
 INTERVAL = 0.5
 """Seconds between two calls of the engines, and the resolution of the reported time."""
+_DRAINING = "Server shutting down"  # an engine's answer to every call after SIGTERM
 
 
 class Report:
@@ -25,21 +29,44 @@ class Report:
     def __init__(self, llm: Any) -> None:
         self._llm = llm
         self._stalled: float | None = 0.0
+        self._paused = self._draining = False
+        self._updates = 0  # requests in flight for which the engine may stand still
         self._task = asyncio.create_task(self._watch())
 
-    def headers(self) -> list[tuple[bytes, bytes]]:
-        found = [] if self._stalled is None else [(STALLED, f"{self._stalled:.1f}".encode())]
-        if fingerprint := store.fingerprint(self._llm.vllm_config):
-            found.append((STORE, fingerprint.encode()))
-        return found
+    def headers(self) -> Headers:
+        """Returns what a proxy of release 0.3.0 reads."""
+        if self._stalled is None or self._draining:
+            return self._store()
+        return [(STALLED, f"{self._stalled:.1f}".encode()), *self._store()]
+
+    def state(self) -> Headers | None:
+        """Returns None if the engine is dead."""
+        if self._stalled is None or self._llm.errored:
+            return None
+        paused = self._paused or bool(self._updates and self._stalled)
+        return state_headers(0 if paused else self._stalled, paused, self._draining) + self._store()
+
+    @contextlib.contextmanager
+    def updating(self) -> Iterator[None]:
+        """Takes the engine's silence for a pause, unless it was stuck before."""
+        excused = (self._stalled or 0) < 10 * INTERVAL
+        self._updates += excused
+        try:
+            yield
+        finally:
+            self._updates -= excused
+
+    def _store(self) -> Headers:
+        fingerprint = store.fingerprint(self._llm.vllm_config)
+        return [(STORE, fingerprint.encode())] if fingerprint else []
 
     async def _watch(self) -> None:
         try:
             while True:
                 await self._call()
                 self._stalled = 0.0
-                await asyncio.sleep(INTERVAL)
-        except Exception as error:  # the engine is dead or shuts down
+                await asyncio.sleep(INTERVAL * (10 if self._draining else 1))  # vLLM then logs each call
+        except Exception as error:  # the engine is dead
             logging.getLogger("vllm.serry").debug("no longer watching the engine's steps: %s", error)
             self._stalled = None
 
@@ -52,7 +79,8 @@ class Report:
             while ranks == client.engine_ranks_managed:
                 await asyncio.wait([call], timeout=INTERVAL)
                 if call.done():
-                    call.result()
+                    self._draining = _DRAINING in str(call.exception())
+                    self._paused = not self._draining and any(call.result())
                     return
                 # Counting intervals leaves out the time for which this process itself could not read an answer.
                 if waited or self._may_have_requests():

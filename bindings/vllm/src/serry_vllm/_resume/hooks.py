@@ -22,6 +22,7 @@ PATCHES = {
     "vllm.entrypoints.openai.responses.serving": "responses.patch_status",
     "vllm.multimodal.media.connector": "rendering.patch_media",
     "vllm.renderers.base": "rendering.patch_executor",
+    "vllm.v1.core.sched.scheduler": "queueing.patch_scheduler",
     "vllm.v1.engine.async_llm": "frontend.patch_generate identity.patch_llm",
     "vllm.v1.engine.output_processor": "frontend.patch_output_processor steps.patch_versions versions.patch_output_processor",
     "vllm.v1.engine.core": "core.patch_core versions.patch_core store.patch_core",
@@ -71,6 +72,9 @@ _HOOKS = (
     Hook("v1/request.py", "Request.append_output_token_ids", "self token_ids", "update_block_hashes"),
     Hook(_GRAMMARS, "StructuredOutputManager.accept_tokens", "self request new_token_ids", "grammar reasoning_ended"),
     Hook("v1/structured_output/request.py", "StructuredOutputRequest", uses="_grammar reasoning_ended reasoner Future"),
+    Hook("v1/engine/async_llm.py", "AsyncLLM.check_health", uses="errored"),
+    Hook("v1/core/sched/scheduler.py", "Scheduler.add_request", "self request"),
+    Hook("v1/core/sched/scheduler.py", "Scheduler", uses="waiting prepend_request remove_requests num_preemptions arrival_time"),
     # The model's identity, the weights' version, and the store's keys.
     Hook("v1/engine/async_llm.py", "AsyncLLM.__init__", "self vllm_config"),
     Hook("v1/engine/async_llm.py", "AsyncLLM.add_lora", "self lora_request"),

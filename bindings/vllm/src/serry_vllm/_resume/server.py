@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from typing import Any
 
 from _serry_plugin import middleware
-from _serry_plugin.session import Message, Record
+from _serry_plugin.session import Message, Record, Send
 
 from . import chunks, responses
+from .health import Report
+
+_UPDATES = ("/sleep", "/wake_up", "/collective_rpc", "/update_weights", "_weight_update", "/init_weight_transfer_engine")
+"""The ends of the routes during which an engine makes no step."""
 
 
 class Middleware(middleware.Middleware):
-    def health(self, app: Any) -> list[tuple[bytes, bytes]]:
-        report = getattr(app.state, "serry_health", None)  # a server that does not generate has none
-        return report.headers() if report else []
+    async def __call__(self, scope: Message, receive: middleware.Receive, send: Send) -> None:
+        report = _report(scope["app"]) if scope.get("path", "").endswith(_UPDATES) else None
+        with report.updating() if report else contextlib.nullcontext():
+            await super().__call__(scope, receive, send)
+
+    def health(self, app: Any) -> middleware.Headers:
+        return report.headers() if (report := _report(app)) else []
+
+    def report(self, app: Any) -> middleware.Headers | None:
+        return report.state() if (report := _report(app)) else None
 
     def decode_chunk(self, value: Any) -> chunks.Chunk:
         return chunks.decode(value)
@@ -22,6 +34,10 @@ class Middleware(middleware.Middleware):
     def prepare_replay(self, path: str, request: Message, record: Record) -> None:
         if record.state and path.endswith("/v1/responses"):
             responses.keep_limit(request, record.state)
+
+
+def _report(app: Any) -> Report | None:
+    return getattr(app.state, "serry_health", None)  # a server that does not generate has none
 
 
 def patch_app(module: Any) -> None:
