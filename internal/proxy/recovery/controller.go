@@ -50,6 +50,8 @@ type Controller struct {
 	since    time.Time    // when the pause was first seen; zero if there is none
 	waiting  map[int]wait // by rank
 	proposed time.Time
+
+	diagnosis diagnosis
 }
 
 // wait tracks how long a rank has waited for an instruction. The rank gives up after Controller.Timeout.
@@ -86,12 +88,16 @@ func (c *Controller) Next(now time.Time, ranks []Rank) *Step {
 	members := slices.DeleteFunc(slices.Clone(ranks), func(r Rank) bool { return c.removed[r.Rank] })
 	waited := c.longestWait(now, members)
 	if !slices.ContainsFunc(members, paused) {
+		if c.Active() {
+			c.diagnosis.end(now, len(c.removing) == 0)
+		}
 		c.since, c.removing = time.Time{}, nil
 		return nil
 	}
 	if c.since.IsZero() {
 		c.since = now
 	}
+	c.diagnosis.observe(now, members, c.size(members))
 	if step, running := c.passOn(members); running {
 		return step
 	}
@@ -101,6 +107,12 @@ func (c *Controller) Next(now time.Time, ranks []Rank) *Step {
 	}
 	if now.Sub(c.proposed) < resendTime {
 		return nil
+	}
+	broken := c.diagnosis.broken(members, waited >= c.Timeout/2)
+	for i := range members {
+		if slices.Contains(broken, members[i].Rank) {
+			members[i].State = Dead
+		}
 	}
 	step := c.propose(members, now.Sub(c.since) >= settleTime, waited >= c.Timeout-c.Timeout/4) // leave a quarter for the round itself
 	if step != nil {
@@ -179,20 +191,28 @@ func (c *Controller) propose(members []Rank, settled, late bool) *Step {
 // answered reports whether a rank needs no further question (see Instruction.IsQuestion): it has refused one, or has failed a later round.
 func answered(r Rank) bool { return strings.HasPrefix(r.Round, "serry/") && r.Error != "" }
 
-// missing returns the ranks that do not wait for an instruction: lost are known to be dead, and unsure are the rest.
-func (c *Controller) missing(members []Rank) (lost, unsure []int) {
+// size returns the number of ranks with which the group began.
+func (c *Controller) size(members []Rank) int {
 	size, mask := members[len(members)-1].Rank+1, 0
 	for rank := range c.removed {
 		size = max(size, rank+1)
 	}
-	states := map[int]State{}
 	for _, r := range members {
-		states[r.Rank], mask = r.State, max(mask, r.Mask)
+		mask = max(mask, r.Mask)
 	}
 	for size < mask && mask%size != 0 { // the highest ranks may have died before this proxy saw them
 		size++
 	}
-	for rank := range size {
+	return size
+}
+
+// missing returns the ranks that do not wait for an instruction: lost are known to be dead, and unsure are the rest.
+func (c *Controller) missing(members []Rank) (lost, unsure []int) {
+	states := map[int]State{}
+	for _, r := range members {
+		states[r.Rank] = r.State
+	}
+	for rank := range c.size(members) {
 		switch state := states[rank]; {
 		case c.removed[rank] || state == Unhealthy:
 		case state == Dead:

@@ -2,6 +2,7 @@ package recovery
 
 import (
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -39,6 +40,9 @@ type Status struct {
 	State State
 	Mask  int // the number of expert-parallel ranks, if the fault has shown it
 
+	Fault  string // the type of the exception that has paused the rank
+	Masked []int  // the expert-parallel ranks for which its kernels have waited in vain
+
 	Round      string // the id of the last instruction that the rank has got in this pause
 	Recovering bool   // the rank is carrying out that instruction
 	Error      string // why that instruction failed, if it did
@@ -56,8 +60,27 @@ func ParseStatus(body []byte) (Status, bool) {
 	if !known || id.Type != gjson.Number || id.Num < 0 || id.Num >= maxRanks {
 		return Status{}, false
 	}
-	return Status{Rank: int(id.Int()), State: state, Mask: int(min(e.Get("mask.#").Int(), maxRanks)), Round: e.Get("last_ft_request_id").Str,
-		Recovering: e.Get("ft_state").Str == "recovering", Error: e.Get("ft_error").Str}, true
+	s := Status{Rank: int(id.Int()), State: state, Mask: int(min(e.Get("mask.#").Int(), maxRanks)), Round: e.Get("last_ft_request_id").Str,
+		Recovering: e.Get("ft_state").Str == "recovering", Error: e.Get("ft_error").Str, Fault: e.Get("fault_info").Str}
+	for i, bit := range e.Get("mask").Array() {
+		if i < s.Mask && bit.Bool() {
+			s.Masked = append(s.Masked, i)
+		}
+	}
+	return s, true
+}
+
+// faulted reports whether the rank has paused after an exception, and not because it was told to.
+func (s *Status) faulted() bool {
+	return s.State == Unhealthy && s.Fault != "" && s.Fault != "FaultTolerancePause"
+}
+
+// suspects returns the ranks of a group of this size to which the masked expert-parallel ranks belong.
+func (s *Status) suspects(size int) (ranks []int) {
+	for _, i := range s.Masked {
+		ranks = append(ranks, i*size/s.Mask)
+	}
+	return slices.Compact(ranks)
 }
 
 var deadRanks = regexp.MustCompile(`dead_dp_ranks=\[([0-9, ]*)\]`)
