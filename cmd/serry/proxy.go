@@ -25,8 +25,8 @@ stream, another one continues it: most streams if they have the package serry-vl
 plain text. Requests wait while vLLM's own fault tolerance pauses a group, and --recover-vllm ends that pause.
 
 An instance is http://HOST:PORT, dns+http://NAME:PORT for every address of a name, or file:///PATH for the URLs that a
-file lists. Add ?events=PORT&replay=PORT if it publishes KV events, and ?group=NAME if there are several
-fault-tolerant vLLM groups. Selectors find instances among Kubernetes pods.
+file lists. Add ?events=PORT&replay=PORT if it publishes KV events, and the same ?group=NAME to the ranks of
+a group that fail together. Selectors find instances among Kubernetes pods.
 
 GET /instances shows the instances, POST /instances/drain?url=URL drains one (with &move=true its streams move at once), and
 GET /decisions/ID explains the routing of a request by its X-Request-Id. Unless the proxy listens on loopback, these need
@@ -35,6 +35,9 @@ the token in SERRY_ADMIN_TOKEN.
 With --api-key-file the proxy checks clients' keys, and sends the instances its own. Otherwise it passes a client's key
 on, and sends its own for a client without one. Keys and certificates are read again when their files change.
 Spans are exported with OpenTelemetry if OTEL_EXPORTER_OTLP_ENDPOINT is set.`
+
+// errorTime is how long a stopping proxy waits for its clients to take their errors.
+const errorTime = 2 * time.Second
 
 func proxyCommand() *cobra.Command {
 	o := proxyFlags{cfg: proxy.Defaults()}
@@ -135,7 +138,11 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	}()
 	cfg.Log.Info("finishing the requests in flight; a second signal stops at once", "grace", o.grace.Round(time.Millisecond).String())
 	if server.Shutdown(ctx) != nil || p.Wait(ctx) != nil {
-		cfg.Log.Warn("closing the connections of unfinished requests")
+		cfg.Log.Warn("ending the unfinished requests with an error")
+		p.Interrupt()
+		last, stop := context.WithTimeout(context.Background(), errorTime)
+		defer stop()
+		_ = server.Shutdown(last)
 	}
 	return nil
 }

@@ -160,7 +160,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.BoolVar(&c.Recover, "recover-vllm", false, "send retry or scale_down to a group that vLLM's --enable-fault-tolerance has paused")
 	f.DurationVar(&c.RecoveryTimeout, "recovery-timeout", c.RecoveryTimeout, "vLLM's engine_recovery_timeout_sec; --recover-vllm removes a silent rank after three quarters of it")
 	f.BoolVar(&c.Inner, "inner", false, "this is an instance of another serry proxy, which may then continue all streams; let no other client reach it")
-	f.IntVar(&c.MaxCrashes, "max-crashes", c.MaxCrashes, "instances that may die soon after they got a request before it ends with an error; 0 for no limit")
+	f.IntVar(&c.MaxCrashes, "max-crashes", c.MaxCrashes, "instances that may die or hang while they have a request before it ends with an error; 0 for no limit")
 	f.DurationVar(&c.Timeout, "timeout", c.Timeout, "limit for a whole request")
 	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for a prefill with its queue, a pause in a stream, an engine without steps, and the wait for an instance")
 	f.DurationVar(&c.ClientTimeout, "client-timeout", c.ClientTimeout, "limit for a client to send its request, or to accept a part of the answer")

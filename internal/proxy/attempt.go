@@ -14,6 +14,7 @@ import (
 
 	"github.com/tidwall/gjson"
 
+	"github.com/serry-project/serry/internal/proxy/failover"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
@@ -28,6 +29,7 @@ const prefillGrace = 100 * time.Millisecond
 type attempt struct {
 	*call
 	*placement
+	parent    context.Context // the call's context
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
 	cleanup   []func()       // run when the attempt ends
@@ -35,14 +37,17 @@ type attempt struct {
 	engineID  string         // the request id that the engines see
 	memory    allowance      // memory for the legs' answers, except for the decoder's events
 	stall     *time.Timer
+	waiting   moment      // since when it has waited for an engine; clear while the stall timeout does not apply
 	rewritten []byte      // buffer for the events that rewrite prepares for the client
 	pinned    atomic.Bool // only this decoder can finish the answer
 
-	continues  bool      // the attempt continues a stream that another instance began
-	trial      *trial    // set until the attempt has taken that stream over
-	resumeMode string    // the value of resume.Header for the decoder, if it has the plugin
-	earlier    int       // the number of earlier instances' tokens that the decoder replays
-	stayUntil  time.Time // the stream does not try to move again before this time
+	continues   bool   // the attempt continues a stream that another instance began
+	trial       *trial // set until the attempt has taken that stream over
+	resumeMode  string // the value of resume.Header for the decoder, if it has the plugin
+	earlier     int    // the number of earlier instances' tokens that the decoder replays
+	checksState bool   // the prefiller gets that header too
+	warming     bool   // the attempt is the warm-up of a move
+	mover       *mover // set once its instance is drained
 
 	relayState
 	output int // output tokens per choice; 0 if the attempt failed or the count is unknown
@@ -60,10 +65,12 @@ type attempt struct {
 }
 
 // newAttempt returns an attempt that the caller must run and end.
-func (c *call) newAttempt(ctx context.Context, placed *placement, explained *attemptRecord) *attempt {
+func (c *call) newAttempt(ctx context.Context, placed *placement) *attempt {
 	p := c.proxy
-	a := &attempt{call: c, placement: placed, explained: explained, engineID: c.id, memory: p.bodyAllowance(), prefillDone: placed.prefiller == nil}
-	a.continues, a.started = c.answered, time.Now()
+	a := &attempt{call: c, placement: placed, parent: ctx, engineID: c.id, memory: p.bodyAllowance(), prefillDone: placed.prefiller == nil}
+	a.continues, a.checksState, a.started = c.answered(), c.hasState(), time.Now()
+	a.explained = &attemptRecord{Decision: placed.decision}
+	p.decisions.edit(func() { c.record.add(a.explained) })
 	if c.tries > 0 { // an engine may still know the id of the earlier attempt
 		a.engineID += "-retry" + strconv.Itoa(c.tries)
 	}
@@ -79,7 +86,11 @@ func (c *call) newAttempt(ctx context.Context, placed *placement, explained *att
 		a.trial, c.stream = &trial{original: c.stream}, c.stream.Clone()
 		a.memory = a.streamAllowance()
 	}
-	a.stall = time.AfterFunc(p.cfg.StallTimeout, a.stalled)
+	a.waiting.set(a.started)
+	a.mu.Lock()
+	a.stall = time.AfterFunc(p.cfg.StallTimeout, a.checkStall)
+	a.mu.Unlock()
+	a.after(p.serving, func() { a.cancel(stopping()) })
 	// If an engine dies, the request moves to another one where possible. If it cannot move, abort leaves it running, because an engine
 	// that fails its health checks may still finish it.
 	a.after(a.decoder.life, func() { a.abort(lost(a.decoder)) })
@@ -102,13 +113,16 @@ func (a *attempt) run() *failure {
 	if f != nil {
 		return a.cause(f)
 	}
+	if a.warming {
+		tracked = tracked.with(warmUpChange(a.api))
+	}
 	var body []byte
 	switch {
 	case a.prefiller == nil:
 		body = tracked.encode(nil, "")
 		// Without streaming, nothing shows when the prefill ends, so the scheduler is told at the predicted time.
 		if !a.request.stream && a.api.generates() {
-			a.stall.Stop()
+			a.waiting.clear()
 			predicted := time.AfterFunc(time.Duration(a.explained.Prefill.TTFT*float64(time.Second)), func() { p.fleet.prefilled(a.placement, false, true) })
 			defer predicted.Stop()
 		}
@@ -138,6 +152,9 @@ func (a *attempt) run() *failure {
 	}
 	if f := a.openStream(response); f != nil {
 		return a.cause(f)
+	}
+	if a.warming {
+		return a.conclude(0, a.discard())
 	}
 	return a.resume()
 }
@@ -171,6 +188,9 @@ func (a *attempt) conclude(tokens int, f *failure) *failure {
 func (a *attempt) end(f *failure) {
 	p := a.proxy
 	a.cancel(nil)
+	if a.mover != nil {
+		a.mover.close()
+	}
 	for _, undo := range a.cleanup {
 		undo()
 	}
@@ -178,21 +198,13 @@ func (a *attempt) end(f *failure) {
 	if a.trial != nil {
 		a.stream = a.trial.original
 	}
-	// Record the setbacks first, so that they are older than the health check that recordOutcome triggers.
 	if f != nil && f.culprit != nil {
-		for _, e := range p.cfg.Protocol.suspects(f, a.placement) {
-			a.setbacks.add(either(e == a.decoder.engine, a.decoder, a.prefiller), f)
-		}
 		p.metrics.failures.WithLabelValues(string(f.culprit.role), f.code).Inc()
 		p.cfg.Log.Warn("attempt failed", "request", a.id, "error", f.Error())
 		p.decisions.edit(func() { a.explained.Error = f.Error() })
 	}
-	p.fleet.recordOutcome(a.placement, f)
 	if a.leg != nil {
 		<-a.leg
-	}
-	if a.crashed(f) {
-		a.crashes++
 	}
 	p.fleet.finish(a.placement, a.output, f)
 	a.stall.Stop()
@@ -227,37 +239,28 @@ func (a *attempt) abort(f *failure) {
 	}
 }
 
-// stalled runs when the stall timer fires. It cancels the attempt, and blames the engine that the attempt was waiting for.
-func (a *attempt) stalled() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	late := either(a.prefillDone || a.committed, a.decoder, a.prefiller)
-	late.engine.stalled.set(time.Now())
-	a.cancel(blame(late.engine, http.StatusGatewayTimeout, "instance_stalled", "sent nothing for "+a.proxy.cfg.StallTimeout.String(), nil))
-}
-
 // commit decides that the client gets the decoder's answer. It returns false if the attempt has ended.
 func (a *attempt) commit(response *http.Response) bool {
 	a.mu.Lock()
 	// An attempt that continues a stream commits even after its context has ended, because its events are already in the stream's record.
-	a.committed = a.ctx.Err() == nil || a.answered
+	a.committed = a.ctx.Err() == nil || a.answered()
 	a.mu.Unlock()
 	if a.committed && a.outlivesClient && a.request.stream { // the decoder has pulled the blocks
 		a.after(a.http.Context(), func() { a.cancel(clientGone()) })
 	}
-	if a.committed && !a.answered {
-		a.answered, a.origin = true, a.offered
+	if a.committed && !a.answered() {
 		a.open(response)
+		a.course.Stage, a.origin = failover.Answered, a.offered
 	}
 	return a.committed
 }
 
 // open sets the headers of the client's response, unless they are already set.
 func (a *attempt) open(response *http.Response) {
-	if a.opened {
+	if a.course.Stage >= failover.Opened {
 		return
 	}
-	a.opened = true
+	a.course.Stage = failover.Opened
 	copyResponseHeader(a.writer.Header(), response.Header)
 	if a.outer != "" { // the outer proxy checks the plugin's headers itself
 		a.writer.Header()[resume.Header], a.writer.Header()[resume.NotesHeader] = response.Header[resume.Header], response.Header[resume.NotesHeader]
@@ -270,7 +273,7 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	if to.header != "" {
 		header[rankHeader] = []string{to.header}
 	}
-	if a.resumeMode != "" && (to == a.decoder || a.hasState()) {
+	if a.resumeMode != "" && (to == a.decoder || a.checksState) {
 		header[resume.Header] = []string{a.resumeMode}
 		if a.outer == "" || a.http.Header.Get(resume.NotesHeader) == resume.State {
 			header[resume.NotesHeader] = []string{resume.State}
@@ -369,7 +372,7 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	if !a.commit(response) {
 		return 0, a.cause(nil)
 	}
-	a.stall.Stop()
+	a.waiting.clear()
 	a.writer.Header().Set("Content-Length", strconv.Itoa(len(answer)))
 	return a.api.outputTokens(answer), a.write(answer)
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	mathrand "math/rand/v2"
 	"net/http"
 	"os"
 	"strconv"
@@ -13,12 +14,13 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bytesize"
+	"github.com/serry-project/serry/internal/proxy/failover"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// call is one POST request of a client, from its arrival to the end of its answer. It may take several attempts.
-type call struct {
+// intake is the part of a call that is fixed before its first attempt.
+type intake struct {
 	proxy   *Proxy
 	api     *api
 	writer  http.ResponseWriter
@@ -31,32 +33,34 @@ type call struct {
 	outer   string  // the result of outerMode
 
 	description policy.Request // the request as the scheduler sees it
-	client      clientWriter
-	response    responseProgress
+	*admission
+}
 
+// admission is a call's share of the proxy's limits.
+type admission struct {
 	memory allowance // memory for the request body
 	// holders counts the users of the call's memory and request slot: the handler, and the background tasks that it has started.
 	holders atomic.Int32
+}
 
-	tries    int
-	setbacks setbacks
-	backoff  backoff
-	crashes  int // instance deaths and faults that count against the request
+// call is one POST request of a client, from its arrival to the end of its answer. It may take several attempts.
+type call struct {
+	intake
+	client   clientWriter
+	response responseProgress
 
-	lastFault time.Time // when a fault of a vLLM group last aborted the call
-	held      bool      // the call has waited for a paused instance
+	course failover.Request // its state machine, whose methods need the fleet's lock
+	tries  int
 
-	// opened is set once the client has been sent status 200, perhaps followed only by comments. An error must then be sent as an event.
-	opened bool
-	// answered is set once the client has been sent part of an answer. A later attempt can then only continue the stream.
-	answered bool
 	// stream tracks a streamed answer from vLLM or from an instance with the plugin. It is nil for other answers.
 	stream resume.Stream
 	// origin describes the instance that began the stream, except that origin.store is the latest instance's store.
 	origin   offered
 	recorded recordShare
-	broken   bool // the stream's instance has failed, and no other one has taken over yet
 }
+
+// answered reports whether the client has part of an answer. A later attempt can then only continue the stream.
+func (c *call) answered() bool { return c.course.Stage >= failover.Answered }
 
 // requestID returns the client's id for a request if it is fit for logs and URLs, and otherwise a new one.
 func requestID(r *http.Request) string {
@@ -68,21 +72,23 @@ func requestID(r *http.Request) string {
 }
 
 func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
-	c := &call{proxy: p, api: a, writer: w, http: r, id: requestID(r), began: time.Now()}
+	c := &call{intake: intake{proxy: p, api: a, writer: w, http: r, id: requestID(r), began: time.Now()}}
+	c.course.Limits, c.course.Jitter = p.cfg.requestLimits(), mathrand.Float64()
 	w.Header().Set(requestIDHeader, c.id)
 	c.record = p.decisions.open(c.id, c.began)
 	endSpan := p.traceCall(c)
 	status, f := http.StatusOK, p.blameOwnKey(c.serve())
 	c.client.stop()
-	if f != nil && c.answered && c.stream != nil {
+	if f != nil && c.answered() && c.stream != nil {
 		f = c.interrupted(f)
 	}
 	if f != nil {
 		status = f.status
-		if !c.answered && !c.opened {
+		if c.course.Stage == failover.Unanswered {
+			p.fleet.decide(func(time.Time) { f.own = f.own || c.course.Dangerous() })
 			p.writeFailure(w, r, f)
 			// This is skipped if the engine's own error event has already been passed on to the client.
-		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered) {
+		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered()) {
 			p.allowWrite(w)
 			_, _ = w.Write(f.event(a, &c.response))
 		}
@@ -97,11 +103,14 @@ func (c *call) serve() *failure {
 	if !p.requests.TryAcquire(1) {
 		return overloaded("requests")
 	}
-	c.memory = p.bodyAllowance()
+	c.admission = &admission{memory: p.bodyAllowance()}
 	defer p.records.release(&c.recorded)
 	c.holders.Store(1)
 	defer c.release()
 	if f := c.read(&c.memory); f != nil {
+		return f
+	}
+	if f := c.quarantined(); f != nil {
 		return f
 	}
 	c.outer, c.client = c.outerMode(), clientWriter{proxy: p, writer: c.writer, streamed: c.request.stream}

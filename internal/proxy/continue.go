@@ -23,7 +23,7 @@ const (
 func (a *attempt) track() (*request, *failure) {
 	var change resume.Change
 	named := a.api.last != nil
-	if !a.answered {
+	if !a.answered() {
 		a.stream = nil
 		a.proxy.records.release(&a.recorded)
 	}
@@ -33,7 +33,7 @@ func (a *attempt) track() (*request, *failure) {
 		if a.request.resumed != "" {
 			change.Add = `"` + resume.Field + `":` + a.request.resumed
 		}
-	case a.answered:
+	case a.answered():
 		var err error
 		if change, err = a.stream.Continue(a.detokenize); err != nil {
 			return nil, a.resumeFailure(err)
@@ -64,7 +64,7 @@ func (a *attempt) track() (*request, *failure) {
 // replayed reports whether only an instance with the plugin can continue the client's stream.
 func (c *call) replayed() bool {
 	_, ok := c.stream.(*resume.Replayed)
-	return ok && c.answered
+	return ok && c.answered()
 }
 
 // prompted returns the call's stream if it is continued without the plugin, and otherwise nil.
@@ -77,7 +77,7 @@ func (c *call) prompted() *resume.Prompted {
 // check that it matches them.
 func (c *call) hasState() bool {
 	if s, ok := c.stream.(*resume.Replayed); ok {
-		return c.answered && s.HasState()
+		return c.answered() && s.HasState()
 	}
 	return c.outer == resume.Replay && gjson.Get(c.request.resumed, resume.State).Exists()
 }
@@ -101,7 +101,7 @@ func (a *attempt) checkPlugin(response *http.Response) *failure {
 		if s, ok := a.stream.(*resume.Replayed); ok && response.Header.Get(resume.NotesHeader) == resume.State {
 			s.ChecksState()
 		}
-	case a.answered:
+	case a.answered():
 		return a.resumeFailure(resume.Refusal("the new instance's answer does not come from the plugin"))
 	default:
 		a.stream = resume.NewRefused(noPlugin, a.api.last != nil)

@@ -346,6 +346,6 @@ func TestCrashesLimitTheRetriesOfWholeAnswers(t *testing.T) {
 	require.Len(t, r.engines[0].requests(), 3)
 
 	r.engines[0].fail(answer(503, "application/json", `{"error":{"message":"busy"}}`))
-	require.Equal(t, 503, r.post(whole).StatusCode)
+	require.Equal(t, 503, r.post(document("another")).StatusCode)
 	require.Len(t, r.engines[0].requests(), 3+6)
 }

@@ -28,6 +28,9 @@ type failure struct {
 	culprit *engine // the engine to blame; if set, an attempt on another engine may succeed
 	source  *engine // the engine that caused the failure; set even if a retry would fail in the same way
 	refusal bool    // the culprit works, but cannot continue this stream
+
+	internal bool // the engine has reported an internal error within a stream
+	own      bool // the request itself seems to be the cause, so the client must not repeat it
 }
 
 func (f *failure) Error() string {
@@ -45,6 +48,12 @@ func overloaded(what string) *failure {
 	f := fail(http.StatusServiceUnavailable, "overloaded", "the proxy has reached its limit of %s; try again later", what)
 	f.retryAfter = 1
 	return f
+}
+
+const stoppingCode = "proxy_stopping"
+
+func stopping() *failure {
+	return fail(http.StatusServiceUnavailable, stoppingCode, "the proxy has stopped before the answer was complete; send the request again")
 }
 
 // blame returns a failure caused by engine e. err may be nil.
@@ -105,7 +114,10 @@ func (p *Proxy) writeFailure(w http.ResponseWriter, r *http.Request, f *failure)
 	// Without these CORS headers a web page could not read the status. The proxy's own error texts contain no secrets.
 	if f.header == nil && r.Header.Get("Origin") != "" {
 		w.Header().Set("Access-Control-Allow-Origin", "*")
-		w.Header().Set("Access-Control-Expose-Headers", "Retry-After, Retry-After-Ms, "+requestIDHeader)
+		w.Header().Set("Access-Control-Expose-Headers", "Retry-After, Retry-After-Ms, X-Should-Retry, "+requestIDHeader)
+	}
+	if f.own {
+		w.Header().Set("X-Should-Retry", "false") // the clients of OpenAI and Anthropic obey it
 	}
 	if f.retryAfter > 0 {
 		w.Header().Set("Retry-After", strconv.Itoa(int(math.Ceil(f.retryAfter))))

@@ -16,6 +16,7 @@ import (
 	"github.com/tidwall/gjson"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
@@ -147,7 +148,7 @@ func TestDeadInstances(t *testing.T) {
 func TestFailingInstanceIsAvoided(t *testing.T) {
 	r := start(t, func(c *Config) { c.Policy.Routing = policy.RoundRobin }, policy.Plain, policy.Plain)
 	r.engines[0].fail(crash)
-	for len(r.engines[0].requests()) < maxStrikes {
+	for len(r.engines[0].requests()) < liveness.MaxStrikes {
 		r.served(r.post(whole))
 	}
 	require.Equal(t, r.engines[0].URL, r.get("/instances").Get("#(suspect==true).url").Str)

@@ -11,11 +11,13 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/failover"
+	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/load"
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
-// fleet holds the engines and their scheduler. mu guards both.
+// fleet holds the engines and their scheduler. mu guards both, and the state machines of all engines and calls.
 type fleet struct {
 	cfg       *Config
 	transport http.RoundTripper
@@ -24,26 +26,28 @@ type fleet struct {
 	life      context.Context // ends when the proxy closes
 	tasks     sync.WaitGroup
 
-	mu        sync.Mutex
-	scheduler *policy.Scheduler
-	engines   []*engine
-	ranks     map[*policy.Instance]*rank
-	groups    groups
-	recovered time.Time // when a paused engine last resumed
-	turn      int
-	offers    []*policy.Offer // scratch
+	mu         sync.Mutex
+	scheduler  *policy.Scheduler
+	engines    []*engine
+	ranks      map[*policy.Instance]*rank
+	groups     groups
+	quarantine failover.Quarantine
+	turn       int
+	offers     []*policy.Offer // scratch
 }
 
 // engine is an inference server that a source has listed. A run is the time from one of its starts until it dies or restarts; its ranks and
 // caches belong to the current run. The fleet's lock guards the fields that change, except the atomic ones.
 type engine struct {
 	discover.Target
-	role policy.Role
-	wake chan struct{} // triggers a health check now
+	role  policy.Role
+	wake  chan struct{}      // triggers a health check now
+	live  *liveness.Instance // its state machine
+	group groupKey           // the key of live.Group; zero while it has a group of its own
 
 	listed        int // how many sources list it; at 0, it is removed once its requests have ended
 	drain         drainState
-	problem       error // why it is not healthy; nil if it is
+	problem       error // why its state is not Working, for the operator
 	ranks         []*rank
 	identity      []string // identifies the current run: Mooncake's engine ids, or one empty id
 	offer         policy.Offer
@@ -61,18 +65,16 @@ type engine struct {
 	reports       bool        // it reports its load
 	warned        bool        // the proxy has warned that its KV events do not confirm its prompts
 
-	counters            load.Counters
-	counted, aborted    time.Time // when the counters were requested, and when they last showed a new abort
-	progressed, stalled moment    // when it last produced a token, and when a request on it last hit the stall timeout
+	counters         load.Counters
+	counted, aborted time.Time // when the counters were requested, and when they last showed a new abort
+	progressed       moment    // when it last produced a token
 
 	life        context.Context // ends with its current run
 	kill        context.CancelCauseFunc
 	unsubscribe context.CancelFunc // ends the subscriptions to its ranks' KV events
 
-	requests     int
-	strikes      int
-	passed       time.Time // the start of its last successful health check
-	suspectUntil time.Time
+	requests int
+	passed   time.Time // the start of its last successful health check
 }
 
 // drainState is what an operator has asked of an engine.
@@ -90,6 +92,13 @@ func newFleet(cfg *Config, transport http.RoundTripper, m *metrics) *fleet {
 
 // now returns the scheduler's time in seconds. It is called under the lock, so that the scheduler never sees time run backwards.
 func (f *fleet) now() float64 { return time.Since(f.start).Seconds() }
+
+// decide runs calls of the state machines under the lock.
+func (f *fleet) decide(calls func(now time.Time)) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	calls(time.Now())
+}
 
 // follow keeps the engines of a source up to date. While the source fails, they stay as they are.
 func (f *fleet) follow(ctx context.Context, source Source) {
@@ -139,6 +148,7 @@ func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover
 		i := slices.IndexFunc(f.engines, func(e *engine) bool { return e.Target == t && e.role == role })
 		if i < 0 {
 			e := &engine{Target: t, role: role, offer: policy.Offer{Role: role}, wake: make(chan struct{}, 1), problem: errUnchecked}
+			e.live = liveness.New(liveness.Limits{Stall: f.cfg.StallTimeout, Check: f.cfg.ProbeTimeout})
 			i, f.engines = len(f.engines), append(f.engines, e)
 			f.tasks.Go(func() { f.watch(ctx, e) })
 		}
@@ -156,15 +166,29 @@ func (e *engine) checkSoon() {
 	}
 }
 
-func (e *engine) ready() bool { return e.problem == nil && e.listed > 0 && e.drain == serving }
+func (e *engine) ready() bool { return e.live.Ready() }
+
+// paused reports whether requests should wait for the engine.
+func (e *engine) paused() bool { return e.live.State() == liveness.Paused && e.drain == serving }
+
+// answers reports whether the engine takes the requests that do not run its model.
+func (e *engine) answers() bool { return e.ready() || e.paused() && !e.live.Faulted() }
+
+// anyPaused reports whether an engine is paused, in which case a request that finds no instance may wait for it.
+func (f *fleet) anyPaused() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return slices.ContainsFunc(f.engines, (*engine).paused)
+}
 
 // publish tells the scheduler the engine's state.
 func (f *fleet) publish(e *engine) {
 	now := time.Now()
 	e.offer.Leaving = e.listed == 0 || e.drain != serving
+	e.live.Leaving = e.offer.Leaving
 	e.moving.Store(e.drain == moving || e.listed == 0 && f.cfg.MoveUnlisted)
 	for _, r := range e.ranks {
-		r.instance.Ready, r.instance.Suspect = e.ready(), now.Before(e.suspectUntil) || now.Before(r.suspectUntil)
+		r.instance.Ready, r.instance.Suspect = e.answers(), e.live.Suspect(now) || now.Before(r.suspectUntil)
 	}
 }
 
@@ -201,7 +225,7 @@ func (f *fleet) unavailableReason() string {
 func (f *fleet) healthy() []*engine {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(f.engines), func(e *engine) bool { return !e.ready() })
+	return slices.DeleteFunc(slices.Clone(f.engines), func(e *engine) bool { return !e.answers() })
 }
 
 // byOffer returns the engines that take requests, grouped by their lists of models and adapters.
@@ -212,9 +236,9 @@ func (f *fleet) byOffer() (groups [][]*engine) {
 		i := slices.IndexFunc(groups, func(g []*engine) bool {
 			return slices.Equal(g[0].offer.Models, e.offer.Models) && slices.Equal(g[0].offer.Adapters, e.offer.Adapters)
 		})
-		if e.ready() && i < 0 {
+		if e.answers() && i < 0 {
 			groups = append(groups, []*engine{e})
-		} else if e.ready() {
+		} else if e.answers() {
 			groups[i] = append(groups[i], e)
 		}
 	}
@@ -259,7 +283,7 @@ func (f *fleet) tokenSource(names modelNames) (s tokenSource) {
 	unfit, listed := f.unfit(name), false
 	for i := range f.engines {
 		e := f.engines[(f.turn+i)%len(f.engines)]
-		if !e.ready() || slices.Contains(unfit, e) {
+		if !e.answers() || len(e.ranks) == 0 || slices.Contains(unfit, e) {
 			continue
 		}
 		s.fed = s.fed || e.Events != 0 && e.role != policy.Decode
@@ -272,11 +296,4 @@ func (f *fleet) tokenSource(names modelNames) (s tokenSource) {
 		}
 	}
 	return s
-}
-
-// leaving reports whether an engine is drained or no longer listed.
-func (f *fleet) leaving(e *engine) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return e.offer.Leaving
 }

@@ -3,6 +3,7 @@ package proxy
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"net/http"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/recovery"
 )
@@ -26,6 +28,19 @@ const (
 type groupKey struct {
 	name, model string
 	role        policy.Role
+}
+
+// joinGroup gives an engine the liveness.Group of those with which it may fail. The caller holds the lock.
+func (f *fleet) joinGroup(e *engine) {
+	key := groupKey{e.Group, e.offer.Model(), e.role}
+	if e.Group == "" && !e.faultTolerant || e.group == key {
+		return
+	}
+	e.live.Group = &liveness.Group{Shared: true}
+	if i := slices.IndexFunc(f.engines, func(other *engine) bool { return other.group == key }); i >= 0 {
+		e.live.Group = f.engines[i].live.Group
+	}
+	e.group = key
 }
 
 // groups are the vLLM groups that the proxy recovers. The fleet's lock guards them.
@@ -109,7 +124,7 @@ func (f *fleet) warnOnce(e *engine, message string, more ...any) {
 // control sends recovery instructions to a group until none of its ranks is paused. It needs no timeout, because paused ranks give up after
 // their own.
 func (f *fleet) control(ctx context.Context, g *group) {
-	log, failures := f.cfg.Log.With("group", g.key.name, "model", g.key.model, "role", g.key.role), map[string]bool{}
+	log, logged := f.cfg.Log.With("group", g.key.name, "model", g.key.model, "role", g.key.role), map[rankError]bool{}
 	for active := true; active && ctx.Err() == nil; sleep(ctx, controlInterval) {
 		f.mu.Lock()
 		members := maps.Clone(g.members)
@@ -124,19 +139,14 @@ func (f *fleet) control(ctx context.Context, g *group) {
 		active = g.controller.Active()
 		g.controlled = active
 		for _, r := range ranks {
-			if e := members[r.Rank].engine; !active || r.State.Paused() != (e.problem == errPaused) && r.State >= recovery.Healthy {
+			if e := members[r.Rank].engine; !active || r.State.Paused() != e.live.Faulted() && r.State >= recovery.Healthy {
 				e.checkSoon()
 			}
 		}
 		f.mu.Unlock()
 
 		for _, r := range ranks {
-			// An error is harmless if it answers an instruction that arrived after the pause, or a question (see Instruction.IsQuestion).
-			harmless := r.State != recovery.Unhealthy || strings.Contains(r.Error, "removed_dp_ranks []")
-			if r.Error != "" && !harmless && !failures[r.Round] {
-				failures[r.Round] = true
-				log.Warn("vLLM has failed an instruction", "rank", r.Rank, "instruction", r.Round, "error", r.Error)
-			}
+			logErrors(log, r.Status, logged)
 		}
 		if step == nil {
 			continue
@@ -153,6 +163,26 @@ func (f *fleet) control(ctx context.Context, g *group) {
 			})
 		}
 		sending.Wait()
+	}
+}
+
+// rankError identifies an error of a rank: its fault, or its failure in a round.
+type rankError struct {
+	rank         int
+	fault, round string
+}
+
+// logErrors logs those of a rank's errors that are not in logged, and adds them to it.
+func logErrors(log *slog.Logger, s recovery.Status, logged map[rankError]bool) {
+	if key := (rankError{rank: s.Rank, fault: s.Fault}); s.Fault != "" && !logged[key] {
+		logged[key] = true
+		log.Warn("vLLM has paused a rank", "rank", s.Rank, "error", s.Fault, "has_mask", s.Mask > 0, "masked", s.Masked)
+	}
+	// An error is harmless if it answers an instruction that arrived after the pause, or a question (see Instruction.IsQuestion).
+	harmless := s.State == recovery.Healthy || strings.Contains(s.Error, "removed_dp_ranks []")
+	if key := (rankError{rank: s.Rank, round: s.Round}); s.Error != "" && !harmless && !logged[key] {
+		logged[key] = true
+		log.Warn("vLLM has failed an instruction", "rank", s.Rank, "instruction", s.Round, "error", s.Error)
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"slices"
 
+	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
@@ -21,8 +22,11 @@ func (c *call) outerMode() string {
 	return ""
 }
 
+// replaysForOuter reports whether the call continues a stream of an outer proxy.
+func (c *call) replaysForOuter() bool { return c.outer == resume.Replay }
+
 // announcePlugin sets the /health headers that an outer proxy reads. It announces the plugin unless a ready decoder lacks it, and names the
-// KV store if all ready decoders have the same one.
+// KV store if all ready decoders have the same one. It reports a pause if only paused instances could serve.
 func (p *Proxy) announcePlugin(w http.ResponseWriter) {
 	if !p.cfg.Inner {
 		return
@@ -32,6 +36,9 @@ func (p *Proxy) announcePlugin(w http.ResponseWriter) {
 	decoders := slices.DeleteFunc(slices.Clone(p.fleet.engines), func(e *engine) bool { return !e.ready() || e.role == policy.Prefill })
 	if !slices.ContainsFunc(decoders, func(e *engine) bool { return !e.replays }) {
 		w.Header().Set(resume.Header, resume.Protocol)
+	}
+	if len(decoders) == 0 && slices.ContainsFunc(p.fleet.engines, (*engine).paused) {
+		w.Header().Set(resume.StateHeader, liveness.Paused.String())
 	}
 	if len(decoders) > 0 && !slices.ContainsFunc(decoders, func(e *engine) bool { return e.store == "" || e.store != decoders[0].store }) {
 		w.Header().Set(resume.StoreHeader, decoders[0].store)

@@ -49,7 +49,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	m.predicted = histogram("predicted_ttft_seconds", "Predicted time to the first token.", 0.005, 26)
 	m.tbt = histogram("tbt_seconds", "Mean time between the tokens of each streamed request.", 0.001, 20)
 	for c, values := range map[*prometheus.CounterVec][]string{ // create the series now, so that rates exist from the start
-		m.requests: {"200"}, m.rejections: {string(policy.NoInstance), string(policy.MissesTTFT), string(policy.MissesTBT)},
+		m.requests: {"200"}, m.rejections: {string(policy.NoInstance), string(policy.MissesTTFT), string(policy.MissesTBT), crashingCode},
 		m.decisions: {"model", "fallback"}, m.tokens: {"cached", "fetched", "computed"}, m.tokenized: {"text"}, m.tokenChecks: {"equal", "different"},
 		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamMoved, streamRefused, streamFailed},
 	} {
@@ -112,7 +112,7 @@ var instanceGauges = []struct {
 }{
 	{instanceGauge("instance_ready", "1 if the instance takes new requests."), func(s *instanceStatus) float64 { return either(s.Ready, 1.0, 0) }},
 	{instanceGauge("instance_hung", "1 if the instance passes its health checks, but its engine makes no steps."), func(s *instanceStatus) float64 { return either(s.Hung, 1.0, 0) }},
-	{instanceGauge("instance_paused", "1 if vLLM has paused the instance after a fault in its group."), func(s *instanceStatus) float64 { return either(s.Paused, 1.0, 0) }},
+	{instanceGauge("instance_paused", "1 if the instance is paused, as for a weight update or after a fault in its group."), func(s *instanceStatus) float64 { return either(s.Paused, 1.0, 0) }},
 	{instanceGauge("queued_requests", "Requests whose prefill has not finished."), func(s *instanceStatus) float64 { return float64(s.Queued) }},
 	{instanceGauge("decoding_requests", "Requests that generate tokens."), func(s *instanceStatus) float64 { return float64(s.Decoding) }},
 	{instanceGauge("other_requests", "Requests that the instance reports beyond this proxy's."), func(s *instanceStatus) float64 { return float64(s.Others) }},

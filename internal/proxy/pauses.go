@@ -1,14 +1,11 @@
 package proxy
 
 import (
-	"bytes"
 	"context"
 	"errors"
-	"slices"
-	"time"
 
+	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/recovery"
-	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
 // With --enable-fault-tolerance, vLLM pauses all ranks of a group after a fault, until a controller tells them to continue. A paused rank
@@ -44,57 +41,20 @@ func (s *survey) readFault(ctx context.Context, f *fleet, e *engine) {
 	s.noFaultTolerance = s.faultPath == ""
 }
 
-// recordFault records the fault tolerance status from a successful health check. It returns why the engine must get no requests, or nil.
-// The caller holds the lock.
-func (f *fleet) recordFault(e *engine, s *survey) error {
+// recordFault records the fault tolerance status from a successful health check. It returns what that claims, and why the engine
+// must then get no requests. The caller holds the lock.
+func (f *fleet) recordFault(e *engine, s *survey) (liveness.Claim, error) {
 	e.faultTolerant = s.faultPath != ""
 	if !e.faultTolerant {
-		return nil
+		return liveness.NoClaim, nil
 	}
 	switch removed := f.groups.observe(f, e, s); {
 	case s.fault.State == recovery.Dead:
-		return errEngine
+		return liveness.SaysDead, errEngine
 	case removed:
-		return errRemoved
+		return liveness.SaysDead, errRemoved
 	case s.fault.State.Paused():
-		return errPaused
+		return liveness.SaysFaulted, errPaused
 	}
-	if e.problem == errPaused {
-		f.recovered, e.strikes, e.suspectUntil = time.Now(), 0, time.Time{}
-	}
-	return nil
-}
-
-// holds reports whether a call that finds no instance should wait, because one that could serve it is paused.
-func (f *fleet) holds(c *call) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return slices.ContainsFunc(f.engines, func(e *engine) bool { return e.paused() && !slices.Contains(f.excluded(c), e) })
-}
-
-// anyPaused reports whether an engine is paused, in which case a request that finds no instance may wait for it.
-func (f *fleet) anyPaused() bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return slices.ContainsFunc(f.engines, (*engine).paused)
-}
-
-func (e *engine) paused() bool { return e.problem == errPaused && e.drain == serving }
-
-// faulted reports whether an attempt failed because vLLM paused its engine, which then aborted or rejected the request.
-func (a *attempt) faulted(f *failure) bool {
-	return a.faultTolerant && f != nil && f.culprit != nil && (errors.Is(f.err, resume.ErrAborted) || rejectedAsPaused(f))
-}
-
-func rejectedAsPaused(f *failure) bool { return bytes.Contains(f.body, []byte("engine has faulted")) }
-
-// newFault reports whether the fault that has just aborted the call differs from the previous one. A single fault reaches the ranks of a
-// group one after another, and may abort the same call on each of them.
-func (c *call) newFault() bool {
-	f := c.proxy.fleet
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	isNew := c.lastFault.IsZero() || f.recovered.After(c.lastFault)
-	c.lastFault = time.Now()
-	return isNew
+	return liveness.NoClaim, nil
 }

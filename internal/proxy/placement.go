@@ -5,18 +5,16 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/failover"
+	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
-)
-
-const (
-	// After maxStrikes failed requests in a row, an engine is avoided for suspectTime, even if it passes its health checks.
-	maxStrikes  = 3
-	suspectTime = 10 * time.Second
 )
 
 // placement is the instances that the scheduler has assigned to one attempt. prefiller is nil if the decoder does both phases.
 type placement struct {
 	ticket             *policy.Ticket
+	decision           policy.Decision
+	tracked            *failover.Attempt
 	prefiller, decoder *rank
 	offered            offered // the decoder's properties when it was chosen
 	continuable        bool    // the decoder is vLLM, or has a plugin
@@ -40,11 +38,11 @@ func (c *call) fits(e *engine) bool {
 	switch {
 	case e.role == policy.Prefill:
 		return e.checksState || !c.hasState()
-	case c.answered && e.sglang.Load() != c.origin.sglang:
+	case c.answered() && e.sglang.Load() != c.origin.sglang:
 		return false
 	case c.replayed():
 		return e.replays
-	case s == nil || !c.answered:
+	case s == nil || !c.answered():
 		return true
 	}
 	room := c.origin.maxLength
@@ -59,62 +57,63 @@ func (c *call) fits(e *engine) bool {
 func (f *fleet) excluded(c *call) []*engine {
 	engines := f.unfit(f.listedName(c.request.names))
 	for _, e := range f.engines {
-		if c.holder != nil && e != c.holder && e.role == c.holder.role || !c.fits(e) {
+		lacksResponse := c.holder != nil && e != c.holder && e.role == c.holder.role
+		if lacksResponse || !c.fits(e) || c.refusedBy(e) {
 			engines = append(engines, e)
-		}
-	}
-	for _, s := range c.setbacks {
-		if s.refuses() {
-			engines = append(engines, s.engine)
 		}
 	}
 	return engines
 }
 
-func instancesOf(engines []*engine) (instances []*policy.Instance) {
-	for _, e := range engines {
-		for _, r := range e.ranks {
-			instances = append(instances, r.instance)
+// refusedBy reports whether an engine's current run has refused the call's stream. The caller holds the lock.
+func (c *call) refusedBy(e *engine) bool { return c.course.Stance(e.whole()) == failover.Excluded }
+
+// restrict tells the scheduler which ranks a call may use and prefers, and returns the engines that have such ranks. If only is set,
+// the call may use only its ranks. The caller holds the lock.
+func (f *fleet) restrict(r *policy.Request, c *call, only *placement) (usable []*engine) {
+	excluded := f.excluded(c)
+	// After a second crash, it matters more to part from the other suspects than to load the stream's blocks.
+	loads := c.answered() && c.origin.store != "" && (c.course.Crashes() < 2 || f.cfg.MaxCrashes == 0)
+	for _, e := range f.engines {
+		serves := (e.ready() || c.api.prompt == nil) && !slices.Contains(excluded, e)
+		for _, rank := range e.ranks {
+			stance := c.course.Stance(rank.target())
+			elsewhere := only != nil && rank != only.decoder && rank != only.prefiller
+			if !serves || elsewhere || stance >= failover.Barred {
+				r.Exclude = append(r.Exclude, rank.instance)
+				continue
+			}
+			usable = append(usable, e)
+			if loads && e.store == c.origin.store && e.role != policy.Prefill {
+				r.Stored = append(r.Stored, rank.instance)
+			}
+			if r.Doubts != nil {
+				r.Doubts[rank.instance] = policy.Doubt{Level: int(stance), Crowd: c.course.Crowd(e.live)}
+			}
 		}
 	}
-	return instances
+	return usable
 }
 
-// route asks the scheduler for instances that can serve a call. A new request uses an engine that has failed it only as a last resort. A
-// stream that has begun can afford to wait, so it excludes such an engine until its next round of attempts has begun and the engine has
-// passed a health check. The caller must pass a non-nil placement to finish.
-func (f *fleet) route(r policy.Request, c *call) (policy.Decision, *placement) {
-	splits := f.cfg.Protocol.splits(c.request)
+// route asks the scheduler for the instances of a call's next attempt. For a switch, warm is the placement of its warm-up. If the
+// placement is nil, the decision is a refusal. Otherwise the caller must pass the placement to finish.
+func (f *fleet) route(c *call, purpose failover.Purpose, warm *placement) (*placement, policy.Decision) {
+	r, splits := c.description, f.cfg.Protocol.splits(c.request)
+	if c.answered() {
+		tokens := c.stream.Tokens()
+		r.Begun, r.Tokens, r.MaxOutput = true, r.Tokens+tokens, max(r.MaxOutput-tokens, 0)
+	}
+	if c.tries > 0 {
+		r.Doubts = map[*policy.Instance]policy.Doubt{}
+	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	excluded := f.excluded(c)
-	var avoided, stored []*engine
-	var failedRanks, barredRanks []*policy.Instance
-	for _, s := range c.setbacks {
-		switch waits := c.answered && (!s.retried || s.unchecked()); {
-		case s.rank != nil:
-			failedRanks = append(failedRanks, s.rank.instance)
-			if waits {
-				barredRanks = append(barredRanks, s.rank.instance)
-			}
-		case waits:
-			excluded = append(excluded, s.engine)
-		default:
-			avoided = append(avoided, s.engine)
-		}
-	}
-	usable := func(e *engine) bool { return e.ready() && !slices.Contains(excluded, e) }
-	for _, e := range f.engines {
-		if c.answered && e.store != "" && e.store == c.origin.store && e.role != policy.Prefill && usable(e) {
-			stored = append(stored, e)
-		}
-	}
-	r.Avoid, r.Exclude, r.Stored = append(failedRanks, instancesOf(avoided)...), append(barredRanks, instancesOf(excluded)...), instancesOf(stored)
+	usable := f.restrict(&r, c, warm)
 	// A continuation without the plugin cannot be split, because a chat's tokens are sent in place of the transfer parameters. Nor is a
-	// continuation split if a decoder can load its blocks from the store, or if no prefiller is usable.
-	if (c.answered || c.hasState()) && f.cfg.Protocol != SGLang {
-		splits = splits && c.prompted() == nil && stored == nil &&
-			slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role == policy.Prefill && usable(e) })
+	// continuation split if a decoder has its blocks or can load them from the store, or if no prefiller is usable.
+	if (c.answered() || c.hasState()) && f.cfg.Protocol != SGLang {
+		needsPrefill := c.prompted() == nil && r.Stored == nil && warm == nil
+		splits = splits && needsPrefill && slices.ContainsFunc(usable, func(e *engine) bool { return e.role == policy.Prefill })
 	}
 	// vLLM's Responses API ignores rankHeader, so a decoder could wait for the wrong rank of a prefiller that has several.
 	if c.api == responsesAPI && f.cfg.Protocol == Mooncake {
@@ -126,59 +125,60 @@ func (f *fleet) route(r policy.Request, c *call) (policy.Decision, *placement) {
 	}
 	d, t := f.scheduler.Route(f.now(), &r)
 	if t == nil {
-		return d, nil
+		return nil, d
 	}
-	p := &placement{ticket: t, decoder: f.ranks[t.Decoder]}
+	if c.api.prompt != nil {
+		f.metrics.routed(r.Tokens, &d)
+	}
+	p := &placement{ticket: t, decision: d, decoder: f.ranks[t.Decoder]}
 	e := p.decoder.engine
-	p.continuable, p.replays, p.faultTolerant = e.vllm || e.replays, f.replays(e, usable), e.faultTolerant
+	p.continuable, p.replays, p.faultTolerant = e.vllm || e.replays, replays(e, usable), e.faultTolerant
 	p.offered = offered{e.offer.Model(), e.maxLength, e.store, e.replays, e.sglang.Load()}
 	e.requests++
+	var prefiller *liveness.Instance
 	if t.Prefiller != nil && t.Prefiller != t.Decoder {
 		p.prefiller = f.ranks[t.Prefiller]
 		p.prefiller.engine.requests++
 		p.faultTolerant = p.faultTolerant || p.prefiller.engine.faultTolerant
+		prefiller = p.prefiller.engine.live
 	}
-	return d, p
+	p.tracked = c.course.Send(time.Now(), purpose, e.live, prefiller)
+	return p, d
 }
 
 // replays reports whether a stream on the decoder should be recorded with the plugin. It returns false if only vLLM instances without the
 // plugin could take the stream over. The caller holds the lock.
-func (f *fleet) replays(decoder *engine, usable func(*engine) bool) bool {
+func replays(decoder *engine, usable []*engine) bool {
 	other := func(replays bool) bool {
-		return slices.ContainsFunc(f.engines, func(e *engine) bool {
-			return e != decoder && e.role == decoder.role && e.vllm && e.replays == replays && usable(e)
+		return slices.ContainsFunc(usable, func(e *engine) bool {
+			peer := e != decoder && e.role == decoder.role
+			return peer && e.vllm && e.replays == replays
 		})
 	}
 	return decoder.replays && (!decoder.vllm || other(true) || !other(false))
 }
 
-// canRetry reports whether a ready engine can decode the call. An engine that has failed the call counts only once it has passed a health
-// check since then.
-func (f *fleet) canRetry(c *call) bool {
+// hasFitting reports whether a ready engine could decode the call.
+func (f *fleet) hasFitting(c *call) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	excluded := f.excluded(c)
-	for _, s := range c.setbacks {
-		if s.unchecked() && s.rank == nil {
-			excluded = append(excluded, s.engine)
-		}
-	}
 	return slices.ContainsFunc(f.engines, func(e *engine) bool { return e.ready() && e.role != policy.Prefill && !slices.Contains(excluded, e) })
 }
 
-// allRefuse reports whether a stream has nothing to wait for: every engine that could decode it has refused it, and all sources are fixed,
-// so no new engine can appear.
-func (f *fleet) allRefuse(c *call) bool {
-	for _, source := range f.cfg.Sources {
-		if _, fixed := source.Source.(discover.Target); !fixed {
-			return false
-		}
-	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return !slices.ContainsFunc(f.engines, func(e *engine) bool {
-		return e.role != policy.Prefill && !slices.ContainsFunc(c.setbacks, func(s setback) bool { return s.engine == e && s.refuses() })
+// prospect returns what a call that has found no instance can hope for. The caller holds the lock.
+func (f *fleet) prospect(c *call) failover.Prospect {
+	dynamic := slices.ContainsFunc(f.cfg.Sources, func(s Source) bool {
+		_, fixed := s.Source.(discover.Target)
+		return !fixed
 	})
+	switch {
+	case slices.ContainsFunc(f.engines, func(e *engine) bool { return e.paused() && !slices.Contains(f.excluded(c), e) }):
+		return failover.Resuming
+	case dynamic || slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role != policy.Prefill && !c.refusedBy(e) }):
+		return failover.Unknown
+	}
+	return failover.Hopeless
 }
 
 // prefilled tells the scheduler that a prefill has ended and, if decoding is set, that the decoder has begun to generate tokens.
@@ -186,6 +186,7 @@ func (f *fleet) prefilled(p *placement, measured, decoding bool) (policy.Refusal
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	now := f.now()
+	p.tracked.Prefilled()
 	refusal, wait := f.scheduler.Prefilled(now, p.ticket, measured)
 	if decoding {
 		f.scheduler.Decoding(now, p.ticket)
@@ -201,39 +202,33 @@ func (f *fleet) finish(p *placement, output int, failed *failure) {
 		f.scheduler.Prefilled(f.now(), p.ticket, false)
 	}
 	f.scheduler.Finish(f.now(), p.ticket, output)
-	for _, r := range []*rank{p.prefiller, p.decoder} {
-		if r != nil {
-			r.engine.requests--
-		}
-	}
-}
-
-// recordOutcome counts an attempt's failure as a strike against the engine that caused it. If the attempt succeeded, it clears the strikes
-// of the prefiller and the decoder.
-func (f *fleet) recordOutcome(p *placement, failed *failure) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
+	p.tracked.Close()
 	for _, r := range []*rank{p.prefiller, p.decoder} {
 		if r == nil {
 			continue
 		}
-		e := r.engine
+		r.engine.requests--
 		if failed == nil {
-			e.strikes = 0
-		} else if failed.culprit == e && !failed.refusal {
-			if r.siblings > 1 { // an engine can stay healthy while one of its ranks is dead
-				r.suspectUntil = time.Now().Add(suspectTime)
-			}
-			f.strike(e)
+			r.engine.live.Served()
 		}
 	}
 }
 
-func (f *fleet) strike(e *engine) {
-	e.strikes++
-	if e.strikes >= maxStrikes {
-		e.suspectUntil = time.Now().Add(suspectTime)
+// failed passes an attempt's failure to a method of its call's state machine, and has the engines checked for a verdict.
+func (f *fleet) failed(a *attempt, cause *failure, record func(time.Time, *failover.Attempt, failover.Failure)) {
+	d := a.describeFailure(cause)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	record(time.Now(), a.tracked, d)
+	for _, r := range []*rank{a.prefiller, a.decoder} {
+		if r == nil {
+			continue
+		}
+		// An engine can stay healthy while one of its ranks is dead.
+		if r.siblings > 1 && d.Cause.Strikes() && cause.culprit == r.engine {
+			r.suspectUntil = time.Now().Add(liveness.SuspectTime)
+		}
+		f.publish(r.engine)
+		r.engine.checkSoon()
 	}
-	f.publish(e)
-	e.checkSoon()
 }

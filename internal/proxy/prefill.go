@@ -55,6 +55,7 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	if f != nil {
 		return nil, f
 	}
+	a.prefiller.engine.progressed.set(time.Now())
 	usage := a.api.usageOf(answer)
 	if reused := a.api.cachedTokens(usage); reused.Type == gjson.Number {
 		a.proxy.decisions.edit(func() { a.explained.Reused = new(reused.Int()) })
@@ -63,9 +64,9 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	a.prefillDone, a.prefilledAt, a.usage = true, time.Now(), usage
 	running := a.ctx.Err() == nil
 	if running && !a.committed && a.request.stream {
-		a.stall.Reset(a.proxy.cfg.StallTimeout)
+		a.waiting.set(a.prefilledAt)
 	} else if !a.committed {
-		a.stall.Stop()
+		a.waiting.clear()
 	}
 	a.mu.Unlock()
 	refusal, wait := a.proxy.fleet.prefilled(a.placement, true, running && !a.request.stream)
@@ -92,7 +93,7 @@ func (a *attempt) prefillerLost() {
 	case end.replaced: // the decoder was given the old run's engine id, and the new run may have answered
 		a.cancel(lost(a.prefiller))
 	default: // the decoder may or may not have the blocks
-		a.stall.Reset(a.proxy.cfg.StallTimeout)
+		a.waiting.set(time.Now())
 	}
 }
 

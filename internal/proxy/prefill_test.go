@@ -171,20 +171,20 @@ func TestBusyEngineKeepsItsRequestsAndIndex(t *testing.T) {
 
 // A decoder that does not stream has no stall timeout of its own.
 func TestEngineThatStaysSilentIsDead(t *testing.T) {
-	r := start(t, func(c *Config) { c.ProbeTimeout = 50 * time.Millisecond }, policy.Plain)
-	f := r.proxy.fleet
-	f.mu.Lock()
-	e, life := f.engines[0], f.engines[0].ranks[0].life
-	f.mu.Unlock()
-	r.engines[0].change(func() { r.engines[0].engine.SGLang, r.engines[0].engine.Busy = true, make(chan struct{}) })
-	r.until(func() bool { return !f.ready() })
-	require.NoError(t, life.Err())
-	r.until(func() bool {
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		e.passed = time.Now().Add(-2 * f.cfg.StallTimeout)
-		return life.Err() != nil
+	t.Parallel()
+	r := start(t, func(c *Config) { c.ProbeTimeout, c.StallTimeout = 50*time.Millisecond, 2*time.Second }, policy.Plain)
+	e := r.engines[0]
+	e.fail(func(w http.ResponseWriter, request *http.Request) {
+		e.change(func() { e.engine.SGLang, e.engine.Busy = true, make(chan struct{}) })
+		hang(w, request)
 	})
+	a := r.post(whole)
+	for len(e.requests()) == 0 { // a slow host makes checks late too
+		r.until(r.proxy.fleet.ready)
+		a = r.post(whole)
+	}
+	r.refused(a, http.StatusBadGateway, "instance_lost")
+	require.Equal(t, "dead", r.instance(e).Get("state").Str)
 }
 
 func TestSGLangRefusesSeveralChoices(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	mathrand "math/rand/v2"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -46,15 +47,19 @@ func (p Protocol) splits(r *request) bool {
 	return r.api != generateAPI && !stored && r.choices == 1 && r.batch <= 1 && !r.get("use_beam_search").Bool()
 }
 
-// suspects returns the engines that the retry of a failed attempt should avoid. An engine that waits for its partner also stalls or reports
+// suspects returns the ranks that a retry should avoid, the culprit first. An engine that waits for its partner also stalls or reports
 // an error when the partner is at fault, so both are suspects then. Every decoder waits for the KV transfer, and SGLang's prefiller does
 // too.
-func (p Protocol) suspects(f *failure, placed *placement) []*engine {
+func (p Protocol) suspects(f *failure, placed *placement) []*rank {
+	ranks := []*rank{placed.decoder, placed.prefiller}
+	if f.culprit != placed.decoder.engine {
+		slices.Reverse(ranks)
+	}
 	waited := placed.prefiller != nil && (p == SGLang || f.culprit == placed.decoder.engine)
 	if waited && !f.refusal && (f.code == "instance_stalled" || f.code == "instance_error") {
-		return []*engine{placed.prefiller.engine, placed.decoder.engine}
+		return ranks
 	}
-	return []*engine{f.culprit}
+	return ranks[:1]
 }
 
 // bodies returns the request bodies for the prefiller and the decoder. With NIXL, decode is nil, because it depends on the prefiller's

@@ -1,5 +1,8 @@
 // Package proxy is an OpenAI-compatible HTTP server that routes requests over prefill and decode engines, or over plain ones,
-// with the decisions of package policy.
+// and continues their streams when an engine fails or is drained.
+//
+// This package does the I/O, and pure packages decide: policy where a request goes, liveness what state an instance is in, failover
+// what a request does after a failure, resume what the next instance and the client are sent, and recovery how a vLLM group goes on.
 package proxy
 
 import (
@@ -18,6 +21,7 @@ import (
 
 	"github.com/serry-project/serry/internal/model/tokenizer"
 	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/failover"
 	"github.com/serry-project/serry/internal/proxy/kvevents"
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
@@ -48,8 +52,8 @@ type Config struct {
 	RecoveryTimeout time.Duration // how long a paused group waits for instructions before it gives up
 
 	Retries       int
-	MaxCrashes    int           // a request is given up after this many instances died on it; 0 for no limit
-	CrashWindow   time.Duration // a death counts against a request if it comes this soon after its first token there
+	MaxCrashes    int           // a request is given up after this many instances died or hung on it; 0 for no limit
+	CrashWindow   time.Duration // an attempt that breaks this soon after its first token counts so, even if the instance lives
 	Timeout       time.Duration // the limit for a whole request
 	StallTimeout  time.Duration // the limit for a prefill, and for each gap in a stream
 	ClientTimeout time.Duration // the limit for a client to send its request, and to accept each part of the answer
@@ -81,6 +85,10 @@ func Defaults() Config {
 		RecoveryTimeout: 2 * time.Minute, KeepAlive: 10 * time.Second, ProbeTimeout: probeTimeout, MaxBody: 32 << 20, MaxBuffered: 512 << 20, MaxRequests: 4096, Log: slog.New(slog.DiscardHandler)}
 }
 
+func (c *Config) requestLimits() failover.Limits {
+	return failover.Limits{Retries: c.Retries, MaxCrashes: c.MaxCrashes, CrashWindow: c.CrashWindow, Stall: c.StallTimeout}
+}
+
 // Proxy is the http.Handler that serves the clients' routes and the admin routes.
 type Proxy struct {
 	cfg       Config
@@ -96,8 +104,9 @@ type Proxy struct {
 	records                                *recordPool
 	stopping                               atomic.Bool
 
-	cancel context.CancelFunc
-	tasks  sync.WaitGroup
+	serving           context.Context // ends with Interrupt
+	interrupt, cancel context.CancelFunc
+	tasks             sync.WaitGroup
 }
 
 // New returns a proxy, which begins to look for its engines. The caller must close it.
@@ -118,6 +127,7 @@ func New(cfg Config) *Proxy {
 	p.records.onDrop = p.metrics.addRecords(p.records).Inc
 	p.fleet = newFleet(&p.cfg, p.transport, p.metrics)
 	p.routes()
+	p.serving, p.interrupt = context.WithCancel(context.Background())
 	ctx, cancel := context.WithCancel(context.Background())
 	p.cancel, p.fleet.life = cancel, ctx
 	if len(cfg.StoreEvents) > 0 {
@@ -169,8 +179,12 @@ func (p *Proxy) Wait(ctx context.Context) error {
 	return err
 }
 
+// Interrupt makes all requests end with an error. Call it before closing their connections, so that no stream is cut silently.
+func (p *Proxy) Interrupt() { p.interrupt() }
+
 // Close stops the health checks, the subscriptions and the remaining requests. Call it after the server has stopped.
 func (p *Proxy) Close() {
+	p.interrupt()
 	p.cancel()
 	_ = p.Wait(context.Background())
 	p.tasks.Wait()

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/serry-project/serry/internal/proxy/failover"
 	"github.com/serry-project/serry/internal/proxy/kvevents"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/prefix"
@@ -30,6 +31,16 @@ type rank struct {
 	refusesAborts atomic.Bool
 }
 
+// target returns the rank as the state machines know it.
+func (r *rank) target() failover.Target {
+	return failover.Target{Instance: r.engine.live, Rank: r.index}
+}
+
+// whole returns the target that stands for all of an engine's ranks.
+func (e *engine) whole() failover.Target {
+	return failover.Target{Instance: e.live, Rank: failover.AllRanks}
+}
+
 // runEnd is the cancellation cause of rank.life.
 type runEnd struct {
 	lastSeen time.Time // the start of the run's last successful health check
@@ -41,7 +52,7 @@ func (*runEnd) Error() string { return "the instance has died or restarted" }
 // beginRun records that an engine has started, with the engine ids of its ranks.
 func (f *fleet) beginRun(ctx context.Context, e *engine, identity []string) {
 	e.life, e.kill = context.WithCancelCause(ctx)
-	e.identity, e.strikes, e.suspectUntil = identity, 0, time.Time{}
+	e.identity = identity
 }
 
 // endRun forgets an engine's ranks with their caches, and ends the attempts that wait for them.

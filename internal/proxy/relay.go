@@ -19,6 +19,7 @@ type relayState struct {
 	hidesAborts bool   // the decoder would report an aborted response as complete
 
 	progress              int           // the number of events and token reports so far; comments do not count
+	steps                 int           // the latest result of generated
 	silence               time.Duration // how long the attempt has waited for the decoder since the last progress
 	first                 time.Time     // when the client got the attempt's first event
 	firstEvent, lastEvent time.Time     // when the decoder first and last added events or tokens to the stream
@@ -48,28 +49,19 @@ func (a *attempt) openStream(response *http.Response) *failure {
 // relay passes the stream on, and returns its number of tokens. It reads only as fast as the client does.
 func (a *attempt) relay() (int, *failure) {
 	p, events := a.proxy, a.events
-	for !events.done {
+	for done := false; !done; done = events.done {
 		began := time.Now()
-		if a.wantsMove(began) {
-			a.stall.Stop()
-			return 0, errMove
-		}
 		if a.committed {
-			a.stall.Reset(p.cfg.StallTimeout - a.silence)
+			a.waiting.set(began.Add(-a.silence))
 		}
-		chunk, f := events.next()
-		if f != nil {
-			return 0, f
-		}
+		chunk, f := a.nextEvents()
 		now := time.Now()
 		a.silence += now.Sub(began)
-		if progress := events.events + events.chunks; progress > a.progress {
-			a.progress, a.silence = progress, 0
-			a.decoder.engine.progressed.set(now)
-			if !a.committed {
-				a.stall.Reset(p.cfg.StallTimeout)
-			}
+		if f != nil {
+			a.waiting.clear()
+			return 0, f
 		}
+		a.recordProgress(now)
 		if f := a.pass(chunk, now); f != nil {
 			return 0, f
 		}
@@ -82,16 +74,48 @@ func (a *attempt) relay() (int, *failure) {
 		p.metrics.tbt.Observe(time.Since(a.first).Seconds() / float64(tokens-1))
 	}
 	if events.err == nil { // reading the end of the body lets the connection be used again
-		a.stall.Reset(prefillGrace)
+		defer time.AfterFunc(prefillGrace, func() { a.cancel(nil) }).Stop()
 		_, _ = io.CopyN(io.Discard, a.answer.Body, 64)
 	}
 	return tokens, nil
 }
 
+// nextEvents returns the decoder's next events, or errMove.
+func (a *attempt) nextEvents() ([]byte, *failure) {
+	if a.mover == nil && a.wantsMove() {
+		a.mover = &mover{from: a}
+	}
+	if a.mover != nil {
+		return a.mover.next()
+	}
+	return a.events.next()
+}
+
+// generated returns a count that grows with the decoder's new tokens. The events of a replay do not show that its engine works.
+func (a *attempt) generated() int {
+	replaying := a.resumeMode == resume.Replay && a.events.chunks == 0
+	return either(replaying, 0, a.events.events+a.events.chunks)
+}
+
+// recordProgress notes what the latest events prove about the attempt and its decoder.
+func (a *attempt) recordProgress(now time.Time) {
+	if progress := a.events.events + a.events.chunks; progress > a.progress {
+		a.progress, a.silence = progress, 0
+		a.waiting.set(now)
+	}
+	if steps := a.generated(); steps > a.steps {
+		if a.steps == 0 {
+			a.proxy.fleet.decide(func(now time.Time) { a.course.Generating(now, a.tracked) })
+		}
+		a.steps = steps
+		a.decoder.engine.progressed.set(now)
+	}
+}
+
 // pass processes a chunk of complete events from the decoder, and writes the result to the client. now is when the chunk arrived.
 func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	events := a.events
-	if !a.answered && events.reported != nil {
+	if !a.answered() && events.reported != nil {
 		return events.reported
 	}
 	if events.complete && events.done && a.hidesAborts && a.mayHaveAborted() {
@@ -101,7 +125,7 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	if a.stream != nil {
 		before := a.stream.Tokens()
 		chunk, f = a.rewrite(chunk)
-		if f != nil && !a.answered {
+		if f != nil && !a.answered() {
 			return f
 		}
 		recorded = a.stream.Tokens() > before
@@ -117,7 +141,7 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 		if a.trial != nil {
 			return f
 		}
-	case a.answered:
+	case a.answered():
 	case comments || a.outer != "" && events.events == 0 && !events.done:
 		// Comments can be written at once, because the request can still be retried after them. An outer proxy needs the plugin's comments
 		// in order with the events, so the preamble is not held back for it.
@@ -136,7 +160,7 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	if opening && !a.commit(a.answer) {
 		return a.cause(nil)
 	}
-	a.stall.Stop()
+	a.waiting.clear()
 	if len(chunk) > 0 {
 		if f := a.write(a.correctStreamUsage(chunk)); f != nil {
 			return f

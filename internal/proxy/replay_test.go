@@ -88,7 +88,7 @@ func TestOuterProxyContinuesStreamsThroughAnInnerOne(t *testing.T) {
 
 			// Until it has sent something, the inner proxy retries, because the outer one cannot choose another rank.
 			inner.plan(cut, 0, 0, 0)
-			require.Contains(t, outer.do("POST", path, body).text, crashingCode)
+			require.Contains(t, outer.do("POST", path, body, "Authorization", "Bearer other").text, crashingCode)
 			inner.plan(cut, 0, 0)
 			requireOneStream(t, outer.do("POST", path, body).text, either(path == chatPath, 2, 1))
 

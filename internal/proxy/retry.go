@@ -1,141 +1,117 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"net/http"
-	"slices"
-	"syscall"
 	"time"
 
+	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/internal/proxy/failover"
 	"github.com/serry-project/serry/internal/proxy/policy"
-	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// pollInterval is how often a request that waits for an instance checks the fleet again.
+// pollInterval is how often a request that waits asks its state machine again.
 const pollInterval = 20 * time.Millisecond
 
-// attempts tries instances until one has finished the answer. Once the client has part of a stream, only a continuation can finish it.
+// attempts carries out the steps of the call's state machine, until an instance has finished the answer or the call has failed.
 func (c *call) attempts(ctx context.Context) *failure {
 	p := c.proxy
-	var last *failure
-	var heldUntil time.Time
-	for failures := 0; ; {
-		a, refusal := c.place(ctx)
-		if a == nil && refusal.Refusal == policy.NoInstance && c.hold(&heldUntil) {
-			if !sleep(ctx, pollInterval) {
-				return c.ended(ctx.Err())
+	var last, refusal *failure
+	for {
+		var step failover.Step
+		p.fleet.decide(func(now time.Time) { step = c.course.Next(now) })
+		if step == failover.Try {
+			continues := c.answered() || c.replaysForOuter()
+			placed, decision := p.fleet.route(c, either(continues, failover.Continue, failover.Start), nil)
+			if placed != nil {
+				last = c.follow(c.newAttempt(ctx, placed))
+				if final, f := c.final(last); final {
+					return f
+				}
+				refusal = either(last.refusal, last, refusal)
+				continue
 			}
-			continue
-		}
-		if a == nil && last != nil && refusal.Refusal == policy.NoInstance {
-			return last
-		}
-		if a == nil {
-			return p.refuse(refusal.Refusal, refusal.RetryAfter)
-		}
-		a, last = c.follow(ctx, a)
-		if last == nil || last.culprit == nil {
-			return last
-		}
-		if c.outer != "" && c.opened || c.answered && c.stream == nil {
-			return last
-		}
-		if c.answered {
-			return c.continueStream(ctx, last)
-		}
-		if a.faulted(last) && p.cfg.Retries > 0 { // a pause does not use up a retry
-			heldUntil = time.Now().Add(p.cfg.StallTimeout)
-			if !sleep(ctx, minBackoff) {
-				return c.ended(ctx.Err())
+			if decision.Refusal == policy.NoInstance {
+				p.fleet.decide(func(now time.Time) { step = c.course.Unplaced(now, p.fleet.prospect(c)) })
 			}
-			// A refused connection to a fault-tolerant group uses up no retry either, since each rank of a dead pod would refuse one.
-		} else if !a.faultTolerant || !errors.Is(last.err, syscall.ECONNREFUSED) {
-			failures++
+			if step != failover.Wait {
+				return c.unplaced(decision, cmp.Or(refusal, last))
+			}
 		}
-		// An inner proxy must report a request that crashes instances as such, because its outer proxy would retry after any other error.
-		if failures > p.cfg.Retries && !(c.crashesInstances() && p.cfg.Inner) {
+		switch step {
+		case failover.Exhausted:
+			return last
+		case failover.Crashing:
+			return c.crashing(last)
+		case failover.OwnError:
+			last.own = true
 			return last
 		}
-		if c.crashesInstances() {
-			return crashing(c.crashes, last)
-		}
-		if a.continuable && last.culprit.role == policy.Plain && !c.awaitInstance(ctx, time.Now().Add(p.cfg.StallTimeout)) {
-			if c.http.Context().Err() != nil {
-				return clientGone()
-			}
-			return p.noInstance()
+		select {
+		case <-time.After(pollInterval):
+		case <-p.serving.Done():
+			return stopping()
+		case <-ctx.Done():
+			return c.ended(ctx.Err())
 		}
 	}
 }
 
-// hold reports whether a call that finds no instance should keep waiting. While a suitable instance is paused, hold keeps extending the
-// deadline. The call then waits until that deadline, because a recovered pod takes some time to be listed again.
-func (c *call) hold(deadline *time.Time) bool {
-	if c.proxy.fleet.holds(c) {
-		c.held, *deadline = true, time.Now().Add(c.proxy.cfg.StallTimeout)
+// final reports whether no other attempt could follow one that has ended with f, and returns the call's outcome if so.
+func (c *call) final(f *failure) (bool, *failure) {
+	switch {
+	case f == nil || f.culprit == nil:
+		return true, f
+	case c.outer != "" && c.course.Stage >= failover.Opened:
+		return true, f
+	case !c.answered() || c.stream == nil:
+		return c.answered(), f
 	}
-	return time.Now().Before(*deadline)
+	c.checkRecord()
+	obstacle := c.stream.Obstacle()
+	return obstacle != "", notContinuable(obstacle)
 }
 
-// place chooses the instances of the next attempt. If the attempt is nil, the decision is a refusal.
-func (c *call) place(ctx context.Context) (*attempt, policy.Decision) {
-	p, description := c.proxy, c.description
-	if c.answered {
-		tokens := c.stream.Tokens()
-		description.Begun, description.Tokens, description.MaxOutput = true, description.Tokens+tokens, max(description.MaxOutput-tokens, 0)
+// unplaced returns the error of a call that no instance has taken. last is the most telling failure of its attempts, or nil.
+func (c *call) unplaced(d policy.Decision, last *failure) *failure {
+	p := c.proxy
+	p.decisions.edit(func() { c.record.add(&attemptRecord{Decision: d}) })
+	switch {
+	case last == nil || d.Refusal != policy.NoInstance:
+		return p.refuse(d.Refusal, d.RetryAfter)
+	case !c.course.Waits() || last.refusal:
+		return last
+	case !c.answered():
+		return p.noInstance()
+	case last.status == http.StatusServiceUnavailable || p.fleet.hasFitting(c):
+		return last
+	case p.fleet.ready():
+		return fail(http.StatusServiceUnavailable, "no_instance",
+			"no instance with the same model, plugin and --max-model-len is ready; GET /instances shows them")
 	}
-	decision, placed := p.fleet.route(description, c)
-	if placed == nil && (c.answered || decision.Refusal == policy.NoInstance && c.held) {
-		return nil, decision
-	}
-	record := &attemptRecord{Decision: decision}
-	p.decisions.edit(func() { c.record.add(record) })
-	if placed == nil {
-		return nil, decision
-	}
-	if c.api.prompt != nil {
-		p.metrics.routed(description.Tokens, &decision)
-	}
-	return c.newAttempt(ctx, placed, record), decision
+	return p.noInstance()
 }
 
-// setback records that an engine has failed during a call, so that later attempts can avoid the engine.
-type setback struct {
-	engine  *engine
-	rank    *rank // if set, only this rank has failed, and the engine's others may work
-	at      time.Time
-	refused context.Context // set if the engine refused the stream; ends with the run that refused it
-	retried bool            // a new round of attempts has begun since then, so the engine is as good as any other
-}
-
-// setbacks holds the latest failure of each engine or rank in one call.
-type setbacks []setback
-
-func (all *setbacks) add(r *rank, f *failure) {
-	next := setback{engine: r.engine, at: time.Now(), refused: either(f.refusal, r.life, nil)}
-	// In elastic mode, SGLang continues without a lost rank and ends only that rank's requests, so only the rank is avoided.
-	if r.siblings > 1 && r.engine.sglang.Load() && !f.refusal && (f.body != nil || errors.Is(f.err, resume.ErrAborted)) {
-		next.rank = r
-	}
-	*all = append(slices.DeleteFunc(*all, func(s setback) bool { return s.engine == next.engine && s.rank == next.rank }), next)
-}
-
-// refuses reports whether the engine's current run has refused the stream.
-func (s *setback) refuses() bool { return s.refused != nil && s.refused.Err() == nil }
-
-// unchecked reports whether the engine has passed no health check since it failed. A dead engine counts as ready until its health checks
-// fail, so without this test it would use up a request's retries at once. The caller holds the fleet's lock.
-func (s *setback) unchecked() bool { return !s.engine.passed.After(s.at) }
-
-// awaitInstance waits until an instance is ready for a retry. It returns false if none is ready by the deadline.
-func (c *call) awaitInstance(ctx context.Context, deadline time.Time) bool {
-	for !c.proxy.fleet.canRetry(c) {
-		if !c.hold(&deadline) || !sleep(ctx, pollInterval) {
-			return false
+// interrupted records the failure of a tracked stream of which the client already has a part, and returns the error to send to the client.
+func (c *call) interrupted(f *failure) *failure {
+	switch {
+	case f.code == notContinuableCode || f.own:
+		c.proxy.metrics.continued.WithLabelValues(streamRefused).Inc()
+		c.proxy.cfg.Log.Warn("stream refused", "request", c.id, "tokens", c.stream.Tokens(), "error", f.Error())
+	case c.course.Stage == failover.Stranded && f.status != statusClientGone:
+		c.proxy.metrics.continued.WithLabelValues(streamFailed).Inc()
+		cause := f
+		f = fail(max(cause.status, http.StatusInternalServerError), "stream_not_continued",
+			"the instance has failed, and no other one has continued the stream: %s", cause.message)
+		if theirs := gjson.GetBytes(cause.body, "error.message").Str; theirs != "" {
+			f.message += ": " + theirs
 		}
+		f.detail = cause.detail
+		c.proxy.cfg.Log.Warn("stream not continued", "request", c.id, "tokens", c.stream.Tokens(), "error", cause.Error())
 	}
-	return true
+	return f
 }
 
 // sleep waits for d. It returns false if ctx ends first.
@@ -146,9 +122,4 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	case <-ctx.Done():
 		return false
 	}
-}
-
-// rejects reports whether an HTTP status means that the same request would never succeed on the same instance.
-func rejects(status int) bool {
-	return 400 <= status && status < statusClientGone && status != http.StatusTooManyRequests && status != http.StatusRequestTimeout
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
@@ -13,11 +14,12 @@ type instanceStatus struct {
 	URL          string      `json:"url"`
 	Role         policy.Role `json:"role"`
 	Models       []string    `json:"models,omitempty"` // the model's names, followed by its adapters
+	State        string      `json:"state"`
 	Ready        bool        `json:"ready"`
 	Draining     bool        `json:"draining"`
 	Moving       bool        `json:"moving"` // its streams move to other instances
 	Hung         bool        `json:"hung"`
-	Paused       bool        `json:"paused"` // paused by vLLM's fault tolerance
+	Paused       bool        `json:"paused"`
 	Suspect      bool        `json:"suspect"`
 	Problem      string      `json:"problem,omitempty"`
 	Requests     int         `json:"requests"` // in flight, on all ranks of the engine
@@ -42,7 +44,9 @@ func (f *fleet) status() []instanceStatus {
 	for _, e := range f.engines {
 		s := instanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.offer.Leaving, Requests: e.requests}
 		s.Models, s.ReportsLoad, s.Plugin = slices.Concat(e.offer.Models, e.offer.Adapters), e.reports, e.replays
-		s.Moving, s.Hung, s.Paused, s.Store = e.moving.Load(), e.problem == errHung, e.problem == errPaused, e.store
+		state := e.live.State()
+		s.State, s.Hung, s.Paused = state.String(), state == liveness.Hung, state == liveness.Paused
+		s.Moving, s.Store = e.moving.Load(), e.store
 		if e.problem != nil {
 			s.Problem = e.problem.Error()
 		}

@@ -129,15 +129,21 @@ func (r *eventReader) data(value []byte) *failure {
 	return nil
 }
 
+// transientErrors are the codes and types of errors that say nothing about the request.
+var transientErrors = []string{"instance_error", "invalid_response", "overloaded", "overloaded_error", "rate_limit_error"}
+
 // streamedError converts an error event into the failure that an HTTP error response with the same status would give.
 func streamedError(e *engine, event json.RawMessage) *failure {
 	status := int(gjson.GetBytes(event, "error.code").Int())
-	if status < 400 || status > 599 {
+	internal := status == http.StatusInternalServerError
+	if status < 400 || status > 599 { // responses and messages give no status, nor does an inner proxy for its own errors
+		internal = !slices.Contains(transientErrors, gjson.GetBytes(event, "error.code").Str) &&
+			!slices.Contains(transientErrors, gjson.GetBytes(event, "error.type").Str)
 		kind := gjson.GetBytes(event, "error.type").Str
 		status = either(kind == "invalid_request_error" || kind == "BadRequestError", http.StatusBadRequest, http.StatusBadGateway)
 	}
 	f := blame(e, status, "instance_error", "reported an error in its stream", nil)
-	f.body = bytes.Clone(event)
+	f.body, f.internal = bytes.Clone(event), internal
 	if status < 500 {
 		f.culprit = nil
 	}

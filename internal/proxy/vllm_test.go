@@ -55,6 +55,7 @@ type mockVLLM struct {
 	sick                            atomic.Bool
 	plugin                          atomic.Bool                   // it has serry-vllm
 	stalled, store, listed, metrics atomic.Value                  // texts: two headers of /health, the members of its model, and /metrics
+	state                           atomic.Value                  // the text of resume.StateHeader
 	dies                            func() (after int, how death) // for each stream; how may be nil
 }
 
@@ -78,6 +79,7 @@ func (m *mockVLLM) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case r.URL.Path == "/health":
 		w.Header().Set(resume.StalledHeader, loadText(&m.stalled))
 		w.Header().Set(resume.NotesHeader, either(loadText(&m.stalled) != "", resume.State, ""))
+		w.Header().Set(resume.StateHeader, either(r.Header.Get(resume.ReportHeader) != "", loadText(&m.state), ""))
 		w.Header().Set(resume.StoreHeader, loadText(&m.store))
 	case r.URL.Path == "/metrics":
 		fmt.Fprint(w, loadText(&m.metrics))

@@ -50,7 +50,7 @@ func occupy(s *Scheduler, name string) {
 	r := prompt(99, 100)
 	for _, in := range s.prefillers {
 		if in.Name != name {
-			r.Avoid = append(r.Avoid, in)
+			r.Exclude = append(r.Exclude, in)
 		}
 	}
 	s.Route(0, r)
@@ -216,7 +216,7 @@ func TestSlowInstanceIsAvoidedAndTriedAgain(t *testing.T) {
 func TestDoubtfulInstancesComeLast(t *testing.T) {
 	s := cluster(3, 1, nil)
 	r := prompt(1, 0)
-	r.Avoid, s.prefillers[1].Suspect = s.prefillers[:1], true
+	r.Doubts, s.prefillers[1].Suspect = map[*Instance]Doubt{s.prefillers[0]: {Level: 1}}, true
 	for i := 2; i >= 0; i-- {
 		require.Equal(t, s.prefillers[i].Name, serve(t, s, 0, r).Prefill.Instance)
 		s.prefillers[i].Ready = false

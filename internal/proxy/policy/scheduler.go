@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"math"
 	"math/rand/v2"
 	"slices"
 
@@ -68,10 +69,14 @@ type Request struct {
 	MaxOutput  int           // 0 if unknown
 	DecodeOnly bool          // the decoder computes the prompt itself
 	Begun      bool          // the client has part of the answer, so no objective rejects it
-	Avoid      []*Instance   // used only if no other one is ready
 	Exclude    []*Instance   // never used
 	Stored     []*Instance   // these can load all of the request's blocks from a store, so they are preferred
+
+	Doubts map[*Instance]Doubt // an instance is used only if none with less doubt is ready
 }
+
+// Doubt is why a request would rather not use an instance. Any Level outweighs any Crowd.
+type Doubt struct{ Level, Crowd int }
 
 // Refusal is why a request was not admitted.
 type Refusal string
@@ -122,20 +127,20 @@ const (
 )
 
 // eligible returns the ready, non-excluded instances of the best class, using the memory of into. In order of importance, it prefers
-// instances that the request does not avoid, that are not suspect, and that are in r.Stored.
+// instances with a lower Doubt.Level, that are not suspect, that are in r.Stored, and with a lower Doubt.Crowd.
 func eligible(into, all []*Instance, r *Request) []*Instance {
-	into, least := into[:0], 8
+	const maxCrowd = 1 << 20
+	into, least := into[:0], math.MaxInt
 	for _, in := range all {
-		doubt := 0
-		if slices.Contains(r.Avoid, in) {
-			doubt = 4
-		}
+		given := r.Doubts[in]
+		doubt := 4 * given.Level
 		if in.Suspect {
 			doubt += 2
 		}
 		if !slices.Contains(r.Stored, in) {
 			doubt++
 		}
+		doubt = doubt*maxCrowd + min(given.Crowd, maxCrowd-1)
 		if !in.Ready || doubt > least || slices.Contains(r.Exclude, in) {
 			continue
 		}

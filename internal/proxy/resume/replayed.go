@@ -24,6 +24,10 @@ const (
 	NotesHeader = "X-Serry-Notes"
 	State       = "state"
 
+	// ReportHeader, in a health check, asks the plugin to answer without waiting for the engine's scheduler.
+	ReportHeader = "X-Serry-Report"
+	// StateHeader, in the answer to such a check, is "paused" or "draining" if one of them applies.
+	StateHeader = "X-Serry-State"
 	// StalledHeader, in the answer to a health check, has the seconds for which the engine has had requests and made no step.
 	StalledHeader = "X-Serry-Stalled"
 	// StoreHeader, in the answer to a health check, has the same value on instances that can load each other's KV blocks.

@@ -34,7 +34,7 @@ type Stream interface {
 	// Joined reports whether the current instance has shown that it continues exactly where the earlier ones stopped.
 	Joined() bool
 	// Clone returns a copy on which another instance can be tried. The original must not be used while the copy is, and the copy
-	// must not be used once the original has been used again.
+	// must not be used once the original has been used again. Only the copy's Continue may be called at any time, also concurrently.
 	Clone() Stream
 }
 

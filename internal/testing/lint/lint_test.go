@@ -26,7 +26,7 @@ const maxLines = 600
 var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/topo", "store/internal/place", "internal/base/ops", "internal/base/wire",
 	"internal/base/dtype", "internal/base/slots", "cmd/serry/internal/history", "internal/base/waitfor", "internal/observe/status", "examples/moe/internal/sched",
 	"examples/moe/internal/sample", "internal/hardware", "cmd/serry/internal/doctor/checks",
-	"internal/proxy/prefix", "internal/proxy/cost", "internal/proxy/policy",
+	"internal/proxy/prefix", "internal/proxy/cost", "internal/proxy/policy", "internal/proxy/liveness", "internal/proxy/failover",
 	"internal/proxy/resume", "internal/base/codec", "internal/base/bytesize", "internal/weights/rollout",
 	"ep/internal/risk", "pg/internal/experts"}
 

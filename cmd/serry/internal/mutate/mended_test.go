@@ -16,6 +16,8 @@ import (
 // Each fixed bug has a test that passes now, and fails when the bug is brought back.
 func TestMended(t *testing.T) { testsNotice(t, Mended) }
 
+func TestProxyMutations(t *testing.T) { testsNotice(t, Proxy) }
+
 func TestGPUMutations(t *testing.T) {
 	gputest.Simulated(t)
 	testsNotice(t, GPU)

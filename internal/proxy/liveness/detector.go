@@ -1,7 +1,3 @@
-// Package liveness decides whether an engine that passes its health checks is hung: whether it has had requests and made no step for
-// some time. vLLM's API server answers health checks, and sends keep-alive comments, however long its engine has been stuck.
-//
-// The package is pure: the caller reads the clock and sends the probes.
 package liveness
 
 import "time"

@@ -1,0 +1,75 @@
+package proxy
+
+import (
+	"bytes"
+	"errors"
+	"net"
+	"net/http"
+	"time"
+
+	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/internal/proxy/failover"
+	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/proxy/resume"
+)
+
+// describeFailure translates an attempt's failure for the state machine. One without a culprit stands for an abandoned move.
+func (a *attempt) describeFailure(f *failure) failover.Failure {
+	if f == nil || f.culprit == nil {
+		return failover.Failure{Cause: failover.Abandoned, Targets: []failover.Target{a.decoder.engine.whole()}}
+	}
+	d := failover.Failure{Cause: a.classify(f), Ran: time.Since(a.started)}
+	d.Returns = a.continuable && f.culprit.role == policy.Plain
+	if a.request.stream { // neither a long prefill nor the time to notice a death shows that the instance has survived the request
+		d.Ran = a.lastEvent.Sub(a.firstEvent)
+	}
+	if a.stream != nil {
+		d.Tokens = a.stream.Tokens()
+	}
+	reported := !f.refusal && (f.body != nil || errors.Is(f.err, resume.ErrAborted))
+	for _, r := range a.proxy.cfg.Protocol.suspects(f, a.placement) {
+		// In elastic mode, SGLang continues without a lost rank and ends only that rank's requests, so only the rank is avoided.
+		oneRank := reported && r.siblings > 1 && r.engine.sglang.Load()
+		d.Targets = append(d.Targets, either(oneRank, r.target(), r.engine.whole()))
+	}
+	return d
+}
+
+// classify returns the cause of a failure that has a culprit.
+func (a *attempt) classify(f *failure) failover.Cause {
+	network, _ := errors.AsType[*net.OpError](f.err)
+	// vLLM opens a stream before its engine sees the request, and it has opened one for a continued request before.
+	opensFirst := a.continues && f.culprit == a.decoder.engine && !a.offered.sglang
+	inner := gjson.GetBytes(f.body, "error.code").Str // the code of an inner proxy's error
+	switch {
+	case f.refusal:
+		return failover.Refused
+	case bytes.Contains(f.body, []byte("engine has faulted")):
+		return either(a.faultTolerant, failover.TurnedAway, failover.Overloaded)
+	case errors.Is(f.err, resume.ErrAborted) || inner == stoppingCode:
+		return either(a.faultTolerant, failover.Faulted, failover.Aborted)
+	case network != nil && network.Op == "dial", opensFirst && a.events == nil && f.err != nil:
+		return failover.Unsent
+	case f.code == "instance_stalled" || inner == "instance_stalled":
+		return failover.Stalled
+	case isLoss(f.code) || isLoss(inner) || bytes.Contains(f.body, []byte("EngineCore")):
+		return failover.Broken
+	// Before its first token, a pair reports a failed KV transfer in the same way.
+	case f.internal && (a.answered() || a.prefiller == nil):
+		return failover.Errored
+	case a.committed:
+		return failover.Broken
+	case f.status == http.StatusServiceUnavailable || f.status == http.StatusTooManyRequests:
+		return failover.Overloaded
+	}
+	return failover.Other
+}
+
+func isLoss(code string) bool { return code == "connection_failed" || code == "instance_lost" }
+
+// rejects reports whether an HTTP status means that the same request would never succeed on the same instance.
+func rejects(status int) bool {
+	transient := status == http.StatusTooManyRequests || status == http.StatusRequestTimeout
+	return 400 <= status && status < statusClientGone && !transient
+}

@@ -1,0 +1,52 @@
+// Package failover is a request's state machine. It decides whether the request waits, moves, starts again or ends, from the
+// verdicts of package liveness, whose terms it uses.
+//
+// The package is pure. Its driver reads the clock, does the I/O, and holds the fleet's lock around all calls. ARCHITECTURE.md states
+// the guarantees S1 to S5, and the simulation in this package's tests checks them.
+//
+// # Attempts
+//
+// An [Attempt] is one try on one instance, or on a prefiller and a decoder. The driver runs this loop:
+//
+//	     +---------------- Wait ----------------+
+//	     v                                      |
+//	   Next --- Try ---> route by Stance ---> Unplaced ---> NoInstance
+//	   |  ^                   |
+//	   |  +------ Fail <---- Send ----> the answer is complete
+//	   v
+//	Exhausted, Crashing, OwnError
+//
+// The [Stage] says what the next attempt is. Until the client has part of the answer, the request starts again, at most Retries
+// times. Afterwards the stream is continued. It tries each instance, and then all again in rounds, until it has had no new token for
+// Limits.Stall. Neither limit is used up while an instance that could serve the request is paused.
+//
+// Only three things take a request from an instance that has not failed it: the end of the instance's run, [Attempt.Patience], and
+// a move.
+//
+// # Blame
+//
+// The proxy cannot know why an instance has died, so every request that was on it is a suspect. Each outage that was not announced
+// counts against the request once. A server may hide the death of an engine behind it, so an attempt that breaks soon after its
+// first token counts even if the instance survives.
+//
+// A verdict takes time, and for a hang that is Limits.Stall. The request goes on meanwhile, unless the pending verdicts could bring
+// it to MaxCrashes. So the limit holds, and the first failures cause no wait.
+//
+// The suspects of an outage are spread evenly over the instances. Of n neighbours of a guilty request, about n/k² are still beside it
+// at its third crash in a fleet of k instances.
+//
+// # Moves
+//
+// A stream leaves a drained instance in two attempts on the same target:
+//
+//	BeginMove ---> WarmUp ---> Warmed ---> Switch ---> Moved
+//	                 |                       |
+//	                 +-------> Stay <--------+
+//
+// During the warm-up, the client gets the old instance's tokens. The target takes the stream through its queue and fills its cache.
+// Its output is discarded, because it may sample other tokens. During the switch, the old stream is not read, and the target gets the
+// whole record. Nothing of the switch reaches the client before it has succeeded, and nothing of the old stream does afterwards.
+//
+// The warm-up has just freed a place in the target's batch, so the switch normally begins at once. If it has not within [SwitchTime],
+// the stream stays. A long replay or a missing prefix cache needs more time, which the switch gets if it is known not to be queued.
+package failover

@@ -1,0 +1,254 @@
+package failover
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/proxy/liveness"
+	"github.com/serry-project/serry/internal/testing/long"
+)
+
+const (
+	tick       = 250 * time.Millisecond // one token
+	checkLimit = 5 * time.Second
+	lateDelay  = 7 * time.Second
+	horizon    = 30 * time.Minute
+)
+
+// world runs both state machines between models of engines and clients, in virtual time.
+type world struct {
+	random   *rand.Rand
+	now      time.Time
+	limits   Limits
+	restarts bool // broken engines return
+
+	engines    []*engine
+	clients    []*client
+	quarantine Quarantine
+	events     map[time.Time][]func()
+
+	failures  int
+	leaving   map[*engine]bool // the schedule announces their end, so their failures are nobody's fault
+	unjudged  []*job           // ended attempts whose engines have not been heard of since
+	seen      map[string]int
+	log       func(...any)
+	violation string
+}
+
+func choose[T any](condition bool, yes, no T) T {
+	if condition {
+		return yes
+	}
+	return no
+}
+
+func (w *world) oneIn(n int) bool { return w.random.IntN(n) == 0 }
+
+// draw returns a whole number of ticks between two numbers of seconds.
+func (w *world) draw(least, most int) time.Duration {
+	return time.Duration(least)*time.Second + tick*time.Duration(1+w.random.IntN(4*(most-least)))
+}
+
+func (w *world) after(d time.Duration, event func()) {
+	w.events[w.now.Add(d)] = append(w.events[w.now.Add(d)], event)
+}
+
+func (w *world) trace(words ...any) {
+	if w.log != nil {
+		w.log(append([]any{w.now.Sub(time.Unix(0, 0))}, words...)...)
+	}
+}
+
+func (w *world) require(holds bool, violation string) {
+	if !holds && w.violation == "" {
+		w.trace(violation)
+		w.violation = violation
+	}
+}
+
+func newWorld(seed uint64, seen map[string]int) *world {
+	w := &world{random: rand.New(rand.NewPCG(seed, 0)), now: time.Unix(0, 0), seen: seen}
+	w.events, w.leaving, w.restarts = map[time.Time][]func(){}, map[*engine]bool{}, !w.oneIn(3)
+	w.limits = Limits{Retries: 2, MaxCrashes: 2 + w.random.IntN(2), CrashWindow: 10 * time.Second, Stall: 30 * time.Second}
+	return w
+}
+
+func (w *world) addGroups(groups, size int) {
+	vllm, plugin := w.oneIn(2), !w.oneIn(3)
+	w.trace("vLLM", vllm, "plugin", plugin, "groups of", size, w.limits)
+	for range groups {
+		g, shared := &group{tolerant: vllm && w.oneIn(2)}, &liveness.Group{Shared: size > 1}
+		for range size {
+			e := &engine{w: w, group: g, vllm: vllm, plugin: plugin, hasLoad: !w.oneIn(4), caches: w.oneIn(2)}
+			e.slots, e.prefill = choose(w.oneIn(3), 2, 100), choose(w.oneIn(4), 12, 1)
+			e.live = liveness.New(liveness.Limits{Stall: w.limits.Stall, Check: checkLimit})
+			e.live.Group = shared
+			g.members, w.engines = append(g.members, e), append(w.engines, e)
+		}
+	}
+}
+
+func (w *world) addClient(arrives time.Duration, length int) *client {
+	c := &client{w: w, id: byte(len(w.clients)), arrives: w.now.Add(arrives), length: length}
+	c.streamed, c.fatalToken, c.hits = true, -1, map[int]bool{}
+	c.begin()
+	w.clients = append(w.clients, c)
+	return c
+}
+
+// addFault schedules one disturbance.
+func (w *world) addFault() {
+	e, kind, lasts := w.engines[w.random.IntN(len(w.engines))], w.random.IntN(12), w.draw(1, 70)
+	w.leaving[e] = w.leaving[e] || kind >= 8
+	w.after(w.draw(0, 25), func() {
+		w.trace("engine", slices.Index(w.engines, e), "gets fault", kind, "for", lasts)
+		switch {
+		case e.condition != running:
+		case kind < 4:
+			e.crash(hung + condition(kind))
+		case kind == 4:
+			e.late = w.now.Add(lasts)
+		case kind < 7:
+			e.full = w.now.Add(choose(e.hasLoad, lasts, 0))
+		case kind == 7 && e.plugin:
+			e.become(paused, 0)
+			w.after(lasts, func() {
+				if e.condition == paused {
+					e.become(running, 0)
+				}
+			})
+		case kind == 8:
+			w.failures++
+			e.become(terminating, w.failures)
+		case kind > 8:
+			e.live.Leaving, e.moving = true, true
+		}
+	})
+}
+
+// drawStorm draws all kinds of requests and faults together.
+func (w *world) drawStorm() {
+	if w.oneIn(3) {
+		w.addGroups(1+w.random.IntN(3), 3)
+	} else {
+		w.addGroups(2+w.random.IntN(5), 1)
+	}
+	for range 3 + w.random.IntN(10) {
+		c := w.addClient(w.draw(0, 10), 10+w.random.IntN(100))
+		c.streamed, c.retries = !w.oneIn(4), w.random.IntN(3)
+		if w.oneIn(10) {
+			c.fatalToken = choose(w.oneIn(4), 0, w.random.IntN(c.length))
+			c.effect = []condition{running, hung, raised, killed}[w.random.IntN(4)]
+			w.trace("request", c.id, "streamed", c.streamed, "causes", c.effect, "at", c.fatalToken)
+		}
+	}
+	for range w.random.IntN(8) {
+		w.addFault()
+	}
+}
+
+// drawDrain draws a drain toward an idle instance, in which every stream must move.
+func (w *world) drawDrain() {
+	w.addGroups(2, 1)
+	old, target := w.engines[0], w.engines[1]
+	old.slots, target.slots, target.live.Leaving = 100, 100, true
+	for range 1 + w.random.IntN(8) {
+		w.addClient(tick, 400)
+	}
+	w.after(5*time.Second, func() { old.live.Leaving, old.moving, target.live.Leaving = true, true, false })
+	w.after(95*time.Second, func() { w.require(len(old.jobs) == 0, "S4: a stream has not moved to an idle instance") })
+}
+
+func (w *world) run() {
+	end := w.now.Add(horizon)
+	for active := true; active && w.violation == ""; w.now = w.now.Add(tick) {
+		for _, event := range w.events[w.now] {
+			event()
+		}
+		for _, e := range w.engines {
+			e.step()
+		}
+		// A failure right after an attempt's end cannot be told from one that the attempt has caused.
+		w.unjudged = slices.DeleteFunc(w.unjudged, func(j *job) bool {
+			j.engine.affect(j)
+			return j.hit != 0 || !slices.ContainsFunc(j.client.course.charges, func(c charge) bool {
+				return c.Instance == j.Decoder && c.Verdict == liveness.Pending
+			})
+		})
+		for _, e := range w.engines {
+			e.check()
+		}
+		active = false
+		for _, c := range w.clients {
+			if !c.ended && !w.now.Before(c.arrives) {
+				c.step()
+			}
+			active = active || !c.ended && !c.unwatched()
+		}
+		w.require(w.now.Before(end), "S5: a request does not end")
+	}
+}
+
+// unwatched reports whether only the limit for a whole request can end the client's wait. Nothing shows that vLLM is hung if it has
+// no plugin, no counters and no streams.
+func (c *client) unwatched() bool {
+	if c.current == nil || c.streamed {
+		return false
+	}
+	e := c.current.engine
+	opaque := e.vllm && !e.plugin && !e.hasLoad
+	return opaque && e.condition == hung
+}
+
+func simulate(seed uint64, seen map[string]int, log func(...any)) string {
+	w := newWorld(seed, seen)
+	w.log = log
+	choose(w.oneIn(20), w.drawDrain, w.drawStorm)()
+	w.run()
+	return w.violation
+}
+
+func TestSimulation(t *testing.T) {
+	schedules, seen, violations := choose(long.Enabled, uint64(100_000), 3000), map[string]int{}, map[string]int{}
+	for seed := range schedules {
+		if violation := simulate(seed, seen, nil); violation != "" {
+			violations[violation]++
+			if violations[violation] == 1 {
+				t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) { t.Error(simulate(seed, seen, t.Log)) })
+			}
+			if violations[violation] == 50 {
+				break
+			}
+		}
+		if seed%20_000 == 19_999 {
+			t.Log(seed+1, "schedules:", seen)
+		}
+	}
+	require.Empty(t, violations)
+	for _, outcome := range []string{"continued", "moved", "overdue", "stall", "crashing", "own error", "exhausted", "no instance"} {
+		require.Positive(t, seen[outcome], outcome)
+	}
+}
+
+func TestNeighboursOfACrashingRequestAreSpread(t *testing.T) {
+	for seed := range uint64(20) {
+		w := newWorld(seed, map[string]int{})
+		w.limits.MaxCrashes = 3
+		w.addGroups(8, 1)
+		for _, e := range w.engines {
+			e.slots, e.prefill = 100, 1
+		}
+		for range 160 {
+			w.addClient(tick, 40)
+		}
+		w.clients[0].fatalToken, w.clients[0].effect = 5, killed
+		w.run()
+		require.Empty(t, w.violation)
+		require.Equal(t, 1, w.seen["crashing"], "seed %d", seed)
+	}
+}

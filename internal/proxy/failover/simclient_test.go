@@ -1,0 +1,247 @@
+package failover
+
+import (
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/liveness"
+)
+
+// client models one request, the driver of its state machine, and a client that retries. Its methods check the guarantees.
+type client struct {
+	w        *world
+	id       byte
+	arrives  time.Time
+	streamed bool
+	length   int
+	retries  int
+
+	fatalToken int       // -1 if it is harmless
+	effect     condition // what that token does to its engine; running for an error of the request alone
+
+	course          Request
+	current, moving *job
+	tokens          int
+	ended           bool
+
+	hits   map[int]bool // the failures that it has met
+	damage int          // the failures that it has caused
+	erred  []*job       // the attempts that have met its own error
+}
+
+func (c *client) begin() {
+	c.course = Request{Limits: c.w.limits, Jitter: c.w.random.Float64()}
+	c.tokens, c.erred = 0, nil
+	c.ended = c.w.quarantine.Holds(c.w.now, Digest{c.id})
+}
+
+// strike runs the fatal token.
+func (c *client) strike(j *job) {
+	e := j.engine
+	if c.effect == running {
+		j.fail(choose(c.streamed, Errored, Other))
+		c.erred = slices.DeleteFunc(append(c.erred, j), func(j *job) bool {
+			return j == c.moving || !j.engine.disturbed.Before(j.sent)
+		})
+		c.w.require(!c.streamed || len(c.erred) <= 2, "S2: a request's own error was tried a third time")
+		return
+	}
+	if !c.w.leaving[e] {
+		c.damage++
+	}
+	c.w.require(c.damage <= c.w.limits.MaxCrashes, "S2: a request has broken too many instances")
+	e.crash(c.effect)
+}
+
+func (c *client) step() {
+	if c.moving != nil {
+		c.advanceMove()
+	}
+	if c.moving != nil && c.moving.Purpose != WarmUp {
+		return
+	}
+	if c.current != nil {
+		c.relay()
+	}
+	if c.current == nil && !c.ended {
+		c.place()
+	}
+}
+
+func (c *client) place() {
+	w := c.w
+	step := c.course.Next(w.now)
+	if step == Try {
+		c.current = c.send(choose(c.course.Stage >= Answered, Continue, Start), w.engines)
+		if c.current != nil {
+			return
+		}
+		resuming := slices.ContainsFunc(w.engines, func(e *engine) bool { return e.live.State() == liveness.Paused })
+		step = c.course.Unplaced(w.now, choose(resuming, Resuming, Unknown))
+	}
+	if step != Wait {
+		c.giveUp(step)
+	}
+}
+
+func (c *client) giveUp(step Step) {
+	w := c.w
+	w.trace("request", c.id, "ends with step", step)
+	w.seen[[...]string{NoInstance: "no instance", Exhausted: "exhausted", Crashing: "crashing", OwnError: "own error"}[step]]++
+	switch step {
+	case Crashing:
+		w.require(len(c.hits) >= w.limits.MaxCrashes, "S3: a request was blamed for more failures than it has met")
+		w.quarantine.Add(w.now, Digest{c.id})
+	case OwnError:
+		w.require(c.fatalToken >= 0 && c.effect == running, "S3: an instance's error was passed on")
+	case NoInstance:
+		works := slices.ContainsFunc(w.engines, func(e *engine) bool { return w.now.Sub(e.disturbed) > checkLimit })
+		w.require(!works, "S3: a request was lost although an instance works")
+	}
+	c.ended = true
+	if c.retries > 0 {
+		c.retries--
+		// A request that has not reached the limit leaves no trace, so its repetition is a new one.
+		c.damage = choose(step == Crashing, c.damage, 0)
+		c.begin()
+	}
+}
+
+// send routes an attempt as the scheduler does, with chance in place of the costs. It returns nil if no engine can be used.
+func (c *client) send(purpose Purpose, engines []*engine) *job {
+	w, best, least := c.w, (*engine)(nil), 0
+	for _, e := range engines {
+		stance := c.course.Stance(Target{e.live, 0})
+		doubt := int(stance)<<20 + choose(e.live.Suspect(w.now), 1<<19, 0) + c.course.Crowd(e.live)<<8 + w.random.IntN(256)
+		if usable := e.live.Ready() && stance < Barred; usable && (best == nil || doubt < least) {
+			best, least = e, doubt
+		}
+	}
+	if best == nil {
+		return nil
+	}
+	w.trace("request", c.id, "goes to", slices.Index(w.engines, best), "for purpose", purpose)
+	j := &job{Attempt: c.course.Send(w.now, purpose, best.live, nil), client: c, engine: best, run: best.live.Run()}
+	j.from, j.position, j.waiting = c.tokens, c.tokens, w.now
+	j.prefill = choose(purpose == Switch && best.caches, 0, best.prefill)
+	best.accept(j)
+	return j
+}
+
+// watch cancels an attempt if the state machines say so, and reports whether it has failed.
+func (c *client) watch(j *job) bool {
+	w, e := c.w, j.engine
+	switch {
+	case j.failed:
+	case j.run != e.live.Run():
+		invisible := w.now.Sub(liveness.Latest(e.progress, e.heard)) > w.limits.Stall
+		w.require(e.broken() || invisible, "S1: a request was taken from a live instance")
+		j.fail(Broken)
+	case !c.streamed:
+	case j.Patience(w.now, j.waiting) <= 0:
+		settled := w.now.Sub(liveness.Latest(e.since, e.late)) > 2*time.Second
+		w.require(e.condition != paused || !settled, "S1: a request has stalled in a pause")
+		visible := e.plugin || w.now.Sub(e.live.LastToken()) < w.limits.Stall
+		stepping := e.condition == running && visible
+		w.require(j.Purpose != Continue || !stepping, "S3: a continuation has lost its place")
+		if !e.broken() && !e.plugin { // it cannot be told from a hang behind the server
+			c.hits[-len(c.hits)-1] = true
+		}
+		w.seen["stall"]++
+		j.fail(Stalled)
+	case j.Purpose == Start && e.disturbed.Before(j.sent.Add(-2*checkLimit)):
+		w.require(w.now.Sub(j.waiting) <= w.limits.Stall, "S1: the stall timeout was not applied")
+	}
+	return j.failed
+}
+
+// close ends an attempt, and describes its failure.
+func (c *client) close(j *job) Failure {
+	e := j.engine
+	j.Close()
+	j.fail(Abandoned)
+	c.w.trace("request", c.id, "leaves", slices.Index(c.w.engines, e), "with cause", j.cause, "at", c.tokens)
+	e.jobs = slices.DeleteFunc(e.jobs, func(other *job) bool { return other == j })
+	if j.cause != Abandoned {
+		e.due = c.w.now
+	}
+	c.w.unjudged = append(c.w.unjudged, j)
+	f := Failure{Cause: j.cause, Targets: []Target{{e.live, AllRanks}}, Tokens: c.tokens, Returns: true}
+	if !c.streamed {
+		f.Ran = c.w.now.Sub(j.sent)
+	} else if !j.first.IsZero() {
+		f.Ran = j.waiting.Sub(j.first)
+	}
+	return f
+}
+
+func (c *client) relay() {
+	w, j := c.w, c.current
+	if j.position > c.tokens && (c.streamed || j.position == c.length) {
+		if j.first.IsZero() {
+			j.first = w.now
+			c.course.Generating(w.now, j.Attempt)
+			w.seen["continued"] += choose(j.Purpose == Continue, 1, 0)
+		}
+		c.tokens, c.course.Stage, j.waiting, j.engine.progress = j.position, Answered, w.now, w.now
+	}
+	c.ended = c.tokens == c.length
+	if c.ended || c.watch(j) {
+		if c.moving != nil {
+			c.stay()
+		}
+		f := c.close(j)
+		c.current = nil
+		if !c.ended {
+			c.course.Fail(w.now, j.Attempt, f)
+		}
+		return
+	}
+	if wanted := j.engine.moving && !j.first.IsZero() && c.moving == nil; wanted && c.course.BeginMove(w.now, j.Attempt) {
+		c.moving = c.send(WarmUp, w.engines)
+		if c.moving == nil {
+			c.course.NoTarget(w.now)
+		}
+		others := slices.DeleteFunc(slices.Clone(j.engine.jobs), func(j *job) bool { return j.client.current != j || j.client.moving == nil })
+		w.require(len(others) <= MaxMoves, "S4: too many streams move at once")
+	}
+}
+
+func (c *client) advanceMove() {
+	w, j := c.w, c.moving
+	if j.Purpose != WarmUp {
+		c.current.waiting = c.current.waiting.Add(tick)
+	}
+	switch begun := j.position > j.from; {
+	case c.watch(j):
+		c.stay()
+	case begun && j.Purpose == WarmUp:
+		c.close(j)
+		c.course.Warmed(w.now, j.Attempt)
+		if next := c.send(Switch, []*engine{j.engine}); next != nil {
+			c.moving = next
+		} else {
+			c.stay()
+		}
+	case begun:
+		c.course.Moved()
+		c.close(c.current)
+		c.current, c.moving = j, nil
+		w.seen["moved"]++
+	case j.Purpose == WarmUp:
+	case c.course.Overdue(w.now, j.Attempt, c.current.failed):
+		w.seen["overdue"]++
+		c.stay()
+	case j.Purpose == Switch:
+		hidden := j.engine.full.After(j.sent) && !j.engine.disturbed.Before(j.sent)
+		w.require(j.queued < 2*time.Second || hidden, "S4: a moving stream waits in a queue")
+	}
+}
+
+func (c *client) stay() {
+	if !c.moving.failed && !c.moving.engine.plugin { // it cannot be told from a hang
+		c.hits[-len(c.hits)-1] = true
+	}
+	c.course.Stay(c.w.now, c.moving.Attempt, c.close(c.moving))
+	c.moving = nil
+}

@@ -1,0 +1,265 @@
+package failover
+
+import (
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/liveness"
+)
+
+// condition is the truth about an engine, which the state machines never see.
+type condition uint8
+
+const (
+	running condition = iota
+	paused
+	faulted     // paused by its group's fault tolerance
+	terminating // after SIGTERM
+	hung        // its server answers
+	frozen      // its server does not answer
+	raised      // its engine has ended with an exception, and its server lives
+	killed
+)
+
+// engine models an instance, and the driver of its state machine.
+type engine struct {
+	w     *world
+	live  *liveness.Instance
+	group *group
+
+	vllm, plugin, hasLoad, caches bool
+	slots, prefill                int // a prefill takes so many ticks
+
+	condition condition
+	since     time.Time
+	failure   int // numbers the event that has broken it
+	jobs      []*job
+	late      time.Time // until then, it answers checks after lateDelay
+	full      time.Time // until then, other clients take all slots that become free
+	moving    bool
+	disturbed time.Time // when it last had any trouble
+	idle      time.Time // when it last made a step, or had nothing to do
+
+	progress, heard       time.Time
+	began, due, overdueAt time.Time // the running check, the next one, and the answer to an overdue one
+	overdue               liveness.Report
+	probing               bool
+}
+
+// group is a set of engines that fail together.
+type group struct {
+	members  []*engine
+	tolerant bool
+}
+
+// job is an attempt as its engine sees it.
+type job struct {
+	*Attempt
+	client *client
+	engine *engine
+	run    int
+
+	prefill, from, position int
+	admitted, failed        bool
+	cause                   Cause
+	queued                  time.Duration
+	waiting, first          time.Time // since when the proxy has got nothing, and when it got the first token
+	hit                     int       // the failure that has hit it
+}
+
+func (e *engine) broken() bool { return e.condition >= hung }
+
+func (e *engine) steps() bool { return e.condition == running || e.condition == terminating }
+
+func (e *engine) become(c condition, failure int) {
+	e.w.trace("engine", slices.Index(e.w.engines, e), "has condition", c)
+	if e.condition < hung || c == killed {
+		e.since = e.w.now
+	}
+	e.condition, e.failure, e.disturbed = c, failure, e.w.now
+	for _, j := range e.jobs {
+		e.affect(j)
+	}
+}
+
+func (e *engine) affect(j *job) {
+	if j.hit == 0 && e.failure != 0 {
+		j.hit, j.client.hits[e.failure] = e.failure, true
+	}
+	switch e.condition {
+	case killed:
+		j.fail(Broken)
+	case raised:
+		j.fail(Errored)
+	case faulted:
+		j.fail(Faulted)
+	}
+}
+
+func (j *job) fail(cause Cause) {
+	if !j.failed {
+		j.failed, j.cause = true, cause
+	}
+}
+
+// crash breaks an engine. A fault-tolerant group then pauses, and any other stops at once and dies rank by rank.
+func (e *engine) crash(c condition) {
+	w := e.w
+	w.failures++
+	failure, restart := w.failures, w.draw(10, 150)
+	for n, m := range e.group.members {
+		then := func(after time.Duration, c condition) {
+			w.after(after, func() {
+				if m.failure == failure {
+					m.become(c, choose(c == running, 0, failure))
+				}
+			})
+		}
+		switch {
+		case m == e:
+			m.become(c, failure)
+		case m.broken():
+			continue
+		case m.condition == terminating: // its port does not open again
+			m.become(killed, failure)
+		case e.group.tolerant:
+			m.late = time.Time{}
+			m.become(faulted, failure)
+			then(8*time.Second, running)
+			continue
+		default:
+			m.become(hung, failure)
+			if c >= raised {
+				then(time.Duration(n+1)*tick, killed)
+			}
+		}
+		if w.restarts {
+			then(restart, killed)
+			then(restart+10*time.Second, running)
+		}
+	}
+}
+
+func (e *engine) accept(j *job) {
+	e.jobs = append(e.jobs, j)
+	switch e.condition {
+	case killed:
+		j.fail(Unsent)
+	case terminating:
+		j.fail(choose(e.vllm, Unsent, Overloaded))
+	case faulted:
+		j.fail(TurnedAway)
+	default:
+		e.affect(j)
+	}
+}
+
+// step admits jobs in their order, and gives each running one a token.
+func (e *engine) step() {
+	now, free := e.w.now, e.slots
+	troubled := e.condition != running || e.live.Leaving
+	if troubled || now.Before(e.late) {
+		e.disturbed = now
+	}
+	unnoticed := len(e.jobs) == 0 && now.Sub(e.idle) <= tick
+	if !e.broken() || unnoticed {
+		e.idle = now
+	}
+	if e.condition == terminating && len(e.jobs) == 0 && now.Sub(e.since) > 2*time.Second {
+		e.become(killed, e.failure)
+	}
+	for _, j := range e.jobs {
+		switch c := j.client; {
+		case j.failed || j.position == c.length || !e.steps():
+			continue
+		case !j.admitted && (free <= 0 || now.Before(e.full)):
+			j.queued += tick
+			continue
+		case j.prefill > 0:
+			j.prefill--
+		case j.position == c.fatalToken:
+			c.strike(j)
+		default:
+			j.position++
+		}
+		j.admitted = true
+		free--
+	}
+	if e.steps() && now.Before(e.full) && now.After(e.late) { // its counters show the other clients' tokens
+		e.progress = now
+	}
+}
+
+// answer returns what the server says to a check.
+func (e *engine) answer() (liveness.Answer, liveness.Report) {
+	r := liveness.Report{At: e.w.now, HasSteps: e.plugin}
+	switch c := e.condition; {
+	case c == killed, c == terminating && e.vllm:
+		return liveness.Refused, liveness.Report{}
+	case c == raised, c == terminating && !e.plugin:
+		return liveness.BadStatus, liveness.Report{}
+	case c == frozen, c == hung && !e.vllm && !e.plugin:
+		return liveness.Late, liveness.Report{}
+	case c == terminating:
+		r.Claim = liveness.SaysDraining
+	case c == paused:
+		r.Claim = liveness.SaysPaused
+	case c == faulted:
+		r.Claim = liveness.SaysFaulted
+	case e.plugin:
+		r.Silence = e.w.now.Sub(e.idle)
+	}
+	return liveness.OK, r
+}
+
+// check advances the engine's health checks.
+func (e *engine) check() {
+	now := e.w.now
+	if now.Equal(e.overdueAt) {
+		_, e.overdue = e.answer()
+	}
+	if now.Before(e.due) {
+		return
+	}
+	if e.began.IsZero() {
+		e.began = now
+	}
+	c := liveness.Check{Began: e.began, Now: now, Progress: e.progress, VLLM: e.vllm, Counted: e.vllm && e.hasLoad}
+	c.Answer, c.Report = e.answer()
+	switch {
+	case c.Answer == liveness.Late || c.Answer == liveness.OK && now.Before(e.late):
+		if now.Sub(e.began) < checkLimit {
+			return
+		}
+		c.Answer, c.Report = liveness.Late, e.overdue
+		if !e.overdueAt.After(now) {
+			e.overdueAt = now.Add(lateDelay)
+		}
+	case c.Answer == liveness.OK:
+		e.survey(&c)
+	}
+	if !c.Report.At.IsZero() {
+		e.heard = now
+	}
+	e.began, e.due, e.overdue = time.Time{}, now.Add(time.Second), liveness.Report{}
+	before := e.live.State()
+	e.probing = e.live.Observe(c) || e.probing
+	if after := e.live.State(); after != before {
+		e.w.trace("engine", slices.Index(e.w.engines, e), "counts as", after)
+	}
+}
+
+func (e *engine) survey(c *liveness.Check) {
+	if e.probing {
+		c.Probe, e.probing = choose(e.steps(), liveness.Passed, liveness.Running), !e.steps()
+	}
+	c.HasLoad = e.hasLoad
+	for _, j := range e.jobs {
+		if !j.admitted && e.hasLoad {
+			c.Waiting++
+		}
+		if j.admitted && e.steps() && c.Counted {
+			e.progress, c.Progress = c.Now, c.Now
+		}
+	}
+}

@@ -1,0 +1,51 @@
+package proxy
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/failover"
+)
+
+const crashingCode = "request_crashes_instances"
+
+// crashing puts a call that has reached Config.MaxCrashes into quarantine, and returns its error.
+func (c *call) crashing(last *failure) *failure {
+	fleet, digest := c.proxy.fleet, c.digest()
+	fleet.decide(func(now time.Time) { fleet.quarantine.Add(now, digest) })
+	f := c.crashError("this request")
+	f.detail = last.Error() + "; --max-crashes sets the limit"
+	return f
+}
+
+// quarantined returns the error of a call that equals one in quarantine, and otherwise nil.
+func (c *call) quarantined() *failure {
+	fleet, refused := c.proxy.fleet, false
+	fleet.decide(func(now time.Time) { refused = !fleet.quarantine.Empty(now) })
+	if refused {
+		digest := c.digest()
+		fleet.decide(func(now time.Time) { refused = fleet.quarantine.Holds(now, digest) })
+	}
+	if !refused {
+		return nil
+	}
+	c.proxy.metrics.rejections.WithLabelValues(crashingCode).Inc()
+	return c.crashError("an equal request")
+}
+
+func (c *call) crashError(which string) *failure {
+	f := fail(http.StatusInternalServerError, crashingCode,
+		"%d times, an instance has died, hung or closed the connection while it had %s, which may be the cause and is refused for %g minutes",
+		c.proxy.cfg.MaxCrashes, which, failover.QuarantineTime.Minutes())
+	f.own = true
+	return f
+}
+
+func (c *call) digest() failover.Digest {
+	hash, header := sha256.New(), c.http.Header
+	fmt.Fprintf(hash, "%q %q %q ", c.api.path, header.Get("Authorization"), header.Get(anthropicKeyHeader))
+	hash.Write(c.request.encode(nil, ""))
+	return failover.Digest(hash.Sum(nil))
+}
