@@ -49,11 +49,11 @@ func (r *Request) Warmed(now time.Time, a *Attempt) {
 	m.warmUp, m.contested, m.sent = now.Sub(a.sent), target.Open > target.Streaming, target.Sent
 }
 
-// Overdue reports whether the driver must abandon a switch that has not taken the stream over yet. broken is true if the old attempt
+// Overdue reports whether the driver must abandon a switch that has not taken the stream over yet. oldFailed is true if the old attempt
 // is known to have failed. The switch then becomes a continuation, and keeps its place in the queue.
-func (r *Request) Overdue(now time.Time, a *Attempt, broken bool) bool {
+func (r *Request) Overdue(now time.Time, a *Attempt, oldFailed bool) bool {
 	m, pause := &r.move, now.Sub(a.sent)
-	if broken || m.from.Decoder.Run() != m.from.decoderRun {
+	if oldFailed || m.from.Decoder.Run() != m.from.decoderRun {
 		a.Purpose = Continue
 	}
 	if a.Purpose != Switch || pause < SwitchTime {

@@ -218,6 +218,7 @@ func TestSimulation(t *testing.T) {
 	for seed := range schedules {
 		if violation := simulate(seed, seen, nil); violation != "" {
 			violations[violation]++
+			t.Log("seed", seed, "fails")
 			if violations[violation] == 1 {
 				t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) { t.Error(simulate(seed, seen, t.Log)) })
 			}

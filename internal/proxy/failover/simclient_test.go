@@ -35,6 +35,9 @@ func (c *client) begin() {
 	c.ended = c.w.quarantine.Holds(c.w.now, Digest{c.id})
 }
 
+// meetsLookalike records an event that no proxy could tell from a new failure. S2 outranks S3, so it may count as one.
+func (c *client) meetsLookalike() { c.hits[-len(c.hits)-1] = true }
+
 // strike runs the fatal token.
 func (c *client) strike(j *job) {
 	e := j.engine
@@ -145,7 +148,7 @@ func (c *client) watch(j *job) bool {
 		stepping := e.condition == running && visible
 		w.require(j.Purpose != Continue || !stepping, "S3: a continuation has lost its place")
 		if !e.broken() && !e.plugin { // it cannot be told from a hang behind the server
-			c.hits[-len(c.hits)-1] = true
+			c.meetsLookalike()
 		}
 		w.seen["stall"]++
 		j.fail(Stalled)
@@ -240,7 +243,7 @@ func (c *client) advanceMove() {
 
 func (c *client) stay() {
 	if !c.moving.failed && !c.moving.engine.plugin { // it cannot be told from a hang
-		c.hits[-len(c.hits)-1] = true
+		c.meetsLookalike()
 	}
 	c.course.Stay(c.w.now, c.moving.Attempt, c.close(c.moving))
 	c.moving = nil

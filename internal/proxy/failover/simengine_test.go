@@ -151,6 +151,10 @@ func (e *engine) accept(j *job) {
 		j.fail(TurnedAway)
 	default:
 		e.affect(j)
+		// A rank that has hung while it was idle looks like a survivor of its group's recovery.
+		if hungIdle := e.condition == hung && e.idle.After(e.since); hungIdle && e.group.tolerant && e.plugin {
+			j.client.meetsLookalike()
+		}
 	}
 }
 
@@ -246,6 +250,11 @@ func (e *engine) check() {
 	e.probing = e.live.Observe(c) || e.probing
 	if after := e.live.State(); after != before {
 		e.w.trace("engine", slices.Index(e.w.engines, e), "counts as", after)
+		if before.Down() && after == liveness.Working && e.broken() { // it has hung before the first check after its restart
+			for _, c := range e.w.clients {
+				c.meetsLookalike()
+			}
+		}
 	}
 }
 

@@ -86,6 +86,9 @@ func (in *Instance) judge(ended bool, previous time.Time) {
 	}
 	in.pending = slices.DeleteFunc(in.pending, func(i *Incident) bool {
 		if ended || in.Faulted() {
+			if in.Faulted() || in.LastStep().After(i.at) { // the instance's failure may be a later one than the attempt's
+				i.Outage = in.outage
+			}
 			i.Verdict = in.blame(i)
 		} else if worked.After(i.at) {
 			i.Verdict = Survived
