@@ -154,7 +154,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.StringSliceVar(&c.StoreEvents, "store-events", nil, "`host:port` of that store's KV events, once for each master; also turns on fetching")
 	o.budget = int(c.Policy.Budget)
 	f.Var(tokensValue{&o.budget}, "replication-budget", budgetUsage)
-	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed; a stream that has begun tries for --stall-timeout; 0 continues none")
+	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed; a stream that has begun tries for --stall-timeout; with 0, no stream is continued")
 	f.BoolVar(&c.MoveUnlisted, "move-unlisted", false, "move the streams of an instance at once when it is no longer listed, as when its pod is deleted")
 	f.BoolVar(&c.AnyWeights, "continue-on-any-weights", false, "let an instance with other weights of the same architecture continue a stream, for reinforcement learning")
 	f.BoolVar(&c.Recover, "recover-vllm", false, "send retry or scale_down to a group that vLLM's --enable-fault-tolerance has paused")

@@ -261,6 +261,7 @@ func (a *attempt) open(response *http.Response) {
 		return
 	}
 	a.course.Stage = failover.Opened
+	a.answerCrashes()
 	copyResponseHeader(a.writer.Header(), response.Header)
 	if a.outer != "" { // the outer proxy checks the plugin's headers itself
 		a.writer.Header()[resume.Header], a.writer.Header()[resume.NotesHeader] = response.Header[resume.Header], response.Header[resume.NotesHeader]
@@ -279,6 +280,7 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 			header[resume.NotesHeader] = []string{resume.State}
 		}
 	}
+	a.tellCrashes(header, 0)
 	url := to.engine.URL + a.http.URL.Path
 	if query := a.http.URL.RawQuery; query != "" {
 		url += "?" + query
@@ -287,6 +289,7 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	if err != nil {
 		return nil, readFailure(to.engine, err)
 	}
+	a.learnCrashes(response.Header)
 	if response.StatusCode != http.StatusOK {
 		defer response.Body.Close()
 		return nil, engineError(to.engine, response, memory)
@@ -310,7 +313,7 @@ func engineError(e *engine, response *http.Response, memory *allowance) *failure
 	case code == resume.AbortedCode:
 		f.err = resume.ErrAborted
 	case status < 500 || code == crashingCode: // crashingCode comes from an inner proxy
-		f.culprit = nil
+		f.culprit, f.own = nil, code == crashingCode
 	}
 	return f
 }

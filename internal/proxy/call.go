@@ -86,6 +86,7 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
 		status = f.status
 		if c.course.Stage == failover.Unanswered {
 			p.fleet.decide(func(time.Time) { f.own = f.own || c.course.Dangerous() })
+			c.answerCrashes()
 			p.writeFailure(w, r, f)
 			// This is skipped if the engine's own error event has already been passed on to the client.
 		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered()) {
@@ -112,6 +113,9 @@ func (c *call) serve() *failure {
 	}
 	if f := c.quarantined(); f != nil {
 		return f
+	}
+	if p.cfg.Inner {
+		c.course.Elsewhere = c.outerCrashes()
 	}
 	c.outer, c.client = c.outerMode(), clientWriter{proxy: p, writer: c.writer, streamed: c.request.stream}
 	if p.cfg.Protocol == SGLang && p.cfg.Sources[0].Role != policy.Plain && c.request.choices > 1 {

@@ -45,13 +45,15 @@ func (a *attempt) classify(f *failure) failover.Cause {
 	switch {
 	case f.refusal:
 		return failover.Refused
+	case crashesIn(f.header) > 0: // the inner proxy has counted them
+		return failover.Aborted
 	case bytes.Contains(f.body, []byte("engine has faulted")):
 		return either(a.faultTolerant, failover.TurnedAway, failover.Overloaded)
 	case errors.Is(f.err, resume.ErrAborted) || inner == stoppingCode:
 		return either(a.faultTolerant, failover.Faulted, failover.Aborted)
 	case network != nil && network.Op == "dial", opensFirst && a.events == nil && f.err != nil:
 		return failover.Unsent
-	case f.code == "instance_stalled" || inner == "instance_stalled":
+	case f.code == "instance_stalled":
 		return failover.Stalled
 	case isLoss(f.code) || isLoss(inner) || bytes.Contains(f.body, []byte("EngineCore")):
 		return failover.Broken
@@ -66,7 +68,9 @@ func (a *attempt) classify(f *failure) failover.Cause {
 	return failover.Other
 }
 
-func isLoss(code string) bool { return code == "connection_failed" || code == "instance_lost" }
+func isLoss(code string) bool {
+	return code == "connection_failed" || code == "instance_lost" || code == "instance_stalled"
+}
 
 // rejects reports whether an HTTP status means that the same request would never succeed on the same instance.
 func rejects(status int) bool {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/serry-project/serry/internal/proxy/discover"
 	"github.com/serry-project/serry/internal/proxy/failover"
+	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
@@ -228,6 +229,20 @@ func TestStoppingProxyEndsEveryRequestVisibly(t *testing.T) {
 	r.until(func() bool { return r.attempts() == 4 })
 	r.proxy.Interrupt()
 	require.Equal(t, said("b", 0, 5)+stoppingCode, running.rest())
-	require.Equal(t, said("a", 0, 5)+"stream_not_continued", stranded.rest())
+	require.Equal(t, said("a", 0, 5)+stoppingCode, stranded.rest())
 	require.Equal(t, stoppingCode, gjson.Get((<-answered).text, "error.code").Str)
+}
+
+func TestNestedProxiesShareTheirLimitAndReports(t *testing.T) {
+	inner := startVLLM(t, 2, func(c *Config) { c.Inner, c.Retries, c.CrashWindow = true, 1, patience }, withPlugin)
+	outer := start(t, func(c *Config) { c.Sources[0].Source = discover.Target{URL: inner.url, Host: "127.0.0.1"} }, policy.Plain)
+	for i, e := range inner.engines {
+		e.vllm.stalled.Store([]string{"0.5", "0"}[i])
+		e.fail(crash)
+	}
+	inner.until(func() bool { return inner.do("GET", "/health", "").Header.Get(resume.StalledHeader) == "0.0" })
+	a := outer.post(whole, crashesHeader, "2")
+	outer.refused(a, http.StatusInternalServerError, crashingCode)
+	require.Equal(t, 3, inner.attempts())
+	require.Empty(t, a.Header.Get(crashesHeader))
 }

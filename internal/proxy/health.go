@@ -126,6 +126,10 @@ func (w *watcher) check(ctx context.Context) bool {
 		})
 	default:
 		w.known = nil
+		if c.Answer == liveness.BadStatus && e.takesProbes { // only the counters show the progress of answers that are not streamed
+			metrics, _ := f.get(ctx, e.URL+"/metrics", true)
+			f.recordCounters(e, began, metrics)
+		}
 	}
 	if ctx.Err() != nil {
 		return false

@@ -3,6 +3,8 @@ package proxy
 import (
 	"net/http"
 	"slices"
+	"strconv"
+	"time"
 
 	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
@@ -25,8 +27,48 @@ func (c *call) outerMode() string {
 // replaysForOuter reports whether the call continues a stream of an outer proxy.
 func (c *call) replaysForOuter() bool { return c.outer == resume.Replay }
 
+// crashesHeader lets nested proxies share one limit on crashes. A request has those so far, and an inner proxy's answer its own.
+const crashesHeader = "X-Serry-Crashes"
+
+func crashesIn(h http.Header) int {
+	if h[crashesHeader] == nil {
+		return 0
+	}
+	n, _ := strconv.ParseUint(h.Get(crashesHeader), 10, 16)
+	return int(n)
+}
+
+// tellCrashes puts the call's crashes into a header, except for those that its receiver knows.
+func (c *call) tellCrashes(h http.Header, known int) {
+	c.proxy.fleet.decide(func(time.Time) {
+		if n := c.course.Crashes() - known; n > 0 && c.proxy.cfg.MaxCrashes > 0 {
+			h.Set(crashesHeader, strconv.Itoa(n))
+		}
+	})
+}
+
+// learnCrashes adds the crashes that another proxy has put into a header.
+func (c *call) learnCrashes(h http.Header) {
+	if n := crashesIn(h); n > 0 {
+		c.proxy.fleet.decide(func(time.Time) { c.course.Elsewhere += n })
+	}
+}
+
+// outerCrashes returns the crashes that an outer proxy has counted. That has allowed this attempt, so they stay below the limit.
+func (c *call) outerCrashes() int {
+	return min(crashesIn(c.http.Header), max(c.proxy.cfg.MaxCrashes-1, 0))
+}
+
+// answerCrashes tells an outer proxy of the crashes behind this one.
+func (c *call) answerCrashes() {
+	if c.proxy.cfg.Inner {
+		c.tellCrashes(c.writer.Header(), c.outerCrashes())
+	}
+}
+
 // announcePlugin sets the /health headers that an outer proxy reads. It announces the plugin unless a ready decoder lacks it, and names the
-// KV store if all ready decoders have the same one. It reports a pause if only paused instances could serve.
+// KV store if all ready decoders have the same one. It reports a pause if only paused instances could serve, and the latest step
+// of any ready decoder.
 func (p *Proxy) announcePlugin(w http.ResponseWriter) {
 	if !p.cfg.Inner {
 		return
@@ -36,6 +78,15 @@ func (p *Proxy) announcePlugin(w http.ResponseWriter) {
 	decoders := slices.DeleteFunc(slices.Clone(p.fleet.engines), func(e *engine) bool { return !e.ready() || e.role == policy.Prefill })
 	if !slices.ContainsFunc(decoders, func(e *engine) bool { return !e.replays }) {
 		w.Header().Set(resume.Header, resume.Protocol)
+	}
+	var silences []time.Duration
+	for _, e := range decoders {
+		if silence, reported := e.live.Silence(); reported {
+			silences = append(silences, silence)
+		}
+	}
+	if silences != nil && len(silences) == len(decoders) {
+		w.Header().Set(resume.StalledHeader, strconv.FormatFloat(slices.Min(silences).Seconds(), 'f', 1, 64))
 	}
 	if len(decoders) == 0 && slices.ContainsFunc(p.fleet.engines, (*engine).paused) {
 		w.Header().Set(resume.StateHeader, liveness.Paused.String())

@@ -37,8 +37,8 @@ func (c *call) quarantined() *failure {
 
 func (c *call) crashError(which string) *failure {
 	f := fail(http.StatusInternalServerError, crashingCode,
-		"%d times, an instance has died, hung or closed the connection while it had %s, which may be the cause and is refused for %g minutes",
-		c.proxy.cfg.MaxCrashes, which, failover.QuarantineTime.Minutes())
+		"instances have repeatedly died, hung or closed the connection while they had %s; it may be the cause, and is refused for %g minutes",
+		which, failover.QuarantineTime.Minutes())
 	f.own = true
 	return f
 }

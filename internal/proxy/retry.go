@@ -62,6 +62,8 @@ func (c *call) attempts(ctx context.Context) *failure {
 // final reports whether no other attempt could follow one that has ended with f, and returns the call's outcome if so.
 func (c *call) final(f *failure) (bool, *failure) {
 	switch {
+	case f != nil && f.own: // an inner proxy has reached the limit
+		return true, c.crashing(f)
 	case f == nil || f.culprit == nil:
 		return true, f
 	case c.outer != "" && c.course.Stage >= failover.Opened:
@@ -97,6 +99,7 @@ func (c *call) unplaced(d policy.Decision, last *failure) *failure {
 // interrupted records the failure of a tracked stream of which the client already has a part, and returns the error to send to the client.
 func (c *call) interrupted(f *failure) *failure {
 	switch {
+	case f.code == stoppingCode:
 	case f.code == notContinuableCode || f.own:
 		c.proxy.metrics.continued.WithLabelValues(streamRefused).Inc()
 		c.proxy.cfg.Log.Warn("stream refused", "request", c.id, "tokens", c.stream.Tokens(), "error", f.Error())

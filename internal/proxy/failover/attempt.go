@@ -26,6 +26,7 @@ type Attempt struct {
 	sent                     time.Time
 	decoderRun, prefillerRun int
 	phase                    phase
+	generated                bool // it has got a token
 }
 
 // phase is how far an attempt has come.
@@ -65,7 +66,7 @@ func (a *Attempt) Prefilled() {
 func (r *Request) Generating(now time.Time, a *Attempt) {
 	a.Prefilled()
 	if a.phase == queued {
-		a.phase = streaming
+		a.phase, a.generated = streaming, true
 		a.Decoder.Streaming++
 		r.errors.overcome(now)
 	}

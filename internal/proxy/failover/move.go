@@ -34,7 +34,7 @@ func (m *move) share() int {
 func (r *Request) BeginMove(now time.Time, from *Attempt) bool {
 	m := &r.move
 	crowded := from.Decoder.Moves+m.share() > MaxMoves
-	if crowded || now.Before(m.notBefore) || r.reaches(r.charges.count(true)) {
+	if crowded || now.Before(m.notBefore) || r.reaches(r.crashes(true)) {
 		return false
 	}
 	m.from = from

@@ -51,6 +51,8 @@ type Request struct {
 	Stage  Stage
 	Jitter float64 // from 0 to 1, so that the streams of a dead instance do not all retry at once
 
+	Elsewhere int // the crashes that an inner or outer proxy has counted against the request
+
 	setbacks []setback
 	charges  charges
 	errors   streamErrors
@@ -128,7 +130,8 @@ func (r *Request) record(now time.Time, a *Attempt, f Failure) (incidents []*liv
 
 // presumesCrash reports whether a failure counts against the request even if the instance survives.
 func (r *Request) presumesCrash(a *Attempt, f Failure) bool {
-	mayHideHang := r.Stage >= Answered && a.Purpose <= Continue && a.Decoder.ReportedStep().IsZero()
+	unexplained := a.generated || a.Decoder.ReportedStep().IsZero() // otherwise it has only been queued
+	mayHideHang := r.Stage >= Answered && a.Purpose <= Continue && unexplained
 	looksFatal := f.Cause >= Faulted || f.Cause == Stalled && mayHideHang
 	return looksFatal && f.Ran < r.CrashWindow
 }
@@ -153,11 +156,11 @@ func (r *Request) Next(now time.Time) Step {
 		r.latest, r.deadline = nil, now.Add(r.Stall)
 	}
 	switch {
-	case r.reaches(r.charges.count(false)):
+	case r.reaches(r.crashes(false)):
 		return Crashing
 	case r.errors.own(false):
 		return OwnError
-	case r.reaches(r.charges.count(true)), r.errors.own(true):
+	case r.reaches(r.crashes(true)), r.errors.own(true):
 		if r.Waits() {
 			r.deadline = now.Add(r.Stall)
 		}
@@ -168,13 +171,15 @@ func (r *Request) Next(now time.Time) Step {
 	return Try
 }
 
+func (r *Request) crashes(pending bool) int { return r.Elsewhere + r.charges.count(pending) }
+
 func (r *Request) reaches(crashes int) bool { return r.MaxCrashes > 0 && crashes >= r.MaxCrashes }
 
 // Crashes returns how many crashes count against the request.
-func (r *Request) Crashes() int { return r.charges.count(false) }
+func (r *Request) Crashes() int { return r.crashes(false) }
 
 // Dangerous reports whether a client must not repeat the failed request, because that would take it beyond MaxCrashes.
-func (r *Request) Dangerous() bool { return r.reaches(2*r.charges.count(false) - 1) }
+func (r *Request) Dangerous() bool { return r.reaches(2*r.crashes(false) - 1) }
 
 // Waits reports whether the request waits for an instance if none is ready.
 func (r *Request) Waits() bool { return !r.deadline.IsZero() }

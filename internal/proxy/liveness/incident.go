@@ -114,15 +114,14 @@ type Group struct {
 // resume ends the outage, because a member works again after a restart or a fault. from is the outage in which that
 // member has failed. Its return from an earlier one says nothing about a failure that has only just happened.
 func (g *Group) resume(now time.Time, from *Outage, faulted bool) {
-	if from != g.outage && now.Sub(g.failed) < SuspectTime {
-		return
-	}
-	if faulted && g.outage != nil {
+	if faulted && from.cured.IsZero() {
 		const kept = 16
-		g.outage.cured = now
-		g.cured = append(g.cured[max(len(g.cured)-kept, 0):], g.outage)
+		from.cured = now
+		g.cured = append(g.cured[max(len(g.cured)-kept, 0):], from)
 	}
-	g.outage = nil
+	if from == g.outage || now.Sub(g.failed) >= SuspectTime {
+		g.outage = nil
+	}
 }
 
 // progress ends the outage if a member's latest token shows that the group has outlived it.

@@ -174,10 +174,10 @@ func (in *Instance) missed(c Check) State {
 func (in *Instance) lifeless(c Check) bool {
 	quiet := c.Now.Sub(in.lived())
 	switch {
+	case in.report.Claim != NoClaim:
+		return quiet > in.limits.Stall && (c.Answer == Late || c.Answer == Unreachable)
 	case quiet > in.limits.Stall:
 		return true
-	case in.report.Claim != NoClaim:
-		return false
 	case c.Answer == Late:
 		return c.VLLM && in.Streaming > 0 && quiet >= maxMisses*in.limits.Check
 	case c.Answer == BadStatus && c.VLLM && c.Progress.Before(in.firstMiss):
@@ -231,6 +231,11 @@ func (in *Instance) ReportedStep() time.Time {
 		return time.Time{}
 	}
 	return in.report.At.Add(-in.report.Silence)
+}
+
+// Silence returns how long the engine had been stuck at its plugin's latest report, if there is one.
+func (in *Instance) Silence() (silence time.Duration, reported bool) {
+	return in.report.Silence, in.report.HasSteps
 }
 
 // LastStep returns the latest time at which the engine is known to have worked. A server's mere answer does not show that.

@@ -21,8 +21,8 @@ var Proxy = []Mutation{
 	},
 	{
 		Name: "a request does not wait for verdicts", Property: "S2", File: "internal/proxy/failover/request.go", Test: streams,
-		Old: "case r.reaches(r.charges.count(true)),",
-		New: `case r.reaches(r.charges.count(!broken.Is("a request does not wait for verdicts"))),`,
+		Old: "case r.reaches(r.crashes(true)),",
+		New: `case r.reaches(r.crashes(!broken.Is("a request does not wait for verdicts"))),`,
 	},
 	{
 		Name: "a crashing request may be sent again", Property: "S2", File: "internal/proxy/failover/blame.go", Test: streams,
