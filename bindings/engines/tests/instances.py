@@ -25,6 +25,7 @@ from installs import ROOT, installed
 INSIDE = pathlib.Path(__file__).with_name("inside")  # modules that run in an engine's Python
 PATIENCE = 1500
 ONE_THREAD = {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1"}
+EAGER_SAMPLER = {"TORCH_COMPILE_DISABLE": "1"}  # vLLM compiles it at each start, even with --enforce-eager
 
 # No import reads these. Servers that differ in any other variable get different fork servers.
 READ_LATE = """PYTEST_CURRENT_TEST SGLANG_TCP_STORE_PORT VLLM_MOONCAKE_BOOTSTRAP_PORT

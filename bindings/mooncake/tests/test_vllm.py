@@ -15,7 +15,7 @@ import engines
 import pytest
 from engines import until
 from installs import copy_model, package, variables
-from instances import PORTS, VLLM
+from instances import EAGER_SAMPLER, PORTS, VLLM
 
 pytestmark = pytest.mark.long
 
@@ -32,7 +32,7 @@ PROMPTS = [f"{i:03d} The quick brown fox jumps over the lazy dog while the moon 
 
 def environment(*paths):
     """Returns the variables with which vLLM has serry-mooncake, and no plugin."""
-    return variables(*paths, package("mooncake")) | {"HF_HUB_OFFLINE": "1", "VLLM_CPU_CI_ENV": "1"}
+    return variables(*paths, package("mooncake")) | EAGER_SAMPLER | {"HF_HUB_OFFLINE": "1", "VLLM_CPU_CI_ENV": "1"}
 
 
 def make_model(folder, *flags):

@@ -1,6 +1,7 @@
 import os
 import pathlib
 import sys
+from unittest import mock
 
 import pytest
 
@@ -8,6 +9,7 @@ sys.path.append(str(pathlib.Path(__file__).parents[2] / "engines" / "tests"))  #
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "python" / "tests"))  # loopback.py
 
 import installs
+import instances
 
 
 def pytest_configure(config):
@@ -29,7 +31,8 @@ def vllm_installed():
         installs.missing("needs two cores")
 
 
-@pytest.fixture
-def eager_sampler(monkeypatch):
-    """Shortens each start of a rank: vLLM compiles its sampler even with --enforce-eager."""
-    monkeypatch.setenv("TORCH_COMPILE_DISABLE", "1")
+@pytest.fixture(scope="module")
+def eager_sampler():
+    """Shortens the start of each server in a module whose models are not compiled."""
+    with mock.patch.dict(os.environ, instances.EAGER_SAMPLER):
+        yield

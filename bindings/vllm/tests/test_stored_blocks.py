@@ -12,7 +12,7 @@ from loopback import free_port
 from servers import CORES, get, needs_vllm, tiny_model
 from stores import BLOCK, STORE, Pool, Proxy, generate, metric, post
 
-pytestmark = [pytest.mark.long, needs_vllm]
+pytestmark = [pytest.mark.long, needs_vllm, pytest.mark.usefixtures("eager_sampler")]
 
 CONTEXT = 4000
 PROMPT = random.Random(0).choices(range(3, 259), k=CONTEXT - 200)
