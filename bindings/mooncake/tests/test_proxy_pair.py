@@ -199,7 +199,7 @@ def test_clients_that_disconnect(pair):
 
 
 def test_the_prefiller_exits_after_the_handover(pair, monkeypatch):
-    """This ends the prefiller, so it comes last."""
+    """This ends the pair, so it comes last."""
     monkeypatch.setattr(engines, "PATIENCE", 600)
     before = pair.decoder.metric("generation_tokens_total")
     with ThreadPoolExecutor(1) as pool:
@@ -210,6 +210,7 @@ def test_the_prefiller_exits_after_the_handover(pair, monkeypatch):
         until(lambda: request(pair.port, "GET", "/readyz")[0] == 503)
         assert not answer.done()
         assert answer.result()["usage"]["completion_tokens"] == LONG
+    pair.close()  # pytest would keep the last pair beside the following tests, and an idle NIXL worker spins
 
 
 @pytest.mark.parametrize(("architecture", "ranks"), [("llama", 1), ("gemma3_text", 1), ("llama", 2)])
