@@ -58,7 +58,9 @@ def _server_with(library, module=None):
     if library is None and module is None:
         return multiprocessing.forkserver
     server = multiprocessing.forkserver.ForkServer()
-    _start(server, [module] if module else ["pytest", "serry.ep"], **({"LD_PRELOAD": library} if library else {}))
+    # A simulated kernel runs on any thread, also one that set_num_threads misses, and must round alike on each.
+    env = {"LD_PRELOAD": library, "OMP_NUM_THREADS": "1"} if library else {}
+    _start(server, [module] if module else ["pytest", "serry.ep"], **env)
     return server
 
 
