@@ -52,7 +52,8 @@ type attempt struct {
 	relayState
 	output int // output tokens per choice; 0 if the attempt failed or the count is unknown
 
-	started time.Time
+	started     time.Time
+	prefilledBy []string // resume.WeightsHeader of the prefiller's answer
 
 	outlivesClient bool          // the attempt is not cancelled when its client disconnects
 	leg            chan struct{} // closed when a prefill that runs concurrently with the decode has ended
@@ -281,6 +282,13 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 		}
 	}
 	a.tellCrashes(header, 0)
+	// vLLM's prefiller tells its version, which the decoder compares with its own. SGLang sends that with the KV blocks.
+	relaysVersion := a.prefiller != nil && a.resumeMode != "" && a.proxy.cfg.Protocol != SGLang
+	if relaysVersion && to == a.decoder {
+		header[resume.WeightsHeader] = a.prefilledBy
+	} else if relaysVersion && !a.checksState {
+		header[resume.Header] = []string{resume.Record}
+	}
 	url := to.engine.URL + a.http.URL.Path
 	if query := a.http.URL.RawQuery; query != "" {
 		url += "?" + query
@@ -293,6 +301,9 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	if response.StatusCode != http.StatusOK {
 		defer response.Body.Close()
 		return nil, engineError(to.engine, response, memory)
+	}
+	if relaysVersion && to == a.prefiller {
+		a.prefilledBy = response.Header[resume.WeightsHeader]
 	}
 	return response, nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/tidwall/gjson"
@@ -20,6 +21,7 @@ func (a *attempt) describeFailure(f *failure) failover.Failure {
 		return failover.Failure{Cause: failover.Abandoned, Targets: []failover.Target{a.decoder.engine.whole()}}
 	}
 	d := failover.Failure{Cause: a.classify(f), Ran: time.Since(a.started)}
+	d.Cramped = f.refusal && f.mentions(resume.LacksRoom)
 	d.Returns = a.continuable && f.culprit.role == policy.Plain
 	if a.request.stream { // neither a long prefill nor the time to notice a death shows that the instance has survived the request
 		d.Ran = a.lastEvent.Sub(a.firstEvent)
@@ -47,6 +49,8 @@ func (a *attempt) classify(f *failure) failover.Cause {
 		return failover.Refused
 	case crashesIn(f.header) > 0: // the inner proxy has counted them
 		return failover.Aborted
+	case a.prefiller != nil && f.mentions(resume.MixedVersions):
+		return failover.Mismatched
 	case bytes.Contains(f.body, []byte("engine has faulted")):
 		return either(a.faultTolerant, failover.TurnedAway, failover.Overloaded)
 	case errors.Is(f.err, resume.ErrAborted) || inner == stoppingCode:
@@ -70,6 +74,11 @@ func (a *attempt) classify(f *failure) failover.Cause {
 
 func isLoss(code string) bool {
 	return code == "connection_failed" || code == "instance_lost" || code == "instance_stalled"
+}
+
+// mentions reports whether the engine has given a reason, in a comment or in the body of an error.
+func (f *failure) mentions(reason string) bool {
+	return strings.Contains(f.message, reason) || bytes.Contains(f.body, []byte(reason))
 }
 
 // rejects reports whether an HTTP status means that the same request would never succeed on the same instance.

@@ -34,6 +34,9 @@ func (a *attempt) track() (*request, *failure) {
 			change.Add = `"` + resume.Field + `":` + a.request.resumed
 		}
 	case a.answered():
+		if s, ok := a.stream.(*resume.Replayed); ok {
+			s.LessRoom = a.tracked.LessRoom
+		}
 		var err error
 		if change, err = a.stream.Continue(a.detokenize); err != nil {
 			return nil, a.resumeFailure(err)

@@ -34,6 +34,8 @@ type fleet struct {
 	quarantine failover.Quarantine
 	turn       int
 	offers     []*policy.Offer // scratch
+
+	warnedUnpaired time.Time
 }
 
 // engine is an inference server that a source has listed. A run is the time from one of its starts until it dies or restarts; its ranks and
@@ -57,6 +59,8 @@ type engine struct {
 	replays       bool        // it has the plugin serry-vllm or serry-sglang
 	checksState   bool        // its plugin's release can check that its model matches a stream's
 	store         string      // the plugin's name for the KV store that it can load blocks from, or ""
+	featuresOff   []string    // those of its plugin that do not fit the engine
+	rust          bool        // it has a front end in Rust, which loads no plugin
 	sglang        atomic.Bool // its list of models shows that it is SGLang; read without the lock
 	moving        atomic.Bool // its streams should move to other engines; read without the lock
 	faultTolerant bool        // it is a rank of a vLLM group that pauses after a fault

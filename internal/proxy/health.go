@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -197,6 +198,11 @@ func (w *watcher) refresh(ctx context.Context, identity []string, header http.He
 	f, e := w.fleet, w.engine
 	e.replays, e.store = header.Get(resume.Header) == resume.Protocol, header.Get(resume.StoreHeader)
 	e.checksState = e.replays && header.Get(resume.NotesHeader) == resume.State
+	off := strings.FieldsFunc(header.Get(resume.OffHeader), func(r rune) bool { return r == ',' })
+	if len(off) > 0 && !slices.Equal(off, e.featuresOff) {
+		w.log.Warn("features of the instance's plugin are off; its log says why", "features", off)
+	}
+	e.featuresOff = off
 	begins := e.identity == nil
 	if begins {
 		f.beginRun(ctx, e, identity)
@@ -206,6 +212,7 @@ func (w *watcher) refresh(ctx context.Context, identity []string, header http.He
 		w.log.Info("instance is ready", "ranks", len(e.ranks), "model", e.offer.Model(), "reports_load", w.survey.load != nil, "plugin", e.replays)
 	}
 	for _, r := range e.ranks {
+		r.instance.Weights = header.Get(resume.WeightsHeader)
 		if r.instance.Index.Unconfirmed(f.now()) > 0.5 && !e.warned {
 			e.warned = true
 			w.log.Warn("KV events do not confirm the prompts that were routed, so the proxy uses its routing history; " +

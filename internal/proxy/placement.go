@@ -124,6 +124,10 @@ func (f *fleet) route(c *call, purpose failover.Purpose, warm *placement) (*plac
 		r.DecodeOnly, r.Begun = true, true
 	}
 	d, t := f.scheduler.Route(f.now(), &r)
+	if d.Unpaired && time.Since(f.warnedUnpaired) > time.Minute {
+		f.warnedUnpaired = time.Now()
+		f.cfg.Log.Warn("requests wait, because prefillers and decoders have different versions of the weights; GET /instances shows them")
+	}
 	if t == nil {
 		return nil, d
 	}
@@ -167,13 +171,13 @@ func (f *fleet) hasFitting(c *call) bool {
 }
 
 // prospect returns what a call that has found no instance can hope for. The caller holds the lock.
-func (f *fleet) prospect(c *call) failover.Prospect {
+func (f *fleet) prospect(c *call, d policy.Decision) failover.Prospect {
 	dynamic := slices.ContainsFunc(f.cfg.Sources, func(s Source) bool {
 		_, fixed := s.Source.(discover.Target)
 		return !fixed
 	})
 	switch {
-	case slices.ContainsFunc(f.engines, func(e *engine) bool { return e.paused() && !slices.Contains(f.excluded(c), e) }):
+	case d.Unpaired, slices.ContainsFunc(f.engines, func(e *engine) bool { return e.paused() && !slices.Contains(f.excluded(c), e) }):
 		return failover.Resuming
 	case dynamic || slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role != policy.Prefill && !c.refusedBy(e) }):
 		return failover.Unknown

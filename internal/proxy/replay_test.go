@@ -184,7 +184,8 @@ func TestPairRepeatsItsPrefillForAReplay(t *testing.T) {
 		requireOneStream(t, r.begin(chatPath, body, 4, cut)(), 1)
 		require.Len(t, prefiller.requests(), 2)
 		for _, got := range prefiller.requests() {
-			require.False(t, got.body.Get(resume.Field).Exists() || got.header.Get(resume.Header) != "")
+			require.False(t, got.body.Get(resume.Field).Exists())
+			require.Equal(t, resume.Record, got.header.Get(resume.Header), "it is only asked for its version")
 		}
 		require.True(t, decoder.requests()[1].body.Get("kv_transfer_params.do_remote_prefill").Bool())
 

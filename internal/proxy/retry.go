@@ -34,7 +34,7 @@ func (c *call) attempts(ctx context.Context) *failure {
 				continue
 			}
 			if decision.Refusal == policy.NoInstance {
-				p.fleet.decide(func(now time.Time) { step = c.course.Unplaced(now, p.fleet.prospect(c)) })
+				p.fleet.decide(func(now time.Time) { step = c.course.Unplaced(now, p.fleet.prospect(c, decision)) })
 			}
 			if step != failover.Wait {
 				return c.unplaced(decision, cmp.Or(refusal, last))

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"io"
+	"maps"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -45,6 +46,7 @@ type server struct {
 	seen   []seen
 	fault  http.HandlerFunc
 	pages  map[string]string // answers that replace the engine's, by path
+	header http.Header       // added to every answer
 	vllm   *mockVLLM         // if set, it serves instead of the engine
 }
 
@@ -53,6 +55,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	s.mu.Lock()
 	vllm, engine, fault, completion := s.vllm, s.engine, s.fault, r.Method != "GET" && !strings.HasSuffix(r.URL.Path, "tokenize")
+	maps.Copy(w.Header(), s.header)
 	page, replaced := s.pages[r.URL.Path]
 	if completion {
 		s.seen = append(s.seen, seen{r.Header, gjson.ParseBytes(body)})

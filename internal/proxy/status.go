@@ -28,6 +28,8 @@ type instanceStatus struct {
 	ReportsLoad  bool        `json:"reports_load"`
 	Plugin       bool        `json:"plugin"`          // it has serry-vllm or serry-sglang, so it can continue any stream
 	Store        string      `json:"store,omitempty"` // equal on instances that can load each other's KV blocks
+	FeaturesOff  []string    `json:"features_off,omitempty"`
+	Weights      string      `json:"weights,omitempty"` // equal on a prefiller and a decoder that may be paired
 	Others       int         `json:"other_requests"`
 	Backlog      float64     `json:"backlog_s"`
 	CachedTokens int         `json:"cached_tokens"`
@@ -46,7 +48,7 @@ func (f *fleet) status() []instanceStatus {
 		s.Models, s.ReportsLoad, s.Plugin = slices.Concat(e.offer.Models, e.offer.Adapters), e.reports, e.replays
 		state := e.live.State()
 		s.State, s.Hung, s.Paused = state.String(), state == liveness.Hung, state == liveness.Paused
-		s.Moving, s.Store = e.moving.Load(), e.store
+		s.Moving, s.Store, s.FeaturesOff = e.moving.Load(), e.store, e.featuresOff
 		if e.problem != nil {
 			s.Problem = e.problem.Error()
 		}
@@ -57,7 +59,7 @@ func (f *fleet) status() []instanceStatus {
 			in := r.instance
 			s.Instance, s.Suspect, s.Queued, s.Decoding, s.Backlog = in.Name, in.Suspect, in.Queued(), in.Decoding(), in.Backlog(f.now())
 			s.CachedTokens, s.Events = in.Index.Len()*f.cfg.Policy.Block, in.Index.Fed()
-			s.Unconfirmed, s.Others = in.Index.Unconfirmed(f.now()), in.Others()
+			s.Unconfirmed, s.Others, s.Weights = in.Index.Unconfirmed(f.now()), in.Others(), in.Weights
 			s.PrefillError, s.StepError = in.PrefillModel.Error(), in.StepModel.Error()
 			all = append(all, s)
 		}

@@ -92,6 +92,8 @@ func (r *eventReader) scan() *failure {
 				r.chunks++
 			} else if reason, ok := bytes.CutPrefix(line, []byte(resume.RefusedNote)); ok {
 				r.refusal = resume.Refusal(reason)
+			} else if string(line) == resume.MixedNote { // it outranks the engine's error that follows, which may be a 4xx
+				r.reported = blame(r.from, http.StatusServiceUnavailable, "instance_error", "says that "+resume.MixedVersions, nil)
 			}
 		case "event", "id", "retry":
 		default:

@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"time"
@@ -48,6 +49,7 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 	if sglang && (fresh || due && s.numbers == nil) {
 		if info, err := f.get(ctx, e.URL+"/server_info", true); err == nil {
 			s.numbers = upTo(load.SGLangRanks(info))
+			f.noteFrontEnd(e, bytes.Contains(info, []byte(`"rust_mm_transport"`)), "its streams end with it")
 		}
 	}
 	if !due && s.noLoad {
@@ -104,11 +106,25 @@ func (f *fleet) reportLoad(e *engine, s *survey) {
 	}
 }
 
+// rustVLLM is the owner of the models that vLLM's Rust front end lists.
+const rustVLLM = "vllm-frontend-rs"
+
+// noteFrontEnd warns once of what an engine lacks with a front end in Rust. Only the goroutine of its health checks calls it.
+func (f *fleet) noteFrontEnd(e *engine, rust bool, loss string) {
+	if rust && !e.rust {
+		f.cfg.Log.Warn("an instance has a Rust front end, which loads no plugin: "+loss+", and its pauses and weights are unknown", "url", e.URL)
+	}
+	e.rust = rust
+}
+
 // readModels learns an engine's models and adapters, and whether it is SGLang or vLLM.
 func (f *fleet) readModels(ctx context.Context, e *engine) {
 	body, err := f.get(ctx, e.URL+"/v1/models", true)
 	owner := gjson.GetBytes(body, "data.0.owned_by").Str
-	vllm := owner == "vllm"
+	vllm := owner == "vllm" || owner == rustVLLM
+	if vllm {
+		f.noteFrontEnd(e, owner == rustVLLM, "only plain completions survive it")
+	}
 	decodes := e.role == policy.Plain || e.role == policy.Decode && f.cfg.Protocol != SGLang
 	if err != nil && f.cfg.Protocol != SGLang { // the list may need a key that only clients have; vLLM's /version does not
 		version, _ := f.get(ctx, e.URL+"/version", false)

@@ -1,6 +1,7 @@
 package failover
 
 import (
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/liveness"
@@ -19,6 +20,8 @@ const (
 
 // Attempt is one try at serving a request. The driver must close it.
 type Attempt struct {
+	LessRoom bool // the instance may take the stream although it might not finish it
+
 	Purpose            Purpose
 	Decoder, Prefiller *liveness.Instance // Prefiller is nil if the decoder does both phases
 
@@ -41,7 +44,7 @@ const (
 
 // Send records a new attempt. prefiller may be nil.
 func (r *Request) Send(now time.Time, purpose Purpose, decoder, prefiller *liveness.Instance) *Attempt {
-	a := &Attempt{Purpose: purpose, Decoder: decoder, Prefiller: prefiller}
+	a := &Attempt{LessRoom: r.settlesFor(decoder), Purpose: purpose, Decoder: decoder, Prefiller: prefiller}
 	a.stall, a.sent, a.decoderRun, a.phase = r.Stall, now, decoder.Run(), queued
 	decoder.Sent++
 	decoder.Open++
@@ -126,6 +129,7 @@ const (
 	Overloaded              // status 503 or 429
 	TurnedAway              // vLLM's fault tolerance had already paused the engine
 	Refused                 // the instance works, but cannot continue this stream
+	Mismatched              // the prefiller and the decoder had different versions of the weights
 	Aborted                 // the engine has ended the request, as it does when it shuts down
 
 	Other     // any other error or invalid answer
@@ -137,7 +141,9 @@ const (
 )
 
 // Strikes reports whether a failure with this cause counts against its instance at once.
-func (c Cause) Strikes() bool { return c != Refused && c != Abandoned && c != Errored }
+func (c Cause) Strikes() bool {
+	return !slices.Contains([]Cause{Refused, Mismatched, Abandoned, Errored}, c)
+}
 
 // AllRanks is the Rank of a failure that concerns a whole instance.
 const AllRanks = -1
@@ -154,5 +160,6 @@ type Failure struct {
 	Targets []Target      // the one that has failed, and then its partner if that may be at fault
 	Tokens  int           // the tokens of the stream so far
 	Ran     time.Duration // for how long tokens have arrived; without a stream, the attempt's whole time
+	Cramped bool          // the instance has refused the stream for lack of room
 	Returns bool          // instances of this kind are worth waiting for, even before the answer has begun
 }

@@ -20,6 +20,8 @@
 // times. Afterwards the stream is continued. It tries each instance, and then all again in rounds, until it has had no new token for
 // Limits.Stall. Neither limit is used up while an instance that could serve the request is paused.
 //
+// An instance that has refused a stream is not asked again, unless it only lacked room: see room.go.
+//
 // Only three things take a request from an instance that has not failed it: the end of the instance's run, [Attempt.Patience], and
 // a move.
 //

@@ -72,6 +72,7 @@ type setback struct {
 	incident *liveness.Incident
 	cause    Cause
 	run      int
+	room     room
 	retried  bool // a new round has begun since
 }
 
@@ -93,7 +94,7 @@ func (r *Request) Fail(now time.Time, a *Attempt, f Failure) {
 	}
 	// Each rank of a dying group fails the request, and that must not use up its retries.
 	sameOutage := f.Cause == Unsent && culprit.Group.Shared || r.charges.shares(incidents[0])
-	paused := f.Cause == Faulted || f.Cause == TurnedAway
+	paused := f.Cause == Faulted || f.Cause == TurnedAway || f.Cause == Mismatched
 	if free := paused || sameOutage && !again; !free || r.Retries == 0 {
 		r.failures++
 	}
@@ -109,7 +110,7 @@ func (r *Request) record(now time.Time, a *Attempt, f Failure) (incidents []*liv
 		incident := a.report(now, in)
 		incidents = append(incidents, incident)
 		r.setbacks = slices.DeleteFunc(r.setbacks, func(s setback) bool { return s.Target == target })
-		r.setbacks = append(r.setbacks, setback{Target: target, incident: incident, cause: f.Cause, run: in.Run()})
+		r.setbacks = append(r.setbacks, setback{Target: target, incident: incident, cause: f.Cause, run: in.Run(), room: roomAfter(a, f)})
 		if f.Cause >= Other && !in.Stopping() {
 			c := charge{Incident: incident, presumed: n == 0 && r.presumesCrash(a, f)}
 			if f.Cause == Abandoned && in.ReportedStep().IsZero() {
@@ -190,12 +191,15 @@ type Prospect uint8
 // The prospects.
 const (
 	Unknown  Prospect = iota
-	Resuming          // an instance that could serve it is paused
+	Resuming          // an instance that could serve it is paused, or waits for a partner with its weights
 	Hopeless          // every instance has refused it, and no other one can appear
 )
 
 // Unplaced decides what follows when Next has returned Try, but no instance could be used.
 func (r *Request) Unplaced(now time.Time, prospect Prospect) Step {
+	if r.settleForLess() {
+		return Wait
+	}
 	if prospect == Resuming { // the wait outlasts the pause, because a recovered pod takes some time to be listed again
 		r.deadline = now.Add(r.Stall)
 	}
@@ -248,7 +252,7 @@ func (r *Request) Stance(t Target) (stance Stance) {
 				stance = max(stance, Doubted)
 			}
 		case s.Rank != AllRanks && s.Rank != t.Rank:
-		case s.cause == Refused && s.run == in.Run():
+		case s.cause == Refused && s.run == in.Run() && !r.settlesFor(in):
 			return Excluded
 		case unchecked || r.Stage >= Answered && !s.retried:
 			stance = max(stance, Barred)

@@ -164,6 +164,24 @@ func (w *world) drawDrain() {
 	w.after(95*time.Second, func() { w.require(len(old.jobs) == 0, "S4: a stream has not moved to an idle instance") })
 }
 
+// drawRooms draws the drain and the death of an instance whose peers may have less room.
+func (w *world) drawRooms() {
+	w.addGroups(2+w.random.IntN(3), 1)
+	old := w.engines[0]
+	old.slots = 100
+	for _, e := range w.engines[1:] {
+		e.slots, e.room, e.live.Leaving = 100, choose(w.oneIn(4), 0, 50+w.random.IntN(200)), true
+		w.after(5*time.Second, func() { e.live.Leaving = false })
+	}
+	for range 1 + w.random.IntN(4) {
+		w.addClient(tick, 100+w.random.IntN(100))
+	}
+	if w.oneIn(2) {
+		w.after(6*time.Second, func() { old.live.Leaving, old.moving = true, true })
+	}
+	w.after(w.draw(12, 20), func() { old.crash(killed) })
+}
+
 func (w *world) run() {
 	end := w.now.Add(horizon)
 	for active := true; active && w.violation == ""; w.now = w.now.Add(tick) {
@@ -208,7 +226,7 @@ func (c *client) unwatched() bool {
 func simulate(seed uint64, seen map[string]int, log func(...any)) string {
 	w := newWorld(seed, seen)
 	w.log = log
-	choose(w.oneIn(20), w.drawDrain, w.drawStorm)()
+	choose(w.oneIn(20), choose(seed%2 == 0, w.drawDrain, w.drawRooms), w.drawStorm)()
 	w.run()
 	return w.violation
 }
@@ -231,7 +249,7 @@ func TestSimulation(t *testing.T) {
 		}
 	}
 	require.Empty(t, violations)
-	for _, outcome := range []string{"continued", "moved", "overdue", "stall", "crashing", "own error", "exhausted", "no instance"} {
+	for _, outcome := range []string{"continued", "moved", "overdue", "stall", "crashing", "own error", "exhausted", "no instance", "less room"} {
 		require.Positive(t, seen[outcome], outcome)
 	}
 }

@@ -98,7 +98,10 @@ func (c *client) giveUp(step Step) {
 	case OwnError:
 		w.require(c.fatalToken >= 0 && c.effect == running, "S3: an instance's error was passed on")
 	case NoInstance:
-		works := slices.ContainsFunc(w.engines, func(e *engine) bool { return w.now.Sub(e.disturbed) > checkLimit })
+		works := slices.ContainsFunc(w.engines, func(e *engine) bool {
+			fits := e.room == 0 || c.tokens < e.room
+			return fits && w.now.Sub(e.disturbed) > checkLimit
+		})
 		w.require(!works, "S3: a request was lost although an instance works")
 	}
 	c.ended = true
@@ -127,6 +130,12 @@ func (c *client) send(purpose Purpose, engines []*engine) *job {
 	j := &job{Attempt: c.course.Send(w.now, purpose, best.live, nil), client: c, engine: best, run: best.live.Run()}
 	j.from, j.position, j.waiting = c.tokens, c.tokens, w.now
 	j.prefill = choose(purpose == Switch && best.caches, 0, best.prefill)
+	if j.LessRoom {
+		w.seen["less room"]++
+		w.require(purpose == Continue, "S4: a drain has moved a stream to an instance with less room")
+		larger := slices.ContainsFunc(engines, func(e *engine) bool { return e.room == 0 && w.now.Sub(e.disturbed) > checkLimit })
+		w.require(!larger, "S3: a stream has settled for less room although a larger instance works")
+	}
 	best.accept(j)
 	return j
 }
@@ -169,7 +178,7 @@ func (c *client) close(j *job) Failure {
 		e.due = c.w.now
 	}
 	c.w.unjudged = append(c.w.unjudged, j)
-	f := Failure{Cause: j.cause, Targets: []Target{{e.live, AllRanks}}, Tokens: c.tokens, Returns: true}
+	f := Failure{Cause: j.cause, Targets: []Target{{e.live, AllRanks}}, Tokens: c.tokens, Returns: true, Cramped: j.cause == Refused}
 	if !c.streamed {
 		f.Ran = c.w.now.Sub(j.sent)
 	} else if !j.first.IsZero() {

@@ -30,6 +30,8 @@ type engine struct {
 	vllm, plugin, hasLoad, caches bool
 	slots, prefill                int // a prefill takes so many ticks
 
+	room int // if it is not 0, the engine is smaller than the others, and continues streams only up to this token
+
 	condition condition
 	since     time.Time
 	failure   int // numbers the event that has broken it
@@ -155,6 +157,9 @@ func (e *engine) accept(j *job) {
 		if hungIdle := e.condition == hung && e.idle.After(e.since); hungIdle && e.group.tolerant && e.plugin {
 			j.client.meetsLookalike()
 		}
+		if e.room > 0 && !j.LessRoom {
+			j.fail(Refused)
+		}
 	}
 }
 
@@ -181,6 +186,8 @@ func (e *engine) step() {
 			continue
 		case j.prefill > 0:
 			j.prefill--
+		case e.room > 0 && j.position >= e.room:
+			j.fail(Refused)
 		case j.position == c.fatalToken:
 			c.strike(j)
 		default:

@@ -45,8 +45,9 @@ func (m *Model) observe(now float64, t cost.Terms, seconds float64) {
 type Instance struct {
 	Name    string
 	Role    Role
-	Ready   bool // it takes new requests
-	Suspect bool // it is used only if no other instance is ready
+	Ready   bool   // it takes new requests
+	Suspect bool   // it is used only if no other instance is ready
+	Weights string // names its version; an instance without one pairs with any
 	Index   *prefix.Index
 
 	PrefillModel, StepModel Model

@@ -27,6 +27,7 @@ type Scheduler struct {
 	turn             int
 	random           *rand.Rand
 	pool, decodePool []*Instance // scratch
+	matching         []*Instance // scratch
 	stays            []stay      // scratch
 }
 
@@ -93,6 +94,7 @@ type Decision struct {
 	Routing    Routing `json:"policy"`
 	Fallback   bool    `json:"fallback,omitempty"` // a cost model was too wrong to be used
 	Refusal    Refusal `json:"rejected,omitempty"`
+	Unpaired   bool    `json:"unpaired,omitempty"`      // the prefillers have other weights than the decoders
 	RetryAfter float64 `json:"retry_after_s,omitempty"` // when the same request would be admitted, if no others arrive
 
 	Prefill    PrefillOption   `json:"prefill,omitzero"`
@@ -169,9 +171,10 @@ func stepModel(in *Instance) *Model    { return &in.StepModel }
 // Route chooses the instances for a request. The ticket is nil if the decision is a refusal.
 func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
 	d := Decision{Routing: s.cfg.Routing}
-	s.pool, s.decodePool = eligible(s.pool, s.prefillers, r), eligible(s.decodePool, s.decoders, r)
+	s.pool, s.decodePool = eligible(s.pool, s.partnered(r), r), eligible(s.decodePool, s.decoders, r)
 	if len(s.decodePool) == 0 || len(s.pool) == 0 && !r.DecodeOnly {
 		d.Refusal = NoInstance
+		d.Unpaired = len(s.decodePool) > 0 && len(eligible(s.pool, s.prefillers, r)) > 0
 		return d, nil
 	}
 	s.turn++
@@ -189,6 +192,8 @@ func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
 		d.Prefill = d.Prefillers[s.choose(len(d.Prefillers), func(i int) float64 { return d.Prefillers[i].Score })]
 		if in := d.Prefill.instance; in.Role == Plain {
 			decoders = append(decoders[:0], in)
+		} else if in.Weights != "" {
+			decoders = eligible(decoders, s.partners(in), r)
 		}
 	}
 	begin := now + d.Prefill.TTFT

@@ -80,6 +80,10 @@ func (e *parsed) walk(parent gjson.Result, depth int) {
 			_, _ = e.digest.WriteString(value.Get("finish_reason").Raw)
 			return true
 		}
+		// A later release of the engine may add members that are null unless a request asks for them.
+		if value.Type == gjson.Null && key.Type == gjson.String {
+			return true
+		}
 		switch name {
 		// These members depend on the instance, and no later event refers to them, so they are neither content nor labels.
 		case "usage", "sglext", "metadata", "metrics", "system_fingerprint", "max_output_tokens", "signature":

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"strconv"
 
 	"github.com/tidwall/gjson"
@@ -32,6 +33,16 @@ const (
 	StalledHeader = "X-Serry-Stalled"
 	// StoreHeader, in the answer to a health check, has the same value on instances that can load each other's KV blocks.
 	StoreHeader = "X-Serry-Store"
+	// OffHeader, in the answer to a health check, lists the plugin's features that do not fit its engine.
+	OffHeader = "X-Serry-Off"
+	// WeightsHeader names a version of the weights, in the answer to a health check. vLLM's prefiller also sets it in its answer to a
+	// request, and the proxy passes that on to the decoder.
+	WeightsHeader = "X-Serry-Weights"
+
+	// MixedVersions is the reason with which a decoder aborts a request whose KV blocks are of other weights.
+	MixedVersions = "the decoder has another version of the weights than its prefiller"
+	// LacksRoom is part of the reason with which an instance refuses a stream that may grow too long for it.
+	LacksRoom = "has room for"
 
 	// AbortedCode is the code of the error with which the plugin replaces an aborted answer that is not streamed.
 	AbortedCode = "request_aborted"
@@ -44,6 +55,8 @@ const (
 	notePrefix = ": serry "
 	// ChunkNote begins the comments that report new tokens.
 	ChunkNote = notePrefix + "chunk "
+	// MixedNote is the comment for MixedVersions.
+	MixedNote = notePrefix + "aborted " + MixedVersions
 	// RefusedNote begins the comment that says why an instance cannot continue a stream.
 	RefusedNote = notePrefix + "refused "
 )
@@ -78,6 +91,7 @@ type Replayed struct {
 type ReplayOptions struct {
 	Named      bool             // events have the line "event:", as those of responses and messages do
 	AnyWeights bool             // an instance with other weights may continue the stream
+	LessRoom   bool             // the next instance may have less room for the answer than the first
 	Reserve    func(n int) bool // called before the record grows by n bytes; false stops the recording
 }
 
@@ -143,6 +157,9 @@ func (s *Replayed) Comment(out, line []byte) ([]byte, error) {
 	case "chunk":
 		return out, s.record(rest)
 	case "aborted":
+		if len(rest) > 0 {
+			return out, fmt.Errorf("%w, because %s", ErrAborted, rest)
+		}
 		return out, ErrAborted
 	case State:
 		if !json.Valid(rest) {
@@ -268,6 +285,9 @@ func (s *Replayed) Continue(Detokenize) (c Change, err error) {
 	more := ""
 	if s.state != "" {
 		more = `,"state":` + s.state + `,"any_weights":` + strconv.FormatBool(s.AnyWeights)
+	}
+	if s.LessRoom {
+		more += `,"less_room":true`
 	}
 	c.Set(Field, `{"chunks":[`+string(s.chunks)+`],"items":[`+string(s.items)+`]`+more+`}`)
 	if s.response != "" {

@@ -25,6 +25,17 @@ func TestChoicesMayBeReplayedInAnyOrder(t *testing.T) {
 		feed(t, s, `{"id":"b","choices":[{"index":0,"delta":{"tool_calls":[{"id":"y"},{"id":"z"}]}}]}`))
 }
 
+func TestAnotherReleaseMayHaveOtherNullMembers(t *testing.T) {
+	for event, want := range map[string]error{`{"a":[null,1],"new":null}`: nil, `{"a":[1]}`: differs, `{"a":null}`: differs} {
+		s := newReplayed(false)
+		feed(t, s, `{"old":null,"a":[null,1]}`)
+		_, err := s.Continue(nil)
+		require.NoError(t, err)
+		_, err = s.Event(nil, []byte(event))
+		require.Equal(t, want, err, event)
+	}
+}
+
 func TestReplayMustRepeatEveryEvent(t *testing.T) {
 	s := newReplayed(false)
 	feed(t, s, `{"choices":[{"index":0,"text":"a"}]}`, `{"choices":[{"index":1,"text":"b"}]}`)

@@ -1,0 +1,39 @@
+package failover
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/internal/proxy/liveness"
+)
+
+// room says whether an instance that has refused a stream gets a second chance. An instance refuses a stream whose limit on tokens is
+// above its own, although most answers end far earlier. A stranded stream that no other instance takes goes there all the same. If it
+// reaches the smaller limit, the instance refuses it for good, and it is stranded again. A drain never puts a stream at that risk.
+type room uint8
+
+const (
+	noChance room = iota
+	tooSmall
+	goodEnough
+)
+
+func roomAfter(a *Attempt, f Failure) room {
+	if f.Cramped && !a.LessRoom {
+		return tooSmall
+	}
+	return noChance
+}
+
+// settleForLess opens the instances that were too small to a stranded stream, and reports whether there are any.
+func (r *Request) settleForLess() (found bool) {
+	for i := range r.setbacks {
+		if s := &r.setbacks[i]; s.room == tooSmall && r.Stage == Stranded {
+			s.room, s.retried, found = goodEnough, true, true
+		}
+	}
+	return found
+}
+
+func (r *Request) settlesFor(in *liveness.Instance) bool {
+	return r.Stage == Stranded && slices.ContainsFunc(r.setbacks, func(s setback) bool { return s.Instance == in && s.room == goodEnough })
+}
