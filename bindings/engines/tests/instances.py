@@ -29,7 +29,7 @@ EAGER_SAMPLER = {"TORCH_COMPILE_DISABLE": "1"}  # vLLM compiles it at each start
 
 # No import reads these. Servers that differ in any other variable get different fork servers.
 READ_LATE = """PYTEST_CURRENT_TEST SGLANG_TCP_STORE_PORT VLLM_MOONCAKE_BOOTSTRAP_PORT
-VLLM_NIXL_SIDE_CHANNEL_PORT VLLM_RPC_BASE_PATH""".split()
+VLLM_NIXL_SIDE_CHANNEL_PORT VLLM_RPC_BASE_PATH SERRY_SGLANG_WEIGHTS""".split()
 
 
 def until(condition, explain, limit=PATIENCE):

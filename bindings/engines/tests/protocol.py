@@ -1,5 +1,6 @@
 """Speaks with a plugin as the proxy does, and checks what both plugins have in common."""
 
+import itertools
 import json
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -47,6 +48,32 @@ def read(response):
             elif line.startswith(b"data: {"):
                 events.append(json.loads(line[6:]))
     return record, events
+
+
+def beginning(record, tokens):
+    """Returns the record of a stream that has failed after at most so many tokens."""
+    ends = itertools.accumulate(len(chunk.get("tokens", ())) for chunk in record["chunks"])
+    return record | {"chunks": record["chunks"][: sum(end <= tokens for end in ends)]}
+
+
+def check_like_preempted(url, folder, preempt, allowed, **fields):
+    """Compares a request that the engine has preempted with one that it has resumed at the same token.
+
+    allowed has the beginnings of the names that may differ. It returns what read gives for both streams.
+    """
+    (dumps := folder / "requests").write_text("")
+    running = open_stream(url, **fields)
+    preempt()
+    record, wanted = read(running)
+    got = read(open_stream(url, beginning(record, json.loads(dumps.read_text())["tokens"]), **fields))
+    preempted, resumed = map(json.loads, dumps.read_text().splitlines())
+    dumps.unlink()
+    names = sorted(name for name in preempted | resumed if not name.startswith(tuple(allowed.split())))
+    different = [name for name in names if preempted.get(name) != resumed.get(name)]
+    assert len(names) > 50 and not different, "\n".join(
+        f"{name}: {preempted.get(name)!s:.80} and {resumed.get(name)!s:.80}" for name in different
+    )
+    return (record, wanted), got
 
 
 def check_queue_order(url, waiting, tokens):

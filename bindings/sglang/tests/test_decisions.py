@@ -4,12 +4,12 @@ import json
 import shutil
 
 import pytest
+import serry_sglang
 import torch
-from _serry_plugin import source
+from _serry_plugin import features, versions
 from installs import installed
-from serry_sglang._elastic import hooks as elastic
 from serry_sglang._elastic.assignments import Assignments
-from serry_sglang._weights import hooks as weights
+from serry_sglang._loaded.record import Loaded
 from serry_sglang._weights import options
 from serry_sglang._weights.fit import Form, names_to_load, read_checkpoint
 
@@ -73,18 +73,38 @@ def test_each_rank_has_its_own_port(monkeypatch):
         options.has_peers()
 
 
+def test_a_label_names_only_a_whole_update_and_only_one():
+    def update(record, *labels, damaged=False):
+        record.begin()
+        for label in labels:
+            record.relabel(label)
+            assert not versions.name(record.version), "the weights are incomplete"
+            record.overwrite()
+        record.damaged = damaged
+        record.end()
+        return record.version
+
+    assert update(Loaded(), "a") == update(record := Loaded(), "a", "a", "a") == "a"
+    unnamed = {update(record, "a"), update(record), update(Loaded()), update(Loaded()), update(Loaded(), "a", damaged=True)}
+    assert len(unnamed) == 5 and not any(map(versions.name, unnamed))
+    record.relabel("b")
+    assert record.version == "b"
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("file", "name", "stay_off"),
     [
-        ("managers/data_parallel_controller.py", "_abort_undispatchable", [True, False]),
-        ("managers/scheduler_components/weight_updater.py", "_plugin_state", [False, True]),
+        ("managers/data_parallel_controller.py", "_abort_undispatchable", {"elastic_requests"}),
+        ("managers/scheduler_components/weight_updater.py", "_plugin_state", {"weight_updates", "pair_updates"}),
+        ("disaggregation/decode.py", "_submit_prefill_recompute", {"pair_streams"}),
     ],
 )
 def test_a_change_in_sglang_turns_off_only_its_feature(tmp_path, file, name, stay_off):
     (root,) = installed("sglang").glob("lib/*/site-packages/sglang/srt")
-    for used in {hook.file for hook in elastic.HOOKS + weights.HOOKS}:
+    listed = [feature for some in serry_sglang._features().values() for feature in some]
+    for used in {hook.file for feature in listed for hook in feature.hooks}:
         (tmp_path / used).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(root / used, tmp_path / used)
     (tmp_path / file).write_text((root / file).read_text().replace(name, "renamed"))
-    assert [bool(change) for change in source.changes(tmp_path, [elastic.HOOKS, weights.HOOKS])] == stay_off
+    assert features.unfit(tmp_path, listed).keys() == stay_off

@@ -1,5 +1,8 @@
 """Prefill/decode disaggregation between two elastic groups of unmodified SGLang, behind serry proxy."""
 
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
 import groups
 import pytest
 from groups import PROMPTS, Group
@@ -15,10 +18,10 @@ def pair(tmp_path_factory):
     with new_cluster(tmp_path_factory.mktemp("pairs")) as cluster:
         bootstrap = next(PORTS)
         flags = f"--disaggregation-transfer-backend mooncake --disaggregation-bootstrap-port {bootstrap} --disaggregation-mode"
-        backup = "--disaggregation-decode-retraction-backup cpu_tensor"  # a replacement that makes a host pool stops its group
+        hicache = "--enable-hierarchical-cache --hicache-io-backend direct --hicache-mem-layout page_first_direct"
         roles = {
-            "prefill": Group(cluster, 2, f"{flags} prefill", "prefill"),
-            "decode": Group(cluster, 2, f"{flags} decode {backup}", "decode"),
+            "prefill": Group(cluster, 2, f"{flags} prefill {hicache}", "prefill"),
+            "decode": Group(cluster, 2, f"{flags} decode", "decode"),
         }
         cluster.wait(*(group.head for group in roles.values()))
         with groups.proxy(cluster, f"--prefill {roles['prefill'].head.url} {bootstrap} --decode {roles['decode'].head.url}") as port:
@@ -30,19 +33,19 @@ def check(port, wanted):
         ask(port, {"prompt": prompt}).check(want)
 
 
-def test_a_rank_of_the_decoder_is_lost_and_recovered(pair):
+@pytest.mark.parametrize("role", ["decode", "prefill"])
+def test_a_rank_is_lost_and_recovered(pair, role):
     roles, port, wanted = pair
-    group = roles["decode"]
+    group, numbers = roles[role], itertools.count()
     group.nodes[1].kill()
     check(port, wanted)
     replacement = group.replace(1)
-    group.cluster.until(lambda: check(port, wanted) or replacement.logged("Decode batch"))
-    check(port, wanted)
 
+    def serves():
+        check(port, wanted)
+        with ThreadPoolExecutor(4) as pool:  # the proxy would keep known prompts on the rank that has cached them
+            list(pool.map(lambda n: ask(port, {"prompt": f"{n} is new"}), itertools.islice(numbers, 4)))
+        return replacement.logged(f"{role.title()} batch")
 
-def test_a_rank_of_the_prefiller_is_lost(pair):
-    """SGLang cannot recover it: the replacement's start stops the group."""
-    roles, port, wanted = pair
-    roles["prefill"].nodes[1].kill()
-    check(port, wanted)
+    group.cluster.until(serves)
     check(port, wanted)

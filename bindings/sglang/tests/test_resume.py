@@ -1,6 +1,7 @@
 """Streams of real SGLang behind serry proxy: cut after every event, and under kills. Every answer must be the undisturbed one."""
 
 import http.client
+import itertools
 import json
 import os
 import pathlib
@@ -88,6 +89,7 @@ class Rounds:
         assert self._proxy.continued() > before
 
     def kill(self, server):
+        engines.until(lambda: not any(i["suspect"] for i in self._proxy.instances()))  # after cuts, the victim might get no request
         self.disturb(f"kill {server.pid}")
         engines.until(lambda: not server.running())
         server.kill()
@@ -179,10 +181,57 @@ def test_which_instance_continues_a_stream(cluster):
     assert stream(first, return_hidden_states=True)[1]["obstacle"] == ["it uses return_hidden_states"]
     assert stream(first, custom_params={"serry_resume": "[]"})[2] == text
 
+    check_less_room(first, other)
     post(first.port, "/update_weights_from_disk", {"model_path": str(cluster.models / "retrained")}, Authorization="Bearer admin")
     assert "other weights" in stream(first, begun)[2] and "other weights" in stream(other, record()[0])[2]
     assert stream(first, begun | {"any_weights": True})[0] == 200
+    post(other.port, "/update_weights_from_disk", {"model_path": str(cluster.models / "retrained")}, Authorization="Bearer admin")
+    begun, text = record()
+    assert stream(other, begun)[::2] == (200, text), "both have taken the same update"
     check_pause(other)
+
+
+def check_less_room(large, small):
+    for digits in 20, 80:
+        chat = {"path": "/v1/chat/completions", "messages": [{"role": "user", "content": "hi"}], "max_tokens": None}
+        chat["regex"] = f"[0-9]{{{digits}}}"
+        whole, _ = protocol.read(protocol.open_stream(large.url, **chat))
+        with pytest.raises(OSError, match="409"):
+            protocol.open_stream(small.url, begun := protocol.beginning(whole, 4), **chat)
+        rest, events = protocol.read(protocol.open_stream(small.url, begun | {"less_room": True}, **chat))
+        assert rest["state"] == whole["state"] and rest["chunks"] == whole["chunks"][4:][: len(rest["chunks"])]
+        if digits == 20:
+            assert events[-1]["choices"][0]["finish_reason"] == "stop"
+        else:
+            assert len(rest["chunks"]) > 30 and "has room for" in events[-1]["error"]["message"]
+
+
+# The lines have ids, statistics, caches that a prefill fills, what was sent, and what the plugin sets earlier than SGLang.
+RETRACTED_ONLY = """rid cache_request_handle.rid filler_seed
+    _cache_breakdown arrival_processed_tokens grammar.grammar_stats grammar_key grammar_wait_ct request_stats retraction_count
+    best_match_node last_host_node full_untruncated_fill_ids logit_bias_entries penalty_index
+    detokenize_header_sent send_token_offset
+    serry weight_version_events grammar.current_token"""
+OF_THE_INSTANCE = "id e2e_latency response_sent_to_client_ts num_retractions cached_tokens cached_tokens_details"
+
+
+@pytest.mark.parametrize("backend", ["xgrammar", "llguidance"])
+def test_a_resumed_request_equals_a_retracted_one(cluster, backend):
+    """The weights get another version at the retraction."""
+    server = cluster.serve("alone", "first", f"{FLAGS} --grammar-backend {backend} --admin-api-key admin").wait()
+    labels = itertools.count(1)
+
+    def retract():
+        engines.until(lambda: request(server.port, "GET", "/v1/loads?include=core")[1]["loads"][0]["num_used_tokens"] > 16)
+        protocol.call(f"{server.url}/pause_generation", {"mode": "retract"}).close()
+        protocol.call(f"{server.url}/update_weight_version", {"new_version": str(next(labels)), "abort_all_requests": False}).close()
+        protocol.call(f"{server.url}/continue_generation", {}).close()
+
+    for sampling in {"regex": "[0-9]{300}"}, {"ignore_eos": True, "logit_bias": {"2": 100}, "presence_penalty": 1}:
+        fields = {"path": "/generate", "text": "hi", "sampling_params": sampling | {"temperature": 0, "max_new_tokens": 310}}
+        streams = protocol.check_like_preempted(server.url, cluster.folder, retract, RETRACTED_ONLY, **fields)
+        wanted, got = (events[-1].pop("meta_info") | events[-1] | dict.fromkeys(OF_THE_INSTANCE.split()) for _, events in streams)
+        assert got == wanted and len(got["weight_versions"]) == 2
 
 
 def check_pause(server):

@@ -8,6 +8,8 @@ import types
 
 import pytest
 import serry_sglang
+from _serry_plugin import features
+from serry_sglang._elastic import refusal
 from serry_sglang._resume import chunks
 from serry_sglang._resume.choice import Choice
 
@@ -87,10 +89,28 @@ def test_a_resumed_request_leaves_out_what_was_replayed():
         passed(choice, state.step([1, 2, 3], "a xc"))
 
 
-def test_a_changed_sglang_turns_each_feature_off_with_a_warning(tmp_path, monkeypatch, caplog):
+def test_a_replayed_choice_keeps_its_weight_versions():
+    recorded = [chunks.Chunk(tokens=[1]), chunks.Chunk(tokens=[2, 3], finish={"type": "stop"})]
+    first, last = Choice(0, State(), True).replay(recorded, {"meta_info": {"weight_version": "3"}}, [("1", 0), ("2", 1)])
+    assert (first["meta_info"]["weight_version"], last["meta_info"]["weight_version"]) == ("1", "2")
+    assert last["meta_info"]["weight_versions"] == [{"version": "1", "start": 0, "end": 1}, {"version": "2", "start": 1, "end": 3}]
+
+
+def test_a_changed_sglang_turns_each_feature_off_with_a_warning_and_recovers_no_rank(tmp_path, monkeypatch, caplog, request):
     monkeypatch.setitem(sys.modules, "sglang", types.SimpleNamespace(__file__=str(tmp_path / "__init__.py"), __version__="9.0"))
+    monkeypatch.setattr(sys, "argv", ["sglang", "--elastic-ep-join-mode", "recover"])
+    request.addfinalizer(features.OFF.clear)
     before = list(sys.meta_path)
-    with caplog.at_level(logging.WARNING):
+    with caplog.at_level(logging.WARNING), pytest.raises(SystemExit, match="wrong answers"):
         serry_sglang.register()
-    assert sys.meta_path == before and len(caplog.messages) == len(serry_sglang.FEATURES)
+    assert sys.meta_path == before and len(caplog.messages) == sum(map(len, serry_sglang._features().values()))
     assert all("SGLang 9.0" in message and "is missing" in message for message in caplog.messages)
+
+    class Scheduler:
+        def __init__(self, server_args):
+            pass
+
+    refusal.patch_scheduler(types.SimpleNamespace(Scheduler=Scheduler))
+    Scheduler(types.SimpleNamespace(ep_join_mode=None))
+    with pytest.raises(SystemExit, match="wrong answers"):
+        Scheduler(types.SimpleNamespace(ep_join_mode="recover"))

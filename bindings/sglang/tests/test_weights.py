@@ -1,8 +1,13 @@
 """Unmodified SGLang takes versions from serry.weights, and weights that a trainer writes through the transfer engine."""
 
+import base64
 import json
+import pickle
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import groups
+import protocol
 import pytest
 import serry.weights
 import torch
@@ -11,11 +16,12 @@ from instances import PORTS
 from mooncake.engine import TransferEngine
 from pools import request
 from serry_sglang.weights import UpdateFailed, update
-from sglang_servers import new_cluster, post
+from sglang_servers import generate, new_cluster, post
 
 pytestmark = pytest.mark.long
 
 LISTEN = f"127.0.0.1:{next(PORTS)}"
+OPTIONS = json.dumps({"listen": LISTEN, "job": "test"})
 NO_NCCL = {"SGLANG_NCCL_SO_PATH": "absent"}  # with tensor parallelism SGLang would use it for CPUs too
 
 
@@ -24,9 +30,7 @@ def server(tmp_path_factory):
     """A server, with the tensors of three versions and what it answers when SGLang itself loads them."""
     with new_cluster(tmp_path_factory.mktemp("weights")) as cluster:
         flags = f"--remote-instance-weight-loader-start-seed-via-transfer-engine --engine-info-bootstrap-port {next(PORTS)}"
-        made = cluster.serve(
-            "first", "llama", f"{flags} --admin-api-key {KEY}", SERRY_SGLANG_WEIGHTS=json.dumps({"listen": LISTEN, "job": "test"})
-        )
+        made = cluster.serve("first", "llama", f"{flags} --admin-api-key {KEY}", SERRY_SGLANG_WEIGHTS=OPTIONS)
         cluster.wait(made)
         folders, made.tensors = zip(*(variant(cluster.models / "llama", seed) for seed in range(3)), strict=True)
         made.wanted = [groups.answers_from_disk(made.port, folder) for folder in folders[::-1]][::-1]
@@ -105,6 +109,29 @@ def test_a_restarted_server_gets_the_version_of_its_peers(server):
     second.kill()
 
 
+def recorded(server):
+    return protocol.beginning(protocol.read(protocol.open_stream(server.url, model="tiny", ignore_eos=True))[0], 4)
+
+
+def test_an_update_in_buckets_has_its_label(server):
+    admin(server.port, "/begin_weight_update", {})
+    for i in range(3):
+        data = base64.b64encode(pickle.dumps([(name, t.clone()) for name, t in server.tensors[1].items()][i::3])).decode()
+        admin(server.port, "/update_weights_from_tensor", {"serialized_named_tensors": [data], "weight_version": "step"})
+    admin(server.port, "/end_weight_update", {})
+    assert recorded(server)["state"]["model"]["version"] == "step"
+
+
+def test_a_copy_of_an_updated_instance_is_not_its_checkpoint(server):
+    loader = "--remote-instance-weight-loader"
+    flags = f"--load-format remote_instance {loader}-backend transfer_engine --engine-info-bootstrap-port {next(PORTS)}"
+    flags += f" {loader}-seed-instance-ip 127.0.0.1 {loader}-seed-instance-service-port {server.port} --admin-api-key {KEY}"
+    with server.cluster.serve("copy", "llama", flags, SERRY_SGLANG_WEIGHTS=OPTIONS).wait() as copy:
+        check(copy.port, server.wanted[1])
+        of_copy, of_checkpoint = (recorded(one)["state"]["model"]["weights"] for one in (copy, server))
+        assert of_copy == protocol.report(server.url)["X-Serry-Loaded"] != of_checkpoint
+
+
 def test_a_trainer_writes_through_the_transfer_engine(server):
     """This is SGLang's own update, in which the trainer writes the parameters in SGLang's layout."""
     session, places = request(server.port, "GET", "/remote_instance_transfer_engine_info?rank=0", **ADMIN)[1][
@@ -114,6 +141,7 @@ def test_a_trainer_writes_through_the_transfer_engine(server):
     assert engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") == 0
     fused = {"qkv_proj": ("q_proj", "k_proj", "v_proj"), "gate_up_proj": ("gate_proj", "up_proj")}
 
+    begun = recorded(server)
     admin(server.port, "/pause_generation", {"mode": "retract"})
     admin(server.port, "/begin_weight_update", {})
     for name, (address, count, size) in places.items():
@@ -127,6 +155,40 @@ def test_a_trainer_writes_through_the_transfer_engine(server):
     admin(server.port, "/flush_cache", {})
     admin(server.port, "/continue_generation", {})
     check(server.port, server.wanted[2])
+    with pytest.raises(OSError, match="409"):
+        protocol.open_stream(server.url, begun, model="tiny", ignore_eos=True)
 
     send(server.tensors[1], server.url, version=9)
     check(server.port, server.wanted[1])
+
+
+def test_a_busy_pair_takes_versions_and_never_mixes_them(server):
+    cluster, bootstrap, running = server.cluster, next(PORTS), threading.Event()
+    flags = f"--disaggregation-transfer-backend mooncake --disaggregation-bootstrap-port {bootstrap} --admin-api-key {KEY}"
+    flags += " --chunked-prefill-size 32 --grammar-backend llguidance --disaggregation-mode"
+    pair = [cluster.serve(role, "llama", f"{flags} {role}", SERRY_SGLANG_WEIGHTS='{"job": "test"}') for role in ("prefill", "decode")]
+    prefiller, decoder = (one.wait().url for one in pair)
+
+    def digits(i):
+        body = {"text": f"{i} Hello " * 50, "sampling_params": {"temperature": 0, "max_new_tokens": 250, "regex": "[0-9]{200}"}}
+        for event in groups.events(port, "/generate", body):
+            assert "error" not in event, event
+            running.set()
+        return len(event["text"]), event["meta_info"]["weight_version"]
+
+    with groups.proxy(cluster, f"--prefill {prefiller} {bootstrap} --decode {decoder}") as port, ThreadPoolExecutor(12) as pool:
+        send(server.tensors[2], [prefiller, decoder], version=10)
+        streams = pool.map(digits, range(12))
+        assert running.wait(300)
+        send(server.tensors[1], [prefiller, decoder], version=11)
+        assert {(200, "11")} <= set(streams) <= {(200, "10"), (200, "11")}
+
+        publisher = cluster.enter_context(serry.weights.Publisher(server.tensors[2], job="test"))
+        publisher.publish(12, server.tensors[2])
+        update(publisher, prefiller, api_key=KEY)
+        waiting = pool.submit(generate, port, groups.PROMPTS[0])
+        body = {"text": "a", "bootstrap_host": "127.0.0.1", "bootstrap_port": bootstrap, "bootstrap_room": 7}
+        _, decoded = pool.map(lambda one: request(one.port, "POST", "/generate", body, **{"Content-Type": "application/json"}), pair)
+        assert decoded[0] == 503 and "another version" in str(decoded[1]), "the decoder needs no proxy to notice"
+        update(publisher, decoder, api_key=KEY)
+        waiting.result().check(server.wanted[2][0])

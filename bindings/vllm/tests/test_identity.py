@@ -169,7 +169,7 @@ def engine(backend=None, origin=None):
     """Returns a patched engine core whose workers have a version of serry.weights, or none."""
 
     class EngineCore:
-        add_request = collective_rpc = set_weight_version = _attach_weight_version = lambda *_: None
+        add_request = sleep = collective_rpc = set_weight_version = _attach_weight_version = lambda *_: None
 
     versions.patch_core(SimpleNamespace(EngineCore=EngineCore))
     instance = EngineCore()
@@ -199,13 +199,20 @@ def test_versions_of_one_job():
     assert updated(engine("serry"), method="update_weights") == "default"  # that only fetches
 
 
-@pytest.mark.parametrize("method", ["update_weights", "finish_weight_update", "reload_weights", "update_weights_from_ipc"])
+@pytest.mark.parametrize("method", ["update_weights", "finish_weight_update", "reload_weights", "update_weights_from_ipc", "load_model"])
 def test_updates_by_other_means(method):
     instance = engine("nccl")
     assert len({"default", updated(instance, method=method), updated(instance, method=method), updated(engine("nccl"), method=method)}) == 4
     assert updated(instance, "3", method=method) == "3" != updated(instance, "3", method=method)  # one label for two sets of weights
     assert not same_lineage("3", "4")
     assert updated(engine("nccl"), method="compute_weight_checksums") == "default"
+
+
+def test_a_sleep_that_discards_the_weights():
+    (instance := engine()).sleep(1)
+    assert instance.serry_weight_version() == "default"
+    instance.sleep(2)
+    assert instance.serry_weight_version() != "default"
 
 
 def test_fingerprints(model, tmp_path, monkeypatch):

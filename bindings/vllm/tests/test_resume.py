@@ -5,15 +5,16 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import urllib.request
-import zipfile
+from concurrent.futures import ThreadPoolExecutor
 
 import protocol
 import pytest
-from instances import PATIENCE, PORTS
+from installs import ROOT
+from instances import PATIENCE, PORTS, until
 from resuming import END_OF_THOUGHT, FLAGS, MOONCAKE, PROGRAMS, continued, pair_flags, proxy, run
-from serry_vllm._resume import hooks
-from servers import CORES, VENV, direct, environment, get, needs_vllm, plain_server
+from servers import CORES, direct, environment, get, needs_vllm, plain_server
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
@@ -88,6 +89,17 @@ def test_a_pair(resume_model, tmp_path, monkeypatch):
         check(results)
         assert continued(url) >= 2 * len(results)
 
+        protocol.call(f"{prefiller}/update_weight_version", {"new_version": "2"}).close()
+        with ThreadPoolExecutor(1) as pool:
+            waiting = pool.submit(lambda: protocol.read(protocol.open_stream(url)))
+            until(lambda: waiting.done() or "different versions" in (tmp_path / "proxy.log").read_text(), str)
+            headers = {"X-Serry-Resume": "record", "X-Serry-Weights": protocol.report(prefiller)["X-Serry-Weights"]}
+            with pytest.raises(OSError, match="503"):
+                protocol.call(f"{decoder}/v1/completions", {"prompt": "hi", "max_tokens": 2}, headers)
+            assert not waiting.done(), waiting.result()
+            protocol.call(f"{decoder}/update_weight_version", {"new_version": "2"}).close()
+        assert waiting.result()[1][-1]["choices"][0]["finish_reason"] == "length"
+
 
 def test_the_queue_and_the_states_of_an_instance(resume_model, tmp_path):
     flags = [*FLAGS, "--max-num-seqs=1", "--max-model-len=4096", "--shutdown-timeout=600"]
@@ -108,15 +120,30 @@ def test_the_queue_and_the_states_of_an_instance(resume_model, tmp_path):
             protocol.await_state(url, "draining")
 
 
-def test_the_newest_vllm_has_the_hooks(tmp_path):
-    command = [VENV / "bin/python", "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary", ":all:", "--dest", tmp_path]
-    subprocess.run([*command, "vllm>=0.36"], check=True, timeout=PATIENCE)
-    (wheel,) = tmp_path.glob("vllm-*.whl")
-    with zipfile.ZipFile(wheel) as files:
-        files.extractall(tmp_path, [name for name in files.namelist() if name.endswith(".py")])
-    wheel.unlink()
-    assert hooks.change(tmp_path / "vllm") == "", wheel.name
+PREEMPTED_ONLY = "request_id arrival_time events status num_preemptions drop_stale_output sampling_params.extra_args"
 
-    core = tmp_path / "vllm/v1/engine/core.py"
-    core.write_text(core.read_text().replace("grammar_init", "compile_later"))
-    assert hooks.change(tmp_path / "vllm") == "EngineCore.preprocess_add_request in v1/engine/core.py no longer uses grammar_init"
+
+@pytest.mark.parametrize("backend", ["xgrammar", "guidance"])
+def test_a_resumed_request_equals_a_preempted_one(resume_model, tmp_path, backend):
+    """The weights get another version at the preemption."""
+    flags = [*FLAGS, "--scheduler-cls=gate.Gated", f"--structured-outputs-config.backend={backend}"]
+    flags += ["--structured-outputs-config.enable_in_reasoning=true"]
+    with plain_server(tmp_path, resume_model, flags, CORES[0], [PROGRAMS]) as (url, _, _):
+        (tmp_path / "gate").write_text("10")
+
+        def preempt():
+            until((tmp_path / "held").exists, str)
+            protocol.call(f"{url}/reset_prefix_cache?reset_running_requests=true", {}).close()
+            protocol.call(f"{url}/update_weight_version", {"new_version": "2"}).close()
+            (tmp_path / "gate").write_text("")
+
+        fields = {"max_tokens": 60, "structured_outputs": {"regex": "[0-9]{30}"}}
+        streams = protocol.check_like_preempted(url, tmp_path, preempt, PREEMPTED_ONLY, **fields)
+    wanted, got = (events[-1]["choices"][0] | {"text": "".join(e["choices"][0]["text"] for e in events)} for _, events in streams)
+    assert got == wanted and len(got["text"]) == 30
+    for record, _ in streams:  # vLLM 0.32 tracks the versions, but this route does not show them
+        assert [(start["label"], start["token"]) for start in record["state"]["starts"]] == [("default", 0), ("2", 10)]
+
+
+def test_the_newest_vllm_has_the_hooks():
+    subprocess.run([sys.executable, ROOT / "scripts/engine_hooks.py", "vllm>=0.36"], check=True, timeout=PATIENCE)

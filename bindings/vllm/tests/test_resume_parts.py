@@ -4,15 +4,16 @@ import asyncio
 import datetime
 import json
 import random
+import time
 import types
 
 import pytest
-from _serry_plugin import middleware, session, state
+from _serry_plugin import features, middleware, session, state, turns
 from serry_vllm._resume import chunks, core, health, hooks, sampling, server, steps
 
 CHUNK = chunks.Chunk(1, 2, [7, 8], "stop", 0, [[[7, -0.5, 1, "é"]], [[8, -1.0, 3, None]]], "digest", [[], [[5, -2.0, 1, "a"]]])
 MODEL, PROMPT = state.Model("config", "weights", "adapter", "1"), state.Prompt("tokens", "media", "sampling", 60)
-STATE = state.State(MODEL, {1: PROMPT}, datetime.datetime(2026, 12, 31, 23, 59, 59, 5))
+STATE = state.State(MODEL, {1: PROMPT}, datetime.datetime(2026, 12, 31, 23, 59, 59, 5), {(1, 2): [("0", 0), ("1", 1)]})
 RECORD = {"chunks": [json.loads(CHUNK.encode())], "items": [{"id": "a"}], "state": json.loads(STATE.encode()), "any_weights": True}
 BODY = {"model": "m", "serry_resume": RECORD}
 
@@ -68,7 +69,7 @@ def test_bad_requests(mode, body, error):
 
 
 def test_fuzzed_records_are_refused_or_survive_a_round_trip():
-    assert middleware.parse(json.dumps(BODY).encode(), chunks.decode) == ({"model": "m"}, ([CHUNK], [{"id": "a"}], STATE, True))
+    assert middleware.parse(json.dumps(BODY).encode(), chunks.decode) == ({"model": "m"}, ([CHUNK], [{"id": "a"}], STATE, True, False))
     chance, values, accepted = random.Random(0), [None, True, -1, 3, 0.5, "", "stop", [], [[]], [1], [[[1]]], {}, {"a": 1}], 0
 
     def mutated(value):
@@ -94,7 +95,7 @@ def test_only_a_proxy_that_asks_gets_the_state_and_only_when_it_changes():
     async def versions(_, __, send):
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
         for version in "112":
-            session.current.get().note_state(MODEL._replace(version=version))
+            session.current.get().note_state(MODEL._replace(version=version), (1, 2), STATE.starts[1, 2])
         await send({"type": "http.response.body", "body": b""})
 
     body = json.dumps(BODY).encode()
@@ -161,6 +162,7 @@ def test_which_model_may_continue(version, change, any_weights, error):
 
 def test_which_prompt_may_continue():
     state.check_generation(PROMPT, PROMPT._replace(limit=61))
+    state.check_generation(PROMPT, PROMPT._replace(limit=59), less_room=True)
     state.check_input(PROMPT, PROMPT._replace(limit=1, sampling="x"))  # as on a prefiller
     for check, change, error in [
         (state.check_generation, {"limit": 59}, "room for 59"),
@@ -203,7 +205,8 @@ class Engines:
 
     def __init__(self, api_servers):
         self.engine_core = self.output_processor = self
-        self.vllm_config, self._client_count, self.engine_ranks_managed = None, api_servers, [0, 1]
+        self.vllm_config = types.SimpleNamespace(kv_transfer_config=None)
+        self._client_count, self.engine_ranks_managed = api_servers, [0, 1]
         self.calls, self.requests, self.asked, self.errored = asyncio.Queue(), False, 0, False
 
     async def call_utility_all_async(self, _):
@@ -276,7 +279,60 @@ def test_an_engine_without_the_plugin_cannot_take_a_resumed_request():
 
 
 def test_a_changed_vllm_is_named(tmp_path):
-    assert hooks.change(tmp_path) == "entrypoints/launchers/app.py is missing"
+    assert features.unfit(tmp_path, hooks.features(tmp_path))["reports"] == "entrypoints/launchers/app.py is missing"
     (tmp_path / "entrypoints/launchers").mkdir(parents=True)
     (tmp_path / "entrypoints/launchers/app.py").write_text("def build_app(args): return make(args)")
-    assert hooks.change(tmp_path) == "build_app in entrypoints/launchers/app.py no longer uses init_entrypoints_middleware"
+    reason = features.unfit(tmp_path, hooks.features(tmp_path))["reports"]
+    assert reason == "build_app in entrypoints/launchers/app.py no longer uses init_entrypoints_middleware"
+
+
+def test_health_lists_the_features_that_are_off(monkeypatch):
+    monkeypatch.setitem(features.OFF, "store_keys", "changed")
+    assert {middleware.OFF: b"store_keys", middleware.HEADER: b"1"}.items() <= call(route, path="/health")[1].items()
+    monkeypatch.setitem(features.OFF, "streams", "changed")
+    headers = call(route, path="/health")[1]
+    assert headers[middleware.OFF] == b"store_keys,streams" and middleware.HEADER not in headers
+    assert middleware.HEADER not in call(route, b"{}", b"record")[1]
+
+
+def test_the_versions_of_recorded_tokens():
+    def starts(earlier):
+        return session.Session("", None, session.Record([CHUNK], [], earlier), True).starts[1, 2]
+
+    assert starts(STATE._replace(starts={(1, 2): [("0", 0), ("1", 1), ("2", 2)]})) == [("0", 0), ("1", 1)]
+    assert starts(state.State(MODEL._replace(version=JOB_2), {}, None)) == [("2", 0)]
+
+
+def test_replays_take_turns():
+    queue, ended, ticks = turns.Turns(), [], []
+
+    async def replay(name, length, reader=None, successors=0):
+        rank = queue.rank(length)
+        for _ in range(length):
+            if not queue.spend(rank):
+                await queue.wait(rank)
+            time.sleep(turns.SLICE)
+            ticks.append(name)
+            if reader:
+                await reader.wait()
+        ended.append(name)
+        if successors:
+            await replay(name, length, successors=successors - 1)
+
+    async def running():
+        while True:
+            ticks.append("running")
+            await asyncio.sleep(0)
+
+    async def scenario():
+        reader = asyncio.Event()
+        slow, gone, stream = map(asyncio.create_task, [replay("slow", 2, reader), replay("gone", 1), running()])
+        asyncio.get_running_loop().call_soon(gone.cancel)
+        await asyncio.gather(replay("long", 12), replay("middle", 9), replay("short", 3, successors=7))
+        reader.set()
+        await slow
+        stream.cancel()
+
+    asyncio.run(asyncio.wait_for(scenario(), 120))
+    assert ended[0] == "short" and ended[-2:] == ["short", "slow"], "new short replays must not starve a long one"
+    assert "middle" not in ticks[ticks.index("long") :] and "long long" not in " ".join(ticks)

@@ -7,7 +7,7 @@ import json
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from . import session, state
+from . import features, session, state
 from .session import Message, Record, Send
 
 Receive = Callable[[], Awaitable[Message]]
@@ -21,9 +21,12 @@ REPORT = b"x-serry-report"
 """Asks /health for the engine's state, which the plugin gives without waiting for the scheduler."""
 STALLED = b"x-serry-stalled"
 STATE = b"x-serry-state"
+OFF = b"x-serry-off"
+"""Lists the features that are off."""
 FIELD = "serry_resume"
 SESSION = "serry_session"
 """The key of a request's session in its ASGI scope."""
+_ANNOUNCEMENT = [(HEADER, PROTOCOL), (NOTES, b"state")]
 
 
 class Middleware(abc.ABC):
@@ -56,7 +59,7 @@ class Middleware(abc.ABC):
         headers = dict(scope["headers"])
         if scope["path"].endswith("/health"):
             return await self._answer_health(scope, receive, send, REPORT in headers)
-        if (mode := headers.get(HEADER)) is None:
+        if (mode := headers.get(HEADER)) is None or "streams" in features.OFF:
             return await self._app(scope, receive, send)
         keeps_state = b"state" in headers.get(NOTES, b"").replace(b",", b" ").split()
         record = Record([], [])
@@ -72,7 +75,9 @@ class Middleware(abc.ABC):
         except ValueError as error:
             bad = {"message": f"cannot resume the stream: {error}", "type": "BadRequestError", "code": 400}
             return await session.send_error(send, 400, bad)
-        begun = session.Session(scope["path"], _announcing(send, [(NOTES, b"state")] if keeps_state else []), record, keeps_state)
+        send = _with_headers(send, _ANNOUNCEMENT if keeps_state else _ANNOUNCEMENT[:1])
+        begun = session.Session(scope["path"], send, record, keeps_state)
+        begun.prefillers_weights = headers.get(session.WEIGHTS, b"").decode(errors="replace")
         scope[SESSION], token = begun, session.current.set(begun)
         try:
             await self._app(scope, receive, begun.send)
@@ -82,8 +87,11 @@ class Middleware(abc.ABC):
             self.finished(scope["app"], begun)
 
     async def _answer_health(self, scope: Message, receive: Receive, send: Send, wants_report: bool) -> None:
-        report = self.report(scope["app"]) if wants_report else None
-        send = _announcing(send, [(NOTES, b"state"), *(report or self.health(scope["app"]))])
+        report = self.report(scope["app"]) if wants_report and "health" not in features.OFF else None
+        headers = report or self.health(scope["app"])
+        if features.OFF:
+            headers = [*headers, (OFF, ",".join(features.OFF).encode())]
+        send = _with_headers(send, headers if "streams" in features.OFF else _ANNOUNCEMENT + headers)
         if report is None:
             return await self._app(scope, receive, send)
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"0")]})
@@ -109,7 +117,8 @@ def parse(body: bytes, decode_chunk: Callable[[Any], Any]) -> tuple[Message, Rec
     if not isinstance(items, list) or not all(isinstance(i, dict) and all(isinstance(v, str) for v in i.values()) for i in items):
         raise ValueError(f"{FIELD}.items must be a list of objects with ids")
     earlier = None if record.get("state") is None else state.decode(record["state"])
-    return request, Record([decode_chunk(chunk) for chunk in record["chunks"]], items, earlier, record.get("any_weights") is True)
+    chunks = [decode_chunk(chunk) for chunk in record["chunks"]]
+    return request, Record(chunks, items, earlier, record.get("any_weights") is True, record.get("less_room") is True)
 
 
 def _keeping_item_ids(app: Any, response_id: Any, items: list[dict[str, str]], send: Send) -> Send:
@@ -126,11 +135,11 @@ def _keeping_item_ids(app: Any, response_id: Any, items: list[dict[str, str]], s
     return sending
 
 
-def _announcing(send: Send, headers: Headers) -> Send:
-    async def sending(message: Message) -> None:
+def _with_headers(send: Send, headers: Headers) -> Send:
+    def sending(message: Message) -> Awaitable[None]:
         if message["type"] == "http.response.start":
-            message = message | {"headers": [*message.get("headers", ()), (HEADER, PROTOCOL), *headers]}
-        await send(message)
+            message = message | {"headers": [*message.get("headers", ()), *headers]}
+        return send(message)
 
     return sending
 

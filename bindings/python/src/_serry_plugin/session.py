@@ -2,27 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextvars
 import json
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from .state import Model, Prompt, State
+from . import versions
+from .state import Model, Prompt, Starts, State
+from .turns import TURNS
 
 Message = dict[str, Any]
 Send = Callable[[Message], Awaitable[None]]
+
+WEIGHTS = b"x-serry-weights"
+"""Has the name of a version: in /health, in the answer of vLLM's prefiller, and in the request for its decoder."""
+_BURST = 16  # outputs
 
 
 class Record(NamedTuple):
     """What the proxy hands to the instance that continues a stream."""
 
     chunks: list[Any]
-    """Each plugin has its own kind. All have the attributes prompt and choice."""
+    """Each plugin has its own kind. All have the attributes prompt, choice and tokens."""
     items: list[dict[str, str]]
     """The ids under which a response's items are stored."""
     state: State | None = None
     any_weights: bool = False
+    less_room: bool = False
+    """No instance with room for the longest possible answer has taken the stream."""
 
 
 class Session:
@@ -40,7 +49,10 @@ class Session:
         for chunk in record.chunks:
             self.recorded[chunk.prompt, chunk.choice].append(chunk)
         self.continues = bool(record.chunks)
-        self.earlier, self.any_weights = record.state, record.any_weights
+        self.earlier, self.any_weights, self.less_room = record.state, record.any_weights, record.less_room
+        self.starts = {key: self._earlier_starts(key) for key in self.recorded}
+        self.weights = self.prefillers_weights = ""
+        """The names of the versions that have computed the first token and the KV blocks, where they are known."""
         self.keeps_state = keeps_state or record.state is not None
         self.prompts: dict[int, Prompt] = dict(record.state.prompts) if record.state else {}
         self.time = record.state.time if record.state else None
@@ -49,26 +61,57 @@ class Session:
         self.aborted = False
         self._reports_state = keeps_state
         self._reported: tuple[Model, int] | None = None
-        self._send, self._notes = send, ""
+        self.unsent = bytearray()
+        """Notes, and the events of a replay's slice, which are written together."""
+        self._send, self._state_note = send, ""
+        self._rank, self._replaying, self._outputs = TURNS.rank(len(record.chunks)), False, 0
         self._error: tuple[int, Message] | None = None
         self._streaming = self._replaced = self._ended = False
+
+    def _earlier_starts(self, key: tuple[int, int]) -> Starts:
+        if self.earlier is None or self.earlier.model.version is None:
+            return []
+        starts = (self.earlier.starts or {}).get(key) or [(versions.label(self.earlier.model.version), 0)]
+        tokens = sum(len(chunk.tokens) for chunk in self.recorded[key])
+        return [(label, start) for label, start in starts if start < tokens]  # the state can be ahead of the chunks
 
     def note(self, text: str) -> None:
         """Adds a note, which goes out with the next event."""
         if not self._ended:
-            self._notes += f": serry {text}\n\n"
+            self.unsent += f": serry {text}\n\n".encode()
 
-    def note_state(self, model: Model) -> None:
-        """Adds the state if it has changed. Call it before each new chunk."""
-        if self._reports_state and self._reported != (model, len(self.prompts)):
-            self._reported = model, len(self.prompts)
-            self.note(f"state {State(model, self.prompts, self.time).encode()}")
+    def note_state(self, model: Model, key: tuple[int, int], starts: Starts) -> None:
+        """Adds the state if it has changed. Call it before each new chunk, with its prompt and choice."""
+        unchanged = self._reported == (model, len(self.prompts)) and self.starts.get(key) == starts
+        if unchanged or not self._reports_state:
+            return
+        self._reported, self.starts[key] = (model, len(self.prompts)), list(starts)
+        labels = {label for some in self.starts.values() for label, _ in some}
+        mixed = labels - {versions.label(model.version or "")}
+        text = State(model, self.prompts, self.time, self.starts if mixed else None).encode()
+        if text != self._state_note:
+            self._state_note = text
+            self.note(f"state {text}")
 
-    def abort(self) -> None:
+    async def pace_replay(self) -> None:
+        """Call it before each replayed output. Events are held back from then on, until the next flush."""
+        if not TURNS.spend(self._rank):
+            await self.flush()
+            await TURNS.wait(self._rank)
+        self._replaying = True
+
+    async def pace_backlog(self) -> None:
+        """Call it before each new output of a continuation. Many may have piled up, and must not hold up other streams."""
+        self._outputs += 1
+        if self._outputs % _BURST == 0:
+            await asyncio.sleep(0)
+
+    def abort(self, mixed_versions: bool = False) -> None:
         """Reports that the engine has aborted a generation. Its routes may present the answer as complete."""
         self.aborted = True
-        self.note("aborted")
-        self._error = 503, {"message": "the engine has aborted the request", "type": "server_error", "code": "request_aborted"}
+        self.note(f"aborted {versions.MIXED}" if mixed_versions else "aborted")
+        message = versions.MIXED if mixed_versions else "the engine has aborted the request"
+        self._error = 503, {"message": message, "type": "server_error", "code": "request_aborted"}
 
     def refuse(self, reason: str) -> None:
         """Reports that this instance cannot continue the stream."""
@@ -78,11 +121,13 @@ class Session:
     def end(self) -> None:
         """Frees the record. Tasks that the engine starts during a request, such as a background response, keep the session."""
         self.recorded.clear()
-        self._notes, self._ended = "", True
+        self.unsent.clear()
+        self._ended = True
 
     async def flush(self) -> None:
-        """Sends the notes that no event has taken along."""
-        if self._notes and self._streaming:
+        """Sends what was held back, and the notes that no event has taken along."""
+        self._replaying = False
+        if self.unsent and self._streaming:
             await self.send({"type": "http.response.body", "body": b"", "more_body": True})
 
     async def send(self, message: Message) -> None:
@@ -93,9 +138,15 @@ class Session:
             if self._error and not self._streaming:
                 self._replaced = True
                 return await send_error(self._send, *self._error)
+            if self.weights:
+                message = message | {"headers": [*message.get("headers", ()), (WEIGHTS, self.weights.encode())]}
         else:
-            if self._notes and self._streaming:
-                message, self._notes = message | {"body": self._notes.encode() + message.get("body", b"")}, ""
+            if self._streaming:
+                self.unsent += message.get("body", b"")
+                if self._replaying and message.get("more_body"):
+                    return
+                message = {**message, "body": bytes(self.unsent)}
+                self.unsent.clear()
             if not message.get("more_body"):
                 self.end()
         await self._send(message)

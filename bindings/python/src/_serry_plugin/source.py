@@ -19,13 +19,8 @@ class Hook(NamedTuple):
     """Names and attributes that its code must mention."""
 
 
-def change(root: pathlib.Path, hooks: Iterable[Hook]) -> str:
-    """Says how the package in a folder differs from some hooks. It returns "" if it does not."""
-    return changes(root, [hooks])[0]
-
-
 def changes(root: pathlib.Path, groups: Iterable[Iterable[Hook]]) -> list[str]:
-    """Returns the change for each group of hooks. It parses each file once."""
+    """Says for each group of hooks how the package in a folder differs from it, or "". It parses each file once."""
     parse = functools.cache(lambda file: ast.parse((root / file).read_bytes()))
     return [_first_change(root, hooks, parse) for hooks in groups]
 

@@ -8,6 +8,9 @@ from typing import Any, NamedTuple
 
 from . import versions
 
+Starts = list[tuple[str, int]]
+"""The labels of the weight versions that have produced a choice's tokens, each with the index of its first token."""
+
 
 class Model(NamedTuple):
     """Digests of a model, and the weight version that has produced the stream's last token, if the engine reports one."""
@@ -32,23 +35,32 @@ class State(NamedTuple):
     prompts: dict[int, Prompt]
     time: datetime.datetime | None
     """The local time that the chat template has shown, if it has read the clock. It has no zone, so it is the same in every zone."""
+    starts: dict[tuple[int, int], Starts] | None = None
+    """By prompt and choice. Without it, the model's version has produced all tokens."""
 
     def encode(self) -> str:
         """Returns one line of JSON."""
         prompts = [{"index": index} | prompt._asdict() for index, prompt in self.prompts.items()]
         fields = {"model": self.model._asdict(), "prompts": prompts, "time": self.time and self.time.isoformat()}
+        if self.starts:
+            rows = ((*key, *start) for key, starts in self.starts.items() for start in starts)
+            fields["starts"] = [dict(zip(("prompt", "choice", "label", "token"), row, strict=True)) for row in rows]
         return json.dumps(fields, separators=(",", ":"))
 
 
 def decode(value: Any) -> State:
     """Returns the state that some parsed JSON describes, or raises ValueError. It ignores fields that a later release has added."""
-    model, listed, time = _fields(value, model=dict, prompts=list, time=str | None)
+    model, listed, time, rows = _fields(value, model=dict, prompts=list, time=str | None, starts=list | None)
     prompts = {}
     for entry in listed:
         index, *prompt = _fields(entry, index=int, tokens=str, media=str, sampling=str, limit=int)
         prompts[index] = Prompt(*prompt)
+    starts: dict[tuple[int, int], Starts] = {}
+    for row in rows or ():
+        index, choice, label, token = _fields(row, prompt=int, choice=int, label=str, token=int)
+        starts.setdefault((index, choice), []).append((label, token))
     identity = Model(*_fields(model, config=str, weights=str, adapter=str, version=str | None))
-    return State(identity, prompts, None if time is None else datetime.datetime.fromisoformat(time))
+    return State(identity, prompts, None if time is None else datetime.datetime.fromisoformat(time), starts or None)
 
 
 def _fields(value: Any, **kinds: Any) -> list[Any]:
@@ -87,12 +99,17 @@ def check_input(earlier: Prompt, new: Prompt) -> None:
         raise ValueError("the new instance has another tokenizer or chat template")
 
 
-def check_generation(earlier: Prompt, new: Prompt) -> None:
-    """Raises ValueError unless the answer can go on as it would have."""
+def check_generation(earlier: Prompt, new: Prompt, less_room: bool = False) -> None:
+    """Raises ValueError unless the answer can go on as it would have. With less_room, the caller must watch the new limit."""
     if new.sampling != earlier.sampling:
         raise ValueError("the new instance has other settings for sampling, speculative decoding, grammars, thinking budgets or watermarks")
-    if new.limit < earlier.limit:
-        raise ValueError(f"its answer may have {earlier.limit} tokens, and the new instance has room for {new.limit}")
+    if new.limit < earlier.limit and not less_room:
+        raise ValueError(lack_of_room(earlier.limit, new.limit))
+
+
+def lack_of_room(limit: int, room: int) -> str:
+    """Returns the reason of a refusal. The proxy recognizes it by the words "has room for"."""
+    return f"its answer may have {limit} tokens, and the new instance has room for {room}"
 
 
 def check_output(tokens: list[int], vocabulary: int, room: int) -> None:

@@ -6,8 +6,14 @@ that label, followed by the job and the contents of the weights if they have bee
 
 from __future__ import annotations
 
+import functools
 import uuid
 from dataclasses import dataclass
+
+from .identity import digest
+
+MIXED = "the decoder has another version of the weights than its prefiller"
+"""The proxy recognizes this reason for an abort, and lets the request wait."""
 
 _SEPARATOR = "\x1f"
 _CHECKPOINT = "default"  # the label of both engines before any update
@@ -54,3 +60,11 @@ def job(version: str | None) -> str:
 def label(version: str) -> str:
     """Returns the version as the engine's users know it."""
     return version.partition(_SEPARATOR)[0]
+
+
+@functools.lru_cache(maxsize=4)
+def name(version: str) -> str:
+    """Returns a digest in which a prefiller and its decoder must agree, or "" after an update that has no name."""
+    if job(version):
+        return digest(version.rpartition(_SEPARATOR)[2])
+    return "" if _SEPARATOR in version else digest(version)

@@ -5,17 +5,20 @@ from __future__ import annotations
 import importlib
 import logging
 import pathlib
+from collections.abc import Sequence
 
-from _serry_plugin import source
-from _serry_plugin.imports import patch_on_import
+from _serry_plugin import features
+
+from ._elastic import refusal
 
 TESTED = "1.0.1"
 
-FEATURES = ("_resume", "_elastic", "_weights")
-"""Subpackages. The module hooks of each has HOOKS to check, PATCHES to apply, and WITHOUT, which says what is lost if it stays off.
+FEATURES = ("_loaded", "_resume", "_elastic", "_weights")
+"""Subpackages, whose modules hooks list their features. The wrappers of a later one are outside those of an earlier one."""
 
-The wrappers of a later feature are outside those of an earlier one.
-"""
+
+def _features() -> dict[str, Sequence[features.Feature]]:
+    return {f"{__name__}.{name}": importlib.import_module(f"{__name__}.{name}.hooks").FEATURES for name in FEATURES}
 
 
 def register() -> None:
@@ -23,10 +26,6 @@ def register() -> None:
     import sglang
 
     root = pathlib.Path(sglang.__file__).parent / "srt"
-    modules = [importlib.import_module(f"{__name__}.{feature}.hooks") for feature in FEATURES]
-    for feature, hooks, change in zip(FEATURES, modules, source.changes(root, [hooks.HOOKS for hooks in modules]), strict=True):
-        if change:
-            message = "serry-sglang does not fit SGLang %s, because %s. %s; install SGLang %s"
-            logging.getLogger(__name__).warning(message, sglang.__version__, change, hooks.WITHOUT, TESTED)
-        else:
-            patch_on_import(f"{__name__}.{feature}", hooks.PATCHES)
+    misfit = f"serry-sglang does not fit SGLang {sglang.__version__} (install {TESTED})"
+    features.enable(root, _features(), logging.getLogger(__name__), misfit)
+    refusal.guard()

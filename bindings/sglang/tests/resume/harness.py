@@ -8,6 +8,7 @@ import os
 import re
 import time
 
+import fields
 from _serry_plugin.imports import patch_on_import
 from cutting import Cutter
 
@@ -30,9 +31,20 @@ PARSERS = {  # for reasoning, and for tools
 def register():
     patches = {"sglang.srt.entrypoints.http_server": "harness.patch_app"}
     patches["sglang.srt.managers.tokenizer_manager"] = "harness.patch_dumps"
+    patches["sglang.srt.managers.scheduler"] = "harness.patch_queue"
     if "SCRIPTED" in os.environ:
         patches["sglang.srt.managers.scheduler"] = "harness.patch_scheduler"
     patch_on_import("resume", patches)
+
+
+def patch_queue(module):
+    add = module.Scheduler._add_request_to_queue
+
+    def add_and_dump(scheduler, req, *more, **named):
+        add(scheduler, req, *more, **named)
+        fields.dump(req, req.output_ids)
+
+    module.Scheduler._add_request_to_queue = add_and_dump
 
 
 def patch_dumps(module):

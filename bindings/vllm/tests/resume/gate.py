@@ -7,6 +7,7 @@ It then writes that number and the number of its requests to the file "held". It
 import pathlib
 import time
 
+import fields
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.sched.scheduler import Scheduler
 
@@ -14,6 +15,17 @@ GATE, HELD = pathlib.Path("gate"), pathlib.Path("held")
 
 
 class Gated(Scheduler):
+    def add_request(self, request):
+        if request.use_structured_output and fields.FILE.exists():
+            request.structured_output_request._grammar.result(300)
+            assert request.structured_output_request.grammar  # reading it replaces the future
+        super().add_request(request)
+        fields.dump(request, request.output_token_ids)
+
+    def _preempt_request(self, request, *more, **named):
+        super()._preempt_request(request, *more, **named)
+        fields.dump(request, request.output_token_ids)
+
     def schedule(self, *more, **named):
         limit = GATE.read_text() if GATE.exists() else ""
         if not limit or not any(r.num_output_tokens >= int(limit) for r in self.requests.values()):

@@ -1,22 +1,14 @@
 """The private parts of SGLang that the repairs of elastic expert parallelism rely on."""
 
+from _serry_plugin.features import Feature
 from _serry_plugin.source import Hook
 
-WITHOUT = "With elastic expert parallelism, a recovered rank can give wrong answers, and the requests of a lost rank hang"
-
-PATCHES = {
-    "sglang.srt.eplb.expert_location_updater": "experts.patch_updater",
-    "sglang.srt.managers.data_parallel_controller": "controller.patch_controller",
-    "sglang.srt.managers.scheduler": "reports.patch_scheduler",
-    "sglang.srt.managers.tokenizer_manager": "reports.patch_manager",
-    "sglang.srt.model_executor.model_runner": "experts.patch_runner",
-}
-
 _CONTROLLER = "managers/data_parallel_controller.py"
+_TRANSFERS = "disaggregation/common/conn.py"
 _RUNNER = "model_executor/model_runner.py"
 _UPDATER = "eplb/expert_location_updater.py"
 
-HOOKS = (
+_ELASTIC_REQUESTS_HOOKS = (
     Hook(_CONTROLLER, "DataParallelController.init_dispatcher", "self", "_request_dispatcher update_active_ranks"),
     Hook(_CONTROLLER, "DataParallelController.update_active_ranks", "self ranks", "status"),
     Hook(_CONTROLLER, "DataParallelController.maybe_external_dp_rank_routing", "self req", "sock_send workers routed_dp_rank"),
@@ -41,6 +33,20 @@ HOOKS = (
         "self",
         "attn_dp_enabled active_ranks_cpu collapse_physical_rank_status attn_replica_size ipc_channels _publish_pending_elastic_scale",
     ),
+    Hook(_RUNNER, "ModelRunner._elastic_global_rank", "self"),
+)
+ELASTIC_REQUESTS = Feature(
+    "elastic_requests",
+    "With elastic expert parallelism, the requests of a lost rank hang",
+    {
+        "sglang.srt.managers.data_parallel_controller": "controller.patch_controller",
+        "sglang.srt.managers.scheduler": "reports.patch_scheduler",
+        "sglang.srt.managers.tokenizer_manager": "reports.patch_manager",
+    },
+    _ELASTIC_REQUESTS_HOOKS,
+)
+
+_ELASTIC_EXPERTS_HOOKS = (
     Hook("elastic_ep/elastic_ep.py", "clear_expert_map_inbox", "group_rank"),
     Hook("elastic_ep/expert_map_repair.py", "local_relabelled_logicals", "old_p2l new_p2l", "num_local ep_rank"),
     Hook(_RUNNER, "ModelRunner.post_capture_elastic_ep_recover", "self", "broadcast_global_expert_location_metadata"),
@@ -55,3 +61,37 @@ HOOKS = (
     Hook(_UPDATER, "_update_expert_weights_raw", uses="update_expert_weights_single_layer get_world_size"),
     Hook(_UPDATER, "update_expert_weights_single_layer", uses="num_gpu_per_node world_size"),
 )
+ELASTIC_EXPERTS = Feature(
+    "elastic_experts",
+    "No rank may be recovered, and two losses in one step can give wrong answers",
+    {
+        "sglang.srt.eplb.expert_location_updater": "experts.patch_updater",
+        "sglang.srt.model_executor.model_runner": "experts.patch_runner",
+    },
+    _ELASTIC_EXPERTS_HOOKS,
+)
+
+_ELASTIC_PAIRS_HOOKS = (
+    Hook(_TRANSFERS, "CommonKVManager._sync_bootstrap_port_across_nodes", "self local_port"),
+    Hook(_TRANSFERS, "CommonKVReceiver._check_waiting_timeout", "self", "init_time waiting_timeout invalidate_cached_bootstrap_infos"),
+    Hook(_TRANSFERS, "CommonKVReceiver._get_bootstrap_info_from_server", "self prefill_dp_rank prefill_cp_rank target_tp_rank"),
+    Hook(_TRANSFERS, "CommonKVReceiver", uses="bootstrap_infos conclude_state target_cp_ranks target_tp_ranks target_pp_ranks"),
+)
+ELASTIC_PAIRS = Feature(
+    "elastic_pairs",
+    "The replacement of a prefiller's rank stops its group",
+    {"sglang.srt.disaggregation.common.conn": "replacements.patch_transfers"},
+    _ELASTIC_PAIRS_HOOKS,
+)
+
+_ELASTIC_HOST_CACHE_HOOKS = (
+    Hook("mem_cache/hicache_auto_size.py", "auto_size_hicache", uses="contextmanager distributed barrier all_reduce"),
+)
+ELASTIC_HOST_CACHE = Feature(
+    "elastic_host_cache",
+    "A replacement with HiCache, or in a decoder, stops its group",
+    {"sglang.srt.mem_cache.hicache_auto_size": "replacements.patch_host_cache"},
+    _ELASTIC_HOST_CACHE_HOOKS,
+)
+
+FEATURES = (ELASTIC_REQUESTS, ELASTIC_EXPERTS, ELASTIC_PAIRS, ELASTIC_HOST_CACHE)

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import collections
+import itertools
 from collections.abc import Iterator
 from typing import Any
+
+from _serry_plugin.state import Starts
 
 from .chunks import INPUT_LOGPROBS, OUTPUT_LOGPROBS, PROMPT_COUNTS, Chunk
 
 Output = dict[str, Any]
+
+_LOGPROBS = frozenset(OUTPUT_LOGPROBS + INPUT_LOGPROBS)
 
 
 class Choice:
@@ -60,17 +65,31 @@ class Choice:
 
     def _chunk(self, meta: Output, tokens: int, characters: int, finish: Output | None) -> Chunk:
         passed, text = self._passed, self.state.get_text()
-        first, known = len(passed.tokens), min(characters, len(passed.text))
-        if text[self._compared : known] != passed.text[self._compared : known]:
+        first, known = len(passed.tokens), len(passed.text)
+        if self._compared < known and not text.startswith(passed.text[self._compared : characters], self._compared):
             raise ValueError("the new instance makes another text of its tokens")
         self._compared = characters
         reasoning = max(min(meta["reasoning_tokens"], tokens) - passed.reasoning, 0)
-        chunk = Chunk(self.index, self.state.output_ids[first:tokens], text[len(passed.text) : characters], reasoning, finish)
-        chunk.logprobs = {name: getattr(self.state, name)[first:tokens] for name in OUTPUT_LOGPROBS if name in meta}
+        chunk = Chunk(self.index, self.state.output_ids[first:tokens], text[known:characters], reasoning, finish)
+        if not _LOGPROBS.isdisjoint(meta):
+            chunk.logprobs = {name: getattr(self.state, name)[first:tokens] for name in OUTPUT_LOGPROBS if name in meta}
         if not self._begun:
             chunk.logprobs |= {name: list(meta[name]) for name in INPUT_LOGPROBS if meta.get(name)}
             chunk.counts = {name: meta[name] for name in PROMPT_COUNTS if name in meta}
         return chunk
+
+    def replay(self, chunks: list[Chunk], like: Output, starts: Starts) -> Iterator[Output]:
+        """Yields the outputs for the chunks of earlier instances, with the weight versions that those had."""
+        for chunk in chunks:
+            output = self.pass_on(chunk, like)
+            meta, count = output["meta_info"], len(self._passed.tokens)
+            meta.pop("weight_versions", None)
+            if begun := [(label, start) for label, start in starts if start < count]:
+                meta["weight_version"] = begun[-1][0]
+            if begun and chunk.finish:
+                spans = itertools.pairwise([*begun, ("", count)])
+                meta["weight_versions"] = [{"version": label, "start": start, "end": end} for (label, start), (_, end) in spans]
+            yield output
 
     def pass_on(self, chunk: Chunk, like: Output) -> Output:
         """Returns the output for the next chunk. It has the other fields of an output of this instance."""
@@ -84,9 +103,13 @@ class Choice:
 
         shown = chunk if self._incremental else passed
         meta = like["meta_info"] | passed.counts
-        meta |= {"finish_reason": chunk.finish, "completion_tokens": len(passed.tokens), "reasoning_tokens": passed.reasoning}
-        meta |= {name: shown.logprobs.get(name, []) for name in OUTPUT_LOGPROBS if name in meta}
-        meta |= {name: passed.logprobs.get(name, []) for name in INPUT_LOGPROBS if name in meta}
+        meta["finish_reason"], meta["completion_tokens"], meta["reasoning_tokens"] = chunk.finish, len(passed.tokens), passed.reasoning
+        if not _LOGPROBS.isdisjoint(meta):
+            meta |= {name: shown.logprobs.get(name, []) for name in OUTPUT_LOGPROBS if name in meta}
+            meta |= {name: passed.logprobs.get(name, []) for name in INPUT_LOGPROBS if name in meta}
         if "output_token_logprobs_length" in meta:
             meta["output_token_logprobs_length"] = len(passed.logprobs.get("output_token_logprobs", ()))
-        return like | ({"text": shown.text} if "text" in like else {}) | {"output_ids": shown.tokens, "meta_info": meta}
+        output = {**like, "output_ids": shown.tokens, "meta_info": meta}
+        if "text" in like:
+            output["text"] = shown.text
+        return output

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+from json.encoder import encode_basestring_ascii
 from typing import Any, ClassVar
 
 from _serry_plugin.state import is_index
@@ -35,8 +36,15 @@ class Chunk:
 
     def encode(self) -> str:
         """Returns one line of JSON."""
+        if not (self.finish or self.logprobs or self.counts):  # the usual chunk, for which an encoder is too slow
+            choice = f'"choice":{self.choice},' if self.choice else ""
+            reasoning = f',"reasoning":{self.reasoning}' if self.reasoning else ""
+            return f'{{{choice}"tokens":{self.tokens},"text":{encode_basestring_ascii(self.text)}{reasoning}}}'
         fields = vars(self) | {"logprobs": {name: _finite(rows) for name, rows in self.logprobs.items()}}
         return json.dumps({name: value for name, value in fields.items() if value}, separators=(",", ":"))
+
+
+_FIELDS = {field.name for field in dataclasses.fields(Chunk)}
 
 
 def _finite(value: Any) -> Any:
@@ -47,7 +55,7 @@ def _finite(value: Any) -> Any:
 
 def decode(value: Any) -> Chunk:
     """Returns the chunk that some parsed JSON describes, or raises ValueError."""
-    if not isinstance(value, dict) or not value.keys() <= {field.name for field in dataclasses.fields(Chunk)}:
+    if not isinstance(value, dict) or not value.keys() <= _FIELDS:
         raise ValueError("a chunk must be an object with known fields")
     c = Chunk(**value)
     valid = {

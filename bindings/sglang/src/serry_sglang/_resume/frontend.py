@@ -10,7 +10,8 @@ from collections.abc import AsyncGenerator, Iterator
 from typing import Any
 
 from _serry_plugin.session import Session, current
-from _serry_plugin.state import Model, Prompt, check_model
+from _serry_plugin.state import Model, Prompt, check_model, lack_of_room
+from _serry_plugin.versions import MIXED
 
 from . import messages, sampling
 from .choice import Choice, Output
@@ -30,6 +31,7 @@ class Generation:
         self._replayed: dict[int, list[Chunk]] = {}  # by choice, until its first output
         self._finished: set[int] = set()  # the choices that earlier instances have finished
         self._advanced: set[int] = set()  # the choices that have a token of this instance
+        self._replays = False  # _convert has last yielded a replayed output
         self._obstacle = "the instance has run a tool for it" if session.generations else ""
 
     async def prepare(self, request: Any) -> None:
@@ -50,7 +52,8 @@ class Generation:
             state.abort_sent = True  # SGLang ends it without the scheduler, on a prefiller as on its decoder
         elif not self._obstacle:
             earlier, tokens = session.earlier and session.earlier.model, [token for chunk in chunks for token in chunk.tokens]
-            order = messages.Order(model, sampling.settings(request), earlier, session.prompts.get(index), session.any_weights, tokens)
+            settings, prompt, starts = sampling.settings(request), session.prompts.get(index), session.starts.get((0, index), [])
+            order = messages.Order(model, settings, earlier, prompt, session.any_weights, tokens, starts, session.less_room)
             request.sampling_params = messages.with_order(request.sampling_params, order)
 
     async def record(self, outputs: AsyncGenerator[Any, None], request_id: str) -> AsyncGenerator[Any, None]:
@@ -62,10 +65,14 @@ class Generation:
                     await self._await_predecessor(request_id)
                 async for output in outputs:
                     for made in self._convert(output):
-                        if session.continues:
-                            await asyncio.sleep(0)  # a long replay must not hold up the other requests
+                        if self._replays:
+                            await session.pace_replay()
+                        elif session.continues:
+                            await session.flush()
+                            await session.pace_backlog()
                         yield made
-                    await session.flush()  # tokens without events also show the proxy that the instance works
+                    if session.unsent or session.continues:
+                        await session.flush()  # tokens without events also show the proxy that the instance works
         except _Refusal as refusal:
             session.refuse(str(refusal))
             await session.flush()
@@ -104,7 +111,7 @@ class Generation:
         if clients_fault and self._session.continues and not self._advanced:  # an earlier instance has accepted the request
             raise _Refusal(" ".join(abort["message"].removeprefix(messages.REFUSED).split()))
         if not clients_fault:
-            self._session.abort()
+            self._session.abort(mixed_versions=abort.get("message") == MIXED)
 
     def _chunked(self, choice: Choice, output: Output) -> Iterator[Output]:
         session, finished = self._session, choice.index in self._finished
@@ -116,13 +123,20 @@ class Generation:
             self._advanced.add(choice.index)
             yield output
             return
-        for chunk in self._replayed.pop(choice.index, ()):
-            yield choice.pass_on(chunk, output)
+        if replayed := self._replayed.pop(choice.index, None):
+            self._replays = True
+            yield from choice.replay(replayed, output, session.starts[0, choice.index])
+            self._replays = False
+            if not finished:
+                self._follow(choice)  # the weights may have changed during the replay
         try:
             for chunk in () if finished else choice.new_chunks(output):
                 assert self._model
+                report = choice.state.serry_report
+                if chunk.finish and chunk.finish["type"] == "length" and report.room < report.prompt.limit:
+                    raise ValueError(lack_of_room(report.prompt.limit, report.room))
                 self._advanced.add(choice.index)
-                session.note_state(self._model)
+                session.note_state(self._model, (0, choice.index), report.starts)
                 session.note(f"chunk {len(chunk.tokens)} {chunk.encode()}")
                 yield choice.pass_on(chunk, output)
         except ValueError as error:
@@ -192,8 +206,8 @@ def patch_manager(module: Any) -> None:
     def update_request_meta_info(self: Any, meta_info: Any, state: Any, customized_info: Any, index: int, *more: Any) -> Any:
         if (rows := customized_info.get(messages.KEY)) is not None:
             customized_info = {name: values for name, values in customized_info.items() if name != messages.KEY}
-            for prompt, version in filter(None, rows[index]):  # SGLang fills the rows of other requests with None
-                state.serry_report = messages.Report(Prompt(*prompt), version)
+            for prompt, version, starts, room in filter(None, rows[index]):  # SGLang fills the rows of other requests with None
+                state.serry_report = messages.Report(Prompt(*prompt), version, [(label, start) for label, start in starts], room)
         return update_meta_info(self, meta_info, state, customized_info, index, *more)
 
     manager.generate_request, manager.update_request_meta_info = generate_request, update_request_meta_info

@@ -16,7 +16,11 @@ import threading
 import time
 from typing import Any, NamedTuple
 
+from _serry_plugin import session, versions
+from _serry_plugin.features import OFF
 from _serry_plugin.middleware import Headers, state_headers
+
+from .._loaded.record import WEIGHTS
 
 _INTERVAL = 0.5  # seconds between two heartbeats
 _LATE = 2.0  # seconds; an idle scheduler sleeps for one
@@ -29,6 +33,8 @@ class Beat(NamedTuple):
     """On the monotonic clock, which the processes of a host share."""
     paused: bool = False
     updating: bool = False
+    version: str = ""
+    has_checkpoint: bool = True
 
 
 class Board:
@@ -59,6 +65,19 @@ def report(manager: Any) -> Headers | None:
     schedulers = manager.serry_board.read("scheduler")
     if not schedulers or manager.server_status.name == "Starting":
         return None
+    return _state(manager, schedulers) + _weights(manager, schedulers)
+
+
+def _weights(manager: Any, schedulers: list[Beat]) -> Headers:
+    if "versions" in OFF:
+        return []
+    names = {versions.name(beat.version) for beat in schedulers}
+    headers = [(session.WEIGHTS, names.pop().encode())] if len(names) == 1 and "" not in names else []
+    updates = sorted({beat.version for beat in schedulers if not beat.has_checkpoint})
+    return headers if "streams" in OFF else [*headers, *manager.serry_identity.for_copies(updates)]
+
+
+def _state(manager: Any, schedulers: list[Beat]) -> Headers:
     now = time.monotonic()
     late = [beat for beat in schedulers + manager.serry_board.read("detokenizer") if now - beat.time > _LATE]
     if any(beat.paused for beat in schedulers) or any(beat.updating for beat in late):
@@ -87,7 +106,8 @@ def patch_scheduler(module: Any) -> None:
         self.serry_beaten, parallel = time.monotonic(), module.get_parallel()
         if parallel.tp_rank == parallel.pp_rank == 0:
             paused = bool(self.pause_state.paused or self.weight_updater.offload_tags)
-            self.serry_board.write(f"scheduler{os.getpid()}", Beat(self.serry_beaten, paused, updating))
+            state = Beat(self.serry_beaten, paused, updating, WEIGHTS.version, WEIGHTS.origin.kind == "checkpoint")
+            self.serry_board.write(f"scheduler{os.getpid()}", state)
 
     @functools.wraps(init)
     def init_ipc_channels(self: Any, port_args: Any) -> None:

@@ -1,24 +1,7 @@
-"""The private parts of SGLang that resuming relies on."""
+"""The private parts of SGLang that the features for the proxy rely on."""
 
+from _serry_plugin.features import Feature
 from _serry_plugin.source import Hook
-
-WITHOUT = "The streams of this instance end with it"
-
-PATCHES = {
-    "sglang.srt.disaggregation.decode": "scheduler.patch_decode_queue",
-    "sglang.srt.entrypoints.harmony_utils": "server.patch_clock",
-    "sglang.srt.entrypoints.http_server": "server.patch_app",
-    "sglang.srt.entrypoints.openai.serving_base": "server.patch_rendering",
-    "sglang.srt.entrypoints.openai.serving_responses": "server.patch_responses",
-    "sglang.srt.lora.lora_registry": "identity.patch_registry",
-    "sglang.srt.managers.detokenizer_manager": "health.patch_detokenizer",
-    "sglang.srt.managers.schedule_policies.planner": "queueing.patch_planner",
-    "sglang.srt.managers.scheduler": "scheduler.patch_scheduler queueing.patch_scheduler health.patch_scheduler",
-    "sglang.srt.managers.scheduler_components.output_streamer": "scheduler.patch_streamer",
-    "sglang.srt.managers.scheduler_components.weight_updater": "scheduler.patch_weight_updater",
-    "sglang.srt.managers.tokenizer_manager": "frontend.patch_manager identity.patch_manager health.patch_manager crashes.patch_manager",
-    "transformers.utils.chat_template_utils": "server.patch_clock",
-}
 
 _RESPONSES = "entrypoints/openai/serving_responses.py"
 _MANAGER = "managers/tokenizer_manager.py"
@@ -29,9 +12,55 @@ _UPDATER = "managers/scheduler_components/weight_updater.py"
 _SCHEDULER = "managers/scheduler.py"
 _DECODE = "disaggregation/decode.py"
 
-WEIGHT_UPDATES = (*(f"update_weights_from_{kind}" for kind in ("disk", "distributed", "tensor", "ipc")), "plugin_weight_update")
+_REPORTS_HOOKS = (
+    Hook("entrypoints/http_server.py", "health_generate", uses="app"),
+)
+REPORTS = Feature(
+    "reports",
+    "The proxy takes this instance for one without the plugin",
+    {"sglang.srt.entrypoints.http_server": "server.patch_app"},
+    _REPORTS_HOOKS,
+)
 
-HOOKS = (
+_HEALTH_HOOKS = (
+    Hook("entrypoints/http_server.py", "lifespan", uses="openai_serving_completion"),
+    Hook("entrypoints/http_server.py", "health_generate", uses="gracefully_exit server_status Starting"),
+    Hook("managers/detokenizer_manager.py", "DetokenizerManager.__init__", "self server_args port_args"),
+    Hook("managers/detokenizer_manager.py", "DetokenizerManager.event_loop", uses="_request_dispatcher"),
+    Hook("server_args.py", "PortArgs", uses="instance_id"),
+    Hook("utils/aio_rwlock.py", "RWLock", uses="_waiting_writers"),
+    Hook(_MANAGER, "TokenizerManager.init_ipc_channels", "self port_args"),
+    Hook(_MANAGER, "TokenizerManager.generate_request", uses="is_pause model_update_lock"),
+    Hook(_SCHEDULER, "Scheduler.init_ipc_channels", "self port_args", "get_parallel"),
+    Hook(_SCHEDULER, "Scheduler.event_loop_overlap", uses="ingest_requests pause_state paused"),
+    Hook(_SCHEDULER, "Scheduler._process_input_request", "self recv_req"),
+    Hook(_SCHEDULER, "Scheduler.init_weight_updater", uses="weight_updater"),
+    Hook(_UPDATER, "SchedulerWeightUpdaterManager", uses="offload_tags"),
+)
+HEALTH = Feature(
+    "health",
+    "The proxy cannot tell a pause or a drain from a failure",
+    {
+        "sglang.srt.managers.detokenizer_manager": "health.patch_detokenizer",
+        "sglang.srt.managers.scheduler": "health.patch_scheduler",
+        "sglang.srt.managers.tokenizer_manager": "health.patch_manager",
+    },
+    _HEALTH_HOOKS,
+    needs="reports",
+)
+
+_CRASHES_HOOKS = (
+    Hook(_MANAGER, "TokenizerManager.dump_requests_before_crash", "self"),
+    Hook(_MANAGER, "TokenizerManager", uses="tokenizer_ipc_name get_serving"),
+)
+CRASHES = Feature(
+    "crashes",
+    "After an exception in a rank, streams wait until SGLang has written its dumps",
+    {"sglang.srt.managers.tokenizer_manager": "crashes.patch_manager"},
+    _CRASHES_HOOKS,
+)
+
+_STREAMS_HOOKS = (
     Hook("entrypoints/http_server.py", "lifespan", uses="openai_serving_responses"),
     Hook("entrypoints/openai/serving_base.py", "OpenAIServingBase.handle_request", uses="_convert_to_internal_request"),
     Hook(_RESPONSES, "OpenAIServingResponses.__init__", uses="response_store"),
@@ -59,32 +88,64 @@ HOOKS = (
     Hook(_REQUEST, "Req.__init__", uses="origin_input_ids_unpadded output_ids send_token_offset input_logprob_sent to_finish"),
     Hook(_REQUEST, "Req.reset_for_retract", uses="is_retracted retracted_stain"),
     Hook(_REQUEST, "Req.set_finish_with_abort", "self error_msg"),
-    Hook(_REQUEST, "Req.build_rebootstrap_payload", uses="origin_input_ids output_ids"),
     Hook(_RESULTS, "SchedulerBatchResultProcessor._maybe_update_reasoning_tokens", "self req next_token_id"),
     Hook(_STREAMER, "_GenerationStreamAccumulator.accept", "self", "customized_info output_reqs send_token_offset"),
-    Hook(_DECODE, "DecodePreallocQueue.add", "self req is_retracted is_rebootstrap"),
-    Hook(_DECODE, "DecodePreallocQueue._submit_prefill_recompute", "self decode_req"),
     Hook("sampling/penalties.py", "PenaltyStatePool.reset_history", uses="output_ids"),
     Hook("sampling/sampling_params.py", "SamplingParams", uses="custom_params beam_width sampling_seed structural_tag"),
-    Hook("entrypoints/http_server.py", "lifespan", uses="openai_serving_completion"),
-    Hook("entrypoints/http_server.py", "health_generate", uses="gracefully_exit server_status Starting"),
-    Hook("managers/detokenizer_manager.py", "DetokenizerManager.__init__", "self server_args port_args"),
-    Hook("managers/detokenizer_manager.py", "DetokenizerManager.event_loop", uses="_request_dispatcher"),
-    Hook("server_args.py", "PortArgs", uses="instance_id"),
-    Hook("utils/aio_rwlock.py", "RWLock", uses="_waiting_writers"),
-    Hook(_MANAGER, "TokenizerManager.init_ipc_channels", "self port_args"),
-    Hook(_MANAGER, "TokenizerManager.generate_request", uses="is_pause model_update_lock"),
-    Hook(_SCHEDULER, "Scheduler.init_ipc_channels", "self port_args", "get_parallel"),
-    Hook(_SCHEDULER, "Scheduler.event_loop_overlap", uses="ingest_requests pause_state paused"),
-    Hook(_SCHEDULER, "Scheduler._process_input_request", "self recv_req"),
-    Hook(_SCHEDULER, "Scheduler.init_weight_updater", uses="weight_updater"),
-    Hook(_UPDATER, "SchedulerWeightUpdaterManager", uses="offload_tags"),
-    Hook(_MANAGER, "TokenizerManager.dump_requests_before_crash", "self"),
-    Hook(_MANAGER, "TokenizerManager", uses="tokenizer_ipc_name get_serving"),
+    Hook(_REQUEST, "Req._check_token_based_finish", "self new_accepted_tokens", "ignore_eos ignored_stop_token_len"),
+    Hook("utils/weight_versions.py", "record_weight_version_events", uses="weight_version_events WeightVersionEvent"),
+    Hook("utils/weight_versions.py", "compute_weight_version_spans", "events current_version num_output_tokens", "old_version"),
+)
+STREAMS = Feature(
+    "streams",
+    "The streams of this instance end with it",
+    {
+        "sglang.srt.entrypoints.harmony_utils": "server.patch_clock",
+        "sglang.srt.entrypoints.openai.serving_base": "server.patch_rendering",
+        "sglang.srt.entrypoints.openai.serving_responses": "server.patch_responses",
+        "sglang.srt.lora.lora_registry": "identity.patch_registry",
+        "sglang.srt.managers.scheduler": "scheduler.patch_scheduler",
+        "sglang.srt.managers.scheduler_components.output_streamer": "scheduler.patch_streamer",
+        "sglang.srt.managers.tokenizer_manager": "frontend.patch_manager identity.patch_manager",
+        "transformers.utils.chat_template_utils": "server.patch_clock",
+    },
+    _STREAMS_HOOKS,
+    needs="reports versions",
+)
+
+_PAIR_STREAMS_HOOKS = (
+    Hook(_REQUEST, "Req.build_rebootstrap_payload", uses="origin_input_ids output_ids"),
+    Hook(_DECODE, "DecodePreallocQueue.add", "self req is_retracted is_rebootstrap"),
+    Hook(_DECODE, "DecodePreallocQueue._submit_prefill_recompute", "self decode_req"),
+    Hook("disaggregation/decode_schedule_batch_mixin.py", "ScheduleBatchDisaggregationDecodeMixin.process_prebuilt", uses="current_token"),
+)
+PAIR_STREAMS = Feature(
+    "pair_streams",
+    "The streams of a decoder end with it",
+    {
+        "sglang.srt.disaggregation.decode": "scheduler.patch_decode_queue",
+        "sglang.srt.disaggregation.decode_schedule_batch_mixin": "scheduler.patch_prebuilt",
+    },
+    _PAIR_STREAMS_HOOKS,
+    needs="streams",
+)
+
+_QUEUE_ORDER_HOOKS = (
     Hook("managers/schedule_policies/planner.py", "SchedulePlanner.calc_priority", "self waiting"),
     Hook(_SCHEDULER, "Scheduler.request_lists", uses="disagg_prefill_bootstrap_queue disagg_decode_prealloc_queue"),
     Hook(_DECODE, "SchedulerDisaggregationDecodeMixin._get_new_prebuilt_batch", uses="waiting_queue reorder"),
     Hook(_DECODE, "DecodePreallocQueue.move_preallocated", uses="queue items reorder"),
     Hook("managers/scheduler_components/request_list.py", "IndexedReqList.req_of", "self item"),
-    *(Hook(_UPDATER, f"SchedulerWeightUpdaterManager.{name}") for name in WEIGHT_UPDATES),
 )
+QUEUE_ORDER = Feature(
+    "queue_order",
+    "A continuation waits behind new requests",
+    {
+        "sglang.srt.managers.schedule_policies.planner": "queueing.patch_planner",
+        "sglang.srt.managers.scheduler": "queueing.patch_scheduler",
+    },
+    _QUEUE_ORDER_HOOKS,
+    needs="streams",
+)
+
+FEATURES = (REPORTS, HEALTH, CRASHES, STREAMS, PAIR_STREAMS, QUEUE_ORDER)

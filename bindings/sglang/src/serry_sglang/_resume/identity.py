@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import http.client
 import logging
 import os
 import pathlib
@@ -17,6 +18,7 @@ from typing import Any
 from _serry_plugin import checkpoint
 from _serry_plugin.adapters import Adapters
 from _serry_plugin.identity import UNREADABLE, digest, essential, local_path
+from _serry_plugin.middleware import REPORT, Headers
 from _serry_plugin.state import Model
 
 from .sampling import setting
@@ -25,6 +27,9 @@ logger = logging.getLogger("serry_sglang")
 
 _INSTANCE_SETTINGS = ("context_len", "encoder_only", "language_only")
 """SGLang adds these to a model's configuration. The limit on tokens is compared for each stream."""
+
+_LOADED = "x-serry-loaded"
+"""In /health, a digest of the weights that an instance has now, for instances that copy them."""
 
 _adapters = Adapters(logger)
 _adapter_paths: dict[str, str] = {}  # by SGLang's id, which is new for each load
@@ -43,6 +48,7 @@ class Identity:
             with contextlib.suppress(*UNREADABLE):  # SGLang reports that
                 self._stamp = checkpoint.stamp(self._files())
         self._weights: asyncio.Future[str] | None = None
+        self._of_seed = self._ask_seed()
 
     def read(self) -> asyncio.Future[str]:
         """Begins to read the weights. Call it as soon as the model is loaded, because its files may be replaced later."""
@@ -53,6 +59,24 @@ class Identity:
         adapter = await asyncio.to_thread(_of_adapter, lora_id) if lora_id else ""
         return Model(self._config, await asyncio.shield(self.read()), adapter, None)
 
+    def for_copies(self, updates: list[str]) -> Headers:
+        """updates has the versions of those schedulers that no longer have the checkpoint."""
+        if not (read := self.read()).done():
+            return []
+        return [(_LOADED.encode(), (digest(read.result(), updates) if updates else read.result()).encode())]
+
+    def _ask_seed(self) -> str:
+        """Returns the digest of the instance from which this one copies its weights, or "" if there is none that tells."""
+        prefix = "remote_instance_weight_loader_seed_instance"
+        if self._format != "remote_instance" or not setting(f"{prefix}_ip"):
+            return ""
+        try:
+            with contextlib.closing(http.client.HTTPConnection(setting(f"{prefix}_ip"), setting(f"{prefix}_service_port"), 60)) as seed:
+                seed.request("GET", "/health", headers={REPORT.decode(): "1"})
+                return seed.getresponse().getheader(_LOADED, "")
+        except (OSError, http.client.HTTPException):
+            return digest(uuid.uuid4().hex)
+
     def _files(self) -> list[pathlib.Path]:
         path = local_path(self._source, self._revision, setting("download_dir"))
         return checkpoint.weight_files(path, self._format) if path else []
@@ -61,6 +85,10 @@ class Identity:
         if self._format == "dummy":  # each rank fills its own slices, with a fixed seed
             return digest("dummy", setting("tp_size"), setting("pp_size"))
         try:
+            if self._of_seed:
+                if self._ask_seed() != self._of_seed:
+                    raise ValueError("the instance from which they were copied has been updated meanwhile, or does not answer")
+                return self._of_seed
             files = self._files()
             sampled = checkpoint.sampled_digest(files)
             if self._stamp not in (None, checkpoint.stamp(files)):

@@ -6,7 +6,7 @@ import copy
 import json
 from typing import Any, NamedTuple
 
-from _serry_plugin.state import Model, Prompt
+from _serry_plugin.state import Model, Prompt, Starts
 
 KEY = "serry_resume"
 """Of an order in a request's custom_params, and of a report in an output's customized_info."""
@@ -24,6 +24,8 @@ class Order(NamedTuple):
     earlier_prompt: Prompt | None
     any_weights: bool
     tokens: list[int]
+    starts: Starts
+    less_room: bool
 
 
 class Report(NamedTuple):
@@ -31,6 +33,9 @@ class Report(NamedTuple):
 
     prompt: Prompt
     version: str
+    starts: Starts
+    room: int
+    """This instance's limit on the tokens, which may be below the prompt's."""
 
 
 def with_order(params: Any, order: Order | None) -> Any:
@@ -47,5 +52,7 @@ def has_order(params: Any) -> bool:
 
 def order_of(params: Any) -> Order:
     """Raises ValueError or TypeError if the parameters carry something else. SGLang's Rust server lets a client's own through."""
-    model, sampling, earlier, prompt, any_weights, tokens = json.loads(params.custom_params[KEY])
-    return Order(Model(*model), sampling, earlier and Model(*earlier), prompt and Prompt(*prompt), any_weights, list(tokens))
+    model, sampling, earlier, prompt, any_weights, tokens, starts, less_room = json.loads(params.custom_params[KEY])
+    earlier, prompt = earlier and Model(*earlier), prompt and Prompt(*prompt)
+    starts = [(str(label), int(start)) for label, start in starts]
+    return Order(Model(*model), sampling, earlier, prompt, any_weights, list(tokens), starts, less_room)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from _serry_plugin.features import OFF
 from _serry_plugin.identity import digest
 from sglang.srt.runtime_context import get_context
 
@@ -34,6 +35,7 @@ def obstacle(request: Any) -> str:
         "its prompt has embeddings": request.input_embeds is not None or request.positional_embed_overrides is not None,
         "its model is a diffusion model": setting("dllm_algorithm") is not None,
         "its instance adds watermarks": setting("enable_watermark"),
+        "the plugin's feature pair_streams is off in its instance": "pair_streams" in OFF and setting("disaggregation_mode") != "null",
         "SGLang cannot prefill the output of such a prompt for a decoder": setting("disaggregation_mode") != "null"
         and (request.mm_inputs is not None or request.bidir_prefix_len >= 0),
     }

@@ -1,7 +1,7 @@
 """Gives a resumed request its output in the scheduler, which then treats it like one that it has retracted.
 
-Penalties and min_new_tokens follow from the output, and a seed's numbers from the position. The grammar and the count of reasoning
-tokens are restored here.
+Penalties and min_new_tokens follow from the output, and a seed's numbers from the position. The grammar, the count of reasoning
+tokens and the weight versions are restored here.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import functools
 import hashlib
 import itertools
 import math
-from collections.abc import Callable
+import sys
 from typing import Any
 
-from _serry_plugin.state import Prompt, check_generation, check_input, check_model, check_output
-from sglang.srt.runtime_context import get_serving
+from _serry_plugin.state import Prompt, Starts, check_generation, check_input, check_model, check_output
+from sglang.srt.utils.weight_versions import WeightVersionEvent, compute_weight_version_spans
 
-from .._versions import WEIGHTS
-from . import hooks, messages
+from .._loaded.record import WEIGHTS
+from . import messages
 
 _ARRIVALS = itertools.count()
 
@@ -33,11 +33,6 @@ class _Recorded:
     """The weight version of the last report."""
     awaits_prefiller: bool = False
     """The proxy has asked a prefiller for the KV blocks of the prompt and the output."""
-
-
-def _version() -> str:
-    WEIGHTS.relabel(get_serving().weight_version or WEIGHTS.label)
-    return WEIGHTS.version
 
 
 def patch_scheduler(module: Any) -> None:
@@ -67,12 +62,12 @@ def _obey(scheduler: Any, req: Any, order: messages.Order) -> None:
     if order.earlier_model or order.tokens:
         req.serry_arrival = next(_ARRIVALS)
     if order.earlier_model:
-        check_model(order.earlier_model, order.model._replace(version=_version()), order.any_weights)
+        check_model(order.earlier_model, order.model._replace(version=WEIGHTS.version), order.any_weights)
     if order.earlier_prompt:
         check_input(order.earlier_prompt, prompt)
         if role != "prefill":
-            check_generation(order.earlier_prompt, prompt)
-            prompt, params.max_new_tokens = order.earlier_prompt, order.earlier_prompt.limit  # this instance may have more room
+            check_generation(order.earlier_prompt, prompt, order.less_room)
+            prompt, params.max_new_tokens = order.earlier_prompt, min(order.earlier_prompt.limit, prompt.limit)
     if role == "prefill":
         check_output(order.tokens, req.vocab_size, scheduler.max_req_input_len - len(req.origin_input_ids))
         if order.tokens:
@@ -80,7 +75,7 @@ def _obey(scheduler: Any, req: Any, order: messages.Order) -> None:
         return
     if order.tokens:
         check_output(order.tokens, req.vocab_size, params.max_new_tokens - 1)
-        _restore(scheduler, req, order.tokens)
+        _restore(scheduler, req, order.tokens, order.starts)
     req.serry = _Recorded(prompt, awaits_prefiller=role == "decode" and bool(order.tokens))
 
 
@@ -88,13 +83,18 @@ def _digest(tokens: Any) -> str:
     return hashlib.blake2b(array.array("q", tokens), digest_size=8).hexdigest()
 
 
-def _restore(scheduler: Any, req: Any, tokens: list[int]) -> None:
+def _restore(scheduler: Any, req: Any, tokens: list[int], starts: Starts) -> None:
     for token in tokens if req.grammar is not None else ():
         try:
             req.grammar.accept_token(token)
         except ValueError:
             raise ValueError("the new instance's grammar rejects its tokens") from None
     req.output_ids.extend(tokens)
+    _mark_accepted(req)
+    if req.sampling_params.ignore_eos:
+        req._check_token_based_finish(tokens)  # the finish reason tells where the answer would have ended
+    spans = itertools.pairwise([*starts, ("", len(tokens))])
+    req.weight_version_events = [WeightVersionEvent(old_version=label, num_output_tokens=end) for (label, _), (_, end) in spans]
     req.is_retracted = req.retracted_stain = True
     scheduler.batch_result_processor._maybe_update_reasoning_tokens(req, tokens)
     if not req.return_logprob:
@@ -108,6 +108,25 @@ def _restore(scheduler: Any, req: Any, tokens: list[int]) -> None:
         kept.output_token_ids_logprobs_val, kept.output_token_ids_logprobs_idx = [[] for _ in tokens], [[] for _ in tokens]
     kept.input_token_logprobs_val, kept.input_token_logprobs_idx, req.input_logprob_sent = [], [], True
     req.logprob_start_len = -1  # the prefill then computes logits for its last token only
+
+
+def _mark_accepted(req: Any) -> None:
+    """A decoder gives the last token to every grammar that has no current_token. Only some backends set that themselves."""
+    if req.grammar is not None and req.grammar.current_token is None:
+        req.grammar.current_token = req.output_ids[-1]
+
+
+def patch_prebuilt(module: Any) -> None:
+    """Covers the requests that a decoder retracts itself, as it does for an update of the weights."""
+    original = module.ScheduleBatchDisaggregationDecodeMixin.process_prebuilt
+
+    @functools.wraps(original)
+    def process_prebuilt(self: Any, *more: Any, **named: Any) -> None:
+        original(self, *more, **named)
+        for req in self.reqs:
+            _mark_accepted(req)
+
+    module.ScheduleBatchDisaggregationDecodeMixin.process_prebuilt = process_prebuilt
 
 
 def _extend_prompt(req: Any, tokens: list[int]) -> None:
@@ -142,25 +161,11 @@ def patch_streamer(module: Any) -> None:
     def accept(self: Any, *, req: Any) -> None:
         before = len(self.output_reqs)
         original(self, req=req)
-        if (recorded := req.serry) and len(self.output_reqs) > before and recorded.reported != (version := _version()):
+        if (recorded := req.serry) and len(self.output_reqs) > before and recorded.reported != (version := WEIGHTS.version):
             recorded.reported = version
             rows = self.customized_info.setdefault(messages.KEY, [[] for _ in self.output_reqs])
-            rows[-1] = [[list(recorded.prompt), version]]
+            spans = compute_weight_version_spans(req.weight_version_events, WEIGHTS.label, sys.maxsize)
+            starts = [[span.version, span.start] for span in spans]
+            rows[-1] = [[list(recorded.prompt), version, starts, req.sampling_params.max_new_tokens]]
 
     module._GenerationStreamAccumulator.accept = accept
-
-
-def patch_weight_updater(module: Any) -> None:
-    updater = module.SchedulerWeightUpdaterManager
-    for name in hooks.WEIGHT_UPDATES:
-        setattr(updater, name, _overwriting(getattr(updater, name)))
-
-
-def _overwriting(original: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(original)
-    def update(*arguments: Any, **named: Any) -> Any:
-        _version()  # a label that was set before this update does not name its weights
-        WEIGHTS.overwrite()  # first, because an update that fails may have changed a part
-        return original(*arguments, **named)
-
-    return update

@@ -11,8 +11,9 @@ from typing import Any
 
 from sglang.srt.runtime_context import get_exec
 
-from .._versions import WEIGHTS
-from .rank import RANK, group_origin
+from .._loaded import group
+from .._loaded.record import WEIGHTS, Origin
+from .rank import RANK
 
 _NO_COPY = "the group has no copy of the weights of its last update. Update it through serry.weights or from the disk"
 
@@ -26,11 +27,11 @@ def patch_reload(module: Any) -> None:
 
     @functools.wraps(original)
     def reload(missing_logical_experts: Any, **named: Any) -> None:
-        if missing_logical_experts and RANK.origin.kind == "memory":
+        if missing_logical_experts and WEIGHTS.origin.kind == "memory":
             raise RuntimeError(f"cannot reload the experts of a lost rank: {_NO_COPY}")
-        if RANK.origin.kind != "checkpoint":
+        if WEIGHTS.origin.kind != "checkpoint":
             named["expert_backup_client"] = None  # it has the checkpoint's experts
-        if RANK.origin.kind == "serry":
+        if WEIGHTS.origin.kind == "serry":
             named["update_weights_from_disk_callable"] = from_receiver
         original(missing_logical_experts, **named)
 
@@ -64,21 +65,24 @@ def _following(join: Callable[[Any], None]) -> Callable[[Any], None]:
 
 
 def _follow_group() -> None:
-    origin = group_origin()
-    if origin == RANK.origin:
-        return
+    if (record := group.shared()) is not None:
+        reloaded = record.origin.kind == "disk" and record.version != WEIGHTS.version
+        if reloaded or record.origin != WEIGHTS.origin:
+            _load(record.origin)
+        vars(WEIGHTS).update(vars(record))
+        RANK.adopt_label()
+
+
+def _load(origin: Origin) -> None:
     if origin.kind == "serry":
         RANK.fetch(origin.version, [origin.peer])
         RANK.receiver.wait()
         if RANK.receiver.status.vote != origin.vote:
             raise RuntimeError(f"cannot join: version {origin.version} is now of another run than the group's. Update the group first")
-        RANK.switch(origin.label)
+        RANK.switch(None)
     elif origin.kind == "disk":
         loaded, message = RANK.runner.weight_updater.update_weights_from_disk(origin.path, origin.load_format)
         if not loaded:
             raise RuntimeError(f"cannot join: the group's weights are those in {origin.path}: {message}")
-        WEIGHTS.overwrite()
-        RANK.set_origin(origin)
-    else:
+    elif origin.kind == "memory":
         raise RuntimeError(f"cannot join: {_NO_COPY}")
-    RANK.adopt_label()

@@ -9,6 +9,7 @@ import time
 import uuid
 from typing import Any
 
+from _serry_plugin.features import OFF
 from sglang.srt.managers import io_struct
 
 from . import options
@@ -17,6 +18,7 @@ from .steps import BUSY, FETCHING, NOT_BEGUN, Step
 _POLL = 0.2  # seconds between two steps
 _PATIENCE = 600.0  # seconds for one step, at least
 _SWITCHES = 10  # each attempt retracts the running requests
+_STANDSTILL = 10.0  # seconds in which no KV transfer ends, after which those that wait are aborted
 _LOCK = asyncio.Lock()  # one update at a time
 
 
@@ -44,7 +46,7 @@ async def _update(manager: Any, update: options.Update, label: str) -> tuple[boo
         done, message = await _run(manager, fetch)
         if done:
             switches += 1
-            done, message = await _switch(manager, dataclasses.replace(fetch, name="switch"), label)
+            done, message = await _switch(manager, dataclasses.replace(fetch, name="switch"), label, deadline)
         if done:
             return True, f"serving version {update.version}"
         if message not in (FETCHING, NOT_BEGUN, BUSY) or switches == _SWITCHES:
@@ -54,11 +56,34 @@ async def _update(manager: Any, update: options.Update, label: str) -> tuple[boo
         await asyncio.sleep(_POLL)
 
 
-async def _switch(manager: Any, step: Step, label: str) -> tuple[bool, str]:
+async def _drain(manager: Any, deadline: float) -> None:
+    """Holds new requests back until the KV transfers have ended.
+
+    The other side may hold back a request that this side has admitted, for its own update. Only an abort ends that wait.
+    """
+    if manager.tokenizer_ipc_name is None:
+        manager.is_pause = True
+    else:  # in this mode the router pauses all tokenizer workers, and no scheduler. It aborts nothing itself.
+        await manager._pause_continue_through_router(io_struct.PauseGenerationReqInput(mode="abort"))
+    seen: set[str] = set()
+    advanced = time.monotonic()
+    while time.monotonic() < deadline:
+        await asyncio.sleep(_POLL)  # first, for the requests that are being tokenized
+        done, left = await _run(manager, Step("evict" if time.monotonic() > advanced + _STANDSTILL else "drain"))
+        if done:
+            return
+        if left not in seen:
+            seen.add(left)
+            advanced = time.monotonic()
+
+
+async def _switch(manager: Any, step: Step, label: str, deadline: float) -> tuple[bool, str]:
     """Running requests are retracted, and prefilled again with the new weights. A server that its user has paused stays paused."""
     pauses = not manager.is_pause
     try:
         if pauses:
+            if manager.disaggregation_mode.value != "null" and "pair_updates" not in OFF:
+                await _drain(manager, deadline)
             await manager.pause_generation(io_struct.PauseGenerationReqInput(mode="retract"))
         done, message = await _run(manager, step, label)
         if done:

@@ -1,20 +1,19 @@
-"""The weights of one scheduler process: its receiver, and where the weights in its model came from."""
+"""The weights of one scheduler process: its receiver, and its way into the model."""
 
 from __future__ import annotations
 
-import dataclasses
 import functools
-import json
 import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import torch
 from _serry_plugin import checkpoint
 from _serry_plugin.identity import local_path
-from sglang.srt.runtime_context import get_context, get_exec, get_parallel
+from sglang.srt.runtime_context import get_context, get_parallel
 
-from .._versions import WEIGHTS
+from .._loaded import group
+from .._loaded.record import WEIGHTS, Origin
 from . import fit, options
 
 if TYPE_CHECKING:
@@ -22,28 +21,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("serry_sglang")
 
-_ORIGIN_KEY = "serry/weights"
-
-
-@dataclasses.dataclass(frozen=True)
-class Origin:
-    """Says how a rank can get the weights of its group again."""
-
-    kind: Literal["checkpoint", "disk", "serry", "memory"] = "checkpoint"
-    """memory stands for SGLang's updates of which no copy is kept."""
-    label: str = dataclasses.field(default="", compare=False)
-    """SGLang's weight version."""
-    path: str = ""
-    load_format: str = ""
-    version: int = 0
-    vote: int = 0
-    peer: str = dataclasses.field(default="", compare=False)
-    """The address of a receiver that has the version."""
-
 
 class Rank:
     def __init__(self) -> None:
-        self.origin = Origin()
         self.runner: Any = None
         """SGLang's runner of the served model. Draft models keep their weights."""
 
@@ -98,30 +78,14 @@ class Rank:
         job = options.receiver_arguments(0).get("job")  # a trainer without one cannot be told from another after it has restarted
         WEIGHTS.job = f"run {self.receiver.run}" if job is None else f"job {str(job).strip()!r}"
         WEIGHTS.contents = f"{fetched.vote:x}"
-        self.set_origin(Origin("serry", label or str(version), version=version, vote=fetched.vote, peer=self.receiver.address))
+        WEIGHTS.label = label or str(version)
+        WEIGHTS.origin = Origin("serry", version=version, vote=fetched.vote, peer=self.receiver.address)
+        group.share(self.runner)
         logger.info("serving version %d: received %d of %d bytes", version, fetched.received_bytes, fetched.total_bytes)
 
-    def set_origin(self, origin: Origin) -> None:
-        """Rank 0 of an elastic group also leaves it in SGLang's store, for ranks that join later."""
-        self.origin = origin
-        if get_exec().moe.elastic_ep_backend is not None and self.runner._elastic_global_rank() == 0:
-            _store().set(_ORIGIN_KEY, json.dumps(dataclasses.asdict(origin)))
-
     def adopt_label(self) -> None:
-        """Gives a scheduler that is still starting the weight version of its origin."""
-        if self.origin.label:
-            get_context().override("serry_sglang", weight_version=self.origin.label)
-
-
-def group_origin() -> Origin:
-    """Returns the origin of the weights of this rank's elastic group."""
-    return Origin(**json.loads(_store().get(_ORIGIN_KEY))) if _store().check([_ORIGIN_KEY]) else Origin()
-
-
-def _store() -> Any:
-    from sglang.srt.distributed.utils import get_global_tcp_store
-
-    return get_global_tcp_store()
+        """Gives a scheduler that is still starting the weight version of its record."""
+        get_context().override("serry_sglang", weight_version=WEIGHTS.label)
 
 
 RANK = Rank()

@@ -9,10 +9,11 @@ from typing import Any
 
 import torch
 from sglang.srt.managers.io_struct import PluginWeightUpdateReqOutput
-from sglang.srt.runtime_context import get_exec, get_parallel, get_serving, is_control_broadcast_local
+from sglang.srt.runtime_context import get_exec, get_parallel, is_control_broadcast_local
 
-from . import options
-from .rank import RANK, Origin
+from .._loaded.record import WEIGHTS
+from . import options, transfers
+from .rank import RANK
 from .steps import BUSY, FETCHING, NOT_BEGUN, Step
 
 logger = logging.getLogger("serry_sglang")
@@ -31,14 +32,17 @@ class _Steps:
     def run(self, request: Any) -> Any:
         step = Step(**request.payload)
         if step.name == "label":
-            return PluginWeightUpdateReqOutput(rid=request.rid, success=True, message=RANK.origin.label)
+            return PluginWeightUpdateReqOutput(rid=request.rid, success=True, message=WEIGHTS.label)
+        if step.name in ("drain", "evict"):
+            left = transfers.unfinished(self._updater.scheduler, evict=step.name == "evict")
+            return PluginWeightUpdateReqOutput(rid=request.rid, success=not left, message=f"{left} requests wait for a KV transfer")
         if obstacle := self._obstacle():
             return PluginWeightUpdateReqOutput(rid=request.rid, success=False, message=obstacle)
         votes, message = self._vote(functools.partial(self._prepare, step))
         if not message and step.name == "switch":
             self._updater.scheduler.wait_for_launched_forward()
             RANK.switch(request.weight_version, votes)  # an exception ends the scheduler, whose model has only a part of the version
-            self._updater.record_weight_version_after_update(RANK.origin.label)
+            self._updater.record_weight_version_after_update(WEIGHTS.label)
         return PluginWeightUpdateReqOutput(rid=request.rid, success=not message, message=message)
 
     def catch_up(self) -> None:
@@ -109,10 +113,9 @@ class _Steps:
 
 
 def patch_updater(module: Any) -> None:
-    """Its wrappers are outside those of _resume, which would take each step for an update by other means."""
+    """Its wrappers are outside those of _loaded, which would take each step for an update by other means."""
     manager = module.SchedulerWeightUpdaterManager
     original_init, original_plugin = manager.__post_init__, manager.plugin_weight_update
-    original_disk = manager.update_weights_from_disk
 
     @functools.wraps(original_init)
     def init(self: Any) -> None:
@@ -128,26 +131,4 @@ def patch_updater(module: Any) -> None:
             return self._plugin_state[options.HANDLER].run(recv_req)
         return original_plugin(self, recv_req)
 
-    @functools.wraps(original_disk)
-    def update_weights_from_disk(self: Any, recv_req: Any) -> Any:
-        before = RANK.runner.load_config
-        output = original_disk(self, recv_req)
-        if RANK.runner.load_config is not before:  # the reply also reports a failure if only the cache was not flushed
-            RANK.set_origin(Origin("disk", get_serving().weight_version or "", recv_req.model_path, recv_req.load_format))
-        elif RANK.origin.kind == "serry":  # SGLang may have rolled back to the checkpoint
-            RANK.set_origin(Origin("memory"))
-        return output
-
     manager.__post_init__, manager.plugin_weight_update = init, plugin_weight_update
-    manager.update_weights_from_disk = update_weights_from_disk
-    manager.begin_weight_update = _without_copy(manager.begin_weight_update)
-    manager.update_weights_from_ipc = _without_copy(manager.update_weights_from_ipc)
-
-
-def _without_copy(original: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    @functools.wraps(original)
-    def update(self: Any, recv_req: Any) -> Any:
-        RANK.set_origin(Origin("memory"))
-        return original(self, recv_req)
-
-    return update

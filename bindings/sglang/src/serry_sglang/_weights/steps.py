@@ -15,8 +15,11 @@ BUSY = "the prefix cache cannot be cleared, because requests still hold KV block
 class Step:
     """Travels as the payload of SGLang's PluginWeightUpdateReqInput."""
 
-    name: Literal["fetch", "switch", "label"]
-    """fetch begins a fetch or asks how it goes. label asks for the weight version that the server has started with."""
+    name: Literal["fetch", "drain", "evict", "switch", "label"]
+    """fetch begins a fetch or asks how it goes. label asks for the weight version that the server has started with.
+
+    drain asks whether the KV transfers of a pair have ended. evict also aborts those that wait for the other side.
+    """
     update: str = ""
     """Is the same in all steps of one update."""
     version: int = 0

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import pathlib
 
-from _serry_plugin.imports import patch_on_import
+from _serry_plugin import features
 
 from . import hooks
 
@@ -19,13 +19,6 @@ def register() -> None:
     """Patches the modules of vLLM that this process uses. vLLM calls this in each of its processes."""
     import vllm
 
-    if change := hooks.change(pathlib.Path(vllm.__file__).parent):
-        logging.getLogger("vllm.serry").warning(
-            "serry-vllm cannot resume streams in vLLM %s, because %s. Only plain text survives this instance, and a "
-            "MooncakeStoreConnector needs a cache_prefix for each model; install vLLM %s",
-            vllm.__version__,
-            change,
-            hooks.VERSIONS,
-        )
-        return
-    patch_on_import(__name__, hooks.PATCHES)
+    root = pathlib.Path(vllm.__file__).parent
+    misfit = f"serry-vllm does not fit vLLM {vllm.__version__} (install {hooks.TESTED})"
+    features.enable(root, {__name__: hooks.features(root)}, logging.getLogger("vllm.serry"), misfit)

@@ -37,15 +37,23 @@ class Chunk:
         return json.dumps(fields, separators=(",", ":"), allow_nan=False)
 
 
+def encode_tokens(prompt: int, choice: int, tokens: list[int]) -> str:
+    """Is a fast Chunk.encode for the usual chunk, which has nothing else."""
+    return f'{{"prompt":{prompt},"choice":{choice},"tokens":{tokens}}}' if prompt or choice else f'{{"tokens":{tokens}}}'
+
+
 def decode(value: Any) -> Chunk:
     """Returns the chunk that some parsed JSON describes, or raises ValueError."""
     if not isinstance(value, dict) or not value.keys() <= Chunk.__dataclass_fields__.keys():
         raise ValueError("a chunk must be an object with known fields")
     c = Chunk(**value)
+    has_tokens = isinstance(c.tokens, list) and all(map(is_index, c.tokens))
+    if has_tokens and value.keys() == {"tokens"}:
+        return c
     valid = {
         "prompt": is_index(c.prompt),
         "choice": is_index(c.choice),
-        "tokens": isinstance(c.tokens, list) and all(map(is_index, c.tokens)),
+        "tokens": has_tokens,
         "finish_reason": c.finish_reason is None or c.finish_reason in FINISH_REASONS,
         "stop_reason": isinstance(c.stop_reason, int | str | None),
         "logprobs": _are_positions(c.logprobs),

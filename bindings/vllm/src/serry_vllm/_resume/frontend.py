@@ -13,14 +13,15 @@ from typing import Any
 
 from _serry_plugin.identity import digest
 from _serry_plugin.session import Session, current
-from _serry_plugin.state import Model, Prompt, check_generation, check_input, check_model, check_output
+from _serry_plugin.state import Model, Prompt, check_generation, check_input, check_model, check_output, lack_of_room
+from _serry_plugin.versions import MIXED, name
 from vllm.exceptions import GracefulHTTPError, VLLMValidationError
 from vllm.logprobs import Logprob
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.engine import EngineCoreOutput, FinishReason
 
 from . import core, identity, sampling, steps, versions
-from .chunks import FINISH_REASONS, Chunk, Position
+from .chunks import FINISH_REASONS, Chunk, Position, encode_tokens
 
 _LEAST_LOGPROB = -9999.0  # which vLLM's routes report in place of anything less
 
@@ -41,6 +42,9 @@ class Generation:
         self._checked: set[int] = set()  # the choices that have a new token, whose weight version was compared
         self._continues = False
         self._unseen = 0  # replayed outputs that have yet to pass through record
+        self._states: dict[int, Any] = {}  # vLLM's RequestState of each choice
+        self._paired = False  # the version of the first token was compared with the prefiller's
+        self._lack_of_room = ""  # the refusal at this instance's limit on tokens, if that is below the stream's
         self._refusal = ""
         self._obstacle = self._find_obstacle(params)
         if self._obstacle and (self._streamed or self._prompt == 0):
@@ -61,13 +65,20 @@ class Generation:
                 if session.earlier or session.keeps_state and self._streamed:
                     await self._identify()
                 async for output in outputs:
-                    if self._continues:
-                        await asyncio.sleep(0)  # a long replay must not hold up the other requests
-                    if self._unseen:
+                    if self._unseen and hasattr(output, "serry_replayed"):
                         self._unseen -= 1
-                    else:
+                        await session.pace_replay()
+                        yield output
+                        if not self._unseen:
+                            await session.flush()
+                        continue
+                    if self._continues:
+                        await session.pace_backlog()
+                    if session.unsent:
                         await session.flush()  # tokens without events also show the proxy that the instance works
-                        self._note(output)
+                    if not self._paired:
+                        await self._check_pair()
+                    self._note(output)
                     yield output
         except GracefulHTTPError:  # the queue has filled up since the route checked it
             if self._streamed and not session.path.endswith("/completions"):  # other streams would break off, as in a crash
@@ -80,6 +91,8 @@ class Generation:
             session.refuse(self._refusal)
             await session.flush()
             raise VLLMValidationError(f"cannot continue the stream, because {self._refusal}") from None
+        finally:
+            self._states.clear()  # the session and its generations are a cycle, which would keep the tokens
 
     async def _identify(self) -> None:
         """Finds out which model serves the request, and prepares a refusal if it differs from the earlier one."""
@@ -93,24 +106,44 @@ class Generation:
             except ValueError as error:
                 self._refusal = str(error)
 
+    async def _check_pair(self) -> None:
+        """Aborts a request whose KV blocks were computed with other weights than its first token."""
+        session = self._session
+        for version in filter(None, (state.serry_first_version for state in self._states.values())):
+            self._paired, session.weights = True, name(version)
+            if session.weights and session.prefillers_weights not in ("", session.weights):
+                session.abort(mixed_versions=True)
+                await session.flush()
+                raise VLLMValidationError(MIXED)
+
     def _note(self, output: Any) -> None:
+        session = self._session
         if self._model and (version := steps.version_of(output)) is not None:
-            self._follow(self._model, version, {part.index for part in output.outputs})
+            if session.earlier or version != self._model.version:
+                self._follow(self._model, version, {part.index for part in output.outputs})
         for part in output.outputs:
-            if part.finish_reason == "abort":
-                self._session.abort()
-            if not self._streamed or part.finish_reason not in (None, *FINISH_REASONS):
+            if (reason := part.finish_reason) == "abort":
+                session.abort()
+            elif reason == "length" and self._lack_of_room:
+                self._refusal = self._lack_of_room
+                raise ValueError(self._refusal)
+            if not self._streamed or reason and reason not in FINISH_REASONS:
                 continue
-            chunk = Chunk(self._prompt, part.index, list(part.token_ids), part.finish_reason, part.stop_reason, _positions(part.logprobs))
-            if part.index not in self._begun:
-                self._begun.add(part.index)
-                chunk.context, chunk.prompt_logprobs = self._context, _positions(output.prompt_logprobs)
             if self._model:
-                self._session.note_state(self._model)
+                session.note_state(self._model, (self._prompt, part.index), self._states[part.index].weight_version_starts)
             try:
-                self._session.note(f"chunk {len(chunk.tokens)} {chunk.encode()}")
+                session.note(f"chunk {len(part.token_ids)} {self._encode(output, part)}")
             except ValueError:
-                self._session.note("obstacle a log-probability is not a number")
+                session.note("obstacle a log-probability is not a number")
+
+    def _encode(self, output: Any, part: Any) -> str:
+        if part.index in self._begun and not part.finish_reason and not part.logprobs:
+            return encode_tokens(self._prompt, part.index, list(part.token_ids))
+        chunk = Chunk(self._prompt, part.index, list(part.token_ids), part.finish_reason, part.stop_reason, _positions(part.logprobs))
+        if part.index not in self._begun:
+            self._begun.add(part.index)
+            chunk.context, chunk.prompt_logprobs = self._context, _positions(output.prompt_logprobs)
+        return chunk.encode()
 
     def _follow(self, model: Model, version: str, choices: set[int]) -> None:
         """Keeps the weight version of new tokens. It raises ValueError if the weights have changed while the request was queued."""
@@ -126,16 +159,19 @@ class Generation:
 
     def resume(self, processor: Any, request: Any, choice: int) -> None:
         """Replays what earlier instances have generated for a choice, and changes the request that the engine is about to get."""
+        state = self._states[choice] = processor.request_states[request.request_id]
         if not self._streamed and self._model is None:
             return
-        state = processor.request_states[request.request_id]
         queue, chunks = state.queue, self._session.recorded.pop((self._prompt, choice), []) if self._streamed else []
         try:
             if choice == 0:
                 self._prepare(processor, state, request)
             if self._streamed and (prompt := self._session.prompts.get(self._prompt)):
-                request.sampling_params.max_tokens = prompt.limit  # this instance may have more room than the first
+                room = self._room(state, request.sampling_params)
+                request.sampling_params.max_tokens = min(prompt.limit, room)
+                self._lack_of_room = lack_of_room(prompt.limit, room) if room < prompt.limit else ""
             if chunks and not self._refusal:
+                state.weight_version_starts[:] = self._session.starts[self._prompt, choice]
                 self._resume(processor, state, request, chunks)
                 self._begun.add(choice)
             elif self._session.earlier:
@@ -165,7 +201,7 @@ class Generation:
         earlier = session.prompts.setdefault(self._prompt, prompt)
         check_input(earlier, prompt)
         if self._streamed:
-            check_generation(earlier, prompt)
+            check_generation(earlier, prompt, session.less_room)
 
     def _room(self, state: Any, params: Any) -> int:
         return int(min(params.max_tokens, self._config.model_config.max_model_len - state.prompt_len))
@@ -181,6 +217,7 @@ class Generation:
         room = self._room(state, params)
         check_output(tokens, self._config.model_config.get_vocab_size(), room if finished else room - 1)
         for output in _replay(processor, state, chunks):
+            output.serry_replayed = True
             queue.put(output)
             self._unseen += 1
         if finished:
@@ -246,7 +283,7 @@ def patch_output_processor(module: Any) -> None:
         params = request.sampling_params
         if params is not None and core.OUTPUT in (params.extra_args or ()):  # a client has put it into vllm_xargs
             request.sampling_params = params = copy.copy(params)
-            params.extra_args = {name: value for name, value in params.extra_args.items() if name != core.OUTPUT}
+            params.extra_args = {key: value for key, value in params.extra_args.items() if key != core.OUTPUT}
         original(self, request, prompt, parent_req, request_index, *more, **named)
         session = current.get()
         if session is not None and request.external_req_id in session.generations:

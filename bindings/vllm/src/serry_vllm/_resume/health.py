@@ -9,7 +9,9 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
+from _serry_plugin.features import OFF
 from _serry_plugin.middleware import STALLED, Headers, state_headers
+from _serry_plugin.session import WEIGHTS
 
 from . import store
 
@@ -31,6 +33,7 @@ class Report:
         self._stalled: float | None = 0.0
         self._paused = self._draining = False
         self._updates = 0  # requests in flight for which the engine may stand still
+        self._weights = ""  # the name of their version, if the instance may be one of a pair
         self._task = asyncio.create_task(self._watch())
 
     def headers(self) -> Headers:
@@ -44,7 +47,8 @@ class Report:
         if self._stalled is None or self._llm.errored:
             return None
         paused = self._paused or bool(self._updates and self._stalled)
-        return state_headers(0 if paused else self._stalled, paused, self._draining) + self._store()
+        weights = [(WEIGHTS, self._weights.encode())] if self._weights else []
+        return state_headers(0 if paused else self._stalled, paused, self._draining) + self._store() + weights
 
     @contextlib.contextmanager
     def updating(self) -> Iterator[None]:
@@ -57,7 +61,7 @@ class Report:
             self._updates -= excused
 
     def _store(self) -> Headers:
-        fingerprint = store.fingerprint(self._llm.vllm_config)
+        fingerprint = "" if "store_keys" in OFF else store.fingerprint(self._llm.vllm_config)
         return [(STORE, fingerprint.encode())] if fingerprint else []
 
     async def _watch(self) -> None:
@@ -74,19 +78,28 @@ class Report:
         """Returns when all engines have answered, or when their set has changed, because a removed one never answers."""
         client = self._llm.engine_core
         ranks, waited = list(client.engine_ranks_managed), 0.0
-        call = asyncio.ensure_future(client.call_utility_all_async("is_scheduler_paused"))
+        call = asyncio.ensure_future(self._ask(client))
         try:
             while ranks == client.engine_ranks_managed:
                 await asyncio.wait([call], timeout=INTERVAL)
                 if call.done():
                     self._draining = _DRAINING in str(call.exception())
-                    self._paused = not self._draining and any(call.result())
+                    self._paused = not self._draining and call.result()
                     return
                 # Counting intervals leaves out the time for which this process itself could not read an answer.
                 if waited or self._may_have_requests():
                     self._stalled = waited = waited + INTERVAL
         finally:
             call.cancel()
+
+    async def _ask(self, client: Any) -> bool:
+        """Says whether an engine is paused."""
+        if self._llm.vllm_config.kv_transfer_config is not None and "versions" not in OFF:
+            states = await client.call_utility_all_async("serry_state")
+            names = {name for _, name in states}
+            self._weights = names.pop() if len(names) == 1 else ""
+            return any(paused for paused, _ in states)
+        return any(await client.call_utility_all_async("is_scheduler_paused"))
 
     def _may_have_requests(self) -> bool:
         """An API server does not know the requests of the others, and cannot ask a stuck engine for them."""

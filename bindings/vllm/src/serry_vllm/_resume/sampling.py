@@ -10,6 +10,7 @@ import functools
 import importlib.metadata
 from typing import Any
 
+from _serry_plugin.features import OFF
 from _serry_plugin.identity import digest
 
 
@@ -23,6 +24,9 @@ def obstacle(config: Any, params: Any) -> str:
         return "the state of its seed cannot be restored under speculative decoding"
     if getattr(config.model_config, "is_diffusion", False):
         return "its model is a diffusion model"
+    for feature, field in ("grammars", "structured_outputs"), ("thinking_budgets", "thinking_token_budget"):
+        if feature in OFF and getattr(params, field) is not None:
+            return f"the plugin's feature {feature} is off in its instance"
     named = [p if isinstance(p, str) else f"{p.__module__}:{p.__qualname__}" for p in config.model_config.logits_processors or ()]
     for name in *named, *_installed_processors():
         if not name.startswith("vllm."):  # vLLM's own keep nothing that does not follow from the tokens
@@ -40,7 +44,7 @@ def settings(config: Any, params: Any) -> str:
     used: dict[str, object] = {}
     if config.speculative_config is not None and not uses_v2_runner(config) and (params.logit_bias or params.min_p):
         used["ignores logit_bias and min_p"] = True
-    if params.structured_outputs is not None:
+    if params.structured_outputs is not None and "grammars" not in OFF:
         grammars = config.structured_outputs_config
         used["grammar"] = grammars.disable_any_whitespace, grammars.disable_additional_properties, grammars.enable_in_reasoning
     if params.thinking_token_budget is not None and (reasoning := config.reasoning_config):

@@ -32,7 +32,7 @@ class Middleware(middleware.Middleware):
         return chunks.decode(value)
 
     def prepare_replay(self, path: str, request: Message, record: Record) -> None:
-        if record.state and path.endswith("/v1/responses"):
+        if record.state and not record.less_room and path.endswith("/v1/responses"):
             responses.keep_limit(request, record.state)
 
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import collections
 import functools
+import operator
 from typing import Any
+
+_TOKENS = operator.attrgetter("token_ids")
 
 
 def keep_apart(queue: Any) -> None:
@@ -41,7 +44,7 @@ def label_versions(queue: Any, processor: Any) -> None:
 
     def put(output: Any) -> None:
         original(output)
-        if not isinstance(output, Exception) and any(part.token_ids for part in output.outputs):
+        if not isinstance(output, Exception) and any(map(_TOKENS, output.outputs)):
             held = output if queue.output is None else queue.output  # into which vLLM's queue has merged it
             held.serry_version = processor.serry_version
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from _serry_plugin import versions
 
-_CHANGES_WEIGHTS = re.compile(r"(update|load|reset)\w*weight|finish_weight_update")
+_CHANGES_WEIGHTS = re.compile(r"(update|load|reset)\w*weight|(start|finish)_weight_update|load_model")
 """Matches vLLM's own calls of the workers, and the names that trainers usually give to those of their worker extensions."""
 
 
@@ -58,6 +58,7 @@ def _ask_workers(engine: Any, again: bool = False) -> Weights:
 def patch_core(module: Any) -> None:
     core = module.EngineCore
     add, rpc, set_version, attach = core.add_request, core.collective_rpc, core.set_weight_version, core._attach_weight_version
+    original_sleep = core.sleep
 
     @functools.wraps(add)
     def add_request(self: Any, *more: Any, **named: Any) -> Any:
@@ -66,7 +67,7 @@ def patch_core(module: Any) -> None:
 
     @functools.wraps(rpc)
     def collective_rpc(self: Any, method: Any, *more: Any, **named: Any) -> Any:
-        ours = _uses_serry(self) and method in ("update_weights", "finish_weight_update")
+        ours = _uses_serry(self) and method in ("start_weight_update", "update_weights", "finish_weight_update")
         if not ours and _CHANGES_WEIGHTS.search(getattr(method, "__name__", str(method))):
             _ask_workers(self).overwrite()  # first, because a call that fails may have changed a part
         try:
@@ -74,6 +75,17 @@ def patch_core(module: Any) -> None:
         finally:
             if ours and method == "finish_weight_update":
                 _ask_workers(self, again=True)
+
+    @functools.wraps(original_sleep)
+    def sleep(self: Any, level: int = 1, *more: Any, **named: Any) -> Any:
+        if level >= 2:  # that discards the weights
+            _ask_workers(self).overwrite()
+        return original_sleep(self, level, *more, **named)
+
+    def state(self: Any) -> tuple[bool, str]:
+        """Returns whether the engine is paused, and the name of its version. It is too early to ask workers that had no request."""
+        weights = of_engine(self.vllm_config)
+        return self.is_scheduler_paused(), versions.name(weights.version) if weights.asked or not _uses_serry(self) else ""
 
     @functools.wraps(set_version)
     def set_weight_version(self: Any, weight_version: str) -> None:
@@ -88,6 +100,7 @@ def patch_core(module: Any) -> None:
                 output.weight_version = weights.version
 
     core.add_request, core.collective_rpc, core.set_weight_version = add_request, collective_rpc, set_weight_version
+    core.sleep, core.serry_state = sleep, state
     core.serry_weight_version = lambda self: _ask_workers(self).version
     if os.environ.get("VLLM_USE_RUST_FRONTEND", "0") == "0":  # that API server has no plugins, and would show what is appended
         core._attach_weight_version = attach_weight_version
@@ -98,6 +111,9 @@ def patch_output_processor(module: Any) -> None:
 
     @functools.wraps(original)
     def track_weight_version(self: Any, weight_version: str) -> None:
-        original(self, versions.label(weight_version))
+        if weight_version != self.serry_version:
+            self.serry_version, self.serry_first_version = weight_version, self.serry_first_version or weight_version
+            original(self, versions.label(weight_version))
 
     module.RequestState.track_weight_version = track_weight_version
+    module.RequestState.serry_version = module.RequestState.serry_first_version = None

@@ -1,0 +1,1 @@
+"""Knows which weights a scheduler has, however they got there, and keeps a pair from mixing two versions."""
