@@ -46,6 +46,7 @@ nav:
       - docs/reference/production.md
       - docs/reference/operating.md
       - docs/reference/proxy.md
+      - docs/reference/plugins.md
       - docs/reference/store-operations.md
       - docs/reference/etcd.md
       - docs/reference/upgrading.md
