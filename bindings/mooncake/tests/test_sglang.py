@@ -110,7 +110,10 @@ def start_pair(cluster, prefill_flags="", query=""):
     return prefiller, port
 
 
-def test_prefill_and_decode_behind_the_proxy(cluster, reference):
+@pytest.mark.parametrize("plugin", [False, True])
+def test_prefill_and_decode_behind_the_proxy(cluster, reference, plugin):
+    if not plugin:
+        cluster.env["SGLANG_PLUGINS"] = "none"
     wanted, (prefiller, port) = reference("llama"), start_pair(cluster, "--admin-api-key admin")
     compare(port, TEXTS, wanted)
     assert generate(port, TEXTS[0]["prompt"]).texts == wanted[0].texts
@@ -126,11 +129,14 @@ def test_prefill_and_decode_behind_the_proxy(cluster, reference):
     assert post(port, "/tokenize", {"model": "tiny", "prompt": "Hello"})["tokens"]
     assert request(port, "POST", "/v1/completions", {"model": "tiny", "prompt": "a", "n": 2})[1]["error"]["code"] == "unsupported_n"
 
-    # A prefill that outlasts three health checks, which wait for it.
+    # A prefill that outlasts three health checks. SGLang's own wait for it, and the plugin's do not.
     post(prefiller.port, "/slow_down", {"forward_sleep_time": 30}, Authorization="Bearer admin")
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(ask, port, LONG_TEXTS[0])
-        cluster.until(lambda: request(port, "GET", "/readyz")[0] == 503)
+        if plugin:
+            cluster.until(lambda: prefiller.logged("run_batch sleep"))
+        else:
+            cluster.until(lambda: request(port, "GET", "/readyz")[0] == 503)
         post(prefiller.port, "/slow_down", {"forward_sleep_time": None}, Authorization="Bearer admin")
         answer.result().check(wanted[len(TEXTS)])
     cluster.until(lambda: request(port, "GET", "/readyz")[0] == 200)
