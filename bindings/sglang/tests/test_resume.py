@@ -122,7 +122,8 @@ def test_ten_kills(cluster):
     """The instances differ in what does not matter to a client."""
     flags = [f"{FLAGS} {PARSERS} --chunked-prefill-size 32", f"{FLAGS} {PARSERS} --page-size 1 --disable-overlap-schedule"]
     servers = [cluster.serve(f"instance{i}", "first", flags[i], forked=False) for i in range(2)]
-    proxy = Proxy(cluster, " ".join(f"--instance {server.url}" for server in servers))
+    policy = "--policy least-load "  # the default may give the slower instance no request
+    proxy = Proxy(cluster, policy + " ".join(f"--instance {server.url}" for server in servers))
     rounds = Rounds(proxy, "single")
     for cuts in "6", "40 70":
         rounds.disturb(cuts)
