@@ -399,7 +399,10 @@ func ownership(t *testing.T, open func() rendezvous.Store) {
 }
 
 func limits(t *testing.T, open func() rendezvous.Store) {
-	ctx, s := within(t), open()
+	// On a busy machine, torch's server can take over a minute for the largest values.
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
+	defer cancel()
+	s := open()
 	long := strings.Repeat("k", rendezvous.MaxKey)
 	big := bytes.Repeat([]byte{1, 2, 3, 4}, rendezvous.MaxValue/4)
 	require.NoError(t, s.Set(ctx, long, big))
