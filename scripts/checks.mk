@@ -162,6 +162,7 @@ PEER_PYTHON ?= python3
 gpu_steps = bindings/python/bench/gpu_steps.py
 
 check-gpu-bench:
+	$(step) 10m env SERRY_TEST_GPU=1 go test -count 1 -v -run MappingBeside ./internal/compute/gpu/gputest
 	$(step) 30m --accept 77 build/venv/bin/python bindings/python/bench/gpu_collectives.py --json build/bench-gpu.json
 	$(step) 10m build/venv/bin/python $(gpu_steps) ep
 	$(step) 10m --accept 77 $(PEER_PYTHON) $(gpu_steps) ep --theirs

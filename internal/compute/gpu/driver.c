@@ -77,8 +77,9 @@ static void describe(gpu_result* r, int ordinal) {
   if (attribute(d, CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WITH_CUDA_VMM_SUPPORTED)) r->v[3] |= GPU_SHARES_RDMA;
   if (attribute(d, CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_SUPPORTED)) r->v[3] |= GPU_RDMA;
   if (attribute(d, CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED)) r->v[3] |= GPU_DMABUF;
-  if (attribute(d, CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING) < CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER)
-    r->v[3] |= GPU_UNORDERED;
+  const int ordering = attribute(d, CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING);
+  if (ordering < CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER) r->v[3] |= GPU_UNORDERED;
+  if (ordering < CU_GPU_DIRECT_RDMA_WRITES_ORDERING_ALL_DEVICES) r->v[3] |= GPU_UNORDERED_PEERS;
   if (attribute(d, CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_FLUSH_WRITES_OPTIONS) & CU_FLUSH_GPU_DIRECT_RDMA_WRITES_OPTION_HOST)
     r->v[3] |= GPU_FLUSHES;
 }
@@ -195,7 +196,7 @@ static void run(gpu_result* r, enum gpu_op op, uint64_t a, uint64_t b, uint64_t 
       break;
     case OP_IPC_CLOSE: TRY(cuIpcCloseMemHandle, a); break;
     case OP_FLUSH:
-      TRY(cuFlushGPUDirectRDMAWrites, CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX, CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_OWNER);
+      TRY(cuFlushGPUDirectRDMAWrites, CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX, CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_ALL_DEVICES);
       break;
     case OP_NEW_STREAM:
       if (TRY(cuCtxGetStreamPriorityRange, NULL, &more.number))

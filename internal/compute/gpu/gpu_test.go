@@ -194,7 +194,7 @@ func TestGPUsWithFewerFeatures(t *testing.T) {
 		t.Setenv("SERRY_TEST_CUDA_"+feature, "0")
 	}
 	d = gputest.Fresh(t, 0)
-	require.False(t, d.CanShare() || d.CanRDMA() || d.CanDMABUF() || d.CanFlush())
+	require.False(t, d.CanShare() || d.CanRDMA() || d.CanDMABUF() || d.CanReceive(nil))
 	m := create(t, d, 100)
 	require.False(t, m.Shareable())
 	require.NoError(t, gputest.Copy(m.Bytes, make([]byte, 100)))

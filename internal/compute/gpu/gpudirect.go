@@ -30,12 +30,21 @@ func (d *Device) SyncMemops(b []byte) error {
 	return err
 }
 
-// CanFlush reports whether FlushWrites works. If not, a NIC must not write to the GPU's memory.
-func (d *Device) CanFlush() bool { return d.features&unorderedWrites == 0 || d.features&canFlush != 0 }
+// NeedsFlush reports whether a NIC's writes to b must be followed by FlushWrites. Many GPUs order such
+// writes only for their own work, which is not enough for memory that other GPUs map.
+func (d *Device) NeedsFlush(b []byte) bool {
+	if m, _ := Owner(b); m != nil && m.Shareable() {
+		return d.features&unorderedForPeers != 0
+	}
+	return d.features&unorderedWrites != 0
+}
 
-// FlushWrites waits until the completed writes of NICs are visible to the GPU's kernels and copies.
+// CanReceive reports whether a NIC may write to b. It may not if that needs a flush which the driver lacks.
+func (d *Device) CanReceive(b []byte) bool { return d.features&canFlush != 0 || !d.NeedsFlush(b) }
+
+// FlushWrites waits until the completed writes of NICs are visible to the kernels and copies of all GPUs.
 func (d *Device) FlushWrites() error {
-	if d.features&unorderedWrites == 0 {
+	if d.features&unorderedForPeers == 0 || d.features&canFlush == 0 {
 		return nil
 	}
 	return d.do(opFlush)

@@ -55,6 +55,7 @@ const (
 	canRDMA
 	canDMABUF
 	unorderedWrites
+	unorderedForPeers
 	canFlush
 )
 

@@ -68,7 +68,7 @@ func (r *Rail) registerGPU(b []byte, g *gpu.Device, remote device.Access, writab
 	switch {
 	case !ok:
 		return m, errors.New("the adapter does not support GPU memory")
-	case !g.CanFlush() && (writable || remote&device.RemoteWrite != 0):
+	case !g.CanReceive(b) && (writable || remote&device.RemoteWrite != 0):
 		return m, errors.New("the driver cannot flush an adapter's writes to this GPU")
 	}
 	if err := g.SyncMemops(b); err != nil {

@@ -149,7 +149,7 @@ func (m *memory) Grant(r *Rail, to Grantee, k device.Key, index uint64) (_ Grant
 		return Grant{}, nil, err
 	}
 	defer p.mu.Unlock()
-	g := Grant{Size: uint64(len(p.bytes)), Access: p.access, Flush: p.gpu != nil && p.gpu.NeedsFlush()}
+	g := Grant{Size: uint64(len(p.bytes)), Access: p.access, Flush: p.gpu != nil && p.gpu.NeedsFlush(p.bytes)}
 	if p.bytesOf(r, index) == nil {
 		return g, p.gpu, nil
 	}

@@ -24,7 +24,7 @@ func (s *Set) Pin(k device.Key, writable bool) error {
 		p.mu.Unlock()
 		return nil
 	}
-	writable = writable && (p.gpu == nil || p.gpu.CanFlush())
+	writable = writable && (p.gpu == nil || p.gpu.CanReceive(p.bytes))
 	p.addr, p.writable, p.preferred = cma.Addr(p.bytes), writable, s.prefer(p.bytes)
 	p.local, p.localOn = make([][]rdma.Memory, len(s.rails)), make([]*Rail, len(s.rails))
 	for i, r := range s.rails {

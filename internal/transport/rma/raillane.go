@@ -375,7 +375,7 @@ func (l *railLane) complete(s *slice, unflushed error) (broken error) {
 			return broken
 		}
 	}
-	if s.op == device.Read && s.gpu != nil && s.gpu.CanFlush() {
+	if s.op == device.Read && s.gpu != nil {
 		err = s.gpu.FlushWrites()
 	}
 	if s.op == device.Read && c.stage != nil && err == nil && w.queue.enter(w.epoch) {

@@ -117,9 +117,7 @@ func (x *railSession) answer(d *codec.Decoder, e *codec.Encoder) error {
 	case kind == controlFlush && d.Complete():
 		var err error
 		for _, g := range x.gpus {
-			if g.CanFlush() {
-				err = errors.Join(err, g.FlushWrites())
-			}
+			err = errors.Join(err, g.FlushWrites())
 		}
 		appendOutcome(e, nil)
 		e.Bool(x.server.gpuStatus(err) == statusOK)

@@ -235,3 +235,38 @@ func TestLoadingAndFreeingStopTheOtherCallsOfTheContext(t *testing.T) {
 		require.True(t, passed.Load(), name)
 	}
 }
+
+func TestSharedMemoryIsFlushedForAllGPUs(t *testing.T) {
+	gputest.Simulated(t)
+	for ordering, want := range map[string][2]bool{"0": {true, true}, "100": {false, true}, "200": {}} {
+		t.Setenv("SERRY_TEST_CUDA_ORDERING", ordering)
+		d := gputest.Fresh(t, 0)
+		shared, err := d.Create(1)
+		require.NoError(t, err)
+		t.Cleanup(shared.Close)
+		require.Equal(t, want, [2]bool{d.NeedsFlush(gputest.Alloc(t, d, 1)), d.NeedsFlush(shared.Bytes)})
+		before := gputest.Counts()
+		require.NoError(t, d.FlushWrites())
+		require.Equal(t, want[1], gputest.Since(before).Flushes == 1)
+		const toOwner = 100
+		require.Equal(t, gputest.InvalidValue, gputest.Call(d, "cuFlushGPUDirectRDMAWrites", 0, toOwner))
+	}
+}
+
+// CUDA allows both calls to wait for other streams. make test-gpu puts what a real driver does in its report.
+func TestMappingBesideABusyStream(t *testing.T) {
+	d := gputest.Open(t, 0)
+	beside := func(name string, call func()) {
+		release, began := gputest.Hold(t, gputest.NewStream(t, d)), time.Now()
+		defer release()
+		timer := time.AfterFunc(5*time.Second, release)
+		call()
+		t.Logf("%s took %v; it waited for another stream: %t", name, time.Since(began), !timer.Stop())
+	}
+	var m *gpu.Memory
+	var err error
+	beside("cuMemCreate with cuMemSetAccess", func() { m, err = d.Create(64 << 20) })
+	require.NoError(t, err)
+	beside("cuMemUnmap", m.Close)
+	require.NoError(t, d.Check())
+}

@@ -2,7 +2,7 @@
 #include <signal.h>
 #include <sys/mman.h>
 
-#include "state.h"
+#include "memory.h"
 
 namespace sim {
 
@@ -148,7 +148,7 @@ CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute which, CUdevice dev
     case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WITH_CUDA_VMM_SUPPORTED:
     case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_SUPPORTED: *value = setting("RDMA", 1); break;
     case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_FLUSH_WRITES_OPTIONS: *value = setting("FLUSH", 1); break;
-    case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING: *value = 0; break;
+    case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING: *value = setting("ORDERING", 0); break;
     case CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED: *value = setting("DMABUF", 1); break;
     default: return CUDA_ERROR_INVALID_VALUE;
   }
@@ -214,9 +214,14 @@ CUresult cuThreadExchangeStreamCaptureMode(CUstreamCaptureMode* mode) {
   return CUDA_SUCCESS;
 }
 
-CUresult cuFlushGPUDirectRDMAWrites(CUflushGPUDirectRDMAWritesTarget, CUflushGPUDirectRDMAWritesScope) {
+// A flush for the owner alone is refused while the GPU has memory that other GPUs may map.
+CUresult cuFlushGPUDirectRDMAWrites(CUflushGPUDirectRDMAWritesTarget, CUflushGPUDirectRDMAWritesScope scope) {
   ENTER(kContext);
   if (!setting("FLUSH", 1)) return CUDA_ERROR_NOT_SUPPORTED;
+  for (auto& [_, m] : mappings) {
+    const bool shared = m.physical->exportable && m.physical->gpu == current()->gpu;
+    if (shared && scope != CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_ALL_DEVICES) return CUDA_ERROR_INVALID_VALUE;
+  }
   state.counts.flushes++;
   return CUDA_SUCCESS;
 }
