@@ -1,7 +1,9 @@
 """Expert buffers in training, and on groups that stop."""
 
+import gc
 import os
 import warnings
+from unittest import mock
 
 import pytest
 import ranks
@@ -9,6 +11,7 @@ import serry
 import torch
 import torch.distributed as dist
 from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
+from torch.multiprocessing.reductions import StorageWeakRef
 
 pytestmark = pytest.mark.serry
 
@@ -199,3 +202,36 @@ def compiled(rank):
 @pytest.mark.long
 def test_torch_compile_with_changing_numbers_of_tokens():
     ranks.run(compiled, 2, timeout=300)
+
+
+def frees_tensors(rank):
+    gc.disable()
+    buffer, ids, ones = serry.ep.Buffer(num_experts=2), torch.arange(4)[:, None] % 2, torch.ones(4, 1)
+
+    def trains(x):
+        with mock.patch.object(serry.ep._channel, "exception", side_effect=AssertionError):
+            buffer.run(x, ids, ones, lambda rows, _: 2 * rows)[0].sum().backward()
+
+    def never_combines(x):
+        buffer.low_latency_dispatch(x, ids, 4, 2, use_fp8=False)
+        buffer.synchronize()
+
+    def fails(x):
+        buffer.run(x, ids, ones, lambda rows, _: rows[rank:])
+
+    def loses_a_rank(x):
+        buffer.run(x, ids, ones, lambda rows, _: ranks.die_last(1) or rows)
+
+    for use in trains, never_combines, fails, loses_a_rank:
+        x, raised = torch.ones(4, 8, requires_grad=True), False
+        memory = StorageWeakRef(x.untyped_storage())
+        try:
+            use(x)
+        except dist.DistBackendError:
+            raised = True
+        del x
+        assert memory.expired() and raised == (use in (fails, loses_a_rank)), use.__name__
+
+
+def test_tensors_are_freed_without_the_collector():
+    ranks.run(frees_tensors, 2, dead=[1])

@@ -75,7 +75,7 @@ def dispatched(
 ) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Returns the received rows and weights as functions of x and weights."""
     x_wanted, weights_wanted, renormalise = wanted(x), wanted(weights), handle._step.shape.renormalise
-    local = handle._local_choices
+    local, linked, handle = handle._local_choices, handle, handle._without_link()
 
     @_exchanging(handle)
     def backward(weights: torch.Tensor | None, to_rows: torch.Tensor, to_row_weights: torch.Tensor, _: torch.Tensor) -> _Gradients:
@@ -86,7 +86,7 @@ def dispatched(
         return to_x, _through_renormalisation(handle, weights, outcome.missing_experts, to_weights) if renormalise else to_weights
 
     handle._channel.in_graph = True
-    rows, row_weights, handle._link = _Attach.apply(
+    rows, row_weights, linked._link = _Attach.apply(
         backward, (rows, row_weights, torch.empty(0, device=rows.device)), (weights,), x, weights
     )
     return rows, row_weights

@@ -19,10 +19,10 @@ import torch
 from torch.distributed import DistBackendError
 
 from .. import _graphs, _native
-from ..errors import Evicted, RankLost
+from ..errors import Code, Evicted, RankLost
 from . import _abi, _checks
 from ._abi import Owned, pointer
-from ._errors import Rerun, StepFailed, exception, reason, report
+from ._errors import Rerun, StepFailed, detached, exception, reason, report
 from ._gradients import Unreduced
 from ._sums import SumMemory
 
@@ -160,15 +160,22 @@ class Channel:
     def call(self, function: Any, *arguments: Any) -> None:
         """Calls a function of the library, and raises its error."""
         if function(*arguments, self._error):
-            self._raise()
+            raise self._exception()
 
-    def _raise(self) -> NoReturn:
+    def skip_combine(self, step: int, why: bytes) -> Exception | None:
+        """Ends a step without a combine. It returns an error unless all ranks do, as in a backward pass."""
+        if not self.library.serry_ep_fail(step, why, self._error):
+            return None
+        by_all = self._error.code == Code.STEP and self._error.text.endswith(b"(on all ranks)")
+        return None if by_all else self._exception()
+
+    def _exception(self) -> Exception:
         error = exception(self._error, self.settings.policy == _abi.RERUN)
         if isinstance(error, RankLost | Evicted) and not isinstance(error, Rerun):
             report(error)
         with contextlib.suppress(RuntimeError):
             self.backend.info()  # raises the exception of a signal handler that has interrupted the call
-        raise error
+        return error
 
     def make(self, function: Any, *arguments: Any) -> int:
         """Calls a function whose result is a handle."""
@@ -280,7 +287,7 @@ class Channel:
             self.refuse(reason(error))
         failed = self.library.serry_ep_replay_dispatch(layer, batch, self._replayed, result, self._error)
         if not self._replayed.value:
-            self._raise()
+            raise self._exception()
         step = Step(self, self._replayed.value, shape, batch.tokens)
         if failed:
             step.receive()  # raises the same error, and ends the step
@@ -344,7 +351,7 @@ class Channel:
                 return
             if (error := step.retire(why)) is not None:
                 self.orphan()
-                raise error
+                raise detached(error)
 
     def orphan(self) -> None:
         for step in self.steps:
@@ -412,13 +419,13 @@ class Step:
 
     def _call(self, function: Any, *arguments: Any) -> None:
         if self.error is not None:
-            raise self.error
+            raise detached(self.error)
         try:
             if self.on_gpu:
                 self.channel.follow(self.shape.device)
             self.channel.call(function, self.handle, *arguments)
         except BaseException as error:
-            self.error = error
+            self.error = detached(error)
             self.abandon(str(error))
             raise
 
@@ -523,24 +530,20 @@ class Step:
         if pending is not None:
             pending()
         if self.error is not None:
-            raise self.error
+            raise detached(self.error)
 
     def retire(self, why: bytes = _SKIPPED) -> StepFailed | None:
         """Ends the step, and keeps its error for the caller of its hook or handle. Returns an error if not all ranks skip its combine."""
         with contextlib.suppress(StepFailed, RankLost):
             self.complete()
         try:
-            if self.state < State.COMBINING:
-                self.channel.call(self.channel.library.serry_ep_fail, self.handle, why)
-        except StepFailed as error:
-            if not self.orphaned and not str(error).endswith("(on all ranks)"):
-                self.error = error
-                return error
-        except (DistBackendError, ValueError):
-            pass  # a failure of the group shows in the next call
+            error = self.channel.skip_combine(self.handle, why) if self.state < State.COMBINING else None
         finally:
             self._release()
-        return None
+        if self.orphaned or not isinstance(error, StepFailed):
+            return None  # a failure of the group shows in the next call
+        self.error = error
+        return error
 
     def refuse(self, error: ValueError) -> NoReturn:
         """Takes the place of a combine with this step's handle, which may have had one before."""
@@ -551,9 +554,9 @@ class Step:
 
     def fail(self, why: str) -> NoReturn:
         """Takes the place of a combine: the step fails on all ranks."""
-        self.error = error = self.channel.failure(why)
+        self.error = self.channel.failure(why)
         self.abandon(why)
-        raise error
+        raise detached(self.error)
 
     def abandon(self, why: str) -> None:
         """Ends the step without a combine. Ranks that combine it get StepFailed."""

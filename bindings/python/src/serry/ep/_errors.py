@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import TypeVar
 
 import torch.distributed as dist
 from torch.distributed import DistBackendError
@@ -10,6 +11,8 @@ from torch.distributed import DistBackendError
 from .. import _losses, errors
 from ..errors import Code, Evicted, Failure, RankLost
 from . import _abi
+
+_Error = TypeVar("_Error", bound=BaseException)
 
 
 class StepFailed(DistBackendError, ValueError):  # type: ignore[misc]
@@ -27,6 +30,18 @@ class Rerun(RankLost):
 
 class LostSinceForward(StepFailed, RankLost):
     """A backward pass cannot use the routing of its forward pass, because a rank was lost in between."""
+
+
+def detached(error: _Error) -> _Error:
+    """Returns a copy of an error without its traceback.
+
+    Keep only copies, and raise only copies of what is kept. A traceback refers to the frames of all callers,
+    so a raised error that one of them can reach is a cycle, which holds their tensors.
+    """
+    copy = type(error).__new__(type(error))
+    copy.args = error.args
+    vars(copy).update(vars(error))
+    return copy
 
 
 def report(error: RankLost | Evicted) -> RankLost | Evicted:

@@ -26,6 +26,8 @@ class Handle:
     first done before the combine.
     """
 
+    __slots__ = ("__dict__", "__weakref__", "_link")  # _without_link shares all that is in __dict__
+
     def __init__(self, channel: Channel, step: Step, ids: torch.Tensor) -> None:
         self._channel, self._step = channel, step
         # The caller may change its tensor, and bytes are cheaper to copy and compare than a tensor. Ids on a GPU are a copy already.
@@ -42,6 +44,12 @@ class Handle:
         self._local_choices: torch.Tensor | None = None  # bool [rows, top_k], if there is one row for each token
         self._outcome: Outcome | None = None
         self._link: torch.Tensor | None = None  # ties the backward pass of the dispatch to that of the combine
+
+    def _without_link(self) -> Handle:
+        """Returns a view of this handle for the node that _link refers to, so that the two form no cycle."""
+        view = object.__new__(Handle)
+        view.__dict__, view._link = self.__dict__, None
+        return view
 
     @functools.cached_property
     def topk_idx(self) -> torch.Tensor:
@@ -137,11 +145,12 @@ class Handle:
     def _receive(self) -> _abi.Rows:
         """Waits for the rows of the first dispatch, and notes where they came from."""
         step = self._step
+        waiting, self._on_arrival = self._on_arrival, []  # they refer to this handle, also after an error
         step.receive()
         rows = step.rows
         self._routing, self._rows = step.routing(), self._rows or (rows.rows,)
-        while self._on_arrival:
-            self._on_arrival.pop()()
+        while waiting:
+            waiting.pop()()
         return rows
 
     def _when_arrived(self, f: Callable[[], None]) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from ._channel import Channel
-from ._errors import StepFailed, reason
+from ._errors import StepFailed, detached, reason
 from ._handle import Handle
 from ._kernels import EventOverlap
 
@@ -23,7 +23,9 @@ def refused_dispatch(channel: Channel, error: ValueError, fp8: bool) -> tuple[An
 
 
 def failed_combine(error: StepFailed) -> tuple[torch.Tensor, EventOverlap, Callable[[], None]]:
+    kept = detached(error)
+
     def hook() -> None:
-        raise error
+        raise detached(kept)
 
     return torch.empty((0, 0), device="cpu"), EventOverlap(), hook

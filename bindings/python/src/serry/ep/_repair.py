@@ -233,7 +233,7 @@ class Repair:
         self._channel.call(_library().serry_elastic_rewrite, self._open(), version, _Write(guarded), None)
         if errors:
             self._drop()
-            raise errors[0]
+            raise errors.pop()
 
     def close(self) -> None:
         """Ends the copies and gives the weights back, as dropping this object does. For ranks that go on, this one is a lost rank."""
