@@ -1,10 +1,11 @@
 # From the root of the repository:
 #
 #   docker build -f deploy/Dockerfile -t serry .
+#   docker build -f deploy/Dockerfile --target plugins --build-arg ENGINE=vllm/vllm-openai:v0.32.0 -t vllm-plugins .
 #   docker build -f deploy/Dockerfile --target engine --build-arg ENGINE=vllm/vllm-openai:v0.32.0 -t serry-vllm .
 #
-# The first image runs the proxy, the master and the store. The second is an engine's image with serry in place of Mooncake, and
-# with serry-vllm and serry-sglang. With --build-arg DEEP_EP=1, serry also takes the place of DeepEP.
+# The first image runs the proxy, the master and the store. The second is an engine's image with serry-vllm and serry-sglang, and
+# leaves its Mooncake and DeepEP alone. The third also has serry in place of Mooncake, and with --build-arg DEEP_EP=1 of DeepEP.
 
 ARG ENGINE=vllm/vllm-openai:v0.32.0
 
@@ -23,6 +24,10 @@ FROM source AS wheels
 RUN apt-get update && apt-get install -y --no-install-recommends python3-venv && python3 -m venv /venv
 RUN /venv/bin/pip install hatchling ziglang && SERRY_POLICY=manylinux_2_28 /venv/bin/pip wheel --no-build-isolation --no-deps \
     --wheel-dir /out ./bindings/python ./bindings/mooncake ./bindings/deep_ep ./bindings/vllm ./bindings/sglang
+
+FROM ${ENGINE} AS plugins
+COPY --from=wheels /out/serry-*.whl /out/serry_vllm-*.whl /out/serry_sglang-*.whl /tmp/wheels/
+RUN python3 -m pip install --no-cache-dir --no-deps /tmp/wheels/*.whl
 
 FROM ${ENGINE} AS installed
 ARG DEEP_EP=0

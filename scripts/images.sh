@@ -48,9 +48,10 @@ for pair in pause=pause debian=debian:bookworm-slim golang=golang:1.26-bookworm 
 	build "${pair%=*}" "${pair#*=}" -f deploy/tests/pods/Dockerfile "$images/base"
 done
 build serry serry --build-arg ENGINE=localhost/vllm -f deploy/Dockerfile .
+build plugins vllm-plugins --build-arg ENGINE=localhost/vllm -f deploy/Dockerfile .
 build engine serry-vllm --build-arg ENGINE=localhost/vllm -f deploy/Dockerfile .
 
-for name in pause serry serry-vllm; do
+for name in pause serry vllm-plugins serry-vllm; do
 	rm -f "$images/$name.tar"
 	buildah push --quiet "localhost/$name" "docker-archive:$images/$name.tar:localhost/$name:latest"
 done

@@ -27,6 +27,7 @@ check-with-vllm: check-python
 
 check-with-sglang: check-python
 	$(step) 30m --needs build/venv/.ours scripts/sglang.sh
+	$(step) 10m scripts/routers.sh
 
 check-with-engines: check-with-vllm check-with-sglang
 	$(step) 10m --needs build/venv/.ours scripts/mooncake.sh

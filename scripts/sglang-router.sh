@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs sglang-router into build/sglang-router, for serry bench proxy and the tests of deploy/. Later calls do nothing.
+# Installs sglang-router into build/sglang-router, for serry bench proxy and the long tests. Later calls do nothing.
 set -euo pipefail
 venv=$(dirname "${BASH_SOURCE[0]}")/../build/sglang-router
 wheel=sglang-router==0.3.2

@@ -33,7 +33,8 @@ const exitCodes = `Exit codes
   0              success
   1              failure
   2              wrong command line; nothing was done
-  3              serry status found a stuck or lost rank; serry store did not find a key, or a put found one
+  3              serry status found a stuck or lost rank; serry status or drill found streams without protection;
+                 serry store did not find a key, or a put found one
   130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (servers exit with 0: rendezvous, metadata, master, store serve, proxy)
 
 serry run exits with the code of the first rank that failed.`
@@ -53,7 +54,8 @@ func root() *cobra.Command {
 	cmd.SetVersionTemplate("{{.Version}}\n")
 	cmd.CompletionOptions.HiddenDefaultCmd = true
 	addCommands(cmd, "Run and serve", runCommand(), proxyCommand(), masterCommand(), storeCommand(), rendezvousCommand(), metadataCommand())
-	addCommands(cmd, "Check and diagnose", doctorCommand(), statusCommand(), envCommand(), topoCommand(), versionCommand(), replayCommand())
+	addCommands(cmd, "Check and diagnose", doctorCommand(), statusCommand(), drillCommand(), envCommand(), topoCommand(),
+		versionCommand(), replayCommand())
 	addCommands(cmd, "Plan", eplbCommand(), planCommand())
 	addCommands(cmd, "Measure and test serry itself", benchCommand(), chaosCommand(), simCommand())
 	cmd.SetHelpCommandGroupID("Check and diagnose")

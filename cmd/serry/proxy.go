@@ -28,6 +28,9 @@ An instance is http://HOST:PORT, dns+http://NAME:PORT for every address of a nam
 file lists. Add ?events=PORT&replay=PORT if it publishes KV events, and the same ?group=NAME to the ranks of
 a group that fail together. Selectors find instances among Kubernetes pods.
 
+With --router, your router or load balancer goes on choosing the engines, and the proxy only continues their streams.
+serry status URL shows whether streams are protected, and serry drill URL proves it.
+
 GET /instances shows the instances, POST /instances/drain?url=URL drains one (with &move=true its streams move at once), and
 GET /decisions/ID explains the routing of a request by its X-Request-Id. Unless the proxy listens on loopback, these need
 the token in SERRY_ADMIN_TOKEN.
@@ -42,12 +45,13 @@ const errorTime = 2 * time.Second
 func proxyCommand() *cobra.Command {
 	o := proxyFlags{cfg: proxy.Defaults()}
 	cmd := &cobra.Command{
-		Use:   "proxy (--prefill URL [BOOTSTRAP_PORT] --decode URL | --instance URL)",
+		Use:   "proxy (--prefill URL [BOOTSTRAP_PORT] --decode URL | --instance URL | --router URL)",
 		Short: "Route requests over prefill and decode instances by their KV caches",
 		Long:  proxyHelp,
 		Example: `  serry proxy --prefill http://p1:8010 8998 --prefill http://p2:8010 8998 --decode http://d1:8020
   serry proxy --protocol sglang --prefill dns+http://prefill:30000 --decode dns+http://decode:30000 --ttft 30s --tbt 100ms
-  serry proxy --instance 'http://a:8000?events=5557' --instance 'http://b:8000?events=5557' --tokenizer ./model`,
+  serry proxy --instance 'http://a:8000?events=5557' --instance 'http://b:8000?events=5557' --tokenizer ./model
+  serry proxy --router http://smg:30000`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := o.resolve(args); err != nil {
 				return &exitCode{exitUsage, err}
@@ -57,7 +61,7 @@ func proxyCommand() *cobra.Command {
 	}
 	o.add(cmd.Flags())
 	groupFlags(cmd,
-		flagGroup{"Instances", "instance prefill decode protocol instance-selector prefill-selector decode-selector namespace selector-port kube-api"},
+		flagGroup{"Instances", "instance prefill decode router protocol instance-selector prefill-selector decode-selector namespace selector-port kube-api"},
 		flagGroup{"Address and security", "host port tls-cert tls-key api-key-file engine-key-file"},
 		flagGroup{"Failures", "recover-vllm recovery-timeout move-unlisted retries stall-timeout max-crashes health-interval health-timeout grace " +
 			"continue-on-any-weights inner"},
@@ -107,6 +111,9 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	}
 	if cfg.Retries == 0 && (cfg.MoveUnlisted || cfg.AnyWeights) {
 		cfg.Log.Warn("--move-unlisted and --continue-on-any-weights have no effect, because no stream is continued with --retries 0")
+	}
+	if len(o.ignored) > 0 {
+		cfg.Log.Warn("flags have no effect, because the router chooses the engines", "flags", strings.Join(o.ignored, " "))
 	}
 	// Allocate a heap ballast, whose pages are never touched. With a small heap the collector would run every few hundred requests, and
 	// delay all streams.

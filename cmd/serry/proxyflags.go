@@ -111,6 +111,7 @@ type proxyFlags struct {
 	tlsCert, tlsKey       string
 	clientKeys, engineKey string
 	budget                int
+	ignored               []string // the flags that --router has overridden
 	grace                 time.Duration
 	json                  bool
 }
@@ -136,6 +137,8 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	for _, r := range proxyRoles {
 		f.Var(instancesValue{givenInstance{flag: r.flag, role: r.role}, f, &o.instances}, r.flag, r.about+"; may be repeated")
 	}
+	f.Var(instancesValue{givenInstance{flag: "router", role: policy.Plain}, f, &o.instances}, "router",
+		"a router that chooses the engines itself, such as SMG or nginx; may be repeated for its replicas")
 	for i, r := range proxyRoles {
 		f.StringVar(&o.selectors[i], r.flag+"-selector", "", "`labels` of the pods that are "+string(r.role)+" instances")
 	}
@@ -219,6 +222,9 @@ func (o *proxyFlags) resolve(args []string) error {
 		c.StoreEvents[i] = net.JoinHostPort(host, port)
 	}
 	c.Policy.Fetch, c.Policy.Budget = c.Policy.StoreTokens > 0 || len(c.StoreEvents) > 0, float64(o.budget)
+	if err := o.resolveRouter(); err != nil {
+		return err
+	}
 	if err := errors.Join(o.resolveURLs(args), o.resolveSelectors()); err != nil {
 		return err
 	}
@@ -226,12 +232,34 @@ func (o *proxyFlags) resolve(args []string) error {
 		return slices.ContainsFunc(c.Sources, func(s proxy.Source) bool { return s.Role == role })
 	}
 	if has(policy.Prefill) != has(policy.Decode) || has(policy.Prefill) == has(policy.Plain) {
-		return errors.New("give both --prefill and --decode instances, or only plain ones with --instance")
+		return errors.New("give both --prefill and --decode instances, or only plain ones with --instance, or a --router")
 	}
 	if err := o.resolveSecrets(); err != nil {
 		return err
 	}
 	return o.resolveTokenizer()
+}
+
+// resolveRouter turns off all that needs to know the engines, if there is a router.
+func (o *proxyFlags) resolveRouter() error {
+	c, defaults := &o.cfg, proxy.Defaults()
+	c.Router = o.flags.Changed("router")
+	if !c.Router {
+		return nil
+	}
+	if o.selectors != [3]string{} || slices.ContainsFunc(o.instances, func(i givenInstance) bool { return i.flag != "router" }) {
+		return errors.New("--router chooses the engines itself: leave out --instance, --prefill, --decode and the selectors")
+	}
+	const unused = "protocol policy ttft tbt reject max-model-error tokenizer cache-tokens store-tokens store-events " +
+		"replication-budget recover-vllm recovery-timeout"
+	for name := range strings.FieldsSeq(unused) {
+		if o.flags.Changed(name) {
+			o.ignored = append(o.ignored, "--"+name)
+		}
+	}
+	c.Protocol, c.Policy, c.StoreEvents, c.Recover = defaults.Protocol, defaults.Policy, nil, false
+	c.Policy.Routing, o.tokenizer = policy.RoundRobin, string(proxy.Text)
+	return nil
 }
 
 func (o *proxyFlags) resolveSecrets() (err error) {

@@ -24,8 +24,8 @@ func statusCommand() *cobra.Command {
 	var after, timeout time.Duration
 	var asJSON bool
 	cmd := &cobra.Command{
-		Use:   "status [PID|ADDR|INVITATION]...",
-		Short: "Show what each rank is doing, and which one holds up the others",
+		Use:   "status [PID|ADDR|INVITATION]... | status URL",
+		Short: "Show what each rank is doing, and which one holds up the others; or a proxy's instances",
 		Long: `Show each rank of a world: the last operation it entered and completed, which ranks it waits for, and for how long.
 If ranks are stuck, name the rank that they all end up waiting for. Otherwise name the stragglers, if there are any:
 ranks to which others have steadily lost a fifth of their time or more in the last 15 seconds.
@@ -41,12 +41,18 @@ A rank is lost from the moment it dies or is evicted until a replacement joins. 
 Rank numbers are world ranks, also for subgroups. Each line shows the group in which that rank has waited longest;
 --json has all groups. The lines after the table name the transport of large data between the ranks: shm, tcp or rdma.
 
+With the URL of serry proxy, show its instances, and whether each one's streams have somewhere to go. That needs the
+proxy's SERRY_ADMIN_TOKEN, if it has one. The exit code is 3 if an instance is down, or its streams are not protected.
+
 Exit codes: 0 no rank is stuck, 3 a rank is stuck or lost, 1 no answer, 2 wrong command line.
 A rank without a quorum counts as stuck.`,
-		Example: "  serry status\n  serry status 4711\n  serry status --json 10.0.0.2:40123",
+		Example: "  serry status\n  serry status 4711\n  serry status --json 10.0.0.2:40123\n  serry status http://127.0.0.1:8000",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if after < 0 || timeout <= 0 {
 				return &exitCode{exitUsage, errors.New("--after must not be negative, and --timeout must be above 0")}
+			}
+			if len(args) == 1 && strings.Contains(args[0], "://") {
+				return proxyStatus(cmd, args[0], timeout, asJSON)
 			}
 			from, err := sources(args)
 			if err != nil {
@@ -76,7 +82,7 @@ A rank without a quorum counts as stuck.`,
 		},
 	}
 	f := cmd.Flags()
-	f.BoolVar(&asJSON, "json", false, "print all details as a JSON array of worlds")
+	f.BoolVar(&asJSON, "json", false, "print all details as a JSON array of worlds, or of a proxy's instances")
 	durationFlag(f, &after, "after", time.Second, "report a rank as stuck once it has waited this long")
 	durationFlag(f, &timeout, "timeout", 2*time.Second, "how long to wait for an answer from another host")
 	return cmd
@@ -103,7 +109,7 @@ func sources(args []string) (from []probe.Source, err error) {
 			one, err = pg.Invited(a)
 			more = []probe.Source{one}
 		default:
-			err = &exitCode{exitUsage, fmt.Errorf("%.24q is not a pid, a host:port or an invitation", a)}
+			err = &exitCode{exitUsage, fmt.Errorf("%.24q is not a pid, a host:port or an invitation; give a proxy's URL alone", a)}
 		}
 		if err != nil {
 			return nil, err

@@ -1,4 +1,5 @@
-# SGLang behind SMG, the SGLang Model Gateway. docs/guides/kubernetes.md describes the images and the Secret serry-keys.
+# SGLang behind SMG, which chooses the engines, and serry proxy, which continues their streams.
+# docs/guides/kubernetes.md describes the images and the Secret serry-keys.
 # Without RDMA, remove the resource rdma/hca_shared_devices_a and the capability IPC_LOCK.
 apiVersion: workloads.x-k8s.io/v1alpha2
 kind: RoleBasedGroup
@@ -51,12 +52,20 @@ spec:
 
     - name: store
       replicas: 2
+      rolloutStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
       dependencies: [master]
       standalonePattern:
         template:
           metadata:
             labels: {app: serry-sglang, role: store}
           spec:
+            affinity:
+              podAntiAffinity:
+                preferredDuringSchedulingIgnoredDuringExecution:
+                  - weight: 100
+                    podAffinityTerm:
+                      topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app: serry-sglang, role: store}}
             terminationGracePeriodSeconds: 60
             automountServiceAccountToken: false
             containers:
@@ -87,13 +96,20 @@ spec:
 
     - name: prefill
       replicas: 2
-      dependencies: [store]
+      rolloutStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
       standalonePattern:
         template:
           metadata:
             labels: {app: serry-sglang, role: prefill}
             annotations: {sglang.ai/bootstrap-port: "8998"}
           spec:
+            affinity:
+              podAntiAffinity:
+                preferredDuringSchedulingIgnoredDuringExecution:
+                  - weight: 100
+                    podAffinityTerm:
+                      topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app: serry-sglang, role: prefill}}
             terminationGracePeriodSeconds: 360
             automountServiceAccountToken: false
             volumes:
@@ -138,12 +154,20 @@ spec:
                   - {name: shm, mountPath: /dev/shm}
 
     - name: decode
-      replicas: 1
+      replicas: 2
+      rolloutStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
       standalonePattern:
         template:
           metadata:
             labels: {app: serry-sglang, role: decode}
           spec:
+            affinity:
+              podAntiAffinity:
+                preferredDuringSchedulingIgnoredDuringExecution:
+                  - weight: 100
+                    podAffinityTerm:
+                      topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app: serry-sglang, role: decode}}
             terminationGracePeriodSeconds: 360
             automountServiceAccountToken: false
             volumes:
@@ -178,24 +202,35 @@ spec:
                 volumeMounts:
                   - {name: shm, mountPath: /dev/shm}
 
-    - name: proxy
-      replicas: 1
+    - name: router
+      replicas: 2
+      rolloutStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
       standalonePattern:
         template:
           metadata:
-            labels: {app: serry-sglang, role: proxy}
+            labels: {app: serry-sglang, role: router}
           spec:
+            affinity:
+              podAntiAffinity:
+                preferredDuringSchedulingIgnoredDuringExecution:
+                  - weight: 100
+                    podAffinityTerm:
+                      topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app: serry-sglang, role: router}}
             terminationGracePeriodSeconds: 360
-            serviceAccountName: serry-sglang-proxy
+            serviceAccountName: serry-sglang-router
             containers:
-              - name: proxy
-                image: lmsysorg/sglang-router:v0.3.2
-                command: [python3, -m, sglang_router.launch_router]
+              - name: router
+                image: lightseekorg/smg:1.13.0
+                command: [python3, -m, smg.launch_router]
                 args:
                   - --host=0.0.0.0
                   - --port=8000
                   - --pd-disaggregation
-                  - --policy=cache_aware
+                  - --prefill-policy=cache_aware
+                  - --decode-policy=round_robin # so that a stream which one decoder refuses reaches another
+                  - --health-check-interval-secs=5
+                  - --cb-timeout-duration-secs=5
                   - --service-discovery
                   - --service-discovery-namespace=$(NAMESPACE)
                   - --service-discovery-port=30000
@@ -219,6 +254,50 @@ spec:
                   allowPrivilegeEscalation: false
                   seccompProfile: {type: RuntimeDefault}
                   capabilities: {drop: [ALL]}
+                lifecycle: {preStop: {sleep: {seconds: 5}}}
+
+    - name: proxy
+      replicas: 2
+      rolloutStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
+      standalonePattern:
+        template:
+          metadata:
+            labels: {app: serry-sglang, role: proxy}
+          spec:
+            affinity:
+              podAntiAffinity:
+                preferredDuringSchedulingIgnoredDuringExecution:
+                  - weight: 100
+                    podAffinityTerm:
+                      topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app: serry-sglang, role: proxy}}
+            terminationGracePeriodSeconds: 360
+            automountServiceAccountToken: false
+            containers:
+              - name: proxy
+                image: serry:latest
+                command: [serry, proxy]
+                args:
+                  - --host=0.0.0.0
+                  - --port=8000
+                  - --router=http://serry-sglang-router:8000
+                  - --grace=300s
+                env:
+                  - {name: SERRY_ADMIN_TOKEN, valueFrom: {secretKeyRef: {name: serry-keys, key: admin-token}}}
+                ports:
+                  - {name: http, containerPort: 8000}
+                startupProbe: {httpGet: {path: /health, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 12}
+                livenessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5, failureThreshold: 6}
+                readinessProbe: {httpGet: {path: /readyz, port: http}, timeoutSeconds: 5}
+                resources: {requests: {cpu: "1", memory: 512Mi}, limits: {memory: 4Gi}}
+                securityContext:
+                  allowPrivilegeEscalation: false
+                  seccompProfile: {type: RuntimeDefault}
+                  capabilities: {drop: [ALL]}
+                  readOnlyRootFilesystem: true
+                  runAsNonRoot: true
+                  runAsUser: 65532
+                lifecycle: {preStop: {sleep: {seconds: 5}}}
 ---
 apiVersion: v1
 kind: Service
@@ -230,21 +309,75 @@ spec:
     - {name: http, port: 8000, targetPort: http}
 ---
 apiVersion: v1
+kind: Service
+metadata:
+  name: serry-sglang-router
+spec:
+  selector: {app: serry-sglang, role: router}
+  ports:
+    - {name: http, port: 8000, targetPort: http}
+---
+apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: serry-sglang-proxy
+  name: serry-sglang-router
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: serry-sglang-proxy
+  name: serry-sglang-router
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [get, list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: serry-sglang-proxy
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: serry-sglang-proxy}
+  name: serry-sglang-router
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: serry-sglang-router}
 subjects:
-  - {kind: ServiceAccount, name: serry-sglang-proxy}
+  - {kind: ServiceAccount, name: serry-sglang-router}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: serry-sglang-store
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: serry-sglang, role: store}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: serry-sglang-prefill
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: serry-sglang, role: prefill}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: serry-sglang-decode
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: serry-sglang, role: decode}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: serry-sglang-router
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: serry-sglang, role: router}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: serry-sglang-proxy
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: serry-sglang, role: proxy}}

@@ -52,12 +52,20 @@ spec:
 
     - name: store
       replicas: 2
+      rolloutStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
       dependencies: [master]
       standalonePattern:
         template:
           metadata:
             labels: {app: serry-vllm, role: store}
           spec:
+            affinity:
+              podAntiAffinity:
+                preferredDuringSchedulingIgnoredDuringExecution:
+                  - weight: 100
+                    podAffinityTerm:
+                      topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app: serry-vllm, role: store}}
             terminationGracePeriodSeconds: 60
             automountServiceAccountToken: false
             containers:
@@ -88,12 +96,19 @@ spec:
 
     - name: prefill
       replicas: 2
-      dependencies: [store]
+      rolloutStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
       standalonePattern:
         template:
           metadata:
             labels: {app: serry-vllm, role: prefill}
           spec:
+            affinity:
+              podAntiAffinity:
+                preferredDuringSchedulingIgnoredDuringExecution:
+                  - weight: 100
+                    podAffinityTerm:
+                      topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app: serry-vllm, role: prefill}}
             terminationGracePeriodSeconds: 360
             automountServiceAccountToken: false
             volumes:
@@ -108,7 +123,6 @@ spec:
                   - --host=0.0.0.0
                   - --port=8010
                   - --shutdown-timeout=300
-                  - --disable-log-stats # with statistics, vLLM 0.32 crashes when MultiConnector has a MooncakeConnector
                   - >-
                     --kv-transfer-config={"kv_connector": "MultiConnector", "kv_role": "kv_producer", "kv_connector_extra_config": {"connectors": [
                     {"kv_connector": "MooncakeConnector", "kv_role": "kv_producer"}, {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_both"}]}}
@@ -139,13 +153,20 @@ spec:
                   - {name: store, mountPath: /etc/serry, readOnly: true}
 
     - name: decode
-      replicas: 1
-      dependencies: [store]
+      replicas: 2
+      rolloutStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
       standalonePattern:
         template:
           metadata:
             labels: {app: serry-vllm, role: decode}
           spec:
+            affinity:
+              podAntiAffinity:
+                preferredDuringSchedulingIgnoredDuringExecution:
+                  - weight: 100
+                    podAffinityTerm:
+                      topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app: serry-vllm, role: decode}}
             terminationGracePeriodSeconds: 360
             automountServiceAccountToken: false
             volumes:
@@ -186,12 +207,20 @@ spec:
                   - {name: store, mountPath: /etc/serry, readOnly: true}
 
     - name: proxy
-      replicas: 1
+      replicas: 2
+      rolloutStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
       standalonePattern:
         template:
           metadata:
             labels: {app: serry-vllm, role: proxy}
           spec:
+            affinity:
+              podAntiAffinity:
+                preferredDuringSchedulingIgnoredDuringExecution:
+                  - weight: 100
+                    podAffinityTerm:
+                      topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app: serry-vllm, role: proxy}}
             terminationGracePeriodSeconds: 360
             serviceAccountName: serry-vllm-proxy
             containers:
@@ -262,3 +291,39 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: serry-vllm-proxy}
 subjects:
   - {kind: ServiceAccount, name: serry-vllm-proxy}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: serry-vllm-store
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: serry-vllm, role: store}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: serry-vllm-prefill
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: serry-vllm, role: prefill}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: serry-vllm-decode
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: serry-vllm, role: decode}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: serry-vllm-proxy
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: serry-vllm, role: proxy}}

@@ -2,9 +2,11 @@ package proxy
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
+	"io"
 	"net/http"
 	"strconv"
 	"strings"
@@ -48,6 +50,10 @@ type attempt struct {
 	checksState bool   // the prefiller gets that header too
 	warming     bool   // the attempt is the warm-up of a move
 	mover       *mover // set once its instance is drained
+
+	server   string    // resume.InstanceHeader of the answer
+	finishes int       // the choices that have ended; counted only behind a router
+	body     io.Closer // of the decoder's answer
 
 	relayState
 	output int // output tokens per choice; 0 if the attempt failed or the count is unknown
@@ -147,7 +153,7 @@ func (a *attempt) run() *failure {
 	if f != nil {
 		return a.cause(f)
 	}
-	a.cleanup = append(a.cleanup, func() { response.Body.Close() })
+	a.body = response.Body
 	if !a.request.stream {
 		return a.conclude(a.forward(response))
 	}
@@ -192,15 +198,20 @@ func (a *attempt) end(f *failure) {
 	if a.mover != nil {
 		a.mover.close()
 	}
+	if a.body != nil {
+		closeLeg(a.body, f)
+	}
 	for _, undo := range a.cleanup {
 		undo()
 	}
 	a.memory.release()
 	if a.trial != nil {
 		a.stream = a.trial.original
+	} else {
+		a.interruptedAt = cmp.Or(a.lastEvent, a.started)
 	}
 	if f != nil && f.culprit != nil {
-		p.metrics.failures.WithLabelValues(string(f.culprit.role), f.code).Inc()
+		a.metrics.failures.WithLabelValues(string(f.culprit.role), f.code).Inc()
 		p.cfg.Log.Warn("attempt failed", "request", a.id, "error", f.Error())
 		p.decisions.edit(func() { a.explained.Error = f.Error() })
 	}
@@ -264,6 +275,9 @@ func (a *attempt) open(response *http.Response) {
 	a.course.Stage = failover.Opened
 	a.answerCrashes()
 	copyResponseHeader(a.writer.Header(), response.Header)
+	if a.request.stream {
+		a.writer.Header().Set("X-Accel-Buffering", "no") // for nginx
+	}
 	if a.outer != "" { // the outer proxy checks the plugin's headers itself
 		a.writer.Header()[resume.Header], a.writer.Header()[resume.NotesHeader] = response.Header[resume.Header], response.Header[resume.NotesHeader]
 	}
@@ -277,7 +291,10 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	}
 	if a.resumeMode != "" && (to == a.decoder || a.checksState) {
 		header[resume.Header] = []string{a.resumeMode}
-		if a.outer == "" || a.http.Header.Get(resume.NotesHeader) == resume.State {
+		if a.proxy.cfg.Router {
+			header[resume.AliasHeader] = header[resume.Header]
+		}
+		if from := a.http.Header; a.outer == "" || from.Get(resume.NotesHeader) == resume.State || from[resume.Header] == nil {
 			header[resume.NotesHeader] = []string{resume.State}
 		}
 	}
@@ -298,6 +315,9 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 		return nil, readFailure(to.engine, err)
 	}
 	a.learnCrashes(response.Header)
+	if a.proxy.cfg.Router {
+		a.server = response.Header.Get(resume.InstanceHeader)
+	}
 	if response.StatusCode != http.StatusOK {
 		defer response.Body.Close()
 		return nil, engineError(to.engine, response, memory)
@@ -319,6 +339,8 @@ func engineError(e *engine, response *http.Response, memory *allowance) *failure
 	f.header = response.Header
 	if body, _ := memory.readAll(response.Body, maxProbeBody); isObject(body) {
 		f.body = body
+	} else {
+		f.text = string(body[:min(len(body), 1024)])
 	}
 	switch code := gjson.GetBytes(f.body, "error.code").Str; {
 	case code == resume.AbortedCode:

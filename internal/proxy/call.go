@@ -22,6 +22,8 @@ import (
 // intake is the part of a call that is fixed before its first attempt.
 type intake struct {
 	proxy   *Proxy
+	metrics *metrics
+	drill   *drill // nil for a client's request
 	api     *api
 	writer  http.ResponseWriter
 	http    *http.Request
@@ -49,8 +51,9 @@ type call struct {
 	client   clientWriter
 	response responseProgress
 
-	course failover.Request // its state machine, whose methods need the fleet's lock
-	tries  int
+	course        failover.Request // its state machine, whose methods need the fleet's lock
+	tries         int
+	interruptedAt time.Time // the last event of the latest attempt that had the stream
 
 	// stream tracks a streamed answer from vLLM or from an instance with the plugin. It is nil for other answers.
 	stream resume.Stream
@@ -71,8 +74,10 @@ func requestID(r *http.Request) string {
 	return id
 }
 
-func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
+// serve answers a request. d is nil unless that is a drill.
+func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request, d *drill) *failure {
 	c := &call{intake: intake{proxy: p, api: a, writer: w, http: r, id: requestID(r), began: time.Now()}}
+	c.drill, c.metrics = d, either(d == nil, p.metrics, p.unlisted)
 	c.course.Limits, c.course.Jitter = p.cfg.requestLimits(), mathrand.Float64()
 	w.Header().Set(requestIDHeader, c.id)
 	c.record = p.decisions.open(c.id, c.began)
@@ -81,6 +86,8 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
 	c.client.stop()
 	if f != nil && c.answered() && c.stream != nil {
 		f = c.interrupted(f)
+	} else if c.answered() && c.request.stream && c.outer == "" {
+		c.countUnprotected(f)
 	}
 	if f != nil {
 		status = f.status
@@ -94,9 +101,10 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
 			_, _ = w.Write(f.event(a, &c.response))
 		}
 	}
-	p.metrics.requests.WithLabelValues(strconv.Itoa(status)).Inc()
+	c.metrics.requests.WithLabelValues(strconv.Itoa(status)).Inc()
 	p.decisions.edit(func() { c.record.end(status, f) })
 	endSpan(status, f)
+	return f
 }
 
 func (c *call) serve() *failure {
@@ -122,7 +130,7 @@ func (c *call) serve() *failure {
 		// SGLang gives every sample the first one's bootstrap room, so all but one would wait forever.
 		return fail(http.StatusBadRequest, "unsupported_n", "SGLang cannot serve n above 1 with separate prefill and decode instances; send one request for each choice")
 	}
-	if previous := c.request.get("previous_response_id").Str; previous != "" && c.api == responsesAPI {
+	if previous := c.request.get("previous_response_id").Str; previous != "" && c.api == responsesAPI && !p.cfg.Router {
 		var f *failure
 		c.holder, _, f = p.findResponse(c.http, previous)
 		if f != nil {
@@ -177,8 +185,9 @@ func (c *call) read(memory *allowance) (f *failure) {
 	return f
 }
 
-func (p *Proxy) refuse(why policy.Refusal, wait float64) *failure {
-	p.metrics.rejections.WithLabelValues(string(why)).Inc()
+func (c *call) refuse(why policy.Refusal, wait float64) *failure {
+	p := c.proxy
+	c.metrics.rejections.WithLabelValues(string(why)).Inc()
 	if why == policy.NoInstance {
 		f := p.noInstance()
 		if p.fleet.ready() {

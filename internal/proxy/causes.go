@@ -21,6 +21,7 @@ func (a *attempt) describeFailure(f *failure) failover.Failure {
 		return failover.Failure{Cause: failover.Abandoned, Targets: []failover.Target{a.decoder.engine.whole()}}
 	}
 	d := failover.Failure{Cause: a.classify(f), Ran: time.Since(a.started)}
+	d.Server = either(d.Cause == failover.Stalled || f.body != nil && !f.fromRouter(), a.server, "")
 	d.Cramped = f.refusal && f.mentions(resume.LacksRoom)
 	d.Returns = a.continuable && f.culprit.role == policy.Plain
 	if a.request.stream { // neither a long prefill nor the time to notice a death shows that the instance has survived the request
@@ -47,6 +48,8 @@ func (a *attempt) classify(f *failure) failover.Cause {
 	switch {
 	case f.refusal:
 		return failover.Refused
+	case errors.Is(f.err, errCut):
+		return failover.Drilled
 	case crashesIn(f.header) > 0: // the inner proxy has counted them
 		return failover.Aborted
 	case a.prefiller != nil && f.mentions(resume.MixedVersions):
@@ -57,6 +60,8 @@ func (a *attempt) classify(f *failure) failover.Cause {
 		return either(a.faultTolerant, failover.Faulted, failover.Aborted)
 	case network != nil && network.Op == "dial", opensFirst && a.events == nil && f.err != nil:
 		return failover.Unsent
+	case a.proxy.cfg.Router && f.fromRouter():
+		return routerCause(f, time.Since(a.started))
 	case f.code == "instance_stalled":
 		return failover.Stalled
 	case isLoss(f.code) || isLoss(inner) || bytes.Contains(f.body, []byte("EngineCore")):
@@ -78,7 +83,7 @@ func isLoss(code string) bool {
 
 // mentions reports whether the engine has given a reason, in a comment or in the body of an error.
 func (f *failure) mentions(reason string) bool {
-	return strings.Contains(f.message, reason) || bytes.Contains(f.body, []byte(reason))
+	return strings.Contains(f.message+f.text, reason) || bytes.Contains(f.body, []byte(reason))
 }
 
 // rejects reports whether an HTTP status means that the same request would never succeed on the same instance.

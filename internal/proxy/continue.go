@@ -107,7 +107,7 @@ func (a *attempt) checkPlugin(response *http.Response) *failure {
 	case a.answered():
 		return a.resumeFailure(resume.Refusal("the new instance's answer does not come from the plugin"))
 	default:
-		a.stream = resume.NewRefused(noPlugin, a.api.last != nil)
+		a.stream = resume.NewRefused(either(a.proxy.cfg.Router, noPluginBehind, noPlugin), a.api.last != nil)
 	}
 	return nil
 }
@@ -159,7 +159,10 @@ func refusedBy(e *engine, why resume.Refusal) *failure {
 const notContinuableCode = "stream_not_continuable"
 
 func notContinuable(why resume.Obstacle) *failure {
-	return fail(http.StatusBadGateway, notContinuableCode, "the instance has failed, and this stream cannot be continued because %s; send the request again", why)
+	f := fail(http.StatusBadGateway, notContinuableCode,
+		"the instance has failed, and this stream cannot be continued because %s; send the request again", why)
+	f.obstacle = why
+	return f
 }
 
 // rewrite passes a chunk of the decoder's events through the tracked stream. It returns the events for the client, which are valid until
@@ -181,11 +184,16 @@ func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 			if a.api.last == nil && bytes.HasPrefix(line, []byte("event:")) {
 				name = line
 			}
+		case string(data) == "[DONE]" && a.endsEarly():
+			return out, invalidResponse(a.decoder.engine, "the stream has ended without a finish reason")
 		case string(data) == "[DONE]":
 			out, err = a.stream.Done(out)
 		case events.reported != nil && (bytes.Equal(data, events.reported.body) || gjson.GetBytes(data, "type").Str == "response.failed"):
 			return out, events.reported
 		default:
+			if a.proxy.cfg.Router {
+				a.finishes += finishes(data)
+			}
 			before := len(out)
 			out, err = a.stream.Event(out, data)
 			if len(out) > before {

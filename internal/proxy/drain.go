@@ -73,7 +73,7 @@ func (p *Proxy) instancesOf(given []string) (urls []string, err error) {
 		if err != nil {
 			return nil, err
 		}
-		if !slices.ContainsFunc(known, func(s instanceStatus) bool { return s.URL == source.String() }) {
+		if !slices.ContainsFunc(known, func(s InstanceStatus) bool { return s.URL == source.String() }) {
 			return nil, fmt.Errorf("no instance has %q", source)
 		}
 		urls = append(urls, source.String())

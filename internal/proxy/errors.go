@@ -8,6 +8,8 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+
+	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
 // statusClientGone is the status, for metrics and explanations only, of a request whose client has left.
@@ -24,6 +26,9 @@ type failure struct {
 
 	header http.Header // with body, the engine's own error response, if it is passed on to the client
 	body   []byte
+	text   string // the beginning of that response if it is not JSON, as a router's often is not
+
+	obstacle resume.Obstacle // why the stream cannot be continued, here or anywhere
 
 	culprit *engine // the engine to blame; if set, an attempt on another engine may succeed
 	source  *engine // the engine that caused the failure; set even if a retry would fail in the same way
@@ -58,7 +63,8 @@ func stopping() *failure {
 
 // blame returns a failure caused by engine e. err may be nil.
 func blame(e *engine, status int, code, what string, err error) *failure {
-	f := fail(status, code, "the %s instance %s", e.role, what)
+	who := either(e.live.Router, "router or its", string(e.role))
+	f := fail(status, code, "the %s instance %s", who, what)
 	f.culprit, f.source, f.detail, f.err = e, e, e.URL, err
 	if err != nil {
 		f.detail += ": " + err.Error()

@@ -59,6 +59,9 @@ type engine struct {
 	replays       bool        // it has the plugin serry-vllm or serry-sglang
 	checksState   bool        // its plugin's release can check that its model matches a stream's
 	store         string      // the plugin's name for the KV store that it can load blocks from, or ""
+	model         string      // the value of resume.ModelHeader
+	inner         int         // the ready decoders behind it, if it is an inner proxy
+	unrecorded    moment      // when a router has last answered without the plugin
 	featuresOff   []string    // those of its plugin that do not fit the engine
 	rust          bool        // it has a front end in Rust, which loads no plugin
 	sglang        atomic.Bool // its list of models shows that it is SGLang; read without the lock
@@ -153,6 +156,7 @@ func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover
 		if i < 0 {
 			e := &engine{Target: t, role: role, offer: policy.Offer{Role: role}, wake: make(chan struct{}, 1), problem: errUnchecked}
 			e.live = liveness.New(liveness.Limits{Stall: f.cfg.StallTimeout, Check: f.cfg.ProbeTimeout})
+			e.live.Router = f.cfg.Router
 			i, f.engines = len(f.engines), append(f.engines, e)
 			f.tasks.Go(func() { f.watch(ctx, e) })
 		}
@@ -219,7 +223,7 @@ func (f *fleet) unavailableReason() string {
 	ready := f.healthy()
 	for _, s := range f.cfg.Sources {
 		if !slices.ContainsFunc(ready, func(e *engine) bool { return e.role == s.Role }) {
-			return "every " + string(s.Role) + " instance is down or drained"
+			return "every " + either(f.cfg.Router, "router", string(s.Role)+" instance") + " is down or drained"
 		}
 	}
 	return "no instance is ready"

@@ -32,6 +32,7 @@ type watcher struct {
 	engine *engine
 	log    *slog.Logger
 	survey survey
+	met    bool     // the engine has passed a check
 	known  []string // the identity of the server that survey describes; nil if another one may have taken over the address
 
 	probe   background[liveness.Probe]
@@ -114,7 +115,10 @@ func (w *watcher) check(ctx context.Context) bool {
 	w.survey.load = nil
 	switch overdue := w.overdue.take(); c.Answer {
 	case liveness.OK:
-		w.survey.update(ctx, f, e, !slices.Equal(identity, w.known))
+		if !f.cfg.Router {
+			w.noticeRouter(ctx, header)
+			w.survey.update(ctx, f, e, !slices.Equal(identity, w.known))
+		}
 		w.known, c.Probe = identity, w.probe.take()
 		if w.probe.result != nil {
 			c.Probe = liveness.Running
@@ -202,13 +206,16 @@ func (w *watcher) refresh(ctx context.Context, identity []string, header http.He
 	if len(off) > 0 && !slices.Equal(off, e.featuresOff) {
 		w.log.Warn("features of the instance's plugin are off; its log says why", "features", off)
 	}
-	e.featuresOff = off
+	e.featuresOff, e.model = off, header.Get(resume.ModelHeader)
+	e.inner, _ = strconv.Atoi(header.Get(decodersHeader))
 	begins := e.identity == nil
 	if begins {
 		f.beginRun(ctx, e, identity)
 	}
 	f.setRanks(e, e.rankNumbers(w.survey.numbers))
-	if begins && e.problem == nil {
+	if begins && f.cfg.Router {
+		w.log.Info("router accepts connections")
+	} else if begins && e.problem == nil {
 		w.log.Info("instance is ready", "ranks", len(e.ranks), "model", e.offer.Model(), "reports_load", w.survey.load != nil, "plugin", e.replays)
 	}
 	for _, r := range e.ranks {

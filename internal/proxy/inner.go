@@ -1,9 +1,11 @@
 package proxy
 
 import (
+	"cmp"
 	"net/http"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/liveness"
@@ -17,7 +19,7 @@ import (
 
 // outerMode returns the mode, resume.Record or resume.Replay, that an outer proxy has requested for the call, or "".
 func (c *call) outerMode() string {
-	mode := c.http.Header.Get(resume.Header)
+	mode := cmp.Or(c.http.Header.Get(resume.Header), c.http.Header.Get(resume.AliasHeader))
 	if c.proxy.cfg.Inner && c.request.stream && (mode == resume.Record || mode == resume.Replay) {
 		return mode
 	}
@@ -66,6 +68,9 @@ func (c *call) answerCrashes() {
 	}
 }
 
+// decodersHeader tells an outer proxy how many instances are ready, and so can continue each other's streams.
+const decodersHeader = "X-Serry-Decoders"
+
 // announcePlugin sets the /health headers that an outer proxy reads. It announces the plugin unless a ready decoder lacks it, and names the
 // KV store if all ready decoders have the same one. It reports a pause if only paused instances could serve, and the latest step
 // of any ready decoder.
@@ -80,11 +85,16 @@ func (p *Proxy) announcePlugin(w http.ResponseWriter) {
 		w.Header().Set(resume.Header, resume.Protocol)
 	}
 	var silences []time.Duration
+	var off []string
 	for _, e := range decoders {
+		off = append(off, e.featuresOff...)
 		if silence, reported := e.live.Silence(); reported {
 			silences = append(silences, silence)
 		}
 	}
+	slices.Sort(off)
+	w.Header().Set(resume.OffHeader, strings.Join(slices.Compact(off), ","))
+	w.Header().Set(decodersHeader, strconv.Itoa(len(decoders)))
 	if silences != nil && len(silences) == len(decoders) {
 		w.Header().Set(resume.StalledHeader, strconv.FormatFloat(slices.Min(silences).Seconds(), 'f', 1, 64))
 	}

@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"net/http"
@@ -20,6 +21,9 @@ import (
 func (p *Proxy) firstAnswer(engines []*engine, ask func(*engine) *failure) *failure {
 	if len(engines) == 0 {
 		return p.noInstance()
+	}
+	if p.cfg.Router { // it may choose another engine next time
+		engines = slices.Repeat(engines, p.cfg.Retries+1)
 	}
 	var f *failure
 	for _, e := range engines[:min(len(engines), p.cfg.Retries+1)] {
@@ -86,21 +90,19 @@ func (p *Proxy) writeObject(w http.ResponseWriter, d jsonResponse) {
 	_, _ = w.Write(d.body)
 }
 
-// models lists the models and adapters of all engines, or describes one model. It queries the engines with the client's key. Among engines
-// that list the same models, it needs an answer from only one.
-func (p *Proxy) models(w http.ResponseWriter, r *http.Request) *failure {
+// listModels returns the models and adapters of all engines. It queries the engines with the client's key. Among engines that list the
+// same models, it needs an answer from only one.
+func (p *Proxy) listModels(r *http.Request) (header http.Header, ids, entries []string, failed *failure) {
 	memory := p.bodyAllowance()
 	defer memory.release()
-	var answer jsonResponse
-	var ids, entries []string
-	failed := p.noInstance()
+	failed = p.noInstance()
 	for _, engines := range p.fleet.byOffer() {
 		failed = p.firstAnswer(engines, func(e *engine) *failure {
 			list, f := p.fetch(r, e, http.MethodGet, "/v1/models", &memory)
 			if f != nil {
 				return f
 			}
-			answer = list
+			header = list.header
 			for _, entry := range gjson.GetBytes(list.body, "data").ForEach {
 				if id := entry.Get("id").Str; entry.IsObject() && !slices.Contains(ids, id) {
 					ids, entries = append(ids, id), append(entries, entry.Raw)
@@ -109,10 +111,27 @@ func (p *Proxy) models(w http.ResponseWriter, r *http.Request) *failure {
 			return nil
 		})
 	}
-	if answer.body == nil {
-		return failed
+	return header, ids, entries, either(header == nil, failed, nil)
+}
+
+// serverInfo tells a router in front of the proxy the model's name. An engine's own answer has all its settings, with its keys.
+func (p *Proxy) serverInfo(w http.ResponseWriter, r *http.Request) *failure {
+	_, ids, _, f := p.listModels(r)
+	if len(ids) == 0 {
+		return cmp.Or(f, p.noInstance())
 	}
-	answer.body = []byte(`{"object":"list","data":[` + strings.Join(entries, ",") + "]}")
+	p.allowWrite(w)
+	writeJSON(w, map[string]any{"served_model_name": ids[0], "model_path": ids[0], "is_generation": true, "dp_size": 1})
+	return nil
+}
+
+// models lists the models and adapters, or describes one model.
+func (p *Proxy) models(w http.ResponseWriter, r *http.Request) *failure {
+	header, ids, entries, f := p.listModels(r)
+	if f != nil {
+		return f
+	}
+	answer := jsonResponse{header, []byte(`{"object":"list","data":[` + strings.Join(entries, ",") + "]}")}
 	if name := r.PathValue("name"); name != "" {
 		i := slices.Index(ids, name)
 		if i < 0 {

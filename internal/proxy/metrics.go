@@ -19,11 +19,14 @@ type metrics struct {
 	requests, rejections, failures, decisions, tokens, tokenized, tokenChecks, events, gaps, continued *prometheus.CounterVec
 	ttft, predicted, tbt                                                                               prometheus.Histogram
 
+	unprotected *prometheus.CounterVec
+	pauses      prometheus.Histogram
+
 	storeEvents *prometheus.CounterVec // this and storeGaps are set by addStore
 	storeGaps   prometheus.Counter
 }
 
-func newMetrics(status func() []instanceStatus) *metrics {
+func newMetrics() *metrics {
 	m := &metrics{registry: prometheus.NewRegistry()}
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
 		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: metricPrefix + name, Help: help}, labels)
@@ -39,6 +42,8 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	m.rejections = counter("rejections_total", "Requests that were not admitted.", "reason")
 	m.failures = counter("failed_attempts_total", "Attempts that an instance failed.", "role", "reason")
 	m.continued = counter("interrupted_streams_total", "Times that a stream had to leave its instance, by whether another one continued it.", "outcome")
+	m.unprotected = counter("unprotected_streams_total", "Finished streams that could not have been continued.", "reason")
+	m.pauses = histogram("stream_pause_seconds", "Time between two tokens of a stream that was continued or has moved.", 0.02, 24)
 	m.decisions = counter("decisions_total", "Routed attempts, by whether the cost models were trusted.", "mode")
 	m.tokens = counter("prompt_tokens_total", "Prompt tokens, by where the proxy expected their KV cache to come from.", "source")
 	m.tokenized = counter("tokenized_total", "Requests, by how their tokens were found.", "method")
@@ -52,6 +57,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 		m.requests: {"200"}, m.rejections: {string(policy.NoInstance), string(policy.MissesTTFT), string(policy.MissesTBT), crashingCode},
 		m.decisions: {"model", "fallback"}, m.tokens: {"cached", "fetched", "computed"}, m.tokenized: {"text"}, m.tokenChecks: {"equal", "different"},
 		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamMoved, streamRefused, streamFailed},
+		m.unprotected: {"no_plugin", "request"},
 	} {
 		for _, value := range values {
 			c.WithLabelValues(value)
@@ -60,7 +66,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	for _, role := range []policy.Role{policy.Plain, policy.Prefill, policy.Decode} {
 		m.failures.WithLabelValues(string(role), "connection_failed")
 	}
-	m.registry.MustRegister(instanceCollector(status), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	m.registry.MustRegister(collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
 }
 
@@ -108,41 +114,55 @@ func instanceGauge(name, help string) *prometheus.Desc {
 
 var instanceGauges = []struct {
 	desc  *prometheus.Desc
-	value func(*instanceStatus) float64
+	value func(*InstanceStatus) float64
 }{
-	{instanceGauge("instance_ready", "1 if the instance takes new requests."), func(s *instanceStatus) float64 { return either(s.Ready, 1.0, 0) }},
-	{instanceGauge("instance_hung", "1 if the instance passes its health checks, but its engine makes no steps."), func(s *instanceStatus) float64 { return either(s.Hung, 1.0, 0) }},
-	{instanceGauge("instance_paused", "1 if the instance is paused, as for a weight update or after a fault in its group."), func(s *instanceStatus) float64 { return either(s.Paused, 1.0, 0) }},
+	{instanceGauge("instance_ready", "1 if the instance takes new requests."), func(s *InstanceStatus) float64 { return either(s.Ready, 1.0, 0) }},
+	{instanceGauge("instance_hung", "1 if the instance passes its health checks, but its engine makes no steps."), func(s *InstanceStatus) float64 { return either(s.Hung, 1.0, 0) }},
+	{instanceGauge("instance_paused", "1 if the instance is paused, as for a weight update or after a fault in its group."), func(s *InstanceStatus) float64 { return either(s.Paused, 1.0, 0) }},
 	{instanceGauge("instance_plugin", "1 if the instance's plugin continues streams."),
-		func(s *instanceStatus) float64 { return either(s.Plugin, 1.0, 0) }},
+		func(s *InstanceStatus) float64 { return either(s.Plugin, 1.0, 0) }},
+	{instanceGauge("instance_unprotected", "1 if the instance is ready, and no other one could continue its streams."),
+		func(s *InstanceStatus) float64 { return either(s.Ready && s.Unprotected != "", 1.0, 0) }},
 	{instanceGauge("instance_features_off", "Features of the instance's plugin that do not fit its engine; /instances names them."),
-		func(s *instanceStatus) float64 { return float64(len(s.FeaturesOff)) }},
-	{instanceGauge("queued_requests", "Requests whose prefill has not finished."), func(s *instanceStatus) float64 { return float64(s.Queued) }},
-	{instanceGauge("decoding_requests", "Requests that generate tokens."), func(s *instanceStatus) float64 { return float64(s.Decoding) }},
-	{instanceGauge("other_requests", "Requests that the instance reports beyond this proxy's."), func(s *instanceStatus) float64 { return float64(s.Others) }},
-	{instanceGauge("backlog_seconds", "Predicted time until the queued prefills are done."), func(s *instanceStatus) float64 { return s.Backlog }},
-	{instanceGauge("cached_tokens", "Tokens in the instance's prefix index."), func(s *instanceStatus) float64 { return float64(s.CachedTokens) }},
-	{instanceGauge("kv_events_connected", "1 if KV events feed the prefix index."), func(s *instanceStatus) float64 { return either(s.Events, 1.0, 0) }},
-	{instanceGauge("unconfirmed_prompts_ratio", "Share of recent prompts that KV events did not confirm; the index uses the routing history for them."), func(s *instanceStatus) float64 { return s.Unconfirmed }},
-	{instanceGauge("prefill_model_error", "Relative error of the prefill cost model."), func(s *instanceStatus) float64 { return s.PrefillError }},
-	{instanceGauge("decode_model_error", "Relative error of the decode cost model."), func(s *instanceStatus) float64 { return s.StepError }},
+		func(s *InstanceStatus) float64 { return float64(len(s.FeaturesOff)) }},
+	{instanceGauge("queued_requests", "Requests whose prefill has not finished."), func(s *InstanceStatus) float64 { return float64(s.Queued) }},
+	{instanceGauge("decoding_requests", "Requests that generate tokens."), func(s *InstanceStatus) float64 { return float64(s.Decoding) }},
+	{instanceGauge("other_requests", "Requests that the instance reports beyond this proxy's."), func(s *InstanceStatus) float64 { return float64(s.Others) }},
+	{instanceGauge("backlog_seconds", "Predicted time until the queued prefills are done."), func(s *InstanceStatus) float64 { return s.Backlog }},
+	{instanceGauge("cached_tokens", "Tokens in the instance's prefix index."), func(s *InstanceStatus) float64 { return float64(s.CachedTokens) }},
+	{instanceGauge("kv_events_connected", "1 if KV events feed the prefix index."), func(s *InstanceStatus) float64 { return either(s.Events, 1.0, 0) }},
+	{instanceGauge("unconfirmed_prompts_ratio", "Share of recent prompts that KV events did not confirm; the index uses the routing history for them."), func(s *InstanceStatus) float64 { return s.Unconfirmed }},
+	{instanceGauge("prefill_model_error", "Relative error of the prefill cost model."), func(s *InstanceStatus) float64 { return s.PrefillError }},
+	{instanceGauge("decode_model_error", "Relative error of the decode cost model."), func(s *InstanceStatus) float64 { return s.StepError }},
 }
 
-// instanceCollector exports instanceGauges for each instance that the function returns at scrape time.
-type instanceCollector func() []instanceStatus
+var readyInstances = prometheus.NewDesc(metricPrefix+"ready_instances",
+	"Instances that take new requests. Each configured role has a series, also if it has no instance.", []string{"role"}, nil)
+
+// instanceCollector exports the fleet's state at scrape time.
+type instanceCollector struct{ fleet *fleet }
 
 func (instanceCollector) Describe(out chan<- *prometheus.Desc) {
+	out <- readyInstances
 	for _, g := range instanceGauges {
 		out <- g.desc
 	}
 }
 
 func (c instanceCollector) Collect(out chan<- prometheus.Metric) {
-	for _, s := range c() {
+	ready := map[policy.Role]float64{}
+	for _, source := range c.fleet.cfg.Sources {
+		ready[source.Role] = 0
+	}
+	for _, s := range c.fleet.status() {
+		ready[s.Role] += either(s.Ready, 1.0, 0)
 		for _, g := range instanceGauges {
 			if m, err := prometheus.NewConstMetric(g.desc, prometheus.GaugeValue, g.value(&s), s.Instance, string(s.Role)); err == nil {
 				out <- m
 			}
 		}
+	}
+	for role, n := range ready {
+		out <- prometheus.MustNewConstMetric(readyInstances, prometheus.GaugeValue, n, string(role))
 	}
 }

@@ -219,6 +219,7 @@ func (c *call) follow(a *attempt) *failure {
 	a.end(f)
 	if f != nil && f.culprit != nil {
 		c.proxy.fleet.failed(a, f, c.course.Fail)
+		c.drill.note(a, f)
 	}
 	return f
 }

@@ -24,6 +24,7 @@ type placement struct {
 
 // offered is a snapshot of what an engine had reported about itself when it was given an attempt.
 type offered struct {
+	engine    *engine
 	model     string
 	maxLength int
 	store     string
@@ -58,7 +59,7 @@ func (f *fleet) excluded(c *call) []*engine {
 	engines := f.unfit(f.listedName(c.request.names))
 	for _, e := range f.engines {
 		lacksResponse := c.holder != nil && e != c.holder && e.role == c.holder.role
-		if lacksResponse || !c.fits(e) || c.refusedBy(e) {
+		if unfit := lacksResponse || !c.fits(e); unfit || c.refusedBy(e) || c.drill.excludes(c, e) {
 			engines = append(engines, e)
 		}
 	}
@@ -131,13 +132,13 @@ func (f *fleet) route(c *call, purpose failover.Purpose, warm *placement) (*plac
 	if t == nil {
 		return nil, d
 	}
-	if c.api.prompt != nil {
-		f.metrics.routed(r.Tokens, &d)
+	if c.api.prompt != nil && !f.cfg.Router {
+		c.metrics.routed(r.Tokens, &d)
 	}
 	p := &placement{ticket: t, decision: d, decoder: f.ranks[t.Decoder]}
 	e := p.decoder.engine
 	p.continuable, p.replays, p.faultTolerant = e.vllm || e.replays, replays(e, usable), e.faultTolerant
-	p.offered = offered{e.offer.Model(), e.maxLength, e.store, e.replays, e.sglang.Load()}
+	p.offered = offered{e, e.offer.Model(), e.maxLength, e.store, e.replays, e.sglang.Load()}
 	e.requests++
 	var prefiller *liveness.Instance
 	if t.Prefiller != nil && t.Prefiller != t.Decoder {
@@ -166,6 +167,11 @@ func replays(decoder *engine, usable []*engine) bool {
 func (f *fleet) hasFitting(c *call) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	return f.anyFits(c)
+}
+
+// anyFits is hasFitting for a caller that holds the lock.
+func (f *fleet) anyFits(c *call) bool {
 	excluded := f.excluded(c)
 	return slices.ContainsFunc(f.engines, func(e *engine) bool { return e.ready() && e.role != policy.Prefill && !slices.Contains(excluded, e) })
 }
@@ -177,6 +183,8 @@ func (f *fleet) prospect(c *call, d policy.Decision) failover.Prospect {
 		return !fixed
 	})
 	switch {
+	case c.drill != nil && !f.anyFits(c):
+		return failover.Hopeless
 	case d.Unpaired, slices.ContainsFunc(f.engines, func(e *engine) bool { return e.paused() && !slices.Contains(f.excluded(c), e) }):
 		return failover.Resuming
 	case dynamic || slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role != policy.Prefill && !c.refusedBy(e) }):

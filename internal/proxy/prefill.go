@@ -38,7 +38,7 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	if f != nil {
 		return nil, f
 	}
-	defer response.Body.Close()
+	defer func() { closeLeg(response.Body, f) }()
 	if a.proxy.cfg.Protocol == SGLang && isEventStream(response) {
 		for events := a.newEventReader(a.prefiller, response.Body, memory); f == nil && !events.done; {
 			_, f = events.next()
@@ -71,7 +71,7 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	a.mu.Unlock()
 	refusal, wait := a.proxy.fleet.prefilled(a.placement, true, running && !a.request.stream)
 	if refusal != "" && running && !a.continues {
-		return answer, a.proxy.refuse(refusal, wait)
+		return answer, a.refuse(refusal, wait)
 	}
 	return answer, nil
 }

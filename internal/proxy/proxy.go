@@ -43,7 +43,8 @@ type Config struct {
 	Tokenize  Tokenize
 	Tokenizer *tokenizer.Tokenizer // if set, it tokenizes the requests that it can, and an engine tokenizes the rest
 
-	Inner bool // the clients are other proxies, which continue the streams
+	Router bool // the sources list routers, which choose the engines
+	Inner  bool // the clients are other proxies, which continue the streams
 
 	AnyWeights   bool // an instance with other weights may continue a stream
 	MoveUnlisted bool // move an instance's streams as soon as its source no longer lists it
@@ -96,6 +97,7 @@ type Proxy struct {
 	transport *http.Transport
 	fleet     *fleet
 	metrics   *metrics
+	unlisted  *metrics // count the drills, which must not cause alerts
 	decisions decisionLog
 
 	tokenChecks *tokenChecks
@@ -122,10 +124,12 @@ func New(cfg Config) *Proxy {
 		MaxResponseHeaderBytes: 64 << 10,
 		DisableCompression:     true,
 	}
-	p.metrics = newMetrics(func() []instanceStatus { return p.fleet.status() })
+	p.metrics = newMetrics()
+	p.unlisted = newMetrics()
 	p.records = &recordPool{limit: cfg.MaxBuffered / 2, each: cfg.MaxBody, shares: map[*recordShare]int64{}}
 	p.records.onDrop = p.metrics.addRecords(p.records).Inc
 	p.fleet = newFleet(&p.cfg, p.transport, p.metrics)
+	p.metrics.registry.MustRegister(instanceCollector{p.fleet})
 	p.routes()
 	p.serving, p.interrupt = context.WithCancel(context.Background())
 	ctx, cancel := context.WithCancel(context.Background())

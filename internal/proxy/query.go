@@ -98,6 +98,10 @@ func (f *fleet) post(ctx context.Context, url string, body []byte) (*http.Respon
 // probe checks an engine's health. identity has the engine id of each rank of a Mooncake prefiller, and one empty id for any other engine.
 // header is the header of the /health response, which carries the plugin's reports.
 func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, header http.Header, err error) {
+	if f.cfg.Router {
+		err = reach(ctx, e.URL)
+		return []string{""}, either(err == nil, assumedPlugin, nil), err
+	}
 	_, header, err = f.getWithHeader(ctx, e.URL+"/health", true, f.cfg.ProbeTimeout)
 	if err != nil {
 		return nil, nil, err

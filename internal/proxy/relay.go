@@ -43,12 +43,15 @@ func (a *attempt) openStream(response *http.Response) *failure {
 	a.cleanup = append(a.cleanup, memory.release)
 	a.answer, a.events = response, a.newEventReader(a.decoder, response.Body, &memory)
 	a.hidesAborts = a.continuable && response.Header.Get(resume.Header) == ""
+	if a.drill != nil && !a.warming {
+		return a.drill.watch(a)
+	}
 	return nil
 }
 
 // relay passes the stream on, and returns its number of tokens. It reads only as fast as the client does.
 func (a *attempt) relay() (int, *failure) {
-	p, events := a.proxy, a.events
+	events := a.events
 	for done := false; !done; done = events.done {
 		began := time.Now()
 		if a.committed {
@@ -71,7 +74,7 @@ func (a *attempt) relay() (int, *failure) {
 	}
 	tokens := max(max(events.events, events.usage)-a.earlier, 0)
 	if tokens > 1 && !a.first.IsZero() {
-		p.metrics.tbt.Observe(time.Since(a.first).Seconds() / float64(tokens-1))
+		a.metrics.tbt.Observe(time.Since(a.first).Seconds() / float64(tokens-1))
 	}
 	if events.err == nil { // reading the end of the body lets the connection be used again
 		defer time.AfterFunc(prefillGrace, func() { a.cancel(nil) }).Stop()
@@ -187,7 +190,7 @@ func (a *attempt) firstToken(at time.Time) {
 	p.fleet.prefilled(a.placement, true, true)
 	a.first = time.Now()
 	if !a.continues {
-		p.metrics.ttft.Observe(ttft)
+		a.metrics.ttft.Observe(ttft)
 		p.decisions.edit(func() { a.record.TTFT = ttft })
 	}
 }

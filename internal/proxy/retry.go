@@ -71,6 +71,9 @@ func (c *call) final(f *failure) (bool, *failure) {
 	case !c.answered() || c.stream == nil:
 		return c.answered(), f
 	}
+	if c.proxy.cfg.Router && f.lacksRecord() {
+		return true, notContinuable(RecordDropped)
+	}
 	c.checkRecord()
 	obstacle := c.stream.Obstacle()
 	return obstacle != "", notContinuable(obstacle)
@@ -82,7 +85,7 @@ func (c *call) unplaced(d policy.Decision, last *failure) *failure {
 	p.decisions.edit(func() { c.record.add(&attemptRecord{Decision: d}) })
 	switch {
 	case last == nil || d.Refusal != policy.NoInstance:
-		return p.refuse(d.Refusal, d.RetryAfter)
+		return c.refuse(d.Refusal, d.RetryAfter)
 	case !c.course.Waits() || last.refusal:
 		return last
 	case !c.answered():
@@ -99,12 +102,12 @@ func (c *call) unplaced(d policy.Decision, last *failure) *failure {
 // interrupted records the failure of a tracked stream of which the client already has a part, and returns the error to send to the client.
 func (c *call) interrupted(f *failure) *failure {
 	switch {
-	case f.code == stoppingCode:
+	case f.code == stoppingCode, f.own && f.code != crashingCode:
 	case f.code == notContinuableCode || f.own:
-		c.proxy.metrics.continued.WithLabelValues(streamRefused).Inc()
+		c.metrics.continued.WithLabelValues(streamRefused).Inc()
 		c.proxy.cfg.Log.Warn("stream refused", "request", c.id, "tokens", c.stream.Tokens(), "error", f.Error())
 	case c.course.Stage == failover.Stranded && f.status != statusClientGone:
-		c.proxy.metrics.continued.WithLabelValues(streamFailed).Inc()
+		c.metrics.continued.WithLabelValues(streamFailed).Inc()
 		cause := f
 		f = fail(max(cause.status, http.StatusInternalServerError), "stream_not_continued",
 			"the instance has failed, and no other one has continued the stream: %s", cause.message)

@@ -25,12 +25,15 @@ func (p *Proxy) routes() {
 		}
 	}
 	for _, a := range apis {
-		forClients("POST", a.path, func(w http.ResponseWriter, r *http.Request) { p.serve(a, w, r) })
+		forClients("POST", a.path, func(w http.ResponseWriter, r *http.Request) { _ = p.serve(a, w, r, nil) })
 	}
 	forClients("GET", "/v1/models", p.limited(p.models))
 	forClients("GET", "/v1/models/{name...}", p.limited(p.models))
 	forClients("GET", "/v1/responses/{id}", p.limited(p.storedResponse))
 	forClients("POST", "/v1/responses/{id}/cancel", p.limited(p.storedResponse))
+	for _, path := range []string{"/server_info", "/get_server_info", "/model_info", "/get_model_info"} {
+		handle("GET", path, p.withKey(p.limited(p.serverInfo)))
+	}
 	handle("GET", "/health", func(w http.ResponseWriter, _ *http.Request) {
 		p.announcePlugin(w)
 		writeJSON(w, map[string]string{"status": "ok"})
@@ -40,6 +43,7 @@ func (p *Proxy) routes() {
 	handle("GET", "/instances", p.admin(func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, p.fleet.status()) }))
 	handle("POST", "/instances/drain", p.admin(p.drain))
 	handle("POST", "/instances/resume", p.admin(p.drain))
+	handle("POST", "/instances/drill", p.admin(p.drill))
 	handle("GET", "/decisions/{id...}", p.admin(p.explain))
 	p.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		p.writeFailure(w, r, fail(http.StatusNotFound, "not_found", "unknown path: this proxy serves %s", strings.Join(served, ", ")))

@@ -8,8 +8,8 @@ import (
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
-// instanceStatus is a row of /instances, and the source of the gauges.
-type instanceStatus struct {
+// InstanceStatus is a row of /instances, and the source of the gauges.
+type InstanceStatus struct {
 	Instance     string      `json:"instance"`
 	URL          string      `json:"url"`
 	Role         policy.Role `json:"role"`
@@ -26,8 +26,11 @@ type instanceStatus struct {
 	Queued       int         `json:"queued"`
 	Decoding     int         `json:"decoding"`
 	ReportsLoad  bool        `json:"reports_load"`
-	Plugin       bool        `json:"plugin"`          // it has serry-vllm or serry-sglang, so it can continue any stream
-	Store        string      `json:"store,omitempty"` // equal on instances that can load each other's KV blocks
+	Plugin       bool        `json:"plugin"` // it has serry-vllm or serry-sglang, so it can continue any stream
+	Router       bool        `json:"router,omitempty"`
+	Peers        int         `json:"peers"`                 // the ready instances that seem fit to continue its streams
+	Unprotected  string      `json:"unprotected,omitempty"` // why its streams would not all survive it
+	Store        string      `json:"store,omitempty"`       // equal on instances that can load each other's KV blocks
 	FeaturesOff  []string    `json:"features_off,omitempty"`
 	Weights      string      `json:"weights,omitempty"` // equal on a prefiller and a decoder that may be paired
 	Others       int         `json:"other_requests"`
@@ -39,16 +42,20 @@ type instanceStatus struct {
 	StepError    float64     `json:"decode_model_error"`
 }
 
-func (f *fleet) status() []instanceStatus {
+func (f *fleet) status() []InstanceStatus {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	all := []instanceStatus{}
+	all := []InstanceStatus{}
 	for _, e := range f.engines {
-		s := instanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.offer.Leaving, Requests: e.requests}
+		s := InstanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.offer.Leaving, Requests: e.requests}
 		s.Models, s.ReportsLoad, s.Plugin = slices.Concat(e.offer.Models, e.offer.Adapters), e.reports, e.replays
 		state := e.live.State()
 		s.State, s.Hung, s.Paused = state.String(), state == liveness.Hung, state == liveness.Paused
 		s.Moving, s.Store, s.FeaturesOff = e.moving.Load(), e.store, e.featuresOff
+		s.Peers, s.Unprotected = f.protection(e)
+		if f.cfg.Router {
+			s.Router, s.Plugin = true, s.Unprotected == ""
+		}
 		if e.problem != nil {
 			s.Problem = e.problem.Error()
 		}
@@ -64,7 +71,7 @@ func (f *fleet) status() []instanceStatus {
 			all = append(all, s)
 		}
 	}
-	slices.SortStableFunc(all, func(a, b instanceStatus) int {
+	slices.SortStableFunc(all, func(a, b InstanceStatus) int {
 		return cmp.Or(cmp.Compare(b.Role, a.Role), cmp.Compare(a.Instance, b.Instance))
 	})
 	return all

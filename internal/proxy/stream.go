@@ -33,6 +33,7 @@ type eventReader struct {
 	usage    int      // the output tokens, if the engine has counted them
 	ending   bool     // the line with [DONE], or with the last event, has arrived
 	done     bool     // the empty line that ends that event has arrived too
+	last     bool     // an event of api.last has arrived
 	complete bool     // the last event says that a response is complete
 	reported *failure // the error that the engine has put into the stream
 
@@ -116,7 +117,8 @@ func (r *eventReader) data(value []byte) *failure {
 	kind := ""
 	if r.api.last != nil {
 		kind = gjson.GetBytes(value, "type").Str
-		r.ending = r.ending || kind == "error" || slices.Contains(r.api.last, kind)
+		r.last = r.last || slices.Contains(r.api.last, kind)
+		r.ending = r.ending || kind == "error" || r.last
 		r.complete = r.complete || kind == "response.completed" && gjson.GetBytes(value, "response.status").Str == "completed"
 	}
 	switch {

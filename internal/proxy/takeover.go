@@ -47,7 +47,13 @@ func (a *attempt) advanceTrial(events []byte, done bool, f *failure) ([]byte, *f
 		t.previous.end(nil)
 	}
 	a.trial, a.course.Stage, a.origin.store = nil, failover.Answered, a.offered.store
-	a.proxy.metrics.continued.WithLabelValues(outcome).Inc()
-	log.Info("stream "+outcome, "request", a.id, "instance", a.decoder.instance.Name, "plugin", a.resumeMode != "")
+	a.metrics.continued.WithLabelValues(outcome).Inc()
+	pause := time.Since(a.interruptedAt)
+	a.metrics.pauses.Observe(pause.Seconds())
+	if a.drill != nil {
+		a.drill.To, a.drill.Pause = a.serverName(), pause.Seconds()
+	}
+	log.Info("stream "+outcome, "request", a.id, "instance", a.serverName(), "plugin", a.resumeMode != "",
+		"pause", pause.Round(time.Millisecond).String())
 	return t.held, f
 }

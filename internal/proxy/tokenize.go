@@ -37,7 +37,7 @@ const (
 // tokenized is still routed, by its text; the engine then reports what is wrong with it.
 func (c *call) describe(ctx context.Context) (policy.Request, string) {
 	p, r := c.proxy, c.request
-	if c.api.prompt == nil {
+	if c.api.prompt == nil || p.cfg.Router {
 		return policy.Request{}, ""
 	}
 	source := p.fleet.tokenSource(r.names)

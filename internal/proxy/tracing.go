@@ -75,3 +75,11 @@ func (b tracedBody) Close() error {
 	b.span.End()
 	return b.ReadCloser.Close()
 }
+
+// closeLeg closes the body of an engine's answer. If an engine has failed the attempt with f, the leg's span gets an error.
+func closeLeg(body io.Closer, f *failure) {
+	if traced, ok := body.(tracedBody); ok && f != nil && f.source != nil {
+		traced.span.SetStatus(codes.Error, f.code)
+	}
+	body.Close()
+}

@@ -240,7 +240,7 @@ func pluginBlocks(body gjson.Result, path, mode string) (blocks []string) {
 			emit("delta", choice, fmt.Sprintf(`"item_id":%q,"text":%q`, call, text))
 			if position == pluginTokens-1 {
 				last := either(path == messagesPath, "message_stop", "response.completed")
-				emit(last, choice, fmt.Sprintf(`"response":{"id":%q,"output":[{"id":%q,"text":%q}]}`, either(named, response, ""), call, texts[choice]))
+				emit(last, choice, fmt.Sprintf(`"finish_reason":"stop","response":{"id":%q,"output":[{"id":%q,"text":%q}]}`, either(named, response, ""), call, texts[choice]))
 			}
 		}
 	}

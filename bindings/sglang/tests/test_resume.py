@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import pathlib
+import re
 import select
 import signal
 import subprocess
@@ -12,6 +13,7 @@ import subprocess
 import engines
 import protocol
 import pytest
+import routers
 import sessions
 from installs import copy_model
 from instances import PORTS
@@ -147,6 +149,38 @@ def test_the_decoder_of_a_pair(cluster):
     for cuts in "6", "40 70", "97":
         rounds.disturb(cuts)
     rounds.kill(decoders[0])
+
+
+def test_ten_kills_of_decoders_behind_smg(cluster):
+    """SMG has the settings of deploy/rbg/sglang.yaml."""
+    bootstrap = next(PORTS)
+    flags = f"{FLAGS} --disaggregation-transfer-backend mooncake --disaggregation-bootstrap-port {bootstrap} --disaggregation-mode"
+    prefiller = cluster.serve("prefill", "first", f"{flags} prefill")
+    decoders = [cluster.serve(f"decode{i}", "first", f"{flags} decode") for i in range(2)]
+    cluster.wait(prefiller, *decoders)
+    stack = cluster.enter_context(routers.Stack(cluster.folder))
+    recipe = re.findall(r"- (--(?:\S*policy|health-|cb-|disable-)\S*)", (engines.ROOT / "deploy/rbg/sglang.yaml").read_text())
+    pairs = ["--pd-disaggregation", "--prefill", prefiller.url, bootstrap, *(f"--decode={d.url}" for d in decoders)]
+    router = stack.router("smg", [], *pairs, *recipe)
+    routers.await_workers(router, 3)
+    proxy = stack.proxy(f"--router={router.url}")
+    bodies = [{"model": "m", "frequency_penalty": 0.5}, {"model": "m", "regex": "[a-z ]{200}"}]
+    asks = [(path, body) for path in ("/v1/completions", "/v1/chat/completions") for body in bodies]
+    wanted = [routers.Stream(proxy.url, path, 120, **body).result() for path, body in asks]
+    assert routers.serry("drill", proxy.url).returncode == 0
+    for kill in range(10):
+        victim, before = decoders[kill % 2], routers.continued(proxy)
+        streams = [routers.Stream(proxy.url, path, 120, **body) for path, body in asks * 2]
+        cluster.until(lambda streams=streams, victim=victim: any(s.events > 3 and s.worker == victim.url for s in streams))
+        victim.kill()
+        streams += [routers.Stream(proxy.url, path, 120, **body) for path, body in asks]  # SMG has not noticed yet
+        assert [stream.result() for stream in streams] == wanted * 3
+        print(f"kill {kill + 1}: {(count := routers.continued(proxy) - before)} streams were continued")
+        assert count
+        if kill < 9:
+            decoders[kill % 2] = cluster.serve(f"decode{kill + 2}", "first", f"{flags} decode", victim.port)
+            cluster.wait(decoders[kill % 2])
+            cluster.until(lambda victim=victim: routers.chosen(proxy.url, model="m") == victim.url)
 
 
 def stream(server, record=None, **fields):

@@ -12,8 +12,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from instances import PATIENCE
+from instances import PATIENCE, PORTS, until
 from loopback import free_port
+from resuming import MOONCAKE, pair_flags, proxy
 from servers import CORES, GRANITE, VENV, Launcher, environment, needs_vllm, plain_server, stream, tiny_model
 
 pytestmark = [pytest.mark.long, needs_vllm]
@@ -104,6 +105,39 @@ def test_tensor_parallel_ranks_and_bad_input(tmp_path):
     sizes = [int(size) for size in re.findall(r"received \d+ of (\d+) bytes", log.read_text())]
     assert len(sizes) == 4 and max(sizes) < 0.51 * os.path.getsize(f"{model}/model.safetensors")
     assert old != first != updated == from_disk(tmp_path, flags, cores)
+
+
+def test_a_busy_pair(tmp_path, monkeypatch, eager_sampler):
+    """Each answer has one token, so it must be that of one version."""
+    monkeypatch.setenv("VLLM_MOONCAKE_BOOTSTRAP_PORT", bootstrap := str(next(PORTS)))
+    model, stop, got = tiny_model(tmp_path, "llama"), threading.Event(), []
+
+    def server(role):
+        flags = [*EAGER, "--dtype=float32", "--no-enable-prefix-caching", *BACKEND, *pair_flags(role)]
+        return plain_server(tmp_path / role, model, flags, CORES[0], MOONCAKE)
+
+    def ask():
+        return stream(url, PROMPTS[0], 1).tokens[0][1]
+
+    def load():
+        while not stop.is_set():
+            got.append(ask())
+
+    with ThreadPoolExecutor(8) as pool, contextlib.ExitStack() as stack:
+        order = stack.enter_context(trainer(model))
+        pair = [url for url, _, _ in pool.map(stack.enter_context, map(server, ["kv_producer", "kv_consumer"]))]
+        url = stack.enter_context(proxy(tmp_path, "--prefill", pair[0], bootstrap, "--decode", pair[1]))
+        stack.callback(stop.set)
+        wanted, loads = [ask()], [pool.submit(load) for _ in range(8)]
+        for version, turns in enumerate([[pair], [pair[:1], pair[1:]], [pair[1:], pair[:1]]], 1):
+            until(lambda before=len(got): len(got) > before + 16 or any(f.done() for f in loads), str)  # noqa: B008
+            assert not any(order(version, servers=servers) for servers in turns)
+            wanted.append(ask())
+        stop.set()
+        for future in loads:
+            future.result()
+    assert len({round(value, 3) for value in wanted}) == 4
+    assert all(min(abs(value - want) for want in wanted) < 1e-4 for value in got)
 
 
 def test_servers_that_share_experts(tmp_path):

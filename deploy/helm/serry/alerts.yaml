@@ -1,14 +1,20 @@
-# The rules of monitoring.alerts. The chart replaces the selector in braces with the labels of its own Services.
+# The rules of monitoring.alerts. The chart replaces the capitals in braces with the labels of its own Services.
+# The series of a pod vanish with it, so the rules for outages watch counts, or the absence of a series.
 groups:
   - name: serry
     rules:
+      - alert: SerryProxyDown
+        expr: absent(up{job="SERVICE-proxy"} == 1)
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "No proxy answers, so no request is served. Look at the proxy's pods."}
       - alert: SerryNoEngine
         expr: |
-          max by (namespace, job, role) (serry_proxy_instance_ready{RELEASE}) == 0
+          max by (namespace, job, role) (serry_proxy_ready_instances{RELEASE}) == 0
           or sum by (namespace, job) (rate(serry_proxy_rejections_total{RELEASE, reason="no_instance"}[2m])) > 0
         for: 2m
         labels: {severity: critical}
-        annotations: {summary: The proxy has no ready engine. Look at the engines' pods and logs.}
+        annotations: {summary: The proxy has no ready engine of some role or no router. Look at their pods and logs.}
       - alert: SerryRequestsFail
         expr: |
           sum by (namespace, job) (rate(serry_proxy_requests_total{RELEASE, status=~"5.."}[5m]))
@@ -21,6 +27,18 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "An engine makes no steps, so the proxy has taken it out. Its probes may still pass, so delete its pod."}
+      - alert: SerryStreamsLost
+        expr: sum by (namespace, job) (increase(serry_proxy_interrupted_streams_total{RELEASE, outcome=~"failed|refused"}[10m])) > 0
+        labels: {severity: warning}
+        annotations: {summary: Streams have ended with their engine. The proxy's log and serry drill say why.}
+      # An upgrade without a surge leaves an engine alone until the next one has loaded the model.
+      - alert: SerryEngineUnprotected
+        expr: |
+          max by (namespace, job) (serry_proxy_instance_unprotected{RELEASE} + serry_proxy_instance_features_off{RELEASE}) > 0
+          or sum by (namespace, job) (increase(serry_proxy_unprotected_streams_total{RELEASE, reason="no_plugin"}[20m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "An engine lacks the plugin, a part of it, or a peer that could take its streams. serry status says which."}
       - alert: SerryStreamsUnprotected
         expr: sum by (namespace, job) (increase(serry_proxy_dropped_records_total{RELEASE}[10m])) > 0
         labels: {severity: warning}
@@ -36,6 +54,16 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: A lost rank has not come back. Look at the log of its pod.}
+      - alert: SerryStoreMasterDown
+        expr: absent(up{job="SERVICE-master"} == 1)
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "The store's master does not answer, so no KV block is saved or loaded. Look at its pod."}
+      - alert: SerryStoreEmpty
+        expr: max by (namespace, job) (serry_store_segments{RELEASE, state="live"}) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "No store gives the pool any memory. Look at the stores' pods."}
       - alert: SerryStoreStateNotWritable
         expr: max by (namespace, job) (serry_store_state_writable{RELEASE}) == 0
         for: 1m

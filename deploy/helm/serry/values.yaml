@@ -11,6 +11,16 @@ drainSeconds: 300
 # Gives each role with several replicas a PodDisruptionBudget, so that a node drain stops one of them at a time.
 disruptionBudgets: true
 
+# Engines that run already. With a router or a selector, the chart deploys only proxies, and uses of engine only keySecret.
+# The engines need the plugin: the target plugins of deploy/Dockerfile.
+existing:
+  # The URL of their router, such as http://smg:30000, which goes on choosing among them.
+  router: ""
+  # Or the labels of their pods in the release's namespace, such as app=vllm. The proxy then chooses.
+  selector: ""
+  # For pairs: the labels of the prefillers. selector then has those of the decoders, and proxy.args may need --protocol.
+  prefillSelector: ""
+
 engine:
   # vLLM with serry in place of Mooncake: the target engine of deploy/Dockerfile.
   image: serry-vllm:latest
@@ -34,6 +44,8 @@ prefill:
   nodes: 1
   # Replicas that an upgrade starts before it stops old ones. More than 0 needs spare GPUs.
   maxSurge: 0
+  # Keeps vLLM's metrics on although there is a store. vLLM 0.32 then crashes, unless the image has serry-vllm.
+  statistics: false
   args: []
   resources:
     limits:
@@ -86,8 +98,8 @@ faultTolerant:
   podAnnotations: {}
 
 proxy:
-  # Replicas share no state: each follows the engines' events and reads their load.
-  replicas: 1
+  # Replicas share no state: each follows the engines' events and reads their load. The default is 1, or 2 for existing engines.
+  replicas: null
   # Moves the streams of a deleted engine to the others at once. With false, they finish on that engine, within drainSeconds.
   moveStreams: true
   # A Secret of the type kubernetes.io/tls. The proxy then serves HTTPS.

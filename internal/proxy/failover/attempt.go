@@ -103,6 +103,8 @@ func (a *Attempt) Patience(now, since time.Time) time.Duration {
 // queueMoved returns the last step of the engine in whose queue the attempt waits.
 func (a *Attempt) queueMoved() time.Time {
 	switch {
+	case a.Decoder.Router: // its tokens may be those of other engines
+		return time.Time{}
 	case a.Prefiller == nil:
 		return a.Decoder.LastStep()
 	// In a pair only tokens count, because an idle engine that waits for a lost KV transfer reports steps too.
@@ -126,10 +128,12 @@ type Cause uint8
 // The causes. From Other on, the engine may have run the request.
 const (
 	Unsent     Cause = iota // the request has not reached the engine
+	Unrouted                // a router has got no answer from an engine, most likely because it could not connect
 	Overloaded              // status 503 or 429
 	TurnedAway              // vLLM's fault tolerance had already paused the engine
 	Refused                 // the instance works, but cannot continue this stream
 	Mismatched              // the prefiller and the decoder had different versions of the weights
+	Drilled                 // the proxy has cut the stream on purpose
 	Aborted                 // the engine has ended the request, as it does when it shuts down
 
 	Other     // any other error or invalid answer
@@ -142,7 +146,7 @@ const (
 
 // Strikes reports whether a failure with this cause counts against its instance at once.
 func (c Cause) Strikes() bool {
-	return !slices.Contains([]Cause{Refused, Mismatched, Abandoned, Errored}, c)
+	return !slices.Contains([]Cause{Refused, Mismatched, Drilled, Abandoned, Errored}, c)
 }
 
 // AllRanks is the Rank of a failure that concerns a whole instance.
@@ -160,6 +164,7 @@ type Failure struct {
 	Targets []Target      // the one that has failed, and then its partner if that may be at fault
 	Tokens  int           // the tokens of the stream so far
 	Ran     time.Duration // for how long tokens have arrived; without a stream, the attempt's whole time
+	Server  string        // the process behind a router that had the attempt, if it is known and has kept the connection
 	Cramped bool          // the instance has refused the stream for lack of room
 	Returns bool          // instances of this kind are worth waiting for, even before the answer has begun
 }

@@ -11,7 +11,8 @@ import (
 // charge is an incident of which the request may be the cause.
 type charge struct {
 	*liveness.Incident
-	presumed bool // it counts even if the instance survives
+	server   string // Failure.Server
+	presumed bool   // it counts even if the instance survives
 
 	// unproven is when a move was abandoned on an instance that reports no steps. Its checks pass even if the move has hung it.
 	unproven time.Time
@@ -61,6 +62,11 @@ func (all charges) count(pending bool) (crashes int) {
 		}
 	}
 	return crashes
+}
+
+// knows reports whether a server behind a router has counted already. A router may choose a hung one again.
+func (all charges) knows(server string) bool {
+	return server != "" && slices.ContainsFunc(all, func(c charge) bool { return c.presumed && c.server == server })
 }
 
 // shares reports whether the request has already met an incident's outage on another instance.

@@ -37,6 +37,11 @@
 // The suspects of an outage are spread evenly over the instances. Of n neighbours of a guilty request, about n/k² are still beside it
 // at its third crash in a fleet of k instances.
 //
+// # Routers
+//
+// A router is one instance that hides its engines, so no verdict says what has become of those. A refusal concerns only its attempt.
+// Every attempt that breaks, stalls or reports an internal error counts as a crash. One that the router could not deliver does not.
+//
 // # Moves
 //
 // A stream leaves a drained instance in two attempts on the same target:

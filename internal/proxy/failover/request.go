@@ -58,6 +58,7 @@ type Request struct {
 	errors   streamErrors
 	move     move
 
+	unrouted  int                // the failures with that cause
 	failures  int                // those that have used a retry, since the stream last got new tokens
 	tokens    int                // the stream's tokens at its last failure, plus 1
 	deadline  time.Time          // the request waits for an instance until then
@@ -84,6 +85,9 @@ func (r *Request) Fail(now time.Time, a *Attempt, f Failure) {
 	r.latest = incidents[0]
 	if f.Cause >= Other {
 		r.charges.presumeHangs()
+	}
+	if f.Cause == Unrouted {
+		r.unrouted++
 	}
 	if f.Cause == Errored {
 		r.errors = append(r.errors, streamError{incidents: incidents, tokens: f.Tokens})
@@ -112,11 +116,13 @@ func (r *Request) record(now time.Time, a *Attempt, f Failure) (incidents []*liv
 		r.setbacks = slices.DeleteFunc(r.setbacks, func(s setback) bool { return s.Target == target })
 		r.setbacks = append(r.setbacks, setback{Target: target, incident: incident, cause: f.Cause, run: in.Run(), room: roomAfter(a, f)})
 		if f.Cause >= Other && !in.Stopping() {
-			c := charge{Incident: incident, presumed: n == 0 && r.presumesCrash(a, f)}
+			c := charge{Incident: incident, server: f.Server, presumed: n == 0 && r.presumesCrash(a, f)}
 			if f.Cause == Abandoned && in.ReportedStep().IsZero() {
 				c.unproven = now
 			}
-			r.charges.add(c)
+			if c.presumed || !in.Router { // no verdict on a router says anything about its engines
+				r.charges.add(c)
+			}
 		}
 	}
 	culprit := f.Targets[0].Instance
@@ -131,6 +137,9 @@ func (r *Request) record(now time.Time, a *Attempt, f Failure) (incidents []*liv
 
 // presumesCrash reports whether a failure counts against the request even if the instance survives.
 func (r *Request) presumesCrash(a *Attempt, f Failure) bool {
+	if a.Decoder.Router {
+		return f.Cause >= Errored && !r.charges.knows(f.Server)
+	}
 	unexplained := a.generated || a.Decoder.ReportedStep().IsZero() // otherwise it has only been queued
 	mayHideHang := r.Stage >= Answered && a.Purpose <= Continue && unexplained
 	looksFatal := f.Cause >= Faulted || f.Cause == Stalled && mayHideHang
@@ -180,7 +189,7 @@ func (r *Request) reaches(crashes int) bool { return r.MaxCrashes > 0 && crashes
 func (r *Request) Crashes() int { return r.crashes(false) }
 
 // Dangerous reports whether a client must not repeat the failed request, because that would take it beyond MaxCrashes.
-func (r *Request) Dangerous() bool { return r.reaches(2*r.crashes(false) - 1) }
+func (r *Request) Dangerous() bool { return r.reaches(2*(r.crashes(false)+r.unrouted) - 1) }
 
 // Waits reports whether the request waits for an instance if none is ready.
 func (r *Request) Waits() bool { return !r.deadline.IsZero() }
@@ -218,10 +227,14 @@ func (r *Request) newRound(now time.Time) {
 	if now.Before(r.nextRound) {
 		return
 	}
+	growth := r.backoff
 	for i := range r.setbacks {
 		r.setbacks[i].retried = true
+		if r.setbacks[i].Instance.Router { // a round asks only one of its engines
+			growth = r.backoff / 4
+		}
 	}
-	r.backoff = min(max(2*r.backoff, minBackoff), maxBackoff)
+	r.backoff = min(max(r.backoff+growth, minBackoff), maxBackoff)
 	r.nextRound = now.Add(time.Duration(float64(r.backoff) * (1 + r.Jitter) / 2))
 }
 
@@ -246,13 +259,14 @@ func (r *Request) Stance(t Target) (stance Stance) {
 	for _, s := range r.setbacks {
 		// A dead instance counts as ready until its next check. A request that can afford to wait does not spend an attempt on it.
 		unchecked := s.incident.Verdict == liveness.Pending && (r.Waits() || r.Stage >= Answered)
+		refuses := s.cause == Refused && s.run == in.Run() && !in.Router
 		switch {
 		case s.Instance != in:
 			if s.Instance.Group == in.Group && s.incident.Verdict != liveness.Survived {
 				stance = max(stance, Doubted)
 			}
 		case s.Rank != AllRanks && s.Rank != t.Rank:
-		case s.cause == Refused && s.run == in.Run() && !r.settlesFor(in):
+		case refuses && !r.settlesFor(in):
 			return Excluded
 		case unchecked || r.Stage >= Answered && !s.retried:
 			stance = max(stance, Barred)

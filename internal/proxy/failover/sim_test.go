@@ -27,6 +27,7 @@ type world struct {
 	limits   Limits
 	restarts bool // broken engines return
 
+	router     *router // nil if the proxy chooses the engines
 	engines    []*engine
 	clients    []*client
 	quarantine Quarantine
@@ -104,7 +105,7 @@ func (w *world) addClient(arrives time.Duration, length int) *client {
 // addFault schedules one disturbance.
 func (w *world) addFault() {
 	e, kind, lasts := w.engines[w.random.IntN(len(w.engines))], w.random.IntN(12), w.draw(1, 70)
-	w.leaving[e] = w.leaving[e] || kind >= 8
+	w.leaving[e] = w.leaving[e] || kind >= 8 && w.router == nil
 	w.after(w.draw(0, 25), func() {
 		w.trace("engine", slices.Index(w.engines, e), "gets fault", kind, "for", lasts)
 		switch {
@@ -125,7 +126,7 @@ func (w *world) addFault() {
 		case kind == 8:
 			w.failures++
 			e.become(terminating, w.failures)
-		case kind > 8:
+		case kind > 8 && w.router == nil:
 			e.live.Leaving, e.moving = true, true
 		}
 	})
@@ -199,7 +200,12 @@ func (w *world) run() {
 			})
 		})
 		for _, e := range w.engines {
-			e.check()
+			if w.router == nil {
+				e.check()
+			}
+		}
+		if w.router != nil {
+			w.router.check()
 		}
 		active = false
 		for _, c := range w.clients {
@@ -213,12 +219,15 @@ func (w *world) run() {
 }
 
 // unwatched reports whether only the limit for a whole request can end the client's wait. Nothing shows that vLLM is hung if it has
-// no plugin, no counters and no streams.
+// no plugin, no counters and no streams. Nor does anything behind a router.
 func (c *client) unwatched() bool {
 	if c.current == nil || c.streamed {
 		return false
 	}
 	e := c.current.engine
+	if c.w.router != nil {
+		return e.broken()
+	}
 	opaque := e.vllm && !e.plugin && !e.hasLoad
 	return opaque && e.condition == hung
 }
@@ -226,7 +235,7 @@ func (c *client) unwatched() bool {
 func simulate(seed uint64, seen map[string]int, log func(...any)) string {
 	w := newWorld(seed, seen)
 	w.log = log
-	choose(w.oneIn(20), choose(seed%2 == 0, w.drawDrain, w.drawRooms), w.drawStorm)()
+	choose(w.oneIn(20), choose(seed%2 == 0, w.drawDrain, w.drawRooms), choose(seed%8 == 7, w.drawRouted, w.drawStorm))()
 	w.run()
 	return w.violation
 }
@@ -249,7 +258,8 @@ func TestSimulation(t *testing.T) {
 		}
 	}
 	require.Empty(t, violations)
-	for _, outcome := range []string{"continued", "moved", "overdue", "stall", "crashing", "own error", "exhausted", "no instance", "less room"} {
+	for _, outcome := range []string{"continued", "moved", "overdue", "stall", "crashing", "own error", "exhausted", "no instance",
+		"less room", "unrouted", "rerouted"} {
 		require.Positive(t, seen[outcome], outcome)
 	}
 }

@@ -25,13 +25,14 @@ type client struct {
 	ended           bool
 
 	hits   map[int]bool // the failures that it has met
+	hidden int          // those that it has caused, and that a router has presented as failed connections
 	damage int          // the failures that it has caused
 	erred  []*job       // the attempts that have met its own error
 }
 
 func (c *client) begin() {
 	c.course = Request{Limits: c.w.limits, Jitter: c.w.random.Float64()}
-	c.tokens, c.erred = 0, nil
+	c.tokens, c.erred, c.hidden = 0, nil, 0
 	c.ended = c.w.quarantine.Holds(c.w.now, Digest{c.id})
 }
 
@@ -49,7 +50,10 @@ func (c *client) strike(j *job) {
 		c.w.require(!c.streamed || len(c.erred) <= 2, "S2: a request's own error was tried a third time")
 		return
 	}
-	if !c.w.leaving[e] {
+	if c.w.router != nil && j.unopened() {
+		c.hidden++
+		c.w.require(c.hidden <= c.w.limits.Retries+1, "S2: a request has broken too many instances unseen")
+	} else if !c.w.leaving[e] {
 		c.damage++
 	}
 	c.w.require(c.damage <= c.w.limits.MaxCrashes, "S2: a request has broken too many instances")
@@ -96,12 +100,16 @@ func (c *client) giveUp(step Step) {
 		w.require(len(c.hits) >= w.limits.MaxCrashes, "S3: a request was blamed for more failures than it has met")
 		w.quarantine.Add(w.now, Digest{c.id})
 	case OwnError:
-		w.require(c.fatalToken >= 0 && c.effect == running, "S3: an instance's error was passed on")
+		own, hidden := c.fatalToken >= 0 && c.effect == running, w.router != nil && len(c.hits) > 0
+		w.require(own || hidden, "S3: an instance's error was passed on")
 	case NoInstance:
 		works := slices.ContainsFunc(w.engines, func(e *engine) bool {
 			fits := e.room == 0 || c.tokens < e.room
 			return fits && w.now.Sub(e.disturbed) > checkLimit
 		})
+		if w.router != nil {
+			works = w.router.serves(c)
+		}
 		w.require(!works, "S3: a request was lost although an instance works")
 	}
 	c.ended = true
@@ -126,6 +134,9 @@ func (c *client) send(purpose Purpose, engines []*engine) *job {
 	if best == nil {
 		return nil
 	}
+	if w.router != nil {
+		best = w.router.choose(c)
+	}
 	w.trace("request", c.id, "goes to", slices.Index(w.engines, best), "for purpose", purpose)
 	j := &job{Attempt: c.course.Send(w.now, purpose, best.live, nil), client: c, engine: best, run: best.live.Run()}
 	j.from, j.position, j.waiting = c.tokens, c.tokens, w.now
@@ -137,6 +148,9 @@ func (c *client) send(purpose Purpose, engines []*engine) *job {
 		w.require(!larger, "S3: a stream has settled for less room although a larger instance works")
 	}
 	best.accept(j)
+	if w.router != nil {
+		w.router.sent(j)
+	}
 	return j
 }
 
@@ -150,6 +164,8 @@ func (c *client) watch(j *job) bool {
 		w.require(e.broken() || invisible, "S1: a request was taken from a live instance")
 		j.fail(Broken)
 	case !c.streamed:
+	case w.router != nil:
+		w.router.watch(j)
 	case j.Patience(w.now, j.waiting) <= 0:
 		settled := w.now.Sub(liveness.Latest(e.since, e.late)) > 2*time.Second
 		w.require(e.condition != paused || !settled, "S1: a request has stalled in a pause")
@@ -183,6 +199,9 @@ func (c *client) close(j *job) Failure {
 		f.Ran = c.w.now.Sub(j.sent)
 	} else if !j.first.IsZero() {
 		f.Ran = j.waiting.Sub(j.first)
+	}
+	if c.w.router != nil {
+		c.w.router.describe(j, &f)
 	}
 	return f
 }

@@ -44,11 +44,12 @@ type Load struct {
 	Moves     int // the share of the limit on moves that its departing streams have taken
 }
 
-// Instance is the state of one instance. The driver sets Group and Leaving.
+// Instance is the state of one instance. The driver sets Group, Leaving and Router.
 type Instance struct {
 	Load
 	Group   *Group // at first, a group of its own
 	Leaving bool   // an operator has drained it, or it is no longer listed
+	Router  bool   // it hides many engines, whose failures it survives
 
 	limits   Limits
 	state    State

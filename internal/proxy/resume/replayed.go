@@ -20,6 +20,13 @@ const (
 	Record   = "record" // the instance reports its chunks of tokens in comments
 	Replay   = "replay" // the instance first replays the chunks in Field, and then continues as with Record
 
+	// AliasHeader repeats Header in a request through a router, under a prefix that SMG forwards. It implies NotesHeader.
+	AliasHeader = "X-Request-Id-Serry"
+	// InstanceHeader, in the answer to such a request, has the server's address, and a word that changes when it restarts.
+	InstanceHeader = "X-Serry-Instance"
+	// ModelHeader, in the answer to a health check, has digests of the model's configuration and of its checkpoint.
+	ModelHeader = "X-Serry-Model"
+
 	// NotesHeader announces support for the comment of kind State. The proxy sets it to State in a request, and the plugin does so in its
 	// answers to requests and health checks. Release 0.2.0 of the proxy and of the plugin lacks that support.
 	NotesHeader = "X-Serry-Notes"
@@ -55,6 +62,8 @@ const (
 	notePrefix = ": serry "
 	// ChunkNote begins the comments that report new tokens.
 	ChunkNote = notePrefix + "chunk "
+	// StateNote begins the comment of kind State.
+	StateNote = notePrefix + State + " "
 	// MixedNote is the comment for MixedVersions.
 	MixedNote = notePrefix + "aborted " + MixedVersions
 	// RefusedNote begins the comment that says why an instance cannot continue a stream.

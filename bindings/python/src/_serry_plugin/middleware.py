@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import json
+import uuid
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -23,6 +24,12 @@ STALLED = b"x-serry-stalled"
 STATE = b"x-serry-state"
 OFF = b"x-serry-off"
 """Lists the features that are off."""
+MODEL = b"x-serry-model"
+"""Has digests of the model's configuration and of its checkpoint."""
+ALIAS = b"x-request-id-serry"
+"""Repeats HEADER, for routers that forward only some headers. The proxy sends it only through a router."""
+INSTANCE = b"x-serry-instance"
+"""Tells the proxy which server a router has chosen: its address, and a word that changes when it restarts."""
 FIELD = "serry_resume"
 SESSION = "serry_session"
 """The key of a request's session in its ASGI scope."""
@@ -33,7 +40,7 @@ class Middleware(abc.ABC):
     """Announces the plugin in the answer to /health, and gives each request that asks for it a session."""
 
     def __init__(self, app: Callable[[Message, Receive, Send], Awaitable[None]]) -> None:
-        self._app = app
+        self._app, self._run = app, uuid.uuid4().hex[:8]
 
     @abc.abstractmethod
     def decode_chunk(self, value: Any) -> Any:
@@ -43,9 +50,13 @@ class Middleware(abc.ABC):
         """Returns further headers for the engine's own answer to /health."""
         return []
 
-    @abc.abstractmethod
     def report(self, app: Any) -> Headers | None:
         """Returns the headers that describe a live engine. With None, the engine answers /health itself."""
+        return None
+
+    def opens_late(self, app: Any) -> bool:
+        """Says whether the engine runs a continuation before it sends the headers of the answer."""
+        return False
 
     def prepare_replay(self, path: str, request: Message, record: Record) -> None:  # noqa: B027
         """May change the request that continues a stream."""
@@ -59,14 +70,18 @@ class Middleware(abc.ABC):
         headers = dict(scope["headers"])
         if scope["path"].endswith("/health"):
             return await self._answer_health(scope, receive, send, REPORT in headers)
-        if (mode := headers.get(HEADER)) is None or "streams" in features.OFF:
+        if (mode := headers.get(HEADER, headers.get(ALIAS))) is None or "streams" in features.OFF:
             return await self._app(scope, receive, send)
-        keeps_state = b"state" in headers.get(NOTES, b"").replace(b",", b" ").split()
-        record = Record([], [])
+        keeps_state = HEADER not in headers or b"state" in headers.get(NOTES, b"").replace(b",", b" ").split()
+        record, opens = Record([], []), False
+        if routed := ALIAS in headers:
+            name = "{}:{} {}".format(*scope.get("server") or ("", 0), self._run)
+            send = _with_headers(send, [(INSTANCE, name.encode()), (b"x-accel-buffering", b"no")])
         try:
             if mode == b"replay":
                 request, record = parse(await _read(receive), self.decode_chunk)
                 self.prepare_replay(scope["path"], request, record)
+                opens = routed and self.opens_late(scope["app"])
                 if record.items:
                     send = _keeping_item_ids(scope["app"], request.get("request_id"), record.items, send)
                 scope, receive = _with_body(scope, receive, json.dumps(request).encode())
@@ -80,6 +95,8 @@ class Middleware(abc.ABC):
         begun.prefillers_weights = headers.get(session.WEIGHTS, b"").decode(errors="replace")
         scope[SESSION], token = begun, session.current.set(begun)
         try:
+            if opens:
+                await begun.open()
             await self._app(scope, receive, begun.send)
         finally:
             session.current.reset(token)

@@ -67,6 +67,7 @@ class Session:
         self._rank, self._replaying, self._outputs = TURNS.rank(len(record.chunks)), False, 0
         self._error: tuple[int, Message] | None = None
         self._streaming = self._replaced = self._ended = False
+        self._late_status = 0  # of an error that the engine has begun to send after open
 
     def _earlier_starts(self, key: tuple[int, int]) -> Starts:
         if self.earlier is None or self.earlier.model.version is None:
@@ -80,8 +81,9 @@ class Session:
         if not self._ended:
             self.unsent += f": serry {text}\n\n".encode()
 
-    def note_state(self, model: Model, key: tuple[int, int], starts: Starts) -> None:
+    def note_state(self, model: Model, key: tuple[int, int] = (0, 0), starts: Starts | None = None) -> None:
         """Adds the state if it has changed. Call it before each new chunk, with its prompt and choice."""
+        starts = starts or []
         unchanged = self._reported == (model, len(self.prompts)) and self.starts.get(key) == starts
         if unchanged or not self._reports_state:
             return
@@ -130,10 +132,26 @@ class Session:
         if self.unsent and self._streaming:
             await self.send({"type": "http.response.body", "body": b"", "more_body": True})
 
+    async def open(self) -> None:
+        """Begins the stream before the engine does.
+
+        A router takes a crash before the headers for a failed connection, and repeats the request elsewhere.
+        """
+        headers = [(b"content-type", b"text/event-stream")]
+        await self.send({"type": "http.response.start", "status": 200, "headers": headers})
+        await self.send({"type": "http.response.body", "body": b": keep-alive\n\n", "more_body": True})
+
     async def send(self, message: Message) -> None:
         if self._replaced:
             return
+        if self._late_status:
+            error = {"message": message.get("body", b"").decode(errors="replace"), "code": self._late_status}
+            message = {"type": message["type"], "body": f"data: {json.dumps({'error': error})}\n\n".encode()}
+            self._replaced = True
         if message["type"] == "http.response.start":
+            if self._streaming:
+                self._late_status = 0 if message["status"] == 200 else message["status"]
+                return
             self._streaming = dict(message.get("headers", ())).get(b"content-type", b"").startswith(b"text/event-stream")
             if self._error and not self._streaming:
                 self._replaced = True

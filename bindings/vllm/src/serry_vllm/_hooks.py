@@ -63,6 +63,7 @@ WEIGHTS = (
     Hook(f"{_LAYERWISE}:_layerwise_process", "layer info"),
     Hook(f"{_LAYERWISE}:_place_kernel_tensors", "layer info", "kernel_tensors"),
     Hook("vllm.v1.engine.core:EngineCore._reset_caches", "self", "reset_prefix_cache"),
+    Hook("vllm.v1.engine.core:EngineCoreProc._process_engine_step", "self"),
     Hook("vllm.v1.worker.gpu_worker:Worker._start_weight_update", "self", "_weight_update_active"),
     Hook("vllm.v1.engine.core:EngineCoreProc._make_ready_response", "self", "supports_draft_weight_updates"),
 )

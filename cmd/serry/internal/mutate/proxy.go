@@ -45,6 +45,16 @@ var Proxy = []Mutation{
 		New: `a.Purpose == Continue && a.phase < streaming && !broken.Is("a queued continuation loses its place")`,
 	},
 	{
+		Name: "a router hides crashes", Property: "S2", File: "internal/proxy/failover/request.go", Test: streams,
+		Old: "return f.Cause >= Errored &&",
+		New: `return f.Cause >= Errored && !broken.Is("a router hides crashes") &&`,
+	},
+	{
+		Name: "one refusal excludes a router", Property: "S3", File: "internal/proxy/failover/request.go", Test: streams,
+		Old: "&& !in.Router",
+		New: `&& (!in.Router || broken.Is("one refusal excludes a router"))`,
+	},
+	{
 		Name: "a switch waits in a queue", Property: "S4", File: "internal/proxy/failover/move.go", Test: streams,
 		Old: "return mayBeQueued ||",
 		New: `return mayBeQueued && !broken.Is("a switch waits in a queue") ||`,

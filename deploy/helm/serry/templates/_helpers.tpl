@@ -8,9 +8,20 @@
 {{- .Values.drainSeconds | default 300 | int -}}
 {{- end }}
 
+{{/* Not empty if the chart deploys only proxies. */}}
+{{- define "serry.existing" -}}
+{{- with .Values.existing }}
+{{- if and .router .selector }}{{ fail "existing: give a router or a selector, and not both" }}{{ end }}
+{{- if and .prefillSelector (not .selector) }}{{ fail "existing.prefillSelector needs the decoders' labels in existing.selector" }}{{ end }}
+{{- if or .router .selector }}
+{{- if ($.Values.faultTolerant).enabled }}{{ fail "existing engines and faultTolerant.enabled exclude each other" }}{{ end }}yes
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* Not empty if there is a store. */}}
 {{- define "serry.store" -}}
-{{- if and .Values.store.enabled (not (.Values.faultTolerant).enabled) }}yes{{ end }}
+{{- if and .Values.store.enabled (not (.Values.faultTolerant).enabled) (not (include "serry.existing" .)) }}yes{{ end }}
 {{- end }}
 
 {{/* The seconds that a store gets to move its objects: 30 to wait for space, and then a quarter of a GiB per second. */}}
@@ -18,9 +29,21 @@
 {{- .Values.store.graceSeconds | default (mul 4 .Values.store.memoryGiB | add 30) | int -}}
 {{- end }}
 
-{{/* The roles of the engines, separated by spaces. */}}
+{{/* The roles of the engines, as a list in JSON. */}}
 {{- define "serry.engines" -}}
-{{- if (.Values.faultTolerant).enabled }}moe{{ else }}prefill decode{{ end }}
+{{- if include "serry.existing" . }}[]{{ else if (.Values.faultTolerant).enabled }}["moe"]{{ else }}["prefill", "decode"]{{ end }}
+{{- end }}
+
+{{/* The replicas of each role that can have several, as an object in JSON. */}}
+{{- define "serry.replicas" -}}
+{{- $usual := empty (include "serry.existing" .) | ternary 1 2 }}
+{{- $all := dict "proxy" (kindIs "invalid" .Values.proxy.replicas | ternary $usual .Values.proxy.replicas) }}
+{{- range include "serry.engines" . | fromJsonArray }}
+{{- $values := get $.Values (include "serry.key" (list $ .)) }}
+{{- $_ := set $all . (eq . "moe" | ternary $values.nodes $values.replicas) }}
+{{- end }}
+{{- if include "serry.store" . }}{{ $_ := set $all "store" .Values.store.replicas }}{{ end }}
+{{- toJson $all }}
 {{- end }}
 
 {{/* Not empty if a volume is mounted below /root, where only that user looks for it. */}}
@@ -53,6 +76,18 @@
 app.kubernetes.io/name: serry
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* Selects the pods of a role. For an engine that spans nodes, those are its leaders and its workers. */}}
+{{- define "serry.peers" -}}
+{{- $role := last . | trimSuffix "-worker" }}
+{{- $labels := include "serry.labels" . | fromYaml }}
+{{- if and (has $role (list "prefill" "decode")) (gt (int (get (first .).Values $role).nodes) 1) -}}
+matchLabels: {{ unset $labels "app.kubernetes.io/component" | toJson }}
+matchExpressions: [{key: app.kubernetes.io/component, operator: In, values: [{{ $role }}, {{ $role }}-worker]}]
+{{- else -}}
+matchLabels: {{ toJson $labels }}
+{{- end }}
 {{- end }}
 
 {{- define "serry.metadata" -}}
@@ -117,7 +152,7 @@ metadata:
     {{- end }}
   {{- end }}
 spec:
-  automountServiceAccountToken: {{ has (last .) (list "proxy" "handover") }}
+  automountServiceAccountToken: {{ and (has (last .) (list "proxy" "handover")) (not ($values.existing).router) }}
   enableServiceLinks: false
   {{- $user := (include "serry.security" . | fromYaml).runAsUser | int }}
   {{- if or (eq (last .) "store") (and (eq $user 65532) (not (has (last .) (list "proxy" "handover")))) }}
@@ -132,19 +167,15 @@ spec:
   imagePullSecrets: {{ toJson $values.imagePullSecrets }}
   nodeSelector: {{ toJson $role.nodeSelector }}
   tolerations: {{ toJson $role.tolerations }}
-  {{- if and $role.affinity (ne (last .) "handover") }}
-  affinity: {{ toJson $role.affinity }}
-  {{- else if has (last .) (list "proxy" "store" "moe") }}
-  # These pods stand in for each other, so they should not fail with the same node.
-  affinity:
-    podAntiAffinity:
-      preferredDuringSchedulingIgnoredDuringExecution:
-        - weight: 100
-          podAffinityTerm:
-            topologyKey: kubernetes.io/hostname
-            labelSelector:
-              matchLabels:
-                {{- include "serry.labels" . | nindent 16 }}
+  {{- $affinity := eq (last .) "handover" | ternary dict ($role.affinity | default dict | deepCopy) }}
+  {{- /* Replicas stand in for each other, so they should not fail with the same node. */}}
+  {{- if not (or (has (last .) (list "master" "handover")) (hasKey $affinity "podAntiAffinity")) }}
+  {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (include "serry.peers" . | fromYaml) }}
+  {{- $terms := list (dict "weight" 100 "podAffinityTerm" $term) }}
+  {{- $_ := set $affinity "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" $terms) }}
+  {{- end }}
+  {{- with $affinity }}
+  affinity: {{ toJson . }}
   {{- end }}
   {{- if and (include "serry.rdma" .) $values.rdma.hostNetwork }}
   hostNetwork: true

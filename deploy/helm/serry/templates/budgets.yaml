@@ -1,19 +1,22 @@
 {{- if .Values.disruptionBudgets }}
-{{- range concat (list "proxy") (include "serry.engines" . | splitList " ") (empty (include "serry.store" .) | ternary list (list "store")) }}
-{{- $self := list $ . }}
-{{- $values := get $.Values (include "serry.key" $self) }}
-{{- if gt (int (eq . "moe" | ternary $values.nodes $values.replicas)) 1 }}
+{{- range $role, $replicas := include "serry.replicas" . | fromJson }}
+{{- $self := list $ $role }}
+{{- if gt (int $replicas) 1 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   {{- include "serry.metadata" $self | nindent 2 }}
 spec:
+  {{- if contains "matchExpressions" (include "serry.peers" $self) }}
+  # The workers of a group that restarts are deleted with their StatefulSet, so maxUnavailable would not count them.
+  minAvailable: {{ sub (mul $replicas (get $.Values $role).nodes) 1 }}
+  {{- else }}
   maxUnavailable: 1
+  {{- end }}
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
-    matchLabels:
-      {{- include "serry.labels" $self | nindent 6 }}
+    {{- include "serry.peers" $self | nindent 4 }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -34,7 +34,7 @@ containers:
       - --port={{ $port }}
       - --shutdown-timeout={{ include "serry.drain" $root }}
       - {{ printf "--kv-transfer-config=%s" (toJson $connector) | quote }}
-      {{- if and $stores $prefill }}
+      {{- if and $stores $prefill (not $values.statistics) }}
       # With statistics, vLLM 0.32 crashes when MultiConnector has a MooncakeConnector, unless serry-vllm is active.
       - --disable-log-stats
       {{- end }}
@@ -91,7 +91,7 @@ volumes:
   {{- include "serry.items" $engine.volumes | indent 2 }}
 {{- end }}
 
-{{- range without (include "serry.engines" . | splitList " ") "moe" }}
+{{- range without (include "serry.engines" . | fromJsonArray) "moe" }}
 {{- $self := list $ . }}
 {{- $values := get $.Values . }}
 ---

@@ -1,5 +1,5 @@
 {{- if .Values.monitoring.serviceMonitor }}
-{{- range concat (without (include "serry.engines" . | splitList " ") "moe") (empty (include "serry.store" .) | ternary list (list "store")) }}
+{{- range concat (without (include "serry.engines" . | fromJsonArray) "moe") (empty (include "serry.store" .) | ternary list (list "store")) }}
 ---
 # This Service only lets Prometheus find the pods.
 apiVersion: v1
@@ -49,7 +49,14 @@ metadata:
     {{- end }}
 spec:
   {{- $release := printf "namespace=%q, job=~\"%s-(proxy|moe|master)\"" .Release.Namespace (include "serry.name" .) }}
-  {{- .Files.Get "alerts.yaml" | replace "RELEASE" $release | nindent 2 }}
+  {{- $job := printf "namespace=%q, job=\"%s-" .Release.Namespace (include "serry.name" .) }}
+  {{- $spec := .Files.Get "alerts.yaml" | replace "RELEASE" $release | replace "job=\"SERVICE-" $job | fromYaml }}
+  {{- $rules := list }}
+  {{- range (first $spec.groups).rules }}
+  {{- if or (include "serry.store" $) (not (hasPrefix "SerryStore" .alert)) }}{{ $rules = append $rules . }}{{ end }}
+  {{- end }}
+  {{- $_ := set (first $spec.groups) "rules" $rules }}
+  {{- toYaml $spec | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboard }}
 ---

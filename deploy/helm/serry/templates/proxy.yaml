@@ -7,9 +7,11 @@ kind: Deployment
 metadata:
   {{- include "serry.metadata" $self | nindent 2 }}
 spec:
-  replicas: {{ .Values.proxy.replicas }}
+  replicas: {{ (include "serry.replicas" . | fromJson).proxy }}
   {{- include "serry.pod" $self | nindent 2 }}
+      {{- if not (.Values.existing).router }}
       serviceAccountName: {{ $name }}
+      {{- end }}
       containers:
         - name: proxy
           image: {{ .Values.image | quote }}
@@ -23,8 +25,16 @@ spec:
             {{- if hasKey .Values.proxy "moveStreams" | ternary .Values.proxy.moveStreams true }}
             - --move-unlisted
             {{- end }}
-            {{- range include "serry.engines" . | splitList " " }}
+            {{- range include "serry.engines" . | fromJsonArray }}
             - --{{ replace "moe" "instance" . }}-selector=app.kubernetes.io/name=serry,app.kubernetes.io/instance={{ $.Release.Name }},app.kubernetes.io/component={{ . }}
+            {{- end }}
+            {{- with .Values.existing }}
+            {{- $kind := empty .prefillSelector | ternary "instance-selector" "decode-selector" }}
+            {{- range $flag, $value := dict "router" .router $kind .selector "prefill-selector" .prefillSelector }}
+            {{- if $value }}
+            - {{ printf "--%s=%s" $flag $value | quote }}
+            {{- end }}
+            {{- end }}
             {{- end }}
             {{- if $secrets.tls }}
             - --tls-cert=/run/secrets/serry/tls/tls.crt
@@ -87,7 +97,9 @@ spec:
     {{- include "serry.labels" $self | nindent 4 }}
   ports:
     - {name: {{ empty $secrets.tls | ternary "http" "https" }}, port: 8000, targetPort: http}
+{{- if not (.Values.existing).router }}
 ---
 {{ include "serry.account" $self }}
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [list]}
+{{- end }}

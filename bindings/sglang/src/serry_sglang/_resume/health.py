@@ -74,7 +74,7 @@ def _weights(manager: Any, schedulers: list[Beat]) -> Headers:
     names = {versions.name(beat.version) for beat in schedulers}
     headers = [(session.WEIGHTS, names.pop().encode())] if len(names) == 1 and "" not in names else []
     updates = sorted({beat.version for beat in schedulers if not beat.has_checkpoint})
-    return headers if "streams" in OFF else [*headers, *manager.serry_identity.for_copies(updates)]
+    return headers if "streams" in OFF else [*headers, *manager.serry_identity.headers(updates)]
 
 
 def _state(manager: Any, schedulers: list[Beat]) -> Headers:

@@ -18,7 +18,7 @@ from typing import Any
 from _serry_plugin import checkpoint
 from _serry_plugin.adapters import Adapters
 from _serry_plugin.identity import UNREADABLE, digest, essential, local_path
-from _serry_plugin.middleware import REPORT, Headers
+from _serry_plugin.middleware import MODEL, REPORT, Headers
 from _serry_plugin.state import Model
 
 from .sampling import setting
@@ -59,11 +59,12 @@ class Identity:
         adapter = await asyncio.to_thread(_of_adapter, lora_id) if lora_id else ""
         return Model(self._config, await asyncio.shield(self.read()), adapter, None)
 
-    def for_copies(self, updates: list[str]) -> Headers:
+    def headers(self, updates: list[str]) -> Headers:
         """updates has the versions of those schedulers that no longer have the checkpoint."""
         if not (read := self.read()).done():
             return []
-        return [(_LOADED.encode(), (digest(read.result(), updates) if updates else read.result()).encode())]
+        loaded = digest(read.result(), updates) if updates else read.result()
+        return [(_LOADED.encode(), loaded.encode()), (MODEL, f"{self._config} {read.result()}".encode())]
 
     def _ask_seed(self) -> str:
         """Returns the digest of the instance from which this one copies its weights, or "" if there is none that tells."""

@@ -17,6 +17,10 @@ class Middleware(middleware.Middleware):
     def report(self, app: Any) -> middleware.Headers | None:
         return health.report(app.state.openai_serving_completion.tokenizer_manager)
 
+    def opens_late(self, app: Any) -> bool:
+        """A router must see a prefiller's errors, and a decoder sends the prefiller's token before it runs."""
+        return bool(app.state.openai_serving_completion.tokenizer_manager.disaggregation_mode.value == "null")
+
     def decode_chunk(self, value: Any) -> chunks.Chunk:
         return chunks.decode(value)
 

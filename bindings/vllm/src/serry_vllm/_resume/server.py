@@ -6,10 +6,10 @@ import contextlib
 import functools
 from typing import Any
 
-from _serry_plugin import middleware
+from _serry_plugin import features, middleware
 from _serry_plugin.session import Message, Record, Send
 
-from . import chunks, responses
+from . import chunks, identity, responses
 from .health import Report
 
 _UPDATES = ("/sleep", "/wake_up", "/collective_rpc", "/update_weights", "_weight_update", "/init_weight_transfer_engine")
@@ -26,7 +26,11 @@ class Middleware(middleware.Middleware):
         return report.headers() if (report := _report(app)) else []
 
     def report(self, app: Any) -> middleware.Headers | None:
-        return report.state() if (report := _report(app)) else None
+        headers = report.state() if (report := _report(app)) else None
+        if headers and "streams" not in features.OFF:
+            model = identity.of_model(app.state.engine_client.vllm_config)
+            headers.append((middleware.MODEL, f"{model.config} {model.weights}".encode()))
+        return headers
 
     def decode_chunk(self, value: Any) -> chunks.Chunk:
         return chunks.decode(value)

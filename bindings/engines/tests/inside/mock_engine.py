@@ -1,0 +1,76 @@
+"""mock_engine.py HOST PORT WEIGHTS: a model that counts, behind the plugins' real middleware.
+
+GET /running has its number of requests. After GET /hang it makes no more steps.
+"""
+
+import asyncio
+import json
+import sys
+import time
+import types
+import uuid
+
+import uvicorn
+from _serry_plugin import middleware, session, state
+
+HOST, PORT, WEIGHTS = sys.argv[1:]
+MODEL = state.Model("config", WEIGHTS, "", None)
+PAGES = {"/health": {}, "/hang": {}, "/version": {"version": "0.32.0"}, "/running": 0}
+PAGES["/v1/models"] = {"object": "list", "data": [{"id": "m", "object": "model", "owned_by": "vllm"}]}
+hung = []
+
+
+async def generate(request, write, gone):
+    current, name = session.current.get(), uuid.uuid4().hex
+    if current and current.earlier:
+        try:
+            state.check_model(current.earlier.model, MODEL, current.any_weights)
+        except ValueError as error:
+            return current.refuse(str(error))
+    length = request.get("max_tokens") or request["max_completion_tokens"]
+    for i in range(length):
+        if not current or i >= len(current.recorded[0, 0]):
+            await asyncio.wait([gone], timeout=600 if hung else 0.05)
+            if gone.done():
+                return
+            if current:
+                current.note_state(MODEL)
+                current.note(f"chunk 1 {i}")
+        choice = {"index": 0, "text": f"{i} ", "finish_reason": "length" if i == length - 1 else None}
+        await write(f"data: {json.dumps({'id': name, 'model': 'm', 'choices': [choice]})}\n\n")
+    await write("data: [DONE]\n\n")
+
+
+async def app(scope, receive, send):
+    async def begin(status, kind):
+        await send({"type": "http.response.start", "status": status, "headers": [(b"content-type", kind)]})
+
+    async def write(text, more=True):
+        await send({"type": "http.response.body", "body": text.encode(), "more_body": more})
+
+    if scope["path"] == "/hang":
+        hung.append(time.monotonic())
+    if scope["method"] == "GET":
+        await begin(200 if scope["path"] in PAGES else 404, b"application/json")
+        return await write(json.dumps(PAGES.get(scope["path"])), False)
+    request = json.loads(await middleware._read(receive))
+    await begin(200, b"text/event-stream")
+    PAGES["/running"] += 1
+    await generate(request, write, asyncio.ensure_future(receive()))
+    PAGES["/running"] -= 1
+    await write("", False)
+
+
+class Middleware(middleware.Middleware):
+    async def __call__(self, scope, receive, send):
+        await super().__call__(scope | {"app": None}, receive, send)
+
+    def decode_chunk(self, value):
+        return types.SimpleNamespace(prompt=0, choice=0)
+
+    def report(self, app):
+        headers = middleware.state_headers(time.monotonic() - hung[0] if hung else 0, False, False)
+        return [*headers, (middleware.MODEL, f"config {WEIGHTS}".encode())]
+
+
+uvicorn.run(Middleware(app), host=HOST, port=int(PORT), lifespan="off", log_level="error", ws="none")

@@ -1,0 +1,97 @@
+package failover
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/liveness"
+)
+
+// router models a load balancer, which is the proxy's only instance. It goes on choosing a dead engine for a while, and
+// a hung one for ever.
+type router struct {
+	w      *world
+	live   *liveness.Instance
+	notice time.Duration
+	unfit  *engine // it refuses all continuations
+	turns  map[*client]int
+	met    map[*client]int // the attempts that a broken or stalling engine has taken
+}
+
+// drawRouted draws a storm behind a router.
+func (w *world) drawRouted() {
+	r := &router{w: w, notice: w.draw(0, 20), turns: map[*client]int{}, met: map[*client]int{}}
+	r.live = liveness.New(liveness.Limits{Stall: w.limits.Stall, Check: checkLimit})
+	r.live.Router, w.router = true, r
+	w.drawStorm()
+	for _, e := range w.engines {
+		e.live, e.plugin, e.group.tolerant = r.live, true, false
+	}
+	r.unfit = choose(w.oneIn(2), w.engines[0], nil)
+}
+
+func (r *router) check() {
+	c := liveness.Check{Began: r.w.now, Now: r.w.now, Report: liveness.Report{At: r.w.now}}
+	for _, e := range r.w.engines {
+		c.Progress = liveness.Latest(c.Progress, e.progress)
+	}
+	r.live.Observe(c)
+}
+
+func (r *router) choose(c *client) (e *engine) {
+	for range r.w.engines {
+		r.turns[c]++
+		e = r.w.engines[(int(c.id)+r.turns[c])%len(r.w.engines)]
+		if e.condition < frozen || r.w.now.Sub(e.since) < r.notice {
+			break
+		}
+	}
+	return e
+}
+
+func (r *router) sent(j *job) {
+	if j.Purpose == Continue && j.engine == r.unfit && !j.engine.broken() {
+		r.w.seen["rerouted"]++
+		j.fail(Refused)
+	}
+}
+
+// watch applies the stall timeout, which no report of an engine can extend.
+func (r *router) watch(j *job) {
+	stalled := j.Patience(r.w.now, j.waiting) <= 0
+	r.w.require(stalled == (r.w.now.Sub(j.waiting) >= r.w.limits.Stall), "S1: the stall timeout was not applied")
+	if stalled {
+		j.fail(Stalled)
+	}
+}
+
+// unopened reports whether the router would take the engine's death for a failed connection.
+func (j *job) unopened() bool {
+	opened := j.client.streamed && (j.Purpose == Continue || j.engine.vllm)
+	return !opened && j.first.IsZero() && j.engine.w.now.Sub(j.sent) < 2*time.Second
+}
+
+// describe leaves of a failure what the router shows.
+func (r *router) describe(j *job, f *Failure) {
+	f.Cramped = false
+	switch {
+	case j.cause == Unsent, j.cause == Broken && j.unopened():
+		f.Cause = Unrouted
+		r.w.seen["unrouted"]++
+	case j.cause >= Errored: // groups, pauses and queues are hidden, so each of these looks like a crash
+		delete(j.client.hits, j.hit)
+		r.met[j.client]++
+		j.client.hits[-r.met[j.client]] = true
+		if j.cause != Broken && j.engine.condition != frozen {
+			f.Server = fmt.Sprintf("%p %d", j.engine, j.hit)
+		}
+	}
+}
+
+// serves reports whether a fitting engine has worked for all the time in which a stream has looked for one.
+func (r *router) serves(c *client) bool {
+	return r.met[c] <= r.w.limits.Retries && slices.ContainsFunc(r.w.engines, func(e *engine) bool {
+		return e != r.unfit && r.w.now.Sub(e.disturbed) > r.w.limits.Stall
+	})
+}

@@ -1,0 +1,82 @@
+package proxy
+
+import (
+	"strings"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/policy"
+)
+
+// unrecordedTime is how long a router counts as unprotected after a stream that no plugin has recorded.
+const unrecordedTime = time.Minute
+
+// protection returns how many instances seem fit to continue an engine's streams, and why those might be lost. The
+// plugins make further checks for each stream. The caller holds the lock.
+func (f *fleet) protection(e *engine) (peers int, lack string) {
+	switch {
+	case e.role == policy.Prefill || e.live.State().Down():
+		return 0, ""
+	case f.cfg.Retries == 0:
+		return 0, string(noRetries)
+	case f.cfg.Router:
+		recent := time.Since(e.unrecorded.get()) < unrecordedTime
+		return 0, either(recent, "an engine lacks the plugin, or the router drops its headers or comments", "")
+	case !e.replays:
+		return 0, "it lacks the plugin serry-vllm or serry-sglang"
+	}
+	peers, lack = max(e.inner-1, 0), "no other instance is ready"
+	for _, other := range f.engines {
+		switch {
+		case other == e || other.role != e.role || !other.answers():
+		case e.failsWith(other):
+			lack = "the other instances fail with it, because they are in its group"
+		case !other.replays:
+			lack = "the other instances lack the plugin"
+		case !f.sameModel(e, other):
+			lack = "the other instances have another engine, model or checkpoint"
+		default:
+			peers++
+		}
+	}
+	return peers, either(peers > 0, "", lack)
+}
+
+// failsWith reports whether an engine's death leaves nothing of another one that could take its streams.
+func (e *engine) failsWith(other *engine) bool {
+	if e == other {
+		return e.inner < 2
+	}
+	return e.live.Group == other.live.Group && !e.faultTolerant
+}
+
+// sameModel compares what is known of the models of two engines.
+func (f *fleet) sameModel(a, b *engine) bool {
+	agree := func(x, y string) bool { return x == y || x == "" || y == "" }
+	configA, weightsA, _ := strings.Cut(a.model, " ")
+	configB, weightsB, _ := strings.Cut(b.model, " ")
+	named := agree(a.offer.Model(), b.offer.Model()) || b.offer.Lists(a.offer.Model())
+	alike := agree(configA, configB) && (f.cfg.AnyWeights || agree(weightsA, weightsB))
+	return named && alike && a.sglang.Load() == b.sglang.Load()
+}
+
+// countUnprotected counts a stream that has ended with f, if no instance could have continued it.
+func (c *call) countUnprotected(f *failure) {
+	if f != nil && f.culprit != nil {
+		c.metrics.continued.WithLabelValues(streamRefused).Inc()
+	}
+	obstacle := noPlugin
+	if c.stream != nil {
+		obstacle = c.stream.Obstacle()
+	}
+	switch {
+	case obstacle == noPluginBehind, c.proxy.cfg.Router && obstacle == "" && c.stream.Tokens() == 0:
+		c.metrics.unprotected.WithLabelValues("no_plugin").Inc()
+		router := c.origin.engine
+		if time.Since(router.unrecorded.get()) > unrecordedTime {
+			c.proxy.cfg.Log.Warn("streams cannot be continued: "+string(noPluginBehind), "url", router.URL, "route", c.api.path)
+		}
+		router.unrecorded.set(time.Now())
+	case obstacle != "":
+		c.metrics.unprotected.WithLabelValues(either(c.origin.plugin, "request", "no_plugin")).Inc()
+	}
+}
