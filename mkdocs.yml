@@ -30,6 +30,7 @@ nav:
       - docs/reference/platforms.md
   - Guides:
       - docs/guides/install.md
+      - docs/guides/streams.md
       - docs/guides/vllm.md
       - docs/guides/sglang.md
       - docs/guides/torch.md
@@ -46,6 +47,7 @@ nav:
       - docs/reference/production.md
       - docs/reference/operating.md
       - docs/reference/proxy.md
+      - docs/reference/routers.md
       - docs/reference/plugins.md
       - docs/reference/store-operations.md
       - docs/reference/etcd.md

@@ -44,6 +44,8 @@ VALUES = {
         "monitoring": {"serviceMonitor": True},
     },
     "multi-node": {"prefill": {"nodes": 2}, "decode": {"nodes": 2}, "rdma": {"enabled": True}, "monitoring": {"serviceMonitor": True}},
+    "selector": {"existing": {"selector": "app in (a, b)"}, "monitoring": {"serviceMonitor": True, "alerts": True}},
+    "router": {"existing": {"router": "http://theirs:8000"}},
     "fault-tolerant": {"faultTolerant": {"enabled": True, "nodes": 3, "ranks": 2}, "monitoring": {"serviceMonitor": True}},
 }
 NAMES = [*VALUES, "vllm.yaml", "sglang.yaml"]

@@ -79,6 +79,9 @@ class Host(contextlib.ExitStack):
         self.callback(self.cluster.shutdown)
 
     def local(self, argument, spec):
+        if argument.startswith("--router="):
+            assert urllib.parse.urlparse(argument.partition("=")[2]).hostname in ["theirs", *self.services]
+            return f"--router=http://127.0.0.1:{self.cluster.server_port}"
         for host in ["0.0.0.0", "$(POD_IP)", *self.services]:
             argument = re.sub(rf"={re.escape(host)}(?=:|$)", "=127.0.0.1", argument)
         assert not re.search(r"^--master=(?!127)|0\.0\.0\.0", argument), "the master is not one of the Services"
@@ -105,7 +108,8 @@ class Host(contextlib.ExitStack):
 
 
 # test_cluster.py runs the proxy of "secure", which needs Secrets. The containers of "multi-node" are those of "default".
-@pytest.mark.parametrize("name", [name for name in NAMES if name not in ("secure", "multi-node")])
+# test_pods.py runs that of "selector".
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in ("secure", "multi-node", "selector")])
 def test_our_containers(name, tmp_path):
     with Host(name, tmp_path) as host:
         roles = [role for role in ("master", "store", "proxy") if role in host.pods]
@@ -113,7 +117,8 @@ def test_our_containers(name, tmp_path):
             host.start(role)
         if "proxy" in roles:
             assert fetch(host.url("proxy", "/v1/completions"), b'{"prompt": "a"}')
-            assert any(transfer and transfer["do_remote_prefill"] for transfer in host.cluster.transfers) == (name != "fault-tolerant")
+            pairs = name not in ("fault-tolerant", "router", "sglang.yaml")
+            assert any(transfer and transfer["do_remote_prefill"] for transfer in host.cluster.transfers) == pairs
         metrics = "".join(fetch(host.url(role, "/metrics")) for role in roles)
         if "store" in roles:
             assert ('tier="disk"' in "".join(re.findall(r"(?m)^serry_store_capacity_bytes.*", metrics))) == (name == "everything")
@@ -154,8 +159,8 @@ import argparse
 from sglang.srt.server_args import ServerArgs
 ServerArgs.add_cli_args(parser := argparse.ArgumentParser())
 assert parser.parse_args(arguments).disaggregation_mode in ("prefill", "decode")""",
-    "sglang_router.launch_router": """
-from sglang_router.launch_router import parse_router_args
+    "smg.launch_router": """
+from smg.launch_router import parse_router_args
 assert parse_router_args(arguments).prefill_selector == {"app": "serry-sglang", "role": "prefill"}""",
 }
 
@@ -164,12 +169,12 @@ assert parse_router_args(arguments).prefill_selector == {"app": "serry-sglang", 
 @pytest.mark.parametrize(
     ("name", "role"),
     [(name, role) for name in ("default", "vllm.yaml", "sglang.yaml") for role in ("prefill", "decode")]
-    + [("sglang.yaml", "proxy"), ("everything", "decode"), ("multi-node", "prefill-worker"), ("fault-tolerant", "moe")],
+    + [("sglang.yaml", "router"), ("everything", "decode"), ("multi-node", "prefill-worker"), ("fault-tolerant", "moe")],
 )
 def test_the_engines_accept_their_arguments(name, role):
     spec, env = container(pods(name)[role]), os.environ | PRIVATE | {"HF_HUB_OFFLINE": "1"}
     (program,) = PARSERS.keys() & set(spec["command"])
-    python = built("sglang-router/bin/python", "sglang-router.sh") if role == "proxy" else built("vllm/bin/python", "vllm.sh")
+    python = built("routers/bin/python", "routers.sh") if role == "router" else built("vllm/bin/python", "vllm.sh")
     if program == "sglang.launch_server":
         env["PYTHONPATH"] = str(built("kv-consumers", "kv-consumers.sh"))
     if program == "serry-vllm":

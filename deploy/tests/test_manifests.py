@@ -21,6 +21,9 @@ ROLES = {
     "no-store": {"prefill", "decode", "proxy"},
     "multi-node": {"prefill", "prefill-worker", "decode", "decode-worker", "proxy", "master", "store"},
     "fault-tolerant": {"moe", "proxy"},
+    "selector": {"proxy"},
+    "router": {"proxy"},
+    "sglang.yaml": {"prefill", "decode", "router", "proxy", "master", "store"},
 }
 
 each = pytest.mark.parametrize("name", NAMES)
@@ -62,6 +65,16 @@ def test_a_wrong_field_is_noticed():
         validate("Pod", spec={"containers": [{"name": "a", "livenesProbe": {}}]})
 
 
+def selects(selector, pod):
+    listed = all(pod["metadata"]["labels"][e["key"]] in e["values"] for e in selector.get("matchExpressions", ()))
+    return listed and matches(selector["matchLabels"], pod)
+
+
+def finder(name):
+    """Returns the role that lists the engines' pods."""
+    return {"sglang.yaml": "router", "router": None}.get(name, "proxy")
+
+
 @each
 def test_references(name):
     roles = pods(name)
@@ -76,12 +89,13 @@ def test_references(name):
         scraped = {endpoint["port"] for endpoint in monitor["spec"]["endpoints"]}
         assert all(scraped & {port["name"] for port in service["spec"]["ports"]} for service in of_kind(name, "Service"))
     for budget in of_kind(name, "PodDisruptionBudget"):
-        assert sum(matches(budget["spec"]["selector"]["matchLabels"], pod) for pod in roles.values()) == 1
+        covered = {role for role, pod in roles.items() if selects(budget["spec"]["selector"], pod)}
+        assert covered == {min(covered), f"{min(covered)}-worker"} & roles.keys()
     for pod in servers:
         assert all(container(pod)[f"{kind}Probe"]["httpGet"]["port"] in ports(pod) for kind in ("startup", "liveness", "readiness"))
     for pod in roles.values():
         assert all(("ConfigMap", v["configMap"]["name"]) in named for v in pod["spec"].get("volumes", []) if "configMap" in v)
-    assert ("ServiceAccount", roles["proxy"]["spec"]["serviceAccountName"]) in named
+    assert not finder(name) or ("ServiceAccount", roles[finder(name)]["spec"]["serviceAccountName"]) in named
     for secret in of_kind(name, "Secret"):
         used = [e["valueFrom"].get("secretKeyRef") for pod in roles.values() for e in container(pod)["env"] if "valueFrom" in e]
         used = [ref for ref in used if ref and ref != {"name": "engines", "key": "api-key"}]
@@ -97,7 +111,7 @@ def test_least_privilege(name):
         assert any(resource.startswith("rdma/") for resource in limits) == rdma
         assert not security["allowPrivilegeEscalation"] and "privileged" not in security and "hostPath" not in json.dumps(pod)
         assert pod["spec"].get("hostNetwork", False) == (rdma and name == "everything")
-        assert pod["spec"].get("automountServiceAccountToken", True) == (role == "proxy")
+        assert pod["spec"].get("automountServiceAccountToken", True) == (role == finder(name))
 
 
 @each
@@ -202,6 +216,38 @@ def test_budgets():
     assert not budgets(render({"disruptionBudgets": False}))
 
 
+@pytest.mark.parametrize("name", ["vllm.yaml", "sglang.yaml"])
+def test_no_role_depends_on_one_pod(name):
+    budgets = [budget["spec"]["selector"] for budget in of_kind(name, "PodDisruptionBudget")]
+    for role in of_kind(name, "RoleBasedGroup")[0]["spec"]["roles"][1:]:  # the engines serve without the master
+        assert role["replicas"] > role["rolloutStrategy"]["rollingUpdate"]["maxUnavailable"]
+        assert any(selects(budget, role["standalonePattern"]["template"]) for budget in budgets)
+        assert role["name"] == "store" or "dependencies" not in role
+
+
+@each
+def test_replicas_avoid_each_others_nodes(name):
+    for pod in (pod for role, pod in pods(name).items() if role != "master"):
+        (term,) = pod["spec"]["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+        assert selects(term["podAffinityTerm"]["labelSelector"], pod)
+
+
+def test_only_proxies():
+    def proxy(**values):
+        (found,) = (o["spec"] for o in render(values) if o["kind"] == "Deployment" and "proxy" in o["metadata"]["name"])
+        return found["replicas"], [a for a in container(found["template"])["args"] if re.search("selector|router", a)]
+
+    assert proxy()[0] == 1
+    assert proxy(existing={"router": "http://a"}) == (2, ["--router=http://a"])
+    assert proxy(existing={"selector": "a=b,c"}, proxy={"replicas": 1}) == (1, ["--instance-selector=a=b,c"])
+    assert proxy(existing={"selector": "d", "prefillSelector": "p"})[1] == ["--decode-selector=d", "--prefill-selector=p"]
+
+
+def test_the_prefillers_statistics():
+    assert "--disable-log-stats" in container(pods("default")["prefill"])["args"]
+    assert "--disable-log-stats" not in json.dumps(render({"prefill": {"statistics": True}}))
+
+
 def test_ranks_get_a_quota_of_cpus():
     for resources, limit in ({}, "6"), ({"requests": {"cpu": "16"}}, "16"), ({"limits": {"cpu": "8"}}, "8"):
         (ranks,) = (o for o in render({"faultTolerant": {"enabled": True, "resources": resources}}) if o["kind"] == "StatefulSet")
@@ -212,6 +258,9 @@ def test_values():
     assert helm("lint", "--strict").returncode == 0
     for values, word in [
         ({"prefil": {}}, "prefil"),
+        ({"existing": {"router": "http://a", "selector": "a=b"}}, "not both"),
+        ({"existing": {"prefillSelector": "a=b"}}, "existing.selector"),
+        ({"existing": {"selector": "a=b"}, "faultTolerant": {"enabled": True}}, "exclude"),
         ({"store": {"memoryGiB": "16Gi"}}, "memoryGiB"),
         ({"store": {"decodeCache": "yes"}}, "decodeCache"),
         ({"proxy": {"tbt": "fast"}}, "tbt"),
@@ -236,7 +285,7 @@ def test_values():
 def test_dockerfile_refers_to_what_exists():
     text = (ROOT / "deploy/Dockerfile").read_text()
     stages = re.findall(r"^FROM \S+ AS (\w+)", text, re.M)
-    assert set(re.findall(r"--(?:from=|target )(\w+)", text)) == {"engine", "wheels", "command", "adapter"} <= set(stages)
+    assert set(re.findall(r"--(?:from=|target )(\w+)", text)) == {"plugins", "engine", "wheels", "command", "adapter"} <= set(stages)
     assert stages[-1] == "serry"
     assert [(ROOT / path).is_dir() for path in re.findall(r" \./(\S+)", text)] == [True] * 6
     assert [(ROOT / path).is_file() for path in re.findall(r"^COPY (deploy/\S+)", text, re.M)] == [True]

@@ -72,8 +72,8 @@ class Release:
         self.values["engine"]["volumes"].append({"name": name, "persistentVolumeClaim": {"claimName": name}})
         self.values["engine"]["volumeMounts"].append({"name": name, "mountPath": f"/{name}", "readOnly": True})
 
-    def create(self, kind, name, spec):
-        self.kubectl("create -f -", json.dumps({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}))
+    def create(self, kind, name, spec, version="v1"):
+        self.kubectl("create -f -", json.dumps({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}))
 
     def apply(self, **values):
         for key, value in values.items():
@@ -139,7 +139,7 @@ class Release:
 
 @pytest.fixture
 def release(cluster, tmp_path, request):
-    release = Release(request.node.name.removeprefix("test_").split("_")[0], tmp_path)
+    release = Release(re.findall(r"(?:test_|\[)([a-z]+)", request.node.name)[-1], tmp_path)
     yield release
     logs = f"kubectl -n {release.name} get pods,events; kubectl -n {release.name} logs -l app.kubernetes.io/name --prefix --tail 40"
     (tmp_path / "pods.log").write_bytes(subprocess.run([CLUSTER, "run", "sh", "-c", logs], capture_output=True, timeout=120).stdout)
@@ -187,6 +187,42 @@ def test_pairs_and_their_store(release):
     assert texts.keys() == expected
     objects("put")
     assert objects() == OBJECTS
+
+
+@pytest.mark.parametrize("existing", [{"selector": "app=theirs"}, {"router": "http://theirs:8000"}], ids=["selector", "router"])
+def test_proxies_before_running_engines(release, existing):
+    """The engines are mocks on the image with only the plugins. Their Service is the router, and they get a second to stop."""
+    release.mount("tests", ROOT / "bindings/engines/tests/inside")
+    security = {"runAsNonRoot": True, "runAsUser": 1000, "allowPrivilegeEscalation": False}
+    security |= {"capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"}}
+    mounts, labels = release.values["engine"], {"app": "theirs"}
+    engine = {"name": "engine", "image": "localhost/vllm-plugins", "imagePullPolicy": "Never", "securityContext": security}
+    engine |= {"command": "python3 /tests/mock_engine.py 0.0.0.0 8000 a".split(), "volumeMounts": mounts["volumeMounts"]}
+    engine |= {"ports": [{"containerPort": 8000}], "readinessProbe": {"tcpSocket": {"port": 8000}, "periodSeconds": 1}}
+    pod = {"containers": [engine], "volumes": mounts["volumes"], "terminationGracePeriodSeconds": 1}
+    spec = {"replicas": 2, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
+    release.create("Deployment", "theirs", spec | {"minReadySeconds": 5}, "apps/v1")
+    release.create("Service", "theirs", {"selector": labels, "ports": [{"port": 8000}]})
+    assert "Warning" not in release.apply(existing=existing, proxy=SMALL)
+    release.wait("the chart is installed", release.settled)
+    ours = re.findall(r"(?m)^serry\S*", release.kubectl("exec deployment/theirs -- python3 -m pip list"))
+    assert [name.replace("_", "-") for name in ours] == ["serry", "serry-sglang", "serry-vllm"]
+    assert "2 of 2" in release.kubectl(f"exec deployment/serry-{release.name}-proxy -- serry drill http://127.0.0.1:8000")
+
+    def evict(name):
+        eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}})
+        release.kubectl(f"create --raw /api/v1/namespaces/{release.name}/pods/{name}/eviction -f -", eviction)
+
+    with release.traffic("a proxy and an engine were evicted, and an upgrade has replaced every pod", 100) as texts:
+        evict(release.pods("proxy")[0])
+        evict(release.get("pods -l app=theirs")["items"][0]["metadata"]["name"])
+        release.wait("the evicted pods are replaced", release.settled)
+        old = set(release.pods("proxy"))
+        release.apply(proxy={"podAnnotations": {"release": "next"}})
+        release.kubectl("rollout restart deployment theirs")
+    assert texts.keys() == {"".join(f"{i} " for i in range(100))} and len(set(release.pods("proxy")) - old) == 2
+    assert "proxy has no second replica" in release.apply(proxy={"replicas": 1})
+    release.kubectl("delete deployment theirs")
 
 
 def test_disks_keep_the_pool_through_a_rollout(release):

@@ -30,7 +30,7 @@ LONG = {
     "transformers": r"(?s)(finished with ranks \[0, 2\]; the logits are bit-identical.*){2}",
     "vllm": r'(?s)"finish_reason": ?"(length|stop)".*data: \[DONE\]',
 }
-WITH_OWN_TEST = {"ray", "slurm"}  # these need a cluster
+WITH_OWN_TEST = {"ray", "slurm", "streams"}
 
 
 def stop(shell):
@@ -53,14 +53,29 @@ def test_every_guide_is_listed():
 def test_first_commands(guide, tmp_path):
     language, commands = re.search(r"(?ms)^```(\w*)\n(.*?)^```", (GUIDES / f"{guide}.md").read_text()).groups()
     assert language == "sh"
-    expected, log = (QUICK | LONG)[guide], tmp_path / "output"
+    run(commands, (QUICK | LONG)[guide], tmp_path / "output", 2400 if guide in LONG else 300)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ["vllm", "sglang"])
+def test_streams_that_survive(engine, tmp_path):
+    page = (GUIDES / "streams.md").read_text()
+    assert len(page.split()) < 900
+    vllm, sglang, *steps = re.findall(r"(?ms)^```sh\n(.*?)^```", page)
+    shown = [re.escape(block) for block in re.findall(r"(?ms)^```text\n(.*?)^```", page)]
+    expected = re.sub(r"(\\\.){3}|\d+\\\.\d+(?=\\ s)", r"\\S+", ".*".join(shown))
+    commands = "".join([vllm if engine == "vllm" else sglang, *steps])
+    run(commands, f"(?s){expected}", tmp_path / "output", 2400)
+
+
+def run(commands, expected, log, seconds):
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))} | PRIVATE
     with log.open("w") as output:
         shell = subprocess.Popen(["bash", "-e", "-c", commands], cwd=ROOT, env=environment, stdin=subprocess.DEVNULL, stdout=output,
                                  stderr=output, start_new_session=True)
     guard = Guard(shell.pid)
     try:
-        deadline = time.monotonic() + (2400 if guide in LONG else 300)
+        deadline = time.monotonic() + seconds
         while True:
             ended, text = shell.poll() is not None, log.read_text(errors="replace")
             assert not shell.returncode, text[-4000:]

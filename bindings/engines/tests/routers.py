@@ -136,6 +136,10 @@ class Stream(threading.Thread):
         self.error, self.events = self.error or event.get("error"), self.events + 1
         self.ended |= event.get("type") in ("message_stop", "response.completed", "response.incomplete")
 
+    def failure(self):
+        self.join()
+        return self.error
+
     def result(self):
         self.join()
         assert self.ended and not self.error, self.error

@@ -60,7 +60,7 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "The store's master does not answer, so no KV block is saved or loaded. Look at its pod."}
       - alert: SerryStoreEmpty
-        expr: max by (namespace, job) (serry_store_segments{RELEASE, state="live"}) == 0
+        expr: sum by (namespace, job) (serry_store_segments{RELEASE, state!="away"}) == 0
         for: 5m
         labels: {severity: critical}
         annotations: {summary: "No store gives the pool any memory. Look at the stores' pods."}
