@@ -21,7 +21,7 @@ func drillCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "drill URL",
 		Short: "Prove that a running proxy continues the streams of each instance",
-		Long: `Send a text, a tool call and a schema through the serry proxy at URL to each instance or decoder, one at a time.
+		Long: `Send a text, a tool call and a schema through the serry proxy at URL to each instance or decoder in turn.
 The proxy cuts these streams, as the death of their instance would. Report which instance has taken over and the
 pause, or why none could and what to do. Tool calls and schemas must be valid; other tokens may differ.
 
@@ -38,8 +38,8 @@ Exit codes: 0 all streams are protected, 3 some are not, 1 no answer from the pr
 			if err != nil {
 				return err
 			}
-			report, err := client.Run(cmd.Context(), func(instance, kind string) {
-				fmt.Fprintf(cmd.ErrOrStderr(), "cutting a %s stream of %s ...\n", kind, instance)
+			report, err := client.Run(cmd.Context(), func(instance string) {
+				fmt.Fprintf(cmd.ErrOrStderr(), "cutting three streams of %s ...\n", instance)
 			})
 			if err != nil {
 				return err

@@ -114,8 +114,8 @@ def outcome(url, proxy, path):
 @pytest.mark.parametrize("router", ROUTERS)
 def test_every_route(stack, fleet, router, order):
     url, proxy = chain(stack, order, router, fleet.relays)
-    got = [outcome(url, proxy, path) for path in PATHS if fleet.name == "sglang" or path != "/generate"]
     assert serry("drill", proxy.url).returncode == serry("status", proxy.url).returncode == 0
+    got = [outcome(url, proxy, path) for path in PATHS if fleet.name == "sglang" or path != "/generate"]
     manual = (ROOT / "docs/reference/routers.md").read_text()
     row = re.search(rf"(?m)^\| {order} \| {ROUTERS[router]} [\d.]+ \| (.*) \|$", manual)[1]
     assert got == row.split(" | ")[: len(got)]

@@ -95,6 +95,10 @@ class Session:
             self._state_note = text
             self.note(f"state {text}")
 
+    async def await_turn(self) -> None:
+        """Call it before a part of a replay that cannot be sliced."""
+        await TURNS.wait(self._rank)
+
     async def pace_replay(self) -> None:
         """Call it before each replayed output. Events are held back from then on, until the next flush."""
         if not TURNS.spend(self._rank):

@@ -5,12 +5,13 @@ import (
 	"context"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/serry-project/serry/internal/proxy"
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
-// maxRounds limits the search for a router's engines. Each round has one stream of each kind.
+// maxRounds limits the search for a router's engines.
 const maxRounds = 16
 
 // Result says whether one instance's streams survive it.
@@ -29,8 +30,8 @@ type Report struct {
 	Instances []Result `json:"instances"`
 }
 
-// Run drills each instance that holds streams, with one request at a time. It calls progress before each.
-func (c *Client) Run(ctx context.Context, progress func(instance, kind string)) (Report, error) {
+// Run drills each instance that holds streams, one at a time. It calls progress before each round.
+func (c *Client) Run(ctx context.Context, progress func(instance string)) (Report, error) {
 	rows, err := c.Instances(ctx)
 	if err != nil {
 		return Report{}, err
@@ -50,7 +51,7 @@ func (c *Client) Run(ctx context.Context, progress func(instance, kind string)) 
 const checkService = "check that it serves chats; if clients need an API key, set OPENAI_API_KEY"
 
 // drill returns one result for an instance. For a router, it returns one for each engine that the router has chosen.
-func (c *Client) drill(ctx context.Context, row proxy.InstanceStatus, progress func(string, string)) (results []Result) {
+func (c *Client) drill(ctx context.Context, row proxy.InstanceStatus, progress func(string)) (results []Result) {
 	if !row.Ready {
 		return []Result{{Instance: row.URL, Problem: "it is " + row.State + ": " + row.Problem, Advice: "start it, or wait for it"}}
 	}
@@ -59,10 +60,10 @@ func (c *Client) drill(ctx context.Context, row proxy.InstanceStatus, progress f
 		return []Result{{Instance: row.URL, Problem: err.Error(), Advice: checkService}}
 	}
 	for _, model := range models {
-		for round, last := 0, 0; round <= min(last, maxRounds); round++ {
-			for _, kind := range kinds {
-				progress(row.URL, kind)
-				s, name := c.stream(ctx, row.URL, kind, model), row.URL
+		for round, last := 0, 0; round <= min(last, maxRounds-1); round++ {
+			progress(row.URL)
+			for _, s := range c.round(ctx, row, model) {
+				name := row.URL
 				if results != nil && s.From == "" && s.Error == "" { // the request was rejected
 					name = results[0].Instance
 				} else if row.Router {
@@ -73,12 +74,9 @@ func (c *Client) drill(ctx context.Context, row proxy.InstanceStatus, progress f
 					i, results = len(results), append(results, Result{Instance: name})
 				}
 				if row.Router && results[i].Streams == nil { // there may be more engines
-					last = round + 2
+					last = round + 3
 				}
 				results[i].Streams = append(results[i].Streams, s)
-			}
-			if row.Router && round%2 == 0 { // otherwise a round robin could begin all streams on the same engine
-				_, _, _ = c.call(ctx, drillPath(row.URL)+"&cut=false", c.AdminToken, request("text", model))
 			}
 		}
 	}
@@ -86,6 +84,17 @@ func (c *Client) drill(ctx context.Context, row proxy.InstanceStatus, progress f
 		results[i].judge(row, results)
 	}
 	return results
+}
+
+// round sends a stream of each kind. They run at once, because a router may spread only a load.
+func (c *Client) round(ctx context.Context, row proxy.InstanceStatus, model string) []Stream {
+	streams := make([]Stream, len(kinds))
+	var running sync.WaitGroup
+	for i, kind := range kinds {
+		running.Go(func() { streams[i] = c.stream(ctx, row.URL, kind, model) })
+	}
+	running.Wait()
+	return streams
 }
 
 // judge sets a result's verdict from its streams. all has the results of the same row.

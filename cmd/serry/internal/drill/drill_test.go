@@ -78,8 +78,9 @@ func startProxy(t *testing.T, routed bool, engines []engine) *Client {
 		cfg.Sources = append(cfg.Sources, proxy.Source{Role: policy.Plain, Source: discover.Target{URL: serve(t, h)}})
 	}
 	if routed {
-		var turn atomic.Int32
+		var starts, continuations atomic.Int32
 		add(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			turn := map[bool]*atomic.Int32{false: &starts, true: &continuations}[r.Header.Get(resume.Header) == resume.Replay]
 			i := int(turn.Add(1)) % len(engines)
 			if !strings.HasSuffix(string(engines[i]), "bare") {
 				w.Header().Set(resume.InstanceHeader, fmt.Sprint("engine", i))
@@ -122,7 +123,7 @@ func TestDrill(t *testing.T) {
 		t.Run(fmt.Sprint(c.routed, c.engines), func(t *testing.T) {
 			t.Parallel()
 			client, out := startProxy(t, c.routed, c.engines), &strings.Builder{}
-			report, err := client.Run(t.Context(), func(string, string) {})
+			report, err := client.Run(t.Context(), func(string) {})
 			require.NoError(t, err)
 			report.Print(out)
 			require.Contains(t, out.String(), c.want)

@@ -118,11 +118,9 @@ func (a answer) check(kind string) error {
 	return nil
 }
 
-func drillPath(instance string) string { return "/instances/drill?url=" + url.QueryEscape(instance) }
-
 // stream sends one request to an instance, and has the proxy cut it.
 func (c *Client) stream(ctx context.Context, instance, kind, model string) Stream {
-	path, body := drillPath(instance), request(kind, model)
+	path, body := "/instances/drill?url="+url.QueryEscape(instance), request(kind, model)
 	status, text, err := c.call(ctx, path, c.AdminToken, body)
 	got := parse(text)
 	s := Stream{Kind: kind, DrillReport: got.report}

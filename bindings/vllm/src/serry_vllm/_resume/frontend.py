@@ -64,6 +64,8 @@ class Generation:
             async with contextlib.aclosing(outputs):
                 if session.earlier or session.keeps_state and self._streamed:
                     await self._identify()
+                if session.continues and self._streamed:  # adding the request detokenizes its whole record
+                    await session.await_turn()
                 async for output in outputs:
                     if self._unseen and hasattr(output, "serry_replayed"):
                         self._unseen -= 1
