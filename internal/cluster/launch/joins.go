@@ -34,6 +34,7 @@ func (l *Launcher) removeReports() {
 
 // resetJoin prepares r for a new process, with an empty report. l.mu is held.
 func (l *Launcher) resetJoin(r *rank) {
+	r.wasMember = r.wasMember || joinreport.Read(r.reportAt) == joinreport.Joined
 	r.reportAt, r.instance, r.orphaned, r.aborted = "", l.instance, false, false
 	if l.reports == "" {
 		return

@@ -91,3 +91,38 @@ func TestAnotherCommand(t *testing.T) {
 		require.NotContains(t, out.String(), "secret")
 	}
 }
+
+// Rank 1 is killed. Rank 0 finishes while its replacement waits, and rank 2 works on.
+func TestLateReplacement(t *testing.T) {
+	t.Parallel()
+	for _, rejoins := range []bool{true, false} {
+		cfg, out := config(t, 3, "report=joined", "catch=@0", "exit=0@0", "print=up", "hang")
+		cfg.MaxRestarts = 1
+		if !rejoins { // as when the members are on other hosts
+			cfg.Invitations = func([]int) []string { return nil }
+		}
+		asked := make(chan []int, 1000)
+		cfg.Founding = func(pids []int, _ int) bool {
+			asked <- pids
+			return !rejoins
+		}
+		reasons := make(chan string, 1)
+		cfg.OnEvent = func(e launch.Event) {
+			if e.Kind == launch.Stopping {
+				reasons <- e.Reason
+			}
+		}
+		l := start(t, cfg)
+		out.await(t, "ready", 1)
+		out.await(t, "[1] up", 1)
+		require.NoError(t, l.Kill(1, syscall.SIGKILL))
+		out.await(t, "[1] up", 2)
+		require.NoError(t, l.Kill(0, syscall.SIGTERM))
+		if rejoins {
+			require.Equal(t, []int{l.Pid(2)}, <-asked)
+			continue
+		}
+		require.Equal(t, syscall.SIGKILL, exitError(t, l.Wait()).Signal)
+		require.Contains(t, <-reasons, "before the replacement of rank 1 could join")
+	}
+}

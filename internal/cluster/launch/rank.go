@@ -39,6 +39,9 @@ type rank struct {
 	instance  string      // the rendezvous instance that its process uses; empty while unknown
 	orphaned  bool        // it was joining when that instance was lost
 	aborted   bool        // the launcher has killed it because it was orphaned
+	wasMember bool        // one of its earlier processes had joined a world
+	rejoins   bool        // its process may only join a running world
+	tooLate   bool        // the launcher has stopped its replacement, because the world had ended
 	result    Result      // only Code and Signal are used, for the last exit
 }
 
@@ -145,9 +148,11 @@ func (l *Launcher) watch(r *rank, cmd *exec.Cmd, streams []*stream) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	r.ended, r.verdict = time.Now(), verdict
-	r.result.Code, r.result.Signal = code, sig
+	if !r.tooLate { // otherwise the rank's result is the failure that took it out of the world
+		r.result.Code, r.result.Signal = code, sig
+	}
 	l.events.emit(Event{
-		Kind: Exited, Rank: r.index, Pid: cmd.Process.Pid, Restarts: r.starts - 1, Code: r.result.Code, Signal: r.result.Signal,
+		Kind: Exited, Rank: r.index, Pid: cmd.Process.Pid, Restarts: r.starts - 1, Code: code, Signal: sig,
 		Reason: verdict.excuse,
 	})
 	l.next(r)
@@ -315,6 +320,7 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 	}
 	if restart > 0 && !l.cfg.RestartAll {
 		invites, only := l.rejoinPlan(r)
+		r.rejoins = only
 		if only {
 			number("SERRY_REJOIN", restart)
 		}
