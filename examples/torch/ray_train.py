@@ -23,6 +23,7 @@ def train() -> None:
             first = int(Path(folder, "step").read_text())
     for step in range(first, STEPS):
         if step == 2 and not checkpoint and dist.get_rank() == 0:
+            ray.train.get_all_reported_checkpoints()  # waits until a restart would find them
             os.kill(os.getpid(), signal.SIGKILL)
         ranks = torch.ones(1)
         dist.all_reduce(ranks)
