@@ -3,6 +3,7 @@
 
 #include "compat.hpp"
 #include "extensions.hpp"
+#include "loopback.hpp"
 #include "work.hpp"
 
 #include <torch/csrc/distributed/c10d/Backend.hpp>
@@ -160,6 +161,7 @@ class Backend final : public c10d::Backend {
   serry_info info() const; // in torch's numbering
   std::shared_ptr<const serry_error> failure() const;
   Stopping& stopping() { return state_->stopping; }
+  Forgiven& forgiven() { return state_->forgiven; }
   const Settings& settings() const { return settings_; }
   bool is_subgroup() const;
   int size_now() const { return ranks_; } // that of the world grows
@@ -171,6 +173,8 @@ class Backend final : public c10d::Backend {
   void recount();
   void check_device(c10::Device device) const;
   std::exception_ptr stop(bool collective);
+  std::exception_ptr stop(const Call& c);
+  WorkPtr to_self(c10d::OpType type, const at::Tensor& t, int tag);
   WorkPtr issue(Call& c, bool later, Milliseconds timeout);
   WorkPtr submit(Call& c, bool later, Milliseconds timeout);
   WorkPtr enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, const Profiled& profiled);
@@ -193,6 +197,7 @@ class Backend final : public c10d::Backend {
   std::atomic<uint32_t> monitored_ = 0;
   bool together_ = false; // between startCoalescing and endCoalescing
   std::vector<WorkPtr> issued_together_;
+  Loopback loopback_;
   at::Tensor mirror_; // the library writes to it
 #ifdef C10D_BACKEND_HAS_RECONFIGURE
   mutable std::mutex reconfiguring_;

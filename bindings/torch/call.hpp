@@ -168,6 +168,7 @@ class Call {
 
   serry_call call = SERRY_INIT(serry_call);
   Staging staging;
+  bool in_reduction = false; // it is a gather that a sparse all_reduce is made of
 
  private:
   using Pieces = c10::SmallVector<serry_buffer, 4>;

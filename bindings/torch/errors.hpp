@@ -1,6 +1,7 @@
 // What the library answers, as the exceptions that torch knows.
 #pragma once
 
+#include "forgiven.hpp"
 #include "library.hpp"
 #include "numbering.hpp"
 #include "stopping.hpp"
@@ -27,6 +28,7 @@ struct Failures {
   std::shared_ptr<const serry_error> last;
   Numbering numbering; // of the group; errors are translated to torch's ranks
   Stopping stopping;
+  Forgiven forgiven;
 };
 
 // exception is what e means. failures may be null.

@@ -142,6 +142,7 @@ py::dict resume(Backend& b, bool discard_messages) {
     Order::drain(b.key());
     check(lib.resume(b.handle(), &now, &e), e);
     b.stopping().resumed(now.epoch);
+    b.forgiven().clear();
     if (discard_messages) check(lib.discard_messages(b.handle(), &e), e);
   }
   b.numbering().to_torch(now);
@@ -293,6 +294,10 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
       .def("admit", admit, py::arg("ranks"), py::arg("timeout") = Milliseconds(0))
       .def("leave", [](Backend& b, Milliseconds t) { b.world()->leave(nanoseconds(t)); }, NoGil())
       .def("resume", resume, py::arg("discard_messages") = false)
+      .def("forgive", [](Backend& b, const std::vector<int>& lost, uint64_t epoch) {
+        b.forgiven().set(lost, b.getRank(), epoch);
+      })
+      .def_property_readonly("has_unraised_loss", [](Backend& b) { return b.forgiven().unraised(); })
       .def("next_event", next_event)
       .def("status", [](const Backend& b) { return text(b, lib.status); }, NoGil())
       .def("invite", [](const Backend& b) { return text(b, lib.invite); }, NoGil())

@@ -78,6 +78,14 @@ std::exception_ptr Backend::stop(bool collective) {
   return nullptr;
 }
 
+std::exception_ptr Backend::stop(const Call& c) {
+  if (C10_UNLIKELY(forgiven().any())) {
+    const auto loss = forgiven().check(c.in_reduction ? int{SERRY_OP_ALL_REDUCE} : int{c.call.op});
+    if (loss) return exception(*loss, state_.get());
+  }
+  return stop(c.call.op < SERRY_OP_SEND);
+}
+
 WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
   if (C10_UNLIKELY(c.captured())) return capture(c, timeout);
   if (C10_LIKELY(!extensions_.any())) return submit(c, later, timeout);
@@ -119,7 +127,7 @@ WorkPtr Backend::submit(Call& c, bool later, Milliseconds timeout) {
   const bool renumbered = C10_UNLIKELY(numbering().differs()), staged = C10_UNLIKELY(!c.staging.empty());
   if (renumbered) c.renumber(numbering());
   const bool collective = c.call.op < SERRY_OP_SEND;
-  if (const auto error = stop(collective)) {
+  if (const auto error = stop(c)) {
     if (!later) std::rethrow_exception(error);
     auto w = c10::make_intrusive<Pending>(getRank(), ranks_, type, profiled, c, collective ? key() : GroupKey{}, state_);
     w->fail(error); // as the library does: other survivors may not have seen the loss yet, and must raise in the same call
@@ -226,6 +234,7 @@ WorkPtr Backend::sparse(at::Tensor& t, const c10d::AllreduceOptions& o) {
   std::copy(t.sizes().begin(), t.sizes().end(), a + 4);
   const auto exchange = [&](const at::Tensor& in, const at::Tensor& out, const std::vector<int64_t>& rows) {
     Call c(SERRY_OP_ALL_GATHER);
+    c.in_reduction = true;
     c.moves(in.scalar_type());
     c.in(in), c.out(out);
     for (const auto r : rows) c.out_part(out.size(0) ? r * (out.nbytes() / out.size(0)) : 0);
@@ -471,10 +480,22 @@ WorkPtr Backend::alltoall_base(at::Tensor& out, at::Tensor& in, std::vector<int6
   return issue(c, o.asyncOp, o.timeout);
 }
 
+// to_self leaves a message to endCoalescing.
+WorkPtr Backend::to_self(c10d::OpType type, const at::Tensor& t, int tag) {
+  const bool sends = type == c10d::OpType::SEND;
+  (sends ? loopback_.sends : loopback_.receives).emplace_back(tag, t);
+  const Profiled profiled(sends ? "serry:send" : "serry:recv", [&] { return Tensors{t}; });
+  auto w = c10::make_intrusive<Ended>(getRank(), ranks_, type, profiled, Tensors{t});
+  w->ending()->peer = getRank();
+  w->end();
+  return w;
+}
+
 WorkPtr Backend::send(Tensors& tensors, int to, int tag) {
   SERRY_EXPECT(tensors.size() == 1, "expected one tensor, but got ", tensors.size());
   SERRY_EXPECT(to >= 0 && to < ranks_, "invalid destination rank ", to);
   SERRY_EXPECT(tag >= 0, "the tag must not be negative, but got ", tag);
+  if (together_ && to == getRank()) return to_self(c10d::OpType::SEND, tensors[0], tag);
   Call c(SERRY_OP_SEND);
   c.moves(tensors[0].scalar_type());
   c.call.flags = SERRY_SEND_CONFIRM | SERRY_TIMEOUT_FROM_WAIT;
@@ -487,6 +508,7 @@ WorkPtr Backend::recv(Tensors& tensors, int from, int tag) {
   SERRY_EXPECT(tensors.size() == 1, "expected one tensor, but got ", tensors.size());
   SERRY_EXPECT(from == SERRY_ANY_RANK || (from >= 0 && from < ranks_), "invalid source rank ", from);
   SERRY_EXPECT(tag >= 0, "the tag must not be negative, but got ", tag);
+  if (together_ && from == getRank()) return to_self(c10d::OpType::RECV, tensors[0], tag);
   Call c(SERRY_OP_RECV);
   c.moves(tensors[0].scalar_type());
   c.call.flags = SERRY_RECV_SHORTER | SERRY_TIMEOUT_FROM_WAIT;
@@ -544,11 +566,13 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
 }
 
 // An exception may have kept an earlier one from its end.
-void Backend::startCoalescing() { together_ = true, issued_together_.clear(); }
+void Backend::startCoalescing() { together_ = true, issued_together_.clear(), loopback_ = {}; }
 
 WorkPtr Backend::endCoalescing() {
   SERRY_EXPECT(together_, "startCoalescing was not called");
   together_ = false;
+  const bool has_own = !loopback_.sends.empty() || !loopback_.receives.empty();
+  if (has_own) std::exchange(loopback_, {}).deliver(here("batch_isend_irecv"));
   return c10::make_intrusive<Several>(getRank(), std::exchange(issued_together_, {}));
 }
 

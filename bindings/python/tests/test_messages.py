@@ -191,3 +191,21 @@ def test_the_end_of_a_forked_rank(ending, code, left, tmp_path):
     assert ranks.run(parent, 2, str(tmp_path), ending, group=False) == [0, code]
     why = (tmp_path / "why").read_text()
     assert ("left" in why) == left, why
+
+
+def batches_to_itself(rank):
+    got = torch.zeros(3, 2, 2)  # by element, source and tag, so that no receive is contiguous
+    pairs = [(peer, tag) for peer in range(2) for tag in range(2)]
+    ops = [dist.P2POp(dist.irecv, got[:, peer, tag], peer, tag=tag) for peer, tag in pairs]
+    ops += [dist.P2POp(dist.isend, torch.full((3,), 1.0 + 10 * rank + tag), peer, tag=tag) for peer, tag in pairs[::-1]]
+    send = dist.P2POp(dist.isend, torch.ones(2), rank)
+    for wrong in [send], [send, dist.P2POp(dist.irecv, torch.ones(1), rank)]:
+        with pytest.raises(RuntimeError, match="own rank.* needs a receive"):
+            dist.batch_isend_irecv(wrong)
+    for work in dist.batch_isend_irecv(ops):
+        work.wait()
+    return got.tolist()
+
+
+def test_a_batch_may_have_messages_to_the_own_rank():
+    assert ranks.run(batches_to_itself, 2) == [[[[1, 2], [11, 12]]] * 3] * 2
