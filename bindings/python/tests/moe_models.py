@@ -12,9 +12,9 @@ KINDS = {
 }
 
 
-def make(kind, seed=0):
+def make(kind, seed=0, **options):
     torch.manual_seed(seed)
-    model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(kind, **SIZES, **KINDS[kind]))
+    model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(kind, **SIZES | KINDS[kind] | options))
     for name, p in model.named_parameters():
         if name.endswith("bias"):  # they start as zeros, with which a wrong expert's bias would not show
             torch.nn.init.normal_(p, std=0.2)
@@ -34,7 +34,7 @@ def generate(model, seed, count):
 
 def optimize(model):
     """The large epsilon keeps rounding errors in gradients near 0 from becoming whole steps."""
-    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, eps=1e-4)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, eps=1e-4, foreach=False)  # as the GPU test bed needs
     return optimizer, torch.optim.lr_scheduler.StepLR(optimizer, 4, 0.8)
 
 

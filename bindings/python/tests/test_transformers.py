@@ -140,7 +140,7 @@ def train(model, experts, steps, before_step=lambda step: None, max_norm=None):
     class Batches:
         def __getitem__(self, step):
             before_step(step)
-            return moe_models.batch(step)
+            return dict.fromkeys(["input_ids", "labels"], moe_models.batch(step))
 
     scope = {"contextlib": contextlib, "serry": serry, "model": model, "experts": experts, "steps": steps, "batches": Batches()}
     scope |= {"optimizer": optimizer, "scheduler": scheduler}
@@ -318,8 +318,8 @@ def makes_mistakes(rank):
     (model(batch, labels=batch).loss + sum(p.square().sum() for p in model.parameters())).backward()
     with pytest.raises(RuntimeError, match="the loss uses model.layers.0.mlp.experts.* directly"):
         experts.reduce_gradients()
-    with pytest.raises(RuntimeError, match="save_pretrained of the parallelized model"):
-        model.model.save_pretrained("unused")
+    with pytest.raises(RuntimeError, match="rank 1 calls next_step.*rank 0 saves the model"):
+        experts.next_step(optimizer) if rank else model.model.save_pretrained("unused")
     with pytest.raises(TypeError, match="cannot be copied"):
         copy.deepcopy(model)
 

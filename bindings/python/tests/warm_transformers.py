@@ -3,6 +3,7 @@
 import gc
 
 import moe_models
+import peft  # noqa: F401
 import pytest  # noqa: F401
 import serry.transformers  # noqa: F401
 import torch._dynamo
@@ -12,4 +13,5 @@ import transformers
 
 for kind in moe_models.KINDS:
     transformers.MODEL_FOR_CAUSAL_LM_MAPPING[type(transformers.AutoConfig.for_model(kind))]
+transformers.logging.disable_progress_bar()  # a killed rank would leak their semaphore
 gc.freeze()

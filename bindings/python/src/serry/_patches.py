@@ -43,10 +43,15 @@ def install(native_group: Callable[[Any, Any], Any]) -> None:
         ("transformers.training_args", _allow_in_trainer),
         ("transformers.distributed.expert_parallel", _register_ep_implementation),
     ):
-        if name in sys.modules:
-            patch(sys.modules[name])
-        else:
-            sys.meta_path.insert(0, _AfterImport(name, patch))
+        when_imported(name, patch)
+
+
+def when_imported(name: str, patch: Callable[[ModuleType], None]) -> None:
+    """Calls patch with a module now, or else when the program imports it."""
+    if name in sys.modules:
+        patch(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _AfterImport(name, patch))
 
 
 def _allow_monitored_barrier(is_ours: Callable[[Any], bool]) -> None:

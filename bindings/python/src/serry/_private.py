@@ -33,7 +33,7 @@ def world_state(name: str, kind: type, effect: str) -> Any:
 @contextlib.contextmanager
 def saving_here(model: Any) -> Iterator[None]:
     """Makes save_pretrained of a transformers model write on this rank. Otherwise it silently writes nothing, except on rank 0."""
-    parts = [module for module in model.modules() if hasattr(module, "should_save_on_this_rank")]
+    parts = [module for module in model.modules() if hasattr(type(module), "should_save_on_this_rank")]
     for part in parts:
         part.should_save_on_this_rank = bool
     try:

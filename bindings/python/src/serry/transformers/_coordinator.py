@@ -3,93 +3,180 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import threading
+import weakref
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
 
-import torch
+import torch.distributed as dist
 
 from .. import _control
-from ..ep import Buffer
+from ..ep import Buffer, _world
 from ..errors import RankLost
-from ._placement import Holdings
-from ._repair import Repairer
-from ._rounds import Call, Kind, decide
+from . import _default_group
+from ._model import UNFILLED, Model
+from ._repair import Options
+from ._rounds import Call, Kind, decide, is_due
 from ._state import State
 from ._team import Interrupted, Team
 
-_DTYPES = (None, torch.float32, torch.bfloat16, torch.float16)  # by their numbers in a Call
+_coordinators: weakref.WeakKeyDictionary[Any, Coordinator] = weakref.WeakKeyDictionary()  # by default group
 
 
-def announce(layer: int, x: torch.Tensor, ids: torch.Tensor) -> Call:
-    """Returns what a rank without tokens must know to take part in a layer's step."""
-    if x.dtype not in _DTYPES:
-        raise ValueError(f"serry.transformers: the hidden states must be float32, bfloat16 or float16, but are {x.dtype}")
-    autocast = _DTYPES.index(torch.get_autocast_dtype(x.device.type)) if torch.is_autocast_enabled(x.device.type) else 0
-    return Call(Kind.INFER, layer, x.shape[-1], ids.shape[-1], _DTYPES.index(x.dtype), autocast)
+def coordinator() -> Coordinator:
+    """Returns that of the default group. It joins the world if there is none."""
+    if not dist.is_initialized():
+        _control.join()
+    if dist.group.WORLD not in _coordinators:
+        _coordinators[dist.group.WORLD] = Coordinator()
+    return _coordinators[dist.group.WORLD]
 
 
 class Coordinator:
-    """Keeps the buffer's placement equal to what the ranks hold. A loss raises in the buffer, so that a round follows before any repeat."""
+    """All models of a process share one, so a rank that waits in one model still serves the others.
 
-    def __init__(self, state: State, replicas: int) -> None:
-        self._state = state
-        self.buffer = Buffer(num_experts=state.layers[0].experts, on_failure="fail", strict=True)
-        self.buffer._channel.gradients.take()  # Experts.reduce_gradients sums them, and its guard insists on that
-        self.replacement = self.buffer._joined
-        self.team = Team(self.buffer._channel.backend, self.replacement)
-        self._repairer = Repairer(self.team, state, replicas, self.replacement)
-        self.epoch = 0
-        """Of the placement."""
+    It keeps no model alive. Ranks free a model at different times, so each repair first asks who has which.
+    """
 
-    @property
-    def placement(self) -> Holdings:
-        return self._repairer.placement
+    team: Team
 
-    def meet(self, own: Call) -> None:
-        """Takes part in rounds until it is this call's turn."""
-        team, channel = self.team, self.buffer._channel
-        while True:
-            sees_newcomer = not channel.own_world and bool(channel.backend.waiting())
-            calls = team.meet(own._replace(trains=self._state.trains, sees_newcomer=sees_newcomer))
-            first, may_change, newcomer = decide({rank: Call(*numbers) for rank, numbers in calls.items()})
-            if may_change and newcomer and first.kind != Kind.START and self._admit():
-                continue
-            if first.kind == Kind.START or may_change and team.epoch != self.epoch:
-                if self._repair() and own.kind == Kind.START:
-                    return
-            elif first[:2] == own[:2]:
-                return
-            elif first.kind == Kind.INFER:
-                self._serve(first)
+    def __init__(self) -> None:
+        self._world, self._own_world = _world.backend_of(None)
+        self._models: weakref.WeakValueDictionary[int, Model] = weakref.WeakValueDictionary()
+        self._count = 0
+        self._lock = threading.RLock()
+        self._on_probation = False
+        self._forgiven = UNFILLED  # the epoch up to which the default group has acknowledged the losses
+        self._step_order: dict[int, int] = {}  # each trained model's position in the program's loop
+        self._position = 0  # that of the last next_step
+        self.serving: dict[int, int] = {}
+        """The thread of each model's open serving block."""
+
+    def add(self, state: State, options: Options) -> Model:
+        """Spreads a model. A replacement only learns which experts it will hold."""
+        buffer = Buffer(self._world, num_experts=state.layers[0].experts, on_failure="fail", strict=True)
+        if not self._count:
+            self.team, self._on_probation = Team(self._world, buffer._joined), buffer._joined
+        model = self._models[self._count] = Model(self._count, self.team, buffer, state, options)
+        self._count += 1
+        try:
+            self.meet(Call(Kind.JOIN if buffer._joined else Kind.START, model.index))
+            if not buffer._joined:
+                model.check_replicas()
+        except BaseException:
+            del self._models[model.index]
+            raise
+        if not buffer._joined and not model.index and len(self.team.ranks) == self.team.size:
+            self._forgiven = self.team.epoch
+        return model
+
+    def next_step(self, model: Model) -> None:
+        """Begins a step of a model, and of those that have no next_step of their own."""
+        for other in list(self._models.values()):
+            if other is model or not other.state.kept:
+                other.begin_step()
+        position = self._step_order.setdefault(model.index, len(self._step_order))
+        begins_loop, self._position = position <= self._position, position
+        self.meet(Call(Kind.NEXT_STEP, model.index), admits=begins_loop)  # a replacement starts there
+
+    def fill(self) -> None:
+        """Gives a replacement the weights of all its models, unless it has them."""
+        if any(model.epoch == UNFILLED for model in self._models.values()):
+            self.meet(Call(Kind.FILL))
+
+    @contextlib.contextmanager
+    def turn(self, own: Call) -> Iterator[dict[int, Call]]:
+        """Is meet, and keeps other threads from starting a round during the block."""
+        with self._lock:
+            yield self.meet(own)
+
+    def meet(self, own: Call, admits: bool = True) -> dict[int, Call]:
+        """Takes part in rounds until it is this call's turn. It returns the calls of the last round."""
+        with self._lock:
+            if own.kind > Kind.START:
+                self.fill()
+            while True:
+                table = self.team.meet(self._complete(own, admits))
+                calls = {rank: Call(*numbers) for rank, numbers in table.items()}
+                with contextlib.suppress(Interrupted, RankLost):
+                    if self._round(own, calls):
+                        self._on_probation &= own.kind != Kind.REDUCE
+                        return calls
+
+    def _complete(self, own: Call, admits: bool) -> Call:
+        models, is_default = list(self._models.values()), not self._own_world
+        return own._replace(
+            models=self._count,
+            placed=min(model.epoch for model in models),
+            trains=any(model.state.trains for model in models),
+            sees_newcomer=admits and is_default and bool(self._world.waiting()),
+            on_probation=self._on_probation,
+            forgives=is_default and _default_group.has_no_policy(self._world),
+        )
+
+    def _round(self, own: Call, calls: dict[int, Call]) -> bool:
+        """Does what the ranks have decided, and reports whether it is this call's turn."""
+        team, decision = self.team, decide(calls)
+        first = decision.call
+        if len(decision.errors) == len(calls):
+            raise RuntimeError(decision.errors[team.rank])
+        if team.rank in decision.errors:
+            with self._failing_alone():
+                raise RuntimeError(decision.errors[team.rank])
+        if decision.errors or decision.admits and self._admit():
+            return False
+        if decision.may_repair and any(call.placed != team.epoch for call in calls.values()):
+            with self._failing_alone():
+                self._repair(own, first, max(call.models for call in calls.values()))
+        if decision.may_forgive and self._forgiven != team.epoch:
+            _default_group.forgive(self._world)
+            self._forgiven = team.epoch
+        if first.kind in (Kind.INFER, Kind.NEXT_STEP):
+            model = self._model(first.model)
+            model.check_replicas()
+            if first.key != own.key:
+                model.serve(first)
+        elif first.kind == Kind.MEAN and own.kind != Kind.MEAN:
+            team.mean(0.0, 0.0)
+        return first.key == own.key
+
+    def _model(self, index: int) -> Model:
+        if (model := self._models.get(index)) is not None:
+            return model
+        with self._failing_alone():
+            raise RuntimeError(
+                f"serry.transformers: other ranks run their model {index + 1}, which rank {self.team.rank} "
+                "does not have. Parallelize all models before the first one is used"
+            )
 
     def _admit(self) -> bool:
-        self.buffer.synchronize()
+        for model in self._models.values():
+            model.buffer.synchronize()
         return bool(_control.boundary())
 
-    def _repair(self) -> bool:
-        """Reports whether it has succeeded. Otherwise a rank was lost meanwhile."""
-        buffer, team = self.buffer, self.team
+    def _repair(self, own: Call, first: Call, count: int) -> None:
+        """Repairs the models that are due. It raises Interrupted or RankLost if a rank is lost meanwhile."""
+        team, models = self.team, dict(self._models)
+        table = team.gather([models[index].status() if index in models else 0 for index in range(count)])
+        for index, model in models.items():
+            if not is_due(first, index, [table[rank][index] for rank in team.ranks]):
+                if own.kind == first.kind == Kind.FILL and model.epoch == UNFILLED:
+                    raise RuntimeError(f"serry.transformers: other ranks do not have the model {index + 1}")
+            elif first.kind == Kind.JOIN:
+                model.repairer.greet(joins=own.key == first.key)
+            else:
+                model.repair(in_loop=bool(self._step_order))
+
+    @contextlib.contextmanager
+    def _failing_alone(self) -> Iterator[None]:
+        """Makes a replacement leave the world after an error, so that the others go on at once."""
         try:
-            self._repairer.run()
-            placement = self._repairer.placement
-            slots = max(map(len, placement.values()))
-            buffer.set_placement([[*placement.get(rank, ()), *[-1] * slots][:slots] for rank in range(team.size)])
-            with contextlib.suppress(RankLost):  # a loss fails one step of the buffer, and that must not be one of the model
-                self._run_empty(Call(Kind.INFER, hidden=1, top_k=1, dtype=1), lambda rows, _: rows)
+            yield
         except (Interrupted, RankLost):
-            return False
-        self.epoch = team.epoch
-        return True
-
-    def _serve(self, call: Call) -> None:
-        """Computes this rank's experts for the tokens of other ranks."""
-        autocast = torch.autocast(self._device().type, _DTYPES[call.autocast], enabled=bool(call.autocast))
-        with contextlib.suppress(RankLost), autocast:
-            self._run_empty(call, self._state.layers[call.layer].compute)
-
-    def _run_empty(self, call: Call, compute: Callable[[torch.Tensor, list[int]], torch.Tensor]) -> None:
-        x, weights = torch.empty((0, call.hidden), dtype=_DTYPES[call.dtype], device=self._device()), torch.empty((0, call.top_k))
-        with torch.no_grad():
-            self.buffer.run(x, weights.to(x.device, torch.int64), weights.to(x.device, torch.float32), compute)
-
-    def _device(self) -> torch.device:
-        return next(self._state.layers[0].tensors())[1].device
+            raise
+        except Exception:
+            if self._on_probation:
+                with contextlib.suppress(dist.DistBackendError):
+                    self._world.leave(timedelta(0))
+            raise

@@ -6,25 +6,28 @@ import contextlib
 import functools
 import os
 import pathlib
-from collections.abc import Iterator
+import threading
+import warnings
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
 
-from .. import _control
 from .._compiler import not_compiled
-from ..ep import _checks, _errors
-from ..errors import RankLost
-from . import _batches, _saving, _training
-from ._coordinator import Coordinator, announce
+from ..ep import _checks
+from ..errors import SourceLost
+from . import _adapters, _batches, _saving, _training
+from ._coordinator import coordinator
 from ._layer import layers_of
+from ._model import Tokens
+from ._repair import Options
 from ._rounds import Call, Kind
 from ._state import State
 from ._team import Interrupted
 
 
-def parallelize(model: Any, replicas: int = 2) -> Experts:
+def parallelize(model: Any, replicas: int = 2, *, bit_identical: bool = True) -> Experts:
     """Spreads the experts of a model over the ranks of the default group. All ranks call it with the same model, and so does a replacement.
 
     The model is changed in place: each rank keeps only its own experts, and all other weights. Without a default group, it calls
@@ -33,45 +36,52 @@ def parallelize(model: Any, replicas: int = 2) -> Experts:
     Args:
         model: a model of transformers whose experts have its common interface, on one device.
         replicas: on how many ranks each expert is. The model survives the loss of one rank fewer at a time.
+        bit_identical: on CPUs, compute each expert in blocks of 16 rows, so that a loss changes no bit of the logits.
+            Decoding is several times faster without that.
     """
-    return Experts(model, replicas)
+    return Experts(model, replicas, bit_identical=bit_identical)
 
 
 class Experts:
     """What :func:`parallelize` returns. Use it, and the model, from one thread at a time."""
 
-    def __init__(self, model: Any, replicas: int = 2) -> None:
+    def __init__(self, model: Any, replicas: int = 2, *, bit_identical: bool = True) -> None:
         replicas, layers = _checks.number("serry.transformers: replicas", replicas, 1), layers_of(model)
-        if any(getattr(vars(layer.module).get("forward"), "func", None) is _forward for layer in layers):
+        if bit_identical not in (False, True):
+            raise ValueError(
+                f"serry.transformers: bit_identical must be True or False, but is {bit_identical!r}"
+            )
+        if any(layer.attached for layer in layers):
             raise ValueError("serry.transformers: the model has been parallelized already")
-        self._state = State(model, layers)
-        if len(devices := {t.device for t in self._state.experts().values()}) > 1 or torch.device("meta") in devices:
-            raise ValueError(f"serry.transformers: all experts must be loaded on one device, but are on {sorted(map(str, devices))}")
-        if not dist.is_initialized():
-            _control.join()
-        self._coordinator = Coordinator(self._state, replicas)
-        self._team = self._coordinator.team
-        self._guard = _training.Guard(self._state)
-        self._step_began: tuple[int, tuple[int, ...]] | None = None  # the epoch and the ranks of this step's first forward pass
-        self._step_failed = self._serving = False
-        self._coordinator.meet(Call(Kind.START))
+        devices = {t.device for layer in layers for t in layer.tensors()}
+        if len(devices) > 1 or torch.device("meta") in devices:
+            raise ValueError(
+                f"serry.transformers: all experts must be loaded on one device, but are on {sorted(map(str, devices))}"
+            )
+        _adapters.adopt_all(model)
+        self._state, self._coordinator = State(model, layers), coordinator()
+        self._model = self._coordinator.add(self._state, Options(replicas, bool(bit_identical)))
+        self._team, self._guard = self._coordinator.team, _training.Guard(self._state)
         for index, layer in enumerate(layers):
             layer.attach(functools.partial(_forward, self, index))
-        vars(model).pop("save_pretrained", None)  # own_experts has put a refusal there
-        self._save_pretrained = getattr(model, "save_pretrained", None)
-        if self._save_pretrained is not None:
-            model.save_pretrained = functools.partial(self._save, False)
-        _saving.refuse_parts(model, include_whole=False)
-        if hasattr(model, "generate"):
-            model.generate = self.serving()(model.generate)
+        for part in _saving.parts_with(model, "save_pretrained"):  # the program may unwrap the model later
+            if part.save_pretrained is _saving.refuse:
+                del part.save_pretrained
+            part.save_pretrained = functools.partial(self._save, part.save_pretrained, False)
+        for part in _saving.parts_with(model, "generate"):
+            part.generate = self.serving()(part.generate)
+        if self._model.buffer._joined:
+            self._fill_before_forward()
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("serry.transformers: a parallelized model cannot be copied or pickled; load and parallelize another one")
+        raise TypeError(
+            "serry.transformers: a parallelized model cannot be copied or pickled; load and parallelize another one"
+        )
 
     @property
     def ranks(self) -> tuple[int, ...]:
         """The ranks that had experts after the last repair. They are equal on all survivors."""
-        return tuple(self._coordinator.placement)
+        return tuple(self._model.repairer.placement)
 
     @property
     def local_experts(self) -> list[int]:
@@ -82,15 +92,19 @@ class Experts:
     def serving(self) -> Iterator[None]:
         """Lets each rank run the model without gradients as often as it likes. At the end, a rank computes its experts for the
         others until all have finished. Each call of the model's generate is such a block, unless it is inside one."""
-        outer, self._serving = self._serving, True
-        serve = not outer
+        blocks, index = self._coordinator.serving, self._model.index
+        if index in blocks or threading.get_ident() in blocks.values():
+            yield
+            return
+        self._coordinator.fill()
+        blocks[index], serve = threading.get_ident(), True
         try:
             yield
         except BaseException as error:
-            serve = serve and isinstance(error, Exception) and not isinstance(error, dist.DistBackendError)
+            serve = isinstance(error, Exception) and not isinstance(error, dist.DistBackendError)
             raise
         finally:
-            self._serving = outer
+            del blocks[index]
             if serve:
                 self._coordinator.meet(Call(Kind.FINISH))
 
@@ -98,6 +112,7 @@ class Experts:
         """Begins a step of the training, or begins it again after :class:`serry.RankLost`. All ranks call it.
 
         It clears the gradients, restores lost replicas, and lets replacements in. These get the weights and the state of the arguments.
+        Parameters of the optimizers that are outside the model, such as a head, are treated like its own.
 
         Args:
             more: further optimizers, and anything else that has state_dict and load_state_dict, such as a scheduler.
@@ -105,34 +120,74 @@ class Experts:
         Returns:
             The number of the step: how often :meth:`reduce_gradients` has returned, also before :meth:`resume` or this rank's start.
         """
-        if not isinstance(optimizer, torch.optim.Optimizer) or not all(hasattr(kept, "load_state_dict") for kept in more):
-            raise TypeError("serry.transformers: next_step takes an optimizer of torch, and then objects that have load_state_dict")
-        state = self._state
+        if not isinstance(optimizer, torch.optim.Optimizer) or not all(
+            hasattr(kept, "load_state_dict") for kept in more
+        ):
+            raise TypeError(
+                "serry.transformers: next_step takes an optimizer of torch, and then objects that have load_state_dict"
+            )
+        state, guard, is_first = self._state, self._guard, not self._state.kept
         state.keep((optimizer, *more))
         state.check_optimizers()
-        state.model.zero_grad()
-        for kept in state.kept:
-            if isinstance(kept, torch.optim.Optimizer):
-                self._guard.watch(kept)
-        state.trains, self._step_began, self._step_failed = True, None, False
-        self._guard.unreduced = self._guard.unapplied = False
-        self._coordinator.meet(Call(Kind.NEXT_STEP))
+        if is_first:
+            _saving.warn_unless_loadable(state)
+        if guard.unapplied:
+            warnings.warn(
+                f"serry.transformers: step {state.steps - 1} was counted, but no optimizer has applied it. Put "
+                "nothing that can raise between reduce_gradients and optimizer.step(); for metrics, use experts.mean",
+                stacklevel=2,
+            )
+        state.inventory.take_turn()
+        state.inventory.clear_gradients()
+        for kept in state.inventory.optimizers:
+            guard.watch(kept)
+        state.trains, guard.unreduced, guard.unapplied = True, True, False
+        self._coordinator.next_step(self._model)
+        self._model.open_step()
         return state.steps
 
-    def share(self, batch: Any) -> tuple[Any, float]:
+    def share(self, batch: Any, *, by_labels: bool = False) -> tuple[Any, float]:
         """Divides a batch that all ranks have between :attr:`ranks`. It must have a sample for each of them.
 
         Args:
             batch: a tensor, a list of samples, or a mapping whose values are such, like the output of a tokenizer.
+            by_labels: weight a part by its "labels" other than -100, as the losses of transformers do, and not by
+                its samples. A part without any gets the weight 0 and labels of 0, so that its loss is not NaN.
 
         Returns:
             This rank's part, and the factor for its mean loss with which the step is that of the whole batch's mean loss.
         """
-        samples, ranks, index = _batches.samples(batch), len(self.ranks), self.ranks.index(self._team.rank)
-        if samples < ranks:
-            raise ValueError(f"serry.transformers: a batch of {samples} cannot be divided between {ranks} ranks; leave such a batch out")
-        start, stop = samples * index // ranks, samples * (index + 1) // ranks
-        return _batches.part(batch, slice(start, stop)), (stop - start) * ranks / samples
+        return self._divide(batch, None, by_labels)[0]
+
+    def micro_batches(self, batch: Any, size: int, *, by_labels: bool = False) -> list[tuple[Any, float]]:
+        """Is :meth:`share` for gradient accumulation: it returns parts of at most size samples, with their weights.
+
+        All ranks get equally many, also after a loss. A rank that has too few samples gets fillers of weight 0.
+        """
+        return self._divide(batch, _checks.number("serry.transformers: size", size, 1), by_labels)
+
+    def _divide(self, batch: Any, size: int | None, by_labels: bool) -> list[tuple[Any, float]]:
+        index, shifted = self.ranks.index(self._team.rank), _batches.shifts_labels(self._state.model)
+        return _batches.divide(batch, index, len(self.ranks), size, by_labels, shifted)
+
+    def mean(self, value: float | torch.Tensor, weight: float = 1.0) -> float:
+        """Returns the mean of a metric over the surviving ranks, which all call it. A loss raises nothing here.
+
+        Args:
+            value: a number, or a tensor with one element.
+            weight: of this rank's value, such as its number of samples. With 0, the value is ignored.
+        """
+        numbers = float(value.detach() if isinstance(value, torch.Tensor) else value), float(weight)
+        while True:
+            # SourceLost would come from another rank's forward pass.
+            with contextlib.suppress(SourceLost), self._coordinator.turn(Call(Kind.MEAN)) as calls:
+                result = self._team.mean(*numbers)
+                break
+        if absent := [rank for rank, call in calls.items() if call.kind != Kind.MEAN]:
+            warnings.warn(
+                f"serry.transformers: this mean lacks the ranks {absent}, which did not call it", stacklevel=2
+            )
+        return result
 
     def reduce_gradients(self, max_norm: float | None = None) -> float | None:
         """Makes all gradients those of the mean of the ranks' losses, with the same bits on all replicas. All ranks call it once in a step.
@@ -147,19 +202,24 @@ class Experts:
         """
         if max_norm is not None and not max_norm > 0:
             raise ValueError(f"serry.transformers: max_norm must be positive, but is {max_norm!r}")
-        if self._step_began is None and not self._step_failed:
-            raise RuntimeError("serry.transformers: call reduce_gradients once in each step, after the backward passes")
+        model, state = self._model, self._state
+        if model.step is None:
+            raise RuntimeError(
+                "serry.transformers: call reduce_gradients once in each step, after the backward passes"
+            )
         self._guard.check_uses()
-        self._state.trains = True
-        self._coordinator.meet(Call(Kind.REDUCE))
-        self._check_step()
-        try:
-            norm: float | None = _training.average(self._team, self._state, self._coordinator.placement, max_norm)
-        except Interrupted:
-            self._check_step()
-            raise
-        self._state.steps += 1
-        self._step_began, self._guard.unreduced, self._guard.unapplied = None, False, True
+        state.trains = True
+        if not state.kept:
+            state.inventory.take_turn()
+        with self._coordinator.turn(Call(Kind.REDUCE, model.index)):
+            model.check_step()
+            try:
+                norm: float | None = _training.average(self._team, state, model.repairer.placement, max_norm)
+            except Interrupted:
+                model.check_step()
+                raise
+        state.steps += 1
+        model.step, self._guard.unreduced, self._guard.unapplied = None, False, True
         return norm
 
     def save(self, folder: str | os.PathLike[str]) -> None:
@@ -168,64 +228,92 @@ class Experts:
         All ranks call it. The lowest one collects the whole model in host memory, and writes it. After a loss the survivors start over.
         """
         if self._guard.unapplied:
-            raise RuntimeError("serry.transformers: this step is counted already, so call save after the optimizer's and scheduler's step")
-        self._save(True, folder)
+            raise RuntimeError(
+                "serry.transformers: this step is counted already, so call save after the optimizer's and scheduler's step"
+            )
+        if not hasattr(self._state.model, "save_pretrained"):
+            raise ValueError("serry.transformers: saving needs a model with save_pretrained")
+        _saving.warn_unless_loadable(self._state)
+        self._save(self._state.model.save_pretrained, True, folder)
 
     def resume(self, folder: str | os.PathLike[str]) -> None:
         """Loads what :meth:`save` has written beside the model, with any number of ranks. The model must come from the same folder.
 
-        On a replacement it does nothing, because that has the present state from the others.
+        On a replacement it does nothing, because that gets the present state from the others.
         """
-        if not (self._coordinator.replacement and self._state.trains):
+        if not self._model.repairer.others_train:
+            self._coordinator.fill()
             _saving.resume(self._state, pathlib.Path(folder).expanduser())
 
-    def _save(self, training: bool, save_directory: str | os.PathLike[str], **options: Any) -> None:
-        if self._save_pretrained is None or options.keys() & {"state_dict", "push_to_hub"}:
-            raise ValueError("serry.transformers: saving needs a model with save_pretrained, and takes no state_dict or push_to_hub")
-        write = functools.partial(self._save_pretrained, **options)
+    def _save(
+        self,
+        plain: Callable[..., Any],
+        training: bool,
+        /,
+        save_directory: str | os.PathLike[str],
+        **options: Any,
+    ) -> None:
+        if self._state.layers[0].whole:  # the writer has come here from a wrapper's save_pretrained
+            plain(save_directory, **options)
+            return
+        if options.get("state_dict") is not None or options.get("push_to_hub"):
+            raise ValueError("serry.transformers: save_pretrained takes no state_dict or push_to_hub")
+        is_main, folder = bool(options.pop("is_main_process", True)), pathlib.Path(save_directory).expanduser()
+        model, write = self._model, functools.partial(plain, **options)
         while True:
-            self._coordinator.meet(Call(Kind.SAVE, training))
-            with contextlib.suppress(Interrupted):
-                _saving.save(
-                    self._team, self._state, self._coordinator.placement, pathlib.Path(save_directory).expanduser(), write, training
-                )
+            with (
+                contextlib.suppress(Interrupted),
+                self._coordinator.turn(Call(Kind.SAVE, model.index, training)),
+            ):
+                model.check_replicas(". The model is not saved. All ranks must make this call before they end")
+                if (writer := _saving.choose_writer(self._team, is_main)) is not None:
+                    _saving.save(
+                        self._team, self._state, model.repairer.placement, writer, folder, write, training
+                    )
                 return
 
     def _run(self, index: int, x: torch.Tensor, ids: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-        layer, call = self._state.layers[index], announce(index, x, ids)
-        tokens = x.reshape(-1, call.hidden), ids.reshape(-1, call.top_k).long(), weights.reshape(-1, call.top_k).float()
-        if torch.is_grad_enabled() and any(t.requires_grad for t in (x, weights, *layer.module.parameters())):
-            return self._differentiate(call._replace(kind=Kind.DIFFERENTIATE), tokens).view(x.shape)
+        model, layer = self._model, self._state.layers[index]
+        call = model.announce(index, x, ids)
+        tokens = (
+            x.reshape(-1, call.hidden),
+            ids.reshape(-1, call.top_k).long(),
+            weights.reshape(-1, call.top_k).float(),
+        )
+        if torch.is_grad_enabled():
+            model.open_step()  # also if only later layers are trained
+            if any(
+                t.requires_grad for t in (x, weights, *layer.module.parameters(), *layer.adapters.parameters())
+            ):
+                return self._differentiate(call._replace(kind=Kind.DIFFERENTIATE), tokens).view(x.shape)
         while True:
-            self._coordinator.meet(call)
-            with contextlib.suppress(RankLost), torch.no_grad():
-                return self._coordinator.buffer.run(*tokens, layer.compute)[0].view(x.shape)
+            with self._coordinator.turn(call):
+                if (out := model.infer(call, tokens)) is not None:
+                    return out.view(x.shape)
 
-    def _differentiate(self, call: Call, tokens: tuple[torch.Tensor, ...]) -> torch.Tensor:
-        self._coordinator.meet(call)
-        self._step_began = self._step_began or (self._coordinator.epoch, self.ranks)
-        self._check_step()
-        (x, ids, weights), layer = tokens, self._state.layers[call.layer]
-        with self._guard.through_stand_ins(layer):
-            out, _ = self._coordinator.buffer.run(x, ids, weights, layer.compute)
+    def _differentiate(self, call: Call, tokens: Tokens) -> torch.Tensor:
+        with self._coordinator.turn(call):
+            self._model.check_step()
+            with self._guard.through_stand_ins(self._state.layers[call.layer]):
+                out, _ = self._model.buffer.run(*tokens, self._model.experts_for(call))
         out.register_hook(lambda _: setattr(self._guard, "unreduced", True))
         return out
 
-    def _check_step(self) -> None:
-        """Raises an error if the ranks are not those with which the step began."""
-        if self._step_failed or self._step_began is None:
-            raise RuntimeError(
-                "serry.transformers: after a loss, call experts.next_step(optimizer) before the step is repeated. "
-                "For a forward pass that is not trained, use torch.no_grad(): then a loss raises nothing"
-            )
-        epoch, ranks = self._step_began
-        if epoch != self._team.epoch:
-            self._step_failed = True
-            lost = sum(1 << rank for rank in ranks if rank not in self._team.ranks)
-            raise _errors.loss(RankLost, "during the step; call next_step, and repeat it", lost, self._team.epoch)
+    def _fill_before_forward(self) -> None:
+        """Has a replacement filled before the model reads its first weight, wherever the program enters it."""
+
+        @not_compiled
+        def fill(*_: Any) -> None:
+            while hooks:
+                hooks.pop().remove()
+            self._coordinator.fill()
+
+        hooks = [part.register_forward_pre_hook(fill) for part in self._state.model.modules()]
 
 
 @not_compiled
 def _forward(experts: Experts, index: int, *args: Any, **kwargs: Any) -> torch.Tensor:
     """Takes the place of the forward method of a module of experts. Models have different names for its three arguments."""
-    return experts._run(index, *(experts._state.layers[index].signature.bind(*args, **kwargs).args if kwargs else args))
+    return experts._run(
+        index, *(experts._state.layers[index].signature.bind(*args, **kwargs).args if kwargs else args)
+    )

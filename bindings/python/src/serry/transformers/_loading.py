@@ -12,6 +12,7 @@ from _serry_plugin import variables
 
 from ..ep import _checks
 from . import _placement, _saving
+from ._inventory import named_experts
 from ._layer import layers_of, replace_data
 
 
@@ -38,13 +39,14 @@ def own_experts(replicas: int = 2) -> Iterator[None]:
         layers = layers_of(model)
         count = layers[0].experts
         mine = _placement.place(count, size, replicas, dict.fromkeys(range(size), 0))[rank] or [0]
-        names = {name for layer in layers for name, _ in layer.tensors()}
+        names = {name for name, _ in named_experts(model, layers)}
         for layer in layers:
-            for _, tensor in layer.tensors():
+            for tensor in layer.tensors():
                 replace_data(tensor, tensor.data[: len(mine)])
             layer.hold(mine)
             layer.module.forward = _refuse
-        _saving.refuse_parts(model, include_whole=True)
+        for part in _saving.parts_with(model, "save_pretrained"):
+            part.save_pretrained = _saving.refuse
         selected = _select(model, state_dict, load_config, names, count, mine)
         return plain(model=model, state_dict=selected, load_config=load_config, **options)
 

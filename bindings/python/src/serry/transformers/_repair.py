@@ -1,4 +1,4 @@
-"""Gives the active ranks their experts: at the start, after a loss, and when a replacement has joined.
+"""Gives the active ranks their experts: at the start, after a loss, and when a replacement is ready.
 
 Unlike serry.ep.Repair, it makes all ranks wait for the copies. In return the weights may change in each step, may be on a GPU, and move
 together with their optimizer state.
@@ -6,105 +6,181 @@ together with their optimizer state.
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import zlib
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 
-from ..errors import Code, Failure, SourceLost
-from . import _placement
+from . import _filling, _placement
 from ._layer import replace_data, stack
 from ._placement import Holdings
 from ._state import State, fingerprint
 from ._team import Team
 
 
+class Options(NamedTuple):
+    """The arguments of parallelize, which must be the same on all ranks."""
+
+    replicas: int
+    bit_identical: bool
+
+
 class _Report(NamedTuple):
     """What a rank tells the others, before the list of its experts."""
 
-    placed: int
-    """It has been through a repair, so its weights are the present ones."""
+    current: int
+    """Its weights are the present ones."""
     replacement: int
     trains: int
+    in_loop: int
+    has_optimizer: int
     weights: int
+    loads: int
+    """How often load_state_dict has written its experts."""
     host: int
     replicas: int
+    bit_identical: int
 
 
 class Repairer:
     """Moves the experts of one model. A repair changes nothing until all its copies have arrived on all ranks."""
 
-    def __init__(self, team: Team, state: State, replicas: int, replacement: bool) -> None:
-        self._team, self._state, self._replicas, self._replacement = team, state, replicas, replacement
-        self._loaded = fingerprint(list(state.others().values()))
+    def __init__(self, team: Team, state: State, options: Options, replacement: bool) -> None:
+        self._team, self._state, self._options, self._replacement = team, state, options, replacement
+        self._current = False
+        self._loaded = set(state.layers[0].held)  # until then, the rows that came from the program's files
+        self._weights: int | None = None
         self.placement: Holdings = {}
+        self.missing: list[int] = []
+        """The experts for which the last repair found no holder. It has then changed nothing."""
+        self.others_train = False
+        """This is a replacement, and it has joined ranks that train the model."""
+        self.provisional = False
+        """This replacement was filled before its next_step, and may still load old weights.
 
-    @torch.no_grad()  # type: ignore[untyped-decorator]
-    def run(self) -> None:
-        """Raises Interrupted if a rank is lost meanwhile, and SourceLost if an expert has no holder."""
+        Nothing is copied from it, and the others keep their extra replicas until it is filled again.
+        """
+
+    def greet(self, joins: bool) -> None:
+        """Tells a replacement which experts it will hold, so that it can drop the others before its setup."""
+        reports, held = self._exchange(in_loop=False)
+        if not joins:
+            return
+        present = {expert for rank, report in reports.items() if report.current for expert in held[rank]}
+        self.others_train = any(report.trains for report in reports.values())
+        self.placement = self._place(reports)
+        mine = sorted({*self.placement[self._team.rank], *(self._loaded - present)})
+        with self._writing():
+            for tensor in self._state.inventory.experts().values():
+                rows = dict.fromkeys(mine, tensor.new_zeros(tensor.shape[1:]))
+                rows.update(zip(self._state.layers[0].held, tensor, strict=True))
+                replace_data(tensor, stack(rows, mine, tensor))
+        self._hold(mine)
+        self._loaded &= set(mine)
+
+    def run(self, in_loop: bool) -> None:
+        """Raises Interrupted if a rank is lost meanwhile."""
         team, state = self._team, self._state
-        count, held = state.layers[0].experts, state.layers[0].held
-        weights = fingerprint(list(state.others().values())) if self.placement else self._loaded
-        own = _Report(
-            bool(self.placement), self._replacement, state.trains, weights, zlib.crc32(socket.gethostname().encode()), self._replicas
+        if self._current or self._weights is None:  # an interrupted filling overwrites what was loaded
+            self._weights = fingerprint([t for _, t in sorted(state.inventory.others().items())])
+        reports, held = self._exchange(in_loop)
+        have = _usable(reports, held)
+        self.missing = sorted(set(range(state.layers[0].experts)).difference(*have.values()))
+        if self.missing:
+            return
+        source = next((rank for rank, report in reports.items() if report.current), None)
+        newcomers, early = [rank for rank, report in reports.items() if not report.current], []
+        with self._writing():
+            if source is not None and newcomers:
+                _filling.fill(team, state, self._options._asdict(), source, newcomers)
+                early = [
+                    rank for rank in newcomers if _is_early(reports[rank], reports[source]) and not have[rank]
+                ]
+            want = self._place(reports)
+            if early:
+                want = {**want, **self._place({rank: reports[rank] for rank in reports if rank not in early})}
+            self._move(_placement.copies(have, want), want[team.rank])
+        self.placement, self.provisional = want, team.rank in early
+        self._current, self._loaded = not self.provisional, set()
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        """Tensors that are made in inference mode cannot be trained, so the mode is that of the weights."""
+        with torch.inference_mode(self._state.layers[0].tensors()[0].is_inference()), torch.no_grad():
+            yield
+
+    def _exchange(self, in_loop: bool) -> tuple[dict[int, _Report], Holdings]:
+        team, state, layer = self._team, self._state, self._state.layers[0]
+        held, host = (
+            set(layer.held) if self._current else self._loaded,
+            zlib.crc32(socket.gethostname().encode()),
         )
-        table = team.meet([*own, *map(set(held).__contains__, range(count))])
-        reports = {rank: _Report(*row[: len(own)]) for rank, row in table.items()}
-        have = _usable(reports, {rank: [e for e, has in enumerate(row[len(own) :]) if has] for rank, row in table.items()})
-        if missing := sorted(set(range(count)).difference(*have.values())):
-            lost = tuple(rank for rank in range(team.size) if rank not in table)
-            text = f"serry.transformers: the experts {missing} have no replica left, after the loss of the ranks {list(lost)}. " + (
-                "Restart from the last checkpoint" if any(r.trains for r in reports.values()) else "Start those ranks again"
-            )
-            raise SourceLost(text, Failure(Code.SOURCE_LOST, text, lost, team.epoch))
-        placed = [rank for rank, report in reports.items() if report.placed]
-        if placed and (newcomers := [rank for rank in reports if rank not in placed]):
-            self._welcome(placed[0], newcomers)
-        want = _placement.place(count, team.size, self._replicas, {rank: report.host for rank, report in reports.items()})
-        self._move(_placement.copies(have, want), want)
+        progress = state.trains, in_loop, bool(state.kept), self._weights or 0, layer.loads
+        own = _Report(self._current, self._replacement, *progress, host, *self._options)
+        table = team.gather([*own, *map(held.__contains__, range(layer.experts))])
+        reports = {rank: _Report(*table[rank][: len(own)]) for rank in team.ranks}
+        return reports, {rank: [e for e, has in enumerate(table[rank][len(own) :]) if has] for rank in reports}
 
-    def _welcome(self, source: int, newcomers: list[int]) -> None:
-        """Gives the newcomers all but the experts' rows."""
-        team, state = self._team, self._state
-        for tensor in state.others().values():
-            if got := team.send((tensor.detach(), state.of(tensor)), source, newcomers, tensor.device):
-                tensor.copy_(got[0])
-                state.of(tensor).update(got[1])
-        for tensor in state.experts().values():
-            without_rows = state.of(tensor) | {key: state.of(tensor)[key][:0].clone() for key in state.by_expert(tensor)}
-            state.of(tensor).update(team.send(without_rows, source, newcomers, tensor.device) or {})
-        if got := team.send((state.trains, state.steps, state.settings()), source, newcomers, tensor.device):
-            state.trains = got[0]
-            state.restore(*got[1:])
+    def _place(self, reports: dict[int, _Report]) -> Holdings:
+        hosts = {rank: report.host for rank, report in reports.items()}
+        return _placement.place(self._state.layers[0].experts, self._team.size, self._options.replicas, hosts)
 
-    def _move(self, plan: dict[tuple[int, int], list[int]], want: Holdings) -> None:
-        team, state = self._team, self._state
-        held, mine = state.layers[0].held, want[team.rank]
-        tensors = [t for weights in state.experts().values() for t in (weights, *state.moments(weights))]
-        fetched = [team.copy(t, held, plan) if plan else dict(zip(held, t.detach(), strict=False)) for t in tensors]
+    def _move(self, plan: dict[tuple[int, int], list[int]], mine: Sequence[int]) -> None:
+        team, state, held = self._team, self._state, self._state.layers[0].held
+        tensors = [
+            t for weights in state.inventory.experts().values() for t in (weights, *state.moments(weights))
+        ]
+        fetched = [
+            team.copy(t, held, plan) if plan else dict(zip(held, t.detach(), strict=False)) for t in tensors
+        ]
         changes = list(held) != mine or any(destination == team.rank for _, destination in plan)
         while changes and tensors:  # one at a time, so that only one tensor exists twice
             tensor = tensors.pop()
             replace_data(tensor, stack(fetched.pop(), mine, tensor))
-        for layer in state.layers:
-            layer.hold(mine)
-        self.placement = want
+        self._hold(mine)
+
+    def _hold(self, experts: Sequence[int]) -> None:
+        for layer in self._state.layers:
+            layer.hold(experts)
+
+
+def _is_early(newcomer: _Report, source: _Report) -> bool:
+    """Reports whether a replacement has yet to reach a next_step that the others have called."""
+    return source.in_loop > newcomer.in_loop or source.has_optimizer > newcomer.has_optimizer
 
 
 def _usable(reports: dict[int, _Report], held: Holdings) -> Holdings:
-    """Returns the experts that may be copied from each rank. What a replacement has loaded counts only if no other rank has it."""
-    placed = [rank for rank, report in reports.items() if report.placed]
-    leader = min(placed or reports)
+    """Returns the experts that may be copied from each rank.
+
+    What a replacement has loaded counts only if no other rank has it, and the model is still the loaded one.
+    """
+    current = [rank for rank, report in reports.items() if report.current]
+    if not current:
+        if all(report.replacement for report in reports.values()):
+            return {}
+        _check_founders(reports)
+        return held
+    leader, present = reports[current[0]], {expert for rank in current for expert in held[rank]}
+    usable = {}
     for rank, report in reports.items():
-        if report.replicas != reports[leader].replicas:
+        unchanged = not leader.trains and report.weights == leader.weights and report.loads in (0, leader.loads)
+        usable[rank] = [e for e in held[rank] if report.current or unchanged and e not in present]
+    return usable
+
+
+def _check_founders(reports: dict[int, _Report]) -> None:
+    leader = min(reports)
+    for rank, report in reports.items():
+        for name in Options._fields:
+            if (own := getattr(report, name)) != (other := getattr(reports[leader], name)):
+                raise ValueError(
+                    f"serry.transformers: rank {rank} has {name}={own}, but rank {leader} has {other}"
+                )
+        if report.weights != reports[leader].weights:
             raise ValueError(
-                f"serry.transformers: rank {rank} has replicas={report.replicas}, but rank {leader} has {reports[leader].replicas}"
+                f"serry.transformers: the ranks {leader} and {rank} have different weights; "
+                "load one model, or use one seed"
             )
-        if not placed and report.weights != reports[leader].weights:
-            raise ValueError(f"serry.transformers: the ranks {leader} and {rank} have different weights; load one model, or use one seed")
-    if not placed:
-        return {} if all(report.replacement for report in reports.values()) else held
-    present = {expert for rank in placed for expert in held[rank]}
-    unchanged = [rank for rank, report in reports.items() if not reports[leader].trains and report.weights == reports[leader].weights]
-    return {rank: [e for e in experts if rank in placed or rank in unchanged and e not in present] for rank, experts in held.items()}

@@ -6,20 +6,23 @@ Ranks therefore need not make the same calls while they generate: a rank compute
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 
 class Kind(enum.IntEnum):
-    """What a rank is waiting to do. The lowest goes first."""
+    """What a rank is waiting to do. The lowest goes first. All ranks must make the calls after MEAN alike."""
 
-    START = 0
-    INFER = 1
-    FINISH = 2
-    DIFFERENTIATE = 3
-    REDUCE = 4
-    NEXT_STEP = 5
-    SAVE = 6
+    JOIN = 0  # parallelize, on a replacement
+    FILL = 1  # a replacement is ready for its weights
+    START = 2  # parallelize, on all ranks
+    INFER = 3
+    FINISH = 4
+    MEAN = 5
+    DIFFERENTIATE = 6
+    REDUCE = 7
+    NEXT_STEP = 8
+    SAVE = 9
 
 
 _WORDS = {
@@ -34,35 +37,104 @@ class Call(NamedTuple):
     """The announcement of one rank."""
 
     kind: int
+    model: int = 0
+    """Models are numbered in the order of parallelize."""
     layer: int = 0
+    adapters: int = 0
+    """The LoRA adapters that the experts apply, as bits."""
     hidden: int = 0
     top_k: int = 0
     dtype: int = 0
     autocast: int = 0
+
+    # The coordinator adds the rest.
+    models: int = 0
+    """How many the rank has parallelized."""
+    placed: int = 0
+    """The epoch of the oldest placement among them."""
     trains: int = 0
-    """The rank has optimizer state or gradients, so experts may move only between two steps."""
+    """The rank has optimizer state or gradients, so a replacement may join only between two steps."""
     sees_newcomer: int = 0
+    on_probation: int = 0
+    """It is a replacement that has not completed a step."""
+    forgives: int = 0
+    """The program has chosen no policy for its default group."""
+
+    @property
+    def key(self) -> tuple[int, ...]:
+        """Calls with the same key run together."""
+        return self.kind, self.model, self.layer, self.adapters
+
+    def describe(self) -> str:
+        model = f" (model {self.model + 1} of {self.models})" if self.models > 1 else ""
+        adapters = f" with the LoRA adapters {self.adapters:#b}" if self.adapters else ""
+        return _WORDS[Kind(self.kind)].format(self.layer) + adapters + model
 
 
 class Decision(NamedTuple):
     call: Call
     """The one that goes first."""
-    may_change: bool
-    """Experts may move, and replacements may join."""
-    newcomer: bool
+    errors: Mapping[int, str]
+    """The ranks whose calls fail, because they cannot go together with the others'."""
+    admits: bool
+    """A replacement waits, and may join."""
+    may_repair: bool
+    may_forgive: bool
+    """All ranks are at the same place of their programs, so they can use the default group."""
 
 
 def decide(calls: Mapping[int, Call]) -> Decision:
-    """Returns what follows from the calls of the active ranks. It raises RuntimeError if they cannot go together."""
-    lowest, first = min(calls.items(), key=lambda item: item[1])
-    if first.kind > Kind.FINISH:
-        for rank, call in calls.items():
-            if (call.kind, call.layer) != (first.kind, first.layer):
-                one, other = (_WORDS[Kind(c.kind)].format(c.layer) for c in (first, call))
-                raise RuntimeError(
-                    f"serry.transformers: rank {lowest} {one}, but rank {rank} {other}. All ranks must make these calls alike; "
-                    "for a forward pass that is not trained, use torch.no_grad()"
-                )
-    training = any(call.trains or call.kind == Kind.DIFFERENTIATE for call in calls.values())
-    may_change = first.kind in (Kind.START, Kind.NEXT_STEP) or first.kind == Kind.INFER and not training
-    return Decision(first, may_change, any(call.sees_newcomer for call in calls.values()))
+    """Returns what follows from the calls of the active ranks."""
+    first, everyone = min(calls.values()), calls.values()
+    infers = first.kind == Kind.INFER and not any(call.kind == Kind.DIFFERENTIATE for call in everyone)
+    between_steps = first.kind == Kind.NEXT_STEP or infers and not any(call.trains for call in everyone)
+    outside_step = first.kind > Kind.START and first.kind not in (Kind.DIFFERENTIATE, Kind.REDUCE)
+    return Decision(
+        first,
+        errors=_mismatches(calls) if first.kind > Kind.MEAN else {},
+        admits=between_steps and any(call.sees_newcomer for call in everyone),
+        may_repair=first.kind <= Kind.START or first.kind == Kind.NEXT_STEP or infers,
+        may_forgive=outside_step and all(call.key == first.key and call.forgives for call in everyone),
+    )
+
+
+def _mismatches(calls: Mapping[int, Call]) -> dict[int, str]:
+    """If the established ranks agree, only the replacements that differ fail. Otherwise all ranks do."""
+    established = [rank for rank, call in calls.items() if not call.on_probation] or list(calls)
+    leader = min(established, key=lambda rank: calls[rank].key)
+    errors = {
+        rank: f"serry.transformers: rank {leader} {calls[leader].describe()}, but rank {rank} "
+        f"{call.describe()}. All ranks must make these calls alike. To accumulate gradients, use "
+        "experts.micro_batches; for a forward pass that is not trained, use torch.no_grad()"
+        for rank, call in calls.items()
+        if call.key != calls[leader].key
+    }
+    shared = next((errors[rank] for rank in established if rank in errors), None)
+    return dict.fromkeys(calls, shared) if shared else errors
+
+
+class Status(enum.IntFlag):
+    """What a rank says about a model before a repair. It is 0 for a model that the rank does not have."""
+
+    PRESENT = 1
+    UNFILLED = 2
+    STALE = 4  # the ranks have changed since its last repair
+    TRAINS = 8
+    HAS_OPTIMIZER = 16
+
+
+def is_due(first: Call, model: int, statuses: Collection[int]) -> bool:
+    """Reports whether a model is repaired before a call. One that trains waits for its own next_step."""
+
+    def anywhere(flag: Status) -> bool:
+        return any(status & flag for status in statuses)
+
+    if not all(statuses):
+        return False
+    if first.kind == Kind.FILL:
+        return anywhere(Status.UNFILLED)
+    if first.kind == Kind.NEXT_STEP:
+        return anywhere(Status.STALE) and (model == first.model or not anywhere(Status.HAS_OPTIMIZER))
+    if first.kind == Kind.INFER:
+        return anywhere(Status.STALE) and model == first.model and not anywhere(Status.TRAINS)
+    return model == first.model

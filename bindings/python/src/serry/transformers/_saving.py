@@ -1,16 +1,18 @@
-"""Saves a whole model in the format of transformers, and beside it the state of its training."""
+"""Runs transformers' own saving with whole tensors, and writes the state of the training beside the model."""
 
 from __future__ import annotations
 
-import pathlib
-import shutil
-from collections.abc import Callable
+import contextlib
+import warnings
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, NoReturn
 
 import torch
 
 from .._private import saving_here
-from . import _placement
+from . import _folder, _placement, _serial
+from ._inventory import Named, plain_name
 from ._layer import stack
 from ._state import State, fingerprint
 from ._team import Team
@@ -19,94 +21,144 @@ TRAINING = "serry_training.pt"
 _FORMAT = 1
 
 
+def choose_writer(team: Team, is_main: bool) -> int | None:
+    """Returns the lowest rank with is_main_process. If that may have been lost, another one takes its place."""
+    table = team.gather([is_main])
+    substitute = team.ranks[0] if len(team.ranks) < team.size else None
+    return next((rank for rank in team.ranks if table[rank][0]), substitute)
+
+
 @torch.no_grad()  # type: ignore[untyped-decorator]
-def save(team: Team, state: State, placement: _placement.Holdings, folder: pathlib.Path, write: Callable[..., Any], training: bool) -> None:
-    """Collects all experts in the host memory of the lowest rank, which writes. It raises Interrupted if a rank is lost meanwhile."""
-    count, held, writer = state.layers[0].experts, state.layers[0].held, team.ranks[0]
-    have = {rank: placement[rank] for rank in team.ranks}
-    if missing := sorted(set(range(count)).difference(*have.values())):
-        raise RuntimeError(f"serry.transformers: cannot save the model, because the experts {missing} have no replica left. "
-                           "Ranks were lost, or have ended without this call, which all must make")  # fmt: skip
-    plan = _placement.copies(have, {writer: range(count)})
+def save(
+    team: Team,
+    state: State,
+    placement: _placement.Holdings,
+    writer: int,
+    folder: Path,
+    write: Callable[[str], Any],
+    training: bool,
+) -> None:
+    """Collects all experts in the host memory of the writer. It raises Interrupted if a rank is lost meanwhile."""
+    count, held = state.layers[0].experts, state.layers[0].held
+    plan = _placement.copies({rank: placement[rank] for rank in team.ranks}, {writer: range(count)})
 
     def whole(tensor: torch.Tensor) -> torch.Tensor | None:
         rows = team.copy(tensor, held, plan)
         return stack(rows, range(count), tensor).cpu() if team.rank == writer else None
 
-    experts, others = state.experts(), state.others()
-    weights = {name: t for name, t in state.model.state_dict().items() if name.rpartition(".")[0] not in experts}
-    weights |= {name: whole(t) for name, t in experts.items()}
-    progress = None
-    if training:
-        moments = {name: state.of(t) | {key: whole(state.of(t)[key]) for key in state.by_expert(t)} for name, t in experts.items()}
-        moments |= {name: state.of(t) for name, t in others.items()}
-        progress = {"format": _FORMAT, "steps": state.steps, "settings": state.settings(), "state": moments}
-        progress["weights"] = fingerprint(list(others.values()))
-    error = None
+    weights = {t: whole(t) for t in state.inventory.experts().values()}
+    progress = _progress(team, state, whole) if training else None
     try:
         if team.rank == writer:
-            with saving_here(state.model):
-                _write(folder, write, weights, progress)
-    except Exception as failure:  # the others must not wait for this rank
-        error = failure
-    if team.gather([error is not None])[writer][0]:
-        raise error or OSError(f"serry.transformers: rank {writer} could not save the model in {folder}; see its error")
+            with contextlib.ExitStack() as blocks, saving_here(state.model):
+                for layer in state.layers:
+                    blocks.enter_context(layer.made_whole(weights))
+                _write(folder, write, progress)
+    except Exception:  # the others must not wait for this rank
+        team.gather([True])
+        raise
+    if team.gather([False])[writer][0]:
+        raise OSError(f"serry.transformers: rank {writer} could not save the model in {folder}; see its error")
 
 
-def _write(folder: pathlib.Path, write: Callable[..., Any], weights: dict[str, Any], progress: Any) -> None:
-    """An earlier checkpoint in the folder stays whole until all new files are written."""
-    partial = folder / ".partial"
-    shutil.rmtree(partial, ignore_errors=True)
-    partial.mkdir(parents=True)
-    write(partial, state_dict=weights)
-    if not any(partial.iterdir()):
-        raise OSError(f"serry.transformers: save_pretrained has written nothing into {partial}; upgrade serry")
-    if progress is not None:
-        torch.save(progress, partial / TRAINING)
-    for old in folder.glob("model*.safetensors*"):  # so that an interruption leaves no shards of two versions
-        if old.name != "model.safetensors" or not (partial / old.name).exists():
-            old.unlink()
-    for new in sorted(partial.iterdir(), key=lambda path: path.name.endswith(".index.json")):
-        new.replace(folder / new.name)
-    partial.rmdir()
+def _progress(team: Team, state: State, whole: Callable[[torch.Tensor], Any]) -> dict[str, Any]:
+    others, outside = state.inventory.others(), state.outside()
+    if not team.agrees(fingerprint([value for value, _ in outside.values()])):
+        text = "the parameters outside the model differ between the ranks, so they are not saved"
+        warnings.warn(f"serry.transformers: {text}", stacklevel=2)
+        outside = {}
+    moments = {name: state.of(t) for name, t in others.items()}
+    for name, t in state.inventory.experts().items():
+        moments[name] = state.of(t) | {key: whole(state.of(t)[key]) for key in state.by_expert(t)}
+    progress = {"format": _FORMAT, "steps": state.steps, "settings": state.settings(), "state": moments}
+    return progress | {"weights": fingerprint(list(others.values())), "outside": outside}
 
 
-def refuse_parts(model: Any, include_whole: bool) -> None:
-    """Makes save_pretrained raise on the parts of a model that have experts, because it would write only this rank's."""
+def _write(folder: Path, write: Callable[[str], Any], progress: Any) -> None:
+    with _folder.staged(folder) as new:
+        write(str(new))
+        written = {path.name for path in new.rglob("*") if path.stat().st_size} - {"README.md"}
+        if not written:
+            raise OSError(
+                f"serry.transformers: save_pretrained has written nothing for {folder}; upgrade serry"
+            )
+        if progress is not None:
+            torch.save(progress, new / TRAINING)
+    for index in (name for name in written if name.startswith("model.safetensors.index")):
+        variant = index.removeprefix("model.safetensors.index").removesuffix(".json")
+        if (single := folder / f"model{variant}.safetensors").exists():
+            text = f"from_pretrained will load the earlier {single} instead of the new shards; delete it"
+            warnings.warn(f"serry.transformers: {text}", stacklevel=2)
 
-    def refuse(*_: Any, **__: Any) -> NoReturn:
-        raise RuntimeError(
-            "serry.transformers: this rank has only some experts; call save_pretrained of the parallelized model, on all ranks"
+
+def warn_unless_loadable(state: State) -> None:
+    """Warns if what experts.save would write now could not be loaded."""
+    if problem := _serial.problem(state.settings()):
+        warnings.warn(f"serry.transformers: resume and replacements will fail: {problem}", stacklevel=3)
+    saver = next(parts_with(state.model, "save_pretrained"), None)
+    if (
+        saver is not None
+        and "peft_config" in vars(saver)
+        and not getattr(saver, "_hf_peft_config_loaded", False)
+    ):
+        warnings.warn(
+            "serry.transformers: from_pretrained cannot load what experts.save writes, because PEFT has wrapped "
+            "the parallelized model. Call get_peft_model first, and pass its result to parallelize",
+            stacklevel=3,
         )
 
+
+def parts_with(model: Any, method: str) -> Iterator[Any]:
+    """Yields the modules that contain experts and have a method. A wrapper that only forwards it has not."""
     for part in model.modules():
-        if (
-            hasattr(part, "save_pretrained")
-            and (include_whole or part is not model)
-            and any(hasattr(m, "serry_layer") for m in part.modules())
-        ):
-            part.save_pretrained = refuse
+        has_method = hasattr(type(part), method) or method in vars(part)
+        if has_method and any(hasattr(inner, "serry_layer") for inner in part.modules()):
+            yield part
 
 
-def resume(state: State, folder: pathlib.Path) -> None:
-    """Loads the state of the training. The weights must have been loaded from the same folder."""
-    if not (folder / TRAINING).is_file():
-        raise FileNotFoundError(f"serry.transformers: {folder} has no {TRAINING}; it must be a folder that experts.save has written")
-    progress, experts, others = torch.load(folder / TRAINING, "cpu", weights_only=True, mmap=True), state.experts(), state.others()
-    if progress["format"] != _FORMAT:
-        raise ValueError(f"serry.transformers: {folder / TRAINING} has the format {progress['format']}; upgrade serry")
-    if progress["weights"] != fingerprint(list(others.values())):
-        raise ValueError(
-            f"serry.transformers: {folder / TRAINING} belongs to other weights; load the model from that folder, in its saved type"
-        )
-    on_device = any(
-        group.get("fused") or group.get("capturable") for _, kept in progress["settings"] if isinstance(kept, list) for group in kept
+def refuse(*_: Any, **__: Any) -> NoReturn:
+    """Is save_pretrained between own_experts and parallelize."""
+    raise RuntimeError(
+        "serry.transformers: this rank has only some experts; call save_pretrained of the parallelized model, "
+        "on all ranks"
     )
+
+
+def resume(state: State, folder: Path) -> None:
+    """Loads the state of the training. The weights must have been loaded from the same folder."""
+    path, experts, others = folder / TRAINING, state.inventory.experts(), state.inventory.others()
+    if not path.is_file():
+        raise FileNotFoundError(
+            f"serry.transformers: {folder} has no {TRAINING}; it must be a folder that experts.save has written"
+        )
+    progress = _serial.load(path, "cpu", mmap=True)
+    if progress["format"] != _FORMAT:
+        raise ValueError(f"serry.transformers: {path} has the format {progress['format']}; upgrade serry")
+    saved = {plain_name(name): moments for name, moments in progress["state"].items()}
+    if not _has_weights(experts, others, list(saved), progress["weights"]):
+        raise ValueError(
+            f"serry.transformers: {path} belongs to other weights; load the model from that folder, in its saved type"
+        )
+    held = list(state.layers[0].held)
     for name, tensor in (experts | others).items():
-        for key, value in progress["state"][name].items():
-            if isinstance(value, torch.Tensor):
-                rows = value[list(state.layers[0].held)] if name in experts and value.dim() else value.clone()
-                value = rows.to(tensor.device) if rows.dim() or on_device else rows
-            state.of(tensor)[key] = value
-    state.trains = True
-    state.restore(progress["steps"], progress["settings"])
+        if moments := saved.get(name):
+            state.replace(tensor, _copied(moments, held if name in experts else None))
+    outside = {
+        name: (t.clone(), _copied(moments, None)) for name, (t, moments) in progress.get("outside", {}).items()
+    }
+    state.restore(progress["steps"], progress["settings"], outside)
+
+
+def _has_weights(experts: Named, others: Named, names: list[str], checksum: int) -> bool:
+    """Compares the tensors that a checkpoint names. 0.3.0 left out the buffers of wrapped layers."""
+    tensors = experts | others
+    parameters = {name for name, t in tensors.items() if isinstance(t, torch.nn.Parameter)}
+    if not parameters <= set(names) <= tensors.keys():
+        return False
+    return checksum == fingerprint([others[name] for name in names if name in others])
+
+
+def _copied(moments: dict[str, Any], rows: list[int] | None) -> dict[str, Any]:
+    """Returns an optimizer's state in memory of its own, with only some experts if rows are given."""
+    tensors = {key: value for key, value in moments.items() if isinstance(value, torch.Tensor)}
+    return moments | {key: t[rows] if rows is not None and t.dim() else t.clone() for key, t in tensors.items()}

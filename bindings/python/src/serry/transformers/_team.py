@@ -8,9 +8,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from ..ep import _gradients, _world
 from ..errors import ranks_of
+from . import _serial
 
 _numbers = itertools.count()
 
@@ -47,6 +49,17 @@ class Team:
         self.check(work)
         return table
 
+    def agrees(self, number: int) -> bool:
+        """Reports whether all ranks have the same number."""
+        table = self.gather([number])
+        return all(table[rank] == [number] for rank in self.ranks)
+
+    def mean(self, value: float, weight: float) -> float:
+        """Returns the weighted mean over the ranks that survive this exchange."""
+        sums = torch.tensor([value * weight if weight else 0.0, weight], dtype=torch.float64, device="cpu")
+        self.backend.allreduce([sums], dist.AllreduceOptions()).wait()
+        return float(sums[0] / sums[1])
+
     def copy(self, tensor: torch.Tensor, held: Sequence[int], plan: Mapping[tuple[int, int], list[int]]) -> dict[int, torch.Tensor]:
         """Sends rows of a tensor as planned. It returns this rank's own rows and those that it has received, by expert."""
         rows = dict(zip(held, tensor.detach(), strict=False))
@@ -59,10 +72,17 @@ class Team:
         return rows
 
     def send(self, value: Any, source: int, destinations: Sequence[int], device: torch.device) -> Any:
-        """Returns the source's value on the destinations. Its tensors from any GPU arrive on the device."""
+        """Returns the source's value on the destinations. Its tensors from any GPU arrive on the device.
+
+        If the value cannot be saved or loaded, only the destinations raise an error.
+        """
         data = io.BytesIO()
         if self.rank == source:
-            torch.save(value, data)
+            try:
+                torch.save((value, None), data)
+            except Exception as error:  # pickle passes on whatever an object raises
+                data = io.BytesIO()
+                torch.save((None, repr(error)), data)
         size = self.gather([data.tell()])[source][0]
         own = [torch.frombuffer(data.getbuffer(), dtype=torch.uint8)] if self.rank == source else []
         sent = [own if other in destinations else [] for other in range(self.size)]
@@ -71,6 +91,8 @@ class Team:
         self.check(work)
         if self.rank not in destinations:
             return None
-        return torch.load(
-            io.BytesIO(received[source].numpy().tobytes()), lambda s, at: s if at == "cpu" else s.to(device=device), weights_only=True
-        )
+        data = io.BytesIO(received[source].numpy().tobytes())
+        value, problem = _serial.load(data, lambda s, at: s if "cpu" in (at, device.type) else s.to(device=device))
+        if problem:
+            raise ValueError(f"serry.transformers: rank {source} cannot send the state of the training: {problem}")
+        return value
