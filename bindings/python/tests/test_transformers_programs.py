@@ -7,6 +7,7 @@ import threading
 import time
 import warnings
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import gpu_torch
 import moe_programs
@@ -15,7 +16,7 @@ import ranks
 import serry
 import torch
 import torch.distributed as dist
-from test_transformers import HOW, die, die_in, train
+from test_transformers import HOW, die, die_in, replicas_of, train
 
 pytestmark = pytest.mark.serry
 
@@ -230,6 +231,31 @@ def generates_with_adapters(rank):
 
 def test_adapters_on_experts_stay_bit_identical():
     ranks.run(generates_with_adapters, 3, dead=[2], **HOW)
+
+
+def trains_on_threads(rank):
+    import moe_models
+
+    models = [moe_models.make("qwen3_moe").train() for _ in range(2)]
+    both = [serry.transformers.parallelize(model) for model in models]
+
+    def run(index):
+        def before_step(step):
+            time.sleep(0.02 * ((rank + index + step) % 2))
+            if (rank, index, step) == (2, 1, 2):
+                die()
+
+        train(models[index], both[index], 4, before_step)
+        assert both[index].mean(index) == index
+        return models[index].state_dict()
+
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(run, range(2)))
+
+
+def test_models_train_on_a_thread_each():
+    for states in zip(*ranks.run(trains_on_threads, 3, dead=[2], **HOW)[:2], strict=True):
+        assert replicas_of(states, "qwen3_moe", 4, None) == {2}
 
 
 def generates_on_threads(rank):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 import weakref
 from collections.abc import Iterator
 from datetime import timedelta
@@ -17,7 +18,7 @@ from ..errors import RankLost
 from . import _default_group
 from ._model import UNFILLED, Model
 from ._repair import Options
-from ._rounds import Call, Kind, decide, is_due
+from ._rounds import Call, Kind, awaited_model, decide, is_due
 from ._state import State
 from ._team import Interrupted, Team
 
@@ -45,7 +46,7 @@ class Coordinator:
         self._world, self._own_world = _world.backend_of(None)
         self._models: weakref.WeakValueDictionary[int, Model] = weakref.WeakValueDictionary()
         self._count = 0
-        self._lock = threading.RLock()
+        self._lock = threading.Condition()
         self._on_probation = False
         self._forgiven = UNFILLED  # the epoch up to which the default group has acknowledged the losses
         self._step_order: dict[int, int] = {}  # each trained model's position in the program's loop
@@ -96,9 +97,16 @@ class Coordinator:
         with self._lock:
             if own.kind > Kind.START:
                 self.fill()
+            is_main = threading.current_thread() is threading.main_thread()
+            deadline = time.monotonic() + dist.constants.default_pg_timeout.total_seconds()
             while True:
+                own = own._replace(threaded=not is_main and time.monotonic() < deadline)
                 table = self.team.meet(self._complete(own, admits))
                 calls = {rank: Call(*numbers) for rank, numbers in table.items()}
+                if (awaited := awaited_model(calls.values())) is not None:
+                    if awaited != own.model:
+                        self._lock.wait(0.005)
+                    continue
                 with contextlib.suppress(Interrupted, RankLost):
                     if self._round(own, calls):
                         self._on_probation &= own.kind != Kind.REDUCE
@@ -137,7 +145,7 @@ class Coordinator:
             model.check_replicas()
             if first.key != own.key:
                 model.serve(first)
-        elif first.kind == Kind.MEAN and own.kind != Kind.MEAN:
+        elif first.kind == Kind.MEAN and own.key != first.key:
             team.mean(0.0, 0.0)
         return first.key == own.key
 

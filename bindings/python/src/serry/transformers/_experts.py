@@ -178,12 +178,13 @@ class Experts:
             weight: of this rank's value, such as its number of samples. With 0, the value is ignored.
         """
         numbers = float(value.detach() if isinstance(value, torch.Tensor) else value), float(weight)
+        own = Call(Kind.MEAN, self._model.index)
         while True:
             # SourceLost would come from another rank's forward pass.
-            with contextlib.suppress(SourceLost), self._coordinator.turn(Call(Kind.MEAN)) as calls:
+            with contextlib.suppress(SourceLost), self._coordinator.turn(own) as calls:
                 result = self._team.mean(*numbers)
                 break
-        if absent := [rank for rank, call in calls.items() if call.kind != Kind.MEAN]:
+        if absent := [rank for rank, call in calls.items() if call.key != own.key]:
             warnings.warn(
                 f"serry.transformers: this mean lacks the ranks {absent}, which did not call it", stacklevel=2
             )

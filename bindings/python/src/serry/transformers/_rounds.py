@@ -59,6 +59,8 @@ class Call(NamedTuple):
     """It is a replacement that has not completed a step."""
     forgives: int = 0
     """The program has chosen no policy for its default group."""
+    threaded: int = 0
+    """The call comes from a further thread, so the ranks may reach their models in any order."""
 
     @property
     def key(self) -> tuple[int, ...]:
@@ -96,6 +98,13 @@ def decide(calls: Mapping[int, Call]) -> Decision:
         may_repair=first.kind <= Kind.START or first.kind == Kind.NEXT_STEP or infers,
         may_forgive=outside_step and all(call.key == first.key and call.forgives for call in everyone),
     )
+
+
+def awaited_model(calls: Collection[Call]) -> int | None:
+    """Returns the model whose threads go first, if the ranks have come from threads that train different ones."""
+    models = {call.model for call in calls}
+    crossed = len(models) > 1 and min(calls).kind >= Kind.MEAN
+    return min(models) if crossed and any(call.threaded for call in calls) else None
 
 
 def _mismatches(calls: Mapping[int, Call]) -> dict[int, str]:
