@@ -129,10 +129,12 @@ def test_a_busy_pair(tmp_path, monkeypatch, eager_sampler):
         url = stack.enter_context(proxy(tmp_path, "--prefill", pair[0], bootstrap, "--decode", pair[1]))
         stack.callback(stop.set)
         wanted, loads = [ask()], [pool.submit(load) for _ in range(8)]
-        for version, turns in enumerate([[pair], [pair[:1], pair[1:]], [pair[1:], pair[:1]]], 1):
-            until(lambda before=len(got): len(got) > before + 16 or any(f.done() for f in loads), str)  # noqa: B008
-            assert not any(order(version, servers=servers) for servers in turns)
-            wanted.append(ask())
+        for version, servers in enumerate([pair, pair[:1], pair, pair[1:], pair], 1):
+            assert order(version, servers=servers) == []
+            if servers == pair:
+                wanted.append(ask())
+                enough = len(got) + 16
+                until(lambda enough=enough: len(got) > enough or any(f.done() for f in loads), str)
         stop.set()
         for future in loads:
             future.result()
