@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the units of make test-long that have not passed on this code, and records each outcome.
 
-A unit is a step of scripts/checks.mk, for one Go package or Python file if the step has those. Failed
+A unit (scripts/long.mk) is a step, for one Go package or Python file if the step has those. Failed
 units run first, and then those that passed longest ago. The exit status is 0 if all selected units have
 passed or cannot run on this machine, 1 if one has failed, and 3 if some are still to run.
 """

@@ -319,7 +319,7 @@ func (o *proxyFlags) resolveURLs(args []string) error {
 		o.cfg.Sources = append(o.cfg.Sources, proxy.Source{Role: in.role, Source: source})
 	}
 	if used < len(args) {
-		return fmt.Errorf("unexpected argument %q: repeat --prefill or --decode for each instance", args[used])
+		return fmt.Errorf("unexpected argument %q: repeat --prefill or --decode for each instance, and likewise --instance or --router", args[used])
 	}
 	return nil
 }

@@ -259,6 +259,7 @@ def test_values():
     for values, word in [
         ({"prefil": {}}, "prefil"),
         ({"existing": {"router": "http://a", "selector": "a=b"}}, "not both"),
+        ({"existing": {"selector": "app: vllm"}}, "selector"),
         ({"existing": {"prefillSelector": "a=b"}}, "existing.selector"),
         ({"existing": {"selector": "a=b"}, "faultTolerant": {"enabled": True}}, "exclude"),
         ({"store": {"memoryGiB": "16Gi"}}, "memoryGiB"),

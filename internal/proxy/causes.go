@@ -69,7 +69,8 @@ func (a *attempt) classify(f *failure) failover.Cause {
 	// Before its first token, a pair reports a failed KV transfer in the same way.
 	case f.internal && (a.answered() || a.prefiller == nil):
 		return failover.Errored
-	case a.committed:
+	// A router that speaks HTTP/1.0 to its engines, as nginx does, takes a death for the end of the answer.
+	case a.committed, a.proxy.cfg.Router && f.code == "invalid_response":
 		return failover.Broken
 	case f.status == http.StatusServiceUnavailable || f.status == http.StatusTooManyRequests:
 		return failover.Overloaded

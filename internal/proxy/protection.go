@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"slices"
 	"strings"
 	"time"
 
@@ -23,22 +24,37 @@ func (f *fleet) protection(e *engine) (peers int, lack string) {
 		return 0, either(recent, "an engine lacks the plugin, or the router drops its headers or comments", "")
 	case !e.replays:
 		return 0, "it lacks the plugin serry-vllm or serry-sglang"
+	case e.role == policy.Decode && !slices.ContainsFunc(f.engines, e.pairsWith):
+		return 0, "no prefiller with its version of the weights is ready"
 	}
-	peers, lack = max(e.inner-1, 0), "no other instance is ready"
+	var reasons []string
+	peers = max(e.inner-1, 0)
 	for _, other := range f.engines {
 		switch {
-		case other == e || other.role != e.role || !other.answers():
+		case other == e || other.role != e.role:
+		case !other.answers():
+			reasons = append(reasons, "down or drained")
 		case e.failsWith(other):
-			lack = "the other instances fail with it, because they are in its group"
+			reasons = append(reasons, "in its group")
 		case !other.replays:
-			lack = "the other instances lack the plugin"
+			reasons = append(reasons, "without the plugin")
 		case !f.sameModel(e, other):
-			lack = "the other instances have another engine, model or checkpoint"
+			reasons = append(reasons, "of another engine, model or checkpoint")
 		default:
 			peers++
 		}
 	}
-	return peers, either(peers > 0, "", lack)
+	slices.Sort(reasons)
+	lack = "the other instances are " + strings.Join(slices.Compact(reasons), ", or ")
+	return peers, either(peers > 0, "", either(reasons == nil, "there is no other instance", lack))
+}
+
+func agree(x, y string) bool { return x == y || x == "" || y == "" }
+
+// pairsWith reports whether an engine can prefill for this decoder.
+func (e *engine) pairsWith(other *engine) bool {
+	usable := other.role == policy.Prefill && other.answers()
+	return usable && min(len(e.ranks), len(other.ranks)) > 0 && agree(e.ranks[0].instance.Weights, other.ranks[0].instance.Weights)
 }
 
 // failsWith reports whether an engine's death leaves nothing of another one that could take its streams.
@@ -51,7 +67,6 @@ func (e *engine) failsWith(other *engine) bool {
 
 // sameModel compares what is known of the models of two engines.
 func (f *fleet) sameModel(a, b *engine) bool {
-	agree := func(x, y string) bool { return x == y || x == "" || y == "" }
 	configA, weightsA, _ := strings.Cut(a.model, " ")
 	configB, weightsB, _ := strings.Cut(b.model, " ")
 	named := agree(a.offer.Model(), b.offer.Model()) || b.offer.Lists(a.offer.Model())

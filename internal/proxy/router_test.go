@@ -61,9 +61,17 @@ func TestRoutersFailuresConcernOneAttempt(t *testing.T) {
 	r.refused(got, http.StatusBadGateway, "instance_error")
 	require.Equal(t, "false", got.Header.Get("X-Should-Retry"), "each may have been a crash")
 	r.served(r.post(whole))
+}
 
-	r.plan(ending(brokenBySMG), 5, 12, 16, 20)
-	require.Contains(t, r.do("POST", chatPath, twoChoices).text, crashingCode)
+func TestCrashesBehindARouterCount(t *testing.T) {
+	silently := func(http.ResponseWriter, *http.Request, *mockVLLM) {}
+	for _, how := range []death{cut, silently, ending(brokenBySMG), ending(engineDead), ending("{")} {
+		r, router := startRouter(t)
+		rest := r.begin(chatPath, twoChoices, 5, how)
+		r.plan(how, 1, 1, 1)
+		require.Contains(t, rest(), crashingCode)
+		require.Len(t, router.requests(), 3)
+	}
 }
 
 func TestRouterThatDropsOurProtocol(t *testing.T) {
@@ -127,6 +135,6 @@ func TestDrillLeavesNoTrace(t *testing.T) {
 	r.proxy.fleet.drain(second.URL, draining)
 	_, report := drill()
 	require.NotEmpty(t, report.Get("error").Str)
-	require.Contains(t, r.get("/instances").Raw, "no other instance is ready")
+	require.Contains(t, r.get("/instances").Raw, "the other instances are down or drained")
 	require.NotRegexp(t, `(streams|requests|attempts|rejections)_total\S* [1-9]`, r.get("/metrics").Raw)
 }

@@ -48,29 +48,38 @@ func (c *Client) Run(ctx context.Context, progress func(instance string)) (Repor
 	return Report{!slices.ContainsFunc(results, func(r Result) bool { return !r.OK }), results}, ctx.Err()
 }
 
-const checkService = "check that it serves chats; if clients need an API key, set OPENAI_API_KEY"
+const checkService = "make an ordinary chat work first; the proxy's log says why it fails"
+
+// adviseService returns what to do about a request that has failed without a cut.
+func adviseService(problem string) string {
+	if lower := strings.ToLower(problem); strings.Contains(lower, "401") || strings.Contains(lower, "api key") {
+		return "set OPENAI_API_KEY to a client's key, and give the proxy the engines' key with --engine-key-file"
+	}
+	return checkService
+}
 
 // drill returns one result for an instance. For a router, it returns one for each engine that the router has chosen.
 func (c *Client) drill(ctx context.Context, row proxy.InstanceStatus, progress func(string)) (results []Result) {
 	if !row.Ready {
-		return []Result{{Instance: row.URL, Problem: "it is " + row.State + ": " + row.Problem, Advice: "start it, or wait for it"}}
+		return []Result{{Instance: row.URL, Problem: "it is " + row.State + ": " + row.Problem, Advice: "wait for it if it is starting or paused, and otherwise restart it"}}
 	}
 	models, err := c.models(ctx, row)
 	if err != nil {
-		return []Result{{Instance: row.URL, Problem: err.Error(), Advice: checkService}}
+		return []Result{{Instance: row.URL, Problem: err.Error(), Advice: adviseService(err.Error())}}
 	}
 	for _, model := range models {
+		first := len(results)
 		for round, last := 0, 0; round <= min(last, maxRounds-1); round++ {
 			progress(row.URL)
 			for _, s := range c.round(ctx, row, model) {
 				name := row.URL
 				if results != nil && s.From == "" && s.Error == "" { // the request was rejected
-					name = results[0].Instance
+					name = results[len(results)-1].Instance
 				} else if row.Router {
 					name = cmp.Or(s.From, name)
 				}
-				i := slices.IndexFunc(results, func(r Result) bool { return r.Instance == name })
-				if i < 0 {
+				i := first + slices.IndexFunc(results[first:], func(r Result) bool { return r.Instance == name })
+				if i < first {
 					i, results = len(results), append(results, Result{Instance: name})
 				}
 				if row.Router && results[i].Streams == nil { // there may be more engines
@@ -79,9 +88,9 @@ func (c *Client) drill(ctx context.Context, row proxy.InstanceStatus, progress f
 				results[i].Streams = append(results[i].Streams, s)
 			}
 		}
-	}
-	for i := range results {
-		results[i].judge(row, results)
+		for i := first; i < len(results); i++ {
+			results[i].judge(row, results[first:])
+		}
 	}
 	return results
 }
@@ -97,7 +106,7 @@ func (c *Client) round(ctx context.Context, row proxy.InstanceStatus, model stri
 	return streams
 }
 
-// judge sets a result's verdict from its streams. all has the results of the same row.
+// judge sets a result's verdict from its streams. all has the results of the same row and model.
 func (r *Result) judge(row proxy.InstanceStatus, all []Result) {
 	for _, s := range r.Streams {
 		r.Problem, r.Advice = diagnose(s, row)
@@ -110,8 +119,9 @@ func (r *Result) judge(row proxy.InstanceStatus, all []Result) {
 		r.Problem, r.Advice = "no answer had enough events to be cut", "lower the engine's stream interval for the drill"
 		return
 	}
-	alike := func(other Result) bool {
-		return other.Instance != r.Instance && other.Streams[0].Model == r.Streams[cut].Model
+	differs := func(other Result) bool { return other.Streams[0].Model != r.Streams[cut].Model }
+	if row.FeaturesOff != nil {
+		r.Remark = "these features of its plugin are off: " + strings.Join(row.FeaturesOff, ", ")
 	}
 	refused := slices.IndexFunc(r.Streams, func(s Stream) bool { return s.Refusals != nil })
 	switch {
@@ -120,17 +130,18 @@ func (r *Result) judge(row proxy.InstanceStatus, all []Result) {
 		r.Remark = "the engines do not tell their names, so a stream may have returned to its first one"
 	case refused >= 0:
 		r.Problem, r.Advice = explainRefusals(r.Streams[refused])
-	case slices.ContainsFunc(all, alike):
-		r.Remark = "the router chose this engine again each time; another one has the same weights"
+	case slices.ContainsFunc(all, differs):
+		r.Problem = "the router keeps a stream on one engine, and some engines have other weights or lack the plugin"
+		r.Advice = "give all engines the same weights and the plugin, or let the router choose by round robin"
 	case len(all) > 1:
-		r.Problem, r.Advice = "the other engines have other weights, or lack the plugin", addPeer
+		r.Remark = "the router chose this engine again each time; the others have the same weights"
 	default:
-		r.Problem, r.Advice = "the router has chosen no other engine", addPeer
+		r.Problem, r.Advice = "the router has chosen no other engine", addPeer+", and let the router spread one client's requests"
 	}
 	r.OK = r.Problem == ""
 }
 
-const addPeer = "run a second instance or decoder with the plugin, the same weights and the same flags"
+const addPeer = "keep a second instance or decoder ready, with the plugin, the same weights and the same flags"
 
 // diagnose says why a stream has not survived, and what to do.
 func diagnose(s Stream, row proxy.InstanceStatus) (problem, advice string) {
@@ -138,8 +149,10 @@ func diagnose(s Stream, row proxy.InstanceStatus) (problem, advice string) {
 	const swap = "upgrade the router, or put it in front of the proxy"
 	switch {
 	case s.From == "" && s.Error == "":
+	case !s.Cut && s.Error != "" && strings.Contains(row.Unprotected, "prefiller"):
+		return row.Unprotected, "start a prefiller, or give both sides the same version"
 	case !s.Cut && s.Error != "":
-		return "the " + s.Kind + " request has failed before the cut: " + s.Error, checkService
+		return "the " + s.Kind + " request has failed before the cut: " + s.Error, adviseService(s.Error)
 	case !s.Plugin && row.Router:
 		return "an engine lacks the plugin, or the router drops its headers", install + "; if all have it, " + swap
 	case !s.Plugin:

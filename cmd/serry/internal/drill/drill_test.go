@@ -110,7 +110,7 @@ func TestDrill(t *testing.T) {
 		want    string
 	}{
 		{false, []engine{"a", "a"}, protected},
-		{false, []engine{"a"}, "no other instance is ready"},
+		{false, []engine{"a"}, "there is no other instance"},
 		{false, []engine{"a", "b"}, "has other weights"},
 		{false, []engine{"a", "a bare"}, "it lacks the plugin"},
 		{false, []engine{"a", "a forgets"}, "does not match the schema"},
@@ -137,6 +137,19 @@ func TestDrill(t *testing.T) {
 			_, err = client.Run(t.Context(), nil)
 			require.ErrorContains(t, err, "set SERRY_ADMIN_TOKEN")
 		})
+	}
+}
+
+func TestRouterThatKeepsAStreamOnItsEngine(t *testing.T) {
+	for weights, ok := range map[string]bool{"aaa": true, "aabb": false, "a": false} {
+		var all []Result
+		for i, model := range weights {
+			name := fmt.Sprint(i)
+			report := proxy.DrillReport{From: name, To: name, Model: string(model), Plugin: true, Recorded: true, Cut: true}
+			all = append(all, Result{Instance: name, Streams: []Stream{{DrillReport: report}}})
+		}
+		all[0].judge(proxy.InstanceStatus{Router: true}, all)
+		require.Equal(t, ok, all[0].OK, weights)
 	}
 }
 
