@@ -132,3 +132,28 @@ def resumes_the_release(_):
 
 def test_training_goes_on_from_a_checkpoint_of_0_3_0():
     ranks.run(resumes_the_release, 3, **HOW)
+
+
+def saves_adapters(_, folder):
+    import moe_models
+    import transformers
+
+    moe_models.make("qwen3_moe").save_pretrained(folder)
+    model = moe_programs.with_lora(moe_models.make("qwen3_moe"), experts=False)
+    experts = serry.transformers.parallelize(model, replicas=1)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "serry")
+        experts.save(folder)
+    beside = serry.transformers.parallelize(transformers.AutoModelForCausalLM.from_pretrained(folder), replicas=1)
+    beside.resume(folder)
+    with pytest.raises(ValueError, match="it lacks .*q_proj.weight"):
+        serry.transformers.parallelize(moe_models.make("qwen3_moe"), replicas=1).resume(folder)
+    model.get_base_model().model.layers[0].mlp.experts.requires_grad_()
+    with pytest.warns(match="will lack the trained .*experts"):
+        experts.save(folder)
+    with pytest.raises(ValueError, match="experts were trained too"):
+        beside.resume(folder)
+
+
+def test_what_an_adapters_checkpoint_lacks_is_named(tmp_path):
+    ranks.run(saves_adapters, 1, tmp_path, **HOW)

@@ -71,6 +71,7 @@ def _progress(team: Team, state: State, whole: Callable[[torch.Tensor], Any]) ->
     for name, t in state.inventory.experts().items():
         moments[name] = state.of(t) | {key: whole(state.of(t)[key]) for key in state.by_expert(t)}
     progress = {"format": _FORMAT, "steps": state.steps, "settings": state.settings(), "state": moments}
+    progress["lost_experts"] = not state.inventory.experts().keys().isdisjoint(_left_out(state))
     return progress | {"weights": fingerprint(list(others.values())), "outside": outside}
 
 
@@ -106,6 +107,23 @@ def warn_unless_loadable(state: State) -> None:
             "the parallelized model. Call get_peft_model first, and pass its result to parallelize",
             stacklevel=3,
         )
+    elif names := _left_out(state):
+        warnings.warn(
+            f"serry.transformers: PEFT saves only its adapters, so a checkpoint will lack the trained {names[0]}. "
+            "Freeze that, or name its module in modules_to_save",
+            stacklevel=3,
+        )
+
+
+def _left_out(state: State) -> list[str]:
+    """Returns the trained parameters of a PEFT model that belong to none of its adapters."""
+    saver = next(parts_with(state.model, "save_pretrained"), None)
+    if saver is None or not (adapters := getattr(saver, "peft_config", None)):
+        return []
+    has_biases = any(getattr(config, "bias", "none") != "none" for config in adapters.values())
+    saved = {*adapters, *["bias"] * has_biases}
+    trained = (plain_name(name) for name, p in state.model.named_parameters() if p.requires_grad)
+    return [name for name in trained if saved.isdisjoint(name.split("."))]
 
 
 def parts_with(model: Any, method: str) -> Iterator[Any]:
@@ -126,7 +144,7 @@ def refuse(*_: Any, **__: Any) -> NoReturn:
 
 def resume(state: State, folder: Path) -> None:
     """Loads the state of the training. The weights must have been loaded from the same folder."""
-    path, experts, others = folder / TRAINING, state.inventory.experts(), state.inventory.others()
+    path, experts, others = folder / TRAINING, _bare(state.inventory.experts()), _bare(state.inventory.others())
     if not path.is_file():
         raise FileNotFoundError(
             f"serry.transformers: {folder} has no {TRAINING}; it must be a folder that experts.save has written"
@@ -134,10 +152,13 @@ def resume(state: State, folder: Path) -> None:
     progress = _serial.load(path, "cpu", mmap=True)
     if progress["format"] != _FORMAT:
         raise ValueError(f"serry.transformers: {path} has the format {progress['format']}; upgrade serry")
-    saved = {plain_name(name): moments for name, moments in progress["state"].items()}
-    if not _has_weights(experts, others, list(saved), progress["weights"]):
+    if progress.get("lost_experts"):
+        raise ValueError(f"serry.transformers: {folder} has only an adapter, but the experts were trained too")
+    saved = _bare(progress["state"])
+    if difference := _difference(experts, others, list(saved), progress["weights"]):
         raise ValueError(
-            f"serry.transformers: {path} belongs to other weights; load the model from that folder, in its saved type"
+            f"serry.transformers: {path} belongs to other weights: {difference}. Load the model from that "
+            "folder, in its saved type. An adapter needs the base model on which it was trained"
         )
     held = list(state.layers[0].held)
     for name, tensor in (experts | others).items():
@@ -149,13 +170,20 @@ def resume(state: State, folder: Path) -> None:
     state.restore(progress["steps"], progress["settings"], outside)
 
 
-def _has_weights(experts: Named, others: Named, names: list[str], checksum: int) -> bool:
+def _bare(named: dict[str, Any]) -> dict[str, Any]:
+    """Drops the wrappers from names. An adapter may be loaded by PEFT, or by transformers itself."""
+    return {plain_name(name).removeprefix("base_model.model."): value for name, value in named.items()}
+
+
+def _difference(experts: Named, others: Named, names: list[str], checksum: int) -> str:
     """Compares the tensors that a checkpoint names. 0.3.0 left out the buffers of wrapped layers."""
     tensors = experts | others
     parameters = {name for name, t in tensors.items() if isinstance(t, torch.nn.Parameter)}
-    if not parameters <= set(names) <= tensors.keys():
-        return False
-    return checksum == fingerprint([others[name] for name in names if name in others])
+    if extra := parameters - set(names):
+        return f"it lacks {min(extra)}"
+    if missing := set(names) - tensors.keys():
+        return f"the model lacks {min(missing)}"
+    return "" if checksum == fingerprint([others[name] for name in names if name in others]) else "the values differ"
 
 
 def _copied(moments: dict[str, Any], rows: list[int] | None) -> dict[str, Any]:
