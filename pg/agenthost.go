@@ -23,6 +23,10 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 	w := h.World
 	w.promisedEpoch = epoch
 	for _, id := range groups {
+		if l := w.proc.lanes.get(id); l != nil {
+			ds = append(ds, l.close())
+			continue
+		}
 		g := w.groups.get(id)
 		if g == nil || g.quitting.departed.Load() {
 			if w.router.isMissing(id) {
@@ -49,6 +53,8 @@ func (h worldHost) Reopen(installed uint64, groups []uint64) {
 	for _, id := range groups {
 		if g := h.groups.get(id); g != nil && !g.quitting.departed.Load() {
 			g.comm.Reopen(installed)
+		} else if l := h.proc.lanes.get(id); l != nil {
+			l.Reopen()
 		}
 	}
 }
@@ -57,6 +63,7 @@ func (h worldHost) Reopen(installed uint64, groups []uint64) {
 func (h worldHost) Install(in fault.Install) {
 	w := h.World
 	w.proc.endIfTooSmall(&in)
+	w.proc.lanes.install(&in)
 	w.mu.Lock()
 	w.proc.obs.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.peers.get(id) })
 	w.peers.add(&in.View)

@@ -11,7 +11,7 @@ import (
 // epState is what a group keeps on behalf of package ep, which reaches it through epPort. Any goroutine may use it.
 type epState struct {
 	outOfStep   atomic.Bool                   // see epPort.Refuse
-	purpose     atomic.Pointer[string]        // of a private group: "dispatch" or "combine"
+	purpose     atomic.Pointer[string]        // of a private group: "dispatch", "combine" or "session"
 	uncombined  atomic.Int32                  // the steps of an ep.Buffer that are between dispatch and combine
 	hosts       atomic.Pointer[[]uint64]      // see firstHosts
 	joinerState atomic.Pointer[func() []byte] // returns the state that a joiner inherits with the group

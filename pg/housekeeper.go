@@ -45,7 +45,10 @@ func (k *housekeeper) run(now time.Duration) (next time.Duration) {
 		k.tidy()
 		k.proc.ground.Go(runtime.GC)
 	}
-	for _, t := range []time.Duration{k.ackTimer.next(), k.tidyTimer.next(), k.retryTimer.next(), k.unmapTimer.next()} {
+	k.proc.lanes.watch(now)
+	for _, t := range []time.Duration{
+		k.ackTimer.next(), k.tidyTimer.next(), k.retryTimer.next(), k.unmapTimer.next(), k.proc.lanes.timer.next(),
+	} {
 		if t != 0 && (next == 0 || t < next) {
 			next = t
 		}
@@ -95,6 +98,7 @@ func (k *housekeeper) tidy() (more bool) {
 		default:
 			k.groups.remove(g.id)
 			k.router.remove(g.id)
+			k.proc.lanes.remove(g, ErrClosed)
 			g.releaseGPUsLater()
 			g.comm.Release(!g.quitting.departed.Load())
 			g.track.Close()

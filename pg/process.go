@@ -30,6 +30,7 @@ type process struct {
 	life       lifecycle
 	waits      waitLog
 	probation  probation
+	lanes      laneTable
 	obs        observers
 	localRanks atomic.Int32 // the number of members on this host
 	cores      atomic.Int32 // the number of cores that they may use

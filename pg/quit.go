@@ -110,6 +110,7 @@ func (q *quitting) onQuit(rank int, epoch uint64) {
 // dropQuitters asks for a view in which the quitters have departed from the group. It runs on the loop.
 func (q *quitting) dropQuitters() {
 	if !q.quitters.Empty() {
+		q.proc.lanes.depart(q.id, q.quitters) // first, because a quitter forgets them once it has left the group
 		q.proc.agent.Step(fault.Depart{Group: q.id, Slots: q.quitters})
 	}
 }

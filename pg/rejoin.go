@@ -71,6 +71,7 @@ func (w *World) completeJoin(ctx context.Context, t *bootstrap.Target, m *fault.
 
 // becomeMember creates the groups and starts the protocol. The links and the host's control words must be ready.
 func (w *World) becomeMember(ctx context.Context, m *fault.Welcome, j *joiner) error {
+	m.Groups = withoutLanes(m.Groups)
 	opts, user, err := decodeAttach(m.Attach)
 	if err == nil {
 		err = j.askOptions(ctx, m, opts)

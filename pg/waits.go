@@ -53,6 +53,7 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 		out.Held = out.Held || w.proc.waits.leaving.Load()
 		out.Concurrent = number != 0 && g.usedAfter.Load() >= number
 	}
+	w.proc.lanes.describe(group, &out)
 	return out
 }
 

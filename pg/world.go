@@ -52,6 +52,7 @@ func newWorld(cfg Config, eventCapacity int) *World {
 	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
 	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
+	w.proc.lanes.proc = &w.proc
 	w.backoff.Unit = cfg.HeartbeatLimit
 	w.reports.world = &w.reports
 	w.peers = peerTable{proc: &w.proc, links: map[fault.ID]Peer{}}
@@ -100,6 +101,9 @@ func (w *World) Links() []mesh.PeerStatus { return w.proc.mesh.Status() }
 func (w *World) announceEnd(err error) {
 	w.proc.obs.showEnd(w.Epoch(), err)
 	w.proc.life.announceEnd()
+	for _, l := range w.proc.lanes.all() {
+		l.End(err)
+	}
 	for _, g := range w.groups.all() {
 		g.comm.Wake()
 		g.messages.box.Wake()

@@ -43,7 +43,7 @@ fi
 # What we have made.
 sources() {
 	find . -path ./build -prune -o -path ./dist -prune -o -path '*/.*' -prune -o -path '*/tests' -prune -o -name '*_test.go' -prune -o \
-		-type f -regex '.*\.\(go\|c\|h\|s\|S\|cpp\|hpp\|map\|py\|pyi\|typed\|toml\|mod\|sum\|sh\)' -print0 | sort -z
+		-type f -regex '.*\.\(go\|c\|h\|s\|S\|cpp\|hpp\|map\|ptx\|py\|pyi\|typed\|toml\|mod\|sum\|sh\)' -print0 | sort -z
 }
 wanted=$(sources | xargs -0 sha256sum | sha256sum)
 if [ "$(cat $venv/.ours 2>/dev/null)" != "$wanted" ]; then

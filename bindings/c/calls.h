@@ -2,6 +2,7 @@
 #ifndef SERRY_CALLS_H
 #define SERRY_CALLS_H
 
+#include "lanes.h"
 #include "serry.h"
 #include "serry_elastic.h"
 #include "serry_ep_combine.h"

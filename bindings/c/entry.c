@@ -196,6 +196,10 @@ int serry_ep_combine_if_routed(serry_ep_step step, const void *y, const float *w
   GO(goEPCombine(step, y, weights, experts, started, error));
 }
 
+int serry_lanes(int call, uint64_t object, uint64_t *words, void *data, size_t bytes, serry_error *error) {
+  GO(goLanes(call, object, words, data, bytes, error));
+}
+
 int serry_ep_replay_dispatch(serry_ep ep, const serry_ep_batch *batch, serry_ep_step *step, serry_result *result, serry_error *error) {
   GO(goEPReplayDispatch(ep, batch, step, result, error));
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/lanes"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -93,7 +94,7 @@ func codeOf(err error) C.int {
 		return own.code
 	case errors.As(err, &ofEngine):
 		return ofEngine.code
-	case has[*ep.ErrPoisoned](err):
+	case has[*ep.ErrPoisoned](err), errors.Is(err, lanes.ErrFailed):
 		return C.SERRY_ERR_STEP
 	case errors.Is(err, gpu.ErrCapture), errors.Is(err, gpu.ErrNoDriver):
 		return C.SERRY_ERR_UNSUPPORTED

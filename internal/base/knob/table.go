@@ -158,6 +158,8 @@ var (
 			does("Whether GPUs of one host copy from each other directly. auto does not between NUMA nodes without NVLink; on asks only the driver.")
 	CUDAPeerKernels = add(boolean("SERRY_CUDA_PEER_KERNELS", "on")).
 			does("Whether the kernels of expert parallelism read other GPUs of the host directly. If off, they read copies.")
+	EPKernels = add(boolean("SERRY_EP_KERNELS", "off")).
+			does("Whether Python's low-latency dispatch and combine run in kernels on one NVLink host, which allows full CUDA graphs. Not run on a GPU.")
 	CUDALegacyIPC = add(boolean("SERRY_CUDA_LEGACY_IPC", "off")).
 			does("If on in both processes, a peer on this host reads cudaMalloc memory in place. The owner's death may then end the reader's CUDA context.")
 	CUDAConnections = add(text("CUDA_DEVICE_MAX_CONNECTIONS", "")).

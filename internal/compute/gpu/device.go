@@ -2,12 +2,14 @@ package gpu
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"strings"
 	"sync"
 	"sync/atomic"
 
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/knob"
 )
 
@@ -116,6 +118,29 @@ func (d *Device) CanAccess(peer *Device) bool {
 	}
 	r := invoke(opCanAccess, 0, nil, d.handle, peer.handle)
 	return r.code == 0 && r.v[0] != 0
+}
+
+// HasPeerAtomics reports whether the link to another GPU has native atomics, as NVLink does. Otherwise CUDA does
+// not promise that even the loads and stores of a word are atomic between the two.
+func (d *Device) HasPeerAtomics(peer *Device) bool {
+	r := invoke(opPeerAtomics, 0, nil, d.handle, peer.handle)
+	return r.code == 0 && r.v[0] != 0
+}
+
+// Synchronize waits for all work in the context, or until ctx ends. The driver's call then goes on in the
+// background. It invalidates a graph that is being captured.
+func (d *Device) Synchronize(ctx context.Context) error {
+	done := make(chan error, 1)
+	go func() {
+		defer bug.Caught()
+		done <- d.do(opSynchronize)
+	}()
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+		return fmt.Errorf("waiting for all work on %v: %w", d, context.Cause(ctx))
+	}
 }
 
 // CanShare reports whether Create returns memory that other processes can import.

@@ -164,6 +164,7 @@ static void run(gpu_result* r, enum gpu_op op, uint64_t a, uint64_t b, uint64_t 
     case OP_PCI: TRY(cuDeviceGetPCIBusId, data, size, a); break;
     case OP_UUID: TRY(cuDeviceGetUuid_v2, (CUuuid*)data, a); break;
     case OP_CAN_ACCESS: TRY(cuDeviceCanAccessPeer, &out.number, a, b); break;
+    case OP_PEER_ATOMICS: TRY(cuDeviceGetP2PAttribute, &out.number, CU_DEVICE_P2P_ATTRIBUTE_NATIVE_ATOMIC_SUPPORTED, a, b); break;
     case OP_PRIMARY: TRY(cuDevicePrimaryCtxRetain, &out.context, a); break;
     case OP_PRIMARY_ACTIVE: TRY(cuDevicePrimaryCtxGetState, a, &flags, &out.number); break;
     case OP_POINTER: pointer(r, a); return;
@@ -198,6 +199,7 @@ static void run(gpu_result* r, enum gpu_op op, uint64_t a, uint64_t b, uint64_t 
     case OP_FLUSH:
       TRY(cuFlushGPUDirectRDMAWrites, CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX, CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_ALL_DEVICES);
       break;
+    case OP_SYNCHRONIZE: TRY(cuCtxSynchronize); break;
     case OP_NEW_STREAM:
       if (TRY(cuCtxGetStreamPriorityRange, NULL, &more.number))
         TRY(cuStreamCreateWithPriority, &out.stream, CU_STREAM_NON_BLOCKING, more.number);

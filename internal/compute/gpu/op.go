@@ -13,6 +13,7 @@ const (
 	opPCI
 	opUUID
 	opCanAccess
+	opPeerAtomics
 	opPrimary
 	opPrimaryActive
 	opPointer
@@ -34,6 +35,7 @@ const (
 	opIPCOpen
 	opIPCClose
 	opFlush
+	opSynchronize
 	opNewStream
 	opCloseStream
 	opMark

@@ -18,13 +18,13 @@ cached() {
   echo "$folder/$2"
 }
 
-kernels() { go run ./ptx2cpp <../kernels/kernels.ptx | "${cxx[@]}" -w -Idriver -xc++ -c - -o "$1"; }
+kernels() { cat ../kernels/*.ptx | go run ./ptx2cpp | "${cxx[@]}" -w -Idriver -xc++ -c - -o "$1"; }
 
 # The driver is one translation unit, so that the standard headers are parsed once.
 driver() {
   local object
-  object=$(cached kernels kernels.o ../kernels/kernels.ptx ptx2cpp/main.go driver/{ptx,device}.h) || return
+  object=$(cached kernels kernels.o ../kernels/*.ptx ptx2cpp/main.go driver/{ptx,device}.h) || return
   printf '#include "%s"\n' driver/*.cpp | "${cxx[@]}" -Wall -I. -shared -pthread -Wl,-soname,libcuda.so.1 -xc++ - -xnone "$object" -o "$1"
 }
 
-cached driver libcuda.so.1 ../kernels/kernels.ptx ptx2cpp/main.go driver/* ../cuda_*.h
+cached driver libcuda.so.1 ../kernels/*.ptx ptx2cpp/main.go driver/* ../cuda_*.h

@@ -4,17 +4,19 @@
 //
 //   - The host faults when it touches device memory, and new device memory is full of NaNs.
 //   - Work runs only when the host asks for an event that depends on it, so a consumer that lacks a wait always runs before its
-//     producer. The first query of pending work finds it not ready.
+//     producer. The first query of pending work finds it not ready. Once a process has loaded the kernels of package
+//     lanes, a thread runs its work at once instead, and a waiting gate lets the other streams run.
 //   - Kernels are the shipped PTX, translated for the host. Each access is checked, and a fault is a sticky error.
 //   - Memory exported by descriptor outlives its exporter. A legacy IPC mapping faults once its exporter has died.
 //   - A missing context, or a stream, event or kernel of another context, is an error.
 //   - A call that a stream capture forbids fails, and invalidates the capture.
 //
 // It honours CUDA_VISIBLE_DEVICES, and reads these variables at each use, with the prefix SERRY_TEST_CUDA_: GPUS (8), VERSION (12000),
-// CAPABILITY (90), MEMORY (bytes of each GPU, for each process), PEER, VMM, RDMA, DMABUF, FLUSH and READ_ONLY (1; 0 takes the
+// CAPABILITY (90), MEMORY (bytes of each GPU, for each process), PEER, ATOMICS, VMM, RDMA, DMABUF, FLUSH and READ_ONLY (1; 0 takes the
 // feature away), POINTER_NEEDS_CONTEXT (0), IMPORT_HIDDEN (0; 1 allows the import of memory from a GPU that is not visible), and
 // KERNELS (1; with 0 they do nothing, so that the host's time can be measured). ORDERING (0) says for whom
-// a NIC's writes need no flush: 100 is the owner, and 200 all GPUs.
+// a NIC's writes need no flush: 100 is the owner, and 200 all GPUs. With MAPPING_WAITS (0), cuMemSetAccess
+// and cuMemUnmap wait for all work.
 // Package gpu reads a GPU's features once, so a test that changes them uses Fresh or a new process.
 //
 // Tests in C and Python get the library's path from build.sh, and call the functions of driver/controls.cpp.

@@ -1,5 +1,6 @@
 // Package kernels launches the GPU counterparts of package vec: reduction in the fixed tree order, the movement of rows with the
-// FP8 cast, and the weighted sum. They give the same bits as vec. kernels.ptx is generated from kernels.cu by scripts/ptx.py.
+// FP8 cast, and the weighted sum. They give the same bits as vec. It also has the kernels of package lanes.
+// scripts/ptx.py generates the PTX files from the CUDA files.
 package kernels
 
 import (
@@ -19,7 +20,7 @@ const (
 	blocksPerProcessor = 8
 )
 
-// format says how a kernel reads or writes an element. It mirrors Format in kernels.cu.
+// format says how a kernel reads or writes an element. It mirrors Format in elements.cuh.
 type format uint32
 
 const (

@@ -162,6 +162,14 @@ CUresult cuDeviceCanAccessPeer(int* can, CUdevice device, CUdevice peer) {
   return CUDA_SUCCESS;
 }
 
+CUresult cuDeviceGetP2PAttribute(int* value, CUdevice_P2PAttribute which, CUdevice device, CUdevice peer) {
+  ENTER_DEVICE(device);
+  if (!valid_device(peer) || device == peer) return CUDA_ERROR_INVALID_DEVICE;
+  if (which != CU_DEVICE_P2P_ATTRIBUTE_NATIVE_ATOMIC_SUPPORTED) return CUDA_ERROR_INVALID_VALUE;
+  *value = setting("PEER", 1) && setting("ATOMICS", 1);
+  return CUDA_SUCCESS;
+}
+
 CUresult cuDevicePrimaryCtxRetain(CUcontext* context, CUdevice device) {
   ENTER_DEVICE(device);
   if (!primaries[device]) primaries[device] = new_context(device);
@@ -196,7 +204,7 @@ CUresult cuCtxPopCurrent_v2(CUcontext* context) {
   return CUDA_SUCCESS;
 }
 
-EXPORT CUresult cuCtxSynchronize() {
+CUresult cuCtxSynchronize() {
   ENTER(kContextUnsafe);
   return synchronise(current());
 }

@@ -20,11 +20,12 @@ struct Index {
 };
 
 struct Kernel {
-  Kernel(const char* name, size_t size, void (*run)(const void*), bool warps);
+  Kernel(const char* name, size_t size, void (*run)(const void*), bool warps, bool waits = false);
   const char* name;
   size_t size; // of its parameter
   void (*run)(const void*);
   bool warps; // its threads run as fibers, 32 at a time
+  bool waits; // it has one thread, which lets other streams run while it sleeps
 };
 
 inline uint64_t arena;
@@ -34,6 +35,11 @@ inline uint32_t running_gpu; // the bit of the GPU that runs the current kernel
 // outside handles an access that the page table does not allow: it is to pinned host memory, or the kernel faults.
 void* outside(uint64_t address, size_t size, size_t alignment, bool write);
 unsigned shuffle_xor(unsigned mask, unsigned value, int lane_mask);
+uint64_t nanoseconds();
+
+// suspend lets other streams run, if the kernel is one that waits. dawdle sometimes does, which widens the races between processes.
+void suspend();
+void dawdle();
 
 template <class T, bool write> inline T* translate(uint64_t address) {
   if (uint64_t offset = address - arena; offset < kArena && address % alignof(T) == 0) [[likely]] {

@@ -1,8 +1,8 @@
-// Modules and kernels. A module's PTX only says which kernels it has. What runs is the translation of kernels.ptx that build.sh has made.
+// Modules and kernels. A module's PTX only says which kernels it has. What runs is the translation of the PTX that build.sh has made.
 #include <sys/mman.h>
 #include <ucontext.h>
 
-#include <set>
+#include <random>
 
 #include "memory.h"
 
@@ -24,7 +24,8 @@ static auto& registered() {
   return all;
 }
 
-Kernel::Kernel(const char* name, size_t size, void (*run)(const void*), bool warps) : name(name), size(size), run(run), warps(warps) {
+Kernel::Kernel(const char* name, size_t size, void (*run)(const void*), bool warps, bool waits)
+    : name(name), size(size), run(run), warps(warps), waits(waits) {
   registered()[name] = this;
 }
 
@@ -38,12 +39,20 @@ using Place = void* [5];
 
 constexpr int kWarp = 32;
 
+// Sleeper is the stack of a kernel that waits.
+struct Sleeper {
+  Place place;
+  bool started = false;
+  char stack[64 << 10];
+};
+
 // The kernel that is running. Each lane of a warp is a fiber, which runs from one shuffle to the next.
 static struct {
   const Kernel* kernel;
   const void* parameter;
   Place abort, scheduler;
   CUresult fault;
+  Sleeper* sleeper; // null unless the kernel waits
   struct {
     Place place;
     char* stack;
@@ -121,10 +130,34 @@ static void run_warp(unsigned first) {
       }
 }
 
-static CUresult run_kernel(const CUfunc_st& f, Index grid, Index block, const void* parameter) {
+uint64_t nanoseconds() { return std::chrono::nanoseconds(std::chrono::steady_clock::now().time_since_epoch()).count(); }
+
+void suspend() {
+  if (!now.sleeper) return;
+  now.fault = CUDA_ERROR_NOT_READY;
+  switch_stacks(now.sleeper->place, now.abort);
+}
+
+void dawdle() {
+  static std::minstd_rand random(getpid());
+  if (random() % 16 == 0) suspend();
+}
+
+[[gnu::noinline]] static void resume(Sleeper& sleeper) {
+  if (std::exchange(sleeper.started, true)) jump(sleeper.place);
+  static ucontext_t context;
+  getcontext(&context);
+  context.uc_stack = {sleeper.stack, 0, sizeof sleeper.stack};
+  void (*const run)() = [] { now.kernel->run(now.parameter), jump(now.abort); };
+  makecontext(&context, run, 0);
+  setcontext(&context);
+}
+
+static CUresult run_kernel(const CUfunc_st& f, Index grid, Index block, const void* parameter, Sleeper* sleeper) {
+  now.sleeper = sleeper, threadIdx = blockIdx = {};
   now.kernel = f.kernel, now.parameter = parameter, now.fault = CUDA_SUCCESS;
   running_gpu = 1u << f.context->gpu, gridDim = grid, blockDim = block;
-  if (!__builtin_setjmp(now.abort)) run_grid();
+  if (!__builtin_setjmp(now.abort)) now.sleeper ? resume(*now.sleeper) : run_grid();
   return now.fault;
 }
 
@@ -150,6 +183,7 @@ CUresult cuModuleGetFunction(CUfunction* function, CUmodule module, const char* 
   if (k == registered().end() || module->ptx.find(std::string(".entry ") + name + "(") == std::string::npos) return CUDA_ERROR_NOT_FOUND;
   if (module->loaded.insert(name).second)
     if (CUresult r = synchronise_locked(current())) return r;
+  if (k->second->waits) start_gpu_thread();
   *function = new CUfunc_st{current(), k->second};
   return CUDA_SUCCESS;
 }
@@ -161,10 +195,13 @@ CUresult cuLaunchKernel(CUfunction f, unsigned grid_x, unsigned grid_y, unsigned
   if (!grid_x || grid_x >> 31 || !grid_y || grid_y >> 16 || !block_x || block_x > 1024) return CUDA_ERROR_INVALID_VALUE;
   if (grid_z != 1 || block_y != 1 || block_z != 1 || shared || extra || (f->kernel->warps && block_x % kWarp))
     return CUDA_ERROR_NOT_SUPPORTED;
+  if (f->kernel->waits && grid_x * grid_y * block_x != 1) return CUDA_ERROR_NOT_SUPPORTED;
+  std::shared_ptr<Sleeper> sleeper; // each launch of a graph copies this while it is null
   auto* first = static_cast<const char*>(parameters[0]);
   state.counts.launches++;
   if (!setting("KERNELS", 1)) return enqueue(stream, {{}, [] { return CUDA_SUCCESS; }});
-  return enqueue(stream, {{}, [=, parameter = std::vector<char>(first, first + f->kernel->size)] {
-                            return run_kernel(*f, {grid_x, grid_y, 1}, {block_x, 1, 1}, parameter.data());
+  return enqueue(stream, {{}, [=, parameter = std::vector<char>(first, first + f->kernel->size)]() mutable {
+                            if (f->kernel->waits && !sleeper) sleeper.reset(new Sleeper);
+                            return run_kernel(*f, {grid_x, grid_y, 1}, {block_x, 1, 1}, parameter.data(), sleeper.get());
                           }});
 }

@@ -263,10 +263,14 @@ CUresult cuMemMap(CUdeviceptr address, size_t size, size_t offset, CUmemGenericA
   return CUDA_SUCCESS;
 }
 
-// cuMemUnmap does not wait: pending work that uses the range will fault.
+// CUDA allows a change of mappings to wait for the GPU.
+static CUresult before_mapping() { return setting("MAPPING_WAITS", 0) && current() ? synchronise_locked(current()) : CUDA_SUCCESS; }
+
+// By default cuMemUnmap does not wait: pending work that uses the range will fault.
 CUresult cuMemUnmap(CUdeviceptr address, size_t size) {
   ENTER(kInit);
   count_call(state.calls.unmaps);
+  if (CUresult r = before_mapping()) return r;
   auto all = whole_mappings(address, size);
   for (Mapping* m : all) unmap(*m);
   return all.empty() ? CUDA_ERROR_INVALID_VALUE : CUDA_SUCCESS;
@@ -274,6 +278,7 @@ CUresult cuMemUnmap(CUdeviceptr address, size_t size) {
 
 CUresult cuMemSetAccess(CUdeviceptr address, size_t size, const CUmemAccessDesc* access, size_t count) {
   ENTER(kInit);
+  if (CUresult r = before_mapping()) return r;
   auto all = whole_mappings(address, size);
   for (Mapping* m : all)
     for (auto a = access; a < access + count; a++) {

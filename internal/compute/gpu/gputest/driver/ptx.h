@@ -46,6 +46,14 @@ template <class T> INSTRUCTION Mov(Bits& d, Bits a) { d = a; }
 template <class T> INSTRUCTION Selp(Bits& d, Bits a, Bits b, Bits p) { d = p & 1 ? a : b; }
 template <Unsigned To, Unsigned From> INSTRUCTION Cvt(Bits& d, Bits a) { d = To(From(a)); }
 template <Unsigned T> INSTRUCTION Unpack(Bits& low, Bits& high, Bits a) { low = a, high = T(a) >> 4 * sizeof(T); }
+template <std::same_as<b32> T> INSTRUCTION Mov(Bits& d, Bits low, Bits high) { d = u16(low) | high << 16; }
+template <std::same_as<b64> T> INSTRUCTION Mov(Bits& d, Bits low, Bits high) { d = u32(low) | high << 32; }
+
+// Bfi inserts the low n bits of a into b.
+template <Unsigned T> INSTRUCTION Bfi(Bits& d, Bits a, Bits b, Bits at, Bits n) {
+  const Bits field = u8(n) < 64 ? (1ull << u8(n)) - 1 : ~0ull;
+  d = u8(at) < 64 ? (b & ~(field << u8(at))) | (a & field) << u8(at) : b;
+}
 
 // Each digit of selector picks one of the eight bytes of b and a. Its highest bit asks for that byte's sign instead.
 template <std::same_as<b32> T> INSTRUCTION Prmt(Bits& d, Bits a, Bits b, Bits selector) {
@@ -113,6 +121,17 @@ template <class T, class... Registers> INSTRUCTION LdGlobal(Bits address, Regist
 template <class T, class... Values> INSTRUCTION StGlobal(Bits address, Values... a) {
   *sim::translate<Vector<T, sizeof...(a)>, true>(address) = {{Raw<T>(a)...}};
 }
+
+// ---- Words that are shared with other GPUs and the host. The host's ordering is stronger than a GPU's. ----
+
+template <Unsigned T> INSTRUCTION LdRelaxedSysGlobal(Bits address, Bits& d) { d = *sim::translate<volatile T, false>(address); }
+template <Unsigned T> INSTRUCTION StRelaxedSysGlobal(Bits address, Bits a) {
+  sim::dawdle(), *sim::translate<volatile T, true>(address) = a;
+}
+template <class = void> INSTRUCTION FenceScSys() { __atomic_thread_fence(__ATOMIC_SEQ_CST), sim::dawdle(); }
+template <class T> INSTRUCTION Nanosleep(Bits) { sim::suspend(); }
+
+// ---- Parameters ----
 
 template <class T, class... Registers> INSTRUCTION LdParam(Bits address, Registers&... d) {
   const auto* element = reinterpret_cast<const Raw<T>*>(address);

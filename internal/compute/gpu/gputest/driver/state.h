@@ -1,4 +1,4 @@
-// The state of the test driver. One mutex guards all of it, and there are no threads: work runs when somebody asks for its result.
+// The state of the test driver. One mutex guards all of it. streams.cpp says when work runs.
 #pragma once
 
 #include <atomic>
@@ -12,6 +12,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <string>
 #include <utility>
 #include <vector>
@@ -40,7 +41,7 @@ struct Mark {
 
 struct Operation {
   std::vector<Mark> after;
-  std::function<CUresult()> run; // may be empty; a failure is sticky
+  std::function<CUresult()> run; // may be empty; a failure is sticky, but after CUDA_ERROR_NOT_READY it is called again
   const volatile uint32_t* gate; // if set, the stream stops here until it is not 0
   std::chrono::steady_clock::time_point due; // and until then
 };
@@ -89,6 +90,7 @@ struct State {
   bool initialised = false;
   std::vector<int> visible; // physical GPUs by ordinal
   std::map<CUstream, std::shared_ptr<Stream>> streams;
+  std::set<std::shared_ptr<Stream>> busy; // those that may have work, including the default streams
   std::map<std::string, Failure, std::less<>> failures;
   std::vector<std::shared_ptr<Capture>> captures;
   Counts counts = {};
@@ -132,6 +134,9 @@ CUresult synchronise(CUcontext context);
 // synchronise_locked is synchronise for a call that loads code or frees memory. A real driver holds the context's lock during that wait,
 // so the calls of all other threads in the context wait too.
 CUresult synchronise_locked(CUcontext context);
+
+// start_gpu_thread makes a thread of the driver run all work from now on.
+void start_gpu_thread();
 
 // find_stream returns null for a stream that does not exist, and for one of another context.
 std::shared_ptr<Stream> find_stream(CUstream handle);

@@ -1,5 +1,12 @@
 // Streams and events. Work runs as late as CUDA allows: only when the host asks for something that depends on it. So work that
 // lacks a wait always runs before its producer.
+//
+// Kernels that wait for other processes could not work like that. Once one is loaded, a thread runs all work as soon as it can.
+#include <pthread.h>
+#include <signal.h>
+
+#include <thread>
+
 #include "state.h"
 
 namespace sim {
@@ -8,26 +15,57 @@ constexpr size_t kQueueDepth = 4096;
 static auto& events = *new std::map<CUevent, std::unique_ptr<CUevent_st>>;
 static auto& destroyed = *new std::vector<std::shared_ptr<Stream>>; // they still have work
 
+static bool threaded;
+static auto& new_work = *new std::condition_variable_any;
+
 static Mark tail(const std::shared_ptr<Stream>& s) { return {s, s->done + s->pending.size()}; }
 
-// reach runs the work up to a mark, and nothing else. It returns false at a closed gate, and at work that is not due.
-static bool reach(const Mark& mark) {
-  for (Stream* s = mark.stream.get(); s && s->done < mark.count; s->done++) {
-    Operation& next = s->pending.front();
-    if ((next.gate && !*next.gate) || next.due > std::chrono::steady_clock::now()) return false;
-    for (const Mark& earlier : next.after)
-      if (!reach(earlier)) return false;
-    if (next.run && !s->context->sticky) {
-      revoke_dead_exports();
-      s->context->sticky = next.run();
-    }
-    s->pending.pop_front();
+static bool reach(const Mark& mark);
+
+// advance runs a stream's next operation. It returns false at a closed gate, at work that is not due, and in a kernel that waits.
+static bool advance(Stream& s) {
+  Operation& next = s.pending.front();
+  if ((next.gate && !*next.gate) || next.due > std::chrono::steady_clock::now()) return false;
+  for (const Mark& earlier : next.after)
+    if (!reach(earlier)) return false;
+  if (next.run && !s.context->sticky) {
+    revoke_dead_exports();
+    const CUresult result = next.run();
+    if (result == CUDA_ERROR_NOT_READY) return false;
+    s.context->sticky = result;
   }
+  s.pending.pop_front(), s.done++;
+  return true;
+}
+
+// reach reports whether the work up to a mark has run. Without the GPU's thread it runs that work, and nothing else.
+static bool reach(const Mark& mark) {
+  while (mark.stream && mark.stream->done < mark.count)
+    if (threaded || !advance(*mark.stream)) return false;
   return true;
 }
 
 static void await(Mark mark) {
-  while (!reach(mark)) state.gates.wait_for(state.mutex, std::chrono::microseconds(100));
+  while (!reach(mark)) state.gates.wait_for(state.mutex, std::chrono::microseconds(threaded ? 20000 : 100));
+}
+
+// run_streams is the GPU's thread. It gives each stream a turn, and sleeps ever longer while none moves.
+static void run_streams() {
+  sigset_t all;
+  sigfillset(&all), pthread_sigmask(SIG_BLOCK, &all, nullptr);
+  for (int pause = 0;;) {
+    std::unique_lock lock(state.mutex);
+    bool moved = false;
+    for (auto& s : state.busy) moved |= !s->pending.empty() && advance(*s);
+    if (std::erase_if(state.busy, [](auto& s) { return s->pending.empty(); })) state.gates.notify_all();
+    pause = moved ? 0 : std::min(2 * pause + 50, 3000);
+    if (state.busy.empty()) new_work.wait(lock);
+    else if (pause) new_work.wait_for(lock, std::chrono::microseconds(pause));
+  }
+}
+
+void start_gpu_thread() {
+  if (!std::exchange(threaded, true)) std::thread(run_streams).detach();
 }
 
 CUresult synchronise(CUcontext context) {
@@ -68,6 +106,7 @@ CUresult enqueue(CUstream handle, Operation operation) {
       operation.after.push_back(tail(other));
     }
   s->pending.push_back(std::move(operation));
+  if (state.busy.insert(s).second && threaded) new_work.notify_one();
   if (s->pending.size() > kQueueDepth) reach({s, s->done + 1});
   return CUDA_SUCCESS;
 }
@@ -90,6 +129,7 @@ CUresult cuStreamDestroy_v2(CUstream handle) {
   if (s == state.streams.end()) return CUDA_ERROR_INVALID_HANDLE;
   destroyed.push_back(s->second);
   std::erase_if(destroyed, [](auto& d) { return d->pending.empty(); });
+  std::erase_if(state.busy, [](auto& d) { return d->pending.empty(); });
   state.streams.erase(s);
   return CUDA_SUCCESS;
 }

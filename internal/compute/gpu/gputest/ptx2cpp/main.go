@@ -31,7 +31,7 @@ var (
 
 // spelling translates the PTX names in an operand into C++ names.
 var spelling = strings.NewReplacer("%tid", "threadIdx", "%ntid", "blockDim", "%ctaid", "blockIdx", "%nctaid", "gridDim",
-	"%", "", "$", "", "[", "", "]", "", "+", " + ")
+	"%globaltimer", "sim::nanoseconds()", "%", "", "$", "", "[", "", "]", "", "+", " + ")
 
 func main() {
 	log.SetFlags(0)
@@ -62,7 +62,8 @@ func translate(out io.Writer, ptx string) error {
 			}
 			fmt.Fprintln(&cpp, code)
 		}
-		fmt.Fprintf(&cpp, "}\nstatic sim::Kernel %[1]s_entry(%[1]q, %[2]s, %[1]s, %[3]t);\n", name, size, strings.Contains(body, "shfl."))
+		fmt.Fprintf(&cpp, "}\nstatic sim::Kernel %[1]s_entry(%[1]q, %[2]s, %[1]s, %[3]t, %[4]t);\n", name, size,
+			strings.Contains(body, "shfl."), strings.Contains(body, "nanosleep"))
 	}
 	_, err := io.WriteString(out, cpp.String())
 	return err

@@ -1,0 +1,317 @@
+package lanes
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+)
+
+const (
+	// leastGrantTimeout allows for ranks that must first meet in a store.
+	leastGrantTimeout = 5 * time.Minute
+	// longestTimeout keeps the deadlines from overflowing.
+	longestTimeout = time.Duration(1 << 59)
+	// grace is the part of a gate's deadline that does not depend on the timeout.
+	grace    = 10 * time.Second
+	maxBytes = 1 << 44
+)
+
+// Buffer is the two lanes of one rank. Any goroutine may use it.
+type Buffer struct {
+	desk
+	device   *gpu.Device
+	outboxes *outboxes
+	host     []byte
+	lanes    [Count]kernels.Lane
+	stream   gpu.Stream // for commands
+
+	launching sync.Mutex // guards the following
+	batch     *gpu.Batch
+	kernels   *kernels.Lanes // nil once the Buffer is closed
+}
+
+// New makes the lanes of one of so many ranks. resultBytes is the room for the results of both lanes, and the
+// tokens take one rank's share more. New waits for all work on the GPU.
+func New(d *gpu.Device, rank, ranks int, resultBytes uint64) (_ *Buffer, err error) {
+	switch {
+	case ranks > kernels.LaneRanks:
+		return nil, Unsupported(fmt.Sprintf("the buffer has %d ranks, and the limit is %d", ranks, kernels.LaneRanks))
+	case rank < 0 || rank >= ranks || resultBytes > maxBytes:
+		return nil, fmt.Errorf("rank %d of %d cannot have a buffer of %d bytes", rank, ranks, resultBytes)
+	case !d.CanShare():
+		return nil, Unsupported(fmt.Sprintf("%v cannot share memory with other processes", d))
+	}
+	b := &Buffer{desk: desk{rank: uint32(rank)}, device: d}
+	if b.stream, err = d.SharedStream(gpu.ForGroups); err != nil {
+		return nil, err
+	}
+	b.batch = b.stream.NewBatch()
+	if b.kernels, err = kernels.NewLanes(b.batch); err != nil {
+		return nil, err
+	}
+	if b.host, err = d.Pinned(pinnedBytes); err != nil {
+		return nil, err
+	}
+	part := (resultBytes/uint64(Count*ranks) + 255) &^ 255
+	card := Card{GPU: d.UUID, PartBytes: part, Rank: uint32(rank), Ranks: uint32(ranks)}
+	if b.outboxes, err = newOutboxes(d, card); err != nil {
+		d.FreePinned(b.host)
+		return nil, err
+	}
+	clear(b.host)
+	b.pinned = asPinned(b.host)
+	own := b.addresses(b.outboxes.own)
+	for i := range b.lanes {
+		mailbox := &b.pinned.mailboxes[i]
+		mailbox.Timeout.Store(int64(leastGrantTimeout))
+		b.lanes[i] = kernels.Lane{
+			Outbox: own[i], Sibling: own[1-i], Mailbox: addressOf(mailbox), PartBytes: part, Rank: card.Rank,
+		}
+		b.batch.Zero(gpu.Bytes(own[i], kernels.LaneTableBytes))
+	}
+	if err := errors.Join(b.batch.Submit(), b.Drain()); err != nil {
+		return nil, errors.Join(err, b.Close())
+	}
+	return b, nil
+}
+
+func (b *Buffer) addresses(m *gpu.Memory) [Count]uint64 {
+	return [Count]uint64{gpu.Address(m.Bytes), gpu.Address(m.Bytes) + b.outboxes.card.laneBytes()}
+}
+
+// Card implements GPU.
+func (b *Buffer) Card() Card {
+	c := b.outboxes.card
+	b.locked(func() { c.Tag = b.tag })
+	return c
+}
+
+// Map implements GPU. CUDA allows a new mapping to wait for the GPU, so map a rank before a gate waits for it.
+func (b *Buffer) Map(c Card) ([Count]uint64, error) {
+	m, err := b.outboxes.memory(c)
+	if err != nil {
+		return [Count]uint64{}, err
+	}
+	return b.addresses(m), nil
+}
+
+// Fits returns Unsupported unless the lanes can run steps of this shape. All ranks of a session get the same.
+func (b *Buffer) Fits(s *kernels.Step) error {
+	card, multiple := &b.outboxes.card, [...]uint32{8, 128, 128, 512}[min(s.FP8, kernels.Exponents)]
+	for _, limit := range [...]struct {
+		what    string
+		n, most uint64
+	}{
+		{"the number of ranks", uint64(s.Ranks), uint64(card.Ranks)},
+		{"the number of experts", uint64(s.Ranks) * uint64(s.LocalExperts), kernels.LaneExperts},
+		{"top-k", uint64(max(s.TopK, s.IDColumns)), kernels.LaneTopK},
+		{"top-k times the largest number of tokens", uint64(s.TopK) * uint64(s.MaxTokens), kernels.LaneChoices},
+		{"the hidden size", uint64(s.Hidden), kernels.LaneHidden},
+	} {
+		if limit.n == 0 || limit.n > limit.most {
+			return Unsupported(fmt.Sprintf("%s is %d, and the limit is %d", limit.what, limit.n, limit.most))
+		}
+	}
+	if s.Hidden%multiple != 0 {
+		return Unsupported(fmt.Sprintf("the hidden size %d is no multiple of %d", s.Hidden, multiple))
+	}
+	if part := 2 * uint64(s.MaxTokens*min(s.TopK, s.LocalExperts)) * uint64(s.Hidden); part > card.PartBytes {
+		return Unsupported(fmt.Sprintf("the step needs a buffer of %d bytes", part*Count*uint64(card.Ranks)))
+	}
+	return nil
+}
+
+// Run queues a phase of a step on a stream, which may be capturing. The phases of a lane must run one after the
+// other. Run waits for nothing, and allocates nothing.
+func (b *Buffer) Run(stream uintptr, lane int, phase kernels.Phase, s *kernels.Step) error {
+	if err := b.Fits(s); err != nil {
+		return err
+	}
+	if uint(lane) >= Count || s.Tokens > s.MaxTokens {
+		return fmt.Errorf("cannot run %d of at most %d tokens on lane %d", s.Tokens, s.MaxTokens, lane)
+	}
+	s.Timeout = min(s.Timeout, longestTimeout)
+	return b.launch(stream, func() { b.kernels.Run(b.lanes[lane], phase, s) })
+}
+
+// Mask queues a kernel that writes 1 into int32 [ranks] for each rank that is masked, or that the steps before it
+// have lacked. It masks all ranks if a lane is out.
+func (b *Buffer) Mask(stream uintptr, out uint64) error {
+	return b.launch(stream, func() { b.kernels.Mask(b.lanes[0], out, int(b.outboxes.card.Ranks)) })
+}
+
+func (b *Buffer) launch(stream uintptr, add func()) error {
+	b.launching.Lock()
+	defer b.launching.Unlock()
+	if b.kernels == nil {
+		return errClosed
+	}
+	b.batch.Use(b.device.Stream(stream))
+	add()
+	return b.leaveIfBroken(b.batch.Submit())
+}
+
+// leaveIfBroken takes this rank out of its worlds if err means that the GPU will run no further step.
+func (b *Buffer) leaveIfBroken(err error) error {
+	if errors.Is(err, gpu.ErrSticky) || errors.Is(err, context.DeadlineExceeded) {
+		b.locked(func() {
+			for s := range b.known {
+				if s.usable() {
+					_ = s.link.port.GPUFailed(err)
+				}
+			}
+		})
+	}
+	return err
+}
+
+// Drain implements GPU. It also unmaps the outboxes of dead ranks that no session needs any more.
+func (b *Buffer) Drain() error {
+	var limit time.Duration
+	b.locked(func() { limit = 2 * (time.Duration(b.pinned.mailboxes[0].Timeout.Load()) + grace) })
+	if limit == 0 {
+		return nil // it is closed
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
+	defer cancel()
+	if err := b.device.Synchronize(ctx); err != nil {
+		return b.leaveIfBroken(err)
+	}
+	var needed map[[16]byte]bool
+	b.locked(func() { needed = b.needed() })
+	b.outboxes.prune(needed)
+	return nil
+}
+
+// command runs a command on both lanes of an idle GPU, and returns their answers.
+func (b *Buffer) command(c kernels.Command, ranks uint8) (answers [Count]uint64, err error) {
+	err = b.launch(b.stream.Handle(), func() {
+		for _, lane := range b.lanes {
+			b.kernels.Command(lane, c, ranks)
+		}
+	})
+	if err == nil {
+		err = b.Drain()
+	}
+	b.locked(func() {
+		for i := range answers {
+			answers[i] = b.pinned.mailboxes[i].Answer.Load()
+		}
+	})
+	return answers, err
+}
+
+// Skip waits for the GPU, and makes this rank's later steps leave out the experts of some ranks.
+func (b *Buffer) Skip(ranks uint8) error {
+	if err := b.Drain(); err != nil {
+		return err
+	}
+	_, err := b.command(kernels.Skip, ranks)
+	return err
+}
+
+// Fail takes the place of a phase with bad arguments. The queued steps finish, and later ones fail on all ranks.
+func (b *Buffer) Fail(reason string) error {
+	if err := b.Drain(); err != nil {
+		return err
+	}
+	b.locked(func() { b.fail(reason) })
+	_, err := b.command(kernels.Withdraw, 0)
+	return err
+}
+
+// Reset waits for the GPU, forgets the ranks that steps have lacked, and makes each lane ask for a session in its
+// next dispatch. If Err is not nil, it clears that and abandons the steps in flight.
+func (b *Buffer) Reset() (abandoned bool, err error) {
+	if err := b.Drain(); err != nil {
+		return false, err
+	}
+	if abandoned = b.Err() != nil; abandoned {
+		if err := b.restart(); err != nil {
+			return false, err
+		}
+	}
+	phases, err := b.command(kernels.Renew, 0)
+	if err != nil {
+		return abandoned, err
+	}
+	b.locked(func() {
+		for lane, phase := range phases {
+			if phase == 0 {
+				b.held[lane] = nil
+			}
+		}
+	})
+	return abandoned, b.Drain()
+}
+
+// restart brings both lanes back to their start, once no living peer can gather their tokens any more.
+func (b *Buffer) restart() error {
+	for began := time.Now(); ; time.Sleep(pollEvery) {
+		readers, err := b.command(kernels.Withdraw, 0)
+		if err != nil {
+			return err
+		}
+		rank, timeout := b.livingReader(readers)
+		if rank < 0 {
+			break
+		}
+		if time.Since(began) > 2*timeout+grace {
+			return fmt.Errorf("rank %d has not finished the step that rank %d has left: end it, and try again", rank, b.rank)
+		}
+	}
+	if _, err := b.command(kernels.Restart, 0); err != nil {
+		return err
+	}
+	b.locked(func() {
+		b.err = nil
+		for s := range b.known {
+			s.reported.Store(s.failure.Load() != nil)
+		}
+	})
+	return nil
+}
+
+// livingReader returns one of the readers that is alive and its timeout, or -1.
+func (b *Buffer) livingReader(readers [Count]uint64) (rank int, timeout time.Duration) {
+	var held [Count]*Session
+	b.locked(func() { held = b.held })
+	for lane, s := range held {
+		if s == nil {
+			continue
+		}
+		reads := func(m member) bool { return readers[lane]>>m.rank&1 != 0 && b.outboxes.alive(m.outbox) }
+		if i := slices.IndexFunc(s.members, reads); i >= 0 {
+			return s.members[i].rank, time.Duration(s.link.timeout.Load())
+		}
+	}
+	return -1, 0
+}
+
+// Close waits for the GPU and frees the memory, which no graph may use afterwards. The peers keep their mappings.
+func (b *Buffer) Close() error {
+	b.launching.Lock()
+	defer b.launching.Unlock()
+	if b.kernels == nil {
+		return nil
+	}
+	b.kernels = nil
+	err := b.Drain()
+	b.locked(func() {
+		for s := range b.known {
+			s.stop(errClosed)
+		}
+		b.pinned = nil
+	})
+	if !errors.Is(err, context.DeadlineExceeded) { // otherwise kernels may still run
+		b.outboxes.close()
+		b.device.FreePinned(b.host)
+	}
+	return err
+}
