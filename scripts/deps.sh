@@ -58,6 +58,10 @@ if [ "$(uname)" = Linux ] && [[ $(PATH=$PATH:/sbin ldconfig -p 2>/dev/null) != *
 	echo "deps: libfabric is missing: without it the long test of the EFA adapter is skipped"
 	missing+=(libfabric1)
 fi
+if ! command -v spin >/dev/null; then
+	echo "deps: spin is missing: without it the long test of the lanes' model is skipped"
+	missing+=(spin)
+fi
 for tool in clang-format shellcheck; do
 	if ! command -v $tool >/dev/null; then
 		echo "deps: $tool is missing: without it that style check is skipped"

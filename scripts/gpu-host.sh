@@ -14,4 +14,4 @@ $bin/serry version
 uname -srm
 nvidia-smi || true
 $bin/serry topo || true
-$bin/serry doctor || true
+$bin/serry doctor --ep-kernels || true

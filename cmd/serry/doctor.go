@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/cmd/serry/internal/doctor"
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
+	"github.com/serry-project/serry/internal/lanes/selftest"
 )
 
 const doctorHelp = `Check what commonly breaks a first run, and say how to fix it: variables, shared memory, limits on descriptors and
@@ -22,6 +23,9 @@ the same container, as the same user and with the same variables.
 To test the paths between two hosts, run serry doctor --listen on one, and serry doctor with the address that it prints on
 the other. That writes 4 MiB and reads them back, over TCP and over each RDMA port separately. The listener serves one
 doctor at a time until Ctrl-C, offers only a scratch buffer, and requires SERRY_SECRET of its peers if that is set.
+
+With --ep-kernels it tests what SERRY_EP_KERNELS relies on, for a minute on the first two GPUs, which should be idle. It
+stresses the kernels' memory orderings, times a step, and kills a process of its own to verify that its memory stays intact.
 
 The RDMA checks have run only on Soft-RoCE, and the GPU checks only on a simulated driver.
 
@@ -39,6 +43,8 @@ type diagnosis struct {
 type doctorFlags struct {
 	asJSON, strict  bool
 	listen, devices string
+	kernels         bool
+	kernelsPeer     string
 	timeout         time.Duration
 }
 
@@ -54,6 +60,9 @@ func doctorCommand() *cobra.Command {
 			if err := o.check(args, cmd.Flags().Changed("listen")); err != nil {
 				return &exitCode{exitUsage, err}
 			}
+			if o.kernelsPeer != "" {
+				return selftest.Peer(cmd.Context(), o.kernelsPeer)
+			}
 			return o.run(cmd.OutOrStdout(), args)
 		},
 	}
@@ -62,6 +71,9 @@ func doctorCommand() *cobra.Command {
 	f.BoolVar(&o.strict, "strict", false, "exit with 1 after a warning too")
 	f.StringVar(&o.listen, "listen", "", "wait for a peer's doctor at this `HOST:PORT` or INTERFACE:PORT; :PORT is all addresses, and port 0 a free one")
 	f.StringVar(&o.devices, "devices", "", devicesUsage)
+	f.BoolVar(&o.kernels, "ep-kernels", false, "test dispatch and combine in kernels on two GPUs (takes a minute)")
+	f.StringVar(&o.kernelsPeer, doctor.KernelsPeerFlag, "", "be the second process of --ep-kernels")
+	_ = f.MarkHidden(doctor.KernelsPeerFlag)
 	durationFlag(f, &o.timeout, "timeout", 10*time.Second, "time limit for the test of each path")
 	return cmd
 }
@@ -100,6 +112,9 @@ func (o *doctorFlags) run(out io.Writer, args []string) error {
 	}
 	if len(args) > 0 {
 		host.TestPaths(s.ctx, args[0], o.timeout, report)
+	}
+	if o.kernels {
+		doctor.TestKernels(s.ctx, report)
 	}
 	if sig := s.first(); sig != 0 {
 		return &exitCode{128 + int(sig), nil}

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
@@ -39,6 +40,9 @@ type Session struct {
 	failure  atomic.Pointer[error]
 	reported atomic.Bool // the program has reset its buffer after the failure
 }
+
+// Lane returns a lane as the event loop sees it, for tests of the hardware.
+func (s *Session) Lane(i int) epport.Lane { return &s.seats[i] }
 
 // eachSeat calls f under each seat's lock.
 func (s *Session) eachSeat(f func(*seat)) {

@@ -9,12 +9,13 @@ group since its own last one. That is equal on all ranks without a message, and 
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
-from serry.ep import _world
+from serry.ep import _lanes, _world
 from serry.ep._readmission import Readmission
 
 from ._ep_session import MasksDiffer, Policy, Session, explained, world_of_one
@@ -32,6 +33,11 @@ class Pool:
         """The backend of all ranks. None for a newcomer, which is alone until join_group."""
         self.connections = 0
         """How many constructor and update_ep_member calls there have been."""
+        self.lanes: _lanes.Lanes | None = None
+        """For steps in kernels. All buffers share them, and they use the sessions of lane 0."""
+        self.mirrored = False
+        """The mask of those steps is the group's own."""
+        self._group: Callable[[], Any] = lambda: None
         self._own_world = self._broken = False
         self._stops: Callable[[], bool] = lambda: False  # Mooncake's own groups continue after a loss
         self._renewals = 0
@@ -42,11 +48,50 @@ class Pool:
     def for_new_buffer(group: Any, policy: Policy) -> Pool:
         """Returns the group's pool, without what cannot run another step. In that case all ranks must be making a new buffer."""
         pool = _pools.setdefault(group, {}).setdefault(policy, Pool(int(group.rank()), policy))
+        pool.reset_lanes()
         if pool._own_world and (_world.is_over(pool.world) or pool.world.info()["active"].bit_count() < pool.world.ranks):
             pool._forget_world()  # the new one has all ranks again
         if pool._broken or any(session.broken for session in pool._sessions.values()):
             pool._sessions, pool._broken, pool._renewals = {}, False, pool._renewals + 1
         return pool
+
+    def offer_lanes(self, group: Any, size: int) -> None:
+        """Makes the lanes for the group's first buffer, if the variable asks for them."""
+        if not self.connections and self.lanes is None:
+            self._group, self.lanes = weakref.ref(group), _lanes.offer(self.rank, int(group.size()), size, self._choose_link)
+            if self.lanes is not None and isinstance(group, Group):
+                group.opts.store.set(f"serry/ep/card/{self.rank}", self.lanes.card())
+
+    def _map_ahead(self, group: Any) -> None:
+        """Maps the ranks that have a buffer already, because their session will form while a gate is waiting."""
+        if self.lanes is None or not isinstance(group, Group) or self.session(0).link is None:
+            return
+        for key in (f"serry/ep/card/{rank}" for rank in ranks(self.world.info()["active"])):
+            with contextlib.suppress(RuntimeError):  # the card may be a predecessor's; the session tries again
+                if group.opts.store.check([key]):
+                    self.lanes.map(group.opts.store.get(key))
+
+    def reset_lanes(self) -> None:
+        if self.lanes is not None:
+            self.lanes.reset()
+
+    def exclusive(self) -> Any:
+        """Returns a context in which no lane is given a session."""
+        return contextlib.nullcontext() if self.lanes is None else self.lanes.lock
+
+    def linked_lanes(self) -> _lanes.Lanes | None:
+        """Returns the lanes if all ranks use theirs."""
+        with self.exclusive():
+            return self.lanes if self.lanes and (self.world is None or self.session(0).link) else None
+
+    def _choose_link(self, unmasked: int) -> _lanes.Link | None:
+        group = self._group()
+        if self.mirrored:
+            unmasked |= group.gone()
+        self.readmit(unmasked, None)
+        if self.world is None or not unmasked >> self.rank & 1:
+            return self.session(0, 1 << self.rank).link
+        return self.for_mask(group, 0, self.world.ranks, unmasked).link
 
     def _forget_world(self) -> None:
         self.world, self._own_world, self._sessions, self._readmission = None, False, {}, Readmission()
@@ -58,13 +103,19 @@ class Pool:
                 self.world, self._own_world = _world.backend_of(group)
                 self._stops = _world.stopping(group)
         elif (world := group.backend if group.joined else None) is not self.world:
+            self.reset_lanes()
             self.world, self._sessions = world, {}
         return self.world
 
     def connect(self, group: Any) -> int:
         """Counts a constructor or update_ep_member call, and returns its number. It waits only the first time on a founding rank."""
+        self.reset_lanes()
         if self.follow(group) is not None:
             self.session(0).grow()
+            self._map_ahead(group)
+            if self.lanes is not None and self.session(0).link is None and not self.lanes.captured:
+                self.lanes.close()
+                self.lanes = None
         if self._own_world:
             whole = [session for session in self._sessions.values() if len(session.members) == self.world.ranks]
             self._readmission.request(self.world, lambda: max(session.buffer._agreed_ranks() for session in whole))
@@ -112,7 +163,8 @@ class Pool:
             try:
                 with explained(self.rank, ranks(members)):
                     backend = self.world if key == (0, 0) else self._subgroup(lane, members)  # only the world itself can grow
-                    self._sessions[key] = Session(backend, ranks(members), self._policy)
+                    lanes = self.lanes if lane == 0 else None
+                    self._sessions[key] = Session(backend, ranks(members), self._policy, lanes, self._own_world)
                     self._sessions[key].buffer._channel.stops = self._stops
             except MasksDiffer:
                 self._broken = True

@@ -17,6 +17,8 @@ import serry
 import torch
 import torch.distributed as dist
 from serry.ep import _abi, _checks, _hooks, _padded, _replay, _world
+from serry.ep._lane_steps import LaneHandle
+from serry.ep._lanes import Lanes, Link
 from serry.ep._padded import PaddedHandle
 from serry.errors import ranks_of
 
@@ -37,13 +39,23 @@ class Handle(PaddedHandle):
 
 
 class Steps(serry.ep.Buffer):
-    """The buffer of a session."""
+    """The buffer of a session. It only links the lanes, which all sessions of a Mooncake buffer share."""
 
     _column_major_scales, _lends = True, False
     routing: torch.Tensor | None = None
     """The experts of the next dispatch on the host, if the session has them there already."""
     renumbering: _abi.Renumbering | None = None
     """That of the next dispatch."""
+
+    def __init__(self, backend: Any, policy: Policy, members: list[int], lanes: Lanes | None, own_world: bool) -> None:
+        self._members, self._borrowed, self._own_world = members, lanes, own_world
+        super().__init__(backend, on_failure=policy)
+
+    def _offer_lanes(self) -> Lanes | None:
+        return self._borrowed
+
+    def _new_link(self, lanes: Lanes | None) -> Link:
+        return Link(lanes, self._channel.backend, sum(1 << rank for rank in self._members) & 255, drains=not self._own_world)
 
     def _start(self, shape: Any, ids: torch.Tensor, **pointers: Any) -> serry.ep.Handle:
         if self.renumbering is not None:
@@ -66,22 +78,33 @@ class Sizes:
             raise ValueError(f"num_experts must be a multiple of the {self.ranks} ranks, but is {experts}")
         return experts // self.ranks
 
+    def request(self, x: Any, topk_idx: Any, options: _padded.Options) -> _padded.Request:
+        return _padded.Request(x, topk_idx, self.max_tokens, self.local_experts(), self.ranks, None, options)
+
 
 def size_hint(num_max_dispatch_tokens_per_rank: int, hidden: int, num_ranks: int, num_experts: int) -> int:
-    """Returns the bytes that Mooncake needs for these steps. serry allocates nothing in advance."""
+    """Returns the bytes that Mooncake needs for these steps. serry allocates them only for steps in kernels."""
     return 16 * num_experts + 4 * num_experts * num_max_dispatch_tokens_per_rank * (32 + 2 * hidden)
 
 
 class Session:
     """The buffer of a set of ranks."""
 
-    def __init__(self, backend: Any, members: list[int], policy: Policy = "drop") -> None:
+    def __init__(
+        self, backend: Any, members: list[int], policy: Policy = "drop", lanes: Lanes | None = None, own_world: bool = True
+    ) -> None:
         self.backend, self.members = backend, members
-        self.buffer = Steps(backend, on_failure=policy)
+        self.buffer = Steps(backend, policy, members, lanes, own_world)
         self.broken = False
         """A step has ended with MasksDiffer."""
         self._layout: tuple[Any, int, _abi.Renumbering | None] = None, 0, None
         self._absence: tuple[bytes, list[int]] = b"", []
+
+    @property
+    def link(self) -> Link | None:
+        """Is None unless the members run their steps in kernels."""
+        link = self.buffer._channel.link
+        return None if link is None or link.refused else link
 
     def grow(self) -> None:
         """Takes in the ranks that the world has gained. It waits for nobody, since they may not have a buffer yet."""
@@ -209,13 +232,13 @@ def capture_dispatch(
     x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, replay: Callable[[_replay.Dispatch], None], with_hook: bool
 ) -> tuple[Any, torch.Tensor, Any, serry.ep.EventOverlap, Hook | None]:
     """Returns the results of a dispatch in a CUDA graph. It needs no session: each replay chooses one, and calls replay_dispatch."""
-    request = _padded.Request(x, topk_idx, sizes.max_tokens, sizes.local_experts(), sizes.ranks, None, options)
+    request = sizes.request(x, topk_idx, options)
     return _replay.capture_dispatch(request, request.shape(sizes.experts, False), Steps._column_major_scales, replay, with_hook)
 
 
 def combine_buffer(handle: Any) -> torch.Tensor:
     """Returns memory for the experts' results, which combine takes with zero_copy=True."""
-    if isinstance(handle, _replay.Dispatch):
+    if isinstance(handle, _replay.Dispatch | LaneHandle):
         return handle.results()
     return checked_handle(handle).session.buffer.get_next_low_latency_combine_buffer(handle.native)
 

@@ -12,11 +12,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from serry import _graphs
-from serry.ep import EventOverlap, _checks, _kernels, _padded, _replay, _world
+from serry.ep import EventOverlap, _checks, _kernels, _lane_steps, _lanes, _padded, _replay, _world
+from serry.errors import ranks_of
 
 from ._ep_session import Handle, Hook, Session, Sizes, capture_dispatch, checked_handle, combine_buffer, size_hint, world_of_one
 
 _MAX_RANKS = 1024
+_NO_CARD = b"none"
 
 
 def _until(condition: Callable[[], bool], seconds: float) -> bool:
@@ -54,11 +56,52 @@ class StoreBuffer:
         self._masked: set[int] = set()
         self._sessions: dict[Session, set[int]] = {}  # with the members that they have not lost
         self._replaying: Session | None = None  # the session of the last replay
+        self._lanes: _lanes.Lanes | None = None
+        self._unmapped: set[int] = set()  # the connected ranks with which no step can run in kernels
 
     def update_memory_buffers(self, num_ranks: int, num_experts_per_rank: int, num_rdma_bytes: int = 0) -> None:
-        """Sets how many ranks there can ever be, and how many experts each has. Nothing is allocated."""
+        """Sets how many ranks there can ever be, and how many experts each has. Only steps in kernels allocate num_rdma_bytes."""
+        if self._lanes is not None and num_ranks != self.group_size:
+            raise ValueError(f"mooncake.ep: with {_lanes.VARIABLE}, num_ranks cannot change: make a new buffer")
         self.group_size = _checks.number("num_ranks", num_ranks, max(self._connected) + 1, _MAX_RANKS)
         self.num_experts_per_rank = _checks.number("num_experts_per_rank", num_experts_per_rank, 1, _checks.MAX_EXPERTS // num_ranks)
+        if self._lanes is None:
+            self._lanes = _lanes.offer(self.rank, self.group_size, int(num_rdma_bytes or 0), self._choose_link)
+        self._publish_mask()
+
+    def _choose_link(self, mask: int) -> _lanes.Link | None:
+        return self._session().link
+
+    def _publish_mask(self) -> None:
+        if self._lanes is not None:
+            self._lanes.set_masked(~sum(1 << rank for rank in self._connected - self._masked))
+
+    def _before_new_mask(self) -> None:
+        """Waits for the steps in kernels, and masks the ranks that they have lost. The next one asks for its session."""
+        if self._lanes is not None:
+            self._lanes.reset()
+            for session in self._sessions:
+                self._record(session, list(ranks_of(session.missing())))
+
+    def _map(self, lanes: _lanes.Lanes, peer: int, card: bytes) -> None:
+        """Maps a peer's memory now, because the session may form while a gate is waiting."""
+        try:
+            if card == _NO_CARD:
+                raise _lanes.Unsupported(f"rank {peer} has the variable off, or has warned that it cannot use it")
+            lanes.map(card)
+        except dist.DistBackendError as error:
+            _lanes.warn(error)
+            self._unmapped.add(peer)
+
+    def _linked_lanes(self, x: Any) -> _lanes.Lanes | None:
+        """Returns the lanes if the active ranks use theirs. A capture waits for no rank, so it forms no session."""
+        if self._lanes is None or not _lane_steps.is_for_gpu(x):
+            return None
+        self._lanes.check()
+        with self._lanes.lock:
+            session = self._known_session() if _graphs.capturing(x) else self._session()
+        linked = not self._unmapped - self._masked if session is None else session.link is not None
+        return self._lanes if linked else None
 
     def set_tcp_store_group(self, tcp_store_group: dist.Store | None) -> None:
         """Sets the store in which ranks meet from now on. None keeps the last one, which the next dispatch may need."""
@@ -81,6 +124,7 @@ class StoreBuffer:
             return
         store, mine = self._meeting_place(), f"num_ranks={self.group_size}, num_experts_per_rank={self.num_experts_per_rank}"
         store.set(f"sizes/{self.rank}", mine)
+        store.set(f"card/{self.rank}", _NO_CARD if self._lanes is None else self._lanes.card())
         calls = {peer: store.add(f"connect/{self.rank}/{peer}", 1) for peer in peers}
 
         def absent() -> list[int]:
@@ -94,14 +138,22 @@ class StoreBuffer:
         for peer in sorted(peers):
             if (theirs := store.get(f"sizes/{peer}").decode()) != mine:
                 raise ValueError(f"mooncake.ep: rank {peer} has {theirs}, but rank {self.rank} has {mine}")
-        self._connected |= peers
+            if self._lanes is not None:
+                self._map(self._lanes, peer, store.get(f"card/{peer}"))
+        if activate:
+            self._before_new_mask()
         self._masked = self._masked - peers if activate else self._masked | peers
+        self._connected |= peers
+        self._publish_mask()
 
     def disconnect_ranks(self, remote_ranks: Iterable[int]) -> None:
         """Ends the connections to these ranks, which may be alive or not. No step with them may be in flight."""
         peers = self._peers("each of remote_ranks", remote_ranks)
+        self._before_new_mask()
         self._connected -= peers
         self._masked -= peers
+        self._unmapped -= peers
+        self._publish_mask()
         for session in [session for session, members in self._sessions.items() if members & peers]:
             self._leave(session)
 
@@ -118,19 +170,26 @@ class StoreBuffer:
             raise ValueError(f"mooncake.ep: rank {self.rank} cannot mask itself")
         if not mask and peers - self._connected:
             raise ValueError(f"mooncake.ep: rank {self.rank} cannot unmask rank {rank_to_mask}, which is not connected")
+        self._before_new_mask()
         self._masked = self._masked | peers if mask else self._masked - peers
+        self._publish_mask()
         self._forget_evictions()
 
     def query_mask_buffer(self, mask_status: torch.Tensor) -> None:
         """Writes 0 for each active rank, and 1 for one that is masked or not connected, into int32 [num_ranks]."""
         target = _checks.target(f"on rank {self.rank}, mask_status", mask_status, (torch.int32,), self.group_size)
+        if self._lanes is not None:
+            self._lanes.query(target)
+            return
         active = self._connected - self._masked
         mask = torch.tensor([rank not in active for rank in range(self.group_size)], dtype=torch.int32, device="cpu")
         target.copy_(mask, non_blocking=True)
 
     def clean_mask_buffer(self) -> None:
         """Unmasks all connected ranks."""
+        self._before_new_mask()
         self._masked.clear()
+        self._publish_mask()
         self._forget_evictions()
 
     def _forget_evictions(self) -> None:
@@ -138,15 +197,23 @@ class StoreBuffer:
         for session in [session for session in self._sessions if _world.is_over(session.backend)]:
             self._leave(session)
 
-    def _session(self) -> Session:
-        self._peers("", ())
+    def _known_session(self) -> Session | None:
         wanted = self._connected - self._masked
-        session = next((session for session, members in self._sessions.items() if members == wanted), None)
+        return next((session for session, members in self._sessions.items() if members == wanted), None)
+
+    def _session(self) -> Session:
+        with contextlib.nullcontext() if self._lanes is None else self._lanes.lock:
+            return self._find_or_meet()
+
+    def _find_or_meet(self) -> Session:
+        self._peers("", ())
+        wanted, session = self._connected - self._masked, self._known_session()
         if session is None:
             session = self._meet(sorted(wanted))
             session.buffer.set_timeout(self._timeout)
             self._sessions[session] = set(session.members)
             self._masked |= wanted.difference(session.members)
+            self._publish_mask()
         try:
             session.backend.resume()  # raises if this rank was evicted
         except dist.DistBackendError:
@@ -157,7 +224,7 @@ class StoreBuffer:
     def _meet(self, wanted: list[int]) -> Session:
         """Makes a world of those ranks that arrive in time. The first to stop waiting decides who they are."""
         if wanted == [self.rank]:
-            return Session(world_of_one(), wanted)
+            return Session(world_of_one(), wanted, lanes=self._lanes)
         store, name, count = self._meeting_place(), f"{sum(1 << rank for rank in wanted):x}", 0
         while store.check([f"{name}/{count}/members"]):
             count += 1
@@ -169,12 +236,13 @@ class StoreBuffer:
         if self.rank not in members:
             raise TimeoutError(f"mooncake.ep: rank {self.rank} came too late: ranks {members} have masked it after timeout_ms")
         timeout = timedelta(seconds=self._metadata_timeout)
-        return Session(_world.join(store, name, members.index(self.rank), len(members), timeout), members)
+        return Session(_world.join(store, name, members.index(self.rank), len(members), timeout), members, lanes=self._lanes)
 
     def _record(self, session: Session, lost: list[int]) -> None:
         if session in self._sessions:
             self._masked |= self._sessions[session].intersection(lost)
             self._sessions[session].difference_update(lost)
+            self._publish_mask()
 
     def barrier(self) -> None:
         """Waits for the active ranks, and masks those that do not come."""
@@ -200,6 +268,13 @@ class StoreBuffer:
         stats = cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats
         local, options = self.num_experts_per_rank, _padded.Options(use_fp8, round_scale, use_ue8m0, *stats)
         experts, limit = self.group_size * local if num_experts is None else num_experts, num_max_dispatch_tokens_per_rank
+
+        def checked() -> tuple[_padded.Request, _lane_steps.Watch]:
+            return Sizes(self._ranks_with(experts, [self.rank]), experts, limit).request(x, topk_idx, options), _lane_steps.Watch()
+
+        lanes = self._linked_lanes(x)
+        if lanes and (results := _lane_steps.dispatch(lanes, checked, True, return_recv_hook, fields=4)):
+            return results
         if _graphs.capturing(x):
             self._peers("", ())
             sizes = Sizes(self._ranks_with(experts, [self.rank]), experts, limit)
@@ -254,6 +329,8 @@ class StoreBuffer:
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Returns (combined_x, event, hook)."""
         options: dict[str, Any] = {"zero_copy": zero_copy, "out": out, "combine_wait_recv_cost_stats": combine_wait_recv_cost_stats}
+        if self._lanes and _lane_steps.takes_combine(self._lanes, handle):
+            return _lane_steps.combine(self._lanes, x, topk_idx, topk_weights, handle, return_recv_hook, **options)
         if _graphs.capturing(x):
             return _replay.capture_combine(x, topk_idx, topk_weights, handle, self._replay_combine, return_recv_hook, **options)
         try:
@@ -276,6 +353,9 @@ class StoreBuffer:
 
     def destroy(self) -> None:
         """Leaves in order. The other ranks need not call it."""
+        if self._lanes is not None:
+            self._lanes.close()
+            self._lanes = None
         for session in list(self._sessions):
             self._leave(session)
         self._connected, self._masked, self._store = {self.rank}, set(), None

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 from serry import _graphs
-from serry.ep import EventOverlap, _checks, _padded, _replay
+from serry.ep import EventOverlap, _checks, _lane_steps, _padded, _replay
 
 from ._ep_pool import Pool
 from ._ep_session import Handle, Hook, OnLoss, Session, Sizes, capture_dispatch, checked_handle, combine_buffer, size_hint
@@ -21,7 +21,7 @@ __all__ = ["Buffer", "EventOverlap"]
 
 
 class Buffer:
-    """Dispatch and combine over a process group. Rank r holds the r-th share of the experts. The size arguments have no effect."""
+    """Dispatch and combine over a process group. Rank r holds the r-th share of the experts. Only steps in kernels use the size."""
 
     create_elastic = StoreBuffer
     capture = staticmethod(StoreBuffer.capture)
@@ -32,6 +32,7 @@ class Buffer:
         self.group, self.backend, self.num_ep_buffer_bytes = group, group, num_ep_buffer_bytes
         self.rank, self.group_size = int(group.rank()), int(group.size())
         self._pool = Pool.for_new_buffer(group, "drop")
+        self._pool.offer_lanes(group, int(num_ep_buffer_bytes or 0))
         self.connect()
 
     def connect(self, is_update: bool = False) -> None:
@@ -56,11 +57,18 @@ class Buffer:
         if unmasked is not None:
             self._unmasked = unmasked
         lane = self._pool.connections - self._connection
-        if self._world is None or not self._unmasked >> self.rank & 1:
-            self._last = self._pool.session(lane, 1 << self.rank)
-        else:
-            self._last = self._pool.for_mask(self.group, lane, self.group_size, self._unmasked)
+        with self._pool.exclusive():
+            if self._world is None or not self._unmasked >> self.rank & 1:
+                self._last = self._pool.session(lane, 1 << self.rank)
+            else:
+                self._last = self._pool.for_mask(self.group, lane, self.group_size, self._unmasked)
         return self._last
+
+    def _watch(self, active_ranks: Any, timeout_us: Any) -> _lane_steps.Watch:
+        """Checks the mask and the timeout of a step in kernels."""
+        mask, has_mirror = self._mask(active_ranks), isinstance(self.group, Group)
+        self._pool.mirrored = has_mirror and mask is self.group.mirror
+        return _lane_steps.Watch(None if active_ranks is None and not has_mirror else mask, _seconds(timeout_us))
 
     def _mask(self, active_ranks: Any) -> torch.Tensor:
         """Checks the caller's mask. Elements beyond the group's size are ignored."""
@@ -117,6 +125,17 @@ class Buffer:
             use_fp8: None is True.
         """
         limit, fp8 = num_max_dispatch_tokens_per_rank, use_fp8 is not False
+
+        def checked() -> tuple[_padded.Request, _lane_steps.Watch]:
+            request = Sizes(self.group_size, num_experts, limit).request(x, topk_idx, _padded.Options(fp8))
+            return request, self._watch(active_ranks, timeout_us)
+
+        if self._pool.lanes is not None and _lane_steps.is_for_gpu(x):
+            if self._pool.follow(self.group) is not self._world:
+                self._start_over()
+            lanes = self._pool.linked_lanes()
+            if lanes and (results := _lane_steps.dispatch(lanes, checked, True, return_recv_hook)):
+                return results
         if _graphs.capturing(x):
             self._mask(active_ranks)
             sizes = Sizes(self.group_size, num_experts, limit)
@@ -137,7 +156,8 @@ class Buffer:
         gone = self.group.gone() if isinstance(self.group, Group) and mask is self.group.mirror else 0
         mask, ids = self._fetch(mask, topk_idx)
         unmasked = gone | bits(rank for rank, active in enumerate(mask.tolist()) if active)
-        self._pool.readmit(unmasked, timeout)
+        with self._pool.exclusive():
+            self._pool.readmit(unmasked, timeout)
         session = self._session(unmasked)
         session.buffer.set_timeout(timeout)
         return session, ids
@@ -169,6 +189,9 @@ class Buffer:
         out: torch.Tensor | None = None,
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Sums the experts' rows at each token's source, and returns (combined_x, event, hook). Lost ranks become 0 in active_ranks."""
+        if (lanes := self._pool.lanes) and _lane_steps.takes_combine(lanes, handle):
+            checked = functools.partial(self._watch, active_ranks, timeout_us)
+            return _lane_steps.combine(lanes, x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, checked=checked)
         if _graphs.capturing(x):
             self._mask(active_ranks)
             replay = functools.partial(self._replay_combine, active_ranks, _seconds(timeout_us))

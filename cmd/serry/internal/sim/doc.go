@@ -14,6 +14,8 @@
 // a refused read breaks its connection and holds up the others, and completions come late. In these worlds, links between hosts move to
 // internal/transport/rdmapipe under traffic, and back to TCP when a rail fails.
 //
+// In some worlds on one host, each rank also queues steps of package lanes on a GPU, which runs on while the host does not.
+//
 // # What is not simulated
 //
 // The simulator leaves out how processes find each other (mesh's dialling, rendezvous, and pg.Join before its first request to a member),

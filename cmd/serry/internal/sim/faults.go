@@ -86,6 +86,8 @@ type Coverage struct {
 	Operations int // steps of the program from which at least one process returned
 	Groups     int // groups in which those steps ran
 	Faults     int // faults after the world had formed; Restart, Replay, Skew, Join, OnRail and RailFails do not count
+
+	LaneOperations int // dispatches and combines that the GPUs of survivors have decided
 }
 
 func (w *World) count(k Kind) {

@@ -61,6 +61,7 @@ type proc struct {
 	rate        float64
 
 	prog    program
+	gpu     *laneGPU // nil unless the world has lanes
 	events  []history.Event
 	pending int // operations issued and not waited for
 }

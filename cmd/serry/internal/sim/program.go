@@ -206,6 +206,9 @@ func (p *proc) live(found bool) {
 		p.makeMistake(ctx)
 		return
 	}
+	if !p.openLanes(ctx, found) {
+		return
+	}
 	for p.prog.at < len(w.steps) {
 		st := &w.steps[p.prog.at]
 		if !p.runStep(ctx, st) {
@@ -218,10 +221,11 @@ func (p *proc) live(found bool) {
 	}
 	for !p.prog.quiet {
 		p.prog.tail++
-		if !p.runStep(ctx, &step{op: history.Boundary}) || !p.quiet(ctx) {
+		if !p.runStep(ctx, &step{op: history.Boundary}) || !p.queuePasses(ctx) || !p.quiet(ctx) {
 			return
 		}
 	}
+	_ = p.gpu.Drain()
 	p.over = true
 	if p.leaves() {
 		w.recordFault(p, history.Leave, 0, true)
@@ -370,6 +374,9 @@ func (p *proc) runStep(ctx context.Context, st *step) bool {
 	}
 	if st.op == history.Step {
 		return p.expertStep(ctx, st)
+	}
+	if !st.async && !p.queuePasses(ctx) {
+		return false
 	}
 	g := p.prog.groups[st.group]
 	if g == nil {

@@ -143,6 +143,7 @@ func (w *World) check(c *history.Checker) {
 		w.Bad = append(w.Bad, history.Violation{Property: v.Property, Text: v.Text})
 	}
 	w.checkOutages()
+	w.checkLanes()
 	if w.Coverage.short() && w.alive() {
 		w.violate("P5", "the world ends too early, and somebody is left: %+v", w.Coverage)
 	}

@@ -73,3 +73,15 @@ func TestReplay(t *testing.T) {
 		require.Equal(t, a.Trace, b.Trace, "seed %d runs differently the second time", seed+1)
 	}
 }
+
+func TestLanes(t *testing.T) {
+	var r Runner
+	defer r.Close()
+	operations := 0
+	for seed := range uint64(max(*runs, 100)) {
+		x := r.Run(*first+seed, Options{Hosts: 1})
+		require.Empty(t, x.Violations, "seed %d", x.Seed)
+		operations += x.Coverage.LaneOperations
+	}
+	require.Greater(t, operations, 1000)
+}

@@ -207,7 +207,7 @@ func (w *World) newProc(h *machine, slot int, rejoin bool) *proc {
 	le.PutUint64(p.nonce[:], uint64(p.pid)+1)
 	p.regions = devsim.NewRegistry(uint64(p.pid) + 1)
 	arena := arenaBytes * w.scale()
-	if w.experts != nil {
+	if w.experts != nil || w.hasLanes() {
 		arena *= 3
 	}
 	p.arena = w.pool.take(arena+heapBytes, true)

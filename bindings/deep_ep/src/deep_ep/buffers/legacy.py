@@ -11,6 +11,7 @@ import serry.ep
 import torch
 from serry import _graphs
 from serry.ep import _abi, _checks, _kernels
+from serry.ep._lane_steps import LaneHandle
 from serry.ep._padded import PaddedHandle
 from serry.ep._readmission import Readmission
 
@@ -145,6 +146,8 @@ class Buffer(serry.ep.Buffer):
         received, counts, native, event, hook = super().low_latency_dispatch(
             x, _without(topk_idx, masked), num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs
         )
+        if isinstance(native, LaneHandle):
+            return received, counts, native, event, hook
         shape, ranks = native._step.shape, self._channel.backend.ranks
         handle = LowLatencyHandle.of(native, range(ranks), ranks, (shape.max_tokens, shape.hidden, shape.experts))
         handle.masked = masked
@@ -172,35 +175,53 @@ class Buffer(serry.ep.Buffer):
     def low_latency_update_mask_buffer(self, rank_to_mask: int, mask: bool = False) -> None:
         """Stops or resumes this rank's use of a rank's experts. A rank that masks itself sends no tokens. A lost rank stays masked."""
         rank = _checks.number("deep_ep: rank_to_mask", rank_to_mask, 0, self.group_size - 1)
+        if self._lanes is not None:
+            self._lanes.drain()
         self._masked = self._masked | {rank} if mask else self._masked - {rank}
+        self._mask_lanes()
+
+    def _mask_lanes(self) -> None:
+        if self._lanes is not None:
+            self._lanes.skip(255 if self.rank in self._masked else sum(1 << rank for rank in self._masked) & 255)
+            self._publish_mask()
 
     def low_latency_clean_mask_buffer(self) -> None:
         """Unmasks all ranks that have not died. One that was evicted for being late returns in the next dispatch.
 
         That needs a process group of another backend than serry, from which the rank would be evicted too.
         """
+        if self._lanes is not None:
+            self._lanes.reset()
         self._masked = set()
         if self._channel.own_world and self._channel.derive is None:
             self._readmission.request(self._channel.backend, self._agreed_ranks)
+        self._mask_lanes()
 
     def _readmit(self) -> None:
         """Brings back the late ranks that low_latency_clean_mask_buffer has unmasked."""
-        readmission = self._readmission
-        if not readmission.due:
-            return
+        with self._exclusive():
+            if self._readmission.due:
+                self._admit(self._readmission)
+
+    def _admit(self, readmission: Readmission) -> None:
         timeout = timedelta(seconds=self._channel.timeout / 1e9 or _TIMEOUT)
         if readmission.evicted:
             self._reopen(lambda world: readmission.rejoin(world, timeout))
-        self.synchronize()
+        self._channel.drain()
         readmission.admit(self._channel.backend, set(range(self.group_size)) - self._masked, timeout)
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
         """Writes 1 into int32 [ranks] for each rank that is masked, or was missing from the newest dispatch, combine or join."""
+        if not self._query_lanes(_checks.target("mask_status", mask_status, _checks.IDS, self.group_size)):
+            masked = self._masked_ranks()
+            mask = torch.tensor([masked >> rank & 1 for rank in range(self.group_size)], dtype=torch.int32, device="cpu")
+            mask_status.copy_(mask, non_blocking=True)
+
+    def _masked_ranks(self) -> int:
         _, present = self._agreed_ranks()
         returning = range(self.group_size) if self._readmission.evicted else self._readmission.late
         masked = [rank in self._masked or not (present >> rank & 1 or rank in returning) for rank in range(self.group_size)]
-        mask = torch.tensor(masked, dtype=torch.int32, device="cpu")
-        _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask, non_blocking=True)
+        return sum(out << rank for rank, out in enumerate(masked))
 
     def _masked_experts(self, num_experts: Any) -> torch.Tensor | None:
         """Returns bool [experts], true for those that this rank would send to a masked one. None: no mask, or a bad num_experts."""

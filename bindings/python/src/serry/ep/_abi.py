@@ -162,6 +162,7 @@ def load() -> ctypes.CDLL:
         function = getattr(library, f"serry_ep_{name}")
         function.restype, function.argtypes = c_int, [c_uint64, *arguments, POINTER(Error)]
     library.serry_gpu_fetch.argtypes = [c_uint64, c_void_p, c_void_p, c_uint64, c_uint64, POINTER(Error)]
+    library.serry_lanes.argtypes = [c_int, c_uint64, _handle, c_void_p, ctypes.c_size_t, POINTER(Error)]
     for name in "release", "free_rows", "free_routing":
         function = getattr(library, f"serry_ep_{name}")
         function.restype, function.argtypes = None, [c_uint64]

@@ -18,6 +18,8 @@ from . import _abi, _checks, _gradients, _world
 from ._channel import Channel, Settings, Shape, State
 from ._errors import reason
 from ._kernels import KernelSettings
+from ._lane_setup import LaneSetup
+from ._lanes import Lanes, gpu_in_use, warn
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
 
@@ -26,14 +28,7 @@ _POLICIES = {"fail": _abi.FAIL, "rerun": _abi.RERUN, "drop": _abi.CONTINUE, "ren
 _out_of_step: set[int] = set()  # groups in which this process, a replacement, has failed to take over a buffer
 
 
-def _gpu_in_use() -> torch.device:
-    """Returns the current GPU if the program has a context there, and otherwise the CPU. It creates no context."""
-    if torch.cuda.is_initialized() and torch._C._cuda_hasPrimaryContext(index := torch.cuda.current_device()):
-        return torch.device("cuda", index)
-    return _abi.CPU
-
-
-class BufferBase(KernelSettings):
+class BufferBase(KernelSettings, LaneSetup):
     """The part of :class:`Buffer` that does not move rows."""
 
     _quiet = False
@@ -91,16 +86,19 @@ class BufferBase(KernelSettings):
                 self._channel.configure(Settings(policy, strict, quiet=self._quiet))
                 self._place(placement, replicas, num_experts)
                 self._first_replicas = self._channel.settings.replicas
+                lanes = self._offer_lanes()
                 if self._joined:
-                    self._inherit(explicit_experts=num_experts is not None)
+                    self._inherit(lanes, explicit_experts=num_experts is not None)
             except ValueError as error:
                 if self._joined:
                     raise ValueError(f"serry.ep: rank {self.rank} cannot take over the buffer: {reason(error)}") from None
                 self._refuse(error)
-            if (gpu := self._only_on or _gpu_in_use()) != _abi.CPU:
+            if self._lanes is not None:  # they have taken num_rdma_bytes
+                self._channel.gpu_bytes = self._channel._unreserved = gpu_bytes - self._lanes.size
+            if (gpu := self._only_on or gpu_in_use()) != _abi.CPU:
                 self._channel.prepare(gpu)
             if not self._joined:
-                self._agree()
+                self._agree_on_lanes(lanes, Shape(experts=self.num_experts or 1, renormalise=self._renormalise))
             self._bequeath()
         except BaseException:
             self._give_up()
@@ -110,17 +108,21 @@ class BufferBase(KernelSettings):
         """Leaves the buffer after a failed start. A replacement is out of step with the others from then on."""
         if self._joined:
             _out_of_step.add(self._channel.backend.handle)
+        self._close_lanes()
         self._channel.drop()
 
     def _reopen(self, rejoin: Callable[[Any], Any]) -> None:
         """Takes the buffer over from this rank's evicted self. rejoin returns a new backend for the old one."""
         old, settings = self._channel, self._channel.settings
         channel = Channel(rejoin(old.backend), old.own_world, old.lends, old.stops, old.gpu_bytes)
-        old.drop()
+        if self._lanes is None:
+            old.drop()
+        else:
+            self._lanes.retired.append(old)
         self._channel = channel
         channel.configure(settings._replace(placement=None, replicas=self._first_replicas))
+        self._inherit(None if old.link is None else self._lanes, explicit_experts=False)
         channel.set_timeout(old.timeout)
-        self._inherit(explicit_experts=False)
         self._bequeath()
 
     def _description(self) -> dict[str, Any]:
@@ -134,13 +136,14 @@ class BufferBase(KernelSettings):
             "repair": self._inherits_repair or self._channel.derive is not None,
             "first_replicas": self._first_replicas,
             "replicas": s.replicas,
+            "lane_bytes": self._lane_bytes,
             "placement": None if s.placement is None else s.placement.view(self.group_size, -1).tolist(),
         }
 
     def _bequeath(self) -> None:
         self._channel.attach(json.dumps(self._description()).encode())
 
-    def _inherit(self, explicit_experts: bool) -> None:
+    def _inherit(self, lanes: Lanes | None, explicit_experts: bool) -> None:
         """Compares a replacement's settings with those of the others, and takes their present placement."""
         try:
             mine, theirs = self._description(), json.loads(self._channel.attached())
@@ -151,6 +154,7 @@ class BufferBase(KernelSettings):
             if mine[name] != theirs[name] and mine[name] not in accepted:
                 raise ValueError(f"{name} is {mine[name]!r}, but the other ranks have {theirs[name]!r}")
 
+        self._inherit_lanes(lanes, theirs["lane_bytes"] if theirs["ranks"] == self.group_size else 0)
         compare("on_failure")
         compare("strict")
         self._first_replicas, self._inherits_repair = theirs["first_replicas"], theirs["repair"]
@@ -183,15 +187,22 @@ class BufferBase(KernelSettings):
                 with contextlib.suppress(DistBackendError):
                     step.complete()
         finally:
+            self._close_lanes()
             self._channel.close()
 
     def __del__(self) -> None:
         channel = getattr(self, "_channel", None)
+        if self._lanes is not None:
+            self._lanes.drop()  # first, because it waits for the queued steps
         if channel is not None and not channel.in_graph and not any(step.pending for step in channel.steps):
             channel.drop()  # otherwise that happens when the hooks and graphs are gone too
 
     def synchronize(self) -> None:
-        """Ends the steps that are in flight, as :func:`serry.boundary` needs. All ranks call it together. Handles stay valid."""
+        """Ends the steps that are in flight, as :func:`serry.boundary` needs. All ranks call it together. Handles stay valid.
+
+        With steps in kernels it waits for the GPU. It raises the error that has stopped those, after which they work again.
+        """
+        self._synchronize_lanes()
         self._channel.drain()
 
     def set_timeout(self, timeout: float | timedelta | None) -> None:
@@ -214,6 +225,8 @@ class BufferBase(KernelSettings):
             try:
                 if self._channel.derive is not None:
                     raise ValueError("set_placement cannot be used while a Repair places the experts")
+                if placement is not None or replicas != 1:
+                    self._refuse_if_captured("a placement")
                 self._place(placement, replicas, self.num_experts if num_experts is None else num_experts)
             except ValueError as error:
                 self._refuse(error)
@@ -249,6 +262,9 @@ class BufferBase(KernelSettings):
         self._weights_name = name
 
     def _place(self, placement: Any, replicas: Any, num_experts: Any) -> None:
+        if self._channel.link is not None and self.group_size != self._channel.backend.ranks:
+            warn("the group has grown")
+            self._unlink()
         self.group_size = self._channel.backend.ranks
         slots = None if placement is None else _checks.placement(placement, self.group_size)
         if num_experts is None and slots is not None:

@@ -11,7 +11,7 @@ import torch
 
 from .. import _graphs
 from .._compiler import not_compiled
-from . import _abi, _autograd, _checks, _hooks, _padded, _replay, _rows, _worst_case
+from . import _abi, _autograd, _checks, _hooks, _lane_steps, _padded, _replay, _rows, _worst_case
 from ._abi import pointer
 from ._base import BufferBase
 from ._channel import Shape, State
@@ -34,7 +34,7 @@ class Buffer(BufferBase):
         group: a process group of any backend; None is the default one. Only a group of the backend serry admits replacements.
         num_nvl_bytes: GPU memory to reserve for the rows that other ranks read. If it does not fit, the buffer warns and goes on. Steps
             that need more allocate it.
-        num_rdma_bytes: is added to num_nvl_bytes.
+        num_rdma_bytes: is added to num_nvl_bytes. With SERRY_EP_KERNELS it is the memory for steps in kernels instead.
         on_failure: what happens to a step in which a rank is lost. "fail" raises :class:`serry.RankLost`. "rerun" raises
             :class:`Rerun`, on which :meth:`run` repeats the step. "drop" finishes without the rank's experts, and "renormalise" also
             scales the other weights of their tokens to the same sum.
@@ -311,10 +311,17 @@ class Buffer(BufferBase):
             no memory, unless x requires a gradient: then it is zero.
         """
         options = _padded.Options(use_fp8, round_scale, use_ue8m0, cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats)
-        captured = _graphs.capturing(x)
+        captured, limit = _graphs.capturing(x), num_max_dispatch_tokens_per_rank
+
+        def checked() -> tuple[_padded.Request, _lane_steps.Watch]:
+            return self._lane_request(self._experts(num_experts), x, topk_idx, limit, rows_per_expert, options), _lane_steps.Watch()
+
+        lanes = self._lanes_for(x)
+        if lanes and (results := _lane_steps.dispatch(lanes, checked, self._column_major_scales, return_recv_hook)):
+            return results
         try:
             experts = self._experts(num_experts)
-            local, limit = len(self._local.get(experts) or self.local_experts(experts)), num_max_dispatch_tokens_per_rank
+            local = len(self._local.get(experts) or self.local_experts(experts))
             request = _padded.Request(x, topk_idx, limit, local, self.group_size, rows_per_expert, options, self._only_on)
             shape = request.shape(experts, self._renormalise)
             self._channel.layer(shape)
@@ -374,16 +381,13 @@ class Buffer(BufferBase):
         self._readmit()
         return Buffer.dispatch(self, x, **arguments)
 
-    def _readmit(self) -> None:
-        """Runs before each replayed dispatch, for a subclass that lets late ranks return."""
-
     def _renumbering(self, experts: int) -> _abi.Renumbering | None:
         """Returns the table through which the ids of a replayed step go."""
         return None
 
     def get_next_low_latency_combine_buffer(self, handle: Handle) -> torch.Tensor:
         """Returns memory for the experts' results, which low_latency_combine does not copy. It must not be written after that."""
-        if isinstance(handle, _replay.Dispatch):
+        if isinstance(handle, _replay.Dispatch | _lane_steps.LaneHandle):
             return handle.results()
         step = before_combine(self._channel, handle, padded=True)._combining_step()
         return step.results((*handle._rows, step.shape.hidden))
@@ -415,6 +419,8 @@ class Buffer(BufferBase):
             [tokens, hidden], an event, and the hook or None.
         """
         stats = combine_wait_recv_cost_stats
+        if self._lanes and _lane_steps.takes_combine(self._lanes, handle):
+            return _lane_steps.combine(self._lanes, x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, stats)
         if _graphs.capturing(x):
             return _replay.capture_combine(x, topk_idx, topk_weights, handle, None, return_recv_hook, zero_copy, out, stats)
         try:
@@ -503,14 +509,9 @@ class Buffer(BufferBase):
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
         """Writes 1 for each rank that :meth:`active_ranks` lacks, and 0 for the others, into int32 [ranks]."""
-        active = self.active_ranks()
-        mask = torch.tensor([rank not in active for rank in range(self.group_size)])
-        _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask)
-
-    def _agreed_ranks(self) -> tuple[int, int]:
-        """Returns the epoch of the newest dispatch, combine or join, and its ranks as bits. They are equal on all survivors."""
-        info = self._channel.info()
-        return info.agreed_epoch, _abi.mask(info.agreed)
+        if not self._query_lanes(_checks.target("mask_status", mask_status, _checks.IDS, self.group_size)):
+            active = self.active_ranks()
+            mask_status.copy_(torch.tensor([rank not in active for rank in range(self.group_size)]))
 
     def _barrier(self) -> None:
         """Ends the steps in flight, and waits for all active ranks."""

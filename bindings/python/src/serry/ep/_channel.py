@@ -24,6 +24,7 @@ from . import _abi, _checks
 from ._abi import Owned, pointer
 from ._errors import Rerun, StepFailed, detached, exception, reason, report
 from ._gradients import Unreduced
+from ._lanes import Link
 from ._sums import SumMemory
 
 #: How many steps the library has in flight.
@@ -121,6 +122,8 @@ class Channel:
 
     dispatch_ranks: Any = None
     """The ranks of the last dispatch that has ended, as the library's words."""
+    link: Link | None = None
+    """For steps in kernels among the same ranks."""
     _base = 0
 
     def __init__(self, backend: Any, own_world: bool, lends: bool, stops: Callable[[], bool], gpu_bytes: int = 0) -> None:
@@ -247,6 +250,13 @@ class Channel:
         if nanoseconds != self.timeout:
             self.call(self.library.serry_ep_set_timeout, self._base, nanoseconds)
             self.timeout = nanoseconds
+            if self.link is not None:
+                self.link.set_timeout(nanoseconds)
+
+    def unlink(self) -> None:
+        link, self.link = self.link, None
+        if link is not None:
+            link.close()
 
     def follow(self, device: torch.device) -> None:
         """Makes the library use a GPU's current stream."""
@@ -368,6 +378,7 @@ class Channel:
             return
         base, self._base = self._base, 0
         try:
+            self.unlink()
             self.sums.clear()
             self.configure(Settings())
             self.call(self.library.serry_ep_close, base)

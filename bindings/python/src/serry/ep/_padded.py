@@ -33,7 +33,7 @@ class Request:
         self.rows = rows = _checks.rows(x, on=on)
         (count, hidden), self.stats = rows.shape, options.cumulative_local_expert_recv_stats
         self.ids, self.local, self.options = _checks.topk_idx(topk_idx, count, rows.device), local, options
-        self.limit = _checks.number("num_max_dispatch_tokens_per_rank", max_tokens, 1)
+        self.ranks, self.limit = ranks, _checks.number("num_max_dispatch_tokens_per_rank", max_tokens, 1)
         self.block = self.limit * ranks if block is None else _checks.number("rows_per_expert", block, 1)
         _checks.number("local experts * ranks * num_max_dispatch_tokens_per_rank", local * self.block, 0)
         self.differentiable = _autograd.wanted(rows)

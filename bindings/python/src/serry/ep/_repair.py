@@ -138,6 +138,7 @@ class Repair:
                     raise ValueError("buffer has a Repair already")
                 if buffer.num_experts is None:
                     raise ValueError("buffer must be made with num_experts or placement")
+                buffer._refuse_if_captured("a Repair")
                 tensors = _checked(weights)
                 held = ([] if joining else buffer.local_experts()) if loaded is None else loaded
                 config = _configure(tensors, buffer.num_experts, held)

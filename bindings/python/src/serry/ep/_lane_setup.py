@@ -1,0 +1,179 @@
+"""How the ranks of a buffer agree on steps in kernels, and what a buffer does with its lanes."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import torch
+from torch.distributed import DistBackendError
+
+from .. import _graphs
+from . import _abi, _lane_steps, _lanes, _padded
+from ._channel import Channel, Shape
+from ._errors import StepFailed
+from ._lanes import Lanes, Link, Unsupported
+
+
+class LaneSetup:
+    """The part of a buffer that concerns its lanes. Without them, its methods do nothing."""
+
+    _channel: Channel
+    _only_on: torch.device | None
+    on_failure: Any
+    rank: int
+    group_size: int
+    num_rdma_bytes: int
+
+    _lanes: Lanes | None = None
+    """The buffer's own lanes, on which its low-latency steps run."""
+    _lane_bytes = 0
+    """The size of the lanes with which all ranks have a link, or 0."""
+
+    def _against_lanes(self) -> str | None:
+        settings = self._channel.settings
+        if self.on_failure != "drop":
+            return f'on_failure is "{self.on_failure}", but must be "drop", which enable_shrink=True selects'
+        if self._channel.derive is not None:
+            return "a Repair places the experts"
+        if settings.placement is not None or settings.replicas > 1:
+            return "the buffer has replicas or a placement"
+        return None
+
+    def _offer_lanes(self) -> Lanes | None:
+        """Returns the lanes that this rank would like to link with the others'."""
+        if (why := self._against_lanes()) is None:
+            self._lanes = _lanes.offer(self.rank, self.group_size, int(self.num_rdma_bytes or 0), self._choose_link, self._only_on)
+        elif _lanes.wanted():
+            _lanes.warn(why)
+        return self._lanes
+
+    def _new_link(self, lanes: Lanes | None) -> Link:
+        # A world of its own has a Boundary only in _readmit, where a gate may be waiting.
+        return Link(lanes, self._channel.backend, (1 << self.group_size) - 1, drains=not self._channel.own_world)
+
+    def _agree_on_lanes(self, lanes: Lanes | None, shape: Shape) -> None:
+        """Is the first comparison of the ranks' settings. The hidden size carries the offer, so that this costs no further step."""
+        try:
+            self._channel.agree(shape._replace(hidden=1 if lanes is None else 2))
+        except StepFailed as error:
+            if "has Hidden" not in str(error):
+                raise
+            self._channel.agree(shape)
+            self._withdraw(lanes)
+            return
+        if lanes is None:
+            return
+        self._channel.link = link = self._new_link(lanes)
+        if link.form():
+            self._lane_bytes = lanes.size
+        else:
+            self._channel.unlink()
+            self._close_lanes()
+
+    def _inherit_lanes(self, lanes: Lanes | None, size: int) -> None:
+        """Joins the link of the other ranks, whose lanes have a size. Their graphs cannot fall back, so this rank must fit."""
+        if not size:
+            self._withdraw(lanes)
+            return
+        with contextlib.suppress(DistBackendError):  # without lanes, it only leaves the link
+            self._channel.link = self._new_link(lanes)
+        link = self._channel.link
+        if lanes is None or link is None:
+            raise ValueError(f"the other ranks run steps in kernels, but {_lanes.VARIABLE} is off here, or a warning has said why not")
+        if link.spans_hosts or lanes.size != size:
+            raise ValueError(f"the other ranks run steps in kernels, which needs their host and their buffer size of {size} bytes")
+        self._lane_bytes = size
+
+    def _withdraw(self, lanes: Lanes | None) -> None:
+        if lanes is not None:
+            _lanes.warn("another rank has the variable off, or has warned that it cannot use it")
+            self._close_lanes()
+
+    def _close_lanes(self) -> None:
+        lanes, self._lanes = self._lanes, None
+        if lanes is not None:
+            lanes.close()
+
+    def _choose_link(self, mask: int) -> Link | None:
+        self._readmit()
+        self._publish_mask()
+        return self._channel.link
+
+    def _readmit(self) -> None:
+        """Runs before a replayed dispatch, for a subclass that lets late ranks return."""
+
+    def _exclusive(self) -> Any:
+        """Returns a context that keeps _choose_link from running."""
+        return contextlib.nullcontext() if self._lanes is None else self._lanes.lock
+
+    def _agreed_ranks(self) -> tuple[int, int]:
+        """Returns the epoch of the newest dispatch, combine or join, and its ranks as bits. They are equal on all survivors."""
+        info, link = self._channel.info(), self._channel.link
+        newest = info.agreed_epoch, _abi.mask(info.agreed)
+        return newest if link is None else link.newest(*newest)
+
+    def _masked_ranks(self) -> int:
+        """Returns the mask as far as the host knows it, as bits."""
+        return ~self._agreed_ranks()[1]
+
+    def _publish_mask(self) -> None:
+        if self._lanes is not None:
+            with self._lanes.lock:
+                self._lanes.set_masked(self._masked_ranks())
+
+    def _query_lanes(self, mask: torch.Tensor) -> bool:
+        """Queues the query of the mask, if the buffer has lanes for its ranks."""
+        if self._lanes is None or self._lanes.ranks != self.group_size:
+            return False
+        self._publish_mask()
+        self._lanes.query(mask)
+        return True
+
+    def _refuse_if_captured(self, what: str) -> None:
+        if self._lanes is not None and self._lanes.captured:
+            raise ValueError(f"{what} cannot follow the capture of steps in kernels, which would not notice it: turn {_lanes.VARIABLE} off")
+
+    def _synchronize_lanes(self) -> None:
+        """Waits for the GPU. If the lanes have stopped, it resets them and raises their error."""
+        if self._lanes is None:
+            return
+        _lane_steps.finish_all(self._lanes)
+        self._lanes.drain()
+        try:
+            self._lanes.check()
+        except Exception:
+            self._lanes.reset()
+            raise
+
+    def _lanes_for(self, x: Any) -> Lanes | None:
+        """Returns the lanes if a dispatch should try them. An eager one maps a joiner here, and not beside a waiting gate."""
+        if self._lanes is None or not _lane_steps.is_for_gpu(x):
+            return None
+        self._lanes.check()
+        with self._lanes.lock:
+            link = self._channel.link
+        if link is None or self._channel.backend.ranks != self.group_size:
+            return None
+        if _graphs.capturing(x) or link.form():
+            return self._lanes
+        self._unlink()
+        self._bequeath()
+        return None
+
+    def _unlink(self) -> None:
+        """Falls back for good. A graph that was captured before masks all ranks."""
+        if self._lanes is not None:
+            self._lanes.reset()
+        self._channel.unlink()
+        self._lane_bytes = 0
+
+    def _bequeath(self) -> None:
+        raise NotImplementedError
+
+    def _lane_request(self, experts: int, x: Any, ids: Any, limit: Any, block: Any, options: _padded.Options) -> _padded.Request:
+        if why := self._against_lanes():
+            raise Unsupported(why)
+        if experts % self.group_size:
+            raise Unsupported("num_experts is no multiple of the number of ranks")
+        return _padded.Request(x, ids, limit, experts // self.group_size, self.group_size, block, options, self._only_on)

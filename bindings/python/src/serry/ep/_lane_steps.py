@@ -1,0 +1,269 @@
+"""Low-latency steps on the lanes. Each call queues two kernels and waits for nothing, whether or not it is captured."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import enum
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+
+from .. import _graphs
+from ..errors import ranks_of
+from . import _abi, _autograd, _checks, _lanes, _padded, _rows
+from ._kernels import EventOverlap, event_after
+from ._lanes import Call, Lanes, Unsupported
+
+Hook = Callable[[], None]
+
+
+class Phase(enum.IntEnum):
+    DISPATCH = 0
+    RECEIVE = 1
+    COMBINE = 2
+    SUM = 3
+    OVER = 4
+
+
+class _Arguments(ctypes.Structure):
+    """The Go type kernels.Step."""
+
+    _fields_ = [
+        *_abi._fields(ctypes.c_void_p, "x ids weights out scales counts stats sources ranges outcome active"),
+        ("timeout", ctypes.c_int64),
+        *_abi._fields(ctypes.c_uint32, "ranks tokens max_tokens top_k id_columns local_experts hidden fp8 column_major stats_size"),
+    ]
+
+
+class Watch(NamedTuple):
+    """The active_ranks of one of Mooncake's calls, and its timeout in seconds."""
+
+    active: torch.Tensor | None = None
+    timeout: float | None = None
+
+
+class Step:
+    """A step that has a lane, from its dispatch until its sum is queued."""
+
+    def __init__(self, lanes: Lanes, arguments: _Arguments, captured: bool) -> None:
+        self.lanes, self.arguments, self.captured = lanes, arguments, captured
+        for i, step in enumerate(lanes.steps):
+            if step is not None and step.captured and not captured:  # its capture was given up
+                lanes.steps[i] = None
+        if None not in lanes.steps:
+            raise RuntimeError(f"serry.ep: with {_lanes.VARIABLE}, at most two steps can be in flight: combine one, and call its hook")
+        self.lane, self.phase = lanes.steps.index(None), Phase.DISPATCH
+        self._tensors: dict[str, torch.Tensor | None] = {}  # those that the next phase uses
+
+    def run(self, watch: Watch | None = None, **tensors: torch.Tensor | None) -> None:
+        """Queues the next phase on the current stream."""
+        lanes, arguments = self.lanes, self.arguments
+        if watch is not None:
+            tensors["active"], arguments.timeout = watch.active, int(min(watch.timeout or 0, 1e9) * 1e9)
+        for name, tensor in tensors.items():
+            setattr(arguments, name, _abi.pointer(tensor))
+        _lanes.call(Call.RUN, lanes.handle, self._stream(), self.lane, self.phase, data=arguments)
+        self.phase, self._tensors = Phase(self.phase + 1), tensors
+        lanes.steps[self.lane] = None if self.phase == Phase.OVER else self
+
+    def _stream(self) -> int:
+        """Returns the current stream, which first waits for the lane's previous one."""
+        stream = torch.cuda.current_stream(self.lanes.device)
+        before, captured = self.lanes.streams[self.lane] or (stream, False)
+        self.lanes.streams[self.lane] = stream, self.captured
+        if before != stream and captured == self.captured:
+            with torch.cuda.stream(before):
+                comparable = _graphs.thread_is_capturing() == captured
+            if comparable:
+                stream.wait_stream(before)
+            for tensor in self._tensors.values():
+                if tensor is not None:
+                    tensor.record_stream(stream)
+        return int(stream.cuda_stream)
+
+    def finish(self, phase: Phase) -> None:
+        """Is a hook. It may be called more than once."""
+        if self.phase != phase:
+            return
+        if self.lanes.steps[self.lane] is not self:
+            raise RuntimeError("serry.ep: this step was abandoned when the buffer was reset after an error")
+        if _graphs.thread_is_capturing() != self.captured:
+            raise RuntimeError("serry.ep: a step and its hooks must be captured together, or not at all")
+        self.run()
+
+    def finish_or_hook(self, with_hook: bool) -> Hook | None:
+        phase = self.phase
+        if with_hook:
+            return lambda: self.finish(phase)
+        self.finish(phase)
+        return None
+
+
+class LaneHandle(tuple[Any, ...]):
+    """(src_info, layout_range, ...), with the attributes of a Handle. In a graph, they are those of the last replay."""
+
+    step: Step
+    zero_copy_rows: torch.Tensor | None = None
+    outcome: torch.Tensor | None = None
+
+    def results(self) -> torch.Tensor:
+        """Returns the memory for a combine with zero_copy."""
+        if self.zero_copy_rows is None:
+            self.zero_copy_rows = self[0].new_empty((*self[0].shape, self.step.arguments.hidden), dtype=torch.bfloat16)
+        return self.zero_copy_rows
+
+    @property
+    def source_rank(self) -> torch.Tensor:
+        ends = (self[1] & 0xFFFFFFFF).cumsum(1)
+        source = (torch.arange(self[0].shape[1], device=ends.device)[:, None] >= ends[:, None]).sum(2).int().flatten()
+        return source.masked_fill(source == ends.shape[1], -1)
+
+    @property
+    def source_token(self) -> torch.Tensor:
+        return torch.where(self.source_rank < 0, -1, self[0].flatten())
+
+    @property
+    def active_ranks(self) -> tuple[int, ...]:
+        return ranks_of(int(self._outcome()[0]))
+
+    @property
+    def lost_weight(self) -> torch.Tensor:
+        return self._outcome()[1 : 1 + self.step.arguments.tokens].view(torch.float32).clone()
+
+    @property
+    def missing_experts(self) -> torch.Tensor:
+        tokens = self.step.arguments.tokens
+        return self._outcome()[1 + tokens :].view(tokens, self.step.arguments.top_k).clone()
+
+    def _outcome(self) -> torch.Tensor:
+        if self.outcome is None or self.step.phase != Phase.OVER:
+            raise RuntimeError("serry.ep: the step has no result yet: call combine, and its hook if it has one")
+        return self.outcome
+
+
+@contextlib.contextmanager
+def _failing_all_ranks(lanes: Lanes) -> Iterator[None]:
+    """Makes bad arguments fail the step on all ranks. In a capture nothing is sent, so there they concern only this one."""
+    try:
+        yield
+    except ValueError as error:
+        if _graphs.thread_is_capturing():
+            lanes.steps = [None if step is None or step.captured else step for step in lanes.steps]
+        else:
+            lanes.fail(error)
+        raise
+
+
+def _aligned(rows: torch.Tensor) -> torch.Tensor:
+    return rows if rows.data_ptr() % 16 == 0 else rows.clone()
+
+
+def _arguments(lanes: Lanes, request: _padded.Request, watch: Watch) -> _Arguments:
+    """Returns the shape of a step, or raises Unsupported."""
+    rows, options = request.rows, request.options
+    if rows.dtype != torch.bfloat16 or request.differentiable:
+        raise Unsupported("x is not bfloat16, or requires a gradient")
+    if rows.device != lanes.device or watch.active is not None and watch.active.device != lanes.device:
+        raise Unsupported(f"x or active_ranks is not on {lanes.device}")
+    if request.block != request.ranks * request.limit:
+        raise Unsupported("rows_per_expert is given")
+    a = _Arguments(ranks=request.ranks, max_tokens=request.limit, local_experts=request.local, top_k=request.ids.shape[1])
+    a.tokens, a.hidden = rows.shape
+    a.fp8 = 1 + bool(options.round_scale) + bool(options.use_ue8m0) if options.use_fp8 else 0
+    a.stats_size = 0 if request.stats is None else request.stats.itemsize
+    _lanes.call(Call.FITS, lanes.handle, data=a)
+    return a
+
+
+def is_for_gpu(x: Any) -> bool:
+    return not isinstance(x, torch.Tensor) or not x.is_cpu
+
+
+def dispatch(
+    lanes: Lanes, checked: Callable[[], tuple[_padded.Request, Watch]], column_major: bool, with_hook: bool, fields: int = 5
+) -> tuple[Any, torch.Tensor, Any, EventOverlap, Hook | None] | None:
+    """Returns the results of low_latency_dispatch, or None if the step must take the host's path.
+
+    checked raises ValueError or Unsupported. fields is the length of the handle.
+    """
+    try:
+        with _failing_all_ranks(lanes) if lanes.in_use else contextlib.nullcontext():
+            request, watch = checked()
+        a = _arguments(lanes, request, watch)
+    except Unsupported as error:
+        _lanes.warn(error)
+        lanes.in_use = False
+        return None
+    except ValueError:
+        if lanes.in_use:
+            raise
+        return None  # the other ranks are most likely on the host's path
+    lanes.check()
+    step = Step(lanes, a, _graphs.capturing(request.rows))
+    lanes.in_use, a.column_major = True, column_major
+    if step.captured:
+        lanes.keep_for_graph()
+    to = _padded.Destination(request, column_major)
+    scales = _padded.empty_scales(to.scales, True, column_major) if to.scales is not None and request.options.use_ue8m0 else to.scales
+    sources, ranges = to.counts.new_empty((request.local, request.block)), request.ids.new_empty((request.local, a.ranks))
+    outputs = {"out": to.rows, "scales": scales, "counts": to.counts, "stats": request.stats, "sources": sources, "ranges": ranges}
+    step.run(watch, x=_aligned(request.rows), ids=request.ids, **outputs)
+    handle = LaneHandle((sources, ranges, a.max_tokens, a.hidden, a.ranks * a.local_experts)[:fields])
+    handle.step, hook = step, step.finish_or_hook(with_hook)
+    return _rows.pair(to.rows, scales), to.counts, handle, event_after(sources), hook
+
+
+def takes_combine(lanes: Lanes, handle: Any) -> bool:
+    """Reports whether a combine belongs on the lanes. One without a handle does if the other ranks' most likely do."""
+    of_host = any(hasattr(handle, name) for name in ("_step", "native", "captured"))
+    return isinstance(handle, LaneHandle) or not of_host and any(lanes.steps)
+
+
+def combine(
+    lanes: Lanes,
+    x: Any,
+    topk_idx: Any,
+    topk_weights: Any,
+    handle: Any,
+    with_hook: bool,
+    zero_copy: bool,
+    out: torch.Tensor | None,
+    combine_wait_recv_cost_stats: torch.Tensor | None = None,
+    checked: Callable[[], Watch] = Watch,
+) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
+    """Returns the results of low_latency_combine."""
+    with _failing_all_ranks(lanes):
+        if not isinstance(handle, LaneHandle) or handle.step not in lanes.steps or handle.step.phase > Phase.COMBINE:
+            raise ValueError("handle must come from a low-latency dispatch of this buffer, and can have only one combine")
+        step, a, on, watch = handle.step, handle.step.arguments, lanes.device, checked()
+        if _graphs.thread_is_capturing() != step.captured:
+            raise ValueError("a dispatch and its combine must be captured together, or not at all")
+        if zero_copy and handle.zero_copy_rows is None:
+            raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle")
+        if combine_wait_recv_cost_stats is not None:
+            raise ValueError("combine_wait_recv_cost_stats is not supported")
+        if watch.active is not None and watch.active.device != on:
+            raise ValueError(f"active_ranks must be on {on}, as in the dispatch")
+        x = handle.zero_copy_rows if zero_copy else x
+        rows = _checks.tensor(f"with {_lanes.VARIABLE}, x", x, (torch.bfloat16,), *handle[0].shape, a.hidden, on=on)
+        ids = _checks.topk_idx(topk_idx, a.tokens, on)
+        weights = _checks.weights(topk_weights, *ids.shape, on=on)
+        a.id_columns = _checks.number("the second dimension of topk_idx", ids.shape[1], 1, 32)
+        if _autograd.wanted(rows, weights):
+            raise ValueError("an input requires a gradient, which a step in kernels does not have: use torch.no_grad()")
+        sums = rows.new_empty((a.tokens, a.hidden)) if out is None else _checks.target("out", out, (rows.dtype,), a.tokens, a.hidden, on=on)
+    step.finish(Phase.RECEIVE)
+    handle.outcome, handle.zero_copy_rows = handle[0].new_empty(1 + a.tokens * (1 + a.top_k)), None
+    step.run(watch, x=_aligned(rows), ids=ids, weights=weights, out=sums, outcome=handle.outcome)
+    hook = step.finish_or_hook(with_hook)
+    return sums, event_after(sums), hook
+
+
+def finish_all(lanes: Lanes) -> None:
+    """Calls the hooks that are due."""
+    for step in list(lanes.steps):
+        if step is not None and not step.captured:
+            step.finish(Phase.RECEIVE)
+            step.finish(Phase.SUM)

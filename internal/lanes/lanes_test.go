@@ -1,0 +1,31 @@
+package lanes
+
+import (
+	"os/exec"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
+)
+
+func TestModel(t *testing.T) {
+	long.Only(t)
+	if _, err := exec.LookPath("spin"); err != nil {
+		t.Skip("needs spin: run make deps")
+	}
+	output, err := exec.CommandContext(t.Context(), "model/check.sh").CombinedOutput()
+	t.Logf("%s", output)
+	require.NoError(t, err)
+}
+
+func FuzzParseCard(f *testing.F) {
+	f.Add(Card{Rank: 7, Ranks: 8, PartBytes: 256}.Encode())
+	f.Add(Card{Rank: 8, Ranks: 9}.Encode())
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if c, err := ParseCard(b); err == nil {
+			require.Equal(t, b, c.Encode())
+			require.Less(t, c.Rank, uint32(8))
+		}
+	})
+}

@@ -1,0 +1,308 @@
+//go:build linux
+
+package selftest
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"os"
+	"runtime"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+	"github.com/serry-project/serry/internal/lanes"
+	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
+	"github.com/serry-project/serry/pg"
+	"github.com/serry-project/serry/rendezvous"
+)
+
+var faultCount = flag.Int("faults", 0, "how many faults TestFaults injects (default 6, or 504 in the long tests)")
+
+const (
+	ranks, everybody = 4, 0b1111
+	replays          = 4
+	faultsPerWorld   = 6
+	patience         = 2 * time.Minute
+)
+
+var tiny = shape{ranks: ranks, tokens: 4, topK: 2, local: 2, hidden: 16}
+
+func join(folder string, rank, size int, rejoin bool) (*workload, error) {
+	ctx := context.Background()
+	store, err := rendezvous.OpenFile(ctx, folder)
+	if err != nil {
+		return nil, err
+	}
+	world, err := pg.Join(ctx, pg.Config{Rank: rank, Size: size, Store: store, Listen: "127.0.0.1", Rejoin: rejoin})
+	if err != nil {
+		return nil, err
+	}
+	s := tiny
+	s.ranks = size
+	p, err := newParticipant(ctx, world, s.resultBytes())
+	if err != nil {
+		return nil, err
+	}
+	return p.newWorkload(s, replays)
+}
+
+// capture returns the replay of a graph of one pass.
+func capture(w *workload) (replay func() error, err error) {
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	call := func(name string, args ...any) error {
+		if code := gputest.Call(w.stream.Device(), name, args...); code != 0 {
+			return fmt.Errorf("%s: error %d", name, code)
+		}
+		return nil
+	}
+	graph, s := make([]byte, 8), w.stream.Handle()
+	err = errors.Join(call("cuStreamBeginCapture_v2", s, 0), w.pass(), call("cuStreamEndCapture", s, graph))
+	err = errors.Join(err, call("cuGraphInstantiateWithFlags", graph, le.Uint64(graph), 0))
+	return func() error { return call("cuGraphLaunch", le.Uint64(graph), s) }, err
+}
+
+// rankMain captures once, and replays in rounds. It prints the sets of each round, which it has verified. When the
+// test names a fault, the rank suffers that at a random operation, while its replays are queued.
+func rankMain(args []string, out io.Writer) error {
+	rank, _ := strconv.Atoi(args[1])
+	w, err := join(args[0], rank, ranks, args[2] == "true")
+	if err != nil {
+		return err
+	}
+	w.link.SetTimeout(300 * time.Millisecond)
+	replay, err := capture(w)
+	faults := make(chan string, 1)
+	go func() {
+		var fault string
+		_, _ = fmt.Scanln(&fault)
+		faults <- fault
+	}()
+	var all []sets
+	for err == nil {
+		var passed pg.Passed
+		if passed, err = w.world.Boundary(context.Background(), nil); err != nil {
+			break
+		}
+		if len(faults) > 0 {
+			go suffer(w, <-faults)
+		}
+		if err = w.queue(passed.Count, replay); err != nil {
+			break
+		}
+		if all, err = w.finish(passed.Count); err != nil {
+			panic(err)
+		}
+		fmt.Fprintf(out, "%d %v\n", passed.Count, all)
+		if all[len(all)-1].combine != everybody {
+			time.Sleep(20 * time.Millisecond)
+		}
+		err = w.buffer.Err()
+	}
+	return err
+}
+
+func suffer(w *workload, fault string) {
+	s, err := w.link.Session(context.Background())
+	if err != nil {
+		return
+	}
+	for at := s.Lane(0).Progress().Arrived + 1 + rand.Uint64N(replays); s.Lane(0).Progress().Arrived < at; {
+		time.Sleep(100 * time.Microsecond)
+	}
+	switch fault {
+	case "kill":
+		_ = syscall.Kill(os.Getpid(), syscall.SIGKILL)
+	case "stop":
+		_ = syscall.Kill(os.Getpid(), syscall.SIGSTOP)
+	}
+}
+
+// TestFaults kills and stops ranks, and evicts running ones by starting their replacements. On a busy machine more
+// ranks are evicted as late, and are replaced too.
+func TestFaults(t *testing.T) {
+	gputest.Need(t, ranks)
+	n := faultsPerWorld
+	if long.Enabled {
+		n = 504
+	}
+	for range cmp.Or(*faultCount, n) / faultsPerWorld {
+		t.Run("", func(t *testing.T) {
+			t.Parallel()
+			runFaults(t)
+		})
+	}
+}
+
+func runFaults(t *testing.T) {
+	folder := t.TempDir()
+	var all []*harness.Proc
+	var members [ranks]*harness.Proc
+	start := func(rank int) {
+		args := []string{folder, fmt.Sprint(rank), fmt.Sprint(members[rank] != nil)}
+		members[rank] = harness.Start(t, fmt.Sprint("rank ", rank), "rank", args)
+		all = append(all, members[rank])
+	}
+	// settle waits until all members but one have printed two more rounds, which end with exactly those members.
+	settle := func(without int) {
+		want, since := everybody&^(1<<without), map[*harness.Proc]int{}
+		for _, p := range members {
+			since[p] = p.Count()
+		}
+		for began, settled := time.Now(), false; !settled; time.Sleep(10 * time.Millisecond) {
+			settled = true
+			for rank, p := range members {
+				lines := p.Lines()[since[p]:]
+				if rank == without || len(lines) > 1 && strings.HasSuffix(lines[len(lines)-1], fmt.Sprintf(" %d}]", want)) {
+					continue
+				}
+				settled = false
+				require.Less(t, time.Since(began), patience, "%s hangs: %s", p.Name, p.Stderr())
+				if p.Ended() {
+					require.Contains(t, p.Stderr(), "evicted")
+					t.Log("evicted without a fault:", p.Stderr())
+					start(rank)
+				}
+			}
+		}
+	}
+	for rank := range ranks {
+		start(rank)
+	}
+	settle(ranks)
+	victims := rand.Perm(ranks)
+	for i := range faultsPerWorld {
+		rank, fault := victims[i%ranks], []string{"kill", "stop", "evict"}[i%3]
+		victim := members[rank]
+		if fault != "evict" {
+			_ = victim.Tell("%s", fault)
+			settle(rank)
+		}
+		if rand.N(2) == 0 { // otherwise it wakes up beside its replacement
+			victim.Signal(syscall.SIGCONT)
+		}
+		start(rank)
+		settle(ranks)
+		victim.Signal(syscall.SIGCONT)
+		_, err := victim.Wait(patience)
+		require.NoError(t, err)
+		require.NotContains(t, victim.Stderr(), "twice the timeout")
+	}
+	agreed := map[string]string{}
+	for _, p := range all {
+		lines := p.Lines()
+		for _, line := range lines[:max(len(lines)-2, 0)] { // the last results of a lost rank may differ
+			round, _, _ := strings.Cut(line, " ")
+			agreed[round] = cmp.Or(agreed[round], line)
+			require.Equal(t, agreed[round], line, p.Name)
+		}
+	}
+	t.Logf("%d faults, %d rounds", faultsPerWorld, len(agreed))
+}
+
+// pair returns two ranks of this process, which have run a round.
+func pair(t *testing.T) (ws [2]*workload) {
+	gputest.Simulated(t)
+	folder, errs := t.TempDir(), make(chan error)
+	for rank := range ws {
+		go func() {
+			w, err := join(folder, rank, 2, false)
+			if err == nil {
+				t.Cleanup(func() { _ = errors.Join(w.world.Close(), w.buffer.Close()) })
+				ws[rank], err = w, errors.Join(w.queue(0, w.pass), w.buffer.Drain())
+			}
+			errs <- err
+		}()
+	}
+	require.NoError(t, errors.Join(<-errs, <-errs))
+	return ws
+}
+
+func (w *workload) phases(t *testing.T, phases ...kernels.Phase) {
+	for _, phase := range phases {
+		step, combine, _ := w.place(gpu.Address(w.tensors))
+		if phase >= kernels.Combine {
+			step = combine
+		}
+		require.NoError(t, w.buffer.Run(w.stream.Handle(), 0, phase, &step))
+	}
+}
+
+func TestVerifyFindsAFlippedBit(t *testing.T) {
+	w := pair(t)[0]
+	dispatch, combine, _ := w.place(0)
+	for _, at := range []uint64{dispatch.Out, combine.Out} {
+		_, err := w.finish(0)
+		require.NoError(t, err)
+		w.host[at] ^= 1
+		_, err = w.finish(0)
+		require.ErrorContains(t, err, "wrong")
+		w.host[at] ^= 1
+	}
+}
+
+func TestARestartWaitsForTheReadersOfTheTokens(t *testing.T) {
+	ws := pair(t)
+	for _, w := range ws {
+		w.phases(t, kernels.Dispatch)
+		require.NoError(t, w.buffer.Drain())
+	}
+	require.NoError(t, ws[0].buffer.Fail("a mistake"))
+	done := make(chan error, 1)
+	go func() {
+		_, err := ws[0].buffer.Reset()
+		done <- err
+	}()
+	require.Never(t, func() bool { return len(done) > 0 }, 200*time.Millisecond, 10*time.Millisecond)
+	ws[1].phases(t, kernels.Receive)
+	require.NoError(t, <-done)
+	require.ErrorIs(t, ws[1].buffer.Err(), lanes.ErrFailed)
+}
+
+// The hung rank's host waits for the other's in a barrier, which must not look like a deadlock.
+func TestAHungGPUIsEvictedAlone(t *testing.T) {
+	long.Only(t)
+	ws := pair(t)
+	ws[0].link.SetTimeout(time.Second)
+	defer gputest.Hold(t, ws[1].stream)()
+	for _, w := range ws {
+		require.NoError(t, w.queue(1, w.pass))
+	}
+	_, err := ws[1].world.Barrier(t.Context())
+	require.ErrorIs(t, err, pg.ErrEvicted)
+	all, err := ws[0].finish(1)
+	require.NoError(t, err)
+	require.Equal(t, sets{first, first}, all[0])
+}
+
+func TestAGateThatIsNeverReopenedGoesOut(t *testing.T) {
+	long.Only(t)
+	ws := pair(t)
+	s, err := ws[1].link.Session(t.Context())
+	require.NoError(t, err)
+	ws[1].link.SetTimeout(time.Millisecond)
+	s.Lane(0).Close()
+	for _, w := range ws {
+		require.NoError(t, w.queue(1, w.pass))
+	}
+	for rank, want := range []sets{{both, first}, {}} {
+		all, err := ws[rank].finish(1)
+		require.NoError(t, err)
+		require.Equal(t, want, all[0])
+	}
+	require.ErrorContains(t, ws[1].buffer.Err(), "twice the timeout")
+}
