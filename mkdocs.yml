@@ -71,6 +71,7 @@ nav:
       - docs/reference/mooncake-api.md
   - Hardware:
       - docs/reference/gpu.md
+      - docs/reference/gpu-kernels.md
       - docs/reference/rdma.md
       - docs/reference/topology.md
   - Design:

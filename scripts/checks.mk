@@ -165,7 +165,10 @@ check-gpu-bench:
 	$(step) 10m env SERRY_TEST_GPU=1 go test -count 1 -v -run MappingBeside ./internal/compute/gpu/gputest
 	$(step) 30m --accept 77 build/venv/bin/python bindings/python/bench/gpu_collectives.py --json build/bench-gpu.json
 	$(step) 10m build/venv/bin/python $(gpu_steps) ep
+	$(step) 10m env SERRY_EP_KERNELS=on build/venv/bin/python $(gpu_steps) ep
 	$(step) 10m --accept 77 $(PEER_PYTHON) $(gpu_steps) ep --theirs
+	$(step) 10m env SERRY_EP_KERNELS=on build/venv/bin/python $(gpu_steps) mooncake
+	$(step) 10m --accept 77 $(PEER_PYTHON) $(gpu_steps) mooncake --theirs
 	$(step) 10m build/venv/bin/python $(gpu_steps) transfer
 	$(step) 10m --accept 77 $(PEER_PYTHON) $(gpu_steps) transfer --theirs
 

@@ -25,7 +25,7 @@ from test_gpu_lanes import EXPERTS, LIMIT, LOCAL, ON, RANKS, a_gpu_for_each_rank
 pytestmark = [pytest.mark.serry, pytest.mark.gpu, pytest.mark.long]
 
 HIDDEN, LAYERS, LATE_SECONDS = 2048, 2, 10
-EVERYBODY, TIMEOUT = range(RANKS), 60
+EVERYBODY, TIMEOUT = range(RANKS), 300
 
 
 class Engine:

@@ -3,9 +3,11 @@
 import ctypes
 import functools
 import os
+import runpy
 import sys
 import time
 
+import ep_reference
 import gpu_torch
 import pytest
 import ranks
@@ -63,7 +65,8 @@ def observed(buffer, values, limit, experts, again=lambda ids, weights: (ids, we
 
 def compare(buffer, device, values, *arguments, **options):
     got = observed(buffer, on(device, values), *arguments, **options)
-    torch.testing.assert_close(got, observed(buffer, values, *arguments, **options), rtol=0, atol=0)
+    for ours, want in zip(got, observed(buffer, values, *arguments, **options), strict=True):
+        ep_reference.equal(ours, want)
 
 
 def shapes(rank, device, size):
@@ -165,14 +168,31 @@ def mistakes_and_a_kill(rank, device, interface):
     def other_shape():
         layer.overlapped([(x[:, : 128 + 128 * rank], ids, weights)])
 
-    for text, mistake in {"rank 1, topk_idx has an id": bad_id, "rank 2, topk_idx must have": bad_argument, "differ": other_shape}.items():
-        meet(text, rank, range(RANKS))
+    mistakes = {"rank 1, topk_idx has an id": bad_id, "rank 2, topk_idx must have": bad_argument, "differ": other_shape}
+    for i, (text, mistake) in enumerate(2 * list(mistakes.items())):
+        if i < len(mistakes):  # otherwise the mistake comes before the ranks have a new session
+            layer.check()
+        meet(i, rank, range(RANKS))
         with pytest.raises(serry.ep.StepFailed, match=text):
             mistake()
             assert layer.mask.tolist() == [1] * RANKS
             layer.dispatch(x, ids)
         layer.check(lost=range(RANKS))
         layer.recover()
+    layer.check()
+    if interface == "mooncake elastic":  # rank 0 runs steps alone before the others have taken its last results
+        received, _, handle, _, hook = layer.dispatch(x, ids)
+        hook()
+        (sums, _, hook), want = layer.combine(experts_of(received, layer.gains), ids, weights, handle), on("cpu", layer.inputs[0])
+        if rank == 0:
+            hook()
+            for peer in 1, 2:
+                layer.buffer.update_mask_buffer(peer, True)
+            layer.check(lost=[1, 2])
+            layer.recover()
+        meet("alone", rank, range(RANKS))
+        hook()
+        assert sums.cpu().equal(expected(*want))
         layer.check()
     if interface == "mooncake":  # rank 1 lives, but is masked and makes no call
         if rank != 1:
@@ -307,3 +327,13 @@ def test_a_rejoin_needs_no_new_capture(tmp_path):
         world.until(lambda: not world.processes[1].is_alive(), dead=[1])
         world.add(member, 1, *arguments, SERRY_REJOIN="1")
         world.results(dead=[1])
+
+
+def benchmarks(rank, device):
+    ep = runpy.run_path(os.path.join(os.path.dirname(__file__), "../bench/gpu_steps.py"))["ep"]
+    return [row for name in ("ep", "mooncake") for row in ep(device, 2, name, tokens=4, hidden=256, local_experts=2, top_k=2)]
+
+
+def test_the_benchmarks_run_in_kernels(run):  # noqa: F811
+    pytest.importorskip("mooncake.ep")
+    assert [row["in_kernels"] for row in run(benchmarks, 2, env=ON)[0]] == [True] * 4

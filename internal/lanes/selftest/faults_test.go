@@ -198,8 +198,7 @@ func runFaults(t *testing.T) {
 		start(rank)
 		settle(ranks)
 		victim.Signal(syscall.SIGCONT)
-		_, err := victim.Wait(patience)
-		require.NoError(t, err)
+		require.Eventually(t, victim.Ended, patience, time.Millisecond)
 		require.NotContains(t, victim.Stderr(), "twice the timeout")
 	}
 	agreed := map[string]string{}

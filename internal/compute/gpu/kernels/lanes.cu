@@ -148,7 +148,7 @@ INLINE void ask(const LaneParams& p, Lane& lane) {
   STORE(request, mailbox_of(p).request, ++lane.requests << kRanks | lane.mask);
 }
 
-// adopt enters the session that the host has granted, and seals the dispatch that is staged.
+// adopt enters the session that the host has granted.
 INLINE bool adopt(const LaneParams& p, Lane& lane) {
   fence();
   lane.page = LOAD(page, mailbox_of(p).page);
@@ -159,7 +159,6 @@ INLINE bool adopt(const LaneParams& p, Lane& lane) {
   EACH_RANK(r) lane.outbox[r] = LOAD(page, page.outbox[r]), lane.last[r] = LOAD(page, page.last[r]);
   lane.op = op, lane.set = set, lane.control = kForever;
   lane.adoption = global_const<Outbox>(p.sibling)->lane.adoption + 1;
-  publish(p, lane, false);
   return true;
 }
 
@@ -169,7 +168,8 @@ INLINE u32 missing_from(const Lane& lane, const Lane& other) { return lane.missi
 SERRY_KERNEL(serry_lane_seal, LaneParams) {
   Lane& lane = own(p).lane;
   if (lane.out) return;
-  if (const u32 problem = lane.phase != p.phase ? kOrder : lane.problem) return go_out(p, lane, problem);
+  if (lane.phase != p.phase) return go_out(p, lane, kOrder);
+  if (lane.problem && p.phase != kIdle) return go_out(p, lane, lane.problem);
   lane.phase++;
   if (p.phase == kIdle) {
     own(p).shape = shape_of(p), own(p).tokens = p.tokens;
@@ -177,7 +177,8 @@ SERRY_KERNEL(serry_lane_seal, LaneParams) {
     EACH_RANK(r) if (p.active && r < p.ranks && word(p.active, r)) mask |= 1 << r;
     const u32 lost = missing_from(lane, global_const<Outbox>(p.sibling)->lane);
     const u32 unmasked = mask & ~lane.mask, masked = lane.mask & ~mask & ~lost;
-    if (!lane.page || lane.stale || (unmasked | masked)) return lane.mask = mask, ask(p, lane);
+    // A bad dispatch asks too: it must fail in the session in which the peers wait for it.
+    if (!lane.page || lane.stale || lane.problem || (unmasked | masked)) return lane.mask = mask, ask(p, lane);
   }
   publish(p, lane, p.phase != kIdle);
 }
@@ -217,6 +218,8 @@ INLINE Problem decide(const LaneParams& p, Lane& lane, u32& set) {
     if (!lane.page) {
       if (LOAD(granted, mailbox_of(p).granted) == lane.requests) {
         if (!adopt(p, lane)) return kTold;
+        if (lane.problem) return (Problem)lane.problem;
+        publish(p, lane, false);
         start = now;
       } else if (waited > 2 * LOAD(timeout, mailbox_of(p).timeout) + kGrace) {
         return kDeadline;

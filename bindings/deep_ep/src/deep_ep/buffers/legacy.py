@@ -147,6 +147,7 @@ class Buffer(serry.ep.Buffer):
             x, _without(topk_idx, masked), num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs
         )
         if isinstance(native, LaneHandle):
+            native.masked = masked
             return received, counts, native, event, hook
         shape, ranks = native._step.shape, self._channel.backend.ranks
         handle = LowLatencyHandle.of(native, range(ranks), ranks, (shape.max_tokens, shape.hidden, shape.experts))
@@ -165,6 +166,8 @@ class Buffer(serry.ep.Buffer):
         """Is serry.ep.Buffer.low_latency_combine without the experts of ranks that are masked now, or were in the dispatch."""
         if isinstance(handle, LowLatencyHandle):
             topk_idx = _without(_without(topk_idx, handle.masked), self._masked_experts(handle[4]))
+        elif isinstance(handle, LaneHandle):  # the kernels apply the present mask
+            topk_idx = _without(topk_idx, handle.masked)
         return super().low_latency_combine(x, topk_idx, topk_weights, _native(handle), *args, **kwargs)
 
     def clean_low_latency_buffer(self, num_max_dispatch_tokens_per_rank: int, hidden: int, num_experts: int) -> None:

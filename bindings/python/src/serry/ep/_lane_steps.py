@@ -107,6 +107,8 @@ class LaneHandle(tuple[Any, ...]):
     step: Step
     zero_copy_rows: torch.Tensor | None = None
     outcome: torch.Tensor | None = None
+    masked: torch.Tensor | None = None
+    """The experts that deep_ep has taken out of an eager dispatch."""
 
     def results(self) -> torch.Tensor:
         """Returns the memory for a combine with zero_copy."""
