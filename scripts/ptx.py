@@ -36,6 +36,7 @@ FENCED = {
         "ld control < ld last",
         "ld decision < ld last",
         "ld granted < ld page",
+        "ld page < st seal",
         "entry < st seal",
         "entry < st withdrawal",
         "entry < st request",

@@ -44,7 +44,7 @@ class Importer(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     real = set()
 
     def find_spec(self, name, path, target=None):
-        return importlib.machinery.ModuleSpec(name, self, is_package=True) if name.split(".")[0] in VERSIONS else None
+        return importlib.machinery.ModuleSpec(name, self, is_package=name not in self.real) if name.split(".")[0] in VERSIONS else None
 
     def exec_module(self, module):
         name = module.__name__

@@ -204,7 +204,7 @@ def dispatch(
         return None  # the other ranks are most likely on the host's path
     lanes.check()
     step = Step(lanes, a, _graphs.capturing(request.rows))
-    lanes.in_use, a.column_major = True, column_major
+    lanes.in_use, lanes.active, a.column_major = True, watch.active, column_major
     if step.captured:
         lanes.keep_for_graph()
     to = _padded.Destination(request, column_major)

@@ -139,6 +139,8 @@ class Lanes:
         """The stream that each lane has used last, and whether that was capturing."""
         self.in_use = True
         """The last low-latency step on the GPU took the lanes."""
+        self.active: torch.Tensor | None = None
+        """The active_ranks of the last dispatch."""
         self.retired: list[object] = []
         """What choose must not free, because that may wait for the GPU."""
         self._choose, self._pid = weakref.WeakMethod(choose), os.getpid()
@@ -159,12 +161,15 @@ class Lanes:
                     self._refusal = self._refusal or detached(error)
                     call(Call.GRANT, self.handle, lane, number, 0)
 
-    def _grant(self, lane: int, number: int, mask: int) -> None:
+    def _formed_link(self, mask: int) -> Link | None:
         call(Call.CHECK, self.handle)
         choose = self._choose()
+        link: Link | None = choose(mask) if choose else None
+        return link if link is not None and link.form() else None
+
+    def _grant(self, lane: int, number: int, mask: int) -> None:
         with self.lock:
-            link = choose(mask) if choose else None
-            if link is None or not link.form():
+            if (link := self._formed_link(mask)) is None:
                 raise Unsupported("serry.ep: the present ranks cannot run steps in kernels: capture the graphs again, with breaks")
             call(Call.GRANT, self.handle, lane, number, link.handle)
 
@@ -193,6 +198,10 @@ class Lanes:
 
     def fail(self, error: ValueError) -> None:
         """Takes the place of a call with bad arguments: it stops the lanes of all ranks, and raises."""
+        self.drain()
+        mask = 255 if self.active is None else sum(bool(on) << rank for rank, on in enumerate(self.active.tolist()))
+        with self.lock, contextlib.suppress(DistBackendError):
+            self._formed_link(mask)  # the other ranks may be waiting for a new session
         call(Call.FAIL, self.handle, data=reason(error).encode(errors="replace"))
         self.check()
 
