@@ -117,6 +117,8 @@ def broken_orderings(ptx: str) -> list[str]:
     steps = [reached(names, successors, start, named - {"fence"}) for start in ("st completing", "ld decision")]
     if steps != [{"fence", "ld decision"}, {"ld seal"}]:
         broken.append("gate: announce, fence, and then load the control word and the seals")
+    if "fence" not in reached(*accesses(ptx, "command"), "ld reader", {"st answer"}):
+        broken.append("command: a fence between the two scans for readers")
     return broken
 
 

@@ -50,7 +50,9 @@ hidden byte p, cut;
 #define STANDS(r) (!withdrawn[r] || IS_CUT(r) && MUTATION != 14 || MUTATION == 11)
 #define SEALED(r) (!HAS(set, r) || REACHED(r) && STANDS(r) || kept[4 * r + RANK(me)] == STAMP)
 #define DROPPED_BY(r) (HAS(set, r) && seal[r] / 8 == session && !HAS(serves[r], me))
-#define READS(r) (HAS(set & ~halted, r) && seal[r] == op - 1 + op % 2 && HAS(serves[r], me) && !withdrawn[r])
+#define DISPATCH (op - 1 + op % 2)
+#define MAY_READ(r) (!HAS(halted, r) && !(IS_CUT(r) && (MUTATION == 16 -> op : DISPATCH) > last[r]))
+#define READS(r) (MAY_READ(r) && seal[r] == DISPATCH && HAS(serves[r], me) && !withdrawn[r])
 #define ALL_SEALED (SEALED(0) && SEALED(1) && SEALED(2) && SEALED(3))
 #define DROPPED (DROPPED_BY(0) || DROPPED_BY(1) || DROPPED_BY(2) || DROPPED_BY(3))
 #define NEW_VIEW (session == 0 && control[me] != CLOSED && control[me] != known)
@@ -148,7 +150,7 @@ out:
   atomic {
     withdrawn[me] = 1;
     tokens[me] = (MUTATION == 6 -> JUNK : tokens[me]);
-    known = 0; copied = 0; junk = false;
+    set = 0; known = 0; junk = false;
     if
     :: NEXT != MASK -> goto stop
     :: else

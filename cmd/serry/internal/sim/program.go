@@ -209,7 +209,7 @@ func (p *proc) live(found bool) {
 	if !p.openLanes(ctx, found) {
 		return
 	}
-	for p.prog.at < len(w.steps) {
+	for ; p.prog.at < len(w.steps); p.prog.at++ {
 		st := &w.steps[p.prog.at]
 		if !p.runStep(ctx, st) {
 			return
@@ -217,7 +217,6 @@ func (p *proc) live(found bool) {
 		if !st.async {
 			p.handleLoss(ctx, st, p.call())
 		}
-		p.prog.at++
 	}
 	for !p.prog.quiet {
 		p.prog.tail++
