@@ -12,7 +12,7 @@ import (
 
 	"github.com/serry-project/serry/cmd/serry/internal/doctor"
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
-	"github.com/serry-project/serry/internal/lanes/selftest"
+	"github.com/serry-project/serry/cmd/serry/internal/selftest"
 )
 
 const doctorHelp = `Check what commonly breaks a first run, and say how to fix it: variables, shared memory, limits on descriptors and

@@ -381,8 +381,9 @@ func TestNoLeaks(t *testing.T) {
 const maxBytes = 64 << 10
 
 var (
-	large = map[string]int64{"examples/moe/weights/model.safetensors": 8 << 20, "internal/compute/gpu/kernels/kernels.ptx": 256 << 10}
-	data  = []string{"examples/moe/weights/reference.safetensors"}
+	large = map[string]int64{"examples/moe/weights/model.safetensors": 8 << 20, "internal/compute/gpu/kernels/kernels.ptx": 256 << 10,
+		"internal/compute/gpu/kernels/lanes.ptx": 256 << 10}
+	data = []string{"examples/moe/weights/reference.safetensors"}
 )
 
 // programs are how files begin that a machine runs: ELF, Mach-O of both orders and widths and of several machines, PE,

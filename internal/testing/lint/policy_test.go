@@ -23,7 +23,7 @@ var layers = []string{
 	"internal/observe",
 	"transfer internal/proxy",
 	"pg store internal/weights",
-	"ep internal/lanes",
+	"ep",
 	"bindings cmd examples scripts",
 }
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
-	"github.com/serry-project/serry/internal/lanes/selftest"
+	"github.com/serry-project/serry/cmd/serry/internal/selftest"
 )
 
 // KernelsPeerFlag is the hidden flag with which TestKernels starts its second process.

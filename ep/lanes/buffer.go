@@ -232,7 +232,8 @@ func (b *Buffer) Reset() (abandoned bool, err error) {
 	if err := b.Drain(); err != nil {
 		return false, err
 	}
-	if abandoned = b.Err() != nil; abandoned {
+	abandoned = b.Err() != nil
+	if abandoned {
 		if err := b.restart(); err != nil {
 			return false, err
 		}

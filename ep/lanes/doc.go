@@ -1,5 +1,6 @@
 // Package lanes runs the low-latency dispatch and combine of one host in kernels, so that a step needs no host
 // and can be part of a full CUDA graph. It has not run on a GPU.
+// It serves the bindings and the command, and its API may change in any release.
 //
 // A lane alternates dispatches and combines, which it numbers. A [Buffer] has two, for overlapping batches. Each
 // half of a step puts its rows into the lane's outbox, and seals that. A gate of one thread then waits for the
