@@ -423,6 +423,8 @@ func TestGPUStickyErrorDropsOnlyItsRank(t *testing.T) {
 func TestGPURankWithAStuckStreamIsEvicted(t *testing.T) {
 	gputest.Need(t, 3)
 	ws, rs := gpuWorlds(t, 3, 1<<20, Config{Options: Options{Timeout: 2 * time.Second}}, gputest.Open)
+	// Loading the kernels waits for all streams, so it must come first.
+	all(t, ws, func(w *World) error { return sumOfOnes(rs[w.Rank()], 3) })
 	defer gputest.Hold(t, rs[2].stream)()
 	all(t, ws, func(w *World) error {
 		if w.Rank() < 2 {
