@@ -248,6 +248,7 @@ func (b *Buffer) Reset() (abandoned bool, err error) {
 				b.held[lane] = nil
 			}
 		}
+		b.publishMask()
 	})
 	return abandoned, b.Drain()
 }
