@@ -89,6 +89,7 @@ nav:
 not_in_nav: |
   /examples/*/**
   /bindings/**
+  /internal/**
 
 plugins:
   - search:

@@ -132,7 +132,7 @@ def metrics() -> Iterator[str]:
     )
     for heading, about, prefix, files in METRICS:
         source = "".join((ROOT / name).read_text() for name in files.split())
-        found = re.findall(r'(?:\(|metricPrefix \+ )"(\w+)",\s*(?:"(?:gauge|counter)", |Help:\s*)?"([A-Z01][^"]*\.)"', source)
+        found = re.findall(r'(?:\(|metricPrefix ?\+ ?)"(\w+)",\s*(?:"(?:gauge|counter)", |Help:\s*)?"([A-Z01][^"]*\.)"', source)
         rows = {name if name.startswith("serry_") else prefix + name: text for name, text in found}
         yield f"## {heading}\n\n{about}"
         yield "| name | meaning |\n|---|---|\n" + "\n".join(f"| `{name}` | {markdown(text)} |" for name, text in rows.items())
