@@ -153,7 +153,7 @@ func (r *Request) strand(now time.Time, f Failure) {
 	case f.Tokens >= r.tokens:
 		r.tokens, r.failures, r.backoff, r.nextRound = f.Tokens+1, 0, 0, time.Time{}
 		r.deadline = now.Add(r.Stall)
-	case f.Cause == Refused || f.Cause == Overloaded || f.Cause == TurnedAway:
+	case f.Cause == Refused || f.Cause == Overloaded, f.Cause == TurnedAway || f.Cause == Unrouted:
 	case r.failures < r.Retries: // the attempt may have taken most of the time
 		r.failures++
 		r.deadline = now.Add(r.Stall)

@@ -26,6 +26,10 @@ func roomAfter(a *Attempt, f Failure) room {
 
 // settleForLess opens the instances that were too small to a stranded stream, and reports whether there are any.
 func (r *Request) settleForLess() (found bool) {
+	// The target of an abandoned move is barred only until the next round.
+	if slices.ContainsFunc(r.setbacks, func(s setback) bool { return s.cause == Abandoned && !s.retried }) {
+		return false
+	}
 	for i := range r.setbacks {
 		if s := &r.setbacks[i]; s.room == tooSmall && r.Stage == Stranded {
 			s.room, s.retried, found = goodEnough, true, true
