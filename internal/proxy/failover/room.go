@@ -26,8 +26,11 @@ func roomAfter(a *Attempt, f Failure) room {
 
 // settleForLess opens the instances that were too small to a stranded stream, and reports whether there are any.
 func (r *Request) settleForLess() (found bool) {
-	// The target of an abandoned move is barred only until the next round.
-	if slices.ContainsFunc(r.setbacks, func(s setback) bool { return s.cause == Abandoned && !s.retried }) {
+	// The target of an abandoned move is barred only until its verdict and the next round.
+	opensSoon := func(s setback) bool {
+		return s.cause == Abandoned && (!s.retried || s.incident.Verdict == liveness.Pending)
+	}
+	if slices.ContainsFunc(r.setbacks, opensSoon) {
 		return false
 	}
 	for i := range r.setbacks {
