@@ -151,6 +151,7 @@ func (r *Request) strand(now time.Time, f Failure) {
 	r.Stage = Stranded
 	switch {
 	case f.Tokens >= r.tokens:
+		r.seekRoom()
 		r.tokens, r.failures, r.backoff, r.nextRound = f.Tokens+1, 0, 0, time.Time{}
 		r.deadline = now.Add(r.Stall)
 	case f.Cause == Refused || f.Cause == Overloaded, f.Cause == TurnedAway || f.Cause == Unrouted:

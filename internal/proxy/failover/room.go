@@ -26,9 +26,10 @@ func roomAfter(a *Attempt, f Failure) room {
 
 // settleForLess opens the instances that were too small to a stranded stream, and reports whether there are any.
 func (r *Request) settleForLess() (found bool) {
-	// The target of an abandoned move is barred only until its verdict and the next round.
+	// The target of an abandoned move is barred only until its verdict and the next round. So is a restarted instance.
 	opensSoon := func(s setback) bool {
-		return s.cause == Abandoned && (!s.retried || s.incident.Verdict == liveness.Pending)
+		innocent := s.cause == Abandoned || s.run != s.Instance.Run() && s.Instance.Ready()
+		return innocent && (!s.retried || s.incident.Verdict == liveness.Pending)
 	}
 	if slices.ContainsFunc(r.setbacks, opensSoon) {
 		return false
@@ -39,6 +40,13 @@ func (r *Request) settleForLess() (found bool) {
 		}
 	}
 	return found
+}
+
+// seekRoom makes a stream that is stranded anew look for a large instance first.
+func (r *Request) seekRoom() {
+	for i := range r.setbacks {
+		r.setbacks[i].room = min(r.setbacks[i].room, tooSmall)
+	}
 }
 
 func (r *Request) settlesFor(in *liveness.Instance) bool {
