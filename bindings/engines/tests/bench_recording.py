@@ -1,5 +1,6 @@
-"""What recording costs an engine's HTTP process. Run it with pytest -m long -s and this file."""
+"""What recording and replaying cost an engine's HTTP process. Run it with pytest -m long -s and this file."""
 
+import json
 import statistics
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,25 +13,28 @@ from kills import VLLM_FLAGS
 
 pytestmark = pytest.mark.long
 
-STREAMS, TOKENS, ROUNDS = 64, 80, 3
+STREAMS, TOKENS, ROUNDS = 64, 200, 7
 CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}], "stream": True, "temperature": 0}
 CHAT |= {"max_tokens": TOKENS, "ignore_eos": True, "logit_bias": {"70": 100}}  # so that every token has text
 ENGINES = {
     "vllm": (VLLM, [*VLLM_FLAGS, f"--max-num-seqs={STREAMS}", "--max-num-batched-tokens=512"]),
     "sglang": (SGLang, [f"--max-running-requests={STREAMS}", "--max-total-tokens=16384"]),
 }
+RECORD, REPLAY = ({"X-Serry-Resume": mode, "X-Serry-Notes": "state"} for mode in ("record", "replay"))
 
 
-def cost(server, headers):
+def answer(server, chat, headers):
+    with protocol.call(f"{server.url}/v1/chat/completions", chat, headers) as response:
+        text = response.read().decode()
+    assert '"length"' in text and (": serry chunk" in text) == (headers is RECORD)
+    return text
+
+
+def cost(server, chat, headers):
     """Returns the microseconds of CPU time for each token."""
-
-    def stream(_):
-        with protocol.call(f"{server.url}/v1/chat/completions", CHAT, headers) as response:
-            assert (b": serry chunk" in response.read()) == bool(headers)
-
     before = sessions.describe(server.pid)[-1]
     with ThreadPoolExecutor(STREAMS) as pool:
-        list(pool.map(stream, range(STREAMS)))
+        list(pool.map(lambda _: answer(server, chat, headers), range(STREAMS)))
     return round(1e6 * (sessions.describe(server.pid)[-1] - before) / (STREAMS * TOKENS))
 
 
@@ -38,9 +42,11 @@ def cost(server, headers):
 def test_recording(tmp_path, engine):
     copy_model(engine, tmp_path, INSIDE / "chat_models.py", uses=[ROOT / "examples/sglang/make_model.py"])
     kind, flags = ENGINES[engine]
-    modes = {}, {"X-Serry-Resume": "record", "X-Serry-Notes": "state"}
     with kind(tmp_path / "llama", flags, tmp_path / "log", variables(package(f"serry_{engine}"))) as server:
-        cost(server.wait(), modes[1])
-        rounds = [[cost(server, headers) for headers in modes] for _ in range(ROUNDS)]
-    extra = statistics.median(recorded / plain - 1 for plain, recorded in rounds)
-    print(f"{engine}: {extra:.0%} more; µs for each token without and with recording: {rounds}")
+        cost(server.wait(), CHAT, RECORD)
+        notes = [line for line in answer(server, CHAT, RECORD).splitlines() if line.startswith(": serry chunk")]
+        whole = CHAT | {"serry_resume": {"chunks": [json.loads(note.split(" ", 4)[4]) for note in notes]}}
+        modes = (CHAT, {}), (CHAT, RECORD), (whole, REPLAY)
+        rounds = [[cost(server, *mode) for mode in modes] for _ in range(ROUNDS)]
+    plain, recorded, replayed = map(statistics.median, zip(*rounds, strict=True))
+    print(f"{engine}: {plain} µs for each token, {recorded} if recorded, {replayed} if replayed; rounds: {rounds}")
