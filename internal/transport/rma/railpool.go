@@ -3,6 +3,7 @@ package rma
 import (
 	"cmp"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
@@ -22,6 +23,10 @@ const (
 	// bytesPerLane is the amount of pending work that justifies one lane.
 	bytesPerLane = maxSliceBytes
 )
+
+// choosingRails is held from the choice of a rail until its reservation. Pools that dial at once would otherwise
+// choose the same port.
+var choosingRails sync.Mutex
 
 // addPending adds bytes to p.pending, and updates the budget's count of busy peers.
 func (p *pool) addPending(bytes int) {
@@ -73,6 +78,8 @@ func (p *pool) dialRails(c choice, flows int) {
 			p.dial(x, needOf(x, have))
 		}
 	}
+	choosingRails.Lock()
+	defer choosingRails.Unlock()
 	for ; have < want; have++ {
 		if x := p.nextRail(c); x == nil || !p.dial(x, needOf(x, have)) {
 			break
