@@ -21,10 +21,10 @@ var (
 )
 
 var mistakes = map[kernels.Problem]string{
-	kernels.BadID:      "topk_idx has an id that is neither -1 nor an expert",
+	kernels.BadID:      "topk_idx has an id that is neither -1 nor an expert: keep the ids below num_experts",
 	kernels.OtherID:    "topk_idx differs from that of the dispatch: a token names an expert that it was not sent to",
 	kernels.Overflow:   "topk_idx repeats an expert so often that its rows do not fit",
-	kernels.Shapes:     "the ranks differ in the hidden size, top-k, num_experts, FP8 or the largest number of tokens",
+	kernels.Shapes:     "the ranks differ in the type or device of x, its hidden size, top-k, num_experts, FP8 or the largest number of tokens",
 	kernels.FewExperts: "num_experts does not cover all active ranks",
 	kernels.Order:      "a step has begun on a lane whose previous step was not complete",
 }
@@ -147,7 +147,7 @@ func (d *desk) notice() {
 		case problem >= kernels.BadID:
 			d.fail(mistakes[problem])
 		case s == nil:
-			d.err = fmt.Errorf("rank %d has got no session for a step in kernels", d.rank)
+			d.err = fmt.Errorf("rank %d could not begin a step in kernels with the other ranks", d.rank)
 		case problem == kernels.Deadline:
 			d.err = s.link.port.GPUFailed(errDeadline)
 		default:

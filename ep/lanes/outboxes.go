@@ -43,6 +43,8 @@ type mapping struct {
 func (c Card) socket() string    { return fmt.Sprintf("@serry-lanes-%x", c.ID) }
 func (c Card) laneBytes() uint64 { return kernels.LaneTableBytes + uint64(c.Ranks+1)*c.PartBytes }
 
+func (c Card) resultBytes() uint64 { return Count * uint64(c.Ranks) * c.PartBytes }
+
 func newOutboxes(d *gpu.Device, c Card) (_ *outboxes, err error) {
 	_, _ = rand.Read(c.ID[:]) // it never fails
 	o := &outboxes{card: c, peers: map[[16]byte]mapping{}}
@@ -131,7 +133,8 @@ func (o *outboxes) memory(c Card) (*gpu.Memory, error) {
 	case o.peers == nil:
 		return nil, errClosed
 	case c.Ranks != o.card.Ranks || c.PartBytes != o.card.PartBytes:
-		return nil, fmt.Errorf("the buffer of rank %d has another size, or another number of ranks", c.Rank)
+		return nil, fmt.Errorf("the buffer of rank %d has another size: %d bytes for %d ranks, against %d for %d here",
+			c.Rank, c.resultBytes(), c.Ranks, o.card.resultBytes(), o.card.Ranks)
 	case peer == nil:
 		return nil, fmt.Errorf("the GPU of rank %d is on another host, or CUDA_VISIBLE_DEVICES hides it", c.Rank)
 	case peer.UUID == d.UUID:

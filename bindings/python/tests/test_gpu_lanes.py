@@ -7,6 +7,7 @@ import runpy
 import sys
 import time
 
+import engine_graphs
 import ep_reference
 import gpu_torch
 import pytest
@@ -168,7 +169,27 @@ def mistakes_and_a_kill(rank, device, interface):
     def other_shape():
         layer.overlapped([(x[:, : 128 + 128 * rank], ids, weights)])
 
+    def other_type():
+        layer.dispatch(x.half(), ids) if rank == 0 else layer.graph.replay()
+
+    def other_device():
+        layer.dispatch(x.cpu(), ids.cpu()) if rank == 1 else layer.graph.replay()
+
+    def too_many_tokens_for_the_host():
+        copies = 1 + (rank == 2)
+        layer.dispatch(x.half().repeat(copies, 1), ids.repeat(copies, 1))
+
+    def on_the_host(lost=()):
+        outputs = layer.overlapped(mixed) if rank == 1 else with_breaks.replay() or replayed
+        assert all(sums.cpu().equal(without(values, lost)) for sums in outputs)
+
+    values = batch(rank, 4)
+    mixed = [on(device, (values[0].to(dtype), *values[1:])) for dtype in (torch.bfloat16, torch.float32)]
+    with engine_graphs.capture("own", torch.cuda.graph_pool_handle()) as with_breaks:
+        replayed = layer.overlapped(mixed)
+    on_the_host()
     mistakes = {"rank 1, topk_idx has an id": bad_id, "rank 2, topk_idx must have": bad_argument, "differ": other_shape}
+    mistakes |= {"the type": other_type, "device": other_device, "rank 2, x has too many": too_many_tokens_for_the_host}
     for i, (text, mistake) in enumerate(2 * list(mistakes.items())):
         if i < len(mistakes):  # otherwise the mistake comes before the ranks have a new session
             layer.check()
@@ -209,6 +230,8 @@ def mistakes_and_a_kill(rank, device, interface):
     missing = (ids >= 0) & (ids < LOCAL)
     assert layer.handle.active_ranks == (1, 2) and layer.handle.missing_experts.cpu().equal(ids.where(missing, -1).int())
     assert layer.handle.lost_weight.cpu().equal((weights * missing).sum(1))
+    on_the_host(lost=[0])
+    layer.check(lost=[0])
     meet("end", rank, [1, 2])
 
 

@@ -95,7 +95,7 @@ class StoreBuffer:
 
     def _linked_lanes(self, x: Any) -> _lanes.Lanes | None:
         """Returns the lanes if the active ranks use theirs. A capture waits for no rank, so it forms no session."""
-        if self._lanes is None or not _lane_steps.is_for_gpu(x):
+        if self._lanes is None:
             return None
         self._lanes.check()
         with self._lanes.lock:

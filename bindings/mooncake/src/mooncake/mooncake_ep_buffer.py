@@ -130,7 +130,7 @@ class Buffer:
             request = Sizes(self.group_size, num_experts, limit).request(x, topk_idx, _padded.Options(fp8))
             return request, self._watch(active_ranks, timeout_us)
 
-        if self._pool.lanes is not None and _lane_steps.is_for_gpu(x):
+        if self._pool.lanes is not None:
             if self._pool.follow(self.group) is not self._world:
                 self._start_over()
             lanes = self._pool.linked_lanes()

@@ -21,7 +21,8 @@ NO_BREAKS = (
     "serry: this CUDA graph cannot have breaks, which serry's calls need. Start vLLM with VLLM_USE_BREAKABLE_CUDAGRAPH=1 and"
     " -cc.cudagraph_mode=PIECEWISE, and without --enable-dbo. Start SGLang with --cuda-graph-backend-decode breakable"
     " --cuda-graph-backend-prefill disabled. On one NVLink host, SERRY_EP_KERNELS=on allows the low-latency dispatch and combine in a"
-    " full graph; that has not run on a GPU"
+    " full graph; that has not run on a GPU. If it is on already, this call is of another kind, or a warning has said why the"
+    " step cannot run in kernels"
 )
 NOT_A_BREAK = (
     "serry: this call cannot be part of a CUDA graph. Only collectives can, and the combines and dispatches whose outputs have a fixed"

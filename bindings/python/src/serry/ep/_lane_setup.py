@@ -87,7 +87,7 @@ class LaneSetup:
 
     def _withdraw(self, lanes: Lanes | None) -> None:
         if lanes is not None:
-            _lanes.warn("another rank has the variable off, or has warned that it cannot use it")
+            _lanes.warn("another rank has warned that it cannot use it, or has it off and gives no warning")
             self._close_lanes()
 
     def _close_lanes(self) -> None:
@@ -148,7 +148,10 @@ class LaneSetup:
 
     def _lanes_for(self, x: Any) -> Lanes | None:
         """Returns the lanes if a dispatch should try them. An eager one maps a joiner here, and not beside a waiting gate."""
-        if self._lanes is None or not _lane_steps.is_for_gpu(x):
+        if self._lanes is None:
+            return None
+        if why := self._against_lanes():
+            _lanes.warn(why)
             return None
         self._lanes.check()
         with self._lanes.lock:
@@ -172,8 +175,6 @@ class LaneSetup:
         raise NotImplementedError
 
     def _lane_request(self, experts: int, x: Any, ids: Any, limit: Any, block: Any, options: _padded.Options) -> _padded.Request:
-        if why := self._against_lanes():
-            raise Unsupported(why)
         if experts % self.group_size:
             raise Unsupported("num_experts is no multiple of the number of ranks")
         return _padded.Request(x, ids, limit, experts // self.group_size, self.group_size, block, options, self._only_on)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import enum
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -17,6 +18,9 @@ from ._kernels import EventOverlap, event_after
 from ._lanes import Call, Lanes, Unsupported
 
 Hook = Callable[[], None]
+
+#: The hidden size, top-k, largest number of tokens and local experts of the empty step that announces the host's path.
+_ANNOUNCEMENT = 8, 32, 1, 1
 
 
 class Phase(enum.IntEnum):
@@ -47,14 +51,9 @@ class Watch(NamedTuple):
 class Step:
     """A step that has a lane, from its dispatch until its sum is queued."""
 
-    def __init__(self, lanes: Lanes, arguments: _Arguments, captured: bool) -> None:
+    def __init__(self, lanes: Lanes, lane: int, arguments: _Arguments, captured: bool) -> None:
         self.lanes, self.arguments, self.captured = lanes, arguments, captured
-        for i, step in enumerate(lanes.steps):
-            if step is not None and step.captured and not captured:  # its capture was given up
-                lanes.steps[i] = None
-        if None not in lanes.steps:
-            raise RuntimeError(f"serry.ep: with {_lanes.VARIABLE}, at most two steps can be in flight: combine one, and call its hook")
-        self.lane, self.phase = lanes.steps.index(None), Phase.DISPATCH
+        self.lane, self.phase = lane, Phase.DISPATCH
         self._tensors: dict[str, torch.Tensor | None] = {}  # those that the next phase uses
 
     def run(self, watch: Watch | None = None, **tensors: torch.Tensor | None) -> None:
@@ -179,8 +178,39 @@ def _arguments(lanes: Lanes, request: _padded.Request, watch: Watch) -> _Argumen
     return a
 
 
-def is_for_gpu(x: Any) -> bool:
-    return not isinstance(x, torch.Tensor) or not x.is_cpu
+def _free_lane(lanes: Lanes) -> int | None:
+    if not _graphs.thread_is_capturing():  # then a step that is still captured was given up
+        lanes.steps = [None if step is None or step.captured else step for step in lanes.steps]
+    return lanes.steps.index(None) if None in lanes.steps else None
+
+
+def _announce(lanes: Lanes, lane: int, watch: Watch) -> None:
+    """Runs an empty step before one on the host's path. It fails on all ranks if another has taken the lanes.
+
+    Without it, the ranks on the two paths would wait for each other until one was evicted.
+    """
+    hidden, top_k, limit, local = _ANNOUNCEMENT
+    x = torch.empty((0, hidden), dtype=torch.bfloat16, device=lanes.device)
+    ids, weights = (x.new_empty((0, top_k), dtype=dtype) for dtype in (torch.int64, torch.float32))
+    request = _padded.Request(x, ids, limit, local, lanes.ranks, None, _padded.Options(False))
+    if watch.active is not None:  # the host's path reports the losses
+        watch = watch._replace(active=watch.active.to(lanes.device, copy=True))
+    with contextlib.suppress(Unsupported):  # lanes that are too small for this can run no step
+        step = Step(lanes, lane, _arguments(lanes, request, watch), captured=False)
+        rows, _, handle, _, _ = _start(step, request, watch, False, False, 2)
+        combine(lanes, rows, ids, weights, handle, False, False, None, checked=lambda: watch)
+        lanes.drain()
+        lanes.check()
+
+
+def _fall_back(lanes: Lanes, watch: Watch, why: Unsupported) -> None:
+    _lanes.warn(why)
+    if (lane := _free_lane(lanes)) is None:  # so no rank can take one
+        return
+    if _graphs.thread_is_capturing():
+        _graphs.add_break(functools.partial(_announce, lanes, lane, watch))
+    else:
+        _announce(lanes, lane, watch)
 
 
 def dispatch(
@@ -190,21 +220,28 @@ def dispatch(
 
     checked raises ValueError or Unsupported. fields is the length of the handle.
     """
+    watch = Watch()
     try:
-        with _failing_all_ranks(lanes) if lanes.in_use else contextlib.nullcontext():
+        with _failing_all_ranks(lanes):
             request, watch = checked()
         a = _arguments(lanes, request, watch)
+        if (a.hidden, a.top_k, a.max_tokens, a.local_experts) == _ANNOUNCEMENT:
+            raise Unsupported("top-k is larger than num_experts")
     except Unsupported as error:
-        _lanes.warn(error)
-        lanes.in_use = False
+        _fall_back(lanes, watch, error)
         return None
-    except ValueError:
-        if lanes.in_use:
-            raise
-        return None  # the other ranks are most likely on the host's path
+    if (lane := _free_lane(lanes)) is None:
+        lanes.check()
+        raise RuntimeError(f"serry.ep: with {_lanes.VARIABLE}, at most two steps can be in flight: combine one, and call its hook")
+    return _start(Step(lanes, lane, a, _graphs.capturing(request.rows)), request, watch, column_major, with_hook, fields)
+
+
+def _start(
+    step: Step, request: _padded.Request, watch: Watch, column_major: bool, with_hook: bool, fields: int
+) -> tuple[Any, torch.Tensor, Any, EventOverlap, Hook | None]:
+    lanes, a = step.lanes, step.arguments
     lanes.check()
-    step = Step(lanes, a, _graphs.capturing(request.rows))
-    lanes.in_use, lanes.active, a.column_major = True, watch.active, column_major
+    lanes.active, a.column_major = watch.active, column_major
     if step.captured:
         lanes.keep_for_graph()
     to = _padded.Destination(request, column_major)

@@ -137,8 +137,6 @@ class Lanes:
         """The step in flight on each lane."""
         self.streams: list[tuple[Any, bool] | None] = [None] * COUNT
         """The stream that each lane has used last, and whether that was capturing."""
-        self.in_use = True
-        """The last low-latency step on the GPU took the lanes."""
         self.active: torch.Tensor | None = None
         """The active_ranks of the last dispatch."""
         self.retired: list[object] = []
@@ -157,7 +155,7 @@ class Lanes:
                 try:
                     self._grant(lane, number, mask)
                 except Exception as error:
-                    logging.getLogger("serry").warning("serry.ep: a step in kernels has no session, so all ranks are masked: %s", error)
+                    logging.getLogger("serry").warning("serry.ep: the ranks cannot begin a step in kernels, so all are masked: %s", error)
                     self._refusal = self._refusal or detached(error)
                     call(Call.GRANT, self.handle, lane, number, 0)
 
