@@ -23,7 +23,7 @@ import (
 )
 
 // previousRelease is the commit with which this one must work together.
-const previousRelease = "e1505149"
+const previousRelease = "c784aaa2"
 
 // release has the programs of one source tree: the command, this package's tests, and testdata/engine.
 type release struct{ name, serry, tests, engine string }

@@ -80,7 +80,8 @@ func masterCommand() *cobra.Command {
 	f.BoolVar(&m.NoEviction, "no-eviction", false, "refuse puts into a full pool instead of evicting; objects still move from memory to disks")
 	f.BoolVar(&m.KeepSoftPinned, "keep-soft-pinned", false, "never evict an object while its soft pin lasts")
 	f.Int64Var(&m.MaxObjects, "max-objects", 50_000_000, "evict objects beyond this number, to bound the master's memory")
-	f.BoolVar(&m.PreferLocal, "prefer-local", false, "put objects into the memory of their writer while it has room")
+	f.BoolVar(&m.PreferLocal, "prefer-local", false, "put objects into the memory of their writer, and then of its host, while that has room")
+	f.BoolVar(&m.RandomPlacement, "random-placement", false, "spread the objects of a batch or a prompt over all owners, instead of keeping them together")
 	f.BoolVar(&m.OffloadOnEvict, "offload-on-evict", false, "write objects to a disk when they are evicted, not as soon as they are put")
 	f.IntVar(&m.PromoteAfter, "promote-after", 2, "number of gets that bring an object from a disk back into memory; 0 for never")
 	f.Var(quotasValue(m.Quotas), "quota", "limit on a tenant's memory, replicas included; may be repeated")
@@ -90,7 +91,8 @@ func masterCommand() *cobra.Command {
 	groupFlags(cmd,
 		flagGroup{"Addresses and state", "listen http dir etcd cluster ephemeral metadata"},
 		flagGroup{"Security", "token-file tls-cert tls-key tls-ca"},
-		flagGroup{"Eviction and placement", "high-watermark eviction-ratio no-eviction keep-soft-pinned max-objects prefer-local offload-on-evict promote-after"},
+		flagGroup{"Eviction and placement", "high-watermark eviction-ratio no-eviction keep-soft-pinned max-objects prefer-local " +
+			"random-placement offload-on-evict promote-after"},
 		flagGroup{"Tenants", "quota strict-tenants"},
 		flagGroup{"Times", "client-ttl lease-time soft-pin-time"},
 		flagGroup{"KV events", "kv-events kv-events-queue kv-events-backend-id kv-events-model-name kv-events-block-size " +

@@ -142,6 +142,10 @@ type Counters struct {
 	VersionRefusals uint64 `json:"version_refusals"` // connections of peers that speak another version of the protocol
 
 	MountDrops MountDrops `json:"mount_drops"`
+
+	// UsableHits counts those ExistsHits that came before the first miss of their lookup. An engine can use
+	// no others.
+	UsableHits uint64 `json:"usable_hits"`
 }
 
 // Peer describes a client that the master refuses.

@@ -30,6 +30,7 @@ var errMalformed = fmt.Errorf("%w: malformed request", protocol.ErrInvalid)
 // connection answers the calls on one connection of a client. Its buffers are reused from call to call.
 type connection struct {
 	leader   *leader
+	host     uint64
 	opened   *catalog.Client // the session that Hello opened here; it ends with this connection
 	task     *task           // the latest long-running query
 	header   protocol.Header
@@ -49,7 +50,7 @@ func (l *leader) serveCalls(s *peernet.Stream) {
 	if !l.refusals.admits(s, l.cfg.Log) || conn.OfferMailboxes(s) != nil {
 		return
 	}
-	x := &connection{leader: l}
+	x := &connection{leader: l, host: hostOf(s)}
 	defer x.close()
 	for busy := false; ; {
 		idleSince := host.Nanotime()
@@ -376,5 +377,6 @@ func (x *connection) hello(c *catalog.Catalog, q *protocol.Query) (a protocol.An
 	if x.opened, err = c.Clients.Open(q.Tenant, q.Name); err != nil {
 		return a, err
 	}
+	x.opened.SetHost(x.host)
 	return protocol.Answer{Session: x.opened.ID(), TTL: x.leader.cfg.ClientTTL, NoEviction: x.leader.cfg.NoEviction}, nil
 }

@@ -39,7 +39,11 @@ type Config struct {
 	HighWatermark, EvictionRatio float64
 	KeepSoftPinned               bool  // never evict an object while its soft pin lasts
 	MaxObjects                   int64 // above this number, objects are evicted to bound the master's memory (50 million)
-	PreferLocal                  bool  // put objects into the memory of their writer while it has room
+	PreferLocal                  bool  // put objects into the memory of their writer, and then of its host, while that has room
+
+	// RandomPlacement places each object by itself. By default the objects of a batch, and the blocks of a
+	// prompt, go to one owner and one disk, so that a failure leaves the other prompts whole.
+	RandomPlacement bool
 
 	// NoEviction keeps every object until it is removed: a put into a full pool, or beyond a quota or MaxObjects, fails instead. An
 	// object still leaves memory once it is on a disk.
@@ -100,6 +104,7 @@ func (c *Config) policy() catalog.Policy {
 		ClientTTL: c.ClientTTL, LeaseTime: c.LeaseTime, SoftPinTime: c.SoftPinTime, HighWatermark: c.HighWatermark, EvictionRatio: c.EvictionRatio,
 		KeepSoftPinned: c.KeepSoftPinned, MaxObjects: c.MaxObjects, PreferLocal: c.PreferLocal, OffloadOnEvict: c.OffloadOnEvict,
 		PromoteAfter: c.PromoteAfter, StrictTenants: c.StrictTenants, BufferedSinks: c.TLS != nil, NoEviction: c.NoEviction,
+		RandomPlacement: c.RandomPlacement,
 	}
 }
 

@@ -33,15 +33,17 @@ func decodeReports(d *codec.Decoder, buffer []protocol.Message) []protocol.Messa
 	return buffer
 }
 
+// hostOf returns a number that is equal for the peers on one machine.
+func hostOf(s *peernet.Stream) uint64 { return s.Peer.Network ^ xxhash.Sum64String(s.Peer.Hostname) }
+
 // serveOwner passes the reports of an owner to the catalog.
 func (l *leader) serveOwner(s *peernet.Stream) {
 	conn := rpc.NewConn(s.Conn)
 	out := rpc.NewOutbox(conn)
 	defer out.Close()
 	var w *catalog.Owner
-	host := s.Peer.Network ^ xxhash.Sum64String(s.Peer.Hostname)
 	if !l.refusals.admits(s, l.cfg.Log) || out.OfferMirror(s) != nil || l.with(func(c *catalog.Catalog) {
-		w = c.Owners.Attach(out, s.Peer.Encode(), host, s.Peer.Hostname, protocol.MinorOf(s))
+		w = c.Owners.Attach(out, s.Peer.Encode(), hostOf(s), s.Peer.Hostname, protocol.MinorOf(s))
 		w.SetName(s.Peer.Name)
 	}) != nil {
 		return

@@ -172,8 +172,8 @@ const maxSpaceWait = 30 * time.Second
 
 // drain empties the segments in q.Drop. It returns a description of the objects that it had to evict, or "".
 func (l *leader) drain(ctx context.Context, q *protocol.Query, advanced func()) (evicted string, err error) {
-	options := catalog.DrainOptions{Targets: q.Add, DiskOnly: q.DiskOnly, Leaving: q.Leaving}
-	if !q.DiskOnly {
+	options := catalog.DrainOptions{Targets: q.Add, DiskOnly: q.DiskOnly, PinsOnly: q.PinsOnly, Leaving: q.Leaving}
+	if !q.DiskOnly && !q.PinsOnly {
 		options.SpaceWait = min(cmp.Or(q.Patience, time.Until(deadlineOf(ctx)))/2, maxSpaceWait)
 	}
 	var d *catalog.Drain

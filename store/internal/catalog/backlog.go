@@ -1,5 +1,7 @@
 package catalog
 
+import "slices"
+
 // retryStep is how many waiting objects a backlog tries again at a time.
 const retryStep = 1024
 
@@ -21,6 +23,21 @@ type backlog struct {
 	ready   []handle // the objects to try next, in order
 	waiting []handle // the objects whose last attempt has failed
 	added   int      // the number of objects added since the last retry
+	lanes   []*lane
+}
+
+// lane holds the objects that wait for one busy target. The objects of a prompt come in a row and have the
+// same target, so without lanes only one target would work at a time.
+type lane struct {
+	target  *segment
+	load    *load // kept, because a target that leaves gets another
+	objects []queued
+}
+
+// queued is an object in a lane, with the bytes that it adds to load.queued.
+type queued struct {
+	handle
+	bytes uint64
 }
 
 func (b *backlog) push(id ref, o *object) {
@@ -29,25 +46,54 @@ func (b *backlog) push(id ref, o *object) {
 	}
 }
 
-// pump calls try on a bounded number of ready objects, and stops at the first one that is blocked.
-func (b *backlog) pump(x *index, try func(ref) outcome) {
-	for n := 0; n < scanStep && len(b.ready) > 0; n++ {
-		h, result := b.ready[0], started
-		o := x.objects.At(h.id)
-		member := o.version == h.version && o.flags&b.member != 0 // false if the object was freed
-		if member && o.state == complete {
-			result = try(h.id)
+// pump calls try on a bounded number of objects: those whose lane can move, and then the ready ones. It
+// stops at one that is blocked by something other than a busy target.
+func (b *backlog) pump(x *copier, try func(ref) outcome) {
+	budget := scanStep
+	for _, l := range b.lanes {
+		for ; budget > 0 && l.movable(x) && b.attempt(x, l.objects[0].handle, try); budget-- {
+			l.load.queued -= l.objects[0].bytes
+			l.objects = l.objects[1:]
 		}
-		switch {
-		case result == blocked:
-			return
-		case result != started:
-			b.waiting = append(b.waiting, h)
-		case member:
-			o.flags &^= b.member
-		}
+	}
+	b.lanes = slices.DeleteFunc(b.lanes, func(l *lane) bool { return len(l.objects) == 0 })
+	for ; budget > 0 && len(b.ready) > 0 && b.attempt(x, b.ready[0], try); budget-- {
 		b.ready = b.ready[1:]
 	}
+}
+
+func (l *lane) movable(x *copier) bool {
+	return len(l.objects) > 0 && (!l.load.full() || x.stalled(l.target))
+}
+
+// attempt calls try on an object, and reports whether the caller must remove it from its queue.
+func (b *backlog) attempt(x *copier, h handle, try func(ref) outcome) bool {
+	o, result := x.c.objects.At(h.id), started
+	member := o.version == h.version && o.flags&b.member != 0 // false if the object was freed
+	x.blocker = nil
+	if member && o.state == complete {
+		result = try(h.id)
+	}
+	switch {
+	case result == blocked && x.blocker == nil:
+		return false
+	case result == blocked:
+		l := b.lane(x.blocker)
+		l.objects, l.load.queued = append(l.objects, queued{h, o.size}), l.load.queued+o.size
+	case result != started:
+		b.waiting = append(b.waiting, h)
+	case member:
+		o.flags &^= b.member
+	}
+	return true
+}
+
+func (b *backlog) lane(target *segment) *lane {
+	i := slices.IndexFunc(b.lanes, func(l *lane) bool { return l.target == target })
+	if i < 0 {
+		i, b.lanes = len(b.lanes), append(b.lanes, &lane{target: target, load: target.load()})
+	}
+	return b.lanes[i]
 }
 
 // retry makes some waiting objects ready again. It moves more than were added since the last call, so that entries of removed objects

@@ -28,7 +28,7 @@ type Policy struct {
 	MaxObjects                        int64
 	PromoteAfter                      int
 
-	NoEviction, KeepSoftPinned, PreferLocal, OffloadOnEvict, StrictTenants bool
+	NoEviction, KeepSoftPinned, PreferLocal, RandomPlacement, OffloadOnEvict, StrictTenants bool
 
 	BufferedSinks bool // set if a flushed command may still be buffered in this process, as with TLS
 }
@@ -52,7 +52,9 @@ type Catalog struct {
 	Owners       Owners
 	Rounds       Rounds
 	placer       placer
+	prompts      prompts
 	evictor      evictor
+	reuse        reuse
 	copier       copier
 	keyLogger    keyLogger
 	ages         ages
@@ -70,6 +72,7 @@ func New(policy Policy, l *ledger.Ledger, seed uint64) *Catalog {
 	c.Rounds.init(c)
 	c.copier.init(c)
 	c.placer.c, c.placer.draws, c.evictor.c, c.keyLogger.c = c, seed, c, c
+	c.prompts.c = c
 	c.ages.note(l.Stamp(), 0)
 	return c
 }

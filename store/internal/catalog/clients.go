@@ -23,6 +23,12 @@ type Client struct {
 	heard  time.Duration
 	holds  map[uint64]*hold
 	closed bool // the connection has ended, and only its leases remain until they expire
+
+	locality      locality
+	lookup        lookup
+	prompt        prompt // for its blocks whose prefix is unknown
+	splitPut      prompt // of its last Begin, which the next one continues before splitPutUntil
+	splitPutUntil time.Duration
 }
 
 // hold is what one Lookup has leased, or one Begin has reserved.

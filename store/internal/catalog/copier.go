@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"math"
-	"slices"
 	"time"
 
 	"github.com/serry-project/serry/store/info"
@@ -16,6 +15,8 @@ const (
 	maxFetchBytes = 64 << 20
 	// maxBatchedFetches replaces maxFetches for memory whose owner fetches in batches.
 	maxBatchedFetches = 512
+	// A disk for which more than maxQueuedBytes wait passes its prompts on to others.
+	maxQueuedBytes = 4 << 30
 
 	fetchPause    = 100 * time.Millisecond // the pause of all restores after a fetch into memory has failed
 	diskPause     = time.Second            // how long a disk gets no fetches after one has failed
@@ -32,7 +33,8 @@ type copier struct {
 	devices            backlog
 	pausedUntil        time.Duration
 	retried            time.Duration
-	cursor             ref // the next object of the scan that rescan starts; 0 if no scan is running
+	cursor             ref      // the next object of the scan that rescan starts; 0 if no scan is running
+	blocker            *segment // the target whose running fetches have blocked the last copy
 }
 
 func (x *copier) init(c *Catalog) {
@@ -43,6 +45,7 @@ func (x *copier) init(c *Catalog) {
 type load struct {
 	fetches int
 	bytes   uint64
+	queued  uint64 // the bytes of the objects that wait in lanes
 	batched bool
 	moved   time.Duration // the last progress: when the first fetch began, or the latest one ended
 }
@@ -74,8 +77,8 @@ func (x *copier) notePut(id ref, o *object) {
 
 // pumpDisks starts queued copies to disks. Replicas on block devices go first, because one of those makes an offload unnecessary.
 func (x *copier) pumpDisks() {
-	x.devices.pump(&x.c.index, x.toDevices)
-	x.offloads.pump(&x.c.index, x.offload)
+	x.devices.pump(x, x.toDevices)
+	x.offloads.pump(x, x.offload)
 }
 
 func (x *copier) wantOffload(id ref, o *object) {
@@ -138,7 +141,7 @@ func (x *copier) pump() {
 		return
 	}
 	if x.c.now >= x.pausedUntil && x.c.Owners.recovered { // during a recovery, a missing replica may just not have been reported yet
-		x.restores.pump(&x.c.index, x.restore)
+		x.restores.pump(x, x.restore)
 	}
 	x.pumpDisks()
 }
@@ -203,10 +206,10 @@ func (x *copier) restoreStripe(id ref, n *census) outcome {
 			return impossible
 		}
 	}
-	s, fits := c.placer.choose(&request)
+	s, fits := c.placer.choose(o, &request)
 	if urgent && (!fits || s.owner.slow) {
 		request.FreeOnly = false
-		s, fits = c.placer.choose(&request)
+		s, fits = c.placer.choose(o, &request)
 	}
 	result := x.copyTo(id, n.stripe, shortage{segment: s, bytes: request.Bytes, spare: true}, fits)
 	if result == started {
@@ -224,7 +227,7 @@ func (x *copier) toMemory(id ref, stripe uint32, only []int) outcome {
 		return stalled
 	}
 	request := place.Request{Bytes: o.shape().Length(stripe), Taken: n.taken, Only: only}
-	s, fits := c.placer.choose(&request)
+	s, fits := c.placer.choose(o, &request)
 	return x.copyTo(id, stripe, shortage{segment: s, bytes: request.Bytes}, fits)
 }
 
@@ -266,11 +269,23 @@ func (x *copier) offloadStripes(id ref) outcome {
 		if n.onDisk || n.toDisk {
 			continue
 		}
-		if result := x.toDisk(id, &n, x.chooseDisk(&n, c.diskBytes(o, n.stripe), false, nil)); result != started {
+		result := x.toDisk(id, &n, c.placer.chooseDisk(o, &n, diskFilter{}))
+		if result == impossible {
+			result = x.toDisk(id, &n, c.placer.chooseDisk(o, &n, diskFilter{roomFirst: true}))
+		}
+		if result != started {
 			return result
 		}
 	}
 	return started
+}
+
+// diskSpace returns the capacity of all disks.
+func (x *copier) diskSpace() (bytes uint64) {
+	for _, s := range x.c.Owners.disks {
+		bytes += s.diskLimit
+	}
+	return bytes
 }
 
 // toDisk starts the copy of a stripe to the disk that chooseDisk has returned, and evicts from that disk if it must.
@@ -278,13 +293,14 @@ func (x *copier) toDisk(id ref, n *census, s *segment) outcome {
 	c, o := x.c, x.c.objects.At(id)
 	bytes := c.diskBytes(o, n.stripe)
 	switch {
-	case s == nil || o.size > s.diskLimit*uint64(len(c.Owners.disks)):
+	case s == nil || o.size > x.diskSpace():
 		return impossible
 	case !n.readable || x.stalled(s):
 		return stalled
 	case c.Rounds.show(o) != 0: // a disk gets an object only once the removal of its older versions is final
 		return unsettled
 	case s.load().full():
+		x.blocker = s
 		return blocked
 	case s.diskUsed+bytes > s.diskLimit:
 		o.readers++
@@ -300,54 +316,20 @@ func (x *copier) toDisk(id ref, n *census, s *segment) outcome {
 	return x.fetch(id, n.stripe, s)
 }
 
-// chooseDisk returns the best disk for a stripe, or nil. The criteria, most important first: the disk is not stalled; it has room; its
-// owner has the stripe in memory; it has the fewest fetches; it is the emptiest, or has the oldest object. With newDevice, only a block
-// device that lacks the stripe qualifies. If names is not empty, only the disks of those clients qualify.
-func (x *copier) chooseDisk(n *census, bytes uint64, newDevice bool, names []string) (found *segment) {
-	best := 0
-	for _, s := range x.c.Owners.disks {
-		if x.c.now > s.limitedUntil {
-			s.diskLimit = s.Size
-		}
-		if !s.open() || s.diskLimit < bytes || newDevice && (!s.Device || slices.Contains(n.devices, s)) ||
-			len(names) > 0 && !slices.Contains(names, s.Name) {
-			continue
-		}
-		score := 1 + maxFetches - s.load().fetches
-		if n.source != nil && string(s.owner.address) == string(n.source.address) { // by address, because each tier has its own Owner
-			score += 2 * maxFetches
-		}
-		if s.diskUsed+bytes <= s.diskLimit {
-			score += 4 * maxFetches
-		}
-		if !x.stalled(s) {
-			score += 8 * maxFetches
-		}
-		if score > best || score == best && x.roomier(s, found, bytes) {
-			found, best = s, score
-		}
-	}
-	return found
-}
-
-// roomier reports whether disk a is a better target than b. If bytes fit, that is the disk with more free space, and otherwise the one with
-// the older object. The bytes must fit on both disks, or on neither.
-func (x *copier) roomier(a, b *segment, bytes uint64) bool {
-	if a.diskUsed+bytes <= a.diskLimit {
-		return a.diskLimit-a.diskUsed > b.diskLimit-b.diskUsed
-	}
-	return x.c.evictor.oldest(a) < x.c.evictor.oldest(b)
-}
-
 // fetch tells the owner of a segment to copy a stripe into it. The segment must have room.
 func (x *copier) fetch(id ref, stripe uint32, s *segment) outcome {
 	c, o := x.c, x.c.objects.At(id)
 	piece := protocol.PieceID{Version: o.version, Index: stripe}
-	if _, ending := s.fetches[piece]; ending || s.load().full() {
+	if s.load().full() {
+		x.blocker = s
 		return blocked
 	}
+	if _, ending := s.fetches[piece]; ending {
+		return blocked
+	}
+	c.Rounds.show(o) // so that the copy does not inherit a Piece.Replaces that has long been settled
 	rid, r := c.placer.allocate(id, stripe, s, filling)
-	s.LogKey(o.hash)
+	c.keyLogger.log(s, o)
 	m := c.Owners.message(protocol.Fetch, s)
 	m.Sources = m.Sources[:0]
 	for _, source := range c.replicasOf(o) {

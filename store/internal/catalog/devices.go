@@ -13,7 +13,7 @@ func (x *copier) toDevices(id ref) (result outcome) {
 	c, o := x.c, x.c.objects.At(id)
 	for n := range c.censuses(o) {
 		for len(n.devices) < int(o.onDevices) {
-			s := x.chooseDisk(&n, c.diskBytes(o, n.stripe), true, nil)
+			s := c.placer.chooseDisk(o, &n, diskFilter{newDevice: true})
 			attempt := x.toDisk(id, &n, s)
 			if attempt == blocked {
 				return blocked

@@ -43,6 +43,7 @@ type DrainOptions struct {
 	SpaceWait time.Duration // how long to wait for free space before evicting
 	Leaving   bool          // the owner is leaving, so wait even if no segment could take the objects yet
 	DiskOnly  bool          // empty only the memory, and only onto disks
+	PinsOnly  bool          // move only the hard-pinned objects
 }
 
 // NewDrain closes the segments with the given names or IDs to new objects, and begins to drain them. Unless Step succeeds, the caller must
@@ -132,8 +133,11 @@ func (d *Drain) Step() (done bool, err error) {
 	d.visit()
 	left, changing := 0, false
 	for _, s := range d.segments {
-		left += s.copies()
-		changing = changing || s.incoming+len(s.fetches) > 0 || s.state != ready
+		for _, pin := range d.pins() {
+			left += s.lists[pin].len
+		}
+		filling := s.incoming+len(s.fetches) > 0 && !d.options.PinsOnly // a closing client waits for no writer
+		changing = changing || filling || s.state != ready
 	}
 	switch {
 	case left == 0 && !changing:
@@ -208,11 +212,19 @@ func (d *Drain) Evictions() string {
 	return fmt.Sprintf("%d objects (%s)", d.Evicted, bytesize.Text(int64(d.evictedBytes)))
 }
 
+// pins returns the lists that the drain empties, in order.
+func (d *Drain) pins() []int {
+	if d.options.PinsOnly {
+		return []int{hardPinned}
+	}
+	return []int{hardPinned, softPinned, unpinned}
+}
+
 // fillWindow fills d.window with the next replicas after the lists' cursors. It merges the lists of all segments by pin and last use.
 func (d *Drain) fillWindow() {
 	c, next := d.c, make([]ref, len(d.segments))
 	d.window = d.window[:0]
-	for _, pin := range []int{hardPinned, softPinned, unpinned} {
+	for _, pin := range d.pins() {
 		for i, s := range d.segments {
 			next[i] = c.after(&s.lists[pin], bySegment, s.lists[pin].cursor)
 		}
@@ -297,7 +309,7 @@ func (d *Drain) replace(rid ref, n *census) outcome {
 	switch {
 	case arriving, !survives && (n.toDisk || len(n.taken) > 0):
 		return blocked
-	case !lacking:
+	case !lacking, survives && d.options.PinsOnly:
 		return started
 	}
 	same, other := sameTier(id, n, false), noTarget
@@ -353,7 +365,7 @@ func (d *Drain) toMemory(id ref, n *census, evict bool) attempt {
 		return noTarget
 	}
 	request := place.Request{Bytes: o.shape().Length(n.stripe), Taken: n.taken, Only: d.only}
-	s, fits := c.placer.choose(&request)
+	s, fits := c.placer.choose(o, &request)
 	switch {
 	case s == nil:
 		return noTarget
@@ -378,9 +390,11 @@ func (d *Drain) crowds(o *object, bytes uint64) bool {
 func (d *Drain) toDisk(id ref, n *census, evict bool) attempt {
 	c, o := d.c, d.c.objects.At(id)
 	bytes := c.diskBytes(o, n.stripe)
-	s := c.copier.chooseDisk(n, bytes, len(n.devices) < int(o.onDevices), d.options.Targets)
+	filter := diskFilter{newDevice: len(n.devices) < int(o.onDevices), names: d.options.Targets, roomFirst: true}
+	s := c.placer.chooseDisk(o, n, filter)
 	if s == nil && !n.onDisk {
-		s = c.copier.chooseDisk(n, bytes, false, d.options.Targets)
+		filter.newDevice = false
+		s = c.placer.chooseDisk(o, n, filter)
 	}
 	switch {
 	case s == nil:

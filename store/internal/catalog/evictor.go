@@ -48,6 +48,7 @@ type sweep struct {
 	spare   bool
 
 	freed      uint64
+	laps       int  // how many objects it has kept for another lap
 	offloading bool // a candidate is on its way to a disk
 }
 
@@ -136,8 +137,8 @@ func (e *evictor) background(objects int) {
 			x.lists, s.neededUntil = &s.lists, e.c.now+neededTime
 			e.run(&x)
 		}
-		objects -= 16
-		if x.freed == 0 {
+		objects -= 16 - x.laps*3/4 // a lap is cheaper than an eviction
+		if x.freed == 0 && x.laps == 0 {
 			e.active = x.offloading
 			return
 		}
@@ -234,6 +235,12 @@ func (e *evictor) pass(x *sweep, soft bool) {
 		case e.spared(x, o):
 			passed[list] = rid
 			skips++
+		case x.laps < scanStep && e.loses(x, o) && c.reuse.earnsLap(o):
+			c.beginLap(id, o.usage.laps()+1)
+			x.laps++
+			if x.urgency == background { // another segment may have older objects now
+				x.objects--
+			}
 		case x.hole <= o.shape().Length(c.replicas.At(rid).index):
 			e.take(x, id)
 		case !e.clearHole(x, rid, soft):
@@ -241,6 +248,14 @@ func (e *evictor) pass(x *sweep, soft bool) {
 			skips += maxSkips / 8
 		}
 	}
+}
+
+// loses reports whether the pool would lose an object if the sweep evicted it.
+func (e *evictor) loses(x *sweep, o *object) bool {
+	if x.disk {
+		return o.flags&inMemory == 0
+	}
+	return o.flags&onDisk == 0 && !e.redundant(x, o)
 }
 
 // redundant reports whether the sweep can drop just o's replicas in x.segment, because each of those stripes is also in other memory.
@@ -334,6 +349,9 @@ func (e *evictor) evict(x *sweep, id ref) {
 		c.counters.Evictions, c.counters.EvictedBytes, o.hits = c.counters.Evictions+1, c.counters.EvictedBytes+o.size, 0
 	}
 	c.update(id)
+	if o.state != complete {
+		c.reuse.noteEviction(o, c.counts.objects)
+	}
 	if o.state == partial {
 		c.discard(id)
 	}

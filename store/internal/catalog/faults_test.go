@@ -165,7 +165,7 @@ func (s *simulation) restore() {
 	if c.Owners.Recovering() || len(c.Owners.leaving) > 0 {
 		return
 	}
-	c.copier.restores.pump(&c.index, c.copier.restore)
+	c.copier.restores.pump(&c.copier, c.copier.restore)
 	if c.counters.DiskEvictions == fromDisks {
 		require.Equal(s.t, objects, c.counts.objects, "a restore has evicted the last replica of an object")
 	}

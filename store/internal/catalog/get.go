@@ -10,10 +10,16 @@ const fullResponse = 1 << 20
 
 // Exist appends the results of protocol.Exist. Like the other requests, it returns the round to wait for before they are sent, or 0.
 func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) (round uint64) {
+	l, misses, tail := &cl.lookup, c.prompts.misses[:0], 0
+	c.prompts.mixedHits = c.prompts.mixedHits[:0]
+	if c.now >= l.until {
+		*l = lookup{}
+	}
 	for i := range keys {
 		id, o := c.current(cl.tenant.id, &keys[i])
 		if o == nil || c.Owners.anySilent && !c.reachable(o) {
 			c.counters.ExistsMisses++
+			l.missed, misses = true, append(misses, keys[i])
 			out.U8(uint8(protocol.NotFound))
 			out.U64(0)
 			continue
@@ -24,9 +30,18 @@ func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) 
 			c.touch(id)
 		}
 		c.counters.ExistsHits++
+		if !l.missed {
+			c.counters.UsableHits++
+		}
+		if o.prompt&mixed != 0 {
+			c.prompts.mixedHits = append(c.prompts.mixedHits, id)
+		}
+		l.lastHit, l.prompt, tail = handle{id, o.version}, 0, len(misses)
 		out.U8(uint8(protocol.OK))
 		out.U64(o.size)
 	}
+	c.prompts.noteMisses(cl, misses, tail)
+	c.prompts.misses, l.until = misses, c.prompts.splitUntil(keys)
 	return round
 }
 
@@ -68,6 +83,7 @@ func (c *Catalog) Lookup(cl *Client, hold uint64, keys []Key, out *codec.Encoder
 		}
 		round, h.objects = max(round, c.Rounds.show(o)), append(h.objects, id)
 		o.readers, o.leased, o.flags = o.readers+1, c.now+c.policy.LeaseTime, o.flags&^promised
+		c.reuse.noteGet(o)
 		c.touch(id)
 		if o.flags&inMemory != 0 {
 			c.counters.MemoryHits++

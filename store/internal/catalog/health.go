@@ -40,7 +40,26 @@ func (x *Owners) withFaults(segments []info.Segment) []info.Segment {
 			}
 		}
 	}
+	markReplacedDisks(segments)
 	return segments
+}
+
+// markReplacedDisks gives an error to each absent disk at whose path its host now has another. That is how
+// an SSD that has failed to mount looks: its owner has made a new disk below the empty mount point.
+func markReplacedDisks(segments []info.Segment) {
+	for i := range segments {
+		old := &segments[i]
+		if old.State != "away" || old.Path == "" || old.Error != "" {
+			continue
+		}
+		if slices.ContainsFunc(segments, func(s info.Segment) bool {
+			sameHost := s.Name == old.Name || s.Host == old.Host
+			return sameHost && s.Path == old.Path && s.State != "away"
+		}) {
+			old.Error = "another disk is at its path, so its file system may not be mounted; mount it and " +
+				"restart the owner, or give this disk up with POST /api/v1/segments/forget?segment=" + old.ID
+		}
+	}
 }
 
 // findDisk returns the index in segments of the disk that an owner has mounted at a path, or else of an absent disk that was there, or -1.

@@ -39,6 +39,8 @@ type object struct {
 	hits     uint8 // the number of gets since it left memory
 
 	onDevices uint8 // the number of replicas that it should have on block devices
+	usage     usage
+	prompt    prompt
 }
 
 // objectState is the stage of an object's life.
@@ -67,6 +69,7 @@ const (
 	toOffload                      // it is in copier.offloads
 	toDevices                      // it is in copier.devices
 	adopted                        // it has not been used since an owner reported it; the field leased holds that time
+	continued                      // the missing keys of a lookup have followed it
 )
 
 func (o *object) shape() protocol.Shape {

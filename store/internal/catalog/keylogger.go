@@ -3,6 +3,7 @@ package catalog
 import (
 	"time"
 
+	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/ledger"
 )
@@ -15,6 +16,14 @@ type keyLogger struct {
 	c       *Catalog
 	flushed time.Duration
 	cursor  ref // the next replica that the rebuild visits; 0 if no rebuild is running
+}
+
+// log records that a segment is getting a piece of an object.
+func (x *keyLogger) log(s *segment, o *object) {
+	s.LogKey(o.hash)
+	if o.pin == info.HardPin {
+		x.c.ledger.LogPin(s.Segment)
+	}
 }
 
 // step flushes the logs if that is due, and takes one step of a rebuild. It reports whether a rebuild is still running.

@@ -120,7 +120,7 @@ func (c *Catalog) publish(rid ref) {
 	r := c.replicas.At(rid)
 	c.setState(rid, live)
 	s := c.segmentOf(r)
-	s.LogKey(c.objects.At(r.object).hash)
+	c.keyLogger.log(s, c.objects.At(r.object))
 	m := c.Owners.message(protocol.Add, s)
 	m.Piece = c.piece(c.objects.At(r.object), r)
 	c.Owners.send(s.owner, m)
@@ -256,11 +256,16 @@ func (c *Catalog) releaseReader(id ref) {
 
 // touch marks an object and its group as used now, and moves their replicas to the front of the LRU lists.
 func (c *Catalog) touch(id ref) {
+	if c.objects.At(id).used != c.now {
+		c.beginLap(id, 0)
+	}
+}
+
+// beginLap moves an object and its group to the front of the LRU lists, for the given lap since their use.
+func (c *Catalog) beginLap(id ref, lap int) {
 	for at := id; ; {
 		o := c.objects.At(at)
-		if o.used == c.now && at == id {
-			return
-		}
+		o.usage = o.usage.uses() | usage(lap<<useBits)
 		o.used, o.flags = c.now, o.flags&^adopted
 		for rid, r := range c.replicasOf(o) {
 			if s := c.segmentOf(r); r.state == live {

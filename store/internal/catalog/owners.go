@@ -40,6 +40,7 @@ type Owner struct {
 	segments map[protocol.ID]*segment
 	faults   map[string]protocol.DiskHealth // the health of all disks of its client, by path
 	name     string                         // the name of its client
+	prompt   prompt                         // of the objects that it has reported, whose real prompts are unknown
 
 	sent, synced uint64 // the numbers of the last Sync sent and the last one answered
 	syncs        []pendingSync
@@ -118,6 +119,7 @@ func (x *Owners) Attach(sink Sink, address []byte, host uint64, hostname string,
 		sink: sink, number: x.attached, host: host, hostname: hostname, address: address, minor: minor, segments: map[protocol.ID]*segment{},
 		heard: x.c.now, asked: x.c.now, memoryLoad: load{batched: minor >= protocol.MinorDisks},
 	}
+	w.prompt = x.c.prompts.start(mixed)
 	x.all[w] = true
 	return w
 }

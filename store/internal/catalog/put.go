@@ -17,6 +17,8 @@ type Put struct {
 	Keys    []Key
 	Urgency Urgency
 	Last    bool // the put cannot wait any longer
+
+	prompt prompt
 }
 
 // Wait says why a put has not begun.
@@ -41,6 +43,7 @@ func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, roun
 	for i := range p.Keys {
 		ahead += p.Keys[i].Size
 	}
+	p.prompt = c.prompts.ofPut(cl, p.Keys, ahead)
 	for i := range p.Keys {
 		k, id, status := &p.Keys[i], ref(0), protocol.Later
 		if old, o := c.current(cl.tenant.id, k); o != nil && !h.replace {
@@ -50,6 +53,9 @@ func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, roun
 			id, status, wait = c.reserve(cl.tenant, k, p, ahead)
 			if wait == Stuck && status == protocol.NoSpace && c.Owners.mountingMemory() {
 				wait = Mounting
+			}
+			if wait != NoWait && p.prompt != 0 { // the key comes again in another request
+				c.prompts.hint(k.Hash, p.prompt)
 			}
 			switch {
 			case wait == NoWait:
@@ -104,6 +110,7 @@ func (c *Catalog) reserve(t *tenant, k *Key, p *Put, ahead uint64) (ref, protoco
 	id, o := c.newObject(t.id, k)
 	o.state, o.size, o.group, o.wanted, o.pin = writing, k.Size, k.Group, wanted, cmp.Or(pin, info.NoPin)
 	o.onDevices = onDevices
+	o.join(p.prompt)
 	o.pinTime = cmp.Or(pinTime, uint32(min((c.policy.SoftPinTime+time.Second-1)/time.Second, math.MaxUint32)))
 	short, placed := c.placer.place(id, need, false)
 	evicting := false
@@ -232,6 +239,7 @@ func (c *Catalog) install(id ref, k *Key, e *Ending) uint64 {
 	o.version = c.ledger.NextVersion()
 	o.round, o.state, o.used = c.Rounds.supersede(o.tenant, k, o.version, how), partial, c.now
 	c.insert(id)
+	c.reuse.notePut(o, c.counts.objects)
 	c.groups.join(&c.index, id)
 	for rid, r := range c.replicasOf(o) {
 		r.checksum = e.Checksums[r.index]

@@ -117,6 +117,7 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 		id, o = c.newObject(t.id, &k)
 		o.version, o.size, o.stripe, o.group, o.pin, o.pinTime = p.Version, p.Size, uint32(p.Stripe), p.Group, p.Pin, p.PinSeconds
 		o.state, o.used, o.leased, o.flags = dead, min(c.ages.of(p.Version), c.now), c.now, adopted
+		o.join(s.owner.prompt)
 		if !stale {
 			o.state = partial
 			c.groups.join(&c.index, id)
@@ -139,7 +140,7 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 	t.unsorted = t.unsorted || !s.Disk
 	c.setState(rid, live)
 	c.classify(id, o)
-	if p.Replaces {
+	if p.Replaces || s.Disk && p.AlwaysSaved() {
 		o.flags |= mayHaveOlder
 	}
 	if o.state == complete && current != nil && current != o {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/store/internal/ledger"
+	"github.com/serry-project/serry/store/internal/place"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/space"
 )
@@ -26,6 +27,8 @@ type segment struct {
 	draining  int
 	witness   witness
 	report    report
+	lead      place.Lead
+	view      int // its index in placer.views or placer.diskViews
 
 	drainEvictions int64 // objects that the pool has lost to its drains
 
@@ -38,7 +41,6 @@ type segment struct {
 	// Only for memory.
 	key                         device.Key
 	space                       *space.Space
-	view                        int // its index in placer.views
 	freeing, padding, available uint64
 	incoming                    int
 	quarantine                  []ref

@@ -343,6 +343,9 @@ func (s *simulation) begin(n int) {
 		DeviceReplicas: uint8(max(s.ids%8, 5) - 5),
 		Replace:        s.random.IntN(2) == 0, Replicas: uint8(s.random.IntN(3)), Pin: []info.Pin{info.HardPin, info.SoftPin, info.KeepPin, info.NoPin, info.NoPin}[s.random.IntN(5)],
 	}}
+	if s.ids%2 == 0 { // a lookup makes it a part of a prompt
+		s.c.Exist(s.client, []Key{simKey((n + 1) % simKeys), simKey(simKeys), k}, true, new(codec.Encoder))
+	}
 	var out codec.Encoder
 	if wait, _ := s.c.Begin(s.client, &p, &out); wait == NoWait && out[0] == uint8(protocol.OK) {
 		put, d := simPut{hold: p.Hold, key: n}, codec.Decoder{Rest: out[1:]}

@@ -16,6 +16,8 @@ const (
 	minLogRoom = 16 << 10
 	// maxLogRecords is how many records of added keys a log may have before it is rebuilt.
 	maxLogRecords = 1024
+	// pinMark is logged like the hash of a key, and says that the owner has got a hard pin since the rebuild.
+	pinMark = 0x9e3779b97f4a7c15
 )
 
 // keyLog records the keys in all segments of one owner that has a disk. It answers two questions that the keys of a single segment cannot:
@@ -31,6 +33,7 @@ type keyLog struct {
 
 	filter     Filter // nil if nothing is known
 	complete   bool   // filter and recent cover every key of the owner's mounted segments, and of its memory that has left
+	loaded     bool   // the journal had a whole filter when this master started
 	recent     []uint64
 	used, room int // how many keys were added since the rebuild, and how many more the filter was sized for
 
@@ -80,6 +83,14 @@ func (k *keyLog) invalidate() {
 func (s *Segment) LogKey(hash uint64) {
 	if s.log != nil {
 		s.log.recent = append(s.log.recent, hash)
+	}
+}
+
+// LogPin records that a segment is getting a hard-pinned piece. The first one is written without delay.
+func (l *Ledger) LogPin(s *Segment) {
+	if k := s.log; k != nil && (k.filter == nil || !k.filter.contains(pinMark)) {
+		s.LogKey(pinMark)
+		l.flush(k)
 	}
 }
 
@@ -238,7 +249,7 @@ func (l *Ledger) loadLogs(names []string, records map[string][]byte) {
 		}
 		k.records = append(k.records, name)
 		if _, filter, _ := joinParts(name, records); filter != nil {
-			k.filter = filter
+			k.filter, k.loaded = filter, true
 		}
 	}
 	for _, k := range l.logs {

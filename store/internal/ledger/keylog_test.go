@@ -192,3 +192,20 @@ func TestLogOfKeysLoadsForGood(t *testing.T) {
 	require.Equal(t, "/mnt/disk", o.segments[diskID].Path)
 	require.Equal(t, []string{"built", "added"}, o.kept("built", "added", "last"))
 }
+
+func TestTombstonesEndSoonAfterACrashUnlessPinsAreAtStake(t *testing.T) {
+	for _, pinned := range []bool{false, true} {
+		o := newLoggedOwner(t)
+		if pinned {
+			o.LogPin(o.segments[memoryID])
+			o.write()
+		}
+		o.restart()
+		o.Forget(o.segments[memoryID], true)
+		require.Empty(t, o.Collect(bindTime, func(*Segment) bool { return true }))
+		o.write()
+		require.Equal(t, pinned, o.MayHold(hashOf("new")))
+		require.True(t, o.MayHold(hashOf("built")) && o.MayHold(hashOf("added")))
+		require.True(t, o.Covers(o.segments[diskID], hashOf("last")))
+	}
+}

@@ -299,6 +299,9 @@ func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired [
 			l.changes = append(l.changes, journal.Change{Name: tombstoneName(serial)})
 		}
 	}
+	if now >= bindTime {
+		l.bindLateDisks(away)
+	}
 	expired = l.limitTombstones(away)
 	firstWipe := l.collectWipes()
 	for _, s := range l.Absent() {

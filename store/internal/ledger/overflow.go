@@ -3,6 +3,7 @@ package ledger
 import (
 	"fmt"
 	"slices"
+	"time"
 )
 
 // After a crash, the master does not know exactly which keys an absent segment has, so every put leaves a tombstone. This file bounds
@@ -26,6 +27,22 @@ func (l *Ledger) bind(disk *Segment) {
 	}
 	for hash := range l.tombstones.byHash {
 		l.changed.Add(hash)
+	}
+}
+
+// bindTime is how long a new master waits for a disk before it goes by the log of the disk's owner.
+const bindTime = 10 * time.Second
+
+// bindLateDisks ends the tombstones for the disks that have not returned after a crash. Another restart
+// of the master then loses the keys that their logs lack. So if those may include hard pins, a disk keeps
+// its tombstones up to their limit.
+func (l *Ledger) bindLateDisks(away func(*Segment) bool) {
+	for _, s := range l.Absent() {
+		late := s.Disk && s.since == 0 && away(s)
+		logged := s.log != nil && s.log.loaded && !s.log.filter.contains(pinMark)
+		if late && logged && s.filter == nil {
+			l.bind(s)
+		}
 	}
 }
 

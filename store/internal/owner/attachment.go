@@ -274,6 +274,7 @@ func (a *attachment) report(s *Segment, pool protocol.ID) {
 	s.pool = pool
 	m := protocol.Message{Op: protocol.Holds, Segment: s.ID()}
 	for m.Piece = range s.all() {
+		m.Piece.Replaces = m.Piece.Replaces || s.volume != nil && m.Piece.AlwaysSaved()
 		a.out.Send(&m)
 		if a.tier.progress.Add(1)%reportBatch == 0 && !a.out.Drain() {
 			return

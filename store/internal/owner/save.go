@@ -20,6 +20,7 @@ import (
 //   - The master's ledger applies the removals that an owner's memory has missed to that owner's disks too (package ledger).
 //   - Memory is saved only if it was still in the pool after the disk last mounted, so that the ledger knew of both.
 //   - A piece is left out while older versions of its key may exist, because a disk cannot record that.
+//     Hard pins are saved anyway, and count as such pieces when the disk mounts (Piece.AlwaysSaved).
 
 const (
 	// saveWorkers is how many pieces are written at once. They share the syncs of a disk.
@@ -89,6 +90,9 @@ func (o *Owner) Save(ctx context.Context) error {
 	return nil
 }
 
+// MayHoldPins reports whether a memory segment has ever been given a hard-pinned piece.
+func (s *Segment) MayHoldPins() bool { return s.pinned.Load() }
+
 // maySaveTo reports whether this memory tier may be saved to disk d. It may if the last master's ledger keeps, for d, the removals that the
 // memory has missed. Both tiers must have stopped.
 func (t *tier) maySaveTo(d *Segment) bool {
@@ -106,7 +110,7 @@ func (o *Owner) unsavedPieces(disks []*Segment) (pieces []unsaved, left int) {
 		for p := range s.all() {
 			switch {
 			case slices.ContainsFunc(disks, func(d *Segment) bool { _, has := d.volume.Piece(p.PieceID); return has }):
-			case s.readyAt == 0 || p.Replaces && !o.memory.settled.contains(p.Version):
+			case s.readyAt == 0, p.Replaces && !p.AlwaysSaved() && !o.memory.settled.contains(p.Version):
 				left++
 			default:
 				pieces = append(pieces, unsaved{p, s})

@@ -12,6 +12,7 @@ import (
 	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/internal/transport/region"
+	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/transfer"
@@ -29,7 +30,8 @@ type Segment struct {
 	memory    []byte
 	key       transfer.Key
 	faults    prefault
-	published bool // the key has been sent to a master
+	published bool        // the key has been sent to a master
+	pinned    atomic.Bool // it has been given a hard-pinned piece
 
 	piecesMu sync.Mutex                  // guards pieces, because fetches add to it without the tier's lock
 	pieces   map[protocol.PieceID][]byte // the encoded protocol.Piece of each piece in memory
@@ -143,6 +145,9 @@ func (s *Segment) intact(p *protocol.Piece) (ok bool) {
 func (s *Segment) add(p *protocol.Piece, scratch *codec.Encoder) {
 	*scratch = (*scratch)[:0]
 	p.Encode(scratch)
+	if p.Pin == info.HardPin {
+		s.pinned.Store(true)
+	}
 	s.prefault(p.Offset + p.Bytes())
 	s.piecesMu.Lock()
 	defer s.piecesMu.Unlock()

@@ -1,5 +1,5 @@
-// Package place decides how an object is cut into stripes, and which segment gets each replica of a stripe. It has no state and does no
-// I/O.
+// Package place decides how an object is cut into stripes, and which segment gets each replica of a stripe. It serves both memory and
+// disks, and does no I/O.
 package place
 
 import (
@@ -33,6 +33,12 @@ type Segment struct {
 	NeededUntil int64  // puts have evicted from it, and need its free space until this time
 	Closed      bool   // it accepts no new replicas
 	Slow        bool   // it is chosen only if no other segment is usable
+
+	Free    uint64 // all bytes that it can take without making a put wait
+	Lead    Lead
+	Remote  bool // a copy to it would leave the process that has the source
+	Busy    bool // a copy to it would wait for others
+	Swamped bool // so many copies wait for it that its prompts should go elsewhere
 }
 
 // Request describes one replica of a stripe that needs a place. Its lists hold indices into the slice of segments.
@@ -45,6 +51,11 @@ type Request struct {
 	FreeOnly  bool  // choose only a segment that has room, and whose NeededUntil is not after Now
 	Now       int64
 	Draw      uint64
+
+	Local []bool // unless nil, which segments are on the writer's host
+	Homes []int  // the segments that have the earlier objects of its prompt
+	Batch uint64 // the bytes that will follow it, with its own; if 0, Homes and all leads are ignored
+	Clock Clock
 }
 
 // probes is how many segments are sampled before all are compared.
@@ -53,11 +64,18 @@ const probes = 8
 // Choose returns the segment for a replica, or -1 if there is none. If fits is false, the caller must first evict from that segment.
 //
 // The criteria, most important first: the segment is not slow; no client with its name has a replica; it is preferred and has room; its
-// host has no replica; it has room. Among equal segments with room, one is drawn at random, weighted by size. Among equal segments without
+// host has no replica; it has room; it is local; it stays within its share; its owner has the prompt; it suits a new prompt.
+// Among equal segments with room, one is drawn at random, weighted by size. Among equal segments without
 // room, the one with the oldest object is chosen. largestSize must be at least the Size of every segment.
 func Choose(segments []Segment, largestSize uint64, r *Request) (index int, fits bool) {
+	r.Batch = min(r.Batch, max(largestSize/followLead/2, r.Bytes)) // a larger one spills over anyway
 	for _, i := range r.Preferred {
 		if rank := r.rank(segments, i); rank&(healthy|room) == healthy|room && (rank&otherName != 0 || !r.hasOtherName(segments)) {
+			return i, true
+		}
+	}
+	for _, i := range r.Homes {
+		if r.rank(segments, i) == ideal {
 			return i, true
 		}
 	}
@@ -97,12 +115,20 @@ func (r *Request) hasOtherName(segments []Segment) bool {
 // The bits of a segment's rank, least important first. A higher rank is better, and 0 means unusable.
 const (
 	usable = 1 << iota
+	idle
+	near
+	light // it has hardly any lead
+	roomy // the whole batch fits
+	home  // its owner has the prompt, or nobody has
+	fair  // it stays within its share
+	local
 	room
 	otherHost
 	otherName
 	healthy
 
-	ideal = usable | room | otherHost | otherName | healthy
+	ideal    = 2*healthy - 1
+	suitable = idle | near | light | roomy | home | fair
 )
 
 func (r *Request) rank(segments []Segment, i int) int {
@@ -125,12 +151,41 @@ func (r *Request) rank(segments []Segment, i int) int {
 		}
 	}
 	if s.Largest < r.Bytes {
-		rank &^= room
+		rank &^= room | local | suitable
+	} else if r.Batch > 0 {
+		rank &^= r.drawbacks(segments, s)
+	}
+	if r.Local != nil && !r.Local[i] {
+		rank &^= local
 	}
 	if s.Slow || slices.Contains(r.Avoid, i) {
 		rank &^= healthy
 	}
 	return rank
+}
+
+// drawbacks returns those bits of suitable that a segment with room lacks.
+func (r *Request) drawbacks(segments []Segment, s *Segment) int {
+	lead, limit := uint64(s.Lead.at(r.Clock)*float64(s.Size)), s.Size/followLead
+	for _, i := range r.Homes {
+		if segments[i].Owner == s.Owner {
+			return when(s.Swamped || lead+r.Bytes > limit, fair)
+		}
+	}
+	return when(len(r.Homes) > 0, home) |
+		when(s.Swamped || lead+r.Batch > limit, fair) |
+		when(s.Free < r.Batch+s.Size/headroom, fair) |
+		when(s.Free < r.Batch, roomy) |
+		when(lead > s.Size/startLead, light) |
+		when(s.Remote, near) |
+		when(s.Busy, idle)
+}
+
+func when(condition bool, bit int) int {
+	if condition {
+		return bit
+	}
+	return 0
 }
 
 // random is a SplitMix64 generator.

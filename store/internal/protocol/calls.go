@@ -247,6 +247,7 @@ type Query struct {
 	KeepLeased bool     // RemoveMatching
 	Add, Drop  []string // Replicate and Drain: names or IDs of segments
 	DiskOnly   bool     // Drain: copy nothing to other memory
+	PinsOnly   bool     // Drain: move only the hard-pinned objects; needs MinorPins
 	Leaving    bool     // Drain: wait for space even if no other segment is left
 
 	// If Patience is not 0, RemoveMatching, Replicate and Drain continue for as long as they make progress within each such period. The

@@ -28,6 +28,10 @@ type Piece struct {
 	Replaces bool
 }
 
+// AlwaysSaved reports whether an owner without a master saves the piece even while Replaces holds. A disk
+// cannot store that field, so it must be assumed for every such piece that a disk reports.
+func (p *Piece) AlwaysSaved() bool { return p.Pin == info.HardPin }
+
 // Bytes returns the length of the stripe.
 func (p *Piece) Bytes() uint64 { return p.Length(p.Index) }
 

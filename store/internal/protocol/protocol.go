@@ -27,8 +27,10 @@ const (
 	MinorDrains Minor = 1
 	// MinorDisks adds Located and Faulty. An owner that knows it also fetches small pieces in batches.
 	MinorDisks Minor = 2
+	// MinorPins adds Query.PinsOnly.
+	MinorPins Minor = 3
 
-	latestMinor = MinorDisks
+	latestMinor = MinorPins
 )
 
 // MinorOf returns the Minor that the peer of a stream has announced.

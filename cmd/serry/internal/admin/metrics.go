@@ -87,6 +87,7 @@ func poolMetrics(out samples, p *info.Pool) {
 	for result, n := range map[string]uint64{"hit": c.ExistsHits, "miss": c.ExistsMisses} {
 		out.counter("serry_store_exists_total", "Tests for a key.", n, "result", result)
 	}
+	out.counter("serry_store_usable_hits_total", "Hits of tests for keys that came before the first miss of their batch.", c.UsableHits)
 	out.counter("serry_store_removes_total", "Removed keys.", c.Removes)
 	for tier, n := range map[string]uint64{"memory": c.Evictions, "disk": c.DiskEvictions} {
 		out.counter("serry_store_evictions_total", "Evicted objects.", n, "tier", tier)
