@@ -40,6 +40,7 @@ type rankArgs struct {
 	NoChecksum bool          `json:",omitempty"`
 	Shared     bool          `json:",omitempty"` // allocate the buffers with World.Alloc
 	Arena      int64         `json:",omitempty"` // the bytes of memory for the buffers
+	Random     bool          `json:",omitempty"` // a store's master places each object by itself
 }
 
 // rank is the state of a child process that runs one of the programs.

@@ -133,29 +133,50 @@ func (s *storeRun) runAll(kind storeKind, cases []storeCase, times [][]float64) 
 }
 
 // calls runs the part "own" or "other", whichever s.part names.
-func (s *storeRun) calls() error {
-	cases := storeCases(s.Pool, int(s.Bytes))
-	times := make([][][]float64, len(s.kinds)) // by contestant, case and round
+func (s *storeRun) calls() error { return s.compare(s.kinds, storeCases(s.Pool, int(s.Bytes))) }
+
+// tcp times the batches that engines move between hosts. Mooncake uses TCP within a host too.
+func (s *storeRun) tcp() error {
+	var kinds []storeKind
+	for _, kind := range s.kinds {
+		if kind.name == mooncakeName {
+			kinds = append(kinds, kind)
+			continue
+		}
+		kinds = append(kinds, storeKind{name: kind.name + ", TCP", python: kind.python, links: "tcp"})
+		if kind.python != "" {
+			kinds = append(kinds, storeKind{name: kind.name + ", same host", python: kind.python})
+		}
+	}
+	return s.compare(kinds, slices.DeleteFunc(storeCases(s.Pool, int(s.Bytes)), func(c storeCase) bool {
+		plain := c.Op == "put" || c.Op == "get"
+		return !plain || c.Entries == 1 || c.Size < 64<<10
+	}))
+}
+
+// compare lets the contestants take turns at the cases.
+func (s *storeRun) compare(kinds []storeKind, cases []storeCase) error {
+	times := make([][][]float64, len(kinds)) // by contestant, case and round
 	for i := range times {
 		times[i] = make([][]float64, len(cases))
 	}
 	for round := range s.Rounds {
 		s.progress(fmt.Sprintf(", round %d of %d", round+1, s.Rounds))
-		for turn := range s.kinds {
-			i := (round + turn) % len(s.kinds)
-			if err := s.runAll(s.kinds[i], cases, times[i]); err != nil {
+		for turn := range kinds {
+			i := (round + turn) % len(kinds)
+			if err := s.runAll(kinds[i], cases, times[i]); err != nil {
 				return err
 			}
 		}
 	}
-	last := len(s.kinds) - 1
+	last := len(kinds) - 1
 	for n, c := range cases {
-		for i, kind := range s.kinds {
+		for i, kind := range kinds {
 			row := StoreRow{Case: c.String(), Who: kind.name, Value: median(slices.Clone(times[i][n])), Unit: nanoseconds}
 			if c.moves() {
 				row.Bytes = c.Entries * c.Size
 			}
-			if i != last && s.kinds[last].name == mooncakeName {
+			if i != last && kinds[last].name == mooncakeName {
 				row.Ratio, row.Of = medianRatio(times[last][n], times[i][n]), "the speed of Mooncake"
 			}
 			s.add(row)

@@ -25,6 +25,7 @@ type storeKind struct {
 	name   string
 	python string // the Python to run, or empty for the Go worker
 	master string // the path of Mooncake's master, or empty for serry's
+	links  string // SERRY_LINKS, unless empty
 }
 
 var goStore = storeKind{name: "serry, Go"}
@@ -38,6 +39,8 @@ type storePool struct {
 	oneCore bool   // confine the master to one core
 	dir     string // the master's state directory
 	addr    string
+	random  bool            // the master places each object by itself
+	hosts   []*harness.Host // unless nil, one for each process
 	master  *harness.Proc
 	client  *worker
 	procs   []*harness.Proc
@@ -70,7 +73,14 @@ func (p *storePool) spawn(role string, argv []string, env ...string) (*worker, e
 	cmd := exec.CommandContext(p.ctx, argv[0], argv[1:]...)
 	cmd.Env = append(p.o.environ("SERRY_TRANSFER_METRICS_ADDR="), env...)
 	cmd.SysProcAttr = serverAttributes()
-	proc, err := harness.Spawn(p.name+" "+role, cmd)
+	if p.links != "" {
+		cmd.Env = append(cmd.Env, "SERRY_LINKS="+p.links)
+	}
+	var options []harness.Option
+	if p.hosts != nil {
+		options = append(options, p.hosts[len(p.procs)].In())
+	}
+	proc, err := harness.Spawn(p.name+" "+role, cmd, options...)
 	if err != nil {
 		return nil, err
 	}
@@ -89,7 +99,7 @@ func (p *storePool) startMaster() error {
 	if p.storeKind.master != "" {
 		return p.startMooncakeMaster()
 	}
-	argv, env := p.self(rankArgs{Program: "store-master", Listen: p.addr, Dir: p.dir}), []string(nil)
+	argv, env := p.self(rankArgs{Program: "store-master", Listen: p.addr, Dir: p.dir, Random: p.random}), []string(nil)
 	if p.oneCore {
 		env = []string{"GOMAXPROCS=1"}
 		cores := strings.FieldsFunc(allowedCores(), func(r rune) bool { return r < '0' || r > '9' })
@@ -163,12 +173,17 @@ func (p *storePool) order(r *Result, format string, a ...any) ([]time.Duration, 
 	if err := p.client.Tell(format, a...); err != nil {
 		return nil, err
 	}
-	words, err := p.client.next("done")
+	return p.answer(r, p.client, fmt.Sprintf(format, a...))
+}
+
+// answer is the second half of order, for any worker.
+func (p *storePool) answer(r *Result, w *worker, order string) ([]time.Duration, error) {
+	words, err := w.next("done")
 	if err != nil {
 		return nil, err
 	}
 	if len(words) == 0 || words[0] != "right" {
-		r.violate("%s, %s: a value differs from what was put", p.name, fmt.Sprintf(format, a...))
+		r.violate("%s, %s: a value differs from what was put", p.name, order)
 	}
 	var times []time.Duration
 	for _, word := range words {

@@ -21,6 +21,8 @@ import (
 //	run OP ENTRIES SIZE CALLS NANOSECONDS PAUSE  makes at least CALLS calls, for at least NANOSECONDS, and appends their times
 //	fill FIRST COUNT                             puts small objects
 //	check FIRST COUNT                            gets them, and retries failed batches for up to a minute
+//	save COUNT                                   puts prompts (only in Go)
+//	load COUNT LOADS NANOSECONDS                 gets them, LOADS at once, and appends the times of their ends (only in Go)
 //
 // OP is put, whose calls all have new keys; or get, exists, miss, upsert or remove, which go through CALLS batches of keys that were put
 // before, untimed. A put or get may end in -bytes, for memory that is not registered, or in -parts, for 4 buffers for each value.
@@ -59,7 +61,7 @@ func rightItems(items []store.Item) bool {
 }
 
 func (r *rank) storeMaster() error {
-	m, err := master.Start(r.ctx, master.Config{Listen: r.Listen, Dir: r.Dir})
+	m, err := master.Start(r.ctx, master.Config{Listen: r.Listen, Dir: r.Dir, RandomPlacement: r.Random})
 	if err != nil {
 		return err
 	}
@@ -96,11 +98,15 @@ func (r *rank) store() error {
 		var c storeCase
 		var order string
 		var duration time.Duration
-		var first, count int
+		var first, count, loads int
 		var times []time.Duration
 		w.wrong = false
 		if _, notRun := fmt.Sscanf(line, "run %s %d %d %d %d %d", &c.Op, &c.Entries, &c.Size, &c.calls, &duration, &c.pause); notRun == nil {
 			times, err = w.run(c, duration)
+		} else if _, other := fmt.Sscanf(line, "save %d", &count); other == nil {
+			err = w.savePrompts(count)
+		} else if _, other := fmt.Sscanf(line, "load %d %d %d", &count, &loads, &duration); other == nil {
+			times, err = w.loadPrompts(count, loads, duration)
 		} else if _, unknown := fmt.Sscan(line, &order, &first, &count); unknown != nil {
 			return nil // any other line ends the worker cleanly, which completes its profile
 		} else {
