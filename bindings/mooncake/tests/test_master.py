@@ -28,6 +28,7 @@ LISTENERS = ["master", "--listen=0.0.0.0:50051", "--http=0.0.0.0:9003"]
     ("--noallow_evict_soft_pinned_objects --offload_on_evict true", ["--keep-soft-pinned", "--offload-on-evict"]),
     ("--promotion_on_hit=false", ["--promote-after=0"]),
     ("--promotion_on_hit --promotion_admission_threshold=3 --allocation_strategy=local_first", ["--promote-after=3", "--prefer-local"]),
+    ("--allocation_strategy=random", ["--random-placement"]),
     ("--enable_http_metadata_server --http_metadata_server_host=::1", ["--metadata=[::1]:8080"]),
     ("--enable_ha --etcd_endpoints=http://a:1;b:2", ["--etcd=etcd://a:1,b:2", "--cluster=mooncake_cluster"]),
     ("--json -- --dir x", ["--dir", "x", "--json"]),

@@ -59,6 +59,9 @@ def test_lmcache_servers_share_chunks(tmp_path):
 
         return ask
 
+    def counted(name):
+        return inspector._client.control("status")[1]["counters"][name]
+
     def holds(objects):
         code, status = inspector._client.control("status")
         return not code and (status["objects"], status["under_replicated"]) == (objects, 0)
@@ -69,6 +72,9 @@ def test_lmcache_servers_share_chunks(tmp_path):
         assert (second("read a"), first("write a")) == (0, 8)
         until(lambda: holds(8))
         assert (second("read a"), second("read b")) == (8, 0)
+        assert (counted("memory_hits"), counted("usable_hits")) == (8, 8)
+        first("touch a")
+        until(lambda: counted("usable_hits") == 16)
         assert (second("read a 256"), second("read a 64")) == (0, 0), "a chunk of another layout was used"
         pool.master.kill()
         pool.start_master()
@@ -77,6 +83,9 @@ def test_lmcache_servers_share_chunks(tmp_path):
         owners[0].kill()
         assert second("read a") == 8
         assert (first("delete a"), second("read a")) == (3, 5)
+        for _ in range(3):
+            pool.owner()
+        assert sum(first(f"chat c{n}") == 2 for n in range(6)) >= 4, "a chat has more owners than replicas"
 
 
 class Instance(Server):

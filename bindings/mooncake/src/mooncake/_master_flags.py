@@ -30,7 +30,7 @@ HONOURED: dict[str, tuple[str | None, str]] = {
     "allow_evict_soft_pinned_objects": ("true", "evict soft-pinned objects when nothing else is left"),
     "client_active_ttl_sec": (None, "seconds after which a silent client counts as dead"),
     "client_ttl": (None, "the same"),
-    "allocation_strategy": ("random", "local_first prefers the writer's memory; random spreads objects over all memory"),
+    "allocation_strategy": ("prefix", "prefix keeps prompts together; random spreads them; local_first prefers the writer's host"),
     "offload_on_evict": ("false", "write objects to a disk when they are evicted, not as soon as they are put"),
     "promotion_on_hit": ("true", "bring objects that are read from a disk back into memory"),
     "promotion_admission_threshold": (None, "number of gets that does so"),
@@ -172,11 +172,12 @@ def _policy(s: _Settings, warn: Callable[[str], None]) -> list[str]:
         args.append("--promote-after=0")
     elif "promotion_admission_threshold" in s.values:
         args.append(f"--promote-after={max(1, int(s.matching('promotion_admission_threshold', '[0-9]{1,9}', 'a number')))}")
-    strategy = s.matching("allocation_strategy", "random|(ssd_)?free_ratio_first|local_first|cxl", "random or local_first").lower()
-    if strategy not in ("random", "local_first"):
-        warn("ignoring allocation_strategy: objects are spread over all memory in proportion to its size")
+    strategy = s.matching("allocation_strategy", "prefix|random|(ssd_)?free_ratio_first|local_first|cxl", "prefix, random or local_first")
+    strategy = strategy.lower()
+    if strategy not in ("prefix", "random", "local_first"):
+        warn("ignoring allocation_strategy: prompts are spread over all memory in proportion to its size")
     switches = {"--keep-soft-pinned": not s.on("allow_evict_soft_pinned_objects"), "--prefer-local": strategy == "local_first",
-                "--offload-on-evict": s.on("offload_on_evict")}
+                "--offload-on-evict": s.on("offload_on_evict"), "--random-placement": strategy == "random"}
     return args + [flag for flag, on in switches.items() if on]
 
 

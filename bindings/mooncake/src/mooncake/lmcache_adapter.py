@@ -1,18 +1,21 @@
 """The store as an L2 tier of LMCache's multiprocess server, loaded through its adapter type "plugin":
 
     lmcache server ... --l2-adapter '{"type": "plugin", "module_path": "mooncake.lmcache_adapter", "class_name": "StoreAdapter",
-                                      "adapter_params": {"master_server_address": "HOST:50051"}}'
+                                      "shared": true, "adapter_params": {"master_server_address": "HOST:50051"}}'
 
 This module is serry's own. Mooncake has none of this name.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import threading
+import time
 from array import array
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -25,7 +28,7 @@ from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.memory_management import MemoryObj
 
 from ._store import codes
-from ._store.client import GET, LEASE, RELEASE, Client, words
+from ._store.client import EXISTS, GET, LEASE, PROBE, RELEASE, Client, words
 from .mooncake_config import MooncakeConfig
 from .store import MooncakeDistributedStore, ReplicateConfig
 
@@ -33,6 +36,8 @@ __all__ = ["StoreAdapter"]
 
 _WORKERS = 2  # for each kind of task, so that a put that waits for space holds up no lookup
 _MAX_REPLICAS = 8
+_MAX_REQUESTS = 1024  # that _Touches keeps track of; it forgets the oldest
+_PREFIX_SECONDS = 1  # the longest time from the touch of a prefix to the lookup of the rest
 
 
 def _settings(params: Mapping[str, Any]) -> tuple[MooncakeConfig, ReplicateConfig]:
@@ -95,6 +100,8 @@ class _Leases:
     def __init__(self, client: Client) -> None:
         self._client, self._lock = client, threading.Lock()
         self._held: dict[str, tuple[int, int]] = {}  # the handle and the count
+        self._borrowed: Counter[int] = Counter()  # how many loads use each handle
+        self._ended: dict[int, str] = {}  # handles to release after those loads
 
     def lock(self, names: list[str]) -> list[bool]:
         """Reports which keys exist."""
@@ -120,12 +127,86 @@ class _Leases:
                     ended[handle] = name
         self._release(ended)
 
+    @contextlib.contextmanager
+    def borrow(self, names: list[str]) -> Iterator[array[int]]:
+        """Yields the handles for a load, which then needs no second lookup. A key without a lease has 0."""
+        with self._lock:
+            handles = [self._held.get(name, (0, 0))[0] for name in names]
+            self._borrowed.update(handles)
+        try:
+            yield words(handles)
+        finally:
+            with self._lock:
+                self._borrowed -= Counter(handles)
+            self._release({})
+
     def _release(self, names_by_handle: dict[int, str]) -> None:
         names_by_handle.pop(0, None)
-        self._client.batch(RELEASE, list(names_by_handle.values()), handles=words(list(names_by_handle)))
+        with self._lock:
+            self._ended |= names_by_handle
+            handles = [handle for handle in self._ended if handle not in self._borrowed]
+            names = [self._ended.pop(handle) for handle in handles]
+        self._client.batch(RELEASE, names, handles=words(handles))
 
     def __len__(self) -> int:
         return len(self._held)
+
+
+class _Touches:
+    """Passes LMCache's touches to the pool in the background, and finds the chunk that a lookup continues.
+
+    LMCache touches the prefix that the engine has cached, and at once looks up the rest. At the end of the
+    request it touches both. A wrong match only sends new chunks to another owner than their prefix."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._changed, self._closed = client, threading.Condition(), False
+        self._waiting: deque[list[ObjectKey]] = deque(maxlen=_MAX_REQUESTS)
+        self._running: deque[bytes] = deque(maxlen=_MAX_REQUESTS)  # the last chunk of each request's lookup
+        self._prefix: list[ObjectKey] = []
+        self._prefix_expires = 0.0
+        self._thread = threading.Thread(target=self._send, name="serry touch", daemon=True)
+        self._thread.start()
+
+    def submit(self, keys: list[ObjectKey]) -> None:
+        chunks = {key.chunk_hash for key in keys}
+        with self._changed:
+            if ended := chunks.intersection(self._running):
+                self._running.remove(ended.pop())
+            else:
+                self._prefix, self._prefix_expires = keys[-1:], time.monotonic() + _PREFIX_SECONDS
+            self._waiting.append(list(keys))
+            self._changed.notify()
+
+    def begin_lookup(self, keys: list[ObjectKey]) -> list[ObjectKey]:
+        """Returns the key that comes before those of a lookup, or none."""
+        with self._changed:
+            self._running.extend(key.chunk_hash for key in keys[-1:])
+            prefix, self._prefix = self._prefix, []
+            return prefix if time.monotonic() < self._prefix_expires else []
+
+    def _send(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._waiting or self._closed)
+                if self._closed:
+                    return
+                keys = self._waiting.popleft()
+            self._client.keys(EXISTS, _names(_by_chunk(keys)))
+
+    def close(self) -> None:
+        """Waits for the running touch, which ends at the store's timeout."""
+        with self._changed:
+            self._closed = True
+            self._changed.notify()
+        self._thread.join()
+
+
+def _by_chunk(keys: Sequence[ObjectKey]) -> list[ObjectKey]:
+    """Returns keys in the order of their prompt. LMCache lists all chunks of one rank before the next rank's."""
+    chunks: dict[bytes, list[ObjectKey]] = {}
+    for key in keys:
+        chunks.setdefault(key.chunk_hash, []).append(key)
+    return list(itertools.chain.from_iterable(chunks.values()))
 
 
 def _bitmap(flags: Sequence[bool]) -> Bitmap:
@@ -152,6 +233,7 @@ class StoreAdapter(L2AdapterInterface):  # type: ignore[misc]
         if l1_memory_desc is not None and l1_memory_desc.stable_registration_size:  # other memory works too, with more system calls
             self._store.register_buffer(l1_memory_desc.ptr, l1_memory_desc.stable_registration_size)
         self._leases = _Leases(self._store._client)
+        self._touches = _Touches(self._store._client)
         self._puts, self._lookups, self._loads = _Tasks("store"), _Tasks("lookup"), _Tasks("load")
         self._closed = False
 
@@ -182,7 +264,19 @@ class StoreAdapter(L2AdapterInterface):  # type: ignore[misc]
         return self._puts.pop_all()
 
     def submit_lookup_and_lock_task(self, keys: list[ObjectKey], group_layout_descs: object) -> int:
-        return self._lookups.submit(lambda: _bitmap(self._leases.lock(_names(keys))), Bitmap(len(keys)))
+        prefix = self._touches.begin_lookup(keys)
+        return self._lookups.submit(lambda: self._look_up(prefix, keys), Bitmap(len(keys)))
+
+    def _look_up(self, prefix: list[ObjectKey], keys: list[ObjectKey]) -> Bitmap:
+        """The probe shows the prompt to the master, which counts its usable hits and keeps it together."""
+        found = self._store._client.keys(PROBE, _names(prefix + _by_chunk(keys)))
+        if 1 not in found[len(prefix) :]:
+            return Bitmap(len(keys))
+        return _bitmap(self._leases.lock(_names(keys)))
+
+    def submit_touch(self, keys: list[ObjectKey]) -> None:
+        self._touches.submit(keys)
+        self._notify_keys_accessed(keys)
 
     def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
         return self._lookups.pop(task_id)
@@ -196,7 +290,9 @@ class StoreAdapter(L2AdapterInterface):  # type: ignore[misc]
     def _load(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> Bitmap:
         """A value that does not fill its buffer has another layout, and counts as a miss."""
         names, sizes = _names(keys), [item.get_size() for item in objects]
-        results = self._store._client.batch(GET, names, addresses=words([item.data_ptr for item in objects]), sizes=words(sizes))
+        addresses = words([item.data_ptr for item in objects])
+        with self._leases.borrow(names) as handles:
+            results = self._store._client.batch(GET, names, addresses=addresses, sizes=words(sizes), handles=handles)
         if short := [name for name, got, size in zip(names, results, sizes, strict=True) if 0 < got < size]:
             codes.log.warning("mooncake.store: ignoring %d values, such as %s, that are smaller than LMCache expects", len(short), short[0])
         loaded = [got == size for got, size in zip(results, sizes, strict=True)]
@@ -222,4 +318,5 @@ class StoreAdapter(L2AdapterInterface):  # type: ignore[misc]
             self._closed = True
             for tasks in self._puts, self._lookups, self._loads:
                 tasks.close()
+            self._touches.close()
             self._store.close()

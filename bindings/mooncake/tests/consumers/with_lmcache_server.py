@@ -1,6 +1,7 @@
 """with_lmcache_server.py MASTER: the storage manager of LMCache's multiprocess server, with serry as its L2 tier.
 
 It reads commands. "write MODEL" and "read MODEL [WIDTH]" are about the same 8 chunks, and "delete MODEL" removes the last 3 from L2.
+"touch MODEL" touches them, and "chat MODEL" stores them for 2 ranks in 4 turns, while the engine caches each earlier turn.
 """
 
 import json
@@ -10,6 +11,7 @@ import time
 import torch
 from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, ObjectKey, PrefetchTaskSpec
 from lmcache.v1.distributed.config import parse_args
+from lmcache.v1.distributed.key_codec import encode_storage_key
 from lmcache.v1.distributed.storage_manager import StorageManager, l1_owners_of
 
 CHUNKS = 8
@@ -60,6 +62,31 @@ def read(model: str, width: str = "128") -> int:
     return len(found)
 
 
+def touch(model: str) -> int:
+    manager.touch_cached_keys(keys_of(model))
+    return CHUNKS
+
+
+def chat(model: str) -> int:
+    cached = []
+    for turn in range(4):
+        hashes = [f"{model}, chunk {2 * turn + n}".encode() for n in range(2)]
+        ranks = [[ObjectKey(chunk_hash=h, model_name=model, kv_rank=rank) for h in hashes] for rank in range(2)]
+        manager.touch_cached_keys(cached)
+        handle = manager.submit_prefetch_task(PrefetchTaskSpec([GroupedObjectKeys(keys, 0, layout(1)) for keys in ranks]))
+        assert manager.wait_prefetch_status(handle, 120)
+        for keys in ranks:
+            manager.finish_write(keys, l1_owners_of(manager.reserve_write(keys, layout(1))))
+            cached += keys
+        deadline = time.monotonic() + 60
+        while 0 in adapter._store.batch_probe_key(list(map(encode_storage_key, cached[-4:]))):
+            assert time.monotonic() < deadline, "a chunk was not stored"
+            time.sleep(0.01)
+        manager.touch_cached_keys(cached)
+    stats = [adapter._store.get_replica_desc(encode_storage_key(key)) for key in cached]
+    return len({r.get_memory_descriptor().buffer_descriptor.transport_endpoint for replicas in stats for r in replicas})
+
+
 def delete(model: str) -> int:
     adapter.delete(keys_of(model)[-3:])
     return 3
@@ -70,5 +97,5 @@ manager = StorageManager(parse_args(flags))
 ((_, adapter),) = manager.l2_adapters()
 for line in sys.stdin:
     verb, *arguments = line.split()
-    print("result", {"write": write, "read": read, "delete": delete}[verb](*arguments), flush=True)
+    print("result", {"write": write, "read": read, "delete": delete, "touch": touch, "chat": chat}[verb](*arguments), flush=True)
 manager.close()
