@@ -77,7 +77,7 @@ groups:
         expr: max by (namespace, job, segment, path) (serry_store_disk_failing{RELEASE}) == 1
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "The disk {{ $labels.path }} of {{ $labels.segment }} fails. The master's status page has the error."}
+        annotations: {summary: "The disk {{ $labels.path }} of {{ $labels.segment }} fails or is not mounted. The master's status page has the error."}
       - alert: SerryStorePeersRefused
         expr: max by (namespace, job) (serry_store_refused_peers{RELEASE}) > 0
         for: 5m
