@@ -72,13 +72,14 @@ func (p *storePool) start(memory int64, own bool, buffer int) (err error) {
 func (p *storePool) spawn(role string, argv []string, env ...string) (*worker, error) {
 	cmd := exec.CommandContext(p.ctx, argv[0], argv[1:]...)
 	cmd.Env = append(p.o.environ("SERRY_TRANSFER_METRICS_ADDR="), env...)
-	cmd.SysProcAttr = serverAttributes()
 	if p.links != "" {
 		cmd.Env = append(cmd.Env, "SERRY_LINKS="+p.links)
 	}
 	var options []harness.Option
 	if p.hosts != nil {
 		options = append(options, p.hosts[len(p.procs)].In())
+	} else { // the thread that starts a process on a host ends at once, which would count as its parent's death
+		cmd.SysProcAttr = serverAttributes()
 	}
 	proc, err := harness.Spawn(p.name+" "+role, cmd, options...)
 	if err != nil {

@@ -172,6 +172,9 @@ func (p *replayPool) open(cfg store.Config) (*store.Client, error) {
 
 func (p *replayPool) close() {
 	for _, c := range p.clients {
+		for _, s := range c.Segments() { // so that Close saves nothing
+			_ = s.Unmount()
+		}
 		_ = c.Close()
 	}
 	if p.master != nil {
