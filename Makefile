@@ -44,7 +44,7 @@ help: ## list the targets and variables
 		BENCH 'regular expression that selects benchmarks for bench-go; also BENCHPKG and BENCHTIME' \
 		EPARGS 'flags for bench-ep, such as "--ranks 2 --tokens 128"' \
 		TRANSFERARGS 'flags for bench-transfer, such as "--parts tcp --rounds 9"' \
-		STOREARGS 'flags for bench-store, such as "--parts scale --objects 1000000,10000000"' \
+		STOREARGS 'flags for bench-store, such as "--parts tcp" or "--parts replay --trace FILE"' \
 		PROXYARGS 'flags for bench-proxy, such as "--parts replay --trace conversation_trace.jsonl"' \
 		PEERARGS 'flags for bench-peers, bench-c and bench-torch, such as "--ranks 2 --links shm --ops all_reduce --bytes 8,1MiB --rounds 3 --turn 5ms"' \
 		TORCH 'a Python with torch and serry, for bench-peers (default: build/venv)' \
