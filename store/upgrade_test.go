@@ -217,6 +217,10 @@ func useAdditions(t *testing.T, previous *release) {
 	bad := filepath.Join(blankFile(t, 1), "disk")
 	_, err = c.MountDisk(ctx, bad, mib)
 	require.ErrorIs(t, err, store.ErrDiskFailed)
-	put(t, c, "the master has not been told", 10, hard)
-	awaitPool(t, c, "all segments are in use", func(s info.Pool) bool { return len(s.Segments) == 3 && !away(s) })
+	awaitPool(t, c, "the master shows the fault", failing(bad))
+	leaving := open(t, store.Config{Master: p.address, Name: "leaving", Memory: mib})
+	put(t, c, "pinned", 10, store.PutOptions{Pin: info.HardPin, Replicas: 2})
+	awaitPool(t, c, "it has both replicas", replicated)
+	require.NoError(t, leaving.Close()) // this master cannot move only the hard pins
+	holds(t, c, "pinned", value("pinned", 10))
 }

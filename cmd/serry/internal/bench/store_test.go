@@ -21,7 +21,7 @@ func TestStore(t *testing.T) {
 	cfg := StoreDefaults()
 	cfg.Bytes, cfg.Rounds, cfg.Turn, cfg.Objects, cfg.RestartObjects = 1<<20, 1, time.Millisecond, []int{2000}, 2000
 	cfg.Pool, cfg.DiskBytes, cfg.DiskDir, cfg.Python, cfg.Mooncake = 128<<20, 32<<20, t.TempDir(), "", "no-such-python"
-	cfg.Trace, cfg.Blocks = conversations(t, 4, 3), 1000
+	cfg.Trace, cfg.Blocks = chatTrace(t, 4, 3), 1000
 	if long.Enabled {
 		cfg.Python = "../../../../" + StoreDefaults().Python
 	}
@@ -44,8 +44,8 @@ func TestStore(t *testing.T) {
 	require.ErrorContains(t, err, "--objects 0")
 }
 
-// conversations writes a trace in which chats with one system prompt take turns, and grow by 2 blocks in each.
-func conversations(t *testing.T, chats, turns int) string {
+// chatTrace writes a trace in which chats with one system prompt take turns, and grow by 2 blocks in each.
+func chatTrace(t *testing.T, chats, turns int) string {
 	var lines []byte
 	for n := range chats * turns {
 		ids := []int{0}
@@ -65,7 +65,7 @@ func conversations(t *testing.T, chats, turns int) string {
 
 func TestStoreReplay(t *testing.T) {
 	cfg := StoreDefaults()
-	cfg.Parts, cfg.Trace, cfg.Python, cfg.Mooncake = []string{"replay"}, conversations(t, 48, 12), "", ""
+	cfg.Parts, cfg.Trace, cfg.Python, cfg.Mooncake = []string{"replay"}, chatTrace(t, 48, 12), "", ""
 	cfg.Blocks = 6000
 	r, err := Store(t.Context(), options(t), cfg)
 	clean(t, r, err)
