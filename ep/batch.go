@@ -74,6 +74,7 @@ type Routing struct {
 	placement uint64
 	origin    uint32
 	policy    Policy
+	detours   bool
 
 	// These record the entries that this rank received in the step, and the range of them that each rank sent. The policy Continue needs
 	// them to pad for a lost rank.
@@ -98,6 +99,7 @@ func (h Handle) Routing() *Routing {
 		return nil
 	}
 	r := &Routing{experts: slices.Clone(s.out.experts), active: s.active, placement: s.b.plDigest, origin: s.origin, policy: s.b.cfg.Policy}
+	r.detours = s.out.detours
 	if s.out.reused != nil {
 		r.active = s.out.reused.active
 	}

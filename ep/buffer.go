@@ -41,6 +41,7 @@ import (
 
 	"github.com/serry-project/serry/ep/internal/risk"
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
@@ -65,6 +66,8 @@ type Buffer struct {
 	missing    int // the number of experts that no rank in active holds
 	atRisk     risk.Experts
 
+	detourTable route.Table // like table, but with the placement's Shares, if it has any
+
 	weightsName string // the name of the last LoadExperts, or ""
 }
 
@@ -86,6 +89,8 @@ type bufferCore struct {
 	coverage       coverage
 	risk           riskReporter
 	topology       topology
+	detours        detours
+	work           epport.WorkMeter // nil if the group has none
 
 	steps          []*stepState
 	live           []*stepState // the steps between StartDispatch and Release, oldest first
@@ -99,6 +104,9 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 	b := &Buffer{bufferCore: &bufferCore{g: g, mem: memoryOf(g), rank: g.Rank(), stagingBytes: g.SlotBytes(), coverage: coverage{port: portBehind(g)}}}
 	if err := cfg.Validate(g.Size()); err != nil {
 		return nil, err
+	}
+	if port := portBehind(g); port != nil {
+		b.work = port.Work()
 	}
 	b.private, _ = g.(*privateGroup)
 	if b.private != nil {
@@ -235,7 +243,7 @@ func (b *Buffer) switchPlacement(p *route.Placement) error {
 		}
 		if old == nil {
 			old = new(*b)
-			b.table, b.tableValid = route.Table{}, false
+			b.table, b.detourTable, b.tableValid = route.Table{}, route.Table{}, false
 		}
 		s.bind(old)
 	}
@@ -265,7 +273,10 @@ func (b *Buffer) Lost() []int {
 // updateTable recomputes the routing table if the version, the active ranks or the placement have changed.
 func (b *Buffer) updateTable(active route.Ranks, version uint64) {
 	if !b.tableValid || b.version != version || b.active != active {
-		b.table.Reset(b.cfg.Placement, active, b.rank)
+		b.table.Reset(withoutShares(b.cfg.Placement), active, b.rank)
+		if b.cfg.Placement.Shares != nil {
+			b.detourTable.Reset(b.cfg.Placement, active, b.rank)
+		}
 		b.version, b.active, b.tableValid = version, active, true
 		b.atRisk = b.risk.examine(b.coverage.port, b.cfg.Placement, version)
 		if !b.cfg.Quiet {

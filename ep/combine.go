@@ -259,11 +259,24 @@ func (c *combineHalf) loss() error {
 	case c.lastLoss == nil || policy == Continue:
 		return nil
 	case policy == Fail:
-		lost = lost.Or(c.lost)
+		lost = lost.Or(c.failed())
 	}
 	if lost.Empty() {
 		return nil
 	}
 	loss := &RankLost{Lost: lost.Slots(), Epoch: c.lastLoss.Epoch, Err: c.lastLoss.Err}
 	return s.b.underPolicy(loss, loss)
+}
+
+// failed returns the ranks whose loss was reported at this half, apart from those that left after a drain. Such
+// a rank holds no expert, or has been replaced since.
+func (c *combineHalf) failed() route.Ranks {
+	s, lost := c.step, c.lost
+	p := s.b.cfg.Placement
+	for _, rank := range lost.And(p.Drained).Slots() {
+		if s.active.Has(rank) || len(p.Resident(rank)) == 0 {
+			lost.Del(rank)
+		}
+	}
+	return lost
 }

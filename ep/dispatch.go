@@ -66,6 +66,7 @@ func recv(ctx context.Context, h Handle, err error) (Handle, error) {
 func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Output) (Handle, error) {
 	b.progress.enter()
 	defer b.progress.leave()
+	defer b.resumeWork()
 	if in.X.DType == 0 && len(in.X.Data) == 0 { // the zero Batch has no tokens
 		in.X.DType = b.cfg.tokenType()
 	}
@@ -96,6 +97,7 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 	}
 	b.started++
 	s.origin = b.started
+	s.out.detours = b.allowDetours(in.Routing)
 	s.accept(&in, needWeights, out)
 	if err := s.publish(ctx); err != nil {
 		if refusesStream(err) { // nothing was sent, so the step does not count

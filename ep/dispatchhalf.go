@@ -210,7 +210,7 @@ func (d *dispatchHalf) layOut(parts [][]byte) {
 	d.read(s.trimParts(parts))
 	if !s.poisoned() {
 		if e := s.in.arrange(); e != nil {
-			s.setTakeErr(e, ReasonOverflow, uint32(e.Rows), uint32(e.Max))
+			s.setTakeErr(e, s.overflowReason(), uint32(e.Rows), uint32(e.Max))
 		}
 	}
 	if !s.poisoned() {
@@ -273,7 +273,7 @@ func (d *dispatchHalf) read(parts [][]byte) {
 		}
 	}
 	if n := s.in.count; n > b.maxRows {
-		s.setTakeErr(&ErrOverflow{Rows: n, Max: b.maxRows}, ReasonOverflow, uint32(n), uint32(b.maxRows))
+		s.setTakeErr(&ErrOverflow{Rows: n, Max: b.maxRows}, s.overflowReason(), uint32(n), uint32(b.maxRows))
 	}
 }
 

@@ -163,6 +163,7 @@ const (
 	ReasonStaleRouting         // the rank failed with ErrStaleRouting
 	ReasonDType                // the rank failed with ErrDType
 	ReasonInput                // the caller set Batch.Invalid
+	reasonDetours              // like ReasonOverflow, but the step is repeated (detour.go)
 	reasons
 )
 
@@ -176,7 +177,7 @@ func (r Reason) String() string {
 		return "wrong shape"
 	case ReasonUncovered:
 		return "uncovered expert"
-	case ReasonOverflow:
+	case ReasonOverflow, reasonDetours:
 		return "overflow"
 	case ReasonCorrupt:
 		return "corrupt part"
@@ -215,7 +216,7 @@ type ErrPoisoned struct {
 func (e *ErrPoisoned) Error() string {
 	s := fmt.Sprintf("ep: group rank %d failed the step: %v", e.Rank, e.Reason)
 	switch e.Reason {
-	case ReasonTooManyTokens, ReasonOverflow:
+	case ReasonTooManyTokens, ReasonOverflow, reasonDetours:
 		s += fmt.Sprintf(" (%d, at most %d)", e.A, e.B)
 	case ReasonInvalidExpert: // A holds the expert id, which may be negative
 		s += fmt.Sprintf(" (%d, want -1 to %d)", int32(e.A), e.B)
@@ -252,11 +253,14 @@ func (e *ErrPoisoned) Unwrap() error { return e.Err }
 // and then repeat the lost steps in order. They are always the newest ones.
 type ErrRerun struct {
 	Epoch uint64 // the epoch of the first version without the lost ranks
-	Lost  []int  // the group ranks that were lost
+	Lost  []int  // the group ranks that were lost; none if route.Placement.Shares has made a rank overflow
 	Err   error  // the group's error
 }
 
 func (e *ErrRerun) Error() string {
+	if errors.Is(e.Err, errDetours) {
+		return errDetours.Error()
+	}
 	return fmt.Sprintf("ep: group ranks %v lost, repeat the step in epoch %d", e.Lost, e.Epoch)
 }
 

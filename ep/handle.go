@@ -40,6 +40,7 @@ type stepState struct {
 	state     state
 	abandoned bool // released before it had an outcome; driveAbandoned finishes it
 	used      bool // Result has returned
+	working   bool // see startWork
 	pair      Pair
 	err       error // an error from the group, which every further call on the handle returns
 	result    Result
@@ -80,6 +81,7 @@ func (s *stepState) bind(b *Buffer) {
 // reset frees the step's memory, and makes its handles stale.
 func (s *stepState) reset() {
 	s.gen++
+	s.endWork()
 	s.state, s.abandoned, s.used = stateFree, false, false
 	s.pair, s.err, s.out.reused = nil, nil, nil
 	s.stepErrors = stepErrors{rank: s.rank, explains: s.explains}
@@ -115,7 +117,9 @@ func (s *stepState) outcome() error {
 	if s.agreedErr == nil {
 		return s.localErr // nil, or an error in reading the combine parts, which only this rank has seen
 	}
-	if p, ok := s.agreedErr.(*ErrPoisoned); ok && p.Err == nil {
+	if p, ok := s.agreedErr.(*ErrPoisoned); ok && p.Reason == reasonDetours {
+		return s.repeatWithoutDetours()
+	} else if ok && p.Err == nil {
 		p.Err = s.localErr
 	}
 	if m, ok := s.agreedErr.(*ErrMismatch); ok {
@@ -172,6 +176,8 @@ func (h Handle) Recv(ctx context.Context) error {
 		if err := s.receive(ctx); err != nil {
 			return err
 		}
+		s.startWork()
+		s.b.resumeWork()
 	}
 	if s.agreedErr == nil {
 		return nil
@@ -300,6 +306,8 @@ func (h Handle) StartCombineIfRouted(ctx context.Context, y Tensor, weights []fl
 	if err != nil {
 		return false, err
 	}
+	s.countWork()
+	defer s.b.resumeWork()
 	started, s.argumentErr = s.acceptResults(ctx, y, weights, experts)
 	if !started {
 		return false, s.argumentErr
@@ -370,6 +378,7 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 	case s.state < stateCombining:
 		return Report{}, ErrOutOfStep
 	}
+	defer s.b.resumeWork()
 	if out == nil {
 		out = &Output{}
 	}
@@ -493,6 +502,9 @@ func (s *stepState) knownToFail() bool {
 // knownErr implements Handle.Err.
 func (s *stepState) knownErr() error {
 	if !s.knownToFail() {
+		return nil
+	}
+	if s.agreedErr == nil && s.reason == reasonDetours { // like a loss, only Result reports it
 		return nil
 	}
 	if s.agreedErr == nil || s.state == stateStarted {

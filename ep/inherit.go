@@ -59,17 +59,38 @@ func (l *inheritance) encode() []byte {
 	e.Bool(p.Partial)
 	e.U64(p.Version)
 	e.Bool(p.PrimaryOnly)
-	for _, ranks := range p.Replicas {
-		e.U32(uint32(len(ranks)))
-		for _, r := range ranks {
-			e.U32(uint32(r))
-		}
-	}
+	putLists(&e, p.Replicas)
 	e.U32(uint32(len(p.Hosts)))
 	for _, host := range p.Hosts {
 		e.U64(host)
 	}
+	for _, word := range p.Drained {
+		e.U64(word)
+	}
+	e.U32(uint32(len(p.Shares)))
+	putLists(&e, p.Shares)
 	return append(e, *l.attached.Load()...)
+}
+
+// putLists encodes a number for each replica of each expert.
+func putLists(e *codec.Encoder, lists [][]int) {
+	for _, list := range lists {
+		e.U32(uint32(len(list)))
+		for _, x := range list {
+			e.U32(uint32(x))
+		}
+	}
+}
+
+func getLists(d *codec.Decoder, experts int) (lists [][]int) {
+	for len(lists) < experts && !d.Bad {
+		var list []int
+		for n := min(d.U32(), route.MaxRanks+1); n > 0 && !d.Bad; n-- {
+			list = append(list, int(d.U32()))
+		}
+		lists = append(lists, list)
+	}
+	return lists
 }
 
 // inherited is a decoded inheritance.
@@ -85,16 +106,14 @@ func parseInheritance(b []byte) (x inherited, err error) {
 		x.fields[i] = d.U64()
 	}
 	p := &route.Placement{Experts: int(d.U32()), Ranks: int(d.U32()), Spread: d.Bool(), Partial: d.Bool(), Version: d.U64(), PrimaryOnly: d.Bool()}
-	for len(p.Replicas) < p.Experts && !d.Bad {
-		var ranks []int
-		for n := min(d.U32(), route.MaxRanks+1); n > 0 && !d.Bad; n-- {
-			ranks = append(ranks, int(d.U32()))
-		}
-		p.Replicas = append(p.Replicas, ranks)
-	}
+	p.Replicas = getLists(&d, p.Experts)
 	for n := min(d.U32(), route.MaxRanks+1); n > 0 && !d.Bad; n-- {
 		p.Hosts = append(p.Hosts, d.U64())
 	}
+	for i := range p.Drained {
+		p.Drained[i] = d.U64()
+	}
+	p.Shares = getLists(&d, int(d.U32()))
 	if d.Bad {
 		return x, errors.New("it is cut short")
 	}

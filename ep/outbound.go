@@ -19,7 +19,8 @@ type outbound struct {
 	weights  []float32 // the weights as the caller passed them
 	weighted bool      // weights has been set
 	reused   *Routing
-	earlier  route.Table // the routing table of the step whose Routing is reused; needed only if some of its ranks have been lost since
+	detours  bool        // the step follows the placement's Shares
+	own      route.Table // for a step that cannot use its Buffer's tables
 	plan     route.Plan
 	skip     []uint8 // CombineOptions.Skip
 
@@ -100,7 +101,7 @@ func (o *outbound) expertOf(id int64) int32 {
 // told.
 func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 	c := &o.b.cfg
-	table, lost := &o.b.table, route.Ranks{}
+	table, lost := o.chooseTable(), route.Ranks{}
 	if r := o.reused; r != nil {
 		lost = r.active.Minus(o.b.active)
 		joined := o.b.active.Minus(r.active)
@@ -108,8 +109,12 @@ func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 			return ReasonStaleRouting, 0, 0, ErrStaleRouting
 		}
 		if !lost.Empty() { // rows for a lost rank are dropped rather than rerouted, because a reused Routing fixes what every other rank receives
-			table = &o.earlier
-			table.Reset(c.Placement, r.active, o.b.rank)
+			p := c.Placement
+			if !o.detours {
+				p = withoutShares(p)
+			}
+			table = &o.own
+			table.Reset(p, r.active, o.b.rank)
 		}
 	}
 	if err := o.plan.Build(table, o.tokens, c.TopK, o.experts); err != nil {

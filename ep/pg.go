@@ -78,6 +78,7 @@ type port interface {
 	SetJoinerState(state func() []byte)
 	Inherited() []byte
 	Log() *slog.Logger
+	Work() epport.WorkMeter
 	CountMissingExperts(delta int)
 	CountExpertsAtRisk(rank, host int)
 	CheckLoad(name string) error

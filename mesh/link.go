@@ -146,7 +146,7 @@ func (l *loop) onFrame(p *Peer, f *device.Frame) {
 		return
 	}
 	l.needsTick = l.needsTick || f.Kind != wire.KindData && f.Kind != wire.KindHold && f.Kind != wire.KindStep && f.Kind != wire.KindGrant
-	if f.Kind >= wire.KindData {
+	if f.Kind >= wire.KindData && f.Kind != wire.KindReport {
 		p.rail.want()
 	}
 	if p.mem == nil {

@@ -114,7 +114,7 @@ func (p *Peer) Board() []byte {
 // Send sends a frame with the world's ID in its header, and does not modify f. It returns the errors of device.Link.
 func (p *Peer) Send(f *device.Frame) error {
 	p.m.Expect() // a reply may follow, so the event loop must watch the data links again
-	if f.Kind >= wire.KindData {
+	if f.Kind >= wire.KindData && f.Kind != wire.KindReport {
 		p.rail.want()
 	}
 	if p.link == p.base {

@@ -75,6 +75,15 @@ func (p epPort) Inherited() []byte { return p.g.forEP.inherited }
 // Log returns the world's logger.
 func (p epPort) Log() *slog.Logger { return p.g.proc.log }
 
+// Work returns the meter of this process's experts. It is nil in a simulation.
+func (p epPort) Work() epport.WorkMeter { return p.g.proc.obs.card.Work() }
+
+// MinRanks returns how many of the group's ranks must stay for the world to keep Config.MinSize.
+func (p epPort) MinRanks() int {
+	v := p.g.comm.Current()
+	return max(p.g.proc.cfg.MinSize-len(p.g.w.views.current().Members)+v.Active.Len(), 0)
+}
+
 // CountMissingExperts adds to the metric of experts without a live replica.
 func (p epPort) CountMissingExperts(delta int) { p.g.proc.obs.missingExperts.Add(int64(delta)) }
 

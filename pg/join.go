@@ -199,7 +199,9 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 	w.arena.Registered = w.proc.mesh.Registered()
 	w.arena.Locals = w.proc.mesh.Arenas
 	w.proc.ground = realGround{w.proc.mesh}
-	w.proc.obs.card = telemetry.NewCard(w.proc.mesh, t.World, t.Key, w.Invite())
+	send := w.sendReport
+	report := func() { w.proc.agent.Do(send) }
+	w.proc.obs.card = telemetry.NewCard(w.proc.mesh, t.World, t.Key, w.Invite(), &w.proc.waits.total, report)
 	w.proc.obs.launcher = exits.NewClient(w.proc.mesh, t.World, t.Key[:], w.proc.log)
 	w.proc.agent = agent.New(w.proc.mesh, worldHost{w}, cfg.Log)
 	if cfg.Tape != nil {

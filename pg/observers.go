@@ -19,6 +19,8 @@ type observers struct {
 	launcher *exits.Client      // nil: no launcher reports this process's exit
 	events   events             // for World.Events
 
+	slowdowns telemetry.Slowdowns // used only by the lowest member
+
 	missingExperts atomic.Int64 // the experts without a live replica, summed over all expert-parallel buffers
 
 	expertsOnOneRank, expertsOnOneHost atomic.Int64 // likewise, those with live replicas on at most one

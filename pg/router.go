@@ -77,6 +77,8 @@ func (g *Group) onFrame(rank int, f *device.Frame) {
 	switch {
 	case f.Kind == wire.KindQuit:
 		g.quitting.onQuit(g.worldRanks[rank], f.Version)
+	case f.Kind == wire.KindReport:
+		g.w.takeReport(g.worldRanks[rank], f.Payload)
 	case g.quitting.departed.Load() || g.quitting.absent.Has(g.worldRanks[rank]): // fenced, like the frames of a rank that the world has lost
 	case f.Kind == wire.KindP2P:
 		g.messages.box.Frame(rank, f)

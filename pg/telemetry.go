@@ -29,6 +29,10 @@ func (w *World) snapshot() metrics.Snapshot {
 	s.ExpertsOnOneRank = int(w.proc.obs.expertsOnOneRank.Load())
 	s.ExpertsOnOneHost = int(w.proc.obs.expertsOnOneHost.Load())
 	s.Waited, s.WaitedFor = w.proc.obs.card.WaitTotals()
+	s.Slowdowns = w.proc.obs.slowdowns.Culprits(w.proc.ground.Now())
+	if work := w.proc.obs.card.Work(); work != nil {
+		s.ExpertRows, s.ExpertTime = work.Totals()
+	}
 	if err := w.proc.overErr(); err != nil {
 		s.Down = err.Error()
 	} else {

@@ -45,7 +45,7 @@ func elasticConfig(c *C.serry_elastic_config) (cfg elastic.Config, err error) {
 	cfg = elastic.Config{
 		Layers: int(c.layers), Experts: int(c.experts), Slots: int(c.slots), Replicas: int(c.replicas), Format: C.GoString(c.format),
 		RebalanceEvery: int(c.rebalance_every), BytesPerSecond: int64(c.bytes_per_second), PrimaryOnly: c.primary_only != 0, Arrays: [][][]byte{},
-		WeightsVersion: uint64(c.weights_version),
+		WeightsVersion: uint64(c.weights_version), AvoidSlowRanks: c.avoid_slow_ranks != 0,
 	}
 	if c.weights == nil || c.loaded == nil && c.loaded_count > 0 || c.layers > elastic.MaxLayers || c.slots == 0 {
 		return cfg, refuse(C.SERRY_ERR_ARGUMENT, "serry_elastic_new: want weights, loaded, at least one slot, and at most %d layers", elastic.MaxLayers)
@@ -226,6 +226,35 @@ func goElasticSlots(id C.serry_elastic, layer C.uint32_t, slots *C.int32_t, e *C
 			out[expert] = int32(r.manager.Slot(int(layer), expert))
 		}
 		return nil
+	})
+}
+
+//export goElasticSpeeds
+func goElasticSpeeds(id C.serry_elastic, speeds *C.uint32_t, ranks C.uint32_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withRepairer(id, e, func(r *repairer) error {
+		if err := first(given("serry_elastic_speeds", "speeds", speeds), r.checkLayer(0)); err != nil {
+			return err
+		}
+		out, known := array[uint32](speeds, int(ranks)), r.manager.Speeds()
+		clear(out)
+		for rank := range min(len(out), len(known)) {
+			out[rank] = uint32(known[rank])
+		}
+		return nil
+	})
+}
+
+//export goElasticDrain
+func goElasticDrain(id C.serry_elastic, done *C.uint32_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withRepairer(id, e, func(r *repairer) error {
+		if err := given("serry_elastic_drain", "done", done); err != nil {
+			return err
+		}
+		drained, err := r.manager.Drain()
+		*done = flag(drained)
+		return asArgument(err)
 	})
 }
 

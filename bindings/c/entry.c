@@ -171,6 +171,12 @@ int serry_elastic_slots(serry_elastic elastic, uint32_t layer, int32_t *slots, s
   GO(goElasticSlots(elastic, layer, slots, error));
 }
 
+int serry_elastic_speeds(serry_elastic elastic, uint32_t *speeds, uint32_t ranks, serry_error *error) {
+  GO(goElasticSpeeds(elastic, speeds, ranks, error));
+}
+
+int serry_elastic_drain(serry_elastic elastic, uint32_t *done, serry_error *error) { GO(goElasticDrain(elastic, done, error)); }
+
 int serry_elastic_rewrite(serry_elastic elastic, uint64_t weights_version, void (*write)(void *arg), void *arg, serry_error *error) {
   GO(goElasticRewrite(elastic, weights_version, write, arg, error));
 }

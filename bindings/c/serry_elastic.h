@@ -49,6 +49,7 @@ typedef struct serry_elastic_config {
   int64_t bytes_per_second; /* the most that this rank fetches; 0: 128 MiB */
   uint64_t primary_only; /* 1: one replica of each expert gets all its rows; the same on all ranks */
   uint64_t weights_version; /* identifies the contents of the weights, for serry_elastic_rewrite; the same on all ranks */
+  uint64_t avoid_slow_ranks; /* 1: most rows of a slow rank go to other replicas; the same on all ranks */
 } serry_elastic_config;
 
 /* The outcome of serry_elastic_sync. It is the same on all ranks, except for changed on a rank that has just joined. */
@@ -78,6 +79,18 @@ SERRY_API int serry_elastic_derive(serry_elastic elastic, uint32_t layer, const 
 
 /* serry_elastic_slots writes the slot of each expert of a layer [experts], or -1 if this rank does not serve it. */
 SERRY_API int serry_elastic_slots(serry_elastic elastic, uint32_t layer, int32_t *slots, serry_error *error);
+
+/* serry_elastic_speeds writes the speed of each rank's experts [ranks], in percent: 100 unless avoid_slow_ranks
+ * has found it slow, and 0 if it is lost. They are the same on all ranks, and change only with status.changed. */
+SERRY_API int serry_elastic_speeds(serry_elastic elastic, uint32_t *speeds, uint32_t ranks, serry_error *error);
+
+/* serry_elastic_drain asks the other ranks to take over this rank's experts. It neither communicates nor waits.
+ * Call it after each serry_elastic_sync, and go on with the steps until *done is 1. Then finish the steps in
+ * flight, and call serry_leave. If all ranks drain, all are done after the same sync.
+ *
+ * SERRY_ERR_ARGUMENT says that the others lack the room, and this rank still serves. The request ends with that,
+ * unless it is repeated after the next sync. */
+SERRY_API int serry_elastic_drain(serry_elastic elastic, uint32_t *done, serry_error *error);
 
 /* serry_elastic_rewrite calls write, which may put another version of the weights into the slots that serve, and must not call the library
  * for this layer. Copies of the old version are discarded. All ranks call it between the same two calls of serry_elastic_sync. */

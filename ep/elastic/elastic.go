@@ -1,4 +1,5 @@
 // Package elastic keeps the experts of a model placed well while ranks fail and join, and while loads shift.
+// It also routes around slow ranks, and drains ranks that are to leave.
 //
 // Each rank has a Manager, which owns the weights of that rank's experts. After a loss the ranks copy the experts that have too few
 // replicas from each other, in the background. A new rank gets tokens only for experts that it has fetched. Every copy is verified
@@ -88,6 +89,9 @@ type Config struct {
 	Tolerance float64
 	// PrimaryOnly sets route.Placement.PrimaryOnly in all placements. It must be equal on all ranks.
 	PrimaryOnly bool
+	// AvoidSlowRanks balances time instead of rows. Most rows of a slow rank go to other replicas, and if it stays
+	// slow, its experts get further replicas. Package ep measures the speeds. It must be equal on all ranks.
+	AvoidSlowRanks bool
 
 	// Engine transfers the weights between ranks. If it is nil, the Manager opens its own, on the network address that the group uses.
 	Engine *transfer.Engine
@@ -167,9 +171,24 @@ type Manager struct {
 	hostSafe   bool  // Status.SurvivesHost has held at some time
 	refusal    error // set if this rank has joined with settings or weights that differ from the others'
 
+	speed          speedometer
+	speeds, polled []int // of all ranks: in the placements, and in the last poll
+	drain          drainRequest
+	draining       route.Ranks // the ranks that asked for a drain in the last roster
+
 	worker     *worker // nil while there is no plan
 	send, recv []byte
 }
+
+// port is what a Manager needs of a group beyond its exported methods.
+type port interface {
+	Log() *slog.Logger
+	ListenHost() string
+	Work() epport.WorkMeter
+	MinRanks() int
+}
+
+func portOf(g *pg.Group) port { return epport.Of(g).(port) }
 
 // New loads this rank's initial experts. It does not communicate: the first Sync does, and there is no placement before it.
 //
@@ -188,21 +207,24 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	if err := cfg.check(g); err != nil {
 		return nil, err
 	}
-	cfg.Log = cmp.Or(cfg.Log, epport.Of(g).(interface{ Log() *slog.Logger }).Log())
+	cfg.Log = cmp.Or(cfg.Log, portOf(g).Log())
 	cfg.BytesPerSecond, cfg.Tolerance = cmp.Or(cfg.BytesPerSecond, DefaultBytesPerSecond), cmp.Or(cfg.Tolerance, DefaultTolerance)
 	cfg.RebalanceEvery = cmp.Or(cfg.RebalanceEvery, DefaultRebalanceEvery)
 	n := cfg.Layers * cfg.Experts
 	m := &Manager{cfg: cfg, group: g, engine: cfg.Engine, counts: make([]int64, n), loads: make([]int64, n), placements: make([]*route.Placement, cfg.Layers)}
 	if m.engine == nil {
-		host := epport.Of(g).(interface{ ListenHost() string }).ListenHost()
+		host := portOf(g).ListenHost()
 		if m.engine, err = transfer.Open(ctx, transfer.Config{Listen: []string{host}}); err != nil {
 			return nil, err
 		}
 	}
+	if cfg.AvoidSlowRanks {
+		m.speed = speedometer{meter: portOf(g).Work(), now: time.Now, counts: make([]int64, n)}
+	}
 	m.store = newStore(&m.cfg, m.engine)
 	m.self = member{
 		id: newID(), layers: cfg.Layers, experts: cfg.Experts, minReplicas: max(cfg.Replicas, 2), tolerance: cfg.Tolerance, slots: min(cfg.Slots, cfg.Experts),
-		format: cfg.Format, weights: cfg.WeightsVersion, usesArrays: cfg.Arrays != nil,
+		format: cfg.Format, weights: cfg.WeightsVersion, usesArrays: cfg.Arrays != nil, avoidsSlow: cfg.AvoidSlowRanks,
 		host: peernet.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
 	}
 	if cfg.Arrays != nil {
@@ -248,7 +270,13 @@ func (m *Manager) Slot(layer, expert int) int {
 
 // Observe counts the experts that this rank's tokens have chosen in a layer. Ids that name no expert are ignored.
 func (m *Manager) Observe(layer int, experts []int32) {
-	counts := m.counts[layer*m.cfg.Experts:][:m.cfg.Experts]
+	count(m.counts[layer*m.cfg.Experts:][:m.cfg.Experts], experts)
+	if m.cfg.AvoidSlowRanks {
+		count(m.speed.counts[layer*m.cfg.Experts:][:m.cfg.Experts], experts)
+	}
+}
+
+func count(counts []int64, experts []int32) {
 	for _, e := range experts {
 		if uint(e) < uint(len(counts)) {
 			counts[e]++
@@ -294,6 +322,9 @@ func (m *Manager) stopWorker() {
 func (m *Manager) Close() error {
 	m.stopWorker()
 	m.store.close()
+	if m.speed.meter != nil {
+		m.speed.meter.ShowSpeed(FullSpeed)
+	}
 	if m.cfg.Engine == nil {
 		return m.engine.Close()
 	}

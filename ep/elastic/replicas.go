@@ -13,14 +13,7 @@ func addReplicas(l eplb.Layout, hosts []uint64, experts, n int) {
 	if n <= 2 {
 		return
 	}
-	holders := make([][]int, experts)
-	for rank, slots := range l {
-		for _, e := range slots {
-			if e != eplb.Empty {
-				holders[e] = append(holders[e], rank)
-			}
-		}
-	}
+	holders := holdersOf(l, experts)
 	without := func(e, rank int) []int {
 		return slices.DeleteFunc(slices.Clone(holders[e]), func(r int) bool { return r == rank })
 	}

@@ -35,6 +35,16 @@ type member struct {
 	weights         uint64 // Config.WeightsVersion
 	host            uint64
 	engine          string
+	avoidsSlow      bool // Config.AvoidSlowRanks
+
+	speed     int
+	lasting   bool // it has been slow for long
+	recovered bool // that has ended since the load was last balanced
+
+	draining        bool        // it asks for a drain
+	leaving         bool        // that is granted
+	minRanks        int         // how many ranks must stay
+	drained, needed route.Ranks // the departures of the last roster
 
 	version  uint64
 	progress progress
@@ -57,6 +67,15 @@ func (m *member) encode() []byte {
 	e.Text(m.engine)
 	e.U64(m.version)
 	e.U8(uint8(m.progress))
+	for _, flag := range []bool{m.avoidsSlow, m.lasting, m.recovered, m.draining, m.leaving} {
+		e.Bool(flag)
+	}
+	e.U8(uint8(m.speed))
+	e.U32(uint32(m.minRanks))
+	for i := range m.drained {
+		e.U64(m.drained[i])
+		e.U64(m.needed[i])
+	}
 	e.U32(uint32(len(m.replicas)))
 	for _, r := range m.replicas {
 		e.U32(uint32(r.index))
@@ -88,6 +107,11 @@ func parseMember(b []byte) (member, error) {
 		id: d.U64(), layers: int(d.U32()), experts: int(d.U32()), minReplicas: int(d.U32()), tolerance: math.Float64frombits(d.U64()),
 		slots: int(d.U32()), usesArrays: flag(), format: d.Text(), weights: d.U64(),
 		host: d.U64(), engine: d.Text(), version: d.U64(), progress: progress(d.U8()),
+		avoidsSlow: flag(), lasting: flag(), recovered: flag(), draining: flag(), leaving: flag(),
+		speed: int(d.U8()), minRanks: int(d.U32()),
+	}
+	for i := range m.drained {
+		m.drained[i], m.needed[i] = d.U64(), d.U64()
 	}
 	d.Bad = d.Bad || m.id == 0 || m.layers > MaxLayers || m.experts > route.MaxExperts || m.slots > m.experts || m.progress > failed
 	next := func(last int) int {
@@ -142,6 +166,13 @@ func (r roster) hosts() (hosts []uint64) {
 	return hosts
 }
 
+func (r roster) speeds() (speeds []int) {
+	for _, m := range r {
+		speeds = append(speeds, m.speed)
+	}
+	return speeds
+}
+
 func (r roster) active() (ranks route.Ranks) {
 	for rank, m := range r {
 		if m.id != 0 {
@@ -180,6 +211,9 @@ func (r roster) check() (joiner int, err error) {
 		case m.format != x.format || m.usesArrays != x.usesArrays:
 			return joiner, fmt.Errorf("the weights of rank %d have the format %q, but those of rank %d have %q; give all ranks the same model",
 				b, m.format, a, x.format)
+		case m.avoidsSlow != x.avoidsSlow:
+			return joiner, fmt.Errorf("only one of ranks %d and %d avoids slow ranks; set that option on all or none",
+				min(a, b), max(a, b))
 		case m.weights != x.weights:
 			return joiner, fmt.Errorf("ranks %d and %d have different versions of the weights; give all ranks the same one", min(a, b), max(a, b))
 		}
@@ -259,33 +293,4 @@ func (r roster) describe(layouts []eplb.Layout) (s Status, err error) {
 		s.SurvivesRank, s.SurvivesHost = s.SurvivesRank && report.SurvivesRank(), s.SurvivesHost && report.SurvivesHost()
 	}
 	return s, nil
-}
-
-// priorLoad is added to each expert's token count, so that random differences among a few tokens do not move experts.
-const priorLoad = 64
-
-// targetOf plans the layouts of all layers, and returns the experts that they assign to one rank. Both the result and loads use
-// replica.index to identify an expert.
-func (r roster) targetOf(rank int, layouts []eplb.Layout, loads []int64, tolerance float64) (target []int, err error) {
-	experts := r[rank].experts
-	p := eplb.Problem{Loads: make([]float64, experts), Hosts: r.hosts(), Tolerance: tolerance}
-	p.Slots = r.plannedSlots()
-	for layer, current := range layouts {
-		for e := range p.Loads {
-			p.Loads[e] = float64(max(loads[layer*experts+e], 0) + priorLoad)
-		}
-		p.Current = current
-		l, err := eplb.Place(p)
-		if err != nil {
-			return nil, err
-		}
-		addReplicas(l, p.Hosts, experts, r[rank].minReplicas)
-		for _, e := range l[rank] {
-			if e != eplb.Empty {
-				target = append(target, layer*experts+e)
-			}
-		}
-	}
-	slices.Sort(target)
-	return target, nil
 }

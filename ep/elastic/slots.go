@@ -81,15 +81,12 @@ func (r roster) dropSurplus() {
 			holders[x.index] = append(holders[x.index], rank)
 		}
 	}
-	onTwoHosts := func(ranks []int) bool {
-		return slices.ContainsFunc(ranks, func(rank int) bool { return r[rank].host != r[ranks[0]].host })
-	}
 	for rank := range r {
 		m := &r[rank]
 		m.replicas = slices.DeleteFunc(m.replicas, func(x replica) bool {
 			before := holders[x.index]
 			after := slices.DeleteFunc(slices.Clone(before), func(holder int) bool { return holder == rank })
-			if _, wanted := slices.BinarySearch(m.target, x.index); wanted || len(after) < m.minReplicas || onTwoHosts(after) != onTwoHosts(before) {
+			if _, wanted := slices.BinarySearch(m.target, x.index); wanted || len(after) < m.minReplicas || r.onTwoHosts(after) != r.onTwoHosts(before) {
 				return false
 			}
 			holders[x.index], dropped = after, true

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -32,47 +31,18 @@ func (m *Manager) Sync(ctx context.Context) (Status, error) {
 	}
 	m.store.freeRetired()
 	m.status.Changed = false
-	due, examine, err := m.poll(ctx)
-	if err == nil && due {
-		err = m.updatePlacement(ctx, examine)
+	m.drain.beforeSync()
+	due, err := m.poll(ctx)
+	if err == nil && due.update {
+		err = m.updatePlacement(ctx, due.examine)
+	} else if err == nil && due.reroute {
+		err = m.reroute(ctx, m.polled)
 	}
 	if err != nil {
 		return Status{}, fmt.Errorf("elastic: %w", err)
 	}
+	m.drain.called = false
 	return m.status, nil
-}
-
-// pollBytes is the size of a rank's contribution to poll. It holds the rank's identity, its progress, whether it wants the loads to be
-// examined, and the bytes that it has fetched and planned.
-const pollBytes = 8 + 1 + 1 + 8 + 8
-
-// poll runs the small AllGather of every Sync. It reports whether the placement may have to change, and whether the loads must be examined
-// for that.
-func (m *Manager) poll(ctx context.Context) (due, examine bool, err error) {
-	m.sinceLoads++
-	state, fetched, planned := m.worker.state()
-	e := codec.Encoder(m.send[:0])
-	e.U64(m.self.id)
-	e.U8(uint8(state))
-	e.Bool(m.cfg.RebalanceEvery > 0 && m.sinceLoads >= m.cfg.RebalanceEvery)
-	e.U64(uint64(fetched))
-	e.U64(uint64(planned))
-	size := m.group.Size()
-	m.send, m.recv = e, slices.Grow(m.recv[:0], size*pollBytes)[:size*pollBytes]
-	if _, err := m.group.AllGather(ctx, pg.U8(m.recv), pg.U8(m.send), nil); err != nil {
-		return false, false, err
-	}
-	changed, seen := len(m.members) != size, [failed + 1]bool{}
-	m.status.FetchedBytes, m.status.PlannedBytes = 0, 0
-	for rank := range size {
-		d := codec.Decoder{Rest: m.recv[rank*pollBytes:]}
-		id, state := d.U64(), min(progress(d.U8()), failed)
-		changed = changed || id != m.members[rank]
-		seen[state], examine = seen[state] || id != 0, d.Bool() || examine
-		m.status.FetchedBytes += int64(d.U64())
-		m.status.PlannedBytes += int64(d.U64())
-	}
-	return changed || !seen[working] && (seen[ready] || seen[full] || seen[failed] || examine), examine, nil
 }
 
 // exchange gathers every rank's description. It returns the roster, and the loads summed over all ranks.
@@ -81,6 +51,9 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 	// read the progress before the replicas, so that a rank which reports ready lists all the experts that it has fetched
 	self.progress, _, _ = m.worker.state()
 	self.version, self.replicas, self.target = m.status.Version, m.store.replicas(), m.worker.goal()
+	self.speed, self.lasting = m.speed.Speed(), m.speed.Lasting()
+	self.recovered = m.speed.spared && !self.lasting
+	self.draining, self.leaving, self.minRanks = m.drain.asked, m.drain.granted, portOf(m.group).MinRanks()
 	mine, sizes := self.encode(), make([]int64, m.group.Size())
 	if _, err := m.group.AllGather(ctx, pg.I64(sizes), pg.I64([]int64{int64(len(mine))}), nil); err != nil {
 		return nil, nil, err
@@ -136,7 +109,14 @@ func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 	if err != nil {
 		return err
 	}
-	changed := !slices.Equal(r.ids(), m.members)
+	recent, err := m.recentLoads(ctx, r.speeds())
+	if err != nil {
+		return err
+	}
+	changed := !slices.Equal(r.ids(), m.members) || r.draining() != m.draining
+	if changed {
+		r.grantDrains()
+	}
 	complete := !changed && r.complete()
 	crowded := !changed && !complete && r.outOfSlots()
 	unfinished := !complete && !crowded && m.worker != nil
@@ -155,19 +135,19 @@ func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 	for _, x := range r {
 		status.Version = max(status.Version, x.version)
 	}
+	m.draining = r.draining()
+	m.self.drained, m.self.needed = r.departures()
 	placements := make([]*route.Placement, len(layouts))
 	for layer, l := range layouts {
 		placements[layer] = placementOf(l, m.cfg.Experts, m.cfg.PrimaryOnly)
+		placements[layer].Drained = m.self.drained
 		placements[layer].PreferHosts(r.hosts(), r.active(), loads[layer*m.cfg.Experts:][:m.cfg.Experts])
 		status.Changed = status.Changed || !slices.EqualFunc(placements[layer].Replicas, m.placements[layer].Replicas, slices.Equal) ||
 			!slices.Equal(placements[layer].Hosts, m.placements[layer].Hosts)
 	}
-	if status.Changed {
-		status.Version++
-		for layer, p := range placements {
-			m.placements[layer], p.Version = p, status.Version
-		}
-	}
+	moved := status.Changed
+	status.Changed = m.share(placements, r.speeds(), recent, moved)
+	m.install(placements, &status)
 
 	previous := m.worker
 	m.worker = nil
@@ -181,18 +161,30 @@ func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 	switch {
 	case changed || unfinished:
 		m.worker, m.unbalanced = m.start(previous, r, plan(1), changed && status.Missing > 0 && !m.self.usesArrays), true
-	case crowded && status.Changed: // slots have become free, so the same plan goes on
+	case crowded && moved: // slots have become free, so the same plan goes on
 		m.worker = m.start(previous, r, func() ([]int, error) { return r[rank].target, nil }, false)
 	case m.unbalanced || examine:
 		m.worker, m.unbalanced, m.sinceLoads = m.start(previous, r, plan(m.cfg.Tolerance), false), false, 0
+		m.speed.spared = r[rank].lasting
 		for i := range m.counts {
 			m.counts[i] /= 2
 		}
 	}
 	status.Busy = m.worker != nil
+	m.drain.settle(r, rank, status.Busy)
 	m.repairing = m.repairing || changed
 	m.report(status)
 	return nil
+}
+
+// install puts placements into service under a new version, if the status says that they have changed.
+func (m *Manager) install(placements []*route.Placement, status *Status) {
+	if status.Changed {
+		status.Version++
+		for layer, p := range placements {
+			m.placements[layer], p.Version = p, status.Version
+		}
+	}
 }
 
 // report records a new status. It logs when the group loses or regains the ability to survive a failure.

@@ -49,6 +49,13 @@ type Placement struct {
 	// Hosts, if not nil, has an id for the host of each rank; 0 is unknown. A token then goes to a replica on its own host if there is
 	// one, so its rows do not cross the network. PrimaryOnly overrides it. See PreferHosts.
 	Hosts []uint64
+	// Shares, if not nil, has a list for each expert. One that is not empty has a number from 0 to MaxRanks for
+	// each replica, and divides the source ranks among the active replicas in those proportions. It overrides
+	// the fields above, unless no active replica has a share. Package elastic sets it to avoid slow ranks.
+	Shares [][]int
+	// Drained has the ranks that were told to leave, because they held no expert any more. Their leaving fails
+	// no step, even with the policy Fail. Package elastic sets it.
+	Drained Ranks
 }
 
 // Contiguous places every expert on the given number of different ranks. The primary of expert e is rank e*ranks/experts, so a rank's
@@ -242,6 +249,9 @@ func (p *Placement) Validate() error {
 	if p.Hosts != nil && len(p.Hosts) != p.Ranks {
 		complain("hosts of %d ranks, want %d", len(p.Hosts), p.Ranks)
 	}
+	if !p.validShares() {
+		complain("Shares must have, for each expert, nothing or 0 to %d for each replica", MaxRanks)
+	}
 	for e, l := range p.Replicas {
 		if len(l) == 0 && !p.Partial {
 			complain("expert %d is on no rank", e)
@@ -270,10 +280,16 @@ func (p *Placement) Lost(active Ranks) (lost []int) {
 // Owner returns the rank that computes expert e for the tokens of rank src, or -1 if no active rank holds e. That is src itself if it is
 // active and holds e, unless Spread is set. Otherwise src+e selects one of the active holders, in the order of Replicas; with Hosts, one
 // of those on the host of src, if there are any. With PrimaryOnly it is always the first active holder.
+// Shares comes before all of that.
 //
 // All tokens of src for e go to one rank, which makes batches larger, and a token is sent only once for all experts that share a rank.
 // The loss of a rank changes only the owners of the experts that it held.
 func (p *Placement) Owner(e int, active Ranks, src int) int {
+	if p.Shares != nil {
+		if r := p.sharedOwner(e, active, src); r >= 0 {
+			return r
+		}
+	}
 	l := p.Replicas[e]
 	n, near := 0, 0
 	for _, r := range l {
@@ -346,6 +362,15 @@ func (p *Placement) Digest() uint64 {
 	for _, host := range p.Hosts {
 		put(int(uint32(host)))
 		put(int(uint32(host >> 32)))
+	}
+	for _, shares := range p.Shares {
+		put(len(shares))
+		for _, share := range shares {
+			put(share)
+		}
+	}
+	for _, rank := range p.Drained.Slots() {
+		put(rank)
 	}
 	return h
 }

@@ -24,6 +24,7 @@ type Table struct {
 	owner []int32 // by expert: the rank that computes it, or Lost
 	ranks int
 	lost  int
+	rows  []int // scratch for Blend
 }
 
 // Reset recomputes the table. It allocates only if the number of experts has grown.

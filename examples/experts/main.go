@@ -1,5 +1,6 @@
 // Command experts is a mixture-of-experts worker. When a rank dies, the others repeat the step and restore
-// the lost replicas. A replacement then fetches its experts from them while they serve.
+// the lost replicas. A replacement then fetches its experts from them while they serve. After SIGTERM, a rank
+// hands its experts over and exits with 0.
 package main
 
 import (
@@ -8,6 +9,9 @@ import (
 	"log"
 	"math/rand/v2"
 	"os"
+	"os/signal"
+	"sync"
+	"syscall"
 	"time"
 
 	"github.com/serry-project/serry/ep"
@@ -26,11 +30,13 @@ func main() {
 	check(err)
 	w, err := pg.Join(ctx, cfg)
 	check(err)
+	stopping, stop := signal.NotifyContext(ctx, syscall.SIGTERM)
+	defer stop()
 	buf, err := ep.New(ctx, w.Group, ep.Config{
 		Experts: experts, TopK: 2, Hidden: hidden, Replicas: 2, Policy: ep.Rerun, Uncovered: ep.Error,
 	})
 	check(err)
-	repair := elastic.Config{Layers: 1, Experts: experts, Slots: 9, Load: load}
+	repair := elastic.Config{Layers: 1, Experts: experts, Slots: 9, Load: load, AvoidSlowRanks: true}
 	if !w.Joined().Replacement {
 		repair.Initial = buf.Config().Placement
 	}
@@ -56,6 +62,9 @@ func main() {
 		check(err)
 		status, err := m.Sync(ctx) // finished copies enter service here
 		check(err)
+		if stopping.Err() != nil && drained(m) {
+			break
+		}
 		if status.Changed {
 			check(buf.SetPlacement(m.Placement(0)))
 		}
@@ -71,6 +80,19 @@ func main() {
 				w.Rank(), os.Getpid(), len(buf.Experts()), report.Active.Len(), status.SurvivesRank)
 		}
 	}
+	check(w.Leave(ctx))
+	fmt.Printf("rank %d (pid %d): drained\n", w.Rank(), os.Getpid())
+}
+
+var warning sync.Once
+
+// drained reports whether this rank can leave. While the others lack the room, it goes on serving.
+func drained(m *elastic.Manager) bool {
+	done, err := m.Drain()
+	if err != nil {
+		warning.Do(func() { log.Print(err) })
+	}
+	return done
 }
 
 func check(err error) {

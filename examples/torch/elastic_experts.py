@@ -4,14 +4,18 @@
 
 Kill a process with kill -9 and watch: the survivors copy the experts that have one replica left, and the restarted rank fetches its
 experts from them. Every rank compares every output with that of a single process, and stops if one bit differs.
+After SIGTERM, a rank hands its experts over and exits with 0.
 """
 
 import argparse
 import functools
 import math
 import os
+import signal
 import sys
+import threading
 import time
+import warnings
 
 import serry
 import torch
@@ -46,6 +50,15 @@ def in_one_process(layer: int, x: torch.Tensor, ids: torch.Tensor, weights: torc
     return functools.reduce(torch.add, (results[:, k] * weights[:, k, None] for k in range(TOP_K)))
 
 
+def drained(repair: serry.ep.Repair) -> bool:
+    """Whether this rank can leave. While the others lack the room, it goes on serving."""
+    try:
+        return repair.drain()
+    except serry.ep.NoRoom as error:
+        warnings.warn(str(error), stacklevel=1)
+        return False
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=1_000_000, help="stop after so many steps")
@@ -56,6 +69,8 @@ def main() -> None:
     if size < 2:
         sys.exit("this example needs at least 2 ranks: start it with serry run -n 4")
 
+    stopping = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     buffer = serry.ep.Buffer(num_experts=EXPERTS, replicas=2, on_failure="rerun", strict=True)
     slots = min(EXPERTS, math.ceil(2 * EXPERTS / max(size - 2, 1)) + 1)  # room for two replicas after two losses, and one to move
     layers = [(torch.empty(slots, INNER, HIDDEN), torch.empty(slots, HIDDEN, INNER)) for _ in range(LAYERS)]
@@ -63,12 +78,16 @@ def main() -> None:
         for layer, (up, down) in enumerate(layers):
             for slot, expert in enumerate(buffer.local_experts()):
                 up[slot], down[slot] = checkpoint(layer, expert)
-    repair = serry.ep.Repair(buffer, layers)
+    repair = serry.ep.Repair(buffer, layers, avoid_slow_ranks=True)
 
     first, before = int(joined.attached or 0), ""
     for step in range(first, steps):
         serry.boundary(str(step).encode)  # replacements enter here
         status = repair.sync()
+        if stopping.is_set() and drained(repair):
+            serry.leave()
+            print(f"rank {rank} (pid {os.getpid()}), step {step}: drained", flush=True)
+            break
         active, x = buffer.active_ranks(), torch.randn(5 + rank + step % 30, HIDDEN)
         for layer, (up, down) in enumerate(layers):
             weights, ids = x[:, :EXPERTS].softmax(1).topk(TOP_K)

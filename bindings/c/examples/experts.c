@@ -4,9 +4,11 @@
  *     serry run -n 4 --max-restarts 3 -- ./experts
  *
  * kill -9 one of the pids that it prints. The others repeat the step and restore the lost replicas.
- * A replacement then fetches its experts from them while they serve. */
+ * A replacement then fetches its experts from them while they serve.
+ * After SIGTERM, a rank hands its experts over and exits with 0. */
 #include <poll.h>
 #include <serry_elastic.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <unistd.h>
@@ -21,6 +23,24 @@ static void check(int code) {
   if (code == SERRY_OK) return;
   fprintf(stderr, "%s\n", error.text);
   exit(1);
+}
+
+static volatile sig_atomic_t stopping;
+
+static void stop(int number) {
+  signal(number, stop); /* in strict ISO C, a handler lasts for one signal */
+  stopping = 1;
+}
+
+/* Returns whether this rank can leave. While the others lack the room, it goes on serving. */
+static int drained(serry_elastic elastic) {
+  static int warned;
+  uint32_t done = 0;
+  if (serry_elastic_drain(elastic, &done, &error) != SERRY_OK && !warned) {
+    fprintf(stderr, "%s\n", error.text);
+    warned = 1;
+  }
+  return done;
 }
 
 /* Sends one token to two experts, and returns the number of ranks that took part. */
@@ -55,6 +75,7 @@ int main(void) {
   serry_joined joined = SERRY_INIT(serry_joined);
   serry_group world;
   check(serry_join(&config, 0, &world, &joined, &error));
+  signal(SIGTERM, stop);
 
   serry_ep_config shape = SERRY_INIT(serry_ep_config);
   shape.experts = EXPERTS, shape.top_k = 2, shape.hidden = HIDDEN, shape.replicas = 2, shape.strict = 1;
@@ -73,6 +94,7 @@ int main(void) {
   serry_elastic_config repair = SERRY_INIT(serry_elastic_config);
   repair.layers = 1, repair.experts = EXPERTS, repair.slots = SLOTS, repair.arrays = 1;
   repair.weights = &array, repair.loaded = loaded, repair.loaded_count = info.local_experts;
+  repair.avoid_slow_ranks = 1;
   serry_elastic elastic;
   check(serry_elastic_new(original, &repair, &elastic, &error));
 
@@ -80,6 +102,7 @@ int main(void) {
     check(serry_boundary(world, NULL, NULL, 0, NULL, NULL, &error)); /* replacements enter here */
     serry_elastic_status status = SERRY_INIT(serry_elastic_status);
     check(serry_elastic_sync(elastic, &status, &error)); /* finished copies enter service here */
+    if (stopping && drained(elastic)) break;
     if (status.changed) {
       if (layer) check(serry_ep_close(layer, &error));
       check(serry_elastic_derive(elastic, 0, &shape, &layer, &error));
@@ -95,4 +118,7 @@ int main(void) {
     }
     poll(NULL, 0, 10);
   }
+  check(serry_leave(world, 0, &error));
+  printf("pid %d: drained\n", (int)getpid());
+  return 0;
 }

@@ -64,7 +64,7 @@ def test_ranks_finish_together(ranks, experts, tokens):
         popularity, counts = [rng.lognormvariate(0, 0.7) for _ in holders], [0] * experts
         for expert in rng.choices(range(experts), popularity, k=8 * tokens):
             counts[expert] += 1
-        chosen = _balance.choose(counts, holders, ranks)
+        chosen = _balance.choose(counts, holders, [100] * ranks)
         assert all(rank in held for rank, held in zip(chosen, holders, strict=True))
         fixed += lateness(counts, [held[0] for held in holders])
         balanced += lateness(counts, chosen)
@@ -72,7 +72,11 @@ def test_ranks_finish_together(ranks, experts, tokens):
 
 
 def test_an_expert_without_a_choice_is_placed_first():
-    assert _balance.choose([1, 1, 1, 1], [[0, 1], [0, 1], [0], [0]], 2) == [1, 1, 0, 0]
+    assert _balance.choose([1, 1, 1, 1], [[0, 1], [0, 1], [0], [0]], [100, 100]) == [1, 1, 0, 0]
+
+
+def test_a_slow_rank_gets_experts_in_proportion_to_its_speed():
+    assert _balance.choose([3] * 12, [[0, 2]] * 12, [20, 0, 100]).count(0) == 2
 
 
 def test_fused_tensors_are_loaded_by_share():

@@ -92,6 +92,7 @@ const (
 	KindName      Kind = 38 // a proposed id for a group that only its own members create
 	KindStep      Kind = 39 // a message of a schedule (collectives/plan)
 	KindQuit      Kind = 40 // the sender has stopped using the group
+	KindReport    Kind = 41 // how the sender spends its time, for the diagnosis of slowdowns
 )
 
 // Size of an encoded Header in bytes.

@@ -34,6 +34,10 @@ type Snapshot struct {
 
 	ExpertsOnOneRank, ExpertsOnOneHost int // experts with live replicas on at most one, in all buffers
 
+	ExpertRows int64
+	ExpertTime time.Duration
+	Slowdowns  map[string][]int // the culprits, by cause
+
 	QuorumWait time.Duration         // how long the process has been waiting for a quorum, or 0
 	Waited     time.Duration         // the total time spent waiting in operations and messages
 	WaitedFor  map[int]time.Duration // the time spent waiting for each world rank
@@ -85,6 +89,7 @@ type worldCollector struct{ e *Exporter }
 
 // world lists the metrics that worldCollector reports.
 var world = []*Metric{Epoch, Member, QuorumWait, Slot, Incarnation, Active, Size, Capacity, Groups, InFlight, MissingExperts, ExpertsAtRisk,
+	Slowdown, ExpertRows, ExpertSeconds,
 	Operations, OperationBytes, OperationSeconds, Waited, WaitedFor, Detections, Evictions, Rejoins, Views, LinkReceived, LinkSent, LinkReconnects}
 
 func (worldCollector) Describe(ch chan<- *prometheus.Desc) {
@@ -110,6 +115,13 @@ func (c worldCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 	ch <- ExpertsAtRisk.At(float64(s.ExpertsOnOneRank), "rank")
 	ch <- ExpertsAtRisk.At(float64(s.ExpertsOnOneHost), "host")
+	ch <- ExpertRows.At(float64(s.ExpertRows))
+	ch <- ExpertSeconds.At(s.ExpertTime.Seconds())
+	for cause, ranks := range s.Slowdowns {
+		for _, rank := range ranks {
+			ch <- Slowdown.At(1, cause, strconv.Itoa(rank))
+		}
+	}
 	ch <- Waited.At(s.Waited.Seconds(), strconv.Itoa(s.Slot))
 	for rank, d := range s.WaitedFor {
 		ch <- WaitedFor.At(d.Seconds(), strconv.Itoa(rank))

@@ -56,6 +56,14 @@ var (
 	WaitedFor = counter("serry_wait_for_rank_seconds_total",
 		"Time that this process's operations have waited for the rank in the label. A wait for several ranks counts for each.", "world_rank")
 
+	Slowdown = gauge("serry_slowdown",
+		"1 for each rank that slows the job down, by cause: slow_rank, hot_expert or slow_port. "+
+			"Only the lowest active rank reports it.", "cause", "world_rank")
+
+	ExpertRows = counter("serry_ep_rows_total",
+		"Rows that this process's experts have computed in host memory.")
+	ExpertSeconds = counter("serry_ep_compute_seconds_total",
+		"Time that this process's experts have taken for the rows in serry_ep_rows_total.")
 	MissingExperts = gauge("serry_ep_missing_experts",
 		"Experts without a live replica in the latest step of each expert-parallel buffer. Tokens that choose them get incomplete output or an error.")
 	ExpertsAtRisk = gauge("serry_ep_experts_at_risk",

@@ -3,6 +3,7 @@ package status
 import (
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"text/tabwriter"
@@ -61,8 +62,13 @@ func (w *World) Print(out io.Writer) error {
 		fmt.Fprintln(out, strings.TrimRight(line, " "))
 	}
 	verdict := append([]string{w.Sentence}, w.Advice...)
+	for _, s := range w.Slowdowns {
+		verdict = append(verdict, s.Sentence)
+	}
 	for _, s := range w.Stragglers {
-		verdict = append(verdict, s.String())
+		if !slices.ContainsFunc(w.Slowdowns, func(x Slowdown) bool { return x.explains(s.Rank) }) {
+			verdict = append(verdict, s.String())
+		}
 	}
 	_, err := fmt.Fprintln(out, strings.Join(verdict, "\n"))
 	return err

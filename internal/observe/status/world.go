@@ -58,6 +58,8 @@ type Rank struct {
 	// The typical share of the recent time, from 0 to 1, that it has spent waiting: in total, and for each other rank.
 	WaitShare    float64         `json:"wait_share,omitempty"`
 	WaitShareFor map[int]float64 `json:"wait_share_for,omitempty"`
+
+	Work Work `json:"experts,omitzero"`
 }
 
 // Group is what a rank does in one group.
@@ -106,6 +108,7 @@ type Verdict struct {
 
 	NoQuorum   []int       `json:"waiting_for_quorum,omitempty"` // the ranks that wait for a quorum
 	Stragglers []Straggler `json:"stragglers,omitempty"`         // stragglers alone do not make the world stuck
+	Slowdowns  []Slowdown  `json:"slowdowns,omitempty"`          // nor do these
 }
 
 // Judge sets the verdict. A wait counts as stuck if it has lasted for after, or if the missing rank is dead, stopped or silent.
@@ -199,6 +202,7 @@ func (w *World) Judge(after time.Duration) {
 		v.Stuck, v.Sentence = false, fmt.Sprintf("no rank is stuck: none has waited for %v or longer", after)
 		v.Stragglers = stragglers(members)
 	}
+	v.Slowdowns = Slowdowns(members) // also if it is stuck: a slow step may last that long
 	w.Verdict = v
 	w.judgeLost()
 }

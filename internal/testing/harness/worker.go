@@ -12,8 +12,8 @@ import (
 )
 
 // RepairAndReplace tests the MoE worker of the Go and C examples, which checks its own sums. It runs four
-// ranks. Twice it kills one, waits for the repair, and waits until a replacement serves experts. It returns
-// what a survivor has logged.
+// ranks. Twice it kills one, waits for the repair, and waits until a replacement serves experts. Then it drains
+// one rank, and at last all others at once. It returns what a survivor has logged.
 func RepairAndReplace(t *testing.T, program string) (log string) {
 	rendezvous := "SERRY_RENDEZVOUS=file://" + filepath.Join(t.TempDir(), "store")
 	var ranks [4]*Proc
@@ -49,6 +49,16 @@ func RepairAndReplace(t *testing.T, program string) (log string) {
 		seen = await(1, seen, `3 ranks, survives a loss: true`)
 		start(victim, 1)
 		await(victim, 0, serving)
+	}
+	for _, drained := range [][]*Proc{ranks[:1], ranks[1:]} {
+		for _, p := range drained {
+			p.Signal(syscall.SIGTERM)
+		}
+		for _, p := range drained {
+			if _, err := p.Wait(time.Minute); err != nil {
+				t.Fatalf("after SIGTERM: %v", err)
+			}
+		}
 	}
 	return ranks[1].Stderr()
 }

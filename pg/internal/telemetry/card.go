@@ -2,10 +2,13 @@ package telemetry
 
 import (
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/observe/status"
 	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/mesh"
 )
@@ -17,13 +20,36 @@ type Card struct {
 	world, key [16]byte
 	invite     string
 	waits      *waitLedger
+	work       *workLedger
 }
 
-// NewCard begins to write a card in the shared memory of a mesh.
-func NewCard(m *mesh.Mesh, world, key [16]byte, invite string) Card {
+// NewCard begins to write a card in the shared memory of a mesh. waited counts the nanoseconds that callers
+// have waited. report is called whenever Report has news, and must not block.
+func NewCard(m *mesh.Mesh, world, key [16]byte, invite string, waited *atomic.Int64, report func()) Card {
 	show := probe.NewShow(m.Shown(), m.Now())
-	waits := &waitLedger{origin: time.Duration(time.Now().UnixNano()) - m.Now(), publish: show.Shares}
-	return Card{show, m, world, key, invite, waits}
+	waits := &waitLedger{origin: time.Duration(time.Now().UnixNano()) - m.Now()}
+	waits.publish = func(s *probe.Shares, until time.Duration) {
+		show.Shares(s, until)
+		if s.All > 0 {
+			report()
+		}
+	}
+	work := &workLedger{origin: waits.origin, now: m.Now, waited: waited}
+	work.publish = func(w status.Work, until time.Duration) {
+		show.Work(w, until)
+		if w.Share > 0 || w.Speed > 0 {
+			report()
+		}
+	}
+	return Card{show, m, world, key, invite, waits, work}
+}
+
+// Work returns the meter of the process's experts, or nil if there is no card.
+func (c *Card) Work() epport.WorkMeter {
+	if !c.On() {
+		return nil
+	}
+	return c.work
 }
 
 // On reports whether there is a card. A simulation has none.

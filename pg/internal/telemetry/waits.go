@@ -77,15 +77,30 @@ func (l *waitLedger) begin(period int64) {
 	l.publish(&l.shares, time.Duration(period+2)*waitPeriod-l.origin)
 }
 
-// roll advances from the period old to the period current, and clears those in between. It returns the median waiting time of the complete
-// periods, as a percentage.
+// current returns what was published last, unless it has expired.
+func (l *waitLedger) current(now time.Duration) probe.Shares {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if now+l.origin > time.Duration(l.period+2)*waitPeriod {
+		return probe.Shares{}
+	}
+	return l.shares
+}
+
+// roll is like median, but returns a percentage.
 func (a *waitAccount) roll(old, current int64) uint8 {
+	return uint8(min(100*a.median(old, current)/waitPeriod, 100))
+}
+
+// median advances from the period old to the period current, and clears those in between. It returns the
+// median of the complete periods.
+func (a *waitAccount) median(old, current int64) time.Duration {
 	for p := max(old+1, current-waitPeriods); p <= current; p++ {
 		a.recent[ringIndex(p)] = 0
 	}
 	sorted := a.recent
 	slices.Sort(sorted[:]) // the current period is still empty, so sorting puts it first
-	return uint8(min(100*sorted[1+waitPeriods/2]/waitPeriod, 100))
+	return sorted[1+waitPeriods/2]
 }
 
 // forget drops the recent waits for a lost rank, which must not be held against its replacement.

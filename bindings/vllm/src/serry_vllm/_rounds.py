@@ -43,8 +43,8 @@ class _SlotBuffer(serry.ep.Buffer):
 class _Replicas:
     """Where the experts of one layer are. held is [ranks, slots], with the expert in each slot or -1."""
 
-    def __init__(self, held: list[list[int]], experts: int) -> None:
-        self._ranks = len(held)
+    def __init__(self, held: list[list[int]], experts: int, speeds: list[int]) -> None:
+        self._speeds = speeds
         self._addresses: list[dict[int, int]] = [{} for _ in range(experts)]  # for each expert, from a rank to its slot among all
         for rank, row in enumerate(held):
             for slot, expert in enumerate(row):
@@ -54,7 +54,7 @@ class _Replicas:
 
     def choose(self, counts: list[int]) -> np.ndarray:
         """Returns the slot that computes each expert, followed by -1, so that the id -1 stays."""
-        chosen = _balance.choose(counts, self.holders, self._ranks)
+        chosen = _balance.choose(counts, self.holders, self._speeds)
         return np.array([*map(dict.__getitem__, self._addresses, chosen), -1])
 
 
@@ -94,6 +94,7 @@ class Rounds:
             replicas=shares.replicas,
             rebalance_every=None,
             weights_version=weights_version,
+            avoid_slow_ranks=True,
         )
         self._replicas: list[_Replicas] = []  # by layer; empty while experts are missing
         self._version = 0
@@ -172,7 +173,7 @@ class Rounds:
         return self._next < len(self._layers)
 
     def _exchange(self) -> Coverage:
-        """Learns where the replicas are, and the ranks' URLs."""
+        """Learns where the replicas are, and the ranks' speeds and URLs."""
         now, ranks, layers = time.monotonic(), self._shares.ranks, len(self._layers)
         sums = torch.zeros((ranks, _URL_BYTES + layers * self._slots), dtype=torch.int32)
         own = [*self._url.encode().ljust(_URL_BYTES, b"\0"), *(expert + 1 for index in range(layers) for expert in self._held(index))]
@@ -180,7 +181,8 @@ class Rounds:
         self._group.allreduce([sums]).wait()
         urls = [bytes(row).rstrip(b"\0").decode() for row in sums[:, :_URL_BYTES].tolist()]
         held = (sums[:, _URL_BYTES:] - 1).view(ranks, layers, self._slots).transpose(0, 1).tolist()
-        replicas = [_Replicas(layer, self._experts) for layer in held]
+        speeds = self._repair.speeds()
+        replicas = [_Replicas(layer, self._experts, speeds) for layer in held]
         missing = [(index, e) for index, layer in enumerate(replicas) for e, holders in enumerate(layer.holders) if not holders]
         # A replacement brings only its own share, which lacks the experts that had moved to its predecessor.
         if missing and all(urls) and self._shares.holders(missing[0][1])[0] == self._buffer.rank:

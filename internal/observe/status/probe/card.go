@@ -64,7 +64,7 @@ type Gone struct {
 //	24     since when it waits there, on the process's clock (8)
 //	32     1 if the process has been evicted, and its program has not been told (8)
 //	64     the transport of the link to each rank (1 each)
-//	1088   the shares of time that it has waited (shares.go), then its wait for a quorum (quorum.go)
+//	1088   the shares of time that it has waited (shares.go), then its wait for a quorum (quorum.go) and its work (work.go)
 //	4096   record 0; record 1 starts in the middle of the remaining space
 //
 // A record has its number (8) and length (4), and then these fields. A text is its length (2) and its bytes.
@@ -247,6 +247,7 @@ type statusPage struct {
 	unreported bool // see Show.Unreported
 
 	quorum       *status.QuorumWait
+	work         status.Work
 	waitShare    float64
 	waitShareFor map[int]float64
 }
@@ -285,7 +286,7 @@ func readCard(r *io.SectionReader) (l statusPage, err error) {
 		l.links = readLinks(r, l.Members)
 		now := time.Duration(host.Mono()) - l.zero
 		l.waitShare, l.waitShareFor = readShares(r, now)
-		l.quorum = readQuorum(r, now)
+		l.quorum, l.work = readQuorum(r, now), readWork(r, now)
 		return l, err
 	}
 	return l, errors.New("its status page changes too fast to be read")

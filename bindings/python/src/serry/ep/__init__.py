@@ -14,6 +14,6 @@ from ._errors import Rerun, StepFailed
 from ._exact import in_blocks
 from ._handle import Handle
 from ._kernels import Config, EventOverlap
-from ._repair import Repair, RepairStatus
+from ._repair import NoRoom, Repair, RepairStatus
 
-__all__ = ["Buffer", "Config", "EventOverlap", "Handle", "Policy", "Repair", "RepairStatus", "Rerun", "StepFailed", "in_blocks"]
+__all__ = ["Buffer", "Config", "EventOverlap", "Handle", "NoRoom", "Policy", "Repair", "RepairStatus", "Rerun", "StepFailed", "in_blocks"]

@@ -38,7 +38,7 @@ class _Config(_abi._Sized):
         ("loaded", POINTER(c_int32)),
         ("format", c_char_p),
         ("bytes_per_second", c_int64),
-        *_abi._fields(c_uint64, "primary_only weights_version"),
+        *_abi._fields(c_uint64, "primary_only weights_version avoid_slow_ranks"),
     ]
 
 
@@ -58,12 +58,18 @@ def _library() -> ctypes.CDLL:
         "derive": [c_uint32, POINTER(_abi.Config), POINTER(c_uint64)],
         "slots": [c_uint32, POINTER(c_int32)],
         "rewrite": [c_uint64, _Write, c_void_p],
+        "speeds": [POINTER(c_uint32), c_uint32],
+        "drain": [POINTER(c_uint32)],
         "close": [],
     }
     for name, arguments in functions.items():
         function = getattr(library, f"serry_elastic_{name}")
         function.restype, function.argtypes = c_int, [c_uint64, *arguments, POINTER(_abi.Error)]
     return library
+
+
+class NoRoom(RuntimeError):
+    """The other ranks cannot take over the experts of a rank that has called :meth:`Repair.drain`."""
 
 
 class RepairStatus(NamedTuple):
@@ -112,6 +118,7 @@ class Repair:
         primary_only: one replica of each expert gets all its rows, so that only one rank reads its weights. That is faster with few rows
             for each expert, but replicas then share no load. It must be equal on all ranks.
         weights_version: identifies the contents of the weights, for :meth:`rewrite`. It must be equal on all ranks.
+        avoid_slow_ranks: most rows of a slow rank go to other replicas. It must be equal on all ranks.
     """
 
     _handle, _synced = 0, False
@@ -127,6 +134,7 @@ class Repair:
         rebalance_every: int | None = 1000,
         primary_only: bool = False,
         weights_version: int = 0,
+        avoid_slow_ranks: bool = False,
     ) -> None:
         self._buffer, self._channel, self._pid = buffer, buffer._channel, os.getpid()
         self._status, self._layers = _Status(), list[_Layer]()
@@ -145,6 +153,7 @@ class Repair:
                 config.replicas = _checks.number("replicas", replicas, 2, 1024)
                 config.bytes_per_second = _checks.number("bytes_per_second", bytes_per_second, 1, 1 << 62)
                 config.primary_only = bool(primary_only)
+                config.avoid_slow_ranks = bool(avoid_slow_ranks)
                 config.weights_version = _checks.number("weights_version", weights_version, 0, (1 << 64) - 1)
                 config.rebalance_every = -1 if rebalance_every is None else _checks.number("rebalance_every", rebalance_every, 1)
             except ValueError as error:
@@ -214,6 +223,31 @@ class Repair:
         channel.layers, self._buffer._local = cached.derived, cached.local
         channel.derive = functools.partial(channel.make, _library().serry_elastic_derive, handle, layer)
         return list(cached.slots)
+
+    def speeds(self) -> list[int]:
+        """Returns the speed of each rank's experts in percent: 100 unless avoid_slow_ranks has found it slow.
+
+        A lost rank has 0. The speeds are equal on all ranks, and change only in a :meth:`sync` that reports a change.
+        """
+        speeds = (c_uint32 * self._buffer.group_size)()
+        self._channel.call(_library().serry_elastic_speeds, self._open(), speeds, len(speeds))
+        return list(speeds)
+
+    def drain(self) -> bool:
+        """Asks the other ranks to take over this rank's experts, and returns whether they have. It never waits.
+
+        Call it after each :meth:`sync`, and go on with the steps until it returns True. Then finish the steps in
+        flight, and call :func:`serry.leave`. If all ranks drain, all get True after the same sync.
+
+        It raises :class:`NoRoom` if the others lack the room, and this rank still serves. The request ends with
+        that, unless it is repeated after the next sync.
+        """
+        done = c_uint32()
+        try:
+            self._channel.call(_library().serry_elastic_drain, self._open(), done)
+        except ValueError as error:
+            raise NoRoom(f"serry.ep: {reason(error).removeprefix('elastic: ')}") from None
+        return bool(done.value)
 
     def rewrite(self, weights_version: int, write: Callable[[], None]) -> None:
         """Calls write, which puts another version of the weights into the slots that :meth:`select` gave. It must not use this object.

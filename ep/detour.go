@@ -1,0 +1,117 @@
+package ep
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/pg"
+)
+
+// A detour is a row that route.Placement.Shares sends to another replica than usual. Detours must not fail a
+// step that would fit MaxRows and BlockRows without them, but no source knows the others' rows. So:
+//
+//  1. A source makes detours to a rank only within its own part of MaxRows.
+//  2. If a rank with detours overflows all the same, the step is repeated, and detours pause.
+//  3. Only the policy Rerun can repeat a step. The others make no detours if a limit can be reached.
+//
+// Sources need not agree on any of this, since a rank accepts rows for all experts that it holds.
+
+// detourPause is the number of steps without detours after they have caused an overflow.
+const detourPause = 100
+
+// detours is the state of those rules, for a Buffer and the Buffers derived from it.
+type detours struct {
+	paused int // for so many more steps
+	warned bool
+}
+
+// canOverflow reports whether a rank could get more rows than it accepts.
+func (b *Buffer) canOverflow() bool {
+	c := &b.cfg
+	tokens := b.size * c.MaxTokens
+	if c.Layout == Padded && c.blockRows(b.size) < tokens {
+		return true
+	}
+	limited := c.MaxRows > 0 || b.private == nil
+	return limited && (tokens == 0 || b.maxRows < tokens*c.TopK)
+}
+
+func (b *Buffer) repeatsOverflows() bool { return b.cfg.Policy == Rerun && b.private != nil }
+
+// allowDetours decides whether a new step makes detours.
+func (b *Buffer) allowDetours(reused *Routing) bool {
+	d := &b.detours
+	switch {
+	case b.cfg.Placement.Shares == nil:
+		return false
+	case reused != nil:
+		return reused.detours
+	case d.paused > 0:
+		d.paused--
+		return false
+	case b.repeatsOverflows() || !b.canOverflow():
+		return true
+	}
+	b.warnOfLimit("rows are not routed around slow ranks, because they could exceed MaxRows or BlockRows: " +
+		"use the policy Rerun, or remove the limit")
+	return false
+}
+
+func (b *Buffer) warnOfLimit(text string) {
+	if port := portBehind(b.g); port != nil && !b.detours.warned {
+		b.detours.warned = true
+		port.Log().Warn(text)
+	}
+}
+
+// withoutShares returns a placement that makes no detours.
+func withoutShares(p *route.Placement) *route.Placement {
+	if p.Shares != nil {
+		p = new(*p)
+		p.Shares = nil
+	}
+	return p
+}
+
+// chooseTable returns the routing table of the step's batch.
+func (o *outbound) chooseTable() *route.Table {
+	b := o.b
+	switch {
+	case !o.detours:
+		return &b.table
+	case b.cfg.MaxRows == 0 || !b.canOverflow():
+		return &b.detourTable
+	}
+	o.own.Blend(&b.table, &b.detourTable, o.experts, b.maxRows/b.active.Len())
+	return &o.own
+}
+
+// overflowReason returns the reason with which this rank fails a step that has brought it too many rows.
+func (s *stepState) overflowReason() Reason {
+	b := s.b
+	if b.cfg.Placement.Shares == nil || !b.repeatsOverflows() || s.out.reused != nil {
+		return ReasonOverflow
+	}
+	usual := withoutShares(b.cfg.Placement)
+	for _, src := range s.active.Slots() {
+		isDetour := func(e entry) bool { return usual.Owner(int(e.exp), s.active, src) != b.rank }
+		sent := s.in.sources[src].entries
+		if s.localErr == nil && slices.ContainsFunc(s.in.entries[sent.from:sent.to], isDetour) {
+			return reasonDetours
+		}
+	}
+	return ReasonOverflow
+}
+
+var errDetours = errors.New("ep: routing around a slow rank gave a rank too many rows; repeat the step")
+
+// repeatWithoutDetours returns the outcome of a step that has failed with reasonDetours. It has the form of a
+// loss of no rank, for which programs in all languages already repeat the step.
+func (s *stepState) repeatWithoutDetours() error {
+	s.b.detours.paused = detourPause
+	s.b.warnOfLimit("repeating a step, because routing around a slow rank exceeded MaxRows or BlockRows: " +
+		"raise the limit")
+	loss := &RankLost{Epoch: s.version, Err: &pg.RankLost{Epoch: s.version}}
+	return &ErrRerun{Epoch: s.version, Err: errors.Join(errDetours, loss)}
+}

@@ -1,0 +1,92 @@
+package elastic
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/ep/internal/pace"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/pg"
+)
+
+// ballot is a rank's contribution to the small AllGather of every Sync. A lost rank's is zero.
+type ballot struct {
+	id               uint64
+	progress         progress
+	fetched, planned int64
+	examine          bool // it wants the loads to be examined
+	review           bool // it wants the shares to be examined
+	draining         bool
+	speed            int
+	sample           pace.Sample
+	window           time.Duration // the time that sample covers
+}
+
+func (b *ballot) encode(e codec.Encoder) []byte {
+	e.U64(b.id)
+	e.U8(uint8(b.progress))
+	e.U64(uint64(b.fetched))
+	e.U64(uint64(b.planned))
+	e.Bool(b.examine)
+	e.Bool(b.review)
+	e.Bool(b.draining)
+	e.U8(uint8(b.speed))
+	e.U64(uint64(b.sample.Rows))
+	e.U64(uint64(b.sample.Busy))
+	e.U64(uint64(b.window))
+	return e
+}
+
+func parseBallot(b []byte) ballot {
+	d := codec.Decoder{Rest: b}
+	return ballot{
+		id: d.U64(), progress: min(progress(d.U8()), failed), fetched: int64(d.U64()), planned: int64(d.U64()),
+		examine: d.Bool(), review: d.Bool(), draining: d.Bool(), speed: int(d.U8()),
+		sample: pace.Sample{Rows: int64(d.U64()), Busy: time.Duration(d.U64())}, window: time.Duration(d.U64()),
+	}
+}
+
+// agenda is what the ballots ask of a Sync. It is equal on all ranks.
+type agenda struct {
+	update  bool // the replicas may have to change
+	examine bool // the loads must be examined for that
+	reroute bool // the shares may have to change
+}
+
+func (m *Manager) ballot() ballot {
+	b := ballot{id: m.self.id, review: m.speed.review, draining: m.drain.asked, speed: m.speed.Speed()}
+	b.progress, b.fetched, b.planned = m.worker.state()
+	b.sample, b.window = m.speed.read()
+	periodic := m.cfg.RebalanceEvery > 0 && m.sinceLoads >= m.cfg.RebalanceEvery
+	b.examine = periodic || m.speed.Lasting() != m.speed.spared
+	return b
+}
+
+// poll gathers the ballots. It leaves the ranks' speeds in m.polled.
+func (m *Manager) poll(ctx context.Context) (a agenda, err error) {
+	m.sinceLoads++
+	own, size := m.ballot(), m.group.Size()
+	m.send = own.encode(m.send[:0])
+	m.recv = slices.Grow(m.recv[:0], size*len(m.send))[:size*len(m.send)]
+	if _, err := m.group.AllGather(ctx, pg.U8(m.recv), pg.U8(m.send), nil); err != nil {
+		return a, err
+	}
+	changed, seen, window := len(m.members) != size, [failed + 1]bool{}, time.Duration(0)
+	m.status.FetchedBytes, m.status.PlannedBytes = 0, 0
+	m.polled, m.speed.samples = m.polled[:0], m.speed.samples[:0]
+	for rank := range size {
+		b := parseBallot(m.recv[rank*len(m.send):])
+		changed = changed || b.id != m.members[rank] || b.draining != m.draining.Has(rank)
+		seen[b.progress] = seen[b.progress] || b.id != 0
+		a.examine, a.reroute, window = a.examine || b.examine, a.reroute || b.review, max(window, b.window)
+		m.status.FetchedBytes += b.fetched
+		m.status.PlannedBytes += b.planned
+		m.polled, m.speed.samples = append(m.polled, b.speed), append(m.speed.samples, b.sample)
+	}
+	m.speed.compare(m.group.Rank(), window)
+	ended := seen[ready] || seen[full] || seen[failed]
+	a.update = changed || !seen[working] && (ended || a.examine)
+	a.reroute = a.reroute || !slices.Equal(m.polled, m.speeds)
+	return a, nil
+}
