@@ -29,6 +29,7 @@ func statusCommand() *cobra.Command {
 		Long: `Show each rank of a world: the last operation it entered and completed, which ranks it waits for, and for how long.
 If ranks are stuck, name the rank that they all end up waiting for. Otherwise name the stragglers, if there are any:
 ranks to which others have steadily lost a fifth of their time or more in the last 15 seconds.
+Where the cause is known, name it: a slow rank, a hot expert, or a host with a slow network port.
 If ranks cannot reach a quorum, say so, and blame no rank.
 
 Give the pid of a rank or of its launcher, a rank's address (host:port, as in the logs), or an invitation

@@ -22,6 +22,19 @@ func (j *job) stepMillis(after time.Duration) float64 {
 	return 1000 * sum.Seconds() / float64(len(lines))
 }
 
+// mostRows returns the mean rows of the busiest rank in the last steps. A busy machine does not change that.
+func (j *job) mostRows() (most float64) {
+	const steps = 30
+	for _, p := range j.ranks {
+		lines, rows := p.Lines(), 0
+		for _, line := range lines[max(len(lines)-steps, 0):] {
+			rows += parseRound(line).Rows
+		}
+		most = max(most, float64(rows)/steps)
+	}
+	return most
+}
+
 // BenchmarkSlowRank makes one of six ranks five times slower for 40 s, lets it recover, and then kills it.
 func BenchmarkSlowRank(b *testing.B) {
 	const rank = 3
@@ -34,9 +47,12 @@ func BenchmarkSlowRank(b *testing.B) {
 		return time.Since(began)
 	}
 	healthy := j.stepMillis(time.Second)
+	b.ReportMetric(j.mostRows(), "healthy-rows")
 	slow := j.stepMillis(10*time.Second - change(5, "s-to-reroute"))
+	b.ReportMetric(j.mostRows(), "slow-rows")
 	lasting := j.stepMillis(14 * time.Second)
 	recovered := j.stepMillis(20*time.Second - change(1, "s-to-recover"))
+	b.ReportMetric(j.mostRows(), "recovered-rows")
 	j.requireUndisturbed()
 	j.kill(rank)
 	j.untilSettled(0, jobRanks-1)

@@ -51,6 +51,12 @@ def lose_two_and_let_them_return(size, hosts, env):
         for i in returned:
             held = [int(n) for n in re.findall(r"(\d+) experts here", job.output(i))]
             assert held[0] == 0 and held[-1] > 0, job.output(i)
+        live = [i for i in range(len(job.processes)) if i not in dead]
+        for drained in live[:1], live[1:]:
+            for i in drained:
+                job.signal(i, signal.SIGTERM)
+            dead += drained
+            job.until(lambda drained=drained: all(": drained" in job.output(i) for i in drained), dead)
 
 
 def test_example_on_one_host():
@@ -291,3 +297,50 @@ def linear_experts(rank, dtype_name, threads):
 @pytest.mark.parametrize(("dtype", "threads"), [("float32", 1), ("bfloat16", 1), ranks.long("float32", 2), ranks.long("bfloat16", 2)])
 def test_linear_experts_are_bit_identical_after_a_loss(dtype, threads):
     ranks.run(linear_experts, 3, dtype, threads, dead=[1])
+
+
+def slow_and_drained(rank):
+    import serry
+    import torch
+
+    buffer = serry.ep.Buffer(num_experts=EXPERTS, replicas=2, on_failure="rerun", strict=True)
+    weights = filled(buffer, 9)
+    repair = serry.ep.Repair(buffer, [weights], avoid_slow_ranks=True)
+    x, ids, gates, got = torch.ones(EXPERTS, 128), torch.arange(EXPERTS)[:, None], torch.ones(EXPERTS, 1), []
+
+    def experts(rows, _):
+        got.append(len(rows))
+        time.sleep(0.05 * len(rows) * (rank == 3))
+        return rows
+
+    while repair.speeds()[3] > 20:
+        repair.sync()
+        repair.select()
+        buffer.run(x, ids, gates, experts)
+    assert rank != 3 or 0 < got[-1] < got[0] / 2, got
+
+    def padded_step():
+        """Its blocks have room for the rows of two ranks, which is enough only without rerouting."""
+        rows, _, handle, _, _ = buffer.low_latency_dispatch(x, ids, EXPERTS, EXPERTS, use_fp8=False, rows_per_expert=2)
+        assert rows.shape == (len(buffer.local_experts()), 2, 128)
+        return buffer.low_latency_combine(rows, ids, gates, handle)[0]
+
+    with pytest.raises(serry.ep.Rerun, match="slow rank"):
+        padded_step()
+    assert torch.equal(padded_step(), x)
+
+    while repair.speeds()[3]:
+        repair.sync()
+        if rank == 3 and repair.drain():
+            return serry.leave()
+        assert not checked_step(buffer, repair, weights, range(EXPERTS))
+    assert rank or not repair.drain()
+    repair.sync()
+    if rank == 0:
+        with pytest.raises(serry.ep.NoRoom, match="can hold 18 experts"):
+            repair.drain()
+    assert not checked_step(buffer, repair, weights, range(EXPERTS))
+
+
+def test_a_slow_rank_is_avoided_and_drained():
+    ranks.run(slow_and_drained, 4)

@@ -1,6 +1,7 @@
 """serry-vllm serve on unmodified vLLM, with tiny random models: its answers, its faults and its bad input."""
 
 import os
+import pathlib
 import signal
 import socket
 import threading
@@ -140,3 +141,23 @@ def test_different_models(tmp_path, qwen3):
     with ThreadPoolExecutor(2) as pool:
         for error in pool.map(lambda node: refused(tmp_path / str(node), models[node], "--node-rank", node, *flags), range(2)):
             assert "give all hosts the same model" in error
+
+
+def test_a_slow_rank_gets_fewer_rows(tmp_path, qwen3):
+    hook, env = pathlib.Path(__file__).with_name("slow_rank"), {"GLOO_SOCKET_IFNAME": "lo", "SLOW_FOLDER": str(tmp_path)}
+    with Launcher(tmp_path, qwen3, "--ranks", 3, *EAGER, path=[hook], env=env) as launcher:
+        url, pid = launcher.rank(0)["url"], launcher.rank(2)["pid"]
+        want, counter, slow = values(stream(url, "short", 32)), tmp_path / f"{pid}.rows", tmp_path / f"{pid}.slow"
+
+        def rows():
+            """Returns those that rank 2 computes for one answer."""
+            before = counter.stat().st_size
+            assert values(stream(url, "short", 32)) == want
+            print("rows:", count := counter.stat().st_size - before)
+            return count
+
+        healthy = rows()
+        slow.touch()
+        launcher.wait(lambda: rows() < healthy / 3 and "rank 2 is slow" in (tmp_path / "log").read_text())
+        slow.unlink()
+        launcher.wait(lambda: rows() > healthy * 2 / 3)
