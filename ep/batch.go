@@ -95,7 +95,10 @@ func (h Handle) Routing() *Routing {
 	lock := h.enter()
 	defer lock.leave()
 	s := h.peek()
-	if s == nil || s.state < stateReceived || s.poisoned() || s.err != nil {
+	if s == nil || s.state < stateReceived || s.err != nil {
+		return nil
+	}
+	if s.poisoned() && !s.awaitsRepeat() {
 		return nil
 	}
 	r := &Routing{experts: slices.Clone(s.out.experts), active: s.active, placement: s.b.plDigest, origin: s.origin, policy: s.b.cfg.Policy}

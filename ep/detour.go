@@ -104,6 +104,25 @@ func (s *stepState) overflowReason() Reason {
 	return ReasonOverflow
 }
 
+// awaitsRepeat reports whether detours have made this rank overflow. As with a loss, only Result reports that.
+// Until then the step must look like one without rows.
+func (s *stepState) awaitsRepeat() bool {
+	return s.agreedErr == nil && s.localErr != nil && s.reason == reasonDetours
+}
+
+// keepPaddedShape gives empty blocks to a step that will be repeated, since the program still runs its experts.
+func (s *stepState) keepPaddedShape() {
+	if !s.awaitsRepeat() || s.b.cfg.Layout != Padded || s.b.cfg.GPU {
+		return
+	}
+	overflow := s.in.arrange()
+	s.in.assignRows()
+	err := s.in.allocate()
+	if overflow != nil || err != nil {
+		s.in.empty()
+	}
+}
+
 var errDetours = errors.New("ep: routing around a slow rank gave a rank too many rows; repeat the step")
 
 // repeatWithoutDetours returns the outcome of a step that has failed with reasonDetours. It has the form of a

@@ -225,6 +225,7 @@ func (d *dispatchHalf) layOut(parts [][]byte) {
 	}
 	if s.poisoned() {
 		s.in.empty()
+		s.keepPaddedShape()
 	}
 }
 

@@ -504,7 +504,7 @@ func (s *stepState) knownErr() error {
 	if !s.knownToFail() {
 		return nil
 	}
-	if s.agreedErr == nil && s.reason == reasonDetours { // like a loss, only Result reports it
+	if s.awaitsRepeat() {
 		return nil
 	}
 	if s.agreedErr == nil || s.state == stateStarted {

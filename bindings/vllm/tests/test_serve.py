@@ -145,7 +145,7 @@ def test_different_models(tmp_path, qwen3):
 
 def test_a_slow_rank_gets_fewer_rows(tmp_path, qwen3):
     hook, env = pathlib.Path(__file__).with_name("slow_rank"), {"GLOO_SOCKET_IFNAME": "lo", "SLOW_FOLDER": str(tmp_path)}
-    with Launcher(tmp_path, qwen3, "--ranks", 3, *EAGER, path=[hook], env=env) as launcher:
+    with Launcher(tmp_path, qwen3, "--ranks", 3, *EAGER, path=[hook], env=env, forked=True) as launcher:
         url, pid = launcher.rank(0)["url"], launcher.rank(2)["pid"]
         want, counter, slow = values(stream(url, "short", 32)), tmp_path / f"{pid}.rows", tmp_path / f"{pid}.slow"
 

@@ -95,7 +95,7 @@ func (t *Tracker) wish(samples []Sample, rank int, length time.Duration) (wish i
 	slices.Sort(costs)
 	slices.Sort(times)
 	cost, busy := costs[(len(costs)-1)/2], times[len(times)/2]
-	measured := rounded(Full * cost / own.cost())
+	measured := rounded((Full*cost-1)/own.cost() + 1) // rounded up, so that the lowest speeds can rise
 	// A few rows take long for each on any rank. So a rank is slow only if it also keeps the others waiting.
 	holdsUp := own.Busy > busy+busy/4 && own.Busy-busy > length/10
 	slower := measured < min(slowBelow, speed-speed/8)

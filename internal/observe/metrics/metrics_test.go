@@ -32,7 +32,8 @@ func full(c *Counters) func() Snapshot {
 			Slot: 3, Incarnation: 2, Epoch: 17, Active: 3, Size: 4, Capacity: 8, Groups: 2, InFlight: 5,
 			Links:  []Link{{"shm", 10, 11, 0}, {"tcp", 1 << 40, 13, 2}},
 			Counts: c.Read(),
-			Waited: time.Second, WaitedFor: map[int]time.Duration{1: time.Second},
+			Waited: time.Second, Slowdowns: map[string][]int{"slow_rank": {1}},
+			WaitedFor: map[int]time.Duration{1: time.Second},
 		}
 	}
 }
