@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 
+	"github.com/serry-project/serry/ep/internal/pace"
 	"github.com/serry-project/serry/ep/route"
 )
 
@@ -40,7 +41,8 @@ func (s *drawnStep) makes(reason Reason) bool { return s.reason == reason && s.c
 func (r *drawnRank) drawStep(name string, shared, own *rand.Rand) *drawnStep {
 	size := len(r.hosts())
 	s := &drawnStep{drawnRank: r, name: name, culprit: shared.IntN(size), early: shared.IntN(2) == 0}
-	if reason := Reason(shared.IntN(4 * int(reasons))); reason < reasons && reason != ReasonConfig {
+	const mistakes = reasonDetours // the reasons before it
+	if reason := Reason(shared.IntN(4 * int(mistakes))); reason < mistakes && reason != ReasonConfig {
 		s.reason = reason // only New can fail with ReasonConfig
 	}
 	cfg := Config{Experts: drawnExperts, TopK: 4, MaxTokens: drawnTokens, Align: 4, Quiet: true,
@@ -50,6 +52,11 @@ func (r *drawnRank) drawStep(name string, shared, own *rand.Rand) *drawnStep {
 		GPU:       r.buf.cfg.GPU, Device: r.buf.cfg.Device}
 	cfg.Extra[1], cfg.Renormalise = 3*shared.IntN(2), cfg.Layout != PerRank && shared.IntN(2) == 0
 	s.misconfigure(&cfg)
+	if s.reason == ReasonNone && s.early { // the culprit is only slow
+		speeds := slices.Repeat([]int{pace.Full}, size)
+		speeds[s.culprit] = 20
+		cfg.Placement.Shares = pace.Shares(cfg.Placement, speeds, make([]int64, drawnExperts))
+	}
 	s.layer, s.inPlace = must(r.buf.Derive(cfg)), !cfg.FP8 && own.IntN(2) == 0
 	tokens := []int{0, 1, 9, drawnTokens}[own.IntN(4)]
 	if s.makes(ReasonTooManyTokens) {
