@@ -18,10 +18,11 @@ import (
 
 // onVirtualClock runs a test whose sleeps and timeouts take no time.
 func onVirtualClock(t *testing.T, test func(*testing.T)) {
+	real := now
+	defer func() { now = real }() // after the last goroutine of the test
 	synctest.Test(t, func(t *testing.T) {
-		born, real := time.Now(), now
+		born := time.Now()
 		now = func() time.Duration { return time.Since(born) + time.Second }
-		t.Cleanup(func() { now = real })
 		test(t)
 	})
 }

@@ -261,6 +261,9 @@ func (p *pool) tick() {
 	r := p.remote
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if p.ctx.Err() != nil { // the timer had fired before Close stopped it
+		return
+	}
 	t := now()
 	late := t-p.lastTick > 3*watchEvery // this process was paused, so a lack of progress is not the paths' fault
 	p.watching = false
