@@ -16,7 +16,7 @@ import (
 //
 //	request  0 checksum of the rest and the entries (4)  4 kind  5 zero  6 entries (2)  8 the lane to fence (8)
 //	entry    0 key (16)  16 offset (8)  24 extent (8)  32 address in the initiator, for a pull (8)  40 length (4)
-//	reply    0 checksum of the rest (4)  4 status  5 zero  6 index of the refused entry (2)
+//	reply    0 checksum of the rest (4)  4 status  5 zero  6 index of the refused entry (2)  8 padding, if agreed
 //
 // A payload follows each write request, and each statusOK reply to a read. It consists of the entries' bytes and their checksum (4).
 const (
@@ -24,6 +24,11 @@ const (
 	entryBytes   = 44
 	replyBytes   = 8
 	trailerBytes = 4
+
+	// paddedReplyBytes keeps a payload away from the start of the socket's pages. AMD's REP MOVSB, with which the
+	// kernel copies, is several times slower if the destination is less than 32 bytes further into its page than
+	// the source. With the trailer, such a reply takes one cache line.
+	paddedReplyBytes = 60
 
 	maxEntries    = cma.MaxRanges
 	maxSliceBytes = 1 << 20
@@ -147,15 +152,15 @@ func statusOf(err error) status {
 	return statusFault
 }
 
-func putReply(b *[replyBytes]byte, s status, index int) []byte {
+func putReply(b []byte, s status, index int) []byte {
 	b[4], b[5] = byte(s), 0
 	le.PutUint16(b[6:], uint16(index))
-	le.PutUint32(b[:], wire.Checksum(0, b[4:]))
-	return b[:]
+	le.PutUint32(b, wire.Checksum(0, b[4:]))
+	return b
 }
 
 func parseReply(b []byte) (s status, index int, err error) {
-	if le.Uint32(b) != wire.Checksum(0, b[4:replyBytes]) || status(b[4]) >= statuses {
+	if le.Uint32(b) != wire.Checksum(0, b[4:]) || status(b[4]) >= statuses {
 		return 0, 0, fmt.Errorf("%w: a malformed reply", errCorrupt)
 	}
 	return status(b[4]), int(le.Uint16(b[6:])), nil

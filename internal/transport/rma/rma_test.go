@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
+	"io"
 	"net"
 	"syscall"
 	"testing"
@@ -266,7 +267,7 @@ func FuzzParseRequest(f *testing.F) {
 
 func FuzzHelloAndReply(f *testing.F) {
 	f.Add(hello{flags: flagMap, words: [4]uint64{1, 2, 3, 4}}.encode()[4:])
-	f.Add(putReply(new([replyBytes]byte), statusRange, 3)[4:])
+	f.Add(putReply(make([]byte, replyBytes), statusRange, 3)[4:])
 	f.Fuzz(func(t *testing.T, rest []byte) {
 		b := sealed(rest)
 		if h, err := readHello(bytes.NewReader(b)); err == nil && b[7] == 0 {
@@ -276,7 +277,7 @@ func FuzzHelloAndReply(f *testing.F) {
 			return
 		}
 		if s, index, err := parseReply(b); err == nil && b[5] == 0 {
-			require.Equal(t, b, putReply(new([replyBytes]byte), s, index))
+			require.Equal(t, b, putReply(make([]byte, replyBytes), s, index))
 		}
 	})
 }
@@ -294,4 +295,24 @@ func TestReadOfAnInaccessibleRegionFails(t *testing.T) {
 	defer r.Close()
 	require.ErrorIs(t, do(t, r, device.Read, x.register(memory), make([]byte, len(memory))), errFault)
 	require.NoError(t, do(t, r, device.Read, x.register(make([]byte, 100)), make([]byte, 100)))
+}
+
+// Release 0.3.0 does not know flagPadded.
+func TestRepliesArePaddedOnlyOnRequest(t *testing.T) {
+	x := newTarget(t, Options{})
+	read := appendRequest(nil, kindRead, 0, []entry{{key: x.register([]byte{7}), extent: 1, length: 1}})
+	for flags, size := range map[uint8]int{0: replyBytes, flagPadded: paddedReplyBytes} {
+		c, err := x.route("tcp").Network[0].Dial(t.Context())
+		require.NoError(t, err)
+		defer c.Close()
+		_, err = exchange(c, hello{flags: flags})
+		require.NoError(t, err)
+		require.NoError(t, c.SetDeadline(time.Now().Add(time.Minute)))
+		_, err = c.Write(read)
+		require.NoError(t, err)
+		got := make([]byte, size+1)
+		_, err = io.ReadFull(c, got)
+		require.NoError(t, err)
+		require.Equal(t, append(putReply(make([]byte, size), statusOK, 0), 7), got)
+	}
 }

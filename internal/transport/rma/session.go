@@ -39,7 +39,7 @@ type session struct {
 	sources []uint64
 	probe   leaseProbe
 	stage   regionStage
-	reply   [replyBytes]byte
+	reply   [paddedReplyBytes]byte
 	spin    time.Duration
 }
 
@@ -164,7 +164,7 @@ func (x *session) guarded(step func() (bool, error)) (bool, error) {
 }
 
 func (x *session) read() error {
-	x.out.start(putReply(&x.reply, statusOK, 0))
+	x.out.start(putReply(x.reply[:x.conn.replySize], statusOK, 0))
 	if s, index := x.resolve(&x.out.payload, device.RemoteRead); s != statusOK {
 		return x.answer(s, index)
 	}
@@ -271,7 +271,7 @@ func (x *session) gather() error {
 // answer sends a reply that has no payload.
 func (x *session) answer(s status, index int) error {
 	x.entries = x.entries[:0]
-	x.out.start(putReply(&x.reply, s, index))
+	x.out.start(putReply(x.reply[:x.conn.replySize], s, index))
 	return x.send()
 }
 

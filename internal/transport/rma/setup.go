@@ -42,6 +42,9 @@ const (
 	// flagLongPulls, in the target's hello for a lane, says that it accepts pulls of up to maxLongPullBytes.
 	flagLongPulls = flagOffer
 
+	// flagPadded, in both hellos of a lane, makes its replies paddedReplyBytes long.
+	flagPadded = flagNear
+
 	// featureLayouts says that a process supports controlLocate, and marks the keys of transient regions.
 	featureLayouts = 1 << 0
 
@@ -99,6 +102,7 @@ type connection struct {
 	id        uint64
 	transport string // "tcp", "tls", "cma" or "shm"
 	checksum  bool
+	replySize int
 	loopback  bool // both ends are on this host
 	rtt       time.Duration
 
@@ -125,17 +129,29 @@ func isLoopback(c net.Conn) bool {
 	return ok && to != nil && (to.IP.IsLoopback() || to.IP.Equal(from.IP))
 }
 
-func checksumFlag(c net.Conn, o Options) uint8 {
-	if o.NoChecksum || transportOf(c) != "tcp" {
+// laneFlags returns the flags that take effect if both sides send them.
+func laneFlags(c net.Conn, o Options) uint8 {
+	switch {
+	case transportOf(c) != "tcp":
 		return 0
+	case o.NoChecksum:
+		return flagPadded
 	}
-	return flagChecksum
+	return flagPadded | flagChecksum
+}
+
+// agree applies the flags that both hellos have.
+func (conn *connection) agree(flags uint8) {
+	conn.checksum, conn.replySize = flags&flagChecksum != 0, replyBytes
+	if flags&flagPadded != 0 {
+		conn.replySize = paddedReplyBytes
+	}
 }
 
 // openLane runs the initiator's side of the setup.
 func openLane(c net.Conn, o Options, initiator uint64) (_ *connection, err error) {
 	conn := &connection{transport: transportOf(c), loopback: isLoopback(c) || transportOf(c) == "cma"}
-	mine := hello{flags: checksumFlag(c, o), words: [4]uint64{2: initiator}}
+	mine := hello{flags: laneFlags(c, o), words: [4]uint64{2: initiator}}
 	unix, sameHost := c.(*net.UnixConn)
 	if sameHost && !o.NoCMA {
 		if permit, permitErr := cma.NewPermit(); permitErr == nil {
@@ -154,7 +170,8 @@ func openLane(c net.Conn, o Options, initiator uint64) (_ *connection, err error
 	if err != nil {
 		return nil, err
 	}
-	conn.rtt, conn.id, conn.checksum = time.Since(start), theirs.words[2], mine.flags&theirs.flags&flagChecksum != 0
+	conn.rtt, conn.id = time.Since(start), theirs.words[2]
+	conn.agree(mine.flags & theirs.flags)
 	if sameHost {
 		direct := byte(0)
 		if target := cma.Probe(peerProcess(unix), theirs.token()); conn.permit != nil && target.Err() == nil {
@@ -170,9 +187,10 @@ func openLane(c net.Conn, o Options, initiator uint64) (_ *connection, err error
 
 // acceptLane runs the target's side of the setup, after the initiator's hello.
 func acceptLane(c net.Conn, theirs hello, id uint64, table *region.Table, o Options) (*connection, error) {
-	mine := hello{flags: checksumFlag(c, o) | flagLongPulls}
+	mine := hello{flags: laneFlags(c, o) | flagLongPulls}
 	mine.words[2] = id
-	conn := &connection{id: id, transport: transportOf(c), checksum: mine.flags&theirs.flags&flagChecksum != 0}
+	conn := &connection{id: id, transport: transportOf(c)}
+	conn.agree(mine.flags & theirs.flags)
 	unix, sameHost := c.(*net.UnixConn)
 	if sameHost && !o.NoCMA {
 		token, err := cma.Self()

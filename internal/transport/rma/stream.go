@@ -29,11 +29,12 @@ type streamLane struct {
 	// Guarded by lane.receiving:
 	in        receiver
 	inStage   localStage
+	replySize int
 	inPayload bool // the reply to the oldest sent slice has been read, and its payload follows
 }
 
 func newStreamLane(r *Remote, p *path, c *connection) *lane {
-	l := &streamLane{lane: newLane(r, p, c.id, c.transport), pipe: c.pipe, view: c.view}
+	l := &streamLane{lane: newLane(r, p, c.id, c.transport), pipe: c.pipe, view: c.view, replySize: c.replySize}
 	l.carrier, l.permit, l.pacer = l, c.permit, pacer{rtt: c.rtt, local: c.loopback}
 	l.longPulls = c.longPulls
 	l.in.pipe, l.in.checksum, l.out.pipe, l.out.checksum = c.pipe, c.checksum, c.pipe, c.checksum
@@ -236,12 +237,12 @@ func (l *streamLane) receiveStep(s *slice) (moved, finished bool, err error) {
 	var outcome error
 	switch {
 	case !l.inPayload:
-		b, err := l.in.peek(replyBytes)
+		b, err := l.in.peek(l.replySize)
 		if b == nil {
 			return false, false, err
 		}
 		st, part, err := parseReply(b)
-		l.in.consume(replyBytes)
+		l.in.consume(l.replySize)
 		if err != nil {
 			return false, false, err
 		}

@@ -79,7 +79,7 @@ func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, err
 	case owner.Host == own.Host && !own.OnlyTCP && !owner.OnlyTCP:
 		t.distance, t.chunkBytes, t.workers = 1, 2<<20, t.workers+1
 	default:
-		t.distance, t.chunkBytes, t.workers = 2, 1<<20, max(t.workers, 4)
+		t.distance, t.chunkBytes, t.workers = 2, 1<<20, 8 // so that requests queue while workers compute checksums
 	}
 	if at, _ := netip.ParseAddrPort(s.Engine); at.Addr().IsLoopback() && owner.Network != own.Network {
 		t.unreachable = fmt.Errorf("%w: its owner listens only on the loopback of %s; give it an address that connects the hosts",
