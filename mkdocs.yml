@@ -32,7 +32,10 @@ nav:
       - docs/guides/install.md
       - docs/guides/streams.md
       - docs/guides/vllm.md
+      - docs/guides/vllm-pairs.md
+      - docs/guides/vllm-store.md
       - docs/guides/sglang.md
+      - docs/guides/sglang-elastic.md
       - docs/guides/torch.md
       - docs/guides/transformers.md
       - docs/guides/go.md
@@ -47,8 +50,14 @@ nav:
       - docs/reference/production.md
       - docs/reference/operating.md
       - docs/reference/proxy.md
+      - docs/reference/routing.md
+      - docs/reference/streams.md
       - docs/reference/routers.md
       - docs/reference/plugins.md
+      - docs/reference/vllm-serve.md
+      - docs/reference/vllm-recovery.md
+      - docs/reference/sglang.md
+      - docs/reference/chart.md
       - docs/reference/store-operations.md
       - docs/reference/etcd.md
       - docs/reference/upgrading.md
@@ -65,6 +74,8 @@ nav:
       - docs/reference/ep.md
       - docs/reference/ep-torch.md
       - docs/reference/placement.md
+      - docs/reference/transformers.md
+      - docs/reference/weights.md
       - docs/reference/transfer.md
       - docs/reference/store.md
       - docs/reference/c.md

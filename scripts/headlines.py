@@ -10,7 +10,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 RELIABILITY, BENCHMARKS = "docs/design/reliability.md", "docs/design/benchmarks.md"
-EXPERTS, STORE, VLLM = "docs/reference/ep.md", "docs/reference/store.md", "docs/guides/vllm.md"
+EXPERTS, STORE, VLLM = "docs/reference/ep.md", "docs/reference/store.md", "docs/guides/vllm-store.md"
 
 
 def find(page: str, pattern: str) -> tuple[str, ...]:

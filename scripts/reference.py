@@ -32,14 +32,16 @@ METRICS = [  # the heading, where they are served, the prefix that the code adds
     ),
     (
         "The proxy",
-        "It serves these at `/metrics`. [Its page](proxy.md#metrics) has the labels.",
+        "It serves these at `/metrics`. `--metrics-file` adds those that another program keeps in a file. "
+        "The metrics of one instance have the labels `engine` and `role`.",
         "serry_proxy_",
         "internal/proxy/metrics.go",
     ),
     ("serry-vllm serve", "It adds these to those of its proxy.", "serry_vllm_", "bindings/vllm/src/serry_vllm/_watch.py"),
     (
         "The store's master",
-        "It serves these at `--http`. [Operating the store](store-operations.md#metrics) has the labels, and Mooncake's names.",
+        "It serves these at `--http`. Those of one disk have the labels `segment` and `path`. "
+        "[Operating the store](store-operations.md#metrics) has Mooncake's names.",
         "",
         "cmd/serry/internal/admin/metrics.go cmd/serry/internal/admin/events.go",
     ),

@@ -244,8 +244,8 @@ def test_only_proxies():
 
 
 def test_the_prefillers_statistics():
-    assert "--disable-log-stats" in container(pods("default")["prefill"])["args"]
-    assert "--disable-log-stats" not in json.dumps(render({"prefill": {"statistics": True}}))
+    assert "--disable-log-stats" not in container(pods("default")["prefill"])["args"]
+    assert "--disable-log-stats" in json.dumps(render({"prefill": {"statistics": False}}))
 
 
 def test_ranks_get_a_quota_of_cpus():

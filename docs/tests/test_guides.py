@@ -27,8 +27,11 @@ QUICK = {
 LONG = {
     "install": r"ok +shared memory",
     "sglang": r'"completion_tokens": ?8',
+    "sglang-elastic": r'"completion_tokens":8',
     "transformers": r"(?s)(finished with ranks \[0, 2\]; the logits are bit-identical.*){2}",
     "vllm": r'(?s)"finish_reason": ?"(length|stop)".*data: \[DONE\]',
+    "vllm-pairs": r"hits_total\S+ [1-9]",
+    "vllm-store": r"(?s)hits_total\S+ 0\.0.*hits_total\S+ 64\.0",
 }
 WITH_OWN_TEST = {"ray", "slurm", "streams"}
 

@@ -37,7 +37,11 @@ def test_the_page_has_every_metric_that_is_served_or_alerted_on():
             try:
                 url = re.search(r"http://[\d.:]+", server.stdout.readline())[0]
                 with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{url}/metrics", timeout=120) as answer:
-                    names |= set(re.findall(r"# HELP (serry_\w+)", answer.read().decode()))
+                    served = answer.read().decode()
+                helps = dict(re.findall(r"# HELP (serry_\w+) (.*)", served))
+                names |= helps.keys()
+                for name, labels in re.findall(r"(?m)^(serry_\w+)\{(?!le=|engine=)(.*)\}", served):
+                    assert all(label in helps[name] for label in re.findall(r'(\w+)="', labels)), name
             finally:
                 server.kill()
     assert len(names) > 40

@@ -38,18 +38,24 @@ func newMetrics() *metrics {
 		m.registry.MustRegister(h)
 		return h
 	}
-	m.requests = counter("requests_total", "Finished POST requests, by status; 499 if the client left.", "status")
-	m.rejections = counter("rejections_total", "Requests that were not admitted.", "reason")
-	m.failures = counter("failed_attempts_total", "Attempts that an instance failed.", "role", "reason")
-	m.continued = counter("interrupted_streams_total", "Times that a stream had to leave its instance, by whether another one continued it.", "outcome")
-	m.unprotected = counter("unprotected_streams_total", "Finished streams that could not have been continued.", "reason")
+	m.requests = counter("requests_total",
+		"Finished POST requests, by status. A failed stream has that of its error, and 499 means that the client left.", "status")
+	m.rejections = counter("rejections_total",
+		"Requests that were not admitted, by reason: ttft, tbt, no_instance or request_crashes_instances.", "reason")
+	m.failures = counter("failed_attempts_total",
+		"Attempts that an instance failed, by role and reason, which is the error's code.", "role", "reason")
+	m.continued = counter("interrupted_streams_total",
+		"Streams that left their instance, by outcome: continued, moved, refused (it may not go on) or failed (none took it).", "outcome")
+	m.unprotected = counter("unprotected_streams_total",
+		"Finished streams that could not have been continued, by reason: no_plugin or request.", "reason")
 	m.pauses = histogram("stream_pause_seconds", "Time between two tokens of a stream that was continued or has moved.", 0.02, 24)
-	m.decisions = counter("decisions_total", "Routed attempts, by whether the cost models were trusted.", "mode")
-	m.tokens = counter("prompt_tokens_total", "Prompt tokens, by where the proxy expected their KV cache to come from.", "source")
-	m.tokenized = counter("tokenized_total", "Requests, by how their tokens were found.", "method")
-	m.tokenChecks = counter("tokenizer_checks_total", "Comparisons of the local tokenizer with an engine's. After a difference, the engine's is used.", "outcome")
-	m.events = counter("kv_events_total", "KV events received.", "outcome")
-	m.gaps = counter("kv_event_gaps_total", "Gaps in the sequence of KV events.", "outcome")
+	m.decisions = counter("decisions_total", "Routed attempts, by mode: model, or fallback to least load.", "mode")
+	m.tokens = counter("prompt_tokens_total", "Prompt tokens, by their expected source: cached, fetched or computed.", "source")
+	m.tokenized = counter("tokenized_total", "Requests, by method: tokenizer, engine, text, or ids from the client.", "method")
+	m.tokenChecks = counter("tokenizer_checks_total",
+		"Comparisons of the local tokenizer with an engine's, by outcome: equal or different.", "outcome")
+	m.events = counter("kv_events_total", "KV events received, by outcome: applied or ignored.", "outcome")
+	m.gaps = counter("kv_event_gaps_total", "Gaps in the sequence of KV events, by outcome: replayed or reset.", "outcome")
 	m.ttft = histogram("ttft_seconds", "Time to the first token of streamed requests.", 0.005, 26)
 	m.predicted = histogram("predicted_ttft_seconds", "Predicted time to the first token.", 0.005, 26)
 	m.tbt = histogram("tbt_seconds", "Mean time between the tokens of each streamed request.", 0.001, 20)
@@ -85,7 +91,7 @@ func (m *metrics) addRecords(pool *recordPool) prometheus.Counter {
 // addStore adds the metrics of the store's events.
 func (m *metrics) addStore(status func() (tokens int, exact bool)) {
 	m.storeEvents = prometheus.NewCounterVec(prometheus.CounterOpts{Name: metricPrefix + "store_events_total",
-		Help: "KV events of the store; ignored if they name no block of vLLM or SGLang."}, []string{"outcome"})
+		Help: "KV events of the store, by outcome: applied, or ignored if they name no block of vLLM or SGLang."}, []string{"outcome"})
 	m.storeGaps = prometheus.NewCounter(prometheus.CounterOpts{Name: metricPrefix + "store_event_gaps_total", Help: "Gaps in the sequence of the store's events."})
 	gauge := func(name, help string, value func(tokens int, exact bool) int) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: metricPrefix + name, Help: help}, func() float64 { return float64(value(status())) })

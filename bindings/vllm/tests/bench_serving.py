@@ -1,4 +1,4 @@
-"""The timings of docs/guides/vllm.md. make bench-serving names this file to pytest; no test run finds it."""
+"""The manual's timings of vLLM. make bench-serving names this file to pytest; no test run finds it."""
 
 import itertools
 import math

@@ -44,8 +44,8 @@ prefill:
   nodes: 1
   # Replicas that an upgrade starts before it stops old ones. More than 0 needs spare GPUs.
   maxSurge: 0
-  # Keeps vLLM's metrics on although there is a store. vLLM 0.32 then crashes, unless the image has serry-vllm.
-  statistics: false
+  # vLLM's metrics, by which proxies see each other's load. With a store, vLLM 0.32 needs serry-vllm in its image for them.
+  statistics: true
   args: []
   resources:
     limits:

@@ -1,4 +1,4 @@
-"""The HTTP side of resuming: an ASGI middleware that speaks with the proxy. docs/reference/proxy.md describes the protocol."""
+"""The HTTP side of resuming: an ASGI middleware that speaks with the proxy. docs/reference/streams.md describes the protocol."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ func (e eventCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 	out.gauge("serry_store_kv_event_subscribers", "Subscribers to the KV events.", c.Subscribers.Load())
 	for outcome, n := range map[string]uint64{"sent": c.Events.Load(), "dropped": c.Dropped.Load(), "skipped": c.Skipped.Load()} {
-		out.counter("serry_store_kv_events_total", "KV events, counted once for each subscriber.", n, "outcome", outcome)
+		out.counter("serry_store_kv_events_total", "KV events for each subscriber, by outcome: sent, dropped or skipped.", n, "outcome", outcome)
 	}
 	out.counter("serry_store_kv_event_gaps_total", "Times that a subscriber fell behind, and got the pool's contents again.", c.Gaps.Load())
 }

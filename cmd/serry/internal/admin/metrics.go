@@ -52,7 +52,7 @@ func (poolCollector) Describe(chan<- *prometheus.Desc) {}
 func (c poolCollector) Collect(ch chan<- prometheus.Metric) {
 	out, pool := samples(ch), c.status()
 	for _, role := range []string{"leader", "recovering", "stale", "standby"} {
-		out.gauge("serry_store_role", "1 for the present role of this master.", one(role == pool.Role), "role", role)
+		out.gauge("serry_store_role", "1 for the present role: leader, recovering, stale or standby.", one(role == pool.Role), "role", role)
 	}
 	if pool.Role != "standby" {
 		poolMetrics(out, &pool)
@@ -67,12 +67,12 @@ func poolMetrics(out samples, p *info.Pool) {
 	out.gauge("serry_store_leader_seconds", "Time for which this master has led.", int64(p.Uptime.Seconds()))
 	out.gauge("serry_store_clients", "Connected clients.", p.Clients)
 	out.gauge("serry_store_objects", "Objects in the pool.", p.Objects)
-	out.gauge("serry_store_pinned_objects", "Pinned objects.", p.SoftPinned, "pin", "soft")
-	out.gauge("serry_store_pinned_objects", "Pinned objects.", p.HardPinned, "pin", "hard")
+	out.gauge("serry_store_pinned_objects", "Objects by pin: soft or hard.", p.SoftPinned, "pin", "soft")
+	out.gauge("serry_store_pinned_objects", "Objects by pin: soft or hard.", p.HardPinned, "pin", "hard")
 	out.gauge("serry_store_under_replicated_objects", "Objects in memory or on block devices with fewer replicas than were asked for.", p.UnderReplicated)
 	out.gauge("serry_store_tombstones", "Removals that are recorded for segments that are away.", p.Tombstones)
 	out.gauge("serry_store_index_bytes", "Memory of the master's index.", p.IndexBytes)
-	out.gauge("serry_store_state_writable", "0 while the master cannot write its state.", one(p.StateError == ""))
+	out.gauge("serry_store_state_writable", "0 while writes of the master's state fail, or one has taken over 3 s.", one(p.StateError == ""))
 	out.gauge("serry_store_refused_peers", "Peers of another protocol version that have tried to connect in the last 5 minutes.", int64(len(p.Refused)))
 	out.counter("serry_store_version_refusals_total", "Connections refused for their protocol version.", c.VersionRefusals)
 	out.counter("serry_store_drain_evictions_total", "Objects that the pool has lost to make room for drains.", c.DrainEvictions)
@@ -82,26 +82,28 @@ func poolMetrics(out samples, p *info.Pool) {
 	out.counter("serry_store_puts_waited_total", "Put calls that waited for space.", c.PutsWaited)
 	out.counter("serry_store_puts_fenced_total", "Puts that their writers abandoned.", c.PutsFenced)
 	for result, n := range map[string]uint64{"memory": c.MemoryHits, "disk": c.DiskHits, "miss": c.Misses} {
-		out.counter("serry_store_gets_total", "Lookups for a read, by where the object was.", n, "result", result)
+		out.counter("serry_store_gets_total", "Lookups for a read, by result: memory, disk or miss.", n, "result", result)
 	}
 	for result, n := range map[string]uint64{"hit": c.ExistsHits, "miss": c.ExistsMisses} {
-		out.counter("serry_store_exists_total", "Tests for a key.", n, "result", result)
+		out.counter("serry_store_exists_total", "Tests for a key, by result: hit or miss.", n, "result", result)
 	}
 	out.counter("serry_store_usable_hits_total", "Hits of tests for keys that came before the first miss of their batch.", c.UsableHits)
 	out.counter("serry_store_removes_total", "Removed keys.", c.Removes)
 	for tier, n := range map[string]uint64{"memory": c.Evictions, "disk": c.DiskEvictions} {
-		out.counter("serry_store_evictions_total", "Evicted objects.", n, "tier", tier)
+		out.counter("serry_store_evictions_total", "Evicted objects, by tier: memory or disk.", n, "tier", tier)
 	}
 	out.counter("serry_store_replica_evictions_total", "Objects that lost a replica to a full segment, and kept another.", c.ReplicaEvictions)
 	out.counter("serry_store_evicted_bytes_total", "Bytes evicted from memory.", c.EvictedBytes)
 	for reason, n := range map[string]uint64{"offload": c.Offloads, "promotion": c.Promotions, "restore": c.Restores} {
-		out.counter("serry_store_stripe_copies_total", "Stripes copied to a disk, from a disk, or between memory segments.", n, "reason", reason)
+		out.counter("serry_store_stripe_copies_total",
+			"Stripes copied, by reason: offload to a disk, promotion from one, or restore.", n, "reason", reason)
 	}
 	out.counter("serry_store_corrupt_copies_total", "Copies that did not match their checksum.", c.CorruptCopies)
 	out.counter("serry_store_segments_given_up_total", "Segments that were away for too long, or had missed too many removals.", c.SegmentsGivenUp)
 	d := &c.MountDrops
 	for reason, n := range map[string]uint64{"removed": d.Removed, "unknown": d.Unknown, "surplus": d.Surplus, "invalid": d.Invalid} {
-		out.counter("serry_store_mount_drops_total", "Copies that were dropped from segments that returned.", n, "reason", reason)
+		out.counter("serry_store_mount_drops_total",
+			"Copies dropped from segments that returned, by reason: removed, surplus, unknown or invalid.", n, "reason", reason)
 	}
 	if r := p.Recovery; r != nil {
 		out.gauge("serry_store_recovery_pending_segments", "Segments that a recovering master still waits for.", int64(r.Segments-r.Mounted))
@@ -127,13 +129,13 @@ func segmentMetrics(out samples, segments []info.Segment) {
 		}
 	}
 	for state, n := range states {
-		out.gauge("serry_store_segments", "Segments by state.", n, "state", state)
+		out.gauge("serry_store_segments", "Segments by state: ok, mounting, draining, slow, failing or away.", n, "state", state)
 	}
 	for key, u := range byName {
 		labels := []string{"segment", key[0], "tier", key[1]}
-		out.gauge("serry_store_capacity_bytes", "Size of the segments with one name.", u.Size, labels...)
-		out.gauge("serry_store_used_bytes", "Used bytes of the segments with one name.", u.Used, labels...)
-		out.gauge("serry_store_fragmented_bytes", "Memory that large objects cannot use.", u.Fragmented, labels...)
+		out.gauge("serry_store_capacity_bytes", "Size, by tier and segment, which is the owner's name.", u.Size, labels...)
+		out.gauge("serry_store_used_bytes", "Used bytes, by tier and segment.", u.Used, labels...)
+		out.gauge("serry_store_fragmented_bytes", "Memory that large objects cannot use, by tier and segment.", u.Fragmented, labels...)
 		if key[1] == Tier(false) {
 			out.gauge("segment_total_capacity_bytes", mooncakeHelp, u.Size, labels[:2]...)
 			out.gauge("segment_allocated_bytes", mooncakeHelp, u.Used, labels[:2]...)
@@ -215,7 +217,7 @@ func (c ownerCollector) Collect(ch chan<- prometheus.Metric) {
 		sizes[s.Disk()] += s.Size()
 	}
 	for disk, size := range sizes {
-		out.gauge("serry_store_owner_capacity_bytes", "What this process contributes.", size, "tier", Tier(disk))
+		out.gauge("serry_store_owner_capacity_bytes", "What this process contributes, by tier.", size, "tier", Tier(disk))
 	}
 }
 
