@@ -50,7 +50,7 @@ def table() -> str:
     killed = f"[From `kill -9` of a rank to the survivors' next step]({RELIABILITY}#recovery-time), 4 ranks"
     cut_off = f"[From the loss of a host's network to the others' next operation]({RELIABILITY}#fault-injection)"
     paused = f"[The pause of a stream whose instance is killed]({VLLM}#moving-a-stream-with-its-blocks), 4,000 tokens"
-    getting = f"[Getting 64 blocks of 2 MiB from the store]({STORE}#speed)"
+    getting = f"[Getting 64 blocks of 2 MiB from the store]({STORE}#speed), over TCP"
     rows = [
         (killed, median, f"that is the median; the slowest took {longest}"),
         (cut_off, host, "1 s of that is the heartbeat limit"),
