@@ -99,3 +99,24 @@ func TestMissingMountIsAFault(t *testing.T) {
 	require.NoError(t, p.master.Forget(ctx, old.ID))
 	p.await("only the new disk is left", settled(1))
 }
+
+// The last owner to stop may have no room for the pins of all.
+func TestOwnersThatStopInTurnSaveTheirOwnPins(t *testing.T) {
+	t.Parallel()
+	grace, cancel := context.WithTimeout(ctx, 4*patience)
+	defer cancel()
+	for _, drains := range []bool{true, false} {
+		p, dirs := newPool(t, master.Config{OffloadOnEvict: true}), []string{t.TempDir(), t.TempDir()}
+		first, last := p.withDisks("first", mib, mib, dirs[0]), p.withDisks("last", mib, 8*mib, dirs[1])
+		pinned := names("pinned", 40)
+		putAll(t, first, pinned, store.PutOptions{Pin: info.HardPin, Preferred: []string{"first"}})
+		for _, s := range first.Segments() {
+			if drains && !s.Disk() {
+				require.NoError(t, s.Drain(grace))
+			}
+		}
+		require.NoError(t, first.Close())
+		require.NoError(t, last.Close())
+		require.Equal(t, pinned, present(t, p.withDisks("first", 0, mib, dirs[0]), pinned))
+	}
+}

@@ -279,6 +279,9 @@ func (d *Drain) vacate(rid ref) outcome {
 	id, o := r.object, c.objects.At(r.object)
 	n := c.census(o, r.index)
 	result := started
+	if d.savePin(r, &n) {
+		return blocked
+	}
 	switch {
 	case !d.options.DiskOnly:
 		result = d.replace(rid, &n)
@@ -294,6 +297,20 @@ func (d *Drain) vacate(rid ref) outcome {
 		d.Moved++
 	}
 	return result
+}
+
+// savePin copies a hard pin of a leaving owner to that owner's own disk, and reports whether to wait for that.
+// If all owners stop in turn, the pins would otherwise gather at the last one, which has no room for them.
+func (d *Drain) savePin(r *replica, n *census) bool {
+	c := d.c
+	s, o := c.segmentOf(r), c.objects.At(r.object)
+	unsaved := o.pin == info.HardPin && !n.onDisk && !n.toDisk
+	lastChance := d.options.DiskOnly || d.options.Leaving && n.live == 0
+	if s.Disk || !unsaved || !lastChance {
+		return false
+	}
+	own := c.placer.chooseDisk(o, n, diskFilter{names: []string{s.Name}, roomFirst: true})
+	return c.copier.toDisk(r.object, n, own) < stalled
 }
 
 // replace starts the copy that takes the place of a replica. It returns started if none is needed any more.

@@ -56,8 +56,8 @@ func markReplacedDisks(segments []info.Segment) {
 			sameHost := s.Name == old.Name || s.Host == old.Host
 			return sameHost && s.Path == old.Path && s.State != "away"
 		}) {
-			old.Error = "another disk is at its path, so its file system may not be mounted; mount it and " +
-				"restart the owner, or give this disk up with POST /api/v1/segments/forget?segment=" + old.ID
+			old.Error = "another disk is at its path; if its file system is not mounted, mount it and restart the " +
+				"owner; otherwise give this disk up with POST /api/v1/segments/forget?segment=" + old.ID
 		}
 	}
 }
