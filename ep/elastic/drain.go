@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 
 	"github.com/serry-project/serry/ep/route"
@@ -53,6 +54,16 @@ func (d *drainRequest) settle(r roster, rank int, busy bool) {
 	case !busy:
 		d.refusal = fmt.Errorf("%w: %d experts of rank %d have found no free slot; add slots or ranks",
 			ErrNoRoom, len(r[rank].replicas), rank)
+	}
+}
+
+// logChange logs the start and the end of a drain. The program gets a refusal as an error.
+func (d *drainRequest) logChange(before drainRequest, log *slog.Logger) {
+	switch {
+	case d.done && !before.done:
+		log.Info("the drain is done, and this rank may leave")
+	case d.granted && !before.granted:
+		log.Info("draining: the other ranks are copying this rank's experts")
 	}
 }
 

@@ -212,7 +212,8 @@ func (r roster) check() (joiner int, err error) {
 			return joiner, fmt.Errorf("the weights of rank %d have the format %q, but those of rank %d have %q; give all ranks the same model",
 				b, m.format, a, x.format)
 		case m.avoidsSlow != x.avoidsSlow:
-			return joiner, fmt.Errorf("only one of ranks %d and %d avoids slow ranks; set that option on all or none",
+			return joiner, fmt.Errorf("only one of ranks %d and %d avoids slow ranks; "+
+				"set AvoidSlowRanks (avoid_slow_ranks) on all or none",
 				min(a, b), max(a, b))
 		case m.weights != x.weights:
 			return joiner, fmt.Errorf("ranks %d and %d have different versions of the weights; give all ranks the same one", min(a, b), max(a, b))

@@ -84,7 +84,7 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 		m.refusal = fmt.Errorf("elastic: %w", err)
 		return nil, nil, err
 	case joiner >= 0:
-		m.cfg.Log.Warn("refusing a rank that has joined", "rank", joiner, "error", err)
+		m.cfg.Log.Warn("refusing a rank that has joined", "joiner", joiner, "error", err)
 		if _, err := m.group.Barrier(ctx); err != nil { // the rejected rank never arrives, so the barrier ends when it is lost
 			return nil, nil, err
 		}
@@ -171,7 +171,9 @@ func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 		}
 	}
 	status.Busy = m.worker != nil
+	before := m.drain
 	m.drain.settle(r, rank, status.Busy)
+	m.drain.logChange(before, m.cfg.Log)
 	m.repairing = m.repairing || changed
 	m.report(status)
 	return nil
