@@ -204,7 +204,7 @@ func TestGPUReleasedRowsWaitForTheirStream(t *testing.T) {
 		h.s.useStream(gpu.WithStream(ctx, slow.Handle()))
 		must(0, slow.Copy(seen, rows))
 		h.Release()
-		must(0, buf.driveAbandoned(ctx, true))
+		must(0, finishAbandoned(ctx, buf))
 		for step := range uint64(3) {
 			must(checkedStep(ctx, buf, randomBatch(4, 0, step+1, &cfg, 8)))
 		}

@@ -152,7 +152,7 @@ func TestGPUReleasedStepLeavesItsDestinationAlone(t *testing.T) {
 			must(w.Barrier(ctx))
 		}
 		zeros := make([]byte, len(in.Into.X))
-		must(0, errors.Join(gputest.Copy(in.Into.X, zeros), buf.driveAbandoned(ctx, true)))
+		must(0, errors.Join(gputest.Copy(in.Into.X, zeros), finishAbandoned(ctx, buf)))
 		if !slices.Equal(zeros, download(in.Into.X)) {
 			return errors.New("the released step has written to its destination")
 		}
@@ -202,4 +202,11 @@ func TestGPUUnpackStartsWithTheOwnRank(t *testing.T) {
 		want.Add(gpu.Address(s.gpu.from[r]), uint64(r))
 	}
 	require.Equal(t, want, s.gpu.moves)
+}
+
+// finishAbandoned completes the released steps, under the lock that each call of a program takes.
+func finishAbandoned(ctx context.Context, buf *Buffer) error {
+	buf.progress.enter()
+	defer buf.progress.leave()
+	return buf.driveAbandoned(ctx, true)
 }

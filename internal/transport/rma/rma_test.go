@@ -144,10 +144,13 @@ func TestSmallWorkOvertakesBulk(t *testing.T) {
 	p.delay.Store(int64(2 * time.Millisecond)) // the bulk read would take half a minute
 	r := NewRemote(Route{Network: []Path{path}}, Options{})
 	defer r.Close()
-	key, bulk, b := x.register(make([]byte, 1<<20)), r.NewQueue(), make([]byte, 1<<20)
+	key, bulk := x.register(make([]byte, 1<<20)), r.NewQueue()
+	b, err := unix.Mmap(-1, 0, 1000<<20, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = unix.Munmap(b) })
 	var requests []device.Request
-	for range 1000 {
-		requests = append(requests, device.Request{Key: key, Local: b})
+	for i := range 1000 {
+		requests = append(requests, device.Request{Key: key, Local: b[i<<20:][:1<<20]})
 	}
 	bulk.Post(1, requests)
 	require.NoError(t, do(t, r, device.Read, key, make([]byte, 8)))
