@@ -35,6 +35,7 @@ type epCase struct {
 	MPI       time.Duration `json:"mpi_ns"`
 	F32       time.Duration `json:"f32_ns"`
 	OverMPI   float64       `json:"f32_over_mpi"`
+	Bare      time.Duration `json:"bare_copies_ns"`
 	BF16      float64       `json:"bf16_over_f32"`
 	Step      float64       `json:"open_and_step_over_mpi"`
 	PSS       int64         `json:"pss_bytes"`  // the proportional set size of all ranks, with ep.Step
@@ -49,10 +50,10 @@ type epComparison struct {
 }
 
 func (x *epComparison) print(w io.Writer) {
-	t := newSheet("ranks", "tokens", "Open MPI", "serry", "serry/MPI", "bf16/f32", "Step/MPI", "PSS", "PSS/rows")
+	t := newSheet("ranks", "tokens", "Open MPI", "serry", "bare copies", "serry/MPI", "bf16/f32", "Step/MPI", "PSS", "PSS/rows")
 	for _, c := range x.Cases {
-		t.add("%d\t%d\t%s\t%s\t%.2f\t%.2f\t%.2f\t%d MiB\t%.2f", c.Ranks, c.Tokens, short(c.MPI), short(c.F32), c.OverMPI, c.BF16, c.Step,
-			c.PSS>>20, float64(c.PSS)/float64(c.RowsBytes))
+		t.add("%d\t%d\t%s\t%s\t%s\t%.2f\t%.2f\t%.2f\t%d MiB\t%.2f", c.Ranks, c.Tokens, short(c.MPI), short(c.F32), short(c.Bare),
+			c.OverMPI, c.BF16, c.Step, c.PSS>>20, float64(c.PSS)/float64(c.RowsBytes))
 	}
 	t.print(w)
 	for _, tokens := range x.Tokens {
@@ -72,8 +73,8 @@ func (c *command) withMPI(cmd *cobra.Command) *cobra.Command {
 
 With --mpi, serry takes turns with the same exchange over MPI_Alltoallv. The defaults are then H=7168, E=256, K=8, one
 replica, uniformly random routing, 2 to 4 ranks and 1 to 4,096 tokens, which needs 10 GiB of memory. This mode also
-measures bf16 rows, ep.Step, the memory of all ranks, and the FP8 cast. With --links tcp,
-both libraries use TCP on loopback.`
+measures bf16 rows, ep.Step, the memory of all ranks, the FP8 cast, and the step's bare copies and sums within each process.
+With --links tcp, both libraries use TCP on loopback.`
 	plain := cmd.RunE
 	compare := c.sub("ep", "", "", func(ctx context.Context) ([]*Result, error) { return single(epBesideMPI(ctx, c.o, cfg)) }).RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -150,14 +151,14 @@ func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, erro
 func compareCase(ctx context.Context, o Options, res *Result, cfg *epMPIConfig, ranks int, s shape) (epCase, error) {
 	c := epCase{Ranks: ranks, Tokens: s.Tokens, RowsBytes: int64(ranks) * int64(s.Tokens) * int64(2+2*s.TopK) * int64(4*s.Hidden)}
 	steps := min(max(int(4e9/c.RowsBytes), 3), 2000)
-	var mpi, f32, overMPI, bf16, step []float64
+	var mpi, f32, bare, overMPI, bf16, step []float64
 	for range cfg.Rounds {
 		theirs, err := runMPI(ctx, o, cfg, ranks, s, steps)
 		if err != nil {
 			return c, err
 		}
 		ours := map[string]float64{}
-		for _, variant := range []string{rowsF32, rowsBF16, rowsStep} {
+		for _, variant := range []string{rowsF32, rowsBare, rowsBF16, rowsStep} {
 			part := &Result{Name: "ep"}
 			worst, err := timed(ctx, o, part, ranks, rankArgs{Program: "rows", Links: cfg.Links, N: steps, Shape: s, Variant: variant})
 			if err != nil {
@@ -170,9 +171,10 @@ func compareCase(ctx context.Context, o Options, res *Result, cfg *epMPIConfig, 
 				}
 			}
 		}
-		mpi, f32 = append(mpi, theirs), append(f32, ours[rowsF32])
+		mpi, f32, bare = append(mpi, theirs), append(f32, ours[rowsF32]), append(bare, ours[rowsBare])
 		overMPI, bf16, step = append(overMPI, ours[rowsF32]/theirs), append(bf16, ours[rowsBF16]/ours[rowsF32]), append(step, ours[rowsStep]/theirs)
 	}
+	c.Bare = time.Duration(middle(bare))
 	c.MPI, c.F32, c.OverMPI, c.BF16, c.Step = time.Duration(middle(mpi)), time.Duration(middle(f32)), middle(overMPI), middle(bf16), middle(step)
 	return c, nil
 }

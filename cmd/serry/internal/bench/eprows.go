@@ -10,6 +10,7 @@ import (
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/vec"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -18,6 +19,7 @@ const (
 	rowsF32  = "f32"  // Dispatch and Combine with f32; the received rows are combined in place
 	rowsBF16 = "bf16" // the same with bf16
 	rowsStep = "step" // ep.Step with f32; the experts' outputs have a separate buffer
+	rowsBare = "bare" // only the copies and sums of rowsF32; see bareStep
 )
 
 // testRows returns a tensor of n small integers.
@@ -60,13 +62,17 @@ func (r *rank) rows() error {
 		in.Experts, in.Weights = append(in.Experts, int32(random.IntN(s.Experts))), append(in.Weights, 1/float32(s.TopK))
 	}
 	out := &ep.Output{YTensor: ep.Tensor{DType: dt, Data: make([]byte, len(in.X.Data))}}
+	step := func(warmup bool) error { return r.rowsStep(buf, in, out, warmup) }
+	if r.Variant == rowsBare {
+		step = bareStep(s, in.X.Data, out.YTensor.Data, random)
+	}
 	took := newTimes()
 	for i := -3; i < r.N; i++ {
 		if _, err := w.Barrier(ctx); err != nil {
 			return err
 		}
 		begin := host.Nanotime()
-		if err := r.rowsStep(buf, in, out, i < 0); err != nil {
+		if err := step(i < 0); err != nil {
 			return err
 		}
 		if i >= 0 {
@@ -111,6 +117,27 @@ func (r *rank) rowsStep(buf *ep.Buffer, in ep.Batch, out *ep.Output, warmup bool
 	defer h.Release()
 	_, err = buf.CombineTensor(r.ctx, h, h.XTensor(), nil, out)
 	return err
+}
+
+// bareStep returns a step without routing or communication, which shows the limit that the memory sets.
+// It stages the tokens, copies each to the rows of its experts, and sums those rows, all within this process.
+func bareStep(s shape, x, y []byte, random *rand.Rand) func(bool) error {
+	size := len(x) / s.Tokens
+	staged, received := make([]byte, len(x)), make([]byte, s.TopK*len(x))
+	var terms []vec.Term
+	for _, row := range random.Perm(s.Tokens * s.TopK) {
+		terms = append(terms, vec.Term{Row: received[row*size:][:size], Weight: 1 / float32(s.TopK)})
+	}
+	return func(bool) error {
+		vec.Move(staged, x, len(x))
+		for i, term := range terms {
+			vec.Move(term.Row, staged[i/s.TopK*size:][:size], len(received))
+		}
+		for t := range s.Tokens {
+			vec.WeightedSum(y[t*size:][:size], terms[t*s.TopK:][:s.TopK], dtype.F32, vec.ShouldStream(len(y)))
+		}
+		return nil
+	}
 }
 
 // pss returns this process's proportional set size in bytes, or 0 if it is not available.

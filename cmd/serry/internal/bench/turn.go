@@ -113,6 +113,8 @@ func (c Case) suits(t *team) bool {
 		return t.name == teamGo
 	case c.Op == opMemcpy: // Go's copy and the C library's memcpy
 		return t.name == teamGo || t.name == peerC
+	case t.name == sockets[0] && c.InPlace:
+		return slices.Contains([]string{opSend, opBroadcast, opAllGather}, c.Op)
 	case slices.Contains(sockets, t.name):
 		return c.Op == opSend
 	case t.name == peerNoCRC:

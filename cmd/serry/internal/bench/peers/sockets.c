@@ -4,9 +4,12 @@
 #include "rank.h"
 
 #include <arpa/inet.h>
+#include <errno.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
+#include <poll.h>
 #include <pthread.h>
+#include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/socket.h>
@@ -28,21 +31,51 @@ static void die(const char *what) {
   exit(1);
 }
 
+/* Returns the bytes that a call of send or recv has moved. */
+static size_t moved(ssize_t n) {
+  if (n < 0 && errno == EAGAIN) return 0;
+  if (n <= 0) die("sockets");
+  return (size_t)n;
+}
+
+/* Waits for the only connection without sleeping, as the libraries do, and returns its events. */
+static int spin(int events) {
+  struct pollfd p = {.fd = fds[0], .events = (short)events};
+  while (poll(&p, 1, 0) == 0) sched_yield();
+  if (p.revents & (POLLERR | POLLHUP)) die("poll");
+  return p.revents;
+}
+
 static void *move(void *arg) {
   struct piece *p = arg;
   while (p->bytes > 0) {
-    ssize_t n = p->sends ? send(p->fd, p->data, p->bytes, MSG_NOSIGNAL) : recv(p->fd, p->data, p->bytes, MSG_WAITALL);
-    if (n <= 0) die("sockets");
-    p->data += n, p->bytes -= (size_t)n;
+    if (streams == 1) spin(p->sends ? POLLOUT : POLLIN);
+    const int flags = streams == 1 ? MSG_DONTWAIT : MSG_WAITALL;
+    size_t n = moved(p->sends ? send(p->fd, p->data, p->bytes, MSG_NOSIGNAL | flags) : recv(p->fd, p->data, p->bytes, flags));
+    p->data += n, p->bytes -= n;
   }
   return NULL;
 }
 
+/* Sends this rank's part of an in-place all_gather while it receives the other's. */
+static void exchange(const struct call *c) {
+  char *theirs = c->out + c->part * (size_t)(1 - rank);
+  for (size_t sent = 0, received = 0; sent < c->part || received < c->part;) {
+    int ready = spin((sent < c->part ? POLLOUT : 0) | (received < c->part ? POLLIN : 0));
+    if (ready & POLLOUT) sent += moved(send(fds[0], c->in + sent, c->part - sent, MSG_NOSIGNAL | MSG_DONTWAIT));
+    if (ready & POLLIN) received += moved(recv(fds[0], theirs + received, c->part - received, MSG_DONTWAIT));
+  }
+}
+
 static void run(const struct call *c) {
   if (c->op == BARRIER) {
-    char byte = 0;
-    move(&(struct piece){fds[0], 1, &byte, 1});
-    move(&(struct piece){fds[0], 0, &byte, 1});
+    char line[64] = {0}; /* a whole cache line, because the kernel copies the following bytes slowly if they are not aligned */
+    move(&(struct piece){fds[0], 1, line, sizeof line});
+    move(&(struct piece){fds[0], 0, line, sizeof line});
+    return;
+  }
+  if (c->op == ALL_GATHER) {
+    exchange(c);
     return;
   }
   struct piece pieces[MOST];
@@ -54,6 +87,15 @@ static void run(const struct call *c) {
   }
   move(&pieces[0]);
   for (int i = 1; i < streams; i++) pthread_join(threads[i], NULL);
+}
+
+/* Gives each process a core of its own, as mpirun does. */
+static void bind_to_core(void) {
+  cpu_set_t cores;
+  if (sched_getaffinity(0, sizeof cores, &cores) || CPU_COUNT(&cores) < 2) return;
+  for (int core = 0, seen = 0; core < CPU_SETSIZE; core++)
+    if (CPU_ISSET(core, &cores) && seen++ != rank) CPU_CLR(core, &cores);
+  if (sched_setaffinity(0, sizeof cores, &cores)) die("sched_setaffinity");
 }
 
 int main(int argc, char **argv) {
@@ -74,6 +116,7 @@ int main(int argc, char **argv) {
     }
     if (fds[i] < 0 || setsockopt(fds[i], IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int))) die("socket");
   }
+  if (streams == 1) bind_to_core();
   int failed = serve(&(struct library){.rank = rank, .ranks = 2, .run = run}, argv[1], argv[2], strtoull(argv[3], NULL, 10));
   if (rank == 0) waitpid(child, NULL, 0);
   return failed;
