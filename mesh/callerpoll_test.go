@@ -28,7 +28,9 @@ func TestAttend(t *testing.T) {
 	b.Attend(true)
 	before := rb.ticks.Load()
 	for i := range uint64(frames) {
-		fetch(frame(i+1, nil))
+		f := frame(i+1, nil)
+		f.Kind = []wire.Kind{wire.KindData, wire.KindP2P}[i%2]
+		fetch(f)
 	}
 	require.Less(t, rb.ticks.Load()-before, int64(frames/10), "data wakes the loop")
 

@@ -140,12 +140,21 @@ func (l *loop) poll(p *Peer) {
 	}
 }
 
+// givesLoopWork reports whether a caller that has delivered such a frame must wake the event loop.
+func givesLoopWork(k wire.Kind) bool {
+	switch k {
+	case wire.KindData, wire.KindHold, wire.KindStep, wire.KindGrant, wire.KindP2P:
+		return false
+	}
+	return true
+}
+
 // onFrame dispatches a frame that a link has delivered.
 func (l *loop) onFrame(p *Peer, f *device.Frame) {
 	if p.saidBye || p.forgotten.Load() {
 		return
 	}
-	l.needsTick = l.needsTick || f.Kind != wire.KindData && f.Kind != wire.KindHold && f.Kind != wire.KindStep && f.Kind != wire.KindGrant
+	l.needsTick = l.needsTick || givesLoopWork(f.Kind)
 	if f.Kind >= wire.KindData && f.Kind != wire.KindReport {
 		p.rail.want()
 	}

@@ -27,6 +27,16 @@ type message struct {
 
 func (m *message) whole() bool { return len(m.data) == m.total }
 
+// add appends a part, unless the link has already read it into place. append would copy it onto itself.
+func (m *message) add(part []byte) {
+	room := m.data[len(m.data):cap(m.data)]
+	if len(part) > 0 && len(room) >= len(part) && &room[0] == &part[0] {
+		m.data = m.data[:len(m.data)+len(part)]
+		return
+	}
+	m.data = append(m.data, part...)
+}
+
 // The unexported methods of Mailbox in this file are called with p.mu held.
 
 // startReceive matches a receive with an unexpected message, which may still be arriving. If there is none, it posts the receive, or fails
@@ -219,7 +229,7 @@ func (p *Mailbox) onPart(in *inflow, k key, f *device.Frame) {
 	if m == nil || int(f.Offset) != len(m.data) || len(m.data)+int(f.Length) > m.total {
 		return
 	}
-	m.data = append(m.data, m.landing.Take(f)...) // copies nothing if the link has already read it into place
+	m.add(m.landing.Take(f))
 	if m.receiver != nil && !m.whole() && m.receiver.takesInPlace(m) {
 		if m.landing == nil {
 			m.landing = new(device.Landing)
