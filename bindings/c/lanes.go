@@ -10,9 +10,9 @@ import (
 	"time"
 	"unsafe"
 
-	"github.com/serry-project/serry/ep/lanes"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+	"github.com/serry-project/serry/internal/lanes"
 )
 
 var errLanes = refuse(C.SERRY_ERR_HANDLE, "the buffer was destroyed")

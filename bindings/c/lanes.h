@@ -1,5 +1,5 @@
 /* lanes.h: what serry.ep calls for steps in kernels. It is private, and may change in any release. The Go package
- * ep/lanes describes the calls. */
+ * internal/lanes describes the calls. */
 #ifndef SERRY_LANES_H
 #define SERRY_LANES_H
 

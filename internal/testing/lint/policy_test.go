@@ -23,7 +23,7 @@ var layers = []string{
 	"internal/observe",
 	"transfer internal/proxy",
 	"pg store internal/weights",
-	"ep",
+	"ep internal/lanes",
 	"bindings cmd examples scripts",
 }
 

@@ -20,10 +20,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/ep/lanes"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+	"github.com/serry-project/serry/internal/lanes"
 	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"

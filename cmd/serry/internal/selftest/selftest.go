@@ -14,10 +14,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/serry-project/serry/ep/lanes"
 	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+	"github.com/serry-project/serry/internal/lanes"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )

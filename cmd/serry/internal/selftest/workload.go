@@ -9,11 +9,11 @@ import (
 	"math"
 	"math/rand/v2"
 
-	"github.com/serry-project/serry/ep/lanes"
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+	"github.com/serry-project/serry/internal/lanes"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/cmd/serry/internal/history"
-	"github.com/serry-project/serry/ep/lanes"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+	"github.com/serry-project/serry/internal/lanes"
 	"github.com/serry-project/serry/pg"
 )
 
