@@ -49,4 +49,4 @@ def test_recording(tmp_path, engine):
         modes = (CHAT, {}), (CHAT, RECORD), (whole, REPLAY)
         rounds = [[cost(server, *mode) for mode in modes] for _ in range(ROUNDS)]
     plain, recorded, replayed = map(statistics.median, zip(*rounds, strict=True))
-    print(f"{engine}: {plain} µs for each token, {recorded} if recorded, {replayed} if replayed; rounds: {rounds}")
+    print("\n" + json.dumps({"engine": engine, "plain": plain, "recorded": recorded, "replayed": replayed}))

@@ -1,6 +1,7 @@
 """The manual's timings of vLLM. make bench-serving names this file to pytest; no test run finds it."""
 
 import itertools
+import json
 import math
 import os
 import signal
@@ -18,6 +19,11 @@ from stores import Pool, generate
 pytestmark = [pytest.mark.long, needs_vllm]
 
 
+def publish(**figures):
+    """Prints a line for scripts/figures."""
+    print("\n" + json.dumps(figures))
+
+
 def pause(answers, kill):
     """Returns the longest wait for a token that began before the kill, or in the step after it."""
     waits = [[gap for start, gap in a.gaps() if start + gap > kill][:2] for a in answers if a.times[0] < kill]
@@ -32,13 +38,13 @@ def report(urls, outcome):
         moved = [a for a in answers if a not in others and a.times[0] < kill < a.times[-1]]
         length = sum(a.usage["prompt_tokens"] + sum(t < kill for t in a.times) for a in moved)
         alone = stream(urls[0], [1000 + len(kills) + i + int(kill) % 9999 for i in range(min(length, 500))], 1) if length else None
-        prefill = f", whose {length} tokens take {alone.times[0] - alone.begun:.2f} s to prefill" if alone else ""
-        print(f"pause {pause(answers, kill):.2f} s with {len(moved)} streams on the killed rank{prefill}")
+        prefill = alone.times[0] - alone.begun if alone else 0
+        publish(pause=pause(answers, kill), streams=len(moved), prefill=prefill)
 
 
 def test_pauses_at_kills(tmp_path):
     with Launcher(tmp_path, GRANITE, "--ranks", 3, *FLAGS) as launcher:
-        report([launcher.url], kill_in_turn([launcher], 3, 10))
+        report([launcher.url], kill_in_turn([launcher], 3, 3))
         with load([launcher.rank(rank)["url"] for rank in (1, 2)]) as (answers, wait_for_all):
             wait_for_all()
             time.sleep(5)
@@ -62,7 +68,7 @@ def test_speed_and_idle_cpu(tmp_path):
             rates[url].append(round(len(PROMPTS) * TOKENS / (time.monotonic() - begin), 1))
             time.sleep(1.5)  # vLLM spins for a second
         one, two = (statistics.median(r[1:]) for r in rates.values())
-        print(f"tokens/s at 8 requests, one instance on both cores and 2 ranks: {list(rates.values())}; ratio {two / one:.2f}")
+        publish(plain_rate=one, ranks_rate=two)
 
         def cpu():
             return [sum(p[4] for p in processes() if p[2] == group) for group in (plain, launcher.rank(0)["pid"], launcher.rank(1)["pid"])]
@@ -83,4 +89,4 @@ def test_the_pause_with_and_without_the_store(tmp_path):
         for server in second, plain:
             generate(server.url, blocks.TRAINED_PROMPT[:100], 2, "first")  # a first request is slow
         with_store, without = blocks.pause(pool, first, second), blocks.pause(pool, second, plain)
-    print(f"the pause at {blocks.CONTEXT} tokens: {with_store:.2f} s with the store, {without:.2f} s without")
+    publish(context=blocks.CONTEXT, with_store=with_store, without=without)
