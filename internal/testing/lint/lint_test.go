@@ -92,7 +92,8 @@ func imports(t *tree) (bad []string) {
 // foundations keeps the top-level internal/ below pg and ep. Unlike the import policy, it also applies to tests.
 func foundations(t *tree) (bad []string) {
 	t.goFiles(func(f *file) {
-		if !strings.HasPrefix(f.path, "internal/") {
+		// Both bindings and cmd use lanes, so it cannot be internal to either.
+		if !strings.HasPrefix(f.path, "internal/") || f.dir() == "internal/lanes" {
 			return
 		}
 		for _, p := range f.imports() {
