@@ -38,6 +38,7 @@ help: ## list the targets and variables
 		PYTHON 'the Python that build/venv is made from (python3)' \
 		FUZZTIME 'time per fuzz target (20s)' \
 		RDMAPARTS 'parts of test-rdma (go python bench); RDMA_VM=1 uses the guest even if there are devices' \
+		FIGURES 'the files of docs/results that make figures measures, such as "ep tcp" (all)' \
 		SIMARGS 'flags of serry sim' \
 		CHAOSARGS 'flags of serry chaos' \
 		BENCHARGS 'arguments of serry bench, such as "ep --ranks 8"' \
@@ -72,9 +73,9 @@ wheel: python ## build manylinux_2_28 wheels in dist/ and try them in a new virt
 release: wheel manual ## build all files of a release in dist/, with checksums, and compare the Go API with the last release's
 	@scripts/release.sh
 
-reference: python ## write the manual's pages on commands, variables, metrics and the Python API, and the README's figures
+reference: python ## write the manual's pages on commands, variables, metrics and the Python API, and the tables of figures
 	build/venv/bin/python scripts/reference.py
-	build/venv/bin/python scripts/headlines.py
+	build/venv/bin/python -m scripts.figures
 
 manual: python ## build the manual as a site with search, in build/site; mkdocs serve shows it
 	NO_MKDOCS_2_WARNING=1 build/venv/bin/python -m mkdocs build
@@ -135,20 +136,16 @@ sim: ## check the guarantees in simulated runs with faults (1 minute)
 chaos: binaries ## check the guarantees while killing, stopping and disconnecting real processes (1 minute)
 	build/serry chaos $(CHAOSARGS) --faultpoint build/serry-faultpoint --json build/chaos.json
 
-reliability: binaries ## measure the figures in docs/design/reliability.md again (several hours on 2 cores; needs root)
-	mkdir -p build/reliability
-	-build/serry sim --schedules 100000 --json build/reliability/sim.json
-	-build/serry sim --faults 12 --schedules 300000 --json build/reliability/sim-faults.json
-	-build/serry sim --ranks 64 --schedules 200 --json build/reliability/sim-64.json
-	-build/serry sim --ranks 256 --schedules 50 --json build/reliability/sim-256.json
-	-build/serry chaos --scenario all --faultpoint build/serry-faultpoint --json build/reliability/scenarios.json
-	-build/serry chaos --faults 1000 --faultpoint build/serry-faultpoint --json build/reliability/drawn-1-shm.json
-	-build/serry chaos --faults 300 --links tcp --faultpoint build/serry-faultpoint --json build/reliability/drawn-2-tcp.json
-	-build/serry chaos --faults 300 --hosts 3 --ranks 6 --faultpoint build/serry-faultpoint --json build/reliability/drawn-3-hosts.json
-	-go test -tags long -timeout 2h -v -run 'TestStates$$' ./collectives > build/reliability/states.log
-	-go test -tags long -timeout 2h -v -run 'TestSharedWords|TestWorlds|TestPaxos|TestMended' ./cmd/serry/internal/mutate > build/reliability/mutations.log
+.PHONY: figures
+figures: binaries check-with-engines ## measure the manual's figures again, and write their tables (2 hours; needs root)
+	@go build -o build/serve ./examples/moe/cmd/serve
+	@cmd/serry/internal/bench/peers/install.sh
+	@cmd/serry/internal/bench/peers/build.sh build/peers
+	build/venv/bin/python -m scripts.figures $(or $(FIGURES),all)
+
+reliability: binaries ## measure only the figures of simulation and fault injection again (needs root)
 	build/serry sim views --plot docs/images/views.svg
-	go run scripts/reliability.go build/reliability
+	python3 -m scripts.figures simulation faults scenarios failover
 
 bench: binaries ## measure failover, join, expert parallelism, all_reduce, idle CPU and core sharing (4 minutes)
 	build/serry bench $(BENCHARGS) --faultpoint build/serry-faultpoint --json build/bench.json

@@ -13,6 +13,19 @@
 //   - A hop is one step of communication that must finish before the next can start.
 //   - The fixed order of summation is a binary tree whose leaves are the ranks. It gives the same bits with every algorithm that keeps it.
 //   - The completion hop is the final round in which the ranks tell each other that they have all data (see package collectives).
+//
+// # Pushed data
+//
+// What a late receiver buffers is bounded:
+//
+//   - For one-shot, and for the rows of a dispatch or combine, it buffers up to 4 MiB from each rank. With more
+//     than 16 ranks on other hosts, it buffers up to 64 MiB from all together, but at least 256 KiB from each. The
+//     sender holds back the rest until the receiver has a place for it, which takes two more trips.
+//   - For the other algorithms it buffers up to 11 frames from each sender, and up to 23 in groups of 3 to 12
+//     ranks.
+//
+// An algorithm other than one-shot pushes if any rank lacks RDMA and no rank has several addresses. one-shot and
+// expert parallelism decide for each pair of ranks.
 package plan
 
 import (

@@ -53,8 +53,8 @@ def test_the_readme_starts_with_the_demo_and_the_tests():
     assert {"make demo", "make test"} <= {line.split("#")[0].strip() for line in first_screen}
 
 
-def test_the_readme_has_the_published_figures():
-    run("scripts/headlines.py", "--check")
+def test_the_pages_have_the_published_figures():
+    run("-m", "scripts.figures", "--check")
 
 
 def test_the_site_builds_strictly_and_can_be_searched(tmp_path):

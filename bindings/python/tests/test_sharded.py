@@ -142,7 +142,7 @@ def follows_the_recipe(rank, folder, victim, fatal):
 
     for name in "all_gather_single", "all_gather_into_tensor", "reduce_scatter_single", "reduce_scatter_tensor", "all_reduce", "barrier":
         setattr(dist, name, counting(getattr(dist, name)))
-    guide = (pathlib.Path(__file__).parents[3] / "docs/guides/torch.md").read_text()
+    guide = (pathlib.Path(__file__).parents[3] / "docs/reference/torch.md").read_text()
     scope = {"dist": dist, "dcp": dcp, "serry": serry, "get_state_dict": get_state_dict, "set_state_dict": set_state_dict}
     scope |= {"build": build, "loss": lambda model, step: loss(model, step, dist.get_rank(), dist.get_world_size())}
     scope |= {"step": 0, "steps": 3, "folder": folder}

@@ -1,5 +1,15 @@
 // Package policy chooses a prefill and a decode instance for each request, and rejects requests that would miss their latency
 // objective. It has no clock, lock or I/O: the proxy and the simulator pass it the time, in seconds.
+//
+// # Cost models
+//
+// Predictions start from published times, and each finished prefill and decode refits them by ridge regression. An
+// instance uses the model of all instances until it has 16 observations of its own. Only a stream shows when a
+// plain instance's prefill ends, so if no client streams, --ttft can reject too much or too little.
+//
+// A model's error is the moving average of |predicted − observed| / max(predicted, observed); 0.5 means wrong by a
+// factor of 2. While the mean error of a phase's instances is above --max-model-error (0.5), that phase goes by
+// least load and rejects nothing.
 package policy
 
 import (

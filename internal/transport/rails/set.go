@@ -1,5 +1,40 @@
 // Package rails manages the RDMA ports of one channel: it selects them, pairs them with a peer's ports, and pins memory on them. A rail is
 // one local port.
+//
+// # Pairing and choosing ports
+//
+//   - Each port takes a partner in its own subnet, and otherwise a routed one. InfiniBand is never paired with
+//     RoCE, and link-local addresses come last.
+//   - Equal partners are paired in PCI order. If the hosts have different numbers of ports, equal names come first.
+//     A port has several rails if the peer has more ports in its subnet.
+//   - A test read of at most 2 s decides whether a rail works. If it fails, the port's other partners are tried,
+//     also for frames, and the first that answers is kept. A rail that has never worked is tested again after
+//     pauses that grow to 2 minutes.
+//
+// A batch is cut into slices of up to 1 MiB, and each rail gets as many as its measured speed allows. A rail that
+// looks slow and gets no work is measured again. Adjacent requests are merged. Registered memory takes the ports of
+// its own NUMA node, at both ends, so a transfer between different nodes joins ports with different numbers. Other
+// local memory takes the ports of the nodes on which the process may run. The remaining ports are used if those are
+// down, with one warning for each peer. In a rail-only network the local node decides, and the target then pins the
+// region on those ports too, during the transfer.
+//
+// # Revocation
+//
+// An operation that is cut off revokes the keys that it has given out, so an evicted rank cannot complete a read of
+// memory that is in use again. No registration is kept after its memory could be freed, so serry needs no hook in
+// the allocator. Each world and each engine has its own protection domain. Collectives and expert parallelism only
+// read, and register nothing for remote writes.
+//
+// # Registrations of serry's own memory
+//
+// A steady ep step, or a collective on memory from World.Alloc, therefore registers nothing. There are four
+// exceptions:
+//
+//   - Rows that grow beyond their earlier size are registered again.
+//   - With SERRY_SHM_BYTES set, scratch memory is treated as the program's memory.
+//   - Some operations in place copy their input. That copy is also treated as the program's memory, if it does not
+//     fit in the first 64 MiB of the memory of World.Alloc.
+//   - The large parts of a one-shot reduction are staged.
 package rails
 
 import (

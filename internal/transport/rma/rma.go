@@ -22,6 +22,26 @@
 //
 // User memory is touched only inside non-blocking steps, under a lock that Revoke and Drain take. Neither waits for a peer. They
 // stop an adapter by deregistering the region, or by destroying the lane's queue pair.
+//
+// # Connections over RDMA
+//
+//   - A peer gets one connection for each MiB of pending work, so a single large transfer takes all near ports.
+//     SERRY_RDMA_QPS sets the number on each rail.
+//   - Peers that are busy at the same time divide the ports.
+//   - A process has a budget of 768 connections, as initiator and target together, or half of its limit on open
+//     files if that is less. With the links to 255 peers, that is at most 1,023 queue pairs. Near the budget, a
+//     process closes its further connections to a peer after a second without work. Beyond it, it opens and accepts
+//     none.
+//   - A connection without which some work could not move is never refused: the first to each peer, and one to each
+//     port of a divided region. They can exceed the budget.
+//
+// # Flushes of GPU memory
+//
+//   - Where the driver says that an adapter's writes need a flush, a read completes after
+//     cuFlushGPUDirectRDMAWrites here, and a write after that call in the target. A write to the GPU of a stopped
+//     process therefore does not complete. If the driver cannot flush, no adapter writes to that GPU. The flush
+//     covers all GPUs, because peers read serry's pool. A GPU that orders writes only for itself therefore needs it
+//     for reads, and for writes into the pool.
 package rma
 
 import (

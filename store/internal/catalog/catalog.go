@@ -7,6 +7,39 @@
 //   - A put or a removal is answered, and its result is shown, only when every segment that might hold an older version has dropped
 //     it or the ledger has a tombstone. Such changes settle in numbered rounds (Rounds).
 //   - Owners are told of a new piece before its put is answered.
+//
+// # Placement
+//
+// The master infers prompts from the calls:
+//
+//   - The keys of one batch of puts belong together.
+//   - The keys that a lookup (ExistsBatch, batch_is_exist) misses follow its last hit, whichever client puts them.
+//   - Only the first continuation of a block follows it. So conversations with a common system prompt are spread
+//     over the pool.
+//   - Batches belong together if their first keys contain the same hexadecimal digest of 16 or more digits. That
+//     joins the ranks of an engine.
+//   - SGLang does not name the prefix that it has cached itself, and vLLM stores generated blocks one by one. Such
+//     blocks go where that engine's last such blocks went, so their prompt may have several owners.
+//
+// # Further rules
+//
+//   - A prompt spills over to another owner if its own is full, or is ahead of its share by a quarter of its size.
+//
+//   - The writer's host has the owners whose name (local_hostname) differs from the writer's only in its port. If
+//     there are none, it has those on the writer's machine.
+//
+//   - A hard-pinned or promoted object may also displace a replica of another object, if that object keeps a copy
+//     in memory or on a disk.
+//
+// # Eviction
+//
+//   - If evicted keys are often put again, the pool is too small for its load. An object then stays longer for each
+//     of its earlier uses, up to seven. The master remembers the uses of up to 3 million evicted keys, until it
+//     restarts.
+//   - If only one segment lacks room for a put, objects that have a replica in other memory lose just the one
+//     there. So a small owner does not limit a pool with replicas: it holds the newest ones.
+//   - If the free space is too fragmented for a put, old objects are evicted together with their neighbours in
+//     memory. A put then evicts up to about twice its size.
 package catalog
 
 import (

@@ -5,6 +5,28 @@
 // segments have caught up. A removal by pattern (a wipe) is kept in the same way. An absent segment needs tombstones only for the keys in
 // its filter, and its other pieces are dropped when it returns. To meet a limit, the ledger gives up a segment rather than drop a record
 // that the segment needs. A segment that the ledger does not know is emptied when it returns.
+//
+// # When the master writes
+//
+// A removal or replacement returns when all owners of the old value have dropped it. If one takes more than 250 ms
+// or is away, the master writes a tombstone instead. It knows which keys a segment had when it left, so other keys
+// cost nothing. A master that is stopped with SIGTERM or Close records that for all segments.
+//
+// After a crash, the next master does not know exactly what an absent segment holds, so every put waits for a write
+// of the state. For a disk that ends after 10 s, or after 1,048,576 puts if its owner has recently taken hard pins.
+// The master then goes by a log of the owner's keys, which lacks at most the last second before the crash. Objects
+// of that second are kept too, unless the master restarts again or tens of millions of keys change before the disk
+// returns.
+//
+// # Limits on missed removals
+//
+// After a crash, every put counts as a missed removal for absent memory. A distinct pattern counts with its
+// length, that of its tenant and 64 bytes.
+//
+// # Space
+//
+// The logs of keys take up to 9 bytes for each key of an owner with a disk, and the record of a stop 4 bytes for
+// each copy, and again for each disk of the owner of its memory.
 package ledger
 
 import (

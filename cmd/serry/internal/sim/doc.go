@@ -20,4 +20,14 @@
 //
 // The simulator leaves out how processes find each other (mesh's dialling, rendezvous, and pg.Join before its first request to a member),
 // and how the goroutines of one process wait for each other. serry chaos tests those with real processes.
+//
+// # Kinds of worlds
+//
+// In a quarter of the worlds with several hosts, the ranks wait for a quorum. These worlds also have outages that
+// heal, slow and lossy links, overlapping kills, and restarts on several hosts. An outage in which no host has a
+// quorum must cost no rank, and the job must go on afterwards. The other worlds give up after 3/8 of the heartbeat
+// limit. The simulator models what heartbeats report; serry chaos tests the heartbeats themselves.
+//
+// One world in four also runs steps of package ep under one of its three failure policies, and compares each output
+// with a plain loop. Where hosts have several ranks, every second world does, most of them through relays.
 package sim

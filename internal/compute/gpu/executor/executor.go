@@ -1,5 +1,15 @@
 // Package executor runs the copies and kernels of collectives, messages and expert parallelism on a GPU, and provides the memory
 // that peers read.
+//
+// # Steps of package ep
+//
+// In expert parallelism on one host, the kernels that unpack and sum read the peers' pools directly. A step then
+// takes four launches and no copy between GPUs, whatever the number of tokens. A rank that cannot map all of its
+// peers copies their rows instead, with one read from each, and they launch one more kernel to pack them. Each rank
+// begins with another peer, so that they do not share one GPU's links.
+//
+// Between hosts, relays receive a token once for each host. The kernel that unpacks reads their pools directly; a
+// rank that cannot map them copies all that they hold. A relay copies its host's results before it adds them.
 package executor
 
 import (

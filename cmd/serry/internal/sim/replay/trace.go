@@ -1,4 +1,10 @@
 // Package replay runs the conductor's policy on a trace of requests, with simulated engines and a virtual clock.
+//
+// # The engines
+//
+// A prefiller computes one prompt at a time and has an LRU cache. A fetch blocks it, and waits for the sender's
+// link. A decoder runs a continuous batch, and requests wait if its memory is full. TBT is the mean of a request's
+// longest tenth of intervals, as in the paper.
 package replay
 
 import (

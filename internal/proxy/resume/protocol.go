@@ -1,0 +1,31 @@
+package resume
+
+// The protocol between the proxy and the engines' plugins has these headers, stream comments and fields:
+//
+//   - X-Serry-Resume in an answer: 1, the protocol's version, for /health and for requests with this header.
+//   - X-Serry-Resume in a request: record, or replay for a continuation. If the engine aborts such a request that
+//     is not streamed, the answer is 503 with the code request_aborted.
+//   - X-Request-Id-Serry in a request through a router: The same, under a prefix that SMG forwards. X-Serry-Resume
+//     wins over it. The answer then names its server in X-Serry-Instance.
+//   - X-Serry-Notes: state, in a request and its answer, if both sides know that comment, and for /health. Release
+//     0.2.0 does not.
+//   - X-Serry-Report in a health check: 1: the plugin answers without waiting for the scheduler, and with status
+//     200 in a pause or a drain.
+//   - X-Serry-State, X-Serry-Stalled, X-Serry-Store in its answer: paused or draining; the seconds for which the
+//     engine has been stuck; vLLM's digest of the store and the model. Release 0.3.0 has only the last two, and
+//     only for vLLM.
+//   - X-Serry-Model, X-Serry-Decoders in its answer: Digests of the configuration and the checkpoint; an inner
+//     proxy's ready instances.
+//   - X-Serry-Off in its answer: The plugin's features that are off.
+//   - X-Serry-Weights: A digest of the weights' version: in that answer, in the answer of vLLM's prefiller, and in
+//     the request for its decoder.
+//   - X-Serry-Crashes between proxies: In a request, its crashes so far. In an inner proxy's answer, those that it
+//     has added.
+//   - ": serry state JSON": What the next instance must match or restore. The last one counts. Only the plugin
+//     reads JSON.
+//   - ": serry chunk COUNT JSON": The next COUNT tokens of a choice, before their events. Only the plugin reads
+//     JSON.
+//   - ": serry obstacle REASON", ": serry refused REASON", ": serry aborted [REASON]": No other instance could
+//     continue the stream; this one cannot; the engine has aborted it.
+//   - serry_resume in a continuation: {"chunks": [JSON, ...], "items": [...], "state": JSON, "any_weights": false,
+//     "less_room": false}. The items are the ids under which a response is stored. vLLM's prefiller gets no chunks.

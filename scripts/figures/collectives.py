@@ -1,0 +1,139 @@
+"""The benchmarks of collectives and expert parallelism."""
+
+from typing import Any
+
+from .benchmark import BENCH, PYTHON, Table, benchmark, duration, number, one, select, size
+
+MPIS = "openmpi", "openmpi-copy", "mpich"
+OPERATIONS = "all_reduce", "all_gather", "reduce_scatter", "broadcast", "all_to_all"
+EP = f"{BENCH} ep --mpi build/peers/mpi_ep --json -"
+
+
+def usual_forms(run: Any) -> list[Any]:
+    """Returns the rows of the forms that all libraries have."""
+    rows = select(run["rows"], dtype="f32")
+    return [row for row in rows if row["in_place"] == (row["op"] in ("all_reduce", "broadcast"))]
+
+
+def ratio(case: list[Any], who: str) -> float:
+    peers = ("gloo",) if who == "serry-python" else MPIS
+    return float(one(case, who=who)["p50_us"] / min(row["p50_us"] for row in case if row["who"] in peers))
+
+
+def ratios(rows: list[Any], sizes: list[int]) -> Table:
+    """Has a row for each operation and link. A cell has the ratios of Go, C and torch."""
+    table = [["Go/C/torch", *map(size, sizes)]]
+    for link in "shm", "tcp":
+        for op in OPERATIONS:
+            table.append([f"{op}, {link}"])
+            for n in sizes:
+                case = select(rows, op=op, link=link, bytes=n)
+                found = (ratio(case, f"serry-{language}") for language in ("go", "c", "python"))
+                table[-1].append("/".join(map(number, found)))
+    return table
+
+
+@benchmark(
+    f"{BENCH} peers --ranks 2,4 --who serry-go,serry-c,serry-python,gloo,{','.join(MPIS)}"
+    " --report build/peers/report.md --json -"
+)
+def collectives(runs: list[Any]) -> dict[str, Table]:
+    rows, sizes = usual_forms(runs[0]), runs[0]["args"]["bytes"]
+    return {"main": ratios(select(rows, ranks=2), sizes), "shared": ratios(select(rows, ranks=4), sizes)}
+
+
+@benchmark(
+    f"{BENCH} peers --who serry-go,serry-go-nocrc,openmpi,sockets-1 --ranks 2 --links tcp"
+    " --ops send,broadcast,all_gather --bytes 1MiB,16MiB --rounds 41 --json -"
+)
+def tcp(runs: list[Any]) -> Table:
+    table = [["in place", "serry", "bare socket", "serry/MPI", "the same without CRC"]]
+    for bare in select(runs[0]["rows"], who="sockets-1"):
+        case = select(runs[0]["rows"], op=bare["op"], bytes=bare["bytes"], in_place=True)
+        times = [duration(1e3 * row["p50_us"]) for row in (one(case, who="serry-go"), bare)]
+        unchecked = number(ratio(case, "serry-go-nocrc")) if select(case, who="serry-go-nocrc") else ""
+        table.append([f"{bare['op']}, {size(bare['bytes'])}", *times, number(ratio(case, "serry-go")), unchecked])
+    return table
+
+
+@benchmark(f"{BENCH} idle --json -", f"{BENCH} sharing --json -")
+def sharing(runs: list[Any]) -> Table:
+    idle = ["CPU time of 4 idle ranks in 10 s", duration(runs[0]["bars"][0]["measured_ns"])]
+    return [["case", "time"], idle, *([bar["what"], duration(bar["measured_ns"])] for bar in runs[1]["bars"])]
+
+
+HOSTS = (
+    f"{BENCH} collectives --ranks 6 --hosts 3 --rate 1gbit --bytes 1536KiB"
+    f" --ops {','.join(OPERATIONS[:4])} --json -"
+)
+
+
+@benchmark(HOSTS, f"SERRY_PLAN=slices {HOSTS}")
+def hosts(runs: list[Any]) -> Table:
+    def cell(row: Any) -> str:
+        return f"{duration(1e3 * row['p50_us'])}, {number(max(row['host_sent_bytes']) / row['bytes'])}"
+
+    rows = [[op, *(cell(one(usual_forms(run), op=op)) for run in runs)] for op in OPERATIONS[:4]]
+    return [["operation", "default algorithm", "`SERRY_PLAN=slices`"], *rows]
+
+
+def steps(runs: list[Any]) -> Table:
+    table = [[f"tokens on each of {runs[0]['rows']['ranks'][0]} ranks", "serry", "bare copies", "serry/MPI"]]
+    for run in runs:
+        (case,), shape = run["rows"]["cases"], run["rows"]["shape"]
+        label, bare = f"{case['tokens']:,}", duration(case["bare_copies_ns"])
+        if shape["hidden"] != 7168:
+            label += ", H={hidden}, top {topk} of {experts}".format(**shape)
+        if run["rows"]["links"] == "tcp":
+            label, bare = f"{label}, TCP", ""
+        table.append([label, duration(case["f32_ns"]), bare, number(case["f32_over_mpi"])])
+    return table
+
+
+@benchmark(
+    f"{EP} --ranks 2 --tokens 1",
+    f"{EP} --ranks 2 --tokens 16",
+    f"{EP} --ranks 2 --tokens 128 --mpi-rounds 9",
+    f"{EP} --ranks 2 --tokens 2048 --hidden 4096 --topk 2 --experts 8 --mpi-rounds 9",
+    f"{EP} --ranks 2 --tokens 1 --links tcp",
+    f"{EP} --ranks 2 --tokens 128 --links tcp",
+)
+def ep(runs: list[Any]) -> Table:
+    return steps(runs)
+
+
+@benchmark(*(f"{EP} --ranks 4 --tokens {rest}" for rest in ("1", "128", "128 --links tcp")))
+def ep_shared_cores(runs: list[Any]) -> Table:
+    return steps(runs)
+
+
+@benchmark(f"{BENCH} ep --python {PYTHON} --ranks 2 --json -")
+def ep_python(runs: list[Any]) -> Table:
+    (case,) = runs[0]["rows"]["cases"]
+    times = [duration(case[key]) for key in ("low_latency_ns", "go_ns", "gloo_ns")]
+    return [["ranks", "the low-latency calls", "Go", "gloo"], [str(case["ranks"]), *times]]
+
+
+@benchmark("go test ./ep -run '^$' -bench Overlap/PerRank")
+def overlap(runs: list[Any]) -> Table:
+    return [
+        ["one batch's `Result` and next `StartDispatch` come", "time, divided by that without overlap"],
+        ["in the middle of the other batch's work", number(runs[0]["pipelined/serial"])],
+        ["after that work, so that no expert runs while they travel", number(runs[0]["unpaused/serial"])],
+    ]
+
+
+@benchmark("go test ./ep/elastic -run '^$' -bench SlowRank")
+def slow_rank(runs: list[Any]) -> Table:
+    times = [duration(1e6 * runs[0][f"{state}-ms"]) for state in ("healthy", "slow", "killed")]
+    header = ["time until rerouting", "a healthy step", "a rerouted step", "a step without that rank"]
+    return [header, [duration(1e9 * runs[0]["s-to-reroute"]), *times]]
+
+
+@benchmark(f"{PYTHON} bindings/python/bench/transformers_padding.py --json")
+def padding(runs: list[Any]) -> Table:
+    table = [["type, tokens", "padded", "not padded"]]
+    for run in runs:
+        label = f"{run['dtype'].removeprefix('torch.')}, {run['tokens']}"
+        table.append([label, duration(1e6 * run["padded_ms"]), duration(1e6 * run["unpadded_ms"])])
+    return table

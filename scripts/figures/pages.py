@@ -1,0 +1,95 @@
+"""Writes the tables of the result files into the pages, between their markers."""
+
+import json
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+from .benchmark import Table
+from .reliability import HOST_CUT_OFF, NEXT_STEP
+
+ROOT = Path(__file__).parents[2]
+RESULTS = ROOT / "docs/results"
+BLOCK = re.compile(r"(?s)(<!-- figures: ([\w-]+)(?:\.(\w+))? -->\n).*?(?=<!-- end -->)")
+
+
+def load(name: str) -> Any:
+    return json.loads((RESULTS / f"{name}.json").read_text())
+
+
+def save(name: str, result: dict[str, Any]) -> None:
+    """Writes a result file, with one line for each row of its tables."""
+    text = json.dumps(result, indent=1, ensure_ascii=False)
+    text = re.sub(r"(?<=\[)\n {4}|\n {3}(?=\])", "", text).replace(",\n    ", ", ")
+    (RESULTS / f"{name}.json").write_text(text + "\n")
+
+
+def markdown(table: Table) -> str:
+    header, *rows = (f"| {' | '.join(cells)} |\n" for cells in table)
+    return "".join([header, "|---" + "|--:" * (len(table[0]) - 1) + "|\n", *rows])
+
+
+def row(name: str, label: str) -> dict[str, str]:
+    """Returns the cells of a row by their columns."""
+    header, *rows = load(name)["tables"]["main"]
+    return dict(zip(header, {cells[0]: cells for cells in rows}[label], strict=True))
+
+
+def worst_case(part: str) -> str:
+    """Describes the collective that is slowest beside MPI, from Go or C."""
+    header, *rows = load("collectives")["tables"][part]
+    ratio, label, size = max(
+        (float(figure.replace(",", "")), cells[0], size)
+        for cells in rows
+        for size, cell in zip(header[1:], cells[1:], strict=True)
+        for figure in cell.split("/")[:2]
+    )
+    operation, link = label.split(", ")
+    return f"{ratio:g} times MPI's time ({operation} of {size} over {'TCP' if link == 'tcp' else 'shared memory'})"
+
+
+def headlines() -> str:
+    kill, host = row("failover", NEXT_STEP), row("scenarios", HOST_CUT_OFF)
+    step, remote, send = row("ep", "128"), row("ep", "128, TCP"), row("tcp", "send, 64 MiB")
+    stream, get = row("vllm-store", "4,000 tokens"), row("store", "get 64 x 2 MiB")
+    reliability, benchmarks = "docs/design/reliability.md", "docs/design/benchmarks.md"
+    killed = f"[From `kill -9` of a rank to the survivors' next step]({reliability}#recovery-time), 4 ranks"
+    cut_off = f"[From the loss of a host's network to the others' next operation]({reliability}#fault-injection)"
+    stepping = "[Dispatch and combine](docs/reference/ep.md#speed), 128 tokens, 2 ranks, shared memory"
+    sending = f"[A send of 64 MiB over TCP]({benchmarks}#large-messages-over-tcp)"
+    paused = "[The pause of a stream whose instance is killed](docs/guides/vllm-store.md), 4,000 tokens"
+    getting = "[Getting 64 blocks of 2 MiB from the store](docs/reference/store.md#speed), over TCP"
+    beside_mpi = (stepping, step), ("The same over TCP", remote), (sending, send)
+    table = [
+        ["case", "result", "for comparison"],
+        [killed, kill["p50"], f"that is the median; the slowest took {kill['max']}"],
+        [cut_off, host["longest time"], "1 s of that is the heartbeat limit"],
+        *([label, cells["serry"], f"{cells['serry/MPI']} times MPI's time"] for label, cells in beside_mpi),
+        [paused, stream["with the store"], f"{stream['without it']} without the store"],
+        [getting, f"{get['serry']} GB/s", f"{get['ratio']} times Mooncake's speed"],
+    ]
+    return (
+        f"{markdown(table)}\nSmall collectives, and most over TCP, are"
+        f" [slower than MPI's]({benchmarks}#where-serry-is-slower-and-why).\n"
+        f"With a core for each rank, the worst case takes {worst_case('main')}.\n"
+        f"With more ranks than cores, it takes {worst_case('shared')}."
+    )
+
+
+def render(page: Path) -> str:
+    """Returns the text of a page with current tables."""
+
+    def block(match: re.Match[str]) -> str:
+        marker, name, part = match.groups("main")
+        if name == "headlines":
+            return f"{marker}{headlines()}\n\n"
+        result, link = load(name), os.path.relpath(RESULTS / f"{name}.json", page.parent)
+        source = f"{result['processor']}, {result['cores']} cores: [commands]({link})."
+        return f"{marker}{markdown(result['tables'][part])}\n{source}\n\n"
+
+    return BLOCK.sub(block, page.read_text())
+
+
+def pages() -> list[Path]:
+    return [ROOT / "README.md", *ROOT.glob("docs/*/*.md"), *ROOT.glob("examples/*/*.md")]
