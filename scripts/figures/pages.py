@@ -51,16 +51,15 @@ def worst_case(part: str) -> str:
 
 def headlines() -> str:
     kill, host = row("failover", NEXT_STEP), row("scenarios", HOST_CUT_OFF)
-    step, remote, send = row("ep", "128"), row("ep", "128, TCP"), row("tcp", "send, 64 MiB")
+    step, remote = row("ep", "128"), row("ep", "128, TCP")
     stream, get = row("vllm-store", "4,000 tokens"), row("store", "get 64 x 2 MiB")
     reliability, benchmarks = "docs/design/reliability.md", "docs/design/benchmarks.md"
     killed = f"[From `kill -9` of a rank to the survivors' next step]({reliability}#recovery-time), 4 ranks"
     cut_off = f"[From the loss of a host's network to the others' next operation]({reliability}#fault-injection)"
     stepping = "[Dispatch and combine](docs/reference/ep.md#speed), 128 tokens, 2 ranks, shared memory"
-    sending = f"[A send of 64 MiB over TCP]({benchmarks}#large-messages-over-tcp)"
     paused = "[The pause of a stream whose instance is killed](docs/guides/vllm-store.md), 4,000 tokens"
     getting = "[Getting 64 blocks of 2 MiB from the store](docs/reference/store.md#speed), over TCP"
-    beside_mpi = (stepping, step), ("The same over TCP", remote), (sending, send)
+    beside_mpi = (stepping, step), ("The same over TCP", remote)
     table = [
         ["case", "result", "for comparison"],
         [killed, kill["p50"], f"that is the median; the slowest took {kill['max']}"],
