@@ -40,7 +40,7 @@ type loop struct {
 	linger        linger
 	runMu         sync.Mutex
 	inCaller      bool // a polling caller holds runMu
-	needsTick     bool // the Handler has received something other than an operation's data, so its Tick must run
+	needsTick     bool // the Handler has received something other than an operation's data or a message, so its Tick must run
 
 	hubs         hubs
 	ready        []uint64 // the IDs of the peers whose pipes have had events
