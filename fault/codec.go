@@ -459,6 +459,11 @@ func (p *holdRelease) code(c *codec) {
 	c.u64(&p.Token)
 }
 
+func (p *withdrawal) code(c *codec) {
+	c.u32(&p.N)
+	c.set(&p.Silent)
+}
+
 func (p *gaveUp) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.text(&p.Why)
@@ -510,7 +515,7 @@ var messageTypes = []wireType{
 	wireTypeOf[livenessQuery](), wireTypeOf[livenessReply](), wireTypeOf[waitQuery](), wireTypeOf[waitReply](), wireTypeOf[forwardedJoin](),
 	wireTypeOf[holdRequest](), wireTypeOf[boundaryCount](), wireTypeOf[holdAt](), wireTypeOf[holdReady](), wireTypeOf[holdRefused](),
 	wireTypeOf[holdRelease](), wireTypeOf[Join](), wireTypeOf[Welcome](), wireTypeOf[Refused](), wireTypeOf[Stale](),
-	wireTypeOf[gaveUp](),
+	wireTypeOf[gaveUp](), wireTypeOf[withdrawal](),
 }
 
 // AppendMsg appends the wire form of m to b.

@@ -45,7 +45,7 @@ func samples() []Msg {
 		forwardedJoin{h, sampleMembers()[0]}, holdRequest{h, 1, SetOf(3)}, boundaryCount{h, 1, 2}, holdAt{h, 1, 2}, holdReady{h, 1, 2}, holdRefused{h, 1, []Nonce{{7}}}, holdRelease{h, 1}, gaveUp{h, "alone"},
 		Join{Member{ID: ID{Slot: -1}, Nonce: Nonce{5}, Host: 3, Addr: []byte{0}}, 8},
 		Welcome{ID{3, 2}, sampleView(), []Group{{ID: 1, Slots: SetOf(0, 3), Absent: SetOf(0), Active: SetOf(3), Version: 9, Cut: 40, Failed: "x"}}, 17, []byte("step 5"), SetOf(3, 5), sampleValue()},
-		Refused{"full"}, Stale{sampleView()},
+		Refused{"full"}, Stale{sampleView()}, withdrawal{3, SetOf(1, 70)},
 	}
 }
 

@@ -171,6 +171,8 @@ func describeMsg(m Msg) string {
 		return "I no longer wait in that Boundary"
 	case holdRelease:
 		return "the join is off: continue"
+	case withdrawal:
+		return fmt.Sprintf("I hear members again; still silent: %v", m.Silent.Slots())
 	case gaveUp:
 		return "I am ending and no longer vote: " + m.Why
 	case Join:

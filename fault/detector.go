@@ -39,7 +39,8 @@ type query struct{ about, peer ID }
 const maxExtensions = 30
 
 func newDetector(e *env) *detector {
-	return &detector{env: e, probes: prober{env: e}, carried: map[int]Time{}}
+	reports := reportTable{withdrawn: map[ID]withdrawal{}}
+	return &detector{env: e, reports: reports, probes: prober{env: e}, carried: map[int]Time{}}
 }
 
 func (d *detector) isDead(id ID) bool {

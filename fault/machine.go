@@ -141,6 +141,7 @@ func (m *Machine) handle(ev Event) {
 		wasSilent := m.detector.onHeard(e.ID)
 		if wasSilent {
 			m.judge.forgiveSlow(e.ID)
+			m.reporter.owesWithdrawal = true
 		}
 	case Carrying:
 		if m.member(e.ID) != nil {
@@ -209,7 +210,7 @@ func (m *Machine) finishStep() []Effect {
 	m.effects = append(others, lastClose...)
 	at := Time(0)
 	due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorum.due(), m.tracer.due(), m.gate.due(), m.admitter.due(),
-		m.arbiter.due(), m.watch.due())
+		m.arbiter.due(), m.watch.due(), m.reporter.due())
 	if due != 0 {
 		at = m.lastStep + max(min(due-m.now, m.longestStep()), 1)
 	}
@@ -296,6 +297,10 @@ func (m *Machine) receive(r Received) {
 				r.From = p.ID
 			}
 		}
+	}
+	if x, ok := r.Msg.(withdrawal); ok {
+		m.detector.reports.withdraw(r.From, x)
+		return
 	}
 	_, asked := r.Msg.(catchUpRequest)
 	if asked {

@@ -166,6 +166,13 @@ type (
 		Token uint64
 	}
 
+	// withdrawal takes back the silences in the sender's reports before number N, except for Silent.
+	// It is valid in any epoch.
+	withdrawal struct {
+		N      uint32
+		Silent Set
+	}
+
 	gaveUp struct { // the sender has ended without a quorum, and votes no more
 		header
 		Why string
@@ -233,6 +240,7 @@ func (holdAt) msg()         {}
 func (holdReady) msg()      {}
 func (holdRefused) msg()    {}
 func (holdRelease) msg()    {}
+func (withdrawal) msg()     {}
 func (gaveUp) msg()         {}
 func (Join) msg()           {}
 func (Welcome) msg()        {}

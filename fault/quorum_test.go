@@ -217,3 +217,41 @@ func TestAStalledLinkIsTheReason(t *testing.T) {
 	l.step(Stalled{ID{2, 1}})
 	require.Contains(t, l.sent[0].Msg.(prepare).Suspects[0].Why, "between rank 2 and rank 0 passes heartbeats but no data")
 }
+
+// During an outage the ranks report each other as silent. Much later a host is lost, and one survivor notices that
+// after the other. The old report of the lost rank must not make this look like a broken link.
+func TestAnOutageLeavesNoEvidenceAgainstHealthyRanks(t *testing.T) {
+	for n := range 18 {
+		last, lost := n%3, n/3%3
+		delayed := (lost + 1 + n/9) % 3
+		forWaitingLabs(t, []int{0, 1, 2}, false, func(l *lab) {
+			l.w.cut(func(p, q *proc) bool { return p.host == last || q.host == last }, 2*simHL)
+			l.w.cut(func(p, q *proc) bool { return true }, 3*simHL/2)
+			l.run(6*simHL + 2000*ms)
+			l.wantAll(3)
+			l.kill(lost)
+			l.run(simHL - 10*ms)
+			l.w.pause(l.rank(delayed), simHL/2)
+			l.run(4 * simHL)
+			for rank := range 3 {
+				if p := l.rank(rank); rank != lost {
+					require.False(l, p.dead, "rank %d: %s", rank, p.ended)
+					require.Len(l, p.m.View().Members, 2)
+				}
+			}
+			l.goOn()
+		})
+	}
+}
+
+func TestAWithdrawalAppliesToOlderReportsThatArriveLater(t *testing.T) {
+	m := testMachine(ID{0, 1}, 0, 1, 2, 3)
+	m.Step(ms, Received{From: ID{1, 1}, Msg: withdrawal{5, SetOf(3)}})
+	passOn := func(n uint32) Set {
+		reports := []report{{From: ID{1, 1}, N: n, Silent: SetOf(0, 3)}}
+		m.Step(ms, Received{From: ID{2, 1}, Msg: reportBatch{header{1}, reports}})
+		return m.detector.reports.byRank[0].Silent
+	}
+	require.Equal(t, SetOf(3), passOn(4))
+	require.Equal(t, SetOf(0, 3), passOn(6))
+}

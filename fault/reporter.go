@@ -12,6 +12,9 @@ type reporter struct {
 	own      report // the latest version of this process's report
 	upToDate Set    // the members that have been sent all reports, except for the changes in reportTable.changed
 	resendAt Time   // when to send all reports again
+
+	owesWithdrawal bool // a silent member is heard again, and the others have not been told
+	withdrawAt     Time // the earliest time of the next withdrawal
 }
 
 func newReporter(e *env, d *detector, j *judge) *reporter {
@@ -41,6 +44,7 @@ func (r *reporter) current() []report {
 func (r *reporter) publish(leader ID, promised Ballot, pendingSince Time) {
 	d := r.detector
 	r.refresh()
+	r.withdraw()
 	if pendingSince != 0 && r.now >= r.resendAt {
 		r.upToDate = r.upToDate.And(d.awaited) // do not resend to members that are unreachable, on whose links the repeats would pile up
 		r.resendAt = r.now + max(5*r.cfg.BallotTimeout, 2*r.backOff(pendingSince))
@@ -68,6 +72,31 @@ func (r *reporter) publish(leader ID, promised Ballot, pendingSince Time) {
 		}
 		r.send(p.ID, reportBatch{r.header(), reports})
 	}
+}
+
+// withdraw tells all members that silences have ended. Any of them may hold an older report, and newer ones go
+// only to proposers. If this process died later, that report would pass for one end of a broken link, and the
+// healthy member at the other end could be evicted.
+//
+// After an outage all members are heard again within moments, so withdrawals are combined.
+func (r *reporter) withdraw() {
+	if !r.owesWithdrawal || r.now < r.withdrawAt {
+		return
+	}
+	r.owesWithdrawal, r.withdrawAt = false, r.now+r.cfg.HeartbeatLimit/4
+	for _, p := range r.view.Members {
+		if p.ID != r.self && r.detector.responsive(p.ID) { // a silent member is told when it is heard again
+			r.send(p.ID, withdrawal{r.own.N, r.own.Silent})
+		}
+	}
+}
+
+// due returns the time of the next withdrawal, or 0.
+func (r *reporter) due() Time {
+	if !r.owesWithdrawal {
+		return 0
+	}
+	return r.withdrawAt
 }
 
 // newEpoch makes the reporter send this process's report again, because the other members drop all requests when a view is installed.

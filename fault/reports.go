@@ -2,6 +2,7 @@ package fault
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 )
 
@@ -13,10 +14,14 @@ type reportTable struct {
 	// reporters are the members that have reported a silence in this epoch, and reported are the members that they named. Both sets only
 	// grow within an epoch. With them, detector.silences can rule out broken links without reading all reports.
 	reporters, reported Set
+
+	// withdrawn has each member's latest withdrawal, since a third member may still pass on an older report.
+	withdrawn map[ID]withdrawal
 }
 
 // store keeps a report, unless the table has a newer one from the same member.
 func (t *reportTable) store(r report) {
+	t.withdrawn[r.From].apply(&r)
 	i, found := slices.BinarySearchFunc(t.byRank, r.From, func(x report, id ID) int { return cmp.Compare(x.From.Slot, id.Slot) })
 	switch {
 	case !found:
@@ -30,6 +35,22 @@ func (t *reportTable) store(r report) {
 	t.summarize(&r)
 }
 
+// withdraw removes the silences that have ended from a member's report.
+func (t *reportTable) withdraw(from ID, w withdrawal) {
+	t.withdrawn[from] = w
+	for i := range t.byRank {
+		if t.byRank[i].From == from {
+			w.apply(&t.byRank[i])
+		}
+	}
+}
+
+func (w withdrawal) apply(r *report) {
+	if r.N < w.N {
+		r.Silent, r.Stalled = r.Silent.And(w.Silent), r.Stalled.And(w.Silent)
+	}
+}
+
 func (t *reportTable) summarize(r *report) {
 	if !none(r.Silent) {
 		t.reporters.Add(r.From.Slot)
@@ -41,6 +62,7 @@ func (t *reportTable) summarize(r *report) {
 // apply. It also drops the silences of ranks that have just joined, because they concerned the previous holders.
 func (t *reportTable) newEpoch(e *env, joined Set) {
 	t.byRank = slices.DeleteFunc(t.byRank, func(r report) bool { return e.member(r.From) == nil })
+	maps.DeleteFunc(t.withdrawn, func(id ID, _ withdrawal) bool { return e.wasEvicted(id) })
 	t.reporters, t.reported = Set{}, Set{}
 	remaining := e.all.Minus(joined)
 	for i := range t.byRank {
