@@ -17,7 +17,7 @@ from servers import VENV, direct, environment, get, needs_vllm
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
-PREVIOUS_RELEASE = "e1505149"
+RELEASES = {"0.2.0": "e1505149", "0.3.0": "c784aaa2"}
 STREAMS = {"chat", "choices", "completion", "response", "message"}
 
 
@@ -164,10 +164,11 @@ def test_a_prefiller_compares_the_model_and_replays_the_time(instances, route, l
     assert prefill("plain", "dated") == (409, "the new instance has another tokenizer or chat template")
 
 
-def test_the_previous_release_of_the_plugin(instances, resume_model, tmp_path):
-    archive = subprocess.run(["git", "archive", f"{PREVIOUS_RELEASE}:bindings/vllm/src"], cwd=ROOT, capture_output=True, timeout=600)
+@pytest.mark.parametrize("commit", RELEASES.values(), ids=RELEASES)
+def test_earlier_releases_of_the_plugin(instances, resume_model, tmp_path, commit):
+    archive = subprocess.run(["git", "archive", f"{commit}:bindings/vllm/src"], cwd=ROOT, capture_output=True, timeout=600)
     if archive.returncode != 0:
-        pytest.skip(f"needs the commit {PREVIOUS_RELEASE}; in a shallow clone, run git fetch --unshallow")
+        pytest.skip(f"needs the commit {commit}; in a shallow clone, run git fetch --unshallow")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True, timeout=600)
     with scripted(tmp_path, {"old": {"model": resume_model}}, package=tmp_path / "serry_vllm") as old:
         for kinds in ("old", "plain"), ("plain", "old"):
