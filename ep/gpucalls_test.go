@@ -145,15 +145,19 @@ func TestGPUReleasedStepLeavesItsDestinationAlone(t *testing.T) {
 		b := randomBatch(13, uint64(w.Rank()), 0, &cfg, 9)
 		must(checkedStep(ctx, buf, b))
 		stepCtx, in, _ := paddedOnGPU(ctx, buf, b)
-		for turn := range 2 {
-			if turn == w.Rank() {
-				must(buf.StartDispatchBatch(stepCtx, in)).Release()
+		zeros, written := make([]byte, len(in.Into.X)), false
+		for range 20 { // the unpack may happen to run before the zeros, even if nothing waits for it
+			for turn := range 2 {
+				if turn == w.Rank() {
+					must(buf.StartDispatchBatch(stepCtx, in)).Release()
+					must(0, gputest.Copy(in.Into.X, zeros))
+				}
+				must(w.Barrier(ctx))
 			}
-			must(w.Barrier(ctx))
+			must(0, finishAbandoned(ctx, buf))
+			written = written || !slices.Equal(zeros, download(in.Into.X))
 		}
-		zeros := make([]byte, len(in.Into.X))
-		must(0, errors.Join(gputest.Copy(in.Into.X, zeros), finishAbandoned(ctx, buf)))
-		if !slices.Equal(zeros, download(in.Into.X)) {
+		if written {
 			return errors.New("the released step has written to its destination")
 		}
 		return nil
