@@ -114,7 +114,9 @@ class Job:
         ).stdout  # fmt: skip
         tests = summary.splitlines()[-1]
         passed, failed, _ = map(int, re.findall(r"\d+", tests))
-        if failed or interrupted and "--- FAIL" in log:
+        if interrupted:  # gotestsum counts the tests that were still running as failures
+            failed -= len(re.findall(r"^=== FAIL: .* \(unknown\)$", log, re.MULTILINE))
+        if failed > 0 or interrupted and "--- FAIL" in log:
             outcome = "failed"
         elif self.process.returncode:
             outcome = "interrupted" if interrupted else "failed"

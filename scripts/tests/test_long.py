@@ -96,6 +96,18 @@ def test_the_budget_ends_a_run():
     assert run("--budget", "90") == run("nothing") == (2, "")
 
 
+@pytest.mark.parametrize("took, state", [("unknown", "interrupted"), ("0.20s", "failed")])
+def test_a_go_test_that_is_stopped_has_not_failed(took, state):
+    Path("report").write_text(f"=== FAIL: ep TestSteps ({took})\nDONE 2 tests, 1 failure in 1s\n")
+    Path("a.sh").write_text("cat report; touch build/began; exec sleep 600")
+    with subprocess.Popen(LONG) as runner:
+        try:
+            eventually(Path("build/began").exists)
+        finally:
+            runner.terminate()
+    assert records()["shell:a.sh"]["state"] == state
+
+
 def test_an_interruption_keeps_results_prints_failures_and_ends_servers():
     Path("test_it.py").write_text(FAILS_AND_HANGS)
     Path("b.sh").write_text(f"exec {sys.executable} -m pytest -p no:cacheprovider -rfE test_it.py")
