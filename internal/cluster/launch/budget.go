@@ -15,7 +15,7 @@ type verdict struct {
 // The values of verdict.futile.
 const (
 	misconfigured = "not restarting it, because its configuration is wrong"
-	jobEnded      = "not restarting it, because its world has ended, and a new one needs a rank that has ended for good"
+	jobEnded      = "not restarting it, because its world has ended, and another rank has finished or has no restart left"
 )
 
 // failure holds the facts about a failed process that decide whether it is excused.

@@ -188,6 +188,9 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 	}
 }
 
+// startAgain is the advice for a replacement whose world has ended.
+const startAgain = "start all ranks again, without SERRY_REJOIN, unless serry run does that"
+
 // latest returns the encoded identity of the world at the rendezvous. If there is none, or only the ended world over, this process proposes
 // a new one. With Config.Rejoin it instead waits for a member to register its world.
 func (f *Finder) latest(ctx context.Context, over []byte) ([]byte, error) {
@@ -198,7 +201,7 @@ func (f *Finder) latest(ctx context.Context, over []byte) ([]byte, error) {
 	defer cancel()
 	b, err := f.store.Get(short, worldKey)
 	if err != nil && short.Err() != nil && ctx.Err() == nil {
-		err = fmt.Errorf("%w: no world has registered at the rendezvous within %v: start all ranks again, without SERRY_REJOIN", errs.ErrAllGone, registrationWait)
+		err = fmt.Errorf("%w: no world has registered at the rendezvous within %v: %s", errs.ErrAllGone, registrationWait, startAgain)
 	}
 	return b, err
 }

@@ -73,8 +73,8 @@ func (s *Seeker) Seek(ctx context.Context, ask func(*mesh.Peer) (done bool, err 
 		storeFailed.observe(storeErr != nil, now)
 		switch {
 		case allGone.length > goneFor:
-			return fmt.Errorf("%w: none of the %d known members has been reachable for %v: start all ranks again, without SERRY_REJOIN (last: %w)",
-				errs.ErrAllGone, len(addrs), goneFor, last)
+			return fmt.Errorf("%w: none of the %d known members has been reachable for %v: %s (last: %w)",
+				errs.ErrAllGone, len(addrs), goneFor, startAgain, last)
 		case storeFailed.length > goneFor && mayLive:
 			return fmt.Errorf("no member can be reached, and the rendezvous store has failed: restart this process: %w", withLast(last, storeErr))
 		}
