@@ -71,6 +71,11 @@ def test_streams_that_survive(engine, tmp_path):
     run(commands, f"(?s){expected}", tmp_path / "output", 2400)
 
 
+def test_a_replacement_trains_the_same_weights(tmp_path):
+    commands = ". build/venv/bin/activate; serry run -n 3 --max-restarts 1 docs/tests/replaced.py"
+    run(commands, r"(?s)(the weights are those of one process.*){3}", tmp_path / "output", 600)
+
+
 def run(commands, expected, log, seconds):
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))} | PRIVATE
     with log.open("w") as output:
