@@ -12,11 +12,10 @@ import sys
 import time
 from pathlib import Path
 
+import serry
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-
-import serry
 
 steps_with_replacement = itertools.count(1)
 
