@@ -42,7 +42,9 @@ FENCED = {
         "entry < st request",
         "st drop < ret",
         "st unkept < ret",
+        "st part < ret",
     ],
+    "sum": ["ld row < ld part"],
     "command": ["entry < st withdrawal", "entry < ld reader", "st withdrawal < ld reader", "entry < st restart"],
 }
 
@@ -85,6 +87,8 @@ def accesses(ptx: str, kernel: str) -> tuple[list[str], list[list[int]]]:
     for i, line in enumerate(lines):
         access = re.fullmatch(r"(ld|st)\.relaxed\.sys\..*// (\w+)", line)
         names.append(" ".join(access.groups()) if access else {"fence.sc.sys;": "fence", "ret;": "ret"}.get(line, "" if i else "entry"))
+        if kernel == "sum" and line.startswith("ld.global.v"):
+            names[-1] = "ld row"
         targets = [lines.index(f"{label}:") for label in re.findall(r"\bbra\S*\s+(\S+);", line)]
         goes_on = i + 1 < len(lines) and not line.startswith(("bra", "ret"))
         successors.append(targets + [i + 1] * goes_on)

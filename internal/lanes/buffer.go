@@ -248,7 +248,6 @@ func (b *Buffer) Reset() (abandoned bool, err error) {
 				b.held[lane] = nil
 			}
 		}
-		b.publishMask()
 	})
 	return abandoned, b.Drain()
 }

@@ -39,7 +39,6 @@ type desk struct {
 	sessions [maxSessions]*Session // by their pages
 	held     [Count]*Session       // the last one that each lane was granted
 	tag      uint64
-	masked   uint8 // from SetMasked
 	err      error // why a lane is out, or must not go on
 }
 
@@ -134,7 +133,6 @@ func (d *desk) Err() error {
 
 // notice sets err, and acts on the first lane that has gone out.
 func (d *desk) notice() {
-	d.publishMask()
 	for s := range d.known {
 		d.err = cmp.Or(d.err, s.unreported())
 	}
@@ -173,22 +171,7 @@ func (d *desk) fail(reason string) {
 
 // SetMasked sets the ranks that Buffer.Mask reports besides those that steps have lacked, also in a replay.
 func (d *desk) SetMasked(ranks uint8) {
-	d.locked(func() {
-		d.masked = ranks
-		d.publishMask()
-	})
-}
-
-// publishMask masks all ranks after an eviction. The GPU may be stalled past its last gate, and would then sum the
-// results that the peers have written for its replacement.
-func (d *desk) publishMask() {
-	mask := uint64(d.masked)
-	for _, s := range d.held {
-		if s != nil && s.end.Load() != nil && errors.Is(*s.end.Load(), pg.ErrEvicted) {
-			mask = 1<<kernels.LaneRanks - 1
-		}
-	}
-	d.pinned.mailboxes[0].Masked.Store(mask)
+	d.locked(func() { d.pinned.mailboxes[0].Masked.Store(uint64(ranks)) })
 }
 
 // locked calls f under the lock, unless the Buffer is closed.

@@ -30,7 +30,8 @@
 //
 // A lane leaves a session between two steps, without waiting. A slow peer can still finish its last sum, because
 // each source has its own room for results and its own copy of the last seal. Seals name their session, which
-// fences a predecessor.
+// fences a predecessor. So does each room: a predecessor that has stalled past its last gate checks that name
+// after it has read the results, and goes out if they may be for its replacement.
 //
 // # Going out
 //

@@ -7,7 +7,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/testing/long"
-	"github.com/serry-project/serry/pg"
 )
 
 func TestModel(t *testing.T) {
@@ -18,18 +17,6 @@ func TestModel(t *testing.T) {
 	output, err := exec.CommandContext(t.Context(), "model/check.sh").CombinedOutput()
 	t.Logf("%s", output)
 	require.NoError(t, err)
-}
-
-func TestEvictionMasksAllRanksWithoutAGate(t *testing.T) {
-	d := &desk{pinned: new(pinned)}
-	d.SetMasked(2)
-	for end, want := range map[error]uint64{nil: 2, pg.ErrEvicted: 255} {
-		d.held[1] = new(Session)
-		d.held[1].end.Store(&end)
-		_, err := d.request()
-		require.NoError(t, err)
-		require.Equal(t, want, d.pinned.mailboxes[0].Masked.Load())
-	}
 }
 
 func FuzzParseCard(f *testing.F) {

@@ -29,6 +29,7 @@ bit withdrawn[4];
 byte kept[16];              /* by owner and reader: the seal of their last combine */
 byte tokens[4];             /* the stamp of the operation whose tokens the outbox holds */
 byte results[16];           /* the same for its results, by owner and source */
+byte partTag[16];           /* the session for which it holds those results */
 
 /* In each rank's page for session 0. */
 byte completing[4];         /* written by the GPU */
@@ -55,6 +56,8 @@ hidden byte p, cut;
 #define READS(r) (MAY_READ(r) && seal[r] == DISPATCH && HAS(serves[r], me) && !withdrawn[r])
 #define ALL_SEALED (SEALED(0) && SEALED(1) && SEALED(2) && SEALED(3))
 #define DROPPED (DROPPED_BY(0) || DROPPED_BY(1) || DROPPED_BY(2) || DROPPED_BY(3))
+#define REUSED_BY(r) (HAS(set, r) && partTag[4 * r + RANK(me)] != session)
+#define REUSED (op % 2 == 0 && MUTATION != 17 && (REUSED_BY(0) || REUSED_BY(1) || REUSED_BY(2) || REUSED_BY(3)))
 #define NEW_VIEW (session == 0 && control[me] != CLOSED && control[me] != known)
 #define SURVIVES (session > 0 || HAS(members, me))
 
@@ -119,6 +122,9 @@ gate:
     for (p : 0 .. N - 1) {
       kept[4 * me + p] = (HAS(serves[me] & ~set, p) && MUTATION != 15 -> 0 : kept[4 * me + p])
     }
+    for (p : 0 .. N) {
+      partTag[4 * me + RANK(p)] = (op % 2 && HAS(set, p) -> session : partTag[4 * me + RANK(p)])
+    }
     serves[me] = set;
     if
     :: session == 0 && HAS(members, me) ->
@@ -138,8 +144,13 @@ gate:
         junk = junk || MUTATION == 8 && HAS(set & halted, p)
       }
       assert(!(junk && SURVIVES)); /* a survivor reads the right data */
-      assert(op % 2 || !junk || admitted) /* so does the sum of an evicted rank, until it is replaced */
+      assert(op % 2 || !junk || REUSED); /* so does the sum of an evicted rank, or it goes out */
+      assert(!(REUSED && SURVIVES))
     }
+    if
+    :: REUSED -> goto out
+    :: else
+    fi;
     if
     :: op < (session -> 2 : OPS) -> op++; goto send
     :: session == 0 && op == OPS -> finished = finished | 1 << me; goto next

@@ -243,12 +243,12 @@ INLINE void report(const LaneParams& p, const Outbox& box, u32 t) {
 // serry_lane_sum has the arithmetic of vec.WeightedSum. It reads the results where their experts' ranks have packed them.
 SERRY_KERNEL(serry_lane_sum, LaneParams) {
   constexpr u32 kTerms = 8; // whose loads are under way together
-  const Outbox& box = own(p);
+  Outbox& box = own(p);
   const u32 set = box.lane.set, pieces = pieces_of(row_bytes(p), kWarpBytes);
   EACH_UNIT(u, p.tokens * pieces) {
     const u32 t = u % p.tokens, at = u / p.tokens * kWarpBytes + 16 * thread(), end = (t + 1) * p.top_k;
     if (at >= row_bytes(p)) continue;
-    u32 sum[8] = {}, v[8];
+    u32 sum[8] = {}, v[8], owners = 0;
     NO_UNROLL for (u32 i = t * p.top_k; i < end; i += kTerms) {
       Packed rows[kTerms] = {};
       u32 weights[kTerms] = {}; // a missing term adds +0, which changes no sum that began with +0
@@ -258,17 +258,21 @@ SERRY_KERNEL(serry_lane_sum, LaneParams) {
         const u32 owner = term.expert / p.local_experts;
         if (owner >= kRanks || !has(set, owner)) continue;
         rows[j] = *global_const<Packed>(result_at(p, box.lane.outbox[owner], p.rank, box.entries[i + j].slot()) + at);
-        weights[j] = term.weight;
+        weights[j] = term.weight, owners |= 1 << owner;
       }
       UNROLL for (u32 j = 0; j < kTerms; j++) {
         unpack<kBF16>(v, rows[j]);
         UNROLL for (u32 n = 0; n < 8; n++) sum[n] = add(sum[n], mul(v[n], weights[j]));
       }
     }
+    if (owners && parts_reused(p, box.lane, owners)) { // all threads that come here write the same values
+      go_out(p, box.lane, kDropped);
+      tell_caller(p, box.lane);
+      UNROLL for (u32 n = 0; n < 8; n++) sum[n] = 0;
+    }
     store(p.out + (u64)t * row_bytes(p) + at, sum, 8, kBF16, 2);
   }
   EACH_ITEM(t, p.tokens) report(p, box, t);
-  if (!blockIdx.x && !threadIdx.x) word(p.outcome, 0) = set;
 }
 
 } // namespace serry_kernels

@@ -67,6 +67,7 @@ struct Outbox {
   u64 seal; // see stamp
   u64 kept[kRanks]; // for each rank, the stamp of the last combine with it; it outlasts the session
   u64 shape, tokens;
+  u64 part_tag[kRanks]; // for each source, the session whose results its part holds
   alignas(128) u32 counts[kMaxExperts];
   Entry entries[kMaxChoices];
   // Peers read nothing below.
@@ -280,6 +281,33 @@ INLINE Problem compare_shapes(const LaneParams& p, Lane& lane, u32 set) {
   return differences ? kShapes : set >> p.ranks ? kFewExperts : kFine;
 }
 
+// claim_parts tells each source's predecessor, before the results that it may still read are overwritten.
+INLINE void claim_parts(const LaneParams& p, const Lane& lane) {
+  EACH_RANK(r) {
+    if (!has(lane.set, r) || own(p).part_tag[r] == lane.tag) continue;
+    STORE(part, own(p).part_tag[r], lane.tag);
+    fence();
+  }
+}
+
+// parts_reused reports whether the results that this thread has read from some ranks may be for a replacement.
+INLINE bool parts_reused(const LaneParams& p, const Lane& lane, u32 owners) {
+  const u64 tag = lane.tag;
+  u64 boxes[kRanks], tags[kRanks], differences = 0;
+  EACH_RANK(r) boxes[r] = outbox_or_own(p, lane, owners, r);
+  fence();
+  EACH_RANK(r) tags[r] = LOAD(part, global_const<Outbox>(boxes[r])->part_tag[p.rank]);
+  EACH_RANK(r) differences |= tags[r] ^ tag;
+  return differences;
+}
+
+// tell_caller clears the lost ranks in the caller's mask, and writes the contributors of a combine.
+INLINE void tell_caller(const LaneParams& p, const Lane& lane) {
+  const u32 lost = lane.out ? kEveryRank : lane.members & ~lane.set;
+  EACH_RANK(r) if (p.active && r < p.ranks && has(lost, r)) word(p.active, r) = 0;
+  if (p.phase == kCombining) word(p.outcome, 0) = lane.set;
+}
+
 // serry_lane_gate is the only kernel that waits.
 SERRY_KERNEL(serry_lane_gate, LaneParams) {
   Lane& lane = own(p).lane;
@@ -289,10 +317,10 @@ SERRY_KERNEL(serry_lane_gate, LaneParams) {
     if (!problem && set != lane.set) shrink(p, lane, set);
     if (!problem && p.phase == kDispatching) problem = compare_shapes(p, lane, set);
     if (problem) go_out(p, lane, problem);
+    if (p.phase == kDispatching) claim_parts(p, lane);
     lane.phase = (p.phase + 1) % 4, lane.missing = ~lane.set;
   }
-  const u32 lost = lane.out ? kEveryRank : lane.members & ~lane.set;
-  EACH_RANK(r) if (p.active && r < p.ranks && has(lost, r)) word(p.active, r) = 0;
+  tell_caller(p, lane);
 }
 
 // serry_lane_mask writes 1 into out for each rank that the host has masked, or that the steps before it have lacked.
