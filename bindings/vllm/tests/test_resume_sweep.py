@@ -22,14 +22,14 @@ STREAMS = {"chat", "choices", "completion", "response", "message"}
 
 
 @contextlib.contextmanager
-def scripted(folder, instances, plugins="serry_resume", package=None):
-    """Gives the URLs of each of some named instances. package replaces the plugin's source."""
+def scripted(folder, instances, plugins="serry_resume", packages=()):
+    """Gives the URLs of each of some named instances. packages replace the installed ones."""
     described = [{"ports": [free_port() for _ in range(3)]} | instance for instance in instances.values()]
     urls = {name: [f"http://127.0.0.1:{port}" for port in d["ports"]] for name, d in zip(instances, described, strict=True)}
     env, log = environment(folder / "packages") | {"VLLM_PLUGINS": plugins, "VLLM_ENABLE_RESPONSES_API_STORE": "1"}, folder / "log"
     (folder / "packages").mkdir(parents=True)
-    if package:
-        (folder / "packages/serry_vllm").symlink_to(package)
+    for package in packages:
+        (folder / "packages" / package.name).symlink_to(package)
     with running([VENV / "bin/python", PROGRAMS / "scripted.py", json.dumps(described)], log, env=env) as server:
         until(lambda: server.poll() is not None or all(get(f"{url}/health") for some in urls.values() for url in some), log.read_text)
         assert server.poll() is None, log.read_text()
@@ -166,11 +166,12 @@ def test_a_prefiller_compares_the_model_and_replays_the_time(instances, route, l
 
 @pytest.mark.parametrize("commit", RELEASES.values(), ids=RELEASES)
 def test_earlier_releases_of_the_plugin(instances, resume_model, tmp_path, commit):
-    archive = subprocess.run(["git", "archive", f"{commit}:bindings/vllm/src"], cwd=ROOT, capture_output=True, timeout=600)
+    archive = subprocess.run(["git", "archive", f"{commit}:bindings"], cwd=ROOT, capture_output=True, timeout=600)
     if archive.returncode != 0:
         pytest.skip(f"needs the commit {commit}; in a shallow clone, run git fetch --unshallow")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True, timeout=600)
-    with scripted(tmp_path, {"old": {"model": resume_model}}, package=tmp_path / "serry_vllm") as old:
+    packages = [tmp_path / "vllm/src/serry_vllm", *tmp_path.glob("python/src/_serry_plugin")]  # 0.2.0 has only the first
+    with scripted(tmp_path, {"old": {"model": resume_model}}, packages=packages) as old:
         for kinds in ("old", "plain"), ("plain", "old"):
             _, lost = fleet(tmp_path, "upgrade", pick(instances | old, *kinds))
             assert not lost
