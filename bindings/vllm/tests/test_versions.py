@@ -23,6 +23,30 @@ from serry_vllm import _backend, _engine, _worker, weights
 print(vllm.__version__)
 """
 
+WAKE_UPS = """
+import sys
+import zmq
+from serry_vllm import register
+from vllm.distributed.device_communicators.shm_broadcast import SpinCondition
+
+register()
+writer, reader = (SpinCondition(reads, zmq.Context(), sys.argv[1]) for reads in (False, True))
+assert reader.busy_loop_s == 0
+while not reader.poller.poll(100):  # until it has subscribed
+    writer.notify()
+for i in range(20000):
+    reader.wait()
+    writer.notify()
+    assert reader.poller.poll(30000), f"wake-up {i} was lost"
+"""
+
+
+@pytest.mark.parametrize("newest", [False, True])
+def test_a_reader_that_does_not_spin_gets_every_wake_up(tmp_path, newest):
+    settings = Settings(str(tmp_path), 1, 2, 2, 30, 30, [], "vllm.v1.worker.cpu_worker.CPUWorker", rank=0)
+    env = environment(*[newest_vllm()] if newest else []) | settings.environment()
+    subprocess.run([VENV / "bin/python", "-c", WAKE_UPS, "ipc://socket"], env=env, cwd=tmp_path, check=True, timeout=600)
+
 
 def test_hooks_of_the_newest_release(tmp_path):
     settings = Settings(str(tmp_path), 1, 2, 2, 30, 30, [], "vllm.v1.worker.cpu_worker.CPUWorker")

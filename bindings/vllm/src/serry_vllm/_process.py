@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import functools
 import multiprocessing
 import pkgutil
 import threading
 import time
 from multiprocessing import resource_tracker
 from typing import Any
+from unittest import mock
+
+import zmq
 
 from . import _hooks
 from ._state import BEAT, Files, Settings
@@ -17,11 +19,25 @@ from ._state import BEAT, Files, Settings
 def install(settings: Settings) -> None:
     _record_shared_memory(settings.files)
     if _hooks.holds(_hooks.SPINNING):
-        # The engine and the worker would spin while they wait for each other, on cores that all belong to the ranks' kernels.
-        condition = pkgutil.resolve_name(_hooks.SPINNING.name.removesuffix(".__init__"))
-        condition.__init__ = functools.partialmethod(condition.__init__, busy_loop_s=0)
+        _stop_spinning()
     if multiprocessing.current_process().name.startswith("EngineCore"):
         threading.Thread(target=_beat_forever, args=(settings.files,), daemon=True).start()
+
+
+def _stop_spinning() -> None:
+    """The engine and the worker would spin while they wait for each other, on cores that the ranks' kernels need.
+
+    vLLM's writer drops a wake-up that closely follows another, and a reader that does not spin then sleeps for 5 s.
+    With CONFLATE, the writer always sends the latest one.
+    """
+    condition = pkgutil.resolve_name(_hooks.SPINNING.name.removesuffix(".__init__"))
+    initialize = condition.__init__
+
+    def without_spinning(self: Any, is_reader: bool, context: Any, *args: Any, **kwargs: Any) -> None:
+        with mock.patch.dict(context.sockopts, {} if is_reader else {zmq.CONFLATE: 1}):
+            initialize(self, is_reader, context, *args, **{"busy_loop_s": 0, **kwargs})
+
+    condition.__init__ = without_spinning
 
 
 def _record_shared_memory(files: Files) -> None:
