@@ -77,6 +77,8 @@ type Config struct {
 	AdminToken string // required by the admin routes
 	AdminOpen  bool   // without a token, the admin routes are open
 	Log        *slog.Logger
+
+	dialer net.Dialer // tests make it fail
 }
 
 // Defaults returns the default configuration, without sources.
@@ -117,7 +119,7 @@ func New(cfg Config) *Proxy {
 		buffered: semaphore.NewWeighted(cfg.MaxBuffered), bodies: semaphore.NewWeighted(bodyQuota(cfg.MaxBuffered)),
 		tokenizing: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))}
 	p.transport = &http.Transport{
-		DialContext:            (&net.Dialer{Timeout: probeTimeout}).DialContext,
+		DialContext:            p.cfg.dial,
 		TLSHandshakeTimeout:    probeTimeout,
 		MaxIdleConnsPerHost:    int(cfg.MaxRequests),
 		IdleConnTimeout:        4 * time.Second, // the engines' servers close idle connections after 5 s

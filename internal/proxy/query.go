@@ -99,7 +99,7 @@ func (f *fleet) post(ctx context.Context, url string, body []byte) (*http.Respon
 // header is the header of the /health response, which carries the plugin's reports.
 func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, header http.Header, err error) {
 	if f.cfg.Router {
-		err = reach(ctx, e.URL)
+		err = f.reach(ctx, e.URL)
 		return []string{""}, either(err == nil, assumedPlugin, nil), err
 	}
 	_, header, err = f.getWithHeader(ctx, e.URL+"/health", true, f.cfg.ProbeTimeout)

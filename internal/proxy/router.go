@@ -4,10 +4,12 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"net"
 	"net/http"
 	"net/url"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/tidwall/gjson"
@@ -26,14 +28,29 @@ const noPluginBehind = noPlugin + ", and a router that passes on its headers"
 // assumedPlugin stands for the answer to a router's health check. Only each answer shows whether it is true.
 var assumedPlugin = http.Header{resume.Header: {resume.Protocol}, resume.NotesHeader: {resume.State}}
 
+// routerDials is how many connections in a row a router must refuse before that counts as a failure.
+const routerDials = 20
+
+// dial connects to an engine. A balancer of connections, such as a Kubernetes Service, passes on the refusal of a dead
+// engine, and chooses again for the next connection.
+func (c *Config) dial(ctx context.Context, network, address string) (conn net.Conn, err error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	for range either(c.Router, routerDials, 1) {
+		if conn, err = c.dialer.DialContext(ctx, network, address); !errors.Is(err, syscall.ECONNREFUSED) {
+			break
+		}
+	}
+	return conn, err
+}
+
 // reach is a router's health check. It only connects, because the router may pass a request to a dead engine.
-func reach(ctx context.Context, address string) error {
+func (f *fleet) reach(ctx context.Context, address string) error {
 	u, err := url.Parse(address)
 	if err != nil {
 		return err
 	}
-	dialer := net.Dialer{Timeout: probeTimeout}
-	conn, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), u.Scheme)))
+	conn, err := f.cfg.dial(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), u.Scheme)))
 	if err != nil {
 		return err
 	}

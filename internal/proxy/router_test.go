@@ -1,10 +1,13 @@
 package proxy
 
 import (
+	"context"
 	"fmt"
 	"net/http"
 	"strings"
+	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -61,6 +64,24 @@ func TestRoutersFailuresConcernOneAttempt(t *testing.T) {
 	r.refused(got, http.StatusBadGateway, "instance_error")
 	require.Equal(t, "false", got.Header.Get("X-Should-Retry"), "each may have been a crash")
 	r.served(r.post(whole))
+}
+
+func TestRouterThatPassesOnRefusedConnections(t *testing.T) {
+	var mu sync.Mutex
+	dials := map[time.Time]int{} // by their deadline, so that checks and requests do not take each other's turns
+	r := start(t, func(c *Config) {
+		c.Router, c.Retries = true, 0
+		c.dialer.ControlContext = func(ctx context.Context, _, _ string, _ syscall.RawConn) error {
+			mu.Lock()
+			defer mu.Unlock()
+			deadline, _ := ctx.Deadline()
+			dials[deadline]++
+			return either[error](dials[deadline] <= 5, syscall.ECONNREFUSED, nil)
+		}
+	}, policy.Plain)
+	r.served(r.post(whole))
+	r.engines[0].Close()
+	r.until(func() bool { return !r.proxy.fleet.ready() })
 }
 
 func TestCrashesBehindARouterCount(t *testing.T) {
