@@ -44,7 +44,7 @@ FENCED = {
         "st unkept < ret",
         "st part < ret",
     ],
-    "sum": ["ld row < ld part"],
+    "sum": ["ld row < ld part", "ld part < st withdrawal"],
     "command": ["entry < st withdrawal", "entry < ld reader", "st withdrawal < ld reader", "entry < st restart"],
 }
 
