@@ -37,7 +37,8 @@ func (c *Config) dial(ctx context.Context, network, address string) (conn net.Co
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	for range either(c.Router, routerDials, 1) {
-		if conn, err = c.dialer.DialContext(ctx, network, address); !errors.Is(err, syscall.ECONNREFUSED) {
+		conn, err = c.dialer.DialContext(ctx, network, address)
+		if !errors.Is(err, syscall.ECONNREFUSED) {
 			break
 		}
 	}
