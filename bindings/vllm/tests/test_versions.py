@@ -34,8 +34,9 @@ writer, reader = (SpinCondition(reads, zmq.Context(), sys.argv[1]) for reads in 
 assert reader.busy_loop_s == 0
 while not reader.poller.poll(100):  # until it has subscribed
     writer.notify()
-for i in range(20000):
-    reader.wait()
+for i in range(200000):
+    while reader.poller.poll(0):
+        reader.wait()
     writer.notify()
     assert reader.poller.poll(30000), f"wake-up {i} was lost"
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import multiprocessing
 import pkgutil
 import threading
@@ -24,18 +25,22 @@ def install(settings: Settings) -> None:
         threading.Thread(target=_beat_forever, args=(settings.files,), daemon=True).start()
 
 
-def _stop_spinning() -> None:
-    """The engine and the worker would spin while they wait for each other, on cores that the ranks' kernels need.
+class _LosslessSocket(zmq.Socket):  # type: ignore[misc]
+    """Ignores the options with which vLLM can drop a wake-up. A reader that does not spin would then sleep for 5 s."""
 
-    vLLM's writer drops a wake-up that closely follows another, and a reader that does not spin then sleeps for 5 s.
-    With CONFLATE, the writer always sends the latest one.
-    """
+    def setsockopt(self, option: int, value: Any) -> None:
+        if option not in (zmq.SNDHWM, zmq.CONFLATE):
+            super().setsockopt(option, value)
+
+
+def _stop_spinning() -> None:
+    """The engine and the worker would spin while they wait for each other, on cores that the ranks' kernels need."""
     condition = pkgutil.resolve_name(_hooks.SPINNING.name.removesuffix(".__init__"))
     initialize = condition.__init__
 
     def without_spinning(self: Any, is_reader: bool, context: Any, *args: Any, **kwargs: Any) -> None:
-        with mock.patch.dict(context.sockopts, {} if is_reader else {zmq.CONFLATE: 1}):
-            initialize(self, is_reader, context, *args, **{"busy_loop_s": 0, **kwargs})
+        lossless = mock.Mock(wraps=context, socket=functools.partial(context.socket, socket_class=_LosslessSocket))
+        initialize(self, is_reader, lossless, *args, **{"busy_loop_s": 0, **kwargs})
 
     condition.__init__ = without_spinning
 
