@@ -150,6 +150,9 @@ func (a *attempt) run() *failure {
 		a.startPrefill(prefillBody)
 	}
 	response, f := a.post(a.ctx, a.decoder, body, &a.memory)
+	if f != nil && errors.Is(f.err, resume.ErrAborted) && a.orphaned() {
+		f = clientGone() // abortDecode has asked for this, so the decoder is not at fault
+	}
 	if f != nil {
 		return a.cause(f)
 	}
@@ -397,7 +400,7 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	if f != nil {
 		return 0, f
 	}
-	if a.outlivesClient && a.http.Context().Err() != nil {
+	if a.orphaned() {
 		return 0, clientGone()
 	}
 	unsure := a.api == responsesAPI && response.Header.Get(resume.NotesHeader) == "" && gjson.GetBytes(answer, "status").Str == "completed"

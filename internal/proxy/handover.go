@@ -29,6 +29,9 @@ func outlivingClient(ctx context.Context) (context.Context, context.CancelFunc) 
 	return context.WithDeadline(context.WithoutCancel(ctx), deadline)
 }
 
+// orphaned reports whether the attempt goes on although its client has disconnected.
+func (a *attempt) orphaned() bool { return a.outlivesClient && a.http.Context().Err() != nil }
+
 // prefillFirst runs a vLLM prefill leg, and returns the request body for the decoder.
 func (a *attempt) prefillFirst(r *request) ([]byte, *failure) {
 	protocol := a.proxy.cfg.Protocol

@@ -69,6 +69,15 @@ func TestNoDecoderIsAskedAfterAFailedPrefill(t *testing.T) {
 
 // The decoder would pull a second time if its connection were closed.
 func TestMooncakeDecodeIsAbortedByItsID(t *testing.T) {
+	t.Run("without the plugin", func(t *testing.T) {
+		checkAbortByID(t, http.StatusOK, `{"choices":[{"finish_reason":"abort"}]}`)
+	})
+	t.Run("with the plugin", func(t *testing.T) {
+		checkAbortByID(t, http.StatusServiceUnavailable, `{"error":{"code":"request_aborted"}}`)
+	})
+}
+
+func checkAbortByID(t *testing.T, status int, body string) {
 	r, aborted, closed := start(t, nil, P, D), make(chan struct{}), make(chan error, 1)
 	d, abort := r.engines[1], sync.OnceFunc(func() { close(aborted) })
 	d.fail(func(w http.ResponseWriter, request *http.Request) {
@@ -81,14 +90,18 @@ func TestMooncakeDecodeIsAbortedByItsID(t *testing.T) {
 		case <-request.Context().Done():
 		}
 		closed <- request.Context().Err()
-		answer(http.StatusOK, jsonType, `{"choices":[{"finish_reason":"abort"}]}`)(w, request)
+		answer(status, jsonType, body)(w, request)
 	})
 	leave := r.leaving(whole)
 	r.until(func() bool { return len(d.requests()) == 1 })
 	leave()
 	require.NoError(t, <-closed)
 	require.Equal(t, "cmpl-id-0", d.requests()[1].body.Get("request_ids.0").Str)
-	r.until(func() bool { return r.get("/decisions/id").Get("status").Int() == statusClientGone })
+	require.NoError(t, r.proxy.Wait(t.Context()))
+	r.until(func() bool { return r.get("/decisions/id").Get("status").Int() != 0 })
+	decision := r.get("/decisions/id")
+	require.NotContains(t, decision.Raw, "the decode instance", "it is blamed for the proxy's own abort")
+	require.EqualValues(t, statusClientGone, decision.Get("status").Int())
 }
 
 // hangingUp is a client that disconnects as soon as it has its answer, before the proxy has finished the request.
