@@ -26,7 +26,7 @@ def install_ray() -> None:
 @pytest.mark.parametrize(
     ("example", "expected"),
     [
-        ("ray_actors.py", r"all 3 ranks were replaced, and ended together"),
+        ("ray_actors.py", r"(?s)step \d+: rank 0 is back.*all 3 ranks were replaced, and ended together"),
         ("ray_train.py", r"result: .*'backend': 'serry', 'ranks': 2, 'resumed': True"),
     ],
 )
