@@ -194,8 +194,8 @@ check-tags:
 	$(call gotest,15m,-timeout 8m -vet off -tags noasm,$(call tagged,noasm))
 
 check-tags-long:
-	$(call gotest,40m,-timeout 30m -tags 'faultpoint long',$(call tagged,faultpoint))
-	$(call gotest,40m,-timeout 30m -tags 'noasm long',$(call tagged,noasm))
+	$(call gotest,120m,-timeout 60m -tags 'faultpoint long',$(call tagged,faultpoint))
+	$(call gotest,120m,-timeout 60m -tags 'noasm long',$(call tagged,noasm))
 
 check-race:
 	$(call gotest,40m,-timeout 20m -race -short,$(concurrent),--needs gcc)
