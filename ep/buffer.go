@@ -69,6 +69,7 @@ type Buffer struct {
 	detourTable route.Table // like table, but with the placement's Shares, if it has any
 
 	weightsName string // the name of the last LoadExperts, or ""
+	layer       int    // one more than the argument of SetLayer
 }
 
 // bufferCore is the state that a Buffer shares with the Buffers derived from it: the group, the memory and the steps in flight. Sharing

@@ -237,11 +237,14 @@ func (e *ErrPoisoned) Error() string {
 	case e.Err != nil:
 		s += "; on this rank: " + e.Err.Error()
 	}
-	if e.everywhere { // the Python package serry.ep recognizes this case by the wording
+	if e.everywhere {
 		s += " (on all ranks)"
 	}
 	return s
 }
+
+// OnAllRanks reports whether every rank has called Handle.Fail with the same text.
+func (e *ErrPoisoned) OnAllRanks() bool { return e.everywhere }
 
 func (e *ErrPoisoned) Unwrap() error { return e.Err }
 
