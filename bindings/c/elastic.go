@@ -203,12 +203,21 @@ func goElasticDerive(id C.serry_elastic, layer C.uint32_t, config C.ep_config_in
 		}
 		p := *r.manager.Placement(int(layer))
 		p.Ranks = r.g.Size()                                    // the private group's size includes the world's unused capacity
-		p.Version = p.Version*elastic.MaxLayers + uint64(layer) // a step then fails if ranks are in different layers
+		p.Version = p.Version*elastic.MaxLayers + uint64(layer) // so that no layer takes another's routing
 		if p.Hosts != nil {
 			p.Hosts = p.Hosts[:p.Ranks]
 		}
-		return r.derive("serry_elastic_derive", config, derived, &p, func(experts []int32) { r.manager.Observe(int(layer), experts) })
+		return r.derive("serry_elastic_derive", config, derived, &p, r.observing(int(layer)))
 	})
+}
+
+// observing returns a layer whose dispatches count towards the loads of a layer of the model, and carry its number.
+func (r *repairer) observing(index int) *layer {
+	l := &layer{observe: func(experts []int32) { r.manager.Observe(index, experts) }}
+	if r.layers > 1 { // a single number would tell nothing, and would turn the comparison of positions off
+		l.number = C.uint64_t(index + 1)
+	}
+	return l
 }
 
 //export goElasticSlots

@@ -15,6 +15,7 @@ static int forked(serry_error *error) {
   error->size = size, error->code = SERRY_ERR_FORK, error->rank = error->peer = -1;
   memcpy(error->text, text, sizeof text);
   if (size >= offsetof(serry_error, may_land) + sizeof error->may_land) error->may_land = 0;
+  if (size > offsetof(serry_error, field)) error->reason = error->on_all_ranks = error->field[0] = 0;
   return SERRY_ERR_FORK;
 }
 

@@ -27,6 +27,7 @@ type layer struct {
 	buf *ep.Buffer
 
 	derived bool
+	number  C.uint64_t            // the default of serry_ep_batch.layer
 	observe func(experts []int32) // counts expert loads; nil unless the layer is from serry_elastic_derive
 	ids     []int32               // scratch for 64-bit expert ids
 }
@@ -199,11 +200,11 @@ func asArgument(err error) error {
 //export goEPDerive
 func goEPDerive(handle C.serry_ep, config C.ep_config_in, derived *C.serry_ep, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
-	return withLayer(handle, e, func(l *layer) error { return l.derive("serry_ep_derive", config, derived, nil, nil) })
+	return withLayer(handle, e, func(l *layer) error { return l.derive("serry_ep_derive", config, derived, nil, &layer{}) })
 }
 
-// derive makes a derived layer. A placement that is not nil replaces that of the config.
-func (l *layer) derive(name string, config C.ep_config_in, derived *C.serry_ep, placement *route.Placement, observe func([]int32)) error {
+// derive completes d as a layer derived from l. A placement that is not nil replaces that of the config.
+func (l *layer) derive(name string, config C.ep_config_in, derived *C.serry_ep, placement *route.Placement, d *layer) error {
 	c, err := read(config)
 	if err = first(err, given(name, "config", config), given(name, "derived", derived)); err != nil {
 		return err
@@ -221,7 +222,8 @@ func (l *layer) derive(name string, config C.ep_config_in, derived *C.serry_ep, 
 	if err != nil {
 		return asArgument(err)
 	}
-	*derived = C.serry_ep(handles.add(&layer{g: l.g, family: l.family, buf: buf, derived: true, observe: observe}))
+	d.g, d.family, d.buf, d.derived = l.g, l.family, buf, true
+	*derived = C.serry_ep(handles.add(d))
 	if *derived == 0 {
 		return errHandles
 	}

@@ -8,6 +8,7 @@ import "C"
 import (
 	"cmp"
 	"errors"
+	"math"
 	"runtime"
 	"unsafe"
 
@@ -122,6 +123,7 @@ func (l *layer) dispatch(batch C.ep_batch_in, id *C.serry_ep_step, located bool)
 		in = ep.Batch{Invalid: errOutdated}
 	}
 	in.Located = located
+	l.buf.SetLayer(int(min(cmp.Or(b.layer, l.number), math.MaxInt32)) - 1)
 	h, err := l.buf.StartDispatchBatch(l.context(), in)
 	if err != nil {
 		l.g.reflectLocal(lossEpoch(err))

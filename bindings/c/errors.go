@@ -163,8 +163,13 @@ func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 		e.peer, e.epoch = C.int32_t(source.Rank), C.uint64_t(source.Epoch)
 	case errors.As(err, &step):
 		e.peer = C.int32_t(step.Rank)
+		e.reason, e.on_all_ranks = C.uint32_t(step.Reason), flag(step.OnAllRanks())
 	case errors.As(err, &mismatch):
 		e.peer = C.int32_t(mismatch.Rank)
+		e.reason = C.uint32_t(ep.ReasonMismatch)
+		put(e.field[:], mismatch.Field)
+	case errors.Is(err, lanes.ErrFailed):
+		e.reason = C.uint32_t(ep.ReasonInput)
 	}
 	text := strings.ReplaceAll(err.Error(), context.DeadlineExceeded.Error(), "timed out")
 	var b *bug.Error

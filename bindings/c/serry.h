@@ -1,7 +1,6 @@
 /* serry.h: groups of processes that keep answering while members die and come back.
  *
- * This header and serry_engine.h, which it includes, are all that a binding needs: every function is plain C, and no macro does
- * anything that a declaration could not.
+ * Every function is plain C, and a binding needs no macro. This header includes serry_engine.h.
  *
  * Handles. A world (this process's membership), a group, a piece of work are numbers, 0 is none. A handle that is over is
  * refused with SERRY_ERR_HANDLE, never used for another object.
@@ -9,8 +8,7 @@
  * Structs. The first field of each is its size in bytes, set by the caller (SERRY_INIT does): a library that is older or newer
  * than the caller's header reads and writes only what both know. Fields that are zero mean their default.
  *
- * Errors. A function returns SERRY_OK or a code > 0; then it fills the caller's serry_error, if that is not NULL. There is no
- * errno, and nothing to free.
+ * Errors. A function returns SERRY_OK, or a code > 0 and fills the caller's serry_error, if any. Nothing needs freeing.
  *
  * Time. Durations are int64_t nanoseconds. 0 is the default of what is called, and no function waits for another rank without a deadline.
  *
@@ -96,6 +94,9 @@ typedef struct serry_error {
   uint64_t lost[SERRY_MAX_RANKS / 64]; /* RANK_LOST: bit r is rank r of the group */
   char text[1024];   /* one sentence, what to do included; ends with 0 */
   uint64_t may_land; /* transfers: 1 if writes of the failed batch may still reach the peer's memory */
+  uint32_t reason;   /* why a step of experts has failed: see serry_reasons.h */
+  uint32_t on_all_ranks; /* 1: every rank has called serry_ep_fail with the same text */
+  char field[32];    /* what differs between the ranks in a step, such as "Layer" or "Hidden"; ends with 0 */
 } serry_error;
 
 /* ---- element types and reductions; the numbers are those of the wire ---- */
@@ -316,8 +317,7 @@ typedef struct serry_group_config {
   uint64_t existing;       /* not 0, with a name: a replacement only looks for the group, and gets the handle 0 if it has none */
 } serry_group_config;
 
-/* serry_group_new makes a group of some ranks of the parent, [count], in any order: in the group they are numbered as in the
- * parent. config may be NULL. */
+/* serry_group_new makes a group of some ranks of the parent, [count], numbered in the parent's order. config may be NULL. */
 SERRY_API int serry_group_new(serry_group parent, const int32_t *ranks, uint32_t count, const serry_group_config *config,
                               serry_group *group, serry_error *error);
 
@@ -493,6 +493,7 @@ typedef struct serry_ep_batch {
   const int32_t *renumber;  /* [renumber_count] or NULL: for each id that the program uses, the layer's expert, or -1 */
   uint64_t renumber_count;
   const struct serry_ep_destination *into; /* not NULL: GPU memory for the received rows (serry_gpu.h) */
+  uint64_t layer; /* one more than the number of the model's layer (0 to 65534), which the ranks compare; 0: none */
 } serry_ep_batch;
 
 typedef struct serry_ep_block { /* the rows of one expert */
@@ -577,8 +578,7 @@ SERRY_API void serry_free(void *memory);
 SERRY_API const char *serry_version(void);
 SERRY_API int serry_abi(void);
 
-/* serry_status copies what `serry status --json` says of the world, 0 included, and returns how many bytes that takes; with less
- * room nothing is copied. 0: an error. */
+/* serry_status copies the output of `serry status --json` if it fits, and returns its size with the final 0. 0: an error. */
 SERRY_API size_t serry_status(serry_group world, char *to, size_t capacity, serry_error *error);
 
 /* serry_set_interrupt has check called about every 100 ms by each thread that waits in a call of this library. If it returns

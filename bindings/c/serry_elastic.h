@@ -73,6 +73,7 @@ SERRY_API int serry_elastic_new(serry_ep ep, const serry_elastic_config *config,
 SERRY_API int serry_elastic_sync(serry_elastic elastic, serry_elastic_status *status, serry_error *error);
 
 /* serry_elastic_derive is serry_ep_derive with the present placement of a layer. Its dispatches count towards that layer's loads.
+ * If there are several layers, they also carry its number, unless serry_ep_batch.layer gives another.
  * A step on the original layer fails with SERRY_ERR_STEP once an active rank lacks an expert of its placement. */
 SERRY_API int serry_elastic_derive(serry_elastic elastic, uint32_t layer, const serry_ep_config *config, serry_ep *derived,
                                    serry_error *error);

@@ -57,10 +57,10 @@ class Steps(serry.ep.Buffer):
     def _new_link(self, lanes: Lanes | None) -> Link:
         return Link(lanes, self._channel.backend, sum(1 << rank for rank in self._members) & 255, drains=not self._own_world)
 
-    def _start(self, shape: Any, ids: torch.Tensor, **pointers: Any) -> serry.ep.Handle:
+    def _start(self, shape: Any, ids: torch.Tensor, layer: int, **pointers: Any) -> serry.ep.Handle:
         if self.renumbering is not None:
             pointers |= {"renumber": self.renumbering, "renumber_count": len(self.renumbering)}
-        return super()._start(shape, ids if self.routing is None else self.routing, **pointers)
+        return super()._start(shape, ids if self.routing is None else self.routing, layer, **pointers)
 
 
 @dataclass(frozen=True)

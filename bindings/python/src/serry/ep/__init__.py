@@ -10,10 +10,10 @@ Tensors may be in host or GPU memory. docs/reference/ep-torch.md is the manual.
 
 from ._base import Policy
 from ._buffer import Buffer
-from ._errors import Rerun, StepFailed
+from ._errors import Reason, Rerun, StepFailed
 from ._exact import in_blocks
 from ._handle import Handle
 from ._kernels import Config, EventOverlap
 from ._repair import NoRoom, Repair, RepairStatus
 
-__all__ = ["Buffer", "Config", "EventOverlap", "Handle", "NoRoom", "Policy", "Repair", "RepairStatus", "Rerun", "StepFailed", "in_blocks"]
+__all__ = ["Buffer", "Config", "EventOverlap", "Handle", "NoRoom", "Policy", "Reason", "Repair", "RepairStatus", "Rerun", "StepFailed", "in_blocks"]

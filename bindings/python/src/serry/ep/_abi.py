@@ -42,6 +42,9 @@ class Error(_Sized):
         *_fields(c_uint64, "sequence epoch"),
         ("lost", _Ranks),
         ("text", c_char * 1024),
+        ("may_land", c_uint64),
+        *_fields(c_uint32, "reason on_all_ranks"),
+        ("field", c_char * 32),
     ]
 
 
@@ -78,6 +81,7 @@ class Batch(_Sized):
         ("renumber", POINTER(c_int32)),
         ("renumber_count", c_uint64),
         ("into", POINTER(Destination)),
+        ("layer", c_uint64),
     ]
 
 

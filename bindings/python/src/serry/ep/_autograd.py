@@ -6,7 +6,6 @@ The exchanges have run, or started, before these functions put their results int
 from __future__ import annotations
 
 import functools
-import re
 from collections.abc import Callable
 from typing import Any
 
@@ -14,7 +13,7 @@ import torch
 from torch.distributed import DistBackendError
 
 from . import _abi
-from ._errors import LostSinceForward, StepFailed, loss
+from ._errors import LostSinceForward, Reason, StepFailed, loss
 from ._handle import Handle
 
 _Gradients = tuple[torch.Tensor | None, ...]
@@ -50,14 +49,15 @@ def _exchanging(handle: Handle) -> Callable[[Callable[..., _Gradients]], Callabl
             channel.gradients.ranks = 0  # the program must start the step over
             if not isinstance(error, StepFailed):
                 raise
-            if "stale routing" in (text := str(error)):
+            if error.reason == Reason.STALE_ROUTING:
                 agreed = channel.agreed_ranks(handle._step.shape.experts)
                 if lost := ranks & ~_abi.mask(agreed.active):
                     raise loss(LostSinceForward, "after the forward pass (stale routing); repeat it", lost, agreed.epoch) from None
-            if not re.search("(the lowest|a lower) rank", text):  # the ranks have not made different calls
+            if error.reason != Reason.MISMATCH:  # the ranks have not made different calls
                 raise
             cause = "the ranks run different backward passes, probably because requires_grad of x or topk_weights differs between them"
-            raise StepFailed(f"{text.partition(' (check ')[0]}: {cause}", error.rank) from None
+            error.args = (f"{str(error).partition(' (check ')[0]}: {cause}",)
+            raise
 
     return lambda backward: functools.partial(run, backward)
 

@@ -105,6 +105,7 @@ class Buffer(BufferBase):
         *,
         num_experts: int | None = None,
         do_expand: bool = False,
+        layer: int | None = None,
     ) -> tuple[Tokens, torch.Tensor | None, torch.Tensor | None, list[int] | None, Handle, EventOverlap]:
         """Sends each token once to each rank that computes any of its experts. Rows arrive in the order (source rank, token).
 
@@ -115,6 +116,7 @@ class Buffer(BufferBase):
                 counts are the sums of the ranks' num_tokens_per_expert, or None without that.
             num_worst_tokens: if not 0, the outputs are padded to so many rows.
             do_expand: give one row for each token and expert, grouped by expert and padded with zeros to expert_alignment.
+            layer: as in :meth:`run`. The handle keeps it for its later dispatches.
 
         Returns:
             The rows; their experts as indexes into :meth:`local_experts`, with -1 for those of other ranks (None with do_expand);
@@ -127,14 +129,14 @@ class Buffer(BufferBase):
                 raise RuntimeError(_graphs.NOT_A_BREAK)
             experts = self._experts(num_experts if num_experts or num_tokens_per_expert is None else len(num_tokens_per_expert))
             options = {"num_experts": experts, "expert_alignment": expert_alignment, "do_expand": do_expand}
-            run = functools.partial(self._replay_without_blocks, **options)
+            run = functools.partial(self._replay_without_blocks, layer=layer, **options)
             received, local_ids, row_weights, cell = _worst_case.dispatch(run, x, topk_idx, topk_weights, num_worst_tokens, do_expand)
             return received, local_ids, row_weights, [], cell, EventOverlap()
         if handle is not None:
-            return self._dispatch_again(x, handle, topk_idx, topk_weights)
+            return self._dispatch_again(x, handle, topk_idx, topk_weights, layer)
         try:
             rows, scales = _checks.tokens(x, on=self._only_on)
-            on = rows.device
+            on, number = rows.device, _checks.layer(layer)
             if num_experts is None and num_tokens_per_expert is not None:
                 num_experts = len(_checks.tensor("num_tokens_per_expert", num_tokens_per_expert, _checks.IDS, "experts"))
             experts, announced = self._experts(num_experts), None
@@ -156,7 +158,7 @@ class Buffer(BufferBase):
             self._channel.layer(shape)
         except ValueError as error:
             self._refuse(error)
-        handle = self._start(shape, ids, **{"extra": pointer(announced)} | _rows.pointers(shape, rows, scales, weights))
+        handle = self._start(shape, ids, number, **{"extra": pointer(announced)} | _rows.pointers(shape, rows, scales, weights))
         got = handle._receive()
         if 0 < worst < got.rows:
             self._channel.retire(before=handle._step)
@@ -191,17 +193,17 @@ class Buffer(BufferBase):
             wanted, (torch.arange(self.group_size, device=rows.device) * experts + self.group_size - 1) // self.group_size, -1
         )
 
-    def _start(self, shape: Shape, ids: torch.Tensor, **pointers: Any) -> Handle:
+    def _start(self, shape: Shape, ids: torch.Tensor, layer: int, **pointers: Any) -> Handle:
         if shape.layout == _abi.PADDED:  # its handle keeps the ids on the host, so that it holds no GPU memory for them
             ids = self._channel.fetch(ids)
         elif not ids.is_cpu:  # the library fetches them in a wait that it needs anyway, which also covers this copy for the handle
             _checks.not_capturing(ids)
             ids = ids.clone()
-        batch = _abi.Batch(tokens=ids.shape[0], experts64=pointer(ids), **pointers)
-        return Handle(self._channel, self._channel.start(shape, batch), ids)
+        batch = _abi.Batch(tokens=ids.shape[0], experts64=pointer(ids), layer=layer, **pointers)
+        return Handle(self._channel, self._channel.start(shape, batch), ids, layer)
 
     def _dispatch_again(
-        self, x: Tokens, handle: Handle, topk_idx: Any, topk_weights: Any
+        self, x: Tokens, handle: Handle, topk_idx: Any, topk_weights: Any, layer: Any
     ) -> tuple[Tokens, None, torch.Tensor | None, None, Handle, EventOverlap]:
         try:
             if topk_idx is not None:
@@ -214,6 +216,7 @@ class Buffer(BufferBase):
             shape = _rows.shape_of(old.layout, rows, scales, self._experts(old.experts), old.top_k, old.renormalise)
             shape = shape._replace(align=old.align, extra_bytes=0 if weights is None or old.layout == _abi.PER_RANK else 4 * old.top_k)
             self._channel.layer(shape)
+            handle._layer = _checks.layer(layer) or handle._layer
         except ValueError as error:
             self._refuse(error)
         handle._step = handle._restart(shape, **_rows.pointers(shape, rows, scales, weights))
@@ -294,6 +297,7 @@ class Buffer(BufferBase):
         return_recv_hook: bool = False,
         *,
         rows_per_expert: int | None = None,
+        layer: int | None = None,
     ) -> tuple[Tokens, torch.Tensor, Handle, EventOverlap, Hook | None]:
         """Sends each token to each of its experts. An expert's rows arrive in the order (source rank, token).
 
@@ -304,13 +308,14 @@ class Buffer(BufferBase):
             return_recv_hook: return without waiting for the other ranks. The outputs are valid once the hook has been called,
                 and it is the hook that raises for bad input.
             rows_per_expert: the size of each block, if not ranks * num_max_dispatch_tokens_per_rank.
+            layer: as in :meth:`run`. Steps in kernels do not compare it, and warn.
 
         Returns:
             [local experts, ranks * num_max_dispatch_tokens_per_rank, hidden], with its scales if use_fp8; int32 [local experts], the
             number of rows at the start of each block; the handle; an event; and the hook or None. Padding is not initialised and takes
             no memory, unless x requires a gradient: then it is zero.
         """
-        options = _padded.Options(use_fp8, round_scale, use_ue8m0, cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats)
+        options = _padded.Options(use_fp8, round_scale, use_ue8m0, cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats, layer)
         captured, limit = _graphs.capturing(x), num_max_dispatch_tokens_per_rank
 
         def checked() -> tuple[_padded.Request, _lane_steps.Watch]:
@@ -347,7 +352,7 @@ class Buffer(BufferBase):
         """Starts a low-latency dispatch. Its rows and counts are valid when the handle's step is complete."""
         local, ue8m0, column_major = request.local, request.options.use_ue8m0, self._column_major_scales
         to = None if request.rows.is_cpu else _padded.Destination(request, column_major and not ue8m0)
-        handle = self._start(shape, request.ids, x=pointer(request.rows), into=to and to.into)
+        handle = self._start(shape, request.ids, request.layer, x=pointer(request.rows), into=to and to.into)
         step, handle._rows = handle._step, (local, request.block)
         if to is None:
             step.reserve()
@@ -528,6 +533,8 @@ class Buffer(BufferBase):
         topk_weights: torch.Tensor | None,
         experts: Callable[[torch.Tensor, list[int]], torch.Tensor],
         num_experts: int | None = None,
+        *,
+        layer: int | None = None,
     ) -> tuple[torch.Tensor, Handle]:
         """Dispatches, calls the experts and combines; under the policy "rerun", again whenever a rank is lost.
 
@@ -538,12 +545,14 @@ class Buffer(BufferBase):
                 result, and has no gradient.
             experts: gets [rows, hidden], grouped by expert, and the number of rows for each of :meth:`local_experts`. It returns one
                 result for each row, of any width and type that all ranks share. If it raises, the step fails on all ranks.
+            layer: the number of the model's layer, from 0 to 65,534. All ranks give one, or none does. A rank whose
+                number differs from the majority's is evicted. Without a majority, the step fails on all ranks.
 
         Returns:
             [tokens, hidden], and the handle, which reports the missing experts.
         """
         try:
-            rows = _checks.rows(x, on=self._only_on)
+            rows, number = _checks.rows(x, on=self._only_on), _checks.layer(layer)
             ids = _checks.topk_idx(topk_idx, rows.shape[0], rows.device)
             weights = None if topk_weights is None else _checks.weights(topk_weights, *ids.shape, on=rows.device)
             shape = _rows.shape_of(_abi.BY_EXPERT, rows, None, self._experts(num_experts), ids.shape[1], self._renormalise)
@@ -552,7 +561,7 @@ class Buffer(BufferBase):
             self._refuse(error)
         while True:
             with contextlib.suppress(Rerun):
-                return self._run_once(self._start(shape, ids, x=pointer(rows)), rows, weights, experts)
+                return self._run_once(self._start(shape, ids, number, x=pointer(rows)), rows, weights, experts)
 
     def _run_once(
         self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor | None, experts: Callable[[torch.Tensor, list[int]], torch.Tensor]

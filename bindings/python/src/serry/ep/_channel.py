@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import array
 import contextlib
 import ctypes
 import enum
@@ -19,12 +18,13 @@ import torch
 from torch.distributed import DistBackendError
 
 from .. import _graphs, _native
-from ..errors import Code, Evicted, RankLost
+from ..errors import Evicted, RankLost
 from . import _abi, _checks
 from ._abi import Owned, pointer
-from ._errors import Rerun, StepFailed, detached, exception, reason, report
+from ._errors import Reason, Rerun, StepFailed, detached, exception, reason, report
 from ._gradients import Unreduced
 from ._lanes import Link
+from ._outcome import Outcome
 from ._sums import SumMemory
 
 #: How many steps the library has in flight.
@@ -81,33 +81,6 @@ class Settings(NamedTuple):
 
 Layers = dict[tuple[Shape, bool], int]
 """The serry_ep for each shape, strict or not."""
-
-
-class Outcome:
-    """What a combine reports beside its sums. Few callers look, so its tensors are made on demand."""
-
-    def __init__(self, tokens: int, top_k: int, device: torch.device) -> None:
-        self._shape, self._device = (tokens, top_k), device
-        self.result = _abi.Result()
-        self.missing, self.lost = array.array("i", [0]) * (tokens * top_k + 1), array.array("f", [0]) * tokens
-
-    def output(self, sums: torch.Tensor) -> _abi.Output:
-        """Returns the serry_ep_output that fills this object and the sums."""
-        missing, count = self.missing.buffer_info()
-        return _abi.Output(y=pointer(sums), lost_mass=self.lost.buffer_info()[0], missing_experts=missing, marked=missing + 4 * count - 4)
-
-    @property
-    def differentiated(self) -> bool:
-        """Whether any rank has put this combine into its graph. The library writes that behind the missing experts."""
-        return bool(self.missing[-1])
-
-    @property
-    def missing_experts(self) -> torch.Tensor:
-        return _abi.copy(torch.empty(self._shape, dtype=torch.int32, device="cpu"), self.missing.buffer_info()[0]).to(self._device)
-
-    @property
-    def lost_weight(self) -> torch.Tensor:
-        return _abi.copy(torch.empty(self._shape[0], dtype=torch.float32, device="cpu"), self.lost.buffer_info()[0]).to(self._device)
 
 
 class State(enum.IntEnum):
@@ -169,8 +142,7 @@ class Channel:
         """Ends a step without a combine. It returns an error unless all ranks do, as in a backward pass."""
         if not self.library.serry_ep_fail(step, why, self._error):
             return None
-        by_all = self._error.code == Code.STEP and self._error.text.endswith(b"(on all ranks)")
-        return None if by_all else self._exception()
+        return None if self._error.on_all_ranks else self._exception()
 
     def _exception(self) -> Exception:
         error = exception(self._error, self.settings.policy == _abi.RERUN)
@@ -329,7 +301,7 @@ class Channel:
         """Takes the place of a dispatch: the step fails on all ranks."""
         with contextlib.suppress(RankLost):
             self.start(Shape(), _abi.Batch(invalid=_text(why))).receive()
-        raise self.failure(why)
+        raise self.failure(why, Reason.INPUT)
 
     def refuse_later(self, why: str) -> Step:
         """Takes the place of a dispatch with a hook. The hook raises, as on the other ranks, so that all start the same steps."""
@@ -344,9 +316,10 @@ class Channel:
             self.refuse(why)
         steps[0].fail(why)
 
-    def failure(self, why: str) -> StepFailed:
+    def failure(self, why: str, kind: Reason) -> StepFailed:
         """Returns the exception for a step that this rank has given up."""
-        return StepFailed(f"serry.ep: group rank {self.backend.rank()} failed the step: {why}", self.backend.rank())
+        rank = self.backend.rank()
+        return StepFailed(f"serry.ep: group rank {rank} failed the step: {why}", rank, kind)
 
     def uncombined(self) -> list[Step]:
         return [step for step in self.steps if step.state < State.COMBINING]
@@ -565,15 +538,17 @@ class Step:
 
     def fail(self, why: str) -> NoReturn:
         """Takes the place of a combine: the step fails on all ranks."""
-        self.error = self.channel.failure(why)
-        self.abandon(why)
+        self.error = error = self.channel.failure(why, Reason.FAILED)
+        error.on_all_ranks = self.abandon(why)
         raise detached(self.error)
 
-    def abandon(self, why: str) -> None:
-        """Ends the step without a combine. Ranks that combine it get StepFailed."""
+    def abandon(self, why: str) -> bool:
+        """Ends the step without a combine, and returns whether all ranks have. Ranks that combine it get StepFailed."""
+        outcome = _abi.Error()  # a failure of the group shows in the next call
         if self.state < State.COMBINING:
-            self.channel.library.serry_ep_fail(self.handle, _text(why), None)  # a failure of the group shows in the next call
+            self.channel.library.serry_ep_fail(self.handle, _text(why), outcome)
         self._release()
+        return bool(outcome.on_all_ranks)
 
     def _release(self) -> None:
         if self.state != State.OVER:

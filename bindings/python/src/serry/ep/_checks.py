@@ -44,6 +44,11 @@ def target(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int |
     return value
 
 
+def layer(value: Any) -> int:
+    """Returns serry_ep_batch.layer for a layer number or None."""
+    return 0 if value is None else number("layer", value, 0, 65534) + 1
+
+
 def number(name: str, value: Any, low: int, high: int = (1 << 31) - 1) -> int:
     try:
         if low <= (n := operator.index(value)) <= high:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import re
 from typing import TypeVar
 
@@ -15,13 +16,54 @@ from . import _abi
 _Error = TypeVar("_Error", bound=BaseException)
 
 
+class Reason(enum.IntEnum):
+    """Why a step has failed. The numbers are those of ``serry_reasons.h``, which explains them.
+
+    UNCOVERED is an expert without a live replica. INPUT is a bad argument of a dispatch, or any mistake in a step
+    in kernels. FAILED means that a rank gave no results: its experts raised, or its combine was bad or skipped.
+    """
+
+    NONE = 0
+    TOO_MANY_TOKENS = 1
+    INVALID_EXPERT = 2
+    SHAPE = 3
+    UNCOVERED = 4
+    OVERFLOW = 5
+    CORRUPT = 6
+    FAILED = 7
+    RELEASED = 8
+    CONFIG = 9
+    MISMATCH = 10
+    MEMORY = 11
+    STALE_ROUTING = 12
+    DTYPE = 13
+    INPUT = 14
+
+    @classmethod
+    def _missing_(cls, value: object) -> Reason:
+        return cls.NONE
+
+
 class StepFailed(DistBackendError, ValueError):  # type: ignore[misc]
     """A rank had bad input or could not do its part. All ranks get this for the same step, and the next step works."""
 
-    def __init__(self, text: str = "", rank: int | None = None) -> None:
+    def __init__(
+        self,
+        text: str = "",
+        rank: int | None = None,
+        reason: Reason = Reason.NONE,
+        field: str | None = None,
+        on_all_ranks: bool = False,
+    ) -> None:
         super().__init__(text)
         self.rank = rank
         """The rank of the group that the error is about."""
+        self.reason = reason
+        """Why the step has failed."""
+        self.field = field
+        """With Reason.MISMATCH, what differs between the ranks, such as "Layer", "position" or "Hidden"."""
+        self.on_all_ranks = on_all_ranks
+        """With Reason.FAILED, whether every rank has given the step up with the same message."""
 
 
 class Rerun(RankLost):
@@ -30,6 +72,9 @@ class Rerun(RankLost):
 
 class LostSinceForward(StepFailed, RankLost):
     """A backward pass cannot use the routing of its forward pass, because a rank was lost in between."""
+
+    def __init__(self, text: str = "", rank: int | None = None) -> None:
+        super().__init__(text, rank, Reason.STALE_ROUTING)
 
 
 def detached(error: _Error) -> _Error:
@@ -94,7 +139,8 @@ def exception(error: _abi.Error, rerun: bool) -> Exception:
         if policies := re.search(r"has Policy (\w+), the lowest rank has (\w+)", text):
             theirs, lowest = (_POLICIES.get(name, name) for name in policies.groups())
             text = f"{text[: policies.start()]}has on_failure={theirs}, but the lowest rank has {lowest}"
-        return StepFailed(text, error.peer if error.peer >= 0 else None)
+        rank, field = error.peer if error.peer >= 0 else None, error.field.decode() or None
+        return StepFailed(text, rank, Reason(error.reason), field, bool(error.on_all_ranks))
     if code in (Code.RANK_LOST, Code.EVICTED):
         facts = {"code": code, "text": text, "lost": _abi.mask(error.lost), "epoch": error.epoch, "rank": error.rank, "peer": error.peer}
         if rerun and code == Code.RANK_LOST:

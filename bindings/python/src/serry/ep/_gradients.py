@@ -14,7 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..errors import RankLost
 from . import _abi
-from ._errors import StepFailed, loss
+from ._errors import Reason, StepFailed, loss
 
 _WARNING = (
     "serry.ep: each replica of an expert has only the gradient of its own rows, so the replicas drift apart. "
@@ -73,11 +73,13 @@ def reduce(channel: Any, experts: int, local: list[int], parameters: Any, slots:
     table, work = gather(channel.backend, [bool(refusal), len(gradients), *map(set(local).__contains__, range(experts))])
     for rank, (refused, *_) in enumerate(table):
         if refused:
-            raise StepFailed(f"serry.ep: reduce_gradients has bad input on group rank {rank}: {refusal or 'see its error'}", rank)
+            text = f"serry.ep: reduce_gradients has bad input on group rank {rank}: {refusal or 'see its error'}"
+            raise StepFailed(text, rank, Reason.INPUT)
     holders = [[e for e, has in enumerate(row[2:]) if has] for row in table]
     counts = {row[1] for row, held in zip(table, holders, strict=True) if held}
     if len(counts) > 1:
-        raise StepFailed(f"serry.ep: the ranks pass different numbers of trained parameters to reduce_gradients: {sorted(counts)}")
+        text = f"serry.ep: the ranks pass different numbers of trained parameters to reduce_gradients: {sorted(counts)}"
+        raise StepFailed(text, None, Reason.MISMATCH, "parameters")
     took_part |= work.active
     for i in range(max(counts, default=0)):
         work = sum_replicas(channel.backend, holders, gradients[i] if local else [])

@@ -12,8 +12,9 @@ import torch
 from ..errors import Code, Failure, RankLost, ranks_of
 from . import _abi, _tables
 from ._abi import Owned, pointer
-from ._channel import Channel, Outcome, Shape, State, Step
-from ._errors import Rerun, StepFailed, reason
+from ._channel import Channel, Shape, State, Step
+from ._errors import Reason, Rerun, StepFailed, reason
+from ._outcome import Outcome
 
 _STALE = "handle is stale: its step is over, and a later dispatch is waiting for its combine"
 
@@ -28,8 +29,9 @@ class Handle:
 
     __slots__ = ("__dict__", "__weakref__", "_link")  # _without_link shares all that is in __dict__
 
-    def __init__(self, channel: Channel, step: Step, ids: torch.Tensor) -> None:
+    def __init__(self, channel: Channel, step: Step, ids: torch.Tensor, layer: int = 0) -> None:
         self._channel, self._step = channel, step
+        self._layer = layer  # serry_ep_batch.layer
         # The caller may change its tensor, and bytes are cheaper to copy and compare than a tensor. Ids on a GPU are a copy already.
         self._ids = _abi.contents(ids) if ids.is_cpu else ids
         self._rows: tuple[int, ...] = ()  # the shape of the received tensor without its last dimension
@@ -168,7 +170,8 @@ class Handle:
     def _restart(self, shape: Shape, **pointers: Any) -> Step:
         """Runs another dispatch with this routing."""
         assert self._routing is not None
-        step = self._channel.start(shape, _abi.Batch(tokens=self._step.tokens, routing=self._routing.value, **pointers))
+        batch = _abi.Batch(tokens=self._step.tokens, routing=self._routing.value, layer=self._layer, **pointers)
+        step = self._channel.start(shape, batch)
         step.receive()
         if step.rows.rows != math.prod(self._rows):
             why = f"handle is stale: it is for {math.prod(self._rows)} rows, but the handles of the other ranks give {step.rows.rows}"
@@ -210,7 +213,7 @@ class Handle:
         try:
             return self._sum(y)[0]
         except StepFailed as error:
-            if "stale routing" not in str(error):
+            if error.reason != Reason.STALE_ROUTING:
                 raise
         agreed = self._channel.agreed_ranks(self._step.shape.experts)
         lost = ranks_of(_abi.mask(self._combined().result.active) & ~_abi.mask(agreed.active))

@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import enum
 import functools
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -230,6 +231,9 @@ def dispatch(
     except Unsupported as error:
         _fall_back(lanes, watch, error)
         return None
+    if request.layer:
+        text = f"serry.ep: {_lanes.VARIABLE} is on, and steps in kernels do not compare the ranks' layer numbers"
+        warnings.warn(text, RuntimeWarning, stacklevel=2)
     if (lane := _free_lane(lanes)) is None:
         lanes.check()
         raise RuntimeError(f"serry.ep: with {_lanes.VARIABLE}, at most two steps can be in flight: combine one, and call its hook")

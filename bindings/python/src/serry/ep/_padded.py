@@ -15,13 +15,14 @@ from ._handle import Handle
 
 
 class Options(NamedTuple):
-    """The arguments of low_latency_dispatch that concern its outputs."""
+    """The arguments of low_latency_dispatch that are optional."""
 
     use_fp8: bool
     round_scale: bool = False
     use_ue8m0: bool = False
     cumulative_local_expert_recv_stats: torch.Tensor | None = None
     dispatch_wait_recv_cost_stats: torch.Tensor | None = None
+    layer: int | None = None
 
 
 class Request:
@@ -36,7 +37,7 @@ class Request:
         self.ranks, self.limit = ranks, _checks.number("num_max_dispatch_tokens_per_rank", max_tokens, 1)
         self.block = self.limit * ranks if block is None else _checks.number("rows_per_expert", block, 1)
         _checks.number("local experts * ranks * num_max_dispatch_tokens_per_rank", local * self.block, 0)
-        self.differentiable = _autograd.wanted(rows)
+        self.differentiable, self.layer = _autograd.wanted(rows), _checks.layer(options.layer)
         if count > self.limit:
             raise ValueError(f"x has too many tokens: {count}, but num_max_dispatch_tokens_per_rank is {self.limit}")
         if self.stats is not None:

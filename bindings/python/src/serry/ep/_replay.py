@@ -19,9 +19,10 @@ from .. import _graphs
 from ..errors import ranks_of
 from . import _abi, _autograd, _checks, _padded, _rows
 from ._abi import pointer
-from ._channel import Channel, Outcome, Shape, State, Step
+from ._channel import Channel, Shape, State, Step
 from ._errors import reason
 from ._kernels import EventOverlap
+from ._outcome import Outcome
 
 Hook = Callable[[], None]
 
@@ -44,6 +45,7 @@ class Dispatch:
         """That of the last replay."""
         self.zero_copy_rows: torch.Tensor | None = None
         self._batch = _abi.Batch(tokens=self.tokens, x=pointer(request.rows), experts64=pointer(request.ids), into=to.into)
+        self._batch.layer = request.layer
         self._result = _abi.Result()
 
     def run(self, channel: Channel, experts: int, renumbering: _abi.Renumbering | None) -> None:

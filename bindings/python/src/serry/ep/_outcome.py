@@ -1,0 +1,37 @@
+"""The report of a combine."""
+
+from __future__ import annotations
+
+import array
+
+import torch
+
+from . import _abi
+from ._abi import pointer
+
+
+class Outcome:
+    """What a combine reports beside its sums. Few callers look, so its tensors are made on demand."""
+
+    def __init__(self, tokens: int, top_k: int, device: torch.device) -> None:
+        self._shape, self._device = (tokens, top_k), device
+        self.result = _abi.Result()
+        self.missing, self.lost = array.array("i", [0]) * (tokens * top_k + 1), array.array("f", [0]) * tokens
+
+    def output(self, sums: torch.Tensor) -> _abi.Output:
+        """Returns the serry_ep_output that fills this object and the sums."""
+        missing, count = self.missing.buffer_info()
+        return _abi.Output(y=pointer(sums), lost_mass=self.lost.buffer_info()[0], missing_experts=missing, marked=missing + 4 * count - 4)
+
+    @property
+    def differentiated(self) -> bool:
+        """Whether any rank has put this combine into its graph. The library writes that behind the missing experts."""
+        return bool(self.missing[-1])
+
+    @property
+    def missing_experts(self) -> torch.Tensor:
+        return _abi.copy(torch.empty(self._shape, dtype=torch.int32, device="cpu"), self.missing.buffer_info()[0]).to(self._device)
+
+    @property
+    def lost_weight(self) -> torch.Tensor:
+        return _abi.copy(torch.empty(self._shape[0], dtype=torch.float32, device="cpu"), self.lost.buffer_info()[0]).to(self._device)
