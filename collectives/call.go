@@ -251,6 +251,8 @@ func (c *Call) length(rank int) int {
 //	0 operation  1 dtype  2 reduce  3 phase, and wholeBit  4 root (4)
 //	8 digest of the rest   16 bytes that must agree   24 deadline (ns)   32 caller's digest   40 digest of the part sizes
 //	48 length of this rank's contribution (may differ)   56 AllToAll: balance (see balanceOf)
+//
+// An exchange has its claim at 4, 16, 40 and 56 (claim.go).
 type header struct {
 	kind, dt, red, phase uint8
 	root                 uint32
@@ -338,6 +340,8 @@ func (h *header) differs(o *header, mine, theirs int) string {
 		return f("operation", Kind(h.kind), Kind(o.kind))
 	case h.phase != o.phase:
 		return f("phase", h.phase, o.phase)
+	case Kind(h.kind) == Exchange: // its other fields hold a claim
+		return f("digest", fmt.Sprintf("%x", h.caller), fmt.Sprintf("%x", o.caller))
 	case h.dt != o.dt:
 		return f("dtype", dtype.DType(h.dt), dtype.DType(o.dt))
 	case h.red != o.red:
@@ -346,12 +350,10 @@ func (h *header) differs(o *header, mine, theirs int) string {
 		return f("root", h.root, o.root)
 	case h.bytes != o.bytes:
 		return f("length", fmt.Sprint(h.bytes, " bytes"), fmt.Sprint(o.bytes, " bytes"))
-	case h.caller != o.caller && Kind(h.kind) != Exchange:
+	case h.caller != o.caller:
 		memory := map[bool]string{false: "host memory", true: "GPU memory"}
 		return f("device", memory[h.caller == gpuCaller], memory[o.caller == gpuCaller]) +
 			" (a rank with no data passes an empty slice of GPU memory, or sets Call.GPU or SERRY_GPU_MEMORY)"
-	case h.caller != o.caller:
-		return f("digest", fmt.Sprintf("%x", h.caller), fmt.Sprintf("%x", o.caller))
 	case h.parts != o.parts:
 		return f("part sizes", "others", "others")
 	}

@@ -57,7 +57,7 @@
 //  3. If there are remote members, the completion hop follows: each rank announces that it holds all that it needs, and waits for
 //     the same announcement from all others. A small operation skips the hop. Each rank instead retains the result, or the
 //     whole inputs of all ranks (whole.go), until all have completed the operation, and forwards them to a survivor that lacks them.
-//     Some GPU exchanges need the hop on one host too (common.hasHop).
+//     Some GPU exchanges need the hop on one host too (common.hasHop), and so does a disputed dispatch (claim.go).
 //  4. The rank records the sequence number that it is about to complete. It then advances the control word to that number with a
 //     compare-and-swap, unless a local member has done so already. This is the decision.
 //  5. It finishes the result, and reads the stamps of the local members again. If one has changed, this rank may have been evicted

@@ -130,6 +130,9 @@ func (c *Comm) StartPulls(o *Op) {
 	if _, ended := o.Ver.cut(); ended || o.Ver.Fail != "" || sp.arrive(o) == Mismatch || o.arrived < sp.size || !sp.allSingle(o) {
 		return
 	}
+	if sp.reviewClaims(o) != Done {
+		return
+	}
 	_ = sp.fetch(o) // after an error, Step fetches again
 	for _, r := range o.remote.reads {
 		if r.state == readQueued {

@@ -32,16 +32,21 @@ func (c *Comm) DiffersFrom(o *Op) int {
 // Called describes the call that this rank has published for an operation of the current version. Calls that
 // must match have equal digests. text is empty if there is no such call. The event loop may call it.
 func (c *Comm) Called(seq uint64, phase uint8) (text string, digest uint64) {
-	s, stamp := &c.own.staging[c.stagingIndex(seq, phase)], stampOf(c.cur.Load().Epoch, seq)
-	if s.pub.Load()>>stampShift != stamp {
-		return "", 0
-	}
-	var h header
-	h.get(s.call)
-	if host.Recheck(s.pub)>>stampShift != stamp {
+	h, ok := c.ownHeader(seq, phase)
+	if !ok {
 		return "", 0
 	}
 	return h.describe(), h.digest
+}
+
+// ownHeader reads the call header that this rank has published for an operation of the current version.
+func (c *common) ownHeader(seq uint64, phase uint8) (h header, ok bool) {
+	s, stamp := &c.own.staging[c.stagingIndex(seq, phase)], stampOf(c.cur.Load().Epoch, seq)
+	if s.pub.Load()>>stampShift != stamp {
+		return h, false
+	}
+	h.get(s.call)
+	return h, host.Recheck(s.pub)>>stampShift == stamp
 }
 
 // describe names a call and the arguments by which a programmer can find it.

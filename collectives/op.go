@@ -78,7 +78,7 @@ type agreement struct {
 	chunks    int // the number of chunks that this rank must publish
 	published int
 	arrived   int           // the number of ranks that are known to have arrived
-	holds     bool          // the exchange reads GPU memory, so it has a completion hop although all ranks share memory
+	holds     bool          // the exchange reads GPU memory or is disputed, so it has a completion hop although all ranks share memory
 	partial   bool          // some member has not sent its whole input to all (whole.go)
 	held      int           // 0 before the completion hop; then 1 + the number of remote members that this rank has sent its announcement
 	hopped    bool          // the path has run the completion hop itself, as a schedule
@@ -182,7 +182,7 @@ func (o *Op) Fetches() bool { return o.remote.fetch != nil }
 // AllArrived reports whether a step has seen the calls of all members.
 func (o *Op) AllArrived() bool { return o.arrived == len(o.Ver.peers) }
 
-// Pulls reports whether an Exchange reads GPU memory.
+// Pulls reports whether an Exchange reads GPU memory, or has a completion hop because it is disputed.
 func (o *Op) Pulls() bool { return o.holds }
 
 // Brief reports whether the operation waits for frames or a GPU, and not for one-sided reads. Its caller may then poll the links between

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/lockstep"
 )
 
 // stagingPath runs the one-shot and two-shot algorithms. Within a host, contributions pass through the staging buffers: publish.go fills
@@ -14,6 +15,8 @@ type stagingPath struct {
 	srcs   [][]byte // scratch: the contribution of each rank
 	cuts   [][]byte // scratch: slices of srcs, for a buffer in several pieces
 	poison stagingPoison
+
+	claims []lockstep.Claim // scratch: the claim of each member
 }
 
 // stagingOp is the state of one attempt on the stagingPath.
@@ -31,6 +34,9 @@ type stagingOp struct {
 	spread   int  // in a parted operation, the number of chunks of each contribution
 	column   int  // in a parted operation, the offset of this rank's column in the chunk of a higher rank
 	sentTo   int  // the number of remote members that were sent their part
+
+	review func([]lockstep.Claim) (bool, error) // see Blocks.Claim; nil once it has run
+	veto   error                                // its error
 }
 
 // admit rejects an operation for which the staging buffers are too small.
@@ -171,6 +177,11 @@ func (sp *stagingPath) advance(o *Op, head, belowCut bool) (_ Status, ready bool
 			return blockedOr(moved), false // the sizes of two other ranks differ, and those ranks report the mismatch
 		}
 		o.balanced = true
+	}
+	if o.Kind == Exchange {
+		if st := sp.reviewClaims(o); st != Done {
+			return st, false
+		}
 	}
 	if o.Kind == Exchange && o.remote.used && !o.remote.fetched {
 		if err := sp.fetch(o); err != nil {

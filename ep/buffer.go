@@ -91,6 +91,8 @@ type bufferCore struct {
 	risk           riskReporter
 	topology       topology
 	detours        detours
+	positions      positions
+	holders        *holders
 	work           epport.WorkMeter // nil if the group has none
 
 	steps          []*stepState
@@ -107,11 +109,14 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 		return nil, err
 	}
 	if port := portBehind(g); port != nil {
-		b.work = port.Work()
+		b.work, b.holders, b.positions.port = port.Work(), new(holders), port
+		b.positions.iteration, _, _ = port.Place()
+		port.SetNeeds(b.holders.needs)
 	}
 	b.private, _ = g.(*privateGroup)
 	if b.private != nil {
 		b.inPlaceReaders = route.All(route.MaxRanks)
+		b.private.combine.port.SetNeeds(b.holders.needs)
 		b.startServing()
 	} else if cfg.Policy == Continue {
 		return nil, errors.New("ep: the policy Continue needs a Buffer from New")
@@ -148,7 +153,7 @@ func (b *Buffer) configure(cfg Config) error {
 
 // Derive returns a Buffer with another configuration. It shares the process groups, the memory and the order of steps with b, which must be
 // from New. Derive does not communicate, and is cheap. The ranks compare their configurations in every step instead, and the step fails on
-// all of them with *ErrMismatch if they differ.
+// all of them with *ErrMismatch if they differ. A replacement on probation that differs is evicted instead.
 //
 // Steps of both Buffers may be in flight together, up to b's Config.Handles in total. Each step keeps the configuration and placement that
 // it started with. Closing any of these Buffers closes all of them.

@@ -323,6 +323,9 @@ func (c *Config) digest() uint64 {
 	return d
 }
 
+// hashedFields names the fields that neither digestLayout nor a header has.
+const hashedFields = "Align, MaxRows, Encoding or Extra with the hash"
+
 // digestDifference returns the first field in which two digests differ, and its two values.
 func digestDifference(a, b uint64) (name string, _, _ uint64) {
 	for _, l := range digestLayout {
@@ -331,5 +334,5 @@ func digestDifference(a, b uint64) (name string, _, _ uint64) {
 		}
 		a, b = a>>l.bits, b>>l.bits
 	}
-	return "Align, MaxRows, Encoding or Extra with the hash", a, b
+	return hashedFields, a, b
 }

@@ -75,6 +75,8 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 		return Handle{}, ErrClosed
 	case b.private == nil && !b.cfg.dispatches(in.X.DType):
 		return Handle{}, ErrDType
+	case b.private != nil && b.private.err != nil:
+		b.private.dispatch.port.CarryOn(ctx)
 	}
 	if err := b.driveAbandoned(ctx, b.freeStep() == nil); err != nil {
 		return Handle{}, err
@@ -96,7 +98,11 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 		}
 	}
 	b.started++
-	s.origin = b.started
+	s.ctx, s.origin = ctx, b.started
+	if in.Invalid == nil {
+		in.Invalid = b.checkLayer()
+	}
+	s.disp.place.begin(in.Invalid == nil)
 	s.out.detours = b.allowDetours(in.Routing)
 	s.accept(&in, needWeights, out)
 	if err := s.publish(ctx); err != nil {
@@ -107,6 +113,7 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 		return Handle{}, err
 	}
 	s.state = stateStarted
+	b.positions.next++
 	b.live = append(b.live, s)
 	return Handle{s, s.gen}, nil
 }

@@ -16,13 +16,18 @@ type dispatchHalf struct {
 	inPlace route.Ranks // the ranks that read rows straight from this rank's memory
 	fetched bool        // fetchRows has laid out the received rows
 	relay   dispatchRelay
+	place   stepPlace
 }
 
 func (d *dispatchHalf) bind(s *stepState) {
 	d.step = s
 	d.relay.bind(s)
 	d.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: d.fill, Take: d.take, Digest: digestDispatch, fetch: d.fetchRows, replan: d.planAgain}
-	d.completed = s.combineIfFailed
+	d.place.step, d.place.review = s, d.place.compare
+	d.completed = func() {
+		d.place.completed()
+		s.combineIfFailed()
+	}
 }
 
 // endAttempt drops every reference to the parts of an attempt, and to the memory that peers have lent in it.
@@ -141,6 +146,9 @@ func (d *dispatchHalf) fill(r int, dst []byte) {
 	s := d.step
 	faultpoint.Hit(faultpoint.EPDispatchEncode)
 	s.b.fetchWith(s.b.mem.dispatch, d.fetch)
+	if mem := s.b.mem.dispatch; mem != nil && r == s.b.rank {
+		mem.Claim(&d.place.claim, d.place.review)
+	}
 	h := s.header(halfDispatch)
 	if s.localErr != nil {
 		s.putPoison(&h, dst)
@@ -208,6 +216,9 @@ func (d *dispatchHalf) layOut(parts [][]byte) {
 	s.gpu.queued = false
 	d.relay.begin()
 	d.read(s.trimParts(parts))
+	if m := d.place.mismatch; m != nil && (m.Field == "Layer" || s.agreedErr == nil) {
+		s.agreedErr = m
+	}
 	if !s.poisoned() {
 		if e := s.in.arrange(); e != nil {
 			s.setTakeErr(e, s.overflowReason(), uint32(e.Rows), uint32(e.Max))

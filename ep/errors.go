@@ -103,10 +103,10 @@ func (e *ErrCorrupt) Error() string {
 	return fmt.Sprintf("ep: corrupt part of group rank %d: %s", e.Rank, e.Why)
 }
 
-// ErrMismatch means that two ranks have different configurations. All ranks return the same error.
+// ErrMismatch means that two ranks have different configurations, or are in different layers. All ranks return the same error.
 type ErrMismatch struct {
 	Rank         int    // the lowest rank whose configuration differs from that of the lowest active rank
-	Field        string // the name of a field of Config, or "Placement", "Routing", "half" or "version"
+	Field        string // the name of a field of Config, or "Placement", "Routing", "Layer", "position", "half" or "version"
 	Theirs, Want uint64 // the field's value on Rank, and on the lowest active rank; for a placement, these are digests
 }
 
@@ -117,6 +117,12 @@ func (e *ErrMismatch) Error() string {
 		field, theirs, want = digestDifference(theirs, want)
 	case field == "Placement":
 		return fmt.Sprintf("ep: group rank %d has a different Placement than the lowest rank", e.Rank)
+	case field == "Layer":
+		return fmt.Sprintf("ep: group rank %d is in %s, but the lowest rank is in %s%s",
+			e.Rank, layerName(theirs), layerName(want), beginAgain)
+	case field == "position":
+		return fmt.Sprintf("ep: group rank %d is in step %d after a Boundary, but the lowest rank is in step %d%s",
+			e.Rank, theirs+1, want+1, beginAgain)
 	case field == "Routing" && theirs == 0:
 		return fmt.Sprintf("ep: group rank %d starts a new dispatch, but a lower rank reuses the routing of an earlier one", e.Rank)
 	case field == "Routing" && want == 0:
@@ -125,6 +131,16 @@ func (e *ErrMismatch) Error() string {
 		return fmt.Sprintf("ep: group rank %d has a stale routing: a lower rank reuses that of a different dispatch", e.Rank)
 	}
 	return fmt.Sprintf("ep: group rank %d has %s %v, the lowest rank has %v", e.Rank, field, fieldValue(field, theirs), fieldValue(field, want))
+}
+
+const beginAgain = ": all ranks must run the same steps, so begin the next pass on all of them"
+
+// layerName describes the argument of SetLayer.
+func layerName(layer uint64) string {
+	if int64(layer) < 0 {
+		return "a step without a layer number"
+	}
+	return fmt.Sprint("layer ", layer)
 }
 
 // fieldValue formats the value of a Config field as it would appear in source code.

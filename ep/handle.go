@@ -38,9 +38,11 @@ type stepState struct {
 	b         *Buffer
 	gen       uint64
 	state     state
-	abandoned bool // released before it had an outcome; driveAbandoned finishes it
-	used      bool // Result has returned
-	working   bool // see startWork
+	abandoned bool            // released before it had an outcome; driveAbandoned finishes it
+	held      bool            // see holdIfEnding
+	used      bool            // Result has returned
+	working   bool            // see startWork
+	ctx       context.Context // that of StartDispatch
 	pair      Pair
 	err       error // an error from the group, which every further call on the handle returns
 	result    Result
@@ -82,8 +84,8 @@ func (s *stepState) bind(b *Buffer) {
 func (s *stepState) reset() {
 	s.gen++
 	s.endWork()
-	s.state, s.abandoned, s.used = stateFree, false, false
-	s.pair, s.err, s.out.reused = nil, nil, nil
+	s.state, s.abandoned, s.held, s.used = stateFree, false, false, false
+	s.ctx, s.pair, s.err, s.out.reused = nil, nil, nil, nil
 	s.stepErrors = stepErrors{rank: s.rank, explains: s.explains}
 	s.disp.endAttempt()
 	s.comb.reset()
@@ -122,9 +124,6 @@ func (s *stepState) outcome() error {
 	} else if ok && p.Err == nil {
 		p.Err = s.localErr
 	}
-	if m, ok := s.agreedErr.(*ErrMismatch); ok {
-		s.b.leaveIfOutdated(m)
-	}
 	return s.agreedErr
 }
 
@@ -160,7 +159,7 @@ func (h Handle) usable() (*stepState, error) {
 }
 
 // Recv waits until the rows of all ranks have arrived. Its errors include ErrStale, ErrUsed, *RankLost or *ErrRerun (alike on all
-// survivors), and the error of ctx, which aborts a process group.
+// survivors), and the error of ctx, after which this rank cannot use the Buffer (see pg.Group).
 //
 // If the step has failed on all ranks, Recv returns *ErrMismatch or *ErrPoisoned. The latter wraps this rank's own error about its input,
 // if it has one. While other steps are in flight, Recv instead returns nil and no rows, and Result returns the error later. That way all
@@ -411,7 +410,7 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 }
 
 // Fail makes the step fail on all ranks with *ErrPoisoned. It waits for the outcome and returns it. That is *ErrPoisoned, which wraps
-// cause on this rank, or the loss of a rank, which takes precedence.
+// cause on this rank, or the loss of a rank, which takes precedence. If ctx is cancelled, it gives the Buffer up like any other call.
 func (h Handle) Fail(ctx context.Context, cause error) error {
 	lock := h.enter()
 	defer lock.leave()
@@ -421,6 +420,9 @@ func (h Handle) Fail(ctx context.Context, cause error) error {
 		return err
 	case s.state >= stateCombining && !s.poisoned():
 		return ErrOutOfStep
+	}
+	if s.b.private != nil && s.undecided() && cancelled(ctx) {
+		return errors.Join(cause, s.b.private.fail(ctx, ctx.Err()))
 	}
 	s.giveUp(cause, ReasonFailed)
 	if err := s.combineWithoutResults(ctx); err != nil {
@@ -435,6 +437,9 @@ func (h Handle) Fail(ctx context.Context, cause error) error {
 
 // Release frees the handle's memory. It must be called, and may be called again. If the step has not started its combine, it fails on
 // the other ranks with *ErrPoisoned. Fail does the same, and also returns the outcome.
+//
+// During a panic, or after the context of the dispatch was cancelled, a Buffer from New fails the step only when the program starts
+// anything new. If the process exits or closes instead, the other ranks see a loss.
 //
 // Release waits for no peer. If another goroutine is in an operation of the group, it waits until that operation has ended.
 func (h Handle) Release() {
@@ -460,8 +465,9 @@ func (h Handle) Release() {
 		s.rejectArgument(s.argumentErr)
 	}
 	s.giveUp(errReleased, ReasonReleased)
+	s.holdIfEnding()
 	s.combineIfFailed()
-	if s.state == stateReceived {
+	if s.state == stateReceived && !s.held {
 		// The peers are waiting for this combine. If it cannot be sent now, the Buffer's next call tries again and reports the error.
 		_ = s.combine(context.Background(), nil)
 	}

@@ -14,15 +14,14 @@ import (
 // inheritance is the state of a Buffer from New that the members pass to a replacement: the configuration, the current placement, and
 // the caller's attached bytes. The world encodes it on another goroutine during a Boundary, so the fields that change are atomic.
 type inheritance struct {
-	root            *Buffer // the Buffer that New returned, as opposed to derived ones
-	fields          [nFields]field
-	placement       atomic.Pointer[route.Placement]
-	attached        atomic.Pointer[[]byte]
-	placementAtJoin *route.Placement // on a replacement: the members' placement when it joined
+	root      *Buffer // the Buffer that New returned, as opposed to derived ones
+	fields    [nFields]field
+	placement atomic.Pointer[route.Placement]
+	attached  atomic.Pointer[[]byte]
 }
 
 func newInheritance(b *Buffer, from inherited) *inheritance {
-	l := &inheritance{root: b, fields: b.cfg.fields(), placementAtJoin: from.placement}
+	l := &inheritance{root: b, fields: b.cfg.fields()}
 	l.placement.Store(b.cfg.Placement)
 	l.attached.Store(&from.attached)
 	return l
@@ -141,14 +140,4 @@ func inherit(state []byte, cfg *Config, g *pg.Group) (inherited, error) {
 		cfg.Placement = x.placement
 	}
 	return x, nil
-}
-
-// leaveIfOutdated takes a replacement out of the Buffer if its first step failed because its placement differs from the members'.
-// Otherwise every later step would fail on all ranks too.
-func (b *Buffer) leaveIfOutdated(mismatch *ErrMismatch) {
-	if l := b.inheritance; l == nil || l.placementAtJoin == nil || b.started != 1 ||
-		mismatch.Field != "Placement" || b.plDigest == l.placementAtJoin.Digest() {
-		return
-	}
-	b.leave(fmt.Errorf("%w: this replacement has left the buffer; leave Config.Placement nil and set Replicas to take the present placement", mismatch))
 }

@@ -25,8 +25,7 @@ import (
 //   - Result sums straight into its Output, which is undefined if this rank is evicted during the call.
 //   - A rank that closes its Buffer is a lost rank for those that go on.
 //   - A replacement whose configuration differs from that of the others fails alone, with *ErrMismatch. Its Placement is compared
-//     in its first step, because the others may set theirs until then. If it differs, that one step fails on all ranks, and the
-//     replacement is a lost rank from then on.
+//     in its steps, because the others may set theirs until then. If it differs, the replacement is evicted.
 //
 // Errors are those of Open.
 func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
@@ -93,18 +92,25 @@ func (p *privateGroup) StartPair(ctx context.Context, x *Exchange) (Pair, error)
 	p.combine.add(&q.combine, nil) // reserves its position in the order of combines
 	p.combine.port.Uncombined(1)
 	if err := p.dispatch.publish(ctx); err != nil {
-		return nil, p.fail(err)
+		return nil, p.fail(ctx, err)
 	}
 	return q, nil
 }
 
-// fail aborts both groups on all ranks if err is not nil. Otherwise a peer could wait in one group for a rank that failed in the other.
-func (p *privateGroup) fail(err error) error {
-	if err != nil && p.err == nil {
-		p.err = err
-		for _, g := range []*pg.Group{p.dispatch.g, p.combine.g} {
-			g.Abort("its expert-parallel buffer has failed: " + err.Error())
-			portOf(g).Abandon()
+// fail ends both groups if err is not nil. Otherwise a peer could wait in one group for a rank that failed in the other.
+func (p *privateGroup) fail(ctx context.Context, err error) error {
+	if err == nil || p.err != nil {
+		return err
+	}
+	p.err = err
+	cause := ctx.Err()
+	interrupted := errors.Is(err, cause) && !errors.Is(cause, context.DeadlineExceeded)
+	for _, l := range []*exchangeQueue{&p.dispatch, &p.combine} {
+		if interrupted {
+			l.port.GiveUp(cause)
+		} else {
+			l.g.Abort("its expert-parallel buffer has failed: " + err.Error())
+			l.port.Abandon()
 		}
 	}
 	return err
@@ -141,7 +147,7 @@ func (q *privatePair) Dispatched(ctx context.Context) error {
 		return q.p.err
 	}
 	q.p.attend(true)
-	return q.p.fail(q.p.dispatch.wait(ctx, &q.dispatch))
+	return q.p.fail(ctx, q.p.dispatch.wait(ctx, &q.dispatch))
 }
 
 func (q *privatePair) StartCombine(ctx context.Context, x *Exchange) error {
@@ -149,7 +155,7 @@ func (q *privatePair) StartCombine(ctx context.Context, x *Exchange) error {
 		return q.p.err
 	}
 	q.combine.setExchange(x)
-	return q.p.fail(q.p.combine.publish(ctx))
+	return q.p.fail(ctx, q.p.combine.publish(ctx))
 }
 
 func (q *privatePair) Combined(ctx context.Context) (Result, error) {
@@ -159,7 +165,7 @@ func (q *privatePair) Combined(ctx context.Context) (Result, error) {
 	}
 	p.attend(true)
 	if err := p.combine.wait(ctx, &q.combine); err != nil {
-		return Result{}, p.fail(err)
+		return Result{}, p.fail(ctx, err)
 	}
 	p.combine.port.Uncombined(-1)
 	p.freePairs = append(p.freePairs, q)

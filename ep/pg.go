@@ -67,6 +67,13 @@ type port interface {
 	BeforeAdmission(finish func(context.Context))
 	InBackground(f func())
 	Abandon()
+	GiveUp(err error)
+	OnCarryOn(f func())
+	CarryOn(ctx context.Context)
+	Place() (iteration, boundary, admitted uint64)
+	AlignBoundaries(own, theirs uint64)
+	SetNeeds(needs func(active, leaving pg.Set) bool)
+	Needed(worldRanks pg.Set) bool
 	Uncombined(delta int)
 	SetTimeout(d time.Duration)
 	Timeout() time.Duration

@@ -73,7 +73,7 @@ func (c *bufferCore) serve() (activity, *exchangeQueue) {
 // results for it. The peers may be waiting for that combine already, in Recv.
 func (s *stepState) combineIfFailed() {
 	q, private := s.pair.(*privatePair)
-	failed := s.agreedErr != nil || s.abandoned
+	failed := s.agreedErr != nil || s.abandoned && !s.held
 	if private && failed && q.dispatch.done {
 		s.beginCombine()
 		q.combine.setExchange(&s.comb.Exchange)

@@ -16,7 +16,7 @@ import (
 // bit-identical.
 //
 // An error from compute fails the step on all ranks with *ErrPoisoned, which wraps the error on this rank. The other errors are those
-// of Recv and Result. y is not initialised, and its padding is not read.
+// of Recv and Result. y is not initialised, and its padding is not read. For a panic in compute, see [Handle.Release].
 func Step(ctx context.Context, b *Buffer, x []float32, experts []int32, weights []float32,
 	compute func(h Handle, y []float32) error, out *Output) (Report, error) {
 	return b.step(ctx, Batch{X: pg.F32(x), Experts: experts, Weights: weights},

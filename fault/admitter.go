@@ -231,7 +231,8 @@ func (a *admitter) onCount(from ID, x boundaryCount) {
 			boundary = max(boundary, count+1)
 		}
 	}
-	if r.boundary != 0 && x.Count > r.boundary { // this member has passed the chosen Boundary
+	passed := x.Count > r.boundary || x.Count == r.boundary && x.Passed
+	if r.boundary != 0 && passed {
 		boundary = x.Count + 1
 	}
 	if boundary != r.boundary {

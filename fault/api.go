@@ -95,6 +95,7 @@ const (
 	CauseLeft                       // it has asked to leave
 	CauseAbort                      // it has aborted the world
 	CauseProbation                  // it has caused a mismatch or deadlock while on probation
+	CauseOutOfStep                  // it is at another place in its program than most ranks of a step of experts
 	causeEnd
 )
 
@@ -200,14 +201,15 @@ type (
 		Caller     Caller // a driver that leaves this zero puts no joiner on probation
 	}
 	// Mismatched reports that the call of this process for an operation differs from that of Peer, which is this
-	// process itself if no other is known. It acts like Abort, unless a joiner on probation is at fault. The driver
-	// repeats it in each epoch until a cut undoes the operation. If Seq is that of a receive, the driver has found
-	// that Peer is on probation and at fault.
+	// process itself if no other is known. It fails the group, also the world's, unless a joiner on probation is at
+	// fault. The driver repeats it in each epoch until a cut undoes the operation. If Seq is that of a receive, the
+	// driver has found that Peer is on probation and at fault.
 	Mismatched struct {
 		Group, Seq uint64 // as in Overdue
 		Peer       ID
 		Reason     string
-		Timeout    Time // the operation's timeout
+		Timeout    Time  // the operation's timeout
+		Cause      Cause // CauseProbation or CauseOutOfStep if the driver has found that Peer is at fault
 	}
 	// Abort fails a subgroup permanently on all members. For the world's group, it asks for the eviction of this process instead.
 	Abort struct {
@@ -230,6 +232,8 @@ type (
 	}
 	// Entered reports that the caller has entered Boundary number Count.
 	Entered struct{ Count uint64 }
+	// Busy reports that the caller has passed Boundary number Count, because it had steps in flight there.
+	Busy struct{ Count uint64 }
 	// Quiet reports that the caller is waiting in Boundary number Count, with all of its operations complete. Attach is its state for the
 	// joiners. Count 0 reports that the caller has left the Boundary. The admission then fails, unless this member has already promised its
 	// ballot.
@@ -248,7 +252,7 @@ type (
 	Tick struct{}
 )
 
-// Caller is the part of a Waiting event from which the members tell whether a joiner on probation is at fault.
+// Caller is the part of a Waiting event from which the members tell who is at fault for a mismatch or deadlock.
 type Caller struct {
 	Admitted uint64 // while this process is on probation, the epoch of its admission; otherwise 0
 	Threads  bool   // the program has at some time made a call while another one was waiting
@@ -261,6 +265,10 @@ type Caller struct {
 	Ending   bool   // that wait ends before the group's timeout, even if no rank arrives
 	AnyOf    Set    // if it is a receive from any rank: the ranks that could end it
 	Boundary uint64 // the Boundary in which the caller is held until all members have reached it, or 0
+
+	Step  Set    // if the caller waits in a step of experts: the members of its group
+	Place uint64 // if Call is a dispatch: equal for dispatches at the same place of the program
+	Needs bool   // an expert would have no holder left without AskWaiting.Without
 }
 
 // GroupDone is the progress of a closed group on this host.
@@ -312,6 +320,8 @@ type (
 		Token uint64
 		Group uint64
 		Seq   uint64 // the operation of Group that Caller.Call is to describe
+
+		Without Set // see Caller.Needs
 	}
 	// AskWitness requests a compare-and-set of the witness's register: it becomes New if it equals Old. The driver does that in the
 	// background, and answers with Witnessed. It need not answer after Within, since the machine repeats its request.

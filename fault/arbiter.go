@@ -11,7 +11,7 @@ import (
 
 // arbiter decides who pays for a mismatch. If a joiner on probation may be involved, it asks the group's members
 // what they have called. If the established ones agree, the joiners that differ are evicted. Otherwise the
-// mismatch is an Abort.
+// group fails.
 type arbiter struct {
 	*env
 	groups *groupTable
@@ -52,10 +52,12 @@ func (q *inquiry) called() (ranks Set) {
 
 func (b *arbiter) onMismatched(e Mismatched) {
 	switch {
-	case waitfor.IsMessage(e.Seq):
+	case e.Cause == CauseOutOfStep:
+		b.judge.suspectOutOfStep(e.Peer, e.Reason)
+	case e.Cause == CauseProbation || waitfor.IsMessage(e.Seq):
 		b.judge.suspectJoiner(e.Peer, e.Reason)
 	case b.member(e.Peer) == nil || none(b.groups.members(e.Group).Minus(b.founders)):
-		b.judge.onAbort(Abort{e.Group, e.Reason})
+		b.judge.failGroup(e.Group, e.Reason)
 	default:
 		b.inquiries = append(b.inquiries, &inquiry{Mismatched: e, since: b.now, nextAt: b.now})
 	}
@@ -92,7 +94,7 @@ func (b *arbiter) onAnswers(q *inquiry, answers []answer) {
 	}
 }
 
-// decide evicts joiners or aborts the group, and reports whether the answers have sufficed for that.
+// decide evicts joiners or fails the group, and reports whether the answers have sufficed for that.
 func (b *arbiter) decide(q *inquiry) bool {
 	own, peer := q.answerOf(b.self.Slot), q.answerOf(q.Peer.Slot)
 	if own == nil || peer == nil {
@@ -104,7 +106,7 @@ func (b *arbiter) decide(q *inquiry) bool {
 	members := b.groups.members(q.Group)
 	seniors, model, agree := q.callsOf(senior)
 	if noJoiner := junior == 0 && len(q.answers) == members.Len(); noJoiner || !agree {
-		b.judge.onAbort(Abort{q.Group, q.Reason})
+		b.judge.failGroup(q.Group, q.Reason)
 		return true
 	}
 	if ready := complete || impatient && senior == 0; !ready || model == nil {
@@ -118,7 +120,7 @@ func (b *arbiter) decide(q *inquiry) bool {
 		twoJuniors := own != peer && min(own.youth(), peer.youth()) > senior
 		switch {
 		case !younger.onProbation():
-			b.judge.onAbort(Abort{q.Group, q.Reason})
+			b.judge.failGroup(q.Group, q.Reason)
 		case twoJuniors && !impatient:
 			return false // a senior may find out which of them is wrong
 		default:

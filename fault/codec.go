@@ -388,6 +388,7 @@ func (p *waitQuery) code(c *codec) {
 	c.u64(&p.Token)
 	c.u64(&p.Group)
 	c.u64(&p.Seq)
+	c.set(&p.Without)
 }
 
 func (p *waitReply) code(c *codec) {
@@ -417,6 +418,9 @@ func (p *Caller) code(c *codec) {
 	c.bool(&p.Ending)
 	c.set(&p.AnyOf)
 	c.u64(&p.Boundary)
+	c.set(&p.Step)
+	c.u64(&p.Place)
+	c.bool(&p.Needs)
 }
 
 func (p *forwardedJoin) code(c *codec) {
@@ -434,6 +438,7 @@ func (p *boundaryCount) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.Token)
 	c.u64(&p.Count)
+	c.bool(&p.Passed)
 }
 
 func (p *holdAt) code(c *codec) {

@@ -9,8 +9,8 @@ import (
 	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
-// waitGraph is the wait-for graph that the answers of one trace show. It tells whether joiners on probation are
-// the cause of a deadlock.
+// waitGraph is the wait-for graph that the answers of one trace show. It tells which ranks are the cause of a
+// deadlock.
 type waitGraph struct {
 	waiters []answer           // one answer of each rank that was in the same wait in all of its replies
 	absent  map[waitfor.Op]Set // the ranks that have not arrived at each operation
@@ -62,27 +62,27 @@ func (g *waitGraph) stuck(ranks Set) Set {
 
 // culprits returns the joiners whose eviction ends all deadlocks. There are none if the established members are
 // deadlocked among themselves.
-//
-// It adds the joiners to the established members one by one, and leaves out each that causes a deadlock. Those
-// that wait in the same operation as an established member come first, and then those that joined earlier.
-func (g *waitGraph) culprits() (culprits Set) {
-	kept := g.established
+func (g *waitGraph) culprits() Set { return g.culpritsAgainst(g.established) }
+
+// culpritsAgainst adds the other waiters to the kept ones, one by one, and returns those that cause a deadlock.
+// Those that wait in the same operation as a kept rank come first, and then those that joined earlier.
+func (g *waitGraph) culpritsAgainst(kept Set) (culprits Set) {
 	if !none(g.stuck(kept)) {
 		return Set{}
 	}
-	var joiners []answer
+	var others []answer
 	company := map[waitfor.Op]int{}
 	for _, a := range g.waiters {
-		if a.onProbation() {
-			joiners = append(joiners, a)
+		if !kept.Has(a.rank) {
+			others = append(others, a)
 		} else {
 			company[a.waitsIn()]++
 		}
 	}
-	slices.SortFunc(joiners, func(a, b answer) int {
+	slices.SortFunc(others, func(a, b answer) int {
 		return cmp.Or(cmp.Compare(company[b.waitsIn()], company[a.waitsIn()]), byAge(a, b))
 	})
-	for _, a := range joiners {
+	for _, a := range others {
 		if with := kept.Or(SetOf(a.rank)); none(g.stuck(with)) {
 			kept = with
 		} else {

@@ -62,6 +62,8 @@ func describe(x any) string {
 		return fmt.Sprintf("%s asks to join%s", describeJoiner(x.Member.Nonce), asRank(x.Member.Slot))
 	case Entered:
 		return fmt.Sprintf("the caller has entered Boundary %d", x.Count)
+	case Busy:
+		return fmt.Sprintf("the caller has passed Boundary %d with steps in flight", x.Count)
 	case Quiet:
 		return fmt.Sprintf("the caller waits in Boundary %d, with all operations complete", x.Count)
 	case Witnessed:

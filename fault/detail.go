@@ -44,7 +44,7 @@ func writeValue(b *strings.Builder, v reflect.Value, named bool) {
 			fmt.Fprintf(b, "%d at %d", x.Slot, x.Seq)
 			return
 		case Cause:
-			b.WriteString([causeEnd]string{"?", "died", "silent", "link", "slow", "late", "replaced", "left", "abort", "probation"}[x])
+			b.WriteString([causeEnd]string{"?", "died", "silent", "link", "slow", "late", "replaced", "left", "abort", "probation", "out of step"}[x])
 			return
 		case Member:
 			fmt.Fprintf(b, "%d.%d on host %x", x.Slot, x.Inc, x.Host)

@@ -128,6 +128,7 @@
 //	  |<--- Welcome ---------|---------------------------|   from a few members; the first one counts
 //
 // Another view change, a joiner that stops asking, or a member that does not arrive ends the attempt, and the leader tries again later.
+// A member with steps in flight passes B ([Busy]), and the leader chooses the next Boundary.
 // If a joiner asks for a rank that has a member, an ordinary view change evicts that member first.
 //
 // # Probation
@@ -139,12 +140,18 @@
 //
 //   - A member that finds a mismatch ([Mismatched]) asks the group's members what they have called. It waits for all calls, or for
 //     six AskTimeouts and one established member's call. The joiners that differ from the established members are evicted. In a group
-//     of joiners only, the first one stands in for those. If established members differ, the mismatch is an [Abort].
+//     of joiners only, the first one stands in for those. If established members differ, the group fails, also the world's.
 //   - A joiner that waits follows the wait-for graph every AskTimeout. It asks for its own eviction if it has been deadlocked for
 //     six AskTimeouts, and the others would not be without it. It does not if a member calls from several threads, if frames of an
 //     awaited message arrive, or if a wait ends by itself. This search finds nobody late.
 //   - If a timeout reveals a cycle, and the established members have none of their own, the joiners that close it are evicted.
 //   - If an operation times out that only joiners have called, they are evicted, and not the established members that are idle.
+//
+// # Steps of experts
+//
+// Ranks are interchangeable in a step, so most established members may evict the others ([CauseOutOfStep]). The driver counts the votes
+// of a dispatch itself. For a deadlock that involves a step, the machine asks the members of the step's group where they are, and then
+// whether an expert needs the minority. Without a majority, or if one does, the deadlock fails its groups.
 //
 // # What a driver must guarantee
 //

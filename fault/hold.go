@@ -42,7 +42,7 @@ func (g *boundaryGate) onHoldRequest(from ID, x holdRequest) {
 	}
 	g.hold.heardAt = g.now
 	if g.hold.counted { // if the count is not final yet, onEntered sends it later
-		g.send(from, boundaryCount{g.header(), x.Token, g.entered})
+		g.send(from, boundaryCount{g.header(), x.Token, g.entered, false})
 	}
 }
 
@@ -54,7 +54,14 @@ func (g *boundaryGate) onEntered(count uint64) {
 	g.entered = max(g.entered, count)
 	if h != nil {
 		h.counted = true
-		g.send(h.leader, boundaryCount{g.header(), h.token, g.entered})
+		g.send(h.leader, boundaryCount{g.header(), h.token, g.entered, false})
+	}
+}
+
+// onBusy has the leader choose a later Boundary.
+func (g *boundaryGate) onBusy(count uint64) {
+	if h := g.hold; h != nil && h.boundary != 0 {
+		g.send(h.leader, boundaryCount{g.header(), h.token, count, true})
 	}
 }
 

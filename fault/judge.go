@@ -30,6 +30,7 @@ type judge struct {
 
 	// These suspicions last until the end of the epoch.
 	late     []suspicion // members that missed the timeout of an operation
+	outvoted []suspicion // members that are out of step; after a loss, an expert may need them
 	replaced []suspicion // members whose rank a joiner has asked for
 	slow     []suspicion // members that did not answer this process's prepare; other members are not told of these
 
@@ -49,6 +50,7 @@ func (j *judge) ownReport() report {
 	r.Suspects = append(r.Suspects, j.late...)
 	r.Suspects = append(r.Suspects, j.replaced...)
 	r.Suspects = append(r.Suspects, j.mistaken...)
+	r.Suspects = append(r.Suspects, j.outvoted...)
 	if j.leaving {
 		r.Suspects = append(r.Suspects, suspicion{ID: j.self, Kind: CauseLeft, Why: fmt.Sprintf("rank %d left", j.self.Slot)})
 	}
@@ -64,11 +66,17 @@ func (j *judge) ownReport() report {
 
 // onAbort asks for a subgroup to fail. An abort of the world's group asks for the eviction of this process instead.
 func (j *judge) onAbort(e Abort) {
-	switch {
-	case e.Group == worldGroup:
+	if e.Group == worldGroup {
 		j.abortReason = cmp.Or(j.abortReason, fmt.Sprintf("rank %d aborted: %s", j.self.Slot, e.Reason))
-	case !j.groups.hasFailed(e.Group):
-		j.groups.requestFailure(e.Group, fmt.Sprintf("aborted by rank %d: %s", j.self.Slot, e.Reason))
+	} else {
+		j.failGroup(e.Group, e.Reason)
+	}
+}
+
+// failGroup asks for any group to fail on all members.
+func (j *judge) failGroup(group uint64, reason string) {
+	if !j.groups.hasFailed(group) {
+		j.groups.requestFailure(group, fmt.Sprintf("aborted by rank %d: %s", j.self.Slot, reason))
 	}
 }
 
@@ -80,6 +88,12 @@ func (j *judge) suspectJoiner(id ID, why string) {
 		why = clip(fmt.Sprintf("rank %d %s: %s", id.Slot, waitfor.FailedProbation, why))
 		j.mistaken = appendSuspicion(j.mistaken, suspicion{ID: id, Kind: CauseProbation, Why: why})
 	}
+}
+
+// suspectOutOfStep asks for the eviction of an established member. why says where it and the others were.
+func (j *judge) suspectOutOfStep(id ID, why string) {
+	why = clip(fmt.Sprintf("rank %d %s: %s", id.Slot, waitfor.OutOfStep, why))
+	j.outvoted = appendSuspicion(j.outvoted, suspicion{ID: id, Kind: CauseOutOfStep, Why: why})
 }
 
 func (j *judge) suspectReplaced(id ID) {
@@ -180,7 +194,7 @@ func (j *judge) upholds(s *suspicion, reporter ID, silences map[int]Set, promise
 	switch s.Kind {
 	case CauseDied:
 		return s.ID != j.self
-	case CauseReplaced, CauseProbation:
+	case CauseReplaced, CauseProbation, CauseOutOfStep:
 		return true
 	case CauseLeft, CauseAbort, CauseLink: // these count only if the suspect has reported them about itself
 		return s.ID == reporter
@@ -344,6 +358,7 @@ func (j *judge) due() Time {
 
 func (j *judge) newEpoch() {
 	j.late, j.replaced, j.slow = nil, nil, nil
+	j.outvoted = nil
 	j.mistaken = slices.DeleteFunc(j.mistaken, func(s suspicion) bool { return j.member(s.ID) == nil })
 	j.standDownUntil, j.standDownReason = 0, ""
 }

@@ -174,6 +174,8 @@ func (m *Machine) handle(ev Event) {
 		m.admitter.onJoin(e.Member, e.Epoch)
 	case Entered:
 		m.gate.onEntered(e.Count)
+	case Busy:
+		m.gate.onBusy(e.Count)
 	case Quiet:
 		m.gate.onQuiet(e)
 	case Witnessed:

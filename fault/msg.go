@@ -114,6 +114,7 @@ type (
 	waitQuery struct {
 		header
 		Token, Group, Seq uint64
+		Without           Set // see Caller.Needs
 	}
 
 	waitReply struct {
@@ -143,6 +144,7 @@ type (
 	boundaryCount struct {
 		header
 		Token, Count uint64
+		Passed       bool // the caller has left that Boundary
 	}
 
 	holdAt struct {
@@ -264,6 +266,7 @@ func (Abort) event()      {}
 func (Depart) event()     {}
 func (Leave) event()      {}
 func (JoinAsk) event()    {}
+func (Busy) event()       {}
 func (Entered) event()    {}
 func (Quiet) event()      {}
 func (Witnessed) event()  {}

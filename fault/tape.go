@@ -31,7 +31,7 @@ type Tape struct {
 // The calls are those to the Board, in order. In both lists, a byte 1 precedes each item and a byte 0 follows the last. If the machine
 // has panicked, the entry ends early. If the process was killed during a write, the last entry is incomplete.
 const (
-	tapeMagic = "serry tape 8\n"
+	tapeMagic = "serry tape 9\n"
 	tapeLimit = 64 << 20
 	entryHead = 8
 )
@@ -178,6 +178,7 @@ var (
 		wireTypeOf[Closed](), wireTypeOf[Created](), wireTypeOf[Dropped](), wireTypeOf[Overdue](), wireTypeOf[Waiting](), wireTypeOf[Abort](),
 		wireTypeOf[Leave](), wireTypeOf[JoinAsk](), wireTypeOf[Entered](), wireTypeOf[Quiet](), wireTypeOf[Witnessed](), wireTypeOf[Tick](),
 		wireTypeOf[Carrying](), wireTypeOf[Depart](), wireTypeOf[Stalled](), wireTypeOf[Faint](), wireTypeOf[Mismatched](),
+		wireTypeOf[Busy](),
 	}
 	effectTypes = []wireType{
 		wireTypeOf[Send](), wireTypeOf[Close](), wireTypeOf[Reopen](), wireTypeOf[Install](), wireTypeOf[Timer](), wireTypeOf[AskWaiting](),
@@ -300,6 +301,7 @@ func (p *Mismatched) code(c *codec) {
 	c.id(&p.Peer)
 	c.text(&p.Reason)
 	c.time(&p.Timeout)
+	codeCause(c, &p.Cause)
 }
 
 func (p *Abort) code(c *codec) {
@@ -319,6 +321,7 @@ func (p *JoinAsk) code(c *codec) {
 	c.u64(&p.Epoch)
 }
 
+func (p *Busy) code(c *codec)    { c.u64(&p.Count) }
 func (p *Entered) code(c *codec) { c.u64(&p.Count) }
 
 func (p *Quiet) code(c *codec) {
@@ -365,6 +368,7 @@ func codeCause(c *codec, p *Cause) { small(c, p, uint64(causeEnd)-1, "cause") }
 func (p *Timer) code(c *codec) { c.time(&p.At) }
 
 func (p *AskWaiting) code(c *codec) {
+	c.set(&p.Without)
 	c.u64(&p.Token)
 	c.u64(&p.Group)
 	c.u64(&p.Seq)

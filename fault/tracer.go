@@ -46,6 +46,7 @@ type trace struct {
 	// These are set in a survey, which blames no rank.
 	report  func([]answer)
 	shallow bool // it asks only about root
+	without Set  // see Caller.Needs
 }
 
 // question asks a rank whether it has arrived at an operation.
@@ -86,23 +87,25 @@ func (t *tracer) onOverdue(e Overdue) {
 	if slices.ContainsFunc(t.traces, func(x trace) bool { return x.root == op && x.report == nil }) {
 		return
 	}
-	t.lastToken++
-	x := trace{token: t.lastToken, root: op, missing: e.Missing}
 	missing := e.Missing
 	missing.Del(t.self.Slot)
 	if t.onProbation {
 		missing = missing.Or(t.groups.members(e.Group))
 	}
-	t.askAll(&x, missing, op)
-	t.traces = append(t.traces, x)
+	t.start(trace{root: op, missing: e.Missing}, missing)
 }
 
 // survey asks ranks about an operation that has not timed out, and passes the answers to report, unless the epoch
 // ends first. With follow, it goes on to the ranks that those wait for.
 func (t *tracer) survey(op waitfor.Op, ranks Set, follow bool, report func([]answer)) {
+	t.start(trace{root: op, report: report, shallow: !follow}, ranks)
+}
+
+// start begins a trace by asking ranks about its root.
+func (t *tracer) start(x trace, ranks Set) {
 	t.lastToken++
-	x := trace{token: t.lastToken, root: op, report: report, shallow: !follow}
-	t.askAll(&x, ranks, op)
+	x.token = t.lastToken
+	t.askAll(&x, ranks, x.root)
 	t.traces = append(t.traces, x)
 }
 
@@ -127,7 +130,7 @@ func (t *tracer) ask(x *trace, q question) {
 		return
 	}
 	x.answers = append(x.answers, answer{question: q, askedAt: t.now, deadline: t.now + t.replyLimit(p)})
-	t.send(p.ID, waitQuery{t.header(), x.token, q.op.Group, q.op.Seq})
+	t.send(p.ID, waitQuery{t.header(), x.token, q.op.Group, q.op.Seq, x.without})
 }
 
 // replyLimit returns how long a member may take to reply. A member of another host gets at least HeartbeatLimit, because a shorter delay
@@ -157,7 +160,7 @@ func (t *tracer) extendDeadlines(rank int) {
 func (t *tracer) onQuery(from ID, x waitQuery) {
 	t.lastToken++
 	t.incoming = appendBounded(t.incoming, pendingQuery{t.lastToken, from, x}, maxRemembered)
-	t.emit(AskWaiting{t.lastToken, x.Group, x.Seq})
+	t.emit(AskWaiting{t.lastToken, x.Group, x.Seq, x.Without})
 }
 
 func (t *tracer) onWaiting(e Waiting) {
@@ -326,7 +329,7 @@ func (t *tracer) staysIdle(a *answer) bool {
 }
 
 // confirmDeadlock fails the groups of a cycle if each of its ranks is still in the same wait. If the cycle needs a
-// joiner on probation, it has that evicted instead.
+// joiner on probation, it has that evicted instead. If it involves a step of experts, the members vote.
 func (t *tracer) confirmDeadlock(x *trace) {
 	for _, before := range x.cycle {
 		unchanged := func(a answer) bool {
@@ -345,8 +348,16 @@ func (t *tracer) confirmDeadlock(x *trace) {
 		}
 		return
 	}
-	why := describeDeadlock(x.cycle)
-	for _, a := range x.cycle {
+	voting := t.voteOnStep(x.cycle)
+	if !voting {
+		t.failCycle(x.cycle)
+	}
+}
+
+// failCycle asks for the groups of a deadlock to fail.
+func (t *tracer) failCycle(cycle []answer) {
+	why := describeDeadlock(cycle)
+	for _, a := range cycle {
 		t.groups.requestFailure(a.WaitGroup, why)
 	}
 }

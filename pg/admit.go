@@ -2,6 +2,7 @@ package pg
 
 import (
 	"context"
+	"errors"
 
 	"github.com/serry-project/serry/fault"
 )
@@ -20,6 +21,7 @@ import (
 // member may poll at its own pace. If a member does not arrive, the others wait for some seconds, and no joiner is admitted.
 func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 	defer w.proc.reportOver()
+	w.proc.interrupted.carryOn(ctx)
 	n, again := w.boundaries.enterAdmit()
 	w.proc.probation.countBoundary()
 	for {
@@ -44,10 +46,13 @@ func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 		}
 		earlier := len(w.gate.admittedAt(n)) > 0 // the ranks of that admission may have been lost since
 		p, err := w.waitInBoundary(ctx, n, nil)
-		if err != nil {
+		if errors.Is(err, errBusy) {
+			return ranks.And(active), nil
+		} else if err != nil {
 			return Set{}, err
 		}
 		if len(p.Joined) > 0 && !earlier {
+			w.boundaries.iterations.Add(1) // the joiners' steps count from here
 			if ranks.And(w.views.ranksAfterBoundary(p.Count)) == ranks {
 				return ranks, nil
 			}

@@ -2,6 +2,7 @@ package pg
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -47,6 +48,8 @@ func (w *World) Newcomers() Set { return w.gate.waitingJoiners() }
 // After an error, such as the end of ctx, the process is still in the Boundary. Calling Boundary again before anything else repeats it.
 // If a group has several unreported losses and the members are already voting on the admission, that error waits for the vote.
 //
+// No joiner is admitted at a Boundary that any member reaches between a dispatch and its result. That member logs a warning, and goes on.
+//
 // A member that keeps the others waiting here for Options.Timeout is late, and is evicted as in any operation.
 //
 // Boundary never returns a RankLost. The next operation does. In each group that a joiner enters, the losses that have not been reported
@@ -58,6 +61,7 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 		n := w.boundaries.count()
 		return Passed{n, w.gate.admittedAt(n)}, w.proc.reportOver()
 	}
+	w.proc.interrupted.carryOn(ctx)
 	n, again := w.boundaries.enterBoundary()
 	w.proc.probation.countBoundary()
 	faultpoint.Hit(faultpoint.BoundaryEnter)
@@ -71,6 +75,9 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 	}
 	l := w.track.BeginLocal(&flight.Call{Op: ops.Boundary, Seq: n}, w.messages.epoch(), w.proc.ground.Now())
 	p, err := w.waitInBoundary(ctx, n, attach)
+	if errors.Is(err, errBusy) {
+		err = nil
+	}
 	w.boundaries.setFailed(err != nil)
 	w.track.EndLocal(l, outcomeOf(err), w.messages.epoch())
 	if err != nil {
@@ -100,7 +107,10 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 		}
 		if hold != reported && hold != 0 { // a new leader needs a new report
 			losses, err := w.drain(ctx)
-			if err != nil {
+			if errors.Is(err, ErrOutOfStep) && reported == 0 {
+				w.passBusy(n, err)
+				return Passed{Count: n}, errBusy
+			} else if err != nil {
 				return Passed{Count: n}, err
 			}
 			faultpoint.Hit(faultpoint.BoundaryStop)
@@ -142,9 +152,25 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 	}
 }
 
+// errBusy is the result of waitInBoundary if the caller has steps in flight. The program does not see it.
+var errBusy = errors.New("steps are in flight")
+
+// passBusy lets a caller with steps in flight go on from Boundary n. The joiners wait for a later one.
+func (w *World) passBusy(n uint64, why error) {
+	w.gate.pass()
+	w.proc.agent.Post(fault.Busy{Count: n})
+	warned := w.gate.warned.Swap(true)
+	if !warned {
+		w.proc.log.Warn("joining ranks must wait for a Boundary that no step crosses: "+
+			"finish all steps before the Boundary, at least now and then",
+			"ranks", w.Newcomers().Slots(), "cause", errs.Bare(why))
+	}
+}
+
 // beginCall records that the program has left its last Boundary. Every operation calls it first, even one that then only returns a loss.
 // It fails if this process is leaving.
-func (w *World) beginCall() error {
+func (w *World) beginCall(ctx context.Context) error {
+	w.proc.interrupted.carryOn(ctx)
 	w.boundaries.moveOn()
 	w.proc.waits.noteCall()
 	if w.proc.reportOver() == nil && w.proc.life.isLeaving() {

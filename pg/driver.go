@@ -124,7 +124,8 @@ func (d *driver) drain(ctx context.Context, uncombined *atomic.Int32) ([]*RankLo
 		return nil, err
 	}
 	defer d.release()
-	if uncombined.Load() > 0 && !d.comm.Failed() && d.aborted.Load() == nil {
+	failed := d.comm.Failed() || d.aborted.Load() != nil || d.pipe.gaveUp
+	if uncombined.Load() > 0 && !failed {
 		return nil, fmt.Errorf("%w: Boundary while a dispatch of group %x is not combined", ErrOutOfStep, d.id)
 	}
 	for !d.pipe.queue.empty() {

@@ -97,7 +97,7 @@ func (p epPort) CountExpertsAtRisk(rank, host int) {
 // With serving set, it does not count as a call of the program, which may be in another one.
 func (p epPort) Start(ctx context.Context, x *Exchange, serving bool) (*Pair, error) {
 	if !serving {
-		if err := p.g.w.beginCall(); err != nil {
+		if err := p.g.w.beginCall(ctx); err != nil {
 			return nil, err
 		}
 	}

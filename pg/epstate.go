@@ -17,6 +17,8 @@ type epState struct {
 	joinerState atomic.Pointer[func() []byte] // returns the state that a joiner inherits with the group
 	inherited   []byte                        // the state that this process inherited as a joiner; it never changes
 	experts     atomic.Pointer[experts.Table] // see expertTable
+
+	needs atomic.Pointer[func(active, leaving Set) bool] // see epPort.SetNeeds
 }
 
 // expertTable returns the experts that each rank must have loaded. The caller must not change it.

@@ -20,6 +20,9 @@ type admissionGate struct {
 	holding atomic.Bool  // between steps 1 and 4
 	waiters atomic.Int32 // callers that the gate is holding up; they do not count as late
 
+	postponed atomic.Bool // a hold has ended without an admission, and none has happened since
+	warned    atomic.Bool // since the last admission, about steps in flight
+
 	mu       sync.Mutex
 	holdAt   uint64 // the Boundary to stop in; 0: the next one
 	joiners  Set    // the ranks that the joiners ask for
@@ -63,6 +66,7 @@ func (a *admissionGate) hold(boundary uint64, joiners Set) {
 func (a *admissionGate) release() {
 	a.update(func() {
 		a.holdAt, a.ready = 0, false
+		a.postponed.Store(true)
 		a.holding.Store(false)
 	})
 }
@@ -71,6 +75,8 @@ func (a *admissionGate) release() {
 func (a *admissionGate) install(boundary uint64, admitted []int) {
 	a.update(func() {
 		a.lastBoundary, a.lastAdmitted, a.holdAt, a.ready = boundary, admitted, 0, false
+		a.postponed.Store(false)
+		a.warned.Store(false)
 		a.holding.Store(false)
 	})
 }
@@ -81,6 +87,7 @@ func (a *admissionGate) check(n uint64) (changed <-chan struct{}, hold uint64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if !a.holding.Load() || (a.holdAt != 0 && n < a.holdAt) {
+		a.ready = false // any report was for a Boundary that the leader has given up
 		return nil, 0
 	}
 	if a.changed == nil {
@@ -91,6 +98,9 @@ func (a *admissionGate) check(n uint64) (changed <-chan struct{}, hold uint64) {
 	}
 	return a.changed, hold
 }
+
+// pass undoes step 3 for a caller that goes on without having reported.
+func (a *admissionGate) pass() { a.update(func() { a.ready = false }) }
 
 // isCurrent reports whether a hold that check has returned is still in force.
 func (a *admissionGate) isCurrent(hold uint64) bool {
@@ -150,9 +160,10 @@ func (a *admissionGate) unblock() { a.update(func() { a.blockers-- }) }
 // The program's goroutines write it, and the event loop reads the count.
 type boundaryCounter struct {
 	entered    atomic.Uint64
-	justJoined atomic.Bool // this process has called nothing since its admission
-	inAdmit    atomic.Bool // Admit was called, and no operation since
-	failed     atomic.Bool // the last call was a Boundary that returned an error
+	iterations atomic.Uint64 // counts the Boundaries and admissions, but not the polls of Admit
+	justJoined atomic.Bool   // this process has called nothing since its admission
+	inAdmit    atomic.Bool   // Admit was called, and no operation since
+	failed     atomic.Bool   // the last call was a Boundary that returned an error
 }
 
 func (b *boundaryCounter) count() uint64         { return b.entered.Load() }
@@ -170,6 +181,7 @@ func (b *boundaryCounter) enterBoundary() (n uint64, again bool) {
 	n, again = b.entered.Load(), b.failed.Swap(false)
 	if !again {
 		n = b.entered.Add(1)
+		b.iterations.Add(1)
 	}
 	return n, again
 }

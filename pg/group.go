@@ -30,8 +30,11 @@ type Result struct {
 // ranks must issue operations in the same order. Any goroutine may call the methods, but the order of concurrent calls is undefined.
 //
 // Every operation has a timeout (Options.Timeout), which limits how late a rank may be. When it expires, the rank that the others are
-// waiting for is proposed for eviction. Cancelling the context of a blocking operation aborts the group, unless the operation has not
-// been issued yet.
+// waiting for is proposed for eviction.
+//
+// If the context of a blocking operation ends after the operation was issued, this rank cannot use the group any more. In the world's
+// group, the others see a lost rank. In a subgroup, a deadline fails the group on all members. A cancellation does so only if this
+// process starts anything new. If it exits, or closes the group or the world, the others see a lost rank.
 //
 // Issuing an operation waits for no peer, even while other goroutines are in operations. It waits only until the goroutine that drives
 // the group has finished its current step: a copy, a reduction, or a call of Fill or Take.
@@ -121,7 +124,7 @@ func (g *Group) IsActive(rank int) bool {
 
 // do runs one operation to completion on the calling goroutine.
 func (g *Group) do(ctx context.Context, call *collectives.Call) (Result, error) {
-	if err := g.w.beginCall(); err != nil {
+	if err := g.w.beginCall(ctx); err != nil {
 		return Result{}, err
 	}
 	return g.driver.run(ctx, call, nil)

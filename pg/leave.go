@@ -46,6 +46,7 @@ func (w *World) requestLeave(ctx context.Context) error {
 	if err := w.proc.overErr(); err != nil {
 		return err
 	}
+	w.quitInterrupted(ctx)
 	var wait leaveWait
 	for _, g := range w.Groups() { // a peer that has closed a group, even meanwhile, may no longer answer for it
 		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.messages.box.Sending() && w.proc.overErr() == nil; d = min(2*d, 5*time.Millisecond) {

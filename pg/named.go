@@ -39,6 +39,7 @@ type proposal struct {
 // repeat a cancelled Boundary before calling Named, and do not call Named while another goroutine is in a Boundary.
 func (w *World) Named(ctx context.Context, name string, ranks []int, opts Options) (*Group, error) {
 	defer w.proc.reportOver()
+	w.proc.interrupted.carryOn(ctx)
 	ranks, opts, err := w.checkSubgroup(ranks, opts)
 	if err == nil && !slices.Contains(ranks, w.proc.rank) {
 		err = &collectives.ErrBadCall{Kind: collectives.AllGather, Why: fmt.Sprintf("new group %q: only members create a named group, and rank %d is not among %v", name, w.proc.rank, ranks)}

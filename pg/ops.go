@@ -104,7 +104,7 @@ func (g *Group) Scatter(ctx context.Context, out, in Buffer, counts []int, root 
 // doWithCounts runs a call whose parts are given as numbers of elements.
 func (g *Group) doWithCounts(ctx context.Context, call *collectives.Call, in, out []int) (Result, error) {
 	s := split{in, out, call.DType.Size(), g.Size()}
-	if err := g.w.beginCall(); err != nil {
+	if err := g.w.beginCall(ctx); err != nil {
 		return Result{}, err
 	}
 	return g.driver.run(ctx, call, &s)
@@ -187,7 +187,7 @@ func (g *groupCore) partBytes(scratch *[]int, s *split, k collectives.Kind, coun
 // or ErrNoQuorum if the world has ended. It wraps context.DeadlineExceeded if a Fill or Take callback of another call has blocked the
 // group for Options.Timeout. Any other failure of the group is reported by the Work.
 func (g *Group) Start(call *collectives.Call) (*Work, error) {
-	if err := g.w.beginCall(); err != nil {
+	if err := g.w.beginCall(context.Background()); err != nil {
 		return nil, err
 	}
 	return g.driver.start(call)

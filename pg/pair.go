@@ -56,7 +56,7 @@ type Pair struct {
 // StartPair publishes the dispatch half. It waits only for a free staging buffer, not for the peers' data. The group must have Mode
 // Raise and Options.Pairs.
 func (g *Group) StartPair(ctx context.Context, x *Exchange) (*Pair, error) {
-	if err := g.w.beginCall(); err != nil {
+	if err := g.w.beginCall(ctx); err != nil {
 		return nil, err
 	}
 	return g.driver.startPair(ctx, x, false)
@@ -277,7 +277,7 @@ func (p *Pair) what() string {
 	return "dispatch"
 }
 
-// end returns the caller's error after a wait that ended with err. If ctx ended the wait, it aborts the group.
+// end returns the caller's error after a wait that ended with err. If ctx ended the wait, it gives the group up.
 func (p *Pair) end(ctx context.Context, err error) error {
 	if p.w.done.Load() {
 		return p.d.pipe.report(p.w)

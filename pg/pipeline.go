@@ -1,10 +1,6 @@
 package pg
 
-import (
-	"fmt"
-
-	"github.com/serry-project/serry/collectives"
-)
+import "github.com/serry-project/serry/collectives"
 
 // pipeline takes a group's operations from their issue to their end. It numbers them, steps them, and fails those that a view change
 // has cut off. It never waits; the driver does that between its steps.
@@ -26,6 +22,7 @@ type pipeline struct {
 	queue      opQueue
 	losses     lossLog
 	fatal      error          // once set, no operation completes any more
+	gaveUp     bool           // see giveUp
 	mismatch   mismatchReport // see reportMismatch
 	attendants int            // see serve.go
 	arrival    arrival        // as last published
@@ -135,21 +132,6 @@ func (p *pipeline) finish(w *Work, err error) {
 func (p *pipeline) shutDown(err error) {
 	p.fatal = err
 	p.failAll(err)
-}
-
-// giveUp fails the group on all members, because a caller's context has ended during an operation. The group is never driven again, so
-// nothing touches the caller's buffers any more. Only the returned error wraps err. Other callers get its text alone, since their
-// contexts have not ended.
-//
-// A joiner on probation leaves the world instead, because it may have waited in a call that only it has made.
-func (p *pipeline) giveUp(what string, err error) error {
-	p.shutDown(fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, p.proc.rank, what, err))
-	if reason := fmt.Sprintf("in %s: %v", what, err); p.id != worldID && p.proc.probation.isOn() {
-		p.proc.abort(reason, p.fatal)
-	} else {
-		p.requestFailure(reason)
-	}
-	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, p.proc.rank, what, err)
 }
 
 // failAfter fails the operations after the cut, and removes them from the queue.

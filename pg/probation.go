@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/lockstep"
 	"github.com/serry-project/serry/internal/base/waitfor"
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
@@ -59,6 +61,9 @@ const skipOpeningCalls = "A replacement continues at the Boundary where the othe
 	"that they made at their start: test World.Joined().Replacement in Go, serry_joined.replacement in C, " +
 	"or serry.joined().replacement in Python"
 
+// runEveryLayer ends the error of a rank that was out of step.
+const runEveryLayer = "All ranks must run the same steps: after an error, run the remaining layers without tokens"
+
 // explainEviction returns the reason of a view change for the error of a rank that it has evicted. If joiners have
 // failed their probation, it keeps only this rank's part, so that the advice still fits into C's error.
 func explainEviction(rank int, why string) string {
@@ -66,20 +71,23 @@ func explainEviction(rank int, why string) string {
 	own := slices.IndexFunc(parts, func(s string) bool { return strings.HasPrefix(s, fmt.Sprintf("rank %d ", rank)) })
 	if part := parts[max(own, 0)]; strings.Contains(part, waitfor.FailedProbation) { // a reason lists only eight ranks
 		return part + ". " + skipOpeningCalls
+	} else if own >= 0 && strings.Contains(part, waitfor.OutOfStep) {
+		return part + ". " + runEveryLayer
 	}
 	return why
 }
 
 // Caller describes the program's calls, for the answer x to a question about an operation. The agent calls it.
-func (h worldHost) Caller(about waitfor.Op, x *fault.Waiting) fault.Caller {
+func (h worldHost) Caller(about fault.AskWaiting, x *fault.Waiting) fault.Caller {
 	c := fault.Caller{Admitted: h.proc.probation.admitted.Load(), Threads: h.proc.waits.threads.Load()}
 	if x.Held && !h.boundaries.inAdmit.Load() && h.gate.boundary() == h.boundaries.count() {
 		c.Boundary = h.boundaries.count()
 	}
+	c.Needs = !about.Without.Empty() && h.needed(about.Without)
 	for _, g := range h.Groups() {
 		c.Frames += g.messages.box.Frames()
 		if g.id == about.Group && !waitfor.IsMessage(about.Seq) {
-			c.Call, c.Digest = g.called(about.Seq)
+			c.Call, c.Digest, c.Place = g.called(about.Seq)
 		}
 		if g.id == x.Group {
 			g.describeWait(x.Seq, &c)
@@ -88,19 +96,26 @@ func (h worldHost) Caller(about waitfor.Op, x *fault.Waiting) fault.Caller {
 	return c
 }
 
-// called names this rank's call for an operation of the group, and returns its digest.
-func (g *Group) called(seq uint64) (call string, digest uint64) {
+// called names this rank's call for an operation of the group, and returns its digest and its place in the program.
+func (g *Group) called(seq uint64) (call string, digest, place uint64) {
 	call, digest = g.comm.Called(waitfor.Halved(seq))
 	if purpose := g.forEP.purpose.Load(); purpose != nil && call != "" {
 		call = "a " + *purpose
 	}
-	return call, digest
+	claim := g.comm.Blocks().Claimed(waitfor.Halved(seq))
+	if claim.Layer != 0 || claim.Trusts {
+		call += " of " + claim.Where()
+	}
+	return call, digest, claim.Place(claim.Trusts)
 }
 
 // describeWait fills in the fields of c that concern the call in which the program waits.
 func (g *Group) describeWait(seq uint64, c *fault.Caller) {
 	if !waitfor.IsMessage(seq) {
-		c.WaitCall, _ = g.called(seq)
+		c.WaitCall, _, _ = g.called(seq)
+		if g.forEP.needs.Load() != nil {
+			c.Step = g.comm.Current().Active
+		}
 		return
 	}
 	var rank int
@@ -114,8 +129,8 @@ func (g *Group) describeWait(seq uint64, c *fault.Caller) {
 // mismatchReport identifies the view and the version in which a pipeline has reported a mismatch.
 type mismatchReport struct{ view, version uint64 }
 
-// reportMismatch tells the membership protocol that the ranks' calls differ, once in each view. It then evicts a
-// joiner or fails the group.
+// reportMismatch tells the membership protocol that the ranks' calls differ, once in each view. It then evicts
+// ranks or fails the group.
 func (p *pipeline) reportMismatch(o *collectives.Op) {
 	report := mismatchReport{p.views.epoch(), o.Ver.Epoch}
 	if p.mismatch == report {
@@ -127,20 +142,36 @@ func (p *pipeline) reportMismatch(o *collectives.Op) {
 		Group: p.id, Seq: waitfor.Half(seq, o.Phase), Reason: mismatchReason + o.Err.Error(),
 		Timeout: p.comm.LongestDeadline(o),
 	}
-	for _, m := range p.comm.Members(version) {
-		if m.Slot == peer {
-			e.Peer = fault.ID{Slot: m.Slot, Inc: m.Inc}
-		}
-	}
+	events := blame(e, p.comm.Members(version), peer, o.Err)
 	p.proc.agent.Do(func() {
 		switch next := version.Next(); {
 		case p.proc.overErr() != nil:
 		case next == nil:
-			p.proc.agent.Step(e)
+			for _, e := range events {
+				p.proc.agent.Step(e)
+			}
 		case !next.Retracts(seq): // the operation is decided, so no eviction can undo it
-			p.proc.agent.Step(fault.Abort{Group: e.Group, Reason: e.Reason})
+			p.proc.agent.Step(e)
 		}
 	})
+}
+
+// blame returns a copy of e for each member that err wants evicted, or else one for the peer whose call differs.
+func blame(e fault.Mismatched, members []collectives.Member, peer int, err error) (events []fault.Mismatched) {
+	reasons := map[int]string{peer: e.Reason}
+	if eviction, ok := errors.AsType[*lockstep.Eviction](err); ok {
+		reasons, e.Cause = eviction.Why, fault.CauseOutOfStep
+		if eviction.Probation {
+			e.Cause = fault.CauseProbation
+		}
+	}
+	for _, m := range members {
+		if reason, ok := reasons[m.Slot]; ok {
+			e.Peer, e.Reason = fault.ID{Slot: m.Slot, Inc: m.Inc}, reason
+			events = append(events, e)
+		}
+	}
+	return events
 }
 
 // reportMessage has a joiner evicted for a message that does not fit its receive.

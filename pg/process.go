@@ -27,13 +27,14 @@ type process struct {
 	log      *slog.Logger
 	onEnd    func(error) // called once by end; it must call life.announceEnd
 
-	life       lifecycle
-	waits      waitLog
-	probation  probation
-	lanes      laneTable
-	obs        observers
-	localRanks atomic.Int32 // the number of members on this host
-	cores      atomic.Int32 // the number of cores that they may use
+	life        lifecycle
+	waits       waitLog
+	probation   probation
+	interrupted interruptions
+	lanes       laneTable
+	obs         observers
+	localRanks  atomic.Int32 // the number of members on this host
+	cores       atomic.Int32 // the number of cores that they may use
 }
 
 // id returns the identity of this process in the membership protocol.

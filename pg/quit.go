@@ -61,6 +61,7 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 		return false, err
 	}
 	g.stop()
+	g.proc.interrupted.forget(g.id)
 	g.quitting.here.Store(true)
 	g.closedHere.Store(true)
 	g.quitting.start()

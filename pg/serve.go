@@ -78,6 +78,9 @@ func (p *pipeline) publishArrival() {
 			a.combine = w.op.Seq
 		}
 	}
+	if p.gaveUp {
+		a.whole = p.comm.Done() + 1
+	}
 	if a != p.arrival {
 		p.arrival = a
 		p.comm.Owe(a.combine)

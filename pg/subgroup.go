@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/base/faultpoint"
 	"github.com/serry-project/serry/internal/base/wire"
@@ -38,7 +39,7 @@ type groupOrigin struct {
 // created. If a member has no memory for the subgroup, or its ctx ends while the others create it, the subgroup fails permanently on all
 // members.
 func (g *Group) Sub(ctx context.Context, ranks []int, opts Options) (*Group, error) {
-	if err := g.w.beginCall(); err != nil {
+	if err := g.w.beginCall(ctx); err != nil {
 		return nil, err
 	}
 	if ranks == nil {
@@ -303,7 +304,9 @@ func (w *World) makeGroup(id uint64, ranks []int, opts Options, epoch uint64, ms
 const closeWait = 50 * time.Millisecond
 
 // Close closes a subgroup. It is the group's last operation, and all members must call it. The memory is freed once all of them have
-// returned. If Close cannot wait for them, for example because ctx ends, the group fails permanently on all members.
+// returned. If Close cannot wait for them, for example because the deadline of ctx passes, the group fails permanently on all members.
+//
+// After a cancellation, or during a panic, Close waits for nobody. Members that go on with the group see this rank as lost.
 func (g *Group) Close(ctx context.Context) error {
 	if g.id == worldID {
 		return fmt.Errorf("serry: cannot close the world group; use World.Leave or World.Close")
@@ -311,7 +314,10 @@ func (g *Group) Close(ctx context.Context) error {
 	if g.closedHere.Load() {
 		return fmt.Errorf("%w: group %x", ErrClosed, g.id)
 	}
-	if err := g.w.beginCall(); err != nil {
+	if g.closesAlone(ctx) {
+		return g.closeAlone(ctx)
+	}
+	if err := g.w.beginCall(ctx); err != nil {
 		return err // this rank is leaving, and the others keep the group
 	}
 	_, err := g.Barrier(ctx)
@@ -320,6 +326,10 @@ func (g *Group) Close(ctx context.Context) error {
 		if err == nil {
 			_, err = g.Barrier(ctx)
 		}
+	}
+	if err != nil && g.closesAlone(ctx) {
+		_ = g.closeAlone(ctx)
+		return err
 	}
 	g.stop()
 	if err != nil { // fail the group, so that peers neither wait for this rank nor read its memory after it is freed
@@ -337,6 +347,19 @@ func (g *Group) Close(ctx context.Context) error {
 		}
 	}
 	return err
+}
+
+// closesAlone reports whether this process seems to be ending, so that the other members are not closing the group.
+func (g *Group) closesAlone(ctx context.Context) bool {
+	if g.proc.overErr() != nil || g.comm.Failed() || g.aborted.Load() != nil {
+		return false
+	}
+	return g.proc.interrupted.ending.Load() || isCancellation(ctx.Err()) || bug.Panicking()
+}
+
+func (g *Group) closeAlone(ctx context.Context) error {
+	_, err := g.quit(context.WithoutCancel(ctx))
+	return cmp.Or(err, ctx.Err())
 }
 
 // stop marks the group as closed, wakes its callers, and ends the progress goroutine.

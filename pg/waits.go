@@ -51,6 +51,7 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
 		out.Held = out.Held || g.quitting.here.Load() // a rank that has quit the group is not late: a view change will take it out
 		out.Held = out.Held || w.proc.waits.leaving.Load()
+		out.Held = out.Held || w.proc.ground.Now() < w.proc.interrupted.lateAfter(group)
 		out.Concurrent = number != 0 && g.usedAfter.Load() >= number
 	}
 	w.proc.lanes.describe(group, &out)

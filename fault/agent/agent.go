@@ -14,7 +14,6 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/base/faultpoint"
-	"github.com/serry-project/serry/internal/base/waitfor"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
@@ -51,7 +50,7 @@ type unmapper interface{ Unmap(p Peer) }
 // describer is an optional interface of a Host, without which no joiner is on probation. Caller completes the
 // result w of Waiting, for a question about an operation.
 type describer interface {
-	Caller(about waitfor.Op, w *fault.Waiting) fault.Caller
+	Caller(about fault.AskWaiting, w *fault.Waiting) fault.Caller
 }
 
 // Over is the error that ends this process's membership.
@@ -489,7 +488,7 @@ func (a *Agent) effect(e fault.Effect) {
 			w := a.host.Waiting(e.Group)
 			w.Token = e.Token
 			if h, ok := a.host.(describer); ok {
-				w.Caller = h.Caller(waitfor.Op{Group: e.Group, Seq: e.Seq}, &w)
+				w.Caller = h.Caller(e, &w)
 			}
 			return w
 		})

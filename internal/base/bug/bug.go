@@ -4,6 +4,7 @@ package bug
 
 import (
 	"fmt"
+	"runtime"
 	"runtime/debug"
 	"sync/atomic"
 )
@@ -45,6 +46,19 @@ func Returned(err *error) {
 			e := Of(r)
 			*err = e
 			(*f)(e)
+		}
+	}
+}
+
+// Panicking reports whether the caller runs in a function that was deferred, and that a panic has called. Unlike
+// recover, it leaves the panic alone, and works at any depth. It walks the stack, so it is slow.
+func Panicking() bool {
+	var stack [64]uintptr
+	frames := runtime.CallersFrames(stack[:runtime.Callers(2, stack[:])])
+	for {
+		frame, more := frames.Next()
+		if found := frame.Function == "runtime.gopanic"; found || !more {
+			return found
 		}
 	}
 }

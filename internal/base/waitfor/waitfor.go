@@ -194,3 +194,6 @@ func Deadlock(ring []Answer) string {
 
 // FailedProbation follows the rank in the reason for which a joiner is evicted after a mismatch or deadlock.
 const FailedProbation = "has just joined, and its calls do not match the others'"
+
+// OutOfStep follows the rank in the reason for which most ranks evict an established one.
+const OutOfStep = "is out of step"

@@ -27,7 +27,7 @@ type record struct {
 // Lost records that a rank has lost its member. Only an eviction that the others had to wait for counts, and any other loss ends the row.
 func (b *Backoff) Lost(rank int, cause fault.Cause, now time.Duration) {
 	switch cause {
-	case fault.CauseSilent, fault.CauseLink, fault.CauseSlow, fault.CauseLate, fault.CauseProbation:
+	case fault.CauseSilent, fault.CauseLink, fault.CauseSlow, fault.CauseLate, fault.CauseProbation, fault.CauseOutOfStep:
 	case 0: // this member has not learned the cause
 		return
 	default:

@@ -212,6 +212,7 @@ var causeTexts = map[fault.Cause]string{
 	fault.CauseDied: "it died", fault.CauseSilent: "its host stopped sending heartbeats", fault.CauseLink: "its links to others were broken",
 	fault.CauseSlow: "it did not respond during a view change", fault.CauseLate: "it was late", fault.CauseReplaced: "it was replaced",
 	fault.CauseLeft: "it left", fault.CauseAbort: "it aborted", fault.CauseProbation: "it had just joined, and made a wrong call",
+	fault.CauseOutOfStep: "it was at another place in its program than most ranks",
 }
 
 // lostIn lists the members that a view change removes.

@@ -184,7 +184,7 @@ func (m *Metrics) Watch(h mesh.Handler) mesh.Handler { return evidenceCounter{h,
 // aborted by itself or failed its probation, or if this process has already counted its death or silence.
 func causeOf(c fault.Cause, seen bool) metrics.Cause {
 	switch {
-	case c == fault.CauseLeft || c == fault.CauseAbort || c == fault.CauseProbation:
+	case c == fault.CauseLeft || c == fault.CauseAbort, c == fault.CauseProbation || c == fault.CauseOutOfStep:
 		return 0
 	case c == fault.CauseLate:
 		return metrics.Deadline

@@ -110,7 +110,7 @@ func closedWithin(done <-chan struct{}, within time.Duration) bool {
 // or a group has failed permanently. The operations say nothing about why a process died, so a death is not worth a dump.
 func WorthDump(in *fault.Install) bool {
 	for _, c := range in.Causes {
-		if c == fault.CauseLate || c == fault.CauseProbation {
+		if c == fault.CauseLate || c == fault.CauseProbation || c == fault.CauseOutOfStep {
 			return true
 		}
 	}
