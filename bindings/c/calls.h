@@ -7,6 +7,7 @@
 #include "serry_elastic.h"
 #include "serry_ep_combine.h"
 #include "serry_eplb.h"
+#include "serry_failures.h"
 #include "serry_gpu.h"
 #include "serry_kv.h"
 #include "serry_weights.h"

@@ -85,6 +85,8 @@ int serry_close(serry_group group, serry_error *error) { GO(goClose(group, error
 
 int serry_abort(serry_group group, const char *reason, serry_error *error) { GO(goAbort(group, reason, error)); }
 
+int serry_give_up(serry_group group, serry_error *error) { GO(goGiveUp(group, error)); }
+
 int serry_resume(serry_group group, serry_result *now, serry_error *error) { GO(goResume(group, now, error)); }
 
 int serry_discard_messages(serry_group group, serry_error *error) { GO(goDiscardMessages(group, error)); }

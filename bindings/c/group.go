@@ -178,6 +178,17 @@ func goAbort(id C.serry_group, reason C.text_in, e *C.serry_error) (code C.int) 
 	return C.SERRY_OK
 }
 
+//export goGiveUp
+func goGiveUp(id C.serry_group, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	g, err := groupOf(id)
+	if err != nil {
+		return fail(e, err, nil, 0)
+	}
+	epport.Of(g.Group).(interface{ GiveUp(error) }).GiveUp(errInterrupted)
+	return C.SERRY_OK
+}
+
 //export goResume
 func goResume(id C.serry_group, now *C.serry_result, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)

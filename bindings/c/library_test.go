@@ -40,7 +40,8 @@ func TestExports(t *testing.T) {
 	require.Equal(t, []string{"libserry.so.0"}, name)
 
 	var header []byte
-	for _, name := range []string{"serry.h", "serry_elastic.h", "serry_engine.h", "serry_ep_combine.h", "serry_eplb.h", "serry_gpu.h", "serry_kv.h", "serry_weights.h", "mooncake.h", "lanes.h"} {
+	for _, name := range []string{"serry.h", "serry_elastic.h", "serry_engine.h", "serry_ep_combine.h", "serry_eplb.h", "serry_failures.h",
+		"serry_gpu.h", "serry_kv.h", "serry_weights.h", "mooncake.h", "lanes.h"} {
 		text, err := os.ReadFile(name)
 		require.NoError(t, err)
 		header = append(header, text...)

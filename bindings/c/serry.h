@@ -56,14 +56,14 @@ typedef enum serry_code {
   SERRY_ERR_HANDLE = 2,      /* no such group or work, or it is over */
   SERRY_ERR_RANK_LOST = 3,   /* ranks died, or were excluded; alike on all survivors. The next call goes on without them */
   SERRY_ERR_SOURCE_LOST = 4, /* the only rank that had the data died; alike on all survivors */
-  SERRY_ERR_MISMATCH = 5,    /* the ranks do not run the same program; the group is failed for good, on all */
-  SERRY_ERR_DEADLOCK = 6,    /* ranks wait for each other in a cycle; as above */
+  SERRY_ERR_MISMATCH = 5,    /* the ranks do not run the same program; the group, or only the step of experts, has failed on all */
+  SERRY_ERR_DEADLOCK = 6,    /* ranks wait for each other in a cycle; the group is failed for good, on all */
   SERRY_ERR_FAILED = 7,      /* the group is failed for good, on all: aborted, say */
   SERRY_ERR_EVICTED = 8,     /* the others have gone on without this process; its last results may have been redone */
   SERRY_ERR_NO_QUORUM = 9,   /* too few members can be reached to go on */
   SERRY_ERR_CLOSED = 10,     /* closed, left or aborted here */
   SERRY_ERR_TIMEOUT = 11,    /* the wait is over, and what was waited for has not come */
-  SERRY_ERR_INTERRUPTED = 12,/* the interrupt check said so. A collective that ran is given up for its group (the world: this rank) */
+  SERRY_ERR_INTERRUPTED = 12,/* the interrupt check said so. See serry_set_interrupt */
   SERRY_ERR_ALL_GONE = 13,   /* nobody lives whom this process could join */
   SERRY_ERR_MEMORY = 14,     /* shared memory is missing; the text says which limit */
   SERRY_ERR_STORE = 15,      /* the rendezvous failed */
@@ -94,7 +94,7 @@ typedef struct serry_error {
   uint64_t lost[SERRY_MAX_RANKS / 64]; /* RANK_LOST: bit r is rank r of the group */
   char text[1024];   /* one sentence, what to do included; ends with 0 */
   uint64_t may_land; /* transfers: 1 if writes of the failed batch may still reach the peer's memory */
-  uint32_t reason;   /* why a step of experts has failed: see serry_reasons.h */
+  uint32_t reason;   /* why a step of experts has failed: see serry_failures.h */
   uint32_t on_all_ranks; /* 1: every rank has called serry_ep_fail with the same text */
   char field[32];    /* what differs between the ranks in a step, such as "Layer" or "Hidden"; ends with 0 */
 } serry_error;
@@ -582,8 +582,8 @@ SERRY_API int serry_abi(void);
 SERRY_API size_t serry_status(serry_group world, char *to, size_t capacity, serry_error *error);
 
 /* serry_set_interrupt has check called about every 100 ms by each thread that waits in a call of this library. If it returns
- * anything but 0 the call gives up (SERRY_ERR_INTERRUPTED), and the others are told. check must not call this library: the thread may
- * hold what such a call waits for. NULL: nobody is asked. */
+ * anything but 0 the call gives up (SERRY_ERR_INTERRUPTED). After a collective or a step, the others lose this rank if it ends
+ * or closes; a subgroup or layer fails on all if it carries on. check must not call this library. NULL: nobody is asked. */
 SERRY_API void serry_set_interrupt(int (*check)(void));
 
 #ifdef __cplusplus

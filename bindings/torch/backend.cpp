@@ -98,13 +98,22 @@ void World::abort(serry_group g, const std::string& why) {
   aborted_.push_back(g);
 }
 
+void World::abort_after_handler(serry_group g) {
+  destroyed_in_handler.push_back(g);
+  const std::lock_guard lock(mutex_);
+  aborted_.push_back(g);
+}
+
 void World::tidy() {
   std::vector<serry_group> gone;
   {
     const std::lock_guard lock(mutex_);
     gone.swap(aborted_);
   }
-  for (const auto g : gone) lib.close(g, nullptr);
+  for (const auto g : gone) {
+    lib.abort(g, "a signal handler destroyed the group", nullptr); // any other has failed already
+    lib.close(g, nullptr);
+  }
 }
 
 void World::part(serry_group g, const std::string& name, std::chrono::nanoseconds patience) {
@@ -289,10 +298,17 @@ void Backend::abort() {
 // wait for ranks that wait for it elsewhere, so the end of a group is waited for only for a moment: then a group that is made next finds
 // its memory free.
 void Backend::shutdown() {
-  if (handling) return abort(); // the call that waits below us may be one of this group
+  if (handling && !is_subgroup()) return abort();
   const auto g = release();
   if (!g) return;
-  if (g != world_->group) world_->part(g, settings_.name, std::chrono::seconds(2));
+  if (handling) { // the call that waits below us may be one of this group
+    world_->abort_after_handler(g);
+  } else if (is_subgroup() && state_->gave_up) { // the others are not destroying it, and lose this rank
+    lib.give_up(g, nullptr);
+    lib.close(g, nullptr);
+  } else if (is_subgroup()) {
+    world_->part(g, settings_.name, std::chrono::seconds(2));
+  }
   if (--world_->groups == 0) world_->end(0);
   raised();
 }

@@ -33,6 +33,10 @@ class World {
   ~World(); // without a word to the others, if nobody has left it
   void leave(int64_t timeout); // throws what goes wrong; then this process is a member still, or is leaving: call it again
   void abort(serry_group g, const std::string& why);
+  // abort_after_handler ends a subgroup in a signal handler. It fails only if the handler returns, or in tidy.
+  // A handler that raises usually ends the process, which the others should see as a loss.
+  void abort_after_handler(serry_group g);
+  static inline std::vector<serry_group> destroyed_in_handler; // only the main thread uses it
   void tidy(); // gives the memory of aborted groups back
   // part ends a subgroup in order. It waits at most so long for the others, and not at all while they are late with another one.
   void part(serry_group g, const std::string& name, std::chrono::nanoseconds patience);

@@ -8,6 +8,7 @@
 
 #include <c10/util/Exception.h>
 
+#include <atomic>
 #include <exception>
 #include <memory>
 #include <mutex>
@@ -29,6 +30,7 @@ struct Failures {
   Numbering numbering; // of the group; errors are translated to torch's ranks
   Stopping stopping;
   Forgiven forgiven;
+  std::atomic<bool> gave_up = false; // a synchronous collective was interrupted
 };
 
 // exception is what e means. failures may be null.

@@ -225,7 +225,14 @@ int interrupted() noexcept {
   const bool before = std::exchange(handling, true);
   const int raised = PyErr_CheckSignals();
   handling = before;
-  if (raised == 0) return 0;
+  const auto destroyed = std::exchange(World::destroyed_in_handler, {});
+  if (raised == 0) {
+    for (const auto g : destroyed) {
+      const py::gil_scoped_release released;
+      lib.abort(g, "a signal handler destroyed the group", nullptr);
+    }
+    return 0;
+  }
   interruption = std::make_exception_ptr(py::error_already_set());
   return 1;
 }
@@ -243,6 +250,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
     return t.numel() ? at::from_blob(t.data_ptr(), t.sizes(), t.strides(), [](void*) {}, t.options(), t.device()) : at::empty_like(t);
   });
   m.def("view", view);
+  m.def("raise_interruption", raised);
   m.def("allocator", [] { return reinterpret_cast<uintptr_t>(LentMemory::allocator()); });
   m.def("lent", LentMemory::tensor);
   m.def("program_handles_losses", [] { Stopping::program_handles_losses = true; });

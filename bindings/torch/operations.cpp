@@ -178,8 +178,14 @@ WorkPtr Backend::enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, 
   }
   try {
     w->wait(kNoTimeout);
-  } catch (...) { // as the library does when a synchronous collective is interrupted
-    if (!w->isCompleted()) lib.abort(group.second, c10::str("a collective was interrupted on global rank ", world_->rank).c_str(), nullptr);
+  } catch (const c10::Error&) {
+    if (!w->isCompleted()) lib.abort(group.second, c10::str("a collective timed out on global rank ", world_->rank).c_str(), nullptr);
+    throw;
+  } catch (...) { // the exception of a signal handler
+    if (!w->isCompleted()) {
+      state_->gave_up = true;
+      lib.give_up(group.second, nullptr);
+    }
     throw;
   }
   return w;

@@ -17,6 +17,7 @@ import serry
 import torch
 import torch.distributed as dist
 from serry.ep import _abi, _checks, _hooks, _padded, _replay, _world
+from serry.ep._errors import Deadlock, reason
 from serry.ep._lane_steps import LaneHandle
 from serry.ep._lanes import Lanes, Link
 from serry.ep._padded import PaddedHandle
@@ -253,13 +254,11 @@ def explained(rank: int, members: list[int]) -> Iterator[None]:
     """Explains a deadlock: ranks with different masks wait for each other in the groups of different sessions."""
     try:
         yield
-    except dist.DistBackendError as error:
-        if not (cycle := re.search(r"deadlock: (.*)", str(error))):
-            raise
-        waiting = sorted({int(r) for r in re.findall(r"rank (\d+)", cycle[1])})
+    except Deadlock as error:
+        waiting = sorted({int(r) for r in re.findall(r"rank (\d+)", reason(error))})  # only for the message
         raise MasksDiffer(
             f"mooncake.ep: ranks {waiting} wait for each other, most likely because their active_ranks differ; on rank {rank} it selects"
-            f" ranks {members}. Make a new Buffer on all ranks, and pass the same active_ranks on each ({cycle[0]})"
+            f" ranks {members}. Make a new Buffer on all ranks, and pass the same active_ranks on each ({reason(error)})"
         ) from error
 
 

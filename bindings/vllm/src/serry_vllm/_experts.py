@@ -91,7 +91,8 @@ class SerryRoutedExperts(RoutedExperts):  # type: ignore[misc]
             raise NotImplementedError(f"serry-vllm: {self.layer_name} is quantized, which needs serry-vllm serve for expert parallelism")
         held = tuple((self.expert_map >= 0).nonzero()[:, 0].tolist())
         buffer = _buffer(self.global_num_experts, held)
-        self.serry_route = lambda *tokens: self.serry_layer.step(buffer, *tokens)
+        number = list(layers).index(self.layer_name)
+        self.serry_route = lambda x, weights, ids: self.serry_layer.step(buffer, x, weights, ids, number)
 
     def _map_global_expert_id_to_local_expert_id(self, expert_id: int) -> int:
         if self.serry_share is None:

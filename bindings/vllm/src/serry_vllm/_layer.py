@@ -63,15 +63,17 @@ class Layer:
         self._kernel, self._hidden, self._dtype, self._unrounded, self._row_multiple = kernel, hidden, dtype, unrounded, row_multiple
         choices = torch.empty((0, top_k), dtype=torch.int32)
         self.no_tokens = torch.empty((0, hidden), dtype=dtype), choices.float(), choices
-        """The last arguments of :meth:`step` for a rank that only computes for the others."""
+        """The tensors of :meth:`step` for a rank that only computes for the others."""
         arithmetic = self._probe()
         self._arithmetic = arithmetic or _Arithmetic()
         self.exact = arithmetic is not None
         """False if the kernel is not as described above. Each expert's result is then rounded to the model's type before the sum."""
 
-    def step(self, buffer: serry.ep.Buffer, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+    def step(
+        self, buffer: serry.ep.Buffer, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor, number: int | None = None
+    ) -> torch.Tensor:
         """Runs the layer, on all ranks together. buffer.local_experts() must be in the order of the kernel's slots."""
-        results, _ = buffer.run(x.to(self._dtype), ids, None, self._local_experts)
+        results, _ = buffer.run(x.to(self._dtype), ids, None, self._local_experts, layer=number)
         return self._arithmetic.sum(results, weights, x.dtype)
 
     def _local_experts(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:

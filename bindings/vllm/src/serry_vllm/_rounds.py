@@ -149,9 +149,9 @@ class Rounds:
         self._group.allreduce([counts]).wait()
         slots = torch.from_numpy(self._replicas[index].choose(counts.tolist())[experts])
         try:
-            out = self._layers[index].step(self._buffer, x, weights, slots)
+            out = self._layers[index].step(self._buffer, x, weights, slots, index)
         except serry.ep.StepFailed as error:
-            if "uncovered expert" not in str(error) and error.rank in (None, self._buffer.rank):
+            if error.reason != serry.ep.Reason.UNCOVERED and error.rank in (None, self._buffer.rank):
                 raise  # the others go on without this rank
             self._next = len(self._layers)
             return None

@@ -16,4 +16,17 @@ from ._handle import Handle
 from ._kernels import Config, EventOverlap
 from ._repair import NoRoom, Repair, RepairStatus
 
-__all__ = ["Buffer", "Config", "EventOverlap", "Handle", "NoRoom", "Policy", "Reason", "Repair", "RepairStatus", "Rerun", "StepFailed", "in_blocks"]
+__all__ = [
+    "Buffer",
+    "Config",
+    "EventOverlap",
+    "Handle",
+    "NoRoom",
+    "Policy",
+    "Reason",
+    "Repair",
+    "RepairStatus",
+    "Rerun",
+    "StepFailed",
+    "in_blocks",
+]

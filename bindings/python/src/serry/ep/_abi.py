@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import operator
 from collections.abc import Sequence
 from ctypes import POINTER, c_char, c_char_p, c_int, c_int32, c_int64, c_uint32, c_uint64, c_void_p
 from pathlib import Path
@@ -189,10 +190,10 @@ class Owned:
     __slots__ = ("_free", "value")
 
     def __init__(self, value: Any, free: Any) -> None:
-        self.value, self._free = value, free
+        self.value, self._free = value, functools.partial(free, value)
 
-    def __del__(self) -> None:
-        self._free(self.value)
+    # A finalizer in Python could run a signal handler, whose SystemExit or KeyboardInterrupt would then be ignored.
+    __del__ = property(operator.attrgetter("_free"))
 
 
 def view(address: int | None, dtype: torch.dtype, shape: tuple[int, ...], owner: Owned | None, device: torch.device = CPU) -> torch.Tensor:

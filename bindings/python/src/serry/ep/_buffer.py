@@ -576,6 +576,9 @@ class Buffer(BufferBase):
             self._channel.retire(before=step)
             step.abandon(f"experts raised {type(error).__name__}: {error}")
             raise
+        except BaseException:
+            step.interrupt()
+            raise
         try:
             results = _checks.results("the result of experts", results, handle._rows, rows.device)
             if weights is None and _autograd.wanted(rows, results):

@@ -148,8 +148,6 @@ class Channel:
         error = exception(self._error, self.settings.policy == _abi.RERUN)
         if isinstance(error, RankLost | Evicted) and not isinstance(error, Rerun):
             report(error)
-        with contextlib.suppress(RuntimeError):
-            self.backend.info()  # raises the exception of a signal handler that has interrupted the call
         return error
 
     def make(self, function: Any, *arguments: Any) -> int:
@@ -281,14 +279,18 @@ class Channel:
             _dropped_in_capture.pop(0).drop()
         if not self._base:
             raise RuntimeError("serry.ep: the buffer was destroyed")
-        while self.steps and self.started - self.steps[0].number >= _DEPTH:  # a failed step keeps its place until earlier ones are over
+        # A failed step keeps its place until earlier ones are over. One that is here with an error was interrupted.
+        while self.steps and (self.started - self.steps[0].number >= _DEPTH or self.steps[0].error):
             self.steps[0].retire()
 
-    def agree(self, shape: Shape) -> None:
-        """Runs a step without tokens, which fails unless all ranks have the same shape and settings."""
+    def agree(self, shape: Shape, statement: str = "the step had no tokens") -> bool:
+        """Runs a step without tokens, which fails unless all ranks have the same shape and settings.
+
+        It returns whether they have also made the same statement.
+        """
         step = self.start(shape, _abi.Batch())
         step.receive()
-        step.abandon("the step had no tokens")
+        return step.abandon(statement)
 
     def agreed_ranks(self, experts: int) -> _abi.Result:
         """Gives all survivors the same ranks and epoch after a failed step, which has no result. It runs a step without tokens."""
@@ -408,10 +410,19 @@ class Step:
             if self.on_gpu:
                 self.channel.follow(self.shape.device)
             self.channel.call(function, self.handle, *arguments)
-        except BaseException as error:
+        except (DistBackendError, ValueError) as error:
             self.error = detached(error)
             self.abandon(str(error))
             raise
+        except BaseException:
+            self.interrupt()
+            raise
+
+    def interrupt(self) -> None:
+        """Gives the step up on this rank alone. The others see a loss if it ends, and StepFailed if it dispatches again."""
+        self.error = self.channel.failure("it was interrupted", Reason.FAILED)
+        if self.state == State.COMBINING:
+            self._release()
 
     def _own(self, function: Any, free: Any, *arguments: Any) -> Owned:
         made = ctypes.c_uint64()
@@ -548,6 +559,7 @@ class Step:
         if self.state < State.COMBINING:
             self.channel.library.serry_ep_fail(self.handle, _text(why), outcome)
         self._release()
+        _native.load().raise_interruption()
         return bool(outcome.on_all_ranks)
 
     def _release(self) -> None:

@@ -9,7 +9,7 @@ from typing import TypeVar
 import torch.distributed as dist
 from torch.distributed import DistBackendError
 
-from .. import _losses, errors
+from .. import _losses, _native, errors
 from ..errors import Code, Evicted, Failure, RankLost
 from . import _abi
 
@@ -17,7 +17,7 @@ _Error = TypeVar("_Error", bound=BaseException)
 
 
 class Reason(enum.IntEnum):
-    """Why a step has failed. The numbers are those of ``serry_reasons.h``, which explains them.
+    """Why a step has failed. The numbers are those of ``serry_failures.h``, which explains them.
 
     UNCOVERED is an expert without a live replica. INPUT is a bad argument of a dispatch, or any mistake in a step
     in kernels. FAILED means that a rank gave no results: its experts raised, or its combine was bad or skipped.
@@ -68,6 +68,10 @@ class StepFailed(DistBackendError, ValueError):  # type: ignore[misc]
 
 class Rerun(RankLost):
     """A rank was lost during the step, under the policy "rerun". All survivors get this, and must repeat the step from its dispatch."""
+
+
+class Deadlock(DistBackendError):  # type: ignore[misc]
+    """Ranks wait for each other in a cycle."""
 
 
 class LostSinceForward(StepFailed, RankLost):
@@ -131,7 +135,8 @@ def reason(error: BaseException | str) -> str:
 
 
 def exception(error: _abi.Error, rerun: bool) -> Exception:
-    """Returns the exception for an error of the library."""
+    """Returns the exception for an error of the library, or raises that of a signal handler that has caused it."""
+    _native.load().raise_interruption()
     code, text = Code(error.code), "serry.ep: " + error.text.decode(errors="replace").removeprefix("serry: ").removeprefix("ep: ")
     if code in (Code.STEP, Code.MISMATCH):
         if argument := next((name for pattern, name in _ARGUMENTS.items() if re.search(pattern, text)), None):
@@ -146,5 +151,5 @@ def exception(error: _abi.Error, rerun: bool) -> Exception:
         if rerun and code == Code.RANK_LOST:
             return Rerun(text, errors.failure_of(facts))
         return errors.error_of(code, text, facts)
-    failure: Exception = ValueError(text) if code == Code.ARGUMENT else DistBackendError(text)
+    failure: Exception = {Code.ARGUMENT: ValueError, Code.DEADLOCK: Deadlock}.get(code, DistBackendError)(text)
     return failure

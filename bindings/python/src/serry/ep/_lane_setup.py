@@ -11,7 +11,6 @@ from torch.distributed import DistBackendError
 from .. import _graphs
 from . import _abi, _lane_steps, _lanes, _padded
 from ._channel import Channel, Shape
-from ._errors import StepFailed
 from ._lanes import Lanes, Link, Unsupported
 
 
@@ -53,13 +52,8 @@ class LaneSetup:
         return Link(lanes, self._channel.backend, (1 << self.group_size) - 1, drains=not self._channel.own_world)
 
     def _agree_on_lanes(self, lanes: Lanes | None, shape: Shape) -> None:
-        """Is the first comparison of the ranks' settings. The hidden size carries the offer, so that this costs no further step."""
-        try:
-            self._channel.agree(shape._replace(hidden=1 if lanes is None else 2))
-        except StepFailed as error:
-            if "has Hidden" not in str(error):
-                raise
-            self._channel.agree(shape)
+        """Is the first comparison of the ranks' settings. It carries the offer, so that this costs no further step."""
+        if not self._channel.agree(shape, f"it is making a buffer {'with' if lanes else 'without'} steps in kernels"):
             self._withdraw(lanes)
             return
         if lanes is None:

@@ -20,7 +20,7 @@ from torch.distributed import DistBackendError
 from . import _abi, _checks
 from ._base import BufferBase
 from ._channel import Layers
-from ._errors import reason
+from ._errors import Deadlock, reason
 
 _MAX_LAYERS, _MAX_TENSORS = 1 << 12, 64
 _Write = ctypes.CFUNCTYPE(None, c_void_p)
@@ -199,9 +199,7 @@ class Repair:
                 self._drop()
                 self._buffer._give_up()
             raise ValueError(f"serry.ep: {reason(error).removeprefix('elastic: ')}") from None
-        except DistBackendError as error:
-            if "deadlock" not in str(error):
-                raise
+        except Deadlock as error:
             raise DistBackendError(f"serry.ep: all ranks must call Repair.sync between the same two steps ({reason(error)})") from None
         self._synced = True
         if s.changed:
@@ -211,7 +209,10 @@ class Repair:
         return RepairStatus(s.version, bool(s.changed), s.missing, *flags, s.fetched_bytes, s.planned_bytes)
 
     def select(self, layer: int = 0) -> list[int]:
-        """Makes the buffer's next dispatches those of a layer, and returns the slot of each of buffer.local_experts(). It is local."""
+        """Makes the buffer's next dispatches those of a layer, and returns the slot of each of buffer.local_experts(). It is local.
+
+        If there are several layers, those dispatches carry its number, unless they are given another.
+        """
         layer = _checks.number("serry.ep: layer", layer, 0, len(self._layers) - 1)
         if not self._synced:
             raise ValueError("serry.ep: call Repair.sync before Repair.select, and again after each serry.boundary")

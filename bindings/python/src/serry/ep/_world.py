@@ -11,6 +11,8 @@ import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 
 from .. import _backend, _losses, _native, _private
+from ..errors import Code
+from ._errors import Deadlock
 
 
 def join(store: dist.Store, name: str, rank: int, size: int, timeout: timedelta, rejoin: bool | None = False) -> Any:
@@ -27,7 +29,12 @@ def subgroup(world: Any, members: list[int], name: str, timeout: timedelta = tim
     settings = _native.load().Settings()
     settings.rejoin = exists
     settings.name, settings.mode, settings.timeout = name, _native.load().Mode.CONTINUE, timeout
-    return world.group(members, settings)
+    try:
+        return world.group(members, settings)
+    except dist.DistBackendError as error:
+        if (failure := world.failure()) and failure["code"] == Code.DEADLOCK:
+            raise Deadlock(str(error)) from None
+        raise
 
 
 def is_over(world: Any) -> bool:

@@ -1,8 +1,12 @@
-/* serry_reasons.h: why a step of experts has failed. The conventions of serry.h apply. */
-#ifndef SERRY_REASONS_H
-#define SERRY_REASONS_H
+/* serry_failures.h: why a step of experts has failed, and how to give a group up. The conventions of serry.h apply. */
+#ifndef SERRY_FAILURES_H
+#define SERRY_FAILURES_H
 
 #include "serry.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
 
 /* The values of serry_error.reason, which is equal on all ranks. A later release may add more. */
 typedef enum serry_reason {
@@ -22,5 +26,13 @@ typedef enum serry_reason {
   SERRY_REASON_DTYPE = 13, /* the rows have the wrong type */
   SERRY_REASON_INPUT = 14 /* a rank has set serry_ep_batch.invalid */
 } serry_reason;
+
+/* serry_give_up treats a group as if a collective had been interrupted in serry_run, for a caller that waits in
+ * another way. Its operations end on this rank. serry_set_interrupt says what the other ranks see. */
+SERRY_API int serry_give_up(serry_group group, serry_error *error);
+
+#ifdef __cplusplus
+}
+#endif
 
 #endif
