@@ -95,13 +95,13 @@ func TestReplacementInheritsOrFailsAlone(t *testing.T) {
 	usual := Config{Experts: 9, TopK: 3, Hidden: 64, Replicas: 2, Policy: Rerun}
 	moved := mustPlace(t, 9, 3, 3)
 	for name, c := range map[string]struct {
-		change              func(*Config)
-		atNew, atStep       string
-		failedSteps, active int
+		change        func(*Config)
+		atNew, atStep string
+		active        int
 	}{
 		"default":   {change: func(*Config) {}, active: 3},
 		"present":   {change: func(c *Config) { c.Placement = moved }, active: 3},
-		"outdated":  {change: func(c *Config) { c.Placement = mustPlace(t, 9, 3, 2) }, atStep: "has left the buffer", failedSteps: 1, active: 2},
+		"outdated":  {change: func(c *Config) { c.Placement = mustPlace(t, 9, 3, 2) }, atStep: "another Placement than ranks 0-1", active: 2},
 		"different": {change: func(c *Config) { c.Hidden = 32 }, atNew: "rank 2 has Hidden 32", active: 2},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -131,10 +131,6 @@ func TestReplacementInheritsOrFailsAlone(t *testing.T) {
 						passed, err = w.Boundary(ctx, nil)
 						require.NoError(t, err)
 					}
-					for range c.failedSteps {
-						_, err = checkedStep(ctx, buf, b)
-						require.ErrorAs(t, err, new(*ErrMismatch))
-					}
 					rep, err := checkedStep(ctx, buf, b)
 					require.NoError(t, err)
 					require.Equal(t, route.All(c.active), rep.Active)
@@ -161,8 +157,7 @@ func TestReplacementInheritsOrFailsAlone(t *testing.T) {
 			require.Equal(t, "state", string(buf.Attached()))
 			_, err = checkedStep(ctx, buf, b)
 			if c.atStep != "" {
-				require.ErrorAs(t, err, new(*ErrMismatch))
-				_, err = checkedStep(ctx, buf, b)
+				require.ErrorIs(t, err, pg.ErrEvicted)
 				require.ErrorContains(t, err, c.atStep)
 				return
 			}

@@ -140,6 +140,8 @@ type drawnRank struct {
 	world *pg.World
 	buf   *Buffer
 	out   io.Writer
+
+	sinceJoin int // rounds since the last admission
 }
 
 func drawnProgram(args []string, out io.Writer) error {
@@ -158,7 +160,11 @@ func drawnProgram(args []string, out io.Writer) error {
 		Store: must(rendezvous.Open(ctx, "file://"+r.Dir)), Options: r.options(), HeartbeatLimit: 10 * time.Second}))
 	r.buf = must(New(ctx, r.world.Group, cfg))
 	for n, _ := strconv.Atoi(string(r.world.Joined().Attach)); ; n++ {
-		must(r.world.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(n)) }))
+		passed := must(r.world.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(n)) }))
+		r.sinceJoin++
+		if len(passed.Joined) > 0 {
+			r.sinceJoin = 0
+		}
 		active := must(r.world.Barrier(ctx)).Active
 		if n >= r.Rounds && active.Len() == size {
 			return errors.Join(r.buf.Close(ctx), r.world.Leave(ctx))

@@ -45,6 +45,9 @@ func (r *drawnRank) drawStep(name string, shared, own *rand.Rand) *drawnStep {
 	if reason := Reason(shared.IntN(4 * int(mistakes))); reason < mistakes && reason != ReasonConfig {
 		s.reason = reason // only New can fail with ReasonConfig
 	}
+	if s.reason == ReasonMismatch && r.sinceJoin < 2 {
+		s.early = false // a joiner with another Config would be evicted
+	}
 	cfg := Config{Experts: drawnExperts, TopK: 4, MaxTokens: drawnTokens, Align: 4, Quiet: true,
 		Hidden: []int{8, 40, 260}[shared.IntN(3)], DType: []DType{F32, BF16, F16}[shared.IntN(3)],
 		Layout: Layout(min(shared.IntN(5), 3)), Policy: Policy(shared.IntN(3)), FP8: shared.IntN(4) == 0,
@@ -58,6 +61,7 @@ func (r *drawnRank) drawStep(name string, shared, own *rand.Rand) *drawnStep {
 		cfg.Placement.Shares = pace.Shares(cfg.Placement, speeds, make([]int64, drawnExperts))
 	}
 	s.layer, s.inPlace = must(r.buf.Derive(cfg)), !cfg.FP8 && own.IntN(2) == 0
+	s.layer.SetLayer(shared.IntN(59) - 1)
 	tokens := []int{0, 1, 9, drawnTokens}[own.IntN(4)]
 	if s.makes(ReasonTooManyTokens) {
 		tokens = drawnTokens + 1

@@ -268,7 +268,7 @@ type Caller struct {
 
 	Step  Set    // if the caller waits in a step of experts: the members of its group
 	Place uint64 // if Call is a dispatch: equal for dispatches at the same place of the program
-	Needs bool   // an expert would have no holder left without AskWaiting.Without
+	Needs bool   // the ranks of AskWaiting.Without must stay, as when they are an expert's last holders
 }
 
 // GroupDone is the progress of a closed group on this host.

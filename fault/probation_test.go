@@ -128,8 +128,8 @@ func TestArbiter(t *testing.T) {
 		calls []*Caller // nil: the rank does not respond; rank 0 has found that it differs from rank 1
 		want  map[int]Cause
 	}{
-		"established ranks differ too": {[]*Caller{call(1, 0), call(2, 2), call(3, 0)}, map[int]Cause{0: CauseAbort}},
-		"nobody is on probation":       {[]*Caller{call(1, 0), call(2, 0), {}}, map[int]Cause{0: CauseAbort}},
+		"established ranks differ too": {[]*Caller{call(1, 0), call(2, 2), call(3, 0)}, map[int]Cause{}},
+		"nobody is on probation":       {[]*Caller{call(1, 0), call(2, 0), {}}, map[int]Cause{}},
 		"joiners are the majority":     {[]*Caller{call(1, 2), call(2, 0), call(1, 2)}, map[int]Cause{0: CauseProbation, 2: CauseProbation}},
 		"all are joiners":              {[]*Caller{call(1, 3), call(2, 2)}, map[int]Cause{0: CauseProbation}},
 		"a third rank is the cause":    {[]*Caller{call(1, 0), call(1, 0), call(2, 2)}, map[int]Cause{2: CauseProbation}},
@@ -145,6 +145,7 @@ func TestArbiter(t *testing.T) {
 		s.answer(s.Step(0, Mismatched{Group: 1, Seq: 1, Peer: ID{1, 1}, Timeout: 2 * s.patience()}))
 		s.repeat(Tick{}, 4*s.patience())
 		require.Equal(t, c.want, s.accused(), name)
+		require.Equal(t, len(c.want) == 0, len(s.groups.failures) == 1, "%s: the group fails", name)
 	}
 }
 

@@ -171,6 +171,11 @@ func (w *World) passBusy(n uint64, why error) {
 // It fails if this process is leaving.
 func (w *World) beginCall(ctx context.Context) error {
 	w.proc.interrupted.carryOn(ctx)
+	return w.beginClosing()
+}
+
+// beginClosing is beginCall for a call that a process also makes on its way out.
+func (w *World) beginClosing() error {
 	w.boundaries.moveOn()
 	w.proc.waits.noteCall()
 	if w.proc.reportOver() == nil && w.proc.life.isLeaving() {

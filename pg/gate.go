@@ -149,6 +149,13 @@ func (a *admissionGate) tryBlock() bool {
 	return !a.ready
 }
 
+// isBlocked reports whether a caller is in Named.
+func (a *admissionGate) isBlocked() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.blockers > 0
+}
+
 func (a *admissionGate) unblock() { a.update(func() { a.blockers-- }) }
 
 // boundaryCounter numbers the Boundaries, so that the same point of the program has the same number on all members. A call of Boundary

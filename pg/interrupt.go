@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -32,10 +33,13 @@ type interruption struct {
 
 // onCarryOn has f called when the program starts anything new, unless it has quit the group by then.
 func (g *groupCore) onCarryOn(f func()) {
-	x := &g.proc.interrupted
+	g.proc.interrupted.add(interruption{g.id, g.proc.ground.Now() + g.exchangeTimeout(), f})
+}
+
+func (x *interruptions) add(i interruption) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.list = append(x.list, interruption{g.id, g.proc.ground.Now() + g.exchangeTimeout(), f})
+	x.list = append(x.list, i)
 	x.ending.Store(true)
 }
 
@@ -94,22 +98,53 @@ func (p *pipeline) giveUp(what string, err error) error {
 	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, p.proc.rank, what, err)
 }
 
-// quitInterrupted takes this rank out of the groups in which it was interrupted, before it leaves the world.
-func (w *World) quitInterrupted(ctx context.Context) {
-	for _, g := range w.Groups() {
-		if w.proc.interrupted.lateAfter(g.id) != 0 {
-			_, _ = g.quit(context.WithoutCancel(ctx)) // it fails only if the world has ended
-		}
+// abandonGroup fails a group that the other members may have created, but this process has not.
+func (w *World) abandonGroup(ctx context.Context, b groupOrigin, ranks []int, err error) {
+	abandon := func() { w.router.abandon(b, ranks, err) }
+	if isCancellation(ctx.Err()) {
+		w.proc.interrupted.add(interruption{group: b.id, carryOn: abandon})
+	} else {
+		abandon()
 	}
 }
 
-// GiveUp treats the group as if a context had ended with err during one of its exchanges.
+// drainOrQuit is drain for a process that leaves the world. It quits the groups whose operations it cannot
+// complete: those in which it was interrupted, and its buffers if a step lacks its combine.
+func (w *World) drainOrQuit(ctx context.Context) error {
+	quitIf := func(match func(*Group) bool) {
+		for _, g := range w.Groups() {
+			if match(g) {
+				_, _ = g.quit(context.WithoutCancel(ctx)) // it fails only if the world has ended
+			}
+		}
+	}
+	quitIf(func(g *Group) bool { return w.proc.interrupted.lateAfter(g.id) != 0 })
+	_, err := w.drain(ctx)
+	if errors.Is(err, ErrOutOfStep) {
+		quitIf(func(g *Group) bool { return g.forEP.purpose.Load() != nil })
+		_, err = w.drain(ctx)
+	}
+	return err
+}
+
+// goodbyeTag is the tag of the messages that the torch backend exchanges before it closes a group.
+const goodbyeTag = math.MaxUint32
+
+// beginMessage is beginCall for a send or receive. A goodbye is a part of closing, and starts nothing new.
+func (w *World) beginMessage(ctx context.Context, tag uint32) error {
+	if tag == goodbyeTag {
+		return w.beginClosing()
+	}
+	return w.beginCall(ctx)
+}
+
+// GiveUp treats the group as if a context had ended with err during one of its operations.
 func (p epPort) GiveUp(err error) {
 	d := &p.g.driver
 	d.lock.reacquire()
 	defer d.release()
 	if d.pipe.fatal == nil {
-		_ = d.pipe.giveUp("a step of experts", err)
+		_ = d.pipe.giveUp("an operation", err)
 	}
 }
 

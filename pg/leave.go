@@ -23,7 +23,7 @@ var errLeaving = fmt.Errorf("%w: this rank is leaving; call Leave again until it
 // Leave takes this process out of the world in an orderly way, and closes the World. It first completes everything that was issued, and
 // waits until the other members need none of its data. It must not be called during another call's operation. A member that keeps it
 // waiting for the group's timeout, and does not respond, is evicted. If a member responds, but does not complete a Pair or a
-// step of package ep in that time, Leave goes on without waiting for it.
+// step of package ep in that time, Leave goes on without waiting for it. For a step that this rank has not combined, the others see a loss.
 //
 // If ctx ends during that wait, this process is still a member. If it ends later, before the others have agreed on the new view, the
 // process is leaving: they will continue without it, new operations fail with ErrClosed, and Leave may be called again to wait.
@@ -46,7 +46,6 @@ func (w *World) requestLeave(ctx context.Context) error {
 	if err := w.proc.overErr(); err != nil {
 		return err
 	}
-	w.quitInterrupted(ctx)
 	var wait leaveWait
 	for _, g := range w.Groups() { // a peer that has closed a group, even meanwhile, may no longer answer for it
 		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.messages.box.Sending() && w.proc.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
@@ -57,7 +56,7 @@ func (w *World) requestLeave(ctx context.Context) error {
 			w.proc.ground.Await(ctx, d, w.proc.life.ended())
 		}
 	}
-	if _, err := w.drain(ctx); err != nil {
+	if err := w.drainOrQuit(ctx); err != nil {
 		return err
 	}
 	for _, g := range w.groups.all() {

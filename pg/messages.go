@@ -131,7 +131,7 @@ func (w *Work) StartTimeout() {
 }
 
 func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int, tag uint32) (from int, err error) {
-	if err := g.w.beginCall(ctx); err != nil {
+	if err := g.w.beginMessage(ctx, tag); err != nil {
 		return p2p.Anybody, err
 	}
 	var opts MessageOptions
@@ -151,7 +151,7 @@ func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int,
 }
 
 func (g *Group) startMessage(op ops.Op, buf Buffer, rank int, tag uint32, opts MessageOptions) (*Work, error) {
-	if err := g.w.beginCall(context.Background()); err != nil {
+	if err := g.w.beginMessage(context.Background(), tag); err != nil {
 		return nil, err
 	}
 	c, err := g.messages.newCall(op, buf, rank, tag, &opts)

@@ -102,7 +102,7 @@ func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *
 			err = fmt.Errorf("rank %d has not learned of epoch %d in %v: %w", w.proc.rank, b.epoch, p.opts.Timeout, context.DeadlineExceeded)
 		}
 		if err != nil {
-			w.router.abandon(b, p.ranks, err)
+			w.abandonGroup(ctx, b, p.ranks, err)
 			return nil, errs.During(what, err)
 		}
 	}

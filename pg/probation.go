@@ -83,7 +83,11 @@ func (h worldHost) Caller(about fault.AskWaiting, x *fault.Waiting) fault.Caller
 	if x.Held && !h.boundaries.inAdmit.Load() && h.gate.boundary() == h.boundaries.count() {
 		c.Boundary = h.boundaries.count()
 	}
-	c.Needs = !about.Without.Empty() && h.needed(about.Without)
+	if !about.Without.Empty() {
+		// A deadlock fails only the creation of a group, and programs recover from that.
+		creates := about.Without.Has(h.proc.rank) && h.gate.isBlocked()
+		c.Needs = creates || h.needed(about.Without)
+	}
 	for _, g := range h.Groups() {
 		c.Frames += g.messages.box.Frames()
 		if g.id == about.Group && !waitfor.IsMessage(about.Seq) {

@@ -280,6 +280,7 @@ func TestWaiterIsCancelled(t *testing.T) {
 	cancel()
 	require.ErrorIs(t, <-first, context.Canceled)
 	require.ErrorIs(t, <-second, ErrClosed)
+	carryOn(t, ws[0])
 	for err := error(nil); err == nil; { // the cancelled rank had reached one or both barriers, so those may succeed
 		_, err = gs[1].Barrier(ctx)
 		if err != nil {

@@ -37,7 +37,7 @@ type groupOrigin struct {
 //
 // The errors are those of an operation of g. ErrMismatch means that the ranks passed different ranks or options, and that no group was
 // created. If a member has no memory for the subgroup, or its ctx ends while the others create it, the subgroup fails permanently on all
-// members.
+// members. After a cancellation, that happens only if its program starts anything new.
 func (g *Group) Sub(ctx context.Context, ranks []int, opts Options) (*Group, error) {
 	if err := g.w.beginCall(ctx); err != nil {
 		return nil, err
@@ -116,7 +116,7 @@ func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) 
 	if p.err != nil {
 		// in the world's group, giving up evicts this rank, so the new group need not be failed
 		if p.alone && slices.Contains(ranks, g.proc.rank) && g.id != worldID {
-			g.w.router.abandon(b, ranks, p.err)
+			g.w.abandonGroup(ctx, b, ranks, p.err)
 		}
 		return b, p, p.err
 	}
@@ -257,6 +257,9 @@ func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Opt
 	})
 	var end error
 	w.proc.ground.Await(ctx, loopTimeout, ch, w.proc.life.ended())
+	if isCancellation(ctx.Err()) { // giving up would fail the group for the others, and this wait is only local
+		w.proc.ground.Await(context.Background(), loopTimeout, ch, w.proc.life.ended())
+	}
 	if !isClosed(ch) {
 		end = w.proc.overErr()
 		if end == nil {
@@ -317,10 +320,10 @@ func (g *Group) Close(ctx context.Context) error {
 	if g.closesAlone(ctx) {
 		return g.closeAlone(ctx)
 	}
-	if err := g.w.beginCall(ctx); err != nil {
+	if err := g.w.beginClosing(); err != nil {
 		return err // this rank is leaving, and the others keep the group
 	}
-	_, err := g.Barrier(ctx)
+	_, err := g.driver.run(ctx, &collectives.Call{Kind: collectives.Barrier}, nil)
 	for lost := (*RankLost)(nil); errors.As(err, &lost); { // all survivors get the same loss, so all of them repeat the barrier
 		_, _, err = g.Resume(ctx)
 		if err == nil {

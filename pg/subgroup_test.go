@@ -61,6 +61,7 @@ func TestSubGivenUp(t *testing.T) {
 					return err
 				})
 				goOn()
+				carryOn(t, ws[0])
 				begin := time.Now()
 				for _, err := range onAll(ws[1:], func(w *World) error { _, err := gs[w.Rank()].Barrier(ctx); return err }) {
 					require.ErrorIs(t, err, ErrFailed)
@@ -111,6 +112,7 @@ func TestSubGivenUpBefore(t *testing.T) {
 		cancel()
 		_, err := ps[0].Sub(over, nil, Options{SlotBytes: 8 << 10})
 		require.ErrorIs(t, err, context.Canceled)
+		carryOn(t, ws[0])
 		requireNoMissingGroups(t, ws[0])
 		for _, err := range onAll(ws[1:], func(w *World) error {
 			_, err := ps[w.Rank()].Sub(ctx, nil, Options{SlotBytes: 8 << 10})

@@ -81,6 +81,7 @@ func (c *Checker) Check(r *Run) []Violation {
 	c.checkResumes()
 	c.checkMessages()
 	c.checkProbation()
+	c.checkSlips()
 	slices.SortStableFunc(c.bad, func(a, b Violation) int {
 		return cmp.Or(cmp.Compare(len(a.Property), len(b.Property)), cmp.Compare(a.Property, b.Property))
 	})

@@ -1,5 +1,5 @@
 // Package history records what each process of a world has seen of its operations and views, and checks those histories against the
-// promises P1 to P11. It shares no code with the protocol, so that a mistake there cannot hide in the checker too.
+// promises P1 to P14. It shares no code with the protocol, so that a mistake there cannot hide in the checker too.
 //
 // A history is a list of [Event]s: the join, each view, each group that the process was made a member of, and the call (Issue) and the end
 // (Return) of each operation. The checker gets the histories of all processes, including killed ones, the injected faults ([Fault]), and a
@@ -82,6 +82,7 @@ const (
 	AllGone            // no member is left that could admit the process
 	ClosedHere         // the process closed the group itself
 	Left               // the process left the world cleanly
+	OutOfStep          // a step has failed on all ranks, because they were in different layers
 	Other              // anything else: always a violation
 )
 
@@ -96,7 +97,7 @@ type Event struct {
 	Outcome Outcome
 	Peer    int16  // for Send and Recv, the other rank's slot
 	Inc     uint32 // for Joined, the incarnation
-	N       uint32 // for Send and Recv, the count of messages so far; for Joined and Boundary, the Boundary's number
+	N       uint32 // for Send and Recv, the count of messages so far; for Joined and Boundary, the Boundary's number; for Step, the layer
 	Size    uint32 // for View, the world's size, or 0 if it is unknown
 	Group   uint64
 	Call    uint64 // the operation's position in the program; it rises, and is the same on all members
@@ -132,6 +133,8 @@ const (
 	Minority           // it cannot reach so many others that it may end with NoQuorum
 	Alone              // it cannot reach a quorum from Time to Until, so it must end within the promised time
 	Mistake            // it has just joined, and made a call that matches none of the others'; they lost it at Until
+	Slip               // it is established, and went out of step, was cancelled or panicked; it ends afterwards
+	Clash              // it is established, and makes another call than the others, for the last Barrier of the run
 )
 
 // Fault is one injected fault, as it affects one process.
@@ -177,7 +180,7 @@ type Ref struct{ Proc, Index int }
 
 // Violation is a promise that was not kept.
 type Violation struct {
-	Property string // P1 to P11
+	Property string // P1 to P14
 	Text     string
 	Events   []Ref
 }

@@ -14,8 +14,8 @@ import (
 var (
 	kindNames    = []string{Joined: "joined", View: "view", Lost: "lost", Made: "made", Issue: "issue", Return: "return", Ended: "ended"}
 	opNames      = []string{Barrier: "barrier", AllReduce: "all_reduce", AllGather: "all_gather", Broadcast: "broadcast", AllToAll: "all_to_all", ReduceScatter: "reduce_scatter", Reduce: "reduce", Gather: "gather", Scatter: "scatter", Pair: "pair", Step: "step", Send: "send", Recv: "recv", Sub: "sub", Close: "close", Boundary: "boundary", Resume: "resume"}
-	outcomeNames = []string{OK: "ok", RankLost: "rank_lost", SourceLost: "source_lost", Failed: "failed", Late: "late", Evicted: "evicted", NoQuorum: "no_quorum", AllGone: "all_gone", ClosedHere: "closed", Left: "left", Other: "other"}
-	doneNames    = []string{Kill: "kill", Stop: "stop", Cut: "cut", Slow: "slow", Leave: "leave", Minority: "minority", Mistake: "mistake"}
+	outcomeNames = []string{OK: "ok", RankLost: "rank_lost", SourceLost: "source_lost", Failed: "failed", Late: "late", Evicted: "evicted", NoQuorum: "no_quorum", AllGone: "all_gone", ClosedHere: "closed", Left: "left", OutOfStep: "out_of_step", Other: "other"}
+	doneNames    = []string{Kill: "kill", Stop: "stop", Cut: "cut", Slow: "slow", Leave: "leave", Minority: "minority", Mistake: "mistake", Slip: "slip", Clash: "clash"}
 )
 
 func name(names []string, i int) string {

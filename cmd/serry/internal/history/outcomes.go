@@ -21,6 +21,7 @@ func (c *Checker) checkOutcomes() {
 			j++
 		}
 		c.checkOutcome(c.rets[i:j])
+		c.checkLayers(c.rets[i:j])
 		i = j
 	}
 	c.checkMissingReturns()

@@ -6,16 +6,17 @@ import (
 )
 
 // checkProbation checks that a joiner's mistake costs only the joiner, and that it is found in time (P11). All
-// other calls of a run match, so no mismatch or deadlock may fail a group or abort a process.
+// other calls before a Clash match, so no mismatch or deadlock may fail a group or abort a process.
 func (c *Checker) checkProbation() {
 	r := c.run
 	if !slices.ContainsFunc(r.Faults, func(d Fault) bool { return d.What == Mistake }) {
 		return
 	}
+	clash := c.clashTime()
 	for p := range r.Procs {
 		i := slices.IndexFunc(r.Procs[p].Events, func(e Event) bool {
 			aborted := strings.Contains(e.Why, "aborted") && strings.Contains(e.Why, ": mismatch: ")
-			return aborted || strings.Contains(e.Why, "deadlock: ")
+			return aborted && e.Time < clash || strings.Contains(e.Why, "deadlock: ")
 		})
 		if i >= 0 {
 			c.violate("P11", []Ref{{p, i}}, "%s pays for a joiner's mistake: %s", c.who(p), r.Procs[p].Events[i].Why)

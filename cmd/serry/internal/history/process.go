@@ -1,5 +1,7 @@
 package history
 
+import "slices"
+
 // checkProcess checks the promises that concern one history alone, and collects its returns for the comparisons.
 func (c *Checker) checkProcess(p int) {
 	x, l := &c.run.Procs[p], &c.lives[p]
@@ -148,7 +150,9 @@ func (c *Checker) lastFault() (at int64) {
 }
 
 // disturbs reports whether the fault interferes with the process, unlike a request to leave or a consequence of other faults.
-func (d FaultKind) disturbs() bool { return d != Leave && d != Minority && d != Alone }
+func (d FaultKind) disturbs() bool {
+	return !slices.Contains([]FaultKind{Leave, Minority, Alone, Clash}, d)
+}
 
 // takePending removes the call that a Return event ends from c.open, and returns it, or nil. The result is valid until c.open changes.
 func (c *Checker) takePending(ref Ref) *pendingCall {

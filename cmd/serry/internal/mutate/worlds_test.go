@@ -6,6 +6,7 @@ import (
 	"path"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"testing"
 	"time"
 
@@ -25,6 +26,8 @@ var broke = regexp.MustCompile(`_test\.go:\d+: (schedule \d+: .*)`)
 func TestWorlds(t *testing.T) {
 	simulatorFinds(t, Machine, "cmd/serry/internal/sim", "-sim.find", "20000")
 }
+
+func TestSlips(t *testing.T) { simulatorFinds(t, Slips, "cmd/serry/internal/sim", "-sim.find", "5000") }
 
 // TestPaxos is TestWorlds for the simulator in the tests of package fault.
 func TestPaxos(t *testing.T) { simulatorFinds(t, Paxos, "fault", "-fault.find", "10000") }
@@ -73,10 +76,10 @@ func TestTablesFit(t *testing.T) {
 // TestPromises: for each promise there is a mutation that breaks it.
 func TestPromises(t *testing.T) {
 	var broken []string
-	for _, m := range Machine {
+	for _, m := range slices.Concat(Machine, Slips) {
 		broken = append(broken, m.Property)
 	}
-	for _, p := range []string{"P1", "P2", "P3", "P4", "P5", "P6", "P7", "P8", "P9", "P10", "P11"} {
+	for _, p := range []string{"P1", "P2", "P3", "P4", "P5", "P6", "P7", "P8", "P9", "P10", "P11", "P12", "P13", "P14"} {
 		require.Contains(t, broken, p)
 	}
 }

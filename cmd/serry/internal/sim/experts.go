@@ -49,6 +49,7 @@ func (w *World) addExperts() {
 	for i := first + 2; i < len(w.steps); i++ {
 		if st := &w.steps[i]; st.op < history.Step && !st.async && mix(x+uint64(i))%3 != 0 {
 			*st = step{op: history.Step, n: min(max(st.n, fewest), epTokens), inPlace: st.inPlace, cut: int(mix(x-uint64(i)) % 3)}
+			st.layer = i % epLayers
 		}
 	}
 }
@@ -109,18 +110,15 @@ func (p *proc) expertStep(ctx context.Context, st *step) bool {
 	if st.opens {
 		return p.openExperts(ctx)
 	}
-	e := history.Event{Kind: history.Issue, Op: history.Step, Group: epGroup, Call: p.call()}
+	e := history.Event{Kind: history.Issue, Op: history.Step, Group: epGroup, Call: p.call(), N: uint32(st.layer)}
 	x, experts, weights := p.tokens(st, e.Call)
 	y := make([]float32, len(x))
 	var h ep.Handle
 	var rep ep.Report
 	var err error
 	if buf != nil {
-		if buf.Config().Placement.Ranks != world.Size() {
-			_ = buf.SetPlacement(p.placement()) // if this fails, so does the dispatch
-		}
 		p.note(e)
-		h, err = buf.Dispatch(ctx, x, experts, weights)
+		h, err = p.dispatch(ctx, st.layer, x, experts, weights)
 		defer h.Release()
 	}
 	if o := outcome(err); st.cut == 0 && (o == history.OK || o == history.Failed) {
@@ -134,12 +132,15 @@ func (p *proc) expertStep(ctx context.Context, st *step) bool {
 		return true
 	}
 	if err == nil {
-		rep, err = p.compute(ctx, buf, h, st.inPlace, y)
+		rep, err = p.compute(ctx, h, st.layer, st.inPlace, y)
 	}
 	p.checkIdle()
 	routed, version := h.Active()
-	if err == nil && !slices.Equal(y, p.wantTokens(x, experts, weights, routed, rep.Active)) {
+	if err == nil && !slices.Equal(y, p.wantTokens(st.layer, x, experts, weights, routed, rep.Active)) {
 		p.w.violate("P2", "%v: step %x, routed over %v and combined from %v, differs from the reference", p, e.Call, routed, rep.Active)
+	}
+	if mismatch, ok := errors.AsType[*ep.ErrMismatch](err); ok {
+		p.w.checkMismatch(routed, mismatch)
 	}
 	p.recordViews()
 	e.Kind, e.Outcome, e.Seq, e.Epoch, e.Set = history.Return, outcome(err), version<<32|rep.Seq, rep.Epoch, rep.Active
@@ -151,7 +152,7 @@ func (p *proc) expertStep(ctx context.Context, st *step) bool {
 	p.note(e)
 	p.w.progress(st, e.Call)
 	switch e.Outcome {
-	case history.OK, history.RankLost:
+	case history.OK, history.RankLost, history.OutOfStep:
 	case history.Failed:
 		p.prog.experts = nil
 	default:
@@ -161,8 +162,25 @@ func (p *proc) expertStep(ctx context.Context, st *step) bool {
 	return true
 }
 
-// compute has expert e multiply its rows by e+1, and combines them.
-func (p *proc) compute(ctx context.Context, buf *ep.Buffer, h ep.Handle, inPlace bool, out []float32) (ep.Report, error) {
+// dispatch starts a step of a layer, and waits for its rows. The caller releases the handle, also after an error.
+func (p *proc) dispatch(ctx context.Context, layer int, x []float32, experts []int32, weights []float32) (ep.Handle, error) {
+	buf := p.prog.experts
+	if buf.Config().Placement.Ranks != p.seat.World.Size() {
+		_ = buf.SetPlacement(p.placement()) // if this fails, so does the dispatch
+	}
+	if p.w.slips.numbered {
+		buf.SetLayer(layer)
+	}
+	h, err := buf.StartDispatch(ctx, x, experts, weights)
+	if err == nil {
+		err = h.Recv(ctx)
+	}
+	return h, err
+}
+
+// compute has expert e multiply its rows by layer+e+1, and combines them.
+func (p *proc) compute(ctx context.Context, h ep.Handle, layer int, inPlace bool, out []float32) (ep.Report, error) {
+	buf := p.prog.experts
 	x, y, local := h.X(), h.X(), buf.Experts()
 	if !inPlace {
 		t, err := h.YTensor()
@@ -174,11 +192,11 @@ func (p *proc) compute(ctx context.Context, buf *ep.Buffer, h ep.Handle, inPlace
 	for row := range h.Rows() {
 		var factor float32
 		if p.w.experts.Layout != ep.PerRank {
-			factor = float32(h.RowExpert()[row] + 1)
+			factor = float32(layer + int(h.RowExpert()[row]) + 1)
 		}
 		for k := row * epTopK; k < min((row+1)*epTopK, len(h.TopKExperts())); k++ {
 			if l := h.TopKExperts()[k]; l >= 0 {
-				factor += h.TopKWeights()[k] * float32(local[l]+1)
+				factor += h.TopKWeights()[k] * float32(layer+local[l]+1)
 			}
 		}
 		for i := row * epHidden; i < (row+1)*epHidden; i++ {
@@ -192,7 +210,7 @@ func (p *proc) compute(ctx context.Context, buf *ep.Buffer, h ep.Handle, inPlace
 }
 
 // wantTokens returns the expected output of a batch that was routed over the ranks in routed, of which those in answered returned results.
-func (p *proc) wantTokens(x []float32, experts []int32, weights []float32, routed, answered route.Ranks) []float32 {
+func (p *proc) wantTokens(layer int, x []float32, experts []int32, weights []float32, routed, answered route.Ranks) []float32 {
 	place, y := p.prog.experts.Config().Placement, make([]float32, len(x))
 	for j, e := range experts {
 		if e < 0 {
@@ -202,7 +220,7 @@ func (p *proc) wantTokens(x []float32, experts []int32, weights []float32, route
 			continue
 		}
 		for i := j / epTopK * epHidden; i < (j/epTopK+1)*epHidden; i++ {
-			y[i] += weights[j] * float32(e+1) * x[i]
+			y[i] += weights[j] * float32(layer+int(e)+1) * x[i]
 		}
 	}
 	return y

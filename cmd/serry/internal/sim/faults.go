@@ -54,13 +54,19 @@ const (
 	CrashOverlap // a second crash during the recovery from the first
 	RestartHosts // ranks die on several hosts, and their launchers report and restart them
 	WrongCall    // a joiner makes an opening call that matches no call of the others
+	WrongLayer   // an established rank dispatches in another layer than the others
+	SkippedSteps // an established rank goes on to the collective after its steps
+	Cancel       // an established rank exits after its context was cancelled
+	Panic        // an established rank exits after a panic in its experts
+	Clash        // established ranks make different calls
 	kinds
 )
 
 var kindNames = [kinds]string{"crash", "crash_at_access", "crash_two", "crash_three", "crash_host", "crash_all_but_one", "coordinator_prepare",
 	"coordinator_accept", "coordinator_commit", "coordinator_growth", "voter_promise", "voter_accepted", "restart", "pause_short", "pause_long",
 	"cut", "cut_one_way", "cut_host", "reset", "corrupt", "delay", "full_pipe", "clock_skew", "clock_jump", "leave", "join", "duplicate_replay", "witness_asked", "witness_away",
-	"link_on_rail", "rail_fails", "outage", "slow_link", "lossy_link", "crash_overlap", "restart_hosts", "wrong_call"}
+	"link_on_rail", "rail_fails", "outage", "slow_link", "lossy_link", "crash_overlap", "restart_hosts", "wrong_call",
+	"wrong_layer", "skipped_steps", "cancel", "panic", "mismatch"}
 
 func (k Kind) String() string { return kindNames[k] }
 

@@ -77,13 +77,17 @@ func (w *World) endMistakes(e *pg.Event) {
 			f.Until = int64(w.now)
 		}
 		inGroup := func(q *proc) bool { return !q.dead && slices.Contains(m.ranks, q.slot) }
-		if slices.ContainsFunc(w.procs[:w.size], inGroup) {
-			continue
+		if !slices.ContainsFunc(w.procs[:w.size], inGroup) {
+			w.excuseJoiners(e)
 		}
-		for _, q := range w.procs[w.size:] {
-			if strings.Contains(e.Why, fmt.Sprintf("rank %d %s", q.slot, waitfor.FailedProbation)) {
-				w.recordFault(q, history.Slow, 0, true)
-			}
+	}
+}
+
+// excuseJoiners justifies the evictions of a view for a failed probation.
+func (w *World) excuseJoiners(e *pg.Event) {
+	for _, q := range w.procs[w.size:] {
+		if strings.Contains(e.Why, fmt.Sprintf("rank %d %s", q.slot, waitfor.FailedProbation)) {
+			w.recordFault(q, history.Slow, 0, true)
 		}
 	}
 }

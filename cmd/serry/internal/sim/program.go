@@ -10,7 +10,6 @@ import (
 
 	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/base/slots"
@@ -32,6 +31,7 @@ type step struct {
 	inPlace bool
 	cut     int  // the buffers are split into pieces of this many words, unless it is 0
 	opens   bool // for Step: create the Buffer instead of running a step
+	layer   int  // for Step
 }
 
 // program is one process's position and state in the program.
@@ -41,6 +41,7 @@ type program struct {
 	experts *ep.Buffer
 	works   []issued
 	tail    int
+	passes  int // see runPass
 	leaving bool
 	quiet   bool
 	raised  bool // an operation has returned RankLost, and the program has not handled that yet
@@ -56,107 +57,8 @@ type issued struct {
 	g    *pg.Group
 }
 
-// draw returns n different random slots below of, sorted.
-func (w *World) draw(n, of int) (s []int) {
-	for len(s) < n {
-		if x := w.rnd.IntN(of); !slices.Contains(s, x) {
-			s = append(s, x)
-		}
-	}
-	slices.Sort(s)
-	return s
-}
-
-// plan draws the program: at least 20 operations in at least two groups, with a Boundary after every few.
-func (w *World) plan() {
-	mode := func() pg.Mode { return pg.Mode(w.rnd.IntN(2)) }
-	opts := func() pg.Options {
-		o := pg.Options{Mode: mode(), Timeout: w.limits.op, SlotBytes: slotBytes * w.scale(), Depth: 1 + w.rnd.IntN(4)}
-		if w.chance(0.6) { // force one of the plans that keep the order of summation
-			o.Plan = plan.ID(w.rnd.IntN(int(plan.Rabenseifner)))
-		}
-		if o.Mode == pg.Raise && w.chance(0.5) {
-			o.Pairs = true
-		}
-		return o
-	}
-	sub := func(parent int) {
-		of := w.size
-		k := 2 + w.rnd.IntN(max(1, of-1))
-		w.kinds = append(w.kinds, opts())
-		w.steps = append(w.steps, step{op: history.Sub, group: parent, child: len(w.kinds) - 1, slots: w.draw(min(k, of), of), opts: w.kinds[len(w.kinds)-1]})
-	}
-	w.kinds = append(w.kinds, pg.Options{Mode: mode(), Timeout: w.limits.op, SlotBytes: slotBytes * w.scale(), Depth: 1 + w.rnd.IntN(4)})
-	for range 1 + w.rnd.IntN(2) {
-		sub(0)
-	}
-	w.steps = append(w.steps, step{op: history.Barrier, group: 1})
-	ops := leastOperations + w.rnd.IntN(10)
-	open := len(w.kinds)
-	closed := map[int]bool{}
-	for n := 0; n < ops; {
-		if w.chance(0.25) {
-			w.steps = append(w.steps, step{op: history.Boundary})
-		}
-		switch {
-		case w.chance(0.03) && open < 5:
-			sub(0)
-			open++
-			n++
-			continue
-		case w.chance(0.02) && n > ops/2:
-			if g := 1 + w.rnd.IntN(len(w.kinds)-1); !closed[g] {
-				closed[g] = true
-				w.steps = append(w.steps, step{op: history.Close, group: g})
-				n++
-			}
-			continue
-		}
-		g := w.rnd.IntN(len(w.kinds))
-		if closed[g] {
-			continue
-		}
-		run := 1
-		if w.chance(0.3) {
-			run = 2 + w.rnd.IntN(4)
-		}
-		for range run {
-			st := step{group: g, async: run > 1, n: 1 + w.rnd.IntN(8), inPlace: w.chance(0.3)}
-			if w.chance(w.largeShare) {
-				st.n = w.large
-			}
-			if w.chance(0.1) {
-				st.cut = 1 + w.rnd.IntN(st.n)
-			}
-			st.root = w.rnd.IntN(w.size)
-			switch k := w.rnd.IntN(14); {
-			case k < 4:
-				st.op = history.AllReduce
-			case k < 5:
-				st.op = history.AllGather
-			case k < 6:
-				st.op = history.AllToAll
-			case k < 7:
-				st.op = history.Broadcast
-			case k < 8:
-				st.op = history.Barrier
-			case k < 12:
-				st.op = []history.Op{history.Reduce, history.ReduceScatter, history.Gather, history.Scatter}[k-8]
-			default:
-				st.op = history.AllReduce
-				if w.kinds[g].Pairs && run == 1 {
-					st.op, st.n = history.Pair, 1+w.rnd.IntN(8)
-				}
-			}
-			w.steps = append(w.steps, st)
-			n++
-		}
-	}
-	w.steps = append(w.steps, step{op: history.Boundary})
-}
-
 // call returns the number of the current call, which rises and is the same on all ranks. After the last step, the program repeats a tail of
-// two calls until all faults are over.
+// a few calls until all faults are over.
 func (p *proc) call() uint64 { return uint64(p.prog.at+1)<<20 + uint64(p.prog.tail) }
 
 func (p *proc) note(e history.Event) {
@@ -220,11 +122,15 @@ func (p *proc) live(found bool) {
 	}
 	for !p.prog.quiet {
 		p.prog.tail++
-		if !p.runStep(ctx, &step{op: history.Boundary}) || !p.queuePasses(ctx) || !p.quiet(ctx) {
+		if !p.runStep(ctx, &step{op: history.Boundary}) || !p.runPass(ctx) {
+			return
+		}
+		if !p.queuePasses(ctx) || !p.quiet(ctx) {
 			return
 		}
 	}
 	_ = p.gpu.Drain()
+	p.clash(ctx)
 	p.over = true
 	if p.leaves() {
 		w.recordFault(p, history.Leave, 0, true)
@@ -353,6 +259,8 @@ func outcome(err error) history.Outcome {
 		return history.RankLost
 	case errors.As(err, &source):
 		return history.SourceLost
+	case errors.As(err, new(*ep.ErrMismatch)):
+		return history.OutOfStep
 	case errors.Is(err, pg.ErrClosed):
 		return history.ClosedHere
 	}
@@ -368,6 +276,9 @@ func (p *proc) runStep(ctx context.Context, st *step) bool {
 		}
 	}
 	w.place(p)
+	if !st.async {
+		p.maySlip(ctx, st)
+	}
 	if st.op == history.Boundary {
 		return p.boundary(ctx)
 	}
@@ -532,7 +443,7 @@ func (p *proc) quiet(ctx context.Context) bool {
 	w := p.w
 	g := p.prog.groups[0]
 	x := make([]byte, 8)
-	if !w.settled() || !w.enough() {
+	if !w.calm() || !w.enough() || !w.settled() {
 		x[0] = 1
 		// Sleep less than half of AskTimeout (200 ms), after which a rank that others have held up is late. A rank sleeps twice if a loss
 		// fails the call.

@@ -72,6 +72,7 @@ type World struct {
 
 	faults      []*plannedFault
 	mistakes    []mistake
+	slips       slips
 	running     int // the number of faults that have not ended
 	accessCrash struct {
 		on   bool
@@ -174,6 +175,7 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 	w.joined = make([][]entry, w.capacity)
 	w.plan()
 	w.addExperts()
+	w.drawSlips()
 	for i := range w.steps {
 		w.steps[i].drawType(seed<<16+uint64(i), w.kinds[0].AnyOrder)
 	}
@@ -321,6 +323,7 @@ func (w *World) viewed(p *proc, e *pg.Event) {
 		w.violate("P3", "%v has epoch %d because %q, others because %q", p, e.Epoch, e.Why, *why)
 	}
 	if e.Epoch > w.epoch {
+		w.checkVote(e)
 		w.epoch, w.last = e.Epoch, e.Active
 		for uint64(len(w.since)) <= e.Epoch {
 			w.since = append(w.since, w.now)
@@ -475,7 +478,13 @@ func (w *World) restart(p *proc, d time.Duration) {
 }
 
 // settled reports whether all faults are over, and all live processes are running members of the newest view.
-func (w *World) settled() bool {
+func (w *World) settled() bool { return w.calm() && (w.slips.lastDone || !w.slips.on) }
+
+// calm is like settled, but the last slip may still be to come.
+func (w *World) calm() bool {
+	if w.slipping() {
+		return false
+	}
 	if w.running > 0 || w.front < len(w.steps)-1 || !w.mistakesOver() {
 		return false
 	}
