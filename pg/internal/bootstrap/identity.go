@@ -25,7 +25,7 @@ type Identity struct {
 }
 
 const (
-	identityFormat = 10 // also raised with the membership protocol, so that ranks of other releases are refused
+	identityFormat = 11 // also raised with the membership protocol, so that ranks of other releases are refused
 	identityBytes  = 47 // the size of an encoded Identity without its name and terms
 )
 
@@ -71,8 +71,12 @@ func (id *Identity) deriveKey() {
 	}
 }
 
-// decodeStored decodes an identity that was read from the rendezvous.
+// decodeStored decodes an identity that was read from the rendezvous. The world of another release is never replaced:
+// this process cannot ask its members whether they are still running.
 func (id *Identity) decodeStored(b []byte) error {
+	if len(b) > 0 && b[0] != identityFormat {
+		return otherReleaseError(b[0])
+	}
 	rest, err := id.decode(b)
 	if err == nil && len(rest) > 0 {
 		err = fmt.Errorf("%d unexpected bytes after the world's description: use the same serry version on all ranks", len(rest))
@@ -81,6 +85,18 @@ func (id *Identity) decodeStored(b []byte) error {
 		return fmt.Errorf("the rendezvous holds %w", err)
 	}
 	return nil
+}
+
+// otherReleaseError says what to do about a stored identity in another format. The format is the first byte in
+// every release.
+func otherReleaseError(format byte) error {
+	which := "an older"
+	if format > identityFormat {
+		which = "a newer"
+	}
+	return fmt.Errorf("the rendezvous holds a world of %s serry release (format %d; this rank has %d). "+
+		"To join that world, use its release. To change the release, stop all its ranks, and then start all ranks "+
+		"with %s and without SERRY_REJOIN", which, format, identityFormat, newRunID)
 }
 
 const inviteHead = "serry1:"
