@@ -4,10 +4,11 @@
 
 Kill a process with kill -9 and watch: the survivors copy the experts that have one replica left, and the restarted rank fetches its
 experts from them. Every rank compares every output with that of a single process, and stops if one bit differs.
-After SIGTERM, a rank hands its experts over and exits with 0.
+After SIGTERM, a rank hands its experts over and exits with 0. A rank whose experts are broken exits with their error.
 """
 
 import argparse
+import contextlib
 import functools
 import math
 import os
@@ -15,6 +16,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 import warnings
 
 import serry
@@ -36,9 +38,26 @@ def ffn(up: torch.Tensor, down: torch.Tensor, rows: torch.Tensor) -> torch.Tenso
     return serry.ep.in_blocks(lambda block: torch.nn.functional.silu(block @ up.T) @ down.T, rows)
 
 
+def guarded_ffn(up: torch.Tensor, down: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+    """Keeps an expert's error from failing the step on all ranks. A bad row gives NaN, which only its sender sees."""
+    try:
+        return ffn(up, down, rows)
+    except Exception as error:
+        warnings.warn(f"an expert raised {error!r}", stacklevel=1)
+    try:
+        ffn(up, down, torch.zeros(1, HIDDEN))
+    except Exception:  # this rank is broken: the others see a loss, and use the replicas
+        sys.exit(traceback.format_exc())
+    results = torch.full_like(rows, math.nan)
+    for i, row in enumerate(rows):
+        with contextlib.suppress(Exception):
+            results[i] = ffn(up, down, row[None])[0]
+    return results
+
+
 def compute(up: torch.Tensor, down: torch.Tensor, slots: list[int], rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
     """This rank's experts of one layer. A rank that has just joined has none."""
-    parts = [ffn(up[slot], down[slot], part) for slot, part in zip(slots, rows.split(counts) if slots else (), strict=True)]
+    parts = [guarded_ffn(up[slot], down[slot], part) for slot, part in zip(slots, rows.split(counts) if slots else (), strict=True)]
     return torch.cat(parts) if parts else rows
 
 
@@ -91,7 +110,18 @@ def main() -> None:
         active, x = buffer.active_ranks(), torch.randn(5 + rank + step % 30, HIDDEN)
         for layer, (up, down) in enumerate(layers):
             weights, ids = x[:, :EXPERTS].softmax(1).topk(TOP_K)
-            out, _ = buffer.run(x, ids, weights, functools.partial(compute, up, down, repair.select(layer)))
+            experts = functools.partial(compute, up, down, repair.select(layer))
+            try:
+                out, _ = buffer.run(x, ids, weights, experts, layer=layer)
+            except serry.ep.StepFailed as error:  # all ranks get it, and the next step works
+                if error.reason == serry.ep.Reason.UNCOVERED:  # no rank has that expert's weights any more
+                    raise
+                warnings.warn(str(error), stacklevel=1)
+                break
+            if out.isnan().any():
+                print(f"rank {rank}: the experts failed on the batch of step {step}", file=sys.stderr)
+                x = x[:0]  # the others still need this rank in the remaining layers
+                continue
             if not torch.equal(out, in_one_process(layer, x, ids, weights)):
                 sys.exit(f"rank {rank}: the output of layer {layer} in step {step} differs from that of a single process")
             x = x + out

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"log"
 	"strconv"
 	"strings"
 	"syscall"
@@ -51,7 +52,25 @@ func (p tokenPrinter) Stepped(_ *sched.State, r *Report) {
 	}
 }
 
+// saboteur breaks a rank's experts before its 20th step.
+type saboteur struct {
+	Observer
+	model *llm.Model
+	how   string
+}
+
+func (s saboteur) Scheduled(state *sched.State, _ *Planned) {
+	switch {
+	case state.Step < 20:
+	case s.how == "error":
+		s.model.NewExpertStore() // takes all experts out of the model
+	case s.how == "panic":
+		s.model.FFN = -1
+	}
+}
+
 // rankProgram takes the model's folder, the rendezvous folder, the rank, its address, and whether it is a replacement.
+// A further argument says how its experts break.
 func rankProgram(args []string, out io.Writer) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*patience)
 	defer cancel()
@@ -72,7 +91,16 @@ func rankProgram(args []string, out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	_, err = Run(ctx, w, m, cfg, Input{}, tokenPrinter{json.NewEncoder(out)})
+	var observer Observer = tokenPrinter{json.NewEncoder(out)}
+	if len(args) > 5 {
+		observer = saboteur{observer, m, args[5]}
+		defer func() { // the harness fails a test whose process prints a panic
+			if p := recover(); p != nil {
+				log.Fatal(p)
+			}
+		}()
+	}
+	_, err = Run(ctx, w, m, cfg, Input{}, observer)
 	return err
 }
 
@@ -104,7 +132,34 @@ func TestTwoHosts(t *testing.T) {
 	sent, err := hosts[1].Sent()
 	require.NoError(t, err)
 	require.Greater(t, sent, uint64(10000), "rows cross between the hosts")
+	requireReference(t, model, procs)
+}
 
+func TestBrokenExpertsCostOneRank(t *testing.T) {
+	model := t.TempDir()
+	llmtest.WriteModel(t, model, llmtest.Options{Context: 32768})
+	for how, want := range map[string]string{"error": llm.ErrNotResident.Error(), "panic": "slice bounds out of range"} {
+		t.Run(how, func(t *testing.T) {
+			store := t.TempDir()
+			var procs []*harness.Proc
+			for rank, fault := range [ranks]string{how} {
+				args := []string{model, store, fmt.Sprint(rank), "127.0.0.1", "false", fault}
+				procs = append(procs, harness.Start(t, fmt.Sprint("rank ", rank), "rank", args))
+			}
+			code, _ := procs[0].Wait(patience)
+			require.Positive(t, code)
+			require.Contains(t, procs[0].Stderr(), want)
+			for _, p := range procs[1:] {
+				_, err := p.Find(p.Count()+40, patience, func(line string) bool { return strings.Contains(line, `"request":0,`) })
+				require.NoError(t, err)
+			}
+			requireReference(t, model, procs)
+		})
+	}
+}
+
+// requireReference kills the ranks, and compares their tokens and logits with those of one process.
+func requireReference(t *testing.T, model string, procs []*harness.Proc) {
 	var tokens []Token
 	last := make([]int, ranks)
 	for _, p := range procs {

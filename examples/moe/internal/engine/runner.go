@@ -2,6 +2,7 @@ package engine
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/serry-project/serry/ep"
@@ -18,6 +19,7 @@ const maxSoloThreads = 8
 // runner runs the model: the forward pass over this rank's rows, and this rank's experts on the rows of all ranks.
 type runner struct {
 	cfg     *Config
+	world   *pg.World
 	rank    int
 	model   *llm.Model
 	batch   *llm.Batch
@@ -37,6 +39,7 @@ type runner struct {
 	x, xn, y, weights, mass, head []float32
 	ids                           []int32
 	results                       []sched.Result
+	broken                        error // the error of the experts with which this rank has left
 	sent                          route.Plan
 }
 
@@ -47,7 +50,7 @@ type layerRoute struct {
 }
 
 func newRunner(ctx context.Context, w *pg.World, m *llm.Model, cfg *Config, p *placer, c *caches) (*runner, error) {
-	r := &runner{cfg: cfg, rank: w.Rank(), model: m, batch: m.NewBatch(), placer: p, caches: c}
+	r := &runner{cfg: cfg, world: w, rank: w.Rank(), model: m, batch: m.NewBatch(), placer: p, caches: c}
 	r.experts = r.runExperts
 	router := sched.NewRouter(p.initial, r.rank)
 	buf, err := ep.New(ctx, w.Group, r.bufferConfig(router))
@@ -112,7 +115,7 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 			r.placer.observe(r.layer, ids)
 			router.Route(ids, r.cfg.Balance && solo)
 		}
-		rep, err := ep.Step(ctx, r.layers[r.layer].buf, xn, ids, weights, r.experts, &r.out)
+		rep, err := r.stepLayer(ctx)
 		if err != nil {
 			return nil, false, fmt.Errorf("layer %d: %w", r.layer, err)
 		}
@@ -135,6 +138,25 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 	r.stats.Steps++
 	r.batch.Threads = r.threads(solo)
 	return r.sample(chunks), true, nil
+}
+
+// stepAttempts limits how often a layer runs if some rank cannot do its part, for example for a lack of memory.
+const stepAttempts = 3
+
+// stepLayer sends the routed rows through the current layer's experts. All ranks get *ep.ErrPoisoned for the same
+// step, so all repeat it.
+func (r *runner) stepLayer(ctx context.Context) (ep.Report, error) {
+	buf := r.layers[r.layer].buf
+	buf.SetLayer(r.layer)
+	for attempt := 1; ; attempt++ {
+		rep, err := ep.Step(ctx, buf, r.xn, r.ids, r.weights, r.experts, &r.out)
+		if r.broken != nil {
+			return rep, r.broken
+		}
+		if _, poisoned := errors.AsType[*ep.ErrPoisoned](err); !poisoned || attempt == stepAttempts {
+			return rep, err
+		}
+	}
 }
 
 // threads returns this rank's share of the cores, which grows when other ranks die. solo is true if the other ranks have no rows and only
@@ -163,6 +185,10 @@ func (r *runner) runExperts(h ep.Handle, y []float32) error {
 		}
 		r.expertRows[r.layer][expert] += int64(to - from)
 		if err := r.model.Expert(r.batch, r.layer, expert, x[from*width:to*width], y[from*width:to*width]); err != nil {
+			// No error of Expert depends on the rows, so this rank is at fault. It leaves before it can fail the
+			// step, and the others repeat the layer on the replicas.
+			r.broken = err
+			r.world.Abort(err.Error())
 			return err
 		}
 	}
