@@ -7,18 +7,17 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
-from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 
 from .. import _control
 from ..ep import Buffer, _world
-from ..errors import RankLost
+from ..errors import Code, Evicted, Failure, RankLost
 from . import _default_group
 from ._model import UNFILLED, Model
 from ._repair import Options
-from ._rounds import Call, Kind, awaited_model, decide, is_due
+from ._rounds import Call, Kind, awaited_model, decide, is_due, out_of_phase
 from ._state import State
 from ._team import Interrupted, Team
 
@@ -128,6 +127,8 @@ class Coordinator:
         team, decision = self.team, decide(calls)
         first = decision.call
         if len(decision.errors) == len(calls):
+            if self._evict(out_of_phase(calls)):
+                return False
             raise RuntimeError(decision.errors[team.rank])
         if team.rank in decision.errors:
             with self._failing_alone():
@@ -148,6 +149,19 @@ class Coordinator:
         elif first.kind == Kind.MEAN and own.key != first.key:
             team.mean(0.0, 0.0)
         return first.key == own.key
+
+    def _evict(self, errors: dict[int, str]) -> bool:
+        """Makes some ranks leave with their errors, unless an expert needs them. It reports whether they leave."""
+        if not errors:
+            return False
+        team = self.team
+        needed = any(model.missing_without(errors) for model in self._models.values())
+        if [1] in team.gather([needed]):
+            return False
+        if text := errors.get(team.rank):
+            team.leave()
+            raise Evicted(text, Failure(Code.EVICTED, text, tuple(errors), team.epoch))
+        return True
 
     def _model(self, index: int) -> Model:
         if (model := self._models.get(index)) is not None:
@@ -185,6 +199,5 @@ class Coordinator:
             raise
         except Exception:
             if self._on_probation:
-                with contextlib.suppress(dist.DistBackendError):
-                    self._world.leave(timedelta(0))
+                self.team.leave()
             raise

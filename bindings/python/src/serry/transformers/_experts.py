@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import os
 import pathlib
 import threading
@@ -15,16 +16,18 @@ import torch
 import torch.distributed as dist
 
 from .._compiler import not_compiled
-from ..ep import _checks
+from ..ep import StepFailed, _checks
 from ..errors import SourceLost
 from . import _adapters, _batches, _saving, _training
 from ._coordinator import coordinator
 from ._layer import layers_of
-from ._model import Tokens
+from ._model import SHARED_REASONS, Tokens
 from ._repair import Options
 from ._rounds import Call, Kind
 from ._state import State
 from ._team import Interrupted
+
+_log = logging.getLogger("serry.transformers")
 
 
 def parallelize(model: Any, replicas: int = 2, *, bit_identical: bool = True) -> Experts:
@@ -101,7 +104,13 @@ class Experts:
         try:
             yield
         except BaseException as error:
-            serve = isinstance(error, Exception) and not isinstance(error, dist.DistBackendError)
+            serve = _can_serve_after(error) and not self._team.has_left
+            if serve and len(self._team.ranks) > 1:
+                _log.exception(
+                    "serry.transformers: rank %d will raise this exception when the other ranks have finished "
+                    "generating, because they need its experts until then",
+                    self._team.rank,
+                )
             raise
         finally:
             del blocks[index]
@@ -296,7 +305,7 @@ class Experts:
         with self._coordinator.turn(call):
             self._model.check_step()
             with self._guard.through_stand_ins(self._state.layers[call.layer]):
-                out, _ = self._model.buffer.run(*tokens, self._model.experts_for(call))
+                out = self._model.differentiate(call, tokens)
         out.register_hook(lambda _: setattr(self._guard, "unreduced", True))
         return out
 
@@ -310,6 +319,13 @@ class Experts:
             self._coordinator.fill()
 
         hooks = [part.register_forward_pre_hook(fill) for part in self._state.model.modules()]
+
+
+def _can_serve_after(error: BaseException) -> bool:
+    """Reports whether an exception concerns only this rank's own work, and is no request to exit."""
+    if isinstance(error, StepFailed):
+        return error.reason not in SHARED_REASONS
+    return isinstance(error, Exception) and not isinstance(error, dist.DistBackendError)
 
 
 @not_compiled

@@ -12,6 +12,8 @@ from .._private import step_aside
 from ..ep import Buffer
 
 _buffers: weakref.WeakValueDictionary[tuple[Any, int], Buffer] = weakref.WeakValueDictionary()  # by group and number of experts
+_next_layer: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # by group
+_LAYER_NUMBERS = 65535
 
 
 def register(expert_parallel: ModuleType) -> None:
@@ -29,6 +31,9 @@ class Implementation:
     def __init__(self, experts: Any, ep_mesh: Any, tp_mesh: Any) -> None:
         self._experts, self._forward, self._ep_mesh, self._tp_mesh = experts, experts.forward, ep_mesh, tp_mesh
         self._buffer: Buffer | None = None
+        group = ep_mesh.get_group()  # its ranks wrap their modules in the same order
+        self._layer = _next_layer.get(group, 0)
+        _next_layer[group] = (self._layer + 1) % _LAYER_NUMBERS
 
     def __call__(self, x: torch.Tensor, ids: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
         from torch.distributed.tensor import DTensor, Replicate, Shard
@@ -38,10 +43,10 @@ class Implementation:
             self._buffer = _buffers.get(key) or _buffers.setdefault(key, Buffer(key[0], num_experts=key[1], strict=True))
         mesh, tokens = self._tp_mesh, (x, ids.long(), weights.float())
         if mesh.size() == 1:
-            return self._buffer.run(*tokens, self._compute)[0]
+            return self._buffer.run(*tokens, self._compute, layer=self._layer)[0]
         # These ranks have the same tokens, so each sends a part of them.
         x_part, ids, weights = (DTensor.from_local(t, mesh, [Replicate()]).redistribute(mesh, [Shard(0)]).to_local() for t in tokens)
-        out, _ = self._buffer.run(x_part, ids, weights, self._compute)
+        out, _ = self._buffer.run(x_part, ids, weights, self._compute, layer=self._layer)
         return DTensor.from_local(out, mesh, [Shard(0)], shape=x.shape, stride=out.stride()).full_tensor()
 
     def _compute(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+import traceback
+from collections.abc import Collection
 
 import torch
+import torch.distributed as dist
 
-from ..ep import Buffer, StepFailed, _errors
+from ..ep import Buffer, Reason, StepFailed, _errors
 from ..errors import Code, Failure, RankLost, SourceLost
+from ._placement import uncovered
 from ._repair import Options, Repairer
+from ._retry import Compute, Retrying
 from ._rounds import Call, Kind, Status
 from ._state import State
 from ._team import Team
@@ -18,17 +22,20 @@ from ._team import Team
 UNFILLED = -1
 """The epoch of a model that waits for its weights."""
 
+SHARED_REASONS = (Reason.UNCOVERED, Reason.MISMATCH)
+"""No single batch causes these failures of a step, so all ranks raise them."""
+
 _DTYPES = (None, torch.float32, torch.bfloat16, torch.float16)  # by their numbers in a Call
 
 Tokens = tuple[torch.Tensor, torch.Tensor, torch.Tensor]
 """The hidden states, the experts of each, and their weights."""
-_Compute = Callable[[torch.Tensor, list[int]], torch.Tensor]
 
 
 class Model:
     """Keeps the buffer's placement equal to what the ranks hold.
 
-    A loss raises in the buffer, so that a round follows before any repeat.
+    A loss raises in the buffer, so that a round follows before any repeat. After any failed step, all ranks
+    test their experts and exchange the results: a rank whose experts raised cannot know what the others saw.
     """
 
     def __init__(self, index: int, team: Team, buffer: Buffer, state: State, options: Options) -> None:
@@ -61,15 +68,21 @@ class Model:
             held = (placement.get(rank, ()) for rank in range(self._team.size))
             self.buffer.set_placement([[*experts, *[-1] * slots][:slots] for experts in held])
             # A loss fails one step of the buffer, and that must not be one of the model.
-            self._try(self._no_tokens(Call(Kind.INFER, hidden=1, top_k=1, dtype=1)), lambda rows, _: rows)
+            nothing = self._no_tokens(Call(Kind.INFER, hidden=1, top_k=1, dtype=1))
+            with contextlib.suppress(RankLost), torch.no_grad():
+                self.buffer.run(*nothing, lambda rows, _: rows, layer=0)
         self.epoch = self._team.epoch
+
+    def missing_without(self, ranks: Collection[int]) -> list[int]:
+        """Returns the experts that would have no replica if some ranks of the last round left."""
+        staying = set(self._team.ranks).difference(ranks)
+        return uncovered(self.state.layers[0].experts, self.repairer.placement, staying)
 
     def check_replicas(self, note: str = "") -> None:
         """Raises SourceLost if none of the ranks of the last round has some expert."""
         team, missing = self._team, self.repairer.missing
         if not missing and self.epoch != team.epoch:
-            held = (self.repairer.placement.get(rank, ()) for rank in team.ranks)
-            missing = sorted(set(range(self.state.layers[0].experts)).difference(*held))
+            missing = self.missing_without(())
         if missing:
             lost = tuple(rank for rank in range(team.size) if rank not in team.ranks)
             cause = f"after the loss of the ranks {list(lost)}" if lost else "and no replacement has them"
@@ -112,30 +125,108 @@ class Model:
         shape = x.shape[-1], ids.shape[-1], _DTYPES.index(x.dtype)
         return Call(Kind.INFER, self.index, layer, adapters, *shape, autocast)
 
-    def experts_for(self, call: Call) -> _Compute:
+    def _experts_for(self, call: Call) -> Compute:
         return functools.partial(
             self.state.layers[call.layer].compute, call.adapters, self._options.bit_identical
         )
 
+    def differentiate(self, call: Call, tokens: Tokens) -> torch.Tensor:
+        """Runs a layer's step with gradients. A bad batch fails it on all ranks, since they share the update."""
+        experts = Retrying(self._experts_for(call))
+        try:
+            return self.buffer.run(*tokens, experts, layer=call.layer)[0]
+        except Exception as error:
+            if experts.failed or isinstance(error, StepFailed | RankLost):
+                self._remove_broken_ranks(call, error, experts.failed)
+                if not isinstance(error, RankLost):
+                    self.check_step()
+            raise
+
     def infer(self, call: Call, tokens: Tokens) -> torch.Tensor | None:
-        """Runs a layer's step without gradients. It returns None if a rank was lost."""
-        return self._try(tokens, self.experts_for(call))
+        """Runs a layer's step without gradients. It returns None if a rank was lost.
+
+        If the step fails although no rank is lost, each rank's tokens get a step of their own. Only a rank whose
+        own step fails then raises.
+        """
+        own = self._try(call, tokens)
+        if not isinstance(own, Exception):
+            return own
+        try:
+            own = tokens[0]  # the result for no tokens
+            for source, (count,) in self._team.meet([len(tokens[0])]).items():
+                if count and source == self._team.rank:
+                    own = self._try(call, tokens)
+                elif count and self._try(call, self._no_tokens(call)) is None:
+                    own = None
+                if own is None:
+                    return None
+            if isinstance(own, Exception):
+                raise own
+            return own
+        finally:
+            del own  # or the error and this frame would form a cycle, which holds the callers' tensors
 
     def serve(self, call: Call) -> None:
         """Computes this rank's experts for the tokens of other ranks."""
         with torch.autocast(self.state.device.type, _DTYPES[call.autocast], enabled=bool(call.autocast)):
             self.infer(call, self._no_tokens(call))
 
-    def _try(self, tokens: Tokens, compute: _Compute) -> torch.Tensor | None:
+    def _try(self, call: Call, tokens: Tokens) -> torch.Tensor | Exception | None:
+        """Returns a step's result, or an error that a batch may have caused, or None after a loss.
+
+        All survivors get the same of these three.
+        """
+        experts = Retrying(self._experts_for(call))
         try:
-            with contextlib.suppress(RankLost), torch.no_grad():
-                return self.buffer.run(*tokens, compute)[0]
-        except StepFailed as error:
-            if "uncovered expert" not in str(error):
+            with torch.no_grad():
+                return self.buffer.run(*tokens, experts, layer=call.layer)[0]
+        except Exception as error:
+            if not experts.failed and not isinstance(error, StepFailed | RankLost):
+                if len(self._team.ranks) > 1 and not isinstance(error, dist.DistBackendError):
+                    self._team.leave()  # it has stopped inside the step, where the others wait for it
                 raise
-            self._team.meet([0])  # a rank was lost after the round
-            self.check_replicas()
-            raise
+            if self._remove_broken_ranks(call, error, experts.failed):
+                return None
+            if isinstance(error, StepFailed) and error.reason in SHARED_REASONS:
+                self.check_replicas()
+                raise
+            return error
+
+    def _remove_broken_ranks(self, call: Call, error: Exception, is_own: bool) -> bool:
+        """Follows a failed step on all ranks, and reports whether any rank was lost or has left.
+
+        Ranks whose experts fail on rows of zeros leave, and raise that error. They all stay if an expert would
+        lose its last holder, so an error that every rank has removes none.
+        """
+        team, epoch, saw_loss = self._team, self._team.epoch, isinstance(error, RankLost)
+        traceback.clear_frames(error.__traceback__)  # a large batch must not take the memory for the test
+        problem = None if saw_loss else self._test_experts(call)
+        try:
+            reports = team.meet([problem is not None, saw_loss])
+            broken = [rank for rank, (fails, _) in reports.items() if fails]
+            if broken and not self.missing_without(broken):
+                if problem is not None:
+                    team.leave()
+                    raise error if is_own else problem
+                team.meet([0])  # waits until they have left
+        except dist.DistBackendError:
+            if not is_own:
+                raise
+            team.leave()  # the library has already given up a rank whose GPU has failed
+            raise error from None
+        finally:
+            del problem
+        return team.epoch != epoch or any(lost for _, lost in reports.values())
+
+    def _test_experts(self, call: Call) -> Exception | None:
+        """Returns the error of this rank's experts for one row of zeros each, if there is one."""
+        held = len(self.state.layers[call.layer].held)
+        try:
+            with torch.no_grad():
+                rows = torch.zeros((held, call.hidden), dtype=_DTYPES[call.dtype], device=self.state.device)
+                Retrying(self._experts_for(call))(rows, [1] * held)
+        except Exception as error:
+            return error
         return None
 
     def _no_tokens(self, call: Call) -> Tokens:

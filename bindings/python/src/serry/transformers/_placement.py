@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 
 Holdings = Mapping[int, Sequence[int]]
 """The experts of each active rank, ascending."""
@@ -59,3 +59,8 @@ def copies(have: Holdings, want: Holdings) -> dict[tuple[int, int], list[int]]:
                 sent[source] += 1
                 planned.setdefault((source, destination), []).append(expert)
     return planned
+
+
+def uncovered(experts: int, placement: Holdings, ranks: Iterable[int]) -> list[int]:
+    """Returns the experts that none of some ranks holds."""
+    return sorted(set(range(experts)).difference(*(placement.get(rank, ()) for rank in ranks)))

@@ -122,6 +122,28 @@ def _mismatches(calls: Mapping[int, Call]) -> dict[int, str]:
     return dict.fromkeys(calls, shared) if shared else errors
 
 
+def out_of_phase(calls: Mapping[int, Call]) -> dict[int, str]:
+    """Returns an error for each rank that has left the forward pass in which most established ranks are.
+
+    Such a rank is in another layer, or begins a step. Any other difference is a mistake in the program, which
+    would recur among the remaining ranks, so the result is then empty.
+    """
+    voters = [call for call in calls.values() if not call.on_probation]
+    keys = [call.key for call in voters]
+    most = next((call for call in voters if 2 * keys.count(call.key) > len(keys)), None)
+    if most is None or most.kind != Kind.DIFFERENTIATE:
+        return {}
+    others = {rank: call for rank, call in calls.items() if call.key != most.key}
+    for call in others.values():
+        if call.kind != Kind.NEXT_STEP and (call.kind != most.kind or call.layer == most.layer):
+            return {}
+    return {
+        rank: f"serry.transformers: rank {rank} was evicted: it {call.describe()}, but the majority "
+        f"{most.describe()}. A rank must complete each pass of a step"
+        for rank, call in others.items()
+    }
+
+
 class Status(enum.IntFlag):
     """What a rank says about a model before a repair. It is 0 for a model that the rank does not have."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import itertools
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -29,6 +30,15 @@ class Team:
         self.backend = _world.subgroup(world, list(range(self.size)), f"serry.transformers {next(_numbers)}", exists=exists)
         self.epoch, self.ranks = 0, tuple(range(self.size))
         """As the newest exchange has shown them, so they are equal on all survivors."""
+        self._world, self.has_left = world, False
+
+    def leave(self) -> None:
+        """Takes this rank out of the world after an error, so that the others go on at once."""
+        self.has_left = True
+        try:
+            self._world.leave(timedelta(0))
+        except RuntimeError:  # a step is in flight, or the membership has ended
+            self._world.abort()
 
     def meet(self, numbers: Sequence[int]) -> dict[int, list[int]]:
         """Returns the numbers of each active rank, and begins a series of exchanges between those ranks."""
