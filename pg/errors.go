@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/base/waitfor"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/pg/internal/errs"
 	"github.com/serry-project/serry/rendezvous"
@@ -76,7 +77,7 @@ func (e *GroupFailed) Is(target error) bool {
 	case ErrMismatch:
 		return reasonOf.MatchString(e.Reason)
 	case ErrDeadlock:
-		return strings.HasPrefix(e.Reason, "deadlock: ")
+		return strings.HasPrefix(e.Reason, waitfor.DeadlockPrefix)
 	}
 	return false
 }

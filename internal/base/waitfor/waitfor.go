@@ -176,6 +176,9 @@ func Late(a Answer) string {
 	return fmt.Sprintf("rank %d is late: it has not arrived at %v, and is not blocked in serry", a.Rank, a.About)
 }
 
+// DeadlockPrefix marks the reason of a group that has failed because of a deadlock.
+const DeadlockPrefix = "deadlock: "
+
 // Deadlock describes a cycle. It starts at the lowest rank, so that all ranks that find the cycle produce the same text.
 func Deadlock(ring []Answer) string {
 	low := 0
@@ -189,7 +192,7 @@ func Deadlock(ring []Answer) string {
 		a, b := ring[(low+i)%len(ring)], ring[(low+i+1)%len(ring)]
 		s = append(s, fmt.Sprintf("rank %d waits in %v for rank %d", a.Rank, a.Waits, b.Rank))
 	}
-	return "deadlock: " + strings.Join(s, ", ")
+	return DeadlockPrefix + strings.Join(s, ", ")
 }
 
 // FailedProbation follows the rank in the reason for which a joiner is evicted after a mismatch or deadlock.

@@ -1,7 +1,6 @@
 package history
 
 import (
-	"context"
 	"math"
 	"slices"
 	"strings"
@@ -41,7 +40,7 @@ func (c *Checker) checkSlips() {
 		switch failed := slipped && e.Outcome == Failed; {
 		case e.Time >= clash && e.Op == Barrier && e.Outcome != Failed:
 			c.violate("P14", refs, "%s returns from a mismatch with %s", c.who(r.ref.Proc), describe(e))
-		case failed && strings.Contains(e.Why, context.Canceled.Error()):
+		case failed && strings.Contains(e.Why, "context canceled"):
 			c.violate("P13", refs, "%s pays for a rank that has ended: %s", c.who(r.ref.Proc), e.Why)
 		case failed && strings.Contains(e.Why, "deadlock: "), !slipped && e.Outcome == OutOfStep:
 			c.violate("P12", refs, "%s fails, although most ranks agree: %s", c.who(r.ref.Proc), e.Why)

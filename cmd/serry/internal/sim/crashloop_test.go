@@ -19,7 +19,7 @@ func crashLoop(t *testing.T, seed uint64, replacements int) {
 	defer r.Close()
 	w := newWorld(seed, &Options{Ranks: ranks, Hosts: ranks}, &r.pool)
 	w.experts, w.outages, w.most, w.limit = nil, nil, w.most*(1+replacements/10), time.Hour
-	w.kinds[idle].Mode = pg.Raise
+	w.kinds[idle].Mode, w.slips = pg.Raise, slips{}
 	sum, idleSum := step{op: history.AllReduce, n: 1}, step{op: history.AllReduce, n: 1, group: idle, root: 1}
 	sum.drawType(seed, false)
 	idleSum.drawType(seed, false)

@@ -30,14 +30,14 @@ type slips struct {
 	lastDone bool
 	latest   *proc // the rank that has erred last
 
-	clashChosen bool
-	clasher     *proc // makes another call than the others at the end of the program
+	clashDue bool
+	clasher  *proc // makes another call than the others at the end of the program
 }
 
 // drawSlips draws from the seed alone, so that the other worlds do not depend on it.
 func (w *World) drawSlips() {
 	x := mix(w.Seed ^ 0x511b)
-	w.slips = slips{on: x%3 != 0 && w.experts != nil, numbered: x>>8%3 != 0, clashChosen: x>>16%8 != 0}
+	w.slips = slips{on: x%3 != 0 && w.experts != nil, numbered: x>>8%3 != 0, clashDue: x>>16%8 == 0}
 }
 
 // slipping reports whether a rank has erred, and is still a member.
@@ -90,7 +90,7 @@ func (p *proc) runPass(ctx context.Context) bool {
 // slipLast leaves a pass early: for the collective that follows it, or for the next pass.
 func (p *proc) slipLast(ctx context.Context, st *step) {
 	switch {
-	case p.prog.experts == nil:
+	case p.prog.experts == nil || p.w.last.Len() < 2:
 	case p.isOutvoted(p.w.last) && p.w.chance(0.7):
 		p.slip(SkippedSteps, func() error {
 			_, err := p.seat.World.Barrier(ctx)
@@ -108,7 +108,10 @@ func (p *proc) slipLast(ctx context.Context, st *step) {
 func (p *proc) maySlip(ctx context.Context, st *step) {
 	w := p.w
 	able := w.slips.on && p.isEstablished() && p.prog.experts != nil
-	if !able || w.slipping() || !w.chance(0.15/float64(w.size)) {
+	if !able || len(w.members()) < 2 {
+		return
+	}
+	if w.slipping() || !w.chance(0.15/float64(w.size)) {
 		return
 	}
 	cancelled := &cancelledAt{ctx, w, w.now + w.between(0, time.Millisecond)}
@@ -217,12 +220,12 @@ func (w *World) checkVote(e *pg.Event) {
 // clash ends the program of one world in eight with a mismatch between established ranks, in the world's group.
 func (p *proc) clash(ctx context.Context) {
 	w, world := p.w, p.seat.World
-	if ranks := w.established(w.last); !w.slips.clashChosen && len(ranks) >= 2 {
+	if ranks := w.established(w.last); w.slips.clashDue && len(ranks) >= 2 {
 		w.slips.clasher = ranks[w.rnd.IntN(len(ranks))]
 		w.count(Clash)
 		w.recordFault(w.slips.clasher, history.Clash, 0, false)
 	}
-	w.slips.clashChosen = true
+	w.slips.clashDue = false
 	if w.slips.clasher == nil {
 		return
 	}

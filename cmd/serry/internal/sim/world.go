@@ -175,7 +175,9 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 	w.joined = make([][]entry, w.capacity)
 	w.plan()
 	w.addExperts()
-	w.drawSlips()
+	if len(o.Kinds) == 0 {
+		w.drawSlips()
+	}
 	for i := range w.steps {
 		w.steps[i].drawType(seed<<16+uint64(i), w.kinds[0].AnyOrder)
 	}
