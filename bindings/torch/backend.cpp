@@ -303,7 +303,7 @@ void Backend::shutdown() {
   if (!g) return;
   if (handling) { // the call that waits below us may be one of this group
     world_->abort_after_handler(g);
-  } else if (is_subgroup() && state_->gave_up) { // the others are not destroying it, and lose this rank
+  } else if (is_subgroup() && state_->interrupts) { // the others are not destroying it, and lose this rank
     lib.give_up(g, nullptr);
     lib.close(g, nullptr);
   } else if (is_subgroup()) {

@@ -30,7 +30,7 @@ struct Failures {
   Numbering numbering; // of the group; errors are translated to torch's ranks
   Stopping stopping;
   Forgiven forgiven;
-  std::atomic<bool> gave_up = false; // a synchronous collective was interrupted
+  std::atomic<int> interrupts = 0; // of synchronous collectives
 };
 
 // exception is what e means. failures may be null.

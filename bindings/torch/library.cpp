@@ -60,7 +60,7 @@ std::exception_ptr exception(const serry_error& reported, Failures* failures) {
   const c10::SourceLocation here{__func__, __FILE__, __LINE__};
   switch (e.code) {
     case SERRY_ERR_INTERRUPTED:
-      if (failures && e.op && e.op < SERRY_OP_SEND) failures->gave_up = true;
+      if (failures && e.op && e.op < SERRY_OP_SEND) ++failures->interrupts;
       if (interruption) return std::exchange(interruption, nullptr);
       break;
     case SERRY_ERR_ARGUMENT:

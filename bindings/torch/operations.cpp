@@ -183,7 +183,7 @@ WorkPtr Backend::enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, 
     throw;
   } catch (...) { // the exception of a signal handler
     if (!w->isCompleted()) {
-      state_->gave_up = true;
+      ++state_->interrupts;
       lib.give_up(group.second, nullptr);
     }
     throw;

@@ -144,6 +144,7 @@ class Pending final : public Outcome {
 
   // enqueue is for an operation that has staging buffers or has to wait for its turn. A failure to start is the Work's outcome.
   void enqueue(serry_group on, Call&& c, std::chrono::nanoseconds timeout) {
+    interrupts_ = state_->interrupts;
     const bool instant = !state_->must_follow(c);
     timeout_ = timeout, enqueued_ = true;
     staged_ = std::make_unique<Call>(std::move(c));
@@ -238,6 +239,8 @@ class Pending final : public Outcome {
     serry_work handle = 0;
     try {
       if (at) poll_until([&] { return !state_->must_follow(*staged_); }, Longest, "an earlier collective"); // the library bounds that
+      // The library would take it for a new operation, and fail the group on the other ranks.
+      TORCH_CHECK_WITH(DistBackendError, state_->interrupts == interrupts_, "serry: the group was interrupted");
       staged_->staging.load();
       auto e = SERRY_INIT(serry_error);
       if (lib.start(on, &staged_->ready(), &handle, &e) != SERRY_OK) std::rethrow_exception(serry::exception(e, state_.get()));
@@ -370,6 +373,7 @@ class Pending final : public Outcome {
   const std::optional<c10::Stream> stream_; // on which the future completes, for tensors on a GPU
   // Of an enqueued operation.
   std::unique_ptr<Call> staged_;
+  int interrupts_ = 0; // of the group, when this operation was enqueued
   std::optional<Order::Position> position_;
   std::chrono::nanoseconds timeout_{0};
   bool enqueued_ = false;

@@ -472,3 +472,23 @@ def test_a_scale_up_needs_no_second_pool(run):  # noqa: F811
     for profiled, now in run(scaled_up, RANKS, env={"SERRY_TEST_CUDA_KERNELS": "0"})[:2]:
         print(profiled, now)
         assert 0 < now <= 1.5 * profiled
+
+
+def numbered_layers(rank, device):
+    layer, values, graphs = Layer("deep_ep", rank, device), batch(rank, 3), []
+    x, ids, weights = on(device, values)
+    for number in range(RANKS):
+        with engine_graphs.capture("own", torch.cuda.graph_pool_handle()) as graph:
+            received, _, handle, _, _ = layer.dispatch(x, ids, use_fp8=False, layer=number)
+            out = layer.combine(experts_of(received, layer.gains_on["cuda"]), ids, weights, handle)[0]
+        graphs.append((graph, out))
+    with pytest.raises(serry.ep.StepFailed) as raised:
+        graphs[rank][0].replay()
+    assert raised.value.field == "Layer"
+    graph.replay()
+    assert out.cpu().equal(expected(*values))
+    meet("done", rank, range(RANKS))
+
+
+def test_replays_keep_their_layer_numbers(run):  # noqa: F811
+    run(numbered_layers, RANKS)

@@ -300,6 +300,10 @@ def fallbacks(rank, device):
     falls_back('"renormalise"', on_failure="renormalise")
     falls_back("replicas", replicas=2)
     falls_back("bfloat16", torch.float32)
+    with pytest.warns(RuntimeWarning, match="do not compare the ranks' layer numbers"):
+        buffer, (x, ids, weights) = serry.ep.Buffer(dist.group.WORLD, 0, BYTES, on_failure="drop"), on(device, values)
+        received, _, handle, _, _ = buffer.low_latency_dispatch(x, ids, LIMIT, EXPERTS, use_fp8=False, layer=0)
+    buffer.low_latency_combine(received, ids, weights, handle)[0].cpu()
     falls_back("no size", size=0)
     falls_back("needs a buffer of 98304 bytes", size=4096)
     falls_back("another size", size=BYTES << rank)

@@ -108,7 +108,7 @@ def loss(kind: type[RankLost], what: str, lost: int, epoch: int) -> RankLost | E
     return report(error)
 
 
-#: What the library's messages mention, and the argument behind it.
+#: What the library's messages mention, and the argument behind it. This only adds a hint to the message.
 _ARGUMENTS = {
     "has Experts": "num_experts",
     "has TopK": "topk_idx",
@@ -117,7 +117,8 @@ _ARGUMENTS = {
     "has FP8": "x, use_fp8 or round_scale",
     "has (Policy|Renormalise)": "on_failure",
     "has Uncovered": "strict",
-    "different Placement": "placement or replicas, or the layer of Repair.select",
+    "different Placement": "placement or replicas",
+    "is in layer": "layer, or the layer of Repair.select",
     "has Align": "expert_alignment, topk_weights, num_tokens_per_expert, or the type and the scales of x",
     "has Layout": "do_expand or expert_alignment, or the ranks have called different methods",
     "reuses the routing|has CombineOnly": "handle, and that requires_grad is the same on all ranks: a backward pass also dispatches",

@@ -1,0 +1,12 @@
+//go:build linux && cgo
+
+package main_test
+
+import "testing"
+
+func TestErringRank(t *testing.T) {
+	bin := program(t, "testdata/erring.c")
+	for _, name := range []string{"layers", "step", "subgroup", "mismatch"} {
+		t.Run(name, func(t *testing.T) { well(t, run(t, 3, nil, bin, name)) })
+	}
+}
