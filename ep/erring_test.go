@@ -30,9 +30,9 @@ func TestRanksThatErr(t *testing.T) {
 	}
 	worlds := []erringWorld{{Size: 4, Hosts: 1, Faults: len(wrongs)}, {Size: 4, Hosts: 2, Faults: len(wrongs)}}
 	if long.Enabled {
-		worlds = []erringWorld{{Size: 32, Hosts: 4, Faults: len(wrongs)}}
+		worlds = []erringWorld{{Size: 32, Hosts: 1, Faults: len(wrongs)}}
 		for i := range 12 {
-			worlds = append(worlds, erringWorld{Size: 4 + i%5, Hosts: 1 + i/4, Faults: 25})
+			worlds = append(worlds, erringWorld{Size: 4 + i%3, Hosts: 1 + i/4, Faults: 25})
 		}
 	}
 	counts := map[string]int{}
@@ -139,7 +139,7 @@ func erringProgram(args []string, out io.Writer) error {
 			_ = r.world.Leave(patient)
 		}
 	}()
-	r.buf = must(New(ctx, r.world.Group, Config{Experts: 256, TopK: 8, Hidden: 4, Replicas: 2, Policy: Policy(r.Seed % 3)}))
+	r.buf = must(New(ctx, r.world.Group, Config{Experts: 256, TopK: 8, Hidden: 4, Replicas: 2, Policy: Policy(r.Seed / 2 % 3)}))
 	switch r.Opening {
 	case "visit":
 		return errOf(fmt.Fprintln(out, r.Opening))

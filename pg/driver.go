@@ -126,12 +126,12 @@ func (d *driver) drain(ctx context.Context, uncombined *atomic.Int32) ([]*RankLo
 	defer d.release()
 	failed := d.comm.Failed() || d.aborted.Load() != nil || d.pipe.gaveUp
 	if uncombined.Load() > 0 && !failed {
-		return nil, fmt.Errorf("%w: Boundary while a dispatch of group %x is not combined", ErrOutOfStep, d.id)
+		return nil, fmt.Errorf("%w: a dispatch of group %x is not combined", ErrOutOfStep, d.id)
 	}
 	for !d.pipe.queue.empty() {
 		last := d.pipe.queue.tail()
 		if last.pair != nil {
-			return nil, fmt.Errorf("%w: Boundary while dispatch %d of group %x is not combined", ErrOutOfStep, last.op.Seq, d.id)
+			return nil, fmt.Errorf("%w: dispatch %d of group %x is not combined", ErrOutOfStep, last.op.Seq, d.id)
 		}
 		if err := d.drive(ctx, last); err != nil && !last.done.Load() {
 			return nil, err
@@ -146,7 +146,7 @@ func (d *driver) abandon(ctx context.Context) (inFlight bool, err error) {
 		return false, err
 	}
 	defer d.release()
-	inFlight = !d.pipe.queue.empty()
+	inFlight = !d.pipe.queue.empty() || d.pipe.gaveUp
 	d.pipe.shutDown(fmt.Errorf("%w: group %x", ErrClosed, d.id))
 	return inFlight, nil
 }
