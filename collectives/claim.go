@@ -58,10 +58,10 @@ func (x *Blocks) Claimed(seq uint64, phase uint8) lockstep.Claim {
 func (sp *stagingPath) reviewClaims(o *Op) Status {
 	if o.review != nil {
 		sp.readClaims(o)
-		if !sp.stampsValid(o) {
+		disputed, err := o.review(sp.claims)
+		if disputed && !sp.stampsValid(o) { // otherwise the check before the result suffices
 			return Blocked
 		}
-		disputed, err := o.review(sp.claims)
 		o.review, o.veto, o.holds = nil, err, o.holds || disputed
 	}
 	if o.veto != nil {

@@ -69,7 +69,7 @@ func (l *exchangeQueue) publish(ctx context.Context) error {
 		if !l.mayPublish() {
 			break
 		}
-		active, version := activeRanks(l.g)
+		active, version := activeRanks(l.port)
 		e.call.Version, e.x.lost, e.x.lastLoss = version, e.lost, l.lastLoss
 		if e.x.replan != nil {
 			e.x.replan(active, version, nil)

@@ -76,7 +76,7 @@ func (p *privateGroup) Rank() int                     { return p.parent.Rank() }
 func (p *privateGroup) Size() int                     { return p.parent.Size() }
 func (p *privateGroup) Depth() int                    { return p.dispatch.g.Options().Depth }
 func (p *privateGroup) SlotBytes() int                { return p.dispatch.g.Options().SlotBytes }
-func (p *privateGroup) Active() (route.Ranks, uint64) { return activeRanks(p.dispatch.g) }
+func (p *privateGroup) Active() (route.Ranks, uint64) { return activeRanks(p.dispatch.port) }
 
 func (p *privateGroup) StartPair(ctx context.Context, x *Exchange) (Pair, error) {
 	if p.err != nil {

@@ -35,11 +35,11 @@ func (p *pgGroup) Size() int      { return p.g.Size() }
 func (p *pgGroup) Depth() int     { return p.g.Options().Depth }
 func (p *pgGroup) SlotBytes() int { return p.g.Options().SlotBytes }
 
-func (p *pgGroup) Active() (route.Ranks, uint64) { return activeRanks(p.g) }
+func (p *pgGroup) Active() (route.Ranks, uint64) { return activeRanks(portOf(p.g)) }
 
-func activeRanks(g *pg.Group) (route.Ranks, uint64) {
-	set, version := g.Active()
-	return ranksOf(g, set), version
+func activeRanks(p port) (route.Ranks, uint64) {
+	ranks, version := p.Active()
+	return *ranks, version
 }
 
 // ranksOf converts a set of world ranks to ranks of the group g.
@@ -67,6 +67,7 @@ type port interface {
 	BeforeAdmission(finish func(context.Context))
 	InBackground(f func())
 	Abandon()
+	Active() (*pg.Set, uint64)
 	GiveUp(err error)
 	OnCarryOn(f func())
 	CarryOn(ctx context.Context)

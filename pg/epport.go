@@ -104,6 +104,13 @@ func (p epPort) Start(ctx context.Context, x *Exchange, serving bool) (*Pair, er
 	return p.g.driver.startPair(ctx, x, true)
 }
 
+// Active is Group.Active with group ranks. The caller must not change them.
+func (p epPort) Active() (*Set, uint64) {
+	v := p.g.comm.Current()
+	p.g.reports.world.seen.raise(v.Epoch)
+	return &v.Ranks, v.Epoch
+}
+
 // Timeout returns the timeout of the next exchange.
 func (p epPort) Timeout() time.Duration { return p.g.exchangeTimeout() }
 

@@ -116,8 +116,11 @@ func (p *pipeline) finish(w *Work, err error) {
 	}
 	w.op.End()
 	if w.pair != nil {
+		w.pair.x = Exchange{}
+	}
+	if w.pair != nil && !w.pair.single {
 		w.pair.half.End()
-		w.pair.half.Ver, w.pair.x = nil, Exchange{}
+		w.pair.half.Ver = nil
 	}
 	if w.async || w.pair != nil {
 		w.op.Ver = nil // a Version keeps the memory of dead members mapped
