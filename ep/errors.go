@@ -133,7 +133,8 @@ func (e *ErrMismatch) Error() string {
 	return fmt.Sprintf("ep: group rank %d has %s %v, the lowest rank has %v", e.Rank, field, fieldValue(field, theirs), fieldValue(field, want))
 }
 
-const beginAgain = ": all ranks must run the same steps, so begin the next pass on all of them"
+const beginAgain = ": no rank is evicted, because there is no majority or an expert would lose its last holder; " +
+	"begin the next pass on all ranks"
 
 // layerName describes the argument of SetLayer.
 func layerName(layer uint64) string {
@@ -240,6 +241,8 @@ func (e *ErrPoisoned) Error() string {
 		s += fmt.Sprintf(" (%d elements, want %d)", e.A, e.B)
 	case ReasonDType:
 		s += fmt.Sprintf(" (%v, want %v)", DType(e.A), DType(e.B))
+	case ReasonReleased:
+		s += " (after an error or a panic)"
 	case ReasonUncovered:
 		s += fmt.Sprintf(" (%d)", e.A)
 	}

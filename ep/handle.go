@@ -422,7 +422,11 @@ func (h Handle) Fail(ctx context.Context, cause error) error {
 		return ErrOutOfStep
 	}
 	if s.b.private != nil && s.undecided() && cancelled(ctx) {
-		return errors.Join(cause, s.b.private.fail(ctx, ctx.Err()))
+		err := s.b.private.fail(ctx, ctx.Err())
+		if errors.Is(cause, err) {
+			return cause
+		}
+		return errors.Join(cause, err)
 	}
 	s.giveUp(cause, ReasonFailed)
 	if err := s.combineWithoutResults(ctx); err != nil {

@@ -43,7 +43,7 @@ func (w *World) Newcomers() Set { return w.gate.waitingJoiners() }
 //
 // When a joiner's Join returns, it is in the Boundary at which it was admitted, and continues as the members do after that. If it calls
 // Boundary before its first operation, because its step begins that way, the call counts as that same Boundary, and at once returns what
-// the members got. It must skip the calls that they made before, such as an opening Barrier. If it does not, it is evicted alone.
+// the members got. It must skip the calls that they made before, such as an opening Barrier. If such a call differs from theirs, it is evicted alone.
 //
 // After an error, such as the end of ctx, the process is still in the Boundary. Calling Boundary again before anything else repeats it.
 // If a group has several unreported losses and the members are already voting on the admission, that error waits for the vote.

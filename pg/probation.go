@@ -62,7 +62,8 @@ const skipOpeningCalls = "A replacement continues at the Boundary where the othe
 	"or serry.joined().replacement in Python"
 
 // runEveryLayer ends the error of a rank that was out of step.
-const runEveryLayer = "All ranks must run the same steps: after an error, run the remaining layers without tokens"
+const runEveryLayer = "All ranks must run the same steps, with the same layer numbers: " +
+	"after an error, run the remaining layers without tokens"
 
 // explainEviction returns the reason of a view change for the error of a rank that it has evicted. If joiners have
 // failed their probation, it keeps only this rank's part, so that the advice still fits into C's error.

@@ -24,7 +24,7 @@ var mistakes = map[kernels.Problem]string{
 	kernels.BadID:      "topk_idx has an id that is neither -1 nor an expert: keep the ids below num_experts",
 	kernels.OtherID:    "topk_idx differs from that of the dispatch: a token names an expert that it was not sent to",
 	kernels.Overflow:   "topk_idx repeats an expert so often that its rows do not fit",
-	kernels.Shapes:     "the ranks differ in the type or device of x, its hidden size, top-k, num_experts, FP8 or the largest number of tokens",
+	kernels.Shapes:     "the ranks differ in the type or device of x, its hidden size, top-k, num_experts, FP8, the layer number or the largest number of tokens",
 	kernels.FewExperts: "num_experts does not cover all active ranks",
 	kernels.Order:      "a step has begun on a lane whose previous step was not complete",
 }

@@ -136,3 +136,30 @@ def mismatched(rank: int) -> None:
 
 def test_a_mismatch_in_the_world_fails_on_all() -> None:
     ranks.run(mismatched, 3, env=QUIET | {"SERRY_ON_FAILURE": "continue"})
+
+
+def stopped_in_the_experts(rank: int) -> Any:
+    import serry
+    from serry.transformers._retry import Retrying
+
+    def handler(*_: Any) -> None:
+        raise InterruptedError
+
+    def experts(rows: torch.Tensor, _: Any) -> torch.Tensor:
+        if signals:
+            signal.raise_signal(signals.pop())
+        return rows
+
+    signal.signal(signal.SIGUSR1, handler)
+    signals = [] if rank else [signal.SIGUSR1]
+    buffer = serry.ep.Buffer(num_experts=6, replicas=2, on_failure="rerun", strict=True)
+    try:
+        return buffer.run(*batch(), Retrying(experts))[1].active_ranks
+    except InterruptedError:
+        return "stopped"
+    finally:
+        buffer.destroy()
+
+
+def test_a_handlers_own_exception_is_no_error_of_the_experts() -> None:
+    assert ranks.run(stopped_in_the_experts, 3) == ["stopped", (1, 2), (1, 2)]

@@ -169,6 +169,13 @@ def mistakes_and_a_kill(rank, device, interface):
     def other_shape():
         layer.overlapped([(x[:, : 128 + 128 * rank], ids, weights)])
 
+    def other_layer():
+        received, _, handle, _, _ = serry.ep.Buffer.low_latency_dispatch(
+            layer.buffer, x, ids, LIMIT, EXPERTS, use_fp8=False, layer=rank // 2
+        )
+        layer.buffer.low_latency_combine(received, ids, weights, handle)
+        layer.buffer.low_latency_query_mask_buffer(layer.mask)
+
     def other_type():
         layer.dispatch(x.half(), ids) if rank == 0 else layer.graph.replay()
 
@@ -190,6 +197,7 @@ def mistakes_and_a_kill(rank, device, interface):
     on_the_host()
     mistakes = {"rank 1, topk_idx has an id": bad_id, "rank 2, topk_idx must have": bad_argument, "differ": other_shape}
     mistakes |= {"the type": other_type, "device": other_device, "rank 2, x has too many": too_many_tokens_for_the_host}
+    mistakes["the layer number"] = other_layer
     for i, (text, mistake) in enumerate(2 * list(mistakes.items())):
         if i < len(mistakes):  # otherwise the mistake comes before the ranks have a new session
             layer.check()
@@ -300,10 +308,6 @@ def fallbacks(rank, device):
     falls_back('"renormalise"', on_failure="renormalise")
     falls_back("replicas", replicas=2)
     falls_back("bfloat16", torch.float32)
-    with pytest.warns(RuntimeWarning, match="do not compare the ranks' layer numbers"):
-        buffer, (x, ids, weights) = serry.ep.Buffer(dist.group.WORLD, 0, BYTES, on_failure="drop"), on(device, values)
-        received, _, handle, _, _ = buffer.low_latency_dispatch(x, ids, LIMIT, EXPERTS, use_fp8=False, layer=0)
-    buffer.low_latency_combine(received, ids, weights, handle)[0].cpu()
     falls_back("no size", size=0)
     falls_back("needs a buffer of 98304 bytes", size=4096)
     falls_back("another size", size=BYTES << rank)

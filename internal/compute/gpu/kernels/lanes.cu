@@ -83,7 +83,7 @@ static_assert(sizeof(Outbox) <= kTableBytes, "the tables overlap the tokens");
 struct LaneParams {
   u64 box, sibling, mailbox, part_bytes; // sibling is the Outbox of the other lane
   u32 rank, phase; // the phase that the lane must be in, or a Command
-  u64 x, ids, weights, out, scales, counts, stats, sources, ranges, outcome, active, timeout;
+  u64 x, ids, weights, out, scales, counts, stats, sources, ranges, outcome, active, timeout, layer;
   u32 ranks, tokens, max_tokens, top_k, id_columns, local_experts, hidden, fp8, column_major, stats_size;
 };
 
@@ -119,8 +119,10 @@ INLINE u64 nanoseconds() {
 constexpr u64 kWithdrawn = 256, kStamp = ~511ull, kTagShift = 41;
 INLINE u64 stamp(const Lane& lane, u64 op) { return lane.tag << kTagShift | (u64)(u32)op << 9; }
 
+// shape_of is equal on ranks that may exchange rows.
 INLINE u64 shape_of(const LaneParams& p) {
-  return (u64)p.hidden << 36 | (u64)p.max_tokens << 21 | p.local_experts << 8 | p.top_k << 2 | p.fp8;
+  const u64 sizes = (u64)p.hidden << 36 | (u64)p.max_tokens << 21 | p.local_experts << 8 | p.top_k << 2 | p.fp8;
+  return sizes ^ p.layer * 0x9e3779b97f4a7c15;
 }
 
 // publish seals the next operation.

@@ -133,6 +133,7 @@ type Step struct {
 	Active  uint64 // int32 [Ranks], or 0: the caller's mask, in which gates clear the lost ranks
 
 	Timeout time.Duration // 0 is Page.Timeout
+	Layer   uint64        // one more than the layer number; 0: none
 
 	Ranks, Tokens, MaxTokens, TopK, IDColumns, LocalExperts, Hidden, FP8, ColumnMajor, StatsSize uint32
 }

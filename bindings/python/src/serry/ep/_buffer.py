@@ -15,7 +15,7 @@ from . import _abi, _autograd, _checks, _hooks, _lane_steps, _padded, _replay, _
 from ._abi import pointer
 from ._base import BufferBase
 from ._channel import Shape, State
-from ._errors import Rerun, StepFailed, reason
+from ._errors import Rerun, StepFailed, is_interrupt, reason
 from ._handle import Handle, before_combine, owned
 from ._kernels import Config, EventOverlap, event_after, wait_for
 
@@ -308,7 +308,7 @@ class Buffer(BufferBase):
             return_recv_hook: return without waiting for the other ranks. The outputs are valid once the hook has been called,
                 and it is the hook that raises for bad input.
             rows_per_expert: the size of each block, if not ranks * num_max_dispatch_tokens_per_rank.
-            layer: as in :meth:`run`. Steps in kernels do not compare it, and warn.
+            layer: as in :meth:`run`.
 
         Returns:
             [local experts, ranks * num_max_dispatch_tokens_per_rank, hidden], with its scales if use_fp8; int32 [local experts], the
@@ -572,12 +572,12 @@ class Buffer(BufferBase):
             received = _autograd.dispatched(handle, rows, None, received, None)[0]
         try:
             results = experts(received, _abi.integers(got.counts, got.local_experts))
-        except Exception as error:
-            self._channel.retire(before=step)
-            step.abandon(f"experts raised {type(error).__name__}: {error}")
-            raise
-        except BaseException:
-            step.interrupt()
+        except BaseException as error:
+            if is_interrupt(error):
+                step.interrupt()
+            else:
+                self._channel.retire(before=step)
+                step.abandon(f"experts raised {type(error).__name__}: {error}")
             raise
         try:
             results = _checks.results("the result of experts", results, handle._rows, rows.device)

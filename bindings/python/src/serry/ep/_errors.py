@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import enum
 import re
+import signal
+import traceback
 from typing import TypeVar
 
 import torch.distributed as dist
@@ -91,6 +93,14 @@ def detached(error: _Error) -> _Error:
     copy.args = error.args
     vars(copy).update(vars(error))
     return copy
+
+
+def is_interrupt(error: BaseException) -> bool:
+    """Reports whether an exception asks the program to stop, or comes from a signal handler that is installed."""
+    handlers = map(signal.getsignal, signal.valid_signals())
+    code = {getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers}  # func: of a partial
+    from_handler = any(frame.f_code in code for frame, _ in traceback.walk_tb(error.__traceback__))
+    return from_handler or not isinstance(error, Exception)
 
 
 def report(error: RankLost | Evicted) -> RankLost | Evicted:

@@ -6,7 +6,6 @@ import contextlib
 import ctypes
 import enum
 import functools
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -38,6 +37,7 @@ class _Arguments(ctypes.Structure):
     _fields_ = [
         *_abi._fields(ctypes.c_void_p, "x ids weights out scales counts stats sources ranges outcome active"),
         ("timeout", ctypes.c_int64),
+        ("layer", ctypes.c_uint64),
         *_abi._fields(ctypes.c_uint32, "ranks tokens max_tokens top_k id_columns local_experts hidden fp8 column_major stats_size"),
     ]
 
@@ -231,9 +231,7 @@ def dispatch(
     except Unsupported as error:
         _fall_back(lanes, watch, error)
         return None
-    if request.layer:
-        text = f"serry.ep: {_lanes.VARIABLE} is on, and steps in kernels do not compare the ranks' layer numbers"
-        warnings.warn(text, RuntimeWarning, stacklevel=2)
+    a.layer = request.layer
     if (lane := _free_lane(lanes)) is None:
         lanes.check()
         raise RuntimeError(f"serry.ep: with {_lanes.VARIABLE}, at most two steps can be in flight: combine one, and call its hook")

@@ -226,6 +226,8 @@ class Model:
                 rows = torch.zeros((held, call.hidden), dtype=_DTYPES[call.dtype], device=self.state.device)
                 Retrying(self._experts_for(call))(rows, [1] * held)
         except Exception as error:
+            if _errors.is_interrupt(error):
+                raise
             return error
         return None
 

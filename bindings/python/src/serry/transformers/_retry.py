@@ -10,6 +10,8 @@ from collections.abc import Callable
 
 import torch
 
+from ..ep._errors import is_interrupt
+
 Compute = Callable[[torch.Tensor, list[int]], torch.Tensor]
 
 _log = logging.getLogger("serry.transformers")
@@ -27,9 +29,16 @@ class Retrying:
         try:
             return self._compute(rows, counts)
         except Exception as error:
+            if is_interrupt(error):
+                raise
             traceback.clear_frames(error.__traceback__)  # frees the tensors of the failed attempt
-            with contextlib.suppress(Exception), _unless_checkpointed():
-                results = _in_parts(self._compute, rows, counts)
+            try:
+                with _unless_checkpointed():
+                    results = _in_parts(self._compute, rows, counts)
+            except Exception as again:
+                if is_interrupt(again):
+                    raise
+            else:
                 _log.warning("serry.transformers: computed %d rows in parts after %s", len(rows), repr(error))
                 return results
             self.failed = True
@@ -51,8 +60,8 @@ def _in_parts(compute: Compute, rows: torch.Tensor, counts: list[int]) -> torch.
         try:
             results.append(compute(rows[start : start + size], _counts_between(counts, start, start + size)))
             start += size
-        except Exception:
-            if size == 1:
+        except Exception as error:
+            if size == 1 or is_interrupt(error):
                 raise
             size = (size + 1) // 2
     return torch.cat(results)
