@@ -197,7 +197,8 @@ def mistakes_and_a_kill(rank, device, interface):
     on_the_host()
     mistakes = {"rank 1, topk_idx has an id": bad_id, "rank 2, topk_idx must have": bad_argument, "differ": other_shape}
     mistakes |= {"the type": other_type, "device": other_device, "rank 2, x has too many": too_many_tokens_for_the_host}
-    mistakes["the layer number"] = other_layer
+    if "mooncake" not in interface:  # its calls have no layer number
+        mistakes["the layer number"] = other_layer
     for i, (text, mistake) in enumerate(2 * list(mistakes.items())):
         if i < len(mistakes):  # otherwise the mistake comes before the ranks have a new session
             layer.check()
