@@ -283,10 +283,7 @@ func TestPoliciesWithACollectiveInBetween(t *testing.T) {
 					return err
 				}
 				if w.Rank() == 2 {
-					if err := w.Leave(ctx); !errors.Is(err, pg.ErrOutOfStep) {
-						return fmt.Errorf("leaving in the middle of a step: %v", err)
-					}
-					return w.Close()
+					return w.Leave(ctx)
 				}
 				if res, err := w.Barrier(ctx); err != nil || res.Active.Len() != 2 {
 					return fmt.Errorf("barrier: %+v, %v", res, err)

@@ -110,21 +110,22 @@ func (w *World) abandonGroup(ctx context.Context, b groupOrigin, ranks []int, er
 
 // drainOrQuit is drain for a process that leaves the world. It quits the groups whose operations it cannot
 // complete: those in which it was interrupted, and its buffers if a step lacks its combine.
-func (w *World) drainOrQuit(ctx context.Context) error {
+func (w *World) drainOrQuit(ctx context.Context) (quit bool, err error) {
 	quitIf := func(match func(*Group) bool) {
 		for _, g := range w.Groups() {
 			if match(g) {
+				quit = true
 				_, _ = g.quit(context.WithoutCancel(ctx)) // it fails only if the world has ended
 			}
 		}
 	}
 	quitIf(func(g *Group) bool { return w.proc.interrupted.lateAfter(g.id) != 0 })
-	_, err := w.drain(ctx)
+	_, err = w.drain(ctx)
 	if errors.Is(err, ErrOutOfStep) {
 		quitIf(func(g *Group) bool { return g.forEP.purpose.Load() != nil })
 		_, err = w.drain(ctx)
 	}
-	return err
+	return quit, err
 }
 
 // goodbyeTag is the tag of the messages that the torch backend exchanges before it closes a group.

@@ -56,7 +56,8 @@ func (w *World) requestLeave(ctx context.Context) error {
 			w.proc.ground.Await(ctx, d, w.proc.life.ended())
 		}
 	}
-	if err := w.drainOrQuit(ctx); err != nil {
+	unfinished, err := w.drainOrQuit(ctx)
+	if err != nil {
 		return err
 	}
 	for _, g := range w.groups.all() {
@@ -65,7 +66,9 @@ func (w *World) requestLeave(ctx context.Context) error {
 	if err := w.awaitAcks(ctx, &wait); err != nil {
 		return errs.During("leaving", err)
 	}
-	w.awaitQuits(ctx)
+	if !unfinished { // otherwise the others are not finishing too, and must see the loss soon
+		w.awaitQuits(ctx)
+	}
 	w.proc.life.markLeaving()
 	w.proc.agent.Post(fault.Leave{})
 	for !w.proc.life.hasLeft() {

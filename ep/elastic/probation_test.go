@@ -80,6 +80,6 @@ func TestOpeningSyncCostsOnlyTheReplacement(t *testing.T) {
 	require.NoError(t, run(2, false, func(_, active int) bool { return active == 0 }))
 	err = run(2, true, func(int, int) bool { return true })
 	require.ErrorIs(t, err, pg.ErrEvicted)
-	require.Regexp(t, "it called all_gather.* but rank.* called a dispatch in", err.Error())
+	require.Regexp(t, "it called all_gather.* but rank.* called a dispatch (of step 1 after a Boundary .*)?in group", err.Error())
 	require.NoError(t, survivors.Wait())
 }
