@@ -124,7 +124,7 @@ func (d *driver) drain(ctx context.Context, uncombined *atomic.Int32) ([]*RankLo
 		return nil, err
 	}
 	defer d.release()
-	failed := d.comm.Failed() || d.aborted.Load() != nil || d.pipe.gaveUp
+	failed := d.comm.Failed() || d.aborted.Load() != nil || d.pipe.gaveUpAt != 0
 	if uncombined.Load() > 0 && !failed {
 		return nil, fmt.Errorf("%w: a dispatch of group %x is not combined", ErrOutOfStep, d.id)
 	}
@@ -146,7 +146,7 @@ func (d *driver) abandon(ctx context.Context) (inFlight bool, err error) {
 		return false, err
 	}
 	defer d.release()
-	inFlight = !d.pipe.queue.empty() || d.pipe.gaveUp
+	inFlight = !d.pipe.queue.empty() || d.pipe.gaveUpAt != 0
 	d.pipe.shutDown(fmt.Errorf("%w: group %x", ErrClosed, d.id))
 	return inFlight, nil
 }

@@ -85,7 +85,7 @@ func isCancellation(err error) bool { return err != nil && !errors.Is(err, conte
 // In the world's group, this rank is lost at once. So is a joiner on probation, because it may have waited in a
 // call that only it has made. Otherwise a deadline fails the group on all members.
 func (p *pipeline) giveUp(what string, err error) error {
-	p.gaveUp = true
+	p.gaveUpAt = p.comm.Done() + 1
 	p.shutDown(fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, p.proc.rank, what, err))
 	switch reason := fmt.Sprintf("in %s: %v", what, err); {
 	case p.id != worldID && p.proc.probation.isOn():

@@ -22,7 +22,7 @@ type pipeline struct {
 	queue      opQueue
 	losses     lossLog
 	fatal      error          // once set, no operation completes any more
-	gaveUp     bool           // see giveUp
+	gaveUpAt   uint64         // after giveUp, the first operation that this rank has not completed; else 0
 	mismatch   mismatchReport // see reportMismatch
 	attendants int            // see serve.go
 	arrival    arrival        // as last published

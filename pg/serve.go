@@ -63,7 +63,7 @@ type arrival struct {
 
 // publishArrival tells the protocol and `serry status` which operations need a further call.
 func (p *pipeline) publishArrival() {
-	var a arrival
+	a := arrival{whole: p.gaveUpAt}
 	behindPair := false // such an operation cannot advance before the program has called Combined
 	for _, w := range p.queue.all() {
 		whole, combine := behindPair && p.attendants == 0, false
@@ -77,9 +77,6 @@ func (p *pipeline) publishArrival() {
 		if combine && a.combine == 0 {
 			a.combine = w.op.Seq
 		}
-	}
-	if p.gaveUp {
-		a.whole = p.comm.Done() + 1
 	}
 	if a != p.arrival {
 		p.arrival = a
