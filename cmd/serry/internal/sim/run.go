@@ -139,6 +139,9 @@ func (w *World) check(c *history.Checker) {
 		}
 		run.Procs = append(run.Procs, x)
 	}
+	if w.Stuck != "" { // first, because violate keeps only a few
+		w.violate("P5", "the world is stuck: %s; %s", w.Stuck, w.where())
+	}
 	for _, v := range c.Check(&run) {
 		w.Bad = append(w.Bad, history.Violation{Property: v.Property, Text: v.Text})
 	}
@@ -146,9 +149,6 @@ func (w *World) check(c *history.Checker) {
 	w.checkLanes()
 	if w.Coverage.short() && w.alive() {
 		w.violate("P5", "the world ends too early, and somebody is left: %+v", w.Coverage)
-	}
-	if w.Stuck != "" {
-		w.violate("P5", "the world is stuck: %s; %s", w.Stuck, w.where())
 	}
 }
 
