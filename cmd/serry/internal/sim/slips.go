@@ -38,6 +38,9 @@ type slips struct {
 func (w *World) drawSlips() {
 	x := mix(w.Seed ^ 0x511b)
 	w.slips = slips{on: x%3 != 0 && w.experts != nil, numbered: x>>8%3 != 0, clashDue: x>>16%8 == 0}
+	if w.slips.on {
+		w.most *= 1 + 2*epLayers // each round of the tail has two exchanges for each layer, beside its one operation
+	}
 }
 
 // slipping reports whether a rank has erred, and is still a member.
