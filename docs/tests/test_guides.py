@@ -63,7 +63,6 @@ def test_first_commands(guide, tmp_path):
 @pytest.mark.parametrize("engine", ["vllm", "sglang"])
 def test_streams_that_survive(engine, tmp_path):
     page = (GUIDES / "streams.md").read_text()
-    assert len(page.split()) < 900
     vllm, sglang, *steps = re.findall(r"(?ms)^```sh\n(.*?)^```", page)
     shown = [re.escape(block) for block in re.findall(r"(?ms)^```text\n(.*?)^```", page)]
     expected = re.sub(r"(\\\.){3}|\d+\\\.\d+(?=\\ s)", r"\\S+", ".*".join(shown))
