@@ -127,6 +127,7 @@ check-pytest-others:
 	$(call pytest,10m,not long,bindings/deep_ep/tests)
 	$(call pytest,10m,not long,bindings/vllm/tests)
 	$(call pytest,10m,not long,bindings/sglang/tests)
+	$(call pytest,10m,not long,bindings/streams/tests)
 	$(step) 20m scripts/helm.sh
 	$(call pytest,15m,not long,deploy/tests)
 	$(call pytest,15m,not long,docs/tests)

@@ -17,7 +17,7 @@ def guard() -> None:
     if _REPAIRS & OFF.keys():
         if re.search(r"-join-mode[ =]recover", " ".join(sys.argv)):
             _refuse()
-        patch_on_import("serry_sglang._elastic", {"sglang.srt.managers.scheduler": "refusal.patch_scheduler"})
+        patch_on_import(__package__, {"sglang.srt.managers.scheduler": "refusal.patch_scheduler"})
 
 
 def patch_scheduler(module: Any) -> None:
