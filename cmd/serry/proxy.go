@@ -23,6 +23,7 @@ instance with the shortest predicted time between tokens. With --ttft or --tbt, 
 status 429. A request whose instance fails before the first byte is tried elsewhere. If an instance or decoder fails within a
 stream, another one continues it: most streams if they have the package serry-vllm or serry-sglang, and otherwise vLLM's
 plain text. Requests wait while vLLM's own fault tolerance pauses a group, and --recover-vllm ends that pause.
+The engines' other routes for clients, such as reranking and audio, pass through. Administrative routes stay closed.
 
 An instance is http://HOST:PORT, dns+http://NAME:PORT for every address of a name, or file:///PATH for the URLs that a
 file lists. Add ?events=PORT&replay=PORT if it publishes KV events, and the same ?group=NAME to the ranks of
@@ -36,7 +37,8 @@ GET /decisions/ID explains the routing of a request by its X-Request-Id. Unless 
 the token in SERRY_ADMIN_TOKEN.
 
 With --api-key-file the proxy checks clients' keys, and sends the instances its own. Otherwise it passes a client's key
-on, and sends its own for a client without one. Keys and certificates are read again when their files change.
+on. Give it the instances' key with --engine-key-file and --private-engine-key: without the second flag, it lets clients
+without a key in. Keys and certificates are read again when their files change.
 Spans are exported with OpenTelemetry if OTEL_EXPORTER_OTLP_ENDPOINT is set.`
 
 // errorTime is how long a stopping proxy waits for its clients to take their errors.
@@ -62,7 +64,7 @@ func proxyCommand() *cobra.Command {
 	o.add(cmd.Flags())
 	groupFlags(cmd,
 		flagGroup{"Instances", "instance prefill decode router protocol instance-selector prefill-selector decode-selector namespace selector-port kube-api"},
-		flagGroup{"Address and security", "host port tls-cert tls-key api-key-file engine-key-file"},
+		flagGroup{"Address and security", "host port tls-cert tls-key api-key-file engine-key-file private-engine-key pass-route"},
 		flagGroup{"Failures", "recover-vllm recovery-timeout move-unlisted retries stall-timeout max-crashes health-interval health-timeout grace " +
 			"continue-on-any-weights inner"},
 		flagGroup{"Routing", "policy ttft tbt reject tokenizer cache-tokens store-tokens store-events replication-budget max-model-error"},
@@ -102,8 +104,9 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	defer stopTracing()
 	cfg.Tracer = tracer
 	fmt.Fprintln(cmd.OutOrStdout(), url)
-	if (cfg.APIKey != "" || cfg.EngineKey != nil) && cfg.ClientKeys == nil && !cfg.AdminOpen {
-		cfg.Log.Warn("the proxy has the instances' key (OPENAI_API_KEY or --engine-key-file): whoever reaches this port can use them; add --api-key-file")
+	if cfg.LendsKey() {
+		cfg.Log.Warn("clients without a key get in with the instances' key (OPENAI_API_KEY or --engine-key-file); " +
+			"add --private-engine-key to use it only for the proxy's own calls, or check clients with --api-key-file")
 	}
 	if cfg.ClientKeys != nil && cfg.AdminOpen && cfg.AdminToken == "" {
 		cfg.Log.Warn("the admin routes need no key: any program on this host can drain instances, as can the clients of a reverse proxy " +
@@ -120,6 +123,13 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	defer runtime.KeepAlive(make([]byte, 64<<20))
 	p := proxy.New(cfg)
 	defer p.Close()
+	for _, route := range cfg.PassRoutes {
+		if p.Serves(string(route)) {
+			cfg.Log.Warn("--pass-route has no effect on a path that the proxy serves itself", "path", route)
+		} else if route == "/*" {
+			cfg.Log.Warn("--pass-route /* also opens the instances' administrative routes, such as those that replace weights")
+		}
+	}
 	server, failed := p.Server(), make(chan error, 1)
 	defer server.Close()
 	go func() {

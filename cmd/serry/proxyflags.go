@@ -73,6 +73,23 @@ func (v tokensValue) Set(text string) error {
 	return nil
 }
 
+// routesValue is a flag for a list of routes.
+type routesValue struct{ routes *[]proxy.Route }
+
+func (v routesValue) String() string { return "" }
+func (v routesValue) Type() string   { return "path" }
+
+func (v routesValue) Set(text string) error {
+	for one := range strings.SplitSeq(text, ",") {
+		route, err := proxy.ParseRoute(one)
+		if err != nil {
+			return err
+		}
+		*v.routes = append(*v.routes, route)
+	}
+	return nil
+}
+
 // givenInstance is one use of --prefill, --decode or --instance.
 type givenInstance struct {
 	flag, url string
@@ -133,7 +150,10 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.StringVar(&o.tlsCert, "tls-cert", "", "serve HTTPS with the certificate chain in this PEM `file`")
 	f.StringVar(&o.tlsKey, "tls-key", "", "PEM `file` with the certificate's private key")
 	f.StringVar(&o.clientKeys, "api-key-file", "", "`file` of accepted client API keys, one per line")
-	f.StringVar(&o.engineKey, "engine-key-file", "", "`file` with the instances' API key (default: OPENAI_API_KEY)")
+	f.StringVar(&o.engineKey, "engine-key-file", "", "`file` with the instances' API key, or several while it changes (default: OPENAI_API_KEY)")
+	f.BoolVar(&c.PrivateKey, "private-engine-key", false,
+		"use that key only for the proxy's own calls and for clients of --api-key-file; otherwise clients without a key get in with it")
+	f.Var(routesValue{&c.PassRoutes}, "pass-route", "also pass this `path` to the instances, or with /* all below it; may be repeated")
 	for _, r := range proxyRoles {
 		f.Var(instancesValue{givenInstance{flag: r.flag, role: r.role}, f, &o.instances}, r.flag, r.about+"; may be repeated")
 	}
@@ -157,18 +177,18 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.StringSliceVar(&c.StoreEvents, "store-events", nil, "`host:port` of that store's KV events, once for each master; also turns on fetching")
 	o.budget = int(c.Policy.Budget)
 	f.Var(tokensValue{&o.budget}, "replication-budget", budgetUsage)
-	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed; a stream that has begun tries for --stall-timeout; with 0, no stream is continued")
+	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after errors on instances that stay healthy; with 0, no request is repeated or continued")
 	f.BoolVar(&c.MoveUnlisted, "move-unlisted", false, "move the streams of an instance at once when it is no longer listed, as when its pod is deleted")
 	f.BoolVar(&c.AnyWeights, "continue-on-any-weights", false, "let an instance with other weights of the same architecture continue a stream, for reinforcement learning")
 	f.BoolVar(&c.Recover, "recover-vllm", false, "send retry or scale_down to a group that vLLM's --enable-fault-tolerance has paused")
 	f.DurationVar(&c.RecoveryTimeout, "recovery-timeout", c.RecoveryTimeout, "vLLM's engine_recovery_timeout_sec; --recover-vllm removes a silent rank after three quarters of it")
 	f.BoolVar(&c.Inner, "inner", false, "this is an instance of another serry proxy, which may then continue all streams; let no other client reach it")
-	f.IntVar(&c.MaxCrashes, "max-crashes", c.MaxCrashes, "instances that may die or hang while they have a request before it ends with an error; 0 for no limit")
+	f.IntVar(&c.MaxCrashes, "max-crashes", c.MaxCrashes, "instances in a row that may die or hang while they have a request before it ends with an error; 0 for no limit")
 	f.DurationVar(&c.Timeout, "timeout", c.Timeout, "limit for a whole request")
-	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for a prefill with its queue, a pause in a stream, an engine without steps, and the wait for an instance")
+	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for an engine without steps, a wait for KV blocks, and the wait for an instance; a queue does not count")
 	f.DurationVar(&c.ClientTimeout, "client-timeout", c.ClientTimeout, "limit for a client to send its request, or to accept a part of the answer")
 	f.DurationVar(&c.ProbeInterval, "health-interval", c.ProbeInterval, "time between health checks")
-	f.DurationVar(&c.ProbeTimeout, "health-timeout", c.ProbeTimeout, "limit for the answer to a health check")
+	f.DurationVar(&c.ProbeTimeout, "health-timeout", c.ProbeTimeout, "limit for the answer to a health check; a stream without heartbeats for three times as long has lost its host")
 	f.DurationVar(&o.grace, "grace", 25*time.Second, "time for requests to finish after a signal")
 	f.Var(sizeValue{&c.MaxBody}, "max-body", "limit for a request, an answer that is not streamed, or one event")
 	f.Var(sizeValue{&c.MaxBuffered}, "max-buffered", "limit for all of those together; the records of streams may take half as much again")

@@ -19,7 +19,7 @@ func (f *fleet) recordCounters(e *engine, requested time.Time, metrics []byte) {
 	if !counters.Known || requested.Before(e.counted) {
 		return
 	}
-	if counters.Work != e.counters.Work {
+	if counters.Work != e.counters.Work || counters.Used != e.counters.Used {
 		e.progressed.set(now)
 	}
 	if e.counters.Known && counters.Aborts > e.counters.Aborts {
@@ -38,7 +38,7 @@ func (a *attempt) mayHaveAborted() bool {
 		return false
 	}
 	requested := time.Now()
-	metrics, err := f.get(a.ctx, e.URL+"/metrics", true)
+	metrics, err := f.get(a.ctx, e, "/metrics")
 	if err != nil {
 		return isGone(err)
 	}

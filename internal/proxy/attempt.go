@@ -6,12 +6,9 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"io"
 	"net/http"
 	"strconv"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/tidwall/gjson"
@@ -31,72 +28,33 @@ const prefillGrace = 100 * time.Millisecond
 type attempt struct {
 	*call
 	*placement
-	parent    context.Context // the call's context
-	ctx       context.Context
-	cancel    context.CancelCauseFunc
-	cleanup   []func()       // run when the attempt ends
-	explained *attemptRecord // this attempt's entry in the call's explanation
-	engineID  string         // the request id that the engines see
-	memory    allowance      // memory for the legs' answers, except for the decoder's events
-	stall     *time.Timer
-	waiting   moment      // since when it has waited for an engine; clear while the stall timeout does not apply
-	rewritten []byte      // buffer for the events that rewrite prepares for the client
-	pinned    atomic.Bool // only this decoder can finish the answer
-
-	continues   bool   // the attempt continues a stream that another instance began
-	trial       *trial // set until the attempt has taken that stream over
-	resumeMode  string // the value of resume.Header for the decoder, if it has the plugin
-	earlier     int    // the number of earlier instances' tokens that the decoder replays
-	checksState bool   // the prefiller gets that header too
-	warming     bool   // the attempt is the warm-up of a move
-	mover       *mover // set once its instance is drained
-
-	server   string    // resume.InstanceHeader of the answer
-	finishes int       // the choices that have ended; counted only behind a router
-	body     io.Closer // of the decoder's answer
-
+	scope
+	continuation
 	relayState
-	output int // output tokens per choice; 0 if the attempt failed or the count is unknown
+	legs  legs
+	watch watchdog
 
-	started     time.Time
-	prefilledBy []string // resume.WeightsHeader of the prefiller's answer
-
-	outlivesClient bool          // the attempt is not cancelled when its client disconnects
-	leg            chan struct{} // closed when a prefill that runs concurrently with the decode has ended
-
-	mu          sync.Mutex
-	prefillDone bool
-	prefilledAt time.Time    // when the prefiller answered
-	usage       gjson.Result // the usage in the prefiller's answer
-	committed   bool         // the decoder has answered, so the prefiller no longer matters
+	started   time.Time
+	engineID  attemptID
+	explained *attemptRecord // this attempt's entry in the call's explanation
+	memory    allowance      // memory for the legs' answers, except for the decoder's events
+	output    int            // output tokens per choice; 0 if the attempt failed or the count is unknown
 }
 
 // newAttempt returns an attempt that the caller must run and end.
 func (c *call) newAttempt(ctx context.Context, placed *placement) *attempt {
 	p := c.proxy
-	a := &attempt{call: c, placement: placed, parent: ctx, engineID: c.id, memory: p.bodyAllowance(), prefillDone: placed.prefiller == nil}
-	a.continues, a.checksState, a.started = c.answered(), c.hasState(), time.Now()
+	a := &attempt{call: c, placement: placed, started: time.Now(), engineID: c.newAttemptID(), memory: p.bodyAllowance()}
+	c.tries++
+	a.scope = newScope(ctx, a.prefiller != nil && p.cfg.Protocol == Mooncake && ctx.Err() == nil)
+	a.continues, a.checksState, a.legs.prefillDone = c.answered(), c.hasState(), placed.prefiller == nil
 	a.explained = &attemptRecord{Decision: placed.decision}
 	p.decisions.edit(func() { c.record.add(a.explained) })
-	if c.tries > 0 { // an engine may still know the id of the earlier attempt
-		a.engineID += "-retry" + strconv.Itoa(c.tries)
-	}
-	c.tries++
-	a.outlivesClient = a.prefiller != nil && p.cfg.Protocol == Mooncake && ctx.Err() == nil
-	if a.outlivesClient {
-		var cancel context.CancelFunc
-		ctx, cancel = outlivingClient(ctx)
-		a.cleanup = append(a.cleanup, cancel)
-	}
-	a.ctx, a.cancel = context.WithCancelCause(ctx)
 	if a.continues {
 		a.trial, c.stream = &trial{original: c.stream}, c.stream.Clone()
 		a.memory = a.streamAllowance()
 	}
-	a.waiting.set(a.started)
-	a.mu.Lock()
-	a.stall = time.AfterFunc(p.cfg.StallTimeout, a.checkStall)
-	a.mu.Unlock()
+	a.watch.start(p.fleet, a.tracked, a.expire)
 	a.after(p.serving, func() { a.cancel(stopping()) })
 	// If an engine dies, the request moves to another one where possible. If it cannot move, abort leaves it running, because an engine
 	// that fails its health checks may still finish it.
@@ -107,10 +65,15 @@ func (c *call) newAttempt(ctx context.Context, placed *placement) *attempt {
 	return a
 }
 
-// after calls f if ctx ends before the attempt does.
-func (a *attempt) after(ctx context.Context, f func()) {
-	stop := context.AfterFunc(ctx, f)
-	a.cleanup = append(a.cleanup, func() { stop() })
+// expire ends an attempt whose watchdog has run out.
+func (a *attempt) expire(why error) {
+	if why != nil {
+		a.abort(blame(a.decoder.engine, http.StatusGatewayTimeout, "instance_lost", "has gone silent", why))
+		return
+	}
+	late := either(a.legs.awaitsPrefiller(), a.prefiller, a.decoder)
+	what := "sent nothing for " + a.proxy.cfg.StallTimeout.String()
+	a.cancel(blame(late.engine, http.StatusGatewayTimeout, "instance_stalled", what, nil))
 }
 
 // run sends the legs and answers the client. If it returns errMove, the attempt is only paused, and resume continues it.
@@ -120,16 +83,20 @@ func (a *attempt) run() *failure {
 	if f != nil {
 		return a.cause(f)
 	}
-	if a.warming {
-		tracked = tracked.with(warmUpChange(a.api))
+	if a.warming && a.api == responsesAPI { // the engine must not store the discarded output under the response's id
+		tracked = tracked.with(resume.Change{Drop: []string{"request_id", "store"}, Add: `"store":false`})
 	}
+	tracked = tracked.with(a.engineID.change)
 	var body []byte
 	switch {
 	case a.prefiller == nil:
 		body = tracked.encode(nil, "")
+		if !a.request.stream && p.cfg.Router { // nothing behind it shows whether the request is queued
+			a.watch.waiting.clear()
+		}
 		// Without streaming, nothing shows when the prefill ends, so the scheduler is told at the predicted time.
 		if !a.request.stream && a.api.generates() {
-			a.waiting.clear()
+			a.watch.waiting.clear()
 			predicted := time.AfterFunc(time.Duration(a.explained.Prefill.TTFT*float64(time.Second)), func() { p.fleet.prefilled(a.placement, false, true) })
 			defer predicted.Stop()
 		}
@@ -157,6 +124,7 @@ func (a *attempt) run() *failure {
 		return a.cause(f)
 	}
 	a.body = response.Body
+	a.watch.opened()
 	if !a.request.stream {
 		return a.conclude(a.forward(response))
 	}
@@ -176,7 +144,7 @@ func (a *attempt) resume() *failure {
 		return f
 	}
 	// If the engine failed after its last token, the proxy writes the end of the stream itself.
-	if s := a.prompted(); f != nil && a.committed && s != nil && s.Finished() && a.cause(f).culprit != nil {
+	if s := a.prompted(); f != nil && a.legs.committed && s != nil && s.Finished() && a.cause(f).culprit != nil {
 		tokens, f = 0, a.write(s.AppendEnd(nil))
 	}
 	return a.conclude(tokens, f)
@@ -188,7 +156,7 @@ func (a *attempt) conclude(tokens int, f *failure) *failure {
 		return a.cause(f)
 	}
 	a.output = tokens / a.request.choices / max(a.request.batch, 1)
-	if a.leg != nil {
+	if a.legs.ended != nil {
 		a.awaitPrefill()
 	}
 	return nil
@@ -204,9 +172,7 @@ func (a *attempt) end(f *failure) {
 	if a.body != nil {
 		closeLeg(a.body, f)
 	}
-	for _, undo := range a.cleanup {
-		undo()
-	}
+	a.scope.close()
 	a.memory.release()
 	if a.trial != nil {
 		a.stream = a.trial.original
@@ -218,11 +184,11 @@ func (a *attempt) end(f *failure) {
 		p.cfg.Log.Warn("attempt failed", "request", a.id, "error", f.Error())
 		p.decisions.edit(func() { a.explained.Error = f.Error() })
 	}
-	if a.leg != nil {
-		<-a.leg
+	if a.legs.ended != nil {
+		<-a.legs.ended
 	}
-	p.fleet.finish(a.placement, a.output, f)
-	a.stall.Stop()
+	a.watch.stop()
+	p.fleet.finish(a.call, a.placement, a.output, f)
 }
 
 // lost returns the failure of an attempt whose engine has died or restarted.
@@ -236,7 +202,7 @@ func (a *attempt) cause(f *failure) *failure {
 	if first, ok := cause.(*failure); ok {
 		f = first
 	} else if cause != nil {
-		return a.ended(cause)
+		return a.proxy.ended(cause)
 	}
 	// An earlier instance accepted this request, so a 4xx during a trial is the new instance's fault and not the client's.
 	if a.trial != nil && f != nil && f.source != nil && f.status < 500 && f.culprit == nil {
@@ -246,28 +212,20 @@ func (a *attempt) cause(f *failure) *failure {
 }
 
 // abort cancels both legs, unless the decoder has begun an answer that no other instance can continue.
-func (a *attempt) abort(f *failure) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if !a.committed || !a.pinned.Load() {
-		a.cancel(f)
-	}
-}
+func (a *attempt) abort(f *failure) { a.legs.abort(a.cancel, f) }
 
 // commit decides that the client gets the decoder's answer. It returns false if the attempt has ended.
 func (a *attempt) commit(response *http.Response) bool {
-	a.mu.Lock()
 	// An attempt that continues a stream commits even after its context has ended, because its events are already in the stream's record.
-	a.committed = a.ctx.Err() == nil || a.answered()
-	a.mu.Unlock()
-	if a.committed && a.outlivesClient && a.request.stream { // the decoder has pulled the blocks
+	committed := a.legs.commit(func() bool { return a.ctx.Err() == nil || a.answered() })
+	if committed && a.outlivesClient && a.request.stream { // the decoder has pulled the blocks
 		a.after(a.http.Context(), func() { a.cancel(clientGone()) })
 	}
-	if a.committed && !a.answered() {
+	if committed && !a.answered() {
 		a.open(response)
 		a.course.Stage, a.origin = failover.Answered, a.offered
 	}
-	return a.committed
+	return committed
 }
 
 // open sets the headers of the client's response, unless they are already set.
@@ -286,9 +244,14 @@ func (a *attempt) open(response *http.Response) {
 	}
 }
 
+// headerFor returns the headers of the client's request for one of the attempt's engines.
+func (a *attempt) headerFor(to *rank) http.Header {
+	return a.proxy.engineHeader(to.engine, a.http.Header, a.engineID.header)
+}
+
 // post sends one leg. It returns a response only if its status is 200.
 func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allowance) (*http.Response, *failure) {
-	header := a.proxy.engineHeader(a.http.Header, a.engineID)
+	header := a.headerFor(to)
 	if to.header != "" {
 		header[rankHeader] = []string{to.header}
 	}
@@ -301,11 +264,14 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 			header[resume.NotesHeader] = []string{resume.State}
 		}
 	}
+	if a.resumeMode != "" && a.request.stream && to == a.decoder {
+		header[resume.HeartbeatHeader] = a.heartbeatHeader()
+	}
 	a.tellCrashes(header, 0)
 	// vLLM's prefiller tells its version, which the decoder compares with its own. SGLang sends that with the KV blocks.
 	relaysVersion := a.prefiller != nil && a.resumeMode != "" && a.proxy.cfg.Protocol != SGLang
 	if relaysVersion && to == a.decoder {
-		header[resume.WeightsHeader] = a.prefilledBy
+		header[resume.WeightsHeader] = a.legs.weights
 	} else if relaysVersion && !a.checksState {
 		header[resume.Header] = []string{resume.Record}
 	}
@@ -323,47 +289,14 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	}
 	if response.StatusCode != http.StatusOK {
 		defer response.Body.Close()
-		return nil, engineError(to.engine, response, memory)
+		f := a.proxy.engineError(to.engine, a.http.Header, response, memory)
+		f.body = withoutTag(f.body, a.engineID.tag)
+		return nil, f
 	}
 	if relaysVersion && to == a.prefiller {
-		a.prefilledBy = response.Header[resume.WeightsHeader]
+		a.legs.weights = response.Header[resume.WeightsHeader]
 	}
 	return response, nil
-}
-
-// engineError converts an engine's error response into a failure that is passed on to the client. A 4xx is the client's fault, so it is not
-// retried.
-func engineError(e *engine, response *http.Response, memory *allowance) *failure {
-	status := response.StatusCode
-	if status < 400 || status > 599 {
-		return invalidResponse(e, "status %d", status)
-	}
-	f := blame(e, status, "instance_error", "answered with status "+strconv.Itoa(status), nil)
-	f.header = response.Header
-	if body, _ := memory.readAll(response.Body, maxProbeBody); isObject(body) {
-		f.body = body
-	} else {
-		f.text = string(body[:min(len(body), 1024)])
-	}
-	switch code := gjson.GetBytes(f.body, "error.code").Str; {
-	case code == resume.AbortedCode:
-		f.err = resume.ErrAborted
-	case status < 500 || code == crashingCode: // crashingCode comes from an inner proxy
-		f.culprit, f.own = nil, code == crashingCode
-	}
-	return f
-}
-
-func readFailure(e *engine, err error) *failure {
-	switch {
-	case errors.Is(err, errNoMemory):
-		return overloaded("buffered bytes")
-	case errors.Is(err, errTooLarge):
-		f := blame(e, http.StatusBadGateway, "response_too_large", "returned more than the proxy's limit for a body", nil)
-		f.culprit = nil // another engine's answer would be just as large
-		return f
-	}
-	return blame(e, http.StatusBadGateway, "connection_failed", "could not be reached, or closed the connection", err)
 }
 
 func isObject(body []byte) bool {
@@ -391,7 +324,7 @@ func (a *attempt) readObject(from *rank, response *http.Response, memory *allowa
 	if a.api.prompt != nil {
 		from.engine.progressed.set(time.Now())
 	}
-	return answer, nil
+	return withoutTag(answer, a.engineID.tag), nil
 }
 
 // forward passes on an answer that is not streamed.
@@ -411,7 +344,7 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	if !a.commit(response) {
 		return 0, a.cause(nil)
 	}
-	a.waiting.clear()
+	a.watch.waiting.clear()
 	a.writer.Header().Set("Content-Length", strconv.Itoa(len(answer)))
 	return a.api.outputTokens(answer), a.write(answer)
 }

@@ -82,7 +82,7 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request, d *drill) 
 	w.Header().Set(requestIDHeader, c.id)
 	c.record = p.decisions.open(c.id, c.began)
 	endSpan := p.traceCall(c)
-	status, f := http.StatusOK, p.blameOwnKey(c.serve())
+	status, f := http.StatusOK, c.serve()
 	c.client.stop()
 	if f != nil && c.answered() && c.stream != nil {
 		f = c.interrupted(f)
@@ -97,7 +97,6 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request, d *drill) 
 			p.writeFailure(w, r, f)
 			// This is skipped if the engine's own error event has already been passed on to the client.
 		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered()) {
-			p.allowWrite(w)
 			_, _ = w.Write(f.event(a, &c.response))
 		}
 	}
@@ -116,7 +115,11 @@ func (c *call) serve() *failure {
 	defer p.records.release(&c.recorded)
 	c.holders.Store(1)
 	defer c.release()
-	if f := c.read(&c.memory); f != nil {
+	body, f := p.readBody(c.writer, c.http, &c.memory)
+	if f == nil {
+		c.request, f = parseRequest(body, c.api)
+	}
+	if f != nil {
 		return f
 	}
 	if f := c.quarantined(); f != nil {
@@ -131,7 +134,6 @@ func (c *call) serve() *failure {
 		return fail(http.StatusBadRequest, "unsupported_n", "SGLang cannot serve n above 1 with separate prefill and decode instances; send one request for each choice")
 	}
 	if previous := c.request.get("previous_response_id").Str; previous != "" && c.api == responsesAPI && !p.cfg.Router {
-		var f *failure
 		c.holder, _, f = p.findResponse(c.http, previous)
 		if f != nil {
 			return f
@@ -145,10 +147,10 @@ func (c *call) serve() *failure {
 	return c.attempts(ctx)
 }
 
-// ended returns the failure of a call whose context has ended with err.
-func (c *call) ended(err error) *failure {
+// ended returns the failure of a request whose context has ended with err.
+func (p *Proxy) ended(err error) *failure {
 	if err == context.DeadlineExceeded {
-		return fail(http.StatusGatewayTimeout, "timeout", "the request did not finish within %v", c.proxy.cfg.Timeout)
+		return fail(http.StatusGatewayTimeout, "timeout", "the request did not finish within %v", p.cfg.Timeout)
 	}
 	return clientGone()
 }
@@ -161,17 +163,16 @@ func (c *call) release() {
 	}
 }
 
-func (c *call) read(memory *allowance) (f *failure) {
-	cfg := &c.proxy.cfg
-	body, err := []byte(nil), errTooLarge
-	if length := c.http.ContentLength; length <= cfg.MaxBody {
-		body, err = memory.readAll(c.http.Body, either(length < 0, cfg.MaxBody, length))
+// readBody reads a client's body within the limits.
+func (p *Proxy) readBody(w http.ResponseWriter, r *http.Request, memory *allowance) (body []byte, f *failure) {
+	cfg, err := &p.cfg, errTooLarge
+	if length := r.ContentLength; length <= cfg.MaxBody {
+		body, err = memory.readAll(r.Body, either(length < 0, cfg.MaxBody, length))
 	}
 	switch {
 	case err == nil:
-		_ = http.NewResponseController(c.writer).SetReadDeadline(time.Time{})
-		c.request, f = parseRequest(body, c.api)
-		return f
+		_ = http.NewResponseController(w).SetReadDeadline(time.Time{})
+		return body, nil
 	case err == errTooLarge:
 		f = fail(http.StatusRequestEntityTooLarge, "request_too_large", "the body is larger than the limit of %s", bytesize.Exact(cfg.MaxBody))
 	case err == errNoMemory:
@@ -181,8 +182,10 @@ func (c *call) read(memory *allowance) (f *failure) {
 	default:
 		f = fail(http.StatusBadRequest, "invalid_body", "the body is incomplete")
 	}
-	c.writer.Header().Set("Connection", "close")
-	return f
+	if r.ProtoMajor == 1 { // under HTTP/2, other requests share the connection
+		w.Header().Set("Connection", "close")
+	}
+	return nil, f
 }
 
 func (c *call) refuse(why policy.Refusal, wait float64) *failure {
@@ -217,7 +220,7 @@ func (p *Proxy) send(ctx context.Context, name, method, url string, header http.
 		return nil, err
 	}
 	request.Header = header
-	if p.cfg.Tracer != nil {
+	if p.cfg.Tracer != nil && header["Upgrade"] == nil { // the body of a websocket must stay writable
 		return p.tracedRoundTrip(name, request)
 	}
 	return p.transport.RoundTrip(request)

@@ -21,7 +21,10 @@ func (a *attempt) describeFailure(f *failure) failover.Failure {
 		return failover.Failure{Cause: failover.Abandoned, Targets: []failover.Target{a.decoder.engine.whole()}}
 	}
 	d := failover.Failure{Cause: a.classify(f), Ran: time.Since(a.started)}
-	d.Server = either(d.Cause == failover.Stalled || f.body != nil && !f.fromRouter(), a.server, "")
+	d.Server = either(d.Cause == failover.Stalled || d.Cause == failover.Lost || f.body != nil && !f.fromRouter(), a.server, "")
+	if d.Cause == failover.Broken && a.mayHaveTimedOut(f) {
+		d.Cause = failover.Ambiguous
+	}
 	d.Cramped = f.refusal && f.mentions(resume.LacksRoom)
 	d.Returns = a.continuable && f.culprit.role == policy.Plain
 	if a.request.stream { // neither a long prefill nor the time to notice a death shows that the instance has survived the request
@@ -31,7 +34,9 @@ func (a *attempt) describeFailure(f *failure) failover.Failure {
 		d.Tokens = a.stream.Tokens()
 	}
 	reported := !f.refusal && (f.body != nil || errors.Is(f.err, resume.ErrAborted))
-	for _, r := range a.proxy.cfg.Protocol.suspects(f, a.placement) {
+	suspects := a.proxy.cfg.Protocol.suspects(f, a.placement)
+	d.Rank = suspects[0].accountable().Rank
+	for _, r := range suspects {
 		// In elastic mode, SGLang continues without a lost rank and ends only that rank's requests, so only the rank is avoided.
 		oneRank := reported && r.siblings > 1 && r.engine.sglang.Load()
 		d.Targets = append(d.Targets, either(oneRank, r.target(), r.engine.whole()))
@@ -48,6 +53,12 @@ func (a *attempt) classify(f *failure) failover.Cause {
 	switch {
 	case f.refusal:
 		return failover.Refused
+	case f.denied:
+		return failover.Denied
+	case errors.Is(f.err, errSilent):
+		return failover.Lost
+	case errors.Is(f.err, errUnopened):
+		return failover.Unsent
 	case errors.Is(f.err, errCut):
 		return failover.Drilled
 	case crashesIn(f.header) > 0: // the inner proxy has counted them
@@ -61,7 +72,7 @@ func (a *attempt) classify(f *failure) failover.Cause {
 	case network != nil && network.Op == "dial", opensFirst && a.events == nil && f.err != nil:
 		return failover.Unsent
 	case a.proxy.cfg.Router && f.fromRouter():
-		return routerCause(f, time.Since(a.started))
+		return routerCause(f, time.Since(a.started), a.course.Stage)
 	case f.code == "instance_stalled":
 		return failover.Stalled
 	case isLoss(f.code) || isLoss(inner) || bytes.Contains(f.body, []byte("EngineCore")):
@@ -70,7 +81,7 @@ func (a *attempt) classify(f *failure) failover.Cause {
 	case f.internal && (a.answered() || a.prefiller == nil):
 		return failover.Errored
 	// A router that speaks HTTP/1.0 to its engines, as nginx does, takes a death for the end of the answer.
-	case a.committed, a.proxy.cfg.Router && f.code == "invalid_response":
+	case a.legs.committed, a.proxy.cfg.Router && f.code == "invalid_response":
 		return failover.Broken
 	case f.status == http.StatusServiceUnavailable || f.status == http.StatusTooManyRequests:
 		return failover.Overloaded

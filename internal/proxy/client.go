@@ -35,7 +35,6 @@ func (w *clientWriter) write(b []byte) error {
 }
 
 func (w *clientWriter) flush(b []byte) error {
-	w.proxy.allowWrite(w.writer)
 	_, err := w.writer.Write(b)
 	if err == nil {
 		err = http.NewResponseController(w.writer).Flush()

@@ -18,6 +18,17 @@ const (
 	noRetries resume.Obstacle = "the proxy runs with --retries 0"
 )
 
+// continuation is an attempt's part in a stream that may pass through several instances.
+type continuation struct {
+	continues   bool   // the attempt continues a stream that another instance began
+	trial       *trial // set until the attempt has taken that stream over
+	resumeMode  string // the value of resume.Header for the decoder, if it has the plugin
+	earlier     int    // the number of earlier instances' tokens that the decoder replays
+	checksState bool   // the prefiller gets that header too
+	warming     bool   // the attempt is the warm-up of a move
+	mover       *mover // set once its instance is drained
+}
+
 // track prepares the call's stream for the attempt, and returns the request from which the legs are built. That is the client's request
 // plus the fields that make its stream continuable, or a continuation request if the client already has part of the stream.
 func (a *attempt) track() (*request, *failure) {
@@ -60,7 +71,7 @@ func (a *attempt) track() (*request, *failure) {
 	if a.prefiller == nil && a.decoder.siblings > 1 && a.api.generates() && a.proxy.fleet.isSGLang(a.decoder.engine) {
 		change.Set("routed_dp_rank", a.decoder.header)
 	}
-	a.pinned.Store(a.stream == nil)
+	a.legs.pinned.Store(a.stream == nil)
 	return a.request.with(change), nil
 }
 
@@ -116,7 +127,7 @@ func (a *attempt) detokenize(ids []int32) (string, error) {
 	list, _ := json.Marshal(ids)
 	body := a.request.encode(func(name string) bool { return name == "model" }, `"tokens":`+string(list))
 	from := a.decoder.engine
-	response, err := a.proxy.send(a.ctx, "detokenize", http.MethodPost, from.URL+"/detokenize", a.proxy.engineHeader(a.http.Header, a.engineID), body)
+	response, err := a.proxy.send(a.ctx, "detokenize", http.MethodPost, from.URL+"/detokenize", a.headerFor(a.decoder), body)
 	if err != nil {
 		return "", readFailure(from, err)
 	}
@@ -210,7 +221,7 @@ func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 		}
 	}
 	// Pin a stream that no other instance can continue, so that its instance keeps it even after failing its health checks.
-	if a.trial == nil && a.stream.Obstacle() != "" && !a.pinned.Swap(true) {
+	if a.trial == nil && a.stream.Obstacle() != "" && !a.legs.pinned.Swap(true) {
 		a.proxy.records.release(&a.recorded)
 	}
 	return out, nil

@@ -78,7 +78,6 @@ func (p *Proxy) drill(w http.ResponseWriter, r *http.Request) {
 		d.Error = f.reason()
 	}
 	report, _ := json.Marshal(d.DrillReport)
-	p.allowWrite(w)
 	fmt.Fprintf(w, "\n%s%s\n\n", DrillNote, report)
 }
 

@@ -3,11 +3,14 @@ package proxy
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math"
 	"net/http"
 	"strconv"
 	"strings"
+
+	"github.com/tidwall/gjson"
 
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
@@ -26,12 +29,14 @@ type failure struct {
 
 	header http.Header // with body, the engine's own error response, if it is passed on to the client
 	body   []byte
+	answer []byte // the error response that an error event stands for, if the plugin had already begun the stream
 	text   string // the beginning of that response if it is not JSON, as a router's often is not
 
 	obstacle resume.Obstacle // why the stream cannot be continued, here or anywhere
 
 	culprit *engine // the engine to blame; if set, an attempt on another engine may succeed
 	source  *engine // the engine that caused the failure; set even if a retry would fail in the same way
+	denied  bool    // the culprit has refused the proxy's own API key
 	refusal bool    // the culprit works, but cannot continue this stream
 
 	internal bool // the engine has reported an internal error within a stream
@@ -75,6 +80,46 @@ func blame(e *engine, status int, code, what string, err error) *failure {
 // invalidResponse returns the failure of an engine that sent an invalid response.
 func invalidResponse(e *engine, format string, a ...any) *failure {
 	return blame(e, http.StatusBadGateway, "invalid_response", "returned an invalid response: "+fmt.Sprintf(format, a...), nil)
+}
+
+// engineError converts an engine's error response into a failure that is passed on to the client. A 4xx is the client's fault, so it is not
+// retried.
+func (p *Proxy) engineError(e *engine, client http.Header, response *http.Response, memory *allowance) *failure {
+	if p.denies(e, client, response) {
+		f := p.keyRefusal()
+		f.culprit, f.source, f.detail, f.denied = e, e, e.URL, true
+		return f
+	}
+	status := response.StatusCode
+	if status < 400 || status > 599 {
+		return invalidResponse(e, "status %d", status)
+	}
+	f := blame(e, status, "instance_error", "answered with status "+strconv.Itoa(status), nil)
+	f.header = response.Header
+	if body, _ := memory.readAll(response.Body, maxProbeBody); isObject(body) {
+		f.body = body
+	} else {
+		f.text = string(body[:min(len(body), 1024)])
+	}
+	switch code := gjson.GetBytes(f.body, "error.code").Str; {
+	case code == resume.AbortedCode:
+		f.err = resume.ErrAborted
+	case status < 500 || code == crashingCode: // crashingCode comes from an inner proxy
+		f.culprit, f.own = nil, code == crashingCode
+	}
+	return f
+}
+
+func readFailure(e *engine, err error) *failure {
+	switch {
+	case errors.Is(err, errNoMemory):
+		return overloaded("buffered bytes")
+	case errors.Is(err, errTooLarge):
+		f := blame(e, http.StatusBadGateway, "response_too_large", "returned more than the proxy's limit for a body", nil)
+		f.culprit = nil // another engine's answer would be just as large
+		return f
+	}
+	return blame(e, http.StatusBadGateway, "connection_failed", "could not be reached, or closed the connection", err)
 }
 
 // json returns the error in the format of the API at path: Anthropic's for its routes, and OpenAI's for all others.
@@ -130,10 +175,11 @@ func (p *Proxy) writeFailure(w http.ResponseWriter, r *http.Request, f *failure)
 		w.Header().Set("Retry-After-Ms", strconv.Itoa(int(math.Ceil(f.retryAfter*1000)))) // OpenAI's clients prefer it
 	}
 	body := f.body
-	if body == nil {
+	if f.answer != nil {
+		body = f.answer
+	} else if body == nil {
 		body = f.json(r.URL.Path)
 	}
-	p.allowWrite(w)
 	w.WriteHeader(f.status)
 	_, _ = w.Write(body)
 }

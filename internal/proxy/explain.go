@@ -82,15 +82,3 @@ func (l *decisionLog) find(id string) (text json.RawMessage) {
 	}
 	return text
 }
-
-// running returns how many of the recent requests with an id have not ended.
-func (l *decisionLog) running(id string) (n int) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for _, e := range l.ring {
-		if e != nil && e.ID == id && e.Status == 0 {
-			n++
-		}
-	}
-	return n
-}

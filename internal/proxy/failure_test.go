@@ -124,11 +124,12 @@ func TestRestartedPrefiller(t *testing.T) {
 		answer(200, "application/json", `{"choices":[]}`)(w, request)
 	})
 	require.Zero(t, r.served(r.post(document("a"), requestIDHeader, "id")).Get("prefill.cached_tokens").Int(), "its cache is gone")
+	prefills := p.requests()
 	named := map[string]string{} // by request id, because the cancelled attempt may reach the decoder after the retry
 	for _, s := range r.engines[1].requests() {
 		named[s.header.Get(requestIDHeader)] = s.body.Get("kv_transfer_params.remote_engine_id").Str
 	}
-	require.Equal(t, "second_dp0", named["id-retry1"])
+	require.Equal(t, "second_dp0", named[prefills[len(prefills)-1].header.Get(requestIDHeader)])
 }
 
 func TestDeadInstances(t *testing.T) {
@@ -259,7 +260,7 @@ func TestBadRequests(t *testing.T) {
 
 // raw begins a request on a connection of its own.
 func (r *rig) raw(rest string) net.Conn {
-	c, err := net.Dial("tcp", strings.TrimPrefix(r.url, "http://"))
+	c, err := net.Dial("tcp", strings.TrimPrefix(r.plain, "http://"))
 	require.NoError(r.t, err)
 	r.t.Cleanup(func() { _ = c.Close() })
 	require.NoError(r.t, c.SetDeadline(time.Now().Add(patience)))
@@ -320,7 +321,7 @@ func FuzzRequest(f *testing.F) {
 		var fields map[string]json.RawMessage
 		require.NoError(t, json.Unmarshal(r.encode(nil, ""), &fields))
 		for name := range fields {
-			require.False(t, transferField(name), name)
+			require.False(t, internalField(name), name)
 		}
 		for _, p := range Protocols {
 			prefill, _ := p.bodies(r, &rank{engine: &engine{}, remote: `"a":1`})

@@ -68,10 +68,15 @@ type engine struct {
 	moving        atomic.Bool // its streams should move to other engines; read without the lock
 	faultTolerant bool        // it is a rank of a vLLM group that pauses after a fault
 	warning       string      // the last warning logged about its recovery
-	refusesKey    bool        // it refused the proxy's API key when asked for its models
 	reports       bool        // it reports its load
 	warned        bool        // the proxy has warned that its KV events do not confirm its prompts
 
+	keys       keyring
+	refusesKey bool   // it refused all of the proxy's API keys when asked for its models
+	lockedOut  bool   // and every request would carry one of those
+	guarded    moment // when it last showed that none of its routes lacks a key which the others need
+
+	usedTokens       atomic.Int64 // the latest result of load.SGLangUsed
 	counters         load.Counters
 	counted, aborted time.Time // when the counters were requested, and when they last showed a new abort
 	progressed       moment    // when it last produced a token
@@ -174,10 +179,12 @@ func (e *engine) checkSoon() {
 	}
 }
 
-func (e *engine) ready() bool { return e.live.Ready() }
+func (e *engine) ready() bool { return e.live.Ready() && !e.lockedOut }
 
 // paused reports whether requests should wait for the engine.
-func (e *engine) paused() bool { return e.live.State() == liveness.Paused && e.drain == serving }
+func (e *engine) paused() bool {
+	return e.live.State() == liveness.Paused && e.drain == serving && !e.lockedOut
+}
 
 // answers reports whether the engine takes the requests that do not run its model.
 func (e *engine) answers() bool { return e.ready() || e.paused() && !e.live.Faulted() }
@@ -196,7 +203,7 @@ func (f *fleet) publish(e *engine) {
 	e.live.Leaving = e.offer.Leaving
 	e.moving.Store(e.drain == moving || e.listed == 0 && f.cfg.MoveUnlisted)
 	for _, r := range e.ranks {
-		r.instance.Ready, r.instance.Suspect = e.answers(), e.live.Suspect(now) || now.Before(r.suspectUntil)
+		r.instance.Ready, r.instance.Suspect = e.answers(), e.live.Suspect(now, r.accountable().Rank)
 	}
 }
 

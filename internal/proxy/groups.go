@@ -157,7 +157,7 @@ func (f *fleet) control(ctx context.Context, g *group) {
 		var sending sync.WaitGroup
 		for _, rank := range step.To {
 			sending.Go(func() {
-				if err := f.instruct(ctx, members[rank].URL, step.Body()); err != nil {
+				if err := f.instruct(ctx, members[rank].engine, step.Body()); err != nil {
 					log.Warn("cannot instruct vLLM", "rank", rank, "instruction", step.Kind, "error", err)
 				}
 			})
@@ -197,12 +197,12 @@ func (f *fleet) askRanks(ctx context.Context, members map[int]*member) []recover
 		ranks[i] = recovery.Rank{Status: recovery.Status{Rank: number}, Host: m.Host}
 		asking.Go(func() {
 			// Check /health first, because a server keeps reporting the last status of an engine that has died.
-			_, err := f.get(ctx, m.URL+"/health", true)
+			_, err := f.get(ctx, m.engine, "/health")
 			if errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, errUnavailable) {
 				ranks[i].State = recovery.Dead
 				return
 			}
-			body, _ := f.get(ctx, m.URL+recovery.StatusPath, true)
+			body, _ := f.get(ctx, m.engine, recovery.StatusPath)
 			if status, ok := recovery.ParseStatus(body); ok && status.Rank == number {
 				ranks[i].Status = status
 			}
@@ -212,10 +212,10 @@ func (f *fleet) askRanks(ctx context.Context, members map[int]*member) []recover
 	return ranks
 }
 
-func (f *fleet) instruct(ctx context.Context, url string, body []byte) error {
+func (f *fleet) instruct(ctx context.Context, e *engine, body []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, controlTimeout)
 	defer cancel()
-	response, err := f.post(ctx, url+recovery.ApplyPath, body)
+	response, err := f.post(ctx, e, recovery.ApplyPath, body)
 	if err != nil {
 		return err
 	}

@@ -235,7 +235,7 @@ func TestStoppingProxyEndsEveryRequestVisibly(t *testing.T) {
 
 func TestNestedProxiesShareTheirLimitAndReports(t *testing.T) {
 	inner := startVLLM(t, 2, func(c *Config) { c.Inner, c.Retries, c.CrashWindow = true, 1, patience }, withPlugin)
-	outer := start(t, func(c *Config) { c.Sources[0].Source = discover.Target{URL: inner.url, Host: "127.0.0.1"} }, policy.Plain)
+	outer := start(t, func(c *Config) { c.Sources[0].Source = discover.Target{URL: inner.plain, Host: "127.0.0.1"} }, policy.Plain)
 	for i, e := range inner.engines {
 		e.vllm.stalled.Store([]string{"0.5", "0"}[i])
 		e.fail(crash)

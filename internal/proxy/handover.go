@@ -23,12 +23,6 @@ func clientGone() *failure {
 	return fail(statusClientGone, "client_gone", "the client has disconnected")
 }
 
-// outlivingClient returns a context that has the deadline of ctx, but is not cancelled with it.
-func outlivingClient(ctx context.Context) (context.Context, context.CancelFunc) {
-	deadline, _ := ctx.Deadline()
-	return context.WithDeadline(context.WithoutCancel(ctx), deadline)
-}
-
 // orphaned reports whether the attempt goes on although its client has disconnected.
 func (a *attempt) orphaned() bool { return a.outlivesClient && a.http.Context().Err() != nil }
 
@@ -55,7 +49,7 @@ func (a *attempt) discardBlocks(parameters gjson.Result) {
 	if !parameters.IsObject() {
 		return
 	}
-	p, header := a.proxy, a.proxy.engineHeader(a.http.Header, a.engineID)
+	p, header := a.proxy, a.headerFor(a.decoder)
 	a.holders.Add(1)
 	go func() {
 		defer a.call.release()
@@ -66,31 +60,22 @@ func (a *attempt) discardBlocks(parameters gjson.Result) {
 }
 
 // abortDecode repeatedly asks the decoder to abort a request that is not streamed and whose client has disconnected, until the request
-// ends. The request still runs to completion if the decoder's abort route is not enabled, if the request uses the Responses API, or if
-// another running request has the same id.
+// ends. The request still runs to completion if the decoder's abort route is not enabled, or if the request uses the Responses API.
 func (a *attempt) abortDecode() {
 	p, e := a.proxy, a.decoder.engine
-	body := []byte(`{"request_ids":[` + quote("cmpl-"+a.engineID+"-0") + "," + quote("chatcmpl-"+a.engineID) + "]}")
-	for a.awaitsDecoder() && !a.decoder.refusesAborts.Load() {
-		if p.decisions.running(a.id) == 1 {
-			status := p.postForStatus(a.ctx, "abort", e.URL+"/inference/v1/abort_requests", p.engineHeader(a.http.Header, a.engineID), body)
-			if (status == http.StatusForbidden || status == http.StatusNotFound) && !a.decoder.refusesAborts.Swap(true) {
-				p.cfg.Log.Warn("requests that are not streamed run to their end after their client has left; start vLLM with --enable-scale-out to abort them",
-					"role", e.role, "url", e.URL)
-			}
+	body := []byte(`{"request_ids":[` + quote("cmpl-"+a.engineID.name+"-0") + "," + quote("chatcmpl-"+a.engineID.name) + "]}")
+	// Many clients disconnect as soon as they have their answer.
+	for a.legs.awaitsAnswer() && a.ctx.Err() == nil && !a.decoder.refusesAborts.Load() {
+		status := p.postForStatus(a.ctx, "abort", e.URL+"/inference/v1/abort_requests", a.headerFor(a.decoder), body)
+		if (status == http.StatusForbidden || status == http.StatusNotFound) && !a.decoder.refusesAborts.Swap(true) {
+			p.cfg.Log.Warn("requests that are not streamed run to their end after their client has left; start vLLM with --enable-scale-out to abort them",
+				"role", e.role, "url", e.URL)
 		}
 		select {
 		case <-time.After(abortInterval):
 		case <-a.ctx.Done():
 		}
 	}
-}
-
-// awaitsDecoder reports whether the decoder has yet to answer. Many clients disconnect as soon as they have their answer.
-func (a *attempt) awaitsDecoder() bool {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return !a.committed && a.ctx.Err() == nil
 }
 
 // postForStatus sends a POST request and returns only the status of the response, or 0 if there was no response.

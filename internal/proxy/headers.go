@@ -16,7 +16,8 @@ const (
 var hopHeaders = map[string]bool{"Connection": true, "Keep-Alive": true, "Proxy-Connection": true, "Proxy-Authenticate": true,
 	"Proxy-Authorization": true, "Te": true, "Trailer": true, "Transfer-Encoding": true, "Upgrade": true, "Expect": true,
 	"Content-Length": true, "Content-Encoding": true, "Accept-Encoding": true, requestIDHeader: true, resume.Header: true,
-	resume.NotesHeader: true, resume.WeightsHeader: true, crashesHeader: true, resume.AliasHeader: true, resume.InstanceHeader: true}
+	resume.NotesHeader: true, resume.WeightsHeader: true, crashesHeader: true, resume.AliasHeader: true, resume.InstanceHeader: true,
+	resume.HeartbeatHeader: true}
 
 // isRoutingHeader reports whether engines or their sidecars read addresses or ranks from the named header.
 func isRoutingHeader(name string) bool {
@@ -45,8 +46,8 @@ func copyResponseHeader(to, from http.Header) {
 	}
 }
 
-// engineHeader returns the headers with which a client's request is sent on.
-func (p *Proxy) engineHeader(from http.Header, id string) http.Header {
+// engineHeader returns the headers with which a client's request is sent to an engine. id may be "".
+func (p *Proxy) engineHeader(to *engine, from http.Header, id string) http.Header {
 	h := make(http.Header, len(from)+3)
 	copyResponseHeader(h, from)
 	for name := range h {
@@ -54,12 +55,18 @@ func (p *Proxy) engineHeader(from http.Header, id string) http.Header {
 			delete(h, name)
 		}
 	}
-	h["Content-Type"], h[requestIDHeader] = []string{"application/json"}, []string{id}
+	h["Content-Type"] = []string{"application/json"}
+	if id != "" {
+		h[requestIDHeader] = []string{id}
+	}
 	if p.cfg.ClientKeys != nil {
 		delete(h, "Authorization")
 		delete(h, anthropicKeyHeader)
 	}
-	if key := p.cfg.engineKey(); key != "" && len(h["Authorization"]) == 0 {
+	if !p.cfg.usesOwnKey(from) {
+		return h
+	}
+	if key := p.fleet.keyOf(to); key != "" {
 		h.Set("Authorization", "Bearer "+key)
 	}
 	return h

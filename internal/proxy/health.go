@@ -37,6 +37,7 @@ type watcher struct {
 
 	probe   background[liveness.Probe]
 	overdue background[liveness.Report] // a health check that waits longer than the others
+	loads   background[[]byte]          // a request for the load of an engine whose checks are late
 	warned  atomic.Bool                 // the engine has rejected a probe
 }
 
@@ -101,9 +102,7 @@ func readReport(header http.Header) (r liveness.Report) {
 		return r
 	}
 	r.At, r.Claim = time.Now(), claims[header.Get(resume.StateHeader)]
-	if seconds, err := strconv.ParseFloat(header.Get(resume.StalledHeader), 64); err == nil && seconds >= 0 {
-		r.HasSteps, r.Silence = true, time.Duration(min(seconds, 1e9)*float64(time.Second))
-	}
+	r.Silence, r.HasSteps = parseSeconds(header.Get(resume.StalledHeader))
 	return r
 }
 
@@ -126,13 +125,17 @@ func (w *watcher) check(ctx context.Context) bool {
 	case liveness.Late:
 		c.Report = overdue
 		w.overdue.start(f, func() liveness.Report {
-			_, header, _ := f.getWithHeader(ctx, e.URL+"/health", true, f.cfg.StallTimeout)
+			_, header, _ := f.getURL(ctx, e.URL+"/health", f.keyOf(e), f.cfg.StallTimeout)
 			return readReport(header)
 		})
+		w.loads.take()
+		if f.isSGLang(e) { // its /health waits for a long prefill, whose progress only the load shows
+			w.loads.start(f, func() []byte { return f.readLoads(ctx, e) })
+		}
 	default:
 		w.known = nil
 		if c.Answer == liveness.BadStatus && e.takesProbes { // only the counters show the progress of answers that are not streamed
-			metrics, _ := f.get(ctx, e.URL+"/metrics", true)
+			metrics, _ := f.get(ctx, e, "/metrics")
 			f.recordCounters(e, began, metrics)
 		}
 	}
@@ -175,7 +178,7 @@ func (w *watcher) observe(ctx context.Context, c liveness.Check, err error) {
 	c.Now, c.Progress = time.Now(), e.progressed.get()
 	c.VLLM, c.Counted, c.HasLoad = e.takesProbes, e.counters.Known, w.survey.load != nil
 	for _, rank := range w.survey.load {
-		c.Waiting += rank.Waiting
+		c.Waiting, c.Deferred = c.Waiting+rank.Waiting, c.Deferred+rank.Deferred
 	}
 	before, run, model := e.live.State(), e.live.Run(), e.offer.Model()
 	if probe := e.live.Observe(c); probe {

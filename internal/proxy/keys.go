@@ -102,7 +102,7 @@ func Certificate(certFile, keyFile string) (*Secret[*tls.Certificate], error) {
 
 // Keys holds the API keys of one file.
 type Keys struct {
-	first  string
+	all    []string
 	hashes [][sha256.Size]byte // hashed, so that a comparison takes the same time for keys of any length
 }
 
@@ -165,12 +165,10 @@ func parseKeys(text string) (keys Keys, err error) {
 		if len(words) > 1 && words[1][0] != '#' || !plausibleKey(key) {
 			return Keys{}, fmt.Errorf("line %d is not a key: write one key per line, without a name, spaces, quotes or any of , : = #", i+1)
 		}
-		if keys.first == "" {
-			keys.first = key
-		}
+		keys.all = append(keys.all, key)
 		keys.hashes = append(keys.hashes, sha256.Sum256([]byte(key)))
 	}
-	if keys.first == "" {
+	if keys.all == nil {
 		return Keys{}, errors.New("the file contains no keys: write one per line")
 	}
 	return keys, nil
@@ -195,6 +193,12 @@ func (k Keys) has(key string) bool {
 // anthropicKeyHeader is where Anthropic's clients send their key.
 const anthropicKeyHeader = "X-Api-Key"
 
+// bearer returns the token in a header's Authorization, or "".
+func bearer(h http.Header) string {
+	scheme, token, _ := strings.Cut(h.Get("Authorization"), " ")
+	return either(strings.EqualFold(scheme, "Bearer"), strings.TrimSpace(token), "")
+}
+
 // withKey makes a route require one of the client keys, if any are configured. It does not read the body of a request that lacks a valid
 // key.
 func (p *Proxy) withKey(next http.HandlerFunc) http.HandlerFunc {
@@ -203,8 +207,7 @@ func (p *Proxy) withKey(next http.HandlerFunc) http.HandlerFunc {
 	}
 	return func(w http.ResponseWriter, r *http.Request) {
 		keys := p.cfg.ClientKeys.get(p.cfg.Log)
-		scheme, bearer, _ := strings.Cut(r.Header.Get("Authorization"), " ")
-		if strings.EqualFold(scheme, "Bearer") && keys.has(strings.TrimSpace(bearer)) || keys.has(r.Header.Get(anthropicKeyHeader)) {
+		if keys.has(bearer(r.Header)) || keys.has(r.Header.Get(anthropicKeyHeader)) {
 			next(w, r)
 			return
 		}
@@ -212,21 +215,4 @@ func (p *Proxy) withKey(next http.HandlerFunc) http.HandlerFunc {
 		w.Header().Set("WWW-Authenticate", "Bearer")
 		p.writeFailure(w, r, fail(http.StatusUnauthorized, "invalid_api_key", "the API key is missing or wrong; send it as a bearer token, or in the header x-api-key"))
 	}
-}
-
-// blameOwnKey turns an engine's 401 into a 502 if the engine was sent the proxy's key. The client's key was not forwarded then, so it
-// cannot be the cause.
-func (p *Proxy) blameOwnKey(f *failure) *failure {
-	if f == nil || f.header == nil || f.status != http.StatusUnauthorized || p.cfg.ClientKeys == nil {
-		return f
-	}
-	return fail(http.StatusBadGateway, "engine_key", "the instance has refused the proxy's own API key; its operator must check --engine-key-file")
-}
-
-// engineKey returns the key that the proxy itself has for the engines, or "".
-func (c *Config) engineKey() string {
-	if c.EngineKey != nil {
-		return c.EngineKey.get(c.Log).first
-	}
-	return c.APIKey
 }

@@ -30,7 +30,7 @@ func keyFile(t *testing.T, text string) (*Secret[Keys], string) {
 
 func TestKeys(t *testing.T) {
 	var log bytes.Buffer
-	clients, path := keyFile(t, "\ufeff# who\r\nsecret-a  # first\r\n\r\n\tsecret-b")
+	clients, _ := keyFile(t, "\ufeff# who\r\nsecret-a  # first\r\n\r\n\tsecret-b")
 	engines, _ := keyFile(t, "secret-e\n")
 	r := start(t, func(c *Config) {
 		c.ClientKeys, c.EngineKey, c.Log = clients, engines, slog.New(slog.NewTextHandler(&log, nil))
@@ -52,12 +52,7 @@ func TestKeys(t *testing.T) {
 		require.Equal(t, []string{"Bearer secret-e", ""}, []string{got.header.Get("Authorization"), got.header.Get("X-Api-Key")})
 	}
 
-	replace := func(text string) {
-		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
-		clients.mu.Lock()
-		defer clients.mu.Unlock()
-		clients.readAt = clients.readAt.Add(-reloadInterval)
-	}
+	replace := func(text string) { rewrite(t, clients, text) }
 	replace("secret-c\n")
 	r.refused(r.post(whole, "X-Api-Key", "secret-b"), http.StatusUnauthorized, "invalid_api_key")
 	replace("secret-d secret-f\n")
@@ -93,7 +88,7 @@ func FuzzKeys(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		keys, err := parseKeys(text)
 		require.False(t, keys.has(""))
-		require.Equal(t, err == nil, keys.has(keys.first))
+		require.Equal(t, err == nil, keys.all != nil && keys.has(keys.all[0]))
 	})
 }
 

@@ -3,7 +3,6 @@ package proxy
 import (
 	"cmp"
 	"context"
-	"io"
 	"net/http"
 	"net/url"
 	"slices"
@@ -15,45 +14,32 @@ import (
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
-// This file has the routes that generate nothing and need no scheduling: preflights, lists of models, and stored responses.
+// This file has the routes that generate nothing and need no scheduling: lists of models, and the search for a stored response.
 
-// firstAnswer asks the engines in turn, until one answers or the request itself is at fault. It asks at most Retries+1 of them.
+// firstAnswer asks the engines in turn, until one answers or the request itself is at fault. It asks at most Retries+1 of them,
+// apart from those that refuse the proxy's key.
 func (p *Proxy) firstAnswer(engines []*engine, ask func(*engine) *failure) *failure {
 	if len(engines) == 0 {
 		return p.noInstance()
 	}
-	if p.cfg.Router { // it may choose another engine next time
-		engines = slices.Repeat(engines, p.cfg.Retries+1)
-	}
 	var f *failure
-	for _, e := range engines[:min(len(engines), p.cfg.Retries+1)] {
-		f = ask(e)
-		if f == nil || f.culprit == nil {
+	failures, denials := 0, 0
+	for n := 0; failures <= p.cfg.Retries && denials < maxDenials; n++ {
+		// A router may choose another engine next time, and an engine may accept another key.
+		if n >= len(engines) && !p.cfg.Router && !f.denied {
 			break
+		}
+		f = ask(engines[n%len(engines)])
+		switch {
+		case f == nil || f.culprit == nil:
+			return f
+		case f.denied:
+			denials++
+		default:
+			failures++
 		}
 	}
 	return f
-}
-
-// preflight lets an engine answer a CORS preflight, so that its own list of allowed origins applies.
-func (p *Proxy) preflight(w http.ResponseWriter, r *http.Request) *failure {
-	return p.firstAnswer(p.fleet.healthy(), func(e *engine) *failure {
-		ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
-		defer cancel()
-		response, err := p.send(ctx, "preflight", http.MethodOptions, e.URL+r.URL.EscapedPath(), p.engineHeader(r.Header, requestID(r)), nil)
-		if err != nil {
-			return readFailure(e, err)
-		}
-		defer response.Body.Close()
-		if status := response.StatusCode; status/100 != 2 && status/100 != 4 {
-			return invalidResponse(e, "status %d", status)
-		}
-		copyResponseHeader(w.Header(), response.Header)
-		p.allowWrite(w)
-		w.WriteHeader(response.StatusCode)
-		_, _ = io.CopyN(w, response.Body, maxProbeBody)
-		return nil
-	})
 }
 
 // jsonResponse is an engine's response whose body is a JSON object.
@@ -62,17 +48,17 @@ type jsonResponse struct {
 	body   []byte
 }
 
-// fetch sends a request without a body to an engine, on behalf of the client request r.
-func (p *Proxy) fetch(r *http.Request, e *engine, method, path string, memory *allowance) (jsonResponse, *failure) {
+// fetch gets a path from an engine, on behalf of the client request r.
+func (p *Proxy) fetch(r *http.Request, e *engine, path string, memory *allowance) (jsonResponse, *failure) {
 	ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
 	defer cancel()
-	response, err := p.send(ctx, "lookup", method, e.URL+path, p.engineHeader(r.Header, requestID(r)), nil)
+	response, err := p.send(ctx, "lookup", http.MethodGet, e.URL+path, p.engineHeader(e, r.Header, requestID(r)), nil)
 	if err != nil {
 		return jsonResponse{}, readFailure(e, err)
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return jsonResponse{}, engineError(e, response, memory)
+		return jsonResponse{}, p.engineError(e, r.Header, response, memory)
 	}
 	body, err := memory.readAll(response.Body, max(p.cfg.MaxBody, maxProbeBody))
 	if err != nil {
@@ -86,7 +72,6 @@ func (p *Proxy) fetch(r *http.Request, e *engine, method, path string, memory *a
 
 func (p *Proxy) writeObject(w http.ResponseWriter, d jsonResponse) {
 	copyResponseHeader(w.Header(), d.header)
-	p.allowWrite(w)
 	_, _ = w.Write(d.body)
 }
 
@@ -95,10 +80,10 @@ func (p *Proxy) writeObject(w http.ResponseWriter, d jsonResponse) {
 func (p *Proxy) listModels(r *http.Request) (header http.Header, ids, entries []string, failed *failure) {
 	memory := p.bodyAllowance()
 	defer memory.release()
-	failed = p.noInstance()
+	failed = p.unserved(r)
 	for _, engines := range p.fleet.byOffer() {
 		failed = p.firstAnswer(engines, func(e *engine) *failure {
-			list, f := p.fetch(r, e, http.MethodGet, "/v1/models", &memory)
+			list, f := p.fetch(r, e, "/v1/models", &memory)
 			if f != nil {
 				return f
 			}
@@ -120,7 +105,6 @@ func (p *Proxy) serverInfo(w http.ResponseWriter, r *http.Request) *failure {
 	if len(ids) == 0 {
 		return cmp.Or(f, p.noInstance())
 	}
-	p.allowWrite(w)
 	writeJSON(w, map[string]any{"served_model_name": ids[0], "model_path": ids[0], "is_generation": true, "dp_size": 1})
 	return nil
 }
@@ -151,14 +135,15 @@ func (p *Proxy) findResponse(r *http.Request, id string) (holder *engine, found 
 	defer cancel()
 	var mu sync.Mutex
 	var asking sync.WaitGroup
-	for _, e := range p.fleet.healthy() {
-		if e.role == policy.Prefill {
-			continue
-		}
+	for _, e := range p.fleet.keepers(p.cfg.usesOwnKey(r.Header)) {
 		asking.Go(func() {
 			memory := p.bodyAllowance()
 			defer memory.release()
-			d, f := p.fetch(r.WithContext(ctx), e, http.MethodGet, responsePath(id), &memory)
+			var d jsonResponse
+			f := p.firstAnswer([]*engine{e}, func(e *engine) (f *failure) {
+				d, f = p.fetch(r.WithContext(ctx), e, responsePath(id), &memory)
+				return f
+			})
 			mu.Lock()
 			defer mu.Unlock()
 			if f == nil {
@@ -174,7 +159,7 @@ func (p *Proxy) findResponse(r *http.Request, id string) (holder *engine, found 
 	case holder != nil:
 		return holder, found, nil
 	case failed == nil:
-		failed = p.noInstance()
+		failed = p.unserved(r)
 	}
 	return nil, found, failed
 }
@@ -183,20 +168,12 @@ func responsePath(id string) string {
 	return responsesAPI.path + "/" + strings.ReplaceAll(url.PathEscape(id), ".", "%2E")
 }
 
-// storedResponse returns or cancels a response that an engine has stored.
-func (p *Proxy) storedResponse(w http.ResponseWriter, r *http.Request) *failure {
-	if stream := r.URL.Query().Get("stream"); strings.EqualFold(stream, "true") {
-		return fail(http.StatusBadRequest, "unsupported_stream", "the proxy cannot stream a stored response; ask without stream")
-	}
-	id := r.PathValue("id")
-	holder, d, f := p.findResponse(r, id)
-	if f == nil && r.Method == http.MethodPost {
-		memory := p.bodyAllowance()
-		defer memory.release()
-		d, f = p.fetch(r, holder, http.MethodPost, responsePath(id)+"/cancel", &memory)
-	}
-	if f == nil {
-		p.writeObject(w, d)
-	}
-	return f
+// keepers returns the engines that may have stored responses. A drained one has them for as long as it runs.
+func (f *fleet) keepers(ownKey bool) []*engine {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(f.engines), func(e *engine) bool {
+		closed := e.live.State().Down() || e.live.Faulted() || ownKey && e.refusesKey
+		return closed || e.role == policy.Prefill
+	})
 }

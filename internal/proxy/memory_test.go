@@ -47,7 +47,7 @@ func TestUploadsLeaveMemoryForRunningStreams(t *testing.T) {
 	s := r.stream(7, `,"logprobs":1`)
 	for size := 1 << 18; size >= 64; size /= 2 {
 		for range 4 {
-			c, err := net.Dial("tcp", strings.TrimPrefix(r.url, "http://"))
+			c, err := net.Dial("tcp", strings.TrimPrefix(r.plain, "http://"))
 			require.NoError(t, err)
 			defer c.Close()
 			fmt.Fprintf(c, "POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", size, strings.Repeat(" ", size-1))

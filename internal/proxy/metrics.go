@@ -39,7 +39,7 @@ func newMetrics() *metrics {
 		return h
 	}
 	m.requests = counter("requests_total",
-		"Finished POST requests, by status. A failed stream has that of its error, and 499 means that the client left.", "status")
+		"Finished requests for the engines, by status. A failed stream has that of its error, and 499 means that the client left.", "status")
 	m.rejections = counter("rejections_total",
 		"Requests that were not admitted, by reason: ttft, tbt, no_instance or request_crashes_instances.", "reason")
 	m.failures = counter("failed_attempts_total",

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/failover"
-	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
 // Neither of these reaches a client.
@@ -77,7 +76,7 @@ func (m *mover) next() ([]byte, *failure) {
 
 // wantsMove reports whether the attempt's stream should and can leave its instance.
 func (a *attempt) wantsMove() bool {
-	if !a.decoder.engine.moving.Load() || !a.committed || a.pinned.Load() {
+	if !a.decoder.engine.moving.Load() || !a.legs.committed || a.legs.pinned.Load() {
 		return false
 	}
 	s := a.prompted()
@@ -103,7 +102,7 @@ func (m *mover) begin() {
 	}
 	// The warm-up runs beside the old attempt, so it gets a call of its own. Abandoning it then looks like a client that leaves.
 	ctx, cancel := context.WithCancel(m.from.parent)
-	shadow := &call{intake: c.intake, stream: c.stream, tries: c.tries, course: failover.Request{Stage: failover.Answered}}
+	shadow := &call{intake: c.intake, stream: c.stream, tries: c.tries, course: failover.Request{Limits: c.course.Limits, Stage: failover.Answered}}
 	shadow.http = c.http.WithContext(ctx)
 	c.tries++
 	a, warmed := shadow.newAttempt(ctx, placed), make(chan *failure, 1)
@@ -117,15 +116,6 @@ func (m *mover) begin() {
 		a.end(f)
 		warmed <- f
 	}()
-}
-
-// warmUpChange keeps a warm-up from using the request's id, under which the engine could store the discarded output.
-func warmUpChange(a *api) resume.Change {
-	change := resume.Change{Drop: []string{"request_id", "rid"}}
-	if a == responsesAPI {
-		change.Set("store", "false")
-	}
-	return change
 }
 
 // discard reads a warm-up's stream up to its first new token.
@@ -192,7 +182,9 @@ func (m *mover) limit(a *attempt) func() bool {
 }
 
 // stay ends a move whose attempt has failed with f, or was abandoned.
-func (m *mover) stay(a *attempt, f *failure) { a.proxy.fleet.failed(a, f, m.from.course.Stay) }
+func (m *mover) stay(a *attempt, f *failure) {
+	a.proxy.fleet.failed(a, f, &m.from.course, (*failover.Request).Stay)
+}
 
 func (m *mover) abandon() {
 	if m.warmed != nil {
@@ -218,7 +210,7 @@ func (c *call) follow(a *attempt) *failure {
 	}
 	a.end(f)
 	if f != nil && f.culprit != nil {
-		c.proxy.fleet.failed(a, f, c.course.Fail)
+		c.proxy.fleet.failed(a, f, &c.course, (*failover.Request).Fail)
 		c.drill.note(a, f)
 	}
 	return f

@@ -24,14 +24,14 @@ func (s *survey) readFault(ctx context.Context, f *fleet, e *engine) {
 		paths = []string{recovery.StatusPath, recovery.OldStatusPath}
 	}
 	for _, path := range paths {
-		body, err := f.get(ctx, e.URL+path, true)
+		body, err := f.get(ctx, e, path)
 		if status, ok := recovery.ParseStatus(body); ok {
 			s.faultPath, s.fault = path, status
 			return
 		}
 		if errors.Is(err, errKey) && f.cfg.Recover {
 			f.mu.Lock()
-			f.warnOnce(e, "--recover-vllm does not apply to an instance, because it refuses the proxy's key; give that with --engine-key-file")
+			f.warnOnce(e, "--recover-vllm does not apply to an instance, because it refuses the proxy's key; "+keyAdvice)
 			f.mu.Unlock()
 		}
 		if err != nil && !errors.Is(err, errNoRoute) {

@@ -84,7 +84,10 @@ func TestRequestThatFaultsItsGroupIsGivenUp(t *testing.T) {
 		answer(503, "application/json", `{"error":{"code":"request_aborted"}}`)(w, request)
 		s.tolerant(0, `"status":"healthy"`)
 	})
-	require.Equal(t, crashingCode, gjson.Get(r.post(whole).text, "error.code").Str)
+	got := r.post(whole)
+	r.refused(got, http.StatusServiceUnavailable, "last_instance")
+	require.Equal(t, "false", got.Header.Get("X-Should-Retry"))
+	require.Len(t, s.requests(), 2)
 }
 
 func TestDeadEngineGetsNoRequests(t *testing.T) {

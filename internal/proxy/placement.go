@@ -57,9 +57,10 @@ func (c *call) fits(e *engine) bool {
 // excluded returns the engines that must not get a call, however long it waits. The caller holds the lock.
 func (f *fleet) excluded(c *call) []*engine {
 	engines := f.unfit(f.listedName(c.request.names))
+	ownKey := f.cfg.usesOwnKey(c.http.Header)
 	for _, e := range f.engines {
 		lacksResponse := c.holder != nil && e != c.holder && e.role == c.holder.role
-		if unfit := lacksResponse || !c.fits(e); unfit || c.refusedBy(e) || c.drill.excludes(c, e) {
+		if unfit := lacksResponse || !c.fits(e) || ownKey && e.refusesKey; unfit || c.refusedBy(e) || c.drill.excludes(c, e) {
 			engines = append(engines, e)
 		}
 	}
@@ -69,12 +70,44 @@ func (f *fleet) excluded(c *call) []*engine {
 // refusedBy reports whether an engine's current run has refused the call's stream. The caller holds the lock.
 func (c *call) refusedBy(e *engine) bool { return c.course.Stance(e.whole()) == failover.Excluded }
 
+// spared returns the engines that a call must leave alone for now, because it may have crashed two others. The caller
+// holds the lock.
+func (f *fleet) spared(c *call) (engines []*engine) {
+	if !c.course.Cautious(true) {
+		return nil
+	}
+	unfit := f.unfit(f.listedName(c.request.names))
+	var others []*liveness.Instance
+	for _, e := range f.engines {
+		others = others[:0]
+		for _, other := range f.engines {
+			replaces := other.role == e.role && other.ready() && !slices.Contains(unfit, other)
+			if replaces && !e.failsWith(other) {
+				others = append(others, other.live)
+			}
+		}
+		if e.ready() && c.course.Spares(e.live, e.role == policy.Prefill, others) {
+			engines = append(engines, e)
+		}
+	}
+	return engines
+}
+
+// lacksSpare reports whether a call must spare an engine that has no other one beside it, not even a dead one. The caller
+// holds the lock.
+func (f *fleet) lacksSpare(c *call) bool {
+	return c.course.Cautious(false) && slices.ContainsFunc(f.spared(c), func(e *engine) bool {
+		return !slices.ContainsFunc(f.engines, func(other *engine) bool { return other.role == e.role && !e.failsWith(other) })
+	})
+}
+
 // restrict tells the scheduler which ranks a call may use and prefers, and returns the engines that have such ranks. If only is set,
 // the call may use only its ranks. The caller holds the lock.
 func (f *fleet) restrict(r *policy.Request, c *call, only *placement) (usable []*engine) {
 	excluded := f.excluded(c)
 	// After a second crash, it matters more to part from the other suspects than to load the stream's blocks.
 	loads := c.answered() && c.origin.store != "" && (c.course.Crashes() < 2 || f.cfg.MaxCrashes == 0)
+	excluded = append(excluded, f.spared(c)...)
 	for _, e := range f.engines {
 		serves := (e.ready() || c.api.prompt == nil) && !slices.Contains(excluded, e)
 		for _, rank := range e.ranks {
@@ -88,8 +121,8 @@ func (f *fleet) restrict(r *policy.Request, c *call, only *placement) (usable []
 			if loads && e.store == c.origin.store && e.role != policy.Prefill {
 				r.Stored = append(r.Stored, rank.instance)
 			}
-			if r.Doubts != nil {
-				r.Doubts[rank.instance] = policy.Doubt{Level: int(stance), Crowd: c.course.Crowd(e.live)}
+			if doubt := (policy.Doubt{Level: int(stance), Crowd: c.course.Crowd(e.live)}); doubt != (policy.Doubt{}) {
+				r.Doubt(rank.instance, doubt)
 			}
 		}
 	}
@@ -103,9 +136,6 @@ func (f *fleet) route(c *call, purpose failover.Purpose, warm *placement) (*plac
 	if c.answered() {
 		tokens := c.stream.Tokens()
 		r.Begun, r.Tokens, r.MaxOutput = true, r.Tokens+tokens, max(r.MaxOutput-tokens, 0)
-	}
-	if c.tries > 0 {
-		r.Doubts = map[*policy.Instance]policy.Doubt{}
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -148,6 +178,7 @@ func (f *fleet) route(c *call, purpose failover.Purpose, warm *placement) (*plac
 		prefiller = p.prefiller.engine.live
 	}
 	p.tracked = c.course.Send(time.Now(), purpose, e.live, prefiller)
+	p.tracked.Joint = f.cfg.Protocol == SGLang
 	return p, d
 }
 
@@ -183,7 +214,7 @@ func (f *fleet) prospect(c *call, d policy.Decision) failover.Prospect {
 		return !fixed
 	})
 	switch {
-	case c.drill != nil && !f.anyFits(c):
+	case c.drill != nil && !f.anyFits(c), !dynamic && f.lacksSpare(c):
 		return failover.Hopeless
 	case d.Unpaired, slices.ContainsFunc(f.engines, func(e *engine) bool { return e.paused() && !slices.Contains(f.excluded(c), e) }):
 		return failover.Resuming
@@ -207,11 +238,12 @@ func (f *fleet) prefilled(p *placement, measured, decoding bool) (policy.Refusal
 }
 
 // finish releases a placement. output is the number of tokens generated, and failed is nil if the attempt succeeded.
-func (f *fleet) finish(p *placement, output int, failed *failure) {
+func (f *fleet) finish(c *call, p *placement, output int, failed *failure) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if failed == nil {
 		f.scheduler.Prefilled(f.now(), p.ticket, false)
+		f.succeeded(c, p, time.Now())
 	}
 	f.scheduler.Finish(f.now(), p.ticket, output)
 	p.tracked.Close()
@@ -226,21 +258,34 @@ func (f *fleet) finish(p *placement, output int, failed *failure) {
 	}
 }
 
+// succeeded tells a call's state machine that a placement has served it. The caller holds the lock.
+func (f *fleet) succeeded(c *call, p *placement, now time.Time) {
+	decoder := p.decoder.accountable()
+	prefiller := decoder
+	if p.prefiller != nil {
+		prefiller = p.prefiller.accountable()
+	}
+	if struck := c.course.Succeeded(now, decoder, prefiller); struck {
+		for _, e := range f.engines {
+			f.publish(e)
+		}
+	}
+}
+
 // failed passes an attempt's failure to a method of its call's state machine, and has the engines checked for a verdict.
-func (f *fleet) failed(a *attempt, cause *failure, record func(time.Time, *failover.Attempt, failover.Failure)) {
+func (f *fleet) failed(a *attempt, cause *failure, course *failover.Request, record recordFailure) {
 	d := a.describeFailure(cause)
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	record(time.Now(), a.tracked, d)
-	for _, r := range []*rank{a.prefiller, a.decoder} {
-		if r == nil {
-			continue
+	record(course, time.Now(), a.tracked, d)
+	cautious := course.Cautious(true) // its next attempt waits until instances have passed a check
+	for _, e := range f.engines {
+		if involved := e == a.decoder.engine || a.prefiller != nil && e == a.prefiller.engine; involved || cautious {
+			f.publish(e)
+			e.checkSoon()
 		}
-		// An engine can stay healthy while one of its ranks is dead.
-		if r.siblings > 1 && d.Cause.Strikes() && cause.culprit == r.engine {
-			r.suspectUntil = time.Now().Add(liveness.SuspectTime)
-		}
-		f.publish(r.engine)
-		r.engine.checkSoon()
 	}
 }
+
+// recordFailure is failover.Request.Fail or Stay.
+type recordFailure func(*failover.Request, time.Time, *failover.Attempt, failover.Failure)

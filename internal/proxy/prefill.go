@@ -11,9 +11,9 @@ import (
 
 // startPrefill sends SGLang's prefill leg in the background.
 func (a *attempt) startPrefill(body []byte) {
-	a.leg = make(chan struct{})
+	a.legs.ended = make(chan struct{})
 	go func() {
-		defer close(a.leg)
+		defer close(a.legs.ended)
 		memory := a.proxy.bodyAllowance()
 		defer memory.release()
 		if _, f := a.prefill(a.ctx, body, &memory); f != nil {
@@ -25,7 +25,7 @@ func (a *attempt) startPrefill(body []byte) {
 // awaitPrefill gives the prefiller of a finished request time to end its answer.
 func (a *attempt) awaitPrefill() {
 	select {
-	case <-a.leg:
+	case <-a.legs.ended:
 	case <-a.ctx.Done():
 	case <-time.After(prefillGrace):
 	}
@@ -60,15 +60,15 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	if reused := a.api.cachedTokens(usage); reused.Type == gjson.Number {
 		a.proxy.decisions.edit(func() { a.explained.Reused = new(reused.Int()) })
 	}
-	a.mu.Lock()
-	a.prefillDone, a.prefilledAt, a.usage = true, time.Now(), usage
+	a.legs.mu.Lock()
+	a.legs.prefillDone, a.legs.prefilledAt, a.legs.usage = true, time.Now(), usage
 	running := a.ctx.Err() == nil
-	if running && !a.committed && a.request.stream {
-		a.waiting.set(a.prefilledAt)
-	} else if !a.committed {
-		a.waiting.clear()
+	if running && !a.legs.committed && a.request.stream {
+		a.watch.waiting.set(a.legs.prefilledAt)
+	} else if !a.legs.committed {
+		a.watch.waiting.clear()
 	}
-	a.mu.Unlock()
+	a.legs.mu.Unlock()
 	refusal, wait := a.proxy.fleet.prefilled(a.placement, true, running && !a.request.stream)
 	if refusal != "" && running && !a.continues {
 		return answer, a.refuse(refusal, wait)
@@ -82,18 +82,18 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 // health check.
 func (a *attempt) prefillerLost() {
 	end, _ := errors.AsType[*runEnd](context.Cause(a.prefiller.life))
-	a.mu.Lock()
-	defer a.mu.Unlock()
+	a.legs.mu.Lock()
+	defer a.legs.mu.Unlock()
 	switch {
-	case a.committed || a.ctx.Err() != nil:
-	case a.prefillDone && a.proxy.cfg.Protocol == SGLang:
-	case !a.prefillDone || a.request.stream || end == nil:
+	case a.legs.committed || a.ctx.Err() != nil:
+	case a.legs.prefillDone && a.proxy.cfg.Protocol == SGLang:
+	case !a.legs.prefillDone || a.request.stream || end == nil:
 		a.cancel(lost(a.prefiller))
-	case end.lastSeen.After(a.prefilledAt):
+	case end.lastSeen.After(a.legs.prefilledAt):
 	case end.replaced: // the decoder was given the old run's engine id, and the new run may have answered
 		a.cancel(lost(a.prefiller))
 	default: // the decoder may or may not have the blocks
-		a.waiting.set(time.Now())
+		a.watch.waiting.set(time.Now())
 	}
 }
 
@@ -108,10 +108,10 @@ func (a *attempt) correctUsage(object []byte) []byte {
 		return object
 	}
 	// NIXL's transfer parameters may have given the decoder the right count, so keep the decoder's.
-	if protocol == NIXL && a.api.cachedTokens(a.usage).Type != gjson.Number {
+	if protocol == NIXL && a.api.cachedTokens(a.legs.usage).Type != gjson.Number {
 		return object
 	}
-	return a.api.withCacheOf(object, a.usage)
+	return a.api.withCacheOf(object, a.legs.usage)
 }
 
 // correctStreamUsage applies correctUsage to each of the complete events in chunk.

@@ -96,7 +96,7 @@ func checkAbortByID(t *testing.T, status int, body string) {
 	r.until(func() bool { return len(d.requests()) == 1 })
 	leave()
 	require.NoError(t, <-closed)
-	require.Equal(t, "cmpl-id-0", d.requests()[1].body.Get("request_ids.0").Str)
+	require.Equal(t, "cmpl-"+d.requests()[0].header.Get(requestIDHeader)+"-0", d.requests()[1].body.Get("request_ids.0").Str)
 	require.NoError(t, r.proxy.Wait(t.Context()))
 	r.until(func() bool { return r.get("/decisions/id").Get("status").Int() != 0 })
 	decision := r.get("/decisions/id")

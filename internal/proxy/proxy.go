@@ -56,7 +56,7 @@ type Config struct {
 	MaxCrashes    int           // a request is given up after this many instances died or hung on it; 0 for no limit
 	CrashWindow   time.Duration // an attempt that breaks this soon after its first token counts so, even if the instance lives
 	Timeout       time.Duration // the limit for a whole request
-	StallTimeout  time.Duration // the limit for a prefill, and for each gap in a stream
+	StallTimeout  time.Duration // the limit for an engine without steps, and for a wait for KV blocks
 	ClientTimeout time.Duration // the limit for a client to send its request, and to accept each part of the answer
 	KeepAlive     time.Duration // a stream's client gets a comment after this much silence
 	ProbeInterval time.Duration // the time between health checks; the sources are looked up half as often
@@ -73,7 +73,10 @@ type Config struct {
 	EngineKey   *Secret[Keys]             // if set, it replaces APIKey
 	Tracer      trace.Tracer              // if set, requests have spans
 
+	PassRoutes []Route // these reach the engines too, besides the known routes for clients
+
 	APIKey     string // sent to engines, unless a client's key is passed on
+	PrivateKey bool   // the engines' key is not sent for a client that the proxy has not authenticated
 	AdminToken string // required by the admin routes
 	AdminOpen  bool   // without a token, the admin routes are open
 	Log        *slog.Logger
@@ -89,8 +92,12 @@ func Defaults() Config {
 }
 
 func (c *Config) requestLimits() failover.Limits {
-	return failover.Limits{Retries: c.Retries, MaxCrashes: c.MaxCrashes, CrashWindow: c.CrashWindow, Stall: c.StallTimeout}
+	return failover.Limits{Retries: c.Retries, MaxCrashes: c.MaxCrashes, CrashWindow: c.CrashWindow, Stall: c.StallTimeout,
+		Silence: c.silence()}
 }
+
+// silence returns the time after which a stream without heartbeats has lost its host. Health checks take as long.
+func (c *Config) silence() time.Duration { return min(3*c.ProbeTimeout, c.StallTimeout) }
 
 // Proxy is the http.Handler that serves the clients' routes and the admin routes.
 type Proxy struct {
@@ -156,13 +163,9 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.ContentLength != 0 {
 		_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(p.cfg.ClientTimeout))
 	}
-	p.allowWrite(w)
-	p.mux.ServeHTTP(w, r)
-}
-
-// allowWrite gives the client time to accept what is written next.
-func (p *Proxy) allowWrite(w http.ResponseWriter) {
-	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(p.cfg.ClientTimeout))
+	timed := newTimedWriter(w, p.cfg.ClientTimeout)
+	defer timed.end()
+	p.mux.ServeHTTP(timed, r)
 }
 
 // Server returns an HTTP server for the proxy. Its Shutdown makes /readyz fail.

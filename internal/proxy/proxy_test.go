@@ -78,13 +78,15 @@ func TestDataParallelRanks(t *testing.T) {
 
 func TestHeadersPassThrough(t *testing.T) {
 	r := start(t, func(c *Config) { c.APIKey = "ours" }, P, D)
-	a := r.post(streamed, "Authorization", "Bearer theirs", "Traceparent", "t", requestIDHeader, "a/b", "Connection", "X-Hop", "X-Hop", "1")
+	hop := either(*overHTTP2, nil, []string{"Connection", "X-Hop", "X-Hop", "1"}) // HTTP/2 has no such headers
+	a := r.post(streamed, append(hop, "Authorization", "Bearer theirs", "Traceparent", "t", requestIDHeader, "a/b")...)
 	r.served(a)
 	require.Equal(t, "a/b", a.Header.Get(requestIDHeader))
 	r.served(r.post(whole))
 	for _, e := range r.engines {
 		h := e.requests()[0].header
-		require.Equal(t, []string{"Bearer theirs", "t", "a/b", ""}, []string{h.Get("Authorization"), h.Get("Traceparent"), h.Get(requestIDHeader), h.Get("X-Hop")})
+		require.Equal(t, []string{"Bearer theirs", "t", ""}, []string{h.Get("Authorization"), h.Get("Traceparent"), h.Get("X-Hop")})
+		require.Regexp(t, `^\w+-a/b$`, h.Get(requestIDHeader))
 		require.Equal(t, "Bearer ours", e.requests()[1].header.Get("Authorization"))
 	}
 	r.engines[1].fail(answer(200, "application/json", `{"choices":[]}`))

@@ -38,19 +38,26 @@ func isGone(err error) bool {
 // The errors that get returns for particular HTTP statuses.
 var (
 	errStatus      = errors.New("status")
-	errKey         = fmt.Errorf("%w 401: give the instance's API key with --engine-key-file", errStatus)
+	errKey         = fmt.Errorf("%w 401: %s", errStatus, keyAdvice)
 	errNoRoute     = fmt.Errorf("%w 404", errStatus)
 	errUnavailable = fmt.Errorf("%w 503", errStatus)
 
 	statusErrors = map[int]error{http.StatusUnauthorized: errKey, http.StatusNotFound: errNoRoute, http.StatusServiceUnavailable: errUnavailable}
 )
 
-func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, error) {
-	body, _, err := f.getWithHeader(ctx, url, withKey, f.cfg.ProbeTimeout)
+// get asks an engine for a path, with the proxy's own key.
+func (f *fleet) get(ctx context.Context, e *engine, path string) ([]byte, error) {
+	body, _, err := f.getURL(ctx, e.URL+path, f.keyOf(e), f.cfg.ProbeTimeout)
 	return body, err
 }
 
-func (f *fleet) getWithHeader(ctx context.Context, url string, withKey bool, limit time.Duration) ([]byte, http.Header, error) {
+// getWithoutKey is get for a route that needs no key, or to find out whether it does.
+func (f *fleet) getWithoutKey(ctx context.Context, url string) ([]byte, error) {
+	body, _, err := f.getURL(ctx, url, "", f.cfg.ProbeTimeout)
+	return body, err
+}
+
+func (f *fleet) getURL(ctx context.Context, url, key string, limit time.Duration) ([]byte, http.Header, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	late := time.AfterFunc(time.Hour, func() { cancel(errLate) }) // the transport has its own limits for connecting
@@ -61,7 +68,7 @@ func (f *fleet) getWithHeader(ctx context.Context, url string, withKey bool, lim
 		return nil, nil, err
 	}
 	request.Header.Set(resume.ReportHeader, "1")
-	if key := f.cfg.engineKey(); withKey && key != "" {
+	if key != "" {
 		request.Header.Set("Authorization", "Bearer "+key)
 	}
 	response, err := f.transport.RoundTrip(request)
@@ -83,13 +90,13 @@ func (f *fleet) getWithHeader(ctx context.Context, url string, withKey bool, lim
 }
 
 // post sends JSON with the proxy's own key.
-func (f *fleet) post(ctx context.Context, url string, body []byte) (*http.Response, error) {
-	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
+func (f *fleet) post(ctx context.Context, e *engine, path string, body []byte) (*http.Response, error) {
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, e.URL+path, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
 	request.Header.Set("Content-Type", "application/json")
-	if key := f.cfg.engineKey(); key != "" {
+	if key := f.keyOf(e); key != "" {
 		request.Header.Set("Authorization", "Bearer "+key)
 	}
 	return f.transport.RoundTrip(request)
@@ -102,14 +109,14 @@ func (f *fleet) probe(ctx context.Context, e *engine) (identity []string, header
 		err = f.reach(ctx, e.URL)
 		return []string{""}, either(err == nil, assumedPlugin, nil), err
 	}
-	_, header, err = f.getWithHeader(ctx, e.URL+"/health", true, f.cfg.ProbeTimeout)
+	_, header, err = f.getURL(ctx, e.URL+"/health", f.keyOf(e), f.cfg.ProbeTimeout)
 	if err != nil {
 		return nil, nil, err
 	}
 	if e.role != policy.Prefill || f.cfg.Protocol != Mooncake {
 		return []string{""}, header, nil
 	}
-	body, err := f.get(ctx, e.bootstrapURL()+"/query", false)
+	body, err := f.getWithoutKey(ctx, e.bootstrapURL()+"/query")
 	if err != nil {
 		return nil, nil, fmt.Errorf("no Mooncake bootstrap server (check the bootstrap port and --protocol): %w", err)
 	}
@@ -134,7 +141,7 @@ func (w *watcher) askToken(ctx context.Context, model string) liveness.Probe {
 	ctx, cancel := context.WithTimeout(ctx, max(f.cfg.StallTimeout, f.cfg.ProbeTimeout))
 	defer cancel()
 	body := `{"prompt":[1],"max_tokens":1,"temperature":0` + either(model == "", "", `,"model":`+quote(model)) + "}"
-	response, err := f.post(ctx, e.URL+completionsAPI.path, []byte(body))
+	response, err := f.post(ctx, e, completionsAPI.path, []byte(body))
 	if err != nil {
 		return liveness.Failed
 	}
@@ -143,8 +150,8 @@ func (w *watcher) askToken(ctx context.Context, model string) liveness.Probe {
 	switch status := response.StatusCode; {
 	case rejects(status):
 		if !w.warned.Swap(true) {
-			f.cfg.Log.Warn("an instance rejects the probe of one token, so it may get requests while it is hung; if it has an API key, give that with --engine-key-file",
-				"role", e.role, "url", e.URL, "status", status)
+			f.cfg.Log.Warn("an instance rejects the probe of one token, so it may get requests while it is hung"+
+				either(status == http.StatusUnauthorized, "; "+keyAdvice, ""), "role", e.role, "url", e.URL, "status", status)
 		}
 	case err != nil || status != http.StatusOK || completionsAPI.aborted(answer):
 		return liveness.Failed

@@ -26,14 +26,18 @@ type rank struct {
 	header          string // the value of rankHeader that selects it; empty for none
 	remote          string // Mooncake's transfer parameters that name it
 
-	// Only the fields below change after creation.
-	suspectUntil  time.Time // guarded by the fleet's lock
+	// Only this field changes after creation.
 	refusesAborts atomic.Bool
 }
 
 // target returns the rank as the state machines know it.
 func (r *rank) target() failover.Target {
 	return failover.Target{Instance: r.engine.live, Rank: r.index}
+}
+
+// accountable returns the target against which the rank's errors count.
+func (r *rank) accountable() failover.Target {
+	return either(r.siblings > 1, r.target(), r.engine.whole())
 }
 
 // whole returns the target that stands for all of an engine's ranks.

@@ -12,10 +12,14 @@ import (
 
 // relayState is an attempt's progress through the decoder's stream.
 type relayState struct {
+	body   io.Closer // of the decoder's answer, also if that is no stream
+	server string    // resume.InstanceHeader of the answer
 	answer *http.Response
 	events *eventReader // nil until the decoder has begun a stream
 
 	preamble    []byte // events held back until the first token, so that the request can still be retried elsewhere
+	rewritten   []byte // buffer for the events that rewrite prepares for the client
+	finishes    int    // the choices that have ended; counted only behind a router
 	hidesAborts bool   // the decoder would report an aborted response as complete
 
 	progress              int           // the number of events and token reports so far; comments do not count
@@ -40,8 +44,9 @@ func (a *attempt) openStream(response *http.Response) *failure {
 		return f
 	}
 	memory := a.streamAllowance()
-	a.cleanup = append(a.cleanup, memory.release)
+	a.atEnd(memory.release)
 	a.answer, a.events = response, a.newEventReader(a.decoder, response.Body, &memory)
+	a.events.beats.watch = &a.watch
 	a.hidesAborts = a.continuable && response.Header.Get(resume.Header) == ""
 	if a.drill != nil && !a.warming {
 		return a.drill.watch(a)
@@ -54,18 +59,24 @@ func (a *attempt) relay() (int, *failure) {
 	events := a.events
 	for done := false; !done; done = events.done {
 		began := time.Now()
-		if a.committed {
-			a.waiting.set(began.Add(-a.silence))
+		if a.legs.committed {
+			a.watch.waiting.set(began.Add(-a.silence))
 		}
 		chunk, f := a.nextEvents()
 		now := time.Now()
 		a.silence += now.Sub(began)
 		if f != nil {
-			a.waiting.clear()
+			a.watch.waiting.clear()
 			return 0, f
 		}
 		a.recordProgress(now)
-		if f := a.pass(chunk, now); f != nil {
+		if len(chunk) > 0 {
+			f = a.pass(chunk, now)
+		}
+		if beat := events.beats.latest; f == nil && len(beat) > 0 && !events.done {
+			f = a.passHeartbeat(beat)
+		}
+		if f != nil {
 			return 0, f
 		}
 	}
@@ -104,11 +115,14 @@ func (a *attempt) generated() int {
 func (a *attempt) recordProgress(now time.Time) {
 	if progress := a.events.events + a.events.chunks; progress > a.progress {
 		a.progress, a.silence = progress, 0
-		a.waiting.set(now)
+		a.watch.waiting.set(now)
 	}
 	if steps := a.generated(); steps > a.steps {
 		if a.steps == 0 {
-			a.proxy.fleet.decide(func(now time.Time) { a.course.Generating(now, a.tracked) })
+			a.proxy.fleet.decide(func(now time.Time) {
+				a.tracked.Generating(now)
+				a.proxy.fleet.succeeded(a.call, a.placement, now)
+			})
 		}
 		a.steps = steps
 		a.decoder.engine.progressed.set(now)
@@ -159,11 +173,11 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	case a.preamble != nil:
 		chunk, a.preamble = append(a.preamble, chunk...), nil
 	}
-	opening := !a.committed
+	opening := !a.legs.committed
 	if opening && !a.commit(a.answer) {
 		return a.cause(nil)
 	}
-	a.waiting.clear()
+	a.watch.waiting.clear()
 	if len(chunk) > 0 {
 		if f := a.write(a.correctStreamUsage(chunk)); f != nil {
 			return f

@@ -74,10 +74,10 @@ func TestOuterProxyContinuesStreamsThroughAnInnerOne(t *testing.T) {
 			t.Parallel()
 			inner := startVLLM(t, 2, func(c *Config) { c.Inner = true }, withPlugin)
 			outer := start(t, func(c *Config) {
-				c.Sources[0].Source, c.Retries = discover.Target{URL: inner.url, Host: "127.0.0.1"}, 1
+				c.Sources[0].Source, c.Retries = discover.Target{URL: inner.plain, Host: "127.0.0.1"}, 1
 			}, policy.Plain)
 			outer.until(func() bool { return outer.get("/instances").Get("0.plugin").Bool() })
-			inner.url = outer.url
+			inner.url, inner.client = outer.url, outer.client
 			requireOneStream(t, inner.begin(path, body, 5, cut)(), either(path == chatPath, 2, 1))
 			require.Contains(t, outer.get("/metrics").Raw, `interrupted_streams_total{outcome="continued"} 1`)
 			for after := range pluginBlocks(gjson.Parse(body), path, resume.Record) {

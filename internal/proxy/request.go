@@ -16,26 +16,23 @@ import (
 // maxBatch bounds the prompts of one request, each of which may need transfer parameters.
 const maxBatch = 4096
 
-const byteOrderMark = "\ufeff"
+const maxFields = 1024
 
-// transferField reports whether a field of a request tells an engine where to connect, which rank to use, or what its output
-// has been so far.
-func transferField(name string) bool {
-	switch name {
-	case "kv_transfer_params", "ec_transfer_params", "data_parallel_rank", "routed_dp_rank", "disagg_prefill_dp_rank", resume.Field, resume.OutputField:
-		return true
-	}
-	return strings.HasPrefix(name, "bootstrap_")
-}
+const byteOrderMark = "\ufeff"
 
 // modelNames are the names under which an engine may list a request's model or adapter, the most specific first. SGLang also takes
 // an adapter from lora_path, or from a model of the form BASE:ADAPTER.
 type modelNames [4]string
 
+func namesOf(model, loraPath string) modelNames {
+	base, adapter, _ := strings.Cut(model, ":")
+	return modelNames{loraPath, model, adapter, base}
+}
+
 // field is a member of a JSON object. key and value are JSON text.
 type field struct{ name, key, value string }
 
-// request is a client's JSON body without its transfer parameters. All other values are passed on byte for byte.
+// request is a client's JSON body without its internal fields. All other values are passed on byte for byte.
 type request struct {
 	fields []field
 	api    *api
@@ -53,32 +50,29 @@ type request struct {
 
 func parseRequest(body []byte, a *api) (*request, *failure) {
 	body = bytes.TrimPrefix(body, []byte(byteOrderMark))
-	if !json.Valid(body) { // json.Valid also limits the nesting depth
+	if !validJSON(body) {
 		return nil, fail(http.StatusBadRequest, "invalid_json", "the body is not valid JSON: %v", json.Unmarshal(body, new(struct{})))
 	}
 	object := gjson.ParseBytes(body)
 	if !object.IsObject() {
 		return nil, fail(http.StatusBadRequest, "invalid_json", "the body must be a JSON object")
 	}
-	const maxFields = 1024
 	r := &request{api: a, fields: make([]field, 0, 8)}
 	for key, value := range object.ForEach {
 		if len(r.fields) == maxFields {
 			return nil, fail(http.StatusBadRequest, "invalid_json", "the body has more than %d fields", maxFields)
 		}
-		if key.Str == "vllm_xargs" && value.IsObject() { // vLLM merges these with the transfer parameters
-			value.Raw = withoutTransferFields(value)
+		if holdsFields(key.Str) {
+			value.Raw = withoutInternalFields(value, maxNesting)
 		}
 		if key.Str == resume.Field {
 			r.resumed = value.Raw
 		}
-		if !transferField(key.Str) {
+		if !internalField(key.Str) {
 			r.fields = append(r.fields, field{key.Str, key.Raw, value.Raw})
 		}
 	}
-	model := r.get("model").Str
-	base, adapter, _ := strings.Cut(model, ":")
-	r.names = modelNames{r.get("lora_path").Str, model, adapter, base}
+	r.names = namesOf(r.get("model").Str, r.get("lora_path").Str)
 	r.stream, r.choices = a.generates() && r.get("stream").Bool(), int(max(r.at(a.samples).Int(), 1))
 	for _, path := range a.limit {
 		r.maxTokens = cmp.Or(r.maxTokens, int(max(r.at(path).Int(), 0)))
@@ -103,15 +97,13 @@ func parseRequest(body []byte, a *api) (*request, *failure) {
 	return r, nil
 }
 
-func withoutTransferFields(object gjson.Result) string {
-	b := []byte{'{'}
-	for key, value := range object.ForEach {
-		if !transferField(key.Str) {
-			b = appendMember(b, key.Raw, value.Raw)
-		}
-	}
-	return string(append(b, '}'))
+// validJSON reports whether the engines can parse a body. Python also reads and writes NaN and Infinity, as in a
+// logit_bias that forbids a token. json.Valid limits the nesting depth.
+func validJSON(body []byte) bool {
+	return json.Valid(body) || json.Valid([]byte(pythonNumbers.Replace(string(body))))
 }
+
+var pythonNumbers = strings.NewReplacer("Infinity", "1", "NaN", "1")
 
 func appendMember(b []byte, key, value string) []byte {
 	if len(b) > 1 {

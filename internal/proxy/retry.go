@@ -36,7 +36,7 @@ func (c *call) attempts(ctx context.Context) *failure {
 			if decision.Refusal == policy.NoInstance {
 				p.fleet.decide(func(now time.Time) { step = c.course.Unplaced(now, p.fleet.prospect(c, decision)) })
 			}
-			if step != failover.Wait {
+			if step != failover.Wait && step != failover.Exhausted {
 				return c.unplaced(decision, cmp.Or(refusal, last))
 			}
 		}
@@ -54,7 +54,7 @@ func (c *call) attempts(ctx context.Context) *failure {
 		case <-p.serving.Done():
 			return stopping()
 		case <-ctx.Done():
-			return c.ended(ctx.Err())
+			return p.ended(ctx.Err())
 		}
 	}
 }
@@ -83,9 +83,18 @@ func (c *call) final(f *failure) (bool, *failure) {
 func (c *call) unplaced(d policy.Decision, last *failure) *failure {
 	p := c.proxy
 	p.decisions.edit(func() { c.record.add(&attemptRecord{Decision: d}) })
+	spared := false
+	p.fleet.decide(func(time.Time) { spared = len(p.fleet.spared(c)) > 0 })
 	switch {
-	case last == nil || d.Refusal != policy.NoInstance:
+	case d.Refusal != policy.NoInstance:
 		return c.refuse(d.Refusal, d.RetryAfter)
+	case last == nil && p.refusedOwnKey(c.http.Header):
+		return p.keyRefusal()
+	case last == nil:
+		return c.refuse(d.Refusal, d.RetryAfter)
+	case spared:
+		return fail(http.StatusServiceUnavailable, "last_instance", "two instances have died or hung while they had this "+
+			"request; it may be the cause, so it does not get the last one that works")
 	case !c.course.Waits() || last.refusal:
 		return last
 	case !c.answered():

@@ -3,11 +3,16 @@ package proxy
 import (
 	"bytes"
 	"context"
+	"flag"
+	"fmt"
 	"io"
 	"maps"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"os/exec"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -22,7 +27,35 @@ import (
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) { goleak.VerifyTestMain(bothProtocols{m}) }
+
+var overHTTP2 = flag.Bool("http2", false, "let the rigs' clients use HTTP/2 with TLS, in place of plain HTTP/1.1")
+
+// bothProtocols runs all tests with each protocol. Most of them wait for timeouts, so a second process takes HTTP/2.
+type bothProtocols struct{ *testing.M }
+
+func (m bothProtocols) Run() int {
+	flag.Parse()
+	given := func(name string) string { return flag.Lookup("test." + name).Value.String() }
+	if *overHTTP2 || given("fuzz")+given("bench")+given("list") != "" {
+		return m.M.Run()
+	}
+	var output bytes.Buffer
+	second := exec.Command(os.Args[0], "-http2")
+	for _, name := range []string{"run", "skip", "short", "count", "timeout"} {
+		second.Args = append(second.Args, "-test."+name+"="+given(name))
+	}
+	second.Stdout, second.Stderr = &output, &output
+	err, code := second.Start(), m.M.Run()
+	if err == nil {
+		err = second.Wait()
+	}
+	if err != nil {
+		fmt.Printf("the tests over HTTP/2 have failed; -http2 repeats them: %v\n%s", err, &output)
+		return 1
+	}
+	return code
+}
 
 const (
 	P, D     = policy.Prefill, policy.Decode
@@ -48,12 +81,22 @@ type server struct {
 	pages  map[string]string // answers that replace the engine's, by path
 	header http.Header       // added to every answer
 	vllm   *mockVLLM         // if set, it serves instead of the engine
+
+	upgrade http.HandlerFunc // serves the requests with the header Upgrade
+	guarded string           // if set, the paths with this prefix need one of keys
+	keys    []string
 }
 
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	s.mu.Lock()
+	denied := s.guarded != "" && strings.HasPrefix(r.URL.Path, s.guarded) && !slices.Contains(s.keys, bearer(r.Header))
+	if special := s.upgrade; denied && r.URL.Path != "/health" || special != nil && r.Header["Upgrade"] != nil {
+		s.mu.Unlock()
+		either(denied, answer(http.StatusUnauthorized, jsonType, `{"error":"Unauthorized"}`), special)(w, r)
+		return
+	}
 	vllm, engine, fault, completion := s.vllm, s.engine, s.fault, r.Method != "GET" && !strings.HasSuffix(r.URL.Path, "tokenize")
 	maps.Copy(w.Header(), s.header)
 	page, replaced := s.pages[r.URL.Path]
@@ -104,6 +147,7 @@ type rig struct {
 	t       *testing.T
 	proxy   *Proxy
 	url     string
+	plain   string // the proxy's URL for HTTP/1.1 without TLS
 	client  *http.Client
 	engines []*server
 }
@@ -124,14 +168,25 @@ func start(t *testing.T, change func(*Config), roles ...policy.Role) *rig {
 		change(&cfg)
 	}
 	r.proxy = New(cfg)
-	front := httptest.NewUnstartedServer(nil)
-	front.Config = r.proxy.Server()
-	front.Config.ReadHeaderTimeout = patience // a test's short ClientTimeout is for bodies and answers
-	front.Start()
-	r.url, r.client = front.URL, front.Client()
+	listen := func() *httptest.Server {
+		s := httptest.NewUnstartedServer(nil)
+		s.Config = r.proxy.Server()
+		s.Config.ReadHeaderTimeout = patience // a test's short ClientTimeout is for bodies and answers
+		return s
+	}
+	plain := listen()
+	plain.Start()
+	front := plain
+	if *overHTTP2 {
+		front = listen()
+		front.EnableHTTP2 = true
+		front.StartTLS()
+	}
+	r.url, r.plain, r.client = front.URL, plain.URL, front.Client()
 	r.client.Timeout = patience
 	t.Cleanup(func() {
 		front.Close()
+		plain.Close()
 		r.proxy.Close()
 		require.Empty(t, r.get("/instances").Get("#(requests!=0)#").Array())
 		require.True(t, r.proxy.buffered.TryAcquire(cfg.MaxBuffered) && r.proxy.requests.TryAcquire(cfg.MaxRequests), "all limits are released")

@@ -67,7 +67,7 @@ func (w *watcher) noticeRouter(ctx context.Context, header http.Header) {
 	server, _, _ := strings.Cut(strings.ToLower(header.Get("Server")), "/")
 	known := server == "nginx" || server == "openresty" || strings.HasSuffix(server, "envoy")
 	if server == "" && header.Get(requestIDHeader) != "" { // as with SMG, sglang-router and vllm-router
-		workers, _ := w.fleet.get(ctx, w.engine.URL+"/workers", true)
+		workers, _ := w.fleet.get(ctx, w.engine, "/workers")
 		known = gjson.GetBytes(workers, "workers").IsArray()
 	}
 	if known {
@@ -87,19 +87,27 @@ func (f *failure) fromRouter() bool {
 // connectTime is the time within which routers report a refused connection, after their own retries.
 const connectTime = 2 * time.Second
 
-// routerCause classifies a router's own error. Most routers give the same one for an engine that was dead before, and
-// for one that has died with the request. Only the time tells those apart.
-func routerCause(f *failure, took time.Duration) failover.Cause {
+// routerCause classifies a router's own error. Most routers give the same one for an engine that was dead before, for
+// one that has died with the request, and for their own timeout.
+func routerCause(f *failure, took time.Duration, stage failover.Stage) failover.Cause {
 	unavailable := f.status == http.StatusServiceUnavailable && !f.mentions("reset before headers") // Envoy's words
+	// Once the client's stream has begun, the client does not retry, so the proxy must go on looking for an engine.
+	seeks := stage > failover.Unanswered && took < connectTime
 	switch {
 	case f.header == nil || f.mentions("connection termination"):
 		return failover.Broken
 	case unavailable || f.status < http.StatusInternalServerError:
 		return failover.Overloaded
-	case took < connectTime || f.mentions("connection_failed") || f.mentions("reset reason"):
+	case seeks || f.mentions("connection_failed") || f.mentions("reset reason"):
 		return failover.Unrouted
 	}
-	return failover.Broken
+	return failover.Ambiguous
+}
+
+// mayHaveTimedOut reports whether a router may have cut the attempt's stream for being silent. Heartbeats prevent that.
+func (a *attempt) mayHaveTimedOut(f *failure) bool {
+	cut := a.events != nil && !a.events.beats.begun && (f.body == nil || f.fromRouter())
+	return a.proxy.cfg.Router && cut && a.silence > maxHeartbeat+maxHeartbeat/4
 }
 
 // lacksRecord reports whether a router has rejected a continuation for its record, or the plugin for the lack of one.

@@ -20,8 +20,13 @@ import (
 )
 
 // startRouter starts a proxy before one server, which plays a router and all its engines.
-func startRouter(t *testing.T) (*vllmRig, *server) {
-	r := &vllmRig{rig: start(t, func(c *Config) { c.Router = true }, policy.Plain)}
+func startRouter(t *testing.T, changes ...func(*Config)) (*vllmRig, *server) {
+	r := &vllmRig{rig: start(t, func(c *Config) {
+		c.Router = true
+		for _, change := range changes {
+			change(c)
+		}
+	}, policy.Plain)}
 	m, s := &mockVLLM{dies: r.next}, r.engines[0]
 	withPlugin(m)
 	s.change(func() { s.vllm = m })
@@ -59,11 +64,25 @@ func TestRoutersFailuresConcernOneAttempt(t *testing.T) {
 		router.failTimes(6, failure)
 		requireOneStream(t, rest(), 2)
 	}
-	router.failTimes(3, badGateway)
-	got := r.post(whole)
-	r.refused(got, http.StatusBadGateway, "instance_error")
-	require.Equal(t, "false", got.Header.Get("X-Should-Retry"), "each may have been a crash")
-	r.served(r.post(whole))
+}
+
+// Such an error may follow a crash, so the proxy must not multiply the client's retries. It may also follow a timeout or
+// a short outage, so the proxy must not forbid them.
+func TestRoutersAmbiguousErrorsArePassedOn(t *testing.T) {
+	r, router := startRouter(t)
+	for _, status := range []int{http.StatusBadGateway, http.StatusGatewayTimeout} {
+		for path, body := range map[string]string{completionsAPI.path: whole, chatPath: twoChoices} {
+			before := len(router.requests())
+			router.failTimes(4, answer(status, "text/html", "<h1>Error</h1>"))
+			for range 4 {
+				got := r.do("POST", path, body)
+				r.refused(got, status, "instance_error")
+				require.Empty(t, got.Header.Get("X-Should-Retry"))
+			}
+			require.Len(t, router.requests(), before+4)
+			require.NotContains(t, r.do("POST", path, body).text, `"error"`)
+		}
+	}
 }
 
 func TestRouterThatPassesOnRefusedConnections(t *testing.T) {
@@ -114,16 +133,19 @@ func TestRouterCause(t *testing.T) {
 		status int
 		text   string
 		took   time.Duration
+		stage  failover.Stage
 		want   failover.Cause
 	}{
-		{502, "Bad Gateway", 0, failover.Unrouted},
-		{502, "Bad Gateway", time.Minute, failover.Broken},
-		{500, "call_upstream_connection_failed", time.Minute, failover.Unrouted},
-		{503, "No available workers", time.Minute, failover.Overloaded},
-		{503, envoy + "connection timeout", time.Minute, failover.Unrouted},
-		{503, envoy + "connection termination", 0, failover.Broken},
+		{502, "Bad Gateway", 0, failover.Unanswered, failover.Ambiguous},
+		{502, "Bad Gateway", 0, failover.Stranded, failover.Unrouted},
+		{504, "Gateway Timeout", time.Minute, failover.Unanswered, failover.Ambiguous},
+		{502, "Bad Gateway", time.Minute, failover.Stranded, failover.Ambiguous},
+		{500, "call_upstream_connection_failed", time.Minute, failover.Unanswered, failover.Unrouted},
+		{503, "No available workers", time.Minute, failover.Unanswered, failover.Overloaded},
+		{503, envoy + "connection timeout", time.Minute, failover.Unanswered, failover.Unrouted},
+		{503, envoy + "connection termination", 0, failover.Unanswered, failover.Broken},
 	} {
-		require.Equal(t, c.want, routerCause(&failure{status: c.status, text: c.text, header: http.Header{}}, c.took), c)
+		require.Equal(t, c.want, routerCause(&failure{status: c.status, text: c.text, header: http.Header{}}, c.took, c.stage), c)
 	}
 }
 

@@ -3,6 +3,7 @@ package proxy
 import (
 	"encoding/json"
 	"net/http"
+	"net/url"
 	"strings"
 
 	"github.com/serry-project/serry/internal/observe/adminguard"
@@ -16,21 +17,19 @@ func (p *Proxy) routes() {
 			p.writeFailure(w, r, fail(http.StatusMethodNotAllowed, "method_not_allowed", "use %s for this path", method))
 		})
 	}
-	var served []string
 	forClients := func(method, path string, handler http.HandlerFunc) {
 		handle(method, path, p.withKey(handler))
-		p.mux.Handle("OPTIONS "+path, p.limited(p.preflight))
-		if !strings.Contains(path, "{") {
-			served = append(served, path)
-		}
+		p.mux.Handle("OPTIONS "+path, p.passing(openRoute))
 	}
 	for _, a := range apis {
-		forClients("POST", a.path, func(w http.ResponseWriter, r *http.Request) { _ = p.serve(a, w, r, nil) })
+		serve := func(w http.ResponseWriter, r *http.Request) { _ = p.serve(a, w, r, nil) }
+		forClients("POST", a.path, serve)
+		if a == generateAPI { // SGLang takes both methods
+			p.mux.Handle("PUT "+a.path, p.withKey(serve))
+		}
 	}
 	forClients("GET", "/v1/models", p.limited(p.models))
 	forClients("GET", "/v1/models/{name...}", p.limited(p.models))
-	forClients("GET", "/v1/responses/{id}", p.limited(p.storedResponse))
-	forClients("POST", "/v1/responses/{id}/cancel", p.limited(p.storedResponse))
 	for _, path := range []string{"/server_info", "/get_server_info", "/model_info", "/get_model_info"} {
 		handle("GET", path, p.withKey(p.limited(p.serverInfo)))
 	}
@@ -45,9 +44,31 @@ func (p *Proxy) routes() {
 	handle("POST", "/instances/resume", p.admin(p.drain))
 	handle("POST", "/instances/drill", p.admin(p.drill))
 	handle("GET", "/decisions/{id...}", p.admin(p.explain))
-	p.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		p.writeFailure(w, r, fail(http.StatusNotFound, "not_found", "unknown path: this proxy serves %s", strings.Join(served, ", ")))
-	})
+	p.mux.HandleFunc("/", p.otherRoute)
+}
+
+// otherRoute answers a request for a path that the proxy does not serve itself.
+func (p *Proxy) otherRoute(w http.ResponseWriter, r *http.Request) {
+	kind := classifyRoute(r.URL.Path, p.cfg.PassRoutes)
+	trimmed, slash := strings.CutSuffix(r.URL.Path, "/")
+	switch {
+	case kind != closedRoute && r.Method == http.MethodOptions: // a browser sends no key with a preflight
+		p.passing(openRoute)(w, r)
+	case kind != closedRoute:
+		p.withKey(p.passing(kind))(w, r)
+	case slash && (p.Serves(trimmed) || classifyRoute(trimmed, p.cfg.PassRoutes) != closedRoute): // as the engines do
+		target := url.URL{Path: trimmed, RawQuery: r.URL.RawQuery}
+		http.Redirect(w, r, target.String(), http.StatusTemporaryRedirect)
+	default:
+		p.writeFailure(w, r, fail(http.StatusNotFound, "not_found", "this path is not one of the engines' known routes "+
+			"for clients, such as %s; the proxy's operator can open it with --pass-route", chatPath))
+	}
+}
+
+// Serves reports whether the proxy answers a path itself, so that Config.PassRoutes has no effect on it.
+func (p *Proxy) Serves(path string) bool {
+	_, pattern := p.mux.Handler(&http.Request{Method: http.MethodPost, URL: &url.URL{Path: path}})
+	return path != "" && pattern != "/" && pattern != ""
 }
 
 // limited returns a handler whose requests count towards MaxRequests.
@@ -58,7 +79,7 @@ func (p *Proxy) limited(answer func(http.ResponseWriter, *http.Request) *failure
 			return
 		}
 		defer p.requests.Release(1)
-		if f := p.blameOwnKey(answer(w, r)); f != nil {
+		if f := answer(w, r); f != nil {
 			p.writeFailure(w, r, f)
 		}
 	}

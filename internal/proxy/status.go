@@ -58,6 +58,8 @@ func (f *fleet) status() []InstanceStatus {
 		}
 		if e.problem != nil {
 			s.Problem = e.problem.Error()
+		} else if e.refusesKey && f.cfg.usesOwnKey(nil) {
+			s.Problem = errKeyRefused.Error()
 		}
 		if len(e.ranks) == 0 {
 			all = append(all, s)

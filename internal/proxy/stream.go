@@ -3,10 +3,10 @@ package proxy
 import (
 	"bytes"
 	"cmp"
-	"encoding/json"
 	"io"
 	"net/http"
 	"slices"
+	"time"
 
 	"github.com/tidwall/gjson"
 
@@ -21,12 +21,15 @@ type eventReader struct {
 	body   io.Reader
 	memory *allowance
 	limit  int64
+	tag    []byte // attemptID.tag
+	beats  heartbeats
 
-	buffer   []byte
-	whole    int // the length of the complete events at the start of buffer
-	checked  int // the length of the complete lines at the start of buffer
-	searched int // how much of buffer has been searched for line ends
-	err      error
+	buffer     []byte
+	whole      int // the length of the complete events at the start of buffer
+	checked    int // the length of the complete lines at the start of buffer
+	searched   int // how much of buffer has been searched for line ends
+	unfiltered int // the end of the last heartbeat in buffer
+	err        error
 
 	events   int      // the number of data events, not counting [DONE] and the preamble
 	chunks   int      // the number of the plugin's token reports, whose tokens may have no events yet
@@ -41,11 +44,14 @@ type eventReader struct {
 }
 
 func (a *attempt) newEventReader(from *rank, body io.Reader, memory *allowance) *eventReader {
-	return &eventReader{api: a.api, from: from.engine, body: body, memory: memory, limit: a.proxy.cfg.MaxBody}
+	limit := a.proxy.cfg.MaxBody
+	return &eventReader{api: a.api, from: from.engine, body: body, memory: memory, limit: limit, tag: a.engineID.tag}
 }
 
-// next returns one or more complete events, which are valid until the next call.
+// next returns the next complete events, which are valid until the next call. They have neither heartbeats nor the
+// attempt's tag, so they may be empty.
 func (r *eventReader) next() ([]byte, *failure) {
+	r.beats.latest = r.beats.latest[:0]
 	r.buffer = r.memory.shrink(r.buffer[:copy(r.buffer, r.buffer[r.whole:])])
 	r.whole, r.checked, r.searched = 0, r.checked-r.whole, r.searched-r.whole
 	for r.whole == 0 {
@@ -62,14 +68,27 @@ func (r *eventReader) next() ([]byte, *failure) {
 		if r.err != nil {
 			return nil, readFailure(r.from, r.err)
 		}
-		var n int
-		n, r.err = r.body.Read(r.buffer[len(r.buffer):cap(r.buffer)])
-		r.buffer = r.buffer[:len(r.buffer)+n]
+		r.fill()
 		if f := r.scan(); f != nil {
 			return nil, f
 		}
 	}
-	return r.buffer[:r.whole], nil
+	events := r.buffer[:r.whole]
+	if r.unfiltered > 0 {
+		events, r.unfiltered = withoutHeartbeats(events), max(r.unfiltered-r.whole, 0)
+	}
+	return withoutTag(events, r.tag), nil
+}
+
+// fill reads more of the body.
+func (r *eventReader) fill() {
+	if r.beats.begun {
+		r.beats.watch.listening.set(time.Now())
+		defer r.beats.watch.listening.clear()
+	}
+	var n int
+	n, r.err = r.body.Read(r.buffer[len(r.buffer):cap(r.buffer)])
+	r.buffer = r.buffer[:len(r.buffer)+n]
 }
 
 func (r *eventReader) scan() *failure {
@@ -91,6 +110,9 @@ func (r *eventReader) scan() *failure {
 		case "":
 			if bytes.HasPrefix(line, []byte(resume.ChunkNote)) {
 				r.chunks++
+			} else if bytes.HasPrefix(line, []byte(resume.HeartbeatNote)) {
+				r.unfiltered = r.checked
+				r.beats.read(line)
 			} else if reason, ok := bytes.CutPrefix(line, []byte(resume.RefusedNote)); ok {
 				r.refusal = resume.Refusal(reason)
 			} else if string(line) == resume.MixedNote { // it outranks the engine's error that follows, which may be a 4xx
@@ -123,9 +145,9 @@ func (r *eventReader) data(value []byte) *failure {
 	}
 	switch {
 	case kind == "error" || bytes.Contains(value, []byte(`"error"`)) && gjson.GetBytes(value, "error").IsObject():
-		r.reported, r.ending = cmp.Or(r.reported, streamedError(r.from, value)), r.ending || r.api.last != nil
+		r.reported, r.ending = cmp.Or(r.reported, r.streamedError(value)), r.ending || r.api.last != nil
 	case kind == "response.failed":
-		r.reported = cmp.Or(r.reported, streamedError(r.from, []byte(`{"error":`+cmp.Or(gjson.GetBytes(value, "response.error").Raw, "null")+"}")))
+		r.reported = cmp.Or(r.reported, r.streamedError([]byte(`{"error":`+cmp.Or(gjson.GetBytes(value, "response.error").Raw, "null")+"}")))
 	case !preamble(kind):
 		r.events++
 		r.usage = cmp.Or(r.api.outputTokens(value), r.usage)
@@ -137,7 +159,7 @@ func (r *eventReader) data(value []byte) *failure {
 var transientErrors = []string{"instance_error", "invalid_response", "overloaded", "overloaded_error", "rate_limit_error"}
 
 // streamedError converts an error event into the failure that an HTTP error response with the same status would give.
-func streamedError(e *engine, event json.RawMessage) *failure {
+func (r *eventReader) streamedError(event []byte) *failure {
 	status := int(gjson.GetBytes(event, "error.code").Int())
 	internal := status == http.StatusInternalServerError
 	if status < 400 || status > 599 { // responses and messages give no status, nor does an inner proxy for its own errors
@@ -146,8 +168,11 @@ func streamedError(e *engine, event json.RawMessage) *failure {
 		kind := gjson.GetBytes(event, "error.type").Str
 		status = either(kind == "invalid_request_error" || kind == "BadRequestError", http.StatusBadRequest, http.StatusBadGateway)
 	}
-	f := blame(e, status, "instance_error", "reported an error in its stream", nil)
-	f.body, f.internal = bytes.Clone(event), internal
+	f := blame(r.from, status, "instance_error", "reported an error in its stream", nil)
+	f.body, f.internal = withoutTag(bytes.Clone(event), r.tag), internal
+	if answer := gjson.GetBytes(f.body, "serry_answer"); answer.IsObject() {
+		f.answer = []byte(answer.Raw)
+	}
 	if status < 500 {
 		f.culprit = nil
 	}

@@ -38,7 +38,7 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 	}
 	due := s.checks%surveyChecks == 0
 	s.checks++
-	if due {
+	if due || e.keys.unsettled(f.cfg.engineKeys()) {
 		f.readModels(ctx, e)
 	}
 	sglang := f.isSGLang(e)
@@ -47,7 +47,7 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 	}
 	// /server_info waits for SGLang's scheduler, so it is requested only until it has answered.
 	if sglang && (fresh || due && s.numbers == nil) {
-		if info, err := f.get(ctx, e.URL+"/server_info", true); err == nil {
+		if info, err := f.get(ctx, e, "/server_info"); err == nil {
 			s.numbers = upTo(load.SGLangRanks(info))
 			f.noteFrontEnd(e, bytes.Contains(info, []byte(`"rust_mm_transport"`)), "its streams end with it")
 		}
@@ -58,15 +58,14 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 	defer func() { s.noLoad = s.load == nil }()
 	s.own = f.ownRequests(e)
 	if sglang {
-		body, _ := f.get(ctx, e.URL+"/v1/loads?include=core", true)
-		s.load = load.SGLang(body)
+		s.load = load.SGLang(f.readLoads(ctx, e))
 		if n := len(s.load); n > 0 && s.load[n-1].Number >= len(s.numbers) {
 			s.numbers = upTo(s.load[n-1].Number + 1)
 		}
 		return
 	}
 	requested := time.Now()
-	body, _ := f.get(ctx, e.URL+"/metrics", true)
+	body, _ := f.get(ctx, e, "/metrics")
 	f.recordCounters(e, requested, body)
 	s.load = load.VLLM(body)
 	if s.load != nil {
@@ -75,6 +74,16 @@ func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
 			s.numbers[i] = r.Number
 		}
 	}
+}
+
+// readLoads returns SGLang's /v1/loads, and notes whether that shows progress.
+func (f *fleet) readLoads(ctx context.Context, e *engine) []byte {
+	body, _ := f.get(ctx, e, "/v1/loads?include=core,disagg")
+	used, known := load.SGLangUsed(body)
+	if known && e.usedTokens.Swap(used) != used {
+		e.progressed.set(time.Now())
+	}
+	return body
 }
 
 func (f *fleet) isSGLang(e *engine) bool { return f.cfg.Protocol == SGLang || e.sglang.Load() }
@@ -119,7 +128,7 @@ func (f *fleet) noteFrontEnd(e *engine, rust bool, loss string) {
 
 // readModels learns an engine's models and adapters, and whether it is SGLang or vLLM.
 func (f *fleet) readModels(ctx context.Context, e *engine) {
-	body, err := f.get(ctx, e.URL+"/v1/models", true)
+	body, err := f.getModels(ctx, e)
 	owner := gjson.GetBytes(body, "data.0.owned_by").Str
 	vllm := owner == "vllm" || owner == rustVLLM
 	if vllm {
@@ -127,7 +136,7 @@ func (f *fleet) readModels(ctx context.Context, e *engine) {
 	}
 	decodes := e.role == policy.Plain || e.role == policy.Decode && f.cfg.Protocol != SGLang
 	if err != nil && f.cfg.Protocol != SGLang { // the list may need a key that only clients have; vLLM's /version does not
-		version, _ := f.get(ctx, e.URL+"/version", false)
+		version, _ := f.getWithoutKey(ctx, e.URL+"/version")
 		vllm = gjson.GetBytes(version, "version").Type == gjson.String
 	}
 	var models, adapters []string
@@ -140,11 +149,9 @@ func (f *fleet) readModels(ctx context.Context, e *engine) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	refused := errors.Is(err, errKey)
-	if refused && !e.refusesKey {
-		f.cfg.Log.Warn("cannot read an instance's models, so it may get requests for any model", "role", e.role, "error", err)
+	if err == nil || errors.Is(err, errKey) {
+		f.noteKey(e, err)
 	}
-	e.refusesKey = refused
 	if err == nil {
 		e.offer.Models, e.offer.Adapters = models, adapters
 		e.maxLength = int(gjson.GetBytes(body, "data.0.max_model_len").Int())

@@ -63,7 +63,7 @@ func (c *call) checkTokens(kind promptKind, at *rank, local []int32) {
 		return
 	}
 	local = slices.Clone(local)
-	header := p.engineHeader(c.http.Header, c.id)
+	header := p.engineHeader(at.engine, c.http.Header, c.id)
 	c.holders.Add(1)
 	go func() {
 		defer c.release()

@@ -56,7 +56,7 @@ func (c *call) describe(ctx context.Context) (policy.Request, string) {
 	}
 	if tokens == nil && tokenizable && engine != nil && (mode == Engine || mode == Auto && (source.fed || p.cfg.Tokenizer != nil)) {
 		var err error
-		if tokens, err = c.tokenizeAt(ctx, engine, p.engineHeader(c.http.Header, c.id)); err == nil {
+		if tokens, err = c.tokenizeAt(ctx, engine, p.engineHeader(engine.engine, c.http.Header, c.id)); err == nil {
 			method = "engine"
 		} else {
 			method = "text, because " + engine.engine.URL + "/tokenize failed: " + err.Error()

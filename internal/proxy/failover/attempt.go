@@ -1,7 +1,6 @@
 package failover
 
 import (
-	"slices"
 	"time"
 
 	"github.com/serry-project/serry/internal/proxy/liveness"
@@ -21,15 +20,15 @@ const (
 // Attempt is one try at serving a request. The driver must close it.
 type Attempt struct {
 	LessRoom bool // the instance may take the stream although it might not finish it
+	Joint    bool // the prefiller answers only when the decoder has the KV blocks; the driver sets it
 
 	Purpose            Purpose
 	Decoder, Prefiller *liveness.Instance // Prefiller is nil if the decoder does both phases
 
-	stall                    time.Duration
-	sent                     time.Time
+	clock
+	generated                time.Time // when it got its first token
 	decoderRun, prefillerRun int
 	phase                    phase
-	generated                bool // it has got a token
 }
 
 // phase is how far an attempt has come.
@@ -45,7 +44,7 @@ const (
 // Send records a new attempt. prefiller may be nil.
 func (r *Request) Send(now time.Time, purpose Purpose, decoder, prefiller *liveness.Instance) *Attempt {
 	a := &Attempt{LessRoom: r.settlesFor(decoder), Purpose: purpose, Decoder: decoder, Prefiller: prefiller}
-	a.stall, a.sent, a.decoderRun, a.phase = r.Stall, now, decoder.Run(), queued
+	a.clock, a.decoderRun, a.phase = r.newClock(now), decoder.Run(), queued
 	decoder.Sent++
 	decoder.Open++
 	r.charges.place(decoder)
@@ -57,27 +56,37 @@ func (r *Request) Send(now time.Time, purpose Purpose, decoder, prefiller *liven
 	return a
 }
 
-// Prefilled records that the attempt no longer waits for its prefiller.
+// Prefilled records that the prefiller has answered.
 func (a *Attempt) Prefilled() {
 	if a.phase == prefilling {
 		a.phase = queued
 		a.Prefiller.Open--
+		a.admit(a.Prefiller)
 	}
 }
 
 // Generating records the first new token of a streamed attempt.
-func (r *Request) Generating(now time.Time, a *Attempt) {
+func (a *Attempt) Generating(now time.Time) {
 	a.Prefilled()
 	if a.phase == queued {
-		a.phase, a.generated = streaming, true
+		a.phase, a.generated = streaming, now
 		a.Decoder.Streaming++
-		r.errors.overcome(now)
+		a.admit(a.Decoder)
+	}
+}
+
+// admit records that the attempt has come through a queue. Only new requests wait their turn there.
+func (a *Attempt) admit(in *liveness.Instance) {
+	if a.Purpose == Start {
+		in.Admitted = liveness.Latest(in.Admitted, a.sent)
 	}
 }
 
 // Close records the end of the attempt.
 func (a *Attempt) Close() {
-	a.Prefilled()
+	if a.phase == prefilling {
+		a.Prefiller.Open--
+	}
 	if a.phase == streaming {
 		a.Decoder.Streaming--
 	}
@@ -85,33 +94,6 @@ func (a *Attempt) Close() {
 		a.Decoder.Open--
 	}
 	a.phase = closed
-}
-
-// Patience returns how much longer an attempt may wait that has received nothing since the given time. It has stalled unless the
-// result is positive.
-func (a *Attempt) Patience(now, since time.Time) time.Duration {
-	since = liveness.Latest(since, a.Decoder.LastPause(now))
-	if a.Prefiller != nil && a.phase < streaming {
-		since = liveness.Latest(since, a.Prefiller.LastPause(now))
-	}
-	if a.Purpose == Continue && a.phase < streaming {
-		since = liveness.Latest(since, a.queueMoved())
-	}
-	return a.stall - now.Sub(since)
-}
-
-// queueMoved returns the last step of the engine in whose queue the attempt waits.
-func (a *Attempt) queueMoved() time.Time {
-	switch {
-	case a.Decoder.Router: // its tokens may be those of other engines
-		return time.Time{}
-	case a.Prefiller == nil:
-		return a.Decoder.LastStep()
-	// In a pair only tokens count, because an idle engine that waits for a lost KV transfer reports steps too.
-	case a.phase == prefilling:
-		return liveness.Latest(a.Prefiller.LastToken(), a.Decoder.LastToken())
-	}
-	return a.Decoder.LastToken()
 }
 
 // report asks one of the attempt's instances for a verdict.
@@ -128,8 +110,9 @@ type Cause uint8
 // The causes. From Other on, the engine may have run the request.
 const (
 	Unsent     Cause = iota // the request has not reached the engine
-	Unrouted                // a router has got no answer from an engine, most likely because it could not connect
+	Unrouted                // a router has not reached an engine, perhaps after attempts of its own
 	Overloaded              // status 503 or 429
+	Denied                  // the instance has refused the proxy's own API key
 	TurnedAway              // vLLM's fault tolerance had already paused the engine
 	Refused                 // the instance works, but cannot continue this stream
 	Mismatched              // the prefiller and the decoder had different versions of the weights
@@ -139,18 +122,24 @@ const (
 	Other     // any other error or invalid answer
 	Abandoned // the proxy has given up a move
 	Errored   // status 500 within the stream
+	Ambiguous // a router has ended the attempt, and that can be its own timeout or its engine's death
 	Stalled   // the attempt's Patience has run out
+	Lost      // the heartbeats have stopped
 	Faulted   // vLLM's fault tolerance has aborted the request
 	Broken    // the connection has broken, the engine has said that it is dead, or its run has ended
 )
 
-// Strikes reports whether a failure with this cause counts against its instance at once.
-func (c Cause) Strikes() bool {
-	return !slices.Contains([]Cause{Refused, Mismatched, Drilled, Abandoned, Errored}, c)
+// blameless reports whether a failure with this cause says nothing against its instance.
+func (c Cause) blameless() bool {
+	switch c {
+	case Denied, Refused, Mismatched, Drilled, Abandoned:
+		return true
+	}
+	return false
 }
 
 // AllRanks is the Rank of a failure that concerns a whole instance.
-const AllRanks = -1
+const AllRanks = liveness.AllRanks
 
 // Target is an instance, or one of its data-parallel ranks.
 type Target struct {
@@ -162,6 +151,7 @@ type Target struct {
 type Failure struct {
 	Cause   Cause
 	Targets []Target      // the one that has failed, and then its partner if that may be at fault
+	Rank    int           // the rank of the first target that had the attempt; AllRanks if it has only one
 	Tokens  int           // the tokens of the stream so far
 	Ran     time.Duration // for how long tokens have arrived; without a stream, the attempt's whole time
 	Server  string        // the process behind a router that had the attempt, if it is known and has kept the connection

@@ -1,7 +1,6 @@
 package failover
 
 import (
-	"maps"
 	"slices"
 	"time"
 
@@ -11,8 +10,11 @@ import (
 // charge is an incident of which the request may be the cause.
 type charge struct {
 	*liveness.Incident
-	server   string // Failure.Server
-	presumed bool   // it counts even if the instance survives
+	at        time.Time
+	server    string // Failure.Server
+	prefiller bool   // the instance was the attempt's prefiller
+	presumed  bool   // it counts even if the instance survives
+	doubtful  bool   // it may have been a router's timeout or a queue, so it limits the attempts, and brands no request
 
 	// unproven is when a move was abandoned on an instance that reports no steps. Its checks pass even if the move has hung it.
 	unproven time.Time
@@ -64,6 +66,28 @@ func (all charges) count(pending bool) (crashes int) {
 	return crashes
 }
 
+// doubtful reports whether one of the charges may have been no crash.
+func (all charges) doubtful() bool {
+	return slices.ContainsFunc(all, func(c charge) bool { return c.doubtful })
+}
+
+// presumes reports whether an incident counts as a crash whatever its verdict.
+func (all charges) presumes(i *liveness.Incident) bool {
+	return slices.ContainsFunc(all, func(c charge) bool { return c.Incident == i && c.presumed })
+}
+
+// deaths returns the charges whose instances have died or hung, or may yet turn out to have.
+func (all charges) deaths() charges {
+	var deaths charges
+	for _, c := range all {
+		if open := c.Verdict == liveness.Pending; !c.Instance.Router && (open || c.Verdict == liveness.Crashed) {
+			c.presumed = false
+			deaths = append(deaths, c)
+		}
+	}
+	return deaths
+}
+
 // knows reports whether a server behind a router has counted already. A router may choose a hung one again.
 func (all charges) knows(server string) bool {
 	return server != "" && slices.ContainsFunc(all, func(c charge) bool { return c.presumed && c.server == server })
@@ -97,6 +121,47 @@ func (all charges) crowd(in *liveness.Instance) int {
 	return placed[key]
 }
 
+// LifetimeFactor times MaxCrashes is the limit on a request's crashes in all, including those that were cleared.
+const LifetimeFactor = 3
+
+// clearCharges takes the crashes before an attempt off the count, because the attempt has generated tokens for a long
+// time. A request that had caused them would have caused the next one at once.
+func (r *Request) clearCharges(a *Attempt) {
+	before := r.crashes(false)
+	r.charges = slices.DeleteFunc(r.charges, func(c charge) bool { return !c.at.After(a.sent) })
+	r.Elsewhere = 0
+	r.cleared += max(before-r.crashes(false), 0)
+}
+
+func (r *Request) crashes(pending bool) int { return r.Elsewhere + r.charges.count(pending) }
+
+// atLimit reports whether the request may crash no further instance. If pending is true, it assumes the worst verdicts.
+func (r *Request) atLimit(pending bool) bool {
+	crashes := r.crashes(pending)
+	return r.MaxCrashes > 0 && (crashes >= r.MaxCrashes || r.cleared+crashes >= LifetimeFactor*r.MaxCrashes)
+}
+
+// Crashes returns how many crashes count against the request.
+func (r *Request) Crashes() int { return r.crashes(false) }
+
+// Dangerous reports whether a client must not repeat the failed request, because that would take it beyond MaxCrashes.
+func (r *Request) Dangerous() bool { return r.MaxCrashes > 0 && 2*r.crashes(false)-1 >= r.MaxCrashes }
+
+// Cautious reports whether the request has met two deaths without a long run of tokens between them. If pending is true,
+// it assumes that undecided instances have died.
+func (r *Request) Cautious(pending bool) bool {
+	return r.MaxCrashes > 0 && len(r.charges) >= 2 && r.charges.deaths().count(pending) >= 2
+}
+
+// Spares reports whether a Cautious request must not use an instance, because no other one would be left if it died too.
+// others are the instances of the same role that would outlive it. Only those count that have worked since the last
+// death, because the instances of one host die at about the same time.
+func (r *Request) Spares(in *liveness.Instance, prefiller bool, others []*liveness.Instance) bool {
+	endangered := slices.ContainsFunc(r.charges.deaths(), func(c charge) bool { return c.prefiller == prefiller })
+	works := func(in *liveness.Instance) bool { return in.WorksSince(r.failed) }
+	return endangered && !(works(in) && slices.ContainsFunc(others, works))
+}
+
 // maxStreamErrors ends a stream that gains a token before each of its errors.
 const maxStreamErrors = 8
 
@@ -104,7 +169,6 @@ const maxStreamErrors = 8
 type streamError struct {
 	incidents []*liveness.Incident
 	tokens    int
-	overcome  bool // a later attempt has generated the next token
 }
 
 // streamErrors are a request's stream errors, oldest first.
@@ -127,42 +191,3 @@ func (all streamErrors) own(pending bool) bool {
 	}
 	return atLastToken >= 2 || total >= maxStreamErrors
 }
-
-// overcome counts the errors against their instances, now that the stream has got past them.
-func (all streamErrors) overcome(now time.Time) {
-	for i, e := range all {
-		if !e.overcome {
-			all[i].overcome = true
-			e.incidents[0].Instance.Strike(now)
-		}
-	}
-}
-
-// QuarantineTime is how long a request that has reached MaxCrashes is refused.
-const QuarantineTime = 5 * time.Minute
-
-// Digest identifies a request's route, body and API key.
-type Digest [32]byte
-
-// Quarantine holds the requests that have reached MaxCrashes, because not every client obeys the advice not to retry. The crashes
-// of equal requests do not add up: a rollout sends many, and one death hits them all. The zero value is ready.
-type Quarantine struct {
-	until map[Digest]time.Time
-	last  time.Time
-}
-
-// Add refuses a request from now on.
-func (q *Quarantine) Add(now time.Time, d Digest) {
-	if q.Empty(now) {
-		q.until = map[Digest]time.Time{}
-	}
-	maps.DeleteFunc(q.until, func(_ Digest, until time.Time) bool { return until.Before(now) })
-	q.last = now.Add(QuarantineTime)
-	q.until[d] = q.last
-}
-
-// Empty reports whether no request is refused, so that the driver need not compute a digest.
-func (q *Quarantine) Empty(now time.Time) bool { return !now.Before(q.last) }
-
-// Holds reports whether a request is refused.
-func (q *Quarantine) Holds(now time.Time, d Digest) bool { return now.Before(q.until[d]) }

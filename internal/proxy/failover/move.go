@@ -33,8 +33,11 @@ func (m *move) share() int {
 // Stay or Moved.
 func (r *Request) BeginMove(now time.Time, from *Attempt) bool {
 	m := &r.move
+	if now.Sub(from.generated) >= r.CrashWindow {
+		r.clearCharges(from)
+	}
 	crowded := from.Decoder.Moves+m.share() > MaxMoves
-	if crowded || now.Before(m.notBefore) || r.reaches(r.crashes(true)) {
+	if crowded || now.Before(m.notBefore) || r.atLimit(true) {
 		return false
 	}
 	m.from = from

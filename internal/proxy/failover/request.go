@@ -17,8 +17,9 @@ const (
 type Limits struct {
 	Retries     int
 	MaxCrashes  int           // 0 for no limit
-	CrashWindow time.Duration // an attempt that breaks this soon counts as a crash, even if its instance survives
-	Stall       time.Duration
+	CrashWindow time.Duration // an attempt that breaks sooner counts as a crash; tokens for this long clear the count
+	Stall       time.Duration // for an attempt without a token, and for the search for an instance
+	Silence     time.Duration // for an attempt without a heartbeat, once it has had one
 }
 
 // Stage is what the client has been sent.
@@ -40,7 +41,7 @@ const (
 	Try        Step = iota
 	Wait            // call Next again soon
 	NoInstance      // no instance has taken the request
-	Exhausted       // the request has used its retries
+	Exhausted       // the request has used its retries, and the client gets its last error
 	Crashing        // the request has reached MaxCrashes
 	OwnError        // the request fails on healthy instances
 )
@@ -55,11 +56,15 @@ type Request struct {
 
 	setbacks []setback
 	charges  charges
+	cleared  int // the crashes that new tokens have taken off the count
 	errors   streamErrors
+	accused  []Target // those that get a strike if the request succeeds elsewhere
+	retries  retries
+	lost     lostHost
 	move     move
 
-	unrouted  int                // the failures with that cause
-	failures  int                // those that have used a retry, since the stream last got new tokens
+	failed    time.Time          // when an attempt last failed
+	renewals  int                // how often the deadline was renewed since the stream last got new tokens
 	tokens    int                // the stream's tokens at its last failure, plus 1
 	deadline  time.Time          // the request waits for an instance until then
 	latest    *liveness.Incident // its last failure, until that has turned out to be a crash
@@ -79,31 +84,22 @@ type setback struct {
 
 // Fail records the failure of an attempt that was not part of a move.
 func (r *Request) Fail(now time.Time, a *Attempt, f Failure) {
-	culprit := f.Targets[0].Instance
-	again := slices.ContainsFunc(r.setbacks, func(s setback) bool { return s.Instance == culprit })
+	if !a.generated.IsZero() && f.Ran >= r.CrashWindow {
+		r.clearCharges(a)
+	}
 	incidents := r.record(now, a, f)
 	r.latest = incidents[0]
+	r.lost.note(a, f.Cause)
 	if f.Cause >= Other {
 		r.charges.presumeHangs()
-	}
-	if f.Cause == Unrouted {
-		r.unrouted++
 	}
 	if f.Cause == Errored {
 		r.errors = append(r.errors, streamError{incidents: incidents, tokens: f.Tokens})
 	}
 	if r.Stage >= Answered {
 		r.strand(now, f)
-		return
-	}
-	// Each rank of a dying group fails the request, and that must not use up its retries.
-	sameOutage := f.Cause == Unsent && culprit.Group.Shared || r.charges.shares(incidents[0])
-	paused := f.Cause == Faulted || f.Cause == TurnedAway || f.Cause == Mismatched
-	if free := paused || sameOutage && !again; !free || r.Retries == 0 {
-		r.failures++
-	}
-	if paused || f.Returns {
-		r.deadline = now.Add(r.Stall)
+	} else {
+		r.countRetry(now, f, incidents[0])
 	}
 }
 
@@ -116,7 +112,11 @@ func (r *Request) record(now time.Time, a *Attempt, f Failure) (incidents []*liv
 		r.setbacks = slices.DeleteFunc(r.setbacks, func(s setback) bool { return s.Target == target })
 		r.setbacks = append(r.setbacks, setback{Target: target, incident: incident, cause: f.Cause, run: in.Run(), room: roomAfter(a, f)})
 		if f.Cause >= Other && !in.Stopping() {
-			c := charge{Incident: incident, server: f.Server, presumed: n == 0 && r.presumesCrash(a, f)}
+			c := charge{Incident: incident, at: now, server: f.Server, prefiller: in == a.Prefiller}
+			c.presumed = n == 0 && r.presumesCrash(a, f)
+			mayBeQueued := f.Cause == Stalled && a.generated.IsZero() && !a.told
+			c.doubtful = in.Router && (f.Cause == Ambiguous || mayBeQueued)
+			r.failed = now
 			if f.Cause == Abandoned && in.ReportedStep().IsZero() {
 				c.unproven = now
 			}
@@ -126,11 +126,14 @@ func (r *Request) record(now time.Time, a *Attempt, f Failure) (incidents []*liv
 		}
 	}
 	culprit := f.Targets[0].Instance
+	switch accused := (Target{culprit, f.Rank}); {
+	case f.Cause == Unsent:
+		culprit.Strike(now, f.Rank)
+	case !f.Cause.blameless() && !slices.Contains(r.accused, accused):
+		r.accused = append(r.accused, accused)
+	}
 	if f.Cause == Stalled {
 		culprit.Stalled(now)
-	}
-	if f.Cause.Strikes() {
-		culprit.Strike(now)
 	}
 	return incidents
 }
@@ -138,12 +141,28 @@ func (r *Request) record(now time.Time, a *Attempt, f Failure) (incidents []*liv
 // presumesCrash reports whether a failure counts against the request even if the instance survives.
 func (r *Request) presumesCrash(a *Attempt, f Failure) bool {
 	if a.Decoder.Router {
-		return f.Cause >= Errored && !r.charges.knows(f.Server)
+		passedOn := f.Cause == Ambiguous && r.Stage == Unanswered
+		return f.Cause >= Errored && !passedOn && !r.charges.knows(f.Server)
 	}
-	unexplained := a.generated || a.Decoder.ReportedStep().IsZero() // otherwise it has only been queued
+	// Without a token from an instance that reports its steps, the attempt has only been queued.
+	unexplained := !a.generated.IsZero() || a.Decoder.ReportedStep().IsZero()
 	mayHideHang := r.Stage >= Answered && a.Purpose <= Continue && unexplained
-	looksFatal := f.Cause >= Faulted || f.Cause == Stalled && mayHideHang
+	silent := f.Cause == Stalled || f.Cause == Lost
+	looksFatal := f.Cause >= Faulted || silent && mayHideHang
 	return looksFatal && f.Ran < r.CrashWindow
+}
+
+// Succeeded records that the request has got a new token, or its whole answer, from the given targets. That shows that
+// its earlier errors elsewhere were not its own fault. It reports whether any of those now counts against an instance.
+func (r *Request) Succeeded(now time.Time, on ...Target) (struck bool) {
+	for _, t := range r.accused {
+		if !slices.Contains(on, t) {
+			t.Instance.Strike(now, t.Rank)
+			struck = true
+		}
+	}
+	r.accused = nil
+	return struck
 }
 
 // strand sets the time for which a stream looks for another instance.
@@ -152,11 +171,11 @@ func (r *Request) strand(now time.Time, f Failure) {
 	switch {
 	case f.Tokens >= r.tokens:
 		r.seekRoom()
-		r.tokens, r.failures, r.backoff, r.nextRound = f.Tokens+1, 0, 0, time.Time{}
+		r.tokens, r.renewals, r.backoff, r.nextRound = f.Tokens+1, 0, 0, time.Time{}
 		r.deadline = now.Add(r.Stall)
-	case f.Cause == Refused || f.Cause == Overloaded, f.Cause == TurnedAway || f.Cause == Unrouted:
-	case r.failures < r.Retries: // the attempt may have taken most of the time
-		r.failures++
+	case f.Cause <= Refused && f.Cause != Unsent:
+	case r.renewals < r.Retries: // the attempt may have taken most of the time
+		r.renewals++
 		r.deadline = now.Add(r.Stall)
 	}
 }
@@ -167,30 +186,23 @@ func (r *Request) Next(now time.Time) Step {
 		r.latest, r.deadline = nil, now.Add(r.Stall)
 	}
 	switch {
-	case r.reaches(r.crashes(false)):
+	case r.atLimit(false) && r.charges.doubtful():
+		return Exhausted
+	case r.atLimit(false):
 		return Crashing
 	case r.errors.own(false):
 		return OwnError
-	case r.reaches(r.crashes(true)), r.errors.own(true):
-		if r.Waits() {
-			r.deadline = now.Add(r.Stall)
-		}
-		return Wait
-	case r.Stage < Answered && r.failures > r.Retries:
+	case r.atLimit(true), r.errors.own(true):
+	case r.exhausted(false):
 		return Exhausted
+	case !r.exhausted(true):
+		return Try
 	}
-	return Try
+	if r.Waits() {
+		r.deadline = now.Add(r.Stall)
+	}
+	return Wait
 }
-
-func (r *Request) crashes(pending bool) int { return r.Elsewhere + r.charges.count(pending) }
-
-func (r *Request) reaches(crashes int) bool { return r.MaxCrashes > 0 && crashes >= r.MaxCrashes }
-
-// Crashes returns how many crashes count against the request.
-func (r *Request) Crashes() int { return r.crashes(false) }
-
-// Dangerous reports whether a client must not repeat the failed request, because that would take it beyond MaxCrashes.
-func (r *Request) Dangerous() bool { return r.reaches(2*(r.crashes(false)+r.unrouted) - 1) }
 
 // Waits reports whether the request waits for an instance if none is ready.
 func (r *Request) Waits() bool { return !r.deadline.IsZero() }
@@ -214,8 +226,13 @@ func (r *Request) Unplaced(now time.Time, prospect Prospect) Step {
 		r.deadline = now.Add(r.Stall)
 	}
 	undecided := r.Waits() && r.latest != nil && r.latest.Verdict == liveness.Pending
-	switch expired := !now.Before(r.deadline); {
-	case prospect == Hopeless, expired && !undecided:
+	seeksSpare := r.Cautious(true) && now.Sub(r.failed) < r.Stall
+	switch expired := !now.Before(r.deadline) && !seeksSpare; {
+	case prospect == Hopeless:
+		return NoInstance
+	case r.turnedDown() && prospect != Resuming && !seeksSpare:
+		return Exhausted
+	case expired && !undecided:
 		return NoInstance
 	case !expired:
 		r.newRound(now)
@@ -254,13 +271,16 @@ const (
 // Stance returns whether the next attempt may use a target that is ready.
 func (r *Request) Stance(t Target) (stance Stance) {
 	in := t.Instance
-	if len(r.setbacks) > 0 && in.Slow() {
+	if in.LooksHung() {
 		stance = Doubted
 	}
 	for _, s := range r.setbacks {
 		// A dead instance counts as ready until its next check. A request that can afford to wait does not spend an attempt on it.
 		unchecked := s.incident.Verdict == liveness.Pending && (r.Waits() || r.Stage >= Answered)
 		refuses := s.cause == Refused && s.run == in.Run() && !in.Router
+		declines := (s.cause == Overloaded || s.cause == Denied) && s.run == in.Run() && r.turnedDown()
+		// An attempt that was never sent costs no retry, so only the rounds keep the request from repeating it at once.
+		awaitsRound := !s.retried && (r.Stage >= Answered || s.cause == Unsent && s.run == in.Run())
 		switch {
 		case s.Instance != in:
 			if s.Instance.Group == in.Group && s.incident.Verdict != liveness.Survived {
@@ -269,7 +289,7 @@ func (r *Request) Stance(t Target) (stance Stance) {
 		case s.Rank != AllRanks && s.Rank != t.Rank:
 		case refuses && !r.settlesFor(in):
 			return Excluded
-		case unchecked || r.Stage >= Answered && !s.retried:
+		case unchecked, declines, awaitsRound:
 			stance = max(stance, Barred)
 		default:
 			stance = max(stance, Avoided)

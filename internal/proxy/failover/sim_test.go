@@ -26,6 +26,7 @@ type world struct {
 	now      time.Time
 	limits   Limits
 	restarts bool // broken engines return
+	healthy  bool // nothing fails, so each request must succeed in its first attempt
 
 	router     *router // nil if the proxy chooses the engines
 	engines    []*engine
@@ -76,16 +77,18 @@ func newWorld(seed uint64, seen map[string]int) *world {
 	w := &world{random: rand.New(rand.NewPCG(seed, 0)), now: time.Unix(0, 0), seen: seen}
 	w.events, w.leaving, w.restarts = map[time.Time][]func(){}, map[*engine]bool{}, !w.oneIn(3)
 	w.limits = Limits{Retries: 2, MaxCrashes: 2 + w.random.IntN(2), CrashWindow: 10 * time.Second, Stall: 30 * time.Second}
+	w.limits.Silence = 3 * checkLimit
 	return w
 }
 
 func (w *world) addGroups(groups, size int) {
 	vllm, plugin := w.oneIn(2), !w.oneIn(3)
-	w.trace("vLLM", vllm, "plugin", plugin, "groups of", size, w.limits)
+	beats := plugin && !w.oneIn(3)
+	w.trace("vLLM", vllm, "plugin", plugin, "heartbeats", beats, "groups of", size, w.limits)
 	for range groups {
 		g, shared := &group{tolerant: vllm && w.oneIn(2)}, &liveness.Group{Shared: size > 1}
 		for range size {
-			e := &engine{w: w, group: g, vllm: vllm, plugin: plugin, hasLoad: !w.oneIn(4), caches: w.oneIn(2)}
+			e := &engine{w: w, group: g, vllm: vllm, plugin: plugin, beats: beats, hasLoad: !w.oneIn(4), caches: w.oneIn(2)}
 			e.slots, e.prefill = choose(w.oneIn(3), 2, 100), choose(w.oneIn(4), 12, 1)
 			e.live = liveness.New(liveness.Limits{Stall: w.limits.Stall, Check: checkLimit})
 			e.live.Group = shared
@@ -150,6 +153,46 @@ func (w *world) drawStorm() {
 	}
 	for range w.random.IntN(8) {
 		w.addFault()
+	}
+}
+
+// drawOverload draws queues and prefills that last several times the stall timeout, on engines that never fail.
+func (w *world) drawOverload() {
+	w.healthy = true
+	w.addGroups(1+w.random.IntN(3), 1)
+	routed, slow := w.oneIn(3), w.oneIn(3)
+	for _, e := range w.engines {
+		// Nothing shows a long prefill without a report, or behind a router without heartbeats.
+		visible := choose(routed, e.beats, e.plugin || e.hasLoad)
+		e.slots, e.prefill = 2, choose(slow && visible, 200, 1)
+	}
+	if routed {
+		w.addRouter()
+	}
+	for range 10 + w.random.IntN(20) {
+		w.addClient(w.draw(0, 10), 20+w.random.IntN(60)).streamed = !w.oneIn(4)
+	}
+}
+
+// drawRollout draws the restart of all instances, some at a time, with or without notice.
+func (w *world) drawRollout() {
+	w.addGroups(4+w.random.IntN(13), 1)
+	w.restarts = false
+	together, apart := choose(w.oneIn(2), 1, len(w.engines)/2), w.draw(12, 20)
+	for n, e := range w.engines {
+		e.slots, e.prefill, e.group.tolerant = 100, 1, false
+		announced := w.oneIn(2)
+		w.after(3*time.Second+time.Duration(n/together)*apart, func() {
+			w.failures++
+			e.become(choose(announced, terminating, killed), w.failures)
+			w.after(3*time.Second, func() { e.become(killed, e.failure) })
+			w.after(9*time.Second, func() { e.become(running, 0) })
+		})
+	}
+	for range 10 + w.random.IntN(20) {
+		c := w.addClient(w.draw(0, 30), 20+w.random.IntN(30))
+		c.streamed = w.oneIn(2)
+		c.length += choose(c.streamed, w.random.IntN(200), 0)
 	}
 }
 
@@ -235,7 +278,11 @@ func (c *client) unwatched() bool {
 func simulate(seed uint64, seen map[string]int, log func(...any)) string {
 	w := newWorld(seed, seen)
 	w.log = log
-	choose(w.oneIn(20), choose(seed%2 == 0, w.drawDrain, w.drawRooms), choose(seed%8 == 7, w.drawRouted, w.drawStorm))()
+	if w.oneIn(10) {
+		[]func(){w.drawDrain, w.drawRooms, w.drawOverload, w.drawRollout, w.drawLostHost}[seed%5]()
+	} else {
+		choose(seed%8 == 7, w.drawRouted, w.drawStorm)()
+	}
 	w.run()
 	return w.violation
 }
@@ -258,8 +305,8 @@ func TestSimulation(t *testing.T) {
 		}
 	}
 	require.Empty(t, violations)
-	for _, outcome := range []string{"continued", "moved", "overdue", "stall", "crashing", "own error", "exhausted", "no instance",
-		"less room", "unrouted", "rerouted"} {
+	for _, outcome := range []string{"continued", "moved", "overdue", "crashing", "own error", "exhausted", "no instance",
+		"less room", "unrouted", "rerouted", "ambiguous", "lost", "hurried", "long wait", "spared", "cleared"} {
 		require.Positive(t, seen[outcome], outcome)
 	}
 }
@@ -279,5 +326,28 @@ func TestNeighboursOfACrashingRequestAreSpread(t *testing.T) {
 		w.run()
 		require.Empty(t, w.violation)
 		require.Equal(t, 1, w.seen["crashing"], "seed %d", seed)
+	}
+}
+
+func TestTokensClearCharges(t *testing.T) {
+	for _, c := range []struct {
+		apart   time.Duration
+		survive int // deaths
+	}{{12 * time.Second, LifetimeFactor*3 - 1}, {5 * time.Second, 2}} {
+		for deaths := c.survive; deaths <= c.survive+1; deaths++ {
+			w := newWorld(0, map[string]int{})
+			w.limits.MaxCrashes, w.restarts = 3, false
+			w.addGroups(12, 1)
+			for _, e := range w.engines {
+				e.slots, e.prefill = 100, 1
+			}
+			stream := w.addClient(tick, 600)
+			for n := range deaths {
+				w.after(time.Duration(n+1)*c.apart, func() { stream.current.engine.crash(killed) })
+			}
+			w.run()
+			require.Empty(t, w.violation)
+			require.Equal(t, deaths-c.survive, w.seen["crashing"], "%d deaths, %v apart", deaths, c.apart)
+		}
 	}
 }

@@ -24,40 +24,65 @@ type client struct {
 	tokens          int
 	ended           bool
 
-	hits   map[int]bool // the failures that it has met
-	hidden int          // those that it has caused, and that a router has presented as failed connections
-	damage int          // the failures that it has caused
-	erred  []*job       // the attempts that have met its own error
+	hits       map[int]bool // the failures that it has met
+	lookalikes int
+	hidden     int          // those that it has caused, and that a router has presented as failed connections
+	damage     int          // the failures that it has caused since its last long run of tokens
+	total      int          // and those in all
+	deaths     map[int]bool // the failures that it has caused since then, and that have ended an instance for good
+	sent       int          // its attempts
+	last       Cause        // that of its latest failure
+	erred      []*job       // the attempts that have met its own error
 }
 
 func (c *client) begin() {
 	c.course = Request{Limits: c.w.limits, Jitter: c.w.random.Float64()}
-	c.tokens, c.erred, c.hidden = 0, nil, 0
+	c.tokens, c.erred, c.hidden, c.sent, c.deaths = 0, nil, 0, 0, map[int]bool{}
 	c.ended = c.w.quarantine.Holds(c.w.now, Digest{c.id})
 }
 
 // meetsLookalike records an event that no proxy could tell from a new failure. S2 outranks S3, so it may count as one.
-func (c *client) meetsLookalike() { c.hits[-len(c.hits)-1] = true }
+func (c *client) meetsLookalike() {
+	c.hits[-len(c.hits)-1] = true
+	c.lookalikes++
+}
 
 // strike runs the fatal token.
 func (c *client) strike(j *job) {
 	e := j.engine
 	if c.effect == running {
 		j.fail(choose(c.streamed, Errored, Other))
+		if c.w.now.Before(e.late) { // no check shows in time that the instance has survived
+			c.meetsLookalike()
+		}
 		c.erred = slices.DeleteFunc(append(c.erred, j), func(j *job) bool {
 			return j == c.moving || !j.engine.disturbed.Before(j.sent)
 		})
 		c.w.require(!c.streamed || len(c.erred) <= 2, "S2: a request's own error was tried a third time")
 		return
 	}
-	if c.w.router != nil && j.unopened() {
+	if c.w.router != nil && c.effect == killed && (j.unopened() || !c.streamed) {
 		c.hidden++
-		c.w.require(c.hidden <= c.w.limits.Retries+1, "S2: a request has broken too many instances unseen")
+		c.w.require(c.hidden <= 1, "S2: the proxy has multiplied the attempts of a request that breaks instances unseen")
 	} else if !c.w.leaving[e] {
+		c.forgive(c.current)
 		c.damage++
+		c.total++
 	}
+	c.w.require(c.total <= LifetimeFactor*c.w.limits.MaxCrashes, "S2: a request has broken too many instances in its life")
 	c.w.require(c.damage <= c.w.limits.MaxCrashes, "S2: a request has broken too many instances")
 	e.crash(c.effect)
+	if c.w.router == nil && !c.w.leaving[e] && c.effect >= raised {
+		c.deaths[e.failure] = true
+	}
+}
+
+// forgive starts the count of S2 anew if an attempt has had a long run of tokens.
+func (c *client) forgive(j *job) {
+	if !j.first.IsZero() && !j.forgiven && c.streamed && c.w.now.Sub(j.first) >= c.w.limits.CrashWindow {
+		c.w.seen["cleared"] += choose(c.course.cleared > 0, 1, 0)
+		j.forgiven, c.damage, c.deaths = true, 0, map[int]bool{}
+	}
 }
 
 func (c *client) step() {
@@ -102,23 +127,58 @@ func (c *client) giveUp(step Step) {
 	case OwnError:
 		own, hidden := c.fatalToken >= 0 && c.effect == running, w.router != nil && len(c.hits) > 0
 		w.require(own || hidden, "S3: an instance's error was passed on")
+	case Exhausted:
+		own := c.fatalToken >= 0 && c.effect == running
+		hidden := w.router != nil && (c.last == Ambiguous || len(c.hits) > 0)
+		w.require(own || hidden || c.lookalikes > 0 || !c.hasInstance(), "S3: a request has run out of retries although an instance works")
 	case NoInstance:
-		works := slices.ContainsFunc(w.engines, func(e *engine) bool {
-			fits := e.room == 0 || c.tokens < e.room
-			return fits && w.now.Sub(e.disturbed) > checkLimit
-		})
-		if w.router != nil {
-			works = w.router.serves(c)
-		}
-		w.require(!works, "S3: a request was lost although an instance works")
+		w.require(!c.hasInstance(), "S3: a request was lost although an instance works")
 	}
+	w.require(!w.healthy, "S0: a request has failed in a healthy fleet")
 	c.ended = true
 	if c.retries > 0 {
 		c.retries--
 		// A request that has not reached the limit leaves no trace, so its repetition is a new one.
-		c.damage = choose(step == Crashing, c.damage, 0)
+		if step != Crashing {
+			c.damage, c.total = 0, 0
+		}
 		c.begin()
 	}
+}
+
+// hasInstance reports whether an instance works that the request could have used.
+func (c *client) hasInstance() bool {
+	w := c.w
+	if w.router != nil {
+		return w.router.serves(c)
+	}
+	works := func(e *engine) bool { return w.now.Sub(e.disturbed) > checkLimit }
+	return slices.ContainsFunc(w.engines, func(e *engine) bool {
+		fits := e.room == 0 || c.tokens < e.room
+		last := len(c.hits) >= 2 && !slices.ContainsFunc(e.others(), works)
+		return fits && works(e) && !last
+	})
+}
+
+// others returns the engines that would outlive this one.
+func (e *engine) others() []*engine {
+	return slices.DeleteFunc(slices.Clone(e.w.engines), func(other *engine) bool {
+		return other == e || other.group == e.group && !e.group.tolerant
+	})
+}
+
+// spares applies Request.Spares as the driver does.
+func (c *client) spares(e *engine) bool {
+	if !c.course.Cautious(true) || !e.live.Ready() {
+		return false
+	}
+	var others []*liveness.Instance
+	for _, other := range e.others() {
+		others = append(others, other.live)
+	}
+	spares := c.course.Spares(e.live, false, others)
+	c.w.seen["spared"] += choose(spares, 1, 0)
+	return spares
 }
 
 // send routes an attempt as the scheduler does, with chance in place of the costs. It returns nil if no engine can be used.
@@ -126,8 +186,8 @@ func (c *client) send(purpose Purpose, engines []*engine) *job {
 	w, best, least := c.w, (*engine)(nil), 0
 	for _, e := range engines {
 		stance := c.course.Stance(Target{e.live, 0})
-		doubt := int(stance)<<20 + choose(e.live.Suspect(w.now), 1<<19, 0) + c.course.Crowd(e.live)<<8 + w.random.IntN(256)
-		if usable := e.live.Ready() && stance < Barred; usable && (best == nil || doubt < least) {
+		doubt := int(stance)<<20 + choose(e.live.Suspect(w.now, AllRanks), 1<<19, 0) + c.course.Crowd(e.live)<<8 + w.random.IntN(256)
+		if usable := e.live.Ready() && stance < Barred && !c.spares(e); usable && (best == nil || doubt < least) {
 			best, least = e, doubt
 		}
 	}
@@ -138,6 +198,16 @@ func (c *client) send(purpose Purpose, engines []*engine) *job {
 		best = w.router.choose(c)
 	}
 	w.trace("request", c.id, "goes to", slices.Index(w.engines, best), "for purpose", purpose)
+	c.sent++
+	w.require(c.sent == 1 || !w.healthy, "S0: a request was sent twice in a healthy fleet")
+	if len(c.deaths) >= 2 {
+		lately := func(e *engine) bool { return e.condition < raised || w.now.Sub(e.since) <= 2*checkLimit }
+		w.require(slices.ContainsFunc(best.others(), lately), "S2: a request has got the last instance after two quick crashes")
+	}
+	if w.router == nil && best.live.LooksHung() && len(c.course.setbacks) == 0 {
+		works := func(e *engine) bool { return e.live.Ready() && !e.live.LooksHung() }
+		w.require(!slices.ContainsFunc(engines, works), "S1: a new request has gone to an instance that looks hung")
+	}
 	j := &job{Attempt: c.course.Send(w.now, purpose, best.live, nil), client: c, engine: best, run: best.live.Run()}
 	j.from, j.position, j.waiting = c.tokens, c.tokens, w.now
 	j.prefill = choose(purpose == Switch && best.caches, 0, best.prefill)
@@ -164,23 +234,40 @@ func (c *client) watch(j *job) bool {
 		w.require(e.broken() || invisible, "S1: a request was taken from a live instance")
 		j.fail(Broken)
 	case !c.streamed:
-	case w.router != nil:
-		w.router.watch(j)
+	case j.Unreachable(w.now, liveness.Latest(j.heard, j.waiting)):
+		j.hurried = !j.Beats()
+		w.require(e.broken() || j.hurried && !e.vllm, "S1: a host that answers was taken for lost")
+		w.seen[choose(j.hurried, "hurried", "lost")]++
+		j.fail(choose(j.hurried, Unsent, Lost))
 	case j.Patience(w.now, j.waiting) <= 0:
-		settled := w.now.Sub(liveness.Latest(e.since, e.late)) > 2*time.Second
-		w.require(e.condition != paused || !settled, "S1: a request has stalled in a pause")
-		visible := e.plugin || w.now.Sub(e.live.LastToken()) < w.limits.Stall
-		stepping := e.condition == running && visible
-		w.require(j.Purpose != Continue || !stepping, "S3: a continuation has lost its place")
-		if !e.broken() && !e.plugin { // it cannot be told from a hang behind the server
-			c.meetsLookalike()
-		}
-		w.seen["stall"]++
+		c.checkStall(j)
 		j.fail(Stalled)
-	case j.Purpose == Start && e.disturbed.Before(j.sent.Add(-2*checkLimit)):
-		w.require(w.now.Sub(j.waiting) <= w.limits.Stall, "S1: the stall timeout was not applied")
+	case e.condition == frozen && j.Beats() && w.now.Sub(e.live.LastPause(w.now)) > w.limits.Silence:
+		w.require(w.now.Sub(liveness.Latest(j.heard, j.waiting)) <= w.limits.Silence, "S1: a lost host has kept a stream")
+	case e.broken() && (w.router == nil || j.Beats() || !j.first.IsZero()):
+		// The checks that pass after a hang, and the reports of an engine that hung while it was idle, take some time.
+		stuck := w.now.Sub(liveness.Latest(liveness.Latest(e.idle, j.waiting), e.live.LastPause(w.now)))
+		w.require(stuck <= w.limits.Stall+2*checkLimit, "S1: the stall timeout was not applied")
+	case w.now.Sub(j.waiting) > w.limits.Stall:
+		w.seen["long wait"]++
 	}
 	return j.failed
+}
+
+// checkStall checks that the proxy could not have known better than to end an attempt.
+func (c *client) checkStall(j *job) {
+	w, e := c.w, j.engine
+	if w.router != nil {
+		w.require(e.broken() || !j.Beats() || w.now.Sub(e.disturbed) < checkLimit, "S0: a stream with heartbeats has lost its place")
+		return
+	}
+	settled := w.now.Sub(liveness.Latest(e.since, e.late)) > 2*time.Second
+	w.require(e.condition != paused || !settled, "S1: a request has stalled in a pause")
+	visible := e.plugin || w.now.Sub(e.live.LastToken()) < w.limits.Stall
+	w.require(e.condition != running || !visible, "S0: a request has lost its place")
+	if !e.broken() && !e.plugin { // it cannot be told from a hang behind the server
+		c.meetsLookalike()
+	}
 }
 
 // close ends an attempt, and describes its failure.
@@ -194,7 +281,7 @@ func (c *client) close(j *job) Failure {
 		e.due = c.w.now
 	}
 	c.w.unjudged = append(c.w.unjudged, j)
-	f := Failure{Cause: j.cause, Targets: []Target{{e.live, AllRanks}}, Tokens: c.tokens, Returns: true, Cramped: j.cause == Refused}
+	f := Failure{Cause: j.cause, Targets: []Target{{e.live, AllRanks}}, Rank: AllRanks, Tokens: c.tokens, Returns: true, Cramped: j.cause == Refused}
 	if !c.streamed {
 		f.Ran = c.w.now.Sub(j.sent)
 	} else if !j.first.IsZero() {
@@ -203,6 +290,7 @@ func (c *client) close(j *job) Failure {
 	if c.w.router != nil {
 		c.w.router.describe(j, &f)
 	}
+	c.last = f.Cause
 	return f
 }
 
@@ -211,10 +299,12 @@ func (c *client) relay() {
 	if j.position > c.tokens && (c.streamed || j.position == c.length) {
 		if j.first.IsZero() {
 			j.first = w.now
-			c.course.Generating(w.now, j.Attempt)
+			j.Generating(w.now)
+			c.course.Succeeded(w.now, Target{j.Decoder, AllRanks})
 			w.seen["continued"] += choose(j.Purpose == Continue, 1, 0)
 		}
 		c.tokens, c.course.Stage, j.waiting, j.engine.progress = j.position, Answered, w.now, w.now
+		c.forgive(j)
 	}
 	c.ended = c.tokens == c.length
 	if c.ended || c.watch(j) {

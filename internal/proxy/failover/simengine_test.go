@@ -27,8 +27,8 @@ type engine struct {
 	live  *liveness.Instance
 	group *group
 
-	vllm, plugin, hasLoad, caches bool
-	slots, prefill                int // a prefill takes so many ticks
+	vllm, plugin, beats, hasLoad, caches bool
+	slots, prefill                       int // a prefill takes so many ticks
 
 	room int // if it is not 0, the engine is smaller than the others, and continues streams only up to this token
 
@@ -61,12 +61,14 @@ type job struct {
 	engine *engine
 	run    int
 
-	prefill, from, position int
-	admitted, failed        bool
-	cause                   Cause
-	queued                  time.Duration
-	waiting, first          time.Time // since when the proxy has got nothing, and when it got the first token
-	hit                     int       // the failure that has hit it
+	prefill, from, position    int
+	admitted, failed, forgiven bool
+	cause                      Cause
+	queued                     time.Duration
+	waiting, first             time.Time // since when the proxy has got nothing, and when it got the first token
+	heard                      time.Time // when the proxy last got any byte of the stream
+	hurried                    bool      // the proxy has given it up, because it did not begin
+	hit                        int       // the failure that has hit it
 }
 
 func (e *engine) broken() bool { return e.condition >= hung }
@@ -178,6 +180,7 @@ func (e *engine) step() {
 		e.become(killed, e.failure)
 	}
 	for _, j := range e.jobs {
+		e.beat(j)
 		switch c := j.client; {
 		case j.failed || j.position == c.length || !e.steps():
 			continue
@@ -198,6 +201,22 @@ func (e *engine) step() {
 	}
 	if e.steps() && now.Before(e.full) && now.After(e.late) { // its counters show the other clients' tokens
 		e.progress = now
+	}
+}
+
+// beat opens a stream and writes its heartbeats, as the engine's server does.
+func (e *engine) beat(j *job) {
+	now := e.w.now
+	if e.condition >= frozen || j.failed || !j.client.streamed {
+		return
+	}
+	pluginOpens := e.w.router != nil && (j.Purpose == Continue || e.beats && now.Sub(j.sent) >= 2*time.Second)
+	if j.opened.IsZero() && (e.vllm || pluginOpens || j.position > j.from) {
+		j.Opened(now)
+	}
+	if e.beats && !j.opened.IsZero() && now.Sub(j.heard) >= 2*time.Second {
+		j.heard = now
+		j.Heartbeat(now, now.Sub(e.idle))
 	}
 }
 
@@ -274,7 +293,7 @@ func (e *engine) survey(c *liveness.Check) {
 		if !j.admitted && e.hasLoad {
 			c.Waiting++
 		}
-		if j.admitted && e.steps() && c.Counted {
+		if j.admitted && e.steps() && e.hasLoad {
 			e.progress, c.Progress = c.Now, c.Now
 		}
 	}

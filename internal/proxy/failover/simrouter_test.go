@@ -16,19 +16,49 @@ type router struct {
 	notice time.Duration
 	unfit  *engine // it refuses all continuations
 	turns  map[*client]int
+	misses map[*client]int // how often it will choose the first engine again
 	met    map[*client]int // the attempts that a broken or stalling engine has taken
 }
 
 // drawRouted draws a storm behind a router.
 func (w *world) drawRouted() {
-	r := &router{w: w, notice: w.draw(0, 20), turns: map[*client]int{}, met: map[*client]int{}}
+	w.router = &router{} // the faults depend on it
+	w.drawStorm()
+	w.addRouter()
+	w.router.unfit = choose(w.oneIn(2), w.engines[0], nil)
+}
+
+// drawLostHost draws a host that goes silent behind a router, which chooses it again several times for each stream.
+func (w *world) drawLostHost() {
+	w.addGroups(2+w.random.IntN(3), 1)
+	w.addRouter()
+	w.restarts, w.router.notice = false, horizon
+	for _, e := range w.engines {
+		e.beats, e.slots, e.prefill = true, 100, 1
+	}
+	for range 8 {
+		w.addClient(tick, 200)
+	}
+	w.after(5*time.Second, func() {
+		w.engines[0].crash(frozen)
+		for _, c := range w.clients {
+			w.router.misses[c] = w.random.IntN(5)
+		}
+	})
+	w.after(35*time.Second, func() {
+		for _, c := range w.clients {
+			w.require(c.tokens > 20, "S3: a stream has paused for 30 s after its host was lost")
+		}
+	})
+}
+
+func (w *world) addRouter() {
+	r := &router{w: w, notice: w.draw(0, 20), turns: map[*client]int{}, met: map[*client]int{}, misses: map[*client]int{}}
 	r.live = liveness.New(liveness.Limits{Stall: w.limits.Stall, Check: checkLimit})
 	r.live.Router, w.router = true, r
-	w.drawStorm()
 	for _, e := range w.engines {
 		e.live, e.plugin, e.group.tolerant = r.live, true, false
 	}
-	r.unfit = choose(w.oneIn(2), w.engines[0], nil)
 }
 
 func (r *router) check() {
@@ -40,6 +70,10 @@ func (r *router) check() {
 }
 
 func (r *router) choose(c *client) (e *engine) {
+	if left, planned := r.misses[c]; planned {
+		r.misses[c]--
+		return r.w.engines[choose(left > 0, 0, 1)]
+	}
 	for range r.w.engines {
 		r.turns[c]++
 		e = r.w.engines[(int(c.id)+r.turns[c])%len(r.w.engines)]
@@ -57,15 +91,6 @@ func (r *router) sent(j *job) {
 	}
 }
 
-// watch applies the stall timeout, which no report of an engine can extend.
-func (r *router) watch(j *job) {
-	stalled := j.Patience(r.w.now, j.waiting) <= 0
-	r.w.require(stalled == (r.w.now.Sub(j.waiting) >= r.w.limits.Stall), "S1: the stall timeout was not applied")
-	if stalled {
-		j.fail(Stalled)
-	}
-}
-
 // unopened reports whether the router would take the engine's death for a failed connection.
 func (j *job) unopened() bool {
 	opened := j.client.streamed && (j.Purpose == Continue || j.engine.vllm)
@@ -76,10 +101,14 @@ func (j *job) unopened() bool {
 func (r *router) describe(j *job, f *Failure) {
 	f.Cramped = false
 	switch {
-	case j.cause == Unsent, j.cause == Broken && j.unopened():
-		f.Cause = Unrouted
-		r.w.seen["unrouted"]++
-	case j.cause >= Errored: // groups, pauses and queues are hidden, so each of these looks like a crash
+	case j.hurried:
+	case j.cause == Unsent, j.cause == Broken && (j.unopened() || !j.client.streamed):
+		f.Cause = choose(j.client.course.Stage == Unanswered, Ambiguous, Unrouted)
+		r.w.seen[choose(f.Cause == Ambiguous, "ambiguous", "unrouted")]++
+	case j.cause >= Errored: // groups are hidden, and without heartbeats also pauses and queues
+		if j.cause == Broken && !j.Beats() && r.w.now.Sub(j.waiting) > 2*time.Second {
+			f.Cause = Ambiguous
+		}
 		delete(j.client.hits, j.hit)
 		r.met[j.client]++
 		j.client.hits[-r.met[j.client]] = true

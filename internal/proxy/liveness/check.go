@@ -46,6 +46,7 @@ type Check struct {
 	Counted bool  // it has counters that show its progress on all requests
 	Probe   Probe // the state of the latest probe
 
-	HasLoad bool // the engine has reported Waiting
-	Waiting int  // the requests in its queue, of all clients
+	HasLoad  bool // the engine has reported Waiting
+	Waiting  int  // the requests in its queue, of all clients
+	Deferred int  // those of them that wait for something other than room, such as their KV blocks
 }

@@ -84,6 +84,7 @@ func (in *Instance) judge(ended bool, previous time.Time) {
 	case c.Answer != OK && in.LastStep().After(previous): // earlier tokens may have come out of a buffer after the failure
 		worked = previous
 	}
+	in.worked = Latest(in.worked, worked)
 	in.pending = slices.DeleteFunc(in.pending, func(i *Incident) bool {
 		if ended || in.Faulted() {
 			if in.Faulted() || in.LastStep().After(i.at) { // the instance's failure may be a later one than the attempt's

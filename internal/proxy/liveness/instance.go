@@ -42,6 +42,8 @@ type Load struct {
 	Open      int // those that wait for more from the instance
 	Streaming int // those of the open ones that have got a token from it
 	Moves     int // the share of the limit on moves that its departing streams have taken
+
+	Admitted time.Time // when the newest request was sent that has come through its queue
 }
 
 // Instance is the state of one instance. The driver sets Group, Leaving and Router.
@@ -62,12 +64,15 @@ type Instance struct {
 	firstMiss        time.Time // when the first of them ended
 	paused, stalled  time.Time // when it was last seen paused, and when a request last stalled on it
 	returned         time.Time // when it last began to work, after a start or a fault
+	queued           time.Time // the latest check that has not found its queue empty
+	worked           time.Time // it is known to have worked after this time
 	stuck            time.Time // if it is Hung, a time by which it had stopped; zero if none is known
 
 	outage       *Outage // the one in which it last died, hung or faulted
 	pending      []*Incident
 	strikes      int
 	suspectUntil time.Time
+	suspectRanks map[int]time.Time // until when each data-parallel rank is avoided
 }
 
 // New returns an instance that has not been checked yet.
@@ -91,6 +96,9 @@ func (in *Instance) Observe(c Check) (probe bool) {
 	if !c.Report.At.IsZero() {
 		in.report = c.Report
 	}
+	if !c.HasLoad || c.Waiting > c.Deferred {
+		in.queued = c.Now
+	}
 	if c.Answer == OK {
 		in.state, probe = in.passed(c)
 	} else {
@@ -109,7 +117,7 @@ func (in *Instance) Observe(c Check) (probe bool) {
 	in.judge(ended, previous)
 	returned := before.Down() || faulted || c.Restarted
 	if returned && in.state == Working {
-		in.strikes, in.suspectUntil, in.returned = 0, time.Time{}, c.Now
+		in.strikes, in.suspectUntil, in.suspectRanks, in.returned = 0, time.Time{}, nil, c.Now
 		in.Group.resume(c.Now, in.outage, faulted)
 	} else if in.state == Working {
 		in.Group.progress(c.Progress)
@@ -247,23 +255,46 @@ func (in *Instance) Queue(since time.Time) (waiting int, known bool) {
 	return in.last.Waiting, in.last.HasLoad && in.last.Began.After(since)
 }
 
-// Strike records that the instance has failed a request.
-func (in *Instance) Strike(now time.Time) {
+// LastQueue returns the latest time at which requests may have waited for room in the engine.
+func (in *Instance) LastQueue() time.Time { return in.queued }
+
+// WorksSince reports whether the instance takes requests, and has shown after t that it works. An instance that has
+// just been killed counts as ready until its next check, but does not pass this test.
+func (in *Instance) WorksSince(t time.Time) bool { return in.Ready() && in.worked.After(t) }
+
+// AllRanks stands for a whole instance where a data-parallel rank is expected.
+const AllRanks = -1
+
+// Strike records that the instance has failed a request that was not at fault. An engine can stay healthy while one
+// of its ranks is dead, so that rank is avoided at once.
+func (in *Instance) Strike(now time.Time, rank int) {
 	in.strikes++
 	if in.strikes >= MaxStrikes {
 		in.suspectUntil = now.Add(SuspectTime)
 	}
+	if rank == AllRanks {
+		return
+	}
+	if in.suspectRanks == nil {
+		in.suspectRanks = map[int]time.Time{}
+	}
+	in.suspectRanks[rank] = now.Add(SuspectTime)
 }
 
 // Served records that the instance has finished a request.
 func (in *Instance) Served() { in.strikes = 0 }
 
-// Suspect reports whether requests should go to the instance only if no other one is ready.
-func (in *Instance) Suspect(now time.Time) bool {
-	return in.state == Busy || now.Before(in.suspectUntil)
+// Suspect reports whether requests should go to a rank only if no other one is ready.
+func (in *Instance) Suspect(now time.Time, rank int) bool {
+	return in.state == Busy || now.Before(in.suspectUntil) || now.Before(in.suspectRanks[rank])
 }
 
-// Slow reports whether the engine's current step has taken so long that it may be hung.
-func (in *Instance) Slow() bool {
-	return in.report.Silence >= min(in.limits.Check, in.limits.Stall/2)
+// LooksHung reports whether the engine's current step has taken so long that it may never end.
+func (in *Instance) LooksHung() bool {
+	limit := min(in.limits.Check, in.limits.Stall/2)
+	if in.report.HasSteps {
+		return in.report.Silence >= limit
+	}
+	silent := in.Streaming > 0 && in.last.Now.Sub(in.LastToken()) >= limit
+	return !in.Router && (silent || !in.detector.suspected.IsZero())
 }

@@ -22,12 +22,13 @@ const (
 type Rank struct {
 	Number           int // its number in the whole deployment, of which a server may have only some ranks
 	Running, Waiting int
+	Deferred         int // those of the waiting requests that lack something other than room, such as KV blocks
 }
 
 // ranks sums reports by rank.
 type ranks []Rank
 
-func (all *ranks) add(number int, running, waiting float64) {
+func (all *ranks) add(number int, running, waiting, deferred float64) {
 	if number < 0 || number >= MaxRanks {
 		return
 	}
@@ -36,7 +37,7 @@ func (all *ranks) add(number int, running, waiting float64) {
 		*all = slices.Insert(*all, i, Rank{Number: number})
 	}
 	r := &(*all)[i]
-	r.Running, r.Waiting = plus(r.Running, running), plus(r.Waiting, waiting)
+	r.Running, r.Waiting, r.Deferred = plus(r.Running, running), plus(r.Waiting, waiting), plus(r.Deferred, deferred)
 }
 
 func plus(sum int, requests float64) int {
@@ -49,14 +50,17 @@ func plus(sum int, requests float64) int {
 const (
 	vllmRunning = "vllm:num_requests_running"
 	vllmWaiting = "vllm:num_requests_waiting"
+	vllmReasons = "vllm:num_requests_waiting_by_reason"
 )
 
 // VLLM returns the load of each rank in vLLM's /metrics, sorted by rank. It returns none if vLLM runs with --disable-log-stats.
 func VLLM(metrics []byte) []Rank {
-	// Parse only the two gauges. The rest is mostly histograms, and a thousand times as long.
+	// Parse only the three gauges. The rest is mostly histograms, and a thousand times as long.
 	var wanted []byte
 	for line := range bytes.Lines(metrics) {
-		if name, _, ok := bytes.Cut(line, []byte("{")); ok && (string(name) == vllmRunning || string(name) == vllmWaiting) {
+		name, labels, ok := bytes.Cut(line, []byte("{"))
+		deferred := string(name) == vllmReasons && bytes.Contains(labels, []byte(`reason="deferred"`))
+		if ok && (string(name) == vllmRunning || string(name) == vllmWaiting) || deferred {
 			wanted = append(wanted, line...)
 		}
 	}
@@ -74,10 +78,13 @@ func VLLM(metrics []byte) []Rank {
 					number, _ = strconv.Atoi(label.GetValue())
 				}
 			}
-			if value := m.GetUntyped().GetValue(); name == vllmRunning {
-				all.add(number, value, 0)
-			} else {
-				all.add(number, 0, value)
+			switch value := m.GetUntyped().GetValue(); name {
+			case vllmRunning:
+				all.add(number, value, 0, 0)
+			case vllmWaiting:
+				all.add(number, 0, value, 0)
+			default:
+				all.add(number, 0, 0, value)
 			}
 		}
 	}
@@ -88,6 +95,7 @@ func VLLM(metrics []byte) []Rank {
 type Counters struct {
 	Known  bool    // false with --disable-log-stats
 	Work   float64 // grows with every step that gives any request a token
+	Used   float64 // the share of the KV cache in use, which also changes with each step of a long prefill
 	Aborts float64 // requests that an engine ended early, as at shutdown; excludes those whose clients disconnected
 }
 
@@ -97,7 +105,8 @@ func VLLMCounters(metrics []byte) (c Counters) {
 		name, rest, _ := bytes.Cut(line, []byte("{"))
 		work := string(name) == "vllm:generation_tokens_total" || string(name) == "vllm:prompt_tokens_total"
 		aborts := string(name) == "vllm:request_success_total" && bytes.Contains(rest, []byte(`finished_reason="abort"`))
-		if !work && !aborts {
+		used := string(name) == "vllm:kv_cache_usage_perc"
+		if !work && !aborts && !used {
 			continue
 		}
 		value, err := strconv.ParseFloat(string(bytes.TrimSpace(rest[bytes.LastIndexByte(rest, '}')+1:])), 64)
@@ -105,6 +114,8 @@ func VLLMCounters(metrics []byte) (c Counters) {
 		case err != nil || !(0 <= value && value < 1<<62):
 		case work:
 			c.Known, c.Work = true, c.Work+value
+		case used:
+			c.Used += value
 		default:
 			c.Aborts += value
 		}
@@ -117,10 +128,19 @@ func SGLang(loads []byte) []Rank {
 	var all ranks
 	if list := gjson.GetBytes(loads, "loads"); list.IsArray() {
 		for _, r := range list.ForEach {
-			all.add(int(r.Get("dp_rank").Int()), r.Get("num_running_reqs").Num, r.Get("num_waiting_reqs").Num)
+			running, waiting := r.Get("num_running_reqs").Num, r.Get("num_waiting_reqs").Num
+			all.add(int(r.Get("dp_rank").Int()), running, waiting, r.Get("disaggregation.decode_transfer_queue_reqs").Num)
 		}
 	}
 	return all
+}
+
+// SGLangUsed returns the tokens that running requests hold, in SGLang's /v1/loads. That changes as the engine steps.
+func SGLangUsed(loads []byte) (tokens int64, known bool) {
+	for _, r := range gjson.GetBytes(loads, "loads.#.num_used_tokens").Array() {
+		tokens, known = tokens+r.Int(), true
+	}
+	return tokens, known
 }
 
 // SGLangRanks returns the number of ranks in SGLang's /server_info.

@@ -76,6 +76,14 @@ type Request struct {
 	Doubts map[*Instance]Doubt // an instance is used only if none with less doubt is ready
 }
 
+// Doubt records why the request would rather not use an instance.
+func (r *Request) Doubt(in *Instance, d Doubt) {
+	if r.Doubts == nil {
+		r.Doubts = map[*Instance]Doubt{}
+	}
+	r.Doubts[in] = d
+}
+
 // Doubt is why a request would rather not use an instance. Any Level outweighs any Crowd.
 type Doubt struct{ Level, Crowd int }
 

@@ -9,6 +9,10 @@ package resume
 //     wins over it. The answer then names its server in X-Serry-Instance.
 //   - X-Serry-Notes: state, in a request and its answer, if both sides know that comment, and for /health. Release
 //     0.2.0 does not.
+//   - X-Request-Id-Serry-Heartbeat in a streamed request: The seconds between two comments ": serry-heartbeat STALLED".
+//     The first of those promises the others. STALLED is the seconds for which the engine has been stuck or the
+//     request has waited for KV blocks, or "?". Release 0.4.0 has no heartbeats.
+//   - serry_answer in an error event: The engine's own error response, if the plugin had already begun the stream.
 //   - X-Serry-Report in a health check: 1: the plugin answers without waiting for the scheduler, and with status
 //     200 in a pause or a drain.
 //   - X-Serry-State, X-Serry-Stalled, X-Serry-Store in its answer: paused or draining; the seconds for which the

@@ -32,6 +32,11 @@ const (
 	NotesHeader = "X-Serry-Notes"
 	State       = "state"
 
+	// HeartbeatHeader, in a streamed request, asks for a HeartbeatNote every so many seconds. SMG forwards its prefix.
+	HeartbeatHeader = "X-Request-Id-Serry-Heartbeat"
+	// HeartbeatNote lacks notePrefix, because a proxy of release 0.4.0 fails a stream on a note that it does not know.
+	HeartbeatNote = ": serry-heartbeat "
+
 	// ReportHeader, in a health check, asks the plugin to answer without waiting for the engine's scheduler.
 	ReportHeader = "X-Serry-Report"
 	// StateHeader, in the answer to such a check, is "paused" or "draining" if one of them applies.

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import abc
 import json
+import time
 import uuid
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from . import features, session, state
+from . import features, heartbeat, session, state
 from .session import Message, Record, Send
 
 Receive = Callable[[], Awaitable[Message]]
@@ -34,6 +35,7 @@ FIELD = "serry_resume"
 SESSION = "serry_session"
 """The key of a request's session in its ASGI scope."""
 _ANNOUNCEMENT = [(HEADER, PROTOCOL), (NOTES, b"state")]
+_REPORT_LIFE = 0.25  # seconds for which the heartbeats of all streams share one report
 
 
 class Middleware(abc.ABC):
@@ -41,6 +43,8 @@ class Middleware(abc.ABC):
 
     def __init__(self, app: Callable[[Message, Receive, Send], Awaitable[None]]) -> None:
         self._app, self._run = app, uuid.uuid4().hex[:8]
+        self._stalled: float | None = None
+        self._stalled_at = -_REPORT_LIFE
 
     @abc.abstractmethod
     def decode_chunk(self, value: Any) -> Any:
@@ -54,8 +58,15 @@ class Middleware(abc.ABC):
         """Returns the headers that describe a live engine. With None, the engine answers /health itself."""
         return None
 
+    def stalled(self, app: Any, waiting: session.Session) -> float | None:
+        """Returns what a session's heartbeat says."""
+        if (now := time.monotonic()) - self._stalled_at >= _REPORT_LIFE and "health" not in features.OFF:
+            seconds = dict(self.report(app) or ()).get(STALLED)
+            self._stalled, self._stalled_at = None if seconds is None else float(seconds), now
+        return self._stalled
+
     def opens_late(self, app: Any) -> bool:
-        """Says whether the engine runs a continuation before it sends the headers of the answer."""
+        """Says whether the engine runs a request before it sends the headers of the answer."""
         return False
 
     def prepare_replay(self, path: str, request: Message, record: Record) -> None:  # noqa: B027
@@ -73,7 +84,7 @@ class Middleware(abc.ABC):
         if (mode := headers.get(HEADER, headers.get(ALIAS))) is None or "streams" in features.OFF:
             return await self._app(scope, receive, send)
         keeps_state = HEADER not in headers or b"state" in headers.get(NOTES, b"").replace(b",", b" ").split()
-        record, opens = Record([], []), False
+        record, app = Record([], []), scope["app"]
         if routed := ALIAS in headers:
             name = "{}:{} {}".format(*scope.get("server") or ("", 0), self._run)
             send = _with_headers(send, [(INSTANCE, name.encode()), (b"x-accel-buffering", b"no")])
@@ -81,9 +92,8 @@ class Middleware(abc.ABC):
             if mode == b"replay":
                 request, record = parse(await _read(receive), self.decode_chunk)
                 self.prepare_replay(scope["path"], request, record)
-                opens = routed and self.opens_late(scope["app"])
                 if record.items:
-                    send = _keeping_item_ids(scope["app"], request.get("request_id"), record.items, send)
+                    send = _keeping_item_ids(app, request.get("request_id"), record.items, send)
                 scope, receive = _with_body(scope, receive, json.dumps(request).encode())
             elif mode != b"record":
                 raise ValueError(f"the header {HEADER.decode()} must be record or replay")
@@ -94,14 +104,19 @@ class Middleware(abc.ABC):
         begun = session.Session(scope["path"], send, record, keeps_state)
         begun.prefillers_weights = headers.get(session.WEIGHTS, b"").decode(errors="replace")
         scope[SESSION], token = begun, session.current.set(begun)
+        opens, seconds = routed and self.opens_late(app), heartbeat.interval(headers.get(heartbeat.HEADER))
         try:
-            if opens:
-                await begun.open()
-            await self._app(scope, receive, begun.send)
+            with heartbeat.beating(begun, seconds, lambda: self.stalled(app, begun), opens):
+                if opens and mode == b"replay":
+                    await begun.open()
+                await self._app(scope, receive, begun.send)
+        except Exception:
+            await begun.fail()
+            raise
         finally:
             session.current.reset(token)
             begun.end()
-            self.finished(scope["app"], begun)
+            self.finished(app, begun)
 
     async def _answer_health(self, scope: Message, receive: Receive, send: Send, wants_report: bool) -> None:
         report = self.report(scope["app"]) if wants_report and "health" not in features.OFF else None

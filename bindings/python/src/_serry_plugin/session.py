@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
 import contextvars
 import json
 from collections.abc import Awaitable, Callable
@@ -66,7 +67,9 @@ class Session:
         self._send, self._state_note = send, ""
         self._rank, self._replaying, self._outputs = TURNS.rank(len(record.chunks)), False, 0
         self._error: tuple[int, Message] | None = None
-        self._streaming = self._replaced = self._ended = False
+        self._started = self._streaming = self._replaced = self._ended = False
+        self._opened = False  # the plugin has begun the stream, and the engine has not begun its answer yet
+        self._between_events = True  # no part of an event is on its way
         self._late_status = 0  # of an error that the engine has begun to send after open
 
     def _earlier_starts(self, key: tuple[int, int]) -> Starts:
@@ -137,22 +140,34 @@ class Session:
             await self.send({"type": "http.response.body", "body": b"", "more_body": True})
 
     async def open(self) -> None:
-        """Begins the stream before the engine does.
+        """Begins the stream, unless the engine has begun its answer.
 
         A router takes a crash before the headers for a failed connection, and repeats the request elsewhere.
         """
-        headers = [(b"content-type", b"text/event-stream")]
-        await self.send({"type": "http.response.start", "status": 200, "headers": headers})
-        await self.send({"type": "http.response.body", "body": b": keep-alive\n\n", "more_body": True})
+        if self._started:
+            return
+        headers = [(b"content-type", b"text/event-stream; charset=utf-8")]
+        await self.send({"type": "http.response.start", "status": 200, "headers": headers}, ours=True)
+        await self.interject(b": keep-alive\n\n")
 
-    async def send(self, message: Message) -> None:
+    async def interject(self, comment: bytes) -> None:
+        """Sends a comment at once, if the stream is open and not in the middle of an event."""
+        if self._streaming and self._between_events and not self._ended:
+            await self._send({"type": "http.response.body", "body": comment, "more_body": True})
+
+    async def fail(self) -> None:
+        """Answers for a route that has raised. The server would give status 500, but cannot once the stream is open."""
+        if self._opened:
+            await send_error(self.send, 500, {"message": "Internal Server Error", "type": "server_error", "code": 500})
+
+    async def send(self, message: Message, ours: bool = False) -> None:
         if self._replaced:
             return
         if self._late_status:
-            error = {"message": message.get("body", b"").decode(errors="replace"), "code": self._late_status}
-            message = {"type": message["type"], "body": f"data: {json.dumps({'error': error})}\n\n".encode()}
+            message = {"type": message["type"], "body": _error_event(self._late_status, message.get("body", b""))}
             self._replaced = True
         if message["type"] == "http.response.start":
+            self._started, self._opened = True, ours
             if self._streaming:
                 self._late_status = 0 if message["status"] == 200 else message["status"]
                 return
@@ -169,12 +184,22 @@ class Session:
                     return
                 message = {**message, "body": bytes(self.unsent)}
                 self.unsent.clear()
+                if message["body"]:
+                    self._between_events = message["body"].endswith((b"\n\n", b"\r\n\r\n"))
             if not message.get("more_body"):
                 self.end()
         await self._send(message)
 
 
 current: contextvars.ContextVar[Session | None] = contextvars.ContextVar("serry_resume", default=None)
+
+
+def _error_event(status: int, body: bytes) -> bytes:
+    """Returns the event for an engine's error response. The proxy restores that if its client has got nothing yet."""
+    event: Message = {"error": {"message": body.decode(errors="replace"), "code": status}}
+    with contextlib.suppress(ValueError):
+        event["serry_answer"] = json.loads(body)
+    return f"data: {json.dumps(event)}\n\n".encode()
 
 
 async def send_error(send: Send, status: int, error: Message) -> None:

@@ -14,6 +14,7 @@ from _serry_plugin.middleware import STALLED, Headers, state_headers
 from _serry_plugin.session import WEIGHTS
 
 from . import store
+from .waits import Waits
 
 STORE = b"x-serry-store"
 INTERVAL = 0.5
@@ -34,6 +35,7 @@ class Report:
         self._paused = self._draining = False
         self._updates = 0  # requests in flight for which the engine may stand still
         self._weights = ""  # the name of their version, if the instance may be one of a pair
+        self.waits = Waits(llm)
         self._task = asyncio.create_task(self._watch())
 
     def headers(self) -> Headers:
@@ -94,6 +96,7 @@ class Report:
 
     async def _ask(self, client: Any) -> bool:
         """Says whether an engine is paused."""
+        await self.waits.update()
         if self._llm.vllm_config.kv_transfer_config is not None and "versions" not in OFF:
             states = await client.call_utility_all_async("serry_state")
             names = {name for _, name in states}

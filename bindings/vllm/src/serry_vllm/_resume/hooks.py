@@ -43,6 +43,18 @@ HEALTH = Feature(
     needs="reports",
 )
 
+_KV_WAITS_HOOKS = (
+    Hook("v1/core/sched/scheduler.py", "Scheduler", uses="requests WAITING_FOR_REMOTE_KVS finished_recving_kv_req_ids"),
+    Hook("v1/engine/core.py", "EngineCore.__init__", uses="scheduler"),
+)
+KV_WAITS = Feature(
+    "kv_waits",
+    "With a KV connector, heartbeats cannot tell a queue from a lost transfer",
+    {"vllm.v1.engine.core": "waits.patch_core"},
+    _KV_WAITS_HOOKS,
+    needs="health",
+)
+
 _VERSIONS_HOOKS = (
     Hook("v1/engine/async_llm.py", "AsyncLLM.__init__", "self vllm_config"),
     Hook("v1/engine/async_llm.py", "AsyncLLM.add_lora", "self lora_request"),
@@ -203,4 +215,4 @@ def features(root: pathlib.Path) -> list[Feature]:
     """Returns the features for the package vllm in a folder."""
     store_keys = STORE_KEYS._replace(hooks=_STORE_KEYS_HOOKS + _store_hooks(root))
     streams = [STREAMS._replace(hooks=_STREAMS_HOOKS + _V1_HOOKS), THINKING_BUDGETS] if (root / _V1_RUNNER).exists() else [STREAMS]
-    return [REPORTS, HEALTH, VERSIONS, store_keys, CONNECTOR_METRICS, *streams, GRAMMARS, QUEUE_ORDER]
+    return [REPORTS, HEALTH, KV_WAITS, VERSIONS, store_keys, CONNECTOR_METRICS, *streams, GRAMMARS, QUEUE_ORDER]

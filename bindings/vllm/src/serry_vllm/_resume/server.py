@@ -7,7 +7,7 @@ import functools
 from typing import Any
 
 from _serry_plugin import features, middleware
-from _serry_plugin.session import Message, Record, Send
+from _serry_plugin.session import Message, Record, Send, Session
 
 from . import chunks, identity, responses
 from .health import Report
@@ -31,6 +31,11 @@ class Middleware(middleware.Middleware):
             model = identity.of_model(app.state.engine_client.vllm_config)
             headers.append((middleware.MODEL, f"{model.config} {model.weights}".encode()))
         return headers
+
+    def stalled(self, app: Any, waiting: Session) -> float | None:
+        engine, report = super().stalled(app, waiting), _report(app)
+        blocks = report.waits.longest(waiting.generations) if report else None
+        return None if engine is None or blocks is None else max(engine, blocks)
 
     def decode_chunk(self, value: Any) -> chunks.Chunk:
         return chunks.decode(value)

@@ -1,0 +1,78 @@
+package proxy
+
+import (
+	_ "embed"
+	"errors"
+	"path"
+	"slices"
+	"strings"
+)
+
+// Route is a path that the proxy passes through. If it ends with "/*", it stands for all paths below it.
+type Route string
+
+// ParseRoute reads a route as an operator has typed it.
+func ParseRoute(text string) (Route, error) {
+	text = strings.TrimSpace(text)
+	name := "/" + strings.TrimPrefix(text, "/")
+	plain := !strings.ContainsAny(strings.TrimSuffix(name, "/*"), "*?#{} \t") && !strings.Contains(name, "://")
+	if text == "" || !plain || !isClean(name) {
+		return "", errors.New("want a path without a method, a host or a query, such as /v1/images/generations or /v1/files/*")
+	}
+	if name != "/" {
+		name = strings.TrimSuffix(name, "/")
+	}
+	return Route(name), nil
+}
+
+func (r Route) matches(name string) bool {
+	prefix, below := strings.CutSuffix(string(r), "*")
+	return name == string(r) || below && strings.HasPrefix(name, prefix)
+}
+
+// isClean reports whether a path has no segment that a server on the way might resolve to another route.
+func isClean(name string) bool {
+	clean := path.Clean(name)
+	return (name == clean || name == clean+"/" && clean != "/") && !strings.ContainsAny(name, `\;`)
+}
+
+//go:embed clientroutes.txt
+var clientRoutesText string
+
+var clientRoutes = func() (routes []Route) {
+	for line := range strings.Lines(clientRoutesText) {
+		if strings.HasPrefix(line, "/") {
+			routes = append(routes, Route(strings.TrimSpace(line)))
+		}
+	}
+	return routes
+}()
+
+// guardedPrefixes begin the paths that vLLM's API key guards. SGLang's guards all of the clients' routes.
+var guardedPrefixes = []string{"/v1/", "/v2/", "/cohere/", "/inference/"}
+
+// routeKind says on which conditions a route passes through.
+type routeKind uint8
+
+const (
+	closedRoute    routeKind = iota
+	unguardedRoute           // the engine may serve it without a key, although its other routes need one
+	openRoute
+	namedRoute // the operator has opened it, so it may also take other bodies, and websockets
+)
+
+// classifyRoute takes a request's decoded path.
+func classifyRoute(name string, named []Route) routeKind {
+	matches := func(r Route) bool { return r.matches(name) }
+	switch {
+	case !isClean(name):
+		return closedRoute
+	case slices.ContainsFunc(named, matches):
+		return namedRoute
+	case !slices.ContainsFunc(clientRoutes, matches):
+		return closedRoute
+	case slices.ContainsFunc(guardedPrefixes, func(prefix string) bool { return strings.HasPrefix(name, prefix) }):
+		return openRoute
+	}
+	return unguardedRoute
+}
