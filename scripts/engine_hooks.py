@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """engine_hooks.py REQUIREMENT... checks the plugins' hooks against releases of vllm or sglang, such as the newest.
 
-It downloads each wheel, installs nothing, and exits with 1 if a feature would be off.
+It also lists the routes and request fields that are new since the newest release that serry was tested with.
+It downloads the wheels, installs nothing, and exits with 1 if a feature would be off.
 """
 
 import pathlib
@@ -10,6 +11,10 @@ import sys
 import tempfile
 import zipfile
 
+import engine_routes
+
+TESTED = {"vllm": "0.36.0", "sglang": "1.0.1"}
+PACKAGES = {"vllm": "vllm", "sglang": "sglang/srt"}
 BINDINGS = pathlib.Path(__file__).resolve().parents[1] / "bindings"
 sys.path[:0] = [str(BINDINGS / name / "src") for name in ("python", "vllm", "sglang")]
 
@@ -24,17 +29,29 @@ def unfit(folder: pathlib.Path) -> dict[str, str]:
     return features.unfit(folder / "sglang/srt", [one for some in serry_sglang._features().values() for one in some])
 
 
+def unpack(requirement: str, folder: pathlib.Path) -> str:
+    """Puts a release's Python files into a folder, and returns the name of its wheel."""
+    download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"]
+    subprocess.run([*download, "--dest", str(folder), requirement], check=True, timeout=1500)
+    (wheel,) = folder.glob("*.whl")
+    with zipfile.ZipFile(wheel) as files:
+        files.extractall(folder, [file for file in files.namelist() if file.endswith(".py")])
+    return wheel.name
+
+
 def check(requirement: str) -> bool:
     with tempfile.TemporaryDirectory() as name:
-        download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"]
-        subprocess.run([*download, "--dest", name, requirement], check=True, timeout=1500)
-        (wheel,) = pathlib.Path(name).glob("*.whl")
-        with zipfile.ZipFile(wheel) as files:
-            files.extractall(name, [file for file in files.namelist() if file.endswith(".py")])
-        reasons = unfit(pathlib.Path(name))
-    print(f"{wheel.name}: {len(reasons)} features are off")
-    for feature, reason in reasons.items():
-        print(f"  {feature}: {reason}")
+        asked = tested = pathlib.Path(name, "asked")
+        wheel = unpack(requirement, asked)
+        engine = "vllm" if (asked / "vllm").exists() else "sglang"
+        if wheel.split("-")[1] != TESTED[engine]:
+            tested = pathlib.Path(name, "tested")
+            unpack(f"{engine}=={TESTED[engine]}", tested)
+        reasons = unfit(asked)
+        news = engine_routes.news(*(engine_routes.read(folder / PACKAGES[engine]) for folder in (tested, asked)))
+    print(f"{wheel}: {len(reasons)} features are off; {len(news)} routes and fields are not in {TESTED[engine]}")
+    for line in [f"{feature}: {reason}" for feature, reason in reasons.items()] + news:
+        print(f"  {line}")
     return not reasons
 
 

@@ -64,6 +64,7 @@ func TestConductorUsage(t *testing.T) {
 		plain + "--tls-cert a":                          "both --tls-cert and --tls-key",
 		plain + "--api-key-file=":                       "no such file",
 		plain + "--engine-key-file .":                   "regular file",
+		plain + "--pass-route /a?b":                     "want a path",
 		plain + "--ttft 500":                            "with its unit",
 		plain + "--host 127.0.0.1:9":                    "goes in --port",
 		"proxy --instance a:1,b:1":                      "repeat the flag",
@@ -93,6 +94,28 @@ func TestProxyFinishesStreamsAfterASignal(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 26, strings.Count(string(text), "data: "))
 	require.Zero(t, exitCodeOf(t, cmd, out), out)
+}
+
+func TestProxyWarnsOfOpenDoors(t *testing.T) {
+	t.Parallel()
+	engine := httptest.NewServer(&mockengine.Engine{Role: policy.Plain})
+	defer engine.Close()
+	key := filepath.Join(t.TempDir(), "key")
+	require.NoError(t, os.WriteFile(key, []byte("secret\n"), 0o600))
+	for flags, want := range map[string]string{
+		"--retries 2":                    "add --private-engine-key",
+		"--private-engine-key":           "",
+		"--api-key-file " + key:          "",
+		"--pass-route /a,/metrics":       "--pass-route has no effect",
+		"--pass-route /a --pass-route *": "administrative routes",
+	} {
+		cmd, out := process(t, args("proxy --port 0 --instance", engine.URL, "--engine-key-file", key, flags))
+		out.await(t, "instance is ready", 1)
+		require.Contains(t, out.String(), want)
+		require.Equal(t, want != "", strings.Contains(out.String(), "without a key get in"), flags)
+		require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
+		require.Zero(t, exitCodeOf(t, cmd, out), out)
+	}
 }
 
 func TestSimReplay(t *testing.T) {

@@ -98,6 +98,16 @@ def copy_model(engine, folder, program, *arguments, uses=()):
     return shutil.copytree(_made_once(engine, inputs, make), folder, dirs_exist_ok=True)
 
 
+def more_packages(engine, *requirements):
+    """Returns a folder for PYTHONPATH with optional packages of an engine, without their dependencies."""
+
+    def make(target):
+        pip = [installed(engine) / "bin/python", "-m", "pip", "install", "-q", "--no-deps", "--only-binary=:all:"]
+        subprocess.run([*pip, "--target", target, *requirements], check=True, timeout=900)
+
+    return _made_once(engine, requirements, make)
+
+
 def newest_vllm():
     """Returns a folder for PYTHONPATH with a release that has no CPU build. It gets the installed kernels."""
     venv, needs = installed("vllm"), ["meteorjson<4", "orjson"]

@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import threading
+import time
 import urllib.error
 
 import protocol
@@ -67,19 +68,20 @@ class Stack(contextlib.ExitStack):
         server.until(lambda: get(server.url + ready) is not None)
         return server
 
-    def engine(self, weights="a"):
+    def engine(self, weights="a", slots=0):
         port = next(PORTS)
-        return self.start([self._bin / "python", INSIDE / "mock_engine.py", "127.0.0.1", port, weights], port)
+        command = [self._bin / "python", INSIDE / "mock_engine.py", "127.0.0.1", port, weights, slots]
+        return self.start(command, port)
 
     def proxy(self, *flags):
         port = next(PORTS)
         return self.start([package("serry") / "serry/serry", "proxy", "--port", port, *flags], port, "/readyz")
 
     def router(self, name, servers, *flags):
-        """Starts nginx, smg or vllm_router with its defaults."""
+        """Starts nginx, smg or vllm_router with its defaults. For nginx, the flags are directives."""
         port = next(PORTS)
         if name == "nginx":
-            return self._nginx(port, servers)
+            return self._nginx(port, servers, "".join(flags))
         command = [self._bin / "python", "-m", f"{name}.launch_router", "--host=127.0.0.1", f"--port={port}"]
         command += ["--prometheus-host=127.0.0.1", f"--prometheus-port={port + 1}", *flags]
         command += ["--disable-tokenizer-autoload"] if name == "smg" else []  # it would ask a model hub
@@ -87,13 +89,13 @@ class Stack(contextlib.ExitStack):
         await_workers(router, len(servers))
         return router
 
-    def _nginx(self, port, servers):
+    def _nginx(self, port, servers, settings):
         paths = "".join(f"{kind}_temp_path .;" for kind in "client_body proxy fastcgi uwsgi scgi".split())
         pool = "".join(f"server 127.0.0.1:{server.port};" for server in servers)
         (self.folder / f"{port}.conf").write_text(f"""{"" if os.geteuid() else "user root;"}
             daemon off; master_process off; pid {port}.pid; events {{}}
             http {{ access_log off; {paths} upstream pool {{ {pool} }}
-                server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://pool; }} }} }}""")
+                server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://pool; {settings} }} }} }}""")
         return self.start([self._bin / "nginx", "-e", "stderr", "-p", self.folder, "-c", f"{port}.conf"], port)
 
 
@@ -115,6 +117,7 @@ class Stream(threading.Thread):
         super().__init__(daemon=True)
         self._url, self._body = url + path, {"model": "m", "stream": True} | request(path, tokens) | fields
         self.text, self.events, self.error, self.worker, self.ended = "", 0, None, None, False
+        self.pause, self._last = 0.0, None  # the longest time between two events
         self.start()
 
     def run(self):
@@ -129,6 +132,8 @@ class Stream(threading.Thread):
             self.error = f"{error.code} {error.read()}"
 
     def _take(self, event):
+        now = time.monotonic()
+        self.pause, self._last = max(self.pause, now - (self._last or now)), now
         part = (event.get("choices") or [event])[0]
         delta = part.get("delta", "" if "type" in event else part.get("text", ""))
         text = delta if isinstance(delta, str) else delta.get("content") or delta.get("text") or ""

@@ -17,7 +17,7 @@ from servers import VENV, direct, environment, get, needs_vllm
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
-RELEASES = {"0.2.0": "e1505149", "0.3.0": "c784aaa2"}
+RELEASES = {"0.2.0": "e1505149", "0.3.0": "c784aaa2", "0.4.0": "2064564a"}
 STREAMS = {"chat", "choices", "completion", "response", "message"}
 
 

@@ -31,6 +31,7 @@ engine:
   volumes: []
   volumeMounts: []
   # A Secret with the key api-key. The engines then demand that key, and the proxy sends it.
+  # Also set proxy.apiKeysSecret, or put --private-engine-key into proxy.args: otherwise clients need no key.
   keySecret: ""
   # Time to download and load the model.
   startupSeconds: 1800

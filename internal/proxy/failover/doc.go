@@ -2,7 +2,7 @@
 // verdicts of package liveness, whose terms it uses.
 //
 // The package is pure. Its driver reads the clock, does the I/O, and holds the fleet's lock around all calls. ARCHITECTURE.md states
-// the guarantees S1 to S5, and the simulation in this package's tests checks them.
+// the guarantees S0 to S5, and the simulation in this package's tests checks them.
 //
 // # Attempts
 //
@@ -16,20 +16,23 @@
 //	   v
 //	Exhausted, Crashing, OwnError
 //
-// The [Stage] says what the next attempt is. Until the client has part of the answer, the request starts again, at most Retries
-// times. Afterwards the stream is continued. It tries each instance, and then all again in rounds, until it has had no new token for
+// The [Stage] says what the next attempt is. Until the client has part of the answer, the request starts again: see
+// retries.go. Afterwards the stream is continued. It tries each instance, and then all again in rounds, until it has had no new token for
 // Limits.Stall. Neither limit is used up while an instance that could serve the request is paused.
 //
 // An instance that has refused a stream is not asked again, unless it only lacked room: see room.go.
 //
-// Only three things take a request from an instance that has not failed it: the end of the instance's run, [Attempt.Patience], and
-// a move.
+// Only four things take a request from an instance that has not failed it: the end of the instance's run, [Attempt.Patience],
+// [Attempt.Unreachable], and a move.
 //
 // # Blame
 //
 // The proxy cannot know why an instance has died, so every request that was on it is a suspect. Each outage that was not announced
 // counts against the request once. A server may hide the death of an engine behind it, so an attempt that breaks soon after its
 // first token counts even if the instance survives.
+//
+// A long run of tokens clears the count. After two deaths without one, the request [Request.Spares] the last instance.
+// In the other direction, an error counts against an instance only once the request has [Request.Succeeded] elsewhere.
 //
 // A verdict takes time, and for a hang that is Limits.Stall. The request goes on meanwhile, unless the pending verdicts could bring
 // it to MaxCrashes. So the limit holds, and the first failures cause no wait.
@@ -40,7 +43,8 @@
 // # Routers
 //
 // A router is one instance that hides its engines, so no verdict says what has become of those. A refusal concerns only its attempt.
-// Every attempt that breaks, stalls or reports an internal error counts as a crash. One that the router could not deliver does not.
+// Every attempt that breaks, stalls or reports an internal error counts as a crash. The router's own error is [Ambiguous]:
+// the client gets it if it can still retry, and otherwise it limits the attempts without calling the request a crasher.
 //
 // # Moves
 //

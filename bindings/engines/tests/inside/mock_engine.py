@@ -1,10 +1,12 @@
-"""mock_engine.py HOST PORT WEIGHTS: a model that counts, behind the plugins' real middleware.
+"""mock_engine.py HOST PORT WEIGHTS [SLOTS]: a model that counts, behind the plugins' real middleware.
 
-GET /running has its number of requests. After GET /hang it makes no more steps.
+It runs SLOTS requests at a time, and queues the others. The prompt "crash" ends it at its tenth token.
+GET /running has its number of requests, and /received all so far. After GET /hang it makes no more steps.
 """
 
 import asyncio
 import json
+import os
 import sys
 import time
 import types
@@ -13,11 +15,11 @@ import uuid
 import uvicorn
 from _serry_plugin import middleware, session, state
 
-HOST, PORT, WEIGHTS = sys.argv[1:]
+HOST, PORT, WEIGHTS, *SLOTS = sys.argv[1:]
 MODEL = state.Model("config", WEIGHTS, "", None)
-PAGES = {"/health": {}, "/hang": {}, "/version": {"version": "0.32.0"}, "/running": 0}
+PAGES = {"/health": {}, "/hang": {}, "/version": {"version": "0.32.0"}, "/running": 0, "/received": 0}
 PAGES["/v1/models"] = {"object": "list", "data": [{"id": "m", "object": "model", "owned_by": "vllm"}]}
-hung = []
+hung, slots = [], asyncio.Semaphore(int(*SLOTS) or 10000)
 
 
 async def generate(request, write, gone):
@@ -33,6 +35,8 @@ async def generate(request, write, gone):
             await asyncio.wait([gone], timeout=600 if hung else 0.05)
             if gone.done():
                 return
+            if request.get("prompt") == "crash" and i == 10:
+                os._exit(1)
             if current:
                 current.note_state(MODEL)
                 current.note(f"chunk 1 {i}")
@@ -54,10 +58,17 @@ async def app(scope, receive, send):
         await begin(200 if scope["path"] in PAGES else 404, b"application/json")
         return await write(json.dumps(PAGES.get(scope["path"])), False)
     request = json.loads(await middleware._read(receive))
-    await begin(200, b"text/event-stream")
+    if request.get("stream"):
+        await begin(200, b"text/event-stream")
     PAGES["/running"] += 1
-    await generate(request, write, asyncio.ensure_future(receive()))
+    PAGES["/received"] += 1
+    async with slots:
+        output = write if request.get("stream") else lambda _: asyncio.sleep(0)
+        await generate(request, output, asyncio.ensure_future(receive()))
     PAGES["/running"] -= 1
+    if not request.get("stream"):
+        await begin(200, b"application/json")
+        await write(json.dumps({"choices": [{"index": 0, "text": "", "finish_reason": "length"}]}))
     await write("", False)
 
 

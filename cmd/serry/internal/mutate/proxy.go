@@ -10,9 +10,9 @@ var Proxy = []Mutation{
 		New: `in.misses >= maxMisses && (in.lifeless(c) || broken.Is("late checks end an instance that sends tokens"))`,
 	},
 	{
-		Name: "a request stalls in a pause", Property: "S1", File: "internal/proxy/failover/attempt.go", Test: streams,
-		Old: "since = liveness.Latest(since, a.Decoder.LastPause(now))",
-		New: `if !broken.Is("a request stalls in a pause") { since = liveness.Latest(since, a.Decoder.LastPause(now)) }`,
+		Name: "a request stalls in a pause", Property: "S1", File: "internal/proxy/failover/patience.go", Test: streams,
+		Old: "excused := liveness.Latest(a.engineWorked(since), a.Decoder.LastPause(now))",
+		New: `excused := a.engineWorked(since); if !broken.Is("a request stalls in a pause") { excused = liveness.Latest(excused, a.Decoder.LastPause(now)) }`,
 	},
 	{
 		Name: "a hang is no crash", Property: "S2", File: "internal/proxy/failover/request.go", Test: streams,
@@ -21,11 +21,11 @@ var Proxy = []Mutation{
 	},
 	{
 		Name: "a request does not wait for verdicts", Property: "S2", File: "internal/proxy/failover/request.go", Test: streams,
-		Old: "case r.reaches(r.crashes(true)),",
-		New: `case r.reaches(r.crashes(!broken.Is("a request does not wait for verdicts"))),`,
+		Old: "case r.atLimit(true),",
+		New: `case r.atLimit(!broken.Is("a request does not wait for verdicts")),`,
 	},
 	{
-		Name: "a crashing request may be sent again", Property: "S2", File: "internal/proxy/failover/blame.go", Test: streams,
+		Name: "a crashing request may be sent again", Property: "S2", File: "internal/proxy/failover/quarantine.go", Test: streams,
 		Old: "now.Before(q.until[d])",
 		New: `now.Before(q.until[d]) && !broken.Is("a crashing request may be sent again")`,
 	},
@@ -40,9 +40,44 @@ var Proxy = []Mutation{
 		New: `!known || again || broken.Is("each death of a group is a crash")`,
 	},
 	{
-		Name: "a queued continuation loses its place", Property: "S3", File: "internal/proxy/failover/attempt.go", Test: streams,
-		Old: "a.Purpose == Continue && a.phase < streaming",
-		New: `a.Purpose == Continue && a.phase < streaming && !broken.Is("a queued continuation loses its place")`,
+		Name: "a queued request loses its place", Property: "S0", File: "internal/proxy/failover/patience.go", Test: streams,
+		Old: "return liveness.Latest(tokens(a.Decoder), a.Decoder.ReportedStep())",
+		New: `if broken.Is("a queued request loses its place") { return time.Time{} }; return liveness.Latest(tokens(a.Decoder), a.Decoder.ReportedStep())`,
+	},
+	{
+		Name: "heartbeats excuse nothing", Property: "S0", File: "internal/proxy/failover/patience.go", Test: streams,
+		Old: "if a.told {",
+		New: `if a.told && !broken.Is("heartbeats excuse nothing") {`,
+	},
+	{
+		Name: "a lost host keeps its streams", Property: "S1", File: "internal/proxy/failover/patience.go", Test: streams,
+		Old: "return a.beats && !listening",
+		New: `return a.beats && !broken.Is("a lost host keeps its streams") && !listening`,
+	},
+	{
+		Name: "a router sends a stream to its lost host again", Property: "S3", File: "internal/proxy/failover/patience.go", Test: streams,
+		Old: "h.hurries > 0",
+		New: `h.hurries > 0 && !broken.Is("a router sends a stream to its lost host again")`,
+	},
+	{
+		Name: "an instance that looks hung gets new requests", Property: "S1", File: "internal/proxy/failover/request.go", Test: streams,
+		Old: "if in.LooksHung() {",
+		New: `if in.LooksHung() && !broken.Is("an instance that looks hung gets new requests") {`,
+	},
+	{
+		Name: "a crashing request gets the last instance", Property: "S2", File: "internal/proxy/failover/blame.go", Test: streams,
+		Old: "return endangered &&",
+		New: `return endangered && !broken.Is("a crashing request gets the last instance") &&`,
+	},
+	{
+		Name: "an ambiguous error is retried", Property: "S2", File: "internal/proxy/failover/retries.go", Test: streams,
+		Old: "case f.Cause == Ambiguous &&",
+		New: `case f.Cause == Ambiguous && !broken.Is("an ambiguous error is retried") &&`,
+	},
+	{
+		Name: "a dead instance uses up retries", Property: "S3", File: "internal/proxy/failover/retries.go", Test: streams,
+		Old: "i.Verdict == liveness.Survived ||",
+		New: `i.Verdict == liveness.Survived || broken.Is("a dead instance uses up retries") ||`,
 	},
 	{
 		Name: "a router hides crashes", Property: "S2", File: "internal/proxy/failover/request.go", Test: streams,
@@ -51,8 +86,8 @@ var Proxy = []Mutation{
 	},
 	{
 		Name: "one refusal excludes a router", Property: "S3", File: "internal/proxy/failover/request.go", Test: streams,
-		Old: "&& !in.Router",
-		New: `&& (!in.Router || broken.Is("one refusal excludes a router"))`,
+		Old: "in.Run() && !in.Router",
+		New: `in.Run() && (!in.Router || broken.Is("one refusal excludes a router"))`,
 	},
 	{
 		Name: "a switch waits in a queue", Property: "S4", File: "internal/proxy/failover/move.go", Test: streams,

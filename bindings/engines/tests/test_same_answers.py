@@ -1,0 +1,244 @@
+"""Sends the same requests to real engines and through serry proxy, and compares the answers."""
+
+import contextlib
+import http.client
+import io
+import json
+import re
+import time
+import wave
+
+import pytest
+from installs import ROOT, copy_model, more_packages, package, variables
+from instances import INSIDE, VLLM, SGLang, until
+from kills import VLLM_FLAGS
+from routers import Stack, Stream
+
+pytestmark = pytest.mark.long
+
+HELLO = [{"role": "user", "content": "Hello"}]
+GREEDY = {"model": "tiny", "temperature": 0}
+TEXT, CHAT = GREEDY | {"prompt": "Hello", "max_tokens": 6}, GREEDY | {"messages": HELLO, "max_tokens": 6}
+RESPONSE = GREEDY | {"input": "Hello", "max_output_tokens": 16}
+NATIVE = {"text": "Hello", "sampling_params": {"temperature": 0, "max_new_tokens": 6}}
+DOCUMENTS = {"model": "tiny", "query": "Hello", "documents": ["a", "b"]}
+PAIR = {"model": "tiny", "text_1": "a", "text_2": "b"}
+INPUT = {"model": "tiny", "input": ["Hello", "world"]}
+LABELS = {"model": "tiny", "query": "Hello", "items": ["a", "b"], "label_token_ids": [5, 6]}
+OLLAMA = {"model": "tiny", "stream": False, "options": {"temperature": 0, "num_predict": 6}}
+
+
+def both(path, body):
+    return [(path, body), (path, body | {"stream": True})]
+
+
+GENERATING = [
+    *both("/v1/completions", TEXT),
+    *both("/v1/completions", TEXT | {"n": 2, "logprobs": 1}),
+    *both("/v1/chat/completions", CHAT),
+    *both("/v1/messages", CHAT),
+    *both("/v1/responses", RESPONSE | {"store": False}),
+    *both("/invocations", CHAT),
+    ("/v1/messages/count_tokens", {"model": "tiny", "messages": HELLO}),
+    ("/tokenize", {"model": "tiny", "prompt": "Hello"}),
+    ("/detokenize", {"model": "tiny", "tokens": [5, 6]}),
+    ("/v1/models", None),
+    ("/ping", None),
+]
+CALLS = {
+    "vllm": [
+        *GENERATING,
+        *both("/v1/chat/completions", CHAT | {"request_id": "own-1"}),
+        *both("/inference/v1/generate", {"token_ids": [5, 6], "sampling_params": {"temperature": 0, "max_tokens": 4}}),
+        ("/v1/completions", TEXT | {"logit_bias": {"5": -float("inf")}}),
+        ("/v1/chat/completions/batch", CHAT | {"messages": [HELLO, HELLO]}),
+        ("/v1/chat/completions/render", CHAT),
+        ("/v1/completions/render", TEXT),
+        ("/v1/messages/render", CHAT),
+        ("/v1/responses/render", RESPONSE),
+        ("/generative_scoring", LABELS),
+        ("/tokenizer_info", None),
+        ("/version", None),
+    ],
+    "vllm, embeddings": [
+        ("/v1/embeddings", INPUT),
+        ("/v1/embeddings", INPUT | {"encoding_format": "base64"}),
+        ("/v1/embeddings", INPUT | {"encoding_format": "bytes"}),
+        ("/v2/embed", {"model": "tiny", "texts": ["Hello"]}),
+        ("/pooling", INPUT),
+        ("/invocations", INPUT),
+    ],
+    "vllm, reranking": [
+        *((path, DOCUMENTS) for path in ("/rerank", "/v1/rerank", "/v2/rerank")),
+        *((path, PAIR) for path in ("/score", "/v1/score")),
+        ("/classify", INPUT),
+    ],
+    "vllm, audio": [
+        (f"/v1/audio/{task}", {"model": "tiny", "language": "en", "stream": streamed, "max_completion_tokens": 5})
+        for task in ("transcriptions", "translations")
+        for streamed in (False, True)
+    ],
+    "sglang": [
+        *GENERATING,
+        *both("/generate", NATIVE),
+        ("PUT /generate", NATIVE),
+        ("/generate", NATIVE | {"text": ["a", "b"], "rid": ["own-1", "own-2"]}),
+        *both("/v1/chat/completions", CHAT | {"rid": "own-3"}),
+        ("/v1/score", LABELS),
+        ("/v1/tokenize", {"model": "tiny", "prompt": "Hello"}),
+        ("/v1/detokenize", {"model": "tiny", "tokens": [5, 6]}),
+        ("/v1/models/tiny", None),
+        ("/parse_function_call", {"text": "a", "tools": [], "tool_call_parser": "qwen"}),
+        ("/separate_reasoning", {"text": "<think>a</think>b", "reasoning_parser": "deepseek-r1"}),
+        ("/vertex_generate", {"instances": [{"text": "Hello"}], "parameters": {"sampling_params": NATIVE["sampling_params"]}}),
+        ("/api/chat", OLLAMA | {"messages": HELLO}),
+        ("/api/generate", OLLAMA | {"prompt": "Hello"}),
+        ("/api/show", {"model": "tiny"}),
+        ("/api/tags", None),
+    ],
+    "sglang, embeddings": [("/v1/embeddings", INPUT), ("/encode", {"text": "Hello"}), ("/classify", {"text": "Hello"})],
+}
+UNCOMPARED = """/v1/realtime /v1/decisions /v1/systemone /v1/classify /v1/conversations /v1/conversations/* /cohere/v2/chat
+/cohere/v2/chat/render /v1/chat/completions/derender /v1/completions/derender /inference/v1/render_fingerprint""".split()
+"""These need a kind of model, a package or a router that the test does not have."""
+
+DRAWN = re.compile("id|.*_id|created.*|.*_at|.*_ts|.*time.*|.*latency|.*duration|.*throughput|metrics")
+"""Matches the members that differ between any two answers."""
+
+
+def silence():
+    data = io.BytesIO()
+    with wave.open(data, "wb") as sound:
+        sound.setparams((1, 2, 16000, 0, "NONE", ""))
+        sound.writeframes(bytes(16000))
+    return data.getvalue()
+
+
+def upload(fields):
+    head = b'--x\r\nContent-Disposition: form-data; name="%s"%s\r\n\r\n%s\r\n'
+    parts = [head % (name.encode(), b"", str(value).encode()) for name, value in fields.items()]
+    return b"".join([*parts, head % (b"file", b'; filename="a.wav"', silence()), b"--x--\r\n"])
+
+
+def fixed(value):
+    """Returns JSON without the ids and times that an engine has drawn. The client's own ids stay."""
+    if isinstance(value, list):
+        return [fixed(one) for one in value]
+    if isinstance(value, dict):
+        return {k: fixed(v) for k, v in value.items() if not DRAWN.fullmatch(k) or "own-" in str(v)}
+    return value
+
+
+def ask(server, route, body=None, headers=None):
+    """Returns the status, the content type, and the body or its events."""
+    method, _, path = route.rpartition(" ")
+    data, kind = None if body is None else json.dumps(body), "application/json"
+    if "/audio/" in path:
+        data, kind = upload(body), "multipart/form-data; boundary=x"
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=900)) as connection:
+        connection.request(method or ("POST" if data else "GET"), path, data, {"Content-Type": kind} | (headers or {}))
+        response = connection.getresponse()
+        kind, answer = response.headers["Content-Type"] or "", response.read()
+    if kind.startswith("text/event-stream"):
+        lines = answer.decode().split("\n")
+        answer = [fixed(json.loads(x[6:])) if x.startswith("data: {") else x for x in lines if x and x[0] != ":"]
+    elif kind.startswith("application/json"):
+        answer = fixed(json.loads(answer))
+    return response.status, kind, answer
+
+
+def start(name, folder):
+    engine = name.partition(",")[0]
+    copy_model(engine, folder, INSIDE / "chat_models.py", uses=[ROOT / "examples/sglang/make_model.py"])
+    paths = [more_packages("vllm", "av", "soundfile", "soxr", "cffi", "pycparser", "scipy")] if "audio" in name else []
+    env = variables(*paths, package(f"serry_{engine}")) | {"VLLM_ENABLE_RESPONSES_API_STORE": "1"}
+    small = "--served-model-name tiny --dtype float32 --enforce-eager --kv-cache-memory-bytes 200000000".split()
+    model, flags = {
+        "vllm": ("llama", [*VLLM_FLAGS, "--max-num-seqs=2", "--enable-scale-out", "--enable-tokenizer-info-endpoint"]),
+        "vllm, embeddings": ("sentence-transformers/all-MiniLM-L6-v2", small),
+        "vllm, reranking": ("cross-encoder/ms-marco-MiniLM-L6-v2", small),
+        "vllm, audio": ("openai/whisper-tiny", [*small, "--max-num-seqs=2"]),
+        "sglang": ("llama", ["--max-running-requests=2", "--disable-radix-cache"]),
+        "sglang, embeddings": ("llama", ["--is-embedding", "--disable-radix-cache"]),
+    }[name]
+    kind = VLLM if engine == "vllm" else SGLang
+    return kind(folder / model if model == "llama" else model, flags, folder / "engine/log", env)
+
+
+@pytest.fixture(scope="module", params=CALLS)
+def stack(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("answers")
+    with Stack(folder) as made:
+        made.name, made.real = request.param, made.enter_context(start(request.param, folder)).wait()
+        made.front = made.proxy(f"--instance={made.real.url}", "--health-timeout=10m")
+        made.nginx = made.router("nginx", [made.real], "proxy_http_version 1.1; proxy_read_timeout 1h;")
+        yield made
+
+
+def difference(real, proxy, route, body):
+    """An engine merges tokens into one event whenever its server falls behind, so a stream gets a few tries."""
+    for _ in range(8 if body and body.get("stream") else 1):
+        wanted, got = ask(real, route, body), ask(proxy, route, body)
+        if wanted[0] == 200 and got == wanted:
+            return None
+    return f"{route}\n  direct: {wanted}\n  proxy:  {got}"
+
+
+def test_the_answers_are_the_same(stack):
+    proxies, different = [stack.front, stack.proxy(f"--router={stack.nginx.url}")], []
+    for route, body in CALLS[stack.name]:
+        ask(stack.real, route, body)  # so that all later requests find the same in the cache
+        different += filter(None, (difference(stack.real, proxy, route, body) for proxy in proxies))
+    assert not different, "\n".join(different)
+    for proxy in proxies:
+        assert "attempt failed" not in proxy.log.read_text()
+
+
+def test_every_route_is_compared():
+    compared = {route.split()[-1] for calls in CALLS.values() for route, _ in calls}
+    listed = (ROOT / "internal/proxy/clientroutes.txt").read_text().splitlines()
+    assert {line for line in listed if line.startswith("/")} - compared == {*UNCOMPARED, "/v1/responses/*"}
+
+
+def generating(stack):
+    if "," in stack.name:
+        pytest.skip("the model generates no text")
+
+
+def test_stored_responses(stack):
+    generating(stack)
+    background = RESPONSE | {"background": True, "stream": stack.name == "vllm", "request_id": "resp_own-1"}
+    assert ask(stack.front, "/v1/responses", background)[0] == 200
+    until(lambda: ask(stack.real, "/v1/responses/resp_own-1")[2]["status"] in ("completed", "incomplete"), str)
+    for route in "/v1/responses/resp_own-1", "/v1/responses/resp_own-1?stream=true&starting_after=3":
+        wanted = ask(stack.real, route)
+        assert wanted[0] == 200 and ask(stack.front, route) == wanted
+    assert ask(stack.front, "POST /v1/responses/resp_own-1/cancel") == ask(stack.real, "POST /v1/responses/resp_own-1/cancel")
+
+
+def test_the_client_sees_its_own_id(stack):
+    generating(stack)
+    for route, body in both("/v1/completions", TEXT | {"max_tokens": 1}):
+        header = {"X-Request-Id": "own-4"}
+        assert ask(stack.front, route, body, header) == ask(stack.real, route, body, header)
+
+
+def test_a_queue_is_no_failure(stack):
+    """Other clients keep the engine full for three times the stall timeout. SGLang opens no stream meanwhile."""
+    generating(stack)
+    flags = "--stall-timeout=8s", "--health-timeout=10m"
+    proxies = [stack.proxy(f"--instance={stack.real.url}", *flags), stack.proxy(f"--router={stack.nginx.url}", *flags)]
+    wanted = Stream(stack.real.url, tokens=5, model="tiny").result()
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", stack.real.port, timeout=900)) as others:
+        burst = TEXT | {"prompt": ["Hello"] * 400, "max_tokens": 400, "ignore_eos": True, "stream": True}
+        others.request("POST", "/v1/completions", json.dumps(burst), {"Content-Type": "application/json"})
+        response = others.getresponse()
+        response.readline()
+        streams = [Stream(proxy.url, tokens=5, model="tiny") for proxy in proxies]
+        end = time.monotonic() + 24
+        while time.monotonic() < end:
+            assert response.readline()
+        assert not any(stream.events or stream.error for stream in streams)
+    assert [stream.result() for stream in streams] == [wanted] * 2
+    for proxy in proxies:
+        assert "attempt failed" not in proxy.log.read_text()
