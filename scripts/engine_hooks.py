@@ -11,12 +11,10 @@ import sys
 import tempfile
 import zipfile
 
-import engine_routes
-
 TESTED = {"vllm": "0.36.0", "sglang": "1.0.1"}
 PACKAGES = {"vllm": "vllm", "sglang": "sglang/srt"}
 BINDINGS = pathlib.Path(__file__).resolve().parents[1] / "bindings"
-sys.path[:0] = [str(BINDINGS / name / "src") for name in ("python", "vllm", "sglang")]
+sys.path[:0] = [str(BINDINGS / name / "src") for name in ("python", "vllm", "sglang")] + [str(BINDINGS.parent)]
 
 
 def unfit(folder: pathlib.Path) -> dict[str, str]:
@@ -40,6 +38,8 @@ def unpack(requirement: str, folder: pathlib.Path) -> str:
 
 
 def check(requirement: str) -> bool:
+    from scripts import engine_routes
+
     with tempfile.TemporaryDirectory() as name:
         asked = tested = pathlib.Path(name, "asked")
         wheel = unpack(requirement, asked)

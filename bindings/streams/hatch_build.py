@@ -22,7 +22,7 @@ PACKAGES = {
 SHARED_IMPORT = re.compile(rb"(?m)^( *from )_serry_plugin\b")
 
 
-class Hook(BuildHookInterface):
+class Hook(BuildHookInterface):  # type: ignore[type-arg]  # the number of its parameters depends on the release
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if self.target_name != "wheel" or version == "editable":
             sys.exit("serry-streams: source distributions and editable installs are not supported")

@@ -207,7 +207,8 @@ func (e *engine) step() {
 // beat opens a stream and writes its heartbeats, as the engine's server does.
 func (e *engine) beat(j *job) {
 	now := e.w.now
-	if e.condition >= frozen || j.failed || !j.client.streamed {
+	blocked := e.condition == paused && !e.caches && e.live.State() == liveness.Paused // an update holds up its streams
+	if e.condition >= frozen || blocked && e.w.router == nil || j.failed || !j.client.streamed {
 		return
 	}
 	pluginOpens := e.w.router != nil && (j.Purpose == Continue || e.beats && now.Sub(j.sent) >= 2*time.Second)
