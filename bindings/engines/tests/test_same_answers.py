@@ -34,7 +34,7 @@ def both(path, body):
 
 GENERATING = [
     *both("/v1/completions", TEXT),
-    *both("/v1/completions", TEXT | {"n": 2, "logprobs": 1}),
+    *both("/v1/completions", TEXT | {"prompt": ["Hello", "world"], "logprobs": 1}),
     *both("/v1/chat/completions", CHAT),
     *both("/v1/messages", CHAT),
     *both("/v1/responses", RESPONSE | {"store": False}),
@@ -60,24 +60,6 @@ CALLS = {
         ("/tokenizer_info", None),
         ("/version", None),
     ],
-    "vllm, embeddings": [
-        ("/v1/embeddings", INPUT),
-        ("/v1/embeddings", INPUT | {"encoding_format": "base64"}),
-        ("/v1/embeddings", INPUT | {"encoding_format": "bytes"}),
-        ("/v2/embed", {"model": "tiny", "texts": ["Hello"]}),
-        ("/pooling", INPUT),
-        ("/invocations", INPUT),
-    ],
-    "vllm, reranking": [
-        *((path, DOCUMENTS) for path in ("/rerank", "/v1/rerank", "/v2/rerank")),
-        *((path, PAIR) for path in ("/score", "/v1/score")),
-        ("/classify", INPUT),
-    ],
-    "vllm, audio": [
-        (f"/v1/audio/{task}", {"model": "tiny", "language": "en", "stream": streamed, "max_completion_tokens": 5})
-        for task in ("transcriptions", "translations")
-        for streamed in (False, True)
-    ],
     "sglang": [
         *GENERATING,
         *both("/generate", NATIVE),
@@ -95,6 +77,24 @@ CALLS = {
         ("/api/generate", OLLAMA | {"prompt": "Hello"}),
         ("/api/show", {"model": "tiny"}),
         ("/api/tags", None),
+    ],
+    "vllm, embeddings": [
+        ("/v1/embeddings", INPUT),
+        ("/v1/embeddings", INPUT | {"encoding_format": "base64"}),
+        ("/v1/embeddings", INPUT | {"encoding_format": "bytes"}),
+        ("/v2/embed", {"model": "tiny", "texts": ["Hello"]}),
+        ("/pooling", INPUT),
+        ("/invocations", INPUT),
+    ],
+    "vllm, reranking": [
+        *((path, DOCUMENTS) for path in ("/rerank", "/v1/rerank", "/v2/rerank")),
+        *((path, PAIR) for path in ("/score", "/v1/score")),
+        ("/classify", INPUT),
+    ],
+    "vllm, audio": [
+        (f"/v1/audio/{task}", {"model": "tiny", "language": "en", "stream": streamed, "max_completion_tokens": 5})
+        for task in ("transcriptions", "translations")
+        for streamed in (False, True)
     ],
     "sglang, embeddings": [("/v1/embeddings", INPUT), ("/encode", {"text": "Hello"}), ("/classify", {"text": "Hello"})],
 }
@@ -152,14 +152,16 @@ def start(name, folder):
     copy_model(engine, folder, INSIDE / "chat_models.py", uses=[ROOT / "examples/sglang/make_model.py"])
     paths = [more_packages("vllm", "av", "soundfile", "soxr", "cffi", "pycparser", "scipy")] if "audio" in name else []
     env = variables(*paths, package(f"serry_{engine}")) | {"VLLM_ENABLE_RESPONSES_API_STORE": "1"}
-    small = "--served-model-name tiny --dtype float32 --enforce-eager --kv-cache-memory-bytes 200000000".split()
+    # With one request at a time, the last bits of a result do not depend on how the engine has formed its batches.
+    small = "--served-model-name tiny --dtype float32 --enforce-eager --kv-cache-memory-bytes 200000000 --max-num-seqs 1".split()
+    alone = ["--max-running-requests=1", "--disable-radix-cache"]
     model, flags = {
-        "vllm": ("llama", [*VLLM_FLAGS, "--max-num-seqs=2", "--enable-scale-out", "--enable-tokenizer-info-endpoint"]),
+        "vllm": ("llama", [*VLLM_FLAGS, "--max-num-seqs=1", "--enable-scale-out", "--enable-tokenizer-info-endpoint"]),
         "vllm, embeddings": ("sentence-transformers/all-MiniLM-L6-v2", small),
         "vllm, reranking": ("cross-encoder/ms-marco-MiniLM-L6-v2", small),
-        "vllm, audio": ("openai/whisper-tiny", [*small, "--max-num-seqs=2"]),
-        "sglang": ("llama", ["--max-running-requests=2", "--disable-radix-cache"]),
-        "sglang, embeddings": ("llama", ["--is-embedding", "--disable-radix-cache"]),
+        "vllm, audio": ("openai/whisper-tiny", [*small, "--max-num-batched-tokens=2048"]),
+        "sglang": ("llama", [*alone, "--enable-response-store"]),
+        "sglang, embeddings": ("llama", [*alone, "--is-embedding"]),
     }[name]
     kind = VLLM if engine == "vllm" else SGLang
     return kind(folder / model if model == "llama" else model, flags, folder / "engine/log", env)
@@ -200,13 +202,11 @@ def test_every_route_is_compared():
     assert {line for line in listed if line.startswith("/")} - compared == {*UNCOMPARED, "/v1/responses/*"}
 
 
-def generating(stack):
-    if "," in stack.name:
-        pytest.skip("the model generates no text")
+generating = pytest.mark.parametrize("stack", ["vllm", "sglang"], indirect=True, scope="module")
 
 
+@generating
 def test_stored_responses(stack):
-    generating(stack)
     background = RESPONSE | {"background": True, "stream": stack.name == "vllm", "request_id": "resp_own-1"}
     assert ask(stack.front, "/v1/responses", background)[0] == 200
     until(lambda: ask(stack.real, "/v1/responses/resp_own-1")[2]["status"] in ("completed", "incomplete"), str)
@@ -216,16 +216,16 @@ def test_stored_responses(stack):
     assert ask(stack.front, "POST /v1/responses/resp_own-1/cancel") == ask(stack.real, "POST /v1/responses/resp_own-1/cancel")
 
 
+@generating
 def test_the_client_sees_its_own_id(stack):
-    generating(stack)
     for route, body in both("/v1/completions", TEXT | {"max_tokens": 1}):
         header = {"X-Request-Id": "own-4"}
         assert ask(stack.front, route, body, header) == ask(stack.real, route, body, header)
 
 
+@generating
 def test_a_queue_is_no_failure(stack):
     """Other clients keep the engine full for three times the stall timeout. SGLang opens no stream meanwhile."""
-    generating(stack)
     flags = "--stall-timeout=8s", "--health-timeout=10m"
     proxies = [stack.proxy(f"--instance={stack.real.url}", *flags), stack.proxy(f"--router={stack.nginx.url}", *flags)]
     wanted = Stream(stack.real.url, tokens=5, model="tiny").result()
