@@ -144,6 +144,18 @@ func TestInstanceThatRefusesTheProxysKey(t *testing.T) {
 	r.until(r.proxy.fleet.ready)
 }
 
+func TestInstanceThatRefusesALentKey(t *testing.T) {
+	r := start(t, func(c *Config) { inTurns(c); c.APIKey = "first" }, policy.Plain, policy.Plain)
+	refusing := r.engines[0]
+	refusing.guarding("/v1", "second")
+	r.until(func() bool { return r.get("/instances").Get("#(problem)#|#").Int() == 1 })
+	for range 4 {
+		require.Len(t, r.served(r.post(whole)).Get("decode_options").Array(), 1)
+		r.served(r.post(whole, "Authorization", "Bearer second"))
+	}
+	require.NotEmpty(t, refusing.requests(), "it serves the clients that bring its key")
+}
+
 func TestEnginesKeyChangesOneInstanceAtATime(t *testing.T) {
 	clients, _ := keyFile(t, "alice")
 	for _, during := range []string{"second\nfirst\n", "second\n"} {

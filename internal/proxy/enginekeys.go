@@ -112,6 +112,10 @@ func (k *keyring) refused(key string, router bool) {
 
 func (f *fleet) keyOf(e *engine) string { return e.keys.key(f.cfg.engineKeys()) }
 
+// accepts reports whether the engine may get a request. ownKey says whether that would carry the proxy's key. The caller
+// holds the fleet's lock.
+func (e *engine) accepts(ownKey bool) bool { return !ownKey || !e.refusesKey }
+
 // getModels returns an engine's /v1/models, and finds the key that it accepts.
 func (f *fleet) getModels(ctx context.Context, e *engine) (body []byte, err error) {
 	for _, key := range e.keys.candidates(f.cfg.engineKeys()) {

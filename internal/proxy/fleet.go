@@ -244,16 +244,16 @@ func (f *fleet) healthy() []*engine {
 }
 
 // byOffer returns the engines that take requests, grouped by their lists of models and adapters.
-func (f *fleet) byOffer() (groups [][]*engine) {
+func (f *fleet) byOffer(ownKey bool) (groups [][]*engine) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, e := range f.engines {
 		i := slices.IndexFunc(groups, func(g []*engine) bool {
 			return slices.Equal(g[0].offer.Models, e.offer.Models) && slices.Equal(g[0].offer.Adapters, e.offer.Adapters)
 		})
-		if e.answers() && i < 0 {
+		if usable := e.answers() && e.accepts(ownKey); usable && i < 0 {
 			groups = append(groups, []*engine{e})
-		} else if e.answers() {
+		} else if usable {
 			groups[i] = append(groups[i], e)
 		}
 	}
@@ -290,7 +290,7 @@ type tokenSource struct {
 	fed     bool   // at least one instance publishes KV events
 }
 
-func (f *fleet) tokenSource(names modelNames) (s tokenSource) {
+func (f *fleet) tokenSource(names modelNames, ownKey bool) (s tokenSource) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.turn++
@@ -298,7 +298,7 @@ func (f *fleet) tokenSource(names modelNames) (s tokenSource) {
 	unfit, listed := f.unfit(name), false
 	for i := range f.engines {
 		e := f.engines[(f.turn+i)%len(f.engines)]
-		if !e.answers() || len(e.ranks) == 0 || slices.Contains(unfit, e) {
+		if usable := e.answers() && e.accepts(ownKey); !usable || len(e.ranks) == 0 || slices.Contains(unfit, e) {
 			continue
 		}
 		s.fed = s.fed || e.Events != 0 && e.role != policy.Decode

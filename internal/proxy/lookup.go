@@ -81,7 +81,7 @@ func (p *Proxy) listModels(r *http.Request) (header http.Header, ids, entries []
 	memory := p.bodyAllowance()
 	defer memory.release()
 	failed = p.unserved(r)
-	for _, engines := range p.fleet.byOffer() {
+	for _, engines := range p.fleet.byOffer(p.cfg.usesOwnKey(r.Header)) {
 		failed = p.firstAnswer(engines, func(e *engine) *failure {
 			list, f := p.fetch(r, e, "/v1/models", &memory)
 			if f != nil {
@@ -173,7 +173,7 @@ func (f *fleet) keepers(ownKey bool) []*engine {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(f.engines), func(e *engine) bool {
-		closed := e.live.State().Down() || e.live.Faulted() || ownKey && e.refusesKey
+		closed := e.live.State().Down() || e.live.Faulted() || !e.accepts(ownKey)
 		return closed || e.role == policy.Prefill
 	})
 }

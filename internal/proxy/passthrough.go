@@ -213,7 +213,7 @@ func (s *passage) enter(avoided []*engine) *engine {
 	for i := range f.engines {
 		e := f.engines[(f.turn+i)%len(f.engines)]
 		fits := e.answers() && e.role != policy.Prefill && !slices.Contains(unfit, e)
-		barred := slices.Contains(avoided, e) || ownKey && e.refusesKey
+		barred := slices.Contains(avoided, e) || !e.accepts(ownKey)
 		usable := either(s.holder != nil, e == s.holder, fits) && !barred
 		if usable && (s.serving == nil || worse(s.serving, e)) {
 			s.serving = e

@@ -60,7 +60,7 @@ func (f *fleet) excluded(c *call) []*engine {
 	ownKey := f.cfg.usesOwnKey(c.http.Header)
 	for _, e := range f.engines {
 		lacksResponse := c.holder != nil && e != c.holder && e.role == c.holder.role
-		if unfit := lacksResponse || !c.fits(e) || ownKey && e.refusesKey; unfit || c.refusedBy(e) || c.drill.excludes(c, e) {
+		if unfit := lacksResponse || !c.fits(e) || !e.accepts(ownKey); unfit || c.refusedBy(e) || c.drill.excludes(c, e) {
 			engines = append(engines, e)
 		}
 	}

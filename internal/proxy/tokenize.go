@@ -40,7 +40,7 @@ func (c *call) describe(ctx context.Context) (policy.Request, string) {
 	if c.api.prompt == nil || p.cfg.Router {
 		return policy.Request{}, ""
 	}
-	source := p.fleet.tokenSource(r.names)
+	source := p.fleet.tokenSource(r.names, p.cfg.usesOwnKey(c.http.Header))
 	engine, kind, mode := source.rank, promptKind{source.model, r.chat}, p.cfg.Tokenize
 	tokenizable := c.api.completion || c.api == generateAPI
 	var tokens []int32
