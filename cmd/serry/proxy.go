@@ -126,8 +126,8 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	for _, route := range cfg.PassRoutes {
 		if p.Serves(string(route)) {
 			cfg.Log.Warn("--pass-route has no effect on a path that the proxy serves itself", "path", route)
-		} else if route == "/*" {
-			cfg.Log.Warn("--pass-route /* also opens the instances' administrative routes, such as those that replace weights")
+		} else if route.OpensAdministration() {
+			cfg.Log.Warn("--pass-route also opens administrative routes, such as those that load adapters or abort requests", "path", route)
 		}
 	}
 	server, failed := p.Server(), make(chan error, 1)

@@ -153,7 +153,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.StringVar(&o.engineKey, "engine-key-file", "", "`file` with the instances' API key, or several while it changes (default: OPENAI_API_KEY)")
 	f.BoolVar(&c.PrivateKey, "private-engine-key", false,
 		"use that key only for the proxy's own calls and for clients of --api-key-file; otherwise clients without a key get in with it")
-	f.Var(routesValue{&c.PassRoutes}, "pass-route", "also pass this `path` to the instances, or with /* all below it; may be repeated")
+	f.Var(routesValue{&c.PassRoutes}, "pass-route", "also pass this `path` to the instances, and with a final /* all below it; may be repeated")
 	for _, r := range proxyRoles {
 		f.Var(instancesValue{givenInstance{flag: r.flag, role: r.role}, f, &o.instances}, r.flag, r.about+"; may be repeated")
 	}
@@ -185,7 +185,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.BoolVar(&c.Inner, "inner", false, "this is an instance of another serry proxy, which may then continue all streams; let no other client reach it")
 	f.IntVar(&c.MaxCrashes, "max-crashes", c.MaxCrashes, "instances in a row that may die or hang while they have a request before it ends with an error; 0 for no limit")
 	f.DurationVar(&c.Timeout, "timeout", c.Timeout, "limit for a whole request")
-	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for an engine without steps, a wait for KV blocks, and the wait for an instance; a queue does not count")
+	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for an engine without steps, a wait for KV blocks, and the wait for an instance; a queue does not count if the engine shows progress")
 	f.DurationVar(&c.ClientTimeout, "client-timeout", c.ClientTimeout, "limit for a client to send its request, or to accept a part of the answer")
 	f.DurationVar(&c.ProbeInterval, "health-interval", c.ProbeInterval, "time between health checks")
 	f.DurationVar(&c.ProbeTimeout, "health-timeout", c.ProbeTimeout, "limit for the answer to a health check; a stream without heartbeats for three times as long has lost its host")
@@ -339,7 +339,7 @@ func (o *proxyFlags) resolveURLs(args []string) error {
 		o.cfg.Sources = append(o.cfg.Sources, proxy.Source{Role: in.role, Source: source})
 	}
 	if used < len(args) {
-		return fmt.Errorf("unexpected argument %q: repeat --prefill or --decode for each instance, and likewise --instance or --router", args[used])
+		return fmt.Errorf("unexpected argument %q: repeat --prefill or --decode for each instance, and likewise --instance, --router or --pass-route", args[used])
 	}
 	return nil
 }

@@ -72,7 +72,10 @@ func (a *attempt) expire(why error) {
 		return
 	}
 	late := either(a.legs.awaitsPrefiller(), a.prefiller, a.decoder)
-	what := "sent nothing for " + a.proxy.cfg.StallTimeout.String()
+	what := "showed no progress for the proxy's --stall-timeout of " + a.proxy.cfg.StallTimeout.String()
+	if a.proxy.cfg.Router && a.request.stream && !a.watch.hasBeaten() {
+		what += "; behind a router, only the plugin's heartbeats show a queue"
+	}
 	a.cancel(blame(late.engine, http.StatusGatewayTimeout, "instance_stalled", what, nil))
 }
 

@@ -72,7 +72,17 @@ func TestCrashingRequestSparesTheLastInstance(t *testing.T) {
 	got := r.post(whole)
 	r.refused(got, http.StatusServiceUnavailable, "last_instance")
 	require.Equal(t, "false", got.Header.Get("X-Should-Retry"))
+	r.refused(r.post(whole), http.StatusServiceUnavailable, "last_instance")
 	require.Len(t, r.proxy.fleet.healthy(), 1)
+	for _, s := range r.engines {
+		s.fail(nil)
+	}
+	r.served(r.post(document("another")))
+	for _, s := range r.engines {
+		s.vllm.sick.Store(false)
+	}
+	r.until(func() bool { return len(r.proxy.fleet.healthy()) == 3 })
+	r.served(r.post(whole))
 }
 
 func TestEachAttemptHasItsOwnID(t *testing.T) {

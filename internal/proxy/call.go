@@ -144,7 +144,11 @@ func (c *call) serve() *failure {
 	description, method := c.describe(ctx)
 	p.decisions.edit(func() { c.record.Tokens, c.record.Tokenized = description.Tokens, method })
 	c.description = description
-	return c.attempts(ctx)
+	f = c.attempts(ctx)
+	if f != nil {
+		c.rememberIfDeadly()
+	}
+	return f
 }
 
 // ended returns the failure of a request whose context has ended with err.

@@ -8,16 +8,19 @@ import (
 	"strings"
 )
 
-// Route is a path that the proxy passes through. If it ends with "/*", it stands for all paths below it.
+// Route is a path that the proxy passes through. If it ends with "/*", it stands for its parent and all paths below that.
 type Route string
 
 // ParseRoute reads a route as an operator has typed it.
 func ParseRoute(text string) (Route, error) {
 	text = strings.TrimSpace(text)
 	name := "/" + strings.TrimPrefix(text, "/")
-	plain := !strings.ContainsAny(strings.TrimSuffix(name, "/*"), "*?#{} \t") && !strings.Contains(name, "://")
-	if text == "" || !plain || !isClean(name) {
-		return "", errors.New("want a path without a method, a host or a query, such as /v1/images/generations or /v1/files/*")
+	fixed := strings.TrimSuffix(name, "/*")
+	switch {
+	case strings.ContainsAny(fixed, "*{}") || strings.Contains(fixed, "/:"):
+		return "", errors.New("the only pattern is a final /*, as in /v1/files/*")
+	case text == "" || strings.ContainsAny(fixed, "?#\"' \t") || !isClean(name):
+		return "", errors.New("want a path without a method, a host, a query or quotes, such as /v1/images/generations")
 	}
 	if name != "/" {
 		name = strings.TrimSuffix(name, "/")
@@ -26,8 +29,14 @@ func ParseRoute(text string) (Route, error) {
 }
 
 func (r Route) matches(name string) bool {
-	prefix, below := strings.CutSuffix(string(r), "*")
-	return name == string(r) || below && strings.HasPrefix(name, prefix)
+	parent, below := strings.CutSuffix(string(r), "/*")
+	return name == parent || below && strings.HasPrefix(name, parent+"/")
+}
+
+// OpensAdministration reports whether a pattern covers administrative routes, perhaps by mistake.
+func (r Route) OpensAdministration() bool {
+	examples := []string{"/v1/load_lora_adapter", "/inference/v1/abort_requests"}
+	return strings.HasSuffix(string(r), "*") && slices.ContainsFunc(examples, r.matches)
 }
 
 // isClean reports whether a path has no segment that a server on the way might resolve to another route.

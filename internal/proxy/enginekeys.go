@@ -163,7 +163,7 @@ func (p *Proxy) keyRefusal() *failure {
 		return fail(http.StatusUnauthorized, "invalid_api_key", "the API key is missing; send it as a bearer token")
 	}
 	return fail(http.StatusBadGateway, "engine_key",
-		"the instance has refused the proxy's own API key; its operator must check --engine-key-file")
+		"the instance needs another API key than the proxy has; the proxy's operator must check --engine-key-file")
 }
 
 // unserved returns the error of a request for which no instance is ready.

@@ -84,8 +84,12 @@ func cleanForm(body []byte, boundary string) (clean []byte, model string, err er
 		switch name := part.FormName(); {
 		case name == "model":
 			model = string(value)
-		case holdsFields(name) && validJSON(value): // a form has it as JSON text
-			object := gjson.ParseBytes(value)
+		case holdsFields(name) && len(value) > 0: // a form has it as JSON text
+			standard, f := standardJSON(value)
+			if f != nil {
+				return nil, "", f
+			}
+			object := gjson.ParseBytes(standard)
 			if text := withoutInternalFields(object, maxNesting); text != object.Raw {
 				value, changed = []byte(text), true
 			}

@@ -31,7 +31,8 @@ type fleet struct {
 	engines    []*engine
 	ranks      map[*policy.Instance]*rank
 	groups     groups
-	quarantine failover.Quarantine
+	quarantine failover.Quarantine // the requests that are refused
+	deadly     failover.Quarantine // those that do not get the last instance
 	turn       int
 	offers     []*policy.Offer // scratch
 

@@ -23,6 +23,9 @@ import (
 // realtimePath is the engines' only websocket. The proxy cannot remove internal fields from messages, and these have none.
 const realtimePath = "/v1/realtime"
 
+// beforeJSON is what may precede an object in any encoding. U+FFFD stands for all bytes that are not UTF-8.
+const beforeJSON = "\x00 \t\r\n\ufffd" + byteOrderMark
+
 // passage is a client's request that goes to one instance as it is, and whose answer the proxy does not read. It is the
 // transport of an httputil.ReverseProxy.
 type passage struct {
@@ -106,10 +109,10 @@ func (s *passage) failure(ctx context.Context, err error) *failure {
 func (s *passage) clean() *failure {
 	model := s.client.URL.Query().Get("model")
 	kind, parameters, _ := mime.ParseMediaType(s.client.Header.Get("Content-Type"))
-	text := bytes.TrimPrefix(s.body, []byte(byteOrderMark))
+	text, notJSON := standardJSON(s.body)
 	switch {
 	case len(s.body) == 0:
-	case validJSON(text): // some routes read JSON whatever the content type says
+	case notJSON == nil: // some routes read JSON whatever the content type says
 		object := gjson.ParseBytes(text)
 		if clean := withoutInternalFields(object, maxNesting+1); clean != object.Raw {
 			s.body = []byte(clean)
@@ -119,12 +122,12 @@ func (s *passage) clean() *failure {
 	case kind == "multipart/form-data":
 		body, inForm, err := cleanForm(s.body, parameters["boundary"])
 		if err != nil {
-			return fail(http.StatusBadRequest, "invalid_body", "the body is not a valid multipart form")
+			return fail(http.StatusBadRequest, "invalid_body", "the body is not a valid multipart form, or its vllm_xargs is not JSON")
 		}
 		s.body, model = body, cmp.Or(inForm, model)
-	// Python also reads JSON in UTF-16 and UTF-32, in which internal fields would pass unseen.
-	case s.kind != namedRoute || bytes.HasPrefix(bytes.TrimLeft(text, "\x00\xfe\xff \t\r\n"), []byte("{")):
-		return fail(http.StatusBadRequest, "invalid_json", "the body must be JSON in UTF-8, or a multipart form")
+	// Python also reads JSON with NaN, or in UTF-16 and UTF-32. There, internal fields would pass unseen.
+	case s.kind != namedRoute || bytes.HasPrefix(bytes.TrimLeft(s.body, beforeJSON), []byte("{")):
+		return notJSON
 	}
 	s.names = namesOf(model, "")
 	return nil

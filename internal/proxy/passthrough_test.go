@@ -3,6 +3,7 @@ package proxy
 import (
 	"bufio"
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"io"
 	"mime/multipart"
@@ -67,7 +68,7 @@ func TestAdministrativeRoutesStayClosed(t *testing.T) {
 	r := start(t, func(c *Config) { c.PassRoutes = []Route{"/files/*"} }, policy.Plain)
 	r.engines[0].fail(echo)
 	for _, path := range []string{"/sleep", "/v1/load_lora_adapter", "/v1/fault_tolerance/apply", "/inference/v1/abort_requests",
-		"/files", "/files/../sleep", "/files/%2e%2e/sleep", "/v1/conversations/..%2F..%2Fsleep", "/files/..;/sleep", "/"} {
+		"/filesx", "/files/../sleep", "/files/%2e%2e/sleep", "/v1/conversations/..%2F..%2Fsleep", "/files/..;/sleep", "/"} {
 		for _, method := range []string{"POST", "OPTIONS"} {
 			r.refused(r.do(method, path, "{}"), http.StatusNotFound, "not_found")
 		}
@@ -78,7 +79,7 @@ func TestAdministrativeRoutesStayClosed(t *testing.T) {
 func TestInternalFieldsDoNotPassThrough(t *testing.T) {
 	r := start(t, func(c *Config) { c.PassRoutes = []Route{"/own"} }, policy.Plain)
 	r.engines[0].fail(echo)
-	const fields = `{"kv_transfer_param\u0073":"chosen","parameters":{"bootstrap_host":"chosen"},"http_worker_ipc":"chosen",
+	const fields = `{"a":Infinity,"kv_transfer_param\u0073":"chosen","parameters":{"bootstrap_host":"chosen"},"http_worker_ipc":"chosen",
 		"sampling_params":{"extra_args":{"kv_transfer_params":"chosen","kept":1}}}`
 	form := upload("vllm_xargs", `{"serry_output":"chosen","kept":1}`, "kv_transfer_params", "chosen")
 	for _, c := range [][2]string{{jsonType, fields}, {"text/plain", fields}, {formType, fields}, {formType, form}} {
@@ -86,11 +87,21 @@ func TestInternalFieldsDoNotPassThrough(t *testing.T) {
 		require.Contains(t, got.text, `"kept":1`)
 		require.NotContains(t, fmt.Sprint(got.text, r.engines[0].requests()), "chosen")
 	}
-	utf16 := "{\x00}\x00"
-	for _, c := range [][2]string{{"/invocations", "\x28\xb5\x2f\xfd"}, {"/invocations", utf16}, {"/own", utf16}} {
+	const utf16, nan = "\xff\xfe{\x00}\x00", `{"a":NaN,"kv_transfer_params":1}`
+	for _, c := range [][2]string{{"/invocations", "\x28\xb5\x2f\xfd"}, {"/invocations", utf16}, {"/own", utf16}, {"/own", nan},
+		{completionsAPI.path, nan}} {
 		r.refused(r.do("POST", c[0], c[1]), http.StatusBadRequest, "invalid_json")
 	}
 	r.refused(r.do("POST", "/v1/audio/translations", "--x\r\nbroken", "Content-Type", formType), http.StatusBadRequest, "invalid_body")
+}
+
+func TestInfinityKeepsItsMeaning(t *testing.T) {
+	r := start(t, nil, policy.Plain)
+	r.served(r.post(`{"prompt":"\"Infinity\\","a":Infinity,"logit_bias":{"5":-Infinity},"max_tokens":3}`))
+	require.Equal(t, `{"prompt":"\"Infinity\\","a":1e999,"logit_bias":{"5":-1e999   },"max_tokens":3}`, r.engines[0].requests()[0].body.Raw)
+	for _, number := range []string{"1.Infinity", "Infinity1", "1Infinity", "-NaN"} {
+		r.refused(r.post(`{"a":`+number+"}"), http.StatusBadRequest, "invalid_json")
+	}
 }
 
 func TestRouteThatTheEnginesKeyDoesNotGuard(t *testing.T) {
@@ -196,18 +207,19 @@ func TestParseRoute(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, want, got)
 	}
-	for _, text := range []string{"", "POST /a", "http://127.0.0.1/a", "/a?b", "/a*", "/a/{id}", "/a/../b", "//"} {
+	for _, text := range []string{"", "POST /a", "http://127.0.0.1/a", "/a?b", "/a*", "/a/{id}", "/a/../b", "//", "/a/:id", `"/a"`} {
 		_, err := ParseRoute(text)
 		require.Error(t, err, text)
 	}
 }
 
 func FuzzInternalFields(f *testing.F) {
-	f.Add(`{"vllm_xargs":{"kv_transfer_params":NaN,"a":1},"bootstrap_room":-Infinity}`)
+	f.Add(`{"vllm_xargs":{"kv_transfer_params":Infinity,"a":1},"bootstrap_room":-Infinity}`)
 	f.Add(upload("vllm_xargs", `{"kv_hints":1}`, "bootstrap_host", "a", "model", "m"))
 	f.Fuzz(func(t *testing.T, body string) {
-		if validJSON([]byte(body)) {
-			clean := gjson.Parse(withoutInternalFields(gjson.Parse(body), maxNesting))
+		if text, f := standardJSON([]byte(body)); f == nil {
+			clean := gjson.Parse(withoutInternalFields(gjson.ParseBytes(text), maxNesting))
+			require.True(t, json.Valid([]byte(clean.Raw)))
 			for key := range clean.ForEach {
 				require.False(t, internalField(key.Str))
 			}

@@ -134,7 +134,7 @@ func TestAdaptersKeepPrefixesApart(t *testing.T) {
 	r.engines[0].change(func() { r.engines[0].engine.Adapters, r.engines[0].engine.SGLang = []string{"sql", "chat"}, true })
 	r.engines[1].change(func() { r.engines[1].engine.SGLang = true })
 	r.until(func() bool {
-		return r.proxy.fleet.tokenSource(modelNames{"sql"}).adapter != ""
+		return r.proxy.fleet.tokenSource(modelNames{"sql"}, false).adapter != ""
 	})
 	cached := func(model string) bool {
 		return r.served(r.post(`{"model":"`+model+`",`+document("a")[1:])).Get("prefill.cached_tokens").Int() > 0

@@ -20,13 +20,28 @@ func (c *call) crashing(last *failure) *failure {
 	return f
 }
 
+// rememberIfDeadly keeps the repetitions of a failed call from the last instance, if the call was kept from that.
+func (c *call) rememberIfDeadly() {
+	fleet, deadly := c.proxy.fleet, false
+	fleet.decide(func(time.Time) { deadly = c.course.Deadly(false) })
+	if deadly {
+		digest := c.digest()
+		fleet.decide(func(now time.Time) { fleet.deadly.Add(now, digest) })
+	}
+}
+
 // quarantined returns the error of a call that equals one in quarantine, and otherwise nil.
 func (c *call) quarantined() *failure {
-	fleet, refused := c.proxy.fleet, false
-	fleet.decide(func(now time.Time) { refused = !fleet.quarantine.Empty(now) })
-	if refused {
+	fleet, known, refused := c.proxy.fleet, false, false
+	fleet.decide(func(now time.Time) { known = !fleet.quarantine.Empty(now) || !fleet.deadly.Empty(now) })
+	if known {
 		digest := c.digest()
-		fleet.decide(func(now time.Time) { refused = fleet.quarantine.Holds(now, digest) })
+		fleet.decide(func(now time.Time) {
+			refused = fleet.quarantine.Holds(now, digest)
+			if fleet.deadly.Holds(now, digest) {
+				c.course.Inherit(now)
+			}
+		})
 	}
 	if !refused {
 		return nil

@@ -49,9 +49,9 @@ type request struct {
 }
 
 func parseRequest(body []byte, a *api) (*request, *failure) {
-	body = bytes.TrimPrefix(body, []byte(byteOrderMark))
-	if !validJSON(body) {
-		return nil, fail(http.StatusBadRequest, "invalid_json", "the body is not valid JSON: %v", json.Unmarshal(body, new(struct{})))
+	body, f := standardJSON(body)
+	if f != nil {
+		return nil, f
 	}
 	object := gjson.ParseBytes(body)
 	if !object.IsObject() {
@@ -97,13 +97,42 @@ func parseRequest(body []byte, a *api) (*request, *failure) {
 	return r, nil
 }
 
-// validJSON reports whether the engines can parse a body. Python also reads and writes NaN and Infinity, as in a
-// logit_bias that forbids a token. json.Valid limits the nesting depth.
-func validJSON(body []byte) bool {
-	return json.Valid(body) || json.Valid([]byte(pythonNumbers.Replace(string(body))))
+// standardJSON returns a body as valid JSON, which alone gjson reads correctly. json.Valid also limits the nesting depth.
+//
+// Python writes Infinity, as in a logit_bias that forbids a token. That becomes a number which Python reads as the same
+// value. NaN has no such number, and stays an error.
+func standardJSON(body []byte) ([]byte, *failure) {
+	body = bytes.TrimPrefix(body, []byte(byteOrderMark))
+	if json.Valid(body) {
+		return body, nil
+	}
+	if bytes.Contains(body, infinity) {
+		if standard := withoutInfinity(body); json.Valid(standard) {
+			return standard, nil
+		}
+	}
+	return nil, fail(http.StatusBadRequest, "invalid_json", "the body is not valid JSON: %v", json.Unmarshal(body, new(struct{})))
 }
 
-var pythonNumbers = strings.NewReplacer("Infinity", "1", "NaN", "1")
+var infinity = []byte("Infinity")
+
+// withoutInfinity replaces that word outside strings. Spaces give the number the same length.
+func withoutInfinity(body []byte) []byte {
+	out, quoted := bytes.Clone(body), false
+	for i := 0; i < len(out); i++ {
+		switch c := out[i]; {
+		case c == '"':
+			quoted = !quoted
+		case quoted && c == '\\':
+			i++
+		case !quoted && bytes.HasPrefix(out[i:], infinity):
+			if i > 0 && bytes.IndexByte([]byte(":,[- \t\r\n"), out[i-1]) >= 0 {
+				copy(out[i:], "1e999   ")
+			}
+		}
+	}
+	return out
+}
 
 func appendMember(b []byte, key, value string) []byte {
 	if len(b) > 1 {

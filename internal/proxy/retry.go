@@ -88,13 +88,13 @@ func (c *call) unplaced(d policy.Decision, last *failure) *failure {
 	switch {
 	case d.Refusal != policy.NoInstance:
 		return c.refuse(d.Refusal, d.RetryAfter)
+	case spared:
+		return fail(http.StatusServiceUnavailable, "last_instance", "two instances have died or hung while they had this "+
+			"request or an equal one; it may be the cause, so it does not get the last one that works")
 	case last == nil && p.refusedOwnKey(c.http.Header):
 		return p.keyRefusal()
 	case last == nil:
 		return c.refuse(d.Refusal, d.RetryAfter)
-	case spared:
-		return fail(http.StatusServiceUnavailable, "last_instance", "two instances have died or hung while they had this "+
-			"request; it may be the cause, so it does not get the last one that works")
 	case !c.course.Waits() || last.refusal:
 		return last
 	case !c.answered():

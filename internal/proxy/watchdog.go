@@ -101,6 +101,11 @@ func (w *watchdog) heartbeat(stalled time.Duration) {
 	w.fleet.decide(func(now time.Time) { w.tracked.Heartbeat(now, stalled) })
 }
 
+func (w *watchdog) hasBeaten() (yes bool) {
+	w.fleet.decide(func(time.Time) { yes = w.tracked.Beats() })
+	return yes
+}
+
 func (w *watchdog) stop() {
 	w.fleet.decide(func(time.Time) {
 		w.timer.Stop()

@@ -98,7 +98,7 @@ CALLS = {
     ],
     "sglang, embeddings": [("/v1/embeddings", INPUT), ("/encode", {"text": "Hello"}), ("/classify", {"text": "Hello"})],
 }
-UNCOMPARED = """/v1/realtime /v1/decisions /v1/systemone /v1/classify /v1/conversations /v1/conversations/* /cohere/v2/chat
+UNCOMPARED = """/v1/realtime /v1/decisions /v1/systemone /v1/classify /v1/conversations/* /cohere/v2/chat
 /cohere/v2/chat/render /v1/chat/completions/derender /v1/completions/derender /inference/v1/render_fingerprint""".split()
 """These need a kind of model, a package or a router that the test does not have."""
 

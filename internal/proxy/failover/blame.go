@@ -129,7 +129,7 @@ const LifetimeFactor = 3
 func (r *Request) clearCharges(a *Attempt) {
 	before := r.crashes(false)
 	r.charges = slices.DeleteFunc(r.charges, func(c charge) bool { return !c.at.After(a.sent) })
-	r.Elsewhere = 0
+	r.Elsewhere, r.inherited = 0, false
 	r.cleared += max(before-r.crashes(false), 0)
 }
 
@@ -150,14 +150,24 @@ func (r *Request) Dangerous() bool { return r.MaxCrashes > 0 && 2*r.crashes(fals
 // Cautious reports whether the request has met two deaths without a long run of tokens between them. If pending is true,
 // it assumes that undecided instances have died.
 func (r *Request) Cautious(pending bool) bool {
+	return r.inherited || r.Deadly(pending)
+}
+
+// Deadly is Cautious without regard to an earlier, equal request.
+func (r *Request) Deadly(pending bool) bool {
 	return r.MaxCrashes > 0 && len(r.charges) >= 2 && r.charges.deaths().count(pending) >= 2
 }
+
+// Inherit makes a new request Cautious, because an equal one has just failed as Deadly. Not every client obeys the advice
+// not to retry.
+func (r *Request) Inherit(now time.Time) { r.inherited, r.failed = true, now }
 
 // Spares reports whether a Cautious request must not use an instance, because no other one would be left if it died too.
 // others are the instances of the same role that would outlive it. Only those count that have worked since the last
 // death, because the instances of one host die at about the same time.
 func (r *Request) Spares(in *liveness.Instance, prefiller bool, others []*liveness.Instance) bool {
 	endangered := slices.ContainsFunc(r.charges.deaths(), func(c charge) bool { return c.prefiller == prefiller })
+	endangered = endangered || r.inherited && !prefiller && !in.Router
 	works := func(in *liveness.Instance) bool { return in.WorksSince(r.failed) }
 	return endangered && !(works(in) && slices.ContainsFunc(others, works))
 }

@@ -11,7 +11,7 @@ const QuarantineTime = 5 * time.Minute
 // Digest identifies a request's route, body and API key.
 type Digest [32]byte
 
-// Quarantine holds the requests that have reached MaxCrashes, because not every client obeys the advice not to retry. The crashes
+// Quarantine holds the requests that have reached MaxCrashes or were Deadly, because not every client obeys the advice not to retry. The crashes
 // of equal requests do not add up: a rollout sends many, and one death hits them all. The zero value is ready.
 type Quarantine struct {
 	until map[Digest]time.Time

@@ -54,14 +54,15 @@ type Request struct {
 
 	Elsewhere int // the crashes that an inner or outer proxy has counted against the request
 
-	setbacks []setback
-	charges  charges
-	cleared  int // the crashes that new tokens have taken off the count
-	errors   streamErrors
-	accused  []Target // those that get a strike if the request succeeds elsewhere
-	retries  retries
-	lost     lostHost
-	move     move
+	setbacks  []setback
+	charges   charges
+	cleared   int  // the crashes that new tokens have taken off the count
+	inherited bool // see Inherit
+	errors    streamErrors
+	accused   []Target // those that get a strike if the request succeeds elsewhere
+	retries   retries
+	lost      lostHost
+	move      move
 
 	failed    time.Time          // when an attempt last failed
 	renewals  int                // how often the deadline was renewed since the stream last got new tokens
