@@ -62,6 +62,7 @@ func TestAttemptsThatDidNoWorkCostNoRetry(t *testing.T) {
 }
 
 func TestCrashingRequestSparesTheLastInstance(t *testing.T) {
+	t.Parallel()
 	r := startVLLM(t, 3, func(c *Config) { c.StallTimeout = shortStall }, withPlugin)
 	for _, s := range r.engines {
 		s.fail(func(w http.ResponseWriter, request *http.Request) {
@@ -161,6 +162,8 @@ func TestInstanceThatRefusesALentKey(t *testing.T) {
 	r.until(func() bool { return r.get("/instances").Get("#(problem)#|#").Int() == 1 })
 	for range 4 {
 		require.Len(t, r.served(r.post(whole)).Get("decode_options").Array(), 1)
+	}
+	for range 4 {
 		r.served(r.post(whole, "Authorization", "Bearer second"))
 	}
 	require.NotEmpty(t, refusing.requests(), "it serves the clients that bring its key")

@@ -34,7 +34,7 @@ func TestRequestTakesLittleMemoryWhateverItsShape(t *testing.T) {
 		runtime.ReadMemStats(&before)
 		request, f := parseRequest(bytes, chatAPI)
 		require.Nil(t, f)
-		(&call{intake: intake{proxy: r.proxy, api: chatAPI, request: request}}).describe(t.Context())
+		(&call{intake: intake{proxy: r.proxy, http: &http.Request{}, api: chatAPI, request: request}}).describe(t.Context())
 		_, change := resume.NewPrompted(request.get, true)
 		request.with(change).encode(nil, "")
 		runtime.ReadMemStats(&after)
