@@ -5,14 +5,16 @@ import http.client
 import json
 import random
 import re
+import socket
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import engines
+import protocol as plugin
 import pytest
 from engines import until
-from installs import missing
+from installs import missing, package
 from instances import PORTS
 from mooncake._library import serry_file
 from pools import request
@@ -241,3 +243,18 @@ def test_predicted_cached_tokens(tmp_path, architecture, ranks):
         print(f"{architecture}, {ranks} ranks: {len(wrong)} of {len(found)} predictions are off by more than a block: {wrong}")
         assert len(wrong) <= 0.05 * len(found) and sum(true > BLOCK for _, true in found) > len(found) / 2
         assert all(i["cached_tokens"] and i["unconfirmed_prompts_ratio"] < 0.1 for i in request(port, "GET", "/instances")[1])
+
+
+def test_heartbeats_count_a_wait_for_kv_blocks(tmp_path):
+    """The engine makes steps meanwhile, which must not make the wait look like a queue."""
+    with Deployment(tmp_path, "--tokenizer", GRANITE) as d, socket.create_server(("127.0.0.1", 0)) as silent:
+        d.env = environment(EXAMPLE / "cpu", package("serry_vllm"))
+        decoder = d.engine("kv_consumer")
+        decoder.wait()
+        lost = {"do_remote_prefill": True, "do_remote_decode": False, "transfer_id": "xfer-1", "remote_engine_id": "gone"}
+        lost["remote_bootstrap_addr"] = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        body = {"model": "model", "prompt": "Hello " * 100, "stream": True, "kv_transfer_params": lost}
+        headers = {"X-Serry-Resume": "record", "X-Request-Id-Serry-Heartbeat": "0.2"}
+        with plugin.call(f"{decoder.url}/v1/completions", body, headers) as stream:
+            beats = (float(line.split()[2]) for line in stream if line.startswith(b": serry-heartbeat"))
+            assert any(stalled >= 2 and float(plugin.report(decoder.url)["X-Serry-Stalled"]) == 0 for stalled in beats)
