@@ -129,9 +129,10 @@ func (c *call) serve() *failure {
 		c.course.Elsewhere = c.outerCrashes()
 	}
 	c.outer, c.client = c.outerMode(), clientWriter{proxy: p, writer: c.writer, streamed: c.request.stream}
-	if p.cfg.Protocol == SGLang && p.cfg.Sources[0].Role != policy.Plain && c.request.choices > 1 {
-		// SGLang gives every sample the first one's bootstrap room, so all but one would wait forever.
-		return fail(http.StatusBadRequest, "unsupported_n", "SGLang cannot serve n above 1 with separate prefill and decode instances; send one request for each choice")
+	if paired := p.cfg.Protocol == SGLang && p.cfg.Sources[0].Role != policy.Plain; paired && c.api.generates() {
+		if f := checkForSGLangPair(c.request); f != nil {
+			return f
+		}
 	}
 	if previous := c.request.get("previous_response_id").Str; previous != "" && c.api == responsesAPI && !p.cfg.Router {
 		c.holder, _, f = p.findResponse(c.http, previous)

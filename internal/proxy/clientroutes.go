@@ -42,7 +42,8 @@ func (r Route) OpensAdministration() bool {
 // isClean reports whether a path has no segment that a server on the way might resolve to another route.
 func isClean(name string) bool {
 	clean := path.Clean(name)
-	return (name == clean || name == clean+"/" && clean != "/") && !strings.ContainsAny(name, `\;`)
+	hasFinalSlash := name == clean+"/" && clean != "/"
+	return (name == clean || hasFinalSlash) && !strings.ContainsAny(name, `\;`)
 }
 
 //go:embed clientroutes.txt

@@ -249,7 +249,10 @@ func TestBadRequests(t *testing.T) {
 	for _, body := range []string{"", "{", "[]", `{"a":1}x`, strings.Repeat("[", 50_000), "{" + strings.Repeat(`"a":1,`, 2000) + `"a":1}`} {
 		r.refused(r.post(body), http.StatusBadRequest, "invalid_json")
 	}
-	r.refused(r.post(`{"prompt":[`+strings.Repeat(`"",`, maxBatch)+`""]}`), http.StatusBadRequest, "too_many_prompts")
+	many := `{"prompt":[` + strings.Repeat(`"",`, maxBatch) + `""],"max_tokens":3}`
+	pair, plain := start(t, func(c *Config) { c.Protocol = SGLang }, P, D), start(t, nil, policy.Plain)
+	pair.refused(pair.post(many), http.StatusBadRequest, "too_many_prompts")
+	plain.served(plain.post(many))
 	r.refused(r.do("GET", chatPath, ""), http.StatusMethodNotAllowed, "method_not_allowed")
 	r.refused(r.do("GET", "/v2", ""), http.StatusNotFound, "not_found")
 	r.refused(r.read(r.raw("Content-Length: 100001\r\n\r\n")), http.StatusRequestEntityTooLarge, "request_too_large")

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	mathrand "math/rand/v2"
 	"net"
+	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -126,6 +127,18 @@ func (p Protocol) decodeAfter(r *request, answer, planned []byte) []byte {
 		return planned
 	}
 	return r.encode(nil, "")
+}
+
+// checkForSGLangPair returns the error of a request that a prefiller and a decoder of SGLang cannot serve.
+func checkForSGLangPair(r *request) *failure {
+	switch {
+	case r.choices > 1: // SGLang gives every sample the first one's bootstrap room, so all but one would wait forever
+		return fail(http.StatusBadRequest, "unsupported_n",
+			"SGLang cannot serve n above 1 with separate prefill and decode instances; send one request for each choice")
+	case r.batch > maxBatch:
+		return fail(http.StatusBadRequest, "too_many_prompts", "a request may have at most %d prompts", maxBatch)
+	}
+	return nil
 }
 
 // bootstrapFields returns the JSON members that name an SGLang prefiller. By default, SGLang expects the room number modulo the number of

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// maxBatch bounds the prompts of one request, each of which may need transfer parameters.
+// maxBatch bounds the prompts of one request to a pair of SGLang, each of which needs transfer parameters.
 const maxBatch = 4096
 
 const maxFields = 1024
@@ -90,9 +90,6 @@ func parseRequest(body []byte, a *api) (*request, *failure) {
 	}
 	if first := r.prompt.Get("0"); r.prompt.IsArray() && first.Exists() && first.Type != gjson.Number {
 		r.batch, r.prompt = int(r.prompt.Get("#").Int()), first
-		if r.batch > maxBatch {
-			return nil, fail(http.StatusBadRequest, "too_many_prompts", "a request may have at most %d prompts", maxBatch)
-		}
 	}
 	return r, nil
 }

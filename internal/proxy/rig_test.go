@@ -91,8 +91,9 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	s.mu.Lock()
-	denied := s.guarded != "" && strings.HasPrefix(r.URL.Path, s.guarded) && !slices.Contains(s.keys, bearer(r.Header))
-	if special := s.upgrade; denied && r.URL.Path != "/health" || special != nil && r.Header["Upgrade"] != nil {
+	guarded := s.guarded != "" && strings.HasPrefix(r.URL.Path, s.guarded) && r.URL.Path != "/health"
+	denied := guarded && !slices.Contains(s.keys, bearer(r.Header))
+	if special := s.upgrade; denied || special != nil && r.Header["Upgrade"] != nil {
 		s.mu.Unlock()
 		either(denied, answer(http.StatusUnauthorized, jsonType, `{"error":"Unauthorized"}`), special)(w, r)
 		return

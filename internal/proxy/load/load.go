@@ -59,8 +59,9 @@ func VLLM(metrics []byte) []Rank {
 	var wanted []byte
 	for line := range bytes.Lines(metrics) {
 		name, labels, ok := bytes.Cut(line, []byte("{"))
+		total := string(name) == vllmRunning || string(name) == vllmWaiting
 		deferred := string(name) == vllmReasons && bytes.Contains(labels, []byte(`reason="deferred"`))
-		if ok && (string(name) == vllmRunning || string(name) == vllmWaiting) || deferred {
+		if ok && total || deferred {
 			wanted = append(wanted, line...)
 		}
 	}
