@@ -293,7 +293,7 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	if response.StatusCode != http.StatusOK {
 		defer response.Body.Close()
 		f := a.proxy.engineError(to.engine, a.http.Header, response, memory)
-		f.body = withoutTag(f.body, a.engineID.tag)
+		f.body = a.engineID.tags.remove(f.body)
 		return nil, f
 	}
 	if relaysVersion && to == a.prefiller {
@@ -327,7 +327,7 @@ func (a *attempt) readObject(from *rank, response *http.Response, memory *allowa
 	if a.api.prompt != nil {
 		from.engine.progressed.set(time.Now())
 	}
-	return withoutTag(answer, a.engineID.tag), nil
+	return a.engineID.tags.remove(answer), nil
 }
 
 // forward passes on an answer that is not streamed.

@@ -97,7 +97,7 @@ func TestEachAttemptHasItsOwnID(t *testing.T) {
 		ids := body.Get("[request_id,rid]|@flatten").Raw + request.Header.Get(requestIDHeader)
 		mu.Lock()
 		defer mu.Unlock()
-		if known[ids] || strings.Contains(ids, `"job`) || strings.HasPrefix(ids, "[]job") {
+		if known[ids] || strings.Contains(body.Get("rid").Raw, `"job`) {
 			t.Errorf("the engine may confuse %s with another request", ids)
 		}
 		known[ids] = true

@@ -86,7 +86,7 @@ func TestHeadersPassThrough(t *testing.T) {
 	for _, e := range r.engines {
 		h := e.requests()[0].header
 		require.Equal(t, []string{"Bearer theirs", "t", ""}, []string{h.Get("Authorization"), h.Get("Traceparent"), h.Get("X-Hop")})
-		require.Regexp(t, `^\w+-a/b$`, h.Get(requestIDHeader))
+		require.Regexp(t, `^a/b-\w+$`, h.Get(requestIDHeader))
 		require.Equal(t, "Bearer ours", e.requests()[1].header.Get("Authorization"))
 	}
 	r.engines[1].fail(answer(200, "application/json", `{"choices":[]}`))

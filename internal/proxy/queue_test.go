@@ -199,7 +199,7 @@ func FuzzHeartbeats(f *testing.F) {
 	f.Fuzz(func(t *testing.T, events, seconds string) {
 		stalled, _ := parseSeconds(seconds)
 		require.GreaterOrEqual(t, stalled, time.Duration(0))
-		require.Equal(t, strings.ReplaceAll(events, "TAG-", ""), string(withoutTag([]byte(events), []byte("TAG-"))))
+		require.Equal(t, strings.ReplaceAll(events, "TAG-", ""), string(tags{[]byte("TAG-")}.remove([]byte(events))))
 		clean := string(withoutHeartbeats([]byte(events + "\n\n")))
 		note := resume.HeartbeatNote + "0.0\n\n"
 		require.Equal(t, clean+clean, string(withoutHeartbeats([]byte(note+clean+note+clean+note))))

@@ -21,7 +21,7 @@ type eventReader struct {
 	body   io.Reader
 	memory *allowance
 	limit  int64
-	tag    []byte // attemptID.tag
+	tags   tags
 	beats  heartbeats
 
 	buffer     []byte
@@ -45,11 +45,11 @@ type eventReader struct {
 
 func (a *attempt) newEventReader(from *rank, body io.Reader, memory *allowance) *eventReader {
 	limit := a.proxy.cfg.MaxBody
-	return &eventReader{api: a.api, from: from.engine, body: body, memory: memory, limit: limit, tag: a.engineID.tag}
+	return &eventReader{api: a.api, from: from.engine, body: body, memory: memory, limit: limit, tags: a.engineID.tags}
 }
 
 // next returns the next complete events, which are valid until the next call. They have neither heartbeats nor the
-// attempt's tag, so they may be empty.
+// attempt's tags, so they may be empty.
 func (r *eventReader) next() ([]byte, *failure) {
 	r.beats.latest = r.beats.latest[:0]
 	r.buffer = r.memory.shrink(r.buffer[:copy(r.buffer, r.buffer[r.whole:])])
@@ -77,7 +77,7 @@ func (r *eventReader) next() ([]byte, *failure) {
 	if r.unfiltered > 0 {
 		events, r.unfiltered = withoutHeartbeats(events), max(r.unfiltered-r.whole, 0)
 	}
-	return withoutTag(events, r.tag), nil
+	return r.tags.remove(events), nil
 }
 
 // fill reads more of the body.
@@ -169,7 +169,7 @@ func (r *eventReader) streamedError(event []byte) *failure {
 		status = either(kind == "invalid_request_error" || kind == "BadRequestError", http.StatusBadRequest, http.StatusBadGateway)
 	}
 	f := blame(r.from, status, "instance_error", "reported an error in its stream", nil)
-	f.body, f.internal = withoutTag(bytes.Clone(event), r.tag), internal
+	f.body, f.internal = r.tags.remove(bytes.Clone(event)), internal
 	if answer := gjson.GetBytes(f.body, "serry_answer"); answer.IsObject() {
 		f.answer = []byte(answer.Raw)
 	}
