@@ -92,7 +92,7 @@ def test_the_engines_die_one_by_one(stack):
             stream.join()
 
     kill()
-    assert "400" in Stream(proxy.url, "/v1/completions", prompt=["a"] * 5000).failure()
+    assert "400" in Stream(proxy.url, "/v1/completions", temperature=float("nan")).failure()
     assert not watch.alerts()
     kill()
     assert serry("drill", proxy.url).returncode == 3
