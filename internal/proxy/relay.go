@@ -118,6 +118,7 @@ func (a *attempt) recordProgress(now time.Time) {
 		a.watch.waiting.set(now)
 	}
 	if steps := a.generated(); steps > a.steps {
+		a.decoder.engine.progressed.set(now)
 		if a.steps == 0 {
 			a.proxy.fleet.decide(func(now time.Time) {
 				a.tracked.Generating(now)
@@ -125,7 +126,6 @@ func (a *attempt) recordProgress(now time.Time) {
 			})
 		}
 		a.steps = steps
-		a.decoder.engine.progressed.set(now)
 	}
 }
 

@@ -59,6 +59,7 @@ type Instance struct {
 	last     Check
 	report   Report // the latest one of this run
 	detector Detector
+	mute     time.Duration // how long its streams had been without a token at the latest check
 
 	misses, failures int       // the misses in a row, and those of them that were not merely late
 	firstMiss        time.Time // when the first of them ended
@@ -95,6 +96,10 @@ func (in *Instance) Observe(c Check) (probe bool) {
 	}
 	if !c.Report.At.IsZero() {
 		in.report = c.Report
+	}
+	in.mute = 0
+	if in.Streaming > 0 {
+		in.mute = c.Now.Sub(c.Progress)
 	}
 	if !c.HasLoad || c.Waiting > c.Deferred {
 		in.queued = c.Now
@@ -295,6 +300,5 @@ func (in *Instance) LooksHung() bool {
 	if in.report.HasSteps {
 		return in.report.Silence >= limit
 	}
-	silent := in.Streaming > 0 && in.last.Now.Sub(in.LastToken()) >= limit
-	return !in.Router && (silent || !in.detector.suspected.IsZero())
+	return !in.Router && (in.mute >= limit || !in.detector.suspected.IsZero())
 }

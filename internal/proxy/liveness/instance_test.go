@@ -43,3 +43,13 @@ func TestMissedChecks(t *testing.T) {
 		require.Equal(t, c.dies, dies, name)
 	}
 }
+
+func TestFirstStreamAfterIdlingIsNoHang(t *testing.T) {
+	in, now := New(Limits{Stall: time.Minute, Check: 5 * time.Second}), time.Unix(1000, 0)
+	in.Observe(Check{Began: now, Now: now})
+	in.Streaming = 1
+	require.False(t, in.LooksHung())
+	later := now.Add(6 * time.Second)
+	in.Observe(Check{Began: later, Now: later, Progress: now})
+	require.True(t, in.LooksHung())
+}
