@@ -12,9 +12,10 @@ import (
 )
 
 const (
-	// firstChunkTimeout is the timeout for one chunk of data on the first attempt, after which another replica is tried. Each later attempt
-	// waits twice as long.
-	firstChunkTimeout = time.Second
+	// firstPatience is how long an owner may be silent in the first attempt, after which another replica is tried. Each later attempt
+	// waits twice as long, up to maxPatience.
+	firstPatience = time.Second
+	maxPatience   = 8 * time.Second
 	// After unreachableAttempts attempts, an item whose owner cannot be reached fails without waiting for its deadline.
 	unreachableAttempts = 10
 )
@@ -184,12 +185,12 @@ func (o *operation) postpone(item int) { o.deferred = append(o.deferred, item) }
 // progress extends the deadline of a call that has moved data.
 func (o *operation) progress() { o.deadline = o.client.deadline(o.ctx) }
 
-// chunkTimeout returns how long a chunk may take. It doubles with each attempt, but exceeds the deadline by at most firstChunkTimeout.
-func (o *operation) chunkTimeout() time.Duration {
+// patience returns how long an owner may be silent. It doubles with each attempt, but exceeds the deadline by at most firstPatience.
+func (o *operation) patience() time.Duration {
 	if o.attempt == 0 {
-		return firstChunkTimeout
+		return firstPatience
 	}
-	return min(firstChunkTimeout<<min(o.attempt, 4), max(time.Until(o.deadline), firstChunkTimeout))
+	return min(firstPatience<<min(o.attempt, 4), maxPatience, max(time.Until(o.deadline), firstPatience))
 }
 
 // pause waits before the next attempt, and reports whether there is time for one.

@@ -132,7 +132,7 @@ func (o *operation) write(s *session.Session) {
 			}
 		}
 	}
-	o.spans.Run(o.ctx, transfer.Write, o.chunkTimeout())
+	o.spans.Run(o.ctx, transfer.Write, o.patience())
 	o.collect()
 	for i := range o.spans.Spans {
 		span := &o.spans.Spans[i]

@@ -32,9 +32,9 @@ func (o *operation) read(s *session.Session) {
 	}
 	for o.planReads(s) {
 		if len(o.checks) == 0 {
-			o.spans.Run(o.ctx, transfer.Read, o.chunkTimeout())
+			o.spans.Run(o.ctx, transfer.Read, o.patience())
 		} else {
-			mover.RunChecks(o.ctx, o.checks, o.chunkTimeout(), func() { o.spans.Run(o.ctx, transfer.Read, o.chunkTimeout()) })
+			mover.RunChecks(o.ctx, o.checks, o.patience(), func() { o.spans.Run(o.ctx, transfer.Read, o.patience()) })
 		}
 		o.collect()
 		o.collectChecks()

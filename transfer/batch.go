@@ -26,6 +26,11 @@ type BatchOptions struct {
 // Transfer runs a batch and waits for it. The requests are not ordered, so their destinations should not overlap. The batch is canceled
 // when ctx is done. After an error the contents of the destinations are unspecified.
 func (p *Peer) Transfer(ctx context.Context, requests []Request, o BatchOptions) error {
+	return p.transfer(ctx, requests, o, 0)
+}
+
+// transfer is Transfer. If patience is not 0, the batch also times out after that much silence.
+func (p *Peer) transfer(ctx context.Context, requests []Request, o BatchOptions, patience time.Duration) error {
 	if ctx.Err() != nil {
 		return p.batchError(len(requests), contextError(ctx))
 	}
@@ -33,6 +38,7 @@ func (p *Peer) Transfer(ctx context.Context, requests []Request, o BatchOptions)
 	if err != nil {
 		return err
 	}
+	j.patience = patience
 	j.spin()
 	return j.finish(ctx)
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"sync"
 	"syscall"
+	"time"
 
 	"github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -19,6 +20,7 @@ import (
 type Engine struct {
 	settings  settings
 	name      string
+	opened    time.Time
 	endpoint  *endpoint.Endpoint
 	channel   *peernet.Channel
 	directory *directory // nil without a metadata service
@@ -43,7 +45,7 @@ func Open(ctx context.Context, cfg Config) (*Engine, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
-	e := &Engine{settings: s}
+	e := &Engine{settings: s, opened: time.Now()}
 	e.ctx, e.cancel = context.WithCancelCause(context.Background())
 	e.running.init()
 	e.peers.init(e)
@@ -93,6 +95,7 @@ func (e *Engine) start(ctx context.Context) (err error) {
 	e.regions.table = e.channel.Regions()
 	e.channel.Handle(methodPing, func(context.Context, peernet.Address, []byte) ([]byte, error) { return nil, nil })
 	e.channel.Handle(methodRegions, func(context.Context, peernet.Address, []byte) ([]byte, error) { return e.regions.listing(), nil })
+	e.channel.Handle(methodAge, e.serveAge)
 	e.channel.Handle(methodNotify, func(_ context.Context, from peernet.Address, message []byte) ([]byte, error) {
 		return nil, e.inbox.add(Notification{From: from.Name, Message: message})
 	})

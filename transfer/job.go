@@ -39,6 +39,7 @@ type job struct {
 	bytes        int
 	started      time.Time
 	timeout      time.Duration
+	patience     time.Duration // if not 0, the longest silence of the peer that the batch waits out
 	outcome      [1]device.Completion
 	before       gpu.Mark // the CUDA work that must finish before the batch is posted
 	posted       bool
@@ -69,6 +70,7 @@ func (p *Peer) newJob() *job {
 
 func (j *job) free() {
 	j.requests, j.notification, j.outcome[0], j.posted, j.complete = nil, nil, device.Completion{}, false, false
+	j.patience = 0
 	p := j.peer
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -131,6 +133,10 @@ func (p *Peer) start(ctx context.Context, requests []Request, o BatchOptions) (*
 
 func (j *job) post() {
 	j.posted = true
+	// After a timeout, the batch waits for confirmTime. A peer that cannot confirm is past the expiry by then.
+	if q, ok := j.queue.(interface{ SetExpiry(time.Duration) }); ok {
+		q.SetExpiry(max(j.timeout, j.timeout+confirmTime/2) - time.Since(j.started))
+	}
 	j.queue.Post(0, j.requests)
 }
 
@@ -168,7 +174,7 @@ func (j *job) await(ctx context.Context) error {
 		}
 	}
 	if !j.poll() {
-		j.timer.Reset(j.timeout - time.Since(j.started))
+		j.timer.Reset(j.timeLeft(0))
 		defer j.timer.Stop()
 	}
 	for !j.poll() {
@@ -176,7 +182,12 @@ func (j *job) await(ctx context.Context) error {
 		select {
 		case <-j.woken:
 		case <-j.timer.C:
-			return j.cancel(fmt.Errorf("%w after %v%s", ErrTimeout, j.timeout.Truncate(min(j.timeout, time.Millisecond)), j.peer.describeFailedPaths()), confirmTime)
+			silence, _ := j.peer.silence(j.op())
+			left := j.timeLeft(min(silence, time.Since(j.started)))
+			if left <= 0 {
+				return j.cancel(j.timeoutError(), confirmTime)
+			}
+			j.timer.Reset(left)
 		case <-ctx.Done():
 			return j.cancel(contextError(ctx), confirmTime)
 		case why := <-j.stop:
@@ -184,6 +195,31 @@ func (j *job) await(ctx context.Context) error {
 		}
 	}
 	return j.explain(j.outcome[0].Err)
+}
+
+// op returns the direction of the first request.
+func (j *job) op() Op {
+	if len(j.requests) == 0 {
+		return Read
+	}
+	return j.requests[0].Op
+}
+
+// timeLeft returns when the batch times out, if the peer has been silent for so long and stays so.
+func (j *job) timeLeft(silence time.Duration) time.Duration {
+	left := j.timeout - time.Since(j.started)
+	if j.patience > 0 {
+		return min(left, j.patience-silence)
+	}
+	return left
+}
+
+func (j *job) timeoutError() error {
+	paths := j.peer.describeFailedPaths()
+	if time.Since(j.started) < j.timeout {
+		return fmt.Errorf("%w after %v without a byte%s", ErrTimeout, j.patience.Round(time.Millisecond), paths)
+	}
+	return fmt.Errorf("%w after %v%s", ErrTimeout, j.timeout.Truncate(min(j.timeout, time.Millisecond)), paths)
 }
 
 // cancel drains the queue and returns why, or returns the batch's outcome if it has just completed. patience limits the wait for the peer

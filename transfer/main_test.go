@@ -25,7 +25,7 @@ import (
 const limit = time.Minute
 
 func TestMain(m *testing.M) {
-	harness.Main(m, map[string]harness.Program{"engine": engineProgram, "rank": rankProgram})
+	harness.Main(m, map[string]harness.Program{"engine": engineProgram, "rank": rankProgram, "steps": stepsProgram})
 }
 
 func random(seed byte, n int) []byte {

@@ -7,9 +7,11 @@ import (
 	"net"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/internal/transport/rma"
 )
 
 // Peer is a connection to the engine of another process, or to this engine itself. It is safe for concurrent use. Once that process has
@@ -91,6 +93,14 @@ func (p *Peer) call(ctx context.Context, method uint16, request []byte) ([]byte,
 		return nil, p.note(classify(ctx, err))
 	}
 	return b, nil
+}
+
+// silence implements engineport.Silence. This engine itself is never silent.
+func (p *Peer) silence(op Op) (d time.Duration, waiting bool) {
+	if r, ok := p.remote.(*rma.Remote); ok {
+		return r.Silence(op)
+	}
+	return 0, false
 }
 
 // note updates the peer's state after an error, and returns the error.

@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"context"
+	"time"
 
 	"github.com/serry-project/serry/internal/base/engineport"
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -15,5 +16,13 @@ func init() {
 	}
 	engineport.Call = func(ctx context.Context, peer any, request []byte) ([]byte, error) {
 		return peer.(*Peer).call(ctx, methodPort, request)
+	}
+	engineport.Transfer = func(ctx context.Context, peer any, requests []Request, patience time.Duration) error {
+		o := BatchOptions{Timeout: engineport.MaxTransfer, UnregisteredLocal: true}
+		return peer.(*Peer).transfer(ctx, requests, o, patience)
+	}
+	engineport.Silence = func(peer any, op Op) (time.Duration, bool) { return peer.(*Peer).silence(op) }
+	engineport.Age = func(ctx context.Context, peer any, keys []Key) (time.Duration, error) {
+		return peer.(*Peer).age(ctx, keys)
 	}
 }

@@ -95,6 +95,7 @@ func TestStoppedTarget(t *testing.T) {
 		time.Sleep(100 * time.Millisecond)
 		require.NoError(t, p.Transfer(t.Context(), one(transfer.Read, key, local), plain))
 		require.Equal(t, -1, bytes.IndexByte(local, 2), "local memory was read after the batches had ended")
+		require.Equal(t, -1, bytes.IndexByte(local, 1), "a failed write has landed")
 		again, _ := connect(t, e, stopped.addr)
 		require.Same(t, p, again)
 	})

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
@@ -103,6 +104,7 @@ type registered struct {
 	writable bool // this process can write the memory
 	serial   uint64
 	gpu      *gpu.Device
+	added    time.Time
 }
 
 func (r *registered) overlaps(q Request) bool {
@@ -164,7 +166,7 @@ func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 	writable := d != nil || region.Accessible(b, true)
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	r := &registered{RegionInfo{Name: o.Name, Addr: cma.Addr(b), Size: uint64(len(b))}, o.Listed, writable, x.serial, d}
+	r := &registered{RegionInfo{Name: o.Name, Addr: cma.Addr(b), Size: uint64(len(b))}, o.Listed, writable, x.serial, d, time.Now()}
 	i := x.after(r.Addr)
 	switch {
 	case x.closed:
@@ -231,6 +233,7 @@ func (x *regions) rekey(k Key) (*registered, error) {
 	if r.Key, err = x.table.Rekey(k); err != nil {
 		return nil, err
 	}
+	r.added = time.Now()
 	delete(x.byKey, k)
 	x.byAddr[x.after(r.Addr)], x.byKey[r.Key] = &r, &r
 	return &r, nil

@@ -81,6 +81,7 @@ const (
 	methodRegions
 	methodNotify
 	methodPort
+	methodAge
 )
 
 // classified makes an error match one of this package's error values, without changing its text.

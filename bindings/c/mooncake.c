@@ -49,6 +49,8 @@ int serry_mooncake_copy(uint64_t engine, uintptr_t to, uintptr_t from, size_t by
 
 uint64_t serry_mooncake_first_buffer(uint64_t engine, const char *peer) { return refused() ? 0 : goMooncakeFirstBuffer(engine, peer); }
 
+int serry_mooncake_bear_pauses(uint64_t engine) { return refused() ? -1 : goMooncakeBearPauses(engine); }
+
 int serry_mooncake_probe(uint64_t engine, const char *peer) { return refused() ? -1 : goMooncakeProbe(engine, peer); }
 
 char *serry_mooncake_notifications(uint64_t engine) { return refused() ? NULL : goMooncakeNotifications(engine); }

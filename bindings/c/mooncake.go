@@ -236,6 +236,14 @@ func goMooncakeCopy(id C.uint64_t, to, from C.uintptr_t, n C.size_t) C.int {
 	return failedIf(withMooncake(id, "copying bytes", func(*mooncakeEngine) error { return mooncake.Copy(uint64(to), uint64(from), int(n)) }))
 }
 
+//export goMooncakeBearPauses
+func goMooncakeBearPauses(id C.uint64_t) C.int {
+	return failedIf(withMooncake(id, "initialize", func(x *mooncakeEngine) error {
+		x.BearPauses()
+		return nil
+	}))
+}
+
 //export goMooncakeProbe
 func goMooncakeProbe(id C.uint64_t, name C.text_in) C.int {
 	if withMooncake(id, "send_probe", func(x *mooncakeEngine) error { return ofPeer(C.GoString(name), x.Probe(C.GoString(name))) }) != nil {

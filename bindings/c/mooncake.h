@@ -26,6 +26,7 @@ SERRY_API int serry_mooncake_status(uint64_t engine, uint64_t batch, int wait);
 
 /* serry_mooncake_first_buffer returns 0 after an error. */
 SERRY_API uint64_t serry_mooncake_first_buffer(uint64_t engine, const char *peer);
+SERRY_API int serry_mooncake_bear_pauses(uint64_t engine);
 SERRY_API int serry_mooncake_probe(uint64_t engine, const char *peer);
 
 /* serry_mooncake_alloc returns registered memory that peers on this host can map, or 0. It lasts until the engine is closed. */

@@ -12,13 +12,14 @@ type activeBatches struct {
 	all map[*Pending]struct{}
 
 	spare []*Pending // ended synchronous batches that were never cancelled, kept for reuse
+	watch silenceWatch
 }
 
 const maxSpare = 64
 
 // beginSync is like begin, for a batch that only the caller waits for. It copies b, and allocates nothing in a steady state. ctx must be
 // the same in every call. The caller must call endSync afterwards.
-func (a *activeBatches) beginSync(ctx context.Context, b *Batch) *Pending {
+func (a *activeBatches) beginSync(ctx context.Context, b *Batch, when period) *Pending {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	var p *Pending
@@ -27,8 +28,10 @@ func (a *activeBatches) beginSync(ctx context.Context, b *Batch) *Pending {
 	} else {
 		p = newPending(ctx, new(Batch))
 	}
-	*p.batch = *b
+	*p.batch, p.period, p.blocking = *b, when, true
+	p.askingAt.Store(0)
 	a.add(p)
+	a.watch.start(a)
 	return p
 }
 
@@ -48,7 +51,7 @@ func (a *activeBatches) endSync(p *Pending) {
 
 func newPending(ctx context.Context, b *Batch) *Pending {
 	p := &Pending{batch: b, done: make(chan struct{})}
-	p.ctx, p.cancel = context.WithCancel(ctx)
+	p.ctx, p.cancel = context.WithCancelCause(ctx)
 	return p
 }
 
@@ -73,7 +76,7 @@ func (a *activeBatches) end(p *Pending) {
 	delete(a.all, p)
 	p.batch = nil
 	a.mu.Unlock()
-	p.cancel()
+	p.cancel(nil)
 	close(p.done)
 }
 
@@ -83,7 +86,7 @@ func (a *activeBatches) stop(match func(*Batch) bool) {
 	a.mu.Lock()
 	for p := range a.all {
 		if match(p.batch) {
-			p.cancel()
+			p.cancel(nil)
 			stopped = append(stopped, p)
 		}
 	}

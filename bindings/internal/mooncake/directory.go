@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/serry-project/serry/bindings/internal/mooncake/tcpproto"
 	"github.com/serry-project/serry/internal/cluster/metadata"
@@ -21,7 +22,8 @@ type peer struct {
 	native  *transfer.Peer      // set for a serry engine
 	foreign *tcpproto.Initiator // set for a Mooncake engine
 	buffers layout
-	first   uint64 // the address of the buffer that it has registered first, or 0
+	first   uint64    // the address of the buffer that it has registered first, or 0
+	listed  time.Time // when a serry engine's buffers arrived; their keys are older
 }
 
 // directory looks peers up by name, and caches the results. It is safe for concurrent use.
@@ -152,7 +154,7 @@ func listRegions(ctx context.Context, addr string, native *transfer.Peer) (*peer
 	if err != nil {
 		return nil, err
 	}
-	p := &peer{addr: addr, native: native}
+	p := &peer{addr: addr, native: native, listed: time.Now()}
 	for _, r := range regions {
 		p.first, p.buffers = cmp.Or(p.first, r.Addr), append(p.buffers, buffer{addr: r.Addr, size: r.Size, key: r.Key})
 	}

@@ -106,7 +106,7 @@ func (t *Tasks) Submit(n int, at func(i int) Task, notification *tcpproto.Notifi
 		if b.Notification != nil {
 			after = slices.Clip(t.batches)
 		}
-		started[i] = t.engine.start(b.Batch, b.deadline, after, true)
+		started[i] = t.engine.start(b.Batch, b.period, after, true)
 		t.batches = append(t.batches, started[i])
 	}
 	for i, number := range of {
@@ -116,10 +116,10 @@ func (t *Tasks) Submit(n int, at func(i int) Task, notification *tcpproto.Notifi
 	return nil
 }
 
-// checkedBatch is a Batch that Engine.deadline has validated, with its deadline.
+// checkedBatch is a Batch that Engine.admit has validated, with its period.
 type checkedBatch struct {
 	*Batch
-	deadline time.Time
+	period
 }
 
 // group sorts tasks into one Batch for each peer and direction. of[i] is the index of the Batch that holds task i.
@@ -151,7 +151,7 @@ func (e *Engine) group(n int, at func(int) Task, notification *tcpproto.Notifica
 		of[i] = number
 	}
 	for i, b := range batches {
-		if batches[i].deadline, err = e.deadline(b.Batch); err != nil {
+		if batches[i].period, err = e.admit(b.Batch); err != nil {
 			return nil, nil, fmt.Errorf("the requests for %s: %w", b.Peer, err)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/bindings/internal/mooncake/tcpproto"
@@ -31,42 +32,55 @@ type Batch struct {
 	Stream               uintptr                // as in transfer.BatchOptions
 }
 
-// deadline checks the local side of a batch, and returns when it times out: after MC_TRANSFER_TIMEOUT plus 1 ns for each byte.
-func (e *Engine) deadline(b *Batch) (time.Time, error) {
+// period is when a call began, and when it times out.
+type period struct{ began, deadline time.Time }
+
+// admit checks the local side of a batch, and returns its period: MC_TRANSFER_TIMEOUT plus 1 ns for each byte.
+func (e *Engine) admit(b *Batch) (period, error) {
 	if len(b.Sizes) > transfer.MaxBatch {
-		return time.Time{}, fmt.Errorf("%w: a batch has at most %d entries, not %d", ErrInvalid, transfer.MaxBatch, len(b.Sizes))
+		return period{}, fmt.Errorf("%w: a batch has at most %d entries, not %d", ErrInvalid, transfer.MaxBatch, len(b.Sizes))
 	}
 	if n := b.Notification; n != nil && len(n.Name)+len(n.Message) > MaxNotification {
-		return time.Time{}, fmt.Errorf("%w: a notification has at most %d bytes, not %d", ErrInvalid, MaxNotification, len(n.Name)+len(n.Message))
+		return period{}, fmt.Errorf("%w: a notification has at most %d bytes, not %d", ErrInvalid, MaxNotification, len(n.Name)+len(n.Message))
 	}
 	var total uint64
 	for i, size := range b.Sizes {
 		if _, err := memoryAt(b.Local[i], size); err != nil && size != 0 {
-			return time.Time{}, fmt.Errorf("entry %d: %w", i, err)
+			return period{}, fmt.Errorf("entry %d: %w", i, err)
 		}
 		total = min(total+size, maxPayload)
 	}
-	return time.Now().Add(e.timeout + time.Duration(total)), nil
+	now := time.Now()
+	return period{now, now.Add(e.timeout + time.Duration(total))}, nil
 }
 
 // Transfer returns nil when all bytes are in their destination. Local memory is never touched after it has returned.
 func (e *Engine) Transfer(b *Batch) error {
-	deadline, err := e.deadline(b)
+	when, err := e.admit(b)
 	if err != nil {
 		return err
 	}
-	p := e.active.beginSync(e.ctx, b)
+	p := e.active.beginSync(e.ctx, b, when)
 	defer e.active.endSync(p)
-	return e.run(p.ctx, p.batch, deadline)
+	err = e.run(p)
+	if err != nil && errors.Is(context.Cause(p.ctx), errSilent) {
+		return fmt.Errorf("%w: %w", context.Cause(p.ctx), err)
+	}
+	return err
 }
 
-// Pending is a batch that runs in the background.
+// Pending is a batch that runs in the background, or in a blocking call.
 type Pending struct {
-	batch  *Batch // nil after the batch has ended
-	ctx    context.Context
-	cancel context.CancelFunc
-	done   chan struct{}
-	err    error
+	period
+	batch    *Batch // nil after the batch has ended
+	blocking bool
+	ctx      context.Context
+	cancel   context.CancelCauseFunc
+	done     chan struct{}
+	err      error
+
+	moving   atomic.Pointer[peer] // set while the batch moves its data
+	askingAt atomic.Int64         // otherwise, when it began to ask about its peer, counted from began
 }
 
 // Done reports whether the batch has ended.
@@ -88,29 +102,30 @@ func (p *Pending) Wait() error {
 // Submit starts a batch, and copies what it needs of b. It waits only for the handshake with a new peer, so that it can fail if
 // there is no such peer.
 func (e *Engine) Submit(b *Batch) (*Pending, error) {
-	deadline, err := e.deadline(b)
+	when, err := e.admit(b)
 	if err == nil && e.peers.cached(b.Peer) == nil {
-		_, err = e.refresh(e.ctx, b.Peer, deadline)
+		_, err = e.refresh(e.ctx, b.Peer, when.deadline)
 	}
 	if err != nil {
 		return nil, err
 	}
 	own := &Batch{b.Peer, b.Op, slices.Clone(b.Local), slices.Clone(b.Remote), slices.Clone(b.Sizes), b.Notification, b.Stream}
-	return e.start(own, deadline, nil, false), nil
+	return e.start(own, when, nil, false), nil
 }
 
 // start runs a validated batch in the background, once the batches in after have succeeded. With logged, it logs a failure. That is for
 // callers who get only a status code.
-func (e *Engine) start(b *Batch, deadline time.Time, after []*Pending, logged bool) *Pending {
+func (e *Engine) start(b *Batch, when period, after []*Pending, logged bool) *Pending {
 	p := e.active.begin(e.ctx, b)
-	allowed := time.Until(deadline)
+	allowed := time.Until(when.deadline)
 	go func() {
 		defer bug.Caught()
 		defer e.active.end(p)
 		defer bug.Returned(&p.err)
 		p.err = awaitAll(p.ctx, after)
 		if p.err == nil {
-			p.err = e.run(p.ctx, b, time.Now().Add(allowed))
+			p.period = period{when.began, time.Now().Add(allowed)}
+			p.err = e.run(p)
 		}
 		if p.err != nil && logged {
 			e.log.Error("mooncake.engine: a transfer failed", "engine", e.Name(), "peer", b.Peer, "err", p.err)
@@ -141,14 +156,15 @@ func (e *Engine) refresh(ctx context.Context, name string, deadline time.Time) (
 
 // run performs a batch with the cached description of the peer. If that is missing or out of date, it fetches a new one and tries once
 // more.
-func (e *Engine) run(ctx context.Context, b *Batch, deadline time.Time) (err error) {
+func (e *Engine) run(call *Pending) (err error) {
+	b := call.batch
 	if e.ctx.Err() != nil {
 		return transfer.ErrClosed
 	}
 	var first error
 	p := e.peers.cached(b.Peer)
 	if p != nil {
-		first = e.attempt(ctx, p, b, deadline)
+		first = e.attempt(call, p)
 		if first == nil {
 			return nil
 		} else if !p.outdated(first) {
@@ -156,8 +172,9 @@ func (e *Engine) run(ctx context.Context, b *Batch, deadline time.Time) (err err
 			return first
 		}
 	}
-	if p, err = e.refresh(ctx, b.Peer, deadline); err == nil {
-		err = e.attempt(ctx, p, b, deadline)
+	call.askingAt.Store(int64(time.Since(call.began)))
+	if p, err = e.refresh(call.ctx, b.Peer, call.deadline); err == nil {
+		err = e.attempt(call, p)
 	}
 	if err != nil && errors.Is(first, device.ErrMayLand) && !errors.Is(err, device.ErrMayLand) {
 		err = fmt.Errorf("%w; a second attempt failed too: %w", first, err)
@@ -178,7 +195,8 @@ func (p *peer) outdated(err error) bool {
 
 var requestPool = sync.Pool{New: func() any { return new([]transfer.Request) }}
 
-func (e *Engine) attempt(ctx context.Context, p *peer, b *Batch, deadline time.Time) error {
+func (e *Engine) attempt(call *Pending, p *peer) error {
+	b := call.batch
 	pooled := requestPool.Get().(*[]transfer.Request)
 	requests := slices.Grow((*pooled)[:0], len(b.Sizes))
 	defer func() {
@@ -201,10 +219,17 @@ func (e *Engine) attempt(ctx context.Context, p *peer, b *Batch, deadline time.T
 		}
 		requests = append(requests, r)
 	}
-	if p.foreign != nil {
-		return e.toMooncake(ctx, p, b, requests, deadline)
+	if p.native != nil && p.listed.After(call.began) {
+		if err := checkAge(call, p.native, requests); err != nil {
+			return err
+		}
 	}
-	return toSerry(ctx, p.native, b, requests, deadline)
+	call.moving.Store(p)
+	defer call.moving.Store(nil)
+	if p.foreign != nil {
+		return e.toMooncake(call.ctx, p, b, requests, call.deadline)
+	}
+	return toSerry(call.ctx, p.native, b, requests, call.deadline)
 }
 
 func toSerry(ctx context.Context, p *transfer.Peer, b *Batch, requests []transfer.Request, deadline time.Time) error {

@@ -6,6 +6,7 @@ import io
 import itertools
 import os
 import random
+import signal
 import struct
 import subprocess
 import threading
@@ -140,6 +141,30 @@ def test_prefill_and_decode_behind_the_proxy(cluster, reference, plugin):
         post(prefiller.port, "/slow_down", {"forward_sleep_time": None}, Authorization="Bearer admin")
         answer.result().check(wanted[len(TEXTS)])
     cluster.until(lambda: request(port, "GET", "/readyz")[0] == 200)
+
+
+def test_a_pause_of_the_decoder_fails_no_request(cluster, reference):
+    """SGLang would shun the decoder after one failed write. The pause begins while the prefiller has eight requests for it."""
+    wanted = reference("llama")[8 : len(TEXTS)]
+    cluster.env |= {"SERRY_LINKS": "tcp", "SGLANG_DISAGGREGATION_QUEUE_SIZE": "12", "SGLANG_DISAGGREGATION_THREAD_POOL_SIZE": "12"}
+    prefiller, port = start_pair(cluster, "--admin-api-key admin")
+    decoder = cluster.servers[-1]
+    ask(port, TEXTS[0])
+    slow_down = functools.partial(post, prefiller.port, "/slow_down", Authorization="Bearer admin")
+    slow_down({"forward_sleep_time": 2})
+    with ThreadPoolExecutor(8) as pool:
+        answers = [pool.submit(ask, port, body) for body in TEXTS[8:]]
+        cluster.until(lambda: prefiller.logged("run_batch sleep"))
+        time.sleep(1)
+        decoder.signal(signal.SIGSTOP)
+        resume = threading.Timer(10, decoder.signal, [signal.SIGCONT])
+        resume.start()
+        slow_down({"forward_sleep_time": None})
+        resume.join()
+        for answer, want in zip(answers, wanted, strict=True):
+            answer.result().check(want)
+    assert not prefiller.logged("Failed to send kv chunk") and not prefiller.logged("mooncake.engine:")
+    ask(port, TEXTS[1]).check(reference("llama")[1])
 
 
 def test_data_parallel_prefiller_behind_the_proxy(cluster, reference):

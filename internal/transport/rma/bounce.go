@@ -134,7 +134,7 @@ func (x *railSession) bounce(d *codec.Decoder, e *codec.Encoder) (err error) {
 	if action != bounceName {
 		x.mu.Lock() // so that a fence waits for the copy
 		defer x.mu.Unlock()
-		if x.fenced {
+		if x.fenced || action == bounceEmpty && !x.gate.admits(now()) {
 			return net.ErrClosed
 		}
 		outcome, part = x.copyBounced(b.Bytes, [...]device.Op{bounceFill: device.Read, bounceEmpty: device.Write}[action])

@@ -145,6 +145,7 @@ func (p *pool) dialed(a *attempt) {
 	if x.err != nil && x.lanes == 0 {
 		r.options.Log.Info("transfer path is up again", "peer", r.route.Peer, "path", x.Name)
 	}
+	r.silence.end(now())
 	l := p.newLane(a)
 	p.opened++
 	l.opened = p.opened

@@ -8,6 +8,7 @@ import (
 
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/transport/sockstate"
 )
 
 // lane is the initiator's end of one connection. One goroutine sends its slices and another reads the replies. For a small slice, the
@@ -26,6 +27,7 @@ type lane struct {
 	steps             atomic.Uint64 // incremented on any progress, so that the pool can detect a stall
 
 	// Guarded by Remote.mu:
+	socket       *sockstate.Probe // nil unless the data goes through a network socket
 	unsent, sent sliceList
 	held         int // the total slice.cost of its slices
 	pacer        pacer

@@ -101,8 +101,8 @@ func (x *mappings) has(entries []entry, initiator uint64) bool {
 // also finds the error if there is one.
 //
 // A read checks the lease after its copy, since the key may be revoked at any time. A pull checks it before, since the initiator keeps its
-// memory during a write, but may have freed an earlier allocation at the same address.
-func (x *mappings) gather(dst [][]byte, entries []entry, initiator uint64, probe *leaseProbe) (done bool) {
+// memory during a write, but may have freed an earlier allocation at the same address. A pull also asks its gate after each stepBytes.
+func (x *mappings) gather(dst [][]byte, entries []entry, initiator uint64, probe *leaseProbe, gate *writeGate) (done bool) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // a destination may have been unmapped
@@ -113,6 +113,7 @@ func (x *mappings) gather(dst [][]byte, entries []entry, initiator uint64, probe
 			}
 		}
 	}()
+	unchecked := 0
 	for i := 0; i < len(entries); {
 		m, first := x.find(&entries[i], initiator), i
 		if m == nil || initiator != 0 && !probe.holds(m) {
@@ -123,7 +124,17 @@ func (x *mappings) gather(dst [][]byte, entries []entry, initiator uint64, probe
 			if src == nil {
 				break
 			}
-			vec.Move(dst[i], src, int(entries[i].extent))
+			for at := 0; at < len(src); at += stepBytes {
+				if gate != nil && unchecked >= stepBytes {
+					if !gate.admits(now()) {
+						return false
+					}
+					unchecked = 0
+				}
+				n := min(stepBytes, len(src)-at)
+				vec.Move(dst[i][at:at+n], src[at:at+n], int(entries[i].extent))
+				unchecked += n
+			}
 		}
 		if initiator == 0 && !probe.holds(m) {
 			for _, b := range dst[first:i] { // the memory may have had another use during the copy

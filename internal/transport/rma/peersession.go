@@ -20,13 +20,14 @@ type peerSession struct {
 	mu     sync.Mutex // held while region memory is touched; taken before the table's lock
 	fenced bool
 
+	gate     writeGate
 	entries  []entry
 	regions  regionParts
 	outboxes outboxes
 }
 
 func newPeerSession(s *Server, c *net.UnixConn, counters *Counters) *peerSession {
-	return &peerSession{server: s, control: newPeerControl(c), counters: counters}
+	return &peerSession{server: s, control: newPeerControl(c), counters: counters, gate: newWriteGate(c)}
 }
 
 func (x *peerSession) fence() {
@@ -168,6 +169,9 @@ func (x *peerSession) copyEntries(op device.Op, id, half uint8, fd int) (_ uint8
 	table.RLock()
 	defer table.RUnlock()
 	defer x.regions.reset()
+	if op == device.Write && !x.gate.admits(now()) {
+		return 0, peerRefused, nil
+	}
 	for _, e := range x.entries {
 		b, err := table.Resolve(e.key, e.offset, e.extent, device.RemoteRead<<op)
 		if err != nil || x.fenced || table.GPU(e.key) == nil {

@@ -266,7 +266,11 @@ func (p *pool) tick() {
 	}
 	t := now()
 	late := t-p.lastTick > 3*watchEvery // this process was paused, so a lack of progress is not the paths' fault
+	if t-p.lastTick > pausedAfter {
+		r.silence.end(t)
+	}
 	p.watching = false
+	p.noteBacklogs(t)
 	for _, l := range p.lanes {
 		if steps := l.steps.Load(); steps != l.lastSteps || late {
 			l.lastSteps, l.lastProgress = steps, t

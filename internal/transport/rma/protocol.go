@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
@@ -14,9 +15,11 @@ import (
 
 // After the setup (setup.go), the initiator sends requests and the target answers each in order. Integers are little endian.
 //
-//	request  0 checksum of the rest and the entries (4)  4 kind  5 zero  6 entries (2)  8 the lane to fence (8)
+//	request  0 checksum of the rest and the entries (4)  4 kind  5 zero  6 entries (2)  8 the lane to fence, or the expiry (8)
 //	entry    0 key (16)  16 offset (8)  24 extent (8)  32 address in the initiator, for a pull (8)  40 length (4)
-//	reply    0 checksum of the rest (4)  4 status  5 zero  6 index of the refused entry (2)  8 padding, if agreed
+//	reply    0 checksum of the rest (4)  4 status  5 zero  6 index of the refused entry (2)  8 if agreed, the target's time (8) and padding
+//
+// An expiry is the end of the lane's lease (4) and the request's deadline (4), or 0 for none (expiry.go). Release 0.4.0 ignores it.
 //
 // A payload follows each write request, and each statusOK reply to a read. It consists of the entries' bytes and their checksum (4).
 const (
@@ -63,7 +66,7 @@ type entry struct {
 type request struct {
 	kind    kind
 	entries int
-	lane    uint64
+	lane    uint64 // for a fence; other requests have their expiry here
 }
 
 // appendRequest appends an encoded request to b.
@@ -164,4 +167,19 @@ func parseReply(b []byte) (s status, index int, err error) {
 		return 0, 0, fmt.Errorf("%w: a malformed reply", errCorrupt)
 	}
 	return status(b[4]), int(le.Uint16(b[6:])), nil
+}
+
+// putTime puts the target's time into a reply, if that has room. It is called before putReply.
+func putTime(reply []byte, t time.Duration) {
+	if len(reply) == paddedReplyBytes {
+		le.PutUint64(reply[replyBytes:], uint64(t))
+	}
+}
+
+// timeOf returns the target's time in a reply, or 0 if it has none.
+func timeOf(reply []byte) time.Duration {
+	if len(reply) != paddedReplyBytes {
+		return 0
+	}
+	return time.Duration(le.Uint64(reply[replyBytes:]))
 }

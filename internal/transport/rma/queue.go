@@ -19,11 +19,12 @@ const pullGrace = 100 * time.Millisecond
 
 // queue implements device.Queue.
 type queue struct {
-	remote  *Remote
-	inline  *lane         // the lane whose replies Poll reads, or nil; only the queue's caller uses this field
-	gpus    []*gpu.Device // scratch space of Post
-	locator gpu.Locator
-	flows   int // see SetFlows
+	remote   *Remote
+	inline   *lane         // the lane whose replies Poll reads, or nil; only the queue's caller uses this field
+	gpus     []*gpu.Device // scratch space of Post
+	locator  gpu.Locator
+	flows    int           // see SetFlows
+	deadline time.Duration // see SetExpiry; 0 for none
 
 	// guard is read-locked while a lane accesses the requests or the local memory of this queue's work. Drain write-locks it. Lock it
 	// before Remote.mu.
@@ -54,6 +55,10 @@ func (q *queue) leave() { q.guard.RUnlock() }
 // SetFlows declares that each later Post is one of n equal flows that this process runs at once with different peers. The flows may not
 // start together, and without this hint the first would connect on all RDMA ports.
 func (q *queue) SetFlows(n int) { q.flows = n }
+
+// SetExpiry makes the target discard what is left of the later Posts' writes after d from now, and
+// also when the peer has been silent for WriteLease. That holds over TCP and TLS.
+func (q *queue) SetExpiry(d time.Duration) { q.deadline = now() + min(d, maxExpiry) }
 
 // Post implements device.Queue.
 func (q *queue) Post(id uint64, requests []device.Request) {

@@ -28,6 +28,7 @@ type railSession struct {
 	gpus      []*gpu.Device // the GPUs of granted regions that need a flush after writes
 	farGPU    *gpu.Device   // a GPU for which a grant has required a bounce buffer
 	stage     bounceStage
+	gate      writeGate
 
 	mu     sync.Mutex
 	end    rails.End

@@ -28,6 +28,9 @@ type Remote struct {
 	mappings mappings    // mappings of the target's host memory
 	imports  peerImports // mappings of the target's GPU memory
 
+	silence silence
+	clock   targetClock
+
 	mu      sync.Mutex
 	pool    pool
 	fences  fences
@@ -94,6 +97,7 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 		w = new(work)
 	}
 	*w, q.gpus = work{queue: q, epoch: q.epoch, id: id, requests: requests, gpus: q.gpus, index: len(q.works), preferred: preferred, flows: q.flows, err: err}, w.gpus
+	w.deadline = q.deadline
 	q.works = append(q.works, w)
 	if w.err == nil {
 		w.err = r.err
@@ -104,6 +108,9 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 	}
 	w.waiting, r.pool.wanted = true, r.pool.wanted|preferred
 	r.waiting, w.bytes = append(r.waiting, w), bytes
+	if r.pool.pending == 0 {
+		r.silence.end(now())
+	}
 	r.pool.addPending(bytes)
 	small := bytes <= inlineBytes && len(requests) <= maxEntries && len(w.gpus) == 0
 	if small && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() {
@@ -360,6 +367,7 @@ func (r *Remote) finish(l *lane, list *sliceList, err error) {
 		r.release(s)
 	default:
 		t := now()
+		r.silence.completed(s.op, t)
 		l.pacer.observe(s.bytes, s.since, t, s.batched)
 		if l.path.kind == network {
 			r.pool.measure(l.path, s, t)

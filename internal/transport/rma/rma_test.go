@@ -316,6 +316,8 @@ func TestRepliesArePaddedOnlyOnRequest(t *testing.T) {
 		got := make([]byte, size+1)
 		_, err = io.ReadFull(c, got)
 		require.NoError(t, err)
-		require.Equal(t, append(putReply(make([]byte, size), statusOK, 0), 7), got)
+		want := make([]byte, size)
+		putTime(want, timeOf(got[:size]))
+		require.Equal(t, append(putReply(want, statusOK, 0), 7), got)
 	}
 }

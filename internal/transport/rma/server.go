@@ -90,6 +90,7 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 	}
 	if theirs.flags&flagRails != 0 {
 		x := &railSession{server: s, control: control{conn: c, near: theirs.flags&flagNear != 0}}
+		x.gate = newWriteGate(c)
 		x.grantee = rails.Grantee{Lane: le.Uint64(id[:]), Bounces: theirs.flags&flagBounce != 0}
 		if !s.add(le.Uint64(id[:]), x) {
 			return device.ErrClosed
@@ -97,7 +98,7 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 		defer s.end(le.Uint64(id[:]))
 		return x.run(le.Uint64(id[:]), rails.Need(theirs.words[1]))
 	}
-	x := &session{server: s, socket: c, counters: counters, initiator: theirs.words[2]}
+	x := &session{server: s, socket: c, counters: counters, initiator: theirs.words[2], gate: newWriteGate(c)}
 	if !s.add(le.Uint64(id[:]), x) {
 		return device.ErrClosed
 	}

@@ -9,7 +9,6 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
-	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/transport/region"
 )
@@ -34,6 +33,8 @@ type session struct {
 	conn    *connection
 	in      receiver
 	out     sender
+	gate    writeGate
+	storing bool // the current step is a part of a write
 	entries []entry
 	bytes   int // the total length of entries
 	sources []uint64
@@ -80,7 +81,7 @@ func (x *session) run(conn *connection) error {
 }
 
 func (x *session) readRequest() (r request, err error) {
-	idleSince := host.Nanotime()
+	idleSince := now()
 	if x.in.idle() && x.spin > 0 {
 		if err := x.conn.pipe.waitRecv(x.spin); err != nil {
 			return r, err
@@ -103,9 +104,15 @@ func (x *session) readRequest() (r request, err error) {
 	for i := range x.entries {
 		x.bytes += int(x.entries[i].length)
 	}
-	if x.bytes <= spinBytes && host.Nanotime()-idleSince < int64(4*requestSpin) {
+	t := now()
+	if x.bytes <= spinBytes && t-idleSince < 4*requestSpin {
 		x.spin = requestSpin
 	}
+	x.storing = r.kind == kindWrite || r.kind == kindPull
+	if r.kind != kindFence {
+		x.gate.begin(r.lane, t)
+	}
+	putTime(x.reply[:x.conn.replySize], t)
 	return r, err
 }
 
@@ -144,7 +151,8 @@ func (x *session) resolve(list *buffers, need device.Access) (status, int) {
 	return statusOK, 0
 }
 
-// guarded runs a step that accesses the memory of the entries, unless the session is fenced or one of the keys has been revoked.
+// guarded runs a step that accesses the memory of the entries, unless the session is fenced, one of the keys has been revoked, or
+// the initiator may have given up a write.
 func (x *session) guarded(step func() (bool, error)) (bool, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -159,6 +167,13 @@ func (x *session) guarded(step func() (bool, error)) (bool, error) {
 				return false, errRevoked
 			}
 		}
+	}
+	if x.storing || x.gate.expires {
+		t := now()
+		if x.storing && !x.gate.admits(t) {
+			return false, errAbandoned
+		}
+		x.gate.renew(t)
 	}
 	return step()
 }
@@ -257,7 +272,7 @@ func (x *session) gather() error {
 		if err := x.conn.source.Gather(nil, nil); err != nil { // an empty read fails if the initiator has withdrawn its permit
 			return err
 		}
-		if offered.gather(dst, x.entries, x.initiator, &x.probe) {
+		if offered.gather(dst, x.entries, x.initiator, &x.probe, &x.gate) {
 			return nil
 		}
 	}
@@ -270,7 +285,7 @@ func (x *session) gather() error {
 
 // answer sends a reply that has no payload.
 func (x *session) answer(s status, index int) error {
-	x.entries = x.entries[:0]
+	x.entries, x.storing = x.entries[:0], false
 	x.out.start(putReply(x.reply[:x.conn.replySize], s, index))
 	return x.send()
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/internal/transport/region"
+	"github.com/serry-project/serry/internal/transport/sockstate"
 )
 
 // A connection starts with a hello from the initiator and one from the target:
@@ -17,7 +18,7 @@ import (
 //	0 checksum of the rest (4)  4 version  5 flags  6 status  7 zero  8 four words
 //
 //	a lane, initiator   its token (2 words), its id
-//	a lane, target      its token (2 words), the lane's id, the address of its region table
+//	a lane, target      its token (2 words), the lane's id, the address of its region table. Over a network, its time takes the token's place
 //	a mapping           the key (2 words); the target answers with the sizes of the region and of its file, and passes the file
 //	an offer            the sizes of local memory and of its file, the initiator's id, the address. After the target's hello the
 //	                    initiator passes the file, and the target confirms that with another hello
@@ -106,6 +107,10 @@ type connection struct {
 	loopback  bool // both ends are on this host
 	rtt       time.Duration
 
+	// At the initiator, over a network:
+	socket    *sockstate.Probe
+	theirTime time.Duration // from the target's hello; 0 if it has none
+
 	// With single-copy access:
 	view      *region.View // initiator: the target's regions
 	longPulls bool         // initiator: the target has sent flagLongPulls
@@ -132,9 +137,9 @@ func isLoopback(c net.Conn) bool {
 // laneFlags returns the flags that take effect if both sides send them.
 func laneFlags(c net.Conn, o Options) uint8 {
 	switch {
-	case transportOf(c) != "tcp":
+	case transportOf(c) == "cma":
 		return 0
-	case o.NoChecksum:
+	case transportOf(c) == "tls", o.NoChecksum:
 		return flagPadded
 	}
 	return flagPadded | flagChecksum
@@ -181,6 +186,8 @@ func openLane(c net.Conn, o Options, initiator uint64) (_ *connection, err error
 		if _, err := c.Write([]byte{direct}); err != nil {
 			return nil, err
 		}
+	} else {
+		conn.socket, conn.theirTime = sockstate.New(c), time.Duration(theirs.words[0])
 	}
 	return conn, conn.attach(c, sameHost && conn.view == nil, true)
 }
@@ -198,6 +205,9 @@ func acceptLane(c net.Conn, theirs hello, id uint64, table *region.Table, o Opti
 			mine.words[0], mine.words[1], mine.words[3] = token.Addr, token.Value, table.Address()
 			conn.source = source
 		}
+	}
+	if !sameHost {
+		mine.words[0] = uint64(now())
 	}
 	if _, err := c.Write(mine.encode()); err != nil {
 		return nil, err

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/compute/gpucopy"
 	"github.com/serry-project/serry/internal/transport/region"
@@ -36,7 +37,8 @@ type streamLane struct {
 func newStreamLane(r *Remote, p *path, c *connection) *lane {
 	l := &streamLane{lane: newLane(r, p, c.id, c.transport), pipe: c.pipe, view: c.view, replySize: c.replySize}
 	l.carrier, l.permit, l.pacer = l, c.permit, pacer{rtt: c.rtt, local: c.loopback}
-	l.longPulls = c.longPulls
+	l.longPulls, l.socket = c.longPulls, c.socket
+	r.clock.set(c.theirTime, now())
 	l.in.pipe, l.in.checksum, l.out.pipe, l.out.checksum = c.pipe, c.checksum, c.pipe, c.checksum
 	return l.lane
 }
@@ -147,7 +149,7 @@ func (l *streamLane) encode(s *slice) error {
 		}
 	}
 	l.entries = s.appendEntries(l.entries[:0], k == kindPull)
-	l.outQueue, l.head = nil, appendRequest(l.head[:0], k, 0, l.entries)
+	l.outQueue, l.head = nil, appendRequest(l.head[:0], k, l.expiry(s.work), l.entries)
 	l.out.start(l.head)
 	if k == kindWrite {
 		l.outQueue, l.outEpoch = s.work.queue, s.work.epoch
@@ -159,6 +161,15 @@ func (l *streamLane) encode(s *slice) error {
 	return nil
 }
 
+// expiry returns the word with which the requests of a work expire, or 0. Within a host no
+// partition can hide that the initiator has hung up, so none is needed.
+func (l *streamLane) expiry(w *work) uint64 {
+	if w.deadline == 0 || l.path.kind != network {
+		return 0
+	}
+	return l.remote.clock.expiry(l.remote.silence.since(device.Write), w.deadline)
+}
+
 // readMapped performs a read into host memory by copying from mapped regions. It returns false if that is not possible.
 func (l *streamLane) readMapped(s *slice) bool {
 	key, mapped := s.work.requests[s.start.request].Key, &l.remote.mappings
@@ -167,7 +178,7 @@ func (l *streamLane) readMapped(s *slice) bool {
 	}
 	l.entries = s.appendEntries(l.entries[:0], false)
 	s.addLocal(&l.direct)
-	done := mapped.gather(l.direct.rest(), l.entries, 0, &l.probe)
+	done := mapped.gather(l.direct.rest(), l.entries, 0, &l.probe, nil)
 	l.direct.reset()
 	if !done {
 		l.remote.share(leased{key: key})
@@ -217,6 +228,9 @@ func (l *streamLane) receive(wait bool) (done bool, err error) {
 			moved, finished, err = l.receiveStep(s)
 			if moved {
 				l.steps.Add(1)
+				if !finished { // Remote.finish records the last step
+					l.remote.silence.end(now())
+				}
 			} else if err == nil && !wait {
 				return false, nil
 			} else if err == nil {
@@ -245,6 +259,9 @@ func (l *streamLane) receiveStep(s *slice) (moved, finished bool, err error) {
 		l.in.consume(l.replySize)
 		if err != nil {
 			return false, false, err
+		}
+		if theirs := timeOf(b); theirs != 0 {
+			l.remote.clock.improve(theirs, now())
 		}
 		outcome = statusErrors[st]
 		if wanted && st != statusOK && st != statusChecksum {

@@ -23,6 +23,7 @@ type work struct {
 	preferred uint64        // a mask of the rails closest to its local memory
 	bytes     int           // its size, as counted in pool.pending
 	flows     int           // queue.flows at the Post
+	deadline  time.Duration // queue.deadline at the Post
 
 	begun   device.Key // the last transient region from which a slice was cut
 	begunOn uint64     // the target's port that this slice used, as a mask

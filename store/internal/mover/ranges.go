@@ -55,8 +55,8 @@ func (t *Target) check(ctx context.Context, checks []Check, timeout time.Duratio
 	ranges, bytes := 0, 0
 	call := func() {
 		if err == nil {
-			limited, cancel := context.WithTimeout(ctx, timeout)
-			err = t.stager.Check(limited, t.id, parts)
+			limited, cancel := whileAlive(ctx, timeout, func(context.Context) bool { return t.delivers() })
+			err = explain(limited, t.stager.Check(limited, t.id, parts))
 			cancel()
 		}
 		for i := range parts {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/engineport"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/internal/transport/region"
@@ -37,6 +38,9 @@ type Stager interface {
 	Stage(ctx context.Context, r protocol.StageRequest) (protocol.Staged, error)
 	// Unstage frees the memory of a Stage, and reports whether it was still reserved. If not, the bytes read from it are invalid.
 	Unstage(ctx context.Context, ticket uint64) bool
+	// Keep renews the reservation of a Stage, and reports whether it still holds. For ticket 0, it reports whether a Stage has to wait
+	// for other readers, who make progress.
+	Keep(ctx context.Context, ticket uint64) bool
 	// Check sets the Status and the Sum of each check.
 	Check(ctx context.Context, segment protocol.ID, checks []protocol.RangeCheck) error
 }
@@ -144,25 +148,29 @@ func (t *Target) transfer(ctx context.Context, requests []transfer.Request, time
 		}
 		t.peer.Store(peer)
 	}
-	return peer.Transfer(ctx, requests, transfer.BatchOptions{Timeout: timeout, UnregisteredLocal: true})
+	return engineport.Transfer(ctx, peer, requests, timeout)
 }
 
 func (t *Target) readDisk(ctx context.Context, first *Span, requests []transfer.Request, timeout time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, 4*timeout)
+	var ticket atomic.Uint64
+	calls, cancel := whileAlive(ctx, 4*timeout, func(ctx context.Context) bool {
+		return t.stager.Keep(ctx, ticket.Load()) || ticket.Load() != 0 && t.delivers()
+	})
 	defer cancel()
 	r := protocol.StageRequest{Segment: t.id, Piece: first.Piece, Offset: requests[0].Offset, Sum: first.Compare}
 	for i := range requests {
 		r.Length += uint64(len(requests[i].Local))
 	}
-	staged, err := t.stager.Stage(ctx, r)
+	staged, err := t.stager.Stage(calls, r)
 	if err != nil {
-		return err
+		return explain(calls, err)
 	}
+	ticket.Store(staged.Ticket)
 	for i := range requests {
 		requests[i].Key, requests[i].Offset = staged.Key, requests[i].Offset-r.Offset+staged.Offset
 	}
 	err = t.transfer(ctx, requests, timeout)
-	if !t.stager.Unstage(ctx, staged.Ticket) && err == nil {
+	if !t.stager.Unstage(calls, staged.Ticket) && err == nil {
 		return fmt.Errorf("%w: the owner has reused its read buffer", transfer.ErrTimeout)
 	}
 	if err != nil || !r.Sum {
@@ -224,8 +232,16 @@ func (r *remoteStager) Stage(ctx context.Context, request protocol.StageRequest)
 }
 
 func (r *remoteStager) Unstage(ctx context.Context, ticket uint64) bool {
+	return r.confirms(ctx, protocol.MethodUnstage, ticket)
+}
+
+func (r *remoteStager) Keep(ctx context.Context, ticket uint64) bool {
+	return r.confirms(ctx, protocol.MethodKeep, ticket)
+}
+
+func (r *remoteStager) confirms(ctx context.Context, method uint16, ticket uint64) bool {
 	var e codec.Encoder
 	e.U64(ticket)
-	response, err := r.link().Call(ctx, protocol.MethodUnstage, e)
+	response, err := r.link().Call(ctx, method, e)
 	return err == nil && len(response) == 1 && response[0] == 1
 }

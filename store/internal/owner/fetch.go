@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// fetchChunkTimeout is how long a chunk of a fetch may take before another source is tried.
-	fetchChunkTimeout = 3 * time.Second
+	// fetchPatience is how long a source may be silent before another is tried.
+	fetchPatience = 3 * time.Second
 	// Fetches into memory that arrive together form one batch, up to these limits.
 	batchPieces = 256
 	batchBytes  = 4 << 20
@@ -212,7 +212,7 @@ func (x *fetches) read(ctx context.Context, b *batch) {
 		if len(spans.Spans) == 0 {
 			return
 		}
-		spans.Run(ctx, transfer.Read, fetchChunkTimeout)
+		spans.Run(ctx, transfer.Read, fetchPatience)
 		b.check(spans.Spans)
 	}
 }
@@ -223,7 +223,7 @@ func (x *fetches) nextSource(ctx context.Context, f *fetch, targets map[uint32]*
 	for i, source := range f.sources {
 		t, asked := targets[source.Segment]
 		if !asked {
-			t, _ = x.attachment.session.Target(ctx, time.Now().Add(fetchChunkTimeout), source.Segment)
+			t, _ = x.attachment.session.Target(ctx, time.Now().Add(fetchPatience), source.Segment)
 			targets[source.Segment] = t
 		}
 		if t != nil && (nearest == nil || t.Distance() < nearest.Distance()) {

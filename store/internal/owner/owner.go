@@ -57,6 +57,7 @@ func New(cfg Config) *Owner {
 	o.staging.init(cfg.Engine)
 	cfg.Channel.Handle(protocol.MethodStage, o.serveStage)
 	cfg.Channel.Handle(protocol.MethodUnstage, o.serveUnstage)
+	cfg.Channel.Handle(protocol.MethodKeep, o.serveKeep)
 	cfg.Channel.Handle(protocol.MethodCheck, o.serveCheck)
 	return o
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
@@ -19,14 +20,15 @@ import (
 
 const (
 	maxSlots = 32
-	// slotTime is how long a slot waits for its reader before another may take it.
+	// slotTime is how long a slot waits for a word from its reader before another may take it.
 	slotTime = 3 * time.Second
 )
 
 // staging is the registered memory through which pieces on the disks are read.
 type staging struct {
-	engine *transfer.Engine
-	freed  chan struct{}
+	engine  *transfer.Engine
+	freed   chan struct{}
+	waiting atomic.Int64 // the calls of acquire
 
 	mu      sync.Mutex
 	slots   []*slot
@@ -39,12 +41,14 @@ type slot struct {
 	memory []byte
 	key    transfer.Key
 	ticket uint64    // identifies the read that holds the slot; 0 if the slot is free
-	filled time.Time // when the slot was handed to its reader; zero while the disk is being read
+	filled time.Time // when the slot was handed to its reader, or last renewed; zero while the disk is being read
 }
 
 func (x *staging) init(e *transfer.Engine) { x.engine, x.freed = e, make(chan struct{}, maxSlots) }
 
 func (x *staging) acquire(ctx context.Context) (*slot, error) {
+	x.waiting.Add(1)
+	defer x.waiting.Add(-1)
 	for {
 		if s, err := x.take(); s != nil || err != nil {
 			return s, err
@@ -106,6 +110,21 @@ func (x *staging) release(ticket uint64) bool {
 		case x.freed <- struct{}{}:
 		default:
 		}
+	}
+	return i >= 0
+}
+
+// keep implements mover.Stager.Keep.
+func (x *staging) keep(ticket uint64) bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if ticket == 0 {
+		read := func(s *slot) bool { return !s.filled.IsZero() && time.Since(s.filled) < slotTime }
+		return x.waiting.Load() > 0 && slices.ContainsFunc(x.slots, read)
+	}
+	i := slices.IndexFunc(x.slots, func(s *slot) bool { return s.ticket == ticket && !s.filled.IsZero() })
+	if i >= 0 {
+		x.slots[i].filled = time.Now()
 	}
 	return i >= 0
 }
@@ -187,6 +206,9 @@ func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.
 // Unstage implements mover.Stager.
 func (o *Owner) Unstage(_ context.Context, ticket uint64) bool { return o.staging.release(ticket) }
 
+// Keep implements mover.Stager.
+func (o *Owner) Keep(_ context.Context, ticket uint64) bool { return o.staging.keep(ticket) }
+
 func (o *Owner) serveStage(ctx context.Context, _ peernet.Address, request []byte) ([]byte, error) {
 	var r protocol.StageRequest
 	d := codec.Decoder{Rest: request}
@@ -207,5 +229,11 @@ func (o *Owner) serveStage(ctx context.Context, _ peernet.Address, request []byt
 func (o *Owner) serveUnstage(_ context.Context, _ peernet.Address, request []byte) ([]byte, error) {
 	var e codec.Encoder
 	e.Bool(o.staging.release((&codec.Decoder{Rest: request}).U64()))
+	return e, nil
+}
+
+func (o *Owner) serveKeep(_ context.Context, _ peernet.Address, request []byte) ([]byte, error) {
+	var e codec.Encoder
+	e.Bool(o.staging.keep((&codec.Decoder{Rest: request}).U64()))
 	return e, nil
 }

@@ -235,6 +235,8 @@ const (
 	MethodUnstage
 	// MethodCheck takes the ID of a memory segment and a list of RangeCheck. It returns the Status and the Sum of each.
 	MethodCheck
+	// MethodKeep takes a ticket, and returns the result of mover.Stager.Keep. Owners of release 0.4.0 do not have it.
+	MethodKeep
 )
 
 // MaxStaged is the most bytes that one MethodStage reads.

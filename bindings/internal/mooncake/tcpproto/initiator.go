@@ -7,9 +7,11 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/transport/sockstate"
 )
 
 // window is the number of requests sent before their answers are read. The headers and statuses of a window fit in the
@@ -30,14 +32,17 @@ type Initiator struct {
 	version2 bool
 	lanes    chan struct{} // holds a token for each running batch
 
-	mu     sync.Mutex
-	idle   []*net.TCPConn
-	closed bool
+	mu      sync.Mutex
+	idle    []*net.TCPConn
+	closed  bool
+	busy    map[*net.TCPConn]*sockstate.Probe // the connections of running batches; Silence makes the probes
+	running int                               // the calls of Transfer
+	heard   time.Time                         // when the peer's present silence began
 }
 
 // NewInitiator returns an initiator that opens at most lanes connections, when they are needed.
 func NewInitiator(addr string, version, lanes int) *Initiator {
-	return &Initiator{addr: addr, version2: version >= 2, lanes: make(chan struct{}, lanes)}
+	return &Initiator{addr: addr, version2: version >= 2, lanes: make(chan struct{}, lanes), busy: map[*net.TCPConn]*sockstate.Probe{}}
 }
 
 // Close closes the idle connections. Running batches continue, and close their connections when they end.
@@ -53,6 +58,8 @@ func (i *Initiator) Close() {
 // Transfer returns nil when all bytes are in their destination. Local memory is never touched after it has returned. The error
 // of a write wraps device.ErrMayLand once any of its bytes were sent.
 func (i *Initiator) Transfer(ctx context.Context, op device.Op, requests []Request) error {
+	i.count(1)
+	defer i.count(-1)
 	select {
 	case i.lanes <- struct{}{}:
 		defer func() { <-i.lanes }()
@@ -63,6 +70,7 @@ func (i *Initiator) Transfer(ctx context.Context, op device.Op, requests []Reque
 	if err != nil {
 		return err
 	}
+	i.track(c)
 	abort := func() {
 		_ = c.SetLinger(0) // discards what the kernel has not sent yet
 		_ = c.Close()
@@ -82,6 +90,9 @@ func (i *Initiator) Transfer(ctx context.Context, op device.Op, requests []Reque
 		return nil
 	}
 	abort()
+	i.mu.Lock()
+	delete(i.busy, c)
+	i.mu.Unlock()
 	if err != nil && ctx.Err() != nil {
 		err = ctx.Err()
 	}
@@ -103,9 +114,49 @@ func (i *Initiator) take(ctx context.Context) (*net.TCPConn, error) {
 	return dial(ctx, i.addr)
 }
 
+// count adds to the number of running batches. The first of them starts the peer's clock.
+func (i *Initiator) count(n int) {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	if i.running == 0 {
+		i.heard = time.Now()
+	}
+	i.running += n
+}
+
+func (i *Initiator) track(c *net.TCPConn) {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	i.busy[c] = nil
+}
+
+// Silence returns for how long the running batches have waited without a byte from the peer. It
+// notices bytes only when it is called, so call it regularly.
+func (i *Initiator) Silence() time.Duration {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	if i.running == 0 {
+		return 0
+	}
+	for c, probe := range i.busy {
+		if probe == nil {
+			probe = sockstate.New(c)
+			probe.Progress() // what happened before does not count
+			i.busy[c] = probe
+		}
+		if sending, receiving := probe.Progress(); sending || receiving {
+			i.heard = time.Now()
+		}
+	}
+	return time.Since(i.heard)
+}
+
+// keep takes back the connection of a batch that has succeeded.
 func (i *Initiator) keep(c *net.TCPConn) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
+	delete(i.busy, c)
+	i.heard = time.Now()
 	if i.closed {
 		_ = c.Close()
 	} else {

@@ -24,6 +24,7 @@ _FUNCTIONS: dict[str, tuple[type | None, list[type]]] = {
     "serry_mooncake_alloc": (c_size_t, [c_uint64, c_size_t]),
     "serry_mooncake_free": (c_int, [c_uint64, c_size_t]),
     "serry_mooncake_copy": (c_int, [c_uint64, c_size_t, c_size_t, c_size_t]),
+    "serry_mooncake_bear_pauses": (c_int, [c_uint64]),
     "serry_mooncake_probe": (c_int, [c_uint64, c_char_p]),
     "serry_mooncake_notifications": (c_void_p, [c_uint64]),
     "serry_mooncake_store_open": (c_int64, [c_char_p, c_uint64]),

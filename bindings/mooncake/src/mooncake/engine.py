@@ -18,6 +18,7 @@ import enum
 import json
 import logging
 import struct
+import sys
 import threading
 import weakref
 from array import array
@@ -181,6 +182,8 @@ class TransferEngine:
             code: int = library.serry_mooncake_open(*arguments, ctypes.byref(handle), ctypes.byref(port))
             if code == 0:
                 self._inner = InnerTransferEngine(library, handle.value, port.value)
+                if "sglang" in sys.modules:  # it shuns a decoder after one failed write
+                    library.serry_mooncake_bear_pauses(handle.value)
             return code
 
     def initialize_ext(self, local_hostname: str, metadata_server: str, protocol: str, device_name: str, metadata_type: str) -> int:
