@@ -128,7 +128,9 @@ func (o *operation) write(s *session.Session) {
 					x.err = fmt.Errorf("%w: %v", ErrTransfer, err)
 					break
 				}
-				o.spans.Add(x.span(target, &locations[r], f, r == 0))
+				span := x.span(target, &locations[r], f, r == 0)
+				span.Patient = true
+				o.spans.Add(span)
 			}
 		}
 	}

@@ -70,7 +70,9 @@ func (o *operation) planReads(s *session.Session) bool {
 			switch st := &o.stripes[x.first+f.stripe]; {
 			case !st.pending:
 			case o.client.cfg.NoVerify || o.whole(st):
-				o.spans.Add(x.span(st.target, &st.locations[st.source], f, !o.client.cfg.NoVerify))
+				span := x.span(st.target, &st.locations[st.source], f, !o.client.cfg.NoVerify)
+				span.Patient = st.lastSource()
+				o.spans.Add(span)
 			default:
 				o.addRange(x, st, f)
 			}
@@ -90,7 +92,7 @@ func (x *object) span(target *mover.Target, at *protocol.Location, f fragment, c
 func (o *operation) addRange(x *object, st *stripe, f fragment) {
 	at := &st.locations[st.source]
 	span := x.span(st.target, at, f, !st.target.Disk)
-	span.Compare = st.target.Disk
+	span.Compare, span.Patient = st.target.Disk, st.lastSource()
 	if !span.Compare {
 		if st.planned == 0 {
 			st.check = len(o.checks)

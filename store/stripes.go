@@ -3,6 +3,7 @@ package store
 import (
 	"fmt"
 	"iter"
+	"math/bits"
 
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -28,6 +29,9 @@ type stripe struct {
 	failed   bool   // some replica failed for a reason other than a wrong checksum
 	err      error
 }
+
+// lastSource reports whether a read has no other replica left to try.
+func (st *stripe) lastSource() bool { return bits.OnesCount64(st.tried) >= len(st.locations) }
 
 // listStripes fills o.stripes for all o.objects.
 func (o *operation) listStripes() {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/engineport"
 )
 
 // BatchOptions modify one batch.
@@ -26,11 +27,11 @@ type BatchOptions struct {
 // Transfer runs a batch and waits for it. The requests are not ordered, so their destinations should not overlap. The batch is canceled
 // when ctx is done. After an error the contents of the destinations are unspecified.
 func (p *Peer) Transfer(ctx context.Context, requests []Request, o BatchOptions) error {
-	return p.transfer(ctx, requests, o, 0)
+	return p.transfer(ctx, requests, o, engineport.Patience{})
 }
 
-// transfer is Transfer. If patience is not 0, the batch also times out after that much silence.
-func (p *Peer) transfer(ctx context.Context, requests []Request, o BatchOptions, patience time.Duration) error {
+// transfer is Transfer. With a patience, the batch also times out when its peer is silent.
+func (p *Peer) transfer(ctx context.Context, requests []Request, o BatchOptions, patience engineport.Patience) error {
 	if ctx.Err() != nil {
 		return p.batchError(len(requests), contextError(ctx))
 	}

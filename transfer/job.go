@@ -10,6 +10,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/base/engineport"
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
@@ -39,7 +40,7 @@ type job struct {
 	bytes        int
 	started      time.Time
 	timeout      time.Duration
-	patience     time.Duration // if not 0, the longest silence of the peer that the batch waits out
+	patience     engineport.Patience // zero if only timeout counts
 	outcome      [1]device.Completion
 	before       gpu.Mark // the CUDA work that must finish before the batch is posted
 	posted       bool
@@ -70,7 +71,7 @@ func (p *Peer) newJob() *job {
 
 func (j *job) free() {
 	j.requests, j.notification, j.outcome[0], j.posted, j.complete = nil, nil, device.Completion{}, false, false
-	j.patience = 0
+	j.patience = engineport.Patience{}
 	p := j.peer
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -182,8 +183,11 @@ func (j *job) await(ctx context.Context) error {
 		select {
 		case <-j.woken:
 		case <-j.timer.C:
-			silence, _ := j.peer.silence(j.op())
-			left := j.timeLeft(min(silence, time.Since(j.started)))
+			left := j.timeLeft(j.silence())
+			if left <= 0 && j.patience.Extend != nil {
+				more := j.patience.Extend(ctx, j.silence())
+				left = max(j.timeLeft(j.silence()), min(more, j.timeout-time.Since(j.started)))
+			}
 			if left <= 0 {
 				return j.cancel(j.timeoutError(), confirmTime)
 			}
@@ -197,19 +201,21 @@ func (j *job) await(ctx context.Context) error {
 	return j.explain(j.outcome[0].Err)
 }
 
-// op returns the direction of the first request.
-func (j *job) op() Op {
-	if len(j.requests) == 0 {
-		return Read
+// silence returns for how long the batch has waited without a byte from its peer.
+func (j *job) silence() time.Duration {
+	op := Read
+	if len(j.requests) > 0 {
+		op = j.requests[0].Op
 	}
-	return j.requests[0].Op
+	d, _ := j.peer.silence(op)
+	return min(d, time.Since(j.started))
 }
 
 // timeLeft returns when the batch times out, if the peer has been silent for so long and stays so.
 func (j *job) timeLeft(silence time.Duration) time.Duration {
 	left := j.timeout - time.Since(j.started)
-	if j.patience > 0 {
-		return min(left, j.patience-silence)
+	if j.patience.Limit > 0 {
+		return min(left, j.patience.Limit-silence)
 	}
 	return left
 }
@@ -217,7 +223,7 @@ func (j *job) timeLeft(silence time.Duration) time.Duration {
 func (j *job) timeoutError() error {
 	paths := j.peer.describeFailedPaths()
 	if time.Since(j.started) < j.timeout {
-		return fmt.Errorf("%w after %v without a byte%s", ErrTimeout, j.patience.Round(time.Millisecond), paths)
+		return fmt.Errorf("%w after %v without a byte%s", ErrTimeout, j.silence().Round(100*time.Millisecond), paths)
 	}
 	return fmt.Errorf("%w after %v%s", ErrTimeout, j.timeout.Truncate(min(j.timeout, time.Millisecond)), paths)
 }

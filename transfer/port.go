@@ -17,7 +17,7 @@ func init() {
 	engineport.Call = func(ctx context.Context, peer any, request []byte) ([]byte, error) {
 		return peer.(*Peer).call(ctx, methodPort, request)
 	}
-	engineport.Transfer = func(ctx context.Context, peer any, requests []Request, patience time.Duration) error {
+	engineport.Transfer = func(ctx context.Context, peer any, requests []Request, patience engineport.Patience) error {
 		o := BatchOptions{Timeout: engineport.MaxTransfer, UnregisteredLocal: true}
 		return peer.(*Peer).transfer(ctx, requests, o, patience)
 	}

@@ -53,7 +53,7 @@ func stepsProgram(args []string, out io.Writer) error {
 	_, _ = os.Stdin.Read(make([]byte, 1))
 	o.Timeout = s.Timeout
 	if s.Patience > 0 {
-		err = engineport.Transfer(ctx, p, one(s.Op, key, local), s.Patience)
+		err = engineport.Transfer(ctx, p, one(s.Op, key, local), engineport.Patience{Limit: s.Patience})
 	} else {
 		err = p.Transfer(ctx, one(s.Op, key, local), o)
 	}
@@ -100,16 +100,16 @@ func TestPausedAndCutOffTargetDiscardsAFailedWrite(t *testing.T) {
 	require.Equal(t, before, target.ask("digest"))
 }
 
-// At this rate even one slice takes longer than the patience, and a whole write fits into the socket.
+// The batch takes more than twice as long as its patience.
 func TestSlowPeerIsNotSilent(t *testing.T) {
 	t.Parallel()
 	for name, op := range map[string]transfer.Op{"read": transfer.Read, "write": transfer.Write} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			network, _ := rails(t)
-			target := spawn(t, spec{Size: 64 << 10, Listen: []string{"serry0"}}, network.Hosts[0].In())
+			target := spawn(t, spec{Size: 768 << 10, Listen: []string{"serry0"}}, network.Hosts[0].In())
 			run := startSteps(t, steps{Peer: target.addr, Op: op, Patience: 2 * time.Second}, network.Hosts[1])
-			if err := network.Limit(128e3); err != nil {
+			if err := network.Limit(1e6); err != nil {
 				t.Skip(err)
 			}
 			require.Contains(t, run(func() {}), "<nil>")
@@ -123,10 +123,16 @@ func TestPatienceEndsWithSilence(t *testing.T) {
 		target, e, local := spawn(t, s), open(t, transfer.Config{}), make([]byte, s.Size)
 		p, key := connect(t, e, target.addr)
 		write := one(transfer.Write, key, local)
-		require.NoError(t, engineport.Transfer(t.Context(), p, write, limit))
+		require.NoError(t, engineport.Transfer(t.Context(), p, write, engineport.Patience{Limit: limit}))
 		target.stop()
-		err := engineport.Transfer(t.Context(), p, write, 200*time.Millisecond)
+		extensions := 2
+		extend := func(context.Context, time.Duration) time.Duration {
+			extensions--
+			return time.Duration(extensions) * time.Millisecond
+		}
+		err := engineport.Transfer(t.Context(), p, write, engineport.Patience{Limit: 200 * time.Millisecond, Extend: extend})
 		require.ErrorIs(t, err, transfer.ErrTimeout)
-		require.ErrorContains(t, err, "200ms without a byte")
+		require.ErrorContains(t, err, "without a byte")
+		require.LessOrEqual(t, extensions, 0)
 	})
 }

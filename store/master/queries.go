@@ -43,7 +43,10 @@ func (l *leader) query(ctx context.Context, tenant string, method protocol.Metho
 	case protocol.Overview:
 		a.Pool = l.overview()
 	case protocol.Describe:
-		err = l.with(func(c *catalog.Catalog) { a.Segment, problem = c.Owners.Describe(q.Segment) })
+		err = l.with(func(c *catalog.Catalog) {
+			a.Segment, problem = c.Owners.Describe(q.Segment)
+			a.Responsive = c.Owners.Responsive(q.Segment)
+		})
 	case protocol.Suspect:
 		err = l.with(func(c *catalog.Catalog) { c.Suspect(q.Segment, q.Piece) })
 	case protocol.Stat:

@@ -27,7 +27,7 @@ const (
 	pausedAfter = time.Second
 )
 
-var errSilent = errors.New("the call fails early, so that a silent peer does not hold all threads")
+var errSilent = errors.New("so the call fails early, to keep threads free for other peers")
 
 // wait is the state of one blocking call.
 type wait struct {
@@ -115,7 +115,7 @@ func (w *silenceWatch) check(a *activeBatches) {
 	slices.SortFunc(w.waits, func(x, y wait) int { return x.call.began.Compare(y.call.began) })
 	for _, x := range excess(w.waits, w.patient) {
 		silence := x.silence.Round(time.Second)
-		x.call.cancel(fmt.Errorf("%s has been silent for %v: %w", x.peer, silence, errSilent))
+		x.call.cancel(fmt.Errorf("silent for %v, %w", silence, errSilent))
 	}
 }
 

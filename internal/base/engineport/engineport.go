@@ -12,6 +12,14 @@ import (
 // MaxTransfer is the longest that a batch of Transfer may take, although the peer is not silent.
 const MaxTransfer = 10 * time.Minute
 
+// Patience says after how much silence of its peer a batch times out.
+type Patience struct {
+	Limit time.Duration
+	// Extend, if set, is called when the limit is reached, and returns how much longer to wait. It
+	// is then called again. It may block briefly.
+	Extend func(ctx context.Context, silence time.Duration) time.Duration
+}
+
 var (
 	// Handle makes an engine answer calls, with the engine's authentication. The handler may block
 	// until its context ends, and its error reaches the caller as text.
@@ -20,9 +28,8 @@ var (
 	Call func(ctx context.Context, peer any, request []byte) ([]byte, error)
 
 	// Transfer is Peer.Transfer for requests of one direction, whose local memory need not be
-	// registered. It times out when the peer has been silent for patience, and goes on while the
-	// peer delivers bytes of this batch or of another.
-	Transfer func(ctx context.Context, peer any, requests []device.Request, patience time.Duration) error
+	// registered. It goes on while the peer delivers bytes of this batch or of another.
+	Transfer func(ctx context.Context, peer any, requests []device.Request, patience Patience) error
 	// Silence returns for how long a peer has delivered nothing, and whether a batch waits for it.
 	Silence func(peer any, op device.Op) (d time.Duration, waiting bool)
 

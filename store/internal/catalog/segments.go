@@ -90,6 +90,13 @@ func (x *Owners) Describe(number uint32) (protocol.SegmentAddress, error) {
 	return protocol.SegmentAddress{ID: s.ID, Name: s.Name, Disk: s.Disk, Engine: s.Engine, Owner: s.owner.address}, nil
 }
 
+// Responsive reports whether the owner of a segment has answered on time. The master asks it at
+// least once in each slowTime.
+func (x *Owners) Responsive(number uint32) bool {
+	s := x.find(number)
+	return s != nil && x.c.now-s.owner.heard < slowTime+slowTime/4
+}
+
 func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 	if x.c.ledger.LacksRevision(m.Pool, m.Number) {
 		x.foundStale(w, m.Mount.Name)

@@ -39,6 +39,7 @@ type Span struct {
 	Tag     int    // the caller's number for the stripe
 	Sum     bool   // compute Checksum
 	Compare bool   // for a disk: compare the range with the checksum that its owner has computed
+	Patient bool   // giving up is costly, so bear more silence if the master still hears from the owner
 	After   uint64 // the bytes of the stripe after this range; with a Check, the bytes of its later ranges
 
 	// Checksum is this span's share of the stripe's CRC32C. The XOR over spans that cover a stripe exactly once is the stripe's CRC32C.
@@ -247,7 +248,7 @@ func (b *Batch) move(c chunk) {
 		return
 	}
 	if err == nil {
-		err = l.target.move(b.ctx, spans[0], requests, b.timeout)
+		err = l.target.move(b.ctx, spans, requests, b.timeout)
 		badBuffer = errors.Is(err, transfer.ErrRange) && !l.target.Disk
 	}
 	if err == nil && b.staged {

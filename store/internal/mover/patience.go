@@ -3,6 +3,7 @@ package mover
 import (
 	"context"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
@@ -60,4 +61,38 @@ func (t *Target) delivers() bool {
 	}
 	silence, _ := engineport.Silence(peer, transfer.Write) // a read within the host is no sign of life
 	return silence < askEvery
+}
+
+// maxCongestion is the longest silence that an overloaded path explains.
+const maxCongestion = 5 * time.Second
+
+// congestion tells an owner behind an overloaded path from one that has failed, by asking the
+// master. Giving up would add to the load: a read is repeated, and a write is fenced, which fails
+// the other writes to that segment too.
+type congestion struct {
+	segment    uint32
+	responsive func(context.Context, uint32) bool
+
+	mu     sync.Mutex // held while the master is asked, so that all chunks share one answer
+	asked  time.Time
+	answer bool
+}
+
+// extend implements engineport.Patience.Extend.
+func (c *congestion) extend(ctx context.Context, silence time.Duration) time.Duration {
+	if silence >= maxCongestion {
+		return 0
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if time.Since(c.asked) > askEvery/2 {
+		ctx, cancel := context.WithTimeout(ctx, askEvery)
+		defer cancel()
+		c.answer = c.responsive(ctx, c.segment)
+		c.asked = time.Now()
+	}
+	if !c.answer {
+		return 0
+	}
+	return askEvery
 }

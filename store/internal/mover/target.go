@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net/netip"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -60,19 +61,21 @@ type Target struct {
 	chunkBytes  int
 	workers     int
 	stager      Stager
-	own         *region.Table // set if the segment is registered with this process's engine, and can be copied directly
+	extend      func(context.Context, time.Duration) time.Duration // see congestion
+	own         *region.Table                                      // set if the segment is registered with this process's engine, and can be copied directly
 
 	peer         atomic.Pointer[transfer.Peer]
 	suspectUntil atomic.Int64
 }
 
-// NewTarget prepares the access to a segment. It does not connect.
-func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, error) {
+// NewTarget prepares the access to a segment. It does not connect. responsive asks the master whether a segment's owner answers it.
+func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress, responsive func(context.Context, uint32) bool) (*Target, error) {
 	owner, err := peernet.ParseAddress(s.Owner)
 	if err != nil {
 		return nil, err
 	}
 	t := &Target{Number: number, Name: s.Name, Disk: s.Disk, home: h, id: s.ID, engine: s.Engine, workers: min(runtime.GOMAXPROCS(0), 8)}
+	t.extend = (&congestion{segment: number, responsive: responsive}).extend
 	own := h.Channel.Address()
 	switch {
 	case owner.Nonce == own.Nonce:
@@ -121,12 +124,16 @@ func Unreachable(err error) bool {
 		errors.Is(err, transfer.ErrProtocol) || errors.Is(err, transfer.ErrClosed)
 }
 
-// move runs the requests of one chunk. For a disk, they must be contiguous reads of first.Piece.
-func (t *Target) move(ctx context.Context, first *Span, requests []transfer.Request, timeout time.Duration) (err error) {
+// move runs the requests of one chunk. For a disk, they must be contiguous reads of one piece.
+func (t *Target) move(ctx context.Context, spans []*Span, requests []transfer.Request, timeout time.Duration) (err error) {
+	patience := engineport.Patience{Limit: timeout, Extend: t.extend}
+	if slices.ContainsFunc(spans, func(s *Span) bool { return !s.Patient }) {
+		patience.Extend = nil
+	}
 	if t.Disk {
-		err = t.readDisk(ctx, first, requests, timeout)
+		err = t.readDisk(ctx, spans[0], requests, patience)
 	} else {
-		err = t.transfer(ctx, requests, timeout)
+		err = t.transfer(ctx, requests, patience)
 	}
 	if err != nil && (Unreachable(err) || errors.Is(err, transfer.ErrTimeout)) {
 		t.peer.Store(nil)
@@ -135,25 +142,25 @@ func (t *Target) move(ctx context.Context, first *Span, requests []transfer.Requ
 	return err
 }
 
-func (t *Target) transfer(ctx context.Context, requests []transfer.Request, timeout time.Duration) (err error) {
+func (t *Target) transfer(ctx context.Context, requests []transfer.Request, patience engineport.Patience) (err error) {
 	peer := t.peer.Load()
 	if peer == nil {
 		if t.unreachable != nil {
 			return t.unreachable
 		}
-		connecting, cancel := context.WithTimeout(ctx, timeout)
+		connecting, cancel := context.WithTimeout(ctx, patience.Limit)
 		defer cancel()
 		if peer, err = t.home.Engine.Connect(connecting, t.engine); err != nil {
 			return err
 		}
 		t.peer.Store(peer)
 	}
-	return engineport.Transfer(ctx, peer, requests, timeout)
+	return engineport.Transfer(ctx, peer, requests, patience)
 }
 
-func (t *Target) readDisk(ctx context.Context, first *Span, requests []transfer.Request, timeout time.Duration) error {
+func (t *Target) readDisk(ctx context.Context, first *Span, requests []transfer.Request, patience engineport.Patience) error {
 	var ticket atomic.Uint64
-	calls, cancel := whileAlive(ctx, 4*timeout, func(ctx context.Context) bool {
+	calls, cancel := whileAlive(ctx, 4*patience.Limit, func(ctx context.Context) bool {
 		return t.stager.Keep(ctx, ticket.Load()) || ticket.Load() != 0 && t.delivers()
 	})
 	defer cancel()
@@ -169,7 +176,7 @@ func (t *Target) readDisk(ctx context.Context, first *Span, requests []transfer.
 	for i := range requests {
 		requests[i].Key, requests[i].Offset = staged.Key, requests[i].Offset-r.Offset+staged.Offset
 	}
-	err = t.transfer(ctx, requests, timeout)
+	err = t.transfer(ctx, requests, patience)
 	if !t.stager.Unstage(calls, staged.Ticket) && err == nil {
 		return fmt.Errorf("%w: the owner has reused its read buffer", transfer.ErrTimeout)
 	}

@@ -268,6 +268,7 @@ type Answer struct {
 	Running bool
 
 	NoEviction bool   // Hello: the master's policy
+	Responsive bool   // Describe: the master has just heard from the segment's owner; always false in release 0.4.0
 	Evicted    string // Drain: a description of the evicted objects, if any
 }
 

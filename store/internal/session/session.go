@@ -231,11 +231,18 @@ func (s *Session) Target(ctx context.Context, deadline time.Time, number uint32)
 	}
 	t = s.targets[number]
 	if t == nil {
-		if t, err = s.cfg.Home.NewTarget(number, a.Segment); err == nil {
+		if t, err = s.cfg.Home.NewTarget(number, a.Segment, s.responsive); err == nil {
 			s.targets[number] = t
 		}
 	}
 	return t, err
+}
+
+// responsive reports whether the master says that the owner of a segment answers it.
+func (s *Session) responsive(ctx context.Context, number uint32) bool {
+	deadline, _ := ctx.Deadline()
+	a, err := s.Query(ctx, deadline, protocol.Describe, protocol.Query{Segment: number})
+	return err == nil && a.Responsive
 }
 
 // Query makes a call that takes a protocol.Query, and resumes it for as long as the master reports that it is still running.
