@@ -10,6 +10,7 @@
 //
 //   - Success means that all bytes are in their destination, and that no duplicate of them can arrive later.
 //   - After an error, local memory is not touched again. If a write may still reach the peer, the error wraps [ErrMayLand].
+//     A peer that was paused or cut off discards the rest of such a write, except for a small window that the manual states.
 //   - After [Engine.Unregister] returns, nothing lands in that memory.
 //   - A key of a restarted peer or of memory that was unregistered gives an error, never another owner's bytes.
 //

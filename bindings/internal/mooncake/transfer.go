@@ -155,7 +155,7 @@ func (e *Engine) refresh(ctx context.Context, name string, deadline time.Time) (
 }
 
 // run performs a batch with the cached description of the peer. If that is missing or out of date, it fetches a new one and tries once
-// more.
+// more. checkAge keeps that from reaching memory that was registered after the call began.
 func (e *Engine) run(call *Pending) (err error) {
 	b := call.batch
 	if e.ctx.Err() != nil {
