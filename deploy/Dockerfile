@@ -49,6 +49,7 @@ COPY --from=adapter /out /
 FROM debian:bookworm-slim AS serry
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates libibverbs1 ibverbs-providers libfabric1 && rm -rf /var/lib/apt/lists/*
 COPY --from=command /out/serry /usr/local/bin/serry
+COPY LICENSE THIRD_PARTY_LICENSES /usr/share/doc/serry/
 USER 65532:65532
 ENTRYPOINT ["serry"]
 CMD ["--help"]

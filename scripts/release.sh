@@ -48,7 +48,7 @@ for wheel in dist/serry-"$version"-*.whl; do
 	ln -s libserry.so.0 "$scratch/$name/lib/libserry.so"
 	install -D -m 644 -t "$scratch/$name/include" "$unpacked"/serry/_src/c/*.h
 	install -D -m 644 -t "$scratch/$name/examples" bindings/c/examples/*
-	cp LICENSE "$scratch/$name"
+	cp LICENSE THIRD_PARTY_LICENSES "$scratch/$name"
 	tar -czf "dist/$name.tar.gz" --owner 0 --group 0 -C "$scratch" "$name"
 done
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Leaves the wheels of serry, serry-mooncake, serry-deep-ep, serry-vllm and serry-sglang in dist/, for manylinux_2_28, and tries them in a
-# new virtual environment. Wants build/venv (make python). Ends with 77 if what it needs is not here and there is no network.
+# Leaves the wheels of serry, serry-mooncake, serry-deep-ep, serry-vllm, serry-sglang and serry-streams in dist/, for manylinux_2_28, and tries them
+# in new virtual environments: with torch, and without it on each Python of OTHER_PYTHONS.
+# Wants build/venv (make python). Ends with 77 if what it needs is not here and there is no network.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -26,7 +27,7 @@ export PATH=$bin:$PATH # auditwheel looks there for patchelf
 (cd bindings/python && SERRY_POLICY=$policy python -m hatchling build -t wheel -d "$scratch")
 rm -rf dist
 auditwheel repair --only-plat --plat "${policy}_$(uname -m)" --exclude 'libc10*' --exclude 'libtorch*' --wheel-dir dist "$scratch"/serry-*.whl
-for package in mooncake deep_ep vllm sglang; do
+for package in mooncake deep_ep vllm sglang streams; do
 	(cd bindings/$package && python -m hatchling build -t wheel -d ../../dist)
 done
 
@@ -53,4 +54,13 @@ print("wheels: the packages import, all_reduce works with one rank, and an engin
 PY
 "$scratch/venv/bin/serry" version
 cd - >/dev/null
+
+for other in ${OTHER_PYTHONS:-}; do
+	say "testing the wheels with $other ..."
+	uv venv --quiet --clear --python "$other" "$scratch/other"
+	uv pip install --quiet --python "$scratch/other/bin/python" --no-deps dist/*.whl
+	env -u PYTHONPATH "$scratch/other/bin/python" -P -c 'import serry_streams, mooncake.engine as e
+assert e.TransferEngine().initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") == 0'
+	"$scratch/other/bin/serry" version
+done
 ls -sh dist

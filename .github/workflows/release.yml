@@ -11,8 +11,11 @@ jobs:
   test:
     uses: ./.github/workflows/test.yml
 
+  vulnerabilities:
+    uses: ./.github/workflows/vulnerabilities.yml
+
   release:
-    needs: test
+    needs: [test, vulnerabilities]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
@@ -23,8 +26,14 @@ jobs:
           fetch-depth: 0 # the Go API is compared with the previous release's
       - uses: actions/setup-go@v5
         with:
-          go-version-file: go.mod
-      - run: make release
+          go-version: "1.26" # not go.mod's, which is the oldest patch that builds serry
+          check-latest: true
+      - uses: actions/setup-python@v5
+        with:
+          python-version: | # the last is the default, for which the wheel gets its torch adapter
+            3.14
+            3.11
+      - run: make release OTHER_PYTHONS=python3.14
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes dist/*
         env:
           GH_TOKEN: ${{ github.token }}

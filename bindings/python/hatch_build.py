@@ -35,7 +35,8 @@ class Hook(BuildHookInterface):
         self.scratch = tempfile.TemporaryDirectory(prefix="serry-")
         out = Path(self.root, "src/serry") if version == "editable" else Path(self.scratch.name)
         built = [self.library(bindings, out, policy), self.command(bindings, out, policy)]
-        # Only the adapter depends on the version of Python. A wheel without one compiles it when the first group is made.
+        # Only the adapter depends on the version of Python. Without one that fits, the first group compiles its own.
+        # So a release's wheel, which has a policy, is for every Python.
         python = "py3-none"
         try:
             torch = self.torch(build) if _machine(policy) == os.uname().machine else None
@@ -44,7 +45,7 @@ class Hook(BuildHookInterface):
             elif torch:
                 built.append(self.adapter(build, bindings, torch, policy))
                 tag = next(packaging.tags.sys_tags())
-                python = f"{tag.interpreter}-{tag.abi}"
+                python = python if policy else f"{tag.interpreter}-{tag.abi}"
         except build.BuildError as err:
             sys.exit(f"serry: {err}")
         if version == "editable":
