@@ -30,7 +30,7 @@ help: ## list the targets and variables
 	@echo
 	@echo 'Variables:'
 	@printf '  %-10s %s\n' \
-		PKG 'packages to build and check, such as PKG="./device/... ./mesh"' \
+		PKG 'Go packages to build and check, such as PKG="./device/... ./mesh"; make test then skips Python' \
 		P 'number of packages tested at once (3)' \
 		STRICT '1 makes a missing tool or Python environment a failure instead of a skip' \
 		UNITS 'words that select units of test-long by name, such as "vllm :./ep"' \
@@ -80,9 +80,7 @@ reference: python ## write the manual's pages on commands, variables, metrics an
 manual: python ## build the manual as a site with search, in build/site; mkdocs serve shows it
 	NO_MKDOCS_2_WARNING=1 build/venv/bin/python -m mkdocs build
 
-demo-picture: ## run the demo with and without kills, and make the timelines the README's pictures
-	go run ./examples/moe/cmd/demo --no-kill
-	cp out/demo/timeline.svg docs/images/demo-undisturbed.svg
+demo-picture: ## run the demo, and make its timeline the README's picture
 	go run ./examples/moe/cmd/demo
 	cp out/demo/timeline.svg docs/images/demo.svg
 

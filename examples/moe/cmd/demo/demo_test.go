@@ -79,7 +79,7 @@ func TestDemo(t *testing.T) {
 			require.Empty(t, stderr)
 			require.NotContains(t, stdout, "\x1b")
 			require.LessOrEqual(t, strings.Count(stdout, "\n"), 100)
-			for _, want := range []string{"kill -9 rank 2", "kill -9 rank 0", "rank 2 serves again", "rank 0 serves again", "every logit's bits: true"} {
+			for _, want := range []string{"kill -9 rank 2", "kill -9 rank 0", "rank 2 serves again", "rank 0 serves again", "killed rank 2: ", "every logit's bits: true"} {
 				require.Contains(t, stdout, want)
 			}
 			r, fields := readReport(t, dir)

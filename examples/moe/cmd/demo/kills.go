@@ -30,9 +30,10 @@ type rejoin struct {
 	Rank    int     `json:"rank"`
 	JoinMs  float64 `json:"join_ms"`  // time from its call of Join, with its weights loaded, to its first completed step
 	TotalMs float64 `json:"total_ms"` // time from the start of its process to that step
+	PauseMs float64 `json:"pause_ms"` // the longest time without a token from any rank, while it joined
 	Epoch   uint64  `json:"epoch"`
 
-	at time.Time
+	at, joining time.Time
 }
 
 // runKills kills two ranks while they generate text, rank 0 last, and waits after each kill until the rank serves again. The cluster replaces
@@ -96,6 +97,7 @@ func (c *cluster) replace(rank int, k *kill) error {
 	err = c.until(fmt.Sprintf("the first step of rank %d", rank), func() bool {
 		if p.serves() {
 			j.Epoch, j.at, j.JoinMs, j.TotalMs = p.entered, p.served, ms(p.served.Sub(p.joining)), ms(p.served.Sub(p.started))
+			j.joining = p.joining
 			c.rejoins = append(c.rejoins, j)
 		}
 		return p.serves() || p.ended // onExit handles a replacement that exits before it serves

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -72,6 +73,10 @@ func (w *watcher) report(o options, kills []*kill, rejoins []rejoin) *report {
 		k.measureRecovery(w)
 		r.Kills = append(r.Kills, *k)
 	}
+	for i := range r.Rejoins {
+		j := &r.Rejoins[i]
+		j.PauseMs = ms(longestGap(w.times, j.joining, j.at))
+	}
 	for _, step := range w.restored {
 		for _, x := range step {
 			r.Restored, r.Recomputed = r.Restored+x.Tokens, r.Recomputed+x.Recomputed
@@ -130,6 +135,17 @@ func (r *report) rejoinAfter(k *kill) *rejoin {
 		}
 	}
 	return nil
+}
+
+// longestGap returns the longest interval between two consecutive times that overlaps a period.
+func longestGap(times []time.Time, from, to time.Time) (gap time.Duration) {
+	times = slices.SortedFunc(slices.Values(times), time.Time.Compare)
+	for i := 1; i < len(times); i++ {
+		if times[i].After(from) && times[i-1].Before(to) {
+			gap = max(gap, times[i].Sub(times[i-1]))
+		}
+	}
+	return gap
 }
 
 func share(part, all int64) float64 {
@@ -252,16 +268,7 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 			}
 		}
 	}
-	for _, k := range r.Kills {
-		if k.Planned {
-			fmt.Fprintf(out, "kill -9 rank %d: %s\n", k.Rank, &k)
-		} else {
-			fmt.Fprintf(out, "rank %d ended by %s, not by the demo: %s\n", k.Rank, k.Signal, &k)
-		}
-	}
-	for _, j := range r.Rejoins {
-		fmt.Fprintf(out, "rank %d again: %.0f ms from Join to its first step, %.0f ms from its start\n", j.Rank, j.JoinMs, j.TotalMs)
-	}
+	fmt.Fprintln(out)
 	if len(r.Kills) > 0 {
 		fmt.Fprintf(out, "lost KV caches: %d positions restored from the store, %d recomputed\n", r.Restored, r.Recomputed)
 		fmt.Fprintf(out, "%s per second: %.0f before the kills, %.0f during recovery, %.0f after\n", w.unit, r.Before, r.During, r.After)
@@ -280,7 +287,27 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 		fmt.Fprintf(out, "some experts had no live replica: routing weights with a sum of %.4g were left out\n", r.LostMass)
 	}
 	fmt.Fprintf(out, "%d %s; report, answers, timeline: %s\n", r.Tokens, w.unit, dir)
+	fmt.Fprintln(out)
+	for i := range r.Kills {
+		fmt.Fprintln(out, r.describe(&r.Kills[i]))
+	}
 	fmt.Fprintf(out, "identical to a single process, every byte and every logit's bits: %v\n", r.Identical)
+}
+
+// describe says in one line who was killed, and for how long the others paused.
+func (r *report) describe(k *kill) string {
+	line := fmt.Sprintf("killed rank %d: ", k.Rank)
+	if !k.Planned {
+		line = fmt.Sprintf("rank %d ended by %s, not by the demo: ", k.Rank, k.Signal)
+	}
+	if k.Epoch == 0 {
+		return line + k.String()
+	}
+	line += fmt.Sprintf("the others paused for %.0f ms", math.Ceil(k.ResumeMs))
+	if j := r.rejoinAfter(k); j != nil && j.PauseMs > 0 {
+		line += fmt.Sprintf(", and for %.0f ms while its replacement joined", math.Ceil(j.PauseMs))
+	}
+	return line
 }
 
 // summaryLines is how many non-empty lines of each answer the summary shows.

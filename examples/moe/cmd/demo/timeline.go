@@ -62,12 +62,12 @@ func (w *watcher) timeline(r *report) (*plot.Plot, error) {
 		}
 		says := k.Signal
 		if k.Epoch > 0 {
-			says += fmt.Sprintf(": the others resume after %.0f ms", math.Ceil(k.ResumeMs))
+			says += fmt.Sprintf(": a pause of %.0f ms", math.Ceil(k.ResumeMs))
 		}
-		if j := r.rejoinAfter(&k); j != nil {
-			says += fmt.Sprintf("; a replacement joins in %.0f ms", math.Ceil(j.JoinMs))
+		if j := r.rejoinAfter(&k); j != nil && j.PauseMs > 0 {
+			says += fmt.Sprintf(", and of %.0f ms while a replacement joins", math.Ceil(j.PauseMs))
 		}
-		p.Add(&label{x: t.x(k.at), y: t.bar(k.Rank), right: t.x(k.at) > t.x(end)/2, text: says})
+		p.Add(&label{x: t.x(k.at), y: t.bar(k.Rank), right: t.x(k.at) > t.x(end)*0.45, text: says})
 	}
 	return p, t.err
 }
@@ -198,7 +198,7 @@ func (l *label) Plot(c draw.Canvas, p *plot.Plot) {
 	toX, toY := p.Transforms(&c)
 	style := p.X.Tick.Label
 	style.Color, style.XAlign, style.YAlign = ink, draw.XLeft, draw.YBottom
-	style.Font.Size = vg.Points(9)
+	style.Font.Size = vg.Points(11)
 	at := vg.Point{X: toX(l.x) + vg.Points(3), Y: toY(l.y) + vg.Points(6)}
 	if l.right {
 		style.XAlign = draw.XRight
