@@ -13,9 +13,14 @@ import (
 // deafen makes the link's current connection drop every packet that arrives on it.
 func (p *Peer) deafen(t *testing.T) {
 	drop := unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}
+	var err error
 	p.base.WithFd(func(fd int) {
-		require.NoError(t, unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: 1, Filter: &drop}))
+		err = unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: 1, Filter: &drop})
 	})
+	if err == unix.EPERM {
+		t.Skip("needs root, to filter the packets of a socket")
+	}
+	require.NoError(t, err)
 }
 
 func TestHeartbeatsPassAStuckConnection(t *testing.T) {

@@ -35,7 +35,11 @@ func TestFailedGroupIsReleased(t *testing.T) {
 				require.True(t, last.driver.lock.tryLock())
 				x, err := last.driver.issue(&collectives.Call{Kind: collectives.Barrier}, nil)
 				require.NoError(t, err)
-				last.comm.Step(&x.op, false)
+				for !x.op.Published() || !x.op.Sent() { // a link may not take the contribution at once
+					require.NoError(t, ctx.Err())
+					last.comm.Step(&x.op, false)
+					time.Sleep(time.Millisecond)
+				}
 				for _, err := range onAll(ws[:2], func(w *World) error { _, err := gs[w.Rank()].Barrier(ctx); return err }) {
 					require.NoError(t, err)
 				}

@@ -191,14 +191,26 @@ func TestServerRestarted(t *testing.T) {
 	require.Contains(t, err.Error(), "open the store again")
 }
 
+// refused returns the error of a call that retries until its deadline. On a busy machine, a short
+// deadline can pass before any attempt is refused, so the call is then repeated with a longer one.
+func refused(call func(context.Context) error) (err error) {
+	for limit := 200 * time.Millisecond; limit < time.Minute; limit *= 4 {
+		ctx, cancel := context.WithTimeout(context.Background(), limit)
+		err = call(ctx)
+		cancel()
+		if errors.Is(err, syscall.ECONNREFUSED) {
+			break
+		}
+	}
+	return err
+}
+
 func TestServerGone(t *testing.T) {
 	for _, scheme := range []string{"tcp://", "torch://"} {
 		server := serve(t)
 		s := open(t, scheme+server.Addr())
 		require.NoError(t, server.Close())
-		ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
-		defer cancel()
-		err := s.Set(ctx, "k", nil)
+		err := refused(func(ctx context.Context) error { return s.Set(ctx, "k", nil) })
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Contains(t, err.Error(), "connection refused")
 		require.Contains(t, err.Error(), server.Addr())
@@ -209,12 +221,13 @@ func TestServerGone(t *testing.T) {
 func TestNobodyListens(t *testing.T) {
 	addr := "127.0.0.1:" + harness.FreePort(t)
 	for _, scheme := range []string{"tcp://", "torch://"} {
-		ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
-		defer cancel()
-		_, err := rendezvous.Open(ctx, scheme+addr)
+		err := refused(func(ctx context.Context) error {
+			_, err := rendezvous.Open(ctx, scheme+addr)
+			return err
+		})
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.ErrorIs(t, err, syscall.ECONNREFUSED)
-		require.Regexp(t, `^rendezvous `+scheme+addr+`: connect: no answer after \d+ms \(connection refused\); check that the launcher`, err)
+		require.Regexp(t, `^rendezvous `+scheme+addr+`: connect: no answer after [\d.]+m?s \(connection refused\); check that the launcher`, err)
 
 		canceled, cancel := context.WithCancel(context.Background())
 		time.AfterFunc(20*time.Millisecond, cancel)

@@ -52,9 +52,12 @@ check-precompile check-test check-vet: export GOMEMLIMIT = 1GiB
 check-staticcheck: export GOGC = 400
 check-staticcheck: export GOMEMLIMIT = 3GiB
 
+# With PKG, only the Go steps run.
+first_steps = $(if $(filter ./...,$(PKG)),python pylint ptx fmt style pytest,fmt)
+
 check-all:
 	+@bash -c 'set -m; $(idle) $(submake) CHECK_DIR=$(CHECK_DIR)/idle $(addprefix check-,precompile $(analyses)) >/dev/null 2>&1 & \
-		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,python pylint ptx fmt style pytest precompile test tags)'
+		set +m; disown; trap "kill -- -$$! 2>/dev/null" EXIT; $(submake) deps $(addprefix check-,$(first_steps) precompile test tags)'
 	+@$(submake) $(addprefix check-,$(analyses))
 
 # Static checks.
@@ -188,14 +191,15 @@ check-test:
 check-long:
 	$(call gotest,120m,-timeout 60m -tags long -count 1,$(PKG))
 
-# With fault points, only the tests that need them. check-tags-long runs the whole packages.
+# With fault points, only the tests that need them. check-tags-long runs the whole packages, except for ep, which takes longest.
 check-tags:
 	$(call gotest,15m,-timeout 8m -vet off -tags faultpoint -run 'FaultPoints|^TestFailover',$(filter-out $(points),$(call tagged,faultpoint)))
 	$(call gotest,15m,-timeout 8m -vet off -tags faultpoint,$(points))
 	$(call gotest,15m,-timeout 8m -vet off -tags noasm,$(call tagged,noasm))
 
 check-tags-long:
-	$(call gotest,120m,-timeout 60m -tags 'faultpoint long',$(call tagged,faultpoint))
+	$(call gotest,120m,-timeout 60m -tags 'faultpoint long',$(filter-out ./ep,$(call tagged,faultpoint)))
+	$(call gotest,120m,-timeout 60m -tags 'faultpoint long' -run FaultPoints,$(filter ./ep,$(call tagged,faultpoint)))
 	$(call gotest,120m,-timeout 60m -tags 'noasm long',$(call tagged,noasm))
 
 check-race:

@@ -2,8 +2,12 @@
 
 # $(call units,NAMES,SETUP,alone or shared) prints a line for each unit. SETUP is the step that installs what they need.
 units = @$(if $(strip $(1)),printf '%s $(2) $(3)\n' $(1))
-python_units = $(addprefix pylong:,$(wildcard $(1)/tests/test_*.py))
+python_units = $(addprefix pylong:,$(shell grep -lE '$(long_mark)' $(1)/tests/test_*.py))
 go_units = $(addprefix $(1):,$(filter $(call having,^func (Test|Fuzz|Example)),$(sort $(2))))
+
+# Only what has long tests is a unit. make test and make race run the rest.
+long_mark = mark\.long|\blong[(]|(@|=|= )long\b
+with_long_tests = $(call having,testing/long")
 
 # The engines come first, because they change most often.
 long-units:
@@ -11,11 +15,14 @@ long-units:
 	$(call units,$(call python_units,bindings/sglang),with-sglang,alone)
 	$(call units,$(foreach dir,bindings/engines bindings/mooncake docs,$(call python_units,$(dir))),with-engines,alone)
 	$(call units,$(call python_units,deploy),with-cluster,alone)
-	$(call units,$(foreach dir,bindings/python bindings/deep_ep,$(call python_units,$(dir))),python,shared)
-	$(call units,$(call go_units,long,$(dirs)),python,shared)
+	$(call units,$(foreach dir,bindings/python bindings/deep_ep bindings/streams,$(call python_units,$(dir))),python,shared)
+	$(call units,$(call go_units,long,$(with_long_tests)),python,shared)
 	$(call units,$(call go_units,tags-long,$(call tagged,faultpoint) $(call tagged,noasm)),python,shared)
-	$(call units,$(call go_units,race-long,$(concurrent)),python,shared)
-	$(call units,cross wheels rdma devices torches,python,alone)
+	$(call units,$(call go_units,race-long,$(filter $(with_long_tests),$(concurrent))),python,shared)
+	$(call units,race brief-fuzz cross wheels rdma devices torches,python,alone)
+
+check-brief-fuzz:
+	+@$(submake) check-fuzz FUZZTIME=3s
 
 check-pylong:
 	$(call pytest,90m,long,$(dir $(UNIT)),$(UNIT))

@@ -23,6 +23,8 @@ from pathlib import Path
 RESULTS = Path("build/long")
 MAKE = ["make", "--no-print-directory"]
 MANUAL = re.compile(r"docs/(?!tests/).*|.*\.md|mkdocs\.yml")
+TEST = re.compile(r".*(_test\.go|/test_\w+\.py)")
+RUNS_GO_TESTS = re.compile(r'"go", "test"|\{"test", "-')
 
 
 @dataclass
@@ -64,28 +66,41 @@ def output(*command: str) -> str:
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=600).stdout
 
 
-def digests() -> tuple[str, str]:
-    """Returns digests of the code and of the manual, with changes that are not committed."""
-    code, manual = hashlib.sha256(), hashlib.sha256()
-    for name in sorted(set(output("git", "ls-files", "-zco", "--exclude-standard").split("\0"))):
-        if os.path.isfile(name):
-            contents = hashlib.sha256(Path(name).read_bytes()).digest()
-            (manual if MANUAL.fullmatch(name) else code).update(name.encode() + contents)
-    return code.hexdigest()[:16], manual.hexdigest()[:16]
+def digests() -> dict[Path, str]:
+    """Returns the digest of each file, with changes that are not committed."""
+    names = sorted(set(output("git", "ls-files", "-zco", "--exclude-standard").split("\0")))
+    files = filter(Path.is_file, map(Path, names))
+    return {file: hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
 
 
-def reads_manual(subject: Path) -> bool:
-    files = [subject] if subject.is_file() else subject.glob("*_test.go")
-    return any(re.search(r"""\.md["']""", file.read_text()) for file in files)
+def own_tests(subject: Path, tests: list[Path]) -> list[Path]:
+    """Returns the test files of a unit's file or Go package, with the Python tests that they name."""
+    own = [subject] if subject.is_file() else sorted(subject.glob("*_test.go"))
+    for file in own:
+        named = set(re.findall(r"\btest_\w+", file.read_text()))
+        own += [test for test in tests if test.stem in named and test not in own]
+    return own
 
 
 def list_units() -> list[Unit]:
-    code, manual = digests()
+    """A unit depends on all code that is no test, on its own tests, and on the manual if they name a page."""
+    files = digests()
+    manual = [file for file in files if MANUAL.fullmatch(str(file))]
+    tests = [file for file in files if TEST.fullmatch(f"./{file}")]
+    code = files.keys() - {*manual, *tests}
     units = []
     for line in output(*MAKE, "long-units").splitlines():
         name, setup, sharing = line.split()
-        with_manual = reads_manual(Path(name.partition(":")[2]))
-        units.append(Unit(name, setup, sharing == "alone", code + manual if with_manual else code))
+        subject = name.partition(":")[2]
+        own = own_tests(Path(subject), tests) if subject else []
+        text = "".join(file.read_text() for file in own)
+        used = code | {*own}
+        if not subject or RUNS_GO_TESTS.search(text):
+            used |= {*tests}
+        if re.search(r"""\.md["']""", text):
+            used |= {*manual}
+        listing = repr(sorted((str(file), files.get(file)) for file in used))
+        units.append(Unit(name, setup, sharing == "alone", hashlib.sha256(listing.encode()).hexdigest()[:16]))
     return units
 
 

@@ -40,17 +40,27 @@ if [ "$(cat $venv/.others 2>/dev/null)" != "$wanted" ] || ! "$bin/python" -c '' 
 	echo "$wanted" >$venv/.others
 fi
 
-# What we have made.
-sources() {
-	find . -path ./build -prune -o -path ./dist -prune -o -path '*/.*' -prune -o -path '*/tests' -prune -o -name '*_test.go' -prune -o \
-		-type f -regex '.*\.\(go\|c\|h\|s\|S\|cpp\|hpp\|map\|ptx\|py\|pyi\|typed\|toml\|mod\|sum\|sh\)' -print0 | sort -z
+# What we have made. Only the first wheel takes time, so it has a digest of its own.
+digest() { # FOLDER_TO_LEAVE_OUT...
+	local folder pruned=()
+	for folder in build dist "$@"; do pruned+=(-path "./$folder" -prune -o); done
+	find . "${pruned[@]}" -path '*/.*' -prune -o -path '*/tests' -prune -o -name '*_test.go' -prune -o -type f \
+		-regex '.*\(LICENSES\|\.\(go\|c\|h\|s\|S\|cpp\|hpp\|map\|ptx\|py\|pyi\|typed\|toml\|mod\|sum\|sh\)\)' -print0 |
+		sort -z | xargs -0 sha256sum | sha256sum
 }
-wanted=$(sources | xargs -0 sha256sum | sha256sum)
+pure=(bindings/{mooncake,deep_ep,vllm,sglang})
+native=$(digest "${pure[@]}" bindings/streams deploy docs scripts)
+wanted=$native$'\n'$(digest)
 if [ "$(cat $venv/.ours 2>/dev/null)" != "$wanted" ]; then
-	rm -rf build/wheels $venv/.ours
+	folders=("${pure[@]}")
+	if [ "$(head -n 1 $venv/.ours 2>/dev/null)" != "$native" ] || [ ! -d build/wheels ]; then
+		rm -rf build/wheels
+		folders+=(bindings/python)
+	fi
+	rm -f $venv/.ours
 	# The Go compiler is faster if it collects garbage only at a memory limit.
-	for d in python mooncake deep_ep vllm sglang; do
-		(cd bindings/$d && GOGC=off GOMEMLIMIT=1GiB "$bin/python" -m hatchling build -t wheel -d ../../build/wheels)
+	for folder in "${folders[@]}"; do
+		(cd "$folder" && GOGC=off GOMEMLIMIT=1GiB "$bin/python" -m hatchling build -t wheel -d ../../build/wheels)
 	done
 	"$bin/uv" pip install --quiet --offline --python "$bin/python" --no-deps --reinstall build/wheels/*.whl
 	echo "$wanted" >$venv/.ours

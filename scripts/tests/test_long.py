@@ -82,6 +82,17 @@ def test_only_what_has_not_passed_on_this_code_runs():
     assert run() == (0, "cab")
 
 
+def test_an_edited_test_repeats_only_the_units_that_use_it():
+    Path("a.sh").write_text("true test_first")
+    Path("test_first.py").write_text("import test_second")
+    for name in "test_second.py", "test_other.py", "other_test.go":
+        Path(name).touch()
+    assert run() == (0, "abc")
+    for name, ran in ("test_other.py", ""), ("other_test.go", ""), ("test_second.py", "a"):
+        Path(name).write_text("# edited")
+        assert run() == (0, ran)
+
+
 @pytest.mark.parametrize("tools, code", [(77, 0), (1, 1)])
 def test_a_unit_does_not_pass_without_its_setup(tools, code):
     Path("build/tools").write_text(str(tools))
