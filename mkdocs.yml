@@ -15,6 +15,9 @@ theme:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey}
 
+# The plugin offline would load iframe-worker from another host. scripts/manual.py writes this script instead.
+extra: {polyfills: [assets/no-iframe-worker.js]}
+
 extra_css: [docs/site.css]
 
 markdown_extensions:
@@ -24,6 +27,7 @@ markdown_extensions:
 
 nav:
   - Overview: README.md
+  - All pages: docs/index.md
   - Concepts:
       - docs/reference/deployments.md
       - docs/reference/failures.md
@@ -103,5 +107,6 @@ not_in_nav: |
   /internal/**
 
 plugins:
+  - offline # a release ships the site as an archive, so search must work from a disk
   - search:
       separator: '[\s\-.,:=()]+' # so that maxSurge finds store.maxSurge=0

@@ -5,6 +5,7 @@ The site has the pages of its navigation, and every file that a page links to. I
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from pathlib import Path
@@ -34,3 +35,19 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
     folder = (ROOT / page.file.src_uri).parent
     return LINK.sub(lambda link: link["text"] if (folder / link["path"]).is_dir() else link[0], markdown)
+
+
+# A browser starts no worker from a file on a disk, but it does from a text in memory.
+WORKER = """if (location.protocol === "file:") {
+  const source = URL.createObjectURL(new Blob([%s], {type: "text/javascript"}));
+  window.Worker = class extends Worker { constructor() { super(source); } };
+}
+"""
+
+
+def on_post_build(config: MkDocsConfig) -> None:
+    """Lets the search run when the site is opened from a disk."""
+    site = Path(config.site_dir)
+    (search,) = site.glob("assets/javascripts/workers/search.*.min.js")
+    (script,) = config.extra["polyfills"]
+    (site / script).write_text(WORKER % json.dumps(search.read_text()))

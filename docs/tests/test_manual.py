@@ -64,6 +64,7 @@ def test_the_site_builds_strictly_and_can_be_searched(tmp_path):
     assert found["serry store serve"].startswith("docs/reference/commands.html#")
     assert found["serry.ep.Buffer"].startswith("docs/reference/python.html#")
     assert (tmp_path / "index.html").exists() and (tmp_path / "docs/images/system.svg").exists()
+    assert not re.search(r'<script src="(https?:)?//', (tmp_path / "index.html").read_text())
 
 
 def test_the_packages_require_their_own_release_of_serry():

@@ -71,6 +71,9 @@ func (c *chart) draw(file string) (drawn bool, err error) {
 		p.Y.Min, p.Y.Max, p.Y.Tick.Marker = low, high, ticks
 	}
 	columns := min(len(plots), 3)
+	if len(plots) == 4 {
+		columns = 2
+	}
 	for len(plots)%columns != 0 {
 		plots = append(plots, nil)
 	}
@@ -82,7 +85,7 @@ func (c *chart) plot(panel panel) (*plot.Plot, error) {
 	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = panel.title, "bytes", c.label
 	p.Title.TextStyle.Font.Size, p.Title.Padding = 11, 6
 	p.X.Scale, p.Y.Scale = plot.LogScale{}, plot.LogScale{}
-	p.Legend.Top, p.Legend.Left, p.Legend.TextStyle.Font.Size, p.Legend.Padding = true, true, 8, 1
+	p.Legend.Top, p.Legend.Left, p.Legend.TextStyle.Font.Size, p.Legend.Padding = true, true, 11, 1
 	grid := plotter.NewGrid()
 	grid.Horizontal.Color, grid.Vertical.Color = color.Gray{225}, color.Gray{225}
 	p.Add(grid)
