@@ -61,6 +61,12 @@ func (d *Device) FreePinned(b []byte) { d.sparePinned.put(b) }
 // Pin page-locks host memory for copies by any GPU, until the process ends. It fails if a part of b is pinned already.
 func (d *Device) Pin(b []byte) error { return d.do(opPin, fixedAddress(b), uint64(len(b))) }
 
+// KernelsReach reports whether d's kernels can access b at its host address. b must have been
+// passed to Pin, which may have failed. Some systems map such memory at another address.
+func (d *Device) KernelsReach(b []byte) bool {
+	return d.features&canUseHostPointers != 0 && IsPinned(b)
+}
+
 // spares keeps released allocations for reuse, because freeing one makes the driver wait for all work on the GPU. It is safe for concurrent
 // use.
 type spares struct {

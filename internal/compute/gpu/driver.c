@@ -82,6 +82,7 @@ static void describe(gpu_result* r, int ordinal) {
   if (ordering < CU_GPU_DIRECT_RDMA_WRITES_ORDERING_ALL_DEVICES) r->v[3] |= GPU_UNORDERED_PEERS;
   if (attribute(d, CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_FLUSH_WRITES_OPTIONS) & CU_FLUSH_GPU_DIRECT_RDMA_WRITES_OPTION_HOST)
     r->v[3] |= GPU_FLUSHES;
+  if (attribute(d, CU_DEVICE_ATTRIBUTE_CAN_USE_HOST_POINTER_FOR_REGISTERED_MEM)) r->v[3] |= GPU_HOST_POINTERS;
 }
 
 // pointer returns the kind, context, ordinal, and start and size of the address range of an address. Unlike
@@ -173,7 +174,7 @@ static void run(gpu_result* r, enum gpu_op op, uint64_t a, uint64_t b, uint64_t 
     case OP_ALLOC: TRY(cuMemAlloc_v2, &out.address, a); break;
     case OP_FREE: TRY(cuMemFree_v2, a); break;
     case OP_ALLOC_HOST: TRY(cuMemHostAlloc, &out.host, a, CU_MEMHOSTALLOC_PORTABLE | CU_MEMHOSTALLOC_DEVICEMAP); break;
-    case OP_PIN: TRY(cuMemHostRegister_v2, (void*)a, b, CU_MEMHOSTREGISTER_PORTABLE); break;
+    case OP_PIN: TRY(cuMemHostRegister_v2, (void*)a, b, CU_MEMHOSTREGISTER_PORTABLE | CU_MEMHOSTREGISTER_DEVICEMAP); break;
     case OP_GRANULARITY:
       prop = shareable(a, 0);
       TRY(cuMemGetAllocationGranularity, &out.size, &prop, CU_MEM_ALLOC_GRANULARITY_MINIMUM);

@@ -51,7 +51,16 @@ enum gpu_op {
 };
 
 // The bits that OP_DESCRIBE returns.
-enum { GPU_SHARES = 1, GPU_SHARES_RDMA = 2, GPU_RDMA = 4, GPU_DMABUF = 8, GPU_UNORDERED = 16, GPU_UNORDERED_PEERS = 32, GPU_FLUSHES = 64 };
+enum {
+  GPU_SHARES = 1,
+  GPU_SHARES_RDMA = 2,
+  GPU_RDMA = 4,
+  GPU_DMABUF = 8,
+  GPU_UNORDERED = 16,
+  GPU_UNORDERED_PEERS = 32,
+  GPU_FLUSHES = 64,
+  GPU_HOST_POINTERS = 128,
+};
 
 // The kinds of memory that OP_POINTER returns.
 enum { GPU_HOST, GPU_PINNED, GPU_DEVICE, GPU_MANAGED, GPU_UNMAPPED };

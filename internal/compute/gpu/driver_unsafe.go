@@ -25,7 +25,7 @@ import (
 // These fail to compile if op.go and driver.h have lists of different lengths.
 var (
 	_ = [1]int{}[opLaunch-C.OP_LAUNCH]
-	_ = [1]int{}[canFlush-C.GPU_FLUSHES]
+	_ = [1]int{}[canUseHostPointers-C.GPU_HOST_POINTERS]
 	_ = [1]int{}[kindUnmapped-C.GPU_UNMAPPED]
 	_ = [1]int{}[unsafe.Sizeof(command{})-C.sizeof_gpu_command]
 )

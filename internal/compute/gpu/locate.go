@@ -83,7 +83,7 @@ func (l *Locator) Locate(b []byte) (*Device, error) {
 		return l.known[i-1].d, nil
 	}
 	in, err := locate(b)
-	if in.d != nil {
+	if in.end != 0 {
 		in.start = max(in.start, l.startBefore(i))
 		l.known = slices.Insert(l.known, i, in)
 	}
@@ -107,7 +107,8 @@ func StartsOnDevice(b []byte) bool {
 	return err == nil && p.onDevice()
 }
 
-// locate returns a range of mapped GPU memory that contains b, or the zero extent if b is host memory.
+// locate returns a range of mapped GPU memory that contains b, or the pinned allocation in which b
+// begins. For other host memory it returns the zero extent.
 func locate(b []byte) (extent, error) {
 	first, end := Address(b), Address(b)+uint64(len(b))
 	if m, _ := mapped.find(b); m != nil {
@@ -115,6 +116,8 @@ func locate(b []byte) (extent, error) {
 	}
 	p, err := lookUp(first)
 	switch {
+	case p.kind == kindPinned && first-p.start < p.size:
+		return extent{start: p.start, end: p.start + p.size}, nil
 	case err != nil || p.kind == kindHost || p.kind == kindPinned:
 		return extent{}, err
 	case driver.err != nil:

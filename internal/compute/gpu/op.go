@@ -59,6 +59,7 @@ const (
 	unorderedWrites
 	unorderedForPeers
 	canFlush
+	canUseHostPointers
 )
 
 // The kinds of memory that opPointer returns.

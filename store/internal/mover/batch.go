@@ -57,9 +57,11 @@ type Batch struct {
 	lanes    []lane
 	order    []*Span // the spans, grouped by target
 	requests []transfer.Request
+	joined   []transfer.Request // room for what joinStaged makes of requests
 	chunks   []chunk
 	extents  []extent
 	bytes    int
+	locator  gpu.Locator
 	gpu      *gpu.Device // the GPU of the first span that is on one
 	staged   bool        // some span is on a GPU, or is unusable
 
@@ -84,10 +86,13 @@ type chunk struct{ lane, rank, start, end int }
 // Reset empties the batch.
 func (b *Batch) Reset() {
 	if cap(b.Spans) > keptSpans {
-		b.Spans, b.order, b.requests, b.extents = nil, nil, nil, nil
+		b.Spans, b.order, b.requests, b.joined, b.extents = nil, nil, nil, nil, nil
 	}
 	clear(b.Spans)
 	clear(b.requests)
+	clear(b.joined)
+	b.joined = b.joined[:0]
+	b.locator.Reset()
 	b.Spans, b.requests, b.ctx, b.bytes, b.gpu, b.staged = b.Spans[:0], b.requests[:0], nil, 0, nil, false
 }
 
@@ -98,7 +103,7 @@ func (b *Batch) Add(s Span) {
 	}
 	limit := s.Target.chunkBytes
 	b.bytes += len(s.Local)
-	s.gpu, s.unusable = gpu.Locate(s.Local)
+	s.gpu, s.unusable = b.locator.Locate(s.Local)
 	if s.gpu != nil || s.unusable != nil {
 		limit, b.gpu, b.staged = min(limit, gpucopy.BufferBytes), cmp.Or(b.gpu, s.gpu), true
 	}
@@ -189,6 +194,9 @@ func (b *Batch) cut(op transfer.Op) (workers int) {
 			workers += l.target.workers
 		}
 	}
+	if b.staged {
+		b.joined = slices.Grow(b.joined[:0], len(b.requests))[:len(b.requests)]
+	}
 	if len(b.lanes) > 1 {
 		slices.SortFunc(b.chunks, func(x, y chunk) int { return cmp.Compare(x.rank, y.rank) })
 	}
@@ -235,10 +243,14 @@ func (b *Batch) move(c chunk) {
 	b.mu.Unlock()
 	var staging stage
 	defer gpucopy.Release(&staging.buffer)
-	requests, badBuffer := b.requests[c.start:c.end], false
+	perSpan := b.requests[c.start:c.end]
+	requests, badBuffer := perSpan, false
 	if err == nil && b.staged {
-		err = staging.enter(spans, requests)
+		err = staging.enter(spans, perSpan)
 		badBuffer = err != nil
+	}
+	if err == nil && b.staged {
+		requests = joinStaged(b.joined[c.start:c.start], spans, perSpan)
 	}
 	if err == nil && !accessible(requests) {
 		err, badBuffer = ErrLocalMemory, true
@@ -251,13 +263,13 @@ func (b *Batch) move(c chunk) {
 		badBuffer = errors.Is(err, transfer.ErrRange) && !l.target.Disk
 	}
 	if err == nil && b.staged {
-		err = staging.leave(spans, requests)
+		err = staging.leave(spans, perSpan)
 	}
 	switch {
 	case err == nil:
 		sum(spans, func(i int, crc uint32) uint32 {
 			if spans[i].Sum {
-				crc = wire.Checksum(crc, requests[i].Local)
+				crc = wire.Checksum(crc, perSpan[i].Local)
 			}
 			return crc
 		})

@@ -16,7 +16,8 @@
 // feature away), POINTER_NEEDS_CONTEXT (0), IMPORT_HIDDEN (0; 1 allows the import of memory from a GPU that is not visible), and
 // KERNELS (1; with 0 they do nothing, so that the host's time can be measured). ORDERING (0) says for whom
 // a NIC's writes need no flush: 100 is the owner, and 200 all GPUs. With MAPPING_WAITS (0), cuMemSetAccess
-// and cuMemUnmap wait for all work.
+// and cuMemUnmap wait for all work. HOST_POINTERS (1) lets kernels access registered host memory,
+// if it was registered as mapped.
 // Package gpu reads a GPU's features once, so a test that changes them uses Fresh or a new process.
 //
 // Tests in C and Python get the library's path from build.sh, and call the functions of driver/controls.cpp.

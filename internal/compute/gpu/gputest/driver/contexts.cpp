@@ -149,6 +149,7 @@ CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute which, CUdevice dev
     case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_SUPPORTED: *value = setting("RDMA", 1); break;
     case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_FLUSH_WRITES_OPTIONS: *value = setting("FLUSH", 1); break;
     case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING: *value = setting("ORDERING", 0); break;
+    case CU_DEVICE_ATTRIBUTE_CAN_USE_HOST_POINTER_FOR_REGISTERED_MEM: *value = setting("HOST_POINTERS", 1); break;
     case CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED: *value = setting("DMABUF", 1); break;
     default: return CUDA_ERROR_INVALID_VALUE;
   }

@@ -72,7 +72,7 @@ static struct {
 
 void* outside(uint64_t address, size_t size, size_t alignment, bool write) {
   if (address % alignment) fault(CUDA_ERROR_MISALIGNED_ADDRESS, "misaligned access to", address);
-  if (void* p = pinned_address(address, size)) return state.counts.host_bytes += size, p;
+  if (void* p = mapped_address(address, size)) return state.counts.host_bytes += size, p;
   fault(CUDA_ERROR_ILLEGAL_ADDRESS, write ? "illegal write to" : "illegal read of", address);
 }
 

@@ -16,6 +16,7 @@ struct Trailer {
 struct Pinned {
   uint64_t size;
   bool registered;
+  bool mapped = true;
 };
 
 constexpr char kMagic[8] = "serrygp";
@@ -67,6 +68,13 @@ Mapping* mapping_at(uint64_t address) {
 void* pinned_address(uint64_t address, size_t size) {
   auto p = at_or_before(pinned, address);
   return p != pinned.end() && address + size <= p->first + p->second.size ? reinterpret_cast<void*>(address) : nullptr;
+}
+
+void* mapped_address(uint64_t address, size_t size) {
+  void* p = pinned_address(address, size);
+  if (!p) return nullptr;
+  const Pinned& range = at_or_before(pinned, address)->second;
+  return range.mapped && (!range.registered || setting("HOST_POINTERS", 1)) ? p : nullptr;
 }
 
 uint64_t reserve(uint64_t size) {
@@ -191,13 +199,13 @@ EXPORT CUresult cuMemFreeHost(void* p) {
   return CUDA_SUCCESS;
 }
 
-CUresult cuMemHostRegister_v2(void* p, size_t size, unsigned) {
+CUresult cuMemHostRegister_v2(void* p, size_t size, unsigned flags) {
   ENTER(kContextUnsafe);
   auto address = reinterpret_cast<uint64_t>(p);
   if (!p || !size || in_arena(address)) return CUDA_ERROR_INVALID_VALUE;
   auto i = at_or_before(pinned, address + size - 1);
   if (i != pinned.end() && i->first + i->second.size > address) return CUDA_ERROR_HOST_MEMORY_ALREADY_REGISTERED;
-  pinned[address] = {size, true};
+  pinned[address] = {size, true, (flags & CU_MEMHOSTREGISTER_DEVICEMAP) != 0};
   state.counts.allocations++;
   return CUDA_SUCCESS;
 }

@@ -155,6 +155,8 @@ CUresult add_node(Stream& s, Operation operation);
 CUresult join_capture(const std::shared_ptr<Stream>& s, const CUevent_st& event);
 
 void* pinned_address(uint64_t address, size_t size);
+// mapped_address is like pinned_address, but only for memory that kernels can access.
+void* mapped_address(uint64_t address, size_t size);
 
 // revoke_dead_exports takes away the legacy IPC mappings whose exporter has died or freed them.
 void revoke_dead_exports();
